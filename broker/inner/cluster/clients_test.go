@@ -17,22 +17,23 @@ import (
 	"felix/wal/record"
 )
 
-// This file is the clients of a simulation, and the books in which they keep what they were told.
+// This file holds the simulated clients, and the history of responses against which the replicas
+// are verified.
 
 const simShards = 3
 
 type history struct {
 	w       *world
 	done    atomic.Bool
-	slow    atomic.Bool // while nothing happens but time
+	slow    atomic.Bool // makes clients pause longer, for scenarios that only wait
 	clients sync.WaitGroup
 
 	mu        sync.Mutex
 	records   map[position]string // acknowledged, or seen by a subscriber
-	rejected  map[string]bool     // of which somebody was told that nothing was appended
-	trimmed   record.Offset       // of the stream "short": no more was asked to go
-	sum       int64               // of the counter, as acknowledged
-	version   record.Offset       // of the value, as seen
+	rejected  map[string]bool     // payloads whose publish was rejected, and so must not be stored
+	trimmed   record.Offset       // highest requested trim offset of the stream "short"
+	sum       int64               // acknowledged value of the counter
+	version   record.Offset       // highest observed version of the cache value
 	finished  map[record.Offset]bool
 	responses int
 }
@@ -51,7 +52,8 @@ func (p *process) shard(stream string, index int) *shard.Shard {
 	return names.Resolve([]byte("t"), []byte("n"), []byte(stream)).Shards[index]
 }
 
-// runClient has a client do something again and again, each time through any node, until it says that it may end.
+// runClient starts a client that calls do repeatedly, each time on a random node. It ends once the
+// history is done and do returns true.
 func (b *history) runClient(do func(p *process, rng *rand.Rand) (mayEnd bool)) {
 	rng := rand.New(rand.NewPCG(b.w.seed, b.w.rng.Uint64()))
 	b.clients.Go(func() {
@@ -72,7 +74,8 @@ func (b *history) runClient(do func(p *process, rng *rand.Rand) (mayEnd bool)) {
 	})
 }
 
-// expectRecord notes a record.
+// expectRecord adds a record to the history, and fails the test if its position held a different
+// record before.
 func (b *history) expectRecord(at position, payload string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -83,7 +86,8 @@ func (b *history) expectRecord(at position, payload string) {
 	b.responses++
 }
 
-// publish sends batches behind each other and returns their outcomes; Pending where the process has ended.
+// publish pipelines batches and returns their outcomes. The outcome is Pending if the process has
+// stopped.
 func (p *process) publish(s *shard.Shard, batches ...*shard.Append) []shard.Outcome {
 	outcomes, responses := make([]shard.Outcome, len(batches)), make([]<-chan shard.Outcome, len(batches))
 	for i, a := range batches {
@@ -106,10 +110,10 @@ func singleRecord(payload string) *shard.Append {
 	return &shard.Append{Records: record.Append(nil, []byte(payload)), Count: 1}
 }
 
-// producer publishes numbered batches, each until it is acknowledged.
+// producer publishes idempotent batches, and retries each until it is acknowledged.
 func (b *history) producer(shardID int) {
 	next := uint64(0)
-	payload := func(sequence uint64) string { return fmt.Sprintf("numbered %d %d", shardID, sequence) }
+	payload := func(sequence uint64) string { return fmt.Sprintf("idempotent %d %d", shardID, sequence) }
 	b.runClient(func(p *process, rng *rand.Rand) bool {
 		batches := make([]*shard.Append, 1+rng.IntN(4))
 		for i := range batches {
@@ -122,8 +126,9 @@ func (b *history) producer(shardID int) {
 				b.expectRecord(position{"long", shardID, batches[i].Base}, payload(next))
 				next++
 			case shard.SequenceGap, shard.UnknownProducer, shard.SequenceExpired, shard.SequenceReused:
-				if i == 0 { // else an earlier try of the one before may have been what was acknowledged
-					b.w.t.Errorf("the producer of shard %d is told %v for %d", shardID, o, next)
+				// for later batches, the previous ack may stem from an earlier attempt
+				if i == 0 {
+					b.w.t.Errorf("the producer of shard %d got %v for %d", shardID, o, next)
 				}
 				return false
 			default:
@@ -134,7 +139,8 @@ func (b *history) producer(shardID int) {
 	})
 }
 
-// publisher publishes each record once, several at a time, and trims the stream "short" behind itself.
+// publisher publishes records without retries, several at a time. It also trims the stream "short"
+// as it goes.
 func (b *history) publisher(stream string, shardID int) {
 	count := 0
 	b.runClient(func(p *process, rng *rand.Rand) bool {
@@ -173,7 +179,7 @@ func (b *history) locked(f func()) {
 	f()
 }
 
-// subscriber follows a shard at whoever takes itself for its leader.
+// subscriber subscribes to a shard on any node that believes that it is the leader.
 func (b *history) subscriber(shard int) {
 	b.runClient(func(p *process, rng *rand.Rand) bool {
 		s, sub, here := p.shard("long", shard), &fanout.Subscription{Policy: fanout.CatchUp}, make(chan bool, 1)
@@ -209,7 +215,7 @@ func (p *process) doCache(r *shard.CacheRequest) bool {
 	return p.shard("cache", 0).DoCacheOffCore(p.ctx, r) == nil && p.ctx.Err() == nil && r.Outcome == shard.Succeeded
 }
 
-// counter adds one at a time, each until it is acknowledged.
+// counter increments a counter by one, and retries each increment until it is acknowledged.
 func (b *history) counter() {
 	sum := int64(0)
 	b.runClient(func(p *process, _ *rand.Rand) bool {
@@ -227,7 +233,8 @@ func (b *history) counter() {
 	})
 }
 
-// reader reads and puts. Nothing is older than what anybody was told before it asked.
+// reader reads and writes the cache, and checks that no read is older than a response that preceded
+// it.
 func (b *history) reader() {
 	b.runClient(func(p *process, rng *rand.Rand) bool {
 		var sum int64
@@ -253,7 +260,7 @@ func (b *history) reader() {
 	})
 }
 
-// worker finishes the records of a shard in strict order. None comes again that it has finished.
+// worker consumes a shard in strict order, and checks that no acknowledged record is redelivered.
 func (b *history) worker(shardID int) {
 	ask := func(p *process, r *shard.GroupRequest) bool {
 		r.Group = "workers"
@@ -270,14 +277,14 @@ func (b *history) worker(shardID int) {
 		}
 		at := poll.Claims[0].From
 		if b.finished[at] {
-			b.w.t.Errorf("record %d was finished, and is handed out again", at)
+			b.w.t.Errorf("record %d was acknowledged, but is redelivered", at)
 		}
 		b.finished[at] = ask(p, &shard.GroupRequest{Op: shard.GroupAck, Offset: at, Delivery: poll.Delivery})
 		return true
 	})
 }
 
-// contents reads a shard from the disk of a process; ok is false when some of it cannot be read.
+// contents reads a shard from the disk of a process. ok is false if any part is unreadable.
 func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []string, ok bool) {
 	log := p.catalog.Lane(p.catalog.Layout().Lane(s.Lane())).Log()
 	id := s.Stream().ID*shard.MaxShards + uint64(s.Index())
@@ -298,11 +305,11 @@ func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []stri
 	return start, payloads, true
 }
 
-// verifyShard compares every copy of a shard with the books, and with the others.
+// verifyShard checks that all replicas of a shard are identical and agree with the history.
 func (b *history) verifyShard(stream string, shard int) {
 	var start record.Offset
 	var payloads []string
-	b.w.eventually(fmt.Sprintf("shard %d of %s is the same on all copies", shard, stream), func() bool {
+	b.w.eventually(fmt.Sprintf("shard %d of %s is identical on all replicas", shard, stream), func() bool {
 		replicas := 0
 		for _, p := range b.w.running() {
 			if s := p.shard(stream, shard); p.catalog.Layout().Lane(s.Lane()).ReplicaOn(p.m.id) != nil {
@@ -317,11 +324,11 @@ func (b *history) verifyShard(stream string, shard int) {
 	})
 	t, seen := b.w.t, map[string]bool{}
 	if start > 0 && (stream != "short" || start > b.trimmed) {
-		t.Errorf("shard %d of %s starts at %d, and nobody has asked for that", shard, stream, start)
+		t.Errorf("shard %d of %s starts at %d, but no trim requested that", shard, stream, start)
 	}
 	for _, payload := range payloads {
 		if seen[payload] || b.rejected[payload] {
-			t.Errorf("%.20q is there twice, or though it was refused", payload)
+			t.Errorf("%.20q is stored twice, or although it was rejected", payload)
 		}
 		seen[payload] = true
 	}

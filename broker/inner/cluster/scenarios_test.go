@@ -15,10 +15,9 @@ import (
 	"felix/wal/record"
 )
 
-// This file is simulations with a plot. Those with numbers tell of defects that another broker of
-// this protocol has had.
+// This file holds simulations with scripted faults.
 
-// runScenario runs a story on so many nodes at rest.
+// runScenario runs a scenario on a stable cluster with the given number of nodes.
 func runScenario(t *testing.T, nodes int, scenario func(*world, *history)) {
 	simulate(t, *firstSeed, func(w *world, b *history) {
 		w.bootstrap(w.machines[0])
@@ -30,7 +29,8 @@ func runScenario(t *testing.T, nodes int, scenario func(*world, *history)) {
 	})
 }
 
-// roles returns who leads the first shard of a stream, who else has a copy, and the rest. All of them run.
+// roles divides the running machines into the leader of a stream's first shard, its followers, and
+// the machines without a replica.
 func (w *world) roles(stream string) (leader *machine, followers, others []*machine) {
 	for _, p := range w.running() {
 		switch s := p.shard(stream, 0); {
@@ -45,7 +45,7 @@ func (w *world) roles(stream string) (leader *machine, followers, others []*mach
 	return leader, followers, others
 }
 
-// expectPublish publishes through a machine, and returns how long the answer took.
+// expectPublish publishes through a machine, checks the outcome, and returns the latency.
 func (w *world) expectPublish(m *machine, stream string, a *shard.Append, want shard.Outcome) time.Duration {
 	w.t.Helper()
 	start := time.Now()
@@ -79,7 +79,8 @@ func (w *world) hasReplicas(m *machine) bool {
 	return slices.ContainsFunc(w.layout().Lanes, func(l placement.Lane) bool { return l.ReplicaOn(m.id) != nil })
 }
 
-// A publish that waits for its lane holds up none of another lane on the same way.
+// A forwarded publish that waits for a slow lane does not delay a publish to another lane over the
+// same connection.
 func TestSlowLaneDoesNotBlockOtherForwardedPublishes(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		w.create("other", 1)
@@ -100,7 +101,8 @@ func TestSlowLaneDoesNotBlockOtherForwardedPublishes(t *testing.T) {
 	})
 }
 
-// The shards of one stream are spread over the leaders, however many of other streams these have.
+// The shards of a stream are spread evenly over the leaders, regardless of the shards of other
+// streams.
 func TestShardsOfNewStreamAreSpreadOverLeaders(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		w.create("wide", 12)
@@ -113,14 +115,14 @@ func TestShardsOfNewStreamAreSpreadOverLeaders(t *testing.T) {
 	})
 }
 
-// Nothing waits without end for brokers that have vanished.
+// No request waits forever for brokers that have lost power.
 func TestRequestsTimeOutWithoutQuorum(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		leader, followers, _ := w.roles("long")
 		w.powerCut(leader)
 		w.powerCut(followers[0])
 		p, start := followers[1].process, time.Now()
-		w.expectPublish(p.m, "long", singleRecord("on its way"), shard.LeaderLost)
+		w.expectPublish(p.m, "long", singleRecord("in flight"), shard.LeaderLost)
 		w.expectPublish(p.m, "long", singleRecord("later"), shard.NoLeader)
 		if p.catalog.DeleteStream(p.ctx, "t", "n", "long") == nil {
 			w.t.Error("the catalog has changed without a majority")
@@ -131,7 +133,8 @@ func TestRequestsTimeOutWithoutQuorum(t *testing.T) {
 	})
 }
 
-// A move whose target has gone holds no publish up and is taken back, also while placement is paused.
+// A move to a node that has failed delays no publish and is cancelled, even while placement is
+// paused.
 func TestMoveToDeadNodeIsCancelledWhilePaused(t *testing.T) {
 	runScenario(t, 4, func(w *world, _ *history) {
 		leader, _, others := w.roles("long")
@@ -141,7 +144,7 @@ func TestMoveToDeadNodeIsCancelledWhilePaused(t *testing.T) {
 		w.moveTo("long", others[0])
 		w.eventually("the move begins", func() bool { return w.layout().Lane(lane).IsMoving() })
 		w.powerCut(others[0])
-		w.eventually("it is taken back", func() bool {
+		w.eventually("the move is cancelled", func() bool {
 			if took := w.expectPublish(leader, "long", singleRecord("meanwhile"), shard.Appended); took > 10*time.Millisecond {
 				w.t.Errorf("a publish has waited for %v", took)
 			}
@@ -150,7 +153,8 @@ func TestMoveToDeadNodeIsCancelledWhilePaused(t *testing.T) {
 	})
 }
 
-// A node that was given a stream stops serving it when it is deleted, and can be given the next one of that name.
+// A node to which a stream was moved stops serving it after its deletion, and can take over a new
+// stream with the same name.
 func TestMovedStreamCanBeDeletedAndRecreated(t *testing.T) {
 	runScenario(t, 4, func(w *world, _ *history) {
 		_, _, others := w.roles("short")
@@ -170,7 +174,8 @@ func TestMovedStreamCanBeDeletedAndRecreated(t *testing.T) {
 	})
 }
 
-// A follower that has missed how a stream was deleted and made again does not take its old log for the new one.
+// A follower that was down while a stream was deleted and recreated does not mistake the old
+// records for the new stream's.
 func TestFollowerThatMissedRecreationDiscardsOldStream(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
@@ -190,7 +195,7 @@ func TestFollowerThatMissedRecreationDiscardsOldStream(t *testing.T) {
 	})
 }
 
-// No ack of a new cluster waits for the catalog.
+// A publish is acknowledged without waiting for a sync of the catalog.
 func TestAckDoesNotWaitForCatalog(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		for _, m := range w.machines {
@@ -208,7 +213,7 @@ func TestAckDoesNotWaitForCatalog(t *testing.T) {
 	})
 }
 
-// Nodes that forward to each other all they can still replicate.
+// Replication continues while all nodes forward publishes to each other at full speed.
 func TestHeavyForwardingDoesNotBlockReplication(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		w.create("wide", 3)
@@ -248,14 +253,14 @@ func TestReplicasSpanThreeZonesAndAreReplaced(t *testing.T) {
 		gone := w.machines[0]
 		start := w.powerCut(gone)
 		if sleep(placement.ReplaceAfter - 10*time.Second); !w.hasReplicas(gone) {
-			w.t.Error("copies are restored early")
+			w.t.Error("replicas are replaced early")
 		}
-		startOther := w.powerCut(w.machines[3]) // of the same zone
+		startOther := w.powerCut(w.machines[3]) // in the same zone
 		if sleep(time.Minute); !w.hasReplicas(gone) {
-			w.t.Error("copies are restored while a zone is away")
+			w.t.Error("replicas are replaced while a zone is down")
 		}
 		startOther()
-		w.eventually("its copies are elsewhere", func() bool { return !w.hasReplicas(gone) })
+		w.eventually("its replicas are elsewhere", func() bool { return !w.hasReplicas(gone) })
 		start()
 		b.stopClientsAndVerify()
 	})
@@ -273,7 +278,7 @@ func TestLeaderWithSlowDiskStepsDown(t *testing.T) {
 	})
 }
 
-// With two of three disks full publishes are refused, and trimming makes room on all.
+// While two of three disks are full, publishes are rejected. A trim frees space on all replicas.
 func TestFullQuorumRejectsPublishesUntilTrim(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
@@ -285,17 +290,18 @@ func TestFullQuorumRejectsPublishesUntilTrim(t *testing.T) {
 		followers[1].disk.ConsumeSpace(diskBytes)
 		for i := 0; p.publish(p.shard("short", 0), large())[0] != shard.DiskFull; i++ {
 			if sleep(100 * time.Millisecond); i > 200 {
-				w.t.Fatal("nothing is refused")
+				w.t.Fatal("no publish is rejected")
 			}
 		}
 		b.trimmed = 100
 		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, shard.AnyTime))
-		w.eventually("there is room", func() bool { return p.publish(p.shard("short", 0), large())[0] == shard.Appended })
+		w.eventually("publishes succeed again", func() bool { return p.publish(p.shard("short", 0), large())[0] == shard.Appended })
 		b.verifyShard("short", 0)
 	})
 }
 
-// One full disk of three keeps the room that a trim takes, however long the others go on without it.
+// A follower with a full disk keeps enough space to store a trim, however long the quorum continues
+// without it.
 func TestFullFollowerKeepsSpaceForTrim(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
@@ -305,7 +311,8 @@ func TestFullFollowerKeepsSpaceForTrim(t *testing.T) {
 				followers[0].disk.ConsumeSpace(diskBytes)
 			}
 			w.expectPublish(leader, "short", singleRecord(fmt.Sprintf("%-16000v", time.Now())), shard.Appended)
-			if sleep(200 * time.Millisecond); i > 100 && i%50 == 0 { // as retention does, which frees nothing yet
+			// small trims, like those of retention, which free no space yet
+			if sleep(200 * time.Millisecond); i > 100 && i%50 == 0 {
 				w.must(p.shard("short", 0).TrimOffCore(p.ctx, i/50, shard.AnyTime))
 			}
 		}
@@ -315,7 +322,8 @@ func TestFullFollowerKeepsSpaceForTrim(t *testing.T) {
 	})
 }
 
-// A full copy stands in for one that the leader does not reach, although it hears both and sees no need.
+// A follower with a full disk accepts entries when the leader cannot reach the other follower, even
+// though it can reach both itself.
 func TestFullFollowerCompletesQuorum(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
@@ -352,13 +360,14 @@ func TestRollingUpgrade(t *testing.T) {
 		old.Version--
 		if err := w.machines[0].process.node.Admit(old, "key2"); !strings.Contains(fmt.Sprint(err),
 			"would misread the logs") {
-			w.t.Errorf("an older node is told: %v", err)
+			w.t.Errorf("admitting an older node returned: %v", err)
 		}
 		b.stopClientsAndVerify()
 	})
 }
 
-// Of five nodes three are lost: each lane goes on with what a survivor has, or at offsets that were never used.
+// After three of five nodes are lost, each lane continues from a surviving log, or at offsets that
+// were never used.
 func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 	runScenario(t, 5, func(w *world, b *history) {
 		w.create("wide", 5)
@@ -381,7 +390,7 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 		sleep(5 * time.Second)
 		_, _, err := p.node.Recover(p.ctx, lost, false)
 		w.must(err)
-		w.restart(leader)() // and is not listened to
+		w.restart(leader)() // the survivors must reject it
 		w.restart(followers[0])()
 		sleep(10 * time.Second)
 		w.kill(leader)
@@ -396,7 +405,8 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 	})
 }
 
-// The longest log that is left is that of a new copy, which has few of the older records yet.
+// The longest surviving log belongs to a new replica that has not yet backfilled most older
+// records.
 func TestRecoverCombinesRecordsOfSurvivors(t *testing.T) {
 	runScenario(t, 4, func(w *world, b *history) {
 		leader, followers, others := w.roles("short")
@@ -417,7 +427,7 @@ func TestRecoverCombinesRecordsOfSurvivors(t *testing.T) {
 		w.kill(followers[0])
 		publish(300)
 		if sleep(time.Second); fresh.process.node.View().Statuses[fresh.id].Replicas[lane].MissingRecords == 0 {
-			w.t.Fatal("the new copy is whole")
+			w.t.Fatal("the new replica is in sync")
 		}
 		for _, m := range w.machines {
 			w.powerCut(m)
@@ -448,7 +458,8 @@ func TestUnknownKeyIsNeverAdmitted(t *testing.T) {
 	})
 }
 
-// On a busy machine Go now and then preempts a goroutine, which may change a run. So two of some have to be the same.
+// On a busy machine the Go runtime occasionally preempts a goroutine, which can change a run. The
+// test therefore requires only that two of several runs are identical.
 func TestSimulationIsDeterministic(t *testing.T) {
 	if info, _ := debug.ReadBuildInfo(); slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
 		t.Skip("the race detector shuffles goroutines")

@@ -27,14 +27,15 @@ var (
 	seeds     = flag.Uint64("seeds", 5, "how many seeds it runs")
 )
 
-// simulate runs a story in a world of its own, and returns a checksum of all that the nodes have sent, and when. One
-// processor and no collection leave the order of goroutines to the story.
+// simulate runs a scenario in a new simulated world, and returns a checksum of the time and size of
+// every frame sent. It uses one processor and disables garbage collection, so that goroutines run
+// in a reproducible order.
 func simulate(t *testing.T, seed uint64, scenario func(*world, *history)) (trace uint32) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
 	defer debug.SetMemoryLimit(debug.SetMemoryLimit(2 << 30))
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
 	runtime.GC()
-	cryptotest.SetGlobalRandom(t, seed) // raft draws its timeouts there
+	cryptotest.SetGlobalRandom(t, seed) // Raft draws its election timeouts from crypto/rand
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{t: t, seed: seed, rng: rand.New(rand.NewPCG(seed, 0)), startedAt: time.Now(), partitioned: map[[2]*machine]bool{}}
 		w.publishing = make(chan struct{})
@@ -69,14 +70,15 @@ func TestSimulation(t *testing.T) {
 	}
 }
 
-// randomFaults grows a broker that serves into a cluster, has faults strike it, and balances the books.
+// randomFaults grows a standalone broker into a cluster under load, injects random faults, and
+// verifies the history.
 func randomFaults(w *world, b *history) {
 	b.startClients()
 	w.waitUpTo(time.Second)
 	w.bootstrap(w.machines[0])
 	for _, name := range []string{"b", "c", "d", "e"}[:2+w.rng.IntN(3)] {
 		w.join(w.newMachine(name))
-		for w.rng.IntN(2) == 0 { // while the lanes grow from one copy to three
+		for w.rng.IntN(2) == 0 { // while the lanes grow from one replica to three
 			w.waitUpTo(100 * time.Millisecond)
 			w.powerCut(w.pickMachine())()
 		}
@@ -87,7 +89,7 @@ func randomFaults(w *world, b *history) {
 			losses := []func(*history, *machine){
 				w.restoreOldImage, w.corruptSegments, w.emptyDisk, w.clone, w.setClockYearAhead, w.failingDisk, w.drain, w.corruptTail, w.corruptTail,
 			}
-			w.awaitStable() // three copies bear one loss at a time
+			w.awaitStable() // three replicas tolerate one loss of data at a time
 			losses[w.rng.IntN(len(losses))](b, w.pickMachine())
 			w.awaitStable()
 			continue
@@ -126,7 +128,7 @@ func (b *history) stopClientsAndVerify() {
 	b.done.Store(true)
 	var ended atomic.Bool
 	b.w.tasks.Go(func() { b.clients.Wait(); ended.Store(true) })
-	b.w.eventually("every client gets an answer", ended.Load)
+	b.w.eventually("every client gets a response", ended.Load)
 	for shard := range simShards {
 		b.verifyShard("long", shard)
 	}
@@ -135,19 +137,20 @@ func (b *history) stopClientsAndVerify() {
 	b.w.logf("%d records were acknowledged or seen", b.responses)
 }
 
-// waitUpTo lets up to so much time pass. Half of the time it ends while a record is on its way, if one is before.
+// waitUpTo sleeps for a random time up to most. Half of the time it then waits for a publish to be
+// in flight.
 func (w *world) waitUpTo(most time.Duration) {
 	d := time.Duration(w.rng.Int64N(int64(most)))
 	if sleep(d); w.rng.IntN(2) == 0 {
 		select {
 		case <-w.publishing:
-			sleep(w.jitter("story", 2*time.Millisecond))
+			sleep(w.jitter("scenario", 2*time.Millisecond))
 		case <-time.After(most - d):
 		}
 	}
 }
 
-// pickMachine returns a machine, mostly the one that leads a lane with clients.
+// pickMachine returns a random machine, with a bias towards the leader of a busy lane.
 func (w *world) pickMachine() *machine {
 	for _, p := range w.running() {
 		if p.shard("long", 0).ServedLocally() && w.rng.IntN(2) == 0 {
@@ -157,7 +160,7 @@ func (w *world) pickMachine() *machine {
 	return w.machines[w.rng.IntN(len(w.machines))]
 }
 
-// Faults that lose nothing. Each returns what mends it.
+// The following faults lose no data. Each returns a function that undoes it.
 
 func (w *world) restart(m *machine) func() {
 	return func() {
@@ -182,7 +185,7 @@ func (w *world) powerCut(m *machine) func() {
 
 func (w *world) plannedStop(m *machine) func() {
 	if p := m.process; p != nil {
-		w.logf("%s hands over", m.name)
+		w.logf("%s transfers leadership", m.name)
 		ctx, cancel := context.WithTimeout(p.ctx, 3*time.Second+1)
 		defer cancel()
 		p.node.TransferLeadership(ctx)
@@ -199,12 +202,12 @@ func (w *world) partition(condition func(from, to *machine) bool) func() {
 		}
 	})
 	return func() {
-		w.logf("the network is whole")
+		w.logf("the partition ends")
 		w.locked(func() { clear(w.partitioned) })
 	}
 }
 
-// isolate cuts a machine off that lives: both ways, or one.
+// isolate partitions a running machine from the others, in one or both directions.
 func (w *world) isolate(m *machine) func() {
 	ways := 1 + w.rng.IntN(3)
 	w.logf("%s is cut off, ways %02b", m.name, ways)
@@ -253,7 +256,7 @@ func (w *world) move(m *machine) func() {
 	return func() {}
 }
 
-// changeAllAddrs cuts the power of all machines, which come back with other addresses.
+// changeAllAddrs cuts the power of all machines, which restart with new addresses.
 func (w *world) changeAllAddrs(*machine) func() {
 	for _, m := range w.machines {
 		w.powerCut(m)
@@ -266,9 +269,10 @@ func (w *world) changeAllAddrs(*machine) func() {
 	}
 }
 
-// Losses, and what takes its time.
+// The following faults lose data or take long to recover from.
 
-// restoreOldImage puts a disk back to what it was some seconds ago. With --rejoin anything may happen besides.
+// restoreOldImage reverts a disk to its state of a few seconds earlier. With --rejoin it also cuts
+// the power of a random machine.
 func (w *world) restoreOldImage(_ *history, m *machine) {
 	var journal [][]byte
 	w.locked(func() { journal = m.journal })
@@ -276,7 +280,7 @@ func (w *world) restoreOldImage(_ *history, m *machine) {
 	w.waitUpTo(5 * time.Second)
 	w.kill(m)
 	rejoin := w.rng.IntN(2) == 0
-	if !rejoin { // then only a leader that lives can tell
+	if !rejoin { // without --rejoin, only a surviving leader can detect the loss
 		sleep(5 * time.Second)
 	}
 	w.logf("%s is put back from an image, rejoin %v", m.name, rejoin)
@@ -287,13 +291,15 @@ func (w *world) restoreOldImage(_ *history, m *machine) {
 	sleep(4 * time.Second)
 }
 
-// corruptSegments flips bits in the groups of a machine, and has them found by a start or by reads.
+// corruptSegments flips bits in a machine's commit groups, and lets a restart or a read detect
+// them.
 func (w *world) corruptSegments(_ *history, m *machine) {
-	w.logf("the disk of %s rots", m.name)
+	w.logf("the disk of %s is corrupted", m.name)
 	lane := cluster.LaneDir("lanes", m.process.shard("long", 0).Lane()) + "/"
 	for _, name := range m.disk.Names() {
 		if strings.HasPrefix(name, lane) && strings.HasSuffix(name, ".seg") && w.rng.IntN(2) == 0 && w.corrupted == nil {
-			defer func() { w.corrupted = m }() // some of it is never read, and stays
+			// corruption that is never read stays unrepaired
+			defer func() { w.corrupted = m }()
 			m.disk.FlipBit(name, 4096*(2+w.rng.Int64N(14))+w.rng.Int64N(300), 3)
 		}
 	}
@@ -304,7 +310,7 @@ func (w *world) corruptSegments(_ *history, m *machine) {
 	}
 	sleep(4 * time.Second)
 	m.process.contents(m.process.shard("long", 0))
-	w.kill(m) // what a start would find is found before the next loss
+	w.kill(m) // a restart detects the remaining corruption before the next fault
 	sleep(5 * time.Second)
 	w.boot(m)
 	sleep(4 * time.Second)
@@ -317,7 +323,7 @@ func (w *world) emptyDisk(_ *history, m *machine) {
 	w.join(m)
 }
 
-// clone starts a second process from the disk of one that runs.
+// clone starts a second process from a disk image of a running machine.
 func (w *world) clone(_ *history, m *machine) {
 	w.logf("%s is cloned", m.name)
 	twin := w.newMachine(m.name + "'")
@@ -350,7 +356,7 @@ func (w *world) failingDisk(_ *history, m *machine) {
 	m.syncFails.Store(false)
 }
 
-// drain empties a node, and takes it back or out.
+// drain removes a node, or drains and undrains it.
 func (w *world) drain(_ *history, m *machine) {
 	if len(w.machines) > 3 && slices.Index(w.machines, m) > 2 {
 		w.command(func(v *placement.View) (*placement.Step, error) { return v.Remove(m.name) })
@@ -367,7 +373,7 @@ func (w *world) drain(_ *history, m *machine) {
 	w.command(func(v *placement.View) (*placement.Step, error) { return v.Undrain(m.name) })
 }
 
-// command is an operator who tries until it is done.
+// command retries an operator command until it succeeds.
 func (w *world) command(c cluster.Command) {
 	w.eventually("a command is taken", func() bool {
 		p := w.running()[0]

@@ -150,7 +150,7 @@ func (w *world) laneRoles(lane uint64) (leader, second, third *machine) {
 	return w.machines[i], w.machines[(i+1)%3], w.machines[(i+2)%3]
 }
 
-// publishAcknowledged publishes n records to the stream "long" and adds them to the books.
+// publishAcknowledged publishes n records to the stream "long" and adds them to the history.
 func (w *world) publishAcknowledged(b *history, via *machine, n int) {
 	for i := range n {
 		payload := fmt.Sprint("record ", i, " at ", time.Since(w.startedAt))
@@ -296,7 +296,7 @@ func TestClusterRecoversFromPowerCutWithThreeTornTails(t *testing.T) {
 		lane := w.machines[0].process.shard("long", 0).Lane()
 		leader, _, _ := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 3)
-		for i := range 3 { // not in the books, so they stand for writes in flight
+		for i := range 3 { // not in the history, so they stand for writes in flight
 			w.expectPublish(leader, "long", singleRecord(fmt.Sprint("in flight ", i)), shard.Appended)
 		}
 		sleep(10 * time.Millisecond)
@@ -315,7 +315,7 @@ func TestClusterRecoversFromPowerCutWithThreeTornTails(t *testing.T) {
 	})
 }
 
-// A replica that was given up never responds, so an uncertain replica must not wait for it.
+// A replica that is marked as lost never responds, so an uncertain replica must not wait for it.
 func TestUncertainReplicaDoesNotWaitForLostReplica(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
 		lane := w.machines[0].process.shard("long", 0).Lane()

@@ -26,31 +26,32 @@ import (
 	"felix/wal/faultfs"
 )
 
-// This file is the machines, disks and network of a simulation. Everything above them is the broker's own code. Time is
-// that of a synctest bubble, and whatever takes some takes as long as the seed says, to the nanosecond.
+// This file simulates machines, disks and the network. Everything above them is production code.
+// Time is that of a synctest bubble, and every delay is derived from the seed.
 
 const diskBytes = 64 << 20
 
 type world struct {
 	t         *testing.T
 	seed      uint64
-	rng       *rand.Rand // of the story
+	rng       *rand.Rand // used only by the scenario
 	startedAt time.Time
 	tasks     sync.WaitGroup
 
-	publishing chan struct{} // a client is about to, if the story waits for that
+	publishing chan struct{} // signals a waiting scenario that a client is about to publish
 	corrupted  *machine
 
 	mu          sync.Mutex
 	machines    []*machine
-	partitioned map[[2]*machine]bool // nothing goes from the first to the second
-	flaky       bool                 // messages of consensus are dropped, delayed, repeated and reordered
+	partitioned map[[2]*machine]bool // drops frames from the first machine to the second
+	flaky       bool                 // Raft messages are dropped, delayed, duplicated and reordered
 	addrs       int
 	log         strings.Builder
-	trace       uint32 // of all that was sent, with its time
+	trace       uint32 // checksum of the time and size of every frame
 }
 
-// A machine outlives its processes. The story changes it, under world.mu where processes look.
+// A machine is a host with a disk that outlives its processes. The scenario holds world.mu to
+// change fields that processes read.
 type machine struct {
 	name, zone, addr  string
 	id                cluster.NodeID
@@ -61,17 +62,17 @@ type machine struct {
 	rejoin            bool
 	repairBytesPerSec atomic.Int64
 
-	skew      atomic.Int64 // of its wall clock
-	drift     int64        // of the same, in parts per thousand
-	syncDelay atomic.Int64 // of each sync
-	syncFails atomic.Bool  // syncs do
+	skew      atomic.Int64 // offset of the wall clock, in nanoseconds
+	drift     int64        // drift of the wall clock, in parts per thousand
+	syncDelay atomic.Int64 // added to each sync, in nanoseconds
+	syncFails atomic.Bool  // syncs fail with EIO
 }
 
 type process struct {
 	w       *world
 	m       *machine
 	key     string
-	ctx     context.Context // ends with it
+	ctx     context.Context // done when the process stops
 	end     context.CancelFunc
 	group   *core.Group
 	hosts   []*shard.Host
@@ -83,9 +84,9 @@ type process struct {
 	links map[cluster.NodeID]*link // guarded by world.mu
 }
 
-// A link is the connections from one process to a node.
+// A link holds the connections from one process to a node.
 type link struct {
-	to     *process // nil while there is none
+	to     *process // nil while disconnected
 	queues [replicate.NumChannels]chan packet
 }
 
@@ -96,7 +97,8 @@ type packet struct {
 
 func sleep(d time.Duration) { <-time.After(d) }
 
-// jitter returns a number below n that depends on the seed, the time and a subject, and not on who asked before.
+// jitter returns a duration below n that depends only on the seed, the time and subject, and not on
+// earlier calls.
 func (w *world) jitter(subject string, n time.Duration) time.Duration {
 	source := rand.NewPCG(w.seed<<32|uint64(crc32.ChecksumIEEE([]byte(subject))), uint64(time.Since(w.startedAt)))
 	return time.Duration(source.Uint64() % uint64(n))
@@ -142,7 +144,8 @@ func (p *process) Append(_ uint64, entry []byte) error {
 	return nil
 }
 
-// boot starts a broker as package felix does. Without a journal it is alone, with a lane for each core.
+// boot starts a broker as package broker does. Without a layout in its journal it is standalone,
+// with one lane per core.
 func (w *world) boot(m *machine) *process {
 	p := &process{
 		w: w, m: m, key: fmt.Sprint("key", m.id), links: map[cluster.NodeID]*link{}, started: make(chan struct{}),
@@ -206,7 +209,7 @@ func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Opti
 	}
 }
 
-// startNode makes the process a node, with something to do before it takes part.
+// startNode creates the process's cluster node, calls first, and then starts the node.
 func (p *process) startNode(first func()) {
 	w, m, start := p.w, p.m, time.Now()
 	var seeds []string
@@ -238,7 +241,7 @@ func (p *process) startNode(first func()) {
 	})
 }
 
-// bootstrap makes the first machine a cluster.
+// bootstrap turns a standalone machine into a cluster of one node.
 func (w *world) bootstrap(m *machine) {
 	p := m.process
 	m.id, p.key = 1, "key1"
@@ -249,7 +252,7 @@ func (m *machine) layoutNode() placement.Node {
 	return placement.Node{Name: m.name, KeyFingerprint: fmt.Sprint("key", m.id), Addr: m.addr, Zone: m.zone, Cores: m.cores}
 }
 
-// join lets a machine with an empty disk in.
+// join admits a machine with an empty disk to the cluster and boots it.
 func (w *world) join(m *machine) {
 	m.id = 0
 	w.eventually(m.name+" is admitted", func() bool {
@@ -265,7 +268,7 @@ func (w *world) join(m *machine) {
 	w.boot(m)
 }
 
-// randomProcess returns a process that runs, nil when there is none.
+// randomProcess returns a random running process, or nil if there is none.
 func (w *world) randomProcess(rng *rand.Rand) *process {
 	if all := w.running(); len(all) > 0 {
 		return all[rng.IntN(len(all))]
@@ -284,7 +287,8 @@ func (w *world) running() (all []*process) {
 	return all
 }
 
-// stop ends the process of a machine: killed, which the others notice, or with the power, which they do not.
+// stop ends the process of a machine. The peers notice a killed process at once, but a power cut
+// only by timeout.
 func (w *world) stop(m *machine, power bool) {
 	p := m.process
 	if p == nil {
@@ -302,7 +306,7 @@ func (w *world) stop(m *machine, power bool) {
 			}
 		}
 	}
-	w.tasks.Go(func() { // nobody sees what it still does
+	w.tasks.Go(func() { // the cleanup is invisible to the other machines
 		if p.node != nil {
 			<-p.started
 			p.readers.Wait()
@@ -356,7 +360,7 @@ func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]b
 	}
 }
 
-// dial keeps the connections to a node for as long as the process lives.
+// dial keeps reconnecting to a node until the process stops.
 func (p *process) dial(to cluster.NodeID, k *link) {
 	w, way := p.w, fmt.Sprint(p.m.name, to)
 	for wait := time.Millisecond; p.ctx.Err() == nil; wait = min(2*wait, 500*time.Millisecond) {
@@ -378,7 +382,7 @@ func (p *process) dial(to cluster.NodeID, k *link) {
 	}
 }
 
-// connect carries frames until one of them is lost, as TCP does: then the connections end, after a while.
+// connect delivers frames until one is lost. As with TCP, the connections then fail after a delay.
 func (p *process) connect(k *link, peer *process) {
 	w, broken := p.w, make(chan time.Duration, replicate.NumChannels+1)
 	var over atomic.Bool
@@ -432,7 +436,7 @@ func (w *world) must(err error) {
 	}
 }
 
-// eventually waits for three minutes at most.
+// eventually polls condition, and fails the test after three simulated minutes.
 func (w *world) eventually(description string, condition func() bool) {
 	w.t.Helper()
 	for start := time.Now(); !condition(); sleep(50*time.Millisecond + time.Since(start)/10 + w.jitter(description, time.Millisecond)) {
@@ -441,15 +445,15 @@ func (w *world) eventually(description string, condition func() bool) {
 				w.logf("%s: %+v", p.m.name, p.node.Report())
 				w.logf("%s: %+v", p.m.name, p.node.View().Statuses[p.m.id])
 			}
-			w.t.Fatalf("in three minutes it has not happened that %s", description)
+			w.t.Fatalf("timed out waiting until %s", description)
 		}
 	}
 }
 
-// awaitStable waits until every node says that all is well.
+// awaitStable waits until every running node reports a stable cluster.
 func (w *world) awaitStable() {
 	w.t.Helper()
-	w.eventually("placement comes to rest", func() bool {
+	w.eventually("the cluster is stable", func() bool {
 		return !slices.ContainsFunc(w.running(), func(p *process) bool { return !p.node.Report().Stable })
 	})
 }
