@@ -88,7 +88,7 @@
 //     marshalled. Proposing a reference instead would defeat Raft's flow control, and the payload
 //     could be released before its entry.
 //   - A leader acknowledges an entry only when it is also on the leader's own disk, so that every
-//     acknowledged record can be read there. The leader's write starts first, so this rarely adds
-//     latency. A leader whose disk lags transfers leadership; see Status.SlowDisk.
+//     acknowledged record can be read there. The leader's write starts before the followers' writes.
+//     A leader whose disk lags transfers leadership; see Status.SlowDisk.
 //   - No message is sent just for a new commit index. The next entry or heartbeat carries it.
 package replicate

@@ -12,15 +12,13 @@ import (
 	"felix/wal/record"
 )
 
-// A Copy is tested with all that is around it, by the simulation of broker/internal/cluster.
-
 func encode(m *Message) []byte {
 	head, parts := m.Append(nil, nil)
 	return append(head, slices.Concat(parts...)...)
 }
 
-// appendOf returns a message with one group of a real lane.
-func appendOf(t testing.TB) *Message {
+// newAppendMessage returns an append that holds one commit group from a real lane.
+func newAppendMessage(t testing.TB) *Message {
 	dir, opts := t.TempDir(), wal.Options{Now: time.Now, SegmentBytes: 1 << 20}
 	if err := wal.Prepare(dir, opts, &wal.Write{ReplicaID: 1}); err != nil {
 		t.Fatal(err)
@@ -40,26 +38,26 @@ func appendOf(t testing.TB) *Message {
 	return m
 }
 
-func TestChangedGroupIsRefused(t *testing.T) {
-	m := appendOf(t)
+func TestParseMessageRejectsCorruptEntry(t *testing.T) {
+	m := newAppendMessage(t)
 	parses := func() bool { return ParseMessage(encode(m), new(Message)) == nil }
 	if !parses() {
-		t.Fatal("the message is refused as it is")
+		t.Fatal("the intact message is rejected")
 	}
 	e := &m.Entries[0]
 	for i := range e.Data {
 		if e.Data[i] ^= 1; parses() {
-			t.Errorf("byte %d of %d may change", i, len(e.Data))
+			t.Errorf("corruption of byte %d of %d is not detected", i, len(e.Data))
 		}
 		e.Data[i] ^= 1
 	}
 	if e.Data = nil; parses() {
-		t.Error("an empty group may stand for it")
+		t.Error("an entry without its data is accepted")
 	}
 }
 
 func FuzzParseMessage(f *testing.F) {
-	f.Add(encode(appendOf(f)))
+	f.Add(encode(newAppendMessage(f)))
 	s := wal.Snapshot{Members: Members{Voters: []uint64{1, 2, 3}}.Encode(), Shards: []wal.SnapshotShard{{ID: 1, End: 9}}}
 	f.Add(encode(&Message{Message: raftpb.Message{
 		Type: raftpb.MsgSnap, Term: 1, Snapshot: &raftpb.Snapshot{Data: s.Append(nil)},
@@ -70,7 +68,57 @@ func FuzzParseMessage(f *testing.F) {
 			return
 		}
 		if err := ParseMessage(encode(&m), &again); err != nil || !bytes.Equal(encode(&m), encode(&again)) {
-			t.Errorf("%+v comes back as %+v, %v", m, again, err)
+			t.Errorf("%+v decodes as %+v, %v", m, again, err)
 		}
 	})
+}
+
+func TestMessageFormat(t *testing.T) {
+	members := Members{Revision: 7, Voters: []uint64{1, 2, 4}, Outgoing: []uint64{1, 2, 3}, Learners: []uint64{5}}
+	decoded, err := ParseMembers(checkGolden(t, "members.bin", members.Encode()))
+	if err != nil || !decoded.Equal(members) {
+		t.Errorf("members.bin decodes to %+v, %v", decoded, err)
+	}
+
+	entry := wal.Entry{Index: 8, Term: 3, IsConfChange: true, Data: members.Encode()}
+	for name, m := range map[string]*Message{
+		"append.bin": {sum: 5, lastSum: entry.ID(5).Sum, Message: raftpb.Message{
+			Type: raftpb.MsgApp, To: 2, From: 1, Term: 3, LogTerm: 2, Index: 7, Commit: 6,
+			Entries: []raftpb.Entry{toRaftEntry(entry)},
+		}},
+		"heartbeat.bin": {sum: 5, hasCommitSum: true, Message: raftpb.Message{
+			Type: raftpb.MsgHeartbeat, To: 2, From: 1, Term: 3, Commit: 6, Reject: true,
+		}},
+		"append_rejected.bin": {Message: raftpb.Message{
+			Type: raftpb.MsgAppResp, To: 1, From: 2, Term: 3, Index: 7, Reject: true, RejectHint: 4,
+		}},
+		"tail_request.bin":  {Message: raftpb.Message{Type: msgTailRequest, Term: 1, Context: []byte("12345678")}},
+		"tail_response.bin": {Message: raftpb.Message{Type: msgTailResponse, Term: 1, LogTerm: 1, Index: 9}},
+	} {
+		golden := checkGolden(t, name, encode(m))
+		var parsed Message
+		if err := ParseMessage(golden, &parsed); err != nil || !bytes.Equal(encode(&parsed), golden) {
+			t.Errorf("%s decodes to %+v, %v", name, parsed, err)
+		}
+	}
+}
+
+func TestParseMessageRejectsMalformedInput(t *testing.T) {
+	valid := encode(newAppendMessage(t))
+	inputs := map[string][]byte{
+		"trailing byte": append(slices.Clone(valid), 0),
+		"term 0":        encode(&Message{Message: raftpb.Message{Type: raftpb.MsgHeartbeat}}),
+		"local type":    encode(&Message{Message: raftpb.Message{Type: raftpb.MsgHup, Term: 1}}),
+		"no snapshot":   encode(&Message{Message: raftpb.Message{Type: raftpb.MsgSnap, Term: 1}}),
+	}
+	for name, b := range inputs {
+		if ParseMessage(b, new(Message)) == nil {
+			t.Errorf("%s: accepted", name)
+		}
+	}
+	for n := range valid {
+		if ParseMessage(valid[:n], new(Message)) == nil {
+			t.Errorf("the first %d of %d bytes are accepted", n, len(valid))
+		}
+	}
 }

@@ -1,0 +1,81 @@
+package cluster
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"reflect"
+	"slices"
+	"testing"
+	"time"
+
+	"felix/replicate/placement"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+func TestHeartbeatFormat(t *testing.T) {
+	now := time.UnixMicro(1_700_000_000_000_000)
+	status := &placement.NodeStatus{Revision: 9, Version: 4, Addr: "b:5100", NoLeadReason: ReasonStopping}
+	frame := encodeHeartbeat(now, mustEncodeJSON(status), []byte("gossip"), map[NodeID]string{3: "c:5100"})
+	checkGolden(t, "no_lead_reasons.json", mustEncodeJSON([]string{ReasonStopping, reasonIsolated, reasonSlowDisk}))
+
+	n := New(Config{
+		Now:     func() time.Time { return now.Add(-time.Second) },
+		Elapsed: func() time.Duration { return 1 },
+	})
+	f := record.NewFields(checkGolden(t, "heartbeat.bin", frame))
+	f.Number() // the frame kind
+	if err := n.onHeartbeat(2, &f); err != nil {
+		t.Fatal(err)
+	}
+	p := n.peers[2]
+	if !reflect.DeepEqual(p.status, status) || string(p.gossip) != "gossip" || p.clockOffset != time.Second ||
+		!p.stopped || n.peers[3].addr != "c:5100" {
+		t.Errorf("the heartbeat decodes to %+v", p)
+	}
+}
+
+// Package shard pins the content of rpcRequest.Shard.
+func TestRPCFormat(t *testing.T) {
+	request := rpcRequest{
+		Fetch:          &fetchRequest{1, []wal.MissingRange{{Shard: 2, From: 3, To: 4, Slot: 5}}, true},
+		SnapshotOfLane: new(uint64(6)),
+		CatalogAfter:   new(uint64(7)),
+		Recover:        &[]string{"b"},
+		SalvageCatalog: true,
+		Query:          json.RawMessage(`"query"`),
+	}
+	head := record.AppendNumbers(nil, frameRPCRequest, 9)
+	golden := checkGolden(t, "rpc_request.bin", slices.Concat(head, mustEncodeJSON(request)))
+	var decoded rpcRequest
+	if err := json.Unmarshal(golden[len(head):], &decoded); err != nil || !reflect.DeepEqual(decoded, request) {
+		t.Errorf("the request decodes to %+v, %v", decoded, err)
+	}
+
+	head = record.AppendNumbers(nil, frameRPCResponse, 9)
+	body := slices.Concat(encodeRPCResponse([2]uint64{1, 2}, []byte("payload"), nil)...)
+	golden = checkGolden(t, "rpc_response.bin", slices.Concat(head, body))
+	var result [2]uint64
+	payload, err := parseRPCResponse(golden[len(head):], &result)
+	if err != nil || result != [2]uint64{1, 2} || !bytes.Equal(payload, []byte("payload")) {
+		t.Errorf("the response decodes to %v, %q, %v", result, payload, err)
+	}
+
+	body = slices.Concat(encodeRPCResponse(nil, nil, errors.New("failure"))...)
+	golden = checkGolden(t, "rpc_error.bin", slices.Concat(head, body))
+	if _, err := parseRPCResponse(golden[len(head):], nil); err == nil || err.Error() != "failure" {
+		t.Errorf("the error decodes to %v", err)
+	}
+}
+
+func TestCheckVersion(t *testing.T) {
+	for _, test := range []struct {
+		cluster, binary int
+		ok              bool
+	}{{4, 4, true}, {4, 5, true}, {4, 6, false}, {5, 4, false}, {4, 3, false}, {3, 4, false}} {
+		if err := CheckVersion(&placement.Layout{Version: test.cluster}, test.binary); (err == nil) != test.ok {
+			t.Errorf("%+v: %v", test, err)
+		}
+	}
+}

@@ -1,0 +1,246 @@
+package placement
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/replicate"
+	"felix/wal"
+)
+
+// A model is a cluster whose reachable replicas reach the desired state instantly. Its nodes are
+// named a, b, c and so on, and have one core each.
+type model struct {
+	t        *testing.T
+	layout   *Layout
+	revision uint64
+	down     map[NodeID]time.Duration
+}
+
+// newModel returns a converged cluster with one node in each of the given zones.
+func newModel(t *testing.T, zones string) *model {
+	m := &model{t: t, revision: 2, down: map[NodeID]time.Duration{}}
+	for i, zone := range zones {
+		name := string(rune('a' + i))
+		n := Node{Name: name, KeyFingerprint: "key " + name, Zone: string(zone), Cores: 1}
+		if i == 0 {
+			m.apply(Bootstrap("cluster", 1, 4, n, []Lane{{ID: 0}}), nil)
+		} else {
+			m.apply(m.view().Admit(n))
+		}
+		m.converge()
+	}
+	return m
+}
+
+func (m *model) view() *View {
+	v := &View{Layout: m.layout, Revision: m.revision, Statuses: map[NodeID]*NodeStatus{}, Unreachable: m.down}
+	for _, n := range m.layout.CurrentNodes() {
+		if m.down[n.ID] == 0 {
+			v.Statuses[n.ID] = &NodeStatus{Version: 4, Zone: n.Zone, Replicas: map[uint64]ReplicaStatus{}}
+		}
+	}
+	for _, lane := range m.layout.Lanes {
+		hasLeader := false
+		for _, r := range lane.Replicas {
+			if status := v.Statuses[r.Node()]; status != nil {
+				var s ReplicaStatus
+				s.ID, s.Term, s.Members = r.ID, lane.MinTerm+1, lane.Members()
+				s.Last = wal.EntryID{Index: 1}
+				s.Initialized, s.InSync = true, true
+				s.Serving = r.Role == Voter && !hasLeader
+				hasLeader = hasLeader || s.Serving
+				status.Replicas[lane.ID] = s
+			}
+		}
+	}
+	return v
+}
+
+func (m *model) apply(step *Step, err error) {
+	m.t.Helper()
+	if err != nil || step == nil {
+		m.t.Fatalf("the command returned %v, %v", step, err)
+	}
+	m.layout = m.layout.Apply(step)
+	m.revision++
+	for _, lane := range m.layout.Lanes {
+		if n := len(lane.Members().Voters); n != 1 && n != ReplicationFactor {
+			m.t.Fatalf("after %q, %s has %d voters", step.Reason, lane.Name(), n)
+		}
+	}
+}
+
+func (m *model) converge() {
+	m.t.Helper()
+	for range 1000 {
+		step := Next(m.view())
+		if step == nil {
+			return
+		}
+		m.apply(step, nil)
+	}
+	m.t.Fatal("placement does not converge")
+}
+
+func TestNextBalancesCluster(t *testing.T) {
+	for _, test := range []struct {
+		zones                          string
+		lanes, voters, replicas, spans int
+	}{
+		{"x", 1, 1, 1, 1},
+		{"xy", 1, 1, 2, 2},
+		{"xyz", 3, 3, 3, 3},
+		{"xxxx", 4, 3, 3, 1},
+		{"xxxyz", 5, 3, 3, 3},
+	} {
+		t.Run(test.zones, func(t *testing.T) {
+			l := newModel(t, test.zones).layout
+			if len(l.DataLanes()) != test.lanes {
+				t.Errorf("%d data lanes, want %d", len(l.DataLanes()), test.lanes)
+			}
+			for _, lane := range l.Lanes {
+				if len(lane.Members().Voters) != test.voters || len(lane.Replicas) != test.replicas ||
+					len(l.Zones(&lane, 0, 0)) != test.spans || !lane.Ready || lane.IsMoving() {
+					t.Errorf("%s is %+v", lane.Name(), lane)
+				}
+			}
+			if test.zones != "xyz" {
+				return
+			}
+			shardsByLeader := map[NodeID]int{}
+			for _, id := range l.AssignShards(6, nil) {
+				shardsByLeader[l.Lane(id).Leader]++
+			}
+			if fmt.Sprint(shardsByLeader) != "map[1:2 2:2 3:2]" {
+				t.Errorf("shards by leader: %v", shardsByLeader)
+			}
+		})
+	}
+}
+
+func TestNextMovesReplicasOffNode(t *testing.T) {
+	const tooLong = ReplaceAfter + time.Second
+	for _, test := range []struct {
+		name  string
+		setup func(*model)
+		moved bool
+	}{
+		{"down briefly", func(m *model) { m.down[1] = ReplaceAfter }, false},
+		{"down too long", func(m *model) { m.down[1] = tooLong }, true},
+		{"another node is down", func(m *model) { m.down[1], m.down[2] = tooLong, time.Second }, false},
+		{"paused", func(m *model) { m.apply(m.view().SetPaused(true)); m.down[1] = tooLong }, false},
+		{"drained", func(m *model) { m.apply(m.view().Drain("a")) }, true},
+		{"removed", func(m *model) { m.apply(m.view().Remove("a")) }, true},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			m := newModel(t, "xxxxx")
+			before := m.view().replicaCount(1)
+			test.setup(m)
+			m.converge()
+			if after := m.view().replicaCount(1); test.moved && after != 0 || !test.moved && after != before {
+				t.Errorf("the node had %d replicas and has %d", before, after)
+			}
+		})
+	}
+}
+
+func TestUnsafeCommandsAreRejected(t *testing.T) {
+	for _, test := range []struct {
+		zones   string
+		down    []NodeID
+		command func(*View) (*Step, error)
+		want    error
+		text    string
+	}{
+		{"xx", nil, func(v *View) (*Step, error) { return v.Drain("a") }, ErrRejected, "last 2 active"},
+		{"xx", nil, func(v *View) (*Step, error) { return v.Drain("q") }, ErrNotFound, "a, b"},
+		{"x", nil, func(v *View) (*Step, error) { return v.Remove("a") }, ErrRejected, "last replica"},
+		{"xxx", []NodeID{2}, func(v *View) (*Step, error) { return v.Remove("a") }, ErrRejected, "b is unreachable"},
+		{"xxx", []NodeID{2, 3}, func(v *View) (*Step, error) { return v.Remove("b") }, ErrRetryLater, "no quorum"},
+		{"xx", nil, func(v *View) (*Step, error) { return v.Admit(Node{Name: "b"}) }, ErrRetryLater, "running"},
+		{"xxx", nil, func(v *View) (*Step, error) { return v.Move(99, "a") }, ErrNotFound, "99"},
+		{"xxx", []NodeID{2}, func(v *View) (*Step, error) { return v.Move(0, "b") }, ErrRejected, "unreachable"},
+		{"xxx", nil, func(v *View) (*Step, error) { return v.CancelMove(0) }, ErrRejected, "not moving"},
+		{"xxx", nil, func(v *View) (*Step, error) { return v.Recover([]string{"b"}, 1) }, ErrRejected, "not lost"},
+		{"xxx", []NodeID{2, 3}, func(v *View) (*Step, error) { return v.Recover([]string{"b"}, 1) }, ErrRejected, "c is also"},
+		{"xxx", []NodeID{2}, func(v *View) (*Step, error) { return v.Recover([]string{"b"}, 1) }, ErrRejected, "has a quorum"},
+	} {
+		m := newModel(t, test.zones)
+		for _, id := range test.down {
+			m.down[id] = time.Minute
+		}
+		step, err := test.command(m.view())
+		if step != nil || !errors.Is(err, test.want) || !strings.Contains(err.Error(), test.text) {
+			t.Errorf("got %v, %v; want an error with %q", step, err, test.text)
+		}
+	}
+}
+
+func TestMoveToUnreachableNodeIsCancelled(t *testing.T) {
+	for _, fails := range []bool{false, true} {
+		m := newModel(t, "xxxx")
+		hasNoReplica := func(n Node) bool { return m.layout.Lane(0).ReplicaOn(n.ID) == nil }
+		target := m.layout.Nodes[slices.IndexFunc(m.layout.Nodes, hasNoReplica)]
+		m.apply(m.view().Move(0, target.Name))
+		m.apply(Next(m.view()), nil) // adds the learner
+		if fails {
+			m.down[target.ID] = cancelMoveAfter + time.Second
+		}
+		m.converge()
+		lane := m.layout.Lane(0)
+		if hasNoReplica(target) != fails || lane.Pinned == fails || (lane.Leader == target.ID) == fails {
+			t.Errorf("target fails: %v; the lane is %+v", fails, lane)
+		}
+	}
+}
+
+func TestRecoverMakesSurvivorTheOnlyVoter(t *testing.T) {
+	m := newModel(t, "xxx")
+	m.down[2], m.down[3] = time.Minute, time.Minute
+	m.apply(m.view().Recover([]string{"b", "c"}, 1))
+	for _, lane := range m.layout.Lanes {
+		if !lane.Members().IsSoleVoter(lane.ReplicaOn(1).ID) || lane.MinTerm < bootstrapTermGap ||
+			lane.BootstrapEmpty != (lane.ID == replicate.CatalogLane) {
+			t.Errorf("%s is %+v", lane.Name(), lane)
+		}
+	}
+	if m.layout.Node(2).KeyFingerprint != "" {
+		t.Error("a lost node can still authenticate")
+	}
+}
+
+func TestFormats(t *testing.T) {
+	step := Step{Reason: "reason", Layout: Layout{
+		ID: "cluster", Paused: new(true), Version: 4, Secrets: []byte("sealed"), AuditedRevision: 9,
+		Lanes: []Lane{{
+			ID: 1, Ordinal: 2, HashSeed: 3, Leader: 1, Pinned: true, Ready: true, Revision: 8, AppliedRevision: 7,
+			BootstrapRevision: 6, MinTerm: 5, BootstrapEmpty: true, OffsetGeneration: 4,
+			Replicas: []Replica{{1, Voter, 0}, {2, Learner, 1}, {3, Dropped, 0}},
+		}},
+	}}
+	for i, state := range []NodeState{Joining, Active, Draining, Leaving, Removed} {
+		step.Nodes = append(step.Nodes, Node{NodeID(i + 1), "name", "SHA256:key", "host:5100", "zone", 8, state})
+	}
+	checkGoldenJSON(t, "step.json", step)
+
+	raftStatus := replicate.Status{
+		ID: 1, Term: 2, Last: wal.EntryID{Index: 4, Term: 2, Sum: 5}, Applied: 3,
+		Members:  replicate.Members{Revision: 8, Voters: []uint64{1}, Outgoing: []uint64{3}, Learners: []uint64{2}},
+		SlowDisk: true, Campaigned: true, Uncertain: true, LagEntries: map[uint64]uint64{2: 1},
+	}
+	checkGoldenJSON(t, "node_status.json", NodeStatus{
+		Revision: 9, Version: 4, Addr: "host:5100", Zone: "zone", ClientAddrs: []string{"host:5000"},
+		NoLeadReason: "no lead", NoReplicaReason: "no replica", ClockTrusted: true,
+		Replicas: map[uint64]ReplicaStatus{1: {
+			ReplicaStatus: replicate.ReplicaStatus{
+				Status: raftStatus, Core: 1, Serving: true, Initialized: true, InSync: true,
+			},
+			DiskFull: true, Failure: "failure", Opening: true, Stalled: true, MissingRecords: 6,
+		}},
+	})
+}
