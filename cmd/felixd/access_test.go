@@ -187,19 +187,19 @@ func TestExchangeOnlyNarrows(t *testing.T) {
 		says   string
 	}{
 		{"", nil, 401, "no token"},
-		{forAPI.FelixToken, nil, 401, "only the token of an identity provider"},
-		{s.root, nil, 401, "only the token of an identity provider"},
-		{ann + strings.Repeat("x", 16<<10), nil, 401, "may have 16384"},
+		{forAPI.FelixToken, nil, 401, "only an identity provider's token"},
+		{s.root, nil, 401, "only an identity provider's token"},
+		{ann + strings.Repeat("x", 16<<10), nil, 401, "the limit is 16384"},
 		{s.vouch(object{"iss": "https://other.invalid"}), nil, 401, "is not configured in tenant"},
-		{s.vouch(object{"exp": 10413792000}), nil, 401, "no end within"},
+		{s.vouch(object{"exp": 10413792000}), nil, 401, "does not expire within"},
 		{s.vouch(object{"nbf": time.Now().Add(time.Hour).Unix()}), nil, 401, "not valid yet"},
 		{s.vouch(object{"groups": "guests"}), nil, 403, "id.invalid#guests"},
 		{s.vouch(object{"groups": nil, "_claim_names": object{"groups": "src1"}}), nil, 403, "use app roles"},
-		{ann, object{"requested": []string{"rbac.view"}}, 403, "what was asked for"},
-		{ann, object{"requested": []string{}}, 403, "what was asked for"},
+		{ann, object{"requested": []string{"rbac.view"}}, 403, "the requested permissions"},
+		{ann, object{"requested": []string{}}, 403, "the requested permissions"},
 		{ann, object{"requested": []string{"stream.fly"}}, 400, "invalid action"},
 		{ann, object{"resources": []string{"tenant:*"}}, 400, "invalid object"},
-		{ann, object{"resources": slices.Repeat([]string{orders}, 100)}, 400, "ask for at most"},
+		{ann, object{"resources": slices.Repeat([]string{orders}, 100)}, 400, "request at most"},
 		{ann, object{"audience": "all"}, 400, "invalid audience"},
 	} {
 		if status, text := s.ask(tt.token, "POST", ofDefault+"/token/exchange", tt.body); status != tt.status || !strings.Contains(text, tt.says) {

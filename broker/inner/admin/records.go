@@ -244,10 +244,11 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 	return a, nil
 }
 
-// writeRejection answers with a refusal of the data path, whose message says whether anything was kept.
-func writeRejection(w http.ResponseWriter, refused *service.Error) {
+// writeRejection maps a rejection by the request path to an error response. The message states
+// whether anything was stored.
+func writeRejection(w http.ResponseWriter, rejection *service.Error) {
 	status, code := http.StatusServiceUnavailable, api.CodeUnavailable
-	switch refused.Kind {
+	switch rejection.Kind {
 	case service.KindQuotaExceeded:
 		status, code = http.StatusTooManyRequests, api.CodeQuotaReached
 	case service.KindOverloaded, service.KindQueueFull:
@@ -259,5 +260,5 @@ func writeRejection(w http.ResponseWriter, refused *service.Error) {
 	case service.KindNotFound:
 		status, code = http.StatusNotFound, api.CodeNotFound
 	}
-	writeError(w, status, code, refused.Message)
+	writeError(w, status, code, rejection.Message)
 }

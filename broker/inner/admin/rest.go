@@ -136,10 +136,10 @@ func writeNoContent(w http.ResponseWriter, err error) {
 func writeFailure(w http.ResponseWriter, err error) {
 	var conflict *catalog.ConflictError
 	var limit *catalog.LimitError
-	var refused *service.Error
+	var rejection *service.Error
 	switch {
-	case errors.As(err, &refused):
-		writeRejection(w, refused)
+	case errors.As(err, &rejection):
+		writeRejection(w, rejection)
 	case errors.As(err, &conflict):
 		writeError(w, http.StatusConflict, api.CodeConflict, err.Error())
 	case errors.As(err, &limit):
