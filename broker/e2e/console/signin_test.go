@@ -69,7 +69,7 @@ func TestConsoleSignIn(t *testing.T) {
 
 	// Reject a code from a flow that another browser started, and a code for another tenant.
 	for _, back := range []string{"default?state=theirs", "other?state=mine"} {
-		b.eval("sessionStorage.flow = JSON.stringify({tenant: 'default', issuer: %q, state: 'mine', alone: true})", issuer)
+		b.eval("sessionStorage.flow = JSON.stringify({tenant: 'default', issuer: %q, state: 'mine', onlyIssuer: true})", issuer)
 		b.open(s.url + "/console/return/" + back + "&code=x")
 		b.waitForText("#notice", "not started in this tab")
 	}
