@@ -349,7 +349,7 @@ func TestJoinsThatAreRefused(t *testing.T) {
 	f.wantError(f.join("x", token), "used already, by b", "felix cluster invite")
 	f.wantError(f.join("x", f.writeTempFile("fxj_e30")), "holds no token")
 	f.wantError(f.runCommand((*placement.View).Drain, "b"), "b is one of the last 2", "add or undrain another node")
-	f.wantError(f.runCommand((*placement.View).Drain, "z"), `"z"`, "there are a, b")
+	f.wantError(f.runCommand((*placement.View).Drain, "z"), `"z"`, "the nodes are a, b")
 	f.wantError(f.brokers["b"].catalog.CreateWhole(f.ctx, shard.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "s", Durable: true, ReplicationFactor: 3,
 	}), "replication_factor", "2")
@@ -358,7 +358,7 @@ func TestJoinsThatAreRefused(t *testing.T) {
 		[]byte(`{"Node":{"name":"far","addr":"127.0.0.1:5100","cores":1}}`))
 	f.wantError(errors.New(hidden.(*joinResponse).Rejection), "127.0.0.1:5100", "--listen")
 	f.config("twin").Cluster.Name = "b"
-	f.wantError(f.join("twin", f.invite()), "the node b runs at", "--node-name")
+	f.wantError(f.join("twin", f.invite()), "node b is already running at", "--node-name")
 	f.config("late").Now = func() time.Time { return time.Now().AddDate(11, 0, 0) }
 	f.wantError(f.join("late", f.invite()), "certificate is valid from", "correct the wrong clock")
 	f.must(f.start("used"))
@@ -572,7 +572,7 @@ func TestDamageIsHealed(t *testing.T) {
 		_, body := get(t, f.brokers["c"], "/metrics")
 		return !strings.Contains(body, "felix_cluster_corruptions_total 0")
 	})
-	f.awaitLog("log: damage")
+	f.awaitLog("log: corrupt records")
 }
 
 func TestClocksApart(t *testing.T) {

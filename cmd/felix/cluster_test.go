@@ -36,7 +36,7 @@ func TestClusterCommands(t *testing.T) {
 	const rest = "cluster status --wait 1m"
 	says(0, rest, "3 of 3 brokers up", "all is well")
 	says(0, "cluster lanes", "catalog", "a, b, c")
-	says(0, "cluster drain b", "b drains")
+	says(0, "cluster drain b", "b is draining")
 	says(0, "cluster nodes", "draining")
 	says(exitConflict, "cluster drain c", "one of the last 2")
 	says(exitConflict, "cluster move 0 b", "undrain b")
@@ -45,7 +45,7 @@ func TestClusterCommands(t *testing.T) {
 	says(0, "cluster move 0 a", "")
 	says(0, "cluster move 0 b --dry-run", "orders", "nothing was changed")
 	says(0, "cluster move 0 b", "b becomes the preferred leader")
-	says(0, "cluster resume", "goes on")
+	says(0, "cluster resume", "resumed")
 	says(0, "cluster remove c --dry-run", "one voter")
 	says(0, rest, "3 of 3 brokers up")
 	says(0, "cluster lanes 0", "led by b", "orders")

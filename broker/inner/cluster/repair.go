@@ -96,7 +96,7 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 			if wasCorrupt && !log.HasCorruptionOffCore() {
 				n.corruptionsFound.Add(1)
 				n.lastRepairAt.Store(int64(n.Elapsed()))
-				n.Log.Warn("log: repaired corruption that a read had found",
+				n.Log.Warn("log: corrupt records found by a read were repaired",
 					"lane", lane.ID, "from", v.NodeName(replicate.NodeOf(id)))
 			}
 			budget := time.Duration(len(chunk)) * time.Second / time.Duration(n.RepairBytesPerSec())
