@@ -232,7 +232,7 @@ func TestRightsAreTaken(t *testing.T) {
 						c.mu.Lock()
 						defer c.mu.Unlock()
 						for st := range c.streams {
-							waits = waits || len(st.polls) > 0
+							waits = waits || len(st.groups.polls) > 0
 						}
 					})
 				}
@@ -252,7 +252,7 @@ func TestRightsAreTaken(t *testing.T) {
 			if m, _ := wire.ParseMessage(body); err != nil || codeOf(m) != want && (a.Parse(h.Flags, body) != nil || a.Code != want) {
 				t.Errorf("the next publish: %+v, %v", a, err)
 			}
-			for name, s := range map[string]frameReader{
+			for name, s := range map[string]deadlineReader{
 				"subscription": subscription.s, "watch": watch.s, "consumer": consumer.s, "feed": feed.s, "service": server.s,
 			} {
 				for code := wire.Code(0); code != want; { // the feed gets a marker before

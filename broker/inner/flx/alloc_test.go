@@ -58,7 +58,7 @@ func newIntake(t testing.TB, principal string) *intake {
 		t.Fatal(err)
 	}
 	d.stream.session.Principal = principal
-	d.stream.answers.broken = true // there is no peer: answers are encoded and dropped
+	d.stream.writer.broken = true // there is no peer: answers are encoded and dropped
 	if _, err := streams.Ensure(t.Context(), "default", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
@@ -72,12 +72,12 @@ func (d *intake) pass(frames []byte) {
 		d.t.Fatal(err)
 	}
 	n := copy(c.Buf, frames)
-	if rest, _, err := d.stream.parse(c, c.Buf[:n]); err != nil || len(rest) > 0 {
+	if rest, _, err := d.stream.reader.parseFrames(c, c.Buf[:n]); err != nil || len(rest) > 0 {
 		d.t.Fatal("the frames were not taken: ", err)
 	}
 	c.Release()
-	l, r := d.group.Loop(0), d.stream.run
-	d.stream.run = nil
+	l, r := d.group.Loop(0), d.stream.outbox.run
+	d.stream.outbox.run = nil
 	r.Run(l)
 	d.hosts[0].Poll(l)
 	d.ins[0].dispatcher.Poll(l)

@@ -35,9 +35,9 @@ func (f *fixture) write(st *stream, n int) (waiting bool) {
 	f.t.Helper()
 	result := make(chan bool, 1)
 	err := st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
-		st.answers.encoded = append(st.answers.encoded, make([]byte, n)...)
-		st.write()
-		result <- st.answers.waiting
+		st.writer.encoded = append(st.writer.encoded, make([]byte, n)...)
+		st.writer.flush()
+		result <- st.writer.waiting
 	}))
 	if err != nil {
 		f.t.Fatal(err)

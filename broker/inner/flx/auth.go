@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"io"
 
 	"felix/broker/inner/service"
 	"felix/netio"
@@ -37,22 +38,29 @@ const (
 	pipelineFeatures = wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow
 )
 
+// An authenticator reads a stream's auth message, opens its session and negotiates the protocol
+// features. It runs on the stream's reader goroutine.
+type authenticator struct {
+	stream *stream
+}
+
 // authenticate takes the first frame of a stream. Any other frame than auth ends it.
-func (st *stream) authenticate(h wire.Header, body []byte) error {
+func (a *authenticator) authenticate(h wire.Header, body []byte) error {
+	st := a.stream
 	server := st.conn.server
 	if h.Flags != 0 {
-		return st.authFailed(wire.CodeUnauthenticated,
+		return a.failStream(wire.CodeUnauthenticated,
 			fmt.Sprintf("a stream begins with auth, not with a frame with flags %#04x", uint16(h.Flags)))
 	}
 	m, err := wire.ParseMessage(body)
 	if err != nil {
-		st.sawMalformed(err)
-		st.refuse(wire.CodeInvalidRequest, err.Error())
+		st.reader.reportMalformed(err)
+		st.outbox.reject(wire.CodeInvalidRequest, err.Error())
 		return errEndStream
 	}
 	auth, ok := m.(*wire.Auth)
 	if !ok {
-		return st.authFailed(wire.CodeUnauthenticated,
+		return a.failStream(wire.CodeUnauthenticated,
 			fmt.Sprintf("a stream begins with auth, not with %s", service.Abbreviate(m.MessageType())))
 	}
 	// Read the offer before anything is refused: it says which errors the client can read.
@@ -61,18 +69,18 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 		st.features = auth.ClientFeatures
 	}
 	if rejected := cmp.Or(server.checkIdentity(auth), checkHeartbeat(auth)); rejected != nil {
-		st.refuseFor(rejected)
+		st.outbox.rejectWith(rejected)
 		return errEndStream
 	}
-	if refused := st.identify(auth); refused != nil {
-		st.refuseFor(refused)
+	if refused := a.verifyCredentials(auth); refused != nil {
+		st.outbox.rejectWith(refused)
 		return errEndStream
 	}
 	secret, err := st.conn.transport.Authenticate(netio.Identity{
 		Tenant: st.session.Tenant, Principal: st.session.Principal, Secret: auth.Session, Quota: st.session.Account,
 	}, server.secret)
 	if err != nil {
-		st.refuse(wire.CodeOverloaded, err.Error())
+		st.outbox.reject(wire.CodeOverloaded, err.Error())
 		return errEndStream
 	}
 	st.authenticated.Store(true)
@@ -80,14 +88,14 @@ func (st *stream) authenticate(h wire.Header, body []byte) error {
 		return nil
 	}
 	if !auth.HasClientFlags {
-		return st.reply(&wire.OK{})
+		return st.outbox.reply(&wire.OK{})
 	}
-	answer := st.authOK(auth)
+	answer := a.newAuthOK(auth)
 	answer.Session = secret
-	if err := st.reply(answer); err != nil {
+	if err := st.outbox.reply(answer); err != nil {
 		return err
 	}
-	st.startHeartbeats(auth)
+	a.startHeartbeats(auth)
 	return nil
 }
 
@@ -117,10 +125,11 @@ func (s *Server) checkIdentity(auth *wire.Auth) *refusal {
 // one.
 const maxAuthFailures = 3
 
-// identify opens the stream's session with the credentials in auth, or renews the session if the
+// verifyCredentials opens the stream's session with the credentials in auth, or renews the session if the
 // stream already has one. New credentials may have to queue for verification, so a connection
 // verifies one at a time and occupies only one place in that queue.
-func (st *stream) identify(auth *wire.Auth) *refusal {
+func (a *authenticator) verifyCredentials(auth *wire.Auth) *refusal {
+	st := a.stream
 	c := st.conn
 	c.identifying.Lock()
 	defer c.identifying.Unlock()
@@ -151,7 +160,7 @@ func (st *stream) identify(auth *wire.Auth) *refusal {
 			c.renew()
 		}
 	}
-	return st.authRefused(code, "%v", err)
+	return a.reject(code, "%v", err)
 }
 
 // sessionConn implements service.Conn for a connection.
@@ -163,34 +172,34 @@ type sessionConn struct {
 // OnSessionExpired closes the connection soon, so that the client reconnects with new credentials.
 func (c sessionConn) OnSessionExpired() { c.conn.renew() }
 
-// renew takes another token for the stream, which goes on with it. What was allowed for the one before is judged again.
+// renewSession takes another token for the stream, which goes on with it. What was allowed for the one before is judged again.
 // Nothing is answered: after a bad token the stream goes on as it was, and the log says why.
-func (st *stream) renew(auth *wire.Auth) error {
-	if !st.features.Has(wire.FeatureRenewal) {
-		st.refuse(wire.CodeInvalidRequest, "this stream has authenticated already; open another one for another identity")
+func (a *authenticator) renewSession(auth *wire.Auth) error {
+	if !a.stream.features.Has(wire.FeatureRenewal) {
+		a.stream.outbox.reject(wire.CodeInvalidRequest, "this stream has authenticated already; open another one for another identity")
 		return errEndStream
 	}
-	st.identify(auth)
+	a.verifyCredentials(auth)
 	return nil
 }
 
-// authFailed refuses the stream.
-func (st *stream) authFailed(code wire.Code, why string) error {
-	st.refuseFor(st.authRefused(code, "%s", why))
+// failStream refuses the stream.
+func (a *authenticator) failStream(code wire.Code, why string) error {
+	a.stream.outbox.rejectWith(a.reject(code, "%s", why))
 	return errEndStream
 }
 
-// authRefused counts and logs a refused authentication.
-func (st *stream) authRefused(code wire.Code, format string, args ...any) *refusal {
+// reject counts and logs a refused authentication.
+func (a *authenticator) reject(code wire.Code, format string, args ...any) *refusal {
 	refused := refusef(code, format, args...)
-	st.conn.server.counts.authFailures.Add(1)
-	st.conn.warn(netio.LogAuthFailed, "%s", refused.message)
+	a.stream.conn.server.counts.authFailures.Add(1)
+	a.stream.conn.warn(netio.LogAuthFailed, "%s", refused.message)
 	return refused
 }
 
-// authOK says what is served, and nothing that the client did not offer to read.
-func (st *stream) authOK(auth *wire.Auth) *wire.AuthOK {
-	server := st.conn.server
+// newAuthOK says what is served, and nothing that the client did not offer to read.
+func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
+	server := a.stream.conn.server
 	m := &wire.AuthOK{ServerFlags: serverFlags & auth.ClientFlags}
 	if server.announced() {
 		m.ListenerPorts = server.listener.Ports()
@@ -210,4 +219,37 @@ func (st *stream) authOK(auth *wire.Auth) *wire.AuthOK {
 	served &^= ownFeatures &^ auth.ClientFeatures
 	m.ServerFeatures, m.HasServerFeatures = served.For(auth.ClientFeatures), true
 	return m
+}
+
+// readAuthFrame reads and takes exactly one frame, so that what follows is read with chunks.
+func (a *authenticator) readAuthFrame() error {
+	st := a.stream
+	var head [wire.HeaderBytes]byte
+	if _, err := io.ReadFull(st.recv, head[:]); err != nil {
+		return err
+	}
+	h, err := wire.ParseHeader(head[:])
+	if err != nil {
+		st.reader.reportMalformed(err)
+		return err
+	}
+	if int64(h.Length) > int64(st.conn.server.limits.Load().PreauthFrameBytes) {
+		st.reader.reportOversized(h)
+		return errEndStream
+	}
+	release, err := a.reserveAuthFrame(int64(h.Length))
+	if err != nil {
+		return err
+	}
+	// Grown as bytes arrive, not by what the header declares.
+	body, err := io.ReadAll(io.LimitReader(st.recv, int64(h.Length)))
+	release()
+	if err != nil {
+		return err
+	}
+	if len(body) < int(h.Length) {
+		st.reader.reportMalformed(io.ErrUnexpectedEOF)
+		return io.ErrUnexpectedEOF
+	}
+	return a.authenticate(h, body)
 }

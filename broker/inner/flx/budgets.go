@@ -63,7 +63,8 @@ func (s *Server) endFetch(reservedBytes, actualBytes int64) {
 
 // reserveAuthFrame waits for memory for the first frame of a stream. The frame then has
 // Limits.FrameTimeout to arrive, because other clients may be waiting for its memory.
-func (st *stream) reserveAuthFrame(bytes int64) (release func(), err error) {
+func (a *authenticator) reserveAuthFrame(bytes int64) (release func(), err error) {
+	st := a.stream
 	server := st.conn.server
 	if bytes <= smallAuthBytes {
 		return func() {}, nil

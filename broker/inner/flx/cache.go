@@ -45,8 +45,14 @@ type cacheAsk struct {
 	next *cacheAsk // behind it in what one read has brought
 }
 
-// askCache takes a request to a cache, which lies in c.
-func (st *stream) askCache(c *flow.Chunk, m wire.Message) {
+// A cacheHandler serves requests for caches, counters and keyed state.
+type cacheHandler struct {
+	stream *stream
+}
+
+// handle takes a request to a cache, which lies in c.
+func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
+	st := h.stream
 	a, _ := st.conn.server.cacheAsks.Get().(*cacheAsk)
 	if a == nil {
 		a = new(cacheAsk)
@@ -94,13 +100,13 @@ func (st *stream) askCache(c *flow.Chunk, m wire.Message) {
 		a.chunk = c
 		c.Retain()
 	}
-	st.owe()
-	if st.lastAsk == nil {
-		st.asks = a
+	st.pending.add()
+	if st.outbox.lastCacheRequest == nil {
+		st.outbox.firstCacheRequest = a
 	} else {
-		st.lastAsk.next = a
+		st.outbox.lastCacheRequest.next = a
 	}
-	st.lastAsk = a
+	st.outbox.lastCacheRequest = a
 }
 
 // route finds the shard for a request, or says why it is not asked.
@@ -119,14 +125,14 @@ func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
 		return invalid("the value has %d bytes; give at most %d with this key", len(a.Value), most)
 	}
 	if m, ok := a.request.(*wire.StateGet); ok {
-		shard, refused := st.route(&st.need, nil, targetOf(m.Scope, m.EntityKey, true, m.Shard, m.HasShard))
+		shard, refused := st.router.route(&st.request.required, nil, targetOf(m.Scope, m.EntityKey, true, m.Shard, m.HasShard))
 		if a.Shard = shard; refused != nil {
 			return refused
 		}
-		return cmp.Or(noState(shard), st.here(shard))
+		return cmp.Or(noState(shard), st.router.requireLeader(shard))
 	}
 	tenant, namespace, name := []byte(key.TenantID), []byte(key.Namespace), []byte(key.Cache)
-	s, refused := st.resolve(&st.need, service.KeySubresource(key.Key, false), tenant, namespace, name)
+	s, refused := st.router.resolve(&st.request.required, service.KeySubresource(key.Key, false), tenant, namespace, name)
 	writes := a.Op == shard.PutValue || a.Op == shard.AddCounter
 	if refused == nil && writes {
 		refused = refusalFor(st.session.AdmitWrite(s, len(a.Value)))
@@ -165,33 +171,21 @@ func (a *cacheAsk) OnComplete(*core.Loop) {
 		a.release()
 		return
 	}
-	if a.refused == nil && a.Outcome == shard.TooLarge && a.ValueBytes > a.MaxResultBytes && !st.answers.broken {
+	if a.refused == nil && a.Outcome == shard.TooLarge && a.ValueBytes > a.MaxResultBytes && !st.writer.broken {
 		st.conn.goroutines.Go(a.fetch) // the stream's reader is there, or waits for the answer
 		return
 	}
-	before := len(st.answers.encoded)
-	st.answers.encoded = wire.AppendMessage(st.answers.encoded, a.answer())
-	held := int64(len(st.answers.encoded) - before)
+	before := len(st.writer.encoded)
+	st.writer.encoded = wire.AppendMessage(st.writer.encoded, a.answer())
+	held := int64(len(st.writer.encoded) - before)
 	st.conn.server.pages.ForceReserve(held)
 	a.release()
-	st.delivered(held)
+	st.writer.responseQueued(held)
 }
 
 // OnTimeout implements service.Handler.
 func (a *cacheAsk) OnTimeout(_ *core.Loop, err error) {
-	a.stream.respondTimeout(a.id, a.hasID, a.Op == shard.GetValue || a.Op == shard.GetCounter, err)
-}
-
-// delivered accounts for an answer of so many bytes that was encoded.
-func (st *stream) delivered(pages int64) {
-	a := &st.answers
-	a.calls.answers++
-	a.calls.pages += pages
-	if a.over { // nobody is there to read it
-		st.written()
-		return
-	}
-	st.conn.ingress.settle(st)
+	a.stream.writer.respondTimeout(a.id, a.hasID, a.Op == shard.GetValue || a.Op == shard.GetCounter, err)
 }
 
 // fetch answers a request whose value is large. It waits for memory first, and asks again: nothing was done yet.
@@ -227,12 +221,12 @@ func (a *cacheAsk) fetch() {
 	server.pages.Release(held - int64(len(frame)))
 	a.release()
 	_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
-		if out := &st.answers; len(out.encoded) == 0 {
+		if out := &st.writer; len(out.encoded) == 0 {
 			out.encoded = frame
 		} else {
 			out.encoded = append(out.encoded, frame...)
 		}
-		st.delivered(int64(len(frame)))
+		st.writer.responseQueued(int64(len(frame)))
 	}))
 }
 
@@ -243,7 +237,7 @@ func (a *cacheAsk) abandon(connected bool, waited time.Duration) {
 		if connected {
 			a.OnTimeout(l, service.TimeoutError(a.Shard, waited))
 		} else {
-			a.stream.delivered(0)
+			a.stream.writer.responseQueued(0)
 		}
 	}))
 }

@@ -17,20 +17,21 @@ import (
 // watchQueue is how many changes wait for a watcher. Each is a frame of its own, and there are as many as keys change.
 const watchQueue = fanout.MaxCapacity
 
-// cacheWatch serves a cache_watch request: register, open the event stream, answer, deliver.
-func (st *stream) cacheWatch(m *wire.CacheWatch) error {
+// handleWatch serves a cache_watch request: register, open the event stream, answer, deliver.
+func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
+	st := h.stream
 	server := st.conn.server
-	sh, refused := st.watched(m)
+	sh, refused := h.routeWatch(m)
 	if refused == nil {
-		refused = st.here(sh)
+		refused = st.router.requireLeader(sh)
 	}
 	var id uint64
 	if refused == nil {
-		id, refused = st.reserve(m.SubscriptionID, m.HasSubscriptionID)
+		id, refused = h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
 	}
 	if refused != nil {
 		server.counts.subscribeRefused.Add(1)
-		return st.refuseFor(refused)
+		return st.outbox.rejectWith(refused)
 	}
 	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, judged: st.session.ResolvedEpoch()}
 	sub.ID, sub.Capacity = id, watchQueue
@@ -46,7 +47,7 @@ func (st *stream) cacheWatch(m *wire.CacheWatch) error {
 	if err != nil {
 		st.conn.releaseSubscription(id)
 		server.counts.subscribeRefused.Add(1)
-		return st.subscribeFailed(err, sh.Stream())
+		return h.replyFailure(err, sh.Stream())
 	}
 	server.counts.subscribes.Add(1)
 	answer := &wire.CacheWatchStarted{SubscriptionID: id, ResumeOffset: sub.watch.Base + sub.watch.Resume,
@@ -57,14 +58,14 @@ func (st *stream) cacheWatch(m *wire.CacheWatch) error {
 	if sub.watch.HasFrom {
 		answer.ResumeOffset = m.FromOffset // a client that has no change yet goes on there
 	}
-	err = st.reply(answer) // first, as that to a subscribe
+	err = st.outbox.reply(answer) // first, as that to a subscribe
 	st.session.Retain()
 	st.conn.goroutines.Go(sub.write)
 	return err
 }
 
-// watched returns the shard that a cache_watch is for.
-func (st *stream) watched(m *wire.CacheWatch) (*shard.Shard, *refusal) {
+// routeWatch returns the shard that a cache_watch is for.
+func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *refusal) {
 	invalid := func(format string, args ...any) (*shard.Shard, *refusal) {
 		return nil, &refusal{code: wire.CodeInvalidRequest, message: fmt.Sprintf(format, args...)}
 	}
@@ -82,7 +83,7 @@ func (st *stream) watched(m *wire.CacheWatch) (*shard.Shard, *refusal) {
 	if isPrefix {
 		key = m.Prefix
 	}
-	s, refused := st.resolve(&st.need, service.KeySubresource(key, isPrefix), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	s, refused := h.stream.router.resolve(&h.stream.request.required, service.KeySubresource(key, isPrefix), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
 	switch {
 	case refused != nil:
 		return nil, refused

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"felix/broker/inner/shard"
@@ -97,34 +98,6 @@ const (
 	callResults
 )
 
-// A callDebt is what encoded frames of requests and replies hold until they are written.
-type callDebt struct {
-	answers int32 // to requests of the stream
-	bytes   int64 // in Server.calls
-	pages   int64 // in Server.pages
-}
-
-func (st *stream) pay(d callDebt) {
-	if d.answers > 0 {
-		st.conn.calls.Release(int64(d.answers))
-		if st.calls.Add(-d.answers); st.drained.Load() && !st.inCalls() {
-			st.wakeReader()
-		}
-	}
-	if d.bytes > 0 {
-		st.conn.server.calls.Release(d.bytes)
-	}
-	if d.pages > 0 {
-		st.conn.server.pages.Release(d.pages)
-	}
-}
-
-// inCalls reports that the stream is read although the broker drains: replies still come on it, or requests are refused
-// so that they go elsewhere while earlier ones are answered.
-func (st *stream) inCalls() bool {
-	return st.why.Load() == nil && (st.responder.Load() != nil || st.calls.Load() > 0)
-}
-
 var errDraining = &refusal{code: wire.CodeDraining, message: "broker is shutting down; go to another one"}
 
 func (s *Server) newCallFrame() *callFrame {
@@ -158,62 +131,46 @@ func (f *callFrame) fail(why *refusal) {
 	}
 }
 
-// owe counts an answer among those that the stream waits for. Whoever does not read them is not read either.
-func (st *stream) owe() {
-	st.conn.calls.ForceReserve(1)
-	st.calls.Add(1)
+// A callHandler serves a stream's request-reply frames, as a caller or as a responder.
+type callHandler struct {
+	stream *stream
+
+	responder atomic.Pointer[responder] // nil unless the stream serves calls
 }
 
-// crowded reports that the stream waits for answers and that its connection is owed as many as it may, or more by what
-// was read at once.
-func (st *stream) crowded() bool {
-	return st.calls.Load() > 0 && st.conn.calls.Held() >= int64(st.conn.server.limits.Load().Calls)
-}
-
-// awaitPlace waits until the stream is not crowded. The caller holds no chunk: replies need some, too.
-func (st *stream) awaitPlace() error {
-	if !st.crowded() {
-		return nil
-	}
-	if err := st.conn.calls.Reserve(st.conn.transport.Context(), 1); err != nil {
-		return err
-	}
-	st.conn.calls.Release(1)
-	return nil
-}
-
-// call takes a frame of request and reply, which lies in c.
-func (st *stream) call(c *flow.Chunk, body []byte) error {
+// handleFrame takes a frame of request and reply, which lies in c.
+func (h *callHandler) handleFrame(c *flow.Chunk, body []byte) error {
+	st := h.stream
 	if st.send == nil {
 		return errEndStream
 	}
 	f := st.conn.server.newCallFrame()
 	if err := f.Parse(body); err != nil {
-		st.sawMalformed(err)
-		return st.refuse(wire.CodeInvalidRequest, err.Error())
+		st.reader.reportMalformed(err)
+		return st.outbox.reject(wire.CodeInvalidRequest, err.Error())
 	}
-	if st.run != nil || st.asks != nil || f.Kind == wire.CallServe {
-		st.post() // in the order in which they came
+	if st.outbox.run != nil || st.outbox.firstCacheRequest != nil || f.Kind == wire.CallServe {
+		st.outbox.flush() // in the order in which they came
 	}
-	st.published = true // from now on the loop writes
+	st.outbox.usesLoop = true // from now on the loop writes
 	var refused *refusal
 	switch f.Kind {
 	case wire.CallServe:
-		if refused = st.serve(f); refused == nil {
+		if refused = h.handleServe(f); refused == nil {
 			f.release()
 			return nil
 		}
-		st.owe()
+		st.pending.add()
 		f.caller, f.to = st, st
 	case wire.CallRequest:
-		st.owe()
+		st.pending.add()
 		f.caller = st
-		if refused = st.request(f); refused != nil {
+		if refused = h.routeRequest(f); refused != nil {
 			f.to = st
 		}
 	default:
-		if f.responder = st.responder.Load(); f.responder == nil {
-			return st.refuse(wire.CodeInvalidRequest, "a reply on a stream that serves nothing")
+		if f.responder = h.responder.Load(); f.responder == nil {
+			return st.outbox.reject(wire.CodeInvalidRequest, "a reply on a stream that serves nothing")
 		}
 		f.Code, f.RetryAfterMillis, f.Reason = 0, 0, nil // a client speaks for itself alone
 		refused = tooLargeCall(f)
@@ -222,9 +179,9 @@ func (st *stream) call(c *flow.Chunk, body []byte) error {
 		f.fail(refused)
 	} else {
 		f.chunk = c
-		c.Retain()
+		c.Use()
 	}
-	st.postTask(f)
+	st.outbox.enqueue(f)
 	return nil
 }
 
@@ -239,25 +196,27 @@ func tooLargeCall(f *callFrame) *refusal {
 	}
 }
 
-// request finds the service that a request is for.
-func (st *stream) request(f *callFrame) *refusal {
+// routeRequest finds the service that a request is for.
+func (h *callHandler) routeRequest(f *callFrame) *refusal {
+	st := h.stream
 	if st.drained.Load() {
 		return errDraining
 	}
-	s, refused := st.resolve(&publishing, nil, f.Tenant, f.Namespace, f.Stream)
+	s, refused := st.router.resolve(&publishing, nil, f.Tenant, f.Namespace, f.Stream)
 	if refused != nil {
 		return refused
 	}
 	f.shard = s.Shards[0]
-	if refused = cmp.Or(tooLargeCall(f), st.here(f.shard)); refused != nil {
+	if refused = cmp.Or(tooLargeCall(f), st.router.requireLeader(f.shard)); refused != nil {
 		return refused
 	}
 	return refusalFor(st.session.Account.ChargePublish(len(f.Payload), 1))
 }
 
-// serve makes the stream a responder, or lets it leave.
-func (st *stream) serve(f *callFrame) *refusal {
-	r := st.responder.Load()
+// handleServe makes the stream a responder, or lets it leave.
+func (h *callHandler) handleServe(f *callFrame) *refusal {
+	st := h.stream
+	r := h.responder.Load()
 	switch {
 	case r != nil && r.id == f.ID && f.Limit == 0:
 		r.post(func(l *core.Loop) { r.leave(l, nil) })
@@ -265,12 +224,12 @@ func (st *stream) serve(f *callFrame) *refusal {
 	case r != nil || f.Limit == 0:
 		return &refusal{code: wire.CodeInvalidRequest, message: "a stream serves once, and at least a request at a time"}
 	}
-	if refused := st.mayAsk(); refused != nil {
+	if refused := st.messages.checkRequestRate(); refused != nil {
 		return refused
 	}
-	s, refused := st.resolve(&serving, nil, f.Tenant, f.Namespace, f.Stream)
+	s, refused := st.router.resolve(&serving, nil, f.Tenant, f.Namespace, f.Stream)
 	if refused == nil {
-		refused = st.here(s.Shards[0])
+		refused = st.router.requireLeader(s.Shards[0])
 	}
 	if refused != nil {
 		return refused
@@ -279,7 +238,7 @@ func (st *stream) serve(f *callFrame) *refusal {
 	r = &responder{
 		shard: s.Shards[0], stream: st, id: f.ID, places: places, judged: st.session.ResolvedEpoch(), open: make(map[uint64]openCall),
 	}
-	st.responder.Store(r) // before the post: a broker that drains from now on tells it
+	h.responder.Store(r) // before the post: a broker that drains from now on tells it
 	r.post(r.join)
 	return nil
 }
@@ -492,7 +451,7 @@ func (s *responderPool) onTimer(l *core.Loop) {
 // deliver puts the frame behind what is written to its stream next.
 func deliver(l *core.Loop, f *callFrame) {
 	st, isRequest := f.to, f.Kind == wire.CallRequest
-	a := &st.answers
+	a := &st.writer
 	if f.chunk != nil {
 		n := int64(len(f.Payload))
 		switch {
@@ -515,7 +474,7 @@ func deliver(l *core.Loop, f *callFrame) {
 	a.encoded = wire.AppendCall(a.encoded, &f.Call)
 	f.release()
 	if a.over { // nobody is there to read it
-		st.written()
+		st.writer.releaseWritten()
 		return
 	}
 	st.conn.ingress.settle(st)

@@ -82,28 +82,6 @@ func (in *ingress) forwardedTo(sh *shard.Shard) wire.Owner {
 // maxOwners bounds the shard owners that a loop caches.
 const maxOwners = 1024
 
-// here rejects a request that shards do not forward, unless this broker leads the shard.
-func (st *stream) here(sh *shard.Shard) *refusal {
-	return refusalFor(service.RequireLeader(st.conn.transport.Context(), sh))
-}
-
-// refusalMessage is the answer that refuses a request with an id: a redirect where the client
-// follows one, else an error.
-func (st *stream) refusalMessage(r *refusal, id uint64) wire.Message {
-	shared := st.features.Has(wire.FeatureSharedStream)
-	if r.moved != nil {
-		if owner, _ := st.conn.server.leaderOf(r.moved); owner.NodeID != "" {
-			if st.features.Has(wire.FeatureRedirect) && !shared {
-				return (*wire.NotLeader)(&owner)
-			}
-			r = refusef(r.code, "%s: %s at %s", r.message, owner.NodeID, owner.Addr)
-		}
-	}
-	e := st.errorFor(r)
-	e.RequestID, e.HasRequestID = id, id > 0 && shared
-	return e
-}
-
 // finishMoved ends the events of a shard that another broker serves now.
 func (sub *subscription) finishMoved() {
 	_, _ = sub.shard.AwaitLeaderOffCore(sub.events.Context()) // else the client asks

@@ -16,35 +16,35 @@ import (
 // maxCommitChanges limits the changes of one commit, which a core applies without interruption.
 const maxCommitChanges = 10_000
 
-// publishIf takes a batch that is appended only where the client expects it to be.
-func (st *stream) publishIf(c *flow.Chunk, m *wire.PublishIf) error {
+// handlePublishIf takes a batch that is appended only where the client expects it to be.
+func (h *publishHandler) handlePublishIf(c *flow.Chunk, m *wire.PublishIf) error {
 	condition := &shard.Commit{Expected: m.ExpectedOffset, HasExpected: true}
-	p, err := st.commitEntry(c, m.RequestID, &m.WriteNumber, condition)
+	p, err := h.newCommit(c, m.RequestID, &m.WriteNumber, condition)
 	if err != nil {
 		return err
 	}
 	p.Records, p.Count, p.Attributed = m.Records, m.Count, m.Attributed
-	st.addressCommit(p, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
+	h.admitCommit(p, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }
 
-// commit takes an event with the changes of keyed state that are made with it. The entity is the event's key.
+// handleCommit takes an event with the changes of keyed state that are made with it. The entity is the event's key.
 // Nothing is built from the request before it is authorized and within its limits.
-func (st *stream) commit(c *flow.Chunk, m *wire.Commit) error {
+func (h *publishHandler) handleCommit(c *flow.Chunk, m *wire.Commit) error {
 	commit := &shard.Commit{
 		Expected: m.ExpectedOffset, HasExpected: m.HasExpectedOffset, Changes: []shard.StateChange{},
 	}
-	p, err := st.commitEntry(c, m.RequestID, &m.WriteNumber, commit)
+	p, err := h.newCommit(c, m.RequestID, &m.WriteNumber, commit)
 	if err != nil {
 		return err
 	}
 	to := targetOf(m.Scope, m.EntityKey, true, m.Shard, m.HasShard)
-	_, p.failed = st.route(&st.need, nil, to)
+	_, p.failed = h.stream.router.route(&h.stream.request.required, nil, to)
 	if p.failed != nil {
 		return nil
 	}
 	commit.KeyPrefix = stateKey(m.EntityKey, "")
-	bytes, refused := st.commitBytes(m, len(commit.KeyPrefix))
+	bytes, refused := h.commitBytes(m, len(commit.KeyPrefix))
 	if refused != nil {
 		p.failed = refused
 		return nil
@@ -57,13 +57,13 @@ func (st *stream) commit(c *flow.Chunk, m *wire.Commit) error {
 	}
 	p.Records = record.AppendWithAttributes(nil, string(m.EntityKey), true, nil, m.Event)
 	p.Count, p.Attributed = 1, true
-	st.addressCommit(p, to, len(p.Records)+bytes)
+	h.admitCommit(p, to, len(p.Records)+bytes)
 	return nil
 }
 
 // commitBytes returns the size of a commit's changes in the log, where each key has a prefix of
 // prefixBytes, or the limit that the commit exceeds.
-func (st *stream) commitBytes(m *wire.Commit, prefixBytes int) (int, *refusal) {
+func (h *publishHandler) commitBytes(m *wire.Commit, prefixBytes int) (int, *refusal) {
 	if len(m.Changes) > maxCommitChanges {
 		return 0, invalid("the commit has %d changes; give at most %d", len(m.Changes),
 			maxCommitChanges)
@@ -77,32 +77,32 @@ func (st *stream) commitBytes(m *wire.Commit, prefixBytes int) (int, *refusal) {
 		}
 		bytes += keyBytes + len(m.Changes[i].Value)
 	}
-	if most := st.conn.server.limits.Load().FrameBytes; bytes > most {
+	if most := h.stream.conn.server.limits.Load().FrameBytes; bytes > most {
 		return 0, invalid("the changes of the commit have %d bytes, with entity_key counted once per "+
 			"change, and max_frame_bytes is %d; use fewer changes or a shorter entity_key", bytes, most)
 	}
 	return bytes, nil
 }
 
-// commitEntry adds a conditional publish or a commit to the stream's publishes.
-func (st *stream) commitEntry(
+// newCommit adds a conditional publish or a commit to the stream's publishes.
+func (h *publishHandler) newCommit(
 	c *flow.Chunk, id uint64, n *wire.WriteNumber, commit *shard.Commit,
 ) (*publish, error) {
-	p, err := st.entry(c, true)
+	p, err := h.newPublish(c, true)
 	if err != nil {
 		return nil, err
 	}
 	p.json, p.requestID, p.Commit = true, id, commit
-	p.Idempotent = n.HasNumber && st.features.Has(wire.FeatureNumberedWrites)
+	p.Idempotent = n.HasNumber && h.stream.features.Has(wire.FeatureNumberedWrites)
 	p.ProducerID, p.Sequence = n.ProducerID, n.Sequence
 	return p, nil
 }
 
-// addressCommit routes p and charges so many bytes to the tenant's quota.
-func (st *stream) addressCommit(p *publish, to target, bytes int) {
-	st.address(p, &st.need, to, bytes)
+// admitCommit routes p and charges so many bytes to the tenant's quota.
+func (h *publishHandler) admitCommit(p *publish, to target, bytes int) {
+	h.admit(p, &h.stream.request.required, to, bytes)
 	if p.failed == nil {
-		p.failed = cmp.Or(refuseCommit(p), st.here(p.Shard))
+		p.failed = cmp.Or(refuseCommit(p), h.stream.router.requireLeader(p.Shard))
 	}
 }
 

@@ -241,9 +241,9 @@ func (c *conn) busy(ctx context.Context) bool {
 	answer := make(chan bool, 1)
 	err := c.loop.PostOffCore(core.Func(func(*core.Loop) {
 		answer <- slices.ContainsFunc(streams, func(st *stream) bool {
-			a := &st.answers
+			a := &st.writer
 			// A client that confirms the end is waited for, unless answers are held up because it does not read.
-			return a.oldest != nil || st.unacked.Used() > 0 || st.inCalls() || st.confirms() && a.readerDone == a.over
+			return a.oldest != nil || st.outbox.unackedWindow.Used() > 0 || st.pending.keepsStreamOpen() || st.confirms() && a.readerDone == a.over
 		})
 	}))
 	if err != nil {
@@ -260,4 +260,32 @@ func (c *conn) busy(ctx context.Context) bool {
 // warn writes a rate-limited log line about the connection's client.
 func (c *conn) warn(cause netio.LogCause, format string, args ...any) {
 	c.server.listener.PeerLog().Warn(cause, c.transport.RemoteAddr(), format, args...)
+}
+
+// renewAfter is how long a connection goes on after the first refusal for an identity that has ended: time for what is
+// on its way to be answered, and less than clients go on trying.
+const renewAfter = time.Second
+
+// renew closes the connection after renewAfter, as a broker does that drains. Clients keep their streams for as long as
+// these live, however often one refuses them. It is called by the readers of streams and by Server.judge.
+func (c *conn) renew() {
+	if c.renewing.Swap(true) {
+		return
+	}
+	ctx, due := c.transport.Context(), make(chan struct{})
+	err := c.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		l.Arm(new(core.Timer), renewAfter, func(*core.Loop) { close(due) })
+	}))
+	if err != nil {
+		return // the broker ends
+	}
+	c.server.goroutines.Go(func() {
+		select {
+		case <-due:
+			ctx, cancel := context.WithTimeout(ctx, c.server.limits.Load().AckWait) // a shard may wait for its disk for ever
+			defer cancel()
+			c.shutdown(ctx, c.server.config.DrainLinger)
+		case <-ctx.Done():
+		}
+	})
 }

@@ -77,8 +77,9 @@ type shardWait struct {
 	passed   bool // the client has no room, and the shard has been told; the session's
 }
 
-// consume makes the stream that of a consumer.
-func (st *stream) consume(m *wire.GroupConsume) error {
+// handleConsume makes the stream that of a consumer.
+func (h *groupHandler) handleConsume(m *wire.GroupConsume) error {
+	st := h.stream
 	c := &consumer{
 		stream: st, group: m.Group, member: cmp.Or(m.Member, uint32(st.conn.server.random()), 1),
 		windowBytes: math.MaxUint64, handed: min(m.Held, maxConsumerRecords),
@@ -89,10 +90,10 @@ func (st *stream) consume(m *wire.GroupConsume) error {
 	if refused != nil {
 		e := st.errorFor(refused)
 		e.RequestID, e.HasRequestID = m.RequestID, true
-		return st.reply(e)
+		return st.outbox.reply(e)
 	}
-	st.consumer.Store(c)
-	return st.reply(&wire.OK{})
+	h.consumer.Store(c)
+	return st.outbox.reply(&wire.OK{})
 }
 
 // begin has records come.
@@ -111,7 +112,7 @@ func (c *consumer) begin(l *core.Loop) {
 // route finds the shards, or says why the client cannot consume.
 func (c *consumer) route(m *wire.GroupConsume) *refusal {
 	st := c.stream
-	if other := st.consumer.Load(); other != nil {
+	if other := st.groups.consumer.Load(); other != nil {
 		return invalid("the stream consumes group %s already; open another one", other.group)
 	}
 	if st.drained.Load() {
@@ -123,7 +124,7 @@ func (c *consumer) route(m *wire.GroupConsume) *refusal {
 	if c.most < 1 || c.most > maxConsumerRecords {
 		return invalid("max_records is %d; a consumer may hold 1 to %d records", m.MaxRecords, maxConsumerRecords)
 	}
-	s, refused := st.resolve(&st.need, service.GroupSubresource(m.Group), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	s, refused := st.router.resolve(&st.request.required, service.GroupSubresource(m.Group), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	if refused != nil {
 		return refused
 	}
@@ -194,7 +195,7 @@ func (c *consumer) next(l *core.Loop) {
 		}
 	}
 	switch {
-	case c.over || c.claim.busy || len(c.ready) == 0 || c.stream.answers.waiting:
+	case c.over || c.claim.busy || len(c.ready) == 0 || c.stream.writer.waiting:
 	case c.apart || holds >= c.most || c.sentBytes >= c.windowBytes:
 		for _, w := range c.ready {
 			if !w.passed {
@@ -232,7 +233,7 @@ type groupClaim struct {
 // OnComplete implements service.Completer. It encodes the claimed records for the client.
 func (a *groupClaim) OnComplete(l *core.Loop) {
 	c := a.wait.consumer
-	out := &c.stream.answers
+	out := &c.stream.writer
 	switch {
 	case a.Outcome != shard.Succeeded:
 		c.fail(groupRefusal(a.Shard, &a.GroupRequest))
@@ -270,8 +271,8 @@ func (a *groupClaim) arrived(l *core.Loop, n int) {
 	c.apart = c.apart || a.SoloReserved || n == 1 && a.Claims[0].Attempts > 1 && int(a.Claims[0].Attempts) >= most
 	if n > 0 {
 		c.stream.conn.ingress.settle(c.stream)
-		if len(c.stream.answers.encoded) > consumerBytes {
-			c.stream.write()
+		if len(c.stream.writer.encoded) > consumerBytes {
+			c.stream.writer.flush()
 		}
 	}
 	if c.over {
@@ -334,8 +335,8 @@ func (a *groupClaim) fetch() {
 		if err != nil {
 			a.wait.consumer.fail(unreadableLog(err))
 		}
-		st.answers.encoded = append(st.answers.encoded, frames...)
-		st.answers.calls.pages += int64(len(frames))
+		st.writer.encoded = append(st.writer.encoded, frames...)
+		st.writer.calls.pages += int64(len(frames))
 		a.arrived(l, len(records))
 	}))
 }
@@ -346,7 +347,7 @@ func (c *consumer) fail(why *refusal) {
 		return
 	}
 	c.over = true
-	out := &c.stream.answers
+	out := &c.stream.writer
 	out.encoded = wire.AppendMessage(out.encoded, c.stream.errorFor(why))
 	c.stream.conn.ingress.settle(c.stream)
 	c.stream.conn.loop.WakeOffCore() // answers of this pass may have left
@@ -355,8 +356,8 @@ func (c *consumer) fail(why *refusal) {
 
 // end is called when nothing more is read from the client.
 func (c *consumer) end() {
-	c.stream.owe()
-	c.stream.postTask(core.Func(func(l *core.Loop) {
+	c.stream.pending.add()
+	c.stream.outbox.enqueue(core.Func(func(l *core.Loop) {
 		c.over = true
 		c.ended = true
 		for i, watch := range c.watches {
@@ -402,7 +403,7 @@ func (c *consumer) onShardLeft(*core.Loop) {
 
 // left lets the stream end.
 func (c *consumer) left() {
-	c.stream.pay(callDebt{answers: 1})
+	c.stream.pending.release(callDebt{answers: 1})
 	c.stream.conn.ingress.settle(c.stream)
 	c.stream.conn.loop.WakeOffCore()
 }
@@ -474,11 +475,12 @@ func (c *consumer) control(l *core.Loop, s *settleControls) {
 	c.closing = c.closing || s.closing
 }
 
-// settle takes a frame of settles.
-func (st *stream) settle(body []byte) error {
-	c := st.consumer.Load()
+// handleSettle takes a frame of settles.
+func (h *groupHandler) handleSettle(body []byte) error {
+	st := h.stream
+	c := h.consumer.Load()
 	if c == nil {
-		return st.refuse(wire.CodeInvalidRequest, "a settle on a stream that consumes no group")
+		return st.outbox.reject(wire.CodeInvalidRequest, "a settle on a stream that consumes no group")
 	}
 	refused := c.checkSettleBytes(len(body))
 	if refused != nil {
@@ -487,17 +489,17 @@ func (st *stream) settle(body []byte) error {
 	var few [4]wire.Settle
 	settles, done, err := wire.ParseSettles(few[:0], body)
 	if err != nil {
-		st.sawMalformed(err)
-		st.refuse(wire.CodeInvalidRequest, err.Error())
+		st.reader.reportMalformed(err)
+		st.outbox.reject(wire.CodeInvalidRequest, err.Error())
 		return errEndStream
 	}
 	if c.settling != nil && c.settling.records >= maxSettleRecords {
-		st.post() // limits the work of one task on a shard's loop
+		st.outbox.flush() // limits the work of one task on a shard's loop
 	}
 	if c.settling == nil {
 		c.settling = &settleRun{consumer: c}
 	}
-	st.owe()
+	st.pending.add()
 	s := c.settling
 	s.done = done
 	s.begins = s.begins || len(settles) == 0
@@ -618,7 +620,7 @@ func (p *settlePart) OnComplete(l *core.Loop) {
 // answer answers the settles that are carried out, in order.
 func (c *consumer) answer() {
 	n := 0
-	out := &c.stream.answers
+	out := &c.stream.writer
 	for ; n < len(c.asked) && c.asked[n].left == 0; n++ {
 		c.asked[n].release()
 		settled := uint32(0)
@@ -641,7 +643,7 @@ func (c *consumer) answer() {
 		}
 		tell()
 		out.calls.answers += int32(len(c.asked[n].refused)) - 1
-		c.stream.delivered(0)
+		c.stream.writer.responseQueued(0)
 	}
 	c.asked = append(c.asked[:0], c.asked[n:]...)
 }

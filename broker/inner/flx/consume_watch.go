@@ -85,7 +85,7 @@ func (c *consumer) watch(l *core.Loop, sh *shard.Shard, known uint64) {
 }
 
 func (c *consumer) sendNotice(shard uint32, revokedBelow uint64) {
-	out := &c.stream.answers
+	out := &c.stream.writer
 	if out.over || out.broken {
 		return
 	}

@@ -41,7 +41,7 @@ func newIngress(s *Server, id core.ID) *ingress {
 
 // settle encodes the answers at the front of the stream's order that are ready.
 func (in *ingress) settle(st *stream) {
-	a := &st.answers
+	a := &st.writer
 	for p := a.oldest; p != nil && p.answered; p = a.oldest {
 		a.oldest = p.after
 		if a.oldest == nil {
@@ -51,7 +51,7 @@ func (in *ingress) settle(st *stream) {
 		a.count++
 		p.run.finished()
 	}
-	if !a.dirty && (len(a.encoded) > 0 || st.endable()) {
+	if !a.dirty && (len(a.encoded) > 0 || st.writer.canClose()) {
 		a.dirty = true
 		in.dirty = append(in.dirty, st)
 	}
@@ -69,8 +69,8 @@ func (in *ingress) Poll(l *core.Loop) (did int) {
 		did += len(in.dirty)
 		for i, st := range in.dirty {
 			in.dirty[i] = nil
-			st.answers.dirty = false
-			st.write()
+			st.writer.dirty = false
+			st.writer.flush()
 		}
 		in.dirty = in.dirty[:0]
 	}

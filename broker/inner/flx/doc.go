@@ -9,7 +9,7 @@
 //
 //	stream reader     readFrames waits for a byte, borrows a chunk, reads what is there, parses every whole frame in place
 //	                  and gathers the publishes of one read in a run
-//	                  an idle loop runs on the reader's goroutine from here on (stream.post)
+//	                  an idle loop runs on the reader's goroutine from here on (outbox.flush)
 //	session's loop    run.Run: a slot or a place among the waiters for each publish, then its shard
 //	  (other core)    coreBatch.Run: publishes for the shards of another core cross the ring together, and come back together
 //	owner's loop      replicate.Shard.Append, which calls publish.OnAppended

@@ -129,3 +129,29 @@ func catalogRefusal(err error) *refusal {
 	}
 	return &refusal{code: wire.CodeInternal, retry: wire.RetryRetry, message: err.Error()}
 }
+
+// refusalMessage is the answer that refuses a request with an id: a redirect where the client
+// follows one, else an error.
+func (st *stream) refusalMessage(r *refusal, id uint64) wire.Message {
+	shared := st.features.Has(wire.FeatureSharedStream)
+	if r.moved != nil {
+		if owner, _ := st.conn.server.leaderOf(r.moved); owner.NodeID != "" {
+			if st.features.Has(wire.FeatureRedirect) && !shared {
+				return (*wire.NotLeader)(&owner)
+			}
+			r = refusef(r.code, "%s: %s at %s", r.message, owner.NodeID, owner.Addr)
+		}
+	}
+	e := st.errorFor(r)
+	e.RequestID, e.HasRequestID = id, id > 0 && shared
+	return e
+}
+
+// errorFor is the JSON error for the stream's client, without the parts it did not offer to read.
+func (st *stream) errorFor(r *refusal) *wire.Error {
+	hasCode := st.features.Has(wire.FeatureErrorCodes)
+	return &wire.Error{
+		Message: r.message, Code: r.code, Retry: r.class(), HasCode: hasCode,
+		Reason: r.reason, RetryAfterMillis: r.retryAfterMillis, HasDetail: hasCode && r.hasDetail(),
+	}
+}

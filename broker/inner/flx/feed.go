@@ -4,7 +4,6 @@ import (
 	"context"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"felix/netio"
 	"felix/netio/wire"
@@ -27,21 +26,22 @@ type feed struct {
 	joined []byte      // guarded by turn
 }
 
-// theFeed returns the stream's feed, which is made on first use; nil where events come on streams of their own.
-func (st *stream) theFeed() *feed {
+// sharedFeed returns the stream's feed, which is made on first use; nil where events come on streams of their own.
+func (h *subscribeHandler) sharedFeed() *feed {
+	st := h.stream
 	_, ok := st.conn.transport.Transport.(netio.StreamOpener)
-	if st.feed == nil && (!ok || st.features.Has(wire.FeatureFeeds)) {
-		st.feed = &feed{send: st.send, delivering: make(chan struct{})}
-		st.feed.ctx, st.feed.cancel = context.WithCancel(st.send.Context())
+	if h.feed == nil && (!ok || st.features.Has(wire.FeatureFeeds)) {
+		h.feed = &feed{send: st.send, delivering: make(chan struct{})}
+		h.feed.ctx, h.feed.cancel = context.WithCancel(st.send.Context())
 	}
-	return st.feed
+	return h.feed
 }
 
 // openEvents opens a way for the events of a subscription that was made on the stream.
-func (st *stream) openEvents(ctx context.Context, id uint64) (netio.PushStream, error) {
-	f := st.theFeed()
+func (h *subscribeHandler) openEvents(ctx context.Context, id uint64) (netio.PushStream, error) {
+	f := h.sharedFeed()
 	if f == nil {
-		events, err := st.conn.transport.Transport.(netio.StreamOpener).OpenPushStream(ctx)
+		events, err := h.stream.conn.transport.Transport.(netio.StreamOpener).OpenPushStream(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -51,20 +51,6 @@ func (st *stream) openEvents(ctx context.Context, id uint64) (netio.PushStream, 
 	}
 	f.subscriptions.Add(1)
 	return &feedEvents{f, id, wire.AppendMessage(nil, &wire.EventStreamHello{SubscriptionID: id})}, nil
-}
-
-// endAnswers ends what the client gets on the stream. Subscriptions have a moment to send what they have.
-func (st *stream) endAnswers() {
-	f := st.feed
-	switch {
-	case f == nil || f.subscriptions.Load() == 0:
-		st.send.Close()
-	case !st.drained.Load() || st.why.Load() != nil: // else the end of the connection follows
-		time.AfterFunc(st.conn.server.config.DrainLinger, func() {
-			f.cancel()
-			st.send.Close()
-		})
-	}
 }
 
 // deliver lets events go to the client. Only the stream's reader calls it.

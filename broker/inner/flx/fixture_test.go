@@ -381,13 +381,13 @@ func (k *talk) publish(p *wire.Publish) {
 	k.raw(wire.AppendPublish(nil, p))
 }
 
-type frameReader interface {
+type deadlineReader interface {
 	io.Reader
 	SetReadDeadline(time.Time) error
 }
 
 // readFrame reads one frame; io.EOF at a clean end.
-func readFrame(r frameReader) (wire.Header, []byte, error) {
+func readFrame(r deadlineReader) (wire.Header, []byte, error) {
 	r.SetReadDeadline(time.Now().Add(patience))
 	var head [wire.HeaderBytes]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
@@ -478,7 +478,7 @@ func batch(requestID uint64, stream, key string, payloads ...string) *wire.Publi
 // events reads one event stream.
 type events struct {
 	t  *testing.T
-	s  frameReader
+	s  deadlineReader
 	id uint64
 }
 

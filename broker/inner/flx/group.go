@@ -4,6 +4,7 @@ import (
 	"encoding/base64"
 	"math"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"felix/broker/inner/catalog"
@@ -63,9 +64,18 @@ var groupOps = map[string]shard.GroupOp{
 	wire.TypeGroupDelete:      shard.GroupDelete,
 }
 
-// askGroup takes a request about a group.
-func (st *stream) askGroup(m wire.Message) {
-	a := &groupAsk{stream: st, id: st.requestID}
+// A groupHandler serves a stream's requests for consumer groups.
+type groupHandler struct {
+	stream *stream
+
+	polls    map[*groupAsk]struct{}   // polls that wait at their shards; owned by the connection's loop
+	consumer atomic.Pointer[consumer] // nil unless the stream consumes a group
+}
+
+// handle takes a request about a group.
+func (h *groupHandler) handle(m wire.Message) {
+	st := h.stream
+	a := &groupAsk{stream: st, id: st.request.id}
 	var g *wire.GroupScope
 	switch m := m.(type) {
 	case *wire.GroupPoll:
@@ -95,14 +105,14 @@ func (st *stream) askGroup(m wire.Message) {
 	if a.refused == nil {
 		a.refused = a.route(g)
 	}
-	if a.refused == nil && st.need.Actions == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
+	if a.refused == nil && st.request.required.Actions == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
 		st.session.Audit(catalog.Event{
 			Tenant: st.session.Tenant, Action: "ask_" + m.MessageType(), Object: service.ObjectOf(a.Shard.Stream(), a.Group).String(),
 			After: wire.AppendMessage(nil, m)[wire.HeaderBytes:],
 		})
 	}
-	st.owe()
-	st.postTask(a)
+	st.pending.add()
+	st.outbox.enqueue(a)
 }
 
 // route finds the shard for a request, or says why it is not asked.
@@ -114,7 +124,7 @@ func (a *groupAsk) route(g *wire.GroupScope) *refusal {
 	if err := record.CheckName("group", g.Group); err != nil {
 		return invalid("%v", err)
 	}
-	sh, refused := st.route(&st.need, service.GroupSubresource(g.Group), targetOf(g.Scope, nil, false, g.Shard, true))
+	sh, refused := st.router.route(&st.request.required, service.GroupSubresource(g.Group), targetOf(g.Scope, nil, false, g.Shard, true))
 	if refused == nil && !sh.Stream().Config.Durable {
 		refused = inMemory(g.Stream)
 	}
@@ -122,7 +132,7 @@ func (a *groupAsk) route(g *wire.GroupScope) *refusal {
 		refused = checkDelay(sh, g.Group, a.Delay, 0)
 	}
 	if refused == nil {
-		refused = st.here(sh)
+		refused = st.router.requireLeader(sh)
 	}
 	if refused == nil && a.wait > 0 {
 		refused = st.conn.reserveShardWaits(1)
@@ -162,10 +172,10 @@ func (a *groupAsk) Run(l *core.Loop) {
 		return
 	}
 	if a.Wait {
-		if st.polls == nil {
-			st.polls = make(map[*groupAsk]struct{})
+		if st.groups.polls == nil {
+			st.groups.polls = make(map[*groupAsk]struct{})
 		}
-		st.polls[a] = struct{}{}
+		st.groups.polls[a] = struct{}{}
 		l.Arm(&a.timer, a.wait, a.end)
 		// The stream may have drained or lost the permission before the poll was registered.
 		a.Wait = !st.drained.Load() && a.judged == st.session.Epoch()
@@ -179,29 +189,29 @@ func (a *groupAsk) end(l *core.Loop) {
 }
 
 // endPolls ends the polls of the stream that wait.
-func (st *stream) endPolls(l *core.Loop) {
-	for a := range st.polls {
+func (h *groupHandler) endPolls(l *core.Loop) {
+	for a := range h.polls {
 		a.end(l)
 	}
 }
 
 // OnTimeout implements service.Handler.
 func (a *groupAsk) OnTimeout(_ *core.Loop, err error) {
-	a.stream.respondTimeout(a.id, true, false, err)
+	a.stream.writer.respondTimeout(a.id, true, false, err)
 }
 
 // OnComplete implements service.Handler. It queues the response for the next write.
 func (a *groupAsk) OnComplete(l *core.Loop) {
 	st := a.stream
 	l.Disarm(&a.timer)
-	delete(st.polls, a)
+	delete(st.groups.polls, a)
 	if a.counted {
 		st.conn.releaseShardWaits(1)
 	}
 	if a.TimedOut() {
 		return
 	}
-	out := &st.answers
+	out := &st.writer
 	held := int64(0)
 	if len(a.DeadLetters) > smallLetterList {
 		held = int64(len(a.DeadLetters) * listedLetterBytes)
@@ -224,7 +234,7 @@ func (a *groupAsk) OnComplete(l *core.Loop) {
 		out.encoded = wire.AppendMessage(out.encoded, a.shown(a.RecordsInMemory(nil)))
 		a.Release()
 	}
-	st.delivered(held)
+	st.writer.responseQueued(held)
 }
 
 // answer is the message that answers the request when it brings no records.
@@ -328,7 +338,7 @@ func (a *groupAsk) fetch() {
 		return tooLarge
 	})
 	answer := a.shown(records)
-	if err == nil && st.holdAnswers() {
+	if err == nil && st.writer.acquireStream() {
 		late := time.AfterFunc(pageTimeout, st.send.CancelWrite)
 		err = wire.WriteGroupRecords(st.send, answer)
 		late.Stop()
@@ -337,7 +347,7 @@ func (a *groupAsk) fetch() {
 		}
 		a.Release()
 		server.pages.Release(held)
-		st.letAnswersGo(err)
+		st.writer.releaseStream(err)
 		return
 	}
 	message := wire.Message(answer)
@@ -357,33 +367,10 @@ func (a *groupAsk) fetch() {
 		server.endFetch(held, int64(len(frame)))
 	}
 	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
-		if st.answers.over || st.answers.broken {
+		if st.writer.over || st.writer.broken {
 			a.Return(l)
 		}
-		st.answers.encoded = append(st.answers.encoded, frame...)
-		st.delivered(int64(len(frame)))
-	}))
-}
-
-// holdAnswers has the caller write to the stream in the loop's place, behind which further answers wait. False: there
-// are others to be written first.
-func (st *stream) holdAnswers() bool {
-	mine := make(chan bool, 1)
-	err := st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
-		a := &st.answers
-		free := !a.waiting && !a.broken && len(a.encoded) == 0
-		a.waiting = a.waiting || free
-		mine <- free
-	}))
-	return err == nil && <-mine
-}
-
-// letAnswersGo ends what holdAnswers has begun, with one answer written or err.
-func (st *stream) letAnswersGo(err error) {
-	_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
-		st.answers.waiting = false
-		st.answers.broken = st.answers.broken || err != nil
-		st.pay(callDebt{answers: 1})
-		st.conn.ingress.settle(st)
+		st.writer.encoded = append(st.writer.encoded, frame...)
+		st.writer.responseQueued(int64(len(frame)))
 	}))
 }

@@ -24,13 +24,13 @@ func checkHeartbeat(auth *wire.Auth) *refusal {
 }
 
 // startHeartbeats starts heartbeats in both directions if the client has requested them.
-func (st *stream) startHeartbeats(auth *wire.Auth) {
+func (a *authenticator) startHeartbeats(auth *wire.Auth) {
 	interval, requested := heartbeatInterval(auth)
-	transport, needed := st.conn.transport.Transport.(netio.Heartbeater)
+	transport, needed := a.stream.conn.transport.Transport.(netio.Heartbeater)
 	if !requested || !needed {
 		return
 	}
-	st.heartbeats = true
+	a.stream.reader.heartbeats = true
 	transport.SendHeartbeats(interval, wire.AppendHeartbeat(nil))
 	transport.ExpectHeartbeats(interval, wire.HeartbeatsMissed)
 }

@@ -242,16 +242,17 @@ func (s *Server) SubscriptionStates() map[string]int64 {
 	return states
 }
 
-// subscriptionsList answers with a page of the subscriptions of this broker, of every tenant.
-func (st *stream) subscriptionsList(m *wire.SubscriptionsList) error {
-	if err := st.session.Authorize(&st.need, rbac.Cluster); err != nil {
-		return st.refuseFor(refusalFor(err))
+// listSubscriptions answers with a page of the subscriptions of this broker, of every tenant.
+func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
+	st := h.stream
+	if err := st.session.Authorize(&st.request.required, rbac.Cluster); err != nil {
+		return st.outbox.rejectWith(refusalFor(err))
 	}
-	if refused := st.ownStream(m.MessageType()); refused != nil {
-		return st.refuseFor(refused)
+	if refused := st.outbox.requireOwnStream(m.MessageType()); refused != nil {
+		return st.outbox.rejectWith(refused)
 	}
 	if m.HasLimit && (m.Limit < 1 || m.Limit > wire.MaxSubscriptionsPage) {
-		return st.refuse(wire.CodeInvalidRequest,
+		return st.outbox.reject(wire.CodeInvalidRequest,
 			fmt.Sprintf("limit is %d; give a number from 1 to %d", m.Limit, wire.MaxSubscriptionsPage))
 	}
 	server := st.conn.server
@@ -276,7 +277,7 @@ func (st *stream) subscriptionsList(m *wire.SubscriptionsList) error {
 	defer server.pages.Release(held)
 	page, more, err := server.Subscriptions(ctx, q)
 	if errors.Is(err, core.ErrClosed) {
-		return st.refuse(wire.CodeDraining, "broker is shutting down; ask another one")
+		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; ask another one")
 	}
 	if err != nil {
 		return err // the connection is going away
@@ -291,7 +292,7 @@ func (st *stream) subscriptionsList(m *wire.SubscriptionsList) error {
 		answer.NextCursor = wire.SubscriptionCursor{Scope: last.Scope, Shard: last.Shard, SubscriberID: last.SubscriberID}
 		answer.HasNextCursor = true
 	}
-	return st.replyPage(wire.AppendMessage(nil, answer))
+	return st.outbox.replyPage(wire.AppendMessage(nil, answer))
 }
 
 // subscriptionEntry converts i to FLX1, which has no catch_up policy.
@@ -310,35 +311,26 @@ func subscriptionEntry(i *service.SubscriptionInfo) wire.SubscriptionEntry {
 	}
 }
 
-// ownStream refuses a request whose answer is too large to wait among those to publishes, which are bounded in number
-// and not in size.
-func (st *stream) ownStream(request string) *refusal {
-	if st.published || st.run != nil {
-		return refusef(wire.CodeInvalidRequest,
-			"%s needs a stream of its own, and this one publishes; open another one", request)
-	}
-	return nil
-}
-
-// shardInspect answers where a shard of this broker, which is alone, stands. It creates nothing.
-func (st *stream) shardInspect(m *wire.ShardInspect) error {
-	found, err := st.session.Inspect(&st.need, m.Kind == wire.ShardKindCache, m.TenantID, m.Namespace, m.Name)
+// inspectShard answers where a shard of this broker, which is alone, stands. It creates nothing.
+func (h *metadataHandler) inspectShard(m *wire.ShardInspect) error {
+	st := h.stream
+	found, err := st.session.Inspect(&st.request.required, m.Kind == wire.ShardKindCache, m.TenantID, m.Namespace, m.Name)
 	if err != nil {
-		return st.refuseFor(refusalFor(err))
+		return st.outbox.rejectWith(refusalFor(err))
 	}
 	if found == nil {
 		gone := notFound(m.Kind.String(), m.TenantID, m.Namespace, m.Name)
-		return st.refuseFor(gone)
+		return st.outbox.rejectWith(gone)
 	}
 	if m.Shard >= uint32(len(found.Shards)) {
-		return st.refuseFor(noShard(found, m.Shard))
+		return st.outbox.rejectWith(noShard(found, m.Shard))
 	}
 	shard := found.Shards[m.Shard]
 	answer := make(chan record.Offset, 1)
 	ctx := st.conn.transport.Context()
 	if st.conn.server.post(ctx, shard.Owner(),
 		core.Func(func(*core.Loop) { answer <- shard.Stats().Appended })) != nil {
-		return st.refuse(wire.CodeDraining, "broker is shutting down; ask another one")
+		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; ask another one")
 	}
 	var tail record.Offset
 	select {
@@ -356,5 +348,5 @@ func (st *stream) shardInspect(m *wire.ShardInspect) error {
 	case err != nil:
 		view.Phase, view.Serving, view.Reason, view.Detail = "failed", false, "storage", err.Error()
 	}
-	return st.reply(&wire.ShardInspectInfo{View: view, RequestID: m.RequestID})
+	return st.outbox.reply(&wire.ShardInspectInfo{View: view, RequestID: m.RequestID})
 }

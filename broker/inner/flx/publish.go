@@ -75,7 +75,7 @@ func (r *run) Run(l *core.Loop) {
 		p := &r.pubs[i]
 		p.run = r
 		if p.Acked || p.raw != nil {
-			st.answers.expect(p)
+			st.writer.expect(p)
 		}
 		if p.json {
 			in.counts.json++
@@ -103,7 +103,7 @@ func (p *publish) OnComplete(l *core.Loop) {
 		p.failed = refusalFor(p.Err)
 	}
 	if p.Idempotent && p.Commit == nil && p.Outcome != shard.Appended {
-		st.answers.keepOrder(l, p)
+		st.writer.keepOrder(l, p)
 	}
 	if p.TimedOut() {
 		// OnTimeout has provided the response, but it may still be waiting for its turn.
@@ -115,9 +115,9 @@ func (p *publish) OnComplete(l *core.Loop) {
 		in.settle(st)
 		return
 	}
-	st.unacked.Release(1)
+	st.outbox.unackedWindow.Release(1)
 	p.run.finished()
-	if st.answers.readerDone {
+	if st.writer.readerDone {
 		in.settle(st)
 	}
 }

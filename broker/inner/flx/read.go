@@ -32,21 +32,27 @@ const (
 	pageTimeout = 10 * time.Second
 )
 
-// streamRead answers with a page of committed records.
-func (st *stream) streamRead(m *wire.StreamRead) error {
-	if refused := st.ownStream("stream_read"); refused != nil {
-		return st.refuseFor(refused)
+// A readHandler serves reads of a shard's log. It blocks the stream's reader goroutine while it reads.
+type readHandler struct {
+	stream *stream
+}
+
+// handleRead answers with a page of committed records.
+func (h *readHandler) handleRead(m *wire.StreamRead) error {
+	st := h.stream
+	if refused := st.outbox.requireOwnStream("stream_read"); refused != nil {
+		return st.outbox.rejectWith(refused)
 	}
-	sh, refused := st.logOf("stream_read", m.Scope, m.Shard)
+	sh, refused := h.routeRead("stream_read", m.Scope, m.Shard)
 	if refused != nil {
-		return st.refuseFor(refused)
+		return st.outbox.rejectWith(refused)
 	}
 	answer := &wire.StreamRecords{NextOffset: m.From, RequestID: m.RequestID}
 	if st.features.Has(wire.FeatureIncarnations) {
 		answer.Incarnation = sh.Stream().Incarnation()
 	}
 	if m.HasEnd && m.End <= m.From {
-		return st.reply(answer)
+		return st.outbox.reply(answer)
 	}
 	server := st.conn.server
 	limits := server.limits.Load()
@@ -64,7 +70,7 @@ func (st *stream) streamRead(m *wire.StreamRead) error {
 	defer func() { server.pages.Release(held) }()
 	page, next, err := sh.ReadOffCore(m.From, m.End, maxRecords, maxBytes)
 	if err != nil || sh.Stream().Deleted() {
-		return st.readFailed(sh, err)
+		return h.replyFailure(sh, err)
 	}
 	if !st.features.Has(wire.FeatureRecordKey) {
 		for i := range page {
@@ -76,7 +82,7 @@ func (st *stream) streamRead(m *wire.StreamRead) error {
 		n, ok = 1, true
 	}
 	if !ok {
-		return st.refuse(wire.CodeInvalidRequest,
+		return st.outbox.reject(wire.CodeInvalidRequest,
 			fmt.Sprintf("the record at offset %d has %d bytes, which in JSON exceed a frame of %d; "+
 				"subscribe at that offset to read it",
 				page[0].Offset, len(page[0].Payload), server.limits.Load().FrameBytes))
@@ -104,16 +110,7 @@ func (st *stream) streamRead(m *wire.StreamRead) error {
 		held -= spare
 		server.pages.Release(spare) // what the client takes its time for is the frame
 	}
-	return st.replyPage(frame)
-}
-
-// replyPage writes an answer for which bytes of the pages are held, on a stream that does not publish.
-func (st *stream) replyPage(frame []byte) error {
-	late := time.AfterFunc(pageTimeout, func() { st.send.CancelWrite() })
-	defer late.Stop()
-	_, err := st.send.Write(frame)
-	st.sent(len(frame))
-	return err
+	return st.outbox.replyPage(frame)
 }
 
 // fitPage returns how many records of a page fit a frame as JSON; ok is false when there are some and not even the
@@ -130,22 +127,23 @@ func fitPage(page []shard.Record, frameBytes int) (n int, ok bool) {
 	return len(page), true
 }
 
-// offsetForTime answers where a time is in a shard.
-func (st *stream) offsetForTime(m *wire.OffsetForTime) error {
-	shard, refused := st.logOf("offset_for_time", m.Scope, m.Shard)
+// handleOffsetForTime answers where a time is in a shard.
+func (h *readHandler) handleOffsetForTime(m *wire.OffsetForTime) error {
+	shard, refused := h.routeRead("offset_for_time", m.Scope, m.Shard)
 	if refused != nil {
-		return st.refuseFor(refused)
+		return h.stream.outbox.rejectWith(refused)
 	}
 	offset, ok, err := shard.OffsetForTimeOffCore(int64(min(m.AtMicros, math.MaxInt64)))
 	if err != nil || shard.Stream().Deleted() {
-		return st.readFailed(shard, err)
+		return h.replyFailure(shard, err)
 	}
-	return st.reply(&wire.OffsetValue{Offset: offset, HasOffset: ok, RequestID: m.RequestID})
+	return h.stream.outbox.reply(&wire.OffsetValue{Offset: offset, HasOffset: ok, RequestID: m.RequestID})
 }
 
-// logOf resolves a shard whose log is to be read.
-func (st *stream) logOf(request string, s wire.Scope, shardID uint32) (*shard.Shard, *refusal) {
-	found, refused := st.route(&st.need, nil, targetOf(s, nil, false, shardID, true))
+// routeRead resolves a shard whose log is to be read.
+func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*shard.Shard, *refusal) {
+	st := h.stream
+	found, refused := st.router.route(&st.request.required, nil, targetOf(s, nil, false, shardID, true))
 	if refused == nil && !found.Stream().Config.Durable {
 		refused = refusef(wire.CodeInvalidRequest, "%s needs the log of a durable stream, and stream %s is in memory; "+
 			"subscribe from the earliest record or from an offset", request, s.Stream)
@@ -158,20 +156,21 @@ func (st *stream) logOf(request string, s wire.Scope, shardID uint32) (*shard.Sh
 			return nil, logRefusal(shard.NoLeader, found)
 		}
 	}
-	return found, st.here(found)
+	return found, st.router.requireLeader(found)
 }
 
-// readFailed answers a read that brought nothing.
-func (st *stream) readFailed(shard *shard.Shard, err error) error {
+// replyFailure answers a read that brought nothing.
+func (h *readHandler) replyFailure(shard *shard.Shard, err error) error {
+	st := h.stream
 	if s := shard.Stream(); s.Deleted() {
-		return st.refuseFor(notFound("stream", s.Config.Tenant, s.Config.Namespace, s.Config.Name))
+		return st.outbox.rejectWith(notFound("stream", s.Config.Tenant, s.Config.Namespace, s.Config.Name))
 	}
 	var cursor *fanout.CursorError
 	if errors.As(err, &cursor) {
-		return st.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, Requested: cursor.Requested,
+		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, Requested: cursor.Requested,
 			Available: cursor.Available})
 	}
-	return st.refuseFor(unreadableLog(err))
+	return st.outbox.rejectWith(unreadableLog(err))
 }
 
 // unreadableLog is the refusal of a read that the disk failed. Damage stays; what else went wrong may pass.

@@ -18,14 +18,25 @@ import (
 // carriedBytes is how much of an unfinished frame a stream keeps between reads without a chunk.
 const carriedBytes = 4 << 10
 
+// A frameReader reads a stream into memory chunks, splits the bytes into frames, and passes each
+// frame to its handler. It runs on the stream's reader goroutine.
+type frameReader struct {
+	stream *stream
+
+	carry      []byte // start of an incomplete frame, kept while the reader holds no chunk
+	frameTimer partTimer
+	heartbeats bool // the client sends heartbeat frames
+}
+
 // readFrames reads frames until the stream is over.
-func (st *stream) readFrames() error {
+func (fr *frameReader) readFrames() error {
+	st := fr.stream
 	var (
 		c    *flow.Chunk
 		have int // c.Buf[:have] has not been parsed
 		upTo int // end of the part of c.Buf that is read into
 		size = flow.MinChunkBytes
-		part = &st.part
+		part = &fr.frameTimer
 	)
 	defer func() {
 		part.stop()
@@ -37,53 +48,53 @@ func (st *stream) readFrames() error {
 		}
 	}()
 	for {
-		if st.drained.Load() && !st.inCalls() {
+		if st.drained.Load() && !st.pending.keepsStreamOpen() {
 			return errEndStream
 		}
 		if c == nil {
 			// At a frame boundary, or within the carried start of a frame: whoever waits here holds no chunk.
 			st.session.Throttle(st.stop)
-			err := st.awaitPlace()
+			err := st.pending.awaitCapacity()
 			if err == nil {
-				err = st.peek()
+				err = fr.peek()
 			}
 			if err != nil {
-				return st.ended(err, len(st.carry))
+				return fr.endError(err, len(fr.carry))
 			}
-			if c, err = st.borrow(size); err != nil {
+			if c, err = fr.borrowChunk(size); err != nil {
 				return err
 			}
 			if c == nil {
 				continue
 			}
 			upTo = min(len(c.Buf), flow.MaxReadChunkBytes) // until it is known what begins here
-			have = copy(c.Buf, st.carry)
-			st.carry = st.carry[:0]
+			have = copy(c.Buf, fr.carry)
+			fr.carry = fr.carry[:0]
 		}
 		n, readErr := st.recv.Read(c.Buf[have:upTo])
 		have += n
 		part.arrived(n, have)
-		rest, need, err := st.parse(c, c.Buf[:have])
-		st.post()
+		rest, need, err := fr.parseFrames(c, c.Buf[:have])
+		st.outbox.flush()
 		if err != nil {
 			return err
 		}
 		if readErr != nil {
 			if part.late.Load() {
-				st.carry = append(st.carry[:0], rest[:min(len(rest), carriedBytes)]...)
+				fr.carry = append(fr.carry[:0], rest[:min(len(rest), carriedBytes)]...)
 				c.Release() // the peer may be as slow to read
 				c = nil
-				return st.refuseLate(st.carry)
+				return fr.rejectSlowFrame(fr.carry)
 			}
-			return st.ended(readErr, len(rest))
+			return fr.endError(readErr, len(rest))
 		}
 		size = nextSize(size, have, need)
-		throttled := st.session.NeedsThrottle() || st.crowded()
+		throttled := st.session.NeedsThrottle() || st.pending.atLimit()
 		fits := len(rest) > 0 && need <= len(c.Buf) && c.Exclusive()
 		switch {
 		case len(rest) <= carriedBytes && (throttled || !fits && need <= flow.MaxReadChunkBytes):
 			part.stop()
-			st.carry = append(st.carry[:0], rest...)
+			fr.carry = append(fr.carry[:0], rest...)
 			c.Release()
 			c = nil
 			continue
@@ -93,7 +104,7 @@ func (st *stream) readFrames() error {
 				copy(c.Buf, rest)
 			}
 		default:
-			next := st.tryBorrow(size)
+			next := fr.tryBorrowChunk(size)
 			if next != nil {
 				have = copy(next.Buf, rest)
 				c.Release()
@@ -101,17 +112,17 @@ func (st *stream) readFrames() error {
 				break
 			}
 			// Never wait for bytes while holding some: the frame may need the whole budget.
-			st.carry = append(st.carry[:0], rest...)
+			fr.carry = append(fr.carry[:0], rest...)
 			c.Release()
-			if c, err = st.borrow(size); err != nil {
+			if c, err = fr.borrowChunk(size); err != nil {
 				return err
 			}
 			if c == nil {
 				part.stop()
 				continue
 			}
-			have = copy(c.Buf, st.carry)
-			st.carry = nil
+			have = copy(c.Buf, fr.carry)
+			fr.carry = nil
 		}
 		upTo = len(c.Buf)
 		if throttled || need > flow.MaxReadChunkBytes {
@@ -119,14 +130,14 @@ func (st *stream) readFrames() error {
 			// be copied out of its chunk, which goes with it.
 			upTo = need
 		}
-		st.holdPart(need)
+		fr.startFrameTimer(need)
 	}
 }
 
 // peek waits for a byte.
-func (st *stream) peek() error {
+func (fr *frameReader) peek() error {
 	var one [1]byte
-	_, err := st.recv.Peek(one[:])
+	_, err := fr.stream.recv.Peek(one[:])
 	return err
 }
 
@@ -142,23 +153,23 @@ func nextSize(size, have, need int) int {
 	return max(min(size, flow.MaxPooledBytes), need)
 }
 
-// borrow waits for a chunk. It returns nil when it has dropped the next frame instead.
-func (st *stream) borrow(size int) (*flow.Chunk, error) {
-	c := st.conn
+// borrowChunk waits for a chunk. It returns nil when it has dropped the next frame instead.
+func (fr *frameReader) borrowChunk(size int) (*flow.Chunk, error) {
+	c := fr.stream.conn
 	if c.server.limits.Load().ShedUnacked {
-		if got := st.tryBorrow(size); got != nil {
+		if got := fr.tryBorrowChunk(size); got != nil {
 			return got, nil
 		}
-		if shed, err := st.shedNext(); shed || err != nil {
+		if shed, err := fr.shedNextFrame(); shed || err != nil {
 			return nil, err
 		}
 	}
 	return c.server.chunks.Borrow(c.transport.Context(), c.budgets(), size)
 }
 
-// tryBorrow returns a chunk, nil when there is no room for one now.
-func (st *stream) tryBorrow(size int) *flow.Chunk {
-	return st.conn.server.chunks.TryBorrow(st.conn.budgets(), size)
+// tryBorrowChunk returns a chunk, nil when there is no room for one now.
+func (fr *frameReader) tryBorrowChunk(size int) *flow.Chunk {
+	return fr.stream.conn.server.chunks.TryBorrow(fr.stream.conn.budgets(), size)
 }
 
 // budgets returns what the connection's chunks are charged to.
@@ -167,7 +178,7 @@ func (c *conn) budgets() flow.Budgets {
 }
 
 // A partTimer ends a stream that keeps part of a frame in a chunk for too long, which is memory that others wait for.
-// The stream's reader owns it; checkPart runs beside it.
+// The stream's reader owns it; checkFrameProgress runs beside it.
 type partTimer struct {
 	timer *time.Timer  // nil until it is needed
 	need  atomic.Int64 // bytes of the frame it runs for; 0 when it does not run
@@ -186,17 +197,17 @@ const (
 	partCheck = 5 * time.Second
 )
 
-// holdPart bounds the time that a frame of need bytes takes to arrive.
-func (st *stream) holdPart(need int) {
-	p := &st.part
+// startFrameTimer bounds the time that a frame of need bytes takes to arrive.
+func (fr *frameReader) startFrameTimer(need int) {
+	p := &fr.frameTimer
 	if p.need.Load() != 0 {
 		return
 	}
-	limit := st.conn.server.limits.Load().FrameTimeout
-	p.until.Store(int64(st.conn.server.group.NowOffCore() + limit + time.Duration(need)*time.Second/slowestFrame))
+	limit := fr.stream.conn.server.limits.Load().FrameTimeout
+	p.until.Store(int64(fr.stream.conn.server.group.NowOffCore() + limit + time.Duration(need)*time.Second/slowestFrame))
 	p.seen.Store(p.read.Load())
 	if p.timer == nil {
-		p.timer = time.AfterFunc(min(partCheck, limit), st.checkPart)
+		p.timer = time.AfterFunc(min(partCheck, limit), fr.checkFrameProgress)
 	} else {
 		p.timer.Reset(min(partCheck, limit))
 	}
@@ -213,9 +224,10 @@ func (p *partTimer) arrived(n, have int) {
 
 func (p *partTimer) stop() { p.need.Store(0) } // a check that comes later does nothing
 
-// checkPart ends the reading when the frame that has begun is too slow.
-func (st *stream) checkPart() {
-	p, server := &st.part, st.conn.server
+// checkFrameProgress ends the reading when the frame that has begun is too slow.
+func (fr *frameReader) checkFrameProgress() {
+	st := fr.stream
+	p, server := &fr.frameTimer, st.conn.server
 	need := p.need.Load()
 	if need == 0 {
 		return
@@ -232,8 +244,9 @@ func (st *stream) checkPart() {
 	st.recv.CancelRead()
 }
 
-// refuseLate answers the frame that begins with part and was given up, and ends the stream.
-func (st *stream) refuseLate(part []byte) error {
+// rejectSlowFrame answers the frame that begins with part and was given up, and ends the stream.
+func (fr *frameReader) rejectSlowFrame(part []byte) error {
+	st := fr.stream
 	const why = "the rest of a frame did not come in time, and nothing of it was kept; send smaller ones"
 	st.conn.server.counts.slowFrames.Add(1)
 	st.conn.warn(netio.LogSlowFrame, why)
@@ -241,20 +254,20 @@ func (st *stream) refuseLate(part []byte) error {
 		return errEndStream
 	}
 	if h, err := wire.ParseHeader(part[:wire.HeaderBytes]); err == nil && h.Flags.Has(wire.FlagPublishBatch) {
-		st.refuseFrame(h.Flags, part[wire.HeaderBytes:], why)
+		st.publishes.rejectFrame(h.Flags, part[wire.HeaderBytes:], why)
 	} else {
-		st.refuse(wire.CodeInvalidRequest, why)
+		st.outbox.reject(wire.CodeInvalidRequest, why)
 	}
 	return errEndStream
 }
 
-// ended turns a read error into the stream's end. left are the bytes of an unfinished frame.
-func (st *stream) ended(err error, left int) error {
-	if st.drained.Load() && isTimeout(err) {
+// endError turns a read error into the stream's end. left are the bytes of an unfinished frame.
+func (fr *frameReader) endError(err error, left int) error {
+	if fr.stream.drained.Load() && isTimeout(err) {
 		return errEndStream
 	}
 	if errors.Is(err, io.EOF) && left > 0 {
-		st.sawMalformed(io.ErrUnexpectedEOF)
+		fr.reportMalformed(io.ErrUnexpectedEOF)
 		return io.ErrUnexpectedEOF
 	}
 	return err
@@ -265,19 +278,20 @@ func isTimeout(err error) bool {
 	return errors.As(err, &timeout) && timeout.Timeout()
 }
 
-// parse takes every whole frame from b, which lies in c. rest is what is left, need the bytes that rest must grow to
+// parseFrames takes every whole frame from b, which lies in c. rest is what is left, need the bytes that rest must grow to
 // before it can be parsed further.
-func (st *stream) parse(c *flow.Chunk, b []byte) (rest []byte, need int, err error) {
+func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need int, err error) {
+	st := fr.stream
 	for {
 		h, body, rest, ok, err := wire.SplitFrame(b, uint32(st.conn.server.limits.Load().FrameBytes))
 		if err != nil {
-			return nil, 0, st.unreadable(h, b, err)
+			return nil, 0, fr.rejectUnreadable(h, b, err)
 		}
 		if !ok {
 			return b, wire.HeaderBytes + int(h.Length), nil
 		}
 		b = rest
-		if st.heartbeats && h.IsHeartbeat() {
+		if fr.heartbeats && h.IsHeartbeat() {
 			continue
 		}
 		kind := h.Flags.Kind()
@@ -288,15 +302,15 @@ func (st *stream) parse(c *flow.Chunk, b []byte) (rest []byte, need int, err err
 		}
 		switch kind {
 		case wire.FramePublish:
-			err = st.publishFrame(c, h.Flags, body)
+			err = st.publishes.handleFrame(c, h.Flags, body)
 		case wire.FrameMessage:
-			err = st.message(c, body)
+			err = st.messages.handle(c, body)
 		case wire.FrameCall:
-			err = st.call(c, body)
+			err = st.calls.handleFrame(c, body)
 		case wire.FrameConsumer:
-			err = st.settle(body)
+			err = st.groups.handleSettle(body)
 		default:
-			err = st.unknownFlags(h, body)
+			err = fr.rejectUnknownFlags(h, body)
 		}
 		if err != nil {
 			return nil, 0, err
@@ -304,37 +318,38 @@ func (st *stream) parse(c *flow.Chunk, b []byte) (rest []byte, need int, err err
 	}
 }
 
-// unreadable ends a stream on which no further frame can be found: b begins with one whose header is h.
-func (st *stream) unreadable(h wire.Header, b []byte, err error) error {
+// rejectUnreadable ends a stream on which no further frame can be found: b begins with one whose header is h.
+func (fr *frameReader) rejectUnreadable(h wire.Header, b []byte, err error) error {
 	if errors.Is(err, wire.ErrFrameTooLarge) {
-		st.sawOversized(h)
+		fr.reportOversized(h)
 		// The body is not read, so nothing after it can be. The client still learns the reason: a publish by its id, which
 		// comes with the header unless the packet ends between them.
 		reason := strings.TrimPrefix(err.Error(), "wire: ")
 		if h.Flags.Has(wire.FlagPublishBatch) {
-			st.refuseFrame(h.Flags, b[wire.HeaderBytes:], reason)
+			fr.stream.publishes.rejectFrame(h.Flags, b[wire.HeaderBytes:], reason)
 		} else {
-			st.refuse(wire.CodeInvalidRequest, reason)
+			fr.stream.outbox.reject(wire.CodeInvalidRequest, reason)
 		}
 		return errEndStream
 	}
-	st.sawMalformed(err)
+	fr.reportMalformed(err)
 	return errEndStream
 }
 
-// sawMalformed and sawOversized count what a peer sent, and log it within the bound of its cause.
-func (st *stream) sawMalformed(err error) {
-	st.conn.server.counts.malformed.Add(1)
-	st.conn.warn(netio.LogMalformedFrame, "%v", err)
+// reportMalformed and sawOversized count what a peer sent, and log it within the bound of its cause.
+func (fr *frameReader) reportMalformed(err error) {
+	fr.stream.conn.server.counts.malformed.Add(1)
+	fr.stream.conn.warn(netio.LogMalformedFrame, "%v", err)
 }
 
-func (st *stream) sawOversized(h wire.Header) {
-	st.conn.server.counts.oversized.Add(1)
-	st.conn.warn(netio.LogOversizedFrame, "a frame of %d bytes", h.Length)
+func (fr *frameReader) reportOversized(h wire.Header) {
+	fr.stream.conn.server.counts.oversized.Add(1)
+	fr.stream.conn.warn(netio.LogOversizedFrame, "a frame of %d bytes", h.Length)
 }
 
-// unknownFlags refuses a whole frame of a kind that the broker does not take.
-func (st *stream) unknownFlags(h wire.Header, body []byte) error {
+// rejectUnknownFlags refuses a whole frame of a kind that the broker does not take.
+func (fr *frameReader) rejectUnknownFlags(h wire.Header, body []byte) error {
+	st := fr.stream
 	st.conn.server.counts.unknownFlags.Add(1)
 	st.conn.warn(netio.LogUnknownFlags, "flags %#04x", uint16(h.Flags))
 	if st.send == nil {
@@ -345,7 +360,7 @@ func (st *stream) unknownFlags(h wire.Header, body []byte) error {
 		reason = err.Error()
 	}
 	if h.Flags.Has(wire.FlagPublishBatch) {
-		return st.refuseFrame(h.Flags, body, reason)
+		return st.publishes.rejectFrame(h.Flags, body, reason)
 	}
-	return st.refuse(wire.CodeInvalidRequest, reason)
+	return st.outbox.reject(wire.CodeInvalidRequest, reason)
 }

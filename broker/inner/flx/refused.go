@@ -32,7 +32,7 @@ type refusedBatch struct {
 // keepOrder is called on the session's loop with an idempotent batch that was not appended. One that the shard finds
 // out of order behind a refused batch is refused in the same way: sequence_gap and unknown_producer would end the
 // producer, which has done nothing wrong.
-func (a *answers) keepOrder(l *core.Loop, p *publish) {
+func (w *responseWriter) keepOrder(l *core.Loop, p *publish) {
 	st := p.run.stream
 	why := p.failed
 	if p.Outcome != shard.Pending {
@@ -44,21 +44,21 @@ func (a *answers) keepOrder(l *core.Loop, p *publish) {
 	now := l.Now()
 	switch class := why.class(); {
 	case why.producer.Kind == wire.RefusalSequenceGap, why.producer.Kind == wire.RefusalUnknownProducer:
-		i := slices.IndexFunc(a.refused, func(r refusedBatch) bool {
+		i := slices.IndexFunc(w.refused, func(r refusedBatch) bool {
 			return r.producer == p.ProducerID && (r.shard == nil || r.shard == p.Shard) && r.until > now
 		})
 		if i >= 0 && !p.TimedOut() {
-			p.failed = a.refused[i].why
+			p.failed = w.refused[i].why
 		}
 	case why.producer.Kind == 0 &&
 		(class == wire.RetryRetry || class == wire.RetryAfter || why.code == wire.CodeLeadershipLost):
-		a.refused = slices.DeleteFunc(a.refused, func(r refusedBatch) bool {
+		w.refused = slices.DeleteFunc(w.refused, func(r refusedBatch) bool {
 			return r.producer == p.ProducerID && r.shard == p.Shard
 		})
-		if len(a.refused) == min(st.conn.server.window(), maxRefusedBatches) {
-			a.refused = slices.Delete(a.refused, 0, 1)
+		if len(w.refused) == min(st.conn.server.window(), maxRefusedBatches) {
+			w.refused = slices.Delete(w.refused, 0, 1)
 		}
 		until := now + st.conn.server.limits.Load().QueueWait + refusedFor
-		a.refused = append(a.refused, refusedBatch{p.ProducerID, p.Shard, why, until})
+		w.refused = append(w.refused, refusedBatch{p.ProducerID, p.Shard, why, until})
 	}
 }

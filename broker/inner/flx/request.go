@@ -12,102 +12,111 @@ import (
 	"felix/wal/record"
 )
 
-// message serves a JSON message on an authenticated stream. c is the chunk it was read into.
-func (st *stream) message(c *flow.Chunk, body []byte) error {
+// A messageHandler parses JSON messages and passes each to the handler for its type. It runs on the
+// stream's reader goroutine.
+type messageHandler struct {
+	stream *stream
+}
+
+// handle serves a JSON message on an authenticated stream. c is the chunk it was read into.
+func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
+	st := h.stream
 	m, id, err := wire.ParseNumbered(body)
-	st.requestID = id
+	st.request.id = id
 	if err != nil {
-		return st.malformedMessage(err)
+		return h.rejectMalformed(err)
 	}
 	var known bool
-	if st.need, known = requestRequirements[m.MessageType()]; st.send == nil {
-		return st.unidirectional(c, m)
+	if st.request.required, known = requestRequirements[m.MessageType()]; st.send == nil {
+		return h.handleUnidirectional(c, m)
 	}
 	if !known {
-		return st.notServed(m)
+		return h.handleUnlisted(m)
 	}
 	switch m := m.(type) {
 	case *wire.PublishMessage:
-		return st.publishMessage(c, batchOf(m))
+		return st.publishes.handleBatch(c, batchOf(m))
 	case *wire.PublishBatch:
-		return st.publishMessage(c, m)
+		return st.publishes.handleBatch(c, m)
 	case *wire.PublishIdempotent:
-		return st.publishIdempotent(c, m)
+		return st.publishes.handleIdempotent(c, m)
 	case *wire.PublishIf:
-		return st.publishIf(c, m)
+		return st.publishes.handlePublishIf(c, m)
 	case *wire.Commit:
-		return st.commit(c, m)
+		return st.publishes.handleCommit(c, m)
 	case *wire.PublishWidth:
-		st.setWidth(m)
+		st.router.setWidth(m)
 		return nil
 	case *wire.CacheGet, *wire.CachePut, *wire.CacheDelete, *wire.CachePutIf, *wire.CacheDeleteIf, *wire.CounterGet,
 		*wire.CounterAdd, *wire.StateGet:
-		st.askCache(c, m)
+		st.caches.handle(c, m)
 		return nil
 	case *wire.GroupPoll, *wire.GroupSettle, *wire.GroupExtend, *wire.GroupAsk, *wire.GroupSeek:
-		st.askGroup(m)
+		st.groups.handle(m)
 		return nil
 	}
 	if _, ok := m.(*wire.Deliver); ok {
-		if f := st.theFeed(); f != nil {
+		if f := st.subscriptions.sharedFeed(); f != nil {
 			f.deliver()
 			return nil
 		}
 	}
-	if refused := st.mayAsk(); refused != nil {
-		return st.refuseFor(refused)
+	if refused := h.checkRequestRate(); refused != nil {
+		return st.outbox.rejectWith(refused)
 	}
 	switch m := m.(type) {
 	case *wire.ProducerInit:
-		return st.reply(&wire.ProducerInitOK{RequestID: m.RequestID, ProducerID: st.conn.server.random()})
+		return st.outbox.reply(&wire.ProducerInitOK{RequestID: m.RequestID, ProducerID: st.conn.server.random()})
 	case *wire.Subscribe:
-		return st.subscribe(m)
+		return st.subscriptions.handleSubscribe(m)
 	case *wire.CacheWatch:
-		return st.cacheWatch(m)
+		return st.subscriptions.handleWatch(m)
 	case *wire.GroupConsume:
-		return st.consume(m)
+		return st.groups.handleConsume(m)
 	case *wire.StreamCreate:
-		return st.createStream(m)
+		return st.metadata.createStream(m)
 	case *wire.StreamDelete:
-		return st.deleteStream(m)
+		return st.metadata.deleteStream(m)
 	case *wire.StreamShards:
-		return st.streamShards(m)
+		return st.metadata.streamShards(m)
 	case *wire.CacheShards:
-		return st.cacheShards(m)
+		return st.metadata.cacheShards(m)
 	case *wire.ShardOwners:
-		return st.shardOwners(m)
+		return st.metadata.shardOwners(m)
 	case *wire.StreamRead:
-		return st.streamRead(m)
+		return st.reads.handleRead(m)
 	case *wire.OffsetForTime:
-		return st.offsetForTime(m)
+		return st.reads.handleOffsetForTime(m)
 	case *wire.ShardInspect:
-		return st.shardInspect(m)
+		return st.metadata.inspectShard(m)
 	case *wire.SubscriptionsList:
-		return st.subscriptionsList(m)
+		return st.metadata.listSubscriptions(m)
 	case *wire.Topology:
-		return st.reply(&wire.TopologyView{Brokers: st.conn.server.topology()})
+		return st.outbox.reply(&wire.TopologyView{Brokers: st.conn.server.topology()})
 	case *wire.Extension:
-		return st.unsupported(m.Unsupported())
+		return h.replyUnsupported(m.Unsupported())
 	}
-	return st.refuse(wire.CodeInvalidRequest, fmt.Sprintf("%s is not served here", m.MessageType()))
+	return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("%s is not served here", m.MessageType()))
 }
 
-// notServed answers a message that has no row in rights.Requests.
-func (st *stream) notServed(m wire.Message) error {
+// handleUnlisted answers a message that has no row in rights.Requests.
+func (h *messageHandler) handleUnlisted(m wire.Message) error {
+	st := h.stream
 	if auth, ok := m.(*wire.Auth); ok {
-		return st.renew(auth)
+		return st.authenticator.renewSession(auth)
 	}
-	if refused := st.mayAsk(); refused != nil {
-		return st.refuseFor(refused)
+	if refused := h.checkRequestRate(); refused != nil {
+		return st.outbox.rejectWith(refused)
 	}
 	if m, ok := m.(*wire.Unknown); ok {
-		return st.unsupported(m.Unsupported())
+		return h.replyUnsupported(m.Unsupported())
 	}
-	return st.refuse(wire.CodeInvalidRequest, fmt.Sprintf("%s is not a request", m.MessageType()))
+	return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("%s is not a request", m.MessageType()))
 }
 
-// mayAsk counts a request that is no publish against what a connection may ask in a second.
-func (st *stream) mayAsk() *refusal {
+// checkRequestRate counts a request that is no publish against what a connection may ask in a second.
+func (h *messageHandler) checkRequestRate() *refusal {
+	st := h.stream
 	server := st.conn.server
 	limit := server.limits.Load().Requests
 	if limit < 0 {
@@ -127,26 +136,28 @@ func (st *stream) mayAsk() *refusal {
 	}
 }
 
-// unidirectional serves the one thing a client's unidirectional stream may carry: publishes without ack.
-func (st *stream) unidirectional(c *flow.Chunk, m wire.Message) error {
+// handleUnidirectional serves the one thing a client's unidirectional stream may carry: publishes without ack.
+func (h *messageHandler) handleUnidirectional(c *flow.Chunk, m wire.Message) error {
+	st := h.stream
 	switch m := m.(type) {
 	case *wire.PublishMessage:
 		if m.Ack == wire.AckNone {
-			return st.publishMessage(c, batchOf(m))
+			return st.publishes.handleBatch(c, batchOf(m))
 		}
 	case *wire.PublishBatch:
 		if m.Ack == wire.AckNone {
-			return st.publishMessage(c, m)
+			return st.publishes.handleBatch(c, m)
 		}
 	case *wire.PublishWidth:
-		st.setWidth(m)
+		st.router.setWidth(m)
 		return nil
 	}
 	return errEndStream
 }
 
-func (st *stream) malformedMessage(err error) error {
-	st.sawMalformed(err)
+func (h *messageHandler) rejectMalformed(err error) error {
+	st := h.stream
+	st.reader.reportMalformed(err)
 	if st.send == nil {
 		return errEndStream
 	}
@@ -157,7 +168,7 @@ func (st *stream) malformedMessage(err error) error {
 			return nil // never answered: an error would end the client's publish stream
 		case wire.TypePublish, wire.TypePublishBatch, wire.TypePublishIdempotent, wire.TypePublishIf:
 			if bad.HasRequestID {
-				return st.refusePublish(bad.RequestID, true,
+				return st.publishes.rejectPublish(bad.RequestID, true,
 					&refusal{code: wire.CodeInvalidRequest, message: err.Error()})
 			}
 		}
@@ -166,20 +177,21 @@ func (st *stream) malformedMessage(err error) error {
 	if bad != nil && st.features.Has(wire.FeatureSharedStream) {
 		e.RequestID, e.HasRequestID = bad.RequestID, bad.HasRequestID
 	}
-	return st.reply(e)
+	return st.outbox.reply(e)
 }
 
 // maxEchoBytes bounds the type and the name that unsupported repeats; every type that there is takes less than 32.
 const maxEchoBytes = 256
 
-func (st *stream) unsupported(m *wire.Unsupported) error {
+func (h *messageHandler) replyUnsupported(m *wire.Unsupported) error {
+	st := h.stream
 	if !st.features.Has(wire.FeatureUnsupported) {
 		return errEndStream
 	}
 	if n := len(m.RequestType) + len(m.Extension); n > maxEchoBytes {
-		return st.refuse(wire.CodeInvalidRequest, fmt.Sprintf("a request type of %d bytes is not known", n))
+		return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("a request type of %d bytes is not known", n))
 	}
-	return st.reply(m)
+	return st.outbox.reply(m)
 }
 
 // batchOf is a publish of one record as a batch.
@@ -189,53 +201,6 @@ func batchOf(m *wire.PublishMessage) *wire.PublishBatch {
 		Key: m.Key, HasKey: m.HasKey, Shard: m.Shard, HasShard: m.HasShard,
 		RequestID: m.RequestID, HasRequestID: m.HasRequestID, Ack: m.Ack,
 	}
-}
-
-func (st *stream) streamShards(m *wire.StreamShards) error {
-	view := &wire.StreamShardsView{RequestID: m.RequestID}
-	s, refused := st.resolve(&st.need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
-	switch {
-	case refused == nil:
-		view.Shards, view.Routing = uint32(len(s.Shards)), s.Config.Routing
-	case refused.denies():
-		return st.refuse(refused.code, refused.message)
-	case st.features.Has(wire.FeatureWholeAnswers):
-		view.Refused = *st.errorFor(refused)
-	}
-	return st.reply(view) // 0 shards: not known here
-}
-
-func (st *stream) cacheShards(m *wire.CacheShards) error {
-	view := &wire.CacheShardsView{RequestID: m.RequestID}
-	s, refused := st.resolve(&st.need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
-	switch {
-	case refused == nil:
-		view.Shards = uint32(len(s.Shards))
-	case refused.denies():
-		return st.refuse(refused.code, refused.message)
-	}
-	return st.reply(view)
-}
-
-// shardOwners names the core that owns each shard as if it were a broker, so that clients which know clusters dial the
-// owner's port. In a cluster the owner is on the node that leads the shard's lane.
-func (st *stream) shardOwners(m *wire.ShardOwners) error {
-	view := &wire.ShardOwnersView{RequestID: m.RequestID}
-	need := requestRequirements[wire.TypeStreamShards]
-	if m.Kind == wire.ShardKindCache {
-		need = requestRequirements[wire.TypeCacheShards]
-	}
-	s, refused := st.resolve(&need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Name))
-	switch {
-	case refused == nil:
-		view.Owners = make([]wire.ShardOwner, len(s.Shards))
-		for i, shard := range s.Shards {
-			view.Owners[i] = st.conn.server.ownerOf(shard)
-		}
-	case refused.denies():
-		return st.refuse(refused.code, refused.message)
-	}
-	return st.reply(view)
 }
 
 // ownerOf is the announcement of a shard's owner; without announced ports only its number.

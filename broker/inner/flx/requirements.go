@@ -57,3 +57,10 @@ var requestRequirements = map[string]rbac.Requirement{
 	wire.TypeShardInspect:      {Actions: rbac.NodeView, ObjectKind: "cluster"},
 	wire.TypeSubscriptionsList: {Actions: rbac.NodeView, ObjectKind: "cluster"},
 }
+
+// These requirements are looked up once, because binary frames have no message type to look up.
+var (
+	publishing = requestRequirements[wire.TypePublish]
+	serving    = requestRequirements["serve"]
+	reading    = requestRequirements[wire.TypeCacheGet] // for the answer to cache_delete
+)

@@ -3,114 +3,8 @@ package flx
 import (
 	"felix/broker/inner/service"
 	"felix/broker/inner/shard"
-	"felix/core"
-	"felix/netio"
 	"felix/netio/wire"
 )
-
-// answers is the sending side of a stream that publishes: what is owed, in request order, and what is encoded and not
-// yet written. It is owned by the session's loop, except where a field says otherwise.
-type answers struct {
-	oldest, newest *publish // owed; linked by after
-	encoded        []byte   // answers that may leave
-	count          int32    // how many they are, but for those to requests
-	calls          callDebt // of encoded
-	dirty          bool     // in ingress.dirty
-	waiting        bool     // a goroutine waits in Write; encoded grows behind it
-	broken         bool     // the peer or the connection ended the sending side: answers are dropped
-
-	refused []refusedBatch // of idempotent producers, oldest first; at most maxRefusedBatches
-
-	readerDone bool          // nothing is read any more
-	ended      chan struct{} // closed when readerDone and everything owed has been written or dropped
-	over       bool          // ended is closed
-}
-
-// maxKeptAnswers bounds the buffer a stream keeps between writes, maxKeptRecords that of a consumer.
-const maxKeptAnswers, maxKeptRecords = 16 << 10, 128 << 10
-
-// expect puts p at the end of the stream's order.
-func (a *answers) expect(p *publish) {
-	if a.newest == nil {
-		a.oldest = p
-	} else {
-		a.newest.after = p
-	}
-	a.newest = p
-}
-
-// endable reports that the sending side can be closed: nothing is read any more, everything accepted is finished, also
-// what owes no answer, and every answer has been written.
-func (st *stream) endable() bool {
-	a := &st.answers
-	return a.readerDone && a.oldest == nil && len(a.encoded) == 0 && !a.waiting && !a.over && st.unacked.Used() == 0 &&
-		(st.calls.Load() == 0 || a.broken)
-}
-
-// write hands the encoded answers to the stream in one write that does not block. When there is no room for them a
-// goroutine waits in its place; the stream's window keeps the answers behind it bounded.
-func (st *stream) write() {
-	a := &st.answers
-	if a.waiting {
-		return
-	}
-	if len(a.encoded) > 0 {
-		if !a.broken {
-			switch err := st.send.TryWriteAll(a.encoded); err {
-			case nil:
-			case netio.ErrWouldBlock:
-				st.writeBlocked()
-				return
-			default:
-				a.broken = true
-			}
-		}
-		st.written()
-	}
-	if st.endable() {
-		a.over = true
-		if st.send != nil && !a.broken {
-			st.endAnswers()
-		}
-		close(a.ended)
-	}
-}
-
-// written forgets the encoded answers and gives their places in the window back.
-func (st *stream) written() {
-	a := &st.answers
-	st.sent(len(a.encoded))
-	st.acked.Release(a.count)
-	st.pay(a.calls)
-	a.count, a.calls = 0, callDebt{}
-	if n := cap(a.encoded); n > maxKeptRecords || n > maxKeptAnswers && st.consumer.Load() == nil {
-		a.encoded = nil
-	}
-	a.encoded = a.encoded[:0]
-}
-
-// writeBlocked writes what is encoded from a goroutine of its own. The stream's reader is still there, or waits for
-// ended, so that the connection outlives the goroutine.
-func (st *stream) writeBlocked() {
-	a := &st.answers
-	buf, count, calls := a.encoded, a.count, a.calls
-	a.encoded, a.count, a.calls = nil, 0, callDebt{}
-	a.waiting = true
-	st.conn.goroutines.Go(func() {
-		err := st.writeWaiting(buf)
-		// The loop outlives every connection; an error means that the broker is gone without Close.
-		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
-			a.waiting = false
-			a.broken = a.broken || err != nil
-			st.acked.Release(count)
-			st.pay(calls)
-			st.write()
-			if c := st.consumer.Load(); c != nil {
-				c.next(l)
-			}
-		}))
-	})
-}
 
 // appendAnswer appends the frame that answers p.
 func (p *publish) appendAnswer(dst []byte) []byte {
@@ -201,17 +95,4 @@ func numberRefusal(o shard.Outcome, producer, sequence, expected uint64) *refusa
 			"sequence %d was used for other payloads", sequence)
 	}
 	return nil
-}
-
-// respondTimeout responds to a cache or group request whose shard has not responded in time. A read
-// can be retried safely, whereas the outcome of a write is unknown.
-func (st *stream) respondTimeout(id uint64, hasID, isRead bool, err error) {
-	why := refusalFor(err)
-	if isRead {
-		why.retry = wire.RetryRetry
-	}
-	e := st.errorFor(why)
-	e.RequestID, e.HasRequestID = id, hasID && st.features.Has(wire.FeatureSharedStream)
-	st.answers.encoded = wire.AppendMessage(st.answers.encoded, e)
-	st.delivered(0)
 }

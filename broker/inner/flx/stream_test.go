@@ -85,11 +85,12 @@ func TestLongNamesAreNotRepeated(t *testing.T) {
 	k.mustEnd()
 
 	st := &stream{session: &service.Session{Tenant: "t1"}}
+	st.router.stream = st
 	for _, scope := range []wire.Scope{{TenantID: "t1", Namespace: "default", Stream: string(long)}, {TenantID: "t1", Namespace: string(long)}, {TenantID: "t2"}} {
-		st.setWidth(&wire.PublishWidth{Scope: scope, Shards: 1})
+		st.router.setWidth(&wire.PublishWidth{Scope: scope, Shards: 1})
 	}
-	if len(st.widths) > 0 {
-		t.Errorf("%d widths remembered", len(st.widths))
+	if len(st.router.widths) > 0 {
+		t.Errorf("%d widths remembered", len(st.router.widths))
 	}
 }
 

@@ -52,10 +52,18 @@ type subscription struct {
 	blockedAt atomic.Uint64 // the write that a second check found unfinished; written by CheckSubscribers
 }
 
-// subscribe serves a subscribe request: register, open the event stream, answer, deliver.
-func (st *stream) subscribe(m *wire.Subscribe) error {
+// A subscribeHandler starts subscriptions and cache watches. It runs on the stream's reader goroutine.
+type subscribeHandler struct {
+	stream *stream
+
+	feed *feed // carries their events on this stream; nil until it is needed
+}
+
+// handleSubscribe serves a subscribe request: register, open the event stream, answer, deliver.
+func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
+	st := h.stream
 	server := st.conn.server
-	s, refused := st.resolve(&st.need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	s, refused := st.router.resolve(&st.request.required, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	if refused == nil {
 		refused = checkIncarnation(s, m.Incarnation)
 	}
@@ -68,20 +76,20 @@ func (st *stream) subscribe(m *wire.Subscribe) error {
 		refused = refusef(wire.CodeInvalidRequest, "a start offset needs a client that reads offsets on events")
 	}
 	if refused == nil {
-		refused = st.here(s.Shards[m.Shard])
+		refused = st.router.requireLeader(s.Shards[m.Shard])
 	}
 	if refused != nil {
 		server.counts.subscribeRefused.Add(1)
-		return st.refuseFor(refused)
+		return st.outbox.rejectWith(refused)
 	}
 	if start.Kind == record.StartOffset && start.Offset >= wire.LiveOffsetUnreached {
 		start.Offset -= wire.LiveOffsetUnreached // a client that resumes at the live_offset it was told
 	}
 
-	id, refused := st.reserve(m.SubscriptionID, m.HasSubscriptionID)
+	id, refused := h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
 	if refused != nil {
 		server.counts.subscribeRefused.Add(1)
-		return st.refuseFor(refused)
+		return st.outbox.rejectWith(refused)
 	}
 	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], client: st, judged: st.session.ResolvedEpoch()}
 	sub.ID = id
@@ -104,7 +112,7 @@ func (st *stream) subscribe(m *wire.Subscribe) error {
 	if err != nil {
 		st.conn.releaseSubscription(id)
 		server.counts.subscribeRefused.Add(1)
-		return st.subscribeFailed(err, s)
+		return h.replyFailure(err, s)
 	}
 	server.counts.subscribes.Add(1)
 	answer := &wire.Subscribed{SubscriptionID: id}
@@ -121,14 +129,15 @@ func (st *stream) subscribe(m *wire.Subscribe) error {
 	}
 	// The answer first: over TCP events share its connection. The subscription lives on whatever becomes of the stream
 	// that asked for it.
-	err = st.reply(answer)
+	err = st.outbox.reply(answer)
 	st.session.Retain()
 	st.conn.goroutines.Go(sub.write)
 	return err
 }
 
-// reserve takes a place and an id for a subscription or a watch of the connection.
-func (st *stream) reserve(want uint64, given bool) (uint64, *refusal) {
+// reserveID takes a place and an id for a subscription or a watch of the connection.
+func (h *subscribeHandler) reserveID(want uint64, given bool) (uint64, *refusal) {
+	st := h.stream
 	if err := st.session.Account.AcquireSubscription(); err != nil {
 		return 0, refusalFor(err)
 	}
@@ -174,7 +183,7 @@ func (sub *subscription) open() error {
 	sub.conn.server.subscribers.add(sub)
 	ctx, cancel := context.WithTimeout(sub.conn.transport.Context(), openEventStream)
 	defer cancel()
-	events, err := sub.client.openEvents(ctx, sub.ID)
+	events, err := sub.client.subscriptions.openEvents(ctx, sub.ID)
 	if err == nil {
 		sub.events = events
 		if sub.watch == nil {
@@ -206,28 +215,29 @@ func (sub *subscription) unregister() {
 	}
 }
 
-// subscribeFailed answers a subscribe that was not granted.
-func (st *stream) subscribeFailed(err error, s *shard.Stream) error {
+// replyFailure answers a subscribe that was not granted.
+func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
+	st := h.stream
 	var cursor *fanout.CursorError
 	switch {
 	case errors.As(err, &cursor):
-		return st.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, Requested: cursor.Requested,
+		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, Requested: cursor.Requested,
 			Available: cursor.Available})
 	case errors.Is(err, fanout.ErrDeleted):
 		gone := notFound(s.Config.Kind.Noun(), s.Config.Tenant, s.Config.Namespace, s.Config.Name)
-		return st.refuse(gone.code, gone.message)
+		return st.outbox.reject(gone.code, gone.message)
 	case errors.Is(err, shard.ErrNotLeader):
-		return st.refuse(wire.CodeNotLeader, err.Error())
+		return st.outbox.reject(wire.CodeNotLeader, err.Error())
 	case errors.Is(err, fanout.ErrTooManySubscriptions):
-		return st.refuse(wire.CodeLimitExceeded, err.Error())
+		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
 	case errors.Is(err, shard.ErrLogFailed):
-		return st.refuseFor(&refusal{code: wire.CodeStorage, retry: wire.RetryRetry, message: err.Error()})
+		return st.outbox.rejectWith(&refusal{code: wire.CodeStorage, retry: wire.RetryRetry, message: err.Error()})
 	case errors.Is(err, shard.ErrPossiblyStale):
-		return st.refuseFor(&refusal{code: wire.CodeStorage, retry: wire.RetryFatal, message: err.Error()})
+		return st.outbox.rejectWith(&refusal{code: wire.CodeStorage, retry: wire.RetryFatal, message: err.Error()})
 	case errors.Is(err, shard.ErrTooManyKeys):
-		return st.refuse(wire.CodeLimitExceeded, err.Error())
+		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
 	case errors.Is(err, context.DeadlineExceeded):
-		return st.refuse(wire.CodeLimitExceeded,
+		return st.outbox.reject(wire.CodeLimitExceeded,
 			fmt.Sprintf("no event stream within %s: the client has as many open as it allows", openEventStream))
 	}
 	return err // the connection is going away

@@ -1,0 +1,80 @@
+package flx
+
+import (
+	"time"
+
+	"felix/broker/inner/shard"
+	"felix/netio/wire"
+)
+
+// A metadataHandler serves requests that create, delete or describe streams, shards and
+// subscriptions. It runs on the stream's reader goroutine.
+type metadataHandler struct {
+	stream *stream
+}
+
+// createStream serves a stream_create request.
+func (h *metadataHandler) createStream(m *wire.StreamCreate) error {
+	st := h.stream
+	return st.outbox.replyStatus(st.session.CreateStream(&st.request.required, shard.StreamConfig{
+		Tenant: m.TenantID, Namespace: m.Namespace, Name: m.Stream, Shards: m.Shards, Durable: !m.InMemory,
+		// A value above the range of int64 becomes negative here, and the catalog rejects it.
+		Retention: shard.Retention{MaxAge: time.Duration(m.MaxAgeNanos), MaxSizeBytes: int64(m.MaxBytes)},
+	}))
+}
+
+// deleteStream serves a stream_delete request.
+func (h *metadataHandler) deleteStream(m *wire.StreamDelete) error {
+	st := h.stream
+	return st.outbox.replyStatus(st.session.DeleteStream(&st.request.required, m.TenantID, m.Namespace, m.Stream))
+}
+
+func (h *metadataHandler) streamShards(m *wire.StreamShards) error {
+	st := h.stream
+	view := &wire.StreamShardsView{RequestID: m.RequestID}
+	s, refused := st.router.resolve(&st.request.required, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	switch {
+	case refused == nil:
+		view.Shards, view.Routing = uint32(len(s.Shards)), s.Config.Routing
+	case refused.denies():
+		return st.outbox.reject(refused.code, refused.message)
+	case st.features.Has(wire.FeatureWholeAnswers):
+		view.Refused = *st.errorFor(refused)
+	}
+	return st.outbox.reply(view) // 0 shards: not known here
+}
+
+func (h *metadataHandler) cacheShards(m *wire.CacheShards) error {
+	st := h.stream
+	view := &wire.CacheShardsView{RequestID: m.RequestID}
+	s, refused := st.router.resolve(&st.request.required, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	switch {
+	case refused == nil:
+		view.Shards = uint32(len(s.Shards))
+	case refused.denies():
+		return st.outbox.reject(refused.code, refused.message)
+	}
+	return st.outbox.reply(view)
+}
+
+// shardOwners names the core that owns each shard as if it were a broker, so that clients which know clusters dial the
+// owner's port. In a cluster the owner is on the node that leads the shard's lane.
+func (h *metadataHandler) shardOwners(m *wire.ShardOwners) error {
+	st := h.stream
+	view := &wire.ShardOwnersView{RequestID: m.RequestID}
+	need := requestRequirements[wire.TypeStreamShards]
+	if m.Kind == wire.ShardKindCache {
+		need = requestRequirements[wire.TypeCacheShards]
+	}
+	s, refused := st.router.resolve(&need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Name))
+	switch {
+	case refused == nil:
+		view.Owners = make([]wire.ShardOwner, len(s.Shards))
+		for i, shard := range s.Shards {
+			view.Owners[i] = st.conn.server.ownerOf(shard)
+		}
+	case refused.denies():
+		return st.outbox.reject(refused.code, refused.message)
+	}
+	return st.outbox.reply(view)
+}
