@@ -392,7 +392,7 @@ func (b *Broker) addPollers() {
 	for i, loop := range b.cores.Loops() {
 		loop.AddPoller(b.hosts[i].LanePoller())
 		loop.AddPoller(b.service.Dispatcher(loop.ID()))
-		loop.AddPoller(b.server.Agent(loop.ID()))
+		loop.AddPoller(b.server.Poller(loop.ID()))
 		loop.AddPoller(b.hosts[i])
 	}
 }

@@ -21,9 +21,9 @@ import (
 // would.
 type intake struct {
 	t      testing.TB
-	stream *stream
+	stream *clientStream
 	hosts  []*shard.Host
-	ins    []*ingress
+	ins    []*coreState
 	group  *core.Group
 }
 
@@ -48,9 +48,9 @@ func newIntake(t testing.TB, principal string) *intake {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.ingress = []*ingress{newIngress(s, 0)}
-	c := &conn{server: s, loop: group.Loop(0), ingress: s.ingress[0], bytes: flow.NewBudget(1 << 30)}
-	d := &intake{t: t, stream: newStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.ingress, group: group}
+	s.cores = []*coreState{newCoreState(s, 0)}
+	c := &conn{server: s, loop: group.Loop(0), coreState: s.cores[0], bytes: flow.NewBudget(1 << 30)}
+	d := &intake{t: t, stream: newClientStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.cores, group: group}
 	d.stream.flags = wire.DefaultClientFlags
 	credentials := service.Credentials{Tenant: "default", Token: "x", ClientName: "test"}
 	d.stream.session, err = s.service.Authenticate(sessionConn{}, credentials)

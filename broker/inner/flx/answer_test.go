@@ -14,9 +14,9 @@ import (
 )
 
 // onlyStream is a stream that the server reads, where there is one.
-func (f *fixture) onlyStream() *stream {
+func (f *fixture) onlyStream() *clientStream {
 	f.t.Helper()
-	var found *stream
+	var found *clientStream
 	waitFor(f.t, "a stream", func() bool {
 		for _, c := range f.server.connections() {
 			c.mu.Lock()
@@ -31,7 +31,7 @@ func (f *fixture) onlyStream() *stream {
 }
 
 // write gives st answers of n bytes, as if it owed them, and reports whether they wait for the peer.
-func (f *fixture) write(st *stream, n int) (waiting bool) {
+func (f *fixture) write(st *clientStream, n int) (waiting bool) {
 	f.t.Helper()
 	result := make(chan bool, 1)
 	err := st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {

@@ -41,7 +41,7 @@ const (
 // An authenticator reads a stream's auth message, opens its session and negotiates the protocol
 // features. It runs on the stream's reader goroutine.
 type authenticator struct {
-	stream *stream
+	stream *clientStream
 }
 
 // authenticate takes the first frame of a stream. Any other frame than auth ends it.

@@ -17,7 +17,7 @@ import (
 // arrives and answered when it is done, also before an earlier one that waits for the disk.
 //
 //	reader            rights, bounds, shard; those of one read cross to the loop together
-//	owner's loop      replicate.Shard.SubmitCache, which calls cacheAsk.OnAnswered
+//	owner's loop      replicate.Shard.SubmitCache, which calls cacheRequest.OnAnswered
 //	session's loop    the answer leaves with what the pass writes
 //	a goroutine       for a value above smallValue: waits for memory, asks again, and encodes the answer
 //
@@ -31,10 +31,10 @@ const smallValue = 4 << 10
 // with a longer key keeps its chunk, which counts towards the byte budgets.
 const smallKey = 512
 
-// A cacheAsk is a request to a cache on its way. Whoever runs it owns it.
-type cacheAsk struct {
+// A cacheRequest is a request to a cache on its way. Whoever runs it owns it.
+type cacheRequest struct {
 	service.CacheOperation
-	stream  *stream
+	stream  *clientStream
 	request wire.Message // whose names the answer repeats
 	id      uint64
 	hasID   bool
@@ -42,20 +42,20 @@ type cacheAsk struct {
 	refused *refusal
 	unseen  bool // whoever deletes the value may not read it
 
-	next *cacheAsk // behind it in what one read has brought
+	next *cacheRequest // behind it in what one read has brought
 }
 
 // A cacheHandler serves requests for caches, counters and keyed state.
 type cacheHandler struct {
-	stream *stream
+	stream *clientStream
 }
 
 // handle takes a request to a cache, which lies in c.
 func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 	st := h.stream
-	a, _ := st.conn.server.cacheAsks.Get().(*cacheAsk)
+	a, _ := st.conn.server.cacheRequests.Get().(*cacheRequest)
 	if a == nil {
-		a = new(cacheAsk)
+		a = new(cacheRequest)
 	}
 	a.stream, a.request, a.hasID = st, m, true
 	a.MaxResultBytes, a.Caller = smallValue, st.session.EncodedIdentity()
@@ -110,7 +110,7 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 }
 
 // route finds the shard for a request, or says why it is not asked.
-func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
+func (a *cacheRequest) route(key *wire.CacheKey) *refusal {
 	st := a.stream
 	// What is put must fit the answer to a get.
 	names := len(key.TenantID) + len(key.Namespace) + len(key.Cache) + len(key.Key)
@@ -151,21 +151,21 @@ func (a *cacheAsk) route(key *wire.CacheKey) *refusal {
 const answerBytes = 256
 
 // Run implements core.Task. It submits a and the requests that are linked to it, on the connection's loop.
-func (a *cacheAsk) Run(l *core.Loop) {
+func (a *cacheRequest) Run(l *core.Loop) {
 	for a != nil {
 		next := a.next
 		a.next = nil
 		if a.refused != nil {
 			a.OnComplete(l)
 		} else {
-			a.stream.conn.ingress.dispatcher.SubmitCache(l, &a.CacheOperation, a)
+			a.stream.conn.coreState.dispatcher.SubmitCache(l, &a.CacheOperation, a)
 		}
 		a = next
 	}
 }
 
 // OnComplete implements service.Handler. It queues the response for the next write.
-func (a *cacheAsk) OnComplete(*core.Loop) {
+func (a *cacheRequest) OnComplete(*core.Loop) {
 	st := a.stream
 	if a.TimedOut() {
 		a.release()
@@ -184,12 +184,12 @@ func (a *cacheAsk) OnComplete(*core.Loop) {
 }
 
 // OnTimeout implements service.Handler.
-func (a *cacheAsk) OnTimeout(_ *core.Loop, err error) {
+func (a *cacheRequest) OnTimeout(_ *core.Loop, err error) {
 	a.stream.writer.respondTimeout(a.id, a.hasID, a.Op == shard.GetValue || a.Op == shard.GetCounter, err)
 }
 
 // fetch answers a request whose value is large. It waits for memory first, and asks again: nothing was done yet.
-func (a *cacheAsk) fetch() {
+func (a *cacheRequest) fetch() {
 	st := a.stream
 	server, gone := st.conn.server, st.conn.transport.Context()
 	held := int64(0)
@@ -205,7 +205,7 @@ func (a *cacheAsk) fetch() {
 			held = 0
 		} else {
 			a.MaxResultBytes = size
-			err = st.conn.ingress.dispatcher.DoCacheOffCore(ctx, &a.CacheOperation)
+			err = st.conn.coreState.dispatcher.DoCacheOffCore(ctx, &a.CacheOperation)
 			if err != nil && err == ctx.Err() {
 				server.pages.Release(held)
 				a.abandon(gone.Err() == nil, limit)
@@ -232,7 +232,7 @@ func (a *cacheAsk) fetch() {
 
 // abandon ends a fetch whose request the shard still has, so a is not released. If the client is
 // still connected, it receives a timeout.
-func (a *cacheAsk) abandon(connected bool, waited time.Duration) {
+func (a *cacheRequest) abandon(connected bool, waited time.Duration) {
 	_ = a.stream.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if connected {
 			a.OnTimeout(l, service.TimeoutError(a.Shard, waited))
@@ -243,7 +243,7 @@ func (a *cacheAsk) abandon(connected bool, waited time.Duration) {
 }
 
 // answer is the message that answers the request.
-func (a *cacheAsk) answer() wire.Message {
+func (a *cacheRequest) answer() wire.Message {
 	if a.refused == nil {
 		a.refused = a.outcome()
 	}
@@ -284,7 +284,7 @@ func (a *cacheAsk) answer() wire.Message {
 }
 
 // outcome says why the shard has not done what was asked; nil when it has.
-func (a *cacheAsk) outcome() *refusal {
+func (a *cacheRequest) outcome() *refusal {
 	if refused := numberRefusal(a.Outcome, a.ProducerID, a.Sequence, a.ExpectedSequence); refused != nil {
 		return refused
 	}
@@ -292,7 +292,7 @@ func (a *cacheAsk) outcome() *refusal {
 }
 
 // release forgets the request. The memory of small values is kept for the next one.
-func (a *cacheAsk) release() {
+func (a *cacheRequest) release() {
 	if a.chunk != nil {
 		a.chunk.Release()
 	}
@@ -300,7 +300,7 @@ func (a *cacheAsk) release() {
 	if cap(result) > smallValue {
 		result = nil
 	}
-	*a = cacheAsk{}
+	*a = cacheRequest{}
 	a.Result = result
-	server.cacheAsks.Put(a)
+	server.cacheRequests.Put(a)
 }

@@ -60,11 +60,11 @@ type responderPool struct {
 
 // A responder is a client's stream that answers requests. The service's loop owns it, but for what is fixed.
 type responder struct {
-	shard  *shard.Shard // first of the stream that it serves; fixed
-	stream *stream      // fixed
-	id     uint64       // of the serve; fixed
-	places int          // requests that it takes at a time; fixed
-	judged uint64       // epoch of its session for which it may serve; owned by Server.judge
+	shard  *shard.Shard  // first of the stream that it serves; fixed
+	stream *clientStream // fixed
+	id     uint64        // of the serve; fixed
+	places int           // requests that it takes at a time; fixed
+	judged uint64        // epoch of its session for which it may serve; owned by Server.judge
 	open   map[uint64]openCall
 	stuck  bool // it does not read, and gets nothing until it has replied
 	left   bool // it gets no more requests, and has been told
@@ -72,8 +72,8 @@ type responder struct {
 
 // An openCall is a request that a responder holds.
 type openCall struct {
-	caller *stream // nil once it has been told something else than the reply
-	id     uint64  // that the caller has given
+	caller *clientStream // nil once it has been told something else than the reply
+	id     uint64        // that the caller has given
 	until  time.Duration
 }
 
@@ -81,14 +81,14 @@ type openCall struct {
 type callFrame struct {
 	wire.Call
 	server    *Server
-	chunk     *flow.Chunk  // holds Payload; nil for a frame of the broker
-	caller    *stream      // who waits for the answer; nil for the end of a serve
-	shard     *shard.Shard // first of the stream that a request is for
-	responder *responder   // who has the request, or answers it
-	to        *stream      // who gets the frame; nil until the service has said
+	chunk     *flow.Chunk   // holds Payload; nil for a frame of the broker
+	caller    *clientStream // who waits for the answer; nil for the end of a serve
+	shard     *shard.Shard  // first of the stream that a request is for
+	responder *responder    // who has the request, or answers it
+	to        *clientStream // who gets the frame; nil until the service has said
 }
 
-// What becomes of requests, as an ingress counts it.
+// What becomes of requests, as a coreState counts it.
 const (
 	callUnserved = iota // nobody serves the stream
 	callBusy
@@ -133,7 +133,7 @@ func (f *callFrame) fail(why *refusal) {
 
 // A callHandler serves a stream's request-reply frames, as a caller or as a responder.
 type callHandler struct {
-	stream *stream
+	stream *clientStream
 
 	responder atomic.Pointer[responder] // nil unless the stream serves calls
 }
@@ -338,7 +338,7 @@ func (f *callFrame) Run(l *core.Loop) {
 func handOn(l *core.Loop, f *callFrame) {
 	s, _ := f.shard.Attached.(*responderPool)
 	r, result := s.pick()
-	f.server.ingress[l.ID()].countCall(result)
+	f.server.cores[l.ID()].countCall(result)
 	if r == nil {
 		why := &refusal{
 			code: wire.CodeShardUnavailable, reason: wire.ReasonNoServer, message: "no client serves the stream now",
@@ -400,7 +400,7 @@ func answer(l *core.Loop, f *callFrame) {
 		f.release()
 		return
 	}
-	f.server.ingress[l.ID()].countCall(callAnswered)
+	f.server.cores[l.ID()].countCall(callAnswered)
 	f.caller, f.to, f.ID = held.caller, held.caller, held.id
 	f.Run(l)
 }
@@ -411,7 +411,7 @@ func (held *openCall) lose(l *core.Loop, why string) {
 		return
 	}
 	f := held.caller.conn.server.newCallFrame()
-	f.server.ingress[l.ID()].countCall(callLost)
+	f.server.cores[l.ID()].countCall(callLost)
 	f.caller, f.to, f.ID = held.caller, held.caller, held.id
 	f.fail(&refusal{code: wire.CodeUnacknowledged, message: why})
 	held.caller = nil
@@ -477,10 +477,10 @@ func deliver(l *core.Loop, f *callFrame) {
 		st.writer.releaseWritten()
 		return
 	}
-	st.conn.ingress.settle(st)
+	st.conn.coreState.settle(st)
 }
 
-func (in *ingress) countCall(result int) {
+func (in *coreState) countCall(result int) {
 	in.counts.calls[result]++
 	in.stale = true
 }

@@ -66,7 +66,7 @@ func (s *Server) leaderOf(shard *shard.Shard) (owner wire.Owner, ok bool) {
 }
 
 // forwardedTo is leaderOf for the answers of a loop, which come many at a time.
-func (in *ingress) forwardedTo(sh *shard.Shard) wire.Owner {
+func (in *coreState) forwardedTo(sh *shard.Shard) wire.Owner {
 	route, _ := sh.Route()
 	owner := in.owners[route]
 	if owner.NodeID == "" {

@@ -18,7 +18,7 @@ import (
 // Config is what a Server is built from. It is copied by Listen and fixed from then on, but for SetLimits.
 // Fields that broker.Config has, too, are explained there.
 type Config struct {
-	// Group holds the cores. Listen runs before Group.Start, and the caller gives each loop the server's Agent in
+	// Group holds the cores. Listen runs before Group.Start, and the caller gives each loop the server's Poller in
 	// between.
 	Group *core.Group
 	// Service admits the requests and dispatches them to their shards.

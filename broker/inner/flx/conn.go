@@ -23,7 +23,7 @@ type conn struct {
 	transport *netio.Conn
 	core      core.ID    // whose socket accepted it
 	loop      *core.Loop // of core
-	ingress   *ingress   // of core
+	coreState *coreState // of core
 
 	requests    flow.RequestRate // of what is no publish
 	renewing    atomic.Bool      // see renew
@@ -38,7 +38,7 @@ type conn struct {
 	shardWaits *flow.Budget // waits of its consumers and polls for records
 
 	mu            sync.Mutex
-	streams       map[*stream]struct{}        // every stream with a reader; guarded by mu
+	streams       map[*clientStream]struct{}  // every stream with a reader; guarded by mu
 	draining      bool                        // streams finish what they hold; guarded by mu
 	quiet         chan struct{}               // closed when draining and no stream that had authenticated is left
 	isQuiet       bool                        // quiet is closed; guarded by mu
@@ -66,12 +66,12 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 		transport: transport,
 		core:      id,
 		loop:      s.group.Loop(id),
-		ingress:   s.ingress[id],
+		coreState: s.cores[id],
 		bytes:     flow.NewBudget(s.limits.Load().ConnectionBytes),
 		calls:     flow.NewBudget(int64(s.limits.Load().Calls)),
 		settles:   flow.NewBudget(maxPendingRangesPerConn),
 		preauth:   make(chan struct{}, s.limits.Load().PreauthStreams),
-		streams:   make(map[*stream]struct{}),
+		streams:   make(map[*clientStream]struct{}),
 		ids:       make(map[uint64]*service.Account),
 		quiet:     make(chan struct{}),
 
@@ -83,7 +83,7 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 		if !c.admit() {
 			return false
 		}
-		c.start(newStream(c, recv, send))
+		c.start(newClientStream(c, recv, send))
 		return true
 	})
 	c.goroutines.Wait()
@@ -114,7 +114,7 @@ func (c *conn) admit() bool {
 }
 
 // start reads a new stream in a goroutine of its own. While the broker drains, its auth is refused.
-func (c *conn) start(st *stream) {
+func (c *conn) start(st *clientStream) {
 	c.mu.Lock()
 	c.streams[st] = struct{}{}
 	draining := c.draining
@@ -233,14 +233,14 @@ func (c *conn) shutdown(ctx context.Context, linger time.Duration) {
 // busy reports whether a publish or a request of the connection is still on its way.
 func (c *conn) busy(ctx context.Context) bool {
 	c.mu.Lock()
-	streams := make([]*stream, 0, len(c.streams))
+	streams := make([]*clientStream, 0, len(c.streams))
 	for st := range c.streams {
 		streams = append(streams, st)
 	}
 	c.mu.Unlock()
 	answer := make(chan bool, 1)
 	err := c.loop.PostOffCore(core.Func(func(*core.Loop) {
-		answer <- slices.ContainsFunc(streams, func(st *stream) bool {
+		answer <- slices.ContainsFunc(streams, func(st *clientStream) bool {
 			a := &st.writer
 			// A client that confirms the end is waited for, unless answers are held up because it does not read.
 			return a.oldest != nil || st.outbox.unackedWindow.Used() > 0 || st.pending.keepsStreamOpen() || st.confirms() && a.readerDone == a.over

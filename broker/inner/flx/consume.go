@@ -35,7 +35,7 @@ const (
 // A consumer is a client's stream that works off a group. Its session's loop owns it, but for what is fixed and for
 // settling.
 type consumer struct {
-	stream     *stream        // fixed, as is what follows
+	stream     *clientStream  // fixed, as is what follows
 	shards     []*shard.Shard // of the stream that it works off
 	group      string
 	member     uint32 // random: whatever has this number is held over this stream
@@ -180,7 +180,7 @@ func (w *shardWait) OnComplete(l *core.Loop) {
 func (w *shardWait) end(l *core.Loop) { w.consumer.dispatcher().CancelPoll(l, &w.GroupOperation) }
 
 // dispatcher returns the dispatcher of the consumer's core.
-func (c *consumer) dispatcher() *service.Dispatcher { return c.stream.conn.ingress.dispatcher }
+func (c *consumer) dispatcher() *service.Dispatcher { return c.stream.conn.coreState.dispatcher }
 
 // next claims records, if there are some and the client may hold more.
 func (c *consumer) next(l *core.Loop) {
@@ -270,7 +270,7 @@ func (a *groupClaim) arrived(l *core.Loop, n int) {
 	most := c.shards[0].GroupLimits().MaxAttempts
 	c.apart = c.apart || a.SoloReserved || n == 1 && a.Claims[0].Attempts > 1 && int(a.Claims[0].Attempts) >= most
 	if n > 0 {
-		c.stream.conn.ingress.settle(c.stream)
+		c.stream.conn.coreState.settle(c.stream)
 		if len(c.stream.writer.encoded) > consumerBytes {
 			c.stream.writer.flush()
 		}
@@ -349,7 +349,7 @@ func (c *consumer) fail(why *refusal) {
 	c.over = true
 	out := &c.stream.writer
 	out.encoded = wire.AppendMessage(out.encoded, c.stream.errorFor(why))
-	c.stream.conn.ingress.settle(c.stream)
+	c.stream.conn.coreState.settle(c.stream)
 	c.stream.conn.loop.WakeOffCore() // answers of this pass may have left
 	c.stream.recv.CancelRead()
 }
@@ -404,7 +404,7 @@ func (c *consumer) onShardLeft(*core.Loop) {
 // left lets the stream end.
 func (c *consumer) left() {
 	c.stream.pending.release(callDebt{answers: 1})
-	c.stream.conn.ingress.settle(c.stream)
+	c.stream.conn.coreState.settle(c.stream)
 	c.stream.conn.loop.WakeOffCore()
 }
 

@@ -9,38 +9,38 @@ import (
 	"felix/netio/wire"
 )
 
-// An ingress is the server's state on one core. It is a poller of the core's loop, which owns it,
+// An coreState is the server's state on one core. It is a poller of the core's loop, which owns it,
 // and writes the responses of each pass.
-type ingress struct {
+type coreState struct {
 	server     *Server
 	dispatcher *service.Dispatcher
 
-	dirty  []*stream                  // streams with responses to write, without duplicates
+	dirty  []*clientStream            // streams with responses to write, without duplicates
 	owners map[shard.Route]wire.Owner // see forwardedTo
 
-	counts ingressCounts
+	counts coreCounters
 	stale  bool // there was activity since the last Poll
-	seen   ingressSeen
+	seen   sharedCoreCounters
 }
 
-// ingressCounts are the private counters of an ingress.
-type ingressCounts struct {
+// coreCounters are the private counters of a coreState.
+type coreCounters struct {
 	json  uint64              // publishes that are answered in JSON
 	calls [callResults]uint64 // request-reply calls, by result
 }
 
-// ingressSeen is a copy of ingressCounts for other goroutines, updated once per pass.
-type ingressSeen struct {
+// sharedCoreCounters is a copy of coreCounters for other goroutines, updated once per pass.
+type sharedCoreCounters struct {
 	json  atomic.Uint64
 	calls [callResults]atomic.Uint64
 }
 
-func newIngress(s *Server, id core.ID) *ingress {
-	return &ingress{server: s, dispatcher: s.service.Dispatcher(id)}
+func newCoreState(s *Server, id core.ID) *coreState {
+	return &coreState{server: s, dispatcher: s.service.Dispatcher(id)}
 }
 
-// settle encodes the answers at the front of the stream's order that are ready.
-func (in *ingress) settle(st *stream) {
+// queueResponses encodes the answers at the front of the stream's order that are ready.
+func (in *coreState) settle(st *clientStream) {
 	a := &st.writer
 	for p := a.oldest; p != nil && p.answered; p = a.oldest {
 		a.oldest = p.after
@@ -58,7 +58,7 @@ func (in *ingress) settle(st *stream) {
 }
 
 // Poll implements core.Poller. It writes the responses of this pass, one write per stream.
-func (in *ingress) Poll(l *core.Loop) (did int) {
+func (in *coreState) Poll(l *core.Loop) (did int) {
 	// Update the counters first, so that a client that has a response finds it counted.
 	if in.stale || len(in.dirty) > 0 {
 		in.stale = false
@@ -77,7 +77,7 @@ func (in *ingress) Poll(l *core.Loop) (did int) {
 	return did
 }
 
-func (in *ingress) publishCounts() {
+func (in *coreState) publishCounts() {
 	c, seen := &in.counts, &in.seen
 	seen.json.Store(c.json)
 	for result, n := range c.calls {

@@ -132,7 +132,7 @@ func catalogRefusal(err error) *refusal {
 
 // refusalMessage is the answer that refuses a request with an id: a redirect where the client
 // follows one, else an error.
-func (st *stream) refusalMessage(r *refusal, id uint64) wire.Message {
+func (st *clientStream) refusalMessage(r *refusal, id uint64) wire.Message {
 	shared := st.features.Has(wire.FeatureSharedStream)
 	if r.moved != nil {
 		if owner, _ := st.conn.server.leaderOf(r.moved); owner.NodeID != "" {
@@ -148,7 +148,7 @@ func (st *stream) refusalMessage(r *refusal, id uint64) wire.Message {
 }
 
 // errorFor is the JSON error for the stream's client, without the parts it did not offer to read.
-func (st *stream) errorFor(r *refusal) *wire.Error {
+func (st *clientStream) errorFor(r *refusal) *wire.Error {
 	hasCode := st.features.Has(wire.FeatureErrorCodes)
 	return &wire.Error{
 		Message: r.message, Code: r.code, Retry: r.class(), HasCode: hasCode,

@@ -123,7 +123,7 @@ func start(t *testing.T, o fixtureOptions) *fixture {
 	}
 	for i, l := range group.Loops() {
 		l.AddPoller(f.service.Dispatcher(l.ID()))
-		l.AddPoller(f.server.Agent(l.ID()))
+		l.AddPoller(f.server.Poller(l.ID()))
 		l.AddPoller(hosts[i])
 	}
 	f.hosts = hosts

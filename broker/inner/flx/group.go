@@ -21,7 +21,7 @@ import (
 //
 //	reader            rights, bounds, shard
 //	session's loop    a poll that may wait gets its timer
-//	owner's loop      replicate.Shard.SubmitGroup, which calls groupAsk.OnGroup
+//	owner's loop      replicate.Shard.SubmitGroup, which calls groupRequest.OnGroup
 //	session's loop    the answer leaves with what the pass writes
 //	a goroutine       for records of more than smallPoll bytes, or in the log: reads them, and writes the answer while it
 //	                  is made, if the stream has no other one to write
@@ -36,10 +36,10 @@ const smallPoll = 8 << 10
 // pages, and is rejected as overloaded if they are used up.
 const smallLetterList, listedLetterBytes = 256, len("18446744073709551615,")
 
-// A groupAsk is a request about a group on its way. Whoever runs it owns it.
-type groupAsk struct {
+// A groupRequest is a request about a group on its way. Whoever runs it owns it.
+type groupRequest struct {
 	service.GroupOperation
-	stream  *stream
+	stream  *clientStream
 	id      uint64
 	wait    time.Duration // of a poll
 	judged  uint64        // epoch of its session for which it was allowed
@@ -66,16 +66,16 @@ var groupOps = map[string]shard.GroupOp{
 
 // A groupHandler serves a stream's requests for consumer groups.
 type groupHandler struct {
-	stream *stream
+	stream *clientStream
 
-	polls    map[*groupAsk]struct{}   // polls that wait at their shards; owned by the connection's loop
-	consumer atomic.Pointer[consumer] // nil unless the stream consumes a group
+	polls    map[*groupRequest]struct{} // polls that wait at their shards; owned by the connection's loop
+	consumer atomic.Pointer[consumer]   // nil unless the stream consumes a group
 }
 
 // handle takes a request about a group.
 func (h *groupHandler) handle(m wire.Message) {
 	st := h.stream
-	a := &groupAsk{stream: st, id: st.request.id}
+	a := &groupRequest{stream: st, id: st.request.id}
 	var g *wire.GroupScope
 	switch m := m.(type) {
 	case *wire.GroupPoll:
@@ -116,7 +116,7 @@ func (h *groupHandler) handle(m wire.Message) {
 }
 
 // route finds the shard for a request, or says why it is not asked.
-func (a *groupAsk) route(g *wire.GroupScope) *refusal {
+func (a *groupRequest) route(g *wire.GroupScope) *refusal {
 	st := a.stream
 	if st.drained.Load() {
 		return errDraining
@@ -165,7 +165,7 @@ func (c *conn) identity() uint64 {
 }
 
 // Run implements core.Task. It submits the request, on the connection's loop.
-func (a *groupAsk) Run(l *core.Loop) {
+func (a *groupRequest) Run(l *core.Loop) {
 	st := a.stream
 	if a.refused != nil {
 		a.OnComplete(l)
@@ -173,19 +173,19 @@ func (a *groupAsk) Run(l *core.Loop) {
 	}
 	if a.Wait {
 		if st.groups.polls == nil {
-			st.groups.polls = make(map[*groupAsk]struct{})
+			st.groups.polls = make(map[*groupRequest]struct{})
 		}
 		st.groups.polls[a] = struct{}{}
 		l.Arm(&a.timer, a.wait, a.end)
 		// The stream may have drained or lost the permission before the poll was registered.
 		a.Wait = !st.drained.Load() && a.judged == st.session.Epoch()
 	}
-	st.conn.ingress.dispatcher.SubmitGroup(l, &a.GroupOperation, a)
+	st.conn.coreState.dispatcher.SubmitGroup(l, &a.GroupOperation, a)
 }
 
 // end makes a waiting poll complete.
-func (a *groupAsk) end(l *core.Loop) {
-	a.stream.conn.ingress.dispatcher.CancelPoll(l, &a.GroupOperation)
+func (a *groupRequest) end(l *core.Loop) {
+	a.stream.conn.coreState.dispatcher.CancelPoll(l, &a.GroupOperation)
 }
 
 // endPolls ends the polls of the stream that wait.
@@ -196,12 +196,12 @@ func (h *groupHandler) endPolls(l *core.Loop) {
 }
 
 // OnTimeout implements service.Handler.
-func (a *groupAsk) OnTimeout(_ *core.Loop, err error) {
+func (a *groupRequest) OnTimeout(_ *core.Loop, err error) {
 	a.stream.writer.respondTimeout(a.id, true, false, err)
 }
 
 // OnComplete implements service.Handler. It queues the response for the next write.
-func (a *groupAsk) OnComplete(l *core.Loop) {
+func (a *groupRequest) OnComplete(l *core.Loop) {
 	st := a.stream
 	l.Disarm(&a.timer)
 	delete(st.groups.polls, a)
@@ -238,7 +238,7 @@ func (a *groupAsk) OnComplete(l *core.Loop) {
 }
 
 // answer is the message that answers the request when it brings no records.
-func (a *groupAsk) answer() wire.Message {
+func (a *groupRequest) answer() wire.Message {
 	if a.mustExist && a.Outcome == shard.Succeeded && !a.Applied {
 		a.Outcome = shard.DeadLetterNotFound
 	}
@@ -282,7 +282,7 @@ func (a *groupAsk) answer() wire.Message {
 }
 
 // shown is the answer to a poll that has claimed records. They are good until Release.
-func (a *groupAsk) shown(records []shard.GroupRecord) *wire.GroupRecords {
+func (a *groupRequest) shown(records []shard.GroupRecord) *wire.GroupRecords {
 	features := a.stream.features
 	answer := &wire.GroupRecords{Records: make([]wire.GroupRecord, len(records)), RequestID: a.id}
 	for i := range records {
@@ -303,7 +303,7 @@ func (a *groupAsk) shown(records []shard.GroupRecord) *wire.GroupRecords {
 }
 
 // isSmall reports that a loop may encode the answer to a poll.
-func (a *groupAsk) isSmall() bool {
+func (a *groupRequest) isSmall() bool {
 	bytes := a.MemoryBytes
 	for _, run := range a.Claims {
 		bytes += int(run.To-run.From) * pageRecordBytes
@@ -312,7 +312,7 @@ func (a *groupAsk) isSmall() bool {
 }
 
 // fetch answers a poll whose records are many, large or in the log.
-func (a *groupAsk) fetch() {
+func (a *groupRequest) fetch() {
 	st, server := a.stream, a.stream.conn.server
 	held, most := int64(0), server.limits.Load().FrameBytes
 	if a.NeedsRead {

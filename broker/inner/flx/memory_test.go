@@ -69,7 +69,7 @@ func TestMemoryIsBounded(t *testing.T) {
 		t.Errorf("windows grew to %d, %d times they did not: the test shows nothing", most.Load(), m.GrowthDenied)
 	}
 	var free []func()
-	for id := range f.server.ingress {
+	for id := range f.server.cores {
 		free = append(free, f.fillCore(id))
 	}
 	for _, s := range ends {

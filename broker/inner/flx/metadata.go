@@ -10,7 +10,7 @@ import (
 // A metadataHandler serves requests that create, delete or describe streams, shards and
 // subscriptions. It runs on the stream's reader goroutine.
 type metadataHandler struct {
-	stream *stream
+	stream *clientStream
 }
 
 // createStream serves a stream_create request.

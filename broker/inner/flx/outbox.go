@@ -13,12 +13,12 @@ import (
 // the connection's loop in order. It belongs to the reader goroutine, except that the loop returns
 // credit to the two windows.
 type outbox struct {
-	stream *stream
+	stream *clientStream
 
-	run                                 *run      // publishes that are not posted yet; nil if there are none
-	firstCacheRequest, lastCacheRequest *cacheAsk // cache requests that are not posted yet
-	lastTask                            core.Task // the latest task of enqueue, which flush posts
-	usesLoop                            bool      // a task was posted, so all further responses go through the loop
+	run                                 *run          // publishes that are not posted yet; nil if there are none
+	firstCacheRequest, lastCacheRequest *cacheRequest // cache requests that are not posted yet
+	lastTask                            core.Task     // the latest task of enqueue, which flush posts
+	usesLoop                            bool          // a task was posted, so all further responses go through the loop
 
 	ackedWindow   flow.Window // limits the responses that are owed to publishes
 	unackedWindow flow.Window // limits the unacknowledged publishes in flight

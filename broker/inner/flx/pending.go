@@ -5,7 +5,7 @@ import "sync/atomic"
 // pendingRequests counts a stream's requests, other than publishes, whose responses have not been
 // written yet. The reader adds to the count and pauses at Limits.Calls, and the loop subtracts from it.
 type pendingRequests struct {
-	stream *stream
+	stream *clientStream
 
 	count atomic.Int32
 }

@@ -30,7 +30,7 @@ type publish struct {
 // A run is the publishes of one read of one stream: they cross to the session's loop together. It is recycled, with
 // its chunk, when the last of them is finished and answered.
 type run struct {
-	stream *stream
+	stream *clientStream
 	chunk  *flow.Chunk // what they were read into; nil when all of them are answers made by the reader
 	pubs   []publish
 	open   int // publishes not yet finished or not yet answered; owned by the session's loop
@@ -44,7 +44,7 @@ const maxRunPublishes = 256
 // A runPool recycles runs with the memory of their publishes. It may be used from any goroutine.
 type runPool struct{ sync.Pool }
 
-func (p *runPool) get(st *stream) *run {
+func (p *runPool) get(st *clientStream) *run {
 	r, _ := p.Get().(*run)
 	if r == nil {
 		r = new(run)
@@ -67,7 +67,7 @@ func (r *run) add() *publish {
 // Run implements core.Task. It submits the run's publishes in order, on the connection's loop.
 func (r *run) Run(l *core.Loop) {
 	st := r.stream
-	in := st.conn.ingress
+	in := st.conn.coreState
 	r.open = len(r.pubs) + 1 // the extra reference keeps r from being recycled during this call
 	in.stale = true
 	r.batch.Begin(l, in.dispatcher, st.session)
@@ -97,7 +97,7 @@ func (r *run) Run(l *core.Loop) {
 // OnComplete implements service.Handler. The response may now be written in its turn.
 func (p *publish) OnComplete(l *core.Loop) {
 	st := p.run.stream
-	in := st.conn.ingress
+	in := st.conn.coreState
 	in.stale = true
 	if p.Err != nil && (p.Acked || p.Idempotent) {
 		p.failed = refusalFor(p.Err)
@@ -128,7 +128,7 @@ func (p *publish) OnTimeout(_ *core.Loop, err error) {
 	p.failed = refusalFor(err)
 	p.answered = true
 	p.run.open++ // the response and the shard now release the run independently
-	st.conn.ingress.settle(st)
+	st.conn.coreState.settle(st)
 }
 
 // finished is called when a publish has had its answer, or owes none any more.

@@ -11,7 +11,7 @@ import (
 // A publishHandler turns publish frames, publish messages and commits into entries of a run. It
 // runs on the stream's reader goroutine.
 type publishHandler struct {
-	stream *stream
+	stream *clientStream
 }
 
 // handleFrame takes a binary publish, whose bytes lie in c.

@@ -72,7 +72,7 @@ func TestPublishAndSubscribe(t *testing.T) {
 func TestRunsKeepTheirMemory(t *testing.T) {
 	r := new(run)
 	for range 2 {
-		r.stream = &stream{conn: &conn{server: new(Server), ingress: new(ingress)}}
+		r.stream = &clientStream{conn: &conn{server: new(Server), coreState: new(coreState)}}
 		before := cap(r.pubs)
 		for range maxRunPublishes {
 			r.add().requestID = 7

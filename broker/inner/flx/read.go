@@ -34,7 +34,7 @@ const (
 
 // A readHandler serves reads of a shard's log. It blocks the stream's reader goroutine while it reads.
 type readHandler struct {
-	stream *stream
+	stream *clientStream
 }
 
 // handleRead answers with a page of committed records.

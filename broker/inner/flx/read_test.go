@@ -286,7 +286,7 @@ func TestRefusalsOfTheLog(t *testing.T) {
 		shard.StorageFailed:  {wire.CodeStorage, wire.RetryRetry, 0, "nothing was appended"},
 		shard.OutcomeUnknown: {wire.CodeStorage, wire.RetryOutcomeUnknown, 0, "next start"},
 	} {
-		st := &stream{flags: wire.DefaultClientFlags, features: allFeatures}
+		st := &clientStream{flags: wire.DefaultClientFlags, features: allFeatures}
 		p := &publish{run: &run{stream: st}, requestID: 3}
 		p.Acked = true
 		p.Outcome = outcome

@@ -21,10 +21,10 @@ const carriedBytes = 4 << 10
 // A frameReader reads a stream into memory chunks, splits the bytes into frames, and passes each
 // frame to its handler. It runs on the stream's reader goroutine.
 type frameReader struct {
-	stream *stream
+	stream *clientStream
 
 	carry      []byte // start of an incomplete frame, kept while the reader holds no chunk
-	frameTimer partTimer
+	frameTimer frameTimer
 	heartbeats bool // the client sends heartbeat frames
 }
 
@@ -177,9 +177,9 @@ func (c *conn) budgets() flow.Budgets {
 	return flow.Budgets{Conn: c.bytes, Huge: c.server.huge, Large: c.server.large, All: c.server.bytes}
 }
 
-// A partTimer ends a stream that keeps part of a frame in a chunk for too long, which is memory that others wait for.
+// A frameTimer ends a stream that keeps part of a frame in a chunk for too long, which is memory that others wait for.
 // The stream's reader owns it; checkFrameProgress runs beside it.
-type partTimer struct {
+type frameTimer struct {
 	timer *time.Timer  // nil until it is needed
 	need  atomic.Int64 // bytes of the frame it runs for; 0 when it does not run
 	until atomic.Int64 // end of that frame's time, on the clock of the loops
@@ -215,14 +215,14 @@ func (fr *frameReader) startFrameTimer(need int) {
 }
 
 // arrived notes n bytes, with which there are have of the frame. A whole one may wait for its place without a bound.
-func (p *partTimer) arrived(n, have int) {
+func (p *frameTimer) arrived(n, have int) {
 	p.read.Add(int64(n))
 	if need := p.need.Load(); need != 0 && int64(have) >= need {
 		p.stop()
 	}
 }
 
-func (p *partTimer) stop() { p.need.Store(0) } // a check that comes later does nothing
+func (p *frameTimer) stop() { p.need.Store(0) } // a check that comes later does nothing
 
 // checkFrameProgress ends the reading when the frame that has begun is too slow.
 func (fr *frameReader) checkFrameProgress() {

@@ -39,7 +39,7 @@ func (s *Server) judge() {
 }
 
 // unjudged returns the streams whose session's epoch has moved.
-func (c *conn) unjudged() (list []*stream) {
+func (c *conn) unjudged() (list []*clientStream) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for st := range c.streams {
@@ -57,7 +57,7 @@ func (c *conn) unjudged() (list []*stream) {
 // A reauthorizer checks a stream's long-running operations again after the client's permissions
 // have changed. It runs on the goroutine of Server.judge.
 type reauthorizer struct {
-	stream *stream
+	stream *clientStream
 
 	checkedEpoch uint64 // session epoch for which the stream was last checked
 }

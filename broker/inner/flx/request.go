@@ -15,7 +15,7 @@ import (
 // A messageHandler parses JSON messages and passes each to the handler for its type. It runs on the
 // stream's reader goroutine.
 type messageHandler struct {
-	stream *stream
+	stream *clientStream
 }
 
 // handle serves a JSON message on an authenticated stream. c is the chunk it was read into.

@@ -28,7 +28,7 @@ func (p *publish) appendAnswer(dst []byte) []byte {
 				&wire.PublishOK{RequestID: p.requestID, Offset: p.Base, HasOffset: hasOffset})
 		}
 		if p.Forwarded && st.flags.Has(wire.FlagAckOwner) {
-			if owner := st.conn.ingress.forwardedTo(p.Shard); owner.NodeID != "" {
+			if owner := st.conn.coreState.forwardedTo(p.Shard); owner.NodeID != "" {
 				return wire.AppendAck(dst, &wire.Ack{RequestID: p.requestID, Owner: &owner, Offset: p.Base, HasOffset: hasOffset})
 			}
 		}

@@ -11,7 +11,7 @@ import (
 // A shardRouter selects the shard that a request is for, and detects clients that route by an
 // outdated shard count. It belongs to the stream's reader goroutine.
 type shardRouter struct {
-	stream *stream
+	stream *clientStream
 
 	widths      map[string]width // shard counts from publish_width messages, by scopeKey
 	widthStream *shard.Stream    // the stream of the previous request

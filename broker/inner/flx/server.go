@@ -34,7 +34,7 @@ type Server struct {
 	rand    io.Reader
 	log     *slog.Logger
 
-	ingress  []*ingress // by core
+	cores    []*coreState // by core
 	listener *netio.Server
 	memory   *netio.Memory
 	bytes    *flow.Budget // publish bytes in chunks of all connections
@@ -50,9 +50,9 @@ type Server struct {
 	fetches    chan struct{} // semaphore of beginFetch
 	encodings  sharedEncodings
 
-	runs       runPool
-	callFrames sync.Pool
-	cacheAsks  sync.Pool
+	runs          runPool
+	callFrames    sync.Pool
+	cacheRequests sync.Pool
 
 	subscribers subscribers   // who subscribes
 	inspecting  chan struct{} // the place of the one list of them that is made at a time
@@ -75,7 +75,7 @@ type Server struct {
 }
 
 // Listen binds every socket. It reports each address that cannot be bound, with what to do. Nothing is accepted before
-// Start, and nothing answered before every loop has its Agent.
+// Start, and nothing answered before every loop has its Poller.
 func Listen(config Config) (*Server, error) {
 	s := &Server{
 		config:  config,
@@ -135,14 +135,14 @@ func Listen(config Config) (*Server, error) {
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.announce()
 	for id := range cores {
-		s.ingress = append(s.ingress, newIngress(s, core.ID(id)))
+		s.cores = append(s.cores, newCoreState(s, core.ID(id)))
 	}
 	return s, nil
 }
 
-// Agent returns the poller that writes the responses of a core. It must be added to the core's loop
+// Poller returns the poller that writes the responses of a core. It must be added to the core's loop
 // after the service's dispatcher.
-func (s *Server) Agent(c core.ID) core.Poller { return s.ingress[c] }
+func (s *Server) Poller(c core.ID) core.Poller { return s.cores[c] }
 
 // announce decides what clients are told about the cores' own ports. An address that a client cannot reach costs it six
 // seconds, so nothing is said unless the bind address, or advertise, names a host.

@@ -138,7 +138,7 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	count("felix_publish_shed_total", st.PublishShed)
 	count("felix_publish_records_total", st.PublishRecords)
 	count("felix_publish_bytes_total", st.PublishBytes)
-	for _, in := range s.ingress {
+	for _, in := range s.cores {
 		count("felix_broker_json_publishes_total", in.seen.json.Load())
 	}
 	tenants := st.Tenants
@@ -174,7 +174,7 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	count("felix_log_lines_suppressed_total", st.LogLinesSuppressed)
 
 	inFlight := int64(0)
-	for _, in := range s.ingress {
+	for _, in := range s.cores {
 		calls := &in.seen.calls
 		answered, lost := calls[callAnswered].Load(), calls[callLost].Load()
 		inFlight += int64(calls[callHeld].Load() - answered - lost)

@@ -16,9 +16,9 @@ import (
 	"felix/netio/wire"
 )
 
-// A stream is one client stream. It holds the state that its components share, and manages their
+// A clientStream is one client stream. It holds the state that its components share, and manages their
 // lifetime. Its reader goroutine runs read; each component documents which goroutine owns it.
-type stream struct {
+type clientStream struct {
 	conn *conn
 	recv netio.ReceiveStream
 	send netio.SendStream // nil on a unidirectional stream, which gets no responses
@@ -66,8 +66,8 @@ type currentRequest struct {
 // errEndStream ends a stream after its answers; the peer has been told why if it could be.
 var errEndStream = errors.New("netio: stream is over")
 
-func newStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *stream {
-	st := &stream{conn: c, recv: recv, send: send, stop: make(chan struct{})}
+func newClientStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *clientStream {
+	st := &clientStream{conn: c, recv: recv, send: send, stop: make(chan struct{})}
 	st.authenticator.stream = st
 	st.reauthorizer.stream = st
 	st.reader.stream = st
@@ -90,7 +90,7 @@ func newStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *stream
 }
 
 // drain makes the reader stop at the next frame boundary. It may be called from any goroutine.
-func (st *stream) drain() {
+func (st *clientStream) drain() {
 	if !st.drained.Swap(true) {
 		close(st.stop)
 	}
@@ -108,10 +108,10 @@ func (st *stream) drain() {
 }
 
 // wakeReader makes a reader that waits see that the stream is drained.
-func (st *stream) wakeReader() { st.recv.SetReadDeadline(time.Unix(1, 0)) }
+func (st *clientStream) wakeReader() { st.recv.SetReadDeadline(time.Unix(1, 0)) }
 
 // read is the stream's goroutine: it reads until the stream is over and then waits until every answer is out.
-func (st *stream) read() {
+func (st *clientStream) read() {
 	defer st.conn.server.counts.streams.Add(-1)
 	err := st.authenticator.readAuthFrame()
 	<-st.conn.preauth // the place that conn.admit took
@@ -155,14 +155,14 @@ func (st *stream) read() {
 const confirmTimeout = 2 * time.Second
 
 // confirms says whether the client tells when it has read the end of the answers.
-func (st *stream) confirms() bool {
+func (st *clientStream) confirms() bool {
 	return st.authenticated.Load() && st.features.Has(wire.FeatureSettledEnd) && st.send != nil
 }
 
 // awaitConfirmation waits until the client gives up its side of the stream, which it does at the end of the answers.
 // Until then closing the connection would throw away what is on its way. What the client sends meanwhile is not
 // applied.
-func (st *stream) awaitConfirmation() {
+func (st *clientStream) awaitConfirmation() {
 	timer := time.AfterFunc(confirmTimeout, st.recv.CancelRead)
 	defer timer.Stop()
 	st.recv.SetReadDeadline(time.Time{}) // which drain has set
@@ -171,7 +171,7 @@ func (st *stream) awaitConfirmation() {
 
 // finish waits until everything owed is answered, and closes the sending side. When the server closes it waits for
 // AckWait at most: a shard may wait for a disk that never answers.
-func (st *stream) finish() {
+func (st *clientStream) finish() {
 	st.outbox.flush()
 	if !st.outbox.usesLoop {
 		if st.send != nil {
@@ -181,7 +181,7 @@ func (st *stream) finish() {
 	}
 	err := st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		st.writer.readerDone = true
-		st.conn.ingress.settle(st)
+		st.conn.coreState.settle(st)
 	}))
 	if err != nil {
 		return
@@ -192,7 +192,7 @@ func (st *stream) finish() {
 			_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 				st.writer.broken = true
 				st.groups.endPolls(l)
-				st.conn.ingress.settle(st)
+				st.conn.coreState.settle(st)
 			}))
 		})()
 	}
@@ -219,14 +219,14 @@ func (st *stream) finish() {
 }
 
 // sent charges response bytes to the tenant's quota.
-func (st *stream) sent(bytes int) {
+func (st *clientStream) sent(bytes int) {
 	if st.session != nil {
 		st.session.ChargeResponse(bytes)
 	}
 }
 
 // cut ends the stream, and tells its client why.
-func (st *stream) cut(why *refusal) {
+func (st *clientStream) cut(why *refusal) {
 	if st.why.CompareAndSwap(nil, why) {
 		st.drain()
 	}

@@ -84,7 +84,7 @@ func TestLongNamesAreNotRepeated(t *testing.T) {
 	k.wantError(wire.CodeInvalidRequest)
 	k.mustEnd()
 
-	st := &stream{session: &service.Session{Tenant: "t1"}}
+	st := &clientStream{session: &service.Session{Tenant: "t1"}}
 	st.router.stream = st
 	for _, scope := range []wire.Scope{{TenantID: "t1", Namespace: "default", Stream: string(long)}, {TenantID: "t1", Namespace: string(long)}, {TenantID: "t2"}} {
 		st.router.setWidth(&wire.PublishWidth{Scope: scope, Shards: 1})

@@ -30,8 +30,8 @@ type subscription struct {
 	fanout.Subscription
 	conn   *conn
 	shard  *shard.Shard
-	watch  *shard.Watch // that it carries; nil for records
-	client *stream      // on which it was made
+	watch  *shard.Watch  // that it carries; nil for records
+	client *clientStream // on which it was made
 	events netio.PushStream
 	feed   feedTask
 	frames []*fanout.Frame // taken and not yet written
@@ -54,7 +54,7 @@ type subscription struct {
 
 // A subscribeHandler starts subscriptions and cache watches. It runs on the stream's reader goroutine.
 type subscribeHandler struct {
-	stream *stream
+	stream *clientStream
 
 	feed *feed // carries their events on this stream; nil until it is needed
 }

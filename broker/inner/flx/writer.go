@@ -12,13 +12,13 @@ import (
 // as they become ready. It belongs to the connection's loop, except for writeBlocking, and for
 // closeStream on a stream that never used the loop.
 type responseWriter struct {
-	stream *stream
+	stream *clientStream
 
 	oldest, newest *publish // owed; linked by after
 	encoded        []byte   // answers that may leave
 	count          int32    // how many they are, but for those to requests
 	calls          callDebt // of encoded
-	dirty          bool     // in ingress.dirty
+	dirty          bool     // in coreState.dirty
 	waiting        bool     // a goroutine waits in Write; encoded grows behind it
 	broken         bool     // the peer or the connection ended the sending side: answers are dropped
 
@@ -145,7 +145,7 @@ func (w *responseWriter) releaseStream(err error) {
 		w.waiting = false
 		w.broken = w.broken || err != nil
 		st.pending.release(callDebt{answers: 1})
-		st.conn.ingress.settle(st)
+		st.conn.coreState.settle(st)
 	}))
 }
 
@@ -157,7 +157,7 @@ func (w *responseWriter) responseQueued(pages int64) {
 		w.releaseWritten()
 		return
 	}
-	w.stream.conn.ingress.settle(w.stream)
+	w.stream.conn.coreState.settle(w.stream)
 }
 
 // writeBlocking writes answers and waits until the peer has room for them. A peer that makes none for AnswerTimeout
