@@ -1,0 +1,50 @@
+package service
+
+import (
+	"bytes"
+	"encoding/json"
+	"flag"
+	"os"
+	"testing"
+	"time"
+
+	"felix/fanout"
+)
+
+var update = flag.Bool("update", false, "rewrite the golden files")
+
+// peerMessages holds a value of each type that brokers exchange as JSON.
+type peerMessages struct {
+	Usage Usage             `json:"usage"`
+	Query SubscriptionQuery `json:"query"`
+	Info  SubscriptionInfo  `json:"info"`
+}
+
+func TestPeerMessagesMatchTheGoldenFile(t *testing.T) {
+	const path = "testdata/peer_messages.json"
+	cursor := SubscriptionCursor{"t1", "ns", "orders", 2, 7}
+	want := peerMessages{
+		Usage: Usage{1, 2, 3, 4, 5, 6, 7, 8},
+		Query: SubscriptionQuery{SubscriptionFilter{"t1", "ns", "orders", 2, true, "ann", true}, cursor, true, 100},
+		Info: SubscriptionInfo{
+			cursor, 1, 2, "worker", "192.0.2.1:4000", "ann", fanout.CatchUp, "live",
+			3, 4, 5, 6, 7, 8, 9, 10, time.Second, 11, time.Minute,
+		},
+	}
+	encoded, err := json.MarshalIndent(want, "", "  ")
+	must(t, err)
+	encoded = append(encoded, '\n')
+	if *update {
+		must(t, os.WriteFile(path, encoded, 0o644))
+	}
+	golden, err := os.ReadFile(path)
+	must(t, err)
+	if !bytes.Equal(encoded, golden) {
+		t.Errorf("the encoding differs from %s:\n%s", path, encoded)
+	}
+	var got peerMessages
+	must(t, json.Unmarshal(golden, &got))
+	if got != want {
+		t.Errorf("decoded %+v, want %+v", got, want)
+	}
+}
