@@ -49,7 +49,7 @@ func TestCacheRequests(t *testing.T) {
 		{`"cache_delete_if",%s,"key":"k","version":V2,"request_id":9`, `{"type":"cache_condition_result","applied":false,"request_id":9}`},
 		{`"counter_get",%s,"key":"k","request_id":10`, `{"type":"counter_value","request_id":10}`},
 		{`"counter_add",%s,"key":"k","delta":-3,"request_id":11`, `{"type":"counter_value","value":-3,"request_id":11}`},
-		{`"counter_add",%s,"key":"k","delta":-9223372036854775807,"request_id":12`, `error 4: -9223372036854775807 more`},
+		{`"counter_add",%s,"key":"k","delta":-9223372036854775807,"request_id":12`, `error 4: adding -9223372036854775807`},
 		{`"counter_get",%s,"key":"k","request_id":13`, `{"type":"counter_value","value":-3,"request_id":13}`},
 		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":0`, `error 4: ttl_ms is 0; give 1 to`},
 		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":1000000000000000`, `error 4: ttl_ms is 1000000000000000; give 1 to`},
@@ -57,7 +57,7 @@ func TestCacheRequests(t *testing.T) {
 		{`"cache_get",%s,"key":"t","request_id":15`, `{"type":"cache_value",%s,"key":"t","value":null,"request_id":15}`},
 		{`"cache_get",%s,"key":"` + strings.Repeat("k", 64<<10) + `","request_id":16`, `error 4: the key has 65536 bytes; give at most 32768`},
 		{`"cache_get",%s,"request_id":17`, `error 4: `},
-		{`"cache_get","tenant_id":"t2","namespace":"default","cache":"c","key":"k","request_id":18`, `error 2: tenant "t2"`},
+		{`"cache_get","tenant_id":"t2","namespace":"default","cache":"c","key":"k","request_id":18`, `error 2: the request names tenant "t2"`},
 		{`"cache_get","tenant_id":"t1","namespace":"default","cache":"d","key":"k","request_id":19`, `error 3: cache not found`},
 	} {
 		body := strings.ReplaceAll(`{"type":`+step.ask+`}`, "%s", scope)

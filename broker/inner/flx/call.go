@@ -179,7 +179,7 @@ func (h *callHandler) handleFrame(c *flow.Chunk, body []byte) error {
 		f.fail(refused)
 	} else {
 		f.chunk = c
-		c.Use()
+		c.Retain()
 	}
 	st.outbox.enqueue(f)
 	return nil
@@ -477,10 +477,10 @@ func deliver(l *core.Loop, f *callFrame) {
 		st.writer.releaseWritten()
 		return
 	}
-	st.conn.coreState.settle(st)
+	st.conn.coreState.queueResponses(st)
 }
 
 func (in *coreState) countCall(result int) {
-	in.counts.calls[result]++
-	in.stale = true
+	in.counters.calls[result]++
+	in.active = true
 }

@@ -15,7 +15,7 @@ import (
 // openCalls is how many requests the broker has handed on and not answered.
 func (f *fixture) openCalls() (n int64) {
 	for _, in := range f.server.cores {
-		c := &in.seen.calls
+		c := &in.shared.calls
 		n += int64(c[callHeld].Load() - c[callAnswered].Load() - c[callLost].Load())
 	}
 	return n

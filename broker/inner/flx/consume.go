@@ -270,7 +270,7 @@ func (a *groupClaim) arrived(l *core.Loop, n int) {
 	most := c.shards[0].GroupLimits().MaxAttempts
 	c.apart = c.apart || a.SoloReserved || n == 1 && a.Claims[0].Attempts > 1 && int(a.Claims[0].Attempts) >= most
 	if n > 0 {
-		c.stream.conn.coreState.settle(c.stream)
+		c.stream.conn.coreState.queueResponses(c.stream)
 		if len(c.stream.writer.encoded) > consumerBytes {
 			c.stream.writer.flush()
 		}
@@ -349,7 +349,7 @@ func (c *consumer) fail(why *refusal) {
 	c.over = true
 	out := &c.stream.writer
 	out.encoded = wire.AppendMessage(out.encoded, c.stream.errorFor(why))
-	c.stream.conn.coreState.settle(c.stream)
+	c.stream.conn.coreState.queueResponses(c.stream)
 	c.stream.conn.loop.WakeOffCore() // answers of this pass may have left
 	c.stream.recv.CancelRead()
 }
@@ -404,7 +404,7 @@ func (c *consumer) onShardLeft(*core.Loop) {
 // left lets the stream end.
 func (c *consumer) left() {
 	c.stream.pending.release(callDebt{answers: 1})
-	c.stream.conn.coreState.settle(c.stream)
+	c.stream.conn.coreState.queueResponses(c.stream)
 	c.stream.conn.loop.WakeOffCore()
 }
 

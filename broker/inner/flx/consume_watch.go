@@ -91,6 +91,6 @@ func (c *consumer) sendNotice(shard uint32, revokedBelow uint64) {
 	}
 	notice := wire.HandOut{Notice: true, Shard: shard, RevokedBelow: revokedBelow}
 	out.encoded = wire.AppendHandOut(out.encoded, notice)
-	c.stream.conn.coreState.settle(c.stream)
+	c.stream.conn.coreState.queueResponses(c.stream)
 	c.stream.conn.loop.WakeOffCore() // the responses of this pass may have been written already
 }

@@ -18,9 +18,9 @@ type coreState struct {
 	dirty  []*clientStream            // streams with responses to write, without duplicates
 	owners map[shard.Route]wire.Owner // see forwardedTo
 
-	counts coreCounters
-	stale  bool // there was activity since the last Poll
-	seen   sharedCoreCounters
+	counters coreCounters
+	active   bool // there was activity since the last Poll
+	shared   sharedCoreCounters
 }
 
 // coreCounters are the private counters of a coreState.
@@ -40,7 +40,7 @@ func newCoreState(s *Server, id core.ID) *coreState {
 }
 
 // queueResponses encodes the answers at the front of the stream's order that are ready.
-func (in *coreState) settle(st *clientStream) {
+func (in *coreState) queueResponses(st *clientStream) {
 	a := &st.writer
 	for p := a.oldest; p != nil && p.answered; p = a.oldest {
 		a.oldest = p.after
@@ -60,9 +60,9 @@ func (in *coreState) settle(st *clientStream) {
 // Poll implements core.Poller. It writes the responses of this pass, one write per stream.
 func (in *coreState) Poll(l *core.Loop) (did int) {
 	// Update the counters first, so that a client that has a response finds it counted.
-	if in.stale || len(in.dirty) > 0 {
-		in.stale = false
-		in.publishCounts()
+	if in.active || len(in.dirty) > 0 {
+		in.active = false
+		in.shareCounters()
 		in.server.memory.CheckBudget()
 	}
 	if len(in.dirty) > 0 {
@@ -77,8 +77,8 @@ func (in *coreState) Poll(l *core.Loop) (did int) {
 	return did
 }
 
-func (in *coreState) publishCounts() {
-	c, seen := &in.counts, &in.seen
+func (in *coreState) shareCounters() {
+	c, seen := &in.counters, &in.shared
 	seen.json.Store(c.json)
 	for result, n := range c.calls {
 		if n != seen.calls[result].Load() {

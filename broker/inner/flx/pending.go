@@ -41,7 +41,7 @@ func (p *pendingRequests) keepsStreamOpen() bool {
 
 // add counts an answer among those that the stream waits for. Whoever does not read them is not read either.
 func (p *pendingRequests) add() {
-	p.stream.conn.calls.Take(1)
+	p.stream.conn.calls.ForceReserve(1)
 	p.count.Add(1)
 }
 

@@ -69,7 +69,7 @@ func (r *run) Run(l *core.Loop) {
 	st := r.stream
 	in := st.conn.coreState
 	r.open = len(r.pubs) + 1 // the extra reference keeps r from being recycled during this call
-	in.stale = true
+	in.active = true
 	r.batch.Begin(l, in.dispatcher, st.session)
 	for i := range r.pubs {
 		p := &r.pubs[i]
@@ -78,7 +78,7 @@ func (r *run) Run(l *core.Loop) {
 			st.writer.expect(p)
 		}
 		if p.json {
-			in.counts.json++
+			in.counters.json++
 		}
 		switch {
 		case p.raw != nil:
@@ -98,7 +98,7 @@ func (r *run) Run(l *core.Loop) {
 func (p *publish) OnComplete(l *core.Loop) {
 	st := p.run.stream
 	in := st.conn.coreState
-	in.stale = true
+	in.active = true
 	if p.Err != nil && (p.Acked || p.Idempotent) {
 		p.failed = refusalFor(p.Err)
 	}
@@ -112,13 +112,13 @@ func (p *publish) OnComplete(l *core.Loop) {
 	}
 	p.answered = true
 	if p.Acked || p.raw != nil {
-		in.settle(st)
+		in.queueResponses(st)
 		return
 	}
 	st.outbox.unackedWindow.Release(1)
 	p.run.finished()
 	if st.writer.readerDone {
-		in.settle(st)
+		in.queueResponses(st)
 	}
 }
 
@@ -128,7 +128,7 @@ func (p *publish) OnTimeout(_ *core.Loop, err error) {
 	p.failed = refusalFor(err)
 	p.answered = true
 	p.run.open++ // the response and the shard now release the run independently
-	st.conn.coreState.settle(st)
+	st.conn.coreState.queueResponses(st)
 }
 
 // finished is called when a publish has had its answer, or owes none any more.

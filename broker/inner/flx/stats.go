@@ -139,7 +139,7 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	count("felix_publish_records_total", st.PublishRecords)
 	count("felix_publish_bytes_total", st.PublishBytes)
 	for _, in := range s.cores {
-		count("felix_broker_json_publishes_total", in.seen.json.Load())
+		count("felix_broker_json_publishes_total", in.shared.json.Load())
 	}
 	tenants := st.Tenants
 	if n := len(tenants); n == 0 || tenants[n-1].Tenant != service.OverflowTenant {
@@ -175,7 +175,7 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 
 	inFlight := int64(0)
 	for _, in := range s.cores {
-		calls := &in.seen.calls
+		calls := &in.shared.calls
 		answered, lost := calls[callAnswered].Load(), calls[callLost].Load()
 		inFlight += int64(calls[callHeld].Load() - answered - lost)
 		count(`felix_service_requests_total{result="ok"}`, answered)

@@ -181,7 +181,7 @@ func (st *clientStream) finish() {
 	}
 	err := st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		st.writer.readerDone = true
-		st.conn.coreState.settle(st)
+		st.conn.coreState.queueResponses(st)
 	}))
 	if err != nil {
 		return
@@ -192,7 +192,7 @@ func (st *clientStream) finish() {
 			_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 				st.writer.broken = true
 				st.groups.endPolls(l)
-				st.conn.coreState.settle(st)
+				st.conn.coreState.queueResponses(st)
 			}))
 		})()
 	}

@@ -81,7 +81,7 @@ func (w *responseWriter) flush() {
 func (w *responseWriter) releaseWritten() {
 	st := w.stream
 	st.sent(len(w.encoded))
-	st.outbox.ackedWindow.GiveBack(w.count)
+	st.outbox.ackedWindow.Release(w.count)
 	st.pending.release(w.calls)
 	w.count, w.calls = 0, callDebt{}
 	if n := cap(w.encoded); n > maxKeptRecords || n > maxKeptAnswers && st.groups.consumer.Load() == nil {
@@ -103,7 +103,7 @@ func (w *responseWriter) flushInBackground() {
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			w.waiting = false
 			w.broken = w.broken || err != nil
-			st.outbox.ackedWindow.GiveBack(count)
+			st.outbox.ackedWindow.Release(count)
 			st.pending.release(calls)
 			w.flush()
 			if c := st.groups.consumer.Load(); c != nil {
@@ -145,7 +145,7 @@ func (w *responseWriter) releaseStream(err error) {
 		w.waiting = false
 		w.broken = w.broken || err != nil
 		st.pending.release(callDebt{answers: 1})
-		st.conn.coreState.settle(st)
+		st.conn.coreState.queueResponses(st)
 	}))
 }
 
@@ -157,7 +157,7 @@ func (w *responseWriter) responseQueued(pages int64) {
 		w.releaseWritten()
 		return
 	}
-	w.stream.conn.coreState.settle(w.stream)
+	w.stream.conn.coreState.queueResponses(w.stream)
 }
 
 // writeBlocking writes answers and waits until the peer has room for them. A peer that makes none for AnswerTimeout

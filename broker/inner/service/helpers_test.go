@@ -76,7 +76,7 @@ func newFixture(t *testing.T, limits Limits) *fixture {
 		})
 		must(t, err)
 		host.AddLane(id, lane, recovered)
-		loop.AddPoller(host.LaneAgent())
+		loop.AddPoller(host.LanePoller())
 		hosts = append(hosts, host)
 	}
 	f.catalog = catalog.New(catalog.Config{Hosts: hosts, AutoCreate: true})
