@@ -139,6 +139,6 @@ func (o *outbox) enqueue(t core.Task) {
 
 func (o *outbox) checkPosted(err error) {
 	if err != nil {
-		panic(fmt.Sprintf("BUG: netio: loop of core %d is closed while its sessions run: %v", o.stream.conn.core, err))
+		panic(fmt.Sprintf("BUG: flx: loop of core %d is closed while its sessions run: %v", o.stream.conn.core, err))
 	}
 }

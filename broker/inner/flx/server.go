@@ -252,7 +252,7 @@ func (s *Server) secret() string { return fmt.Sprintf("%016x%016x", s.random(), 
 func (s *Server) random() uint64 {
 	var b [8]byte
 	if _, err := io.ReadFull(s.rand, b[:]); err != nil {
-		panic(fmt.Sprintf("netio: no randomness: %v", err)) // the machine is wrong: ids could repeat
+		panic(fmt.Sprintf("flx: no randomness: %v", err)) // the machine is wrong: ids could repeat
 	}
 	return binary.BigEndian.Uint64(b[:])
 }

@@ -64,7 +64,7 @@ type currentRequest struct {
 }
 
 // errEndStream ends a stream after its answers; the peer has been told why if it could be.
-var errEndStream = errors.New("netio: stream is over")
+var errEndStream = errors.New("flx: stream is over")
 
 func newClientStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *clientStream {
 	st := &clientStream{conn: c, recv: recv, send: send, stop: make(chan struct{})}

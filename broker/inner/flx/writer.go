@@ -45,7 +45,8 @@ func (w *responseWriter) expect(p *publish) {
 // canClose reports that the sending side can be closed: nothing is read any more, everything accepted is finished, also
 // what owes no answer, and every answer has been written.
 func (w *responseWriter) canClose() bool {
-	return w.readerDone && w.oldest == nil && len(w.encoded) == 0 && !w.waiting && !w.over && w.stream.outbox.unackedWindow.Used() == 0 &&
+	return w.readerDone && w.oldest == nil && len(w.encoded) == 0 && !w.waiting && !w.over &&
+		w.stream.outbox.unackedWindow.Used() == 0 &&
 		(w.stream.pending.count.Load() == 0 || w.broken)
 }
 
