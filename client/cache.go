@@ -65,7 +65,7 @@ func (k *Cache) PutIf(ctx context.Context, key string, value []byte, ttl time.Du
 		return Absent, false, err
 	}
 	m := &wire.CachePutIf{CacheKey: k.wireKey(key), Value: value, TTLMillis: millis, HasTTL: ttl > 0, Version: version}
-	m.Absent = version == Absent
+	m.IfAbsent = version == Absent
 	return k.writeIf(ctx, key, request{message: m, id: &m.RequestID})
 }
 

@@ -71,7 +71,7 @@ func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batc
 	}
 	m.Namespace = o.namespace
 	for _, data := range batch {
-		if m.Attributed = o.hasAttributes(); m.Attributed {
+		if m.HasAttributes = o.hasAttributes(); m.HasAttributes {
 			m.Records = record.AppendWithAttributes(m.Records, o.key, o.keyed, o.headers, data)
 		} else {
 			m.Records = record.Append(m.Records, data)

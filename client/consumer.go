@@ -39,7 +39,7 @@ type consumerStream struct {
 type groupDelivery struct {
 	shard      uint32
 	id         uint64
-	sequence   uint64 // see wire.HandOut.Sequence
+	sequence   uint64 // see wire.ConsumerHeader.Sequence
 	attempts   int
 	base       Offset
 	events     wire.Events // those that nobody has taken; all have a time
@@ -395,7 +395,7 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 	g.mu.Unlock()
 	cs.member = max(rand.Uint32(), 1)
 	st, err := conn.authenticate(g.ctx, clientFlags, clientFeatures, &wire.GroupConsume{
-		Scope: t.scope, Group: g.name, MaxRecords: uint64(g.prefetch), Held: held,
+		Scope: t.scope, Group: g.name, MaxRecords: uint64(g.prefetch), HeldRecords: held,
 		VisibilityMillis: uint64(g.visibility.Milliseconds()), Member: cs.member, Existing: existing,
 	})
 	if err != nil {
@@ -455,7 +455,7 @@ func (g *Group) readLoop(cs *consumerStream, op string) error {
 	defer cs.io.releaseBuffer()
 	defer context.AfterFunc(g.ctx, func() { g.closeStream(cs) })()
 	var brokerErr error
-	var h wire.HandOut
+	var h wire.ConsumerHeader
 	var publisher string
 	for {
 		head, body, err := cs.io.readFrame()
@@ -463,10 +463,10 @@ func (g *Group) readLoop(cs *consumerStream, op string) error {
 		case err != nil:
 		case head.Flags == wire.FlagConsumer:
 			err = h.Parse(body)
-			if err == nil && h.Notice {
+			if err == nil && h.IsNotice {
 				g.handleNotice(&h)
 			} else if err == nil && h.Delivery == 0 {
-				err = g.completeSettles(cs, int(h.Settled), nil)
+				err = g.completeSettles(cs, int(h.SettledFrames), nil)
 			}
 		case head.Flags == 0:
 			var m wire.Message
@@ -509,7 +509,7 @@ func (g *Group) readLoop(cs *consumerStream, op string) error {
 }
 
 // addDelivery takes in records that were handed out.
-func (g *Group) addDelivery(cs *consumerStream, h *wire.HandOut, e *wire.Events, publisher string) {
+func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.Events, publisher string) {
 	now, n := g.client.elapsed(), int(e.Count)
 	out := &groupDelivery{
 		shard: h.Shard, id: h.Delivery, attempts: int(h.Attempts), base: e.Base, events: *e, publisher: publisher, openLeases: n,
@@ -536,7 +536,7 @@ func (g *Group) addDelivery(cs *consumerStream, h *wire.HandOut, e *wire.Events,
 }
 
 // handleNotice handles a notice: the group exists, and a seek may have revoked deliveries.
-func (g *Group) handleNotice(h *wire.HandOut) {
+func (g *Group) handleNotice(h *wire.ConsumerHeader) {
 	g.mu.Lock()
 	g.attached = true
 	g.revokeDeliveries(h.Shard, h.RevokedBelow)

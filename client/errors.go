@@ -124,7 +124,7 @@ func (e *Error) Is(target error) bool {
 	case ErrPartial:
 		return e.Reason == reasonPartial
 	case ErrIncarnationChanged:
-		return e.Reason == wire.ReasonIncarnation
+		return e.Reason == wire.ReasonIncarnationMismatch
 	case ErrGroupDeleted:
 		return e.Reason == wire.ReasonGroupDeleted
 	case ErrNoServer:
@@ -214,7 +214,7 @@ func unsupportedError(op, stream, feature string) *Error {
 // recreatedError reports that a stream or cache was replaced by another one of the same name.
 func recreatedError(op, stream, format string, args ...any) *Error {
 	e := invalidf(op, stream, format, args...)
-	e.Reason = wire.ReasonIncarnation
+	e.Reason = wire.ReasonIncarnationMismatch
 	return e
 }
 

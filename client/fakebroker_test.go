@@ -453,7 +453,7 @@ func (l *fakeListener) serveStream(peer *fakePeer, st transportStream) {
 	}
 	b.mu.Lock()
 	onAuth := b.onAuth
-	response := &wire.AuthOK{ServerFlags: b.flags & auth.ClientFlags, ServerFeatures: b.features.For(auth.ClientFeatures), HasServerFeatures: true}
+	response := &wire.AuthOK{ServerFlags: b.flags & auth.ClientFlags, ServerFeatures: b.features.AdvertisedTo(auth.ClientFeatures), HasServerFeatures: true}
 	if b.features.Has(wire.FeaturePublishPipeline) {
 		response.PublishWindow, response.HasPublishWindow = b.window, true
 	}
@@ -547,7 +547,7 @@ func (p *fakePublisher) binary(flags wire.Flags, body []byte) bool {
 		p.listener.broker.t.Errorf("fake broker: flags %v: %v", flags, err)
 		return false
 	}
-	if f.Attributed { // it keeps payloads
+	if f.HasAttributes { // it keeps payloads
 		records := f.Records
 		f.Records = nil
 		for r := range record.All(records) {
@@ -738,7 +738,7 @@ func (l *fakeListener) subscribe(f *fakeFeed, m *wire.Subscribe) wire.Message {
 	id := b.lastID
 	b.subscribed.Add(1)
 	l.wg.Go(func() { b.deliver(f, id, s, sh, start) })
-	response := &wire.Subscribed{SubscriptionID: id, StartOffset: start, HasStartOffset: true, LiveOffset: wire.LiveOffsetUnreached + tail, HasLiveOffset: true}
+	response := &wire.Subscribed{SubscriptionID: id, StartOffset: start, HasStartOffset: true, LiveOffset: wire.LiveOffsetBias + tail, HasLiveOffset: true}
 	if m.HasQueueCapacity {
 		response.QueueCapacity, response.HasQueueCapacity = min(m.QueueCapacity, 4096), true
 	}

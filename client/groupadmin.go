@@ -29,7 +29,7 @@ func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
 	responses, err := requestAllShards[*wire.GroupInfo](g, ctx, wire.TypeGroupDescribe, wire.FeatureGroupAdmin, retryIdempotent)
 	all := make([]GroupInfo, len(responses))
 	for i, v := range responses {
-		all[i] = GroupInfo{uint32(i), v.HasCommitted, v.Committed, v.Tail, v.InFlight, v.Owed, v.DeadLetters}
+		all[i] = GroupInfo{uint32(i), v.HasCommitted, v.Committed, v.Tail, v.InFlight, v.AwaitingRedelivery, v.DeadLetters}
 	}
 	return all, err
 }
@@ -119,7 +119,7 @@ func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string
 		shards[i] = uint32(i)
 	}
 	sendToShard := func(shard uint32) (err error) {
-		m := &wire.GroupAsk{Type: kind, GroupScope: g.scope(shard)}
+		m := &wire.GroupRequest{Type: kind, GroupScope: g.scope(shard)}
 		responses[shard], err = sendRequest[T](g.client, ctx, g.newRequest(m, &m.RequestID, shard, required, mode))
 		return err
 	}

@@ -265,7 +265,7 @@ func TestStreamErrorIsNotAResponseToAnAck(t *testing.T) {
 	g.pendingSettles = append(g.pendingSettles, acks...)
 
 	frames := wire.AppendMessage(nil, &wire.Error{Message: "no leader", Code: wire.CodeShardUnavailable, HasCode: true})
-	frames = wire.AppendHandOut(frames, wire.HandOut{Settled: 1})
+	frames = wire.AppendConsumerHeader(frames, wire.ConsumerHeader{SettledFrames: 1})
 	frames = wire.AppendMessage(frames, &wire.Error{
 		Message: "stale", Code: wire.CodeStaleClaim, HasCode: true, RequestID: 2, HasRequestID: true,
 	})

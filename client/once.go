@@ -33,7 +33,7 @@ func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, 
 			if rejected, ok := m.(*wire.PublishRefused); !ok || rejected.Reason.Kind == wire.RefusalOffsetMismatch {
 				return m, err
 			}
-			q.number.HasNumber = false // the broker has forgotten the writer: another one begins
+			q.number.HasSequence = false // the broker has forgotten the writer: another one begins
 		}
 	})
 	switch {
@@ -55,7 +55,7 @@ func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, 
 func (q *request) assignProducer() error {
 	t := q.topic
 	switch {
-	case q.number == nil, q.number.HasNumber && q.producerShard == q.shard:
+	case q.number == nil, q.number.HasSequence && q.producerShard == q.shard:
 		return nil
 	case q.maybeApplied:
 		return &Error{Retry: RetryFatal, Err: errProducerStateLost}
@@ -66,7 +66,7 @@ func (q *request) assignProducer() error {
 	if free := t.idleProducers[q.shard]; len(free) > 0 {
 		*q.number, t.idleProducers[q.shard] = free[len(free)-1], free[:len(free)-1]
 	} else {
-		*q.number = wire.WriteNumber{HasNumber: true, ProducerID: rand.Uint64()}
+		*q.number = wire.IdempotencyKey{HasSequence: true, ProducerID: rand.Uint64()}
 	}
 	return nil
 }

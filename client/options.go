@@ -128,7 +128,7 @@ func WithTuning(t Tuning) Option {
 		overrideIfSet(&problems, "NotFoundRetry", &to.NotFoundRetry, t.NotFoundRetry, 1, maxNotFoundRetry)
 		overrideIfSet(&problems, "CloseTimeout", &to.CloseTimeout, t.CloseTimeout, 1, forever)
 		overrideIfSet(&problems, "HeartbeatTimeout", &to.HeartbeatTimeout, t.HeartbeatTimeout,
-			wire.HeartbeatsMissed*wire.MinHeartbeatInterval, wire.HeartbeatsMissed*wire.MaxHeartbeatInterval)
+			wire.MaxMissedHeartbeats*wire.MinHeartbeatInterval, wire.MaxMissedHeartbeats*wire.MaxHeartbeatInterval)
 		overrideIfSet(&problems, "PublishStreams", &to.PublishStreams, t.PublishStreams, 1, 64)
 		overrideIfSet(&problems, "MaxPacketBytes", &to.MaxPacketBytes, t.MaxPacketBytes, udp.MinPacketBytes, udp.MaxPacketBytes)
 		return errors.Join(problems...)

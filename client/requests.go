@@ -30,16 +30,16 @@ type request struct {
 	op string // message type for people; send fills it in
 
 	// Of a write that is applied once; see write.
-	number        *wire.WriteNumber // of message; nil for others
-	producerShard uint32            // the shard that knows the number
-	maybeApplied  bool              // a try may have been applied
+	number        *wire.IdempotencyKey // of message; nil for others
+	producerShard uint32               // the shard that knows the number
+	maybeApplied  bool                 // a try may have been applied
 }
 
 // sendRequest sends a request until it is answered, or the rule for repeating it ends that.
 func sendRequest[T wire.Message](c *Client, ctx context.Context, q *request) (T, error) {
 	q.op = strings.ReplaceAll(q.message.MessageType(), "_", " ")
-	if m, ok := q.message.(interface{ Number() *wire.WriteNumber }); ok {
-		q.number, q.requiredFeatures = m.Number(), q.requiredFeatures|wire.FeatureNumberedWrites
+	if m, ok := q.message.(interface{ Number() *wire.IdempotencyKey }); ok {
+		q.number, q.requiredFeatures = m.Number(), q.requiredFeatures|wire.FeatureIdempotentWrites
 		m, err := q.sendIdempotent(c, ctx)
 		return expectResponse[T](q.op, q.topic.scope.Stream, m, err)
 	}
@@ -339,7 +339,7 @@ func (s *requestStream) readReply() (a reply, id uint64, err error) {
 		err = a.call.Parse(bytes.Clone(body)) // the payload is for the handler or caller to keep
 		return a, a.call.ID, err
 	}
-	if a.message, id, err = wire.ParseNumbered(body); err != nil || id > 0 {
+	if a.message, id, err = wire.ParseMessageWithID(body); err != nil || id > 0 {
 		return a, id, err
 	}
 	_, err = s.conn.checkResponse(context.Background(), "request", "", a.message, nil)

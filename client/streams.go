@@ -51,7 +51,7 @@ type topic struct {
 
 	mu sync.Mutex
 	// idleProducers are those who have nothing under way, by shard, with their next numbers; guarded by mu.
-	idleProducers map[uint32][]wire.WriteNumber
+	idleProducers map[uint32][]wire.IdempotencyKey
 	fetching      singleFlight[*route]
 }
 
@@ -84,7 +84,7 @@ func (c *Client) getTopic(key topicKey) *topic {
 	t := &topic{
 		client: c, isCache: key.isCache, scope: scope, budget: flow.NewBudget(c.config.maxBufferedBytes),
 		tenant: []byte(scope.TenantID), namespace: []byte(key.namespace), stream: []byte(key.stream),
-		writeSlots: make(chan struct{}, maxIdempotentWrites), idleProducers: make(map[uint32][]wire.WriteNumber),
+		writeSlots: make(chan struct{}, maxIdempotentWrites), idleProducers: make(map[uint32][]wire.IdempotencyKey),
 	}
 	t.names = scope.TenantID + key.namespace + key.stream
 	grown := make(map[topicKey]*topic, len(known)+1)
@@ -184,8 +184,8 @@ func (t *topic) fetchRoute() (*route, error) {
 	case nil:
 		return nil, err
 	case *wire.StreamShardsView:
-		if m.Refused.HasCode {
-			return nil, brokerError(op, name, &m.Refused)
+		if m.Rejection.HasCode {
+			return nil, brokerError(op, name, &m.Rejection)
 		}
 		r.shardCount, r.routing = m.Shards, m.Routing
 	case *wire.CacheShardsView:

@@ -119,7 +119,7 @@ func (c *Client) retireSilentConns() {
 
 // heartbeatInterval returns the time between two heartbeats, in whole milliseconds.
 func (c *config) heartbeatInterval() time.Duration {
-	return (c.HeartbeatTimeout / wire.HeartbeatsMissed).Truncate(time.Millisecond)
+	return (c.HeartbeatTimeout / wire.MaxMissedHeartbeats).Truncate(time.Millisecond)
 }
 
 func (s *tcpStream) sendHeartbeats() {
@@ -127,7 +127,7 @@ func (s *tcpStream) sendHeartbeats() {
 }
 
 func (s *tcpStream) expectHeartbeats() {
-	s.ExpectHeartbeats(s.session.owner.client.config.heartbeatInterval(), wire.HeartbeatsMissed)
+	s.ExpectHeartbeats(s.session.owner.client.config.heartbeatInterval(), wire.MaxMissedHeartbeats)
 }
 
 func (s *tcpStream) Close() error {

@@ -40,7 +40,7 @@ type Ack struct {
 
 // The shortest ack has a status, a request id and an empty message.
 const (
-	ackPlainBytes  = 1 + 8 + 2
+	minAckBytes    = 1 + 8 + 2
 	ackStatusOK    = 0
 	ackStatusError = 1
 )
@@ -98,9 +98,9 @@ func AppendAck(dst []byte, a *Ack) []byte {
 
 // AppendAckOK appends the frame of a success without owner to dst: the same bytes as AppendAck.
 func AppendAckOK(dst []byte, requestID uint64, offset record.Offset, hasOffset bool) []byte {
-	h := Header{Flags: FlagPublishAck, Length: ackPlainBytes}
+	h := Header{Flags: FlagPublishAck, Length: minAckBytes}
 	if hasOffset {
-		h = Header{Flags: FlagPublishAck | FlagAckOffset, Length: ackPlainBytes + 8}
+		h = Header{Flags: FlagPublishAck | FlagAckOffset, Length: minAckBytes + 8}
 	}
 	dst = AppendHeader(dst, h)
 	dst = append(dst, ackStatusOK)
@@ -119,11 +119,11 @@ func (a *Ack) Parse(flags Flags, body []byte) error {
 	if flags.Kind() != FrameAck {
 		return kindError(flags, FrameAck)
 	}
-	r := reader{b: body}
+	r := reader{rest: body}
 	status := r.uint8("status")
 	a.RequestID = r.uint64("request_id")
 	message := r.bytes16("message")
-	if r.bad != "" {
+	if r.truncatedField != "" {
 		return r.err()
 	}
 	switch {
@@ -156,7 +156,7 @@ func (a *Ack) Parse(flags Flags, body []byte) error {
 		a.HasOffset = true
 		a.Offset = record.Offset(r.uint64("offset"))
 	}
-	if r.bad != "" {
+	if r.truncatedField != "" {
 		return r.err()
 	}
 	if !utf8.Valid(message) || !utf8.Valid(reason) || !utf8.Valid(nodeID) || !utf8.Valid(addr) {

@@ -18,7 +18,7 @@ func sampleAcks() []*Ack {
 	}
 }
 
-func TestAckCut(t *testing.T) {
+func TestAckRejectsTruncatedBody(t *testing.T) {
 	for _, a := range sampleAcks() {
 		body := AppendAck(nil, a)[HeaderBytes:]
 		for n := range len(body) {
@@ -84,7 +84,7 @@ func TestAckFlagsFollowStatus(t *testing.T) {
 	}
 }
 
-func TestAckTextIsCut(t *testing.T) {
+func TestAckTruncatesLongText(t *testing.T) {
 	long := strings.Repeat("ä", 40000) // two bytes each, so that the bound falls inside one
 	frame := AppendAck(nil, &Ack{Failed: true, Message: long, HasCode: true, Code: CodeInternal, HasDetail: true, Reason: long})
 	var got Ack

@@ -70,10 +70,10 @@ func TestAllocationBudgets(t *testing.T) {
 	})
 }
 
-// allocBound is invariant 3 of doc.go.
-func allocBound(inputBytes int) uint64 { return 4*uint64(inputBytes) + 64<<10 }
+// allocLimit is invariant 3 of doc.go.
+func allocLimit(inputBytes int) uint64 { return 4*uint64(inputBytes) + 64<<10 }
 
-// checkAllocated fails when f allocates more than allocBound. Other goroutines of the process count as well, so it takes the least of a few
+// checkAllocated fails when f allocates more than allocLimit. Other goroutines of the process count as well, so it takes the least of a few
 // runs.
 func checkAllocated(t *testing.T, name string, inputBytes int, f func()) {
 	t.Helper()
@@ -90,11 +90,11 @@ func checkAllocated(t *testing.T, name string, inputBytes int, f func()) {
 		if n := after.TotalAlloc - before.TotalAlloc; try == 0 || n < least {
 			least = n
 		}
-		if least <= allocBound(inputBytes) {
+		if least <= allocLimit(inputBytes) {
 			return
 		}
 	}
-	t.Errorf("%s: %d bytes allocated for %d bytes of input, at most %d are allowed", name, least, inputBytes, allocBound(inputBytes))
+	t.Errorf("%s: %d bytes allocated for %d bytes of input, at most %d are allowed", name, least, inputBytes, allocLimit(inputBytes))
 }
 
 // The inputs that cost most per byte.

@@ -10,8 +10,8 @@ import (
 // A reader takes fields off the front of a body. After the first field that is not whole, every further one reads as zero, and bad
 // names the one that failed, so that a parser checks once at the end.
 type reader struct {
-	b   []byte
-	bad string
+	rest           []byte
+	truncatedField string
 }
 
 func (r *reader) uint8(field string) uint8   { return r.fixed(field, 1)[0] }
@@ -23,12 +23,12 @@ var zeros [8]byte
 
 // fixed reads n bytes, at most 8.
 func (r *reader) fixed(field string, n int) []byte {
-	if len(r.b) < n {
+	if len(r.rest) < n {
 		r.fail(field)
 		return zeros[:n]
 	}
-	v := r.b[:n]
-	r.b = r.b[n:]
+	v := r.rest[:n]
+	r.rest = r.rest[n:]
 	return v
 }
 
@@ -39,28 +39,28 @@ func (r *reader) bytes16(field string) []byte { return r.bytes(field, int(r.uint
 func (r *reader) bytes8(field string) []byte { return r.bytes(field, int(r.uint8(field))) }
 
 func (r *reader) bytes(field string, n int) []byte {
-	if len(r.b) < n {
+	if len(r.rest) < n {
 		r.fail(field)
 		return nil
 	}
-	v := r.b[:n:n]
-	r.b = r.b[n:]
+	v := r.rest[:n:n]
+	r.rest = r.rest[n:]
 	return v
 }
 
 // fail empties b as well, so that no later field reads from the middle of this one.
 func (r *reader) fail(field string) {
-	if r.bad == "" {
-		r.bad = field
+	if r.truncatedField == "" {
+		r.truncatedField = field
 	}
-	r.b = nil
+	r.rest = nil
 }
 
 func (r *reader) err() error {
-	if r.bad == "" {
+	if r.truncatedField == "" {
 		return nil
 	}
-	return fmt.Errorf("%w: it ends inside %s", ErrMalformed, r.bad)
+	return fmt.Errorf("%w: it ends inside %s", ErrMalformed, r.truncatedField)
 }
 
 func kindError(flags Flags, want FrameKind) error {
@@ -80,12 +80,12 @@ func appendBytes16(dst []byte, field string, v []byte) []byte {
 
 // appendString16 writes as much of s as fits, cut at a character.
 func appendString16(dst []byte, s string) []byte {
-	s = fit16(s)
+	s = truncateString16(s)
 	dst = binary.BigEndian.AppendUint16(dst, uint16(len(s)))
 	return append(dst, s...)
 }
 
-func fit16(s string) string {
+func truncateString16(s string) string {
 	if len(s) <= math.MaxUint16 {
 		return s
 	}
@@ -105,11 +105,11 @@ func frameLength(frameBytes int) uint32 {
 	return uint32(n)
 }
 
-// cut shortens text of a peer for an error.
-func cut[T ~string | ~[]byte](v T) T {
-	const most = 64
-	if len(v) > most {
-		return v[:most]
+// truncateForError shortens text of a peer for an error.
+func truncateForError[T ~string | ~[]byte](v T) T {
+	const maxBytes = 64
+	if len(v) > maxBytes {
+		return v[:maxBytes]
 	}
 	return v
 }

@@ -53,7 +53,7 @@ type Call struct {
 // Parse reads the body of a frame with FlagCall. It does not allocate. On an error, which wraps ErrMalformed, c is only
 // good to be parsed into again.
 func (c *Call) Parse(body []byte) error {
-	r := reader{b: body}
+	r := reader{rest: body}
 	*c = Call{Kind: CallKind(r.uint8("kind")), ID: r.uint64("id")}
 	switch c.Kind {
 	case CallRequest, CallServe:
@@ -65,13 +65,13 @@ func (c *Call) Parse(body []byte) error {
 		c.RetryAfterMillis = r.uint32("retry_after_ms")
 		c.Reason = r.bytes16("reason")
 	default:
-		if r.bad == "" {
+		if r.truncatedField == "" {
 			return fmt.Errorf("%w: call of kind %d", ErrMalformed, c.Kind)
 		}
 	}
-	c.Payload = r.b
+	c.Payload = r.rest
 	switch {
-	case r.bad != "":
+	case r.truncatedField != "":
 		return r.err()
 	case !utf8.Valid(c.Tenant) || !utf8.Valid(c.Namespace) || !utf8.Valid(c.Stream) || !utf8.Valid(c.Reason):
 		return fmt.Errorf("%w: a text of the call is not UTF-8", ErrMalformed)

@@ -54,8 +54,8 @@ const (
 	ReasonTenantQuota       = "tenant_quota"
 )
 
-// ReasonIncarnation goes with CodeInvalidRequest: Scope.Incarnation is not the stream's current one.
-const ReasonIncarnation = "incarnation_mismatch"
+// ReasonIncarnationMismatch goes with CodeInvalidRequest: Scope.Incarnation is not the stream's current one.
+const ReasonIncarnationMismatch = "incarnation_mismatch"
 
 // codes is indexed by Code.
 var codes = [...]struct {

@@ -13,14 +13,14 @@ import (
 //	auth, group_consume        ->
 //	                           <-  ok, or an error and the end
 //	Settles, one without any   ->  what the consumer still has to say of earlier records; then others may come
-//	                           <-  HandOut, its records as event frames; and so on
+//	                           <-  ConsumerHeader, its records as event frames; and so on
 //	Settles                    ->  acks and the like, and how many records the consumer has done with
 //	                           <-  Settled, or an error: an answer to each Settles, in order
 //
 // The broker delivers as many records as the consumer may hold, from any shards. Leases outlive the stream: they last
 // until they expire or the consumer releases them, and the consumer settles them over its next stream.
 //
-// The broker creates the group in every shard and sends a notice (HandOut.Notice) before the first record. After that
+// The broker creates the group in every shard and sends a notice (ConsumerHeader.IsNotice) before the first record. After that
 // the consumer sets GroupConsume.Existing, so that it never recreates a deleted group. Further notices report seeks.
 // A deletion ends the stream with ReasonGroupDeleted.
 //
@@ -32,7 +32,7 @@ type GroupConsume struct {
 	Scope
 	Group            string
 	MaxRecords       uint64 // that the consumer holds at a time
-	Held             uint64 // so many it holds since an earlier stream
+	HeldRecords      uint64 // so many it holds since an earlier stream
 	VisibilityMillis uint64 // how long claims stand that are not extended
 	Member           uint32 // identifies the leases of this stream (see SettleLeave); 0 lets the broker choose
 	Existing         bool   // the consumer has been attached to the group; do not create it
@@ -41,14 +41,14 @@ type GroupConsume struct {
 
 func (m *GroupConsume) MessageType() string { return TypeGroupConsume }
 
-func (m *GroupConsume) fields(f *fields) {
+func (m *GroupConsume) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	f.str("group", &m.Group)
 	num(f, "max_records", &m.MaxRecords)
-	num(f, "held", &m.Held)
+	num(f, "held", &m.HeldRecords)
 	num(f, "visibility_ms", &m.VisibilityMillis)
 	num(f, "member", &m.Member)
-	f.optFlag("existing", &m.Existing)
+	f.optBool("existing", &m.Existing)
 	num(f, "request_id", &m.RequestID)
 }
 
@@ -75,8 +75,8 @@ const (
 	SettleClose
 )
 
-// settleResent is the bit of the encoded operation that carries Settle.Resent.
-const settleResent = 0x80
+// settleResentBit is the bit of the encoded operation that carries Settle.Resent.
+const settleResentBit = 0x80
 
 // A Settle is about records side by side of one delivery. It counts until they are handed out again.
 type Settle struct {
@@ -107,7 +107,7 @@ func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
 		s := &settles[i]
 		op := byte(s.Op)
 		if s.Resent {
-			op |= settleResent
+			op |= settleResentBit
 		}
 		dst = append(dst, op)
 		dst = binary.BigEndian.AppendUint32(dst, s.Shard)
@@ -122,16 +122,16 @@ func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
 // ParseSettles reads the body of a frame that a consumer sends, and appends what it says to dst. The error wraps
 // ErrMalformed.
 func ParseSettles(dst []Settle, body []byte) (settles []Settle, done uint64, err error) {
-	r := reader{b: body}
+	r := reader{rest: body}
 	done = r.uint64("done")
-	for len(r.b) > 0 {
+	for len(r.rest) > 0 {
 		s := Settle{
 			Op: SettleOp(r.uint8("op")), Shard: r.uint32("shard"), Delivery: r.uint64("delivery"),
 			From: record.Offset(r.uint64("from")), Records: r.uint32("records"), DelayMillis: r.uint32("delay_ms"),
 		}
-		s.Resent = s.Op&settleResent != 0
-		s.Op &^= settleResent
-		if r.bad == "" && (s.Op < SettleAck || s.Op > SettleClose) {
+		s.Resent = s.Op&settleResentBit != 0
+		s.Op &^= settleResentBit
+		if r.truncatedField == "" && (s.Op < SettleAck || s.Op > SettleClose) {
 			return dst, done, fmt.Errorf("%w: settle of kind %d", ErrMalformed, s.Op)
 		}
 		dst = append(dst, s)
@@ -139,31 +139,31 @@ func ParseSettles(dst []Settle, body []byte) (settles []Settle, done uint64, err
 	return dst, done, r.err()
 }
 
-// A HandOut says what the records of the event frame behind it are to their consumer, or, without a Delivery, how many
+// A ConsumerHeader says what the records of the event frame behind it are to their consumer, or, without a Delivery, how many
 // Settles have been carried out, the oldest without an answer first.
-type HandOut struct {
-	Delivery uint64 // names it in its shard
-	Sequence uint64 // orders it with the seeks of its shard; see RevokedBelow
-	Shard    uint32
-	Attempts uint16 // deliveries, this one included
-	Settled  uint32
+type ConsumerHeader struct {
+	Delivery      uint64 // names it in its shard
+	Sequence      uint64 // orders it with the seeks of its shard; see RevokedBelow
+	Shard         uint32
+	Attempts      uint16 // deliveries, this one included
+	SettledFrames uint32
 	// Redelivered is set if the records were delivered before, with or without an attempt. The consumer waits for the
 	// response to SettleStart before its program sees such a record.
 	Redelivered bool
-	// Notice is set if the frame has neither records nor responses. It says that the group exists, and that a seek
+	// IsNotice is set if the frame has neither records nor responses. It says that the group exists, and that a seek
 	// has revoked the deliveries of Shard whose Sequence is below RevokedBelow.
 	// Such a delivery may still arrive after the notice.
-	Notice       bool
+	IsNotice     bool
 	RevokedBelow uint64
 }
 
-// AppendHandOut appends the frame for h, header included, to dst.
+// AppendConsumerHeader appends the frame for h, header included, to dst.
 //
 //	u64 delivery, u64 sequence, u32 shard, u16 attempts, u8 redelivered
 //	u64 0, u32 settled
 //	u64 0, u32 0, u32 shard, u64 revoked_below
-func AppendHandOut(dst []byte, h HandOut) []byte {
-	if h.Notice {
+func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
+	if h.IsNotice {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 24})
 		dst = binary.BigEndian.AppendUint64(dst, 0)
 		dst = binary.BigEndian.AppendUint32(dst, 0)
@@ -172,7 +172,7 @@ func AppendHandOut(dst []byte, h HandOut) []byte {
 	}
 	if h.Delivery == 0 {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 12})
-		return binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(dst, 0), h.Settled)
+		return binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(dst, 0), h.SettledFrames)
 	}
 	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 23})
 	dst = binary.BigEndian.AppendUint64(dst, h.Delivery)
@@ -186,12 +186,12 @@ func AppendHandOut(dst []byte, h HandOut) []byte {
 }
 
 // Parse reads the body of a frame that a broker sends to a consumer. The error wraps ErrMalformed.
-func (h *HandOut) Parse(body []byte) error {
-	r := reader{b: body}
-	if *h = (HandOut{Delivery: r.uint64("delivery")}); h.Delivery == 0 {
-		h.Settled = r.uint32("settled")
-		if h.Settled == 0 {
-			h.Notice = true
+func (h *ConsumerHeader) Parse(body []byte) error {
+	r := reader{rest: body}
+	if *h = (ConsumerHeader{Delivery: r.uint64("delivery")}); h.Delivery == 0 {
+		h.SettledFrames = r.uint32("settled")
+		if h.SettledFrames == 0 {
+			h.IsNotice = true
 			h.Shard = r.uint32("shard")
 			h.RevokedBelow = r.uint64("revoked_below")
 		}

@@ -29,16 +29,16 @@ func TestConsumerFrames(t *testing.T) {
 	}
 }
 
-func FuzzHandOut(f *testing.F) {
-	f.Add(AppendHandOut(nil, HandOut{Delivery: 7, Shard: 1, Attempts: 2, Redelivered: true})[HeaderBytes:])
-	f.Add(AppendHandOut(nil, HandOut{Notice: true, Shard: 1, RevokedBelow: 9})[HeaderBytes:])
-	f.Add(AppendHandOut(nil, HandOut{Settled: 5})[HeaderBytes:])
+func FuzzConsumerHeader(f *testing.F) {
+	f.Add(AppendConsumerHeader(nil, ConsumerHeader{Delivery: 7, Shard: 1, Attempts: 2, Redelivered: true})[HeaderBytes:])
+	f.Add(AppendConsumerHeader(nil, ConsumerHeader{IsNotice: true, Shard: 1, RevokedBelow: 9})[HeaderBytes:])
+	f.Add(AppendConsumerHeader(nil, ConsumerHeader{SettledFrames: 5})[HeaderBytes:])
 	f.Fuzz(func(t *testing.T, body []byte) {
-		var h HandOut
+		var h ConsumerHeader
 		if h.Parse(body) != nil {
 			return
 		}
-		if again := AppendHandOut(nil, h)[HeaderBytes:]; !bytes.HasPrefix(body, again) {
+		if again := AppendConsumerHeader(nil, h)[HeaderBytes:]; !bytes.HasPrefix(body, again) {
 			t.Errorf("%x is %+v, and that is %x", body, h, again)
 		}
 	})

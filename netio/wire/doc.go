@@ -18,7 +18,7 @@
 //	8   u32  length of the payload
 //	12       payload
 //
-//	publish  [request id, ack mode] [producer, sequence] [key] [shard, shards, routing]
+//	publish  [request id, ack mode] [producer, sequence] [writeKey] [shard, shards, routing]
 //	         tenant namespace stream                                                    count (len, payload)*
 //	events   [subscription id] [base offset] [skipped] [publisher]                      count ([time] len, payload)*
 //	ack      status request id message [code, class] [reason, wait] [owner] [offset]

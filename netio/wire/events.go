@@ -109,7 +109,7 @@ func (e *Events) Parse(flags Flags, body []byte) error {
 	if flags.Kind() != FrameEvents {
 		return kindError(flags, FrameEvents)
 	}
-	r := reader{b: body}
+	r := reader{rest: body}
 	if flags&FlagEventBatch != 0 {
 		e.SubscriptionID = r.uint64("subscription_id")
 	}
@@ -123,27 +123,27 @@ func (e *Events) Parse(flags Flags, body []byte) error {
 		e.Publisher = r.bytes8("publisher")
 	}
 	e.Count = r.uint32("count")
-	if r.bad != "" {
+	if r.truncatedField != "" {
 		return r.err()
 	}
 	if !utf8.Valid(e.Publisher) {
-		return fmt.Errorf("%w: publisher %q is not UTF-8", ErrMalformed, cut(e.Publisher))
+		return fmt.Errorf("%w: publisher %q is not UTF-8", ErrMalformed, truncateForError(e.Publisher))
 	}
 	if uint64(e.Base) > math.MaxUint64-uint64(e.Count) {
 		return fmt.Errorf("%w: %d events from offset %d go beyond the last offset", ErrMalformed, e.Count, e.Base)
 	}
-	n, err := record.CheckWithPrefix(r.b, e.Count, e.extraBytes())
+	n, err := record.CheckWithPrefix(r.rest, e.Count, e.recordPrefixBytes())
 	if err != nil {
 		return err
 	}
-	e.Records = r.b[:n:n]
+	e.Records = r.rest[:n:n]
 	if flags&FlagEventAttributes != 0 {
-		return record.CheckAttributes(e.Records, e.extraBytes())
+		return record.CheckAttributes(e.Records, e.recordPrefixBytes())
 	}
 	return nil
 }
 
-func (e *Events) extraBytes() uint64 {
+func (e *Events) recordPrefixBytes() uint64 {
 	if e.Flags&FlagEventTimestamps != 0 {
 		return timestampBytes
 	}

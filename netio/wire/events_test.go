@@ -19,17 +19,17 @@ func sampleEvents() *Events {
 	return e
 }
 
-// attributedEvents have times and attributes.
-func attributedEvents() *Events {
+// eventsWithAttributes have times and attributes.
+func eventsWithAttributes() *Events {
 	e := &Events{Flags: EventsHeadFlags | FlagEventTimestamps | FlagEventAttributes, Base: 7, Count: 2}
-	for r := range record.All(attributedRecords()) {
+	for r := range record.All(recordsWithAttributes()) {
 		e.Records = AppendTimedRecord(e.Records, 1700000000000001, r)
 	}
 	return e
 }
 
-// attributedRecords are two, of which the second has an empty key and a header.
-func attributedRecords() []byte {
+// recordsWithAttributes are two, of which the second has an empty key and a header.
+func recordsWithAttributes() []byte {
 	headers, err := record.AddHeader(nil, "trace", "7")
 	if err != nil {
 		panic(err)
@@ -37,9 +37,9 @@ func attributedRecords() []byte {
 	return record.AppendWithAttributes(record.AppendWithAttributes(nil, "", false, nil, []byte("hello")), "", true, headers, nil)
 }
 
-func TestEventsCut(t *testing.T) {
+func TestEventsRejectsTruncatedBody(t *testing.T) {
 	plain := &Events{Flags: FlagEventBatchShared, Count: 2, Records: recordsOf("hello", "x")}
-	for _, e := range []*Events{sampleEvents(), plain, attributedEvents()} {
+	for _, e := range []*Events{sampleEvents(), plain, eventsWithAttributes()} {
 		body := AppendEvents(nil, e)[HeaderBytes:]
 		for n := range len(body) {
 			if err := new(Events).Parse(e.Flags, body[:n:n]); !errors.Is(err, ErrMalformed) {
@@ -81,7 +81,7 @@ func TestEventsErrors(t *testing.T) {
 	}
 }
 
-func TestAppendEventsSkippedZero(t *testing.T) {
+func TestAppendEventsOmitsZeroSkipped(t *testing.T) {
 	e := &Events{Flags: EventsHeadFlags | FlagEventSkipped, Base: 1, Count: 1, Records: recordsOf("x")}
 	frame := AppendEvents(nil, e)
 	h, err := ParseHeader(frame)
@@ -103,7 +103,7 @@ func TestAppendEventsPanics(t *testing.T) {
 	}
 }
 
-func TestEventsAllStops(t *testing.T) {
+func TestEventsAllStopsOnBreak(t *testing.T) {
 	for e := range sampleEvents().All() {
 		if e.Offset != 100 || string(e.Payload) != "hello" || e.TimestampMicros != 1700000000000001 {
 			t.Errorf("first event %+v", e)

@@ -48,15 +48,15 @@ const (
 	// broker does not announce it.
 	FeatureRecordKey Features = 0x8000_0000 << 32
 
-	// FeatureSettledEnd is felix's own, and announced only to clients that offer it: the broker ends a publish stream
+	// FeatureGracefulPublishClose is felix's own, and announced only to clients that offer it: the broker ends a publish stream
 	// cleanly only behind the answers to everything that it has read there, so that a publish without one was not
 	// applied. The client resets its side once it has read them.
-	FeatureSettledEnd Features = 0x4000_0000 << 32
+	FeatureGracefulPublishClose Features = 0x4000_0000 << 32
 
-	// FeatureWholeAnswers is felix's own. A client that offers it learns from stream_shards_view why there are no shards,
-	// and takes stream_records of up to MaxRecordsBytes, so that every record fits that was published. A broker does not
+	// FeatureFullResponses is felix's own. A client that offers it learns from stream_shards_view why there are no shards,
+	// and takes stream_records of up to MaxStreamRecordsBytes, so that every record fits that was published. A broker does not
 	// announce it.
-	FeatureWholeAnswers Features = 0x2000_0000 << 32
+	FeatureFullResponses Features = 0x2000_0000 << 32
 
 	// FeatureNamedShard is felix's own, and announced only to clients that offer it: binary publishes may name their
 	// shard (FlagPublishShard), and idempotent ones have binary acks like all others. Only publish_refused stays JSON.
@@ -70,13 +70,13 @@ const (
 	// is done, whatever waits before it, so Error.RequestID says which one was refused.
 	FeatureSharedStream Features = 0x0400_0000 << 32
 
-	// FeatureBinaryChanges is felix's own. A client that offers it gets the changes of a watch in binary
+	// FeatureBinaryCacheEvents is felix's own. A client that offers it gets the changes of a watch in binary
 	// (CacheEvent.AppendFrame). A broker does not announce it.
-	FeatureBinaryChanges Features = 0x0200_0000 << 32
+	FeatureBinaryCacheEvents Features = 0x0200_0000 << 32
 
-	// FeatureNumberedWrites is felix's own, and announced only to clients that offer it: writes to caches and counters,
-	// commits and publish_if may have a WriteNumber.
-	FeatureNumberedWrites Features = 0x0100_0000 << 32
+	// FeatureIdempotentWrites is felix's own, and announced only to clients that offer it: writes to caches and counters,
+	// commits and publish_if may have a IdempotencyKey.
+	FeatureIdempotentWrites Features = 0x0100_0000 << 32
 
 	// FeatureConsumers is felix's own, and announced only to clients that offer it: a stream can be a consumer's
 	// (GroupConsume). The bit 0x0080_0000 << 32 stood for an incompatible earlier layout of the
@@ -84,13 +84,13 @@ const (
 	FeatureConsumers Features = 0x0000_0100 << 32
 
 	// FeatureAttributes is felix's own, and announced only to clients that offer it: records may have a key and headers.
-	// Publishes that name their shard may bring them (Publish.Attributed), publish_if too, and they come back in events
+	// Publishes that name their shard may bring them (Publish.HasAttributes), publish_if too, and they come back in events
 	// (FlagEventAttributes) and stream_records. Other clients get the payloads.
 	FeatureAttributes Features = 0x0040_0000 << 32
 
-	// FeatureFeeds is felix's own, and announced only to clients that offer it: over QUIC, too, the events of a
+	// FeatureInlineEvents is felix's own, and announced only to clients that offer it: over QUIC, too, the events of a
 	// subscription come on the stream on which it was made (feeds.go).
-	FeatureFeeds Features = 0x0020_0000 << 32
+	FeatureInlineEvents Features = 0x0020_0000 << 32
 
 	// FeatureHeartbeat is felix's own, and announced only to clients that offer it. On a TCP
 	// connection whose Auth has HeartbeatMillis, both sides send a heartbeat frame at that interval.
@@ -101,10 +101,10 @@ const (
 	// cluster with ReasonWrongBroker.
 	FeatureBrokerIdentity Features = 0x0000_1000 << 32
 
-	// FeatureRenewal is felix's own, and announced only to clients that offer it: an Auth on a stream that has
+	// FeatureTokenRenewal is felix's own, and announced only to clients that offer it: an Auth on a stream that has
 	// authenticated has it go on with another token of the same principal. It is not answered, so it fits between any two
 	// frames of any stream.
-	FeatureRenewal Features = 0x0010_0000 << 32
+	FeatureTokenRenewal Features = 0x0010_0000 << 32
 
 	// FeatureIncarnations is a felix extension, announced only to clients that offer it. The broker
 	// reports the incarnation of a stream with its offsets, and rejects a request whose
@@ -116,8 +116,8 @@ const (
 	FeatureExactResults Features = 0x0004_0000 << 32
 )
 
-// FeaturesOf joins the two words of a handshake. The second one is ignored when the first one lacks the marker.
-func FeaturesOf(low, hi uint32) Features {
+// JoinFeatureWords joins the two words of a handshake. The second one is ignored when the first one lacks the marker.
+func JoinFeatureWords(low, hi uint32) Features {
 	f := Features(low)
 	if f.Has(FeatureSecondWord) {
 		f |= Features(hi) << 32
@@ -128,21 +128,21 @@ func FeaturesOf(low, hi uint32) Features {
 // Has reports whether all bits of want are set.
 func (f Features) Has(want Features) bool { return f&want == want }
 
-// Low returns the first word.
-func (f Features) Low() uint32 { return uint32(f) }
+// LowWord returns the first word.
+func (f Features) LowWord() uint32 { return uint32(f) }
 
-// Hi returns the second word, 0 without the marker.
-func (f Features) Hi() uint32 {
+// HighWord returns the second word, 0 without the marker.
+func (f Features) HighWord() uint32 {
 	if !f.Has(FeatureSecondWord) {
 		return 0
 	}
 	return uint32(f >> 32)
 }
 
-// For returns what a broker that serves f announces to a client that offered client: the second word goes only to a
+// AdvertisedTo returns what a broker that serves f announces to a client that offered client: the second word goes only to a
 // client that set the marker, and the marker only with a second word that is not 0. Whether f has the marker does not
 // matter.
-func (f Features) For(client Features) Features {
+func (f Features) AdvertisedTo(client Features) Features {
 	if client.Has(FeatureSecondWord) && f>>32 != 0 {
 		return f | FeatureSecondWord
 	}

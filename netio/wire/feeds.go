@@ -1,7 +1,7 @@
 package wire
 
 // The messages of this file are felix's own. Over TLS on TCP one connection is one stream in each direction, and over QUIC
-// clients may ask for the same (FeatureFeeds); others get each subscription's events on a stream of its own.
+// clients may ask for the same (FeatureInlineEvents); others get each subscription's events on a stream of its own.
 //
 // A client gets `subscribed` and the events on the stream that asked. It says deliver once it has all its answers; until
 // then the broker holds the events back, so that they cannot fill the stream in front of an answer. An
@@ -18,7 +18,7 @@ type Goodbye struct {
 
 func (m *Goodbye) MessageType() string { return TypeGoodbye }
 
-func (m *Goodbye) fields(f *fields) {
+func (m *Goodbye) fields(f *fieldCodec) {
 	num(f, "close_code", &m.CloseCode)
 	f.str("message", &m.Message)
 }
@@ -27,7 +27,7 @@ func (m *Goodbye) fields(f *fields) {
 type Deliver struct{}
 
 func (m *Deliver) MessageType() string { return TypeDeliver }
-func (m *Deliver) fields(*fields)      {}
+func (m *Deliver) fields(*fieldCodec)  {}
 
 // SubscriptionEnded says that no event of the subscription follows. What comes before the end of an event stream,
 // such as subscription_lagged, comes before it.
@@ -35,5 +35,5 @@ type SubscriptionEnded struct {
 	SubscriptionID uint64
 }
 
-func (m *SubscriptionEnded) MessageType() string { return TypeSubscriptionEnded }
-func (m *SubscriptionEnded) fields(f *fields)    { num(f, "subscription_id", &m.SubscriptionID) }
+func (m *SubscriptionEnded) MessageType() string  { return TypeSubscriptionEnded }
+func (m *SubscriptionEnded) fields(f *fieldCodec) { num(f, "subscription_id", &m.SubscriptionID) }

@@ -69,7 +69,7 @@ const (
 	FrameAck                       // Ack.Parse
 	FrameEvents                    // Events.Parse
 	FrameCall                      // Call.Parse
-	FrameConsumer                  // ParseSettles, HandOut.Parse
+	FrameConsumer                  // ParseSettles, ConsumerHeader.Parse
 )
 
 var frameNames = []string{"invalid", "message", "publish", "ack", "events", "call", "consumer"}

@@ -47,8 +47,8 @@ func FuzzParseHeader(f *testing.F) {
 	})
 }
 
-// addBodies seeds a target with the frames of one kind, each with its cuts in the middle.
-func addBodies(f *testing.F, kind FrameKind) {
+// addSeedBodies seeds a target with the frames of one kind, each with its cuts in the middle.
+func addSeedBodies(f *testing.F, kind FrameKind) {
 	for _, v := range loadVectors(f) {
 		if v.header.Flags.Kind() == kind {
 			f.Add(uint16(v.header.Flags), v.body)
@@ -58,8 +58,8 @@ func addBodies(f *testing.F, kind FrameKind) {
 }
 
 func FuzzParsePublish(f *testing.F) {
-	addBodies(f, FramePublish)
-	p := Publish{Flags: FlagPublishBatch | FlagPublishShard, Attributed: true, Count: 2, Records: attributedRecords()}
+	addSeedBodies(f, FramePublish)
+	p := Publish{Flags: FlagPublishBatch | FlagPublishShard, HasAttributes: true, Count: 2, Records: recordsWithAttributes()}
 	f.Add(uint16(p.Flags), AppendPublish(nil, &p)[HeaderBytes:])
 	f.Add(uint16(65), []byte("\x00\x0200\x00\x0200\x00\a\xff000000\x00\x0400000000"))
 	f.Add(uint16(255), []byte("0"))
@@ -83,7 +83,7 @@ func FuzzParsePublish(f *testing.F) {
 			}
 			return
 		}
-		checkRewritten(t, flags, body, AppendPublish(nil, &p))
+		checkReencoded(t, flags, body, AppendPublish(nil, &p))
 		n := uint32(0)
 		for range record.All(p.Records) {
 			n++
@@ -98,7 +98,7 @@ func FuzzParsePublish(f *testing.F) {
 }
 
 func FuzzParseAck(f *testing.F) {
-	addBodies(f, FrameAck)
+	addSeedBodies(f, FrameAck)
 	f.Add(uint16(528), []byte("\x0000000000\x00\x0500000"))
 	f.Add(uint16(1727), []byte("0"))
 	f.Add(uint16(321), []byte("0"))
@@ -124,15 +124,15 @@ func FuzzParseAck(f *testing.F) {
 		if a.HasCode {
 			// The one byte that is not kept: an unknown class reads as fatal.
 			body = bytes.Clone(body)
-			body[ackPlainBytes+len(a.Message)+2] = byte(a.Retry)
+			body[minAckBytes+len(a.Message)+2] = byte(a.Retry)
 		}
-		checkRewritten(t, flags, body, AppendAck(nil, &a))
+		checkReencoded(t, flags, body, AppendAck(nil, &a))
 	})
 }
 
 func FuzzParseEvents(f *testing.F) {
-	addBodies(f, FrameEvents)
-	f.Add(uint16(attributedEvents().Flags), AppendEvents(nil, attributedEvents())[HeaderBytes:])
+	addSeedBodies(f, FrameEvents)
+	f.Add(uint16(eventsWithAttributes().Flags), AppendEvents(nil, eventsWithAttributes())[HeaderBytes:])
 	f.Add(uint16(2082), []byte("0000000000000000"))
 	f.Add(uint16(26660), []byte("0000000000000000\b00000\xd3\xd3\xd30000"))
 	f.Add(uint16(26679), []byte("0"))
@@ -175,12 +175,12 @@ func FuzzParseEvents(f *testing.F) {
 			flags &^= uint16(FlagEventSkipped)
 			body = append(bytes.Clone(body[:8]), body[16:]...)
 		}
-		checkRewritten(t, flags, body, AppendEvents(nil, &e))
+		checkReencoded(t, flags, body, AppendEvents(nil, &e))
 	})
 }
 
-// checkRewritten: frame is the front of body with its header; what follows in body was ignored.
-func checkRewritten(t *testing.T, flags uint16, body, frame []byte) {
+// checkReencoded: frame is the front of body with its header; what follows in body was ignored.
+func checkReencoded(t *testing.T, flags uint16, body, frame []byte) {
 	t.Helper()
 	h, written, rest, ok, err := SplitFrame(frame, 1<<32-1)
 	if !ok || err != nil || len(rest) != 0 || h.Flags != Flags(flags) {

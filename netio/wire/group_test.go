@@ -8,7 +8,7 @@ import (
 
 // Whatever the payloads are, the pieces are the frame that AppendMessage makes.
 func TestWriteGroupRecords(t *testing.T) {
-	for _, sizes := range [][]int{nil, {0}, {1, 0, 2}, {groupPieceBytes}, {3 * groupPieceBytes, 1, 2*groupPieceBytes + 1}, {10, 20_000, 20_000, 20_000, 20_000}} {
+	for _, sizes := range [][]int{nil, {0}, {1, 0, 2}, {groupChunkBytes}, {3 * groupChunkBytes, 1, 2*groupChunkBytes + 1}, {10, 20_000, 20_000, 20_000, 20_000}} {
 		m := &GroupRecords{RequestID: 7}
 		for i, size := range sizes {
 			payload := make([]byte, size)
@@ -37,7 +37,7 @@ func BenchmarkWriteGroupRecords(b *testing.B) {
 			b.SetBytes(int64(512 * size))
 			b.ReportAllocs()
 			for b.Loop() {
-				if err := WriteGroupRecords(nowhere{}, m); err != nil {
+				if err := WriteGroupRecords(discardWriter{}, m); err != nil {
 					b.Fatal(err)
 				}
 			}
@@ -45,6 +45,6 @@ func BenchmarkWriteGroupRecords(b *testing.B) {
 	}
 }
 
-type nowhere struct{}
+type discardWriter struct{}
 
-func (nowhere) Write(b []byte) (int, error) { return len(b), nil }
+func (discardWriter) Write(b []byte) (int, error) { return len(b), nil }

@@ -17,9 +17,9 @@ const (
 	HeaderBytes = 12
 	// MaxFrameBytes is the default bound on the payload of a frame, header not counted, in both directions.
 	MaxFrameBytes = 16 << 20
-	// MaxRecordsBytes bounds stream_records for a client that offered FeatureWholeAnswers: JSON makes a third more of a record that fills
+	// MaxStreamRecordsBytes bounds stream_records for a client that offered FeatureFullResponses: JSON makes a third more of a record that fills
 	// a frame.
-	MaxRecordsBytes = 2 * MaxFrameBytes
+	MaxStreamRecordsBytes = 2 * MaxFrameBytes
 	// MaxPreAuthFrameBytes is the default bound on the payload of a frame on a stream that has not authenticated.
 	MaxPreAuthFrameBytes = 64 << 10
 )

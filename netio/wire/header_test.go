@@ -23,9 +23,9 @@ func TestHeaderRoundTrip(t *testing.T) {
 
 func TestParseHeaderErrors(t *testing.T) {
 	whole := AppendHeader(nil, Header{Flags: FlagPublishAck, Length: 11})
-	changed := func(at int, b byte) []byte {
+	changed := func(pos int, b byte) []byte {
 		c := bytes.Clone(whole)
-		c[at] = b
+		c[pos] = b
 		return c
 	}
 	tests := []struct {

@@ -4,9 +4,9 @@ import "time"
 
 // A heartbeat is a frame with no flags and no payload (FeatureHeartbeat). It has no response, and
 // may stand between any two frames of a TCP connection after Auth and AuthOK. Each side closes the
-// connection when it has waited for input for HeartbeatsMissed intervals and no byte has arrived.
+// connection when it has waited for input for MaxMissedHeartbeats intervals and no byte has arrived.
 const (
-	HeartbeatsMissed = 4
+	MaxMissedHeartbeats = 4
 
 	// MinHeartbeatInterval and MaxHeartbeatInterval limit Auth.HeartbeatMillis. A broker rejects
 	// other values.

@@ -17,9 +17,9 @@ const (
 	maxNesting = 32
 )
 
-// An object is the index of one JSON object: names and values as they stand in the text. It holds views of the text. Values are checked
+// An objectIndex is the index of one JSON object: names and values as they stand in the text. It holds views of the text. Values are checked
 // to be JSON, not more.
-type object struct {
+type objectIndex struct {
 	members [maxObjectFields]member
 	n       int
 }
@@ -29,46 +29,46 @@ type member struct {
 	value []byte // raw
 }
 
-// objects are those that no message is read with. One takes 3 KiB.
-var objects = sync.Pool{New: func() any { return new(object) }}
+// objectIndexPool are those that no message is read with. One takes 3 KiB.
+var objectIndexPool = sync.Pool{New: func() any { return new(objectIndex) }}
 
 // release gives o back without its views.
-func (o *object) release() {
+func (o *objectIndex) release() {
 	clear(o.members[:o.n])
-	objects.Put(o)
+	objectIndexPool.Put(o)
 }
 
-// index reads the object that text consists of, replacing what o held. It returns what is wrong as a sentence, "" when nothing is.
-func (o *object) index(text []byte) string {
+// parse reads the object that text consists of, replacing what o held. It returns what is wrong as a sentence, "" when nothing is.
+func (o *objectIndex) parse(text []byte) string {
 	o.n = 0
 	s := scanner{text: text}
-	s.space()
+	s.skipSpace()
 	if s.peek() != '{' {
 		return "it is not a JSON object"
 	}
-	s.at++
-	s.space()
+	s.pos++
+	s.skipSpace()
 	if s.peek() == '}' {
-		s.at++
+		s.pos++
 	} else {
-		o.indexMembers(&s)
+		o.parseMembers(&s)
 	}
-	s.space()
-	if s.problem == "" && s.at < len(text) {
+	s.skipSpace()
+	if s.problem == "" && s.pos < len(text) {
 		s.fail("the object is over, want nothing more")
 	}
 	return s.problem
 }
 
-func (o *object) indexMembers(s *scanner) {
+func (o *objectIndex) parseMembers(s *scanner) {
 	for s.problem == "" {
-		s.space()
-		name := s.string()
-		s.space()
+		s.skipSpace()
+		name := s.scanString()
+		s.skipSpace()
 		s.expect(':')
-		s.space()
-		from := s.at
-		s.value(1)
+		s.skipSpace()
+		from := s.pos
+		s.skipValue(1)
 		if s.problem != "" {
 			return
 		}
@@ -76,11 +76,11 @@ func (o *object) indexMembers(s *scanner) {
 			s.fail(fmt.Sprintf("an object may have %d fields, this one has more", maxObjectFields))
 			return
 		}
-		o.members[o.n] = member{name: unescaped(name), value: s.text[from:s.at]}
+		o.members[o.n] = member{name: unescape(name), value: s.text[from:s.pos]}
 		o.n++
-		s.space()
+		s.skipSpace()
 		if s.peek() == '}' {
-			s.at++
+			s.pos++
 			return
 		}
 		s.expect(',')
@@ -88,7 +88,7 @@ func (o *object) indexMembers(s *scanner) {
 }
 
 // find returns the raw value of a field, nil when it is absent or null. ok is false when the field stands there twice.
-func (o *object) find(name string) (value []byte, ok bool) {
+func (o *objectIndex) find(name string) (value []byte, ok bool) {
 	found := false
 	for i := range o.members[:o.n] {
 		if m := &o.members[i]; string(m.name) == name {
@@ -107,29 +107,29 @@ func (o *object) find(name string) (value []byte, ok bool) {
 // A scanner walks JSON text. After the first problem, which is kept, it stands still.
 type scanner struct {
 	text    []byte
-	at      int
+	pos     int
 	problem string
 }
 
 func (s *scanner) fail(problem string) {
 	if s.problem == "" {
-		s.problem = fmt.Sprintf("at byte %d: %s", s.at, problem)
+		s.problem = fmt.Sprintf("at byte %d: %s", s.pos, problem)
 	}
 }
 
 // peek returns the next byte, 0 at the end (a NUL is no part of JSON, so the two need no telling apart).
 func (s *scanner) peek() byte {
-	if s.at >= len(s.text) {
+	if s.pos >= len(s.text) {
 		return 0
 	}
-	return s.text[s.at]
+	return s.text[s.pos]
 }
 
-func (s *scanner) space() {
-	for s.at < len(s.text) {
-		switch s.text[s.at] {
+func (s *scanner) skipSpace() {
+	for s.pos < len(s.text) {
+		switch s.text[s.pos] {
 		case ' ', '\t', '\n', '\r':
-			s.at++
+			s.pos++
 		default:
 			return
 		}
@@ -141,112 +141,112 @@ func (s *scanner) expect(c byte) {
 		s.fail("want " + string(rune(c)))
 		return
 	}
-	s.at++
+	s.pos++
 }
 
-// value walks over one value. depth is the number of arrays and objects around it.
-func (s *scanner) value(depth int) {
+// skipValue walks over one value. depth is the number of arrays and objects around it.
+func (s *scanner) skipValue(depth int) {
 	if s.problem != "" {
 		return
 	}
 	switch c := s.peek(); {
 	case c == '"':
-		s.string()
+		s.scanString()
 	case c == '{' || c == '[':
 		if depth >= maxNesting {
 			s.fail(fmt.Sprintf("arrays and objects may stand %d deep, these go deeper", maxNesting))
 			return
 		}
-		s.at++
-		s.composite(c == '{', depth+1)
+		s.pos++
+		s.skipComposite(c == '{', depth+1)
 	case c == '-' || c >= '0' && c <= '9':
-		s.number()
+		s.skipNumber()
 	case c == 't':
-		s.literal("true")
+		s.skipLiteral("true")
 	case c == 'f':
-		s.literal("false")
+		s.skipLiteral("false")
 	case c == 'n':
-		s.literal("null")
+		s.skipLiteral("null")
 	default:
 		s.fail("want a value")
 	}
 }
 
-// composite walks over the rest of an object or array whose opening bracket is behind.
-func (s *scanner) composite(isObject bool, depth int) {
+// skipComposite walks over the rest of an object or array whose opening bracket is behind.
+func (s *scanner) skipComposite(isObject bool, depth int) {
 	end := byte(']')
 	if isObject {
 		end = '}'
 	}
-	s.space()
+	s.skipSpace()
 	if s.peek() == end {
-		s.at++
+		s.pos++
 		return
 	}
 	for s.problem == "" {
-		s.space()
+		s.skipSpace()
 		if isObject {
-			s.string()
-			s.space()
+			s.scanString()
+			s.skipSpace()
 			s.expect(':')
-			s.space()
+			s.skipSpace()
 		}
-		s.value(depth)
-		s.space()
+		s.skipValue(depth)
+		s.skipSpace()
 		if s.problem == "" && s.peek() == end {
-			s.at++
+			s.pos++
 			return
 		}
 		s.expect(',')
 	}
 }
 
-func (s *scanner) literal(want string) {
-	end := s.at + len(want)
-	if end > len(s.text) || string(s.text[s.at:end]) != want {
+func (s *scanner) skipLiteral(want string) {
+	end := s.pos + len(want)
+	if end > len(s.text) || string(s.text[s.pos:end]) != want {
 		s.fail("want a value")
 		return
 	}
-	s.at = end
+	s.pos = end
 }
 
-func (s *scanner) number() {
+func (s *scanner) skipNumber() {
 	if s.peek() == '-' {
-		s.at++
+		s.pos++
 	}
 	if s.peek() == '0' {
-		s.at++
-	} else if !s.digits() {
+		s.pos++
+	} else if !s.skipDigits() {
 		return
 	}
 	if s.peek() == '.' {
-		s.at++
-		if !s.digits() {
+		s.pos++
+		if !s.skipDigits() {
 			return
 		}
 	}
 	if c := s.peek(); c == 'e' || c == 'E' {
-		s.at++
+		s.pos++
 		if c := s.peek(); c == '+' || c == '-' {
-			s.at++
+			s.pos++
 		}
-		s.digits()
+		s.skipDigits()
 	}
 }
 
-func (s *scanner) digits() bool {
-	from := s.at
+func (s *scanner) skipDigits() bool {
+	from := s.pos
 	for c := s.peek(); c >= '0' && c <= '9'; c = s.peek() {
-		s.at++
+		s.pos++
 	}
-	if s.at == from {
+	if s.pos == from {
 		s.fail("want a digit")
 	}
-	return s.at > from
+	return s.pos > from
 }
 
-// string walks over a string and returns it raw, without quotes. It has no escapes that unescaped cannot resolve.
-func (s *scanner) string() []byte {
+// scanString walks over a string and returns it raw, without quotes. It has no escapes that unescaped cannot resolve.
+func (s *scanner) scanString() []byte {
 	if s.problem != "" {
 		return nil
 	}
@@ -254,25 +254,25 @@ func (s *scanner) string() []byte {
 		s.fail(`want "`)
 		return nil
 	}
-	s.at++
-	from := s.at
+	s.pos++
+	from := s.pos
 	for {
-		at := skipPlain(s.text, s.at)
-		s.at = at
-		if at == len(s.text) {
+		pos := skipPlain(s.text, s.pos)
+		s.pos = pos
+		if pos == len(s.text) {
 			break
 		}
-		switch s.text[at] {
+		switch s.text[pos] {
 		case '"':
-			s.at++
-			return s.text[from:at]
+			s.pos++
+			return s.text[from:pos]
 		case '\\':
-			_, size := unescapeOne(s.text[at:])
+			_, size := decodeEscape(s.text[pos:])
 			if size == 0 {
 				s.fail("bad escape in a string")
 				return nil
 			}
-			s.at += size
+			s.pos += size
 		default:
 			s.fail("a control character in a string")
 			return nil
@@ -285,23 +285,23 @@ func (s *scanner) string() []byte {
 // skipPlain returns the place of the next quote, backslash or control character. Payloads are long strings without
 // escapes, so it looks at 8 bytes at a time: of each word below, a byte has its top bit set when it is one of those, and
 // perhaps when a lower byte is.
-func skipPlain(text []byte, at int) int {
+func skipPlain(text []byte, pos int) int {
 	const ones, tops = 0x0101010101010101, 0x8080808080808080
-	for ; at+8 <= len(text); at += 8 {
-		v := binary.LittleEndian.Uint64(text[at:])
+	for ; pos+8 <= len(text); pos += 8 {
+		v := binary.LittleEndian.Uint64(text[pos:])
 		quote, escape := v^ones*'"', v^ones*'\\'
 		if found := ((v-ones*' ')&^v | (quote-ones)&^quote | (escape-ones)&^escape) & tops; found != 0 {
-			return at + bits.TrailingZeros64(found)/8
+			return pos + bits.TrailingZeros64(found)/8
 		}
 	}
-	for at < len(text) && text[at] >= ' ' && text[at] != '"' && text[at] != '\\' {
-		at++
+	for pos < len(text) && text[pos] >= ' ' && text[pos] != '"' && text[pos] != '\\' {
+		pos++
 	}
-	return at
+	return pos
 }
 
-// unescapeOne reads the escape that b starts with. size is 0 when it is none; a surrogate counts only as half of a pair.
-func unescapeOne(b []byte) (r rune, size int) {
+// decodeEscape reads the escape that b starts with. size is 0 when it is none; a surrogate counts only as half of a pair.
+func decodeEscape(b []byte) (r rune, size int) {
 	if len(b) < 2 {
 		return 0, 0
 	}
@@ -322,7 +322,7 @@ func unescapeOne(b []byte) (r rune, size int) {
 	default:
 		return 0, 0
 	}
-	r, ok := hex4(b[2:])
+	r, ok := parseHex4(b[2:])
 	if !ok {
 		return 0, 0
 	}
@@ -332,14 +332,14 @@ func unescapeOne(b []byte) (r rune, size int) {
 	if len(b) < 12 || b[6] != '\\' || b[7] != 'u' {
 		return 0, 0
 	}
-	low, ok := hex4(b[8:])
+	low, ok := parseHex4(b[8:])
 	if r = utf16.DecodeRune(r, low); !ok || r == utf8.RuneError {
 		return 0, 0
 	}
 	return r, 12
 }
 
-func hex4(b []byte) (r rune, ok bool) {
+func parseHex4(b []byte) (r rune, ok bool) {
 	if len(b) < 4 {
 		return 0, false
 	}
@@ -359,8 +359,8 @@ func hex4(b []byte) (r rune, ok bool) {
 	return r, true
 }
 
-// unescaped resolves the escapes of a string that the scanner has walked over. Without any it returns raw itself.
-func unescaped(raw []byte) []byte {
+// unescape resolves the escapes of a string that the scanner has walked over. Without any it returns raw itself.
+func unescape(raw []byte) []byte {
 	i := bytes.IndexByte(raw, '\\')
 	if i < 0 {
 		return raw
@@ -375,32 +375,32 @@ func appendUnescaped(dst, raw []byte) []byte {
 			i++
 			continue
 		}
-		r, size := unescapeOne(raw[i:])
+		r, size := decodeEscape(raw[i:])
 		dst = utf8.AppendRune(dst, r)
 		i += size
 	}
 	return dst
 }
 
-// elements calls visit for every element of the array that text consists of, raw, until visit says no. text has been walked over already.
+// forEachElement calls visit for every element of the array that text consists of, raw, until visit says no. text has been walked over already.
 // It returns the number of elements visited.
-func elements(text []byte, visit func(i int, raw []byte) bool) int {
-	s := scanner{text: text, at: 1}
-	s.space()
+func forEachElement(text []byte, visit func(i int, raw []byte) bool) int {
+	s := scanner{text: text, pos: 1}
+	s.skipSpace()
 	if s.peek() == ']' {
 		return 0
 	}
 	for i := 0; ; i++ {
-		s.space()
-		from := s.at
-		s.value(0)
-		if !visit(i, text[from:s.at]) {
+		s.skipSpace()
+		from := s.pos
+		s.skipValue(0)
+		if !visit(i, text[from:s.pos]) {
 			return i + 1
 		}
-		s.space()
+		s.skipSpace()
 		if s.peek() != ',' {
 			return i + 1
 		}
-		s.at++
+		s.pos++
 	}
 }

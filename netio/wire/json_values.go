@@ -8,8 +8,8 @@ import (
 
 // The fields of messages that are more than a string, a number or bytes: names of enums, and enums with data.
 
-// failure points at the fields that Error and PublishError share.
-type failure struct {
+// errorFieldRefs points at the fields that Error and PublishError share.
+type errorFieldRefs struct {
 	code             *Code
 	codeName         *string
 	retry            *Retry
@@ -19,10 +19,10 @@ type failure struct {
 	hasDetail        *bool
 }
 
-// failure is code?, retry?, detail?. Without a code the other two mean nothing and are not read.
-func (f *fields) failure(p failure) {
+// errorFields is code?, retry?, detail?. Without a code the other two mean nothing and are not read.
+func (f *fieldCodec) errorFields(p errorFieldRefs) {
 	if f.in == nil {
-		f.writeFailure(p)
+		f.writeErrorFields(p)
 		return
 	}
 	var name, retry string
@@ -37,18 +37,18 @@ func (f *fields) failure(p failure) {
 	if f.optStr("retry", &retry); retry != "" {
 		*p.retry = ParseRetry(retry)
 	}
-	if value := f.value("detail", false); value != nil {
+	if value := f.rawValue("detail", false); value != nil {
 		*p.hasDetail = true
-		f.nested("detail", value, p.detail)
+		f.readObject("detail", value, p.detailFields)
 	}
 }
 
-func (p failure) detail(f *fields) {
+func (p errorFieldRefs) detailFields(f *fieldCodec) {
 	f.optStr("reason", p.reason)
 	optNonzero(f, "retry_after_ms", p.retryAfterMillis)
 }
 
-func (f *fields) writeFailure(p failure) {
+func (f *fieldCodec) writeErrorFields(p errorFieldRefs) {
 	name := *p.codeName
 	if *p.code != 0 {
 		name = p.code.String()
@@ -60,13 +60,13 @@ func (f *fields) writeFailure(p failure) {
 	retry := p.retry.String()
 	f.str("retry", &retry)
 	if *p.hasDetail {
-		f.key("detail")
-		f.object(p.detail)
+		f.writeKey("detail")
+		f.writeObject(p.detailFields)
 	}
 }
 
 // ackMode is an optional name; AckNone stands for absent.
-func (f *fields) ackMode(name string, v *AckMode) {
+func (f *fieldCodec) ackMode(name string, v *AckMode) {
 	if f.in == nil {
 		if *v != AckNone {
 			text := v.String()
@@ -74,7 +74,7 @@ func (f *fields) ackMode(name string, v *AckMode) {
 		}
 		return
 	}
-	if text, ok := f.text(name, false); ok {
+	if text, ok := f.readString(name, false); ok {
 		if *v, ok = ParseAckMode(string(text)); !ok {
 			f.fail(name, `must be "none", "per_message" or "per_batch"`)
 		}
@@ -82,7 +82,7 @@ func (f *fields) ackMode(name string, v *AckMode) {
 }
 
 // routing is an optional name; RoutingModulo stands for absent.
-func (f *fields) routing(name string, v *record.Routing) {
+func (f *fieldCodec) routing(name string, v *record.Routing) {
 	if f.in == nil {
 		if *v != record.RoutingModulo {
 			text := v.String()
@@ -90,34 +90,34 @@ func (f *fields) routing(name string, v *record.Routing) {
 		}
 		return
 	}
-	if text, ok := f.text(name, false); ok {
+	if text, ok := f.readString(name, false); ok {
 		if *v, ok = record.ParseRouting(string(text)); !ok {
 			f.fail(name, `must be "modulo" or "jump_hash"`)
 		}
 	}
 }
 
-// either is a required name of one of two values.
-func either[T fmt.Stringer](f *fields, name string, v *T, one, other T) {
+// binaryEnum is a required name of one of two values.
+func binaryEnum[T fmt.Stringer](f *fieldCodec, name string, v *T, first, second T) {
 	if f.in == nil {
 		text := (*v).String()
 		f.str(name, &text)
 		return
 	}
-	if text, ok := f.text(name, true); ok {
+	if text, ok := f.readString(name, true); ok {
 		switch string(text) {
-		case one.String():
-			*v = one
-		case other.String():
-			*v = other
+		case first.String():
+			*v = first
+		case second.String():
+			*v = second
 		default:
-			f.fail(name, fmt.Sprintf("must be %q or %q", one, other))
+			f.fail(name, fmt.Sprintf("must be %q or %q", first, second))
 		}
 	}
 }
 
 // start is an optional position; StartDefault stands for absent.
-func (f *fields) start(name string, v *record.Start) {
+func (f *fieldCodec) start(name string, v *record.Start) {
 	const want = `must be "latest", "earliest" or {"offset":n}`
 	if f.in == nil {
 		switch v.Kind {
@@ -128,17 +128,17 @@ func (f *fields) start(name string, v *record.Start) {
 			}
 			f.str(name, &text)
 		case record.StartOffset:
-			f.key(name)
-			f.object(func(f *fields) { num(f, "offset", &v.Offset) })
+			f.writeKey(name)
+			f.writeObject(func(f *fieldCodec) { num(f, "offset", &v.Offset) })
 		}
 		return
 	}
-	value := f.value(name, false)
+	value := f.rawValue(name, false)
 	switch {
 	case value == nil:
 	case value[0] == '{':
 		v.Kind = record.StartOffset
-		f.nested(name, value, func(f *fields) { num(f, "offset", &v.Offset) })
+		f.readObject(name, value, func(f *fieldCodec) { num(f, "offset", &v.Offset) })
 	case string(value) == `"latest"`:
 		v.Kind = record.StartLatest
 	case string(value) == `"earliest"`:
@@ -149,21 +149,21 @@ func (f *fields) start(name string, v *record.Start) {
 }
 
 // condition is a required "absent", or an object with a version.
-func (f *fields) condition(name string, absent *bool, version *record.Offset) {
+func (f *fieldCodec) condition(name string, absent *bool, version *record.Offset) {
 	if f.in == nil {
 		if *absent {
 			text := "absent"
 			f.str(name, &text)
 			return
 		}
-		f.key(name)
-		f.object(func(f *fields) { num(f, "version", version) })
+		f.writeKey(name)
+		f.writeObject(func(f *fieldCodec) { num(f, "version", version) })
 		return
 	}
-	switch value := f.value(name, true); {
+	switch value := f.rawValue(name, true); {
 	case value == nil:
 	case value[0] == '{':
-		f.nested(name, value, func(f *fields) { num(f, "version", version) })
+		f.readObject(name, value, func(f *fieldCodec) { num(f, "version", version) })
 	case string(value) == `"absent"`:
 		*absent = true
 	default:
@@ -172,14 +172,14 @@ func (f *fields) condition(name string, absent *bool, version *record.Offset) {
 }
 
 // refusal is a required reason: a name, or an object of the name with its data.
-func (f *fields) refusal(name string, v *RefusalReason) {
+func (f *fieldCodec) refusal(name string, v *RefusalReason) {
 	if f.in == nil {
-		f.key(name)
+		f.writeKey(name)
 		kind := v.Kind.String()
-		if data := v.data(); data != nil {
-			f.object(func(f *fields) {
-				f.key(kind)
-				f.object(data)
+		if data := v.dataFields(); data != nil {
+			f.writeObject(func(f *fieldCodec) {
+				f.writeKey(kind)
+				f.writeObject(data)
 			})
 			return
 		}
@@ -189,46 +189,46 @@ func (f *fields) refusal(name string, v *RefusalReason) {
 		f.out = appendJSONString(f.out, kind)
 		return
 	}
-	value := f.value(name, true)
+	value := f.rawValue(name, true)
 	if value == nil {
 		return
 	}
 	if value[0] != '{' {
-		text, ok := f.text(name, true)
+		text, ok := f.readString(name, true)
 		if !ok {
 			return
 		}
-		v.Kind = refusalKind(text)
-		if v.Kind == 0 || v.data() != nil {
+		v.Kind = parseRefusalKind(text)
+		if v.Kind == 0 || v.dataFields() != nil {
 			f.fail(name, "is no known reason")
 		}
 		return
 	}
-	f.nested(name, value, func(f *fields) {
+	f.readObject(name, value, func(f *fieldCodec) {
 		if f.in.n != 1 {
 			f.problem = "it must have one field, the reason's name"
 			return
 		}
 		m := f.in.members[0]
-		v.Kind = refusalKind(m.name)
-		data := v.data()
+		v.Kind = parseRefusalKind(m.name)
+		data := v.dataFields()
 		if data == nil || m.value[0] != '{' {
 			f.problem = "it is no known reason"
 			return
 		}
-		f.nested(string(m.name), m.value, data)
+		f.readObject(string(m.name), m.value, data)
 	})
 }
 
-// data lists the fields that go with the kind, nil when there are none.
-func (v *RefusalReason) data() func(*fields) {
+// dataFields lists the fields that go with the kind, nil when there are none.
+func (v *RefusalReason) dataFields() func(*fieldCodec) {
 	switch v.Kind {
 	case RefusalSequenceGap:
-		return func(f *fields) { num(f, "expected", &v.Expected) }
+		return func(f *fieldCodec) { num(f, "expected", &v.Expected) }
 	case RefusalOffsetMismatch:
-		return func(f *fields) { num(f, "tail", &v.Tail) }
+		return func(f *fieldCodec) { num(f, "tail", &v.Tail) }
 	case RefusalNotLeader:
-		return func(f *fields) {
+		return func(f *fieldCodec) {
 			f.str("node_id", &v.NodeID)
 			f.optStr("addr", &v.Addr)
 		}
@@ -236,7 +236,7 @@ func (v *RefusalReason) data() func(*fields) {
 	return nil
 }
 
-func refusalKind(name []byte) RefusalKind {
+func parseRefusalKind(name []byte) RefusalKind {
 	for k := RefusalSequenceGap; int(k) < len(refusalNames); k++ {
 		if refusalNames[k] == string(name) {
 			return k

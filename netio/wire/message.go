@@ -12,7 +12,7 @@ type Message interface {
 	// MessageType returns the field "type".
 	MessageType() string
 	// fields lists the other fields in the order in which they are written.
-	fields(f *fields)
+	fields(f *fieldCodec)
 }
 
 // The types of messages that this package reads.
@@ -120,7 +120,7 @@ type Scope struct {
 // Path returns tenant/namespace/stream, for logs and errors. (It is not String, which the messages that embed a Scope would inherit.)
 func (s Scope) Path() string { return s.TenantID + "/" + s.Namespace + "/" + s.Stream }
 
-func (s *Scope) fields(f *fields) {
+func (s *Scope) fields(f *fieldCodec) {
 	f.str("tenant_id", &s.TenantID)
 	f.str("namespace", &s.Namespace)
 	f.str("stream", &s.Stream)
@@ -136,7 +136,7 @@ type Unknown struct {
 
 func (m *Unknown) MessageType() string { return m.Type }
 
-func (m *Unknown) fields(f *fields) { f.laxRequestID(&m.RequestID, &m.HasRequestID) }
+func (m *Unknown) fields(f *fieldCodec) { f.lenientRequestID(&m.RequestID, &m.HasRequestID) }
 
 // Unsupported returns the answer for a peer that offered FeatureUnsupported.
 func (m *Unknown) Unsupported() *Unsupported {
@@ -156,14 +156,14 @@ func (e *MessageError) Error() string {
 	if e.Type == "" {
 		return "wire: malformed message: " + e.Problem
 	}
-	return fmt.Sprintf("wire: malformed message %q: %s", cut(e.Type), e.Problem)
+	return fmt.Sprintf("wire: malformed message %q: %s", truncateForError(e.Type), e.Problem)
 }
 
 // Unwrap returns ErrMalformed.
 func (e *MessageError) Unwrap() error { return ErrMalformed }
 
-// newMessages makes an empty message of each type that has a struct.
-var newMessages = byType(
+// messageConstructors makes an empty message of each type that has a struct.
+var messageConstructors = indexByType(
 	newOf[Auth], newOf[AuthOK], newOf[OK], newOf[Error], newOf[Unsupported], newOf[Extension], newOf[Topology],
 	newOf[TopologyView], newOf[PublishMessage], newOf[PublishBatch], newOf[PublishWidth],
 	newOf[PublishIdempotent], newOf[PublishOK], newOf[PublishError], newOf[PublishRefused], newOf[ProducerInit],
@@ -178,16 +178,16 @@ var newMessages = byType(
 	newOf[CacheDeleteIf], newOf[CacheConditionResult], newOf[CounterAdd], newOf[CounterGet], newOf[CounterValue],
 	newOf[CacheShards], newOf[CacheShardsView], newOf[CacheWatch], newOf[CacheWatchStarted], newOf[CacheEvent],
 	newOf[CacheWatchLagged], newOf[PublishIf], newOf[Commit], newOf[CommitOK], newOf[StateGet], newOf[StateValue],
-	newOf[GroupPoll], newOf[GroupRecords], settle(TypeGroupAck), settle(TypeGroupNack),
-	settle(TypeGroupDeadLetter), settle(TypeGroupDiscard), settle(TypeGroupRedrive), newOf[GroupExtend],
-	newOf[GroupExtended], ask(TypeGroupDeadLetters), newOf[GroupDeadLetterList], newOf[GroupSeek],
-	newOf[GroupPosition], ask(TypeGroupDescribe), newOf[GroupInfo], ask(TypeGroupDelete), newOf[GroupDeleted],
+	newOf[GroupPoll], newOf[GroupRecords], newGroupSettle(TypeGroupAck), newGroupSettle(TypeGroupNack),
+	newGroupSettle(TypeGroupDeadLetter), newGroupSettle(TypeGroupDiscard), newGroupSettle(TypeGroupRedrive), newOf[GroupExtend],
+	newOf[GroupExtended], newGroupRequest(TypeGroupDeadLetters), newOf[GroupDeadLetterList], newOf[GroupSeek],
+	newOf[GroupPosition], newGroupRequest(TypeGroupDescribe), newOf[GroupInfo], newGroupRequest(TypeGroupDelete), newOf[GroupDeleted],
 	newOf[GroupConsume],
 )
 
-func byType(makers ...func() Message) map[string]func() Message {
-	m := make(map[string]func() Message, len(makers))
-	for _, newMessage := range makers {
+func indexByType(constructors ...func() Message) map[string]func() Message {
+	m := make(map[string]func() Message, len(constructors))
+	for _, newMessage := range constructors {
 		m[newMessage().MessageType()] = newMessage
 	}
 	return m
@@ -203,33 +203,33 @@ func newOf[T any, P interface {
 // ParseMessage reads the payload of a frame with flags 0. A type without a struct here gives *Unknown. Any error is a *MessageError. The
 // message keeps nothing of body.
 func ParseMessage(body []byte) (Message, error) {
-	m, _, err := ParseNumbered(body)
+	m, _, err := ParseMessageWithID(body)
 	return m, err
 }
 
-// ParseNumbered is ParseMessage for a stream with many requests. It returns the request id besides, 0 when there is none.
-func ParseNumbered(body []byte) (m Message, requestID uint64, err error) {
+// ParseMessageWithID is ParseMessage for a stream with many requests. It returns the request id besides, 0 when there is none.
+func ParseMessageWithID(body []byte) (m Message, requestID uint64, err error) {
 	if !utf8.Valid(body) {
 		return nil, 0, &MessageError{Problem: "it is not UTF-8"}
 	}
-	f := fields{in: objects.Get().(*object)}
+	f := fieldCodec{in: objectIndexPool.Get().(*objectIndex)}
 	defer f.in.release()
-	if problem := f.in.index(body); problem != "" {
+	if problem := f.in.parse(body); problem != "" {
 		return nil, 0, &MessageError{Problem: problem}
 	}
-	messageType := f.typeField()
+	messageType := f.readType()
 	if f.problem != "" {
 		return nil, 0, &MessageError{Problem: f.problem}
 	}
 	m = &Unknown{Type: messageType}
-	if newMessage := newMessages[messageType]; newMessage != nil {
+	if newMessage := messageConstructors[messageType]; newMessage != nil {
 		m = newMessage()
 	}
 	m.fields(&f)
 	problem := f.problem
 	f.problem = ""
 	var hasID bool
-	f.laxRequestID(&requestID, &hasID)
+	f.lenientRequestID(&requestID, &hasID)
 	if problem != "" {
 		return nil, requestID, &MessageError{Type: messageType, Problem: problem, RequestID: requestID, HasRequestID: hasID}
 	}
@@ -240,7 +240,7 @@ func ParseNumbered(body []byte) (m Message, requestID uint64, err error) {
 // not UTF-8 are written with U+FFFD in place of what is wrong. Of Unknown, type and request id are written.
 // Use AppendRequest for messages with strings that an application chose.
 func AppendMessage(dst []byte, m Message) []byte {
-	var f fields
+	var f fieldCodec
 	return f.appendMessage(dst, m)
 }
 
@@ -248,7 +248,7 @@ func AppendMessage(dst []byte, m Message) []byte {
 // not valid UTF-8. JSON cannot carry such a string, and replacing the invalid bytes would make
 // distinct keys collide.
 func AppendRequest(dst []byte, m Message) ([]byte, error) {
-	f := fields{exact: true}
+	f := fieldCodec{requireUTF8: true}
 	out := f.appendMessage(dst, m)
 	if f.problem != "" {
 		return dst, fmt.Errorf("%s; encode binary data as hex or base64", f.problem)
@@ -256,7 +256,7 @@ func AppendRequest(dst []byte, m Message) ([]byte, error) {
 	return out, nil
 }
 
-func (f *fields) appendMessage(dst []byte, m Message) []byte {
+func (f *fieldCodec) appendMessage(dst []byte, m Message) []byte {
 	start := len(dst)
 	dst = AppendHeader(dst, Header{})
 	f.out = append(dst, `{"type":`...)

@@ -87,12 +87,12 @@ func TestParseMessageLeniency(t *testing.T) {
 			continue
 		}
 		checkEqual(t, got, tt.want)
-		checkFixpoint(t, got)
+		checkRoundTrip(t, got)
 	}
 }
 
-// checkFixpoint: what is written reads as the same value, and writes as the same bytes.
-func checkFixpoint(t *testing.T, m Message) {
+// checkRoundTrip: what is written reads as the same value, and writes as the same bytes.
+func checkRoundTrip(t *testing.T, m Message) {
 	t.Helper()
 	frame := AppendMessage(nil, m)
 	body := frame[HeaderBytes:]
@@ -249,13 +249,13 @@ func TestSkipPlain(t *testing.T) {
 				text[i] = 'a' + text[i]%26
 			}
 		}
-		at := r.IntN(len(text) + 1)
-		want := at
+		pos := r.IntN(len(text) + 1)
+		want := pos
 		for want < len(text) && text[want] >= ' ' && text[want] != '"' && text[want] != '\\' {
 			want++
 		}
-		if got := skipPlain(text, at); got != want {
-			t.Fatalf("%q from %d: %d, want %d", text, at, got, want)
+		if got := skipPlain(text, pos); got != want {
+			t.Fatalf("%q from %d: %d, want %d", text, pos, got, want)
 		}
 	}
 }
@@ -276,7 +276,7 @@ func TestMessageErrorNamesRequest(t *testing.T) {
 	}
 }
 
-func TestUnsupportedAnswers(t *testing.T) {
+func TestUnsupportedResponses(t *testing.T) {
 	for text, want := range map[string]*Unsupported{
 		`{"type":"widget_get","request_id":9}`:                {RequestType: "widget_get", RequestID: 9, HasRequestID: true},
 		`{"type":"widget_get","request_id":"9"}`:              {RequestType: "widget_get"},
@@ -292,7 +292,7 @@ func TestUnsupportedAnswers(t *testing.T) {
 			t.Fatalf("%T has no Unsupported", m)
 		}
 		checkEqual(t, u.Unsupported(), want)
-		checkFixpoint(t, want)
+		checkRoundTrip(t, want)
 	}
 }
 
@@ -304,15 +304,15 @@ func TestStringEscapes(t *testing.T) {
 	if got := string(frame[HeaderBytes:]); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
-	checkFixpoint(t, &Error{Message: text})
-	checkFixpoint(t, &Unknown{Type: text})
+	checkRoundTrip(t, &Error{Message: text})
+	checkRoundTrip(t, &Unknown{Type: text})
 	bad, err := ParseMessage(AppendMessage(nil, &Error{Message: "a\xffb"})[HeaderBytes:])
 	if err != nil || bad.(*Error).Message != "a\ufffdb" {
 		t.Errorf("not UTF-8: %v, %v", bad, err)
 	}
 }
 
-func TestAppendMessageLeavesOut(t *testing.T) {
+func TestAppendMessageOmitsAbsentFields(t *testing.T) {
 	tests := []struct {
 		m    Message
 		want string
@@ -346,7 +346,7 @@ func TestAppendMessageLeavesOut(t *testing.T) {
 	checkPanics(t, "refusal without a reason", func() { AppendMessage(nil, &PublishRefused{}) })
 }
 
-func TestAuthOffered(t *testing.T) {
+func TestAuthOfferedFlags(t *testing.T) {
 	if got := (&Auth{ClientFlags: 0x1FFF}).OfferedFlags(); got != OriginalV1Flags {
 		t.Errorf("a client that says nothing: %v", got)
 	}

@@ -7,7 +7,7 @@ type CacheScope struct {
 	TenantID, Namespace, Cache string
 }
 
-func (s *CacheScope) fields(f *fields) {
+func (s *CacheScope) fields(f *fieldCodec) {
 	f.str("tenant_id", &s.TenantID)
 	f.str("namespace", &s.Namespace)
 	f.str("cache", &s.Cache)
@@ -19,28 +19,28 @@ type CacheKey struct {
 	Key string
 }
 
-func (k *CacheKey) fields(f *fields) {
+func (k *CacheKey) fields(f *fieldCodec) {
 	k.CacheScope.fields(f)
 	f.str("key", &k.Key)
 }
 
-// A WriteNumber has the broker carry out a write once, however often it comes, and give it its first answer again. It is
-// for a broker that has announced FeatureNumberedWrites. Sequence counts the writes of a producer to a shard, from 0, and
+// A IdempotencyKey has the broker carry out a write once, however often it comes, and give it its first answer again. It is
+// for a broker that has announced FeatureIdempotentWrites. Sequence counts the writes of a producer to a shard, from 0, and
 // the next one is sent when the last one is answered. PublishRefused says that a number is not the next one, or that the
 // broker has forgotten the producer.
-type WriteNumber struct {
-	HasNumber            bool
+type IdempotencyKey struct {
+	HasSequence          bool
 	ProducerID, Sequence uint64
 }
 
-func (n *WriteNumber) fields(f *fields) {
-	if optNum(f, "producer_id", &n.ProducerID, &n.HasNumber); n.HasNumber {
+func (n *IdempotencyKey) fields(f *fieldCodec) {
+	if optNum(f, "producer_id", &n.ProducerID, &n.HasSequence); n.HasSequence {
 		num(f, "sequence", &n.Sequence)
 	}
 }
 
-// Number returns n, so that messages with one have an interface in common.
-func (n *WriteNumber) Number() *WriteNumber { return n }
+// Idempotency returns n, so that messages with one have an interface in common.
+func (n *IdempotencyKey) Idempotency() *IdempotencyKey { return n }
 
 // CachePut writes a value. It is answered with CacheOK, or with OK when it has no request id.
 type CachePut struct {
@@ -50,18 +50,18 @@ type CachePut struct {
 	HasRequestID bool
 	TTLMillis    uint64
 	HasTTL       bool // false: the value does not expire
-	WriteNumber
+	IdempotencyKey
 }
 
 func (m *CachePut) MessageType() string { return TypeCachePut }
 
-func (m *CachePut) fields(f *fields) {
+func (m *CachePut) fields(f *fieldCodec) {
 	m.CacheKey.fields(f)
 	f.bytes("value", &m.Value)
 	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
 	optNum(f, "ttl_ms", &m.TTLMillis, &m.HasTTL)
-	f.nullUnless("ttl_ms", m.HasTTL)
-	m.WriteNumber.fields(f)
+	f.writeNullIfAbsent("ttl_ms", m.HasTTL)
+	m.IdempotencyKey.fields(f)
 }
 
 // CacheOK says that a request is done which returns nothing: a put, and most of those about groups.
@@ -69,8 +69,8 @@ type CacheOK struct {
 	RequestID uint64
 }
 
-func (m *CacheOK) MessageType() string { return TypeCacheOK }
-func (m *CacheOK) fields(f *fields)    { num(f, "request_id", &m.RequestID) }
+func (m *CacheOK) MessageType() string  { return TypeCacheOK }
+func (m *CacheOK) fields(f *fieldCodec) { num(f, "request_id", &m.RequestID) }
 
 // CacheGet asks for a value.
 type CacheGet struct {
@@ -81,7 +81,7 @@ type CacheGet struct {
 
 func (m *CacheGet) MessageType() string { return TypeCacheGet }
 
-func (m *CacheGet) fields(f *fields) {
+func (m *CacheGet) fields(f *fieldCodec) {
 	m.CacheKey.fields(f)
 	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
 }
@@ -91,15 +91,15 @@ type CacheDelete struct {
 	CacheKey
 	RequestID    uint64
 	HasRequestID bool
-	WriteNumber
+	IdempotencyKey
 }
 
 func (m *CacheDelete) MessageType() string { return TypeCacheDelete }
 
-func (m *CacheDelete) fields(f *fields) {
+func (m *CacheDelete) fields(f *fieldCodec) {
 	m.CacheKey.fields(f)
 	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
-	m.WriteNumber.fields(f)
+	m.IdempotencyKey.fields(f)
 }
 
 // CacheValue answers CacheGet and CacheDelete.
@@ -115,10 +115,10 @@ type CacheValue struct {
 
 func (m *CacheValue) MessageType() string { return TypeCacheValue }
 
-func (m *CacheValue) fields(f *fields) {
+func (m *CacheValue) fields(f *fieldCodec) {
 	m.CacheKey.fields(f)
 	f.optBytes("value", &m.Value, &m.HasValue)
-	f.nullUnless("value", m.HasValue)
+	f.writeNullIfAbsent("value", m.HasValue)
 	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
 	optNum(f, "version", &m.Version, &m.HasVersion)
 }
@@ -129,21 +129,21 @@ type CachePutIf struct {
 	Value     []byte
 	TTLMillis uint64
 	HasTTL    bool // false: the value does not expire
-	Absent    bool // there must be no live value. Deleted and expired ones are none
+	IfAbsent  bool // there must be no live value. Deleted and expired ones are none
 	Version   record.Offset
 	RequestID uint64
-	WriteNumber
+	IdempotencyKey
 }
 
 func (m *CachePutIf) MessageType() string { return TypeCachePutIf }
 
-func (m *CachePutIf) fields(f *fields) {
+func (m *CachePutIf) fields(f *fieldCodec) {
 	m.CacheKey.fields(f)
 	f.bytes("value", &m.Value)
 	optNum(f, "ttl_ms", &m.TTLMillis, &m.HasTTL)
-	f.condition("condition", &m.Absent, &m.Version)
+	f.condition("condition", &m.IfAbsent, &m.Version)
 	num(f, "request_id", &m.RequestID)
-	m.WriteNumber.fields(f)
+	m.IdempotencyKey.fields(f)
 }
 
 // CacheDeleteIf removes a value if it has this version.
@@ -151,16 +151,16 @@ type CacheDeleteIf struct {
 	CacheKey
 	Version   record.Offset
 	RequestID uint64
-	WriteNumber
+	IdempotencyKey
 }
 
 func (m *CacheDeleteIf) MessageType() string { return TypeCacheDeleteIf }
 
-func (m *CacheDeleteIf) fields(f *fields) {
+func (m *CacheDeleteIf) fields(f *fieldCodec) {
 	m.CacheKey.fields(f)
 	num(f, "version", &m.Version)
 	num(f, "request_id", &m.RequestID)
-	m.WriteNumber.fields(f)
+	m.IdempotencyKey.fields(f)
 }
 
 // CacheConditionResult answers CachePutIf and CacheDeleteIf.
@@ -173,7 +173,7 @@ type CacheConditionResult struct {
 
 func (m *CacheConditionResult) MessageType() string { return TypeCacheConditionResult }
 
-func (m *CacheConditionResult) fields(f *fields) {
+func (m *CacheConditionResult) fields(f *fieldCodec) {
 	f.boolean("applied", &m.Applied)
 	optNum(f, "version", &m.Version, &m.HasVersion)
 	num(f, "request_id", &m.RequestID)
@@ -184,16 +184,16 @@ type CounterAdd struct {
 	CacheKey
 	Delta     int64
 	RequestID uint64
-	WriteNumber
+	IdempotencyKey
 }
 
 func (m *CounterAdd) MessageType() string { return TypeCounterAdd }
 
-func (m *CounterAdd) fields(f *fields) {
+func (m *CounterAdd) fields(f *fieldCodec) {
 	m.CacheKey.fields(f)
-	f.signed("delta", &m.Delta)
+	f.signedNum("delta", &m.Delta)
 	num(f, "request_id", &m.RequestID)
-	m.WriteNumber.fields(f)
+	m.IdempotencyKey.fields(f)
 }
 
 // CounterGet asks for the sum of a counter.
@@ -204,7 +204,7 @@ type CounterGet struct {
 
 func (m *CounterGet) MessageType() string { return TypeCounterGet }
 
-func (m *CounterGet) fields(f *fields) {
+func (m *CounterGet) fields(f *fieldCodec) {
 	m.CacheKey.fields(f)
 	num(f, "request_id", &m.RequestID)
 }
@@ -218,9 +218,9 @@ type CounterValue struct {
 
 func (m *CounterValue) MessageType() string { return TypeCounterValue }
 
-func (m *CounterValue) fields(f *fields) {
+func (m *CounterValue) fields(f *fieldCodec) {
 	if f.present("value", &m.HasValue) {
-		f.signed("value", &m.Value)
+		f.signedNum("value", &m.Value)
 	}
 	num(f, "request_id", &m.RequestID)
 }
@@ -233,7 +233,7 @@ type CacheShards struct {
 
 func (m *CacheShards) MessageType() string { return TypeCacheShards }
 
-func (m *CacheShards) fields(f *fields) {
+func (m *CacheShards) fields(f *fieldCodec) {
 	m.CacheScope.fields(f)
 	num(f, "request_id", &m.RequestID)
 }
@@ -246,7 +246,7 @@ type CacheShardsView struct {
 
 func (m *CacheShardsView) MessageType() string { return TypeCacheShardsView }
 
-func (m *CacheShardsView) fields(f *fields) {
+func (m *CacheShardsView) fields(f *fieldCodec) {
 	num(f, "shards", &m.Shards)
 	num(f, "request_id", &m.RequestID)
 }

@@ -13,21 +13,21 @@ type PublishIf struct {
 	HasShard       bool // the shard beats the key
 	ExpectedOffset record.Offset
 	RequestID      uint64
-	Attributed     bool // every record begins with its attributes (record.Split); needs FeatureAttributes
-	WriteNumber
+	HasAttributes  bool // every record begins with its attributes (record.Split); needs FeatureAttributes
+	IdempotencyKey
 }
 
 func (m *PublishIf) MessageType() string { return TypePublishIf }
 
-func (m *PublishIf) fields(f *fields) {
+func (m *PublishIf) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	f.records("payloads", &m.Count, &m.Records)
 	f.optBytes("key", &m.Key, &m.HasKey)
 	optNum(f, "shard", &m.Shard, &m.HasShard)
 	num(f, "expected_offset", &m.ExpectedOffset)
 	num(f, "request_id", &m.RequestID)
-	f.optFlag("attributed", &m.Attributed)
-	m.WriteNumber.fields(f)
+	f.optBool("attributed", &m.HasAttributes)
+	m.IdempotencyKey.fields(f)
 }
 
 // Commit publishes one event and changes keyed state of its shard, both or neither.
@@ -41,7 +41,7 @@ type Commit struct {
 	HasExpectedOffset bool
 	Shard             uint32
 	HasShard          bool // the shard beats the key
-	WriteNumber
+	IdempotencyKey
 }
 
 // StateChange is one entry of a Commit.
@@ -53,18 +53,18 @@ type StateChange struct {
 
 func (m *Commit) MessageType() string { return TypeCommit }
 
-func (m *Commit) fields(f *fields) {
+func (m *Commit) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	f.bytes("entity_key", &m.EntityKey)
 	f.bytes("event", &m.Event)
-	list(f, "changes", &m.Changes, len(`{"op":"delete","key":""}`), (*StateChange).fields)
+	objectList(f, "changes", &m.Changes, len(`{"op":"delete","key":""}`), (*StateChange).fields)
 	num(f, "request_id", &m.RequestID)
 	optNum(f, "expected_offset", &m.ExpectedOffset, &m.HasExpectedOffset)
 	optNum(f, "shard", &m.Shard, &m.HasShard)
-	m.WriteNumber.fields(f)
+	m.IdempotencyKey.fields(f)
 }
 
-func (c *StateChange) fields(f *fields) {
+func (c *StateChange) fields(f *fieldCodec) {
 	op := "put"
 	if c.Delete {
 		op = "delete"
@@ -89,7 +89,7 @@ type CommitOK struct {
 
 func (m *CommitOK) MessageType() string { return TypeCommitOK }
 
-func (m *CommitOK) fields(f *fields) {
+func (m *CommitOK) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 	num(f, "offset", &m.Offset)
 	optNum(f, "shard", &m.Shard, &m.HasShard)
@@ -107,7 +107,7 @@ type StateGet struct {
 
 func (m *StateGet) MessageType() string { return TypeStateGet }
 
-func (m *StateGet) fields(f *fields) {
+func (m *StateGet) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	f.bytes("entity_key", &m.EntityKey)
 	f.str("key", &m.Key)
@@ -128,9 +128,9 @@ type StateValue struct {
 
 func (m *StateValue) MessageType() string { return TypeStateValue }
 
-func (m *StateValue) fields(f *fields) {
+func (m *StateValue) fields(f *fieldCodec) {
 	f.optBytes("value", &m.Value, &m.HasValue)
-	f.nullUnless("value", m.HasValue)
+	f.writeNullIfAbsent("value", m.HasValue)
 	optNum(f, "version", &m.Version, &m.HasVersion)
 	optNum(f, "as_of", &m.AsOf, &m.HasAsOf)
 	num(f, "request_id", &m.RequestID)

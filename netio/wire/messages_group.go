@@ -15,7 +15,7 @@ type GroupScope struct {
 	Group string
 }
 
-func (g *GroupScope) fields(f *fields) {
+func (g *GroupScope) fields(f *fieldCodec) {
 	g.Scope.fields(f)
 	num(f, "shard", &g.Shard)
 	f.str("group", &g.Group)
@@ -35,7 +35,7 @@ type GroupPoll struct {
 
 func (m *GroupPoll) MessageType() string { return TypeGroupPoll }
 
-func (m *GroupPoll) fields(f *fields) {
+func (m *GroupPoll) fields(f *fieldCodec) {
 	m.GroupScope.fields(f)
 	num(f, "max_records", &m.MaxRecords)
 	num(f, "wait_ms", &m.WaitMillis)
@@ -43,7 +43,7 @@ func (m *GroupPoll) fields(f *fields) {
 	if f.present("consumer", &m.HasConsumer) {
 		f.str("consumer", &m.Consumer)
 	}
-	f.optFlag("reclaim", &m.Reclaim)
+	f.optBool("reclaim", &m.Reclaim)
 	optNonzero(f, "visibility_ms", &m.VisibilityMillis)
 }
 
@@ -65,14 +65,14 @@ type GroupRecord struct {
 
 func (m *GroupRecords) MessageType() string { return TypeGroupRecords }
 
-func (m *GroupRecords) fields(f *fields) {
-	list(f, "records", &m.Records, len(`{"offset":0,"payload":"","attempts":0}`), (*GroupRecord).fields)
+func (m *GroupRecords) fields(f *fieldCodec) {
+	objectList(f, "records", &m.Records, len(`{"offset":0,"payload":"","attempts":0}`), (*GroupRecord).fields)
 	num(f, "request_id", &m.RequestID)
 }
 
-// groupPieceBytes is the size of the pieces in which WriteGroupRecords makes a frame. It is a multiple of 3, so that
+// groupChunkBytes is the size of the pieces in which WriteGroupRecords makes a frame. It is a multiple of 3, so that
 // each piece of a payload has a base64 text of its own.
-const groupPieceBytes = 48 << 10
+const groupChunkBytes = 48 << 10
 
 // WriteGroupRecords writes the frame for m to w while it is made, so that its beginning travels while the rest is
 // encoded. The bytes are those of AppendMessage.
@@ -86,15 +86,15 @@ func WriteGroupRecords(w io.Writer, m *GroupRecords) error {
 	}
 	rest := AppendMessage(nil, &bare) // all but the payloads
 	PutHeader(rest, Header{Length: uint32(len(rest) - HeaderBytes + size)})
-	piece := make([]byte, 0, min(size+len(rest), 2*groupPieceBytes))
+	piece := make([]byte, 0, min(size+len(rest), 2*groupChunkBytes))
 	for _, r := range m.Records {
 		// Publishers cannot be taken for it: their quotes are escaped.
-		at := bytes.Index(rest, []byte(before)) + len(before)
-		piece, rest = append(piece, rest[:at]...), rest[at:]
+		pos := bytes.Index(rest, []byte(before)) + len(before)
+		piece, rest = append(piece, rest[:pos]...), rest[pos:]
 		for left := r.Payload; len(left) > 0; {
-			n := min(len(left), groupPieceBytes)
+			n := min(len(left), groupChunkBytes)
 			piece, left = base64.StdEncoding.AppendEncode(piece, left[:n]), left[n:]
-			if len(piece) < groupPieceBytes {
+			if len(piece) < groupChunkBytes {
 				break
 			}
 			if _, err := w.Write(piece); err != nil {
@@ -110,7 +110,7 @@ func WriteGroupRecords(w io.Writer, m *GroupRecords) error {
 	return nil
 }
 
-func (r *GroupRecord) fields(f *fields) {
+func (r *GroupRecord) fields(f *fieldCodec) {
 	num(f, "offset", &r.Offset)
 	f.bytes("payload", &r.Payload)
 	num(f, "attempts", &r.Attempts)
@@ -135,13 +135,13 @@ type GroupSettle struct {
 	MustExist bool
 }
 
-func settle(messageType string) func() Message {
+func newGroupSettle(messageType string) func() Message {
 	return func() Message { return &GroupSettle{Type: messageType} }
 }
 
 func (m *GroupSettle) MessageType() string { return m.Type }
 
-func (m *GroupSettle) fields(f *fields) {
+func (m *GroupSettle) fields(f *fieldCodec) {
 	m.GroupScope.fields(f)
 	num(f, "offset", &m.Offset)
 	num(f, "request_id", &m.RequestID)
@@ -150,7 +150,7 @@ func (m *GroupSettle) fields(f *fields) {
 	}
 	optNonzero(f, "attempts", &m.Attempts)
 	if m.Type == TypeGroupDiscard {
-		f.optFlag("must_exist", &m.MustExist)
+		f.optBool("must_exist", &m.MustExist)
 	}
 }
 
@@ -165,7 +165,7 @@ type GroupExtend struct {
 
 func (m *GroupExtend) MessageType() string { return TypeGroupExtend }
 
-func (m *GroupExtend) fields(f *fields) {
+func (m *GroupExtend) fields(f *fieldCodec) {
 	m.GroupScope.fields(f)
 	num(f, "offset", &m.Offset)
 	num(f, "attempts", &m.Attempts)
@@ -181,26 +181,26 @@ type GroupExtended struct {
 
 func (m *GroupExtended) MessageType() string { return TypeGroupExtended }
 
-func (m *GroupExtended) fields(f *fields) {
+func (m *GroupExtended) fields(f *fieldCodec) {
 	num(f, "visible_ms", &m.VisibleMillis)
 	num(f, "request_id", &m.RequestID)
 }
 
-// GroupAsk is a request about a whole group. Type says which: TypeGroupDeadLetters, TypeGroupDescribe or
+// GroupRequest is a request about a whole group. Type says which: TypeGroupDeadLetters, TypeGroupDescribe or
 // TypeGroupDelete.
-type GroupAsk struct {
+type GroupRequest struct {
 	Type string
 	GroupScope
 	RequestID uint64
 }
 
-func ask(messageType string) func() Message {
-	return func() Message { return &GroupAsk{Type: messageType} }
+func newGroupRequest(messageType string) func() Message {
+	return func() Message { return &GroupRequest{Type: messageType} }
 }
 
-func (m *GroupAsk) MessageType() string { return m.Type }
+func (m *GroupRequest) MessageType() string { return m.Type }
 
-func (m *GroupAsk) fields(f *fields) {
+func (m *GroupRequest) fields(f *fieldCodec) {
 	m.GroupScope.fields(f)
 	num(f, "request_id", &m.RequestID)
 }
@@ -214,7 +214,7 @@ type GroupDeadLetterList struct {
 
 func (m *GroupDeadLetterList) MessageType() string { return TypeGroupDeadLetterList }
 
-func (m *GroupDeadLetterList) fields(f *fields) {
+func (m *GroupDeadLetterList) fields(f *fieldCodec) {
 	numbers(f, "offsets", &m.Offsets)
 	num(f, "request_id", &m.RequestID)
 	optNonzero(f, "incarnation", &m.Incarnation)
@@ -222,22 +222,22 @@ func (m *GroupDeadLetterList) fields(f *fields) {
 
 // GroupInfo answers TypeGroupDescribe.
 type GroupInfo struct {
-	Committed    record.Offset // everything below it is finished
-	HasCommitted bool          // false: the group has no position
-	Tail         record.Offset
-	InFlight     uint64 // records handed out and not settled
-	Owed         uint64 // records to be handed out again
-	DeadLetters  uint64
-	RequestID    uint64
+	Committed          record.Offset // everything below it is finished
+	HasCommitted       bool          // false: the group has no position
+	Tail               record.Offset
+	InFlight           uint64 // records handed out and not settled
+	AwaitingRedelivery uint64 // records to be handed out again
+	DeadLetters        uint64
+	RequestID          uint64
 }
 
 func (m *GroupInfo) MessageType() string { return TypeGroupInfo }
 
-func (m *GroupInfo) fields(f *fields) {
+func (m *GroupInfo) fields(f *fieldCodec) {
 	optNum(f, "committed", &m.Committed, &m.HasCommitted)
 	num(f, "tail", &m.Tail)
 	num(f, "in_flight", &m.InFlight)
-	num(f, "owed", &m.Owed)
+	num(f, "owed", &m.AwaitingRedelivery)
 	num(f, "dead_letters", &m.DeadLetters)
 	num(f, "request_id", &m.RequestID)
 }
@@ -250,7 +250,7 @@ type GroupDeleted struct {
 
 func (m *GroupDeleted) MessageType() string { return TypeGroupDeleted }
 
-func (m *GroupDeleted) fields(f *fields) {
+func (m *GroupDeleted) fields(f *fieldCodec) {
 	f.boolean("existed", &m.Existed)
 	num(f, "request_id", &m.RequestID)
 }
@@ -265,13 +265,13 @@ type GroupSeek struct {
 
 func (m *GroupSeek) MessageType() string { return TypeGroupSeek }
 
-func (m *GroupSeek) fields(f *fields) {
+func (m *GroupSeek) fields(f *fieldCodec) {
 	m.GroupScope.fields(f)
 	f.start("start", &m.Start)
 	if m.Start.Kind == record.StartDefault {
 		f.fail("start", "is missing")
 	}
-	f.optFlag("if_new", &m.IfNew)
+	f.optBool("if_new", &m.IfNew)
 	num(f, "request_id", &m.RequestID)
 }
 
@@ -280,13 +280,13 @@ type GroupPosition struct {
 	Offset    record.Offset // where the group stands now
 	Moved     bool
 	RequestID uint64
-	// RevokedBelow is as in HandOut, and only for a client that offered FeatureConsumers.
+	// RevokedBelow is as in ConsumerHeader, and only for a client that offered FeatureConsumers.
 	RevokedBelow uint64
 }
 
 func (m *GroupPosition) MessageType() string { return TypeGroupPosition }
 
-func (m *GroupPosition) fields(f *fields) {
+func (m *GroupPosition) fields(f *fieldCodec) {
 	num(f, "offset", &m.Offset)
 	f.boolean("moved", &m.Moved)
 	optNonzero(f, "revoked_below", &m.RevokedBelow)

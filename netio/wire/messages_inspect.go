@@ -16,11 +16,11 @@ type ShardInspect struct {
 
 func (m *ShardInspect) MessageType() string { return TypeShardInspect }
 
-func (m *ShardInspect) fields(f *fields) {
+func (m *ShardInspect) fields(f *fieldCodec) {
 	f.str("tenant_id", &m.TenantID)
 	f.str("namespace", &m.Namespace)
 	f.str("name", &m.Name)
-	either(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
+	binaryEnum(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
 	num(f, "shard", &m.Shard)
 	num(f, "request_id", &m.RequestID)
 }
@@ -41,28 +41,28 @@ type ShardView struct {
 	Reason  string // why it does not serve; empty is absent
 	Detail  string // the same for people; empty is absent
 
-	Generation    uint64
-	HasGeneration bool
-	Assignment    []byte // one JSON value as it stands in the message; nil is absent. So are Fence, Lease and Replicas
-	Fence         []byte
-	Lease         []byte
-	Tail          record.Offset // offset of the next record
-	HasTail       bool
-	Committed     record.Offset // first offset readers may not see
-	HasCommitted  bool
-	Accepted      uint64 // accepted_generation
-	HasAccepted   bool
-	Replicas      []byte
+	Generation            uint64
+	HasGeneration         bool
+	Assignment            []byte // one JSON value as it stands in the message; nil is absent. So are Fence, Lease and Replicas
+	Fence                 []byte
+	Lease                 []byte
+	Tail                  record.Offset // offset of the next record
+	HasTail               bool
+	Committed             record.Offset // first offset readers may not see
+	HasCommitted          bool
+	AcceptedGeneration    uint64 // accepted_generation
+	HasAcceptedGeneration bool
+	Replicas              []byte
 }
 
 func (m *ShardInspectInfo) MessageType() string { return TypeShardInspectInfo }
 
-func (m *ShardInspectInfo) fields(f *fields) {
+func (m *ShardInspectInfo) fields(f *fieldCodec) {
 	f.requiredObject("view", m.View.fields)
 	num(f, "request_id", &m.RequestID)
 }
 
-func (v *ShardView) fields(f *fields) {
+func (v *ShardView) fields(f *fieldCodec) {
 	f.str("node_id", &v.NodeID)
 	num(f, "shards", &v.Shards)
 	f.str("role", &v.Role)
@@ -76,7 +76,7 @@ func (v *ShardView) fields(f *fields) {
 	f.optRaw("lease", &v.Lease)
 	optNum(f, "tail", &v.Tail, &v.HasTail)
 	optNum(f, "committed", &v.Committed, &v.HasCommitted)
-	optNum(f, "accepted_generation", &v.Accepted, &v.HasAccepted)
+	optNum(f, "accepted_generation", &v.AcceptedGeneration, &v.HasAcceptedGeneration)
 	f.optRaw("replicas", &v.Replicas)
 }
 
@@ -114,23 +114,23 @@ type SubscriptionCursor struct {
 
 func (m *SubscriptionsList) MessageType() string { return TypeSubscriptionsList }
 
-func (m *SubscriptionsList) fields(f *fields) {
+func (m *SubscriptionsList) fields(f *fieldCodec) {
 	f.requiredObject("filter", m.Filter.fields)
 	optNum(f, "limit", &m.Limit, &m.HasLimit)
 	f.optObject("cursor", &m.HasCursor, m.Cursor.fields)
 	num(f, "request_id", &m.RequestID)
 }
 
-func (v *SubscriptionFilter) fields(f *fields) {
+func (v *SubscriptionFilter) fields(f *fieldCodec) {
 	f.optStr("tenant_id", &v.TenantID)
 	f.optStr("namespace", &v.Namespace)
 	f.optStr("stream", &v.Stream)
 	optNum(f, "shard", &v.Shard, &v.HasShard)
 	f.optStr("principal", &v.Principal)
-	f.optFlag("dropping", &v.Dropping)
+	f.optBool("dropping", &v.Dropping)
 }
 
-func (c *SubscriptionCursor) fields(f *fields) {
+func (c *SubscriptionCursor) fields(f *fieldCodec) {
 	c.Scope.fields(f)
 	num(f, "shard", &c.Shard)
 	num(f, "subscriber_id", &c.SubscriberID)
@@ -167,16 +167,16 @@ type SubscriptionEntry struct {
 
 func (m *SubscriptionsListInfo) MessageType() string { return TypeSubscriptionsListInfo }
 
-func (m *SubscriptionsListInfo) fields(f *fields) {
+func (m *SubscriptionsListInfo) fields(f *fieldCodec) {
 	f.str("node_id", &m.NodeID)
-	list(f, "subscriptions", &m.Subscriptions,
+	objectList(f, "subscriptions", &m.Subscriptions,
 		len(`{"tenant_id":"","namespace":"","stream":"","shard":0,"subscriber_id":0,"policy":"","depth":0,"capacity":0,"dropped":0,"tail":0,"age_ms":0}`),
 		(*SubscriptionEntry).fields)
 	f.optObject("next_cursor", &m.HasNextCursor, m.NextCursor.fields)
 	num(f, "request_id", &m.RequestID)
 }
 
-func (e *SubscriptionEntry) fields(f *fields) {
+func (e *SubscriptionEntry) fields(f *fieldCodec) {
 	e.Scope.fields(f)
 	num(f, "shard", &e.Shard)
 	num(f, "subscriber_id", &e.SubscriberID)
@@ -194,13 +194,13 @@ func (e *SubscriptionEntry) fields(f *fields) {
 }
 
 // boolean is a required true or false.
-func (f *fields) boolean(name string, v *bool) {
+func (f *fieldCodec) boolean(name string, v *bool) {
 	if f.in == nil {
-		f.key(name)
+		f.writeKey(name)
 		f.out = strconv.AppendBool(f.out, *v)
 		return
 	}
-	switch string(f.value(name, true)) {
+	switch string(f.rawValue(name, true)) {
 	case "true":
 		*v = true
 	case "false":
@@ -210,27 +210,27 @@ func (f *fields) boolean(name string, v *bool) {
 	}
 }
 
-// optFlag is a boolean whose false stands for absent.
-func (f *fields) optFlag(name string, v *bool) {
+// optBool is a boolean whose false stands for absent.
+func (f *fieldCodec) optBool(name string, v *bool) {
 	if has := *v; f.present(name, &has) {
 		f.boolean(name, v)
 	}
 }
 
 // requiredObject is a required object with the members listed.
-func (f *fields) requiredObject(name string, members func(*fields)) {
+func (f *fieldCodec) requiredObject(name string, members func(*fieldCodec)) {
 	if f.in == nil {
-		f.key(name)
-		f.object(members)
+		f.writeKey(name)
+		f.writeObject(members)
 		return
 	}
-	if value := f.value(name, true); value != nil {
-		f.nested(name, value, members)
+	if value := f.rawValue(name, true); value != nil {
+		f.readObject(name, value, members)
 	}
 }
 
 // optObject is an object that may be absent.
-func (f *fields) optObject(name string, has *bool, members func(*fields)) {
+func (f *fieldCodec) optObject(name string, has *bool, members func(*fieldCodec)) {
 	if f.present(name, has) {
 		f.requiredObject(name, members)
 	}

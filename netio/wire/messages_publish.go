@@ -17,7 +17,7 @@ type PublishMessage struct {
 
 func (m *PublishMessage) MessageType() string { return TypePublish }
 
-func (m *PublishMessage) fields(f *fields) {
+func (m *PublishMessage) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	f.bytes("payload", &m.Payload)
 	f.optBytes("key", &m.Key, &m.HasKey)
@@ -42,7 +42,7 @@ type PublishBatch struct {
 
 func (m *PublishBatch) MessageType() string { return TypePublishBatch }
 
-func (m *PublishBatch) fields(f *fields) {
+func (m *PublishBatch) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	f.records("payloads", &m.Count, &m.Records)
 	f.optBytes("key", &m.Key, &m.HasKey)
@@ -67,7 +67,7 @@ type PublishIdempotent struct {
 
 func (m *PublishIdempotent) MessageType() string { return TypePublishIdempotent }
 
-func (m *PublishIdempotent) fields(f *fields) {
+func (m *PublishIdempotent) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	f.records("payloads", &m.Count, &m.Records)
 	f.optBytes("key", &m.Key, &m.HasKey)
@@ -87,7 +87,7 @@ type PublishWidth struct {
 
 func (m *PublishWidth) MessageType() string { return TypePublishWidth }
 
-func (m *PublishWidth) fields(f *fields) {
+func (m *PublishWidth) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	num(f, "shards", &m.Shards)
 	f.routing("routing", &m.Routing)
@@ -98,8 +98,8 @@ type ProducerInit struct {
 	RequestID uint64
 }
 
-func (m *ProducerInit) MessageType() string { return TypeProducerInit }
-func (m *ProducerInit) fields(f *fields)    { num(f, "request_id", &m.RequestID) }
+func (m *ProducerInit) MessageType() string  { return TypeProducerInit }
+func (m *ProducerInit) fields(f *fieldCodec) { num(f, "request_id", &m.RequestID) }
 
 // ProducerInitOK answers ProducerInit.
 type ProducerInitOK struct {
@@ -109,7 +109,7 @@ type ProducerInitOK struct {
 
 func (m *ProducerInitOK) MessageType() string { return TypeProducerInitOK }
 
-func (m *ProducerInitOK) fields(f *fields) {
+func (m *ProducerInitOK) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 	num(f, "producer_id", &m.ProducerID)
 }
@@ -123,7 +123,7 @@ type PublishOK struct {
 
 func (m *PublishOK) MessageType() string { return TypePublishOK }
 
-func (m *PublishOK) fields(f *fields) {
+func (m *PublishOK) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 	optNum(f, "offset", &m.Offset, &m.HasOffset)
 }
@@ -136,10 +136,10 @@ type PublishError struct {
 
 func (m *PublishError) MessageType() string { return TypePublishError }
 
-func (m *PublishError) fields(f *fields) {
+func (m *PublishError) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 	f.str("message", &m.Message)
-	m.failure(f)
+	m.errorFields(f)
 }
 
 // PublishRefused says that nothing was appended because of the sequence, or of the shard's state.
@@ -185,7 +185,7 @@ type RefusalReason struct {
 
 func (m *PublishRefused) MessageType() string { return TypePublishRefused }
 
-func (m *PublishRefused) fields(f *fields) {
+func (m *PublishRefused) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 	f.refusal("reason", &m.Reason)
 	f.str("message", &m.Message)

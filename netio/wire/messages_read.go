@@ -16,7 +16,7 @@ type StreamRead struct {
 
 func (m *StreamRead) MessageType() string { return TypeStreamRead }
 
-func (m *StreamRead) fields(f *fields) {
+func (m *StreamRead) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	num(f, "shard", &m.Shard)
 	num(f, "from", &m.From)
@@ -47,14 +47,14 @@ type StreamRecord struct {
 
 func (m *StreamRecords) MessageType() string { return TypeStreamRecords }
 
-func (m *StreamRecords) fields(f *fields) {
-	list(f, "records", &m.Records, len(`{"offset":0,"payload":"","timestamp_micros":0}`), (*StreamRecord).fields)
+func (m *StreamRecords) fields(f *fieldCodec) {
+	objectList(f, "records", &m.Records, len(`{"offset":0,"payload":"","timestamp_micros":0}`), (*StreamRecord).fields)
 	num(f, "next_offset", &m.NextOffset)
 	num(f, "request_id", &m.RequestID)
 	optNonzero(f, "incarnation", &m.Incarnation)
 }
 
-func (r *StreamRecord) fields(f *fields) {
+func (r *StreamRecord) fields(f *fieldCodec) {
 	num(f, "offset", &r.Offset)
 	f.bytes("payload", &r.Payload)
 	f.optStr("publisher", &r.Publisher)
@@ -73,7 +73,7 @@ type OffsetForTime struct {
 
 func (m *OffsetForTime) MessageType() string { return TypeOffsetForTime }
 
-func (m *OffsetForTime) fields(f *fields) {
+func (m *OffsetForTime) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	num(f, "shard", &m.Shard)
 	num(f, "at_micros", &m.AtMicros)
@@ -89,7 +89,7 @@ type OffsetValue struct {
 
 func (m *OffsetValue) MessageType() string { return TypeOffsetValue }
 
-func (m *OffsetValue) fields(f *fields) {
+func (m *OffsetValue) fields(f *fieldCodec) {
 	optNum(f, "offset", &m.Offset, &m.HasOffset)
 	num(f, "request_id", &m.RequestID)
 }

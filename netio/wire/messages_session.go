@@ -1,6 +1,6 @@
 package wire
 
-// Auth opens every stream of a client, and renews it (FeatureRenewal).
+// Auth opens every stream of a client, and renews it (FeatureTokenRenewal).
 type Auth struct {
 	TenantID          string
 	Token             string // may be empty
@@ -24,7 +24,7 @@ type Auth struct {
 
 func (m *Auth) MessageType() string { return TypeAuth }
 
-func (m *Auth) fields(f *fields) {
+func (m *Auth) fields(f *fieldCodec) {
 	f.str("tenant_id", &m.TenantID)
 	f.str("token", &m.Token)
 	optNum(f, "client_flags", &m.ClientFlags, &m.HasClientFlags)
@@ -81,7 +81,7 @@ func (id BrokerIdentity) Matches(clusterID, instanceID string) bool {
 
 func (m *AuthOK) MessageType() string { return TypeAuthOK }
 
-func (m *AuthOK) fields(f *fields) {
+func (m *AuthOK) fields(f *fieldCodec) {
 	num(f, "server_flags", &m.ServerFlags)
 	f.features("server_features", "server_features_hi", &m.ServerFeatures, &m.HasServerFeatures)
 	optNumbers(f, "listener_ports", &m.ListenerPorts)
@@ -96,7 +96,7 @@ func (m *AuthOK) fields(f *fields) {
 type OK struct{}
 
 func (m *OK) MessageType() string { return TypeOK }
-func (m *OK) fields(*fields)      {}
+func (m *OK) fields(*fieldCodec)  {}
 
 // Error refuses the one request on its stream.
 type Error struct {
@@ -118,14 +118,14 @@ type Error struct {
 
 func (m *Error) MessageType() string { return TypeError }
 
-func (m *Error) fields(f *fields) {
+func (m *Error) fields(f *fieldCodec) {
 	f.str("message", &m.Message)
-	m.failure(f)
+	m.errorFields(f)
 	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
 }
 
-func (m *Error) failure(f *fields) {
-	f.failure(failure{&m.Code, &m.CodeName, &m.Retry, &m.HasCode, &m.Reason, &m.RetryAfterMillis, &m.HasDetail})
+func (m *Error) errorFields(f *fieldCodec) {
+	f.errorFields(errorFieldRefs{&m.Code, &m.CodeName, &m.Retry, &m.HasCode, &m.Reason, &m.RetryAfterMillis, &m.HasDetail})
 }
 
 // Unsupported answers a request of a type that the broker does not serve, for a client that offered FeatureUnsupported.
@@ -138,7 +138,7 @@ type Unsupported struct {
 
 func (m *Unsupported) MessageType() string { return TypeUnsupported }
 
-func (m *Unsupported) fields(f *fields) {
+func (m *Unsupported) fields(f *fieldCodec) {
 	f.str("request_type", &m.RequestType)
 	f.optStr("extension", &m.Extension)
 	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
@@ -154,9 +154,9 @@ type Extension struct {
 
 func (m *Extension) MessageType() string { return TypeExtension }
 
-func (m *Extension) fields(f *fields) {
+func (m *Extension) fields(f *fieldCodec) {
 	f.str("name", &m.Name)
-	f.laxRequestID(&m.RequestID, &m.HasRequestID)
+	f.lenientRequestID(&m.RequestID, &m.HasRequestID)
 	f.optRaw("body", &m.Body)
 }
 
@@ -169,7 +169,7 @@ func (m *Extension) Unsupported() *Unsupported {
 type Topology struct{}
 
 func (m *Topology) MessageType() string { return TypeTopology }
-func (m *Topology) fields(*fields)      {}
+func (m *Topology) fields(*fieldCodec)  {}
 
 // TopologyView answers Topology.
 type TopologyView struct {
@@ -184,11 +184,11 @@ type Broker struct {
 
 func (m *TopologyView) MessageType() string { return TypeTopologyView }
 
-func (m *TopologyView) fields(f *fields) {
-	list(f, "brokers", &m.Brokers, len(`{"node_id":"","addr":""}`), (*Broker).fields)
+func (m *TopologyView) fields(f *fieldCodec) {
+	objectList(f, "brokers", &m.Brokers, len(`{"node_id":"","addr":""}`), (*Broker).fields)
 }
 
-func (b *Broker) fields(f *fields) {
+func (b *Broker) fields(f *fieldCodec) {
 	f.str("node_id", &b.NodeID)
 	f.str("addr", &b.Addr)
 }
@@ -202,7 +202,7 @@ type NotLeader struct {
 
 func (m *NotLeader) MessageType() string { return TypeNotLeader }
 
-func (m *NotLeader) fields(f *fields) {
+func (m *NotLeader) fields(f *fieldCodec) {
 	f.str("node_id", &m.NodeID)
 	f.optStr("addr", &m.Addr)
 	num(f, "generation", &m.Generation)

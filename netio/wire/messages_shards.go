@@ -13,10 +13,10 @@ type StreamCreate struct {
 
 func (m *StreamCreate) MessageType() string { return TypeStreamCreate }
 
-func (m *StreamCreate) fields(f *fields) {
+func (m *StreamCreate) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	optNonzero(f, "shards", &m.Shards)
-	f.optFlag("in_memory", &m.InMemory)
+	f.optBool("in_memory", &m.InMemory)
 	optNonzero(f, "max_age_nanos", &m.MaxAgeNanos)
 	optNonzero(f, "max_bytes", &m.MaxBytes)
 }
@@ -26,8 +26,8 @@ type StreamDelete struct {
 	Scope
 }
 
-func (m *StreamDelete) MessageType() string { return TypeStreamDelete }
-func (m *StreamDelete) fields(f *fields)    { m.Scope.fields(f) }
+func (m *StreamDelete) MessageType() string  { return TypeStreamDelete }
+func (m *StreamDelete) fields(f *fieldCodec) { m.Scope.fields(f) }
 
 // StreamShards asks for the shard count of a stream.
 type StreamShards struct {
@@ -37,7 +37,7 @@ type StreamShards struct {
 
 func (m *StreamShards) MessageType() string { return TypeStreamShards }
 
-func (m *StreamShards) fields(f *fields) {
+func (m *StreamShards) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	num(f, "request_id", &m.RequestID)
 }
@@ -47,17 +47,17 @@ type StreamShardsView struct {
 	Shards    uint32 // 0: the broker does not know the stream
 	RequestID uint64
 	Routing   record.Routing // RoutingModulo is left out
-	Refused   Error          // why Shards is 0, with HasCode; only for a client that offered FeatureWholeAnswers
+	Rejection Error          // why Shards is 0, with HasCode; only for a client that offered FeatureFullResponses
 }
 
 func (m *StreamShardsView) MessageType() string { return TypeStreamShardsView }
 
-func (m *StreamShardsView) fields(f *fields) {
+func (m *StreamShardsView) fields(f *fieldCodec) {
 	num(f, "shards", &m.Shards)
 	num(f, "request_id", &m.RequestID)
 	f.routing("routing", &m.Routing)
-	f.optStr("message", &m.Refused.Message)
-	m.Refused.failure(f)
+	f.optStr("message", &m.Rejection.Message)
+	m.Rejection.errorFields(f)
 }
 
 // ShardKind says what the shards of a request are shards of.
@@ -85,11 +85,11 @@ type ShardOwners struct {
 
 func (m *ShardOwners) MessageType() string { return TypeShardOwners }
 
-func (m *ShardOwners) fields(f *fields) {
+func (m *ShardOwners) fields(f *fieldCodec) {
 	f.str("tenant_id", &m.TenantID)
 	f.str("namespace", &m.Namespace)
 	f.str("name", &m.Name)
-	either(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
+	binaryEnum(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
 	num(f, "request_id", &m.RequestID)
 }
 
@@ -110,12 +110,12 @@ type ShardOwner struct {
 
 func (m *ShardOwnersView) MessageType() string { return TypeShardOwnersView }
 
-func (m *ShardOwnersView) fields(f *fields) {
-	list(f, "owners", &m.Owners, len(`{"shard":0,"generation":0}`), (*ShardOwner).fields)
+func (m *ShardOwnersView) fields(f *fieldCodec) {
+	objectList(f, "owners", &m.Owners, len(`{"shard":0,"generation":0}`), (*ShardOwner).fields)
 	num(f, "request_id", &m.RequestID)
 }
 
-func (o *ShardOwner) fields(f *fields) {
+func (o *ShardOwner) fields(f *fieldCodec) {
 	num(f, "shard", &o.Shard)
 	f.optStr("node_id", &o.NodeID)
 	f.optStr("addr", &o.Addr)

@@ -2,9 +2,9 @@ package wire
 
 import "felix/wal/record"
 
-// LiveOffsetUnreached is added to a tail to make a live offset that no record reaches, exact in a float64. A client then treats every
+// LiveOffsetBias is added to a tail to make a live offset that no record reaches, exact in a float64. A client then treats every
 // event as history and paces the broker by flow control; a start offset at or above it means what remains after subtracting it.
-const LiveOffsetUnreached record.Offset = 1 << 52
+const LiveOffsetBias record.Offset = 1 << 52
 
 // Subscribe opens a subscription to one shard.
 type Subscribe struct {
@@ -20,7 +20,7 @@ type Subscribe struct {
 
 func (m *Subscribe) MessageType() string { return TypeSubscribe }
 
-func (m *Subscribe) fields(f *fields) {
+func (m *Subscribe) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	optNum(f, "subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
 	f.start("start", &m.Start)
@@ -33,7 +33,7 @@ type Subscribed struct {
 	SubscriptionID   uint64
 	StartOffset      record.Offset // first offset this subscription will see
 	HasStartOffset   bool
-	LiveOffset       record.Offset // tail when it was registered, or LiveOffsetUnreached + tail
+	LiveOffset       record.Offset // tail when it was registered, or LiveOffsetBias + tail
 	HasLiveOffset    bool
 	QueueCapacity    uint64 // what was granted; only when asked
 	HasQueueCapacity bool
@@ -44,7 +44,7 @@ type Subscribed struct {
 
 func (m *Subscribed) MessageType() string { return TypeSubscribed }
 
-func (m *Subscribed) fields(f *fields) {
+func (m *Subscribed) fields(f *fieldCodec) {
 	num(f, "subscription_id", &m.SubscriptionID)
 	optNum(f, "start_offset", &m.StartOffset, &m.HasStartOffset)
 	optNum(f, "live_offset", &m.LiveOffset, &m.HasLiveOffset)
@@ -62,8 +62,8 @@ type SubscribeCursorError struct {
 
 func (m *SubscribeCursorError) MessageType() string { return TypeSubscribeCursorError }
 
-func (m *SubscribeCursorError) fields(f *fields) {
-	either(f, "reason", &m.Reason, record.CursorTooOld, record.CursorInFuture)
+func (m *SubscribeCursorError) fields(f *fieldCodec) {
+	binaryEnum(f, "reason", &m.Reason, record.CursorTooOld, record.CursorInFuture)
 	num(f, "requested", &m.Requested)
 	num(f, "available", &m.Available)
 }
@@ -73,8 +73,8 @@ type EventStreamHello struct {
 	SubscriptionID uint64
 }
 
-func (m *EventStreamHello) MessageType() string { return TypeEventStreamHello }
-func (m *EventStreamHello) fields(f *fields)    { num(f, "subscription_id", &m.SubscriptionID) }
+func (m *EventStreamHello) MessageType() string  { return TypeEventStreamHello }
+func (m *EventStreamHello) fields(f *fieldCodec) { num(f, "subscription_id", &m.SubscriptionID) }
 
 // Event delivers one record in JSON.
 type Event struct {
@@ -86,7 +86,7 @@ type Event struct {
 
 func (m *Event) MessageType() string { return TypeEvent }
 
-func (m *Event) fields(f *fields) {
+func (m *Event) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	f.bytes("payload", &m.Payload)
 	optNum(f, "offset", &m.Offset, &m.HasOffset)
@@ -103,7 +103,7 @@ type EventBatch struct {
 
 func (m *EventBatch) MessageType() string { return TypeEventBatch }
 
-func (m *EventBatch) fields(f *fields) {
+func (m *EventBatch) fields(f *fieldCodec) {
 	m.Scope.fields(f)
 	f.records("payloads", &m.Count, &m.Records)
 	optNum(f, "base_offset", &m.BaseOffset, &m.HasBaseOffset)
@@ -117,7 +117,7 @@ type SubscriptionLagged struct {
 
 func (m *SubscriptionLagged) MessageType() string { return TypeSubscriptionLagged }
 
-func (m *SubscriptionLagged) fields(f *fields) {
+func (m *SubscriptionLagged) fields(f *fieldCodec) {
 	num(f, "subscription_id", &m.SubscriptionID)
 	num(f, "resume_from", &m.ResumeFrom)
 }
@@ -134,7 +134,7 @@ type ShardMoved struct {
 
 func (m *ShardMoved) MessageType() string { return TypeShardMoved }
 
-func (m *ShardMoved) fields(f *fields) {
+func (m *ShardMoved) fields(f *fieldCodec) {
 	num(f, "subscription_id", &m.SubscriptionID)
 	optNum(f, "resume_from", &m.ResumeFrom, &m.HasResumeFrom)
 	f.optStr("node_id", &m.NodeID)
@@ -147,5 +147,5 @@ type StreamDeleted struct {
 	SubscriptionID uint64
 }
 
-func (m *StreamDeleted) MessageType() string { return TypeStreamDeleted }
-func (m *StreamDeleted) fields(f *fields)    { num(f, "subscription_id", &m.SubscriptionID) }
+func (m *StreamDeleted) MessageType() string  { return TypeStreamDeleted }
+func (m *StreamDeleted) fields(f *fieldCodec) { num(f, "subscription_id", &m.SubscriptionID) }

@@ -25,7 +25,7 @@ type CacheWatch struct {
 
 func (m *CacheWatch) MessageType() string { return TypeCacheWatch }
 
-func (m *CacheWatch) fields(f *fields) {
+func (m *CacheWatch) fields(f *fieldCodec) {
 	m.CacheScope.fields(f)
 	if f.present("key", &m.HasKey) {
 		f.str("key", &m.Key)
@@ -35,7 +35,7 @@ func (m *CacheWatch) fields(f *fields) {
 	}
 	optNum(f, "shard", &m.Shard, &m.HasShard)
 	optNum(f, "from_offset", &m.FromOffset, &m.HasFromOffset)
-	f.optFlag("retained", &m.Retained)
+	f.optBool("retained", &m.Retained)
 	optNum(f, "subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
 }
 
@@ -51,7 +51,7 @@ type CacheWatchStarted struct {
 
 func (m *CacheWatchStarted) MessageType() string { return TypeCacheWatchStarted }
 
-func (m *CacheWatchStarted) fields(f *fields) {
+func (m *CacheWatchStarted) fields(f *fieldCodec) {
 	num(f, "subscription_id", &m.SubscriptionID)
 	num(f, "resume_offset", &m.ResumeOffset)
 	f.boolean("resnapshot", &m.Resnapshot)
@@ -70,7 +70,7 @@ type CacheEvent struct {
 
 func (m *CacheEvent) MessageType() string { return TypeCacheEvent }
 
-func (m *CacheEvent) fields(f *fields) {
+func (m *CacheEvent) fields(f *fieldCodec) {
 	f.str("key", &m.Key)
 	f.optBytes("value", &m.Value, &m.HasValue)
 	num(f, "offset", &m.Offset)
@@ -78,11 +78,11 @@ func (m *CacheEvent) fields(f *fields) {
 }
 
 const (
-	changeHasValue = 1 << iota
-	changeExpires
+	cacheEventHasValue = 1 << iota
+	cacheEventHasExpiry
 )
 
-// AppendFrame appends m as an event frame with one record at its offset, for a client that offered FeatureBinaryChanges:
+// AppendFrame appends m as an event frame with one record at its offset, for a client that offered FeatureBinaryCacheEvents:
 //
 //	u8 1 with a value, 2 when it expires  [u64 expires at]  u16 key bytes, key  value
 func (m *CacheEvent) AppendFrame(dst []byte) []byte {
@@ -91,10 +91,10 @@ func (m *CacheEvent) AppendFrame(dst []byte) []byte {
 	records := start + EventsHeadBytes
 	bits := &dst[records+record.LengthPrefixBytes]
 	if m.HasValue {
-		*bits |= changeHasValue
+		*bits |= cacheEventHasValue
 	}
 	if m.ExpiresAtMillis > 0 {
-		*bits |= changeExpires
+		*bits |= cacheEventHasExpiry
 		dst = binary.BigEndian.AppendUint64(dst, m.ExpiresAtMillis)
 	}
 	dst = append(appendString16(dst, m.Key), m.Value...)
@@ -113,15 +113,15 @@ func (m *CacheEvent) ParseFrame(flags Flags, body []byte) error {
 		return fmt.Errorf("%w: %d records with flags %s are no change of a cache", ErrMalformed, e.Count, flags)
 	}
 	payload, _ := record.Next(e.Records)
-	r := reader{b: payload}
+	r := reader{rest: payload}
 	bits := r.uint8("flags")
-	*m = CacheEvent{Offset: e.Base, HasValue: bits&changeHasValue != 0}
-	if bits&changeExpires != 0 {
+	*m = CacheEvent{Offset: e.Base, HasValue: bits&cacheEventHasValue != 0}
+	if bits&cacheEventHasExpiry != 0 {
 		m.ExpiresAtMillis = r.uint64("expires at")
 	}
 	m.Key = string(r.bytes16("key"))
 	if m.HasValue {
-		m.Value = append([]byte{}, r.b...)
+		m.Value = append([]byte{}, r.rest...)
 	}
 	return r.err()
 }
@@ -131,5 +131,5 @@ type CacheWatchLagged struct {
 	ResumeFrom record.Offset // a watch from here on misses nothing
 }
 
-func (m *CacheWatchLagged) MessageType() string { return TypeCacheWatchLagged }
-func (m *CacheWatchLagged) fields(f *fields)    { num(f, "resume_from", &m.ResumeFrom) }
+func (m *CacheWatchLagged) MessageType() string  { return TypeCacheWatchLagged }
+func (m *CacheWatchLagged) fields(f *fieldCodec) { num(f, "resume_from", &m.ResumeFrom) }

@@ -28,7 +28,7 @@ func ParseAckMode(name string) (AckMode, bool) { return record.ParseName[AckMode
 // MaxKeyBytes bounds a routing key in a binary publish.
 const MaxKeyBytes = 1<<16 - 1
 
-const attributedBit = 0x80
+const hasAttributesBit = 0x80
 
 // Publish is the body of a publish frame: one batch for one shard. All slices are views: after Parse of the body, before AppendPublish of
 // what the caller put there.
@@ -44,7 +44,7 @@ type Publish struct {
 	// With FlagPublishShard: the shard, whatever the key, and by how many shards and which routing it was chosen.
 	Shard, Shards uint32
 	Routing       record.Routing
-	Attributed    bool // every record begins with its attributes (record.Split); the top bit of Routing on the wire
+	HasAttributes bool // every record begins with its attributes (record.Split); the top bit of Routing on the wire
 
 	Tenant, Namespace, Stream []byte // UTF-8
 
@@ -83,39 +83,39 @@ func (p *Publish) Parse(flags Flags, body []byte) error {
 	if flags.Kind() != FramePublish {
 		return kindError(flags, FramePublish)
 	}
-	r := reader{b: body}
-	r.publishHead(p)
-	if flags&FlagPublishAcked != 0 && r.bad == "" && p.AckMode != AckPerMessage && p.AckMode != AckPerBatch {
+	r := reader{rest: body}
+	r.readPublishPrefix(p)
+	if flags&FlagPublishAcked != 0 && r.truncatedField == "" && p.AckMode != AckPerMessage && p.AckMode != AckPerBatch {
 		return fmt.Errorf("%w: ack_mode %d, want 1 (per_message) or 2 (per_batch)", ErrMalformed, p.AckMode)
 	}
-	if r.bad != "" {
+	if r.truncatedField != "" {
 		return r.err()
 	}
 	if !utf8.Valid(p.Tenant) || !utf8.Valid(p.Namespace) || !utf8.Valid(p.Stream) {
-		return fmt.Errorf("%w: scope %q/%q/%q is not UTF-8", ErrMalformed, cut(p.Tenant), cut(p.Namespace), cut(p.Stream))
+		return fmt.Errorf("%w: scope %q/%q/%q is not UTF-8", ErrMalformed, truncateForError(p.Tenant), truncateForError(p.Namespace), truncateForError(p.Stream))
 	}
-	n, err := record.CheckWithPrefix(r.b, p.Count, 0)
+	n, err := record.CheckWithPrefix(r.rest, p.Count, 0)
 	if err != nil {
 		return err
 	}
-	p.Records = r.b[:n:n]
-	if p.Attributed {
+	p.Records = r.rest[:n:n]
+	if p.HasAttributes {
 		return record.CheckAttributes(p.Records, 0)
 	}
 	return nil
 }
 
-// PublishScope reads the names and the count at the front of the body of a publish frame, of which the rest need not be there. ok is false
+// ParsePublishPrefix reads the names and the count at the front of the body of a publish frame, of which the rest need not be there. ok is false
 // when even these are not. Names and Key are slices of body; Records is left empty.
-func PublishScope(flags Flags, body []byte) (p Publish, ok bool) {
+func ParsePublishPrefix(flags Flags, body []byte) (p Publish, ok bool) {
 	p = Publish{Flags: flags}
-	r := reader{b: body}
-	r.publishHead(&p)
-	return p, r.bad == "" && flags.Kind() == FramePublish
+	r := reader{rest: body}
+	r.readPublishPrefix(&p)
+	return p, r.truncatedField == "" && flags.Kind() == FramePublish
 }
 
-// publishHead reads what comes before the records.
-func (r *reader) publishHead(p *Publish) {
+// readPublishPrefix reads what comes before the records.
+func (r *reader) readPublishPrefix(p *Publish) {
 	if p.Flags&FlagPublishAcked != 0 {
 		p.RequestID = r.uint64("request_id")
 		p.AckMode = AckMode(r.uint8("ack_mode"))
@@ -131,7 +131,7 @@ func (r *reader) publishHead(p *Publish) {
 		p.Shard = r.uint32("shard")
 		p.Shards = r.uint32("shards")
 		routing := r.uint8("routing")
-		p.Routing, p.Attributed = record.Routing(routing&^attributedBit), routing&attributedBit != 0
+		p.Routing, p.HasAttributes = record.Routing(routing&^hasAttributesBit), routing&hasAttributesBit != 0
 	}
 	p.Tenant = r.bytes16("tenant_id")
 	p.Namespace = r.bytes16("namespace")
@@ -181,8 +181,8 @@ func AppendPublish(dst []byte, p *Publish) []byte {
 		dst = binary.BigEndian.AppendUint32(dst, p.Shard)
 		dst = binary.BigEndian.AppendUint32(dst, p.Shards)
 		dst = append(dst, byte(p.Routing))
-		if p.Attributed {
-			dst[len(dst)-1] |= attributedBit
+		if p.HasAttributes {
+			dst[len(dst)-1] |= hasAttributesBit
 		}
 	}
 	dst = appendBytes16(dst, "tenant", p.Tenant)

@@ -18,7 +18,7 @@ func samplePublish() *Publish {
 	}
 }
 
-func TestPublishKeepsViews(t *testing.T) {
+func TestPublishParseAliasesBody(t *testing.T) {
 	p := samplePublish()
 	frame := AppendPublish(nil, p)
 	body := append(frame[HeaderBytes:], "trailing"...)
@@ -39,7 +39,7 @@ func TestPublishKeepsViews(t *testing.T) {
 }
 
 // Every cut of a body is refused, and every cut that leaves the request id can be answered.
-func TestPublishCut(t *testing.T) {
+func TestPublishRejectsTruncatedBody(t *testing.T) {
 	p := samplePublish()
 	for _, flags := range []Flags{0x0001, 0x0009, 0x0041, 0x0049, 0x0109, 0x0149, 0x8001, 0x8149} {
 		p.Flags = flags
@@ -59,7 +59,7 @@ func TestPublishCut(t *testing.T) {
 // Attributes are checked with the rest, so that nothing is stored that a reader could not split.
 func TestPublishAttributes(t *testing.T) {
 	p := samplePublish()
-	p.Attributed, p.Records = true, attributedRecords()
+	p.HasAttributes, p.Records = true, recordsWithAttributes()
 	body := AppendPublish(nil, p)[HeaderBytes:]
 	var got Publish
 	if err := got.Parse(p.Flags, body); err != nil {

@@ -367,7 +367,7 @@ var messageVectors = map[string]Message{
 		Assignment: []byte(`{"generation":3,"leader":"b1","replicas":["b2"],"draining":true,"successor":"b3"}`),
 		Fence:      []byte(`{"took":["b1"],"pending":["b2"],"attempts":2,"retry_in_ms":100}`),
 		Lease:      []byte(`{"held":true,"remaining_ms":900}`),
-		Tail:       9, HasTail: true, Committed: 8, HasCommitted: true, Accepted: 3, HasAccepted: true,
+		Tail:       9, HasTail: true, Committed: 8, HasCommitted: true, AcceptedGeneration: 3, HasAcceptedGeneration: true,
 		Replicas: []byte(`[{"node_id":"b2","role":"follower","next_offset":8,"lag":1,"fence":false,"state":"fencing"}]`)}},
 	"subscriptions_list": &SubscriptionsList{RequestID: 1},
 	"subscriptions_list_filtered": &SubscriptionsList{RequestID: 1, Limit: 10, HasLimit: true,
@@ -384,7 +384,7 @@ var messageVectors = map[string]Message{
 	"cache_value_version":    &CacheValue{CacheKey: profile, Value: []byte{}, HasValue: true, RequestID: 1, HasRequestID: true, Version: 8, HasVersion: true},
 	"cache_ok":               &CacheOK{RequestID: 1},
 	"cache_delete":           &CacheDelete{CacheKey: profile, RequestID: 1, HasRequestID: true},
-	"cache_put_if_absent":    &CachePutIf{CacheKey: profile, Value: []byte("v"), Absent: true, RequestID: 1},
+	"cache_put_if_absent":    &CachePutIf{CacheKey: profile, Value: []byte("v"), IfAbsent: true, RequestID: 1},
 	"cache_put_if_version":   &CachePutIf{CacheKey: profile, Value: []byte("v"), TTLMillis: 1000, HasTTL: true, Version: 8, RequestID: 1},
 	"cache_delete_if":        &CacheDeleteIf{CacheKey: profile, Version: 8, RequestID: 1},
 	"cache_condition_result": &CacheConditionResult{Version: 9, HasVersion: true, RequestID: 1},
@@ -423,13 +423,13 @@ var messageVectors = map[string]Message{
 	"group_redrive":          &GroupSettle{Type: TypeGroupRedrive, GroupScope: workers, Offset: 3, RequestID: 2},
 	"group_extend":           &GroupExtend{GroupScope: workers, Offset: 3, Attempts: 1, ExtendMillis: 1000, RequestID: 2},
 	"group_extended":         &GroupExtended{VisibleMillis: 1000, RequestID: 2},
-	"group_dead_letters":     &GroupAsk{Type: TypeGroupDeadLetters, GroupScope: workers, RequestID: 2},
+	"group_dead_letters":     &GroupRequest{Type: TypeGroupDeadLetters, GroupScope: workers, RequestID: 2},
 	"group_dead_letter_list": &GroupDeadLetterList{Offsets: []record.Offset{3}, RequestID: 2},
 	"group_seek":             &GroupSeek{GroupScope: workers, Start: record.Start{Kind: record.StartEarliest}, IfNew: true, RequestID: 2},
 	"group_position":         &GroupPosition{Offset: 3, Moved: true, RequestID: 2},
-	"group_describe":         &GroupAsk{Type: TypeGroupDescribe, GroupScope: workers, RequestID: 2},
+	"group_describe":         &GroupRequest{Type: TypeGroupDescribe, GroupScope: workers, RequestID: 2},
 	"group_info":             &GroupInfo{Committed: 3, HasCommitted: true, Tail: 9, InFlight: 1, RequestID: 2},
-	"group_delete":           &GroupAsk{Type: TypeGroupDelete, GroupScope: workers, RequestID: 2},
+	"group_delete":           &GroupRequest{Type: TypeGroupDelete, GroupScope: workers, RequestID: 2},
 	"group_deleted":          &GroupDeleted{Existed: true, RequestID: 2},
 }
 
@@ -478,12 +478,12 @@ func TestVectorsJSON(t *testing.T) {
 
 // Every type with a struct has a vector, so that no field list goes unchecked.
 func TestEveryMessageHasVector(t *testing.T) {
-	own := []string{TypeGoodbye, TypeDeliver, TypeSubscriptionEnded, TypeStreamCreate, TypeStreamDelete, TypeGroupConsume} // TestOwnMessages
+	own := []string{TypeGoodbye, TypeDeliver, TypeSubscriptionEnded, TypeStreamCreate, TypeStreamDelete, TypeGroupConsume} // TestExtensionMessages
 	var seen []string
 	for _, m := range messageVectors {
 		seen = append(seen, m.MessageType())
 	}
-	for typ, newMessage := range newMessages {
+	for typ, newMessage := range messageConstructors {
 		if !slices.Contains(seen, typ) && !slices.Contains(own, typ) {
 			t.Errorf("no vector for %q", typ)
 		}
@@ -494,7 +494,7 @@ func TestEveryMessageHasVector(t *testing.T) {
 }
 
 // The messages of our own have no published vector: their text is here.
-func TestOwnMessages(t *testing.T) {
+func TestExtensionMessages(t *testing.T) {
 	for text, m := range map[string]Message{
 		`{"type":"goodbye","close_code":0,"message":"broker shutting down"}`: &Goodbye{Message: "broker shutting down"},
 		`{"type":"deliver"}`: &Deliver{},
@@ -505,7 +505,7 @@ func TestOwnMessages(t *testing.T) {
 		`{"type":"stream_delete","tenant_id":"t1","namespace":"default","stream":"updates"}`: &StreamDelete{Scope: updates},
 		`{"type":"group_consume","tenant_id":"t1","namespace":"default","stream":"updates","group":"g","max_records":64,"held":2,` +
 			`"visibility_ms":5,"member":7,"request_id":1}`: &GroupConsume{
-			Scope: updates, Group: "g", MaxRecords: 64, Held: 2, VisibilityMillis: 5, Member: 7, RequestID: 1,
+			Scope: updates, Group: "g", MaxRecords: 64, HeldRecords: 2, VisibilityMillis: 5, Member: 7, RequestID: 1,
 		},
 		`{"type":"auth","tenant_id":"t1","token":"","session":"ab"}`: &Auth{TenantID: "t1", Session: "ab"},
 		`{"type":"auth_ok","server_flags":25,"session":"ab"}`:        &AuthOK{ServerFlags: 25, Session: "ab"},

@@ -109,7 +109,7 @@ func BenchmarkSplitFrame(b *testing.B) {
 // The handshake of a client is 41 of these.
 func BenchmarkParseMessageAuth(b *testing.B) {
 	body := AppendMessage(nil, &Auth{TenantID: "default", Token: "token", ClientFlags: DefaultClientFlags, HasClientFlags: true,
-		ClientFeatures: FeaturesOf(0xFB77FFFF, 15), HasClientFeatures: true})[HeaderBytes:]
+		ClientFeatures: JoinFeatureWords(0xFB77FFFF, 15), HasClientFeatures: true})[HeaderBytes:]
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, err := ParseMessage(body); err != nil {
@@ -119,7 +119,7 @@ func BenchmarkParseMessageAuth(b *testing.B) {
 }
 
 func BenchmarkAppendMessageAuthOK(b *testing.B) {
-	m := &AuthOK{ServerFlags: 0x177F, ServerFeatures: FeaturesOf(0xC006EA21, 0xE), HasServerFeatures: true, PublishWindow: 256, HasPublishWindow: true}
+	m := &AuthOK{ServerFlags: 0x177F, ServerFeatures: JoinFeatureWords(0xC006EA21, 0xE), HasServerFeatures: true, PublishWindow: 256, HasPublishWindow: true}
 	dst := make([]byte, 0, 512)
 	b.ReportAllocs()
 	for b.Loop() {

@@ -50,7 +50,7 @@ func requestsAbout(tenant string) map[string]wire.Message {
 		all[name] = &wire.GroupSettle{Type: name, GroupScope: group}
 	}
 	for _, name := range strings.Fields("group_dead_letters group_describe group_delete") {
-		all[name] = &wire.GroupAsk{Type: name, GroupScope: group}
+		all[name] = &wire.GroupRequest{Type: name, GroupScope: group}
 	}
 	return all
 }
@@ -218,7 +218,7 @@ func TestRightsAreTaken(t *testing.T) {
 			if !f.tcp {
 				asked.s.Close() // the subscription goes on
 			}
-			watch, feed := p.watch(&wire.CacheWatch{HasPrefix: true}), p.offering(wire.FeatureFeeds)
+			watch, feed := p.watch(&wire.CacheWatch{HasPrefix: true}), p.offering(wire.FeatureInlineEvents)
 			feed.send(subscribeTo("updates", 0, latest))
 			feed.message()
 			feed.send(&wire.Deliver{})

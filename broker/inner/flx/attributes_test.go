@@ -67,7 +67,7 @@ func TestOthersSeeNoAttributes(t *testing.T) {
 			}
 			if b.RequestID, b.Stream = 2*i+1, []byte(attributed); i%3 > 0 {
 				b.Flags |= wire.FlagPublishShard
-				b.Shards, b.Attributed = 1, true
+				b.Shards, b.HasAttributes = 1, true
 				records := b.Records
 				b.Records = nil
 				for payload := range record.All(records) {

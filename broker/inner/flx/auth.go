@@ -30,8 +30,8 @@ const (
 		wire.FeatureRedirect | wire.FeatureShardMoved | ownFeatures
 
 	// ownFeatures are felix's, and announced only to clients that offer them.
-	ownFeatures = wire.FeatureSettledEnd | wire.FeatureNamedShard | wire.FeatureCalls | wire.FeatureSharedStream |
-		wire.FeatureNumberedWrites | wire.FeatureConsumers | wire.FeatureAttributes | wire.FeatureFeeds | wire.FeatureRenewal |
+	ownFeatures = wire.FeatureGracefulPublishClose | wire.FeatureNamedShard | wire.FeatureCalls | wire.FeatureSharedStream |
+		wire.FeatureIdempotentWrites | wire.FeatureConsumers | wire.FeatureAttributes | wire.FeatureInlineEvents | wire.FeatureTokenRenewal |
 		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations |
 		wire.FeatureExactResults
 
@@ -175,7 +175,7 @@ func (c sessionConn) OnSessionExpired() { c.conn.renew() }
 // renewSession takes another token for the stream, which goes on with it. What was allowed for the one before is judged again.
 // Nothing is answered: after a bad token the stream goes on as it was, and the log says why.
 func (a *authenticator) renewSession(auth *wire.Auth) error {
-	if !a.stream.features.Has(wire.FeatureRenewal) {
+	if !a.stream.features.Has(wire.FeatureTokenRenewal) {
 		a.stream.outbox.reject(wire.CodeInvalidRequest, "this stream has authenticated already; open another one for another identity")
 		return errEndStream
 	}
@@ -217,7 +217,7 @@ func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
 		served &^= pipelineFeatures
 	}
 	served &^= ownFeatures &^ auth.ClientFeatures
-	m.ServerFeatures, m.HasServerFeatures = served.For(auth.ClientFeatures), true
+	m.ServerFeatures, m.HasServerFeatures = served.AdvertisedTo(auth.ClientFeatures), true
 	return m
 }
 

@@ -73,7 +73,7 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 	case *wire.CachePutIf:
 		a.Op, key, a.id, a.Condition, a.Version = shard.PutValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
 		a.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
-		if m.Absent {
+		if m.IfAbsent {
 			a.Condition = shard.IfAbsent
 		}
 	case *wire.CacheDeleteIf:
@@ -85,9 +85,9 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 	case *wire.StateGet:
 		a.Op, key, a.id = shard.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
 	}
-	if m, ok := m.(interface{ Number() *wire.WriteNumber }); ok && st.features.Has(wire.FeatureNumberedWrites) {
+	if m, ok := m.(interface{ Number() *wire.IdempotencyKey }); ok && st.features.Has(wire.FeatureIdempotentWrites) {
 		n := m.Number()
-		a.Idempotent, a.ProducerID, a.Sequence = n.HasNumber, n.ProducerID, n.Sequence
+		a.Idempotent, a.ProducerID, a.Sequence = n.HasSequence, n.ProducerID, n.Sequence
 	}
 	a.Key, a.TTL = []byte(key.Key), time.Duration(ttl)*time.Millisecond
 	const mostMillis = uint64(shard.MaxTTL / time.Millisecond)

@@ -168,15 +168,15 @@ func TestWriteNumbers(t *testing.T) {
 	f := start(t, fixtureOptions{log: true})
 	f.createCache()
 	f.createDurable("s", 1)
-	k := f.connect().offering(wire.FeatureNumberedWrites)
-	number := func(producer, sequence uint64) wire.WriteNumber {
-		return wire.WriteNumber{HasNumber: true, ProducerID: producer, Sequence: sequence}
+	k := f.connect().offering(wire.FeatureIdempotentWrites)
+	number := func(producer, sequence uint64) wire.IdempotencyKey {
+		return wire.IdempotencyKey{HasSequence: true, ProducerID: producer, Sequence: sequence}
 	}
 	add := func(producer, sequence uint64) wire.Message {
-		return &wire.CounterAdd{CacheKey: cacheKey("k"), Delta: 2, RequestID: 1, WriteNumber: number(producer, sequence)}
+		return &wire.CounterAdd{CacheKey: cacheKey("k"), Delta: 2, RequestID: 1, IdempotencyKey: number(producer, sequence)}
 	}
 	commit := func(event string) wire.Message {
-		return &wire.Commit{Scope: scopeOf("s"), Event: []byte(event), RequestID: 1, WriteNumber: number(7, 0)}
+		return &wire.Commit{Scope: scopeOf("s"), Event: []byte(event), RequestID: 1, IdempotencyKey: number(7, 0)}
 	}
 	for i, step := range []struct {
 		ask  wire.Message
@@ -188,13 +188,13 @@ func TestWriteNumbers(t *testing.T) {
 		{add(7, 0), `{"type":"publish_refused","request_id":1,"reason":"sequence_expired"`},
 		{add(7, 3), `{"type":"publish_refused","request_id":1,"reason":{"sequence_gap":{"expected":2}}`},
 		{add(8, 1), `{"type":"publish_refused","request_id":1,"reason":"unknown_producer"`},
-		{&wire.CachePut{CacheKey: cacheKey("k"), RequestID: 1, HasRequestID: true, WriteNumber: number(7, 1)},
+		{&wire.CachePut{CacheKey: cacheKey("k"), RequestID: 1, HasRequestID: true, IdempotencyKey: number(7, 1)},
 			`{"type":"publish_refused","request_id":1,"reason":"sequence_reused"`},
 		{&wire.CounterGet{CacheKey: cacheKey("k"), RequestID: 1}, `{"type":"counter_value","value":4,"request_id":1}`},
 		{commit("a"), `{"type":"commit_ok","request_id":1,"offset":0}`},
 		{commit("a"), `{"type":"commit_ok","request_id":1,"offset":0}`},
 		{commit("b"), `{"type":"publish_refused","request_id":1,"reason":"sequence_reused"`},
-		{&wire.PublishIf{Scope: scopeOf("s"), Count: 1, Records: record.Append(nil, nil), RequestID: 1, WriteNumber: number(8, 0)},
+		{&wire.PublishIf{Scope: scopeOf("s"), Count: 1, Records: record.Append(nil, nil), RequestID: 1, IdempotencyKey: number(8, 0)},
 			`{"type":"publish_refused","request_id":1,"reason":{"offset_mismatch":{"tail":1}}`},
 	} {
 		k.send(step.ask)

@@ -36,7 +36,7 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, judged: st.session.ResolvedEpoch()}
 	sub.ID, sub.Capacity = id, watchQueue
 	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, From: m.FromOffset, HasFrom: m.HasFromOffset,
-		Retained: m.Retained, Encoder: cacheEventEncoder{binary: st.features.Has(wire.FeatureBinaryChanges)}}
+		Retained: m.Retained, Encoder: cacheEventEncoder{binary: st.features.Has(wire.FeatureBinaryCacheEvents)}}
 	if m.HasPrefix {
 		sub.watch.Key, sub.watch.Prefix = m.Prefix, true
 	}

@@ -119,7 +119,7 @@ func TestWatches(t *testing.T) {
 	one := p.watch(&wire.CacheWatch{Key: "a/1", HasKey: true})
 	some := p.watch(&wire.CacheWatch{Prefix: "a/", HasPrefix: true})
 	all := p.watch(&wire.CacheWatch{HasPrefix: true})
-	binary := p.watchWith(wire.FeatureBinaryChanges, &wire.CacheWatch{HasPrefix: true, Retained: true})
+	binary := p.watchWith(wire.FeatureBinaryCacheEvents, &wire.CacheWatch{HasPrefix: true, Retained: true})
 	binary.want("a/1=old")
 	if one.started.Resnapshot || one.started.HasRetainedCount {
 		t.Errorf("%+v", one.started)

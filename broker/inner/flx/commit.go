@@ -19,11 +19,11 @@ const maxCommitChanges = 10_000
 // handlePublishIf takes a batch that is appended only where the client expects it to be.
 func (h *publishHandler) handlePublishIf(c *flow.Chunk, m *wire.PublishIf) error {
 	condition := &shard.Commit{Expected: m.ExpectedOffset, HasExpected: true}
-	p, err := h.newCommit(c, m.RequestID, &m.WriteNumber, condition)
+	p, err := h.newCommit(c, m.RequestID, &m.IdempotencyKey, condition)
 	if err != nil {
 		return err
 	}
-	p.Records, p.Count, p.Attributed = m.Records, m.Count, m.Attributed
+	p.Records, p.Count, p.Attributed = m.Records, m.Count, m.HasAttributes
 	h.admitCommit(p, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }
@@ -34,7 +34,7 @@ func (h *publishHandler) handleCommit(c *flow.Chunk, m *wire.Commit) error {
 	commit := &shard.Commit{
 		Expected: m.ExpectedOffset, HasExpected: m.HasExpectedOffset, Changes: []shard.StateChange{},
 	}
-	p, err := h.newCommit(c, m.RequestID, &m.WriteNumber, commit)
+	p, err := h.newCommit(c, m.RequestID, &m.IdempotencyKey, commit)
 	if err != nil {
 		return err
 	}
@@ -86,14 +86,14 @@ func (h *publishHandler) commitBytes(m *wire.Commit, prefixBytes int) (int, *ref
 
 // newCommit adds a conditional publish or a commit to the stream's publishes.
 func (h *publishHandler) newCommit(
-	c *flow.Chunk, id uint64, n *wire.WriteNumber, commit *shard.Commit,
+	c *flow.Chunk, id uint64, n *wire.IdempotencyKey, commit *shard.Commit,
 ) (*publish, error) {
 	p, err := h.newPublish(c, true)
 	if err != nil {
 		return nil, err
 	}
 	p.json, p.requestID, p.Commit = true, id, commit
-	p.Idempotent = n.HasNumber && h.stream.features.Has(wire.FeatureNumberedWrites)
+	p.Idempotent = n.HasSequence && h.stream.features.Has(wire.FeatureIdempotentWrites)
 	p.ProducerID, p.Sequence = n.ProducerID, n.Sequence
 	return p, nil
 }

@@ -82,7 +82,7 @@ func (h *groupHandler) handleConsume(m *wire.GroupConsume) error {
 	st := h.stream
 	c := &consumer{
 		stream: st, group: m.Group, member: cmp.Or(m.Member, uint32(st.conn.server.random()), 1),
-		windowBytes: math.MaxUint64, handed: min(m.Held, maxConsumerRecords),
+		windowBytes: math.MaxUint64, handed: min(m.HeldRecords, maxConsumerRecords),
 		most: int(min(m.MaxRecords, maxConsumerRecords+1)), visibility: millis(m.VisibilityMillis),
 		existing: m.Existing,
 	}
@@ -303,7 +303,7 @@ func (a *groupClaim) append(dst []byte, records []shard.GroupRecord) []byte {
 		if first.Attributed {
 			e.Flags |= wire.FlagEventAttributes
 		}
-		dst = wire.AppendHandOut(dst, wire.HandOut{
+		dst = wire.AppendConsumerHeader(dst, wire.ConsumerHeader{
 			Delivery: a.Delivery, Shard: a.Shard.Index(), Attempts: first.Attempts,
 			Redelivered: first.Offset < a.FirstNew, Sequence: a.Sequence,
 		})
@@ -626,7 +626,7 @@ func (c *consumer) answer() {
 		settled := uint32(0)
 		tell := func() {
 			if settled > 0 {
-				out.encoded = wire.AppendHandOut(out.encoded, wire.HandOut{Settled: settled})
+				out.encoded = wire.AppendConsumerHeader(out.encoded, wire.ConsumerHeader{SettledFrames: settled})
 				settled = 0
 			}
 		}

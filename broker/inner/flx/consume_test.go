@@ -19,7 +19,7 @@ func consuming(more func(*wire.GroupConsume)) *wire.GroupConsume {
 }
 
 // handed reads a hand-out with its records.
-func (k *talk) handed() (h wire.HandOut, e wire.Events) {
+func (k *talk) handed() (h wire.ConsumerHeader, e wire.Events) {
 	k.t.Helper()
 	head, body, err := readFrame(k.s)
 	if err == nil && head.Flags != wire.FlagConsumer {
@@ -33,7 +33,7 @@ func (k *talk) handed() (h wire.HandOut, e wire.Events) {
 	if err != nil {
 		k.t.Fatal(err)
 	}
-	if h.Notice {
+	if h.IsNotice {
 		return k.handed()
 	}
 	return h, e
@@ -74,7 +74,7 @@ func TestConsumerIsRefused(t *testing.T) {
 	}
 	k.raw(wire.AppendSettles(nil, 0, nil))
 	h, e := k.handed()
-	if h.Settled == 1 {
+	if h.SettledFrames == 1 {
 		h, e = k.handed()
 	}
 	if h.Attempts != 1 || e.Base != 0 || e.Count != 2 {
@@ -129,7 +129,7 @@ func TestConsumerIsRefused(t *testing.T) {
 			if err := h.Parse(body); err != nil {
 				t.Fatal(err)
 			}
-			settled += h.Settled
+			settled += h.SettledFrames
 		default:
 			came = true
 			if err := e.Parse(head.Flags, body); err != nil || e.Base != 2 || e.Count != 1 {
@@ -187,7 +187,7 @@ func TestStaleClaimDoesNotHideAnotherFailure(t *testing.T) {
 	}
 	k.raw(wire.AppendSettles(nil, 0, nil))
 	h, _ := k.handed()
-	if h.Settled == 1 {
+	if h.SettledFrames == 1 {
 		h, _ = k.handed()
 	}
 	k.raw(wire.AppendSettles(nil, 0, []wire.Settle{

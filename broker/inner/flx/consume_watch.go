@@ -89,8 +89,8 @@ func (c *consumer) sendNotice(shard uint32, revokedBelow uint64) {
 	if out.over || out.broken {
 		return
 	}
-	notice := wire.HandOut{Notice: true, Shard: shard, RevokedBelow: revokedBelow}
-	out.encoded = wire.AppendHandOut(out.encoded, notice)
+	notice := wire.ConsumerHeader{IsNotice: true, Shard: shard, RevokedBelow: revokedBelow}
+	out.encoded = wire.AppendConsumerHeader(out.encoded, notice)
 	c.stream.conn.coreState.queueResponses(c.stream)
 	c.stream.conn.loop.WakeOffCore() // the responses of this pass may have been written already
 }

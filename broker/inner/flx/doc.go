@@ -118,7 +118,7 @@
 //     packet into the frame that leaves next, or makes one system call over TCP.
 //   - A subscription's event stream is opened after the subscription is registered and before subscribed is answered,
 //     so that a cursor error opens no stream and a missing stream credit is seen by the one who asks.
-//   - The live_offset clients are told is 2^52 above the tail (wire.LiveOffsetUnreached): published clients then leave
+//   - The live_offset clients are told is 2^52 above the tail (wire.LiveOffsetBias): published clients then leave
 //     pacing to QUIC flow control and the broker's queue decides what a slow subscriber gets. WIRE section 9 has the
 //     reasons.
 //   - A subscriber of a durable stream that drops is ended with subscription_lagged in place of its first drop, behind

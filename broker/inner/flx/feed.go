@@ -13,7 +13,7 @@ import (
 const maxJoinedBytes = 16 << 10
 
 // A feed carries the events of the subscriptions that were made on a stream, among its answers: always over TCP, and over
-// QUIC for clients that offer wire.FeatureFeeds. Others get the events of each subscription on a stream of its own.
+// QUIC for clients that offer wire.FeatureInlineEvents. Others get the events of each subscription on a stream of its own.
 type feed struct {
 	send          netio.SendStream
 	ctx           context.Context // ends with the stream
@@ -30,7 +30,7 @@ type feed struct {
 func (h *subscribeHandler) sharedFeed() *feed {
 	st := h.stream
 	_, ok := st.conn.transport.Transport.(netio.StreamOpener)
-	if h.feed == nil && (!ok || st.features.Has(wire.FeatureFeeds)) {
+	if h.feed == nil && (!ok || st.features.Has(wire.FeatureInlineEvents)) {
 		h.feed = &feed{send: st.send, delivering: make(chan struct{})}
 		h.feed.ctx, h.feed.cancel = context.WithCancel(st.send.Context())
 	}

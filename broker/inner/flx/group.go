@@ -98,7 +98,7 @@ func (h *groupHandler) handle(m wire.Message) {
 		}
 	case *wire.GroupSeek:
 		g, a.Op, a.Start, a.IfNew = &m.GroupScope, shard.GroupSeek, m.Start, m.IfNew
-	case *wire.GroupAsk:
+	case *wire.GroupRequest:
 		g, a.Op = &m.GroupScope, groupOps[m.Type]
 	}
 	a.Group = g.Group
@@ -274,7 +274,7 @@ func (a *groupRequest) answer() wire.Message {
 	case shard.GroupDescribe:
 		i := &a.Info
 		return &wire.GroupInfo{
-			Committed: i.Position, HasCommitted: i.Exists, Tail: i.Tail, InFlight: i.InFlight, Owed: i.AwaitingRedelivery,
+			Committed: i.Position, HasCommitted: i.Exists, Tail: i.Tail, InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
 			DeadLetters: i.DeadLetters, RequestID: a.id,
 		}
 	}
@@ -327,8 +327,8 @@ func (a *groupRequest) fetch() {
 		server.endFetch(held, 2*size) // as read and as encoded
 		held = 2 * size
 	}
-	if st.features.Has(wire.FeatureWholeAnswers) {
-		most = wire.MaxRecordsBytes
+	if st.features.Has(wire.FeatureFullResponses) {
+		most = wire.MaxStreamRecordsBytes
 	}
 	records = slices.DeleteFunc(records, func(r shard.GroupRecord) bool {
 		tooLarge := base64.StdEncoding.EncodedLen(len(r.Payload))+pageRecordBytes > most

@@ -61,7 +61,7 @@ func (p groupPeer) settle(m *wire.GroupSettle) {
 
 func (p groupPeer) info() *wire.GroupInfo {
 	p.f.t.Helper()
-	a, ok := p.request(&wire.GroupAsk{Type: wire.TypeGroupDescribe, GroupScope: groupScope(), RequestID: 6}).(*wire.GroupInfo)
+	a, ok := p.request(&wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: groupScope(), RequestID: 6}).(*wire.GroupInfo)
 	if !ok || a.RequestID != 6 {
 		p.f.t.Fatalf("group_describe: %#v", a)
 	}
@@ -116,12 +116,12 @@ func TestGroupRequests(t *testing.T) {
 	if a, ok := p.request(extend).(*wire.GroupExtended); !ok || a.RequestID != 8 || a.VisibleMillis != 12*3_600_000 {
 		t.Errorf("group_extend: %#v", a)
 	}
-	if i := p.info(); i.Committed != 1 || i.Tail != 6 || i.InFlight != 3 || i.Owed != 0 || i.DeadLetters != 0 {
+	if i := p.info(); i.Committed != 1 || i.Tail != 6 || i.InFlight != 3 || i.AwaitingRedelivery != 0 || i.DeadLetters != 0 {
 		t.Errorf("group_describe: %+v", i)
 	}
 	letters := func() []record.Offset {
 		t.Helper()
-		a, ok := p.request(&wire.GroupAsk{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope(), RequestID: 4}).(*wire.GroupDeadLetterList)
+		a, ok := p.request(&wire.GroupRequest{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope(), RequestID: 4}).(*wire.GroupDeadLetterList)
 		if !ok || a.RequestID != 4 {
 			t.Fatalf("group_dead_letters: %#v", a)
 		}
@@ -148,7 +148,7 @@ func TestGroupRequests(t *testing.T) {
 	check("seek to the end", seek(record.Start{Kind: record.StartLatest}, false), "6 true")
 	check("seek to an offset", seek(record.Start{Kind: record.StartOffset, Offset: 4}, false), "4 true")
 	check("from there", p.poll(wire.GroupPoll{MaxRecords: 1}), "4/1=e")
-	remove := &wire.GroupAsk{Type: wire.TypeGroupDelete, GroupScope: groupScope(), RequestID: 2}
+	remove := &wire.GroupRequest{Type: wire.TypeGroupDelete, GroupScope: groupScope(), RequestID: 2}
 	for _, existed := range []bool{true, false} {
 		if a, ok := p.request(remove).(*wire.GroupDeleted); !ok || a.RequestID != 2 || a.Existed != existed {
 			t.Errorf("group_delete: %#v, want existed %v", a, existed)
@@ -324,7 +324,7 @@ func TestTrimmedClaims(t *testing.T) {
 	if got := p.poll(wire.GroupPoll{}); got != "4/1=e(2)" {
 		t.Errorf("behind what is gone comes %q", got)
 	}
-	if i := p.info(); i.Committed != 4 || i.InFlight != 1 || i.Owed != 0 {
+	if i := p.info(); i.Committed != 4 || i.InFlight != 1 || i.AwaitingRedelivery != 0 {
 		t.Errorf("the group is %+v", i)
 	}
 }
@@ -395,7 +395,7 @@ func TestSharedStream(t *testing.T) {
 	scope := groupScope()
 	k.send(&wire.GroupPoll{GroupScope: scope, MaxRecords: 5, WaitMillis: 30_000, RequestID: 1})
 	k.send(&wire.GroupPoll{GroupScope: scope, WaitMillis: 30_000, RequestID: 2}) // for none: until there are some
-	k.send(&wire.GroupAsk{Type: wire.TypeGroupDescribe, GroupScope: scope, RequestID: 3})
+	k.send(&wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: scope, RequestID: 3})
 	if a, ok := k.message().(*wire.GroupInfo); !ok || a.RequestID != 3 {
 		t.Fatalf("%#v", a)
 	}

@@ -32,5 +32,5 @@ func (a *authenticator) startHeartbeats(auth *wire.Auth) {
 	}
 	a.stream.reader.heartbeats = true
 	transport.SendHeartbeats(interval, wire.AppendHeartbeat(nil))
-	transport.ExpectHeartbeats(interval, wire.HeartbeatsMissed)
+	transport.ExpectHeartbeats(interval, wire.MaxMissedHeartbeats)
 }

@@ -38,8 +38,8 @@ func (h *metadataHandler) streamShards(m *wire.StreamShards) error {
 		view.Shards, view.Routing = uint32(len(s.Shards)), s.Config.Routing
 	case refused.denies():
 		return st.outbox.reject(refused.code, refused.message)
-	case st.features.Has(wire.FeatureWholeAnswers):
-		view.Refused = *st.errorFor(refused)
+	case st.features.Has(wire.FeatureFullResponses):
+		view.Rejection = *st.errorFor(refused)
 	}
 	return st.outbox.reply(view) // 0 shards: not known here
 }

@@ -34,7 +34,7 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 		return err
 	}
 	p.requestID = f.RequestID
-	p.Records, p.Count, p.Attributed = f.Records, f.Count, f.Attributed
+	p.Records, p.Count, p.Attributed = f.Records, f.Count, f.HasAttributes
 	p.Idempotent, p.ProducerID, p.Sequence = f.Idempotent(), f.ProducerID, f.Sequence
 	to := target{
 		tenant: f.Tenant, namespace: f.Namespace, stream: f.Stream, key: f.Key, hasKey: f.HasKey(),

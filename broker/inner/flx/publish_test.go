@@ -42,7 +42,7 @@ func TestPublishAndSubscribe(t *testing.T) {
 					sub := p.authed()
 					sub.send(subscribeTo("updates", shard, record.Start{Kind: record.StartEarliest}))
 					ok, isOK := sub.message().(*wire.Subscribed)
-					if !isOK || ok.StartOffset != 0 || ok.LiveOffset != wire.LiveOffsetUnreached+next[shard] {
+					if !isOK || ok.StartOffset != 0 || ok.LiveOffset != wire.LiveOffsetBias+next[shard] {
 						t.Fatalf("subscribed: %+v", ok)
 					}
 					e := p.acceptEvents()

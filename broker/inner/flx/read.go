@@ -78,7 +78,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		}
 	}
 	n, ok := fitPage(page, server.limits.Load().FrameBytes)
-	if !ok && st.features.Has(wire.FeatureWholeAnswers) {
+	if !ok && st.features.Has(wire.FeatureFullResponses) {
 		n, ok = 1, true
 	}
 	if !ok {

@@ -162,7 +162,7 @@ func TestStreamReadFitsTheFrame(t *testing.T) {
 	}
 	p.wantError(&wire.StreamRead{Scope: scopeOf("updates"), From: 4}, wire.CodeInvalidRequest, wire.RetryFatal, "offset 4", "61440 bytes", "subscribe")
 	a := authMessage()
-	a.ClientFeatures |= wire.FeatureWholeAnswers
+	a.ClientFeatures |= wire.FeatureFullResponses
 	whole := p.open()
 	whole.send(a)
 	whole.message()

@@ -21,7 +21,7 @@ type messageHandler struct {
 // handle serves a JSON message on an authenticated stream. c is the chunk it was read into.
 func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 	st := h.stream
-	m, id, err := wire.ParseNumbered(body)
+	m, id, err := wire.ParseMessageWithID(body)
 	st.request.id = id
 	if err != nil {
 		return h.rejectMalformed(err)
@@ -51,7 +51,7 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 		*wire.CounterAdd, *wire.StateGet:
 		st.caches.handle(c, m)
 		return nil
-	case *wire.GroupPoll, *wire.GroupSettle, *wire.GroupExtend, *wire.GroupAsk, *wire.GroupSeek:
+	case *wire.GroupPoll, *wire.GroupSettle, *wire.GroupExtend, *wire.GroupRequest, *wire.GroupSeek:
 		st.groups.handle(m)
 		return nil
 	}

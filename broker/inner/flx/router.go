@@ -51,7 +51,7 @@ func checkIncarnation(s *shard.Stream, expected record.Incarnation) *refusal {
 	r := refusef(wire.CodeInvalidRequest, "stream %s is incarnation %d, not %d: it was recreated, "+
 		"restored or emptied by a restart; discard saved offsets and start again from the earliest "+
 		"or latest record", s.Config.Name, s.Incarnation(), expected)
-	r.reason = wire.ReasonIncarnation
+	r.reason = wire.ReasonIncarnationMismatch
 	return r
 }
 

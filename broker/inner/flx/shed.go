@@ -55,7 +55,7 @@ func (fr *frameReader) shedNextFrame() (shed bool, err error) {
 		}
 	}
 	var target *shard.Stream
-	p, ok := wire.PublishScope(h.Flags, head[wire.HeaderBytes:])
+	p, ok := wire.ParsePublishPrefix(h.Flags, head[wire.HeaderBytes:])
 	if ok {
 		target, _ = st.session.Lookup(&publishing, nil, p.Tenant, p.Namespace, p.Stream)
 	}

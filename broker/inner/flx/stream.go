@@ -156,7 +156,7 @@ const confirmTimeout = 2 * time.Second
 
 // confirms says whether the client tells when it has read the end of the answers.
 func (st *clientStream) confirms() bool {
-	return st.authenticated.Load() && st.features.Has(wire.FeatureSettledEnd) && st.send != nil
+	return st.authenticated.Load() && st.features.Has(wire.FeatureGracefulPublishClose) && st.send != nil
 }
 
 // awaitConfirmation waits until the client gives up its side of the stream, which it does at the end of the answers.

@@ -82,8 +82,8 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 		server.counts.subscribeRefused.Add(1)
 		return st.outbox.rejectWith(refused)
 	}
-	if start.Kind == record.StartOffset && start.Offset >= wire.LiveOffsetUnreached {
-		start.Offset -= wire.LiveOffsetUnreached // a client that resumes at the live_offset it was told
+	if start.Kind == record.StartOffset && start.Offset >= wire.LiveOffsetBias {
+		start.Offset -= wire.LiveOffsetBias // a client that resumes at the live_offset it was told
 	}
 
 	id, refused := h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
@@ -118,7 +118,7 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	answer := &wire.Subscribed{SubscriptionID: id}
 	if offsets {
 		answer.StartOffset, answer.HasStartOffset = from, true
-		answer.LiveOffset, answer.HasLiveOffset = wire.LiveOffsetUnreached+tail, true
+		answer.LiveOffset, answer.HasLiveOffset = wire.LiveOffsetBias+tail, true
 	}
 	if st.features.Has(wire.FeatureIncarnations) {
 		answer.Incarnation = s.Incarnation()

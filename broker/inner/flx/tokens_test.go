@@ -135,7 +135,7 @@ func TestRenewal(t *testing.T) {
 	published.wantError(wire.CodeInvalidRequest)
 	published.mustEnd()
 
-	k := p.offering(wire.FeatureRenewal)
+	k := p.offering(wire.FeatureTokenRenewal)
 	k.publish(batch(1, "updates", "", "a"))
 	if a := k.ack(); a.Failed {
 		t.Fatalf("%+v", a)

@@ -51,7 +51,7 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 	waitFor(t, "the dead letters", func() bool { return p.info().DeadLetters == letters })
 
 	k := p.authed()
-	list := &wire.GroupAsk{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope()}
+	list := &wire.GroupRequest{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope()}
 	f.server.pages.ForceReserve(pageBytes)
 	k.send(list)
 	k.mustReject(wire.CodeOverloaded, "dead letters")

@@ -109,7 +109,7 @@ func TestHungDisk(t *testing.T) {
 	}{
 		{&wire.CounterAdd{CacheKey: cacheKey("k"), Delta: 1, RequestID: 1}, "cache t1/default/c", wire.RetryOutcomeUnknown},
 		{&wire.CounterGet{CacheKey: cacheKey("k"), RequestID: 1}, "cache t1/default/c", wire.RetryRetry},
-		{&wire.CachePutIf{CacheKey: cacheKey("k"), Absent: true, RequestID: 1}, "cache t1/default/c", wire.RetryOutcomeUnknown},
+		{&wire.CachePutIf{CacheKey: cacheKey("k"), IfAbsent: true, RequestID: 1}, "cache t1/default/c", wire.RetryOutcomeUnknown},
 		{&wire.CacheGet{CacheKey: cacheKey("k"), RequestID: 1, HasRequestID: true}, "cache t1/default/c", wire.RetryRetry},
 		{&wire.GroupSettle{GroupScope: g, Type: wire.TypeGroupAck, RequestID: 1}, "t1/default/s", wire.RetryOutcomeUnknown},
 		{&wire.Commit{Scope: scopeOf("s"), RequestID: 1}, "", wire.RetryOutcomeUnknown},
