@@ -372,7 +372,7 @@ func TestJoinsThatAreRefused(t *testing.T) {
 	f.wantError(f.join("x", other.invite()), "does not belong to the cluster that issued the token")
 	other.stop("a")
 	f.configs["foreign"] = other.config("a")
-	f.wantError(f.join("foreign", f.invite()), "is the data of the node a in the cluster", "empty data directory")
+	f.wantError(f.join("foreign", f.invite()), "belongs to node a of cluster", "empty data directory")
 
 	_, err := client.Dial(f.ctx, f.brokers["b"].member.addr, client.WithTransport(client.TCP))
 	f.wantError(err, f.brokers["b"].member.addr)
