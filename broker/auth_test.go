@@ -21,10 +21,10 @@ import (
 	"felix/client"
 )
 
-// root is who may do everything.
+// root is an identity with all permissions.
 var root = rbac.Identity{Root: true, Principal: "root"}
 
-// newKey makes an API key that is an administrator of the default tenant.
+// newKey creates an API key for an administrator of the default tenant.
 func newKey(t *testing.T, b *Broker) string {
 	t.Helper()
 	text := api.FormatKey(DefaultName, "ann", [32]byte{1})
@@ -38,7 +38,7 @@ func newKey(t *testing.T, b *Broker) string {
 	return text
 }
 
-// requiresAuth reports whether a broker refuses a client without a token.
+// requiresAuth reports whether a broker rejects a client that has no token.
 func requiresAuth(t *testing.T, b *Broker) bool {
 	t.Helper()
 	c, err := client.Dial(testContext(t), strings.Replace(b.Addr().String(), "0.0.0.0", "127.0.0.1", 1), client.WithCAFile(b.CAFile()))
@@ -52,8 +52,9 @@ func requiresAuth(t *testing.T, b *Broker) bool {
 	return err != nil
 }
 
-// TestStartsThatCannotBeLeftOpen holds what each way to start leads to.
-func TestStartsThatCannotBeLeftOpen(t *testing.T) {
+// Each combination of listen address, auth setting and existing identities selects the right mode,
+// or fails.
+func TestAuthModeAtStartup(t *testing.T) {
 	identified, rebuilt := t.TempDir(), t.TempDir()
 	for _, dir := range []string{identified, rebuilt} {
 		b := mustStart(t, Config{DataDir: dir, Cores: 1})
@@ -72,7 +73,7 @@ func TestStartsThatCannotBeLeftOpen(t *testing.T) {
 	for name, tt := range map[string]struct {
 		config   Config
 		asks     bool
-		tokens   string // what the banner says
+		tokens   string // expected AuthSummary
 		rejected string
 	}{
 		"on loopback":                  {Config{}, false, "any token is accepted", ""},
@@ -104,8 +105,8 @@ func TestStartsThatCannotBeLeftOpen(t *testing.T) {
 	}
 }
 
-// TestAdminListenerElsewhere asks with and without TLS, with and without a key, where other machines can ask.
-func TestAdminListenerElsewhere(t *testing.T) {
+// An admin listener that other machines can reach requires TLS and a key.
+func TestPublicAdminListenerRequiresTLSAndKey(t *testing.T) {
 	b := mustStart(t, Config{Cores: 1, Admin: "0.0.0.0:0"})
 	key := newKey(t, b)
 	roots := x509.NewCertPool()
@@ -128,7 +129,7 @@ func TestAdminListenerElsewhere(t *testing.T) {
 		if tt.key != "" {
 			request.Header.Set("Authorization", "Bearer "+tt.key)
 		}
-		response, err := (&http.Client{Transport: transport, Timeout: patience}).Do(request)
+		response, err := (&http.Client{Transport: transport, Timeout: testTimeout}).Do(request)
 		if err != nil {
 			t.Errorf("%s: %v", tt.url, err)
 			continue
@@ -140,8 +141,8 @@ func TestAdminListenerElsewhere(t *testing.T) {
 	}
 }
 
-// The first identity ends the time of any token, for those who are there, too.
-func TestFirstIdentityClosesTheDoor(t *testing.T) {
+// Creating the first identity enables authentication, even for clients that are already connected.
+func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 	log := &lockedBuffer{}
 	b := mustStart(t, Config{Cores: 1, Auth: AuthAny, Logger: log.logger()})
 	ctx := testContext(t)
@@ -153,15 +154,15 @@ func TestFirstIdentityClosesTheDoor(t *testing.T) {
 	if _, err := c.Publish(ctx, "orders", nil); err == nil {
 		t.Error("a client without a token goes on")
 	}
-	if !requiresAuth(t, b) || strings.Count(log.String(), "there is an identity now") != 1 ||
-		!strings.Contains(log.String(), "the next start will be refused") {
+	if !requiresAuth(t, b) || strings.Count(log.String(), "the first identity was created") != 1 ||
+		!strings.Contains(log.String(), "the next start will fail") {
 		t.Errorf("log: %s", log)
 	}
 	if _, err := mustDial(t, b, client.WithToken(key)).Publish(ctx, "orders", nil); err != nil {
 		t.Errorf("with a key: %v", err)
 	}
 
-	// A token, and what becomes of it when the secret is replaced.
+	// Rotating the signing secret invalidates existing tokens only if it has leaked.
 	token := func() (text string) {
 		t.Helper()
 		b.Catalog().ViewAccess(DefaultName, func(tenant *rbac.Tenant) {
@@ -198,8 +199,9 @@ func TestFirstIdentityClosesTheDoor(t *testing.T) {
 	}
 }
 
-// TestFilesAreReadAgain replaces certificates and keys under a broker, by good ones and by others.
-func TestFilesAreReadAgain(t *testing.T) {
+// A running broker picks up valid replacements of its certificate and key files, and ignores
+// invalid files.
+func TestCredentialFilesAreRefreshed(t *testing.T) {
 	dir := t.TempDir()
 	in := func(name string) string { return filepath.Join(dir, name) }
 	put := func(name string, content []byte) {
@@ -209,7 +211,7 @@ func TestFilesAreReadAgain(t *testing.T) {
 		}
 	}
 	now := time.Now()
-	var pairs [3][2][]byte // the last one ends soon
+	var pairs [3][2][]byte // the last certificate expires soon
 	for i := range pairs {
 		made := now
 		if i == 2 {
@@ -249,20 +251,20 @@ func TestFilesAreReadAgain(t *testing.T) {
 		t.Fatalf("at first: %q", faultTexts(b))
 	}
 
-	put("cert.pem", pairs[1][0]) // and its key is still on its way
+	put("cert.pem", pairs[1][0]) // the matching key has not been written yet
 	put("ca.pem", nil)
 	put("admin", []byte("b"))
 	b.refreshCredentials()
 	b.refreshCredentials()
 	warnings := strings.Join(faultTexts(b), "\n")
 	for _, want := range []string{
-		"are no pair", "holds no certificate", "which holds 1 characters", "the previous version is still in use",
+		"do not form a key pair", "holds no certificate", "which holds 1 characters", "the previous version is still in use",
 	} {
 		if !strings.Contains(warnings, want) {
 			t.Errorf("the warnings lack %q: %s", want, warnings)
 		}
 	}
-	if served() != string(pairs[0][0]) || !admin("a") || strings.Count(log.String(), "are no pair") != 1 {
+	if served() != string(pairs[0][0]) || !admin("a") || strings.Count(log.String(), "do not form a key pair") != 1 {
 		t.Errorf("half a pair has done something: %s", log)
 	}
 
@@ -285,8 +287,8 @@ func TestFilesAreReadAgain(t *testing.T) {
 	awaitProblem(t, b, health.CertExpiring, true)
 }
 
-// TestForgedTokensWait gives bad tokens a fiftieth of the time, and good ones all of the rest.
-func TestForgedTokensWait(t *testing.T) {
+// Invalid tokens get a fiftieth of the verification time, and valid tokens get the rest.
+func TestForgedTokensAreThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		turn, start := newVerifyLimiter(1), time.Now()
 		for _, err := range []error{errors.New("forged"), errors.New("forged"), nil, nil} {

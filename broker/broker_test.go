@@ -24,18 +24,18 @@ import (
 	"felix/netio/wire"
 )
 
-// patience bounds every wait of these tests. It is far more than any of them takes.
-const patience = 30 * time.Second
+// testTimeout limits every wait in these tests. It is much longer than any of them should take.
+const testTimeout = 30 * time.Second
 
 func testContext(t *testing.T) context.Context {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// mustStart starts a broker that is closed at the end of the test. FELIX_TEST_PINNED=1 pins the cores of those that do
-// not say how many they want.
+// mustStart starts a broker that is closed when the test ends. With FELIX_TEST_PINNED=1, it pins
+// the cores unless config sets their number.
 func mustStart(t *testing.T, config Config) *Broker {
 	t.Helper()
 	if os.Getenv("FELIX_TEST_PINNED") == "1" && config.Cores == 0 && config.CoreShards == 0 {
@@ -53,7 +53,7 @@ func mustStart(t *testing.T, config Config) *Broker {
 	return b
 }
 
-// mustDial makes a client of b that trusts its certificate.
+// mustDial connects a client that trusts b's certificate.
 func mustDial(t *testing.T, b *Broker, options ...client.Option) *client.Client {
 	t.Helper()
 	c, err := client.Dial(testContext(t), b.Addr().String(), append(options, client.WithCAFile(b.CAFile()))...)
@@ -64,12 +64,12 @@ func mustDial(t *testing.T, b *Broker, options ...client.Option) *client.Client 
 	return c
 }
 
-// get reads a path of the admin listener.
+// get sends a GET request to the admin listener.
 func get(t *testing.T, b *Broker, path string) (status int, body string) {
 	t.Helper()
 	transport := &http.Transport{}
 	defer transport.CloseIdleConnections()
-	response, err := (&http.Client{Transport: transport, Timeout: patience}).Get("http://" + b.AdminAddr().String() + path)
+	response, err := (&http.Client{Transport: transport, Timeout: testTimeout}).Get("http://" + b.AdminAddr().String() + path)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -161,7 +161,7 @@ func TestCores(t *testing.T) {
 	}
 }
 
-// TestTwoBrokers runs two in one process: names, records and counters of one are nothing to the other.
+// Two brokers in one process share no streams, records or counters.
 func TestTwoBrokers(t *testing.T) {
 	one, two := mustStart(t, Config{Admin: "127.0.0.1:0"}), mustStart(t, Config{Admin: "127.0.0.1:0"})
 	roundTrip(t, one, "orders", "one")
@@ -203,8 +203,9 @@ func TestIdentitySurvivesARestart(t *testing.T) {
 	}
 }
 
-// TestStartRefused holds what a start can meet on the machine: one sentence with value and remedy, and nothing left behind.
-func TestStartRefused(t *testing.T) {
+// A start that fails because of the machine's state names the value and a remedy, and leaves no
+// files.
+func TestStartFailsWithRemedy(t *testing.T) {
 	held := mustStart(t, Config{Cores: 2, DataDir: filepath.Join(t.TempDir(), "held")})
 	tcp, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -232,14 +233,14 @@ func TestStartRefused(t *testing.T) {
 		{"more listeners than cores", Config{Cores: 1, Listeners: 2}, []string{"listeners is 2", "1"}},
 		{"data directory in use", Config{DataDir: held.DataDir()}, []string{held.DataDir(), "in use by another broker"}},
 		{"data directory is a file", Config{DataDir: file}, []string{`data is "` + file + `", which cannot be used: not a directory; make it readable`}},
-		{"certificate of another key", Config{TLSCert: filepath.Join(certs[0], "cert.pem"), TLSKey: filepath.Join(certs[1], "key.pem")}, []string{"are no pair (private key does not match public key)"}},
+		{"certificate of another key", Config{TLSCert: filepath.Join(certs[0], "cert.pem"), TLSKey: filepath.Join(certs[1], "key.pem")}, []string{"do not form a key pair (private key does not match public key)"}},
 		{"certificate missing", Config{TLSCert: "/none.pem", TLSKey: file}, []string{`tls_cert is "/none.pem", which cannot be read: no such file`}},
 		{"export into nowhere", Config{TLSCertExport: filepath.Join(file, "ca.pem")}, []string{"tls_cert_export is", "not a directory"}},
 		{"more publish bytes than memory", Config{MemoryBudget: 128 << 20, Limits: Limits{IngressBytes: 100 << 20}}, []string{"publish_inflight_bytes is 100 MiB, more than half"}},
 		{"a CPU that is not there", Config{CoreShards: 1, CoreCPUs: []int{4000}}, []string{"core_cpus is [4000]", "not among"}},
 	}
 	temporary := t.TempDir()
-	t.Setenv("TMPDIR", temporary) // one that no other process makes brokers in
+	t.Setenv("TMPDIR", temporary) // so that other processes create no broker directories here
 	for _, test := range tests {
 		b, err := Start(testContext(t), test.config)
 		if err == nil {
@@ -259,8 +260,8 @@ func TestStartRefused(t *testing.T) {
 	roundTrip(t, held, "orders", "undisturbed")
 }
 
-// A start that a taken port ends names the option that chooses another, and makes nothing.
-func TestTakenPortMakesNothing(t *testing.T) {
+// If a port is in use, the error names the setting to change, and no data directory is created.
+func TestPortInUseCreatesNoFiles(t *testing.T) {
 	held := mustStart(t, Config{Cores: 2, Admin: "127.0.0.1:0"})
 	for option, config := range map[string]Config{
 		"--listen":         {Listen: held.Addr().String()},
@@ -299,7 +300,7 @@ func TestConfiguredCertificateServes(t *testing.T) {
 	roundTrip(t, b, "orders", "hello")
 }
 
-// readiness reads /ready.
+// readReady returns the response of /ready.
 func readReady(t *testing.T, b *Broker) (status int, r api.Readiness) {
 	t.Helper()
 	status, body := get(t, b, "/ready")
@@ -322,13 +323,14 @@ func TestDrain(t *testing.T) {
 	if err := b.Drain(testContext(t)); err != nil {
 		t.Errorf("drain: %v", err)
 	}
-	// The client tries to come back at once, so connections are counted after the end only.
+	// The client reconnects immediately, so connections are counted only after Close.
 	if s := b.Stats(); s.SlotsInUse != 0 || s.PublishRecords != uint64(ack.Offset)+1 {
 		t.Errorf("after the drain %+v", s)
 	}
 	again, ctx := time.NewTicker(time.Millisecond), testContext(t)
 	defer again.Stop()
-	for b.Stats().IngressBytes != 0 { // for as long as it takes to refuse what a client sends that is back
+	// until the requests of the reconnected client have been rejected
+	for b.Stats().IngressBytes != 0 {
 		select {
 		case <-again.C:
 		case <-ctx.Done():
@@ -352,11 +354,11 @@ func TestDrain(t *testing.T) {
 	}
 }
 
-// TestAnyTokenElsewhereIsTold starts on every interface and looks for the warning in /ready and in the log.
-func TestAnyTokenElsewhereIsTold(t *testing.T) {
+// A broker that accepts any token on a public address warns in /ready and in the log.
+func TestPublicBrokerWithoutAuthWarns(t *testing.T) {
 	log := &lockedBuffer{}
 	b := mustStart(t, Config{Listen: "0.0.0.0:0", InsecureOpen: true, Admin: "127.0.0.1:0", Logger: log.logger()})
-	const want = "this broker asks for no token (--insecure-open): whoever reaches 0.0.0.0:"
+	const want = "authentication is disabled (--insecure-open): anyone who can reach 0.0.0.0:"
 	if _, r := readReady(t, b); len(r.Problems) != 1 || !strings.Contains(r.Problems[0].Text, want) {
 		t.Errorf("problems %+v", r.Problems)
 	}
@@ -390,8 +392,9 @@ func TestAutoCreate(t *testing.T) {
 	}
 }
 
-// What the catalog refuses reaches the caller with its own reason, though a client asks for the shards first.
-func TestRefusedNamesSayWhy(t *testing.T) {
+// The catalog's reason for rejecting a name reaches the caller, although the client first requests
+// the shards.
+func TestRejectedNamesReportTheReason(t *testing.T) {
 	ctx := testContext(t)
 	b := mustStart(t, Config{AutoCreateMemory: true})
 	c := mustDial(t, b)

@@ -49,9 +49,9 @@ func TestJournalIsCompactedWhileTheBrokerRuns(t *testing.T) {
 	}
 }
 
-// TestCutCatalogRefusesTheStart takes whole entries off the journal of a broker. No broker starts on the rest; with the
-// journal back, or with the loss accepted as the message says, one does.
-func TestCutCatalogRefusesTheStart(t *testing.T) {
+// A broker does not start if whole entries are missing from the end of its journal. It starts again
+// once the journal is restored, or once the loss is accepted as the error message describes.
+func TestTruncatedCatalogPreventsStart(t *testing.T) {
 	dir := t.TempDir()
 	ctx := testContext(t)
 	config := Config{DataDir: dir, Cores: 1}
@@ -103,7 +103,7 @@ func TestCutCatalogRefusesTheStart(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	var cut []byte // by the last entry
+	var cut []byte // the journal without its last entry
 	for rest := complete; len(rest) > 0; {
 		rest = rest[:bytes.LastIndexByte(rest[:len(rest)-1], '\n')+1]
 		if cut == nil {
@@ -142,5 +142,5 @@ func TestCutCatalogRefusesTheStart(t *testing.T) {
 	}
 	streams("first")
 	write(path, cut[:bytes.LastIndexByte(cut[:len(cut)-1], '\n')+1])
-	rejected("cut again", "is truncated") // the end was made anew
+	rejected("cut again", "is truncated") // the previous start recreated catalog.end
 }

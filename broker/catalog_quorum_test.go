@@ -39,8 +39,9 @@ func socketClient(b *Broker) *http.Client {
 	return &http.Client{Transport: &http.Transport{DialContext: dial, DisableKeepAlives: true}}
 }
 
-// Broker c misses several changes and then runs without a quorum. Its stale catalog would answer
-// each command with success, "not found" or a conflict, and each of those would be false.
+// Broker c misses several changes and then runs without a quorum. Its stale catalog would respond
+// to each command with success, "not found" or a conflict, and each of those responses would be
+// wrong.
 func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	stream := func(name string, shards uint32) shard.StreamConfig {

@@ -15,7 +15,7 @@ import (
 
 const year = 365 * 24 * time.Hour
 
-// TestBrokerClock steps the system's clock: the broker's time goes on as real time does, follows slowly, and is there in the end.
+// After a jump of the system clock, the broker's clock keeps advancing and converges gradually.
 func TestBrokerClock(t *testing.T) {
 	for _, step := range []time.Duration{-time.Hour, 10 * year, -10 * year, time.Second, -time.Millisecond} {
 		var elapsed, stepped time.Duration
@@ -51,8 +51,9 @@ func TestBrokerClock(t *testing.T) {
 	}
 }
 
-// TestClockSteps steps the system's clock under a running broker by -1 h, +10 years and -10 years. Every publish is acknowledged
-// and delivered, append times of a log never go back, nothing expires early, and what is old enough still expires.
+// The system clock of a running broker jumps by -1 h, +10 years and -10 years. Every publish is
+// acknowledged and delivered, append times never decrease, nothing expires early, and old records
+// still expire.
 func TestClockSteps(t *testing.T) {
 	t.Parallel()
 	var stepped atomic.Int64
@@ -65,7 +66,8 @@ func TestClockSteps(t *testing.T) {
 		{Name: "kept", Durable: true, Retention: Retention{MaxAge: time.Hour}},
 		{Name: "periodic", Durable: true, FsyncMode: Periodic, HasFsyncMode: true},
 		{Name: "memory", Retention: Retention{MaxAge: time.Hour}},
-		// Old within the test, in real time: every round goes on until records have expired.
+		// These records expire in real time during the test. Each round waits until they have
+		// expired.
 		{Name: "short", Durable: true, Retention: Retention{MaxAge: time.Second}},
 	}
 	c := mustDial(t, b)
@@ -115,7 +117,7 @@ func TestClockSteps(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer g.Close()
-	for _, err := range g.Messages(ctx) { // this claim is for an hour
+	for _, err := range g.Messages(ctx) { // the lease lasts an hour
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -132,9 +134,9 @@ func TestClockSteps(t *testing.T) {
 			t.Fatalf("step %v: a value that lives for an hour is gone, %v", step, err)
 		}
 		if i, err := g.Describe(ctx); err != nil || i[0].InFlight != 1 || i[0].AwaitingRedelivery != 0 {
-			t.Fatalf("step %v: of a record that is somebody's for an hour the group says %+v, %v", step, i, err)
+			t.Fatalf("step %v: with a record leased for an hour, the group info is %+v, %v", step, i, err)
 		}
-		// Retention has looked, more than once, when the short one has lost what it had before.
+		// Once the short stream has lost its earlier records, retention has run more than once.
 		before := start("short")
 		for again := time.NewTicker(50 * time.Millisecond); start("short") <= before; <-again.C {
 			publish("short")
@@ -171,7 +173,8 @@ func TestClockSteps(t *testing.T) {
 	if m, err := sub.Next(ctx); err != nil || m.Offset != 0 {
 		t.Errorf("the stream in memory starts with %+v, %v", m, err)
 	}
-	// A broker that starts after the clock was set back goes on behind its last record, and serves all.
+	// A broker that starts after the clock was set back continues after its last timestamp, and
+	// serves all records.
 	c.Close()
 	if err := b.Close(); err != nil {
 		t.Fatal(err)

@@ -24,22 +24,23 @@ import (
 	"felix/replicate/placement"
 )
 
-// A testCluster is brokers in this process, by their names.
+// A testCluster is a set of named brokers in this process.
 type testCluster struct {
 	t       *testing.T
 	ctx     context.Context
 	configs map[string]*Config
-	brokers map[string]*Broker // that run
+	brokers map[string]*Broker // the running brokers
 
 	mu  sync.Mutex
 	log strings.Builder
 }
 
-// newTestCluster starts the first broker, and has the others join it.
+// newTestCluster starts the first broker and joins the others to it.
 func newTestCluster(t *testing.T, names ...string) *testCluster {
-	ctx, cancel := context.WithTimeout(context.Background(), 4*patience)
+	ctx, cancel := context.WithTimeout(context.Background(), 4*testTimeout)
 	f := &testCluster{t: t, ctx: ctx, configs: map[string]*Config{}, brokers: map[string]*Broker{}}
-	t.TempDir() // removed after the brokers have ended
+	// registered first, so the directories are removed after the brokers have stopped
+	t.TempDir()
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Log(f.logText())
@@ -72,7 +73,7 @@ func (f *testCluster) must(err error) {
 	}
 }
 
-// wantError wants an error with some words.
+// wantError fails the test unless err contains all of words.
 func (f *testCluster) wantError(err error, words ...string) {
 	f.t.Helper()
 	for _, word := range words {
@@ -114,7 +115,7 @@ func (f *testCluster) writeTempFile(text string) string {
 	return file
 }
 
-// invite returns a file with an invitation of a.
+// invite returns the path of a file with a join token from broker a.
 func (f *testCluster) invite() string {
 	token, err := f.brokers["a"].Invite()
 	f.must(err)
@@ -140,7 +141,7 @@ func (f *testCluster) addNodes(names ...string) {
 
 func (f *testCluster) await(what string, condition func() bool) {
 	f.t.Helper()
-	for end := time.Now().Add(2 * patience); !condition(); <-time.After(10 * time.Millisecond) {
+	for end := time.Now().Add(2 * testTimeout); !condition(); <-time.After(10 * time.Millisecond) {
 		if time.Now().After(end) {
 			for _, b := range f.brokers {
 				f.t.Logf("%+v", b.ClusterReport())
@@ -172,14 +173,14 @@ func (f *testCluster) dial(name string, options ...client.Option) *client.Client
 	return mustDial(f.t, f.brokers[name], options...)
 }
 
-// runCommand gives a a command about a node.
+// runCommand executes a placement command for a node on broker a.
 func (f *testCluster) runCommand(command func(*placement.View, string) (*placement.Step, error), node string) error {
 	return errorOf(f.brokers["a"].member.Node().Execute(f.ctx, false, func(v *placement.View) (*placement.Step, error) {
 		return command(v, node)
 	}))
 }
 
-// moveLeadersTo has one node lead every lane.
+// moveLeadersTo makes the named node the leader of every lane.
 func (f *testCluster) moveLeadersTo(name string) {
 	for _, lane := range f.brokers["a"].catalog.Layout().DataLanes() {
 		f.must(f.runCommand(func(v *placement.View, to string) (*placement.Step, error) { return v.Move(lane.ID, to) }, name))
@@ -187,7 +188,8 @@ func (f *testCluster) moveLeadersTo(name string) {
 	f.awaitStable()
 }
 
-// publishRange gives the three shards of the stream "orders" their records with the offsets from one to below another.
+// publishRange publishes the records with offsets in [from, to) to each of the three shards of
+// stream "orders".
 func (f *testCluster) publishRange(c *client.Client, from, to int) {
 	f.t.Helper()
 	if from == 0 {
@@ -201,7 +203,7 @@ func (f *testCluster) publishRange(c *client.Client, from, to int) {
 	}
 }
 
-// wantRecords reads them back.
+// wantRecords checks the records before offset end that publishRange has published.
 func (f *testCluster) wantRecords(c *client.Client, end int) {
 	f.t.Helper()
 	sub, err := c.Subscribe(f.ctx, "orders", client.FromEarliest())
@@ -219,7 +221,7 @@ func (f *testCluster) wantRecords(c *client.Client, end int) {
 
 func TestClusterGrowsAndShrinksWhileItServes(t *testing.T) {
 	f := newTestCluster(t, "a")
-	c := f.dial("a") // it trusts what a had alone
+	c := f.dial("a") // trusts only the certificate that a had while it was standalone
 	f.publishRange(c, 0, 50)
 	f.config("c").Cores = 3 // peers of different sizes
 	for i, name := range []string{"b", "c", "d"} {
@@ -237,8 +239,9 @@ func TestClusterGrowsAndShrinksWhileItServes(t *testing.T) {
 	f.wantRecords(f.dial("d"), 300)
 }
 
-// Whatever a client can do, it can do through any broker, and goes on with when all lanes have another leader.
-func TestEverythingThroughAnyBroker(t *testing.T) {
+// Every client operation works through any broker, and continues after all lanes have changed their
+// leader.
+func TestAllOperationsWorkThroughAnyBroker(t *testing.T) {
 	for _, transport := range []client.Transport{client.TCP, client.QUIC} {
 		t.Run(transport.String(), func(t *testing.T) {
 			f := newTestCluster(t, "a", "b", "c")
@@ -261,7 +264,8 @@ func TestEverythingThroughAnyBroker(t *testing.T) {
 	}
 }
 
-// listen has a client subscribe, work, watch and serve until the test ends, and note what it gets.
+// listen runs a subscription, a consumer, a watch and a service until the test ends, and records
+// the messages that they receive.
 func (f *testCluster) listen(c *client.Client) (got *sync.Map) {
 	ctx, cancel := context.WithCancel(f.ctx)
 	var tasks sync.WaitGroup
@@ -317,7 +321,7 @@ func (f *testCluster) useEverything(c *client.Client, round int) {
 	f.must(cache.Put(f.ctx, "tea", data, 0))
 	sum, err := cache.Add(f.ctx, "rounds", 1)
 	same("the counter", fmt.Append(nil, sum-1), err)
-	f.await("a call is answered", func() bool {
+	f.await("a call gets a reply", func() bool {
 		reply, _ := c.Request(f.ctx, "calls", data)
 		return bytes.Equal(reply, data)
 	})
@@ -332,7 +336,7 @@ func (f *testCluster) useEverything(c *client.Client, round int) {
 	}
 }
 
-func TestJoinsThatAreRefused(t *testing.T) {
+func TestInvalidJoinsAreRejected(t *testing.T) {
 	f := newTestCluster(t, "a")
 	token := f.invite()
 	f.wantError(f.runCommand((*placement.View).Remove, "a"), "a holds the last replica", "add a node first")
@@ -377,10 +381,10 @@ func TestJoinsThatAreRefused(t *testing.T) {
 	_, err := client.Dial(f.ctx, f.brokers["b"].member.addr, client.WithTransport(client.TCP))
 	f.wantError(err, f.brokers["b"].member.addr)
 	f.awaitLog("this port is only for brokers")
-	f.awaitStable() // with a and b, and nobody else
+	f.awaitStable() // only a and b are members
 }
 
-func TestNothingIsReleasedBeforeTheYes(t *testing.T) {
+func TestJoinWaitsForOperatorApproval(t *testing.T) {
 	f := newTestCluster(t, "a")
 	m := &f.brokers["a"].member
 	for _, decision := range []api.InvitationState{api.InvitationDeclined, api.InvitationAccepted} {
@@ -393,7 +397,7 @@ func TestNothingIsReleasedBeforeTheYes(t *testing.T) {
 			return v.State == api.InvitationPending && strings.Contains(f.logText(), v.Key)
 		})
 		if _, err := os.Stat(dir + "/meta/cluster"); err == nil || len(m.Node().Report().Nodes) > 1 {
-			t.Error("b is in, and nobody has said yes")
+			t.Error("b joined without approval")
 		}
 		f.must(errorOf(m.Invitation(v.ID, decision)))
 		if err := <-joined; (err == nil) != (decision == api.InvitationAccepted) {
@@ -402,8 +406,9 @@ func TestNothingIsReleasedBeforeTheYes(t *testing.T) {
 	}
 }
 
-// Two brokers that have lost their disks, and are a majority, found nothing: they wait for the one with the data.
-func TestEmptyMajorityErasesNothing(t *testing.T) {
+// Two of three brokers that have lost their disks do not bootstrap a new cluster. They wait for the
+// broker that has the data.
+func TestEmptyNodesDoNotBootstrapASecondCluster(t *testing.T) {
 	f := newTestCluster(t)
 	secret, port := f.writeTempFile(strings.Repeat("s", 32)), 10000+rand.N(10000)
 	addr := func(name string) string { return fmt.Sprintf("127.0.7.%d:%d", name[0], port) }
@@ -431,7 +436,7 @@ func TestEmptyMajorityErasesNothing(t *testing.T) {
 	f.publishRange(f.dial("a"), 0, 20)
 	f.stop("b", "c", "a")
 	formed := form("b", "c")
-	f.awaitLog("a cluster is formed only when all have")
+	f.awaitLog("a new cluster needs all peers")
 	f.must(f.start("a"))
 	if status, r := readReady(t, f.brokers["a"]); status == 200 {
 		t.Errorf("a is ready without a majority: %+v", r)
@@ -443,19 +448,20 @@ func TestEmptyMajorityErasesNothing(t *testing.T) {
 	f.wantRecords(f.dial("c"), 20)
 }
 
-// A broker that has lost its disk neither serves alone nor founds a cluster, but joins one.
+// With must_join, a broker neither runs standalone nor bootstraps a cluster, but it joins an
+// existing cluster.
 func TestMustJoin(t *testing.T) {
 	f := newTestCluster(t, "a")
 	c := f.config("b")
 	c.Cluster.MustJoin = true
-	f.wantError(f.start("b"), "is of no cluster", "must_join")
+	f.wantError(f.start("b"), "does not belong to a cluster", "must_join")
 
 	founder, addr := *c, fmt.Sprintf("127.0.8.1:%d", 10000+rand.N(10000))
 	founder.Cluster = ClusterConfig{MustJoin: true, Listen: addr, Peers: addr, SecretFile: f.writeTempFile(strings.Repeat("s", 32))}
 	ctx, giveUp := context.WithCancel(f.ctx)
 	ended := make(chan error, 1)
 	go func() { ended <- errorOf(Start(ctx, founder)) }()
-	f.awaitLog("none of cluster_peers answers for a cluster")
+	f.awaitLog("no broker in cluster_peers belongs to a cluster")
 	giveUp()
 	f.wantError(<-ended, "has not joined")
 
@@ -477,7 +483,7 @@ func (f *testCluster) recover(at string, lost ...string) {
 	f.awaitStable()
 }
 
-func TestBrokersThatWereGivenUpStop(t *testing.T) {
+func TestBrokersRemovedByRecoveryStop(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	f.stop("b", "c")
 	f.recover("a", "b", "c")
@@ -492,7 +498,8 @@ func TestBrokersThatWereGivenUpStop(t *testing.T) {
 	f.wantError(f.start("b"), "the node b was removed", "empty data directory")
 }
 
-// The disk of a is put back to when it had less. It is the only voter, or all disks are from images.
+// The disk of a is restored from an older image. Either a is the only voter, or all disks are
+// restored from images.
 func TestRecoveryKeepsTheLongestLog(t *testing.T) {
 	for _, names := range [][]string{{"a", "b"}, {"a", "b", "c"}} {
 		f, image := newTestCluster(t, names...), t.TempDir()
@@ -544,7 +551,7 @@ func TestBackupOfACacheThatIsRewrittenMeanwhile(t *testing.T) {
 	})))
 }
 
-func TestDamageIsHealed(t *testing.T) {
+func TestCorruptionIsRepaired(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	f.moveLeadersTo("c")
 	f.publishRange(f.dial("a"), 0, 50)
@@ -568,14 +575,14 @@ func TestDamageIsHealed(t *testing.T) {
 	f.must(f.start("c"))
 	f.awaitStable()
 	f.wantRecords(f.dial("c"), 50)
-	f.await("the damage is counted", func() bool {
+	f.await("the corruption is counted", func() bool {
 		_, body := get(t, f.brokers["c"], "/metrics")
 		return !strings.Contains(body, "felix_cluster_corruptions_total 0")
 	})
 	f.awaitLog("log: corrupt records")
 }
 
-func TestClocksApart(t *testing.T) {
+func TestClusterWithClockSkew(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	f.stop("c")
 	f.config("c").Now = func() time.Time { return time.Now().Add(time.Hour) }
@@ -598,7 +605,7 @@ func TestAccessInACluster(t *testing.T) {
 	key := client.WithToken(newKey(t, f.brokers["a"]))
 	f.addNodes("b", "c")
 	if !requiresAuth(t, f.brokers["c"]) {
-		t.Error("c lets anybody in")
+		t.Error("c does not require authentication")
 	}
 	letsIn := func(name string) bool {
 		b := f.brokers[name]
@@ -627,7 +634,7 @@ func TestAccessInACluster(t *testing.T) {
 	for _, denied := range []bool{true, false} {
 		f.must(f.brokers["c"].member.SetDenied(DefaultName, "key:ann", denied))
 		if letsIn("c") == denied {
-			t.Errorf("barred %v, and c does otherwise", denied)
+			t.Errorf("denied = %v, but c behaves differently", denied)
 		}
 	}
 	f.wantError(change(rbac.Change{Deny: "key:bob"}), "majority")
@@ -671,7 +678,7 @@ func TestBackupAndRestore(t *testing.T) {
 		g.wantRecords(c, 40)
 
 		f.must(os.Truncate(filepath.Join(dir, m.Files[0].Name), m.Files[0].Bytes-1))
-		f.wantError(errorOf(Restore(dir, "")), m.Files[0].Name, "is not what the manifest says")
+		f.wantError(errorOf(Restore(dir, "")), m.Files[0].Name, "does not match the manifest")
 		m.Files = slices.Delete(m.Files, 0, 1)
 		text, _ := json.Marshal(m)
 		f.must(os.WriteFile(filepath.Join(dir, manifestName), text, 0o600))

@@ -21,6 +21,7 @@ import (
 	"felix/broker/inner/shard"
 	"felix/fanout"
 	"felix/wal"
+	"felix/wal/record"
 )
 
 // AuthMode selects how clients are authenticated.
@@ -61,6 +62,14 @@ type (
 	Catalog = catalog.Catalog
 	// StreamConfig is the configuration with which Broker.CreateStream creates a stream or a cache.
 	StreamConfig = shard.StreamConfig
+	// StreamKind is the type of StreamConfig.Kind.
+	StreamKind = shard.Kind
+	// Routing selects how a record's key is mapped to a shard.
+	Routing = record.Routing
+	// Consistency is the type of StreamConfig.Consistency.
+	Consistency = shard.Consistency
+	// DeliveryGuarantee is the type of StreamConfig.Delivery.
+	DeliveryGuarantee = shard.Delivery
 	// StreamPatch lists the settings that Catalog.PatchStream changes.
 	StreamPatch = catalog.Patch
 	// An OverflowPolicy determines how a record is handled when a subscriber's queue is full.
@@ -78,8 +87,30 @@ type (
 	StorageBackend = wal.BackendKind
 )
 
-// KindCache is the StreamConfig.Kind of a cache.
-const KindCache = shard.KindCache
+// The values of StreamKind.
+const (
+	KindStream = shard.KindStream
+	KindQueue  = shard.KindQueue
+	KindCache  = shard.KindCache
+)
+
+// The values of Routing.
+const (
+	RoutingModulo   = record.RoutingModulo   // the default
+	RoutingJumpHash = record.RoutingJumpHash // moves few keys when the shard count grows
+)
+
+// The values of Consistency.
+const (
+	ConsistencyLeader = shard.ConsistencyLeader
+	ConsistencyQuorum = shard.ConsistencyQuorum
+)
+
+// The values of DeliveryGuarantee.
+const (
+	AtLeastOnce = shard.AtLeastOnce
+	AtMostOnce  = shard.AtMostOnce
+)
 
 // The values of FsyncMode.
 const (

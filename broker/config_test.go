@@ -16,19 +16,19 @@ func TestZeroConfigIsValid(t *testing.T) {
 	}
 }
 
-// TestConfigRefused holds every configuration that is refused without touching the machine: key, value and remedy in
-// one sentence each.
-func TestConfigRefused(t *testing.T) {
+// Validate rejects each invalid configuration with an error that names the setting, the value and a
+// remedy.
+func TestInvalidConfigIsRejected(t *testing.T) {
 	tests := []struct {
 		name   string
 		config Config
 		want   string
 	}{
 		{"listen without port", Config{Listen: "127.0.0.1"}, `listen is "127.0.0.1", which has no port; give IP:port`},
-		{"listen on a name", Config{Listen: "box:5000"}, `listen is "box:5000", whose host "box" is no IP address; give`},
-		{"listen without host", Config{Listen: ":5000"}, `whose host "" is no IP address`},
-		{"listen on a bad port", Config{Listen: "127.0.0.1:99999"}, `whose port "99999" is no number from 0 to 65535`},
-		{"open everywhere", Config{Listen: "0.0.0.0:0", Auth: AuthAny}, "auth is any, and other machines can reach 0.0.0.0:0: they could read, write and delete every stream; leave auth out"},
+		{"listen on a name", Config{Listen: "box:5000"}, `listen is "box:5000", whose host "box" is not an IP address; give`},
+		{"listen without host", Config{Listen: ":5000"}, `whose host "" is not an IP address`},
+		{"listen on a bad port", Config{Listen: "127.0.0.1:99999"}, `whose port "99999" is not a number from 0 to 65535`},
+		{"open everywhere", Config{Listen: "0.0.0.0:0", Auth: AuthAny}, "auth is any, and other machines can reach 0.0.0.0:0: they could read, write and delete every stream; remove auth"},
 		{"open everywhere, IPv6", Config{Listen: "[::]:0", Auth: AuthAny}, `other machines can reach [::]:0`},
 		{"admin open everywhere", Config{Admin: "0.0.0.0:8080", Auth: AuthAny}, `other machines can reach 0.0.0.0:8080`},
 		{"open with tokens", Config{Auth: AuthTokens, InsecureOpen: true}, "leave one of them out"},
@@ -39,11 +39,11 @@ func TestConfigRefused(t *testing.T) {
 		{"cores", Config{Cores: -1}, "Cores is -1; give 1 to 64"},
 		{"core shards", Config{CoreShards: 65}, "[core_shards] is 65"},
 		{"both", Config{Cores: 1, CoreShards: 1}, "Cores is 1 and core_shards is 1; set one of them"},
-		{"CPUs for nobody", Config{CoreCPUs: []int{0}}, "core_cpus is [0], but no core is pinned; set core_shards"},
+		{"CPUs without pinned cores", Config{CoreCPUs: []int{0}}, "core_cpus is [0], but no core is pinned; set core_shards"},
 		{"timer slack", Config{TimerSlack: time.Second}, "[timer_slack_us] is 1s; give 0 to 10000 us"},
 		{"spin", Config{CoreSpin: 2 * time.Millisecond}, "[core_spin_us] is 2ms; give 0 to 1000 us"},
 		{"admin", Config{Admin: "8080"}, `admin is "8080", which has no port; give IP:port, for example 127.0.0.1:8080, or off`},
-		{"admin socket", Config{AdminSocket: strings.Repeat("x", 108)}, "admin_socket has 108 bytes, and the path of a socket can have 107"},
+		{"admin socket", Config{AdminSocket: strings.Repeat("x", 108)}, "admin_socket has 108 bytes, and the limit for a socket path is 107"},
 		{"memory", Config{MemoryBudget: 1 << 20}, "[memory_budget] is 1 MiB; give 128 MiB to"},
 		{"auth", Config{Auth: "jwt"}, `auth is "jwt"; give tokens or any, or leave it out`},
 		{"dev shards", Config{DevShards: 1025}, "[dev_shards] is 1025; give 1 to 1024"},

@@ -12,7 +12,7 @@ import (
 	"felix/client"
 )
 
-// readStream asks the admin listener for one stream.
+// readStream gets a stream from the REST API.
 func readStream(t *testing.T, b *Broker, name string) (s api.Stream) {
 	t.Helper()
 	status, body := get(t, b, "/v1/tenants/default/namespaces/default/streams/"+name)
@@ -22,7 +22,7 @@ func readStream(t *testing.T, b *Broker, name string) (s api.Stream) {
 	return s
 }
 
-// TestContents has REST and metrics tell what streams on disk and in memory hold.
+// The REST API and the metrics report the contents of durable and in-memory streams.
 func TestContents(t *testing.T) {
 	b := mustStart(t, Config{Cores: 2, Admin: "127.0.0.1:0"})
 	ctx, c := testContext(t), mustDial(t, b)
@@ -54,7 +54,7 @@ func TestContents(t *testing.T) {
 				t.Errorf("the metrics lack %s", want)
 			}
 		}
-		// What is trimmed is gone for readers, and offsets go on.
+		// Trimmed records can no longer be read, and offsets continue.
 		trim := func(body string, first uint64) {
 			t.Helper()
 			url := fmt.Sprintf("http://%s/v1/tenants/default/namespaces/default/streams/%s/trim", b.AdminAddr(), name)

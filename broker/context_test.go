@@ -34,7 +34,7 @@ func TestWriteAndFindContext(t *testing.T) {
 	}
 }
 
-// moveService has FindContexts look for the service below a new directory, which stands for /run.
+// moveService makes FindContexts look for the service in a temporary directory instead of /run.
 func moveService(t *testing.T) (run string) {
 	before, run := serviceRuntimeDir, t.TempDir()
 	t.Cleanup(func() { serviceRuntimeDir = before })
@@ -92,9 +92,9 @@ func TestFindContextsNewestFirst(t *testing.T) {
 	write("local-1.json", `{"listen":"a:1","pid":1}`, time.Hour)
 	write("local-2.json", `{"listen":"a:2","pid":2}`, time.Minute)
 	write("local-3.json", `{"listen":"a:3","pid":3}`, time.Second) // dead
-	write("local-4.json", `{"listen":`, 0)                         // damaged
+	write("local-4.json", `{"listen":`, 0)                         // corrupt
 	write("local-5.json", `{"listen":"a:2","pid":5}`, time.Hour)   // killed; its process id is in use again
-	write("local-x.json", `{"listen":"a:5"}`, 0)                   // of somebody else
+	write("local-x.json", `{"listen":"a:5"}`, 0)                   // not a context file
 	write("remote.json", `{"listen":"a:6"}`, 0)
 	alive := func(pid int) bool { return pid != 3 }
 	got, err := findContexts(dir, alive)
@@ -110,11 +110,11 @@ func TestFindContextsNewestFirst(t *testing.T) {
 		}
 	}
 	if got, err := findContexts(dir, func(int) bool { return false }); err != nil || len(got) != 0 {
-		t.Errorf("with nobody alive: %v, %v", got, err)
+		t.Errorf("with no live process: %v, %v", got, err)
 	}
 }
 
-func TestAlive(t *testing.T) {
+func TestIsProcessAlive(t *testing.T) {
 	if !isProcessAlive(os.Getpid()) || !isProcessAlive(1) {
 		t.Error("a running process is taken for dead")
 	}

@@ -30,7 +30,7 @@ func TestDevelopmentCertificate(t *testing.T) {
 	if leaf.IsCA || !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageServerAuth) || leaf.PublicKeyAlgorithm != x509.ECDSA {
 		t.Errorf("CA %v, usage %v, key %v", leaf.IsCA, leaf.ExtKeyUsage, leaf.PublicKeyAlgorithm)
 	}
-	// What a client does with the exported file.
+	// Verify the certificate as a client would, using the exported file.
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(c.pem) {
 		t.Fatal("the PEM holds no certificate")
@@ -55,7 +55,7 @@ func TestDevelopmentCertificate(t *testing.T) {
 func TestDevelopmentCertificateLifecycle(t *testing.T) {
 	names := certNamesFor("box", "")
 	expiry := certTime.Add(devCertLifetime)
-	damage := func(file string) func(dir string) {
+	corrupt := func(file string) func(dir string) {
 		return func(dir string) {
 			if err := os.WriteFile(filepath.Join(dir, file), []byte("nonsense"), 0o600); err != nil {
 				panic(err)
@@ -79,8 +79,8 @@ func TestDevelopmentCertificateLifecycle(t *testing.T) {
 		{"an advertised address", certNamesFor("box", "10.0.0.9"), certTime, nil, false},
 		{"the host name advertised", certNamesFor("box", "box"), certTime, nil, true},
 		{"a lost key", names, certTime, func(dir string) { os.Remove(filepath.Join(dir, "key.pem")) }, false},
-		{"a damaged key", names, certTime, damage("key.pem"), false},
-		{"a damaged certificate", names, certTime, damage("cert.pem"), false},
+		{"a corrupt key", names, certTime, corrupt("key.pem"), false},
+		{"a corrupt certificate", names, certTime, corrupt("cert.pem"), false},
 	}
 	for _, test := range tests {
 		dir := t.TempDir()
@@ -93,12 +93,12 @@ func TestDevelopmentCertificateLifecycle(t *testing.T) {
 			t.Errorf("%s: kept %v, want %v", test.name, kept, test.kept)
 		}
 		if !isReusable(second.pair.Leaf, test.names, test.now) {
-			t.Errorf("%s: the certificate in force is not good", test.name)
+			t.Errorf("%s: the current certificate is not valid", test.name)
 		}
 	}
 }
 
-func TestNamesFor(t *testing.T) {
+func TestCertNamesFor(t *testing.T) {
 	loopback := []netip.Addr{netip.MustParseAddr("127.0.0.1"), netip.MustParseAddr("::1")}
 	tests := []struct {
 		host, advertise string
@@ -134,8 +134,8 @@ func TestConfiguredCertificate(t *testing.T) {
 		t.Errorf("a pair: %+v, %v", c, err)
 	}
 	tests := []struct{ cert, key, want string }{
-		{cert, filepath.Join(two, "key.pem"), "are no pair (private key does not match public key); give the key"},
-		{key, cert, "are no pair ("},
+		{cert, filepath.Join(two, "key.pem"), "do not form a key pair (private key does not match public key); give the certificate's own key"},
+		{key, cert, "do not form a key pair ("},
 		{filepath.Join(one, "none"), key, "which cannot be read: no such file or directory"},
 		{cert, filepath.Join(one, "none"), "tls_key is"},
 	}

@@ -12,7 +12,7 @@ import (
 	"felix/broker/health"
 )
 
-// TestDocuments holds the generated documents against what the code says.
+// TestDocuments checks that the generated documents are up to date. -update rewrites them.
 func TestDocuments(t *testing.T) {
 	for file, want := range map[string]string{
 		"../docs/problems.md":   problemsDocument(),
@@ -26,7 +26,7 @@ func TestDocuments(t *testing.T) {
 			}
 		}
 		if have, err := os.ReadFile(file); err != nil || string(have) != want {
-			t.Errorf("%s is not what the code says; go test -run Documents -update . writes it (%v)", file, err)
+			t.Errorf("%s is out of date; run go test ./broker -run Documents -update (%v)", file, err)
 		}
 	}
 }
@@ -41,7 +41,7 @@ func problemsDocument() string {
 	return text
 }
 
-// operationsDocument is written by hand, but for the table at its end.
+// operationsDocument returns docs/operations.md, in which only the final table is generated.
 func operationsDocument(t *testing.T) string {
 	const head = "| code | begins when | remediation |\n|---|---|---|\n"
 	page, err := os.ReadFile("../docs/operations.md")
@@ -56,18 +56,18 @@ func operationsDocument(t *testing.T) string {
 	return text
 }
 
-// limitsDocument lists the limits that somebody can come up against.
+// limitsDocument returns docs/limits.md, which lists the limits that clients can reach.
 func limitsDocument() string {
 	var b strings.Builder
 	b.WriteString(`# Limits
 
-Everything a client can make the broker hold, wait for or do has a bound, and says so there. Acked publishes are refused with
-what to do next; publishes without ack wait, and QUIC flow control paces their publisher. The [metrics](metrics.md) count each of
-these; ` + "`GET /v1/tenants/T/quota`" + ` on the admin listener shows a tenant's quota, ` + "`PUT`" + ` changes it.
+Every resource that a client can make the broker hold has a limit. At a limit, an acked publish is rejected with an error that
+says how to retry. An unacked publish waits, and QUIC flow control applies backpressure to its publisher. The [metrics](metrics.md)
+count these events. ` + "`GET /v1/tenants/T/quota`" + ` on the admin listener shows a tenant's quota, and ` + "`PUT`" + ` changes it.
 
 Where there is no [setting](settings.md), a program that embeds a broker sets the field of ` + "`broker.Config`" + `.
 
-| limit | default | bounds | at the bound | set by |
+| limit | default | range | at the limit | set by |
 |---|---|---|---|---|
 `)
 	for _, l := range allLimits {

@@ -15,8 +15,8 @@ import (
 	"felix/client"
 )
 
-// TestRestart starts a broker again on its data directory, with other numbers of cores: streams, their settings, records and offsets are
-// there, and what was deleted or in memory is not.
+// Streams, their settings, records and offsets survive restarts with different core counts. Deleted
+// streams and in-memory records do not.
 func TestRestart(t *testing.T) {
 	dir := t.TempDir()
 	ctx := testContext(t)
@@ -62,7 +62,7 @@ func TestRestart(t *testing.T) {
 		if set := s.Settings(); len(s.Shards) != shards || !s.Config.Durable || set.FsyncMode != Periodic || set.OnSlow != DropOld || set.Retention.MaxAge != time.Hour {
 			t.Errorf("round %d: %+v, %+v", round, s.Config, set)
 		}
-		// First use makes durable streams, too.
+		// Auto-created streams are durable too.
 		if ack, err := c.Publish(ctx, "first-use", []byte("x")); err != nil || ack.Offset != client.Offset(round) {
 			t.Errorf("round %d: %+v, %v", round, ack, err)
 		}
@@ -91,7 +91,8 @@ func TestRestart(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		// A stream in memory is there again and has lost its records. It starts a new range of offsets.
+		// An in-memory stream still exists but has lost its records. It starts a new range of
+		// offsets.
 		ack, err := c.Publish(ctx, "memory", []byte("x"))
 		if err != nil || ack.Offset%(1<<40) != 0 || (ack.Offset == 0) != (round == 0) {
 			t.Errorf("round %d: in memory %+v, %v", round, ack, err)
@@ -118,7 +119,7 @@ func TestRestart(t *testing.T) {
 	}
 }
 
-// TestTwoBrokersOnOneDirectory refuses the second with the holder.
+// A second broker on the same directory fails with an error that names the first broker's process.
 func TestTwoBrokersOnOneDirectory(t *testing.T) {
 	dir := t.TempDir()
 	mustStart(t, Config{DataDir: dir, Cores: 1})
@@ -134,8 +135,9 @@ func TestTwoBrokersOnOneDirectory(t *testing.T) {
 	}
 }
 
-// TestDamagedLogStarts damages a record under a closed broker: the next one says so, refuses what is lost and serves the rest.
-func TestDamagedLogStarts(t *testing.T) {
+// A record is corrupted while the broker is stopped. After a restart, the broker reports the
+// corruption, fails reads of the lost record, and serves the others.
+func TestBrokerStartsWithCorruptLog(t *testing.T) {
 	dir := t.TempDir()
 	ctx := testContext(t)
 	b := mustStart(t, Config{DataDir: dir, Cores: 1})
@@ -179,7 +181,7 @@ func TestDamagedLogStarts(t *testing.T) {
 	c = mustDial(t, b)
 	page, err := c.ReadPage(ctx, "orders", 0, 0, client.ReadOptions{})
 	if err != nil || len(page.Records) != 4 || page.Next != 4 {
-		t.Errorf("before the damage: %+v, %v", page, err)
+		t.Errorf("before the corruption: %+v, %v", page, err)
 	}
 	_, err = c.ReadPage(ctx, "orders", 0, 4, client.ReadOptions{})
 	var rejected *client.Error
@@ -189,7 +191,7 @@ func TestDamagedLogStarts(t *testing.T) {
 	if page, err := c.ReadPage(ctx, "orders", 0, 5, client.ReadOptions{}); err != nil || len(page.Records) != 5 {
 		t.Errorf("behind it: %+v, %v", page, err)
 	}
-	// A subscription ends at the damage with its reason, after what comes before.
+	// A subscription delivers the records before the corruption, and then ends with an error.
 	sub, err := c.Subscribe(ctx, "orders", client.FromEarliest())
 	if err != nil {
 		t.Fatal(err)
@@ -208,7 +210,7 @@ func TestDamagedLogStarts(t *testing.T) {
 	}
 }
 
-// TestStorageStats publishes to a durable stream and looks at what the lanes count.
+// The lane statistics reflect publishes to a durable stream.
 func TestStorageStats(t *testing.T) {
 	b := mustStart(t, Config{Cores: 2, Admin: "127.0.0.1:0"})
 	c := mustDial(t, b)
@@ -252,13 +254,13 @@ func TestStorageStats(t *testing.T) {
 	}
 }
 
-func TestDurabilityText(t *testing.T) {
+func TestDurabilitySummary(t *testing.T) {
 	for want, config := range map[string]Config{
-		"on_commit: an ack means on disk":                                                       {},
-		"periodic: an ack means written; a power cut loses at most the last 250ms":              {Log: LogConfig{FsyncMode: Periodic}},
-		"periodic: an ack means written; a power cut loses at most the last 1s":                 {Log: LogConfig{FsyncMode: Periodic, SyncInterval: time.Second}},
-		"none: an ack means written; a power cut loses what the system had not saved by itself": {Log: LogConfig{FsyncMode: NoSync}},
-		"on_commit: an ack means on disk; streams of first use are in memory":                   {AutoCreateMemory: true},
+		"on_commit: an ack means on disk":                                                {},
+		"periodic: an ack means written; a power cut loses at most the last 250ms":       {Log: LogConfig{FsyncMode: Periodic}},
+		"periodic: an ack means written; a power cut loses at most the last 1s":          {Log: LogConfig{FsyncMode: Periodic, SyncInterval: time.Second}},
+		"none: an ack means written; a power cut loses data that the OS has not flushed": {Log: LogConfig{FsyncMode: NoSync}},
+		"on_commit: an ack means on disk; auto-created streams are in memory":            {AutoCreateMemory: true},
 	} {
 		checked, err := config.check()
 		if err != nil {
@@ -270,7 +272,8 @@ func TestDurabilityText(t *testing.T) {
 	}
 }
 
-// logFiles reads the lanes' segments, without what may still be written behind the last group of each.
+// logFiles returns the content of the lanes' segments, without the unused space after the last
+// commit group.
 func logFiles(t *testing.T, dir string) map[string][]byte {
 	t.Helper()
 	files := map[string][]byte{}
@@ -291,13 +294,13 @@ func logFiles(t *testing.T, dir string) map[string][]byte {
 // longContext is testContext for tests that wait for the disk many times.
 func longContext(t *testing.T) context.Context {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), 10*patience)
+	ctx, cancel := context.WithTimeout(context.Background(), 10*testTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// TestCoreCounts serves one data directory with 4, 1 and 6 cores: the lanes of the first start are dealt to them, everything is
-// readable, publishes go on, and not a byte of what was written is written anew.
+// One data directory is served with 4, 1 and 6 cores. The original lanes are assigned to the cores,
+// all records stay readable, publishing continues, and no existing byte is rewritten.
 func TestCoreCounts(t *testing.T) {
 	dir := t.TempDir()
 	ctx := longContext(t)
@@ -311,7 +314,7 @@ func TestCoreCounts(t *testing.T) {
 			t.Errorf("%d lanes with %d cores", len(b.store.StandaloneLaneIDs()), cores)
 		}
 		c := mustDial(t, b)
-		// Each round adds a stream, and every one is on all lanes.
+		// Each round adds a stream that has shards on all lanes.
 		name := fmt.Sprintf("made-by-%d-in-round-%d", cores, round)
 		if err := b.CreateStream(ctx, StreamConfig{Name: name, Durable: true, Shards: shards}); err != nil {
 			t.Fatal(err)
@@ -363,9 +366,9 @@ func TestCoreCounts(t *testing.T) {
 	}
 }
 
-// TestDeletedStreamsSpace deletes a stream of many segments: its space comes back, also over a restart right after. A stream
-// of its name starts at 0 and never shows the old one's records, over restarts.
-func TestDeletedStreamsSpace(t *testing.T) {
+// The disk space of a deleted stream is reclaimed, even if the broker restarts right afterwards. A
+// new stream with the same name never shows the old stream's records.
+func TestDeletedStreamFreesDiskSpace(t *testing.T) {
 	if testing.Short() {
 		t.Skip("moves 100 MiB, of which the race detector sees nothing new")
 	}
@@ -375,7 +378,7 @@ func TestDeletedStreamsSpace(t *testing.T) {
 	config := Config{DataDir: dir, Cores: 1, Log: LogConfig{SegmentBytes: 1 << 20}}
 	b := mustStart(t, config)
 	c := mustDial(t, b)
-	settled := func() bool { // at most what is open and the spares
+	settled := func() bool { // only the open segments and the spares remain
 		s := b.Stats().Lanes[0]
 		return s.Segments <= 3 && s.DiskBytes <= 8<<20
 	}
@@ -391,7 +394,7 @@ func TestDeletedStreamsSpace(t *testing.T) {
 		t.Fatal(err)
 	}
 	for generation := range 3 {
-		// The name of a deleted stream is not made again by first use.
+		// First use does not recreate a deleted stream.
 		if err := b.CreateStream(ctx, StreamConfig{Name: "big", Durable: true}); err != nil {
 			t.Fatal(err)
 		}
@@ -439,7 +442,7 @@ func TestDeletedStreamsSpace(t *testing.T) {
 			t.Fatal(err)
 		}
 		if generation == 1 {
-			restart() // what a lane had not yet forgotten it forgets now
+			restart() // the restart completes any deletion that was still pending
 		}
 		wait(fmt.Sprintf("generation %d is deleted", generation))
 	}

@@ -12,9 +12,10 @@ import (
 	"felix/client"
 )
 
-// TestFiles takes each file of a data directory away, empties it, cuts it, changes a bit and puts that of another broker in
-// its place, and wants what the table in doc.go says.
-func TestFiles(t *testing.T) {
+// Each file of a data directory is removed, emptied, truncated, corrupted, and replaced with
+// another broker's file. The outcome of the next start must match the table in the package comment
+// of datadir.
+func TestStartWithMissingOrCorruptFiles(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts a broker 40 times, each as the tests of restarts do")
 	}
@@ -55,7 +56,7 @@ func TestFiles(t *testing.T) {
 		}
 	}
 
-	// start says how a start ends.
+	// start starts a broker and returns the outcome in the table's terms.
 	start := func(t *testing.T, data, file string) string {
 		config := config
 		config.DataDir = data
@@ -156,13 +157,13 @@ func TestFiles(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				before, _ := os.ReadFile(path) // nothing of a directory, or of what is missing
+				before, _ := os.ReadFile(path) // empty for a directory or a missing file
 				got := start(t, data, path)
 				if got != cells[i+1] {
 					t.Errorf("%s, doc.go says %s", got, cells[i+1])
 				}
 				if after, _ := os.ReadFile(path); got == "rejected" && !bytes.Equal(after, before) {
-					t.Errorf("a refused start has changed %s from %d to %d bytes", file, len(before), len(after))
+					t.Errorf("a rejected start has changed %s from %d to %d bytes", file, len(before), len(after))
 				}
 			})
 		}
@@ -179,7 +180,7 @@ func TestFiles(t *testing.T) {
 	}
 }
 
-// TestSwappedLanes starts a broker whose lanes are in each other's place.
+// A broker does not start if its lane directories have been swapped.
 func TestSwappedLanes(t *testing.T) {
 	t.Parallel()
 	config := Config{DataDir: t.TempDir(), Cores: 2, Log: LogConfig{SegmentBytes: 1 << 20}}

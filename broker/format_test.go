@@ -1,14 +1,23 @@
 package broker
 
 import (
+	"bytes"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
 	"maps"
 	"os"
 	"path/filepath"
+	"reflect"
+	"slices"
 	"strings"
 	"testing"
+	"time"
+
+	"felix/broker/inner/datadir"
+	"felix/replicate/peer"
+	"felix/replicate/placement"
 )
 
 // describeTree returns the mode, modification time and content of every entry under root.
@@ -66,5 +75,90 @@ func TestOlderDataDirectoryIsRejectedAndLeftUntouched(t *testing.T) {
 				t.Error("the data directory was modified")
 			}
 		})
+	}
+}
+
+// checkGolden compares got with a file in testdata, and returns the file's content. A change of a
+// golden file needs a new format or protocol version.
+func checkGolden(t *testing.T, name string, got []byte) []byte {
+	t.Helper()
+	path := filepath.Join("testdata", name)
+	if *update {
+		if err := os.WriteFile(path, got, 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	golden, err := os.ReadFile(path)
+	if err != nil || !bytes.Equal(got, golden) {
+		t.Fatalf("%s: encoded %q, want %q (%v)", name, got, golden, err)
+	}
+	return golden
+}
+
+func TestJSONFormatsMatchGoldenFiles(t *testing.T) {
+	snapshot := json.RawMessage(`"snapshot"`)
+	for name, value := range map[string]any{
+		"join_request.json": &joinRequest{Version: 4, Node: &placement.Node{Name: "b", Addr: "b:5100", Cores: 2}},
+		"join_response.json": &joinResponse{
+			IsMember: true, HasData: true, RetryReason: "retry", Rejection: "rejection", Catalog: snapshot,
+			Identity: &datadir.ClusterIdentity{ClusterID: "id", NodeID: 2, Secret: []byte("secret")},
+		},
+		"catalog_request.json":  &catalogRequest{Member: 2, Version: 4, MinRevision: 7},
+		"catalog_response.json": &catalogResponse{Catalog: snapshot, Error: "error", Final: true},
+		"backup_manifest.json": &BackupManifest{
+			Format: backupFormat, CreatedAt: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC),
+			Files: []BackupFile{{Name: "lane-0", Bytes: 10, SHA256: "00ff", Commit: 3, Records: 4}},
+		},
+		"ready.json": &ReadyInfo{
+			Listen: "127.0.0.1:5000", Ports: []uint16{5001}, Admin: "127.0.0.1:8080", AdminSocket: "/d/admin.sock",
+			CAFile: "/d/tls/cert.pem", PID: 42, ConfigFile: "/etc/felix/felix.yaml",
+		},
+	} {
+		encoded, err := json.MarshalIndent(value, "", "  ")
+		if err != nil {
+			t.Fatal(err)
+		}
+		golden := checkGolden(t, name, append(encoded, '\n'))
+		decoded := reflect.New(reflect.TypeOf(value).Elem()).Interface()
+		if err := json.Unmarshal(golden, decoded); err != nil || !reflect.DeepEqual(decoded, value) {
+			t.Errorf("%s: decoded %+v (%v), want %+v", name, decoded, err, value)
+		}
+	}
+}
+
+func TestJoinTokenMatchesGoldenFile(t *testing.T) {
+	want := peer.JoinToken{Addr: "a:5100", Ticket: "TICKET", Secret: []byte("secret"), AuthorityFingerprint: "ca"}
+	checkGolden(t, "join_token.txt", []byte(encodeJoinToken(want)+"\n"))
+	if got, err := readJoinToken("testdata/join_token.txt"); err != nil || !reflect.DeepEqual(*got, want) {
+		t.Errorf("decoded %+v (%v), want %+v", got, err, want)
+	}
+}
+
+func TestBackupFramesMatchGoldenFile(t *testing.T) {
+	want := map[byte]string{
+		frameFile: "file", frameData: "data", frameSnapshot: "snapshot", frameCatalog: "catalog", frameFailure: "failure",
+	}
+	var encoded bytes.Buffer
+	for _, kind := range slices.Sorted(maps.Keys(want)) {
+		writeFrame(&encoded, kind, []byte(want[kind]))
+	}
+	got := map[byte]string{}
+	golden := checkGolden(t, "backup_frames.bin", encoded.Bytes())
+	err := forEachFrame(bytes.NewReader(golden), func(kind byte, body []byte) error {
+		got[kind] = string(body)
+		return nil
+	})
+	if err != nil || !maps.Equal(got, want) {
+		t.Errorf("decoded %v (%v), want %v", got, err, want)
+	}
+}
+
+func TestOlderBackupIsRejected(t *testing.T) {
+	backup := t.TempDir()
+	if err := os.WriteFile(filepath.Join(backup, manifestName), []byte(`{"format":1}`), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := Restore(backup, ""); err == nil || !strings.Contains(err.Error(), "has format 1") {
+		t.Errorf("got %v, want an error about the format", err)
 	}
 }

@@ -6,7 +6,7 @@ import (
 	"sync"
 )
 
-// lockedBuffer takes the lines of a logger from any goroutine.
+// A lockedBuffer collects log output. It is safe for concurrent use.
 type lockedBuffer struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -26,7 +26,7 @@ func (b *lockedBuffer) String() string {
 
 func (b *lockedBuffer) logger() *slog.Logger { return slog.New(slog.NewTextHandler(b, nil)) }
 
-// faultTexts is what the parts of a broker know to be wrong now.
+// faultTexts returns the descriptions of the broker's current faults.
 func faultTexts(b *Broker) (texts []string) {
 	for _, f := range b.monitor.Faults() {
 		texts = append(texts, f.Text)

@@ -18,316 +18,395 @@ import (
 	"felix/wal/record"
 )
 
-// A Limit is a bounded number: from where to where it goes, and what happens at the bound. The checks of Start, felixd's
-// settings and docs/limits.md are made of AllLimits.
+// A Limit describes a numeric setting or a fixed limit: its range, its default, and the behaviour
+// when it is reached. Start's validation, felixd's settings and docs/limits.md are all generated
+// from AllLimits.
 type Limit struct {
-	Field      string // of Config, as Limits.QueueWait; empty for a limit that is fixed
-	Key        string // of felixd's setting; empty where only Config has it
-	Reloadable bool   // Broker.Reload puts a change in force
+	// path of the Config field, such as "Limits.QueueWait"; empty for a fixed limit
+	Field      string
+	Key        string // name of felixd's setting; empty if only Config can set the limit
+	Reloadable bool   // Broker.Reload applies a change without a restart
 
-	Unit       string // of Low, High and the setting. Of a time.Duration: us, ms or s
-	Min, Max   int64  // of what is set. The zero value of the field is its default
-	CanDisable bool   // -1 in the field, 0 in the setting, switches the limit off
-	Default    string // in words, where it depends on something else; the value of a fixed limit
+	Unit       string // unit of Min, Max and the setting; "us", "ms" or "s" for a time.Duration
+	Min, Max   int64  // valid range; a zero field always selects the default
+	CanDisable bool   // -1 in the field, or 0 in the setting, disables the limit
+	Default    string // text of a computed default or of a fixed limit; see DefaultText
 
-	Description string // is bounded
-	AtLimit     string // what happens there; empty where nobody comes up against it
+	Description string // the quantity that is limited
+	AtLimit     string // behaviour at the limit; empty if clients cannot reach it
 }
 
-// unitBytes is the unit of sizes, which are written as 64 KiB.
+// unitBytes is the Unit of sizes, which accept suffixes such as KiB.
 const unitBytes = "bytes"
 
-// allLimits is the table, in the order in which a client meets them.
+// allLimits lists the limits in the order in which a client encounters them. To add a setting, add
+// a Config field with its default, and a row here that has a Key.
 var allLimits = []Limit{
 	{Field: "Listeners", Key: "listeners", Min: 1, Max: core.MaxCores, Default: "one per core",
-		Description: "listening cores; 1 = the shared port only"},
+		Description: "number of cores that listen on a dedicated port; 1 = only the shared port"},
 	{Field: "Cores", Min: 1, Max: core.MaxCores, Default: "min(CPUs, 8)",
-		Description: "cores without a thread of their own"},
+		Description: "number of event loops that run as ordinary goroutines"},
 	{Field: "CoreShards", Key: "core_shards", Max: core.MaxCores,
-		Description: "cores with a thread and a CPU of their own; 0 = ordinary goroutines, min(CPUs, 8) cores"},
+		Description: "number of cores pinned to a CPU each; 0 = min(CPUs, 8) unpinned cores"},
 	{Field: "CoreSpin", Key: "core_spin_us", Unit: "us", Max: 1000,
-		Description: "how long an idle core looks for work before it sleeps"},
+		Description: "how long an idle core polls for work before it sleeps"},
 	{Field: "TimerSlack", Key: "timer_slack_us", Unit: "us", Max: 10_000,
-		Description: "how much longer the kernel may let short sleeps of threads last; 0 = leave it as it is"},
+		Description: "how much the kernel may delay the wake-up of a sleeping thread; 0 = unchanged"},
 	{Field: "MemoryBudget", Key: "memory_budget", Unit: unitBytes, Min: minMemoryBudget, Max: 1 << 46, Default: "25 % of memory",
-		Description: "memory for publishes, replay rings, queues and windows; felixd sets GOMEMLIMIT to it",
-		AtLimit: "at half of it the oldest records of rings go, over all shards; at 7/8 windows grow no more; at all of it " +
-			"connections are refused in the handshake, and those with the most unread data or the largest window are closed, code 2 overloaded"},
+		Description: "memory for publishes, replay rings, queues and receive windows; felixd sets GOMEMLIMIT to it",
+		AtLimit: "at 1/2, replay rings evict their oldest records; at 7/8, windows stop growing; at the limit, " +
+			"new connections are rejected, and the connections with the most unread data or the largest " +
+			"window are closed with code 2 (overloaded)"},
 	{Field: "DevShards", Key: "dev_shards", Min: 1, Max: 1024,
-		Description: "shards of streams made by first use"},
+		Description: "shard count of auto-created streams"},
 	{Field: "Log.SyncInterval", Key: "fsync_interval_ms", Unit: "ms", Min: 1, Max: 60_000,
-		Description: "how long a record under periodic may stay unsynced; does not choose the mode"},
+		Description: "longest time that a record stays unsynced with fsync_mode periodic; does not select that " +
+			"mode"},
 	{Field: "Log.SegmentBytes", Key: "segment_bytes", Unit: unitBytes, Min: 1 << 20, Max: 4 << 30, Default: "64 MiB",
-		Description: "size of a file of the log, a multiple of 4 KiB"},
+		Description: "size of a log segment, a multiple of 4 KiB"},
 	{Field: "Log.Retention.MaxAge", Key: "retention_seconds", Reloadable: true,
 		Unit: "s", Min: 1, Max: 100 * 365 * 24 * 3600, Default: "none",
-		Description: "age of records in a durable shard, where its stream names nothing", AtLimit: "older ones go"},
+		Description: "maximum age of records in durable streams that set no retention",
+		AtLimit:     "older records are deleted"},
 	{Field: "Log.Retention.MaxSizeBytes", Key: "retention_bytes", Reloadable: true,
 		Unit: unitBytes, Min: 1, Max: 1 << 50, Default: "none",
-		Description: "size of a durable shard, where its stream names nothing", AtLimit: "the oldest records go"},
+		Description: "maximum size of a shard in durable streams that set no retention",
+		AtLimit:     "the oldest records are deleted"},
 	{Field: "MaxPacketBytes", Key: "max_packet_bytes", Min: udp.MinPacketBytes, Max: udp.MaxPacketBytes,
-		Default:     strconv.Itoa(udp.MaxPacketBytes),
-		Description: "largest QUIC packet; fixed on loopback, found by path MTU discovery from 1280 elsewhere"},
+		Default: strconv.Itoa(udp.MaxPacketBytes),
+		Description: "maximum QUIC packet size; used at once on loopback, and reached by path MTU discovery from " +
+			"1280 elsewhere"},
 	{Field: "DrainTimeout", Key: "shutdown_drain_timeout_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 600_000,
-		Description: "how long draining may take in all", AtLimit: "what is still open is cut off"},
+		Description: "maximum duration of a graceful shutdown",
+		AtLimit:     "the remaining connections are closed"},
 	{Field: "DrainLinger", Unit: "ms", Min: 1, Max: 60_000,
-		Description: "how long closing waits for a peer to read what was written", AtLimit: "the rest is lost to it"},
+		Description: "how long a closing connection waits for the client to read the remaining data",
+		AtLimit:     "the unread data is discarded"},
 
 	{Field: "Limits.Connections", Key: "max_client_connections", Reloadable: true,
 		Unit: "connections", Min: 1, Max: 1 << 20, CanDisable: true,
-		Description: "clients: a QUIC connection is one, and so are up to 64 TCP connections of one client",
-		AtLimit:     "further ones are refused: in the QUIC handshake, CONNECTION_REFUSED; over TCP with overloaded"},
+		Description: "connected clients; a QUIC connection counts as one, and so do up to 64 TCP connections of " +
+			"the same client",
+		AtLimit: "new clients are rejected, with CONNECTION_REFUSED over QUIC and overloaded over TCP"},
 	{Field: "Limits.ConnectionsPerIP", Key: "max_connections_per_ip", Reloadable: true,
 		Unit: "connections", Min: 1, Max: 1 << 20, CanDisable: true,
-		Description: "clients of one source address (IPv6: /64)",
-		AtLimit:     "further ones are refused likewise"},
-	{Unit: "connections", Default: "half of the files that the process may open",
-		Description: "TCP connections", AtLimit: "further ones are closed at once"},
+		Description: "connected clients per source address (IPv6: per /64)",
+		AtLimit:     "new clients are rejected, as for max_client_connections"},
+	{Unit: "connections", Default: "half of the open file limit",
+		Description: "TCP connections",
+		AtLimit:     "new connections are closed immediately"},
 	{Field: "Limits.Unauthenticated", Unit: "connections", Min: 1, Max: 1 << 20,
-		Description: "connections without an authenticated stream",
-		AtLimit:     "further ones are refused in the handshake; from half of it on a QUIC peer must first answer a Retry"},
+		Description: "unauthenticated connections",
+		AtLimit: "new connections are rejected in the handshake; above half of the limit, QUIC clients must " +
+			"first complete a Retry"},
 	{Field: "Limits.UnauthenticatedPerIP", Unit: "connections", Min: 1, Max: 1 << 20,
-		Description: "such connections of one source address, loopback excepted",
-		AtLimit:     "further ones are refused in the handshake"},
+		Description: "unauthenticated connections per source address, except loopback",
+		AtLimit:     "new connections are rejected in the handshake"},
 	{Field: "Limits.HandshakesPerSecond", Unit: "handshakes/s", Min: 1, Max: 1 << 20, CanDisable: true,
-		Description: "QUIC handshakes that begin at a listening core", AtLimit: "a peer must first answer a Retry"},
+		Description: "rate of new QUIC handshakes per listening core",
+		AtLimit:     "clients must first complete a Retry"},
 	{Field: "Limits.AuthTimeout", Key: "auth_timeout_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 3_600_000, CanDisable: true,
-		Description: "time in which a connection must authenticate a stream", AtLimit: "it is closed, code 1"},
+		Description: "time for a new connection to authenticate",
+		AtLimit:     "the connection is closed with code 1"},
 	{Field: "SessionMaxAge", Key: "session_max_age_seconds", Unit: "s", Min: 1, Max: 7 * 24 * 3600, CanDisable: true,
-		Description: "how long open streams go on when their token has expired",
-		AtLimit:     "draining; the client connects again, with a new token"},
+		Description: "how long open client streams keep working after their token has expired",
+		AtLimit:     "draining; the client reconnects with a new token"},
 	{Field: "Cluster.MaxStaleness", Key: "access_stale_max", Reloadable: true,
 		Unit: "s", Min: 5, Max: 365 * 24 * 3600, CanDisable: true,
-		Description: "how long a broker lets clients in while it hears nothing of its cluster's majority",
-		AtLimit:     "sessions end, and none begins"},
+		Description: "how long a broker admits clients while it cannot reach its cluster's quorum",
+		AtLimit:     "sessions are ended, and new sessions are rejected"},
 	{Field: "Cluster.RepairBytesPerSec", Key: "repair_bytes_per_sec", Reloadable: true,
 		Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
-		Description: "older records that a broker fetches a second for new, late or damaged copies; new ones come besides",
-		AtLimit:     "it takes longer"},
+		Description: "bytes per second that a broker fetches for new, lagging or corrupt replicas; live " +
+			"replication is not limited",
+		AtLimit: "the repair takes longer"},
 	{Field: "TokenLifetime", Key: "exchange_token_ttl_seconds", Unit: "s", Min: 2, Max: 900,
-		Description: "how long a token of an exchange or a refresh opens streams",
-		AtLimit:     "unauthenticated; the client refreshes it"},
+		Description: "lifetime of the tokens issued by a token exchange or refresh",
+		AtLimit:     "unauthenticated; the client refreshes the token"},
 	{Field: "Limits.PreauthStreams", Key: "preauth_max_streams_per_conn", Reloadable: true,
 		Unit: "streams", Min: 1, Max: 1 << 16,
-		Description: "unauthenticated streams of a connection that are read at a time", AtLimit: "further ones wait, unread"},
+		Description: "unauthenticated client streams of a connection that are read concurrently",
+		AtLimit:     "further streams wait without being read"},
 	{Field: "Limits.PreauthFrameBytes", Key: "preauth_max_frame_bytes", Reloadable: true,
 		Unit: unitBytes, Min: 1 << 10, Max: 16 << 20,
-		Description: "payload of a frame on an unauthenticated stream", AtLimit: "the stream ends, from the header alone"},
+		Description: "frame payload size on an unauthenticated client stream",
+		AtLimit:     "the stream is closed without reading the payload"},
 	{Field: "Limits.Streams", Key: "max_streams_per_conn", Unit: "streams", Min: 41, Max: 1 << 16,
-		Description: "open two-way streams of a connection", AtLimit: "further ones wait at the client (QUIC credit)"},
+		Description: "open bidirectional streams per connection",
+		AtLimit:     "further streams wait in the client (QUIC flow control)"},
 	{Field: "Limits.UniStreams", Unit: "streams", Min: 1, Max: 1 << 16,
-		Description: "open one-way streams of a connection", AtLimit: "further ones wait at the client"},
+		Description: "open unidirectional streams per connection",
+		AtLimit:     "further streams wait in the client"},
 	{Field: "Limits.FrameBytes", Key: "max_frame_bytes", Unit: unitBytes, Min: 1 << 10, Max: 16 << 20,
-		Description: "payload of a frame, both ways",
-		AtLimit:     "invalid_request where somebody waits for an answer; the stream ends"},
+		Description: "frame payload size, in both directions",
+		AtLimit:     "invalid_request if a response is expected; the stream is closed"},
 	{Field: "Limits.FrameTimeout", Unit: "ms", Min: 1, Max: 600_000,
-		Description: "time for the rest of a frame, and a second for each 64 KiB of it", AtLimit: "the stream is reset"},
+		Description: "time to receive a frame once it has begun, plus 1 s per 64 KiB",
+		AtLimit:     "the stream is reset"},
 	{Unit: unitBytes, Default: strconv.Itoa(wire.MaxNameBytes),
-		Description: "a name", AtLimit: "invalid_request"},
+		Description: "length of a name",
+		AtLimit:     "invalid_request"},
 	{Field: "Limits.InitialStreamWindow", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
-		Description: "receive window of a new stream", AtLimit: "the client waits (QUIC flow control)"},
+		Description: "initial receive window of a client stream",
+		AtLimit:     "the client waits (QUIC flow control)"},
 	{Field: "Limits.InitialConnectionWindow", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
-		Description: "receive window of a new connection; over TCP the size of its socket's buffers, and 1 MiB once it is used",
-		AtLimit: "it grows while the client is authenticated and the memory budget has room, at most to an eighth of the room " +
-			"for windows; otherwise it stays"},
+		Description: "initial receive window of a connection; for TCP, the socket buffer size, which becomes 1 MiB " +
+			"once the connection is used",
+		AtLimit: "the window grows if the client is authenticated and the memory budget allows it, up to an " +
+			"eighth of the memory for windows"},
 	{Field: "Limits.MaxStreamWindow", Key: "max_stream_window", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
-		Description: "what the window of a stream can grow to", AtLimit: "the client waits"},
+		Description: "maximum receive window of a client stream",
+		AtLimit:     "the client waits"},
 	{Field: "Limits.MaxConnectionWindow", Key: "max_conn_window", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
-		Description: "what the window of a connection can grow to", AtLimit: "the client waits"},
+		Description: "maximum receive window of a connection",
+		AtLimit:     "the client waits"},
 
 	{Field: "Limits.ConnectionBytes", Key: "publish_conn_inflight_bytes", Reloadable: true,
 		Unit: unitBytes, Min: 1 << 10, Max: 1 << 40,
-		Description: "publish bytes held for a connection, at least max_frame_bytes",
-		AtLimit:     "its streams are not read; without pub_ingress_wait publishes without ack are dropped and counted"},
+		Description: "bytes of publishes in flight per connection; at least max_frame_bytes",
+		AtLimit: "the connection's streams are not read; without pub_ingress_wait, unacked publishes are " +
+			"dropped and counted"},
 	{Field: "Limits.IngressBytes", Key: "publish_inflight_bytes", Reloadable: true,
 		Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
 		Default:     "64 MiB, at most a quarter of memory_budget",
-		Description: "publish bytes held in all, at most half of memory_budget",
-		AtLimit:     "as for a connection; a quarter of it is for frames above 64 KiB, another for those above 1 MiB"},
+		Description: "bytes of publishes in flight for the whole broker; at most half of memory_budget",
+		AtLimit: "as for a connection; a quarter is set aside for frames above 64 KiB, and another quarter for " +
+			"frames above 1 MiB"},
 	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Reloadable: true,
 		Unit: unitBytes, Max: service.MaxQuota,
-		Description: "bytes that each tenant may publish in a second; 0 = any number",
-		AtLimit:     "acked publishes are refused (overloaded, tenant_quota) with a time to wait; others pause their stream, or are dropped"},
+		Description: "bytes per second that each tenant may publish; 0 = unlimited",
+		AtLimit: "acked publishes are rejected (overloaded, tenant_quota) with a retry delay; unacked " +
+			"publishes pause their stream or are dropped"},
 	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_publish_msgs_per_sec", Reloadable: true,
 		Unit: "records", Max: service.MaxQuota,
-		Description: "records that each tenant may publish in a second; 0 = any number", AtLimit: "as for bytes"},
+		Description: "records per second that each tenant may publish; 0 = unlimited",
+		AtLimit:     "as for bytes"},
 	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 3_600_000,
-		Description: "how much of its rate a tenant may use at once, as time",
-		AtLimit:     "a larger batch goes through with an overdraft of at most 5 s"},
+		Description: "burst size of a tenant's quota, expressed as time at the quota's rate",
+		AtLimit:     "a larger batch is accepted if it exceeds the burst by at most 5 s"},
 	{Field: "Limits.Slots", Key: "pub_queue_depth", Unit: "frames", Min: 1, Max: 1 << 20,
-		Description: "publish frames in work for each core",
-		AtLimit:     "further ones wait, tenants in turn by bytes; without pub_ingress_wait those without ack are dropped and counted"},
+		Description: "publish frames in flight per core",
+		AtLimit: "further frames are queued, fairly by bytes among tenants; without pub_ingress_wait, unacked " +
+			"publishes are dropped and counted"},
 	{Field: "Limits.QueueWait", Key: "publish_queue_wait_ms", Unit: "ms", Min: 1, Max: 600_000,
-		Description: "how long an acked publish waits for a slot and for room at its shard",
-		AtLimit:     "overloaded, publish_queue_full; nothing is kept"},
+		Description: "how long an acked publish waits for a slot and for capacity at its shard",
+		AtLimit:     "overloaded, publish_queue_full; nothing is stored"},
 	{Field: "Limits.AckWait", Key: "ack_wait_timeout_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 600_000,
-		Description: "how long an acked publish waits for its shard", AtLimit: "unacknowledged: the outcome is not known"},
+		Description: "how long an acked publish waits for its shard's result",
+		AtLimit:     "unacknowledged: the outcome is unknown"},
 	{Field: "Limits.PublishWindow", Key: "publish_window", Unit: "frames", Min: 1, Max: 1 << 16, CanDisable: true,
-		Description: "unanswered acked publishes of a stream", AtLimit: "the stream is not read"},
+		Description: "acked publishes in flight per client stream",
+		AtLimit:     "the stream is not read"},
 	{Field: "Limits.UnackedWindow", Unit: "frames", Min: 1, Max: 1 << 16,
-		Description: "publishes without ack of a stream that wait for a slot", AtLimit: "the stream is not read"},
+		Description: "unacked publishes per client stream that are queued for a slot",
+		AtLimit:     "the stream is not read"},
 	{Field: "Limits.AnswerTimeout", Unit: "ms", Min: 1, Max: 600_000,
-		Description: "time in which a client must make room for its answers", AtLimit: "the stream is reset"},
+		Description: "how long the broker waits for a client to read its responses",
+		AtLimit:     "the stream is reset"},
 	{Unit: "batches", Default: "64",
-		Description: "batches of a producer and shard that are remembered", AtLimit: "older ones: sequence_expired"},
+		Description: "batches remembered for deduplication, per producer and shard",
+		AtLimit:     "a retry of an older batch fails with sequence_expired"},
 	{Unit: "producers", Default: "4096",
-		Description: "producers of a shard that are remembered",
-		AtLimit:     "the one that was quiet longest is forgotten: unknown_producer"},
+		Description: "idempotent producers remembered per shard",
+		AtLimit:     "the least recently active producer is evicted and gets unknown_producer"},
 
 	{Field: "Limits.Requests", Key: "max_requests_per_conn_per_sec", Reloadable: true,
 		Unit: "requests/s", Min: 1, Max: 1 << 20, CanDisable: true,
-		Description: "requests of a connection other than publishes, two seconds' worth at once",
-		AtLimit:     "limit_exceeded, with a time to wait"},
+		Description: "rate of requests other than publishes per connection, with a burst of two seconds",
+		AtLimit:     "limit_exceeded, with a retry delay"},
 	{Field: "Limits.Calls", Unit: "requests", Min: 2, Max: 1 << 16,
-		Description: "unanswered requests of a connection to clients that serve streams, and those that such a client takes at a time",
-		AtLimit:     "the connection's requests are not read; another client gets them, or overloaded"},
+		Description: "request-reply calls in flight per calling connection, and per serving client",
+		AtLimit: "the caller's requests are not read; calls go to another serving client, or fail with " +
+			"overloaded"},
 	{Unit: unitBytes, Default: "1 MiB",
-		Description: "such a request, and its reply", AtLimit: "invalid_request"},
+		Description: "size of a call's request and of its reply",
+		AtLimit:     "invalid_request"},
 	{Unit: "min", Default: "10",
-		Description: "wait for the reply, where the caller sets no earlier end", AtLimit: "unacknowledged: the outcome is not known"},
+		Description: "wait for a call's reply, unless the caller sets an earlier deadline",
+		AtLimit:     "unacknowledged: the outcome is unknown"},
 	{Unit: "clients", Default: "1024",
-		Description: "clients that serve a stream", AtLimit: "limit_exceeded"},
+		Description: "clients that serve calls on a stream",
+		AtLimit:     "limit_exceeded"},
 	{Field: "Limits.Subscriptions", Key: "max_subscriptions_per_conn", Reloadable: true,
 		Unit: "subscriptions", Min: 1, Max: 1 << 20,
-		Description: "subscriptions of a connection", AtLimit: "limit_exceeded"},
+		Description: "subscriptions per connection",
+		AtLimit:     "limit_exceeded"},
 	{Field: "Delivery.Subscriptions", Unit: "subscriptions", Min: 1, Max: 1 << 20,
-		Description: "subscriptions of a shard", AtLimit: "limit_exceeded"},
+		Description: "subscriptions per shard",
+		AtLimit:     "limit_exceeded"},
 	{Field: "Limits.SubscriberQueue", Key: "subscriber_queue_capacity", Reloadable: true,
 		Unit: "batches", Min: 1, Max: fanout.MaxCapacity,
-		Description: "queue of a subscriber",
-		AtLimit: "the stream's rule: catch_up reads the log, drop_new and drop_old drop and count, block holds publishes to the " +
-			"shard back"},
+		Description: "default capacity of a subscriber's queue",
+		AtLimit: "the stream's overflow policy applies: catch_up reads the log, drop_new and drop_old drop and " +
+			"count records, and block applies backpressure to the shard's publishers"},
 	{Field: "Limits.SubscriberQueueMax", Key: "subscriber_queue_capacity_max", Reloadable: true,
 		Unit: "batches", Min: 1, Max: fanout.MaxCapacity,
-		Description: "queue that a client may ask for", AtLimit: "it gets this many"},
+		Description: "largest queue capacity that a subscriber may request",
+		AtLimit:     "the capacity is reduced to this value"},
 	{Field: "Delivery.MaxBlock", Key: "max_block_ms", Unit: "ms", Min: 1, Max: 60_000,
-		Description: "how long one stall of a subscriber with the rule block may hold back publishes",
-		AtLimit:     "as drop_new from then on"},
+		Description: "how long a stalled subscriber with policy block may delay publishes",
+		AtLimit:     "the subscriber is then treated as drop_new"},
 	{Field: "Delivery.FrameRecords", Key: "event_batch_max_events", Unit: "records", Min: 1, Max: 8192,
-		Description: "records merged into one event frame while there is a backlog",
-		AtLimit:     "what comes behind is the next frame"},
+		Description: "records combined into one event frame while a subscriber has a backlog",
+		AtLimit:     "the remaining records go into the next frame"},
 	{Field: "Delivery.FrameBytes", Key: "event_batch_max_bytes", Unit: unitBytes, Min: 1 << 10, Max: 1 << 20,
-		Description: "bytes of such a frame, at most max_frame_bytes", AtLimit: "what comes behind is the next frame"},
+		Description: "size of a combined event frame; at most max_frame_bytes",
+		AtLimit:     "the remaining records go into the next frame"},
 	{Field: "Limits.ReadRecords", Key: "max_records_per_read", Reloadable: true,
 		Unit: "records", Min: 1, Max: shard.MaxReadRecords,
-		Description: "records of a read without subscription", AtLimit: "the rest is the next page"},
+		Description: "records per page of a read request",
+		AtLimit:     "the remaining records are on the next page"},
 	{Unit: unitBytes, Default: "4 MiB",
-		Description: "bytes of such a page", AtLimit: "the rest is the next page"},
+		Description: "size of a page of a read request",
+		AtLimit:     "the remaining records are on the next page"},
 	{Unit: unitBytes, Default: "64 MiB",
-		Description: "such pages in all", AtLimit: "further reads wait"},
+		Description: "total size of the read pages in flight",
+		AtLimit:     "further reads wait"},
 	{Field: "Delivery.RingRecords", Unit: "records", Min: 1, Max: 1 << 24,
-		Description: "records that a shard keeps for replay", AtLimit: "the oldest go"},
+		Description: "records in a shard's in-memory replay ring",
+		AtLimit:     "the oldest records are evicted"},
 	{Field: "Delivery.RingBytes", Key: "replay_ring_max_bytes", Unit: unitBytes, Min: 64 << 10, Max: 1 << 36,
-		Description: "bytes that a shard keeps for replay", AtLimit: "the oldest records go"},
+		Description: "size of a shard's in-memory replay ring",
+		AtLimit:     "the oldest records are evicted"},
 	{Field: "Delivery.MinRecords", Unit: "records", Min: 1, Max: 1 << 24,
-		Description: "records that a shard keeps for replay while memory is short",
-		AtLimit:     "they go only when rings alone exceed their half of the memory"},
+		Description: "records that a replay ring keeps under memory pressure",
+		AtLimit:     "they are evicted only if the rings alone exceed half of memory_budget"},
 	{Field: "Groups.MaxWait", Key: "group_max_wait_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 3_600_000,
-		Description: "how long a poll of a consumer group may wait for a record", AtLimit: "it is answered without records"},
+		Description: "how long a consumer group's poll may wait for a record",
+		AtLimit:     "the response is empty"},
 	{Field: "Groups.Visibility", Key: "group_visibility_timeout_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 86_400_000,
-		Description: "how long a record is one consumer's, where the poll names no time; at most group_max_visibility_ms",
-		AtLimit:     "it is handed out again, as the next attempt"},
+		Description: "default lease on a delivered record; at most group_max_visibility_ms",
+		AtLimit:     "the record is redelivered, which counts as another attempt"},
 	{Field: "Groups.MaxVisibility", Key: "group_max_visibility_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 7 * 86_400_000,
-		Description: "times that consumers name: of claims, extensions and delays",
-		AtLimit:     "invalid_request; group_extend gets this much, and is told"},
+		Description: "longest lease, extension or redelivery delay that a consumer may request",
+		AtLimit:     "invalid_request; group_extend is reduced to this value and reports that"},
 	{Field: "Groups.MaxInFlight", Key: "group_max_in_flight", Reloadable: true,
 		Unit: "records", Min: 1, Max: 1 << 20,
-		Description: "records that a shard has handed out for a group and that are not settled, delayed ones included",
-		AtLimit:     "polls are answered without records, and counted"},
+		Description: "delivered but unsettled records per group and shard, including delayed records",
+		AtLimit:     "polls return no records, and are counted"},
 	{Field: "Groups.MaxAttempts", Key: "group_max_attempts", Unit: "attempts", Min: 1, Max: 1 << 16,
-		Description: "how often a record is handed out", AtLimit: "it becomes a dead letter"},
+		Description: "delivery attempts per record",
+		AtLimit:     "the record is dead-lettered"},
 	{Field: "Groups.DeadLetterBytes", Key: "group_dead_letter_bytes", Reloadable: true,
 		Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
-		Description: "dead letters that a shard keeps for a group, with their records",
-		AtLimit:     "further ones are handed out again at the longest delay; none is lost"},
+		Description: "size of the dead letters per group and shard, including their records",
+		AtLimit:     "further records are redelivered with the longest delay instead; no record is lost"},
 	{Field: "Groups.MaxPerShard", Unit: "groups", Min: 1, Max: 1 << 16,
-		Description: "consumer groups of a shard", AtLimit: "limit_exceeded"},
+		Description: "consumer groups per shard",
+		AtLimit:     "limit_exceeded"},
 	{Field: "Groups.MaxPerCore", Key: "group_max_per_core", Reloadable: true,
 		Unit: "groups", Min: 1, Max: 1 << 24,
-		Description: "consumer groups of all shards of a core; a group counts once for each shard that it uses",
+		Description: "consumer groups per core; a group counts once for each shard that it uses",
 		AtLimit:     "limit_exceeded for a group that is new to a shard; recovery and replication are not limited"},
 	{Unit: "entries", Default: "32768",
-		Description: "groups times shards in one page of a stream's group list", AtLimit: "the rest is the next page"},
+		Description: "pairs of group and shard per page of a stream's group list",
+		AtLimit:     "the remaining groups are on the next page"},
 	{Unit: "polls", Default: "16",
-		Description: "polls of a core that fetch or hold records from another broker",
-		AtLimit:     "further ones wait; after 1 s the consumer polls again"},
+		Description: "polls per core that fetch or hold records from another broker",
+		AtLimit:     "further polls wait; after 1 s the consumer polls again"},
 	{Unit: unitBytes, Default: "32 KiB",
-		Description: "key of a publish, a cache or a counter", AtLimit: "invalid_request"},
+		Description: "size of a record, cache or counter key",
+		AtLimit:     "invalid_request"},
 	{Unit: unitBytes, Default: "4 MiB",
-		Description: "key of a batch from a published client, times its records", AtLimit: "invalid_request"},
+		Description: "key size times record count of a batch from the Python or Rust client",
+		AtLimit:     "invalid_request"},
 	{Unit: "headers", Default: strconv.Itoa(record.MaxHeaders),
-		Description: "headers of a record", AtLimit: "invalid_request"},
+		Description: "headers per record",
+		AtLimit:     "invalid_request"},
 	{Unit: unitBytes, Default: "16 KiB",
-		Description: "all of them, with 3 bytes for each", AtLimit: "invalid_request"},
+		Description: "total size of a record's headers, plus 3 bytes per header",
+		AtLimit:     "invalid_request"},
 	{Unit: "years", Default: "50",
-		Description: "time to live of a value in a cache", AtLimit: "invalid_request"},
+		Description: "TTL of a cache value",
+		AtLimit:     "invalid_request"},
 	{Unit: unitBytes, Default: "an eighth of memory_budget",
-		Description: "values of caches in memory, the same part for each core",
-		AtLimit:     "those not used for longest are read from the log; in a cache in memory they are gone"},
-	{Unit: unitBytes, Default: "three eighths of memory_budget, with these values",
-		Description: "keys of caches and counters, which stay in memory: about 45 bytes each, and the key",
-		AtLimit:     "new ones are refused: overloaded"},
-	{Unit: "records", Default: "1000", Description: "records of one poll", AtLimit: "the next poll gets the rest"},
-	{Unit: "records", Default: "10000", Description: "records that a consumer holds", AtLimit: "invalid_request"},
+		Description: "memory for cache values, divided equally among the cores",
+		AtLimit: "the least recently used values are evicted; a durable cache reads them from the log, and an " +
+			"in-memory cache loses them"},
+	{Unit: unitBytes, Default: "three eighths of memory_budget, shared with the values",
+		Description: "memory for cache and counter keys, which are never evicted; each takes about 45 bytes plus " +
+			"its length",
+		AtLimit: "new keys are rejected with overloaded"},
+	{Unit: "records", Default: "1000",
+		Description: "records per poll",
+		AtLimit:     "the next poll returns the remaining records"},
 	{Unit: "records", Default: "10000",
-		Description: "records that one settle frame names; a dead-letter range names one",
+		Description: "unsettled records that a consumer may hold",
+		AtLimit:     "invalid_request"},
+	{Unit: "records", Default: "10000",
+		Description: "records per settle frame; a dead-letter range may contain only one record",
 		AtLimit:     "invalid_request"},
 	{Unit: "ranges", Default: "32768",
 		Description: "pending settle ranges beyond the first of each frame; half as many for one connection",
 		AtLimit:     "overloaded; nothing is applied"},
 	{Unit: "changes", Default: "10000",
-		Description: "changes of one commit",
+		Description: "changes per commit",
 		AtLimit:     "invalid_request"},
 	{Unit: unitBytes, Default: "max_frame_bytes",
-		Description: "records of one batch; changes of one commit, each with the entity key",
+		Description: "size of a batch's records, or of a commit's changes with the entity key counted for each",
 		AtLimit:     "invalid_request"},
 	{Unit: unitBytes, Default: "64 KiB",
-		Description: "body of an admin request, with or without a token",
+		Description: "body size of an admin request, whether or not it is authenticated",
 		AtLimit:     "413; multipart bodies get 400 and are not read"},
 	{Unit: "waits", Default: "16384",
-		Description: "consumers times their shards, plus waiting polls, of a connection; in all 65,536, or one per 8 KiB of memory_budget if that is more",
-		AtLimit:     "overloaded"},
+		Description: "waiting polls plus pairs of consumer and shard, per connection; the broker allows 65,536 in " +
+			"total, or one per 8 KiB of memory_budget if that is more",
+		AtLimit: "overloaded"},
 	{Unit: "responses", Default: "4",
-		Description: "responses with claimed records that are read and encoded at a time",
-		AtLimit:     "further ones wait"},
+		Description: "responses with claimed records that are read and encoded concurrently",
+		AtLimit:     "further responses wait"},
 	{Unit: unitBytes, Default: "16 MiB",
-		Description: "auth frames above 4 KiB that are arriving, in all",
-		AtLimit:     "further ones wait, unread"},
+		Description: "total size of the auth frames above 4 KiB that are being received",
+		AtLimit:     "further frames wait without being read"},
 	{Unit: "s", Default: "60",
-		Description: "how long compaction waits for a watch to take the values that there are",
+		Description: "how long compaction waits for a watch to receive its initial values",
 		AtLimit:     "the watch ends with an error"},
 	{Unit: "rules", Default: "10000",
-		Description: "rules of a tenant, and as many groupings and bars", AtLimit: "limit_exceeded"},
-	{Unit: "bars", Default: "1000",
-		Description: "local bars of a broker, each with a subject of at most 1024 bytes", AtLimit: "limit_exceeded"},
-	{Unit: "keys", Default: "1000", Description: "API keys of a tenant", AtLimit: "limit_exceeded"},
-	{Unit: "issuers", Default: "16", Description: "identity providers of a tenant", AtLimit: "limit_exceeded"},
+		Description: "permission rules per tenant; the same limit applies to groupings and to denylist entries",
+		AtLimit:     "limit_exceeded"},
+	{Unit: "entries", Default: "1000",
+		Description: "entries in a broker's local denylist, each with a subject of at most 1024 bytes",
+		AtLimit:     "limit_exceeded"},
+	{Unit: "keys", Default: "1000",
+		Description: "API keys per tenant",
+		AtLimit:     "limit_exceeded"},
+	{Unit: "issuers", Default: "16",
+		Description: "identity providers per tenant",
+		AtLimit:     "limit_exceeded"},
 	{Unit: "logins", Default: "4096",
-		Description: "logins of a principal, among 262,144 of its tenant", AtLimit: "a new one ends another; limit_exceeded"},
-	{Unit: "tokens", Default: "1024", Description: "new tokens that wait to be verified", AtLimit: "overloaded"},
-	{Unit: unitBytes, Default: "16 GiB", Description: "audit trail, of 30 days at most", AtLimit: "the oldest events go"},
+		Description: "logins per principal; a tenant may have 262,144 in total",
+		AtLimit:     "a new login ends another login of the principal; limit_exceeded for the tenant"},
+	{Unit: "tokens", Default: "1024",
+		Description: "new tokens waiting for verification",
+		AtLimit:     "overloaded"},
+	{Unit: unitBytes, Default: "16 GiB",
+		Description: "size of the audit trail, which also keeps at most 30 days",
+		AtLimit:     "the oldest events are deleted"},
 	{Unit: "streams", Default: "1024",
-		Description: "streams and caches made by first use", AtLimit: "limit_exceeded"},
+		Description: "auto-created streams and caches",
+		AtLimit:     "limit_exceeded"},
 	{Field: "Limits.LogLines", Unit: "lines/min", Min: 1, Max: 1 << 20,
-		Description: "log lines about each thing that clients do wrong", AtLimit: "further ones are counted, and told as one"},
+		Description: "log lines for each kind of client error",
+		AtLimit:     "further lines are suppressed and reported as a count"},
 	{Unit: "tenants", Default: "100",
-		Description: "tenants with a name in the metrics", AtLimit: "the others are told together, as _overflow"},
+		Description: "tenants that have their own label in the metrics",
+		AtLimit:     "the other tenants are combined as _overflow"},
 	{Unit: "connections", Default: "64",
 		Description: "admin connections",
-		AtLimit:     "the oldest is closed that has shown no valid token, or else that is idle"},
+		AtLimit:     "the oldest unauthenticated connection is closed, or else the oldest idle connection"},
 }
 
-// AllLimits returns the table of limits, in the order in which a client meets them.
+// AllLimits returns a copy of the table of limits, in the order in which a client encounters them.
 func AllLimits() []Limit { return slices.Clone(allLimits) }
 
-// defaults are the values of the fields that have one of their own.
+// defaults holds the default values of the numeric Config fields.
 var defaults = Config{
 	DevShards:     1,
 	Cluster:       ClusterConfig{MaxStaleness: 12 * time.Hour, RepairBytesPerSec: 256 << 20},
@@ -342,10 +421,10 @@ var defaults = Config{
 	Quotas:        QuotaConfig{Burst: time.Second},
 }
 
-// durationUnits are those of fields that are a time.Duration.
+// durationUnits maps the Unit of a time.Duration field to its length.
 var durationUnits = map[string]time.Duration{"us": time.Microsecond, "ms": time.Millisecond, "s": time.Second}
 
-// fieldOf is the field of c that l bounds.
+// fieldOf returns the field of c that l describes.
 func (l Limit) fieldOf(c *Config) reflect.Value { return c.field(l.Field) }
 
 // field returns the field at a path such as Limits.QueueWait.
@@ -357,10 +436,11 @@ func (c *Config) field(path string) reflect.Value {
 	return v
 }
 
-// scale is what one unit of l is in its field.
+// scale returns the factor that converts a value in l.Unit to the value of the Config field.
 func (l Limit) scale() int64 { return max(int64(durationUnits[l.Unit]), 1) }
 
-// checkOrDefault reports a value of c that is out of bounds, and sets one that is zero to its default.
+// checkOrDefault returns an error if l's field in c is out of range. It sets a zero field to its
+// default, unless that default is computed elsewhere.
 func (l Limit) checkOrDefault(c *Config) error {
 	v := l.fieldOf(c)
 	switch n := v.Int(); {
@@ -370,7 +450,7 @@ func (l Limit) checkOrDefault(c *Config) error {
 		}
 	case l.CanDisable && n == -1:
 	case n < l.Min*l.scale() || n > l.Max*l.scale():
-		name, given := l.Field, fmt.Sprint(v) // a time.Duration with its unit
+		name, given := l.Field, fmt.Sprint(v) // prints a time.Duration with its unit
 		if l.Key != "" {
 			name += " [" + l.Key + "]"
 		}
@@ -382,7 +462,8 @@ func (l Limit) checkOrDefault(c *Config) error {
 	return nil
 }
 
-// Set reads a setting into the field of c. The error says what to give instead.
+// Set parses text as a value of the setting and stores it in c. The error states the valid range. l
+// must not be a fixed limit.
 func (l Limit) Set(c *Config, text string) error {
 	parse := func(text string) (int64, error) { return strconv.ParseInt(text, 10, 64) }
 	if l.Unit == unitBytes {
@@ -400,7 +481,7 @@ func (l Limit) Set(c *Config, text string) error {
 	return nil
 }
 
-// RangeText says what may be set.
+// RangeText returns the range of valid values as text, or "fixed".
 func (l Limit) RangeText() string {
 	text := ""
 	switch {
@@ -419,7 +500,7 @@ func (l Limit) RangeText() string {
 	return text
 }
 
-// DefaultText is the default as one would set it, or in words.
+// DefaultText returns the default in the setting's syntax, or a description if it is computed.
 func (l Limit) DefaultText() string {
 	if l.Default != "" {
 		return l.Default
@@ -427,7 +508,7 @@ func (l Limit) DefaultText() string {
 	return l.ValueText(&defaults)
 }
 
-// ValueText is the value that c has, as one would set it.
+// ValueText returns the value in c in the setting's syntax. l must not be a fixed limit.
 func (l Limit) ValueText(c *Config) string {
 	n := max(l.fieldOf(c).Int(), 0) / l.scale()
 	if l.Unit == unitBytes {

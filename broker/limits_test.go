@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// TestEveryLimitIsInTheTable wants a row for each number that bounds something, in Config and in what it takes from the parts.
+// Every numeric field of Config, including nested fields, must have a row in allLimits.
 func TestEveryLimitIsInTheTable(t *testing.T) {
 	var rows []string
 	for _, l := range allLimits {
@@ -33,7 +33,8 @@ func TestEveryLimitIsInTheTable(t *testing.T) {
 	}
 	walk("", reflect.TypeFor[Config]())
 	numbers = slices.DeleteFunc(numbers, func(name string) bool {
-		return name == "Delivery.BudgetBytes" || name == "LogLevel" // follows from MemoryBudget; is a word
+		// derived from MemoryBudget; not a limit
+		return name == "Delivery.BudgetBytes" || name == "LogLevel"
 	})
 	slices.Sort(rows)
 	slices.Sort(numbers)
@@ -42,8 +43,9 @@ func TestEveryLimitIsInTheTable(t *testing.T) {
 	}
 }
 
-// TestLimitsHold has each limit refused one step outside its bounds, and taken at them, off and at its default.
-func TestLimitsHold(t *testing.T) {
+// Each limit rejects values just outside its range, and accepts its minimum, its maximum, its
+// default and "off".
+func TestLimitRangesAreEnforced(t *testing.T) {
 	for _, l := range allLimits {
 		if l.Field == "" {
 			continue

@@ -18,7 +18,7 @@ func TestMemoryBudget(t *testing.T) {
 	}
 }
 
-// Receive windows have room to grow under every budget that a broker takes.
+// Receive windows can grow even with the smallest memory budget.
 func TestSmallestBudgetLeavesRoomForWindows(t *testing.T) {
 	b := mustStart(t, Config{MemoryBudget: minMemoryBudget})
 	ctx := testContext(t)
@@ -31,7 +31,8 @@ func TestSmallestBudgetLeavesRoomForWindows(t *testing.T) {
 		t.Fatal(err)
 	}
 	record := make([]byte, 64<<10)
-	const first = 32 << 10 // of a connection; the client has one to each core
+	// initial window of a connection; the client has a connection to each core
+	const first = 32 << 10
 	for m := b.Stats().Memory; m.Windows <= 8*first; m = b.Stats().Memory {
 		if m.GrowthDenied > 0 {
 			t.Fatalf("a window may not grow: %+v", m)

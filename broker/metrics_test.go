@@ -15,12 +15,12 @@ import (
 	"felix/broker/inner/shard"
 )
 
-// await returns when something is so.
+// await polls until condition is true, and fails the test after testTimeout.
 func await(t testing.TB, what string, condition func() bool) {
 	t.Helper()
 	for start := time.Now(); !condition(); <-time.After(20 * time.Millisecond) {
-		if time.Since(start) > patience {
-			t.Fatal("waited in vain for", what)
+		if time.Since(start) > testTimeout {
+			t.Fatal("timed out waiting for", what)
 		}
 	}
 }
@@ -31,8 +31,8 @@ func metricsOf(b *Broker) string {
 	return text.String()
 }
 
-// startWithStreams starts a broker with so many streams, and waits until it has measured them. Each of the first 200 has two
-// shards, a group and a cache of its own.
+// startWithStreams starts a broker with the given number of streams, and waits until it has
+// measured them. Each of the first 200 streams has two shards, a consumer group and a cache.
 func startWithStreams(t testing.TB, streams int) *Broker {
 	must := func(err error) {
 		t.Helper()
@@ -91,14 +91,15 @@ func BenchmarkMetricsOf10000Streams(b *testing.B) {
 	}
 }
 
-// collectAllSamples returns what a cluster in trouble emits, and a broker with contents that has drained.
+// collectAllSamples merges the samples of a degraded cluster and of a drained broker with data, so
+// that every metric occurs.
 func collectAllSamples(t *testing.T) (set monitor.SampleSet) {
 	f := newTestCluster(t, "a", "b")
 	f.publishRange(f.dial("a"), 0, 1)
 	f.stop("b")
 	b := startWithStreams(t, 1)
 	f.must(b.Drain(f.ctx))
-	await(t, "a stream with trouble, and cores with time", func() bool {
+	await(t, "an unhealthy stream and a complete scrape", func() bool {
 		set = f.brokers["a"].monitor.Collect()
 		maps.Copy(set, b.monitor.Collect())
 		return set["felix_cluster_stream_unhealthy_shards"] != nil && set["felix_cache_bytes"] != nil
@@ -106,8 +107,8 @@ func collectAllSamples(t *testing.T) (set monitor.SampleSet) {
 	return set
 }
 
-// metricsDocument lists the table with the labels that brokers emit. It fails for a row that nothing emits, and for a
-// series of ours without a row.
+// metricsDocument returns docs/metrics.md, with the labels that brokers actually emit. It fails the
+// test for a row that is never emitted, and for a felix metric that has no row.
 func metricsDocument(t *testing.T) string {
 	set, text := collectAllSamples(t), fmt.Sprintf(metricsPreface, health.MaxBusiestStreams, monitor.MaxLabeledShards,
 		monitor.MaxLabeledGroupShards, monitor.MaxLabeledCaches)
@@ -132,7 +133,7 @@ func metricsDocument(t *testing.T) string {
 	return text
 }
 
-// labelsOf lists the labels of samples, with their values where these are a few words of ours.
+// labelsOf lists the label names of samples, with the values of the labels that are enumerations.
 func labelsOf(samples []monitor.Sample) string {
 	var names []string
 	values, label := map[string][]string{}, regexp.MustCompile(`(\w+)="([^"]*)"`)
@@ -155,9 +156,9 @@ func labelsOf(samples []monitor.Sample) string {
 
 var metricsPreface = strings.ReplaceAll(`# Metrics
 
-~GET /metrics~ on the admin listener answers in Prometheus text. Scrape every broker, with one job for each cluster.
+~GET /metrics~ on the admin listener returns the Prometheus text format. Scrape every broker, with one job for each cluster.
 [alerts.yaml](../cmd/release/monitoring/alerts.yaml) has an alert for each problem that can be "act now", and one for a
-cluster that does not answer; [dashboard.json](../cmd/release/monitoring/dashboard.json) is for Grafana.
+cluster that does not respond; [dashboard.json](../cmd/release/monitoring/dashboard.json) is for Grafana.
 
 The number of series does not grow with the number of streams. A broker has at most 5,000 in a cluster of up to 50 cores,
 and up to 40 more for each further core. It names:

@@ -15,17 +15,18 @@ import (
 	"felix/core"
 )
 
-// perf/harness/faults makes every fault. These are the ones that it cannot make, and one that needs no root.
+// perf/harness/faults provokes most problems. The tests here cover the problems that it cannot
+// provoke, and a problem that needs no root.
 
-func awaitProblem(t *testing.T, b *Broker, code health.Code, there bool) (p Problem) {
+func awaitProblem(t *testing.T, b *Broker, code health.Code, present bool) (p Problem) {
 	f := &testCluster{t: t, ctx: testContext(t)}
-	f.await(fmt.Sprint(code, " is ", there), func() bool {
-		return there == slices.ContainsFunc(b.Problems(), func(one Problem) bool { p = one; return p.Code == code })
+	f.await(fmt.Sprint(code, " is ", present), func() bool {
+		return present == slices.ContainsFunc(b.Problems(), func(one Problem) bool { p = one; return p.Code == code })
 	})
 	return p
 }
 
-func TestLiveFailsForACoreThatStandsStill(t *testing.T) {
+func TestLiveFailsForStalledCore(t *testing.T) {
 	t.Parallel()
 	var stalls atomic.Int32
 	f := &testCluster{t: t, ctx: testContext(t)}
@@ -48,9 +49,9 @@ func TestLiveFailsForACoreThatStandsStill(t *testing.T) {
 	}
 }
 
-// A group that nobody works off is told of by every broker, and stays one problem over a step of the clock and a
-// restart.
-func TestProblemOutlastsAClockStepAndARestart(t *testing.T) {
+// Every broker reports a consumer group that has no consumers. The problem keeps its start time
+// across a clock jump and a restart.
+func TestProblemSurvivesClockJumpAndRestart(t *testing.T) {
 	t.Parallel()
 	var years atomic.Int32
 	f, ctx := newTestCluster(t, "a"), t.Context()
@@ -81,7 +82,7 @@ func TestProblemOutlastsAClockStepAndARestart(t *testing.T) {
 	}
 }
 
-func TestStrangerChoosesNoWordsOfAProblem(t *testing.T) {
+func TestUnauthenticatedClientCannotInjectProblemText(t *testing.T) {
 	t.Parallel()
 	b, ctx := mustStart(t, Config{Auth: AuthTokens}), testContext(t)
 	for range 12 {

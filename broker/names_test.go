@@ -36,13 +36,13 @@ func restRequest(t *testing.T, b *Broker, method, path string, body any) (status
 		t.Fatal(err)
 	}
 	defer response.Body.Close()
-	var answer struct{ Code, Message string }
+	var errorBody struct{ Code, Message string }
 	if response.StatusCode >= 400 {
-		if err := json.NewDecoder(response.Body).Decode(&answer); err != nil {
+		if err := json.NewDecoder(response.Body).Decode(&errorBody); err != nil {
 			t.Fatalf("%s %s: %d without an error: %v", method, path, response.StatusCode, err)
 		}
 	}
-	return response.StatusCode, answer.Code, answer.Message
+	return response.StatusCode, errorBody.Code, errorBody.Message
 }
 
 const restStreams = "/v1/tenants/default/namespaces/default/streams"
@@ -68,13 +68,14 @@ func publishAndRead(ctx context.Context, c *client.Client, stream string, data [
 	return nil
 }
 
-// Every name works end to end, by first use and over REST, or is refused everywhere with an error that says why.
+// Each name either works end to end, by first use and over REST, or is rejected everywhere with a
+// reason.
 func TestNames(t *testing.T) {
 	defer http.DefaultTransport.(*http.Transport).CloseIdleConnections()
 	b := mustStart(t, Config{Admin: "127.0.0.1:0"})
 	c := mustDial(t, b, client.WithTuning(client.Tuning{NotFoundRetry: 1}))
 	long := strings.Repeat("a", wire.MaxNameBytes)
-	names := map[string]bool{ // whether it is one
+	names := map[string]bool{ // true if the name is valid
 		"orders": true, "Orders": true, "ORDERS": true, "0": true, "a.b": true, "a..b": true, "a-_.": true, long: true,
 		"": false, ".": false, "..": false, "../../etc": false, "/": false, "a/b": false, `a\b`: false, "\x00": false, "a\x00b": false, " ": false, "a b": false,
 		"ä": false, "注文": false, "😀": false, "a\u0301": false, "\u202eabc": false, "\xff\xfe": false, "-a": false, "_a": false, ".a": false,
@@ -93,7 +94,8 @@ func TestNames(t *testing.T) {
 			if err != nil {
 				t.Errorf("%q: %v", short, err)
 			}
-			if status != http.StatusOK || getStatus != http.StatusOK { // the first use has made it
+			// first use has created the stream
+			if status != http.StatusOK || getStatus != http.StatusOK {
 				t.Errorf("%q: POST %d %s, GET %d", short, status, message, getStatus)
 			}
 			continue
@@ -110,7 +112,8 @@ func TestNames(t *testing.T) {
 		if status != http.StatusBadRequest || code != "invalid_request" || !strings.Contains(message, "name") {
 			t.Errorf("%q: POST %d %s %s", short, status, code, message)
 		}
-		if getStatus != http.StatusBadRequest && len(name) > 2 { // nothing, a slash and dots make another path
+		// an empty name, a slash and dots change the URL's path
+		if getStatus != http.StatusBadRequest && len(name) > 2 {
 			t.Errorf("%q: GET %d", short, getStatus)
 		}
 	}
@@ -124,19 +127,21 @@ func TestNames(t *testing.T) {
 	}
 }
 
-// Records of every size up to what a frame holds come back as they were sent; one byte more is refused before anything is stored.
+// Records up to the frame limit are returned unchanged. A record that is one byte larger is
+// rejected before anything is stored.
 func TestSizes(t *testing.T) {
 	t.Parallel()
 	b := mustStart(t, Config{})
-	ctx := longContext(t) // four of these records are as large as they can be
+	ctx := longContext(t) // four of the records have the maximum size
 	for _, durable := range []bool{false, true} {
 		name := fmt.Sprintf("sizes-%v", durable)
 		if err := b.CreateStream(ctx, StreamConfig{Name: name, Durable: durable}); err != nil {
 			t.Fatal(err)
 		}
 		c := mustDial(t, b)
-		// What a publish has besides its one payload: header, request id, mode, producer, sequence, shard, shards, routing, three names
-		// with their lengths, count, length.
+		// The overhead of a publish frame with one payload: header, request ID, mode, producer,
+		// sequence, shard, shard count, routing, the lengths of three names, record count and
+		// payload length.
 		const head = wire.HeaderBytes + 8 + 1 + 8 + 8 + 4 + 4 + 1 + 3*2 + 4 + 4
 		limit := wire.MaxFrameBytes - head - 2*len(DefaultName) - len(name)
 		for _, size := range []int{0, 1, limit - 1, limit} {
@@ -145,7 +150,8 @@ func TestSizes(t *testing.T) {
 				t.Errorf("%s: %d bytes: %v", name, size, err)
 			}
 		}
-		if durable { // the last record comes in a page, too, though its JSON is larger than a frame
+		// a page can also return the last record, although its JSON is larger than a frame
+		if durable {
 			page, err := c.ReadPage(ctx, name, 0, 3, client.ReadOptions{})
 			if err != nil || len(page.Records) != 1 || len(page.Records[0].Data) != limit || page.Next != 4 {
 				t.Errorf("page of %d records up to %d: %v", len(page.Records), page.Next, err)
@@ -161,7 +167,7 @@ func TestSizes(t *testing.T) {
 	}
 }
 
-// A body of a request to REST is taken up to its bound and refused beyond.
+// A REST request body is accepted up to the size limit, and rejected above it.
 func TestRESTBodySizes(t *testing.T) {
 	defer http.DefaultTransport.(*http.Transport).CloseIdleConnections()
 	b := mustStart(t, Config{Admin: "127.0.0.1:0"})

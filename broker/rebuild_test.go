@@ -13,8 +13,8 @@ import (
 	"felix/client"
 )
 
-// TestRebuildCatalog loses the catalog in each way and makes it anew from the lanes: streams, settings and records are
-// there, deleted ones are not, and no id is used twice.
+// The catalog is lost in several ways and rebuilt from the lanes. Streams, settings and records are
+// recovered, deleted streams stay deleted, and no ID is reused.
 func TestRebuildCatalog(t *testing.T) {
 	dir := t.TempDir()
 	ctx := longContext(t)
@@ -36,7 +36,8 @@ func TestRebuildCatalog(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := c.Commit(ctx, "deleted", "e", nil, client.StateChange{Key: "k"}); err != nil { // a side log that goes, too
+	// creates a changelog, which is deleted with the stream
+	if _, err := c.Commit(ctx, "deleted", "e", nil, client.StateChange{Key: "k"}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := c.Commit(ctx, "committed", "e", nil, client.StateChange{Key: "k", Value: []byte("v")}); err != nil {
@@ -103,7 +104,8 @@ func TestRebuildCatalog(t *testing.T) {
 			for _, s := range r.Streams {
 				name := fmt.Sprintf("%s %d/%d", s.Path, s.Shards, s.Records)
 				if s.Cache {
-					name = "cache " + name[:strings.Index(name, "/")+1] // how many changes it has had is the cache's affair
+					// the number of changes is an internal detail of the cache
+					name = "cache " + name[:strings.Index(name, "/")+1]
 				}
 				names = append(names, name)
 			}

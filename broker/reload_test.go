@@ -15,7 +15,7 @@ import (
 	"felix/broker/inner/shard"
 )
 
-// withSource returns *c with a Source that reads it again, as a program that embeds a broker could.
+// withSource returns *c with a ConfigSource that rereads c, as an embedding program might.
 func withSource(c *Config) Config {
 	read := *c
 	read.Source.Read = func([]Setting) (Config, error) { return withSource(c), nil }
@@ -69,7 +69,8 @@ func TestReloadQuotas(t *testing.T) {
 	}
 }
 
-// Retention reaches shards that nothing is published to any more: old from before a restart, and new.
+// A reloaded retention also applies to idle shards, whether they were created before or after a
+// restart.
 func TestReloadRetention(t *testing.T) {
 	config := &Config{Cores: 2, DataDir: t.TempDir(), Log: LogConfig{SegmentBytes: 1 << 20}}
 	b := mustStart(t, *config)
@@ -93,7 +94,7 @@ func TestReloadRetention(t *testing.T) {
 	})
 }
 
-func TestReloadIsWholeOrNothing(t *testing.T) {
+func TestReloadIsAtomic(t *testing.T) {
 	dir := t.TempDir()
 	config := &Config{Cores: 1, TLSCert: dir + "/cert", TLSKey: dir + "/key", AdminKeyFile: dir + "/admin"}
 	renew := func(keyBytes int) {
@@ -109,7 +110,7 @@ func TestReloadIsWholeOrNothing(t *testing.T) {
 	renew(1)
 	config.Limits.Connections, config.Limits.Slots = 7, 7
 	if _, err := b.Reload(); err == nil || string(b.CertificatePEM()) != first || b.currentLimits().Connections == 7 {
-		t.Fatalf("a part is in force: %v", err)
+		t.Fatalf("the reload was partly applied: %v", err)
 	}
 	rejected := func(text string) {
 		t.Helper()
@@ -128,17 +129,17 @@ func TestReloadIsWholeOrNothing(t *testing.T) {
 	mustReload(t, b, "tls_cert", "admin_key_file", "max_client_connections")
 	roundTrip(t, b, "orders", "trusts only the new certificate")
 	if l := b.server.Pressure().Limits[0]; l.Max != 7 || b.currentLimits().Slots == 7 {
-		t.Errorf("in force: %+v of %+v", l, b.currentLimits())
+		t.Errorf("in effect: %+v of %+v", l, b.currentLimits())
 	}
-	rejected("pub_queue_depth waits for a restart")
+	rejected("pub_queue_depth needs a restart")
 
 	config.Limits.Slots = 0
 	if mustReload(t, b); len(b.faults()) > 0 {
-		t.Errorf("all is in force, and %+v", b.faults())
+		t.Errorf("everything was applied, but faults remain: %+v", b.faults())
 	}
 }
 
-func TestReloadRefusesWhatWouldNotStart(t *testing.T) {
+func TestReloadRejectsConfigThatCannotStart(t *testing.T) {
 	t.Parallel()
 	b := mustStart(t, Config{Source: ConfigSource{Read: func([]Setting) (Config, error) {
 		return Config{
@@ -154,13 +155,13 @@ func TestReloadRefusesWhatWouldNotStart(t *testing.T) {
 	}
 }
 
-func TestReloadTakesASocketInANewDataDirectory(t *testing.T) {
+func TestReloadAcceptsSocketInNewDataDirectory(t *testing.T) {
 	t.Parallel()
 	data := t.TempDir() + "/new"
 	b := mustStart(t, Config{Source: ConfigSource{Read: func([]Setting) (Config, error) {
 		return Config{DataDir: data, AdminSocket: data + "/s"}, nil
 	}}})
-	if _, err := b.Reload(); strings.Contains(fmt.Sprint(err), "cannot be made") {
+	if _, err := b.Reload(); strings.Contains(fmt.Sprint(err), "cannot be created") {
 		t.Error(err)
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"felix/broker/inner/datadir"
 	"felix/broker/inner/flx"
 	"felix/broker/inner/monitor"
+	"felix/broker/inner/service"
 )
 
 // Stats is a snapshot of a broker's main counters. The fields are read one after another, so they
@@ -29,6 +30,8 @@ type Stats struct {
 type (
 	// ServerStats counts connections, client streams and publishes.
 	ServerStats = flx.Stats
+	// TenantStats holds the counters of a tenant in ServerStats.
+	TenantStats = service.TenantStats
 	// LaneStats holds the statistics of a lane, which is a write-ahead log that many shards share.
 	LaneStats = datadir.LaneStats
 	// A Problem is a current fault of a broker or its cluster. docs/problems.md lists the kinds.

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// TestDiskBytes compares what a lane says that it takes with its files.
+// A lane's reported disk usage equals the size of its files.
 func TestDiskBytes(t *testing.T) {
 	b := mustStart(t, Config{Cores: 1, Admin: "127.0.0.1:0", Log: LogConfig{SegmentBytes: 1 << 20, Retention: Retention{MaxSizeBytes: 1 << 20}}})
 	c := mustDial(t, b)
@@ -26,11 +26,12 @@ func TestDiskBytes(t *testing.T) {
 					n += info.Size()
 				}
 			}
-			return nil // one that is renamed meanwhile is met again
+			return nil // a file that is renamed meanwhile is counted in the next round
 		})
 		return n
 	}
-	// The keeper makes, frees and recycles segments meanwhile; in the end both agree, with spares among the files.
+	// Segments are created, freed and recycled concurrently, so poll until the sizes agree while a
+	// spare exists.
 	for again := time.NewTicker(20 * time.Millisecond); ; <-again.C {
 		s := b.Stats().Lanes[0]
 		spares, _ := filepath.Glob(filepath.Join(b.DataDir(), "lanes", "lane-0", "*.spare"))

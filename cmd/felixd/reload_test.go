@@ -111,7 +111,7 @@ func TestReloadOfBrokenFiles(t *testing.T) {
 			t.Fatalf("%q has changed %+v", content, s)
 		}
 	}
-	d.logs("the configuration is refused")
+	d.logs("configuration rejected")
 	rewrite(t, d.ConfigFile, "# defaults")
 	d.signal(syscall.SIGHUP)
 	eventually(t, "the default", func() bool { return d.setting("max_client_connections").Origin == "default" })

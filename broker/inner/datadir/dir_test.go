@@ -47,7 +47,7 @@ func TestIdentityIsKept(t *testing.T) {
 	}
 }
 
-func TestDamagedIdentityIsRefused(t *testing.T) {
+func TestCorruptIdentityIsRejected(t *testing.T) {
 	for _, content := range []string{"", "abc", strings.Repeat("g", 64), strings.Repeat("a", 66)} {
 		d := mustOpenDataDir(t, t.TempDir())
 		if err := os.WriteFile(d.MetaPath("secret"), []byte(content), 0o600); err != nil {
@@ -64,7 +64,7 @@ func TestDamagedIdentityIsRefused(t *testing.T) {
 	}
 }
 
-func TestDataDirIsForOne(t *testing.T) {
+func TestDataDirIsLocked(t *testing.T) {
 	path := t.TempDir()
 	d := mustOpenDataDir(t, path)
 	if _, err := Open(path); err == nil || !strings.Contains(err.Error(), "in use by another broker") {
@@ -97,14 +97,14 @@ func TestUnusableDataDir(t *testing.T) {
 		t.Errorf("a file: %v", err)
 	}
 	if os.Getuid() == 0 {
-		return // root reads everything
+		return // root ignores permissions
 	}
 	locked := filepath.Join(t.TempDir(), "locked")
 	if err := os.Mkdir(locked, 0o500); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := Open(locked); err == nil || !strings.Contains(err.Error(), "permission denied") {
-		t.Errorf("a directory of somebody else: %v", err)
+		t.Errorf("a read-only directory: %v", err)
 	}
 }
 

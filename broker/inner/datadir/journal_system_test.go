@@ -14,8 +14,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// TestJournalOnAFullDisk fills a small disk behind the journal's back. What it has allocated still takes commands; then
-// they are refused and nothing is lost; with room again they go on without a restart. A start does not need room.
+// Another file fills the disk. The journal accepts entries while its preallocated space lasts, then
+// rejects them without losing any, and resumes without a restart when space is freed. Opening it
+// needs no space.
 func TestJournalOnAFullDisk(t *testing.T) {
 	root := t.TempDir()
 	if err := unix.Mount("tmpfs", root, "tmpfs", 0, "size=1m"); err != nil {

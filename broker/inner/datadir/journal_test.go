@@ -57,8 +57,8 @@ func TestJournalKeepsRecords(t *testing.T) {
 	}
 }
 
-// Cut at every byte: what was synced before the last line stays, and the last line is there or not.
-func TestJournalCutAnywhere(t *testing.T) {
+// The journal is truncated at every byte. All complete lines survive, and a torn line is discarded.
+func TestJournalSurvivesTruncationAtAnyByte(t *testing.T) {
 	content := []byte(journalHeader)
 	var ends []int
 	for i := range 4 {
@@ -95,7 +95,7 @@ func TestJournalCutAnywhere(t *testing.T) {
 	}
 }
 
-func TestJournalDamageRefusesTheStart(t *testing.T) {
+func TestCorruptJournalIsRejected(t *testing.T) {
 	content := []byte(journalHeader)
 	for i := range 4 {
 		content = appendChecksummedLine(content, fmt.Appendf(nil, `{"n":%d}`, i))
@@ -103,16 +103,16 @@ func TestJournalDamageRefusesTheStart(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "catalog.journal")
 	last := bytes.LastIndexByte(content[:len(content)-1], '\n')
 	for at := range last {
-		damaged := bytes.Clone(content)
-		damaged[at] ^= 0x10
-		if err := os.WriteFile(path, damaged, 0o600); err != nil {
+		corrupt := bytes.Clone(content)
+		corrupt[at] ^= 0x10
+		if err := os.WriteFile(path, corrupt, 0o600); err != nil {
 			t.Fatal(err)
 		}
 		if _, _, err := openJournalEntries(path); err == nil || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "backup") {
 			t.Fatalf("byte %d changed: %v", at, err)
 		}
-		if now, _ := os.ReadFile(path); !bytes.Equal(now, damaged) {
-			t.Fatal("a damaged journal was changed")
+		if now, _ := os.ReadFile(path); !bytes.Equal(now, corrupt) {
+			t.Fatal("a corrupt journal was changed")
 		}
 	}
 }
@@ -144,22 +144,22 @@ func FuzzJournal(f *testing.F) {
 	f.Add(appendChecksummedLine(appendChecksummedLine([]byte(journalHeader), []byte(`{"a":1}`)), []byte(`{"b":2}`)))
 	f.Fuzz(func(t *testing.T, content []byte) {
 		again := []byte(journalHeader)
-		whole, _, err := readJournal("journal", bytes.NewReader(content), func(entry []byte) error {
+		intact, _, err := readJournal("journal", bytes.NewReader(content), func(entry []byte) error {
 			again = appendChecksummedLine(again, entry)
 			return nil
 		})
 		if err != nil || len(content) == 0 {
 			return
 		}
-		if whole > int64(len(content)) || !bytes.EqualFold(again, content[:whole]) {
-			t.Fatalf("the entries of %q append to %q", content[:whole], again)
+		if intact > int64(len(content)) || !bytes.EqualFold(again, content[:intact]) {
+			t.Fatalf("the entries of %q append to %q", content[:intact], again)
 		}
 	})
 }
 
-// TestCrashBeforeTheEnd leaves catalog.end behind the journal, as a crash between the two writes does. The start takes
-// the entry and vouches for it.
-func TestCrashBeforeTheEnd(t *testing.T) {
+// A crash between the two writes of Append leaves catalog.end short of the journal. The next start
+// accepts the entry and updates catalog.end.
+func TestJournalAheadOfEndFileIsAccepted(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "catalog.journal")
 	j, _, err := openJournalEntries(path)
 	if err != nil {
@@ -170,14 +170,14 @@ func TestCrashBeforeTheEnd(t *testing.T) {
 	}
 	j.Close()
 	for _, step := range []struct {
-		last  uint64
-		whole bool
+		last   uint64
+		intact bool
 	}{{2, true}, {1, false}, {2, true}} {
 		j, _, err := openJournalEntries(path)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := j.checkEnd(step.last); (err == nil) != step.whole {
+		if err := j.checkEnd(step.last); (err == nil) != step.intact {
 			t.Errorf("a journal that ends at %d: %v", step.last, err)
 		} else if err == nil {
 			if err := j.syncEnd(); err != nil {

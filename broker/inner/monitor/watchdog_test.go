@@ -21,7 +21,7 @@ func TestWatchdog(t *testing.T) {
 			lanes:  []datadir.LaneStats{{ID: 4}, {ID: 5, Stats: wal.Stats{PendingBytes: 10, Batches: 1}}},
 		}
 	}
-	later := moving() // all that has work has moved
+	later := moving() // every component with work has made progress
 	later.queues[0].Freed, later.lanes[1].Batches = 2, 2
 	for _, tt := range []struct {
 		name, text, end string
@@ -51,7 +51,7 @@ func TestWatchdog(t *testing.T) {
 			listed(0)
 			stuck, before := later, later
 			stuck.loops, stuck.queues, stuck.lanes = slices.Clone(later.loops), slices.Clone(later.queues), slices.Clone(later.lanes)
-			// What is not under test moves on.
+			// The components that are not under test keep making progress.
 			stuck.queues[0].Freed, stuck.lanes[1].Batches = 3, 3
 			tt.stuck(&stuck)
 			if tt.name == "core" {
@@ -74,16 +74,17 @@ func TestWatchdog(t *testing.T) {
 	}
 }
 
-// The log and OnStall may wait for the disk that hangs, and the lane's copy may leave before that ends.
-func TestWatchdogOutlastsADiskThatHangs(t *testing.T) {
-	w, told := &watchdog{logger: slog.New(slog.DiscardHandler), stalled: map[string]stall{}}, false
+// The log and OnStall may block on the hung disk, so they must run without the lock. The stalled
+// lane's replica may also be removed before it recovers.
+func TestWatchdogNotifiesWithoutItsLock(t *testing.T) {
+	w, notified := &watchdog{logger: slog.New(slog.DiscardHandler), stalled: map[string]stall{}}, false
 	w.onStall = func() {
-		if told = w.mu.TryLock(); told {
+		if notified = w.mu.TryLock(); notified {
 			w.mu.Unlock()
 		}
 	}
 	hung := progress{lanes: []datadir.LaneStats{{ID: 5, Stats: wal.Stats{PendingBytes: 10}}}}
-	if w.compare(hung, hung); !told || w.unreadyReasons() == nil {
+	if w.compare(hung, hung); !notified || w.unreadyReasons() == nil {
 		t.Error("the stall is not told, or with the lock that /live takes")
 	}
 	if w.compare(hung, progress{}); w.unreadyReasons() != nil {
@@ -91,7 +92,7 @@ func TestWatchdogOutlastsADiskThatHangs(t *testing.T) {
 	}
 }
 
-// What the watchdog found is shown by /ready for as long as it is so, and bounded.
+// Stalled subscribers are reported while they are stalled, up to a limit.
 func TestSubscriberWarnings(t *testing.T) {
 	w := &subscriberWatch{}
 	for i := range maxNamedSubscribers + 5 {

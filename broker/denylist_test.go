@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestLocalBarsAreLimited(t *testing.T) {
+func TestLocalDenylistIsLimited(t *testing.T) {
 	f := newTestCluster(t, "a")
 	b := f.brokers["a"]
 	request := func(tenant, subject string, denied bool, want int, phrase string) {
@@ -25,7 +25,7 @@ func TestLocalBarsAreLimited(t *testing.T) {
 	request(DefaultName, "cert:extra", true, 409, "limit of 1000")
 	request(DefaultName, "cert:last", true, 200, "")
 
-	// The bars of a tenant that no longer exists can be lifted to make room.
+	// Entries of a deleted tenant can still be removed to free capacity.
 	request("deleted", "cert:0", false, 200, "")
 	request(DefaultName, "cert:extra", true, 200, "")
 }

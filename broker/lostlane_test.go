@@ -15,8 +15,8 @@ import (
 	"felix/wal/record"
 )
 
-// TestLostLane loses a lane again and again: the start is refused until the loss is accepted by name, no offset is used
-// twice, and whoever comes back is told what is lost.
+// A lane is lost repeatedly. Each time, the start fails until the loss is accepted by name, no
+// offset is reused, and returning clients learn which records were lost.
 func TestLostLane(t *testing.T) {
 	t.Parallel()
 	const shards, each = 2, 5
@@ -25,7 +25,7 @@ func TestLostLane(t *testing.T) {
 	lane := filepath.Join(config.DataDir, "lanes", "lane-0")
 	journal := filepath.Join(config.DataDir, "meta", "catalog.journal")
 
-	// rejected starts a broker in vain and returns the name of the loss that the sentence gives, if any.
+	// rejected expects the start to fail, and returns the loss name in the error message, if any.
 	rejected := func(accept, want string) string {
 		t.Helper()
 		config := config
@@ -46,11 +46,12 @@ func TestLostLane(t *testing.T) {
 		config.Log.AcceptLostLane = accept
 		return mustStart(t, config)
 	}
-	// publish wants the offsets that follow in each shard.
+	// next holds the offset that the next publish to each shard must get.
 	next := map[uint32]client.Offset{}
 	publish := func(b *Broker) {
 		t.Helper()
-		c := mustDial(t, b) // a client that is there yet may not know that its connection is gone
+		// an older client may not have noticed yet that its connection is closed
+		c := mustDial(t, b)
 		for shard := range uint32(shards) {
 			ack, err := c.Publish(ctx, "orders", fmt.Append(nil, next[shard]), client.ToShard(shard))
 			if err != nil || ack.Offset != next[shard] {
@@ -73,7 +74,7 @@ func TestLostLane(t *testing.T) {
 	}
 
 	b := start("")
-	config.Listen = b.Addr().String() // clients come back
+	config.Listen = b.Addr().String() // so that clients can reconnect
 	if err := b.CreateStream(ctx, StreamConfig{Name: "orders", Shards: shards, Durable: true}); err != nil {
 		t.Fatal(err)
 	}
@@ -129,7 +130,7 @@ func TestLostLane(t *testing.T) {
 		fmt.Sprintf("lane 0 was lost, with all earlier records of shard %d of stream default/default/orders", gone)) {
 		t.Errorf("/ready warns of %q", warnings)
 	}
-	// The start is undone as if it had been cut short before the catalog had the loss: it can be repeated.
+	// Simulate a crash before the catalog recorded the loss. The start can be repeated.
 	restart(b)
 	if err := os.WriteFile(journal, before, 0o600); err != nil {
 		t.Fatal(err)
@@ -171,13 +172,14 @@ func TestLostLane(t *testing.T) {
 		}
 	}
 
-	// The broker has forgotten the client's numbers with the records, and the client begins anew.
+	// The producer's sequence numbers were lost with the records, so the client starts a new
+	// sequence.
 	if ack, err := c.Publish(ctx, "orders", []byte("x"), client.Key(keys[gone])); err != nil || ack.Offset != next[gone] {
 		t.Errorf("the client that published before: %+v, %v, want offset %d", ack, err, next[gone])
 	}
 	next[gone]++
 
-	// The name stays good for nothing: it does no harm in a unit file, and accepts no other loss.
+	// A setting that is left in place is harmless, and does not accept a later loss.
 	restart(b)
 	b = start(first)
 	publish(b)
@@ -195,14 +197,14 @@ func TestLostLane(t *testing.T) {
 	if err != nil || len(segments) != 2 {
 		t.Fatalf("%v, %v", segments, err)
 	}
-	remove(segments[0]) // the other one is prepared for what comes
+	remove(segments[0]) // the other segment is preallocated and empty
 	second := rejected(first, "contains no data of log")
 	rejected(second, "is not empty")
 	remove(segments[1])
 	restart(start(second))
 	next[gone] = 2 * record.GenerationOffsets
 
-	// A catalog that is made anew still knows how often a lane was lost.
+	// A rebuilt catalog still knows how often a lane was lost.
 	remove(journal)
 	if _, err := RebuildCatalog(config.DataDir, false); err != nil {
 		t.Fatal(err)

@@ -10,8 +10,8 @@ import (
 	"felix/client"
 )
 
-// TestIdempotentPublisherThroughAFullQueue has batches refused for want of a slot while many are on their way. The client sends them
-// again, and the log has each once and in order.
+// Batches are rejected for lack of a slot while many are in flight. The client resends them, and
+// the log has each batch once and in order.
 func TestIdempotentPublisherThroughAFullQueue(t *testing.T) {
 	b := mustStart(t, Config{Cores: 2, Limits: Limits{Slots: 1, QueueWait: time.Millisecond}})
 	ctx := testContext(t)
@@ -34,7 +34,8 @@ func TestIdempotentPublisherThroughAFullQueue(t *testing.T) {
 	}
 }
 
-// publishInOrder publishes n records at a time, each in a frame of its own, and wants them at the offsets from first on.
+// publishInOrder publishes n records concurrently, each in its own frame, and expects consecutive
+// offsets from first.
 func publishInOrder(t *testing.T, ctx context.Context, p *client.Publisher, first, n int) {
 	t.Helper()
 	offsets := make([]client.Offset, n)
@@ -56,7 +57,7 @@ func publishInOrder(t *testing.T, ctx context.Context, p *client.Publisher, firs
 	}
 }
 
-// wantRecords reads a stream of one shard from its start: it has "record 0", "record 1", ... and no more.
+// wantRecords checks that a single-shard stream contains exactly "record 0" to "record n-1".
 func wantRecords(t *testing.T, ctx context.Context, c *client.Client, stream string, n int) {
 	t.Helper()
 	sub, err := c.Subscribe(ctx, stream, client.Shard(0), client.FromEarliest())
@@ -72,7 +73,8 @@ func wantRecords(t *testing.T, ctx context.Context, c *client.Client, stream str
 	}
 }
 
-// TestClientWaitsForItsQuota publishes beyond a quota: the client waits as long as it is told and everything arrives once.
+// A client that exceeds its quota waits for the time that the broker specifies, and every record
+// arrives once.
 func TestClientWaitsForItsQuota(t *testing.T) {
 	const perSec = 25
 	b := mustStart(t, Config{Admin: "127.0.0.1:0", Quotas: QuotaConfig{Default: Quota{MsgsPerSec: perSec}, Burst: time.Millisecond}})
@@ -83,8 +85,10 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 	c := mustDial(t, b, client.WithTuning(client.Tuning{Backoff: time.Millisecond, MaxBackoff: time.Millisecond}))
 	start := time.Now()
 	n := 0
-	for n < 10 || b.Stats().PublishRefused == 0 { // on a busy machine a publish may take as long as the quota asks for
-		// The client sends a publish at most 5 times: its own backoff of 1 ms would give up.
+	// on a busy machine, publishes may be slow enough to stay within the quota
+	for n < 10 || b.Stats().PublishRefused == 0 {
+		// The client makes at most 5 attempts, so it would fail if it used only its own backoff of
+		// 1 ms.
 		if _, err := c.Publish(ctx, "orders", fmt.Appendf(nil, "record %d", n)); err != nil {
 			t.Fatalf("record %d: %v", n, err)
 		}
@@ -107,7 +111,7 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 	}
 }
 
-// TestIdempotentPublisherKeepsItsOrderUnderAQuota has most batches refused, some with others behind them on the way.
+// Most batches are rejected by the quota, some while later batches are in flight.
 func TestIdempotentPublisherKeepsItsOrderUnderAQuota(t *testing.T) {
 	b := mustStart(t, Config{Quotas: QuotaConfig{Tenants: map[string]Quota{DefaultName: {MsgsPerSec: 500}}, Burst: time.Millisecond}})
 	ctx := testContext(t)
@@ -127,13 +131,14 @@ func TestIdempotentPublisherKeepsItsOrderUnderAQuota(t *testing.T) {
 	}
 }
 
-// TestClientWaitsForItsRequests asks for more than a connection may in a second: the client waits as long as it is told.
+// A client that exceeds the request rate limit waits for the time that the broker specifies.
 func TestClientWaitsForItsRequests(t *testing.T) {
-	b := mustStart(t, Config{Limits: Limits{Requests: 10}}) // and 20 saved up
+	b := mustStart(t, Config{Limits: Limits{Requests: 10}}) // with a burst of 20
 	ctx := testContext(t)
 	c := mustDial(t, b, client.WithTuning(client.Tuning{Backoff: time.Millisecond, MaxBackoff: 4 * time.Millisecond}))
 	var names []string
-	for len(names) < 15 || b.Stats().RequestsRefused == 0 { // a slow machine may ask for no more than it may
+	// a slow machine may stay within the limit at first
+	for len(names) < 15 || b.Stats().RequestsRefused == 0 {
 		name := fmt.Sprintf("orders-%d", len(names))
 		names = append(names, name)
 		if err := b.CreateStream(ctx, StreamConfig{Name: name}); err != nil {
