@@ -114,7 +114,7 @@ func TestGroups(t *testing.T) {
 		`{"items":[{"attempts":1,"offset":2,"payload_base64":"/w==","reason":"consumer"}]}`)
 	f.want("POST", groups+"/g/dead-letters/redrive", `{"shard":0,"offset":1}`, 200, `{"changed":1}`)
 	f.wantError("POST", groups+"/g/dead-letters/redrive", `{"offset":1}`, 400, "invalid_request", "not a dead letter")
-	f.wantError("POST", groups+"/g/dead-letters/discard", `{"offset":1}`, 400, "invalid_request", "not a dead letter")
+	f.wantError("POST", groups+"/g/dead-letters/discard", `{"offset":1}`, 400, "invalid_request", "no dead letter")
 	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true,"shard":1}`, 200, `{"changed":0}`)
 	f.wantError("POST", groups+"/x/dead-letters/redrive", `{"all":true}`, 404, "not_found", "group not found")
 	f.want("POST", groups+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":1}`)

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -337,29 +336,31 @@ func TestRightsToAPart(t *testing.T) {
 	}
 }
 
-// Nothing but access.go asks the catalog for a stream.
-func TestCatalogIsAskedInOnePlace(t *testing.T) {
-	files, err := filepath.Glob("*.go")
-	if err != nil {
-		t.Fatal(err)
-	}
-	asked, asks := 0, regexp.MustCompile(`\.(Resolve|Ensure|CreateWhole|DeleteStream)\(`)
-	for _, name := range files {
-		source, err := os.ReadFile(name)
+// A handler that held the catalog could look up a stream without authorization. It must go through
+// its service.Session instead.
+func TestHandlersDoNotUseTheCatalogDirectly(t *testing.T) {
+	const catalogType = "catalog.Catalog"
+	countUses := func(pattern string) (uses int) {
+		files, err := filepath.Glob(pattern)
 		if err != nil {
 			t.Fatal(err)
 		}
-		n := len(asks.FindAll(source, -1))
-		switch {
-		case strings.HasSuffix(name, "_test.go"):
-		case name == "access.go":
-			asked = n
-		case n > 0:
-			t.Errorf("%s asks the catalog itself; use stream.find or stream.resolve", name)
+		for _, name := range files {
+			source, err := os.ReadFile(name)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if !strings.HasSuffix(name, "_test.go") {
+				uses += strings.Count(string(source), catalogType)
+			}
 		}
+		return uses
 	}
-	if asked == 0 {
-		t.Error("access.go does not ask the catalog either: this test looks for the wrong thing")
+	if n := countUses("*.go"); n > 0 {
+		t.Errorf("package flx mentions %s %d times; use service.Session.Resolve or Lookup", catalogType, n)
+	}
+	if countUses("../service/*.go") == 0 {
+		t.Errorf("package service does not mention %s either, so this test checks nothing", catalogType)
 	}
 }
 

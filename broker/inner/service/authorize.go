@@ -211,7 +211,8 @@ func (s *Session) Resolve(
 		}
 	}
 	isCache := required.ObjectKind == "cache"
-	created, err := s.service.catalogOf(isCache).Ensure(s.catalogContext(), string(tenant), string(namespace), string(name))
+	names := s.service.catalogOf(isCache)
+	created, err := names.Ensure(s.catalogContext(), string(tenant), string(namespace), string(name))
 	if err != nil {
 		return nil, err
 	}

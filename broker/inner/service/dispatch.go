@@ -121,7 +121,9 @@ type roundTrip struct {
 }
 
 // dispatch starts the round trip of a request to the owner core.
-func (d *Dispatcher) dispatch(l *core.Loop, t *roundTrip, owner core.ID, mode sendMode, request executor, done Completer) {
+func (d *Dispatcher) dispatch(
+	l *core.Loop, t *roundTrip, owner core.ID, mode sendMode, request executor, done Completer,
+) {
 	*t = roundTrip{request: request, done: done, origin: d, mode: mode}
 	t.moveTo(l, owner)
 }

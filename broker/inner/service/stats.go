@@ -97,7 +97,9 @@ func (s *Service) Queues() []QueueStats {
 	queues := make([]QueueStats, len(s.dispatchers))
 	for i, d := range s.dispatchers {
 		c := &d.shared
-		queues[i] = QueueStats{Core: d.core, InUse: c.slotsInUse.Load(), Waiting: c.slotsWaiting.Load(), Freed: c.freed.Load()}
+		queues[i] = QueueStats{
+			Core: d.core, InUse: c.slotsInUse.Load(), Waiting: c.slotsWaiting.Load(), Freed: c.freed.Load(),
+		}
 	}
 	return queues
 }
