@@ -101,7 +101,7 @@ func (f *filler) publish(stream string) error {
 	ack, err := f.c.Publish(f.ctx, stream, record(stream, f.next[stream]))
 	if errors.Is(err, client.ErrOverloaded) {
 		var refusal *client.Error
-		if !errors.As(err, &refusal) || refusal.RetryAfter <= 0 || !strings.Contains(refusal.Message, "disk is full") || !strings.Contains(refusal.Message, "goes on by itself") {
+		if !errors.As(err, &refusal) || refusal.RetryAfter <= 0 || !strings.Contains(refusal.Message, "disk is full") || !strings.Contains(refusal.Message, "resume automatically") {
 			f.t.Fatalf("the refusal of a full disk: %v", err)
 		}
 		return err
