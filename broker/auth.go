@@ -158,13 +158,13 @@ func (b *Broker) auditLoop() {
 		select {
 		case <-b.quit:
 			last = true
-			b.catalog.CountRepeated(b.config.Now().Add(time.Minute))
+			b.catalog.SummarizeSuppressedEvents(b.config.Now().Add(time.Minute))
 		case <-ticker.C:
-			b.catalog.CountRepeated(b.config.Now())
+			b.catalog.SummarizeSuppressedEvents(b.config.Now())
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), auditWriteTimeout)
 		var problem *string
-		if err := b.catalog.CopyAudit(ctx); err != nil {
+		if err := b.catalog.FlushAudit(ctx); err != nil {
 			problem = new(fmt.Sprintf("recent audit events have not been written to the audit stream yet: %v", err))
 		}
 		cancel()

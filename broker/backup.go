@@ -183,7 +183,7 @@ func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
 	}
 	var changelogs, streams []*wal.SnapshotShard
 	for i := range snapshot.Shards {
-		if s := &snapshot.Shards[i]; b.catalog.KeepsChanges(s.ID) {
+		if s := &snapshot.Shards[i]; b.catalog.IsChangelog(s.ID) {
 			changelogs = append(changelogs, s)
 		} else {
 			streams = append(streams, s)
@@ -354,7 +354,7 @@ func checkRestorable(dir string, last map[string][]byte) error {
 		}
 		return 0, nil
 	}
-	_, err := catalog.Alone(last[catalogName], catalog.Entropy{}, checkLane)
+	_, err := catalog.RestoreStandalone(last[catalogName], catalog.Entropy{}, checkLane)
 	return err
 }
 
@@ -388,7 +388,7 @@ func Restore(backup, data string) (*BackupManifest, error) {
 	if err != nil {
 		return nil, err
 	}
-	standalone, err := catalog.Alone(last[catalogName], catalogEntropy(time.Now), func(id uint64, _ bool) (uint64, error) {
+	standalone, err := catalog.RestoreStandalone(last[catalogName], catalogEntropy(time.Now), func(id uint64, _ bool) (uint64, error) {
 		name := datadir.LaneName(id)
 		return restoreLane(filepath.Join(backup, name), last[name], datadir.LanePath(dir.LanesPath(), id), id)
 	})

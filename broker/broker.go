@@ -414,17 +414,17 @@ func catalogEntropy(now func() time.Time) catalog.Entropy {
 func (b *Broker) openCatalog(state *catalog.State) {
 	c := b.config
 	b.catalog = catalog.New(catalog.Config{
-		Changed:      b.onAccessChanged,
-		Audits:       func() bool { return !b.authDisabled.Load() },
-		Hosts:        b.hosts,
-		Entropy:      catalogEntropy(c.Now),
-		State:        state,
-		Journal:      b.store.Journal(),
-		AutoCreate:   c.autoCreate,
-		DevShards:    uint32(c.DevShards),
-		MemoryOnSlow: c.SubQueuePolicy,
-		DevDurable:   !c.AutoCreateMemory,
-		DefaultFsync: c.Log.FsyncMode,
+		OnAccessChange:    b.onAccessChanged,
+		AuditEnabled:      func() bool { return !b.authDisabled.Load() },
+		Hosts:             b.hosts,
+		Entropy:           catalogEntropy(c.Now),
+		State:             state,
+		Journal:           b.store.Journal(),
+		AutoCreate:        c.autoCreate,
+		AutoCreateShards:  uint32(c.DevShards),
+		MemoryOnSlow:      c.SubQueuePolicy,
+		AutoCreateDurable: !c.AutoCreateMemory,
+		DefaultFsync:      c.Log.FsyncMode,
 	})
 	for _, notice := range b.catalog.Notices {
 		b.log.Warn(notice)
@@ -642,7 +642,7 @@ func (b *Broker) Catalog() *Catalog { return b.catalog }
 func (b *Broker) CreateStream(ctx context.Context, config StreamConfig) error {
 	config.Tenant = cmp.Or(config.Tenant, DefaultName)
 	config.Namespace = cmp.Or(config.Namespace, DefaultName)
-	return b.catalog.CreateWhole(ctx, config)
+	return b.catalog.CreateStreamWithParents(ctx, config)
 }
 
 // ReadyInfo returns the addresses and files that clients and tools need to connect to the broker.

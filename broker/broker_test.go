@@ -399,7 +399,7 @@ func TestRejectedNamesReportTheReason(t *testing.T) {
 	b := mustStart(t, Config{AutoCreateMemory: true})
 	c := mustDial(t, b)
 	for i := range 1024 {
-		if _, err := b.Catalog().Ensure(ctx, DefaultName, DefaultName, fmt.Sprint("s", i)); err != nil {
+		if _, err := b.Catalog().EnsureStream(ctx, DefaultName, DefaultName, fmt.Sprint("s", i)); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -51,14 +51,14 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 	}
 	bar := rbac.Change{Deny: "cert:shop"}
 	before := f.brokers["c"].catalog
-	f.must(before.CreateWhole(f.ctx, stream("deleted", 1)))
+	f.must(before.CreateStreamWithParents(f.ctx, stream("deleted", 1)))
 	f.must(errorOf(before.ChangeAccess(f.ctx, root, DefaultName, bar)))
 	f.stop("c")
 	current := f.brokers["a"].catalog
 	unbar := rbac.Change{Deny: "cert:shop", Remove: true}
 	f.must(errorOf(current.ChangeAccess(f.ctx, root, DefaultName, unbar)))
 	f.must(current.DeleteStream(f.ctx, DefaultName, DefaultName, "deleted"))
-	f.must(current.CreateWhole(f.ctx, stream("created", 1)))
+	f.must(current.CreateStreamWithParents(f.ctx, stream("created", 1)))
 	f.stop("a", "b")
 	f.must(f.start("c"))
 	c := f.brokers["c"]
@@ -68,7 +68,7 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 		"bar again": func() error {
 			return errorOf(c.catalog.ChangeAccess(f.ctx, root, DefaultName, bar))
 		},
-		"create again": func() error { return c.catalog.CreateWhole(f.ctx, stream("deleted", 1)) },
+		"create again": func() error { return c.catalog.CreateStreamWithParents(f.ctx, stream("deleted", 1)) },
 		"create different": func() error {
 			_, _, err := c.catalog.CreateStream(f.ctx, stream("deleted", 2))
 			return err
@@ -81,7 +81,7 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 		},
 	} {
 		commands.Go(func() {
-			if err := command(); !errors.Is(err, catalog.ErrNoMajority) {
+			if err := command(); !errors.Is(err, catalog.ErrNoQuorum) {
 				t.Errorf("%s: got %v, want ErrNoMajority", name, err)
 			}
 		})
@@ -120,7 +120,7 @@ func TestLeaderWithoutQuorumRejectsTrim(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	names := []string{"durable", "memory"}
 	for _, name := range names {
-		f.must(f.brokers["a"].catalog.CreateWhole(f.ctx, shard.StreamConfig{
+		f.must(f.brokers["a"].catalog.CreateStreamWithParents(f.ctx, shard.StreamConfig{
 			Tenant: DefaultName, Namespace: DefaultName, Name: name, Shards: 1, Durable: name == "durable",
 		}))
 	}

@@ -354,7 +354,7 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 	f.wantError(f.join("x", f.writeTempFile("fxj_e30")), "holds no token")
 	f.wantError(f.runCommand((*placement.View).Drain, "b"), "b is one of the last 2", "add or undrain another node")
 	f.wantError(f.runCommand((*placement.View).Drain, "z"), `"z"`, "the nodes are a, b")
-	f.wantError(f.brokers["b"].catalog.CreateWhole(f.ctx, shard.StreamConfig{
+	f.wantError(f.brokers["b"].catalog.CreateStreamWithParents(f.ctx, shard.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "s", Durable: true, ReplicationFactor: 3,
 	}), "replication_factor", "2")
 

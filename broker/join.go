@@ -285,7 +285,7 @@ func (h *joinHandler) admit(ctx context.Context, n *cluster.Node, request *joinR
 	if err := cluster.CheckVersion(h.b.catalog.Layout(), request.Version); err != nil {
 		return fmt.Errorf("%w: the new broker: %w", placement.ErrRejected, err)
 	}
-	ctx = catalog.WithCause(ctx, catalog.Cause{At: h.b.config.Now().UTC(), From: from})
+	ctx = catalog.WithActor(ctx, catalog.Actor{Time: h.b.config.Now().UTC(), RemoteAddr: from})
 	if _, err := n.Execute(ctx, false, func(v *placement.View) (*placement.Step, error) {
 		return v.Admit(*request.Node)
 	}); err != nil {
@@ -334,7 +334,7 @@ func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err
 	if state.Layout() != nil {
 		return membershipUnchanged, nil
 	}
-	m.hasData = state.Used() || state.Revision() == 0 && m.b.dir.MayHaveRecords()
+	m.hasData = state.HasUserData() || state.Revision() == 0 && m.b.dir.MayHaveRecords()
 	if err := m.listen(""); err != nil {
 		return membershipUnchanged, err
 	}

@@ -304,7 +304,7 @@ func (m *membership) bootstrap() (err error) {
 	}
 	n := m.newNode()
 	if err := b.keyring.Bootstrap(m.identity.Secret, func(sealed []byte) error {
-		return b.catalog.Found(m.identity.ClusterID, cluster.Version, m.nodeRecord(), sealed)
+		return b.catalog.BootstrapCluster(m.identity.ClusterID, cluster.Version, m.nodeRecord(), sealed)
 	}); err != nil {
 		return err
 	}

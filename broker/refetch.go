@@ -66,7 +66,7 @@ func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) 
 	} else {
 		ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
 		defer cancel()
-		if c.Await(ctx, request.MinRevision) != nil {
+		if c.WaitForRevision(ctx, request.MinRevision) != nil {
 			return catalogResponse{Error: fmt.Sprintf("its catalog is at revision %d, and revision %d is needed",
 				c.Revision(), request.MinRevision)}
 		}

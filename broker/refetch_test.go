@@ -64,7 +64,7 @@ func TestMemberRefetchesCorruptCatalog(t *testing.T) {
 func TestMemberDoesNotRefetchAnOlderCatalog(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	f.stop("c")
-	f.must(errorOf(f.brokers["a"].catalog.Ensure(f.ctx, DefaultName, DefaultName, "new")))
+	f.must(errorOf(f.brokers["a"].catalog.EnsureStream(f.ctx, DefaultName, DefaultName, "new")))
 	f.stop("a", "b")
 	f.must(f.start("c"))
 	journal := f.metaFile("a", "catalog.journal")

@@ -21,16 +21,16 @@ type Policy uint8
 
 const (
 	// DropNew skips the frame for this subscription.
-	DropNew Policy = iota
+	DropNew Policy = 0
 	// DropOld drops the oldest queued frame.
-	DropOld
+	DropOld Policy = 1
 	// Block makes the subscription catch up from the log, and blocks appends to its shard until it
 	// is live again. After Limits.MaxBlock, appends resume and frames are skipped until a frame
 	// fits.
-	Block
+	Block Policy = 2
 	// CatchUp makes the subscription catch up from the log at its own pace, without affecting
 	// publishers.
-	CatchUp
+	CatchUp Policy = 3
 )
 
 var policyNames = []string{"drop_new", "drop_old", "block", "catch_up"}

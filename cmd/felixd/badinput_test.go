@@ -116,7 +116,7 @@ func TestBadInput(t *testing.T) {
 			"start the version of felix that wrote it"}},
 		{"a newer catalog", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func(c []byte) []byte {
-				line := []byte(`{"Revision":99,"Op":"fold_stream"}`)
+				line := []byte(`{"revision":99,"op":"fold_stream"}`)
 				return fmt.Appendf(c, "%08x %s\n", crc32.Checksum(line, crc32.MakeTable(crc32.Castagnoli)), line)
 			})
 		}, "meta/catalog.journal", []string{"fold_stream", "restore the journal from a backup, or start the version that wrote it"}},

@@ -29,13 +29,13 @@ var sockets = []struct {
 	}},
 	{"gro-off", variant(func(s *settings) { s.DisableGRO = true })},
 	{"gro-on", variant(func(*settings) {})},
-	{"gro-on-batch-1", variant(func(s *settings) { s.batch = 1 })},
-	{"gro-on-batch-8", variant(func(s *settings) { s.batch = 8 })},
+	{"gro-on-batch-1", variant(func(s *settings) { s.batchSize = 1 })},
+	{"gro-on-batch-8", variant(func(s *settings) { s.batchSize = 8 })},
 }
 
 func variant(change func(*settings)) func(b *testing.B) net.PacketConn {
 	return func(b *testing.B) net.PacketConn {
-		s := defaults(Options{})
+		s := newSettings(Options{})
 		change(&s)
 		c, err := listen(loopback4, false, s)
 		check(b, err)

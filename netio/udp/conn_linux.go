@@ -16,22 +16,22 @@ import (
 //
 // All methods may be called from any goroutine. Reads take turns; sends run side by side.
 type Conn struct {
-	udp   *net.UDPConn    // owns the descriptor, its place in the runtime's poller and its deadlines
-	raw   syscall.RawConn // of udp
-	local *net.UDPAddr    // never changed: callers share it
-	v6    bool            // the socket's family is IPv6; IPv4 peers are mapped addresses to it
+	udp    *net.UDPConn    // owns the descriptor, its place in the runtime's poller and its deadlines
+	raw    syscall.RawConn // of udp
+	local  *net.UDPAddr    // never changed: callers share it
+	isIPv6 bool            // the socket's family is IPv6; IPv4 peers are mapped addresses to it
 
 	gro, gso bool
-	kernel   kernel // the system calls; tests put their own here before the first use
+	syscalls syscalls // the system calls; tests put their own here before the first use
 
-	group  *group // nil unless the port is shared by several
-	index  int    // within group
+	group  *portGroup // nil unless the port is shared by several
+	index  int        // within group
 	closed atomic.Bool
 
-	rd    reader
-	in    inbox
-	sends sync.Pool // of *send
-	zone  atomic.Pointer[zone]
+	reader     reader
+	inbox      inbox
+	sendPool   sync.Pool // of *send
+	cachedZone atomic.Pointer[zoneCacheEntry]
 
 	received receiveCounts
 	_        [64]byte // the two halves run on different CPUs
@@ -41,15 +41,15 @@ type Conn struct {
 
 var _ quic.OOBCapablePacketConn = (*Conn)(nil)
 
-// A group is the members of one shared port. It is complete before any of them is handed out, and fixed.
-type group struct {
-	members []*Conn
-	steered bool // the kernel runs the program
+// A portGroup is the members of one shared port. It is complete before any of them is handed out, and fixed.
+type portGroup struct {
+	members       []*Conn
+	kernelRouting bool // the kernel runs the program
 }
 
 // receiveCounts are written by whoever reads, once per batch.
 type receiveCounts struct {
-	packets, bytes, calls, supers, handed, lost, taken, truncated, errs atomic.Uint64
+	packets, bytes, calls, coalesced, forwardedOut, forwardDropped, forwardedIn, truncated, errs atomic.Uint64
 }
 
 // sendCounts are written by senders, side by side, once per send.
@@ -64,29 +64,29 @@ type socketCounts struct {
 
 // Stats returns the counts so far. It asks the kernel for its part and does not block.
 func (c *Conn) Stats() Stats {
-	c.askKernel()
+	c.refreshSocketStats()
 	return Stats{
-		PacketsReceived:  c.received.packets.Load(),
-		BytesReceived:    c.received.bytes.Load(),
-		ReadCalls:        c.received.calls.Load(),
-		SuperBuffers:     c.received.supers.Load(),
-		HandedOver:       c.received.handed.Load(),
-		HandoverDropped:  c.received.lost.Load(),
-		TakenOver:        c.received.taken.Load(),
-		Truncated:        c.received.truncated.Load(),
-		ReadErrors:       c.received.errs.Load(),
-		KernelDrops:      c.socket.drops.Load(),
-		PacketsSent:      c.sent.packets.Load(),
-		BytesSent:        c.sent.bytes.Load(),
-		SendCalls:        c.sent.calls.Load(),
-		SendWaits:        c.sent.waits.Load(),
-		NoBuffers:        c.sent.noBuffers.Load(),
-		SendDropped:      c.sent.dropped.Load(),
-		GSOErrors:        c.sent.gsoErrors.Load(),
-		GRO:              c.gro,
-		GSO:              c.gso,
-		ReadBufferBytes:  int(c.socket.readBuffer.Load()),
-		WriteBufferBytes: int(c.socket.writeBuffer.Load()),
+		PacketsReceived:   c.received.packets.Load(),
+		BytesReceived:     c.received.bytes.Load(),
+		ReadCalls:         c.received.calls.Load(),
+		CoalescedMessages: c.received.coalesced.Load(),
+		ForwardedOut:      c.received.forwardedOut.Load(),
+		ForwardDropped:    c.received.forwardDropped.Load(),
+		ForwardedIn:       c.received.forwardedIn.Load(),
+		Truncated:         c.received.truncated.Load(),
+		ReadErrors:        c.received.errs.Load(),
+		KernelDrops:       c.socket.drops.Load(),
+		PacketsSent:       c.sent.packets.Load(),
+		BytesSent:         c.sent.bytes.Load(),
+		SendCalls:         c.sent.calls.Load(),
+		SendWaits:         c.sent.waits.Load(),
+		NoBuffers:         c.sent.noBuffers.Load(),
+		SendDropped:       c.sent.dropped.Load(),
+		GSOErrors:         c.sent.gsoErrors.Load(),
+		GRO:               c.gro,
+		GSO:               c.gso,
+		ReadBufferBytes:   int(c.socket.readBuffer.Load()),
+		WriteBufferBytes:  int(c.socket.writeBuffer.Load()),
 	}
 }
 
@@ -102,7 +102,7 @@ func (c *Conn) AddrPort() netip.AddrPort {
 // Close ends blocked reads and sends with net.ErrClosed. The other members of a shared port go on: what the
 // kernel still steers to this one's place reaches them, and what belongs to this one alone is lost.
 func (c *Conn) Close() error {
-	c.askKernel()
+	c.refreshSocketStats()
 	// Before the descriptor goes: siblings must stop handing over while there is still a reader.
 	c.closed.Store(true)
 	return c.udp.Close()
@@ -117,7 +117,7 @@ func (c *Conn) SetDeadline(t time.Time) error {
 }
 
 // SetReadDeadline ends reads that block at t or later with os.ErrDeadlineExceeded; zero means never.
-func (c *Conn) SetReadDeadline(t time.Time) error { return c.in.setDeadline(c.udp, t) }
+func (c *Conn) SetReadDeadline(t time.Time) error { return c.inbox.setDeadline(c.udp, t) }
 
 // SetWriteDeadline bounds the wait of sends for room in the socket buffer; zero means no bound.
 func (c *Conn) SetWriteDeadline(t time.Time) error { return c.udp.SetWriteDeadline(t) }

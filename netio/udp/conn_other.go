@@ -47,8 +47,8 @@ func Listen(addr netip.AddrPort, o Options) (*Conn, error) {
 // ListenShared opens a single socket on this system: ports are not steered, so they are not shared. The
 // bool is true only for n = 1.
 func ListenShared(addr netip.AddrPort, n int, o Options) ([]*Conn, bool, error) {
-	if n < 1 || n > MaxShared {
-		return nil, false, fmt.Errorf("udp: %d sockets on one port: choose 1 to %d", n, MaxShared)
+	if n < 1 || n > MaxSharedSockets {
+		return nil, false, fmt.Errorf("udp: %d sockets on one port: choose 1 to %d", n, MaxSharedSockets)
 	}
 	c, err := Listen(addr, o)
 	if err != nil {

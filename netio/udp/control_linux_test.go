@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func TestSegments(t *testing.T) {
+func TestCountSegments(t *testing.T) {
 	tos := cmsg(unix.IPPROTO_IP, unix.IP_TOS, []byte{2})
 	for _, c := range []struct {
 		n    int
@@ -19,13 +19,13 @@ func TestSegments(t *testing.T) {
 		{100, segmentSize(100), 1}, {101, segmentSize(100), 2}, {20328, slices.Concat(tos, segmentSize(1452)), 14},
 		{100, []byte{1, 2, 3}, 1}, {100, segmentSize(0), 1},
 	} {
-		if got := segments(c.n, c.oob); got != c.want {
+		if got := countSegments(c.n, c.oob); got != c.want {
 			t.Errorf("segments(%d, %x) = %d, want %d", c.n, c.oob, got, c.want)
 		}
 	}
 }
 
-func TestParseReceived(t *testing.T) {
+func TestParseReceivedControl(t *testing.T) {
 	tos := cmsg(unix.IPPROTO_IP, unix.IP_TOS, []byte{2})
 	info := cmsg(unix.IPPROTO_IPV6, unix.IPV6_PKTINFO, bytes.Repeat([]byte{7}, 20))
 	gro := cmsg(unix.IPPROTO_UDP, unix.UDP_GRO, []byte{0xac, 5, 0, 0})
@@ -34,7 +34,7 @@ func TestParseReceived(t *testing.T) {
 		name string
 		in   []byte
 		size int
-		kept []byte
+		oob  []byte
 	}{
 		{"nothing", nil, 0, nil},
 		{"a super-buffer", slices.Concat(tos, gro), 1452, tos},
@@ -44,9 +44,9 @@ func TestParseReceived(t *testing.T) {
 		{"cut in the header", slices.Concat(tos, gro[:10]), 0, tos},
 		{"a size cut short", cmsg(unix.IPPROTO_UDP, unix.UDP_GRO, []byte{1, 2}), 0, nil},
 	} {
-		var room [keptBytes]byte
-		if size, kept := parseReceived(room[:0], c.in); size != c.size || !bytes.Equal(kept, c.kept) {
-			t.Errorf("%s: size %d, kept %x, want %d, %x", c.name, size, kept, c.size, c.kept)
+		var room [maxOOBBytes]byte
+		if size, oob := parseReceivedControl(room[:0], c.in); size != c.size || !bytes.Equal(oob, c.oob) {
+			t.Errorf("%s: size %d, kept %x, want %d, %x", c.name, size, oob, c.size, c.oob)
 		}
 	}
 }
@@ -80,25 +80,25 @@ func FuzzParseReceived(f *testing.F) {
 	f.Add([]byte("\x11\x00\x00\x00\x00\x00\x00\x0000000\x1100\x11\x1100\x11000\x11\x00\x00\x00\x00\x00\x00" +
 		"\x00)\x00\x00\x0000000000000000000000000000000"))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		var room [keptBytes]byte
-		_, kept := parseReceived(room[:0], b)
-		if len(kept) > keptBytes {
-			t.Fatalf("kept %d bytes", len(kept))
+		var room [maxOOBBytes]byte
+		_, oob := parseReceivedControl(room[:0], b)
+		if len(oob) > maxOOBBytes {
+			t.Fatalf("kept %d bytes", len(oob))
 		}
-		for rest := kept; len(rest) > 0; {
-			c, next, ok := nextControl(rest)
+		for rest := oob; len(rest) > 0; {
+			c, next, ok := nextControlMessage(rest)
 			if !ok {
-				t.Fatalf("kept %x, of which %x is no control message", kept, rest)
+				t.Fatalf("kept %x, of which %x is no control message", oob, rest)
 			}
 			if c.level != unix.IPPROTO_IP && c.level != unix.IPPROTO_IPV6 {
 				t.Fatalf("kept level %d", c.level)
 			}
-			if !bytes.Contains(b, c.whole) {
-				t.Fatalf("kept what was not there: %x", c.whole)
+			if !bytes.Contains(b, c.raw) {
+				t.Fatalf("kept what was not there: %x", c.raw)
 			}
 			rest = next
 		}
-		if n := segments(100, b); n < 1 || n > 100 {
+		if n := countSegments(100, b); n < 1 || n > 100 {
 			t.Fatalf("100 bytes make %d datagrams", n)
 		}
 	})

@@ -16,11 +16,11 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// share opens a shared port, with the kernel's steering or without.
-func share(t testing.TB, n int, steered bool) []*Conn {
+// listenSharedPort opens a shared port, with the kernel's steering or without.
+func listenSharedPort(t testing.TB, n int, kernelRouting bool) []*Conn {
 	t.Helper()
-	s := defaults(Options{})
-	s.noBPF = !steered
+	s := newSettings(Options{})
+	s.noBPF = !kernelRouting
 	members, got, err := listenShared(loopback4, n, s)
 	check(t, err)
 	t.Cleanup(func() {
@@ -31,11 +31,11 @@ func share(t testing.TB, n int, steered bool) []*Conn {
 	if len(members) != n {
 		t.Fatalf("%d members, want %d", len(members), n)
 	}
-	if steered && !got {
+	if kernelRouting && !got {
 		t.Skip("this kernel does not steer by classic BPF")
 	}
-	if got != steered {
-		t.Fatalf("steered = %v, want %v", got, steered)
+	if got != kernelRouting {
+		t.Fatalf("steered = %v, want %v", got, kernelRouting)
 	}
 	for _, c := range members {
 		if c.AddrPort() != members[0].AddrPort() {
@@ -45,15 +45,15 @@ func share(t testing.TB, n int, steered bool) []*Conn {
 	return members
 }
 
-// both runs a test with the kernel's steering and without.
-func both(t *testing.T, f func(t *testing.T, steered bool)) {
-	for _, steered := range []bool{true, false} {
-		t.Run(fmt.Sprintf("steered=%v", steered), func(t *testing.T) { f(t, steered) })
+// withAndWithoutKernelRouting runs a test with the kernel's steering and without.
+func withAndWithoutKernelRouting(t *testing.T, f func(t *testing.T, kernelRouting bool)) {
+	for _, kernelRouting := range []bool{true, false} {
+		t.Run(fmt.Sprintf("steered=%v", kernelRouting), func(t *testing.T) { f(t, kernelRouting) })
 	}
 }
 
-// of makes a packet of 100 bytes for a member, with a short header.
-func of(member, number int) []byte {
+// packetFor makes a packet of 100 bytes for a member, with a short header.
+func packetFor(member, number int) []byte {
 	return append([]byte{0x40, byte(member), byte(number)}, make([]byte, 97)...)
 }
 
@@ -86,7 +86,7 @@ func collectWhile(t testing.TB, members []*Conn, n int, act func()) [][]datagram
 	}
 	act()
 	got := make([][]datagram, len(members))
-	wait := patient(t)
+	wait := testContext(t)
 	for range n {
 		select {
 		case a := <-arrivals:
@@ -96,7 +96,7 @@ func collectWhile(t testing.TB, members []*Conn, n int, act func()) [][]datagram
 		}
 	}
 	for _, c := range members {
-		check(t, c.SetReadDeadline(past))
+		check(t, c.SetReadDeadline(expiredDeadline))
 	}
 	readers.Wait()
 	for _, c := range members {
@@ -111,15 +111,15 @@ func collect(t testing.TB, members []*Conn, n int) [][]datagram {
 	return collectWhile(t, members, n, func() {})
 }
 
-func TestSharedPortSteersByConnectionID(t *testing.T) {
-	members := share(t, 4, true)
+func TestSharedPortRoutesByConnectionID(t *testing.T) {
+	members := listenSharedPort(t, 4, true)
 	u := sender(t, loopback4)
 	want := make([][][]byte, 4)
 	for _, c := range packets {
 		if !c.ok {
 			continue
 		}
-		must(t, u, c.p, nil, members[0].AddrPort())
+		mustSend(t, u, c.p, nil, members[0].AddrPort())
 		want[c.member] = append(want[c.member], c.p)
 	}
 	for i, c := range members {
@@ -128,25 +128,25 @@ func TestSharedPortSteersByConnectionID(t *testing.T) {
 				t.Errorf("member %d: packet %d is %x, want %x", i, k, d.data, want[i][k])
 			}
 		}
-		nothing(t, c)
-		if s := c.Stats(); s.HandedOver != 0 || s.TakenOver != 0 {
+		expectNoDatagram(t, c)
+		if s := c.Stats(); s.ForwardedOut != 0 || s.ForwardedIn != 0 {
 			t.Errorf("member %d: the kernel did not steer: %+v", i, s)
 		}
 	}
 }
 
-func TestMixedSuperBufferReachesEveryMember(t *testing.T) {
-	both(t, func(t *testing.T, steered bool) {
-		members := share(t, 4, steered)
+func TestMixedCoalescedMessageReachesEveryMember(t *testing.T) {
+	withAndWithoutKernelRouting(t, func(t *testing.T, kernelRouting bool) {
+		members := listenSharedPort(t, 4, kernelRouting)
 		u := sender(t, loopback4)
 		var mixed []byte
 		for k := range 5 {
 			for _, member := range []int{2, 0, 3, 1} {
-				mixed = append(mixed, of(member, k)...)
+				mixed = append(mixed, packetFor(member, k)...)
 			}
 		}
 		results := collectWhile(t, members, 20, func() {
-			must(t, u, mixed, segmentSize(100), members[0].AddrPort())
+			mustSend(t, u, mixed, segmentSize(100), members[0].AddrPort())
 		})
 		handed, taken, packets := uint64(0), uint64(0), uint64(0)
 		for i := range members {
@@ -154,69 +154,69 @@ func TestMixedSuperBufferReachesEveryMember(t *testing.T) {
 				t.Errorf("member %d got %d packets, want 5", i, len(results[i]))
 			}
 			for k, d := range results[i] {
-				if !bytes.Equal(d.data, of(i, k)) || d.from.AddrPort() != u.LocalAddr().(*net.UDPAddr).AddrPort() {
+				if !bytes.Equal(d.data, packetFor(i, k)) || d.from.AddrPort() != u.LocalAddr().(*net.UDPAddr).AddrPort() {
 					t.Errorf("member %d: packet %d is %.4x from %v", i, k, d.data, d.from)
 				}
 			}
 			s := members[i].Stats()
-			handed, taken, packets = handed+s.HandedOver, taken+s.TakenOver, packets+s.PacketsReceived
-			if s.HandoverDropped != 0 {
-				t.Errorf("member %d dropped %d", i, s.HandoverDropped)
+			handed, taken, packets = handed+s.ForwardedOut, taken+s.ForwardedIn, packets+s.PacketsReceived
+			if s.ForwardDropped != 0 {
+				t.Errorf("member %d dropped %d", i, s.ForwardDropped)
 			}
 		}
 		if handed != 15 || taken != 15 || packets != 20 {
 			t.Errorf("%d handed over, %d taken over, %d received; want 15, 15, 20", handed, taken, packets)
 		}
-		if s := members[2].Stats(); steered && s.HandedOver != 15 {
-			t.Errorf("member 2 owns the first segment and handed over %d", s.HandedOver)
+		if s := members[2].Stats(); kernelRouting && s.ForwardedOut != 15 {
+			t.Errorf("member 2 owns the first segment and handed over %d", s.ForwardedOut)
 		}
 	})
 }
 
-func TestNewConnectionsInAMixedSuperBuffer(t *testing.T) {
-	both(t, func(t *testing.T, steered bool) {
-		members := share(t, 2, steered)
+func TestNewConnectionsInAMixedCoalescedMessage(t *testing.T) {
+	withAndWithoutKernelRouting(t, func(t *testing.T, kernelRouting bool) {
+		members := listenSharedPort(t, 2, kernelRouting)
 		u := sender(t, loopback4)
 		first := func(id byte) []byte {
 			return append([]byte{0xc0, 0, 0, 0, 1, 8, 0, 0, 0, id, 1, 2, 3, 4}, make([]byte, 86)...)
 		}
 		// Two connections' first packets travel together, and a second packet of the second one follows.
-		must(t, u, append(first(0), first(1)...), segmentSize(100), members[0].AddrPort())
-		must(t, u, first(1), nil, members[0].AddrPort())
+		mustSend(t, u, append(first(0), first(1)...), segmentSize(100), members[0].AddrPort())
+		mustSend(t, u, first(1), nil, members[0].AddrPort())
 		got := make([]string, 2)
 		for member, packets := range collect(t, members, 3) {
 			for _, p := range packets {
 				got[member] += fmt.Sprint(p.data[9])
 			}
 		}
-		if steered && (got[0] != "0" || got[1] != "11") {
+		if kernelRouting && (got[0] != "0" || got[1] != "11") {
 			t.Errorf("packets by member: %v; want one owner for each connection", got)
 		}
-		if !steered && got[0] != "011" && got[1] != "011" {
+		if !kernelRouting && got[0] != "011" && got[1] != "011" {
 			t.Errorf("packets by member: %v; want all where the kernel put them", got)
 		}
 	})
 }
 
-func TestHandoverIsBounded(t *testing.T) {
-	members := share(t, 2, true)
+func TestInboxIsBounded(t *testing.T) {
+	members := listenSharedPort(t, 2, true)
 	u := sender(t, loopback4)
-	// hand passes packets numbered from..to-1 to member 1 by way of member 0, which owns the first and the
+	// forward passes packets numbered from..to-1 to member 1 by way of member 0, which owns the first and the
 	// last of each send and so has passed on all between when it has read both.
-	hand := func(from, to int) {
+	forward := func(from, to int) {
 		for k := from; k < to; {
-			mixed := of(0, 0)
+			mixed := packetFor(0, 0)
 			for range min(50, to-k) {
-				mixed = append(mixed, of(1, k)...)
+				mixed = append(mixed, packetFor(1, k)...)
 				k++
 			}
-			must(t, u, append(mixed, of(0, 0)...), segmentSize(100), members[0].AddrPort())
+			mustSend(t, u, append(mixed, packetFor(0, 0)...), segmentSize(100), members[0].AddrPort())
 			read(t, members[0], 2)
 		}
 	}
-	hand(0, inboxSlots+44)
-	if s := members[0].Stats(); s.HandedOver != inboxSlots || s.HandoverDropped != 44 {
-		t.Fatalf("%d handed over, %d dropped, want %d, 44", s.HandedOver, s.HandoverDropped, inboxSlots)
+	forward(0, inboxSlots+44)
+	if s := members[0].Stats(); s.ForwardedOut != inboxSlots || s.ForwardDropped != 44 {
+		t.Fatalf("%d handed over, %d dropped, want %d, 44", s.ForwardedOut, s.ForwardDropped, inboxSlots)
 	}
 	// What fits is kept in order, and the ring goes on after it was full.
 	for round := range 3 {
@@ -225,32 +225,32 @@ func TestHandoverIsBounded(t *testing.T) {
 				t.Fatalf("round %d: packet %d has number %d", round, k, d.data[2])
 			}
 		}
-		nothing(t, members[1])
-		hand((round+1)*100, (round+1)*100+inboxSlots)
+		expectNoDatagram(t, members[1])
+		forward((round+1)*100, (round+1)*100+inboxSlots)
 	}
 }
 
-func TestHandoverKeepsDeadlinesAndBigDatagrams(t *testing.T) {
-	members := share(t, 2, false)
+func TestForwardingPreservesDeadlinesAndLargeDatagrams(t *testing.T) {
+	members := listenSharedPort(t, 2, false)
 	u := sender(t, loopback4)
 	// Without steering any member may get a packet; find the one that gets this sender's.
-	must(t, u, []byte{0x40}, nil, members[0].AddrPort())
-	finder := 0
+	mustSend(t, u, []byte{0x40}, nil, members[0].AddrPort())
+	receiver := 0
 	if found := collect(t, members, 1); len(found[1]) == 1 {
-		finder = 1
+		receiver = 1
 	}
-	owner := 1 - finder
-	foreign := append(of(owner, 1), make([]byte, 9000)...)
-	handOver := func() {
-		must(t, u, foreign, nil, members[0].AddrPort())
-		must(t, u, of(finder, 2), nil, members[0].AddrPort())
-		read(t, members[finder], 1)
+	owner := 1 - receiver
+	foreign := append(packetFor(owner, 1), make([]byte, 9000)...)
+	forward := func() {
+		mustSend(t, u, foreign, nil, members[0].AddrPort())
+		mustSend(t, u, packetFor(receiver, 2), nil, members[0].AddrPort())
+		read(t, members[receiver], 1)
 	}
 	c := members[owner]
 
 	// A deadline of the caller does not hide what waits, and is still there afterwards.
-	handOver()
-	check(t, c.SetReadDeadline(past))
+	forward()
+	check(t, c.SetReadDeadline(expiredDeadline))
 	ms := messages(2)
 	if n, err := c.ReadBatch(ms, 0); n != 1 || err != nil || !bytes.Equal(ms[0].Buffers[0][:ms[0].N], foreign) {
 		t.Fatalf("ReadBatch = %d, %v", n, err)
@@ -259,7 +259,7 @@ func TestHandoverKeepsDeadlinesAndBigDatagrams(t *testing.T) {
 		t.Fatalf("after the last datagram: %v", err)
 	}
 	// While something waits, a new deadline must not undo the wake-up of a reader that has not run yet.
-	handOver()
+	forward()
 	check(t, c.SetReadDeadline(time.Time{}))
 	if err := c.raw.Read(func(uintptr) bool { return false }); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Fatalf("a read of the socket with a datagram in the inbox: %v", err)
@@ -273,15 +273,15 @@ func TestHandoverKeepsDeadlinesAndBigDatagrams(t *testing.T) {
 		_, err := c.ReadBatch(ms, 0)
 		next <- err
 	}()
-	handOver()
+	forward()
 	check(t, <-next)
 	check(t, c.Close())
 	if _, err := c.ReadBatch(ms, 0); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("after Close: %v", err)
 	}
 	// Nobody takes over for a closed member; its packets stay where they came.
-	must(t, u, foreign, nil, members[finder].AddrPort())
-	if d := read(t, members[finder], 1)[0]; !bytes.Equal(d.data, foreign) {
+	mustSend(t, u, foreign, nil, members[receiver].AddrPort())
+	if d := read(t, members[receiver], 1)[0]; !bytes.Equal(d.data, foreign) {
 		t.Errorf("read %d bytes", len(d.data))
 	}
 }
@@ -289,12 +289,12 @@ func TestHandoverKeepsDeadlinesAndBigDatagrams(t *testing.T) {
 func TestSharedPortSpreadsOneClientSocket(t *testing.T) {
 	for _, n := range []int{2, 4} {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {
-			members := share(t, n, true)
+			members := listenSharedPort(t, n, true)
 			accepted := make([]*atomic.Int64, n)
 			for i, c := range members {
 				accepted[i] = serve(t, transport(t, c, uint8(i)))
 			}
-			client := transport(t, open(t, loopback4, Options{}), 0)
+			client := transport(t, mustListen(t, loopback4, Options{}), 0)
 			spread := func() bool {
 				for _, a := range accepted {
 					if a.Load() == 0 {
@@ -310,30 +310,30 @@ func TestSharedPortSpreadsOneClientSocket(t *testing.T) {
 					t.Fatal("200 connections of one client socket do not reach every member")
 				}
 				conn := dial(t, client, members[0].AddrPort())
-				check(t, exchange(patient(t), conn, uint64(dialled), 20<<10))
+				check(t, exchange(testContext(t), conn, uint64(dialled), 20<<10))
 			}
 			for i, a := range accepted {
 				s := members[i].Stats()
-				t.Logf("member %d: %d connections, %d packets, %d handed over", i, a.Load(), s.PacketsReceived, s.HandedOver)
-				if s.HandoverDropped != 0 {
-					t.Errorf("member %d dropped %d", i, s.HandoverDropped)
+				t.Logf("member %d: %d connections, %d packets, %d handed over", i, a.Load(), s.PacketsReceived, s.ForwardedOut)
+				if s.ForwardDropped != 0 {
+					t.Errorf("member %d dropped %d", i, s.ForwardDropped)
 				}
 			}
 		})
 	}
 }
 
-func TestSharedPortWithoutSteering(t *testing.T) {
-	members := share(t, 4, false)
+func TestSharedPortWithoutKernelRouting(t *testing.T) {
+	members := listenSharedPort(t, 4, false)
 	total := &atomic.Int64{}
 	var accepted []*atomic.Int64
 	for i, c := range members {
 		accepted = append(accepted, serve(t, transport(t, c, uint8(i))))
 	}
-	client := transport(t, open(t, loopback4, Options{}), 0)
+	client := transport(t, mustListen(t, loopback4, Options{}), 0)
 	for i := range 20 {
 		conn := dial(t, client, members[0].AddrPort())
-		check(t, exchange(patient(t), conn, uint64(i), 50<<10))
+		check(t, exchange(testContext(t), conn, uint64(i), 50<<10))
 	}
 	busy := 0
 	for _, a := range accepted {
@@ -348,22 +348,22 @@ func TestSharedPortWithoutSteering(t *testing.T) {
 }
 
 func TestMigrationStaysWithItsMember(t *testing.T) {
-	both(t, func(t *testing.T, steered bool) {
-		members := share(t, 2, steered)
+	withAndWithoutKernelRouting(t, func(t *testing.T, kernelRouting bool) {
+		members := listenSharedPort(t, 2, kernelRouting)
 		for i, c := range members {
 			serve(t, transport(t, c, uint8(i)))
 		}
-		conn := dial(t, transport(t, open(t, loopback4, Options{}), 0), members[0].AddrPort())
-		check(t, exchange(patient(t), conn, 10, 100<<10))
+		conn := dial(t, transport(t, mustListen(t, loopback4, Options{}), 0), members[0].AddrPort())
+		check(t, exchange(testContext(t), conn, 10, 100<<10))
 		// Without steering the new port's hash may by chance name the same member: then move again.
 		for move := 0; ; move++ {
-			path, err := conn.AddPath(transport(t, open(t, loopback4, Options{}), 0))
+			path, err := conn.AddPath(transport(t, mustListen(t, loopback4, Options{}), 0))
 			check(t, err)
-			check(t, path.Probe(patient(t)))
+			check(t, path.Probe(testContext(t)))
 			check(t, path.Switch())
-			check(t, exchange(patient(t), conn, uint64(20+move), 200<<10))
-			handed := members[0].Stats().HandedOver + members[1].Stats().HandedOver
-			if steered {
+			check(t, exchange(testContext(t), conn, uint64(20+move), 200<<10))
+			handed := members[0].Stats().ForwardedOut + members[1].Stats().ForwardedOut
+			if kernelRouting {
 				if handed != 0 {
 					t.Errorf("%d packets of a migrated connection were handed over", handed)
 				}
@@ -379,9 +379,9 @@ func TestMigrationStaysWithItsMember(t *testing.T) {
 	})
 }
 
-func TestMemberClosesAloneAndOthersGoOn(t *testing.T) {
-	both(t, func(t *testing.T, steered bool) {
-		members := share(t, 4, steered)
+func TestClosingAMemberDoesNotAffectOthers(t *testing.T) {
+	withAndWithoutKernelRouting(t, func(t *testing.T, kernelRouting bool) {
+		members := listenSharedPort(t, 4, kernelRouting)
 		var transports []*quic.Transport
 		var accepted []*atomic.Int64
 		for i, c := range members {
@@ -399,8 +399,8 @@ func TestMemberClosesAloneAndOthersGoOn(t *testing.T) {
 			for i, a := range accepted {
 				before[i] = a.Load()
 			}
-			conn := dial(t, transport(t, open(t, loopback4, Options{}), 0), members[0].AddrPort())
-			check(t, exchange(patient(t), conn, 30, 1000))
+			conn := dial(t, transport(t, mustListen(t, loopback4, Options{}), 0), members[0].AddrPort())
+			check(t, exchange(testContext(t), conn, 30, 1000))
 			for i, a := range accepted {
 				if a.Load() > before[i] {
 					conns[i] = conn
@@ -411,20 +411,20 @@ func TestMemberClosesAloneAndOthersGoOn(t *testing.T) {
 		check(t, transports[1].Close())
 		check(t, members[1].Close())
 		for _, i := range []int{0, 2, 3} {
-			if err := exchange(patient(t), conns[i], 40, 200<<10); err != nil {
+			if err := exchange(testContext(t), conns[i], 40, 200<<10); err != nil {
 				t.Errorf("connection of member %d: %v", i, err)
 			}
 		}
-		client := transport(t, open(t, loopback4, Options{}), 0)
+		client := transport(t, mustListen(t, loopback4, Options{}), 0)
 		for i := range 12 {
 			conn := dial(t, client, members[0].AddrPort())
-			check(t, exchange(patient(t), conn, uint64(50+i), 1000))
+			check(t, exchange(testContext(t), conn, uint64(50+i), 1000))
 		}
 	})
 }
 
 func TestCloseEndsReadsOfAGroup(t *testing.T) {
-	members := share(t, 3, true)
+	members := listenSharedPort(t, 3, true)
 	errs := make(chan error, 3)
 	for _, c := range members {
 		go func() {
@@ -440,31 +440,31 @@ func TestCloseEndsReadsOfAGroup(t *testing.T) {
 	}
 }
 
-func TestListenSharedFallsBackWithOneLine(t *testing.T) {
+func TestListenSharedLogsOneWarningOnFallback(t *testing.T) {
 	for name, c := range map[string]struct {
-		change  func(*settings)
-		n       int
-		members int
-		steered bool
-		lines   string
+		change        func(*settings)
+		n             int
+		members       int
+		kernelRouting bool
+		lines         string
 	}{
 		"steered":         {func(*settings) {}, 4, 4, true, ""},
 		"one member":      {func(s *settings) { s.noBPF = true }, 1, 1, true, ""},
 		"no BPF":          {func(s *settings) { s.noBPF = true }, 4, 4, false, "handed over"},
-		"no shared ports": {func(s *settings) { s.noShare = true }, 4, 1, false, "a port of its own"},
+		"no shared ports": {func(s *settings) { s.noReusePort = true }, 4, 1, false, "a port of its own"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var log bytes.Buffer
 			// Small buffers, so that a kernel that is mean with them has nothing to say here.
-			s := defaults(Options{ReadBufferBytes: 65536, WriteBufferBytes: 65536, Logger: slog.New(slog.NewTextHandler(&log, nil))})
+			s := newSettings(Options{ReadBufferBytes: 65536, WriteBufferBytes: 65536, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 			c.change(&s)
-			members, steered, err := listenShared(loopback4, c.n, s)
+			members, kernelRouting, err := listenShared(loopback4, c.n, s)
 			check(t, err)
 			for _, m := range members {
 				defer m.Close()
 			}
-			if len(members) != c.members || steered != c.steered {
-				t.Errorf("%d members, steered %v, want %d, %v", len(members), steered, c.members, c.steered)
+			if len(members) != c.members || kernelRouting != c.kernelRouting {
+				t.Errorf("%d members, steered %v, want %d, %v", len(members), kernelRouting, c.members, c.kernelRouting)
 			}
 			lines := strings.Count(log.String(), "\n")
 			if c.lines == "" && lines != 0 || c.lines != "" && (lines != 1 || !strings.Contains(log.String(), c.lines)) {
@@ -475,25 +475,25 @@ func TestListenSharedFallsBackWithOneLine(t *testing.T) {
 			for i, m := range members[1:] {
 				serve(t, transport(t, m, uint8(i+1)))
 			}
-			check(t, exchange(patient(t), dial(t, transport(t, open(t, loopback4, Options{}), 0), members[0].AddrPort()), 60, 10000))
+			check(t, exchange(testContext(t), dial(t, transport(t, mustListen(t, loopback4, Options{}), 0), members[0].AddrPort()), 60, 10000))
 		})
 	}
 }
 
-func TestListenSharedRefusesASharedPort(t *testing.T) {
+func TestListenSharedRejectsAPortInUse(t *testing.T) {
 	// Another process of the same user would be let in by the kernel and take a part of the packets.
-	members := share(t, 2, true)
+	members := listenSharedPort(t, 2, true)
 	for _, n := range []int{1, 2} {
 		if _, _, err := ListenShared(members[0].AddrPort(), n, Options{}); err == nil || !strings.Contains(err.Error(), "already in use") {
 			t.Errorf("a second group of %d on the port: %v", n, err)
 		}
 	}
-	for _, n := range []int{0, -1, MaxShared + 1} {
+	for _, n := range []int{0, -1, MaxSharedSockets + 1} {
 		if _, _, err := ListenShared(loopback4, n, Options{}); err == nil || !strings.Contains(err.Error(), "1 to 64") {
 			t.Errorf("%d members: %v", n, err)
 		}
 	}
-	all, _, err := ListenShared(loopback4, MaxShared, Options{ReadBufferBytes: 65536, WriteBufferBytes: 65536})
+	all, _, err := ListenShared(loopback4, MaxSharedSockets, Options{ReadBufferBytes: 65536, WriteBufferBytes: 65536})
 	check(t, err)
 	for _, c := range all {
 		c.Close()
@@ -504,7 +504,7 @@ func TestSmallBuffersAreReported(t *testing.T) {
 	var log bytes.Buffer
 	// No kernel grants a size beyond its own integer arithmetic.
 	o := Options{ReadBufferBytes: 1 << 30, WriteBufferBytes: 1 << 30, Logger: slog.New(slog.NewTextHandler(&log, nil))}
-	c := open(t, loopback4, o)
+	c := mustListen(t, loopback4, o)
 	s := c.Stats()
 	if s.ReadBufferBytes/2 >= 1<<30 {
 		t.Skip("this kernel grants everything")

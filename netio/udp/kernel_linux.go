@@ -8,15 +8,15 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// kernel is what sending and receiving ask of the system. Descriptors are non-blocking, so neither call
+// syscalls is what sending and receiving ask of the system. Descriptors are non-blocking, so neither call
 // waits. An Errno of 0 is success.
-type kernel struct {
+type syscalls struct {
 	recvmmsg func(fd uintptr, msgs []mmsghdr) (int, syscall.Errno)
 	sendmsg  func(fd uintptr, msg *unix.Msghdr) (int, syscall.Errno)
-	pause    func(time.Duration)
+	sleep    func(time.Duration)
 }
 
-var realKernel = kernel{recvmmsg: recvmmsg, sendmsg: sendmsg, pause: time.Sleep}
+var realSyscalls = syscalls{recvmmsg: recvmmsg, sendmsg: sendmsg, sleep: time.Sleep}
 
 // mmsghdr is struct mmsghdr of sys/socket.h.
 type mmsghdr struct {

@@ -16,13 +16,13 @@ import (
 // settings are Options with what only tests and benchmarks vary.
 type settings struct {
 	Options
-	batch int // messages per system call; 0 is what doc.go decides
+	batchSize int // messages per system call; 0 is what doc.go decides
 
-	noBPF   bool // as if the kernel refused the steering program
-	noShare bool // as if it refused to share a port
+	noBPF       bool // as if the kernel refused the steering program
+	noReusePort bool // as if it refused to share a port
 }
 
-func defaults(o Options) settings {
+func newSettings(o Options) settings {
 	return settings{Options: o.withDefaults()}
 }
 
@@ -32,10 +32,10 @@ func Listen(addr netip.AddrPort, o Options) (*Conn, error) {
 	if err := o.validate(); err != nil {
 		return nil, err
 	}
-	return listen(addr, false, defaults(o))
+	return listen(addr, false, newSettings(o))
 }
 
-// ListenShared opens n sockets, 1 to MaxShared, on one port. The kernel gives each packet to the member
+// ListenShared opens n sockets, 1 to MaxSharedSockets, on one port. The kernel gives each packet to the member
 // that owns its connection: member i's transport must use ConnectionIDs(i). First packets of new
 // connections are spread evenly.
 //
@@ -49,12 +49,12 @@ func ListenShared(addr netip.AddrPort, n int, o Options) ([]*Conn, bool, error) 
 	if err := o.validate(); err != nil {
 		return nil, false, err
 	}
-	return listenShared(addr, n, defaults(o))
+	return listenShared(addr, n, newSettings(o))
 }
 
 func listenShared(addr netip.AddrPort, n int, s settings) ([]*Conn, bool, error) {
-	if n < 1 || n > MaxShared {
-		return nil, false, fmt.Errorf("udp: %d sockets on one port: choose 1 to %d", n, MaxShared)
+	if n < 1 || n > MaxSharedSockets {
+		return nil, false, fmt.Errorf("udp: %d sockets on one port: choose 1 to %d", n, MaxSharedSockets)
 	}
 	// The first member binds alone, so that a port in use is noticed even where its holder (another
 	// process of the same user) would share it. Only then does it open the port to its siblings.
@@ -71,8 +71,8 @@ func listenShared(addr netip.AddrPort, n int, s settings) ([]*Conn, bool, error)
 			c.Close()
 		}
 	}
-	err = first.option(unix.SOL_SOCKET, unix.SO_REUSEPORT, 1)
-	if s.noShare {
+	err = first.setOption(unix.SOL_SOCKET, unix.SO_REUSEPORT, 1)
+	if s.noReusePort {
 		err = unix.ENOPROTOOPT
 	}
 	if err != nil {
@@ -96,31 +96,31 @@ func listenShared(addr netip.AddrPort, n int, s settings) ([]*Conn, bool, error)
 		}
 		members = append(members, c)
 	}
-	g := &group{members: members}
+	g := &portGroup{members: members}
 	if s.noBPF {
 		err = unix.ENOPROTOOPT
 	} else {
-		err = first.control(func(fd uintptr) error { return attach(fd, n) })
+		err = first.withFD(func(fd uintptr) error { return attachRoutingProgram(fd, n) })
 	}
 	if err != nil {
 		s.Logger.Warn("udp: this kernel does not steer a shared port by connection ID; packets that arrive at the wrong socket are handed over, and all connections of one source port share a socket",
 			"addr", addr, "sockets", n, "err", err)
 	}
-	g.steered = err == nil
+	g.kernelRouting = err == nil
 	for i, c := range members {
 		c.group, c.index = g, i
 	}
-	return members, g.steered, nil
+	return members, g.kernelRouting, nil
 }
 
 // listen opens one socket, as a further member of a shared port if asked to.
-func listen(addr netip.AddrPort, join bool, s settings) (*Conn, error) {
+func listen(addr netip.AddrPort, reusePort bool, s settings) (*Conn, error) {
 	if !addr.IsValid() {
 		return nil, errNoAddress
 	}
 	addr = netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port())
 	lc := net.ListenConfig{}
-	if join {
+	if reusePort {
 		lc.Control = func(_, _ string, raw syscall.RawConn) error {
 			var err error
 			if cerr := raw.Control(func(fd uintptr) {
@@ -149,23 +149,23 @@ func newConn(u *net.UDPConn, s settings) (*Conn, error) {
 		return nil, err
 	}
 	c := &Conn{
-		udp:    u,
-		raw:    raw,
-		local:  u.LocalAddr().(*net.UDPAddr),
-		kernel: realKernel,
+		udp:      u,
+		raw:      raw,
+		local:    u.LocalAddr().(*net.UDPAddr),
+		syscalls: realSyscalls,
 	}
-	err = c.control(func(fd uintptr) error {
+	err = c.withFD(func(fd uintptr) error {
 		domain, err := unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_DOMAIN)
-		c.v6 = domain == unix.AF_INET6
+		c.isIPv6 = domain == unix.AF_INET6
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	c.grow("receive", "rmem_max", unix.SO_RCVBUFFORCE, unix.SO_RCVBUF, s.ReadBufferBytes, s.Logger)
-	c.grow("send", "wmem_max", unix.SO_SNDBUFFORCE, unix.SO_SNDBUF, s.WriteBufferBytes, s.Logger)
+	c.growBuffer("receive", "rmem_max", unix.SO_RCVBUFFORCE, unix.SO_RCVBUF, s.ReadBufferBytes, s.Logger)
+	c.growBuffer("send", "wmem_max", unix.SO_SNDBUFFORCE, unix.SO_SNDBUF, s.WriteBufferBytes, s.Logger)
 	if !s.DisableGRO {
-		if err := c.option(unix.IPPROTO_UDP, unix.UDP_GRO, 1); err != nil {
+		if err := c.setOption(unix.IPPROTO_UDP, unix.UDP_GRO, 1); err != nil {
 			s.Logger.Warn("udp: this kernel has no receive offload, so every packet costs a read of its own",
 				"addr", c.local, "err", err)
 		} else {
@@ -173,50 +173,50 @@ func newConn(u *net.UDPConn, s settings) (*Conn, error) {
 		}
 	}
 	// The same question quic-go asks.
-	c.gso = c.control(func(fd uintptr) error {
+	c.gso = c.withFD(func(fd uintptr) error {
 		_, err := unix.GetsockoptInt(int(fd), unix.IPPROTO_UDP, unix.UDP_SEGMENT)
 		return err
 	}) == nil
-	batch, room := superBatch, superBytes
+	batch, bufferBytes := groBatchSize, groBufferBytes
 	if !c.gro {
-		batch, room = singleBatch, singleBytes
+		batch, bufferBytes = plainBatchSize, plainBufferBytes
 	}
-	if s.batch > 0 {
-		batch = s.batch
+	if s.batchSize > 0 {
+		batch = s.batchSize
 	}
-	c.rd.init(c, batch, room)
-	c.sends.New = func() any { return newSend(c) }
+	c.reader.init(c, batch, bufferBytes)
+	c.sendPool.New = func() any { return newSendOp(c) }
 	return c, nil
 }
 
-// grow asks for a socket buffer, with privilege first, and complains if it came out small.
-func (c *Conn) grow(which, sysctl string, force, plain, want int, log *slog.Logger) {
+// growBuffer asks for a socket buffer, with privilege first, and complains if it came out small.
+func (c *Conn) growBuffer(direction, sysctl string, forceOption, plainOption, wantBytes int, log *slog.Logger) {
 	got := 0
-	err := c.control(func(fd uintptr) error {
-		if unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, force, want) != nil {
+	err := c.withFD(func(fd uintptr) error {
+		if unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, forceOption, wantBytes) != nil {
 			// Without the privilege the kernel quietly gives the most it may.
-			if err := unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, plain, want); err != nil {
+			if err := unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, plainOption, wantBytes); err != nil {
 				return err
 			}
 		}
 		var err error
-		got, err = unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, plain)
+		got, err = unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, plainOption)
 		return err
 	})
 	// The kernel doubles what it is asked for, to allow for its bookkeeping.
-	if err != nil || got/2 < want {
-		log.Warn(fmt.Sprintf("udp: the %s buffer came out smaller than asked, bursts may be lost: sysctl -w net.core.%s=%d", which, sysctl, want),
-			"addr", c.local, "asked_bytes", want, "granted_bytes", got/2, "err", err)
+	if err != nil || got/2 < wantBytes {
+		log.Warn(fmt.Sprintf("udp: the %s buffer came out smaller than asked, bursts may be lost: sysctl -w net.core.%s=%d", direction, sysctl, wantBytes),
+			"addr", c.local, "asked_bytes", wantBytes, "granted_bytes", got/2, "err", err)
 	}
 }
 
 // GrowReadBuffer asks for a larger receive buffer than the socket has. Stats tells what came of it.
 func (c *Conn) GrowReadBuffer(bytes int) {
-	c.grow("receive", "rmem_max", unix.SO_RCVBUFFORCE, unix.SO_RCVBUF, bytes, slog.New(slog.DiscardHandler))
+	c.growBuffer("receive", "rmem_max", unix.SO_RCVBUFFORCE, unix.SO_RCVBUF, bytes, slog.New(slog.DiscardHandler))
 }
 
-// control runs f on the descriptor, which stays open meanwhile.
-func (c *Conn) control(f func(fd uintptr) error) error {
+// withFD runs f on the descriptor, which stays open meanwhile.
+func (c *Conn) withFD(f func(fd uintptr) error) error {
 	var err error
 	if cerr := c.raw.Control(func(fd uintptr) { err = f(fd) }); cerr != nil {
 		return cerr
@@ -224,18 +224,18 @@ func (c *Conn) control(f func(fd uintptr) error) error {
 	return err
 }
 
-// option sets a socket option.
-func (c *Conn) option(level, name, value int) error {
-	return c.control(func(fd uintptr) error { return unix.SetsockoptInt(int(fd), level, name, value) })
+// setOption sets a socket option.
+func (c *Conn) setOption(level, name, value int) error {
+	return c.withFD(func(fd uintptr) error { return unix.SetsockoptInt(int(fd), level, name, value) })
 }
 
-// askKernel brings the socket's drop count and buffer sizes up to date. What the kernel does not tell
+// refreshSocketStats brings the socket's drop count and buffer sizes up to date. What the kernel does not tell
 // (after Close; drops before Linux 4.12) stays as it was.
-func (c *Conn) askKernel() {
+func (c *Conn) refreshSocketStats() {
 	const dropsField = 8 // SK_MEMINFO_DROPS of linux/sock_diag.h
 	var info [dropsField + 1]uint32
 	size := uint32(unsafe.Sizeof(info))
-	_ = c.control(func(fd uintptr) error {
+	_ = c.withFD(func(fd uintptr) error {
 		_, _, errno := unix.Syscall6(unix.SYS_GETSOCKOPT, fd, unix.SOL_SOCKET, unix.SO_MEMINFO,
 			uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&size)), 0)
 		if errno == 0 && size == uint32(unsafe.Sizeof(info)) {

@@ -18,8 +18,8 @@ func check(t testing.TB, err error) {
 
 var loopback4 = netip.MustParseAddrPort("127.0.0.1:0")
 
-// open is Listen with a cleanup.
-func open(t testing.TB, addr netip.AddrPort, o Options) *Conn {
+// mustListen is Listen with a cleanup.
+func mustListen(t testing.TB, addr netip.AddrPort, o Options) *Conn {
 	t.Helper()
 	c, err := Listen(addr, o)
 	check(t, err)

@@ -18,8 +18,8 @@ func sockaddr(a netip.AddrPort, scope uint32) *unix.RawSockaddrInet6 {
 	return &unix.RawSockaddrInet6{Family: unix.AF_INET6, Port: port, Addr: a.Addr().As16(), Scope_id: scope}
 }
 
-func TestPeersKeepOneAddressEach(t *testing.T) {
-	var p peers
+func TestAddrCacheReusesAddresses(t *testing.T) {
+	var p addrCache
 	for _, c := range []struct {
 		addr  string
 		scope uint32
@@ -49,11 +49,11 @@ func TestPeersKeepOneAddressEach(t *testing.T) {
 	}
 }
 
-func TestPeersAreBounded(t *testing.T) {
-	var p peers
+func TestAddrCacheIsBounded(t *testing.T) {
+	var p addrCache
 	regular := sockaddr(netip.MustParseAddrPort("192.0.2.1:1"), 0)
 	first := p.lookup(regular)
-	for i := range uint32(10 * maxPeers) {
+	for i := range uint32(10 * maxAddrsPerGeneration) {
 		ip := [4]byte{10}
 		binary.BigEndian.PutUint32(ip[:], 10<<24|i)
 		p.lookup(sockaddr(netip.AddrPortFrom(netip.AddrFrom4(ip), 7), 0))
@@ -62,8 +62,8 @@ func TestPeersAreBounded(t *testing.T) {
 				t.Fatalf("after %d forged senders a regular one has a new address", i)
 			}
 		}
-		if n := len(p.young) + len(p.old); n > 2*maxPeers {
-			t.Fatalf("%d addresses are kept, the bound is %d", n, 2*maxPeers)
+		if n := len(p.young) + len(p.old); n > 2*maxAddrsPerGeneration {
+			t.Fatalf("%d addresses are kept, the bound is %d", n, 2*maxAddrsPerGeneration)
 		}
 	}
 }

@@ -60,7 +60,7 @@ func quicConfig() *quic.Config {
 		InitialConnectionReceiveWindow: 16 << 20,
 		MaxConnectionReceiveWindow:     64 << 20,
 		MaxIncomingStreams:             1000,
-		MaxIdleTimeout:                 patience,
+		MaxIdleTimeout:                 testTimeout,
 	}
 }
 
@@ -144,7 +144,7 @@ func serve(t testing.TB, tr *quic.Transport) *atomic.Int64 {
 		tr.Close()
 		all.Wait()
 	})
-	answer := func(str *quic.Stream) error {
+	respond := func(str *quic.Stream) error {
 		var head [16]byte
 		if _, err := io.ReadFull(str, head[:]); err != nil {
 			return err
@@ -172,7 +172,7 @@ func serve(t testing.TB, tr *quic.Transport) *atomic.Int64 {
 						return
 					}
 					all.Go(func() {
-						err := answer(str)
+						err := respond(str)
 						var closed *quic.ApplicationError // the client is content and leaves
 						var gone *quic.IdleTimeoutError
 						if err != nil && !errors.As(err, &closed) && !errors.As(err, &gone) && !errors.Is(err, quic.ErrTransportClosed) {
@@ -190,7 +190,7 @@ func serve(t testing.TB, tr *quic.Transport) *atomic.Int64 {
 
 func dial(t testing.TB, tr *quic.Transport, to netip.AddrPort) *quic.Conn {
 	t.Helper()
-	c, err := tr.Dial(patient(t), net.UDPAddrFromAddrPort(to), clientTLS(), quicConfig())
+	c, err := tr.Dial(testContext(t), net.UDPAddrFromAddrPort(to), clientTLS(), quicConfig())
 	check(t, err)
 	t.Cleanup(func() { c.CloseWithError(0, "") })
 	return c
@@ -213,16 +213,16 @@ func TestTransfer(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			o := Options{DisableGRO: c.disable}
-			server := open(t, netip.MustParseAddrPort(c.listen), o)
+			server := mustListen(t, netip.MustParseAddrPort(c.listen), o)
 			serve(t, transport(t, server, 0))
 			to := netip.AddrPortFrom(netip.MustParseAddr(c.dial), server.AddrPort().Port())
-			client := open(t, netip.AddrPortFrom(to.Addr(), 0), o)
+			client := mustListen(t, netip.AddrPortFrom(to.Addr(), 0), o)
 			conn := dial(t, transport(t, client, 0), to)
-			check(t, exchange(patient(t), conn, 1, int64(bytes)))
+			check(t, exchange(testContext(t), conn, 1, int64(bytes)))
 			for name, s := range map[string]Stats{"server": server.Stats(), "client": client.Stats()} {
 				t.Logf("%s: %+v", name, s)
-				if (s.SuperBuffers > 0) == c.disable {
-					t.Errorf("%s: %d super-buffers", name, s.SuperBuffers)
+				if (s.CoalescedMessages > 0) == c.disable {
+					t.Errorf("%s: %d super-buffers", name, s.CoalescedMessages)
 				}
 				if s.PacketsReceived < uint64(bytes/1452) || s.PacketsSent < uint64(bytes/1452) || s.Truncated != 0 {
 					t.Errorf("%s: %+v", name, s)
@@ -232,14 +232,14 @@ func TestTransfer(t *testing.T) {
 	}
 }
 
-// A witness is a client's socket that notes the senders of its packets.
-type witness struct {
+// A senderRecorder is a client's socket that notes the senders of its packets.
+type senderRecorder struct {
 	*Conn
 	mu   sync.Mutex
 	from map[netip.AddrPort]int
 }
 
-func (w *witness) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
+func (w *senderRecorder) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	n, err := w.Conn.ReadBatch(ms, flags)
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -251,12 +251,12 @@ func (w *witness) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 
 func TestTransferOnAnUnspecifiedAddress(t *testing.T) {
 	for listen, asked := range map[string]string{"0.0.0.0:0": "127.0.0.3", "[::]:0": "127.0.0.4"} {
-		server := open(t, netip.MustParseAddrPort(listen), Options{})
+		server := mustListen(t, netip.MustParseAddrPort(listen), Options{})
 		serve(t, transport(t, server, 0))
 		to := netip.AddrPortFrom(netip.MustParseAddr(asked), server.AddrPort().Port())
-		w := &witness{Conn: open(t, loopback4, Options{}), from: map[netip.AddrPort]int{}}
+		w := &senderRecorder{Conn: mustListen(t, loopback4, Options{}), from: map[netip.AddrPort]int{}}
 		conn := dial(t, transport(t, w, 0), to)
-		check(t, exchange(patient(t), conn, 2, 1<<20))
+		check(t, exchange(testContext(t), conn, 2, 1<<20))
 		w.mu.Lock()
 		if len(w.from) != 1 || w.from[to] == 0 {
 			t.Errorf("%s: %s was asked, packets came from %v", listen, asked, w.from)
@@ -265,14 +265,14 @@ func TestTransferOnAnUnspecifiedAddress(t *testing.T) {
 	}
 }
 
-// A padder is a client's socket that makes first packets as long as those of the published clients.
-type padder struct {
+// A paddingConn is a client's socket that makes first packets as long as those of the published clients.
+type paddingConn struct {
 	*Conn
 	size   int
 	padded atomic.Int64
 }
 
-func (p *padder) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (int, int, error) {
+func (p *paddingConn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (int, int, error) {
 	const initial = 0xc0 // long header, type 0 of version 1
 	if b[0]&0xf0 != initial || len(b) >= p.size {
 		return p.Conn.WriteMsgUDP(b, oob, addr)
@@ -286,14 +286,14 @@ func (p *padder) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (int, int, error)
 
 func TestHandshakeWithABigFirstDatagram(t *testing.T) {
 	for _, size := range []int{4096, 16336} {
-		server := open(t, loopback4, Options{})
+		server := mustListen(t, loopback4, Options{})
 		serve(t, transport(t, server, 0))
-		client := &padder{Conn: open(t, loopback4, Options{}), size: size}
+		client := &paddingConn{Conn: mustListen(t, loopback4, Options{}), size: size}
 		conn := dial(t, transport(t, client, 0), server.AddrPort())
 		if client.padded.Load() == 0 {
 			t.Fatal("no packet was padded")
 		}
-		check(t, exchange(patient(t), conn, 3, 2<<20))
+		check(t, exchange(testContext(t), conn, 3, 2<<20))
 		if s := server.Stats(); s.Truncated != 0 {
 			t.Errorf("%d datagrams truncated", s.Truncated)
 		}
@@ -301,9 +301,9 @@ func TestHandshakeWithABigFirstDatagram(t *testing.T) {
 }
 
 func TestTransferAmongEmptyDatagrams(t *testing.T) {
-	server := open(t, loopback4, Options{})
+	server := mustListen(t, loopback4, Options{})
 	serve(t, transport(t, server, 0))
-	conn := dial(t, transport(t, open(t, loopback4, Options{}), 0), server.AddrPort())
+	conn := dial(t, transport(t, mustListen(t, loopback4, Options{}), 0), server.AddrPort())
 	stranger := sender(t, loopback4)
 	stop := make(chan struct{})
 	var noise sync.WaitGroup
@@ -322,21 +322,21 @@ func TestTransferAmongEmptyDatagrams(t *testing.T) {
 			}
 		}
 	})
-	err := exchange(patient(t), conn, 4, 4<<20)
+	err := exchange(testContext(t), conn, 4, 4<<20)
 	close(stop)
 	noise.Wait()
 	check(t, err)
 }
 
-func TestQUICGoFindsTheOffloads(t *testing.T) {
-	c := open(t, loopback4, Options{})
+func TestQUICGoDetectsOffloads(t *testing.T) {
+	c := mustListen(t, loopback4, Options{})
 	s := c.Stats()
 	// What the kernel of this machine can do is asked of it again, past our code.
-	_, gso := 0, c.control(func(fd uintptr) error {
+	_, gso := 0, c.withFD(func(fd uintptr) error {
 		_, err := unix.GetsockoptInt(int(fd), unix.IPPROTO_UDP, unix.UDP_SEGMENT)
 		return err
 	}) == nil
-	gro := c.control(func(fd uintptr) error {
+	gro := c.withFD(func(fd uintptr) error {
 		v, err := unix.GetsockoptInt(int(fd), unix.IPPROTO_UDP, unix.UDP_GRO)
 		if err == nil && v == 0 {
 			err = errors.New("off")

@@ -16,12 +16,12 @@ import (
 
 var loopback6 = netip.MustParseAddrPort("[::1]:0")
 
-// patience bounds every wait of a test. No test measures time.
-const patience = 2 * time.Minute
+// testTimeout bounds every wait of a test. No test measures time.
+const testTimeout = 2 * time.Minute
 
-func patient(t testing.TB) context.Context {
+func testContext(t testing.TB) context.Context {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -49,7 +49,7 @@ func read(t testing.TB, c *Conn, n int) []datagram {
 	var got []datagram
 	for len(got) < n {
 		ms := messages(min(8, n-len(got)))
-		check(t, c.SetReadDeadline(time.Now().Add(patience)))
+		check(t, c.SetReadDeadline(time.Now().Add(testTimeout)))
 		k, err := c.ReadBatch(ms, 0)
 		check(t, err)
 		if k < 1 || k > len(ms) {
@@ -63,10 +63,10 @@ func read(t testing.TB, c *Conn, n int) []datagram {
 	return got
 }
 
-// nothing fails if a datagram waits to be read.
-func nothing(t testing.TB, c *Conn) {
+// expectNoDatagram fails if a datagram waits to be read.
+func expectNoDatagram(t testing.TB, c *Conn) {
 	t.Helper()
-	check(t, c.SetReadDeadline(past))
+	check(t, c.SetReadDeadline(expiredDeadline))
 	defer c.SetReadDeadline(time.Time{})
 	ms := messages(1)
 	if n, err := c.ReadBatch(ms, 0); err == nil {
@@ -113,11 +113,11 @@ func controlData(t testing.TB, oob []byte, level, typ int) ([]byte, bool) {
 
 func setOption(t testing.TB, c *Conn, level, name, value int) {
 	t.Helper()
-	check(t, c.option(level, name, value))
+	check(t, c.setOption(level, name, value))
 }
 
-// must writes one send with control messages.
-func must(t testing.TB, u *net.UDPConn, b, oob []byte, to netip.AddrPort) {
+// mustSend writes one send with control messages.
+func mustSend(t testing.TB, u *net.UDPConn, b, oob []byte, to netip.AddrPort) {
 	t.Helper()
 	_, _, err := u.WriteMsgUDPAddrPort(b, oob, to)
 	check(t, err)

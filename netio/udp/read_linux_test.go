@@ -16,10 +16,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func TestReadSplitsSuperBuffers(t *testing.T) {
+func TestReadSplitsCoalescedMessages(t *testing.T) {
 	for _, disable := range []bool{false, true} {
 		t.Run(fmt.Sprintf("DisableGRO=%v", disable), func(t *testing.T) {
-			c := open(t, loopback4, Options{DisableGRO: disable})
+			c := mustListen(t, loopback4, Options{DisableGRO: disable})
 			u := sender(t, loopback4)
 			var want [][]byte
 			var send []byte
@@ -31,8 +31,8 @@ func TestReadSplitsSuperBuffers(t *testing.T) {
 				want = append(want, p)
 				send = append(send, p...)
 			}
-			must(t, u, send, segmentSize(1200), c.AddrPort())
-			must(t, u, []byte("single"), nil, c.AddrPort())
+			mustSend(t, u, send, segmentSize(1200), c.AddrPort())
+			mustSend(t, u, []byte("single"), nil, c.AddrPort())
 			want = append(want, []byte("single"))
 			for i, d := range read(t, c, len(want)) {
 				if !bytes.Equal(d.data, want[i]) {
@@ -42,14 +42,14 @@ func TestReadSplitsSuperBuffers(t *testing.T) {
 					t.Errorf("datagram %d comes from %v", i, d.from)
 				}
 			}
-			nothing(t, c)
+			expectNoDatagram(t, c)
 			s := c.Stats()
 			supers := uint64(1)
 			if disable {
 				supers = 0
 			}
-			if s.GRO == disable || s.SuperBuffers != supers {
-				t.Errorf("GRO %v, %d super-buffers, want %v, %d", s.GRO, s.SuperBuffers, !disable, supers)
+			if s.GRO == disable || s.CoalescedMessages != supers {
+				t.Errorf("GRO %v, %d super-buffers, want %v, %d", s.GRO, s.CoalescedMessages, !disable, supers)
 			}
 			if s.PacketsReceived != 21 || s.BytesReceived != 19*1200+77+6 {
 				t.Errorf("%d packets, %d bytes received", s.PacketsReceived, s.BytesReceived)
@@ -58,29 +58,29 @@ func TestReadSplitsSuperBuffers(t *testing.T) {
 	}
 }
 
-func TestReadDeliversBigDatagramsWhole(t *testing.T) {
+func TestReadDoesNotTruncateLargeDatagrams(t *testing.T) {
 	for _, disable := range []bool{false, true} {
 		t.Run(fmt.Sprintf("DisableGRO=%v", disable), func(t *testing.T) { testBigDatagrams(t, disable) })
 	}
 }
 
 func testBigDatagrams(t *testing.T, disable bool) {
-	c := open(t, loopback4, Options{DisableGRO: disable})
+	c := mustListen(t, loopback4, Options{DisableGRO: disable})
 	u := sender(t, loopback4)
 	for _, size := range []int{1452, 1453, 4096, 16336, MaxDatagramBytes} {
 		p := make([]byte, size)
 		for i := range p {
 			p[i] = byte(i * 7)
 		}
-		must(t, u, p, nil, c.AddrPort())
+		mustSend(t, u, p, nil, c.AddrPort())
 		if d := read(t, c, 1)[0]; !bytes.Equal(d.data, p) {
 			t.Errorf("a datagram of %d bytes came as %d bytes", size, len(d.data))
 		}
 	}
 	// Longer ones go, and nothing else with them.
-	must(t, u, make([]byte, MaxDatagramBytes+1), nil, c.AddrPort())
-	must(t, u, make([]byte, 65507), nil, c.AddrPort())
-	must(t, u, []byte("next"), nil, c.AddrPort())
+	mustSend(t, u, make([]byte, MaxDatagramBytes+1), nil, c.AddrPort())
+	mustSend(t, u, make([]byte, 65507), nil, c.AddrPort())
+	mustSend(t, u, []byte("next"), nil, c.AddrPort())
 	if d := read(t, c, 1)[0]; string(d.data) != "next" {
 		t.Errorf("read %d bytes", len(d.data))
 	}
@@ -92,18 +92,18 @@ func testBigDatagrams(t *testing.T, disable bool) {
 func TestReadBatchKeepsTheCallersBuffer(t *testing.T) {
 	// quic-go gives its pooled buffer back after use; the reader must fill that very buffer, or
 	// replace it without touching it.
-	c := open(t, loopback4, Options{})
+	c := mustListen(t, loopback4, Options{})
 	u := sender(t, loopback4)
 	ms := messages(1)
 	own := ms[0].Buffers[0]
-	must(t, u, []byte("small"), nil, c.AddrPort())
+	mustSend(t, u, []byte("small"), nil, c.AddrPort())
 	if _, err := c.ReadBatch(ms, 0); err != nil {
 		t.Fatal(err)
 	}
 	if &ms[0].Buffers[0][0] != &own[0] || string(own[:5]) != "small" {
 		t.Error("a small datagram is not in the caller's buffer")
 	}
-	must(t, u, make([]byte, 4096), nil, c.AddrPort())
+	mustSend(t, u, make([]byte, 4096), nil, c.AddrPort())
 	if _, err := c.ReadBatch(ms, 0); err != nil {
 		t.Fatal(err)
 	}
@@ -113,31 +113,31 @@ func TestReadBatchKeepsTheCallersBuffer(t *testing.T) {
 }
 
 func TestReadSkipsEmptyDatagrams(t *testing.T) {
-	c := open(t, loopback4, Options{})
+	c := mustListen(t, loopback4, Options{})
 	u := sender(t, loopback4)
 	var want []string
 	for i := range 30 {
-		must(t, u, nil, nil, c.AddrPort())
+		mustSend(t, u, nil, nil, c.AddrPort())
 		if i%3 == 0 {
 			want = append(want, fmt.Sprint("packet ", i))
-			must(t, u, []byte(want[len(want)-1]), nil, c.AddrPort())
+			mustSend(t, u, []byte(want[len(want)-1]), nil, c.AddrPort())
 		}
-		must(t, u, nil, nil, c.AddrPort())
+		mustSend(t, u, nil, nil, c.AddrPort())
 	}
 	for i, d := range read(t, c, len(want)) {
 		if string(d.data) != want[i] {
 			t.Errorf("datagram %d is %q, want %q", i, d.data, want[i])
 		}
 	}
-	nothing(t, c)
+	expectNoDatagram(t, c)
 }
 
 func TestReadMsgUDPAndReadFrom(t *testing.T) {
-	c := open(t, loopback4, Options{})
+	c := mustListen(t, loopback4, Options{})
 	setOption(t, c, unix.IPPROTO_IP, unix.IP_RECVTOS, 1)
 	u := sender(t, loopback4)
 	from := u.LocalAddr().(*net.UDPAddr).AddrPort()
-	send := func() { must(t, u, []byte("abcdefgh"), segmentSize(4), c.AddrPort()) }
+	send := func() { mustSend(t, u, []byte("abcdefgh"), segmentSize(4), c.AddrPort()) }
 
 	send()
 	b, oob := make([]byte, 10), make([]byte, 128)
@@ -171,12 +171,12 @@ func TestReadKeepsECNAndPacketInfo(t *testing.T) {
 			unix.IPPROTO_IPV6, unix.IPV6_TCLASS, unix.IPV6_PKTINFO, unix.IPV6_RECVTCLASS, unix.IPV6_RECVPKTINFO, 0},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			conn := open(t, netip.MustParseAddrPort(c.listen), Options{})
+			conn := mustListen(t, netip.MustParseAddrPort(c.listen), Options{})
 			setOption(t, conn, c.level, c.option, 1)
 			setOption(t, conn, c.level, c.infoOption, 1)
 			to := netip.AddrPortFrom(netip.MustParseAddr(c.dial), conn.AddrPort().Port())
 			u := sender(t, netip.AddrPortFrom(to.Addr(), 0))
-			must(t, u, make([]byte, 300), append(slices.Clone(c.tos), segmentSize(100)...), to)
+			mustSend(t, u, make([]byte, 300), append(slices.Clone(c.tos), segmentSize(100)...), to)
 			for i, d := range read(t, conn, 3) {
 				ecn, ok := controlData(t, d.oob, c.level, c.ecn)
 				if !ok || ecn[0]&3 != 2 {
@@ -194,11 +194,11 @@ func TestReadKeepsECNAndPacketInfo(t *testing.T) {
 	}
 }
 
-// faults makes reading fail with each of errs in turn before it works.
-func faults(c *Conn, errs ...syscall.Errno) (pauses *[]time.Duration) {
-	real := c.kernel
+// failReads makes reading fail with each of errs in turn before it works.
+func failReads(c *Conn, errs ...syscall.Errno) (pauses *[]time.Duration) {
+	real := c.syscalls
 	pauses = new([]time.Duration)
-	c.kernel.recvmmsg = func(fd uintptr, msgs []mmsghdr) (int, syscall.Errno) {
+	c.syscalls.recvmmsg = func(fd uintptr, msgs []mmsghdr) (int, syscall.Errno) {
 		if len(errs) > 0 {
 			errno := errs[0]
 			errs = errs[1:]
@@ -206,29 +206,29 @@ func faults(c *Conn, errs ...syscall.Errno) (pauses *[]time.Duration) {
 		}
 		return real.recvmmsg(fd, msgs)
 	}
-	c.kernel.pause = func(d time.Duration) { *pauses = append(*pauses, d) }
+	c.syscalls.sleep = func(d time.Duration) { *pauses = append(*pauses, d) }
 	return pauses
 }
 
-func TestReadAbsorbsPassingErrors(t *testing.T) {
-	c := open(t, loopback4, Options{})
+func TestReadRetriesTransientErrors(t *testing.T) {
+	c := mustListen(t, loopback4, Options{})
 	errs := []syscall.Errno{unix.ECONNREFUSED, unix.EHOSTUNREACH, unix.ENETUNREACH, unix.ENOMEM, unix.ENOBUFS, unix.EPROTO}
-	pauses := faults(c, errs...)
-	must(t, sender(t, loopback4), []byte("still here"), nil, c.AddrPort())
+	pauses := failReads(c, errs...)
+	mustSend(t, sender(t, loopback4), []byte("still here"), nil, c.AddrPort())
 	if d := read(t, c, 1)[0]; string(d.data) != "still here" {
 		t.Errorf("read %q", d.data)
 	}
 	if s := c.Stats(); s.ReadErrors != uint64(len(errs)) || s.ReadCalls != 1 {
 		t.Errorf("%d errors absorbed, %d calls, want %d, 1", s.ReadErrors, s.ReadCalls, len(errs))
 	}
-	if !slices.Equal(*pauses, []time.Duration{memoryPause, memoryPause}) {
+	if !slices.Equal(*pauses, []time.Duration{lowMemoryBackoff, lowMemoryBackoff}) {
 		t.Errorf("pauses %v", *pauses)
 	}
 }
 
-func TestReadReturnsLastingErrors(t *testing.T) {
-	c := open(t, loopback4, Options{})
-	faults(c, unix.EBADF)
+func TestReadReturnsPermanentErrors(t *testing.T) {
+	c := mustListen(t, loopback4, Options{})
+	failReads(c, unix.EBADF)
 	n, err := c.ReadBatch(messages(1), 0)
 	var op *net.OpError
 	if n != 0 || !errors.Is(err, unix.EBADF) || !errors.As(err, &op) || op.Op != "read" {
@@ -240,20 +240,20 @@ func TestReadReturnsLastingErrors(t *testing.T) {
 }
 
 func TestDeadlineEndsRead(t *testing.T) {
-	c := open(t, loopback4, Options{})
-	check(t, c.SetDeadline(past))
+	c := mustListen(t, loopback4, Options{})
+	check(t, c.SetDeadline(expiredDeadline))
 	_, err := c.ReadBatch(messages(1), 0)
 	var ne net.Error
 	if !errors.Is(err, os.ErrDeadlineExceeded) || !errors.As(err, &ne) || !ne.Timeout() {
 		t.Errorf("ReadBatch past the deadline: %v", err)
 	}
 	check(t, c.SetDeadline(time.Time{}))
-	must(t, sender(t, loopback4), []byte("x"), nil, c.AddrPort())
+	mustSend(t, sender(t, loopback4), []byte("x"), nil, c.AddrPort())
 	read(t, c, 1)
 }
 
 func TestCloseEndsRead(t *testing.T) {
-	c := open(t, loopback4, Options{})
+	c := mustListen(t, loopback4, Options{})
 	errs := make(chan error)
 	var started sync.WaitGroup
 	started.Add(1)
@@ -274,12 +274,12 @@ func TestCloseEndsRead(t *testing.T) {
 }
 
 func TestKernelDropsAreCounted(t *testing.T) {
-	c := open(t, loopback4, Options{ReadBufferBytes: 8192})
+	c := mustListen(t, loopback4, Options{ReadBufferBytes: 8192})
 	u := sender(t, loopback4)
 	const n = 200
 	flood := func() {
 		for range n {
-			must(t, u, make([]byte, 1000), nil, c.AddrPort())
+			mustSend(t, u, make([]byte, 1000), nil, c.AddrPort())
 		}
 	}
 	flood()
@@ -288,7 +288,7 @@ func TestKernelDropsAreCounted(t *testing.T) {
 		t.Fatalf("%d drops of %d datagrams into a buffer of %d bytes", first.KernelDrops, n, first.ReadBufferBytes)
 	}
 	read(t, c, int(n-first.KernelDrops))
-	nothing(t, c)
+	expectNoDatagram(t, c)
 	flood()
 	check(t, c.Close())
 	if last := c.Stats(); last.KernelDrops <= first.KernelDrops || last.KernelDrops >= 2*n {
@@ -303,15 +303,15 @@ func TestReadAndWriteDoNotAllocate(t *testing.T) {
 	for _, c := range []struct{ listen, dial string }{
 		{"127.0.0.1:0", "127.0.0.1"}, {"[::1]:0", "::1"}, {"[::]:0", "127.0.0.1"},
 	} {
-		a, b := open(t, netip.MustParseAddrPort(c.listen), Options{}), open(t, netip.MustParseAddrPort(c.listen), Options{})
+		a, b := mustListen(t, netip.MustParseAddrPort(c.listen), Options{}), mustListen(t, netip.MustParseAddrPort(c.listen), Options{})
 		for _, c := range []*Conn{a, b} {
 			setOption(t, c, unix.IPPROTO_IP, unix.IP_RECVTOS, 1)
-			if c.v6 {
+			if c.isIPv6 {
 				setOption(t, c, unix.IPPROTO_IPV6, unix.IPV6_RECVTCLASS, 1)
 			}
 		}
 		to := net.UDPAddrFromAddrPort(netip.AddrPortFrom(netip.MustParseAddr(c.dial), b.AddrPort().Port()))
-		second := open(t, netip.MustParseAddrPort(c.listen), Options{}) // so that the last address is not always the next
+		second := mustListen(t, netip.MustParseAddrPort(c.listen), Options{}) // so that the last address is not always the next
 		small, big, oob := make([]byte, 256), make([]byte, 14*1452), segmentSize(1452)
 		ms := messages(8)
 		one := make([]byte, 1452)

@@ -2,13 +2,13 @@ package udp
 
 import "encoding/binary"
 
-// route tells which of n members of a shared port a packet belongs to, from its bytes alone. established
+// routePacket tells which of n members of a shared port a packet belongs to, from its bytes alone. established
 // means that the packet carries a connection ID of ours, so that its connection lives at that member and
 // nowhere else; otherwise any member can take it, and always choosing the same one keeps the several
 // packets of a first flight together. ok is false for what names no member; it stays where it came.
 //
-// The kernel's program (program) gives the same answer for every packet of at least routeBytes.
-func route(p []byte, n int) (member int, established, ok bool) {
+// The kernel's program (program) gives the same answer for every packet of at least routePrefixBytes.
+func routePacket(p []byte, n int) (member int, established, ok bool) {
 	if len(p) < 2 {
 		return 0, false, false
 	}
@@ -16,7 +16,7 @@ func route(p []byte, n int) (member int, established, ok bool) {
 		return int(p[1]), true, int(p[1]) < n
 	}
 	// Long header: version in bytes 1 to 4, then the length of the destination ID, then the ID.
-	if len(p) < routeBytes {
+	if len(p) < routePrefixBytes {
 		return 0, false, false
 	}
 	if p[5] == ConnectionIDBytes {
@@ -25,5 +25,5 @@ func route(p []byte, n int) (member int, established, ok bool) {
 	return int(binary.BigEndian.Uint32(p[6:]) % uint32(n)), false, true
 }
 
-// routeBytes is as far as route looks.
-const routeBytes = 10
+// routePrefixBytes is as far as route looks.
+const routePrefixBytes = 10

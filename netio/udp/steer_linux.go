@@ -5,10 +5,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// program is route for the kernel: it runs on the payload of a datagram and returns the index of the
+// routingProgram is route for the kernel: it runs on the payload of a datagram and returns the index of the
 // socket within the group, in the order of their binds. An index outside the group makes the kernel fall
 // back to its hash of addresses and ports; a load beyond the packet's end ends the program with 0.
-func program(n int) []bpf.Instruction {
+func routingProgram(n int) []bpf.Instruction {
 	return []bpf.Instruction{
 		bpf.LoadAbsolute{Off: 0, Size: 1},
 		bpf.JumpIf{Cond: bpf.JumpBitsSet, Val: 0x80, SkipTrue: 2},
@@ -27,10 +27,10 @@ func program(n int) []bpf.Instruction {
 	}
 }
 
-// attach gives the program to the group that the socket fd belongs to. All members must be bound before:
+// attachRoutingProgram gives the program to the group that the socket fd belongs to. All members must be bound before:
 // the index counts binds.
-func attach(fd uintptr, n int) error {
-	raw, err := bpf.Assemble(program(n))
+func attachRoutingProgram(fd uintptr, n int) error {
+	raw, err := bpf.Assemble(routingProgram(n))
 	if err != nil {
 		panic("BUG: udp: the steering program does not assemble: " + err.Error())
 	}

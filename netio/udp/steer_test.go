@@ -24,7 +24,7 @@ var packets = []struct {
 
 func TestRoute(t *testing.T) {
 	for _, c := range packets {
-		member, established, ok := route(c.p, 4)
+		member, established, ok := routePacket(c.p, 4)
 		if ok != c.ok || ok && (member != c.member || established != c.established) {
 			t.Errorf("%s: route = %d, %v, %v, want %d, %v, %v", c.name, member, established, ok, c.member, c.established, c.ok)
 		}
@@ -40,7 +40,7 @@ func TestRouteSpreadsEvenly(t *testing.T) {
 		for i := range uint32(each * n) {
 			x := i * 2654435761
 			p := []byte{0xc0, 0, 0, 0, 1, 8, byte(x >> 24), byte(x >> 16), byte(x >> 8), byte(x), 0, 0, 0, 0}
-			m, established, ok := route(p, n)
+			m, established, ok := routePacket(p, n)
 			if !ok || established {
 				t.Fatalf("route(%x, %d) = %d, %v, %v", p, n, m, established, ok)
 			}

@@ -23,8 +23,8 @@ const (
 	// 16,336 elsewhere; every other packet obeys the receiver's max_udp_payload_size.
 	MaxDatagramBytes = 16 << 10
 
-	// MaxShared is the largest number of sockets on one shared port.
-	MaxShared = 64
+	// MaxSharedSockets is the largest number of sockets on one shared port.
+	MaxSharedSockets = 64
 
 	// DefaultBufferBytes is asked of the kernel for either direction. quic-go asks for as much.
 	DefaultBufferBytes = 7 << 20
@@ -75,19 +75,19 @@ func (o Options) withDefaults() Options {
 // Stats is what one socket has done since Listen. Counts only grow; the copy is not one instant, since the
 // socket goes on. On systems other than Linux only the buffer sizes asked for are known and all else is zero.
 //
-// Every datagram a socket took from the kernel is in exactly one of: PacketsReceived without TakenOver,
-// HandedOver, HandoverDropped, Truncated, or it was empty.
+// Every datagram a socket took from the kernel is in exactly one of: PacketsReceived without ForwardedIn,
+// ForwardedOut, ForwardDropped, Truncated, or it was empty.
 type Stats struct {
-	PacketsReceived uint64 // datagrams given to the reader, those taken over included
-	BytesReceived   uint64 // their payload
-	ReadCalls       uint64 // system calls that brought at least one message
-	SuperBuffers    uint64 // messages that held several datagrams (receive offload)
-	HandedOver      uint64 // datagrams passed to the member of the shared port that owns them
-	HandoverDropped uint64 // datagrams lost because that member's queue was full
-	TakenOver       uint64 // datagrams given to the reader that another member had received
-	Truncated       uint64 // datagrams longer than MaxDatagramBytes, or cut by the kernel: dropped
-	ReadErrors      uint64 // errors of earlier sends and of short memory that reading absorbed
-	KernelDrops     uint64 // datagrams the kernel dropped, for want of receive buffer above all
+	PacketsReceived   uint64 // datagrams given to the reader, those taken over included
+	BytesReceived     uint64 // their payload
+	ReadCalls         uint64 // system calls that brought at least one message
+	CoalescedMessages uint64 // messages that held several datagrams (receive offload)
+	ForwardedOut      uint64 // datagrams passed to the member of the shared port that owns them
+	ForwardDropped    uint64 // datagrams lost because that member's queue was full
+	ForwardedIn       uint64 // datagrams given to the reader that another member had received
+	Truncated         uint64 // datagrams longer than MaxDatagramBytes, or cut by the kernel: dropped
+	ReadErrors        uint64 // errors of earlier sends and of short memory that reading absorbed
+	KernelDrops       uint64 // datagrams the kernel dropped, for want of receive buffer above all
 
 	PacketsSent uint64 // datagrams handed to the kernel, segments of one send counted singly
 	BytesSent   uint64 // their payload
@@ -145,11 +145,11 @@ func ListenError(addr netip.AddrPort, err error) error {
 	case errors.Is(err, syscall.EAFNOSUPPORT):
 		remedy = ": this machine does not speak this address family; choose an address of the other one"
 	}
-	return fmt.Errorf("udp: listen on %s: %w%s", addr, bare(err), remedy)
+	return fmt.Errorf("udp: listen on %s: %w%s", addr, unwrapErrno(err), remedy)
 }
 
-// bare takes the address, which package net puts into its errors, off again.
-func bare(err error) error {
+// unwrapErrno takes the address, which package net puts into its errors, off again.
+func unwrapErrno(err error) error {
 	if errno, ok := errors.AsType[syscall.Errno](err); ok {
 		return errno
 	}

@@ -30,7 +30,7 @@ func TestConnectionIDs(t *testing.T) {
 }
 
 func TestListenNamesAddressAndRemedy(t *testing.T) {
-	taken := open(t, loopback4, Options{})
+	taken := mustListen(t, loopback4, Options{})
 	for _, c := range []struct {
 		addr netip.AddrPort
 		want []string
@@ -76,7 +76,7 @@ func TestListenFamilies(t *testing.T) {
 		"[::]:0":               "::",
 		"[::ffff:127.0.0.1]:0": "127.0.0.1",
 	} {
-		c := open(t, netip.MustParseAddrPort(addr), Options{})
+		c := mustListen(t, netip.MustParseAddrPort(addr), Options{})
 		if got := c.AddrPort(); got.Addr().String() != want || got.Port() == 0 {
 			t.Errorf("Listen(%s) is bound to %s", addr, got)
 		}

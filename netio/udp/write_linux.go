@@ -18,31 +18,31 @@ import (
 // again: 50 us, then twice as long each time, 6.35 ms in all. After that the packet counts as sent and lost, which
 // QUIC knows how to repair; an error would end the connection.
 const (
-	maxPauses  = 7
-	firstPause = 50 * time.Microsecond
+	maxSendRetries     = 7
+	initialSendBackoff = 50 * time.Microsecond
 )
 
-// A send is one call of WriteMsgUDP. The struct is reused, so that neither the kernel's structures nor the
+// A sendOp is one call of WriteMsgUDP. The struct is reused, so that neither the kernel's structures nor the
 // functions the poller wants are garbage.
-type send struct {
+type sendOp struct {
 	hdr  unix.Msghdr
 	iov  unix.Iovec
 	name unix.RawSockaddrInet6 // large enough for either family
 
-	n     int
-	errno syscall.Errno
-	try   func(fd uintptr)      // sends or sets errno
-	wait  func(fd uintptr) bool // try, until it is not EAGAIN
+	n        int
+	errno    syscall.Errno
+	trySend  func(fd uintptr)      // sends or sets errno
+	pollSend func(fd uintptr) bool // try, until it is not EAGAIN
 }
 
-func newSend(c *Conn) *send {
-	s := &send{}
+func newSendOp(c *Conn) *sendOp {
+	s := &sendOp{}
 	s.hdr.Name = (*byte)(unsafe.Pointer(&s.name))
 	s.hdr.Iov = &s.iov
 	s.hdr.SetIovlen(1)
-	s.try = func(fd uintptr) { s.n, s.errno = c.kernel.sendmsg(fd, &s.hdr) }
-	s.wait = func(fd uintptr) bool {
-		s.try(fd)
+	s.trySend = func(fd uintptr) { s.n, s.errno = c.syscalls.sendmsg(fd, &s.hdr) }
+	s.pollSend = func(fd uintptr) bool {
+		s.trySend(fd)
 		return s.errno != unix.EAGAIN
 	}
 	return s
@@ -56,9 +56,9 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 	if addr == nil {
 		return 0, 0, c.writeError(nil, errors.New("no address given"))
 	}
-	s := c.sends.Get().(*send)
-	defer c.release(s)
-	if err := c.address(s, addr); err != nil {
+	s := c.sendPool.Get().(*sendOp)
+	defer c.releaseSendOp(s)
+	if err := c.setDestination(s, addr); err != nil {
 		return 0, 0, c.writeError(addr, err)
 	}
 	s.iov.Base = unsafe.SliceData(b)
@@ -70,27 +70,27 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 	}
 
 	// Sends run side by side: this holds the descriptor open, not its write lock.
-	if err := c.raw.Control(s.try); err != nil {
+	if err := c.raw.Control(s.trySend); err != nil {
 		return 0, 0, c.writeError(addr, err)
 	}
-	refused := false
-	for pauses := 0; s.errno != 0; {
+	sawConnRefused := false
+	for retries := 0; s.errno != 0; {
 		switch {
 		case s.errno == unix.EAGAIN:
 			c.sent.waits.Add(1)
-			if err := c.raw.Write(s.wait); err != nil {
+			if err := c.raw.Write(s.pollSend); err != nil {
 				return 0, 0, c.writeError(addr, err)
 			}
 			continue
-		case s.errno == unix.ENOBUFS && pauses == maxPauses:
+		case s.errno == unix.ENOBUFS && retries == maxSendRetries:
 			c.sent.dropped.Add(1)
 			return len(b), len(oob), nil
 		case s.errno == unix.ENOBUFS:
 			c.sent.noBuffers.Add(1)
-			c.kernel.pause(firstPause << pauses)
-			pauses++
-		case s.errno == unix.ECONNREFUSED && !refused:
-			refused = true // the report of an earlier send; this one has not been tried
+			c.syscalls.sleep(initialSendBackoff << retries)
+			retries++
+		case s.errno == unix.ECONNREFUSED && !sawConnRefused:
+			sawConnRefused = true // the report of an earlier send; this one has not been tried
 		default:
 			if s.errno == unix.EIO {
 				c.sent.gsoErrors.Add(1)
@@ -98,21 +98,21 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 			// quic-go looks for this type, this name and this number.
 			return 0, 0, c.writeError(addr, os.NewSyscallError("sendmsg", s.errno))
 		}
-		if err := c.raw.Control(s.try); err != nil {
+		if err := c.raw.Control(s.trySend); err != nil {
 			return 0, 0, c.writeError(addr, err)
 		}
 	}
 	c.sent.calls.Add(1)
-	c.sent.packets.Add(uint64(segments(len(b), oob)))
+	c.sent.packets.Add(uint64(countSegments(len(b), oob)))
 	c.sent.bytes.Add(uint64(s.n))
 	return s.n, len(oob), nil
 }
 
-// release gives s back without the caller's memory.
-func (c *Conn) release(s *send) {
+// releaseSendOp gives s back without the caller's memory.
+func (c *Conn) releaseSendOp(s *sendOp) {
 	s.iov.Base = nil
 	s.hdr.Control = nil
-	c.sends.Put(s)
+	c.sendPool.Put(s)
 }
 
 // WriteTo is WriteMsgUDP without control messages. addr is a *net.UDPAddr.
@@ -125,8 +125,8 @@ func (c *Conn) WriteTo(b []byte, addr net.Addr) (int, error) {
 	return n, err
 }
 
-// address writes addr into s as the socket's family wants it.
-func (c *Conn) address(s *send, addr *net.UDPAddr) error {
+// setDestination writes addr into s as the socket's family wants it.
+func (c *Conn) setDestination(s *sendOp, addr *net.UDPAddr) error {
 	if addr.Port < 0 || addr.Port > 0xffff {
 		return fmt.Errorf("port %d is out of range", addr.Port)
 	}
@@ -134,12 +134,12 @@ func (c *Conn) address(s *send, addr *net.UDPAddr) error {
 	s.name = unix.RawSockaddrInet6{Port: binary.NativeEndian.Uint16(port[:])}
 	v4 := addr.IP.To4()
 	switch {
-	case !c.v6 && v4 != nil:
+	case !c.isIPv6 && v4 != nil:
 		// sockaddr_in has the address where sockaddr_in6 has the flow label.
 		s.name.Family = unix.AF_INET
 		s.name.Flowinfo = binary.NativeEndian.Uint32(v4)
 		s.hdr.Namelen = unix.SizeofSockaddrInet4
-	case c.v6 && (v4 != nil || len(addr.IP) == net.IPv6len):
+	case c.isIPv6 && (v4 != nil || len(addr.IP) == net.IPv6len):
 		s.name.Family = unix.AF_INET6
 		if v4 != nil {
 			s.name.Addr = [16]byte{10: 0xff, 11: 0xff}
@@ -161,8 +161,8 @@ func (c *Conn) address(s *send, addr *net.UDPAddr) error {
 	return nil
 }
 
-// A zone is the interface a link-local address was last looked up by name for.
-type zone struct {
+// A zoneCacheEntry is the interface a link-local address was last looked up by name for.
+type zoneCacheEntry struct {
 	name  string
 	index uint32
 }
@@ -173,14 +173,14 @@ func (c *Conn) zoneIndex(name string) (uint32, error) {
 	if n, err := strconv.ParseUint(name, 10, 32); err == nil {
 		return uint32(n), nil
 	}
-	if z := c.zone.Load(); z != nil && z.name == name {
+	if z := c.cachedZone.Load(); z != nil && z.name == name {
 		return z.index, nil
 	}
 	ifi, err := net.InterfaceByName(name)
 	if err != nil {
 		return 0, fmt.Errorf("zone %q: %w", name, err)
 	}
-	c.zone.Store(&zone{name: name, index: uint32(ifi.Index)})
+	c.cachedZone.Store(&zoneCacheEntry{name: name, index: uint32(ifi.Index)})
 	return uint32(ifi.Index), nil
 }
 

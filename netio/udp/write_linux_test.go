@@ -17,9 +17,9 @@ import (
 
 // failSends makes the next sends fail with each of errs in turn.
 func failSends(c *Conn, errs ...syscall.Errno) (calls *int, pauses *[]time.Duration) {
-	real := c.kernel
+	real := c.syscalls
 	calls, pauses = new(int), new([]time.Duration)
-	c.kernel.sendmsg = func(fd uintptr, msg *unix.Msghdr) (int, syscall.Errno) {
+	c.syscalls.sendmsg = func(fd uintptr, msg *unix.Msghdr) (int, syscall.Errno) {
 		*calls++
 		if len(errs) > 0 {
 			errno := errs[0]
@@ -28,11 +28,11 @@ func failSends(c *Conn, errs ...syscall.Errno) (calls *int, pauses *[]time.Durat
 		}
 		return real.sendmsg(fd, msg)
 	}
-	c.kernel.pause = func(d time.Duration) { *pauses = append(*pauses, d) }
+	c.syscalls.sleep = func(d time.Duration) { *pauses = append(*pauses, d) }
 	return calls, pauses
 }
 
-func TestWriteAbsorbsPassingErrors(t *testing.T) {
+func TestWriteRetriesTransientErrors(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		errs   []syscall.Errno
@@ -40,19 +40,19 @@ func TestWriteAbsorbsPassingErrors(t *testing.T) {
 		pauses []time.Duration
 	}{
 		{"socket buffer full", []syscall.Errno{unix.EAGAIN}, 1, nil},
-		{"device queue full", []syscall.Errno{unix.ENOBUFS, unix.ENOBUFS}, 0, []time.Duration{firstPause, 2 * firstPause}},
+		{"device queue full", []syscall.Errno{unix.ENOBUFS, unix.ENOBUFS}, 0, []time.Duration{initialSendBackoff, 2 * initialSendBackoff}},
 		{"report of an earlier send", []syscall.Errno{unix.ECONNREFUSED}, 0, nil},
-		{"one after the other", []syscall.Errno{unix.EAGAIN, unix.ENOBUFS, unix.EAGAIN, unix.ECONNREFUSED}, 2, []time.Duration{firstPause}},
+		{"one after the other", []syscall.Errno{unix.EAGAIN, unix.ENOBUFS, unix.EAGAIN, unix.ECONNREFUSED}, 2, []time.Duration{initialSendBackoff}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			a, b := open(t, loopback4, Options{}), open(t, loopback4, Options{})
+			a, b := mustListen(t, loopback4, Options{}), mustListen(t, loopback4, Options{})
 			calls, pauses := failSends(a, c.errs...)
 			n, oobn, err := a.WriteMsgUDP(make([]byte, 300), segmentSize(100), b.LocalAddr().(*net.UDPAddr))
 			if n != 300 || oobn == 0 || err != nil {
 				t.Fatalf("WriteMsgUDP = %d, %d, %v", n, oobn, err)
 			}
 			read(t, b, 3)
-			nothing(t, b)
+			expectNoDatagram(t, b)
 			if *calls != len(c.errs)+1 || !slices.Equal(*pauses, c.pauses) {
 				t.Errorf("%d calls, pauses %v; want %d, %v", *calls, *pauses, len(c.errs)+1, c.pauses)
 			}
@@ -64,24 +64,24 @@ func TestWriteAbsorbsPassingErrors(t *testing.T) {
 	}
 }
 
-func TestWriteGivesUpOnAFullDevice(t *testing.T) {
-	c := open(t, loopback4, Options{})
+func TestWriteDropsPacketIfDeviceStaysFull(t *testing.T) {
+	c := mustListen(t, loopback4, Options{})
 	calls, pauses := failSends(c, slices.Repeat([]syscall.Errno{unix.ENOBUFS}, 100)...)
 	n, _, err := c.WriteMsgUDP([]byte("lost"), nil, c.LocalAddr().(*net.UDPAddr))
 	if n != 4 || err != nil {
 		t.Errorf("WriteMsgUDP = %d, %v; a lost packet is no error", n, err)
 	}
-	if *calls != maxPauses+1 || len(*pauses) != maxPauses {
+	if *calls != maxSendRetries+1 || len(*pauses) != maxSendRetries {
 		t.Errorf("%d calls, %d pauses", *calls, len(*pauses))
 	}
-	if s := c.Stats(); s.SendDropped != 1 || s.NoBuffers != maxPauses || s.PacketsSent != 0 {
+	if s := c.Stats(); s.SendDropped != 1 || s.NoBuffers != maxSendRetries || s.PacketsSent != 0 {
 		t.Errorf("stats %+v", s)
 	}
 }
 
-func TestWritePassesErrorsOn(t *testing.T) {
+func TestWriteReturnsPermanentErrors(t *testing.T) {
 	for _, errno := range []syscall.Errno{unix.EIO, unix.EMSGSIZE, unix.EPERM, unix.ENETUNREACH} {
-		c := open(t, loopback4, Options{})
+		c := mustListen(t, loopback4, Options{})
 		calls, _ := failSends(c, errno)
 		_, _, err := c.WriteMsgUDP([]byte("x"), nil, c.LocalAddr().(*net.UDPAddr))
 		// This is what quic-go looks for.
@@ -93,7 +93,7 @@ func TestWritePassesErrorsOn(t *testing.T) {
 			t.Errorf("%v: stats %+v", errno, s)
 		}
 	}
-	c := open(t, loopback4, Options{})
+	c := mustListen(t, loopback4, Options{})
 	calls, _ := failSends(c, unix.ECONNREFUSED, unix.ECONNREFUSED)
 	if _, err := c.WriteTo([]byte("x"), c.LocalAddr()); !errors.Is(err, unix.ECONNREFUSED) || *calls != 2 {
 		t.Errorf("refused twice: %v after %d calls", err, *calls)
@@ -101,7 +101,7 @@ func TestWritePassesErrorsOn(t *testing.T) {
 }
 
 func TestWriteTooLong(t *testing.T) {
-	c := open(t, loopback4, Options{})
+	c := mustListen(t, loopback4, Options{})
 	if _, err := c.WriteTo(make([]byte, 70000), c.LocalAddr()); !errors.Is(err, unix.EMSGSIZE) {
 		t.Errorf("70,000 bytes: %v", err)
 	}
@@ -110,8 +110,8 @@ func TestWriteTooLong(t *testing.T) {
 	}
 }
 
-func TestWriteRefusesWhatItCannotReach(t *testing.T) {
-	v4, v6 := open(t, loopback4, Options{}), open(t, loopback6, Options{})
+func TestWriteRejectsInvalidAddresses(t *testing.T) {
+	v4, v6 := mustListen(t, loopback4, Options{}), mustListen(t, loopback6, Options{})
 	for _, c := range []struct {
 		from *Conn
 		to   net.Addr
@@ -134,9 +134,9 @@ func TestWriteRefusesWhatItCannotReach(t *testing.T) {
 }
 
 func TestWriteReachesBothFamilies(t *testing.T) {
-	both := open(t, netip.MustParseAddrPort("[::]:0"), Options{})
+	both := mustListen(t, netip.MustParseAddrPort("[::]:0"), Options{})
 	for _, addr := range []netip.AddrPort{loopback4, loopback6} {
-		peer := open(t, addr, Options{})
+		peer := mustListen(t, addr, Options{})
 		_, err := both.WriteTo([]byte("there"), peer.LocalAddr())
 		check(t, err)
 		d := read(t, peer, 1)[0]
@@ -159,11 +159,11 @@ func TestWriteReachesBothFamilies(t *testing.T) {
 func TestWriteToAZone(t *testing.T) {
 	ifis, err := net.Interfaces()
 	check(t, err)
-	c := open(t, loopback6, Options{})
+	c := mustListen(t, loopback6, Options{})
 	for _, ifi := range ifis {
 		for _, zone := range []string{ifi.Name, fmt.Sprint(ifi.Index), ifi.Name} {
-			var s send
-			check(t, c.address(&s, &net.UDPAddr{IP: net.ParseIP("fe80::1"), Port: 1, Zone: zone}))
+			var s sendOp
+			check(t, c.setDestination(&s, &net.UDPAddr{IP: net.ParseIP("fe80::1"), Port: 1, Zone: zone}))
 			if s.name.Scope_id != uint32(ifi.Index) {
 				t.Errorf("zone %s is scope %d, want %d", zone, s.name.Scope_id, ifi.Index)
 			}
@@ -171,8 +171,8 @@ func TestWriteToAZone(t *testing.T) {
 	}
 }
 
-func TestRepliesLeaveFromTheAddressThatWasAsked(t *testing.T) {
-	c := open(t, netip.MustParseAddrPort("0.0.0.0:0"), Options{})
+func TestRepliesUseTheRequestedLocalAddress(t *testing.T) {
+	c := mustListen(t, netip.MustParseAddrPort("0.0.0.0:0"), Options{})
 	setOption(t, c, unix.IPPROTO_IP, unix.IP_PKTINFO, 1)
 	// A connected socket hears only the address it is connected to.
 	asked := &net.UDPAddr{IP: net.IPv4(127, 0, 0, 2), Port: int(c.AddrPort().Port())}
@@ -191,7 +191,7 @@ func TestRepliesLeaveFromTheAddressThatWasAsked(t *testing.T) {
 	copy(reply[4:8], info[8:12])
 	_, _, err = c.WriteMsgUDP([]byte("answer"), cmsg(unix.IPPROTO_IP, unix.IP_PKTINFO, reply), d.from)
 	check(t, err)
-	check(t, client.SetReadDeadline(time.Now().Add(patience)))
+	check(t, client.SetReadDeadline(time.Now().Add(testTimeout)))
 	b := make([]byte, 16)
 	n, err := client.Read(b)
 	check(t, err)

@@ -79,7 +79,7 @@ func accessListHandler[T any](s *Server, name func(T) string, read func(*rbac.Te
 				return nil, "", err
 			}
 			s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-				page, next = catalog.Cut(read(t, callerOf(r).grants), p, name)
+				page, next = catalog.Paginate(read(t, callerOf(r).grants), p, name)
 			})
 			return page, next, nil
 		}, func(item T) T { return item })

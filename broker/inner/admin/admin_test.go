@@ -80,7 +80,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	sessions := auth.NewSessions(auth.Config{
 		AllowAll: f.allowAll.Load, Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
 	}, func(tenant string, look func(*rbac.Tenant)) { f.catalog.ViewAccess(tenant, look) })
-	f.catalog = catalog.New(catalog.Config{Hosts: hosts, Changed: sessions.Invalidate})
+	f.catalog = catalog.New(catalog.Config{Hosts: hosts, OnAccessChange: sessions.Invalidate})
 	f.allowAll.Store(true)
 	providers := jwks.New(jwks.Config{Now: time.Now, AllowLoopback: true})
 	t.Cleanup(providers.Close)

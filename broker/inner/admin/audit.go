@@ -17,18 +17,18 @@ import (
 
 // auditCause returns the time, caller and source address of a request. The caller is empty if it
 // has not been identified.
-func (s *Server) auditCause(r *http.Request) catalog.Cause {
+func (s *Server) auditCause(r *http.Request) catalog.Actor {
 	caller := callerOf(r)
-	return catalog.Cause{
-		At: s.config.Now().UTC(), Principal: caller.Principal, Of: caller.Tenant,
-		From: cmp.Or(strings.TrimPrefix(r.RemoteAddr, "@"), "admin socket"),
+	return catalog.Actor{
+		Time: s.config.Now().UTC(), Principal: caller.Principal, PrincipalTenant: caller.Tenant,
+		RemoteAddr: cmp.Or(strings.TrimPrefix(r.RemoteAddr, "@"), "admin socket"),
 	}
 }
 
 // auditEvent returns an audit event for a request.
-func (s *Server) auditEvent(r *http.Request, action string) catalog.Event {
-	return catalog.Event{
-		Cause: s.auditCause(r), Tenant: r.PathValue("tenant"), Action: action, Object: r.Method + " " + r.URL.Path,
+func (s *Server) auditEvent(r *http.Request, action string) catalog.AuditEvent {
+	return catalog.AuditEvent{
+		Actor: s.auditCause(r), Tenant: r.PathValue("tenant"), Action: action, Object: r.Method + " " + r.URL.Path,
 	}
 }
 
@@ -67,7 +67,7 @@ func (s *Server) audited(action string, handle http.HandlerFunc) http.HandlerFun
 		if o.auditBody != nil {
 			event.After, _ = json.Marshal(o.auditBody) // cannot fail: the body is an API type
 		}
-		s.config.Catalog.Note(event)
+		s.config.Catalog.Audit(event)
 	}
 }
 
@@ -77,12 +77,12 @@ func (s *Server) auditRejection(o *auditWriter, r *http.Request, route string) {
 	if o.status == http.StatusUnauthorized || o.status == http.StatusForbidden {
 		v := s.auditEvent(r, o.errorBody.Code)
 		v.Reason = o.errorBody.Message
-		s.config.Catalog.NoteRepeated(v)
+		s.config.Catalog.AuditRateLimited(v)
 		if s.config.OnRejected != nil {
 			host, _, _ := net.SplitHostPort(r.RemoteAddr)
 			counted := o.requiredPermission
 			counted.Client = health.Sanitize(cmp.Or(v.Principal, "a client") + " at " + host)
-			counted.Tenant, counted.Principal = v.Of, v.Principal
+			counted.Tenant, counted.Principal = v.PrincipalTenant, v.Principal
 			// Report the route instead of the path, so that an unauthenticated client cannot choose the
 			// text that operators see.
 			counted.Reason = o.errorBody.Code + " for " + route
@@ -94,7 +94,7 @@ func (s *Server) auditRejection(o *auditWriter, r *http.Request, route string) {
 // listAudit lists the audit events of the tenant in the path, or of all tenants if the path has
 // none.
 func (s *Server) listAudit(w http.ResponseWriter, r *http.Request) {
-	writeList(w, r, func(p catalog.Page) ([]catalog.Event, string, error) {
+	writeList(w, r, func(p catalog.Page) ([]catalog.AuditEvent, string, error) {
 		var since time.Time
 		if text := r.FormValue("since"); text != "" && since.UnmarshalText([]byte(text)) != nil {
 			return nil, "", fmt.Errorf("%w since %q: give a time such as 2026-01-31T12:00:00Z", catalog.ErrInvalid, text)
@@ -102,14 +102,14 @@ func (s *Server) listAudit(w http.ResponseWriter, r *http.Request) {
 		ctx, cancel := context.WithTimeout(r.Context(), time.Second)
 		defer cancel()
 		// on failure, list the stored events; /ready reports the backlog
-		_ = s.config.Catalog.CopyAudit(ctx)
+		_ = s.config.Catalog.FlushAudit(ctx)
 		return s.config.Catalog.ReadAudit(r.PathValue("tenant"), since, p)
 	}, auditEventJSON)
 }
 
-func auditEventJSON(e catalog.Event) api.AuditEvent {
+func auditEventJSON(e catalog.AuditEvent) api.AuditEvent {
 	return api.AuditEvent{
-		Time: e.At, Principal: e.Principal, PrincipalTenant: e.Of, From: e.From,
+		Time: e.Time, Principal: e.Principal, PrincipalTenant: e.PrincipalTenant, From: e.RemoteAddr,
 		Tenant: e.Tenant, Action: e.Action, Object: e.Object, Before: e.Before, After: e.After,
 		Reason: e.Reason, Count: e.Count, Revision: e.Revision,
 	}

@@ -77,7 +77,7 @@ func (s *Server) handle(pattern string, handle http.HandlerFunc) {
 				fmt.Sprintf("the path %.200q is not valid UTF-8; check its escapes", r.URL.Path))
 			return
 		}
-		handle(w, r.WithContext(catalog.WithCause(r.Context(), s.auditCause(r))))
+		handle(w, r.WithContext(catalog.WithActor(r.Context(), s.auditCause(r))))
 	}
 }
 

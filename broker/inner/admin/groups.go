@@ -216,7 +216,7 @@ func addGroupShard(g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
 
 func (c *groupHandler) list() {
 	writeList(c.w, c.r, func(p catalog.Page) ([]api.Group, string, error) {
-		return c.readPage(shard.GroupSelection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPage)})
+		return c.readPage(shard.GroupSelection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPageSize)})
 	}, func(g api.Group) api.Group {
 		g.Shards = nil
 		return g
@@ -418,7 +418,7 @@ func (c *groupHandler) listDeadLetters() {
 			if cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
 				continue
 			}
-			if remainingBytes <= 0 || len(page.Items) == catalog.DefaultPage {
+			if remainingBytes <= 0 || len(page.Items) == catalog.DefaultPageSize {
 				last := page.Items[len(page.Items)-1]
 				page.NextCursor = fmt.Sprintf("%d/%d", last.Shard, last.Offset)
 				writeJSON(c.w, http.StatusOK, page)

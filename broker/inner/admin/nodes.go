@@ -124,7 +124,7 @@ func (s *Server) assignmentLookup() func(*shard.Shard) api.Assignment {
 func (s *Server) listShards(w http.ResponseWriter, r *http.Request) {
 	assignmentOf, leader := s.assignmentLookup(), r.FormValue("leader")
 	writeList(w, r, func(p catalog.Page) (page []*shard.Shard, next string, err error) {
-		page, next = catalog.Cut(slices.DeleteFunc(s.config.Catalog.Shards(), func(shard *shard.Shard) bool {
+		page, next = catalog.Paginate(slices.DeleteFunc(s.config.Catalog.Shards(), func(shard *shard.Shard) bool {
 			return leader != "" && assignmentOf(shard).Leader != leader
 		}), p, shardCursor)
 		return page, next, nil

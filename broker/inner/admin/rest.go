@@ -83,8 +83,8 @@ func writeList[E, J any](
 	page := catalog.Page{After: r.FormValue("cursor")}
 	if text := r.FormValue("limit"); text != "" {
 		limit, err := strconv.Atoi(text)
-		if err != nil || limit < 1 || limit > catalog.MaxPage {
-			writeInvalid(w, "limit is %q; give a number from 1 to %d", text, catalog.MaxPage)
+		if err != nil || limit < 1 || limit > catalog.MaxPageSize {
+			writeInvalid(w, "limit is %q; give a number from 1 to %d", text, catalog.MaxPageSize)
 			return
 		}
 		page.Limit = limit
@@ -146,7 +146,7 @@ func writeFailure(w http.ResponseWriter, err error) {
 		writeError(w, http.StatusConflict, api.CodeLimitExceeded, err.Error())
 	case errors.Is(err, placement.ErrRejected):
 		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), placement.ErrRejected.Error()+": "))
-	case errors.Is(err, catalog.ErrNoMajority), errors.Is(err, shard.ErrNoLeader):
+	case errors.Is(err, catalog.ErrNoQuorum), errors.Is(err, shard.ErrNoLeader):
 		writeError(w, http.StatusServiceUnavailable, api.CodeNoQuorum, err.Error())
 	case errors.Is(err, catalog.ErrNotFound), errors.Is(err, placement.ErrNotFound):
 		writeError(w, http.StatusNotFound, api.CodeNotFound, err.Error())

@@ -226,7 +226,7 @@ func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth
 	http.SetCookie(w, cookie)
 	event := s.auditEvent(r, "sign_in")
 	event.Tenant = session.Tenant
-	s.config.Catalog.NoteRepeated(event)
+	s.config.Catalog.AuditRateLimited(event)
 	return object{"proof": proof}, nil
 }
 

@@ -59,7 +59,7 @@ func (s *Server) selectStatus(r *http.Request) (*health.Status, error) {
 	err := errors.Join(
 		formTime(r, "at", &at),
 		formNumber(r, "offset", 0, 1<<30, &q.Offset),
-		formNumber(r, "limit", 0, catalog.MaxPage, &q.Limit),
+		formNumber(r, "limit", 0, catalog.MaxPageSize, &q.Limit),
 		q.Validate(),
 	)
 	if err != nil {

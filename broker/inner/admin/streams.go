@@ -220,7 +220,7 @@ func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patc
 		return patch, err
 	}
 	if b.MaxLagSeconds != nil {
-		patch.MaxBehind = new(time.Duration(*b.MaxLagSeconds) * time.Second)
+		patch.MaxLag = new(time.Duration(*b.MaxLagSeconds) * time.Second)
 	}
 	if b.Consistency != nil {
 		patch.Consistency = new(shard.Consistency)

@@ -43,7 +43,7 @@ func tokenHandler[T any](s *Server, issue func(*http.Request, *T) (*api.Tokens, 
 		defer cancel()
 		tokens, err := issue(r.WithContext(ctx), body)
 		if err == nil {
-			s.config.Catalog.NoteRepeated(s.auditEvent(r, "issue_token"))
+			s.config.Catalog.AuditRateLimited(s.auditEvent(r, "issue_token"))
 		}
 		writeResult(w, tokens, err)
 	}
@@ -236,7 +236,7 @@ func (s *Server) storeChain(
 // it. It ignores cancellation of the request, so that an attacker cannot stop it by disconnecting.
 // If the tenant's list of revoked chains is full, it denylists the principal instead.
 func (s *Server) revokeChain(r *http.Request, c *auth.Chain, token auth.RefreshToken) error {
-	ctx := catalog.WithCause(context.WithoutCancel(r.Context()), s.auditCause(r))
+	ctx := catalog.WithActor(context.WithoutCancel(r.Context()), s.auditCause(r))
 	deleteCtx, cancel := context.WithTimeout(ctx, bodyTimeout)
 	defer cancel()
 	now := s.config.Now()
@@ -253,7 +253,7 @@ func (s *Server) revokeChain(r *http.Request, c *auth.Chain, token auth.RefreshT
 
 // doChainRequest runs a request on refreshTokenCache and converts its outcome to an error.
 func (s *Server) doChainRequest(ctx context.Context, q *shard.CacheRequest) error {
-	sh, err := s.config.Catalog.Internal(ctx, refreshTokenCache)
+	sh, err := s.config.Catalog.InternalShard(ctx, refreshTokenCache)
 	if err == nil {
 		q.Shard = sh
 		err = s.config.Service.DoCache(ctx, q)

@@ -11,36 +11,36 @@ import (
 // ChangeAccess changes who may do what in a tenant, or its quota, when by may do so. revision is 0 when all is as
 // asked. Errors wrap those of package rights, or are a *LimitError.
 func (c *Catalog) ChangeAccess(
-	ctx context.Context, by rbac.Identity, tenant string, change rbac.Change,
+	ctx context.Context, caller rbac.Identity, tenant string, change rbac.Change,
 ) (revision uint64, err error) {
-	return c.do(ctx, func() (*entry, error) {
+	return c.execute(ctx, func() (*entry, error) {
 		t, err := c.state.findTenant(tenant)
-		if err == nil && by.Revalidate != nil {
-			err = by.Revalidate(c.state.accessOf(by.Tenant))
+		if err == nil && caller.Revalidate != nil {
+			err = caller.Revalidate(c.state.tenantAccess(caller.Tenant))
 		}
 		if err != nil {
 			return nil, err
 		}
-		done, err := t.rights().Check(c.state.accessOf(by.Tenant).Grants(by), &change)
+		done, err := t.accessOrEmpty().Check(c.state.tenantAccess(caller.Tenant).Grants(caller), &change)
 		if done || err != nil {
 			return nil, err
 		}
-		return &entry{Op: opAccess, Tenant: tenant, Change: &change}, nil
+		return &entry{Op: opAccess, Tenant: tenant, AccessChange: &change}, nil
 	}, nil)
 }
 
 // ViewAccess has look read who may do what in a tenant; one that is not there has nothing. look must neither block nor
 // keep what it sees. It waits for a change that is being applied, not for the journal's disk.
-func (c *Catalog) ViewAccess(tenant string, look func(*rbac.Tenant)) {
-	c.tenants.RLock()
-	defer c.tenants.RUnlock()
-	look(c.state.accessOf(tenant))
+func (c *Catalog) ViewAccess(tenant string, observe func(*rbac.Tenant)) {
+	c.stateMu.RLock()
+	defer c.stateMu.RUnlock()
+	observe(c.state.tenantAccess(tenant))
 }
 
 // Issuers returns those of all tenants.
 func (c *Catalog) Issuers() (all []rbac.Issuer) {
-	c.tenants.RLock()
-	defer c.tenants.RUnlock()
+	c.stateMu.RLock()
+	defer c.stateMu.RUnlock()
 	for _, t := range c.state.tenants.byName {
 		if t.access != nil {
 			all = slices.AppendSeq(all, maps.Values(t.access.Issuers))
@@ -51,19 +51,19 @@ func (c *Catalog) Issuers() (all []rbac.Issuer) {
 
 // Secured is as State.Secured.
 func (c *Catalog) Secured() bool {
-	c.tenants.RLock()
-	defer c.tenants.RUnlock()
+	c.stateMu.RLock()
+	defer c.stateMu.RUnlock()
 	return c.state.Secured()
 }
 
-func (st *State) accessOf(tenant string) *rbac.Tenant {
+func (st *State) tenantAccess(tenant string) *rbac.Tenant {
 	if t := st.tenants.byName[tenant]; t != nil {
-		return t.rights()
+		return t.accessOrEmpty()
 	}
 	return rbac.NewTenant(tenant)
 }
 
-func (t *tenant) rights() *rbac.Tenant {
+func (t *tenant) accessOrEmpty() *rbac.Tenant {
 	if t.access == nil {
 		return rbac.NewTenant(t.Name)
 	}

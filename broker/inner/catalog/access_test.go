@@ -13,8 +13,8 @@ import (
 	"felix/broker/rbac"
 )
 
-// accessOf is what a catalog knows of who may do what in a tenant, as text.
-func accessOf(c *Catalog, tenant string) (text string) {
+// accessJSON is what a catalog knows of who may do what in a tenant, as text.
+func accessJSON(c *Catalog, tenant string) (text string) {
 	c.ViewAccess(tenant, func(t *rbac.Tenant) {
 		b, err := json.Marshal(t)
 		text = fmt.Sprint(string(b), err)
@@ -22,11 +22,11 @@ func accessOf(c *Catalog, tenant string) (text string) {
 	return text
 }
 
-func TestAccessSurvives(t *testing.T) {
-	ctx := WithCause(t.Context(), Cause{Principal: "root", From: "socket", At: time.Unix(7, 0).UTC()})
+func TestAccessStateSurvivesRestart(t *testing.T) {
+	ctx := WithActor(t.Context(), Actor{Principal: "root", RemoteAddr: "socket", Time: time.Unix(7, 0).UTC()})
 	f := &fixture{t: t, journal: &memoryJournal{}}
 	var changed []string
-	cfg := Config{AutoCreate: true, Changed: func(tenant string) { changed = append(changed, tenant) }}
+	cfg := Config{AutoCreate: true, OnAccessChange: func(tenant string) { changed = append(changed, tenant) }}
 	f.start(cfg)
 	root, admin := rbac.Identity{Root: true}, rbac.Identity{Tenant: "t", Principal: "key:a"}
 	change := func(by rbac.Identity, tenant string, c rbac.Change) error {
@@ -45,11 +45,11 @@ func TestAccessSurvives(t *testing.T) {
 	if err := change(root, "t", key("a")); !errors.Is(err, ErrNotFound) {
 		t.Errorf("a tenant that is not there: %v", err)
 	}
-	_, err := f.Ensure(ctx, "t", "n", "first use") // is no name
+	_, err := f.EnsureStream(ctx, "t", "n", "first use") // is no name
 	if err == nil {
 		t.Fatal("no error")
 	}
-	_, err = f.Ensure(ctx, "t", "n", "s") // made by use, and kept from now on
+	_, err = f.EnsureStream(ctx, "t", "n", "s") // made by use, and kept from now on
 	must(err)
 	_, _, err = f.CreateTenant(ctx, "u", "")
 	must(err)
@@ -70,14 +70,14 @@ func TestAccessSurvives(t *testing.T) {
 		}
 	}
 	f.journal.fail = errors.New("full")
-	want := accessOf(f.Catalog, "t")
+	want := accessJSON(f.Catalog, "t")
 	rule.Remove = true
-	if err := change(admin, "t", rule); !errors.Is(err, ErrJournal) || accessOf(f.Catalog, "t") != want {
+	if err := change(admin, "t", rule); !errors.Is(err, ErrJournal) || accessJSON(f.Catalog, "t") != want {
 		t.Errorf("a change that was not written: %v", err)
 	}
 	f.journal.fail = nil
 	check(t, "changed", strings.Join(changed, " "), "u t t t")
-	check(t, "cause", strings.Contains(string(f.journal.entries[before-1]), `"Audit":{"time":"1970-01-01T00:00:07Z","principal":"root","from":"socket"`), true)
+	check(t, "cause", strings.Contains(string(f.journal.entries[before-1]), `"audit":{"time":"1970-01-01T00:00:07Z","principal":"root","from":"socket"`), true)
 
 	// A quota bounds what is made.
 	_, _, err = f.CreateNamespace(ctx, "u", "n", "")
@@ -90,12 +90,12 @@ func TestAccessSurvives(t *testing.T) {
 	}
 	check(t, "streams of a tenant with a quota", f.state.tenants.byName["u"].streams, 1)
 
-	quota := accessOf(f.Catalog, "u")
+	quota := accessJSON(f.Catalog, "u")
 	f.stop()
 	for round := range 3 {
 		f.start(cfg)
-		check(t, fmt.Sprint("round ", round, ", t"), accessOf(f.Catalog, "t"), want)
-		check(t, fmt.Sprint("round ", round, ", u"), accessOf(f.Catalog, "u"), quota)
+		check(t, fmt.Sprint("round ", round, ", t"), accessJSON(f.Catalog, "t"), want)
+		check(t, fmt.Sprint("round ", round, ", u"), accessJSON(f.Catalog, "u"), quota)
 		f.journal.entries = [][]byte{f.Snapshot()}
 		f.stop()
 	}
@@ -106,7 +106,7 @@ func TestAccessSurvives(t *testing.T) {
 	check(t, "changed at last", changed[len(changed)-1], "t")
 	_, _, err = f.CreateTenant(ctx, "t", "")
 	must(err)
-	check(t, "made again", accessOf(f.Catalog, "t"), accessOf((&fixture{t: t}).start(Config{}).Catalog, "t"))
+	check(t, "made again", accessJSON(f.Catalog, "t"), accessJSON((&fixture{t: t}).start(Config{}).Catalog, "t"))
 	f.journal.entries = [][]byte{f.Snapshot()}
 	f.stop()
 	f.start(cfg)
@@ -116,21 +116,21 @@ func TestAccessSurvives(t *testing.T) {
 // TestAccessFormat holds what is on disk.
 func TestAccessFormat(t *testing.T) {
 	st, err := Replay([][]byte{
-		[]byte(`{"Revision":1,"Op":"access","Tenant":"t","Change":{"rule":{"subject":"a","object":"stream:t/n/s","action":"stream.publish"}}}`),
-		[]byte(`{"Revision":2,"Op":"access","Tenant":"t","Change":{"grouping":{"user":"a","role":"role:x"}}}`),
-		[]byte(`{"Revision":3,"Op":"access","Tenant":"t","Change":{"key":{"name":"k","hash":"AQ==","expires_unix":5}}}`),
-		[]byte(`{"Revision":4,"Op":"access","Tenant":"t","Change":{"issuer":{"issuer":"https://i","audiences":["f"],"jwks":{"keys":[]},"claim_mappings":{"groups_claim":"g"}}}}`),
-		[]byte(`{"Revision":5,"Op":"access","Tenant":"t","Change":{"deny":"b"}}`),
-		[]byte(`{"Revision":6,"Op":"access","Tenant":"t","Change":{"signing_generation":0}}`),
-		[]byte(`{"Revision":7,"Op":"access","Tenant":"t","Change":{"signing_generation":6}}`),
-		[]byte(`{"Revision":8,"Op":"access","Tenant":"t","Change":{"quota":{"bytes_per_sec":9,"streams":2}},"Audit":{"principal":"p","action":"set_quota","revision":8}}`),
+		[]byte(`{"revision":1,"op":"access","tenant":"t","access_change":{"rule":{"subject":"a","object":"stream:t/n/s","action":"stream.publish"}}}`),
+		[]byte(`{"revision":2,"op":"access","tenant":"t","access_change":{"grouping":{"user":"a","role":"role:x"}}}`),
+		[]byte(`{"revision":3,"op":"access","tenant":"t","access_change":{"key":{"name":"k","hash":"AQ==","expires_unix":5}}}`),
+		[]byte(`{"revision":4,"op":"access","tenant":"t","access_change":{"issuer":{"issuer":"https://i","audiences":["f"],"jwks":{"keys":[]},"claim_mappings":{"groups_claim":"g"}}}}`),
+		[]byte(`{"revision":5,"op":"access","tenant":"t","access_change":{"deny":"b"}}`),
+		[]byte(`{"revision":6,"op":"access","tenant":"t","access_change":{"signing_generation":0}}`),
+		[]byte(`{"revision":7,"op":"access","tenant":"t","access_change":{"signing_generation":6}}`),
+		[]byte(`{"revision":8,"op":"access","tenant":"t","access_change":{"quota":{"bytes_per_sec":9,"streams":2}},"audit":{"principal":"p","action":"set_quota","revision":8}}`),
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	entries := st.snapshot().Entries
 	state := entries[slices.IndexFunc(entries, func(e entry) bool { return e.Op == opAccessState })]
-	want := `{"Revision":1,"Op":"access_state","Tenant":"t","Access":{"name":"t","created_revision":1,"revision":8,` +
+	want := `{"revision":1,"op":"access_state","tenant":"t","access_state":{"name":"t","created_revision":1,"revision":8,` +
 		`"rules":{"a":["stream.publish:stream:t/n/s"]},"roles":{"a":["role:x"]},"keys":{"k":{"name":"k","hash":"AQ==","expires_unix":5,"revision":3}},` +
 		`"issuers":{"https://i":{"issuer":"https://i","audiences":["f"],"jwks":{"keys":[]},"claim_mappings":{"groups_claim":"g"},"revision":4}},` +
 		`"denylist":{"b":5},"signing_generations":[1,6],"active_generation":6,"quota":{"bytes_per_sec":9,"msgs_per_sec":0,"delivered_bytes_per_sec":0,` +

@@ -30,46 +30,46 @@ type Config struct {
 	Entropy Entropy
 	// AutoCreate lets Ensure create tenant, namespace and stream on first use.
 	AutoCreate bool
-	// DevShards is the number of shards of streams that Ensure creates. Zero means 1; at most replicate.MaxShards.
-	DevShards uint32
-	// DevDurable makes them durable where a host has a lane, with the rule catch_up.
-	DevDurable bool
+	// AutoCreateShards is the number of shards of streams that Ensure creates. Zero means 1; at most replicate.MaxShards.
+	AutoCreateShards uint32
+	// AutoCreateDurable makes them durable where a host has a lane, with the rule catch_up.
+	AutoCreateDurable bool
 	// MemoryOnSlow is the rule for a full queue of streams in memory that name none.
 	MemoryOnSlow fanout.Policy
 	// DefaultFsync is what records of durable streams wait for that name no mode.
 	DefaultFsync wal.Mode
-	// Changed is called when something was changed of who may do what in a tenant, and when a tenant is gone; from any
+	// OnAccessChange is called when something was changed of who may do what in a tenant, and when a tenant is gone; from any
 	// goroutine, without a lock. Nil means nobody.
-	Changed func(tenant string)
-	// Audits reports whether there is an audit trail: not while anybody may do anything. Nil means never.
-	Audits func() bool
+	OnAccessChange func(tenant string)
+	// AuditEnabled reports whether there is an audit trail: not while anybody may do anything. Nil means never.
+	AuditEnabled func() bool
 	// MaxAutoStreams bounds the streams that Ensure has created and nobody has by name: then *LimitError. Zero means
 	// 1,024.
 	MaxAutoStreams int
-	// MaxTenants, MaxNamespaces, MaxStreams and MaxAllShards bound the whole catalog: then *LimitError. Zero means
+	// MaxTenants, MaxNamespaces, MaxStreams and MaxTotalShards bound the whole catalog: then *LimitError. Zero means
 	// 4,096, 16,384, 65,536 and 131,072.
-	MaxTenants, MaxNamespaces, MaxStreams, MaxAllShards int
+	MaxTenants, MaxNamespaces, MaxStreams, MaxTotalShards int
 }
 
 // A Catalog is the State of a broker with its streams open, under a lock. Methods may be called from any goroutine,
 // those with a context from any but a loop's.
 type Catalog struct {
-	*shared
+	*sharedState
 	kind shard.Kind // KindCache: the methods about streams are about caches
 }
 
 // Caches returns the same catalog with the caches in the place of the streams: Stream finds a cache, and so on.
-func (c *Catalog) Caches() *Catalog { return &Catalog{c.shared, shard.KindCache} }
+func (c *Catalog) Caches() *Catalog { return &Catalog{c.sharedState, shard.KindCache} }
 
-// shared is the catalog itself.
-type shared struct {
+// sharedState is the catalog itself.
+type sharedState struct {
 	// Orphans and Notices are what New found in the lanes: shards of no stream, and lines for the operator.
 	Orphans []shard.Orphan
 	Notices []string
 
-	cfg   Config
-	lanes [][]uint64 // ids by host, of those that have any
-	seed  maphash.Seed
+	cfg           Config
+	laneIDsByHost [][]uint64 // ids by host, of those that have any
+	seed          maphash.Seed
 
 	// directory finds streams by the hash of their names, those of equal hash in one slice, without a lock. Slices are
 	// replaced, never changed. Written under mu.
@@ -77,53 +77,53 @@ type shared struct {
 
 	mu    sync.Mutex
 	state *State
-	// tenants is held, inside mu, while the state changes: what reads rights.Tenants takes it alone, and never waits for
+	// stateMu is held, inside mu, while the state changes: what reads rights.Tenants takes it alone, and never waits for
 	// the journal's disk.
-	tenants sync.RWMutex
-	purge   int // deleted streams in state at which those that are through are taken out
+	stateMu        sync.RWMutex
+	pruneThreshold int // deleted streams in state at which those that are through are taken out
 
-	describing sync.Mutex // taken before mu, so that the newest description of a stream is the last
+	descriptionMu sync.Mutex // taken before mu, so that the newest description of a stream is the last
 
 	// In a cluster; see cluster.go.
-	layout    atomic.Pointer[placement.Layout]
-	reached   atomic.Pointer[milestone]
-	byID      *xsync.MapOf[uint64, *shard.Stream]
-	proposing chan struct{} // capacity 1: a lock for proposal, which mu guards besides
-	proposal  *proposal
+	layout       atomic.Pointer[placement.Layout]
+	applied      atomic.Pointer[appliedRevision]
+	byID         *xsync.MapOf[uint64, *shard.Stream]
+	proposalLock chan struct{} // capacity 1: a lock for proposal, which mu guards besides
+	proposal     *proposal
 }
 
 // New opens the streams of a State. It is called before the loops run and waits for the disk, if there are lanes. It
 // panics when cfg is not valid.
 func New(cfg Config) *Catalog {
-	if len(cfg.Hosts) == 0 || cfg.DevShards > shard.MaxShards {
-		panic(fmt.Sprintf("BUG: catalog: %d hosts, DevShards %d", len(cfg.Hosts), cfg.DevShards))
+	if len(cfg.Hosts) == 0 || cfg.AutoCreateShards > shard.MaxShards {
+		panic(fmt.Sprintf("BUG: catalog: %d hosts, DevShards %d", len(cfg.Hosts), cfg.AutoCreateShards))
 	}
-	set(&cfg.DevShards, 1)
-	set(&cfg.MaxAutoStreams, 1024)
-	set(&cfg.MaxTenants, 4096)
-	set(&cfg.MaxNamespaces, 16384)
-	set(&cfg.MaxStreams, 65536)
-	set(&cfg.MaxAllShards, 131072)
+	setDefault(&cfg.AutoCreateShards, 1)
+	setDefault(&cfg.MaxAutoStreams, 1024)
+	setDefault(&cfg.MaxTenants, 4096)
+	setDefault(&cfg.MaxNamespaces, 16384)
+	setDefault(&cfg.MaxStreams, 65536)
+	setDefault(&cfg.MaxTotalShards, 131072)
 	// The seed decides only where entries lie in a table of this process.
-	c := &Catalog{shared: &shared{cfg: cfg, state: cfg.State, seed: maphash.MakeSeed()}}
+	c := &Catalog{sharedState: &sharedState{cfg: cfg, state: cfg.State, seed: maphash.MakeSeed()}}
 	c.directory = xsync.NewMapOf[uint64, []*shard.Stream]()
-	c.byID, c.proposing = xsync.NewMapOf[uint64, *shard.Stream](), make(chan struct{}, 1)
+	c.byID, c.proposalLock = xsync.NewMapOf[uint64, *shard.Stream](), make(chan struct{}, 1)
 	if c.state == nil {
 		c.state = newState()
 	}
 	for _, h := range cfg.Hosts {
 		if ids := h.LaneIDs(); len(ids) > 0 {
-			c.lanes = append(c.lanes, ids)
+			c.laneIDsByHost = append(c.laneIDsByHost, ids)
 		}
 	}
 	if c.state.layout == nil {
-		c.state.renewInMemory(cfg.Entropy)
+		c.state.renewInMemoryOrigins(cfg.Entropy)
 	}
 	for _, id := range slices.Sorted(maps.Keys(c.state.streams)) {
-		c.open(c.state.streams[id])
+		c.openStream(c.state.streams[id])
 	}
 	if c.state.layout != nil {
-		c.begin() // its lanes are opened while the loops run
+		c.startClusterMode() // its lanes are opened while the loops run
 		return c
 	}
 	c.Orphans, c.Notices = shard.Recover(cfg.Hosts, func(id uint64) *shard.Stream {
@@ -132,149 +132,149 @@ func New(cfg Config) *Catalog {
 		}
 		return c.state.deleted[id]
 	})
-	c.state.trail.recover(c.state.internal[auditStream.Name], c.state.revision)
+	c.state.audit.discardFlushed(c.state.internal[auditStreamConfig.Name], c.state.revision)
 	for _, o := range c.Orphans {
 		c.state.revision = max(c.state.revision, o.Stream) // their ids are not used again
 	}
 	for _, s := range c.state.streams {
 		if s.Config.Durable {
-			s.RestoreDescription(s.entry().encode())
+			s.RestoreDescription(s.createEntry().encode())
 		}
 	}
 	return c
 }
 
-func set[T int | uint32](field *T, value T) {
+func setDefault[T int | uint32](field *T, value T) {
 	if *field == 0 {
 		*field = value
 	}
 }
 
-// do changes the catalog in three steps. decide checks a command against the present state and returns the entry that
+// execute changes the catalog in three steps. decide checks a command against the present state and returns the entry that
 // carries it out, or nil when all is as it should be; the journal takes the entry; State.apply makes it so. look sees
 // the state after that. revision is that of the entry, 0 without one. do returns when the shards of deleted streams are
 // closed.
-func (c *Catalog) do(ctx context.Context, decide func() (*entry, error), look func()) (revision uint64, err error) {
+func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), observe func()) (revision uint64, err error) {
 	if err := ctx.Err(); err != nil {
 		return 0, err
 	}
 	c.mu.Lock()
 	if c.state.layout != nil {
 		c.mu.Unlock()
-		return c.agree(ctx, decide, look)
+		return c.executeInCluster(ctx, plan, observe)
 	}
-	var gone []*shard.Stream
-	e, err := c.draft(ctx, decide)
+	var deleted []*shard.Stream
+	e, err := c.prepareEntry(ctx, plan)
 	if e != nil {
-		gone, err = c.take(e)
+		deleted, err = c.writeAndApply(e)
 	}
-	if err == nil && look != nil {
-		look()
+	if err == nil && observe != nil {
+		observe()
 	}
 	c.mu.Unlock()
 	if e == nil || err != nil {
 		return 0, err
 	}
-	return e.Revision, c.follow(ctx, e, gone)
+	return e.Revision, c.afterApply(ctx, e, deleted)
 }
 
-// draft returns the whole entry of a command, nil when it has none or is refused. The mutex is held.
-func (c *Catalog) draft(ctx context.Context, decide func() (*entry, error)) (*entry, error) {
-	e, err := decide()
+// prepareEntry returns the whole entry of a command, nil when it has none or is refused. The mutex is held.
+func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error)) (*entry, error) {
+	e, err := plan()
 	if e == nil || err != nil {
 		return nil, err
 	}
-	if layout, what := c.state.layout, e.ofVersion2(); layout != nil && layout.Version < 2 && what != "" {
+	if layout, feature := c.state.layout, e.version2Feature(); layout != nil && layout.Version < 2 && feature != "" {
 		return nil, fmt.Errorf("%w: a broker of the cluster does not know %s yet; finish the upgrade first",
-			placement.ErrRejected, what)
+			placement.ErrRejected, feature)
 	}
 	if err := c.state.checkSize(e); err != nil {
 		return nil, err
 	}
 	e.Revision = c.state.revision + 1
 	// The first identity is audited, too, although it is made while anybody may.
-	if cause, ok := ctx.Value(causeKey{}).(Cause); ok && (c.audits() || e.Op == opAccess && e.Change.Quota == nil) {
-		e.Audit = c.state.event(e, cause)
+	if actor, ok := ctx.Value(actorKey{}).(Actor); ok && (c.auditEnabled() || e.Op == opAccess && e.AccessChange.Quota == nil) {
+		e.Audit = c.state.newAuditEvent(e, actor)
 	}
 	return e, nil
 }
 
-// take writes and applies an entry, and returns the streams that it has deleted. The mutex is held.
-func (c *Catalog) take(e *entry) (gone []*shard.Stream, err error) {
-	if err := c.write(e); err != nil {
+// writeAndApply writes and applies an entry, and returns the streams that it has deleted. The mutex is held.
+func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
+	if err := c.appendToJournal(e); err != nil {
 		if c.state.layout == nil {
 			c.state.revision++ // the entry may be there after a restart
 		}
 		return nil, err
 	}
-	c.tenants.Lock()
-	created, gone, err := c.state.apply(e)
-	c.tenants.Unlock()
+	c.stateMu.Lock()
+	created, deleted, err := c.state.apply(e)
+	c.stateMu.Unlock()
 	if err != nil {
 		panic(fmt.Sprintf("BUG: catalog: %+v was decided: %v", e, err))
 	}
-	for _, s := range gone {
-		c.forget(s)
+	for _, s := range deleted {
+		c.unregisterStream(s)
 	}
 	if created != nil {
-		c.open(created)
+		c.openStream(created)
 	}
 	c.compactJournal()
-	return gone, nil
+	return deleted, nil
 }
 
-// follow tells sessions and shards of an entry, outside the lock: a loop may be slow to take the post.
-func (c *Catalog) follow(ctx context.Context, e *entry, gone []*shard.Stream) (err error) {
-	if (e.Op == opAccess || e.Op == opDeleteTenant || e.Step != nil && e.Step.Secrets != nil) && c.cfg.Changed != nil {
-		c.cfg.Changed(e.Tenant)
+// afterApply tells sessions and shards of an entry, outside the lock: a loop may be slow to take the post.
+func (c *Catalog) afterApply(ctx context.Context, e *entry, deleted []*shard.Stream) (err error) {
+	if (e.Op == opAccess || e.Op == opDeleteTenant || e.LayoutStep != nil && e.LayoutStep.Secrets != nil) && c.cfg.OnAccessChange != nil {
+		c.cfg.OnAccessChange(e.Tenant)
 	}
-	for _, s := range gone {
-		if failed := s.Close(ctx); failed != nil {
-			err = fmt.Errorf("%s is deleted; its shards are still closing: %w", called(&s.Config), failed)
+	for _, s := range deleted {
+		if closeErr := s.Close(ctx); closeErr != nil {
+			err = fmt.Errorf("%s is deleted; its shards are still closing: %w", quotedName(&s.Config), closeErr)
 		}
 	}
 	return err
 }
 
-// describe keeps in the log what Rebuild needs of a stream that was created or changed.
-func (c *Catalog) describe(of *shard.Stream) {
-	if !of.Config.Durable {
+// storeDescription keeps in the log what Rebuild needs of a stream that was created or changed.
+func (c *Catalog) storeDescription(target *shard.Stream) {
+	if !target.Config.Durable {
 		return
 	}
-	c.describing.Lock()
-	defer c.describing.Unlock()
+	c.descriptionMu.Lock()
+	defer c.descriptionMu.Unlock()
 	c.mu.Lock()
 	var text []byte
-	if s := c.state.streams[of.ID]; s != nil {
-		text = s.entry().encode()
+	if s := c.state.streams[target.ID]; s != nil {
+		text = s.createEntry().encode()
 	}
 	c.mu.Unlock()
 	if text != nil {
-		of.Describe(text)
+		target.Describe(text)
 	}
 }
 
-// open makes the shards of a stream and has Resolve find it.
-func (c *Catalog) open(s *stream) {
+// openStream makes the shards of a stream and has Resolve find it.
+func (c *Catalog) openStream(s *stream) {
 	if c.state.layout != nil {
-		c.enter(s)
+		c.openInCluster(s)
 	} else {
 		s.Open(c.cfg.Hosts, s.lanes)
 	}
 	if isInternal(&s.Config) {
 		return
 	}
-	h := c.hash(&s.Config)
+	h := c.hashName(&s.Config)
 	list, _ := c.directory.Load(h)
 	c.directory.Store(h, append(slices.Clone(list), s.Stream))
 }
 
-// forget takes a deleted stream out of the directory. Its shards are still to be closed.
-func (c *Catalog) forget(s *shard.Stream) {
+// unregisterStream takes a deleted stream out of the directory. Its shards are still to be closed.
+func (c *Catalog) unregisterStream(s *shard.Stream) {
 	if !s.Config.Durable {
 		c.byID.Delete(s.ID)
 	}
-	h := c.hash(&s.Config)
+	h := c.hashName(&s.Config)
 	list, _ := c.directory.Load(h)
 	list = slices.DeleteFunc(slices.Clone(list), func(other *shard.Stream) bool { return other == s })
 	if len(list) == 0 {
@@ -282,16 +282,16 @@ func (c *Catalog) forget(s *shard.Stream) {
 	} else {
 		c.directory.Store(h, list)
 	}
-	if len(c.state.deleted) > c.purge {
-		c.forgetPurged()
-		c.purge = 2*len(c.state.deleted) + 64
+	if len(c.state.deleted) > c.pruneThreshold {
+		c.pruneDeleted()
+		c.pruneThreshold = 2*len(c.state.deleted) + 64
 	}
 }
 
-// forgetPurged forgets the deleted streams that no lane has anything of.
-func (c *Catalog) forgetPurged() {
+// pruneDeleted forgets the deleted streams that no lane has anything of.
+func (c *Catalog) pruneDeleted() {
 	if c.state.layout != nil {
-		c.forgetOldest()
+		c.pruneOldestDeleted()
 		return
 	}
 	maps.DeleteFunc(c.state.deleted, func(_ uint64, s *shard.Stream) bool { return s.Purged() })
@@ -300,29 +300,29 @@ func (c *Catalog) forgetPurged() {
 // Resolve returns the stream of that name, nil when there is none. It neither locks nor allocates, and may be called on
 // a loop. The names are not kept.
 func (c *Catalog) Resolve(tenant, namespace, stream []byte) *shard.Stream {
-	h := combine(maphash.Bytes(c.seed, tenant), maphash.Bytes(c.seed, namespace), maphash.Bytes(c.seed, stream))
+	h := combineHashes(maphash.Bytes(c.seed, tenant), maphash.Bytes(c.seed, namespace), maphash.Bytes(c.seed, stream))
 	list, _ := c.directory.Load(h)
 	for _, s := range list {
 		cfg := &s.Config
-		if cfg.Name == string(stream) && cfg.Namespace == string(namespace) && cfg.Tenant == string(tenant) && c.has(s) {
+		if cfg.Name == string(stream) && cfg.Namespace == string(namespace) && cfg.Tenant == string(tenant) && c.matchesKind(s) {
 			return s
 		}
 	}
 	return nil
 }
 
-func combine(tenant, namespace, stream uint64) uint64 {
+func combineHashes(tenant, namespace, stream uint64) uint64 {
 	h := bits.RotateLeft64(tenant*0x9e3779b97f4a7c15, 29) ^ namespace
 	return bits.RotateLeft64(h*0x9e3779b97f4a7c15, 29) ^ stream
 }
 
-func (c *Catalog) hash(cfg *shard.StreamConfig) uint64 {
-	return combine(maphash.String(c.seed, cfg.Tenant), maphash.String(c.seed, cfg.Namespace),
+func (c *Catalog) hashName(cfg *shard.StreamConfig) uint64 {
+	return combineHashes(maphash.String(c.seed, cfg.Tenant), maphash.String(c.seed, cfg.Namespace),
 		maphash.String(c.seed, cfg.Name))
 }
 
-// has reports whether s is of the kind that the methods of c are about.
-func (c *Catalog) has(s *shard.Stream) bool {
+// matchesKind reports whether s is of the kind that the methods of c are about.
+func (c *Catalog) matchesKind(s *shard.Stream) bool {
 	return (s.Config.Kind == shard.KindCache) == (c.kind == shard.KindCache)
 }
 
@@ -331,7 +331,7 @@ func (c *Catalog) has(s *shard.Stream) bool {
 func (c *Catalog) EachStream(f func(*shard.Stream) bool) {
 	c.directory.Range(func(_ uint64, list []*shard.Stream) bool {
 		for _, s := range list {
-			if c.has(s) && !f(s) {
+			if c.matchesKind(s) && !f(s) {
 				return false
 			}
 		}
@@ -357,7 +357,7 @@ func (c *Catalog) Counts() Counts {
 	defer c.mu.Unlock()
 	st := c.state
 	streams := len(st.streams) - st.caches - len(st.internal)
-	return Counts{len(st.tenants.names), st.namespaces, streams, st.caches, st.auto, st.shards}
+	return Counts{len(st.tenants.names), st.namespaces, streams, st.caches, st.autoCreated, st.shards}
 }
 
 // Tenant returns a tenant, or an error that wraps ErrNotFound.
@@ -427,7 +427,7 @@ func (c *Catalog) Streams(tenant, namespace string, p Page) (list []*shard.Strea
 	if err != nil {
 		return nil, "", err
 	}
-	found, next := n.of(c.kind).page(p)
+	found, next := n.tableFor(c.kind).page(p)
 	for _, s := range found {
 		list = append(list, s.Stream)
 	}
@@ -442,7 +442,7 @@ func (c *Catalog) Shards() (list []*shard.Shard) {
 		namespaces := &c.state.tenants.byName[tenant].namespaces
 		for _, namespace := range namespaces.names {
 			for _, kind := range []shard.Kind{shard.KindCache, shard.KindStream} {
-				names := namespaces.byName[namespace].of(kind)
+				names := namespaces.byName[namespace].tableFor(kind)
 				for _, name := range names.names {
 					list = append(list, names.byName[name].Shards...)
 				}

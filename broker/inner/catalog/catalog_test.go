@@ -89,10 +89,10 @@ func TestStreamsAreCreatedOnce(t *testing.T) {
 	check(t, "counts", c.Counts(), Counts{Tenants: 1, Namespaces: 1, Streams: 1, Shards: 4})
 }
 
-func TestConfigurationsAreChecked(t *testing.T) {
+func TestInvalidConfigsAreRejected(t *testing.T) {
 	ctx := context.Background()
 	b := (&fixture{t: t}).start(Config{})
-	b.stream(shard.StreamConfig{Name: "ok"})
+	b.createStream(shard.StreamConfig{Name: "ok"})
 	for want, cfg := range map[string]shard.StreamConfig{
 		"no log to keep records in": {Name: "s", Durable: true},
 		"use 1 to 1024":             {Name: "s", Shards: 1025},
@@ -124,13 +124,13 @@ func TestConfigurationsAreChecked(t *testing.T) {
 		}
 	}
 	for _, shards := range []uint32{1, 1024} {
-		s := b.stream(shard.StreamConfig{Name: fmt.Sprint("s", shards), Shards: shards})
+		s := b.createStream(shard.StreamConfig{Name: fmt.Sprint("s", shards), Shards: shards})
 		check(t, "shards", len(s.Shards), int(shards))
 	}
 	check(t, "streams", b.Counts().Streams, 3)
 }
 
-func TestNamesAreChecked(t *testing.T) {
+func TestInvalidNamesAreRejected(t *testing.T) {
 	for name, ok := range map[string]bool{
 		"a": true, "9": true, "a-_.": true, "A.b": true, strings.Repeat("a", 128): true,
 		"": false, ".": false, "..": false, "-a": false, "_a": false, "a/b": false, "a b": false, "a\x00": false, "\x00": false,
@@ -143,11 +143,11 @@ func TestNamesAreChecked(t *testing.T) {
 	}
 }
 
-func TestEnsure(t *testing.T) {
+func TestEnsureStreamAutoCreates(t *testing.T) {
 	ctx := context.Background()
 	t.Run("off", func(t *testing.T) {
 		c := (&fixture{t: t}).start(Config{})
-		_, err := c.Ensure(ctx, "t1", "default", "s")
+		_, err := c.EnsureStream(ctx, "t1", "default", "s")
 		if !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "stream not found") {
 			t.Fatal(err)
 		}
@@ -155,28 +155,28 @@ func TestEnsure(t *testing.T) {
 		check(t, "revision", c.state.revision, 0)
 	})
 	t.Run("on", func(t *testing.T) {
-		c := (&fixture{t: t}).start(Config{AutoCreate: true, DevShards: 3, MaxAutoStreams: 2})
-		s, err := c.Ensure(ctx, "t1", "default", "s")
+		c := (&fixture{t: t}).start(Config{AutoCreate: true, AutoCreateShards: 3, MaxAutoStreams: 2})
+		s, err := c.EnsureStream(ctx, "t1", "default", "s")
 		if err != nil {
 			t.Fatal(err)
 		}
 		check(t, "shards", s.Config.Shards, 3)
-		again, err := c.Ensure(ctx, "t1", "default", "s")
+		again, err := c.EnsureStream(ctx, "t1", "default", "s")
 		if again != s || err != nil {
 			t.Fatal(err)
 		}
 		check(t, "counts", c.Counts(), Counts{1, 1, 1, 0, 1, 3})
-		for _, bad := range [][3]string{{"", "n", "s"}, {"t", "..", "s"}, {"t", "n", "a/b"}} {
-			if _, err := c.Ensure(ctx, bad[0], bad[1], bad[2]); !errors.Is(err, ErrInvalid) {
-				t.Errorf("%q: %v", bad, err)
+		for _, reject := range [][3]string{{"", "n", "s"}, {"t", "..", "s"}, {"t", "n", "a/b"}} {
+			if _, err := c.EnsureStream(ctx, reject[0], reject[1], reject[2]); !errors.Is(err, ErrInvalid) {
+				t.Errorf("%q: %v", reject, err)
 			}
 		}
-		if _, err := c.Ensure(ctx, "t2", "default", "s"); err != nil {
+		if _, err := c.EnsureStream(ctx, "t2", "default", "s"); err != nil {
 			t.Fatal(err)
 		}
 		revision := c.state.revision
 		var limit *LimitError
-		if _, err := c.Ensure(ctx, "t3", "default", "s"); !errors.As(err, &limit) || limit.Limit != 2 {
+		if _, err := c.EnsureStream(ctx, "t3", "default", "s"); !errors.As(err, &limit) || limit.Limit != 2 {
 			t.Fatal(err)
 		}
 		check(t, "revision after a refusal", c.state.revision, revision)
@@ -186,55 +186,55 @@ func TestEnsure(t *testing.T) {
 		if err := c.DeleteStream(ctx, "t1", "default", "s"); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.Ensure(ctx, "t1", "default", "s"); !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "deleted") {
+		if _, err := c.EnsureStream(ctx, "t1", "default", "s"); !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "deleted") {
 			t.Fatal(err)
 		}
-		if _, err := c.Ensure(ctx, "t1", "default", "another"); err != nil {
+		if _, err := c.EnsureStream(ctx, "t1", "default", "another"); err != nil {
 			t.Fatal(err)
 		}
 		back, created, err := c.CreateStream(ctx, shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "s"})
 		if err != nil || !created || back == s || back.ID == s.ID || back.ID <= s.ID {
 			t.Fatal(back, created, err)
 		}
-		if got, err := c.Ensure(ctx, "t1", "default", "s"); got != back || err != nil {
+		if got, err := c.EnsureStream(ctx, "t1", "default", "s"); got != back || err != nil {
 			t.Fatal(err)
 		}
 		check(t, "auto", c.Counts().AutoStreams, 2)
 	})
 	t.Run("a deleted tenant stays away with all that was in it", func(t *testing.T) {
 		c := (&fixture{t: t}).start(Config{AutoCreate: true})
-		if _, err := c.Ensure(ctx, "t1", "default", "s"); err != nil {
+		if _, err := c.EnsureStream(ctx, "t1", "default", "s"); err != nil {
 			t.Fatal(err)
 		}
 		if err := c.DeleteTenant(ctx, "t1"); err != nil {
 			t.Fatal(err)
 		}
 		check(t, "counts", c.Counts(), Counts{})
-		if _, err := c.Ensure(ctx, "t1", "other", "s"); !errors.Is(err, ErrNotFound) {
+		if _, err := c.EnsureStream(ctx, "t1", "other", "s"); !errors.Is(err, ErrNotFound) {
 			t.Fatal(err)
 		}
 		if _, _, err := c.CreateTenant(ctx, "t1", ""); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.Ensure(ctx, "t1", "default", "s"); !errors.Is(err, ErrNotFound) {
+		if _, err := c.EnsureStream(ctx, "t1", "default", "s"); !errors.Is(err, ErrNotFound) {
 			t.Fatal(err)
 		}
-		if _, err := c.Ensure(ctx, "t1", "other", "s"); err != nil {
+		if _, err := c.EnsureStream(ctx, "t1", "other", "s"); err != nil {
 			t.Fatal(err)
 		}
 		if _, _, err := c.CreateNamespace(ctx, "t1", "default", ""); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.Ensure(ctx, "t1", "default", "new"); err != nil {
+		if _, err := c.EnsureStream(ctx, "t1", "default", "new"); err != nil {
 			t.Fatal(err)
 		}
 		if err := c.DeleteNamespace(ctx, "t1", "default"); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.Ensure(ctx, "t1", "default", "new"); !errors.Is(err, ErrNotFound) {
+		if _, err := c.EnsureStream(ctx, "t1", "default", "new"); !errors.Is(err, ErrNotFound) {
 			t.Fatal(err)
 		}
-		if _, err := c.Ensure(ctx, "t1", "default", "another"); !errors.Is(err, ErrNotFound) {
+		if _, err := c.EnsureStream(ctx, "t1", "default", "another"); !errors.Is(err, ErrNotFound) {
 			t.Fatal(err)
 		}
 		check(t, "counts", c.Counts(), Counts{1, 1, 1, 0, 1, 1})
@@ -242,14 +242,14 @@ func TestEnsure(t *testing.T) {
 }
 
 // A cache and a stream may have one name and do not know of each other, also after a restart.
-func TestCaches(t *testing.T) {
+func TestCacheAndStreamMayShareAName(t *testing.T) {
 	ctx := t.Context()
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
-	cfg := Config{AutoCreate: true, DevDurable: true}
+	cfg := Config{AutoCreate: true, AutoCreateDurable: true}
 	f.start(cfg)
-	stream := f.stream(shard.StreamConfig{Name: "x"})
-	named := f.stream(shard.StreamConfig{Name: "x", Kind: shard.KindCache, Shards: 3, Durable: true, DisplayName: "X"})
-	used, err := f.Caches().Ensure(ctx, "t", "n", "used")
+	stream := f.createStream(shard.StreamConfig{Name: "x"})
+	named := f.createStream(shard.StreamConfig{Name: "x", Kind: shard.KindCache, Shards: 3, Durable: true, DisplayName: "X"})
+	used, err := f.Caches().EnsureStream(ctx, "t", "n", "used")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -290,7 +290,7 @@ func TestCaches(t *testing.T) {
 	if err := f.Caches().DeleteStream(ctx, "t", "n", "x"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := f.Caches().Ensure(ctx, "t", "n", "x"); !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "cache not found") {
+	if _, err := f.Caches().EnsureStream(ctx, "t", "n", "x"); !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "cache not found") {
 		t.Fatal(err)
 	}
 	check(t, "the stream", f.Resolve([]byte("t"), []byte("n"), []byte("x")).ID, stream.ID)
@@ -315,14 +315,14 @@ func TestTombstonesAreBounded(t *testing.T) {
 		g.remove("again")
 	}
 	check(t, "has", g.has("again"), false)
-	if len(g.order) > 2*maxTombstones || len(g.at) > maxTombstones {
-		t.Fatalf("%d and %d entries", len(g.order), len(g.at))
+	if len(g.order) > 2*maxTombstones || len(g.seqByName) > maxTombstones {
+		t.Fatalf("%d and %d entries", len(g.order), len(g.seqByName))
 	}
 }
 
 func TestCatalogLimits(t *testing.T) {
 	ctx := context.Background()
-	c := (&fixture{t: t}).start(Config{MaxTenants: 2, MaxNamespaces: 3, MaxStreams: 4, MaxAllShards: 10})
+	c := (&fixture{t: t}).start(Config{MaxTenants: 2, MaxNamespaces: 3, MaxStreams: 4, MaxTotalShards: 10})
 	limit := func(what string, err error) {
 		t.Helper()
 		var l *LimitError
@@ -366,7 +366,7 @@ func TestListsAreSortedAndPaged(t *testing.T) {
 	var want []string
 	for i := range 25 {
 		name := fmt.Sprintf("s%02d", i*7%25)
-		b.stream(shard.StreamConfig{Name: name})
+		b.createStream(shard.StreamConfig{Name: name})
 		want = append(want, name)
 	}
 	slices.Sort(want)
@@ -410,10 +410,10 @@ func TestListsAreSortedAndPaged(t *testing.T) {
 	check(t, "streams seen", seen, 20)
 }
 
-func TestPatch(t *testing.T) {
+func TestPatchStreamChangesSettings(t *testing.T) {
 	ctx := context.Background()
 	b := (&fixture{t: t}).start(Config{})
-	s := b.stream(shard.StreamConfig{Name: "s"})
+	s := b.createStream(shard.StreamConfig{Name: "s"})
 	block, catchUp := fanout.Block, fanout.CatchUp
 	revision := b.state.revision
 	got, err := b.PatchStream(ctx, "t", "n", "s", Patch{OnSlow: &block})
@@ -449,10 +449,10 @@ func TestPatch(t *testing.T) {
 }
 
 // The shards of a stream spread evenly, and so do the only shards of many streams.
-func TestShardsAreDealtEvenly(t *testing.T) {
+func TestShardsAreAssignedEvenly(t *testing.T) {
 	for _, cores := range []int{1, 2, 3, 4} {
 		b := (&fixture{t: t, cores: cores}).start(Config{})
-		wide := b.stream(shard.StreamConfig{Name: "wide", Shards: 48})
+		wide := b.createStream(shard.StreamConfig{Name: "wide", Shards: 48})
 		owned := make([]int, cores)
 		for _, s := range wide.Shards {
 			owned[s.Owner()]++
@@ -463,7 +463,7 @@ func TestShardsAreDealtEvenly(t *testing.T) {
 		clear(owned)
 		const streams = 400
 		for i := range streams {
-			owned[b.stream(shard.StreamConfig{Name: fmt.Sprint("s", i)}).Shards[0].Owner()]++
+			owned[b.createStream(shard.StreamConfig{Name: fmt.Sprint("s", i)}).Shards[0].Owner()]++
 		}
 		for _, n := range owned {
 			if n < streams/cores*3/4 || n > streams/cores*5/4 {
@@ -474,9 +474,9 @@ func TestShardsAreDealtEvenly(t *testing.T) {
 }
 
 // Deleting waits for the loops, but not longer than its context, and goes on without it.
-func TestDeleteIsBoundedByTheContext(t *testing.T) {
+func TestDeleteReturnsWhenContextIsCanceled(t *testing.T) {
 	b := (&fixture{t: t}).start(Config{})
-	s := b.stream(shard.StreamConfig{Name: "s"}).Shards[0]
+	s := b.createStream(shard.StreamConfig{Name: "s"}).Shards[0]
 	b.publish(s, 1)
 	release, busy := make(chan struct{}), make(chan struct{})
 	if err := b.group.Loop(s.Owner()).PostOffCore(core.Func(func(*core.Loop) { close(busy); <-release })); err != nil {
@@ -494,7 +494,7 @@ func TestDeleteIsBoundedByTheContext(t *testing.T) {
 		t.Fatal(err)
 	}
 	close(release)
-	b.on(s, func(*core.Loop) {})
+	b.runOnLoop(s, func(*core.Loop) {})
 	check(t, "outcome", b.publish(s, 1), shard.StreamDeleted)
 	if err := b.DeleteTenant(ctx, "t"); !errors.Is(err, context.Canceled) {
 		t.Fatal(err)
@@ -502,9 +502,9 @@ func TestDeleteIsBoundedByTheContext(t *testing.T) {
 	check(t, "tenants", b.Counts().Tenants, 1)
 }
 
-func TestDeleteAfterTheLoopsHaveEnded(t *testing.T) {
+func TestDeleteAfterEventLoopsHaveStopped(t *testing.T) {
 	b := (&fixture{t: t}).start(Config{})
-	b.stream(shard.StreamConfig{Name: "s"})
+	b.createStream(shard.StreamConfig{Name: "s"})
 	b.stop()
 	if err := b.DeleteTenant(t.Context(), "t"); err != nil {
 		t.Fatal(err)
@@ -534,7 +534,7 @@ func TestResolveDuringChanges(t *testing.T) {
 		})
 	}
 	for range 200 {
-		s := b.stream(shard.StreamConfig{Name: "s", Shards: 2})
+		s := b.createStream(shard.StreamConfig{Name: "s", Shards: 2})
 		check(t, "resolved", b.Resolve([]byte("t"), []byte("n"), []byte("s")), s)
 		if err := b.DeleteStream(ctx, "t", "n", "s"); err != nil {
 			t.Fatal(err)
@@ -547,7 +547,7 @@ func TestResolveDuringChanges(t *testing.T) {
 
 func TestResolveAllocatesNothing(t *testing.T) {
 	f := (&fixture{t: t}).start(Config{})
-	s := f.stream(shard.StreamConfig{Name: "s"})
+	s := f.createStream(shard.StreamConfig{Name: "s"})
 	tenant, namespace, name := []byte("t"), []byte("n"), []byte("s")
 	if n := testing.AllocsPerRun(1000, func() {
 		if f.Resolve(tenant, namespace, name) != s || f.Resolve(tenant, namespace, namespace) != nil {
@@ -564,7 +564,7 @@ func BenchmarkResolve(b *testing.B) {
 		b.Run(fmt.Sprintf("streams=%d", streams), func(b *testing.B) {
 			f := (&fixture{t: b}).start(Config{AutoCreate: true, MaxAutoStreams: streams})
 			for i := range streams {
-				if _, err := f.Ensure(b.Context(), "default", "default", fmt.Sprint("stream-", i)); err != nil {
+				if _, err := f.EnsureStream(b.Context(), "default", "default", fmt.Sprint("stream-", i)); err != nil {
 					b.Fatal(err)
 				}
 			}

@@ -22,33 +22,33 @@ import (
 //	any node      catch up with the shard's end; decide; append if the end is still the same, else again
 //	every node    Apply: its own journal, State.apply, open
 
-// ErrNoMajority is wrapped by the errors of commands that the cluster has not taken, or not in time.
-var ErrNoMajority = errors.New("the catalog cannot be changed without a majority of its copies")
+// ErrNoQuorum is wrapped by the errors of commands that the cluster has not taken, or not in time.
+var ErrNoQuorum = errors.New("the catalog cannot be changed without a majority of its copies")
 
 const (
-	// changeWait bounds a command.
-	changeWait = 8 * time.Second
-	// maxDeleted bounds the deleted streams that a cluster remembers for lanes which had no leader at the time.
-	maxDeleted = 16384
+	// commandTimeout bounds a command.
+	commandTimeout = 8 * time.Second
+	// maxDeletedStreams bounds the deleted streams that a cluster remembers for lanes which had no leader at the time.
+	maxDeletedStreams = 16384
 )
 
 // A proposal is an entry that this node waits for.
 type proposal struct {
 	entry   []byte
-	look    func()
+	observe func()
 	applied bool
 }
 
 // Layout returns the cluster's layout, or nil for a standalone broker.
 func (st *State) Layout() *placement.Layout { return st.layout }
 
-// Used reports whether the catalog has streams or identities.
-func (st *State) Used() bool { return st.secured || len(st.streams) > 0 }
+// HasUserData reports whether the catalog has streams or identities.
+func (st *State) HasUserData() bool { return st.secured || len(st.streams) > 0 }
 
-// KeepsChanges reports whether a shard id holds changes to groups or keys rather than the records of a stream.
-func (c *Catalog) KeepsChanges(shardID uint64) bool {
-	c.tenants.RLock()
-	defer c.tenants.RUnlock()
+// IsChangelog reports whether a shard id holds changes to groups or keys rather than the records of a stream.
+func (c *Catalog) IsChangelog(shardID uint64) bool {
+	c.stateMu.RLock()
+	defer c.stateMu.RUnlock()
 	s := c.state.streams[shardID/shard.MaxShards]
 	return shardID&shard.SideLog != 0 || s != nil && s.Config.Kind == shard.KindCache
 }
@@ -57,25 +57,25 @@ func (c *Catalog) KeepsChanges(shardID uint64) bool {
 func (c *Catalog) Layout() *placement.Layout { return c.layout.Load() }
 
 // Revision returns the revision of the last entry applied in a cluster. It never blocks.
-func (c *Catalog) Revision() uint64 { return c.reached.Load().revision }
+func (c *Catalog) Revision() uint64 { return c.applied.Load().revision }
 
-// A milestone is a revision; passed is closed when there is a later one.
-type milestone struct {
-	revision uint64
-	passed   chan struct{}
+// A appliedRevision is a revision; passed is closed when there is a later one.
+type appliedRevision struct {
+	revision   uint64
+	superseded chan struct{}
 }
 
-func (c *Catalog) reach(revision uint64) {
-	if before := c.reached.Swap(&milestone{revision, make(chan struct{})}); before != nil {
-		close(before.passed)
+func (c *Catalog) setAppliedRevision(revision uint64) {
+	if before := c.applied.Swap(&appliedRevision{revision, make(chan struct{})}); before != nil {
+		close(before.superseded)
 	}
 }
 
-// Await returns when the entry of a revision has taken effect here, or with the error of ctx.
-func (c *Catalog) Await(ctx context.Context, revision uint64) error {
-	for at := c.reached.Load(); at.revision < revision; at = c.reached.Load() {
+// WaitForRevision returns when the entry of a revision has taken effect here, or with the error of ctx.
+func (c *Catalog) WaitForRevision(ctx context.Context, revision uint64) error {
+	for applied := c.applied.Load(); applied.revision < revision; applied = c.applied.Load() {
 		select {
-		case <-at.passed:
+		case <-applied.superseded:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -83,16 +83,16 @@ func (c *Catalog) Await(ctx context.Context, revision uint64) error {
 	return nil
 }
 
-// ByID returns a stream of a cluster, also a deleted one while it is remembered; else nil. The catalog's own has the id
+// StreamByID returns a stream of a cluster, also a deleted one while it is remembered; else nil. The catalog's own has the id
 // 0. It may be called on a loop.
-func (c *Catalog) ByID(id uint64) *shard.Stream {
+func (c *Catalog) StreamByID(id uint64) *shard.Stream {
 	s, _ := c.byID.Load(id)
 	return s
 }
 
 // Lane returns the host's side of a lane of the layout.
-func (c *Catalog) Lane(of *placement.Lane) *shard.Lane {
-	return c.cfg.Hosts[of.Ordinal%len(c.cfg.Hosts)].LaneOffCore(of.ID, of.HashSeed)
+func (c *Catalog) Lane(lane *placement.Lane) *shard.Lane {
+	return c.cfg.Hosts[lane.Ordinal%len(c.cfg.Hosts)].LaneOffCore(lane.ID, lane.HashSeed)
 }
 
 // ShardsIn returns the shards that a lane of a cluster serves, the broker's own ones too, by stream and index.
@@ -108,8 +108,8 @@ func (c *Catalog) ShardsIn(lane uint64) (shards []*shard.Shard) {
 	slices.Sort(ids)
 	for _, id := range ids {
 		s := c.state.streams[id]
-		for i, in := range s.lanes {
-			if in == lane {
+		for i, shardLane := range s.lanes {
+			if shardLane == lane {
 				shards = append(shards, s.Shards[i])
 			}
 		}
@@ -117,75 +117,75 @@ func (c *Catalog) ShardsIn(lane uint64) (shards []*shard.Shard) {
 	return shards
 }
 
-// Load returns the number of shards in each lane.
-func (c *Catalog) Load() map[uint64]int {
-	c.tenants.RLock()
-	defer c.tenants.RUnlock()
-	return maps.Clone(c.state.load)
+// ShardCountByLane returns the number of shards in each lane.
+func (c *Catalog) ShardCountByLane() map[uint64]int {
+	c.stateMu.RLock()
+	defer c.stateMu.RUnlock()
+	return maps.Clone(c.state.shardCountByLane)
 }
 
-// enter gives a stream's shards their lanes.
-func (c *Catalog) enter(s *stream) {
+// openInCluster gives a stream's shards their lanes.
+func (c *Catalog) openInCluster(s *stream) {
 	lanes := make([]*shard.Lane, len(s.lanes))
 	for i, id := range s.lanes {
 		lanes[i] = c.Lane(c.state.layout.Lane(id))
 	}
-	s.OpenInCluster(lanes, s.born)
+	s.OpenInCluster(lanes, s.creationTerms)
 	c.byID.Store(s.ID, s.Stream)
 }
 
-// begin makes this the catalog of a cluster, whose streams have entered their lanes.
-func (c *Catalog) begin() {
-	c.enter(&stream{lanes: []uint64{replicate.CatalogLane}, Stream: shard.NewStream(0, shard.StreamConfig{
+// startClusterMode makes this the catalog of a cluster, whose streams have entered their lanes.
+func (c *Catalog) startClusterMode() {
+	c.openInCluster(&stream{lanes: []uint64{replicate.CatalogLane}, Stream: shard.NewStream(0, shard.StreamConfig{
 		Tenant: internalTenant, Namespace: internalTenant, Name: "catalog", Shards: 1, Durable: true,
 		Retention: shard.Retention{MaxAge: math.MaxInt64, MaxSizeBytes: math.MaxInt64}, // not the broker's default
 	})})
 	for id, s := range c.state.deleted {
 		c.byID.Store(id, s)
 	}
-	c.state.trail.mu.Lock()
-	c.state.trail.revision = c.state.revision
-	c.state.trail.mu.Unlock()
-	c.reach(c.state.revision)
+	c.state.audit.mu.Lock()
+	c.state.audit.revision = c.state.revision
+	c.state.audit.mu.Unlock()
+	c.setAppliedRevision(c.state.revision)
 	c.layout.Store(c.state.layout)
 }
 
-// Found makes a broker that is alone the first node of a cluster, while it serves. The hosts have joined it.
-func (c *Catalog) Found(id string, version int, first placement.Node, secrets []byte) error {
+// BootstrapCluster makes a broker that is alone the first node of a cluster, while it serves. The hosts have joined it.
+func (c *Catalog) BootstrapCluster(clusterID string, version int, first placement.Node, secrets []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.state
 	var lanes []placement.Lane
 	next := uint64(0)
 	for _, l := range st.lanes {
-		lanes, next = append(lanes, placement.Lane{ID: l.ID, HashSeed: l.Hashes(), OffsetGeneration: len(l.Lost)}), max(next, l.ID+1)
+		lanes, next = append(lanes, placement.Lane{ID: l.ID, HashSeed: l.HashSeed(), OffsetGeneration: len(l.LostLogIDs)}), max(next, l.ID+1)
 	}
 	for ; len(lanes) < len(c.cfg.Hosts); next++ { // shards in memory stay with their cores
 		lanes = append(lanes, placement.Lane{ID: next, HashSeed: lanes[0].HashSeed + next, BootstrapEmpty: true})
 	}
 	e := &entry{Revision: st.revision + 1, Op: opLayout}
-	e.Step = placement.Bootstrap(id, e.Revision, version, first, lanes)
-	e.Step.Secrets, e.Step.AuditedRevision = secrets, st.revision
-	if waiting := st.trail.uncopied(); len(waiting) > 0 {
-		e.Step.AuditedRevision = waiting[0].Audit.Revision - 1
+	e.LayoutStep = placement.Bootstrap(clusterID, e.Revision, version, first, lanes)
+	e.LayoutStep.Secrets, e.LayoutStep.AuditedRevision = secrets, st.revision
+	if pending := st.audit.pendingEntries(); len(pending) > 0 {
+		e.LayoutStep.AuditedRevision = pending[0].Audit.Revision - 1
 	}
 	ids := slices.Sorted(maps.Keys(st.streams))
-	for _, id := range ids {
-		if s := st.streams[id]; !s.Config.Durable {
-			inMemory := s.entry()
+	for _, clusterID := range ids {
+		if s := st.streams[clusterID]; !s.Config.Durable {
+			inMemory := s.createEntry()
 			for _, shard := range s.Shards {
-				inMemory.Lanes = append(inMemory.Lanes, lanes[shard.Owner()].ID)
+				inMemory.ShardLanes = append(inMemory.ShardLanes, lanes[shard.Owner()].ID)
 			}
 			e.Entries = append(e.Entries, *inMemory)
 		}
 	}
-	if _, err := c.take(e); err != nil {
+	if _, err := c.writeAndApply(e); err != nil {
 		return err
 	}
-	for _, id := range ids {
-		c.enter(st.streams[id])
+	for _, clusterID := range ids {
+		c.openInCluster(st.streams[clusterID])
 	}
-	c.begin()
+	c.startClusterMode()
 	return nil
 }
 
@@ -197,10 +197,10 @@ func (c *Catalog) Apply(encoded []byte) error {
 		return err
 	}
 	c.mu.Lock()
-	gone, err := c.take(e)
+	deleted, err := c.writeAndApply(e)
 	if p := c.proposal; err == nil && p != nil && bytes.Equal(p.entry, encoded) {
-		if p.applied = true; p.look != nil {
-			p.look()
+		if p.applied = true; p.observe != nil {
+			p.observe()
 		}
 	}
 	c.layout.Store(c.state.layout)
@@ -209,11 +209,11 @@ func (c *Catalog) Apply(encoded []byte) error {
 		return err
 	}
 	ctx := context.Background() // with which neither of the two fails
-	_ = c.follow(ctx, e, gone)
-	if s := c.ByID(e.Stream); e.Op == opPatchStream && s != nil {
+	_ = c.afterApply(ctx, e, deleted)
+	if s := c.StreamByID(e.StreamID); e.Op == opPatchStream && s != nil {
 		_ = s.ApplyRetention(ctx)
 	}
-	c.reach(e.Revision)
+	c.setAppliedRevision(e.Revision)
 	return nil
 }
 
@@ -222,53 +222,53 @@ func (c *Catalog) CatchUp(ctx context.Context) error {
 	if c.Layout() == nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, changeWait)
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	end, err := c.ByID(0).Shards[0].EndOffCore(ctx)
+	end, err := c.StreamByID(0).Shards[0].EndOffCore(ctx)
 	if err != nil {
 		return err
 	}
-	return c.Await(ctx, uint64(end)-1)
+	return c.WaitForRevision(ctx, uint64(end)-1)
 }
 
 // RequireQuorum is CatchUp for a caller that is about to decide a command from the local state. It
-// blocks for up to 8 s, and its error wraps ErrNoMajority. A standalone broker returns nil at once.
+// blocks for up to 8 s, and its error wraps ErrNoQuorum. A standalone broker returns nil at once.
 func (c *Catalog) RequireQuorum(ctx context.Context) error {
 	if c.CatchUp(ctx) != nil {
-		return noMajority(false)
+		return noQuorumError(false)
 	}
 	return nil
 }
 
-// agree is the cluster's version of do. It calls decide only on a state that a quorum has confirmed
+// executeInCluster is the cluster's version of do. It calls decide only on a state that a quorum has confirmed
 // as current, because "nothing to do", "not found" and "already exists" can all be false otherwise.
-func (c *Catalog) agree(ctx context.Context, decide func() (*entry, error), look func()) (revision uint64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, changeWait)
+func (c *Catalog) executeInCluster(ctx context.Context, plan func() (*entry, error), observe func()) (revision uint64, err error) {
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	if err := c.RequireQuorum(ctx); err != nil {
 		return 0, err
 	}
 	select {
-	case c.proposing <- struct{}{}:
+	case c.proposalLock <- struct{}{}:
 	case <-ctx.Done():
-		return 0, noMajority(false)
+		return 0, noQuorumError(false)
 	}
-	p := &proposal{look: look}
-	unsure := false  // an earlier attempt may have been committed
-	var behind error // why the state could not be brought up to date after an attempt
+	p := &proposal{observe: observe}
+	mayBeCommitted := false // an earlier attempt may have been committed
+	var catchUpErr error    // why the state could not be brought up to date after an attempt
 	c.mu.Lock()
 	defer func() {
 		c.proposal = nil
 		c.mu.Unlock()
-		<-c.proposing
+		<-c.proposalLock
 	}()
 	for c.proposal = p; !p.applied; c.mu.Lock() {
-		if behind != nil {
-			return 0, noMajority(unsure)
+		if catchUpErr != nil {
+			return 0, noQuorumError(mayBeCommitted)
 		}
-		e, err := c.draft(ctx, decide)
-		if e == nil && err == nil && look != nil {
-			look()
+		e, err := c.prepareEntry(ctx, plan)
+		if e == nil && err == nil && observe != nil {
+			observe()
 		}
 		if e == nil {
 			return 0, err
@@ -277,13 +277,13 @@ func (c *Catalog) agree(ctx context.Context, decide func() (*entry, error), look
 		c.mu.Unlock()
 		switch o := c.propose(ctx, revision, p.entry); o {
 		case shard.Appended, shard.OffsetMismatch:
-			behind = c.Await(ctx, revision)
+			catchUpErr = c.WaitForRevision(ctx, revision)
 			// Until the entry at this revision is known, it may be that of an earlier attempt.
-			unsure = behind != nil && (unsure || o == shard.Appended)
+			mayBeCommitted = catchUpErr != nil && (mayBeCommitted || o == shard.Appended)
 		case shard.LeaderLost:
-			unsure, behind = true, c.CatchUp(ctx)
+			mayBeCommitted, catchUpErr = true, c.CatchUp(ctx)
 		case shard.NoLeader:
-			behind = ErrNoMajority
+			catchUpErr = ErrNoQuorum
 		default:
 			c.mu.Lock()
 			return 0, fmt.Errorf("%w: %s: its lane says %v", ErrJournal, e.Op, o)
@@ -294,7 +294,7 @@ func (c *Catalog) agree(ctx context.Context, decide func() (*entry, error), look
 
 // propose appends an entry if its revision is the next one.
 func (c *Catalog) propose(ctx context.Context, revision uint64, entry []byte) shard.Outcome {
-	done, err := c.ByID(0).Shards[0].AppendOffCore(&shard.Append{
+	done, err := c.StreamByID(0).Shards[0].AppendOffCore(&shard.Append{
 		Records: record.Append(nil, entry), Count: 1,
 		Commit: &shard.Commit{Expected: record.Offset(revision), HasExpected: true},
 	})
@@ -309,56 +309,56 @@ func (c *Catalog) propose(ctx context.Context, revision uint64, entry []byte) sh
 	}
 }
 
-func noMajority(unsure bool) error {
+func noQuorumError(mayBeCommitted bool) error {
 	outcome := "nothing was changed"
-	if unsure {
+	if mayBeCommitted {
 		outcome = "this change may still take effect"
 	}
-	return fmt.Errorf("%w: %s; `felix cluster status` says which brokers are missing", ErrNoMajority, outcome)
+	return fmt.Errorf("%w: %s; `felix cluster status` says which brokers are missing", ErrNoQuorum, outcome)
 }
 
 // ChangeLayout carries out the step that decide returns for the newest layout and the next revision, if there is one.
 // decide may be called several times, and does not call the catalog but for Load.
 func (c *Catalog) ChangeLayout(
-	ctx context.Context, decide func(l *placement.Layout, revision uint64) (*placement.Step, error),
+	ctx context.Context, plan func(l *placement.Layout, revision uint64) (*placement.Step, error),
 ) (step *placement.Step, err error) {
-	_, err = c.agree(ctx, func() (e *entry, err error) {
-		if step, err = decide(c.state.layout, c.state.revision+1); step != nil {
-			e = &entry{Op: opLayout, Step: step}
+	_, err = c.executeInCluster(ctx, func() (e *entry, err error) {
+		if step, err = plan(c.state.layout, c.state.revision+1); step != nil {
+			e = &entry{Op: opLayout, LayoutStep: step}
 		}
 		return e, err
 	}, nil)
 	return step, err
 }
 
-// EntryOf returns a step as the entry of a revision, for Apply where the catalog's lane cannot agree on it.
-func EntryOf(step *placement.Step, revision uint64) []byte {
-	return (&entry{Revision: revision, Op: opLayout, Step: step}).encode()
+// EncodeLayoutEntry returns a step as the entry of a revision, for Apply where the catalog's lane cannot agree on it.
+func EncodeLayoutEntry(step *placement.Step, revision uint64) []byte {
+	return (&entry{Revision: revision, Op: opLayout, LayoutStep: step}).encode()
 }
 
-// spread chooses the lanes of a new stream in a cluster.
-func (c *Catalog) spread(e *entry) {
+// assignClusterLanes chooses the lanes of a new stream in a cluster.
+func (c *Catalog) assignClusterLanes(e *entry) {
 	layout := c.state.layout
-	if e.Lanes = layout.AssignShards(int(e.Config.Shards), c.state.load); !e.Config.Durable {
-		for _, id := range e.Lanes {
-			e.Born = append(e.Born, c.Lane(layout.Lane(id)).Route().Term)
+	if e.ShardLanes = layout.AssignShards(int(e.Config.Shards), c.state.shardCountByLane); !e.Config.Durable {
+		for _, id := range e.ShardLanes {
+			e.CreationTerms = append(e.CreationTerms, c.Lane(layout.Lane(id)).Route().Term)
 		}
 	}
 }
 
-// forgetOldest bounds the deleted streams of a cluster, where no node knows whether all lanes have let go of them.
-func (c *Catalog) forgetOldest() {
+// pruneOldestDeleted bounds the deleted streams of a cluster, where no node knows whether all lanes have let go of them.
+func (c *Catalog) pruneOldestDeleted() {
 	ids := slices.Sorted(maps.Keys(c.state.deleted))
-	for _, id := range ids[:max(len(ids)-maxDeleted, 0)] {
+	for _, id := range ids[:max(len(ids)-maxDeletedStreams, 0)] {
 		delete(c.state.deleted, id)
 		c.byID.Delete(id)
 	}
 }
 
-// Alone returns the state in a snapshot as that of a broker in no cluster, with the lanes that it has then. logOf
+// RestoreStandalone returns the state in a snapshot as that of a broker in no cluster, with the lanes that it has then. logOf
 // makes the log of each and returns its id. Every stream and cache gets a new origin.
-func Alone(
-	snapshot []byte, entropy Entropy, logOf func(lane uint64, used bool) (uint64, error),
+func RestoreStandalone(
+	snapshot []byte, entropy Entropy, restoreLog func(lane uint64, used bool) (uint64, error),
 ) (*State, error) {
 	st, err := Replay([][]byte{snapshot})
 	if err != nil {
@@ -367,22 +367,22 @@ func Alone(
 	if st.layout != nil {
 		st.lanes = nil
 		for _, l := range st.layout.DataLanes() {
-			st.lanes = append(st.lanes, Lane{ID: l.ID, Seed: l.HashSeed, Lost: make([]uint64, l.OffsetGeneration)})
+			st.lanes = append(st.lanes, Lane{ID: l.ID, RestoredHashSeed: l.HashSeed, LostLogIDs: make([]uint64, l.OffsetGeneration)})
 		}
 	}
 	for i := range st.lanes {
 		l := &st.lanes[i]
-		l.Seed = l.Hashes()
-		if l.Log, err = logOf(l.ID, st.load[l.ID] > 0); err != nil {
+		l.RestoredHashSeed = l.HashSeed()
+		if l.LogID, err = restoreLog(l.ID, st.shardCountByLane[l.ID] > 0); err != nil {
 			return nil, err
 		}
 	}
 	for _, s := range st.streams {
 		if !s.Config.Durable {
-			s.lanes, s.born = nil, nil
+			s.lanes, s.creationTerms = nil, nil
 		}
 	}
 	st.layout = nil
-	st.renewRestored(entropy)
+	st.renewRestoredOrigins(entropy)
 	return st, nil
 }

@@ -15,7 +15,7 @@ import (
 
 // SetLanes records the lanes of the broker. From then on a start needs exactly these.
 func (c *Catalog) SetLanes(ctx context.Context, lanes []Lane) error {
-	_, err := c.do(ctx, func() (*entry, error) { return &entry{Op: opSetLanes, LaneSet: lanes}, nil }, nil)
+	_, err := c.execute(ctx, func() (*entry, error) { return &entry{Op: opSetLanes, LaneSet: lanes}, nil }, nil)
 	return err
 }
 
@@ -24,15 +24,15 @@ func (c *Catalog) CreateTenant(ctx context.Context, name, displayName string) (t
 	if err := checkDisplayName(displayName); err != nil {
 		return t, false, err
 	}
-	revision, err := c.do(ctx, func() (*entry, error) {
+	revision, err := c.execute(ctx, func() (*entry, error) {
 		e := &entry{Op: opCreateTenant, Tenant: name, DisplayName: displayName}
-		if have := c.state.tenants.byName[name]; have != nil {
-			return e.ifFirstAsked(have.auto), sameDisplayName("tenant", name, have.DisplayName, displayName)
+		if existing := c.state.tenants.byName[name]; existing != nil {
+			return e.ifAutoCreated(existing.autoCreated), checkSameDisplayName("tenant", name, existing.DisplayName, displayName)
 		}
 		if err := checkName("tenant", name); err != nil {
 			return nil, err
 		}
-		return e, c.roomForTenant()
+		return e, c.checkTenantLimit()
 	}, func() { t = c.state.tenants.byName[name].Tenant })
 	return t, revision > 0 && t.Revision == revision, err
 }
@@ -45,40 +45,40 @@ func (c *Catalog) CreateNamespace(
 	if err := checkDisplayName(displayName); err != nil {
 		return n, false, err
 	}
-	revision, err := c.do(ctx, func() (*entry, error) {
+	revision, err := c.execute(ctx, func() (*entry, error) {
 		t, err := c.state.findTenant(tenant)
 		if err != nil {
 			return nil, err
 		}
 		e := &entry{Op: opCreateNamespace, Tenant: tenant, Namespace: name, DisplayName: displayName}
-		if have := t.namespaces.byName[name]; have != nil {
-			err := sameDisplayName("namespace", path(tenant, name), have.DisplayName, displayName)
-			return e.ifFirstAsked(have.auto), err
+		if existing := t.namespaces.byName[name]; existing != nil {
+			err := checkSameDisplayName("namespace", joinPath(tenant, name), existing.DisplayName, displayName)
+			return e.ifAutoCreated(existing.autoCreated), err
 		}
 		if err := checkName("namespace", name); err != nil {
 			return nil, err
 		}
-		return e, c.roomForNamespace()
+		return e, c.checkNamespaceLimit()
 	}, func() { n = c.state.tenants.byName[tenant].namespaces.byName[name].Namespace })
 	return n, revision > 0 && n.Revision == revision, err
 }
 
-// ifFirstAsked returns e when it names what was created on first use: it is kept from now on. What was created by name
+// ifAutoCreated returns e when it names what was created on first use: it is kept from now on. What was created by name
 // stays as it is.
-func (e *entry) ifFirstAsked(auto bool) *entry {
+func (e *entry) ifAutoCreated(auto bool) *entry {
 	if auto {
 		return e
 	}
 	return nil
 }
 
-// sameDisplayName lets a repeated create pass when it asks for nothing else than there is.
-func sameDisplayName(what, name, have, want string) error {
+// checkSameDisplayName lets a repeated create pass when it asks for nothing else than there is.
+func checkSameDisplayName(noun, name, have, want string) error {
 	if want == "" || want == have {
 		return nil
 	}
 	return &ConflictError{
-		Object: fmt.Sprintf("%s %q", what, name), Field: "display name",
+		Object: fmt.Sprintf("%s %q", noun, name), Field: "display name",
 		Have: fmt.Sprintf("%q", have), Want: fmt.Sprintf("%q", want),
 	}
 }
@@ -89,7 +89,7 @@ func sameDisplayName(what, name, have, want string) error {
 func (c *Catalog) CreateStream(
 	ctx context.Context, cfg shard.StreamConfig,
 ) (s *shard.Stream, created bool, err error) {
-	revision, err := c.do(ctx, func() (*entry, error) {
+	revision, err := c.execute(ctx, func() (*entry, error) {
 		if err := c.normalize(&cfg); err != nil {
 			return nil, err
 		}
@@ -97,22 +97,22 @@ func (c *Catalog) CreateStream(
 		if err != nil {
 			return nil, err
 		}
-		if have := n.of(cfg.Kind).byName[cfg.Name]; have != nil {
-			e := &entry{Op: opCreateStream, Stream: have.ID, Config: &cfg, Lanes: have.lanes}
-			return e.ifFirstAsked(have.auto), conflict(called(&cfg), have.current(), cfg)
+		if existing := n.tableFor(cfg.Kind).byName[cfg.Name]; existing != nil {
+			e := &entry{Op: opCreateStream, StreamID: existing.ID, Config: &cfg, ShardLanes: existing.lanes}
+			return e.ifAutoCreated(existing.autoCreated), checkConfigConflict(quotedName(&cfg), existing.currentConfig(), cfg)
 		}
-		return c.newStream(&cfg), c.roomForStream(&cfg)
+		return c.newCreateStreamEntry(&cfg), c.checkStreamLimits(&cfg)
 	}, func() {
-		s = c.state.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].of(cfg.Kind).byName[cfg.Name].Stream
+		s = c.state.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].tableFor(cfg.Kind).byName[cfg.Name].Stream
 	})
 	if revision > 0 {
-		c.describe(s)
+		c.storeDescription(s)
 	}
 	return s, revision > 0 && s.ID == revision, err
 }
 
-// CreateWhole is CreateStream that creates the tenant and the namespace, too, when they are missing.
-func (c *Catalog) CreateWhole(ctx context.Context, cfg shard.StreamConfig) error {
+// CreateStreamWithParents is CreateStream that creates the tenant and the namespace, too, when they are missing.
+func (c *Catalog) CreateStreamWithParents(ctx context.Context, cfg shard.StreamConfig) error {
 	if _, _, err := c.CreateTenant(ctx, cfg.Tenant, ""); err != nil {
 		return err
 	}
@@ -123,25 +123,25 @@ func (c *Catalog) CreateWhole(ctx context.Context, cfg shard.StreamConfig) error
 	return err
 }
 
-func (c *Catalog) newStream(cfg *shard.StreamConfig) *entry {
+func (c *Catalog) newCreateStreamEntry(cfg *shard.StreamConfig) *entry {
 	e := &entry{Op: opCreateStream, Config: cfg, Origin: c.newOrigin(cfg)}
 	if c.state.layout != nil {
-		c.spread(e)
+		c.assignClusterLanes(e)
 	} else if cfg.Durable {
-		e.Lanes = c.place(cfg.Shards)
+		e.ShardLanes = c.assignStandaloneLanes(cfg.Shards)
 	}
 	return e
 }
 
-// place chooses the lanes of a durable stream's shards. The shards are dealt to the hosts with lanes as those in memory
+// assignStandaloneLanes chooses the lanes of a durable stream's shards. The shards are dealt to the hosts with lanes as those in memory
 // are to all, and go to the lane of that host with the least shards.
-func (c *Catalog) place(shards uint32) []uint64 {
+func (c *Catalog) assignStandaloneLanes(shards uint32) []uint64 {
 	lanes, added := make([]uint64, shards), make(map[uint64]int)
 	for i := range lanes {
-		ids := c.lanes[shard.Assign(c.state.revision+1, i, len(c.lanes))]
+		ids := c.laneIDsByHost[shard.Assign(c.state.revision+1, i, len(c.laneIDsByHost))]
 		best := ids[0]
 		for _, id := range ids[1:] {
-			if c.state.load[id]+added[id] < c.state.load[best]+added[best] {
+			if c.state.shardCountByLane[id]+added[id] < c.state.shardCountByLane[best]+added[best] {
 				best = id
 			}
 		}
@@ -151,78 +151,80 @@ func (c *Catalog) place(shards uint32) []uint64 {
 	return lanes
 }
 
-func (c *Catalog) hasLog() bool { return len(c.lanes) > 0 || c.state.layout != nil }
+func (c *Catalog) hasLog() bool { return len(c.laneIDsByHost) > 0 || c.state.layout != nil }
 
 // AutoCreates reports whether Ensure creates streams.
 func (c *Catalog) AutoCreates() bool { return c.cfg.AutoCreate }
 
-// Ensure returns the stream, and with AutoCreate creates what is missing of tenant, namespace and stream, with
-// DevShards shards, durable where DevDurable says so. What was deleted is not created again. Errors wrap ErrNotFound or
+// EnsureStream returns the stream, and with AutoCreate creates what is missing of tenant, namespace and stream, with
+// AutoCreateShards shards, durable where AutoCreateDurable says so. What was deleted is not created again. Errors wrap ErrNotFound or
 // ErrInvalid, or are a *LimitError.
-func (c *Catalog) Ensure(ctx context.Context, tenant, namespace, name string) (s *shard.Stream, err error) {
-	revision, err := c.do(ctx, func() (*entry, error) {
+func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name string) (s *shard.Stream, err error) {
+	revision, err := c.execute(ctx, func() (*entry, error) {
 		_, err := c.state.findStream(c.kind, tenant, namespace, name)
 		if err == nil || !c.cfg.AutoCreate {
 			return nil, err
 		}
-		cfg := shard.StreamConfig{Tenant: tenant, Namespace: namespace, Name: name, Shards: c.cfg.DevShards,
-			Kind: c.kind, Durable: c.cfg.DevDurable && c.hasLog()}
+		cfg := shard.StreamConfig{Tenant: tenant, Namespace: namespace, Name: name, Shards: c.cfg.AutoCreateShards,
+			Kind: c.kind, Durable: c.cfg.AutoCreateDurable && c.hasLog()}
 		if err := c.normalize(&cfg); err != nil {
 			return nil, err
 		}
-		for _, p := range []string{tenant, path(tenant, namespace), stone(c.kind, path(tenant, namespace, name))} {
+		for _, p := range []string{tenant, joinPath(tenant, namespace), tombstoneKey(c.kind, joinPath(tenant, namespace, name))} {
 			if c.state.tombstones.has(p) {
 				return nil, fmt.Errorf("%s %w: %q was deleted; create it again to use it", c.kind.Noun(), ErrNotFound, p)
 			}
 		}
-		err = atLimit("streams created on first use", c.state.auto, c.cfg.MaxAutoStreams,
+		err = checkBelowLimit("streams created on first use", c.state.autoCreated, c.cfg.MaxAutoStreams,
 			"create this one by name, or delete one")
 		if err != nil {
 			return nil, err
 		}
 		if _, err := c.state.findTenant(tenant); err != nil {
-			if err := c.roomForTenant(); err != nil {
+			if err := c.checkTenantLimit(); err != nil {
 				return nil, err
 			}
 		}
 		if _, err := c.state.findNamespace(tenant, namespace); err != nil {
-			if err := c.roomForNamespace(); err != nil {
+			if err := c.checkNamespaceLimit(); err != nil {
 				return nil, err
 			}
 		}
-		e := c.newStream(&cfg)
-		e.Auto, e.volatile = true, !cfg.Durable
-		return e, c.roomForStream(&cfg)
-	}, func() { s = c.state.tenants.byName[tenant].namespaces.byName[namespace].of(c.kind).byName[name].Stream })
+		e := c.newCreateStreamEntry(&cfg)
+		e.AutoCreated, e.volatile = true, !cfg.Durable
+		return e, c.checkStreamLimits(&cfg)
+	}, func() {
+		s = c.state.tenants.byName[tenant].namespaces.byName[namespace].tableFor(c.kind).byName[name].Stream
+	})
 	if revision > 0 {
-		c.describe(s)
+		c.storeDescription(s)
 	}
 	return s, err
 }
 
-func (c *Catalog) roomForTenant() error {
-	return atLimit("tenants", len(c.state.tenants.names), c.cfg.MaxTenants, "delete one")
+func (c *Catalog) checkTenantLimit() error {
+	return checkBelowLimit("tenants", len(c.state.tenants.names), c.cfg.MaxTenants, "delete one")
 }
 
-func (c *Catalog) roomForNamespace() error {
-	return atLimit("namespaces", c.state.namespaces, c.cfg.MaxNamespaces, "delete one")
+func (c *Catalog) checkNamespaceLimit() error {
+	return checkBelowLimit("namespaces", c.state.namespaces, c.cfg.MaxNamespaces, "delete one")
 }
 
-func (c *Catalog) roomForStream(cfg *shard.StreamConfig) error {
+func (c *Catalog) checkStreamLimits(cfg *shard.StreamConfig) error {
 	shards := int(cfg.Shards)
 	if t := c.state.tenants.byName[cfg.Tenant]; t != nil && t.access != nil {
 		q, hint := &t.access.Quota, "delete one, or ask the operator for a larger quota"
-		if err := withinQuota("streams and caches of the tenant", t.streams+1, q.Streams, hint); err != nil {
+		if err := checkQuota("streams and caches of the tenant", t.streams+1, q.Streams, hint); err != nil {
 			return err
 		}
-		if err := withinQuota("shards of the tenant", t.shards+shards, q.Shards, hint); err != nil {
+		if err := checkQuota("shards of the tenant", t.shards+shards, q.Shards, hint); err != nil {
 			return err
 		}
 	}
-	if err := atLimit("streams", len(c.state.streams), c.cfg.MaxStreams, "delete one"); err != nil {
+	if err := checkBelowLimit("streams", len(c.state.streams), c.cfg.MaxStreams, "delete one"); err != nil {
 		return err
 	}
-	return atLimit("shards of all streams", c.state.shards+shards-1, c.cfg.MaxAllShards,
+	return checkBelowLimit("shards of all streams", c.state.shards+shards-1, c.cfg.MaxTotalShards,
 		"delete some, or create this one with fewer shards")
 }
 
@@ -232,24 +234,24 @@ func (c *Catalog) Limits() []health.Limit {
 	return []health.Limit{
 		{Resource: "streams and caches", Used: int64(n.Streams + n.Caches), Max: int64(c.cfg.MaxStreams)},
 		{Resource: "streams made by first use", Used: int64(n.AutoStreams), Max: int64(c.cfg.MaxAutoStreams)},
-		{Resource: "shards", Used: int64(n.Shards), Max: int64(c.cfg.MaxAllShards)},
+		{Resource: "shards", Used: int64(n.Shards), Max: int64(c.cfg.MaxTotalShards)},
 	}
 }
 
-// withinQuota refuses more than a quota allows; 0 allows any number.
-func withinQuota(what string, want int, quota int64, hint string) error {
+// checkQuota refuses more than a quota allows; 0 allows any number.
+func checkQuota(resource string, want int, quota int64, hint string) error {
 	if quota == 0 || int64(want) <= quota {
 		return nil
 	}
-	return &LimitError{Resource: what, Limit: int(quota), Hint: hint}
+	return &LimitError{Resource: resource, Limit: int(quota), Hint: hint}
 }
 
-// atLimit refuses one more.
-func atLimit(what string, have, limit int, hint string) error {
-	if have < limit {
+// checkBelowLimit refuses one more.
+func checkBelowLimit(resource string, count, limit int, hint string) error {
+	if count < limit {
 		return nil
 	}
-	return &LimitError{Resource: what, Limit: limit, Hint: hint}
+	return &LimitError{Resource: resource, Limit: limit, Hint: hint}
 }
 
 // Patch changes a stream or a cache. Nil fields stay as they are.
@@ -257,7 +259,7 @@ type Patch struct {
 	OnSlow      *fanout.Policy
 	FsyncMode   *wal.Mode // of a durable stream
 	Retention   *shard.Retention
-	MaxBehind   *time.Duration
+	MaxLag      *time.Duration
 	DisplayName *string // of a cache
 	// Consistency and Delivery are only recorded: they change nothing, alone or in a cluster.
 	Consistency *shard.Consistency
@@ -268,37 +270,37 @@ type Patch struct {
 // full queue. Errors wrap ErrInvalid or ErrNotFound; when ctx ends first, its error is returned and the change goes on.
 func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name string, p Patch) (*shard.Stream, error) {
 	var s *stream
-	revision, err := c.do(ctx, func() (e *entry, err error) {
+	revision, err := c.execute(ctx, func() (e *entry, err error) {
 		if s, err = c.state.findStream(c.kind, tenant, namespace, name); err != nil {
 			return nil, err
 		}
-		set := s.Settings()
+		settings := s.Settings()
 		if p.OnSlow != nil {
-			set.OnSlow = *p.OnSlow
+			settings.OnSlow = *p.OnSlow
 		}
 		if p.FsyncMode != nil {
-			set.FsyncMode = *p.FsyncMode
+			settings.FsyncMode = *p.FsyncMode
 		}
 		if p.Retention != nil {
-			set.Retention = *p.Retention
+			settings.Retention = *p.Retention
 		}
-		if p.MaxBehind != nil {
-			set.MaxLag = *p.MaxBehind
+		if p.MaxLag != nil {
+			settings.MaxLag = *p.MaxLag
 		}
 		if p.DisplayName != nil {
-			set.DisplayName = *p.DisplayName
+			settings.DisplayName = *p.DisplayName
 		}
 		if p.Consistency != nil {
-			set.Consistency = p.Consistency.String()
+			settings.Consistency = p.Consistency.String()
 		}
 		if p.Delivery != nil {
-			set.Delivery = p.Delivery.String()
+			settings.Delivery = p.Delivery.String()
 		}
-		if set == s.Settings() {
+		if settings == s.Settings() {
 			return nil, nil
 		}
-		e = &entry{Op: opPatchStream, Stream: s.ID, Settings: &set, volatile: s.volatile()}
-		return e, checkSettings(&s.Config, set)
+		e = &entry{Op: opPatchStream, StreamID: s.ID, Settings: &settings, volatile: s.isVolatile()}
+		return e, checkSettings(&s.Config, settings)
 	}, nil)
 	switch {
 	case err != nil:
@@ -306,7 +308,7 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 	case revision == 0:
 		return s.Stream, nil
 	}
-	c.describe(s.Stream)
+	c.storeDescription(s.Stream)
 	return s.Stream, s.ApplyRetention(ctx)
 }
 
@@ -314,19 +316,19 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 // appends with StreamGone and has given its memory back. When ctx ends first, its error is returned and the deletion
 // goes on.
 func (c *Catalog) DeleteStream(ctx context.Context, tenant, namespace, name string) error {
-	_, err := c.do(ctx, func() (*entry, error) {
+	_, err := c.execute(ctx, func() (*entry, error) {
 		s, err := c.state.findStream(c.kind, tenant, namespace, name)
 		if err != nil {
 			return nil, err
 		}
-		return &entry{Op: opDeleteStream, Stream: s.ID, volatile: s.volatile()}, nil
+		return &entry{Op: opDeleteStream, StreamID: s.ID, volatile: s.isVolatile()}, nil
 	}, nil)
 	return err
 }
 
 // DeleteNamespace deletes a namespace with everything in it, as DeleteStream does.
 func (c *Catalog) DeleteNamespace(ctx context.Context, tenant, name string) error {
-	_, err := c.do(ctx, func() (*entry, error) {
+	_, err := c.execute(ctx, func() (*entry, error) {
 		_, err := c.state.findNamespace(tenant, name)
 		return &entry{Op: opDeleteNamespace, Tenant: tenant, Namespace: name}, err
 	}, nil)
@@ -335,7 +337,7 @@ func (c *Catalog) DeleteNamespace(ctx context.Context, tenant, name string) erro
 
 // DeleteTenant deletes a tenant with everything in it, as DeleteStream does.
 func (c *Catalog) DeleteTenant(ctx context.Context, name string) error {
-	_, err := c.do(ctx, func() (*entry, error) {
+	_, err := c.execute(ctx, func() (*entry, error) {
 		_, err := c.state.findTenant(name)
 		return &entry{Op: opDeleteTenant, Tenant: name}, err
 	}, nil)

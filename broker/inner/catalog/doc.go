@@ -28,7 +28,7 @@
 // starts and reads without a majority. The event for the audit is a part of the entry: no change waits for two lanes.
 //
 // Every command begins with a read barrier (RequireQuorum). Without a quorum it fails with
-// ErrNoMajority, even if the local state says that there is nothing to do or that it must fail.
+// ErrNoQuorum, even if the local state says that there is nothing to do or that it must fail.
 //
 // # Invariants
 //

@@ -81,7 +81,7 @@ func (f *fixture) start(cfg Config) *fixture {
 				f.t.Fatal(err)
 			}
 			host.AddLane(id, lane, recovered)
-			lanes = append(lanes, Lane{ID: id, Log: recovered.LogID})
+			lanes = append(lanes, Lane{ID: id, LogID: recovered.LogID})
 		}
 		l.AddPoller(host.LanePoller())
 		l.AddPoller(host)
@@ -112,14 +112,14 @@ func (f *fixture) stop() {
 	f.group = nil
 }
 
-// stream creates a stream of tenant t, namespace n.
-func (f *fixture) stream(cfg shard.StreamConfig) *shard.Stream {
+// createStream creates a stream of tenant t, namespace n.
+func (f *fixture) createStream(cfg shard.StreamConfig) *shard.Stream {
 	f.t.Helper()
 	cfg.Tenant, cfg.Namespace = "t", "n"
-	return f.streamOf(cfg)
+	return f.createStreamIn(cfg)
 }
 
-func (f *fixture) streamOf(cfg shard.StreamConfig) *shard.Stream {
+func (f *fixture) createStreamIn(cfg shard.StreamConfig) *shard.Stream {
 	f.t.Helper()
 	_, _, err1 := f.CreateTenant(f.t.Context(), cfg.Tenant, "")
 	_, _, err2 := f.CreateNamespace(f.t.Context(), cfg.Tenant, cfg.Namespace, "")
@@ -130,8 +130,8 @@ func (f *fixture) streamOf(cfg shard.StreamConfig) *shard.Stream {
 	return s
 }
 
-// on runs g on the loop of s.
-func (f *fixture) on(s *shard.Shard, g func(l *core.Loop)) {
+// runOnLoop runs g on the loop of s.
+func (f *fixture) runOnLoop(s *shard.Shard, g func(l *core.Loop)) {
 	f.t.Helper()
 	done := make(chan struct{})
 	if err := f.group.Loop(s.Owner()).PostOffCore(core.Func(func(l *core.Loop) { g(l); close(done) })); err != nil {
@@ -152,13 +152,13 @@ func (f *fixture) publish(s *shard.Shard, n int) shard.Outcome {
 	for range n {
 		a.Records = record.Append(a.Records, []byte("x"))
 	}
-	f.on(s, func(l *core.Loop) { s.Append(l, a) })
+	f.runOnLoop(s, func(l *core.Loop) { s.Append(l, a) })
 	return (<-done).Outcome
 }
 
-// end returns one past the last record of s.
-func (f *fixture) end(s *shard.Shard) (end record.Offset) {
-	f.on(s, func(*core.Loop) { end = s.Stats().Committed })
+// endOffset returns one past the last record of s.
+func (f *fixture) endOffset(s *shard.Shard) (end record.Offset) {
+	f.runOnLoop(s, func(*core.Loop) { end = s.Stats().Committed })
 	return end
 }
 
@@ -177,9 +177,9 @@ func copyDir(t testing.TB, from string) string {
 	}
 }
 
-func check[T comparable](t testing.TB, what string, got, want T) {
+func check[T comparable](t testing.TB, label string, got, want T) {
 	t.Helper()
 	if got != want {
-		t.Errorf("%s: got %v, want %v", what, got, want) // not Fatalf: it is called on loops, too
+		t.Errorf("%s: got %v, want %v", label, got, want) // not Fatalf: it is called on loops, too
 	}
 }

@@ -12,16 +12,16 @@ const internalTenant = "_felix"
 
 func isInternal(cfg *shard.StreamConfig) bool { return cfg.Tenant == internalTenant }
 
-// Internal returns the only shard of a durable stream or cache of the broker's own, which the first call creates. Of
+// InternalShard returns the only shard of a durable stream or cache of the broker's own, which the first call creates. Of
 // cfg the name, the kind and the retention count. It needs a lane.
-func (c *Catalog) Internal(ctx context.Context, cfg shard.StreamConfig) (*shard.Shard, error) {
-	c.tenants.RLock()
+func (c *Catalog) InternalShard(ctx context.Context, cfg shard.StreamConfig) (*shard.Shard, error) {
+	c.stateMu.RLock()
 	s := c.state.internal[cfg.Name]
-	c.tenants.RUnlock()
-	if s != nil && c.ByID(s.ID) != nil { // without asking the other nodes
+	c.stateMu.RUnlock()
+	if s != nil && c.StreamByID(s.ID) != nil { // without asking the other nodes
 		return s.Shards[0], nil
 	}
-	revision, err := c.do(withoutCause(ctx), func() (*entry, error) {
+	revision, err := c.execute(withoutActor(ctx), func() (*entry, error) {
 		if c.state.internal[cfg.Name] != nil {
 			return nil, nil
 		}
@@ -30,23 +30,23 @@ func (c *Catalog) Internal(ctx context.Context, cfg shard.StreamConfig) (*shard.
 			return nil, err
 		}
 		cfg.Tenant, cfg.Namespace = internalTenant, internalTenant
-		return c.newStream(&cfg), nil
+		return c.newCreateStreamEntry(&cfg), nil
 	}, func() { s = c.state.internal[cfg.Name] })
 	if err != nil {
 		return nil, err
 	}
 	if revision > 0 {
-		c.describe(s.Stream)
+		c.storeDescription(s.Stream)
 	}
 	return s.Shards[0], nil
 }
 
 // createInternal is createStream for a stream of the broker's own.
 func (st *State) createInternal(e *entry) *stream {
-	if refused := st.internal[e.Config.Name]; refused != nil { // its entry was kept all the same; nobody has used it
-		delete(st.streams, refused.ID)
+	if stale := st.internal[e.Config.Name]; stale != nil { // its entry was kept all the same; nobody has used it
+		delete(st.streams, stale.ID)
 	}
-	s := &stream{Stream: shard.NewStream(e.Revision, *e.Config), lanes: e.Lanes}
+	s := &stream{Stream: shard.NewStream(e.Revision, *e.Config), lanes: e.ShardLanes}
 	s.SetOrigin(e.Origin)
 	st.streams[s.ID], st.internal[s.Config.Name] = s, s
 	return s

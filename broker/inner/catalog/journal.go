@@ -60,41 +60,50 @@ const (
 	opAudit           = "audit"         // in a snapshot: an event that the audit stream lacks
 )
 
-// An entry is one change of the catalog, in the journal as JSON. The numbers of policies, modes and kinds in it are on
-// disk, too: TestJournalFormat holds them.
+// An entry is one change to the catalog. It is stored as JSON in the journal, in backups, in the
+// catalog lane of a cluster and, as a stream description, in data lanes. The golden files in
+// testdata pin the keys and enum numbers. A comment that starts with op names lists the ops that
+// use the field.
 type entry struct {
-	Revision    uint64
-	Op          string
-	Tenant      string              `json:",omitempty"`
-	Namespace   string              `json:",omitempty"`
-	DisplayName string              `json:",omitempty"`
-	Stream      uint64              `json:",omitempty"` // id; none: that of a created stream is the revision
-	Config      *shard.StreamConfig `json:",omitempty"` // create_stream
-	Auto        bool                `json:",omitempty"` // create_stream: on first use
-	Lanes       []uint64            `json:",omitempty"` // create_stream: those of the shards, if it is durable
-	Settings    *shard.Settings     `json:",omitempty"` // patch_stream
-	LaneSet     []Lane              `json:",omitempty"` // set_lanes
-	Names       []string            `json:",omitempty"` // deleted_names, oldest first
-	Entries     []entry             `json:",omitempty"` // snapshot
-	Secured     bool                `json:",omitempty"` // snapshot
-	Change      *rbac.Change        `json:",omitempty"` // access
-	Access      *rbac.Tenant        `json:",omitempty"` // access_state
-	Step        *placement.Step     `json:",omitempty"` // layout
-	Born        []wal.Term          `json:",omitempty"` // create_stream
-	Audit       *Event              `json:",omitempty"`
+	Revision    uint64 `json:"revision"`
+	Op          string `json:"op"`
+	Tenant      string `json:"tenant,omitempty"`
+	Namespace   string `json:"namespace,omitempty"`
+	DisplayName string `json:"display_name,omitempty"`
+	// StreamID identifies an existing stream. It is zero for a new stream, whose ID is Revision.
+	StreamID uint64 `json:"stream_id,omitempty"`
 
-	Origin    shard.Origin             `json:",omitzero"`  // create_stream
-	NextBases map[string]record.Offset `json:",omitempty"` // deleted_names: see tombstones.bases
+	Config      *shard.StreamConfig `json:"config,omitempty"`       // create_stream
+	AutoCreated bool                `json:"auto_created,omitempty"` // create_stream
+	ShardLanes  []uint64            `json:"shard_lanes,omitempty"`  // create_stream: see stream.lanes
+	Origin      shard.Origin        `json:"origin,omitzero"`        // create_stream
+	// create_stream: see stream.creationTerms
+	CreationTerms []wal.Term `json:"creation_terms,omitempty"`
 
-	volatile bool // is about a volatile stream: not written
+	Settings     *shard.Settings `json:"settings,omitempty"`      // patch_stream
+	LaneSet      []Lane          `json:"lane_set,omitempty"`      // set_lanes
+	AccessChange *rbac.Change    `json:"access_change,omitempty"` // access
+	AccessState  *rbac.Tenant    `json:"access_state,omitempty"`  // access_state
+	LayoutStep   *placement.Step `json:"layout_step,omitempty"`   // layout
+	Entries      []entry         `json:"entries,omitempty"`       // snapshot, snapshot_part, layout
+	Secured      bool            `json:"secured,omitempty"`       // snapshot
+
+	// deleted_names: tombstone keys, oldest first, and their values in tombstones.bases
+	DeletedNames []string                 `json:"deleted_names,omitempty"`
+	NextBases    map[string]record.Offset `json:"next_bases,omitempty"`
+
+	// Audit is the audit event for this change, or nil if the change is not audited.
+	Audit *AuditEvent `json:"audit,omitempty"`
+
+	volatile bool // the entry concerns a volatile stream and is not written to the journal
 }
 
-// ofVersion2 names what e has that a broker of version 1 would refuse; "" for nothing.
-func (e *entry) ofVersion2() string {
+// version2Feature names what e has that a broker of version 1 would refuse; "" for nothing.
+func (e *entry) version2Feature() string {
 	switch {
 	case e.Config != nil && e.Config.MaxLag != 0, e.Settings != nil && e.Settings.MaxLag != 0:
 		return "max_behind"
-	case e.Change != nil && e.Change.Issuer != nil && e.Change.Issuer.Console != (rbac.ConsoleClient{}):
+	case e.AccessChange != nil && e.AccessChange.Issuer != nil && e.AccessChange.Issuer.Console != (rbac.ConsoleClient{}):
 		return "the console's client"
 	}
 	return ""
@@ -120,8 +129,8 @@ func parseEntry(b []byte) (*entry, error) {
 	return e, d.Decode(e)
 }
 
-// write gives an entry to the journal.
-func (c *Catalog) write(e *entry) error {
+// appendToJournal gives an entry to the journal.
+func (c *Catalog) appendToJournal(e *entry) error {
 	if c.cfg.Journal == nil || e.volatile {
 		return nil
 	}
@@ -170,7 +179,7 @@ func (r *Replayer) apply(encoded []byte) error {
 	}
 	r.inSnapshot = e.Op == opSnapshotPart
 	if r.inSnapshot {
-		_, _, err = r.state.change(e)
+		_, _, err = r.state.applyOp(e)
 	} else {
 		_, _, err = r.state.apply(e)
 	}
@@ -189,14 +198,14 @@ func (r *Replayer) State() (*State, error) {
 	st := r.state
 	for _, s := range st.streams {
 		if s.Config.Durable && len(s.lanes) != int(s.Config.Shards) {
-			return nil, fmt.Errorf("%s has %d shards and %d lanes: restore the journal from a backup", called(&s.Config),
+			return nil, fmt.Errorf("%s has %d shards and %d lanes: restore the journal from a backup", quotedName(&s.Config),
 				s.Config.Shards, len(s.lanes))
 		}
 		for i, id := range s.lanes {
 			known := st.layout != nil && st.layout.Lane(id) != nil
 			if !known && !slices.ContainsFunc(st.lanes, func(l Lane) bool { return l.ID == id }) {
 				return nil, fmt.Errorf("shard %d of %s is in lane %d, which the catalog lacks: restore the journal from a "+
-					"backup", i, called(&s.Config), id)
+					"backup", i, quotedName(&s.Config), id)
 			}
 		}
 	}
@@ -208,7 +217,7 @@ func (r *Replayer) State() (*State, error) {
 func (c *Catalog) Snapshot() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.forgetPurged()
+	c.pruneDeleted()
 	return c.state.snapshot().encode()
 }
 
@@ -223,7 +232,7 @@ func (c *Catalog) CompactJournal() {
 // compactJournal is CompactJournal with the mutex held, so that no entry is appended meanwhile.
 func (c *Catalog) compactJournal() {
 	if j, ok := c.cfg.Journal.(Compactor); ok && j.CompactionDue() {
-		c.forgetPurged()
+		c.pruneDeleted()
 		j.Compact(c.state.SnapshotEntries())
 	}
 }
@@ -240,14 +249,14 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 			if e.Op != opDeletedNames && !part(e) {
 				return
 			}
-			for names := range slices.Chunk(e.Names, namesPerEntry) {
+			for names := range slices.Chunk(e.DeletedNames, namesPerEntry) {
 				bases := make(map[string]record.Offset)
 				for _, name := range names {
 					if base, ok := e.NextBases[name]; ok {
 						bases[name] = base
 					}
 				}
-				if !part(entry{Op: opDeletedNames, Names: names, NextBases: bases}) {
+				if !part(entry{Op: opDeletedNames, DeletedNames: names, NextBases: bases}) {
 					return
 				}
 			}
@@ -261,46 +270,46 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 func (st *State) snapshot() *entry {
 	all := []entry{{Op: opSetLanes, LaneSet: st.lanes}}
 	if st.layout != nil {
-		all = append(all, entry{Op: opLayout, Step: &placement.Step{Layout: *st.layout}})
+		all = append(all, entry{Op: opLayout, LayoutStep: &placement.Step{Layout: *st.layout}})
 	}
 	for _, tenant := range st.tenants.names {
 		t := st.tenants.byName[tenant]
-		if !t.auto {
+		if !t.autoCreated {
 			all = append(all, entry{Revision: t.Revision, Op: opCreateTenant, Tenant: tenant,
 				DisplayName: t.DisplayName})
 		}
 		if t.access != nil {
-			all = append(all, entry{Revision: t.Revision, Op: opAccessState, Tenant: tenant, Access: t.access})
+			all = append(all, entry{Revision: t.Revision, Op: opAccessState, Tenant: tenant, AccessState: t.access})
 		}
 		for _, namespace := range t.namespaces.names {
 			n := t.namespaces.byName[namespace]
-			if !n.auto {
+			if !n.autoCreated {
 				all = append(all, entry{Revision: n.Revision, Op: opCreateNamespace, Tenant: tenant,
 					Namespace: namespace, DisplayName: n.DisplayName})
 			}
-			for _, of := range []*table[*stream]{&n.streams, &n.caches} {
-				for _, name := range of.names {
-					if s := of.byName[name]; !s.volatile() {
-						all = append(all, *s.entry())
+			for _, byKind := range []*table[*stream]{&n.streams, &n.caches} {
+				for _, name := range byKind.names {
+					if s := byKind.byName[name]; !s.isVolatile() {
+						all = append(all, *s.createEntry())
 					}
 				}
 			}
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(st.internal)) {
-		all = append(all, *st.internal[name].entry())
+		all = append(all, *st.internal[name].createEntry())
 	}
-	all = append(all, st.trail.uncopied()...)
+	all = append(all, st.audit.pendingEntries()...)
 	for _, id := range slices.Sorted(maps.Keys(st.deleted)) {
-		all = append(all, entry{Op: opDeleteStream, Stream: id})
+		all = append(all, entry{Op: opDeleteStream, StreamID: id})
 	}
-	all = append(all, entry{Op: opDeletedNames, Names: st.tombstones.names(), NextBases: st.tombstones.bases})
+	all = append(all, entry{Op: opDeletedNames, DeletedNames: st.tombstones.names(), NextBases: st.tombstones.bases})
 	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, Secured: st.secured}
 }
 
-// entry returns one that creates the stream as it is now.
-func (s *stream) entry() *entry {
-	cfg := s.current()
-	return &entry{Revision: s.ID, Op: opCreateStream, Config: &cfg, Auto: s.auto, Lanes: s.lanes, Born: s.born,
+// createEntry returns one that creates the stream as it is now.
+func (s *stream) createEntry() *entry {
+	cfg := s.currentConfig()
+	return &entry{Revision: s.ID, Op: opCreateStream, Config: &cfg, AutoCreated: s.autoCreated, ShardLanes: s.lanes, CreationTerms: s.creationTerms,
 		Origin: s.Origin()}
 }

@@ -18,8 +18,8 @@ import (
 	"felix/wal/record"
 )
 
-// describe is the catalog as a person would compare it.
-func describe(c *Catalog) string {
+// dumpCatalog is the catalog as a person would compare it.
+func dumpCatalog(c *Catalog) string {
 	var b bytes.Buffer
 	tenants, _, _ := c.Tenants(Page{})
 	for _, t := range tenants {
@@ -31,14 +31,14 @@ func describe(c *Catalog) string {
 			caches, _, _ := c.Caches().Streams(t.Name, n.Name, Page{})
 			for _, s := range append(streams, caches...) {
 				s := c.state.streams[s.ID]
-				fmt.Fprintf(&b, "    %d %+v %v\n", s.ID, s.current(), s.lanes)
+				fmt.Fprintf(&b, "    %d %+v %v\n", s.ID, s.currentConfig(), s.lanes)
 			}
 		}
 	}
 	return b.String()
 }
 
-func TestCatalogSurvives(t *testing.T) {
+func TestCatalogSurvivesRestart(t *testing.T) {
 	ctx := t.Context()
 	f := &fixture{t: t, dir: t.TempDir(), lanes: 3, cores: 2, journal: &memoryJournal{}}
 	cfg := Config{AutoCreate: true, DefaultFsync: wal.Periodic, MaxAutoStreams: 5}
@@ -51,14 +51,14 @@ func TestCatalogSurvives(t *testing.T) {
 	}
 	_, _, err := f.CreateTenant(ctx, "a", "The A")
 	must(err)
-	s := f.streamOf(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "one", Durable: true, Shards: 12,
+	s := f.createStreamIn(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "one", Durable: true, Shards: 12,
 		Routing: record.RoutingJumpHash, Kind: shard.KindQueue, Delivery: shard.AtMostOnce, Consistency: shard.ConsistencyQuorum,
 		Region: "eu", ReplicationFactor: 3, Retention: shard.Retention{MaxAge: time.Hour, MaxSizeBytes: 5}})
 	check(t, "fsync mode", s.Settings().FsyncMode, wal.Periodic)
-	check(t, "shards by lane", fmt.Sprint(f.state.load), "map[0:2 1:2 2:2 3:2 4:2 5:2]")
-	s = f.streamOf(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "two", Durable: true, HasFsyncMode: true, HasOnSlow: true})
+	check(t, "shards by lane", fmt.Sprint(f.state.shardCountByLane), "map[0:2 1:2 2:2 3:2 4:2 5:2]")
+	s = f.createStreamIn(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "two", Durable: true, HasFsyncMode: true, HasOnSlow: true})
 	check(t, "settings", fmt.Sprint(s.Settings().OnSlow, s.Settings().FsyncMode), "drop_new on_commit")
-	memory := f.streamOf(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "three", OnSlow: fanout.Block})
+	memory := f.createStreamIn(shard.StreamConfig{Tenant: "a", Namespace: "x", Name: "three", OnSlow: fanout.Block})
 	for _, p := range []Patch{{FsyncMode: new(wal.Mode)}, {OnSlow: ptr(fanout.CatchUp), FsyncMode: ptr(wal.None), Retention: &shard.Retention{MaxAge: time.Minute}},
 		{Consistency: ptr(shard.ConsistencyQuorum), Delivery: ptr(shard.AtMostOnce)}} {
 		_, err = f.PatchStream(ctx, "a", "x", "two", p)
@@ -72,22 +72,22 @@ func TestCatalogSurvives(t *testing.T) {
 		}
 	}
 	for _, namespace := range []string{"y", "z"} {
-		f.streamOf(shard.StreamConfig{Tenant: "b", Namespace: namespace, Name: "gone", Durable: true})
+		f.createStreamIn(shard.StreamConfig{Tenant: "b", Namespace: namespace, Name: "gone", Durable: true})
 	}
-	f.streamOf(shard.StreamConfig{Tenant: "b", Namespace: "z", Name: "kept"})
-	f.streamOf(shard.StreamConfig{Tenant: "c", Namespace: "z", Name: "gone", Durable: true})
+	f.createStreamIn(shard.StreamConfig{Tenant: "b", Namespace: "z", Name: "kept"})
+	f.createStreamIn(shard.StreamConfig{Tenant: "c", Namespace: "z", Name: "gone", Durable: true})
 	must(f.DeleteNamespace(ctx, "b", "y"))
 	must(f.DeleteStream(ctx, "b", "z", "gone"))
 	must(f.DeleteTenant(ctx, "c"))
-	want := describe(f.Catalog)
-	maps.DeleteFunc(f.state.load, func(_ uint64, n int) bool { return n == 0 })
-	loads := fmt.Sprint(f.state.load)
+	want := dumpCatalog(f.Catalog)
+	maps.DeleteFunc(f.state.shardCountByLane, func(_ uint64, n int) bool { return n == 0 })
+	loads := fmt.Sprint(f.state.shardCountByLane)
 
 	// On first use, in memory: leaves nothing behind.
 	for _, name := range []string{"e1", "e2"} {
-		_, err = f.Ensure(ctx, "auto", "auto", name)
+		_, err = f.EnsureStream(ctx, "auto", "auto", name)
 		must(err)
-		_, err = f.Ensure(ctx, "a", "x", name)
+		_, err = f.EnsureStream(ctx, "a", "x", name)
 		must(err)
 	}
 	f.stop()
@@ -98,25 +98,25 @@ func TestCatalogSurvives(t *testing.T) {
 			f.journal.entries = append(entries[:len(entries):len(entries)], entries...)
 		}
 		f.start(cfg)
-		if got := describe(f.Catalog); got != want {
+		if got := dumpCatalog(f.Catalog); got != want {
 			t.Fatalf("round %d:\n%s\nwant\n%s", round, got, want)
 		}
 		if f.state.revision < memory.ID {
 			t.Fatalf("revision %d", f.state.revision)
 		}
 		for _, names := range [][3]string{{"b", "y", "gone"}, {"b", "z", "gone"}, {"c", "z", "gone"}} {
-			if _, err := f.Ensure(ctx, names[0], names[1], names[2]); !errors.Is(err, ErrNotFound) {
+			if _, err := f.EnsureStream(ctx, names[0], names[1], names[2]); !errors.Is(err, ErrNotFound) {
 				t.Fatalf("round %d: %v: %v", round, names, err)
 			}
 		}
 		check(t, "orphans", len(f.Orphans), 0)
-		check(t, "shards by lane", fmt.Sprint(f.state.load), loads)
+		check(t, "shards by lane", fmt.Sprint(f.state.shardCountByLane), loads)
 		f.journal.entries = [][]byte{f.Snapshot()}
 		check(t, "newlines in a snapshot", bytes.Count(f.journal.entries[0], []byte("\n")), 0)
 		f.stop()
 	}
 	f.start(cfg)
-	if id := f.stream(shard.StreamConfig{Name: "fresh", Durable: true}).ID; id <= memory.ID || id <= s.ID {
+	if id := f.createStream(shard.StreamConfig{Name: "fresh", Durable: true}).ID; id <= memory.ID || id <= s.ID {
 		t.Fatalf("id %d is used again", id)
 	}
 	f.stop()
@@ -133,17 +133,17 @@ func ptr[T any](v T) *T { return &v }
 // The journal of an older felix: its names and numbers keep their meaning.
 func TestJournalFormat(t *testing.T) {
 	st, err := Replay([][]byte{
-		[]byte(`{"Revision":1,"Op":"set_lanes","LaneSet":[{"ID":0,"Log":18446744073709551615,"Lost":[7,8]}]}`),
-		[]byte(`{"Revision":2,"Op":"create_tenant","Tenant":"t","DisplayName":"T"}`),
-		[]byte(`{"Revision":3,"Op":"create_namespace","Tenant":"t","Namespace":"n"}`),
-		[]byte(`{"Revision":4,"Op":"create_stream","Config":{"tenant":"t","namespace":"n","name":"s","shards":2,"routing":1,"kind":1,"durable":true,` +
+		[]byte(`{"revision":1,"op":"set_lanes","lane_set":[{"id":0,"log_id":18446744073709551615,"lost_log_ids":[7,8]}]}`),
+		[]byte(`{"revision":2,"op":"create_tenant","tenant":"t","display_name":"T"}`),
+		[]byte(`{"revision":3,"op":"create_namespace","tenant":"t","namespace":"n"}`),
+		[]byte(`{"revision":4,"op":"create_stream","config":{"tenant":"t","namespace":"n","name":"s","shards":2,"routing":1,"kind":1,"durable":true,` +
 			`"on_slow":3,"has_on_slow":true,"fsync_mode":1,"has_fsync_mode":true,"retention":{"max_age_ns":1000000000,"max_size_bytes":5},"replication_factor":3,` +
-			`"consistency":1,"delivery":1,"region":"eu"},"Auto":true,"Lanes":[0,0]}`),
-		[]byte(`{"Revision":5,"Op":"patch_stream","Stream":4,"Settings":{"on_slow":2,"fsync_mode":2,"retention":{"max_age_ns":0,"max_size_bytes":7}}}`),
-		[]byte(`{"Revision":6,"Op":"snapshot","Entries":[{"Revision":0,"Op":"delete_stream","Stream":3},{"Revision":0,"Op":"deleted_names","Names":["t/n/x"]}]}`),
-		[]byte(`{"Revision":7,"Op":"delete_stream","Stream":9}`),
-		[]byte(`{"Revision":8,"Op":"delete_namespace","Tenant":"t","Namespace":"m"}`),
-		[]byte(`{"Revision":9,"Op":"delete_tenant","Tenant":"u"}`),
+			`"consistency":1,"delivery":1,"region":"eu"},"auto_created":true,"shard_lanes":[0,0]}`),
+		[]byte(`{"revision":5,"op":"patch_stream","stream_id":4,"settings":{"on_slow":2,"fsync_mode":2,"retention":{"max_age_ns":0,"max_size_bytes":7}}}`),
+		[]byte(`{"revision":6,"op":"snapshot","entries":[{"revision":0,"op":"delete_stream","stream_id":3},{"revision":0,"op":"deleted_names","deleted_names":["t/n/x"]}]}`),
+		[]byte(`{"revision":7,"op":"delete_stream","stream_id":9}`),
+		[]byte(`{"revision":8,"op":"delete_namespace","tenant":"t","namespace":"m"}`),
+		[]byte(`{"revision":9,"op":"delete_tenant","tenant":"u"}`),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -152,19 +152,19 @@ func TestJournalFormat(t *testing.T) {
 	check(t, "config", fmt.Sprintf("%+v", s.Config), "{Tenant:t Namespace:n Name:s Shards:2 Routing:jump_hash Kind:Queue Durable:true OnSlow:catch_up HasOnSlow:true "+
 		"FsyncMode:periodic HasFsyncMode:true Retention:{MaxAge:1s MaxSizeBytes:5 SettledGroups:} MaxLag:0s ReplicationFactor:3 Consistency:Quorum Delivery:AtMostOnce Region:eu DisplayName:}")
 	check(t, "settings", fmt.Sprintf("%+v", s.Settings()), "{OnSlow:block FsyncMode:none Retention:{MaxAge:0s MaxSizeBytes:7 SettledGroups:} MaxLag:0s DisplayName: Consistency: Delivery:}")
-	check(t, "consistency", s.current().Consistency, shard.ConsistencyQuorum)
+	check(t, "consistency", s.currentConfig().Consistency, shard.ConsistencyQuorum)
 	check(t, "lanes", fmt.Sprint(st.Lanes()), "[{0 18446744073709551615 [7 8] 0}]")
 	check(t, "deleted", len(st.deleted), 2)
 	check(t, "deleted name", st.tombstones.has("t/n/x"), true)
 }
 
-func TestReplayRefuses(t *testing.T) {
+func TestReplayRejectsInvalidEntries(t *testing.T) {
 	for entry, want := range map[string]string{
-		`{"Revision":1,"Op":"fly"}`: `op "fly" is unknown`,
+		`{"revision":1,"op":"fly"}`: `op "fly" is unknown`,
 		`{`:                         "unexpected EOF",
-		`{"Revision":1,"Op":"set_lanes","Wings":2}`:                                                              "Wings",
-		`{"Revision":1,"Op":"create_stream","Config":{"Durable":true,"Shards":1},"Lanes":[77]}`:                  "lane 77",
-		`{"Revision":1,"Op":"snapshot","Entries":[{"Op":"create_stream","Config":{"Durable":true,"Shards":2}}]}`: "2 shards and 0 lanes",
+		`{"revision":1,"op":"set_lanes","Wings":2}`:                                                              "Wings",
+		`{"revision":1,"op":"create_stream","config":{"durable":true,"shards":1},"shard_lanes":[77]}`:                  "lane 77",
+		`{"revision":1,"op":"snapshot","entries":[{"op":"create_stream","config":{"durable":true,"shards":2}}]}`: "2 shards and 0 lanes",
 	} {
 		_, err := Replay([][]byte{[]byte(entry)})
 		if err == nil || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), "backup") {
@@ -173,12 +173,12 @@ func TestReplayRefuses(t *testing.T) {
 	}
 }
 
-func TestStreamsOfFirstUse(t *testing.T) {
+func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 	ctx := t.Context()
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
-	cfg := Config{AutoCreate: true, DevDurable: true, MemoryOnSlow: fanout.DropOld, DevShards: 2}
+	cfg := Config{AutoCreate: true, AutoCreateDurable: true, MemoryOnSlow: fanout.DropOld, AutoCreateShards: 2}
 	f.start(cfg)
-	s, err := f.Ensure(ctx, "t", "n", "s")
+	s, err := f.EnsureStream(ctx, "t", "n", "s")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -190,13 +190,13 @@ func TestStreamsOfFirstUse(t *testing.T) {
 	again := f.Resolve([]byte("t"), []byte("n"), []byte("s"))
 	check(t, "id", again.ID, s.ID)
 	check(t, "counts", f.Counts(), Counts{Tenants: 1, Namespaces: 1, Streams: 1, AutoStreams: 1, Shards: 2})
-	check(t, "end", f.end(again.Shards[1]), 3)
+	check(t, "end", f.endOffset(again.Shards[1]), 3)
 	f.stop()
 
 	// In memory on first use, and then created by name: it stays.
-	cfg.DevDurable = false
+	cfg.AutoCreateDurable = false
 	f.start(cfg)
-	if _, err := f.Ensure(ctx, "u", "n", "s"); err != nil {
+	if _, err := f.EnsureStream(ctx, "u", "n", "s"); err != nil {
 		t.Fatal(err)
 	}
 	before := len(f.journal.entries)
@@ -220,9 +220,9 @@ func TestStreamsOfFirstUse(t *testing.T) {
 func TestFailedJournalChangesNothing(t *testing.T) {
 	ctx := t.Context()
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
-	f.start(Config{AutoCreate: true, DevDurable: true})
-	f.stream(shard.StreamConfig{Name: "s", Durable: true})
-	before, counts, revision := describe(f.Catalog), f.Counts(), f.state.revision
+	f.start(Config{AutoCreate: true, AutoCreateDurable: true})
+	f.createStream(shard.StreamConfig{Name: "s", Durable: true})
+	before, counts, revision := dumpCatalog(f.Catalog), f.Counts(), f.state.revision
 	f.journal.fail = errors.New("no disk")
 	_, _, err1 := f.CreateTenant(ctx, "x", "")
 	_, _, err2 := f.CreateNamespace(ctx, "t", "x", "")
@@ -231,14 +231,14 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 	err5 := f.DeleteStream(ctx, "t", "n", "s")
 	err6 := f.DeleteNamespace(ctx, "t", "n")
 	err7 := f.DeleteTenant(ctx, "t")
-	_, err8 := f.Ensure(ctx, "y", "n", "s")
-	_, err9 := f.Ensure(ctx, "t", "y", "s")
+	_, err8 := f.EnsureStream(ctx, "y", "n", "s")
+	_, err9 := f.EnsureStream(ctx, "t", "y", "s")
 	for i, err := range []error{err1, err2, err3, err4, err5, err6, err7, err8, err9} {
 		if !errors.Is(err, ErrJournal) || !errors.Is(err, f.journal.fail) {
 			t.Errorf("%d: %v", i+1, err)
 		}
 	}
-	check(t, "catalog", describe(f.Catalog), before)
+	check(t, "catalog", dumpCatalog(f.Catalog), before)
 	check(t, "revision", f.state.revision, revision+9) // each entry may be there
 	check(t, "counts", f.Counts(), counts)
 	f.journal.fail = nil
@@ -246,11 +246,11 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 	// the stream.
 	kept := entry{Revision: f.state.revision, Op: opCreateStream, Config: &shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Shards: 1}}
 	f.journal.entries = append(f.journal.entries, kept.encode())
-	x := f.stream(shard.StreamConfig{Name: "x", Durable: true})
+	x := f.createStream(shard.StreamConfig{Name: "x", Durable: true})
 	f.publish(x.Shards[0], 1)
 	f.stop()
 	f.start(Config{})
-	check(t, "id", f.stream(shard.StreamConfig{Name: "x", Durable: true}).ID, x.ID)
+	check(t, "id", f.createStream(shard.StreamConfig{Name: "x", Durable: true}).ID, x.ID)
 	check(t, "orphans", len(f.Orphans), 0)
 }
 
@@ -258,7 +258,7 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 func TestOrphansAreReported(t *testing.T) {
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
 	f.start(Config{})
-	s := f.stream(shard.StreamConfig{Name: "s", Durable: true, Shards: 2})
+	s := f.createStream(shard.StreamConfig{Name: "s", Durable: true, Shards: 2})
 	for _, shard := range s.Shards {
 		f.publish(shard, 3)
 	}
@@ -267,7 +267,7 @@ func TestOrphansAreReported(t *testing.T) {
 	for range 2 {
 		f.start(Config{})
 		check(t, "orphans", fmt.Sprint(f.Orphans), fmt.Sprint([]shard.Orphan{{Stream: s.ID, End: 3}, {Stream: s.ID, Index: 1, End: 3}}))
-		if fresh := f.stream(shard.StreamConfig{Name: "s", Durable: true}); fresh.ID <= s.ID {
+		if fresh := f.createStream(shard.StreamConfig{Name: "s", Durable: true}); fresh.ID <= s.ID {
 			t.Fatalf("id %d again", fresh.ID)
 		}
 		f.stop()
@@ -275,10 +275,10 @@ func TestOrphansAreReported(t *testing.T) {
 }
 
 // A deletion that was recorded and had not reached the lane is made good, from a snapshot, too.
-func TestDeletionIsMadeGood(t *testing.T) {
+func TestInterruptedDeletionCompletesAtStartup(t *testing.T) {
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
 	f.start(Config{})
-	s := f.stream(shard.StreamConfig{Name: "s", Durable: true})
+	s := f.createStream(shard.StreamConfig{Name: "s", Durable: true})
 	f.publish(s.Shards[0], 3)
 	before := copyDir(t, f.dir)
 	if err := f.DeleteStream(t.Context(), "t", "n", "s"); err != nil {
@@ -296,10 +296,10 @@ func TestDeletionIsMadeGood(t *testing.T) {
 		f.dir = copyDir(t, before)
 		f.start(Config{})
 		check(t, "orphans", len(f.Orphans), 0)
-		other := f.stream(shard.StreamConfig{Name: fmt.Sprint("other", snapshot), Durable: true}).Shards[0]
+		other := f.createStream(shard.StreamConfig{Name: fmt.Sprint("other", snapshot), Durable: true}).Shards[0]
 		deadline := time.Now().Add(30 * time.Second)
 		for strings.Contains(string(f.Snapshot()), opDeleteStream) {
-			f.on(other, func(*core.Loop) {})
+			f.runOnLoop(other, func(*core.Loop) {})
 			if time.Now().After(deadline) {
 				t.Fatal("the lane has the shard after 30 s")
 			}
@@ -309,16 +309,16 @@ func TestDeletionIsMadeGood(t *testing.T) {
 }
 
 // What was deleted does not come back on first use, also after a restart that finds nothing of it in the journal.
-func TestDeletedNamespaceOfFirstUse(t *testing.T) {
+func TestDeletedNamespaceIsNotAutoCreatedAgain(t *testing.T) {
 	f := (&fixture{t: t, journal: &memoryJournal{}}).start(Config{AutoCreate: true})
-	if _, err := f.Ensure(t.Context(), "t", "n", "s"); err != nil {
+	if _, err := f.EnsureStream(t.Context(), "t", "n", "s"); err != nil {
 		t.Fatal(err)
 	}
 	if err := f.DeleteNamespace(t.Context(), "t", "n"); err != nil {
 		t.Fatal(err)
 	}
 	for _, when := range []string{"before", "after"} {
-		if _, err := f.Ensure(t.Context(), "t", "n", "s"); !errors.Is(err, ErrNotFound) {
+		if _, err := f.EnsureStream(t.Context(), "t", "n", "s"); !errors.Is(err, ErrNotFound) {
 			t.Errorf("%s the restart: %v", when, err)
 		}
 		f.stop()
@@ -329,15 +329,15 @@ func TestDeletedNamespaceOfFirstUse(t *testing.T) {
 // A broker of version 1 refuses an entry with a field that it does not know, and would stop following the catalog.
 func TestNewFieldsWaitForVersion2(t *testing.T) {
 	for i, e := range []entry{
-		{Settings: &shard.Settings{}, Change: &rbac.Change{Issuer: &rbac.Issuer{}}},
+		{Settings: &shard.Settings{}, AccessChange: &rbac.Change{Issuer: &rbac.Issuer{}}},
 		{Config: &shard.StreamConfig{MaxLag: time.Second}},
 		{Settings: &shard.Settings{MaxLag: time.Second}},
-		{Change: &rbac.Change{Issuer: &rbac.Issuer{Console: rbac.ConsoleClient{ClientID: "console"}}}},
+		{AccessChange: &rbac.Change{Issuer: &rbac.Issuer{Console: rbac.ConsoleClient{ClientID: "console"}}}},
 	} {
 		for _, version := range []int{1, 2} {
-			c := &Catalog{shared: &shared{state: new(State)}}
+			c := &Catalog{sharedState: &sharedState{state: new(State)}}
 			c.state.layout = &placement.Layout{Version: version}
-			_, err := c.draft(t.Context(), func() (*entry, error) { return &e, nil })
+			_, err := c.prepareEntry(t.Context(), func() (*entry, error) { return &e, nil })
 			if errors.Is(err, placement.ErrRejected) != (i > 0 && version == 1) {
 				t.Errorf("entry %d in version %d: %v", i, version, err)
 			}

@@ -58,8 +58,8 @@ func textBytes(fields ...string) (n int) {
 	return n
 }
 
-func streamTextBytes(cfg *shard.StreamConfig, set shard.Settings) int {
-	return textBytes(cfg.Region, set.DisplayName, set.Retention.SettledGroups)
+func streamTextBytes(cfg *shard.StreamConfig, settings shard.Settings) int {
+	return textBytes(cfg.Region, settings.DisplayName, settings.Retention.SettledGroups)
 }
 
 // checkSize returns a *LimitError if e would take the catalog over a limit in bytes. An entry that
@@ -68,13 +68,13 @@ func (st *State) checkSize(e *entry) error {
 	added := 0
 	switch e.Op {
 	case opAccess:
-		return st.checkAccessSize(st.tenants.byName[e.Tenant], e.Change)
+		return st.checkAccessSize(st.tenants.byName[e.Tenant], e.AccessChange)
 	case opCreateTenant, opCreateNamespace:
 		added = textBytes(e.DisplayName)
 	case opCreateStream:
 		added = streamTextBytes(e.Config, e.Config.Settings())
 	case opPatchStream:
-		s := st.streams[e.Stream]
+		s := st.streams[e.StreamID]
 		added = streamTextBytes(&s.Config, *e.Settings) - streamTextBytes(&s.Config, s.Settings())
 	}
 	if added <= 0 || st.textBytes+added <= maxTextBytes {
@@ -115,19 +115,19 @@ func (st *State) checkAccessSize(t *tenant, c *rbac.Change) error {
 		return nil // these changes add at most a few numbers to a tenant
 	}
 	tenantLimit, totalLimit := maxTenantAccessBytes, maxAccessBytes
-	replacesKey := c.Key != nil && t.rights().Keys[c.Key.Name].Name != ""
+	replacesKey := c.Key != nil && t.accessOrEmpty().Keys[c.Key.Name].Name != ""
 	if c.Deny != "" || c.Replay != nil || replacesKey {
 		tenantLimit += tenantLimit / 4
 		totalLimit += totalLimit / 4
 	}
-	const what, hint = "bytes of rules, groupings, keys, issuers and barred principals",
+	const resource, hint = "bytes of rules, groupings, keys, issuers and barred principals",
 		"remove some that are not in use"
 	added := changeBytes(c)
 	if t.accessSize.bytes+added > tenantLimit {
 		t.measureAccess()
 	}
 	if t.accessSize.bytes+added > tenantLimit {
-		return &LimitError{Resource: fmt.Sprintf("%s of tenant %q", what, t.Name), Limit: tenantLimit, Hint: hint}
+		return &LimitError{Resource: fmt.Sprintf("%s of tenant %q", resource, t.Name), Limit: tenantLimit, Hint: hint}
 	}
 	if st.accessBytes()+added <= totalLimit {
 		return nil
@@ -136,7 +136,7 @@ func (st *State) checkAccessSize(t *tenant, c *rbac.Change) error {
 		other.measureAccess()
 	}
 	if st.accessBytes()+added > totalLimit {
-		return &LimitError{Resource: what + " of all tenants", Limit: totalLimit, Hint: hint}
+		return &LimitError{Resource: resource + " of all tenants", Limit: totalLimit, Hint: hint}
 	}
 	return nil
 }

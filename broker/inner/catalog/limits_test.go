@@ -18,16 +18,16 @@ func TestOversizedFieldsAreRejected(t *testing.T) {
 	f := (&fixture{t: t}).start(Config{})
 	ctx, long := t.Context(), strings.Repeat("x", 65_000)
 	cache := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "c", Kind: shard.KindCache}
-	check(t, "create", f.CreateWhole(ctx, cache), nil)
+	check(t, "create", f.CreateStreamWithParents(ctx, cache), nil)
 	errs := map[string]error{}
 	_, _, errs["tenant"] = f.CreateTenant(ctx, "u", long)
 	_, _, errs["invalid UTF-8"] = f.CreateTenant(ctx, "v", "\x80")
 	_, _, errs["namespace"] = f.CreateNamespace(ctx, "t", "m", long)
 	_, errs["patch"] = f.Caches().PatchStream(ctx, "t", "n", "c", Patch{DisplayName: &long})
-	errs["cache"] = f.CreateWhole(ctx, shard.StreamConfig{
+	errs["cache"] = f.CreateStreamWithParents(ctx, shard.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "d", Kind: shard.KindCache, DisplayName: long,
 	})
-	errs["region"] = f.CreateWhole(ctx, shard.StreamConfig{
+	errs["region"] = f.CreateStreamWithParents(ctx, shard.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "s", Region: long,
 	})
 	one := []string{"a"}
@@ -68,7 +68,7 @@ func TestTotalTextIsLimited(t *testing.T) {
 	fit := maxTextBytes / textBytes(text)
 	check(t, "namespaces that fit", fill("t"), fit)
 	cache := shard.StreamConfig{Tenant: "t", Namespace: "n0", Name: "c", Kind: shard.KindCache}
-	check(t, "a cache without text", f.CreateWhole(ctx, cache), nil)
+	check(t, "a cache without text", f.CreateStreamWithParents(ctx, cache), nil)
 	patch := func() error {
 		_, err := f.Caches().PatchStream(ctx, "t", "n0", "c", Patch{DisplayName: &text})
 		return err
@@ -114,7 +114,7 @@ func TestTotalAccessStateIsLimited(t *testing.T) {
 }
 
 // No command removes the record of a lifted bar, so these records must not fill the tenant's limit.
-func TestLiftedBarsDoNotFillATenant(t *testing.T) {
+func TestRemovedDenylistEntriesDoNotFillATenant(t *testing.T) {
 	access := rbac.NewTenant("t")
 	for i := range uint64(3000) {
 		subject := fmt.Sprintf("%01000d", i)
@@ -127,13 +127,13 @@ func TestLiftedBarsDoNotFillATenant(t *testing.T) {
 }
 
 func TestAuditBacklogIsLimitedInBytes(t *testing.T) {
-	trail := newState().trail
-	large := Event{After: bytes.Repeat([]byte("1"), 1<<20)}
+	trail := newState().audit
+	large := AuditEvent{After: bytes.Repeat([]byte("1"), 1<<20)}
 	for range 100 {
-		trail.keep(large, true)
+		trail.add(large, true)
 	}
-	if n := len(trail.waiting); n > maxWaitingBytes>>20 || trail.lost != uint64(100-n) {
-		t.Errorf("%d events of 1 MiB wait, and %d are counted as lost", n, trail.lost)
+	if n := len(trail.pending); n > maxPendingBytes>>20 || trail.dropped != uint64(100-n) {
+		t.Errorf("%d events of 1 MiB wait, and %d are counted as lost", n, trail.dropped)
 	}
 }
 
@@ -142,7 +142,7 @@ func TestSnapshotEntriesReplayToTheSameState(t *testing.T) {
 	for i := range 2 * namesPerEntry {
 		name := fmt.Sprint("s", i)
 		cfg := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: name}
-		check(t, "create", f.CreateWhole(t.Context(), cfg), nil)
+		check(t, "create", f.CreateStreamWithParents(t.Context(), cfg), nil)
 		if i > 2 {
 			check(t, "delete", f.DeleteStream(t.Context(), "t", "n", name), nil)
 		}

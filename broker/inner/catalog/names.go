@@ -37,8 +37,8 @@ func (e *ConflictError) Error() string {
 type LimitError = rbac.LimitError
 
 // checkName returns an error that wraps ErrInvalid when name cannot name a what.
-func checkName(what, name string) error {
-	if err := record.CheckName(what, name); err != nil {
+func checkName(noun, name string) error {
+	if err := record.CheckName(noun, name); err != nil {
 		return fmt.Errorf("%w %w", ErrInvalid, err)
 	}
 	return nil
@@ -50,8 +50,8 @@ func checkNames(kind shard.Kind, tenant, namespace, name string) error {
 
 // normalize fills in defaults and returns every problem at once, wrapping ErrInvalid.
 func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
-	set(&cfg.Shards, 1)
-	set(&cfg.ReplicationFactor, 1)
+	setDefault(&cfg.Shards, 1)
+	setDefault(&cfg.ReplicationFactor, 1)
 	if cfg.OnSlow == 0 && !cfg.HasOnSlow {
 		cfg.OnSlow = c.cfg.MemoryOnSlow
 		if cfg.Durable {
@@ -63,34 +63,34 @@ func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
 	}
 	cfg.HasOnSlow, cfg.HasFsyncMode = true, true
 	errs := []error{checkNames(cfg.Kind, cfg.Tenant, cfg.Namespace, cfg.Name)}
-	bad := func(format string, args ...any) { errs = append(errs, invalid(cfg, format, args...)) }
+	reject := func(format string, args ...any) { errs = append(errs, invalidConfigError(cfg, format, args...)) }
 	if cfg.Shards > shard.MaxShards {
-		bad("shards is %d; use 1 to %d", cfg.Shards, shard.MaxShards)
+		reject("shards is %d; use 1 to %d", cfg.Shards, shard.MaxShards)
 	}
 	if cfg.Routing > record.RoutingJumpHash {
-		bad("routing is %d; use modulo or jump_hash", uint8(cfg.Routing))
+		reject("routing is %d; use modulo or jump_hash", uint8(cfg.Routing))
 	}
 	if cfg.Kind > shard.KindCache {
-		bad("kind is %d; use Stream, Queue or Cache", uint8(cfg.Kind))
+		reject("kind is %d; use Stream, Queue or Cache", uint8(cfg.Kind))
 	}
 	if cfg.Kind == shard.KindCache && cfg.Routing != record.RoutingModulo {
-		bad("routing is %v; leave it out: the protocol says which shard of a cache has a key", cfg.Routing)
+		reject("routing is %v; leave it out: the protocol says which shard of a cache has a key", cfg.Routing)
 	}
 	if _, ok := shard.ParseConsistency(cfg.Consistency.String()); !ok {
-		bad("consistency is %d; use Leader or Quorum", uint8(cfg.Consistency))
+		reject("consistency is %d; use Leader or Quorum", uint8(cfg.Consistency))
 	}
 	if _, ok := shard.ParseDelivery(cfg.Delivery.String()); !ok {
-		bad("delivery is %d; use AtLeastOnce or AtMostOnce", uint8(cfg.Delivery))
+		reject("delivery is %d; use AtLeastOnce or AtMostOnce", uint8(cfg.Delivery))
 	}
 	if l := c.state.layout; l != nil {
 		nodes := len(l.NodesIn(placement.Active, placement.Draining))
 		if int(cfg.ReplicationFactor) > min(nodes, placement.ReplicationFactor) {
-			bad("replication_factor is %d, and the cluster has %d nodes and keeps up to %d copies; leave it out, or let more "+
+			reject("replication_factor is %d, and the cluster has %d nodes and keeps up to %d copies; leave it out, or let more "+
 				"nodes join", cfg.ReplicationFactor, nodes, placement.ReplicationFactor)
 		}
 	}
 	if cfg.Durable && !c.hasLog() {
-		bad("durable is true, and this broker has no log to keep records in; create it with durable false: its " +
+		reject("durable is true, and this broker has no log to keep records in; create it with durable false: its " +
 			"records live in memory")
 	}
 	errs = append(errs, checkText("region", cfg.Region, maxRegionBytes))
@@ -98,49 +98,49 @@ func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
 	return errors.Join(errs...)
 }
 
-func invalid(cfg *shard.StreamConfig, format string, args ...any) error {
+func invalidConfigError(cfg *shard.StreamConfig, format string, args ...any) error {
 	return fmt.Errorf("%w %s %q: %s", ErrInvalid, cfg.Kind.Noun(), cfg.Name, fmt.Sprintf(format, args...))
 }
 
-// maxSettled bounds the groups that a retention names: each is asked about once a second.
-const maxSettled = 16
+// maxSettledGroups bounds the groups that a retention names: each is asked about once a second.
+const maxSettledGroups = 16
 
 // checkSettings checks what a Patch can change, too.
-func checkSettings(cfg *shard.StreamConfig, set shard.Settings) error {
-	onSlow, r, durable := set.OnSlow, set.Retention, cfg.Durable
-	errs := []error{checkDisplayName(set.DisplayName)}
-	bad := func(format string, args ...any) { errs = append(errs, invalid(cfg, format, args...)) }
+func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
+	onSlow, r, durable := settings.OnSlow, settings.Retention, cfg.Durable
+	errs := []error{checkDisplayName(settings.DisplayName)}
+	reject := func(format string, args ...any) { errs = append(errs, invalidConfigError(cfg, format, args...)) }
 	switch {
 	case onSlow == fanout.CatchUp && !durable:
-		bad("on_slow is catch_up, which reads a log on disk, and the stream is in memory; use drop_new, drop_old or " +
+		reject("on_slow is catch_up, which reads a log on disk, and the stream is in memory; use drop_new, drop_old or " +
 			"block")
 	case onSlow > fanout.CatchUp:
-		bad("on_slow is %d; use drop_new, drop_old, block or, for a durable stream, catch_up", uint8(onSlow))
+		reject("on_slow is %d; use drop_new, drop_old, block or, for a durable stream, catch_up", uint8(onSlow))
 	}
 	switch {
-	case set.FsyncMode > wal.None:
-		bad("fsync mode is %d; use on_commit, periodic or none", uint8(set.FsyncMode))
-	case set.FsyncMode != wal.OnCommit && !durable:
-		bad("fsync mode is %v, and the stream is in memory; leave it out, or create the stream durable", set.FsyncMode)
+	case settings.FsyncMode > wal.None:
+		reject("fsync mode is %d; use on_commit, periodic or none", uint8(settings.FsyncMode))
+	case settings.FsyncMode != wal.OnCommit && !durable:
+		reject("fsync mode is %v, and the stream is in memory; leave it out, or create the stream durable", settings.FsyncMode)
 	}
 	if r.MaxAge != 0 && r.MaxAge < time.Second {
-		bad("retention max age is %v; use at least 1s, or leave it out", r.MaxAge)
+		reject("retention max age is %v; use at least 1s, or leave it out", r.MaxAge)
 	}
 	if r.MaxSizeBytes < 0 {
-		bad("retention max size is %d bytes; use at least 1, or leave it out", r.MaxSizeBytes)
+		reject("retention max size is %d bytes; use at least 1, or leave it out", r.MaxSizeBytes)
 	}
 	if r != (shard.Retention{}) && cfg.Kind == shard.KindCache {
-		bad("retention is for records; leave it out: an entry stays until it expires or is deleted")
+		reject("retention is for records; leave it out: an entry stays until it expires or is deleted")
 	}
 	if r.SettledGroups != "" {
 		groups := strings.Split(r.SettledGroups, ",")
 		if !durable {
-			bad("retention settled is %q, and a stream in memory has no groups; leave it out, or create the stream durable",
+			reject("retention settled is %q, and a stream in memory has no groups; leave it out, or create the stream durable",
 				r.SettledGroups)
 		}
-		if len(groups) > maxSettled {
-			bad("retention settled names %d groups; use at most %d", len(groups), maxSettled)
-			groups = groups[:maxSettled] // limits the length of the error
+		if len(groups) > maxSettledGroups {
+			reject("retention settled names %d groups; use at most %d", len(groups), maxSettledGroups)
+			groups = groups[:maxSettledGroups] // limits the length of the error
 		}
 		for _, name := range groups {
 			errs = append(errs, checkName("group", name))
@@ -149,8 +149,8 @@ func checkSettings(cfg *shard.StreamConfig, set shard.Settings) error {
 	return errors.Join(errs...)
 }
 
-// conflict returns a *ConflictError for the first fixed field in which want differs from have, nil when they agree.
-func conflict(object string, have, want shard.StreamConfig) error {
+// checkConfigConflict returns a *ConflictError for the first fixed field in which want differs from have, nil when they agree.
+func checkConfigConflict(object string, have, want shard.StreamConfig) error {
 	for _, f := range []struct {
 		name       string
 		have, want any

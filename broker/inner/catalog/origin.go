@@ -43,11 +43,11 @@ func (e Entropy) incarnation() record.Incarnation {
 
 // cacheBase returns a version base that is not below least. A shard makes fewer than one change per
 // microsecond, so the wall clock exceeds the versions of earlier caches that the catalog has forgotten.
-func (e Entropy) cacheBase(least record.Offset) record.Offset {
+func (e Entropy) cacheBase(minBase record.Offset) record.Offset {
 	if e.NowMicros == nil {
-		return least
+		return minBase
 	}
-	return max(least, record.Offset(max(e.NowMicros(), 0)))
+	return max(minBase, record.Offset(max(e.NowMicros(), 0)))
 }
 
 // newOrigin returns the origin of a stream or cache that is being created. The mutex is held.
@@ -56,7 +56,7 @@ func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
 		return shard.Origin{} // A rolling upgrade is in progress, and older nodes would reject it.
 	}
 	o := shard.Origin{Incarnation: c.cfg.Entropy.incarnation()}
-	next := c.state.tombstones.nextBase(stone(cfg.Kind, streamPath(cfg)))
+	next := c.state.tombstones.nextBase(tombstoneKey(cfg.Kind, streamPath(cfg)))
 	switch {
 	case cfg.Kind != shard.KindCache:
 		o.Base = next
@@ -75,10 +75,10 @@ func (s *stream) successorBase() record.Offset {
 	return next % shard.MemoryEpochOffsets
 }
 
-// renewInMemory gives the in-memory streams of a standalone broker a new origin when it starts,
+// renewInMemoryOrigins gives the in-memory streams of a standalone broker a new origin when it starts,
 // because their records are gone. The offset range is drawn at random rather than counted, so that
 // a start needs no write to the journal. It runs before the streams are opened.
-func (st *State) renewInMemory(e Entropy) {
+func (st *State) renewInMemoryOrigins(e Entropy) {
 	if e.Random == nil {
 		return
 	}
@@ -92,9 +92,9 @@ func (st *State) renewInMemory(e Entropy) {
 	}
 }
 
-// renewRestored gives every stream and cache a new origin after a restore from a backup. Clients
+// renewRestoredOrigins gives every stream and cache a new origin after a restore from a backup. Clients
 // may have seen offsets and versions that were assigned after the backup was made.
-func (st *State) renewRestored(e Entropy) {
+func (st *State) renewRestoredOrigins(e Entropy) {
 	for _, s := range st.streams {
 		o := shard.Origin{Incarnation: e.incarnation(), Base: s.Origin().Base}
 		if s.Config.Kind == shard.KindCache && s.Config.Durable {
@@ -104,10 +104,10 @@ func (st *State) renewRestored(e Entropy) {
 	}
 }
 
-// renewRolledBack gives a new origin to the streams and caches in each lane that step forces to
+// renewRolledBackOrigins gives a new origin to the streams and caches in each lane that step forces to
 // continue from a single replica, which may lack committed entries. A lane that starts empty needs
 // none, since its offsets jump. Every node must compute the same result, so nothing is random.
-func (st *State) renewRolledBack(step *placement.Step) {
+func (st *State) renewRolledBackOrigins(step *placement.Step) {
 	if st.layout == nil {
 		return
 	}

@@ -9,15 +9,15 @@ import (
 	"felix/broker/inner/shard"
 )
 
-// rebuildGap is how far a rebuilt catalog goes beyond the ids in the lanes: those of deleted streams have left no
+// rebuildRevisionGap is how far a rebuilt catalog goes beyond the ids in the lanes: those of deleted streams have left no
 // trace, and are not used again either.
-const rebuildGap = 1 << 20
+const rebuildRevisionGap = 1 << 20
 
 // Rebuild returns a journal's only entry, made of what the lanes keep: their ids and logs, the descriptions of streams,
 // and the newest id of a stream that any of them names. What is only in the journal is not in it: streams in memory,
 // tenants and namespaces without durable streams, display names, and which names were deleted.
 func Rebuild(
-	lanes []Lane, descriptions [][]byte, newest uint64,
+	lanes []Lane, descriptions [][]byte, maxStreamID uint64,
 ) (snapshot []byte, streams []*shard.Stream, err error) {
 	var found []*entry
 	for _, text := range descriptions {
@@ -27,18 +27,18 @@ func Rebuild(
 				"use the version that wrote it", text)
 		}
 		found = append(found, e)
-		newest = max(newest, e.Revision)
+		maxStreamID = max(maxStreamID, e.Revision)
 	}
 	// Of two streams with one name the older was deleted, and its lane has not heard of it.
 	slices.SortFunc(found, func(a, b *entry) int { return cmp.Compare(a.Revision, b.Revision) })
 	st := newState()
 	st.lanes = lanes
 	for _, e := range found {
-		if _, _, err := st.change(e); err != nil {
+		if _, _, err := st.applyOp(e); err != nil {
 			return nil, nil, err
 		}
 	}
-	st.revision = newest + rebuildGap
+	st.revision = maxStreamID + rebuildRevisionGap
 	for _, e := range found {
 		if s := st.streams[e.Revision]; s != nil {
 			streams = append(streams, s.Stream)

@@ -28,17 +28,22 @@ type Namespace struct {
 	Revision                  uint64 // that created it
 }
 
-// A Lane is a lane of the broker's log.
+// A Lane identifies one lane of a standalone broker's write-ahead log.
 type Lane struct {
-	ID  uint64
-	Log uint64 // what all its segments are marked with: a directory with another log is not this lane
-	// Lost are the logs before, oldest first: the shards go on in life len(Lost) of their offsets.
-	Lost []uint64 `json:",omitempty"`
-	Seed uint64   `json:",omitempty"` // of a log that was restored: what Hashes was before
+	ID uint64 `json:"id"`
+	// LogID is the ID in the header of each of the lane's segments. A directory whose segments have
+	// another ID does not belong to this lane.
+	LogID uint64 `json:"log_id"`
+	// LostLogIDs lists the lane's earlier logs that were lost, oldest first. Its length is the
+	// offset generation of the lane's shards. An element is zero if the ID is unknown.
+	LostLogIDs []uint64 `json:"lost_log_ids,omitempty"`
+	// RestoredHashSeed preserves the hash seed of a lane that was restored from a backup under a
+	// new LogID. It is zero for other lanes.
+	RestoredHashSeed uint64 `json:"restored_hash_seed,omitempty"`
 }
 
-// Hashes returns the seed of the hashes in the lane's folds.
-func (l Lane) Hashes() uint64 { return cmp.Or(l.Seed, l.Log) }
+// HashSeed returns the seed of the hashes in the lane's folds.
+func (l Lane) HashSeed() uint64 { return cmp.Or(l.RestoredHashSeed, l.LogID) }
 
 // A State is what the entries of a journal have made, in the order of their revisions. Only apply changes it. It holds
 // streams that are not open and knows no core, disk or lock, so that whoever applies the same entries has the same
@@ -52,15 +57,15 @@ type State struct {
 	deleted    map[uint64]*shard.Stream // by id: durable ones of which lanes may still have shards
 	internal   map[string]*stream       // the broker's own, by name
 	tombstones tombstones
-	trail      *trail // events of entries, until this broker has copied them
+	audit      *auditBuffer // events of entries, until this broker has copied them
 
 	// secured: somebody was given an identity here, ever. Such a broker never again takes any token.
 	secured bool
 
 	namespaces, shards int
 	caches             int            // of streams
-	auto               int            // streams created on first use
-	load               map[uint64]int // shards by lane
+	autoCreated        int            // streams created on first use
+	shardCountByLane   map[uint64]int // shards by lane
 	textBytes          int            // see maxTextBytes
 }
 
@@ -69,54 +74,54 @@ type State struct {
 type (
 	tenant struct {
 		Tenant
-		auto       bool
-		namespaces table[*namespace]
-		access     *rbac.Tenant // nil before its first change
-		accessSize accessSize
+		autoCreated bool
+		namespaces  table[*namespace]
+		access      *rbac.Tenant // nil before its first change
+		accessSize  accessSize
 
 		streams, shards int // caches included
 	}
 	namespace struct {
 		Namespace
-		auto            bool
+		autoCreated     bool
 		streams, caches table[*stream]
 	}
 	stream struct {
 		*shard.Stream
-		auto  bool
-		lanes []uint64   // of the shards of a durable stream; in a cluster of any
-		born  []wal.Term // see replicate.Stream.OpenInCluster
+		autoCreated   bool
+		lanes         []uint64   // of the shards of a durable stream; in a cluster of any
+		creationTerms []wal.Term // see replicate.Stream.OpenInCluster
 	}
 )
 
-func (s *stream) volatile() bool { return s.auto && s.lanes == nil }
+func (s *stream) isVolatile() bool { return s.autoCreated && s.lanes == nil }
 
-// of returns the streams or, for KindCache, the caches.
-func (n *namespace) of(kind shard.Kind) *table[*stream] {
+// tableFor returns the streams or, for KindCache, the caches.
+func (n *namespace) tableFor(kind shard.Kind) *table[*stream] {
 	if kind == shard.KindCache {
 		return &n.caches
 	}
 	return &n.streams
 }
 
-// current returns the configuration with what was patched.
-func (s *stream) current() shard.StreamConfig {
-	cfg, set := s.Config, s.Settings()
-	cfg.OnSlow, cfg.FsyncMode, cfg.Retention, cfg.DisplayName = set.OnSlow, set.FsyncMode, set.Retention, set.DisplayName
-	cfg.MaxLag = set.MaxLag
-	if set.Consistency != "" {
-		cfg.Consistency, _ = shard.ParseConsistency(set.Consistency)
+// currentConfig returns the configuration with what was patched.
+func (s *stream) currentConfig() shard.StreamConfig {
+	cfg, settings := s.Config, s.Settings()
+	cfg.OnSlow, cfg.FsyncMode, cfg.Retention, cfg.DisplayName = settings.OnSlow, settings.FsyncMode, settings.Retention, settings.DisplayName
+	cfg.MaxLag = settings.MaxLag
+	if settings.Consistency != "" {
+		cfg.Consistency, _ = shard.ParseConsistency(settings.Consistency)
 	}
-	if set.Delivery != "" {
-		cfg.Delivery, _ = shard.ParseDelivery(set.Delivery)
+	if settings.Delivery != "" {
+		cfg.Delivery, _ = shard.ParseDelivery(settings.Delivery)
 	}
 	return cfg
 }
 
 func newState() *State {
 	return &State{streams: make(map[uint64]*stream), deleted: make(map[uint64]*shard.Stream),
-		internal: make(map[string]*stream), load: make(map[uint64]int),
-		trail: &trail{repeated: make(map[eventKind]*repeats), copying: make(chan struct{}, 1)}}
+		internal: make(map[string]*stream), shardCountByLane: make(map[uint64]int),
+		audit: &auditBuffer{rateWindows: make(map[rateLimitKey]*rateWindow), flushLock: make(chan struct{}, 1)}}
 }
 
 // Lanes returns the lanes that a start has to open, in the order in which the cores get them. There are none before
@@ -127,8 +132,8 @@ func (st *State) Lanes() []Lane { return st.lanes }
 func (st *State) ShardsIn(lane uint64) iter.Seq2[uint64, uint32] {
 	return func(yield func(uint64, uint32) bool) {
 		for id, s := range st.streams {
-			for i, in := range s.lanes {
-				if in == lane && !yield(id, uint32(i)) {
+			for i, shardLane := range s.lanes {
+				if shardLane == lane && !yield(id, uint32(i)) {
 					return
 				}
 			}
@@ -145,8 +150,8 @@ func (st *State) Revision() uint64 { return st.revision }
 // Secured reports whether there are identities, or ever were: such a broker does not take any token.
 func (st *State) Secured() bool { return st.secured }
 
-// Knows reports whether there is a durable stream of that id, or was one that the lanes are to delete.
-func (st *State) Knows(id uint64) bool { return st.streams[id] != nil || st.deleted[id] != nil }
+// HasStreamID reports whether there is a durable stream of that id, or was one that the lanes are to delete.
+func (st *State) HasStreamID(id uint64) bool { return st.streams[id] != nil || st.deleted[id] != nil }
 
 // ShardName names a shard of a stream to people, also where the stream is gone.
 func (st *State) ShardName(stream uint64, index uint32) string {
@@ -162,38 +167,38 @@ func (st *State) apply(e *entry) (created *stream, deleted []*shard.Stream, err 
 	if e.Revision <= st.revision {
 		return nil, nil, nil
 	}
-	created, deleted, err = st.change(e)
+	created, deleted, err = st.applyOp(e)
 	st.revision = e.Revision
 	return created, deleted, err
 }
 
-func (st *State) change(e *entry) (created *stream, deleted []*shard.Stream, err error) {
+func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, err error) {
 	if e.Audit != nil {
-		st.trail.keep(*e.Audit, !e.volatile)
+		st.audit.add(*e.Audit, !e.volatile)
 	}
 	switch e.Op {
 	case opAudit:
 	case opLayout:
-		st.renewRolledBack(e.Step)
-		st.layout = st.layout.Apply(e.Step)
-		st.trail.copied(st.layout.AuditedRevision)
+		st.renewRolledBackOrigins(e.LayoutStep)
+		st.layout = st.layout.Apply(e.LayoutStep)
+		st.audit.discardThrough(st.layout.AuditedRevision)
 		fallthrough
 	case opSnapshot, opSnapshotPart:
 		st.secured = st.secured || e.Secured
 		for i := range e.Entries {
-			if _, _, err := st.change(&e.Entries[i]); err != nil {
+			if _, _, err := st.applyOp(&e.Entries[i]); err != nil {
 				return nil, nil, err
 			}
 		}
 	case opSetLanes:
 		st.lanes = e.LaneSet
 	case opCreateTenant:
-		t := st.makeTenant(e.Tenant, e.Revision)
-		t.auto = false
+		t := st.ensureTenant(e.Tenant, e.Revision)
+		t.autoCreated = false
 		st.setDisplayName(&t.DisplayName, cmp.Or(e.DisplayName, t.DisplayName))
 	case opCreateNamespace:
-		n := st.makeNamespace(e.Tenant, e.Namespace, e.Revision)
-		n.auto = false
+		n := st.ensureNamespace(e.Tenant, e.Namespace, e.Revision)
+		n.autoCreated = false
 		st.setDisplayName(&n.DisplayName, cmp.Or(e.DisplayName, n.DisplayName))
 	case opCreateStream:
 		if isInternal(e.Config) {
@@ -201,23 +206,23 @@ func (st *State) change(e *entry) (created *stream, deleted []*shard.Stream, err
 		}
 		return st.createStream(e)
 	case opPatchStream:
-		if s := st.streams[e.Stream]; s != nil {
+		if s := st.streams[e.StreamID]; s != nil {
 			st.textBytes -= streamTextBytes(&s.Config, s.Settings())
 			s.SetSettings(*e.Settings)
 			st.textBytes += streamTextBytes(&s.Config, s.Settings())
 		}
 	case opDeleteStream:
-		if s := st.streams[e.Stream]; s != nil {
+		if s := st.streams[e.StreamID]; s != nil {
 			return nil, st.deleteStream(s, nil), nil
 		}
-		s := shard.NewStream(e.Stream, shard.StreamConfig{}) // of a snapshot
+		s := shard.NewStream(e.StreamID, shard.StreamConfig{}) // of a snapshot
 		s.MarkDeleted()
 		st.deleted[s.ID] = s
 	case opDeleteNamespace:
 		if t := st.tenants.byName[e.Tenant]; t != nil && t.namespaces.byName[e.Namespace] != nil {
 			deleted = st.deleteNamespace(t, t.namespaces.byName[e.Namespace], nil)
 		}
-		st.tombstones.add(path(e.Tenant, e.Namespace)) // also where it held nothing that is in the journal
+		st.tombstones.add(joinPath(e.Tenant, e.Namespace)) // also where it held nothing that is in the journal
 	case opDeleteTenant:
 		if t := st.tenants.byName[e.Tenant]; t != nil {
 			for i := len(t.namespaces.names) - 1; i >= 0; i-- {
@@ -228,19 +233,19 @@ func (st *State) change(e *entry) (created *stream, deleted []*shard.Stream, err
 		}
 		st.tombstones.add(e.Tenant)
 	case opAccess:
-		t := st.makeTenant(e.Tenant, e.Revision)
-		if t.auto = false; t.access == nil {
+		t := st.ensureTenant(e.Tenant, e.Revision)
+		if t.autoCreated = false; t.access == nil {
 			t.access = rbac.NewTenant(t.Name)
 		}
-		t.access.Apply(e.Change, e.Revision)
-		t.accessSize = accessSize{bytes: t.accessSize.bytes + changeBytes(e.Change)}
-		st.secured = st.secured || e.Change.Quota == nil
+		t.access.Apply(e.AccessChange, e.Revision)
+		t.accessSize = accessSize{bytes: t.accessSize.bytes + changeBytes(e.AccessChange)}
+		st.secured = st.secured || e.AccessChange.Quota == nil
 	case opAccessState:
-		t := st.makeTenant(e.Tenant, e.Revision)
-		t.access = e.Access
+		t := st.ensureTenant(e.Tenant, e.Revision)
+		t.access = e.AccessState
 		t.measureAccess()
 	case opDeletedNames:
-		for _, name := range e.Names {
+		for _, name := range e.DeletedNames {
 			st.tombstones.add(name)
 			st.tombstones.setNextBase(name, e.NextBases[name])
 		}
@@ -255,86 +260,86 @@ func (st *State) setDisplayName(field *string, name string) {
 	*field = name
 }
 
-// makeTenant returns the tenant, made if it is missing: those that were created on first use have no entry.
-func (st *State) makeTenant(name string, revision uint64) *tenant {
+// ensureTenant returns the tenant, made if it is missing: those that were created on first use have no entry.
+func (st *State) ensureTenant(name string, revision uint64) *tenant {
 	t := st.tenants.byName[name]
 	if t == nil {
-		t = &tenant{Tenant: Tenant{Name: name, Revision: revision}, auto: true}
+		t = &tenant{Tenant: Tenant{Name: name, Revision: revision}, autoCreated: true}
 		st.tenants.put(name, t)
 		st.tombstones.remove(name)
 	}
 	return t
 }
 
-func (st *State) makeNamespace(tenant, name string, revision uint64) *namespace {
-	t := st.makeTenant(tenant, revision)
+func (st *State) ensureNamespace(tenant, name string, revision uint64) *namespace {
+	t := st.ensureTenant(tenant, revision)
 	n := t.namespaces.byName[name]
 	if n == nil {
-		n = &namespace{Namespace: Namespace{Tenant: tenant, Name: name, Revision: revision}, auto: true}
+		n = &namespace{Namespace: Namespace{Tenant: tenant, Name: name, Revision: revision}, autoCreated: true}
 		t.namespaces.put(name, n)
 		st.namespaces++
-		st.tombstones.remove(path(tenant, name))
+		st.tombstones.remove(joinPath(tenant, name))
 	}
 	return n
 }
 
 // createStream makes a stream with the revision as its id, or keeps the one that the entry names.
 func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Stream, err error) {
-	cfg, id := e.Config, cmp.Or(e.Stream, e.Revision)
-	names := st.makeNamespace(cfg.Tenant, cfg.Namespace, e.Revision).of(cfg.Kind)
-	if have := names.byName[cfg.Name]; have != nil {
-		if have.ID == id {
-			if have.lanes == nil { // a cluster is founded
-				st.count(have, -1)
-				have.lanes = e.Lanes
-				st.count(have, 1)
+	cfg, id := e.Config, cmp.Or(e.StreamID, e.Revision)
+	names := st.ensureNamespace(cfg.Tenant, cfg.Namespace, e.Revision).tableFor(cfg.Kind)
+	if existing := names.byName[cfg.Name]; existing != nil {
+		if existing.ID == id {
+			if existing.lanes == nil { // a cluster is founded
+				st.updateCounts(existing, -1)
+				existing.lanes = e.ShardLanes
+				st.updateCounts(existing, 1)
 			}
 			if e.Origin != (shard.Origin{}) {
-				have.SetOrigin(e.Origin) // The founder may have renewed it when it started.
+				existing.SetOrigin(e.Origin) // The founder may have renewed it when it started.
 			}
-			if have.auto && !e.Auto {
-				have.auto = false
-				st.auto--
+			if existing.autoCreated && !e.AutoCreated {
+				existing.autoCreated = false
+				st.autoCreated--
 			}
 			return nil, nil, nil
 		}
 		// The entry before was refused when it was made, and kept all the same: nobody has used that stream.
-		deleted = st.deleteStream(have, nil)
+		deleted = st.deleteStream(existing, nil)
 	}
-	created = &stream{Stream: shard.NewStream(id, *cfg), auto: e.Auto, lanes: e.Lanes, born: e.Born}
+	created = &stream{Stream: shard.NewStream(id, *cfg), autoCreated: e.AutoCreated, lanes: e.ShardLanes, creationTerms: e.CreationTerms}
 	created.SetOrigin(e.Origin)
 	names.put(cfg.Name, created)
 	st.streams[id] = created
-	st.tombstones.remove(stone(cfg.Kind, streamPath(cfg)))
-	st.count(created, 1)
+	st.tombstones.remove(tombstoneKey(cfg.Kind, streamPath(cfg)))
+	st.updateCounts(created, 1)
 	return created, deleted, nil
 }
 
-func (st *State) count(s *stream, n int) {
-	st.shards += n * int(s.Config.Shards)
-	st.textBytes += n * streamTextBytes(&s.Config, s.Settings())
+func (st *State) updateCounts(s *stream, delta int) {
+	st.shards += delta * int(s.Config.Shards)
+	st.textBytes += delta * streamTextBytes(&s.Config, s.Settings())
 	t := st.tenants.byName[s.Config.Tenant]
-	t.streams += n
-	t.shards += n * int(s.Config.Shards)
+	t.streams += delta
+	t.shards += delta * int(s.Config.Shards)
 	if s.Config.Kind == shard.KindCache {
-		st.caches += n
+		st.caches += delta
 	}
-	if s.auto {
-		st.auto += n
+	if s.autoCreated {
+		st.autoCreated += delta
 	}
 	for _, lane := range s.lanes {
-		st.load[lane] += n
+		st.shardCountByLane[lane] += delta
 	}
 }
 
 func (st *State) deleteStream(s *stream, deleted []*shard.Stream) []*shard.Stream {
 	cfg := &s.Config
-	st.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].of(cfg.Kind).remove(cfg.Name)
-	name := stone(cfg.Kind, streamPath(cfg))
+	st.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].tableFor(cfg.Kind).remove(cfg.Name)
+	name := tombstoneKey(cfg.Kind, streamPath(cfg))
 	st.tombstones.add(name)
 	st.tombstones.setNextBase(name, s.successorBase())
 	delete(st.streams, s.ID)
-	st.count(s, -1)
+	st.updateCounts(s, -1)
 	if s.Config.Durable {
 		st.deleted[s.ID] = s.Stream
 	}
@@ -351,7 +356,7 @@ func (st *State) deleteNamespace(t *tenant, n *namespace, deleted []*shard.Strea
 	t.namespaces.remove(n.Name)
 	st.namespaces--
 	st.textBytes -= textBytes(n.DisplayName)
-	st.tombstones.add(path(t.Name, n.Name))
+	st.tombstones.add(joinPath(t.Name, n.Name))
 	return deleted
 }
 
@@ -371,38 +376,38 @@ func (st *State) findNamespace(tenantName, name string) (*namespace, error) {
 	n := t.namespaces.byName[name]
 	if n == nil {
 		return nil, cmp.Or(checkName("namespace", name),
-			fmt.Errorf("namespace %w: %q", ErrNotFound, path(tenantName, name)))
+			fmt.Errorf("namespace %w: %q", ErrNotFound, joinPath(tenantName, name)))
 	}
 	return n, nil
 }
 
 func (st *State) findStream(kind shard.Kind, tenantName, namespaceName, name string) (*stream, error) {
 	// The text "stream not found" comes first whatever is missing: published tools look for it.
-	full := path(tenantName, namespaceName, name)
+	full := joinPath(tenantName, namespaceName, name)
 	n, err := st.findNamespace(tenantName, namespaceName)
 	if err != nil {
 		return nil, cmp.Or(checkNames(kind, tenantName, namespaceName, name),
 			fmt.Errorf("%s %w: %q: %s", kind.Noun(), ErrNotFound, full, err))
 	}
-	s := n.of(kind).byName[name]
+	s := n.tableFor(kind).byName[name]
 	if s == nil {
 		return nil, cmp.Or(checkName(kind.Noun(), name), fmt.Errorf("%s %w: %q", kind.Noun(), ErrNotFound, full))
 	}
 	return s, nil
 }
 
-// path names an object in messages and tombstones. Names have no slash.
-func path(names ...string) string { return strings.Join(names, "/") }
+// joinPath names an object in messages and tombstones. Names have no slash.
+func joinPath(names ...string) string { return strings.Join(names, "/") }
 
-func streamPath(cfg *shard.StreamConfig) string { return path(cfg.Tenant, cfg.Namespace, cfg.Name) }
+func streamPath(cfg *shard.StreamConfig) string { return joinPath(cfg.Tenant, cfg.Namespace, cfg.Name) }
 
-// called names a stream or a cache in messages.
-func called(cfg *shard.StreamConfig) string {
+// quotedName names a stream or a cache in messages.
+func quotedName(cfg *shard.StreamConfig) string {
 	return fmt.Sprintf("%s %q", cfg.Kind.Noun(), streamPath(cfg))
 }
 
-// stone returns the name of a stream's tombstone. A cache may have the path of a stream.
-func stone(kind shard.Kind, path string) string {
+// tombstoneKey returns the name of a stream's tombstone. A cache may have the path of a stream.
+func tombstoneKey(kind shard.Kind, path string) string {
 	if kind == shard.KindCache {
 		return "cache " + path
 	}
@@ -412,29 +417,29 @@ func stone(kind shard.Kind, path string) string {
 // tombstones remember deleted names, so that clients that ask every few seconds do not bring them back. Bound:
 // maxTombstones; then the oldest is forgotten, and may be created on first use again.
 type tombstones struct {
-	at    map[string]uint64 // name to its number
-	order []tombstone       // by number; entries whose name has another number now are stale
-	last  uint64
+	seqByName map[string]uint64 // name to its number
+	order     []tombstone       // by number; entries whose name has another number now are stale
+	lastSeq   uint64
 	// bases holds, for a deleted stream or cache, the Origin.Base of the next one of that name.
 	bases map[string]record.Offset
 }
 
 type tombstone struct {
 	name string
-	no   uint64
+	seq  uint64
 }
 
-func (t *tombstones) has(name string) bool { return t.at[name] != 0 }
+func (t *tombstones) has(name string) bool { return t.seqByName[name] != 0 }
 
 func (t *tombstones) add(name string) {
-	if t.at == nil {
-		t.at = make(map[string]uint64)
+	if t.seqByName == nil {
+		t.seqByName = make(map[string]uint64)
 	}
-	t.last++
-	t.at[name] = t.last
-	t.order = append(t.order, tombstone{name, t.last})
-	for len(t.at) > maxTombstones || len(t.order) > 2*maxTombstones {
-		if oldest := t.order[0]; t.at[oldest.name] == oldest.no {
+	t.lastSeq++
+	t.seqByName[name] = t.lastSeq
+	t.order = append(t.order, tombstone{name, t.lastSeq})
+	for len(t.seqByName) > maxTombstones || len(t.order) > 2*maxTombstones {
+		if oldest := t.order[0]; t.seqByName[oldest.name] == oldest.seq {
 			t.remove(oldest.name)
 		}
 		t.order = t.order[1:]
@@ -442,7 +447,7 @@ func (t *tombstones) add(name string) {
 }
 
 func (t *tombstones) remove(name string) {
-	delete(t.at, name)
+	delete(t.seqByName, name)
 	delete(t.bases, name)
 }
 
@@ -461,9 +466,9 @@ func (t *tombstones) setNextBase(name string, base record.Offset) {
 
 // names returns the names, oldest first.
 func (t *tombstones) names() (names []string) {
-	for _, stone := range t.order {
-		if t.at[stone.name] == stone.no {
-			names = append(names, stone.name)
+	for _, entry := range t.order {
+		if t.seqByName[entry.name] == entry.seq {
+			names = append(names, entry.name)
 		}
 	}
 	return names

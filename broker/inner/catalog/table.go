@@ -7,21 +7,21 @@ import (
 
 // Bounds of a list.
 const (
-	MaxPage     = 10000 // entries
-	DefaultPage = 1000
+	MaxPageSize     = 10000 // entries
+	DefaultPageSize = 1000
 )
 
 // Page asks for a part of a list, which is sorted by name.
 type Page struct {
-	Limit int    // entries; 0 or less means DefaultPage, more than MaxPage means MaxPage
+	Limit int    // entries; 0 or less means DefaultPageSize, more than MaxPageSize means MaxPageSize
 	After string // the list goes on after this name: the cursor returned with the page before
 }
 
 func (p Page) limit() int {
 	if p.Limit <= 0 {
-		return DefaultPage
+		return DefaultPageSize
 	}
-	return min(p.Limit, MaxPage)
+	return min(p.Limit, MaxPageSize)
 }
 
 // A table is a map with its keys in order, for lists that are read page by page.
@@ -48,8 +48,8 @@ func (t *table[T]) remove(name string) {
 	}
 }
 
-// Cut returns a page of a list that is sorted by name; next is the last name when there are more.
-func Cut[T any](all []T, p Page, name func(T) string) (page []T, next string) {
+// Paginate returns a page of a list that is sorted by name; next is the last name when there are more.
+func Paginate[T any](all []T, p Page, name func(T) string) (page []T, next string) {
 	page = all[sort.Search(len(all), func(i int) bool { return name(all[i]) > p.After }):]
 	if limit := p.limit(); len(page) > limit {
 		page = page[:limit]
@@ -60,7 +60,7 @@ func Cut[T any](all []T, p Page, name func(T) string) (page []T, next string) {
 
 // page returns the entries after p.After; next is the last name when there are more.
 func (t *table[T]) page(p Page) (list []T, next string) {
-	names, next := Cut(t.names, p, func(name string) string { return name })
+	names, next := Paginate(t.names, p, func(name string) string { return name })
 	list = make([]T, len(names))
 	for i, name := range names {
 		list[i] = t.byName[name]

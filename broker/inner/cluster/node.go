@@ -418,7 +418,7 @@ func (k hostPeers) NotifyChanged() {
 func (k hostPeers) Warn(message string) { k.n.Log.Warn(message) }
 
 func (k hostPeers) DeletedStream(id uint64) *shard.Stream {
-	if s := k.n.Catalog.ByID(id); s != nil && s.Deleted() {
+	if s := k.n.Catalog.StreamByID(id); s != nil && s.Deleted() {
 		return s
 	}
 	return nil
@@ -447,11 +447,11 @@ func (d *directory) Lane(id uint64) *shard.Lane {
 
 func (d *directory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outcome) {
 	// A stream's ID is the catalog revision that created it.
-	created := func(ctx context.Context) bool { return d.Catalog.Await(ctx, stream) == nil }
+	created := func(ctx context.Context) bool { return d.Catalog.WaitForRevision(ctx, stream) == nil }
 	if d.Catalog.Revision() < stream && !(*Node)(d).awaitCatalog(created) {
 		return nil, shard.NoLeader
 	}
-	if s := d.Catalog.ByID(stream); s != nil && !s.Deleted() && int(index) < len(s.Shards) {
+	if s := d.Catalog.StreamByID(stream); s != nil && !s.Deleted() && int(index) < len(s.Shards) {
 		return s.Shards[index], shard.Pending
 	}
 	return nil, shard.StreamDeleted

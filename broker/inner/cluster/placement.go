@@ -27,7 +27,7 @@ const (
 // runPlacement commits placement steps until none is left, and then trims the catalog's lane. It
 // does nothing unless this node leads that lane.
 func (n *Node) runPlacement() {
-	catalogShard := n.Catalog.ByID(0).Shards[0]
+	catalogShard := n.Catalog.StreamByID(0).Shards[0]
 	next := func(v *placement.View) (*placement.Step, error) { return placement.Next(v), nil }
 	for catalogShard.ServedLocally() && placement.Next(n.View()) != nil {
 		step, err := n.Execute(n.ctx, false, next)
@@ -113,7 +113,7 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 	step, err = command(v)
 	if err == nil {
 		n.Log.Warn("cluster: " + step.Reason)
-		err = n.applyCatalogEntries(record.Append(nil, catalog.EntryOf(step, v.Revision)))
+		err = n.applyCatalogEntries(record.Append(nil, catalog.EncodeLayoutEntry(step, v.Revision)))
 	}
 	if err == nil {
 		err = n.awaitRevisionOnAll(ctx, v.Revision)

@@ -53,7 +53,7 @@ func (n *Node) View() *placement.View { return n.viewOf(n.Catalog.Layout(), n.Ca
 // viewOf is like View for a given layout. revision is the catalog revision of the next step.
 func (n *Node) viewOf(layout *placement.Layout, revision uint64) *placement.View {
 	v := &placement.View{
-		Layout: layout, Revision: revision, ShardCounts: n.Catalog.Load(),
+		Layout: layout, Revision: revision, ShardCounts: n.Catalog.ShardCountByLane(),
 		Statuses: map[NodeID]*placement.NodeStatus{}, Unreachable: map[NodeID]time.Duration{},
 	}
 	n.mu.Lock()

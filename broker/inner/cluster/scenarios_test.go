@@ -58,7 +58,7 @@ func (w *world) expectPublish(m *machine, stream string, a *shard.Append, want s
 func (w *world) create(name string, shards uint32) {
 	p := w.running()[0]
 	c := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: name, Shards: shards, Durable: true}
-	w.must(p.catalog.CreateWhole(p.ctx, c))
+	w.must(p.catalog.CreateStreamWithParents(p.ctx, c))
 	sleep(time.Second)
 }
 

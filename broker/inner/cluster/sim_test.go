@@ -57,7 +57,7 @@ func simulate(t *testing.T, seed uint64, scenario func(*world, *history)) (trace
 			{Name: "short"}, {Name: "cache", Kind: shard.KindCache},
 		} {
 			c.Tenant, c.Namespace, c.Durable = "t", "n", true
-			w.must(first.catalog.CreateWhole(first.ctx, c))
+			w.must(first.catalog.CreateStreamWithParents(first.ctx, c))
 		}
 		scenario(w, b)
 	})

@@ -182,7 +182,7 @@ func (w *world) boot(m *machine) *process {
 		log, recovered, err := wal.Open(cluster.LaneDir("lanes", uint64(i)), p.options(m.disk)(uint64(i), p.hosts[i]))
 		w.must(err)
 		p.hosts[i].AddLane(uint64(i), log, recovered)
-		lanes = append(lanes, catalog.Lane{ID: uint64(i), Log: recovered.LogID})
+		lanes = append(lanes, catalog.Lane{ID: uint64(i), LogID: recovered.LogID})
 	}
 	p.catalog = catalog.New(catalog.Config{Hosts: p.hosts, State: state, Journal: p})
 	p.group.Start()
@@ -245,7 +245,7 @@ func (p *process) startNode(first func()) {
 func (w *world) bootstrap(m *machine) {
 	p := m.process
 	m.id, p.key = 1, "key1"
-	p.startNode(func() { w.must(p.catalog.Found("sim", m.version, m.layoutNode(), nil)) })
+	p.startNode(func() { w.must(p.catalog.BootstrapCluster("sim", m.version, m.layoutNode(), nil)) })
 }
 
 func (m *machine) layoutNode() placement.Node {

@@ -30,7 +30,7 @@ func LossName(laneID, logID uint64) string { return fmt.Sprintf("%d:%016x", lane
 
 // acceptLossAdvice returns the last clause of an error message about a lost lane.
 func acceptLossAdvice(lane catalog.Lane) string {
-	return "or continue without its records by passing `--accept-lost-lane " + LossName(lane.ID, lane.Log) + "`"
+	return "or continue without its records by passing `--accept-lost-lane " + LossName(lane.ID, lane.LogID) + "`"
 }
 
 // acceptedLosses returns the IDs of the lanes that are lost and named in AcceptLostLane. It does
@@ -45,7 +45,7 @@ func (s *Store) acceptedLosses(root string, lanes []catalog.Lane) (lost []uint64
 			return nil, fmt.Errorf("accept_lost_lane %q: %s", name, fmt.Sprintf(format, args...))
 		}
 		i := slices.IndexFunc(lanes, func(l catalog.Lane) bool {
-			return slices.ContainsFunc(append([]uint64{l.Log}, l.Lost...), func(logID uint64) bool {
+			return slices.ContainsFunc(append([]uint64{l.LogID}, l.LostLogIDs...), func(logID uint64) bool {
 				return name == LossName(l.ID, logID)
 			})
 		})
@@ -54,7 +54,7 @@ func (s *Store) acceptedLosses(root string, lanes []catalog.Lane) (lost []uint64
 				"lane is lost and which value to use")
 		}
 		lane := lanes[i]
-		if name != LossName(lane.ID, lane.Log) {
+		if name != LossName(lane.ID, lane.LogID) {
 			continue // an earlier start has already recreated the lane
 		}
 		log, records, err := inspectLane(root, lane.ID)
@@ -62,12 +62,12 @@ func (s *Store) acceptedLosses(root string, lanes []catalog.Lane) (lost []uint64
 		case errors.Is(err, fs.ErrNotExist):
 		case err != nil:
 			return nil, err
-		case log.LogID == lane.Log && log.Sequence > 0:
+		case log.LogID == lane.LogID && log.Sequence > 0:
 			return reject("lane %d is not lost; remove the setting", lane.ID)
-		case records > 0 || len(log.Corruption) > 0 || log.LogID == lane.Log:
+		case records > 0 || len(log.Corruption) > 0 || log.LogID == lane.LogID:
 			return reject("%s is not empty; move its contents elsewhere first", log.Dir)
 		}
-		if len(lane.Lost) == maxLosses {
+		if len(lane.LostLogIDs) == maxLosses {
 			return reject("lane %d was already lost %d times, which is the limit; start with an empty "+
 				"data directory", lane.ID, maxLosses)
 		}
@@ -85,9 +85,9 @@ func (discardCompletions) OnDurable(uint64, record.Offset, uint64, error) {}
 // generation of offsets. AttachCatalog records the loss before any publish is accepted. If the
 // broker crashes before that, the next start repeats this step with the same offsets.
 func (s *Store) recreateLostLane(root string, lane *catalog.Lane, state *catalog.State) error {
-	lane.Lost = append(slices.Clone(lane.Lost), lane.Log)
-	lane.Log = 0
-	start := record.Offset(len(lane.Lost)) * record.GenerationOffsets
+	lane.LostLogIDs = append(slices.Clone(lane.LostLogIDs), lane.LogID)
+	lane.LogID = 0
+	start := record.Offset(len(lane.LostLogIDs)) * record.GenerationOffsets
 	woken := make(chan struct{}, 1)
 	notify := func() {
 		select {

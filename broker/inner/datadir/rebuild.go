@@ -75,7 +75,7 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 		for _, shard := range log.Shards {
 			losses = max(losses, shard.Start/record.GenerationOffsets)
 		}
-		lanes = append(lanes, catalog.Lane{ID: id, Log: log.LogID, Lost: make([]uint64, losses)})
+		lanes = append(lanes, catalog.Lane{ID: id, LogID: log.LogID, LostLogIDs: make([]uint64, losses)})
 		descriptions = slices.AppendSeq(descriptions, maps.Values(slots))
 		for _, shard := range log.Shards {
 			stream, _, isState := SplitLogShard(shard.Shard)
@@ -117,7 +117,7 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 		})
 	}
 	for _, id := range slices.Sorted(maps.Keys(found)) {
-		if !state.Knows(id) {
+		if !state.HasStreamID(id) {
 			result.Unnamed = append(result.Unnamed, *found[id])
 		}
 	}
@@ -142,7 +142,7 @@ func (d *Dir) catalogCovers(streamIDs iter.Seq[uint64]) bool {
 		return false
 	}
 	for id := range streamIDs {
-		if !state.Knows(id) {
+		if !state.HasStreamID(id) {
 			return false
 		}
 	}

@@ -229,7 +229,7 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 		loop := host(i).Loop()
 		wg.Go(func() {
 			l := &opened[i]
-			l.startStats = LaneStats{ID: lane.ID, Losses: len(lane.Lost)}
+			l.startStats = LaneStats{ID: lane.ID, Losses: len(lane.LostLogIDs)}
 			l.unsyncedBytes = new(atomic.Int64)
 			options := s.laneOptions(lane, loop.WakeOffCore, loop.LendOffCore, l.unsyncedBytes)
 			start := s.config.Elapsed()
@@ -254,8 +254,8 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 			continue
 		}
 		r := recovered[i]
-		lanes[i].Log = r.LogID
-		r.LogID = lanes[i].Hashes()
+		lanes[i].LogID = r.LogID
+		r.LogID = lanes[i].HashSeed()
 		host(i).AddLane(id, lane.Lane, r)
 		if r.DiscardedTail != nil {
 			lane.startStats.TruncatedBytes = r.DiscardedTail.Bytes
@@ -326,7 +326,7 @@ func (d *Dir) MayHaveRecords() bool {
 func (s *Store) laneOptions(lane catalog.Lane, notify, lend func(), unsynced *atomic.Int64) wal.Options {
 	o := wal.Options{
 		Lane:         lane.ID,
-		LogID:        lane.Log,
+		LogID:        lane.LogID,
 		Now:          s.config.Now,
 		Notify:       notify,
 		RunOwner:     lend,

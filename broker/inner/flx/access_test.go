@@ -368,7 +368,7 @@ func TestHandlersDoNotUseTheCatalogDirectly(t *testing.T) {
 // has found.
 func TestCachesHaveTheirOwnNames(t *testing.T) {
 	f := start(t, fixtureOptions{auto: true})
-	if err := f.catalog.CreateWhole(t.Context(), shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "x",
+	if err := f.catalog.CreateStreamWithParents(t.Context(), shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "x",
 		Kind: shard.KindCache, Shards: 3}); err != nil {
 		t.Fatal(err)
 	}

@@ -39,7 +39,7 @@ func newIntake(t testing.TB, principal string) *intake {
 	group.Loop(0).AddPoller(host)
 	s := &Server{group: group}
 	s.limits.Store(new(Limits{}.WithDefaults()))
-	streams := catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, DevShards: 48})
+	streams := catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, AutoCreateShards: 48})
 	s.bytes, s.large, s.huge = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
 	s.memory = netio.NewMemory(netio.MemoryConfig{}, netio.MemoryUsage{}, 0)
 	s.service, err = service.New(service.Config{
@@ -59,7 +59,7 @@ func newIntake(t testing.TB, principal string) *intake {
 	}
 	d.stream.session.Principal = principal
 	d.stream.writer.broken = true // there is no peer: answers are encoded and dropped
-	if _, err := streams.Ensure(t.Context(), "default", "default", "updates"); err != nil {
+	if _, err := streams.EnsureStream(t.Context(), "default", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
 	return d

@@ -121,7 +121,7 @@ func catalogRefusal(err error) *refusal {
 		return &refusal{code: wire.CodeNotFound, message: err.Error()}
 	case errors.Is(err, catalog.ErrInvalid), errors.As(err, new(*catalog.ConflictError)):
 		return &refusal{code: wire.CodeInvalidRequest, message: err.Error()}
-	case errors.Is(err, catalog.ErrNoMajority):
+	case errors.Is(err, catalog.ErrNoQuorum):
 		return &refusal{code: wire.CodeShardUnavailable, reason: wire.ReasonNotAssigned, message: err.Error()}
 	case errors.Is(err, catalog.ErrJournal):
 		// The stream may be there after a restart; the request that would have made it has done nothing.

@@ -106,7 +106,7 @@ func (h *groupHandler) handle(m wire.Message) {
 		a.refused = a.route(g)
 	}
 	if a.refused == nil && st.request.required.Actions == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
-		st.session.Audit(catalog.Event{
+		st.session.Audit(catalog.AuditEvent{
 			Tenant: st.session.Tenant, Action: "ask_" + m.MessageType(), Object: service.ObjectOf(a.Shard.Stream(), a.Group).String(),
 			After: wire.AppendMessage(nil, m)[wire.HeaderBytes:],
 		})

@@ -214,9 +214,9 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 		count("felix_udp_packets_sent_total", u.PacketsSent)
 		count("felix_udp_bytes_received_total", u.BytesReceived)
 		count("felix_udp_bytes_sent_total", u.BytesSent)
-		count("felix_udp_super_buffers_total", u.SuperBuffers)
-		count("felix_udp_foreign_segments_total", u.HandedOver)
-		count("felix_udp_foreign_segments_dropped_total", u.HandoverDropped)
+		count("felix_udp_super_buffers_total", u.CoalescedMessages)
+		count("felix_udp_foreign_segments_total", u.ForwardedOut)
+		count("felix_udp_foreign_segments_dropped_total", u.ForwardDropped)
 		count("felix_udp_send_retries_total", u.SendWaits+u.NoBuffers)
 		count("felix_udp_kernel_drops_total", u.KernelDrops)
 		gro, gso = gro && u.GRO, gso && u.GSO

@@ -82,7 +82,7 @@ func (s *Session) checkTenant(tenant []byte) error {
 // forbid audits and counts a forbidden request, and returns its error. required is nil if no
 // permission would have allowed the request.
 func (s *Session) forbid(message string, required *rbac.Requirement, object rbac.Object) error {
-	s.Audit(catalog.Event{Tenant: s.Tenant, Action: auditForbidden, Reason: message})
+	s.Audit(catalog.AuditEvent{Tenant: s.Tenant, Action: auditForbidden, Reason: message})
 	rejection := health.Rejection{Client: s.ClientName, Tenant: s.Tenant, Principal: s.Principal, Reason: message}
 	if required != nil {
 		rejection.Action, rejection.Object = required.ActionAndObject(object)
@@ -212,7 +212,7 @@ func (s *Session) Resolve(
 	}
 	isCache := required.ObjectKind == "cache"
 	names := s.service.catalogOf(isCache)
-	created, err := names.Ensure(s.catalogContext(), string(tenant), string(namespace), string(name))
+	created, err := names.EnsureStream(s.catalogContext(), string(tenant), string(namespace), string(name))
 	if err != nil {
 		return nil, err
 	}
@@ -241,7 +241,7 @@ func (s *Session) CreateStream(required *rbac.Requirement, config shard.StreamCo
 	if err := s.authorizeStreamChange(required, config.Tenant, config.Namespace, config.Name); err != nil {
 		return err
 	}
-	return s.service.streams.CreateWhole(s.catalogContext(), config)
+	return s.service.streams.CreateStreamWithParents(s.catalogContext(), config)
 }
 
 // DeleteStream authorizes and deletes a stream. It blocks until the catalog has stored the change.

@@ -136,9 +136,9 @@ func (s *Session) recordAuthFailure(tenant string, cause error) error {
 	if errors.Is(cause, rbac.ErrForbidden) {
 		kind, action = KindForbidden, auditForbidden
 	}
-	event := catalog.Event{Cause: s.auditCause(), Tenant: tenant, Action: action, Reason: cause.Error()}
+	event := catalog.AuditEvent{Actor: s.auditCause(), Tenant: tenant, Action: action, Reason: cause.Error()}
 	event.Principal = auth.PrincipalOf(cause)
-	s.service.streams.NoteRepeated(event)
+	s.service.streams.AuditRateLimited(event)
 
 	// An unauthenticated client must not choose the name that operators see, or blame a tenant.
 	rejection := health.Rejection{Client: s.ClientName, Principal: event.Principal, Reason: event.Reason}
@@ -186,19 +186,19 @@ const (
 
 // Audit adds an event to the audit trail, with the session's client as its cause. Repetitions of an
 // event are merged.
-func (s *Session) Audit(event catalog.Event) {
-	event.Cause = s.auditCause()
-	s.service.streams.NoteRepeated(event)
+func (s *Session) Audit(event catalog.AuditEvent) {
+	event.Actor = s.auditCause()
+	s.service.streams.AuditRateLimited(event)
 }
 
-func (s *Session) auditCause() catalog.Cause {
-	return catalog.Cause{
-		At: s.service.config.Now().UTC(), Principal: s.Principal, Of: s.Tenant,
-		From: s.conn.RemoteAddr().String(),
+func (s *Session) auditCause() catalog.Actor {
+	return catalog.Actor{
+		Time: s.service.config.Now().UTC(), Principal: s.Principal, PrincipalTenant: s.Tenant,
+		RemoteAddr: s.conn.RemoteAddr().String(),
 	}
 }
 
 // catalogContext returns a context that attributes catalog changes to the session's client.
 func (s *Session) catalogContext() context.Context {
-	return catalog.WithCause(s.conn.Context(), s.auditCause())
+	return catalog.WithActor(s.conn.Context(), s.auditCause())
 }
