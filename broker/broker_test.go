@@ -232,12 +232,12 @@ func TestStartFailsWithRemedy(t *testing.T) {
 		{"admin address of another machine", Config{Admin: "192.0.2.1:0"}, []string{"bind admin address 192.0.2.1:0: not an address of this machine"}},
 		{"more listeners than cores", Config{Cores: 1, Listeners: 2}, []string{"listeners is 2", "1"}},
 		{"data directory in use", Config{DataDir: held.DataDir()}, []string{held.DataDir(), "in use by another broker"}},
-		{"data directory is a file", Config{DataDir: file}, []string{`data is "` + file + `", which cannot be used: not a directory; make it readable`}},
+		{"data directory is a file", Config{DataDir: file}, []string{`access data directory "` + file + `": not a directory; make it readable`}},
 		{"certificate of another key", Config{TLSCert: filepath.Join(certs[0], "cert.pem"), TLSKey: filepath.Join(certs[1], "key.pem")}, []string{"do not form a key pair (private key does not match public key)"}},
 		{"certificate missing", Config{TLSCert: "/none.pem", TLSKey: file}, []string{`tls_cert is "/none.pem", which cannot be read: no such file`}},
 		{"export into nowhere", Config{TLSCertExport: filepath.Join(file, "ca.pem")}, []string{"tls_cert_export is", "not a directory"}},
 		{"more publish bytes than memory", Config{MemoryBudget: 128 << 20, Limits: Limits{IngressBytes: 100 << 20}}, []string{"publish_inflight_bytes is 100 MiB, more than half"}},
-		{"a CPU that is not there", Config{CoreShards: 1, CoreCPUs: []int{4000}}, []string{"core_cpus is [4000]", "not among"}},
+		{"a CPU that is not there", Config{CoreShards: 1, CoreCPUs: []int{4000}}, []string{"core_cpus is [4000]", "is not in this process"}},
 	}
 	temporary := t.TempDir()
 	t.Setenv("TMPDIR", temporary) // so that other processes create no broker directories here

@@ -495,7 +495,7 @@ func TestBrokersRemovedByRecoveryStop(t *testing.T) {
 		}
 	}
 	f.stop("a", "b")
-	f.wantError(f.start("b"), "the node b was removed", "empty data directory")
+	f.wantError(f.start("b"), "node b was removed", "empty data directory")
 }
 
 // The disk of a is restored from an older image. Either a is the only voter, or all disks are

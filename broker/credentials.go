@@ -125,7 +125,8 @@ func readSecret(key, file string) ([]byte, error) {
 			key, file, datadir.Cause(err))
 	case len(secret) < minSecretBytes:
 		return nil, fmt.Errorf("%s is %q, which holds %d characters; "+
-			"give at least %d random characters, for example from `openssl rand -hex 32`", key, file, len(secret), minSecretBytes)
+			"give at least %d random characters, for example from openssl rand -hex 32",
+			key, file, len(secret), minSecretBytes)
 	}
 	return secret, checkPrivate(key, file)
 }

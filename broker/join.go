@@ -161,7 +161,8 @@ func (h *joinHandler) Secret(ticket string) ([]byte, error) {
 		return h.identity.RefetchSecret(), nil
 	}
 	if ticket == "" && h.joinSecret == nil {
-		return nil, errors.New("this peer has no cluster_secret_file; give all brokers the same file, or use `felix cluster invite`")
+		return nil, errors.New("this peer has no cluster_secret_file; give all brokers the same file, " +
+			"or use `felix cluster invite`")
 	} else if ticket == "" {
 		return h.joinSecret, nil
 	}
@@ -190,7 +191,8 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, from string, 
 	switch {
 	case n == nil:
 		response.RetryReason = "still starting"
-	case !validDNSName(request.Node.Name) || !validAdvertise(request.Node.Addr) || request.Node.Cores < 1 || request.Node.Cores > core.MaxCores:
+	case !validDNSName(request.Node.Name) || !validAdvertise(request.Node.Addr) ||
+		request.Node.Cores < 1 || request.Node.Cores > core.MaxCores:
 		response.Rejection = "the new broker's name, address or core count is not valid"
 	case request.Node.Zone != "" && !validDNSName(request.Node.Zone) || len(request.Node.Addr) > maxPeerAddrBytes:
 		response.Rejection = "the zone or the address of the new broker is too long or not valid"
@@ -281,7 +283,9 @@ func (h *joinHandler) claimInvitation(ticket string, joiner *placement.Node, fro
 
 // admit adds a node to the catalog, and puts the cluster identity and a catalog snapshot into the
 // response.
-func (h *joinHandler) admit(ctx context.Context, n *cluster.Node, request *joinRequest, from string, response *joinResponse) error {
+func (h *joinHandler) admit(
+	ctx context.Context, n *cluster.Node, request *joinRequest, from string, response *joinResponse,
+) error {
 	if err := cluster.CheckVersion(h.b.catalog.Layout(), request.Version); err != nil {
 		return fmt.Errorf("%w: the new broker: %w", placement.ErrRejected, err)
 	}

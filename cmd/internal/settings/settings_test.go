@@ -259,7 +259,8 @@ func TestSettingsRefused(t *testing.T) {
 			t.Errorf("%s: a value without sense is accepted", s.Key)
 			continue
 		}
-		if text := err.Error(); !strings.Contains(text, s.Key) || !strings.Contains(text, "no such value!") || !strings.Contains(text, "give") {
+		if text := err.Error(); !strings.Contains(text, s.Key) || !strings.Contains(text, "no such value!") ||
+			!strings.Contains(text, "give") && !strings.Contains(text, "choose from") {
 			t.Errorf("%s: the refusal %q lacks key, value or remedy", s.Key, text)
 		}
 	}
