@@ -8,39 +8,45 @@ import (
 	"felix/wal/record"
 )
 
-// Owner names the broker that owns a shard, as a binary ack carries it after a batch was forwarded.
+// Owner identifies the broker that owns a shard. An Ack includes it if the batch was forwarded to
+// that broker.
 type Owner struct {
-	NodeID     string
-	Addr       string // host:port for clients; empty when unknown
-	Generation uint64 // an answer with an older generation than one already held is ignored
+	NodeID string
+	Addr   string // host:port for clients; empty when unknown
+	// ownership generation; a client ignores an Owner older than the last that it saw
+	Generation uint64
 }
 
-// Ack is the binary answer to an acked publish.
+// Ack is the broker's binary response to a publish that requested an acknowledgement.
 type Ack struct {
 	RequestID uint64
 	Failed    bool
-	Message   string // what went wrong, for people; empty on success
+	Message   string // human-readable error; empty on success
 
-	// Code, Retry, Reason and RetryAfterMillis count on a failure with HasCode, the last two with HasDetail besides. They are sent only to
-	// a client that offered them. An unknown code is kept, an unknown class reads as RetryFatal.
+	// Code and Retry are valid if Failed and HasCode are set. Reason and RetryAfterMillis also
+	// require HasDetail. The broker sends them only to clients that offered the corresponding
+	// flags. Parse preserves an unknown code, and decodes an unknown retry class as RetryFatal.
 	Code             Code
 	Retry            Retry
 	HasCode          bool
 	Reason           string
-	RetryAfterMillis uint64 // least wait before another try, in milliseconds; 0 is none
+	RetryAfterMillis uint64 // minimum delay before a retry; 0 means no delay
 	HasDetail        bool
 
 	Owner *Owner // nil unless the batch was forwarded
 
-	// Offset is that of the batch's first record: record i is at Offset + i. It counts on success with HasOffset, which is set only when
-	// the answer was given after the write.
+	// Offset is the offset of the batch's first record; record i is at Offset + i. It is valid if
+	// the publish succeeded and HasOffset is set, which the broker does only when it acks after the
+	// write.
 	Offset    record.Offset
 	HasOffset bool
 }
 
-// The shortest ack has a status, a request id and an empty message.
 const (
-	minAckBytes    = 1 + 8 + 2
+	// minAckBytes is the size of the shortest ack body: a status, a request ID and an empty message.
+	minAckBytes = 1 + 8 + 2
+
+	// Values of the status byte.
 	ackStatusOK    = 0
 	ackStatusError = 1
 )
@@ -63,8 +69,8 @@ func (a *Ack) Flags() Flags {
 	return flags
 }
 
-// AppendAck appends the frame for a, header included, to dst. Message, reason and node id are cut at 65,535 bytes. HasOffset has no effect
-// on a failure, HasCode none on success. It allocates only when dst has too little to spare.
+// AppendAck appends a to dst as a complete frame. Strings are truncated to 65,535 bytes. HasOffset
+// is ignored for a failure, and HasCode for a success. It allocates only if dst lacks capacity.
 func AppendAck(dst []byte, a *Ack) []byte {
 	start := len(dst)
 	flags := a.Flags()
@@ -96,7 +102,8 @@ func AppendAck(dst []byte, a *Ack) []byte {
 	return dst
 }
 
-// AppendAckOK appends the frame of a success without owner to dst: the same bytes as AppendAck.
+// AppendAckOK appends a successful ack without an owner to dst. It is a fast path that produces the
+// same bytes as AppendAck.
 func AppendAckOK(dst []byte, requestID uint64, offset record.Offset, hasOffset bool) []byte {
 	h := Header{Flags: FlagPublishAck, Length: minAckBytes}
 	if hasOffset {
@@ -112,8 +119,9 @@ func AppendAckOK(dst []byte, requestID uint64, offset record.Offset, hasOffset b
 	return dst
 }
 
-// Parse reads the body of a frame with these flags. It does not allocate for a success without owner; strings are copies. Bytes after the
-// last part are ignored. On an error, which wraps ErrMalformed, a is only good to be parsed into again.
+// Parse decodes the body of an ack frame into a. Strings are copied, so only a success without an
+// owner is decoded without allocating. Trailing bytes are ignored. Errors wrap ErrMalformed and
+// leave the contents of a unspecified.
 func (a *Ack) Parse(flags Flags, body []byte) error {
 	*a = Ack{}
 	if flags.Kind() != FrameAck {
@@ -130,9 +138,9 @@ func (a *Ack) Parse(flags Flags, body []byte) error {
 	case status > ackStatusError:
 		return fmt.Errorf("%w: ack status %d, want 0 (ok) or 1 (error)", ErrMalformed, status)
 	case status == ackStatusOK && flags&FlagAckCode != 0:
-		return fmt.Errorf("%w: a successful ack with an error code (flags %#04x)", ErrMalformed, uint16(flags))
+		return fmt.Errorf("%w: successful ack has an error code (flags %#04x)", ErrMalformed, uint16(flags))
 	case status == ackStatusError && flags&FlagAckOffset != 0:
-		return fmt.Errorf("%w: a failed ack with an offset (flags %#04x)", ErrMalformed, uint16(flags))
+		return fmt.Errorf("%w: failed ack has an offset (flags %#04x)", ErrMalformed, uint16(flags))
 	}
 	a.Failed = status == ackStatusError
 	var reason, nodeID, addr []byte
@@ -160,7 +168,7 @@ func (a *Ack) Parse(flags Flags, body []byte) error {
 		return r.err()
 	}
 	if !utf8.Valid(message) || !utf8.Valid(reason) || !utf8.Valid(nodeID) || !utf8.Valid(addr) {
-		return fmt.Errorf("%w: a text of the ack is not UTF-8", ErrMalformed)
+		return fmt.Errorf("%w: ack message, reason or owner is not valid UTF-8", ErrMalformed)
 	}
 	a.Message, a.Reason = string(message), string(reason)
 	if flags&FlagAckOwner != 0 {

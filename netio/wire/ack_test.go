@@ -8,7 +8,7 @@ import (
 	"unicode/utf8"
 )
 
-// sampleAcks are the longest failure and the longest success.
+// sampleAcks returns a failed ack and a successful ack, each with all its optional parts.
 func sampleAcks() []*Ack {
 	owner := &Owner{NodeID: "b2", Addr: "10.0.0.2:5000", Generation: 5}
 	return []*Ack{
@@ -57,7 +57,7 @@ func TestAckErrors(t *testing.T) {
 	}
 }
 
-// What a newer broker may say is kept or read as the safe thing.
+// An unknown code from a newer broker is preserved, and an unknown retry class is decoded as fatal.
 func TestAckUnknownCodeAndClass(t *testing.T) {
 	frame := AppendAck(nil, &Ack{RequestID: 1, Failed: true, HasCode: true, Code: 999, Retry: RetryRetry})
 	frame[len(frame)-1] = 77
@@ -67,7 +67,7 @@ func TestAckUnknownCodeAndClass(t *testing.T) {
 	}
 }
 
-// Fields that do not belong to the status are not written, and the flags say so.
+// Fields that do not apply to the ack's status are omitted from both the body and the flags.
 func TestAckFlagsFollowStatus(t *testing.T) {
 	a := &Ack{Failed: true, HasOffset: true, Offset: 5}
 	if got := a.Flags(); got != FlagPublishAck {
@@ -85,7 +85,8 @@ func TestAckFlagsFollowStatus(t *testing.T) {
 }
 
 func TestAckTruncatesLongText(t *testing.T) {
-	long := strings.Repeat("ä", 40000) // two bytes each, so that the bound falls inside one
+	// two bytes each, so that the limit falls inside a character
+	long := strings.Repeat("ä", 40000)
 	frame := AppendAck(nil, &Ack{Failed: true, Message: long, HasCode: true, Code: CodeInternal, HasDetail: true, Reason: long})
 	var got Ack
 	if err := got.Parse(FlagPublishAck|FlagAckCode|FlagAckDetail, frame[HeaderBytes:]); err != nil {

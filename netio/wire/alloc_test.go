@@ -70,11 +70,12 @@ func TestAllocationBudgets(t *testing.T) {
 	})
 }
 
-// allocLimit is invariant 3 of doc.go.
+// allocLimit returns the number of bytes that parsing a JSON message may allocate (invariant 3 in
+// doc.go).
 func allocLimit(inputBytes int) uint64 { return 4*uint64(inputBytes) + 64<<10 }
 
-// checkAllocated fails when f allocates more than allocLimit. Other goroutines of the process count as well, so it takes the least of a few
-// runs.
+// checkAllocated fails the test if f allocates more than allocLimit. The measurement includes other
+// goroutines, so it uses the minimum of several runs.
 func checkAllocated(t *testing.T, name string, inputBytes int, f func()) {
 	t.Helper()
 	if raceEnabled {
@@ -97,7 +98,7 @@ func checkAllocated(t *testing.T, name string, inputBytes int, f func()) {
 	t.Errorf("%s: %d bytes allocated for %d bytes of input, at most %d are allowed", name, least, inputBytes, allocLimit(inputBytes))
 }
 
-// The inputs that cost most per byte.
+// TestParseMessageAllocations checks the inputs that allocate the most memory per input byte.
 func TestParseMessageAllocations(t *testing.T) {
 	const n = 1 << 20
 	fill := func(head, element, tail string) []byte {

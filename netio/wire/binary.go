@@ -7,11 +7,11 @@ import (
 	"unicode/utf8"
 )
 
-// A reader takes fields off the front of a body. After the first field that is not whole, every further one reads as zero, and bad
-// names the one that failed, so that a parser checks once at the end.
+// A reader decodes consecutive fields of a binary body. After the first truncated field, all reads
+// return zero values, so a parser needs to check for an error only once, at the end.
 type reader struct {
-	rest           []byte
-	truncatedField string
+	rest           []byte // unread input
+	truncatedField string // name of the first field that did not fit in the input; empty if none
 }
 
 func (r *reader) uint8(field string) uint8   { return r.fixed(field, 1)[0] }
@@ -19,9 +19,10 @@ func (r *reader) uint16(field string) uint16 { return binary.BigEndian.Uint16(r.
 func (r *reader) uint32(field string) uint32 { return binary.BigEndian.Uint32(r.fixed(field, 4)) }
 func (r *reader) uint64(field string) uint64 { return binary.BigEndian.Uint64(r.fixed(field, 8)) }
 
+// zeros supplies the value of a truncated integer field. It is never modified.
 var zeros [8]byte
 
-// fixed reads n bytes, at most 8.
+// fixed returns the next n bytes, or n zero bytes if the input is too short. n must be at most 8.
 func (r *reader) fixed(field string, n int) []byte {
 	if len(r.rest) < n {
 		r.fail(field)
@@ -32,12 +33,13 @@ func (r *reader) fixed(field string, n int) []byte {
 	return v
 }
 
-// bytes16 reads `u16 len, bytes` as a view without spare capacity.
+// bytes16 reads a byte string with a u16 length prefix. The result aliases the input.
 func (r *reader) bytes16(field string) []byte { return r.bytes(field, int(r.uint16(field))) }
 
-// bytes8 reads `u8 len, bytes` as a view without spare capacity.
+// bytes8 reads a byte string with a u8 length prefix. The result aliases the input.
 func (r *reader) bytes8(field string) []byte { return r.bytes(field, int(r.uint8(field))) }
 
+// bytes returns the next n bytes without spare capacity, or nil if the input is too short.
 func (r *reader) bytes(field string, n int) []byte {
 	if len(r.rest) < n {
 		r.fail(field)
@@ -48,7 +50,8 @@ func (r *reader) bytes(field string, n int) []byte {
 	return v
 }
 
-// fail empties b as well, so that no later field reads from the middle of this one.
+// fail records that field is truncated. It discards the remaining input, so that later reads do not
+// decode part of the truncated field.
 func (r *reader) fail(field string) {
 	if r.truncatedField == "" {
 		r.truncatedField = field
@@ -56,35 +59,39 @@ func (r *reader) fail(field string) {
 	r.rest = nil
 }
 
+// err returns an error that wraps ErrMalformed if a field was truncated, and nil otherwise.
 func (r *reader) err() error {
 	if r.truncatedField == "" {
 		return nil
 	}
-	return fmt.Errorf("%w: it ends inside %s", ErrMalformed, r.truncatedField)
+	return fmt.Errorf("%w: truncated field %s", ErrMalformed, r.truncatedField)
 }
 
+// kindError returns the error for a frame whose flags are invalid or select a kind other than want.
 func kindError(flags Flags, want FrameKind) error {
 	if err := flags.Err(); err != nil {
 		return err
 	}
-	return fmt.Errorf("%w: flags %#04x say %s, want %s", ErrMalformed, uint16(flags), flags.Kind(), want)
+	return fmt.Errorf("%w: flags %#04x select frame kind %s, want %s", ErrMalformed, uint16(flags), flags.Kind(), want)
 }
 
+// appendBytes16 appends v with a u16 length prefix. It panics if v is too long.
 func appendBytes16(dst []byte, field string, v []byte) []byte {
 	if len(v) > math.MaxUint16 {
-		panic(fmt.Sprintf("BUG: wire: %s of %d bytes, at most %d fit", field, len(v), math.MaxUint16))
+		panic(fmt.Sprintf("BUG: wire: %s of %d bytes exceeds the limit of %d", field, len(v), math.MaxUint16))
 	}
 	dst = binary.BigEndian.AppendUint16(dst, uint16(len(v)))
 	return append(dst, v...)
 }
 
-// appendString16 writes as much of s as fits, cut at a character.
+// appendString16 appends s with a u16 length prefix, truncating s if it is too long.
 func appendString16(dst []byte, s string) []byte {
 	s = truncateString16(s)
 	dst = binary.BigEndian.AppendUint16(dst, uint16(len(s)))
 	return append(dst, s...)
 }
 
+// truncateString16 truncates s to at most 65,535 bytes, at a UTF-8 character boundary.
 func truncateString16(s string) string {
 	if len(s) <= math.MaxUint16 {
 		return s
@@ -96,7 +103,8 @@ func truncateString16(s string) string {
 	return s[:end]
 }
 
-// frameLength turns the size of a whole frame into the length field of its header.
+// frameLength returns the value of Header.Length for a frame of frameBytes bytes, header included.
+// It panics if the length does not fit in 32 bits.
 func frameLength(frameBytes int) uint32 {
 	n := frameBytes - HeaderBytes
 	if uint64(n) > math.MaxUint32 {
@@ -105,7 +113,7 @@ func frameLength(frameBytes int) uint32 {
 	return uint32(n)
 }
 
-// truncateForError shortens text of a peer for an error.
+// truncateForError limits untrusted text to 64 bytes, for use in an error message.
 func truncateForError[T ~string | ~[]byte](v T) T {
 	const maxBytes = 64
 	if len(v) > maxBytes {

@@ -6,67 +6,73 @@ import (
 	"unicode/utf8"
 )
 
-// MaxCallBytes bounds the payload of a request, of a reply and of a failure's text.
+// MaxCallBytes is the maximum size of Call.Payload in a request, a reply or a failure.
 const MaxCallBytes = 1 << 20
 
-// CallKind says what a call frame is.
+// CallKind is the type of a request-reply frame.
 type CallKind uint8
 
 const (
-	CallRequest CallKind = 1 // a client asks; the broker hands the request to a client that serves the stream
-	CallReply   CallKind = 2 // the answer
-	CallFailure CallKind = 3 // why there is none
-	CallServe   CallKind = 4 // a client will answer requests
+	// a request, which the broker forwards to a client that serves the stream
+	CallRequest CallKind = 1
+	CallReply   CallKind = 2 // a successful response
+	CallFailure CallKind = 3 // an error response
+	CallServe   CallKind = 4 // registers the sender to serve the stream's requests
 )
 
-// A Call is the body of a frame with FlagCall alone. All slices are views: after Parse of the body, before AppendCall
-// of what the caller put there.
+// A Call is the body of a request-reply frame (FlagCall), a felix extension. After Parse, its
+// slices alias the parsed body. The encoding is a u8 kind and a u64 ID, followed by:
 //
-//	u8 kind, u64 id
 //	request, serve  u32 limit, u16 len, tenant, u16 len, namespace, u16 len, stream, payload
 //	reply           payload
 //	failure         u16 code, u8 retry, u32 retry_after_ms, u16 len, reason, payload
 //
-// Whoever sends a request or a serve chooses its id, and the answer repeats it. So the broker gives a request an id of
-// its own on its way to the client that serves, and leaves the names out.
+// The sender of a request or serve frame chooses the ID, and the response repeats it. When the
+// broker forwards a request to a serving client, it therefore assigns a new ID. It also leaves the
+// names empty.
 //
-// A serve is answered once no request follows for it: with a failure that says why, or with a reply when the client has
-// asked for that by a second serve with the same id and limit 0. The client then replies to what it holds, and ends the
-// stream.
+// The broker responds to a serve frame only when it will forward no more requests for it. The
+// response is a failure with the cause, or a reply if the client unregistered by sending a second
+// serve frame with the same ID and a limit of 0. The client then replies to its pending requests
+// and closes the stream.
 type Call struct {
 	Kind CallKind
 	ID   uint64
-	// Limit is how many milliseconds the caller waits for the reply, 0 when it has set no end; or how many unanswered
-	// requests a client that serves takes at a time.
+	// Limit is the caller's timeout in milliseconds in a request, where 0 means no timeout. In a
+	// serve frame, it is the maximum number of requests in flight to the serving client.
 	Limit                     uint32
 	Tenant, Namespace, Stream []byte // UTF-8
 
-	// Code is 0 when the one who serves the stream has refused in its own words, and Retry does not count.
+	// Code, Retry, RetryAfterMillis and Reason describe a failure. If the serving application
+	// itself returned the error, Code is 0 and Retry is meaningless.
 	Code             Code
 	Retry            Retry
 	RetryAfterMillis uint32
 	Reason           []byte // UTF-8
 
-	Payload []byte // of a failure the text for people
+	Payload []byte // request or reply data, or the human-readable message of a failure
 }
 
-// Parse reads the body of a frame with FlagCall. It does not allocate. On an error, which wraps ErrMalformed, c is only
-// good to be parsed into again.
+// Parse decodes the body of a call frame into c without allocating. Errors wrap ErrMalformed and
+// leave the contents of c unspecified.
 func (c *Call) Parse(body []byte) error {
 	r := reader{rest: body}
 	*c = Call{Kind: CallKind(r.uint8("kind")), ID: r.uint64("id")}
 	switch c.Kind {
 	case CallRequest, CallServe:
 		c.Limit = r.uint32("limit")
-		c.Tenant, c.Namespace, c.Stream = r.bytes16("tenant_id"), r.bytes16("namespace"), r.bytes16("stream")
+		c.Tenant = r.bytes16("tenant_id")
+		c.Namespace = r.bytes16("namespace")
+		c.Stream = r.bytes16("stream")
 	case CallReply:
 	case CallFailure:
-		c.Code, c.Retry = Code(r.uint16("code")), Retry(r.uint8("retry")).orFatal()
+		c.Code = Code(r.uint16("code"))
+		c.Retry = Retry(r.uint8("retry")).orFatal()
 		c.RetryAfterMillis = r.uint32("retry_after_ms")
 		c.Reason = r.bytes16("reason")
 	default:
 		if r.truncatedField == "" {
-			return fmt.Errorf("%w: call of kind %d", ErrMalformed, c.Kind)
+			return fmt.Errorf("%w: unknown call kind %d", ErrMalformed, c.Kind)
 		}
 	}
 	c.Payload = r.rest
@@ -74,13 +80,13 @@ func (c *Call) Parse(body []byte) error {
 	case r.truncatedField != "":
 		return r.err()
 	case !utf8.Valid(c.Tenant) || !utf8.Valid(c.Namespace) || !utf8.Valid(c.Stream) || !utf8.Valid(c.Reason):
-		return fmt.Errorf("%w: a text of the call is not UTF-8", ErrMalformed)
+		return fmt.Errorf("%w: call tenant, namespace, stream or reason is not valid UTF-8", ErrMalformed)
 	}
 	return nil
 }
 
-// AppendCall appends the frame for c, header included, to dst. The caller keeps names within MaxNameBytes; one that
-// cannot be written panics.
+// AppendCall appends c to dst as a complete frame. The caller must keep the names within
+// MaxNameBytes. AppendCall panics if a name or the reason is too long to encode.
 func AppendCall(dst []byte, c *Call) []byte {
 	start := len(dst)
 	dst = AppendHeader(dst, Header{Flags: FlagCall})

@@ -2,10 +2,11 @@ package wire
 
 import "strconv"
 
-// Code says what went wrong. Clients act on the Retry class; the code tells people and metrics why.
+// Code identifies the cause of an error, for people and metrics. Clients decide how to react from
+// the Retry class that accompanies it.
 type Code uint16
 
-// The codes of WIRE.md section 14. 0 is never sent; it stands for no code, or for a name that this package does not know.
+// The error codes. The value 0 is never sent; it represents a missing code or an unknown code name.
 const (
 	CodeUnauthenticated  Code = 1
 	CodeForbidden        Code = 2
@@ -26,19 +27,20 @@ const (
 	CodeStaleWidth       Code = 17
 )
 
-// Retry is what a client may do after a failure.
+// Retry is the retry class of an error. It indicates whether the request may have been applied and
+// how a client can retry it.
 type Retry uint8
 
 const (
-	RetryRetry          Retry = 1 // nothing was applied: try again, elsewhere first
-	RetryAfter          Retry = 2 // nothing was applied: try again after the wait
-	RetryRedirect       Retry = 3 // nothing was applied: another broker owns the shard
-	RetryOutcomeUnknown Retry = 4 // it may have been applied
-	RetryFatal          Retry = 5 // nothing was applied, and trying again will not help
+	RetryRetry          Retry = 1 // not applied; retry, preferably on another broker
+	RetryAfter          Retry = 2 // not applied; retry after the suggested delay
+	RetryRedirect       Retry = 3 // not applied; retry on the broker that owns the shard
+	RetryOutcomeUnknown Retry = 4 // the request may have been applied
+	RetryFatal          Retry = 5 // not applied; a retry would fail as well
 )
 
-// Reasons in the detail of an error. ReasonPublishQueueFull and ReasonTenantQuota go with CodeOverloaded, the others with
-// CodeShardUnavailable.
+// Reasons refine the code of an error. ReasonPublishQueueFull and ReasonTenantQuota accompany
+// CodeOverloaded, and the other reasons of the published protocol accompany CodeShardUnavailable.
 const (
 	ReasonNotAssigned       = "not_assigned"
 	ReasonOwnerUnavailable  = "owner_unavailable"
@@ -47,17 +49,18 @@ const (
 	ReasonFenced            = "fenced"
 	ReasonMoving            = "moving"
 	ReasonRegionNotRoutable = "region_not_routable"
-	ReasonNoServer          = "no_server"     // felix's own: a request to a stream that no client serves
-	ReasonWrongBroker       = "wrong_broker"  // felix's own: see FeatureBrokerIdentity
-	ReasonGroupDeleted      = "group_deleted" // felix's own: the group of a consumer was deleted
+	ReasonNoServer          = "no_server"     // felix extension: no client serves calls on the stream
+	ReasonWrongBroker       = "wrong_broker"  // felix extension: see FeatureBrokerIdentity
+	ReasonGroupDeleted      = "group_deleted" // felix extension: the consumer's group was deleted
 	ReasonPublishQueueFull  = "publish_queue_full"
 	ReasonTenantQuota       = "tenant_quota"
 )
 
-// ReasonIncarnationMismatch goes with CodeInvalidRequest: Scope.Incarnation is not the stream's current one.
+// ReasonIncarnationMismatch accompanies CodeInvalidRequest when Scope.Incarnation is not the
+// stream's current incarnation. It is a felix extension.
 const ReasonIncarnationMismatch = "incarnation_mismatch"
 
-// codes is indexed by Code.
+// codes holds the JSON name and the default retry class of each Code.
 var codes = [...]struct {
 	name  string
 	retry Retry
@@ -82,13 +85,17 @@ var codes = [...]struct {
 }
 
 var retryNames = [...]string{
-	RetryRetry: "retry", RetryAfter: "retry_after", RetryRedirect: "redirect", RetryOutcomeUnknown: "outcome_unknown", RetryFatal: "fatal",
+	RetryRetry:          "retry",
+	RetryAfter:          "retry_after",
+	RetryRedirect:       "redirect",
+	RetryOutcomeUnknown: "outcome_unknown",
+	RetryFatal:          "fatal",
 }
 
-// Known reports whether the code is one of the constants.
+// Known reports whether c is an error code defined in this package.
 func (c Code) Known() bool { return c > 0 && int(c) < len(codes) }
 
-// String returns the name in JSON, and "code_N" for a number without a name.
+// String returns the code's name in JSON messages, or "code_N" for an unknown code N.
 func (c Code) String() string {
 	if !c.Known() {
 		return "code_" + strconv.Itoa(int(c))
@@ -96,7 +103,7 @@ func (c Code) String() string {
 	return codes[c].name
 }
 
-// ParseCode returns the code with this name in JSON; false when there is none.
+// ParseCode returns the code with the given JSON name, and false if the name is unknown.
 func ParseCode(name string) (Code, bool) {
 	for c := CodeUnauthenticated; int(c) < len(codes); c++ {
 		if codes[c].name == name {
@@ -106,7 +113,8 @@ func ParseCode(name string) (Code, bool) {
 	return 0, false
 }
 
-// DefaultRetry returns the class that goes with the code where nothing more is known. For an unknown code it is RetryFatal.
+// DefaultRetry returns the retry class to use for c when an error does not specify a class. It
+// returns RetryFatal for an unknown code.
 func (c Code) DefaultRetry() Retry {
 	if !c.Known() {
 		return RetryFatal
@@ -114,10 +122,11 @@ func (c Code) DefaultRetry() Retry {
 	return codes[c].retry
 }
 
-// String returns the name in JSON. An unknown class reads as fatal.
+// String returns the class's name in JSON messages, or "fatal" for an unknown class.
 func (r Retry) String() string { return retryNames[r.orFatal()] }
 
-// ParseRetry returns the class with this name in JSON. An unknown one is RetryFatal.
+// ParseRetry returns the retry class with the given JSON name, or RetryFatal if the name is
+// unknown.
 func ParseRetry(name string) Retry {
 	for r := RetryRetry; r <= RetryFatal; r++ {
 		if retryNames[r] == name {
@@ -127,6 +136,7 @@ func ParseRetry(name string) Retry {
 	return RetryFatal
 }
 
+// orFatal returns r if it is a known retry class, and RetryFatal otherwise.
 func (r Retry) orFatal() Retry {
 	if r < RetryRetry || r > RetryFatal {
 		return RetryFatal

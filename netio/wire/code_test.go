@@ -3,7 +3,7 @@ package wire
 import "testing"
 
 func TestCodes(t *testing.T) {
-	// From WIRE.md section 14.
+	// The published clients depend on these names, numbers and retry classes.
 	want := []struct {
 		code  Code
 		name  string

@@ -7,33 +7,38 @@ import (
 	"felix/wal/record"
 )
 
-// This file has what felix's own consumers and their broker say to each other (FeatureConsumers). A stream is one
-// consumer's, for all shards:
+// This file defines the consumer protocol, a felix extension (FeatureConsumers). Each consumer has
+// a dedicated client stream, which covers all shards:
 //
-//	auth, group_consume        ->
-//	                           <-  ok, or an error and the end
-//	Settles, one without any   ->  what the consumer still has to say of earlier records; then others may come
-//	                           <-  ConsumerHeader, its records as event frames; and so on
-//	Settles                    ->  acks and the like, and how many records the consumer has done with
-//	                           <-  Settled, or an error: an answer to each Settles, in order
+//	consumer                        broker
+//	Auth, GroupConsume          ->
+//	                            <-  OK, or an Error that ends the stream
+//	settle frames               ->  (for records from an earlier stream; then an empty settle frame)
+//	                            <-  ConsumerHeader, then an event frame with the records; repeated
+//	settle frame                ->  (acks, nacks and so on, and the count of finished records)
+//	                            <-  ConsumerHeader.SettledFrames or an Error, in the order of the frames
 //
-// The broker delivers as many records as the consumer may hold, from any shards. Leases outlive the stream: they last
-// until they expire or the consumer releases them, and the consumer settles them over its next stream.
+// The broker delivers records from any shard, up to the number that the consumer may hold. Leases
+// outlive the stream: they last until they expire or the consumer releases them, and the consumer
+// settles them over its next stream.
 //
-// The broker creates the group in every shard and sends a notice (ConsumerHeader.IsNotice) before the first record. After that
-// the consumer sets GroupConsume.Existing, so that it never recreates a deleted group. Further notices report seeks.
-// A deletion ends the stream with ReasonGroupDeleted.
+// The broker creates the group in every shard and sends a notice (ConsumerHeader.IsNotice) before
+// the first record. After that the consumer sets GroupConsume.Existing, so that it never recreates
+// a deleted group. Further notices report seeks. A deletion ends the stream with
+// ReasonGroupDeleted.
 //
-// The Settles frames of a stream are numbered from 1. An error that rejects a frame has that number as its request_id.
-// Any other error concerns the whole stream and is not a response to a frame.
+// The settle frames of a stream are numbered from 1. An error that rejects a frame has that number
+// as its request_id. Any other error concerns the whole stream and is not a response to a frame.
 
-// GroupConsume makes its stream that of a consumer.
+// GroupConsume dedicates a client stream to a consumer of a group. The broker then pushes records
+// from all shards on that stream. It is a felix extension (FeatureConsumers).
 type GroupConsume struct {
 	Scope
-	Group            string
-	MaxRecords       uint64 // that the consumer holds at a time
-	HeldRecords      uint64 // so many it holds since an earlier stream
-	VisibilityMillis uint64 // how long claims stand that are not extended
+	Group      string
+	MaxRecords uint64 // maximum number of records that the consumer holds at a time
+	// number of records that the consumer still holds from an earlier stream
+	HeldRecords      uint64
+	VisibilityMillis uint64 // duration of a lease that is not extended
 	Member           uint32 // identifies the leases of this stream (see SettleLeave); 0 lets the broker choose
 	Existing         bool   // the consumer has been attached to the group; do not create it
 	RequestID        uint64
@@ -52,52 +57,55 @@ func (m *GroupConsume) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// SettleOp is what becomes of records that a consumer holds.
+// SettleOp is the operation that a Settle performs, such as acknowledging records.
 type SettleOp uint8
 
 const (
-	SettleAck        SettleOp = iota + 1 // they are finished
-	SettleNack                           // they are handed out again, after the delay
-	SettleDeadLetter                     // one record is given up
-	SettleExtend                         // their leases last for at least the delay
-	SettleStart                          // the program has received them, so the delivery counts as an attempt
-	SettleRelease                        // the program never received them; they return without using an attempt
+	SettleAck        SettleOp = 1 // marks the records as processed
+	SettleNack       SettleOp = 2 // redelivers the records after the delay
+	SettleDeadLetter SettleOp = 3 // moves a single record to the dead-letter list
+	SettleExtend     SettleOp = 4 // extends the leases to last for at least the delay
+	SettleStart      SettleOp = 5 // counts an attempt, because the application has received the records
+	SettleRelease    SettleOp = 6 // returns records that the application never received; counts no attempt
 
 	// The following operations concern the consumer, not records. Their only argument is Settle.From.
 
 	// SettleWindow limits prefetching: the broker starts a delivery only while the event frames of this stream have
 	// carried fewer than From bytes of records (Events.Records). Before the first window there is no limit.
-	SettleWindow
+	SettleWindow SettleOp = 7
 	// SettleLeave returns the unstarted records that are still leased to member From, an earlier stream of this
 	// consumer. The consumer sends it after it has extended every lease that it knows of, at most once per stream.
-	SettleLeave
+	SettleLeave SettleOp = 8
 	// SettleClose makes the broker release all leases of this stream when the stream ends.
-	SettleClose
+	SettleClose SettleOp = 9
 )
 
 // settleResentBit is the bit of the encoded operation that carries Settle.Resent.
 const settleResentBit = 0x80
 
-// A Settle is about records side by side of one delivery. It counts until they are handed out again.
+// A Settle applies an operation, such as an ack, to a range of consecutive records from a single
+// delivery. It is valid until those records are redelivered.
 type Settle struct {
 	Op          SettleOp
 	Shard       uint32
-	Delivery    uint64
-	From        record.Offset
-	Records     uint32
-	DelayMillis uint32
+	Delivery    uint64        // ConsumerHeader.Delivery of the records
+	From        record.Offset // offset of the first record
+	Records     uint32        // number of records
+	DelayMillis uint32        // argument of SettleNack and SettleExtend
 	// Resent marks an ack or a dead letter that may have been applied before. It succeeds if the record is already
 	// finished; without the mark, that is a stale claim.
 	Resent bool
 }
 
+// settleBytes is the encoded size of a Settle.
 const settleBytes = 1 + 4 + 8 + 8 + 4 + 4
 
-// SettlesBytes returns the size of the body of a frame with n settles.
+// SettlesBytes returns the body size of a settle frame that holds n settles.
 func SettlesBytes(n int) int { return 8 + n*settleBytes }
 
-// AppendSettles appends the frame for what a consumer settles, header included, to dst. done is how many records the
-// consumer has done with since its stream began, these included.
+// AppendSettles appends a complete settle frame to dst. done is the total number of records that
+// the consumer has finished with since its stream began, including the records in settles; the
+// broker uses it for flow control. The body is:
 //
 //	u64 done, (u8 op, u32 shard, u64 delivery, u64 from, u32 records, u32 delay_ms)*
 func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
@@ -119,49 +127,58 @@ func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
 	return dst
 }
 
-// ParseSettles reads the body of a frame that a consumer sends, and appends what it says to dst. The error wraps
-// ErrMalformed.
+// ParseSettles decodes the body of a settle frame and appends its settles to dst. See AppendSettles
+// for the meaning of done. Errors wrap ErrMalformed.
 func ParseSettles(dst []Settle, body []byte) (settles []Settle, done uint64, err error) {
 	r := reader{rest: body}
 	done = r.uint64("done")
 	for len(r.rest) > 0 {
 		s := Settle{
-			Op: SettleOp(r.uint8("op")), Shard: r.uint32("shard"), Delivery: r.uint64("delivery"),
-			From: record.Offset(r.uint64("from")), Records: r.uint32("records"), DelayMillis: r.uint32("delay_ms"),
+			Op:          SettleOp(r.uint8("op")),
+			Shard:       r.uint32("shard"),
+			Delivery:    r.uint64("delivery"),
+			From:        record.Offset(r.uint64("from")),
+			Records:     r.uint32("records"),
+			DelayMillis: r.uint32("delay_ms"),
 		}
 		s.Resent = s.Op&settleResentBit != 0
 		s.Op &^= settleResentBit
 		if r.truncatedField == "" && (s.Op < SettleAck || s.Op > SettleClose) {
-			return dst, done, fmt.Errorf("%w: settle of kind %d", ErrMalformed, s.Op)
+			return dst, done, fmt.Errorf("%w: unknown settle operation %d", ErrMalformed, s.Op)
 		}
 		dst = append(dst, s)
 	}
 	return dst, done, r.err()
 }
 
-// A ConsumerHeader says what the records of the event frame behind it are to their consumer, or, without a Delivery, how many
-// Settles have been carried out, the oldest without an answer first.
+// A ConsumerHeader is the body of a frame that the broker sends to a consumer. It has three forms:
+//
+//   - If Delivery is nonzero, it describes the delivery of the records in the next event frame.
+//   - If SettledFrames is nonzero, it confirms that many settle frames, starting with the oldest
+//     frame that has no response yet.
+//   - If IsNotice is set, it reports the state of the group.
 type ConsumerHeader struct {
-	Delivery      uint64 // names it in its shard
-	Sequence      uint64 // orders it with the seeks of its shard; see RevokedBelow
+	Delivery      uint64 // ID of the delivery, unique within its shard
+	Sequence      uint64 // orders the delivery relative to seeks in its shard; see RevokedBelow
 	Shard         uint32
-	Attempts      uint16 // deliveries, this one included
+	Attempts      uint16 // number of delivery attempts, including the current attempt
 	SettledFrames uint32
-	// Redelivered is set if the records were delivered before, with or without an attempt. The consumer waits for the
-	// response to SettleStart before its program sees such a record.
+	// Redelivered is set if the records were delivered before, whether or not that counted as an
+	// attempt. The consumer waits for the response to SettleStart before it passes such a record to
+	// the application.
 	Redelivered bool
-	// IsNotice is set if the frame has neither records nor responses. It says that the group exists, and that a seek
-	// has revoked the deliveries of Shard whose Sequence is below RevokedBelow.
-	// Such a delivery may still arrive after the notice.
+	// IsNotice is set if the frame carries neither a delivery nor a response. A notice confirms
+	// that the group exists, and reports that a seek has revoked the deliveries of Shard whose
+	// Sequence is below RevokedBelow. Such a delivery may still arrive after the notice.
 	IsNotice     bool
 	RevokedBelow uint64
 }
 
-// AppendConsumerHeader appends the frame for h, header included, to dst.
+// AppendConsumerHeader appends h to dst as a complete frame. The body depends on the form of h:
 //
-//	u64 delivery, u64 sequence, u32 shard, u16 attempts, u8 redelivered
-//	u64 0, u32 settled
-//	u64 0, u32 0, u32 shard, u64 revoked_below
+//	delivery  u64 delivery, u64 sequence, u32 shard, u16 attempts, u8 redelivered
+//	response  u64 0, u32 settled frames
+//	notice    u64 0, u32 0, u32 shard, u64 revoked_below
 func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
 	if h.IsNotice {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 24})
@@ -172,7 +189,8 @@ func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
 	}
 	if h.Delivery == 0 {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 12})
-		return binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(dst, 0), h.SettledFrames)
+		dst = binary.BigEndian.AppendUint64(dst, 0)
+		return binary.BigEndian.AppendUint32(dst, h.SettledFrames)
 	}
 	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 23})
 	dst = binary.BigEndian.AppendUint64(dst, h.Delivery)
@@ -185,10 +203,11 @@ func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
 	return append(dst, 0)
 }
 
-// Parse reads the body of a frame that a broker sends to a consumer. The error wraps ErrMalformed.
+// Parse decodes the body of a consumer frame from the broker into h. Errors wrap ErrMalformed.
 func (h *ConsumerHeader) Parse(body []byte) error {
 	r := reader{rest: body}
-	if *h = (ConsumerHeader{Delivery: r.uint64("delivery")}); h.Delivery == 0 {
+	*h = ConsumerHeader{Delivery: r.uint64("delivery")}
+	if h.Delivery == 0 {
 		h.SettledFrames = r.uint32("settled")
 		if h.SettledFrames == 0 {
 			h.IsNotice = true
@@ -197,10 +216,11 @@ func (h *ConsumerHeader) Parse(body []byte) error {
 		}
 	} else {
 		h.Sequence = r.uint64("sequence")
-		h.Shard, h.Attempts = r.uint32("shard"), r.uint16("attempts")
+		h.Shard = r.uint32("shard")
+		h.Attempts = r.uint16("attempts")
 		redelivered := r.uint8("redelivered")
 		if redelivered > 1 {
-			return fmt.Errorf("%w: redelivered is %d, not 0 or 1", ErrMalformed, redelivered)
+			return fmt.Errorf("%w: redelivered flag is %d, want 0 or 1", ErrMalformed, redelivered)
 		}
 		h.Redelivered = redelivered == 1
 	}

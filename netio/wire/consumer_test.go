@@ -22,10 +22,10 @@ func TestConsumerFrames(t *testing.T) {
 		t.Errorf("%+v, %d, %v", got, done, err)
 	}
 	if _, _, err := ParseSettles(nil, body[:len(body)-1]); err == nil {
-		t.Error("a settle that is cut short is taken")
+		t.Error("ParseSettles accepted a truncated settle")
 	}
 	if _, _, err := ParseSettles(nil, append(bytes.Clone(body[:8]), make([]byte, settleBytes)...)); err == nil {
-		t.Error("a settle of kind 0 is taken")
+		t.Error("ParseSettles accepted operation 0")
 	}
 }
 
@@ -39,7 +39,7 @@ func FuzzConsumerHeader(f *testing.F) {
 			return
 		}
 		if again := AppendConsumerHeader(nil, h)[HeaderBytes:]; !bytes.HasPrefix(body, again) {
-			t.Errorf("%x is %+v, and that is %x", body, h, again)
+			t.Errorf("%x decodes to %+v, which encodes to %x", body, h, again)
 		}
 	})
 }

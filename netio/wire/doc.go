@@ -1,83 +1,150 @@
-// Package wire is the codec of FLX1, the protocol between Felix clients and brokers.
+// Package wire encodes and decodes FLX1, the protocol between clients and brokers.
 //
-// It owns the bytes: frame header, flags and features, the three binary bodies, the JSON messages of a single broker, error codes and
-// retry classes. Package record has what a record is. What to do with frames is left to others: no sockets, no buffers of its own, no
-// clock, no state between calls.
+// The package defines the frame header, the flags and features, the binary frame bodies, the JSON
+// messages, and the error codes with their retry classes. Package record defines the layout of a
+// record. Package wire does no network I/O, reads no clock and keeps no state between calls.
+//
+// FLX1 predates this implementation and has published Python and Rust clients, called the
+// "published clients" in this package. Their bytes must not change. Anything that felix adds to the
+// protocol is marked as a "felix extension".
 //
 // # Threading and ownership
 //
-// Every function is pure; values may be used by one goroutine at a time. A Parse of a binary body keeps views of the bytes it was given:
-// they are valid as long as the caller keeps the buffer, and are never written to. Strings, and everything that comes out of a JSON
-// message, are copies. An Append function adds one whole frame, header included, to dst and returns the extended slice.
+// Functions may be called concurrently, but a value must not be modified concurrently. After a
+// binary body is parsed, the byte slices in the result alias the input: they are valid as long as
+// the caller keeps the buffer, and the package never writes to them. Strings and all fields of JSON
+// messages are copies. Unless documented otherwise, an Append function appends a complete frame,
+// including its header, to dst and returns the extended slice.
 //
-// # Format
+// # Framing
 //
-//	0   u32  magic 0x464C5831 "FLX1"
-//	4   u16  version 1
-//	6   u16  flags: the layout of the payload; 0 is one JSON message
-//	8   u32  length of the payload
-//	12       payload
+// FLX1 runs over QUIC streams or, as a felix extension, over TLS on TCP, where a connection acts as
+// a single stream. A stream is a sequence of frames. Integers are unsigned and big-endian.
 //
-//	publish  [request id, ack mode] [producer, sequence] [writeKey] [shard, shards, routing]
-//	         tenant namespace stream                                                    count (len, payload)*
-//	events   [subscription id] [base offset] [skipped] [publisher]                      count ([time] len, payload)*
-//	ack      status request id message [code, class] [reason, wait] [owner] [offset]
-//	call     request and reply, see Call
-//	consumer hand-outs and settles of a consumer, see consumer.go
+//	offset  type  field
+//	0       u32   magic, 0x464C5831 ("FLX1")
+//	4       u16   version, 1
+//	6       u16   flags, which select the layout of the body
+//	8       u32   length of the body in bytes
+//	12            body, also called the frame's payload
 //
-// Integers are big-endian. The bracketed parts are there exactly when their flag is. `count (len, payload)*` is the same in a publish
-// and in an event frame without times, so a broker stores what it received and delivers what it stored (PutEventsHead).
+// After a wrong magic number or version, the rest of the stream cannot be trusted. After a
+// malformed body, the stream is still at a frame boundary and can continue.
 //
-// # Attributes
+// Flags.Kind derives the layout of the body from the flags. A part in brackets is present exactly
+// when its flag is set. Strings and keys have a u16 length prefix, and the publisher a u8 prefix.
 //
-// A record may have a key and headers (record.Split). They stand before its payload, inside of the record, so that whatever keeps,
-// cuts, packs, checks or repeats records does so with their attributes and knows nothing of them. All records of a frame or batch have
-// some, if only the byte that says that there are none, or no record has, and one bit tells:
+//	message   a JSON object (flags 0)
+//	publish   [u64 request ID, u8 ack mode] [u64 producer ID, u64 sequence] [key]
+//	          [u32 shard, u32 shard count, u8 routing] tenant, namespace, stream,
+//	          u32 count, (u32 length, payload)*
+//	ack       u8 status, u64 request ID, message, [u16 code, u8 retry class]
+//	          [reason, u64 retry delay in ms] [node ID, address, u64 generation] [u64 offset]
+//	events    [u64 subscription ID] [u64 base offset] [u64 skipped offsets] [publisher]
+//	          u32 count, ([u64 append time] u32 length, payload)*
+//	call      see Call
+//	consumer  see AppendSettles and AppendConsumerHeader
 //
-//	publish         the top bit of routing: felix's own part of the frame, which published clients do not send
-//	log             an extension of the batch, without a value
-//	events          FlagEventAttributes
-//	publish_if      attributed
+// Records have the same encoding in a publish frame and in an event frame without timestamps. A
+// broker can therefore store and deliver them without re-encoding (see PutEventsHead).
 //
-// Records without attributes thus look as they always did, and take no byte more unless they share a publish with others that have some.
-// One with a key of 8 bytes takes 11 more; a batch repeats its key with each record.
-// Clients that did not offer FeatureAttributes get the payloads: a broker encodes frames with attributes again for them. The key of a
-// publish frame is another thing. It routed the batch, published clients send it, and the broker copies it
-// into the attributes of each record before it stores a batch that has none.
+// A JSON message is a UTF-8 object whose "type" field selects the struct. Unknown fields are
+// ignored, and field order is free. Byte strings are standard base64 with padding. Integers have up
+// to 64 bits and are never parsed as floating point. An absent optional field is omitted, and null
+// is read as absent. An optional field of a struct either has a Has field beside it, or is omitted
+// when it has its zero value.
 //
-// Refused were attributes beside the records, in a list of their own: each place that cuts or joins batches would have to cut and join
-// two things at the same record.
+// # Negotiation
+//
+// Every client stream starts with an Auth message, in which the client offers two bit sets. Flags
+// are the binary layouts that it understands. Features are the messages, fields and behaviours that
+// it understands. The broker responds with AuthOK, which holds the offered flags that the broker
+// implements and the features that the broker advertises. A client that sends no flags receives OK
+// instead. Absent flags mean OriginalV1Flags, and absent features mean none.
+//
+// A client never sends a request whose feature the broker has not advertised. A broker never sends
+// a layout, message or field that the client has not offered.
+//
+// Features are sent as two 32-bit words. The top bit of the first word, FeatureSecondWord, marks
+// the presence of the second. A receiver ignores a second word without the marker, and a broker
+// sends its second word only to a client that set the marker.
+//
+// # Felix extensions
+//
+// The published protocol uses flags 0x0001 to 0x4000, the first feature word, and the low four bits
+// of the second word. The extensions are:
+//
+//   - Flag 0x8000, which the published protocol reserves. Its meaning depends on the other flags:
+//     see FlagPublishShard, FlagEventAttributes, FlagCall and FlagConsumer.
+//   - All other features of the second word, which are allocated from the top bit downwards, and
+//     the fields that they enable. The broker never advertises them to a client that did not offer
+//     them.
+//   - Call frames, consumer frames, heartbeat frames and binary cache events.
+//   - The messages StreamCreate, StreamDelete, GroupConsume, Deliver, SubscriptionEnded and Goodbye.
+//   - The TCP transport, and the Session and ClientName fields of the handshake.
+//   - ReasonNoServer, ReasonWrongBroker, ReasonGroupDeleted and ReasonIncarnationMismatch.
+//   - Record attributes.
+//
+// # Record attributes
+//
+// A record may have attributes: a key and headers (see record.Split). They precede the payload
+// inside the record, so code that stores, splits, compresses, checksums or resends records preserves
+// them without knowing about them. Either every record of a batch has an attribute prefix, if only
+// the byte that marks it as empty, or no record has. A single bit distinguishes the two cases:
+//
+//	publish frame   the top bit of the routing byte, which published clients do not send
+//	log             a batch extension without a value
+//	event frame     FlagEventAttributes
+//	publish_if      the field "attributed"
+//
+// A record without attributes therefore has no overhead, unless it shares a batch with records that
+// have them. An 8-byte key adds 11 bytes, and a batch repeats its key in every record. For a client
+// that did not offer FeatureAttributes, the broker re-encodes frames with only the payloads.
+//
+// The routing key of a publish frame (Publish.Key), which published clients also send, is separate
+// from the attributes. Before storing a batch that has no attributes, the broker copies the routing
+// key into the attributes of each record.
 //
 // # Invariants
 //
-//  1. A declared count or length never sizes an allocation: it is compared with the bytes that are there first.
-//  2. Parsing a binary body allocates nothing, except the strings of a failed ack or of an owner, and an error.
-//  3. Parsing a JSON message allocates at most 4 times its length + 64 KiB (FuzzParseMessage holds this).
-//  4. What Append writes, Parse reads back as the same value. What Parse accepts, Append writes back as the same bytes: for binary bodies
-//     up to bytes after the last part, an unknown retry class (read as fatal) and a skipped count of 0; for JSON up to field order,
-//     white space, nulls and unknown fields.
-//  5. A bit that is not known in a kind of frame is refused, never masked.
+//  1. A declared count or length is checked against the available bytes before it sizes an
+//     allocation.
+//  2. Parsing a publish, ack, event or call body allocates only for an error, and for the strings
+//     and the owner of an ack.
+//  3. Parsing a JSON message allocates at most 4 times its length plus 64 KiB. FuzzParseMessage
+//     checks this.
+//  4. Parsing an encoded value returns the same value. Encoding a parsed value returns the same
+//     bytes, except for trailing bytes, an unknown retry class (read as fatal) and a skipped count
+//     of 0 in binary bodies, and for field order, white space, nulls and unknown fields in JSON.
+//  5. A frame with a flag that is not valid for its kind is rejected. Flags are never masked.
 //
 // # Limits
 //
-//	payload of a frame            MaxFrameBytes, 16 MiB; SplitFrame takes the limit from the caller and refuses by the header alone
-//	key, name, ack text, reason   65,535 bytes (u16 length); an ack text beyond is cut at a character, a name or key is the caller's check
+//	frame body                    MaxFrameBytes (16 MiB) by default; SplitFrame checks the header
+//	ack message, reason, node ID  65,535 bytes; longer text is truncated at a character boundary
+//	key, name                     65,535 bytes; the caller must check this before encoding
 //	publisher of an event frame   255 bytes
-//	fields of one JSON object     64; a further one is an error
-//	nesting of a JSON message     32 levels; a deeper one is an error
+//	fields of a JSON object       64; more are an error
+//	JSON nesting                  32 levels; more are an error
 //
 // # Decisions
 //
-//   - JSON has one field list per message, used in both directions (json_fields.go), and a reader of its own. encoding/json was refused:
-//     a 16 MiB `payloads` array of empty strings becomes 5.6 million slice headers there, about 20 times the input; it writes no
-//     caller-defined field order without a struct per message and escapes `<` and `&`; and it takes the last of two equal fields, where
-//     the published readers refuse the message.
-//   - The payloads of a JSON batch come out as Records, in the layout of the binary publish, so that the broker treats both alike.
-//   - Optional values are a value and a Has bool, as in Ack, not pointers: no allocation, and the zero message is the shortest one. Where
-//     the empty string means absent on the wire (addresses, reasons, node ids), it does so here.
-//   - A message with a bad field gives a MessageError with its type and request id, so that the refusal can be matched to the request.
+//   - The package has its own JSON codec, in which each message lists its fields once for both
+//     encoding and decoding. encoding/json is unsuitable. It turns a 16 MiB "payloads" array of
+//     empty strings into 5.6 million slice headers, about 20 times the input. It needs a struct per
+//     message to control field order, and escapes "<" and "&". It also accepts duplicate fields,
+//     which the published clients reject.
+//   - The payloads of a JSON batch are decoded into the record layout of a binary publish, so that
+//     the broker handles both in the same way.
+//   - An optional value is a value and a Has field instead of a pointer. This avoids allocations,
+//     and the zero message has the shortest encoding.
+//   - A MessageError carries the type and request ID of a malformed message, so that the client can
+//     match the rejection to its request.
+//   - Attributes are inside the records instead of in a parallel list. Otherwise, all code that
+//     splits or joins batches would have to keep two lists aligned.
 //
 // # Where to start
 //
-// header.go and flags.go, then publish.go; message.go for JSON, with the message types in messages_*.go.
+// Read header.go and flags.go, then publish.go. For JSON, read message.go and json_fields.go; the
+// message types are in messages_*.go.
 package wire

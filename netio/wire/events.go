@@ -9,36 +9,42 @@ import (
 	"felix/wal/record"
 )
 
-// Events is the body of an event frame: records of one shard, in order, for every subscriber with the same negotiated layout. All slices
-// are views.
+// Events is the body of an event frame, which delivers consecutive records of a shard to a
+// subscriber. All subscribers that negotiated the same flags can share an encoded frame. After
+// Parse, the slices alias the parsed body.
 type Events struct {
-	// Flags are those of the frame and say which of the fields below count.
+	// Flags are the frame's flags, which determine the fields that are present.
 	Flags          Flags
-	SubscriptionID uint64        // with FlagEventBatch, which is read and never written
-	Base           record.Offset // with FlagEventOffsets: event i is at Base + i
-	Skipped        uint64        // with FlagEventSkipped: so many offsets below Base hold no event
-	Publisher      []byte        // with FlagEventPublisher: who published all of them, UTF-8
+	SubscriptionID uint64        // present with the legacy FlagEventBatch, which is only decoded
+	Base           record.Offset // offset of the first event; present with FlagEventOffsets
+	// number of offsets just below Base without an event; present with FlagEventSkipped
+	Skipped   uint64
+	Publisher []byte // publisher of all events, in UTF-8; present with FlagEventPublisher
 
-	// Count events stand in Records, each as `u32 len, payload`, with FlagEventTimestamps as `u64 microseconds, u32 len, payload`.
-	// Invariant after Parse: Records holds exactly Count whole events and has no spare capacity.
+	// Records holds Count events, each encoded as a u32 length and a payload. With
+	// FlagEventTimestamps, a u64 append time in Unix microseconds precedes each event. After Parse,
+	// Records holds exactly Count complete events and has no spare capacity.
 	Count   uint32
 	Records []byte
 }
 
 const (
-	// EventsHeadBytes is the size of header, base offset and count in front of the records of a frame with EventsHeadFlags.
+	// EventsHeadBytes is the number of bytes before the records in a frame with EventsHeadFlags:
+	// the frame header, the base offset and the count.
 	EventsHeadBytes = HeaderBytes + 8 + 4
-	// EventsHeadFlags is the standard layout: shared, with offsets.
+	// EventsHeadFlags is the default layout of an event frame: a base offset and no subscription
+	// ID.
 	EventsHeadFlags = FlagEventBatchShared | FlagEventOffsets
-	// MaxPublisherBytes bounds the publisher of an event frame.
+	// MaxPublisherBytes is the maximum length of Events.Publisher.
 	MaxPublisherBytes = record.MaxPublisherBytes
 
 	timestampBytes = 8
 )
 
-// PutEventsHead fills the first EventsHeadBytes bytes of b, which the caller reserved in front of recordBytes bytes of stored records, so
-// that head and records together are one event frame. The flags are EventsHeadFlags, or these with FlagEventAttributes. It panics if b is
-// shorter.
+// PutEventsHead turns stored records into an event frame without copying them. It writes the frame
+// header, base offset and count into the first EventsHeadBytes bytes of b, which the caller has
+// reserved in front of recordBytes bytes of records. flags must be EventsHeadFlags, optionally with
+// FlagEventAttributes. It panics if b is too short.
 func PutEventsHead(b []byte, flags Flags, base record.Offset, count uint32, recordBytes int) {
 	_ = b[EventsHeadBytes-1]
 	PutHeader(b, Header{Flags: flags, Length: frameLength(EventsHeadBytes + recordBytes)})
@@ -62,7 +68,7 @@ func (e *Events) FrameBytes() int {
 	return n
 }
 
-// writtenFlags leaves out FlagEventSkipped when nothing was skipped: it is written only when there is something to say.
+// writtenFlags returns the flags to encode: e.Flags, without FlagEventSkipped if Skipped is 0.
 func (e *Events) writtenFlags() Flags {
 	if e.Skipped == 0 {
 		return e.Flags &^ FlagEventSkipped
@@ -70,13 +76,16 @@ func (e *Events) writtenFlags() Flags {
 	return e.Flags
 }
 
-// AppendEvents appends the frame for e, header included, to dst; it allocates only when dst has less than e.FrameBytes() to spare. Flags
-// are the negotiated layout and must hold FlagEventBatchShared; FlagEventSkipped is left out when Skipped is 0. Count must be the number
-// of events in Records. Flags that cannot be written and a publisher above MaxPublisherBytes panic.
+// AppendEvents appends e to dst as a complete frame. It allocates only if dst has less than
+// e.FrameBytes() of spare capacity.
+//
+// e.Flags must include FlagEventBatchShared, and Count must match Records. FlagEventSkipped is
+// omitted if Skipped is 0. AppendEvents panics if the flags are invalid or the publisher is longer
+// than MaxPublisherBytes.
 func AppendEvents(dst []byte, e *Events) []byte {
 	flags := e.writtenFlags()
 	if flags.Kind() != FrameEvents || flags.Has(FlagEventBatch) {
-		panic(fmt.Sprintf("BUG: wire: AppendEvents with flags %#04x (%s)", uint16(flags), flags))
+		panic(fmt.Sprintf("BUG: wire: AppendEvents with invalid flags %#04x (%s)", uint16(flags), flags))
 	}
 	dst = AppendHeader(dst, Header{Flags: flags, Length: frameLength(e.FrameBytes())})
 	if flags&FlagEventOffsets != 0 {
@@ -87,7 +96,7 @@ func AppendEvents(dst []byte, e *Events) []byte {
 	}
 	if flags&FlagEventPublisher != 0 {
 		if len(e.Publisher) > MaxPublisherBytes {
-			panic(fmt.Sprintf("BUG: wire: publisher of %d bytes, at most %d fit", len(e.Publisher), MaxPublisherBytes))
+			panic(fmt.Sprintf("BUG: wire: publisher of %d bytes exceeds the limit of %d", len(e.Publisher), MaxPublisherBytes))
 		}
 		dst = append(dst, byte(len(e.Publisher)))
 		dst = append(dst, e.Publisher...)
@@ -96,14 +105,16 @@ func AppendEvents(dst []byte, e *Events) []byte {
 	return append(dst, e.Records...)
 }
 
-// AppendTimedRecord appends one record of a frame with FlagEventTimestamps to dst.
+// AppendTimedRecord appends a record to dst in the layout of FlagEventTimestamps. micros is the
+// append time in Unix microseconds.
 func AppendTimedRecord(dst []byte, micros uint64, payload []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, micros)
 	return record.Append(dst, payload)
 }
 
-// Parse reads the body of a frame with these flags and checks all of it in one pass, without allocating. Bytes after the last event are
-// ignored and not part of Records. On an error, which wraps ErrMalformed, e is only good to be parsed into again.
+// Parse decodes the body of an event frame into e. It validates the whole body without allocating.
+// Bytes after the last event are ignored. Errors wrap ErrMalformed and leave the contents of e
+// unspecified.
 func (e *Events) Parse(flags Flags, body []byte) error {
 	*e = Events{Flags: flags}
 	if flags.Kind() != FrameEvents {
@@ -127,10 +138,10 @@ func (e *Events) Parse(flags Flags, body []byte) error {
 		return r.err()
 	}
 	if !utf8.Valid(e.Publisher) {
-		return fmt.Errorf("%w: publisher %q is not UTF-8", ErrMalformed, truncateForError(e.Publisher))
+		return fmt.Errorf("%w: publisher %q is not valid UTF-8", ErrMalformed, truncateForError(e.Publisher))
 	}
 	if uint64(e.Base) > math.MaxUint64-uint64(e.Count) {
-		return fmt.Errorf("%w: %d events from offset %d go beyond the last offset", ErrMalformed, e.Count, e.Base)
+		return fmt.Errorf("%w: %d events at base offset %d overflow the 64-bit offset", ErrMalformed, e.Count, e.Base)
 	}
 	n, err := record.CheckWithPrefix(r.rest, e.Count, e.recordPrefixBytes())
 	if err != nil {
@@ -143,6 +154,7 @@ func (e *Events) Parse(flags Flags, body []byte) error {
 	return nil
 }
 
+// recordPrefixBytes returns the size of the timestamp before each record, or 0 if there is none.
 func (e *Events) recordPrefixBytes() uint64 {
 	if e.Flags&FlagEventTimestamps != 0 {
 		return timestampBytes

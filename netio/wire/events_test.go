@@ -11,7 +11,7 @@ import (
 	"felix/wal/record"
 )
 
-// sampleEvents has every part that is written, but for attributes.
+// sampleEvents returns events with every optional part that can be encoded, except attributes.
 func sampleEvents() *Events {
 	e := &Events{Flags: EventFlags &^ (FlagEventBatch | FlagEventAttributes), Base: 100, Skipped: 2, Publisher: []byte("user:ann"), Count: 2}
 	e.Records = AppendTimedRecord(e.Records, 1700000000000001, []byte("hello"))
@@ -19,7 +19,7 @@ func sampleEvents() *Events {
 	return e
 }
 
-// eventsWithAttributes have times and attributes.
+// eventsWithAttributes returns events that have timestamps and attributes.
 func eventsWithAttributes() *Events {
 	e := &Events{Flags: EventsHeadFlags | FlagEventTimestamps | FlagEventAttributes, Base: 7, Count: 2}
 	for r := range record.All(recordsWithAttributes()) {
@@ -28,7 +28,7 @@ func eventsWithAttributes() *Events {
 	return e
 }
 
-// recordsWithAttributes are two, of which the second has an empty key and a header.
+// recordsWithAttributes returns two records. The second has an empty key and a header.
 func recordsWithAttributes() []byte {
 	headers, err := record.AddHeader(nil, "trace", "7")
 	if err != nil {
@@ -74,7 +74,8 @@ func TestEventsErrors(t *testing.T) {
 	if err := new(Events).Parse(e.Flags, AppendEvents(nil, e)[HeaderBytes:]); !errors.Is(err, ErrMalformed) {
 		t.Errorf("publisher that is not UTF-8: %v", err)
 	}
-	// A count that would fit 4-byte heads but not the 12-byte heads of timed events.
+	// The body has space for two 4-byte length prefixes, but not for two 12-byte prefixes with
+	// timestamps.
 	timed := &Events{Flags: FlagEventBatchShared | FlagEventTimestamps, Count: 2, Records: make([]byte, 16)}
 	if err := new(Events).Parse(timed.Flags, AppendEvents(nil, timed)[HeaderBytes:]); !errors.Is(err, ErrMalformed) {
 		t.Errorf("timed events: %v", err)
@@ -118,12 +119,13 @@ func TestEventsAllStopsOnBreak(t *testing.T) {
 
 // EventRecord is one record of an event frame.
 type EventRecord struct {
-	Offset          record.Offset // number in the frame when the frame carries no offsets
+	Offset          record.Offset // index within the frame if the frame has no offsets
 	TimestampMicros uint64        // append time in microseconds since 1970; 0 without FlagEventTimestamps
-	Payload         []byte        // view of Records
+	Payload         []byte        // aliases Events.Records
 }
 
-// All ranges over the events of a parsed frame, with and without times. Payloads are views.
+// All iterates over the events of a parsed frame, with or without timestamps. The payloads alias
+// e.Records.
 func (e *Events) All() iter.Seq[EventRecord] {
 	return func(yield func(EventRecord) bool) {
 		records, timed := e.Records, e.Flags&FlagEventTimestamps != 0

@@ -7,7 +7,7 @@ import (
 	"felix/wal/record"
 )
 
-// A reader takes whole frames off its buffer and goes by their kind.
+// This example splits a buffer into frames and decodes each frame according to its kind.
 func Example() {
 	received := wire.AppendMessage(nil, &wire.ProducerInit{RequestID: 1})
 	received = wire.AppendPublish(received, &wire.Publish{
@@ -18,7 +18,8 @@ func Example() {
 	for {
 		h, body, rest, ok, err := wire.SplitFrame(received, wire.MaxFrameBytes)
 		if err != nil {
-			fmt.Println(err) // nothing after it can be trusted, or it is too large: end the stream
+			// the stream is corrupt or the frame is too large; close the stream
+			fmt.Println(err)
 			return
 		}
 		if !ok {

@@ -1,122 +1,131 @@
 package wire
 
-// Features are the requests, answers and behaviours that a peer serves (broker) or can read (client). The low 32 bits
-// are the first word of the handshake, the high 32 bits the second (`_hi`).
+// Features is a bit set of optional requests, responses and behaviours. In the handshake, a client
+// offers the features that it understands and the broker advertises the features that it serves.
+// The low and high 32 bits are sent as separate JSON fields, called the first and the second word.
 type Features uint64
 
-// The features of WIRE.md section 5. FeatureSecondWord is the marker in the first word that says that a second word
-// follows.
+// The features of the published protocol. Each comment lists the messages, fields or behaviour that
+// the feature enables.
 const (
-	FeatureTopology            Features = 0x1
-	FeatureRedirect            Features = 0x2
-	FeatureCacheDelete         Features = 0x4
-	FeatureConsumerGroup       Features = 0x8
-	FeatureGroupDeadLetters    Features = 0x10
-	FeatureStreamShards        Features = 0x20
-	FeatureCacheWatch          Features = 0x40
-	FeatureCacheWatchRetained  Features = 0x80
-	FeatureCounters            Features = 0x100
-	FeatureIdempotentProducer  Features = 0x200
-	FeatureCacheShards         Features = 0x400
-	FeatureErrorCodes          Features = 0x800
-	FeatureShardMoved          Features = 0x1000
-	FeatureUnsupported         Features = 0x2000
-	FeatureSequenceReused      Features = 0x4000
-	FeaturePublishPipeline     Features = 0x8000
-	FeatureAtomicCommit        Features = 0x1_0000
-	FeatureStreamPublishWindow Features = 0x2_0000
-	FeatureShardOwners         Features = 0x4_0000
-	FeatureAckOnCommit         Features = 0x8_0000
-	FeatureGroupConsumer       Features = 0x10_0000
-	FeatureSubscriptionLagged  Features = 0x20_0000
-	FeatureGroupSkipped        Features = 0x40_0000
-	FeatureGroupPublisher      Features = 0x80_0000
-	FeatureGroupAdmin          Features = 0x100_0000
-	FeatureCacheConditional    Features = 0x200_0000
-	FeatureRecordTimestamps    Features = 0x400_0000
-	FeatureGroupClaimControl   Features = 0x800_0000
-	FeaturePublishConditional  Features = 0x1000_0000
-	FeatureStreamRead          Features = 0x2000_0000
-	FeatureSubscribeQueue      Features = 0x4000_0000
-	FeatureSecondWord          Features = 0x8000_0000
-	FeatureInspect             Features = 0x1 << 32
-	FeatureStreamDeleted       Features = 0x2 << 32
-	FeaturePublishWidth        Features = 0x4 << 32
-	FeatureExplicitShard       Features = 0x8 << 32
+	FeatureTopology            Features = 0x1         // Topology
+	FeatureRedirect            Features = 0x2         // NotLeader
+	FeatureCacheDelete         Features = 0x4         // CacheDelete
+	FeatureConsumerGroup       Features = 0x8         // polling a group, and acking or nacking its records
+	FeatureGroupDeadLetters    Features = 0x10        // listing, discarding and redriving dead letters
+	FeatureStreamShards        Features = 0x20        // StreamShards
+	FeatureCacheWatch          Features = 0x40        // CacheWatch
+	FeatureCacheWatchRetained  Features = 0x80        // CacheWatch.Retained
+	FeatureCounters            Features = 0x100       // CounterAdd and CounterGet
+	FeatureIdempotentProducer  Features = 0x200       // ProducerInit, PublishIdempotent and PublishRefused
+	FeatureCacheShards         Features = 0x400       // CacheShards
+	FeatureErrorCodes          Features = 0x800       // the code, retry class and detail of an Error
+	FeatureShardMoved          Features = 0x1000      // ShardMoved
+	FeatureUnsupported         Features = 0x2000      // Unsupported, instead of closing the stream
+	FeatureSequenceReused      Features = 0x4000      // RefusalSequenceReused
+	FeaturePublishPipeline     Features = 0x8000      // acks in request order, and AuthOK.PublishWindow
+	FeatureAtomicCommit        Features = 0x1_0000    // Commit and StateGet
+	FeatureStreamPublishWindow Features = 0x2_0000    // a publish window per stream instead of per connection
+	FeatureShardOwners         Features = 0x4_0000    // ShardOwners
+	FeatureAckOnCommit         Features = 0x8_0000    // acks only after the records are written
+	FeatureGroupConsumer       Features = 0x10_0000   // GroupPoll.Consumer and GroupPoll.Reclaim
+	FeatureSubscriptionLagged  Features = 0x20_0000   // SubscriptionLagged
+	FeatureGroupSkipped        Features = 0x40_0000   // GroupRecord.SkippedBefore
+	FeatureGroupPublisher      Features = 0x80_0000   // GroupRecord.Publisher
+	FeatureGroupAdmin          Features = 0x100_0000  // seeking, describing and deleting a group
+	FeatureCacheConditional    Features = 0x200_0000  // CachePutIf, CacheDeleteIf and CacheValue.Version
+	FeatureRecordTimestamps    Features = 0x400_0000  // OffsetForTime and GroupRecord.TimestampMicros
+	FeatureGroupClaimControl   Features = 0x800_0000  // GroupExtend, dead-lettering, nack delays and claim durations
+	FeaturePublishConditional  Features = 0x1000_0000 // PublishIf and Commit.ExpectedOffset
+	FeatureStreamRead          Features = 0x2000_0000 // StreamRead
+	FeatureSubscribeQueue      Features = 0x4000_0000 // Subscribe.QueueCapacity
+	FeatureSecondWord          Features = 0x8000_0000 // marks that the handshake has a second feature word
+	FeatureInspect             Features = 0x1 << 32   // ShardInspect and SubscriptionsList
+	FeatureStreamDeleted       Features = 0x2 << 32   // StreamDeleted
+	FeaturePublishWidth        Features = 0x4 << 32   // PublishWidth
+	FeatureExplicitShard       Features = 0x8 << 32   // the Shard field of JSON publishes, Commit and StateGet
+)
 
-	// FeatureRecordKey is felix's own. A client that offers it gets the key with each record of stream_records. A
-	// broker does not announce it.
+// The features that are felix extensions. The broker advertises them only to clients that offer
+// them.
+const (
+	// FeatureRecordKey makes the broker include each record's key in a StreamRecords response.
+	// Clients offer it; the broker does not advertise it.
 	FeatureRecordKey Features = 0x8000_0000 << 32
 
-	// FeatureGracefulPublishClose is felix's own, and announced only to clients that offer it: the broker ends a publish stream
-	// cleanly only behind the answers to everything that it has read there, so that a publish without one was not
-	// applied. The client resets its side once it has read them.
+	// FeatureGracefulPublishClose guarantees that the broker closes a publish stream cleanly only
+	// after responding to every publish that it has read from the stream. A publish without a
+	// response was therefore not applied and is safe to resend. The client resets its side of the
+	// stream after reading the responses.
 	FeatureGracefulPublishClose Features = 0x4000_0000 << 32
 
-	// FeatureFullResponses is felix's own. A client that offers it learns from stream_shards_view why there are no shards,
-	// and takes stream_records of up to MaxStreamRecordsBytes, so that every record fits that was published. A broker does not
-	// announce it.
+	// FeatureFullResponses lets the broker send two responses that published clients cannot read: a
+	// StreamShardsView with the error that explains a shard count of 0, and a StreamRecords of up
+	// to MaxStreamRecordsBytes, which fits any published record. Clients offer it; the broker does
+	// not advertise it.
 	FeatureFullResponses Features = 0x2000_0000 << 32
 
-	// FeatureNamedShard is felix's own, and announced only to clients that offer it: binary publishes may name their
-	// shard (FlagPublishShard), and idempotent ones have binary acks like all others. Only publish_refused stays JSON.
+	// FeatureNamedShard lets a binary publish specify its shard (FlagPublishShard). It also makes
+	// the broker respond to idempotent publishes with binary acks instead of JSON, except for
+	// PublishRefused.
 	FeatureNamedShard Features = 0x1000_0000 << 32
 
-	// FeatureCalls is felix's own, and announced only to clients that offer it: the broker takes frames with FlagCall.
+	// FeatureCalls enables request-reply frames (see Call).
 	FeatureCalls Features = 0x0800_0000 << 32
 
-	// FeatureSharedStream is felix's own, and announced only to clients that offer it: requests to caches, counters and
-	// groups, commits, state_get and publish_if may share a stream. Each is carried out as it arrives and answered when it
-	// is done, whatever waits before it, so Error.RequestID says which one was refused.
+	// FeatureSharedStream lets cache, counter, group, commit, state_get and publish_if requests
+	// share a client stream. The broker starts each request on arrival and may respond out of
+	// order, so errors carry Error.RequestID.
 	FeatureSharedStream Features = 0x0400_0000 << 32
 
-	// FeatureBinaryCacheEvents is felix's own. A client that offers it gets the changes of a watch in binary
-	// (CacheEvent.AppendFrame). A broker does not announce it.
+	// FeatureBinaryCacheEvents makes the broker send the events of a cache watch as binary frames
+	// (see CacheEvent.AppendFrame). Clients offer it; the broker does not advertise it.
 	FeatureBinaryCacheEvents Features = 0x0200_0000 << 32
 
-	// FeatureIdempotentWrites is felix's own, and announced only to clients that offer it: writes to caches and counters,
-	// commits and publish_if may have a IdempotencyKey.
+	// FeatureIdempotentWrites lets cache writes, counter updates, Commit and PublishIf carry an
+	// IdempotencyKey.
 	FeatureIdempotentWrites Features = 0x0100_0000 << 32
 
-	// FeatureConsumers is felix's own, and announced only to clients that offer it: a stream can be a consumer's
-	// (GroupConsume). The bit 0x0080_0000 << 32 stood for an incompatible earlier layout of the
-	// consumer frames and must not be reused.
+	// FeatureConsumers enables the consumer protocol, in which the broker pushes a group's records
+	// over a dedicated client stream (see GroupConsume). The bit 0x0080_0000 << 32 belonged to an
+	// earlier, incompatible layout of the consumer frames and must not be reused.
 	FeatureConsumers Features = 0x0000_0100 << 32
 
-	// FeatureAttributes is felix's own, and announced only to clients that offer it: records may have a key and headers.
-	// Publishes that name their shard may bring them (Publish.HasAttributes), publish_if too, and they come back in events
-	// (FlagEventAttributes) and stream_records. Other clients get the payloads.
+	// FeatureAttributes lets records have a key and headers. Clients send them in PublishIf or in a
+	// binary publish that specifies its shard (Publish.HasAttributes), and receive them in event
+	// frames (FlagEventAttributes) and StreamRecords. Clients without the feature receive only the
+	// payloads.
 	FeatureAttributes Features = 0x0040_0000 << 32
 
-	// FeatureInlineEvents is felix's own, and announced only to clients that offer it: over QUIC, too, the events of a
-	// subscription come on the stream on which it was made (feeds.go).
+	// FeatureInlineEvents makes the broker send a subscription's events on the QUIC stream that
+	// carried the Subscribe request, as it always does over TCP, instead of opening a new stream
+	// (see Deliver).
 	FeatureInlineEvents Features = 0x0020_0000 << 32
 
-	// FeatureHeartbeat is felix's own, and announced only to clients that offer it. On a TCP
-	// connection whose Auth has HeartbeatMillis, both sides send a heartbeat frame at that interval.
+	// FeatureHeartbeat enables heartbeats on TCP connections. If Auth has HeartbeatMillis, both
+	// sides send a heartbeat frame at that interval.
 	FeatureHeartbeat Features = 0x0000_2000 << 32
 
-	// FeatureBrokerIdentity is felix's own, and announced only to clients that offer it. AuthOK
-	// names the cluster and the node, and the broker rejects an Auth that is meant for another
-	// cluster with ReasonWrongBroker.
+	// FeatureBrokerIdentity adds the cluster and node IDs to AuthOK. The broker rejects an Auth
+	// that is meant for another cluster with ReasonWrongBroker.
 	FeatureBrokerIdentity Features = 0x0000_1000 << 32
 
-	// FeatureTokenRenewal is felix's own, and announced only to clients that offer it: an Auth on a stream that has
-	// authenticated has it go on with another token of the same principal. It is not answered, so it fits between any two
-	// frames of any stream.
+	// FeatureTokenRenewal lets a client replace the token of an authenticated stream by sending
+	// another Auth for the same principal. That Auth has no response, so it can be sent between any
+	// two frames of any stream.
 	FeatureTokenRenewal Features = 0x0010_0000 << 32
 
-	// FeatureIncarnations is a felix extension, announced only to clients that offer it. The broker
-	// reports the incarnation of a stream with its offsets, and rejects a request whose
-	// Scope.Incarnation is not the current one.
+	// FeatureIncarnations makes the broker report a stream's incarnation, which distinguishes it
+	// from deleted streams of the same name, along with its offsets. The broker rejects a request
+	// whose Scope.Incarnation is not current.
 	FeatureIncarnations Features = 0x0000_8000 << 32
 
-	// FeatureExactResults is a felix extension, announced only to clients that offer it. CommitOK
-	// names the shard of the event, and a discard may have GroupSettle.MustExist.
+	// FeatureExactResults enables CommitOK.Shard and GroupSettle.MustExist.
 	FeatureExactResults Features = 0x0004_0000 << 32
 )
 
-// JoinFeatureWords joins the two words of a handshake. The second one is ignored when the first one lacks the marker.
+// JoinFeatureWords combines the two 32-bit feature words of a handshake. It ignores hi unless low
+// has FeatureSecondWord set.
 func JoinFeatureWords(low, hi uint32) Features {
 	f := Features(low)
 	if f.Has(FeatureSecondWord) {
@@ -128,10 +137,11 @@ func JoinFeatureWords(low, hi uint32) Features {
 // Has reports whether all bits of want are set.
 func (f Features) Has(want Features) bool { return f&want == want }
 
-// LowWord returns the first word.
+// LowWord returns the low 32 bits of f, which are the first feature word of the handshake.
 func (f Features) LowWord() uint32 { return uint32(f) }
 
-// HighWord returns the second word, 0 without the marker.
+// HighWord returns the high 32 bits of f, which are the second feature word of the handshake. It
+// returns 0 unless FeatureSecondWord is set.
 func (f Features) HighWord() uint32 {
 	if !f.Has(FeatureSecondWord) {
 		return 0
@@ -139,9 +149,9 @@ func (f Features) HighWord() uint32 {
 	return uint32(f >> 32)
 }
 
-// AdvertisedTo returns what a broker that serves f announces to a client that offered client: the second word goes only to a
-// client that set the marker, and the marker only with a second word that is not 0. Whether f has the marker does not
-// matter.
+// AdvertisedTo returns the features that a broker serving f advertises to a client that offered the
+// given features. The result includes the high word and FeatureSecondWord only if the client set
+// FeatureSecondWord and the high word is nonzero. FeatureSecondWord in f itself is ignored.
 func (f Features) AdvertisedTo(client Features) Features {
 	if client.Has(FeatureSecondWord) && f>>32 != 0 {
 		return f | FeatureSecondWord

@@ -18,7 +18,7 @@ func TestFeatureWords(t *testing.T) {
 	}
 }
 
-// What a single broker announces, from WIRE.md section 19.
+// The second feature word and its marker are advertised only to a client that set the marker.
 func TestFeaturesAdvertisedTo(t *testing.T) {
 	serves := FeatureTopology | FeatureStreamShards | FeatureIdempotentProducer | FeatureErrorCodes | FeatureUnsupported |
 		FeatureSequenceReused | FeaturePublishPipeline | FeatureStreamPublishWindow | FeatureShardOwners | FeatureSubscribeQueue |

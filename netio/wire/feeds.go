@@ -1,19 +1,23 @@
 package wire
 
-// The messages of this file are felix's own. Over TLS on TCP one connection is one stream in each direction, and over QUIC
-// clients may ask for the same (FeatureInlineEvents); others get each subscription's events on a stream of its own.
+// The messages in this file are felix extensions for inline events. By default, the broker opens a
+// new QUIC stream for each subscription's events. Over TCP, where a connection is a single stream,
+// and over QUIC with FeatureInlineEvents, it sends them on the stream that carried the Subscribe
+// request.
 //
-// A client gets `subscribed` and the events on the stream that asked. It says deliver once it has all its answers; until
-// then the broker holds the events back, so that they cannot fill the stream in front of an answer. An
-// event_stream_hello stands before the events of another subscription than the last. Subscriptions end with their stream,
-// so that a client opens one for each consumer.
+// The client sends Deliver after it has received the responses to all its requests. Until then the
+// broker withholds events, so that they cannot fill the stream ahead of a response. An
+// EventStreamHello precedes the events whenever they belong to a different subscription than the
+// previous events. Subscriptions end with their stream, so a client opens a separate stream for
+// each independent reader.
 
-// Goodbye is the last frame of a TCP connection that the broker closes for the reason it gives. Without it, the end that
-// TLS has a message for (close_notify) stands for the end of a stream: every answer has been sent. Any other end is a
-// lost connection.
+// Goodbye is the last frame of a TCP connection that the broker closes, and carries the reason. A
+// TLS close_notify without a Goodbye is a normal end of stream, after all responses have been sent.
+// Any other termination is a lost connection.
 type Goodbye struct {
-	CloseCode uint64 // as with QUIC: 0 the broker shuts down, 1 no auth in time, 2 overloaded
-	Message   string // for people
+	// same as the QUIC close codes: 0 shutdown, 1 authentication timeout, 2 overloaded
+	CloseCode uint64
+	Message   string // human-readable reason
 }
 
 func (m *Goodbye) MessageType() string { return TypeGoodbye }
@@ -23,14 +27,16 @@ func (m *Goodbye) fields(f *fieldCodec) {
 	f.str("message", &m.Message)
 }
 
-// Deliver asks for the events of all subscriptions of the stream, the later ones included. It is not answered.
+// Deliver asks the broker to start sending events for all current and future subscriptions on the
+// client stream. It has no response.
 type Deliver struct{}
 
 func (m *Deliver) MessageType() string { return TypeDeliver }
 func (m *Deliver) fields(*fieldCodec)  {}
 
-// SubscriptionEnded says that no event of the subscription follows. What comes before the end of an event stream,
-// such as subscription_lagged, comes before it.
+// SubscriptionEnded reports that a subscription with inline events will deliver no more events. It
+// takes the place of closing a dedicated event stream, so it follows any final message such as
+// SubscriptionLagged.
 type SubscriptionEnded struct {
 	SubscriptionID uint64
 }

@@ -7,84 +7,96 @@ import (
 	"felix/wal/record"
 )
 
-// Flags select the layout of a frame's payload; 0 is one JSON message. In the handshake the same bits say which layouts a peer can read.
+// Flags is the bit set in a frame header that selects the layout of the payload. A frame without
+// flags holds a JSON message. In the handshake, the same bits list the layouts that a peer
+// understands.
 type Flags uint16
 
-// The flags of WIRE.md section 3. A bit is set only towards a peer that offered it.
+// The frame flags. A sender sets a flag only if the receiver has offered it.
 const (
-	FlagPublishBatch      Flags = 0x0001 // publish body
-	FlagEventBatch        Flags = 0x0002 // event body that starts with the subscription id; read, never written
-	FlagEventBatchShared  Flags = 0x0004 // event body
-	FlagPublishAcked      Flags = 0x0008 // with PublishBatch: request id and ack mode, an answer is owed
-	FlagPublishAck        Flags = 0x0010 // ack body, broker to client
-	FlagEventOffsets      Flags = 0x0020 // with an event body: base offset
-	FlagPublishKeyed      Flags = 0x0040 // with PublishBatch: routing key
-	FlagAckOwner          Flags = 0x0080 // with PublishAck: the owner of the shard
-	FlagPublishIdempotent Flags = 0x0100 // with PublishBatch and PublishAcked: producer id and sequence
-	FlagAckCode           Flags = 0x0200 // with a failed PublishAck: error code and retry class
-	FlagAckDetail         Flags = 0x0400 // with AckCode: reason and wait
-	FlagEventSkipped      Flags = 0x0800 // with EventOffsets: offsets below the base that hold no event
-	FlagAckOffset         Flags = 0x1000 // with a successful PublishAck: offset of the first record
-	FlagEventPublisher    Flags = 0x2000 // with an event body: who published the batch
-	FlagEventTimestamps   Flags = 0x4000 // with an event body: append time before every event
+	FlagPublishBatch      Flags = 0x0001 // the body is a Publish
+	FlagEventBatch        Flags = 0x0002 // the body is an Events with a subscription ID; legacy, only decoded
+	FlagEventBatchShared  Flags = 0x0004 // the body is an Events without a subscription ID
+	FlagPublishAcked      Flags = 0x0008 // the publish has a request ID and an ack mode, and expects an ack
+	FlagPublishAck        Flags = 0x0010 // the body is an Ack, sent by the broker
+	FlagEventOffsets      Flags = 0x0020 // the events have a base offset
+	FlagPublishKeyed      Flags = 0x0040 // the publish has a routing key
+	FlagAckOwner          Flags = 0x0080 // the ack identifies the broker that owns the shard
+	FlagPublishIdempotent Flags = 0x0100 // the publish has a producer ID and a sequence; needs FlagPublishAcked
+	FlagAckCode           Flags = 0x0200 // the failed ack has an error code and a retry class
+	FlagAckDetail         Flags = 0x0400 // the failed ack has a reason and a retry delay; needs FlagAckCode
+	FlagEventSkipped      Flags = 0x0800 // the events report a gap before the base offset; needs FlagEventOffsets
+	FlagAckOffset         Flags = 0x1000 // the successful ack has the offset of the first record
+	FlagEventPublisher    Flags = 0x2000 // the events identify their publisher
+	FlagEventTimestamps   Flags = 0x4000 // each event is preceded by its append time
 
-	// FlagPublishShard is felix's own, with PublishBatch: the shard, and the width and routing by which it was chosen. A
-	// broker takes it from clients that offered FeatureNamedShard.
+	// FlagPublishShard marks a publish that specifies its shard, along with the shard count and
+	// routing that the client used to choose it. It is a felix extension and requires
+	// FeatureNamedShard.
 	FlagPublishShard Flags = 0x8000
 
-	// FlagEventAttributes is felix's own, with an event body: every record begins with its attributes (record.Split). A
-	// client gets it that offered FeatureAttributes.
-	FlagEventAttributes = FlagPublishShard
+	// FlagEventAttributes marks an event frame in which every record starts with its key and headers
+	// (see record.Split). It is a felix extension, sent only to clients that offered
+	// FeatureAttributes. It shares its bit with FlagPublishShard.
+	FlagEventAttributes Flags = 0x8000
 
-	// FlagCall is felix's own, alone: request and reply. A broker takes it that announces FeatureCalls.
-	FlagCall = FlagPublishShard
+	// FlagCall, with no other flag set, marks a request-reply frame (see Call). It is a felix
+	// extension and requires FeatureCalls. It shares its bit with FlagPublishShard.
+	FlagCall Flags = 0x8000
 
-	// FlagConsumer is felix's own, and both bits together mean nothing else: what a consumer and its broker say to each
-	// other. A broker takes it that announces FeatureConsumers.
-	FlagConsumer = FlagPublishShard | FlagPublishAck
+	// FlagConsumer, with no other flag set, marks a frame of the consumer protocol (see
+	// GroupConsume). It is a felix extension and requires FeatureConsumers. It combines the bits of
+	// FlagPublishShard and FlagPublishAck, which never occur together otherwise.
+	FlagConsumer Flags = 0x8010
 )
 
 const (
-	// KnownFlags are the bits of the protocol.
+	// KnownFlags is the set of flags in the published protocol. It excludes the bit of the felix
+	// extensions.
 	KnownFlags Flags = 0x7FFF
-	// OriginalV1Flags are what a peer that advertises nothing understands. Frozen.
+	// OriginalV1Flags is the set of flags assumed for a peer that sends none in the handshake. It
+	// must never change.
 	OriginalV1Flags Flags = 0x0007
-	// DefaultClientFlags are what published clients offer unless asked for more.
+	// DefaultClientFlags is the set of flags that the published clients offer by default.
 	DefaultClientFlags Flags = 0x1FFF
 
-	// PublishFlags, AckFlags and EventFlags are the bits that may stand in a frame of that kind.
+	// PublishFlags, AckFlags and EventFlags are the flags allowed in a publish, ack and event frame
+	// respectively.
 	PublishFlags = FlagPublishBatch | FlagPublishAcked | FlagPublishKeyed | FlagPublishIdempotent | FlagPublishShard
 	AckFlags     = FlagPublishAck | FlagAckOwner | FlagAckCode | FlagAckDetail | FlagAckOffset
-	EventFlags   = FlagEventBatch | FlagEventBatchShared | FlagEventOffsets | FlagEventSkipped | FlagEventPublisher | FlagEventTimestamps |
-		FlagEventAttributes
+	EventFlags   = FlagEventBatch | FlagEventBatchShared | FlagEventOffsets | FlagEventSkipped |
+		FlagEventPublisher | FlagEventTimestamps | FlagEventAttributes
 )
 
-// FrameKind is what the flags of a header say about its payload.
+// FrameKind is the type of a frame's payload, as determined by the flags in its header.
 type FrameKind uint8
 
+// The frame kinds. They are derived from the flags and are not sent on the wire.
 const (
-	FrameInvalid  FrameKind = iota // unknown bits, or bits that do not go together
-	FrameMessage                   // one JSON message: ParseMessage
-	FramePublish                   // Publish.Parse
-	FrameAck                       // Ack.Parse
-	FrameEvents                    // Events.Parse
-	FrameCall                      // Call.Parse
-	FrameConsumer                  // ParseSettles, ConsumerHeader.Parse
+	FrameInvalid  FrameKind = 0 // an invalid combination of flags
+	FrameMessage  FrameKind = 1 // a JSON message; decode with ParseMessage
+	FramePublish  FrameKind = 2 // decode with Publish.Parse
+	FrameAck      FrameKind = 3 // decode with Ack.Parse
+	FrameEvents   FrameKind = 4 // decode with Events.Parse
+	FrameCall     FrameKind = 5 // decode with Call.Parse
+	FrameConsumer FrameKind = 6 // decode with ParseSettles or ConsumerHeader.Parse
 )
 
 var frameNames = []string{"invalid", "message", "publish", "ack", "events", "call", "consumer"}
 
-// String names the kind for logs.
+// String returns the name of the kind, for logs and errors.
 func (k FrameKind) String() string { return record.NameOf(frameNames, k) }
 
 // Has reports whether all bits of want are set.
 func (f Flags) Has(want Flags) bool { return f&want == want }
 
-// Unknown returns the bits that are not in KnownFlags. A frame with any is refused, but for felix's own.
+// Unknown returns the bits of f that are not in KnownFlags. Such a bit makes a frame invalid unless
+// a felix extension defines it for that kind of frame.
 func (f Flags) Unknown() Flags { return f &^ KnownFlags }
 
-// Kind returns the kind of frame with these flags. It is FrameInvalid when a bit is unknown, no or several bodies are selected, or a
-// bit stands without the bit that it needs; Err says which.
+// Kind returns the kind of frame that f describes. It returns FrameInvalid if f selects no body
+// layout or several, has a flag that the layout does not allow, or has a flag without its
+// prerequisite. Err describes the problem.
 func (f Flags) Kind() FrameKind {
 	switch {
 	case f == 0:
@@ -98,19 +110,22 @@ func (f Flags) Kind() FrameKind {
 			return FramePublish
 		}
 	case f.Has(FlagPublishAck):
-		// A code belongs to a failure and an offset to a success, so they never stand together.
+		// Only a failed ack has a code and only a successful ack has an offset, so the two flags
+		// are mutually exclusive.
 		if f&^AckFlags == 0 && (!f.Has(FlagAckDetail) || f.Has(FlagAckCode)) && !f.Has(FlagAckCode|FlagAckOffset) {
 			return FrameAck
 		}
 	case f&(FlagEventBatch|FlagEventBatchShared) != 0:
-		if f&^EventFlags == 0 && !f.Has(FlagEventBatch|FlagEventBatchShared) && (!f.Has(FlagEventSkipped) || f.Has(FlagEventOffsets)) {
+		if f&^EventFlags == 0 && !f.Has(FlagEventBatch|FlagEventBatchShared) &&
+			(!f.Has(FlagEventSkipped) || f.Has(FlagEventOffsets)) {
 			return FrameEvents
 		}
 	}
 	return FrameInvalid
 }
 
-// Err explains why Kind is FrameInvalid, or returns nil. The error wraps ErrMalformed.
+// Err returns an error that wraps ErrMalformed if f is not a valid combination of flags, and nil
+// otherwise.
 func (f Flags) Err() error {
 	if f.Kind() != FrameInvalid {
 		return nil
@@ -118,15 +133,18 @@ func (f Flags) Err() error {
 	if u := f.Unknown(); u != 0 {
 		return fmt.Errorf("%w: unknown flags %#04x in %#04x", ErrMalformed, uint16(u), uint16(f))
 	}
-	return fmt.Errorf("%w: flags %#04x (%s) do not go together", ErrMalformed, uint16(f), f)
+	return fmt.Errorf("%w: invalid combination of flags %#04x (%s)", ErrMalformed, uint16(f), f)
 }
 
+// flagNames holds the protocol name of each flag, indexed by bit position.
 var flagNames = [16]string{
-	"PUBLISH_BATCH", "EVENT_BATCH", "EVENT_BATCH_SHARED", "PUBLISH_ACKED", "PUBLISH_ACK", "EVENT_OFFSETS", "PUBLISH_KEYED", "ACK_OWNER",
-	"PUBLISH_IDEMPOTENT", "ACK_CODE", "ACK_DETAIL", "EVENT_SKIPPED", "ACK_OFFSET", "EVENT_PUBLISHER", "EVENT_TIMESTAMPS", "PUBLISH_SHARD",
+	"PUBLISH_BATCH", "EVENT_BATCH", "EVENT_BATCH_SHARED", "PUBLISH_ACKED",
+	"PUBLISH_ACK", "EVENT_OFFSETS", "PUBLISH_KEYED", "ACK_OWNER",
+	"PUBLISH_IDEMPOTENT", "ACK_CODE", "ACK_DETAIL", "EVENT_SKIPPED",
+	"ACK_OFFSET", "EVENT_PUBLISHER", "EVENT_TIMESTAMPS", "PUBLISH_SHARD",
 }
 
-// String lists the names of the bits, joined by "|"; "0" when there is none.
+// String returns the names of the set flags joined by "|", or "0" if no flag is set.
 func (f Flags) String() string {
 	if f == 0 {
 		return "0"

@@ -10,7 +10,8 @@ import (
 	"felix/wal/record"
 )
 
-// Each target: no panic, allocation bounded by the input, and what parses appends back to the same bytes.
+// Each fuzz target checks that parsing does not panic, that allocations are proportional to the
+// input, and that a parsed value encodes back to the same bytes.
 
 func FuzzParseHeader(f *testing.F) {
 	f.Add([]byte("\x00\x00\x00\x00"))
@@ -47,7 +48,8 @@ func FuzzParseHeader(f *testing.F) {
 	})
 }
 
-// addSeedBodies seeds a target with the frames of one kind, each with its cuts in the middle.
+// addSeedBodies seeds a fuzz target with the test vectors of the given kind, both complete and
+// truncated.
 func addSeedBodies(f *testing.F, kind FrameKind) {
 	for _, v := range loadVectors(f) {
 		if v.header.Flags.Kind() == kind {
@@ -122,7 +124,8 @@ func FuzzParseAck(f *testing.F) {
 			return
 		}
 		if a.HasCode {
-			// The one byte that is not kept: an unknown class reads as fatal.
+			// The retry class is the only byte that may change: an unknown class is decoded as
+			// fatal.
 			body = bytes.Clone(body)
 			body[minAckBytes+len(a.Message)+2] = byte(a.Retry)
 		}
@@ -167,11 +170,12 @@ func FuzzParseEvents(f *testing.F) {
 			t.Fatalf("%d events, count %d", n, e.Count)
 		}
 		if e.Flags.Has(FlagEventBatch) {
-			// Read, never written: the body after the id is that of the shared layout.
+			// The legacy layout cannot be encoded. After the subscription ID, it equals the shared
+			// layout.
 			e.Flags, flags, body = e.Flags^FlagEventBatch^FlagEventBatchShared, flags^uint16(FlagEventBatch|FlagEventBatchShared), body[8:]
 		}
 		if e.Flags.Has(FlagEventSkipped) && e.Skipped == 0 {
-			// Written only when it says something.
+			// The skipped count is encoded only if it is nonzero.
 			flags &^= uint16(FlagEventSkipped)
 			body = append(bytes.Clone(body[:8]), body[16:]...)
 		}
@@ -179,7 +183,8 @@ func FuzzParseEvents(f *testing.F) {
 	})
 }
 
-// checkReencoded: frame is the front of body with its header; what follows in body was ignored.
+// checkReencoded checks that frame is a header followed by a prefix of body. The parser ignored the
+// rest of body.
 func checkReencoded(t *testing.T, flags uint16, body, frame []byte) {
 	t.Helper()
 	h, written, rest, ok, err := SplitFrame(frame, 1<<32-1)
@@ -221,7 +226,8 @@ func FuzzParseMessage(f *testing.F) {
 			}
 			return
 		}
-		// The standard reader is more lenient in every way: what passes here passes there. Numbers stay text: they may be beyond float64.
+		// encoding/json is more lenient, so it must accept every message that this package accepts.
+		// Numbers are kept as text because they may overflow a float64.
 		var plain map[string]json.RawMessage
 		var name string
 		err = json.Unmarshal(body, &plain)

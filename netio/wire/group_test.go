@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// Whatever the payloads are, the pieces are the frame that AppendMessage makes.
+// For any payload sizes, the written chunks add up to the frame that AppendMessage produces.
 func TestWriteGroupRecords(t *testing.T) {
 	for _, sizes := range [][]int{nil, {0}, {1, 0, 2}, {groupChunkBytes}, {3 * groupChunkBytes, 1, 2*groupChunkBytes + 1}, {10, 20_000, 20_000, 20_000, 20_000}} {
 		m := &GroupRecords{RequestID: 7}

@@ -9,41 +9,48 @@ import (
 )
 
 const (
-	// Magic opens every frame: "FLX1".
+	// Magic is the first four bytes of every frame: "FLX1" in ASCII.
 	Magic = 0x464C5831
-	// Version is the only version of the frame header.
+	// Version is the only supported version of the frame header.
 	Version = 1
 	// HeaderBytes is the size of the frame header.
 	HeaderBytes = 12
-	// MaxFrameBytes is the default bound on the payload of a frame, header not counted, in both directions.
+	// MaxFrameBytes is the default size limit of a frame's payload in both directions. It does not
+	// include the header.
 	MaxFrameBytes = 16 << 20
-	// MaxStreamRecordsBytes bounds stream_records for a client that offered FeatureFullResponses: JSON makes a third more of a record that fills
-	// a frame.
+	// MaxStreamRecordsBytes is the payload size limit of a stream_records response to a client that
+	// offered FeatureFullResponses. It exceeds MaxFrameBytes because base64 makes a record of the
+	// maximum size a third larger.
 	MaxStreamRecordsBytes = 2 * MaxFrameBytes
-	// MaxPreAuthFrameBytes is the default bound on the payload of a frame on a stream that has not authenticated.
+	// MaxPreAuthFrameBytes is the default size limit of a frame's payload on a stream that has not
+	// yet authenticated.
 	MaxPreAuthFrameBytes = 64 << 10
 )
 
 var (
-	// ErrShortHeader means that fewer than HeaderBytes bytes are there; with more bytes the header may be good.
+	// ErrShortHeader means that the input is shorter than HeaderBytes. The caller can retry after
+	// reading more bytes.
 	ErrShortHeader = errors.New("wire: frame header is incomplete")
-	// ErrBadMagic means that the bytes are no frame. Nothing after them can be trusted.
+	// ErrBadMagic means that the input does not start with Magic. The rest of the stream cannot be
+	// trusted.
 	ErrBadMagic = errors.New("wire: bad magic")
-	// ErrBadVersion means a header version other than Version. Nothing after it can be trusted.
+	// ErrBadVersion means that the header's version is not Version. The rest of the stream cannot
+	// be trusted.
 	ErrBadVersion = errors.New("wire: bad version")
-	// ErrFrameTooLarge means a payload beyond the caller's limit.
+	// ErrFrameTooLarge means that a frame's payload exceeds the caller's size limit.
 	ErrFrameTooLarge = errors.New("wire: frame too large")
-	// ErrMalformed is wrapped by every error about the payload of a frame. The stream is still at a frame boundary.
+	// ErrMalformed is wrapped by every error that reports an invalid frame payload. The stream is
+	// still at a frame boundary after such an error, so reading can continue.
 	ErrMalformed = record.ErrMalformed
 )
 
-// Header is the header of one frame.
+// Header is the fixed-size prefix of every frame, without the constant magic number and version.
 type Header struct {
 	Flags  Flags
 	Length uint32 // bytes of payload that follow the header
 }
 
-// AppendHeader appends the HeaderBytes bytes of h to dst.
+// AppendHeader appends the encoding of h, which is HeaderBytes long, to dst.
 func AppendHeader(dst []byte, h Header) []byte {
 	dst = binary.BigEndian.AppendUint32(dst, Magic)
 	dst = binary.BigEndian.AppendUint16(dst, Version)
@@ -51,7 +58,7 @@ func AppendHeader(dst []byte, h Header) []byte {
 	return binary.BigEndian.AppendUint32(dst, h.Length)
 }
 
-// PutHeader writes h over the first HeaderBytes bytes of b. It panics if b is shorter.
+// PutHeader encodes h into the first HeaderBytes bytes of b. It panics if b is too short.
 func PutHeader(b []byte, h Header) {
 	_ = b[HeaderBytes-1]
 	binary.BigEndian.PutUint32(b, Magic)
@@ -60,15 +67,18 @@ func PutHeader(b []byte, h Header) {
 	binary.BigEndian.PutUint32(b[8:], h.Length)
 }
 
-// ParseHeader reads the header at the front of b, which may be longer. The errors are ErrShortHeader (bare) and errors that wrap
-// ErrBadMagic or ErrBadVersion. Magic and version are judged as soon as their bytes are there. Flags are not judged: see
-// Flags.Unknown and Flags.Kind.
+// ParseHeader decodes the frame header at the start of b. It returns ErrShortHeader, unwrapped, if
+// b is too short, or an error that wraps ErrBadMagic or ErrBadVersion. The magic number and the
+// version are checked as soon as b contains them, even if the header is incomplete. The flags are
+// not validated; use Flags.Kind for that.
 func ParseHeader(b []byte) (Header, error) {
 	if len(b) >= 4 && binary.BigEndian.Uint32(b) != Magic {
-		return Header{}, fmt.Errorf("%w %#08x: a frame starts with %#08x (FLX1)", ErrBadMagic, binary.BigEndian.Uint32(b), uint32(Magic))
+		return Header{}, fmt.Errorf("%w %#08x: a frame must start with %#08x (FLX1)",
+			ErrBadMagic, binary.BigEndian.Uint32(b), uint32(Magic))
 	}
 	if len(b) >= 6 && binary.BigEndian.Uint16(b[4:]) != Version {
-		return Header{}, fmt.Errorf("%w %d: only version %d is spoken here", ErrBadVersion, binary.BigEndian.Uint16(b[4:]), Version)
+		return Header{}, fmt.Errorf("%w %d: only version %d is supported",
+			ErrBadVersion, binary.BigEndian.Uint16(b[4:]), Version)
 	}
 	if len(b) < HeaderBytes {
 		return Header{}, ErrShortHeader
@@ -76,9 +86,13 @@ func ParseHeader(b []byte) (Header, error) {
 	return Header{Flags: Flags(binary.BigEndian.Uint16(b[6:])), Length: binary.BigEndian.Uint32(b[8:])}, nil
 }
 
-// SplitFrame takes the first frame off b. When b does not hold the whole frame yet, ok is false and h is valid if its header is
-// there (h.Length > 0 or len(b) >= HeaderBytes). A payload above maxBytes is refused by the header alone with an error that wraps
-// ErrFrameTooLarge; h is valid then. body and rest are views of b; body has no spare capacity.
+// SplitFrame splits b into its first frame and the remaining bytes. body and rest alias b, and body
+// has no spare capacity.
+//
+// If b does not contain a complete frame yet, ok is false and err is nil; h is still valid if
+// len(b) >= HeaderBytes. If the header declares a payload larger than maxBytes, SplitFrame returns
+// h and an error that wraps ErrFrameTooLarge, without waiting for the payload. Other errors come
+// from ParseHeader.
 func SplitFrame(b []byte, maxBytes uint32) (h Header, body, rest []byte, ok bool, err error) {
 	h, err = ParseHeader(b)
 	if err == ErrShortHeader {
@@ -88,7 +102,8 @@ func SplitFrame(b []byte, maxBytes uint32) (h Header, body, rest []byte, ok bool
 		return Header{}, nil, b, false, err
 	}
 	if h.Length > maxBytes {
-		return h, nil, b, false, fmt.Errorf("%w: payload of %d bytes, at most %d are accepted", ErrFrameTooLarge, h.Length, maxBytes)
+		return h, nil, b, false, fmt.Errorf("%w: payload of %d bytes, at most %d are accepted",
+			ErrFrameTooLarge, h.Length, maxBytes)
 	}
 	end := HeaderBytes + int(h.Length)
 	if len(b) < end {

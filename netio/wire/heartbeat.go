@@ -3,9 +3,10 @@ package wire
 import "time"
 
 // A heartbeat is a frame with no flags and no payload (FeatureHeartbeat). It has no response, and
-// may stand between any two frames of a TCP connection after Auth and AuthOK. Each side closes the
-// connection when it has waited for input for MaxMissedHeartbeats intervals and no byte has arrived.
+// may be sent between any two frames of a TCP connection after Auth and AuthOK.
 const (
+	// MaxMissedHeartbeats is the number of heartbeat intervals that either side waits for input
+	// before it closes the connection.
 	MaxMissedHeartbeats = 4
 
 	// MinHeartbeatInterval and MaxHeartbeatInterval limit Auth.HeartbeatMillis. A broker rejects

@@ -11,18 +11,23 @@ import (
 	"felix/wal/record"
 )
 
-// fieldCodec writes or reads the fields of one JSON object. A message lists its fields once, for both directions, in the order in which they
-// are written. Optional fields are left out when they are absent; a reader takes null for absent.
+// A fieldCodec encodes or decodes the fields of a JSON object. Each message has a single fields
+// method that serves both directions: it calls a codec method for every field, in wire order, with
+// a pointer to the value. The codec decodes if in is non-nil and encodes otherwise.
+//
+// Absent optional fields are omitted when encoding, and null is treated as absent when decoding.
 type fieldCodec struct {
-	out           []byte // writing: the frame so far
-	objectIsEmpty bool   // writing: no field of the present object stands there yet. The top-level object starts with its type
-	requireUTF8   bool   // writing: a string that is not valid UTF-8 sets problem
+	out []byte // encoding: the output so far
+	// encoding: the current nested object has no field yet, so no comma is needed
+	objectIsEmpty bool
+	requireUTF8   bool // encoding: a string that is not valid UTF-8 sets problem
 
-	in      *objectIndex // reading; nil when writing
-	problem string       // reading: the first thing wrong, as a sentence. Nothing is read after it
+	in      *objectIndex // the object being decoded; nil when encoding
+	problem string       // description of the first error; decoding stops once it is set
 }
 
-// rawValue returns the raw value of a field. It is nil when the field is absent, which is a problem if it is required.
+// rawValue returns the JSON text of the named field, or nil if the field is absent or decoding has
+// already failed. It records an error if the field is duplicated, or is required and absent.
 func (f *fieldCodec) rawValue(name string, required bool) []byte {
 	if f.problem != "" {
 		return nil
@@ -30,20 +35,21 @@ func (f *fieldCodec) rawValue(name string, required bool) []byte {
 	value, ok := f.in.find(name)
 	switch {
 	case !ok:
-		f.fail(name, "stands there twice")
+		f.fail(name, "appears more than once")
 	case value == nil && required:
 		f.fail(name, "is missing")
 	}
 	return value
 }
 
+// fail records an error for the named field, unless an earlier error is already recorded.
 func (f *fieldCodec) fail(name, problem string) {
 	if f.problem == "" {
 		f.problem = fmt.Sprintf("field %q %s", name, problem)
 	}
 }
 
-// writeKey starts the next field. Names are plain ASCII.
+// writeKey writes a field's name and colon, after a comma if needed. name must not need escaping.
 func (f *fieldCodec) writeKey(name string) {
 	if !f.objectIsEmpty {
 		f.out = append(f.out, ',')
@@ -54,13 +60,14 @@ func (f *fieldCodec) writeKey(name string) {
 	f.out = append(f.out, '"', ':')
 }
 
-// readType reads the name of the message's type.
+// readType decodes the required "type" field of a message.
 func (f *fieldCodec) readType() string {
 	text, _ := f.readString("type", true)
 	return string(text)
 }
 
-// readString reads a string. ok is false when there is none.
+// readString returns the unescaped value of a string field, which may alias the input. ok is false
+// if the field is absent or invalid.
 func (f *fieldCodec) readString(name string, required bool) (text []byte, ok bool) {
 	value := f.rawValue(name, required)
 	if value == nil {
@@ -73,7 +80,7 @@ func (f *fieldCodec) readString(name string, required bool) (text []byte, ok boo
 	return unescape(value[1 : len(value)-1]), true
 }
 
-// str is a required string.
+// str encodes or decodes a required string field.
 func (f *fieldCodec) str(name string, v *string) {
 	if f.in == nil {
 		if f.requireUTF8 && !utf8.ValidString(*v) {
@@ -87,7 +94,8 @@ func (f *fieldCodec) str(name string, v *string) {
 	*v = string(text)
 }
 
-// present reports whether an optional field is to be written, as has says, or is there to be read, which it notes in has.
+// present reports whether an optional field is present. When encoding, it returns *has. When
+// decoding, it looks up the field and also stores the result in *has.
 func (f *fieldCodec) present(name string, has *bool) bool {
 	if f.in != nil {
 		*has = f.rawValue(name, false) != nil
@@ -95,14 +103,15 @@ func (f *fieldCodec) present(name string, has *bool) bool {
 	return *has
 }
 
-// optStr is a string whose empty value stands for absent.
+// optStr encodes or decodes a string field that is omitted when empty.
 func (f *fieldCodec) optStr(name string, v *string) {
-	if has := *v != ""; f.present(name, &has) {
+	has := *v != ""
+	if f.present(name, &has) {
 		f.str(name, v)
 	}
 }
 
-// num is a required integer from 0 to the largest value of its type.
+// num encodes or decodes a required unsigned integer field. A value that overflows T is an error.
 func num[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T) {
 	if f.in == nil {
 		f.writeKey(name)
@@ -114,20 +123,20 @@ func num[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *
 	}
 }
 
-// optNum is the same as num, but may be absent.
+// optNum encodes or decodes an optional unsigned integer field, whose presence is held in *has.
 func optNum[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T, has *bool) {
 	if f.present(name, has) {
 		num(f, name, v)
 	}
 }
 
-// optNonzero is a number whose 0 stands for absent.
+// optNonzero encodes or decodes an unsigned integer field that is omitted when zero.
 func optNonzero[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T) {
 	has := *v != 0
 	optNum(f, name, v, &has)
 }
 
-// signedNum is a required integer of 64 bits with a sign.
+// signedNum encodes or decodes a required signed 64-bit integer field.
 func (f *fieldCodec) signedNum(name string, v *int64) {
 	if f.in == nil {
 		f.writeKey(name)
@@ -136,12 +145,15 @@ func (f *fieldCodec) signedNum(name string, v *int64) {
 	}
 	if value := f.rawValue(name, true); value != nil {
 		var err error
-		if *v, err = strconv.ParseInt(string(value), 10, 64); err != nil {
+		*v, err = strconv.ParseInt(string(value), 10, 64)
+		if err != nil {
 			f.fail(name, "must be an integer from -2^63 to 2^63-1")
 		}
 	}
 }
 
+// readUint parses value as an integer from 0 to maxValue. On failure it records an error for the
+// named field and returns 0.
 func (f *fieldCodec) readUint(name string, value []byte, maxValue uint64) uint64 {
 	v, ok := parseUint(value, maxValue)
 	if !ok {
@@ -150,7 +162,8 @@ func (f *fieldCodec) readUint(name string, value []byte, maxValue uint64) uint64
 	return v
 }
 
-// parseUint reads digits, and nothing but digits: 1.0 and 1e3 are no integers here.
+// parseUint parses a decimal integer from 0 to maxValue. It accepts only digits, so 1.0 and 1e3 are
+// invalid.
 func parseUint(value []byte, maxValue uint64) (v uint64, ok bool) {
 	for _, c := range value {
 		d := uint64(c - '0')
@@ -162,7 +175,8 @@ func parseUint(value []byte, maxValue uint64) (v uint64, ok bool) {
 	return v, len(value) > 0
 }
 
-// lenientRequestID is a request id of a message that will be refused anyway: what is no integer counts as absent.
+// lenientRequestID encodes or decodes an optional request_id, and treats an invalid value as absent
+// instead of failing. It is used for messages that will be rejected anyway.
 func (f *fieldCodec) lenientRequestID(v *uint64, has *bool) {
 	if f.in == nil {
 		optNum(f, "request_id", v, has)
@@ -176,7 +190,8 @@ func (f *fieldCodec) lenientRequestID(v *uint64, has *bool) {
 	}
 }
 
-// features are one or two words (JoinFeatureWords).
+// features encodes or decodes an optional feature set as two 32-bit fields. The second field is
+// used only if the first has FeatureSecondWord set.
 func (f *fieldCodec) features(lowName, hiName string, v *Features, has *bool) {
 	low, hi := v.LowWord(), v.HighWord()
 	optNum(f, lowName, &low, has)
@@ -192,7 +207,7 @@ func (f *fieldCodec) features(lowName, hiName string, v *Features, has *bool) {
 	*v = JoinFeatureWords(low, hi)
 }
 
-// bytes is a required byte string.
+// bytes encodes or decodes a required byte string as base64. The decoded value is a new slice.
 func (f *fieldCodec) bytes(name string, v *[]byte) {
 	if f.in == nil {
 		f.writeKey(name)
@@ -201,28 +216,32 @@ func (f *fieldCodec) bytes(name string, v *[]byte) {
 	}
 	if text, ok := f.readString(name, true); ok {
 		*v = make([]byte, 0, base64.StdEncoding.DecodedLen(len(text)))
-		if *v, ok = decodeBase64(*v, text); !ok {
+		*v, ok = decodeBase64(*v, text)
+		if !ok {
 			f.fail(name, notBase64)
 		}
 	}
 }
 
-// optBytes is a byte string that may be absent. An empty one is not.
+// optBytes encodes or decodes an optional byte string. An empty value is distinct from an absent
+// field.
 func (f *fieldCodec) optBytes(name string, v *[]byte, has *bool) {
 	if f.present(name, has) {
 		f.bytes(name, v)
 	}
 }
 
-// headers are those of a record, absent when there are none.
+// headers encodes or decodes a record's "headers" field, which is omitted when empty.
 func (f *fieldCodec) headers(v *[]byte) {
 	has := len(*v) > 0
-	if f.optBytes("headers", v, &has); len(*v) == 0 {
+	f.optBytes("headers", v, &has)
+	if len(*v) == 0 {
 		*v = nil
 	}
 }
 
-// writeNullIfAbsent writes null for an optional field that is absent, where published readers want one to stand there.
+// writeNullIfAbsent writes the named field as null if has is false, for the fields that published
+// clients require to be present. It does nothing when decoding.
 func (f *fieldCodec) writeNullIfAbsent(name string, has bool) {
 	if f.in == nil && !has {
 		f.writeKey(name)
@@ -230,7 +249,7 @@ func (f *fieldCodec) writeNullIfAbsent(name string, has bool) {
 	}
 }
 
-// optRaw is any JSON value, nil when absent.
+// optRaw encodes or decodes an optional field as uninterpreted JSON text. nil means absent.
 func (f *fieldCodec) optRaw(name string, v *[]byte) {
 	if f.in == nil {
 		if *v != nil {
@@ -242,7 +261,7 @@ func (f *fieldCodec) optRaw(name string, v *[]byte) {
 	*v = bytes.Clone(f.rawValue(name, false))
 }
 
-// readArray reads a required array, raw; nil when there is none.
+// readArray returns the JSON text of a required array field, or nil if it is missing or invalid.
 func (f *fieldCodec) readArray(name string) []byte {
 	value := f.rawValue(name, true)
 	if value != nil && value[0] != '[' {
@@ -252,8 +271,10 @@ func (f *fieldCodec) readArray(name string) []byte {
 	return value
 }
 
-// records is a required array of byte strings, held as `(u32 len, payload)*`. The text of an empty string is 3 bytes with its comma and
-// its record 4, so the records of a message are at most 4/3 of its size.
+// records encodes or decodes a required array of base64 strings. In memory, *v holds the *count
+// elements as records, each a u32 length and a payload. The decoded records take at most 4/3 of the
+// size of the JSON text: in the worst case, an empty string and its comma (3 bytes) become a 4-byte
+// record.
 func (f *fieldCodec) records(name string, count *uint32, v *[]byte) {
 	if f.in == nil {
 		f.writeKey(name)
@@ -276,7 +297,7 @@ func (f *fieldCodec) records(name string, count *uint32, v *[]byte) {
 	size := 0
 	n := forEachElement(value, func(i int, raw []byte) bool {
 		if raw[0] != '"' {
-			f.fail(name, "must be an array of strings, element "+itoa(uint64(i))+" is none")
+			f.fail(name, "element "+itoa(uint64(i))+" must be a string")
 			return false
 		}
 		size += record.LengthPrefixBytes + base64.StdEncoding.DecodedLen(len(raw)-2)
@@ -302,7 +323,9 @@ func (f *fieldCodec) records(name string, count *uint32, v *[]byte) {
 	}
 }
 
-// objectList is a required array of objects, each of at least leastBytes of text.
+// objectList encodes or decodes a required array of objects, calling elem for each element.
+// minElemBytes is the size of the shortest valid element in JSON; it limits the memory allocated
+// for an array of invalid elements.
 func objectList[T any](f *fieldCodec, name string, v *[]T, minElemBytes int, elem func(*T, *fieldCodec)) {
 	if f.in == nil {
 		f.writeKey(name)
@@ -324,13 +347,15 @@ func objectList[T any](f *fieldCodec, name string, v *[]T, minElemBytes int, ele
 	if n == 0 {
 		return
 	}
-	// A longer list has an element that is too short to be read, and ends there.
+	// If the array has more elements than this capacity, at least one is too short to be valid, and
+	// decoding stops there.
 	items := make([]T, 0, min(n, len(value)/minElemBytes+1))
 	sub := fieldCodec{in: new(objectIndex)}
 	forEachElement(value, func(i int, raw []byte) bool {
 		var empty T
 		items = append(items, empty)
-		if sub.problem = sub.in.parse(raw); sub.problem == "" {
+		sub.problem = sub.in.parse(raw)
+		if sub.problem == "" {
 			elem(&items[i], &sub)
 		}
 		if sub.problem != "" {
@@ -342,7 +367,7 @@ func objectList[T any](f *fieldCodec, name string, v *[]T, minElemBytes int, ele
 	*v = items
 }
 
-// writeObject writes a nested object.
+// writeObject writes a nested object, calling members to write its fields.
 func (f *fieldCodec) writeObject(members func(f *fieldCodec)) {
 	f.out = append(f.out, '{')
 	f.objectIsEmpty = true
@@ -351,18 +376,20 @@ func (f *fieldCodec) writeObject(members func(f *fieldCodec)) {
 	f.out = append(f.out, '}')
 }
 
-// readObject reads a nested object.
+// readObject decodes value, the JSON text of the named field, as a nested object, calling members
+// to decode its fields.
 func (f *fieldCodec) readObject(name string, value []byte, members func(f *fieldCodec)) {
 	sub := fieldCodec{in: new(objectIndex)}
-	if sub.problem = sub.in.parse(value); sub.problem == "" {
+	sub.problem = sub.in.parse(value)
+	if sub.problem == "" {
 		members(&sub)
 	}
 	if sub.problem != "" {
-		f.fail(name, "is wrong: "+sub.problem)
+		f.fail(name, "is invalid: "+sub.problem)
 	}
 }
 
-// numbers is a required array of integers.
+// numbers encodes or decodes a required array of unsigned integers.
 func numbers[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
 	if f.in == nil {
 		f.writeKey(name)
@@ -392,11 +419,56 @@ func numbers[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
 	*v = all
 }
 
-// optNumbers is an array of integers that may be absent, for which an empty one stands.
+// optNumbers encodes or decodes an array of unsigned integers that is omitted when empty.
 func optNumbers[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
-	if has := len(*v) > 0; f.present(name, &has) {
+	has := len(*v) > 0
+	if f.present(name, &has) {
 		numbers(f, name, v)
 	}
 }
 
+// boolean encodes or decodes a required boolean field.
+func (f *fieldCodec) boolean(name string, v *bool) {
+	if f.in == nil {
+		f.writeKey(name)
+		f.out = strconv.AppendBool(f.out, *v)
+		return
+	}
+	switch string(f.rawValue(name, true)) {
+	case "true":
+		*v = true
+	case "false":
+		*v = false
+	default:
+		// If the field is missing, rawValue has already recorded that error, and this has no effect.
+		f.fail(name, "must be true or false")
+	}
+}
+
+// optBool encodes or decodes a boolean field that is omitted when false.
+func (f *fieldCodec) optBool(name string, v *bool) {
+	has := *v
+	if f.present(name, &has) {
+		f.boolean(name, v)
+	}
+}
+
+// requiredObject encodes or decodes a required nested object, calling members for its fields.
+func (f *fieldCodec) requiredObject(name string, members func(*fieldCodec)) {
+	if f.in == nil {
+		f.writeKey(name)
+		f.writeObject(members)
+		return
+	}
+	if value := f.rawValue(name, true); value != nil {
+		f.readObject(name, value, members)
+	}
+}
+
+// optObject encodes or decodes an optional nested object, whose presence is held in *has.
+func (f *fieldCodec) optObject(name string, has *bool, members func(*fieldCodec)) {
+	if f.present(name, has) {
+		f.requiredObject(name, members)
+	}
+}
 func itoa(v uint64) string { return strconv.FormatUint(v, 10) }

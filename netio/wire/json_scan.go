@@ -11,40 +11,43 @@ import (
 )
 
 const (
-	// maxObjectFields bounds the fields of one object that is read by name. A further one is an error.
+	// maxObjectFields is the maximum number of fields in a decoded JSON object. More are an error.
 	maxObjectFields = 64
-	// maxNesting bounds arrays and objects within each other. A deeper one is an error, so that the scanner's recursion is bounded.
+	// maxNesting is the maximum nesting depth of JSON arrays and objects. It limits the scanner's
+	// recursion. Deeper nesting is an error.
 	maxNesting = 32
 )
 
-// An objectIndex is the index of one JSON object: names and values as they stand in the text. It holds views of the text. Values are checked
-// to be JSON, not more.
+// An objectIndex lists the fields of a JSON object for lookup by name. It aliases the parsed text.
+// The values are checked for JSON syntax but are not decoded.
 type objectIndex struct {
 	members [maxObjectFields]member
-	n       int
+	n       int // number of members in use
 }
 
+// A member is a field of a JSON object.
 type member struct {
 	name  []byte // unescaped, without quotes
-	value []byte // raw
+	value []byte // JSON text
 }
 
-// objectIndexPool are those that no message is read with. One takes 3 KiB.
+// objectIndexPool holds unused indexes, which take 3 KiB each.
 var objectIndexPool = sync.Pool{New: func() any { return new(objectIndex) }}
 
-// release gives o back without its views.
+// release drops the index's references to the parsed text and returns it to the pool.
 func (o *objectIndex) release() {
 	clear(o.members[:o.n])
 	objectIndexPool.Put(o)
 }
 
-// parse reads the object that text consists of, replacing what o held. It returns what is wrong as a sentence, "" when nothing is.
+// parse replaces the contents of o with the fields of the JSON object in text. It returns a
+// description of the first syntax error, or "" on success.
 func (o *objectIndex) parse(text []byte) string {
 	o.n = 0
 	s := scanner{text: text}
 	s.skipSpace()
 	if s.peek() != '{' {
-		return "it is not a JSON object"
+		return "not a JSON object"
 	}
 	s.pos++
 	s.skipSpace()
@@ -55,11 +58,12 @@ func (o *objectIndex) parse(text []byte) string {
 	}
 	s.skipSpace()
 	if s.problem == "" && s.pos < len(text) {
-		s.fail("the object is over, want nothing more")
+		s.fail("unexpected data after the object")
 	}
 	return s.problem
 }
 
+// parseMembers indexes the fields of a non-empty object and consumes its closing brace.
 func (o *objectIndex) parseMembers(s *scanner) {
 	for s.problem == "" {
 		s.skipSpace()
@@ -73,7 +77,7 @@ func (o *objectIndex) parseMembers(s *scanner) {
 			return
 		}
 		if o.n == maxObjectFields {
-			s.fail(fmt.Sprintf("an object may have %d fields, this one has more", maxObjectFields))
+			s.fail(fmt.Sprintf("object has more than %d fields", maxObjectFields))
 			return
 		}
 		o.members[o.n] = member{name: unescape(name), value: s.text[from:s.pos]}
@@ -87,7 +91,8 @@ func (o *objectIndex) parseMembers(s *scanner) {
 	}
 }
 
-// find returns the raw value of a field, nil when it is absent or null. ok is false when the field stands there twice.
+// find returns the JSON text of the named field, or nil if the field is absent or null. ok is false
+// if the field appears more than once.
 func (o *objectIndex) find(name string) (value []byte, ok bool) {
 	found := false
 	for i := range o.members[:o.n] {
@@ -104,20 +109,23 @@ func (o *objectIndex) find(name string) (value []byte, ok bool) {
 	return value, true
 }
 
-// A scanner walks JSON text. After the first problem, which is kept, it stands still.
+// A scanner validates and skips over JSON text. It stops at the first syntax error and keeps its
+// description in problem.
 type scanner struct {
 	text    []byte
 	pos     int
 	problem string
 }
 
+// fail records a syntax error at the current position, unless an error is already recorded.
 func (s *scanner) fail(problem string) {
 	if s.problem == "" {
 		s.problem = fmt.Sprintf("at byte %d: %s", s.pos, problem)
 	}
 }
 
-// peek returns the next byte, 0 at the end (a NUL is no part of JSON, so the two need no telling apart).
+// peek returns the next byte, or 0 at the end of the input. A NUL byte is never valid JSON, so
+// callers need not distinguish the two.
 func (s *scanner) peek() byte {
 	if s.pos >= len(s.text) {
 		return 0
@@ -136,6 +144,7 @@ func (s *scanner) skipSpace() {
 	}
 }
 
+// expect consumes the next byte if it is c, and records an error otherwise.
 func (s *scanner) expect(c byte) {
 	if s.peek() != c {
 		s.fail("want " + string(rune(c)))
@@ -144,7 +153,7 @@ func (s *scanner) expect(c byte) {
 	s.pos++
 }
 
-// skipValue walks over one value. depth is the number of arrays and objects around it.
+// skipValue validates and skips a JSON value. depth is the number of enclosing arrays and objects.
 func (s *scanner) skipValue(depth int) {
 	if s.problem != "" {
 		return
@@ -154,7 +163,7 @@ func (s *scanner) skipValue(depth int) {
 		s.scanString()
 	case c == '{' || c == '[':
 		if depth >= maxNesting {
-			s.fail(fmt.Sprintf("arrays and objects may stand %d deep, these go deeper", maxNesting))
+			s.fail(fmt.Sprintf("arrays and objects are nested more than %d levels deep", maxNesting))
 			return
 		}
 		s.pos++
@@ -172,7 +181,7 @@ func (s *scanner) skipValue(depth int) {
 	}
 }
 
-// skipComposite walks over the rest of an object or array whose opening bracket is behind.
+// skipComposite validates and skips the rest of an object or array, after its opening bracket.
 func (s *scanner) skipComposite(isObject bool, depth int) {
 	end := byte(']')
 	if isObject {
@@ -234,6 +243,8 @@ func (s *scanner) skipNumber() {
 	}
 }
 
+// skipDigits skips a run of decimal digits. If there is no digit, it records an error and returns
+// false.
 func (s *scanner) skipDigits() bool {
 	from := s.pos
 	for c := s.peek(); c >= '0' && c <= '9'; c = s.peek() {
@@ -245,7 +256,8 @@ func (s *scanner) skipDigits() bool {
 	return s.pos > from
 }
 
-// scanString walks over a string and returns it raw, without quotes. It has no escapes that unescaped cannot resolve.
+// scanString consumes a JSON string and returns its contents, without the quotes and still escaped.
+// It validates every escape, so the result is safe to pass to unescape.
 func (s *scanner) scanString() []byte {
 	if s.problem != "" {
 		return nil
@@ -269,22 +281,25 @@ func (s *scanner) scanString() []byte {
 		case '\\':
 			_, size := decodeEscape(s.text[pos:])
 			if size == 0 {
-				s.fail("bad escape in a string")
+				s.fail("invalid escape in string")
 				return nil
 			}
 			s.pos += size
 		default:
-			s.fail("a control character in a string")
+			s.fail("unescaped control character in string")
 			return nil
 		}
 	}
-	s.fail("the string does not end")
+	s.fail("unterminated string")
 	return nil
 }
 
-// skipPlain returns the place of the next quote, backslash or control character. Payloads are long strings without
-// escapes, so it looks at 8 bytes at a time: of each word below, a byte has its top bit set when it is one of those, and
-// perhaps when a lower byte is.
+// skipPlain returns the index of the first quote, backslash or control character at or after pos,
+// or len(text) if there is none.
+//
+// Payloads are long strings without escapes, so it tests 8 bytes at a time. In the mask found, the
+// top bit of every matching byte is set. False positives occur only above a true match, so the
+// lowest set bit is exact.
 func skipPlain(text []byte, pos int) int {
 	const ones, tops = 0x0101010101010101, 0x8080808080808080
 	for ; pos+8 <= len(text); pos += 8 {
@@ -300,7 +315,8 @@ func skipPlain(text []byte, pos int) int {
 	return pos
 }
 
-// decodeEscape reads the escape that b starts with. size is 0 when it is none; a surrogate counts only as half of a pair.
+// decodeEscape decodes the JSON escape sequence at the start of b and returns its rune and length.
+// size is 0 if the escape is invalid, which includes an unpaired UTF-16 surrogate.
 func decodeEscape(b []byte) (r rune, size int) {
 	if len(b) < 2 {
 		return 0, 0
@@ -333,12 +349,14 @@ func decodeEscape(b []byte) (r rune, size int) {
 		return 0, 0
 	}
 	low, ok := parseHex4(b[8:])
-	if r = utf16.DecodeRune(r, low); !ok || r == utf8.RuneError {
+	r = utf16.DecodeRune(r, low)
+	if !ok || r == utf8.RuneError {
 		return 0, 0
 	}
 	return r, 12
 }
 
+// parseHex4 parses the four hexadecimal digits at the start of b.
 func parseHex4(b []byte) (r rune, ok bool) {
 	if len(b) < 4 {
 		return 0, false
@@ -359,7 +377,8 @@ func parseHex4(b []byte) (r rune, ok bool) {
 	return r, true
 }
 
-// unescape resolves the escapes of a string that the scanner has walked over. Without any it returns raw itself.
+// unescape decodes the escapes in a string that scanString has validated. If there are none, it
+// returns raw without copying.
 func unescape(raw []byte) []byte {
 	i := bytes.IndexByte(raw, '\\')
 	if i < 0 {
@@ -382,8 +401,8 @@ func appendUnescaped(dst, raw []byte) []byte {
 	return dst
 }
 
-// forEachElement calls visit for every element of the array that text consists of, raw, until visit says no. text has been walked over already.
-// It returns the number of elements visited.
+// forEachElement calls visit with the JSON text of each element of the array in text, until visit
+// returns false. text must already be validated. It returns the number of elements visited.
 func forEachElement(text []byte, visit func(i int, raw []byte) bool) int {
 	s := scanner{text: text, pos: 1}
 	s.skipSpace()

@@ -8,12 +8,13 @@ import (
 
 const notBase64 = "is not base64 with padding"
 
-// base64Strict refuses trailing bits that are not zero, so that a byte string has one text.
+// base64Strict rejects nonzero padding bits, so that every byte string has exactly one encoding.
 var base64Strict = base64.StdEncoding.Strict()
 
-// decodeBase64 appends the bytes that text stands for to dst, which has room for them.
+// decodeBase64 decodes text and appends the result to dst, which should have enough capacity. It
+// returns false if text is not canonical padded base64.
 func decodeBase64(dst, text []byte) ([]byte, bool) {
-	// The decoder skips line breaks, which other readers of this protocol refuse.
+	// Go's decoder ignores line breaks, but other FLX1 implementations reject them.
 	if bytes.IndexByte(text, '\n') >= 0 || bytes.IndexByte(text, '\r') >= 0 {
 		return dst, false
 	}
@@ -21,13 +22,15 @@ func decodeBase64(dst, text []byte) ([]byte, bool) {
 	return out, err == nil
 }
 
+// appendBase64 appends v to dst as a quoted base64 string.
 func appendBase64(dst, v []byte) []byte {
 	dst = append(dst, '"')
 	dst = base64.StdEncoding.AppendEncode(dst, v)
 	return append(dst, '"')
 }
 
-// appendJSONString writes what published encoders write: escapes for quote, backslash and control characters only.
+// appendJSONString appends s to dst as a JSON string. Like the published clients, it escapes only
+// quotes, backslashes and control characters. Invalid UTF-8 is replaced with U+FFFD.
 func appendJSONString(dst []byte, s string) []byte {
 	const hex = "0123456789abcdef"
 	dst = append(dst, '"')

@@ -6,9 +6,10 @@ import (
 	"felix/wal/record"
 )
 
-// The fields of messages that are more than a string, a number or bytes: names of enums, and enums with data.
+// This file encodes and decodes structured message fields: error details, enums, and enums with
+// associated data.
 
-// errorFieldRefs points at the fields that Error and PublishError share.
+// errorFieldRefs holds pointers to the error fields that several messages have in common.
 type errorFieldRefs struct {
 	code             *Code
 	codeName         *string
@@ -19,22 +20,27 @@ type errorFieldRefs struct {
 	hasDetail        *bool
 }
 
-// errorFields is code?, retry?, detail?. Without a code the other two mean nothing and are not read.
+// errorFields encodes or decodes the optional "code", "retry" and "detail" fields. The last two are
+// ignored if there is no code.
 func (f *fieldCodec) errorFields(p errorFieldRefs) {
 	if f.in == nil {
 		f.writeErrorFields(p)
 		return
 	}
 	var name, retry string
-	if f.optStr("code", &name); name == "" {
+	f.optStr("code", &name)
+	if name == "" {
 		return
 	}
 	code, known := ParseCode(name)
-	*p.code, *p.hasCode, *p.retry = code, true, code.DefaultRetry()
+	*p.code = code
+	*p.hasCode = true
+	*p.retry = code.DefaultRetry()
 	if !known {
 		*p.codeName = name
 	}
-	if f.optStr("retry", &retry); retry != "" {
+	f.optStr("retry", &retry)
+	if retry != "" {
 		*p.retry = ParseRetry(retry)
 	}
 	if value := f.rawValue("detail", false); value != nil {
@@ -43,6 +49,7 @@ func (f *fieldCodec) errorFields(p errorFieldRefs) {
 	}
 }
 
+// detailFields encodes or decodes the fields of the nested "detail" object.
 func (p errorFieldRefs) detailFields(f *fieldCodec) {
 	f.optStr("reason", p.reason)
 	optNonzero(f, "retry_after_ms", p.retryAfterMillis)
@@ -65,7 +72,7 @@ func (f *fieldCodec) writeErrorFields(p errorFieldRefs) {
 	}
 }
 
-// ackMode is an optional name; AckNone stands for absent.
+// ackMode encodes or decodes an AckMode by name. The field is omitted for AckNone.
 func (f *fieldCodec) ackMode(name string, v *AckMode) {
 	if f.in == nil {
 		if *v != AckNone {
@@ -75,13 +82,14 @@ func (f *fieldCodec) ackMode(name string, v *AckMode) {
 		return
 	}
 	if text, ok := f.readString(name, false); ok {
-		if *v, ok = ParseAckMode(string(text)); !ok {
+		*v, ok = ParseAckMode(string(text))
+		if !ok {
 			f.fail(name, `must be "none", "per_message" or "per_batch"`)
 		}
 	}
 }
 
-// routing is an optional name; RoutingModulo stands for absent.
+// routing encodes or decodes a routing algorithm by name. The field is omitted for RoutingModulo.
 func (f *fieldCodec) routing(name string, v *record.Routing) {
 	if f.in == nil {
 		if *v != record.RoutingModulo {
@@ -91,13 +99,15 @@ func (f *fieldCodec) routing(name string, v *record.Routing) {
 		return
 	}
 	if text, ok := f.readString(name, false); ok {
-		if *v, ok = record.ParseRouting(string(text)); !ok {
+		*v, ok = record.ParseRouting(string(text))
+		if !ok {
 			f.fail(name, `must be "modulo" or "jump_hash"`)
 		}
 	}
 }
 
-// binaryEnum is a required name of one of two values.
+// binaryEnum encodes or decodes, by name, a required enum field whose only values are first and
+// second.
 func binaryEnum[T fmt.Stringer](f *fieldCodec, name string, v *T, first, second T) {
 	if f.in == nil {
 		text := (*v).String()
@@ -116,7 +126,8 @@ func binaryEnum[T fmt.Stringer](f *fieldCodec, name string, v *T, first, second 
 	}
 }
 
-// start is an optional position; StartDefault stands for absent.
+// start encodes or decodes a start position: "latest", "earliest" or {"offset":n}. The field is
+// omitted for StartDefault.
 func (f *fieldCodec) start(name string, v *record.Start) {
 	const want = `must be "latest", "earliest" or {"offset":n}`
 	if f.in == nil {
@@ -148,7 +159,7 @@ func (f *fieldCodec) start(name string, v *record.Start) {
 	}
 }
 
-// condition is a required "absent", or an object with a version.
+// condition encodes or decodes the required condition of a cache write: "absent" or {"version":n}.
 func (f *fieldCodec) condition(name string, absent *bool, version *record.Offset) {
 	if f.in == nil {
 		if *absent {
@@ -171,7 +182,8 @@ func (f *fieldCodec) condition(name string, absent *bool, version *record.Offset
 	}
 }
 
-// refusal is a required reason: a name, or an object of the name with its data.
+// refusal encodes or decodes a required RefusalReason. A kind without data is a string, such as
+// "unknown_producer". A kind with data is an object, such as {"sequence_gap":{"expected":4}}.
 func (f *fieldCodec) refusal(name string, v *RefusalReason) {
 	if f.in == nil {
 		f.writeKey(name)
@@ -184,7 +196,7 @@ func (f *fieldCodec) refusal(name string, v *RefusalReason) {
 			return
 		}
 		if v.Kind == 0 || int(v.Kind) >= len(refusalNames) {
-			panic(fmt.Sprintf("BUG: wire: PublishRefused with reason %d", v.Kind))
+			panic(fmt.Sprintf("BUG: wire: PublishRefused with unknown reason %d", v.Kind))
 		}
 		f.out = appendJSONString(f.out, kind)
 		return
@@ -200,27 +212,28 @@ func (f *fieldCodec) refusal(name string, v *RefusalReason) {
 		}
 		v.Kind = parseRefusalKind(text)
 		if v.Kind == 0 || v.dataFields() != nil {
-			f.fail(name, "is no known reason")
+			f.fail(name, "is not a known reason")
 		}
 		return
 	}
 	f.readObject(name, value, func(f *fieldCodec) {
 		if f.in.n != 1 {
-			f.problem = "it must have one field, the reason's name"
+			f.problem = "must have exactly one field, named after the reason"
 			return
 		}
 		m := f.in.members[0]
 		v.Kind = parseRefusalKind(m.name)
 		data := v.dataFields()
 		if data == nil || m.value[0] != '{' {
-			f.problem = "it is no known reason"
+			f.problem = "not a known reason"
 			return
 		}
 		f.readObject(string(m.name), m.value, data)
 	})
 }
 
-// dataFields lists the fields that go with the kind, nil when there are none.
+// dataFields returns a function that encodes or decodes the data of v.Kind, or nil if that kind has
+// no data.
 func (v *RefusalReason) dataFields() func(*fieldCodec) {
 	switch v.Kind {
 	case RefusalSequenceGap:
@@ -236,6 +249,7 @@ func (v *RefusalReason) dataFields() func(*fieldCodec) {
 	return nil
 }
 
+// parseRefusalKind returns the kind with the given JSON name, or 0 if the name is unknown.
 func parseRefusalKind(name []byte) RefusalKind {
 	for k := RefusalSequenceGap; int(k) < len(refusalNames); k++ {
 		if refusalNames[k] == string(name) {

@@ -7,15 +7,16 @@ import (
 	"felix/wal/record"
 )
 
-// Message is one JSON message. The types of this package that implement it are pointers to the structs in messages_*.go, and *Unknown.
+// Message is a JSON message, the payload of a frame without flags. It is implemented by pointers to
+// the message structs of this package, including *Unknown.
 type Message interface {
-	// MessageType returns the field "type".
+	// MessageType returns the value of the message's "type" field.
 	MessageType() string
-	// fields lists the other fields in the order in which they are written.
+	// fields encodes or decodes every field except "type", in wire order.
 	fields(f *fieldCodec)
 }
 
-// The types of messages that this package reads.
+// The values of the "type" field of a JSON message.
 const (
 	TypeAuth                 = "auth"
 	TypeAuthOK               = "auth_ok"
@@ -109,15 +110,16 @@ const (
 	TypeGroupConsume        = "group_consume"
 )
 
-// Scope names a stream.
+// Scope identifies a stream by tenant, namespace and name.
 type Scope struct {
 	TenantID, Namespace, Stream string
-	// Incarnation, unless it is 0, is the incarnation that the offsets in the request belong to. It
-	// needs FeatureIncarnations.
+	// Incarnation, if nonzero, is the incarnation of the stream to which the request's offsets
+	// belong. It requires FeatureIncarnations.
 	Incarnation record.Incarnation
 }
 
-// Path returns tenant/namespace/stream, for logs and errors. (It is not String, which the messages that embed a Scope would inherit.)
+// Path returns "tenant/namespace/stream", for logs and errors. It is not called String because the
+// messages that embed a Scope would inherit that method.
 func (s Scope) Path() string { return s.TenantID + "/" + s.Namespace + "/" + s.Stream }
 
 func (s *Scope) fields(f *fieldCodec) {
@@ -127,29 +129,30 @@ func (s *Scope) fields(f *fieldCodec) {
 	optNonzero(f, "incarnation", &s.Incarnation)
 }
 
-// Unknown is a message of a type that has no struct here. It carries enough to answer `unsupported`.
+// Unknown is a message whose type this package does not recognize. It keeps the fields needed for
+// an Unsupported response.
 type Unknown struct {
 	Type         string
 	RequestID    uint64
-	HasRequestID bool // false too when request_id is not a number from 0 to 2^64-1
+	HasRequestID bool // false if request_id is absent or is not an unsigned 64-bit integer
 }
 
 func (m *Unknown) MessageType() string { return m.Type }
 
 func (m *Unknown) fields(f *fieldCodec) { f.lenientRequestID(&m.RequestID, &m.HasRequestID) }
 
-// Unsupported returns the answer for a peer that offered FeatureUnsupported.
+// Unsupported returns the response to m for a peer that offered FeatureUnsupported.
 func (m *Unknown) Unsupported() *Unsupported {
 	return &Unsupported{RequestType: m.Type, RequestID: m.RequestID, HasRequestID: m.HasRequestID}
 }
 
-// A MessageError is a JSON message that cannot be read. It wraps ErrMalformed. Type and RequestID are there as far as they could be read,
-// so that the refusal can name the request.
+// A MessageError reports a malformed JSON message. It wraps ErrMalformed. Type and RequestID are
+// set if they could be decoded, so that the error response can identify the request.
 type MessageError struct {
 	Type         string // empty when the body is not an object with a type
 	RequestID    uint64
 	HasRequestID bool
-	Problem      string // one sentence without the type
+	Problem      string // description of the error, without the message type
 }
 
 func (e *MessageError) Error() string {
@@ -162,29 +165,43 @@ func (e *MessageError) Error() string {
 // Unwrap returns ErrMalformed.
 func (e *MessageError) Unwrap() error { return ErrMalformed }
 
-// messageConstructors makes an empty message of each type that has a struct.
+// messageConstructors maps each known message type to a function that returns an empty message of
+// that type.
 var messageConstructors = indexByType(
-	newOf[Auth], newOf[AuthOK], newOf[OK], newOf[Error], newOf[Unsupported], newOf[Extension], newOf[Topology],
-	newOf[TopologyView], newOf[PublishMessage], newOf[PublishBatch], newOf[PublishWidth],
-	newOf[PublishIdempotent], newOf[PublishOK], newOf[PublishError], newOf[PublishRefused], newOf[ProducerInit],
-	newOf[ProducerInitOK], newOf[Subscribe], newOf[Subscribed], newOf[SubscribeCursorError],
-	newOf[EventStreamHello], newOf[Event], newOf[EventBatch], newOf[SubscriptionLagged], newOf[ShardMoved],
-	newOf[StreamDeleted], newOf[StreamShards], newOf[StreamShardsView], newOf[ShardOwners],
-	newOf[ShardOwnersView], newOf[NotLeader], newOf[StreamRead], newOf[StreamRecords], newOf[OffsetForTime],
-	newOf[OffsetValue], newOf[ShardInspect], newOf[ShardInspectInfo], newOf[SubscriptionsList],
-	newOf[SubscriptionsListInfo], newOf[Goodbye], newOf[Deliver], newOf[SubscriptionEnded],
-	newOf[StreamCreate], newOf[StreamDelete],
-	newOf[CachePut], newOf[CacheOK], newOf[CacheGet], newOf[CacheDelete], newOf[CacheValue], newOf[CachePutIf],
-	newOf[CacheDeleteIf], newOf[CacheConditionResult], newOf[CounterAdd], newOf[CounterGet], newOf[CounterValue],
-	newOf[CacheShards], newOf[CacheShardsView], newOf[CacheWatch], newOf[CacheWatchStarted], newOf[CacheEvent],
-	newOf[CacheWatchLagged], newOf[PublishIf], newOf[Commit], newOf[CommitOK], newOf[StateGet], newOf[StateValue],
-	newOf[GroupPoll], newOf[GroupRecords], newGroupSettle(TypeGroupAck), newGroupSettle(TypeGroupNack),
-	newGroupSettle(TypeGroupDeadLetter), newGroupSettle(TypeGroupDiscard), newGroupSettle(TypeGroupRedrive), newOf[GroupExtend],
-	newOf[GroupExtended], newGroupRequest(TypeGroupDeadLetters), newOf[GroupDeadLetterList], newOf[GroupSeek],
-	newOf[GroupPosition], newGroupRequest(TypeGroupDescribe), newOf[GroupInfo], newGroupRequest(TypeGroupDelete), newOf[GroupDeleted],
-	newOf[GroupConsume],
+	newOf[Auth], newOf[AuthOK], newOf[OK], newOf[Error], newOf[Unsupported], newOf[Extension],
+	newOf[Topology], newOf[TopologyView], newOf[NotLeader], newOf[Goodbye],
+
+	newOf[PublishMessage], newOf[PublishBatch], newOf[PublishWidth], newOf[PublishIdempotent],
+	newOf[PublishOK], newOf[PublishError], newOf[PublishRefused],
+	newOf[ProducerInit], newOf[ProducerInitOK],
+
+	newOf[Subscribe], newOf[Subscribed], newOf[SubscribeCursorError], newOf[EventStreamHello],
+	newOf[Event], newOf[EventBatch], newOf[SubscriptionLagged], newOf[ShardMoved],
+	newOf[StreamDeleted], newOf[Deliver], newOf[SubscriptionEnded],
+
+	newOf[StreamCreate], newOf[StreamDelete], newOf[StreamShards], newOf[StreamShardsView],
+	newOf[ShardOwners], newOf[ShardOwnersView],
+	newOf[StreamRead], newOf[StreamRecords], newOf[OffsetForTime], newOf[OffsetValue],
+	newOf[ShardInspect], newOf[ShardInspectInfo], newOf[SubscriptionsList], newOf[SubscriptionsListInfo],
+
+	newOf[CachePut], newOf[CacheOK], newOf[CacheGet], newOf[CacheDelete], newOf[CacheValue],
+	newOf[CachePutIf], newOf[CacheDeleteIf], newOf[CacheConditionResult],
+	newOf[CounterAdd], newOf[CounterGet], newOf[CounterValue],
+	newOf[CacheShards], newOf[CacheShardsView],
+	newOf[CacheWatch], newOf[CacheWatchStarted], newOf[CacheEvent], newOf[CacheWatchLagged],
+
+	newOf[PublishIf], newOf[Commit], newOf[CommitOK], newOf[StateGet], newOf[StateValue],
+
+	newOf[GroupPoll], newOf[GroupRecords], newOf[GroupExtend], newOf[GroupExtended],
+	newGroupSettle(TypeGroupAck), newGroupSettle(TypeGroupNack), newGroupSettle(TypeGroupDeadLetter),
+	newGroupSettle(TypeGroupDiscard), newGroupSettle(TypeGroupRedrive),
+	newGroupRequest(TypeGroupDeadLetters), newOf[GroupDeadLetterList],
+	newGroupRequest(TypeGroupDescribe), newOf[GroupInfo],
+	newGroupRequest(TypeGroupDelete), newOf[GroupDeleted],
+	newOf[GroupSeek], newOf[GroupPosition], newOf[GroupConsume],
 )
 
+// indexByType returns a map from message type to the constructor of that type.
 func indexByType(constructors ...func() Message) map[string]func() Message {
 	m := make(map[string]func() Message, len(constructors))
 	for _, newMessage := range constructors {
@@ -193,6 +210,7 @@ func indexByType(constructors ...func() Message) map[string]func() Message {
 	return m
 }
 
+// newOf returns a pointer to a new zero T as a Message.
 func newOf[T any, P interface {
 	*T
 	Message
@@ -200,17 +218,18 @@ func newOf[T any, P interface {
 	return P(new(T))
 }
 
-// ParseMessage reads the payload of a frame with flags 0. A type without a struct here gives *Unknown. Any error is a *MessageError. The
-// message keeps nothing of body.
+// ParseMessage decodes the JSON payload of a frame without flags. It returns *Unknown for an
+// unrecognized message type. Every error is a *MessageError. The message does not alias body.
 func ParseMessage(body []byte) (Message, error) {
 	m, _, err := ParseMessageWithID(body)
 	return m, err
 }
 
-// ParseMessageWithID is ParseMessage for a stream with many requests. It returns the request id besides, 0 when there is none.
+// ParseMessageWithID is like ParseMessage, but also returns the message's request ID, or 0 if it
+// has none. It is useful on streams that multiplex requests.
 func ParseMessageWithID(body []byte) (m Message, requestID uint64, err error) {
 	if !utf8.Valid(body) {
-		return nil, 0, &MessageError{Problem: "it is not UTF-8"}
+		return nil, 0, &MessageError{Problem: "body is not valid UTF-8"}
 	}
 	f := fieldCodec{in: objectIndexPool.Get().(*objectIndex)}
 	defer f.in.release()
@@ -236,9 +255,10 @@ func ParseMessageWithID(body []byte) (m Message, requestID uint64, err error) {
 	return m, requestID, nil
 }
 
-// AppendMessage appends the frame for m, header included, to dst. Fields stand in the order of the published encoders. Strings that are
-// not UTF-8 are written with U+FFFD in place of what is wrong. Of Unknown, type and request id are written.
-// Use AppendRequest for messages with strings that an application chose.
+// AppendMessage appends m to dst as a complete frame, with the fields in the same order as the
+// published clients write them. Invalid UTF-8 in strings is replaced with U+FFFD, so use
+// AppendRequest for messages that contain application-supplied strings. For an *Unknown, only the
+// type and request ID are written.
 func AppendMessage(dst []byte, m Message) []byte {
 	var f fieldCodec
 	return f.appendMessage(dst, m)
@@ -256,6 +276,7 @@ func AppendRequest(dst []byte, m Message) ([]byte, error) {
 	return out, nil
 }
 
+// appendMessage encodes m and appends it to dst as a complete frame.
 func (f *fieldCodec) appendMessage(dst []byte, m Message) []byte {
 	start := len(dst)
 	dst = AppendHeader(dst, Header{})

@@ -41,7 +41,8 @@ func TestParseMessageLeniency(t *testing.T) {
 			&Subscribe{Scope: Scope{"t", "n", "s", 0}, Start: record.Start{Kind: record.StartEarliest}, HasShard: true}},
 		{`{"type":"subscribe","tenant_id":"t","namespace":"n","stream":"s","start":{"offset":18446744073709551615}}`,
 			&Subscribe{Scope: Scope{"t", "n", "s", 0}, Start: record.Start{Kind: record.StartOffset, Offset: 1<<64 - 1}}},
-		// A code without a class gets its own; a code that is not known is kept by name, an unknown class is fatal.
+		// A code without a retry class gets its default class. An unknown code keeps its name, and
+		// an unknown class is fatal.
 		{`{"type":"error","message":"m","code":"overloaded"}`, &Error{Message: "m", Code: CodeOverloaded, Retry: RetryAfter, HasCode: true}},
 		{`{"type":"error","message":"m","code":"melted"}`, &Error{Message: "m", CodeName: "melted", Retry: RetryFatal, HasCode: true}},
 		{`{"type":"error","message":"m","code":"storage","retry":"someday"}`,
@@ -91,7 +92,8 @@ func TestParseMessageLeniency(t *testing.T) {
 	}
 }
 
-// checkRoundTrip: what is written reads as the same value, and writes as the same bytes.
+// checkRoundTrip checks that m decodes to the same value after encoding, and then encodes to the
+// same bytes.
 func checkRoundTrip(t *testing.T, m Message) {
 	t.Helper()
 	frame := AppendMessage(nil, m)
@@ -123,7 +125,7 @@ func TestParseMessageErrors(t *testing.T) {
 	const cache = `"tenant_id":"t","namespace":"n","cache":"c"`
 	tests := []struct {
 		text string
-		want string // part of the error; "" is no error
+		want string // substring of the error; "" if no error is expected
 	}{
 		{``, "not a JSON object"},
 		{`[]`, "not a JSON object"},
@@ -135,19 +137,19 @@ func TestParseMessageErrors(t *testing.T) {
 		{`{"type":"ok"`, "want ,"},
 		{`{"type":"ok",}`, `want "`},
 		{`{"type" "ok"}`, "want :"},
-		{`{"type":"ok"} x`, "want nothing more"},
-		{`{"type":"ok"}{}`, "want nothing more"},
-		{`{"type":"ok","type":"ok"}`, `field "type" stands there twice`},
-		{`{"type":"ok","\u0074ype":"ok"}`, `field "type" stands there twice`},
+		{`{"type":"ok"} x`, "unexpected data after the object"},
+		{`{"type":"ok"}{}`, "unexpected data after the object"},
+		{`{"type":"ok","type":"ok"}`, `field "type" appears more than once`},
+		{`{"type":"ok","\u0074ype":"ok"}`, `field "type" appears more than once`},
 		{"{\"type\":\"o\nk\"}", "control character"},
-		{"{\"type\":\"\xff\"}", "not UTF-8"},
-		{`{"type":"\q"}`, "bad escape"},
-		{`{"type":"\ud800"}`, "bad escape"},
-		{`{"type":"\udc00\ud800"}`, "bad escape"},
-		{`{"type":"\ud800\u0041"}`, "bad escape"},
-		{`{"type":"\u12g4"}`, "bad escape"},
-		{`{"type":"ok`, "does not end"},
-		{`{"type":"ok\`, "bad escape"},
+		{"{\"type\":\"\xff\"}", "not valid UTF-8"},
+		{`{"type":"\q"}`, "invalid escape"},
+		{`{"type":"\ud800"}`, "invalid escape"},
+		{`{"type":"\udc00\ud800"}`, "invalid escape"},
+		{`{"type":"\ud800\u0041"}`, "invalid escape"},
+		{`{"type":"\u12g4"}`, "invalid escape"},
+		{`{"type":"ok`, "unterminated string"},
+		{`{"type":"ok\`, "invalid escape"},
 		{`{"type":tru}`, "want a value"},
 		{`{"type":"ok","x":01}`, "want ,"},
 		{`{"type":"ok","x":1.}`, "want a digit"},
@@ -160,7 +162,7 @@ func TestParseMessageErrors(t *testing.T) {
 		{deep(maxNesting), "deep"},
 		{deep(100000), "deep"},
 		{many(maxObjectFields - 1), ""},
-		{many(maxObjectFields), "may have 64 fields"},
+		{many(maxObjectFields), "more than 64 fields"},
 		{`{"type":"auth","tenant_id":"t"}`, `field "token" is missing`},
 		{`{"type":"auth","tenant_id":1,"token":""}`, `field "tenant_id" must be a string`},
 		{`{"type":"auth","tenant_id":"t","token":"","client_flags":65536}`, `field "client_flags" must be an integer from 0 to 65535`},
@@ -177,22 +179,22 @@ func TestParseMessageErrors(t *testing.T) {
 		{`{"type":"publish",` + scope + `,"payload":null}`, `field "payload" is missing`},
 		{`{"type":"publish",` + scope + `,"payload":"","ack":"maybe"}`, `field "ack" must be`},
 		{`{"type":"subscriptions_list","request_id":1}`, `field "filter" is missing`},
-		{`{"type":"subscriptions_list","filter":[],"request_id":1}`, `field "filter" is wrong`},
+		{`{"type":"subscriptions_list","filter":[],"request_id":1}`, `field "filter" is invalid`},
 		{`{"type":"subscriptions_list","filter":{"dropping":1},"request_id":1}`, `field "dropping" must be true or false`},
-		{`{"type":"subscriptions_list","filter":{},"cursor":{"shard":1},"request_id":1}`, `field "cursor" is wrong`},
+		{`{"type":"subscriptions_list","filter":{},"cursor":{"shard":1},"request_id":1}`, `field "cursor" is invalid`},
 		{`{"type":"shard_inspect_info","view":{"node_id":"","shards":1,"role":"leader","phase":"active","serving":null},"request_id":1}`, `field "serving" is missing`},
 		{`{"type":"publish",` + scope + `,"payload":"","shard":4294967296}`, `field "shard" must be an integer`},
 		{`{"type":"publish_batch",` + scope + `,"payloads":"YQ=="}`, `field "payloads" must be an array`},
-		{`{"type":"publish_batch",` + scope + `,"payloads":["YQ==",7]}`, "element 1 is none"},
+		{`{"type":"publish_batch",` + scope + `,"payloads":["YQ==",7]}`, "element 1 must be a string"},
 		{`{"type":"publish_batch",` + scope + `,"payloads":["YQ==","YQ="]}`, "element 1 is not base64"},
 		{`{"type":"publish_width",` + scope + `,"shards":1,"routing":"ring"}`, `field "routing" must be`},
 		{`{"type":"subscribe",` + scope + `,"start":"middle"}`, `field "start" must be`},
-		{`{"type":"subscribe",` + scope + `,"start":{"time":4}}`, `field "start" is wrong: field "offset" is missing`},
+		{`{"type":"subscribe",` + scope + `,"start":{"time":4}}`, `field "start" is invalid: field "offset" is missing`},
 		{`{"type":"subscribe",` + scope + `,"start":4}`, `field "start" must be`},
 		{`{"type":"subscribe_cursor_error","reason":"lost","requested":1,"available":1}`, `field "reason" must be`},
 		{`{"type":"shard_owners","tenant_id":"t","namespace":"n","name":"x","kind":"queue","request_id":1}`, `field "kind" must be`},
 		{`{"type":"shard_owners_view","owners":[{"shard":0,"generation":0},{}],"request_id":1}`, `element 1: field "shard" is missing`},
-		{`{"type":"shard_owners_view","owners":[3],"request_id":1}`, `element 0: it is not a JSON object`},
+		{`{"type":"shard_owners_view","owners":[3],"request_id":1}`, `element 0: not a JSON object`},
 		{`{"type":"topology_view","brokers":{}}`, `field "brokers" must be an array`},
 		{`{"type":"auth_ok","server_flags":1,"listener_ports":[70000]}`, `field "listener_ports" must be an integer from 0 to 65535`},
 		{`{"type":"stream_read",` + scope + `,"shard":0,"request_id":1}`, `field "from" is missing`},
@@ -209,13 +211,13 @@ func TestParseMessageErrors(t *testing.T) {
 		{`{"type":"group_dead_letter_list","request_id":1}`, `field "offsets" is missing`},
 		{`{"type":"commit",` + scope + `,"entity_key":"","event":"","changes":[{"op":"add","key":"k"}],"request_id":1}`, `field "op" must be "put"`},
 		{`{"type":"commit",` + scope + `,"entity_key":"","event":"","changes":[{"op":"put","key":"k"}],"request_id":1}`, `field "value" is missing`},
-		{`{"type":"publish_refused","request_id":2,"message":"","reason":"tired"}`, "no known reason"},
-		{`{"type":"publish_refused","request_id":2,"message":"","reason":"sequence_gap"}`, "no known reason"},
-		{`{"type":"publish_refused","request_id":2,"message":"","reason":{"unknown_producer":{}}}`, "no known reason"},
+		{`{"type":"publish_refused","request_id":2,"message":"","reason":"tired"}`, "not a known reason"},
+		{`{"type":"publish_refused","request_id":2,"message":"","reason":"sequence_gap"}`, "not a known reason"},
+		{`{"type":"publish_refused","request_id":2,"message":"","reason":{"unknown_producer":{}}}`, "not a known reason"},
 		{`{"type":"publish_refused","request_id":2,"message":"","reason":{"sequence_gap":{}}}`, `field "expected" is missing`},
-		{`{"type":"publish_refused","request_id":2,"message":"","reason":{}}`, "must have one field"},
+		{`{"type":"publish_refused","request_id":2,"message":"","reason":{}}`, "must have exactly one field"},
 		{`{"type":"publish_refused","request_id":2,"message":"","reason":[]}`, `field "reason" must be a string`},
-		{`{"type":"error","message":"m","code":"draining","detail":"x"}`, `field "detail" is wrong: it is not a JSON object`},
+		{`{"type":"error","message":"m","code":"draining","detail":"x"}`, `field "detail" is invalid: not a JSON object`},
 	}
 	for _, tt := range tests {
 		m, err := ParseMessage([]byte(tt.text))
@@ -260,7 +262,7 @@ func TestSkipPlain(t *testing.T) {
 	}
 }
 
-// A refusal can name the request although a field of it is bad.
+// A MessageError identifies the request even if another field of the request is invalid.
 func TestMessageErrorNamesRequest(t *testing.T) {
 	_, err := ParseMessage([]byte(`{"type":"publish_batch","tenant_id":"t","payloads":[],"request_id":12}`))
 	var e *MessageError
@@ -296,7 +298,8 @@ func TestUnsupportedResponses(t *testing.T) {
 	}
 }
 
-// Strings are escaped the way the published encoder does: no HTML escapes, short forms for the common control characters.
+// Strings are escaped as in the published clients: no HTML escapes, and short forms for common
+// control characters.
 func TestStringEscapes(t *testing.T) {
 	text := "\"\\\b\f\n\r\t\x00\x1f\x7f<>&/ä\u2028😀"
 	frame := AppendMessage(nil, &Error{Message: text})

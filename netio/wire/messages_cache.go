@@ -2,7 +2,7 @@ package wire
 
 import "felix/wal/record"
 
-// CacheScope names a cache.
+// CacheScope identifies a cache by tenant, namespace and name.
 type CacheScope struct {
 	TenantID, Namespace, Cache string
 }
@@ -13,7 +13,7 @@ func (s *CacheScope) fields(f *fieldCodec) {
 	f.str("cache", &s.Cache)
 }
 
-// CacheKey names an entry or a counter of a cache.
+// CacheKey identifies an entry or a counter in a cache.
 type CacheKey struct {
 	CacheScope
 	Key string
@@ -24,32 +24,37 @@ func (k *CacheKey) fields(f *fieldCodec) {
 	f.str("key", &k.Key)
 }
 
-// A IdempotencyKey has the broker carry out a write once, however often it comes, and give it its first answer again. It is
-// for a broker that has announced FeatureIdempotentWrites. Sequence counts the writes of a producer to a shard, from 0, and
-// the next one is sent when the last one is answered. PublishRefused says that a number is not the next one, or that the
-// broker has forgotten the producer.
+// An IdempotencyKey makes a write safe to retry: the broker applies the write once and returns the
+// original response for duplicates. It requires FeatureIdempotentWrites.
+//
+// Sequence numbers a producer's writes to a shard, starting at 0. The producer sends the next write
+// only after it has received the previous response. The broker responds with PublishRefused if the
+// sequence is out of order or it no longer knows the producer.
 type IdempotencyKey struct {
-	HasSequence          bool
+	HasSequence          bool // false if the write has no idempotency key
 	ProducerID, Sequence uint64
 }
 
 func (n *IdempotencyKey) fields(f *fieldCodec) {
-	if optNum(f, "producer_id", &n.ProducerID, &n.HasSequence); n.HasSequence {
+	optNum(f, "producer_id", &n.ProducerID, &n.HasSequence)
+	if n.HasSequence {
 		num(f, "sequence", &n.Sequence)
 	}
 }
 
-// Idempotency returns n, so that messages with one have an interface in common.
+// Idempotency returns n. It gives all messages that embed an IdempotencyKey a common method for
+// accessing it.
 func (n *IdempotencyKey) Idempotency() *IdempotencyKey { return n }
 
-// CachePut writes a value. It is answered with CacheOK, or with OK when it has no request id.
+// CachePut stores a value under a key. The success response is CacheOK, or OK if the request has no
+// ID.
 type CachePut struct {
 	CacheKey
 	Value        []byte
 	RequestID    uint64
 	HasRequestID bool
 	TTLMillis    uint64
-	HasTTL       bool // false: the value does not expire
+	HasTTL       bool // if false, the value never expires
 	IdempotencyKey
 }
 
@@ -64,7 +69,7 @@ func (m *CachePut) fields(f *fieldCodec) {
 	m.IdempotencyKey.fields(f)
 }
 
-// CacheOK says that a request is done which returns nothing: a put, and most of those about groups.
+// CacheOK is the success response to a request that returns no data: CachePut and GroupSettle.
 type CacheOK struct {
 	RequestID uint64
 }
@@ -72,7 +77,7 @@ type CacheOK struct {
 func (m *CacheOK) MessageType() string  { return TypeCacheOK }
 func (m *CacheOK) fields(f *fieldCodec) { num(f, "request_id", &m.RequestID) }
 
-// CacheGet asks for a value.
+// CacheGet requests the value of a key. The response is CacheValue.
 type CacheGet struct {
 	CacheKey
 	RequestID    uint64
@@ -86,7 +91,8 @@ func (m *CacheGet) fields(f *fieldCodec) {
 	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
 }
 
-// CacheDelete removes a value. The answer has what was removed, unless the request has a number.
+// CacheDelete removes a key. The CacheValue response contains the removed value, unless the request
+// has an IdempotencyKey.
 type CacheDelete struct {
 	CacheKey
 	RequestID    uint64
@@ -102,15 +108,16 @@ func (m *CacheDelete) fields(f *fieldCodec) {
 	m.IdempotencyKey.fields(f)
 }
 
-// CacheValue answers CacheGet and CacheDelete.
+// CacheValue is the response to CacheGet and CacheDelete.
 type CacheValue struct {
 	CacheKey
 	Value        []byte
-	HasValue     bool // false: there is no live value
+	HasValue     bool // false if the key does not exist or has expired
 	RequestID    uint64
 	HasRequestID bool
 	Version      record.Offset
-	HasVersion   bool // only with the value of a CacheGet, to a client that offered FeatureCacheConditional
+	// set only for a CacheGet hit, if the client offered FeatureCacheConditional
+	HasVersion bool
 }
 
 func (m *CacheValue) MessageType() string { return TypeCacheValue }
@@ -123,13 +130,14 @@ func (m *CacheValue) fields(f *fieldCodec) {
 	optNum(f, "version", &m.Version, &m.HasVersion)
 }
 
-// CachePutIf writes a value if the live one has this version, or if there is none.
+// CachePutIf stores a value only if the key's current version equals Version or, with IfAbsent,
+// only if the key has no value.
 type CachePutIf struct {
 	CacheKey
 	Value     []byte
 	TTLMillis uint64
-	HasTTL    bool // false: the value does not expire
-	IfAbsent  bool // there must be no live value. Deleted and expired ones are none
+	HasTTL    bool // if false, the value never expires
+	IfAbsent  bool // require that the key has no value; deleted and expired keys qualify
 	Version   record.Offset
 	RequestID uint64
 	IdempotencyKey
@@ -146,7 +154,7 @@ func (m *CachePutIf) fields(f *fieldCodec) {
 	m.IdempotencyKey.fields(f)
 }
 
-// CacheDeleteIf removes a value if it has this version.
+// CacheDeleteIf removes a key only if its current version equals Version.
 type CacheDeleteIf struct {
 	CacheKey
 	Version   record.Offset
@@ -163,11 +171,11 @@ func (m *CacheDeleteIf) fields(f *fieldCodec) {
 	m.IdempotencyKey.fields(f)
 }
 
-// CacheConditionResult answers CachePutIf and CacheDeleteIf.
+// CacheConditionResult is the response to CachePutIf and CacheDeleteIf.
 type CacheConditionResult struct {
 	Applied    bool
-	Version    record.Offset // of what was written, else of the live value
-	HasVersion bool          // false: there is no live value
+	Version    record.Offset // version of the write if Applied, otherwise of the current value
+	HasVersion bool          // false if the key has no value
 	RequestID  uint64
 }
 
@@ -179,7 +187,7 @@ func (m *CacheConditionResult) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// CounterAdd adds to a counter.
+// CounterAdd adds Delta, which may be negative, to a counter.
 type CounterAdd struct {
 	CacheKey
 	Delta     int64
@@ -196,7 +204,7 @@ func (m *CounterAdd) fields(f *fieldCodec) {
 	m.IdempotencyKey.fields(f)
 }
 
-// CounterGet asks for the sum of a counter.
+// CounterGet requests the value of a counter.
 type CounterGet struct {
 	CacheKey
 	RequestID uint64
@@ -209,10 +217,10 @@ func (m *CounterGet) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// CounterValue answers CounterAdd and CounterGet.
+// CounterValue is the response to CounterAdd and CounterGet.
 type CounterValue struct {
-	Value     int64 // the sum, with the delta of the CounterAdd
-	HasValue  bool  // false: the counter was never written
+	Value     int64 // the counter's value; for CounterAdd, after the addition
+	HasValue  bool  // false if the counter has never been written
 	RequestID uint64
 }
 
@@ -225,7 +233,7 @@ func (m *CounterValue) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// CacheShards asks for the shard count of a cache.
+// CacheShards requests the shard count of a cache.
 type CacheShards struct {
 	CacheScope
 	RequestID uint64
@@ -238,9 +246,9 @@ func (m *CacheShards) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// CacheShardsView answers CacheShards.
+// CacheShardsView is the response to CacheShards.
 type CacheShardsView struct {
-	Shards    uint32 // 0: the broker does not know the cache
+	Shards    uint32 // 0 if the broker does not know the cache
 	RequestID uint64
 }
 

@@ -2,18 +2,20 @@ package wire
 
 import "felix/wal/record"
 
-// PublishIf publishes a batch if its first record gets the expected offset. It is answered with PublishOK.
+// PublishIf publishes a batch only if the shard's next offset equals ExpectedOffset. The response
+// is PublishOK on success and PublishRefused on a mismatch.
 type PublishIf struct {
 	Scope
 	Count          uint32
-	Records        []byte // Count records as `(u32 len, payload)*`, as in Publish; AllRecords
+	Records        []byte // Count length-prefixed records; iterate with record.All
 	Key            []byte
-	HasKey         bool // an empty key is a key
+	HasKey         bool // distinguishes an empty key from no key
 	Shard          uint32
-	HasShard       bool // the shard beats the key
+	HasShard       bool // if set, Shard overrides routing by key
 	ExpectedOffset record.Offset
 	RequestID      uint64
-	HasAttributes  bool // every record begins with its attributes (record.Split); needs FeatureAttributes
+	// every record starts with its key and headers (see record.Split); needs FeatureAttributes
+	HasAttributes bool
 	IdempotencyKey
 }
 
@@ -30,25 +32,25 @@ func (m *PublishIf) fields(f *fieldCodec) {
 	m.IdempotencyKey.fields(f)
 }
 
-// Commit publishes one event and changes keyed state of its shard, both or neither.
+// Commit atomically publishes an event and updates the key-value state of the event's shard.
 type Commit struct {
 	Scope
-	EntityKey         []byte // picks the shard as the key of a publish does
+	EntityKey         []byte // selects the shard, like the routing key of a publish
 	Event             []byte
 	Changes           []StateChange
 	RequestID         uint64
-	ExpectedOffset    record.Offset // that the event must get
+	ExpectedOffset    record.Offset // if present, commit only if the event would get this offset
 	HasExpectedOffset bool
 	Shard             uint32
-	HasShard          bool // the shard beats the key
+	HasShard          bool // if set, Shard overrides routing by EntityKey
 	IdempotencyKey
 }
 
-// StateChange is one entry of a Commit.
+// StateChange sets or deletes a state key as part of a Commit.
 type StateChange struct {
 	Key    string
 	Value  []byte
-	Delete bool // the key; Value does not count
+	Delete bool // delete the key and ignore Value
 }
 
 func (m *Commit) MessageType() string { return TypeCommit }
@@ -70,7 +72,8 @@ func (c *StateChange) fields(f *fieldCodec) {
 		op = "delete"
 	}
 	f.str("op", &op)
-	if c.Delete = op == "delete"; !c.Delete && op != "put" {
+	c.Delete = op == "delete"
+	if !c.Delete && op != "put" {
 		f.fail("op", `must be "put" or "delete"`)
 	}
 	f.str("key", &c.Key)
@@ -79,11 +82,11 @@ func (c *StateChange) fields(f *fieldCodec) {
 	}
 }
 
-// CommitOK answers Commit.
+// CommitOK is the success response to Commit.
 type CommitOK struct {
 	RequestID uint64
-	Offset    record.Offset // of the event, and the version of every key that was written
-	Shard     uint32        // of the event; needs FeatureExactResults
+	Offset    record.Offset // offset of the event, which is also the version of every key written
+	Shard     uint32        // shard of the event; needs FeatureExactResults
 	HasShard  bool
 }
 
@@ -95,14 +98,14 @@ func (m *CommitOK) fields(f *fieldCodec) {
 	optNum(f, "shard", &m.Shard, &m.HasShard)
 }
 
-// StateGet asks for a value that commits wrote.
+// StateGet requests the value of a state key written by Commit.
 type StateGet struct {
 	Scope
-	EntityKey []byte // picks the shard as that of the commits did
+	EntityKey []byte // selects the shard, like Commit.EntityKey
 	Key       string
 	RequestID uint64
 	Shard     uint32
-	HasShard  bool // the shard beats the key
+	HasShard  bool // if set, Shard overrides routing by EntityKey
 }
 
 func (m *StateGet) MessageType() string { return TypeStateGet }
@@ -115,14 +118,14 @@ func (m *StateGet) fields(f *fieldCodec) {
 	optNum(f, "shard", &m.Shard, &m.HasShard)
 }
 
-// StateValue answers StateGet.
+// StateValue is the response to StateGet.
 type StateValue struct {
 	Value      []byte
-	HasValue   bool          // false: there is none
-	Version    record.Offset // of the commit that wrote it
+	HasValue   bool          // false if the key has no value
+	Version    record.Offset // offset of the commit that wrote the value
 	HasVersion bool
-	AsOf       record.Offset // of the last commit that the answer reflects
-	HasAsOf    bool          // false: there was none
+	AsOf       record.Offset // offset of the last commit that the response reflects
+	HasAsOf    bool          // false if there has been no commit
 	RequestID  uint64
 }
 

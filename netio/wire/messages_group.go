@@ -8,7 +8,7 @@ import (
 	"felix/wal/record"
 )
 
-// GroupScope names a consumer group of one shard.
+// GroupScope identifies a consumer group on a single shard of a stream.
 type GroupScope struct {
 	Scope
 	Shard uint32
@@ -21,16 +21,16 @@ func (g *GroupScope) fields(f *fieldCodec) {
 	f.str("group", &g.Group)
 }
 
-// GroupPoll claims records.
+// GroupPoll claims up to MaxRecords records from a consumer group. The response is GroupRecords.
 type GroupPoll struct {
 	GroupScope
 	MaxRecords       uint64
-	WaitMillis       uint64 // for the first record
+	WaitMillis       uint64 // maximum time to wait for the first record
 	RequestID        uint64
-	Consumer         string // names a member, together with the principal
+	Consumer         string // consumer name; identifies a group member together with the principal
 	HasConsumer      bool
-	Reclaim          bool   // hand out first what the member holds over older connections
-	VisibilityMillis uint64 // of the claims; 0 is absent: the broker's setting
+	Reclaim          bool   // first redeliver the records that the member claimed on older connections
+	VisibilityMillis uint64 // duration of the claims; 0 selects the broker's default
 }
 
 func (m *GroupPoll) MessageType() string { return TypeGroupPoll }
@@ -47,20 +47,23 @@ func (m *GroupPoll) fields(f *fieldCodec) {
 	optNonzero(f, "visibility_ms", &m.VisibilityMillis)
 }
 
-// GroupRecords answers GroupPoll.
+// GroupRecords is the response to GroupPoll.
 type GroupRecords struct {
-	Records   []GroupRecord // lowest offset first
+	Records   []GroupRecord // in ascending offset order
 	RequestID uint64
 }
 
-// GroupRecord is one entry of a GroupRecords.
+// GroupRecord is a claimed record in a GroupRecords response.
 type GroupRecord struct {
-	Offset          record.Offset
-	Payload         []byte
-	Attempts        uint32 // deliveries, this one included
-	SkippedBefore   uint64 // offsets below it that were finished without a delivery; only with FeatureGroupSkipped
-	Publisher       string // empty is absent; only with FeatureGroupPublisher
-	TimestampMicros uint64 // append time since 1970; 0 is absent; only with FeatureRecordTimestamps
+	Offset   record.Offset
+	Payload  []byte
+	Attempts uint32 // number of delivery attempts, including the current attempt
+	// number of preceding offsets finished without delivery; needs FeatureGroupSkipped
+	SkippedBefore uint64
+	// principal that published the record; empty without FeatureGroupPublisher
+	Publisher string
+	// append time in Unix microseconds; 0 without FeatureRecordTimestamps
+	TimestampMicros uint64
 }
 
 func (m *GroupRecords) MessageType() string { return TypeGroupRecords }
@@ -70,42 +73,51 @@ func (m *GroupRecords) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// groupChunkBytes is the size of the pieces in which WriteGroupRecords makes a frame. It is a multiple of 3, so that
-// each piece of a payload has a base64 text of its own.
+// groupChunkBytes is the number of payload bytes that WriteGroupRecords encodes at a time, and the
+// amount of output that triggers a write. It is a multiple of 3, so that chunks can be
+// base64-encoded separately without padding between them.
 const groupChunkBytes = 48 << 10
 
-// WriteGroupRecords writes the frame for m to w while it is made, so that its beginning travels while the rest is
-// encoded. The bytes are those of AppendMessage.
+// WriteGroupRecords writes m to w as a complete frame, with the same bytes as AppendMessage. It
+// encodes the payloads in chunks, so that transmission overlaps with encoding.
 func WriteGroupRecords(w io.Writer, m *GroupRecords) error {
-	const before = `"payload":"`
-	bare, size := GroupRecords{make([]GroupRecord, len(m.Records)), m.RequestID}, 0
+	const payloadKey = `"payload":"`
+
+	// Encode the message with empty payloads, then insert each payload while writing.
+	skeleton := GroupRecords{Records: make([]GroupRecord, len(m.Records)), RequestID: m.RequestID}
+	base64Bytes := 0
 	for i, r := range m.Records {
-		size += base64.StdEncoding.EncodedLen(len(r.Payload))
+		base64Bytes += base64.StdEncoding.EncodedLen(len(r.Payload))
 		r.Payload = nil
-		bare.Records[i] = r
+		skeleton.Records[i] = r
 	}
-	rest := AppendMessage(nil, &bare) // all but the payloads
-	PutHeader(rest, Header{Length: uint32(len(rest) - HeaderBytes + size)})
-	piece := make([]byte, 0, min(size+len(rest), 2*groupChunkBytes))
+	rest := AppendMessage(nil, &skeleton)
+	PutHeader(rest, Header{Length: uint32(len(rest) - HeaderBytes + base64Bytes)})
+	chunk := make([]byte, 0, min(base64Bytes+len(rest), 2*groupChunkBytes))
 	for _, r := range m.Records {
-		// Publishers cannot be taken for it: their quotes are escaped.
-		pos := bytes.Index(rest, []byte(before)) + len(before)
-		piece, rest = append(piece, rest[:pos]...), rest[pos:]
+		// A publisher name cannot match payloadKey, because its quotes are escaped.
+		pos := bytes.Index(rest, []byte(payloadKey)) + len(payloadKey)
+		chunk = append(chunk, rest[:pos]...)
+		rest = rest[pos:]
 		for left := r.Payload; len(left) > 0; {
 			n := min(len(left), groupChunkBytes)
-			piece, left = base64.StdEncoding.AppendEncode(piece, left[:n]), left[n:]
-			if len(piece) < groupChunkBytes {
+			chunk = base64.StdEncoding.AppendEncode(chunk, left[:n])
+			left = left[n:]
+			if len(chunk) < groupChunkBytes {
 				break
 			}
-			if _, err := w.Write(piece); err != nil {
+			if _, err := w.Write(chunk); err != nil {
 				return err
 			}
-			piece = piece[:0]
+			chunk = chunk[:0]
 		}
 	}
-	piece = append(piece, rest...)
-	if n, err := w.Write(piece); n < len(piece) {
-		return err // a reader that has everything may give up the stream before Write returns
+	chunk = append(chunk, rest...)
+	// Ignore an error after a complete write: a client that has read the whole frame may close the
+	// stream before Write returns.
+	n, err := w.Write(chunk)
+	if n < len(chunk) {
+		return err
 	}
 	return nil
 }
@@ -119,22 +131,26 @@ func (r *GroupRecord) fields(f *fieldCodec) {
 	optNonzero(f, "timestamp_micros", &r.TimestampMicros)
 }
 
-// GroupSettle is a request about one record. Type says which: TypeGroupAck, TypeGroupNack and TypeGroupDeadLetter end a
-// claim, TypeGroupDiscard and TypeGroupRedrive take a dead letter off the list. All are answered with CacheOK.
+// GroupSettle is a consumer group request for a single record. Type selects the operation:
+// TypeGroupAck, TypeGroupNack and TypeGroupDeadLetter end a claim, and TypeGroupDiscard and
+// TypeGroupRedrive remove a record from the dead-letter list. The success response is CacheOK.
 type GroupSettle struct {
 	Type string
 	GroupScope
 	Offset      record.Offset
 	RequestID   uint64
-	DelayMillis uint64 // TypeGroupNack: until the record is handed out again
-	// Attempts names the delivery that must still stand; 0 is absent. Published clients send it with TypeGroupNack
-	// only, ours with all that end a claim, so that a late one does not finish another's work.
+	DelayMillis uint64 // for TypeGroupNack: the delay before redelivery
+	// Attempts, if nonzero, identifies the delivery by its attempt number, and the request fails
+	// unless that delivery is still current. Published clients send it only with TypeGroupNack. The
+	// Go client sends it with every request that ends a claim, so that a late request cannot settle
+	// another consumer's delivery.
 	Attempts uint32
 	// MustExist makes TypeGroupDiscard fail if there is no such dead letter, as TypeGroupRedrive
 	// always does. It needs FeatureExactResults.
 	MustExist bool
 }
 
+// newGroupSettle returns a constructor for GroupSettle messages of the given type.
 func newGroupSettle(messageType string) func() Message {
 	return func() Message { return &GroupSettle{Type: messageType} }
 }
@@ -154,12 +170,12 @@ func (m *GroupSettle) fields(f *fieldCodec) {
 	}
 }
 
-// GroupExtend lets a claim stand for longer.
+// GroupExtend extends the claim on a record, which postpones its redelivery.
 type GroupExtend struct {
 	GroupScope
 	Offset       record.Offset
-	Attempts     uint32 // names the delivery, which must still stand
-	ExtendMillis uint64 // from now on
+	Attempts     uint32 // attempt number of the delivery, which must still be current
+	ExtendMillis uint64 // new duration of the claim, measured from now
 	RequestID    uint64
 }
 
@@ -173,9 +189,9 @@ func (m *GroupExtend) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// GroupExtended answers GroupExtend.
+// GroupExtended is the response to GroupExtend.
 type GroupExtended struct {
-	VisibleMillis uint64 // what was granted
+	VisibleMillis uint64 // granted duration of the claim
 	RequestID     uint64
 }
 
@@ -186,14 +202,15 @@ func (m *GroupExtended) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// GroupRequest is a request about a whole group. Type says which: TypeGroupDeadLetters, TypeGroupDescribe or
-// TypeGroupDelete.
+// GroupRequest is a request that applies to a whole consumer group. Type selects the operation:
+// TypeGroupDeadLetters, TypeGroupDescribe or TypeGroupDelete.
 type GroupRequest struct {
 	Type string
 	GroupScope
 	RequestID uint64
 }
 
+// newGroupRequest returns a constructor for GroupRequest messages of the given type.
 func newGroupRequest(messageType string) func() Message {
 	return func() Message { return &GroupRequest{Type: messageType} }
 }
@@ -205,11 +222,11 @@ func (m *GroupRequest) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// GroupDeadLetterList answers TypeGroupDeadLetters.
+// GroupDeadLetterList is the response to a group_dead_letters request.
 type GroupDeadLetterList struct {
-	Offsets     []record.Offset // lowest first
+	Offsets     []record.Offset // offsets of the dead-lettered records, in ascending order
 	RequestID   uint64
-	Incarnation record.Incarnation // of the stream; needs FeatureIncarnations; 0 is absent
+	Incarnation record.Incarnation // the stream's incarnation; 0 without FeatureIncarnations
 }
 
 func (m *GroupDeadLetterList) MessageType() string { return TypeGroupDeadLetterList }
@@ -220,13 +237,13 @@ func (m *GroupDeadLetterList) fields(f *fieldCodec) {
 	optNonzero(f, "incarnation", &m.Incarnation)
 }
 
-// GroupInfo answers TypeGroupDescribe.
+// GroupInfo is the response to a group_describe request.
 type GroupInfo struct {
-	Committed          record.Offset // everything below it is finished
-	HasCommitted       bool          // false: the group has no position
+	Committed          record.Offset // all records below this offset are finished
+	HasCommitted       bool          // false if the group has no position yet
 	Tail               record.Offset
-	InFlight           uint64 // records handed out and not settled
-	AwaitingRedelivery uint64 // records to be handed out again
+	InFlight           uint64 // number of records delivered but not yet settled
+	AwaitingRedelivery uint64 // number of records that will be delivered again
 	DeadLetters        uint64
 	RequestID          uint64
 }
@@ -242,7 +259,7 @@ func (m *GroupInfo) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// GroupDeleted answers TypeGroupDelete.
+// GroupDeleted is the response to a group_delete request.
 type GroupDeleted struct {
 	Existed   bool
 	RequestID uint64
@@ -255,11 +272,12 @@ func (m *GroupDeleted) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// GroupSeek moves a group. Every claim ends; dead letters stay.
+// GroupSeek moves a consumer group to a new position. It revokes all claims and keeps the dead
+// letters.
 type GroupSeek struct {
 	GroupScope
-	Start     record.Start // never StartDefault
-	IfNew     bool         // only a group that has no position and has handed out nothing
+	Start     record.Start // required; must not be StartDefault
+	IfNew     bool         // seek only if the group has no position and has delivered no records
 	RequestID uint64
 }
 
@@ -275,12 +293,13 @@ func (m *GroupSeek) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// GroupPosition answers GroupSeek.
+// GroupPosition is the response to GroupSeek.
 type GroupPosition struct {
-	Offset    record.Offset // where the group stands now
+	Offset    record.Offset // the group's position after the request
 	Moved     bool
 	RequestID uint64
-	// RevokedBelow is as in ConsumerHeader, and only for a client that offered FeatureConsumers.
+	// RevokedBelow reports that the seek revoked all deliveries with a lower
+	// ConsumerHeader.Sequence. It is sent only to clients that offered FeatureConsumers.
 	RevokedBelow uint64
 }
 

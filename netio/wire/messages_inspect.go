@@ -1,12 +1,8 @@
 package wire
 
-import (
-	"strconv"
+import "felix/wal/record"
 
-	"felix/wal/record"
-)
-
-// ShardInspect asks where one shard stands on the broker that is asked.
+// ShardInspect requests the state of a shard as seen by the receiving broker.
 type ShardInspect struct {
 	TenantID, Namespace, Name string
 	Kind                      ShardKind
@@ -25,32 +21,34 @@ func (m *ShardInspect) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// ShardInspectInfo answers ShardInspect.
+// ShardInspectInfo is the response to ShardInspect.
 type ShardInspectInfo struct {
 	View      ShardView
 	RequestID uint64
 }
 
-// ShardView is what a broker knows of a shard. A broker that is alone fills in what comes before Generation, and Tail.
+// ShardView is a broker's view of the state of a shard. A standalone broker sets only Tail and the
+// fields declared before Generation.
 type ShardView struct {
 	NodeID  string // empty outside a cluster
-	Shards  uint32 // of the stream or cache
+	Shards  uint32 // shard count of the stream or cache
 	Role    string // leader, follower, none
 	Phase   string // unassigned, opening, fencing, active, draining, closed, failed
 	Serving bool
-	Reason  string // why it does not serve; empty is absent
-	Detail  string // the same for people; empty is absent
+	Reason  string // machine-readable cause if Serving is false; may be empty
+	Detail  string // human-readable form of Reason; may be empty
 
-	Generation            uint64
-	HasGeneration         bool
-	Assignment            []byte // one JSON value as it stands in the message; nil is absent. So are Fence, Lease and Replicas
+	Generation    uint64
+	HasGeneration bool
+	// Assignment, Fence, Lease and Replicas hold uninterpreted JSON values, or nil if absent.
+	Assignment            []byte
 	Fence                 []byte
 	Lease                 []byte
 	Tail                  record.Offset // offset of the next record
 	HasTail               bool
-	Committed             record.Offset // first offset readers may not see
+	Committed             record.Offset // first offset that is not yet visible to readers
 	HasCommitted          bool
-	AcceptedGeneration    uint64 // accepted_generation
+	AcceptedGeneration    uint64
 	HasAcceptedGeneration bool
 	Replicas              []byte
 }
@@ -80,32 +78,33 @@ func (v *ShardView) fields(f *fieldCodec) {
 	f.optRaw("replicas", &v.Replicas)
 }
 
-// SubscriptionsList asks for the subscriptions of a broker, a page at a time, in order of scope, shard and subscriber.
+// SubscriptionsList requests a page of a broker's subscriptions, ordered by stream, shard and
+// subscriber ID.
 type SubscriptionsList struct {
 	Filter    SubscriptionFilter
-	Limit     uint32 // entries of a page, 1 to MaxSubscriptionsPage
-	HasLimit  bool   // false: DefaultSubscriptionsPage
+	Limit     uint32 // page size, from 1 to MaxSubscriptionsPage
+	HasLimit  bool   // if false, the page size is DefaultSubscriptionsPage
 	Cursor    SubscriptionCursor
-	HasCursor bool // the page begins behind Cursor
+	HasCursor bool // if set, the page starts after Cursor
 	RequestID uint64
 }
 
-// Sizes of a page of subscriptions.
+// The default and maximum number of entries in a page of subscriptions.
 const (
 	DefaultSubscriptionsPage = 100
 	MaxSubscriptionsPage     = 1000
 )
 
-// SubscriptionFilter chooses subscriptions. Empty fields choose all.
+// SubscriptionFilter selects the subscriptions to list. An empty field matches every subscription.
 type SubscriptionFilter struct {
 	TenantID, Namespace, Stream string
 	Shard                       uint32
 	HasShard                    bool
 	Principal                   string
-	Dropping                    bool // only those for which records were dropped
+	Dropping                    bool // match only subscriptions that have dropped records
 }
 
-// SubscriptionCursor is the place of a subscription in the order of the list.
+// SubscriptionCursor is a position in the ordered list of subscriptions, used for pagination.
 type SubscriptionCursor struct {
 	Scope
 	Shard        uint32
@@ -136,32 +135,32 @@ func (c *SubscriptionCursor) fields(f *fieldCodec) {
 	num(f, "subscriber_id", &c.SubscriberID)
 }
 
-// SubscriptionsListInfo answers SubscriptionsList.
+// SubscriptionsListInfo is the response to SubscriptionsList.
 type SubscriptionsListInfo struct {
 	NodeID        string // empty outside a cluster
 	Subscriptions []SubscriptionEntry
 	NextCursor    SubscriptionCursor
-	HasNextCursor bool // more may follow behind NextCursor
+	HasNextCursor bool // more subscriptions may follow after NextCursor
 	RequestID     uint64
 }
 
-// SubscriptionEntry is one subscription of a list.
+// SubscriptionEntry describes a subscription in a SubscriptionsListInfo.
 type SubscriptionEntry struct {
 	Scope
 	Shard             uint32
-	SubscriberID      uint64 // the broker's number for it
-	SubscriptionID    uint64 // the number on its connection
+	SubscriberID      uint64 // ID that the broker uses for the subscription
+	SubscriptionID    uint64 // ID of the subscription on its connection
 	HasSubscriptionID bool
-	Connection        uint64        // the broker's number for the connection; 0 is absent
-	Peer              string        // host:port of the client; empty is absent
-	Principal         string        // empty is absent
-	Policy            string        // block, drop_new, drop_old
-	Depth             uint64        // frames queued
-	Capacity          uint64        // frames
-	Dropped           uint64        // records
-	Position          record.Offset // one past the last record taken from the queue
+	Connection        uint64        // the broker's ID for the connection; 0 if unknown
+	Peer              string        // host:port of the client; empty if unknown
+	Principal         string        // empty if unknown
+	Policy            string        // overflow policy of the queue: block, drop_new or drop_old
+	Depth             uint64        // number of queued frames
+	Capacity          uint64        // queue capacity in frames
+	Dropped           uint64        // number of dropped records
+	Position          record.Offset // offset after the last record removed from the queue
 	HasPosition       bool
-	Tail              record.Offset // first offset readers may not see
+	Tail              record.Offset // first offset that is not yet visible to readers
 	AgeMillis         uint64
 }
 
@@ -169,9 +168,9 @@ func (m *SubscriptionsListInfo) MessageType() string { return TypeSubscriptionsL
 
 func (m *SubscriptionsListInfo) fields(f *fieldCodec) {
 	f.str("node_id", &m.NodeID)
-	objectList(f, "subscriptions", &m.Subscriptions,
-		len(`{"tenant_id":"","namespace":"","stream":"","shard":0,"subscriber_id":0,"policy":"","depth":0,"capacity":0,"dropped":0,"tail":0,"age_ms":0}`),
-		(*SubscriptionEntry).fields)
+	const shortestEntry = `{"tenant_id":"","namespace":"","stream":"","shard":0,"subscriber_id":0,` +
+		`"policy":"","depth":0,"capacity":0,"dropped":0,"tail":0,"age_ms":0}`
+	objectList(f, "subscriptions", &m.Subscriptions, len(shortestEntry), (*SubscriptionEntry).fields)
 	f.optObject("next_cursor", &m.HasNextCursor, m.NextCursor.fields)
 	num(f, "request_id", &m.RequestID)
 }
@@ -191,47 +190,4 @@ func (e *SubscriptionEntry) fields(f *fieldCodec) {
 	optNum(f, "position", &e.Position, &e.HasPosition)
 	num(f, "tail", &e.Tail)
 	num(f, "age_ms", &e.AgeMillis)
-}
-
-// boolean is a required true or false.
-func (f *fieldCodec) boolean(name string, v *bool) {
-	if f.in == nil {
-		f.writeKey(name)
-		f.out = strconv.AppendBool(f.out, *v)
-		return
-	}
-	switch string(f.rawValue(name, true)) {
-	case "true":
-		*v = true
-	case "false":
-		*v = false
-	default:
-		f.fail(name, "must be true or false") // of one that is missing, value has said so
-	}
-}
-
-// optBool is a boolean whose false stands for absent.
-func (f *fieldCodec) optBool(name string, v *bool) {
-	if has := *v; f.present(name, &has) {
-		f.boolean(name, v)
-	}
-}
-
-// requiredObject is a required object with the members listed.
-func (f *fieldCodec) requiredObject(name string, members func(*fieldCodec)) {
-	if f.in == nil {
-		f.writeKey(name)
-		f.writeObject(members)
-		return
-	}
-	if value := f.rawValue(name, true); value != nil {
-		f.readObject(name, value, members)
-	}
-}
-
-// optObject is an object that may be absent.
-func (f *fieldCodec) optObject(name string, has *bool, members func(*fieldCodec)) {
-	if f.present(name, has) {
-		f.requiredObject(name, members)
-	}
 }

@@ -2,14 +2,15 @@ package wire
 
 import "felix/wal/record"
 
-// PublishMessage publishes one record. Clients use it towards brokers that cannot read a binary publish.
+// PublishMessage publishes a single record in JSON. Clients use it with brokers that do not support
+// binary publishes.
 type PublishMessage struct {
 	Scope
 	Payload      []byte
 	Key          []byte
-	HasKey       bool // an empty key is a key
+	HasKey       bool // distinguishes an empty key from no key
 	Shard        uint32
-	HasShard     bool // the shard beats the key
+	HasShard     bool // if set, Shard overrides routing by key
 	RequestID    uint64
 	HasRequestID bool
 	Ack          AckMode
@@ -26,15 +27,15 @@ func (m *PublishMessage) fields(f *fieldCodec) {
 	f.ackMode("ack", &m.Ack)
 }
 
-// PublishBatch publishes records together, to one shard.
+// PublishBatch publishes a batch of records to a single shard in JSON.
 type PublishBatch struct {
 	Scope
 	Count        uint32
-	Records      []byte // Count records as `(u32 len, payload)*`, as in Publish; AllRecords
+	Records      []byte // Count length-prefixed records; iterate with record.All
 	Key          []byte
-	HasKey       bool // an empty key is a key
+	HasKey       bool // distinguishes an empty key from no key
 	Shard        uint32
-	HasShard     bool // the shard beats the key
+	HasShard     bool // if set, Shard overrides routing by key
 	RequestID    uint64
 	HasRequestID bool
 	Ack          AckMode
@@ -51,18 +52,19 @@ func (m *PublishBatch) fields(f *fieldCodec) {
 	f.ackMode("ack", &m.Ack)
 }
 
-// PublishIdempotent publishes a batch under a producer's sequence. It is always answered.
+// PublishIdempotent publishes a batch with a producer ID and a sequence number, which let the
+// broker detect a duplicate. The broker always responds.
 type PublishIdempotent struct {
 	Scope
 	Count      uint32
-	Records    []byte // Count records as `(u32 len, payload)*`, as in Publish; AllRecords
+	Records    []byte // Count length-prefixed records; iterate with record.All
 	Key        []byte
-	HasKey     bool // an empty key is a key
+	HasKey     bool // distinguishes an empty key from no key
 	Shard      uint32
-	HasShard   bool // the shard beats the key
+	HasShard   bool // if set, Shard overrides routing by key
 	RequestID  uint64
 	ProducerID uint64
-	Sequence   uint64 // counts batches from 0 per producer and shard
+	Sequence   uint64 // batch number, counted from 0 for each producer and shard
 }
 
 func (m *PublishIdempotent) MessageType() string { return TypePublishIdempotent }
@@ -77,12 +79,13 @@ func (m *PublishIdempotent) fields(f *fieldCodec) {
 	num(f, "sequence", &m.Sequence)
 }
 
-// PublishWidth tells the shard count and routing that the client's keyed batches to a stream are routed by, until the next one on the
-// same stream. It is never answered.
+// PublishWidth declares the shard count ("width" in the protocol) and the routing algorithm that
+// the client assumes for its keyed batches to a stream. It applies until the next PublishWidth for
+// that stream, and has no response.
 type PublishWidth struct {
 	Scope
 	Shards  uint32
-	Routing record.Routing // RoutingModulo is left out
+	Routing record.Routing // omitted for RoutingModulo
 }
 
 func (m *PublishWidth) MessageType() string { return TypePublishWidth }
@@ -93,7 +96,7 @@ func (m *PublishWidth) fields(f *fieldCodec) {
 	f.routing("routing", &m.Routing)
 }
 
-// ProducerInit asks for a producer id.
+// ProducerInit requests a new producer ID for idempotent publishing.
 type ProducerInit struct {
 	RequestID uint64
 }
@@ -101,7 +104,7 @@ type ProducerInit struct {
 func (m *ProducerInit) MessageType() string  { return TypeProducerInit }
 func (m *ProducerInit) fields(f *fieldCodec) { num(f, "request_id", &m.RequestID) }
 
-// ProducerInitOK answers ProducerInit.
+// ProducerInitOK is the response to ProducerInit.
 type ProducerInitOK struct {
 	RequestID  uint64
 	ProducerID uint64 // 64 random bits
@@ -114,11 +117,13 @@ func (m *ProducerInitOK) fields(f *fieldCodec) {
 	num(f, "producer_id", &m.ProducerID)
 }
 
-// PublishOK answers a JSON publish, and an idempotent one in either form.
+// PublishOK is the success response to a JSON publish. Without FeatureNamedShard, it is also the
+// response to a binary idempotent publish.
 type PublishOK struct {
 	RequestID uint64
-	Offset    record.Offset // of the first record
-	HasOffset bool          // only to a client that offered FlagAckOffset, and only after the write
+	Offset    record.Offset // offset of the first record
+	// set only if the client offered FlagAckOffset and the ack follows the write
+	HasOffset bool
 }
 
 func (m *PublishOK) MessageType() string { return TypePublishOK }
@@ -128,7 +133,8 @@ func (m *PublishOK) fields(f *fieldCodec) {
 	optNum(f, "offset", &m.Offset, &m.HasOffset)
 }
 
-// PublishError refuses a JSON publish, or an idempotent one in either form.
+// PublishError is the error response to a JSON publish. Without FeatureNamedShard, it is also the
+// error response to a binary idempotent publish.
 type PublishError struct {
 	RequestID uint64
 	Error
@@ -142,31 +148,37 @@ func (m *PublishError) fields(f *fieldCodec) {
 	m.errorFields(f)
 }
 
-// PublishRefused says that nothing was appended because of the sequence, or of the shard's state.
+// PublishRefused reports that an idempotent or conditional write was not applied, because of its
+// sequence number or the state of the shard.
 type PublishRefused struct {
 	RequestID uint64
 	Reason    RefusalReason
-	Message   string // for people
+	Message   string // human-readable description
 }
 
-// RefusalKind says why a publish was refused.
+// RefusalKind identifies the cause of a PublishRefused response.
 type RefusalKind uint8
 
+// The causes of a PublishRefused response. JSON carries their names, not these numbers.
 const (
-	RefusalSequenceGap     RefusalKind = iota + 1 // RefusalReason.Expected is the sequence that comes next
-	RefusalUnknownProducer                        // unknown producer, and the sequence is not 0
-	RefusalSequenceExpired                        // older than what is remembered
-	RefusalSequenceReused                         // other payloads under a remembered sequence; only for FeatureSequenceReused
-	RefusalOffsetMismatch                         // RefusalReason.Tail is the shard's next offset
-	RefusalNotLeader                              // RefusalReason.NodeID and Addr own the shard
+	RefusalSequenceGap     RefusalKind = 1 // the sequence is ahead of RefusalReason.Expected
+	RefusalUnknownProducer RefusalKind = 2 // the producer is unknown and the sequence is not 0
+	RefusalSequenceExpired RefusalKind = 3 // the sequence is older than the deduplication window
+	RefusalSequenceReused  RefusalKind = 4 // the sequence was used for other payloads; needs FeatureSequenceReused
+	RefusalOffsetMismatch  RefusalKind = 5 // the expected offset is not the shard's next offset
+	RefusalNotLeader       RefusalKind = 6 // another broker owns the shard
 )
 
 var refusalNames = [...]string{
-	RefusalSequenceGap: "sequence_gap", RefusalUnknownProducer: "unknown_producer", RefusalSequenceExpired: "sequence_expired",
-	RefusalSequenceReused: "sequence_reused", RefusalOffsetMismatch: "offset_mismatch", RefusalNotLeader: "not_leader",
+	RefusalSequenceGap:     "sequence_gap",
+	RefusalUnknownProducer: "unknown_producer",
+	RefusalSequenceExpired: "sequence_expired",
+	RefusalSequenceReused:  "sequence_reused",
+	RefusalOffsetMismatch:  "offset_mismatch",
+	RefusalNotLeader:       "not_leader",
 }
 
-// String returns the name in JSON, "refusal_N" for a value without one.
+// String returns the kind's name in JSON messages, or "refusal_N" for an unknown kind N.
 func (k RefusalKind) String() string {
 	if k == 0 || int(k) >= len(refusalNames) {
 		return "refusal_" + itoa(uint64(k))
@@ -174,13 +186,13 @@ func (k RefusalKind) String() string {
 	return refusalNames[k]
 }
 
-// RefusalReason is a kind with its data.
+// RefusalReason is the cause of a PublishRefused response, with the data that belongs to its Kind.
 type RefusalReason struct {
 	Kind     RefusalKind
-	Expected uint64        // RefusalSequenceGap
-	Tail     record.Offset // RefusalOffsetMismatch
-	NodeID   string        // RefusalNotLeader
-	Addr     string        // RefusalNotLeader: IP:port; empty is absent
+	Expected uint64        // for RefusalSequenceGap: the next valid sequence number
+	Tail     record.Offset // for RefusalOffsetMismatch: the shard's next offset
+	NodeID   string        // for RefusalNotLeader: the shard's owner
+	Addr     string        // for RefusalNotLeader: the owner's IP:port; empty if unknown
 }
 
 func (m *PublishRefused) MessageType() string { return TypePublishRefused }

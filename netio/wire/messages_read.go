@@ -2,16 +2,18 @@ package wire
 
 import "felix/wal/record"
 
-// StreamRead asks for a page of committed records of one shard of a durable stream. It never waits for records.
+// StreamRead requests a page of committed records from a shard of a durable stream. The broker does
+// not wait for new records.
 type StreamRead struct {
 	Scope
 	Shard      uint32
 	From       record.Offset
-	End        record.Offset // one past the last offset wanted
-	HasEnd     bool          // false: as far as there are records
-	MaxRecords uint64        // 0 is absent: the broker's bound
-	MaxBytes   uint64        // of payload; 0 is absent: the broker's bound. One larger record comes alone
-	RequestID  uint64
+	End        record.Offset // exclusive end offset
+	HasEnd     bool          // if false, read up to the tail
+	MaxRecords uint64        // 0 selects the broker's limit
+	// total payload size; 0 selects the broker's limit; a larger record is returned alone
+	MaxBytes  uint64
+	RequestID uint64
 }
 
 func (m *StreamRead) MessageType() string { return TypeStreamRead }
@@ -26,23 +28,25 @@ func (m *StreamRead) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// StreamRecords answers StreamRead.
+// StreamRecords is the response to StreamRead.
 type StreamRecords struct {
-	Records     []StreamRecord // in order; offsets may jump where records are gone. None: there are none yet
-	NextOffset  record.Offset  // where the next page begins; the read is done when it reaches End
+	// in offset order, with gaps for removed records; empty if there are none yet
+	Records []StreamRecord
+	// start of the next page; the read is complete when it reaches StreamRead.End
+	NextOffset  record.Offset
 	RequestID   uint64
-	Incarnation record.Incarnation // of the stream; needs FeatureIncarnations; 0 is absent
+	Incarnation record.Incarnation // the stream's incarnation; 0 without FeatureIncarnations
 }
 
-// StreamRecord is one entry of a StreamRecords.
+// StreamRecord is a record in a StreamRecords response.
 type StreamRecord struct {
 	Offset          record.Offset
 	Payload         []byte
-	Publisher       string // who published it; empty is absent
-	TimestampMicros uint64 // append time, microseconds since 1970
-	Key             []byte // what it was routed by; only for a client that offered FeatureRecordKey
+	Publisher       string // principal that published the record; empty if not recorded
+	TimestampMicros uint64 // append time in Unix microseconds
+	Key             []byte // routing key; sent only if the client offered FeatureRecordKey
 	HasKey          bool
-	Headers         []byte // record.Headers; only for a client that offered FeatureAttributes
+	Headers         []byte // encoded record.Headers; sent only if the client offered FeatureAttributes
 }
 
 func (m *StreamRecords) MessageType() string { return TypeStreamRecords }
@@ -63,11 +67,12 @@ func (r *StreamRecord) fields(f *fieldCodec) {
 	f.headers(&r.Headers)
 }
 
-// OffsetForTime asks for the first record of one shard of a durable stream that was appended at or after a time.
+// OffsetForTime requests the offset of the first record that was appended to a shard of a durable
+// stream at or after a given time.
 type OffsetForTime struct {
 	Scope
 	Shard     uint32
-	AtMicros  uint64 // microseconds since 1970
+	AtMicros  uint64 // time in Unix microseconds
 	RequestID uint64
 }
 
@@ -80,10 +85,10 @@ func (m *OffsetForTime) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// OffsetValue answers OffsetForTime.
+// OffsetValue is the response to OffsetForTime.
 type OffsetValue struct {
 	Offset    record.Offset
-	HasOffset bool // false: there is no such record yet
+	HasOffset bool // false if no such record exists yet
 	RequestID uint64
 }
 

@@ -1,24 +1,27 @@
 package wire
 
-// Auth opens every stream of a client, and renews it (FeatureTokenRenewal).
+// Auth is the first message on every client stream. It carries the client's credentials and the
+// flags and features that the client offers. With FeatureTokenRenewal, a later Auth replaces the
+// stream's token.
 type Auth struct {
 	TenantID          string
 	Token             string // may be empty
-	ClientFlags       Flags  // frames that the client can read
-	HasClientFlags    bool   // false: the answer is OK instead of AuthOK
+	ClientFlags       Flags  // frame layouts that the client understands
+	HasClientFlags    bool   // if false, the broker responds with OK instead of AuthOK
 	ClientFeatures    Features
 	HasClientFeatures bool
-	// Session is AuthOK.Session of another TCP connection of the same client. Both then count as one client. Empty is absent.
+	// Session optionally holds the AuthOK.Session of another TCP connection of the same client. The
+	// broker then treats both connections as a single client.
 	Session string
-	// ClientName is what the client calls itself, for operators. Nothing is decided by it. Empty is absent.
+	// ClientName is an optional label that is shown to operators. It does not affect behaviour.
 	ClientName string
 
 	// HeartbeatMillis is the heartbeat interval that the client requests (FeatureHeartbeat).
 	HeartbeatMillis    uint32
 	HasHeartbeatMillis bool
 
-	// ClusterID and InstanceID are the values of an earlier AuthOK that the client expects again
-	// (FeatureBrokerIdentity). Empty is absent and matches every broker.
+	// ClusterID and InstanceID are the values from an earlier AuthOK that the client expects again
+	// (FeatureBrokerIdentity). An empty value is omitted and matches every broker.
 	ClusterID, InstanceID string
 }
 
@@ -36,7 +39,8 @@ func (m *Auth) fields(f *fieldCodec) {
 	f.optStr("instance_id", &m.InstanceID)
 }
 
-// OfferedFlags returns what the client can read: OriginalV1Flags when it says nothing.
+// OfferedFlags returns the frame layouts that the client understands, which are OriginalV1Flags if
+// it sent no flags.
 func (m *Auth) OfferedFlags() Flags {
 	if !m.HasClientFlags {
 		return OriginalV1Flags
@@ -44,28 +48,29 @@ func (m *Auth) OfferedFlags() Flags {
 	return m.ClientFlags
 }
 
-// AuthOK answers an Auth that carried client flags.
+// AuthOK is the successful response to an Auth that included client flags.
 type AuthOK struct {
-	ServerFlags       Flags // what the broker implements and the client offered
+	ServerFlags       Flags // flags that the client offered and the broker implements
 	ServerFeatures    Features
 	HasServerFeatures bool
-	ListenerPorts     []uint16 // further ports of the same host; none is the same as absent
-	PublishWindow     uint32   // unanswered publishes per stream or connection
-	HasPublishWindow  bool     // only to a client that offered FeaturePublishPipeline
-	Session           string   // over TCP only: a secret that joins further connections to this client; empty is absent
+	ListenerPorts     []uint16 // additional ports on the same host; omitted if empty
+	PublishWindow     uint32   // maximum publishes in flight per stream or connection
+	HasPublishWindow  bool     // set only if the client offered FeaturePublishPipeline
+	Session           string   // secret for Auth.Session of the client's other connections; TCP only
 
-	Identity BrokerIdentity // only to a client that offered FeatureBrokerIdentity
+	Identity BrokerIdentity // set only if the client offered FeatureBrokerIdentity
 }
 
-// A BrokerIdentity tells a client which broker it has reached. Empty fields are absent.
+// A BrokerIdentity identifies the broker that a client has reached. Empty fields are omitted.
 type BrokerIdentity struct {
 	// ClusterID is the same for all brokers of a cluster. A standalone broker reports the ID of the
 	// cluster that it would bootstrap, which lasts as long as its data directory.
 	ClusterID string
-	// NodeID names the broker in its cluster. The NodeID of each of its cores adds ".N".
+	// NodeID identifies the broker within its cluster. The node ID of its core N has the suffix
+	// ".N".
 	NodeID string
 	// InstanceID is random for each start of a standalone broker, and empty in a cluster. It
-	// distinguishes brokers that run on copies of one data directory.
+	// distinguishes brokers that run on clones of the same data directory.
 	InstanceID string
 }
 
@@ -92,28 +97,31 @@ func (m *AuthOK) fields(f *fieldCodec) {
 	f.optStr("instance_id", &m.Identity.InstanceID)
 }
 
-// OK answers an Auth without client flags, StreamCreate and StreamDelete.
+// OK is a success response without data. The broker sends it for StreamCreate, StreamDelete,
+// GroupConsume, an Auth without client flags, and a CachePut without a request ID.
 type OK struct{}
 
 func (m *OK) MessageType() string { return TypeOK }
 func (m *OK) fields(*fieldCodec)  {}
 
-// Error refuses the one request on its stream.
+// Error is the response to a failed request. Without a request ID, it refers to the only
+// outstanding request on its stream, or to the stream as a whole.
 type Error struct {
-	Message string // for people
+	Message string // human-readable description
 
-	// Code, Retry, Reason and RetryAfterMillis count with HasCode, the last two with HasDetail besides. They are sent only to a client that
-	// offered FeatureErrorCodes. A code that this package does not know has Code 0 and its name in CodeName.
+	// Code and Retry are valid if HasCode is set. Reason and RetryAfterMillis also require
+	// HasDetail. The broker sends them only to clients that offered FeatureErrorCodes. An unknown
+	// code is decoded as Code 0, with its name in CodeName.
 	Code             Code
 	CodeName         string
 	Retry            Retry
 	HasCode          bool
 	Reason           string
-	RetryAfterMillis uint64 // milliseconds; 0 is none
+	RetryAfterMillis uint64 // minimum delay before a retry; 0 means no delay
 	HasDetail        bool
 
 	RequestID    uint64
-	HasRequestID bool // only with FeatureSharedStream
+	HasRequestID bool // set only with FeatureSharedStream and on consumer streams
 }
 
 func (m *Error) MessageType() string { return TypeError }
@@ -124,14 +132,24 @@ func (m *Error) fields(f *fieldCodec) {
 	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
 }
 
+// errorFields encodes or decodes the code, retry class and detail of m.
 func (m *Error) errorFields(f *fieldCodec) {
-	f.errorFields(errorFieldRefs{&m.Code, &m.CodeName, &m.Retry, &m.HasCode, &m.Reason, &m.RetryAfterMillis, &m.HasDetail})
+	f.errorFields(errorFieldRefs{
+		code:             &m.Code,
+		codeName:         &m.CodeName,
+		retry:            &m.Retry,
+		hasCode:          &m.HasCode,
+		reason:           &m.Reason,
+		retryAfterMillis: &m.RetryAfterMillis,
+		hasDetail:        &m.HasDetail,
+	})
 }
 
-// Unsupported answers a request of a type that the broker does not serve, for a client that offered FeatureUnsupported.
+// Unsupported is the response to a request whose type the broker does not implement. It is sent
+// only to clients that offered FeatureUnsupported.
 type Unsupported struct {
 	RequestType  string
-	Extension    string // name of the extension when RequestType is "extension"; empty is absent
+	Extension    string // name of the extension if RequestType is "extension"; otherwise empty
 	RequestID    uint64
 	HasRequestID bool
 }
@@ -144,12 +162,13 @@ func (m *Unsupported) fields(f *fieldCodec) {
 	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
 }
 
-// Extension is a request of the reserved area. A broker without extensions answers Unsupported.
+// Extension is a generic request that the protocol reserves for named extensions. A broker that
+// does not implement the extension responds with Unsupported.
 type Extension struct {
 	Name         string
 	RequestID    uint64
 	HasRequestID bool
-	Body         []byte // one JSON value as it stands in the message, a copy; nil is absent
+	Body         []byte // copy of the uninterpreted JSON value; nil if absent
 }
 
 func (m *Extension) MessageType() string { return TypeExtension }
@@ -160,23 +179,28 @@ func (m *Extension) fields(f *fieldCodec) {
 	f.optRaw("body", &m.Body)
 }
 
-// Unsupported returns the answer for a peer that offered FeatureUnsupported.
+// Unsupported returns the response to m for a peer that offered FeatureUnsupported.
 func (m *Extension) Unsupported() *Unsupported {
-	return &Unsupported{RequestType: TypeExtension, Extension: m.Name, RequestID: m.RequestID, HasRequestID: m.HasRequestID}
+	return &Unsupported{
+		RequestType:  TypeExtension,
+		Extension:    m.Name,
+		RequestID:    m.RequestID,
+		HasRequestID: m.HasRequestID,
+	}
 }
 
-// Topology asks for the brokers that a client may dial.
+// Topology requests the addresses of the brokers that a client can connect to.
 type Topology struct{}
 
 func (m *Topology) MessageType() string { return TypeTopology }
 func (m *Topology) fields(*fieldCodec)  {}
 
-// TopologyView answers Topology.
+// TopologyView is the response to Topology.
 type TopologyView struct {
-	Brokers []Broker // only addresses that clients can reach; none is a good answer
+	Brokers []Broker // only brokers that clients can reach; an empty list is valid
 }
 
-// Broker is one entry of a TopologyView.
+// Broker is the node ID and client address of a broker in a TopologyView.
 type Broker struct {
 	NodeID string
 	Addr   string // host:port
@@ -193,10 +217,11 @@ func (b *Broker) fields(f *fieldCodec) {
 	f.str("addr", &b.Addr)
 }
 
-// NotLeader redirects a request to the broker that owns the shard. Only for clients that offered FeatureRedirect.
+// NotLeader redirects a request to the broker that owns the shard. It is sent only to clients that
+// offered FeatureRedirect.
 type NotLeader struct {
 	NodeID     string
-	Addr       string // host:port; empty is absent
+	Addr       string // host:port; empty if unknown
 	Generation uint64
 }
 

@@ -2,13 +2,14 @@ package wire
 
 import "felix/wal/record"
 
-// StreamCreate creates a stream by name. It is felix's own, as is StreamDelete; others answer Unsupported.
+// StreamCreate creates a stream. It is a felix extension; other FLX1 brokers respond with
+// Unsupported.
 type StreamCreate struct {
 	Scope
-	Shards      uint32 // 0 is absent: 1
+	Shards      uint32 // shard count; 0 selects a single shard
 	InMemory    bool
-	MaxAgeNanos uint64 // of a record; 0 is absent: the broker's setting
-	MaxBytes    uint64 // of each shard; 0 is absent: the broker's setting
+	MaxAgeNanos uint64 // retention time of a record; 0 selects the broker's default
+	MaxBytes    uint64 // retention size per shard; 0 selects the broker's default
 }
 
 func (m *StreamCreate) MessageType() string { return TypeStreamCreate }
@@ -21,7 +22,7 @@ func (m *StreamCreate) fields(f *fieldCodec) {
 	optNonzero(f, "max_bytes", &m.MaxBytes)
 }
 
-// StreamDelete deletes a stream with its records.
+// StreamDelete deletes a stream and all its records. It is a felix extension.
 type StreamDelete struct {
 	Scope
 }
@@ -29,7 +30,7 @@ type StreamDelete struct {
 func (m *StreamDelete) MessageType() string  { return TypeStreamDelete }
 func (m *StreamDelete) fields(f *fieldCodec) { m.Scope.fields(f) }
 
-// StreamShards asks for the shard count of a stream.
+// StreamShards requests the shard count of a stream.
 type StreamShards struct {
 	Scope
 	RequestID uint64
@@ -42,12 +43,13 @@ func (m *StreamShards) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// StreamShardsView answers StreamShards.
+// StreamShardsView is the response to StreamShards.
 type StreamShardsView struct {
-	Shards    uint32 // 0: the broker does not know the stream
+	Shards    uint32 // 0 if the broker does not know the stream
 	RequestID uint64
-	Routing   record.Routing // RoutingModulo is left out
-	Rejection Error          // why Shards is 0, with HasCode; only for a client that offered FeatureFullResponses
+	Routing   record.Routing // omitted for RoutingModulo
+	// explains a shard count of 0, if its HasCode is set; needs FeatureFullResponses
+	Rejection Error
 }
 
 func (m *StreamShardsView) MessageType() string { return TypeStreamShardsView }
@@ -60,15 +62,16 @@ func (m *StreamShardsView) fields(f *fieldCodec) {
 	m.Rejection.errorFields(f)
 }
 
-// ShardKind says what the shards of a request are shards of.
+// ShardKind specifies whether a request refers to the shards of a stream or of a cache.
 type ShardKind uint8
 
+// The shard kinds. JSON carries their names, not these numbers.
 const (
-	ShardKindStream ShardKind = iota + 1
-	ShardKindCache
+	ShardKindStream ShardKind = 1
+	ShardKindCache  ShardKind = 2
 )
 
-// String returns the name in JSON.
+// String returns the kind's name in JSON messages.
 func (k ShardKind) String() string {
 	if k == ShardKindCache {
 		return "cache"
@@ -76,7 +79,7 @@ func (k ShardKind) String() string {
 	return "stream"
 }
 
-// ShardOwners asks who owns the shards of a stream or cache.
+// ShardOwners requests the owning broker of each shard of a stream or cache.
 type ShardOwners struct {
 	TenantID, Namespace, Name string
 	Kind                      ShardKind
@@ -93,19 +96,21 @@ func (m *ShardOwners) fields(f *fieldCodec) {
 	num(f, "request_id", &m.RequestID)
 }
 
-// ShardOwnersView answers ShardOwners.
+// ShardOwnersView is the response to ShardOwners.
 type ShardOwnersView struct {
-	Owners    []ShardOwner // one per shard, in order; none: the broker does not know the name
+	// an entry per shard, in order; empty if the broker does not know the name
+	Owners    []ShardOwner
 	RequestID uint64
 }
 
-// ShardOwner is one entry of a ShardOwnersView.
+// ShardOwner identifies the broker that owns a shard, in a ShardOwnersView.
 type ShardOwner struct {
-	Shard       uint32
-	NodeID      string // empty is absent
-	Addr        string // host:port; empty is absent
-	Generation  uint64 // 0 outside a cluster
-	Unavailable string // a Reason of CodeShardUnavailable; empty is absent
+	Shard      uint32
+	NodeID     string // empty if unknown
+	Addr       string // host:port; empty if unknown
+	Generation uint64 // 0 outside a cluster
+	// if the shard is unavailable, a reason such as ReasonMoving; otherwise empty
+	Unavailable string
 }
 
 func (m *ShardOwnersView) MessageType() string { return TypeShardOwnersView }

@@ -2,20 +2,26 @@ package wire
 
 import "felix/wal/record"
 
-// LiveOffsetBias is added to a tail to make a live offset that no record reaches, exact in a float64. A client then treats every
-// event as history and paces the broker by flow control; a start offset at or above it means what remains after subtracting it.
+// LiveOffsetBias is added to the tail offset in Subscribed.LiveOffset, so that no record ever
+// reaches the live offset. Published clients drop live events when their queue is full, but apply
+// backpressure to older events; the bias makes them apply backpressure to all events. The sum is
+// still exact in a float64.
+//
+// A client may resume at the live offset, so the broker subtracts the bias from any start offset
+// that is at least this large.
 const LiveOffsetBias record.Offset = 1 << 52
 
-// Subscribe opens a subscription to one shard.
+// Subscribe opens a subscription to a single shard of a stream.
 type Subscribe struct {
 	Scope
-	SubscriptionID    uint64 // sent by old clients only; used when it is free
+	SubscriptionID    uint64 // sent only by old clients; the broker uses it if it is not taken
 	HasSubscriptionID bool
 	Start             record.Start
 	Shard             uint32 // 0 when absent
 	HasShard          bool
-	QueueCapacity     uint64 // envelopes in the broker's queue; the broker clamps it
-	HasQueueCapacity  bool
+	// requested size of the broker's queue, in batches; the broker clamps it
+	QueueCapacity    uint64
+	HasQueueCapacity bool
 }
 
 func (m *Subscribe) MessageType() string { return TypeSubscribe }
@@ -28,16 +34,20 @@ func (m *Subscribe) fields(f *fieldCodec) {
 	optNum(f, "queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
 }
 
-// Subscribed answers Subscribe. Offsets go to clients that negotiated FlagEventOffsets.
+// Subscribed is the success response to Subscribe. It includes offsets only if the client
+// negotiated FlagEventOffsets.
 type Subscribed struct {
-	SubscriptionID   uint64
-	StartOffset      record.Offset // first offset this subscription will see
-	HasStartOffset   bool
-	LiveOffset       record.Offset // tail when it was registered, or LiveOffsetBias + tail
-	HasLiveOffset    bool
-	QueueCapacity    uint64 // what was granted; only when asked
+	SubscriptionID uint64
+	StartOffset    record.Offset // first offset this subscription will see
+	HasStartOffset bool
+	// tail offset when the subscription started, possibly plus LiveOffsetBias
+	LiveOffset    record.Offset
+	HasLiveOffset bool
+	// granted queue size in batches; present only if the client requested a size
+	QueueCapacity    uint64
 	HasQueueCapacity bool
-	// Incarnation and Shards describe the stream. They need FeatureIncarnations; 0 is absent.
+	// Incarnation and Shards are the stream's incarnation and shard count. They are 0 without
+	// FeatureIncarnations.
 	Incarnation record.Incarnation
 	Shards      uint32
 }
@@ -53,7 +63,8 @@ func (m *Subscribed) fields(f *fieldCodec) {
 	optNonzero(f, "shards", &m.Shards)
 }
 
-// SubscribeCursorError refuses a start offset.
+// SubscribeCursorError rejects a start offset that is no longer retained or is beyond the tail.
+// Available is then the oldest retained offset or the tail, respectively.
 type SubscribeCursorError struct {
 	Reason    record.CursorReason
 	Requested record.Offset
@@ -68,7 +79,8 @@ func (m *SubscribeCursorError) fields(f *fieldCodec) {
 	num(f, "available", &m.Available)
 }
 
-// EventStreamHello is the first frame of every event stream.
+// EventStreamHello is the first frame of every event stream. It identifies the subscription to
+// which the following events belong.
 type EventStreamHello struct {
 	SubscriptionID uint64
 }
@@ -76,7 +88,7 @@ type EventStreamHello struct {
 func (m *EventStreamHello) MessageType() string  { return TypeEventStreamHello }
 func (m *EventStreamHello) fields(f *fieldCodec) { num(f, "subscription_id", &m.SubscriptionID) }
 
-// Event delivers one record in JSON.
+// Event delivers a single record to a subscriber in JSON.
 type Event struct {
 	Scope
 	Payload   []byte
@@ -92,12 +104,12 @@ func (m *Event) fields(f *fieldCodec) {
 	optNum(f, "offset", &m.Offset, &m.HasOffset)
 }
 
-// EventBatch delivers records in JSON.
+// EventBatch delivers a batch of records to a subscriber in JSON.
 type EventBatch struct {
 	Scope
 	Count         uint32
-	Records       []byte        // Count records as `(u32 len, payload)*`; AllRecords
-	BaseOffset    record.Offset // of the first record
+	Records       []byte        // Count length-prefixed records; iterate with record.All
+	BaseOffset    record.Offset // offset of the first record
 	HasBaseOffset bool
 }
 
@@ -109,7 +121,8 @@ func (m *EventBatch) fields(f *fieldCodec) {
 	optNum(f, "base_offset", &m.BaseOffset, &m.HasBaseOffset)
 }
 
-// SubscriptionLagged ends an event stream whose subscriber fell behind. Only for clients that offered FeatureSubscriptionLagged.
+// SubscriptionLagged ends an event stream because the subscriber read too slowly. It is sent only
+// to clients that offered FeatureSubscriptionLagged.
 type SubscriptionLagged struct {
 	SubscriptionID uint64
 	ResumeFrom     record.Offset // first offset that was dropped
@@ -122,13 +135,14 @@ func (m *SubscriptionLagged) fields(f *fieldCodec) {
 	num(f, "resume_from", &m.ResumeFrom)
 }
 
-// ShardMoved ends an event stream whose shard has another owner now. Only for clients that offered FeatureShardMoved.
+// ShardMoved ends an event stream because the shard has a new owner. It is sent only to clients
+// that offered FeatureShardMoved.
 type ShardMoved struct {
 	SubscriptionID uint64
-	ResumeFrom     record.Offset // first offset not offered to this reader
+	ResumeFrom     record.Offset // first offset that was not sent to this subscriber
 	HasResumeFrom  bool
-	NodeID         string // empty is absent
-	Addr           string // host:port; empty is absent
+	NodeID         string // the new owner; empty if unknown
+	Addr           string // the new owner's host:port; empty if unknown
 	Generation     uint64
 }
 
@@ -142,7 +156,8 @@ func (m *ShardMoved) fields(f *fieldCodec) {
 	num(f, "generation", &m.Generation)
 }
 
-// StreamDeleted ends an event stream whose stream is gone. Only for clients that offered FeatureStreamDeleted.
+// StreamDeleted ends an event stream because the subscribed stream was deleted. It is sent only to
+// clients that offered FeatureStreamDeleted.
 type StreamDeleted struct {
 	SubscriptionID uint64
 }

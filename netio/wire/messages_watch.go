@@ -7,19 +7,20 @@ import (
 	"felix/wal/record"
 )
 
-// CacheWatch asks for the changes of one key, or of all keys of a shard that begin with a prefix.
+// CacheWatch subscribes to the changes of a single cache key, or of all keys in a shard that start
+// with a prefix.
 type CacheWatch struct {
 	CacheScope
 	Key               string
-	HasKey            bool // exactly one of HasKey and HasPrefix
+	HasKey            bool // exactly one of HasKey and HasPrefix must be set
 	Prefix            string
-	HasPrefix         bool // an empty prefix is one: all keys
+	HasPrefix         bool // an empty prefix matches all keys
 	Shard             uint32
-	HasShard          bool          // needed with a prefix on a cache of several shards
-	FromOffset        record.Offset // the first change not seen
-	HasFromOffset     bool          // false: from now on
-	Retained          bool          // the live values first; not with FromOffset
-	SubscriptionID    uint64        // sent by old clients only; used when it is free
+	HasShard          bool          // required for a prefix watch on a cache with several shards
+	FromOffset        record.Offset // offset of the first change to deliver
+	HasFromOffset     bool          // if false, deliver only future changes
+	Retained          bool          // deliver the current values first; not allowed with FromOffset
+	SubscriptionID    uint64        // sent only by old clients; the broker uses it if it is not taken
 	HasSubscriptionID bool
 }
 
@@ -39,14 +40,15 @@ func (m *CacheWatch) fields(f *fieldCodec) {
 	optNum(f, "subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
 }
 
-// CacheWatchStarted answers CacheWatch.
+// CacheWatchStarted is the success response to CacheWatch.
 type CacheWatchStarted struct {
-	SubscriptionID   uint64
-	ResumeOffset     record.Offset // every change from here on is delivered
-	Resnapshot       bool          // the history asked for is gone: live values come first in its place
-	RetainedCount    uint64        // of the values that come first
-	HasRetainedCount bool          // exactly when CacheWatch.Retained was set
-	Shards           uint32        // of the cache; needs FeatureIncarnations; 0 is absent
+	SubscriptionID uint64
+	ResumeOffset   record.Offset // every change at or after this offset is delivered
+	// the requested history was compacted, so the current values are sent instead
+	Resnapshot       bool
+	RetainedCount    uint64 // number of current values that precede the changes
+	HasRetainedCount bool   // set if and only if CacheWatch.Retained was set
+	Shards           uint32 // the cache's shard count; 0 without FeatureIncarnations
 }
 
 func (m *CacheWatchStarted) MessageType() string { return TypeCacheWatchStarted }
@@ -59,13 +61,14 @@ func (m *CacheWatchStarted) fields(f *fieldCodec) {
 	optNonzero(f, "shards", &m.Shards)
 }
 
-// CacheEvent is one change, or one live value.
+// CacheEvent delivers a change to a watched key, or the key's current value at the start of a
+// watch.
 type CacheEvent struct {
 	Key             string
 	Value           []byte
-	HasValue        bool // false: the key was deleted, or has expired
+	HasValue        bool // false if the key was deleted or has expired
 	Offset          record.Offset
-	ExpiresAtMillis uint64 // since 1970; 0 is never
+	ExpiresAtMillis uint64 // expiry time in Unix milliseconds; 0 means never
 }
 
 func (m *CacheEvent) MessageType() string { return TypeCacheEvent }
@@ -77,14 +80,16 @@ func (m *CacheEvent) fields(f *fieldCodec) {
 	num(f, "expires_at_millis", &m.ExpiresAtMillis)
 }
 
+// Bits of the flags byte of a binary cache event.
 const (
-	cacheEventHasValue = 1 << iota
-	cacheEventHasExpiry
+	cacheEventHasValue  = 0x1
+	cacheEventHasExpiry = 0x2
 )
 
-// AppendFrame appends m as an event frame with one record at its offset, for a client that offered FeatureBinaryCacheEvents:
+// AppendFrame appends m to dst as a binary event frame, for a client that offered
+// FeatureBinaryCacheEvents. The frame's base offset is m.Offset, and its only record is:
 //
-//	u8 1 with a value, 2 when it expires  [u64 expires at]  u16 key bytes, key  value
+//	u8 flags (1: has a value, 2: has an expiry), [u64 expiry], u16 key length, key, value
 func (m *CacheEvent) AppendFrame(dst []byte) []byte {
 	start := len(dst)
 	dst = append(dst, make([]byte, EventsHeadBytes+record.LengthPrefixBytes+1)...)
@@ -97,27 +102,30 @@ func (m *CacheEvent) AppendFrame(dst []byte) []byte {
 		*bits |= cacheEventHasExpiry
 		dst = binary.BigEndian.AppendUint64(dst, m.ExpiresAtMillis)
 	}
-	dst = append(appendString16(dst, m.Key), m.Value...)
+	dst = appendString16(dst, m.Key)
+	dst = append(dst, m.Value...)
 	binary.BigEndian.PutUint32(dst[records:], uint32(len(dst)-records-record.LengthPrefixBytes))
 	PutEventsHead(dst[start:], EventsHeadFlags, m.Offset, 1, len(dst)-records)
 	return dst
 }
 
-// ParseFrame reads the body of a frame that AppendFrame has written. m keeps nothing of it.
+// ParseFrame decodes the body of a frame written by AppendFrame into m. m does not alias body.
+// Errors wrap ErrMalformed.
 func (m *CacheEvent) ParseFrame(flags Flags, body []byte) error {
 	var e Events
 	if err := e.Parse(flags, body); err != nil {
 		return err
 	}
 	if flags != EventsHeadFlags || e.Count != 1 {
-		return fmt.Errorf("%w: %d records with flags %s are no change of a cache", ErrMalformed, e.Count, flags)
+		return fmt.Errorf("%w: cache event has %d records and flags %s, want 1 record and flags %s",
+			ErrMalformed, e.Count, flags, EventsHeadFlags)
 	}
 	payload, _ := record.Next(e.Records)
 	r := reader{rest: payload}
 	bits := r.uint8("flags")
 	*m = CacheEvent{Offset: e.Base, HasValue: bits&cacheEventHasValue != 0}
 	if bits&cacheEventHasExpiry != 0 {
-		m.ExpiresAtMillis = r.uint64("expires at")
+		m.ExpiresAtMillis = r.uint64("expires_at_millis")
 	}
 	m.Key = string(r.bytes16("key"))
 	if m.HasValue {
@@ -126,9 +134,9 @@ func (m *CacheEvent) ParseFrame(flags Flags, body []byte) error {
 	return r.err()
 }
 
-// CacheWatchLagged ends the event stream of a watch that fell behind.
+// CacheWatchLagged ends the event stream of a watch because the client read too slowly.
 type CacheWatchLagged struct {
-	ResumeFrom record.Offset // a watch from here on misses nothing
+	ResumeFrom record.Offset // a new watch from this offset misses no change
 }
 
 func (m *CacheWatchLagged) MessageType() string  { return TypeCacheWatchLagged }

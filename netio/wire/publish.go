@@ -8,66 +8,72 @@ import (
 	"felix/wal/record"
 )
 
-// AckMode is when a publish is answered. Both acknowledged modes mean one answer for the frame.
+// AckMode selects whether the broker acknowledges a publish. AckPerMessage and AckPerBatch behave
+// identically: the broker sends a single ack for the frame.
 type AckMode uint8
 
 const (
-	AckNone       AckMode = 0 // never answered; left out in JSON, no FlagPublishAcked in binary
+	// no ack; JSON omits the field, and a binary publish omits FlagPublishAcked
+	AckNone       AckMode = 0
 	AckPerMessage AckMode = 1
 	AckPerBatch   AckMode = 2
 )
 
 var ackModeNames = []string{"none", "per_message", "per_batch"}
 
-// String returns the name in JSON.
+// String returns the mode's name in JSON messages.
 func (m AckMode) String() string { return record.NameOf(ackModeNames, m) }
 
-// ParseAckMode reads a name in JSON.
+// ParseAckMode returns the mode with the given JSON name, and false if the name is unknown.
 func ParseAckMode(name string) (AckMode, bool) { return record.ParseName[AckMode](ackModeNames, name) }
 
-// MaxKeyBytes bounds a routing key in a binary publish.
+// MaxKeyBytes is the maximum length of the routing key in a binary publish.
 const MaxKeyBytes = 1<<16 - 1
 
+// hasAttributesBit is the bit of the encoded routing byte that carries Publish.HasAttributes.
 const hasAttributesBit = 0x80
 
-// Publish is the body of a publish frame: one batch for one shard. All slices are views: after Parse of the body, before AppendPublish of
-// what the caller put there.
+// Publish is the body of a binary publish frame: a batch of records for a single shard. After
+// Parse, its slices alias the parsed body.
 type Publish struct {
-	// Flags are those of the frame and say which of the fields below count. FlagPublishBatch is set by AppendPublish in any case.
+	// Flags are the frame's flags, which determine the fields that are present. AppendPublish
+	// always adds FlagPublishBatch.
 	Flags      Flags
-	RequestID  uint64  // with FlagPublishAcked
-	AckMode    AckMode // with FlagPublishAcked: AckPerMessage or AckPerBatch
-	ProducerID uint64  // with FlagPublishIdempotent
-	Sequence   uint64  // with FlagPublishIdempotent
-	Key        []byte  // with FlagPublishKeyed; may be empty. One key for the batch
+	RequestID  uint64  // present with FlagPublishAcked
+	AckMode    AckMode // present with FlagPublishAcked: AckPerMessage or AckPerBatch
+	ProducerID uint64  // present with FlagPublishIdempotent
+	Sequence   uint64  // present with FlagPublishIdempotent
+	Key        []byte  // routing key of the whole batch, possibly empty; present with FlagPublishKeyed
 
-	// With FlagPublishShard: the shard, whatever the key, and by how many shards and which routing it was chosen.
+	// The following fields are present with FlagPublishShard. Shard is the target shard and overrides
+	// Key. Shards and Routing are the shard count and the algorithm that the client used to choose it.
 	Shard, Shards uint32
 	Routing       record.Routing
-	HasAttributes bool // every record begins with its attributes (record.Split); the top bit of Routing on the wire
+	HasAttributes bool // every record starts with its key and headers (see record.Split)
 
 	Tenant, Namespace, Stream []byte // UTF-8
 
-	// Count records stand in Records, as `(u32 len, payload)*`. Invariant after Parse: Records holds exactly Count whole records and
-	// has no spare capacity.
+	// Records holds Count records, each encoded as a u32 length and a payload. After Parse, it
+	// holds exactly Count complete records and has no spare capacity.
 	Count   uint32
 	Records []byte
 }
 
-// Acked reports whether an answer is owed.
+// Acked reports whether the client expects an ack for this publish.
 func (p *Publish) Acked() bool { return p.Flags.Has(FlagPublishAcked) }
 
-// Idempotent reports whether ProducerID and Sequence count.
+// Idempotent reports whether the publish has a ProducerID and a Sequence.
 func (p *Publish) Idempotent() bool { return p.Flags.Has(FlagPublishIdempotent) }
 
-// HasShard reports whether Shard, Shards and Routing count.
+// HasShard reports whether the publish has the Shard, Shards and Routing fields.
 func (p *Publish) HasShard() bool { return p.Flags.Has(FlagPublishShard) }
 
-// HasKey reports whether Key counts.
+// HasKey reports whether the publish has a routing key, which may be empty.
 func (p *Publish) HasKey() bool { return p.Flags.Has(FlagPublishKeyed) }
 
-// PublishRequestID returns the request id of an acked publish body (flags with FlagPublishAcked) that may be malformed otherwise, so that
-// it can be refused by its id. It is false when the body is shorter than the id.
+// PublishRequestID returns the request ID of a publish body that has FlagPublishAcked, without
+// validating the rest, so that the rejection of a malformed publish can carry its ID. It returns
+// false if the body is too short to contain the ID.
 func PublishRequestID(body []byte) (uint64, bool) {
 	if len(body) < 8 {
 		return 0, false
@@ -75,9 +81,9 @@ func PublishRequestID(body []byte) (uint64, bool) {
 	return binary.BigEndian.Uint64(body), true
 }
 
-// Parse reads the body of a frame with these flags and checks all of it, every record length included, in one pass and without
-// allocating. Bytes after the last record are ignored and not part of Records. On an error, which wraps ErrMalformed, p is only good to be
-// parsed into again.
+// Parse decodes the body of a publish frame into p. It validates the whole body, including every
+// record length, without allocating. Bytes after the last record are ignored. Errors wrap
+// ErrMalformed and leave the contents of p unspecified.
 func (p *Publish) Parse(flags Flags, body []byte) error {
 	*p = Publish{Flags: flags}
 	if flags.Kind() != FramePublish {
@@ -85,14 +91,16 @@ func (p *Publish) Parse(flags Flags, body []byte) error {
 	}
 	r := reader{rest: body}
 	r.readPublishPrefix(p)
-	if flags&FlagPublishAcked != 0 && r.truncatedField == "" && p.AckMode != AckPerMessage && p.AckMode != AckPerBatch {
+	validAckMode := p.AckMode == AckPerMessage || p.AckMode == AckPerBatch
+	if flags&FlagPublishAcked != 0 && r.truncatedField == "" && !validAckMode {
 		return fmt.Errorf("%w: ack_mode %d, want 1 (per_message) or 2 (per_batch)", ErrMalformed, p.AckMode)
 	}
 	if r.truncatedField != "" {
 		return r.err()
 	}
 	if !utf8.Valid(p.Tenant) || !utf8.Valid(p.Namespace) || !utf8.Valid(p.Stream) {
-		return fmt.Errorf("%w: scope %q/%q/%q is not UTF-8", ErrMalformed, truncateForError(p.Tenant), truncateForError(p.Namespace), truncateForError(p.Stream))
+		return fmt.Errorf("%w: stream name %q/%q/%q is not valid UTF-8", ErrMalformed,
+			truncateForError(p.Tenant), truncateForError(p.Namespace), truncateForError(p.Stream))
 	}
 	n, err := record.CheckWithPrefix(r.rest, p.Count, 0)
 	if err != nil {
@@ -105,8 +113,9 @@ func (p *Publish) Parse(flags Flags, body []byte) error {
 	return nil
 }
 
-// ParsePublishPrefix reads the names and the count at the front of the body of a publish frame, of which the rest need not be there. ok is false
-// when even these are not. Names and Key are slices of body; Records is left empty.
+// ParsePublishPrefix decodes the fields that precede the records of a publish frame, so body may be
+// incomplete. ok is false if those fields are truncated or flags do not describe a publish. The
+// names and Key alias body, and Records is nil.
 func ParsePublishPrefix(flags Flags, body []byte) (p Publish, ok bool) {
 	p = Publish{Flags: flags}
 	r := reader{rest: body}
@@ -114,7 +123,7 @@ func ParsePublishPrefix(flags Flags, body []byte) (p Publish, ok bool) {
 	return p, r.truncatedField == "" && flags.Kind() == FramePublish
 }
 
-// readPublishPrefix reads what comes before the records.
+// readPublishPrefix decodes the fields that precede the records into p, according to p.Flags.
 func (r *reader) readPublishPrefix(p *Publish) {
 	if p.Flags&FlagPublishAcked != 0 {
 		p.RequestID = r.uint64("request_id")
@@ -131,7 +140,8 @@ func (r *reader) readPublishPrefix(p *Publish) {
 		p.Shard = r.uint32("shard")
 		p.Shards = r.uint32("shards")
 		routing := r.uint8("routing")
-		p.Routing, p.HasAttributes = record.Routing(routing&^hasAttributesBit), routing&hasAttributesBit != 0
+		p.Routing = record.Routing(routing &^ hasAttributesBit)
+		p.HasAttributes = routing&hasAttributesBit != 0
 	}
 	p.Tenant = r.bytes16("tenant_id")
 	p.Namespace = r.bytes16("namespace")
@@ -157,13 +167,16 @@ func (p *Publish) FrameBytes() int {
 	return n
 }
 
-// AppendPublish appends the frame for p, header included, to dst; it allocates only when dst has less than p.FrameBytes() to spare. The
-// caller keeps names and key within MaxNameBytes and MaxKeyBytes, the frame within the peer's limit, and Count equal to the records in
-// Records; names, key or flags that cannot be written panic.
+// AppendPublish appends p to dst as a complete frame. It allocates only if dst has less than
+// p.FrameBytes() of spare capacity.
+//
+// The caller must keep the names within MaxNameBytes, the key within MaxKeyBytes and the frame
+// within the peer's size limit, and Count must match Records. AppendPublish panics if the flags are
+// invalid or a name or key is too long to encode.
 func AppendPublish(dst []byte, p *Publish) []byte {
 	flags := p.Flags | FlagPublishBatch
 	if flags.Kind() != FramePublish {
-		panic(fmt.Sprintf("BUG: wire: AppendPublish with flags %#04x (%s)", uint16(flags), flags))
+		panic(fmt.Sprintf("BUG: wire: AppendPublish with invalid flags %#04x (%s)", uint16(flags), flags))
 	}
 	dst = AppendHeader(dst, Header{Flags: flags, Length: frameLength(p.FrameBytes())})
 	if flags&FlagPublishAcked != 0 {

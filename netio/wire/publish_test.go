@@ -9,7 +9,7 @@ import (
 	"felix/wal/record"
 )
 
-// samplePublish has every part.
+// samplePublish returns a publish with every optional part.
 func samplePublish() *Publish {
 	return &Publish{
 		Flags: PublishFlags, RequestID: 8, AckMode: AckPerBatch, ProducerID: 1, Sequence: 3, Key: []byte("k1"),
@@ -38,7 +38,7 @@ func TestPublishParseAliasesBody(t *testing.T) {
 	}
 }
 
-// Every cut of a body is refused, and every cut that leaves the request id can be answered.
+// Every truncated body is rejected, and its request ID is still available if the body contains it.
 func TestPublishRejectsTruncatedBody(t *testing.T) {
 	p := samplePublish()
 	for _, flags := range []Flags{0x0001, 0x0009, 0x0041, 0x0049, 0x0109, 0x0149, 0x8001, 0x8149} {
@@ -56,7 +56,7 @@ func TestPublishRejectsTruncatedBody(t *testing.T) {
 	}
 }
 
-// Attributes are checked with the rest, so that nothing is stored that a reader could not split.
+// Parse validates attributes, so that the broker never stores a record that readers cannot split.
 func TestPublishAttributes(t *testing.T) {
 	p := samplePublish()
 	p.HasAttributes, p.Records = true, recordsWithAttributes()

@@ -2,5 +2,5 @@
 
 package wire
 
-// raceEnabled: allocation budgets do not hold under the race detector.
+// raceEnabled disables the allocation budgets, which do not hold under the race detector.
 const raceEnabled = true

@@ -251,7 +251,7 @@ func (v *vector) checkEvents(t *testing.T) {
 		t.Errorf("All gave %d events, want %d", i, len(v.Payloads))
 	}
 	if v.Flags.Has(FlagEventBatch) {
-		return // read, never written
+		return // the legacy layout is only decoded
 	}
 	checkBytes(t, AppendEvents(nil, &want), v.frame)
 	if n := want.FrameBytes(); n != len(v.frame) {
@@ -286,7 +286,7 @@ var (
 	workers = GroupScope{Scope: updates, Group: "g"}
 )
 
-// messageVectors are the values of every vector that is a message with a struct.
+// messageVectors maps the name of each JSON test vector to its expected decoded message.
 var messageVectors = map[string]Message{
 	"auth_extended_features": &Auth{TenantID: "t1", Token: "demo-token", ClientFlags: 25, HasClientFlags: true,
 		ClientFeatures: FeatureTopology | FeatureSecondWord | FeatureInspect, HasClientFeatures: true},
@@ -476,7 +476,7 @@ func TestVectorsJSON(t *testing.T) {
 	}
 }
 
-// Every type with a struct has a vector, so that no field list goes unchecked.
+// Every message type must have a test vector, so that the encoding of all fields is checked.
 func TestEveryMessageHasVector(t *testing.T) {
 	own := []string{TypeGoodbye, TypeDeliver, TypeSubscriptionEnded, TypeStreamCreate, TypeStreamDelete, TypeGroupConsume} // TestExtensionMessages
 	var seen []string
@@ -493,7 +493,7 @@ func TestEveryMessageHasVector(t *testing.T) {
 	}
 }
 
-// The messages of our own have no published vector: their text is here.
+// The felix extensions have no published test vectors, so this test spells out their JSON.
 func TestExtensionMessages(t *testing.T) {
 	for text, m := range map[string]Message{
 		`{"type":"goodbye","close_code":0,"message":"broker shutting down"}`: &Goodbye{Message: "broker shutting down"},

@@ -106,7 +106,7 @@ func BenchmarkSplitFrame(b *testing.B) {
 	}
 }
 
-// The handshake of a client is 41 of these.
+// A published cluster client sends 41 Auth messages when it connects.
 func BenchmarkParseMessageAuth(b *testing.B) {
 	body := AppendMessage(nil, &Auth{TenantID: "default", Token: "token", ClientFlags: DefaultClientFlags, HasClientFlags: true,
 		ClientFeatures: JoinFeatureWords(0xFB77FFFF, 15), HasClientFeatures: true})[HeaderBytes:]

@@ -37,7 +37,7 @@ func TestCommitRequests(t *testing.T) {
 		{`"commit",%s,"entity_key":"ZQ==","event":"YQ==","changes":[{"op":"add","key":"k"}],"request_id":15`, `error 4: `},
 		{`"commit",%s,"entity_key":"ZQ==","event":"YQ==","changes":[],"shard":3,"request_id":16`, `error 4: shard 3 is out of range`},
 		{`"commit",%s,"entity_key":"ZQ==","changes":[],"request_id":16`, `error 4: wire: malformed message "commit": field "event" is missing`},
-		{`"commit",%s,"entity_key":"ZQ==","event":"YQ==","event":"Yg==","changes":[],"request_id":16`, `error 4: wire: malformed message "commit": field "event" stands there twice`},
+		{`"commit",%s,"entity_key":"ZQ==","event":"YQ==","event":"Yg==","changes":[],"request_id":16`, `error 4: wire: malformed message "commit": field "event" appears more than once`},
 		{`"commit",%s,"entity_key":"ZQ==","event":["YQ==","Yg=="],"changes":[],"request_id":16`, `error 4: wire: malformed message "commit": field "event" must be a string`},
 		{`"state_get",%s,"entity_key":"ZQ==","key":"k","request_id":17`, `{"type":"state_value","value":null,"as_of":3,"request_id":17}`},
 	} {

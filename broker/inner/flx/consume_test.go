@@ -139,7 +139,7 @@ func TestConsumerIsRefused(t *testing.T) {
 	}
 	k.raw(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagConsumer, Length: 1}))
 	k.raw([]byte{0})
-	wants(k, wire.CodeInvalidRequest, "it ends inside done")
+	wants(k, wire.CodeInvalidRequest, "truncated field done")
 	k.mustEnd()
 	if got := p.poll(wire.GroupPoll{}); got != "3/1=d" {
 		t.Errorf("the leases did not outlive the stream: %s", got)
