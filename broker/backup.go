@@ -17,6 +17,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/affinity/platform"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/cluster"
 	"felix/broker/inner/datadir"
@@ -253,6 +254,9 @@ func ensureEmptyDir(dir string) error {
 // manifest. dir must be empty or not exist. After an error, the files that were written are
 // removed.
 func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
+	if err := platform.CheckBrokerSupport(); err != nil {
+		return nil, err
+	}
 	if err := ensureEmptyDir(dir); err != nil {
 		return nil, err
 	}
@@ -371,6 +375,9 @@ func readFrames(path string, handle func(kind byte, body []byte) error) error {
 // which must be empty or not exist. The result is a standalone broker that other brokers can then
 // join. If data is "", Restore only verifies the backup.
 func Restore(backup, data string) (*BackupManifest, error) {
+	if err := platform.CheckBrokerSupport(); err != nil {
+		return nil, err
+	}
 	m, last, err := checkBackup(backup)
 	if err == nil {
 		err = checkRestorable(backup, last)

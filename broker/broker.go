@@ -23,6 +23,7 @@ import (
 	"github.com/VictoriaMetrics/metrics"
 
 	"felix/affinity/machine"
+	"felix/affinity/platform"
 	"felix/broker/api"
 	"felix/broker/inner/admin"
 	"felix/broker/inner/auth"
@@ -105,6 +106,9 @@ type Broker struct {
 // the startup, which can block while the broker waits for its cluster; cancelling ctx later has no
 // effect.
 func Start(ctx context.Context, config Config) (*Broker, error) {
+	if err := platform.CheckBrokerSupport(); err != nil {
+		return nil, err
+	}
 	checked, err := config.check()
 	if err != nil {
 		return nil, err

@@ -12,8 +12,7 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sys/unix"
-
+	"felix/affinity/platform"
 	"felix/broker/inner/datadir"
 )
 
@@ -79,7 +78,7 @@ func pathError(path string, err error) error { return fmt.Errorf("%s: %w", path,
 func FindContexts() (found []ReadyInfo, err error) {
 	dir, err := contextDir()
 	if err == nil {
-		found, err = findContexts(dir, isProcessAlive)
+		found, err = findContexts(dir, platform.IsProcessAlive)
 	}
 	if len(found) == 0 && os.Getenv("XDG_CONFIG_HOME") == "" {
 		if service := findService(); len(service) > 0 {
@@ -97,13 +96,13 @@ var serviceRuntimeDir = "/run/felix"
 // and no admin socket.
 func findService() []ReadyInfo {
 	// An unreadable context means that this user may not use the service.
-	found, _ := findContexts(filepath.Join(serviceRuntimeDir, "contexts"), isProcessAlive)
+	found, _ := findContexts(filepath.Join(serviceRuntimeDir, "contexts"), platform.IsProcessAlive)
 	exported := filepath.Join(serviceRuntimeDir, "cert.pem")
 	for i, r := range found {
-		if unix.Access(r.CAFile, unix.R_OK) != nil && unix.Access(exported, unix.R_OK) == nil {
+		if platform.CheckReadable(r.CAFile) != nil && platform.CheckReadable(exported) == nil {
 			found[i].CAFile = exported
 		}
-		if unix.Access(r.AdminSocket, unix.W_OK) != nil {
+		if platform.CheckWritable(r.AdminSocket) != nil {
 			found[i].AdminSocket = ""
 		}
 	}
@@ -165,10 +164,4 @@ func contextPID(name string) (pid int, ok bool) {
 	}
 	pid, err := strconv.Atoi(text)
 	return pid, err == nil && pid > 0
-}
-
-// isProcessAlive reports whether a process exists, even if it belongs to another user.
-func isProcessAlive(pid int) bool {
-	err := unix.Kill(pid, 0)
-	return err == nil || errors.Is(err, unix.EPERM)
 }

@@ -7,6 +7,8 @@ import (
 	"reflect"
 	"testing"
 	"time"
+
+	"felix/affinity/platform"
 )
 
 func TestWriteAndFindContext(t *testing.T) {
@@ -115,10 +117,10 @@ func TestFindContextsNewestFirst(t *testing.T) {
 }
 
 func TestIsProcessAlive(t *testing.T) {
-	if !isProcessAlive(os.Getpid()) || !isProcessAlive(1) {
+	if !platform.IsProcessAlive(os.Getpid()) || !platform.IsProcessAlive(1) {
 		t.Error("a running process is taken for dead")
 	}
-	if isProcessAlive(1 << 30) {
+	if platform.IsProcessAlive(1 << 30) {
 		t.Error("a process that cannot exist is taken for alive")
 	}
 }

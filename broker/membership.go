@@ -23,8 +23,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sys/unix"
-
+	"felix/affinity/platform"
 	"felix/broker/api"
 	"felix/broker/inner/auth"
 	"felix/broker/inner/cluster"
@@ -337,8 +336,8 @@ func (m *membership) newNode() *cluster.Node {
 		Log:                b.log,
 		HandleQuery:        b.monitor.HandleQuery,
 		LowOnDisk: func() bool { // more than 80 % full
-			var disk unix.Statfs_t
-			return unix.Statfs(b.dir.Path(), &disk) == nil && disk.Blocks-disk.Bfree > 4*disk.Bavail
+			disk, err := platform.StatDisk(b.dir.Path())
+			return err == nil && disk.UsedBytes > 4*disk.FreeBytes
 		},
 	})
 }

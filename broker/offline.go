@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"felix/affinity/platform"
 	"felix/broker/inner/datadir"
 )
 
@@ -17,6 +18,9 @@ type (
 // the previous catalog file under another name. It fails if a broker is using the directory or if
 // the catalog is intact. If dryRun is true, it only reports the result.
 func RebuildCatalog(dataDir string, dryRun bool) (*RebuildResult, error) {
+	if err := platform.CheckBrokerSupport(); err != nil {
+		return nil, err
+	}
 	return datadir.RebuildCatalog(dataDir, dryRun)
 }
 

@@ -11,9 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"felix/affinity"
+	"felix/affinity/platform"
 	"felix/broker/api"
 	"felix/broker/inner/flx"
 	"felix/broker/inner/shard"
@@ -187,7 +186,7 @@ func (c *Config) checkWritable(key, path, current string) error {
 	if path == "" || path == current || filepath.Dir(path) == filepath.Clean(c.DataDir) {
 		return nil
 	}
-	if err := unix.Access(filepath.Dir(path), unix.W_OK); err != nil {
+	if err := platform.CheckWritable(filepath.Dir(path)); err != nil {
 		return fmt.Errorf("%s is %q, which cannot be created: %w; give a path in a directory that this user can write",
 			key, path, err)
 	}

@@ -8,8 +8,9 @@ import (
 	"sort"
 	"strconv"
 	"strings"
+	"syscall"
 
-	"golang.org/x/sys/unix"
+	"felix/affinity/platform"
 )
 
 // OSFS is the operating system's file system.
@@ -60,11 +61,11 @@ func (OSFS) SyncDir(dir string) error {
 }
 
 func (OSFS) FreeBytes(dir string) (int64, error) {
-	var st unix.Statfs_t
-	if err := unix.Statfs(dir, &st); err != nil {
+	usage, err := platform.StatDisk(dir)
+	if err != nil {
 		return 0, &os.PathError{Op: "statfs", Path: dir, Err: err}
 	}
-	return int64(st.Bavail) * st.Bsize, nil
+	return usage.FreeBytes, nil
 }
 
 func (OSFS) Lock(name string) (io.Closer, error) {
@@ -72,11 +73,11 @@ func (OSFS) Lock(name string) (io.Closer, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
+	if err := platform.TryLock(f); err != nil {
 		pid := make([]byte, 32)
 		n, _ := f.ReadAt(pid, 0)
 		f.Close()
-		if errors.Is(err, unix.EWOULDBLOCK) {
+		if errors.Is(err, platform.ErrLocked) {
 			return nil, &LockedError{name, strings.TrimSpace(string(pid[:n]))}
 		}
 		return nil, fmt.Errorf("wal: lock %s: %w", name, err)
@@ -91,31 +92,15 @@ func (OSFS) Lock(name string) (io.Closer, error) {
 
 type osFile struct{ *os.File }
 
-func (f *osFile) Writev(bufs [][]byte, off int64) error {
-	// pwritev may write fewer bytes than requested. It accepts at most IOV_MAX buffers, and a lane
-	// passes at most three.
-	fd := int(f.File.Fd())
-	for {
-		n, err := unix.Pwritev(fd, bufs, off)
-		if err == unix.EINTR {
-			continue
+// writeEach implements Writev with one system call per buffer, for platforms without pwritev.
+func (f *osFile) writeEach(bufs [][]byte, off int64) error {
+	for _, b := range bufs {
+		if _, err := f.WriteAt(b, off); err != nil {
+			return err
 		}
-		if err != nil {
-			return &os.PathError{Op: "pwritev", Path: f.Name(), Err: err}
-		}
-		off += int64(n)
-		left := 0
-		for _, b := range bufs {
-			left += len(b)
-		}
-		if n == left {
-			return nil
-		}
-		if n == 0 {
-			return &os.PathError{Op: "pwritev", Path: f.Name(), Err: io.ErrShortWrite}
-		}
-		bufs = skipBytes(bufs, n)
+		off += int64(len(b))
 	}
+	return nil
 }
 
 // skipBytes returns bufs without the first n bytes. It does not modify bufs.
@@ -133,8 +118,8 @@ func skipBytes(bufs [][]byte, n int) [][]byte {
 
 func (f *osFile) Datasync() error {
 	for {
-		err := unix.Fdatasync(int(f.File.Fd()))
-		if err == unix.EINTR {
+		err := platform.Datasync(f.File)
+		if err == syscall.EINTR {
 			continue // interrupted before it started; a failed flush is never EINTR
 		}
 		if err != nil {
@@ -146,13 +131,13 @@ func (f *osFile) Datasync() error {
 
 func (f *osFile) Allocate(size int64) error {
 	for {
-		err := unix.Fallocate(int(f.File.Fd()), 0, 0, size)
-		switch err {
-		case nil:
+		err := platform.Allocate(f.File, size)
+		switch {
+		case err == nil:
 			return nil
-		case unix.EINTR:
+		case err == syscall.EINTR:
 			continue
-		case unix.EOPNOTSUPP, unix.ENOSYS:
+		case errors.Is(err, errors.ErrUnsupported): // includes EOPNOTSUPP and ENOSYS
 			return ErrNoAllocate
 		}
 		return &os.PathError{Op: "fallocate", Path: f.Name(), Err: err}

@@ -5,8 +5,7 @@ import (
 	"fmt"
 	"sync/atomic"
 
-	"golang.org/x/sys/unix"
-
+	"felix/affinity/platform"
 	"felix/wal/record"
 )
 
@@ -357,7 +356,7 @@ func (r *Reader) prefetch(pos int64) {
 		// Errors are ignored, because the read itself fetches any missing pages.
 		_ = file.withFile(func(f File) error {
 			if fd, ok := f.Fd(); ok {
-				return unix.Fadvise(fd, from, n, unix.FADV_WILLNEED)
+				return platform.Prefetch(fd, from, n)
 			}
 			return nil
 		})

@@ -20,7 +20,8 @@ import (
 
 	"github.com/dustin/go-humanize"
 	"golang.org/x/sys/cpu"
-	"golang.org/x/sys/unix"
+
+	"felix/affinity/platform"
 )
 
 // A Status is the result of a check.
@@ -120,13 +121,13 @@ func (e *Inspector) checkDisk() []Check {
 	}
 	dir, _ := filepath.Abs(e.dataDir) // an invalid path is reported below
 	dir, err := filepath.EvalSymlinks(dir)
-	var space unix.Statfs_t
-	if err := cmp.Or(err, unix.Statfs(dir, &space)); err != nil {
+	space, statErr := platform.StatDisk(dir)
+	if err := cmp.Or(err, statErr); err != nil {
 		return []Check{Check{Name: "disk", Value: err.Error()}.Evaluate(false, "Check that the disk is mounted.")}
 	}
-	size := func(blocks uint64) string { return humanize.IBytes(blocks * uint64(space.Bsize)) }
-	usable := space.Blocks - space.Bfree + space.Bavail // excludes reserved blocks, as df does
-	free := Check{Name: "free", Value: size(space.Bavail) + " of " + size(usable), Limit: "at least 10 %"}
+	size := func(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
+	usable := space.TotalBytes()
+	free := Check{Name: "free", Value: size(space.FreeBytes) + " of " + size(usable), Limit: "at least 10 %"}
 	m := e.mountOf(dir)
 	system := Check{Name: "file system", Value: strings.TrimSpace(m.fsType + " " + m.point), Limit: "ext4 or xfs"}
 	remedy := "Put " + dir + " on ext4 or xfs, which overwrite the log's files in place."
@@ -135,7 +136,7 @@ func (e *Inspector) checkDisk() []Check {
 	}
 	return []Check{
 		e.checkDevice(m.device), system.Evaluate(m.fsType == "ext4" || m.fsType == "xfs", remedy), m.check(),
-		free.Evaluate(space.Bavail >= usable/10, "Enlarge the disk, or set retention limits on streams."), e.checkSyncLatency(),
+		free.Evaluate(space.FreeBytes >= usable/10, "Enlarge the disk, or set retention limits on streams."), e.checkSyncLatency(),
 	}
 }
 
@@ -256,7 +257,7 @@ func (e *Inspector) timeSyncs() (median time.Duration, err error) {
 	for first := e.now(); len(durations) < 2 || len(durations) <= syncRounds && e.now().Sub(first) < syncBudget; {
 		start := e.now()
 		_, err := file.WriteAt(make([]byte, 4096), 0)
-		if err := cmp.Or(err, unix.Fdatasync(int(file.Fd()))); err != nil {
+		if err := cmp.Or(err, platform.Datasync(file)); err != nil {
 			return 0, err
 		}
 		durations = append(durations, e.now().Sub(start))
@@ -394,28 +395,6 @@ func CgroupDirs(root, cgroups, controller string) (dirs []string) {
 		dirs = append(dirs, top)
 	}
 	return dirs
-}
-
-// checkKernel tests whether the kernel supports the socket options that package udp uses.
-func (e *Inspector) checkKernel() Check {
-	c := Check{Name: "kernel", Value: e.read("/proc/sys/kernel/osrelease"), Limit: "GRO, GSO, reuseport BPF"}
-	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
-	if err != nil {
-		return c.unknown(err.Error())
-	}
-	defer unix.Close(fd)
-	met := true
-	try := func(feature string, errs ...error) {
-		if cmp.Or(errs...) != nil {
-			c.Value, met = c.Value+", no "+feature, false
-		}
-	}
-	try("GRO", unix.SetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_GRO, 1))
-	try("GSO", unix.SetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_SEGMENT, 1200))
-	program := unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET}}
-	try("reuseport BPF", unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
-		unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_REUSEPORT_CBPF, &program))
-	return c.Evaluate(met, "QUIC needs more CPU. Linux 5.0 and later support all three features, unless a sandbox blocks them.")
 }
 
 // checkIOBackend evaluates the backend that the broker reports. It does not probe io_uring itself,

@@ -7,16 +7,15 @@ import (
 	"strconv"
 	"strings"
 
-	"golang.org/x/sys/unix"
+	"felix/affinity/platform"
 )
 
 // AvailableMemory returns the bytes of memory that this process may use: the smaller of the
 // machine's memory and its cgroup's limit. It returns 0 if neither can be read.
 func AvailableMemory() int64 {
 	available := int64(math.MaxInt64)
-	var info unix.Sysinfo_t
-	if err := unix.Sysinfo(&info); err == nil {
-		available = int64(uint64(info.Totalram) * uint64(info.Unit))
+	if total, err := platform.TotalMemory(); err == nil {
+		available = total
 	}
 	cgroups, _ := os.ReadFile("/proc/self/cgroup") // missing outside Linux and in some sandboxes
 	available = min(available, cgroupMemory("/sys/fs/cgroup", string(cgroups)))

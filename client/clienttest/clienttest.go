@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/affinity/platform"
 	"felix/broker"
 	"felix/client"
 )
@@ -35,6 +36,9 @@ const startTimeout = 30 * time.Second
 // port. A broker that does not start, or does not close at the end, fails the test.
 func Run(t testing.TB, configure ...func(*broker.Config)) *Broker {
 	t.Helper()
+	if err := platform.CheckBrokerSupport(); err != nil {
+		t.Skipf("clienttest: %v", err)
+	}
 	var config broker.Config
 	for _, f := range configure {
 		f(&config)

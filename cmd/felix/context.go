@@ -13,8 +13,8 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/sys/unix"
 
+	"felix/affinity/platform"
 	"felix/wal/record"
 )
 
@@ -76,14 +76,11 @@ func (a *app) changeContexts(change func(*savedContexts) error) error {
 	if err != nil {
 		return err
 	}
-	dir, err := os.Open(filepath.Dir(file))
+	lock, err := platform.LockDir(filepath.Dir(file))
 	if err != nil {
 		return err
 	}
-	defer dir.Close()
-	if err := unix.Flock(int(dir.Fd()), unix.LOCK_EX); err != nil {
-		return &fs.PathError{Op: "lock", Path: dir.Name(), Err: err}
-	}
+	defer lock.Close()
 	saved, err := a.readContexts()
 	if err == nil {
 		err = change(saved)
@@ -92,7 +89,7 @@ func (a *app) changeContexts(change func(*savedContexts) error) error {
 		return err
 	}
 	err = writeSecret(file, func() ([]byte, error) { return json.MarshalIndent(saved, "", "  ") })
-	return cmp.Or(err, dir.Sync()) // a spent token that came back would end the login
+	return cmp.Or(err, platform.SyncDir(filepath.Dir(file))) // a spent token that came back would end the login
 }
 
 // writeSecret replaces a file by one of mode 0600, whole or not at all. It asks for the content once it knows that the

@@ -16,6 +16,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"felix/affinity/platform"
 	"felix/broker"
 	"felix/client"
 )
@@ -143,7 +144,7 @@ func (d *demoRun) killWorker(ctx context.Context, finished []int) error {
 	}
 	worker := exec.CommandContext(ctx, program, demoWorkerName, "--server", d.broker.Addr().String(), "--ca", d.broker.CAFile())
 	worker.Env = []string{"HOME=" + os.TempDir()} // nothing of a person's settings
-	worker.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	platform.SetParentDeathSignal(worker, syscall.SIGKILL)
 	var said strings.Builder
 	worker.Stderr = &said
 	out, err := worker.StdoutPipe()

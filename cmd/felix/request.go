@@ -9,11 +9,11 @@ import (
 	"os/exec"
 	"runtime"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"felix/affinity/platform"
 	"felix/client"
 	"felix/netio/wire"
 )
@@ -112,9 +112,9 @@ func (a *app) serveCommand() *cobra.Command {
 // answer runs a command on a request. A nil environ stands for the environment of this process.
 func answer(ctx context.Context, command, environ []string, request []byte) ([]byte, error) {
 	run := exec.CommandContext(ctx, command[0], command[1:]...)
-	run.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Ctrl-C is for serve alone
+	platform.SetProcessGroup(run) // Ctrl-C is for serve alone
 	// Cancellation kills the whole process group, because a shell leaves the work to its children.
-	run.Cancel = func() error { return syscall.Kill(-run.Process.Pid, syscall.SIGKILL) }
+	run.Cancel = func() error { return platform.KillProcessGroup(run.Process) }
 	run.Env = environ
 	run.Stdin = bytes.NewReader(request)
 	reply, err := run.Output()

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/sys/unix"
 
+	"felix/affinity/platform"
 	"felix/client"
 )
 
@@ -349,12 +349,11 @@ func watchReader(ctx context.Context, w io.Writer, gone func()) (done <-chan str
 	go func() {
 		defer close(ended)
 		for ctx.Err() == nil {
-			fds := []unix.PollFd{{Fd: int32(f.Fd())}} // no events: errors and hang-ups are always told
-			n, err := unix.Poll(fds, 100)             // milliseconds, so that the end of ctx is seen
-			if err != nil && !errors.Is(err, unix.EINTR) {
+			hungUp, err := platform.WaitForHangup(f, 100*time.Millisecond) // returns regularly to check ctx
+			if err != nil {
 				return
 			}
-			if n > 0 && fds[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0 {
+			if hungUp {
 				gone()
 				return
 			}

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/charmbracelet/x/term"
 	"github.com/spf13/cobra"
-	"golang.org/x/sys/unix"
 
 	"felix/broker/api"
 	"felix/broker/health"
@@ -84,8 +84,8 @@ func parseMoment(text string, now time.Time) (time.Time, error) {
 // screen returns what standard output can show. It asks the kernel and the environment, never the terminal.
 func (a *app) screen() (t top.Terminal) {
 	if f, ok := fileOf(a.stdout); ok && a.lookup([]string{"TERM"}) != "dumb" {
-		if size, err := unix.IoctlGetWinsize(int(f.Fd()), unix.TIOCGWINSZ); err == nil {
-			t.Width, t.Height = cmp.Or(int(size.Col), 80), cmp.Or(int(size.Row), 24) // a serial line has no size
+		if width, height, err := term.GetSize(f.Fd()); err == nil {
+			t.Width, t.Height = cmp.Or(width, 80), cmp.Or(height, 24) // a serial line has no size
 			t.Colour = a.lookup([]string{"NO_COLOR"}) == ""
 		}
 	}

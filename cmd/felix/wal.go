@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/sys/unix"
 
+	"felix/affinity/platform"
 	"felix/broker"
 	"felix/broker/api"
 	"felix/wal"
@@ -45,6 +45,9 @@ type laneDir struct {
 
 // findLanes returns the lanes that dir names: all of a data directory, or one that is a lane itself.
 func findLanes(dir string) ([]laneDir, error) {
+	if err := platform.CheckBrokerSupport(); err != nil {
+		return nil, err
+	}
 	entries, err := os.ReadDir(filepath.Join(dir, lanesDir))
 	root := filepath.Join(dir, lanesDir)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -88,7 +91,7 @@ func holdLanes(lanes []laneDir) (release func(), holder string) {
 		if err != nil {
 			continue // nobody could have locked it
 		}
-		if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
+		if err := platform.TryLock(f); err != nil {
 			pid := make([]byte, 20)
 			n, _ := f.Read(pid)
 			f.Close()

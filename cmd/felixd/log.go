@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sys/unix"
+	"github.com/charmbracelet/x/term"
 )
 
 // Repeats of a message beyond repeatMost in repeatSpan are left out and counted. At most repeatTexts messages are
@@ -32,8 +32,7 @@ func newLogger(w io.Writer, terminal bool, level slog.Leveler) *slog.Logger {
 
 // isTerminal reports whether f is a terminal.
 func isTerminal(f *os.File) bool {
-	_, err := unix.IoctlGetTermios(int(f.Fd()), unix.TCGETS)
-	return err == nil
+	return term.IsTerminal(f.Fd())
 }
 
 // repeatHandler passes records on until the same message comes too often.

@@ -71,3 +71,7 @@ func (c *Conn) AddrPort() netip.AddrPort {
 func (c *Conn) Stats() Stats {
 	return Stats{ReadBufferBytes: c.buffers.read, WriteBufferBytes: c.buffers.write}
 }
+
+// GrowReadBuffer requests a larger receive buffer. If the system rejects the size, the buffer stays
+// as it is.
+func (c *Conn) GrowReadBuffer(bytes int) { _ = c.SetReadBuffer(bytes) }

@@ -18,6 +18,7 @@ import (
 	"syscall"
 	"time"
 
+	"felix/affinity/platform"
 	"felix/broker"
 	"felix/client"
 )
@@ -33,6 +34,9 @@ type Cluster struct {
 
 // NewCluster prepares n brokers that form a cluster, with their data below c.DataDir or a temporary directory.
 func NewCluster(c ProcessConfig, n int) (*Cluster, error) {
+	if err := platform.CheckBrokerSupport(); err != nil {
+		return nil, err
+	}
 	dir, err := os.MkdirTemp(c.DataDir, "felix-cluster-")
 	if err != nil {
 		return nil, err

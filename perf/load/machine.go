@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sys/unix"
+	"felix/affinity/platform"
 )
 
 // Machine is where the generator runs. What the system does not tell is empty.
@@ -34,10 +34,7 @@ func ThisMachine() Machine {
 		CPU: procField("/proc/cpuinfo", "model name"), CPUs: runtime.NumCPU(), GOMAXPROCS: runtime.GOMAXPROCS(0),
 		RmemMax: procNumber("/proc/sys/net/core/rmem_max"), WmemMax: procNumber("/proc/sys/net/core/wmem_max"),
 	}
-	var name unix.Utsname
-	if unix.Uname(&name) == nil {
-		m.Kernel = unix.ByteSliceToString(name.Sysname[:]) + " " + unix.ByteSliceToString(name.Release[:])
-	}
+	m.Kernel = platform.KernelVersion()
 	kib, _ := strconv.ParseInt(strings.TrimSuffix(procField("/proc/meminfo", "MemTotal"), " kB"), 10, 64)
 	m.MemoryMB = kib * 1024 / 1e6
 	load, _ := os.ReadFile("/proc/loadavg")
@@ -62,15 +59,6 @@ func procNumber(file string) int64 {
 	content, _ := os.ReadFile(file)
 	n, _ := strconv.ParseInt(strings.TrimSpace(string(content)), 10, 64)
 	return n
-}
-
-// processCPU is the CPU time that this process has used.
-func processCPU() time.Duration {
-	var u unix.Rusage
-	if unix.Getrusage(unix.RUSAGE_SELF, &u) != nil {
-		return 0
-	}
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
 // SyncTime is the median time of a write of size bytes with its fdatasync, on the disk under dir and into blocks that
@@ -100,7 +88,7 @@ func SyncTime(ctx context.Context, dir string, size, rounds int) (median time.Du
 		if _, err := file.WriteAt(block, int64(i%places*size)); err != nil {
 			return 0, err
 		}
-		if err := unix.Fdatasync(int(file.Fd())); err != nil {
+		if err := platform.Datasync(file); err != nil {
 			return 0, err
 		}
 		took = append(took, time.Since(start))

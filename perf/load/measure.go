@@ -4,6 +4,8 @@ import (
 	"context"
 	"slices"
 	"time"
+
+	"felix/affinity/platform"
 )
 
 // A sample is everything that is counted, at one moment.
@@ -31,7 +33,7 @@ func (r *run) ask(ctx context.Context) Counters {
 
 // sample takes a sample and tells about it.
 func (r *run) sample(ctx context.Context) {
-	s := sample{clientCPU: processCPU()}
+	s := sample{clientCPU: platform.ProcessCPUTime()}
 	for _, p := range r.publishers {
 		p.mu.Lock()
 		s.acked += p.tally.acked + p.tally.sent

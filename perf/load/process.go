@@ -12,6 +12,7 @@ import (
 	"syscall"
 	"time"
 
+	"felix/affinity/platform"
 	"felix/broker"
 )
 
@@ -60,6 +61,9 @@ func StartProcess(ctx context.Context, c ProcessConfig) (*Process, error) {
 
 // LaunchProcess starts a broker and does not wait for it.
 func LaunchProcess(c ProcessConfig) (*Process, error) {
+	if err := platform.CheckBrokerSupport(); err != nil {
+		return nil, err
+	}
 	dir, err := os.MkdirTemp("", "felix-bench-")
 	if err != nil {
 		return nil, err
@@ -85,7 +89,8 @@ func LaunchProcess(c ProcessConfig) (*Process, error) {
 	p.cmd.Env = append(append(p.cmd.Env, "HOME="+dir, "XDG_CONFIG_HOME="+dir), c.Env...)
 	p.cmd.Stderr = said
 	// A process group of its own keeps Ctrl-C from it, so that the run can end first; it does not outlive this process.
-	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGTERM}
+	platform.SetProcessGroup(p.cmd)
+	platform.SetParentDeathSignal(p.cmd, syscall.SIGTERM)
 	if err := p.cmd.Start(); err != nil {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}

@@ -12,7 +12,7 @@ import (
 	"sync"
 	"syscall"
 
-	"golang.org/x/sys/unix"
+	"felix/affinity/platform"
 )
 
 // A connTable tracks the open connections and limits them to maxConnections. When the table is
@@ -145,15 +145,15 @@ func isOwnerOrRoot(c *net.UnixConn) bool {
 	if err != nil {
 		return false
 	}
-	var peer *unix.Ucred
+	var uid int
 	controlled := raw.Control(func(fd uintptr) {
-		peer, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
+		uid, err = platform.PeerUID(fd)
 	})
-	return controlled == nil && err == nil && (peer.Uid == 0 || int(peer.Uid) == os.Geteuid())
+	return controlled == nil && err == nil && (uid == 0 || uid == os.Geteuid())
 }
 
-// MaxSocketPathBytes is the maximum length of a Unix socket path on Linux.
-const MaxSocketPathBytes = 107
+// MaxSocketPathBytes is the maximum length of a Unix socket path.
+const MaxSocketPathBytes = platform.MaxSocketPathBytes
 
 // listenSocket creates a Unix socket with mode 0600. It replaces a stale socket at path, but not a
 // socket that is in use or any other kind of file.

@@ -13,9 +13,9 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
+	"syscall"
 
-	"golang.org/x/sys/unix"
-
+	"felix/affinity/platform"
 	"felix/broker/inner/catalog"
 )
 
@@ -194,7 +194,7 @@ func (j *Journal) preallocate() {
 	if j.allocatedBytes-j.size >= journalReserveBytes/2 {
 		return
 	}
-	if unix.Fallocate(int(j.file.Fd()), unix.FALLOC_FL_KEEP_SIZE, j.size, journalReserveBytes) == nil {
+	if platform.Reserve(j.file, j.size, journalReserveBytes) == nil {
 		j.allocatedBytes = j.size + journalReserveBytes
 	}
 }
@@ -241,7 +241,7 @@ func readJournal(
 	switch {
 	case errors.Is(err, bufio.ErrTooLong):
 		return 0, false, corruptLine()
-	case errors.Is(err, unix.EIO):
+	case errors.Is(err, syscall.EIO):
 		return 0, false, CorruptCatalogError{journalReadError(path, err)}
 	case err != nil:
 		return 0, false, journalReadError(path, err)
@@ -403,7 +403,9 @@ func (j *Journal) rollBack(err error) error {
 	return j.fail(err)
 }
 
-func isOutOfSpace(err error) bool { return errors.Is(err, unix.ENOSPC) || errors.Is(err, unix.EDQUOT) }
+func isOutOfSpace(err error) bool {
+	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+}
 
 // fail makes all later appends return an error that wraps the cause of err, and returns that error.
 func (j *Journal) fail(err error) error {

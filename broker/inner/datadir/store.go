@@ -13,10 +13,10 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/VictoriaMetrics/metrics"
-	"golang.org/x/sys/unix"
 
 	"felix/broker/health"
 	"felix/broker/inner/catalog"
@@ -270,7 +270,7 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 // read-only file system. It returns other errors unchanged.
 func withPermissionAdvice(err error) error {
 	var pathErr *fs.PathError
-	if errors.As(err, &pathErr) && (errors.Is(err, fs.ErrPermission) || errors.Is(err, unix.EROFS)) {
+	if errors.As(err, &pathErr) && (errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS)) {
 		return fmt.Errorf("access log file %s: %w; make everything in that directory readable and "+
 			"writable for this user", pathErr.Path, pathErr.Err)
 	}

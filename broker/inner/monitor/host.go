@@ -12,9 +12,8 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"felix/affinity/machine"
+	"felix/affinity/platform"
 	"felix/broker/health"
 	"felix/broker/inner/datadir"
 	"felix/broker/inner/flx"
@@ -104,8 +103,6 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.
 	for _, host := range h.src.Hosts {
 		eventsDropped += host.Counters().EventsDropped.Load()
 	}
-	var usage unix.Rusage
-	_ = unix.Getrusage(unix.RUSAGE_SELF, &usage) // cannot fail with these arguments
 	m := health.Metrics{
 		"in":           t.total.InRecordsPerSec,
 		"in_bytes":     t.total.InBytesPerSec,
@@ -123,7 +120,7 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.
 		"out_bytes":    h.rate("sent", float64(p.SentBytes)),
 		"rejected":     h.rate("rejected", float64(stats.PublishRefused+stats.PublishDropped)),
 		"dropped":      h.rate("dropped", float64(eventsDropped)),
-		"cpus":         h.rate("cpu", float64(usage.Utime.Nano()+usage.Stime.Nano())/1e9),
+		"cpus":         h.rate("cpu", platform.ProcessCPUTime().Seconds()),
 		"resident":     readProcFields("/proc/self/statm").number(1) * float64(os.Getpagesize()),
 	}
 	for i := range t.subscribers {
@@ -152,13 +149,12 @@ func (h *hostSampler) sampleDisk(t *trafficSnapshot, lanes []datadir.LaneStats, 
 	h.sampleSyncLatency(&d, m["disk_written"])
 	m["sync_p99"] = float64(d.SyncP99)
 
-	var statfs unix.Statfs_t
-	if unix.Statfs(d.Path, &statfs) == nil && statfs.Blocks > 0 { // the lanes report a failed disk
-		usedBytes := int64(statfs.Blocks-statfs.Bfree) * statfs.Bsize
-		d.FreeBytes = int64(statfs.Bavail) * statfs.Bsize
-		d.Bytes = usedBytes + d.FreeBytes
+	disk, err := platform.StatDisk(d.Path)
+	if err == nil && disk.TotalBytes() > 0 { // the lanes report a failed disk
+		d.FreeBytes = disk.FreeBytes
+		d.Bytes = disk.TotalBytes()
 		m["disk_free"] = float64(d.FreeBytes)
-		d.Forecast(slices.Clone(t.growing), h.foreignGrowth(float64(usedBytes)-logBytes))
+		d.Forecast(slices.Clone(t.growing), h.foreignGrowth(float64(disk.UsedBytes)-logBytes))
 	}
 	return d
 }
@@ -279,7 +275,7 @@ func (h *hostSampler) sampleCPU() health.CPU {
 	cpu := health.CPU{LongestPause: health.SecondsOf(h.longestPause.value), Stolen: h.stolenShare}
 
 	cgroups, _ := os.ReadFile("/proc/self/cgroup") // missing in some sandboxes
-	for _, dir := range machine.CgroupDirs("/sys/statfs/cgroup", string(cgroups), "cpu") {
+	for _, dir := range machine.CgroupDirs("/sys/fs/cgroup", string(cgroups), "cpu") {
 		stat := readProcFields(filepath.Join(dir, "cpu.stat"))
 		if stat.valueOf("nr_throttled") == 0 {
 			continue
@@ -305,12 +301,12 @@ func (h *hostSampler) sampleCPU() health.CPU {
 
 // openFilesLimit returns the process's use of its file descriptor limit, or nil if that is unknown.
 func openFilesLimit() []health.Limit {
-	var limit unix.Rlimit
 	info, err := os.Stat("/proc/self/fd")
-	if err != nil || unix.Getrlimit(unix.RLIMIT_NOFILE, &limit) != nil {
+	limit, limitErr := platform.MaxOpenFiles()
+	if err != nil || limitErr != nil {
 		return nil
 	}
-	maxFiles := int64(min(limit.Cur, math.MaxInt32))
+	maxFiles := min(limit, math.MaxInt32)
 	open := info.Size() // the number of descriptors since Linux 6.2, and 0 before
 	if open == 0 {
 		entries, err := os.ReadDir("/proc/self/fd")
@@ -327,14 +323,12 @@ type procFields []string
 
 // readProcFields returns the fields in the first 512 bytes of a file, or nil if it is unreadable.
 func readProcFields(path string) procFields {
-	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC, 0) // package os needs six more system calls
+	var text [512]byte
+	n, err := platform.ReadProcFile(path, text[:])
 	if err != nil {
 		return nil
 	}
-	defer unix.Close(fd)
-	var text [512]byte
-	n, _ := unix.Read(fd, text[:])
-	return strings.Fields(string(text[:max(n, 0)]))
+	return strings.Fields(string(text[:n]))
 }
 
 // number returns field i as a number, or 0 if it is missing or not numeric.

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/VictoriaMetrics/metrics"
-	"golang.org/x/sys/unix"
 
+	"felix/affinity/platform"
 	"felix/broker/health"
 	"felix/broker/inner/catalog"
 	"felix/broker/inner/cluster"
@@ -242,7 +242,7 @@ func (m *Monitor) openHistory() {
 		// Both errors are harmless: unreadable data is a gap in the history, and a file that was
 		// not preallocated grows as it is written.
 		content, _ = io.ReadAll(io.LimitReader(file, health.HistoryBytes))
-		_ = unix.Fallocate(int(file.Fd()), 0, 0, health.HistoryBytes)
+		_ = platform.Allocate(file, health.HistoryBytes)
 	}
 	m.history = health.OpenHistory(content, file)
 }

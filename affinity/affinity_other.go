@@ -1,0 +1,27 @@
+//go:build !linux
+
+package affinity
+
+import (
+	"time"
+
+	"felix/affinity/platform"
+)
+
+var errNoAffinity = platform.Unsupported("CPU affinity")
+
+// initialMask holds only an error, so Allowed and Pin always fail.
+var initialMask = struct {
+	cpus []int
+	err  error
+}{err: errNoAffinity}
+
+func setThreadMask([]int) error { return errNoAffinity }
+
+// RestartWithTimerSlack returns an error unless d is 0, because only Linux has timer slack.
+func RestartWithTimerSlack(d time.Duration) error {
+	if d == 0 {
+		return nil
+	}
+	return platform.Unsupported("timer slack")
+}

@@ -1,0 +1,76 @@
+package platform
+
+import (
+	"errors"
+	"os"
+	"os/exec"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// MaxSocketPathBytes is the maximum length of a Unix socket path.
+const MaxSocketPathBytes = 107
+
+// Datasync makes the data of f durable with fdatasync. It returns the bare errno, including EINTR.
+func Datasync(f *os.File) error { return unix.Fdatasync(int(f.Fd())) }
+
+// Allocate reserves disk blocks for the first size bytes of f, and extends f to that size. The
+// error matches errors.ErrUnsupported if the file system cannot preallocate.
+func Allocate(f *os.File, size int64) error { return unix.Fallocate(int(f.Fd()), 0, 0, size) }
+
+// Reserve reserves disk blocks for length bytes of f from offset on, without changing its size.
+func Reserve(f *os.File, offset, length int64) error {
+	return unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_KEEP_SIZE, offset, length)
+}
+
+// Prefetch asks the kernel to read length bytes of a file, from offset on, into the page cache.
+func Prefetch(fd int, offset, length int64) error {
+	return unix.Fadvise(fd, offset, length, unix.FADV_WILLNEED)
+}
+
+// ReadProcFile reads the start of a file in /proc or /sys into buf, and returns the number of bytes
+// read. It needs six system calls fewer than package os.
+func ReadProcFile(path string, buf []byte) (int, error) {
+	fd, err := unix.Open(path, unix.O_RDONLY|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return 0, err
+	}
+	defer unix.Close(fd)
+	n, err := unix.Read(fd, buf)
+	return max(n, 0), err
+}
+
+// TotalMemory returns the physical memory of the machine in bytes.
+func TotalMemory() (int64, error) {
+	var info unix.Sysinfo_t
+	if err := unix.Sysinfo(&info); err != nil {
+		return 0, err
+	}
+	return int64(uint64(info.Totalram) * uint64(info.Unit)), nil
+}
+
+// PeerUID returns the user ID of the process at the other end of a Unix socket.
+func PeerUID(fd uintptr) (int, error) {
+	peer, err := unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
+	if err != nil {
+		return -1, err
+	}
+	return int(peer.Uid), nil
+}
+
+// WaitForHangup waits up to timeout for the reader of the pipe or terminal f to close its end, and
+// reports whether it did.
+func WaitForHangup(f *os.File, timeout time.Duration) (bool, error) {
+	fds := []unix.PollFd{{Fd: int32(f.Fd())}} // poll always reports errors and hangups
+	n, err := unix.Poll(fds, int(timeout.Milliseconds()))
+	if err != nil && !errors.Is(err, unix.EINTR) {
+		return false, err
+	}
+	return n > 0 && fds[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0, nil
+}
+
+// SetParentDeathSignal makes the kernel send signal to cmd if this process dies first. Call it
+// before cmd starts.
+func SetParentDeathSignal(cmd *exec.Cmd, signal syscall.Signal) { sysProcAttr(cmd).Pdeathsig = signal }

@@ -1,0 +1,38 @@
+//go:build !linux
+
+package platform
+
+import (
+	"os"
+	"os/exec"
+	"syscall"
+	"time"
+)
+
+// MaxSocketPathBytes is the maximum length of a Unix socket path on macOS.
+const MaxSocketPathBytes = 103
+
+// Datasync makes the data of f durable. On macOS, fsync does not flush the drive's write cache, so
+// os.File.Sync uses fcntl(F_FULLFSYNC), which does.
+func Datasync(f *os.File) error { return f.Sync() }
+
+// Allocate is supported only on Linux.
+func Allocate(f *os.File, size int64) error { return Unsupported("fallocate") }
+
+// Reserve is supported only on Linux.
+func Reserve(f *os.File, offset, length int64) error { return Unsupported("fallocate") }
+
+// Prefetch is supported only on Linux.
+func Prefetch(fd int, offset, length int64) error { return Unsupported("fadvise") }
+
+// ReadProcFile is supported only on Linux.
+func ReadProcFile(path string, buf []byte) (int, error) { return 0, Unsupported("/proc") }
+
+// WaitForHangup is supported only on Linux. Elsewhere, the next write detects a closed pipe.
+func WaitForHangup(f *os.File, timeout time.Duration) (bool, error) {
+	return false, Unsupported("waiting for a hangup")
+}
+
+// SetParentDeathSignal has an effect only on Linux. Elsewhere, cmd keeps running if this process
+// dies without stopping it.
+func SetParentDeathSignal(cmd *exec.Cmd, signal syscall.Signal) {}

@@ -1,0 +1,8 @@
+//go:build !linux
+
+package wal
+
+import "felix/affinity/platform"
+
+// newRingBackend always fails, because only Linux has io_uring.
+func newRingBackend() (Backend, error) { return nil, platform.Unsupported("io_uring") }
