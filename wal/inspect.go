@@ -47,6 +47,7 @@ func Inspect(fsys FS, dir string) (*Inspection, error) {
 		if err != nil {
 			return nil, fmt.Errorf("wal: size of %s: %w", s.name, err)
 		}
+		out.Version = max(out.Version, int(s.version))
 		_, _, ok := readFooter(s.file, &s.segmentHeader, size)
 		out.Segments = append(out.Segments, SegmentInfo{Name: s.name, Bytes: size, Sealed: s.sealed, Footer: ok,
 			UsedBytes: s.pos, Shards: len(s.shards),
@@ -319,9 +320,12 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 
 // String returns the name of the kind as printed by Dump.
 func (k Kind) String() string {
-	names := map[Kind]string{KindRecords: "records", KindSnapshotSlot: "snapshot_slot", kindSetStart: "start",
-		kindTruncate: "truncate", kindDelete: "delete",
-		kindReleaseSegment: "release", kindCheckpoint: "checkpoint", kindFooter: "footer", kindIndex: "index"}
+	names := map[Kind]string{
+		KindRecords: "records", KindSnapshotSlot: "snapshot_slot",
+		kindSetStart: "start", kindTruncate: "truncate", kindDelete: "delete", kindReleaseSegment: "release",
+		kindCheckpoint: "checkpoint", kindFooter: "footer", kindIndex: "index",
+		kindMembers: "members", kindBecomeReplica: "become_replica", kindInstallSnapshot: "install_snapshot",
+	}
 	if n, ok := names[k]; ok {
 		return n
 	}

@@ -43,8 +43,12 @@ func (r *recovery) replayAfterBreak() error {
 		}
 		g, ok, err := sc.readGroup(ref.pos)
 		r.result.ScannedBytes += sc.bytesRead
-		if err != nil || !ok {
+		if err != nil {
 			return fmt.Errorf("wal: reread segment %s byte %d: %w", ref.seg.name, ref.pos, err)
+		}
+		if !ok {
+			return fmt.Errorf("wal: reread segment %s byte %d: the commit group changed during recovery; "+
+				"check the disk for errors", ref.seg.name, ref.pos)
 		}
 		if gap {
 			r.result.StateLost = true

@@ -211,6 +211,7 @@ func (l *Lane) roll() error {
 			l.reservedBytes.Load(), l.activeCapacity.Load()))
 	}
 	if err := l.sealActive(); err != nil {
+		l.setNextSegment(next) // so that Close closes its file
 		return err
 	}
 	w.active = next

@@ -78,6 +78,9 @@ func (f *Fields) Bytes() []byte {
 	return b
 }
 
+// Failed reports whether any field was truncated or malformed.
+func (f *Fields) Failed() bool { return f.failed }
+
 // Rest returns the unread input.
 func (f *Fields) Rest() []byte { return f.rest }
 

@@ -449,6 +449,9 @@ func (ln *Lane) onResponses(l *core.Loop, from NodeID, frame []byte) {
 		var applied, found bool
 		f.Flags(&applied, &found)
 		result := f.Bytes()
+		if f.Failed() || int(o) >= len(outcomeNames) {
+			return // a malformed response is ignored, and its request times out
+		}
 		for looked := 0; looked < ln.dispatched && ln.outbound[at].id != number; looked++ {
 			at = (at + 1) % ln.dispatched
 		}

@@ -44,11 +44,15 @@ func (w *groupWatches) cancel(l *core.Loop, r *GroupRequest) {
 	r.finish(l, Succeeded)
 }
 
-// onCommitted notifies the watches of a group that a seek or a deletion has been committed.
+// onCommitted notifies the watches of a group that a seek or a deletion has been committed. It
+// ignores other changes.
 func (w *groupWatches) onCommitted(l *core.Loop, change *GroupRequest) {
 	if change.Op == GroupDelete {
 		delete(w.revoked, change.Group)
 		w.finishAll(l, change.Group, GroupNotFound)
+		return
+	}
+	if change.Op != GroupSeek {
 		return
 	}
 	if w.revoked == nil {

@@ -1,0 +1,22 @@
+package shard
+
+import "testing"
+
+// A consumer that starts to watch its group late must still learn of an earlier seek.
+func TestDiscardDoesNotHideAnEarlierSeek(t *testing.T) {
+	b := openBroker(t, options{}, durable{dir: t.TempDir()})
+	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
+	b.fill(s, 0, 1)
+	poll := b.must(s, GroupRequest{MaxRecords: 1})
+	poll.Release()
+	b.must(s, GroupRequest{Op: GroupDeadLetter})
+	seek := b.must(s, GroupRequest{Op: GroupSeek})
+	if seek.RevokedBelow == 0 {
+		t.Fatal("the seek revoked no deliveries")
+	}
+	if discard := b.must(s, GroupRequest{Op: GroupDiscard}); !discard.Applied {
+		t.Fatal("there was no dead letter to discard")
+	}
+	watch := b.must(s, GroupRequest{Op: GroupWatch})
+	check(t, "revoked deliveries", watch.RevokedBelow, seek.RevokedBelow)
+}
