@@ -147,7 +147,7 @@ func TestLostLane(t *testing.T) {
 	}
 	var cursor *client.CursorError
 	if _, err := c.ReadPage(ctx, "orders", gone, 2, client.ReadOptions{}); !errors.As(err, &cursor) || !cursor.LostLog() ||
-		!strings.Contains(err.Error(), "has lost its log") {
+		!strings.Contains(err.Error(), "lost the shard's log") {
 		t.Errorf("a read of what is lost: %v", err)
 	}
 	lastOld := next[gone]

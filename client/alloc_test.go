@@ -11,7 +11,7 @@ import (
 	"felix/wal/record"
 )
 
-// The budgets of the hot paths (UX.md): what this package allocates per publish and per record, without the transport.
+// TestAllocations checks the allocation budgets of the publish path, excluding the transport.
 func TestAllocations(t *testing.T) {
 	if raceEnabled {
 		t.Skip("the race detector allocates")
@@ -22,7 +22,8 @@ func TestAllocations(t *testing.T) {
 	check(t, err)
 	ctx := within(t)
 	data := make([]byte, 256)
-	// packed lets n publishes to shard 0 go into one frame, but for the first, which the writer may have taken.
+	// packed batches n publishes to shard 0 into one frame, except for the first, which the writer
+	// may already have taken.
 	l, io := p.topic.shardQueues(4)[0], ios[0]
 	packed := func(n int, start func()) {
 		io.gate.Lock()
@@ -98,7 +99,7 @@ func TestAllocations(t *testing.T) {
 		}},
 	} {
 		for range 2000 {
-			tt.f() // until buffers have grown
+			tt.f() // warm up the buffers
 		}
 		if n := testing.AllocsPerRun(2000, tt.f); n > tt.budget+0.05 {
 			t.Errorf("%s allocates %.2f times, the budget is %v", tt.name, n, tt.budget)
@@ -116,7 +117,7 @@ func must(_ Ack, err error) {
 	}
 }
 
-// A frameIO is an event stream that brings the same frames again and again.
+// A frameIO is an event stream that repeats the same frames forever.
 type frameIO struct {
 	b  []byte
 	at int
@@ -131,7 +132,8 @@ func (f *frameIO) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-// offlineSubscription reads frames with records of 256 bytes; offsets do not count.
+// offlineSubscription returns a subscription that reads frames of 256-byte records from memory,
+// with arbitrary offsets.
 func offlineSubscription(c *Client, perFrame int) *Subscription {
 	e := wire.Events{Flags: wire.FlagEventBatchShared, Count: uint32(perFrame)}
 	for range perFrame {

@@ -13,7 +13,7 @@ import (
 	"felix/client/clienttest"
 )
 
-// shown is a record with all that was published with it.
+// formatRecord formats a record's key, headers and payload for comparison.
 func shown(key []byte, headers client.Headers, data []byte) string {
 	text := string(data)
 	if key != nil {
@@ -25,15 +25,16 @@ func shown(key []byte, headers client.Headers, data []byte) string {
 	return text
 }
 
-// Key and headers come back with their record, however it was published, mixed with others, and read: live, from the
-// ring or the log, from the middle of a batch, before and after a restart.
+// Keys and headers are delivered with their record for every way of publishing and reading: live,
+// from the ring or the log, from the middle of a batch, and before and after a restart.
 func TestAttributes(t *testing.T) { overBoth(t, testAttributes) }
 
 func testAttributes(t *testing.T, over client.Option) {
 	for _, durable := range []bool{true, false} {
 		t.Run(fmt.Sprintf("durable=%v", durable), func(t *testing.T) {
 			config := broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), AutoCreateMemory: !durable}
-			config.Delivery.RingRecords, config.Delivery.MinRecords = 256, 1 // the log has the rest
+			// older records are read from the log
+			config.Delivery.RingRecords, config.Delivery.MinRecords = 256, 1
 			if !durable {
 				config.Delivery.RingRecords = 0
 			}
@@ -132,7 +133,8 @@ func testAttributes(t *testing.T, over client.Option) {
 	}
 }
 
-// testReadAttributes reads what was published with ReadPage and as a group, also what was given up before.
+// testReadAttributes reads the published records with ReadPage and with a consumer group, including
+// redriven dead letters.
 func testReadAttributes(t *testing.T, c *client.Client, want []string) {
 	ctx := within(t)
 	for next := client.Offset(0); int(next) < len(want); {
@@ -174,7 +176,7 @@ func testReadAttributes(t *testing.T, c *client.Client, want []string) {
 	}
 }
 
-// Writes with a condition have attributes, too, and the event of a commit has its entity as the key.
+// Conditional publishes carry attributes too, and the key of a commit's event is its entity.
 func TestAttributesOfCommits(t *testing.T) {
 	c, ctx := clienttest.Run(t).Client(), within(t)
 	_, err := c.Commit(ctx, "orders", "order-7", []byte("paid"))
@@ -195,7 +197,8 @@ func TestAttributesOfCommits(t *testing.T) {
 	}
 }
 
-// What is out of bounds is refused before anything is sent, and the error names it.
+// Attributes that exceed a limit are rejected before anything is sent, and the error names the
+// limit.
 func TestAttributesRefused(t *testing.T) {
 	c := clienttest.Run(t).Client()
 	var many []client.PublishOption
@@ -203,7 +206,7 @@ func TestAttributesRefused(t *testing.T) {
 		many = append(many, client.Header("h", ""))
 	}
 	for want, opts := range map[string][]client.PublishOption{
-		"the key has 32769 bytes; give at most 32768":             {client.Key(strings.Repeat("k", 32769))},
+		"the key has 32769 bytes; the maximum is 32768":           {client.Key(strings.Repeat("k", 32769))},
 		"too many headers; the limit is 64":                       many,
 		"headers have 20008 bytes; the limit is 16384":            {client.Header("a", strings.Repeat("v", 10000)), client.Header("b", strings.Repeat("v", 10000))},
 		`header "trace" has a 5-byte name and a 16385-byte value`: {client.Header("trace", strings.Repeat("v", 16385))},

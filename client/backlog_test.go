@@ -13,8 +13,8 @@ import (
 
 var subscriptions = flag.Int("subscriptions", 10, "how many subscriptions TestSubscribeToBacklog makes")
 
-// A subscription to many shards that all hold more than anybody reads meanwhile starts nevertheless, and other calls
-// are answered.
+// Subscribe succeeds on many shards whose backlogs exceed the transport's buffers, and other calls
+// still complete while the subscription is not read.
 func TestSubscribeToBacklog(t *testing.T) { overBoth(t, testSubscribeToBacklog) }
 
 func testSubscribeToBacklog(t *testing.T, over client.Option) {
@@ -38,7 +38,7 @@ func testSubscribeToBacklog(t *testing.T, over client.Option) {
 			t.Fatalf("subscription %d: %v", i, err)
 		}
 		if _, err := c.Publish(ctx, "answers", []byte("x")); err != nil {
-			t.Fatalf("publish beside subscription %d, which nobody reads: %v", i, err)
+			t.Fatalf("publish while subscription %d is not being read: %v", i, err)
 		}
 		if i == 0 {
 			for range records {

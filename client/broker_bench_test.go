@@ -10,7 +10,8 @@ import (
 	"felix/client/clienttest"
 )
 
-// BenchmarkBroker has a real broker in the same process: 64 publishers with 64 publishes in flight each, keys over 48 shards, 256 bytes.
+// BenchmarkBroker publishes 256-byte records to an in-process broker, with 64 publishers that each
+// keep 64 publishes in flight and keys spread over 48 shards.
 func BenchmarkBroker(b *testing.B) {
 	for _, tt := range []struct {
 		name  string
@@ -71,7 +72,7 @@ func BenchmarkBroker(b *testing.B) {
 	}
 }
 
-// BenchmarkBrokerLone is one record of 256 bytes at a time.
+// BenchmarkBrokerSequential publishes one 256-byte record at a time.
 func BenchmarkBrokerLone(b *testing.B) {
 	broker := clienttest.Run(b)
 	broker.Stream("orders", 1)
@@ -90,8 +91,8 @@ func BenchmarkBrokerLone(b *testing.B) {
 	}
 }
 
-// BenchmarkBrokerFanOut delivers batches of 64 records to n subscribers of one shard on one connection, lossless. An op is one record to
-// all of them.
+// BenchmarkBrokerFanOut delivers batches of 64 records without loss to n subscribers of one shard
+// on one connection. One operation is one record delivered to all subscribers.
 func BenchmarkBrokerFanOut(b *testing.B) {
 	for _, n := range []int{1, 10} {
 		for _, size := range []int{256, 4096} {

@@ -15,7 +15,8 @@ import (
 	"felix/client/clienttest"
 )
 
-// Tests against a real broker. Those against a fake one, which can be made to fail, are in the package itself.
+// The tests in package client_test use a real broker. Tests that need the fake broker's fault
+// injection are in package client.
 
 func within(t testing.TB) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
@@ -30,13 +31,13 @@ func check(t testing.TB, err error) {
 	}
 }
 
-// An outcome is how a publish has ended.
+// An outcome is the result of a publish.
 type outcome struct {
 	ack client.Ack
 	err error
 }
 
-// start begins a publish and returns where its outcome comes.
+// start starts an asynchronous publish and returns a channel for its result.
 func start(ctx context.Context, p *client.Publisher, data []byte, opts ...client.PublishOption) <-chan outcome {
 	ended := make(chan outcome, 1)
 	p.PublishAsync(ctx, data, func(ack client.Ack, err error) { ended <- outcome{ack, err} }, opts...)
@@ -45,8 +46,10 @@ func start(ctx context.Context, p *client.Publisher, data []byte, opts ...client
 
 func cores(n int) func(*broker.Config) { return func(c *broker.Config) { c.Cores = n } }
 
-// Every acknowledged record arrives once, in order per key, at the offset of its ack; over the owners' own ports.
-// Conformance: pubsub.roundtrip, pubsub.order, sharded.delivers_every_shard, client.concurrent_calls.
+// Every acknowledged record is delivered once, in order per key, at the offset in its ack. The
+// client connects to the port of each shard owner.
+// Conformance: pubsub.roundtrip, pubsub.order, sharded.delivers_every_shard,
+// client.concurrent_calls.
 func TestBrokerDeliversEverythingOnce(t *testing.T) { overBoth(t, testBrokerDeliversEverythingOnce) }
 
 func testBrokerDeliversEverythingOnce(t *testing.T, over client.Option) {
@@ -129,7 +132,8 @@ func testBrokerDeliversEverythingOnce(t *testing.T, over client.Option) {
 	}
 }
 
-// Records that share frames keep the order of each key, whatever they are mixed with, and every ack names the place of its own record.
+// Records that are batched into frames keep their order per key, and every ack has the position of
+// its own record.
 func TestBrokerPacks(t *testing.T) {
 	for _, n := range []int{1, 2} {
 		t.Run(fmt.Sprintf("cores=%d", n), func(t *testing.T) {
@@ -351,7 +355,7 @@ func testBrokerChangesStreams(t *testing.T, over client.Option) {
 	_, err = c.Publish(ctx, "s1", []byte("old"), client.Key("k"))
 	check(t, err)
 	check(t, c.DeleteStream(ctx, "s1"))
-	for err == nil { // behind the record
+	for err == nil { // after the record
 		_, err = sub.Next(ctx)
 	}
 	if !errors.Is(err, client.ErrStreamDeleted) {
@@ -378,7 +382,8 @@ func TestBrokerKeepsItsStreams(t *testing.T) {
 	check(t, err)
 }
 
-// A subscriber that does not read is passed over where the stream says so, and told which records it missed.
+// With a drop policy, the broker drops records for a subscriber that does not read, and the
+// subscriber receives a gap.
 func TestBrokerGap(t *testing.T) { overBoth(t, testBrokerGap) }
 
 func testBrokerGap(t *testing.T, over client.Option) {
@@ -390,14 +395,14 @@ func testBrokerGap(t *testing.T, over client.Option) {
 	check(t, err)
 	p, err := b.Client().Publisher("orders")
 	check(t, err)
-	// More than all buffers on the way: the broker's queue, the stream's window, the subscription's queue.
+	// Exceed all buffers: the broker's queue, the stream's window and the subscription's queue.
 	const n, size = 600, 64 << 10
 	data := make([]byte, size)
 	for range n {
 		p.PublishAsync(ctx, data, nil)
 	}
 	check(t, p.Flush(ctx))
-	go func() { // until the subscriber has caught up, something has to come behind the gap
+	go func() { // keep publishing, because a gap is only detected by a later record
 		for ctx.Err() == nil {
 			if _, err := p.Publish(ctx, data); err != nil {
 				return
@@ -426,8 +431,9 @@ func testBrokerGap(t *testing.T, over client.Option) {
 	check(t, p.Close(ctx))
 }
 
-// A broker that comes back at its address is found again. Subscriptions of durable streams go on; in-memory streams have lost their records,
-// which is said. Conformance: reconnect.subscription_resumes_at_the_next_offset.
+// The client reconnects to a restarted broker. Subscriptions to durable streams resume, and
+// subscriptions to in-memory streams report the loss.
+// Conformance: reconnect.subscription_resumes_at_the_next_offset.
 func TestBrokerRestarts(t *testing.T) { overBoth(t, testBrokerRestarts) }
 
 func testBrokerRestarts(t *testing.T, over client.Option) {
@@ -467,7 +473,7 @@ func testBrokerRestarts(t *testing.T, over client.Option) {
 			case !durable && !errors.Is(err, client.ErrIncarnationChanged):
 				t.Errorf("%v", err)
 			}
-			// Where nothing was lost, nothing is said.
+			// No gap is reported if no record was lost.
 			_, err = c.Publish(ctx, "other", []byte("hello"))
 			check(t, err)
 			m, err = fresh.Next(ctx)
@@ -485,7 +491,7 @@ func testBrokerRestarts(t *testing.T, over client.Option) {
 	}
 }
 
-// A record has the time at which the broker appended it, for those who ask.
+// With WithDetails, a record carries the time at which the broker appended it.
 func TestBrokerTellsTimes(t *testing.T) {
 	b := clienttest.Run(t)
 	check(t, b.CreateStream(within(t), broker.StreamConfig{

@@ -11,29 +11,37 @@ import (
 	"felix/wal/record"
 )
 
-// A Cache keeps values and counters under keys. Every key has one owner, so what a write has returned is what each
-// later read finds, whoever asks. All methods may be called from any goroutine, and wait for the broker until their
-// context ends.
+// A Cache is a handle to a named key-value store that holds values and counters. Each key has a
+// single owner, so once a write has returned, every later read by any client observes it. A Cache
+// is safe for concurrent use. Its methods block until the broker responds or the context ends.
 //
-// Keys and prefixes must be valid UTF-8; others fail with ErrInvalid. Values may hold any bytes.
+// Keys and prefixes must be valid UTF-8; otherwise the call fails with ErrInvalid. Values may hold
+// any bytes. The caller owns returned values, and may reuse a value that it passed in once the call
+// returns.
 //
-// A lost answer, a lost connection or a broker that starts again is waited out: reads and writes are sent again until
-// they are answered, and each write is applied once. ErrOutcomeUnknown remains for a context that ends while an answer is
-// out, and for a broker that has forgotten the client: a cache in memory does when the broker starts again.
+// Reads and writes are retried after a lost response, a lost connection or a broker restart, and
+// each write is applied once. A write fails with ErrOutcomeUnknown if the context ends while the
+// write is in flight, or if the broker has lost its deduplication state, as an in-memory cache does
+// when the broker restarts.
 type Cache struct {
 	client *Client
 	name   string
 }
 
-// Absent is the version of a key without a value: it was never put, was deleted or has expired.
+// Absent is the version of a key that has no value because it was never written, was deleted or has
+// expired.
 const Absent Offset = math.MaxUint64
 
-// Cache returns the cache of that name in the client's namespace. It sends nothing.
+// Cache returns a handle to the named cache in the client's namespace. It does not contact the
+// broker.
 func (c *Client) Cache(name string) *Cache { return &Cache{client: c, name: name} }
 
-// Get returns the value under a key and its version, which rises with each put. Versions are not reused, even by a cache
-// that was recreated or restored from a backup, so PutIf never accepts a version from an earlier cache of that name.
-// If the key has no value, value is nil and version is Absent. An empty value is not nil.
+// Get returns the value of a key and its version. If the key has no value, value is nil and version
+// is [Absent]. An empty value is not nil.
+//
+// The version increases with each put. Versions are not reused, even by a cache that was recreated
+// or restored from a backup, so PutIf never accepts a version from an earlier cache of the same
+// name.
 func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offset, err error) {
 	m := &wire.CacheGet{CacheKey: k.wireKey(key), HasRequestID: true}
 	v, err := sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m, id: &m.RequestID, retryMode: retryIdempotent})
@@ -43,8 +51,8 @@ func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offs
 	return v.Value, v.Version, nil
 }
 
-// Put puts a value, 12 MiB at most, under a key in place of the one that is there. It expires after ttl, at least 1 ms;
-// with 0 it does not.
+// Put sets the value of a key, replacing any existing value. The value may have up to 12 MiB. It
+// expires after ttl, which must be at least 1 ms, or 0 for no expiry.
 func (k *Cache) Put(ctx context.Context, key string, value []byte, ttl time.Duration) error {
 	millis, err := k.ttlMillis(ttl)
 	if err != nil {
@@ -55,8 +63,10 @@ func (k *Cache) Put(ctx context.Context, key string, value []byte, ttl time.Dura
 	return err
 }
 
-// PutIf is Put if the key still has the version that Get returned, which may be Absent. ok says whether it was put, and
-// now is the version that the key has since, or has instead.
+// PutIf is a compare-and-swap: it acts like Put, but only if the key still has the given version.
+// Pass a version from Get, or [Absent] to require that the key has no value. ok reports whether the
+// value was written, and current is the key's version after the call in either case. A version
+// mismatch is not an error.
 func (k *Cache) PutIf(ctx context.Context, key string, value []byte, ttl time.Duration, version Offset) (
 	current Offset, ok bool, err error,
 ) {
@@ -69,14 +79,19 @@ func (k *Cache) PutIf(ctx context.Context, key string, value []byte, ttl time.Du
 	return k.writeIf(ctx, key, request{message: m, id: &m.RequestID})
 }
 
-// Delete deletes a key and returns the value that it had, nil when there was none or the client may not read it.
+// Delete removes a key and returns its previous value. old is nil if the key had no value or the
+// value could not be read, for example for lack of permission. Deleting an absent key is not an
+// error.
 func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) {
-	// A broker that is asked again does not have the deleted value any more, so it is read before.
+	// Read the value first, because the response to a resent delete could not include it.
 	for {
 		value, version, err := k.Get(ctx, key)
-		if errors.Is(err, ErrStorage) || errors.Is(err, ErrForbidden) { // nobody knows what is there, or may tell
+		// the value is unreadable: delete unconditionally
+		if errors.Is(err, ErrStorage) || errors.Is(err, ErrForbidden) {
 			m := &wire.CacheDelete{CacheKey: k.wireKey(key), HasRequestID: true}
-			_, err = sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m, id: &m.RequestID, requiredFeatures: wire.FeatureCacheDelete})
+			_, err = sendCacheRequest[*wire.CacheValue](k, ctx, key, request{
+				message: m, id: &m.RequestID, requiredFeatures: wire.FeatureCacheDelete,
+			})
 			return nil, err
 		}
 		if err != nil || version == Absent {
@@ -90,25 +105,30 @@ func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) 
 	}
 }
 
-// DeleteIf deletes a key if it still has the version that Get returned. Its results are those of PutIf.
+// DeleteIf removes a key only if it still has the given version. ok reports whether the key was
+// removed, and current is the key's version after the call. A version mismatch is not an error.
 func (k *Cache) DeleteIf(ctx context.Context, key string, version Offset) (current Offset, ok bool, err error) {
 	m := &wire.CacheDeleteIf{CacheKey: k.wireKey(key), Version: version}
 	return k.writeIf(ctx, key, request{message: m, id: &m.RequestID})
 }
 
+// writeIf sends a conditional write and returns the key's resulting version and whether the write
+// was applied.
 func (k *Cache) writeIf(ctx context.Context, key string, q request) (current Offset, ok bool, err error) {
 	q.requiredFeatures = wire.FeatureCacheConditional
 	v, err := sendCacheRequest[*wire.CacheConditionResult](k, ctx, key, q)
 	if err != nil {
 		return Absent, false, err
 	}
-	if current = Absent; v.HasVersion {
+	current = Absent
+	if v.HasVersion {
 		current = v.Version
 	}
 	return current, v.Applied, nil
 }
 
-// Add adds to a counter, which begins with 0, and returns the sum. Counters and values do not meet under a key.
+// Add atomically adds delta to a counter and returns the new value. Counters start at 0. A counter
+// and a value may have the same key and stay independent.
 func (k *Cache) Add(ctx context.Context, key string, delta int64) (sum int64, err error) {
 	m := &wire.CounterAdd{CacheKey: k.wireKey(key), Delta: delta}
 	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
@@ -120,7 +140,7 @@ func (k *Cache) Add(ctx context.Context, key string, delta int64) (sum int64, er
 	return v.Value, nil
 }
 
-// Counter returns the sum of a counter; ok is false when nothing was ever added to it.
+// Counter returns the value of a counter. ok is false if Add was never called for the key.
 func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, err error) {
 	m := &wire.CounterGet{CacheKey: k.wireKey(key)}
 	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
@@ -132,8 +152,10 @@ func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, er
 	return v.Value, v.HasValue, nil
 }
 
-// Keys ranges over the keys that begin with a prefix, in no order; "" stands for all. The broker sends the values, too.
-// A key may come twice when it is written meanwhile or the connection is lost. An error is the last.
+// Keys iterates over the keys that start with prefix, in no particular order. An empty prefix
+// matches all keys. The broker also transfers the values, so listing large values is expensive. A
+// key may appear twice if it is written during the iteration or the connection is lost. An error
+// ends the iteration.
 func (k *Cache) Keys(ctx context.Context, prefix string) iter.Seq2[string, error] {
 	return func(yield func(string, error) bool) {
 		for change, err := range k.Watch(ctx, WatchOptions{Prefix: prefix, Retained: true}) {
@@ -151,10 +173,10 @@ func (k *Cache) Keys(ctx context.Context, prefix string) iter.Seq2[string, error
 	}
 }
 
-// ttlMillis returns the milliseconds of a time to live.
+// ttlMillis validates a time to live and converts it to milliseconds.
 func (k *Cache) ttlMillis(ttl time.Duration) (uint64, error) {
 	if ttl < 0 || ttl > 0 && ttl < time.Millisecond {
-		return 0, invalidf("cache put", k.name, "to expire after %v; give at least 1ms, or 0 for never", ttl)
+		return 0, invalidf("cache put", k.name, "invalid TTL %v; use at least 1ms, or 0 for no expiry", ttl)
 	}
 	return uint64(ttl.Milliseconds()), nil
 }
@@ -167,6 +189,7 @@ func (k *Cache) wireKey(key string) wire.CacheKey {
 	return wire.CacheKey{CacheScope: k.scope(), Key: key}
 }
 
+// topic validates the name of the cache and returns its routing state.
 func (k *Cache) topic() (*topic, error) {
 	if err := record.CheckName("cache", k.name); err != nil {
 		return nil, invalidf("cache", k.name, "%v", err)
@@ -174,9 +197,11 @@ func (k *Cache) topic() (*topic, error) {
 	return k.client.getTopic(topicKey{k.client.config.namespace, k.name, true}), nil
 }
 
-// sendCacheRequest sends a request about a key to its owner.
+// sendCacheRequest sends q to the owner of key's shard, with retries, and returns a response of
+// type T.
 func sendCacheRequest[T wire.Message](k *Cache, ctx context.Context, key string, q request) (response T, err error) {
-	if q.topic, err = k.topic(); err != nil {
+	q.topic, err = k.topic()
+	if err != nil {
 		return response, err
 	}
 	q.key, q.keyed = key, true

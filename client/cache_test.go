@@ -71,7 +71,7 @@ func eventuallyAbsent(t *testing.T, ctx context.Context, k *client.Cache, key st
 	}
 }
 
-// Of many who change a value only where nobody was faster, none is lost.
+// Concurrent compare-and-swap loops lose no update.
 func TestCacheConditions(t *testing.T) { overBoth(t, testCacheConditions) }
 
 func testCacheConditions(t *testing.T, over client.Option) {
@@ -157,7 +157,7 @@ func testCounter(t *testing.T, over client.Option) {
 	}
 }
 
-// follow hands over what a watch yields, as text.
+// follow starts a watch and returns functions that read its changes.
 func follow(t *testing.T, ctx context.Context, k *client.Cache, o client.WatchOptions) (next func() string, last func() client.Change) {
 	ctx, cancel := context.WithCancel(ctx)
 	var now client.Change

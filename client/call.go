@@ -12,34 +12,42 @@ import (
 	"felix/netio/wire"
 )
 
-// This file sends requests to clients that serve a stream, and serves one.
+// This file implements request-reply: Client.Request and Client.Serve.
 
 const (
 	defaultConcurrency, maxConcurrency = 64, 1 << 16
-	// maxQueuedRequests are what a server takes besides. Beyond them the broker gives requests to another one.
+	// maxQueuedRequests is how many requests a server accepts in addition to those that it is
+	// handling. At the limit, the broker sends requests to another server.
 	maxQueuedRequests = 256
 	// stopGrace is how long a Serve that is stopping waits for the broker while no handler runs.
 	stopGrace = time.Second
 )
 
-// A HandlerError is what the handler of a server has returned in place of a reply. Get it with errors.As.
+// A HandlerError is returned by Request when the server's handler returned an error instead of a
+// reply. Extract it with [errors.As].
 type HandlerError struct {
-	Stream  string
-	Message string
+	Stream  string // stream that the request was sent to
+	Message string // text of the handler's error
 }
 
+// Error returns the stream name and the handler's message.
 func (e *HandlerError) Error() string {
-	return fmt.Sprintf("client: request %q: the server says: %s", e.Stream, e.Message)
+	return fmt.Sprintf("client: request %q: handler failed: %s", e.Stream, e.Message)
 }
 
-// Request sends data, 1 MiB at most, to one of the clients that serve the stream, and returns its reply. They get
-// requests in turn. Nothing is stored: without a server the error is ErrNoServer at once. After a lost connection or
-// the end of the context it is ErrOutcomeUnknown, since a server may have the request. What none has seen is sent
-// again, as a publish is.
+// Request sends data, at most 1 MiB, to one of the clients that run Serve for the stream, and
+// blocks until the reply arrives or the context ends. The broker distributes requests round-robin
+// and does not store them. The caller owns the returned slice.
+//
+// If the stream has no server, Request fails immediately with ErrNoServer, except that it retries
+// for 5 s after a lost connection or a leader change, while servers reconnect. If the handler
+// fails, the error is a [*HandlerError]. If the connection is lost or the context ends after the
+// request was sent, the error is ErrOutcomeUnknown, because a server may have received it. Requests
+// that certainly reached no server are retried.
 func (c *Client) Request(ctx context.Context, stream string, data []byte) ([]byte, error) {
 	const op = "request"
 	if len(data) > wire.MaxCallBytes {
-		return nil, invalidf(op, stream, "%d bytes; give at most %d", len(data), wire.MaxCallBytes)
+		return nil, invalidf(op, stream, "request has %d bytes; the maximum is %d", len(data), wire.MaxCallBytes)
 	}
 	t := c.streamTopic(c.config.namespace, stream)
 	var retries retryState
@@ -52,7 +60,8 @@ func (c *Client) Request(ctx context.Context, stream string, data []byte) ([]byt
 		case int64(c.elapsed()) > c.noServerGraceUntil.Load():
 			return nil, err
 		default:
-			err = unavailableError(op, stream, err) // tried again at a steady pace
+			// servers may be reconnecting: retry without growing backoff
+			err = unavailableError(op, stream, err)
 		}
 		if err := c.waitForRetry(ctx, &retries, retryIfNotApplied, op, stream, err); err != nil {
 			return nil, err
@@ -60,20 +69,25 @@ func (c *Client) Request(ctx context.Context, stream string, data []byte) ([]byt
 	}
 }
 
-// A ServeOption changes how Serve works.
+// A ServeOption configures [Client.Serve].
 type ServeOption struct{ concurrency int }
 
-// Concurrency is how many requests Serve handles at a time, 64 without it. 256 more wait for their turn. With 1 they
-// are handled where they are read, which saves a lone one a tenth of its time.
+// Concurrency sets how many requests Serve handles at a time, from 1 to 65,536. The default is 64.
+// Up to 256 further requests are queued. With 1, the handler runs on the goroutine that reads the
+// requests, which reduces the latency of sequential requests by about 10%.
 func Concurrency(n int) ServeOption { return ServeOption{concurrency: n} }
 
-// Serve answers requests to the stream until the context ends, and returns nil once it has answered those that it has.
-// The handler's context ends when nobody waits for the reply any more, as far as that is known. An error reaches the
-// caller as a HandlerError. After a lost connection Serve goes on over a new one. It fails when the broker refuses it,
-// the stream is deleted or the client is closed.
+// Serve calls handler for each request to the stream and sends its result as the reply, which may
+// have up to 1 MiB. The handler owns the request slice. Its context ends when the requester's
+// deadline passes or the connection is lost. If it returns an error, the requester receives a
+// [*HandlerError].
 //
-// After the context has ended, Serve waits for its handlers. Once no handler runs, it waits about 1 s for a broker
-// that does not respond, or Tuning.CloseTimeout if replies are still being written.
+// Serve blocks until ctx ends, finishes the requests that it has received, and returns nil. It
+// reconnects after a lost connection. It returns an error if the broker rejects it, the stream is
+// deleted or the client is closed.
+//
+// After ctx has ended and no handler is running, Serve waits about 1 s for an unresponsive broker,
+// or Tuning.CloseTimeout if replies are still being written.
 func (c *Client) Serve(ctx context.Context, stream string, handler func(context.Context, []byte) ([]byte, error),
 	options ...ServeOption) error {
 	const op = "serve"
@@ -82,7 +96,7 @@ func (c *Client) Serve(ctx context.Context, stream string, handler func(context.
 		v.concurrency = o.concurrency
 	}
 	if v.concurrency < 1 || v.concurrency > maxConcurrency {
-		return invalidf(op, stream, "concurrency is %d; give 1 to %d", v.concurrency, maxConcurrency)
+		return invalidf(op, stream, "invalid concurrency %d; use 1 to %d", v.concurrency, maxConcurrency)
 	}
 	v.handlerSlots = make(chan struct{}, v.concurrency)
 	defer v.streams.Wait()
@@ -105,17 +119,19 @@ func (c *Client) Serve(ctx context.Context, stream string, handler func(context.
 	}
 }
 
-// A server is one call of Serve.
+// A server holds the state of one call to Serve.
 type server struct {
 	handler      func(context.Context, []byte) ([]byte, error)
 	concurrency  int
-	handlerSlots chan struct{}  // one per handler that runs
-	streams      sync.WaitGroup // that are not finished
+	handlerSlots chan struct{}  // semaphore that limits concurrent handlers
+	streams      sync.WaitGroup // goroutines that shut down the server's request streams
 	running      atomic.Int64   // calls of handler that are in progress
 	handled      atomic.Uint64  // calls of handler that have returned
 }
 
-// serveOnce takes requests over one connection. The error says why there are no more; what has come is still answered.
+// serveOnce registers the server with the broker and handles requests over one connection. It
+// returns the reason why requests stopped arriving. Requests that were already received are still
+// completed in the background.
 func (v *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
 	ctx, cancel := c.withCloseCancel(ctx)
 	defer cancel()
@@ -149,7 +165,8 @@ func (v *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
 		s.io.Close()
 		<-s.ctx.Done()
 	})
-	if _, err = callResult(s, final, "serve", t); err == nil {
+	_, err = callResult(s, final, "serve", t)
+	if err == nil {
 		err = unavailableError("serve", t.scope.Stream, errNoResponse)
 	}
 	return err
@@ -195,7 +212,8 @@ func (v *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 	}
 }
 
-// handle answers a request.
+// handle runs the handler for request f and sends the reply or the error on s. It blocks until a
+// handler slot is free.
 func (v *server) handle(s *requestStream, f *wire.Call) {
 	ctx := s.ctx
 	if f.Limit > 0 {
@@ -219,7 +237,8 @@ func (v *server) handle(s *requestStream, f *wire.Call) {
 	s.sendOneWay(&response)
 }
 
-// callBroker returns the owner of the topic's first shard, which knows who serves the topic.
+// callBroker returns the owner of the topic's shard 0, which routes the topic's request-reply
+// calls.
 func (t *topic) callBroker(ctx context.Context) (*remoteBroker, error) {
 	r, err := t.getRoute(ctx, "route")
 	if err != nil {
@@ -228,7 +247,7 @@ func (t *topic) callBroker(ctx context.Context) (*remoteBroker, error) {
 	return r.slotFor(t.client, 0).broker, nil
 }
 
-// callOnce sends a request once and waits for the reply.
+// callOnce sends a request without retrying and waits for the reply.
 func (t *topic) callOnce(ctx context.Context, data []byte) ([]byte, error) {
 	const op = "request"
 	ctx, cancel := t.client.withCloseCancel(ctx)
@@ -243,7 +262,8 @@ func (t *topic) callOnce(ctx context.Context, data []byte) ([]byte, error) {
 	}
 	f := wire.Call{Kind: wire.CallRequest, Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream, Payload: data}
 	if deadline, ok := ctx.Deadline(); ok {
-		// A little later than the caller, whose own end says more than the broker's word for it.
+		// Give the broker a slightly later deadline, so that the caller sees its own context error
+		// rather than the broker's timeout.
 		f.Limit = uint32(min(max(time.Until(deadline).Milliseconds(), 0)+50, math.MaxUint32))
 	}
 	response, err := s.startRequest(ctx, callEncoder(&f))
@@ -253,7 +273,7 @@ func (t *topic) callOnce(ctx context.Context, data []byte) ([]byte, error) {
 	select {
 	case a := <-response:
 		reply, err := callResult(s, a, op, t)
-		if err != nil && ctx.Err() != nil { // which is why there is no reply
+		if err != nil && ctx.Err() != nil { // report the ended context as the cause
 			err = outcomeUnknownError(op, t.scope.Stream, context.Cause(ctx))
 		}
 		return reply, err
@@ -262,6 +282,7 @@ func (t *topic) callOnce(ctx context.Context, data []byte) ([]byte, error) {
 	}
 }
 
+// callEncoder returns an encoder that assigns the request ID to f and appends its frame.
 func callEncoder(f *wire.Call) requestEncoder {
 	return func(b []byte, id uint64) ([]byte, error) {
 		f.ID = id
@@ -269,7 +290,7 @@ func callEncoder(f *wire.Call) requestEncoder {
 	}
 }
 
-// callResult is what the answer to a call says.
+// callResult converts the reply to a call into a payload or an error.
 func callResult(s *requestStream, a reply, op string, t *topic) ([]byte, error) {
 	name := t.scope.Stream
 	switch f := a.call; {
@@ -284,7 +305,7 @@ func callResult(s *requestStream, a reply, op string, t *topic) ([]byte, error) 
 			Op: op, Stream: name, Code: f.Code, Retry: f.Retry, Reason: string(f.Reason),
 			RetryAfter: time.Duration(f.RetryAfterMillis) * time.Millisecond, Message: string(f.Payload),
 		}
-		if e.Code == wire.CodeNotLeader { // those who serve follow, too
+		if e.Code == wire.CodeNotLeader { // the servers must also move to the new leader
 			t.route.Store(nil)
 			t.client.noServerGraceUntil.Store(int64(t.client.elapsed() + noServerGrace))
 		}

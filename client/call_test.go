@@ -16,8 +16,8 @@ import (
 	"felix/netio/wire"
 )
 
-// serve answers requests until the test or stop ends it, and returns once the first one has been answered. Serve must
-// end well.
+// serve runs Serve until the test ends or stop is called, and returns after the first reply. Serve
+// must return nil.
 func serve(t testing.TB, c *client.Client, handler func(context.Context, []byte) ([]byte, error), options ...client.ServeOption) (stop func()) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -33,7 +33,7 @@ func serve(t testing.TB, c *client.Client, handler func(context.Context, []byte)
 	return stop
 }
 
-// awaitServers returns when so many servers have answered in a row.
+// awaitServers returns once the given number of different servers have replied.
 func awaitServers(t testing.TB, c *client.Client, names int) {
 	t.Helper()
 	seen := make(map[string]bool)
@@ -52,7 +52,7 @@ func named(name string) func(context.Context, []byte) ([]byte, error) {
 	return func(_ context.Context, data []byte) ([]byte, error) { return []byte(name), nil }
 }
 
-// overBoth runs a test over each transport.
+// forEachTransport runs a test over TCP and over QUIC.
 func overBoth(t *testing.T, test func(t *testing.T, over client.Option)) {
 	for name, over := range map[string]client.Transport{"tcp": client.TCP, "quic": client.QUIC} {
 		t.Run(name, func(t *testing.T) { test(t, client.WithTransport(over)) })
@@ -71,7 +71,7 @@ func testRequest(t *testing.T, over client.Option) {
 	if _, err := c.Request(ctx, "prices", make([]byte, wire.MaxCallBytes+1)); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("too large: %v", err)
 	}
-	given := make(chan struct{}) // up: the caller waits no more
+	given := make(chan struct{}) // signals that the handler's context has ended
 	stop := serve(t, b.Client(over), func(ctx context.Context, data []byte) ([]byte, error) {
 		switch string(data) {
 		case "fail":
@@ -120,7 +120,8 @@ func testRequest(t *testing.T, over client.Option) {
 	}
 }
 
-// 64 callers and 4 servers: every request is answered once, by the server that has counted it, and the work is spread.
+// With 64 callers and 4 servers, each request is handled exactly once, and the load is spread over
+// the servers.
 func TestRequestsAreSpread(t *testing.T) { overBoth(t, testRequestsAreSpread) }
 
 func testRequestsAreSpread(t *testing.T, over client.Option) {
@@ -162,7 +163,8 @@ func testRequestsAreSpread(t *testing.T, over client.Option) {
 	}
 }
 
-// BenchmarkRequest is one request of 256 bytes at a time, through the broker to a server and back, beside a lone ack.
+// BenchmarkRequest measures the round trip of sequential 256-byte requests through the broker, and
+// compares it to a sequential publish.
 func BenchmarkRequest(b *testing.B) {
 	for name, over := range map[string]client.Transport{"tcp": client.TCP, "quic": client.QUIC} {
 		broker := clienttest.Run(b)
@@ -188,7 +190,7 @@ func BenchmarkRequest(b *testing.B) {
 	}
 }
 
-// While the broker restarts again and again, every request is answered, and none is handled twice.
+// Across repeated broker restarts, every request gets a reply and none is handled twice.
 func TestRequestsSurviveRestarts(t *testing.T) { overBoth(t, testRequestsSurviveRestarts) }
 
 func testRequestsSurviveRestarts(t *testing.T, over client.Option) {
@@ -196,7 +198,8 @@ func testRequestsSurviveRestarts(t *testing.T, over client.Option) {
 	start := func() *broker.Broker {
 		for ctx := within(t); ; {
 			b, err := broker.Start(ctx, config)
-			if !errors.Is(err, syscall.EADDRINUSE) { // of a client's own end, for a moment
+			// an outgoing connection may briefly hold the port
+			if !errors.Is(err, syscall.EADDRINUSE) {
 				check(t, err)
 				return b
 			}
@@ -214,7 +217,8 @@ func testRequestsSurviveRestarts(t *testing.T, over client.Option) {
 	for range 2 {
 		serve(t, dial(), func(_ context.Context, data []byte) ([]byte, error) {
 			handled.Add(1)
-			<-time.After(time.Millisecond) // each restart meets some
+			// so that each restart overlaps with running handlers
+			<-time.After(time.Millisecond)
 			return data, nil
 		})
 	}
@@ -250,7 +254,7 @@ func testRequestsSurviveRestarts(t *testing.T, over client.Option) {
 	stop()
 	wg.Wait()
 	if handled.Load() != answered.Load() {
-		t.Errorf("%d requests were handled, %d answered", handled.Load(), answered.Load())
+		t.Errorf("%d requests were handled, %d replies received", handled.Load(), answered.Load())
 	}
 	check(t, b.Close())
 }

@@ -16,53 +16,60 @@ import (
 	"felix/netio/wire"
 )
 
-// A Client publishes to and subscribes from a broker or a cluster. All its methods may be called from any goroutine. It
-// holds one connection to the address dialled and one to each owner of a shard in use; Close ends them.
+// A Client is a connection to a felix broker or cluster. Create it with [Dial] and release it with
+// [Client.Close]. It is safe for concurrent use. It connects to the dialed address and to the owner
+// of each shard in use, and reconnects automatically.
 type Client struct {
 	config  config
-	addrs   []string // given to Dial
+	addrs   []string // addresses given to Dial
 	pin     *clusterPin
 	started time.Time
 
-	ctx         context.Context // ends last, with everything that runs in the background
+	ctx         context.Context // for background work; canceled at the end of shutdown
 	cancel      context.CancelFunc
-	closing     <-chan struct{} // closed when the client ends: no call waits any longer
-	callCtx     context.Context // ends with closing, for calls that wait for a context
+	closing     <-chan struct{} // callCtx.Done()
+	callCtx     context.Context // canceled early in shutdown, to unblock waiting calls
 	cancelCalls context.CancelFunc
-	closed      chan struct{} // closed when it has returned
+	closed      chan struct{} // closed when shutdown has finished
 
-	entry  *remoteBroker // any broker that answers
+	entry  *remoteBroker // resolves routes, and serves shards whose owner is unreachable
 	topics atomic.Pointer[map[topicKey]*topic]
 
-	noServerGraceUntil atomic.Int64 // on the client's clock: until then those who serve a stream may be on their way back
+	// noServerGraceUntil is the time on the client clock until which ErrNoServer is retried,
+	// because servers may be reconnecting.
+	noServerGraceUntil atomic.Int64
 
-	closeCalled atomic.Bool // Close or Shutdown was called: nothing new is taken
+	closeCalled atomic.Bool // set by Close and Shutdown; new operations are rejected
 
+	// mu guards the fields of this block, except wg.
 	mu                 sync.Mutex
-	spawnDisabled      bool                       // no goroutine starts any more; guarded by mu
-	wg                 sync.WaitGroup             // every goroutine; Add is called under mu, and once shut by those counted only
-	cluster            []wire.Broker              // the last topology with several machines; guarded by mu
-	knownAddrs         []string                   // seeds; addrs come first; guarded by mu
-	preferredTransport map[string]Transport       // to be tried at an address; TCP where there is none; guarded by mu
-	sessionSecret      string                     // of the last connection over TCP, see conn; guarded by mu
-	owners             map[string]*remoteBroker   // of shards, by address; guarded by mu
-	subs               map[*Subscription]struct{} // open subscriptions; guarded by mu
-	sharedStreamSet    map[*sharedStream]struct{} // guarded by mu
+	spawnDisabled      bool                       // shutdown has begun, so spawn fails
+	wg                 sync.WaitGroup             // all goroutines; add under mu or from a counted goroutine
+	cluster            []wire.Broker              // last topology with several nodes; nil if standalone
+	knownAddrs         []string                   // seed addresses, starting with addrs
+	preferredTransport map[string]Transport       // transport to try first, by address; TCP if absent
+	sessionSecret      string                     // conn.sessionSecret of the most recent TCP connection
+	owners             map[string]*remoteBroker   // shard owners by address
+	subs               map[*Subscription]struct{} // open subscriptions
+	sharedStreamSet    map[*sharedStream]struct{} // streams to renew tokens on, or to abort on close
 
 	pendingPool               sync.Pool // of *pending
 	framePool, largeFramePool sync.Pool // of *frame
 	chunkPool                 flow.ChunkPool
 }
 
-// Dial connects to a broker and authenticates. addr is host:port, or a comma-separated list of up to 64 addresses of
-// one cluster. Dial tries the addresses in order, and every IP address of each DNS name. It starts the next attempt
-// after a failure or after 250 ms, and keeps the first connection that succeeds. After a lost connection the client
-// resolves the names again and tries all addresses, including those that the cluster advertises.
+// Dial connects to a broker and authenticates. addr is host:port, or a comma-separated list of up
+// to 64 addresses of one cluster. Dial tries the addresses in order, and every IP address of each
+// DNS name. It starts the next attempt after a failure or after 250 ms, and keeps the first
+// connection that succeeds. After a lost connection the client resolves the names again and tries
+// all addresses, including those that the cluster advertises.
 //
-// The client stays with the cluster that it reached first: it does not use another address that leads elsewhere.
+// The client stays with the cluster that it reached first, and ignores addresses that lead to a
+// different cluster.
 //
-// Dial waits until the context ends or every attempt has failed, which takes each at most 6 s. Bad options are reported
-// together before anything is sent. Close the client when it is no longer used.
+// Dial blocks until it has connected, every attempt has failed, or the context ends. Each attempt
+// takes at most 6 s. The context does not affect the client after Dial returns. Invalid options are
+// reported together, before anything is sent. The caller must close the client.
 func Dial(ctx context.Context, addr string, opts ...Option) (*Client, error) {
 	return dial(ctx, addr, defaultConfig(), opts)
 }
@@ -99,7 +106,8 @@ func dial(ctx context.Context, addr string, config config, opts []Option) (*Clie
 func newClient(config config) *Client {
 	c := &Client{
 		config: config, started: time.Now(), closed: make(chan struct{}), sharedStreamSet: make(map[*sharedStream]struct{}),
-		preferredTransport: make(map[string]Transport), owners: make(map[string]*remoteBroker), subs: make(map[*Subscription]struct{}),
+		preferredTransport: make(map[string]Transport),
+		owners:             make(map[string]*remoteBroker), subs: make(map[*Subscription]struct{}),
 	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.callCtx, c.cancelCalls = context.WithCancel(c.ctx)
@@ -110,7 +118,8 @@ func newClient(config config) *Client {
 	return c
 }
 
-// spawn runs f in a goroutine that Close waits for. It reports false, and does nothing, once the client is closing.
+// spawn runs f in a goroutine that Close waits for. Once the client is closing, it returns false
+// without running f.
 func (c *Client) spawn(f func()) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -121,8 +130,8 @@ func (c *Client) spawn(f func()) bool {
 	return true
 }
 
-// maintain keeps what is in use up to date: routes, topology, owners that were down, streams that have stopped
-// answering.
+// maintain runs until the client closes. Every refreshInterval it redials unreachable owners, fails
+// publish streams that have timed out, and refreshes the topology and the routes in use.
 func (c *Client) maintain() {
 	for c.sleep(c.ctx, "", "", refreshInterval+rand.N(refreshInterval/5)) == nil {
 		now := time.Now()
@@ -130,7 +139,8 @@ func (c *Client) maintain() {
 			b.maintain(now)
 		}
 		if conn := c.entry.liveConn(); conn != nil {
-			ctx, cancel := context.WithTimeout(c.ctx, 2*refreshInterval) // it takes 8 s to see that a machine is gone
+			// detecting a dead node takes 8 s
+			ctx, cancel := context.WithTimeout(c.ctx, 2*refreshInterval)
 			m, _ := conn.query(ctx, "topology", "", &wire.Topology{})
 			c.updateTopology(m)
 			cancel()
@@ -138,43 +148,47 @@ func (c *Client) maintain() {
 		for _, t := range *c.topics.Load() {
 			if t.used.Swap(false) {
 				ctx, cancel := context.WithTimeout(c.ctx, refreshInterval)
-				t.fetching.join(c, t.fetchRoute).wait(ctx, c, "", "") // a failure changes nothing: a publish will notice
+				// on failure, keep the old route
+				t.fetching.join(c, t.fetchRoute).wait(ctx, c, "", "")
 				cancel()
 			}
 		}
 	}
 }
 
+// brokers returns the entry broker, followed by all known shard owners.
 func (c *Client) brokers() []*remoteBroker {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.AppendSeq([]*remoteBroker{c.entry}, maps.Values(c.owners))
 }
 
-// elapsed is the client's clock: time since it was made.
+// elapsed returns the time since the client was created. Comments call this the client clock.
 func (c *Client) elapsed() time.Duration { return time.Since(c.started) }
 
-// withCloseCancel is the context of a call that ends with the client as well.
+// withCloseCancel returns a child of ctx that is also canceled, with cause ErrClosed, when the
+// client closes.
 func (c *Client) withCloseCancel(ctx context.Context) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	stop := context.AfterFunc(c.callCtx, func() { cancel(ErrClosed) })
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-// A flightCall is done by one goroutine for all that want its result at the same time.
+// A flightCall is one execution of a singleFlight function. result and err are valid once done is
+// closed.
 type flightCall[T any] struct {
 	done   chan struct{}
 	result T
 	err    error
 }
 
-// A singleFlight is calls of which one runs at a time.
+// A singleFlight lets concurrent callers share one execution of a function.
 type singleFlight[T any] struct {
 	mu      sync.Mutex
 	running *flightCall[T] // guarded by mu
 }
 
-// join returns the call that runs, and starts one when there is none.
+// join returns the running call, or starts do in a new goroutine if no call is running.
 func (f *singleFlight[T]) join(c *Client, do func() (T, error)) *flightCall[T] {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -197,7 +211,8 @@ func (f *singleFlight[T]) join(c *Client, do func() (T, error)) *flightCall[T] {
 	return a
 }
 
-// wait returns the result. It gives up when the context or the client ends.
+// wait blocks until the call has finished and returns its result. It fails early if ctx ends or the
+// client closes.
 func (a *flightCall[T]) wait(ctx context.Context, c *Client, op, stream string) (result T, err error) {
 	select {
 	case <-a.done:
@@ -211,7 +226,8 @@ func (a *flightCall[T]) wait(ctx context.Context, c *Client, op, stream string) 
 	return result, c.canceledError(ctx, op, stream)
 }
 
-// canceledError says why a call that has sent nothing waits no longer: its context has ended, or the client.
+// canceledError returns the error for an operation that stopped waiting without having changed
+// anything: a context error if ctx has ended, and ErrClosed otherwise.
 func (c *Client) canceledError(ctx context.Context, op, stream string) *Error {
 	if ctx.Err() != nil {
 		return contextError(op, stream, ctx)
@@ -219,29 +235,33 @@ func (c *Client) canceledError(ctx context.Context, op, stream string) *Error {
 	return closedError(op, stream)
 }
 
-// closeAckGrace is how long Close lets publishes that are under way have their answers before their callers are told
-// ErrOutcomeUnknown.
+// closeAckGrace is how long Close waits for the acknowledgements of in-flight publishes before it
+// fails them with ErrOutcomeUnknown.
 const closeAckGrace = 60 * time.Millisecond
 
-// Close ends the client: subscriptions and calls that wait end within 100 ms with ErrClosed, and publishes that have no
-// answer by then with ErrOutcomeUnknown. It still sends what was published, and waits until the broker has taken it, 5
-// s at most or as Tuning.CloseTimeout says; when that is too short the error says so. Flush or Shutdown before it to
-// see every answer. Calling it again waits and returns nil.
+// Close closes the client and all its connections. Within 100 ms, subscriptions and blocked calls
+// end with ErrClosed, and publishes that are still unacknowledged end with ErrOutcomeUnknown. To
+// receive every acknowledgement, call [Publisher.Flush] first or use [Client.Shutdown].
+//
+// Close still sends buffered records, and blocks until the broker has received them or
+// Tuning.CloseTimeout (5 s by default) expires. It returns an error on timeout. Later calls wait
+// for the first call to finish and return nil.
 func (c *Client) Close() error {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), c.config.CloseTimeout,
-		fmt.Errorf("the broker has not taken everything within %v", c.config.CloseTimeout))
+		fmt.Errorf("the broker did not accept all buffered records within %v", c.config.CloseTimeout))
 	defer cancel()
 	ackCtx, cancel := context.WithTimeout(ctx, closeAckGrace)
 	defer cancel()
 	return c.shutdown(ctx, ackCtx)
 }
 
-// Shutdown closes the client as Close does, but lets publishes that are under way have their answers until the context
-// ends. The error is the context's when something was cut off.
+// Shutdown closes the client gracefully. Unlike Close, it waits for the acknowledgements of
+// in-flight publishes until ctx ends. If it has to abort a publish stream, the error wraps the
+// context's error.
 func (c *Client) Shutdown(ctx context.Context) error { return c.shutdown(ctx, ctx) }
 
-// shutdown closes the client. Callers whose publishes have no answer hear that when patience ends, and what is not sent
-// when ctx ends is cut off.
+// shutdown implements Close and Shutdown. Unacknowledged publishes fail with ErrOutcomeUnknown when
+// ackCtx ends, and unsent records are discarded when ctx ends.
 func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 	if c.closeCalled.Swap(true) {
 		<-c.closed
@@ -249,7 +269,8 @@ func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 	}
 	defer close(c.closed)
 	topics := slices.Collect(maps.Values(*c.topics.Load()))
-	waitForPublishes(ackCtx, topics) // what is sent again, or has no stream yet, needs the client as it is
+	// first, since retries and new streams need a running client
+	waitForPublishes(ackCtx, topics)
 	c.mu.Lock()
 	c.spawnDisabled = true
 	subs := slices.Collect(maps.Keys(c.subs))
@@ -292,46 +313,48 @@ func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 	return err
 }
 
-// waitForPublishes returns when none is under way, or with the context.
+// waitForPublishes blocks until the topics have no pending publishes or ctx ends.
 func waitForPublishes(ctx context.Context, topics []*topic) {
 	for _, t := range topics {
-		const all = math.MaxInt32 // more than there may be, which goes alone
+		// exceeds the budget, so it is granted only when the budget is unused
+		const all = math.MaxInt32
 		if t.budget.Reserve(ctx, all) == nil {
 			t.budget.Release(all)
 		}
 	}
 }
 
-// A retryState is one request on its way through failures. Whoever holds the request owns it.
+// A retryState tracks the failed attempts of one request. It is not safe for concurrent use.
 type retryState struct {
-	failures       int           // so far
-	rejections     int           // of them, by a broker that has no room for it
-	firstFailureAt time.Duration // when the first was, on the client's clock
-	maybeApplied   bool          // after one of them the request may have been applied
+	failures       int           // number of failed attempts
+	rejections     int           // failures that count towards Tuning.Attempts
+	firstFailureAt time.Duration // on the client clock
+	maybeApplied   bool          // a failed attempt may have been applied
 }
 
-// A retryMode says what sending a request once more may do.
+// A retryMode selects the failures after which a request is retried.
 type retryMode uint8
 
 const (
-	retryIfNotApplied retryMode = iota // a publish without a number: it is repeated only when nothing was applied
-	retryAtLeastOnce                   // a publish that may be stored several times
-	retryIdempotent                    // a question, or a publish with a number
-	retryResume                        // a subscription that was interrupted
+	retryIfNotApplied retryMode = iota // not idempotent: retry only if nothing was applied
+	retryAtLeastOnce                   // duplicates are acceptable; Tuning.Attempts does not apply
+	retryIdempotent                    // a read or an idempotent write
+	retryResume                        // an interrupted subscription, watch, consumer or server
 )
 
-// shouldRetry is the one rule for repeating a request. It counts a failure and says whether the request is sent once more,
-// and after what wait:
+// shouldRetry is the retry policy for all requests. It records failure e in t, and reports whether
+// to retry and how long to wait first:
 //
-//	class of the failure (WIRE section 14)   repeated
-//	fatal                                    never
-//	outcome unknown                          unless that could store a record twice
-//	nothing was applied                      always
+//	retry class        retried
+//	fatal              never
+//	outcome unknown    unless the mode is retryIfNotApplied
+//	not applied        always
 //
-// All of it ends when Tuning.Deadline has passed since the first failure; for a subscription that goes on it is
-// SubscriptionDeadline, and for a stream that the broker does not know NotFoundRetry. Tuning.Attempts bounds the
-// refusals besides, and waits double with them. A lost connection, a broker that drains or no longer serves the shard, and
-// more requests than a connection may send are none: they are tried again at a steady pace.
+// Retries stop when Tuning.Deadline has passed since the first failure. The limit is
+// SubscriptionDeadline in mode retryResume, and NotFoundRetry for an unknown stream.
+// Tuning.Attempts also limits the number of rejections, and the backoff doubles with each
+// rejection. A lost connection, a draining broker, a leader change and an exceeded connection limit
+// do not count as rejections, and are retried at a constant rate.
 func (c *Client) shouldRetry(t *retryState, e *Error, r retryMode) (wait time.Duration, ok bool) {
 	now := c.elapsed()
 	if t.failures == 0 {
@@ -354,22 +377,25 @@ func (c *Client) shouldRetry(t *retryState, e *Error, r retryMode) (wait time.Du
 	case e.Code == wire.CodeNotFound:
 		timeLimit = c.config.NotFoundRetry
 	case r == retryResume:
-		if timeLimit = policy.SubscriptionDeadline; timeLimit == 0 {
+		timeLimit = policy.SubscriptionDeadline
+		if timeLimit == 0 {
 			timeLimit = math.MaxInt64
 		}
 	case r != retryAtLeastOnce && t.rejections >= policy.Attempts:
 		return 0, false
 	}
-	if t.rejections == 0 && t.failures <= fastRetries && c.inCluster() { // another broker takes over within moments
+	// failover is usually quick
+	if t.rejections == 0 && t.failures <= fastRetries && c.inCluster() {
 		wait = time.Millisecond << t.failures >> 2
-	} else if t.failures > 1 || t.rejections > 0 { // else a new connection may be there at once
+	} else if t.failures > 1 || t.rejections > 0 { // the first lost connection is retried immediately
 		wait = c.backoff(max(1, t.rejections), e.RetryAfter)
 	}
 	return wait, now-t.firstFailureAt < timeLimit
 }
 
-// backoff returns the wait before try number try+1: doubling, drawn between half and all, and at least what the broker
-// named.
+// backoff returns the wait after the given number of rejections (at least 1). The wait grows
+// exponentially up to Tuning.MaxBackoff, has a jitter of up to half its length, and is at least
+// minWait.
 func (c *Client) backoff(try int, minWait time.Duration) time.Duration {
 	r := &c.config.Tuning
 	wait := r.MaxBackoff
@@ -382,7 +408,7 @@ func (c *Client) backoff(try int, minWait time.Duration) time.Duration {
 	return max(wait, minWait)
 }
 
-// sleep waits for d, or until the context or the client ends, which it reports.
+// sleep blocks for d. It returns an error early if ctx ends or the client closes.
 func (c *Client) sleep(ctx context.Context, op, stream string, d time.Duration) error {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -395,10 +421,11 @@ func (c *Client) sleep(ctx context.Context, op, stream string, d time.Duration) 
 	return c.canceledError(ctx, op, stream)
 }
 
-// waitForRetry waits out a failure as the rule says. An error is what the request ends with.
+// waitForRetry applies the retry policy to failure. It returns nil after the backoff if the caller
+// should retry, and otherwise the request's final error.
 func (c *Client) waitForRetry(ctx context.Context, t *retryState, r retryMode, op, stream string, failure error) error {
 	switch failure.(type) {
-	case *CursorError, *HandlerError: // the answer
+	case *CursorError, *HandlerError: // valid responses, which a retry would not change
 		return failure
 	}
 	e := asError(op, stream, failure)
@@ -408,14 +435,15 @@ func (c *Client) waitForRetry(ctx context.Context, t *retryState, r retryMode, o
 	}
 	if err := c.sleep(ctx, op, stream, wait); err != nil {
 		if last := asError(op, stream, err); ctx.Err() != nil {
-			last.Message += "; the last try: " + e.Error()
+			last.Message += "; last attempt: " + e.Error()
 		}
 		return err
 	}
 	return nil
 }
 
-// retry does something until it succeeds, or the rule for repeating it ends that.
+// retry calls do until it succeeds or the retry policy gives up. The context passed to do also ends
+// when the client closes.
 func retry[T any](
 	c *Client, ctx context.Context, r retryMode, op, stream string, do func(context.Context) (T, error),
 ) (T, error) {
@@ -424,7 +452,8 @@ func retry[T any](
 	return retryLoop(c, ctx, r, op, stream, do)
 }
 
-// retryLoop is retry for what ends with the client by itself, and so needs no context of its own.
+// retryLoop is like retry but passes ctx unchanged, which saves an allocation. do must return on
+// its own when the client closes.
 func retryLoop[T any](
 	c *Client, ctx context.Context, r retryMode, op, stream string, do func(context.Context) (T, error),
 ) (T, error) {

@@ -13,16 +13,18 @@ import (
 
 // This file detects an unresponsive broker of a cluster and fails over, seconds before its connections would time out.
 
-// The client asks another broker about one that has requests pending and has answered none in stalledChecks consecutive
-// checks, stallCheckInterval apart.
+// A node counts as stalled if it has pending requests but sends no response during stalledChecks
+// consecutive checks, stallCheckInterval apart. The client then asks another node whether it can
+// reach the stalled node.
 const stalledChecks, stallCheckInterval = 4, 200 * time.Millisecond
 
-var errNodeUnreachable = errors.New("the broker does not answer, and the others of its cluster do not hear it either")
+var errNodeUnreachable = errors.New("broker is not responding and is unreachable from another node of its cluster")
 
-// nodeOf returns the name of the machine of a broker, which may be one of its cores.
+// nodeOf returns the node name of a topology entry, whose ID has the form "node.core".
 func nodeOf(b wire.Broker) string { return b.NodeID[:max(strings.LastIndexByte(b.NodeID, '.'), 0)] }
 
-// updateTopology puts the addresses of a topology in front of the other seeds, after those given to Dial.
+// updateTopology records a topology response, and ignores other messages. The advertised addresses
+// become seeds, ordered after the addresses given to Dial and before older seeds.
 func (c *Client) updateTopology(m wire.Message) {
 	view, ok := m.(*wire.TopologyView)
 	if !ok {
@@ -30,7 +32,7 @@ func (c *Client) updateTopology(m wire.Message) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	var first, others []string // one of each machine comes first
+	var first, others []string // the first address of each node is preferred
 	for i, b := range view.Brokers {
 		if i > 0 && nodeOf(b) == nodeOf(view.Brokers[i-1]) {
 			others = append(others, b.Addr)
@@ -54,10 +56,12 @@ func (c *Client) updateTopology(m wire.Message) {
 	}
 }
 
+// detectStalledNodes periodically checks all connections for progress and fails over from nodes
+// that have stalled. It runs until the client closes.
 func (c *Client) detectStalledNodes() {
 	type observation struct {
 		responses uint64
-		same      int
+		same      int // consecutive checks without progress
 	}
 	observations := map[*remoteBroker]observation{}
 	for c.sleep(c.ctx, "", "", stallCheckInterval) == nil {
@@ -72,7 +76,8 @@ func (c *Client) detectStalledNodes() {
 			if (waiting || !c.inTopology(conn.node)) && observations[b].responses == responses {
 				now.same = observations[b].same + 1
 			}
-			// Seldom once it has lasted: then it is a request that takes its time.
+			// Ask less often once the stall has lasted a while, because the cause is then probably
+			// a slow request.
 			if conn.suspected.Swap(false) || now.same >= stalledChecks && (now.same < 3*stalledChecks || now.same%25 == 0) {
 				stalled = append(stalled, conn.node)
 			}
@@ -85,7 +90,8 @@ func (c *Client) detectStalledNodes() {
 	}
 }
 
-// progress returns a number that changes when the broker answers, and whether it owes some.
+// progress returns a value that changes whenever the broker responds, and whether any request is
+// waiting for a response.
 func (b *remoteBroker) progress(c *conn) (responses uint64, waiting bool) {
 	responses, waiting = uint64(c.roundTripNanos.Load()), len(c.querySlots) > 0
 	for _, slot := range b.publishSlots {
@@ -121,7 +127,8 @@ func (c *Client) failOverIfUnreachable(node string) {
 		return
 	}
 	defer witness.close(errConnNotNeeded)
-	if len(witness.reachableNodes) < 2 || slices.Contains(witness.reachableNodes, node) { // one that hears nobody is cut off itself
+	// A witness that reaches no other node is itself partitioned, so its view is ignored.
+	if len(witness.reachableNodes) < 2 || slices.Contains(witness.reachableNodes, node) {
 		return
 	}
 	for _, b := range c.brokers() {
@@ -133,18 +140,21 @@ func (c *Client) failOverIfUnreachable(node string) {
 	}
 }
 
-// recordTopology notes the topology with which a connection begins.
+// recordTopology stores the topology that the broker sent when the connection was opened. Its first
+// entry is the broker's own node.
 func (c *conn) recordTopology(m wire.Message) {
 	if view, ok := m.(*wire.TopologyView); ok && len(view.Brokers) > 0 {
 		for _, b := range view.Brokers {
 			c.reachableNodes = append(c.reachableNodes, nodeOf(b))
 		}
-		c.reachableNodes, c.node = slices.Compact(c.reachableNodes), c.reachableNodes[0]
+		c.node = c.reachableNodes[0]
+		c.reachableNodes = slices.Compact(c.reachableNodes)
 	}
 	c.client.updateTopology(m)
 }
 
-// refreshAfterForward refreshes the route, at a limited rate, while a shard's requests are being forwarded to another broker.
+// refreshAfterForward refreshes the route, at a limited rate, after a broker has reported that it
+// forwarded a publish to another broker.
 func (t *topic) refreshAfterForward() {
 	now, last := int64(t.client.elapsed()), t.lastForwardRefresh.Load()
 	if (last == 0 || now-last > int64(stallCheckInterval)) && t.lastForwardRefresh.CompareAndSwap(last, now) {
@@ -152,16 +162,19 @@ func (t *topic) refreshAfterForward() {
 	}
 }
 
-// fastRetries is how often a request looks for its broker before it slows down.
+// fastRetries is how many times a request in a cluster is retried within milliseconds before the
+// normal backoff applies.
 const fastRetries = 8
 
-// inTopology reports whether the last topology has a machine. Subscribers, who are owed no answer, learn of silence so.
+// inTopology reports whether node is in the most recent topology. This detects a failed node for
+// subscribers, which have no pending requests that could stall.
 func (c *Client) inTopology(node string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.ContainsFunc(c.cluster, func(b wire.Broker) bool { return nodeOf(b) == node })
 }
 
+// inCluster reports whether the client has seen a topology with more than one node.
 func (c *Client) inCluster() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -7,32 +7,38 @@ import (
 	"felix/wal/record"
 )
 
-// This file has writes that depend on where a shard is, and those of an event with the state that it changes. They are
-// applied once, as those to caches are.
+// This file implements conditional publishes, and commits, which atomically write an event and its
+// state changes. Both are idempotent writes (see idempotent.go).
 
-// A StateChange puts a value under a key of an entity, or deletes the key. The key must be
-// valid UTF-8; the entity and the value may hold any bytes.
+// A StateChange sets or deletes one key in the state of an entity; see [Client.Commit]. The key
+// must be valid UTF-8. The entity and the value may hold any bytes.
 type StateChange = wire.StateChange
 
-// Commit publishes an event of an entity, such as an order, and changes keys of the entity's state: all of it or
-// nothing. Subscribers get the event like any record, and who has seen it finds the changes with StateGet. The entity
-// picks the shard, and is the key of the event, as with Key. The stream has to be durable, and the answer comes once
-// everything is on the disk.
+// Commit atomically publishes an event for an entity, such as an order, and applies changes to the
+// entity's key-value state. Subscribers receive the event as an ordinary record, and a subscriber
+// that has received it can read the changes with StateGet. The entity is the key of the record and
+// selects the shard, as with [Key].
+//
+// The stream must be durable. Commit blocks until the event and the changes are on disk or the
+// context ends. It is applied once, even if it has to be resent. The caller may reuse the slices
+// after the call returns.
 func (c *Client) Commit(ctx context.Context, stream, entity string, event []byte, changes ...StateChange) (Ack, error) {
 	ack, _, err := c.commit(ctx, stream, &wire.Commit{EntityKey: []byte(entity), Event: event, Changes: changes})
 	return ack, err
 }
 
-// CommitIf is Commit if next is the next offset of the shard, which a reader knows that has seen all before. ok says
-// whether it was, and now is the offset of the event, or else the next offset.
+// CommitIf is like Commit, but succeeds only if next is the next offset of the shard, that is, if
+// nothing was appended since the caller last read the shard. If ok is true, offset is the offset of
+// the event. Otherwise nothing was written, and offset is the shard's actual next offset. A
+// mismatch is not an error.
 func (c *Client) CommitIf(
 	ctx context.Context, stream, entity string, event []byte, next Offset, changes ...StateChange,
 ) (offset Offset, ok bool, err error) {
 	return c.CommitIfIncarnation(ctx, stream, entity, event, 0, next, changes...)
 }
 
-// CommitIfIncarnation is CommitIf for an offset that was read in the given incarnation of the stream.
-// It fails with ErrIncarnationChanged if the stream now has a different incarnation.
+// CommitIfIncarnation is like CommitIf for an offset that was read in the given incarnation of the
+// stream. It fails with ErrIncarnationChanged if the stream now has a different incarnation.
 func (c *Client) CommitIfIncarnation(
 	ctx context.Context, stream, entity string, event []byte, incarnation Incarnation, next Offset,
 	changes ...StateChange,
@@ -55,9 +61,14 @@ func (c *Client) commit(ctx context.Context, stream string, m *wire.Commit) (Ack
 	})
 }
 
-// PublishIf publishes records together if next is the next offset of their shard: that of Key, ToShard or else shard 0.
-// ok says whether it was, and now is the offset of the first record, or else the next offset. Of two writers who have
-// seen the same records one succeeds. With IfIncarnation the stream must also be the one in which next was read.
+// PublishIf atomically publishes batch only if next is the next offset of the target shard, so at
+// most one of several writers that expect the same offset succeeds. [Key] or [ToShard] selects the
+// shard; the default is shard 0. With [IfIncarnation], the stream must also still have the
+// incarnation in which next was read.
+//
+// If ok is true, offset is the offset of the first record. Otherwise nothing was written, and
+// offset is the shard's actual next offset. A mismatch is not an error. PublishIf copies batch and
+// blocks until the broker responds or the context ends.
 func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batch [][]byte, opts ...PublishOption) (
 	offset Offset, ok bool, err error,
 ) {
@@ -71,7 +82,8 @@ func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batc
 	}
 	m.Namespace = o.namespace
 	for _, data := range batch {
-		if m.HasAttributes = o.hasAttributes(); m.HasAttributes {
+		m.HasAttributes = o.hasAttributes()
+		if m.HasAttributes {
 			m.Records = record.AppendWithAttributes(m.Records, o.key, o.keyed, o.headers, data)
 		} else {
 			m.Records = record.Append(m.Records, data)
@@ -84,7 +96,8 @@ func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batc
 	return ack.Offset, ok, err
 }
 
-// writeToShard sends a write to a shard. ok is false when the shard's next offset is another one, which the answer then has.
+// writeToShard sends a commit or a conditional publish. If the expected offset did not match, ok is
+// false and response.Offset is the shard's next offset.
 func (c *Client) writeToShard(ctx context.Context, s wire.Scope, q *request) (response Ack, ok bool, err error) {
 	if err := record.CheckName("stream", s.Stream); err != nil {
 		return response, false, invalidf("publish", s.Stream, "%v", err)
@@ -118,14 +131,15 @@ func (c *Client) writeToShard(ctx context.Context, s wire.Scope, q *request) (re
 	return Ack{}, false, outcomeUnknownError(q.op, s.Stream, errUnexpectedResponse)
 }
 
-// State is a value that commits have written.
+// State is the value of one key of an entity, as written by [Client.Commit].
 type State struct {
-	Value   []byte // nil when there is none; an empty value is not nil
-	Version Offset // of the event that it came with; Absent without a value
-	AsOf    Offset // of the newest commit to the shard that the answer reflects; Absent when there was none
+	Value   []byte // nil if the key has no value; an empty value is not nil
+	Version Offset // offset of the event that wrote Value; Absent if there is no value
+	AsOf    Offset // offset of the shard's newest commit at the time of the read; Absent if none
 }
 
-// StateGet returns what the last commit has left under a key of an entity.
+// StateGet returns the most recently committed value of a key of an entity. It blocks until the
+// broker responds or the context ends. A missing key is not an error. The caller owns State.Value.
 func (c *Client) StateGet(ctx context.Context, stream, entity, key string) (State, error) {
 	if err := record.CheckName("stream", stream); err != nil {
 		return State{}, invalidf("state get", stream, "%v", err)

@@ -12,8 +12,9 @@ import (
 )
 
 // Conformance: commit.returns_the_offset, commit.state_get_returns_the_version,
-// commit.expected_offset_refuses_a_stale_write. That a commit has one event, and is about one stream, its signature says.
-// The signature of Commit keeps commit.another_stream_is_refused and commit.exactly_one_event: it has one of each.
+// commit.expected_offset_refuses_a_stale_write.
+// The signature of Commit, with one stream and one event, guarantees
+// commit.another_stream_is_refused and commit.exactly_one_event.
 func TestCommit(t *testing.T) { overBoth(t, testCommit) }
 
 func testCommit(t *testing.T, over client.Option) {

@@ -15,40 +15,43 @@ import (
 	"felix/wal/record"
 )
 
-// This file is the stream of a consumer (wire/consumer.go): records come, and what is settled goes.
+// This file implements the transport stream of a consumer. The broker sends deliveries on it, and
+// the client sends settles: acks, nacks, lease extensions and other updates. Package wire defines
+// the frames.
 
-// A consumerStream is the way to the broker that hands records out.
+// A consumerStream is the transport stream on which a Group receives records and sends settles.
 type consumerStream struct {
 	outbox
-	releasedAtOpen uint64 // Group.releasedRecords when it began
+	releasedAtOpen uint64 // Group.releasedRecords when the stream was opened
 	member         uint32 // identifies the leases of this stream at the broker
 
 	// Group.mu guards the following fields.
-	receivedBytes int64 // of records
-	windowBytes   int64 // the last wire.SettleWindow
+	receivedBytes int64 // total size of the records received
+	windowBytes   int64 // most recent limit sent with wire.SettleWindow
 	hasWindow     bool
 	needsFlush    bool              // frames were added since the last flush
 	closed        bool              // wire.SettleClose was sent, and nothing may follow it
 	responses     uint64            // settle frames that have a response
 	openingFrames uint64            // frames that were sent when the stream was opened
 	scratch       []wire.Settle     // for encoding
-	revokedBelow  map[uint32]uint64 // by shard: lower sequences were revoked by a seek
+	revokedBelow  map[uint32]uint64 // by shard: a seek revoked deliveries with lower sequences
 }
 
-// A groupDelivery is records side by side that came together. The mutex of its group guards it.
+// A groupDelivery is a run of consecutive records of one shard that the broker delivered together.
+// Group.mu guards it.
 type groupDelivery struct {
 	shard      uint32
 	id         uint64
-	sequence   uint64 // see wire.ConsumerHeader.Sequence
+	sequence   uint64 // orders the delivery relative to seeks; see revokeDeliveries
 	attempts   int
 	base       Offset
-	events     wire.Events // those that nobody has taken; all have a time
-	publisher  string      // publisher
+	events     wire.Events // records not yet dequeued; each has a timestamp
+	publisher  string      // principal that published the records
 	group      *Group
 	leases     []lease       // one for each record
-	openLeases int           // leases that are open
-	bytes      int64         // of the records, counted against PrefetchBytes while the delivery is queued
-	arrivedAt  time.Duration // on Client.elapsed
+	openLeases int           // number of leases that are neither settled nor lost
+	bytes      int64         // size of the records; counts against PrefetchBytes while queued
+	arrivedAt  time.Duration // on the client clock
 	renewing   bool          // a renewal has no response yet
 	// redelivered is set if the records were delivered before. A crash may have lost the start of that delivery, so
 	// the broker has to confirm this start before the program sees a record. Otherwise a record that crashes its
@@ -56,7 +59,8 @@ type groupDelivery struct {
 	redelivered bool
 }
 
-// nextClaim returns the next record, whose lease may have ended.
+// nextClaim removes the next record from the delivery and returns it. Its lease may already have
+// been lost.
 func (h *groupDelivery) nextClaim(stream string) Claim {
 	e := &h.events
 	m := Claim{Attempts: h.attempts, Msg: Msg{
@@ -73,26 +77,29 @@ func (h *groupDelivery) nextClaim(stream string) Claim {
 	return m
 }
 
-// A settleRequest is one frame of settles. It is sent again over the next stream if its response was lost.
+// A settleRequest is one frame of settles. If its response is lost, it is resent on the next
+// stream.
 type settleRequest struct {
-	op           wire.SettleOp // 0 for a frame without settles
+	op           wire.SettleOp // 0 for an empty frame, which only reports released records
 	delay        time.Duration
 	leases       []*lease
-	argument     uint64        // of an operation that concerns the consumer instead of leases
+	argument     uint64        // argument of an operation that has no leases
 	response     chan error    // capacity 1; nil when no caller waits
-	sentAt       time.Duration // when it was last sent, on Client.elapsed
+	sentAt       time.Duration // time of the last send, on the client clock
 	isStartBatch bool          // the frame was sent by sendStarts and counts in Group.startsInFlight
-	// outcomeUnknown is set if a record may have been finished by an earlier try, and its lease has expired since. The
-	// broker then cannot tell whether this consumer or another one finished it.
+	// outcomeUnknown is set if an earlier attempt may have finished a record whose lease has
+	// expired since. The broker then cannot determine which consumer finished the record.
 	outcomeUnknown bool
 }
 
-// isFinal reports whether s is an ack or a dead letter.
+// isFinal reports whether s finishes its records, that is, whether it is an ack or a dead-letter
+// request.
 func (s *settleRequest) isFinal() bool {
 	return s.op == wire.SettleAck || s.op == wire.SettleDeadLetter
 }
 
-// encode appends the settles of s to dst, and records that they are sent now.
+// encode appends the settles of s to dst, merging consecutive records of a delivery, and records
+// now as the send time.
 func (s *settleRequest) encode(dst []wire.Settle, now time.Duration) []wire.Settle {
 	s.sentAt = now
 	if s.op != 0 && len(s.leases) == 0 {
@@ -124,15 +131,18 @@ func (s *settleRequest) encode(dst []wire.Settle, now time.Duration) []wire.Sett
 }
 
 const (
-	// maxRecordsPerSettle is how many records one settle is about at most.
+	// maxRecordsPerSettle is the maximum number of records that one settle covers.
 	maxRecordsPerSettle = 1000
-	// maxDelayMillis is the longest time that can be said. Brokers allow less.
+	// maxDelayMillis is the longest delay that the protocol can encode. Brokers enforce a lower
+	// limit.
 	maxDelayMillis = 1<<32 - 1
-	// maxInlineSettles is how many a caller writes itself, as with getRequestStream.unlockAndFlush.
+	// maxInlineSettles is the maximum number of leases for which a caller writes the frame on its
+	// own goroutine. See requestStream.unlockAndFlush for the reason.
 	maxInlineSettles = 100
 )
 
-// settle applies an operation to claims and waits for the response. Except for an extension, it ends their contexts.
+// settle applies the operation kind to claims and waits for the response. Every operation except an
+// extension also cancels the contexts of the claims.
 func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay time.Duration, claims []Claim) error {
 	if len(claims) == 0 {
 		return nil
@@ -174,8 +184,8 @@ func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay
 }
 
 // possiblyPartial marks the failure of a settle over several shards as having an unknown outcome,
-// because each shard applies its part independently. ErrStaleClaim already says that the other
-// records are settled.
+// because each shard applies its part independently. ErrStaleClaim is left unchanged, because it
+// implies that the other records were settled.
 func possiblyPartial(err error) error {
 	e, ok := errors.AsType[*Error](err)
 	if !ok || errors.Is(e, ErrStaleClaim) || errors.Is(e, ErrClosed) {
@@ -186,7 +196,8 @@ func possiblyPartial(err error) error {
 	return &unknown
 }
 
-// sendAndWait sends s until it has a response or the retry policy gives up. It is called with the mutex held and releases it.
+// sendAndWait sends s and waits for the response, retrying according to the retry policy. The
+// caller must hold g.mu, which sendAndWait releases.
 func (g *Group) sendAndWait(ctx context.Context, op string, s *settleRequest) error {
 	s.response = make(chan error, 1)
 	var retries retryState
@@ -218,7 +229,8 @@ func (g *Group) sendAndWait(ctx context.Context, op string, s *settleRequest) er
 	}
 }
 
-// enqueueSettle has s sent and its answer awaited, once unlockAndFlush is called. The mutex is held.
+// enqueueSettle queues s for the next unlockAndFlush and registers it for a response. If the
+// consumer has stopped, it fails s instead. The caller must hold g.mu.
 func (g *Group) enqueueSettle(s *settleRequest) {
 	switch {
 	case !g.stopped:
@@ -232,7 +244,8 @@ func (g *Group) enqueueSettle(s *settleRequest) {
 	}
 }
 
-// bufferSettle adds s to the output of the current stream. Without a stream, s is sent over the next one. The mutex is held.
+// bufferSettle encodes s into the output buffer of the current stream. If there is no stream,
+// openStream sends s later. The caller must hold g.mu.
 func (g *Group) bufferSettle(s *settleRequest) {
 	cs := g.activeStream
 	if cs == nil || cs.closed {
@@ -245,8 +258,8 @@ func (g *Group) bufferSettle(s *settleRequest) {
 	cs.buf = wire.AppendSettles(cs.buf, g.releasedRecords-cs.releasedAtOpen, cs.scratch)
 }
 
-// unlockAndFlush releases the mutex and writes the frames that put has added. With mayWait the calling goroutine
-// writes them itself, unless a write is in progress.
+// unlockAndFlush releases g.mu and writes the buffered settles. If mayWait is true, the calling
+// goroutine performs the write itself and may block, unless a write is already in progress.
 func (g *Group) unlockAndFlush(mayWait bool) {
 	cs := g.activeStream
 	if cs == nil || !cs.needsFlush {
@@ -259,7 +272,8 @@ func (g *Group) unlockAndFlush(mayWait bool) {
 	cs.unlockAndWrite(g.client, mayWait)
 }
 
-// completeSettles delivers a response to the n oldest frames that have none.
+// completeSettles completes the n oldest pending settle requests with the result err. It fails if
+// fewer than n are pending.
 func (g *Group) completeSettles(cs *consumerStream, n int, err error) error {
 	g.mu.Lock()
 	if n > len(g.pendingSettles) {
@@ -284,7 +298,7 @@ func (g *Group) completeSettles(cs *consumerStream, n int, err error) error {
 	}
 	g.leavePreviousMember()
 	g.unlockAndFlush(false)
-	for i, s := range done { // without the mutex, which they take next
+	for i, s := range done { // outside g.mu, which the woken callers lock next
 		done[i] = nil
 		if s.response != nil {
 			s.response <- err
@@ -293,7 +307,8 @@ func (g *Group) completeSettles(cs *consumerStream, n int, err error) error {
 	return nil
 }
 
-// applySettleResponse updates the leases of s with its response. The mutex is held.
+// applySettleResponse updates the leases of s according to its result err. The caller must hold
+// g.mu.
 func (g *Group) applySettleResponse(s *settleRequest, err error) {
 	if s.isStartBatch {
 		g.startsInFlight--
@@ -316,12 +331,12 @@ func (g *Group) applySettleResponse(s *settleRequest, err error) {
 			s.leases[0].finishSent = false // no earlier request has finished the record
 		}
 		wasOpen := s.leases[0].open
-		g.loseLease(s.leases[0], "the broker reports that it has ended")
+		g.loseLease(s.leases[0], "the broker reports that it is no longer valid")
 		if wasOpen {
-			g.enqueueSettle(&settleRequest{}) // tells the broker that it may send another record
+			g.enqueueSettle(&settleRequest{}) // lets the broker send another record
 		}
 	default:
-		// The response does not say which leases are lost, so each is tried on its own.
+		// The response does not identify the lost leases, so retry each lease separately.
 		for _, l := range s.leases {
 			if l.open {
 				g.enqueueSettle(&settleRequest{op: s.op, delay: s.delay, leases: []*lease{l}})
@@ -330,13 +345,14 @@ func (g *Group) applySettleResponse(s *settleRequest, err error) {
 	}
 }
 
-// handleBrokerError handles an error from the broker. It is a response only if it has the number of a settle frame; any other
-// error concerns the whole stream and is returned as streamErr.
+// handleBrokerError handles an error message on the stream. A message with a request ID is the
+// response to that settle frame. Any other message applies to the whole stream and is returned as
+// streamErr. err reports a protocol violation.
 func (g *Group) handleBrokerError(cs *consumerStream, op string, m *wire.Error) (streamErr, err error) {
 	e := brokerError(op, g.stream, m)
 	if m.RequestID == 0 {
 		if errors.Is(e, ErrGroupDeleted) {
-			g.cancel(e) // at once, so that no prefetched record is yielded
+			g.cancel(e) // immediately, so that no prefetched record is yielded
 		}
 		return e, nil
 	}
@@ -346,7 +362,8 @@ func (g *Group) handleBrokerError(cs *consumerStream, op string, m *wire.Error) 
 	return nil, g.completeSettles(cs, 1, e)
 }
 
-// consumeLoop has records come until Close, over one stream after the other.
+// consumeLoop receives records and reopens the stream after failures, until the consumer is closed
+// or the retry policy gives up. It then fails all pending settles.
 func (g *Group) consumeLoop() {
 	const op = "group consume"
 	var retries retryState
@@ -361,7 +378,8 @@ func (g *Group) consumeLoop() {
 				retries = retryState{}
 			}
 		}
-		if err = g.client.waitForRetry(g.ctx, &retries, mode, op, g.stream, err); err != nil {
+		err = g.client.waitForRetry(g.ctx, &retries, mode, op, g.stream, err)
+		if err != nil {
 			g.cancel(err)
 		}
 	}
@@ -376,8 +394,8 @@ func (g *Group) consumeLoop() {
 	g.pendingSettles = nil
 }
 
-// openStream opens a stream, and sends what has no answer. What the consumer has not done with is extended, which says whose
-// it is by now.
+// openStream opens a consumer stream and resends the settles that have no response. It also renews
+// all open leases, which transfers them to the new stream.
 func (g *Group) openStream(op string) (*consumerStream, error) {
 	t := g.topic()
 	r, err := t.getRoute(g.ctx, op)
@@ -390,7 +408,8 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 		return nil, err
 	}
 	g.mu.Lock()
-	cs, held := &consumerStream{releasedAtOpen: g.releasedRecords}, g.receivedRecords-g.releasedRecords
+	cs := &consumerStream{releasedAtOpen: g.releasedRecords}
+	held := g.receivedRecords - g.releasedRecords
 	existing := g.attached
 	g.mu.Unlock()
 	cs.member = max(rand.Uint32(), 1)
@@ -403,7 +422,8 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 	}
 	m, err := conn.exchange(g.ctx, st, nil)
 	m, err = conn.checkResponse(g.ctx, op, g.stream, m, err)
-	if _, err = expectResponse[*wire.OK](op, g.stream, m, err); err != nil {
+	_, err = expectResponse[*wire.OK](op, g.stream, m, err)
+	if err != nil {
 		st.abort()
 		return nil, err
 	}
@@ -428,7 +448,7 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 		g.renewLeases(h, g.client.elapsed())
 	}
 	g.updateWindow()
-	g.enqueueSettle(&settleRequest{}) // from here on others may come
+	g.enqueueSettle(&settleRequest{}) // lets the broker start to deliver new records
 	cs.openingFrames = uint64(len(g.pendingSettles))
 	g.unlockAndFlush(false)
 	return cs, nil
@@ -450,7 +470,7 @@ func (g *Group) closeStream(cs *consumerStream) {
 	cs.flushAndClose()
 }
 
-// readLoop takes what the broker sends until the stream ends.
+// readLoop processes deliveries and settle responses until the stream ends, and returns the reason.
 func (g *Group) readLoop(cs *consumerStream, op string) error {
 	defer cs.io.releaseBuffer()
 	defer context.AfterFunc(g.ctx, func() { g.closeStream(cs) })()
@@ -475,7 +495,7 @@ func (g *Group) readLoop(cs *consumerStream, op string) error {
 			switch {
 			case err != nil:
 			case !isError:
-				err = fmt.Errorf("message %q among records", m.MessageType())
+				err = fmt.Errorf("unexpected message %q on a consumer stream", m.MessageType())
 			default:
 				var streamErr error
 				streamErr, err = g.handleBrokerError(cs, op, rejected)
@@ -483,7 +503,8 @@ func (g *Group) readLoop(cs *consumerStream, op string) error {
 			}
 		default:
 			var e wire.Events
-			if err = e.Parse(head.Flags, body); err == nil {
+			err = e.Parse(head.Flags, body)
+			if err == nil {
 				if publisher != string(e.Publisher) {
 					publisher = string(e.Publisher)
 				}
@@ -508,7 +529,7 @@ func (g *Group) readLoop(cs *consumerStream, op string) error {
 	}
 }
 
-// addDelivery takes in records that were handed out.
+// addDelivery creates leases for the delivered records, queues them and wakes a reader.
 func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.Events, publisher string) {
 	now, n := g.client.elapsed(), int(e.Count)
 	out := &groupDelivery{
@@ -535,7 +556,8 @@ func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.
 	g.wakeReader()
 }
 
-// handleNotice handles a notice: the group exists, and a seek may have revoked deliveries.
+// handleNotice processes a notice from the broker, which confirms that the group exists and may
+// revoke deliveries after a seek.
 func (g *Group) handleNotice(h *wire.ConsumerHeader) {
 	g.mu.Lock()
 	g.attached = true

@@ -10,13 +10,14 @@ import (
 	"felix/broker"
 )
 
-// A consumer whose connection is lost, or whose broker stops, goes on with what it has: answers that were lost are
-// asked for again, and nobody else gets its records while it lives.
+// A consumer keeps its leases when its connection is lost or its broker stops. It resends settles
+// whose responses were lost, and no other consumer receives its records while it is alive.
 // Conformance: fault.queue_through_a_reset_link.
 func TestConsumerKeepsItsWork(t *testing.T) {
 	t.Parallel()
 	for _, over := range []Transport{TCP, QUIC} {
-		// Each has a broker of its own: until a broker notices that a link is cut, it hands records out over it.
+		// Each scenario has its own broker, because a broker keeps delivering over a cut link until
+		// it notices.
 		for _, story := range []string{"cut", "drained", "closed", "died"} {
 			t.Run(over.String()+"/"+story, func(t *testing.T) {
 				t.Parallel()
@@ -27,7 +28,8 @@ func TestConsumerKeepsItsWork(t *testing.T) {
 }
 
 func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
-	ctx, stop := context.WithTimeout(t.Context(), 4*patience) // QUIC takes seconds to see that a link is cut
+	// QUIC takes seconds to detect a cut link
+	ctx, stop := context.WithTimeout(t.Context(), 4*patience)
 	defer stop()
 	config := broker.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Cores: 1, DrainLinger: time.Millisecond}
 	b, err := broker.Start(ctx, config)
@@ -95,9 +97,9 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 		cut()
 		mute(false)
 		if err := <-acked; err != nil {
-			t.Errorf("the ack whose answer was lost: %v", err)
+			t.Errorf("ack with a lost response: %v", err)
 		}
-		if story == "closed" { // it is the broker that leaves, so claims stand
+		if story == "closed" { // the broker closed the stream, so the leases remain valid
 			check(t, g.Extend(ctx, mine[1], time.Minute))
 			mute(true)
 			b.Close()

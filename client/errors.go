@@ -11,75 +11,86 @@ import (
 	"felix/wal/record"
 )
 
-// What went wrong, to be tested with errors.Is. An *Error matches by its code and class.
+// Sentinel errors for use with [errors.Is]. An [Error] matches them according to its code, reason
+// and retry class.
 var (
-	// ErrNotFound: the broker does not know the tenant, namespace or stream. Nothing was applied.
+	// ErrNotFound means that the tenant, namespace, stream, cache or group does not exist. Nothing
+	// was applied.
 	ErrNotFound = errors.New("client: not found")
-	// ErrOverloaded: the broker refused for lack of room. Nothing was applied; wait at least Error.RetryAfter.
+	// ErrOverloaded means that the broker rejected the request for lack of capacity. Nothing was
+	// applied. Wait for at least Error.RetryAfter before retrying.
 	ErrOverloaded = errors.New("client: broker is overloaded")
-	// ErrUnauthenticated: the token is missing, wrong or revoked.
+	// ErrUnauthenticated means that the token is missing, invalid or revoked.
 	ErrUnauthenticated = errors.New("client: unauthenticated")
-	// ErrForbidden: the token does not allow the request.
+	// ErrForbidden means that the caller lacks the permission for the request.
 	ErrForbidden = errors.New("client: forbidden")
-	// ErrInvalid: the request cannot be carried out as it stands. Nothing was sent or applied.
+	// ErrInvalid means that the request or one of its arguments is invalid. Nothing was applied.
 	ErrInvalid = errors.New("client: invalid request")
-	// ErrUnsupported: the broker does not serve this kind of request. Nothing was sent.
+	// ErrUnsupported means that the broker does not support this type of request. Nothing was
+	// applied.
 	ErrUnsupported = errors.New("client: not supported by the broker")
-	// ErrUnavailable: no broker could be reached, or none serves the shard now. Nothing was applied.
+	// ErrUnavailable means that no broker was reachable, or that no broker currently serves the
+	// shard. Nothing was applied.
 	ErrUnavailable = errors.New("client: unavailable")
-	// ErrNoServer: no client serves the stream to which a request went.
+	// ErrNoServer means that Request failed because no client is running Serve for the stream.
 	ErrNoServer = errors.New("client: no server")
-	// ErrOutcomeUnknown: the request may have been applied or not, because its answer was lost or says so.
+	// ErrOutcomeUnknown means that the request may or may not have been applied. Either the
+	// response was lost, or the broker itself could not determine the outcome.
 	ErrOutcomeUnknown = errors.New("client: outcome unknown")
-	// ErrPartial: a change to several shards or records was applied to some of them and failed for
-	// others. Such an error also matches ErrOutcomeUnknown.
+	// ErrPartial means that a change to several shards or records succeeded for some of them and
+	// failed for the rest. Such an error also matches ErrOutcomeUnknown.
 	ErrPartial = errors.New("client: partly applied")
-	// ErrStorage: the broker's disk failed. Error.Retry says whether a publish may have been kept (RetryOutcomeUnknown)
-	// or was not (RetryRetry), and whether reading again may help.
+	// ErrStorage means that the broker's disk failed. For a publish, Error.Retry is
+	// RetryOutcomeUnknown if the records may have been stored, and RetryRetry if they were not. For
+	// a read, Error.Retry indicates whether a retry can succeed.
 	ErrStorage = errors.New("client: the broker's disk failed")
-	// ErrStaleClaim: the record has been handed out again since, or the claims of its group have ended.
+	// ErrStaleClaim means that the consumer no longer holds the lease on a record, because the
+	// record was redelivered or the leases of its group were revoked.
 	ErrStaleClaim = errors.New("client: stale claim")
-	// ErrClosed: the client, publisher, subscription or consumer was closed.
+	// ErrClosed means that the client, publisher, subscription or consumer was closed.
 	ErrClosed = errors.New("client: closed")
-	// ErrGroupDeleted: the group of a consumer was deleted. The error also matches ErrNotFound. A new
-	// Group with the same name creates the group again, at the oldest record.
+	// ErrGroupDeleted means that the consumer's group was deleted. The error also matches
+	// ErrNotFound. A new Group with the same name recreates the group, starting at the oldest
+	// record.
 	ErrGroupDeleted = errors.New("client: group deleted")
-	// ErrStreamDeleted: the stream of a subscription was deleted.
+	// ErrStreamDeleted means that the subscribed stream or the watched cache was deleted.
 	ErrStreamDeleted = errors.New("client: stream deleted")
-	// ErrIncarnationChanged: an offset belongs to an earlier Incarnation of the stream, or a watched
-	// cache was recreated with a different number of shards. Nothing was applied. Discard saved
-	// positions and start again.
+	// ErrIncarnationChanged means that an offset belongs to an earlier Incarnation of the stream,
+	// or that a watched cache was recreated with a different shard count. Nothing was applied.
+	// Discard saved positions and start again.
 	ErrIncarnationChanged = errors.New("client: incarnation changed")
 )
 
-// Code says why a broker refused; act on Retry, not on it. The names are those of wire.Code.
+// Code is the protocol error code with which a broker rejected a request. Its String method returns
+// a name such as "not_found". Use [Retry], not the code, to decide whether to retry.
 type Code = wire.Code
 
-// Retry is what may be done after a failure.
+// Retry classifies a failure by whether the request was applied and whether it can be retried.
 type Retry = wire.Retry
 
-// The classes of an Error.
+// The retry classes of an [Error].
 const (
-	RetryRetry          = wire.RetryRetry          // nothing was applied: try again
-	RetryAfter          = wire.RetryAfter          // nothing was applied: try again after Error.RetryAfter
-	RetryRedirect       = wire.RetryRedirect       // nothing was applied: another broker serves the shard
-	RetryOutcomeUnknown = wire.RetryOutcomeUnknown // it may have been applied
-	RetryFatal          = wire.RetryFatal          // nothing was applied, and trying again does not help
+	RetryRetry          = wire.RetryRetry          // not applied; retry
+	RetryAfter          = wire.RetryAfter          // not applied; retry after Error.RetryAfter
+	RetryRedirect       = wire.RetryRedirect       // not applied; another broker serves the shard
+	RetryOutcomeUnknown = wire.RetryOutcomeUnknown // may have been applied
+	RetryFatal          = wire.RetryFatal          // not applied; a retry would fail too
 )
 
-// An Error is a request that failed. Get it with errors.As. It is not changed after it was returned.
+// An Error describes a failed operation. Extract it with [errors.As], or compare it to the sentinel
+// errors with [errors.Is]. The client does not modify an Error after returning it.
 type Error struct {
-	Op         string        // "publish", "subscribe", "connect", ...
-	Stream     string        // empty when the request names none
-	Code       Code          // 0 when the failure is the client's or the network's, or an old broker sent none
-	Retry      Retry         // what may be done
-	Reason     string        // refines Code; empty for most
-	RetryAfter time.Duration // least wait before another try; 0 when the broker named none
-	Message    string        // for people
-	Err        error         // cause, nil when the broker refused
+	Op         string        // operation, such as "publish", "subscribe" or "connect"
+	Stream     string        // stream or cache name; empty if the operation has none
+	Code       Code          // 0 for client and network failures, and if the broker sent no code
+	Retry      Retry         // whether the request was applied and can be retried
+	Reason     string        // machine-readable detail of Code; usually empty
+	RetryAfter time.Duration // minimum wait before a retry; 0 if the broker specified none
+	Message    string        // human-readable description
+	Err        error         // underlying cause; nil if the broker rejected the request
 }
 
-// Error names the operation, the stream, what went wrong and what that means.
+// Error returns the operation, the stream and the cause, followed by retry advice if there is any.
 func (e *Error) Error() string {
 	text := "client: " + e.Op
 	if e.Stream != "" {
@@ -106,17 +117,17 @@ func (e *Error) Error() string {
 	return text
 }
 
-// Unwrap returns the cause.
+// Unwrap returns the underlying cause, which may be nil.
 func (e *Error) Unwrap() error { return e.Err }
 
-// sentinelByCode are the errors that stand for a code.
+// sentinelByCode maps broker error codes to the sentinel errors that they match.
 var sentinelByCode = map[Code]error{
 	wire.CodeNotFound: ErrNotFound, wire.CodeOverloaded: ErrOverloaded, wire.CodeUnauthenticated: ErrUnauthenticated,
 	wire.CodeRevoked: ErrUnauthenticated, wire.CodeForbidden: ErrForbidden, wire.CodeStorage: ErrStorage,
 	wire.CodeInvalidRequest: ErrInvalid, wire.CodeStaleClaim: ErrStaleClaim,
 }
 
-// Is matches the sentinel errors of this package by code and class.
+// Is reports whether e matches target, a sentinel error of this package.
 func (e *Error) Is(target error) bool {
 	switch target {
 	case ErrOutcomeUnknown:
@@ -141,77 +152,84 @@ func (e *Error) Is(target error) bool {
 	return target == sentinelByCode[e.Code]
 }
 
-// A GapError says that the records [From, To) of a shard were missed: dropped for a subscriber that was too slow, or no
-// longer kept when it came back. The subscription goes on with To.
+// A GapError reports that a subscription missed the records [From, To) of a shard. The broker
+// either dropped them because the subscriber was too slow, or had deleted them by the time the
+// subscriber reconnected. The error is not fatal: the subscription continues at To. [Cache.Watch]
+// uses the same type to report missed changes.
 type GapError struct {
 	Stream   string
 	Shard    uint32
 	From, To Offset
 
-	op string // empty stands for subscribe
+	op string // operation name for the message; empty means "subscribe"
 }
 
+// Error describes the missed range.
 func (e *GapError) Error() string {
 	if e.op == watchOp {
 		return fmt.Sprintf("client: %s %q: shard %d: changes before version %d may have been missed; "+
 			"the current values follow", e.op, e.Stream, e.Shard, e.To)
 	}
 	if e.LostLog() {
-		return fmt.Sprintf("client: %s %q: shard %d: the broker has lost its log, with the records from offset %d on; "+
-			"it goes on at %d", cmp.Or(e.op, "subscribe"), e.Stream, e.Shard, e.From, e.To)
+		return fmt.Sprintf("client: %s %q: shard %d: the broker lost the shard's log, including all records from offset %d; "+
+			"the shard resumes at offset %d", cmp.Or(e.op, "subscribe"), e.Stream, e.Shard, e.From, e.To)
 	}
 	return fmt.Sprintf("client: %s %q: shard %d: %d records missed, offsets %d to %d",
 		cmp.Or(e.op, "subscribe"), e.Stream, e.Shard, e.To-e.From, e.From, e.To-1)
 }
 
-// LostLog reports that the broker has lost the log of the shard and its operator has given it up. How many records there
-// were is not known then: To is far beyond them.
+// LostLog reports whether the gap exists because the broker lost the shard's log and an operator
+// accepted the loss. In that case the number of missed records is unknown, and To is far beyond the
+// last record that existed.
 func (e *GapError) LostLog() bool { return record.LostBetween(e.From, e.To) }
 
-// A CursorError says that a subscription cannot start at an offset, or a page be read from there. Start at Available,
-// or at the earliest or latest record.
+// A CursorError reports that a subscription or read cannot start at the requested offset. Start at
+// Available instead, or at the earliest or latest record.
 type CursorError struct {
 	Op        string // "subscribe" or "read"
 	Stream    string
 	Shard     uint32
 	Requested Offset
-	Available Offset // the oldest offset kept, or, when InFuture, the shard's next one
-	InFuture  bool   // Requested was never published; otherwise it is no longer kept
+	// the oldest retained offset, or the shard's next offset if InFuture is set
+	Available Offset
+	InFuture  bool // true if Requested is not written yet, false if it is no longer retained
 }
 
+// Error describes the requested and the available offset.
 func (e *CursorError) Error() string {
 	if e.InFuture {
-		return fmt.Sprintf("client: %s %q: shard %d: offset %d is in the future, the next one is %d",
+		return fmt.Sprintf("client: %s %q: shard %d: offset %d is beyond the end of the shard; the next offset is %d",
 			e.Op, e.Stream, e.Shard, e.Requested, e.Available)
 	}
 	if e.LostLog() {
-		return fmt.Sprintf("client: %s %q: shard %d: the broker has lost its log, with offset %d; it goes on at %d",
+		return fmt.Sprintf("client: %s %q: shard %d: the broker lost the shard's log, including offset %d; it resumes at %d",
 			e.Op, e.Stream, e.Shard, e.Requested, e.Available)
 	}
-	return fmt.Sprintf("client: %s %q: shard %d: offset %d is no longer kept, the oldest one is %d",
+	return fmt.Sprintf("client: %s %q: shard %d: offset %d is no longer retained; the oldest offset is %d",
 		e.Op, e.Stream, e.Shard, e.Requested, e.Available)
 }
 
-// LostLog reports that Requested is not kept because the broker has lost the log of the shard.
+// LostLog reports whether Requested is unavailable because the broker lost the shard's log.
 func (e *CursorError) LostLog() bool {
 	return !e.InFuture && record.LostBetween(e.Requested, e.Available)
 }
 
-// invalidf is a refusal before anything was sent.
+// invalidf returns an ErrInvalid error for a request that the client rejects without sending it.
 func invalidf(op, stream, format string, args ...any) *Error {
 	return &Error{
 		Op: op, Stream: stream, Code: wire.CodeInvalidRequest, Retry: RetryFatal, Message: fmt.Sprintf(format, args...),
 	}
 }
 
-// unsupportedError is the refusal to send what the broker did not announce.
+// unsupportedError returns an ErrUnsupported error for a feature that the broker lacks.
 func unsupportedError(op, stream, feature string) *Error {
 	return &Error{
-		Op: op, Stream: stream, Retry: RetryFatal, Message: "the broker does not serve " + feature, Err: ErrUnsupported,
+		Op: op, Stream: stream, Retry: RetryFatal, Message: "the broker does not support " + feature, Err: ErrUnsupported,
 	}
 }
 
-// recreatedError reports that a stream or cache was replaced by another one of the same name.
+// recreatedError returns an ErrIncarnationChanged error for a stream or cache that was deleted and
+// created again under the same name.
 func recreatedError(op, stream, format string, args ...any) *Error {
 	e := invalidf(op, stream, format, args...)
 	e.Reason = wire.ReasonIncarnationMismatch
@@ -222,12 +240,14 @@ func closedError(op, stream string) *Error {
 	return &Error{Op: op, Stream: stream, Retry: RetryFatal, Err: ErrClosed}
 }
 
-// unavailableError is a failure of the network before anything was applied.
+// unavailableError returns a retryable ErrUnavailable error for a failure that occurred before
+// anything was applied.
 func unavailableError(op, stream string, cause error) *Error {
 	return &Error{Op: op, Stream: stream, Retry: RetryRetry, Err: cause}
 }
 
-// outcomeUnknownError is a failure of the network, or of the caller's patience, after something was sent.
+// outcomeUnknownError returns an ErrOutcomeUnknown error for a request that was sent but got no
+// response, because the connection failed or the caller stopped waiting.
 func outcomeUnknownError(op, stream string, cause error) *Error {
 	return &Error{Op: op, Stream: stream, Retry: RetryOutcomeUnknown, Err: cause}
 }
@@ -235,8 +255,9 @@ func outcomeUnknownError(op, stream string, cause error) *Error {
 // reasonPartial is the Reason of an Error that matches ErrPartial.
 const reasonPartial = "partly_applied"
 
-// partialError reports that a change made the given progress although one part of it failed. It
-// does not wrap the *Error of that part, whose sentinels would claim that nothing was applied.
+// partialError returns an ErrPartial error. progress describes the parts that succeeded, and
+// failure is the error of a part that failed. The result does not wrap the *Error of that part,
+// because its sentinels would imply that nothing was applied.
 func partialError(failure error, progress string) *Error {
 	part, ok := errors.AsType[*Error](failure)
 	if !ok {
@@ -259,13 +280,13 @@ func partialError(failure error, progress string) *Error {
 	}
 }
 
-// contextError is the end of a caller's context before anything was sent.
+// contextError returns the error for a context that ended before the request was sent.
 func contextError(op, stream string, ctx context.Context) *Error {
 	return &Error{Op: op, Stream: stream, Retry: RetryFatal, Message: "nothing was sent", Err: context.Cause(ctx)}
 }
 
-// brokerError is an error message of the broker. An error without a code is one of an old broker: its class is that of a
-// request whose connection failed.
+// brokerError converts an error response to an *Error. Old brokers send no code; such errors are
+// classified as RetryOutcomeUnknown, like a failed connection.
 func brokerError(op, stream string, m *wire.Error) *Error {
 	e := &Error{Op: op, Stream: stream, Retry: RetryOutcomeUnknown, Message: m.Message}
 	if m.HasCode {
@@ -278,7 +299,7 @@ func brokerError(op, stream string, m *wire.Error) *Error {
 	return e
 }
 
-// withOp returns e under the name of the caller's operation.
+// withOp returns e with the given operation and stream. It copies e if they differ.
 func (e *Error) withOp(op, stream string) *Error {
 	if e.Op == op && e.Stream == stream {
 		return e
@@ -288,7 +309,8 @@ func (e *Error) withOp(op, stream string) *Error {
 	return &named
 }
 
-// asError returns err as an *Error of the operation: as it is when it is one, else as unavailable.
+// asError converts err to an *Error for the given operation. An error that does not wrap an *Error
+// becomes ErrUnavailable.
 func asError(op, stream string, err error) *Error {
 	var e *Error
 	if errors.As(err, &e) {
@@ -297,8 +319,8 @@ func asError(op, stream string, err error) *Error {
 	return unavailableError(op, stream, err)
 }
 
-// dialError classifies a failed handshake. What cannot get better by itself is fatal: a certificate that does not
-// verify, a protocol that the peer does not speak.
+// dialError classifies a failed handshake. Failures that a retry cannot fix, such as an untrusted
+// certificate or a protocol mismatch, are fatal.
 func dialError(addr string, err error) *Error {
 	e := &Error{Op: "connect", Retry: RetryRetry, Message: addr, Err: err}
 	if isFatalQUIC(err) || isFatalTLS(err) {

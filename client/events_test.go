@@ -13,13 +13,13 @@ import (
 	"felix/wal/record"
 )
 
-// feedFrom is a feed that brings what r has.
+// feedFrom returns a feed that reads its frames from r.
 func feedFrom(s *Subscription, r io.Reader) *feed {
 	io := newFrameStream(eventIO{r}, &s.client.chunkPool)
 	return &feed{frameStream: io, sub: s, shards: make(map[uint64]*shardSubscription)}
 }
 
-// An eventIO is a stream on which nothing is said to the broker.
+// An eventIO is a transport stream that discards writes.
 type eventIO struct{ io.Reader }
 
 func (eventIO) Write(b []byte) (int, error)     { return len(b), nil }
@@ -27,7 +27,7 @@ func (eventIO) Close() error                    { return nil }
 func (eventIO) SetReadDeadline(time.Time) error { return nil }
 func (eventIO) abort()                          {}
 
-// readAll reads a whole event stream of one shard and returns what the frames hold.
+// readAll reads the event stream of one shard to its end and returns the frames.
 func readAll(r io.Reader) ([]eventFrame, error) {
 	s := &Subscription{client: new(Client), stream: "orders"}
 	f := feedFrom(s, r)
@@ -46,7 +46,7 @@ func readAll(r io.Reader) ([]eventFrame, error) {
 	}
 }
 
-// Whatever the sizes of reads and frames, the records are the ones that were sent, and no view is overwritten.
+// For any sizes of reads and frames, the records arrive intact and are never overwritten.
 func TestEventReader(t *testing.T) {
 	for seed := range uint64(12) {
 		rnd := rand.New(rand.NewPCG(seed, 2))
@@ -148,7 +148,7 @@ func TestEventGaps(t *testing.T) {
 	}
 }
 
-// Any bytes end in an error, and memory grows with what arrives only.
+// Arbitrary input ends in an error, and memory use is proportional to the bytes received.
 func FuzzEventReader(f *testing.F) {
 	e := wire.Events{Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets, Base: 3, Count: 1, Records: record.Append(nil, []byte("hello"))}
 	f.Add(wire.AppendEvents(nil, &e))

@@ -11,7 +11,8 @@ import (
 	"felix/client"
 )
 
-// Consumers of a group share the records of a stream. What one does not ack goes to another.
+// The consumers of a group share the records of a stream. A record that is not acknowledged is
+// redelivered.
 func ExampleClient_Group() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -45,11 +46,11 @@ func ExampleClient_Group() {
 	// invoice, attempt 1
 }
 
-// What becomes of a record that cannot be worked off now, or ever.
+// Nack retries a record later, and DeadLetter sets aside a record that cannot be processed.
 func ExampleGroup_Nack() {
 	ctx, c, stop := connect()
 	defer stop()
-	if _, err := c.Publish(ctx, "mails", []byte("to nobody")); err != nil {
+	if _, err := c.Publish(ctx, "mails", []byte("no recipient")); err != nil {
 		log.Fatal(err)
 	}
 	g, err := c.Group("mails", "senders")
@@ -93,7 +94,7 @@ func ExampleGroup_Nack() {
 	// <nil>
 }
 
-// A group begins with the oldest record unless it is created elsewhere, and can be moved.
+// A group starts at the oldest record unless Create sets another position. Seek moves it later.
 func ExampleGroup_Seek() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -139,7 +140,8 @@ func ExampleClient_Cache() {
 	// true true <nil>
 }
 
-// A value that several change is put only where nobody was faster.
+// PutIf implements compare-and-swap, so that concurrent writers do not overwrite each other's
+// updates.
 func ExampleCache_PutIf() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -152,7 +154,7 @@ func ExampleCache_PutIf() {
 		}
 		_, ok, err := stock.PutIf(ctx, "tea", fmt.Appendf(value, "%d", change), 0, version)
 		if err != nil || !ok {
-			log.Fatal("somebody else has changed it: ", err)
+			log.Fatal("concurrent update: ", err)
 		}
 	}
 	value, version, err := stock.Get(ctx, "tea")
@@ -180,7 +182,7 @@ func ExampleCache_Add() {
 	// 2 true <nil>
 }
 
-// A copy of all values of a cache that is kept up to date.
+// A watch keeps a local map in sync with a cache.
 func ExampleCache_Watch() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -193,7 +195,8 @@ func ExampleCache_Watch() {
 	for change, err := range config.Watch(ctx, client.WatchOptions{Retained: true}) {
 		switch {
 		case errors.As(err, new(*client.GapError)):
-			clear(mirror) // all values follow; of several shards, only those of the one that the error names
+			// all values follow; with several shards, clear only the shard in the error
+			clear(mirror)
 		case err != nil:
 			log.Fatal(err)
 		case change.Synced:
@@ -237,7 +240,7 @@ func ExampleCache_Keys() {
 	// Output: [team-a/ann team-a/bob]
 }
 
-// An event and what follows from it are written together.
+// Commit writes an event and the resulting state changes atomically.
 func ExampleClient_Commit() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -250,14 +253,15 @@ func ExampleClient_Commit() {
 	state, err := c.StateGet(ctx, "orders", "order-42", "status")
 	fmt.Printf("%s by event %d %v\n", state.Value, state.Version, err)
 
-	next, ok, err := c.CommitIf(ctx, "orders", "order-42", []byte("sent"), ack.Offset) // but that one is there
+	// fails, because this offset is already taken
+	next, ok, err := c.CommitIf(ctx, "orders", "order-42", []byte("sent"), ack.Offset)
 	fmt.Println(next, ok, err)
 	// Output:
 	// paid by event 0 <nil>
 	// 1 false <nil>
 }
 
-// Of writers who have seen the same records, one succeeds.
+// If several writers expect the same offset, only one succeeds.
 func ExampleClient_PublishIf() {
 	ctx, c, stop := connect()
 	defer stop()

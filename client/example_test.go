@@ -20,7 +20,7 @@ import (
 	"felix/client"
 )
 
-// startBroker stands for a broker that runs somewhere.
+// startBroker starts an embedded broker, in place of a broker that a real program would connect to.
 func startBroker() *broker.Broker {
 	b, err := broker.Start(context.Background(), broker.Config{})
 	if err != nil {
@@ -29,7 +29,7 @@ func startBroker() *broker.Broker {
 	return b
 }
 
-// connect stands for the first lines of Example.
+// connect starts a broker and connects to it, as the first lines of Example do.
 func connect() (ctx context.Context, c *client.Client, stop func()) {
 	broker := startBroker()
 	ctx = context.Background()
@@ -77,7 +77,7 @@ func Example() {
 	// 0: two coffees
 }
 
-// A gateway is known by its certificate, and acts for a user who has an API key.
+// A gateway authenticates with its certificate, and acts on behalf of a user who has an API key.
 func ExampleClient_As() {
 	broker := startBroker()
 	defer broker.Close()
@@ -103,7 +103,7 @@ func ExampleClient_As() {
 	// Output: <nil> with connections of her own: 0
 }
 
-// One client answers what others ask. Nothing is stored.
+// One client serves the requests of other clients. The broker stores nothing.
 func ExampleClient_Request() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -112,7 +112,7 @@ func ExampleClient_Request() {
 		return fmt.Appendf(nil, "hello %s", name), nil
 	}, client.Concurrency(8))
 	reply, err := c.Request(ctx, "greetings", []byte("felix"))
-	for errors.Is(err, client.ErrNoServer) { // it has only just begun
+	for errors.Is(err, client.ErrNoServer) { // Serve may not have registered yet
 		reply, err = c.Request(ctx, "greetings", []byte("felix"))
 	}
 	if err != nil {
@@ -122,7 +122,8 @@ func ExampleClient_Request() {
 	// Output: hello felix
 }
 
-// Many publishes under way at once. Close waits for all of them and tells of the first that failed.
+// A Publisher keeps many publishes in flight. Close waits for all of them and returns the first
+// failure.
 func ExamplePublisher() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -134,7 +135,8 @@ func ExamplePublisher() {
 	for i := range 997 {
 		p.PublishAsync(ctx, fmt.Appendf(nil, "order %d", i), nil)
 	}
-	p.PublishBatchAsync(ctx, [][]byte{[]byte("order 997"), []byte("order 998")}, nil) // side by side
+	// consecutive offsets
+	p.PublishBatchAsync(ctx, [][]byte{[]byte("order 997"), []byte("order 998")}, nil)
 	p.PublishAsync(ctx, []byte("order 999"), func(ack client.Ack, err error) {
 		fmt.Println("the last one is at offset", ack.Offset)
 	})
@@ -144,7 +146,7 @@ func ExamplePublisher() {
 	// Output: the last one is at offset 999
 }
 
-// Records that may be lost need no answer. Flush waits until the broker has read them.
+// NoAck suits records that may be lost. Flush waits until the broker has read them.
 func ExampleNoAck() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -169,7 +171,7 @@ func ExampleNoAck() {
 	// Output: 100
 }
 
-// A subscription that missed records says which, and goes on.
+// A subscription reports missed records as a GapError and then continues.
 func ExampleGapError() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -208,7 +210,7 @@ func ExampleError() {
 	// Output: invalid_request - fatal
 }
 
-// Where the first use of a name creates a stream, only those with other options have to be created.
+// If the broker creates streams on first use, CreateStream is needed only for non-default options.
 func ExampleClient_CreateStream() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -224,7 +226,7 @@ func ExampleClient_CreateStream() {
 	// <nil>
 }
 
-// A key and headers travel with their record.
+// Subscribers receive the key and headers with each record.
 func ExampleHeader() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -251,7 +253,7 @@ func ExampleHeader() {
 	// waiter is ann
 }
 
-// The log of a durable stream is read without a subscription, here from an hour ago.
+// ReadPage reads a durable stream without a subscription, here starting an hour ago.
 func ExampleClient_ReadPage() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -273,7 +275,7 @@ func ExampleClient_ReadPage() {
 	// Output: 0: tea for table-7
 }
 
-// Shutdown waits for the answers to what is under way. Close gives them a moment only.
+// Shutdown waits for the acknowledgements of in-flight publishes, whereas Close waits only briefly.
 func ExampleClient_Shutdown() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -291,7 +293,7 @@ func ExampleClient_Shutdown() {
 	// Output: 0 <nil>
 }
 
-// Batches are for many small records: the memory of one that was released is used again.
+// NextBatch is efficient for many small records, because the memory of a released batch is reused.
 func ExampleSubscription_NextBatch() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -316,7 +318,8 @@ func ExampleSubscription_NextBatch() {
 	// 1: cake
 }
 
-// Each of these finds the same record. The last one goes on where the first has ended.
+// These start options all select the same record. The last subscription continues where the first
+// one ended.
 func ExampleSubscribeOption() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -348,7 +351,7 @@ func ExampleSubscribeOption() {
 	// tea false <nil>
 }
 
-// The first three say where records go, the others what holds when an answer is lost.
+// The first three options select where records go. The others select the delivery guarantee.
 func ExamplePublishOption() {
 	ctx, c, stop := connect()
 	defer stop()
@@ -363,13 +366,14 @@ func ExamplePublishOption() {
 	// Output:
 }
 
-// What files and constants say, and what a program finds out.
+// Trust roots and credentials can come from files and constants, or be computed by the program.
 func ExampleOption() {
 	broker := startBroker()
 	defer broker.Close()
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(broker.CertificatePEM())
-	token := func(context.Context) (string, error) { return "secret", nil } // asked for with every connection
+	// called for every connection
+	token := func(context.Context) (string, error) { return "secret", nil }
 	for _, options := range [][]client.Option{
 		{client.WithCAFile(broker.CAFile()), client.WithToken("secret"), client.WithName("till"),
 			client.WithTenant("cafe"), client.WithNamespace("bar")},
@@ -392,7 +396,7 @@ func ExampleParseTransport() {
 	// Output: quic <nil>
 }
 
-// A client says how it is connected.
+// Stats reports the client's connections.
 func ExampleClient_Stats() {
 	broker := startBroker()
 	defer broker.Close()
@@ -412,7 +416,7 @@ func ExampleClient_Stats() {
 	// quic 1 0
 }
 
-// Every exported function is used in an example, but for those that fmt and errors call.
+// Every exported function is used in an example, except for the methods that fmt and errors call.
 func TestExamplesUseAll(t *testing.T) {
 	files, err := filepath.Glob("*.go")
 	check(t, err)

@@ -40,7 +40,7 @@ func testLostConnection(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// A question finds another stream where the one that was kept for it has ended.
+// A query opens a new control stream if the idle stream has ended.
 func TestKeptStreamHasEnded(t *testing.T) { overEach(t, testKeptStreamHasEnded) }
 
 func testKeptStreamHasEnded(t *testing.T, b *fakeBroker) {
@@ -60,7 +60,7 @@ func testKeptStreamHasEnded(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// A stream that the broker ends takes what is out with it, and nothing else.
+// When the broker ends a publish stream, only the publishes in flight on that stream are affected.
 func TestLostStream(t *testing.T) {
 	b := newFakeBroker(t)
 	b.over = QUIC // over TCP a stream is a connection
@@ -98,7 +98,7 @@ func testOwners(t *testing.T, b *fakeBroker) {
 	ctx := within(t)
 	sub, err := c.Subscribe(ctx, "orders", FromEarliest())
 	check(t, err)
-	// One that has not answered within ownerDialWait is passed over until it has.
+	// An owner that does not connect within ownerDialWait is bypassed until it has connected.
 	eventually(t, "the owners are connected", func() bool {
 		brokers := c.brokers()
 		for _, b := range brokers {
@@ -116,7 +116,8 @@ func testOwners(t *testing.T, b *fakeBroker) {
 		_, err := sub.Next(ctx)
 		check(t, err)
 	}
-	// Over TCP each has a control stream, the owners four publish streams and a feed besides.
+	// Over TCP, each broker has a control stream, and each owner also has four publish streams and
+	// a feed.
 	want := map[Transport]int64{QUIC: 3, TCP: 3 + 2*5}[b.over]
 	if n := b.connections.Load(); wrong.Load() != 0 || n != want {
 		t.Fatalf("%d publishes went to another core, %d connections, want %d", wrong.Load(), n, want)
@@ -124,7 +125,7 @@ func testOwners(t *testing.T, b *fakeBroker) {
 	if n := b.publishOpens.Load(); n != 8 {
 		t.Fatalf("8 shards of two owners use %d streams, want 8", n)
 	}
-	// The owners go: the entry serves, after it has been tried.
+	// When the owners stop, the client tries them and then falls back to the entry broker.
 	b.listeners[1].close()
 	b.listeners[2].close()
 	b.set(func() { b.owners = false })
@@ -138,7 +139,7 @@ type writerFunc func([]byte)
 
 func (f writerFunc) Write(b []byte) (int, error) { f(b); return len(b), nil }
 
-// An owner that does not answer costs one attempt, not one per call.
+// An unreachable owner costs one connection attempt in total, not one per call.
 func TestOwnerUnreachable(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 4)
@@ -147,7 +148,7 @@ func TestOwnerUnreachable(t *testing.T) {
 	b.listeners[1].close()
 	var retries atomic.Int64
 	c := b.dial(WithLogger(slog.New(slog.NewTextHandler(writerFunc(func(line []byte) {
-		if bytes.Contains(line, []byte("an owner cannot be reached")) {
+		if bytes.Contains(line, []byte("shard owner is unreachable")) {
 			retries.Add(1)
 		}
 	}), nil))))
@@ -176,7 +177,7 @@ func testTokenRefused(t *testing.T, b *fakeBroker) {
 	if !errors.Is(err, ErrUnauthenticated) || errors.Is(err, ErrUnavailable) {
 		t.Fatalf("%v", err)
 	}
-	// A token function is asked again when its token was refused.
+	// The token function is called again after its token was rejected.
 	var asked atomic.Int64
 	c := b.dial(WithTokenFunc(func(context.Context) (string, error) {
 		if asked.Add(1) == 1 {
@@ -186,10 +187,10 @@ func testTokenRefused(t *testing.T, b *fakeBroker) {
 	}))
 	_, err = c.Publish(within(t), "orders", nil)
 	check(t, err)
-	asked.Store(0) // also for the stream that requests take
+	asked.Store(0) // the same applies to the request stream
 	_, err = c.entry.openRequestStream(within(t), nil)
 	check(t, err)
-	// A publish stream whose token is refused fails what is in it.
+	// If the token of a publish stream is rejected, its publishes fail.
 	var token atomic.Value
 	token.Store("good")
 	c = b.dial(WithTokenFunc(func(context.Context) (string, error) { return token.Load().(string), nil }))
@@ -247,13 +248,13 @@ func TestDialRefused(t *testing.T) {
 	short, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
 	defer cancel()
 	if _, err := Dial(short, silent.LocalAddr().String(), WithRootCAs(b.pool)); !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("nobody answers: %v", err)
+		t.Errorf("unresponsive address: %v", err)
 	}
 }
 
-// Where the machine says that nobody listens on a port, nobody waits.
+// Dial fails immediately if the port is closed.
 func TestDialClosedPort(t *testing.T) {
-	// A socket that hears one peer only keeps the port from everybody else, and from listening there.
+	// A connected UDP socket reserves the port, while it appears closed to all other peers.
 	taken, err := net.DialUDP("udp4", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)}, &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 9})
 	check(t, err)
 	defer taken.Close()
@@ -263,7 +264,7 @@ func TestDialClosedPort(t *testing.T) {
 		start := time.Now()
 		_, err := Dial(t.Context(), addr)
 		took[i] = time.Since(start)
-		want := "client: dial: " + addr + ": nobody listens there; start the broker, or give the address of one that runs"
+		want := "client: dial: " + addr + ": connection refused; start the broker or check the address"
 		if !errors.Is(err, ErrUnavailable) || err.Error() != want {
 			t.Fatalf("%v\nwant %s", err, want)
 		}
@@ -272,11 +273,11 @@ func TestDialClosedPort(t *testing.T) {
 	p50, p99 := took[len(took)/2], took[len(took)*99/100]
 	t.Logf("p50 %v, p99 %v", p50, p99)
 	if p50 > 200*time.Millisecond {
-		t.Errorf("it takes %v to hear that nobody listens", p50)
+		t.Errorf("dialing a closed port took %v", p50)
 	}
 }
 
-// Calls that wait end when the client is closed. Conformance: client.close_is_idempotent.
+// Close unblocks waiting calls. Conformance: client.close_is_idempotent.
 func TestCloseEndsCalls(t *testing.T) { overEach(t, testCloseEndsCalls) }
 
 func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
@@ -332,7 +333,7 @@ func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
 		}
 	}
 	if err := <-closed; !errors.Is(err, ErrOutcomeUnknown) {
-		t.Errorf("a publish was not answered, but Close says %v", err)
+		t.Errorf("Close returned %v although a publish was unacknowledged", err)
 	}
 	check(t, c.Close())
 	if _, err := c.Publish(ctx, "orders", nil); !errors.Is(err, ErrClosed) {
@@ -346,7 +347,7 @@ func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// Shutdown lets what is under way have its answer.
+// Shutdown waits for the acknowledgements of in-flight publishes.
 func TestShutdownWaits(t *testing.T) { overEach(t, testShutdownWaits) }
 
 func testShutdownWaits(t *testing.T, b *fakeBroker) {
@@ -393,7 +394,7 @@ func testAnotherBroker(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// An event stream that nobody asks for any more is ended.
+// The feed of a canceled Subscribe is closed.
 func TestSubscribeGivenUp(t *testing.T) { overEach(t, testSubscribeGivenUp) }
 
 func testSubscribeGivenUp(t *testing.T, b *fakeBroker) {
@@ -419,7 +420,7 @@ func testSubscribeGivenUp(t *testing.T, b *fakeBroker) {
 	eventually(t, "the broker has subscribed it", func() bool { return b.subscribed.Load() == 1 })
 }
 
-// Who asks for it waits for a stream that is made later.
+// With NotFoundRetry, a request waits for a stream that is created later.
 func TestNotFoundRetry(t *testing.T) {
 	b := newFakeBroker(t)
 	var asked atomic.Int64
@@ -441,7 +442,7 @@ func TestNotFoundRetry(t *testing.T) {
 	check(t, err)
 }
 
-// What is open on a connection that the client has left, as it does when its token has ended, ends with the client.
+// Close also closes the streams of a retired connection, such as one whose token was revoked.
 func TestCloseEndsWhatWasLeft(t *testing.T) { overEach(t, testCloseEndsWhatWasLeft) }
 
 func testCloseEndsWhatWasLeft(t *testing.T, b *fakeBroker) {
@@ -466,14 +467,14 @@ func testCloseEndsWhatWasLeft(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// A subscription that is lost again before anything has come does not keep its broker busy.
+// A subscription that is repeatedly lost before any record arrives resubscribes with backoff.
 func TestSubscriptionLostAgain(t *testing.T) { overEach(t, testSubscriptionLostAgain) }
 
 func testSubscriptionLostAgain(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
 	var resumed atomic.Int64
 	c := b.dial(WithLogger(slog.New(slog.NewTextHandler(writerFunc(func(line []byte) {
-		if bytes.Contains(line, []byte("a subscription is resumed")) {
+		if bytes.Contains(line, []byte("subscription resumed")) {
 			resumed.Add(1)
 		}
 	}), nil))))
@@ -489,7 +490,7 @@ func testSubscriptionLostAgain(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// An owner that is there is used, also when somebody has lost patience just before.
+// A connected owner is used, even if a caller timed out waiting for it just before.
 func TestOwnerIsNoLongerDown(t *testing.T) {
 	b := newFakeBroker(t)
 	c := b.dial()

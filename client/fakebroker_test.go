@@ -29,12 +29,12 @@ import (
 	"felix/wal/record"
 )
 
-// A fakeBroker speaks the part of FLX1 that the client uses, over real QUIC and TCP on loopback, and does what a real
-// broker cannot be made to do: lose answers, refuse by plan, end streams, forget records. It keeps everything in memory
-// under one lock.
+// A fakeBroker implements the part of FLX1 that the client uses, over real QUIC and TCP on
+// loopback. Unlike a real broker, it can drop responses, reject selected requests, end streams and
+// forget records. It keeps all state in memory under one lock.
 type fakeBroker struct {
 	t        testing.TB
-	over     Transport // of the clients that it dials
+	over     Transport // transport of the clients that dial returns
 	cert     tls.Certificate
 	pool     *x509.CertPool
 	flags    wire.Flags
@@ -45,18 +45,19 @@ type fakeBroker struct {
 	listeners []*fakeListener
 	streams   map[string]*fakeStream
 	topology  []wire.Broker
-	owners    bool // name the listeners as owners, shard by shard
+	owners    bool // advertise the listeners as shard owners
 	create    uint32
-	lastID    uint64 // of a subscription
-	strangers int    // TCP connections that did not show the secret
+	lastID    uint64 // most recent subscription ID
+	strangers int    // TCP connections that did not present the session secret
 
 	// Hooks, guarded by mu while the broker runs. nil means the default.
 	onAuth    func(token string) *wire.Error
 	onPublish func(p *fakePublish) fakeVerdict
-	onAsk     func(m wire.Message) wire.Message // answers of one-request streams and of the asker; nil result means the default
+	// overrides the response to a request; nil keeps the default
+	onAsk func(m wire.Message) wire.Message
 
-	// onWatch answers cache_watch and says what comes then.
-	onWatch func(m *wire.CacheWatch) (answer wire.Message, events []wire.Message)
+	// onWatch returns the response to cache_watch and the events that follow it.
+	onWatch func(m *wire.CacheWatch) (response wire.Message, events []wire.Message)
 
 	published    atomic.Int64 // records
 	connections  atomic.Int64 // accepted
@@ -83,7 +84,7 @@ type fakeListener struct {
 // A fakePeer is a connection of a client.
 type fakePeer struct {
 	ctx  context.Context
-	drop func() // loses it
+	drop func() // closes the connection abruptly
 	tcp  bool
 }
 
@@ -94,7 +95,7 @@ type fakeFeed struct {
 	deliver chan struct{} // closed when the client asks for events
 
 	mu      sync.Mutex
-	current uint64 // whose events were written last; guarded by mu
+	current uint64 // subscription of the most recent events; guarded by mu
 }
 
 func (f *fakeFeed) write(id uint64, b []byte) error {
@@ -153,17 +154,18 @@ type fakePublish struct {
 	listener int
 }
 
-// A fakeVerdict says what becomes of a publish. The zero value stores and acknowledges it.
+// A fakeVerdict determines how the fake broker handles a publish. The zero value stores and
+// acknowledges it.
 type fakeVerdict struct {
-	code       wire.Code // not 0: refuse
+	code       wire.Code // if not 0, reject with this code
 	retry      wire.Retry
 	reason     string
 	retryAfter uint64
-	silent     bool // store it, never answer
-	dropConn   bool // store it, then lose the connection without an answer
+	silent     bool // store it, but never respond
+	dropConn   bool // store it, then drop the connection without responding
 	reset      bool // end the stream at once, store nothing
 	refused    *wire.RefusalReason
-	wait       <-chan struct{} // answer after it is closed
+	wait       <-chan struct{} // respond after this channel is closed
 }
 
 const fakeFeatures = wire.FeatureTopology | wire.FeatureStreamShards | wire.FeatureIdempotentProducer | wire.FeatureErrorCodes |
@@ -205,7 +207,7 @@ func check(t testing.TB, err error) {
 	}
 }
 
-// listen opens one more listening core.
+// listen adds a listener, which simulates another core.
 func (b *fakeBroker) listen() *fakeListener { return b.listenOn("127.0.0.1:0") }
 
 func (b *fakeBroker) listenOn(addr string) *fakeListener {
@@ -221,7 +223,8 @@ func (b *fakeBroker) listenOn(addr string) *fakeListener {
 		}
 		socket.Close()
 		if try == 10 {
-			b.t.Fatal(err) // before that, the port may be the near end of somebody's connection
+			// earlier failures may come from an outgoing connection that holds the port
+			b.t.Fatal(err)
 		}
 	}
 	l.transport = &quic.Transport{Conn: l.socket}
@@ -240,17 +243,17 @@ func (b *fakeBroker) listenOn(addr string) *fakeListener {
 	return l
 }
 
-// set changes what the broker does from now on.
+// set runs change under the broker's lock.
 func (b *fakeBroker) set(change func()) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	change()
 }
 
-// refuse lets f decide what becomes of every publish.
+// setPublishHook makes f decide how each publish is handled.
 func (b *fakeBroker) refuse(f func(*fakePublish) fakeVerdict) { b.set(func() { b.onPublish = f }) }
 
-// authenticate lets f decide about every stream.
+// authenticate makes f decide whether each stream's token is accepted.
 func (b *fakeBroker) authenticate(f func(token string) *wire.Error) { b.set(func() { b.onAuth = f }) }
 
 func (b *fakeBroker) addr() string { return b.listeners[0].addr }
@@ -270,7 +273,7 @@ func (l *fakeListener) close() {
 	l.wg.Wait()
 }
 
-// dropAll closes every connection, which to a client is a lost one.
+// dropAll closes every connection, which clients see as a lost connection.
 func (l *fakeListener) dropAll() {
 	l.broker.mu.Lock()
 	peers := slices.Collect(maps.Keys(l.peers))
@@ -286,7 +289,7 @@ func (b *fakeBroker) dropConnections() {
 	}
 }
 
-// stream makes a stream, or returns the one there is.
+// stream returns the named stream, creating it if necessary.
 func (b *fakeBroker) stream(name string, shards int) *fakeStream {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -305,7 +308,7 @@ func (b *fakeBroker) streamLocked(name string, shards int) *fakeStream {
 	return s
 }
 
-// records returns what a shard holds.
+// records returns the payloads stored in a shard.
 func (b *fakeBroker) records(name string, shard int) []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -487,7 +490,7 @@ func (l *fakeListener) serveStream(peer *fakePeer, st transportStream) {
 			}
 			p.flush()
 			if p.silent {
-				<-peer.ctx.Done() // answers are still owed
+				<-peer.ctx.Done() // responses are still pending
 			}
 			return
 		}
@@ -547,7 +550,7 @@ func (p *fakePublisher) binary(flags wire.Flags, body []byte) bool {
 		p.listener.broker.t.Errorf("fake broker: flags %v: %v", flags, err)
 		return false
 	}
-	if f.HasAttributes { // it keeps payloads
+	if f.HasAttributes { // store only the payloads
 		records := f.Records
 		f.Records = nil
 		for r := range record.All(records) {
@@ -649,7 +652,7 @@ func (p *fakePublisher) answer(f *fakePublish, offset record.Offset, v fakeVerdi
 	}
 }
 
-// answer handles the requests that are answered one by one.
+// respond returns the response to a JSON request.
 func (l *fakeListener) answer(f *fakeFeed, m wire.Message) wire.Message {
 	b := l.broker
 	b.mu.Lock()
@@ -745,8 +748,8 @@ func (l *fakeListener) subscribe(f *fakeFeed, m *wire.Subscribe) wire.Message {
 	return response
 }
 
-// fakeTime is when the first record of a shard was appended, in microseconds since 1970; one follows each microsecond.
-// fakePublisherName has published all.
+// fakeTime is the timestamp of each shard's first record, in Unix microseconds; each later record
+// is one microsecond newer. fakePublisherName is the publisher of all records.
 const (
 	fakeTime          = 1_800_000_000_000_000
 	fakePublisherName = "ann"
@@ -768,7 +771,7 @@ func (b *fakeBroker) deliver(f *fakeFeed, id uint64, s *fakeStream, sh *fakeShar
 				return
 			}
 			changed := sh.changed
-			next = max(next, sh.base) // what was trimmed meanwhile is a hole
+			next = max(next, sh.base) // trimmed records become a gap
 			e := wire.Events{
 				Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets | b.flags&wire.FlagEventPublisher, Base: next,
 				Publisher: []byte(fakePublisherName),
@@ -815,7 +818,7 @@ func (b *fakeBroker) dial(opts ...Option) *Client {
 	return c
 }
 
-// overEach runs a test over every transport, with a broker of its own.
+// forEachTransport runs a test over each transport, with a new fake broker each time.
 func overEach(t *testing.T, test func(t *testing.T, b *fakeBroker)) {
 	for _, over := range []Transport{TCP, QUIC} {
 		t.Run(over.String(), func(t *testing.T) {
@@ -826,5 +829,5 @@ func overEach(t *testing.T, test func(t *testing.T, b *fakeBroker)) {
 	}
 }
 
-// patience bounds what a test waits for.
+// testTimeout limits every wait in a test.
 const patience = 30 * time.Second

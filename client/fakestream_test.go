@@ -11,18 +11,18 @@ import (
 
 // A fakeIO is a publish stream without a network: it acknowledges every acked publish that is written, in order.
 type fakeIO struct {
-	gate sync.Mutex // no write goes on while a test holds it
+	gate sync.Mutex // tests hold it to block writes
 
 	mu      sync.Mutex
 	changed *sync.Cond
-	out     []byte // answers that were not read
-	in      []byte // part of a frame
+	out     []byte // unread responses
+	in      []byte // incomplete frame
 	ended   bool
 	late    bool // a read deadline has passed
-	muted   bool // answers are held back
+	muted   bool // responses are withheld
 	writes  int
 	frames  int
-	next    Offset // of the next record
+	next    Offset // offset of the next record
 }
 
 func newFakeIO() *fakeIO {

@@ -14,17 +14,21 @@ import (
 	"felix/wal/record"
 )
 
-// A Group is a consumer of a group. The consumers of a group share the work of a durable stream: each record goes to
-// one of them, and to any of them again when it is not acked. After 5 attempts, or as the broker is set, it becomes a
-// dead letter. All methods may be called from any goroutine, and wait for the broker until their context ends.
+// A Group is one consumer in a consumer group. The consumers of a group share the records of a
+// durable stream as a work queue: each record is delivered to one consumer, and is redelivered to
+// any consumer if it is not acknowledged. After 5 attempts (the broker's default), the record
+// becomes a dead letter. A Group is safe for concurrent use. Its methods block until the broker
+// responds or the context ends.
 //
-// The consumer holds a lease on each record from Messages until the record is settled with Ack, Nack or DeadLetter, or
-// released by Close. The lease is renewed automatically, for an hour at most. These requests are sent again after a
-// lost response, which is harmless. Redrive, Seek, Create and Delete are not, and end with ErrOutcomeUnknown.
+// The consumer holds a lease on each record from Messages until the record is settled with Ack,
+// Nack or DeadLetter, or released by Close. The lease is renewed automatically, for an hour at
+// most. Settling is idempotent and is retried after a lost response. Redrive, Seek, Create and
+// Delete are not retried in that case, and fail with ErrOutcomeUnknown.
 //
-// A lease survives a lost connection until it expires; Claim.Context ends if it is lost. A delivery counts as an
-// attempt only if Messages has yielded the record. The last attempt of a record is delivered alone, to a consumer that
-// holds no other record, because it may crash that consumer.
+// A lease survives a lost connection until it expires; [Claim.Context] ends if the lease is lost. A
+// delivery counts as an attempt only if Messages has yielded the record. The last attempt of a
+// record is delivered to a consumer that holds no other record, because the record may crash that
+// consumer.
 type Group struct {
 	client        *Client
 	stream        string
@@ -33,67 +37,75 @@ type Group struct {
 	prefetchBytes int64
 	visibility    time.Duration
 
-	ctx       context.Context // ends with Close, or with an *Error as its cause when no more records come
+	ctx       context.Context // canceled by Close or by a fatal error; the cause is an *Error
 	cancel    context.CancelCauseFunc
-	startOnce sync.Once // of the first Messages, or Close
+	startOnce sync.Once // starts the goroutines in the first Messages; Close disables it
 	wg        sync.WaitGroup
-	ready     chan struct{} // capacity 1: there may be records to take
+	ready     chan struct{} // capacity 1; signals that queue may have records
 
-	mu                               sync.Mutex
-	queue                            []*groupDelivery            // may have records that nobody has taken, oldest first; guarded by mu
-	held                             map[*groupDelivery]struct{} // with records that the consumer has not done with; guarded by mu
-	receivedRecords, releasedRecords uint64                      // records that came, and those it has done with; guarded by mu
-	pendingSettles                   []*settleRequest            // that have no answer, oldest first; guarded by mu
-	concurrentCallers                bool                        // several had their answers at once, and ask again together; guarded by mu
-	activeStream                     *consumerStream             // nil while there is none; guarded by mu
-	stopped                          bool                        // nothing is asked any more; guarded by mu
+	// mu guards all following fields.
+	mu                sync.Mutex
+	queue             []*groupDelivery            // deliveries with records to yield, oldest first
+	held              map[*groupDelivery]struct{} // deliveries with open leases
+	receivedRecords   uint64                      // total number of records received
+	releasedRecords   uint64                      // total number of records settled, released or lost
+	pendingSettles    []*settleRequest            // requests without a response, oldest first
+	concurrentCallers bool                        // the last response woke several callers, so writes are batched
+	activeStream      *consumerStream             // nil while disconnected
+	stopped           bool                        // consumeLoop has ended, so settles fail
 
-	// mu also guards the following fields.
-	queuedBytes      int64    // of the deliveries in queue
+	queuedBytes      int64    // total size of the deliveries in queue
 	paused           bool     // the program has stopped taking records, so prefetching is suspended
 	unreportedStarts []*lease // yielded and not yet reported to the broker
 	startsInFlight   int      // frames from sendStarts that have no response yet
 	attached         bool     // the broker has confirmed that the group exists, so a reconnection does not create it
-	previousMember   uint32   // the member of an earlier stream, until wire.SettleLeave is sent; 0 for none
+	previousMember   uint32   // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
 }
 
-// A Claim is a record that was handed out to this consumer.
+// A Claim is a record that is leased to this consumer. Settle it with [Group.Ack], [Group.Nack] or
+// [Group.DeadLetter].
 type Claim struct {
 	Msg
-	Attempts int // how often a program has received the record, this time included
+	Attempts int // number of times that a program has received the record, starting at 1
 
 	lease *lease
 }
 
-// A DeadLetter is a record that a group has given up. ReadPage has it for as long as the stream keeps it.
+// A DeadLetter identifies a record that a group has stopped delivering. Use [Client.ReadPage] to
+// read the record for as long as the stream retains it.
 type DeadLetter struct {
 	Shard  uint32
 	Offset Offset
-	// Incarnation is the incarnation of the stream that Offset belongs to. DeadLetters sets it. If it
-	// is 0, Redrive and Discard apply to whichever dead letter has that offset now.
+	// Incarnation is the incarnation of the stream that Offset belongs to. DeadLetters sets it. If
+	// it is 0, Redrive and Discard apply to the dead letter that has that offset now.
 	Incarnation Incarnation
 }
 
-// A GroupOption changes how a Group consumes.
+// A GroupOption configures a consumer created by [Client.Group].
 type GroupOption func(*Group) error
 
 const (
 	defaultPrefetch, maxPrefetch           = 64, 10_000
 	defaultVisibility, minVisibility       = 30 * time.Second, time.Second
 	defaultPrefetchBytes, maxPrefetchBytes = 16 << 20, 1 << 40
-	// maxExtension is how long a claim is extended of which nothing is heard.
+	// maxExtension is how long a lease is renewed automatically if the program neither settles nor
+	// extends it.
 	maxExtension = time.Hour
-	// maxParallelRequests bounds the requests of one call that are under way.
+	// maxParallelRequests limits the concurrent requests of one forEachParallel call.
 	maxParallelRequests = 64
 )
 
-// Prefetch is how many records the consumer has at a time, with those that are worked on: 64 without it, at most
-// 10,000. With 1 none waits here that another consumer could take. If a prefetched record waits for longer than
-// Visibility, all prefetched records return to the group, and no more arrive until Messages is asked for the next one.
+// Prefetch sets the maximum number of unsettled records that the consumer holds, including records
+// that are being processed. The range is 1 to 10,000, and the default is 64. With 1, no record
+// waits in this consumer while another consumer is idle.
+//
+// If a prefetched record waits for longer than [Visibility], all prefetched records return to the
+// group, and no more arrive until the program requests the next record from Messages.
 func Prefetch(n int) GroupOption {
 	return func(g *Group) error {
-		if g.prefetch = n; n < 1 || n > maxPrefetch {
-			return fmt.Errorf("prefetch %d; give 1 to %d", n, maxPrefetch)
+		g.prefetch = n
+		if n < 1 || n > maxPrefetch {
+			return fmt.Errorf("invalid prefetch %d; use 1 to %d", n, maxPrefetch)
 		}
 		return nil
 	}
@@ -105,27 +117,31 @@ func Prefetch(n int) GroupOption {
 func PrefetchBytes(n int64) GroupOption {
 	return func(g *Group) error {
 		if n < 1 || n > maxPrefetchBytes {
-			return fmt.Errorf("prefetch of %d bytes; give 1 to %d", n, int64(maxPrefetchBytes))
+			return fmt.Errorf("invalid prefetch size of %d bytes; use 1 to %d", n, int64(maxPrefetchBytes))
 		}
 		g.prefetchBytes = n
 		return nil
 	}
 }
 
-// Visibility is the duration of a lease: 30 s by default, at least 1 s. The records of a consumer that has crashed or
-// cannot reach the broker go to others after at most this time. It does not limit the work on a record, because the
-// consumer renews its leases.
+// Visibility sets the duration of a lease, also known as the visibility timeout. The default is 30
+// s and the minimum is 1 s. If a consumer crashes or cannot reach the broker, its records are
+// redelivered to other consumers after at most this time. It does not limit processing time,
+// because the consumer renews its leases.
 func Visibility(d time.Duration) GroupOption {
 	return func(g *Group) error {
-		if g.visibility = d; d < minVisibility {
-			return fmt.Errorf("visibility %v; give at least %v", d, minVisibility)
+		g.visibility = d
+		if d < minVisibility {
+			return fmt.Errorf("invalid visibility timeout %v; use at least %v", d, minVisibility)
 		}
 		return nil
 	}
 }
 
-// Group returns a consumer of a group of the stream's. The group begins with the oldest record when it is first used;
-// see Create. Group sends nothing. Close the consumer, before the client, when Messages was called.
+// Group returns a consumer in the named consumer group of a stream. It does not contact the broker,
+// and fails only with ErrInvalid for an invalid name or option. The group is created on first use
+// and starts at the oldest record; use [Group.Create] to start elsewhere. If Messages was called,
+// close the consumer before closing the client.
 func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error) {
 	g := &Group{
 		client: c, stream: stream, name: name, prefetch: defaultPrefetch, visibility: defaultVisibility,
@@ -143,10 +159,13 @@ func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error)
 	return g, nil
 }
 
-// Messages ranges over the records that the group has for this consumer, from all shards. An error is the last: the
-// context's, ErrClosed after Close, ErrGroupDeleted after the group was deleted, or why
-// no more can come. Several goroutines may range at once, each over other
-// records; those that a loop leaves unread are for the next one.
+// Messages iterates over the records that are delivered to this consumer from all shards, blocking
+// while there are none. The caller owns the data of each Claim. Several goroutines may iterate at
+// once, and each record goes to one of them. Records that a loop leaves unread remain available to
+// the next loop.
+//
+// An error ends the iteration. It is the context's error, ErrClosed after Close, ErrGroupDeleted if
+// the group was deleted, or the failure that stopped the consumer.
 func (g *Group) Messages(ctx context.Context) iter.Seq2[Claim, error] {
 	return func(yield func(Claim, error) bool) {
 		g.startOnce.Do(func() {
@@ -162,10 +181,11 @@ func (g *Group) Messages(ctx context.Context) iter.Seq2[Claim, error] {
 	}
 }
 
+// nextClaim blocks until a record can be yielded, ctx ends or the consumer stops.
 func (g *Group) nextClaim(ctx context.Context) (Claim, error) {
 	for {
 		if ctx.Err() != nil {
-			g.wakeReader() // another loop, in the place of this one
+			g.wakeReader() // pass on a wake-up that this call may have consumed
 			return Claim{}, context.Cause(ctx)
 		}
 		if g.ctx.Err() != nil {
@@ -197,7 +217,7 @@ func (g *Group) nextClaim(ctx context.Context) (Claim, error) {
 	}
 }
 
-// wakeReader has somebody look for records.
+// wakeReader wakes one goroutine that is waiting in nextClaim. It does not block.
 func (g *Group) wakeReader() {
 	select {
 	case g.ready <- struct{}{}:
@@ -205,7 +225,9 @@ func (g *Group) wakeReader() {
 	}
 }
 
-// dequeueClaim returns the next record that is still leased, if there is one, and whether there may be more. The mutex is held.
+// dequeueClaim removes and returns the next queued record whose lease is still open, or a zero
+// Claim if there is none. more reports whether the queue may hold further records. The caller must
+// hold g.mu.
 func (g *Group) dequeueClaim() (m Claim, more bool) {
 	done := g.releasedRecords
 	for m.lease == nil && len(g.queue) > 0 {
@@ -222,13 +244,14 @@ func (g *Group) dequeueClaim() (m Claim, more bool) {
 		}
 	}
 	if g.releasedRecords != done {
-		g.enqueueSettle(&settleRequest{}) // tells the broker that it may replace the expired records
+		g.enqueueSettle(&settleRequest{}) // lets the broker replace the expired records
 	}
 	return m, len(g.queue) > 0
 }
 
-// startAttempt reports to the broker that the program receives a record, and returns whether the record may be yielded. It
-// waits for the broker only for a redelivered record. It is called with the mutex held and releases it.
+// startAttempt reports to the broker that the program is about to receive a record, and returns
+// whether the record may be yielded. It waits for the broker only for a redelivered record. The
+// caller must hold g.mu, which startAttempt releases.
 func (g *Group) startAttempt(ctx context.Context, l *lease) bool {
 	if l.delivery.redelivered {
 		l.startSent = true
@@ -250,7 +273,8 @@ func (g *Group) startAttempt(ctx context.Context, l *lease) bool {
 			g.sendStarts()
 		}
 	}
-	g.unlockAndFlush(true) // the program may crash as soon as it has the record
+	// write now, since the program may crash as soon as it has the record
+	g.unlockAndFlush(true)
 	return yielded
 }
 
@@ -273,20 +297,25 @@ func (g *Group) scope(shard uint32) wire.GroupScope {
 
 func (g *Group) newRequest(m wire.Message, id *uint64, shard uint32, required wire.Features, mode retryMode) *request {
 	return &request{
-		message: m, id: id, topic: g.topic(), shard: shard, requiredFeatures: wire.FeatureConsumerGroup | required, retryMode: mode,
+		message: m, id: id, topic: g.topic(), shard: shard,
+		requiredFeatures: wire.FeatureConsumerGroup | required, retryMode: mode,
 	}
 }
 
-// Ack finishes records: they are not handed out again. It returns when that is as durable as what is published to the
-// stream. The error is ErrStaleClaim if one of them was redelivered since, even if another consumer has finished it by
-// now; the others are finished all the same. If a response was lost and the lease expired before the request could be
-// repeated, the error matches both ErrStaleClaim and ErrOutcomeUnknown.
+// Ack acknowledges records so that they are not delivered again. It blocks until the
+// acknowledgement is as durable as a publish to the stream.
+//
+// The error is ErrStaleClaim if one of the records has been redelivered, even if another consumer
+// has finished it by now. The other records are still acknowledged. If a response was lost and the
+// lease expired before the request could be resent, the error matches both ErrStaleClaim and
+// ErrOutcomeUnknown.
 func (g *Group) Ack(ctx context.Context, claims ...Claim) error {
 	return g.settle(ctx, "group ack", wire.SettleAck, 0, claims)
 }
 
-// Nack gives a record back, to be handed out again after a delay. With 0 that is the group's retry delay for the
-// attempt; by default 1 s, doubling up to a minute. It is no error when another consumer has the record by now.
+// Nack returns a record to the group for redelivery after delay. A delay of 0 selects the group's
+// retry backoff, which by default starts at 1 s and doubles with each attempt up to a minute. Nack
+// succeeds even if the record has already been redelivered to another consumer.
 func (g *Group) Nack(ctx context.Context, m Claim, delay time.Duration) error {
 	err := g.settle(ctx, "group nack", wire.SettleNack, max(delay, 0), []Claim{m})
 	if errors.Is(err, ErrStaleClaim) {
@@ -295,7 +324,8 @@ func (g *Group) Nack(ctx context.Context, m Claim, delay time.Duration) error {
 	return err
 }
 
-// DeadLetter gives a record up: it is handed out again only after Redrive. The error is as with Ack.
+// DeadLetter makes a record a dead letter immediately. It is not delivered again unless Redrive is
+// called. The errors are the same as for Ack.
 func (g *Group) DeadLetter(ctx context.Context, m Claim) error {
 	return g.settle(ctx, "group dead letter", wire.SettleDeadLetter, 0, []Claim{m})
 }
@@ -305,7 +335,7 @@ func (g *Group) DeadLetter(ctx context.Context, m Claim) error {
 // record was already settled or its lease was lost.
 func (g *Group) Extend(ctx context.Context, m Claim, d time.Duration) error {
 	if d < time.Millisecond {
-		return invalidf("group extend", g.stream, "by %v; give at least 1ms", d)
+		return invalidf("group extend", g.stream, "invalid extension %v; use at least 1ms", d)
 	}
 	err := g.settle(ctx, "group extend", wire.SettleExtend, d, []Claim{m})
 	if err == nil {
@@ -316,10 +346,12 @@ func (g *Group) Extend(ctx context.Context, m Claim, d time.Duration) error {
 	return err
 }
 
-// Close ends Messages and releases all records that are not settled. Prefetched records are available at once and use
-// no attempt. A record that Messages has yielded is treated as by Nack, so workers should have finished before. Close
-// waits for the broker, 5 s at most or as Tuning.CloseTimeout says; leases that could not be released expire. Calling
-// it again does nothing.
+// Close ends Messages and releases all unsettled records. Prefetched records become available
+// immediately and use no attempt. A record that Messages has yielded is treated as if Nack had been
+// called, so let workers finish first.
+//
+// Close waits for the broker for at most Tuning.CloseTimeout (5 s by default); leases that could
+// not be released expire. It always returns nil and may be called more than once.
 func (g *Group) Close() error {
 	g.startOnce.Do(func() {})
 	g.cancel(closedError("group", g.stream))
@@ -335,7 +367,8 @@ func (g *Group) Close() error {
 	return nil
 }
 
-// forEachParallel does something with each of all, maxParallelRequests at a time. It returns the first error.
+// forEachParallel calls do for each element of all, with up to maxParallelRequests calls at a time.
+// It waits for all calls and returns the first error in slice order.
 func forEachParallel[T any](all []T, do func(T) error) error {
 	if len(all) == 1 {
 		return do(all[0])

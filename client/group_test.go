@@ -35,7 +35,7 @@ func claim(t *testing.T, ctx context.Context, g *client.Group, n int) (claims []
 	return claims
 }
 
-// nothing fails when a consumer gets a record within d.
+// wantNoRecord fails the test if the consumer receives a record within d.
 func nothing(t *testing.T, g *client.Group, d time.Duration) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(within(t), d)
@@ -48,7 +48,7 @@ func nothing(t *testing.T, g *client.Group, d time.Duration) {
 	}
 }
 
-// standing sums up where the group is.
+// groupTotals returns the group's progress, summed over all shards.
 func standing(t *testing.T, ctx context.Context, g *client.Group) (sum client.GroupInfo) {
 	t.Helper()
 	shards, err := g.Describe(ctx)
@@ -63,7 +63,8 @@ func standing(t *testing.T, ctx context.Context, g *client.Group) (sum client.Gr
 	return sum
 }
 
-// Each record goes to one consumer, whoever gives some back, and none comes again that is acked.
+// Each record goes to one consumer, even if some are nacked, and acknowledged records are not
+// redelivered.
 // Conformance: queue.poll_returns_claimed_records, queue.acknowledged_records_are_not_redelivered.
 func TestGroupSharesRecords(t *testing.T) { overBoth(t, testGroupSharesRecords) }
 
@@ -126,7 +127,7 @@ func testGroupSharesRecords(t *testing.T, over client.Option) {
 	}
 }
 
-// A record that is given back comes after its delay, with one more attempt.
+// A nacked record is redelivered after its delay, with its attempt count increased.
 // Conformance: queue.unacknowledged_records_are_redelivered.
 func TestGroupRedelivers(t *testing.T) { overBoth(t, testGroupRedelivers) }
 
@@ -156,7 +157,7 @@ func testGroupRedelivers(t *testing.T, over client.Option) {
 		t.Errorf("attempt %d after %v", last.Attempts, waited)
 	}
 	check(t, g.Ack(ctx, last))
-	check(t, g.Ack(ctx, last)) // as after a lost answer
+	check(t, g.Ack(ctx, last)) // repeated, as after a lost response
 	if got := standing(t, ctx, g); got != (client.GroupInfo{Committed: 1, Tail: 1}) {
 		t.Errorf("at the end %+v", got)
 	}
@@ -198,7 +199,7 @@ func testGroupDeadLetters(t *testing.T, over client.Option) {
 	}
 }
 
-// A consumer has as many records as it asked for, over all shards, and gives them back when it ends.
+// A consumer holds at most Prefetch records over all shards, and Close releases them.
 func TestGroupClose(t *testing.T) { overBoth(t, testGroupClose) }
 
 func testGroupClose(t *testing.T, over client.Option) {
@@ -241,7 +242,8 @@ func testGroupClose(t *testing.T, over client.Option) {
 	}
 }
 
-// Who works on a record keeps it for longer than its claim stands; who is gone loses it then.
+// A live consumer keeps a record for longer than the visibility timeout. A dead consumer loses it
+// after the timeout.
 func TestGroupExtends(t *testing.T) { overBoth(t, testGroupExtends) }
 
 func testGroupExtends(t *testing.T, over client.Option) {
@@ -260,7 +262,7 @@ func testGroupExtends(t *testing.T, over client.Option) {
 	}
 }
 
-// Where groups begin, and where they are moved.
+// Create sets a group's start position, and Seek moves it.
 func TestGroupPosition(t *testing.T) {
 	b := clienttest.Run(t, cores(2))
 	durable(t, b, "jobs", 2)
@@ -343,7 +345,7 @@ func TestGroupRefuses(t *testing.T) {
 	}
 }
 
-// A consumer that waits for several shards gets a new record of any of them at once, however few it may have.
+// A waiting consumer immediately receives a new record from any shard, even with a small prefetch.
 func TestGroupWakes(t *testing.T) { overBoth(t, testGroupWakes) }
 
 func testGroupWakes(t *testing.T, over client.Option) {
@@ -388,7 +390,8 @@ func testGroupWakes(t *testing.T, over client.Option) {
 	}
 }
 
-// Consumers that wait share what comes, and one that may have a single record has one, whatever shards there are.
+// Waiting consumers share new records, and a consumer with Prefetch(1) holds one record regardless
+// of the shard count.
 func TestGroupIsFair(t *testing.T) { overBoth(t, testGroupIsFair) }
 
 func testGroupIsFair(t *testing.T, over client.Option) {
@@ -418,13 +421,14 @@ func testGroupIsFair(t *testing.T, over client.Option) {
 	}
 }
 
-// A record that comes for the last time, and may take its consumer down, comes alone, to one that has nothing else.
+// The last attempt of a record, which may crash its consumer, is delivered alone to a consumer that
+// holds no other record.
 func TestGroupSetsPoisonApart(t *testing.T) { overBoth(t, testGroupSetsPoisonApart) }
 
 func testGroupSetsPoisonApart(t *testing.T, over client.Option) {
 	b := clienttest.Run(t, func(c *broker.Config) {
 		c.Groups.MaxAttempts = 3
-		c.Groups.MaxInFlight = 4 // no new record takes the place of one that waits for its retry
+		c.Groups.MaxInFlight = 4 // no new record replaces a record that awaits its retry
 	})
 	durable(t, b, "jobs", 1)
 	c, ctx := b.Client(over), within(t)
@@ -440,7 +444,7 @@ func testGroupSetsPoisonApart(t *testing.T, over client.Option) {
 	check(t, g.Nack(ctx, again, time.Millisecond))
 	for standing(t, ctx, g).AwaitingRedelivery == 0 {
 	}
-	nothing(t, g, 50*time.Millisecond) // it is to finish what it has first
+	nothing(t, g, 50*time.Millisecond) // the consumer must first finish its other records
 	check(t, g.Ack(ctx, claims[1:]...))
 	poison := claim(t, ctx, g, 1)[0]
 	if poison.Offset != 0 || poison.Attempts != 3 {

@@ -11,20 +11,20 @@ import (
 	"felix/wal/record"
 )
 
-// This file has what is asked about a group as a whole, and about its dead letters.
+// This file implements the administration of consumer groups and their dead letters.
 
-// GroupInfo is where a group stands in one shard.
+// GroupInfo describes the progress of a consumer group in one shard.
 type GroupInfo struct {
 	Shard              uint32
-	Exists             bool   // it has begun there
-	Committed          Offset // everything below it is finished
-	Tail               Offset // the next offset of the shard
-	InFlight           uint64 // records that consumers have, or that wait for the end of a delay
-	AwaitingRedelivery uint64 // records to be handed out again
-	DeadLetters        uint64
+	Exists             bool   // the group has been created in this shard
+	Committed          Offset // all records below this offset are finished
+	Tail               Offset // next offset of the shard
+	InFlight           uint64 // records that are leased to consumers or waiting for a retry delay
+	AwaitingRedelivery uint64 // records that are ready to be delivered again
+	DeadLetters        uint64 // number of dead letters
 }
 
-// Describe returns where the group stands in each shard.
+// Describe returns the group's progress in each shard, indexed by shard number.
 func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
 	responses, err := requestAllShards[*wire.GroupInfo](g, ctx, wire.TypeGroupDescribe, wire.FeatureGroupAdmin, retryIdempotent)
 	all := make([]GroupInfo, len(responses))
@@ -34,7 +34,7 @@ func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
 	return all, err
 }
 
-// DeadLetters returns the records that the group has given up, in order per shard.
+// DeadLetters lists the group's dead letters, ordered by shard and offset.
 func (g *Group) DeadLetters(ctx context.Context) ([]DeadLetter, error) {
 	responses, err := requestAllShards[*wire.GroupDeadLetterList](
 		g, ctx, wire.TypeGroupDeadLetters, wire.FeatureGroupDeadLetters, retryIdempotent)
@@ -58,8 +58,9 @@ func (g *Group) Redrive(ctx context.Context, letters ...DeadLetter) error {
 	})
 }
 
-// Discard removes dead letters. The errors are those of Redrive. If a response is lost, Discard
-// repeats the request, which then succeeds even if the dead letter is already gone.
+// Discard removes dead letters permanently. The errors are the same as for Redrive. If a response
+// is lost, Discard resends the request, which then succeeds even if the dead letter is already
+// gone.
 func (g *Group) Discard(ctx context.Context, letters ...DeadLetter) error {
 	return applyToEach("dead letters", letters, func(d DeadLetter) error { return g.discard(ctx, d) })
 }
@@ -72,7 +73,7 @@ func (g *Group) discard(ctx context.Context, d DeadLetter) error {
 	try := func(ctx context.Context) (wire.Message, error) {
 		response, err := q.sendOnce(ctx)
 		if errors.Is(err, ErrOutcomeUnknown) {
-			m.MustExist = false // This try may have removed the dead letter.
+			m.MustExist = false // This attempt may have removed the dead letter.
 		}
 		return response, err
 	}
@@ -96,7 +97,8 @@ func (g *Group) deadLetterRequest(m *wire.GroupSettle, d DeadLetter, mode retryM
 // Delete deletes the group with its position and its dead letters. Its current consumers end with
 // ErrGroupDeleted; a new Group creates it again. The error is ErrNotFound when there is no such group.
 func (g *Group) Delete(ctx context.Context) error {
-	responses, err := requestAllShards[*wire.GroupDeleted](g, ctx, wire.TypeGroupDelete, wire.FeatureGroupAdmin, retryIfNotApplied)
+	responses, err := requestAllShards[*wire.GroupDeleted](
+		g, ctx, wire.TypeGroupDelete, wire.FeatureGroupAdmin, retryIfNotApplied)
 	if err != nil || slices.ContainsFunc(responses, func(v *wire.GroupDeleted) bool { return v.Existed }) {
 		return err
 	}
@@ -106,7 +108,8 @@ func (g *Group) Delete(ctx context.Context) error {
 	}
 }
 
-// requestAllShards asks the same of the group in each shard. There are no answers with an error.
+// requestAllShards sends a group request of the given message type to every shard and returns the
+// responses by shard. If any shard fails, it returns only an error.
 func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string, required wire.Features, mode retryMode) (
 	[]T, error,
 ) {
@@ -134,15 +137,17 @@ func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string
 	return responses, nil
 }
 
-// Create lets a group begin elsewhere than with the oldest record. It changes nothing where the group has begun. The
-// options are those of Seek.
+// Create creates the group at the given start position instead of at the oldest record. Shards in
+// which the group already exists are unchanged. It takes the same options as Seek.
 func (g *Group) Create(ctx context.Context, from ...SubscribeOption) error {
 	return g.seek(ctx, true, from)
 }
 
-// Seek moves the group, in every shard or as Shard and FromOffsets say: to FromEarliest, FromLatest, FromTime or
-// FromOffset. All its consumers lose the records that they have; dead letters stay. The broker notifies them
-// as it responds, so another consumer may yield a prefetched record while its notice is in flight.
+// Seek moves the group's position to [FromEarliest], [FromLatest], [FromTime], [FromOffset],
+// [FromOffsets] or [FromCursor]. It moves every shard unless [Shard] or the given offsets select
+// only some shards. All consumers lose their leases in those shards, and dead letters are kept. The
+// broker notifies the consumers as it responds, so another consumer may yield a prefetched record
+// while its notice is in flight.
 //
 // Shards move independently. If only some of them moved, the error matches ErrOutcomeUnknown and
 // ErrPartial; Describe shows the positions. The same holds for Create, Delete, Redrive and Discard.
@@ -164,7 +169,7 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	}
 	for shard := range o.offsets {
 		if shard >= r.shardCount {
-			return invalidf(op, g.stream, "FromOffsets names shard %d; give 0 to %d", shard, r.shardCount-1)
+			return invalidf(op, g.stream, "FromOffsets names shard %d; the stream has shards 0 to %d", shard, r.shardCount-1)
 		}
 	}
 	var seeks []*wire.GroupSeek
@@ -179,8 +184,8 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 		}
 	}
 	if len(seeks) == 0 || len(seeks) > 1 && o.start.Kind == record.StartOffset {
-		return invalidf(op, g.stream, "it is not said where to in each of %d shards; "+
-			"give FromEarliest, FromLatest, FromTime or FromOffsets, or Shard with FromOffset", r.shardCount)
+		return invalidf(op, g.stream, "no start position for each of the %d shards; "+
+			"use FromEarliest, FromLatest, FromTime or FromOffsets, or Shard with FromOffset", r.shardCount)
 	}
 	// Resolve all times first, so that a failed lookup moves no shard.
 	err = forEachParallel(seeks, func(m *wire.GroupSeek) error {
@@ -211,8 +216,8 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	})
 }
 
-// applyToEach applies a change to each item independently; noun names the items in errors. It
-// returns an error that means "nothing was applied" only if that is true of every item.
+// applyToEach applies change to each item independently and in parallel; noun names the items in
+// errors. It returns an error that means "nothing was applied" only if that is true of every item.
 func applyToEach[T any](noun string, items []T, change func(T) error) error {
 	var applied atomic.Int64
 	var unknown atomic.Pointer[error]

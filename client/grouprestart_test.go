@@ -9,7 +9,8 @@ import (
 	"felix/client"
 )
 
-// Work that was acked stays finished over a restart, with more gaps between it than other brokers remember (pulsar 25540).
+// Acknowledged records stay finished across a restart, even with many gaps between the acknowledged
+// ranges.
 func TestAckedWorkOutlivesARestart(t *testing.T) {
 	records := 22_000
 	if testing.Short() {
@@ -37,7 +38,7 @@ func TestAckedWorkOutlivesARestart(t *testing.T) {
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	seen, acked := 0, make(map[client.Offset]bool)
-	for range 2 { // each may have 10,000 that are not settled
+	for range 2 { // each consumer may hold 10,000 unsettled records
 		g := group(t, c, client.Prefetch(10_000))
 		wg.Go(func() {
 			var even []client.Claim

@@ -17,9 +17,10 @@ import (
 	"felix/netio/wire"
 )
 
-// This file says who the client is, and keeps saying so on streams that outlive a token.
+// This file implements credentials, token renewal on open streams, and Client.As.
 
-// WithToken is an API key, a token of felix or that of an identity provider. Without it the empty token is sent.
+// WithToken authenticates with a fixed token: an API key, a token issued by felix, or a token from
+// an identity provider. By default the client sends an empty token.
 func WithToken(token string) Option {
 	return func(c *config) error {
 		c.token, c.renewsToken = func(context.Context) (string, error) { return token, nil }, false
@@ -27,15 +28,20 @@ func WithToken(token string) Option {
 	}
 }
 
-// WithTokenFunc is a source of tokens of one principal. It is asked whenever a stream is opened, and once a second:
-// open streams go on with a new token without a pause. It may be called from several goroutines at once and should
-// answer from memory, as an oauth2.ReuseTokenSource does: publishes may wait for it.
+// WithTokenFunc authenticates with tokens from a function, which must always return tokens for the
+// same principal. The client calls it whenever it opens a transport stream and once a second, and
+// switches open streams to a new token without interruption.
+//
+// The function may be called concurrently. Publishes may wait for it, so it should return a cached
+// token, as an oauth2.ReuseTokenSource does.
 func WithTokenFunc(token func(ctx context.Context) (string, error)) Option {
 	return requiredOption(token != nil, "token function", func(c *config) { c.token, c.renewsToken = token, true })
 }
 
-// WithKeyFile takes an API key, or any other token, from a file. The file is read as often as WithTokenFunc says, so a
-// mounted secret can be replaced while the program runs. An API key also says the tenant, unless WithTenant follows.
+// WithKeyFile authenticates with an API key or another token that is read from a file. The file is
+// reread whenever the client opens a transport stream and once a second, so a mounted secret can be
+// rotated while the program runs. An API key also sets the tenant, unless a later WithTenant
+// overrides it. Dial fails if the file is unreadable or empty.
 func WithKeyFile(path string) Option {
 	read := func(context.Context) (string, error) {
 		content, err := os.ReadFile(path)
@@ -57,8 +63,9 @@ func WithKeyFile(path string) Option {
 	}
 }
 
-// WithCertificate shows the certificate and key of two PEM files, which are read for each new connection. Without a
-// token the client is cert:SAN, by the first URI or DNS name of the certificate.
+// WithCertificate presents a TLS client certificate, loaded from two PEM files that are reread for
+// each new connection. If no token is configured, the client's principal is cert:SAN, where SAN is
+// the first URI or DNS name in the certificate. Dial fails if the files cannot be loaded.
 func WithCertificate(certFile, keyFile string) Option {
 	return func(c *config) error {
 		c.certificateFile = certFile
@@ -74,9 +81,12 @@ func WithCertificate(certFile, keyFile string) Option {
 	}
 }
 
-// As returns a client for somebody else, as a gateway needs one for each of its users. The options give the token, and
-// perhaps tenant and namespace; all else is as with c. Where c has a QUIC connection the new client opens its streams
-// on that one. Over TCP each stream is a connection anyway. Close it before c.
+// As returns a new client that authenticates as a different principal, for example one per user of
+// a gateway. opts must supply a token and may set the tenant and namespace; all other settings are
+// inherited from c. The new client shares c's QUIC connections. Over TCP it opens its own
+// connections.
+//
+// As blocks like Dial until the new client has authenticated. Close the new client before c.
 func (c *Client) As(ctx context.Context, opts ...Option) (*Client, error) {
 	config := c.config
 	config.token, config.certificate, config.parent = defaultConfig().token, nil, c
@@ -84,8 +94,9 @@ func (c *Client) As(ctx context.Context, opts ...Option) (*Client, error) {
 	return dial(ctx, strings.Join(c.addrs, ","), config, opts)
 }
 
-// errNoOwnToken keeps a client of As from being taken for the certificate of the connection that it borrows.
-var errNoOwnToken = errors.New("a client of As needs a token of its own")
+// errNoOwnToken prevents a client created by As from being authenticated by the certificate of its
+// parent's connection.
+var errNoOwnToken = errors.New("a client created by As requires its own token")
 
 // token returns the current token.
 func (c *Client) token(ctx context.Context) (string, error) {
@@ -96,7 +107,8 @@ func (c *Client) token(ctx context.Context) (string, error) {
 	return token, err
 }
 
-// connectViaParent is connect for a client of As. The empty address stands for the lender's entry broker.
+// connectViaParent implements connect for a client created by As. It reuses the parent's QUIC
+// connection, or dials the same peer over TCP. An empty addr selects the parent's entry broker.
 func (c *Client) connectViaParent(ctx context.Context, addr string) (*conn, error) {
 	parent := c.config.parent
 	b := parent.entry
@@ -120,7 +132,7 @@ func (c *Client) connectViaParent(ctx context.Context, addr string) (*conn, erro
 	c.spawn(func() {
 		select {
 		case <-parentConn.closed:
-			conn.closeAsLost(fmt.Errorf("the connection that is shared has ended: %v", parentConn.cause))
+			conn.closeAsLost(fmt.Errorf("shared connection closed: %v", parentConn.cause))
 		case <-conn.closed:
 		case <-c.ctx.Done():
 			conn.close(ErrClosed)
@@ -129,7 +141,8 @@ func (c *Client) connectViaParent(ctx context.Context, addr string) (*conn, erro
 	return conn, nil
 }
 
-// A borrowedSession is the streams that a conn has on the session of another client.
+// A borrowedSession opens streams on the parent client's session. Closing it aborts only the
+// streams of owner.
 type borrowedSession struct {
 	session
 	owner *conn
@@ -145,19 +158,21 @@ func (s borrowedSession) close() {
 	}
 }
 
-// A sharedStream is a stream that the client uses besides its owner: to renew its token, or to end it with a
-// borrowedSession. Its owner writes whole frames.
+// A sharedStream wraps a transport stream so that the client can access it concurrently with the
+// stream's owner, either to renew its token or to abort it when a borrowedSession closes. The owner
+// must write only complete frames, so that a renewal cannot split a frame.
 type sharedStream struct {
 	transportStream
 	conn           *conn
 	writeMu        sync.Mutex
-	token          string      // shown last; guarded by writing
-	renewedAt      time.Time   // when; zero while it has its first token; guarded by writing
-	closed         bool        // guarded by writing
-	renewalPending atomic.Bool // a renewal is on its way
+	token          string      // most recently sent token; guarded by writeMu
+	renewedAt      time.Time   // time of the last renewal, or zero; guarded by writeMu
+	closed         bool        // guarded by writeMu
+	renewalPending atomic.Bool // a renewToken call is running
 }
 
-// trackStream lists a stream that has shown a token, where the client has a use for it.
+// trackStream wraps an authenticated stream in a sharedStream and registers it, if the client
+// renews tokens or was created by As. Otherwise it returns raw.
 func (c *conn) trackStream(raw transportStream, token string) transportStream {
 	client := c.client
 	if !client.config.renewsToken && client.config.parent == nil {
@@ -168,7 +183,7 @@ func (c *conn) trackStream(raw transportStream, token string) transportStream {
 	client.sharedStreamSet[s] = struct{}{}
 	client.mu.Unlock()
 	select {
-	case <-c.closed: // before the stream was listed
+	case <-c.closed: // the conn was closed before the stream was registered
 		s.abort()
 	default:
 	}
@@ -214,7 +229,9 @@ func (s *sharedStream) unregister() {
 	delete(c.sharedStreamSet, s)
 }
 
-// renewToken shows a token that is new to the stream, or repeats a renewal. A failure is for its owner to find.
+// renewToken sends token if it differs from the stream's current token, or if the last renewal is
+// older than renewRepeatInterval. Write errors are ignored, because the stream's owner detects the
+// failure.
 func (s *sharedStream) renewToken(token string) {
 	defer s.renewalPending.Store(false)
 	s.writeMu.Lock()
@@ -225,18 +242,23 @@ func (s *sharedStream) renewToken(token string) {
 	}
 }
 
-// A renewal has no answer, and a broker may not have had the provider's newest key: so it is repeated.
+// renewInterval is how often the token source is polled. A renewal is repeated every
+// renewRepeatInterval, because it is not acknowledged and the broker may not have had the identity
+// provider's newest signing key.
 const renewInterval, renewRepeatInterval = time.Second, 30 * time.Second
 
-// renewTokenLoop has every open stream go on with the newest token. A stream that is full holds no other up.
+// renewTokenLoop sends the newest token on every open stream until the client closes. Each renewal
+// runs in its own goroutine, so that a blocked stream does not delay the others.
 func (c *Client) renewTokenLoop() {
 	for failed := false; c.sleep(c.ctx, "", "", renewInterval) == nil; {
-		streams := c.sharedStreams() // first, so that none has a newer token than this one
+		// list first, so that no stream has a newer token than the one fetched
+		streams := c.sharedStreams()
 		token, err := c.token(c.callCtx)
 		if err != nil && !failed {
-			c.config.logger.Warn("client: no new token; open streams go on with the last one", "err", err)
+			c.config.logger.Warn("client: token refresh failed; open streams keep the previous token", "err", err)
 		}
-		if failed = err != nil; failed {
+		failed = err != nil
+		if failed {
 			continue
 		}
 		for _, s := range streams {

@@ -18,7 +18,7 @@ import (
 	"felix/broker/rbac"
 )
 
-// A guarded broker asks for tokens, and has the tenant acme.
+// An authBroker is a broker that requires tokens and has the tenant acme.
 type guarded struct {
 	*broker.Broker
 	t    *testing.T
@@ -46,7 +46,8 @@ func (b guarded) change(c rbac.Change) {
 	check(b.t, err)
 }
 
-// key makes a key with a role, or gives it another secret. Only the one before stays good.
+// key creates an API key with a role, or rotates its secret. After a rotation only the previous
+// secret remains valid too.
 func (b guarded) key(name, role string) string {
 	text := api.FormatKey("acme", name, sha256.Sum256([]byte(rand.Text())))
 	hash := sha256.Sum256([]byte(text))
@@ -63,7 +64,8 @@ func (b guarded) dial(options ...Option) *Client {
 	return c
 }
 
-// Streams of every kind outlive the secret that they were opened with, which would end them with revoked.
+// Open streams of every kind switch to the rotated key, and so survive the revocation of their
+// original secret.
 func TestOpenStreamsTakeTheNextKey(t *testing.T) {
 	withTokens(t, broker.Config{}, func(t *testing.T, b guarded) {
 		ctx, file := within(t), filepath.Join(t.TempDir(), "key")
@@ -106,7 +108,7 @@ func TestOpenStreamsTakeTheNextKey(t *testing.T) {
 	})
 }
 
-// A gateway is its certificate, and its users are their keys.
+// A gateway is authenticated by its certificate, and each of its users by an API key.
 func TestManyIdentities(t *testing.T) {
 	public, private, err := ed25519.GenerateKey(nil)
 	check(t, err)

@@ -78,11 +78,11 @@ func (s *site) fill(c *client.Client, prefix string, n int) (first client.Offset
 	return first
 }
 
-// A reset is one way in which a stream and a cache start anew.
+// A reset is a way in which a stream and a cache get a new incarnation.
 type reset struct {
 	name     string
 	inMemory bool
-	offline  func(s *site) // runs while no broker does
+	offline  func(s *site) // runs while the broker is stopped
 	online   func(s *site) // runs while clients cannot reach the broker
 	// reusesOffsets is set where the broker cannot know which offsets were assigned before.
 	reusesOffsets bool

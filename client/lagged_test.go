@@ -9,10 +9,11 @@ import (
 	"felix/client/clienttest"
 )
 
-// lagTail is how many records come at least after a subscription has lagged.
+// lagTail is the minimum number of records that are published after a subscription has lagged.
 const lagTail = 128
 
-// lag makes a subscription of a durable stream that drops and publishes until it has lagged: n records of size bytes.
+// lag subscribes to a durable stream with a drop policy, and publishes until the subscription has
+// lagged. It returns the subscription and the number of records published.
 func lag(t *testing.T, b *clienttest.Broker, over client.Option) (sub *client.Subscription, n client.Offset) {
 	t.Helper()
 	ctx := within(t)
@@ -31,7 +32,7 @@ func lag(t *testing.T, b *clienttest.Broker, over client.Option) (sub *client.Su
 		}
 		check(t, p.Flush(ctx))
 	}
-	for range lagTail { // these come without it
+	for range lagTail { // published while the subscription is detached
 		p.PublishAsync(ctx, data, nil)
 		n++
 	}
@@ -39,7 +40,8 @@ func lag(t *testing.T, b *clienttest.Broker, over client.Option) (sub *client.Su
 	return sub, n
 }
 
-// A subscriber of a durable stream that is told that it lagged goes on in the log: it misses nothing and hears of no gap.
+// A lagging subscriber of a durable stream resumes from the log, so it misses no record and sees no
+// gap.
 func TestLaggedSubscriptionMissesNothing(t *testing.T) {
 	overBoth(t, testLaggedSubscriptionMissesNothing)
 }
@@ -60,7 +62,7 @@ func testLaggedSubscriptionMissesNothing(t *testing.T, over client.Option) {
 	}
 }
 
-// What retention has taken when a subscriber that lagged comes back is one gap, told once.
+// Records that retention deleted before a lagging subscriber resumed are reported once, as one gap.
 func TestLaggedSubscriptionBehindRetention(t *testing.T) {
 	overBoth(t, testLaggedSubscriptionBehindRetention)
 }
@@ -73,7 +75,7 @@ func testLaggedSubscriptionBehindRetention(t *testing.T, over client.Option) {
 	retention := broker.Retention{MaxSizeBytes: 1 << 20}
 	_, err := b.Catalog().PatchStream(ctx, broker.DefaultName, broker.DefaultName, "orders", broker.StreamPatch{Retention: &retention})
 	check(t, err)
-	for tooOld := false; !tooOld; { // retention is looked at once a second
+	for tooOld := false; !tooOld; { // retention runs once a second
 		probe, err := prober.Subscribe(ctx, "orders", client.FromOffset(n-lagTail/2))
 		if tooOld = errors.As(err, new(*client.CursorError)); !tooOld {
 			check(t, err)

@@ -14,45 +14,54 @@ import (
 	"felix/netio/wire"
 )
 
-// A shardQueue is the way of a client's records into one shard. It packs them into frames, numbers these, keeps each until it
-// is answered, and is the only place that sends one again: whole, and in its turn.
+// A shardQueue holds the client's pending publishes for one shard. It packs records into frames,
+// assigns sequence numbers, and keeps each frame until it is acknowledged. It is the only component
+// that resends frames, always unchanged and in order.
 //
-//	add -> [ frames that wait ] -> take -> [ written ] -> answered -> end
-//	                ^                          |
-//	                +---- refused or lost -----+   nothing else is written until all that is out has come back
+//	add -> [ waiting ] -> nextFrame -> [ in flight ] -> handleResult -> complete
+//	            ^                            |
+//	            +----- rejected or lost -----+
 //
-// Invariants: frames are in the order of the calls. Those that are out are older than those that wait, unless the lane
-// has stopped; and then nothing is written before none is out. At most maxFramesInFlight are out.
+// Invariants:
+//  1. frames is in the order of the publish calls.
+//  2. While the queue is active, in-flight frames are older than waiting frames.
+//  3. After a failure the queue is inactive, and writes nothing until no frame is in flight.
+//  4. At most maxFramesInFlight frames are in flight.
 type shardQueue struct {
 	topic *topic
 	shard uint32
 
+	// mu guards all following fields. Unlock it with the unlock method if frames may have
+	// completed.
 	mu            sync.Mutex
-	frames        []*frame // that have not ended
-	nextToWrite   int      // of them to be written
-	lastFrameOpen bool     // the last one takes more records
-	inFlight      int      // frames that are written and not answered
-	completed     []*frame // that got their outcome under the mutex; unlock ends them
+	frames        []*frame // frames that have not completed, oldest first
+	nextToWrite   int      // index into frames
+	lastFrameOpen bool     // the last frame accepts more records
+	inFlight      int      // number of frames that are written but not acknowledged
+	completed     []*frame // frames whose publishers are notified by unlock
 
-	stream     *publishStream // that the frames go to, or went to last
-	active     bool           // they do
-	scheduled  bool           // stream will take one
-	connecting bool           // run looks for a stream
-	retryAt    time.Duration  // on the client's clock: nothing is sent again before it
+	stream     *publishStream // current or most recent stream
+	active     bool           // frames are being sent on stream
+	scheduled  bool           // the queue is in the stream's ready list
+	connecting bool           // connectLoop is running
+	retryAt    time.Duration  // earliest time for a resend, on the client clock
 
-	producerID, nextSequence uint64 // of the next frame with a number
-	needsNewProducer         bool   // there is a hole in the numbers, or the broker has forgotten them: new ones are due
-	storedFrames             uint32 // count of frames that were stored
+	producerID, nextSequence uint64 // identify the next idempotent frame
+	needsNewProducer         bool   // the sequence has a gap, or the broker lost the producer's state
+	storedFrames             uint32 // number of frames that were acknowledged
 
-	// Frames without answer are counted, to know what the broker has read: some answer behind them says so.
-	noAckQueued, noAckWritten, noAckRead uint32 // opened, written, known to be read
-	noAckErr                             error  // of the stream of some that were not known to be
+	// NoAck frames get no response, but a response to a later frame proves that the broker has read
+	// them. These counters track that for Flush.
+	noAckQueued, noAckWritten, noAckRead uint32 // frames created, written, and known to be read
+	noAckErr                             error  // reason why NoAck frames may have been lost
 }
 
-// maxFramesInFlight is how many frames of a lane are out at most: as many as the broker remembers by their numbers.
+// maxFramesInFlight limits the unacknowledged frames of a shard queue. It equals the number of
+// sequence numbers that the broker remembers per producer for deduplication.
 const maxFramesInFlight = 64
 
-// shardQueues returns the lanes of a topic, one per shard and at least n.
+// shardQueues returns the topic's shard queues, indexed by shard, after creating queues until there
+// are at least n. The caller must not modify the slice.
 func (t *topic) shardQueues(n uint32) []*shardQueue {
 	if queues := t.queues.Load(); queues != nil && len(*queues) >= int(n) {
 		return *queues
@@ -70,8 +79,9 @@ func (t *topic) shardQueues(n uint32) []*shardQueue {
 	return queues
 }
 
-// add puts a publish into the newest frame, or into a new one. With join it does so only where that frame takes it and
-// is about to be written; it reports whether it did.
+// add appends a publish to the newest frame, or to a new frame if it does not fit. bytes is the
+// encoded size of m. If joinOnly is true, add succeeds only if the newest frame can take m and the
+// queue is active. It reports whether m was added.
 func (l *shardQueue) add(
 	ctx context.Context, m *message, p *pendingPublish, r *route, bytes int, reservedBytes int64, joinOnly bool,
 ) bool {
@@ -90,10 +100,12 @@ func (l *shardQueue) add(
 			l.noAckQueued++
 		}
 		f.noAckBefore = l.noAckQueued
-		l.frames, l.lastFrameOpen = append(l.frames, f), true
+		l.frames = append(l.frames, f)
+		l.lastFrameOpen = true
 	}
 	f.add(m, p, reservedBytes)
-	f.solo = m.guarantee != noAck && p.publisher == nil && len(l.frames) == 1 && len(f.publishes) == 1 && bytes <= maxInlineBytes
+	f.solo = m.guarantee != noAck && p.publisher == nil &&
+		len(l.frames) == 1 && len(f.publishes) == 1 && bytes <= maxInlineBytes
 	if f.solo && l.active && !l.scheduled && l.stream.tryAcquireInline(ctx) {
 		p.inlineStream = l.stream
 	}
@@ -101,7 +113,7 @@ func (l *shardQueue) add(
 	return true
 }
 
-// remove takes a frame out of the lane.
+// remove removes f from the queue. The caller must hold l.mu.
 func (l *shardQueue) remove(f *frame) {
 	i := slices.Index(l.frames, f)
 	l.frames = slices.Delete(l.frames, i, i+1)
@@ -113,15 +125,17 @@ func (l *shardQueue) remove(f *frame) {
 	}
 }
 
-// completeFrame ends a frame, once the mutex is free.
+// completeFrame removes f from the queue. Its publishers are notified when the caller, which must
+// hold l.mu, calls unlock.
 func (l *shardQueue) completeFrame(f *frame) {
 	l.remove(f)
 	l.completed = append(l.completed, f)
 }
 
-// unlock releases the mutex and ends the frames that got their outcome under it.
+// unlock releases l.mu and then notifies the publishers of completed frames, so that callbacks do
+// not run under the lock.
 func (l *shardQueue) unlock() {
-	var one [1]*frame // mostly it is one, which needs no memory
+	var one [1]*frame // avoids an allocation in the common case of one frame
 	completed := append(one[:0], l.completed...)
 	clear(l.completed)
 	l.completed = l.completed[:0]
@@ -131,11 +145,13 @@ func (l *shardQueue) unlock() {
 	}
 }
 
-// advance has the next frame written. A lane that has stopped starts again once nothing is out any more: with its
-// oldest frame, over whatever stream serves the shard by then. The mutex is held.
+// advance schedules the next frame for writing. If the queue is inactive and has no frame in
+// flight, advance restarts it from its oldest frame, on the stream that now serves the shard. The
+// caller must hold l.mu.
 func (l *shardQueue) advance() {
 	if l.active && !l.scheduled && l.nextToWrite < len(l.frames) && l.inFlight < maxFramesInFlight {
-		if l.scheduled = l.stream.schedule(l); !l.scheduled {
+		l.scheduled = l.stream.schedule(l)
+		if !l.scheduled {
 			l.deactivate()
 		}
 	}
@@ -146,7 +162,8 @@ func (l *shardQueue) advance() {
 	if s, _ := l.currentStream(); s != nil && l.retryAt <= c.elapsed() && l.activate(s) {
 		return
 	}
-	if l.connecting = c.spawn(l.connectLoop); !l.connecting {
+	l.connecting = c.spawn(l.connectLoop)
+	if !l.connecting {
 		l.retryOrFailAll(closedError("publish", l.topic.scope.Stream))
 	}
 }
@@ -159,7 +176,8 @@ func (l *shardQueue) isActive() bool {
 
 func (l *shardQueue) deactivate() { l.active, l.scheduled = false, false }
 
-// currentStream returns the stream that serves the shard now, nil when none is open; known is false while the route is not.
+// currentStream returns the publish stream that the cached route assigns to the shard, or nil if
+// none has been opened. known is false if there is no cached route.
 func (l *shardQueue) currentStream() (s *publishStream, known bool) {
 	r := l.topic.route.Load()
 	if r == nil {
@@ -168,7 +186,8 @@ func (l *shardQueue) currentStream() (s *publishStream, known bool) {
 	return r.slotFor(l.topic.client, l.shard).current.Load(), true
 }
 
-// activate lets the frames go to s, from the oldest one on. It reports false when s takes none. The mutex is held.
+// activate starts sending on s from the oldest frame, with a new producer ID if necessary. It
+// returns false if s no longer accepts frames. The caller must hold l.mu.
 func (l *shardQueue) activate(s *publishStream) bool {
 	if !s.schedule(l) {
 		return false
@@ -178,19 +197,26 @@ func (l *shardQueue) activate(s *publishStream) bool {
 		l.recordNoAckLoss(failure)
 	}
 	if l.needsNewProducer || l.producerID == 0 {
-		// Under new numbers the broker would store once more what it has under the old ones.
+		// Frames that may have been stored cannot be resent with a new producer ID, because the
+		// broker could not deduplicate them.
 		for _, f := range slices.Clone(l.frames) {
 			if f.guarantee == exactlyOnce && f.retries.maybeApplied {
 				l.failFrame(f, outcomeUnknownError("publish", "", errProducerStateLost))
 			}
 		}
-		l.producerID, l.nextSequence, l.needsNewProducer = 1+rand.Uint64N(math.MaxUint64), 0, false
+		l.producerID = 1 + rand.Uint64N(math.MaxUint64)
+		l.nextSequence = 0
+		l.needsNewProducer = false
 	}
-	l.nextToWrite, l.stream, l.active, l.scheduled = 0, s, true, true
+	l.nextToWrite = 0
+	l.stream = s
+	l.active = true
+	l.scheduled = true
 	return true
 }
 
-// recordNoAckLoss notes that frames without answer may be lost, if a stream has failed that the broker may not have read.
+// recordNoAckLoss saves an error for Flush if a stream failed with cause before the broker was
+// known to have read all written NoAck frames. A nil cause is ignored. The caller must hold l.mu.
 func (l *shardQueue) recordNoAckLoss(cause *Error) {
 	if cause != nil && l.noAckWritten != l.noAckRead {
 		l.noAckErr = outcomeUnknownError("flush", l.topic.scope.Stream, cause)
@@ -198,9 +224,11 @@ func (l *shardQueue) recordNoAckLoss(cause *Error) {
 	}
 }
 
-var errProducerStateLost = errors.New("it was sent before, and the broker cannot tell any more whether it was stored")
+var errProducerStateLost = errors.New(
+	"cannot retry safely: the broker lost the state needed to deduplicate an earlier attempt")
 
-// connectLoop finds a stream for the lane. It ends with that, or when no frame is left.
+// connectLoop looks for a publish stream, with backoff, until the queue is active or all its frames
+// have failed.
 func (l *shardQueue) connectLoop() {
 	c, stream := l.topic.client, l.topic.scope.Stream
 	l.mu.Lock()
@@ -223,7 +251,8 @@ func (l *shardQueue) connectLoop() {
 	}
 }
 
-// findStream returns the stream that serves the shard, opening one if need be.
+// findStream returns the publish stream that serves the shard. It fetches the route and opens the
+// stream if necessary.
 func (l *shardQueue) findStream(ctx context.Context) (*publishStream, error) {
 	r, err := l.topic.getRoute(ctx, "publish")
 	if err != nil {
@@ -231,20 +260,22 @@ func (l *shardQueue) findStream(ctx context.Context) (*publishStream, error) {
 	}
 	if l.shard >= r.shardCount {
 		return nil, &Error{
-			Code: wire.CodeStaleWidth, Retry: RetryRetry, Message: fmt.Sprintf("the stream has %d shards by now", r.shardCount),
+			Code: wire.CodeStaleWidth, Retry: RetryRetry,
+			Message: fmt.Sprintf("the shard count of the stream has changed to %d", r.shardCount),
 		}
 	}
 	return r.slotFor(l.topic.client, l.shard).getStream(ctx)
 }
 
-// nextFrame returns the next frame to write on s, nil when there is none for now. more says that another one may follow.
+// nextFrame returns the next frame to write on s, or nil if no frame can be written now. It assigns
+// the sequence number if necessary. more reports whether another frame is ready.
 func (l *shardQueue) nextFrame(s *publishStream) (f *frame, more bool) {
 	l.mu.Lock()
 	defer l.unlock()
 	if l.stream != s || !l.active {
 		return nil, false
 	}
-	if current, known := l.currentStream(); known && current != s { // the shard is served elsewhere by now
+	if current, known := l.currentStream(); known && current != s { // the shard has moved
 		l.deactivate()
 		l.advance()
 		return nil, false
@@ -273,7 +304,8 @@ func (l *shardQueue) nextFrame(s *publishStream) (f *frame, more bool) {
 	return f, l.scheduled
 }
 
-// handleResult takes up the answer to a frame that was out, or the loss of the stream that it was on.
+// handleResult processes the result of an in-flight frame: an acknowledgement, a rejection, or the
+// loss of its stream.
 func (l *shardQueue) handleResult(f *frame, a *publishResult) {
 	l.mu.Lock()
 	defer l.unlock()
@@ -297,12 +329,14 @@ func (l *shardQueue) handleResult(f *frame, a *publishResult) {
 	case wire.RefusalSequenceGap:
 		l.needsNewProducer = true
 		for _, g := range l.frames {
-			if g.producerID == f.producerID && g.sequence >= a.sequenceError.Expected { // these were not stored
+			if g.producerID == f.producerID && g.sequence >= a.sequenceError.Expected { // g was not stored
 				g.retries.maybeApplied = false
-				l.needsNewProducer = l.needsNewProducer && g.sequence > a.sequenceError.Expected // else it comes again, and closes the gap
+				// If the expected frame is still queued, resending it closes the gap.
+				l.needsNewProducer = l.needsNewProducer && g.sequence > a.sequenceError.Expected
 			}
 		}
-	case wire.RefusalUnknownProducer: // as it has to be, while its first frame is still to come again
+	// expected while the producer's first frame awaits a resend
+	case wire.RefusalUnknownProducer:
 		first := func(g *frame) bool { return g != f && g.producerID == f.producerID && g.sequence == 0 }
 		l.needsNewProducer = l.needsNewProducer || !slices.ContainsFunc(l.frames, first)
 	default:
@@ -317,22 +351,26 @@ func (l *shardQueue) handleResult(f *frame, a *publishResult) {
 	l.advance()
 }
 
-// retryOrFailAll is a failure on the way to a stream, which counts for every frame. The mutex is held.
+// retryOrFailAll counts a failure to get a stream against every queued frame. The caller must hold
+// l.mu.
 func (l *shardQueue) retryOrFailAll(e *Error) {
-	l.lastFrameOpen = false // what is published from now on has a patience of its own
+	l.lastFrameOpen = false // later publishes get a new frame with its own retry deadline
 	for _, f := range slices.Clone(l.frames) {
 		l.retryOrFail(f, e)
 	}
 }
 
-// retryOrFail keeps a frame that was not stored for another try, or ends it. The mutex is held, and the lane has stopped.
+// retryOrFail keeps f for another attempt after failure e, or fails f if the retry policy gives up.
+// The caller must hold l.mu, and the queue must be inactive.
 func (l *shardQueue) retryOrFail(f *frame, e *Error) {
 	c := l.topic.client
 	if e.Retry != RetryAfter {
 		l.topic.route.Store(nil)
 	}
 	if f.storedAtLastFailure != l.storedFrames {
-		f.storedAtLastFailure, f.retries.rejections = l.storedFrames, 0 // what is refused while others are stored is near its turn
+		// The shard is making progress, so earlier rejections do not count towards the limit.
+		f.storedAtLastFailure = l.storedFrames
+		f.retries.rejections = 0
 	}
 	f.lastErr = e
 	wait, again := c.shouldRetry(&f.retries, e, retryModes[f.guarantee])
@@ -343,17 +381,19 @@ func (l *shardQueue) retryOrFail(f *frame, e *Error) {
 	l.retryAt = max(l.retryAt, c.elapsed()+wait)
 }
 
-// retryModes say what it does to send a frame again.
+// retryModes maps each delivery guarantee to the retry mode of its frames.
 var retryModes = [...]retryMode{
 	exactlyOnce: retryIdempotent, atLeastOnce: retryAtLeastOnce, atMostOnce: retryIfNotApplied, noAck: retryIfNotApplied,
 }
 
-// failFrame ends a frame that was not stored, as far as anybody knows.
+// failFrame completes f with error e, which becomes ErrOutcomeUnknown if an earlier attempt may
+// have been stored. It reclaims the frame's sequence number if possible, and otherwise requests a
+// new producer ID. The caller must hold l.mu.
 func (l *shardQueue) failFrame(f *frame, e *Error) {
 	e = e.withOp("publish", l.topic.scope.Stream)
 	if f.retries.maybeApplied && e.Retry != RetryOutcomeUnknown {
 		unknown := *e
-		unknown.Retry = RetryOutcomeUnknown // an earlier try may have been applied, and the last one does not change that
+		unknown.Retry = RetryOutcomeUnknown // an earlier attempt may have been applied
 		e = &unknown
 	}
 	f.err = e
@@ -370,7 +410,7 @@ func (l *shardQueue) failFrame(f *frame, e *Error) {
 	l.completeFrame(f)
 }
 
-// detachStream is called when s has ended and takes nothing more.
+// detachStream makes the queue look for a new stream if it was using s, which has ended.
 func (l *shardQueue) detachStream(s *publishStream) {
 	l.mu.Lock()
 	defer l.unlock()
@@ -380,8 +420,9 @@ func (l *shardQueue) detachStream(s *publishStream) {
 	}
 }
 
-// cancelPublish takes a publish out of the lane whose context has ended, and returns the error for its caller; nil when it
-// may have been applied, or will be.
+// cancelPublish removes p, whose context has ended, from the queue and returns the error for its
+// caller. It returns nil if it is too late to cancel, because p is in flight, may have been stored
+// or has completed.
 func (l *shardQueue) cancelPublish(ctx context.Context, p *pendingPublish) error {
 	l.mu.Lock()
 	defer l.unlock()
@@ -393,7 +434,7 @@ func (l *shardQueue) cancelPublish(ctx context.Context, p *pendingPublish) error
 			f.remove(i)
 			e := contextError("publish", l.topic.scope.Stream, ctx)
 			if f.lastErr != nil {
-				e.Message += "; the last try: " + f.lastErr.Error()
+				e.Message += "; last attempt: " + f.lastErr.Error()
 			}
 			return e
 		}
@@ -401,7 +442,8 @@ func (l *shardQueue) cancelPublish(ctx context.Context, p *pendingPublish) error
 	return nil
 }
 
-// failWaiters ends every publish, while the frames stay where they are.
+// failWaiters completes every pending publish with err. The frames stay in the queue and are still
+// sent.
 func (l *shardQueue) failWaiters(err error) {
 	var publishes []framedPublish
 	l.mu.Lock()
@@ -416,14 +458,16 @@ func (l *shardQueue) failWaiters(err error) {
 	}
 }
 
-// hasUnconfirmedNoAck reports that the broker may not have read everything that was published without an answer, or never will.
+// hasUnconfirmedNoAck reports whether any NoAck frame is not yet known to have been read by the
+// broker, or may have been lost.
 func (l *shardQueue) hasUnconfirmedNoAck() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.noAckQueued != l.noAckRead || l.noAckErr != nil
 }
 
-// takeNoAckError returns why publishes without an answer may be lost, once; nil when none are.
+// takeNoAckError returns and clears the reason why NoAck frames may have been lost. It returns nil
+// if there is none.
 func (l *shardQueue) takeNoAckError() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -16,8 +16,9 @@ import (
 	"felix/wal/record"
 )
 
-// Whatever happens to connections, streams and single frames: every publish is stored once, in order, and its answer
-// says where. Conformance: retry.idempotent_producers_re_send_ambiguous_outcomes,
+// Despite failures of connections, streams and frames, every publish is stored once and in order,
+// and its ack has the right offset.
+// Conformance: retry.idempotent_producers_re_send_ambiguous_outcomes,
 // ack.duplicate_reports_the_original_offset.
 func TestPublishThroughFailures(t *testing.T) {
 	b := newFakeBroker(t)
@@ -28,7 +29,7 @@ func TestPublishThroughFailures(t *testing.T) {
 		n := count.Add(1)
 		b.mu.Lock()
 		defer b.mu.Unlock()
-		if refuse[p.shard] > 0 { // a refusal takes everything that was received behind it along
+		if refuse[p.shard] > 0 { // a rejection also fails all frames received after it
 			refuse[p.shard]--
 			return fakeVerdict{code: wire.CodeOverloaded, retry: wire.RetryAfter}
 		}
@@ -69,11 +70,12 @@ func TestPublishThroughFailures(t *testing.T) {
 	}
 }
 
-// A broker that has stored nothing of a producer does not know it. That is no reason to give up a frame.
+// A broker that has not stored a producer's first frame reports an unknown producer. The client
+// must still retry the frames.
 func TestFirstFrameIsRefusedAfterALoss(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
-	var seconds atomic.Int64 // times that the second frame has come
+	var seconds atomic.Int64 // number of times that the second frame has arrived
 	b.refuse(func(p *fakePublish) fakeVerdict {
 		if p.Sequence == 0 && seconds.Load() < 2 || p.Sequence == 1 && seconds.Add(1) == 1 {
 			return fakeVerdict{code: wire.CodeUnacknowledged, retry: wire.RetryOutcomeUnknown}
@@ -89,8 +91,9 @@ func TestFirstFrameIsRefusedAfterALoss(t *testing.T) {
 	}
 }
 
-// gathering keeps the frame of a first record without its answer, and the window is 1: what is published from now on
-// gathers in frames, until open is called. then decides about these; nil means that they are stored.
+// blockedWindow fills a publish window of 1 with an unacknowledged frame, so that later publishes
+// accumulate in frames until open is called. then decides how those frames are handled; nil stores
+// them.
 func gathering(t *testing.T, shards int, then func(*fakePublish) fakeVerdict) (b *fakeBroker, c *Client, open func()) {
 	t.Helper()
 	b = newFakeBroker(t)
@@ -113,7 +116,8 @@ func gathering(t *testing.T, shards int, then func(*fakePublish) fakeVerdict) (b
 	return b, c, func() { close(shut) }
 }
 
-// Records that wait share frames, whose order is that of the calls, whatever their keys and however they are published.
+// Waiting records are batched into frames in call order, regardless of their keys and the publish
+// method.
 func TestRecordsShareFrames(t *testing.T) {
 	var frames atomic.Int64
 	b, c, open := gathering(t, 1, func(p *fakePublish) fakeVerdict { frames.Add(1); return fakeVerdict{} })
@@ -123,7 +127,8 @@ func TestRecordsShareFrames(t *testing.T) {
 	var under []<-chan outcome
 	for i := range n {
 		var opts []PublishOption
-		if i%3 < 2 { // the first has one: a frame of records without attributes takes none that have some
+		// the first record has a key, since a frame without attributes cannot take keyed records
+		if i%3 < 2 {
 			opts = append(opts, Key(fmt.Sprint("k", i%50)))
 		}
 		under = append(under, start(ctx, p, fmt.Append(nil, i), opts...))
@@ -144,7 +149,8 @@ func TestRecordsShareFrames(t *testing.T) {
 	}
 }
 
-// Records without a key fill the shards in turn, a batch at a time, and stay on one when they are to be in order.
+// Records without a key are distributed round-robin, a batch at a time. With Ordered they go to one
+// shard.
 func TestKeylessRecordsSpread(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 4)
@@ -165,7 +171,7 @@ func TestKeylessRecordsSpread(t *testing.T) {
 		}
 	}
 
-	// What gathers while the writer is busy stays together.
+	// Records that accumulate while the writer is busy go to the same shard.
 	_, c, open := gathering(t, 4, nil)
 	p := newPublisher(t, c)
 	var under []<-chan outcome
@@ -184,13 +190,14 @@ func TestKeylessRecordsSpread(t *testing.T) {
 	}
 }
 
-// What a lost connection means for the frame that was out, and for those behind it. Conformance:
-// ack.at_least_once_may_duplicate_and_says_so.
+// Each delivery guarantee determines the effect of a lost connection on the in-flight frame and on
+// later frames.
+// Conformance: ack.at_least_once_may_duplicate_and_says_so.
 func TestLostFrames(t *testing.T) {
 	for name, tt := range map[string]struct {
 		opts    []PublishOption
-		outcome error // of what was out
-		stored  int   // how often
+		outcome error // result of the in-flight frame
+		stored  int   // number of times that it is stored
 	}{
 		"exactly once":  {nil, nil, 1},
 		"at least once": {[]PublishOption{AtLeastOnce()}, nil, 2},
@@ -247,7 +254,7 @@ func TestLostFrames(t *testing.T) {
 	}
 }
 
-// A deafIO takes no write, and says so once fail is closed.
+// A failingIO blocks every write until fail is closed, and then fails it.
 type deafIO struct {
 	*fakeIO
 	fail <-chan struct{}
@@ -258,7 +265,8 @@ func (d deafIO) Write([]byte) (int, error) {
 	return 0, io.ErrClosedPipe
 }
 
-// A lane that waits for its turn while a write for another one fails has what it holds sent over the next stream.
+// If a write fails while another shard queue is scheduled on the stream, that queue's frames are
+// sent on the next stream.
 func TestTurnAfterFailedWrite(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 2)
@@ -269,13 +277,14 @@ func TestTurnAfterFailedWrite(t *testing.T) {
 	c.entry.publishSlots[0].current.Store(s)
 	ctx := within(t)
 	p := newPublisher(t, c)
-	p.PublishAsync(ctx, make([]byte, maxFrameBytes), nil, ToShard(0)) // so large that it is written by itself
+	// large enough for a direct write
+	p.PublishAsync(ctx, make([]byte, maxFrameBytes), nil, ToShard(0))
 	p.PublishAsync(ctx, nil, nil, ToShard(1))
 	close(fail)
 	check(t, p.Flush(ctx))
 }
 
-// A refused frame ends, or is sent again, as a whole, and what is behind it goes on.
+// A rejected frame fails or is resent as a whole, and later frames continue.
 func TestRefusedFrames(t *testing.T) {
 	for name, tt := range map[string]struct {
 		verdict fakeVerdict
@@ -327,15 +336,16 @@ func TestRefusedFrames(t *testing.T) {
 	}
 }
 
-// A broker that has forgotten a producer: what was certainly not stored gets new numbers, what may have been is said to
-// be unknown, and publishing goes on.
+// If the broker has lost a producer's state, frames that were certainly not stored are renumbered,
+// frames that may have been stored fail with ErrOutcomeUnknown, and publishing continues.
 func TestForgottenProducer(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
 	forget := func() {
 		b.set(func() { clear(b.streams["orders"].shards[0].seqs) })
 	}
-	c := b.dial(WithTuning(Tuning{Backoff: time.Minute, MaxBackoff: time.Minute})) // nobody waits
+	// any backoff would time out the test
+	c := b.dial(WithTuning(Tuning{Backoff: time.Minute, MaxBackoff: time.Minute}))
 	ctx := within(t)
 	for i := range 6 {
 		if i == 3 {
@@ -348,7 +358,8 @@ func TestForgottenProducer(t *testing.T) {
 	}
 	b.refuse(func(p *fakePublish) fakeVerdict {
 		b.refuse(nil)
-		b.authenticate(func(string) *wire.Error { forget(); return nil }) // before the client is back
+		// before the client has reconnected
+		b.authenticate(func(string) *wire.Error { forget(); return nil })
 		return fakeVerdict{dropConn: true}
 	})
 	if _, err := c.Publish(ctx, "orders", []byte("6")); !errors.Is(err, ErrOutcomeUnknown) {
@@ -360,7 +371,8 @@ func TestForgottenProducer(t *testing.T) {
 	checkOrder(t, b, 1, 8)
 }
 
-// A publish whose context ends before it was sent is taken back, and those beside it go on.
+// A publish whose context ends before it is sent is canceled, and the other publishes in its frame
+// continue.
 func TestTakenBack(t *testing.T) {
 	b, c, open := gathering(t, 1, nil)
 	ctx := within(t)
@@ -403,7 +415,8 @@ func TestTakenBack(t *testing.T) {
 	}
 }
 
-// Close gives what has no answer an unknown outcome, once, and still sends it; the answers find nobody.
+// Close fails each unacknowledged publish once with ErrOutcomeUnknown, still sends its records, and
+// ignores the late acks.
 func TestCloseSendsWhatWaits(t *testing.T) {
 	b, c, open := gathering(t, 4, nil)
 	ctx := within(t)
@@ -431,7 +444,8 @@ func TestCloseSendsWhatWaits(t *testing.T) {
 	}
 }
 
-// A broker that refuses everything slows publishers down: what waits keeps its room.
+// A broker that rejects everything causes backpressure, because frames that await a retry keep
+// their buffer space.
 func TestRefusedPublishesKeepTheirRoom(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
@@ -470,7 +484,7 @@ func TestRefusedPublishesKeepTheirRoom(t *testing.T) {
 	}
 }
 
-// A stream that was made again with another number of shards has every key in its shard.
+// After a stream is recreated with a different shard count, every key is routed to its new shard.
 func TestPublishStaleWidth(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 2)

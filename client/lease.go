@@ -9,8 +9,9 @@ import (
 	"felix/netio/wire"
 )
 
-// This file tracks the leases of a consumer: it renews them, detects their loss, and limits prefetching. Times are
-// those of Client.elapsed. Group.mu is held in every unexported method except keep.
+// This file tracks the leases of a consumer: it renews them, detects their loss, and limits
+// prefetching. Times are on the client clock. Every unexported method except leaseLoop requires
+// that Group.mu is held.
 
 // leaseChecksPerTimeout is how often leases are checked per visibility timeout.
 const leaseChecksPerTimeout = 10
@@ -21,7 +22,7 @@ type lease struct {
 	offset     Offset
 	expiresAt  time.Duration // the broker has confirmed the lease up to this time
 	renewUntil time.Duration // the lease is not renewed after this time
-	member     uint32        // of the stream over which the broker last confirmed the lease
+	member     uint32        // member ID of the stream on which the broker last confirmed the lease
 	open       bool          // neither settled nor lost
 	startSent  bool          // the start of a redelivery was sent, so the broker may have counted the attempt
 	yielded    bool          // the program has received the record
@@ -59,7 +60,7 @@ func (m Claim) Context() context.Context {
 	return l.ctx
 }
 
-// cancelContext ends the context of the lease. The first cause is kept.
+// cancelContext cancels the lease's context. Only the first cause is kept.
 func (l *lease) cancelContext(cause error) {
 	if l.cancelCause != nil {
 		return
@@ -83,7 +84,8 @@ func (g *Group) closeLease(l *lease) {
 	}
 }
 
-// loseLease drops a lease that the consumer no longer holds and ends its context.
+// loseLease closes a lease that the consumer no longer holds, and cancels its context with
+// ErrStaleClaim.
 func (g *Group) loseLease(l *lease, reason string) {
 	g.closeLease(l)
 	l.expiresAt = 0
@@ -95,8 +97,9 @@ func (g *Group) loseLease(l *lease, reason string) {
 	}
 }
 
-// revokeDeliveries loses the leases of all deliveries of a shard with a sequence below the given
-// one, after a seek. The current stream remembers the limit for deliveries that are still in flight.
+// revokeDeliveries gives up the leases of the shard's deliveries whose sequence is less than below,
+// because a seek has revoked them. The current stream remembers the limit for deliveries that are
+// still in flight.
 func (g *Group) revokeDeliveries(shard uint32, below uint64) {
 	if cs := g.activeStream; cs != nil {
 		if cs.revokedBelow == nil {
@@ -116,7 +119,7 @@ func (g *Group) revokeDeliveries(shard uint32, below uint64) {
 		}
 	}
 	if g.releasedRecords != done {
-		g.enqueueSettle(&settleRequest{}) // tells the broker that it may send more records
+		g.enqueueSettle(&settleRequest{}) // lets the broker send more records
 		g.wakeReader()                    // a waiting reader frees the bytes of the queue
 	}
 }
@@ -126,13 +129,14 @@ func (g *Group) expireIfDue(l *lease, now time.Duration) {
 	if l.open && l.expiresAt-now <= g.visibility/leaseChecksPerTimeout {
 		g.loseLease(l, "the broker did not confirm a renewal in time")
 		if l.startSent && !l.yielded {
-			g.releaseLeases(l) // takes back the attempt, unless the record has been redelivered by then
+			g.releaseLeases(l) // refunds the attempt, unless the record has been redelivered by then
 		}
 	}
 }
 
-// checkExtend returns an error if s is a call of Extend for a lease that was settled or lost. The
-// broker would lease a failed record again, although no program is working on it.
+// checkExtend returns an error if s comes from a call of Extend for a lease that was settled or
+// lost. Otherwise the broker would lease a failed record again, although no program is working on
+// it.
 func (g *Group) checkExtend(s *settleRequest) error {
 	if s.op != wire.SettleExtend || s.response == nil || s.leases[0].open {
 		return nil
@@ -144,7 +148,7 @@ func (g *Group) checkExtend(s *settleRequest) error {
 	}
 }
 
-// leaseLoop maintains the leases until Close.
+// leaseLoop calls maintainLeases periodically until the consumer stops.
 func (g *Group) leaseLoop() {
 	ticker := time.NewTicker(g.visibility / leaseChecksPerTimeout)
 	defer ticker.Stop()
@@ -191,7 +195,7 @@ func (g *Group) maintainLeases(now time.Duration) {
 	}
 	g.leavePreviousMember()
 	if g.releasedRecords != done {
-		g.enqueueSettle(&settleRequest{}) // tells the broker that it may send more records
+		g.enqueueSettle(&settleRequest{}) // lets the broker send more records
 	}
 }
 
@@ -210,9 +214,10 @@ func (g *Group) renewLeases(h *groupDelivery, now time.Duration) {
 	}
 }
 
-// leavePreviousMember returns the records that the broker sent over the previous stream and that never arrived. It waits
-// until the resent settles have their responses and every known lease has moved to the current stream, because the
-// broker cannot tell the records that arrived from the others.
+// leavePreviousMember releases the records that the broker sent on the previous stream but that
+// never arrived. It does nothing until the resent settles have their responses and every known
+// lease has moved to the current stream, because the broker cannot distinguish the records that
+// arrived from the others.
 func (g *Group) leavePreviousMember() {
 	if g.previousMember == 0 || g.activeStream == nil || g.activeStream.responses < g.activeStream.openingFrames {
 		return
@@ -229,7 +234,8 @@ func (g *Group) leavePreviousMember() {
 	g.previousMember = 0
 }
 
-// releaseLeases returns records that the program has not received. They use no attempt.
+// releaseLeases returns records to the group that the program has not received. They use no
+// attempt.
 func (g *Group) releaseLeases(leases ...*lease) {
 	for _, l := range leases {
 		g.closeLease(l)
@@ -239,7 +245,7 @@ func (g *Group) releaseLeases(leases ...*lease) {
 	}
 }
 
-// releaseUnyielded returns all prefetched records.
+// releaseUnyielded returns all prefetched records to the group and empties the queue.
 func (g *Group) releaseUnyielded() {
 	var waiting []*lease
 	for h := range g.held {
@@ -257,7 +263,8 @@ func (g *Group) releaseUnyielded() {
 	g.queue = nil
 }
 
-// sendStarts tells the broker which of the leases in g.starts are still open, so that their attempts count.
+// sendStarts reports the still-open leases in g.unreportedStarts to the broker, so that their
+// deliveries count as attempts.
 func (g *Group) sendStarts() {
 	open := slices.DeleteFunc(g.unreportedStarts, func(l *lease) bool { return !l.open })
 	g.unreportedStarts = nil

@@ -80,7 +80,7 @@ func (f *leaseFixture) info() GroupInfo {
 	return shards[0]
 }
 
-// roundTripNanos returns when the broker has applied everything that g has sent about m and before it.
+// roundTrip returns once the broker has applied everything that g has sent so far.
 func (f *leaseFixture) roundTrip(g *Group, m Claim) {
 	f.t.Helper()
 	check(f.t, g.Extend(f.ctx, m, time.Millisecond))

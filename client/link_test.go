@@ -13,7 +13,7 @@ import (
 	"felix/broker"
 )
 
-// A link carries the datagrams between clients and a broker, and can be made to fail as networks do.
+// A link is a UDP proxy between clients and a broker that can simulate network faults.
 type link struct {
 	t      *testing.T
 	addr   string
@@ -32,14 +32,14 @@ type fault int
 const (
 	faultNone fault = iota
 	faultDrop       // all datagrams vanish
-	faultMute       // those of the broker do
+	faultMute       // the broker's datagrams vanish
 	faultStall
 )
 
-// A linkFlow is the way of one client's socket to the broker.
+// A linkFlow is the path from one client socket to the broker.
 type linkFlow struct {
 	back *net.UDPConn // to the broker
-	dead bool         // its datagrams vanish for good
+	dead bool         // its datagrams are dropped permanently
 }
 
 func newLink(t *testing.T, broker string) *link {
@@ -101,7 +101,8 @@ func (l *link) back(f *linkFlow, client netip.AddrPort) {
 	}
 }
 
-// pass lets a datagram through, or not. The lock is held.
+// pass forwards, holds or drops a datagram, depending on the current fault. The caller must hold
+// the lock.
 func (l *link) pass(f *linkFlow, b []byte, send func([]byte)) {
 	switch {
 	case f.dead || l.fault == faultDrop:
@@ -112,7 +113,7 @@ func (l *link) pass(f *linkFlow, b []byte, send func([]byte)) {
 	}
 }
 
-// set makes the link fail, or not, from now on.
+// set changes the link's current fault.
 func (l *link) set(fault fault) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -146,7 +147,7 @@ func (l *link) reset() {
 	}
 }
 
-// mute loses what the broker sends, or does not any more.
+// mute starts or stops dropping the broker's datagrams.
 func (l *link) mute(muted bool) { l.set(map[bool]fault{true: faultMute}[muted]) }
 
 // dial connects a client through the link.
@@ -158,8 +159,8 @@ func (l *link) dial(b *fakeBroker) *Client {
 	return c
 }
 
-// A client that sends nothing notices within 3 s that its broker was killed, be it started again or not. QUIC alone
-// takes 8 s.
+// An idle client notices within 3 s that its broker was killed, whether or not the broker restarts.
+// QUIC alone takes 8 s.
 func TestKilledBrokerIsNoticed(t *testing.T) {
 	t.Parallel()
 	for _, again := range []bool{false, true} {
@@ -175,7 +176,7 @@ func TestKilledBrokerIsNoticed(t *testing.T) {
 			defer c.Close()
 			conn := c.entry.liveConn()
 
-			l.set(faultDrop) // so that the client does not hear the broker say goodbye
+			l.set(faultDrop) // so that the client does not receive the broker's close
 			check(t, server.Close())
 			killed := time.Now()
 			if again {
@@ -196,13 +197,14 @@ func TestKilledBrokerIsNoticed(t *testing.T) {
 	}
 }
 
-// A faultyLink is the way from clients to a broker.
+// A faultyLink is a proxy between clients and a broker that can simulate faults.
 type faultyLink interface {
 	dial(b *fakeBroker) *Client
 }
 
-// eachFault strikes for the times of the conformance catalogue: a dropped link is down for longer than the idle timeout of
-// 6 s, a stalled one for less, by enough that a machine with much else to do does not lose the connection as well.
+// eachFault runs f for each kind of link fault. A dropped link stays down for longer than the idle
+// timeout of 6 s. A stalled link recovers early enough that even a busy machine keeps the
+// connection.
 func eachFault(t *testing.T, f func(t *testing.T, name string, l faultyLink, b *fakeBroker, strike func())) {
 	run := func(name string, test func(t *testing.T, b *fakeBroker)) {
 		t.Run(name, func(t *testing.T) {
@@ -276,7 +278,7 @@ func TestFaultSubscription(t *testing.T) {
 	eachFault(t, func(t *testing.T, name string, l faultyLink, b *fakeBroker, strike func()) {
 		ctx := within(t)
 		subscriber := l.dial(b)
-		publisher := b.dial() // past the link
+		publisher := b.dial() // bypasses the link
 		sub, err := subscriber.Subscribe(ctx, "orders")
 		check(t, err)
 		for i := range 10 {
@@ -290,5 +292,3 @@ func TestFaultSubscription(t *testing.T) {
 		take(t, sub, 3, 7)
 	})
 }
-
-// What was acknowledged is there after the link has been reset, and an add counts once or is reported.

@@ -9,37 +9,45 @@ import (
 	"time"
 )
 
-// Lone callers. To wake a goroutine, the Go runtime wakes a thread as well, in case there is more work: 20 us of a lone
-// publish that takes 100 (2 vCPUs, 2026-12-17). So after parkAfterResponses answers to callers that were alone the reader of a
-// stream rests, and a caller that finds nothing on its way writes and reads the answer itself.
+// This file implements a fast path for sequential callers. When the Go runtime wakes a goroutine,
+// it also wakes a thread in case there is more work. That costs 20 us of the 100 us that a
+// sequential publish takes (2 vCPUs, 2026-12-17). Therefore the reader goroutine of a stream parks
+// when requests arrive one at a time, and a caller that finds the stream idle writes its request
+// and reads the response itself.
 const (
+	// parkAfterResponses is the number of consecutive responses to sequential callers after which
+	// the reader parks.
 	parkAfterResponses = 8
-	// parkedPollInterval is how often the reader looks up meanwhile: for what a broker says unasked, and for the end of the
-	// context of a caller that reads.
+	// parkedPollInterval is how often a parked reader wakes up. It resumes reading if the stream is
+	// unused, to receive unsolicited messages, and it interrupts a reading caller whose context has
+	// ended.
 	parkedPollInterval = 20 * time.Millisecond
 )
 
-// A readHandoff is the right to read a stream. The stream's reader has it, or a lone caller while the reader rests.
+// A readHandoff controls which goroutine reads a stream: normally the stream's reader goroutine, or
+// a single caller while the reader is parked.
 type readHandoff struct {
 	client   *Client
 	source   transportStream
-	streamMu *sync.Mutex // of the stream, and of all that follows but alone
-	isIdle   func() bool // nothing is out, and nobody is about to write
+	streamMu *sync.Mutex // the stream's mutex; guards the fields of the next block
+	isIdle   func() bool // reports that nothing is in flight or about to be written
 
-	responses   uint64          // count of them
-	parked      bool            // nothing is out, and the reader waits for resume
-	callerCtx   context.Context // of the caller that reads; nil when there is none
-	interrupted bool            // its read has a deadline, which has passed
-	resume      chan error      // capacity 1; ends a rest, with what reading has ended with
+	responses   uint64          // number of responses received
+	parked      bool            // the reader is parked and no caller is reading
+	callerCtx   context.Context // context of the caller that is reading; nil if none
+	interrupted bool            // the caller's read was interrupted with a past deadline
+	resume      chan error      // capacity 1; unparks the reader, with the caller's read error
 
-	soloResponses int // answers in a row that came alone, each to a caller that waits; owned by who reads
+	soloResponses int // consecutive responses to sequential callers; owned by the current reader
 }
 
 func newReadHandoff(c *Client, source transportStream, streamMu *sync.Mutex, isIdle func() bool) readHandoff {
 	return readHandoff{client: c, source: source, streamMu: streamMu, isIdle: isIdle, resume: make(chan error, 1)}
 }
 
-// parkIfIdle lets lone callers read. It returns when the reader has to, or why nobody can any more.
+// parkIfIdle parks the reader goroutine if the stream is idle and its recent callers were
+// sequential. It returns nil when the reader must read again, or the error with which a caller's
+// read failed.
 func (b *readHandoff) parkIfIdle() error {
 	if b.soloResponses < parkAfterResponses {
 		return nil
@@ -76,17 +84,20 @@ func (b *readHandoff) parkIfIdle() error {
 	}
 }
 
-// tryAcquireRead reports that the caller is alone with what it is about to send. Then it reads, until something is answered,
-// and calls releaseRead. The mutex is held.
+// tryAcquireRead gives the caller the right to read if the reader is parked. If it returns true,
+// the caller must read until a response arrives and then call releaseRead. The caller must hold
+// streamMu.
 func (b *readHandoff) tryAcquireRead(ctx context.Context) bool {
 	if !b.parked {
 		return false
 	}
-	b.parked, b.callerCtx = false, ctx
+	b.parked = false
+	b.callerCtx = ctx
 	return true
 }
 
-// releaseRead takes what reading has ended with. The reader goes on if there is more to read.
+// releaseRead gives up the right to read. err is the result of the caller's read. The reader
+// goroutine stays parked if the stream is idle and has not failed.
 func (b *readHandoff) releaseRead(err error) {
 	b.streamMu.Lock()
 	defer b.streamMu.Unlock()
@@ -96,8 +107,10 @@ func (b *readHandoff) releaseRead(err error) {
 			err = nil
 		}
 	}
-	b.callerCtx, b.interrupted = nil, false
-	if b.parked = err == nil && b.isIdle(); !b.parked {
+	b.callerCtx = nil
+	b.interrupted = false
+	b.parked = err == nil && b.isIdle()
+	if !b.parked {
 		b.resume <- err
 	}
 }

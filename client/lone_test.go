@@ -10,7 +10,7 @@ import (
 	"felix/netio/wire"
 )
 
-// untilRest does something alone until the reader of its stream rests.
+// untilParked calls do sequentially until the stream's reader has parked.
 func untilRest(t *testing.T, b *readHandoff, do func()) {
 	t.Helper()
 	rests := func() bool {
@@ -26,7 +26,7 @@ func untilRest(t *testing.T, b *readHandoff, do func()) {
 	}
 }
 
-// TestLonePublish has one Publish after the other, each of which soon writes and reads for itself.
+// Sequential publishes soon write and read on the caller's goroutine.
 func TestLonePublish(t *testing.T) {
 	c, ios := offline()
 	defer c.Close()
@@ -44,7 +44,7 @@ func TestLonePublish(t *testing.T) {
 	untilRest()
 	publish(100)
 
-	// Others are read for as soon as they come.
+	// The reader goroutine resumes as soon as other publishes arrive.
 	p, err := c.Publisher("orders", Ordered())
 	check(t, err)
 	for range 100 {
@@ -53,13 +53,13 @@ func TestLonePublish(t *testing.T) {
 		check(t, p.Flush(ctx))
 	}
 
-	// A publish that reads gives up with its context, and those after it get their answers.
+	// An inline read ends with its context, and later publishes still receive their acks.
 	untilRest()
 	ios[0].mute(true)
 	short := untilOut(t, &s.mu, func() bool { return s.oldestID < s.nextID })
 	start := time.Now()
 	if _, err := c.Publish(short, "orders", data, Ordered()); !errors.Is(err, ErrOutcomeUnknown) {
-		t.Errorf("without an answer: %v", err)
+		t.Errorf("without a response: %v", err)
 	}
 	if took := time.Since(start); took > 10*time.Second {
 		t.Errorf("it took %v", took)
@@ -69,7 +69,7 @@ func TestLonePublish(t *testing.T) {
 	untilRest()
 }
 
-// TestLoneRequest is TestLonePublish for requests.
+// Sequential requests soon write and read on the caller's goroutine.
 func TestLoneRequest(t *testing.T) { overEach(t, testLoneRequest) }
 
 func testLoneRequest(t *testing.T, b *fakeBroker) {
@@ -101,7 +101,7 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 		alone()
 	}
 
-	// Of those that come together one reads at most.
+	// At most one of several concurrent callers reads.
 	for range 100 {
 		untilRest(t, &s.readHandoff, alone)
 		var wg sync.WaitGroup
@@ -115,11 +115,11 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 		wg.Wait()
 	}
 
-	// Who reads gives up with its context, and with the client.
+	// An inline read ends with its context, and when the client is closed.
 	untilRest(t, &s.readHandoff, alone)
 	short := untilOut(t, &s.mu, func() bool { return len(s.pending) > 0 })
 	if err := get(short, "held"); !errors.Is(err, context.Canceled) || ctx.Err() != nil {
-		t.Errorf("without an answer: %v", err)
+		t.Errorf("without a response: %v", err)
 	}
 	held <- struct{}{}
 	untilRest(t, &s.readHandoff, alone)
@@ -136,7 +136,7 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// untilOut returns a context that ends once something has been sent.
+// contextUntilSent returns a context that ends once a request has been sent.
 func untilOut(t *testing.T, mu *sync.Mutex, isOut func() bool) context.Context {
 	ctx, cancel := context.WithCancel(within(t))
 	go func() {

@@ -12,19 +12,19 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// Parallel tests mostly wait for time-outs of the protocol. The command line can still say otherwise.
+	// Parallel tests mostly wait for protocol timeouts. The command line can override this value.
 	flag.Set("test.parallel", fmt.Sprint(max(6, runtime.GOMAXPROCS(0))))
 	goleak.VerifyTestMain(m)
 }
 
-// within is a context for one step of a test.
+// within returns a context with the timeout for one step of a test.
 func within(t testing.TB) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// eventually waits for a condition that another goroutine brings about.
+// eventually polls until ok returns true, and fails the test on timeout.
 func eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	tick := time.NewTicker(time.Millisecond)

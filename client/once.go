@@ -8,14 +8,17 @@ import (
 	"felix/netio/wire"
 )
 
-// This file numbers writes to caches and counters, commits and conditional publishes. Under its number a broker applies
-// a write once, however often it comes. A writer is a producer that has one write to a shard on its way at a time. There
-// are as many as there are calls at a time, and an answered write leaves its writer to the next call.
+// This file makes cache writes, counter updates, commits and conditional publishes idempotent. Each
+// write carries a producer ID and a sequence number, which the broker uses to discard duplicates. A
+// producer has at most one write in flight, to one shard. Concurrent calls use separate producers,
+// and a producer is reused after its write succeeds.
 
-// maxIdempotentWrites bounds the numbered writes to a stream or cache that are under way: a broker knows 4,096 writers to a shard.
+// maxIdempotentWrites limits the in-flight idempotent writes per stream or cache, because a broker
+// remembers only 4,096 producers per shard. Further writes block.
 const maxIdempotentWrites = 1024
 
-// sendIdempotent sends a numbered request until it is answered.
+// sendIdempotent sends an idempotent write and retries it until the broker responds or the retry
+// policy gives up.
 func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, error) {
 	t := q.topic
 	select {
@@ -33,7 +36,8 @@ func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, 
 			if rejected, ok := m.(*wire.PublishRefused); !ok || rejected.Reason.Kind == wire.RefusalOffsetMismatch {
 				return m, err
 			}
-			q.number.HasSequence = false // the broker has forgotten the writer: another one begins
+			// the broker lost the producer's state; retry with another producer
+			q.number.HasSequence = false
 		}
 	})
 	switch {
@@ -46,12 +50,14 @@ func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, 
 	case ctx.Err() != nil:
 		err = outcomeUnknownError(q.op, t.scope.Stream, context.Cause(ctx))
 	default:
-		err = outcomeUnknownError(q.op, t.scope.Stream, err) // an earlier try may have been applied, and the last one does not change that
+		err = outcomeUnknownError(q.op, t.scope.Stream, err) // an earlier attempt may have been applied
 	}
 	return m, err
 }
 
-// assignProducer gives a write a writer to its shard. Under the number of another one the broker would apply it once more.
+// assignProducer gives an idempotent write a producer for its shard, unless it already has one. It
+// fails if an earlier attempt may have been applied, because the broker could not deduplicate the
+// write under a different producer ID.
 func (q *request) assignProducer() error {
 	t := q.topic
 	switch {
@@ -64,7 +70,8 @@ func (q *request) assignProducer() error {
 	defer t.mu.Unlock()
 	q.producerShard = q.shard
 	if free := t.idleProducers[q.shard]; len(free) > 0 {
-		*q.number, t.idleProducers[q.shard] = free[len(free)-1], free[:len(free)-1]
+		*q.number = free[len(free)-1]
+		t.idleProducers[q.shard] = free[:len(free)-1]
 	} else {
 		*q.number = wire.IdempotencyKey{HasSequence: true, ProducerID: rand.Uint64()}
 	}

@@ -8,8 +8,8 @@ import (
 	"felix/broker"
 )
 
-// A write whose answer is lost with its connection, or with the broker, counts once, and returns what the broker has
-// answered at first.
+// A write whose response is lost with the connection or in a broker restart is applied once, and
+// returns its original result.
 // Conformance: fault.cache_through_a_reset_link.
 func TestWritesCountOnce(t *testing.T) {
 	for _, over := range []Transport{TCP, QUIC} {
@@ -60,7 +60,7 @@ func testWritesCountOnce(t *testing.T, over Transport) {
 		check(t, err)
 		return len(page.Records)
 	}
-	for i := range 4 { // the broker knows the writers from the first round on
+	for i := range 4 { // after the first round, the broker knows the producers
 		check(t, there.Put(ctx, "deleted", []byte("x"), 0))
 		_, version := get("changed")
 		_, last := get("deleted")
@@ -90,7 +90,8 @@ func testWritesCountOnce(t *testing.T, over Transport) {
 			return fmt.Sprint(sum, put, changed, deleted == nil, events("orders"), events("seats"))
 		}
 		want := fmt.Sprint(2*i+2, value, value, true, i+1, 2*i+2)
-		for _, stream := range []string{"orders", "seats"} { // so that nothing has to be asked before the writes
+		// cache the routes before the writes
+		for _, stream := range []string{"orders", "seats"} {
 			_, err := c.StateGet(ctx, stream, "e", "k")
 			check(t, err)
 		}

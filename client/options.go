@@ -22,20 +22,20 @@ import (
 	"felix/wal/record"
 )
 
-// An Option configures a Client. A bad value fails Dial before anything is sent.
+// An Option configures a [Client]. An invalid value makes Dial fail before anything is sent.
 type Option func(*config) error
 
-// A config is what the options of Dial amount to. It does not change afterwards.
+// A config holds the result of applying the options of Dial. It is read-only afterwards.
 type config struct {
 	tenant, namespace string
 	name              string
 	token             func(context.Context) (string, error)
-	renewsToken       bool // token may return another one
+	renewsToken       bool // token may return different tokens over time
 	certificate       func(*tls.CertificateRequestInfo) (*tls.Certificate, error)
-	parent            *Client        // whose connections a client of As uses; nil for others
-	rootCAs           *x509.CertPool // nil means those of the system; unused with caFile
+	parent            *Client        // the client on which As was called, or nil
+	rootCAs           *x509.CertPool // nil means the system roots; unused with caFile
 	caFile            *caFile        // nil without WithCAFile
-	certificateFile   string         // of WithCertificate
+	certificateFile   string         // path given to WithCertificate
 	serverName        string         // empty means the host of the address
 	transport         Transport
 	logger            *slog.Logger
@@ -47,25 +47,30 @@ type config struct {
 	lookup           func(ctx context.Context, host string) ([]netip.Addr, error)
 }
 
-// Tuning is what few programs need to change. Zero leaves a field as it is.
+// Tuning holds advanced settings for [WithTuning]. A zero field keeps its default.
 type Tuning struct {
-	// Backoff is the wait before the first retry of a request, 200 ms. It doubles up to MaxBackoff, 2 s. Waits are
-	// drawn between half of that and all of it.
+	// Backoff is the wait before the first retry of a request (default 200 ms). It doubles with
+	// each rejection up to MaxBackoff (default 2 s). Each wait is randomized between 50% and 100%
+	// of that value.
 	Backoff, MaxBackoff time.Duration
-	// Attempts bounds how often one request is refused, 5. It does not count for publishes with AtLeastOnce, nor what is
-	// refused while others to the same shard are stored. Lost connections and brokers that shut down cost time only, see
-	// Deadline.
+	// Attempts is the number of rejections by the broker after which a request fails (default 5).
+	// It does not apply to publishes with AtLeastOnce, and the count restarts while other publishes
+	// to the same shard succeed. Lost connections and broker shutdowns do not count; only Deadline
+	// limits them.
 	Attempts int
-	// Deadline bounds the time from a request's first failure to its last try, 30 s, when its context has no earlier
-	// end. A broker that is back before loses nobody a request, except publishes with AtMostOnce and NoAck.
+	// Deadline limits the time from a request's first failure to its last retry (default 30 s). The
+	// request's context can end it earlier. If the broker recovers within this time, no request
+	// fails, except for publishes with AtMostOnce or NoAck.
 	Deadline time.Duration
-	// SubscriptionDeadline ends a subscription that could not be resumed for so long. Without it a subscription tries
-	// until its context ends or it is closed.
+	// SubscriptionDeadline is how long an interrupted subscription, watch, consumer or server tries
+	// to resume before it fails. By default it tries until its context ends or it is closed.
 	SubscriptionDeadline time.Duration
-	// NotFoundRetry retries requests for unknown streams for so long, at most 5 s, instead of failing at once: for
-	// programs that start together with what creates their streams.
+	// NotFoundRetry is how long requests for an unknown stream are retried, at most 5 s. By default
+	// they fail immediately. Set it if the program starts at the same time as the program that
+	// creates its streams.
 	NotFoundRetry time.Duration
-	// CloseTimeout bounds how long Close waits for the broker to take what was published, 5 s.
+	// CloseTimeout limits how long Close waits for the broker to receive buffered records (default
+	// 5 s).
 	CloseTimeout time.Duration
 	// HeartbeatTimeout is how long a TCP connection may be silent before the client replaces it and
 	// the broker closes it: 8 s by default, from 1 s to 1 h. Both sides send four heartbeats in that
@@ -73,25 +78,29 @@ type Tuning struct {
 	// count as silence. QUIC connections always time out after 6 s.
 	HeartbeatTimeout time.Duration
 
-	// PublishStreams per connection, 1 to 64, 4 by default; over TCP each is a connection of its own. A shard always
-	// uses the same one. Few streams make large writes, which is faster; more of them let small records pass a large
-	// one.
+	// PublishStreams is the number of transport streams for publishes per broker, from 1 to 64
+	// (default 4). Over TCP each is a separate connection. A shard always uses the same stream.
+	// Fewer streams give larger writes and more throughput; more streams keep a large record from
+	// delaying small records of other shards.
 	PublishStreams int
-	// MaxPacketBytes bounds the QUIC packets that the client sends, 1,200 to 1,452 bytes of UDP payload, for a path
-	// that carries less than the default: 1,452 on loopback, and elsewhere 1,280, from where path MTU discovery goes up
-	// to 1,452. A path that does not carry the first packets looks like a broker that does not answer. What the broker
-	// sends has a setting of its own, max_packet_bytes.
+	// MaxPacketBytes limits the UDP payload of the QUIC packets that the client sends, from 1,200
+	// to 1,452 bytes. Set it for a network path with a small MTU; if the path drops the first
+	// packets, the broker appears unresponsive. The default is 1,452 on loopback. Elsewhere it is
+	// 1,280, and path MTU discovery raises it up to 1,452. The broker's max_packet_bytes setting
+	// limits the other direction.
 	MaxPacketBytes int
 }
 
 const (
-	maxNotFoundRetry = 5 * time.Second // WIRE section 14: not_found is retried for 5 s at most
+	maxNotFoundRetry = 5 * time.Second // the protocol's limit for retrying not_found
 
-	// maxBufferedBytes bounds what publishes to one stream hold here until they are answered. At the bound a publish waits
-	// for room. One that is larger than the bound goes alone.
+	// maxBufferedBytes limits the unacknowledged publishes per stream. At the limit, further
+	// publishes block. A publish that exceeds the limit on its own is admitted when the buffer is
+	// empty.
 	maxBufferedBytes = 16 << 20
-	// subscriptionQueueLen bounds the reads that wait for a slow reader of a subscription, in all its shards together.
-	// Beyond it the feeds are not read, and the transport makes the broker hold what follows.
+	// subscriptionQueueLen limits the buffered event batches of a subscription, over all its
+	// shards. At the limit the feeds stop reading, and flow control applies backpressure to the
+	// broker.
 	subscriptionQueueLen = 16
 )
 
@@ -114,7 +123,7 @@ func defaultConfig() config {
 	}
 }
 
-// WithTuning replaces the fields that are not zero.
+// WithTuning applies the non-zero fields of t. Dial fails if a field is out of range.
 func WithTuning(t Tuning) Option {
 	return func(c *config) error {
 		var problems []error
@@ -137,20 +146,21 @@ func WithTuning(t Tuning) Option {
 
 const forever time.Duration = math.MaxInt64
 
-// overrideIfSet puts a value that is not zero and within its bounds in place of another.
+// overrideIfSet stores value in *field unless value is zero. If value is out of range, it appends
+// an error to *problems instead.
 func overrideIfSet[T int | time.Duration](problems *[]error, name string, field *T, value, minValue, maxValue T) {
 	switch {
 	case value == 0:
 	case value < minValue:
-		*problems = append(*problems, fmt.Errorf("%s is %v; give at least %v", name, value, minValue))
+		*problems = append(*problems, fmt.Errorf("%s is %v; the minimum is %v", name, value, minValue))
 	case value > maxValue:
-		*problems = append(*problems, fmt.Errorf("%s is %v; give at most %v", name, value, maxValue))
+		*problems = append(*problems, fmt.Errorf("%s is %v; the maximum is %v", name, value, maxValue))
 	default:
 		*field = value
 	}
 }
 
-// requiredOption is an option whose value has to be there.
+// requiredOption returns an option that calls set, or that fails if its argument is not present.
 func requiredOption(present bool, name string, set func(*config)) Option {
 	return func(c *config) error {
 		if !present {
@@ -161,24 +171,27 @@ func requiredOption(present bool, name string, set func(*config)) Option {
 	}
 }
 
-// WithName names the client to operators: in `felix top`, the console and the broker's problems. Without it the name
-// is program@host. It has 1 to 1,024 bytes of UTF-8, of which a broker shows 128 characters, and gives no rights.
+// WithName sets the name under which operators see the client in `felix top`, the console and
+// problem reports. The default is program@host. The name must be 1 to 1,024 bytes of UTF-8, of
+// which the broker shows 128 characters. It has no effect on permissions.
 func WithName(name string) Option {
 	return func(c *config) error {
-		if c.name = name; name == "" || len(name) > 1024 || !utf8.ValidString(name) {
-			return fmt.Errorf("the client's name is %.40q; give 1 to 1,024 bytes of UTF-8", name)
+		c.name = name
+		if name == "" || len(name) > 1024 || !utf8.ValidString(name) {
+			return fmt.Errorf("invalid client name %.40q; use 1 to 1,024 bytes of UTF-8", name)
 		}
 		return nil
 	}
 }
 
 func defaultName() string {
-	program, _ := os.Executable() // a name is no reason to fail
+	program, _ := os.Executable() // the name is informational, so errors are ignored
 	host, _ := os.Hostname()
 	return strings.ToValidUTF8(filepath.Base(program)+"@"+host, "")
 }
 
-// WithTenant names the tenant of every request, "default" without it. The token must be for this tenant.
+// WithTenant sets the tenant for all requests. The default is "default". The token must be valid
+// for this tenant.
 func WithTenant(tenant string) Option {
 	return func(c *config) error {
 		c.tenant = tenant
@@ -186,7 +199,8 @@ func WithTenant(tenant string) Option {
 	}
 }
 
-// WithNamespace names the namespace of every request that does not name its own, "default" without it.
+// WithNamespace sets the namespace for requests that do not specify their own. The default is
+// "default".
 func WithNamespace(namespace string) Option {
 	return func(c *config) error {
 		c.namespace = namespace
@@ -194,9 +208,10 @@ func WithNamespace(namespace string) Option {
 	}
 }
 
-// WithCAFile trusts the certificates of a PEM file instead of the system's. For a broker that made its own certificate
-// this is the file it exports. The file is read for each new connection, so it can be replaced while the program runs.
-// While it is unreadable, new connections fail with ErrUnavailable and are retried.
+// WithCAFile trusts the certificates in a PEM file instead of the system roots. For a broker with a
+// self-generated certificate, pass the CA file that the broker exports. The file is reread for each
+// new connection, so it can be replaced while the program runs. If it becomes unreadable, new
+// connections fail with ErrUnavailable and are retried.
 func WithCAFile(path string) Option {
 	return func(c *config) error {
 		c.caFile = &caFile{path: path}
@@ -205,7 +220,8 @@ func WithCAFile(path string) Option {
 	}
 }
 
-// WithRootCAs trusts the certificates of the pool instead of the system's. The pool must not change afterwards.
+// WithRootCAs trusts the certificates in pool instead of the system roots. The caller must not
+// modify the pool afterwards.
 func WithRootCAs(pool *x509.CertPool) Option {
 	return requiredOption(pool != nil, "pool of root certificates", func(c *config) {
 		c.rootCAs = pool
@@ -213,28 +229,30 @@ func WithRootCAs(pool *x509.CertPool) Option {
 	})
 }
 
-// WithServerName is the name that the broker's certificate must hold. Without it, it is the host of the address
-// dialled, and for an owner's address that is an IP, the host of the address at which the client first reached
-// the cluster, when that is a name.
+// WithServerName sets the name that the broker's certificate must contain. The default is the host
+// of the dialed address. If the cluster advertises IP addresses and the client first reached it
+// through a DNS name, the default for those addresses is that DNS name.
 func WithServerName(name string) Option {
 	return requiredOption(name != "", "server name", func(c *config) { c.serverName = name })
 }
 
-// A Transport carries the protocol between client and broker.
+// A Transport selects the network protocol between client and broker.
 type Transport uint8
 
 // The transports. Both are encrypted and carry the same frames.
 const (
-	Auto Transport = iota // TCP, and QUIC where that is there first or TCP is not
-	TCP                   // TLS on TCP: faster in most networks
-	QUIC                  // QUIC on UDP: for paths that lose packets, and for clients whose address changes
+	Auto Transport = iota // try TCP first, and QUIC if TCP is slow to connect or fails
+	TCP                   // TLS on TCP: faster on most networks
+	QUIC                  // QUIC on UDP: for lossy paths, and for clients whose address changes
 )
 
 var transportNames = []string{"auto", "tcp", "quic"}
 
+// String returns "auto", "tcp" or "quic".
 func (t Transport) String() string { return transportNames[t] }
 
-// ParseTransport returns the transport of a name: auto, tcp or quic.
+// ParseTransport returns the transport with the given name: "auto", "tcp" or "quic". Any other name
+// is an error.
 func ParseTransport(name string) (Transport, error) {
 	if i := slices.Index(transportNames, name); i >= 0 {
 		return Transport(i), nil
@@ -242,20 +260,20 @@ func ParseTransport(name string) (Transport, error) {
 	return Auto, fmt.Errorf("transport %q is not one of auto, tcp, quic", name)
 }
 
-// WithTransport dials brokers over one transport only. Without it both are tried: TCP first, and QUIC beside it when
-// there is no connection after 250 ms, or at once when TCP is refused.
+// WithTransport restricts the client to one transport. The default, Auto, tries TCP first, and
+// starts QUIC in parallel after 250 ms or as soon as TCP fails.
 func WithTransport(t Transport) Option {
 	return func(c *config) error {
 		if t > QUIC {
-			return fmt.Errorf("transport %d; give Auto, TCP or QUIC", t)
+			return fmt.Errorf("invalid transport %d; use Auto, TCP or QUIC", t)
 		}
 		c.transport = t
 		return nil
 	}
 }
 
-// WithLogger gets a line when a connection is lost or made again and when a subscription is resumed. Without it nothing
-// is logged.
+// WithLogger sets the logger for events such as reconnections and resumed subscriptions. By default
+// nothing is logged.
 func WithLogger(logger *slog.Logger) Option {
 	return requiredOption(logger != nil, "logger", func(c *config) { c.logger = logger })
 }

@@ -27,12 +27,12 @@ import (
 
 var errWrongBroker = errors.New("the address leads to a different broker")
 
-// A clusterPin is the cluster that a client works with. Clients of As share their lender's. It is
-// safe for concurrent use.
+// A clusterPin identifies the cluster that a client works with. Clients created by As share their
+// parent's pin. It is safe for concurrent use.
 type clusterPin struct {
 	mu        sync.Mutex
 	identity  wire.BrokerIdentity // last reported at an address given to Dial; guarded by mu
-	origin    string              // of the first connection; guarded by mu
+	origin    string              // address of the first connection; guarded by mu
 	permanent bool                // the cluster has several nodes and is never replaced; guarded by mu
 }
 
@@ -51,15 +51,15 @@ func (p *clusterPin) get() (identity wire.BrokerIdentity, origin string) {
 	return p.identity, p.origin
 }
 
-// expectedIdentity returns the cluster and the instance that the broker at addr must have. Empty strings
-// match every broker.
+// expectedIdentity returns the cluster ID and instance ID that the broker at addr must report. An
+// empty string matches any broker.
 func (c *Client) expectedIdentity(addr string) (clusterID, instanceID string) {
 	c.pin.mu.Lock()
 	defer c.pin.mu.Unlock()
 	return c.expectedIdentityLocked(addr)
 }
 
-// expectedIdentityLocked is expected for a caller that holds the mutex of the pin.
+// expectedIdentityLocked is like expectedIdentity, but the caller must hold c.pin.mu.
 func (c *Client) expectedIdentityLocked(addr string) (clusterID, instanceID string) {
 	switch pinned := c.pin.identity; {
 	case addr == c.pin.origin && !c.pin.permanent:

@@ -10,7 +10,7 @@ import (
 	"felix/wal/record"
 )
 
-// Offset is the number of a record in its shard, from 0.
+// Offset is the position of a record in its shard. Offsets start at 0.
 type Offset = record.Offset
 
 // Incarnation identifies one history of a stream; offsets are only meaningful together with it. It
@@ -19,27 +19,30 @@ type Offset = record.Offset
 // for an in-memory stream, when a standalone broker restarts. Zero means unknown and matches any.
 type Incarnation = record.Incarnation
 
-// Headers are named values that travel with a record.
+// Headers holds the name-value pairs that were published with a record; see [Header].
 type Headers = record.Headers
 
-// An Ack is the broker's answer to a publish, given at the level that the stream promises: of a durable stream with the
-// fsync mode on_commit, which is the default, the records are on the broker's disk and survive a power cut; with
-// periodic and none they are written and survive the end of the process; of a stream in memory they last as long as the
-// process.
+// An Ack is the broker's acknowledgement of a publish. Its durability depends on the stream:
+//   - For a durable stream with the fsync mode on_commit (the default), the records are on disk and
+//     survive a power failure.
+//   - With the fsync modes periodic and none, the records have been written to the operating system
+//     and survive a crash of the broker process.
+//   - For an in-memory stream, the records last as long as the broker process.
 type Ack struct {
-	// Offset is that of the first record; record i of a batch is at Offset + i. It counts with HasOffset only, which
-	// NoAck leaves unset.
+	// Offset is the offset of the first record; record i of a batch is at Offset + i. It is valid
+	// only if HasOffset is true, which is never the case with NoAck.
 	Offset    Offset
 	HasOffset bool
-	// Shard is where the records are.
+	// Shard is the shard that the records were published to.
 	Shard uint32
 }
 
-// A PublishOption says how records are published. Options of a Publisher hold for all its publishes; those of a call
-// come on top. Of AtLeastOnce, AtMostOnce and NoAck the last one counts.
+// A PublishOption configures a publish. The options of a [Publisher] apply to all its publishes,
+// followed by the options of each call. If several of AtLeastOnce, AtMostOnce and NoAck are given,
+// the last takes effect.
 type PublishOption struct {
 	kind      optionKind
-	text      string // a key or a name
+	text      string // key, header name or namespace
 	value     string
 	shard     uint32
 	guarantee guarantee
@@ -59,9 +62,11 @@ const (
 	optionIncarnation
 )
 
-// Key gives the records a key of at most 32 KiB, which Msg.Key has. Records with one key go to one shard and stay in
-// order. An empty key is a key. Records without one go to all shards in turn, a batch at a time; see Ordered. A key given
-// as bytes must not change until the call returns.
+// Key sets the key of the records, at most 32 KiB. Consumers receive it as Msg.Key. Records with
+// the same key go to the same shard and keep their order. An empty key is a valid key. Records
+// without a key are distributed over all shards, one batch at a time, unless [Ordered] is given.
+//
+// A []byte key is not copied, and must not be modified until the publish call returns.
 func Key[K ~string | ~[]byte](key K) PublishOption {
 	o := PublishOption{kind: optionKey}
 	switch k := any(key).(type) {
@@ -75,19 +80,21 @@ func Key[K ~string | ~[]byte](key K) PublishOption {
 	return o
 }
 
-// Header gives the records a named value, which Msg.Headers has: up to 64 of them, and 16 KiB together. The name has 1 to
-// 255 bytes of UTF-8, the value any bytes. Of several with one name Headers.Get returns the last.
+// Header adds a header to the records. Consumers receive it in Msg.Headers. A record may have up to
+// 64 headers with a total of 16 KiB. The name must be 1 to 255 bytes of UTF-8, and the value may
+// hold any bytes. If a name is repeated, Headers.Get returns the last value.
 func Header(name, value string) PublishOption {
 	return PublishOption{kind: optionHeader, text: name, value: value}
 }
 
-// Ordered keeps records without a key in the order in which they were published: all go to shard 0.
+// Ordered sends records without a key to shard 0, so that they keep their publish order.
 func Ordered() PublishOption { return PublishOption{kind: optionOrdered} }
 
-// ToShard names the shard, whatever the key.
+// ToShard sends the records to the given shard, regardless of their key. The publish fails with
+// ErrInvalid if the stream has no such shard.
 func ToShard(shard uint32) PublishOption { return PublishOption{kind: optionShard, shard: shard} }
 
-// InNamespace names the namespace of the stream, instead of the client's.
+// InNamespace publishes to a stream in the given namespace instead of the client's namespace.
 func InNamespace(namespace string) PublishOption {
 	return PublishOption{kind: optionNamespace, text: namespace}
 }
@@ -98,33 +105,36 @@ func IfIncarnation(incarnation Incarnation) PublishOption {
 	return PublishOption{kind: optionIncarnation, incarnation: incarnation}
 }
 
-// AtLeastOnce lets the broker store records again that it may have stored before, instead of ending their publish with
-// ErrOutcomeUnknown. The broker then keeps no account of the client, and the number of refusals does not count.
+// AtLeastOnce turns off deduplication: the client resends records whose outcome is unknown, which
+// may store them twice. The broker keeps no producer state for these publishes, and Tuning.Attempts
+// does not apply to them.
 func AtLeastOnce() PublishOption { return PublishOption{kind: optionGuarantee, guarantee: atLeastOnce} }
 
-// AtMostOnce ends a publish whose answer was lost with ErrOutcomeUnknown, instead of sending it again. The broker then
-// keeps no account of the client.
+// AtMostOnce never resends records that may have been stored. If the acknowledgement is lost, the
+// publish fails with ErrOutcomeUnknown. The broker keeps no producer state for these publishes.
 func AtMostOnce() PublishOption { return PublishOption{kind: optionGuarantee, guarantee: atMostOnce} }
 
-// NoAck asks for no answer: the publish ends as soon as it is queued for sending, and nobody is told when it is lost or
-// refused. A full broker slows the publisher down through flow control. Flush waits until the broker has read them.
+// NoAck publishes without an acknowledgement (fire and forget). The publish succeeds as soon as the
+// records are queued for sending, and does not report whether they are lost or rejected later. An
+// overloaded broker slows the publisher down through flow control. [Publisher.Flush] waits until
+// the broker has read the records.
 func NoAck() PublishOption { return PublishOption{kind: optionGuarantee, guarantee: noAck} }
 
-// A guarantee is what holds for a publish when something fails on its way.
+// A guarantee is the delivery guarantee of a publish.
 type guarantee uint8
 
 const (
-	exactlyOnce guarantee = iota // its frame is numbered: it is sent again and stored once
-	atLeastOnce                  // it is sent again, whatever is stored already
-	atMostOnce                   // it is not sent again when it may be stored
-	noAck                        // it is sent once, and nobody hears more
+	exactlyOnce guarantee = iota // resent with a sequence number and deduplicated by the broker
+	atLeastOnce                  // resent even if it may have been stored
+	atMostOnce                   // resent only if it was certainly not stored
+	noAck                        // sent once and not acknowledged
 )
 
-// publishOptions is what options amount to.
+// publishOptions holds the result of applying PublishOption values.
 type publishOptions struct {
 	guarantee      guarantee
 	keyed, ordered bool
-	hasShard       bool // shard is
+	hasShard       bool // shard was set explicitly
 	shard          uint32
 	key            string
 	headers        Headers
@@ -133,21 +143,23 @@ type publishOptions struct {
 	incarnation    Incarnation
 }
 
-// hasAttributes reports that the records have attributes, which then stand before their payload.
+// hasAttributes reports whether the records have a key or headers, which are encoded before the
+// payload.
 func (o *publishOptions) hasAttributes() bool { return o.keyed || len(o.headers) > 0 }
 
-// apply adds options.
+// apply validates opts and applies them to o. stream is used only in errors.
 func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 	for i := range opts {
 		switch p := &opts[i]; p.kind {
 		case optionKey:
 			if len(p.text) > record.MaxKeyBytes {
-				return invalidf("publish", stream, "the key has %d bytes; give at most %d", len(p.text), record.MaxKeyBytes)
+				return invalidf("publish", stream, "the key has %d bytes; the maximum is %d", len(p.text), record.MaxKeyBytes)
 			}
 			o.key, o.keyed = p.text, true
 		case optionHeader:
 			var err error
-			if o.headers, err = record.AddHeader(o.headers, p.text, p.value); err != nil {
+			o.headers, err = record.AddHeader(o.headers, p.text, p.value)
+			if err != nil {
 				return invalidf("publish", stream, "%v", err)
 			}
 		case optionOrdered:
@@ -163,24 +175,25 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 			o.guarantee = p.guarantee
 		case optionIncarnation:
 			if !o.conditional {
-				return invalidf("publish", stream, "IfIncarnation is an option of PublishIf only")
+				return invalidf("publish", stream, "IfIncarnation is valid only with PublishIf")
 			}
 			o.incarnation = p.incarnation
 		default:
-			return invalidf("publish", stream, "option made without its function")
+			return invalidf("publish", stream, "zero PublishOption; create options with functions such as Key")
 		}
 	}
 	return nil
 }
 
-// A message is one publish as its caller gave it. It lives on the caller's stack and holds views only.
+// A message holds the arguments of one publish call. It lives on the caller's stack and refers to
+// the caller's memory.
 type message struct {
 	records       [][]byte
-	isFlushMarker bool // has no records: its answer says that what was published before it to the shard was read
+	isFlushMarker bool // has no records; its ack proves that the broker read all earlier frames
 	publishOptions
 }
 
-// encodedBytes returns what the records take in a frame.
+// encodedBytes returns the size of the message's records in a frame.
 func (m *message) encodedBytes() (n int) {
 	if m.hasAttributes() {
 		n = len(m.records) * record.AttributesBytes(m.key, m.keyed, m.headers)
@@ -191,19 +204,22 @@ func (m *message) encodedBytes() (n int) {
 	return n
 }
 
-// Publish publishes one record and waits for the answer, which comes at the level that the stream promises. data is
-// copied before Publish returns.
+// Publish publishes one record and blocks until the broker acknowledges it or the context ends. See
+// [Ack] for the durability of an acknowledged record. data is copied, so the caller may reuse it
+// after Publish returns.
 //
-// The record is stored once, also when connections are lost and brokers start again: it is sent again until it has an
-// answer, or the reconnect policy ends that. The error is ErrOutcomeUnknown when nobody can tell whether it was stored:
-// the context ended while the answer was out, or a broker has lost its memory. A context that ends before the record
-// was sent takes it back.
+// By default the record is stored exactly once, even across lost connections and broker restarts:
+// the client resends it until it is acknowledged or the limits in [Tuning] are reached. The error
+// is ErrOutcomeUnknown if the record may have been stored, for example because the context ended
+// while it was in flight or the broker lost its deduplication state. After any other error the
+// record was not stored. If the context ends before the record was sent, the publish is canceled.
 func (c *Client) Publish(ctx context.Context, stream string, data []byte, opts ...PublishOption) (Ack, error) {
 	return c.PublishBatch(ctx, stream, [][]byte{data}, opts...)
 }
 
-// PublishBatch publishes records together: to one shard, one after the other, with one answer. They must fit into a
-// frame of 16 MiB. It is otherwise as Publish. An empty batch is refused.
+// PublishBatch is like Publish, but publishes several records atomically: they get consecutive
+// offsets in one shard and a single acknowledgement. It fails with ErrInvalid if the batch is empty
+// or does not fit into a frame of 16 MiB.
 func (c *Client) PublishBatch(ctx context.Context, stream string, batch [][]byte, opts ...PublishOption) (Ack, error) {
 	var o publishOptions
 	t, err := c.resolvePublishTopic(stream, &o, opts)
@@ -213,7 +229,7 @@ func (c *Client) PublishBatch(ctx context.Context, stream string, batch [][]byte
 	return c.publishAndWait(ctx, t, &message{records: batch, publishOptions: o})
 }
 
-// resolvePublishTopic returns the topic of publishes with these options, which it adds to o.
+// resolvePublishTopic applies opts to o, validates the stream name and returns the stream's topic.
 func (c *Client) resolvePublishTopic(stream string, o *publishOptions, opts []PublishOption) (*topic, error) {
 	o.namespace = c.config.namespace
 	if err := o.apply(stream, opts); err != nil {
@@ -225,7 +241,8 @@ func (c *Client) resolvePublishTopic(stream string, o *publishOptions, opts []Pu
 	return c.streamTopic(o.namespace, stream), nil
 }
 
-// publishAndWait publishes and waits for the end.
+// publishAndWait enqueues m and blocks until it completes or ctx ends. It reroutes m if the
+// stream's shard count has changed.
 func (c *Client) publishAndWait(ctx context.Context, t *topic, m *message) (Ack, error) {
 	var retries retryState
 	for {
@@ -250,9 +267,10 @@ func (c *Client) publishAndWait(ctx context.Context, t *topic, m *message) (Ack,
 				return Ack{}, err
 			}
 			select {
-			case <-p.wake: // it has ended as well
+			case <-p.wake: // the publish completed at the same time
 			default:
-				return Ack{}, outcomeUnknownError("publish", t.scope.Stream, context.Cause(ctx)) // whoever has p ends it for nobody
+				// The frame still refers to p, so p must not return to the pool.
+				return Ack{}, outcomeUnknownError("publish", t.scope.Stream, context.Cause(ctx))
 			}
 		}
 		ack, err := p.ack, p.err
@@ -262,14 +280,15 @@ func (c *Client) publishAndWait(ctx context.Context, t *topic, m *message) (Ack,
 			if err := c.waitForRetry(ctx, &retries, retryIfNotApplied, "publish", t.scope.Stream, err); err != nil {
 				return Ack{}, err
 			}
-			continue // the key may belong to another shard by now
+			continue // the key may now map to a different shard
 		}
 		return ack, err
 	}
 }
 
-// enqueuePublish puts m into the lane of its shard, which it returns. It waits for the route and for room. An error means that
-// nothing was sent, and will not be.
+// enqueuePublish selects the shard for m, adds m to that shard's queue and returns the queue. It
+// blocks until the route is known and the topic's buffer has space. After an error, m is never
+// sent.
 func (t *topic) enqueuePublish(ctx context.Context, m *message, p *pendingPublish) (*shardQueue, error) {
 	c, stream := t.client, t.scope.Stream
 	bytes := m.encodedBytes()
@@ -303,16 +322,18 @@ func (t *topic) enqueuePublish(ctx context.Context, m *message, p *pendingPublis
 	case m.keyed || m.ordered || r.shardCount == 1:
 		l = queues[r.shardOf(m.key, m.keyed)]
 	default:
-		// One shard gets records until its frame is on its way; then it is the next one's turn.
+		// Keep using one shard until its open frame is written, then move to the next shard.
 		cursor := t.roundRobin.Load()
-		if l = queues[cursor%r.shardCount]; l.add(ctx, m, p, r, bytes, reservedBytes, true) {
+		l = queues[cursor%r.shardCount]
+		if l.add(ctx, m, p, r, bytes, reservedBytes, true) {
 			return l, nil
 		}
 		t.roundRobin.CompareAndSwap(cursor, cursor+1)
 		l = queues[t.roundRobin.Load()%r.shardCount]
 	}
 	if m.guarantee == noAck && !l.isActive() {
-		// Nobody hears of it when no stream can be had, or when the client is closed before.
+		// Open the stream now, because a NoAck publish cannot report a later failure to connect or
+		// a closed client.
 		if _, err := retry(c, ctx, retryIdempotent, "publish", stream, l.findStream); err != nil {
 			t.budget.Release(reservedBytes)
 			return nil, err
@@ -322,14 +343,15 @@ func (t *topic) enqueuePublish(ctx context.Context, m *message, p *pendingPublis
 	return l, nil
 }
 
-// A pendingPublish is a publish that has not ended. One frame of one lane has it until it does.
+// A pendingPublish is the state of a publish that has not completed. Until then, exactly one frame
+// refers to it.
 type pendingPublish struct {
 	ack          Ack
 	err          error
-	wake         chan struct{}  // capacity 1; Publish waits for it
-	inlineStream *publishStream // that Publish carries it over itself; mostly nil
+	wake         chan struct{}  // capacity 1; signals completion to a blocked Publish
+	inlineStream *publishStream // if not nil, Publish writes and reads on this stream itself
 
-	// Of PublishAsync.
+	// These fields are used by PublishAsync.
 	publisher  *Publisher // nil for Publish
 	done       func(Ack, error)
 	flushEpoch uint32
@@ -342,7 +364,8 @@ func (c *Client) newPending() *pendingPublish {
 	return &pendingPublish{wake: make(chan struct{}, 1)}
 }
 
-// completePublish tells the caller what became of a publish. p may be somebody else's afterwards.
+// completePublish wakes the blocked caller of p or runs its callback. p may be reused immediately
+// and must not be accessed afterwards.
 func (c *Client) completePublish(p *pendingPublish, ack Ack, err error) {
 	if err != nil {
 		ack = Ack{}
@@ -358,26 +381,29 @@ func (c *Client) completePublish(p *pendingPublish, ack Ack, err error) {
 	publisher.finishPublish(epoch, done, ack, err)
 }
 
-// A Publisher publishes to one stream with many publishes under way. Its methods may be called from any goroutine;
-// publishes of one goroutine with one key keep their order. Publishers of a client share its connections.
+// A Publisher publishes to one stream and can keep many publishes in flight. It is safe for
+// concurrent use. Publishes by one goroutine with the same key keep their order. All publishers of
+// a client share its connections.
 type Publisher struct {
 	client  *Client
 	topic   *topic
 	options publishOptions
 	closed  atomic.Bool
 
-	// Publishes under way are counted by round, even ones apart from odd ones, so that Flush need not wait for those
-	// that begin after it.
+	// Flush starts a new epoch, and in-flight publishes are counted separately for even and odd
+	// epochs. Therefore Flush does not wait for publishes that start after it.
 	flushEpoch atomic.Uint32
 	inFlight   [2]atomic.Int64
-	drained    chan struct{} // capacity 1: a count has fallen to 0
-	flushLock  chan struct{} // capacity 1; held by Flush
+	drained    chan struct{} // capacity 1; signals that an inFlight counter reached 0
+	flushLock  chan struct{} // capacity 1; serializes Flush calls
 
 	mu  sync.Mutex
-	err error // of the first publish without a function that failed since the last Flush; guarded by mu
+	err error // first failure without a callback since the last Flush; guarded by mu
 }
 
-// Publisher returns a publisher for a stream. It sends nothing yet. Close it, or the client, when it is no longer used.
+// Publisher returns a publisher for a stream, with opts applied to all its publishes. It does not
+// contact the broker, and fails only with ErrInvalid for an invalid name or option. Close the
+// publisher or the client after use.
 func (c *Client) Publisher(stream string, opts ...PublishOption) (*Publisher, error) {
 	var o publishOptions
 	t, err := c.resolvePublishTopic(stream, &o, opts)
@@ -389,7 +415,7 @@ func (c *Client) Publisher(stream string, opts ...PublishOption) (*Publisher, er
 	}, nil
 }
 
-// prepare gives m the options of the publisher and of the call.
+// prepare applies the publisher's options and then opts to m. It fails if the publisher is closed.
 func (p *Publisher) prepare(m *message, opts []PublishOption) error {
 	stream := p.topic.scope.Stream
 	m.publishOptions = p.options
@@ -397,7 +423,7 @@ func (p *Publisher) prepare(m *message, opts []PublishOption) error {
 		return err
 	}
 	if m.namespace != p.options.namespace {
-		return invalidf("publish", stream, "a publisher stays in its namespace %q", p.options.namespace)
+		return invalidf("publish", stream, "InNamespace cannot override the publisher's namespace %q", p.options.namespace)
 	}
 	if p.closed.Load() {
 		return closedError("publish", stream)
@@ -405,12 +431,12 @@ func (p *Publisher) prepare(m *message, opts []PublishOption) error {
 	return nil
 }
 
-// Publish is Client.Publish with the publisher's stream and options.
+// Publish is like [Client.Publish], with the publisher's stream and options.
 func (p *Publisher) Publish(ctx context.Context, data []byte, opts ...PublishOption) (Ack, error) {
 	return p.PublishBatch(ctx, [][]byte{data}, opts...)
 }
 
-// PublishBatch is Client.PublishBatch with the publisher's stream and options.
+// PublishBatch is like [Client.PublishBatch], with the publisher's stream and options.
 func (p *Publisher) PublishBatch(ctx context.Context, batch [][]byte, opts ...PublishOption) (Ack, error) {
 	m := message{records: batch}
 	if err := p.prepare(&m, opts); err != nil {
@@ -419,21 +445,24 @@ func (p *Publisher) PublishBatch(ctx context.Context, batch [][]byte, opts ...Pu
 	return p.client.publishAndWait(ctx, p.topic, &m)
 }
 
-// PublishAsync starts to publish one record. data is copied before it returns. It returns at once while there is room
-// for the record, and otherwise waits for room until the context ends, which does not end the publish.
+// PublishAsync publishes one record without waiting for the acknowledgement. data is copied before
+// it returns. It blocks only while the client looks up or connects to the stream's shards, or while
+// the stream's 16 MiB buffer is full. ctx limits that wait, but does not cancel a record that has
+// been queued.
 //
-// done is called once with what Publish would return: where the answers are read, or before PublishAsync returns when
-// the publish fails at once or with NoAck. It must not block or take long, since the answers to other publishes wait
-// for it, and so it must neither publish nor flush nor close. Without done, nil, the next Flush returns the first
-// failure.
+// done is called exactly once with the result that Publish would return. It runs on the goroutine
+// that reads acknowledgements, or before PublishAsync returns if the publish fails immediately or
+// uses NoAck. It delays other acknowledgements, so it must return quickly and must not publish,
+// flush or close. If done is nil, the next Flush returns the first failure.
 //
-// When the stream is made again with another number of shards, Publish routes anew what was not stored. PublishAsync
-// does not: it ends with the code stale_width.
+// If the stream is recreated with a different shard count, Publish reroutes records that were not
+// stored. PublishAsync fails them with the code stale_width instead.
 func (p *Publisher) PublishAsync(ctx context.Context, data []byte, done func(Ack, error), opts ...PublishOption) {
 	p.PublishBatchAsync(ctx, [][]byte{data}, done, opts...)
 }
 
-// PublishBatchAsync starts to publish records together, as Client.PublishBatch does. It is otherwise as PublishAsync.
+// PublishBatchAsync is like PublishAsync, but publishes several records atomically, as
+// [Client.PublishBatch] does.
 func (p *Publisher) PublishBatchAsync(
 	ctx context.Context, batch [][]byte, done func(Ack, error), opts ...PublishOption,
 ) {
@@ -445,10 +474,12 @@ func (p *Publisher) PublishBatchAsync(
 	p.startPublish(ctx, &m, done)
 }
 
-// startPublish publishes m. The next Flush waits for its end.
+// startPublish enqueues m and counts it as in flight, so that the next Flush waits for it.
 func (p *Publisher) startPublish(ctx context.Context, m *message, done func(Ack, error)) {
 	pending := p.client.newPending()
-	pending.publisher, pending.done, pending.flushEpoch = p, done, p.flushEpoch.Load()
+	pending.publisher = p
+	pending.done = done
+	pending.flushEpoch = p.flushEpoch.Load()
 	p.inFlight[pending.flushEpoch&1].Add(1)
 	l, err := p.topic.enqueuePublish(ctx, m, pending)
 	switch {
@@ -459,7 +490,8 @@ func (p *Publisher) startPublish(ctx context.Context, m *message, done func(Ack,
 	}
 }
 
-// finishPublish is called with the outcome of every publish that begin has begun.
+// finishPublish reports the result of a publish that startPublish started, and wakes Flush if it
+// was the last publish of its epoch.
 func (p *Publisher) finishPublish(epoch uint32, done func(Ack, error), ack Ack, err error) {
 	p.reportResult(done, ack, err)
 	if p.inFlight[epoch&1].Add(-1) == 0 {
@@ -470,6 +502,7 @@ func (p *Publisher) finishPublish(epoch uint32, done func(Ack, error), ack Ack, 
 	}
 }
 
+// reportResult calls done, or saves err for Flush if done is nil.
 func (p *Publisher) reportResult(done func(Ack, error), ack Ack, err error) {
 	if done != nil {
 		done(ack, err)
@@ -478,7 +511,7 @@ func (p *Publisher) reportResult(done func(Ack, error), ack Ack, err error) {
 	p.saveFirstError(err)
 }
 
-// saveFirstError keeps the first failure for Flush.
+// saveFirstError saves err for the next Flush, unless err is nil or an error is already saved.
 func (p *Publisher) saveFirstError(err error) {
 	if err == nil {
 		return
@@ -490,9 +523,12 @@ func (p *Publisher) saveFirstError(err error) {
 	}
 }
 
-// Flush waits until every PublishAsync that was called before has ended, its function included, and until the broker
-// has read what was published with NoAck. The error is the context's, that of the first publish without a function that
-// failed, or says that publishes without answer may be lost.
+// Flush blocks until all earlier asynchronous publishes have completed and their callbacks have
+// returned, and until the broker has read all earlier NoAck publishes.
+//
+// It returns the first failure since the previous Flush among publishes without a callback, or an
+// error if NoAck publishes may have been lost. If the context ends first, the error matches both
+// the context's error and ErrOutcomeUnknown.
 func (p *Publisher) Flush(ctx context.Context) error {
 	stream := p.topic.scope.Stream
 	select {
@@ -505,7 +541,8 @@ func (p *Publisher) Flush(ctx context.Context) error {
 		if l.hasUnconfirmedNoAck() {
 			m := message{isFlushMarker: true, publishOptions: publishOptions{guarantee: atMostOnce, hasShard: true, shard: l.shard}}
 			p.startPublish(ctx, &m, func(_ Ack, err error) {
-				// What has a code was refused, and so it was read. That the context has ended is this Flush's to tell.
+				// An error with a code came from the broker, which therefore has read the marker.
+				// Flush itself reports an ended context.
 				if e, ok := err.(*Error); ok && e.Code == 0 && ctx.Err() == nil {
 					p.saveFirstError(err)
 				}
@@ -517,7 +554,8 @@ func (p *Publisher) Flush(ctx context.Context) error {
 		return outcomeUnknownError("flush", stream, context.Cause(ctx))
 	}
 	epoch := p.flushEpoch.Load()
-	for _, n := range [2]uint32{epoch + 1, epoch} { // the first are left from a Flush that gave up
+	// the other counter holds leftovers of a canceled Flush
+	for _, n := range [2]uint32{epoch + 1, epoch} {
 		if n == epoch {
 			p.flushEpoch.Store(epoch + 1)
 		}
@@ -536,7 +574,7 @@ func (p *Publisher) Flush(ctx context.Context) error {
 	return err
 }
 
-// Close flushes and ends the publisher: later publishes fail with ErrClosed. It returns what Flush returns.
+// Close flushes the publisher and returns the result of Flush. Later publishes fail with ErrClosed.
 func (p *Publisher) Close(ctx context.Context) error {
 	p.closed.Store(true)
 	return p.Flush(ctx)

@@ -7,7 +7,8 @@ import (
 	"testing"
 )
 
-// publishers runs n goroutines that each keep inFlight publishes out, b.N in all, keyed over the shards.
+// publishers runs n goroutines that each keep inFlight keyed publishes in flight, for b.N publishes
+// in total.
 func publishers(b *testing.B, c *Client, n, inFlight int, data []byte, batch int, opts ...PublishOption) {
 	b.Helper()
 	p, err := c.Publisher("orders", opts...)
@@ -47,7 +48,8 @@ func publishers(b *testing.B, c *Client, n, inFlight int, data []byte, batch int
 	b.ReportMetric(float64(b.N*batch)/b.Elapsed().Seconds(), "records/s")
 }
 
-// BenchmarkPublishOffline is the cost of this package alone: the streams answer at once.
+// BenchmarkPublishOffline measures this package alone, with in-memory streams that acknowledge
+// immediately.
 func BenchmarkPublishOffline(b *testing.B) {
 	for _, tt := range []struct {
 		name  string
@@ -62,7 +64,7 @@ func BenchmarkPublishOffline(b *testing.B) {
 	}
 }
 
-// BenchmarkPublishSync is a goroutine hop to the writer, one to the reader and one back, per record.
+// BenchmarkPublishSync measures blocking publishes over in-memory streams.
 func BenchmarkPublishSync(b *testing.B) {
 	c, _ := offline()
 	defer c.Close()
@@ -73,7 +75,8 @@ func BenchmarkPublishSync(b *testing.B) {
 	}
 }
 
-// BenchmarkPublish is the way to a fake broker over QUIC and back; the broker parses, copies and stores.
+// BenchmarkPublish measures publishes over QUIC to a fake broker that parses, copies and stores
+// them.
 func BenchmarkPublish(b *testing.B) {
 	for _, tt := range []struct {
 		name  string
@@ -89,7 +92,7 @@ func BenchmarkPublish(b *testing.B) {
 	}
 }
 
-// BenchmarkLonePublish is one record at a time, over QUIC.
+// BenchmarkSequentialPublish publishes one record at a time over QUIC.
 func BenchmarkLonePublish(b *testing.B) {
 	f := newFakeBroker(b)
 	f.discard.Store(true)
@@ -103,7 +106,7 @@ func BenchmarkLonePublish(b *testing.B) {
 	}
 }
 
-// BenchmarkReceive is the cost of this package alone: the event stream is memory.
+// BenchmarkReceive measures this package alone, with an in-memory event stream.
 func BenchmarkReceive(b *testing.B) {
 	for _, perFrame := range []int{1, 64} {
 		b.Run(fmt.Sprintf("next/records=%d", perFrame), func(b *testing.B) {

@@ -61,7 +61,7 @@ func TestPublishKeyedFromManyGoroutines(t *testing.T) {
 		})
 	}
 	wg.Wait()
-	// Every key in order, and everything there once.
+	// Each record is stored once, in order per key.
 	seen := make(map[string]int)
 	total := 0
 	for shard := range 8 {
@@ -221,7 +221,7 @@ type lateContext struct {
 
 func (c lateContext) Done() <-chan struct{} { return c.done() }
 
-// An answer that has come counts, also when the context ends at the same time.
+// An ack that has arrived takes precedence over a context that ends at the same time.
 func TestPublishEndsWithContext(t *testing.T) {
 	c, _ := offline()
 	defer c.Close()
@@ -232,13 +232,13 @@ func TestPublishEndsWithContext(t *testing.T) {
 		eventually(t, "the publish has ended", func() bool { return reservedBytes.Held() == 0 })
 		return ended
 	}}
-	for range 20 { // which of the two is seen first is chance
+	for range 20 { // select picks between the two at random
 		_, err := c.Publish(ctx, "orders", nil)
 		check(t, err)
 	}
 }
 
-// A context that ends while the answer is out leaves the outcome open.
+// If the context ends while the publish is in flight, the outcome is unknown.
 func TestPublishContextEnds(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)

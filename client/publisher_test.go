@@ -11,13 +11,13 @@ import (
 	"felix/netio/wire"
 )
 
-// An outcome is how a publish has ended.
+// An outcome is the result of a publish.
 type outcome struct {
 	ack Ack
 	err error
 }
 
-// start begins a publish and returns where its outcome comes.
+// start starts an asynchronous publish and returns a channel for its result.
 func start(ctx context.Context, p *Publisher, data []byte, opts ...PublishOption) <-chan outcome {
 	ended := make(chan outcome, 1)
 	p.PublishAsync(ctx, data, func(ack Ack, err error) { ended <- outcome{ack, err} }, opts...)
@@ -32,7 +32,8 @@ func newPublisher(t testing.TB, c *Client, opts ...PublishOption) *Publisher {
 	return p
 }
 
-// Every publish has one outcome, its own, and Flush waits for the last function to return.
+// Each publish reports its own result exactly once, and Flush waits for the last callback to
+// return.
 func TestPublishAsync(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 8)
@@ -94,8 +95,8 @@ func TestPublishAsync(t *testing.T) {
 	}
 }
 
-// A publish that cannot start has its call before PublishAsync returns, and one without answer likewise. Without a
-// function the failure is for Flush to tell.
+// The callback runs before PublishAsync returns if the publish fails immediately or uses NoAck.
+// Without a callback, Flush returns the failure.
 func TestPublishAsyncEndsAtOnce(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
@@ -137,7 +138,8 @@ func TestPublishAsyncEndsAtOnce(t *testing.T) {
 	}
 }
 
-// A Flush that gives up leaves what it waited for to the next one, which does not wait for what begins later.
+// After a canceled Flush, the next Flush waits for the same publishes, but not for publishes that
+// start later.
 func TestFlushAfterFlush(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
@@ -150,7 +152,7 @@ func TestFlushAfterFlush(t *testing.T) {
 	first := start(ctx, p, []byte("1"))
 	gaveUp, cancel := context.WithCancel(ctx)
 	cancel()
-	for range 10 { // which of two things that are ready comes first is chance
+	for range 10 { // select picks among ready cases at random
 		if err := p.Flush(gaveUp); !errors.Is(err, context.Canceled) || !errors.Is(err, ErrOutcomeUnknown) {
 			t.Fatalf("%v", err)
 		}
@@ -170,7 +172,7 @@ func TestFlushAfterFlush(t *testing.T) {
 	}
 }
 
-// A full stream makes publishes wait, until their context ends.
+// When the stream's buffer is full, publishes block until their context ends.
 func TestPublishWaitsForRoom(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
@@ -237,7 +239,8 @@ func TestNoAck(t *testing.T) {
 	if got := b.published.Load(); got != n {
 		t.Fatalf("%d of %d records stored after Flush", got, n)
 	}
-	// What was not read when a connection is lost may be lost, and Flush says so once.
+	// Records that the broker had not read when the connection failed may be lost, and Flush
+	// reports that once.
 	b.refuse(func(*fakePublish) fakeVerdict { return fakeVerdict{dropConn: true} })
 	_, err := p.Publish(ctx, []byte("last words"))
 	check(t, err)
@@ -254,7 +257,7 @@ func TestNoAck(t *testing.T) {
 	}
 }
 
-// What was lost without an answer is told though later publishes have one.
+// Flush reports lost NoAck publishes even if later publishes were acknowledged.
 func TestNoAckLostBeforeAnswer(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
@@ -264,7 +267,7 @@ func TestNoAckLostBeforeAnswer(t *testing.T) {
 	p := newPublisher(t, c)
 	_, err := p.Publish(ctx, []byte("lost"), NoAck())
 	check(t, err)
-	_, err = p.Publish(ctx, []byte("answered"))
+	_, err = p.Publish(ctx, []byte("acked"))
 	check(t, err)
 	if err := p.Flush(ctx); !errors.Is(err, ErrOutcomeUnknown) {
 		t.Errorf("Flush after a lost connection: %v", err)

@@ -13,15 +13,16 @@ import (
 	"felix/netio/udp"
 )
 
-// This file is the transport over QUIC. No other one of the package knows quic-go.
+// This file implements the QUIC transport. It is the only file of the package that uses quic-go.
 
 const (
-	// idleTimeout ends a connection whose broker is not heard any more; a third of it, 2 s, is the time after which a
-	// living one is made to be heard (WIRE section 1.1).
+	// idleTimeout closes a connection that has received nothing for this long. Keep-alives are sent
+	// after a third of this time.
 	idleTimeout = 6 * time.Second
 
-	// Receive windows: what the broker may send before it is read. Those of the streams grow with use. The connection's
-	// is never used up: if it were, feeds that nobody reads would hold back the answers to everything else.
+	// Flow-control receive windows. A stream's window grows with use. The connection's window is so
+	// large that it is never exhausted; otherwise feeds that are not being read would block the
+	// responses on all other streams.
 	initialStreamWindowBytes = 512 << 10
 	maxStreamWindowBytes     = 16 << 20
 	connWindowBytes          = 8192 * maxStreamWindowBytes
@@ -31,7 +32,7 @@ const (
 type quicSession struct {
 	owner          *conn
 	quic           *quic.Conn
-	closeTransport func() // closes transport and socket
+	closeTransport func() // closes the quic.Transport and its socket
 }
 
 type quicStream struct{ *quic.Stream }
@@ -41,7 +42,7 @@ func (s quicStream) abort() {
 	s.CancelWrite(0)
 }
 
-// dialQUIC makes the connection of c.
+// dialQUIC performs the QUIC handshake with peer on a new socket and sets c.session.
 func (c *conn) dialQUIC(ctx context.Context, peer netip.AddrPort) error {
 	config, err := c.client.tlsConfig(c.addr)
 	if err != nil {
@@ -99,8 +100,8 @@ func (c *Client) quicConfig(loopback bool) *quic.Config {
 	return q
 }
 
-// isFatalQUIC reports that a handshake failed for a reason that does not pass: a certificate that does not verify, a
-// protocol that the peer does not speak.
+// isFatalQUIC reports whether a QUIC handshake failed for a reason that a retry cannot fix, such as
+// an untrusted certificate or a protocol mismatch.
 func isFatalQUIC(err error) bool {
 	var transport *quic.TransportError
 	var version *quic.VersionNegotiationError
@@ -129,13 +130,17 @@ func (s *quicSession) openStream(ctx context.Context) (transportStream, error) {
 
 const (
 	quicCheckInterval = 400 * time.Millisecond
-	// silentChecksBeforeProbe are a little more than the 2 s after which a living broker answers a keep-alive.
+	// silentChecksBeforeProbe checks take slightly longer than the 2 s within which a live broker
+	// responds to a keep-alive.
 	silentChecksBeforeProbe = 6
 )
 
-// monitor notices the end of the connection, and within 3 s that a broker is gone to which nothing is sent. QUIC by itself takes 8 s: a broker that was
-// started again resets connections that it does not know, but not for a packet as small as a keep-alive (RFC 9000,
-// section 10.3.3), so a larger one is sent. Mere silence ends nothing before idleTimeout: a network may be slow.
+// monitor closes the conn when the QUIC connection ends. It also detects within 3 s that the broker
+// of an idle connection has stopped or restarted, which takes QUIC itself 8 s.
+//
+// A restarted broker resets unknown connections, but not in response to a packet as small as a
+// keep-alive (RFC 9000, section 10.3.3), so monitor sends a larger probe. Silence alone does not
+// close the connection before idleTimeout, because the network may be slow.
 func (s *quicSession) monitor() {
 	ticker := time.NewTicker(quicCheckInterval)
 	defer ticker.Stop()
@@ -156,14 +161,15 @@ func (s *quicSession) monitor() {
 			lastPackets, silent = now, 0
 			continue
 		}
-		if silent++; silent == silentChecksBeforeProbe {
+		silent++
+		if silent == silentChecksBeforeProbe {
 			s.probe()
 		}
 	}
 }
 
-// probe makes the broker's machine say that the broker is gone, if it is. Otherwise it returns when the broker is heard
-// again.
+// probe sends packets that provoke a stateless reset or an ICMP error if the broker has restarted
+// or stopped. It returns when the broker responds, the connection fails or idleTimeout expires.
 func (s *quicSession) probe() {
 	c := s.owner
 	ctx, cancel := context.WithTimeout(c.client.callCtx, idleTimeout)
@@ -174,8 +180,10 @@ func (s *quicSession) probe() {
 	}
 }
 
-// watchPortUnreachable calls end when the broker's machine says that nobody listens on the port, before the context ends. The
-// kernel tells that to connected sockets only, which those of QUIC are not. The datagram is empty; a broker skips it.
+// watchPortUnreachable sends an empty datagram, which brokers ignore, and calls onUnreachable if
+// the peer responds with ICMP port unreachable before ctx ends. It does not block. It uses a
+// separate socket, because the kernel reports that error only to connected sockets and the QUIC
+// socket is not connected.
 func (c *conn) watchPortUnreachable(ctx context.Context, onUnreachable func(error)) {
 	c.client.spawn(func() {
 		socket, err := net.Dial("udp", c.remote)
@@ -185,7 +193,8 @@ func (c *conn) watchPortUnreachable(ctx context.Context, onUnreachable func(erro
 		defer socket.Close()
 		stop := context.AfterFunc(ctx, func() { socket.Close() })
 		defer stop()
-		if _, err = socket.Write(nil); err == nil {
+		_, err = socket.Write(nil)
+		if err == nil {
 			_, err = socket.Read(make([]byte, 1))
 		}
 		if errors.Is(err, syscall.ECONNREFUSED) {

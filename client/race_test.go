@@ -2,5 +2,5 @@
 
 package client
 
-// raceEnabled: the race detector allocates, so budgets do not hold.
+// raceEnabled disables the allocation budgets, because the race detector allocates.
 const raceEnabled = true

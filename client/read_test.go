@@ -11,13 +11,14 @@ import (
 	"felix/client/clienttest"
 )
 
-// durable creates a stream that is kept in the log.
+// durable creates a durable stream.
 func durable(t *testing.T, b *clienttest.Broker, name string, shards int) {
 	t.Helper()
 	check(t, b.CreateStream(within(t), broker.StreamConfig{Name: name, Shards: uint32(shards), Durable: true}))
 }
 
-// Every shard starts at its own record of the time: one that has newer records at the first of them, one that has none behind its newest.
+// With FromTime, each shard starts at its first record after that time, or at its end if there is
+// no such record.
 func TestBrokerFromTime(t *testing.T) {
 	b := clienttest.Run(t, cores(2))
 	durable(t, b, "orders", 3)
@@ -66,7 +67,7 @@ func TestBrokerFromTime(t *testing.T) {
 	if m, err := one.Next(ctx); err != nil || string(m.Data) != "old 0" {
 		t.Errorf("%q, %v", m.Data, err)
 	}
-	// An offset of a shard's own beats the time.
+	// An explicit offset for a shard overrides the time.
 	both, err := c.Subscribe(ctx, "orders", client.Shard(0), client.FromTime(at), client.FromOffsets(map[uint32]client.Offset{0: 2}))
 	check(t, err)
 	defer both.Close()
@@ -93,7 +94,7 @@ func TestBrokerFromTimeInMemory(t *testing.T) {
 	}
 }
 
-// Pages hold every record once, within their bounds, whatever the batches are.
+// Pages contain every record once and respect their limits, regardless of batch boundaries.
 func TestBrokerReadPage(t *testing.T) {
 	b := clienttest.Run(t)
 	durable(t, b, "orders", 2)

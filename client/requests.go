@@ -13,33 +13,34 @@ import (
 	"felix/netio/wire"
 )
 
-// This file carries requests of which each is answered when it is done, whatever waits before it: those to caches,
-// groups and commits, which are messages, and those to other clients, which are calls.
+// This file implements multiplexed requests, whose responses may arrive in any order. Cache, group
+// and commit requests are encoded as messages, and request-reply calls as call frames.
 
-// A request goes to the owner of a shard.
+// A request is a message for the owner of a shard, with its routing and retry state.
 type request struct {
 	message          wire.Message
-	id               *uint64 // of message
-	topic            *topic  // of a stream or a cache
+	id               *uint64 // points to the request ID field of message
+	topic            *topic  // target stream or cache
 	shard            uint32
-	key              string // picks the shard when keyed
+	key              string // selects the shard if keyed is set
 	keyed            bool
-	requiredFeatures wire.Features // in the broker
+	requiredFeatures wire.Features // features that the broker must support
 	retryMode        retryMode
 
-	op string // message type for people; send fills it in
+	op string // operation name for errors; set by sendRequest
 
-	// Of a write that is applied once; see write.
-	number        *wire.IdempotencyKey // of message; nil for others
-	producerShard uint32               // the shard that knows the number
-	maybeApplied  bool                 // a try may have been applied
+	// These fields are used by idempotent writes; see sendIdempotent.
+	number        *wire.IdempotencyKey // points to the producer ID and sequence in message, or is nil
+	producerShard uint32               // shard that the producer belongs to
+	maybeApplied  bool                 // an earlier attempt may have been applied
 }
 
-// sendRequest sends a request until it is answered, or the rule for repeating it ends that.
+// sendRequest sends q, retrying according to the retry policy, and returns a response of type T.
 func sendRequest[T wire.Message](c *Client, ctx context.Context, q *request) (T, error) {
 	q.op = strings.ReplaceAll(q.message.MessageType(), "_", " ")
 	if m, ok := q.message.(interface{ Number() *wire.IdempotencyKey }); ok {
-		q.number, q.requiredFeatures = m.Number(), q.requiredFeatures|wire.FeatureIdempotentWrites
+		q.number = m.Number()
+		q.requiredFeatures |= wire.FeatureIdempotentWrites
 		m, err := q.sendIdempotent(c, ctx)
 		return expectResponse[T](q.op, q.topic.scope.Stream, m, err)
 	}
@@ -47,6 +48,7 @@ func sendRequest[T wire.Message](c *Client, ctx context.Context, q *request) (T,
 	return expectResponse[T](q.op, q.topic.scope.Stream, m, err)
 }
 
+// sendOnce routes q to the owner of its shard and makes a single attempt.
 func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 	t := q.topic
 	if ctx.Err() != nil || t.client.callCtx.Err() != nil {
@@ -60,7 +62,7 @@ func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 		q.shard = r.shardOf(q.key, true)
 	}
 	if q.shard >= r.shardCount {
-		return nil, invalidf(q.op, t.scope.Stream, "shard %d; there are %d", q.shard, r.shardCount)
+		return nil, invalidf(q.op, t.scope.Stream, "shard %d does not exist; the shard count is %d", q.shard, r.shardCount)
 	}
 	s, err := r.slotFor(t.client, q.shard).broker.getRequestStream(ctx)
 	if err != nil {
@@ -74,12 +76,12 @@ func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 	}
 	m, err := q.roundTrip(ctx, s)
 	if err != nil {
-		t.route.Store(nil) // another may own the shard by now
+		t.route.Store(nil) // the shard may have moved
 	}
 	return m, err
 }
 
-// roundTrip waits for the answer, which is an error when it is a refusal.
+// roundTrip sends q on s and waits for the response. An error response is returned as an *Error.
 func (q *request) roundTrip(ctx context.Context, s *requestStream) (wire.Message, error) {
 	name := q.topic.scope.Stream
 	response, err := s.startRequest(ctx, func(b []byte, id uint64) ([]byte, error) {
@@ -108,48 +110,52 @@ func (q *request) roundTrip(ctx context.Context, s *requestStream) (wire.Message
 	return nil, outcomeUnknownError(q.op, name, cmp.Or(context.Cause(ctx), ErrClosed))
 }
 
-// A getRequestStream carries requests of many callers, or those that one Serve answers. It may be used from any goroutine.
+// A requestStream is a transport stream that multiplexes the requests of many callers, or that
+// delivers requests to one Serve call. It is safe for concurrent use.
 type requestStream struct {
 	outbox
 	readHandoff
 	conn     *conn
-	server   *server         // nil where no requests come
-	handlers sync.WaitGroup  // of requests that came
-	ctx      context.Context // its cause is an *Error
+	server   *server         // nil unless the stream belongs to Serve
+	handlers sync.WaitGroup  // running request handlers
+	ctx      context.Context // canceled when the stream ends; the cause is an *Error
 	cancel   context.CancelCauseFunc
 
-	concurrentCallers bool                    // the last answers came to several, who ask again together; guarded by mu
-	lastID            uint64                  // guarded by mu
-	pending           map[uint64]chan<- reply // that the broker has not answered, by id; nil at the end; guarded by mu
+	concurrentCallers bool   // several callers were active recently, so writes are batched; guarded by mu
+	lastID            uint64 // guarded by mu
+	// waiting callers by request ID; nil after the end; guarded by mu
+	pending map[uint64]chan<- reply
 }
 
-// An outbox gathers frames for a stream. Whoever finds nobody writing writes for all.
+// An outbox buffers outgoing frames for a stream. At most one goroutine writes at a time, and it
+// also writes the frames that other goroutines add meanwhile.
 type outbox struct {
 	io              *frameStream
 	mu              sync.Mutex
-	buf             []byte // to be written; guarded by mu
-	spare           []byte // written before; guarded by mu
-	writing         bool   // somebody writes out; guarded by mu
-	closeAfterFlush bool   // the stream ends behind what there is; guarded by mu
+	buf             []byte // frames to write; guarded by mu
+	spare           []byte // previous buffer, kept for reuse; guarded by mu
+	writing         bool   // a goroutine is writing; guarded by mu
+	closeAfterFlush bool   // close the sending side once buf is written; guarded by mu
 }
 
-// A reply is what answers a request: a message or a call. With neither the stream has ended before.
+// A reply is the response to a request: either a message or a call frame. If both are nil, the
+// stream ended before the response arrived.
 type reply struct {
 	message wire.Message
 	call    *wire.Call
 }
 
 const (
-	// maxSpareBytes bounds the buffer that a stream keeps between writes.
+	// maxSpareBytes is the largest buffer that an outbox keeps for reuse.
 	maxSpareBytes = 64 << 10
-	// maxInlineBytes bounds a request that its caller writes itself.
+	// maxInlineBytes is the largest request that a caller writes on its own goroutine.
 	maxInlineBytes = 4 << 10
-	// noServerGrace is how long after the end of a stream for requests the servers may be on their way back, too. Until
-	// then ErrNoServer is not final.
+	// noServerGrace is how long ErrNoServer is retried after a request stream has ended or the
+	// leader has changed, because the servers may be reconnecting too.
 	noServerGrace = 5 * time.Second
 )
 
-// getRequestStream returns the broker's stream for requests.
+// getRequestStream returns the broker's shared request stream, opening a new stream if necessary.
 func (b *remoteBroker) getRequestStream(ctx context.Context) (*requestStream, error) {
 	slot := &b.requests
 	if s := slot.current.Load(); s.isUsable() {
@@ -169,11 +175,13 @@ func (b *remoteBroker) getRequestStream(ctx context.Context) (*requestStream, er
 	}).wait(ctx, b.client, "connect", "")
 }
 
+// isUsable reports whether s, which may be nil, accepts new requests.
 func (s *requestStream) isUsable() bool {
 	return s != nil && s.ctx.Err() == nil && !s.conn.retired.Load()
 }
 
-// openRequestStream opens a stream for requests, or one on which v takes them.
+// openRequestStream opens a new request stream. If v is not nil, incoming requests are passed to
+// it.
 func (b *remoteBroker) openRequestStream(ctx context.Context, v *server) (*requestStream, error) {
 	conn, err := b.getConn(ctx)
 	if err != nil {
@@ -196,8 +204,9 @@ func (b *remoteBroker) openRequestStream(ctx context.Context, v *server) (*reque
 // A requestEncoder appends the frame of a request with the given id to b.
 type requestEncoder func(b []byte, id uint64) ([]byte, error)
 
-// startRequest sends what encode appends under an id of its own. An error means that nothing was sent. The answer comes on the
-// channel; a caller that is alone reads it here.
+// startRequest assigns a request ID, sends the frame that encode appends, and returns the channel
+// for the reply. If the stream's reader is parked, it also reads the reply before returning. After
+// an error, nothing was sent.
 func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder) (<-chan reply, error) {
 	response := make(chan reply, 1)
 	s.mu.Lock()
@@ -216,7 +225,7 @@ func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder)
 	if size := len(s.buf) - before - wire.HeaderBytes; size > wire.MaxFrameBytes {
 		s.buf = s.buf[:before]
 		s.mu.Unlock()
-		return nil, invalidf("request", "", "it takes %d bytes in a frame, at most %d fit", size, wire.MaxFrameBytes)
+		return nil, invalidf("request", "", "encoded request has %d bytes; the maximum is %d", size, wire.MaxFrameBytes)
 	}
 	s.pending[s.lastID] = response
 	inline := s.tryAcquireRead(ctx)
@@ -227,33 +236,46 @@ func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder)
 	return response, nil
 }
 
-// sendOneWay sends a call that gets no answer of its own.
+// sendOneWay sends a call frame that has no response.
 func (s *requestStream) sendOneWay(f *wire.Call) {
 	s.mu.Lock()
 	s.buf = wire.AppendCall(s.buf, f)
 	s.unlockAndFlush()
 }
 
-// unlockAndFlush releases the mutex, and has out written with what others add meanwhile: whoever finds nobody writing writes for
-// all. Of callers only one whose request is small and alone does: the broker has answered everything before, so there
-// is room. A full stream would keep a caller beyond the end of its context.
+// unlockAndFlush releases s.mu and writes the buffered frames. A server writes on its own
+// goroutine. A caller does so only if its request is small and no other request is pending, because
+// the transport then has buffer space. Otherwise a write could block the caller after its context
+// has ended.
 func (s *requestStream) unlockAndFlush() {
-	s.unlockAndWrite(s.conn.client, s.server != nil || len(s.pending) == 1 && !s.concurrentCallers && len(s.buf) <= maxInlineBytes)
+	smallAndSolo := len(s.pending) == 1 && !s.concurrentCallers && len(s.buf) <= maxInlineBytes
+	s.unlockAndWrite(s.conn.client, s.server != nil || smallAndSolo)
 }
 
-// unlockAndWrite is flush for whoever knows whether the caller may wait until the stream has room.
+// unlockAndWrite releases s.mu and starts writing the buffered frames, unless a write is already in
+// progress. If mayWait is true, it writes on the calling goroutine and may block. Otherwise it
+// writes in the background.
 func (s *outbox) unlockAndWrite(c *Client, mayWait bool) {
 	idle := !s.writing
 	s.writing = true
 	s.mu.Unlock()
-	if idle && (mayWait || !c.spawn(func() {
-		runtime.Gosched() // callers who have their answers from the same read ask again first
-		s.writeBuffered()
-	})) {
-		s.writeBuffered()
+	if !idle {
+		return
 	}
+	if !mayWait {
+		started := c.spawn(func() {
+			runtime.Gosched() // let callers that were woken by the same read add their requests
+			s.writeBuffered()
+		})
+		if started {
+			return
+		}
+	}
+	s.writeBuffered()
 }
 
+// writeBuffered writes until the buffer is empty and then clears s.writing, which the caller must
+// have set.
 func (s *outbox) writeBuffered() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -265,7 +287,8 @@ func (s *outbox) writeBuffered() {
 			s.io.abort()
 		}
 		s.mu.Lock()
-		if s.spare = b; cap(b) > maxSpareBytes {
+		s.spare = b
+		if cap(b) > maxSpareBytes {
 			s.spare = nil
 		}
 	}
@@ -275,7 +298,7 @@ func (s *outbox) writeBuffered() {
 	}
 }
 
-// flushAndClose ends the stream behind what there is.
+// flushAndClose closes the sending side after the buffered frames have been written.
 func (s *outbox) flushAndClose() {
 	s.mu.Lock()
 	s.closeAfterFlush = true
@@ -287,18 +310,21 @@ func (s *outbox) flushAndClose() {
 	}
 }
 
+// readLoop dispatches incoming frames until the stream ends.
 func (s *requestStream) readLoop() {
 	defer s.io.releaseBuffer()
 	var err error
 	for err == nil {
-		if err = s.dispatchNext(); err == nil {
+		err = s.dispatchNext()
+		if err == nil {
 			err = s.parkIfIdle()
 		}
 	}
 	s.fail(err)
 }
 
-// dispatchNext reads a reply and gives it to its caller, or a request to the server.
+// dispatchNext reads one frame. It passes a reply to the waiting caller, and a request to the
+// server.
 func (s *requestStream) dispatchNext() error {
 	a, id, err := s.readReply()
 	switch {
@@ -306,7 +332,8 @@ func (s *requestStream) dispatchNext() error {
 		return err
 	case a.call == nil || a.call.Kind != wire.CallRequest || s.server == nil:
 		s.mu.Lock()
-		if s.soloResponses++; len(s.pending) > 1 {
+		s.soloResponses++
+		if len(s.pending) > 1 {
 			s.soloResponses = 0
 		}
 		s.responses++
@@ -328,7 +355,8 @@ func (s *requestStream) dispatchNext() error {
 	return nil
 }
 
-// readReply reads a reply or a call to the server. Anything else ends the stream, and says why.
+// readReply reads the next reply or incoming call and returns it with its request ID. Any other
+// message is converted to an error, which ends the stream.
 func (s *requestStream) readReply() (a reply, id uint64, err error) {
 	h, body, err := s.io.readFrame()
 	if err != nil {
@@ -336,22 +364,25 @@ func (s *requestStream) readReply() (a reply, id uint64, err error) {
 	}
 	if h.Flags == wire.FlagCall {
 		a.call = new(wire.Call)
-		err = a.call.Parse(bytes.Clone(body)) // the payload is for the handler or caller to keep
+		// cloned, because the handler or caller owns the payload
+		err = a.call.Parse(bytes.Clone(body))
 		return a, a.call.ID, err
 	}
-	if a.message, id, err = wire.ParseMessageWithID(body); err != nil || id > 0 {
+	a.message, id, err = wire.ParseMessageWithID(body)
+	if err != nil || id > 0 {
 		return a, id, err
 	}
 	_, err = s.conn.checkResponse(context.Background(), "request", "", a.message, nil)
 	return a, 0, cmp.Or(err, errUnexpectedResponse)
 }
 
-// retire ends a stream whose place another one takes, unless answers are owed: then read does so behind the last one.
+// retire closes a stream that is being replaced, unless requests are pending. In that case
+// dispatchNext calls it again after each reply.
 func (s *requestStream) retire() {
 	s.mu.Lock()
 	idle := s.pending != nil && len(s.pending) == 0
 	if idle {
-		s.pending = nil // who comes late has sent nothing, and goes to the other one
+		s.pending = nil // late callers fail without sending and retry on the new stream
 	}
 	s.mu.Unlock()
 	if idle {
@@ -359,7 +390,8 @@ func (s *requestStream) retire() {
 	}
 }
 
-// abortOnConnClose ends the stream with its conn or the client where the reader may not notice, since a handler keeps it.
+// abortOnConnClose aborts the stream when its conn or the client closes. It is needed with
+// Concurrency(1), where the reader may be busy in a handler and would not notice.
 func (s *requestStream) abortOnConnClose() {
 	cause := ErrClosed
 	select {
@@ -373,7 +405,9 @@ func (s *requestStream) abortOnConnClose() {
 	s.io.abort()
 }
 
-// fail ends the stream. After a clean end the broker has answered every request that it has read.
+// fail ends the stream and wakes all waiting callers. If err is io.EOF, their requests can be
+// retried safely, because the broker responds to every request that it has read before it closes a
+// stream.
 func (s *requestStream) fail(err error) {
 	cause := outcomeUnknownError("request", "", err)
 	if err == io.EOF {

@@ -9,8 +9,9 @@ import (
 	"felix/netio/wire"
 )
 
-// sharing makes a fake broker answer requests of shared streams, and returns how often each type came. After lose(type)
-// the next one of that type loses its connection in place of the answer.
+// serveRequests makes a fake broker respond on request streams. count returns the number of
+// requests of a message type. After lose(type), the next request of that type drops the connection
+// instead of getting a response.
 func sharing(b *fakeBroker) (count func(kind string) int, lose func(kind string)) {
 	b.stream("orders", 1)
 	var mu sync.Mutex
@@ -59,7 +60,8 @@ func sharing(b *fakeBroker) (count func(kind string) int, lose func(kind string)
 			case *wire.PublishIf:
 				return &wire.PublishOK{RequestID: m.RequestID, HasOffset: true}
 			case *wire.GroupSettle:
-				if m.MustExist && count(wire.TypeGroupDiscard) == 2 { // The first try has removed it.
+				// The first attempt has removed it.
+				if m.MustExist && count(wire.TypeGroupDiscard) == 2 {
 					return &wire.Error{
 						Message: "no dead letter", Code: wire.CodeInvalidRequest, Retry: RetryFatal, HasCode: true,
 						RequestID: m.RequestID, HasRequestID: true,
@@ -82,7 +84,7 @@ func sharing(b *fakeBroker) (count func(kind string) int, lose func(kind string)
 	}
 }
 
-// A request whose answer is lost is sent again, unless it has no number and would change something more.
+// A request whose response is lost is resent only if it is idempotent.
 // Conformance: retry.ambiguous_outcomes_are_not_silently_retried.
 func TestLostAnswers(t *testing.T) { overEach(t, testLostAnswers) }
 
@@ -121,7 +123,7 @@ func testLostAnswers(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// Each answer finds its request, also when it is a refusal, and all of them share a stream.
+// Concurrent requests share one stream, and each response or error reaches its own caller.
 func TestSharedStream(t *testing.T) { overEach(t, testSharedStream) }
 
 func testSharedStream(t *testing.T, b *fakeBroker) {
@@ -159,7 +161,7 @@ func testSharedStream(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// Nothing is sent that the broker did not announce.
+// The client sends no request for a feature that the broker did not announce.
 // Conformance: commit.negotiated.
 func TestNotAnnounced(t *testing.T) {
 	b := newFakeBroker(t)

@@ -21,8 +21,8 @@ var (
 	downtime = flag.Duration("downtime", 200*time.Millisecond, "how long it is down each time")
 )
 
-// steadyAddress returns a loopback address with free ports behind it, below those that outgoing connections take: a broker
-// that is started again finds them free again.
+// stableAddress returns a loopback address followed by free ports, below the ephemeral range, so
+// that a restarted broker can bind them again.
 func steadyAddress(t *testing.T) string {
 	t.Helper()
 	for range 100 {
@@ -42,7 +42,8 @@ func steadyAddress(t *testing.T) string {
 func TestRestartsUnderLoad(t *testing.T) { overBoth(t, testRestartsUnderLoad) }
 
 func testRestartsUnderLoad(t *testing.T, over client.Option) {
-	// A linger of 1 ms shows what hangs on it, as the usual 100 ms would on a busy machine.
+	// A linger of 1 ms exposes races that the default of 100 ms would expose only on a busy
+	// machine.
 	config := broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), DrainLinger: time.Millisecond}
 	start := func() *broker.Broker {
 		b, err := broker.Start(within(t), config)
@@ -100,7 +101,7 @@ func testRestartsUnderLoad(t *testing.T, over client.Option) {
 			}
 		})
 	}
-	goOn := func() { // until every publisher has
+	goOn := func() { // waits until every publisher has made progress
 		went := make(map[int]bool)
 		for len(went) < publishers {
 			went[<-steps] = true
@@ -145,11 +146,13 @@ func testRestartsUnderLoad(t *testing.T, over client.Option) {
 	check(t, b.Close())
 }
 
-// Planned restarts repeat no work that was acked, cost no attempt, lose no add, and a watch misses no change.
+// Planned restarts redeliver no acknowledged record, use no attempt and lose no counter update, and
+// a watch misses no change.
 func TestQueuesOverRestarts(t *testing.T) { overBoth(t, testQueuesOverRestarts) }
 
 func testQueuesOverRestarts(t *testing.T, over client.Option) {
-	// What is on its way when the broker leaves has to arrive, or it is nobody's until its time is over.
+	// In-flight deliveries must arrive before the broker stops; otherwise they are stuck until
+	// their leases expire.
 	config := broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), DrainLinger: 200 * time.Millisecond}
 	start := func() *broker.Broker {
 		b, err := broker.Start(within(t), config)

@@ -14,62 +14,67 @@ import (
 	"felix/wal/record"
 )
 
-// maxTopics bounds the streams whose routes are remembered. Beyond it those not used lately are forgotten, and asked
-// for again on use.
+// maxTopics limits the streams and caches whose routes are cached. At the limit, topics that were
+// not used recently are evicted, and their routes are fetched again on the next use.
 const maxTopics = 4096
 
 const (
-	// refreshInterval is how often the width and the owners of streams in use are asked again (WIRE section 7.4).
+	// refreshInterval is how often the shard count and shard owners of topics in use are refreshed.
 	refreshInterval = 5 * time.Second
-	// ownersTimeout bounds the wait for shard_owners, without which the entry connection serves.
+	// ownersTimeout limits the wait for the shard_owners response. Without that response, the entry
+	// broker serves all shards.
 	ownersTimeout = time.Second
 )
 
-// topicKey names a stream or a cache; the tenant is the client's.
+// A topicKey identifies a stream or cache within the client's tenant.
 type topicKey struct {
 	namespace, stream string
 	isCache           bool
 }
 
-// A topic is what the client knows about one stream or cache. It may be used from any goroutine.
+// A topic is the client's state for one stream or cache. It is safe for concurrent use.
 type topic struct {
-	lastForwardRefresh atomic.Int64 // see forwarded; on the client's clock
+	lastForwardRefresh atomic.Int64 // on the client clock; see refreshAfterForward
 
 	client                    *Client
 	isCache                   bool
 	scope                     wire.Scope
 	tenant, namespace, stream []byte // the scope as bytes, for the codec
-	names                     string // all three, for their length
+	names                     string // the three names concatenated; only the length is used
 
-	route      atomic.Pointer[route]         // nil before the first answer, and after failures that cast doubt on it
-	queues     atomic.Pointer[[]*shardQueue] // by shard; grows under mu
-	roundRobin atomic.Uint32                 // shard, modulo their number, that has the turn for records without a key
-	budget     *flow.Budget                  // for what is published and not answered, from the call on
-	used       atomic.Bool                   // since the last refresh
+	// nil until fetched, and after a failure that may have made it stale
+	route      atomic.Pointer[route]
+	queues     atomic.Pointer[[]*shardQueue] // indexed by shard; replaced under mu
+	roundRobin atomic.Uint32                 // modulo the shard count, the shard for records without a key
+	budget     *flow.Budget                  // limits the bytes of unacknowledged publishes
+	used       atomic.Bool                   // set if the topic was used since the last refresh
 
-	writeSlots chan struct{} // one place for each numbered write that is under way
+	writeSlots chan struct{} // semaphore that limits in-flight idempotent writes
 
 	mu sync.Mutex
-	// idleProducers are those who have nothing under way, by shard, with their next numbers; guarded by mu.
+	// idleProducers holds, by shard, the producers that have no write in flight, each with its next
+	// sequence number. It is guarded by mu.
 	idleProducers map[uint32][]wire.IdempotencyKey
 	fetching      singleFlight[*route]
 }
 
-// A route says where the shards of a stream are. It does not change.
+// A route maps the shards of a stream or cache to brokers. It is immutable.
 type route struct {
 	shardCount uint32 // at least 1
 	routing    record.Routing
-	owners     []ShardOwner // none when the broker does not say
-	// slots are where the shards are served, those of one owner spread over its streams. A nil one means the entry
-	// broker; there are none when the owners are not known.
+	owners     []ShardOwner // empty if the broker did not report the owners
+	// slots holds the publish slot of each shard. The shards of one owner are spread over its
+	// slots. A nil or missing element means that the entry broker serves the shard.
 	slots []*publishSlot
 }
 
-// streamTopic returns the topic of a stream, the same one for the same name.
+// streamTopic returns the topic of a stream, creating it if necessary.
 func (c *Client) streamTopic(namespace, stream string) *topic {
 	return c.getTopic(topicKey{namespace: namespace, stream: stream})
 }
 
+// getTopic returns the topic for key, creating it if necessary. The map is copied on write, so
+// lookups take no lock.
 func (c *Client) getTopic(key topicKey) *topic {
 	if t := (*c.topics.Load())[key]; t != nil {
 		return t
@@ -107,14 +112,15 @@ func (t *topic) markUsed() {
 	}
 }
 
-// invalidateRoutes makes every stream ask for its route again.
+// invalidateRoutes discards all cached routes.
 func (c *Client) invalidateRoutes() {
 	for _, t := range *c.topics.Load() {
 		t.route.Store(nil)
 	}
 }
 
-// getRoute returns the route, asking for it on first use. The error is of the operation op.
+// getRoute returns the cached route, or makes one attempt to fetch it. op is the operation name for
+// errors.
 func (t *topic) getRoute(ctx context.Context, op string) (*route, error) {
 	t.markUsed()
 	if r := t.route.Load(); r != nil {
@@ -123,29 +129,31 @@ func (t *topic) getRoute(ctx context.Context, op string) (*route, error) {
 	return t.fetching.join(t.client, t.fetchRoute).wait(ctx, t.client, op, t.scope.Stream)
 }
 
-// connForShard returns the connection to whoever serves a shard.
+// connForShard returns a connection to the broker that serves the shard.
 func (t *topic) connForShard(ctx context.Context, op string, shard uint32) (*conn, error) {
 	r, err := t.getRoute(ctx, op)
 	if err != nil {
 		return nil, err
 	}
 	if shard >= r.shardCount {
-		return nil, invalidf(op, t.scope.Stream, "shard %d; there are %d", shard, r.shardCount)
+		return nil, invalidf(op, t.scope.Stream, "shard %d does not exist; the shard count is %d", shard, r.shardCount)
 	}
 	return r.slotFor(t.client, shard).broker.getConn(ctx)
 }
 
-// routeWithRetry returns the route of a topic. It waits out lost connections.
+// routeWithRetry is like topic.getRoute, but retries according to the retry policy.
 func (c *Client) routeWithRetry(ctx context.Context, t *topic, op string) (*route, error) {
 	if r := t.route.Load(); r != nil {
 		t.markUsed()
 		return r, nil
 	}
-	return retry(c, ctx, retryIdempotent, op, t.scope.Stream, func(ctx context.Context) (*route, error) { return t.getRoute(ctx, op) })
+	return retry(c, ctx, retryIdempotent, op, t.scope.Stream, func(ctx context.Context) (*route, error) {
+		return t.getRoute(ctx, op)
+	})
 }
 
-// freshRoute is routeWithRetry without the cached route. Operations that must cover every shard use it,
-// because the stream or cache may have been recreated with another number of shards.
+// freshRoute is like routeWithRetry, but bypasses the cache. Operations that must cover every shard
+// use it, because the stream or cache may have been recreated with a different shard count.
 func (c *Client) freshRoute(ctx context.Context, t *topic, op string) (*route, error) {
 	t.markUsed()
 	return retry(c, ctx, retryIdempotent, op, t.scope.Stream, func(ctx context.Context) (*route, error) {
@@ -164,7 +172,8 @@ func (r *route) checkPositions(op, name string, positions map[uint32]Offset) err
 	return nil
 }
 
-// fetchRoute asks the entry broker for the route.
+// fetchRoute requests the shard count and the shard owners from the entry broker and caches the
+// route. It must run through t.fetching.
 func (t *topic) fetchRoute() (*route, error) {
 	const op = "route"
 	c, name := t.client, t.scope.Stream
@@ -193,7 +202,8 @@ func (t *topic) fetchRoute() (*route, error) {
 	}
 	if r.shardCount == 0 {
 		return nil, &Error{
-			Op: op, Stream: name, Code: wire.CodeNotFound, Retry: RetryAfter, Message: "the broker does not know the " + kind.String(),
+			Op: op, Stream: name, Code: wire.CodeNotFound, Retry: RetryAfter,
+			Message: "the " + kind.String() + " does not exist",
 		}
 	}
 	short, cancel := context.WithTimeout(ctx, ownersTimeout)
@@ -208,7 +218,8 @@ func (t *topic) fetchRoute() (*route, error) {
 	return r, nil
 }
 
-// assignSlots returns the slots of a stream's shards. An owner without an address has none.
+// assignSlots returns the publish slot for each shard. The slot is nil if the owner is the entry
+// broker or has no valid address.
 func (c *Client) assignSlots(entry *conn, owners []ShardOwner) []*publishSlot {
 	slots := make([]*publishSlot, len(owners))
 	seen := make(map[string]int)
@@ -221,7 +232,8 @@ func (c *Client) assignSlots(entry *conn, owners []ShardOwner) []*publishSlot {
 		if b := c.brokerAt(o.Addr); b != nil {
 			b.node.Store(new(nodeOf(wire.Broker{NodeID: o.NodeID})))
 			slots[o.Shard] = b.publishSlots[n%len(b.publishSlots)]
-			if n == 0 && b.unreachable.Load() && c.inCluster() { // it is named, so it is back
+			// the topology lists it, so it may be back
+			if n == 0 && b.unreachable.Load() && c.inCluster() {
 				b.dialing.join(c, b.dial)
 			}
 		}
@@ -229,13 +241,14 @@ func (c *Client) assignSlots(entry *conn, owners []ShardOwner) []*publishSlot {
 	return slots
 }
 
-// shardOf returns the shard of a message.
+// shardOf returns the shard for a record with the given key. keyed is false for a record without a
+// key.
 func (r *route) shardOf(key string, keyed bool) uint32 {
 	return record.ShardOf(r.routing, unsafe.Slice(unsafe.StringData(key), len(key)), keyed, r.shardCount)
 }
 
-// slotFor returns where to send what belongs to a shard: to its owner, or through the entry broker while the owner is
-// unknown or cannot be reached.
+// slotFor returns the publish slot, and thereby the broker, that serves a shard. That is the
+// shard's owner, or the entry broker while the owner is unknown or unreachable.
 func (r *route) slotFor(c *Client, shard uint32) *publishSlot {
 	if int(shard) < len(r.slots) {
 		if s := r.slots[shard]; s != nil && !s.broker.unreachable.Load() {
@@ -245,18 +258,21 @@ func (r *route) slotFor(c *Client, shard uint32) *publishSlot {
 	return c.entry.publishSlots[int(shard)%len(c.entry.publishSlots)]
 }
 
-// StreamInfo says how a stream is served.
+// StreamInfo describes the shards of a stream.
 type StreamInfo struct {
-	Shards int
-	// Owners are the brokers, or cores of one, that own the shards, in order. NodeID and Addr are empty where the
-	// broker does not say.
+	Shards int // number of shards
+	// Owners lists the broker, or the core of a broker, that owns each shard, in shard order.
+	// NodeID and Addr are empty if the broker did not report them. The caller must not modify the
+	// slice.
 	Owners []ShardOwner
 }
 
-// A ShardOwner owns a shard.
+// A ShardOwner identifies the broker that leads a shard, by node ID and address.
 type ShardOwner = wire.ShardOwner
 
-// StreamInfo asks about a stream of the client's namespace. The error is ErrNotFound when the broker does not know it.
+// StreamInfo fetches the shard count and shard owners of a stream in the client's namespace. It
+// blocks until the broker responds or the context ends. The error is ErrNotFound if the stream does
+// not exist.
 func (c *Client) StreamInfo(ctx context.Context, stream string) (StreamInfo, error) {
 	const op = "stream info"
 	t := c.streamTopic(c.config.namespace, stream)
@@ -269,17 +285,19 @@ func (c *Client) StreamInfo(ctx context.Context, stream string) (StreamInfo, err
 	})
 }
 
-// StreamOptions say how a stream is made. The zero value is one shard whose records are kept on disk.
+// StreamOptions configures a new stream. The zero value describes a durable stream with one shard.
 type StreamOptions struct {
-	Shards   uint32        // fixed for life; 0 means 1
-	InMemory bool          // records last as long as the broker's process
-	MaxAge   time.Duration // of a record, at least 1 s; 0 means the broker's setting
-	MaxBytes int64         // of each shard; 0 means the broker's setting
+	Shards   uint32        // number of shards, which cannot be changed later; 0 means 1
+	InMemory bool          // keep records only in memory; they are lost when the broker stops
+	MaxAge   time.Duration // retention time, at least 1 s; 0 means the broker's setting
+	MaxBytes int64         // retention size per shard; 0 means the broker's setting
 }
 
-// CreateStream creates a stream in the client's namespace. It is no error when the stream exists just so, and ErrInvalid
-// when it exists with other options. A broker that creates no streams by their first use refuses it with ErrForbidden,
-// and one that knows no such request with ErrUnsupported.
+// CreateStream creates a stream in the client's namespace, and blocks until the broker responds or
+// the context ends. It succeeds if the stream already exists with the same options, and fails with
+// ErrInvalid if the options differ. The error is ErrForbidden if the broker does not let clients
+// create streams (it then does not create them on first use either), and ErrUnsupported if the
+// broker does not support the request.
 func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOptions) error {
 	return c.sendStreamChange(ctx, "create", stream, &wire.StreamCreate{
 		Scope: c.scope(stream), Shards: o.Shards, InMemory: o.InMemory,
@@ -287,14 +305,18 @@ func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOption
 	})
 }
 
-// DeleteStream deletes a stream of the client's namespace with its records, and ends its subscriptions with
-// ErrStreamDeleted. Only CreateStream brings the name back. The error is ErrNotFound when there is no such stream; after
-// a lost connection it may be this call that has deleted it. Others are as with CreateStream.
+// DeleteStream deletes a stream in the client's namespace with all its records, and ends its
+// subscriptions with ErrStreamDeleted. The stream is not recreated on first use afterwards, only by
+// CreateStream.
+//
+// The error is ErrNotFound if the stream does not exist, which can also happen if this call deleted
+// it and was retried after a lost connection. Other errors and blocking are as for CreateStream.
 func (c *Client) DeleteStream(ctx context.Context, stream string) error {
 	return c.sendStreamChange(ctx, "delete", stream, &wire.StreamDelete{Scope: c.scope(stream)})
 }
 
-// sendStreamChange asks for a change that may be carried out twice.
+// sendStreamChange sends a create or delete request to the entry broker, with retries. The request
+// must be safe to apply twice.
 func (c *Client) sendStreamChange(ctx context.Context, op, stream string, request wire.Message) error {
 	_, err := retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (*wire.OK, error) {
 		conn, err := c.entry.getConn(ctx)
@@ -311,48 +333,54 @@ func (c *Client) scope(stream string) wire.Scope {
 	return wire.Scope{TenantID: c.config.tenant, Namespace: c.config.namespace, Stream: stream}
 }
 
-// scopeWithIncarnation is scope for a request whose offsets belong to an incarnation.
+// scopeWithIncarnation returns the scope for a request whose offsets belong to the given
+// incarnation.
 func (c *Client) scopeWithIncarnation(stream string, incarnation Incarnation) wire.Scope {
 	scope := c.scope(stream)
 	scope.Incarnation = incarnation
 	return scope
 }
 
-// A Record is one record of a Page.
+// A Record is a record returned by [Client.ReadPage].
 type Record struct {
 	Offset Offset
-	Data   []byte    // the caller's, to keep and to change
-	Time   time.Time // when the broker appended it
-	// Key and Headers are what the record was published with; the key is nil when there was none. Publisher is whose token
-	// it was, empty when that names nobody.
+	Data   []byte    // payload; the caller may keep and modify it
+	Time   time.Time // when the broker appended the record
+	// Key and Headers are as published; Key is nil if the record has no key. Publisher is the
+	// principal that published the record, or empty if the publisher was anonymous.
 	Key       []byte
 	Headers   Headers
 	Publisher string
 }
 
-// A Page is some records of one shard, in order. Offsets jump where records are no longer kept.
+// A Page holds records of one shard in offset order. Offsets may skip records that are no longer
+// retained.
 type Page struct {
-	Records []Record // none: there is nothing from the offset on, yet or up to ReadOptions.To
-	Next    Offset   // where the next page begins
+	Records []Record // empty if the range has no records yet
+	Next    Offset   // offset at which to read the next page
 	// Incarnation is the incarnation of the stream that the offsets belong to.
 	// Pass it in the ReadOptions of the next page.
 	Incarnation Incarnation
 }
 
-// ReadOptions bound a page. The broker has bounds of its own, 4 MiB and 10,000 records, which 0 stands for; one larger
-// record comes alone.
+// ReadOptions limits the size of a page. The broker returns at most 10,000 records and 4 MiB, which
+// are also the defaults for zero fields. A record that exceeds the byte limit is returned in a page
+// of its own.
 type ReadOptions struct {
-	To         Offset // the first offset that is not wanted; 0 means no end
-	MaxRecords int
-	MaxBytes   int // of the records
+	To         Offset // exclusive end offset; 0 means no end
+	MaxRecords int    // maximum number of records
+	MaxBytes   int    // maximum total size of the records
 	// Incarnation, unless it is 0, makes the read fail with ErrIncarnationChanged if the stream has
 	// a different incarnation.
 	Incarnation Incarnation
 }
 
-// ReadPage reads records of a durable stream from its log, without a subscription: committed ones only, and without
-// waiting for any to come. It fails with a *CursorError when from is no longer kept or not there yet, with ErrInvalid
-// for a stream in memory, and with ErrStorage when the broker cannot read its disk.
+// ReadPage reads committed records from one shard of a durable stream, starting at offset from,
+// without a subscription. It blocks until the broker responds or the context ends, but does not
+// wait for new records. The caller owns the returned page.
+//
+// It fails with a [*CursorError] if from is no longer retained or is beyond the end of the shard,
+// with ErrInvalid for an in-memory stream, and with ErrStorage if the broker cannot read its disk.
 func (c *Client) ReadPage(ctx context.Context, stream string, shard uint32, from Offset, o ReadOptions) (Page, error) {
 	const op = "read"
 	m, err := c.queryOwner(ctx, op, stream, shard, &wire.StreamRead{
@@ -378,8 +406,9 @@ func (c *Client) ReadPage(ctx context.Context, stream string, shard uint32, from
 	return Page{}, unavailableError(op, stream, errUnexpectedResponse)
 }
 
-// OffsetForTime returns the first record of a shard that was appended at or after a time; ok is false when there is
-// none yet. It fails with ErrInvalid for a stream in memory, which keeps no times.
+// OffsetForTime returns the offset of the shard's first record that was appended at or after the
+// given time. ok is false if there is no such record yet. It blocks until the broker responds or
+// the context ends, and fails with ErrInvalid for an in-memory stream, which has no timestamps.
 func (c *Client) OffsetForTime(ctx context.Context, stream string, shard uint32, at time.Time) (
 	offset Offset, ok bool, err error,
 ) {
@@ -396,7 +425,7 @@ func newOffsetForTimeRequest(scope wire.Scope, shard uint32, at time.Time) *wire
 	return &wire.OffsetForTime{Scope: scope, Shard: shard, AtMicros: uint64(max(at.UnixMicro(), 0))}
 }
 
-// queryOwner puts a question to the owner of a shard.
+// queryOwner sends a read-only request to the owner of a shard, with retries.
 func (c *Client) queryOwner(ctx context.Context, op, stream string, shard uint32, request wire.Message) (
 	wire.Message, error,
 ) {
@@ -411,7 +440,7 @@ func (c *Client) queryOwner(ctx context.Context, op, stream string, shard uint32
 		}
 		m, err := conn.query(ctx, op, stream, request)
 		if err != nil {
-			t.route.Store(nil) // another may own the shard by now
+			t.route.Store(nil) // the shard may have moved
 		}
 		return m, err
 	})
@@ -424,7 +453,8 @@ func cursorError(op, stream string, shard uint32, m *wire.SubscribeCursorError) 
 	}
 }
 
-// isTooOld reports whether err says that retention has gone past an offset.
+// isTooOld reports whether err is a CursorError for an offset that is no longer retained, and
+// returns the oldest available offset.
 func isTooOld(err error) (available Offset, ok bool) {
 	var cursor *CursorError
 	if errors.As(err, &cursor) && !cursor.InFuture {

@@ -132,7 +132,7 @@ func testSubscribeRefused(t *testing.T, b *fakeBroker) {
 	if _, err := c.Subscribe(ctx, "orders", QueueCapacity(0)); !errors.Is(err, ErrInvalid) {
 		t.Errorf("queue of 0: %v", err)
 	}
-	// A shard that is refused fails all of them.
+	// If one shard is rejected, the whole Subscribe fails.
 	b.mu.Lock()
 	b.onAsk = func(m wire.Message) wire.Message {
 		if s, ok := m.(*wire.Subscribe); ok && s.Shard == 2 {
@@ -204,7 +204,7 @@ func readOne(t *testing.T, ctx context.Context, sub *Subscription, next map[uint
 	delete(want, string(m.Data))
 }
 
-// Messages stay as they are, whatever is read after them.
+// Later reads do not overwrite a returned Msg.
 func TestMessagesAreTheCallers(t *testing.T) { overEach(t, testMessagesAreTheCallers) }
 
 func testMessagesAreTheCallers(t *testing.T, b *fakeBroker) {
@@ -236,7 +236,7 @@ func testMessagesAreTheCallers(t *testing.T, b *fakeBroker) {
 		if !bytes.Equal(data, bytes.Repeat([]byte{byte(i)}, 1+i%700)) {
 			t.Fatalf("record %d has changed", i)
 		}
-		_ = append(data, 1, 2, 3) // must not reach the next one
+		_ = append(data, 1, 2, 3) // must not overwrite the next record
 	}
 	for i, data := range kept {
 		if !bytes.Equal(data, bytes.Repeat([]byte{byte(i)}, 1+i%700)) {
@@ -259,7 +259,7 @@ func TestNextBatch(t *testing.T) {
 	check(t, p.Flush(ctx))
 	sub, err := c.Subscribe(ctx, "orders", FromEarliest())
 	check(t, err)
-	m, err := sub.Next(ctx) // both ways on one subscription
+	m, err := sub.Next(ctx) // Next and NextBatch can be mixed
 	check(t, err)
 	next := m.Offset + 1
 	for next < n {
@@ -293,7 +293,7 @@ func testGap(t *testing.T, b *fakeBroker) {
 	sub, err := c.Subscribe(ctx, "orders", FromEarliest())
 	check(t, err)
 	take(t, sub, 0, 4)
-	// Records 4 to 9 come and go before they are delivered.
+	// Records 4 to 9 are published and trimmed before they are delivered.
 	b.mu.Lock()
 	s := b.streams["orders"].shards[0]
 	s.base, s.records = 10, nil
@@ -342,7 +342,7 @@ func TestAll(t *testing.T) {
 			if !errors.Is(err, context.Canceled) {
 				t.Errorf("it ended with %v", err)
 			}
-			continue // nothing comes behind it
+			continue // the iteration must end here
 		}
 		if got = append(got, m.Offset); len(got) == 10 {
 			cancel()
@@ -385,7 +385,8 @@ func testSubscriptionResumes(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// What is gone when a subscription comes back is a gap, and the subscription goes on.
+// Records that were deleted before a subscription resumes are reported as a gap, and the
+// subscription continues.
 func TestSubscriptionResumesBehindAGap(t *testing.T) { overEach(t, testSubscriptionResumesBehindAGap) }
 
 func testSubscriptionResumesBehindAGap(t *testing.T, b *fakeBroker) {

@@ -15,16 +15,19 @@ import (
 	"felix/netio/wire"
 )
 
-// This file is the transport over TLS on TCP. No other one of the package knows netio/tcp.
+// This file implements the TLS-over-TCP transport. It is the only file of the package that uses
+// netio/tcp.
 
-// A tcpSession is the connections to one broker: each stream is one. It is lost with any of them, and those that live
-// go on until their users end them.
+// A tcpSession is the set of TCP connections to one broker, with one connection per stream. If any
+// connection fails, the conn counts as lost, but the remaining connections stay open until their
+// users close them.
 type tcpSession struct {
 	owner     *conn
 	tickets   ticketCache
-	openConns atomic.Int32 // connections
+	openConns atomic.Int32
 }
 
+// dialTCP sets c.session to a TCP session. Connections are dialed later, when streams are opened.
 func (c *conn) dialTCP() { c.session = &tcpSession{owner: c} }
 
 // dial makes one connection, with the current content of the CA and certificate files.
@@ -41,7 +44,8 @@ func (t *tcpSession) dial(ctx context.Context) (*tcp.Conn, error) {
 	return tcp.Dial(ctx, t.owner.remote, config)
 }
 
-// isFatalTLS reports that a handshake failed for a reason that does not pass: see isFatalQUIC.
+// isFatalTLS reports whether a TLS handshake failed for a reason that a retry cannot fix, such as
+// an untrusted certificate or a peer that does not speak TLS.
 func isFatalTLS(err error) bool {
 	var certificate *tls.CertificateVerificationError
 	var noTLS tls.RecordHeaderError
@@ -68,26 +72,28 @@ func (t *tcpSession) openStream(ctx context.Context) (transportStream, error) {
 		if errors.Is(err, syscall.ECONNREFUSED) {
 			err = errConnRefused
 		}
-		if ctx.Err() == nil || time.Since(start) > timeout/2 { // the caller's patience may end just before
+		// a long wait counts as a failure even if ctx ended first
+		if ctx.Err() == nil || time.Since(start) > timeout/2 {
 			t.owner.closeAsLost(err)
 		}
 		return nil, dialError(t.owner.addr, err)
 	}
 	t.openConns.Add(1)
 	s := &tcpStream{Conn: c, session: t}
-	// Nobody else would end what is open on a conn that the client has left.
+	// Close the connection with the client, because shutdown does not see the streams of a conn
+	// that has been replaced.
 	s.stopClientHook = context.AfterFunc(t.owner.client.ctx, func() { c.Close() })
 	s.stopAbortHook = context.AfterFunc(t.owner.abortCtx, func() { c.Close() })
 	return s, nil
 }
 
-// A tcpStream is a connection.
+// A tcpStream is a transportStream that has its own TCP connection.
 type tcpStream struct {
 	*tcp.Conn
 	session        *tcpSession
-	stopClientHook func() bool // that the client's end is its end; true for the first who calls it
-	stopAbortHook  func() bool // likewise, of conn.abortCtx
-	writeClosed    atomic.Bool // this side has said everything
+	stopClientHook func() bool // unregisters the close on Client.ctx; returns true at most once
+	stopAbortHook  func() bool // unregisters the close on conn.abortCtx
+	writeClosed    atomic.Bool // Close was called
 }
 
 func (s *tcpStream) Read(b []byte) (int, error) {
@@ -104,9 +110,10 @@ func (s *tcpStream) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// retireSilentConns makes new requests use new connections after a heartbeat timeout. The same proxy
-// or network probably carries the client's other TCP connections. Their idle streams are not read,
-// so each would otherwise cost a further timeout when it is next used. Streams in use continue.
+// retireSilentConns makes new requests use new connections after a heartbeat timeout. The same
+// proxy or network probably carries the client's other TCP connections. Their idle streams are not
+// read, so each would otherwise cost a further timeout when it is next used. Streams in use
+// continue.
 func (c *Client) retireSilentConns() {
 	silentSince := c.elapsed() - c.config.HeartbeatTimeout
 	for _, b := range c.brokers() {
@@ -138,7 +145,7 @@ func (s *tcpStream) Close() error {
 
 func (s *tcpStream) abort() { s.closeOnce() }
 
-// closeOnce closes the connection. It reports whether it was the first to do so.
+// closeOnce closes the connection and reports whether this call was the first to do so.
 func (s *tcpStream) closeOnce() bool {
 	first := s.stopClientHook()
 	if first {

@@ -14,7 +14,7 @@ import (
 	"felix/netio/wire"
 )
 
-// A tcpLink carries TCP connections between clients and a broker, and can be made to fail as networks do.
+// A tcpLink is a TCP proxy between clients and a broker that can simulate network faults.
 type tcpLink struct {
 	t        *testing.T
 	addr     string
@@ -23,11 +23,11 @@ type tcpLink struct {
 	wg       sync.WaitGroup
 
 	trickling atomic.Bool // one byte at a time
-	muted     atomic.Bool // what the broker sends is lost
+	muted     atomic.Bool // drop the data that the broker sends
 
 	mu      sync.Mutex
-	ends    [][2]*net.TCPConn // of the client and of the broker; guarded by mu
-	stalled sync.WaitGroup    // nothing passes while it counts
+	ends    [][2]*net.TCPConn // client side and broker side; guarded by mu
+	stalled sync.WaitGroup    // nothing is forwarded while the counter is positive
 }
 
 func newTCPLink(t *testing.T, broker, addr string) *tcpLink {
@@ -64,7 +64,7 @@ func (l *tcpLink) accept() {
 	}
 }
 
-// pass carries what one end sends to the other.
+// pass copies data from one connection to the other.
 func (l *tcpLink) pass(from, to *net.TCPConn) {
 	defer to.CloseWrite()
 	buf := make([]byte, 32<<10)
@@ -109,10 +109,10 @@ func (l *tcpLink) cut() {
 	})
 }
 
-// halfOpen closes the way from the broker, as far as the client sees. What the client sends is still taken.
+// halfOpen closes the direction towards the client, but keeps accepting the client's data.
 func (l *tcpLink) halfOpen() { l.each(func(client, broker *net.TCPConn) { client.CloseWrite() }) }
 
-// stall holds everything back for d.
+// stall pauses forwarding for d.
 func (l *tcpLink) stall(d time.Duration) {
 	l.stalled.Add(1)
 	time.AfterFunc(d, l.stalled.Done)
@@ -126,7 +126,7 @@ func (l *tcpLink) dial(b *fakeBroker) *Client {
 	return c
 }
 
-// isTaken reports that an outgoing connection, say, has the TCP port of an address.
+// isTaken reports whether the TCP port of addr is in use, for example by an outgoing connection.
 func isTaken(addr string) bool {
 	l, err := net.Listen("tcp4", addr)
 	if err == nil {
@@ -135,7 +135,8 @@ func isTaken(addr string) bool {
 	return err != nil
 }
 
-// A network that lets only one transport through costs half a second at most, and the client says which one it took.
+// If the network blocks one transport, Dial falls back within half a second, and Stats reports the
+// transport in use.
 func TestBlockedTransport(t *testing.T) {
 	for name, tt := range map[string]struct {
 		tcp, udp string // passes, slow, refused or silent
@@ -169,7 +170,8 @@ func TestBlockedTransport(t *testing.T) {
 			case "slow":
 				newTCPLink(t, b.addr(), udp.addr).stall(dialTimeout / 2)
 			case "silent":
-				silent, err := net.Listen("tcp4", udp.addr) // the kernel accepts, and nobody says a word
+				// the kernel accepts connections, but no data is ever sent
+				silent, err := net.Listen("tcp4", udp.addr)
 				check(t, err)
 				defer silent.Close()
 			}
@@ -193,8 +195,8 @@ func TestBlockedTransport(t *testing.T) {
 	}
 }
 
-// The shards of a subscription share one connection, another subscription has its own, and after a loss they share
-// again. What belongs to the first connection says so.
+// The shards of a subscription share one connection, also after a reconnect, and each subscription
+// has its own. Later connections present the session secret of the first.
 func TestSharedConnection(t *testing.T) {
 	const shards = 40
 	b := newFakeBroker(t)
@@ -232,17 +234,18 @@ func TestSharedConnection(t *testing.T) {
 	}
 	b.dropConnections()
 	epoch(1)
-	if s := c.Stats()[0]; s.Connections > 4 || s.Reconnects != 1 { // one more for simultaneous questions
+	// one extra connection for concurrent queries
+	if s := c.Stats()[0]; s.Connections > 4 || s.Reconnects != 1 {
 		t.Errorf("behind a loss: %+v", s)
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.strangers != 2 { // the first connection of each client
-		t.Errorf("%d connections belong to no other one", b.strangers)
+		t.Errorf("%d connections did not present a session secret", b.strangers)
 	}
 }
 
-// A shard whose events end by themselves is asked for again on the connection of the others.
+// A shard whose subscription the broker ends resubscribes on the feed of the other shards.
 func TestShardResumesOnItsConnection(t *testing.T) {
 	b := newFakeBroker(t)
 	b.over = TCP
@@ -265,7 +268,8 @@ func TestShardResumesOnItsConnection(t *testing.T) {
 	}
 }
 
-// A broker that takes no further connection any more is left for another one, although those that it has are open.
+// The client fails over from a broker that accepts no new connections, even though its existing
+// connections are open.
 func TestSilentBrokerIsLeft(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
@@ -285,7 +289,8 @@ func TestSilentBrokerIsLeft(t *testing.T) {
 	}
 }
 
-// A request is answered although another connection of its client was lost. Its stream ends behind the answer.
+// A request gets its reply although another connection of its client was lost. Its stream is closed
+// after the reply.
 func TestRequestOutlivesOtherConnections(t *testing.T) {
 	embedded, err := broker.Start(within(t), broker.Config{DataDir: t.TempDir(), Listeners: 1})
 	check(t, err)
@@ -313,7 +318,7 @@ func TestRequestOutlivesOtherConnections(t *testing.T) {
 		})
 	}()
 	ask := func(data string) error { _, err := c.Request(within(t), "prices", []byte(data)); return err }
-	eventually(t, "somebody serves", func() bool { return ask("") == nil })
+	eventually(t, "a server is registered", func() bool { return ask("") == nil })
 	slow := make(chan error, 1)
 	go func() { slow <- ask("slow") }()
 	<-arrived
@@ -321,7 +326,7 @@ func TestRequestOutlivesOtherConnections(t *testing.T) {
 	for _, conn := range first {
 		conn.closeAsLost(errors.New("one of its connections was"))
 	}
-	check(t, ask("")) // over another one
+	check(t, ask("")) // on a new stream
 	close(release)
 	check(t, <-slow)
 	eventually(t, "the first connection to end", func() bool { return first[0].session.connections() == 0 })
@@ -329,7 +334,7 @@ func TestRequestOutlivesOtherConnections(t *testing.T) {
 	check(t, <-served)
 }
 
-// A connection over QUIC, which has no secret, does not make the client forget the one of TCP.
+// A QUIC connection, which has no session secret, does not clear the secret of the TCP connections.
 func TestSecretIsKept(t *testing.T) {
 	b := newFakeBroker(t)
 	b.over = TCP

@@ -12,17 +12,18 @@ import (
 	"felix/netio/wire"
 )
 
-// WatchOptions say which changes Cache.Watch delivers. The zero value stands for those of all keys, from now on.
+// WatchOptions selects the changes that [Cache.Watch] delivers. The zero value selects future
+// changes to all keys.
 type WatchOptions struct {
-	Key    string // of this key alone; not with Prefix
-	Prefix string // of keys that begin so
-	// Retained delivers the values that there are first, and behind the last of them a Change with Synced, also when
-	// there are none.
+	Key    string // watch only this key; cannot be combined with Prefix
+	Prefix string // watch only keys with this prefix
+	// Retained first delivers the current values, followed by a Change with Synced set. That Change
+	// is sent even if there are no values.
 	Retained bool
-	// From continues where another watch ended: it holds the first unseen change of each shard, as
-	// Positions records it. A watched shard that is missing from a non-nil From may have changed, so it
-	// starts with a *GapError and its current values. A shard that the cache does not have ends the
-	// watch with ErrIncarnationChanged. Not with Retained.
+	// From resumes an earlier watch. It holds the offset of the first unseen change in each shard,
+	// as recorded in Positions. A watched shard that is missing from a non-nil From may have
+	// changed, so it starts with a *GapError and its current values. A shard that the cache does
+	// not have ends the watch with ErrIncarnationChanged. From cannot be combined with Retained.
 	From map[uint32]Offset
 	// Positions, if not nil, is kept up to date with the position of every watched shard, including
 	// idle ones. It is written by the goroutine that ranges over the watch, before each Change is
@@ -31,24 +32,27 @@ type WatchOptions struct {
 	Positions map[uint32]Offset
 }
 
-// A Change is a value that was put, deleted or has expired.
+// A Change reports that a key of a cache was written, was deleted or has expired.
 type Change struct {
 	Key     string
-	Value   []byte    // nil when there is none any more
-	Expires time.Time // zero: never
+	Value   []byte    // new value, owned by the caller; nil if the key was deleted or has expired
+	Expires time.Time // expiry time; zero if the value does not expire
 	Shard   uint32
-	Offset  Offset // of the change in its shard: the version of the value. Offsets have holes, which hide nothing
-	// Synced is set in a Change of no key: all values that there were have been delivered.
+	// position in the shard and version of the value; gaps do not imply missed changes
+	Offset Offset
+	// Synced is set on a marker Change without a key, which follows the last initial value.
 	Synced bool
 }
 
-// Watch ranges over the changes of a cache, in order per key, until the context ends. A lost connection is made again
-// and the watch resumed behind the last change.
+// Watch iterates over the changes to a cache, in order per key, and blocks between changes until
+// the context ends. After a lost connection it reconnects and resumes after the last change. No
+// change is delivered until the watch has started on every shard.
 //
-// A *GapError says that changes of a shard may have been missed: the broker no longer has them, the cache was
-// recreated or restored, or the connection was lost during the shard's initial values. Then all values of the
-// shard follow, and a Change with Synced: keys of the shard that are not among them were deleted. Any other error is
-// the last and says why. No change is delivered until the watch has started on every shard.
+// A [*GapError] reports that changes of a shard may have been missed: the broker no longer has
+// them, the cache was recreated or restored, or the connection was lost during the shard's initial
+// values. The iteration then continues with all current values of that shard and a Change with
+// Synced set. Keys of the shard that are not among those values were deleted. Any other error,
+// including the context's, ends the iteration.
 func (k *Cache) Watch(ctx context.Context, o WatchOptions) iter.Seq2[Change, error] {
 	return func(yield func(Change, error) bool) {
 		if err := k.watch(ctx, o, yield); err != nil {
@@ -59,19 +63,20 @@ func (k *Cache) Watch(ctx context.Context, o WatchOptions) iter.Seq2[Change, err
 
 const watchOp = "cache watch"
 
-// watch returns nil when yield has had enough.
+// watch implements Watch. It returns nil if yield returns false, and otherwise the error that ended
+// the watch.
 func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, error) bool) error {
 	t, err := k.topic()
 	switch {
 	case err != nil:
 		return err
 	case o.Key != "" && o.Prefix != "":
-		return invalidf(watchOp, k.name, "key %q and prefix %q; give one of them", o.Key, o.Prefix)
+		return invalidf(watchOp, k.name, "both Key %q and Prefix %q are set; set only one", o.Key, o.Prefix)
 	case !utf8.ValidString(o.Key + o.Prefix):
 		return invalidf(watchOp, k.name, "the key or prefix %q is not valid UTF-8; "+
 			"encode binary data as hex or base64", o.Key+o.Prefix)
 	case o.Retained && o.From != nil:
-		return invalidf(watchOp, k.name, "Retained and From; give one of them")
+		return invalidf(watchOp, k.name, "both Retained and From are set; set only one")
 	}
 	r, err := k.client.freshRoute(ctx, t, watchOp)
 	if err != nil {
@@ -146,47 +151,51 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 	}
 }
 
-// watchQueueLen bounds the changes that wait for a slow reader, of all shards together. Beyond it the transport makes the
-// broker hold what follows, and then end the watch, which goes on with what its log has.
+// watchQueueLen limits the buffered changes of a watch, over all its shards. At the limit, flow
+// control applies backpressure to the broker. If the broker then ends the watch because it lags,
+// the client resumes it from the cache's log.
 const watchQueueLen = 64
 
-// watchEvent is what a shard has to tell.
+// A watchEvent is a change, an error or a start notification that a shard's goroutine sends to the
+// iterator.
 type watchEvent struct {
 	Change
 	err error
 
 	started     bool   // the broker has accepted the shard for the first time; there is no Change
-	position    Offset // where the shard resumes once this news is processed
+	position    Offset // offset at which the shard resumes after this event
 	hasPosition bool
 }
 
-// A watchedShard follows one shard. Its goroutine owns it.
+// A watchedShard is the state of one shard of a watch. Its goroutine owns it.
 type watchedShard struct {
 	cache           *Cache
 	topic           *topic
 	options         WatchOptions
 	shard           uint32
 	events          chan<- watchEvent
-	hasPosition     bool   // next counts
-	next            Offset // the first change not seen
-	inSnapshot      bool   // the values that there are come first, and not all have been delivered
-	gapPending      bool   // the changes from next on are gone, which was not said yet
+	hasPosition     bool   // next is valid
+	next            Offset // offset of the first unseen change
+	inSnapshot      bool   // the initial values have not all been delivered yet
+	gapPending      bool   // changes from next onward were lost, and the gap is not reported yet
 	accepted        bool   // the broker has accepted the watch before
-	madeProgress    bool   // something has come since the last failure
+	madeProgress    bool   // a change has arrived since the last failure
 	snapshotPartial bool   // some but not all initial values were delivered; next is their position
 
-	shardCount uint32 // of the cache, when the watch began
+	shardCount uint32 // shard count of the cache when the watch started
 	allStarted <-chan struct{}
 	// snapshotVersions holds the versions of initial values that are newer than changes still to come.
 	snapshotVersions map[string]Offset
 }
 
+// push sends n, with the shard's current position, to the iterator. It blocks while the queue is
+// full, until ctx ends.
 func (x *watchedShard) push(ctx context.Context, n watchEvent) {
 	n.Shard = x.shard
 	n.position = x.next
 	n.hasPosition = x.hasPosition && !x.inSnapshot
 	select {
-	case x.events <- n: // a select of one case costs a third
+	case x.events <- n: // fast path: a single-case select costs a third as much
 		return
 	default:
 	}
@@ -196,6 +205,7 @@ func (x *watchedShard) push(ctx context.Context, n watchEvent) {
 	}
 }
 
+// run watches the shard and resumes after failures, until ctx ends or the retry policy gives up.
 func (x *watchedShard) run(ctx context.Context) {
 	var retries retryState
 	for {
@@ -205,7 +215,8 @@ func (x *watchedShard) run(ctx context.Context) {
 			mode = retryResume
 		}
 		if x.madeProgress {
-			retries, x.madeProgress = retryState{}, false
+			retries = retryState{}
+			x.madeProgress = false
 		}
 		err = x.cache.client.waitForRetry(ctx, &retries, mode, watchOp, x.cache.name, err)
 		if ctx.Err() != nil {
@@ -218,9 +229,10 @@ func (x *watchedShard) run(ctx context.Context) {
 	}
 }
 
-var errHistoryGone = errors.New("the broker no longer has the changes that follow")
+var errHistoryGone = errors.New("the broker no longer has the changes needed to resume the watch")
 
-// watchOnce delivers changes until they end, and returns why.
+// watchOnce starts the watch on the shard's owner and delivers changes until it is interrupted. It
+// returns the reason.
 func (x *watchedShard) watchOnce(ctx context.Context) error {
 	t, name := x.topic, x.cache.name
 	conn, err := t.connForShard(ctx, watchOp, x.shard)
@@ -243,7 +255,7 @@ func (x *watchedShard) watchOnce(ctx context.Context) error {
 	m, err = conn.checkResponse(ctx, watchOp, name, m, err)
 	switch m := m.(type) {
 	case nil:
-		t.route.Store(nil) // another may own the shard by now
+		t.route.Store(nil) // the shard may have moved
 		return err
 	case *wire.CacheWatchStarted:
 		if o.Key == "" && m.Shards != 0 && m.Shards != x.shardCount {
@@ -267,7 +279,8 @@ func (x *watchedShard) watchOnce(ctx context.Context) error {
 	return errHistoryGone
 }
 
-// readChanges delivers what comes until the end.
+// readChanges delivers the initial values, if any, and then live changes until the stream ends. It
+// returns the reason.
 func (x *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatchStarted, events *frameStream) error {
 	if !x.hasPosition && !x.inSnapshot {
 		x.hasPosition, x.next = true, started.ResumeOffset
@@ -286,7 +299,7 @@ func (x *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatch
 		gap := &GapError{
 			op: watchOp, Stream: x.cache.name, Shard: x.shard, From: x.next, To: started.ResumeOffset,
 		}
-		if gap.From >= gap.To { // the broker has begun anew
+		if gap.From >= gap.To { // the shard's offsets have restarted
 			gap.From = 0
 		}
 		x.gapPending = false

@@ -10,8 +10,8 @@ import (
 	"felix/wal/record"
 )
 
-// A watch that fell behind goes on where it was. What the broker no longer has is told as a gap, and all values follow:
-// also when the broker has begun anew.
+// A lagging watch resumes at its position. Changes that the broker no longer has are reported as a
+// gap, followed by all values, also if the shard's offsets have restarted.
 // Conformance: watch.lag_is_reported_rather_than_silent.
 func TestWatchResumes(t *testing.T) { overEach(t, testWatchResumes) }
 

@@ -9,7 +9,8 @@ import (
 	"felix/client"
 )
 
-// Watches that begin while values change deliver those of a key in order, the values that there were first included.
+// A watch that starts during concurrent writes delivers the values of each key in order, including
+// the initial values.
 func TestWatchOrder(t *testing.T) {
 	_, c, stop := connect()
 	defer stop()
