@@ -50,7 +50,7 @@ func TestAllocations(t *testing.T) {
 		}()
 	}
 	responses := make(chan struct{}, burst)
-	answered := func(ack Ack, err error) {
+	acked := func(ack Ack, err error) {
 		must(ack, err)
 		responses <- struct{}{}
 	}
@@ -66,21 +66,21 @@ func TestAllocations(t *testing.T) {
 		{"PublishBatch", 0, func() { must(c.PublishBatch(ctx, "orders", batch, Key("k1"))) }},
 		{"Publisher.Publish", 0, func() { must(p.Publish(ctx, data, Key("k1"))) }},
 		{"PublishAsync", 0, func() {
-			p.PublishAsync(ctx, data, answered, Key("k1"))
+			p.PublishAsync(ctx, data, acked, Key("k1"))
 			<-responses
 		}},
 		{"PublishBatchAsync", 0, func() {
-			p.PublishBatchAsync(ctx, batch, answered)
+			p.PublishBatchAsync(ctx, batch, acked)
 			<-responses
 		}},
 		{"PublishAsync unacked", 0, func() {
-			p.PublishAsync(ctx, data, answered, NoAck())
+			p.PublishAsync(ctx, data, acked, NoAck())
 			<-responses
 		}},
 		{"PublishAsync packed", 0, func() {
 			packed(burst, func() {
 				for range burst {
-					p.PublishAsync(ctx, data, answered, Ordered())
+					p.PublishAsync(ctx, data, acked, Ordered())
 				}
 			})
 			for range burst {

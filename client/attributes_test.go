@@ -14,7 +14,7 @@ import (
 )
 
 // formatRecord formats a record's key, headers and payload for comparison.
-func shown(key []byte, headers client.Headers, data []byte) string {
+func formatRecord(key []byte, headers client.Headers, data []byte) string {
 	text := string(data)
 	if key != nil {
 		text += fmt.Sprintf(" key=%s", key)
@@ -27,12 +27,12 @@ func shown(key []byte, headers client.Headers, data []byte) string {
 
 // Keys and headers are delivered with their record for every way of publishing and reading: live,
 // from the ring or the log, from the middle of a batch, and before and after a restart.
-func TestAttributes(t *testing.T) { overBoth(t, testAttributes) }
+func TestAttributes(t *testing.T) { forEachTransport(t, testAttributes) }
 
-func testAttributes(t *testing.T, over client.Option) {
+func testAttributes(t *testing.T, transport client.Option) {
 	for _, durable := range []bool{true, false} {
 		t.Run(fmt.Sprintf("durable=%v", durable), func(t *testing.T) {
-			config := broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), AutoCreateMemory: !durable}
+			config := broker.Config{DataDir: t.TempDir(), Listen: stableAddress(t), AutoCreateMemory: !durable}
 			// older records are read from the log
 			config.Delivery.RingRecords, config.Delivery.MinRecords = 256, 1
 			if !durable {
@@ -41,7 +41,7 @@ func testAttributes(t *testing.T, over client.Option) {
 			b, err := broker.Start(within(t), config)
 			check(t, err)
 			defer func() { check(t, b.Close()) }()
-			c, err := client.Dial(within(t), config.Listen, client.WithCAFile(b.CAFile()), over)
+			c, err := client.Dial(within(t), config.Listen, client.WithCAFile(b.CAFile()), transport)
 			check(t, err)
 			defer c.Close()
 			ctx := within(t)
@@ -86,7 +86,7 @@ func testAttributes(t *testing.T, over client.Option) {
 				for i := from; i < len(want); i++ {
 					m, err := sub.Next(ctx)
 					check(t, err)
-					if got := shown(m.Key, m.Headers, m.Data); int(m.Offset) != i || got != want[i] {
+					if got := formatRecord(m.Key, m.Headers, m.Data); int(m.Offset) != i || got != want[i] {
 						t.Fatalf("record %d at %d is %.80q, want %.80q", i, m.Offset, got, want[i])
 					}
 				}
@@ -141,7 +141,7 @@ func testReadAttributes(t *testing.T, c *client.Client, want []string) {
 		page, err := c.ReadPage(ctx, "orders", 0, next, client.ReadOptions{MaxRecords: 97})
 		check(t, err)
 		for _, r := range page.Records {
-			if got := shown(r.Key, r.Headers, r.Data); got != want[r.Offset] {
+			if got := formatRecord(r.Key, r.Headers, r.Data); got != want[r.Offset] {
 				t.Fatalf("record %d of a page is %.80q, want %.80q", r.Offset, got, want[r.Offset])
 			}
 		}
@@ -157,7 +157,7 @@ func testReadAttributes(t *testing.T, c *client.Client, want []string) {
 	given := make(map[client.Offset]bool)
 	for m, err := range g.Messages(ctx) {
 		check(t, err)
-		if got := shown(m.Key, m.Headers, m.Data); got != want[m.Offset] {
+		if got := formatRecord(m.Key, m.Headers, m.Data); got != want[m.Offset] {
 			t.Fatalf("record %d of a group is %.80q, want %.80q", m.Offset, got, want[m.Offset])
 		}
 		if m.Offset%50 == 2 && !given[m.Offset] {
@@ -191,7 +191,7 @@ func TestAttributesOfCommits(t *testing.T) {
 	for _, want := range []string{"paid key=order-7", "sent by=ann"} {
 		m, err := sub.Next(ctx)
 		check(t, err)
-		if got := shown(m.Key, m.Headers, m.Data); got != want {
+		if got := formatRecord(m.Key, m.Headers, m.Data); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
@@ -199,7 +199,7 @@ func TestAttributesOfCommits(t *testing.T) {
 
 // Attributes that exceed a limit are rejected before anything is sent, and the error names the
 // limit.
-func TestAttributesRefused(t *testing.T) {
+func TestOversizedAttributesAreRejected(t *testing.T) {
 	c := clienttest.Run(t).Client()
 	var many []client.PublishOption
 	for range 65 {
@@ -220,7 +220,7 @@ func TestAttributesRefused(t *testing.T) {
 }
 
 // Publishes of one publisher do not see each other's headers.
-func TestPublisherHeadersStayApart(t *testing.T) {
+func TestPublisherHeadersAreIndependent(t *testing.T) {
 	c, ctx := clienttest.Run(t).Client(), within(t)
 	p, err := c.Publisher("orders", client.Header("a", "1"), client.Header("b", "2"), client.Header("c", "3"))
 	check(t, err)
@@ -239,8 +239,8 @@ func TestPublisherHeadersStayApart(t *testing.T) {
 	for range 2 * each {
 		m, err := sub.Next(ctx)
 		check(t, err)
-		if want := fmt.Sprintf("%s a=1 b=2 c=3 by=%[1]s", m.Data); shown(m.Key, m.Headers, m.Data) != want {
-			t.Fatalf("%q, want %q", shown(m.Key, m.Headers, m.Data), want)
+		if want := fmt.Sprintf("%s a=1 b=2 c=3 by=%[1]s", m.Data); formatRecord(m.Key, m.Headers, m.Data) != want {
+			t.Fatalf("%q, want %q", formatRecord(m.Key, m.Headers, m.Data), want)
 		}
 	}
 }

@@ -15,9 +15,9 @@ var subscriptions = flag.Int("subscriptions", 10, "how many subscriptions TestSu
 
 // Subscribe succeeds on many shards whose backlogs exceed the transport's buffers, and other calls
 // still complete while the subscription is not read.
-func TestSubscribeToBacklog(t *testing.T) { overBoth(t, testSubscribeToBacklog) }
+func TestSubscribeToBacklog(t *testing.T) { forEachTransport(t, testSubscribeToBacklog) }
 
-func testSubscribeToBacklog(t *testing.T, over client.Option) {
+func testSubscribeToBacklog(t *testing.T, transport client.Option) {
 	const shards, records = 48, 480
 	b := clienttest.Run(t)
 	b.Stream("orders", shards)
@@ -31,13 +31,13 @@ func testSubscribeToBacklog(t *testing.T, over client.Option) {
 	check(t, p.Close(ctx))
 	for i := range *subscriptions {
 		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
-		c, err := client.Dial(ctx, b.Addr().String(), client.WithCAFile(b.CAFile()), over)
+		c, err := client.Dial(ctx, b.Addr().String(), client.WithCAFile(b.CAFile()), transport)
 		check(t, err)
 		sub, err := c.Subscribe(ctx, "orders", client.FromEarliest())
 		if err != nil {
 			t.Fatalf("subscription %d: %v", i, err)
 		}
-		if _, err := c.Publish(ctx, "answers", []byte("x")); err != nil {
+		if _, err := c.Publish(ctx, "other", []byte("x")); err != nil {
 			t.Fatalf("publish while subscription %d is not being read: %v", i, err)
 		}
 		if i == 0 {

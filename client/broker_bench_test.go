@@ -73,7 +73,7 @@ func BenchmarkBroker(b *testing.B) {
 }
 
 // BenchmarkBrokerSequential publishes one 256-byte record at a time.
-func BenchmarkBrokerLone(b *testing.B) {
+func BenchmarkBrokerSequential(b *testing.B) {
 	broker := clienttest.Run(b)
 	broker.Stream("orders", 1)
 	c := broker.Client()

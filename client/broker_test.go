@@ -50,9 +50,11 @@ func cores(n int) func(*broker.Config) { return func(c *broker.Config) { c.Cores
 // client connects to the port of each shard owner.
 // Conformance: pubsub.roundtrip, pubsub.order, sharded.delivers_every_shard,
 // client.concurrent_calls.
-func TestBrokerDeliversEverythingOnce(t *testing.T) { overBoth(t, testBrokerDeliversEverythingOnce) }
+func TestBrokerDeliversEverythingOnce(t *testing.T) {
+	forEachTransport(t, testBrokerDeliversEverythingOnce)
+}
 
-func testBrokerDeliversEverythingOnce(t *testing.T, over client.Option) {
+func testBrokerDeliversEverythingOnce(t *testing.T, transport client.Option) {
 	for name, opts := range map[string][]client.PublishOption{
 		"exactly once": nil, "at most once": {client.AtMostOnce()}, "at least once": {client.AtLeastOnce()},
 	} {
@@ -60,7 +62,7 @@ func testBrokerDeliversEverythingOnce(t *testing.T, over client.Option) {
 			t.Run(fmt.Sprintf("%s/cores=%d", name, n), func(t *testing.T) {
 				b := clienttest.Run(t, cores(n))
 				b.Stream("orders", 8)
-				publisher, subscriber := b.Client(over), b.Client(over)
+				publisher, subscriber := b.Client(transport), b.Client(transport)
 				ctx := within(t)
 				sub, err := subscriber.Subscribe(ctx, "orders")
 				check(t, err)
@@ -134,7 +136,7 @@ func testBrokerDeliversEverythingOnce(t *testing.T, over client.Option) {
 
 // Records that are batched into frames keep their order per key, and every ack has the position of
 // its own record.
-func TestBrokerPacks(t *testing.T) {
+func TestBatchedRecordsKeepOrder(t *testing.T) {
 	for _, n := range []int{1, 2} {
 		t.Run(fmt.Sprintf("cores=%d", n), func(t *testing.T) {
 			b := clienttest.Run(t, cores(n))
@@ -267,7 +269,7 @@ func TestBrokerHasReadUnackedAfterFlush(t *testing.T) {
 	}
 }
 
-func TestBrokerRefuses(t *testing.T) {
+func TestBrokerRejectsInvalidRequests(t *testing.T) {
 	b := clienttest.Run(t, func(c *broker.Config) { c.AutoCreate = broker.Off })
 	b.Stream("orders", 3)
 	c := b.Client()
@@ -309,11 +311,11 @@ func TestBrokerRefuses(t *testing.T) {
 }
 
 // Clients create and delete streams by name. Conformance: client.subscription_ends_cleanly.
-func TestBrokerChangesStreams(t *testing.T) { overBoth(t, testBrokerChangesStreams) }
+func TestCreateAndDeleteStream(t *testing.T) { forEachTransport(t, testCreateAndDeleteStream) }
 
-func testBrokerChangesStreams(t *testing.T, over client.Option) {
+func testCreateAndDeleteStream(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, func(c *broker.Config) { c.SubQueuePolicy = broker.DropOld })
-	c, ctx := b.Client(over, client.WithNamespace("new")), within(t)
+	c, ctx := b.Client(transport, client.WithNamespace("new")), within(t)
 	rejected := func(what string, err, want error, cause string) {
 		t.Helper()
 		if !errors.Is(err, want) || !strings.Contains(err.Error(), cause) {
@@ -369,7 +371,7 @@ func testBrokerChangesStreams(t *testing.T, over client.Option) {
 	}
 }
 
-func TestBrokerKeepsItsStreams(t *testing.T) {
+func TestStreamChangesCanBeForbidden(t *testing.T) {
 	b := clienttest.Run(t, func(c *broker.Config) { c.AutoCreate = broker.Off })
 	b.Stream("orders", 1)
 	c, ctx := b.Client(), within(t)
@@ -384,12 +386,12 @@ func TestBrokerKeepsItsStreams(t *testing.T) {
 
 // With a drop policy, the broker drops records for a subscriber that does not read, and the
 // subscriber receives a gap.
-func TestBrokerGap(t *testing.T) { overBoth(t, testBrokerGap) }
+func TestBrokerGap(t *testing.T) { forEachTransport(t, testBrokerGap) }
 
-func testBrokerGap(t *testing.T, over client.Option) {
+func testBrokerGap(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t)
 	check(t, b.CreateStream(within(t), broker.StreamConfig{Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", OnSlow: broker.DropNew}))
-	c := b.Client(over)
+	c := b.Client(transport)
 	ctx := within(t)
 	sub, err := c.Subscribe(ctx, "orders", client.QueueCapacity(1))
 	check(t, err)
@@ -434,20 +436,20 @@ func testBrokerGap(t *testing.T, over client.Option) {
 // The client reconnects to a restarted broker. Subscriptions to durable streams resume, and
 // subscriptions to in-memory streams report the loss.
 // Conformance: reconnect.subscription_resumes_at_the_next_offset.
-func TestBrokerRestarts(t *testing.T) { overBoth(t, testBrokerRestarts) }
+func TestBrokerRestarts(t *testing.T) { forEachTransport(t, testBrokerRestarts) }
 
-func testBrokerRestarts(t *testing.T, over client.Option) {
+func testBrokerRestarts(t *testing.T, transport client.Option) {
 	for _, durable := range []bool{true, false} {
 		t.Run(fmt.Sprintf("durable=%v", durable), func(t *testing.T) {
 			dir := t.TempDir()
-			listen := steadyAddress(t)
+			listen := stableAddress(t)
 			start := func() *broker.Broker {
 				b, err := broker.Start(within(t), broker.Config{DataDir: dir, Listen: listen, AutoCreateMemory: !durable})
 				check(t, err)
 				return b
 			}
 			first := start()
-			c, err := client.Dial(within(t), listen, client.WithCAFile(first.CAFile()), over, client.WithTuning(client.Tuning{Backoff: 10 * time.Millisecond}))
+			c, err := client.Dial(within(t), listen, client.WithCAFile(first.CAFile()), transport, client.WithTuning(client.Tuning{Backoff: 10 * time.Millisecond}))
 			check(t, err)
 			defer c.Close()
 			ctx := within(t)
@@ -492,7 +494,7 @@ func testBrokerRestarts(t *testing.T, over client.Option) {
 }
 
 // With WithDetails, a record carries the time at which the broker appended it.
-func TestBrokerTellsTimes(t *testing.T) {
+func TestWithDetailsReportsAppendTime(t *testing.T) {
 	b := clienttest.Run(t)
 	check(t, b.CreateStream(within(t), broker.StreamConfig{
 		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Durable: true,

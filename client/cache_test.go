@@ -16,11 +16,11 @@ import (
 )
 
 // Conformance: cache.put_get, cache.miss_is_absent, cache.delete_returns_previous, cache.ttl_expires.
-func TestCache(t *testing.T) { overBoth(t, testCache) }
+func TestCache(t *testing.T) { forEachTransport(t, testCache) }
 
-func testCache(t *testing.T, over client.Option) {
+func testCache(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
-	c, ctx := b.Client(over), within(t)
+	c, ctx := b.Client(transport), within(t)
 	k := c.Cache("values")
 	values := map[string]string{"empty": "", "bytes": "\x00\xff\n\"", "large": strings.Repeat("x", 1<<20), "": "no key", "ü": "key"}
 	for key, value := range values {
@@ -72,11 +72,11 @@ func eventuallyAbsent(t *testing.T, ctx context.Context, k *client.Cache, key st
 }
 
 // Concurrent compare-and-swap loops lose no update.
-func TestCacheConditions(t *testing.T) { overBoth(t, testCacheConditions) }
+func TestCacheConditions(t *testing.T) { forEachTransport(t, testCacheConditions) }
 
-func testCacheConditions(t *testing.T, over client.Option) {
+func testCacheConditions(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
-	k, ctx := b.Client(over).Cache("values"), within(t)
+	k, ctx := b.Client(transport).Cache("values"), within(t)
 	const writers, each = 8, 20
 	var wg sync.WaitGroup
 	for range writers {
@@ -119,11 +119,11 @@ func testCacheConditions(t *testing.T, over client.Option) {
 }
 
 // Conformance: counter.add_returns_sum, counter.get_absent_is_none.
-func TestCounter(t *testing.T) { overBoth(t, testCounter) }
+func TestCounter(t *testing.T) { forEachTransport(t, testCounter) }
 
-func testCounter(t *testing.T, over client.Option) {
+func testCounter(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
-	k, ctx := b.Client(over).Cache("counts"), within(t)
+	k, ctx := b.Client(transport).Cache("counts"), within(t)
 	if sum, ok, err := k.Counter(ctx, "n"); sum != 0 || ok || err != nil {
 		t.Errorf("before the first add: %d, %t, %v", sum, ok, err)
 	}
@@ -197,11 +197,11 @@ func follow(t *testing.T, ctx context.Context, k *client.Cache, o client.WatchOp
 
 // Conformance: watch.delivers_changes_for_the_filter, watch.deletes_arrive_as_changes_without_values,
 // watch.retained_delivers_state_before_changes, watch.resumes_from_an_offset.
-func TestWatch(t *testing.T) { overBoth(t, testWatch) }
+func TestWatch(t *testing.T) { forEachTransport(t, testWatch) }
 
-func testWatch(t *testing.T, over client.Option) {
+func testWatch(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
-	c, ctx := b.Client(over), within(t)
+	c, ctx := b.Client(transport), within(t)
 	k := c.Cache("config")
 	put := func(key, value string) {
 		t.Helper()

@@ -132,20 +132,20 @@ type server struct {
 // serveOnce registers the server with the broker and handles requests over one connection. It
 // returns the reason why requests stopped arriving. Requests that were already received are still
 // completed in the background.
-func (v *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
+func (srv *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
 	ctx, cancel := c.withCloseCancel(ctx)
 	defer cancel()
 	b, err := t.callBroker(ctx)
 	if err != nil {
 		return err
 	}
-	s, err := b.openRequestStream(ctx, v)
+	s, err := b.openRequestStream(ctx, srv)
 	if err != nil {
 		return err
 	}
-	v.streams.Go(func() { v.abortWhenStuck(ctx, s) })
+	srv.streams.Go(func() { srv.abortWhenStuck(ctx, s) })
 	f := wire.Call{
-		Kind: wire.CallServe, Limit: uint32(v.concurrency + maxQueuedRequests),
+		Kind: wire.CallServe, Limit: uint32(srv.concurrency + maxQueuedRequests),
 		Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream,
 	}
 	finalReply, err := s.startRequest(ctx, callEncoder(&f))
@@ -160,7 +160,7 @@ func (v *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
 		s.sendOneWay(&f)
 		final = <-finalReply
 	}
-	v.streams.Go(func() {
+	srv.streams.Go(func() {
 		s.handlers.Wait()
 		s.io.Close()
 		<-s.ctx.Done()
@@ -175,7 +175,7 @@ func (v *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
 // abortWhenStuck limits the orderly end of a stream, which needs a responsive broker. After ctx has
 // ended it aborts the stream once no handler has run for stopGrace. It returns when the stream has
 // ended.
-func (v *server) abortWhenStuck(ctx context.Context, s *requestStream) {
+func (srv *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 	select {
 	case <-ctx.Done():
 	case <-s.ctx.Done():
@@ -184,7 +184,7 @@ func (v *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 	const interval = stopGrace / 10
 	ticker := time.NewTicker(interval)
 	defer ticker.Stop()
-	handled := v.handled.Load()
+	handled := srv.handled.Load()
 	var idle time.Duration
 	for {
 		select {
@@ -193,9 +193,9 @@ func (v *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 			return
 		}
 		previous := handled
-		handled = v.handled.Load()
+		handled = srv.handled.Load()
 		idle += interval
-		if v.running.Load() > 0 || handled != previous {
+		if srv.running.Load() > 0 || handled != previous {
 			idle = 0
 		}
 		limit := stopGrace
@@ -214,22 +214,22 @@ func (v *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 
 // handle runs the handler for request f and sends the reply or the error on s. It blocks until a
 // handler slot is free.
-func (v *server) handle(s *requestStream, f *wire.Call) {
+func (srv *server) handle(s *requestStream, f *wire.Call) {
 	ctx := s.ctx
 	if f.Limit > 0 {
 		until, cancel := context.WithTimeout(ctx, time.Duration(f.Limit)*time.Millisecond)
 		defer cancel()
 		ctx = until
 	}
-	v.handlerSlots <- struct{}{}
-	defer func() { <-v.handlerSlots }()
+	srv.handlerSlots <- struct{}{}
+	defer func() { <-srv.handlerSlots }()
 	response := wire.Call{Kind: wire.CallReply, ID: f.ID}
 	err := ctx.Err()
 	if err == nil {
-		v.running.Add(1)
-		response.Payload, err = v.handler(ctx, f.Payload)
-		v.handled.Add(1)
-		v.running.Add(-1)
+		srv.running.Add(1)
+		response.Payload, err = srv.handler(ctx, f.Payload)
+		srv.handled.Add(1)
+		srv.running.Add(-1)
 	}
 	if err != nil {
 		response.Kind, response.Payload = wire.CallFailure, []byte(err.Error())

@@ -53,18 +53,18 @@ func named(name string) func(context.Context, []byte) ([]byte, error) {
 }
 
 // forEachTransport runs a test over TCP and over QUIC.
-func overBoth(t *testing.T, test func(t *testing.T, over client.Option)) {
-	for name, over := range map[string]client.Transport{"tcp": client.TCP, "quic": client.QUIC} {
-		t.Run(name, func(t *testing.T) { test(t, client.WithTransport(over)) })
+func forEachTransport(t *testing.T, test func(t *testing.T, transport client.Option)) {
+	for name, transport := range map[string]client.Transport{"tcp": client.TCP, "quic": client.QUIC} {
+		t.Run(name, func(t *testing.T) { test(t, client.WithTransport(transport)) })
 	}
 }
 
-func TestRequest(t *testing.T) { overBoth(t, testRequest) }
+func TestRequest(t *testing.T) { forEachTransport(t, testRequest) }
 
-func testRequest(t *testing.T, over client.Option) {
+func testRequest(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
 	b.Stream("prices", 3)
-	c, ctx := b.Client(over), within(t)
+	c, ctx := b.Client(transport), within(t)
 	if _, err := c.Request(ctx, "prices", nil); !errors.Is(err, client.ErrNoServer) || !errors.Is(err, client.ErrUnavailable) {
 		t.Errorf("without a server: %v", err)
 	}
@@ -72,7 +72,7 @@ func testRequest(t *testing.T, over client.Option) {
 		t.Errorf("too large: %v", err)
 	}
 	given := make(chan struct{}) // signals that the handler's context has ended
-	stop := serve(t, b.Client(over), func(ctx context.Context, data []byte) ([]byte, error) {
+	stop := serve(t, b.Client(transport), func(ctx context.Context, data []byte) ([]byte, error) {
 		switch string(data) {
 		case "fail":
 			return nil, errors.New("no such thing")
@@ -111,7 +111,7 @@ func testRequest(t *testing.T, over client.Option) {
 	if _, err := c.Request(ctx, "prices", nil); !errors.Is(err, client.ErrNoServer) {
 		t.Errorf("after the server has left: %v", err)
 	}
-	ended, last := make(chan error), b.Client(over)
+	ended, last := make(chan error), b.Client(transport)
 	go func() { ended <- last.Serve(ctx, "prices", named("last")) }()
 	awaitServers(t, c, 1)
 	check(t, last.Close())
@@ -122,24 +122,24 @@ func testRequest(t *testing.T, over client.Option) {
 
 // With 64 callers and 4 servers, each request is handled exactly once, and the load is spread over
 // the servers.
-func TestRequestsAreSpread(t *testing.T) { overBoth(t, testRequestsAreSpread) }
+func TestRequestsAreSpread(t *testing.T) { forEachTransport(t, testRequestsAreSpread) }
 
-func testRequestsAreSpread(t *testing.T, over client.Option) {
+func testRequestsAreSpread(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
 	b.Stream("prices", 1)
 	const servers, callers, each = 4, 64, 50
 	var handled [servers]atomic.Int64
 	for i := range servers {
-		serve(t, b.Client(over), func(_ context.Context, data []byte) ([]byte, error) {
+		serve(t, b.Client(transport), func(_ context.Context, data []byte) ([]byte, error) {
 			if string(data) != "who" {
 				handled[i].Add(1)
 			}
 			return fmt.Append(nil, i, string(data)), nil
 		}, client.Concurrency(1+63*(i%2)))
 	}
-	c := b.Client(over)
+	c := b.Client(transport)
 	awaitServers(t, c, servers)
-	var answered [servers]atomic.Int64
+	var acked [servers]atomic.Int64
 	var wg sync.WaitGroup
 	for caller := range callers {
 		wg.Go(func() {
@@ -150,13 +150,13 @@ func testRequestsAreSpread(t *testing.T, over client.Option) {
 					t.Errorf("%s: %s, %v", data, reply, err)
 					return
 				}
-				answered[reply[0]-'0'].Add(1)
+				acked[reply[0]-'0'].Add(1)
 			}
 		})
 	}
 	wg.Wait()
 	for i := range servers {
-		n := answered[i].Load()
+		n := acked[i].Load()
 		if n != handled[i].Load() || n < callers*each/servers/2 {
 			t.Errorf("server %d has handled %d of %d requests, and callers have %d replies", i, handled[i].Load(), callers*each, n)
 		}
@@ -166,10 +166,10 @@ func testRequestsAreSpread(t *testing.T, over client.Option) {
 // BenchmarkRequest measures the round trip of sequential 256-byte requests through the broker, and
 // compares it to a sequential publish.
 func BenchmarkRequest(b *testing.B) {
-	for name, over := range map[string]client.Transport{"tcp": client.TCP, "quic": client.QUIC} {
+	for name, transport := range map[string]client.Transport{"tcp": client.TCP, "quic": client.QUIC} {
 		broker := clienttest.Run(b)
 		broker.Stream("prices", 1)
-		connect := func() *client.Client { return broker.Client(client.WithTransport(over)) }
+		connect := func() *client.Client { return broker.Client(client.WithTransport(transport)) }
 		c, ctx, data := connect(), context.Background(), make([]byte, 256)
 		serve(b, connect(), func(_ context.Context, data []byte) ([]byte, error) { return data, nil }, client.Concurrency(1))
 		awaitServers(b, c, 1)
@@ -191,9 +191,9 @@ func BenchmarkRequest(b *testing.B) {
 }
 
 // Across repeated broker restarts, every request gets a reply and none is handled twice.
-func TestRequestsSurviveRestarts(t *testing.T) { overBoth(t, testRequestsSurviveRestarts) }
+func TestRequestsSurviveRestarts(t *testing.T) { forEachTransport(t, testRequestsSurviveRestarts) }
 
-func testRequestsSurviveRestarts(t *testing.T, over client.Option) {
+func testRequestsSurviveRestarts(t *testing.T, transport client.Option) {
 	config := broker.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Listeners: 1}
 	start := func() *broker.Broker {
 		for ctx := within(t); ; {
@@ -208,12 +208,12 @@ func testRequestsSurviveRestarts(t *testing.T, over client.Option) {
 	b := start()
 	config.Listen = b.Addr().String()
 	dial := func() *client.Client {
-		c, err := client.Dial(within(t), config.Listen, client.WithCAFile(b.CAFile()), over)
+		c, err := client.Dial(within(t), config.Listen, client.WithCAFile(b.CAFile()), transport)
 		check(t, err)
 		t.Cleanup(func() { c.Close() })
 		return c
 	}
-	var handled, answered atomic.Int64
+	var handled, acked atomic.Int64
 	for range 2 {
 		serve(t, dial(), func(_ context.Context, data []byte) ([]byte, error) {
 			handled.Add(1)
@@ -236,7 +236,7 @@ func testRequestsSurviveRestarts(t *testing.T, over client.Option) {
 					t.Error(err)
 					return
 				}
-				if answered.Add(1)%step == 0 {
+				if acked.Add(1)%step == 0 {
 					select {
 					case steps <- struct{}{}:
 					case <-ctx.Done():
@@ -253,8 +253,8 @@ func testRequestsSurviveRestarts(t *testing.T, over client.Option) {
 	}
 	stop()
 	wg.Wait()
-	if handled.Load() != answered.Load() {
-		t.Errorf("%d requests were handled, %d replies received", handled.Load(), answered.Load())
+	if handled.Load() != acked.Load() {
+		t.Errorf("%d requests were handled, %d replies received", handled.Load(), acked.Load())
 	}
 	check(t, b.Close())
 }

@@ -15,12 +15,12 @@ import (
 // commit.expected_offset_refuses_a_stale_write.
 // The signature of Commit, with one stream and one event, guarantees
 // commit.another_stream_is_refused and commit.exactly_one_event.
-func TestCommit(t *testing.T) { overBoth(t, testCommit) }
+func TestCommit(t *testing.T) { forEachTransport(t, testCommit) }
 
-func testCommit(t *testing.T, over client.Option) {
+func testCommit(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
 	durable(t, b, "orders", 3)
-	c, ctx := b.Client(over), within(t)
+	c, ctx := b.Client(transport), within(t)
 	put := func(key, value string) client.StateChange { return client.StateChange{Key: key, Value: []byte(value)} }
 	for i := range 20 {
 		entity := fmt.Sprintf("order-%d", i)
@@ -56,13 +56,13 @@ func testCommit(t *testing.T, over client.Option) {
 }
 
 // Conformance: publish_if.lands_at_the_expected_offset, publish_if.refused_with_the_tail.
-func TestPublishIf(t *testing.T) { overBoth(t, testPublishIf) }
+func TestPublishIf(t *testing.T) { forEachTransport(t, testPublishIf) }
 
-func testPublishIf(t *testing.T, over client.Option) {
+func testPublishIf(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
 	durable(t, b, "seats", 2)
 	b.Stream("memory", 1)
-	c, ctx := b.Client(over), within(t)
+	c, ctx := b.Client(transport), within(t)
 	var next, won atomic.Uint64
 	var wg sync.WaitGroup
 	for range 8 {

@@ -490,7 +490,7 @@ func TestBlockingCallsObeyCancellationWhileTheBrokerIsFrozen(t *testing.T) {
 		select {
 		case name := <-returned:
 			delete(pending, name)
-		case <-time.After(patience):
+		case <-time.After(testTimeout):
 			t.Fatalf("calls that have not returned: %v", pending)
 		}
 	}

@@ -13,23 +13,23 @@ import (
 // A consumer keeps its leases when its connection is lost or its broker stops. It resends settles
 // whose responses were lost, and no other consumer receives its records while it is alive.
 // Conformance: fault.queue_through_a_reset_link.
-func TestConsumerKeepsItsWork(t *testing.T) {
+func TestConsumerKeepsLeasesAcrossReconnect(t *testing.T) {
 	t.Parallel()
-	for _, over := range []Transport{TCP, QUIC} {
+	for _, transport := range []Transport{TCP, QUIC} {
 		// Each scenario has its own broker, because a broker keeps delivering over a cut link until
 		// it notices.
-		for _, story := range []string{"cut", "drained", "closed", "died"} {
-			t.Run(over.String()+"/"+story, func(t *testing.T) {
+		for _, scenario := range []string{"cut", "drained", "closed", "died"} {
+			t.Run(transport.String()+"/"+scenario, func(t *testing.T) {
 				t.Parallel()
-				testConsumerKeepsItsWork(t, over, story)
+				testConsumerKeepsLeasesAcrossReconnect(t, transport, scenario)
 			})
 		}
 	}
 }
 
-func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
+func testConsumerKeepsLeasesAcrossReconnect(t *testing.T, transport Transport, scenario string) {
 	// QUIC takes seconds to detect a cut link
-	ctx, stop := context.WithTimeout(t.Context(), 4*patience)
+	ctx, stop := context.WithTimeout(t.Context(), 4*testTimeout)
 	defer stop()
 	config := broker.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Cores: 1, DrainLinger: time.Millisecond}
 	b, err := broker.Start(ctx, config)
@@ -42,7 +42,7 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 	var front string
 	var mute func(bool)
 	var cut func()
-	if over == TCP {
+	if transport == TCP {
 		l := newTCPLink(t, config.Listen, "127.0.0.1:0")
 		front, mute, cut = l.addr, l.muted.Store, l.cut
 	} else {
@@ -50,11 +50,11 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 		front, mute, cut = l.addr, l.mute, l.reset
 	}
 	consumer := func(addr string) *Group {
-		c, err := Dial(ctx, addr, WithCAFile(b.CAFile()), WithTransport(over))
+		c, err := Dial(ctx, addr, WithCAFile(b.CAFile()), WithTransport(transport))
 		check(t, err)
 		t.Cleanup(func() { c.Close() })
 		opts := []GroupOption{Prefetch(3)}
-		if story == "died" && addr == front {
+		if scenario == "died" && addr == front {
 			opts = append(opts, Visibility(2*time.Second))
 		}
 		g, err := c.Group("jobs", "workers", opts...)
@@ -80,7 +80,7 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 		check(t, err)
 		return shards[0]
 	}
-	if story != "died" {
+	if scenario != "died" {
 		_, err := other.client.PublishBatch(ctx, "jobs", [][]byte{nil, nil, nil})
 		check(t, err)
 		mine := claim(g, 3)
@@ -88,7 +88,7 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 		acked := make(chan error, 1)
 		go func() { acked <- g.Ack(ctx, mine[0]) }()
 		eventually(t, "the ack is there", func() bool { return standing().Committed == 1 })
-		if story == "drained" {
+		if scenario == "drained" {
 			check(t, b.Drain(ctx))
 			check(t, b.Close())
 			b, err = broker.Start(ctx, config)
@@ -99,7 +99,7 @@ func testConsumerKeepsItsWork(t *testing.T, over Transport, story string) {
 		if err := <-acked; err != nil {
 			t.Errorf("ack with a lost response: %v", err)
 		}
-		if story == "closed" { // the broker closed the stream, so the leases remain valid
+		if scenario == "closed" { // the broker closed the stream, so the leases remain valid
 			check(t, g.Extend(ctx, mine[1], time.Minute))
 			mute(true)
 			b.Close()

@@ -9,7 +9,7 @@ import (
 
 // deadLetterNext makes the next record of the stream orders a dead letter. It returns the group
 // and its only dead letter.
-func (s *site) deadLetterNext(c *client.Client) (*client.Group, client.DeadLetter) {
+func (s *testDeployment) deadLetterNext(c *client.Client) (*client.Group, client.DeadLetter) {
 	t, ctx := s.t, within(s.t)
 	g, err := c.Group("orders", "workers")
 	check(t, err)
@@ -24,7 +24,7 @@ func (s *site) deadLetterNext(c *client.Client) (*client.Group, client.DeadLette
 }
 
 func TestDiscardReportsAMissingDeadLetter(t *testing.T) {
-	s := newSite(t, true)
+	s := newTestDeployment(t, true)
 	c, ctx := s.dial(), within(t)
 	s.fill(c, "job", 1)
 	g, letter := s.deadLetterNext(c)
@@ -48,7 +48,7 @@ func TestDeadLetterOfAnEarlierIncarnationIsRejected(t *testing.T) {
 }
 
 func testDeadLetterIsRejected(t *testing.T, r reset) {
-	s := newSite(t, true)
+	s := newTestDeployment(t, true)
 	c, ctx := s.dial(), within(t)
 	s.fill(c, "old", 1)
 	g, old := s.deadLetterNext(c)

@@ -16,12 +16,12 @@ import (
 )
 
 // Conformance: retry.ambiguous_outcomes_are_not_silently_retried, ack.at_least_once_may_duplicate_and_says_so.
-func TestLostConnection(t *testing.T) { overEach(t, testLostConnection) }
+func TestLostConnection(t *testing.T) { forEachTransport(t, testLostConnection) }
 
 func testLostConnection(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
 	var drop atomic.Bool
-	b.refuse(func(*fakePublish) fakeVerdict { return fakeVerdict{dropConn: drop.Swap(false)} })
+	b.setPublishHook(func(*fakePublish) fakeVerdict { return fakeVerdict{dropConn: drop.Swap(false)} })
 	c := b.dial(WithTuning(Tuning{Backoff: 1e6}))
 	ctx := within(t)
 	_, err := c.Publish(ctx, "orders", []byte("a"))
@@ -41,9 +41,11 @@ func testLostConnection(t *testing.T, b *fakeBroker) {
 }
 
 // A query opens a new control stream if the idle stream has ended.
-func TestKeptStreamHasEnded(t *testing.T) { overEach(t, testKeptStreamHasEnded) }
+func TestQueryReplacesEndedIdleStream(t *testing.T) {
+	forEachTransport(t, testQueryReplacesEndedIdleStream)
+}
 
-func testKeptStreamHasEnded(t *testing.T, b *fakeBroker) {
+func testQueryReplacesEndedIdleStream(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 3)
 	c := b.dial()
 	conn := c.entry.liveConn()
@@ -63,10 +65,10 @@ func testKeptStreamHasEnded(t *testing.T, b *fakeBroker) {
 // When the broker ends a publish stream, only the publishes in flight on that stream are affected.
 func TestLostStream(t *testing.T) {
 	b := newFakeBroker(t)
-	b.over = QUIC // over TCP a stream is a connection
+	b.transport = QUIC // over TCP a stream is a connection
 	b.stream("orders", 1)
 	var reset atomic.Bool
-	b.refuse(func(*fakePublish) fakeVerdict { return fakeVerdict{reset: reset.Swap(false)} })
+	b.setPublishHook(func(*fakePublish) fakeVerdict { return fakeVerdict{reset: reset.Swap(false)} })
 	c := b.dial(WithTuning(Tuning{Backoff: 1e6}))
 	ctx := within(t)
 	reset.Store(true)
@@ -80,15 +82,17 @@ func TestLostStream(t *testing.T) {
 	}
 }
 
-func TestOwners(t *testing.T) { overEach(t, testOwners) }
+func TestClientConnectsToShardOwners(t *testing.T) {
+	forEachTransport(t, testClientConnectsToShardOwners)
+}
 
-func testOwners(t *testing.T, b *fakeBroker) {
+func testClientConnectsToShardOwners(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 8)
 	b.listen()
 	b.listen()
 	b.set(func() { b.owners = true })
 	var wrong atomic.Int64
-	b.refuse(func(p *fakePublish) fakeVerdict {
+	b.setPublishHook(func(p *fakePublish) fakeVerdict {
 		if p.listener != 1+int(p.shard)%2 {
 			wrong.Add(1)
 		}
@@ -118,7 +122,7 @@ func testOwners(t *testing.T, b *fakeBroker) {
 	}
 	// Over TCP, each broker has a control stream, and each owner also has four publish streams and
 	// a feed.
-	want := map[Transport]int64{QUIC: 3, TCP: 3 + 2*5}[b.over]
+	want := map[Transport]int64{QUIC: 3, TCP: 3 + 2*5}[b.transport]
 	if n := b.connections.Load(); wrong.Load() != 0 || n != want {
 		t.Fatalf("%d publishes went to another core, %d connections, want %d", wrong.Load(), n, want)
 	}
@@ -163,15 +167,15 @@ func TestOwnerUnreachable(t *testing.T) {
 }
 
 // Conformance: error.unauthorized_is_typed.
-func TestTokenRefused(t *testing.T) { overEach(t, testTokenRefused) }
+func TestTokenRejected(t *testing.T) { forEachTransport(t, testTokenRejected) }
 
-func testTokenRefused(t *testing.T, b *fakeBroker) {
+func testTokenRejected(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
 	b.authenticate(func(token string) *wire.Error {
 		if token == "good" || token == "better" {
 			return nil
 		}
-		return newRefusal(wire.CodeUnauthenticated, "no")
+		return newErrorResponse(wire.CodeUnauthenticated, "no")
 	})
 	_, err := Dial(within(t), b.addr(), WithRootCAs(b.pool), WithToken("bad"))
 	if !errors.Is(err, ErrUnauthenticated) || errors.Is(err, ErrUnavailable) {
@@ -203,7 +207,7 @@ func testTokenRefused(t *testing.T, b *fakeBroker) {
 	check(t, err)
 }
 
-func TestDialRefused(t *testing.T) {
+func TestDialErrors(t *testing.T) {
 	b := newFakeBroker(t)
 	ctx := within(t)
 	_, err := Dial(ctx, b.addr())
@@ -278,12 +282,12 @@ func TestDialClosedPort(t *testing.T) {
 }
 
 // Close unblocks waiting calls. Conformance: client.close_is_idempotent.
-func TestCloseEndsCalls(t *testing.T) { overEach(t, testCloseEndsCalls) }
+func TestCloseEndsCalls(t *testing.T) { forEachTransport(t, testCloseEndsCalls) }
 
 func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
 	var arrived atomic.Int64
-	b.refuse(func(*fakePublish) fakeVerdict { arrived.Add(1); return fakeVerdict{silent: true} })
+	b.setPublishHook(func(*fakePublish) fakeVerdict { arrived.Add(1); return fakeVerdict{silent: true} })
 	c := b.dial(WithTuning(Tuning{CloseTimeout: time.Second}))
 	c.config.maxBufferedBytes = 1 << 10
 	ctx := within(t)
@@ -309,7 +313,7 @@ func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
 	asked, release := make(chan struct{}), make(chan struct{})
 	defer close(release)
 	b.set(func() {
-		b.onAsk = func(m wire.Message) wire.Message {
+		b.onRequest = func(m wire.Message) wire.Message {
 			if _, ok := m.(*wire.StreamShards); ok {
 				close(asked)
 				<-release
@@ -348,13 +352,13 @@ func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
 }
 
 // Shutdown waits for the acknowledgements of in-flight publishes.
-func TestShutdownWaits(t *testing.T) { overEach(t, testShutdownWaits) }
+func TestShutdownWaits(t *testing.T) { forEachTransport(t, testShutdownWaits) }
 
 func testShutdownWaits(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
 	release := make(chan struct{})
 	var arrived atomic.Int64
-	b.refuse(func(*fakePublish) fakeVerdict { arrived.Add(1); return fakeVerdict{wait: release} })
+	b.setPublishHook(func(*fakePublish) fakeVerdict { arrived.Add(1); return fakeVerdict{wait: release} })
 	c := b.dial()
 	ctx := within(t)
 	p, err := c.Publisher("orders")
@@ -377,9 +381,9 @@ func testShutdownWaits(t *testing.T, b *fakeBroker) {
 }
 
 // Conformance: reconnect.survives_broker_loss, reconnect.discovers_brokers_from_one_seed.
-func TestAnotherBroker(t *testing.T) { overEach(t, testAnotherBroker) }
+func TestFailoverToAnotherBroker(t *testing.T) { forEachTransport(t, testFailoverToAnotherBroker) }
 
-func testAnotherBroker(t *testing.T, b *fakeBroker) {
+func testFailoverToAnotherBroker(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
 	other := b.listen()
 	b.set(func() { b.topology = []wire.Broker{{NodeID: "other", Addr: other.addr}} })
@@ -395,16 +399,18 @@ func testAnotherBroker(t *testing.T, b *fakeBroker) {
 }
 
 // The feed of a canceled Subscribe is closed.
-func TestSubscribeGivenUp(t *testing.T) { overEach(t, testSubscribeGivenUp) }
+func TestCanceledSubscribeClosesFeed(t *testing.T) {
+	forEachTransport(t, testCanceledSubscribeClosesFeed)
+}
 
-func testSubscribeGivenUp(t *testing.T, b *fakeBroker) {
+func testCanceledSubscribeClosesFeed(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
 	c := b.dial()
 	ctx, cancel := context.WithCancel(within(t))
 	defer cancel()
 	release := make(chan struct{})
 	b.set(func() {
-		b.onAsk = func(m wire.Message) wire.Message {
+		b.onRequest = func(m wire.Message) wire.Message {
 			if _, ok := m.(*wire.Subscribe); ok {
 				cancel()
 				<-release
@@ -425,7 +431,7 @@ func TestNotFoundRetry(t *testing.T) {
 	b := newFakeBroker(t)
 	var asked atomic.Int64
 	b.set(func() {
-		b.onAsk = func(m wire.Message) wire.Message {
+		b.onRequest = func(m wire.Message) wire.Message {
 			if _, ok := m.(*wire.StreamShards); ok && asked.Add(1) == 3 {
 				b.stream("orders", 2)
 			}
@@ -443,9 +449,11 @@ func TestNotFoundRetry(t *testing.T) {
 }
 
 // Close also closes the streams of a retired connection, such as one whose token was revoked.
-func TestCloseEndsWhatWasLeft(t *testing.T) { overEach(t, testCloseEndsWhatWasLeft) }
+func TestCloseEndsRetiredConnections(t *testing.T) {
+	forEachTransport(t, testCloseEndsRetiredConnections)
+}
 
-func testCloseEndsWhatWasLeft(t *testing.T, b *fakeBroker) {
+func testCloseEndsRetiredConnections(t *testing.T, b *fakeBroker) {
 	b.stream("prices", 1)
 	c := b.dial()
 	_, err := c.entry.getRequestStream(within(t))
@@ -468,9 +476,9 @@ func testCloseEndsWhatWasLeft(t *testing.T, b *fakeBroker) {
 }
 
 // A subscription that is repeatedly lost before any record arrives resubscribes with backoff.
-func TestSubscriptionLostAgain(t *testing.T) { overEach(t, testSubscriptionLostAgain) }
+func TestRepeatedResumeBacksOff(t *testing.T) { forEachTransport(t, testRepeatedResumeBacksOff) }
 
-func testSubscriptionLostAgain(t *testing.T, b *fakeBroker) {
+func testRepeatedResumeBacksOff(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
 	var resumed atomic.Int64
 	c := b.dial(WithLogger(slog.New(slog.NewTextHandler(writerFunc(func(line []byte) {
@@ -491,7 +499,7 @@ func testSubscriptionLostAgain(t *testing.T, b *fakeBroker) {
 }
 
 // A connected owner is used, even if a caller timed out waiting for it just before.
-func TestOwnerIsNoLongerDown(t *testing.T) {
+func TestDialClearsUnreachableMark(t *testing.T) {
 	b := newFakeBroker(t)
 	c := b.dial()
 	owner := c.brokerAt(b.addr())

@@ -33,28 +33,28 @@ import (
 // loopback. Unlike a real broker, it can drop responses, reject selected requests, end streams and
 // forget records. It keeps all state in memory under one lock.
 type fakeBroker struct {
-	t        testing.TB
-	over     Transport // transport of the clients that dial returns
-	cert     tls.Certificate
-	pool     *x509.CertPool
-	flags    wire.Flags
-	features wire.Features
-	window   uint32
+	t         testing.TB
+	transport Transport // transport of the clients that dial returns
+	cert      tls.Certificate
+	pool      *x509.CertPool
+	flags     wire.Flags
+	features  wire.Features
+	window    uint32
 
-	mu        sync.Mutex
-	listeners []*fakeListener
-	streams   map[string]*fakeStream
-	topology  []wire.Broker
-	owners    bool // advertise the listeners as shard owners
-	create    uint32
-	lastID    uint64 // most recent subscription ID
-	strangers int    // TCP connections that did not present the session secret
+	mu                 sync.Mutex
+	listeners          []*fakeListener
+	streams            map[string]*fakeStream
+	topology           []wire.Broker
+	owners             bool // advertise the listeners as shard owners
+	create             uint32
+	lastID             uint64 // most recent subscription ID
+	connsWithoutSecret int    // TCP connections that did not present the session secret
 
 	// Hooks, guarded by mu while the broker runs. nil means the default.
 	onAuth    func(token string) *wire.Error
 	onPublish func(p *fakePublish) fakeVerdict
 	// overrides the response to a request; nil keeps the default
-	onAsk func(m wire.Message) wire.Message
+	onRequest func(m wire.Message) wire.Message
 
 	// onWatch returns the response to cache_watch and the events that follow it.
 	onWatch func(m *wire.CacheWatch) (response wire.Message, events []wire.Message)
@@ -251,7 +251,9 @@ func (b *fakeBroker) set(change func()) {
 }
 
 // setPublishHook makes f decide how each publish is handled.
-func (b *fakeBroker) refuse(f func(*fakePublish) fakeVerdict) { b.set(func() { b.onPublish = f }) }
+func (b *fakeBroker) setPublishHook(f func(*fakePublish) fakeVerdict) {
+	b.set(func() { b.onPublish = f })
+}
 
 // authenticate makes f decide whether each stream's token is accepted.
 func (b *fakeBroker) authenticate(f func(token string) *wire.Error) { b.set(func() { b.onAuth = f }) }
@@ -391,7 +393,7 @@ func (l *fakeListener) acceptTCP() {
 			return
 		}
 		l.wg.Go(func() {
-			ctx, cancel := context.WithTimeout(context.Background(), patience)
+			ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 			defer cancel()
 			t, err := tcp.Server(ctx, raw, l.tls, nil)
 			if err != nil {
@@ -463,7 +465,7 @@ func (l *fakeListener) serveStream(peer *fakePeer, st transportStream) {
 	if peer.tcp {
 		response.Session = "secret"
 		if auth.Session != response.Session {
-			b.strangers++
+			b.connsWithoutSecret++
 		}
 	}
 	b.mu.Unlock()
@@ -509,7 +511,7 @@ func (l *fakeListener) serveStream(peer *fakePeer, st transportStream) {
 			close(feed.deliver)
 			continue
 		}
-		response := l.answer(feed, m)
+		response := l.respond(feed, m)
 		if response == nil {
 			return
 		}
@@ -612,7 +614,7 @@ func (p *fakePublisher) binary(flags wire.Flags, body []byte) bool {
 		p.silent = true
 	}
 	if !p.silent && f.Acked() {
-		p.answer(f, offset, verdict)
+		p.respond(f, offset, verdict)
 	}
 	if p.r.Buffered() == 0 || len(p.out) > 32<<10 {
 		return p.flush()
@@ -640,7 +642,7 @@ func (s *fakeShard) idempotent(f *fakePublish) (record.Offset, *wire.RefusalReas
 	return p.offsets[f.Sequence], nil
 }
 
-func (p *fakePublisher) answer(f *fakePublish, offset record.Offset, v fakeVerdict) {
+func (p *fakePublisher) respond(f *fakePublish, offset record.Offset, v fakeVerdict) {
 	switch {
 	case v.refused != nil:
 		p.out = wire.AppendMessage(p.out, &wire.PublishRefused{RequestID: f.RequestID, Reason: *v.refused, Message: "refused"})
@@ -653,10 +655,10 @@ func (p *fakePublisher) answer(f *fakePublish, offset record.Offset, v fakeVerdi
 }
 
 // respond returns the response to a JSON request.
-func (l *fakeListener) answer(f *fakeFeed, m wire.Message) wire.Message {
+func (l *fakeListener) respond(f *fakeFeed, m wire.Message) wire.Message {
 	b := l.broker
 	b.mu.Lock()
-	onAsk := b.onAsk
+	onAsk := b.onRequest
 	b.mu.Unlock()
 	if onAsk != nil {
 		if response := onAsk(m); response != nil {
@@ -707,8 +709,8 @@ func (l *fakeListener) answer(f *fakeFeed, m wire.Message) wire.Message {
 	return nil
 }
 
-// newRefusal returns an error with the code's default class.
-func newRefusal(code wire.Code, message string) *wire.Error {
+// newErrorResponse returns an error with the code's default class.
+func newErrorResponse(code wire.Code, message string) *wire.Error {
 	return &wire.Error{Message: message, Code: code, Retry: code.DefaultRetry(), HasCode: true}
 }
 
@@ -717,10 +719,10 @@ func (l *fakeListener) subscribe(f *fakeFeed, m *wire.Subscribe) wire.Message {
 	b := l.broker
 	s := b.streamLocked(m.Stream, int(b.create))
 	if s == nil {
-		return newRefusal(wire.CodeNotFound, "stream not found: "+m.Stream)
+		return newErrorResponse(wire.CodeNotFound, "stream not found: "+m.Stream)
 	}
 	if int(m.Shard) >= len(s.shards) {
-		return newRefusal(wire.CodeInvalidRequest, "no such shard")
+		return newErrorResponse(wire.CodeInvalidRequest, "no such shard")
 	}
 	sh := s.shards[m.Shard]
 	tail := sh.base + record.Offset(len(sh.records))
@@ -806,9 +808,9 @@ func (b *fakeBroker) deliver(f *fakeFeed, id uint64, s *fakeStream, sh *fakeShar
 // dial connects a client to the fake broker and closes it with the test.
 func (b *fakeBroker) dial(opts ...Option) *Client {
 	b.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
-	c, err := Dial(ctx, b.addr(), append([]Option{WithRootCAs(b.pool), WithTransport(b.over)}, opts...)...)
+	c, err := Dial(ctx, b.addr(), append([]Option{WithRootCAs(b.pool), WithTransport(b.transport)}, opts...)...)
 	check(b.t, err)
 	b.t.Cleanup(func() {
 		if err := c.Close(); err != nil && !errors.Is(err, ErrOutcomeUnknown) {
@@ -819,15 +821,15 @@ func (b *fakeBroker) dial(opts ...Option) *Client {
 }
 
 // forEachTransport runs a test over each transport, with a new fake broker each time.
-func overEach(t *testing.T, test func(t *testing.T, b *fakeBroker)) {
-	for _, over := range []Transport{TCP, QUIC} {
-		t.Run(over.String(), func(t *testing.T) {
+func forEachTransport(t *testing.T, test func(t *testing.T, b *fakeBroker)) {
+	for _, transport := range []Transport{TCP, QUIC} {
+		t.Run(transport.String(), func(t *testing.T) {
 			b := newFakeBroker(t)
-			b.over = over
+			b.transport = transport
 			test(t, b)
 		})
 	}
 }
 
 // testTimeout limits every wait in a test.
-const patience = 30 * time.Second
+const testTimeout = 30 * time.Second

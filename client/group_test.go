@@ -36,7 +36,7 @@ func claim(t *testing.T, ctx context.Context, g *client.Group, n int) (claims []
 }
 
 // wantNoRecord fails the test if the consumer receives a record within d.
-func nothing(t *testing.T, g *client.Group, d time.Duration) {
+func wantNoRecord(t *testing.T, g *client.Group, d time.Duration) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(within(t), d)
 	defer cancel()
@@ -49,7 +49,7 @@ func nothing(t *testing.T, g *client.Group, d time.Duration) {
 }
 
 // groupTotals returns the group's progress, summed over all shards.
-func standing(t *testing.T, ctx context.Context, g *client.Group) (sum client.GroupInfo) {
+func groupTotals(t *testing.T, ctx context.Context, g *client.Group) (sum client.GroupInfo) {
 	t.Helper()
 	shards, err := g.Describe(ctx)
 	check(t, err)
@@ -66,9 +66,9 @@ func standing(t *testing.T, ctx context.Context, g *client.Group) (sum client.Gr
 // Each record goes to one consumer, even if some are nacked, and acknowledged records are not
 // redelivered.
 // Conformance: queue.poll_returns_claimed_records, queue.acknowledged_records_are_not_redelivered.
-func TestGroupSharesRecords(t *testing.T) { overBoth(t, testGroupSharesRecords) }
+func TestGroupSharesRecords(t *testing.T) { forEachTransport(t, testGroupSharesRecords) }
 
-func testGroupSharesRecords(t *testing.T, over client.Option) {
+func testGroupSharesRecords(t *testing.T, transport client.Option) {
 	for _, shards := range []int{1, 3} {
 		t.Run(fmt.Sprint(shards), func(t *testing.T) {
 			b := clienttest.Run(t, cores(2))
@@ -81,7 +81,7 @@ func testGroupSharesRecords(t *testing.T, over client.Option) {
 			defer done()
 			var wg sync.WaitGroup
 			for worker := range 4 {
-				g := group(t, b.Client(over), client.Prefetch(1+20*worker))
+				g := group(t, b.Client(transport), client.Prefetch(1+20*worker))
 				wg.Go(func() {
 					for m, err := range g.Messages(all) {
 						if err == nil && m.Offset%50 == 7 && m.Attempts == 1 {
@@ -104,7 +104,7 @@ func testGroupSharesRecords(t *testing.T, over client.Option) {
 					}
 				})
 			}
-			publisher := b.Client(over)
+			publisher := b.Client(transport)
 			for i := range records / 10 {
 				var batch [][]byte
 				for j := range 10 {
@@ -120,7 +120,7 @@ func testGroupSharesRecords(t *testing.T, over client.Option) {
 				}
 			}
 			g := group(t, publisher)
-			if got := standing(t, ctx, g); got != (client.GroupInfo{Committed: records, Tail: records}) {
+			if got := groupTotals(t, ctx, g); got != (client.GroupInfo{Committed: records, Tail: records}) {
 				t.Errorf("at the end %+v", got)
 			}
 		})
@@ -129,12 +129,12 @@ func testGroupSharesRecords(t *testing.T, over client.Option) {
 
 // A nacked record is redelivered after its delay, with its attempt count increased.
 // Conformance: queue.unacknowledged_records_are_redelivered.
-func TestGroupRedelivers(t *testing.T) { overBoth(t, testGroupRedelivers) }
+func TestGroupRedelivers(t *testing.T) { forEachTransport(t, testGroupRedelivers) }
 
-func testGroupRedelivers(t *testing.T, over client.Option) {
+func testGroupRedelivers(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t)
 	durable(t, b, "jobs", 1)
-	c, ctx := b.Client(over), within(t)
+	c, ctx := b.Client(transport), within(t)
 	_, err := c.Publish(ctx, "jobs", []byte("tea"))
 	check(t, err)
 	g := group(t, c)
@@ -158,18 +158,18 @@ func testGroupRedelivers(t *testing.T, over client.Option) {
 	}
 	check(t, g.Ack(ctx, last))
 	check(t, g.Ack(ctx, last)) // repeated, as after a lost response
-	if got := standing(t, ctx, g); got != (client.GroupInfo{Committed: 1, Tail: 1}) {
+	if got := groupTotals(t, ctx, g); got != (client.GroupInfo{Committed: 1, Tail: 1}) {
 		t.Errorf("at the end %+v", got)
 	}
 }
 
 // Conformance: queue.dead_letters_are_listable_and_redrivable.
-func TestGroupDeadLetters(t *testing.T) { overBoth(t, testGroupDeadLetters) }
+func TestGroupDeadLetters(t *testing.T) { forEachTransport(t, testGroupDeadLetters) }
 
-func testGroupDeadLetters(t *testing.T, over client.Option) {
+func testGroupDeadLetters(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
 	durable(t, b, "jobs", 2)
-	c, ctx := b.Client(over), within(t)
+	c, ctx := b.Client(transport), within(t)
 	for shard := range uint32(2) {
 		_, err := c.PublishBatch(ctx, "jobs", [][]byte{[]byte("bad"), []byte("worse")}, client.ToShard(shard))
 		check(t, err)
@@ -200,21 +200,21 @@ func testGroupDeadLetters(t *testing.T, over client.Option) {
 }
 
 // A consumer holds at most Prefetch records over all shards, and Close releases them.
-func TestGroupClose(t *testing.T) { overBoth(t, testGroupClose) }
+func TestGroupClose(t *testing.T) { forEachTransport(t, testGroupClose) }
 
-func testGroupClose(t *testing.T, over client.Option) {
+func testGroupClose(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
 	durable(t, b, "jobs", 4)
 	ctx := within(t)
-	publisher := b.Client(over)
+	publisher := b.Client(transport)
 	for shard := range uint32(4) {
 		_, err := publisher.PublishBatch(ctx, "jobs", [][]byte{[]byte("a"), []byte("b"), []byte("c")}, client.ToShard(shard))
 		check(t, err)
 	}
-	first, second := group(t, b.Client(over), client.Prefetch(5)), group(t, b.Client(over))
+	first, second := group(t, b.Client(transport), client.Prefetch(5)), group(t, b.Client(transport))
 	held := claim(t, ctx, first, 5)
-	nothing(t, first, 100*time.Millisecond)
-	if got := standing(t, ctx, second); got.InFlight != 5 {
+	wantNoRecord(t, first, 100*time.Millisecond)
+	if got := groupTotals(t, ctx, second); got.InFlight != 5 {
 		t.Errorf("%d records are in flight, want 5", got.InFlight)
 	}
 	others := claim(t, ctx, second, 7)
@@ -237,25 +237,25 @@ func testGroupClose(t *testing.T, over client.Option) {
 		t.Errorf("%v came back, want %v", back, want)
 	}
 	check(t, second.Ack(ctx, others...))
-	if got := standing(t, ctx, second); got != (client.GroupInfo{Committed: 12, Tail: 12}) {
+	if got := groupTotals(t, ctx, second); got != (client.GroupInfo{Committed: 12, Tail: 12}) {
 		t.Errorf("at the end %+v", got)
 	}
 }
 
 // A live consumer keeps a record for longer than the visibility timeout. A dead consumer loses it
 // after the timeout.
-func TestGroupExtends(t *testing.T) { overBoth(t, testGroupExtends) }
+func TestGroupExtends(t *testing.T) { forEachTransport(t, testGroupExtends) }
 
-func testGroupExtends(t *testing.T, over client.Option) {
+func testGroupExtends(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t)
 	durable(t, b, "jobs", 1)
 	ctx := within(t)
-	dying := b.Client(over)
+	dying := b.Client(transport)
 	_, err := dying.Publish(ctx, "jobs", []byte("long"))
 	check(t, err)
-	first, second := group(t, dying, client.Visibility(time.Second)), group(t, b.Client(over))
+	first, second := group(t, dying, client.Visibility(time.Second)), group(t, b.Client(transport))
 	claim(t, ctx, first, 1)
-	nothing(t, second, 2500*time.Millisecond)
+	wantNoRecord(t, second, 2500*time.Millisecond)
 	check(t, dying.Close())
 	if m := claim(t, ctx, second, 1)[0]; m.Attempts != 2 {
 		t.Errorf("attempt %d", m.Attempts)
@@ -315,7 +315,7 @@ func TestGroupPosition(t *testing.T) {
 	}
 }
 
-func TestGroupRefuses(t *testing.T) {
+func TestGroupRejectsInvalidArguments(t *testing.T) {
 	b := clienttest.Run(t)
 	b.Stream("memory", 1)
 	c, ctx := b.Client(), within(t)
@@ -346,17 +346,17 @@ func TestGroupRefuses(t *testing.T) {
 }
 
 // A waiting consumer immediately receives a new record from any shard, even with a small prefetch.
-func TestGroupWakes(t *testing.T) { overBoth(t, testGroupWakes) }
+func TestGroupWakes(t *testing.T) { forEachTransport(t, testGroupWakes) }
 
-func testGroupWakes(t *testing.T, over client.Option) {
+func testGroupWakes(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
 	durable(t, b, "jobs", 3)
-	c, ctx := b.Client(over), within(t)
+	c, ctx := b.Client(transport), within(t)
 	var consumers []*client.Group
 	for range 3 {
-		g := group(t, b.Client(over), client.Prefetch(1))
+		g := group(t, b.Client(transport), client.Prefetch(1))
 		consumers = append(consumers, g)
-		nothing(t, g, 50*time.Millisecond)
+		wantNoRecord(t, g, 50*time.Millisecond)
 	}
 	for i := range uint32(30) {
 		_, err := c.Publish(ctx, "jobs", []byte{byte(i)}, client.ToShard(i%3))
@@ -392,15 +392,15 @@ func testGroupWakes(t *testing.T, over client.Option) {
 
 // Waiting consumers share new records, and a consumer with Prefetch(1) holds one record regardless
 // of the shard count.
-func TestGroupIsFair(t *testing.T) { overBoth(t, testGroupIsFair) }
+func TestGroupIsFair(t *testing.T) { forEachTransport(t, testGroupIsFair) }
 
-func testGroupIsFair(t *testing.T, over client.Option) {
+func testGroupIsFair(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
 	durable(t, b, "jobs", 3)
-	c, ctx := b.Client(over), within(t)
-	first, second, single := group(t, c), group(t, b.Client(over)), group(t, b.Client(over), client.Prefetch(1))
-	nothing(t, first, 50*time.Millisecond)
-	nothing(t, second, 50*time.Millisecond)
+	c, ctx := b.Client(transport), within(t)
+	first, second, single := group(t, c), group(t, b.Client(transport)), group(t, b.Client(transport), client.Prefetch(1))
+	wantNoRecord(t, first, 50*time.Millisecond)
+	wantNoRecord(t, second, 50*time.Millisecond)
 	_, err := c.PublishBatch(ctx, "jobs", make([][]byte, 20), client.ToShard(1))
 	check(t, err)
 	check(t, first.Ack(ctx, claim(t, ctx, first, 10)...))
@@ -413,8 +413,8 @@ func testGroupIsFair(t *testing.T, over client.Option) {
 	}
 	for range 9 {
 		m := claim(t, ctx, single, 1)[0]
-		nothing(t, single, 10*time.Millisecond)
-		if got := standing(t, ctx, single); got.InFlight != 1 {
+		wantNoRecord(t, single, 10*time.Millisecond)
+		if got := groupTotals(t, ctx, single); got.InFlight != 1 {
 			t.Errorf("%d records are in flight, want 1", got.InFlight)
 		}
 		check(t, single.Ack(ctx, m))
@@ -423,15 +423,15 @@ func testGroupIsFair(t *testing.T, over client.Option) {
 
 // The last attempt of a record, which may crash its consumer, is delivered alone to a consumer that
 // holds no other record.
-func TestGroupSetsPoisonApart(t *testing.T) { overBoth(t, testGroupSetsPoisonApart) }
+func TestGroupIsolatesLastAttempt(t *testing.T) { forEachTransport(t, testGroupIsolatesLastAttempt) }
 
-func testGroupSetsPoisonApart(t *testing.T, over client.Option) {
+func testGroupIsolatesLastAttempt(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, func(c *broker.Config) {
 		c.Groups.MaxAttempts = 3
 		c.Groups.MaxInFlight = 4 // no new record replaces a record that awaits its retry
 	})
 	durable(t, b, "jobs", 1)
-	c, ctx := b.Client(over), within(t)
+	c, ctx := b.Client(transport), within(t)
 	_, err := c.PublishBatch(ctx, "jobs", make([][]byte, 12))
 	check(t, err)
 	g := group(t, c, client.Prefetch(4))
@@ -442,24 +442,24 @@ func testGroupSetsPoisonApart(t *testing.T, over client.Option) {
 		t.Fatalf("%+v", again)
 	}
 	check(t, g.Nack(ctx, again, time.Millisecond))
-	for standing(t, ctx, g).AwaitingRedelivery == 0 {
+	for groupTotals(t, ctx, g).AwaitingRedelivery == 0 {
 	}
-	nothing(t, g, 50*time.Millisecond) // the consumer must first finish its other records
+	wantNoRecord(t, g, 50*time.Millisecond) // the consumer must first finish its other records
 	check(t, g.Ack(ctx, claims[1:]...))
 	poison := claim(t, ctx, g, 1)[0]
 	if poison.Offset != 0 || poison.Attempts != 3 {
 		t.Fatalf("%+v", poison)
 	}
-	nothing(t, g, 50*time.Millisecond)
-	if got := standing(t, ctx, g); got.InFlight != 1 {
+	wantNoRecord(t, g, 50*time.Millisecond)
+	if got := groupTotals(t, ctx, g); got.InFlight != 1 {
 		t.Errorf("the poison is one of %d records in flight", got.InFlight)
 	}
 	check(t, g.Nack(ctx, poison, 0))
 	check(t, g.Ack(ctx, claim(t, ctx, g, 4)...))
 	check(t, g.Ack(ctx, claim(t, ctx, g, 4)...))
-	for standing(t, ctx, g).DeadLetters == 0 {
+	for groupTotals(t, ctx, g).DeadLetters == 0 {
 	}
-	if got := standing(t, ctx, g); got != (client.GroupInfo{Committed: 12, Tail: 12, DeadLetters: 1}) {
+	if got := groupTotals(t, ctx, g); got != (client.GroupInfo{Committed: 12, Tail: 12, DeadLetters: 1}) {
 		t.Errorf("at the end %+v", got)
 	}
 }

@@ -82,7 +82,7 @@ func TestAckedWorkOutlivesARestart(t *testing.T) {
 		}
 		check(t, g.Ack(ctx, claims...))
 	}
-	if got := standing(t, ctx, g); got != (client.GroupInfo{Committed: client.Offset(records), Tail: client.Offset(records)}) {
+	if got := groupTotals(t, ctx, g); got != (client.GroupInfo{Committed: client.Offset(records), Tail: client.Offset(records)}) {
 		t.Errorf("at the end %+v", got)
 	}
 }

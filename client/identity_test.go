@@ -19,28 +19,28 @@ import (
 )
 
 // An authBroker is a broker that requires tokens and has the tenant acme.
-type guarded struct {
+type authBroker struct {
 	*broker.Broker
 	t    *testing.T
 	over Transport
 }
 
-func withTokens(t *testing.T, config broker.Config, test func(*testing.T, guarded)) {
+func withTokens(t *testing.T, config broker.Config, test func(*testing.T, authBroker)) {
 	t.Parallel()
 	config.Auth, config.Cores = broker.AuthTokens, 1
-	for _, over := range []Transport{TCP, QUIC} {
-		t.Run(over.String(), func(t *testing.T) {
+	for _, transport := range []Transport{TCP, QUIC} {
+		t.Run(transport.String(), func(t *testing.T) {
 			b, err := broker.Start(within(t), config)
 			check(t, err)
 			t.Cleanup(func() { b.Close() })
 			_, _, err = b.Catalog().CreateTenant(within(t), "acme", "")
 			check(t, err)
-			test(t, guarded{b, t, over})
+			test(t, authBroker{b, t, transport})
 		})
 	}
 }
 
-func (b guarded) change(c rbac.Change) {
+func (b authBroker) change(c rbac.Change) {
 	b.t.Helper()
 	_, err := b.Catalog().ChangeAccess(within(b.t), rbac.Identity{Root: true}, "acme", c)
 	check(b.t, err)
@@ -48,7 +48,7 @@ func (b guarded) change(c rbac.Change) {
 
 // key creates an API key with a role, or rotates its secret. After a rotation only the previous
 // secret remains valid too.
-func (b guarded) key(name, role string) string {
+func (b authBroker) key(name, role string) string {
 	text := api.FormatKey("acme", name, sha256.Sum256([]byte(rand.Text())))
 	hash := sha256.Sum256([]byte(text))
 	b.change(rbac.Change{Key: &rbac.Key{Name: name, Hash: hash[:], PreviousExpiresUnix: time.Now().Add(time.Hour).Unix()}})
@@ -56,7 +56,7 @@ func (b guarded) key(name, role string) string {
 	return text
 }
 
-func (b guarded) dial(options ...Option) *Client {
+func (b authBroker) dial(options ...Option) *Client {
 	b.t.Helper()
 	c, err := Dial(within(b.t), b.Addr().String(), append(options, WithCAFile(b.CAFile()), WithTransport(b.over))...)
 	check(b.t, err)
@@ -66,8 +66,8 @@ func (b guarded) dial(options ...Option) *Client {
 
 // Open streams of every kind switch to the rotated key, and so survive the revocation of their
 // original secret.
-func TestOpenStreamsTakeTheNextKey(t *testing.T) {
-	withTokens(t, broker.Config{}, func(t *testing.T, b guarded) {
+func TestOpenStreamsUseRotatedKey(t *testing.T) {
+	withTokens(t, broker.Config{}, func(t *testing.T, b authBroker) {
 		ctx, file := within(t), filepath.Join(t.TempDir(), "key")
 		rotate := func() string {
 			key := b.key("shop", "developer")
@@ -109,7 +109,7 @@ func TestOpenStreamsTakeTheNextKey(t *testing.T) {
 }
 
 // A gateway is authenticated by its certificate, and each of its users by an API key.
-func TestManyIdentities(t *testing.T) {
+func TestAsAuthenticatesEachUser(t *testing.T) {
 	public, private, err := ed25519.GenerateKey(nil)
 	check(t, err)
 	template := &x509.Certificate{DNSNames: []string{"gateway"}, NotAfter: time.Now().Add(time.Hour)}
@@ -121,7 +121,7 @@ func TestManyIdentities(t *testing.T) {
 	check(t, os.WriteFile(file, append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert}),
 		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...), 0o600))
 
-	withTokens(t, broker.Config{TLSClientCA: file}, func(t *testing.T, b guarded) {
+	withTokens(t, broker.Config{TLSClientCA: file}, func(t *testing.T, b authBroker) {
 		ctx := within(t)
 		b.change(rbac.Change{Grouping: &rbac.Grouping{User: "cert:gateway", Role: "role:developer"}})
 		gateway := b.dial(WithCertificate(file, file), WithTenant("acme"))

@@ -15,9 +15,9 @@ import (
 	"felix/client/clienttest"
 )
 
-// A site is a standalone broker that keeps its address and certificate across restarts. It has a
+// A testDeployment is a standalone broker that keeps its address and certificate across restarts. It has a
 // stream named orders and a cache named locks.
-type site struct {
+type testDeployment struct {
 	t      *testing.T
 	config broker.Config
 	broker *broker.Broker
@@ -26,9 +26,9 @@ type site struct {
 	backup string // directory of a backup made when the stream and the cache were empty
 }
 
-func newSite(t *testing.T, durable bool) *site {
-	s := &site{t: t, backup: t.TempDir()}
-	s.config = broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), Cores: 1}
+func newTestDeployment(t *testing.T, durable bool) *testDeployment {
+	s := &testDeployment{t: t, backup: t.TempDir()}
+	s.config = broker.Config{DataDir: t.TempDir(), Listen: stableAddress(t), Cores: 1}
 	s.config.Log.SegmentBytes = 1 << 20
 	s.stream = broker.StreamConfig{
 		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Durable: durable,
@@ -46,7 +46,7 @@ func newSite(t *testing.T, durable bool) *site {
 	return s
 }
 
-func (s *site) start(listen string) {
+func (s *testDeployment) start(listen string) {
 	config := s.config
 	config.Listen = listen
 	b, err := broker.Start(within(s.t), config)
@@ -54,12 +54,12 @@ func (s *site) start(listen string) {
 	s.broker = b
 }
 
-func (s *site) create() {
+func (s *testDeployment) create() {
 	check(s.t, s.broker.CreateStream(within(s.t), s.stream))
 	check(s.t, s.broker.CreateStream(within(s.t), s.cache))
 }
 
-func (s *site) dial() *client.Client {
+func (s *testDeployment) dial() *client.Client {
 	c, err := client.Dial(within(s.t), s.broker.Addr().String(), client.WithCAFile(s.broker.CAFile()),
 		client.WithTuning(client.Tuning{Backoff: 10 * time.Millisecond}))
 	check(s.t, err)
@@ -68,7 +68,7 @@ func (s *site) dial() *client.Client {
 }
 
 // fill publishes n records and puts one value, and returns the offset of the first record.
-func (s *site) fill(c *client.Client, prefix string, n int) (first client.Offset) {
+func (s *testDeployment) fill(c *client.Client, prefix string, n int) (first client.Offset) {
 	for i := range n {
 		ack, err := c.Publish(within(s.t), "orders", fmt.Appendf(nil, "%s%d", prefix, i))
 		check(s.t, err)
@@ -82,14 +82,14 @@ func (s *site) fill(c *client.Client, prefix string, n int) (first client.Offset
 type reset struct {
 	name     string
 	inMemory bool
-	offline  func(s *site) // runs while the broker is stopped
-	online   func(s *site) // runs while clients cannot reach the broker
+	offline  func(s *testDeployment) // runs while the broker is stopped
+	online   func(s *testDeployment) // runs while clients cannot reach the broker
 	// reusesOffsets is set where the broker cannot know which offsets were assigned before.
 	reusesOffsets bool
 }
 
 // replaceDataDir switches to a new data directory that prepare fills, and keeps the certificate.
-func (s *site) replaceDataDir(prepare func(dir string)) {
+func (s *testDeployment) replaceDataDir(prepare func(dir string)) {
 	dir := s.t.TempDir()
 	prepare(dir)
 	old := filepath.Join(s.config.DataDir, "tls")
@@ -98,7 +98,7 @@ func (s *site) replaceDataDir(prepare func(dir string)) {
 	s.config.DataDir = dir
 }
 
-func deleteBoth(s *site) {
+func deleteBoth(s *testDeployment) {
 	const name = broker.DefaultName
 	check(s.t, s.broker.Catalog().DeleteStream(within(s.t), name, name, "orders"))
 	check(s.t, s.broker.Catalog().Caches().DeleteStream(within(s.t), name, name, "locks"))
@@ -107,30 +107,30 @@ func deleteBoth(s *site) {
 var resets = []reset{
 	{name: "recreate", online: deleteBoth},
 	{name: "recreate in memory", inMemory: true, online: deleteBoth},
-	{name: "recreate after a restart", online: func(s *site) {
+	{name: "recreate after a restart", online: func(s *testDeployment) {
 		deleteBoth(s)
 		check(s.t, s.broker.Close())
 		s.start("")
 	}},
-	{name: "delete namespace", online: func(s *site) {
+	{name: "delete namespace", online: func(s *testDeployment) {
 		check(s.t, s.broker.Catalog().DeleteNamespace(within(s.t), broker.DefaultName, broker.DefaultName))
 	}},
-	{name: "delete tenant", online: func(s *site) {
+	{name: "delete tenant", online: func(s *testDeployment) {
 		check(s.t, s.broker.Catalog().DeleteTenant(within(s.t), broker.DefaultName))
 	}},
 	{name: "restart in memory", inMemory: true},
-	{name: "restore", reusesOffsets: true, offline: func(s *site) {
+	{name: "restore", reusesOffsets: true, offline: func(s *testDeployment) {
 		s.replaceDataDir(func(dir string) {
 			_, err := broker.Restore(s.backup, dir)
 			check(s.t, err)
 		})
 	}},
-	{name: "wipe", reusesOffsets: true, offline: func(s *site) { s.replaceDataDir(func(string) {}) }},
+	{name: "wipe", reusesOffsets: true, offline: func(s *testDeployment) { s.replaceDataDir(func(string) {}) }},
 }
 
 // apply carries out r and stores n new records while connected clients cannot reach the broker. It
 // returns the offset of the first new record. In-memory data is written again after the last start.
-func (s *site) apply(r reset, n int) (first client.Offset) {
+func (s *testDeployment) apply(r reset, n int) (first client.Offset) {
 	check(s.t, s.broker.Close())
 	if r.offline != nil {
 		r.offline(s)
@@ -163,7 +163,7 @@ func TestPositionsOfAnEarlierIncarnationAreRejected(t *testing.T) {
 }
 
 func testPositionsAreRejected(t *testing.T, r reset) {
-	s := newSite(t, !r.inMemory)
+	s := newTestDeployment(t, !r.inMemory)
 	c, ctx := s.dial(), within(t)
 	locks := c.Cache("locks")
 	s.fill(c, "old", 3)
@@ -228,7 +228,7 @@ func testPositionsAreRejected(t *testing.T, r reset) {
 }
 
 func TestPositionsSurviveARestart(t *testing.T) {
-	s := newSite(t, true)
+	s := newTestDeployment(t, true)
 	c, ctx := s.dial(), within(t)
 	deleteBoth(s)
 	s.create()
@@ -259,7 +259,7 @@ func TestPositionsSurviveARestart(t *testing.T) {
 }
 
 func TestReadersNoticeAStreamOrCacheRecreatedWithMoreShards(t *testing.T) {
-	s := newSite(t, true)
+	s := newTestDeployment(t, true)
 	c, ctx := s.dial(), within(t)
 	s.fill(c, "old", 1) // The client caches both routes.
 	deleteBoth(s)
@@ -334,7 +334,7 @@ func TestAckOfAnEarlierIncarnationIsRejected(t *testing.T) {
 }
 
 func testAckIsRejected(t *testing.T, r reset) {
-	s := newSite(t, true)
+	s := newTestDeployment(t, true)
 	c, ctx := s.dial(), within(t)
 	// take returns a consumer that holds the next record and has no capacity for another.
 	take := func(c *client.Client) (*client.Group, client.Claim) {

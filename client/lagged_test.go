@@ -14,13 +14,13 @@ const lagTail = 128
 
 // lag subscribes to a durable stream with a drop policy, and publishes until the subscription has
 // lagged. It returns the subscription and the number of records published.
-func lag(t *testing.T, b *clienttest.Broker, over client.Option) (sub *client.Subscription, n client.Offset) {
+func lag(t *testing.T, b *clienttest.Broker, transport client.Option) (sub *client.Subscription, n client.Offset) {
 	t.Helper()
 	ctx := within(t)
 	check(t, b.CreateStream(ctx, broker.StreamConfig{
 		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Durable: true, OnSlow: broker.DropNew, HasOnSlow: true,
 	}))
-	sub, err := b.Client(over).Subscribe(ctx, "orders", client.QueueCapacity(1))
+	sub, err := b.Client(transport).Subscribe(ctx, "orders", client.QueueCapacity(1))
 	check(t, err)
 	p, err := b.Client().Publisher("orders")
 	check(t, err)
@@ -43,12 +43,12 @@ func lag(t *testing.T, b *clienttest.Broker, over client.Option) (sub *client.Su
 // A lagging subscriber of a durable stream resumes from the log, so it misses no record and sees no
 // gap.
 func TestLaggedSubscriptionMissesNothing(t *testing.T) {
-	overBoth(t, testLaggedSubscriptionMissesNothing)
+	forEachTransport(t, testLaggedSubscriptionMissesNothing)
 }
 
-func testLaggedSubscriptionMissesNothing(t *testing.T, over client.Option) {
+func testLaggedSubscriptionMissesNothing(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t)
-	sub, n := lag(t, b, over)
+	sub, n := lag(t, b, transport)
 	ctx := within(t)
 	for next := client.Offset(0); next < n; next++ {
 		m, err := sub.Next(ctx)
@@ -63,13 +63,13 @@ func testLaggedSubscriptionMissesNothing(t *testing.T, over client.Option) {
 }
 
 // Records that retention deleted before a lagging subscriber resumed are reported once, as one gap.
-func TestLaggedSubscriptionBehindRetention(t *testing.T) {
-	overBoth(t, testLaggedSubscriptionBehindRetention)
+func TestLaggedSubscriptionReportsRetentionGap(t *testing.T) {
+	forEachTransport(t, testLaggedSubscriptionReportsRetentionGap)
 }
 
-func testLaggedSubscriptionBehindRetention(t *testing.T, over client.Option) {
+func testLaggedSubscriptionReportsRetentionGap(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, func(c *broker.Config) { c.Log.SegmentBytes = 1 << 20 })
-	sub, n := lag(t, b, over)
+	sub, n := lag(t, b, transport)
 	ctx := within(t)
 	prober := b.Client()
 	retention := broker.Retention{MaxSizeBytes: 1 << 20}

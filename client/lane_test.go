@@ -25,7 +25,7 @@ func TestPublishThroughFailures(t *testing.T) {
 	b.stream("orders", 2)
 	var count atomic.Int64
 	refuse := make(map[uint32]int)
-	b.refuse(func(p *fakePublish) fakeVerdict {
+	b.setPublishHook(func(p *fakePublish) fakeVerdict {
 		n := count.Add(1)
 		b.mu.Lock()
 		defer b.mu.Unlock()
@@ -72,11 +72,11 @@ func TestPublishThroughFailures(t *testing.T) {
 
 // A broker that has not stored a producer's first frame reports an unknown producer. The client
 // must still retry the frames.
-func TestFirstFrameIsRefusedAfterALoss(t *testing.T) {
+func TestFirstFrameIsRejectedAfterALoss(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
 	var seconds atomic.Int64 // number of times that the second frame has arrived
-	b.refuse(func(p *fakePublish) fakeVerdict {
+	b.setPublishHook(func(p *fakePublish) fakeVerdict {
 		if p.Sequence == 0 && seconds.Load() < 2 || p.Sequence == 1 && seconds.Add(1) == 1 {
 			return fakeVerdict{code: wire.CodeUnacknowledged, retry: wire.RetryOutcomeUnknown}
 		}
@@ -94,14 +94,14 @@ func TestFirstFrameIsRefusedAfterALoss(t *testing.T) {
 // blockedWindow fills a publish window of 1 with an unacknowledged frame, so that later publishes
 // accumulate in frames until open is called. then decides how those frames are handled; nil stores
 // them.
-func gathering(t *testing.T, shards int, then func(*fakePublish) fakeVerdict) (b *fakeBroker, c *Client, open func()) {
+func blockedWindow(t *testing.T, shards int, then func(*fakePublish) fakeVerdict) (b *fakeBroker, c *Client, open func()) {
 	t.Helper()
 	b = newFakeBroker(t)
 	b.set(func() { b.window = 1 })
 	b.stream("orders", shards)
 	c = b.dial(WithTuning(Tuning{Backoff: 1e6, MaxBackoff: 2e6, PublishStreams: 1}))
 	shut, arrived := make(chan struct{}), make(chan struct{})
-	b.refuse(func(p *fakePublish) fakeVerdict {
+	b.setPublishHook(func(p *fakePublish) fakeVerdict {
 		switch {
 		case string(p.Records[record.LengthPrefixBytes:]) == "first":
 			close(arrived)
@@ -120,7 +120,7 @@ func gathering(t *testing.T, shards int, then func(*fakePublish) fakeVerdict) (b
 // method.
 func TestRecordsShareFrames(t *testing.T) {
 	var frames atomic.Int64
-	b, c, open := gathering(t, 1, func(p *fakePublish) fakeVerdict { frames.Add(1); return fakeVerdict{} })
+	b, c, open := blockedWindow(t, 1, func(p *fakePublish) fakeVerdict { frames.Add(1); return fakeVerdict{} })
 	ctx := within(t)
 	p := newPublisher(t, c)
 	const n = 600
@@ -172,7 +172,7 @@ func TestKeylessRecordsSpread(t *testing.T) {
 	}
 
 	// Records that accumulate while the writer is busy go to the same shard.
-	_, c, open := gathering(t, 4, nil)
+	_, c, open := blockedWindow(t, 4, nil)
 	p := newPublisher(t, c)
 	var under []<-chan outcome
 	for i := range 100 {
@@ -206,7 +206,7 @@ func TestLostFrames(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			arrived, lose := make(chan struct{}), make(chan struct{})
 			var sent atomic.Bool
-			b, c, open := gathering(t, 1, func(p *fakePublish) fakeVerdict {
+			b, c, open := blockedWindow(t, 1, func(p *fakePublish) fakeVerdict {
 				if sent.Swap(true) {
 					return fakeVerdict{}
 				}
@@ -255,24 +255,24 @@ func TestLostFrames(t *testing.T) {
 }
 
 // A failingIO blocks every write until fail is closed, and then fails it.
-type deafIO struct {
+type failingIO struct {
 	*fakeIO
 	fail <-chan struct{}
 }
 
-func (d deafIO) Write([]byte) (int, error) {
+func (d failingIO) Write([]byte) (int, error) {
 	<-d.fail
 	return 0, io.ErrClosedPipe
 }
 
 // If a write fails while another shard queue is scheduled on the stream, that queue's frames are
 // sent on the next stream.
-func TestTurnAfterFailedWrite(t *testing.T) {
+func TestScheduledQueueSurvivesFailedWrite(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 2)
 	c := b.dial(WithTuning(Tuning{Backoff: 1e6, PublishStreams: 1}))
 	fail := make(chan struct{})
-	s := newPublishStream(c.entry.liveConn(), newFrameStream(deafIO{newFakeIO(), fail}, &c.chunkPool))
+	s := newPublishStream(c.entry.liveConn(), newFrameStream(failingIO{newFakeIO(), fail}, &c.chunkPool))
 	c.spawn(s.run)
 	c.entry.publishSlots[0].current.Store(s)
 	ctx := within(t)
@@ -285,7 +285,7 @@ func TestTurnAfterFailedWrite(t *testing.T) {
 }
 
 // A rejected frame fails or is resent as a whole, and later frames continue.
-func TestRefusedFrames(t *testing.T) {
+func TestRejectedFrames(t *testing.T) {
 	for name, tt := range map[string]struct {
 		verdict fakeVerdict
 		want    error
@@ -298,7 +298,7 @@ func TestRefusedFrames(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			var rejected atomic.Bool
-			b, c, open := gathering(t, 1, func(p *fakePublish) fakeVerdict {
+			b, c, open := blockedWindow(t, 1, func(p *fakePublish) fakeVerdict {
 				if rejected.Swap(true) {
 					return fakeVerdict{}
 				}
@@ -338,7 +338,7 @@ func TestRefusedFrames(t *testing.T) {
 
 // If the broker has lost a producer's state, frames that were certainly not stored are renumbered,
 // frames that may have been stored fail with ErrOutcomeUnknown, and publishing continues.
-func TestForgottenProducer(t *testing.T) {
+func TestLostProducerState(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
 	forget := func() {
@@ -356,8 +356,8 @@ func TestForgottenProducer(t *testing.T) {
 			t.Fatalf("record %d: %+v, %v", i, ack, err)
 		}
 	}
-	b.refuse(func(p *fakePublish) fakeVerdict {
-		b.refuse(nil)
+	b.setPublishHook(func(p *fakePublish) fakeVerdict {
+		b.setPublishHook(nil)
 		// before the client has reconnected
 		b.authenticate(func(string) *wire.Error { forget(); return nil })
 		return fakeVerdict{dropConn: true}
@@ -373,8 +373,8 @@ func TestForgottenProducer(t *testing.T) {
 
 // A publish whose context ends before it is sent is canceled, and the other publishes in its frame
 // continue.
-func TestTakenBack(t *testing.T) {
-	b, c, open := gathering(t, 1, nil)
+func TestUnsentPublishIsCanceled(t *testing.T) {
+	b, c, open := blockedWindow(t, 1, nil)
 	ctx := within(t)
 	p := newPublisher(t, c)
 	gaveUp, cancel := context.WithCancel(ctx)
@@ -417,8 +417,8 @@ func TestTakenBack(t *testing.T) {
 
 // Close fails each unacknowledged publish once with ErrOutcomeUnknown, still sends its records, and
 // ignores the late acks.
-func TestCloseSendsWhatWaits(t *testing.T) {
-	b, c, open := gathering(t, 4, nil)
+func TestCloseSendsBufferedRecords(t *testing.T) {
+	b, c, open := blockedWindow(t, 4, nil)
 	ctx := within(t)
 	p := newPublisher(t, c)
 	const n = 40
@@ -446,12 +446,12 @@ func TestCloseSendsWhatWaits(t *testing.T) {
 
 // A broker that rejects everything causes backpressure, because frames that await a retry keep
 // their buffer space.
-func TestRefusedPublishesKeepTheirRoom(t *testing.T) {
+func TestRejectedPublishesApplyBackpressure(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
 	var refusing atomic.Bool
 	refusing.Store(true)
-	b.refuse(func(p *fakePublish) fakeVerdict {
+	b.setPublishHook(func(p *fakePublish) fakeVerdict {
 		if refusing.Load() {
 			return fakeVerdict{code: wire.CodeOverloaded, retry: wire.RetryAfter, retryAfter: 1}
 		}
@@ -485,7 +485,7 @@ func TestRefusedPublishesKeepTheirRoom(t *testing.T) {
 }
 
 // After a stream is recreated with a different shard count, every key is routed to its new shard.
-func TestPublishStaleWidth(t *testing.T) {
+func TestPublishAfterShardCountChange(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 2)
 	c := b.dial(WithTuning(Tuning{Backoff: 1e6}))

@@ -11,7 +11,7 @@ import (
 )
 
 // untilParked calls do sequentially until the stream's reader has parked.
-func untilRest(t *testing.T, b *readHandoff, do func()) {
+func untilParked(t *testing.T, b *readHandoff, do func()) {
 	t.Helper()
 	rests := func() bool {
 		b.streamMu.Lock()
@@ -27,7 +27,7 @@ func untilRest(t *testing.T, b *readHandoff, do func()) {
 }
 
 // Sequential publishes soon write and read on the caller's goroutine.
-func TestLonePublish(t *testing.T) {
+func TestSequentialPublishReadsInline(t *testing.T) {
 	c, ios := offline()
 	defer c.Close()
 	s := c.entry.publishSlots[0].current.Load()
@@ -40,23 +40,23 @@ func TestLonePublish(t *testing.T) {
 			}
 		}
 	}
-	untilRest := func() { t.Helper(); untilRest(t, &s.readHandoff, func() { publish(1) }) }
-	untilRest()
+	waitUntilParked := func() { t.Helper(); untilParked(t, &s.readHandoff, func() { publish(1) }) }
+	waitUntilParked()
 	publish(100)
 
 	// The reader goroutine resumes as soon as other publishes arrive.
 	p, err := c.Publisher("orders", Ordered())
 	check(t, err)
 	for range 100 {
-		untilRest()
+		waitUntilParked()
 		p.PublishAsync(ctx, data, nil)
 		check(t, p.Flush(ctx))
 	}
 
 	// An inline read ends with its context, and later publishes still receive their acks.
-	untilRest()
+	waitUntilParked()
 	ios[0].mute(true)
-	short := untilOut(t, &s.mu, func() bool { return s.oldestID < s.nextID })
+	short := contextUntilSent(t, &s.mu, func() bool { return s.oldestID < s.nextID })
 	start := time.Now()
 	if _, err := c.Publish(short, "orders", data, Ordered()); !errors.Is(err, ErrOutcomeUnknown) {
 		t.Errorf("without a response: %v", err)
@@ -66,19 +66,21 @@ func TestLonePublish(t *testing.T) {
 	}
 	ios[0].mute(false)
 	publish(100)
-	untilRest()
+	waitUntilParked()
 }
 
 // Sequential requests soon write and read on the caller's goroutine.
-func TestLoneRequest(t *testing.T) { overEach(t, testLoneRequest) }
+func TestSequentialRequestReadsInline(t *testing.T) {
+	forEachTransport(t, testSequentialRequestReadsInline)
+}
 
-func testLoneRequest(t *testing.T, b *fakeBroker) {
-	sharing(b)
+func testSequentialRequestReadsInline(t *testing.T, b *fakeBroker) {
+	serveRequests(b)
 	held := make(chan struct{})
 	defer close(held)
 	b.set(func() {
-		response := b.onAsk
-		b.onAsk = func(m wire.Message) wire.Message {
+		response := b.onRequest
+		b.onRequest = func(m wire.Message) wire.Message {
 			if m, ok := m.(*wire.CacheGet); ok && m.Key == "held" {
 				<-held
 			}
@@ -96,14 +98,14 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 		return err
 	}
 	alone := func() { t.Helper(); check(t, get(ctx, "k")) }
-	untilRest(t, &s.readHandoff, alone)
+	untilParked(t, &s.readHandoff, alone)
 	for range 100 {
 		alone()
 	}
 
 	// At most one of several concurrent callers reads.
 	for range 100 {
-		untilRest(t, &s.readHandoff, alone)
+		untilParked(t, &s.readHandoff, alone)
 		var wg sync.WaitGroup
 		for _, key := range []string{"a", "b", "c"} {
 			wg.Go(func() {
@@ -116,13 +118,13 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 	}
 
 	// An inline read ends with its context, and when the client is closed.
-	untilRest(t, &s.readHandoff, alone)
-	short := untilOut(t, &s.mu, func() bool { return len(s.pending) > 0 })
+	untilParked(t, &s.readHandoff, alone)
+	short := contextUntilSent(t, &s.mu, func() bool { return len(s.pending) > 0 })
 	if err := get(short, "held"); !errors.Is(err, context.Canceled) || ctx.Err() != nil {
 		t.Errorf("without a response: %v", err)
 	}
 	held <- struct{}{}
-	untilRest(t, &s.readHandoff, alone)
+	untilParked(t, &s.readHandoff, alone)
 	ended := make(chan error, 1)
 	go func() { ended <- get(ctx, "held") }()
 	eventually(t, "it is out", func() bool {
@@ -137,7 +139,7 @@ func testLoneRequest(t *testing.T, b *fakeBroker) {
 }
 
 // contextUntilSent returns a context that ends once a request has been sent.
-func untilOut(t *testing.T, mu *sync.Mutex, isOut func() bool) context.Context {
+func contextUntilSent(t *testing.T, mu *sync.Mutex, isOut func() bool) context.Context {
 	ctx, cancel := context.WithCancel(within(t))
 	go func() {
 		defer cancel()

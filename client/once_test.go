@@ -11,16 +11,16 @@ import (
 // A write whose response is lost with the connection or in a broker restart is applied once, and
 // returns its original result.
 // Conformance: fault.cache_through_a_reset_link.
-func TestWritesCountOnce(t *testing.T) {
-	for _, over := range []Transport{TCP, QUIC} {
-		t.Run(over.String(), func(t *testing.T) {
+func TestResentWritesApplyOnce(t *testing.T) {
+	for _, transport := range []Transport{TCP, QUIC} {
+		t.Run(transport.String(), func(t *testing.T) {
 			t.Parallel()
-			testWritesCountOnce(t, over)
+			testResentWritesApplyOnce(t, transport)
 		})
 	}
 }
 
-func testWritesCountOnce(t *testing.T, over Transport) {
+func testResentWritesApplyOnce(t *testing.T, transport Transport) {
 	ctx := within(t)
 	config := broker.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Cores: 1}
 	b, err := broker.Start(ctx, config)
@@ -35,7 +35,7 @@ func testWritesCountOnce(t *testing.T, over Transport) {
 	var front string
 	var mute func(bool)
 	var cut func()
-	if over == TCP {
+	if transport == TCP {
 		l := newTCPLink(t, config.Listen, "127.0.0.1:0")
 		front, mute, cut = l.addr, l.muted.Store, l.cut
 	} else {
@@ -43,7 +43,7 @@ func testWritesCountOnce(t *testing.T, over Transport) {
 		front, mute, cut = l.addr, l.mute, l.reset
 	}
 	dial := func(addr string) *Client {
-		c, err := Dial(ctx, addr, WithCAFile(b.CAFile()), WithTransport(over))
+		c, err := Dial(ctx, addr, WithCAFile(b.CAFile()), WithTransport(transport))
 		check(t, err)
 		t.Cleanup(func() { c.Close() })
 		return c

@@ -9,7 +9,7 @@ import (
 	"felix/client/clienttest"
 )
 
-func TestPartlyAppliedGroupChangesSaySo(t *testing.T) {
+func TestPartlyAppliedGroupChangesReturnErrPartial(t *testing.T) {
 	b := clienttest.Run(t)
 	durable(t, b, "jobs", 2)
 	ctx := within(t)
@@ -40,7 +40,7 @@ func TestPartlyAppliedGroupChangesSaySo(t *testing.T) {
 			t.Errorf("seek to %v: got %v, want ErrInvalid", offsets, err)
 		}
 	}
-	if at := standing(t, ctx, g).Committed; at != 2 {
+	if at := groupTotals(t, ctx, g).Committed; at != 2 {
 		t.Errorf("the group is at %d after rejected seeks, want 2", at)
 	}
 }

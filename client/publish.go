@@ -247,14 +247,14 @@ func (c *Client) publishAndWait(ctx context.Context, t *topic, m *message) (Ack,
 	var retries retryState
 	for {
 		p := c.newPending()
-		l, err := t.enqueuePublish(ctx, m, p)
+		q, err := t.enqueuePublish(ctx, m, p)
 		if err != nil {
 			c.pendingPool.Put(p)
 			return Ack{}, err
 		}
 		if m.guarantee == noAck {
 			c.pendingPool.Put(p)
-			return Ack{Shard: l.shard}, nil
+			return Ack{Shard: q.shard}, nil
 		}
 		if s := p.inlineStream; s != nil {
 			p.inlineStream = nil
@@ -263,7 +263,7 @@ func (c *Client) publishAndWait(ctx context.Context, t *topic, m *message) (Ack,
 		select {
 		case <-p.wake:
 		case <-ctx.Done():
-			if err := l.cancelPublish(ctx, p); err != nil {
+			if err := q.cancelPublish(ctx, p); err != nil {
 				return Ack{}, err
 			}
 			select {
@@ -315,32 +315,32 @@ func (t *topic) enqueuePublish(ctx context.Context, m *message, p *pendingPublis
 		return nil, c.canceledError(ctx, "publish", stream)
 	}
 	queues := t.shardQueues(r.shardCount)
-	var l *shardQueue
+	var q *shardQueue
 	switch {
 	case m.hasShard:
-		l = queues[m.shard]
+		q = queues[m.shard]
 	case m.keyed || m.ordered || r.shardCount == 1:
-		l = queues[r.shardOf(m.key, m.keyed)]
+		q = queues[r.shardOf(m.key, m.keyed)]
 	default:
 		// Keep using one shard until its open frame is written, then move to the next shard.
 		cursor := t.roundRobin.Load()
-		l = queues[cursor%r.shardCount]
-		if l.add(ctx, m, p, r, bytes, reservedBytes, true) {
-			return l, nil
+		q = queues[cursor%r.shardCount]
+		if q.add(ctx, m, p, r, bytes, reservedBytes, true) {
+			return q, nil
 		}
 		t.roundRobin.CompareAndSwap(cursor, cursor+1)
-		l = queues[t.roundRobin.Load()%r.shardCount]
+		q = queues[t.roundRobin.Load()%r.shardCount]
 	}
-	if m.guarantee == noAck && !l.isActive() {
+	if m.guarantee == noAck && !q.isActive() {
 		// Open the stream now, because a NoAck publish cannot report a later failure to connect or
 		// a closed client.
-		if _, err := retry(c, ctx, retryIdempotent, "publish", stream, l.findStream); err != nil {
+		if _, err := retry(c, ctx, retryIdempotent, "publish", stream, q.findStream); err != nil {
 			t.budget.Release(reservedBytes)
 			return nil, err
 		}
 	}
-	l.add(ctx, m, p, r, bytes, reservedBytes, false)
-	return l, nil
+	q.add(ctx, m, p, r, bytes, reservedBytes, false)
+	return q, nil
 }
 
 // A pendingPublish is the state of a publish that has not completed. Until then, exactly one frame
@@ -481,12 +481,12 @@ func (p *Publisher) startPublish(ctx context.Context, m *message, done func(Ack,
 	pending.done = done
 	pending.flushEpoch = p.flushEpoch.Load()
 	p.inFlight[pending.flushEpoch&1].Add(1)
-	l, err := p.topic.enqueuePublish(ctx, m, pending)
+	q, err := p.topic.enqueuePublish(ctx, m, pending)
 	switch {
 	case err != nil:
 		p.client.completePublish(pending, Ack{}, err)
 	case m.guarantee == noAck:
-		p.client.completePublish(pending, Ack{Shard: l.shard}, nil)
+		p.client.completePublish(pending, Ack{Shard: q.shard}, nil)
 	}
 }
 
@@ -537,16 +537,16 @@ func (p *Publisher) Flush(ctx context.Context) error {
 	case <-ctx.Done():
 		return outcomeUnknownError("flush", stream, context.Cause(ctx))
 	}
-	for _, l := range p.topic.shardQueues(0) {
-		if l.hasUnconfirmedNoAck() {
-			m := message{isFlushMarker: true, publishOptions: publishOptions{guarantee: atMostOnce, hasShard: true, shard: l.shard}}
+	for _, q := range p.topic.shardQueues(0) {
+		if q.hasUnconfirmedNoAck() {
+			m := message{isFlushMarker: true, publishOptions: publishOptions{guarantee: atMostOnce, hasShard: true, shard: q.shard}}
 			p.startPublish(ctx, &m, func(_ Ack, err error) {
 				// An error with a code came from the broker, which therefore has read the marker.
 				// Flush itself reports an ended context.
 				if e, ok := err.(*Error); ok && e.Code == 0 && ctx.Err() == nil {
 					p.saveFirstError(err)
 				}
-				p.saveFirstError(l.takeNoAckError())
+				p.saveFirstError(q.takeNoAckError())
 			})
 		}
 	}

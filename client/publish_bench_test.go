@@ -93,7 +93,7 @@ func BenchmarkPublish(b *testing.B) {
 }
 
 // BenchmarkSequentialPublish publishes one record at a time over QUIC.
-func BenchmarkLonePublish(b *testing.B) {
+func BenchmarkSequentialPublish(b *testing.B) {
 	f := newFakeBroker(b)
 	f.discard.Store(true)
 	f.stream("orders", 1)

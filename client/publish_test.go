@@ -114,7 +114,7 @@ func TestPublishUnknownStream(t *testing.T) {
 	}
 }
 
-func TestPublishRefused(t *testing.T) {
+func TestPublishRejected(t *testing.T) {
 	for _, tt := range []struct {
 		verdict fakeVerdict
 		is      error
@@ -138,7 +138,7 @@ func TestPublishRefused(t *testing.T) {
 			b := newFakeBroker(t)
 			b.stream("orders", 1)
 			var tries atomic.Int64
-			b.refuse(func(*fakePublish) fakeVerdict { tries.Add(1); return tt.verdict })
+			b.setPublishHook(func(*fakePublish) fakeVerdict { tries.Add(1); return tt.verdict })
 			c := b.dial(WithTuning(Tuning{Backoff: 1e6, MaxBackoff: 2e6, Attempts: 3, PublishStreams: 1}))
 			_, err := c.Publish(within(t), "orders", []byte("x"), tt.opts...)
 			var e *Error
@@ -156,7 +156,7 @@ func TestPublishRetriesUntilItSucceeds(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
 	var tries atomic.Int64
-	b.refuse(func(*fakePublish) fakeVerdict {
+	b.setPublishHook(func(*fakePublish) fakeVerdict {
 		if tries.Add(1) < 3 {
 			return fakeVerdict{code: wire.CodeOverloaded, retry: wire.RetryAfter, retryAfter: 1}
 		}
@@ -170,7 +170,7 @@ func TestPublishRetriesUntilItSucceeds(t *testing.T) {
 	}
 }
 
-func TestPublishOptionsRefused(t *testing.T) {
+func TestInvalidPublishOptions(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
 	c := b.dial()
@@ -243,7 +243,7 @@ func TestPublishContextEnds(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
 	arrived := make(chan struct{}, 1)
-	b.refuse(func(*fakePublish) fakeVerdict {
+	b.setPublishHook(func(*fakePublish) fakeVerdict {
 		arrived <- struct{}{}
 		return fakeVerdict{silent: true}
 	})

@@ -97,10 +97,10 @@ func TestPublishAsync(t *testing.T) {
 
 // The callback runs before PublishAsync returns if the publish fails immediately or uses NoAck.
 // Without a callback, Flush returns the failure.
-func TestPublishAsyncEndsAtOnce(t *testing.T) {
+func TestPublishAsyncCompletesImmediately(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
-	b.refuse(func(f *fakePublish) fakeVerdict { return fakeVerdict{code: wire.CodeForbidden, retry: RetryFatal} })
+	b.setPublishHook(func(f *fakePublish) fakeVerdict { return fakeVerdict{code: wire.CodeForbidden, retry: RetryFatal} })
 	c := b.dial()
 	ctx := within(t)
 	p := newPublisher(t, c)
@@ -144,7 +144,7 @@ func TestFlushAfterFlush(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
 	release := make(chan struct{})
-	b.refuse(func(p *fakePublish) fakeVerdict { return fakeVerdict{wait: release} })
+	b.setPublishHook(func(p *fakePublish) fakeVerdict { return fakeVerdict{wait: release} })
 	c := b.dial()
 	ctx := within(t)
 	p := newPublisher(t, c)
@@ -173,11 +173,11 @@ func TestFlushAfterFlush(t *testing.T) {
 }
 
 // When the stream's buffer is full, publishes block until their context ends.
-func TestPublishWaitsForRoom(t *testing.T) {
+func TestPublishBlocksOnFullBuffer(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
 	release := make(chan struct{})
-	b.refuse(func(*fakePublish) fakeVerdict { return fakeVerdict{wait: release} })
+	b.setPublishHook(func(*fakePublish) fakeVerdict { return fakeVerdict{wait: release} })
 	c := b.dial()
 	c.config.maxBufferedBytes = 64 << 10
 	ctx := within(t)
@@ -241,13 +241,13 @@ func TestNoAck(t *testing.T) {
 	}
 	// Records that the broker had not read when the connection failed may be lost, and Flush
 	// reports that once.
-	b.refuse(func(*fakePublish) fakeVerdict { return fakeVerdict{dropConn: true} })
+	b.setPublishHook(func(*fakePublish) fakeVerdict { return fakeVerdict{dropConn: true} })
 	_, err := p.Publish(ctx, []byte("last words"))
 	check(t, err)
 	if err := p.Flush(ctx); !errors.Is(err, ErrOutcomeUnknown) {
 		t.Fatalf("Flush after a lost connection: %v", err)
 	}
-	b.refuse(nil)
+	b.setPublishHook(nil)
 	check(t, p.Flush(ctx))
 	_, err = c.Publish(ctx, "orders", []byte("more"), NoAck())
 	check(t, err)
@@ -258,10 +258,10 @@ func TestNoAck(t *testing.T) {
 }
 
 // Flush reports lost NoAck publishes even if later publishes were acknowledged.
-func TestNoAckLostBeforeAnswer(t *testing.T) {
+func TestFlushReportsNoAckLossBeforeLaterAck(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
-	b.refuse(func(p *fakePublish) fakeVerdict { return fakeVerdict{dropConn: !p.Acked()} })
+	b.setPublishHook(func(p *fakePublish) fakeVerdict { return fakeVerdict{dropConn: !p.Acked()} })
 	c := b.dial(WithTuning(Tuning{Backoff: 1e6}))
 	ctx := within(t)
 	p := newPublisher(t, c)

@@ -12,7 +12,7 @@ import (
 // serveRequests makes a fake broker respond on request streams. count returns the number of
 // requests of a message type. After lose(type), the next request of that type drops the connection
 // instead of getting a response.
-func sharing(b *fakeBroker) (count func(kind string) int, lose func(kind string)) {
+func serveRequests(b *fakeBroker) (count func(kind string) int, lose func(kind string)) {
 	b.stream("orders", 1)
 	var mu sync.Mutex
 	counts := make(map[string]int)
@@ -21,7 +21,7 @@ func sharing(b *fakeBroker) (count func(kind string) int, lose func(kind string)
 		b.features |= clientFeatures | wire.FeatureCacheShards | wire.FeatureCacheDelete | wire.FeatureCounters |
 			wire.FeatureConsumerGroup | wire.FeatureGroupClaimControl |
 			wire.FeatureGroupDeadLetters | wire.FeatureAtomicCommit
-		b.onAsk = func(m wire.Message) wire.Message {
+		b.onRequest = func(m wire.Message) wire.Message {
 			mu.Lock()
 			counts[m.MessageType()]++
 			lost := losing == m.MessageType()
@@ -86,10 +86,10 @@ func sharing(b *fakeBroker) (count func(kind string) int, lose func(kind string)
 
 // A request whose response is lost is resent only if it is idempotent.
 // Conformance: retry.ambiguous_outcomes_are_not_silently_retried.
-func TestLostAnswers(t *testing.T) { overEach(t, testLostAnswers) }
+func TestLostResponses(t *testing.T) { forEachTransport(t, testLostResponses) }
 
-func testLostAnswers(t *testing.T, b *fakeBroker) {
-	count, lose := sharing(b)
+func testLostResponses(t *testing.T, b *fakeBroker) {
+	count, lose := serveRequests(b)
 	c, ctx := b.dial(WithTuning(Tuning{Backoff: 1e6})), within(t)
 	k := c.Cache("values")
 	g, err := c.Group("orders", "workers")
@@ -124,10 +124,10 @@ func testLostAnswers(t *testing.T, b *fakeBroker) {
 }
 
 // Concurrent requests share one stream, and each response or error reaches its own caller.
-func TestSharedStream(t *testing.T) { overEach(t, testSharedStream) }
+func TestSharedStream(t *testing.T) { forEachTransport(t, testSharedStream) }
 
 func testSharedStream(t *testing.T, b *fakeBroker) {
-	sharing(b)
+	serveRequests(b)
 	c, ctx := b.dial(), within(t)
 	k := c.Cache("values")
 	_, _, err := k.Get(ctx, "first")
@@ -163,9 +163,9 @@ func testSharedStream(t *testing.T, b *fakeBroker) {
 
 // The client sends no request for a feature that the broker did not announce.
 // Conformance: commit.negotiated.
-func TestNotAnnounced(t *testing.T) {
+func TestUnsupportedRequestsAreNotSent(t *testing.T) {
 	b := newFakeBroker(t)
-	count, _ := sharing(b)
+	count, _ := serveRequests(b)
 	b.set(func() { b.features &^= wire.FeatureAtomicCommit | wire.FeatureCounters })
 	c, ctx := b.dial(), within(t)
 	if _, err := c.Commit(ctx, "orders", "k", nil); !errors.Is(err, ErrUnsupported) || count(wire.TypeCommit) > 0 {

@@ -23,7 +23,7 @@ var (
 
 // stableAddress returns a loopback address followed by free ports, below the ephemeral range, so
 // that a restarted broker can bind them again.
-func steadyAddress(t *testing.T) string {
+func stableAddress(t *testing.T) string {
 	t.Helper()
 	for range 100 {
 		port := uint16(20_000 + rand.N(12_000))
@@ -39,12 +39,12 @@ func steadyAddress(t *testing.T) string {
 }
 
 // A planned restart under load fails no publish, stores no record twice, and a subscription misses none.
-func TestRestartsUnderLoad(t *testing.T) { overBoth(t, testRestartsUnderLoad) }
+func TestRestartsUnderLoad(t *testing.T) { forEachTransport(t, testRestartsUnderLoad) }
 
-func testRestartsUnderLoad(t *testing.T, over client.Option) {
+func testRestartsUnderLoad(t *testing.T, transport client.Option) {
 	// A linger of 1 ms exposes races that the default of 100 ms would expose only on a busy
 	// machine.
-	config := broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), DrainLinger: time.Millisecond}
+	config := broker.Config{DataDir: t.TempDir(), Listen: stableAddress(t), DrainLinger: time.Millisecond}
 	start := func() *broker.Broker {
 		b, err := broker.Start(within(t), config)
 		check(t, err)
@@ -55,7 +55,7 @@ func testRestartsUnderLoad(t *testing.T, over client.Option) {
 		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Shards: 8, Durable: true,
 	}))
 	dial := func() *client.Client {
-		c, err := client.Dial(within(t), config.Listen, client.WithCAFile(b.CAFile()), over)
+		c, err := client.Dial(within(t), config.Listen, client.WithCAFile(b.CAFile()), transport)
 		check(t, err)
 		return c
 	}
@@ -148,12 +148,12 @@ func testRestartsUnderLoad(t *testing.T, over client.Option) {
 
 // Planned restarts redeliver no acknowledged record, use no attempt and lose no counter update, and
 // a watch misses no change.
-func TestQueuesOverRestarts(t *testing.T) { overBoth(t, testQueuesOverRestarts) }
+func TestQueuesOverRestarts(t *testing.T) { forEachTransport(t, testQueuesOverRestarts) }
 
-func testQueuesOverRestarts(t *testing.T, over client.Option) {
+func testQueuesOverRestarts(t *testing.T, transport client.Option) {
 	// In-flight deliveries must arrive before the broker stops; otherwise they are stuck until
 	// their leases expire.
-	config := broker.Config{DataDir: t.TempDir(), Listen: steadyAddress(t), DrainLinger: 200 * time.Millisecond}
+	config := broker.Config{DataDir: t.TempDir(), Listen: stableAddress(t), DrainLinger: 200 * time.Millisecond}
 	start := func() *broker.Broker {
 		b, err := broker.Start(within(t), config)
 		check(t, err)
@@ -162,7 +162,7 @@ func testQueuesOverRestarts(t *testing.T, over client.Option) {
 	b := start()
 	ctx := within(t)
 	check(t, b.CreateStream(ctx, broker.StreamConfig{Name: "jobs", Shards: 3, Durable: true}))
-	c, err := client.Dial(ctx, config.Listen, client.WithCAFile(b.CAFile()), over)
+	c, err := client.Dial(ctx, config.Listen, client.WithCAFile(b.CAFile()), transport)
 	check(t, err)
 	defer c.Close()
 

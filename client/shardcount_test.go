@@ -7,7 +7,7 @@ import (
 )
 
 // recreateWithShards replaces the stream and the cache while clients stay connected.
-func (s *site) recreateWithShards(shards uint32) {
+func (s *testDeployment) recreateWithShards(shards uint32) {
 	deleteBoth(s)
 	s.stream.Shards = shards
 	s.cache.Shards = shards
@@ -15,7 +15,7 @@ func (s *site) recreateWithShards(shards uint32) {
 }
 
 func TestGroupChangesReachEveryShardOfARecreatedStream(t *testing.T) {
-	s := newSite(t, true)
+	s := newTestDeployment(t, true)
 	ctx := within(t)
 	staleGroup := func() *client.Group {
 		c := s.dial()
@@ -46,7 +46,7 @@ func TestGroupChangesReachEveryShardOfARecreatedStream(t *testing.T) {
 }
 
 func TestKeysListsACacheRecreatedWithMoreShards(t *testing.T) {
-	s := newSite(t, true)
+	s := newTestDeployment(t, true)
 	c := s.dial()
 	s.fill(c, "old", 1) // The client caches the route.
 	s.recreateWithShards(3)
@@ -56,7 +56,7 @@ func TestKeysListsACacheRecreatedWithMoreShards(t *testing.T) {
 }
 
 func TestPositionsOfShardsThatNoLongerExistAreRejected(t *testing.T) {
-	s := newSite(t, true)
+	s := newTestDeployment(t, true)
 	c, ctx := s.dial(), within(t)
 	s.fill(c, "new", 1)
 	saved := map[uint32]client.Offset{0: 0, 2: 7}
@@ -69,7 +69,7 @@ func TestPositionsOfShardsThatNoLongerExistAreRejected(t *testing.T) {
 }
 
 func TestCommitReportsItsShardInARecreatedStream(t *testing.T) {
-	s := newSite(t, true)
+	s := newTestDeployment(t, true)
 	ctx := within(t)
 	c := s.dial()
 	s.fill(c, "old", 1) // The client caches the route.

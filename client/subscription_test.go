@@ -34,7 +34,7 @@ func take(t testing.TB, sub *Subscription, first Offset, n int) {
 }
 
 // Conformance: pubsub.roundtrip, pubsub.order, pubsub.offsets_are_contiguous, pubsub.start_earliest, pubsub.resume_from_offset.
-func TestSubscribeStarts(t *testing.T) { overEach(t, testSubscribeStarts) }
+func TestSubscribeStarts(t *testing.T) { forEachTransport(t, testSubscribeStarts) }
 
 func testSubscribeStarts(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
@@ -114,9 +114,9 @@ func TestSubscribeBadOffset(t *testing.T) {
 	}
 }
 
-func TestSubscribeRefused(t *testing.T) { overEach(t, testSubscribeRefused) }
+func TestSubscribeRejected(t *testing.T) { forEachTransport(t, testSubscribeRejected) }
 
-func testSubscribeRefused(t *testing.T, b *fakeBroker) {
+func testSubscribeRejected(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 4)
 	c := b.dial()
 	ctx := within(t)
@@ -134,9 +134,9 @@ func testSubscribeRefused(t *testing.T, b *fakeBroker) {
 	}
 	// If one shard is rejected, the whole Subscribe fails.
 	b.mu.Lock()
-	b.onAsk = func(m wire.Message) wire.Message {
+	b.onRequest = func(m wire.Message) wire.Message {
 		if s, ok := m.(*wire.Subscribe); ok && s.Shard == 2 {
-			return newRefusal(wire.CodeForbidden, "not this one")
+			return newErrorResponse(wire.CodeForbidden, "not this one")
 		}
 		return nil
 	}
@@ -147,7 +147,7 @@ func testSubscribeRefused(t *testing.T, b *fakeBroker) {
 }
 
 // Conformance: sharded.delivers_every_shard, sharded.reports_the_shard_count, sharded.resumes_per_shard.
-func TestSubscribeAllShards(t *testing.T) { overEach(t, testSubscribeAllShards) }
+func TestSubscribeAllShards(t *testing.T) { forEachTransport(t, testSubscribeAllShards) }
 
 func testSubscribeAllShards(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 8)
@@ -205,9 +205,9 @@ func readOne(t *testing.T, ctx context.Context, sub *Subscription, next map[uint
 }
 
 // Later reads do not overwrite a returned Msg.
-func TestMessagesAreTheCallers(t *testing.T) { overEach(t, testMessagesAreTheCallers) }
+func TestMessagesAreNotOverwritten(t *testing.T) { forEachTransport(t, testMessagesAreNotOverwritten) }
 
-func testMessagesAreTheCallers(t *testing.T, b *fakeBroker) {
+func testMessagesAreNotOverwritten(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
 	c := b.dial()
 	ctx := within(t)
@@ -283,7 +283,7 @@ func TestNextBatch(t *testing.T) {
 	}
 }
 
-func TestGap(t *testing.T) { overEach(t, testGap) }
+func TestGap(t *testing.T) { forEachTransport(t, testGap) }
 
 func testGap(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
@@ -309,7 +309,7 @@ func testGap(t *testing.T, b *fakeBroker) {
 }
 
 // Conformance: client.subscription_ends_cleanly.
-func TestStreamDeleted(t *testing.T) { overEach(t, testStreamDeleted) }
+func TestStreamDeleted(t *testing.T) { forEachTransport(t, testStreamDeleted) }
 
 func testStreamDeleted(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
@@ -354,7 +354,7 @@ func TestAll(t *testing.T) {
 }
 
 // Conformance: reconnect.subscription_resumes_at_the_next_offset.
-func TestSubscriptionResumes(t *testing.T) { overEach(t, testSubscriptionResumes) }
+func TestSubscriptionResumes(t *testing.T) { forEachTransport(t, testSubscriptionResumes) }
 
 func testSubscriptionResumes(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 4)
@@ -387,9 +387,11 @@ func testSubscriptionResumes(t *testing.T, b *fakeBroker) {
 
 // Records that were deleted before a subscription resumes are reported as a gap, and the
 // subscription continues.
-func TestSubscriptionResumesBehindAGap(t *testing.T) { overEach(t, testSubscriptionResumesBehindAGap) }
+func TestSubscriptionResumesAfterAGap(t *testing.T) {
+	forEachTransport(t, testSubscriptionResumesAfterAGap)
+}
 
-func testSubscriptionResumesBehindAGap(t *testing.T, b *fakeBroker) {
+func testSubscriptionResumesAfterAGap(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)
 	c := b.dial(WithTuning(Tuning{Backoff: 1e6}))
 	ctx := within(t)
@@ -411,7 +413,7 @@ func testSubscriptionResumesBehindAGap(t *testing.T, b *fakeBroker) {
 }
 
 // Conformance: client.close_is_idempotent.
-func TestSubscriptionClose(t *testing.T) { overEach(t, testSubscriptionClose) }
+func TestSubscriptionClose(t *testing.T) { forEachTransport(t, testSubscriptionClose) }
 
 func testSubscriptionClose(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 3)
@@ -440,7 +442,7 @@ func TestEventStreamEnds(t *testing.T) {
 		last wire.Message
 		is   error
 	}{
-		"revoked": {newRefusal(wire.CodeRevoked, "credential revoked"), ErrUnauthenticated},
+		"revoked": {newErrorResponse(wire.CodeRevoked, "credential revoked"), ErrUnauthenticated},
 		"deleted": {&wire.StreamDeleted{}, ErrStreamDeleted},
 		"lagged":  {&wire.SubscriptionLagged{}, nil},
 		"moved":   {&wire.ShardMoved{}, nil},

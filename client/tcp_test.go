@@ -200,7 +200,7 @@ func TestBlockedTransport(t *testing.T) {
 func TestSharedConnection(t *testing.T) {
 	const shards = 40
 	b := newFakeBroker(t)
-	b.over = TCP
+	b.transport = TCP
 	b.stream("orders", shards)
 	c := b.dial(WithTuning(Tuning{Backoff: time.Millisecond}))
 	var subs []*Subscription
@@ -240,15 +240,15 @@ func TestSharedConnection(t *testing.T) {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.strangers != 2 { // the first connection of each client
-		t.Errorf("%d connections did not present a session secret", b.strangers)
+	if b.connsWithoutSecret != 2 { // the first connection of each client
+		t.Errorf("%d connections did not present a session secret", b.connsWithoutSecret)
 	}
 }
 
 // A shard whose subscription the broker ends resubscribes on the feed of the other shards.
 func TestShardResumesOnItsConnection(t *testing.T) {
 	b := newFakeBroker(t)
-	b.over = TCP
+	b.transport = TCP
 	b.stream("orders", 2)
 	c := b.dial()
 	fill(t, c, "orders", 3)
@@ -270,7 +270,7 @@ func TestShardResumesOnItsConnection(t *testing.T) {
 
 // The client fails over from a broker that accepts no new connections, even though its existing
 // connections are open.
-func TestSilentBrokerIsLeft(t *testing.T) {
+func TestFailoverFromSilentBroker(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
 	other := b.listen()
@@ -335,9 +335,9 @@ func TestRequestOutlivesOtherConnections(t *testing.T) {
 }
 
 // A QUIC connection, which has no session secret, does not clear the secret of the TCP connections.
-func TestSecretIsKept(t *testing.T) {
+func TestQUICKeepsTCPSessionSecret(t *testing.T) {
 	b := newFakeBroker(t)
-	b.over = TCP
+	b.transport = TCP
 	c := b.dial()
 	c.config.transport = QUIC
 	conn, err := c.connect(within(t), b.addr())

@@ -190,40 +190,40 @@ type watchedShard struct {
 
 // push sends n, with the shard's current position, to the iterator. It blocks while the queue is
 // full, until ctx ends.
-func (x *watchedShard) push(ctx context.Context, n watchEvent) {
-	n.Shard = x.shard
-	n.position = x.next
-	n.hasPosition = x.hasPosition && !x.inSnapshot
+func (w *watchedShard) push(ctx context.Context, n watchEvent) {
+	n.Shard = w.shard
+	n.position = w.next
+	n.hasPosition = w.hasPosition && !w.inSnapshot
 	select {
-	case x.events <- n: // fast path: a single-case select costs a third as much
+	case w.events <- n: // fast path: a single-case select costs a third as much
 		return
 	default:
 	}
 	select {
-	case x.events <- n:
+	case w.events <- n:
 	case <-ctx.Done():
 	}
 }
 
 // run watches the shard and resumes after failures, until ctx ends or the retry policy gives up.
-func (x *watchedShard) run(ctx context.Context) {
+func (w *watchedShard) run(ctx context.Context) {
 	var retries retryState
 	for {
-		err := x.watchOnce(ctx)
+		err := w.watchOnce(ctx)
 		mode := retryIdempotent
-		if x.accepted {
+		if w.accepted {
 			mode = retryResume
 		}
-		if x.madeProgress {
+		if w.madeProgress {
 			retries = retryState{}
-			x.madeProgress = false
+			w.madeProgress = false
 		}
-		err = x.cache.client.waitForRetry(ctx, &retries, mode, watchOp, x.cache.name, err)
+		err = w.cache.client.waitForRetry(ctx, &retries, mode, watchOp, w.cache.name, err)
 		if ctx.Err() != nil {
 			return
 		}
 		if err != nil {
-			x.push(ctx, watchEvent{err: err})
+			w.push(ctx, watchEvent{err: err})
 			return
 		}
 	}
@@ -233,20 +233,20 @@ var errHistoryGone = errors.New("the broker no longer has the changes needed to 
 
 // watchOnce starts the watch on the shard's owner and delivers changes until it is interrupted. It
 // returns the reason.
-func (x *watchedShard) watchOnce(ctx context.Context) error {
-	t, name := x.topic, x.cache.name
-	conn, err := t.connForShard(ctx, watchOp, x.shard)
-	if x.accepted && errors.Is(err, ErrInvalid) {
-		return recreatedError(watchOp, name, "the cache was recreated without shard %d; watch again", x.shard)
+func (w *watchedShard) watchOnce(ctx context.Context) error {
+	t, name := w.topic, w.cache.name
+	conn, err := t.connForShard(ctx, watchOp, w.shard)
+	if w.accepted && errors.Is(err, ErrInvalid) {
+		return recreatedError(watchOp, name, "the cache was recreated without shard %d; watch again", w.shard)
 	}
 	if err != nil {
 		return err
 	}
-	o := &x.options
+	o := &w.options
 	events, m, err := conn.sendControlRequest(ctx, &wire.CacheWatch{
-		CacheScope: x.cache.scope(), Key: o.Key, HasKey: o.Key != "", Prefix: o.Prefix, HasPrefix: o.Key == "",
-		Shard: x.shard, HasShard: o.Key == "",
-		Retained: x.inSnapshot, FromOffset: x.next, HasFromOffset: x.hasPosition && !x.inSnapshot,
+		CacheScope: w.cache.scope(), Key: o.Key, HasKey: o.Key != "", Prefix: o.Prefix, HasPrefix: o.Key == "",
+		Shard: w.shard, HasShard: o.Key == "",
+		Retained: w.inSnapshot, FromOffset: w.next, HasFromOffset: w.hasPosition && !w.inSnapshot,
 	})
 	if err == nil {
 		defer events.releaseBuffer()
@@ -258,63 +258,63 @@ func (x *watchedShard) watchOnce(ctx context.Context) error {
 		t.route.Store(nil) // the shard may have moved
 		return err
 	case *wire.CacheWatchStarted:
-		if o.Key == "" && m.Shards != 0 && m.Shards != x.shardCount {
+		if o.Key == "" && m.Shards != 0 && m.Shards != w.shardCount {
 			t.route.Store(nil)
 			return recreatedError(watchOp, name, "the cache was recreated with %d shards instead of %d; watch again",
-				m.Shards, x.shardCount)
+				m.Shards, w.shardCount)
 		}
 		if !m.Resnapshot {
 			defer context.AfterFunc(ctx, events.abort)()
 			events.Write(wire.AppendMessage(nil, &wire.Deliver{}))
-			return x.readChanges(ctx, m, events)
+			return w.readChanges(ctx, m, events)
 		}
 	case *wire.SubscribeCursorError:
-		if !x.accepted {
-			return cursorError(watchOp, name, x.shard, m)
+		if !w.accepted {
+			return cursorError(watchOp, name, w.shard, m)
 		}
 	default:
 		return errUnexpectedResponse
 	}
-	x.inSnapshot, x.gapPending = true, true
+	w.inSnapshot, w.gapPending = true, true
 	return errHistoryGone
 }
 
 // readChanges delivers the initial values, if any, and then live changes until the stream ends. It
 // returns the reason.
-func (x *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatchStarted, events *frameStream) error {
-	if !x.hasPosition && !x.inSnapshot {
-		x.hasPosition, x.next = true, started.ResumeOffset
+func (w *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatchStarted, events *frameStream) error {
+	if !w.hasPosition && !w.inSnapshot {
+		w.hasPosition, w.next = true, started.ResumeOffset
 	}
-	if !x.accepted {
-		x.accepted = true
-		x.push(ctx, watchEvent{started: true})
+	if !w.accepted {
+		w.accepted = true
+		w.push(ctx, watchEvent{started: true})
 		select {
-		case <-x.allStarted:
+		case <-w.allStarted:
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
 	}
 	// A key that an interrupted attempt delivered may have been deleted since.
-	if x.gapPending || x.snapshotPartial && started.ResumeOffset != x.next {
+	if w.gapPending || w.snapshotPartial && started.ResumeOffset != w.next {
 		gap := &GapError{
-			op: watchOp, Stream: x.cache.name, Shard: x.shard, From: x.next, To: started.ResumeOffset,
+			op: watchOp, Stream: w.cache.name, Shard: w.shard, From: w.next, To: started.ResumeOffset,
 		}
 		if gap.From >= gap.To { // the shard's offsets have restarted
 			gap.From = 0
 		}
-		x.gapPending = false
-		x.snapshotPartial = false
-		x.push(ctx, watchEvent{err: gap})
+		w.gapPending = false
+		w.snapshotPartial = false
+		w.push(ctx, watchEvent{err: gap})
 	}
-	if x.inSnapshot {
-		x.hasPosition, x.next = true, started.ResumeOffset
-		x.snapshotVersions = make(map[string]Offset)
+	if w.inSnapshot {
+		w.hasPosition, w.next = true, started.ResumeOffset
+		w.snapshotVersions = make(map[string]Offset)
 	}
 	for remaining := started.RetainedCount; ; {
-		if x.inSnapshot && remaining == 0 {
-			x.inSnapshot = false
-			x.snapshotPartial = false
-			x.push(ctx, watchEvent{Change: Change{Synced: true}})
+		if w.inSnapshot && remaining == 0 {
+			w.inSnapshot = false
+			w.snapshotPartial = false
+			w.push(ctx, watchEvent{Change: Change{Synced: true}})
 		}
 		m, err := events.readMessage()
 		if err != nil {
@@ -322,27 +322,27 @@ func (x *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatch
 		}
 		switch m := m.(type) {
 		case *wire.CacheEvent:
-			x.madeProgress = true
+			w.madeProgress = true
 			change := Change{Key: m.Key, Value: m.Value, Offset: m.Offset}
 			if m.ExpiresAtMillis > 0 {
 				change.Expires = time.UnixMilli(int64(m.ExpiresAtMillis))
 			}
-			if x.inSnapshot {
+			if w.inSnapshot {
 				remaining--
-				x.snapshotPartial = true
+				w.snapshotPartial = true
 				if m.Offset >= started.ResumeOffset {
-					x.snapshotVersions[m.Key] = m.Offset
+					w.snapshotVersions[m.Key] = m.Offset
 				}
 			} else {
-				x.next = m.Offset + 1
-				if version, ok := x.snapshotVersions[m.Key]; ok && m.Offset <= version {
+				w.next = m.Offset + 1
+				if version, ok := w.snapshotVersions[m.Key]; ok && m.Offset <= version {
 					continue
 				}
 			}
-			x.push(ctx, watchEvent{Change: change})
+			w.push(ctx, watchEvent{Change: change})
 		case *wire.CacheWatchLagged:
-			if !x.inSnapshot {
-				x.next = m.ResumeFrom
+			if !w.inSnapshot {
+				w.next = m.ResumeFrom
 			}
 			return errLagged
 		case *wire.ShardMoved:
@@ -350,9 +350,9 @@ func (x *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatch
 		case *wire.SubscriptionEnded:
 			return io.EOF
 		case *wire.StreamDeleted:
-			return &Error{Op: watchOp, Stream: x.cache.name, Retry: RetryFatal, Err: ErrStreamDeleted}
+			return &Error{Op: watchOp, Stream: w.cache.name, Retry: RetryFatal, Err: ErrStreamDeleted}
 		case *wire.Error:
-			return brokerError(watchOp, x.cache.name, m)
+			return brokerError(watchOp, w.cache.name, m)
 		}
 	}
 }

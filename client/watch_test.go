@@ -13,10 +13,10 @@ import (
 // A lagging watch resumes at its position. Changes that the broker no longer has are reported as a
 // gap, followed by all values, also if the shard's offsets have restarted.
 // Conformance: watch.lag_is_reported_rather_than_silent.
-func TestWatchResumes(t *testing.T) { overEach(t, testWatchResumes) }
+func TestWatchResumes(t *testing.T) { forEachTransport(t, testWatchResumes) }
 
 func testWatchResumes(t *testing.T, b *fakeBroker) {
-	sharing(b)
+	serveRequests(b)
 	put := func(key string, offset record.Offset) wire.Message {
 		return &wire.CacheEvent{Key: key, Value: []byte{}, HasValue: true, Offset: offset}
 	}
@@ -71,10 +71,10 @@ func testWatchResumes(t *testing.T, b *fakeBroker) {
 }
 
 // A key that an interrupted attempt delivered may be deleted before the next attempt, which then
-// omits it. The gap tells the reader to discard the values that it has.
+// omits it. The gap makes the reader discard its values.
 func TestRetainedWatchReportsInterruptedInitialValues(t *testing.T) {
-	overEach(t, func(t *testing.T, b *fakeBroker) {
-		sharing(b)
+	forEachTransport(t, func(t *testing.T, b *fakeBroker) {
+		serveRequests(b)
 		attempts := 0
 		b.set(func() {
 			b.onWatch = func(*wire.CacheWatch) (wire.Message, []wire.Message) {
