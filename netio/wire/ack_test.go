@@ -12,7 +12,8 @@ import (
 func sampleAcks() []*Ack {
 	owner := &Owner{NodeID: "b2", Addr: "10.0.0.2:5000", Generation: 5}
 	return []*Ack{
-		{RequestID: 9, Failed: true, Message: "moving", HasCode: true, Code: CodeShardUnavailable, Retry: RetryRetry, HasDetail: true,
+		{RequestID: 9, Failed: true, Message: "moving", HasCode: true, Code: CodeShardUnavailable,
+			Retry: RetryRetry, HasDetail: true,
 			Reason: ReasonMoving, RetryAfterMillis: 20, Owner: owner},
 		{RequestID: 9, Owner: owner, HasOffset: true, Offset: 17},
 	}
@@ -62,7 +63,8 @@ func TestAckUnknownCodeAndClass(t *testing.T) {
 	frame := AppendAck(nil, &Ack{RequestID: 1, Failed: true, HasCode: true, Code: 999, Retry: RetryRetry})
 	frame[len(frame)-1] = 77
 	var got Ack
-	if err := got.Parse(FlagPublishAck|FlagAckCode, frame[HeaderBytes:]); err != nil || got.Code != 999 || got.Retry != RetryFatal {
+	if err := got.Parse(FlagPublishAck|FlagAckCode, frame[HeaderBytes:]); err != nil ||
+		got.Code != 999 || got.Retry != RetryFatal {
 		t.Errorf("%+v, %v", got, err)
 	}
 }
@@ -94,7 +96,7 @@ func TestAckTruncatesLongText(t *testing.T) {
 	}
 	for _, text := range []string{got.Message, got.Reason} {
 		if len(text) != math.MaxUint16-1 || !utf8.ValidString(text) {
-			t.Errorf("cut to %d bytes, valid UTF-8: %v", len(text), utf8.ValidString(text))
+			t.Errorf("truncated to %d bytes, valid UTF-8: %v", len(text), utf8.ValidString(text))
 		}
 	}
 }

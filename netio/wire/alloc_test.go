@@ -95,7 +95,8 @@ func checkAllocated(t *testing.T, name string, inputBytes int, f func()) {
 			return
 		}
 	}
-	t.Errorf("%s: %d bytes allocated for %d bytes of input, at most %d are allowed", name, least, inputBytes, allocLimit(inputBytes))
+	t.Errorf("%s: %d bytes allocated for %d bytes of input, at most %d are allowed", name, least,
+		inputBytes, allocLimit(inputBytes))
 }
 
 // TestParseMessageAllocations checks the inputs that allocate the most memory per input byte.

@@ -15,7 +15,8 @@ func sampleCalls() []*Call {
 		names(Call{Kind: CallRequest, ID: 7, Limit: 1500, Payload: []byte("how much?")}),
 		names(Call{Kind: CallServe, ID: 1, Limit: 64, Payload: []byte{}}),
 		{Kind: CallReply, ID: 7, Payload: []byte("3")},
-		{Kind: CallFailure, ID: 7, Code: CodeOverloaded, Retry: RetryAfter, RetryAfterMillis: 20, Reason: []byte("busy"), Payload: []byte("later")},
+		{Kind: CallFailure, ID: 7, Code: CodeOverloaded, Retry: RetryAfter, RetryAfterMillis: 20,
+			Reason: []byte("busy"), Payload: []byte("later")},
 	}
 }
 
@@ -31,12 +32,13 @@ func TestCall(t *testing.T) {
 			t.Fatal(err)
 		}
 		checkBytes(t, AppendCall(nil, &got), frame)
-		if got.ID != c.ID || got.Limit != c.Limit || string(got.Payload) != string(c.Payload) || string(got.Stream) != string(c.Stream) || got.Code != c.Code {
+		if got.ID != c.ID || got.Limit != c.Limit || string(got.Payload) != string(c.Payload) ||
+			string(got.Stream) != string(c.Stream) || got.Code != c.Code {
 			t.Errorf("written %+v, read %+v", c, got)
 		}
 		for n := range len(body) - len(c.Payload) {
 			if err := got.Parse(body[:n]); !errors.Is(err, ErrMalformed) {
-				t.Errorf("kind %d cut at %d: %v", c.Kind, n, err)
+				t.Errorf("kind %d truncated at %d: %v", c.Kind, n, err)
 			}
 		}
 	}

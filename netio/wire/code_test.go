@@ -9,10 +9,12 @@ func TestCodes(t *testing.T) {
 		name  string
 		retry string
 	}{
-		{1, "unauthenticated", "fatal"}, {2, "forbidden", "fatal"}, {3, "not_found", "retry_after"}, {4, "invalid_request", "fatal"},
+		{1, "unauthenticated", "fatal"}, {2, "forbidden", "fatal"}, {3, "not_found", "retry_after"},
+		{4, "invalid_request", "fatal"},
 		{5, "shard_unavailable", "retry"}, {6, "not_leader", "redirect"}, {7, "quorum_timeout", "outcome_unknown"},
 		{8, "leadership_lost", "outcome_unknown"}, {9, "unacknowledged", "outcome_unknown"}, {10, "overloaded", "retry_after"},
-		{11, "limit_exceeded", "fatal"}, {12, "draining", "retry"}, {13, "internal", "outcome_unknown"}, {14, "storage", "outcome_unknown"},
+		{11, "limit_exceeded", "fatal"}, {12, "draining", "retry"}, {13, "internal", "outcome_unknown"},
+		{14, "storage", "outcome_unknown"},
 		{15, "stale_claim", "retry"}, {16, "revoked", "fatal"}, {17, "stale_width", "retry"},
 	}
 	for _, w := range want {

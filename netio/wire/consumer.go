@@ -13,7 +13,7 @@ import (
 //	consumer                        broker
 //	Auth, GroupConsume          ->
 //	                            <-  OK, or an Error that ends the stream
-//	settle frames               ->  (for records from an earlier stream; then an empty settle frame)
+//	settle frames               ->  (for records of an earlier stream; an empty frame starts delivery)
 //	                            <-  ConsumerHeader, then an event frame with the records; repeated
 //	settle frame                ->  (acks, nacks and so on, and the count of finished records)
 //	                            <-  ConsumerHeader.SettledFrames or an Error, in the order of the frames
@@ -84,7 +84,7 @@ const (
 const settleResentBit = 0x80
 
 // A Settle applies an operation, such as an ack, to a range of consecutive records from a single
-// delivery. It is valid until those records are redelivered.
+// delivery. It is valid until the records are redelivered.
 type Settle struct {
 	Op          SettleOp
 	Shard       uint32

@@ -13,7 +13,8 @@ import (
 
 // sampleEvents returns events with every optional part that can be encoded, except attributes.
 func sampleEvents() *Events {
-	e := &Events{Flags: EventFlags &^ (FlagEventBatch | FlagEventAttributes), Base: 100, Skipped: 2, Publisher: []byte("user:ann"), Count: 2}
+	e := &Events{Flags: EventFlags &^ (FlagEventBatch | FlagEventAttributes), Base: 100, Skipped: 2,
+		Publisher: []byte("user:ann"), Count: 2}
 	e.Records = AppendTimedRecord(e.Records, 1700000000000001, []byte("hello"))
 	e.Records = AppendTimedRecord(e.Records, 1700000000000002, nil)
 	return e
@@ -113,7 +114,7 @@ func TestEventsAllStopsOnBreak(t *testing.T) {
 	}
 	broken := &Events{Flags: EventsHeadFlags | FlagEventTimestamps, Count: 1, Records: make([]byte, 9)}
 	for e := range broken.All() {
-		t.Errorf("records that were not checked gave %+v", e)
+		t.Errorf("unvalidated records yielded %+v", e)
 	}
 }
 

@@ -5,7 +5,7 @@ import "testing"
 func TestFeatureWords(t *testing.T) {
 	f := JoinFeatureWords(0x80000001, 0xE)
 	if f != FeatureTopology|FeatureSecondWord|FeatureStreamDeleted|FeaturePublishWidth|FeatureExplicitShard {
-		t.Errorf("FeaturesOf with the marker: %#x", uint64(f))
+		t.Errorf("JoinFeatureWords with the marker: %#x", uint64(f))
 	}
 	if f.LowWord() != 0x80000001 || f.HighWord() != 0xE {
 		t.Errorf("words %#x %#x", f.LowWord(), f.HighWord())
@@ -14,7 +14,7 @@ func TestFeatureWords(t *testing.T) {
 		t.Errorf("a second word without the marker is not ignored: %#x", uint64(f))
 	}
 	if hi := (FeatureTopology | FeatureInspect).HighWord(); hi != 0 {
-		t.Errorf("Hi without the marker is %#x", hi)
+		t.Errorf("HighWord without the marker is %#x", hi)
 	}
 }
 
@@ -32,9 +32,9 @@ func TestFeaturesAdvertisedTo(t *testing.T) {
 		t.Errorf("to a client without the marker: %#x", uint64(without))
 	}
 	if got := (serves | FeatureSecondWord).AdvertisedTo(0); got != 0x4006EA21 {
-		t.Errorf("the marker goes to a client without it: %#x", uint64(got))
+		t.Errorf("marker advertised to a client that did not set it: %#x", uint64(got))
 	}
 	if got := (FeatureTopology | FeatureSecondWord).AdvertisedTo(FeatureSecondWord); got != FeatureTopology {
-		t.Errorf("the marker goes out without a second word: %#x", uint64(got))
+		t.Errorf("marker advertised without a second word: %#x", uint64(got))
 	}
 }

@@ -38,7 +38,7 @@ func TestFlagsKind(t *testing.T) {
 		}
 	}
 	if err := Flags(0x8030).Err(); !strings.Contains(err.Error(), "unknown flags 0x8000") {
-		t.Errorf("an unknown bit is not named: %v", err)
+		t.Errorf("the error does not mention the unknown bit: %v", err)
 	}
 }
 

@@ -43,7 +43,7 @@ func FuzzParseHeader(f *testing.F) {
 			t.Fatalf("SplitFrame: ok %v, %d + %d of %d bytes, %v", ok, len(body), len(rest), len(b), err)
 		}
 		if !ok && len(rest) != len(b) {
-			t.Fatalf("SplitFrame took %d bytes without a frame", len(b)-len(rest))
+			t.Fatalf("SplitFrame consumed %d bytes without returning a frame", len(b)-len(rest))
 		}
 	})
 }
@@ -172,7 +172,9 @@ func FuzzParseEvents(f *testing.F) {
 		if e.Flags.Has(FlagEventBatch) {
 			// The legacy layout cannot be encoded. After the subscription ID, it equals the shared
 			// layout.
-			e.Flags, flags, body = e.Flags^FlagEventBatch^FlagEventBatchShared, flags^uint16(FlagEventBatch|FlagEventBatchShared), body[8:]
+			e.Flags ^= FlagEventBatch | FlagEventBatchShared
+			flags ^= uint16(FlagEventBatch | FlagEventBatchShared)
+			body = body[8:]
 		}
 		if e.Flags.Has(FlagEventSkipped) && e.Skipped == 0 {
 			// The skipped count is encoded only if it is nonzero.
@@ -235,7 +237,7 @@ func FuzzParseMessage(f *testing.F) {
 			err = json.Unmarshal(plain["type"], &name)
 		}
 		if err != nil || name != m.MessageType() {
-			t.Fatalf("%q is no JSON object of type %q: %v", body, m.MessageType(), err)
+			t.Fatalf("%q is not a JSON object of type %q: %v", body, m.MessageType(), err)
 		}
 		frame := AppendMessage(nil, m)
 		again, err := ParseMessage(frame[HeaderBytes:])
@@ -258,7 +260,8 @@ func FuzzParseChange(f *testing.F) {
 		frame := e.AppendFrame([]byte("before"))[len("before"):]
 		h, body, rest, ok, err := SplitFrame(frame, MaxFrameBytes)
 		var got CacheEvent
-		if err := errors.Join(err, got.ParseFrame(h.Flags, body)); err != nil || !ok || len(rest) > 0 || !reflect.DeepEqual(got, e) {
+		if err := errors.Join(err, got.ParseFrame(h.Flags, body)); err != nil || !ok || len(rest) > 0 ||
+			!reflect.DeepEqual(got, e) {
 			f.Fatalf("%+v was read as %+v, %v", e, got, err)
 		}
 		f.Add(uint16(h.Flags), body)

@@ -8,14 +8,16 @@ import (
 
 // For any payload sizes, the written chunks add up to the frame that AppendMessage produces.
 func TestWriteGroupRecords(t *testing.T) {
-	for _, sizes := range [][]int{nil, {0}, {1, 0, 2}, {groupChunkBytes}, {3 * groupChunkBytes, 1, 2*groupChunkBytes + 1}, {10, 20_000, 20_000, 20_000, 20_000}} {
+	for _, sizes := range [][]int{nil, {0}, {1, 0, 2}, {groupChunkBytes},
+		{3 * groupChunkBytes, 1, 2*groupChunkBytes + 1}, {10, 20_000, 20_000, 20_000, 20_000}} {
 		m := &GroupRecords{RequestID: 7}
 		for i, size := range sizes {
 			payload := make([]byte, size)
 			for j := range payload {
 				payload[j] = byte(i + j*j)
 			}
-			m.Records = append(m.Records, GroupRecord{Offset: 9, Payload: payload, Attempts: 1, SkippedBefore: uint64(i), Publisher: `"payload":"`})
+			m.Records = append(m.Records, GroupRecord{Offset: 9, Payload: payload, Attempts: 1,
+				SkippedBefore: uint64(i), Publisher: `"payload":"`})
 		}
 		var got bytes.Buffer
 		if err := WriteGroupRecords(&got, m); err != nil {

@@ -37,9 +37,9 @@ func TestParseHeaderErrors(t *testing.T) {
 		{"one byte short", whole[:HeaderBytes-1], ErrShortHeader},
 		{"magic", changed(3, '2'), ErrBadMagic},
 		{"magic of broker-to-broker traffic", changed(3, 'I'), ErrBadMagic},
-		{"magic, only four bytes there", changed(0, 'G')[:4], ErrBadMagic},
+		{"magic, only four bytes available", changed(0, 'G')[:4], ErrBadMagic},
 		{"version 2", changed(5, 2), ErrBadVersion},
-		{"version 257, only six bytes there", changed(4, 1)[:6], ErrBadVersion},
+		{"version 257, only six bytes available", changed(4, 1)[:6], ErrBadVersion},
 		{"three bytes of a wrong magic", changed(0, 'G')[:3], ErrShortHeader},
 	}
 	for _, tt := range tests {
@@ -66,7 +66,7 @@ func TestSplitFrame(t *testing.T) {
 		t.Errorf("ok %v, body %x, rest %x, %v", ok, body, rest, err)
 	}
 	if cap(body) != len(body) {
-		t.Errorf("body has %d bytes to spare: an append to it would overwrite the next frame", cap(body)-len(body))
+		t.Errorf("body has %d bytes of spare capacity: an append to it would overwrite the next frame", cap(body)-len(body))
 	}
 	exact := uint32(len(first) - HeaderBytes)
 	if _, _, _, ok, err = SplitFrame(first, exact); !ok || err != nil {

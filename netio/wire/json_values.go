@@ -106,9 +106,9 @@ func (f *fieldCodec) routing(name string, v *record.Routing) {
 	}
 }
 
-// binaryEnum encodes or decodes, by name, a required enum field whose only values are first and
+// twoValueEnum encodes or decodes, by name, a required enum field whose only values are first and
 // second.
-func binaryEnum[T fmt.Stringer](f *fieldCodec, name string, v *T, first, second T) {
+func twoValueEnum[T fmt.Stringer](f *fieldCodec, name string, v *T, first, second T) {
 	if f.in == nil {
 		text := (*v).String()
 		f.str(name, &text)

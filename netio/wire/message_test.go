@@ -18,9 +18,11 @@ func TestParseMessageLeniency(t *testing.T) {
 	}{
 		{` { "type" : "ok" } ` + "\n", &OK{}},
 		{`{"request_id":7,"type":"producer_init"}`, &ProducerInit{RequestID: 7}},
-		{`{"type":"producer_init","request_id":7,"new":[{"a":[1.5e3,-0,true,false,null,"\u00e4\ud83d\ude00"]}]}`, &ProducerInit{RequestID: 7}},
+		{`{"type":"producer_init","request_id":7,"new":[{"a":[1.5e3,-0,true,false,null,"\u00e4\ud83d\ude00"]}]}`,
+			&ProducerInit{RequestID: 7}},
 		{`{"\u0074ype":"ok"}`, &OK{}},
-		{`{"type":"auth","tenant_id":"t\u00e4\/\n","token":"","client_flags":null,"client_features":null}`, &Auth{TenantID: "tä/\n"}},
+		{`{"type":"auth","tenant_id":"t\u00e4\/\n","token":"","client_flags":null,"client_features":null}`,
+			&Auth{TenantID: "tä/\n"}},
 		{`{"type":"auth","tenant_id":"t","token":"","client_features":1,"client_features_hi":"ignored without the marker"}`,
 			&Auth{TenantID: "t", ClientFeatures: 1, HasClientFeatures: true}},
 		{`{"type":"auth","tenant_id":"t","token":"","client_features":2147483648}`,
@@ -34,7 +36,8 @@ func TestParseMessageLeniency(t *testing.T) {
 			&PublishMessage{Scope: Scope{"t", "n", "s", 0}, Payload: []byte("hel\xfco")}},
 		{`{"type":"publish_batch","tenant_id":"t","namespace":"n","stream":"s","payloads":[ "YQ==" , "\u0059g==" ]}`,
 			&PublishBatch{Scope: Scope{"t", "n", "s", 0}, Count: 2, Records: recordsOf("a", "b")}},
-		{`{"type":"publish_batch","tenant_id":"t","namespace":"n","stream":"s","payloads":[ ]}`, &PublishBatch{Scope: Scope{"t", "n", "s", 0}}},
+		{`{"type":"publish_batch","tenant_id":"t","namespace":"n","stream":"s","payloads":[ ]}`,
+			&PublishBatch{Scope: Scope{"t", "n", "s", 0}}},
 		{`{"type":"publish_width","tenant_id":"t","namespace":"n","stream":"s","shards":3,"routing":"modulo"}`,
 			&PublishWidth{Scope: Scope{"t", "n", "s", 0}, Shards: 3}},
 		{`{"type":"subscribe","tenant_id":"t","namespace":"n","stream":"s","start":"earliest","shard":0}`,
@@ -43,8 +46,10 @@ func TestParseMessageLeniency(t *testing.T) {
 			&Subscribe{Scope: Scope{"t", "n", "s", 0}, Start: record.Start{Kind: record.StartOffset, Offset: 1<<64 - 1}}},
 		// A code without a retry class gets its default class. An unknown code keeps its name, and
 		// an unknown class is fatal.
-		{`{"type":"error","message":"m","code":"overloaded"}`, &Error{Message: "m", Code: CodeOverloaded, Retry: RetryAfter, HasCode: true}},
-		{`{"type":"error","message":"m","code":"melted"}`, &Error{Message: "m", CodeName: "melted", Retry: RetryFatal, HasCode: true}},
+		{`{"type":"error","message":"m","code":"overloaded"}`,
+			&Error{Message: "m", Code: CodeOverloaded, Retry: RetryAfter, HasCode: true}},
+		{`{"type":"error","message":"m","code":"melted"}`,
+			&Error{Message: "m", CodeName: "melted", Retry: RetryFatal, HasCode: true}},
 		{`{"type":"error","message":"m","code":"storage","retry":"someday"}`,
 			&Error{Message: "m", Code: CodeStorage, Retry: RetryFatal, HasCode: true}},
 		{`{"type":"error","message":"m","code":"storage","retry":"retry","detail":{}}`,
@@ -57,7 +62,8 @@ func TestParseMessageLeniency(t *testing.T) {
 		{`{"type":"stream_read","tenant_id":"t","namespace":"n","stream":"s","shard":1,"from":0,"end":0,"max_records":0,"max_bytes":9,"request_id":1}`,
 			&StreamRead{Scope: Scope{"t", "n", "s", 0}, Shard: 1, HasEnd: true, MaxBytes: 9, RequestID: 1}},
 		{`{"type":"stream_records","records":[{"offset":1,"payload":"","publisher":"ann","timestamp_micros":2}],"next_offset":2,"request_id":1}`,
-			&StreamRecords{Records: []StreamRecord{{Offset: 1, Payload: []byte{}, Publisher: "ann", TimestampMicros: 2}}, NextOffset: 2, RequestID: 1}},
+			&StreamRecords{Records: []StreamRecord{{Offset: 1, Payload: []byte{}, Publisher: "ann", TimestampMicros: 2}},
+				NextOffset: 2, RequestID: 1}},
 		{`{"type":"stream_records","records":[],"next_offset":0,"request_id":1}`, &StreamRecords{RequestID: 1}},
 		{`{"type":"offset_value","offset":null,"request_id":1}`, &OffsetValue{RequestID: 1}},
 		{`{"type":"shard_owners","tenant_id":"t","namespace":"n","name":"x","kind":"cache","request_id":1}`,
@@ -76,7 +82,8 @@ func TestParseMessageLeniency(t *testing.T) {
 			`"consumer":"","reclaim":false,"visibility_ms":0}`,
 			&GroupPoll{GroupScope: GroupScope{Scope{"t", "n", "s", 0}, 1, "g"}, MaxRecords: 1, RequestID: 1, HasConsumer: true}},
 		{`{"type":"group_ack","tenant_id":"t","namespace":"n","stream":"s","shard":1,"group":"g","offset":1,"request_id":1,"delay_ms":"any","attempts":2}`,
-			&GroupSettle{Type: TypeGroupAck, GroupScope: GroupScope{Scope{"t", "n", "s", 0}, 1, "g"}, Offset: 1, RequestID: 1, Attempts: 2}},
+			&GroupSettle{Type: TypeGroupAck, GroupScope: GroupScope{Scope{"t", "n", "s", 0}, 1, "g"},
+				Offset: 1, RequestID: 1, Attempts: 2}},
 		{`{"type":"group_dead_letter_list","offsets":[],"request_id":1}`, &GroupDeadLetterList{RequestID: 1}},
 		{`{"type":"state_value","request_id":1}`, &StateValue{RequestID: 1}},
 		{`{"type":""}`, &Unknown{}},
@@ -165,9 +172,11 @@ func TestParseMessageErrors(t *testing.T) {
 		{many(maxObjectFields), "more than 64 fields"},
 		{`{"type":"auth","tenant_id":"t"}`, `field "token" is missing`},
 		{`{"type":"auth","tenant_id":1,"token":""}`, `field "tenant_id" must be a string`},
-		{`{"type":"auth","tenant_id":"t","token":"","client_flags":65536}`, `field "client_flags" must be an integer from 0 to 65535`},
+		{`{"type":"auth","tenant_id":"t","token":"","client_flags":65536}`,
+			`field "client_flags" must be an integer from 0 to 65535`},
 		{`{"type":"auth","tenant_id":"t","token":"","client_features":4294967296}`, "4294967295"},
-		{`{"type":"auth","tenant_id":"t","token":"","client_features":2147483648,"client_features_hi":-1}`, `"client_features_hi"`},
+		{`{"type":"auth","tenant_id":"t","token":"","client_features":2147483648,"client_features_hi":-1}`,
+			`"client_features_hi"`},
 		{`{"type":"producer_init","request_id":18446744073709551616}`, "from 0 to 18446744073709551615"},
 		{`{"type":"producer_init","request_id":1e3}`, "must be an integer"},
 		{`{"type":"producer_init","request_id":"1"}`, "must be an integer"},
@@ -192,25 +201,35 @@ func TestParseMessageErrors(t *testing.T) {
 		{`{"type":"subscribe",` + scope + `,"start":{"time":4}}`, `field "start" is invalid: field "offset" is missing`},
 		{`{"type":"subscribe",` + scope + `,"start":4}`, `field "start" must be`},
 		{`{"type":"subscribe_cursor_error","reason":"lost","requested":1,"available":1}`, `field "reason" must be`},
-		{`{"type":"shard_owners","tenant_id":"t","namespace":"n","name":"x","kind":"queue","request_id":1}`, `field "kind" must be`},
-		{`{"type":"shard_owners_view","owners":[{"shard":0,"generation":0},{}],"request_id":1}`, `element 1: field "shard" is missing`},
+		{`{"type":"shard_owners","tenant_id":"t","namespace":"n","name":"x","kind":"queue","request_id":1}`,
+			`field "kind" must be`},
+		{`{"type":"shard_owners_view","owners":[{"shard":0,"generation":0},{}],"request_id":1}`,
+			`element 1: field "shard" is missing`},
 		{`{"type":"shard_owners_view","owners":[3],"request_id":1}`, `element 0: not a JSON object`},
 		{`{"type":"topology_view","brokers":{}}`, `field "brokers" must be an array`},
-		{`{"type":"auth_ok","server_flags":1,"listener_ports":[70000]}`, `field "listener_ports" must be an integer from 0 to 65535`},
+		{`{"type":"auth_ok","server_flags":1,"listener_ports":[70000]}`,
+			`field "listener_ports" must be an integer from 0 to 65535`},
 		{`{"type":"stream_read",` + scope + `,"shard":0,"request_id":1}`, `field "from" is missing`},
-		{`{"type":"stream_records","records":[{"offset":1,"payload":""}],"next_offset":2,"request_id":1}`, `element 0: field "timestamp_micros" is missing`},
-		{`{"type":"offset_for_time",` + scope + `,"shard":0,"at_micros":-1,"request_id":1}`, `field "at_micros" must be an integer`},
+		{`{"type":"stream_records","records":[{"offset":1,"payload":""}],"next_offset":2,"request_id":1}`,
+			`element 0: field "timestamp_micros" is missing`},
+		{`{"type":"offset_for_time",` + scope + `,"shard":0,"at_micros":-1,"request_id":1}`,
+			`field "at_micros" must be an integer`},
 		{`{"type":"cache_put",` + cache + `,"key":"k","value":"","ttl_ms":-1}`, `field "ttl_ms" must be an integer from 0`},
 		{`{"type":"cache_put_if",` + cache + `,"key":"k","value":"","request_id":1}`, `field "condition" is missing`},
-		{`{"type":"cache_put_if",` + cache + `,"key":"k","value":"","condition":"present","request_id":1}`, `field "condition" must be "absent"`},
-		{`{"type":"cache_put_if",` + cache + `,"key":"k","value":"","condition":{},"request_id":1}`, `field "version" is missing`},
-		{`{"type":"counter_add",` + cache + `,"key":"k","delta":9223372036854775808,"request_id":1}`, `field "delta" must be an integer from -2^63`},
+		{`{"type":"cache_put_if",` + cache + `,"key":"k","value":"","condition":"present","request_id":1}`,
+			`field "condition" must be "absent"`},
+		{`{"type":"cache_put_if",` + cache + `,"key":"k","value":"","condition":{},"request_id":1}`,
+			`field "version" is missing`},
+		{`{"type":"counter_add",` + cache + `,"key":"k","delta":9223372036854775808,"request_id":1}`,
+			`field "delta" must be an integer from -2^63`},
 		{`{"type":"counter_add",` + cache + `,"key":"k","delta":1e3,"request_id":1}`, `field "delta" must be an integer`},
 		{`{"type":"group_seek",` + scope + `,"shard":0,"group":"g","request_id":1}`, `field "start" is missing`},
 		{`{"type":"group_dead_letter_list","offsets":[1,-1],"request_id":1}`, `field "offsets" must be an integer`},
 		{`{"type":"group_dead_letter_list","request_id":1}`, `field "offsets" is missing`},
-		{`{"type":"commit",` + scope + `,"entity_key":"","event":"","changes":[{"op":"add","key":"k"}],"request_id":1}`, `field "op" must be "put"`},
-		{`{"type":"commit",` + scope + `,"entity_key":"","event":"","changes":[{"op":"put","key":"k"}],"request_id":1}`, `field "value" is missing`},
+		{`{"type":"commit",` + scope + `,"entity_key":"","event":"","changes":[{"op":"add","key":"k"}],"request_id":1}`,
+			`field "op" must be "put"`},
+		{`{"type":"commit",` + scope + `,"entity_key":"","event":"","changes":[{"op":"put","key":"k"}],"request_id":1}`,
+			`field "value" is missing`},
 		{`{"type":"publish_refused","request_id":2,"message":"","reason":"tired"}`, "not a known reason"},
 		{`{"type":"publish_refused","request_id":2,"message":"","reason":"sequence_gap"}`, "not a known reason"},
 		{`{"type":"publish_refused","request_id":2,"message":"","reason":{"unknown_producer":{}}}`, "not a known reason"},
@@ -237,7 +256,7 @@ func TestParseMessageErrors(t *testing.T) {
 			t.Errorf("%s: problem %q, want %q in it", name, e.Problem, tt.want)
 		}
 		if strings.ContainsAny(err.Error(), "\n\r") || len(err.Error()) > 300 {
-			t.Errorf("%s: the error is not one sentence: %q", name, err)
+			t.Errorf("%s: the error is not a single short line: %q", name, err)
 		}
 	}
 }
@@ -280,10 +299,11 @@ func TestMessageErrorNamesRequest(t *testing.T) {
 
 func TestUnsupportedResponses(t *testing.T) {
 	for text, want := range map[string]*Unsupported{
-		`{"type":"widget_get","request_id":9}`:                {RequestType: "widget_get", RequestID: 9, HasRequestID: true},
-		`{"type":"widget_get","request_id":"9"}`:              {RequestType: "widget_get"},
-		`{"type":"widget_put","name":"x"}`:                    {RequestType: "widget_put"},
-		`{"type":"extension","name":"acme.x","request_id":1}`: {RequestType: "extension", Extension: "acme.x", RequestID: 1, HasRequestID: true},
+		`{"type":"widget_get","request_id":9}`:   {RequestType: "widget_get", RequestID: 9, HasRequestID: true},
+		`{"type":"widget_get","request_id":"9"}`: {RequestType: "widget_get"},
+		`{"type":"widget_put","name":"x"}`:       {RequestType: "widget_put"},
+		`{"type":"extension","name":"acme.x","request_id":1}`: {RequestType: "extension",
+			Extension: "acme.x", RequestID: 1, HasRequestID: true},
 	} {
 		m, err := ParseMessage([]byte(text))
 		if err != nil {
@@ -320,17 +340,21 @@ func TestAppendMessageOmitsAbsentFields(t *testing.T) {
 		m    Message
 		want string
 	}{
-		{&Auth{ClientFeatures: FeatureTopology | FeatureInspect, HasClientFeatures: true}, `{"type":"auth","tenant_id":"","token":"","client_features":1}`},
+		{&Auth{ClientFeatures: FeatureTopology | FeatureInspect, HasClientFeatures: true},
+			`{"type":"auth","tenant_id":"","token":"","client_features":1}`},
 		{&Auth{ClientFeatures: FeatureTopology | FeatureSecondWord, HasClientFeatures: true},
 			`{"type":"auth","tenant_id":"","token":"","client_features":2147483649}`},
 		{&Auth{ClientFlags: 8191, ClientFeatures: FeatureTopology}, `{"type":"auth","tenant_id":"","token":""}`},
 		{&Error{Message: "m", HasDetail: true, Reason: "r"}, `{"type":"error","message":"m"}`},
 		{&Error{Message: "m", HasCode: true}, `{"type":"error","message":"m"}`},
-		{&Error{Message: "m", HasCode: true, Code: CodeStorage}, `{"type":"error","message":"m","code":"storage","retry":"fatal"}`},
-		{&Error{Message: "m", HasCode: true, CodeName: "melted", Retry: RetryRetry}, `{"type":"error","message":"m","code":"melted","retry":"retry"}`},
+		{&Error{Message: "m", HasCode: true, Code: CodeStorage},
+			`{"type":"error","message":"m","code":"storage","retry":"fatal"}`},
+		{&Error{Message: "m", HasCode: true, CodeName: "melted", Retry: RetryRetry},
+			`{"type":"error","message":"m","code":"melted","retry":"retry"}`},
 		{&Error{Message: "queue full", HasCode: true, Code: CodeOverloaded, Retry: CodeOverloaded.DefaultRetry()},
 			`{"type":"error","message":"queue full","code":"overloaded","retry":"retry_after"}`},
-		{&PublishMessage{Key: []byte("k"), Shard: 1, RequestID: 1}, `{"type":"publish","tenant_id":"","namespace":"","stream":"","payload":""}`},
+		{&PublishMessage{Key: []byte("k"), Shard: 1, RequestID: 1},
+			`{"type":"publish","tenant_id":"","namespace":"","stream":"","payload":""}`},
 		{&PublishBatch{}, `{"type":"publish_batch","tenant_id":"","namespace":"","stream":"","payloads":[]}`},
 		{&ShardOwnersView{}, `{"type":"shard_owners_view","owners":[],"request_id":0}`},
 		{&AuthOK{ServerFlags: 0x177F, ServerFeatures: 0xE_C006EA21, HasServerFeatures: true, ListenerPorts: []uint16{5001, 5002},
@@ -351,7 +375,7 @@ func TestAppendMessageOmitsAbsentFields(t *testing.T) {
 
 func TestAuthOfferedFlags(t *testing.T) {
 	if got := (&Auth{ClientFlags: 0x1FFF}).OfferedFlags(); got != OriginalV1Flags {
-		t.Errorf("a client that says nothing: %v", got)
+		t.Errorf("a client that sends no flags: %v", got)
 	}
 	if got := (&Auth{HasClientFlags: true}).OfferedFlags(); got != 0 {
 		t.Errorf("a client that offers nothing: %v", got)

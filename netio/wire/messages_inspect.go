@@ -16,7 +16,7 @@ func (m *ShardInspect) fields(f *fieldCodec) {
 	f.str("tenant_id", &m.TenantID)
 	f.str("namespace", &m.Namespace)
 	f.str("name", &m.Name)
-	binaryEnum(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
+	twoValueEnum(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
 	num(f, "shard", &m.Shard)
 	num(f, "request_id", &m.RequestID)
 }

@@ -92,7 +92,7 @@ func (m *ShardOwners) fields(f *fieldCodec) {
 	f.str("tenant_id", &m.TenantID)
 	f.str("namespace", &m.Namespace)
 	f.str("name", &m.Name)
-	binaryEnum(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
+	twoValueEnum(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
 	num(f, "request_id", &m.RequestID)
 }
 

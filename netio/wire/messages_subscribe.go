@@ -74,7 +74,7 @@ type SubscribeCursorError struct {
 func (m *SubscribeCursorError) MessageType() string { return TypeSubscribeCursorError }
 
 func (m *SubscribeCursorError) fields(f *fieldCodec) {
-	binaryEnum(f, "reason", &m.Reason, record.CursorTooOld, record.CursorInFuture)
+	twoValueEnum(f, "reason", &m.Reason, record.CursorTooOld, record.CursorInFuture)
 	num(f, "requested", &m.Requested)
 	num(f, "available", &m.Available)
 }

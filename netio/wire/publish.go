@@ -114,7 +114,7 @@ func (p *Publish) Parse(flags Flags, body []byte) error {
 }
 
 // ParsePublishPrefix decodes the fields that precede the records of a publish frame, so body may be
-// incomplete. ok is false if those fields are truncated or flags do not describe a publish. The
+// incomplete. ok is false if the fields are truncated or flags do not describe a publish. The
 // names and Key alias body, and Records is nil.
 func ParsePublishPrefix(flags Flags, body []byte) (p Publish, ok bool) {
 	p = Publish{Flags: flags}

@@ -14,7 +14,8 @@ func samplePublish() *Publish {
 	return &Publish{
 		Flags: PublishFlags, RequestID: 8, AckMode: AckPerBatch, ProducerID: 1, Sequence: 3, Key: []byte("k1"),
 		Shard: 2, Shards: 4, Routing: record.RoutingJumpHash,
-		Tenant: []byte("t1"), Namespace: []byte("default"), Stream: []byte("updates"), Count: 2, Records: recordsOf("hello", "wörld"),
+		Tenant: []byte("t1"), Namespace: []byte("default"), Stream: []byte("updates"), Count: 2,
+		Records: recordsOf("hello", "wörld"),
 	}
 }
 
@@ -27,9 +28,10 @@ func TestPublishParseAliasesBody(t *testing.T) {
 		t.Fatal(err)
 	}
 	checkEqual(t, got, *p)
-	for name, view := range map[string][]byte{"key": got.Key, "tenant": got.Tenant, "stream": got.Stream, "records": got.Records} {
+	for name, view := range map[string][]byte{"key": got.Key, "tenant": got.Tenant, "stream": got.Stream,
+		"records": got.Records} {
 		if cap(view) != len(view) {
-			t.Errorf("%s has %d bytes to spare: an append to it would overwrite the frame", name, cap(view)-len(view))
+			t.Errorf("%s has %d bytes of spare capacity: an append to it would overwrite the frame", name, cap(view)-len(view))
 		}
 	}
 	body[bytes.Index(body, []byte("hello"))] = 'j'
@@ -68,13 +70,15 @@ func TestPublishAttributes(t *testing.T) {
 	checkEqual(t, got, *p)
 	headers := strings.Repeat("\x01h\x00\x00", record.MaxHeaders+1)
 	for want, r := range map[string][]byte{
-		"attributes are truncated":                     record.Append(nil, nil),
-		"unknown flags":                                record.Append(nil, []byte{4}),
-		"header 1 is truncated":                        record.AppendWithAttributes(nil, "", false, record.Headers("\x02h"), nil),
-		"key has 32769 bytes; the limit is 32768":      record.AppendWithAttributes(nil, strings.Repeat("k", record.MaxKeyBytes+1), true, nil, nil),
-		"too many headers; the limit is 64":            record.AppendWithAttributes(nil, "", false, record.Headers(headers), nil),
-		"headers have 16385 bytes; the limit is 16384": record.AppendWithAttributes(nil, "", false, make([]byte, record.MaxHeadersBytes+1), nil),
-		`header 1 has invalid name ""`:                 record.AppendWithAttributes(nil, "", false, make([]byte, 3), nil),
+		"attributes are truncated": record.Append(nil, nil),
+		"unknown flags":            record.Append(nil, []byte{4}),
+		"header 1 is truncated":    record.AppendWithAttributes(nil, "", false, record.Headers("\x02h"), nil),
+		"key has 32769 bytes; the limit is 32768": record.AppendWithAttributes(nil,
+			strings.Repeat("k", record.MaxKeyBytes+1), true, nil, nil),
+		"too many headers; the limit is 64": record.AppendWithAttributes(nil, "", false, record.Headers(headers), nil),
+		"headers have 16385 bytes; the limit is 16384": record.AppendWithAttributes(nil, "", false,
+			make([]byte, record.MaxHeadersBytes+1), nil),
+		`header 1 has invalid name ""`: record.AppendWithAttributes(nil, "", false, make([]byte, 3), nil),
 	} {
 		p.Records = append(record.AppendWithAttributes(nil, "fine", true, nil, nil), r...)
 		err := got.Parse(p.Flags, AppendPublish(nil, p)[HeaderBytes:])
@@ -116,7 +120,8 @@ func TestPublishErrors(t *testing.T) {
 func TestPublishEmptyBatch(t *testing.T) {
 	p := &Publish{Tenant: []byte("t"), Namespace: []byte("n"), Stream: []byte("s")}
 	var got Publish
-	if err := got.Parse(FlagPublishBatch, AppendPublish(nil, p)[HeaderBytes:]); err != nil || got.Count != 0 || len(got.Records) != 0 {
+	if err := got.Parse(FlagPublishBatch, AppendPublish(nil, p)[HeaderBytes:]); err != nil ||
+		got.Count != 0 || len(got.Records) != 0 {
 		t.Errorf("%+v, %v", got, err)
 	}
 }

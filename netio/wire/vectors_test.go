@@ -92,7 +92,7 @@ func loadVectors(t testing.TB) []*vector {
 		v := add(mustRead(t, path), path)
 		onDisk := strings.TrimSpace(string(mustRead(t, strings.TrimSuffix(path, ".json")+".hex")))
 		if onDisk != v.FrameHex {
-			t.Fatalf("%s: frame_hex is not what the hex file holds", path)
+			t.Fatalf("%s: frame_hex differs from the hex file", path)
 		}
 		if hex.EncodeToString(v.body) != v.PayloadHex {
 			t.Fatalf("%s: payload_hex is not the part of frame_hex after the header", path)
@@ -221,7 +221,8 @@ func (v *vector) checkAck(t *testing.T) {
 }
 
 func (v *vector) checkEvents(t *testing.T) {
-	want := Events{Flags: v.Flags, SubscriptionID: v.SubscriptionID, Base: v.BaseOffset, Skipped: v.SkippedBefore, Count: uint32(len(v.Payloads))}
+	want := Events{Flags: v.Flags, SubscriptionID: v.SubscriptionID, Base: v.BaseOffset,
+		Skipped: v.SkippedBefore, Count: uint32(len(v.Payloads))}
 	if v.Publisher != "" {
 		want.Publisher = []byte(v.Publisher)
 	}
@@ -315,12 +316,16 @@ var messageVectors = map[string]Message{
 	"publish_error":     &PublishError{RequestID: 1, Error: Error{Message: "stream not found"}},
 	"publish_error_coded": &PublishError{RequestID: 1, Error: Error{Message: "busy", Code: CodeOverloaded, Retry: RetryAfter,
 		HasCode: true, Reason: ReasonPublishQueueFull, RetryAfterMillis: 50, HasDetail: true}},
-	"publish_idempotent": &PublishIdempotent{Scope: updates, Count: 1, Records: recordsOf("hello"), Key: []byte("k1"), HasKey: true,
+	"publish_idempotent": &PublishIdempotent{Scope: updates, Count: 1, Records: recordsOf("hello"),
+		Key: []byte("k1"), HasKey: true,
 		RequestID: 2, ProducerID: 1<<64 - 1},
-	"publish_refused_gap":     &PublishRefused{RequestID: 2, Reason: RefusalReason{Kind: RefusalSequenceGap, Expected: 4}, Message: "gap"},
-	"publish_refused_unknown": &PublishRefused{RequestID: 2, Reason: RefusalReason{Kind: RefusalUnknownProducer}, Message: "unknown"},
+	"publish_refused_gap": &PublishRefused{RequestID: 2,
+		Reason: RefusalReason{Kind: RefusalSequenceGap, Expected: 4}, Message: "gap"},
+	"publish_refused_unknown": &PublishRefused{RequestID: 2,
+		Reason: RefusalReason{Kind: RefusalUnknownProducer}, Message: "unknown"},
 	"publish_refused_expired": &PublishRefused{RequestID: 2, Reason: RefusalReason{Kind: RefusalSequenceExpired}, Message: "old"},
-	"publish_refused_reused":  &PublishRefused{RequestID: 2, Reason: RefusalReason{Kind: RefusalSequenceReused}, Message: "reused"},
+	"publish_refused_reused": &PublishRefused{RequestID: 2,
+		Reason: RefusalReason{Kind: RefusalSequenceReused}, Message: "reused"},
 	"publish_refused_not_leader": &PublishRefused{RequestID: 2,
 		Reason: RefusalReason{Kind: RefusalNotLeader, NodeID: "b2", Addr: "10.0.0.2:5000"}, Message: "b2 leads"},
 	"publish_refused_offset_mismatch": &PublishRefused{RequestID: 2,
@@ -328,17 +333,20 @@ var messageVectors = map[string]Message{
 
 	"subscribe":        &Subscribe{Scope: demo},
 	"subscribe_latest": &Subscribe{Scope: updates, Start: record.Start{Kind: record.StartLatest}},
-	"subscribe_offset": &Subscribe{Scope: updates, Start: record.Start{Kind: record.StartOffset, Offset: 42}, Shard: 3, HasShard: true,
+	"subscribe_offset": &Subscribe{Scope: updates,
+		Start: record.Start{Kind: record.StartOffset, Offset: 42}, Shard: 3, HasShard: true,
 		QueueCapacity: 64, HasQueueCapacity: true},
 	"subscribed": &Subscribed{SubscriptionID: 5},
-	"subscribed_offsets": &Subscribed{SubscriptionID: 5, StartOffset: 42, HasStartOffset: true, LiveOffset: 50, HasLiveOffset: true,
+	"subscribed_offsets": &Subscribed{SubscriptionID: 5, StartOffset: 42, HasStartOffset: true,
+		LiveOffset: 50, HasLiveOffset: true,
 		QueueCapacity: 64, HasQueueCapacity: true},
 	"subscribe_cursor_error":        &SubscribeCursorError{Reason: record.CursorTooOld, Requested: 1, Available: 9},
 	"subscribe_cursor_error_future": &SubscribeCursorError{Reason: record.CursorInFuture, Requested: 99, Available: 9},
 	"event_stream_hello":            &EventStreamHello{SubscriptionID: 5},
 	"event":                         &Event{Scope: demo, Payload: []byte("world")},
-	"event_batch_json":              &EventBatch{Scope: updates, Count: 1, Records: recordsOf("hello"), BaseOffset: 3, HasBaseOffset: true},
-	"subscription_lagged":           &SubscriptionLagged{SubscriptionID: 5, ResumeFrom: 60},
+	"event_batch_json": &EventBatch{Scope: updates, Count: 1, Records: recordsOf("hello"),
+		BaseOffset: 3, HasBaseOffset: true},
+	"subscription_lagged": &SubscriptionLagged{SubscriptionID: 5, ResumeFrom: 60},
 	"shard_moved": &ShardMoved{SubscriptionID: 5, ResumeFrom: 60, HasResumeFrom: true, NodeID: "b2", Addr: "10.0.0.2:5000",
 		Generation: 7},
 	"shard_moved_bare": &ShardMoved{SubscriptionID: 5, Generation: 7},
@@ -347,14 +355,16 @@ var messageVectors = map[string]Message{
 	"stream_shards":           &StreamShards{Scope: updates, RequestID: 1},
 	"stream_shards_view":      &StreamShardsView{Shards: 4, RequestID: 1},
 	"stream_shards_view_jump": &StreamShardsView{Shards: 4, RequestID: 1, Routing: record.RoutingJumpHash},
-	"shard_owners":            &ShardOwners{TenantID: "t1", Namespace: "default", Name: "updates", Kind: ShardKindStream, RequestID: 1},
+	"shard_owners": &ShardOwners{TenantID: "t1", Namespace: "default", Name: "updates",
+		Kind: ShardKindStream, RequestID: 1},
 	"shard_owners_view": &ShardOwnersView{RequestID: 1, Owners: []ShardOwner{
 		{Shard: 0},
 		{Shard: 1, NodeID: "b2", Addr: "10.0.0.2:5000", Generation: 3},
 		{Shard: 2, Generation: 3, Unavailable: ReasonNotAssigned}}},
 
 	"stream_read": &StreamRead{Scope: updates, From: 3, RequestID: 2},
-	"stream_records": &StreamRecords{Records: []StreamRecord{{Offset: 3, Payload: []byte("hello"), TimestampMicros: 1_700_000_000_000_000}},
+	"stream_records": &StreamRecords{Records: []StreamRecord{{Offset: 3, Payload: []byte("hello"),
+		TimestampMicros: 1_700_000_000_000_000}},
 		NextOffset: 4, RequestID: 2},
 	"offset_for_time": &OffsetForTime{Scope: updates, AtMicros: 1_700_000_000_000_000, RequestID: 2},
 	"offset_value":    &OffsetValue{Offset: 3, HasOffset: true, RequestID: 2},
@@ -363,7 +373,8 @@ var messageVectors = map[string]Message{
 	"shard_inspect_info": &ShardInspectInfo{RequestID: 1,
 		View: ShardView{Shards: 1, Role: "leader", Phase: "active", Serving: true, Tail: 9, HasTail: true}},
 	"shard_inspect_info_full": &ShardInspectInfo{RequestID: 1, View: ShardView{
-		NodeID: "b1", Shards: 2, Role: "leader", Phase: "fencing", Reason: "fencing", Detail: "waiting", Generation: 3, HasGeneration: true,
+		NodeID: "b1", Shards: 2, Role: "leader", Phase: "fencing", Reason: "fencing", Detail: "waiting",
+		Generation: 3, HasGeneration: true,
 		Assignment: []byte(`{"generation":3,"leader":"b1","replicas":["b2"],"draining":true,"successor":"b3"}`),
 		Fence:      []byte(`{"took":["b1"],"pending":["b2"],"attempts":2,"retry_in_ms":100}`),
 		Lease:      []byte(`{"held":true,"remaining_ms":900}`),
@@ -371,21 +382,24 @@ var messageVectors = map[string]Message{
 		Replicas: []byte(`[{"node_id":"b2","role":"follower","next_offset":8,"lag":1,"fence":false,"state":"fencing"}]`)}},
 	"subscriptions_list": &SubscriptionsList{RequestID: 1},
 	"subscriptions_list_filtered": &SubscriptionsList{RequestID: 1, Limit: 10, HasLimit: true,
-		Filter: SubscriptionFilter{TenantID: "t1", Namespace: "default", Stream: "updates", HasShard: true, Principal: "user:ann", Dropping: true},
+		Filter: SubscriptionFilter{TenantID: "t1", Namespace: "default", Stream: "updates",
+			HasShard: true, Principal: "user:ann", Dropping: true},
 		Cursor: SubscriptionCursor{Scope: updates, SubscriberID: 4}, HasCursor: true},
 	"subscriptions_list_info": &SubscriptionsListInfo{RequestID: 1, Subscriptions: []SubscriptionEntry{{
 		Scope: updates, SubscriberID: 4, SubscriptionID: 5, HasSubscriptionID: true, Connection: 2, Peer: "127.0.0.1:4000",
 		Principal: "user:ann", Policy: "drop_new", Capacity: 512, Position: 9, HasPosition: true, Tail: 9, AgeMillis: 100}}},
 
-	"cache_put":              &CachePut{CacheKey: demoKey, Value: []byte("cached"), TTLMillis: 1000, HasTTL: true},
-	"cache_get":              &CacheGet{CacheKey: demoKey},
-	"cache_value":            &CacheValue{CacheKey: demoKey, Value: []byte("cached"), HasValue: true},
-	"cache_value_miss":       &CacheValue{CacheKey: profile, RequestID: 1, HasRequestID: true},
-	"cache_value_version":    &CacheValue{CacheKey: profile, Value: []byte{}, HasValue: true, RequestID: 1, HasRequestID: true, Version: 8, HasVersion: true},
-	"cache_ok":               &CacheOK{RequestID: 1},
-	"cache_delete":           &CacheDelete{CacheKey: profile, RequestID: 1, HasRequestID: true},
-	"cache_put_if_absent":    &CachePutIf{CacheKey: profile, Value: []byte("v"), IfAbsent: true, RequestID: 1},
-	"cache_put_if_version":   &CachePutIf{CacheKey: profile, Value: []byte("v"), TTLMillis: 1000, HasTTL: true, Version: 8, RequestID: 1},
+	"cache_put":        &CachePut{CacheKey: demoKey, Value: []byte("cached"), TTLMillis: 1000, HasTTL: true},
+	"cache_get":        &CacheGet{CacheKey: demoKey},
+	"cache_value":      &CacheValue{CacheKey: demoKey, Value: []byte("cached"), HasValue: true},
+	"cache_value_miss": &CacheValue{CacheKey: profile, RequestID: 1, HasRequestID: true},
+	"cache_value_version": &CacheValue{CacheKey: profile, Value: []byte{}, HasValue: true,
+		RequestID: 1, HasRequestID: true, Version: 8, HasVersion: true},
+	"cache_ok":            &CacheOK{RequestID: 1},
+	"cache_delete":        &CacheDelete{CacheKey: profile, RequestID: 1, HasRequestID: true},
+	"cache_put_if_absent": &CachePutIf{CacheKey: profile, Value: []byte("v"), IfAbsent: true, RequestID: 1},
+	"cache_put_if_version": &CachePutIf{CacheKey: profile, Value: []byte("v"), TTLMillis: 1000,
+		HasTTL: true, Version: 8, RequestID: 1},
 	"cache_delete_if":        &CacheDeleteIf{CacheKey: profile, Version: 8, RequestID: 1},
 	"cache_condition_result": &CacheConditionResult{Version: 9, HasVersion: true, RequestID: 1},
 	"counter_add":            &CounterAdd{CacheKey: profile, Delta: -3, RequestID: 1},
@@ -395,7 +409,8 @@ var messageVectors = map[string]Message{
 	"cache_shards":           &CacheShards{CacheScope: profile.CacheScope, RequestID: 1},
 	"cache_shards_view":      &CacheShardsView{Shards: 1, RequestID: 1},
 
-	"cache_watch_prefix":   &CacheWatch{CacheScope: profile.CacheScope, HasPrefix: true, HasShard: true, FromOffset: 3, HasFromOffset: true},
+	"cache_watch_prefix": &CacheWatch{CacheScope: profile.CacheScope, HasPrefix: true, HasShard: true,
+		FromOffset: 3, HasFromOffset: true},
 	"cache_watch_retained": &CacheWatch{CacheScope: profile.CacheScope, Key: "k", HasKey: true, Retained: true},
 	"cache_watch_started":  &CacheWatchStarted{SubscriptionID: 6, ResumeOffset: 4, HasRetainedCount: true},
 	"cache_event":          &CacheEvent{Key: "k", Value: []byte("v"), HasValue: true, Offset: 4},
@@ -403,21 +418,25 @@ var messageVectors = map[string]Message{
 	"cache_watch_lagged":   &CacheWatchLagged{ResumeFrom: 6},
 
 	"publish_if": &PublishIf{Scope: updates, Count: 1, Records: recordsOf("hello"), ExpectedOffset: 12, RequestID: 3},
-	"commit": &Commit{Scope: updates, EntityKey: []byte("e1"), Event: []byte("ev"), RequestID: 1, ExpectedOffset: 4, HasExpectedOffset: true,
+	"commit": &Commit{Scope: updates, EntityKey: []byte("e1"), Event: []byte("ev"), RequestID: 1,
+		ExpectedOffset: 4, HasExpectedOffset: true,
 		Changes: []StateChange{{Key: "a", Value: []byte("1")}, {Key: "b", Delete: true}}},
-	"commit_ok":          &CommitOK{RequestID: 1, Offset: 4},
-	"state_get":          &StateGet{Scope: updates, EntityKey: []byte("e1"), Key: "a", RequestID: 2},
-	"state_value":        &StateValue{Value: []byte("1"), HasValue: true, Version: 4, HasVersion: true, AsOf: 4, HasAsOf: true, RequestID: 2},
+	"commit_ok": &CommitOK{RequestID: 1, Offset: 4},
+	"state_get": &StateGet{Scope: updates, EntityKey: []byte("e1"), Key: "a", RequestID: 2},
+	"state_value": &StateValue{Value: []byte("1"), HasValue: true, Version: 4, HasVersion: true,
+		AsOf: 4, HasAsOf: true, RequestID: 2},
 	"state_value_absent": &StateValue{RequestID: 2},
 
 	"group_poll": &GroupPoll{GroupScope: workers, MaxRecords: 10, RequestID: 1},
-	"group_poll_named": &GroupPoll{GroupScope: workers, MaxRecords: 10, WaitMillis: 500, RequestID: 1, Consumer: "w1", HasConsumer: true,
+	"group_poll_named": &GroupPoll{GroupScope: workers, MaxRecords: 10, WaitMillis: 500, RequestID: 1,
+		Consumer: "w1", HasConsumer: true,
 		Reclaim: true, VisibilityMillis: 5000},
 	"group_records": &GroupRecords{RequestID: 1, Records: []GroupRecord{
 		{Offset: 3, Payload: []byte("hello"), Attempts: 1, SkippedBefore: 2, Publisher: "user:ann", TimestampMicros: 5},
 		{Offset: 4, Payload: []byte{}, Attempts: 2}}},
-	"group_ack":              &GroupSettle{Type: TypeGroupAck, GroupScope: workers, Offset: 3, RequestID: 2},
-	"group_nack":             &GroupSettle{Type: TypeGroupNack, GroupScope: workers, Offset: 3, RequestID: 2, DelayMillis: 100, Attempts: 1},
+	"group_ack": &GroupSettle{Type: TypeGroupAck, GroupScope: workers, Offset: 3, RequestID: 2},
+	"group_nack": &GroupSettle{Type: TypeGroupNack, GroupScope: workers, Offset: 3,
+		RequestID: 2, DelayMillis: 100, Attempts: 1},
 	"group_dead_letter":      &GroupSettle{Type: TypeGroupDeadLetter, GroupScope: workers, Offset: 3, RequestID: 2},
 	"group_discard":          &GroupSettle{Type: TypeGroupDiscard, GroupScope: workers, Offset: 3, RequestID: 2},
 	"group_redrive":          &GroupSettle{Type: TypeGroupRedrive, GroupScope: workers, Offset: 3, RequestID: 2},
@@ -425,12 +444,13 @@ var messageVectors = map[string]Message{
 	"group_extended":         &GroupExtended{VisibleMillis: 1000, RequestID: 2},
 	"group_dead_letters":     &GroupRequest{Type: TypeGroupDeadLetters, GroupScope: workers, RequestID: 2},
 	"group_dead_letter_list": &GroupDeadLetterList{Offsets: []record.Offset{3}, RequestID: 2},
-	"group_seek":             &GroupSeek{GroupScope: workers, Start: record.Start{Kind: record.StartEarliest}, IfNew: true, RequestID: 2},
-	"group_position":         &GroupPosition{Offset: 3, Moved: true, RequestID: 2},
-	"group_describe":         &GroupRequest{Type: TypeGroupDescribe, GroupScope: workers, RequestID: 2},
-	"group_info":             &GroupInfo{Committed: 3, HasCommitted: true, Tail: 9, InFlight: 1, RequestID: 2},
-	"group_delete":           &GroupRequest{Type: TypeGroupDelete, GroupScope: workers, RequestID: 2},
-	"group_deleted":          &GroupDeleted{Existed: true, RequestID: 2},
+	"group_seek": &GroupSeek{GroupScope: workers,
+		Start: record.Start{Kind: record.StartEarliest}, IfNew: true, RequestID: 2},
+	"group_position": &GroupPosition{Offset: 3, Moved: true, RequestID: 2},
+	"group_describe": &GroupRequest{Type: TypeGroupDescribe, GroupScope: workers, RequestID: 2},
+	"group_info":     &GroupInfo{Committed: 3, HasCommitted: true, Tail: 9, InFlight: 1, RequestID: 2},
+	"group_delete":   &GroupRequest{Type: TypeGroupDelete, GroupScope: workers, RequestID: 2},
+	"group_deleted":  &GroupDeleted{Existed: true, RequestID: 2},
 }
 
 func TestVectorsJSON(t *testing.T) {
@@ -478,17 +498,20 @@ func TestVectorsJSON(t *testing.T) {
 
 // Every message type must have a test vector, so that the encoding of all fields is checked.
 func TestEveryMessageHasVector(t *testing.T) {
-	own := []string{TypeGoodbye, TypeDeliver, TypeSubscriptionEnded, TypeStreamCreate, TypeStreamDelete, TypeGroupConsume} // TestExtensionMessages
+	// TestExtensionMessages covers these types.
+	extensions := []string{
+		TypeGoodbye, TypeDeliver, TypeSubscriptionEnded, TypeStreamCreate, TypeStreamDelete, TypeGroupConsume,
+	}
 	var seen []string
 	for _, m := range messageVectors {
 		seen = append(seen, m.MessageType())
 	}
 	for typ, newMessage := range messageConstructors {
-		if !slices.Contains(seen, typ) && !slices.Contains(own, typ) {
+		if !slices.Contains(seen, typ) && !slices.Contains(extensions, typ) {
 			t.Errorf("no vector for %q", typ)
 		}
 		if got := newMessage().MessageType(); got != typ {
-			t.Errorf("newMessages makes %q for %q", got, typ)
+			t.Errorf("messageConstructors returns %q for %q", got, typ)
 		}
 	}
 }
@@ -501,7 +524,8 @@ func TestExtensionMessages(t *testing.T) {
 		`{"type":"subscription_ended","subscription_id":5}`:                                  &SubscriptionEnded{SubscriptionID: 5},
 		`{"type":"stream_create","tenant_id":"t1","namespace":"default","stream":"updates"}`: &StreamCreate{Scope: updates},
 		`{"type":"stream_create","tenant_id":"t1","namespace":"default","stream":"updates","shards":8,"in_memory":true,` +
-			`"max_age_nanos":3,"max_bytes":4}`: &StreamCreate{Scope: updates, Shards: 8, InMemory: true, MaxAgeNanos: 3, MaxBytes: 4},
+			`"max_age_nanos":3,"max_bytes":4}`: &StreamCreate{Scope: updates, Shards: 8, InMemory: true,
+			MaxAgeNanos: 3, MaxBytes: 4},
 		`{"type":"stream_delete","tenant_id":"t1","namespace":"default","stream":"updates"}`: &StreamDelete{Scope: updates},
 		`{"type":"group_consume","tenant_id":"t1","namespace":"default","stream":"updates","group":"g","max_records":64,"held":2,` +
 			`"visibility_ms":5,"member":7,"request_id":1}`: &GroupConsume{

@@ -9,7 +9,8 @@ import (
 // batch256 is a batch of count records of 256 bytes.
 func batch256(count uint32) *Publish {
 	p := &Publish{
-		Flags: FlagPublishBatch | FlagPublishAcked | FlagPublishKeyed, RequestID: 7, AckMode: AckPerBatch, Key: []byte("customer-17"),
+		Flags: FlagPublishBatch | FlagPublishAcked | FlagPublishKeyed, RequestID: 7,
+		AckMode: AckPerBatch, Key: []byte("customer-17"),
 		Tenant: []byte("default"), Namespace: []byte("default"), Stream: []byte("orders"), Count: count,
 	}
 	for range count {
@@ -119,7 +120,8 @@ func BenchmarkParseMessageAuth(b *testing.B) {
 }
 
 func BenchmarkAppendMessageAuthOK(b *testing.B) {
-	m := &AuthOK{ServerFlags: 0x177F, ServerFeatures: JoinFeatureWords(0xC006EA21, 0xE), HasServerFeatures: true, PublishWindow: 256, HasPublishWindow: true}
+	m := &AuthOK{ServerFlags: 0x177F, ServerFeatures: JoinFeatureWords(0xC006EA21, 0xE),
+		HasServerFeatures: true, PublishWindow: 256, HasPublishWindow: true}
 	dst := make([]byte, 0, 512)
 	b.ReportAllocs()
 	for b.Loop() {
@@ -129,7 +131,8 @@ func BenchmarkAppendMessageAuthOK(b *testing.B) {
 
 func BenchmarkParseMessagePublishBatch(b *testing.B) {
 	src := batch256(64)
-	body := AppendMessage(nil, &PublishBatch{Scope: Scope{"default", "default", "orders", 0}, Count: 64, Records: src.Records, RequestID: 1,
+	body := AppendMessage(nil, &PublishBatch{Scope: Scope{"default", "default", "orders", 0}, Count: 64,
+		Records: src.Records, RequestID: 1,
 		HasRequestID: true, Ack: AckPerBatch})[HeaderBytes:]
 	b.ReportAllocs()
 	b.SetBytes(int64(len(body)))

@@ -57,7 +57,7 @@
 // place among the responders of a stream.
 //
 // The events of a subscription come on the stream on which it was made (feed.go), over QUIC to clients that offer
-// FeatureFeeds. Published clients get them on a stream that the broker opens for each subscription.
+// FeatureInlineEvents. Published clients get them on a stream that the broker opens for each subscription.
 //
 // # States of a stream
 //
