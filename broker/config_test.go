@@ -31,7 +31,7 @@ func TestInvalidConfigIsRejected(t *testing.T) {
 		{"open everywhere", Config{Listen: "0.0.0.0:0", Auth: AuthAny}, "auth is any, and other machines can reach 0.0.0.0:0: they could read, write and delete every stream; remove auth"},
 		{"open everywhere, IPv6", Config{Listen: "[::]:0", Auth: AuthAny}, `other machines can reach [::]:0`},
 		{"admin open everywhere", Config{Admin: "0.0.0.0:8080", Auth: AuthAny}, `other machines can reach 0.0.0.0:8080`},
-		{"open with tokens", Config{Auth: AuthTokens, InsecureOpen: true}, "leave one of them out"},
+		{"open with tokens", Config{Auth: AuthTokens, InsecureOpen: true}, "remove one of them"},
 		{"listeners", Config{Listeners: 65}, "Listeners [listeners] is 65; give 1 to 64"},
 		{"ports and listeners", Config{Listeners: 2, ListenerPorts: []uint16{1}}, "listener_ports names 1 ports for 2 listeners"},
 		{"advertise", Config{Advertise: "a b"}, `advertise is "a b"; give the host`},
@@ -61,7 +61,7 @@ func TestInvalidConfigIsRejected(t *testing.T) {
 		{"ring records", Config{Delivery: DeliveryLimits{RingRecords: -1}}, "Delivery.RingRecords is -1"},
 		{"ring bytes", Config{Delivery: DeliveryLimits{RingBytes: 1}}, "[replay_ring_max_bytes] is 1"},
 		{"block", Config{Delivery: DeliveryLimits{MaxBlock: time.Hour}}, "[max_block_ms] is 1h0m0s"},
-		{"budget of rings", Config{Delivery: DeliveryLimits{BudgetBytes: 1}}, "set MemoryBudget"},
+		{"budget of rings", Config{Delivery: DeliveryLimits{BudgetBytes: 1}}, "half of MemoryBudget"},
 	}
 	for _, test := range tests {
 		err := test.config.Validate()

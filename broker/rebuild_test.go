@@ -70,7 +70,7 @@ func TestRebuildCatalog(t *testing.T) {
 	if err := b.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := RebuildCatalog(dir, false); err == nil || !strings.Contains(err.Error(), "is whole") {
+	if _, err := RebuildCatalog(dir, false); err == nil || !strings.Contains(err.Error(), "is intact") {
 		t.Errorf("a whole catalog: %v", err)
 	}
 
