@@ -103,8 +103,9 @@ func TestPoisonRecordAndResetsSpendNoOtherAttempts(t *testing.T) {
 	received := make(map[int]int)
 	var workers sync.WaitGroup
 	var groups []*Group
-	for range 2 {
-		g, err := f.dial(f.link.addr).Group("wide", "workers", Prefetch(16), Visibility(3*time.Second))
+	// Dial both clients before any worker starts, because the workers cut the link.
+	for _, c := range []*Client{f.dial(f.link.addr), f.dial(f.link.addr)} {
+		g, err := c.Group("wide", "workers", Prefetch(16), Visibility(3*time.Second))
 		check(t, err)
 		groups = append(groups, g)
 		work := func() {
