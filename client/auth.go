@@ -251,7 +251,7 @@ const renewInterval, renewRepeatInterval = time.Second, 30 * time.Second
 // runs in its own goroutine, so that a blocked stream does not delay the others.
 func (c *Client) renewTokenLoop() {
 	for failed := false; c.sleep(c.ctx, "", "", renewInterval) == nil; {
-		// list first, so that no stream has a newer token than the one fetched
+		// List first, so that no stream has a newer token than the one fetched.
 		streams := c.sharedStreams()
 		token, err := c.token(c.callCtx)
 		if err != nil && !failed {

@@ -86,7 +86,7 @@ func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) 
 	// Read the value first, because the response to a resent delete could not include it.
 	for {
 		value, version, err := k.Get(ctx, key)
-		// the value is unreadable: delete unconditionally
+		// The value is unreadable: delete unconditionally.
 		if errors.Is(err, ErrStorage) || errors.Is(err, ErrForbidden) {
 			m := &wire.CacheDelete{CacheKey: k.wireKey(key), HasRequestID: true}
 			_, err = sendCacheRequest[*wire.CacheValue](k, ctx, key, request{

@@ -60,7 +60,7 @@ func (c *Client) Request(ctx context.Context, stream string, data []byte) ([]byt
 		case int64(c.elapsed()) > c.noServerGraceUntil.Load():
 			return nil, err
 		default:
-			// servers may be reconnecting: retry without growing backoff
+			// Servers may be reconnecting: retry without growing backoff.
 			err = unavailableError(op, stream, err)
 		}
 		if err := c.waitForRetry(ctx, &retries, retryIfNotApplied, op, stream, err); err != nil {

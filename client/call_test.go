@@ -198,7 +198,7 @@ func testRequestsSurviveRestarts(t *testing.T, transport client.Option) {
 	start := func() *broker.Broker {
 		for ctx := within(t); ; {
 			b, err := broker.Start(ctx, config)
-			// an outgoing connection may briefly hold the port
+			// An outgoing connection may briefly hold the port.
 			if !errors.Is(err, syscall.EADDRINUSE) {
 				check(t, err)
 				return b
@@ -217,7 +217,7 @@ func testRequestsSurviveRestarts(t *testing.T, transport client.Option) {
 	for range 2 {
 		serve(t, dial(), func(_ context.Context, data []byte) ([]byte, error) {
 			handled.Add(1)
-			// so that each restart overlaps with running handlers
+			// Delay, so that each restart overlaps with running handlers.
 			<-time.After(time.Millisecond)
 			return data, nil
 		})

@@ -53,7 +53,7 @@ type Client struct {
 	subs               map[*Subscription]struct{} // open subscriptions
 	sharedStreamSet    map[*sharedStream]struct{} // streams to renew tokens on, or to abort on close
 
-	pendingPool               sync.Pool // of *pending
+	pendingPool               sync.Pool // of *pendingPublish
 	framePool, largeFramePool sync.Pool // of *frame
 	chunkPool                 flow.ChunkPool
 }
@@ -139,7 +139,7 @@ func (c *Client) maintain() {
 			b.maintain(now)
 		}
 		if conn := c.entry.liveConn(); conn != nil {
-			// detecting a dead node takes 8 s
+			// Detecting a dead node takes 8 s.
 			ctx, cancel := context.WithTimeout(c.ctx, 2*refreshInterval)
 			m, _ := conn.query(ctx, "topology", "", &wire.Topology{})
 			c.updateTopology(m)
@@ -148,7 +148,7 @@ func (c *Client) maintain() {
 		for _, t := range *c.topics.Load() {
 			if t.used.Swap(false) {
 				ctx, cancel := context.WithTimeout(c.ctx, refreshInterval)
-				// on failure, keep the old route
+				// On failure, keep the old route.
 				t.fetching.join(c, t.fetchRoute).wait(ctx, c, "", "")
 				cancel()
 			}
@@ -269,7 +269,7 @@ func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 	}
 	defer close(c.closed)
 	topics := slices.Collect(maps.Values(*c.topics.Load()))
-	// first, since retries and new streams need a running client
+	// Wait before stopping anything, because retries and new streams need a running client.
 	waitForPublishes(ackCtx, topics)
 	c.mu.Lock()
 	c.spawnDisabled = true
@@ -316,7 +316,7 @@ func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 // waitForPublishes blocks until the topics have no pending publishes or ctx ends.
 func waitForPublishes(ctx context.Context, topics []*topic) {
 	for _, t := range topics {
-		// exceeds the budget, so it is granted only when the budget is unused
+		// This amount exceeds the budget, so it is granted only when the budget is unused.
 		const all = math.MaxInt32
 		if t.budget.Reserve(ctx, all) == nil {
 			t.budget.Release(all)
@@ -384,7 +384,7 @@ func (c *Client) shouldRetry(t *retryState, e *Error, r retryMode) (wait time.Du
 	case r != retryAtLeastOnce && t.rejections >= policy.Attempts:
 		return 0, false
 	}
-	// failover is usually quick
+	// In a cluster, failover is usually quick, so the first retries come early.
 	if t.rejections == 0 && t.failures <= fastRetries && c.inCluster() {
 		wait = time.Millisecond << t.failures >> 2
 	} else if t.failures > 1 || t.rejections > 0 { // the first lost connection is retried immediately

@@ -190,7 +190,7 @@ type CursorError struct {
 	Stream    string
 	Shard     uint32
 	Requested Offset
-	// the oldest retained offset, or the shard's next offset if InFuture is set
+	// Available is the oldest retained offset, or the shard's next offset if InFuture is set.
 	Available Offset
 	InFuture  bool // true if Requested is not written yet, false if it is no longer retained
 }

@@ -195,7 +195,7 @@ func ExampleCache_Watch() {
 	for change, err := range config.Watch(ctx, client.WatchOptions{Retained: true}) {
 		switch {
 		case errors.As(err, new(*client.GapError)):
-			// all values follow; with several shards, clear only the shard in the error
+			// All values follow; with several shards, clear only the shard in the error.
 			clear(mirror)
 		case err != nil:
 			log.Fatal(err)
@@ -253,7 +253,7 @@ func ExampleClient_Commit() {
 	state, err := c.StateGet(ctx, "orders", "order-42", "status")
 	fmt.Printf("%s by event %d %v\n", state.Value, state.Version, err)
 
-	// fails, because this offset is already taken
+	// This commit is not applied, because the offset is already taken.
 	next, ok, err := c.CommitIf(ctx, "orders", "order-42", []byte("sent"), ack.Offset)
 	fmt.Println(next, ok, err)
 	// Output:

@@ -135,7 +135,7 @@ func ExamplePublisher() {
 	for i := range 997 {
 		p.PublishAsync(ctx, fmt.Appendf(nil, "order %d", i), nil)
 	}
-	// consecutive offsets
+	// The records of a batch get consecutive offsets.
 	p.PublishBatchAsync(ctx, [][]byte{[]byte("order 997"), []byte("order 998")}, nil)
 	p.PublishAsync(ctx, []byte("order 999"), func(ack client.Ack, err error) {
 		fmt.Println("the last one is at offset", ack.Offset)
@@ -372,7 +372,7 @@ func ExampleOption() {
 	defer broker.Close()
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(broker.CertificatePEM())
-	// called for every connection
+	// The client calls this function for every connection.
 	token := func(context.Context) (string, error) { return "secret", nil }
 	for _, options := range [][]client.Option{
 		{client.WithCAFile(broker.CAFile()), client.WithToken("secret"), client.WithName("till"),

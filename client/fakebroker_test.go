@@ -53,7 +53,7 @@ type fakeBroker struct {
 	// Hooks, guarded by mu while the broker runs. nil means the default.
 	onAuth    func(token string) *wire.Error
 	onPublish func(p *fakePublish) fakeVerdict
-	// overrides the response to a request; nil keeps the default
+	// onRequest overrides the response to a request. A nil result keeps the default.
 	onRequest func(m wire.Message) wire.Message
 
 	// onWatch returns the response to cache_watch and the events that follow it.
@@ -223,7 +223,7 @@ func (b *fakeBroker) listenOn(addr string) *fakeListener {
 		}
 		socket.Close()
 		if try == 10 {
-			// earlier failures may come from an outgoing connection that holds the port
+			// Earlier failures may come from an outgoing connection that holds the port.
 			b.t.Fatal(err)
 		}
 	}

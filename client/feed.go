@@ -45,7 +45,8 @@ func (ss *shardSubscription) appendEvents(d *eventBatch, flags wire.Flags, body 
 		ss.publisher = string(e.Publisher)
 	}
 	f := eventFrame{
-		shardIndex: ss.index, base: e.Base, hasTimestamps: flags.Has(wire.FlagEventTimestamps), count: e.Count, records: e.Records,
+		shardIndex: ss.index, base: e.Base, hasTimestamps: flags.Has(wire.FlagEventTimestamps),
+		count: e.Count, records: e.Records,
 		publisher: ss.publisher, hasAttributes: flags.Has(wire.FlagEventAttributes),
 	}
 	// The offsets in [first, base) hold no events, so they are not a gap.

@@ -273,7 +273,7 @@ func (g *Group) startAttempt(ctx context.Context, l *lease) bool {
 			g.sendStarts()
 		}
 	}
-	// write now, since the program may crash as soon as it has the record
+	// Write now, since the program may crash as soon as it has the record.
 	g.unlockAndFlush(true)
 	return yielded
 }

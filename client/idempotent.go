@@ -36,16 +36,16 @@ func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, 
 			if rejected, ok := m.(*wire.PublishRefused); !ok || rejected.Reason.Kind == wire.RefusalOffsetMismatch {
 				return m, err
 			}
-			// the broker lost the producer's state; retry with another producer
-			q.number.HasSequence = false
+			// The broker lost the producer's state; retry with another producer.
+			q.idempotencyKey.HasSequence = false
 		}
 	})
 	switch {
 	case err == nil:
-		q.number.Sequence++
+		q.idempotencyKey.Sequence++
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		t.idleProducers[q.producerShard] = append(t.idleProducers[q.producerShard], *q.number)
+		t.idleProducers[q.producerShard] = append(t.idleProducers[q.producerShard], *q.idempotencyKey)
 	case !q.maybeApplied || errors.Is(err, ErrOutcomeUnknown):
 	case ctx.Err() != nil:
 		err = outcomeUnknownError(q.op, t.scope.Stream, context.Cause(ctx))
@@ -61,7 +61,7 @@ func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, 
 func (q *request) assignProducer() error {
 	t := q.topic
 	switch {
-	case q.number == nil, q.number.HasSequence && q.producerShard == q.shard:
+	case q.idempotencyKey == nil, q.idempotencyKey.HasSequence && q.producerShard == q.shard:
 		return nil
 	case q.maybeApplied:
 		return &Error{Retry: RetryFatal, Err: errProducerStateLost}
@@ -70,10 +70,10 @@ func (q *request) assignProducer() error {
 	defer t.mu.Unlock()
 	q.producerShard = q.shard
 	if free := t.idleProducers[q.shard]; len(free) > 0 {
-		*q.number = free[len(free)-1]
+		*q.idempotencyKey = free[len(free)-1]
 		t.idleProducers[q.shard] = free[:len(free)-1]
 	} else {
-		*q.number = wire.IdempotencyKey{HasSequence: true, ProducerID: rand.Uint64()}
+		*q.idempotencyKey = wire.IdempotencyKey{HasSequence: true, ProducerID: rand.Uint64()}
 	}
 	return nil
 }

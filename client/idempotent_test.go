@@ -90,7 +90,7 @@ func testResentWritesApplyOnce(t *testing.T, transport Transport) {
 			return fmt.Sprint(sum, put, changed, deleted == nil, events("orders"), events("seats"))
 		}
 		want := fmt.Sprint(2*i+2, value, value, true, i+1, 2*i+2)
-		// cache the routes before the writes
+		// Cache the routes before the writes.
 		for _, stream := range []string{"orders", "seats"} {
 			_, err := c.StateGet(ctx, stream, "e", "k")
 			check(t, err)

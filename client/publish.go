@@ -539,7 +539,10 @@ func (p *Publisher) Flush(ctx context.Context) error {
 	}
 	for _, q := range p.topic.shardQueues(0) {
 		if q.hasUnconfirmedNoAck() {
-			m := message{isFlushMarker: true, publishOptions: publishOptions{guarantee: atMostOnce, hasShard: true, shard: q.shard}}
+			m := message{
+				isFlushMarker:  true,
+				publishOptions: publishOptions{guarantee: atMostOnce, hasShard: true, shard: q.shard},
+			}
 			p.startPublish(ctx, &m, func(_ Ack, err error) {
 				// An error with a code came from the broker, which therefore has read the marker.
 				// Flush itself reports an ended context.
@@ -554,7 +557,7 @@ func (p *Publisher) Flush(ctx context.Context) error {
 		return outcomeUnknownError("flush", stream, context.Cause(ctx))
 	}
 	epoch := p.flushEpoch.Load()
-	// the other counter holds leftovers of a canceled Flush
+	// The other counter holds leftovers of a canceled Flush.
 	for _, n := range [2]uint32{epoch + 1, epoch} {
 		if n == epoch {
 			p.flushEpoch.Store(epoch + 1)

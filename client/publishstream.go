@@ -211,7 +211,7 @@ type publishStream struct {
 	writing     bool   // the writer or an inline caller owns writeBuf
 	readHandoff        // selects the goroutine that reads
 
-	// closed when both goroutines have exited and all frames are back in their queues
+	// done is closed when both goroutines have exited and all frames are back in their queues.
 	done chan struct{}
 
 	writeBuf []byte // frames collected for the next write; see writing

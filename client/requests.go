@@ -30,16 +30,16 @@ type request struct {
 	op string // operation name for errors; set by sendRequest
 
 	// These fields are used by idempotent writes; see sendIdempotent.
-	number        *wire.IdempotencyKey // points to the producer ID and sequence in message, or is nil
-	producerShard uint32               // shard that the producer belongs to
-	maybeApplied  bool                 // an earlier attempt may have been applied
+	idempotencyKey *wire.IdempotencyKey // points to the producer ID and sequence in message, or is nil
+	producerShard  uint32               // shard that the producer belongs to
+	maybeApplied   bool                 // an earlier attempt may have been applied
 }
 
 // sendRequest sends q, retrying according to the retry policy, and returns a response of type T.
 func sendRequest[T wire.Message](c *Client, ctx context.Context, q *request) (T, error) {
 	q.op = strings.ReplaceAll(q.message.MessageType(), "_", " ")
 	if m, ok := q.message.(interface{ Number() *wire.IdempotencyKey }); ok {
-		q.number = m.Number()
+		q.idempotencyKey = m.Number()
 		q.requiredFeatures |= wire.FeatureIdempotentWrites
 		m, err := q.sendIdempotent(c, ctx)
 		return expectResponse[T](q.op, q.topic.scope.Stream, m, err)
@@ -123,7 +123,8 @@ type requestStream struct {
 
 	concurrentCallers bool   // several callers were active recently, so writes are batched; guarded by mu
 	lastID            uint64 // guarded by mu
-	// waiting callers by request ID; nil after the end; guarded by mu
+	// pending holds the waiting callers by request ID. It is nil once the stream has ended, and is
+	// guarded by mu.
 	pending map[uint64]chan<- reply
 }
 
@@ -364,7 +365,7 @@ func (s *requestStream) readReply() (a reply, id uint64, err error) {
 	}
 	if h.Flags == wire.FlagCall {
 		a.call = new(wire.Call)
-		// cloned, because the handler or caller owns the payload
+		// Clone the body, because the handler or caller owns the payload.
 		err = a.call.Parse(bytes.Clone(body))
 		return a, a.call.ID, err
 	}

@@ -335,7 +335,7 @@ func (q *shardQueue) handleResult(f *frame, a *publishResult) {
 				q.needsNewProducer = q.needsNewProducer && g.sequence > a.sequenceError.Expected
 			}
 		}
-	// expected while the producer's first frame awaits a resend
+	// This rejection is expected while the producer's first frame awaits a resend.
 	case wire.RefusalUnknownProducer:
 		first := func(g *frame) bool { return g != f && g.producerID == f.producerID && g.sequence == 0 }
 		q.needsNewProducer = q.needsNewProducer || !slices.ContainsFunc(q.frames, first)

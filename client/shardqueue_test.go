@@ -127,7 +127,7 @@ func TestRecordsShareFrames(t *testing.T) {
 	var under []<-chan outcome
 	for i := range n {
 		var opts []PublishOption
-		// the first record has a key, since a frame without attributes cannot take keyed records
+		// The first record has a key, since a frame without attributes cannot take keyed records.
 		if i%3 < 2 {
 			opts = append(opts, Key(fmt.Sprint("k", i%50)))
 		}
@@ -277,7 +277,7 @@ func TestScheduledQueueSurvivesFailedWrite(t *testing.T) {
 	c.entry.publishSlots[0].current.Store(s)
 	ctx := within(t)
 	p := newPublisher(t, c)
-	// large enough for a direct write
+	// This record is large enough for a direct write.
 	p.PublishAsync(ctx, make([]byte, maxFrameBytes), nil, ToShard(0))
 	p.PublishAsync(ctx, nil, nil, ToShard(1))
 	close(fail)
@@ -344,7 +344,7 @@ func TestLostProducerState(t *testing.T) {
 	forget := func() {
 		b.set(func() { clear(b.streams["orders"].shards[0].seqs) })
 	}
-	// any backoff would time out the test
+	// Any backoff would time out the test.
 	c := b.dial(WithTuning(Tuning{Backoff: time.Minute, MaxBackoff: time.Minute}))
 	ctx := within(t)
 	for i := range 6 {
@@ -358,7 +358,7 @@ func TestLostProducerState(t *testing.T) {
 	}
 	b.setPublishHook(func(p *fakePublish) fakeVerdict {
 		b.setPublishHook(nil)
-		// before the client has reconnected
+		// Forget the producer before the client has reconnected.
 		b.authenticate(func(string) *wire.Error { forget(); return nil })
 		return fakeVerdict{dropConn: true}
 	})

@@ -42,7 +42,7 @@ type topic struct {
 	tenant, namespace, stream []byte // the scope as bytes, for the codec
 	names                     string // the three names concatenated; only the length is used
 
-	// nil until fetched, and after a failure that may have made it stale
+	// route is nil until it has been fetched, and after a failure that may have made it stale.
 	route      atomic.Pointer[route]
 	queues     atomic.Pointer[[]*shardQueue] // indexed by shard; replaced under mu
 	roundRobin atomic.Uint32                 // modulo the shard count, the shard for records without a key
@@ -232,7 +232,7 @@ func (c *Client) assignSlots(entry *conn, owners []ShardOwner) []*publishSlot {
 		if b := c.brokerAt(o.Addr); b != nil {
 			b.node.Store(new(nodeOf(wire.Broker{NodeID: o.NodeID})))
 			slots[o.Shard] = b.publishSlots[n%len(b.publishSlots)]
-			// the topology lists it, so it may be back
+			// The route lists the unreachable owner again, so it may have recovered.
 			if n == 0 && b.unreachable.Load() && c.inCluster() {
 				b.dialing.join(c, b.dial)
 			}

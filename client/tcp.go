@@ -72,7 +72,7 @@ func (t *tcpSession) openStream(ctx context.Context) (transportStream, error) {
 		if errors.Is(err, syscall.ECONNREFUSED) {
 			err = errConnRefused
 		}
-		// a long wait counts as a failure even if ctx ended first
+		// A long wait counts as a failure even if ctx ended first.
 		if ctx.Err() == nil || time.Since(start) > timeout/2 {
 			t.owner.closeAsLost(err)
 		}

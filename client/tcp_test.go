@@ -170,7 +170,7 @@ func TestBlockedTransport(t *testing.T) {
 			case "slow":
 				newTCPLink(t, b.addr(), udp.addr).stall(dialTimeout / 2)
 			case "silent":
-				// the kernel accepts connections, but no data is ever sent
+				// The kernel accepts connections, but no data is ever sent.
 				silent, err := net.Listen("tcp4", udp.addr)
 				check(t, err)
 				defer silent.Close()
@@ -234,7 +234,7 @@ func TestSharedConnection(t *testing.T) {
 	}
 	b.dropConnections()
 	epoch(1)
-	// one extra connection for concurrent queries
+	// Allow one extra connection for concurrent queries.
 	if s := c.Stats()[0]; s.Connections > 4 || s.Reconnects != 1 {
 		t.Errorf("behind a loss: %+v", s)
 	}

@@ -38,7 +38,8 @@ type Change struct {
 	Value   []byte    // new value, owned by the caller; nil if the key was deleted or has expired
 	Expires time.Time // expiry time; zero if the value does not expire
 	Shard   uint32
-	// position in the shard and version of the value; gaps do not imply missed changes
+	// Offset is the position of the change in its shard, and the version of the value. Offsets are
+	// not consecutive, and a gap between them does not mean that changes were missed.
 	Offset Offset
 	// Synced is set on a marker Change without a key, which follows the last initial value.
 	Synced bool
