@@ -10,11 +10,13 @@
 //
 // # Threading and ownership
 //
-// Functions may be called concurrently, but a value must not be modified concurrently. After a
-// binary body is parsed, the byte slices in the result alias the input: they are valid as long as
-// the caller keeps the buffer, and the package never writes to them. Strings and all fields of JSON
-// messages are copies. Unless documented otherwise, an Append function appends a complete frame,
-// including its header, to dst and returns the extended slice.
+// Functions may be called concurrently, but each value may be used by only one goroutine at a time.
+// This includes encoding a JSON message, which may write to its fields.
+//
+// After a binary body is parsed, the byte slices in the result alias the input: they are valid as
+// long as the caller keeps the buffer, and the package never writes to them. Strings and all fields
+// of JSON messages are copies. Unless documented otherwise, an Append function appends a complete
+// frame, including its header, to dst and returns the extended slice.
 //
 // # Framing
 //
