@@ -14,32 +14,32 @@ import (
 // Every call that blocks ends when its context ends, when the client is closed, and when the broker is gone. The bound on waiting is
 // generous: it tells an end from none.
 
-// aCall is one blocking call of a client.
-type aCall struct {
+// blockingCall is one blocking call of a client.
+type blockingCall struct {
 	name string
 	call func(ctx context.Context) error
-	// reads is a call that waits for what the broker may send one day: it goes on waiting for another broker unless it is told not to.
-	reads bool
+	// retriesForever is a call that waits for what the broker may send one day: it goes on waiting for another broker unless it is told not to.
+	retriesForever bool
 }
 
-// A blocked client has a silent path to its broker: what is asked has no answer.
-type blocked struct {
-	*badPath
+// A blockedClient client has a silent path to its broker: what is asked has no answer.
+type blockedClient struct {
+	*faultyPath
 	client *client.Client
-	calls  []*aCall
+	calls  []*blockingCall
 }
 
-func newBlocked(t *testing.T) *blocked {
+func newBlocked(t *testing.T) *blockedClient {
 	t.Helper()
-	path := newBadPath(t)
+	path := newFaultyPath(t)
 	path.streams()
-	c, err := client.Dial(soon(t), path.Addr().String(), client.WithCAFile(path.broker.CAFile()), client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond, Backoff: 10 * time.Millisecond, Deadline: time.Second, SubscriptionDeadline: time.Second}))
+	c, err := client.Dial(stepContext(t), path.Addr().String(), client.WithCAFile(path.broker.CAFile()), client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond, Backoff: 10 * time.Millisecond, Deadline: time.Second, SubscriptionDeadline: time.Second}))
 	check(t, err)
 	t.Cleanup(func() { c.Close() }) // it may say that publishes were lost
-	b := &blocked{badPath: path, client: c}
+	b := &blockedClient{faultyPath: path, client: c}
 
 	// Everything is connected, routed and authenticated, so that the calls wait for answers.
-	ctx := soon(t)
+	ctx := stepContext(t)
 	publisher := func(opts ...client.PublishOption) *client.Publisher {
 		p, err := c.Publisher("memory", opts...)
 		check(t, err)
@@ -60,7 +60,7 @@ func newBlocked(t *testing.T) *blocked {
 	_, err = c.Publish(ctx, "durable", []byte("first"))
 	check(t, err)
 	data := []byte("data")
-	b.calls = []*aCall{
+	b.calls = []*blockingCall{
 		{name: "Publish", call: func(ctx context.Context) error { _, err := c.Publish(ctx, "memory", data); return err }},
 		{name: "Publish at least once", call: func(ctx context.Context) error {
 			_, err := c.Publish(ctx, "memory", data, client.AtLeastOnce())
@@ -98,9 +98,9 @@ func newBlocked(t *testing.T) *blocked {
 			_, _, err := c.OffsetForTime(ctx, "durable", 0, time.Unix(0, 0))
 			return err
 		}},
-		{name: "Subscription.Next", reads: true, call: func(ctx context.Context) error { _, err := next.Next(ctx); return err }},
-		{name: "Subscription.NextBatch", reads: true, call: func(ctx context.Context) error { _, err := batch.NextBatch(ctx); return err }},
-		{name: "Subscription.All", reads: true, call: func(ctx context.Context) error {
+		{name: "Subscription.Next", retriesForever: true, call: func(ctx context.Context) error { _, err := next.Next(ctx); return err }},
+		{name: "Subscription.NextBatch", retriesForever: true, call: func(ctx context.Context) error { _, err := batch.NextBatch(ctx); return err }},
+		{name: "Subscription.All", retriesForever: true, call: func(ctx context.Context) error {
 			for _, err := range all.All(ctx) {
 				return err
 			}
@@ -111,11 +111,11 @@ func newBlocked(t *testing.T) *blocked {
 }
 
 // run starts every call at once, lets end end them while they wait, and returns their errors once all have returned.
-func (b *blocked) run(ctx context.Context, end func()) map[*aCall]error {
+func (b *blockedClient) run(ctx context.Context, end func()) map[*blockingCall]error {
 	b.t.Helper()
 	before := b.Stats().Up.Blocked
 	var mu sync.Mutex
-	errs := make(map[*aCall]error)
+	errs := make(map[*blockingCall]error)
 	var started sync.WaitGroup
 	returned := make(chan struct{}, len(b.calls))
 	for _, call := range b.calls {
@@ -155,7 +155,7 @@ func (b *blocked) run(ctx context.Context, end func()) map[*aCall]error {
 	return errs
 }
 
-func TestCancelEndsCalls(t *testing.T) {
+func TestCancelUnblocksCalls(t *testing.T) {
 	b := newBlocked(t)
 	b.Block()
 	ctx, cancel := context.WithCancelCause(t.Context())
@@ -167,11 +167,11 @@ func TestCancelEndsCalls(t *testing.T) {
 	}
 	// Nothing was broken by it.
 	b.Unblock()
-	_, err := b.client.Publish(soon(t), "memory", []byte("after"))
+	_, err := b.client.Publish(stepContext(t), "memory", []byte("after"))
 	check(t, err)
 }
 
-func TestClientCloseEndsCalls(t *testing.T) {
+func TestClientCloseUnblocksCalls(t *testing.T) {
 	b := newBlocked(t)
 	b.Block()
 	closed := make(chan error, 1)
@@ -186,17 +186,17 @@ func TestClientCloseEndsCalls(t *testing.T) {
 }
 
 // A broker that is gone for good ends everything, whether it says so or not. Subscriptions are told to wait for 1 s only.
-func TestKilledBrokerEndsCalls(t *testing.T) {
-	for _, says := range []bool{true, false} {
-		t.Run(fmt.Sprintf("says so=%v", says), func(t *testing.T) {
-			if !says && testing.Short() {
+func TestBrokerLossUnblocksCalls(t *testing.T) {
+	for _, notifies := range []bool{true, false} {
+		t.Run(fmt.Sprintf("says so=%v", notifies), func(t *testing.T) {
+			if !notifies && testing.Short() {
 				t.Skip("waits for the idle timeout of 6 s")
 			}
 			t.Parallel()
 			b := newBlocked(t)
 			b.Block()
 			errs := b.run(t.Context(), func() {
-				if says {
+				if notifies {
 					b.Unblock()
 				}
 				if err := b.broker.Close(); err != nil {
@@ -206,7 +206,7 @@ func TestKilledBrokerEndsCalls(t *testing.T) {
 			for call, err := range errs {
 				var e *client.Error
 				// With the path open again some answers may have come before the end.
-				if answered := err == nil && says && !call.reads; !answered && !errors.As(err, &e) {
+				if completed := err == nil && notifies && !call.retriesForever; !completed && !errors.As(err, &e) {
 					t.Errorf("%s: %v", call.name, err)
 				}
 			}
@@ -215,8 +215,8 @@ func TestKilledBrokerEndsCalls(t *testing.T) {
 }
 
 // Dial ends with its context, while nobody answers, and a client whose broker is gone can be closed while it dials.
-func TestDialEnds(t *testing.T) {
-	path := newBadPath(t)
+func TestDialCanBeInterrupted(t *testing.T) {
+	path := newFaultyPath(t)
 	c := path.dial()
 	path.Block()
 	ctx, cancel := context.WithCancelCause(t.Context())

@@ -30,7 +30,7 @@ type brokerProcess struct {
 	token  string // for the admin listener
 	cmd    *exec.Cmd
 	stderr output
-	ended  chan struct{} // closed when the process is gone
+	exited chan struct{} // closed when the process is gone
 	err    error         // of the process; set before ended is closed
 }
 
@@ -39,7 +39,7 @@ type brokerProcess struct {
 func startBroker(t *testing.T, args ...string) *brokerProcess {
 	t.Helper()
 	dir := t.TempDir()
-	b := &brokerProcess{t: t, ended: make(chan struct{})}
+	b := &brokerProcess{t: t, exited: make(chan struct{})}
 	readyFile := filepath.Join(dir, "ready.json")
 	if os.Getenv("FELIX_TEST_PINNED") == "1" {
 		args = append([]string{"--core-shards", "2"}, args...) // a later flag of the test's own wins
@@ -47,7 +47,7 @@ func startBroker(t *testing.T, args ...string) *brokerProcess {
 	args = append([]string{
 		"--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--data", filepath.Join(dir, "data"), "--ready-file", readyFile,
 	}, args...)
-	ctx, cancel := context.WithTimeout(context.Background(), 10*patience)
+	ctx, cancel := context.WithTimeout(context.Background(), 10*waitTimeout)
 	t.Cleanup(cancel)
 	b.cmd = exec.CommandContext(ctx, tools.felixd, args...)
 	// The note for the felix command goes where no person's tools look.
@@ -62,7 +62,7 @@ func startBroker(t *testing.T, args ...string) *brokerProcess {
 	}
 	ready := make(chan struct{})
 	go func() {
-		defer close(b.ended)
+		defer close(b.exited)
 		banner := bufio.NewReader(stdout)
 		if _, err := banner.ReadString('\n'); err == nil {
 			close(ready) // it is printed once clients can connect
@@ -76,7 +76,7 @@ func startBroker(t *testing.T, args ...string) *brokerProcess {
 			t.Errorf("felixd ended with %v\n%s", b.err, b.stderr.String())
 		}
 	})
-	if _, ok := await(t, ready, b.ended, "felixd to be ready"); !ok {
+	if _, ok := await(t, ready, b.exited, "felixd to be ready"); !ok {
 		t.Fatal("felixd ended before it was ready")
 	}
 	content, err := os.ReadFile(readyFile)
@@ -93,7 +93,7 @@ func startBroker(t *testing.T, args ...string) *brokerProcess {
 func (b *brokerProcess) drain() {
 	b.t.Helper()
 	_ = b.cmd.Process.Signal(syscall.SIGTERM) // if it is gone already, err says why
-	within(b.t, b.ended, "felixd to drain")
+	receiveWithTimeout(b.t, b.exited, "felixd to drain")
 }
 
 // streamConfig is a stream as the admin listener creates it.
@@ -104,8 +104,8 @@ type streamConfig struct {
 	OnSlow  string `json:"on_slow,omitempty"`
 }
 
-// create makes a stream, with its tenant and namespace.
-func (b *brokerProcess) create(s streamConfig) {
+// createStream makes a stream, with its tenant and namespace.
+func (b *brokerProcess) createStream(s streamConfig) {
 	b.t.Helper()
 	for _, step := range []struct {
 		path string
@@ -119,8 +119,8 @@ func (b *brokerProcess) create(s streamConfig) {
 	}
 }
 
-// remove deletes a stream.
-func (b *brokerProcess) remove(name string) {
+// deleteStream deletes a stream.
+func (b *brokerProcess) deleteStream(name string) {
 	b.t.Helper()
 	b.rest(http.MethodDelete, "/v1/tenants/"+tenant+"/namespaces/default/streams/"+name, nil, http.StatusNoContent)
 }
@@ -135,7 +135,7 @@ func (b *brokerProcess) rest(method, path string, body any, codes ...int) []byte
 			b.t.Fatal(err)
 		}
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), patience) // the test's own context has ended when its cleanup runs
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout) // the test's own context has ended when its cleanup runs
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, method, "http://"+b.Admin+path, bytes.NewReader(text))
 	if err != nil {
@@ -180,8 +180,8 @@ func (b *brokerProcess) metric(name string) map[string]float64 {
 	return values
 }
 
-// baseline are the gauges that are 0 when no client is there.
-var baseline = []string{
+// idleGauges are the gauges that are 0 when no client is there.
+var idleGauges = []string{
 	"felix_quic_connections", "felix_quic_streams", "felix_subscriptions", "felix_inflight_requests",
 	"felix_broker_ingress_queue_depth", "felix_broker_ingress_bytes",
 }
@@ -194,12 +194,12 @@ func (b *brokerProcess) awaitIdle() {
 	if b.t.Failed() {
 		return
 	}
-	timer, look := time.NewTimer(patience), time.NewTicker(20*time.Millisecond)
+	timer, look := time.NewTimer(waitTimeout), time.NewTicker(20*time.Millisecond)
 	defer timer.Stop()
 	defer look.Stop()
 	for {
 		held := map[string]float64{}
-		for _, name := range baseline {
+		for _, name := range idleGauges {
 			if v := sum(b.metric(name)); v != 0 {
 				held[name] = v
 			}
@@ -214,7 +214,7 @@ func (b *brokerProcess) awaitIdle() {
 		select {
 		case <-look.C:
 		case <-timer.C:
-			b.t.Errorf("%v after the last client the broker still holds %v", patience, held)
+			b.t.Errorf("%v after the last client the broker still holds %v", waitTimeout, held)
 			return
 		}
 	}

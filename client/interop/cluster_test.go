@@ -12,8 +12,8 @@ import (
 	"felix/broker"
 )
 
-// startTrio starts three brokers whose own ports clients reach through links.
-func startTrio(t *testing.T) (brokers map[string]*brokerProcess, links map[string][]*Proxy) {
+// startThreeNodeCluster starts three brokers whose own ports clients reach through links.
+func startThreeNodeCluster(t *testing.T) (brokers map[string]*brokerProcess, links map[string][]*Proxy) {
 	brokers, links = map[string]*brokerProcess{}, map[string][]*Proxy{}
 	for _, name := range []string{"a", "b", "c"} {
 		args := []string{"--node-name", name, "--segment-bytes", "4 MiB", "--advertise", "127.0.0.2"}
@@ -29,53 +29,53 @@ func startTrio(t *testing.T) (brokers map[string]*brokerProcess, links map[strin
 		brokers[name] = startBroker(t, args...)
 		for _, port := range brokers[name].Ports {
 			at := func(host string) string { return net.JoinHostPort(host, fmt.Sprint(port)) }
-			links[name] = append(links[name], startLink(t, at("127.0.0.2"), at("127.0.0.1")))
+			links[name] = append(links[name], startProxy(t, at("127.0.0.2"), at("127.0.0.1")))
 		}
 	}
-	brokers["c"].awaitRest()
+	brokers["c"].awaitStable()
 	return brokers, links
 }
 
-func (b *brokerProcess) awaitRest() (r broker.ClusterReport) {
+func (b *brokerProcess) awaitStable() (r broker.ClusterReport) {
 	eventually(b.t, "the cluster to rest", func() bool {
 		return json.Unmarshal(b.rest(http.MethodGet, "/v1/cluster", nil, http.StatusOK), &r) == nil && r.Stable
 	})
 	return r
 }
 
-// leadAll has a node lead every lane.
-func (b *brokerProcess) leadAll(node string) {
-	for lane := range len(b.awaitRest().Lanes) - 1 {
+// transferAllLeaders has a node lead every lane.
+func (b *brokerProcess) transferAllLeaders(node string) {
+	for lane := range len(b.awaitStable().Lanes) - 1 {
 		b.rest(http.MethodPost, "/v1/cluster/commands", command{"verb": "move", "lane": lane, "node": node}, http.StatusOK)
 	}
-	b.awaitRest()
+	b.awaitStable()
 }
 
 // The published client knows one broker. It is redirected, follows a move, sits out a partition each way, and outlives
 // the broker that it knew and that led.
 func TestFailover(t *testing.T) {
-	needClient(t)
+	requirePythonClient(t)
 	const stream, count = "orders", 20
-	brokers, links := startTrio(t)
+	brokers, links := startThreeNodeCluster(t)
 	a := brokers["a"]
-	a.leadAll("b")
+	a.transferAllLeaders("b")
 	d := startDriver(t, synchronous).connect(a, a.Listen)
 	d.do("subscribe", command{"name": "s", "stream": stream, "start": "earliest"})
 	next := uint64(0)
-	exchange := func(what string, meanwhile func()) {
-		records := numbered(what, count)
+	exchange := func(description string, meanwhile func()) {
+		records := labeledRecords(description, count)
 		publishing := d.start("publish", command{"stream": stream, "records": records, "at_least_once": true})
 		meanwhile()
-		answer := d.finish(publishing, what)
-		if answer.Error != nil {
-			t.Fatalf("%s: %v", what, answer.Error)
+		resp := d.finish(publishing, description)
+		if resp.Error != nil {
+			t.Fatalf("%s: %v", description, resp.Error)
 		}
-		sameOffsets(t, stream, answer.Offsets, next, count)
-		sameRecords(t, stream, d.next("s", count), next, records)
+		assertOffsets(t, stream, resp.Offsets, next, count)
+		assertRecords(t, stream, d.next("s", count), next, records)
 		next += count
 	}
 	exchange("redirected", func() {})
-	exchange("moving", func() { a.leadAll("c") })
+	exchange("moving", func() { a.transferAllLeaders("c") })
 	exchange("moved", func() {})
 	for _, way := range []Direction{Up, Down} {
 		each := func(do func(*Proxy, ...Direction)) (lost uint64) {
@@ -91,7 +91,7 @@ func TestFailover(t *testing.T) {
 			each((*Proxy).Unblock)
 		})
 	}
-	a.leadAll("a")
+	a.transferAllLeaders("a")
 	exchange("back", func() {})
 	a.kill()
 	exchange("killed", func() {})

@@ -16,13 +16,13 @@ import (
 	"time"
 )
 
-// patience bounds every wait for something that should happen soon. It is generous: the machine may be busy with other tests.
-const patience = 90 * time.Second
+// waitTimeout bounds every wait for something that should happen soon. It is generous: the machine may be busy with other tests.
+const waitTimeout = 90 * time.Second
 
 // await waits for a channel, or for the end of the process that should fill it: then ok is false.
-func await[T any](t *testing.T, ch <-chan T, ended <-chan struct{}, what string) (v T, ok bool) {
+func await[T any](t *testing.T, ch <-chan T, ended <-chan struct{}, description string) (v T, ok bool) {
 	t.Helper()
-	timer := time.NewTimer(patience)
+	timer := time.NewTimer(waitTimeout)
 	defer timer.Stop()
 	select {
 	case v = <-ch:
@@ -30,15 +30,15 @@ func await[T any](t *testing.T, ch <-chan T, ended <-chan struct{}, what string)
 	case <-ended:
 		return v, false
 	case <-timer.C:
-		t.Fatalf("waited %v for %s", patience, what)
+		t.Fatalf("waited %v for %s", waitTimeout, description)
 		panic("unreachable")
 	}
 }
 
-// within waits for a channel.
-func within[T any](t *testing.T, ch <-chan T, what string) T {
+// receiveWithTimeout waits for a channel.
+func receiveWithTimeout[T any](t *testing.T, ch <-chan T, description string) T {
 	t.Helper()
-	v, _ := await(t, ch, nil, what)
+	v, _ := await(t, ch, nil, description)
 	return v
 }
 
@@ -48,13 +48,13 @@ const (
 	asynchronous = "async"
 )
 
-// eachSurface runs a story over both surfaces, side by side.
-func eachSurface(t *testing.T, story func(t *testing.T, surface string)) {
-	needClient(t)
-	for _, surface := range []string{synchronous, asynchronous} {
-		t.Run(surface, func(t *testing.T) {
+// forEachAPI runs a story over both surfaces, side by side.
+func forEachAPI(t *testing.T, scenario func(t *testing.T, apiStyle string)) {
+	requirePythonClient(t)
+	for _, apiStyle := range []string{synchronous, asynchronous} {
+		t.Run(apiStyle, func(t *testing.T) {
 			t.Parallel()
-			story(t, surface)
+			scenario(t, apiStyle)
 		})
 	}
 }
@@ -62,8 +62,8 @@ func eachSurface(t *testing.T, story func(t *testing.T, surface string)) {
 // A command is one line to the driver, without its id: "do" and the arguments of that method in scripts/driver.py.
 type command map[string]any
 
-// An answer is one line from the driver. Which fields are set depends on the command.
-type answer struct {
+// An response is one line from the driver. Which fields are set depends on the command.
+type response struct {
 	ID        int               `json:"id"`
 	Error     *failure          `json:"error"`
 	Offsets   []*uint64         `json:"offsets"` // nil where the client returned None
@@ -106,21 +106,21 @@ type driver struct {
 	stderr          output
 	version, module string
 	process         *os.Process
-	ended           chan struct{} // closed when the process is gone
+	exited          chan struct{} // closed when the process is gone
 	err             error         // of the process; set before ended is closed
 
 	connected bool
-	last      int // id of the last command
+	lastID    int // id of the last command
 
 	mu      sync.Mutex
-	waiting map[int]chan answer // by id; buffered for the one answer
+	waiting map[int]chan response // by id; buffered for the one answer
 }
 
 // startDriver starts a driver and ends it with the test. It must then end with code 0.
-func startDriver(t *testing.T, surface string) *driver {
+func startDriver(t *testing.T, apiStyle string) *driver {
 	t.Helper()
-	d := &driver{t: t, ended: make(chan struct{}), waiting: map[int]chan answer{}}
-	cmd, stdout := pythonCommand(t, &d.stderr, "driver.py", surface)
+	d := &driver{t: t, exited: make(chan struct{}), waiting: map[int]chan response{}}
+	cmd, stdout := pythonCommand(t, &d.stderr, "driver.py", apiStyle)
 	var err error
 	if d.stdin, err = cmd.StdinPipe(); err != nil {
 		t.Fatal(err)
@@ -131,7 +131,7 @@ func startDriver(t *testing.T, surface string) *driver {
 	d.process = cmd.Process
 	hello := make(chan error, 1)
 	go func() {
-		defer close(d.ended)
+		defer close(d.exited)
 		lines := bufio.NewReader(stdout)
 		hello <- decodeLine(lines, &struct {
 			Version, Module *string
@@ -142,22 +142,22 @@ func startDriver(t *testing.T, surface string) *driver {
 		}
 		d.err = errors.Join(readErr, cmd.Wait())
 	}()
-	t.Cleanup(d.end)
-	if err := within(t, hello, "the driver to start"); err != nil {
+	t.Cleanup(d.stop)
+	if err := receiveWithTimeout(t, hello, "the driver to start"); err != nil {
 		t.Fatalf("driver: %v\n%s", err, d.stderr.String())
 	}
 	return d
 }
 
-// end ends the driver's client and the driver, which must have nothing to complain about. Once more does nothing.
-func (d *driver) end() {
+// stop ends the driver's client and the driver, which must have nothing to complain about. Once more does nothing.
+func (d *driver) stop() {
 	d.t.Helper()
 	if d.connected && !d.t.Failed() {
 		d.connected = false
 		d.do("disconnect", nil)
 	}
 	d.stdin.Close()
-	within(d.t, d.ended, "the driver to end")
+	receiveWithTimeout(d.t, d.exited, "the driver to end")
 	if d.err != nil {
 		d.t.Errorf("driver: %v\n%s", d.err, d.stderr.String())
 	}
@@ -166,7 +166,7 @@ func (d *driver) end() {
 // pythonCommand is a script in the virtual environment, not started. It is killed when it lives much longer than a test may wait.
 func pythonCommand(t *testing.T, stderr io.Writer, script string, args ...string) (*exec.Cmd, io.Reader) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), 10*patience)
+	ctx, cancel := context.WithTimeout(context.Background(), 10*waitTimeout)
 	cmd := exec.CommandContext(ctx, tools.python, append([]string{filepath.Join(tools.scripts, script)}, args...)...)
 	cmd.Env = append(cleanEnviron(os.Environ()), "PYTHONDONTWRITEBYTECODE=1")
 	cmd.Stderr = stderr
@@ -196,7 +196,7 @@ func decodeLine(lines *bufio.Reader, v any) error {
 // read hands answers to whoever waits for them, until the driver has ended.
 func (d *driver) read(lines *bufio.Reader) error {
 	for {
-		var a answer
+		var a response
 		if err := decodeLine(lines, &a); errors.Is(err, io.EOF) {
 			return nil
 		} else if err != nil {
@@ -214,10 +214,10 @@ func (d *driver) read(lines *bufio.Reader) error {
 }
 
 // start sends a command and returns where its answer will be. Commands run side by side.
-func (d *driver) start(do string, c command) <-chan answer {
+func (d *driver) start(do string, c command) <-chan response {
 	d.t.Helper()
-	d.last++
-	line := command{"id": d.last, "do": do}
+	d.lastID++
+	line := command{"id": d.lastID, "do": do}
 	for name, value := range c {
 		line[name] = value
 	}
@@ -225,9 +225,9 @@ func (d *driver) start(do string, c command) <-chan answer {
 	if err != nil {
 		d.t.Fatal(err)
 	}
-	waiting := make(chan answer, 1)
+	waiting := make(chan response, 1)
 	d.mu.Lock()
-	d.waiting[d.last] = waiting
+	d.waiting[d.lastID] = waiting
 	d.mu.Unlock()
 	if _, err := d.stdin.Write(append(text, '\n')); err != nil {
 		d.t.Fatalf("driver: %v\n%s", err, d.stderr.String())
@@ -236,17 +236,17 @@ func (d *driver) start(do string, c command) <-chan answer {
 }
 
 // finish waits for the answer to a command.
-func (d *driver) finish(waiting <-chan answer, what string) answer {
+func (d *driver) finish(waiting <-chan response, description string) response {
 	d.t.Helper()
-	a, ok := await(d.t, waiting, d.ended, "the answer to "+what)
+	a, ok := await(d.t, waiting, d.exited, "the answer to "+description)
 	if !ok {
-		d.t.Fatalf("driver ended during %s: %v\n%s", what, d.err, d.stderr.String())
+		d.t.Fatalf("driver ended during %s: %v\n%s", description, d.err, d.stderr.String())
 	}
 	return a
 }
 
 // do carries a command out; it must succeed.
-func (d *driver) do(do string, c command) answer {
+func (d *driver) do(do string, c command) response {
 	d.t.Helper()
 	a := d.finish(d.start(do, c), do)
 	if a.Error != nil {
@@ -255,8 +255,8 @@ func (d *driver) do(do string, c command) answer {
 	return a
 }
 
-// fails carries a command out; it must fail, with an exception of the client's own of that type.
-func (d *driver) fails(want, do string, c command) *failure {
+// expectError carries a command out; it must fail, with an exception of the client's own of that type.
+func (d *driver) expectError(want, do string, c command) *failure {
 	d.t.Helper()
 	a := d.finish(d.start(do, c), do)
 	if a.Error == nil {
@@ -277,20 +277,20 @@ func (d *driver) connect(b *brokerProcess, addr string) *driver {
 }
 
 // startNext starts to read count events of a subscription.
-func (d *driver) startNext(name string, count int) <-chan answer {
+func (d *driver) startNext(name string, count int) <-chan response {
 	d.t.Helper()
-	return d.start("next", command{"name": name, "count": count, "timeout": patience.Seconds() / 2})
+	return d.start("next", command{"name": name, "count": count, "timeout": waitTimeout.Seconds() / 2})
 }
 
 // finishNext returns what startNext has read.
-func (d *driver) finishNext(reading <-chan answer, name string, count int) []event {
+func (d *driver) finishNext(reading <-chan response, name string, count int) []event {
 	d.t.Helper()
 	a := d.finish(reading, "next")
 	if a.Error != nil {
 		d.t.Fatalf("next of subscription %s: %v", name, a.Error)
 	}
 	if len(a.Events) != count {
-		d.t.Fatalf("subscription %s gave %d events and then none, want %d (closed: %s)", name, len(a.Events), count, show(a.Closed))
+		d.t.Fatalf("subscription %s gave %d events and then none, want %d (closed: %s)", name, len(a.Events), count, formatOptional(a.Closed))
 	}
 	return a.Events
 }
@@ -301,7 +301,7 @@ func (d *driver) next(name string, count int) []event {
 	return d.finishNext(d.startNext(name, count), name, count)
 }
 
-func show[T any](p *T) string {
+func formatOptional[T any](p *T) string {
 	if p == nil {
 		return "none"
 	}

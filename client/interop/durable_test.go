@@ -16,20 +16,20 @@ func (b *brokerProcess) kill() {
 	if err := b.cmd.Process.Kill(); err != nil {
 		b.t.Fatalf("felixd is gone before it is killed: %v\n%s", err, b.stderr.String())
 	}
-	within(b.t, b.ended, "felixd to be killed")
+	receiveWithTimeout(b.t, b.exited, "felixd to be killed")
 	b.err = nil
 }
 
-// startOn starts felixd on a data directory, whose streams are made durable and with so many shards by their first use.
+// startDurableBroker starts felixd on a data directory, whose streams are made durable and with so many shards by their first use.
 // After another broker it takes its ports.
-func startOn(t *testing.T, dir string, shards int, after *brokerProcess) *brokerProcess {
+func startDurableBroker(t *testing.T, dir string, shards int, previous *brokerProcess) *brokerProcess {
 	t.Helper()
 	args := []string{"--data", dir, "--dev-shards", strconv.Itoa(shards), "--segment-bytes", "4 MiB"}
-	if after != nil {
-		args = append(args, "--listen", after.Listen)
-		if len(after.Ports) > 0 {
+	if previous != nil {
+		args = append(args, "--listen", previous.Listen)
+		if len(previous.Ports) > 0 {
 			var ports []string
-			for _, p := range after.Ports {
+			for _, p := range previous.Ports {
 				ports = append(ports, strconv.Itoa(int(p)))
 			}
 			args = append(args, "--listener-ports", strings.Join(ports, ","))
@@ -41,46 +41,46 @@ func startOn(t *testing.T, dir string, shards int, after *brokerProcess) *broker
 // The published client is told offsets by acks that mean "on disk"; after an orderly restart it reads everything from the
 // earliest record on, and what it publishes then goes on where the log ended.
 func TestDurableStreamAcrossARestart(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		const stream, merged, shards, count = "kept", "kept-merged", 4, 200
 		dir := t.TempDir()
-		b := startOn(t, dir, 1, nil)
-		d := startDriver(t, surface).connect(b, b.Listen)
-		first := append(awkward(), random("first", count)...)
-		sameOffsets(t, stream, d.do("publish", command{"stream": stream, "records": first}).Offsets, 0, len(first))
-		d.end()
+		b := startDurableBroker(t, dir, 1, nil)
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
+		first := append(edgeCaseRecords(), randomRecords("first", count)...)
+		assertOffsets(t, stream, d.do("publish", command{"stream": stream, "records": first}).Offsets, 0, len(first))
+		d.stop()
 		b.drain()
 
-		b = startOn(t, dir, shards, nil) // the number of shards of streams that are still to be made
-		d = startDriver(t, surface).connect(b, b.Listen)
+		b = startDurableBroker(t, dir, shards, nil) // the number of shards of streams that are still to be made
+		d = startDriver(t, apiStyle).connect(b, b.Listen)
 		d.do("subscribe", command{"name": "s", "stream": stream, "start": "earliest"})
-		sameRecords(t, stream, d.next("s", len(first)), 0, first)
-		second := numbered("second", count)
-		sameOffsets(t, stream, d.do("publish", command{"stream": stream, "records": second}).Offsets, uint64(len(first)), count)
-		sameRecords(t, stream, d.next("s", count), uint64(len(first)), second)
+		assertRecords(t, stream, d.next("s", len(first)), 0, first)
+		second := labeledRecords("second", count)
+		assertOffsets(t, stream, d.do("publish", command{"stream": stream, "records": second}).Offsets, uint64(len(first)), count)
+		assertRecords(t, stream, d.next("s", count), uint64(len(first)), second)
 
-		mergedRecords, keys := keyed("merged", count)
+		mergedRecords, keys := keyedRecords("merged", count)
 		d.do("publish", command{"stream": merged, "records": mergedRecords, "keys": keys})
-		d.end()
+		d.stop()
 		b.kill()
 
-		b = startOn(t, dir, 1, nil)
-		d = startDriver(t, surface).connect(b, b.Listen)
+		b = startDurableBroker(t, dir, 1, nil)
+		d = startDriver(t, apiStyle).connect(b, b.Listen)
 		if n := d.do("stream_shards", command{"stream": merged}).Shards; n != shards {
 			t.Fatalf("the stream has %d shards after the restart, want %d", n, shards)
 		}
 		d.do("subscribe_sharded", command{"name": "m", "stream": merged, "start": "earliest"})
 		want := byShard(mergedRecords, keys, shards)
-		sameShards(t, merged, d.next("m", count), nil, want)
+		assertShardRecords(t, merged, d.next("m", count), nil, want)
 		next := map[uint32]uint64{}
 		for shard := range want {
 			next[shard] = uint64(len(want[shard]))
 		}
-		more, keys := keyed("more", count)
+		more, keys := keyedRecords("more", count)
 		d.do("publish", command{"stream": merged, "records": more, "keys": keys})
-		sameShards(t, merged, d.next("m", count), next, byShard(more, keys, shards))
+		assertShardRecords(t, merged, d.next("m", count), next, byShard(more, keys, shards))
 		d.do("subscribe", command{"name": "s", "stream": stream, "start": "earliest"})
-		sameRecords(t, stream, d.next("s", len(first)+count), 0, append(first, second...))
+		assertRecords(t, stream, d.next("s", len(first)+count), 0, append(first, second...))
 	})
 }
 
@@ -88,16 +88,16 @@ func TestDurableStreamAcrossARestart(t *testing.T) {
 // on by itself and has seen, in the end, exactly what is stored, without a gap and without a repetition; a publish of it that
 // may be repeated is stored; and every record that was acknowledged before the kill is where the ack said.
 func TestDurableSubscriptionAcrossAKill(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		const stream, own, enough = "survives", "own", 500
 		dir := t.TempDir()
-		b := startOn(t, dir, 1, nil)
-		d := startDriver(t, surface).connect(b, b.Listen)
-		first := numbered("first", 20)
-		sameOffsets(t, stream, d.do("publish", command{"stream": stream, "records": first}).Offsets, 0, len(first))
-		sameOffsets(t, own, d.do("publish", command{"stream": own, "records": first[:1]}).Offsets, 0, 1)
+		b := startDurableBroker(t, dir, 1, nil)
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
+		first := labeledRecords("first", 20)
+		assertOffsets(t, stream, d.do("publish", command{"stream": stream, "records": first}).Offsets, 0, len(first))
+		assertOffsets(t, own, d.do("publish", command{"stream": own, "records": first[:1]}).Offsets, 0, 1)
 		d.do("subscribe", command{"name": "s", "stream": stream, "start": "earliest"})
-		sameRecords(t, stream, d.next("s", len(first)), 0, first)
+		assertRecords(t, stream, d.next("s", len(first)), 0, first)
 
 		// Our own client publishes until the broker is gone, with a window full of records whose outcome nobody knows.
 		loaded, err := client.Dial(t.Context(), b.Listen, client.WithTenant(tenant), client.WithCAFile(b.CAFile))
@@ -113,7 +113,7 @@ func TestDurableSubscriptionAcrossAKill(t *testing.T) {
 		acked := map[uint64]string{}
 		reached, ended := make(chan struct{}), make(chan error, 1)
 		go func() {
-			records := random("load", 100)
+			records := randomRecords("load", 100)
 			var mu sync.Mutex
 			for i := 0; loading.Err() == nil; i++ {
 				record := records[i%len(records)]
@@ -135,18 +135,18 @@ func TestDurableSubscriptionAcrossAKill(t *testing.T) {
 			_ = loaded.Close() // what has no answer by now gets none
 			ended <- nil
 		}()
-		publishing := d.start("publish", command{"stream": own, "records": numbered("repeated", 50), "at_least_once": true})
-		within(t, reached, "the load")
+		publishing := d.start("publish", command{"stream": own, "records": labeledRecords("repeated", 50), "at_least_once": true})
+		receiveWithTimeout(t, reached, "the load")
 		b.kill()
 		stop()
-		if err := within(t, ended, "the load to end"); err != nil {
+		if err := receiveWithTimeout(t, ended, "the load to end"); err != nil {
 			t.Fatal(err)
 		}
 
-		b = startOn(t, dir, 1, b)
+		b = startDurableBroker(t, dir, 1, b)
 		c := b.dial()
 		last := []byte("last")
-		ack, err := c.Publish(soon(t), stream, last)
+		ack, err := c.Publish(stepContext(t), stream, last)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -155,16 +155,16 @@ func TestDurableSubscriptionAcrossAKill(t *testing.T) {
 		for i, e := range stored {
 			payloads[i] = e.Payload
 			if want, ok := acked[uint64(i)]; ok && want != string(e.Payload) {
-				t.Fatalf("at %d there is %s, and %s was acknowledged", i, brief(e.Payload), brief([]byte(want)))
+				t.Fatalf("at %d there is %s, and %s was acknowledged", i, abbreviate(e.Payload), abbreviate([]byte(want)))
 			}
 			delete(acked, uint64(i))
 		}
 		if len(acked) > 0 {
 			t.Fatalf("%d records were acknowledged at offsets beyond the end, %d", len(acked), len(stored))
 		}
-		sameRecords(t, stream, stored, 0, payloads) // offsets without a gap
-		sameRecords(t, stream, stored[:len(first)], 0, first)
-		sameRecords(t, stream, d.next("s", len(stored)-len(first)), uint64(len(first)), payloads[len(first):])
+		assertRecords(t, stream, stored, 0, payloads) // offsets without a gap
+		assertRecords(t, stream, stored[:len(first)], 0, first)
+		assertRecords(t, stream, d.next("s", len(stored)-len(first)), uint64(len(first)), payloads[len(first):])
 
 		told := d.finish(publishing, "publish across the kill")
 		if told.Error != nil {
@@ -172,10 +172,10 @@ func TestDurableSubscriptionAcrossAKill(t *testing.T) {
 		}
 		end := *told.Offsets[len(told.Offsets)-1]
 		kept := collect(t, subscribe(t, c, own, client.FromEarliest()), int(end)+1)
-		for i, want := range numbered("repeated", 50) {
+		for i, want := range labeledRecords("repeated", 50) {
 			offset := told.Offsets[i]
 			if offset == nil || *offset > end || string(kept[*offset].Payload) != string(want) {
-				t.Fatalf("record %d is said to be at %s, and is not", i, show(offset))
+				t.Fatalf("record %d is said to be at %s, and is not", i, formatOptional(offset))
 			}
 		}
 	})

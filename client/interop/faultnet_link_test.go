@@ -21,38 +21,38 @@ const (
 // there or from timers.
 type link struct {
 	proxy *Proxy
-	way   *way
+	way   *directionState
 	send  func([]byte) error // must not keep the bytes; called with mu held, so that the order of decisions is that of the socket
 
 	mu      sync.Mutex
-	rand    *rand.Rand  // guarded by mu
-	aside   []*asideOne // in the order they came; guarded by mu
-	waiting [][]byte    // delayed, oldest first; a timer runs for each; guarded by mu
-	closed  bool        // guarded by mu
+	rand    *rand.Rand      // guarded by mu
+	held    []*heldDatagram // in the order they came; guarded by mu
+	delayed [][]byte        // delayed, oldest first; a timer runs for each; guarded by mu
+	closed  bool            // guarded by mu
 }
 
-// An asideOne is a datagram that others pass. It is in link.aside until it is released.
-type asideOne struct {
-	datagram []byte
-	behind   int // datagrams that still pass it
-	stop     func() bool
+// An heldDatagram is a datagram that others pass. It is in link.held until it is released.
+type heldDatagram struct {
+	datagram  []byte
+	remaining int // datagrams that still pass it
+	stop      func() bool
 }
 
 func newLink(p *Proxy, d Direction, send func([]byte) error) *link {
-	return &link{proxy: p, way: &p.ways[d], send: send, rand: rand.New(rand.NewPCG(p.config.Rand.Uint64(), p.config.Rand.Uint64()))}
+	return &link{proxy: p, way: &p.directions[d], send: send, rand: rand.New(rand.NewPCG(p.config.Rand.Uint64(), p.config.Rand.Uint64()))}
 }
 
-// A fate is everything that is drawn for a datagram: always the same number of values, so that the faults of the moment do not shift
+// A randomDraw is everything that is drawn for a datagram: always the same number of values, so that the faults of the moment do not shift
 // what later datagrams meet.
-type fate struct {
+type randomDraw struct {
 	loss, corrupt, duplicate, reorder float64
 	depth                             int // 1..maxReorderDepth
 	bits                              [maxCorruptBits]uint64
 	flips                             int // of bits, 1 or maxCorruptBits
 }
 
-func (l *link) draw() fate {
-	f := fate{loss: l.rand.Float64(), corrupt: l.rand.Float64(), duplicate: l.rand.Float64(), reorder: l.rand.Float64()}
+func (l *link) draw() randomDraw {
+	f := randomDraw{loss: l.rand.Float64(), corrupt: l.rand.Float64(), duplicate: l.rand.Float64(), reorder: l.rand.Float64()}
 	small := l.rand.Uint64()
 	f.depth = 1 + int(small>>32%maxReorderDepth)
 	f.flips = 1 + int(small&1)*(maxCorruptBits-1)
@@ -62,8 +62,8 @@ func (l *link) draw() fate {
 	return f
 }
 
-// arrived counts a datagram.
-func (c *counters) arrived(b []byte) {
+// countReceived counts a datagram.
+func (c *counters) countReceived(b []byte) {
 	c.datagrams.Add(1)
 	c.bytes.Add(uint64(len(b)))
 	if isInitial(b) {
@@ -84,7 +84,7 @@ func (l *link) receive(b []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	fate := l.draw()
-	c.arrived(b)
+	c.countReceived(b)
 	switch {
 	case blocked:
 		c.blocked.Add(1)
@@ -105,7 +105,7 @@ func (l *link) receive(b []byte) {
 		c.duplicated.Add(1) // before the first is sent: the books do not balance while the second is to come
 	}
 	if fate.reorder < faults.Reorder {
-		l.setAside(b, fate.depth)
+		l.holdForReorder(b, fate.depth)
 	} else {
 		l.pass(b, faults.Delay)
 	}
@@ -125,20 +125,20 @@ func flip(b []byte, bits []uint64) {
 // pass sends a datagram on, then those that were set aside until it came.
 func (l *link) pass(b []byte, delay time.Duration) {
 	l.forward(b, delay)
-	for _, a := range slices.Clone(l.aside) {
-		if a.behind--; a.behind == 0 {
+	for _, a := range slices.Clone(l.held) {
+		if a.remaining--; a.remaining == 0 {
 			a.stop()
 			l.release(a, delay)
 		}
 	}
 }
 
-// setAside holds a datagram until others have passed it.
-func (l *link) setAside(b []byte, depth int) {
+// holdForReorder holds a datagram until others have passed it.
+func (l *link) holdForReorder(b []byte, depth int) {
 	l.proxy.held.Add(1)
 	l.way.counts.reordered.Add(1)
-	a := &asideOne{datagram: slices.Clone(b), behind: depth}
-	l.aside = append(l.aside, a)
+	a := &heldDatagram{datagram: slices.Clone(b), remaining: depth}
+	l.held = append(l.held, a)
 	a.stop = l.proxy.config.AfterFunc(reorderHold, func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()
@@ -147,25 +147,25 @@ func (l *link) setAside(b []byte, depth int) {
 }
 
 // release sends on what was set aside, unless that has happened.
-func (l *link) release(a *asideOne, delay time.Duration) {
-	i := slices.Index(l.aside, a)
+func (l *link) release(a *heldDatagram, delay time.Duration) {
+	i := slices.Index(l.held, a)
 	if i < 0 {
 		return
 	}
-	l.aside = slices.Delete(l.aside, i, i+1)
+	l.held = slices.Delete(l.held, i, i+1)
 	l.proxy.held.Add(-1)
 	l.forward(a.datagram, delay)
 }
 
 // forward sends a datagram, or lets it wait. Nothing overtakes what waits.
 func (l *link) forward(b []byte, delay time.Duration) {
-	if delay == 0 && len(l.waiting) == 0 {
+	if delay == 0 && len(l.delayed) == 0 {
 		l.write(b)
 		return
 	}
 	l.proxy.held.Add(1)
 	l.way.counts.delayed.Add(1)
-	l.waiting = append(l.waiting, slices.Clone(b))
+	l.delayed = append(l.delayed, slices.Clone(b))
 	l.proxy.config.AfterFunc(delay, l.releaseOldest)
 }
 
@@ -176,8 +176,8 @@ func (l *link) releaseOldest() {
 	if l.closed {
 		return
 	}
-	b := l.waiting[0]
-	l.waiting = l.waiting[1:]
+	b := l.delayed[0]
+	l.delayed = l.delayed[1:]
 	l.proxy.held.Add(-1)
 	l.write(b)
 }
@@ -196,11 +196,11 @@ func (l *link) close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.closed = true
-	for _, a := range l.aside {
+	for _, a := range l.held {
 		a.stop()
 	}
-	held := len(l.aside) + len(l.waiting)
+	held := len(l.held) + len(l.delayed)
 	l.proxy.held.Add(-int64(held))
 	l.way.counts.unsent.Add(uint64(held))
-	l.aside, l.waiting = nil, nil
+	l.held, l.delayed = nil, nil
 }

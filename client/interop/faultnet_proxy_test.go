@@ -12,34 +12,34 @@ import (
 	"time"
 )
 
-// end is a socket at one side of the proxy.
-type end struct {
+// endpoint is a socket at one side of the proxy.
+type endpoint struct {
 	t    *testing.T
 	conn *net.UDPConn
 }
 
-func newEnd(t *testing.T) end {
+func newEndpoint(t *testing.T) endpoint {
 	t.Helper()
 	conn, err := net.ListenUDP("udp4", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
-	return end{t, conn}
+	return endpoint{t, conn}
 }
 
-func (e end) addr() netip.AddrPort { return e.conn.LocalAddr().(*net.UDPAddr).AddrPort() }
+func (e endpoint) addr() netip.AddrPort { return e.conn.LocalAddr().(*net.UDPAddr).AddrPort() }
 
-func (e end) send(to netip.AddrPort, text string) {
+func (e endpoint) send(to netip.AddrPort, text string) {
 	e.t.Helper()
 	if _, err := e.conn.WriteToUDPAddrPort([]byte(text), to); err != nil {
 		e.t.Fatal(err)
 	}
 }
 
-func (e end) receive() (text string, from netip.AddrPort) {
+func (e endpoint) receive() (text string, from netip.AddrPort) {
 	e.t.Helper()
-	e.conn.SetReadDeadline(time.Now().Add(patience))
+	e.conn.SetReadDeadline(time.Now().Add(waitTimeout))
 	buf := make([]byte, 1<<16)
 	n, from, err := e.conn.ReadFromUDPAddrPort(buf)
 	if err != nil {
@@ -48,8 +48,8 @@ func (e end) receive() (text string, from netip.AddrPort) {
 	return string(buf[:n]), from
 }
 
-// timers are what a proxy asked its AfterFunc for. They go off by hand.
-type timers struct {
+// manualTimers are what a proxy asked its AfterFunc for. They go off by hand.
+type manualTimers struct {
 	mu  sync.Mutex
 	due []*timer
 }
@@ -60,7 +60,7 @@ type timer struct {
 	stopped bool
 }
 
-func (c *timers) afterFunc(d time.Duration, f func()) func() bool {
+func (c *manualTimers) afterFunc(d time.Duration, f func()) func() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	one := &timer{after: d, f: f}
@@ -75,7 +75,7 @@ func (c *timers) afterFunc(d time.Duration, f func()) func() bool {
 }
 
 // fire lets the oldest timer go off, and returns what it was set to; -1 when there is none.
-func (c *timers) fire() time.Duration {
+func (c *manualTimers) fire() time.Duration {
 	c.mu.Lock()
 	for len(c.due) > 0 && c.due[0].stopped {
 		c.due = c.due[1:]
@@ -91,18 +91,18 @@ func (c *timers) fire() time.Duration {
 	return one.after
 }
 
-// bench is a proxy with a client before it and a broker behind it.
-type bench struct {
+// proxyFixture is a proxy with a client before it and a broker behind it.
+type proxyFixture struct {
 	*Proxy
 	t              *testing.T
-	client, broker end
-	timers         *timers
+	client, broker endpoint
+	timers         *manualTimers
 	read           uint64 // datagrams that seen has read
 }
 
-func newBench(t *testing.T, seed uint64, change ...func(*ProxyConfig)) *bench {
+func newProxyFixture(t *testing.T, seed uint64, change ...func(*ProxyConfig)) *proxyFixture {
 	t.Helper()
-	b := &bench{t: t, client: newEnd(t), broker: newEnd(t), timers: &timers{}}
+	b := &proxyFixture{t: t, client: newEndpoint(t), broker: newEndpoint(t), timers: &manualTimers{}}
 	config := ProxyConfig{Upstream: b.broker.addr(), Rand: rand.NewPCG(seed, 0), AfterFunc: b.timers.afterFunc}
 	for _, f := range change {
 		f(&config)
@@ -116,7 +116,7 @@ func newBench(t *testing.T, seed uint64, change ...func(*ProxyConfig)) *bench {
 		if err := p.Close(); err != nil {
 			t.Errorf("Close: %v", err)
 		}
-		b.balance()
+		b.assertBalanced()
 		if s := p.Stats(); s.Held != 0 {
 			t.Errorf("%d datagrams are held after Close", s.Held)
 		}
@@ -125,25 +125,25 @@ func newBench(t *testing.T, seed uint64, change ...func(*ProxyConfig)) *bench {
 }
 
 // port is where the broker sees the client, the only one.
-func (b *bench) port() netip.AddrPort {
+func (b *proxyFixture) port() netip.AddrPort {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.flows[b.client.addr()].socket.Load().LocalAddr().(*net.UDPAddr).AddrPort()
 }
 
-// up sends datagrams from the client and waits until the proxy is done with them. They are few enough for the sockets' buffers.
-func (b *bench) up(texts ...string) {
+// sendUp sends datagrams from the client and waits until the proxy is done with them. They are few enough for the sockets' buffers.
+func (b *proxyFixture) sendUp(texts ...string) {
 	b.t.Helper()
 	before := b.Stats().Up.Datagrams
 	for _, text := range texts {
 		b.client.send(b.Addr(), text)
 	}
 	eventually(b.t, "the proxy to take the datagrams", func() bool { return b.Stats().Up.Datagrams == before+uint64(len(texts)) })
-	b.settled()
+	b.awaitAccounted()
 }
 
-// seen reads what the broker got since it was called last.
-func (b *bench) seen() []string {
+// readUpstream reads what the broker got since it was called last.
+func (b *proxyFixture) readUpstream() []string {
 	b.t.Helper()
 	var texts []string
 	for ; b.read < b.Stats().Up.Sent; b.read++ {
@@ -153,13 +153,13 @@ func (b *bench) seen() []string {
 	return texts
 }
 
-// settled waits until each datagram has been accounted for.
-func (b *bench) settled() {
+// awaitAccounted waits until each datagram has been accounted for.
+func (b *proxyFixture) awaitAccounted() {
 	b.t.Helper()
 	eventually(b.t, "the books to balance", func() bool { return b.missing() == 0 })
 }
 
-func (b *bench) missing() int64 {
+func (b *proxyFixture) missing() int64 {
 	s := b.Stats()
 	in, out := uint64(0), uint64(s.Held)
 	for _, c := range []Counts{s.Up, s.Down} {
@@ -169,7 +169,7 @@ func (b *bench) missing() int64 {
 	return int64(in - out)
 }
 
-func (b *bench) balance() {
+func (b *proxyFixture) assertBalanced() {
 	b.t.Helper()
 	if n := b.missing(); n != 0 {
 		b.t.Errorf("%d datagrams are not accounted for: %+v", n, b.Stats())
@@ -184,16 +184,16 @@ func datagrams(n int) []string {
 	return texts
 }
 
-func same(t *testing.T, got []string, want ...string) {
+func assertDatagrams(t *testing.T, got []string, want ...string) {
 	t.Helper()
 	if !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
 
-func TestPassesBothWays(t *testing.T) {
-	b := newBench(t, 1)
-	others := []end{b.client, newEnd(t)}
+func TestProxyForwardsBothDirections(t *testing.T) {
+	b := newProxyFixture(t, 1)
+	others := []endpoint{b.client, newEndpoint(t)}
 	var ports []netip.AddrPort
 	for i, client := range others {
 		client.send(b.Addr(), fmt.Sprint("from ", i))
@@ -209,24 +209,24 @@ func TestPassesBothWays(t *testing.T) {
 			t.Errorf("client %d got %q from %v", i, text, from)
 		}
 	}
-	b.settled()
+	b.awaitAccounted()
 	s := b.Stats()
 	if s.Clients != 2 || s.Sockets != 2 || s.Up.Sent != 2 || s.Up.Bytes != 12 || s.Down.Datagrams != 2 || s.Down.SentBytes != 8 {
 		t.Errorf("stats %+v", s)
 	}
 }
 
-func TestSameSeedSameFate(t *testing.T) {
+func TestProxyIsDeterministic(t *testing.T) {
 	all := Faults{Loss: 0.1, Duplicate: 0.1, Reorder: 0.1, Corrupt: 0.1}
 	run := func(seed uint64, first Faults) []string {
-		b := newBench(t, seed)
+		b := newProxyFixture(t, seed)
 		b.Set(first, Up)
-		b.up(datagrams(100)...)
-		got := b.seen()
+		b.sendUp(datagrams(100)...)
+		got := b.readUpstream()
 		b.Set(all, Up)
 		for range 2 {
-			b.up(datagrams(100)...)
-			got = append(got, b.seen()...)
+			b.sendUp(datagrams(100)...)
+			got = append(got, b.readUpstream()...)
 		}
 		for _, n := range []uint64{b.Stats().Up.Lost, b.Stats().Up.Corrupted, b.Stats().Up.Duplicated, b.Stats().Up.Reordered} {
 			if n == 0 || n > 50 {
@@ -237,12 +237,12 @@ func TestSameSeedSameFate(t *testing.T) {
 	}
 	one := run(1, Faults{})
 	again := run(1, Faults{})
-	same(t, again, one...)
+	assertDatagrams(t, again, one...)
 	if other := run(2, Faults{}); slices.Equal(one, other) {
 		t.Error("two seeds make the same faults")
 	}
 	// What was set before changes nothing for what comes after.
-	same(t, run(1, Faults{MaxBytes: 1}), one[100:]...)
+	assertDatagrams(t, run(1, Faults{MaxBytes: 1}), one[100:]...)
 }
 
 func TestEachFault(t *testing.T) {
@@ -261,10 +261,10 @@ func TestEachFault(t *testing.T) {
 			[]string{"s", strings.Repeat("w", 1200)}, func(c Counts) uint64 { return c.TooLarge }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			b := newBench(t, 1)
+			b := newProxyFixture(t, 1)
 			b.Set(tt.faults, Up)
-			b.up(tt.send...)
-			same(t, b.seen(), tt.want...)
+			b.sendUp(tt.send...)
+			assertDatagrams(t, b.readUpstream(), tt.want...)
 			if n := tt.count(b.Stats().Up); n != 3 {
 				t.Errorf("counted %d, want 3: %+v", n, b.Stats().Up)
 			}
@@ -280,12 +280,12 @@ func TestEachFault(t *testing.T) {
 }
 
 func TestCorruptChangesBits(t *testing.T) {
-	b := newBench(t, 1)
+	b := newProxyFixture(t, 1)
 	b.Set(Faults{Corrupt: 1}, Up)
 	sent := datagrams(100)
-	b.up(sent...)
-	b.up("")
-	for i, got := range b.seen()[:100] {
+	b.sendUp(sent...)
+	b.sendUp("")
+	for i, got := range b.readUpstream()[:100] {
 		bits := 0
 		for j := range got {
 			for x := got[j] ^ sent[i][j]; x != 0; x &= x - 1 {
@@ -302,39 +302,39 @@ func TestCorruptChangesBits(t *testing.T) {
 }
 
 func TestReorder(t *testing.T) {
-	b := newBench(t, 1)
+	b := newProxyFixture(t, 1)
 	b.Set(Faults{Reorder: 1}, Up)
-	b.up("late")
+	b.sendUp("late")
 	if s := b.Stats(); s.Held != 1 || s.Up.Sent != 0 || s.Up.Reordered != 1 {
 		t.Fatalf("stats %+v", s)
 	}
 	b.Set(Faults{}, Up)
-	b.up(datagrams(maxReorderDepth)...)
-	got := b.seen()
+	b.sendUp(datagrams(maxReorderDepth)...)
+	got := b.readUpstream()
 	i := slices.Index(got, "late")
 	if i < 1 {
 		t.Fatalf("%q", got)
 	}
-	same(t, slices.Delete(got, i, i+1), datagrams(maxReorderDepth)...)
+	assertDatagrams(t, slices.Delete(got, i, i+1), datagrams(maxReorderDepth)...)
 
 	// Where nothing follows, a timer lets it go, once.
 	b.Set(Faults{Reorder: 1}, Up)
-	b.up("last")
+	b.sendUp("last")
 	if d := b.timers.fire(); d != reorderHold {
 		t.Fatalf("the timer was set to %v", d)
 	}
-	same(t, b.seen(), "last")
+	assertDatagrams(t, b.readUpstream(), "last")
 	if b.timers.fire() >= 0 {
 		t.Error("a timer is left")
 	}
 }
 
 func TestDelayKeepsOrder(t *testing.T) {
-	b := newBench(t, 1)
+	b := newProxyFixture(t, 1)
 	b.Set(Faults{Delay: time.Hour}, Up)
-	b.up("a", "b")
+	b.sendUp("a", "b")
 	b.Set(Faults{}, Up)
-	b.up("c") // behind those that wait
+	b.sendUp("c") // behind those that wait
 	if s := b.Stats(); s.Held != 3 || s.Up.Sent != 0 || s.Up.Delayed != 3 {
 		t.Fatalf("stats %+v", s)
 	}
@@ -343,13 +343,13 @@ func TestDelayKeepsOrder(t *testing.T) {
 			t.Errorf("a timer was set to %v, want %v", d, want)
 		}
 	}
-	b.up("d")
-	same(t, b.seen(), "a", "b", "c", "d")
+	b.sendUp("d")
+	assertDatagrams(t, b.readUpstream(), "a", "b", "c", "d")
 
 	b.Set(Faults{Delay: time.Hour}, Up)
-	b.up("late")
+	b.sendUp("late")
 	b.Set(Faults{Reorder: 1}, Up)
-	b.up("later")
+	b.sendUp("later")
 	b.Close()
 	if s := b.Stats(); s.Up.Unsent != 2 {
 		t.Errorf("stats after Close %+v", s)
@@ -357,11 +357,11 @@ func TestDelayKeepsOrder(t *testing.T) {
 }
 
 func TestBlock(t *testing.T) {
-	b := newBench(t, 1)
-	b.up("first")
+	b := newProxyFixture(t, 1)
+	b.sendUp("first")
 	port := b.port()
 	b.Block(Up)
-	b.up("lost")
+	b.sendUp("lost")
 	b.broker.send(port, "down")
 	if text, _ := b.client.receive(); text != "down" {
 		t.Fatalf("got %q", text)
@@ -370,29 +370,29 @@ func TestBlock(t *testing.T) {
 	b.Block(Down)
 	b.broker.send(port, "lost too")
 	eventually(t, "the datagram to vanish", func() bool { return b.Stats().Down.Blocked == 1 })
-	b.up("second")
+	b.sendUp("second")
 	b.Block()
-	b.up("lost again")
+	b.sendUp("lost again")
 	b.Unblock()
 	b.broker.send(port, "back")
 	if text, _ := b.client.receive(); text != "back" {
 		t.Fatalf("got %q", text)
 	}
-	same(t, b.seen(), "first", "second")
+	assertDatagrams(t, b.readUpstream(), "first", "second")
 	if s := b.Stats(); s.Up.Blocked != 2 {
 		t.Errorf("stats %+v", s)
 	}
 }
 
 func TestRebind(t *testing.T) {
-	b := newBench(t, 1)
-	b.up("before")
+	b := newProxyFixture(t, 1)
+	b.sendUp("before")
 	_, old := b.broker.receive()
 	if n, err := b.Rebind(); n != 1 || err != nil {
 		t.Fatalf("Rebind: %d, %v", n, err)
 	}
 	b.broker.send(old, "to a port that is gone")
-	b.up("after")
+	b.sendUp("after")
 	text, from := b.broker.receive()
 	if text != "after" || from == old || b.port() != from {
 		t.Fatalf("%q from %v, before it was %v", text, from, old)
@@ -412,7 +412,7 @@ func TestRebind(t *testing.T) {
 
 // Faults change while datagrams pass both ways, and the books balance.
 func TestFaultsChangeUnderLoad(t *testing.T) {
-	b := newBench(t, 1, func(c *ProxyConfig) { c.AfterFunc = nil })
+	b := newProxyFixture(t, 1, func(c *ProxyConfig) { c.AfterFunc = nil })
 	stop := make(chan struct{})
 	var wg sync.WaitGroup
 	wg.Go(func() { // an echo
@@ -426,7 +426,7 @@ func TestFaultsChangeUnderLoad(t *testing.T) {
 		}
 	})
 	for range 3 {
-		client := newEnd(t)
+		client := newEndpoint(t)
 		wg.Go(func() {
 			for i := 0; ; i++ {
 				select {
@@ -463,7 +463,7 @@ func TestFaultsChangeUnderLoad(t *testing.T) {
 	}
 }
 
-func TestConfigIsChecked(t *testing.T) {
+func TestProxyRejectsInvalidConfig(t *testing.T) {
 	broker := netip.MustParseAddrPort("127.0.0.1:5000")
 	for _, config := range []ProxyConfig{
 		{}, {Upstream: broker}, {Rand: rand.NewPCG(1, 1)},
@@ -476,9 +476,9 @@ func TestConfigIsChecked(t *testing.T) {
 	}
 }
 
-func TestInitials(t *testing.T) {
-	b := newBench(t, 1)
-	b.up("\xc3\x00\x00\x00\x01\x08", // an Initial
+func TestProxyCountsInitialPackets(t *testing.T) {
+	b := newProxyFixture(t, 1)
+	b.sendUp("\xc3\x00\x00\x00\x01\x08", // an Initial
 		"\xe3\x00\x00\x00\x01\x08", // Handshake
 		"\xc3\x00\x00\x00\x00\x08", // Version Negotiation
 		"\x43\x00\x00\x00\x01\x08", // short header

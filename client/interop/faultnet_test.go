@@ -159,17 +159,17 @@ type Proxy struct {
 	addr   netip.AddrPort
 	tasks  sync.WaitGroup // readers of sockets
 
-	ways    [2]way // by Direction
-	held    atomic.Int64
-	sockets atomic.Uint64
+	directions [2]directionState // by Direction
+	held       atomic.Int64
+	sockets    atomic.Uint64
 
 	mu     sync.Mutex
 	flows  map[netip.AddrPort]*flow // by the client's address; guarded by mu
 	closed bool                     // guarded by mu
 }
 
-// A way is what all clients share in one direction.
-type way struct {
+// A directionState is what all clients share in one direction.
+type directionState struct {
 	faults  atomic.Pointer[Faults]
 	blocked atomic.Bool
 	counts  counters
@@ -206,8 +206,8 @@ func newProxy(config ProxyConfig) (*Proxy, error) {
 	}
 	p := &Proxy{config: config, front: front, flows: make(map[netip.AddrPort]*flow)}
 	p.addr = front.LocalAddr().(*net.UDPAddr).AddrPort()
-	for i := range p.ways {
-		p.ways[i].faults.Store(&Faults{})
+	for i := range p.directions {
+		p.directions[i].faults.Store(&Faults{})
 	}
 	p.tasks.Go(p.readClients)
 	return p, nil
@@ -229,7 +229,7 @@ func (p *Proxy) Addr() netip.AddrPort { return p.addr }
 // Set replaces the faults of the given directions, of both when none is given.
 func (p *Proxy) Set(f Faults, directions ...Direction) {
 	for _, d := range orBoth(directions) {
-		p.ways[d].faults.Store(&f)
+		p.directions[d].faults.Store(&f)
 	}
 }
 
@@ -243,14 +243,14 @@ func orBoth(directions []Direction) []Direction {
 // Block makes every datagram of the given directions vanish until Unblock, of both when none is given.
 func (p *Proxy) Block(directions ...Direction) {
 	for _, d := range orBoth(directions) {
-		p.ways[d].blocked.Store(true)
+		p.directions[d].blocked.Store(true)
 	}
 }
 
 // Unblock ends Block in the given directions, in both when none is given.
 func (p *Proxy) Unblock(directions ...Direction) {
 	for _, d := range orBoth(directions) {
-		p.ways[d].blocked.Store(false)
+		p.directions[d].blocked.Store(false)
 	}
 }
 
@@ -278,7 +278,7 @@ func (p *Proxy) Stats() Stats {
 	clients := len(p.flows)
 	p.mu.Unlock()
 	return Stats{
-		Up: p.ways[Up].counts.snapshot(), Down: p.ways[Down].counts.snapshot(),
+		Up: p.directions[Up].counts.snapshot(), Down: p.directions[Down].counts.snapshot(),
 		Held: int(p.held.Load()), Clients: clients, Sockets: p.sockets.Load(),
 	}
 }
@@ -317,8 +317,8 @@ func (p *Proxy) readClients() {
 		}
 		f, err := p.flow(netip.AddrPortFrom(client.Addr().Unmap(), client.Port()))
 		if err != nil {
-			c := &p.ways[Up].counts
-			c.arrived(buf[:n])
+			c := &p.directions[Up].counts
+			c.countReceived(buf[:n])
 			c.unsent.Add(1)
 			continue
 		}

@@ -8,9 +8,9 @@ import (
 	"felix/client"
 )
 
-// soon is a context for one step of a test.
-func soon(t testing.TB) context.Context {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+// stepContext is a context for one step of a test.
+func stepContext(t testing.TB) context.Context {
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -28,8 +28,8 @@ type outcome struct {
 	err error
 }
 
-// start begins a publish and returns where its outcome comes.
-func start(ctx context.Context, p *client.Publisher, data []byte, opts ...client.PublishOption) <-chan outcome {
+// startPublish begins a publish and returns where its outcome comes.
+func startPublish(ctx context.Context, p *client.Publisher, data []byte, opts ...client.PublishOption) <-chan outcome {
 	ended := make(chan outcome, 1)
 	p.PublishAsync(ctx, data, func(ack client.Ack, err error) { ended <- outcome{ack, err} }, opts...)
 	return ended
@@ -38,7 +38,7 @@ func start(ctx context.Context, p *client.Publisher, data []byte, opts ...client
 // dial connects our own client to the broker's shared port.
 func (b *brokerProcess) dial() *client.Client {
 	b.t.Helper()
-	c, err := client.Dial(soon(b.t), b.Listen, client.WithTenant(tenant), client.WithCAFile(b.CAFile))
+	c, err := client.Dial(stepContext(b.t), b.Listen, client.WithTenant(tenant), client.WithCAFile(b.CAFile))
 	if err != nil {
 		b.t.Fatal(err)
 	}
@@ -61,7 +61,7 @@ func (b *brokerProcess) publish(stream string, records [][]byte) {
 
 func publishAll(t *testing.T, c *client.Client, stream string, records [][]byte) {
 	t.Helper()
-	ctx := soon(t)
+	ctx := stepContext(t)
 	for batch := range slices.Chunk(records, publishBatch) {
 		if _, err := c.PublishBatch(ctx, stream, batch, client.Ordered()); err != nil {
 			t.Fatal(err)
@@ -72,7 +72,7 @@ func publishAll(t *testing.T, c *client.Client, stream string, records [][]byte)
 // publishAsync publishes records one by one, with their keys if there are any, and returns when all are acknowledged.
 func publishAsync(t *testing.T, c *client.Client, stream string, records, keys [][]byte) {
 	t.Helper()
-	ctx := soon(t)
+	ctx := stepContext(t)
 	p, err := c.Publisher(stream)
 	if err != nil {
 		t.Fatal(err)
@@ -92,7 +92,7 @@ func publishAsync(t *testing.T, c *client.Client, stream string, records, keys [
 // subscribe subscribes with our own client, to all shards.
 func subscribe(t *testing.T, c *client.Client, stream string, opts ...client.SubscribeOption) *client.Subscription {
 	t.Helper()
-	ctx := soon(t)
+	ctx := stepContext(t)
 	sub, err := c.Subscribe(ctx, stream, opts...)
 	if err != nil {
 		t.Fatal(err)
@@ -108,7 +108,7 @@ func subscribe(t *testing.T, c *client.Client, stream string, opts ...client.Sub
 // collect reads n records with our own client, in the form in which the published one gives them.
 func collect(t *testing.T, sub *client.Subscription, n int) []event {
 	t.Helper()
-	ctx := soon(t)
+	ctx := stepContext(t)
 	events := make([]event, 0, n)
 	for len(events) < n {
 		m, err := sub.Next(ctx)

@@ -10,8 +10,8 @@ import (
 // anyPort is an address to listen on.
 const anyPort = "127.0.0.1:0"
 
-// startLink starts a proxy that listens at one address and leads to another. It ends with the test.
-func startLink(t *testing.T, listen, target string) *Proxy {
+// startProxy starts a proxy that listens at one address and leads to another. It ends with the test.
+func startProxy(t *testing.T, listen, target string) *Proxy {
 	t.Helper()
 	from, err := netip.ParseAddrPort(listen)
 	check(t, err)
@@ -24,15 +24,15 @@ func startLink(t *testing.T, listen, target string) *Proxy {
 }
 
 // eventually waits for a condition that somebody else brings about.
-func eventually(t *testing.T, what string, ok func() bool) {
+func eventually(t *testing.T, description string, ok func() bool) {
 	t.Helper()
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
-	for deadline := time.After(patience); !ok(); {
+	for deadline := time.After(waitTimeout); !ok(); {
 		select {
 		case <-tick.C:
 		case <-deadline:
-			t.Fatalf("waited %v for %s", patience, what)
+			t.Fatalf("waited %v for %s", waitTimeout, description)
 		}
 	}
 }

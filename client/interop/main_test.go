@@ -27,17 +27,17 @@ const (
 //go:embed scripts/*.py
 var scripts embed.FS
 
-// A toolbox is what the tests of a run share. It does not change once they run.
-type toolbox struct {
-	dir     string // everything below; removed at the end
-	felixd  string // the broker
-	python  string // the interpreter of the virtual environment
-	scripts string // directory with the scripts
-	missing string // why the published client is not run; empty when it is
+// A testTools is what the tests of a run share. It does not change once they run.
+type testTools struct {
+	dir        string // everything below; removed at the end
+	felixd     string // the broker
+	python     string // the interpreter of the virtual environment
+	scripts    string // directory with the scripts
+	skipReason string // why the published client is not run; empty when it is
 }
 
 // tools is made by TestMain, before the first test.
-var tools toolbox
+var tools testTools
 
 func TestMain(m *testing.M) {
 	flag.Parse()
@@ -54,7 +54,7 @@ func TestMain(m *testing.M) {
 		os.Exit(code)
 	}
 	if os.Getenv("FELIX_INTEROP") != "1" {
-		tools.missing = "it installs a Python package; FELIX_INTEROP=1 runs it"
+		tools.skipReason = "it installs a Python package; FELIX_INTEROP=1 runs it"
 	} else if tools, err = makeTools(dir); err != nil {
 		fmt.Fprintln(os.Stderr, "interop:", err)
 		end(1)
@@ -63,8 +63,8 @@ func TestMain(m *testing.M) {
 }
 
 // makeTools builds felixd and makes the virtual environment.
-func makeTools(dir string) (toolbox, error) {
-	t := toolbox{
+func makeTools(dir string) (testTools, error) {
+	t := testTools{
 		dir:     dir,
 		felixd:  filepath.Join(dir, "felixd"),
 		python:  filepath.Join(dir, "venv", "bin", "python"),
@@ -104,24 +104,24 @@ func installPublished(venv, python string) error {
 	return nil
 }
 
-// needClient skips the test unless the published client is wanted.
-func needClient(t *testing.T) {
+// requirePythonClient skips the test unless the published client is wanted.
+func requirePythonClient(t *testing.T) {
 	t.Helper()
-	if tools.missing != "" {
-		t.Skip(tools.missing)
+	if tools.skipReason != "" {
+		t.Skip(tools.skipReason)
 	}
 }
 
 // run runs a program to its end, at most for bound, and returns what it printed.
-func run(bound time.Duration, environ []string, name string, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), bound)
+func run(timeout time.Duration, environ []string, name string, args ...string) (string, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Env = environ
 	cmd.WaitDelay = 5 * time.Second
 	out, err := cmd.CombinedOutput()
 	if ctx.Err() != nil {
-		err = fmt.Errorf("not finished after %v", bound)
+		err = fmt.Errorf("not finished after %v", timeout)
 	}
 	return string(out), err
 }
@@ -137,15 +137,15 @@ func lastLine(text string) string {
 }
 
 // The published client must not be changed, and a test that silently ran another version would prove nothing.
-func TestPublishedClientIsTheOneNamed(t *testing.T) {
-	needClient(t)
+func TestPublishedClientVersion(t *testing.T) {
+	requirePythonClient(t)
 	d := startDriver(t, synchronous)
 	if d.version != publishedVersion || d.module != publishedVersion {
 		t.Fatalf("version %q, module %q; want %q", d.version, d.module, publishedVersion)
 	}
 }
 
-func TestMissingClientIsToldInOneLine(t *testing.T) {
+func TestMissingPythonErrorIsOneLine(t *testing.T) {
 	venv := filepath.Join(t.TempDir(), "venv")
 	t.Setenv("PATH", t.TempDir())
 	err := installPublished(venv, filepath.Join(venv, "bin", "python"))

@@ -13,10 +13,10 @@ import (
 // takes the broker's cores for the nodes of a cluster. The ports are announced under another loopback address, where a link
 // stands before each of them.
 func TestClientDialsTheOwnerCores(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		const stream, shards, host = "owned", 8, "127.0.0.2"
 		b := startBroker(t, "--core-shards", "2", "--advertise", host)
-		b.create(streamConfig{Stream: stream, Shards: shards})
+		b.createStream(streamConfig{Stream: stream, Shards: shards})
 		if len(b.Ports) != 2 {
 			t.Fatalf("own ports %v, want two", b.Ports)
 		}
@@ -24,16 +24,16 @@ func TestClientDialsTheOwnerCores(t *testing.T) {
 		var announced []string
 		for _, port := range b.Ports {
 			addr := net.JoinHostPort(host, fmt.Sprint(port))
-			links[addr] = startLink(t, addr, net.JoinHostPort("127.0.0.1", fmt.Sprint(port)))
+			links[addr] = startProxy(t, addr, net.JoinHostPort("127.0.0.1", fmt.Sprint(port)))
 			announced = append(announced, addr)
 		}
-		info, err := b.dial().StreamInfo(soon(t), stream)
+		info, err := b.dial().StreamInfo(stepContext(t), stream)
 		if err != nil || len(info.Owners) != shards {
 			t.Fatalf("%+v, want one owner per shard (%v)", info, err)
 		}
 		accepted := sum(b.metric("felix_quic_connections_accepted_total"))
 
-		d := startDriver(t, surface).connect(b, b.Listen)
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
 		d.do("subscribe_sharded", command{"name": "s", "stream": stream})
 		endpoints := d.do("endpoints", nil).Endpoints
 		for _, addr := range announced {

@@ -17,26 +17,26 @@ import (
 // Tests of our own client over a bad network. What a dropped, reset or stalled link does is tested against a fake
 // broker, in package client.
 
-// A badPath is a broker behind a proxy. The broker has a shared port only, so that nothing leads around the proxy.
-type badPath struct {
+// A faultyPath is a broker behind a proxy. The broker has a shared port only, so that nothing leads around the proxy.
+type faultyPath struct {
 	*Proxy
 	t      *testing.T
 	broker *clienttest.Broker
 }
 
-func newBadPath(t *testing.T, configure ...func(*broker.Config)) *badPath {
+func newFaultyPath(t *testing.T, configure ...func(*broker.Config)) *faultyPath {
 	t.Helper()
 	b := clienttest.Run(t, append([]func(*broker.Config){func(c *broker.Config) { c.Cores = 1 }}, configure...)...)
-	return &badPath{startLink(t, anyPort, fmt.Sprint("127.0.0.1:", b.Addr().Port())), t, b}
+	return &faultyPath{startProxy(t, anyPort, fmt.Sprint("127.0.0.1:", b.Addr().Port())), t, b}
 }
 
 // dial connects a client through the proxy. It is closed with the test, before the proxy.
-func (p *badPath) dial(opts ...client.Option) *client.Client {
+func (p *faultyPath) dial(opts ...client.Option) *client.Client {
 	p.t.Helper()
 	// The broker deletes its CA file when it closes, and tests expect the client to dial after that.
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(p.broker.CertificatePEM())
-	c, err := client.Dial(soon(p.t), p.Addr().String(), append([]client.Option{
+	c, err := client.Dial(stepContext(p.t), p.Addr().String(), append([]client.Option{
 		client.WithRootCAs(roots), client.WithTuning(client.Tuning{Backoff: 10 * time.Millisecond}),
 	}, opts...)...)
 	check(p.t, err)
@@ -45,57 +45,57 @@ func (p *badPath) dial(opts ...client.Option) *client.Client {
 }
 
 // streams makes a stream of each kind and returns their names. Neither drops anything.
-func (p *badPath) streams() []string {
+func (p *faultyPath) streams() []string {
 	p.t.Helper()
 	for _, s := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.Block}, {Name: "durable", Durable: true}} {
 		s.Tenant, s.Namespace = broker.DefaultName, broker.DefaultName
-		check(p.t, p.broker.CreateStream(soon(p.t), s))
+		check(p.t, p.broker.CreateStream(stepContext(p.t), s))
 	}
 	return []string{"memory", "durable"}
 }
 
-// A ledger holds what was acknowledged of a stream with one shard, by offset.
-type ledger struct {
-	t  *testing.T
-	mu sync.Mutex
-	at map[client.Offset]string
+// A ackLog holds what was acknowledged of a stream with one shard, by offset.
+type ackLog struct {
+	t        *testing.T
+	mu       sync.Mutex
+	byOffset map[client.Offset]string
 }
 
-func newLedger(t *testing.T) *ledger { return &ledger{t: t, at: make(map[client.Offset]string)} }
+func newAckLog(t *testing.T) *ackLog { return &ackLog{t: t, byOffset: make(map[client.Offset]string)} }
 
-// keep takes the outcome of a publish down, which must have succeeded.
-func (l *ledger) keep(record string, ack client.Ack, err error) {
+// recordAck takes the outcome of a publish down, which must have succeeded.
+func (l *ackLog) recordAck(record string, ack client.Ack, err error) {
 	l.t.Helper()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	switch other, twice := l.at[ack.Offset]; {
+	switch other, twice := l.byOffset[ack.Offset]; {
 	case err != nil || !ack.HasOffset:
 		l.t.Errorf("publish %q: %+v, %v", record, ack, err)
 	case twice:
 		l.t.Errorf("%q and %q are both acknowledged at offset %d", record, other, ack.Offset)
 	default:
-		l.at[ack.Offset] = record
+		l.byOffset[ack.Offset] = record
 	}
 }
 
 // publish publishes n records named after who, pipelined, and keeps their outcomes.
-func (l *ledger) publish(p *client.Publisher, who string, n int) {
+func (l *ackLog) publish(p *client.Publisher, label string, n int) {
 	l.t.Helper()
-	ctx := soon(l.t)
+	ctx := stepContext(l.t)
 	under := make([]<-chan outcome, n)
 	for i := range under {
-		under[i] = start(ctx, p, fmt.Appendf(nil, "%s %d", who, i))
+		under[i] = startPublish(ctx, p, fmt.Appendf(nil, "%s %d", label, i))
 	}
 	for i, ended := range under {
 		o := <-ended
-		l.keep(fmt.Sprintf("%s %d", who, i), o.ack, o.err)
+		l.recordAck(fmt.Sprintf("%s %d", label, i), o.ack, o.err)
 	}
 }
 
 // read reads the offsets from..to-1, which must hold what was acknowledged there.
-func (l *ledger) read(sub *client.Subscription, from, to client.Offset) {
+func (l *ackLog) read(sub *client.Subscription, from, to client.Offset) {
 	l.t.Helper()
-	ctx := soon(l.t)
+	ctx := stepContext(l.t)
 	got := make(map[client.Offset]string)
 	for want := from; want < to; want++ {
 		m, err := sub.Next(ctx)
@@ -107,7 +107,7 @@ func (l *ledger) read(sub *client.Subscription, from, to client.Offset) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for offset, record := range got {
-		if acked, ok := l.at[offset]; ok && acked != record {
+		if acked, ok := l.byOffset[offset]; ok && acked != record {
 			l.t.Errorf("offset %d holds %q, acknowledged was %q", offset, record, acked)
 		}
 	}
@@ -131,31 +131,31 @@ func TestPathFaults(t *testing.T) {
 		}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			path := newBadPath(t)
+			path := newFaultyPath(t)
 			for i, stream := range path.streams() {
 				path.Set(tt.faults)
 				publisher, subscriber := path.dial(), path.dial()
-				sub, err := subscriber.Subscribe(soon(t), stream, client.FromEarliest())
+				sub, err := subscriber.Subscribe(stepContext(t), stream, client.FromEarliest())
 				check(t, err)
-				ledger := newLedger(t)
+				acks := newAckLog(t)
 				var wg sync.WaitGroup
 				for i := range publishers {
 					p, err := publisher.Publisher(stream)
 					check(t, err)
-					wg.Go(func() { ledger.publish(p, fmt.Sprint(stream, " publisher ", i), each) })
+					wg.Go(func() { acks.publish(p, fmt.Sprint(stream, " publisher ", i), each) })
 				}
-				ledger.read(sub, 0, publishers*each)
+				acks.read(sub, 0, publishers*each)
 				wg.Wait()
 				if got := path.broker.Stats().PublishRecords; got != uint64(i+1)*publishers*each {
 					t.Errorf("%s: the broker holds %d records, %d were published", stream, got, (i+1)*publishers*each)
 				}
-				again, err := subscriber.Subscribe(soon(t), stream, client.FromEarliest())
+				again, err := subscriber.Subscribe(stepContext(t), stream, client.FromEarliest())
 				check(t, err)
-				ledger.read(again, 0, publishers*each) // now that every ack is known
+				acks.read(again, 0, publishers*each) // now that every ack is known
 				path.Set(Faults{})
 			}
 			path.Set(tt.faults)
-			ctx, c := soon(t), path.dial()
+			ctx, c := stepContext(t), path.dial()
 			for s := path.Stats(); tt.struck(s.Up) == 0 || tt.struck(s.Down) == 0; s = path.Stats() { // by chance
 				_, err := c.Publish(ctx, "memory", []byte("one more"))
 				check(t, err)
@@ -175,16 +175,16 @@ func TestPathBlockedOneWay(t *testing.T) {
 	} {
 		t.Run(tt.direction.String(), func(t *testing.T) {
 			t.Parallel()
-			path := newBadPath(t)
+			path := newFaultyPath(t)
 			for _, stream := range path.streams() {
 				publisher, subscriber := path.dial(), path.dial()
-				sub, err := subscriber.Subscribe(soon(t), stream, client.FromEarliest())
+				sub, err := subscriber.Subscribe(stepContext(t), stream, client.FromEarliest())
 				check(t, err)
 				p, err := publisher.Publisher(stream)
 				check(t, err)
-				ledger := newLedger(t)
-				ledger.publish(p, "before", 10)
-				ledger.read(sub, 0, 10)
+				acks := newAckLog(t)
+				acks.publish(p, "before", 10)
+				acks.read(sub, 0, 10)
 				accepted := path.broker.Stats().ConnectionsAccepted
 
 				before := tt.blocked(path.Stats())
@@ -194,13 +194,13 @@ func TestPathBlockedOneWay(t *testing.T) {
 					path.Unblock()
 					close(over)
 				})
-				ledger.publish(p, "during", 10) // ends when the path is back
+				acks.publish(p, "during", 10) // ends when the path is back
 				if tt.blocked(path.Stats()) == before {
 					t.Error("the block struck nothing")
 				}
 				<-over
-				ledger.publish(p, "after", 10)
-				ledger.read(sub, 10, 30)
+				acks.publish(p, "after", 10)
+				acks.read(sub, 10, 30)
 				if now := path.broker.Stats().ConnectionsAccepted; now != accepted {
 					t.Errorf("%d connections were accepted during the block", now-accepted)
 				}
@@ -218,29 +218,29 @@ func TestPathDead(t *testing.T) {
 	for _, stream := range []string{"memory", "durable"} {
 		t.Run(stream, func(t *testing.T) {
 			t.Parallel()
-			path := newBadPath(t)
+			path := newFaultyPath(t)
 			path.streams()
 			publisher, subscriber := path.dial(), path.dial()
-			sub, err := subscriber.Subscribe(soon(t), stream, client.FromEarliest())
+			sub, err := subscriber.Subscribe(stepContext(t), stream, client.FromEarliest())
 			check(t, err)
 			once, err := publisher.Publisher(stream)
 			check(t, err)
 			plain, err := publisher.Publisher(stream, client.AtMostOnce())
 			check(t, err)
-			ledger := newLedger(t)
-			ledger.publish(once, "before", 10)
-			ack, err := plain.Publish(soon(t), []byte("plain before"))
-			ledger.keep("plain before", ack, err)
-			ledger.read(sub, 0, 11)
+			acks := newAckLog(t)
+			acks.publish(once, "before", 10)
+			ack, err := plain.Publish(stepContext(t), []byte("plain before"))
+			acks.recordAck("plain before", ack, err)
+			acks.read(sub, 0, 11)
 			stats := path.broker.Stats()
 
 			path.Block()
 			var wg sync.WaitGroup
-			wg.Go(func() { ledger.publish(once, "during", 10) })
-			ctx := soon(t)
+			wg.Go(func() { acks.publish(once, "during", 10) })
+			ctx := stepContext(t)
 			var under []<-chan outcome
 			for range 10 {
-				under = append(under, start(ctx, plain, []byte("plain during")))
+				under = append(under, startPublish(ctx, plain, []byte("plain during")))
 			}
 			for i, ended := range under {
 				if o := <-ended; !errors.Is(o.err, client.ErrOutcomeUnknown) {
@@ -252,8 +252,8 @@ func TestPathDead(t *testing.T) {
 			eventually(t, "the broker to give the connections up", func() bool { return path.broker.Stats().Connections == 0 })
 			path.Unblock()
 			wg.Wait()
-			ledger.publish(once, "after", 10)
-			ledger.read(sub, 11, 31)
+			acks.publish(once, "after", 10)
+			acks.read(sub, 11, 31)
 			now := path.broker.Stats()
 			if now.ConnectionsAccepted < stats.ConnectionsAccepted+2 {
 				t.Errorf("%d connections were accepted by now, %d before", now.ConnectionsAccepted, stats.ConnectionsAccepted)
@@ -269,19 +269,19 @@ func TestPathDead(t *testing.T) {
 func TestPathSizeCaps(t *testing.T) {
 	for _, cap := range []int{1200, 1280, 1452} {
 		t.Run(fmt.Sprint(cap), func(t *testing.T) {
-			path := newBadPath(t, func(c *broker.Config) { c.MaxPacketBytes = cap })
+			path := newFaultyPath(t, func(c *broker.Config) { c.MaxPacketBytes = cap })
 			path.Set(Faults{MaxBytes: cap})
 			for _, stream := range path.streams() {
 				c := path.dial(client.WithTuning(client.Tuning{MaxPacketBytes: cap}))
-				sub, err := c.Subscribe(soon(t), stream, client.FromEarliest())
+				sub, err := c.Subscribe(stepContext(t), stream, client.FromEarliest())
 				check(t, err)
-				ledger := newLedger(t)
+				acks := newAckLog(t)
 				for i, size := range []int{0, 1, cap - 100, cap, 10_000, 300_000} {
 					record := fmt.Sprint(i, strings.Repeat("x", size))
-					ack, err := c.Publish(soon(t), stream, []byte(record))
-					ledger.keep(record, ack, err)
+					ack, err := c.Publish(stepContext(t), stream, []byte(record))
+					acks.recordAck(record, ack, err)
 				}
-				ledger.read(sub, 0, 6)
+				acks.read(sub, 0, 6)
 			}
 			if s := path.Stats(); s.Up.TooLarge+s.Down.TooLarge > 0 {
 				t.Errorf("%d and %d packets were too large for a path of %d bytes", s.Up.TooLarge, s.Down.TooLarge, cap)
@@ -295,19 +295,19 @@ func anyAddress(c *broker.Config) { c.Listen, c.InsecureOpen = "0.0.0.0:0", true
 
 // The broker finds out by itself what the path carries: its probes are lost, and nothing else.
 func TestPathSizeIsDiscovered(t *testing.T) {
-	path := newBadPath(t, anyAddress)
+	path := newFaultyPath(t, anyAddress)
 	path.Set(Faults{MaxBytes: 1300})
 	for _, stream := range path.streams() {
 		c := path.dial(client.WithTuning(client.Tuning{MaxPacketBytes: 1280}))
-		sub, err := c.Subscribe(soon(t), stream, client.FromEarliest())
+		sub, err := c.Subscribe(stepContext(t), stream, client.FromEarliest())
 		check(t, err)
-		ledger := newLedger(t)
+		acks := newAckLog(t)
 		record := strings.Repeat("x", 100_000)
 		for range 20 {
-			ack, err := c.Publish(soon(t), stream, []byte(record))
-			ledger.keep(record, ack, err)
+			ack, err := c.Publish(stepContext(t), stream, []byte(record))
+			acks.recordAck(record, ack, err)
 		}
-		ledger.read(sub, 0, 20)
+		acks.read(sub, 0, 20)
 	}
 	if s := path.Stats(); s.Up.TooLarge > 0 || s.Down.TooLarge == 0 {
 		t.Errorf("too large were %d packets of the client and %d of the broker, want none and its probes", s.Up.TooLarge, s.Down.TooLarge)
@@ -316,15 +316,15 @@ func TestPathSizeIsDiscovered(t *testing.T) {
 
 // A NAT that forgets gives clients new ports. Their connections go on, each on its core, for what the broker sends and for what it is sent.
 func TestPathRebinds(t *testing.T) {
-	path := newBadPath(t, anyAddress, func(c *broker.Config) { c.Cores = 2 })
+	path := newFaultyPath(t, anyAddress, func(c *broker.Config) { c.Cores = 2 })
 	const clients = 4 // of which some are hashed to the other core by their new port
 	for _, stream := range path.streams() {
 		var subs []*client.Subscription
 		var publishers []*client.Publisher
-		ledger := newLedger(t)
+		acks := newAckLog(t)
 		for range clients {
 			c := path.dial()
-			sub, err := c.Subscribe(soon(t), stream, client.FromEarliest())
+			sub, err := c.Subscribe(stepContext(t), stream, client.FromEarliest())
 			check(t, err)
 			p, err := c.Publisher(stream)
 			check(t, err)
@@ -334,10 +334,10 @@ func TestPathRebinds(t *testing.T) {
 		round := func(name string) {
 			t.Helper()
 			for i, p := range publishers {
-				ledger.publish(p, fmt.Sprint(name, i), 10)
+				acks.publish(p, fmt.Sprint(name, i), 10)
 			}
 			for _, sub := range subs {
-				ledger.read(sub, next, next+10*clients)
+				acks.read(sub, next, next+10*clients)
 			}
 			next += 10 * clients
 		}

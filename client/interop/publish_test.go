@@ -11,10 +11,10 @@ import (
 
 // Every way to ask for an ack, with and without key: the records arrive byte for byte, and the offsets told are true.
 func TestPublish(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
-		d := startDriver(t, surface).connect(b, b.Listen)
-		records := awkward()
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
+		records := edgeCaseRecords()
 		for _, ack := range []string{"none", "per_message", "per_batch"} {
 			for _, keyed := range []bool{false, true} {
 				stream := fmt.Sprintf("%s-keyed-%v", ack, keyed)
@@ -34,11 +34,11 @@ func TestPublish(t *testing.T) {
 						}
 					}
 				} else {
-					sameOffsets(t, stream, told, 0, len(records))
+					assertOffsets(t, stream, told, 0, len(records))
 				}
 				// Without an ack the records may still be on their way: the subscription waits for them.
 				d.do("subscribe", command{"name": stream, "stream": stream, "start": "earliest"})
-				sameRecords(t, stream, d.next(stream, len(records)), 0, records)
+				assertRecords(t, stream, d.next(stream, len(records)), 0, records)
 			}
 		}
 		if got, want := b.metric("felix_publish_records_total")[""], float64(6*len(records)); got != want {
@@ -48,11 +48,11 @@ func TestPublish(t *testing.T) {
 }
 
 // Many calls on one client at the same time: each is answered with the offset at which its own record is.
-func TestPublishTogether(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+func TestConcurrentPublishes(t *testing.T) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
-		d := startDriver(t, surface).connect(b, b.Listen)
-		records := numbered("together", 500)
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
+		records := labeledRecords("together", 500)
 		told := d.do("publish", command{"stream": "together", "records": records, "together": true}).Offsets
 		if len(told) != len(records) {
 			t.Fatalf("%d publishes were answered, want %d", len(told), len(records))
@@ -60,29 +60,29 @@ func TestPublishTogether(t *testing.T) {
 		placed := make([][]byte, len(records))
 		for i, offset := range told {
 			if offset == nil || *offset >= uint64(len(placed)) || placed[*offset] != nil {
-				t.Fatalf("publish %d is said to be at %s, which is taken or too large", i, show(offset))
+				t.Fatalf("publish %d is said to be at %s, which is taken or too large", i, formatOptional(offset))
 			}
 			placed[*offset] = records[i]
 		}
 		d.do("subscribe", command{"name": "s", "stream": "together", "start": "earliest"})
-		sameRecords(t, "together", d.next("s", len(placed)), 0, placed)
+		assertRecords(t, "together", d.next("s", len(placed)), 0, placed)
 	})
 }
 
 // The published client and the broker agree on the shard of every key, under both mappings, and a record without key is in shard 0.
 func TestKeysReachTheirShards(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		const shards = 8
 		b := startBroker(t)
-		d := startDriver(t, surface).connect(b, b.Listen)
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
 		keys := [][]byte{{}, []byte("a"), []byte("k0"), []byte("k1"), []byte("customer-1"), []byte("order-42"), {0, 1, 2, 0xff}, bytes.Repeat([]byte("x"), 4000)}
 		for i := range 56 {
 			keys = append(keys, fmt.Appendf(nil, "key-%d", i))
 		}
 		for _, routing := range []record.Routing{record.RoutingModulo, record.RoutingJumpHash} {
 			stream := routing.String()
-			b.create(streamConfig{Stream: stream, Shards: shards, Routing: stream})
-			d.do("publish", command{"stream": stream, "records": numbered("plain", 1)})
+			b.createStream(streamConfig{Stream: stream, Shards: shards, Routing: stream})
+			d.do("publish", command{"stream": stream, "records": labeledRecords("plain", 1)})
 			d.do("publish", command{"stream": stream, "records": keys, "keys": keys})
 
 			if n := d.do("subscribe_sharded", command{"name": stream, "stream": stream, "start": "earliest"}).Shards; n != shards {
@@ -95,7 +95,7 @@ func TestKeysReachTheirShards(t *testing.T) {
 					want = 0
 				}
 				if e.Kind != "record" || e.Shard != want || seen[string(e.Payload)] {
-					t.Fatalf("%s: %s %s came from shard %d, want it once from shard %d", stream, e.Kind, brief(e.Payload), e.Shard, want)
+					t.Fatalf("%s: %s %s came from shard %d, want it once from shard %d", stream, e.Kind, abbreviate(e.Payload), e.Shard, want)
 				}
 				seen[string(e.Payload)] = true
 			}

@@ -23,23 +23,23 @@ func (b *blob) show() string {
 	return string(b.Bytes)
 }
 
-// made is an object that the driver makes with a function of the published client's.
-func made(of, name string, args ...any) map[string]any {
+// constructed is an object that the driver makes with a function of the published client's.
+func constructed(of, name string, args ...any) map[string]any {
 	return map[string]any{"of": of, "make": name, "args": args}
 }
 
-// asking is the command to call a method of the published client, behind tenant and namespace.
-func asking(method string, args ...any) command {
+// methodCall is the command to call a method of the published client, behind tenant and namespace.
+func methodCall(method string, args ...any) command {
 	return command{"method": method, "args": args, "named": map[string]any{}}
 }
 
-// ask calls a method of the published client and returns its result as a T.
-func ask[T any](d *driver, c command) (result T) {
+// callMethod calls a method of the published client and returns its result as a T.
+func callMethod[T any](d *driver, c command) (result T) {
 	d.t.Helper()
 	return resultOf[T](d, d.do("ask", c))
 }
 
-func resultOf[T any](d *driver, a answer) (result T) {
+func resultOf[T any](d *driver, a response) (result T) {
 	d.t.Helper()
 	if err := json.Unmarshal(a.Result, &result); err != nil {
 		d.t.Fatalf("%s: %v", a.Result, err)
@@ -47,21 +47,21 @@ func resultOf[T any](d *driver, a answer) (result T) {
 	return result
 }
 
-func bounded(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+func timeoutContext(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), waitTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
 
 // Values and counters are the same for the published client and ours.
 func TestCaches(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
-		d := startDriver(t, surface).connect(b, b.Listen)
-		ours, ctx := b.dial().Cache("values"), bounded(t)
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
+		ours, ctx := b.dial().Cache("values"), timeoutContext(t)
 		get := func(key string) string {
 			t.Helper()
-			theirs := ask[*blob](d, asking("cache_get", "values", key)).show()
+			theirs := callMethod[*blob](d, methodCall("cache_get", "values", key)).show()
 			value, version, err := ours.Get(ctx, key)
 			if err != nil {
 				t.Fatal(err)
@@ -71,41 +71,41 @@ func TestCaches(t *testing.T) {
 			}
 			return theirs
 		}
-		for i, value := range append(awkward(), nil) {
+		for i, value := range append(edgeCaseRecords(), nil) {
 			key := fmt.Sprintf("k%d ü", i)
 			if got := get(key); got != "none" {
 				t.Errorf("%s was never put and is %q", key, got)
 			}
-			ask[any](d, asking("cache_put", "values", key, blob{append([]byte{}, value...)}))
+			callMethod[any](d, methodCall("cache_put", "values", key, blob{append([]byte{}, value...)}))
 			if got := get(key); got != string(value) {
 				t.Errorf("%d bytes came back of %d", len(got), len(value))
 			}
-			if old := ask[*blob](d, asking("cache_delete", "values", key)).show(); old != string(value) {
+			if old := callMethod[*blob](d, methodCall("cache_delete", "values", key)).show(); old != string(value) {
 				t.Errorf("%d bytes were deleted, want %d", len(old), len(value))
 			}
-			if old := ask[*blob](d, asking("cache_delete", "values", key)); old != nil || get(key) != "none" {
+			if old := callMethod[*blob](d, methodCall("cache_delete", "values", key)); old != nil || get(key) != "none" {
 				t.Errorf("a second delete returned %q", old.show())
 			}
 		}
-		brief := asking("cache_put", "values", "brief", blob{[]byte("x")})
+		brief := methodCall("cache_put", "values", "brief", blob{[]byte("x")})
 		brief["named"] = map[string]any{"ttl": 0.05}
-		ask[any](d, brief)
-		for ask[*blob](d, asking("cache_get", "values", "brief")) != nil {
+		callMethod[any](d, brief)
+		for callMethod[*blob](d, methodCall("cache_get", "values", "brief")) != nil {
 		}
 
-		if n := ask[*int64](d, asking("counter_get", "values", "n")); n != nil {
+		if n := callMethod[*int64](d, methodCall("counter_get", "values", "n")); n != nil {
 			t.Errorf("a counter that was never written is %d", *n)
 		}
 		for i := range int64(20) {
-			if sum := ask[int64](d, asking("counter_add", "values", "n", 3)); sum != 5*i+3 {
+			if sum := callMethod[int64](d, methodCall("counter_add", "values", "n", 3)); sum != 5*i+3 {
 				t.Fatalf("sum %d, want %d", sum, 5*i+3)
 			}
 			if sum, err := ours.Add(ctx, "n", 2); sum != 5*i+5 || err != nil {
 				t.Fatalf("our sum is %d, %v, want %d", sum, err, 5*i+5)
 			}
 		}
-		if n := ask[*int64](d, asking("counter_get", "values", "n")); n == nil || *n != 100 {
-			t.Errorf("the counter is %s, want 100", show(n))
+		if n := callMethod[*int64](d, methodCall("counter_get", "values", "n")); n == nil || *n != 100 {
+			t.Errorf("the counter is %s, want 100", formatOptional(n))
 		}
 	})
 }
@@ -118,20 +118,20 @@ type groupRecord struct {
 
 // The published client and ours work on one group.
 func TestGroups(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
-		d := startDriver(t, surface).connect(b, b.Listen)
-		records := numbered("job", 20)
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
+		records := labeledRecords("job", 20)
 		b.publish("jobs", records)
 		poll := func(most int) []groupRecord {
 			t.Helper()
-			c := asking("group_poll", "jobs", 0, "workers")
+			c := methodCall("group_poll", "jobs", 0, "workers")
 			c["named"], c["keep"] = map[string]any{"max_records": most, "wait": 10}, "polled"
-			return ask[[]groupRecord](d, c)
+			return callMethod[[]groupRecord](d, c)
 		}
-		about := func(method string, what any) { // one record
+		about := func(method string, description any) { // one record
 			t.Helper()
-			ask[any](d, asking(method, "jobs", 0, "workers", what))
+			callMethod[any](d, methodCall(method, "jobs", 0, "workers", description))
 		}
 		for i, r := range poll(10) {
 			if r.Offset != uint64(i) || r.Attempts != 1 || string(r.Payload.Bytes) != string(records[i]) {
@@ -153,7 +153,7 @@ func TestGroups(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer g.Close()
-		ctx := bounded(t)
+		ctx := timeoutContext(t)
 		next := client.Offset(10)
 		for m, err := range g.Messages(ctx) {
 			if err == nil {
@@ -169,7 +169,7 @@ func TestGroups(t *testing.T) {
 				break
 			}
 		}
-		if letters := ask[[]uint64](d, asking("group_dead_letters", "jobs", 0, "workers")); len(letters) != 1 || letters[0] != 4 {
+		if letters := callMethod[[]uint64](d, methodCall("group_dead_letters", "jobs", 0, "workers")); len(letters) != 1 || letters[0] != 4 {
 			t.Fatalf("dead letters %v, want 4", letters)
 		}
 		about("group_redrive", 4)
@@ -203,10 +203,10 @@ type cacheChange struct {
 
 // A watch of the published client sees what ours writes.
 func TestWatches(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
-		d := startDriver(t, surface).connect(b, b.Listen)
-		ours, ctx := b.dial().Cache("config"), bounded(t)
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
+		ours, ctx := b.dial().Cache("config"), timeoutContext(t)
 		put := func(key, value string, ttl time.Duration) {
 			t.Helper()
 			if err := ours.Put(ctx, key, []byte(value), ttl); err != nil {
@@ -215,15 +215,15 @@ func TestWatches(t *testing.T) {
 		}
 		watch := func(name string, filter any, named map[string]any) *uint64 {
 			t.Helper()
-			c := asking("watch_cache", "config", filter)
+			c := methodCall("watch_cache", "config", filter)
 			c["named"], c["keep"] = named, name
-			return ask[struct {
+			return callMethod[struct {
 				Count *uint64 `json:"retained_count"`
 			}](d, c).Count
 		}
 		next := func(name, want string) cacheChange {
 			t.Helper()
-			change := resultOf[cacheChange](d, d.do("recv", command{"name": name, "timeout": patience.Seconds() / 2}))
+			change := resultOf[cacheChange](d, d.do("recv", command{"name": name, "timeout": waitTimeout.Seconds() / 2}))
 			if got := change.Key + "=" + change.Value.show(); change.Kind != "CacheChange" || got != want {
 				t.Fatalf("watch %s: %+v, want %s", name, change, want)
 			}
@@ -231,12 +231,12 @@ func TestWatches(t *testing.T) {
 		}
 		put("a/1", "x", 0)
 		put("b", "x", 0)
-		prefix := made("CacheWatchFilter", "prefix", "a/")
+		prefix := constructed("CacheWatchFilter", "prefix", "a/")
 		if n := watch("retained", prefix, map[string]any{"retained": true}); n == nil || *n != 1 {
-			t.Fatalf("%s values are retained, want 1", show(n))
+			t.Fatalf("%s values are retained, want 1", formatOptional(n))
 		}
 		next("retained", "a/1=x")
-		watch("key", made("CacheWatchFilter", "key", "a/2"), map[string]any{})
+		watch("key", constructed("CacheWatchFilter", "key", "a/2"), map[string]any{})
 		put("b", "y", 0)
 		put("a/2", "", 0)
 		put("a/3", "brief", time.Millisecond)
@@ -260,20 +260,20 @@ func TestWatches(t *testing.T) {
 
 // What the published client commits, ours reads, and the other way round.
 func TestCommits(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
-		d := startDriver(t, surface).connect(b, b.Listen)
-		ours, ctx := b.dial(), bounded(t)
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
+		ours, ctx := b.dial(), timeoutContext(t)
 		type state struct {
 			Value   *blob   `json:"value"`
 			Version *uint64 `json:"version"`
 			AsOf    *uint64 `json:"as_of"`
 		}
 		op := func(name string, args ...any) any {
-			return made("CommitOp", name, append([]any{"orders"}, args...)...)
+			return constructed("CommitOp", name, append([]any{"orders"}, args...)...)
 		}
 		entity := blob{[]byte("order-1")}
-		offset := ask[struct{ Offset uint64 }](d, asking("commit", entity, []any{
+		offset := callMethod[struct{ Offset uint64 }](d, methodCall("commit", entity, []any{
 			op("put", "status", blob{[]byte("new")}), op("publish", blob{[]byte("created")}), op("put", "note", blob{[]byte{}}),
 		})).Offset
 		got, err := ours.StateGet(ctx, "orders", "order-1", "status")
@@ -285,15 +285,15 @@ func TestCommits(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		status := ask[state](d, asking("state_get", "orders", entity, "status"))
-		if status.Value.show() != "paid" || show(status.Version) != fmt.Sprint(ack.Offset) || show(status.AsOf) != fmt.Sprint(ack.Offset) {
+		status := callMethod[state](d, methodCall("state_get", "orders", entity, "status"))
+		if status.Value.show() != "paid" || formatOptional(status.Version) != fmt.Sprint(ack.Offset) || formatOptional(status.AsOf) != fmt.Sprint(ack.Offset) {
 			t.Errorf("the published client reads %s of %s as of %s, committed at %d",
-				status.Value.show(), show(status.Version), show(status.AsOf), ack.Offset)
+				status.Value.show(), formatOptional(status.Version), formatOptional(status.AsOf), ack.Offset)
 		}
-		if note := ask[state](d, asking("state_get", "orders", entity, "note")); note.Value != nil {
+		if note := callMethod[state](d, methodCall("state_get", "orders", entity, "note")); note.Value != nil {
 			t.Errorf("a deleted key is %q", note.Value.show())
 		}
 		d.do("subscribe", command{"name": "s", "stream": "orders", "start": "earliest"})
-		sameRecords(t, "orders", d.next("s", 2), 0, [][]byte{[]byte("created"), []byte("paid")})
+		assertRecords(t, "orders", d.next("s", 2), 0, [][]byte{[]byte("created"), []byte("paid")})
 	})
 }

@@ -9,7 +9,7 @@ import (
 
 // The programs of the published client's README run as they are against a broker that was started without any configuration of streams.
 func TestQuickstart(t *testing.T) {
-	needClient(t)
+	requirePythonClient(t)
 	for _, script := range []string{"quickstart.py", "quickstart_async.py"} {
 		t.Run(script, func(t *testing.T) {
 			t.Parallel()
@@ -29,7 +29,7 @@ func TestQuickstart(t *testing.T) {
 				if lines.Decode(&record) != nil {
 					break
 				}
-				got = append(got, fmt.Sprintf("%s at %s", record.Payload, show(record.Offset)))
+				got = append(got, fmt.Sprintf("%s at %s", record.Payload, formatOptional(record.Offset)))
 			}
 			if err := cmd.Wait(); err != nil {
 				t.Fatalf("%s: %v\n%s", script, err, stderr.String())

@@ -18,15 +18,15 @@ func byShard(records, keys [][]byte, shards uint32) map[uint32][][]byte {
 	return sorted
 }
 
-// sameShards checks that events are exactly these records of each shard, in order, from the offsets given on (0 where none is).
-func sameShards(t *testing.T, stream string, got []event, from map[uint32]uint64, want map[uint32][][]byte) {
+// assertShardRecords checks that events are exactly these records of each shard, in order, from the offsets given on (0 where none is).
+func assertShardRecords(t *testing.T, stream string, got []event, from map[uint32]uint64, want map[uint32][][]byte) {
 	t.Helper()
 	events := map[uint32][]event{}
 	for _, e := range got {
 		events[e.Shard] = append(events[e.Shard], e)
 	}
 	for shard := range want {
-		sameRecords(t, stream, events[shard], from[shard], want[shard])
+		assertRecords(t, stream, events[shard], from[shard], want[shard])
 	}
 	for shard := range events {
 		if want[shard] == nil {
@@ -35,9 +35,9 @@ func sameShards(t *testing.T, stream string, got []event, from map[uint32]uint64
 	}
 }
 
-// keyed returns n records and the key of each, over about as many keys as a stream of a few shards needs to use all of them.
-func keyed(label string, n int) (records, keys [][]byte) {
-	records = numbered(label, n)
+// keyedRecords returns n records and the key of each, over about as many keys as a stream of a few shards needs to use all of them.
+func keyedRecords(label string, n int) (records, keys [][]byte) {
+	records = labeledRecords(label, n)
 	for i := range records {
 		keys = append(keys, fmt.Appendf(nil, "key-%d", i%97))
 	}
@@ -46,25 +46,25 @@ func keyed(label string, n int) (records, keys [][]byte) {
 
 // A merged subscription gives every shard's records in order, and goes on per shard from the positions it is given.
 func TestSubscribeSharded(t *testing.T) {
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		const stream, shards = "sharded", 8
 		b := startBroker(t)
-		b.create(streamConfig{Stream: stream, Shards: shards})
-		d := startDriver(t, surface).connect(b, b.Listen)
+		b.createStream(streamConfig{Stream: stream, Shards: shards})
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
 		if n := d.do("stream_shards", command{"stream": stream}).Shards; n != shards {
 			t.Fatalf("stream_shards says %d, want %d", n, shards)
 		}
 		d.do("subscribe_sharded", command{"name": "live", "stream": stream})
 
-		first, firstKeys := keyed("first", 1000)
-		d.do("publish", command{"stream": stream, "records": first, "keys": firstKeys, "together": surface == asynchronous})
+		first, firstKeys := keyedRecords("first", 1000)
+		d.do("publish", command{"stream": stream, "records": first, "keys": firstKeys, "together": apiStyle == asynchronous})
 		d.do("subscribe_sharded", command{"name": "history", "stream": stream, "start": "earliest"})
 		live := d.next("live", len(first))
 		history := d.next("history", len(first))
 		want := byShard(first, firstKeys, shards)
-		if surface == synchronous { // published one after the other, so that the order is known
-			sameShards(t, stream, live, nil, want)
-			sameShards(t, stream, history, nil, want)
+		if apiStyle == synchronous { // published one after the other, so that the order is known
+			assertShardRecords(t, stream, live, nil, want)
+			assertShardRecords(t, stream, history, nil, want)
 		}
 
 		positions := d.do("positions", command{"name": "history"}).Positions
@@ -78,11 +78,11 @@ func TestSubscribeSharded(t *testing.T) {
 		d.do("unsubscribe", command{"name": "history"})
 		d.do("unsubscribe", command{"name": "history"}) // again is no error
 
-		second, secondKeys := keyed("second", 500)
+		second, secondKeys := keyedRecords("second", 500)
 		d.do("publish", command{"stream": stream, "records": second, "keys": secondKeys})
 		d.do("subscribe_sharded", command{"name": "again", "stream": stream, "resume": maps.Clone(positions)})
 		want = byShard(second, secondKeys, shards)
-		sameShards(t, stream, d.next("again", len(second)), from, want)
-		sameShards(t, stream, d.next("live", len(second)), from, want)
+		assertShardRecords(t, stream, d.next("again", len(second)), from, want)
+		assertShardRecords(t, stream, d.next("live", len(second)), from, want)
 	})
 }

@@ -9,9 +9,9 @@ import (
 	"time"
 )
 
-// slowFor is how long the publisher of TestSlowSubscriberOfADurableStream is faster than the subscriber; FELIX_INTEROP_SLOW changes it (30s
+// slowPhaseDuration is how long the publisher of TestSlowSubscriberOfADurableStream is faster than the subscriber; FELIX_INTEROP_SLOW changes it (30s
 // in the nightly run).
-const slowFor = 3 * time.Second
+const slowPhaseDuration = 3 * time.Second
 
 // stutter stops the driver's process for most of the time until done is closed: the client then takes less from the network than comes,
 // and what it buffers by itself does not hide it.
@@ -35,17 +35,17 @@ func (d *driver) stutter(done <-chan struct{}) {
 // A published client that reads half as fast as others publish, and with a durable stream so falls far behind all buffers, receives every
 // offset in order.
 func TestSlowSubscriberOfADurableStream(t *testing.T) {
-	duration := slowFor
+	duration := slowPhaseDuration
 	if text := os.Getenv("FELIX_INTEROP_SLOW"); text != "" {
 		var err error
 		if duration, err = time.ParseDuration(text); err != nil || duration <= 0 {
 			t.Fatalf("FELIX_INTEROP_SLOW is %q; give a duration such as 30s", text)
 		}
 	}
-	eachSurface(t, func(t *testing.T, surface string) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		const stream, size, perTick, perRead = "slow", 16 << 10, 50, 50
-		b := startOn(t, t.TempDir(), 1, nil)
-		d := startDriver(t, surface).connect(b, b.Listen)
+		b := startDurableBroker(t, t.TempDir(), 1, nil)
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
 		d.do("subscribe", command{"name": "s", "stream": stream, "start": "earliest"})
 		c := b.dial()
 		p, err := c.Publisher(stream)
@@ -106,7 +106,7 @@ func TestSlowSubscriberOfADurableStream(t *testing.T) {
 			}
 			for _, e := range d.next("s", perRead) {
 				if e.Kind != "record" || e.Offset == nil || *e.Offset != uint64(read) || len(e.Payload) != size || binary.BigEndian.Uint64(e.Payload) != uint64(read) {
-					t.Fatalf("%s at %s with %d bytes where offset %d comes next: %s", e.Kind, show(e.Offset), len(e.Payload), read, e.Text)
+					t.Fatalf("%s at %s with %d bytes where offset %d comes next: %s", e.Kind, formatOptional(e.Offset), len(e.Payload), read, e.Text)
 				}
 				read++
 			}

@@ -10,10 +10,10 @@ import (
 	"testing"
 )
 
-// TestTenTokenLives has the published client go on while its tokens expire. A broker that ends sessions with their
+// TestClientSurvivesTenTokenExpiries has the published client go on while its tokens expire. A broker that ends sessions with their
 // tokens takes a new connection each time, which needs an idle machine: FELIX_INTEROP_STRICT=1 runs that.
-func TestTenTokenLives(t *testing.T) {
-	needClient(t)
+func TestClientSurvivesTenTokenExpiries(t *testing.T) {
+	requirePythonClient(t)
 	t.Parallel()
 	root, file := strings.Repeat("r", 32), filepath.Join(t.TempDir(), "admin.key")
 	if err := os.WriteFile(file, []byte(root), 0o600); err != nil {
@@ -32,7 +32,7 @@ func TestTenTokenLives(t *testing.T) {
 	if err := json.Unmarshal(b.rest(http.MethodPost, "/v1/tenants/t1/keys", command{"name": "shop"}, http.StatusCreated), &made); err != nil {
 		t.Fatal(err)
 	}
-	said, err := run(2*patience, cleanEnviron(os.Environ()), tools.python, filepath.Join(tools.scripts, "token_lives.py"),
+	said, err := run(2*waitTimeout, cleanEnviron(os.Environ()), tools.python, filepath.Join(tools.scripts, "token_lives.py"),
 		b.Listen, b.CAFile, b.Admin, made.Key, "10", fmt.Sprint(strict))
 	var got struct{ Records, Tokens int }
 	if err != nil || json.Unmarshal([]byte(lastLine(said)), &got) != nil || got.Records == 0 || got.Tokens < 2 {

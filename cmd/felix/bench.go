@@ -76,8 +76,8 @@ func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.C
 	case load.Count:
 		keys = "counters, which all clients share"
 	}
-	f.Float64Var(&o.Rate, "rate", o.Rate, benchNoun(o.Config)+" due per second, all "+scenario.Senders()+" together; 0: a closed loop")
-	f.IntVar(&o.Publishers, scenario.Senders(), o.Publishers, scenario.Senders())
+	f.Float64Var(&o.Rate, "rate", o.Rate, benchNoun(o.Config)+" due per second, all "+scenario.SenderNoun()+" together; 0: a closed loop")
+	f.IntVar(&o.Publishers, scenario.SenderNoun(), o.Publishers, scenario.SenderNoun())
 	f.IntVar(&o.Keys, "keys", o.Keys, keys)
 	if scenario != load.Count {
 		f.IntVar(&o.Size, "size", o.Size, "bytes of a payload")
@@ -86,7 +86,7 @@ func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.C
 		f.BoolVar(&o.Get, "get", false, "get values instead of putting them")
 	}
 	if o.Subscribers > 0 {
-		f.IntVar(&o.Subscribers, scenario.Receivers(), o.Subscribers, scenario.Receivers())
+		f.IntVar(&o.Subscribers, scenario.ReceiverNoun(), o.Subscribers, scenario.ReceiverNoun())
 	}
 	made := "cache"
 	switch scenario {

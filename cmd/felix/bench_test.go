@@ -71,7 +71,7 @@ func TestBench(t *testing.T) {
 			"counter --keys 3 --rate 1000",
 		} {
 			r := benchJSON(t, f.environ, func(r *load.Report) bool { return r.Ack != nil && (r.DeliveredPerSec == nil || r.E2E != nil) }, strings.Fields(line)...)
-			if r.Runs[0].CountedAt != "broker" || r.Left+r.DeadLetters != 0 {
+			if r.Runs[0].CountedAt != "broker" || r.Remaining+r.DeadLetters != 0 {
 				t.Errorf("%s: %+v", line, r)
 			}
 		}
@@ -220,22 +220,22 @@ func TestBenchBrokerDies(t *testing.T) {
 func TestPrintBench(t *testing.T) {
 	p := func(v float64) *float64 { return &v }
 	l := &load.Latency{Min: 61.2, P50: 120, P90: 240.5, P99: 1234, P999: 2345, P9999: 34567, Max: 1_234_567}
-	figures := load.Figures{
-		Offered: 1_234_567, Acked: 1_234_500, Refused: 60, Unknown: 7, Expected: 2_469_000, Delivered: 2_469_000,
+	figures := load.Metrics{
+		Offered: 1_234_567, Acked: 1_234_500, Rejected: 60, Unknown: 7, Expected: 2_469_000, Delivered: 2_469_000,
 		AckedPerSec: 123_456.7, DeliveredPerSec: p(246_913.4), PayloadMBPerSec: 63.21, Ack: l, AckUncorrected: l, E2E: l, E2EUncorrected: l,
 		BrokerCPUCores: p(0.951), ClientCPUCores: p(0.42), BrokerCPUSecPerMillion: p(7.712), ClientCPUSecPerMillion: p(3.4), ZeroedGroupShare: p(0.998),
 		BrokerRSSMB: p(123.4), SyncsPerSec: p(5432.1), RecordsPerSync: p(22.73), PacketBytes: p(1311.6), SocketMB: p(7.340032), KernelDrops: p(3),
 	}
 	report := &load.Report{
-		Config: load.Config{Rate: 123_457}, Figures: figures,
-		Runs: []load.RunReport{{Figures: figures, Discarded: true, Notes: []string{"one note"}}, {Figures: figures, CountedAt: "broker", Notes: []string{"one note", "another\nnote"}, VoidReasons: []string{"it is only a test"}}},
+		Config: load.Config{Rate: 123_457}, Metrics: figures,
+		Runs: []load.RunReport{{Metrics: figures, Discarded: true, Notes: []string{"one note"}}, {Metrics: figures, CountedAt: "broker", Notes: []string{"one note", "another\nnote"}, VoidReasons: []string{"it is only a test"}}},
 	}
 	var all strings.Builder
 	if err := printBench(&all, report); err != nil {
 		t.Fatal(err)
 	}
 	all.WriteString("----\n")
-	small := &load.Report{Figures: load.Figures{Offered: 5, Acked: 5, AckedPerSec: 5, Ack: l}, Runs: []load.RunReport{{CountedAt: "generator"}}}
+	small := &load.Report{Metrics: load.Metrics{Offered: 5, Acked: 5, AckedPerSec: 5, Ack: l}, Runs: []load.RunReport{{CountedAt: "generator"}}}
 	if err := printBench(&all, small); err != nil {
 		t.Fatal(err)
 	}
@@ -245,9 +245,9 @@ func TestPrintBench(t *testing.T) {
 func TestBenchLive(t *testing.T) {
 	ms := time.Millisecond
 	for want, p := range map[string]load.Progress{
-		"run 1/1 3/10 s  1.23M/s  p99 4 ms ▃▅█":                                {Run: 1, Of: 1, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, AckedRate: 1_234_567},
-		"first run warm-up 1/2 s  950/s in, 12.3k/s out  p99 4 ms ▃▅█":         {Of: 5, Elapsed: time.Second, Total: 2 * time.Second, AckedRate: 950, Delivered: 12_345},
-		"run 2/3 3/10 s  0/s  p99 4 ms ▃▅█  17 failed  broker does not answer": {Run: 2, Of: 3, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, Failed: 17, BrokerGone: true},
+		"run 1/1 3/10 s  1.23M/s  p99 4 ms ▃▅█":                                {Run: 1, TotalRuns: 1, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, AckedRate: 1_234_567},
+		"first run warm-up 1/2 s  950/s in, 12.3k/s out  p99 4 ms ▃▅█":         {TotalRuns: 5, Elapsed: time.Second, Total: 2 * time.Second, AckedRate: 950, DeliveredRate: 12_345},
+		"run 2/3 3/10 s  0/s  p99 4 ms ▃▅█  17 failed  broker does not answer": {Run: 2, TotalRuns: 3, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, Failed: 17, BrokerUnreachable: true},
 	} {
 		if got := liveText(p, []time.Duration{ms, 2 * ms, 4 * ms}); got != want {
 			t.Errorf("got  %q\nwant %q", got, want)

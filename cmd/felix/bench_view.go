@@ -42,7 +42,7 @@ func (v *benchView) header(ctx context.Context) error {
 		{"broker", v.broker.what},
 		{"machine", fmt.Sprintf("%s, %s, %s, %s, GOMAXPROCS %d, load %s", count(m.CPUs, "CPU"), cmp.Or(m.CPU, "not known"), bytesText(m.MemoryMB*1e6), m.Kernel, m.GOMAXPROCS, cmp.Or(m.LoadAverage, "not known"))},
 		{"sockets", fmt.Sprintf("rmem_max %s, wmem_max %s", bytesText(m.RmemMax), bytesText(m.WmemMax))},
-		{map[bool]string{true: "cache", false: "stream"}[c.Scenario.Keyed()], v.streamText()},
+		{map[bool]string{true: "cache", false: "stream"}[c.Scenario.UsesCache()], v.streamText()},
 		{"load", v.loadText()},
 	}
 	if c.Stream == "" && c.Durability != load.Memory && v.broker.dir != "" {
@@ -54,7 +54,7 @@ func (v *benchView) header(ctx context.Context) error {
 		rows = append(rows, []string{"disk", text})
 	}
 	loop := "closed loop: both latencies are from the call of publish"
-	if c.Scenario.Keyed() {
+	if c.Scenario.UsesCache() {
 		loop = "closed loop: each client sends the next request when it has an answer"
 	}
 	if c.Rate > 0 {
@@ -100,7 +100,7 @@ func (v *benchView) loadText() string {
 	if c.Scenario == load.Count {
 		return count(c.Publishers, "client") + ", " + count(c.Keys, "counter")
 	}
-	if c.Scenario.Keyed() {
+	if c.Scenario.UsesCache() {
 		text := fmt.Sprintf("%s with %s each, %s of %s", count(c.Publishers, "client"), count(c.Keys, "key"), benchNoun(c), bytesText(int64(c.Size)))
 		if c.Scenario == load.Watch {
 			text += ", " + count(c.Subscribers, "watcher")
@@ -151,7 +151,7 @@ func (v *benchView) live(p load.Progress) {
 
 // liveText is the line, at most 80 columns wide in all but the longest runs.
 func liveText(p load.Progress, p99 []time.Duration) string {
-	name := fmt.Sprintf("run %d/%d", p.Run, p.Of)
+	name := fmt.Sprintf("run %d/%d", p.Run, p.TotalRuns)
 	if p.Run == 0 {
 		name = "first run"
 	}
@@ -159,8 +159,8 @@ func liveText(p load.Progress, p99 []time.Duration) string {
 		name += " warm-up"
 	}
 	text := fmt.Sprintf("%s %.0f/%.0f s  %s/s", name, p.Elapsed.Seconds(), p.Total.Seconds(), shortCount(p.AckedRate))
-	if p.Delivered > 0 {
-		text += fmt.Sprintf(" in, %s/s out", shortCount(p.Delivered))
+	if p.DeliveredRate > 0 {
+		text += fmt.Sprintf(" in, %s/s out", shortCount(p.DeliveredRate))
 	}
 	if last := p99[len(p99)-1]; last > 0 {
 		text += fmt.Sprintf("  p99 %s %s", durationText(last), sparkline(p99))
@@ -168,7 +168,7 @@ func liveText(p load.Progress, p99 []time.Duration) string {
 	if p.Failed > 0 {
 		text += fmt.Sprintf("  %s failed", shortCount(float64(p.Failed)))
 	}
-	if p.BrokerGone {
+	if p.BrokerUnreachable {
 		text += "  broker does not answer"
 	}
 	return text
@@ -221,10 +221,10 @@ func printBench(w io.Writer, r *load.Report) error {
 	noun := benchNoun(r.Config)
 	rows := [][]string{
 		{"offered", comma(r.Offered) + " " + noun},
-		{"answered", fmt.Sprintf("%s acknowledged, %s refused, %s unknown", comma(r.Acked), comma(r.Refused), comma(r.Unknown))},
+		{"answered", fmt.Sprintf("%s acknowledged, %s refused, %s unknown", comma(r.Acked), comma(r.Rejected), comma(r.Unknown))},
 	}
 	if r.Config.Scenario == load.Queue {
-		rows = append(rows, []string{"finished", fmt.Sprintf("%s of %s, %s, %s left", comma(r.Delivered), comma(r.Expected), count(int(r.DeadLetters), "dead letter"), comma(r.Left))})
+		rows = append(rows, []string{"finished", fmt.Sprintf("%s of %s, %s, %s left", comma(r.Delivered), comma(r.Expected), count(int(r.DeadLetters), "dead letter"), comma(r.Remaining))})
 	} else if r.DeliveredPerSec != nil {
 		rows = append(rows, []string{"delivered", fmt.Sprintf("%s of %s expected, %s again, %s in gaps", comma(r.Delivered), comma(r.Expected), comma(r.Duplicates), comma(r.Gaps))})
 	}

@@ -63,18 +63,18 @@ func (a *app) demoCluster(ctx context.Context) (r clusterDemoResult, err error) 
 		return r, err
 	}
 	defer c.Close()
-	w, err := load.StartWitness(ctx, c, "orders", clusterDemoShards)
+	w, err := load.StartVerifier(ctx, c, "orders", clusterDemoShards)
 	if err != nil {
 		return r, err
 	}
 	say("publishing  to %d shards, two led by each broker, and one subscriber; the client was given a only",
 		clusterDemoShards)
-	if _, err = w.Gap(ctx, clusterDemoRecords); err != nil {
+	if _, err = w.MaxAckWait(ctx, clusterDemoRecords); err != nil {
 		return r, err
 	}
 
-	killed := k.End(0, syscall.SIGKILL)
-	gap, err := w.Gap(ctx, clusterDemoRecords)
+	killed := k.StopNode(0, syscall.SIGKILL)
+	gap, err := w.MaxAckWait(ctx, clusterDemoRecords)
 	if r.GapMillis = gap.Milliseconds(); killed != nil || err != nil {
 		return r, errors.Join(killed, err)
 	}
@@ -86,8 +86,8 @@ func (a *app) demoCluster(ctx context.Context) (r clusterDemoResult, err error) 
 	}
 	r.BackMillis = time.Since(began).Milliseconds()
 	say("start a     after %d ms it had what it missed, and led again", r.BackMillis)
-	if _, err = w.Gap(ctx, clusterDemoRecords); err == nil {
-		r.Acknowledged, err = w.Balance(ctx)
+	if _, err = w.MaxAckWait(ctx, clusterDemoRecords); err == nil {
+		r.Acknowledged, err = w.Finish(ctx)
 	}
 	return r, err
 }

@@ -29,14 +29,14 @@ import (
 // benchstat judges. It is fetched from the module proxy the first time.
 const benchstat = "golang.org/x/perf/cmd/benchstat@v0.0.0-20260908200009-22c9c6c9d4da"
 
-// A cell is a named load: what felix bench does unless told otherwise, with a change.
-type cell struct {
-	name     string
-	scenario load.Scenario
-	change   func(c *load.Config)
+// A workload is a named load: what felix bench does unless told otherwise, with a change.
+type workload struct {
+	name      string
+	scenario  load.Scenario
+	configure func(c *load.Config)
 }
 
-var cells = []cell{
+var workloads = []workload{
 	{"Pub", load.Pub, func(*load.Config) {}},
 	{"Pub/batch=64", load.Pub, func(c *load.Config) { c.Batch = 64 }},
 	{"Pub/on_commit", load.Pub, func(c *load.Config) { c.Durability = load.OnCommit }},
@@ -73,11 +73,11 @@ func compare(ctx context.Context, old, only string, runs int, duration time.Dura
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(work)) }()
 	tree := filepath.Join(work, "tree")
-	if err := command(ctx, "git", "worktree", "add", "--detach", tree, old); err != nil {
+	if err := runCommand(ctx, "git", "worktree", "add", "--detach", tree, old); err != nil {
 		return err
 	}
 	defer func() {
-		err = errors.Join(err, command(context.WithoutCancel(ctx), "git", "worktree", "remove", "--force", tree))
+		err = errors.Join(err, runCommand(context.WithoutCancel(ctx), "git", "worktree", "remove", "--force", tree))
 	}()
 	sides := [2]string{filepath.Join(work, "old"), filepath.Join(work, "new")}
 	for i, root := range []string{tree, ""} {
@@ -92,7 +92,7 @@ func compare(ctx context.Context, old, only string, runs int, duration time.Dura
 	text := [2]string{load.BenchmarkUnits, load.BenchmarkUnits}
 	for round := range runs + 1 {
 		fmt.Fprintf(os.Stderr, "round %d of %d\n", round, runs)
-		for _, cell := range cells {
+		for _, cell := range workloads {
 			for turn := range sides {
 				side := (turn + round) % 2
 				if !pattern.MatchString(cell.name) {
@@ -100,8 +100,8 @@ func compare(ctx context.Context, old, only string, runs int, duration time.Dura
 				}
 				c := load.Defaults(cell.scenario)
 				c.Duration, c.Warmup = duration, time.Second
-				cell.change(&c)
-				r, err := load.Once(ctx, 3, load.ProcessConfig{Command: []string{sides[side]}}, load.FelixAt, c)
+				cell.configure(&c)
+				r, err := load.RunIsolated(ctx, 3, load.ProcessConfig{Command: []string{sides[side]}}, load.FelixTarget, c)
 				if err != nil {
 					return fmt.Errorf("%s, %s: %w", cell.name, filepath.Base(sides[side]), err)
 				}
@@ -116,11 +116,11 @@ func compare(ctx context.Context, old, only string, runs int, duration time.Dura
 			}
 		}
 	}
-	return command(ctx, "go", "run", benchstat, files[0], files[1])
+	return runCommand(ctx, "go", "run", benchstat, files[0], files[1])
 }
 
-// command runs a program whose output is for people.
-func command(ctx context.Context, name string, args ...string) error {
+// runCommand runs a program whose output is for people.
+func runCommand(ctx context.Context, name string, args ...string) error {
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
 	if err := cmd.Run(); err != nil {

@@ -21,12 +21,12 @@ const adminTimeout = 10 * time.Second
 
 var errForbidden = errors.New("not allowed")
 
-// Ask asks the admin listener and returns the body of its answer. body is sent as JSON unless it is nil.
-func (f Felix) Ask(ctx context.Context, method, path string, body any) (answer []byte, err error) {
-	_, err = f.adminClient().Do(ctx, method, path, body, &answer)
+// AdminRequest asks the admin listener and returns the body of its answer. body is sent as JSON unless it is nil.
+func (f Felix) AdminRequest(ctx context.Context, method, path string, body any) (response []byte, err error) {
+	_, err = f.adminClient().Do(ctx, method, path, body, &response)
 	rejection, ok := errors.AsType[*api.Error](err)
 	if !ok {
-		return answer, err
+		return response, err
 	}
 	err = fmt.Errorf("the admin listener answered %d to %s %s: %w", rejection.Status, method, path, err)
 	switch rejection.Code {
@@ -52,10 +52,10 @@ func (f Felix) adminClient() *api.Client {
 
 // CreateStream makes a stream, or a cache, as c describes it, with its tenant and namespace where they are not there.
 func (f Felix) CreateStream(ctx context.Context, name string, c Config) error {
-	f = f.named()
+	f = f.withDefaultNames()
 	ctx, cancel := context.WithTimeout(ctx, adminTimeout)
 	defer cancel()
-	kind := c.Scenario.kind()
+	kind := c.Scenario.resourceKind()
 	stream := map[string]any{kind: name, "shards": c.Shards, "durable": c.Durability != Memory}
 	switch {
 	case c.Durability != Memory:
@@ -73,32 +73,32 @@ func (f Felix) CreateStream(ctx context.Context, name string, c Config) error {
 	}{
 		{"/v1/tenants", map[string]string{"tenant_id": f.Tenant}},
 		{tenant + "/namespaces", map[string]string{"namespace": f.Namespace}},
-		{f.all(kind), stream},
+		{f.collectionPath(kind), stream},
 	} {
 		// Who may not make a tenant or a namespace may have one.
-		_, err := f.Ask(ctx, http.MethodPost, step.path, step.body)
-		if err != nil && (step.path == f.all(kind) || !errors.Is(err, errForbidden)) {
+		_, err := f.AdminRequest(ctx, http.MethodPost, step.path, step.body)
+		if err != nil && (step.path == f.collectionPath(kind) || !errors.Is(err, errForbidden)) {
 			return err
 		}
 	}
 	return nil
 }
 
-func (f Felix) remove(ctx context.Context, kind, name string) error {
-	_, err := f.Ask(ctx, http.MethodDelete, f.all(kind)+"/"+url.PathEscape(name), nil)
+func (f Felix) deleteResource(ctx context.Context, kind, name string) error {
+	_, err := f.AdminRequest(ctx, http.MethodDelete, f.collectionPath(kind)+"/"+url.PathEscape(name), nil)
 	return err
 }
 
-// kind is what is made for a run.
-func (s Scenario) kind() string {
-	if s.Keyed() {
+// resourceKind is what is made for a run.
+func (s Scenario) resourceKind() string {
+	if s.UsesCache() {
 		return "cache"
 	}
 	return "stream"
 }
 
-// all is the path of all streams or caches.
-func (f Felix) all(kind string) string {
+// collectionPath is the path of all streams or caches.
+func (f Felix) collectionPath(kind string) string {
 	return api.NamespacePath(f.Tenant, f.Namespace) + "/" + kind + "s"
 }
 
@@ -145,7 +145,7 @@ func parseMetrics(text []byte) Counters {
 // Profile takes CPU, allocation, mutex and block profiles of a broker over the same time and leaves them in dir as
 // cpu.pprof, allocs.pprof, mutex.pprof and block.pprof. Mutex and block profiles are empty unless the broker was
 // started to take them.
-func (f Felix) Profile(ctx context.Context, dir string, took time.Duration) error {
+func (f Felix) Profile(ctx context.Context, dir string, duration time.Duration) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
@@ -153,8 +153,8 @@ func (f Felix) Profile(ctx context.Context, dir string, took time.Duration) erro
 	errs := make(chan error, len(names))
 	for name, path := range names {
 		go func() {
-			path := fmt.Sprintf("/debug/pprof/%s?seconds=%d", path, max(int(took.Seconds()), 1))
-			profile, err := f.Ask(ctx, http.MethodGet, path, nil)
+			path := fmt.Sprintf("/debug/pprof/%s?seconds=%d", path, max(int(duration.Seconds()), 1))
+			profile, err := f.AdminRequest(ctx, http.MethodGet, path, nil)
 			if err == nil {
 				err = os.WriteFile(filepath.Join(dir, name+".pprof"), profile, 0o644)
 			}

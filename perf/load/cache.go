@@ -13,21 +13,21 @@ import (
 	"felix/client"
 )
 
-// A caller sends the requests of one client of a cache, one after the other. It alone writes its keys, so the last put
+// A cacheClient sends the requests of one client of a cache, one after the other. It alone writes its keys, so the last put
 // of each that was answered is what must be there in the end; counters are shared by all.
-type caller struct {
-	cache  *client.Cache
-	call   func(ctx context.Context, key int, value []byte) error
-	keys   []string
-	index  int
-	settle Settle
-	last   [][]byte // by key: the beginning of the last value that was put; nil without one, or when that is not known
-	wrong  int      // gets that found another value
+type cacheClient struct {
+	cache          *client.Cache
+	call           func(ctx context.Context, key int, value []byte) error
+	keys           []string
+	index          int
+	settle         Settle
+	lastPut        [][]byte // by key: the beginning of the last value that was put; nil without one, or when that is not known
+	mismatchedGets int      // gets that found another value
 }
 
-func (s *felixStream) caller(ctx context.Context, index int, keys []string, settle Settle) (*caller, error) {
-	k := &caller{cache: s.writer.Cache(s.name), keys: keys, index: index, settle: settle, last: make([][]byte, len(keys))}
-	s.callers = append(s.callers, k)
+func (s *felixStream) newCacheClient(ctx context.Context, index int, keys []string, settle Settle) (*cacheClient, error) {
+	k := &cacheClient{cache: s.writer.Cache(s.name), keys: keys, index: index, settle: settle, lastPut: make([][]byte, len(keys))}
+	s.cacheClients = append(s.cacheClients, k)
 	k.call = k.put
 	switch {
 	case s.config.Scenario == Count:
@@ -51,52 +51,52 @@ func (s *felixStream) caller(ctx context.Context, index int, keys []string, sett
 
 func counterName(i int) string { return fmt.Sprintf("counter-%d", i) }
 
-// told is as much of a value as is remembered: its stamps tell it from others.
-func told(value []byte) []byte { return value[:min(len(value), StampBytes)] }
+// valuePrefix is as much of a value as is remembered: its stamps tell it from others.
+func valuePrefix(value []byte) []byte { return value[:min(len(value), StampBytes)] }
 
-func (k *caller) put(ctx context.Context, key int, value []byte) error {
-	k.last[key] = nil
+func (k *cacheClient) put(ctx context.Context, key int, value []byte) error {
+	k.lastPut[key] = nil
 	err := k.cache.Put(ctx, k.keys[key], value, 0)
 	if err == nil {
-		k.last[key] = slices.Clone(told(value))
+		k.lastPut[key] = slices.Clone(valuePrefix(value))
 	}
 	return err
 }
 
-func (k *caller) get(ctx context.Context, key int, _ []byte) error {
+func (k *cacheClient) get(ctx context.Context, key int, _ []byte) error {
 	value, _, err := k.cache.Get(ctx, k.keys[key])
-	if err == nil && !bytes.Equal(told(value), k.last[key]) {
-		k.wrong++
+	if err == nil && !bytes.Equal(valuePrefix(value), k.lastPut[key]) {
+		k.mismatchedGets++
 	}
 	return err
 }
 
-func (k *caller) Publish(ctx context.Context, token, key int, records [][]byte) {
-	outcome := Outcome{Fate: Acked}
+func (k *cacheClient) Publish(ctx context.Context, token, key int, records [][]byte) {
+	outcome := Outcome{Status: Acked}
 	if err := k.call(ctx, key, records[0]); err != nil {
-		outcome = failed(err)
+		outcome = outcomeFromError(err)
 	}
 	k.settle(token, outcome, time.Now())
 }
 
 // Flush has nothing to wait for.
-func (k *caller) Flush(context.Context) error { return nil }
+func (k *cacheClient) Flush(context.Context) error { return nil }
 
 // watch follows all changes of a cache.
 func (s *felixStream) watch(ctx context.Context, c *client.Client) (Receive, error) {
 	watching, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	// The cache is empty, and that it was told so says that the watch has begun.
 	next, stop := iter.Pull2(c.Cache(s.name).Watch(watching, client.WatchOptions{Retained: true}))
-	s.end = append(s.end, func() {
+	s.stopWatches = append(s.stopWatches, func() {
 		cancel()
 		stop()
 	})
 	if change, err, _ := next(); err != nil || !change.Synced {
 		return nil, fmt.Errorf("the watch begins with %+v: %w", change, err)
 	}
-	seen := make([]client.Offset, s.config.Shards) // by shard: behind the last change
+	nextOffset := make([]client.Offset, s.config.Shards) // by shard: behind the last change
 	begun := false
-	return func(ctx context.Context, take func(Record)) error {
+	return func(ctx context.Context, handle func(Record)) error {
 		if !begun {
 			begun = true
 			context.AfterFunc(ctx, cancel)
@@ -107,33 +107,33 @@ func (s *felixStream) watch(ctx context.Context, c *client.Client) (Receive, err
 			return errors.New("the watch is over")
 		case err != nil:
 			return err
-		case change.Offset < seen[change.Shard]:
+		case change.Offset < nextOffset[change.Shard]:
 			return fmt.Errorf("change %d of shard %d came again, or late", change.Offset, change.Shard)
 		}
-		seen[change.Shard] = change.Offset + 1
-		take(Record{Payload: change.Value})
+		nextOffset[change.Shard] = change.Offset + 1
+		handle(Record{Payload: change.Value})
 		return nil
 	}, nil
 }
 
 // Check implements Checker.
-func (s *felixStream) Check(ctx context.Context, b *Books) error {
+func (s *felixStream) Check(ctx context.Context, b *CheckCounts) error {
 	switch {
 	case s.config.Scenario == Queue:
 		return s.checkQueue(ctx, b)
 	case s.config.Scenario == Count:
 		return s.checkCounters(ctx, b)
-	case s.config.Scenario.Keyed():
+	case s.config.Scenario.UsesCache():
 		return s.checkValues(ctx)
 	}
 	return nil
 }
 
 // checkCounters wants the sum of all counters to be the adds that were answered.
-func (s *felixStream) checkCounters(ctx context.Context, b *Books) error {
+func (s *felixStream) checkCounters(ctx context.Context, b *CheckCounts) error {
 	sum := int64(0)
 	for i := range s.config.Keys {
-		n, _, err := s.callers[0].cache.Counter(ctx, counterName(i))
+		n, _, err := s.cacheClients[0].cache.Counter(ctx, counterName(i))
 		if err != nil {
 			return fmt.Errorf("counter %d cannot be read: %w", i, err)
 		}
@@ -149,25 +149,25 @@ func (s *felixStream) checkCounters(ctx context.Context, b *Books) error {
 // checkValues wants the last value that was put under each key to be there.
 func (s *felixStream) checkValues(ctx context.Context) error {
 	missing := make(map[string][]byte)
-	for _, k := range s.callers {
-		if k.wrong > 0 {
-			return fmt.Errorf("%d gets of a client did not find what was put", k.wrong)
+	for _, k := range s.cacheClients {
+		if k.mismatchedGets > 0 {
+			return fmt.Errorf("%d gets of a client did not find what was put", k.mismatchedGets)
 		}
-		for i, value := range k.last {
+		for i, value := range k.lastPut {
 			if value != nil {
 				missing[k.keys[i]] = value
 			}
 		}
 	}
 	put := len(missing)
-	for change, err := range s.callers[0].cache.Watch(ctx, client.WatchOptions{Retained: true}) {
+	for change, err := range s.cacheClients[0].cache.Watch(ctx, client.WatchOptions{Retained: true}) {
 		if err != nil {
 			return fmt.Errorf("the values cannot be read back: %w", err)
 		}
 		if change.Synced {
 			break
 		}
-		if value, ok := missing[change.Key]; ok && bytes.Equal(told(change.Value), value) {
+		if value, ok := missing[change.Key]; ok && bytes.Equal(valuePrefix(change.Value), value) {
 			delete(missing, change.Key)
 		}
 	}

@@ -20,19 +20,19 @@ const (
 	Count Scenario = "counter" // clients that add to counters
 )
 
-// Keyed reports whether requests go to a cache: each client sends one after the other.
-func (s Scenario) Keyed() bool { return s == Cache || s == Watch || s == Count }
+// UsesCache reports whether requests go to a cache: each client sends one after the other.
+func (s Scenario) UsesCache() bool { return s == Cache || s == Watch || s == Count }
 
-// Senders is what publishers are called here.
-func (s Scenario) Senders() string {
-	if s.Keyed() {
+// SenderNoun is what publishers are called here.
+func (s Scenario) SenderNoun() string {
+	if s.UsesCache() {
 		return "clients"
 	}
 	return "publishers"
 }
 
-// Receivers is what subscribers are called here.
-func (s Scenario) Receivers() string {
+// ReceiverNoun is what subscribers are called here.
+func (s Scenario) ReceiverNoun() string {
 	switch s {
 	case Queue:
 		return "consumers"
@@ -121,8 +121,8 @@ type Config struct {
 	Progress func(Progress) `json:"-"`
 }
 
-// receivers is how many readers there are, slow ones included.
-func (c Config) receivers() int {
+// receiverCount is how many readers there are, slow ones included.
+func (c Config) receiverCount() int {
 	if c.Scenario == Queue {
 		return c.Subscribers * c.Workers
 	}
@@ -157,71 +157,71 @@ func Defaults(scenario Scenario) Config {
 // Options have the names of the flags of felix bench. The buffers of t say how much a run without acks must send.
 func (c Config) Validate(t Target) error {
 	var problems []error
-	bad := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
-	bound := func(name string, value, low, high int) {
+	addProblem := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
+	checkRange := func(name string, value, low, high int) {
 		if value < low || value > high {
-			bad("%s is %d; give a number from %d to %d", name, value, low, high)
+			addProblem("%s is %d; give a number from %d to %d", name, value, low, high)
 		}
 	}
 	if c.Rate < 0 || c.Rate > maxRate || c.Rate != c.Rate {
-		bad("rate is %v; give records per second, at most %.0f, or 0 for a closed loop", c.Rate, float64(maxRate))
+		addProblem("rate is %v; give records per second, at most %.0f, or 0 for a closed loop", c.Rate, float64(maxRate))
 	}
-	bound(c.Scenario.Senders(), c.Publishers, 1, maxPublishers)
+	checkRange(c.Scenario.SenderNoun(), c.Publishers, 1, maxPublishers)
 	if !c.Unacked {
-		bound("in-flight", c.InFlight, 1, maxInFlight)
+		checkRange("in-flight", c.InFlight, 1, maxInFlight)
 	}
-	bound("size", c.Size, 0, maxBatchBytes)
-	bound("batch", c.Batch, 1, maxBatch)
+	checkRange("size", c.Size, 0, maxBatchBytes)
+	checkRange("batch", c.Batch, 1, maxBatch)
 	if c.Size*c.Batch > maxBatchBytes {
-		bad("batches of %d records of %d bytes do not fit into a frame; give at most %d bytes in all",
+		addProblem("batches of %d records of %d bytes do not fit into a frame; give at most %d bytes in all",
 			c.Batch, c.Size, maxBatchBytes)
 	}
-	// least is 1 for a scenario that is nothing without the option.
-	least := func(needed bool) int { return map[bool]int{true: 1}[needed] }
-	bound("keys", c.Keys, least(c.Scenario.Keyed()), maxKeys)
+	// minimum is 1 for a scenario that is nothing without the option.
+	minimum := func(needed bool) int { return map[bool]int{true: 1}[needed] }
+	checkRange("keys", c.Keys, minimum(c.Scenario.UsesCache()), maxKeys)
 	if c.Stream == "" {
-		bound("shards", c.Shards, 1, maxShards)
+		checkRange("shards", c.Shards, 1, maxShards)
 		switch c.Durability {
 		case Memory, OnCommit, Periodic, NoSync:
 		default:
-			bad("durability %q is none of memory, on_commit, periodic, none", c.Durability)
+			addProblem("durability %q is none of memory, on_commit, periodic, none", c.Durability)
 		}
 	}
-	bound(c.Scenario.Receivers(), c.Subscribers, least(c.Scenario == Queue || c.Scenario == Watch), maxSubscribers)
+	checkRange(c.Scenario.ReceiverNoun(), c.Subscribers, minimum(c.Scenario == Queue || c.Scenario == Watch), maxSubscribers)
 	if c.Scenario == Queue {
-		bound("workers", c.Workers, 1, maxWorkers/max(c.Subscribers, 1))
-		bound("ack-batch", c.AckBatch, 1, maxAckBatch)
-		bound("backlog", c.Backlog, 0, maxBacklog)
+		checkRange("workers", c.Workers, 1, maxWorkers/max(c.Subscribers, 1))
+		checkRange("ack-batch", c.AckBatch, 1, maxAckBatch)
+		checkRange("backlog", c.Backlog, 0, maxBacklog)
 		if c.Backlog > 0 && c.Rate > 0 {
-			bad("rate is %v, and a backlog is published before the run; leave one of them out", c.Rate)
+			addProblem("rate is %v, and a backlog is published before the run; leave one of them out", c.Rate)
 		}
 		if c.Durability == Memory {
-			bad("durability is memory, and groups work on durable streams; give on_commit, periodic or none")
+			addProblem("durability is memory, and groups work on durable streams; give on_commit, periodic or none")
 		}
 	}
 	if c.Slow < 0 || c.Slow > 0 && c.Slow >= c.Subscribers {
-		bad("slow is %d of %d subscribers; leave at least one that reads", c.Slow, c.Subscribers)
+		addProblem("slow is %d of %d subscribers; leave at least one that reads", c.Slow, c.Subscribers)
 	}
 	if c.Duration < minDuration || c.Duration > maxDuration {
-		bad("duration is %v; give %v to %v", c.Duration, minDuration, maxDuration)
+		addProblem("duration is %v; give %v to %v", c.Duration, minDuration, maxDuration)
 	}
 	if c.Warmup < 0 || c.Warmup > maxDuration {
-		bad("warmup is %v; give 0 to %v", c.Warmup, maxDuration)
+		addProblem("warmup is %v; give 0 to %v", c.Warmup, maxDuration)
 	}
-	bound("runs", c.Runs, 1, maxRuns)
-	sent, enough := c.bytesOf(c.Rate*(c.Duration+c.Warmup).Seconds()), leastUnacked(t)
+	checkRange("runs", c.Runs, 1, maxRuns)
+	sent, enough := c.wireBytes(c.Rate*(c.Duration+c.Warmup).Seconds()), minUnackedBytes(t)
 	if c.Unacked && c.Rate > 0 && sent < enough {
-		bad("without acks %.0f MB are sent at this rate, and buffers on the way hold %.0f MB: "+
+		addProblem("without acks %.0f MB are sent at this rate, and buffers on the way hold %.0f MB: "+
 			"at least twice that says something; raise rate, duration or size", sent/1e6, enough/2e6)
 	}
 	return errors.Join(problems...)
 }
 
-// recordOverhead is what a record takes besides its payload, about.
-const recordOverhead = 4
+// recordOverheadBytes is what a record takes besides its payload, about.
+const recordOverheadBytes = 4
 
-// bytesOf is what n records take on their way.
-func (c Config) bytesOf(n float64) float64 { return n * float64(c.Size+recordOverhead) }
+// wireBytes is what n records take on their way.
+func (c Config) wireBytes(n float64) float64 { return n * float64(c.Size+recordOverheadBytes) }
 
-// leastUnacked is how many bytes a run without acks must send.
-func leastUnacked(t Target) float64 { return 2 * float64(t.Info().BufferBytes) }
+// minUnackedBytes is how many bytes a run without acks must send.
+func minUnackedBytes(t Target) float64 { return 2 * float64(t.Info().BufferBytes) }

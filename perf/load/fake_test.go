@@ -8,9 +8,9 @@ import (
 	"time"
 )
 
-// A fake is the smallest target that works: a broker of one shard in memory, whose lies tests choose before a run.
-type fake struct {
-	lie struct {
+// A fakeTarget is the smallest target that works: a broker of one shard in memory, whose lies tests choose before a run.
+type fakeTarget struct {
+	fault struct {
 		appended int64 // added to what it says that it took
 		lose     int   // record of this number is delivered to nobody; 0 for none
 		twice    int   // record of this number is delivered twice
@@ -27,67 +27,67 @@ type fake struct {
 	buffers int64
 	slow    func(batch int) // called before a batch is taken
 
-	mu      sync.Mutex
-	config  Config
-	records int64
-	batches int
-	asks    int64
-	queues  []chan Record
-	keys    []string
-	opened  int // streams
-	closed  int
+	mu           sync.Mutex
+	config       Config
+	records      int64
+	batches      int
+	counterCalls int64
+	queues       []chan Record
+	keys         []string
+	opened       int // streams
+	closed       int
 }
 
-func (f *fake) Info() Info { return Info{Broker: "fake", BufferBytes: f.buffers} }
+func (f *fakeTarget) Info() Info { return Info{Broker: "fake", BufferBytes: f.buffers} }
 
-func (f *fake) Open(_ context.Context, c Config) (Stream, error) {
+func (f *fakeTarget) Open(_ context.Context, c Config) (Stream, error) {
 	if c.Stream == "nowhere" {
 		return nil, ErrNoStream
 	}
-	if f.lie.open != nil {
-		return nil, f.lie.open
+	if f.fault.open != nil {
+		return nil, f.fault.open
 	}
 	f.config, f.queues = c, nil
 	f.opened++
 	return f, nil
 }
 
-func (f *fake) Close(context.Context) error {
+func (f *fakeTarget) Close(context.Context) error {
 	f.closed++
 	return nil
 }
 
-func (f *fake) Counters(context.Context) (Counters, error) {
+func (f *fakeTarget) Counters(context.Context) (Counters, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.asks++
+	f.counterCalls++
 	switch {
-	case f.lie.noCounts:
+	case f.fault.noCounts:
 		return Counters{}, nil
-	case f.lie.gone && f.asks > 1:
+	case f.fault.gone && f.counterCalls > 1:
 		return nil, errors.New("connection refused")
 	}
-	c := Counters{StartTime: 1, AppendedRecords: float64(f.records), CPUSeconds: float64(f.asks) / 100, RSSBytes: 5e6, Syncs: float64(f.batches)}
+	c := Counters{StartTime: 1, AppendedRecords: float64(f.records), CPUSeconds: float64(f.counterCalls) / 100, RSSBytes: 5e6, Syncs: float64(f.batches)}
 	if f.records > 0 {
-		c[AppendedRecords] += float64(f.lie.appended)
+		c[AppendedRecords] += float64(f.fault.appended)
 	}
-	if f.lie.restart {
-		c[StartTime] = float64(f.asks)
+	if f.fault.restart {
+		c[StartTime] = float64(f.counterCalls)
 	}
 	return c, nil
 }
 
-func (f *fake) Publisher(_ context.Context, _ int, keys []string, settle Settle) (Publisher, error) {
+func (f *fakeTarget) Publisher(_ context.Context, _ int, keys []string, settle Settle) (Publisher, error) {
 	f.keys = append(f.keys, keys...)
 	return &fakePublisher{f, settle}, nil
 }
 
 type fakePublisher struct {
-	f      *fake
+	f      *fakeTarget
 	settle Settle
 }
 
-func (p *fakePublisher) Flush(context.Context) error { return p.f.lie.flush }
+func (p *fakePublisher) Flush(context.Context) error { return p.f.fault.flush }
 
 func (p *fakePublisher) Publish(_ context.Context, token, _ int, records [][]byte) {
 	f := p.f
@@ -98,15 +98,15 @@ func (p *fakePublisher) Publish(_ context.Context, token, _ int, records [][]byt
 	if f.slow != nil {
 		f.slow(number)
 	}
-	outcome := Outcome{Fate: Acked}
+	outcome := Outcome{Status: Acked}
 	if f.config.Unacked {
-		outcome.Fate = Sent
+		outcome.Status = Sent
 	}
 	switch number {
-	case f.lie.refuse:
-		p.settle(token, Outcome{Refused, errors.New("too many")}, time.Now())
+	case f.fault.refuse:
+		p.settle(token, Outcome{Rejected, errors.New("too many")}, time.Now())
 		return
-	case f.lie.unknown:
+	case f.fault.unknown:
 		outcome = Outcome{Unknown, errors.New("the answer was lost")}
 	}
 	f.mu.Lock()
@@ -114,33 +114,33 @@ func (p *fakePublisher) Publish(_ context.Context, token, _ int, records [][]byt
 		f.records++
 		r := Record{Offset: uint64(f.records - 1), HasOffset: true, Payload: slices.Clone(record)}
 		for _, queue := range f.queues {
-			if int(f.records) != f.lie.lose {
+			if int(f.records) != f.fault.lose {
 				queue <- r
 			}
-			if int(f.records) == f.lie.twice {
+			if int(f.records) == f.fault.twice {
 				queue <- r
 			}
 		}
 	}
 	f.mu.Unlock()
-	if number != f.lie.silent {
+	if number != f.fault.silent {
 		p.settle(token, outcome, time.Now())
 	}
-	if number == f.lie.double {
+	if number == f.fault.double {
 		p.settle(token, outcome, time.Now())
 	}
 }
 
-func (f *fake) Subscribe(_ context.Context, _ int, slow bool) (Receive, error) {
+func (f *fakeTarget) Subscribe(_ context.Context, _ int, slow bool) (Receive, error) {
 	if slow {
 		return nil, nil // nobody reads
 	}
 	queue := make(chan Record, 10_000)
 	f.queues = append(f.queues, queue)
-	return func(ctx context.Context, take func(Record)) error {
+	return func(ctx context.Context, handle func(Record)) error {
 		select {
 		case r := <-queue:
-			take(r)
+			handle(r)
 			return nil
 		case <-ctx.Done():
 			return ctx.Err()

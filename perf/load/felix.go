@@ -60,18 +60,18 @@ func (f Felix) Counters(ctx context.Context) (Counters, error) {
 	if f.Admin == "" {
 		return Counters{}, nil
 	}
-	answer, err := f.Ask(ctx, http.MethodGet, "/metrics", nil)
-	return parseMetrics(answer), err
+	response, err := f.AdminRequest(ctx, http.MethodGet, "/metrics", nil)
+	return parseMetrics(response), err
 }
 
-// named returns f with tenant and namespace.
-func (f Felix) named() Felix {
+// withDefaultNames returns f with tenant and namespace.
+func (f Felix) withDefaultNames() Felix {
 	f.Tenant, f.Namespace = cmp.Or(f.Tenant, broker.DefaultName), cmp.Or(f.Namespace, broker.DefaultName)
 	return f
 }
 
 func (f Felix) Open(ctx context.Context, c Config) (Stream, error) {
-	f = f.named()
+	f = f.withDefaultNames()
 	s := &felixStream{felix: f, config: c, name: c.Stream}
 	var err error
 	if s.writer, err = f.Dial(ctx); err != nil {
@@ -84,7 +84,7 @@ func (f Felix) Open(ctx context.Context, c Config) (Stream, error) {
 		s.name = "bench-" + strings.ToLower(rand.Text())
 		err = f.CreateStream(ctx, s.name, c)
 	case f.Admin != "":
-		_, err = f.Ask(ctx, http.MethodGet, f.all("stream")+"/"+url.PathEscape(c.Stream), nil)
+		_, err = f.AdminRequest(ctx, http.MethodGet, f.collectionPath("stream")+"/"+url.PathEscape(c.Stream), nil)
 	default: // a broker that makes streams on first use makes it now
 		if _, err = s.writer.StreamInfo(ctx, c.Stream); errors.Is(err, client.ErrNotFound) {
 			err = fmt.Errorf("%w: %q in namespace %s of tenant %s", ErrNoStream, c.Stream, f.Namespace, f.Tenant)
@@ -103,18 +103,18 @@ type felixStream struct {
 	name   string
 	writer *client.Client // of all publishers
 
-	mu      sync.Mutex
-	readers []*client.Client // by place; guarded by mu
-	slow    []*client.Client // of subscribers that do not read; guarded by mu
+	mu          sync.Mutex
+	readers     []*client.Client // by place; guarded by mu
+	slowClients []*client.Client // of subscribers that do not read; guarded by mu
 
-	callers []*caller       // of a cache, by index
-	groups  []*client.Group // of a queue, by consumer
-	end     []func()        // of watches
+	cacheClients []*cacheClient  // of a cache, by index
+	groups       []*client.Group // of a queue, by consumer
+	stopWatches  []func()        // of watches
 }
 
 // Dial makes a client with one connection to each core of the broker.
 func (f Felix) Dial(ctx context.Context) (*client.Client, error) {
-	f = f.named()
+	f = f.withDefaultNames()
 	options := []client.Option{
 		client.WithTenant(f.Tenant), client.WithNamespace(f.Namespace), client.WithToken(f.Token),
 		client.WithTuning(client.Tuning{Deadline: clientDeadline, CloseTimeout: clientDeadline}),
@@ -130,8 +130,8 @@ func (f Felix) Dial(ctx context.Context) (*client.Client, error) {
 }
 
 func (s *felixStream) Publisher(ctx context.Context, index int, keys []string, settle Settle) (Publisher, error) {
-	if s.config.Scenario.Keyed() {
-		return s.caller(ctx, index, keys, settle)
+	if s.config.Scenario.UsesCache() {
+		return s.newCacheClient(ctx, index, keys, settle)
 	}
 	options := slices.Clone(s.felix.PublishOptions)
 	if s.config.Unacked {
@@ -142,47 +142,47 @@ func (s *felixStream) Publisher(ctx context.Context, index int, keys []string, s
 		return nil, err
 	}
 	window := s.config.window()
-	p := &felixPublisher{out: out, lone: !s.config.Unacked && window == 1 &&
-		s.config.Batch == 1, keys: [][]client.PublishOption{nil}}
+	p := &felixPublisher{out: out, synchronous: !s.config.Unacked && window == 1 &&
+		s.config.Batch == 1, keyOptions: [][]client.PublishOption{nil}}
 	for _, key := range keys {
-		p.keys = append(p.keys, []client.PublishOption{client.Key(key)})
+		p.keyOptions = append(p.keyOptions, []client.PublishOption{client.Key(key)})
 	}
 	for token := range window {
-		p.done = append(p.done, func(_ client.Ack, err error) {
+		p.callbacks = append(p.callbacks, func(_ client.Ack, err error) {
 			switch {
 			case err != nil:
-				settle(token, failed(err), time.Now())
+				settle(token, outcomeFromError(err), time.Now())
 			case s.config.Unacked:
-				settle(token, Outcome{Fate: Sent}, time.Time{})
+				settle(token, Outcome{Status: Sent}, time.Time{})
 			default:
-				settle(token, Outcome{Fate: Acked}, time.Now())
+				settle(token, Outcome{Status: Acked}, time.Now())
 			}
 		})
 	}
 	return p, nil
 }
 
-// failed says what an error of the client means.
-func failed(err error) Outcome {
-	var refusal *client.Error
-	if errors.As(err, &refusal) && refusal.Retry != client.RetryOutcomeUnknown {
-		return Outcome{Refused, err}
+// outcomeFromError says what an error of the client means.
+func outcomeFromError(err error) Outcome {
+	var rejection *client.Error
+	if errors.As(err, &rejection) && rejection.Retry != client.RetryOutcomeUnknown {
+		return Outcome{Rejected, err}
 	}
 	return Outcome{Unknown, err}
 }
 
 // A felixPublisher takes answers where the client reads them.
 type felixPublisher struct {
-	out  *client.Publisher
-	lone bool                      // one at a time: Publish waits for the answer itself, as a program does
-	keys [][]client.PublishOption  // by number of the key + 1; the first is none
-	done []func(client.Ack, error) // by token
+	out         *client.Publisher
+	synchronous bool                      // one at a time: Publish waits for the answer itself, as a program does
+	keyOptions  [][]client.PublishOption  // by number of the key + 1; the first is none
+	callbacks   []func(client.Ack, error) // by token
 }
 
 func (p *felixPublisher) Publish(ctx context.Context, token, key int, records [][]byte) {
-	options, done := p.keys[key+1], p.done[token]
+	options, done := p.keyOptions[key+1], p.callbacks[token]
 	switch {
-	case p.lone:
+	case p.synchronous:
 		done(p.out.Publish(ctx, records[0], options...))
 	case len(records) == 1:
 		p.out.PublishAsync(ctx, records[0], done, options...)
@@ -195,9 +195,9 @@ func (p *felixPublisher) Flush(ctx context.Context) error { return p.out.Flush(c
 
 func (s *felixStream) Subscribe(ctx context.Context, index int, slow bool) (Receive, error) {
 	if s.config.Scenario == Queue {
-		return s.worker(ctx, index)
+		return s.newQueueWorker(ctx, index)
 	}
-	c, err := s.reader(ctx, index, slow)
+	c, err := s.subscriberClient(ctx, index, slow)
 	if err != nil {
 		return nil, err
 	}
@@ -208,7 +208,7 @@ func (s *felixStream) Subscribe(ctx context.Context, index int, slow bool) (Rece
 	if err != nil {
 		return nil, err
 	}
-	return func(ctx context.Context, take func(Record)) error {
+	return func(ctx context.Context, handle func(Record)) error {
 		b, err := sub.NextBatch(ctx)
 		var gap *client.GapError
 		switch {
@@ -218,26 +218,26 @@ func (s *felixStream) Subscribe(ctx context.Context, index int, slow bool) (Rece
 			return err
 		}
 		for offset, payload := range b.All() {
-			take(Record{Shard: b.Shard, Offset: uint64(offset), HasOffset: true, Payload: payload})
+			handle(Record{Shard: b.Shard, Offset: uint64(offset), HasOffset: true, Payload: payload})
 		}
 		b.Release()
 		return nil
 	}, nil
 }
 
-// reader is the client of a subscriber. A slow one has its own, whose flow control holds up nobody else.
-func (s *felixStream) reader(ctx context.Context, index int, slow bool) (*client.Client, error) {
+// subscriberClient is the client of a subscriber. A slow one has its own, whose flow control holds up nobody else.
+func (s *felixStream) subscriberClient(ctx context.Context, index int, slow bool) (*client.Client, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if place := index % maxReaderClients; !slow && place < len(s.readers) {
-		return s.readers[place], nil
+	if slot := index % maxReaderClients; !slow && slot < len(s.readers) {
+		return s.readers[slot], nil
 	}
 	c, err := s.felix.Dial(ctx)
 	switch {
 	case err != nil:
 		return nil, err
 	case slow:
-		s.slow = append(s.slow, c)
+		s.slowClients = append(s.slowClients, c)
 	default:
 		s.readers = append(s.readers, c)
 	}
@@ -247,7 +247,7 @@ func (s *felixStream) reader(ctx context.Context, index int, slow bool) (*client
 func (s *felixStream) Close(ctx context.Context) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, end := range s.end {
+	for _, end := range s.stopWatches {
 		end()
 	}
 	var closing sync.WaitGroup
@@ -255,15 +255,15 @@ func (s *felixStream) Close(ctx context.Context) error {
 		closing.Go(func() { _ = g.Close() })
 	}
 	closing.Wait()
-	for _, c := range append(append(s.readers, s.slow...), s.writer) {
+	for _, c := range append(append(s.readers, s.slowClients...), s.writer) {
 		closing.Go(func() { _ = c.Close() }) // every answer that counts was taken before
 	}
 	closing.Wait()
 	if s.config.Stream != "" {
 		return nil
 	}
-	kind := s.config.Scenario.kind()
-	if err := s.felix.remove(ctx, kind, s.name); err != nil {
+	kind := s.config.Scenario.resourceKind()
+	if err := s.felix.deleteResource(ctx, kind, s.name); err != nil {
 		return fmt.Errorf("%s %s was left behind: %w", kind, s.name, err)
 	}
 	return nil

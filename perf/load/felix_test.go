@@ -18,8 +18,8 @@ type bufferless struct{ Target }
 
 func (b bufferless) Info() Info { return Info{} }
 
-// TestFelix drives a broker through real sockets, in every scenario, for a moment.
-func TestFelix(t *testing.T) {
+// TestScenariosAgainstRealBroker drives a broker through real sockets, in every scenario, for a moment.
+func TestScenariosAgainstRealBroker(t *testing.T) {
 	server, err := broker.Start(t.Context(), broker.Config{Admin: "127.0.0.1:0", AutoCreate: broker.Off})
 	if err != nil {
 		t.Fatal(err)
@@ -50,12 +50,12 @@ func TestFelix(t *testing.T) {
 			if name == "quic" {
 				target.Transport = client.QUIC
 			}
-			r := drive(t, bufferless{target}, c)
+			r := runUntilMeasured(t, bufferless{target}, c)
 			if r.Void || r.Acked == 0 || r.Acked != r.Offered || r.Delivered != r.Acked*int64(c.Subscribers-c.Slow) || r.CountedAt != "broker" {
 				t.Errorf("void %q, notes %q, %+v", r.VoidReasons, r.Notes, r)
 			}
 			if (r.Ack == nil) != c.Unacked || (r.E2E == nil) != (c.Subscribers == 0) || r.BrokerCPUCores == nil || (r.PacketBytes == nil) != (target.Transport == client.TCP) {
-				t.Errorf("%+v", r.Figures)
+				t.Errorf("%+v", r.Metrics)
 			}
 		})
 	}
@@ -88,13 +88,13 @@ func TestFelix(t *testing.T) {
 		}},
 		"puts": {scenario: Cache, change: func(c *Config) { c.Durability = OnCommit }},
 		"puts, another's value": {scenario: Cache, void: "1 of 144 keys do not have the value that was put last", disturb: func(ctx context.Context, s *felixStream) error {
-			return s.callers[0].cache.Put(ctx, s.callers[0].keys[3], nil, 0)
+			return s.cacheClients[0].cache.Put(ctx, s.cacheClients[0].keys[3], nil, 0)
 		}},
 		"gets":     {scenario: Cache, change: func(c *Config) { c.Get = true }},
 		"watches":  {scenario: Watch, change: func(c *Config) { c.Shards = 3 }},
 		"counters": {scenario: Count},
 		"counters, another add": {scenario: Count, void: "the counters have a sum of", disturb: func(ctx context.Context, s *felixStream) error {
-			_, err := s.callers[0].cache.Add(ctx, counterName(0), 1)
+			_, err := s.cacheClients[0].cache.Add(ctx, counterName(0), 1)
 			return err
 		}},
 	} {
@@ -107,12 +107,12 @@ func TestFelix(t *testing.T) {
 			if tt.change != nil {
 				tt.change(&c)
 			}
-			r := drive(t, disturbed{target, tt.disturb}, c)
+			r := runUntilMeasured(t, disturbed{target, tt.disturb}, c)
 			if r.Void != (tt.void != "") || tt.void != "" && !hasText(r.VoidReasons, tt.void) || r.Acked != r.Offered || r.CountedAt != "broker" {
 				t.Errorf("void %q, notes %q, %+v", r.VoidReasons, r.Notes, r)
 			}
 			if (r.Finish == nil) != (c.Scenario != Queue) || r.Delivered != r.Expected || c.Scenario == Watch && r.Delivered != 3*r.Acked {
-				t.Errorf("%+v", r.Figures)
+				t.Errorf("%+v", r.Metrics)
 			}
 		})
 	}
@@ -127,7 +127,7 @@ func TestFelix(t *testing.T) {
 		target.Admin = ""
 		c := Defaults(E2E)
 		c.Stream, c.Warmup, c.Duration = "orders", 0, 100*time.Millisecond
-		if r := drive(t, target, c); r.Void || r.CountedAt != "generator" || !hasText(r.Notes, "the broker counts nothing") {
+		if r := runUntilMeasured(t, target, c); r.Void || r.CountedAt != "generator" || !hasText(r.Notes, "the broker counts nothing") {
 			t.Errorf("%q %+v", r.VoidReasons, r)
 		}
 		c.Stream = "nowhere"
@@ -171,7 +171,7 @@ func (d disturbed) Open(ctx context.Context, c Config) (Stream, error) {
 
 func (s disturbedStream) Close(ctx context.Context) error { return s.felixStream.Close(ctx) }
 
-func (s disturbedStream) Check(ctx context.Context, b *Books) error {
+func (s disturbedStream) Check(ctx context.Context, b *CheckCounts) error {
 	if s.disturb != nil {
 		if err := s.disturb(ctx, s.felixStream); err != nil {
 			return err
@@ -180,9 +180,9 @@ func (s disturbedStream) Check(ctx context.Context, b *Books) error {
 	return s.felixStream.Check(ctx, b)
 }
 
-// drive makes runs, each twice as long as the one before, until one has measured something: on a machine that is busy
+// runUntilMeasured makes runs, each twice as long as the one before, until one has measured something: on a machine that is busy
 // with something else a short one may have nothing to report.
-func drive(t *testing.T, target Target, c Config) RunReport {
+func runUntilMeasured(t *testing.T, target Target, c Config) RunReport {
 	t.Helper()
 	for ; ; c.Duration *= 2 {
 		report, err := Run(t.Context(), target, c)
@@ -204,19 +204,19 @@ func TestParseMetrics(t *testing.T) {
 	}
 }
 
-// sh is a broker that is a shell script. The flags of a broker are its arguments.
-func sh(script string) ProcessConfig {
+// shellBroker is a broker that is a shell script. The flags of a broker are its arguments.
+func shellBroker(script string) ProcessConfig {
 	return ProcessConfig{Command: []string{"/bin/sh", "-c", script, "broker"}}
 }
 
 // readyScript writes the ready file, whose name is the 8th argument, and goes on.
 const readyScript = `echo '{"listen":"127.0.0.1:5","ports":[6,7],"admin":"127.0.0.1:8","ca_file":"ca.pem"}' > "$8.new"; `
 
-func TestProcess(t *testing.T) {
+func TestProcessStartAndStop(t *testing.T) {
 	temporary := t.TempDir()
 	t.Setenv("TMPDIR", temporary)
 	t.Setenv("FELIX_LISTEN", "1.2.3.4:5") // stays here
-	c := sh(readyScript + `test "$FELIX_LISTEN $MINE $9" = " yes --more" || exit 3; trap 'exit 0' TERM; mv "$8.new" "$8"; while :; do sleep 0.01; done`)
+	c := shellBroker(readyScript + `test "$FELIX_LISTEN $MINE $9" = " yes --more" || exit 3; trap 'exit 0' TERM; mv "$8.new" "$8"; while :; do sleep 0.01; done`)
 	c.Env, c.Args = []string{"MINE=yes"}, []string{"--more"}
 	p, err := StartProcess(t.Context(), c)
 	if err != nil {
@@ -228,17 +228,17 @@ func TestProcess(t *testing.T) {
 	if err := p.Stop(); err != nil {
 		t.Error(err)
 	}
-	if _, err := StartProcess(t.Context(), sh("echo the disk is bad >&2; exit 3")); err == nil || !strings.Contains(err.Error(), "had ended by itself: exit status 3: the disk is bad") {
+	if _, err := StartProcess(t.Context(), shellBroker("echo the disk is bad >&2; exit 3")); err == nil || !strings.Contains(err.Error(), "had ended by itself: exit status 3: the disk is bad") {
 		t.Errorf("ends at once: %v", err)
 	}
 	if _, err := StartProcess(t.Context(), ProcessConfig{Command: []string{"/nowhere/felixd"}}); err == nil {
 		t.Error("a program that is not there was started")
 	}
 	for signal, want := range map[syscall.Signal]string{syscall.SIGKILL: "", syscall.SIGTERM: "ended with signal: terminated upon terminated"} {
-		if p, err = StartProcess(t.Context(), sh(readyScript+`mv "$8.new" "$8"; exec sleep 60`)); err != nil {
+		if p, err = StartProcess(t.Context(), shellBroker(readyScript+`mv "$8.new" "$8"; exec sleep 60`)); err != nil {
 			t.Fatal(err)
 		}
-		if err := p.End(signal); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+		if err := p.StopWithSignal(signal); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("%v: %v", signal, err)
 		}
 	}

@@ -42,8 +42,8 @@ func newRecorder(openLoop bool) *recorder {
 	return r
 }
 
-// enter adds n equal values to h. Times below a nanosecond count as one.
-func enter(h *hdrhistogram.Histogram, nanos, n int64) {
+// recordLatency adds n equal values to h. Times below a nanosecond count as one.
+func recordLatency(h *hdrhistogram.Histogram, nanos, n int64) {
 	_ = h.RecordValues(min(max(nanos, 1), maxLatency), n) // the bounds of h are those
 }
 
@@ -51,9 +51,9 @@ func enter(h *hdrhistogram.Histogram, nanos, n int64) {
 func (r *recorder) add(stripe int, corrected, sent, n int64) {
 	s := &r.stripes[stripe%latencyStripes]
 	s.mu.Lock()
-	enter(s.since.sent, sent, n)
+	recordLatency(s.since.sent, sent, n)
 	if r.openLoop {
-		enter(s.since.corrected, corrected, n)
+		recordLatency(s.since.corrected, corrected, n)
 	}
 	s.mu.Unlock()
 }
@@ -62,7 +62,7 @@ func (r *recorder) add(stripe int, corrected, sent, n int64) {
 func (r *recorder) addCorrected(stripe int, corrected, n int64) {
 	s := &r.stripes[stripe%latencyStripes]
 	s.mu.Lock()
-	enter(s.since.corrected, corrected, n)
+	recordLatency(s.since.corrected, corrected, n)
 	s.mu.Unlock()
 }
 
@@ -89,8 +89,8 @@ func (l latencies) reset() {
 	l.sent.Reset()
 }
 
-// of returns the corrected latencies, which are those since the sending in a closed loop.
-func (r *recorder) of(l latencies) *hdrhistogram.Histogram {
+// correctedHistogram returns the corrected latencies, which are those since the sending in a closed loop.
+func (r *recorder) correctedHistogram(l latencies) *hdrhistogram.Histogram {
 	if r.openLoop {
 		return l.corrected
 	}
@@ -99,12 +99,12 @@ func (r *recorder) of(l latencies) *hdrhistogram.Histogram {
 
 // p99 is that of the last interval, 0 when it was empty.
 func (r *recorder) p99() time.Duration {
-	return time.Duration(r.of(r.interval).ValueAtPercentile(99))
+	return time.Duration(r.correctedHistogram(r.interval).ValueAtPercentile(99))
 }
 
 // distributions are the total's, corrected and not; nil when nothing was recorded.
 func (r *recorder) distributions() (corrected, sent *Latency) {
-	return distribution(r.of(r.total)), distribution(r.total.sent)
+	return distribution(r.correctedHistogram(r.total)), distribution(r.total.sent)
 }
 
 func distribution(h *hdrhistogram.Histogram) *Latency {

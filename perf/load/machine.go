@@ -32,7 +32,7 @@ func ThisMachine() Machine {
 	m := Machine{
 		Time: time.Now().UTC().Format(time.RFC3339), Go: runtime.Version(),
 		CPU: procField("/proc/cpuinfo", "model name"), CPUs: runtime.NumCPU(), GOMAXPROCS: runtime.GOMAXPROCS(0),
-		RmemMax: procNumber("/proc/sys/net/core/rmem_max"), WmemMax: procNumber("/proc/sys/net/core/wmem_max"),
+		RmemMax: procInt("/proc/sys/net/core/rmem_max"), WmemMax: procInt("/proc/sys/net/core/wmem_max"),
 	}
 	m.Kernel = platform.KernelVersion()
 	kib, _ := strconv.ParseInt(strings.TrimSuffix(procField("/proc/meminfo", "MemTotal"), " kB"), 10, 64)
@@ -55,7 +55,7 @@ func procField(file, name string) string {
 	return ""
 }
 
-func procNumber(file string) int64 {
+func procInt(file string) int64 {
 	content, _ := os.ReadFile(file)
 	n, _ := strconv.ParseInt(strings.TrimSpace(string(content)), 10, 64)
 	return n
@@ -69,9 +69,9 @@ func SyncTime(ctx context.Context, dir string, size, rounds int) (median time.Du
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, file.Close(), os.Remove(file.Name())) }()
-	const places = 64
+	const blockCount = 64
 	block := make([]byte, size)
-	for i := range places {
+	for i := range blockCount {
 		if _, err := file.WriteAt(block, int64(i*size)); err != nil {
 			return 0, err
 		}
@@ -85,7 +85,7 @@ func SyncTime(ctx context.Context, dir string, size, rounds int) (median time.Du
 			return 0, err
 		}
 		start := time.Now()
-		if _, err := file.WriteAt(block, int64(i%places*size)); err != nil {
+		if _, err := file.WriteAt(block, int64(i%blockCount*size)); err != nil {
 			return 0, err
 		}
 		if err := platform.Datasync(file); err != nil {

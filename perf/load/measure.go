@@ -10,24 +10,24 @@ import (
 
 // A sample is everything that is counted, at one moment.
 type sample struct {
-	at        int64 // on the run's clock: of the broker's counts when it has any, else as counted
-	counted   int64 // of what the generator counts, which is before the broker is asked
-	acked     int64 // records, with those sent without ack
-	failed    int64
-	delivered int64
-	broker    Counters // nil when it did not answer
-	clientCPU time.Duration
+	brokerNanos int64 // on the run's clock: of the broker's counts when it has any, else as counted
+	clientNanos int64 // of what the generator counts, which is before the broker is asked
+	acked       int64 // records, with those sent without ack
+	failed      int64
+	delivered   int64
+	broker      Counters // nil when it did not answer
+	clientCPU   time.Duration
 }
 
-// ask asks the broker for its counters. They are nil when it does not answer.
-func (r *run) ask(ctx context.Context) Counters {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+// fetchCounters asks the broker for its counters. They are nil when it does not answer.
+func (r *run) fetchCounters(ctx context.Context) Counters {
+	ctx, cancel := context.WithTimeout(ctx, countersTimeout)
 	defer cancel()
 	var counters Counters
-	if counters, r.askedErr = r.target.Counters(ctx); r.askedErr != nil {
+	if counters, r.countersErr = r.target.Counters(ctx); r.countersErr != nil {
 		return nil
 	}
-	r.last, r.mostRSS = counters, max(r.mostRSS, counters[RSSBytes])
+	r.lastCounters, r.peakRSSBytes = counters, max(r.peakRSSBytes, counters[RSSBytes])
 	return counters
 }
 
@@ -37,23 +37,23 @@ func (r *run) sample(ctx context.Context) {
 	for _, p := range r.publishers {
 		p.mu.Lock()
 		s.acked += p.tally.acked + p.tally.sent
-		s.failed += p.tally.refused + p.tally.unknown
+		s.failed += p.tally.rejected + p.tally.unknown
 		p.mu.Unlock()
 	}
 	for _, reader := range r.readers {
 		s.delivered += reader.delivered.Load()
 	}
-	s.counted = r.now()
-	s.at = s.counted
-	if s.broker = r.ask(context.WithoutCancel(ctx)); len(s.broker) > 0 {
-		s.at = r.now()
+	s.clientNanos = r.now()
+	s.brokerNanos = s.clientNanos
+	if s.broker = r.fetchCounters(context.WithoutCancel(ctx)); len(s.broker) > 0 {
+		s.brokerNanos = r.now()
 	}
 	r.acks.collect()
 	r.deliveries.collect()
-	if r.c.Progress != nil {
-		r.c.Progress(r.tell(s))
+	if r.config.Progress != nil {
+		r.config.Progress(r.progressFromSample(s))
 	}
-	if s.counted < r.begin {
+	if s.clientNanos < r.begin {
 		r.samples = r.samples[:0] // only the first rate that is told needs the one before
 	}
 	r.samples = append(r.samples, s)
@@ -61,34 +61,34 @@ func (r *run) sample(ctx context.Context) {
 
 // A Progress is what has happened until now.
 type Progress struct {
-	Run, Of    int           // from 1; the run that does not count is 0
-	Measuring  bool          // the warm-up is over
-	Elapsed    time.Duration // since the warm-up or the measured time began
-	Total      time.Duration // of it
-	AckedRate  float64       // records per second since the last call; at the broker where it can be asked
-	Delivered  float64       // records per second received, all subscribers together
-	P99        time.Duration // of deliveries, or of answers where nobody subscribes; 0 when there were none
-	Failed     int64         // records refused or of unknown fate, until now
-	BrokerGone bool          // it did not answer when it was asked for its counts
+	Run, TotalRuns    int           // from 1; the run that does not count is 0
+	Measuring         bool          // the warm-up is over
+	Elapsed           time.Duration // since the warm-up or the measured time began
+	Total             time.Duration // of it
+	AckedRate         float64       // records per second since the last call; at the broker where it can be asked
+	DeliveredRate     float64       // records per second received, all subscribers together
+	P99               time.Duration // of deliveries, or of answers where nobody subscribes; 0 when there were none
+	Failed            int64         // records refused or of unknown fate, until now
+	BrokerUnreachable bool          // it did not answer when it was asked for its counts
 }
 
-// tell makes a Progress of a sample.
-func (r *run) tell(s sample) Progress {
+// progressFromSample makes a Progress of a sample.
+func (r *run) progressFromSample(s sample) Progress {
 	p := Progress{
-		Run: r.number, Of: r.c.Runs,
-		Measuring: s.counted >= r.begin, Elapsed: time.Duration(s.counted-r.begin) + r.c.Warmup, Total: r.c.Warmup,
-		P99: max(r.acks.p99(), r.deliveries.p99()), Failed: s.failed, BrokerGone: s.broker == nil,
+		Run: r.number, TotalRuns: r.config.Runs,
+		Measuring: s.clientNanos >= r.begin, Elapsed: time.Duration(s.clientNanos-r.begin) + r.config.Warmup, Total: r.config.Warmup,
+		P99: max(r.acks.p99(), r.deliveries.p99()), Failed: s.failed, BrokerUnreachable: s.broker == nil,
 	}
 	if p.Measuring {
 		p.Elapsed, p.Total = p.Elapsed-p.Total, time.Duration(r.end-r.begin)
 	}
 	if len(r.samples) > 0 {
 		before := r.samples[len(r.samples)-1]
-		p.AckedRate = float64(s.acked-before.acked) / seconds(s.counted-before.counted)
+		p.AckedRate = float64(s.acked-before.acked) / seconds(s.clientNanos-before.clientNanos)
 		if n, ok := s.broker.since(before.broker, AppendedRecords); ok {
-			p.AckedRate = n / seconds(s.at-before.at)
+			p.AckedRate = n / seconds(s.brokerNanos-before.brokerNanos)
 		}
-		p.Delivered = float64(s.delivered-before.delivered) / seconds(s.counted-before.counted)
+		p.DeliveredRate = float64(s.delivered-before.delivered) / seconds(s.clientNanos-before.clientNanos)
 	}
 	return p
 }
@@ -96,8 +96,8 @@ func (r *run) tell(s sample) Progress {
 func seconds(nanos int64) float64 { return float64(nanos) / 1e9 }
 
 // report makes the report of the run.
-func (r *run) report(f facts) RunReport {
-	first := slices.IndexFunc(r.samples, func(s sample) bool { return s.counted >= r.begin })
+func (r *run) report(f runTotals) RunReport {
+	first := slices.IndexFunc(r.samples, func(s sample) bool { return s.clientNanos >= r.begin })
 	measured := r.samples[max(first, 0):]
 	if first < 0 {
 		measured = nil
@@ -105,22 +105,22 @@ func (r *run) report(f facts) RunReport {
 	var result RunReport
 	if len(measured) > 1 {
 		from, to := measured[0], measured[len(measured)-1]
-		f.measured = to.acked > from.acked || to.delivered > from.delivered
-		result.Seconds = seconds(to.counted - from.counted)
-		r.rates(&result, measured)
-		r.usage(&result.Figures, from, to)
+		f.madeProgress = to.acked > from.acked || to.delivered > from.delivered
+		result.Seconds = seconds(to.clientNanos - from.clientNanos)
+		r.fillRates(&result, measured)
+		r.fillUsage(&result.Metrics, from, to)
 	}
-	f.judge(&result)
+	f.validate(&result)
 	result.Ack, result.AckUncorrected = r.acks.distributions()
 	result.E2E, result.E2EUncorrected = r.deliveries.distributions()
 	_, result.Finish = r.finishes.distributions()
 	return result
 }
 
-// rates fills in what was done per second.
-func (r *run) rates(result *RunReport, measured []sample) {
-	counted := func(s sample) int64 { return s.counted }
-	rate, ok := medianRate(measured, func(s sample) int64 { return s.at }, func(s sample) (float64, bool) {
+// fillRates fills in what was done per second.
+func (r *run) fillRates(result *RunReport, measured []sample) {
+	counted := func(s sample) int64 { return s.clientNanos }
+	rate, ok := medianRate(measured, func(s sample) int64 { return s.brokerNanos }, func(s sample) (float64, bool) {
 		n, ok := s.broker[AppendedRecords]
 		return n, ok
 	})
@@ -134,7 +134,7 @@ func (r *run) rates(result *RunReport, measured []sample) {
 		rate, _ = medianRate(measured, counted, func(s sample) (float64, bool) { return float64(s.delivered), true })
 		result.DeliveredPerSec = &rate
 	}
-	result.PayloadMBPerSec = rate * float64(r.c.Size) / 1e6
+	result.PayloadMBPerSec = rate * float64(r.config.Size) / 1e6
 }
 
 // medianRate is the median of the rates between samples, without the first and the last tenth of the time. It is false
@@ -142,14 +142,14 @@ func (r *run) rates(result *RunReport, measured []sample) {
 func medianRate(samples []sample, at func(sample) int64, value func(sample) (float64, bool)) (rate float64, ok bool) {
 	first, last := at(samples[0]), at(samples[len(samples)-1])
 	// A sampler that had to wait for a CPU takes two samples at once: nothing can be said about such a moment.
-	least := (last - first) / int64(len(samples)) / 4
+	minInterval := (last - first) / int64(len(samples)) / 4
 	// A hundredth of the margin allows for samples that were taken a little late.
 	margin := (last - first) / 10 * 99 / 100
 	var all, inner []float64
 	before := samples[0]
 	for _, s := range samples[1:] {
 		from, to := at(before), at(s)
-		if to-from <= least {
+		if to-from <= minInterval {
 			continue
 		}
 		then, known := value(before)
@@ -170,10 +170,10 @@ func medianRate(samples []sample, at func(sample) int64, value func(sample) (flo
 	return median(inner), len(inner) > 0
 }
 
-// usage fills in what both sides spent between two samples.
-func (r *run) usage(g *Figures, from, to sample) {
-	took, acked := seconds(to.counted-from.counted), float64(to.acked-from.acked)
-	if r.c.Backlog > 0 {
+// fillUsage fills in what both sides spent between two samples.
+func (r *run) fillUsage(g *Metrics, from, to sample) {
+	took, acked := seconds(to.clientNanos-from.clientNanos), float64(to.acked-from.acked)
+	if r.config.Backlog > 0 {
 		acked = float64(to.delivered - from.delivered)
 	}
 	perMillion := func(cpu float64) *float64 {
@@ -194,18 +194,18 @@ func (r *run) usage(g *Figures, from, to sample) {
 	client := (to.clientCPU - from.clientCPU).Seconds()
 	g.ClientCPUCores, g.ClientCPUSecPerMillion = new(client/took), perMillion(client)
 	if cpu, ok := to.broker.since(from.broker, CPUSeconds); ok {
-		g.BrokerCPUCores, g.BrokerCPUSecPerMillion = new(cpu/seconds(to.at-from.at)), perMillion(cpu)
+		g.BrokerCPUCores, g.BrokerCPUSecPerMillion = new(cpu/seconds(to.brokerNanos-from.brokerNanos)), perMillion(cpu)
 	}
 	if syncs, ok := to.broker.since(from.broker, Syncs); ok {
-		g.SyncsPerSec = new(syncs / seconds(to.at-from.at))
+		g.SyncsPerSec = new(syncs / seconds(to.brokerNanos-from.brokerNanos))
 	}
-	if drops, ok := r.last.since(from.broker, KernelDrops); ok {
+	if drops, ok := r.lastCounters.since(from.broker, KernelDrops); ok {
 		g.KernelDrops = new(drops)
 	}
-	if r.mostRSS > 0 {
-		g.BrokerRSSMB = new(r.mostRSS / 1e6)
+	if r.peakRSSBytes > 0 {
+		g.BrokerRSSMB = new(r.peakRSSBytes / 1e6)
 	}
-	if n := r.last[SocketBytes]; n > 0 {
+	if n := r.lastCounters[SocketBytes]; n > 0 {
 		g.SocketMB = new(n / 1e6)
 	}
 	g.RecordsPerSync = ratio(AppendedRecords, Syncs)

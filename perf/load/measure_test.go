@@ -8,12 +8,12 @@ import (
 func TestMedianRate(t *testing.T) {
 	at := func(counts ...float64) (samples []sample) { // a second apart
 		for i, n := range counts {
-			samples = append(samples, sample{at: int64(i) * 1e9, broker: Counters{AppendedRecords: n}})
+			samples = append(samples, sample{brokerNanos: int64(i) * 1e9, broker: Counters{AppendedRecords: n}})
 		}
 		return samples
 	}
 	together := at(0, 10, 20, 30, 40, 50)
-	together[2].at = together[1].at + 1 // the sampler was late, and nothing can be said about that moment
+	together[2].brokerNanos = together[1].brokerNanos + 1 // the sampler was late, and nothing can be said about that moment
 	for name, tt := range map[string]struct {
 		samples []sample
 		want    float64
@@ -24,10 +24,10 @@ func TestMedianRate(t *testing.T) {
 		"one slow second":    {at(0, 10, 20, 30, 31, 41, 51, 61, 71, 81, 91), 10, true},
 		"even":               {at(0, 10, 30), 15, true},
 		"fell":               {at(0, 10, 5, 15), 0, false},
-		"not asked":          {append(at(0, 10), sample{at: 2e9}), 0, false},
+		"not asked":          {append(at(0, 10), sample{brokerNanos: 2e9}), 0, false},
 		"together":           {together, 10, true},
 	} {
-		got, ok := medianRate(tt.samples, func(s sample) int64 { return s.at }, func(s sample) (float64, bool) {
+		got, ok := medianRate(tt.samples, func(s sample) int64 { return s.brokerNanos }, func(s sample) (float64, bool) {
 			n, ok := s.broker[AppendedRecords]
 			return n, ok
 		})
@@ -38,14 +38,14 @@ func TestMedianRate(t *testing.T) {
 }
 
 func TestMedian(t *testing.T) {
-	run := func(rate, p99 float64, syncs *float64) Figures {
-		return Figures{Offered: 10, AckedPerSec: rate, Ack: &Latency{P99: p99}, SyncsPerSec: syncs}
+	run := func(rate, p99 float64, syncs *float64) Metrics {
+		return Metrics{Offered: 10, AckedPerSec: rate, Ack: &Latency{P99: p99}, SyncsPerSec: syncs}
 	}
-	all := Median([]Figures{run(1, 30, new(7.0)), run(3, 10, nil), run(2, 20, nil)})
+	all := Median([]Metrics{run(1, 30, new(7.0)), run(3, 10, nil), run(2, 20, nil)})
 	if all.Offered != 30 || all.AckedPerSec != 2 || all.Ack.P99 != 20 || *all.SyncsPerSec != 7 || all.E2E != nil || all.BrokerCPUCores != nil || all.Void {
 		t.Errorf("%+v", all)
 	}
-	if !Median([]Figures{{Void: true}, {}}).Void {
+	if !Median([]Metrics{{Void: true}, {}}).Void {
 		t.Error("one void run leaves the report valid")
 	}
 }
@@ -79,19 +79,19 @@ func TestRecorder(t *testing.T) {
 	}
 	r.addCorrected(3, 4_000_000, 9)
 	r.collect()
-	sent, corrected := distribution(r.total.sent), distribution(r.of(r.total))
-	near(t, "min", sent.Min, 1)
-	near(t, "p50", sent.P50, 500)
-	near(t, "p99.9", sent.P999, 999)
-	near(t, "corrected max", corrected.Max, 4000)
-	near(t, "p99 of the interval", float64(r.p99()), 1_998_000)
+	sent, corrected := distribution(r.total.sent), distribution(r.correctedHistogram(r.total))
+	assertNear(t, "min", sent.Min, 1)
+	assertNear(t, "p50", sent.P50, 500)
+	assertNear(t, "p99.9", sent.P999, 999)
+	assertNear(t, "corrected max", corrected.Max, 4000)
+	assertNear(t, "p99 of the interval", float64(r.p99()), 1_998_000)
 	r.collect()
 	if r.p99() != 0 || distribution(r.total.sent).P50 != sent.P50 {
 		t.Error("a collect of nothing changed the total or left the interval")
 	}
 	r.add(0, 0, maxLatency*2, 1)
 	r.collect()
-	near(t, "beyond the bound", distribution(r.total.sent).Max, float64(maxLatency)/1e3)
+	assertNear(t, "beyond the bound", distribution(r.total.sent).Max, float64(maxLatency)/1e3)
 }
 
 func TestSyncTime(t *testing.T) {

@@ -32,9 +32,9 @@ type ProcessConfig struct {
 
 // Bounds of a process.
 const (
-	readyTimeout = 60 * time.Second // a log of 20 GiB is read back in 10 s
-	stopTimeout  = 40 * time.Second // of the drain, 25 s by default, and what follows; then it is killed
-	maxSaid      = 64 << 10         // of what the broker said that is told when something is wrong, from the end
+	readyTimeout    = 60 * time.Second // a log of 20 GiB is read back in 10 s
+	stopTimeout     = 40 * time.Second // of the drain, 25 s by default, and what follows; then it is killed
+	maxLogTailBytes = 64 << 10         // of what the broker said that is told when something is wrong, from the end
 )
 
 // A Process is a broker in a process of its own. Its methods belong to one goroutine.
@@ -42,7 +42,7 @@ type Process struct {
 	broker.ReadyInfo // set once it is ready
 	cmd              *exec.Cmd
 	dir              string        // removed at the end
-	ended            chan struct{} // closed when the process is gone
+	exited           chan struct{} // closed when the process is gone
 	err              error         // of the process; set before ended is closed
 }
 
@@ -54,7 +54,7 @@ func StartProcess(ctx context.Context, c ProcessConfig) (*Process, error) {
 		return nil, err
 	}
 	if err := p.awaitReady(ctx); err != nil {
-		return nil, errors.Join(err, p.End(syscall.SIGKILL))
+		return nil, errors.Join(err, p.StopWithSignal(syscall.SIGKILL))
 	}
 	return p, nil
 }
@@ -68,15 +68,15 @@ func LaunchProcess(c ProcessConfig) (*Process, error) {
 	if err != nil {
 		return nil, err
 	}
-	p := &Process{dir: dir, ended: make(chan struct{})}
+	p := &Process{dir: dir, exited: make(chan struct{})}
 	if c.DataDir == "" {
 		c.DataDir = filepath.Join(dir, "data")
 	}
-	said, err := os.Create(p.file("said"))
+	logFile, err := os.Create(p.file("said"))
 	if err != nil {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
-	defer said.Close()
+	defer logFile.Close()
 	args := append(c.Command[1:len(c.Command):len(c.Command)],
 		"--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--data", c.DataDir, "--ready-file", p.file("ready"))
 	p.cmd = exec.Command(c.Command[0], append(args, c.Args...)...)
@@ -87,7 +87,7 @@ func LaunchProcess(c ProcessConfig) (*Process, error) {
 	}
 	// The note that felixd leaves for the felix command goes where no person's tools look.
 	p.cmd.Env = append(append(p.cmd.Env, "HOME="+dir, "XDG_CONFIG_HOME="+dir), c.Env...)
-	p.cmd.Stderr = said
+	p.cmd.Stderr = logFile
 	// A process group of its own keeps Ctrl-C from it, so that the run can end first; it does not outlive this process.
 	platform.SetProcessGroup(p.cmd)
 	platform.SetParentDeathSignal(p.cmd, syscall.SIGTERM)
@@ -96,7 +96,7 @@ func LaunchProcess(c ProcessConfig) (*Process, error) {
 	}
 	go func() {
 		p.err = p.cmd.Wait()
-		close(p.ended)
+		close(p.exited)
 	}()
 	return p, nil
 }
@@ -114,7 +114,7 @@ func (p *Process) awaitReady(ctx context.Context) error {
 			return json.Unmarshal(content, &p.ReadyInfo)
 		}
 		select {
-		case <-p.ended:
+		case <-p.exited:
 			return errors.New("the broker ended before it was ready")
 		case <-ctx.Done():
 			return context.Cause(ctx)
@@ -123,10 +123,10 @@ func (p *Process) awaitReady(ctx context.Context) error {
 	}
 }
 
-// Said returns the end of what the broker has logged.
-func (p *Process) Said() string {
-	said, _ := os.ReadFile(p.file("said"))
-	return strings.TrimSpace(string(said[max(len(said)-maxSaid, 0):]))
+// LogTail returns the end of what the broker has logged.
+func (p *Process) LogTail() string {
+	output, _ := os.ReadFile(p.file("said"))
+	return strings.TrimSpace(string(output[max(len(output)-maxLogTailBytes, 0):]))
 }
 
 // Felix is the way to a felix broker.
@@ -134,40 +134,40 @@ func (p *Process) Felix() Felix {
 	return Felix{Addr: p.Listen, Admin: p.Admin, CAFile: p.CAFile, Cores: len(p.Ports)}
 }
 
-// FelixAt is the same as a Target.
-func FelixAt(p *Process) Target { return p.Felix() }
+// FelixTarget is the same as a Target.
+func FelixTarget(p *Process) Target { return p.Felix() }
 
-// Ended is closed when the process is gone. End must be called all the same.
-func (p *Process) Ended() <-chan struct{} { return p.ended }
+// Exited is closed when the process is gone. End must be called all the same.
+func (p *Process) Exited() <-chan struct{} { return p.exited }
 
 // Stop drains the broker, waits for its end and removes what was made for it.
-func (p *Process) Stop() error { return p.End(syscall.SIGTERM) }
+func (p *Process) Stop() error { return p.StopWithSignal(syscall.SIGTERM) }
 
-// End sends the process a signal, waits for its end and removes what was made for it. A broker that had ended by
+// StopWithSignal sends the process a signal, waits for its end and removes what was made for it. A broker that had ended by
 // itself, or that does not end as such a signal ends it, is an error, which says what the broker said.
-func (p *Process) End(signal syscall.Signal) (err error) {
+func (p *Process) StopWithSignal(signal syscall.Signal) (err error) {
 	select {
-	case <-p.ended:
+	case <-p.exited:
 		err = fmt.Errorf("the broker had ended by itself: %v", p.err)
 	default:
 		_ = p.cmd.Process.Signal(signal)
 		select {
-		case <-p.ended:
+		case <-p.exited:
 		case <-time.After(stopTimeout):
 			_ = p.cmd.Process.Kill()
-			<-p.ended
+			<-p.exited
 		}
 		status, _ := p.cmd.ProcessState.Sys().(syscall.WaitStatus)
-		asAsked := status.Signaled() && status.Signal() == signal
+		expected := status.Signaled() && status.Signal() == signal
 		if signal == syscall.SIGTERM {
-			asAsked = p.cmd.ProcessState.Success()
+			expected = p.cmd.ProcessState.Success()
 		}
-		if !asAsked {
+		if !expected {
 			err = fmt.Errorf("the broker ended with %v upon %v", p.err, signal)
 		}
 	}
 	if err != nil {
-		err = fmt.Errorf("%w: %s", err, p.Said())
+		err = fmt.Errorf("%w: %s", err, p.LogTail())
 	}
 	return errors.Join(err, os.RemoveAll(p.dir))
 }

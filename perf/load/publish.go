@@ -25,8 +25,8 @@ func (c Config) window() int {
 // A schedule is when batches are due, fixed before the run: all publishers together send one every interval, in turn,
 // so that they do not send at the same moment.
 type schedule struct {
-	perBatch   float64 // nanoseconds between two batches of all publishers; 0 means a closed loop
-	publishers int
+	intervalNanos float64 // nanoseconds between two batches of all publishers; 0 means a closed loop
+	publishers    int
 }
 
 func (c Config) schedule() schedule {
@@ -36,11 +36,11 @@ func (c Config) schedule() schedule {
 	return schedule{float64(c.Batch) * float64(time.Second) / c.Rate, c.Publishers}
 }
 
-func (s schedule) open() bool { return s.perBatch > 0 }
+func (s schedule) isOpenLoop() bool { return s.intervalNanos > 0 }
 
 // due is when batch k of publisher i is due, on the run's clock. It is computed from k, so that errors do not add up.
 func (s schedule) due(i, k int) int64 {
-	return int64(s.perBatch * (float64(k)*float64(s.publishers) + float64(i)))
+	return int64(s.intervalNanos * (float64(k)*float64(s.publishers) + float64(i)))
 }
 
 // A publisher is one of the publishers of a run: it keeps the schedule and the window, and takes the outcomes.
@@ -53,40 +53,40 @@ type publisher struct {
 
 	// slots are the batches under way, by token. The token's holder writes to one: the publisher until Publish is
 	// called, settle after.
-	slots []slot
-	mine  []int // free tokens that the publisher took
+	slots       []slot
+	localTokens []int // free tokens that the publisher took
 
 	offered atomic.Int64 // records; written by the publisher
 
-	mu      sync.Mutex
-	free    []int // tokens that were settled; guarded by mu, like all below
-	waiting bool  // for a token
-	wake    chan struct{}
-	tally   tally
+	mu          sync.Mutex
+	freedTokens []int // tokens that were settled; guarded by mu, like all below
+	waiting     bool  // for a token
+	wake        chan struct{}
+	tally       publishCounts
 }
 
 // A slot is a batch under way.
 type slot struct {
 	due, sent int64       // on the run's clock
-	open      atomic.Bool // Publish was called and settle was not
+	inFlight  atomic.Bool // Publish was called and settle was not
 }
 
-// A tally is what publishers know of their records.
-type tally struct {
-	offered, sent, acked, refused, unknown int64
-	doubles                                int   // settled tokens that were not under way
-	err                                    error // the first
+// A publishCounts is what publishers know of their records.
+type publishCounts struct {
+	offered, sent, acked, rejected, unknown int64
+	duplicateSettles                        int   // settled tokens that were not under way
+	err                                     error // the first
 }
 
-func (t *tally) settled() int64 { return t.sent + t.acked + t.refused + t.unknown }
+func (t *publishCounts) settled() int64 { return t.sent + t.acked + t.rejected + t.unknown }
 
-func (t *tally) add(o tally) {
+func (t *publishCounts) add(o publishCounts) {
 	t.offered += o.offered
 	t.sent += o.sent
 	t.acked += o.acked
-	t.refused += o.refused
+	t.rejected += o.rejected
 	t.unknown += o.unknown
-	t.doubles += o.doubles
+	t.duplicateSettles += o.duplicateSettles
 	if t.err == nil {
 		t.err = o.err
 	}
@@ -94,20 +94,20 @@ func (t *tally) add(o tally) {
 
 // newPublisher makes a publisher with its payloads and keys, which are the same in every run.
 func newPublisher(ctx context.Context, r *run, stream Stream, index int) (*publisher, error) {
-	p := &publisher{run: r, index: index, wake: make(chan struct{}, 1), slots: make([]slot, r.c.window())}
+	p := &publisher{run: r, index: index, wake: make(chan struct{}, 1), slots: make([]slot, r.config.window())}
 	for token := range p.slots {
-		p.mine = append(p.mine, token)
+		p.localTokens = append(p.localTokens, token)
 	}
 	random := rand.New(rand.NewPCG(0, uint64(index)))
-	for range r.c.Batch {
-		payload := make([]byte, r.c.Size)
+	for range r.config.Batch {
+		payload := make([]byte, r.config.Size)
 		for i := range payload {
 			payload[i] = byte(random.Uint32())
 		}
 		p.payloads = append(p.payloads, payload)
 	}
 	var keys []string
-	for i := range r.c.Keys {
+	for i := range r.config.Keys {
 		keys = append(keys, fmt.Sprintf("key-%d-%d-%04x", index, i, random.Uint32()&0xffff))
 	}
 	var err error
@@ -115,29 +115,29 @@ func newPublisher(ctx context.Context, r *run, stream Stream, index int) (*publi
 	return p, err
 }
 
-// work publishes until the run's time is over, its part of a backlog is there, or stop is closed, and then waits for
+// publishLoop publishes until the run's time is over, its part of a backlog is there, or stop is closed, and then waits for
 // what is under way. give ends every wait.
-func (p *publisher) work(give context.Context, stop <-chan struct{}) {
+func (p *publisher) publishLoop(drainCtx context.Context, stop <-chan struct{}) {
 	r := p.run
-	for k := 0; !isClosed(stop) && (r.c.Backlog == 0 || k*r.c.Batch*r.c.Publishers < r.c.Backlog); k++ {
+	for k := 0; !isClosed(stop) && (r.config.Backlog == 0 || k*r.config.Batch*r.config.Publishers < r.config.Backlog); k++ {
 		due := int64(0)
-		if r.schedule.open() {
+		if r.schedule.isOpenLoop() {
 			due = r.schedule.due(p.index, k)
-			if due >= r.end || !pause(give, stop, time.Duration(due-r.now())) {
+			if due >= r.end || !sleep(drainCtx, stop, time.Duration(due-r.now())) {
 				break
 			}
 		}
-		token, ok := p.take(give, stop)
+		token, ok := p.acquireToken(drainCtx, stop)
 		now := r.now()
 		if !ok || now >= r.end {
 			break
 		}
-		if !r.schedule.open() {
+		if !r.schedule.isOpenLoop() {
 			due = now
 		}
-		p.send(give, token, k, due, now)
+		p.send(drainCtx, token, k, due, now)
 	}
-	p.flushErr = p.out.Flush(give)
+	p.flushErr = p.out.Flush(drainCtx)
 	for { // a target's Flush may be wrong about what is under way
 		p.mu.Lock()
 		p.waiting = p.tally.settled() < p.offered.Load()
@@ -148,7 +148,7 @@ func (p *publisher) work(give context.Context, stop <-chan struct{}) {
 		}
 		select {
 		case <-p.wake:
-		case <-give.Done():
+		case <-drainCtx.Done():
 			return
 		}
 	}
@@ -163,8 +163,8 @@ func isClosed(c <-chan struct{}) bool {
 	}
 }
 
-// pause waits for d. It reports false when something ended it early.
-func pause(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
+// sleep waits for d. It reports false when something ended it early.
+func sleep(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
 	if d <= 0 {
 		return true
 	}
@@ -179,12 +179,12 @@ func pause(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
 	return false
 }
 
-// take returns a free token, waiting for one. It is false when the run ended first.
-func (p *publisher) take(give context.Context, stop <-chan struct{}) (token int, ok bool) {
-	for len(p.mine) == 0 {
+// acquireToken returns a free token, waiting for one. It is false when the run ended first.
+func (p *publisher) acquireToken(drainCtx context.Context, stop <-chan struct{}) (token int, ok bool) {
+	for len(p.localTokens) == 0 {
 		p.mu.Lock()
-		p.mine, p.free = p.free, p.mine
-		p.waiting = len(p.mine) == 0
+		p.localTokens, p.freedTokens = p.freedTokens, p.localTokens
+		p.waiting = len(p.localTokens) == 0
 		waiting := p.waiting
 		p.mu.Unlock()
 		if !waiting {
@@ -194,21 +194,21 @@ func (p *publisher) take(give context.Context, stop <-chan struct{}) (token int,
 		case <-p.wake:
 		case <-stop:
 			return 0, false
-		case <-give.Done():
+		case <-drainCtx.Done():
 			return 0, false
 		}
 	}
-	token = p.mine[len(p.mine)-1]
-	p.mine = p.mine[:len(p.mine)-1]
+	token = p.localTokens[len(p.localTokens)-1]
+	p.localTokens = p.localTokens[:len(p.localTokens)-1]
 	return token, true
 }
 
 // send publishes batch k.
-func (p *publisher) send(give context.Context, token, k int, due, now int64) {
-	c := &p.run.c
+func (p *publisher) send(drainCtx context.Context, token, k int, due, now int64) {
+	c := &p.run.config
 	s := &p.slots[token]
 	s.due, s.sent = due, now
-	s.open.Store(true)
+	s.inFlight.Store(true)
 	if c.Size >= StampBytes {
 		for _, payload := range p.payloads {
 			p.run.stamps.put(payload, due, now)
@@ -219,45 +219,45 @@ func (p *publisher) send(give context.Context, token, k int, due, now int64) {
 		key = k % c.Keys
 	}
 	p.offered.Add(int64(c.Batch))
-	p.out.Publish(give, token, key, p.payloads)
+	p.out.Publish(drainCtx, token, key, p.payloads)
 }
 
 // settle takes the outcome of a batch.
 func (p *publisher) settle(token int, outcome Outcome, at time.Time) {
 	r := p.run
-	if !p.slots[token].open.Swap(false) {
+	if !p.slots[token].inFlight.Swap(false) {
 		p.mu.Lock()
-		p.tally.doubles++
+		p.tally.duplicateSettles++
 		p.mu.Unlock()
 		return
 	}
 	s := &p.slots[token]
-	if outcome.Fate == Acked && r.counts(s.due) {
+	if outcome.Status == Acked && r.inMeasuredPeriod(s.due) {
 		answered := int64(at.Sub(r.epoch))
 		r.acks.add(p.index, answered-s.due, answered-s.sent, 1)
 	}
-	records := int64(r.c.Batch)
+	records := int64(r.config.Batch)
 	p.mu.Lock()
-	switch outcome.Fate {
+	switch outcome.Status {
 	case Sent:
 		p.tally.sent += records
 	case Acked:
 		p.tally.acked += records
-	case Refused:
-		p.tally.refused += records
+	case Rejected:
+		p.tally.rejected += records
 	default:
 		p.tally.unknown += records
 	}
 	if p.tally.err == nil {
 		p.tally.err = outcome.Err
 	}
-	unfinished := r.c.Scenario == Queue && r.c.Backlog == 0 && outcome.Fate == Acked
+	unfinished := r.config.Scenario == Queue && r.config.Backlog == 0 && outcome.Status == Acked
 	if !unfinished {
-		p.free = append(p.free, token)
+		p.freedTokens = append(p.freedTokens, token)
 	}
 	p.unlockAndWake()
 	if unfinished {
-		r.jobs.change(records, 0, place{p, token})
+		r.jobs.update(records, 0, heldSlot{p, token})
 	}
 }
 
@@ -274,28 +274,28 @@ func (p *publisher) unlockAndWake() {
 }
 
 // Jobs hold publishers back: a batch keeps its place in the window until as many jobs are finished as it has.
-type jobs struct {
+type jobWindow struct {
 	mu       sync.Mutex
-	finished int64   // jobs that no place was given back for
-	held     []place // of published batches, the oldest first
+	finished int64      // jobs that no place was given back for
+	held     []heldSlot // of published batches, the oldest first
 
-	backlog int64         // jobs that there are at least; 0 while they are published
-	worked  chan struct{} // closed once as many are finished; nil without a backlog
+	backlog     int64         // jobs that there are at least; 0 while they are published
+	backlogDone chan struct{} // closed once as many are finished; nil without a backlog
 }
 
-// A place is that of a batch in a window.
-type place struct {
+// A heldSlot is that of a batch in a window.
+type heldSlot struct {
 	publisher *publisher
 	token     int
 }
 
-func (j *jobs) change(batch, finished int64, published ...place) {
+func (j *jobWindow) update(batch, finished int64, published ...heldSlot) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	j.finished += finished
 	if j.backlog > 0 {
-		if j.finished >= j.backlog && !isClosed(j.worked) {
-			close(j.worked)
+		if j.finished >= j.backlog && !isClosed(j.backlogDone) {
+			close(j.backlogDone)
 		}
 		return
 	}
@@ -303,7 +303,7 @@ func (j *jobs) change(batch, finished int64, published ...place) {
 	for ; j.finished >= batch && len(j.held) > 0; j.finished -= batch {
 		p := j.held[0].publisher
 		p.mu.Lock()
-		p.free = append(p.free, j.held[0].token)
+		p.freedTokens = append(p.freedTokens, j.held[0].token)
 		p.unlockAndWake()
 		j.held = j.held[1:]
 	}
@@ -312,14 +312,14 @@ func (j *jobs) change(batch, finished int64, published ...place) {
 // maxMissedValues bounds the values that missed enters. When more batches were missed, one stands for several.
 const maxMissedValues = 100_000
 
-// missed counts the records that were due before end and never sent, and enters how late they are at least.
-func (p *publisher) missed(end int64) (records int64) {
+// recordMissed counts the records that were due before end and never sent, and enters how late they are at least.
+func (p *publisher) recordMissed(end int64) (records int64) {
 	r := p.run
-	if !r.schedule.open() {
+	if !r.schedule.isOpenLoop() {
 		return 0
 	}
-	first := int(p.offered.Load()) / r.c.Batch
-	interval := r.schedule.perBatch * float64(r.schedule.publishers)
+	first := int(p.offered.Load()) / r.config.Batch
+	interval := r.schedule.intervalNanos * float64(r.schedule.publishers)
 	last := first + int(math.Ceil(float64(end-r.schedule.due(p.index, first))/interval))
 	for last > first && r.schedule.due(p.index, last-1) >= end {
 		last-- // times are whole nanoseconds
@@ -327,16 +327,16 @@ func (p *publisher) missed(end int64) (records int64) {
 	step := max((last-first)/maxMissedValues, 1)
 	for k := first; k < last; k += step {
 		n := int64(min(step, last-k))
-		if due := r.schedule.due(p.index, k); r.counts(due) {
+		if due := r.schedule.due(p.index, k); r.inMeasuredPeriod(due) {
 			r.acks.addCorrected(p.index, end-due, n)
 		}
-		records += n * int64(r.c.Batch)
+		records += n * int64(r.config.Batch)
 	}
 	return records
 }
 
-// books returns what the publisher knows now. What is still under way is unknown.
-func (p *publisher) books() tally {
+// snapshot returns what the publisher knows now. What is still under way is unknown.
+func (p *publisher) snapshot() publishCounts {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	t := p.tally

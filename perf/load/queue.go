@@ -12,14 +12,14 @@ import (
 // benchGroup is the group of the consumers. It ends with its stream.
 const benchGroup = "bench"
 
-// gatherTime is how long a worker waits for the jobs that it acks together.
-const gatherTime = 10 * time.Millisecond
+// ackBatchWait is how long a worker waits for the jobs that it acks together.
+const ackBatchWait = 10 * time.Millisecond
 
-// worker is one of the workers of a consumer: it takes a job or several, acks them, and counts them once that is
+// newQueueWorker is one of the workers of a consumer: it takes a job or several, acks them, and counts them once that is
 // answered.
-func (s *felixStream) worker(ctx context.Context, index int) (Receive, error) {
+func (s *felixStream) newQueueWorker(ctx context.Context, index int) (Receive, error) {
 	if index%s.config.Workers == 0 {
-		c, err := s.reader(ctx, len(s.groups), false)
+		c, err := s.subscriberClient(ctx, len(s.groups), false)
 		if err != nil {
 			return nil, err
 		}
@@ -32,9 +32,9 @@ func (s *felixStream) worker(ctx context.Context, index int) (Receive, error) {
 	}
 	g := s.groups[len(s.groups)-1]
 	if s.config.AckBatch > 1 {
-		return gather(g, s.config.AckBatch), nil
+		return newBatchWorker(g, s.config.AckBatch), nil
 	}
-	return func(ctx context.Context, take func(Record)) error {
+	return func(ctx context.Context, handle func(Record)) error {
 		for m, err := range g.Messages(ctx) {
 			if err != nil {
 				return err
@@ -45,29 +45,29 @@ func (s *felixStream) worker(ctx context.Context, index int) (Receive, error) {
 			} else if err != nil {
 				return err
 			}
-			take(Record{Payload: m.Data, Taken: taken})
+			handle(Record{Payload: m.Data, ReceivedAt: taken})
 			return nil
 		}
 		return nil
 	}, nil
 }
 
-// gather takes up to most jobs and acks them together. One that another consumer has by now ends the run: nobody is
+// newBatchWorker takes up to most jobs and acks them together. One that another consumer has by now ends the run: nobody is
 // told which.
-func gather(g *client.Group, most int) Receive {
+func newBatchWorker(g *client.Group, maxJobs int) Receive {
 	var claims []client.Claim
-	return func(ctx context.Context, take func(Record)) error {
-		soon, cancel := context.WithTimeout(ctx, gatherTime)
+	return func(ctx context.Context, handle func(Record)) error {
+		batchCtx, cancel := context.WithTimeout(ctx, ackBatchWait)
 		defer cancel()
 		claims = claims[:0]
-		for m, err := range g.Messages(soon) {
+		for m, err := range g.Messages(batchCtx) {
 			if err != nil {
-				if soon.Err() == nil || ctx.Err() != nil {
+				if batchCtx.Err() == nil || ctx.Err() != nil {
 					return err
 				}
 				break
 			}
-			if claims = append(claims, m); len(claims) == most {
+			if claims = append(claims, m); len(claims) == maxJobs {
 				break
 			}
 		}
@@ -76,14 +76,14 @@ func gather(g *client.Group, most int) Receive {
 			return err
 		}
 		for i := range claims {
-			take(Record{Payload: claims[i].Data, Taken: taken})
+			handle(Record{Payload: claims[i].Data, ReceivedAt: taken})
 		}
 		return nil
 	}
 }
 
 // checkQueue wants each published job to be finished, a dead letter, or left.
-func (s *felixStream) checkQueue(ctx context.Context, b *Books) error {
+func (s *felixStream) checkQueue(ctx context.Context, b *CheckCounts) error {
 	shards, err := s.groups[0].Describe(ctx)
 	if err != nil {
 		return fmt.Errorf("the group cannot be asked what is left: %w", err)
@@ -92,11 +92,11 @@ func (s *felixStream) checkQueue(ctx context.Context, b *Books) error {
 	for _, shard := range shards {
 		source += int64(shard.Tail)
 		b.DeadLetters += int64(shard.DeadLetters)
-		b.Left += int64(shard.Tail - shard.Committed)
+		b.Remaining += int64(shard.Tail - shard.Committed)
 	}
-	if source != b.Finished+b.DeadLetters+b.Left {
+	if source != b.Finished+b.DeadLetters+b.Remaining {
 		return fmt.Errorf("the stream has %d jobs, and the group %d: %d finished, %d dead letters, %d left",
-			source, b.Finished+b.DeadLetters+b.Left, b.Finished, b.DeadLetters, b.Left)
+			source, b.Finished+b.DeadLetters+b.Remaining, b.Finished, b.DeadLetters, b.Remaining)
 	}
 	return nil
 }

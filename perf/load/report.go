@@ -13,7 +13,7 @@ type Report struct {
 	Broker  string  `json:"broker"`
 	Config  Config  `json:"config"`
 	Machine Machine `json:"machine"`
-	Figures
+	Metrics
 	Runs []RunReport `json:"runs"`
 }
 
@@ -25,14 +25,14 @@ type RunReport struct {
 	CountedAt   string   `json:"counted_at"`   // where acked_per_sec was counted: broker or generator
 	VoidReasons []string `json:"void_reasons"` // why the figures mean nothing; empty when they do
 	Notes       []string `json:"notes"`        // what a reader should know
-	Figures
+	Metrics
 }
 
-// Figures are the numbers of a run or of several.
-type Figures struct {
+// Metrics are the numbers of a run or of several.
+type Metrics struct {
 	Offered    int64 `json:"offered_msgs"`   // handed to Publish
 	Acked      int64 `json:"acked_msgs"`     // acknowledged; without acks counted by the broker
-	Refused    int64 `json:"refused_msgs"`   // known not to be taken
+	Rejected   int64 `json:"refused_msgs"`   // known not to be taken
 	Unknown    int64 `json:"unknown_msgs"`   // may have been taken
 	Expected   int64 `json:"expected_msgs"`  // to be received, all reading subscribers together
 	Delivered  int64 `json:"delivered_msgs"` // received, each once per subscriber
@@ -40,7 +40,7 @@ type Figures struct {
 	Gaps       int64 `json:"gap_msgs"`       // left out, by offset
 
 	DeadLetters int64 `json:"dead_letter_msgs"` // of a queue
-	Left        int64 `json:"left_msgs"`        // of a queue: not finished in the end
+	Remaining   int64 `json:"left_msgs"`        // of a queue: not finished in the end
 
 	Void bool `json:"void"`
 
@@ -80,17 +80,17 @@ type Latency struct {
 
 // Median joins the figures of several runs: counts are sums, everything else is the median of the runs that have it.
 // One void run makes all of it void.
-func Median(runs []Figures) (all Figures) {
+func Median(runs []Metrics) (all Metrics) {
 	var values []reflect.Value
 	for i := range runs {
 		values = append(values, reflect.ValueOf(&runs[i]).Elem())
 	}
-	join(reflect.ValueOf(&all).Elem(), values)
+	aggregate(reflect.ValueOf(&all).Elem(), values)
 	return all
 }
 
-// join sets out, which may be a struct, to what Median says of values.
-func join(out reflect.Value, values []reflect.Value) {
+// aggregate sets out, which may be a struct, to what Median says of values.
+func aggregate(out reflect.Value, values []reflect.Value) {
 	switch out.Kind() {
 	case reflect.Struct:
 		for i := range out.NumField() {
@@ -98,7 +98,7 @@ func join(out reflect.Value, values []reflect.Value) {
 			for _, v := range values {
 				fields = append(fields, v.Field(i))
 			}
-			join(out.Field(i), fields)
+			aggregate(out.Field(i), fields)
 		}
 	case reflect.Pointer:
 		var known []reflect.Value
@@ -109,7 +109,7 @@ func join(out reflect.Value, values []reflect.Value) {
 		}
 		if len(known) > 0 {
 			out.Set(reflect.New(out.Type().Elem()))
-			join(out.Elem(), known)
+			aggregate(out.Elem(), known)
 		}
 	case reflect.Bool:
 		for _, v := range values {
@@ -142,7 +142,7 @@ func median(values []float64) float64 {
 
 // Benchmark is a line of Go's benchmark format, which benchstat reads, with the rates, medians and costs that are
 // known.
-func (f *Figures) Benchmark(name string) string {
+func (f *Metrics) Benchmark(name string) string {
 	line := fmt.Sprintf("Benchmark%s 1 %.0f acked/s %.4g MB/s", name, f.AckedPerSec, f.PayloadMBPerSec)
 	add := func(value *float64, unit string) {
 		if value != nil {

@@ -13,13 +13,13 @@ import (
 
 // Bounds of the waits around a run.
 const (
-	askTimeout   = 2 * time.Second  // for the broker's counters
-	closeTimeout = 10 * time.Second // for taking down what a run made
-	// patience is how long answers and records are waited for at the end while none come; interruptPatience is that of
+	countersTimeout = 2 * time.Second  // for the broker's counters
+	closeTimeout    = 10 * time.Second // for taking down what a run made
+	// drainIdleTimeout is how long answers and records are waited for at the end while none come; interruptedIdleTimeout is that of
 	// a run that was cut short.
-	patience          = 10 * time.Second
-	interruptPatience = 2 * time.Second
-	pollInterval      = 5 * time.Millisecond
+	drainIdleTimeout       = 10 * time.Second
+	interruptedIdleTimeout = 2 * time.Second
+	pollInterval           = 5 * time.Millisecond
 )
 
 // ErrInvalid is what the error of Run is when the Config cannot be run; Validate says the same.
@@ -39,29 +39,29 @@ func Run(ctx context.Context, target Target, c Config) (*Report, error) {
 		first = 0
 	}
 	for number := first; number <= c.Runs && (ctx.Err() == nil || number == first); number++ {
-		r := &run{c: c, target: target, number: number}
-		result, err := r.do(ctx)
+		r := &run{config: c, target: target, number: number}
+		result, err := r.execute(ctx)
 		if err != nil {
 			return nil, err
 		}
 		result.Discarded = number == 0
 		report.Runs = append(report.Runs, result)
 	}
-	var counted []Figures
+	var counted []Metrics
 	for _, r := range report.Runs {
 		if !r.Discarded || len(report.Runs) == 1 {
-			counted = append(counted, r.Figures)
+			counted = append(counted, r.Metrics)
 		}
 	}
-	report.Figures = Median(counted)
+	report.Metrics = Median(counted)
 	return report, nil
 }
 
-// Once makes one run on a broker of its own, which it starts and ends; way is the way to it. A run that fails, is void
+// RunIsolated makes one run on a broker of its own, which it starts and ends; way is the way to it. A run that fails, is void
 // or was cut short is logged and made again until it was tried so often, each time for twice as long.
-func Once(ctx context.Context, tries int, p ProcessConfig, way func(*Process) Target, c Config) (f Figures, err error) {
+func RunIsolated(ctx context.Context, tries int, p ProcessConfig, newTarget func(*Process) Target, c Config) (f Metrics, err error) {
 	for range tries {
-		if f, err = once(ctx, p, way, c); err == nil || ctx.Err() != nil {
+		if f, err = runIsolatedOnce(ctx, p, newTarget, c); err == nil || ctx.Err() != nil {
 			break
 		}
 		log.Print(err)
@@ -70,25 +70,25 @@ func Once(ctx context.Context, tries int, p ProcessConfig, way func(*Process) Ta
 	return f, err
 }
 
-func once(ctx context.Context, p ProcessConfig, way func(*Process) Target, c Config) (f Figures, err error) {
+func runIsolatedOnce(ctx context.Context, p ProcessConfig, newTarget func(*Process) Target, c Config) (f Metrics, err error) {
 	broker, err := StartProcess(ctx, p)
 	if err != nil {
 		return f, err
 	}
 	defer func() { err = errors.Join(err, broker.Stop()) }()
-	report, err := Run(ctx, way(broker), c)
+	report, err := Run(ctx, newTarget(broker), c)
 	if err != nil {
 		return f, err
 	}
 	if run := report.Runs[0]; run.Void || run.Interrupted {
 		return f, fmt.Errorf("the run does not count: %q", append(run.VoidReasons, run.Notes...))
 	}
-	return report.Figures, nil
+	return report.Metrics, nil
 }
 
 // A run is one run of Run. Fields without a comment are fixed once the load begins.
 type run struct {
-	c        Config
+	config   Config
 	target   Target
 	number   int
 	schedule schedule
@@ -102,26 +102,26 @@ type run struct {
 	end   int64
 
 	acks, deliveries, finishes *recorder
-	jobs                       jobs
+	jobs                       jobWindow
 
 	// Owned by the goroutine of do.
-	samples  []sample // the last one of the warm-up, then those of the measured time
-	last     Counters // that the broker told
-	askedErr error    // of the last question to the broker
-	mostRSS  float64
+	samples      []sample // the last one of the warm-up, then those of the measured time
+	lastCounters Counters // that the broker told
+	countersErr  error    // of the last question to the broker
+	peakRSSBytes float64
 }
 
 // now is the run's clock: nanoseconds since the epoch, which a step of the wall clock does not move.
 func (r *run) now() int64 { return int64(time.Since(r.epoch)) }
 
-// counts reports whether what was due then belongs to the measured time.
-func (r *run) counts(due int64) bool { return due >= r.begin && due < r.end }
+// inMeasuredPeriod reports whether what was due then belongs to the measured time.
+func (r *run) inMeasuredPeriod(due int64) bool { return due >= r.begin && due < r.end }
 
-// do makes the run, on a stream with connections of its own.
-func (r *run) do(ctx context.Context) (result RunReport, err error) {
-	c := &r.c
+// execute makes the run, on a stream with connections of its own.
+func (r *run) execute(ctx context.Context) (result RunReport, err error) {
+	c := &r.config
 	r.schedule, r.stamps = c.schedule(), stamper(rand.Uint64())
-	r.acks, r.deliveries, r.finishes = newRecorder(r.schedule.open()), newRecorder(r.schedule.open()), newRecorder(false)
+	r.acks, r.deliveries, r.finishes = newRecorder(r.schedule.isOpenLoop()), newRecorder(r.schedule.isOpenLoop()), newRecorder(false)
 	stream, err := r.target.Open(ctx, *c)
 	if err != nil {
 		return result, err
@@ -139,17 +139,17 @@ func (r *run) do(ctx context.Context) (result RunReport, err error) {
 	if err := r.open(ctx, stream); err != nil {
 		return result, err
 	}
-	// give ends every wait of what is under way; it is not the caller's context, so that an interrupted run can take
+	// drainCtx ends every wait of what is under way; it is not the caller's context, so that an interrupted run can take
 	// its answers.
-	give, giveUp := context.WithCancel(context.WithoutCancel(ctx))
-	defer giveUp()
-	f := facts{unacked: c.Unacked, before: r.ask(ctx), least: leastUnacked(r.target)}
+	drainCtx, cancelDrain := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancelDrain()
+	f := runTotals{unacked: c.Unacked, before: r.fetchCounters(ctx), minUnackedBytes: minUnackedBytes(r.target)}
 
 	stop, settled := make(chan struct{}), make(chan struct{})
 	var publishing, receiving sync.WaitGroup
 	publish := func(stop <-chan struct{}) {
 		for _, p := range r.publishers {
-			publishing.Go(func() { p.work(give, stop) })
+			publishing.Go(func() { p.publishLoop(drainCtx, stop) })
 		}
 		go func() {
 			publishing.Wait()
@@ -161,56 +161,56 @@ func (r *run) do(ctx context.Context) (result RunReport, err error) {
 		r.begin, r.end = math.MaxInt64, math.MaxInt64 // nothing counts yet
 		publish(ctx.Done())
 		if !r.await(ctx, func() bool { return isClosed(settled) }) {
-			giveUp()
+			cancelDrain()
 			<-settled
 			return result, fmt.Errorf("the backlog of %d jobs could not be published: answers are missing", c.Backlog)
 		}
-		r.jobs.backlog, r.jobs.worked = int64(c.Backlog), make(chan struct{})
+		r.jobs.backlog, r.jobs.backlogDone = int64(c.Backlog), make(chan struct{})
 	}
 	r.begin = r.now() + int64(c.Warmup)
 	r.end = r.begin + int64(c.Duration)
 	reading, stopReading := context.WithCancel(context.WithoutCancel(ctx)) // records come even if answers do not
 	defer stopReading()
 	for _, s := range r.readers {
-		receiving.Go(func() { s.work(reading) })
+		receiving.Go(func() { s.receiveLoop(reading) })
 	}
 	if c.Backlog == 0 {
 		publish(stop)
 	}
-	f.ended = r.measure(ctx)
+	f.completed = r.measure(ctx)
 	stopped := r.now()
 	close(stop)
 
 	if !r.await(ctx, func() bool { return isClosed(settled) }) {
-		giveUp()
+		cancelDrain()
 		<-settled
 	}
 	for _, p := range r.publishers {
-		f.tally.add(p.books())
-		f.missed += p.missed(min(r.end, stopped))
+		f.tally.add(p.snapshot())
+		f.missed += p.recordMissed(min(r.end, stopped))
 		if f.tally.err == nil {
 			f.tally.err = p.flushErr
 		}
 	}
-	f.bytes = c.bytesOf(float64(f.tally.offered))
+	f.sentBytes = c.wireBytes(float64(f.tally.offered))
 	// Records without ack may still be on their way into the broker's logs.
 	r.await(ctx, func() bool {
-		f.after = r.ask(context.WithoutCancel(ctx))
+		f.after = r.fetchCounters(context.WithoutCancel(ctx))
 		appended, ok := f.after.since(f.before, AppendedRecords)
 		return !ok || int64(appended) >= f.tally.sent
 	})
-	f.askedErr = r.askedErr
-	r.await(ctx, func() bool { return r.haveAll(f.tally.acked + f.tally.sent + f.tally.unknown) })
+	f.countersErr = r.countersErr
+	r.await(ctx, func() bool { return r.receivedAll(f.tally.acked + f.tally.sent + f.tally.unknown) })
 	stopReading()
 	receiving.Wait()
 	for _, s := range r.readers {
-		f.readers = append(f.readers, readerFacts{s.delivered.Load(), s.duplicates.Load(), s.gaps.Load(), s.err})
+		f.readers = append(f.readers, readerTotals{s.delivered.Load(), s.duplicates.Load(), s.gaps.Load(), s.err})
 	}
 	if c.Scenario == Queue {
-		f.share()
+		f.mergeConsumers()
 	}
 	if checker, ok := stream.(Checker); ok {
-		f.check(ctx, checker)
+		f.checkBrokerState(ctx, checker)
 	}
 	r.acks.collect()
 	r.deliveries.collect()
@@ -220,20 +220,20 @@ func (r *run) do(ctx context.Context) (result RunReport, err error) {
 
 // open opens subscribers, then publishers.
 func (r *run) open(ctx context.Context, stream Stream) error {
-	for i := range r.c.receivers() {
-		slow := i >= r.c.receivers()-r.c.Slow
+	for i := range r.config.receiverCount() {
+		slow := i >= r.config.receiverCount()-r.config.Slow
 		receive, err := stream.Subscribe(ctx, i, slow)
 		if err != nil {
-			return fmt.Errorf("number %d of %d %s: %w", i+1, r.c.receivers(), r.c.Scenario.Receivers(), err)
+			return fmt.Errorf("number %d of %d %s: %w", i+1, r.config.receiverCount(), r.config.Scenario.ReceiverNoun(), err)
 		}
 		if !slow {
 			r.readers = append(r.readers, &reader{run: r, index: i, receive: receive})
 		}
 	}
-	for i := range r.c.Publishers {
+	for i := range r.config.Publishers {
 		p, err := newPublisher(ctx, r, stream, i)
 		if err != nil {
-			return fmt.Errorf("number %d of %d %s: %w", i+1, r.c.Publishers, r.c.Scenario.Senders(), err)
+			return fmt.Errorf("number %d of %d %s: %w", i+1, r.config.Publishers, r.config.Scenario.SenderNoun(), err)
 		}
 		r.publishers = append(r.publishers, p)
 	}
@@ -243,10 +243,10 @@ func (r *run) open(ctx context.Context, stream Stream) error {
 // measure waits for the end of the measured time, or of a backlog, and samples meanwhile. It reports false when ctx
 // ended before.
 func (r *run) measure(ctx context.Context) (ended bool) {
-	interval := int64(r.c.Duration) / max(10, int64(r.c.Duration/time.Second))
-	for at := r.begin - int64(r.c.Warmup)/interval*interval; at <= r.end; at += interval {
+	interval := int64(r.config.Duration) / max(10, int64(r.config.Duration/time.Second))
+	for at := r.begin - int64(r.config.Warmup)/interval*interval; at <= r.end; at += interval {
 		// pause does not look at ctx when sampling has fallen behind its schedule.
-		if ctx.Err() != nil || !pause(ctx, r.jobs.worked, time.Duration(at-r.now())) {
+		if ctx.Err() != nil || !sleep(ctx, r.jobs.backlogDone, time.Duration(at-r.now())) {
 			r.sample(ctx) // the last part counts as well
 			return ctx.Err() == nil
 		}
@@ -258,14 +258,14 @@ func (r *run) measure(ctx context.Context) (ended bool) {
 // await waits until done. It gives up, and reports false, when nothing has come for as long as patience says; the end
 // of ctx shortens that.
 func (r *run) await(ctx context.Context, done func() bool) bool {
-	seen, since := r.progress(), time.Now()
+	seen, since := r.activityCount(), time.Now()
 	for !done() {
-		if now := r.progress(); now != seen {
+		if now := r.activityCount(); now != seen {
 			seen, since = now, time.Now()
 		}
-		limit := patience
+		limit := drainIdleTimeout
 		if ctx.Err() != nil {
-			limit = interruptPatience
+			limit = interruptedIdleTimeout
 		}
 		if time.Since(since) > limit {
 			return false
@@ -275,9 +275,9 @@ func (r *run) await(ctx context.Context, done func() bool) bool {
 	return true
 }
 
-// progress grows with every answer, every record, and what the broker has counted.
-func (r *run) progress() int64 {
-	n := int64(r.last[AppendedRecords])
+// activityCount grows with every answer, every record, and what the broker has counted.
+func (r *run) activityCount() int64 {
+	n := int64(r.lastCounters[AppendedRecords])
 	for _, p := range r.publishers {
 		p.mu.Lock()
 		n += p.tally.settled()
@@ -289,15 +289,15 @@ func (r *run) progress() int64 {
 	return n
 }
 
-// haveAll reports whether every reader has met as many records, or the place where they were; the workers of a queue
+// receivedAll reports whether every reader has met as many records, or the place where they were; the workers of a queue
 // all together.
-func (r *run) haveAll(records int64) bool {
+func (r *run) receivedAll(records int64) bool {
 	finished := int64(0)
 	for _, s := range r.readers {
-		met := s.delivered.Load() + s.gaps.Load()
-		if finished += met; met < records && r.c.Scenario != Queue {
+		covered := s.delivered.Load() + s.gaps.Load()
+		if finished += covered; covered < records && r.config.Scenario != Queue {
 			return false
 		}
 	}
-	return r.c.Scenario != Queue || finished >= records
+	return r.config.Scenario != Queue || finished >= records
 }

@@ -5,8 +5,8 @@ import (
 	"sync/atomic"
 )
 
-// maxShardsSeen bounds the offsets that a reader remembers. Records of shards beyond it are not checked for gaps.
-const maxShardsSeen = 65536
+// maxTrackedShards bounds the offsets that a reader remembers. Records of shards beyond it are not checked for gaps.
+const maxTrackedShards = 65536
 
 // A reader is a subscriber that reads. It keeps the offsets of each shard and the times of records.
 type reader struct {
@@ -21,25 +21,25 @@ type reader struct {
 	next []uint64 // by shard: the offset expected, 0 before the first record
 
 	// Of one call of receive: when it brought something, how much, and the run of equal stamps at its end.
-	now                int64
-	got, doubled, lost int64
-	due, sent, equal   int64
+	now                                     int64
+	callDelivered, callDuplicates, callGaps int64
+	due, sent, sameStampCount               int64
 }
 
-// work receives until ctx ends or the subscription does.
-func (s *reader) work(ctx context.Context) {
-	take := s.take
+// receiveLoop receives until ctx ends or the subscription does.
+func (s *reader) receiveLoop(ctx context.Context) {
+	handle := s.handleRecord
 	for {
 		s.now = -1
-		err := s.receive(ctx, take)
-		s.enterEqual()
-		s.duplicates.Add(s.doubled)
-		s.gaps.Add(s.lost)
-		s.delivered.Add(s.got)
-		if s.run.c.Scenario == Queue {
-			s.run.jobs.change(int64(s.run.c.Batch), s.got)
+		err := s.receive(ctx, handle)
+		s.flushLatencies()
+		s.duplicates.Add(s.callDuplicates)
+		s.gaps.Add(s.callGaps)
+		s.delivered.Add(s.callDelivered)
+		if s.run.config.Scenario == Queue {
+			s.run.jobs.update(int64(s.run.config.Batch), s.callDelivered)
 		}
-		s.got, s.doubled, s.lost = 0, 0, 0
+		s.callDelivered, s.callDuplicates, s.callGaps = 0, 0, 0
 		if err != nil {
 			if ctx.Err() == nil {
 				s.err = err
@@ -49,19 +49,19 @@ func (s *reader) work(ctx context.Context) {
 	}
 }
 
-// take is called for each record.
-func (s *reader) take(r Record) {
+// handleRecord is called for each record.
+func (s *reader) handleRecord(r Record) {
 	if s.now < 0 {
 		s.now = s.run.now() // records of one call were there together
 	}
-	if r.HasOffset && !s.inOrder(r.Shard, r.Offset) {
-		s.doubled++
+	if r.HasOffset && !s.trackOffset(r.Shard, r.Offset) {
+		s.callDuplicates++
 		return
 	}
-	s.got++
-	if !r.Taken.IsZero() { // it is delivered then, and finished now
-		taken := int64(r.Taken.Sub(s.run.epoch))
-		if s.run.counts(taken) {
+	s.callDelivered++
+	if !r.ReceivedAt.IsZero() { // it is delivered then, and finished now
+		taken := int64(r.ReceivedAt.Sub(s.run.epoch))
+		if s.run.inMeasuredPeriod(taken) {
 			s.run.finishes.add(s.index, 0, s.now-taken, 1)
 		}
 		s.now = taken
@@ -70,24 +70,24 @@ func (s *reader) take(r Record) {
 	switch {
 	case !ok:
 	case due == s.due && sent == s.sent:
-		s.equal++ // records of a batch have one stamp
+		s.sameStampCount++ // records of a batch have one stamp
 	default:
-		s.enterEqual()
-		s.due, s.sent, s.equal = due, sent, 1
+		s.flushLatencies()
+		s.due, s.sent, s.sameStampCount = due, sent, 1
 	}
 }
 
-// enterEqual enters the times of the records that had equal stamps.
-func (s *reader) enterEqual() {
-	if s.equal > 0 && s.run.counts(s.due) {
-		s.run.deliveries.add(s.index, s.now-s.due, s.now-s.sent, s.equal)
+// flushLatencies enters the times of the records that had equal stamps.
+func (s *reader) flushLatencies() {
+	if s.sameStampCount > 0 && s.run.inMeasuredPeriod(s.due) {
+		s.run.deliveries.add(s.index, s.now-s.due, s.now-s.sent, s.sameStampCount)
 	}
-	s.due, s.sent, s.equal = -1, -1, 0
+	s.due, s.sent, s.sameStampCount = -1, -1, 0
 }
 
-// inOrder takes up an offset and reports false when it was there before.
-func (s *reader) inOrder(shard uint32, offset uint64) bool {
-	if shard >= maxShardsSeen {
+// trackOffset takes up an offset and reports false when it was there before.
+func (s *reader) trackOffset(shard uint32, offset uint64) bool {
+	if shard >= maxTrackedShards {
 		return true
 	}
 	for int(shard) >= len(s.next) {
@@ -97,7 +97,7 @@ func (s *reader) inOrder(shard uint32, offset uint64) bool {
 		if offset < next {
 			return false
 		}
-		s.lost += int64(offset - next)
+		s.callGaps += int64(offset - next)
 	}
 	s.next[shard] = offset + 1
 	return true

@@ -56,18 +56,18 @@ type Settle func(token int, o Outcome, at time.Time)
 
 // An Outcome is how a batch ended.
 type Outcome struct {
-	Fate Fate
-	Err  error // why it was not acknowledged
+	Status Status
+	Err    error // why it was not acknowledged
 }
 
-// A Fate is what is known of a batch.
-type Fate uint8
+// A Status is what is known of a batch.
+type Status uint8
 
 const (
-	Sent    Fate = iota // it was handed to the transport, and no answer is owed
-	Acked               // the broker said that it has it
-	Refused             // it is certain that the broker does not have it
-	Unknown             // the broker may have it
+	Sent     Status = iota // it was handed to the transport, and no answer is owed
+	Acked                  // the broker said that it has it
+	Rejected               // it is certain that the broker does not have it
+	Unknown                // the broker may have it
 )
 
 // Receive waits for records and calls take for each that is there, in order per shard. It is called by one goroutine.
@@ -76,24 +76,24 @@ type Receive func(ctx context.Context, take func(Record)) error
 
 // A Record is one that was received. Payload is valid during the call only.
 type Record struct {
-	Shard     uint32
-	Offset    uint64
-	HasOffset bool // records of a shard have offsets without gaps
-	Payload   []byte
-	Taken     time.Time // of a job that is finished: when the consumer got it
+	Shard      uint32
+	Offset     uint64
+	HasOffset  bool // records of a shard have offsets without gaps
+	Payload    []byte
+	ReceivedAt time.Time // of a job that is finished: when the consumer got it
 }
 
 // A Checker is a Stream that keeps something: at the end of a run it is held against what was answered.
 type Checker interface {
 	// Check fills in what only the broker knows, and returns why its state cannot be right.
-	Check(ctx context.Context, books *Books) error
+	Check(ctx context.Context, books *CheckCounts) error
 }
 
-// Books are what is known of a run's records, jobs or requests.
-type Books struct {
-	Acked, Unknown    int64 // published, or answered
-	Finished          int64 // jobs that consumers have acked
-	DeadLetters, Left int64 // jobs; the Checker's part
+// CheckCounts are what is known of a run's records, jobs or requests.
+type CheckCounts struct {
+	Acked, Unknown         int64 // published, or answered
+	Finished               int64 // jobs that consumers have acked
+	DeadLetters, Remaining int64 // jobs; the Checker's part
 }
 
 // A Counter is something that a broker counts since its start, unless said otherwise.

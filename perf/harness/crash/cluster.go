@@ -33,7 +33,7 @@ type cluster struct {
 	*load.Cluster
 	sc      *scenario.Run
 	ctx     context.Context
-	witness *load.Witness
+	witness *load.Verifier
 	stalls  []time.Duration
 }
 
@@ -55,7 +55,7 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	defer func() {
 		for i, b := range k.Brokers {
 			if b != nil && sc.Failed() {
-				sc.Logf("log of broker %s:\n%s", load.NodeName(i), b.Said())
+				sc.Logf("log of broker %s:\n%s", load.NodeName(i), b.LogTail())
 			}
 		}
 		k.must(k.Close())
@@ -64,7 +64,7 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 		prepare(k)
 	}
 	k.must(k.Start(ctx))
-	k.witness, err = load.StartWitness(ctx, k.dial(0), "orders", 6)
+	k.witness, err = load.StartVerifier(ctx, k.dial(0), "orders", 6)
 	k.must(err)
 	check := k.startCacheLoad()
 	queue := k.startQueue()
@@ -76,7 +76,7 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 	k.awaitProgress()
 	calls := check()
 	jobs := queue.check()
-	acked, err := k.witness.Balance(ctx)
+	acked, err := k.witness.Finish(ctx)
 	k.must(err)
 	sc.Logf("%d records acknowledged and read back, %d calls to a cache linearizable, %d queued records finished",
 		acked, calls, jobs)
@@ -100,7 +100,7 @@ func (k *cluster) dial(i int) *client.Client {
 // awaitProgress blocks until every shard has acknowledged 20 more records, and returns the longest
 // wait for an acknowledgement.
 func (k *cluster) awaitProgress() time.Duration {
-	gap, err := k.witness.Gap(k.ctx, 20)
+	gap, err := k.witness.MaxAckWait(k.ctx, 20)
 	k.must(err)
 	return gap
 }
@@ -123,7 +123,7 @@ func (k *cluster) injectInTurn(inject func(round, broker int) (repair func())) {
 // stopInTurn sends the signal to each broker in turn and restarts it.
 func (k *cluster) stopInTurn(signal syscall.Signal) {
 	k.injectInTurn(func(_, i int) func() {
-		k.must(k.End(i, signal))
+		k.must(k.StopNode(i, signal))
 		return nil
 	})
 }
@@ -242,7 +242,7 @@ func clusterScenarios() []scenario.Scenario {
 // rollingUpgrade restarts each broker in turn with the current build.
 func rollingUpgrade(k *cluster) {
 	k.injectInTurn(func(_, i int) func() {
-		k.must(k.End(i, syscall.SIGTERM))
+		k.must(k.StopNode(i, syscall.SIGTERM))
 		k.Configs[i].Command = []string{k.sc.Executable("felixd")}
 		return nil
 	})
@@ -255,11 +255,11 @@ func randomKills(k *cluster) {
 		victims := rand.Perm(3)[:max(1, rand.N(10)-6)]
 		for _, i := range victims {
 			<-time.After(rand.N(200 * time.Millisecond))
-			k.must(k.End(i, syscall.SIGKILL))
+			k.must(k.StopNode(i, syscall.SIGKILL))
 			kills++
 		}
 		for _, i := range victims {
-			k.must(k.StartOne(k.ctx, i))
+			k.must(k.StartNode(k.ctx, i))
 		}
 		if rand.N(3) == 0 {
 			k.awaitProgress()
@@ -294,10 +294,10 @@ func freezeInTurn(k *cluster) {
 
 // killQuorum kills two brokers and checks that no publish is acknowledged during the outage.
 func killQuorum(k *cluster) {
-	k.must(errors.Join(k.End(0, syscall.SIGKILL), k.End(1, syscall.SIGKILL)))
+	k.must(errors.Join(k.StopNode(0, syscall.SIGKILL), k.StopNode(1, syscall.SIGKILL)))
 	ctx, cancel := context.WithTimeout(k.ctx, *outage)
 	defer cancel()
-	if _, err := k.witness.Gap(ctx, 3); !errors.Is(err, context.DeadlineExceeded) {
+	if _, err := k.witness.MaxAckWait(ctx, 3); !errors.Is(err, context.DeadlineExceeded) {
 		k.sc.Errorf("publishing without a quorum: got %v, want a timeout", err)
 	}
 }
@@ -390,7 +390,7 @@ func (n *network) interpose(k *cluster) {
 	var tasks sync.WaitGroup
 	k.sc.Cleanup(tasks.Wait)
 	for to := range k.Peers {
-		l, err := load.ListenLow()
+		l, err := load.ListenLowPort()
 		k.must(err)
 		context.AfterFunc(k.ctx, func() { l.Close() })
 		addrs = append(addrs, l.Addr().String())

@@ -29,8 +29,8 @@ func (n *network) mixedFaults(k *cluster, duration time.Duration) {
 		name   string
 		inject func(broker int)
 	}{
-		{"kill", func(i int) { k.must(k.End(i, syscall.SIGKILL)) }},
-		{"restart", func(i int) { k.must(k.End(i, syscall.SIGTERM)) }},
+		{"kill", func(i int) { k.must(k.StopNode(i, syscall.SIGKILL)) }},
+		{"restart", func(i int) { k.must(k.StopNode(i, syscall.SIGTERM)) }},
 		{"random kills", func(int) { randomKills(k) }},
 		{"quorum loss", func(i int) { loseQuorum(k, i) }},
 		{"catalog commands in a partition", func(i int) { n.catalogInPartition(k, i) }},
@@ -51,8 +51,8 @@ func (n *network) mixedFaults(k *cluster, duration time.Duration) {
 
 // loseQuorum kills every broker except survivor and keeps them down for the outage.
 func loseQuorum(k *cluster, survivor int) {
-	k.must(k.End((survivor+1)%3, syscall.SIGKILL))
-	k.must(k.End((survivor+2)%3, syscall.SIGKILL))
+	k.must(k.StopNode((survivor+1)%3, syscall.SIGKILL))
+	k.must(k.StopNode((survivor+2)%3, syscall.SIGKILL))
 	<-time.After(*outage)
 }
 
@@ -164,7 +164,7 @@ func recreateWhileFrozen(k *cluster, frozen int) {
 	k.awaitStatus(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
 	fill("new", newRecords)
 	// The kill discards the notification that the broker would send after SIGCONT.
-	k.must(k.End(frozen, syscall.SIGKILL))
+	k.must(k.StopNode(frozen, syscall.SIGKILL))
 
 	for shard, sub := range subscriptions {
 		m, err := sub.Next(k.ctx)
@@ -200,11 +200,11 @@ const (
 // The victim outlives the intact broker by delay.
 func corruptTail(k *cluster, victim int, delay time.Duration, corrupt func(segment []byte, groups []int)) {
 	intact, outdated := (victim+1)%3, (victim+2)%3
-	k.must(k.End(outdated, syscall.SIGKILL))
+	k.must(k.StopNode(outdated, syscall.SIGKILL))
 	k.awaitProgress()
-	k.must(k.End(intact, syscall.SIGKILL))
+	k.must(k.StopNode(intact, syscall.SIGKILL))
 	<-time.After(delay)
-	k.must(k.End(victim, syscall.SIGKILL))
+	k.must(k.StopNode(victim, syscall.SIGKILL))
 
 	lanes, err := filepath.Glob(filepath.Join(k.Configs[victim].DataDir, "lanes", "lane-*"))
 	k.must(err)
@@ -217,10 +217,10 @@ func corruptTail(k *cluster, victim int, delay time.Duration, corrupt func(segme
 
 	errs := make([]error, len(k.Brokers))
 	var starts sync.WaitGroup
-	starts.Go(func() { errs[victim] = k.StartOne(k.ctx, victim) })
-	starts.Go(func() { errs[outdated] = k.StartOne(k.ctx, outdated) })
+	starts.Go(func() { errs[victim] = k.StartNode(k.ctx, victim) })
+	starts.Go(func() { errs[outdated] = k.StartNode(k.ctx, outdated) })
 	<-time.After(electionWindow)
-	errs[intact] = k.StartOne(k.ctx, intact)
+	errs[intact] = k.StartNode(k.ctx, intact)
 	starts.Wait()
 	k.must(errors.Join(errs...))
 }

@@ -55,8 +55,8 @@ func (h *host) start(ctx context.Context, args ...string) (b *load.Process, err 
 }
 
 // kill terminates a broker with SIGKILL.
-func kill(b *load.Process) error { return b.End(syscall.SIGKILL) }
+func kill(b *load.Process) error { return b.StopWithSignal(syscall.SIGKILL) }
 
 // killWithStackDump terminates a broker with SIGQUIT. The returned error contains the stacks of its
 // goroutines.
-func killWithStackDump(b *load.Process) error { return b.End(syscall.SIGQUIT) }
+func killWithStackDump(b *load.Process) error { return b.StopWithSignal(syscall.SIGQUIT) }

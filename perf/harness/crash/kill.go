@@ -259,7 +259,7 @@ func (r *killRun) loadAndKill(ctx context.Context, b *load.Process, mode int, ac
 	case <-enough:
 		<-time.After(delay)
 	case err = <-fails:
-	case <-b.Ended():
+	case <-b.Exited():
 	case <-ctx.Done():
 		err = fmt.Errorf("%d of %d batches acknowledged: %w", acked.Load(), acks, ctx.Err())
 	}

@@ -50,7 +50,7 @@ func adminTarget(p *load.Process) load.Felix {
 // post sends a POST request and returns the named field of the response.
 func post(f load.Felix, path string, body object, field string) string {
 	var response object
-	json.Unmarshal(must(f.Ask(context.Background(), "POST", path, body)), &response)
+	json.Unmarshal(must(f.AdminRequest(context.Background(), "POST", path, body)), &response)
 	return fmt.Sprint(response[field])
 }
 
@@ -147,7 +147,7 @@ func measureRevocation(sc *scenario.Run, p *load.Process) {
 		<-time.After(warmup)
 		revokedAt := time.Now()
 		if run%2 == 0 {
-			must(f.Ask(sc.Context(), "DELETE", defaultTenantPath+"/rbac/policies", publishRule("key:"+name, "default/*/*")))
+			must(f.AdminRequest(sc.Context(), "DELETE", defaultTenantPath+"/rbac/policies", publishRule("key:"+name, "default/*/*")))
 		} else {
 			post(f, defaultTenantPath+"/refresh-tokens/revoke", object{"principal_id": "key:" + name}, "")
 		}

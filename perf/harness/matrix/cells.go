@@ -40,7 +40,7 @@ func cells() (all []cell) {
 		if change != nil {
 			change(&c)
 		}
-		all = append(all, cell{name, c, f, of, times, "", load.FelixAt})
+		all = append(all, cell{name, c, f, of, times, "", load.FelixTarget})
 	}
 	add("publish, lone, memory", ackP50, "", 0, load.Pub, 1, load.Memory, nil)
 	add("publish, 64, memory", acked, "", 0, load.Pub, 64, load.Memory, nil)
@@ -102,7 +102,7 @@ func measureCells(sc *scenario.Run) {
 				c.config.Duration *= 2
 			}
 			broker := load.ProcessConfig{Command: []string{felixd}}
-			figures, err := load.Once(ctx, maxAttempts, broker, c.newTarget, c.config)
+			figures, err := load.RunIsolated(ctx, maxAttempts, broker, c.newTarget, c.config)
 			if v := c.metric.value(&figures); err == nil && v != nil {
 				runs[c.name] = append(runs[c.name], *v)
 			} else {
@@ -134,7 +134,7 @@ func measureWatchStart(sc *scenario.Run) {
 	ctx := sc.Context()
 	p, err := load.StartProcess(ctx, load.ProcessConfig{Command: []string{sc.Executable("felixd")}})
 	sc.Must(err)
-	defer func() { _ = p.End(syscall.SIGKILL) }()
+	defer func() { _ = p.StopWithSignal(syscall.SIGKILL) }()
 	for _, keys := range []int{100, 1000, 10_000} {
 		var took [2][]time.Duration
 		for run := range 21 {
@@ -196,7 +196,7 @@ func measureRecovery(sc *scenario.Run) {
 	}
 	p, err := load.StartProcess(ctx, broker)
 	sc.Must(err)
-	defer func() { _ = p.End(syscall.SIGKILL) }()
+	defer func() { _ = p.StopWithSignal(syscall.SIGKILL) }()
 	c, err := p.Felix().Dial(ctx)
 	sc.Must(err)
 	const values, jobs = 1_000_000, 100_000
@@ -209,7 +209,7 @@ func measureRecovery(sc *scenario.Run) {
 	fmt.Printf("%d values of 4 KiB and %d leased jobs: %.0f MB of additional memory\n", values, jobs,
 		(after[load.RSSBytes]-before[load.RSSBytes])/1e6)
 	_ = c.Close()
-	sc.Must(p.End(syscall.SIGKILL))
+	sc.Must(p.StopWithSignal(syscall.SIGKILL))
 	begun := time.Now()
 	p, err = load.StartProcess(ctx, broker)
 	sc.Must(err)

@@ -104,7 +104,7 @@ func (t clusterTarget) Counters(ctx context.Context) (load.Counters, error) {
 
 func setupStandalone(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	k.Configs[0].Env = nil
-	if err := k.StartOne(ctx, 0); err != nil {
+	if err := k.StartNode(ctx, 0); err != nil {
 		return nil, err
 	}
 	return k.Brokers[0].Felix(), nil
@@ -127,7 +127,7 @@ func setupForwarded(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	r, err := k.Brokers[0].Report(ctx)
 	for lane := 0; err == nil && lane < len(r.Lanes)-1; lane++ {
 		move := map[string]any{"verb": "move", "lane": lane, "node": "b"}
-		_, err = k.Brokers[0].Felix().Ask(ctx, http.MethodPost, "/v1/cluster/commands", move)
+		_, err = k.Brokers[0].Felix().AdminRequest(ctx, http.MethodPost, "/v1/cluster/commands", move)
 	}
 	return k.Brokers[0].Felix(), errors.Join(err, k.Start(ctx))
 }
@@ -135,7 +135,7 @@ func setupForwarded(ctx context.Context, k *load.Cluster) (load.Target, error) {
 // setupRejoined kills a broker, publishes without it, and lets it catch up.
 func setupRejoined(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	target, err := setupThree(ctx, k)
-	err = errors.Join(err, k.End(1, syscall.SIGKILL))
+	err = errors.Join(err, k.StopNode(1, syscall.SIGKILL))
 	if err != nil {
 		return nil, err
 	}
@@ -148,7 +148,7 @@ func setupRejoined(ctx context.Context, k *load.Cluster) (load.Target, error) {
 // setupDistant delays all traffic between brokers by one millisecond.
 func setupDistant(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	for i, addr := range k.Peers {
-		l, err := load.ListenLow()
+		l, err := load.ListenLowPort()
 		if err != nil {
 			return nil, err
 		}
@@ -202,7 +202,7 @@ func setupNATS(ctx context.Context, k *load.Cluster) (load.Target, error) {
 	for i := range k.Peers {
 		routes := strings.Join(append(k.Peers[i:len(k.Peers):len(k.Peers)], k.Peers[:i]...), ",")
 		k.Configs[i] = serverProcess("serve-nats", "--sync-always", "--routes", routes)
-		starts.Go(func() { errs[i] = k.StartOne(ctx, i) })
+		starts.Go(func() { errs[i] = k.StartNode(ctx, i) })
 	}
 	starts.Wait()
 	return natsTarget{k.Brokers[0], replicated}, errors.Join(errs...)

@@ -53,7 +53,7 @@ func TestReportRanksPairs(t *testing.T) {
 		random := rand.New(rand.NewPCG(0, uint64(i)))
 		for range 10 {
 			for side, rate := range [len(sides)]float64{factor * 1e6, 0.3e6, 1e6} {
-				r.runs[side] = append(r.runs[side], load.Figures{AckedPerSec: rate * (1 + 0.02*random.Float64())})
+				r.runs[side] = append(r.runs[side], load.Metrics{AckedPerSec: rate * (1 + 0.02*random.Float64())})
 			}
 		}
 		s.pairs = append(s.pairs, r)

@@ -217,7 +217,7 @@ func (s *natsStream) Publisher(
 	case s.mode == core && s.config.Unacked:
 		p.send = func(token int, subject string, records [][]byte) {
 			if p.write(token, subject, records) {
-				settle(token, load.Outcome{Fate: load.Sent}, time.Time{})
+				settle(token, load.Outcome{Status: load.Sent}, time.Time{})
 			}
 		}
 	case s.mode == core:
@@ -257,9 +257,9 @@ func (p *publisher) Flush(ctx context.Context) error {
 // batch may have been stored.
 func outcome(err error) load.Outcome {
 	if err != nil {
-		return load.Outcome{Fate: load.Unknown, Err: err}
+		return load.Outcome{Status: load.Unknown, Err: err}
 	}
-	return load.Outcome{Fate: load.Acked}
+	return load.Outcome{Status: load.Acked}
 }
 
 // write publishes a batch without waiting. On failure it settles the batch and returns false.

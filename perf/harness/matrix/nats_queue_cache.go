@@ -58,7 +58,7 @@ func (s *natsStream) worker(ctx context.Context, index int) (load.Receive, error
 				err = m.Ack()
 			}
 			if err == nil {
-				take(load.Record{Payload: m.Data(), Taken: taken})
+				take(load.Record{Payload: m.Data(), ReceivedAt: taken})
 			}
 			return err
 		case <-ctx.Done():

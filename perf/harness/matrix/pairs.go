@@ -18,25 +18,25 @@ type pair struct {
 type metric struct {
 	unit          string // appended to the number
 	lowerIsBetter bool
-	value         func(f *load.Figures) *float64
+	value         func(f *load.Metrics) *float64
 }
 
 var (
-	acked     = metric{"/s", false, func(f *load.Figures) *float64 { return &f.AckedPerSec }}
-	delivered = metric{"/s", false, func(f *load.Figures) *float64 { return f.DeliveredPerSec }}
-	ackP50    = metric{" us", true, func(f *load.Figures) *float64 {
+	acked     = metric{"/s", false, func(f *load.Metrics) *float64 { return &f.AckedPerSec }}
+	delivered = metric{"/s", false, func(f *load.Metrics) *float64 { return f.DeliveredPerSec }}
+	ackP50    = metric{" us", true, func(f *load.Metrics) *float64 {
 		if f.Ack == nil {
 			return nil
 		}
 		return &f.Ack.P50
 	}}
-	endP50 = metric{" us", true, func(f *load.Figures) *float64 {
+	endP50 = metric{" us", true, func(f *load.Metrics) *float64 {
 		if f.E2EUncorrected == nil {
 			return nil
 		}
 		return &f.E2EUncorrected.P50
 	}}
-	finishP50 = metric{" us", true, func(f *load.Figures) *float64 {
+	finishP50 = metric{" us", true, func(f *load.Metrics) *float64 {
 		if f.Finish == nil {
 			return nil
 		}

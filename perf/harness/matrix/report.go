@@ -221,7 +221,7 @@ The limits of the machine without a broker, measured in the same session: median
 	return b.String()
 }
 
-func formatCPU(f load.Figures) string {
+func formatCPU(f load.Metrics) string {
 	if f.BrokerCPUSecPerMillion == nil || f.ClientCPUSecPerMillion == nil {
 		return "-"
 	}

@@ -59,7 +59,7 @@ type session struct {
 // A result holds the runs of a pair so far.
 type result struct {
 	pair
-	runs    [len(sides)][]load.Figures // by side, without the warm-up round
+	runs    [len(sides)][]load.Metrics // by side, without the warm-up round
 	failure string                     // the error that ended this pair's runs, if any
 }
 
@@ -135,7 +135,7 @@ func (s *session) runOnce(ctx context.Context, r *result, side int, counts bool)
 		broker = serverProcess("serve-nats", fmt.Sprintf("--sync-always=%v", always))
 		newTarget = func(p *load.Process) load.Target { return natsTarget{p, r.mode} }
 	}
-	figures, err := load.Once(ctx, maxAttempts, broker, newTarget, c)
+	figures, err := load.RunIsolated(ctx, maxAttempts, broker, newTarget, c)
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()

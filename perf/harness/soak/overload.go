@@ -29,12 +29,12 @@ func overload(ctx context.Context, logf logFunc, felixd string, seconds int) err
 		c.Publishers, c.InFlight, c.Size = publishers, 64, 1<<10
 		c.Duration = time.Duration(seconds) * time.Second
 		c.Warmup = c.Duration / 10
-		r, err := load.Once(ctx, 1, broker, load.FelixAt, c)
+		r, err := load.RunIsolated(ctx, 1, broker, load.FelixTarget, c)
 		if err != nil {
 			return fmt.Errorf("%d publishers: %w", publishers, err)
 		}
 		logf("%d publishers: %.0f records/s, %d acknowledged, %d rejected, broker %.0f MB",
-			publishers, r.AckedPerSec, r.Acked, r.Refused, *r.BrokerRSSMB)
+			publishers, r.AckedPerSec, r.Acked, r.Rejected, *r.BrokerRSSMB)
 		if *r.BrokerRSSMB*1e6 > maxResidentBytes || r.Unknown > 0 {
 			return fmt.Errorf("%d publishers: %d records with unknown outcome, %.0f MB of memory with a budget of %d MB",
 				publishers, r.Unknown, *r.BrokerRSSMB, overloadBudgetBytes/1_000_000)
