@@ -17,6 +17,14 @@ import (
 // remembers only 4,096 producers per shard. Further writes block.
 const maxIdempotentWrites = 1024
 
+// An idempotentMessage is a write request that carries a producer ID and a sequence number.
+type idempotentMessage interface {
+	Idempotency() *wire.IdempotencyKey
+}
+
+// sendRequest finds these messages with a type assertion, which would fail silently on a mismatch.
+var _ idempotentMessage = (*wire.CachePut)(nil)
+
 // sendIdempotent sends an idempotent write and retries it until the broker responds or the retry
 // policy gives up.
 func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, error) {

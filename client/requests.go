@@ -38,8 +38,8 @@ type request struct {
 // sendRequest sends q, retrying according to the retry policy, and returns a response of type T.
 func sendRequest[T wire.Message](c *Client, ctx context.Context, q *request) (T, error) {
 	q.op = strings.ReplaceAll(q.message.MessageType(), "_", " ")
-	if m, ok := q.message.(interface{ Number() *wire.IdempotencyKey }); ok {
-		q.idempotencyKey = m.Number()
+	if m, ok := q.message.(idempotentMessage); ok {
+		q.idempotencyKey = m.Idempotency()
 		q.requiredFeatures |= wire.FeatureIdempotentWrites
 		m, err := q.sendIdempotent(c, ctx)
 		return expectResponse[T](q.op, q.topic.scope.Stream, m, err)

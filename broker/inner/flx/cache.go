@@ -85,8 +85,8 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 	case *wire.StateGet:
 		a.Op, key, a.id = shard.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
 	}
-	if m, ok := m.(interface{ Number() *wire.IdempotencyKey }); ok && st.features.Has(wire.FeatureIdempotentWrites) {
-		n := m.Number()
+	if m, ok := m.(interface{ Idempotency() *wire.IdempotencyKey }); ok && st.features.Has(wire.FeatureIdempotentWrites) {
+		n := m.Idempotency()
 		a.Idempotent, a.ProducerID, a.Sequence = n.HasSequence, n.ProducerID, n.Sequence
 	}
 	a.Key, a.TTL = []byte(key.Key), time.Duration(ttl)*time.Millisecond
