@@ -177,7 +177,8 @@ func stuckGroup(sc *scenario.Run) {
 	n.expectResolved(health.GroupStuck, 0)
 
 	worker.Kill()
-	g, err := n.dial("worker").Group("jobs", "mail")
+	// The problem is reported after ten lease durations, and the client's default lease is 30 s.
+	g, err := n.dial("worker").Group("jobs", "mail", client.Visibility(2*time.Second))
 	n.Must(err)
 	n.remediate("felix pub jobs 4")
 	for claim, err := range g.Messages(sc.Context()) {
