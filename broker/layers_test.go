@@ -8,7 +8,6 @@ import (
 	"io/fs"
 	"os"
 	"path"
-	"path/filepath"
 	"reflect"
 	"slices"
 	"strconv"
@@ -19,64 +18,102 @@ import (
 	"felix/broker"
 )
 
-// layers says what each package may import of this module. A package that is not listed may not exist; a name
-// that ends in /... stands for a package and everything below it.
+// layers lists every package of the root module with the packages that its production code may
+// import. A package may import only packages that are listed before it, and the top-level folders
+// are listed in one piece, so imports run in one direction between packages and between folders.
+// A line that starts with a space continues the previous line, and "~" stands for "broker/inner/".
 const layers = `
+affinity/platform:
 affinity:
-affinity/machine:
+affinity/machine:      affinity/platform
+core:                  affinity
 wal/record:
-netio/wire:          wal/record
-broker/rbac:    netio/wire
-broker/internal/auth:      broker/rbac
-broker/internal/auth/jwks:          broker/rbac
-core:                affinity
-wal:                 wal/record
-wal/faultfs:         wal
-fanout:              core wal/record netio/wire
-broker/internal/queue:     wal/record
-broker/internal/cache:     wal/record
-replicate: wal wal/record
-replicate:           core wal fanout replicate broker/internal/queue broker/internal/cache wal/record netio/wire
-replicate/placement: wal replicate replicate
-broker/internal/catalog:   broker/health broker/rbac core wal fanout replicate replicate/placement wal/record netio/wire
-broker/internal/cluster:   broker/health wal wal/record replicate broker/internal/catalog replicate replicate/placement netio/wire
-broker/health:    broker/rbac
+wal:                   affinity/platform wal/record
+wal/faultfs:           wal
+netio/wire:            wal/record
 netio/udp:
 netio/tcp:
 netio/flow:
-replicate/peer:          netio/tcp replicate broker/internal/cluster
-netio:               broker/rbac broker/internal/auth core wal fanout replicate broker/internal/catalog netio/flow netio/tcp netio/udp netio/wire wal/record broker/health
-broker/internal/admin:         affinity/machine broker/health broker/internal/cluster replicate/placement broker/internal/auth/jwks broker/rbac broker/internal/auth core wal fanout replicate broker/internal/catalog netio netio/wire wal/record
-felix:               affinity affinity/machine broker/health replicate/peer broker/internal/cluster replicate/placement broker/internal/auth/jwks broker/rbac broker/internal/auth core wal wal/record fanout replicate broker/internal/catalog netio netio/udp netio/wire broker/internal/admin
-client:              netio/flow netio/tcp netio/udp netio/wire wal/record
-client/clienttest:   felix client
+netio:                 affinity/platform core netio/flow netio/tcp netio/udp
+fanout:                core wal/record netio/wire
+replicate:             core wal wal/record
+replicate/placement:   wal replicate
+replicate/peer:        netio/tcp replicate
+client:                wal/record netio/flow netio/tcp netio/udp netio/wire
 client/interop:
-perf/load:           felix client
-perf/...:            felix client wal wal/record netio/udp netio/wire perf/...
-cmd/release/monitoring: broker/health
-cmd/release:         felix
-cmd/internal/settings:        felix
-cmd/felixd:          felix affinity cmd/internal/settings
-cmd/felix/top:       broker/health
-cmd/felix:           cmd/felix/top affinity/machine broker/health broker/internal/cluster broker/rbac broker/internal/catalog broker/internal/auth felix cmd/internal/settings affinity client perf/load wal netio/wire broker/internal/admin wal/record
+broker/rbac:           wal/record
+broker/health:         broker/rbac
+broker/api:            broker/rbac broker/health
+~auth:                 broker/rbac broker/api
+~auth/jwks:            broker/rbac
+~queue:                wal/record
+~cache:                wal/record
+~shard:                core wal wal/record fanout replicate ~queue ~cache
+~catalog:              wal wal/record fanout replicate replicate/placement broker/rbac broker/health ~shard
+~cluster:              wal wal/record replicate replicate/placement replicate/peer broker/health broker/api
+                       ~shard ~catalog
+~datadir:              affinity/platform wal wal/record replicate broker/health ~shard ~catalog
+~service:              core wal/record netio/flow fanout broker/rbac broker/health ~auth ~shard ~catalog
+~flx:                  core wal wal/record netio netio/flow netio/udp netio/wire fanout broker/rbac
+                       broker/health ~shard ~catalog ~cluster ~service
+~admin:                affinity/machine affinity/platform core wal wal/record netio/wire fanout replicate
+                       replicate/placement broker/rbac broker/health broker/api ~auth ~auth/jwks ~shard
+                       ~catalog ~cluster ~service
+~monitor:              affinity/machine affinity/platform core wal wal/record fanout replicate/placement
+                       broker/health ~shard ~catalog ~cluster ~datadir ~service ~flx
+broker:                affinity affinity/machine affinity/platform core wal wal/record netio netio/udp
+                       netio/wire fanout replicate/placement replicate/peer broker/rbac broker/health
+                       broker/api ~auth ~auth/jwks ~shard ~catalog ~cluster ~datadir ~service ~flx ~admin
+                       ~monitor
+client/clienttest:     affinity/platform client broker
+perf:
+perf/load:             affinity/platform client broker/api broker
+perf/compare:          perf/load
+cmd/internal/settings: broker
+cmd/felixd:            affinity broker/api broker cmd/internal/settings
+cmd/felix/top:         broker/health
+cmd/felix:             affinity affinity/machine affinity/platform wal wal/record netio/wire client broker/rbac
+                       broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
 `
 
-// clockAllowed are the packages that may read a clock. The others are given one.
-const clockAllowed = "broker client client/... perf/... cmd/..."
+// clockAllowed lists the packages that may read the clock. Other packages receive a clock as an
+// argument. A name that ends in "/..." includes all packages below it.
+const clockAllowed = "broker client/... perf/... cmd/..."
 
-// module is the path of this module; .ci/rename gives it another.
+// repositoryRoot is the root of the module, relative to this package.
+const repositoryRoot = ".."
+
+// module is the path of this module, which .ci/rename can change.
 var module = path.Dir(reflect.TypeFor[broker.Config]().PkgPath())
 
-// source is one Go file of the module.
-type source struct {
-	path   string // from the module root, with slashes
-	pkg    string // directory from the module root; "felix" for the root itself
-	test   bool
+// A layer is one entry of the layers table.
+type layer struct {
+	pkg     string
+	imports []string
+}
+
+func parseLayers() []layer {
+	var table []layer
+	text := strings.NewReplacer("~", "broker/inner/", "\n ", " ").Replace(layers)
+	for line := range strings.Lines(text) {
+		if pkg, imports, ok := strings.Cut(line, ":"); ok {
+			table = append(table, layer{pkg, strings.Fields(imports)})
+		}
+	}
+	return table
+}
+
+// A sourceFile is a parsed Go file of the module.
+type sourceFile struct {
+	path   string // relative to the repository root, with slashes
 	syntax *ast.File
 }
 
-// readModule returns every Go file of the module outside testdata.
-func readModule(t *testing.T) []source {
+func (f sourceFile) pkg() string  { return path.Dir(f.path) }
+func (f sourceFile) isTest() bool { return strings.HasSuffix(f.path, "_test.go") }
+
+// readModule returns every Go file of the root module, except for files in testdata.
+func readModule(t *testing.T) []sourceFile {
 	t.Helper()
 	files, err := parseModule()
 	if err != nil {
@@ -85,165 +122,159 @@ func readModule(t *testing.T) []source {
 	return files
 }
 
-var parseModule = sync.OnceValues(func() (files []source, err error) {
+var parseModule = sync.OnceValues(func() (files []sourceFile, err error) {
+	root := os.DirFS(repositoryRoot)
 	fset := token.NewFileSet()
-	err = fs.WalkDir(os.DirFS(".."), ".", func(name string, entry fs.DirEntry, err error) error {
-		if err != nil {
+	err = fs.WalkDir(root, ".", func(name string, entry fs.DirEntry, err error) error {
+		if err != nil || name == "." {
 			return err
 		}
-		base := entry.Name()
 		if entry.IsDir() {
-			if name != "." && (base == "testdata" || strings.HasPrefix(base, ".") || strings.HasPrefix(base, "_")) {
-				return filepath.SkipDir
-			}
-			if _, err := os.Stat(filepath.Join("..", name, "go.mod")); name != "." && err == nil {
-				return filepath.SkipDir // a module of its own
+			_, err := fs.Stat(root, path.Join(name, "go.mod"))
+			isNestedModule := err == nil
+			if isNestedModule || entry.Name() == "testdata" || strings.ContainsAny(entry.Name()[:1], "._") {
+				return fs.SkipDir
 			}
 			return nil
 		}
-		if !strings.HasSuffix(base, ".go") {
+		if !strings.HasSuffix(name, ".go") {
 			return nil
 		}
-		syntax, err := parser.ParseFile(fset, filepath.Join("..", name), nil, parser.ParseComments)
-		if err != nil {
-			return err
-		}
-		pkg := path.Dir(filepath.ToSlash(name))
-		if pkg == "." {
-			pkg = "felix"
-		}
-		files = append(files, source{filepath.ToSlash(name), pkg, strings.HasSuffix(base, "_test.go"), syntax})
-		return nil
+		syntax, err := parser.ParseFile(fset, path.Join(repositoryRoot, name), nil, parser.ParseComments)
+		files = append(files, sourceFile{name, syntax})
+		return err
 	})
 	return files, err
 })
 
-// matches reports whether pkg is named by one of the words of list.
-func matches(list, pkg string) bool {
-	return slices.ContainsFunc(strings.Fields(list), func(word string) bool {
-		if tree, ok := strings.CutSuffix(word, "/..."); ok {
+// matches reports whether the space-separated list of patterns includes pkg.
+func matches(patterns, pkg string) bool {
+	return slices.ContainsFunc(strings.Fields(patterns), func(pattern string) bool {
+		if tree, ok := strings.CutSuffix(pattern, "/..."); ok {
 			return pkg == tree || strings.HasPrefix(pkg, tree+"/")
 		}
-		return pkg == word
+		return pkg == pattern
 	})
 }
 
-// allowedImports returns the words behind pkg in the table.
-func allowedImports(pkg string) (list string, known bool) {
-	for line := range strings.Lines(layers) {
-		name, list, ok := strings.Cut(line, ":")
-		if ok && matches(name, pkg) {
-			return list, true
+// TestLayersAreOrdered checks the table itself. The only folder that may appear twice is client,
+// because the test helper client/clienttest starts a broker.
+func TestLayersAreOrdered(t *testing.T) {
+	var earlier, folders []string
+	for _, l := range parseLayers() {
+		for _, imported := range l.imports {
+			if !slices.Contains(earlier, imported) {
+				t.Errorf("%s may import %s, which is not listed before it", l.pkg, imported)
+			}
+		}
+		earlier = append(earlier, l.pkg)
+
+		folder, _, _ := strings.Cut(l.pkg, "/")
+		switch i := slices.Index(folders, folder); {
+		case i < 0:
+			folders = append(folders, folder)
+		case i < len(folders)-1 && l.pkg != "client/clienttest":
+			t.Errorf("%s is listed after %s, apart from the rest of its folder", l.pkg, folders[len(folders)-1])
 		}
 	}
-	return "", false
-}
-
-// moduleImport returns the package of this module that an import path names.
-func moduleImport(spec *ast.ImportSpec) (pkg string, ok bool) {
-	name, err := strconv.Unquote(spec.Path.Value)
-	if err != nil {
-		return "", false
-	}
-	if name == module {
-		return "felix", true
-	}
-	return strings.CutPrefix(name, module+"/")
 }
 
 func TestLayers(t *testing.T) {
-	for _, problem := range layerProblems(readModule(t)) {
-		t.Error(problem)
+	for _, violation := range layerViolations(readModule(t)) {
+		t.Error(violation)
 	}
 }
 
-// layerProblems lists the imports that go up or sideways.
-func layerProblems(files []source) []string {
-	var problems []string
+// layerViolations lists the imports that the layers table does not allow.
+func layerViolations(files []sourceFile) []string {
+	var violations []string
+	report := func(format string, args ...any) {
+		violations = append(violations, fmt.Sprintf(format, args...))
+	}
+	table := parseLayers()
 	for _, f := range files {
-		allowed, known := allowedImports(f.pkg)
-		if !known {
-			problems = append(problems, fmt.Sprintf("%s: package %s is not in the table of layers; a new package needs a reason and a line there", f.path, f.pkg))
+		i := slices.IndexFunc(table, func(l layer) bool { return l.pkg == f.pkg() })
+		if i < 0 {
+			report("%s: package %s is not in the layers table; add it to broker/layers_test.go", f.path, f.pkg())
+			continue
+		}
+		if f.isTest() {
 			continue
 		}
 		for _, spec := range f.syntax.Imports {
-			pkg, ok := moduleImport(spec)
-			switch {
-			case spec.Path.Value == `"github.com/quic-go/quic-go"` && f.pkg == "netio" && !f.test && path.Base(f.path) != "quic.go":
-				problems = append(problems, fmt.Sprintf("%s imports quic-go: of netio only quic.go knows it, the others use session and stream", f.path))
-			case !ok || pkg == f.pkg:
-			case strings.HasPrefix(pkg, "cmd/") &&
-				!(matches("cmd/internal/settings cmd/felix/top", pkg) && strings.HasPrefix(f.pkg, "cmd/")):
-				problems = append(problems, fmt.Sprintf("%s imports %s: nothing imports a command", f.path, pkg))
-			case !f.test && !matches(allowed, pkg):
-				problems = append(problems, fmt.Sprintf("%s imports %s: %s may import only [%s]", f.path, pkg, f.pkg, strings.Join(strings.Fields(allowed), " ")))
+			name, _ := strconv.Unquote(spec.Path.Value) // the parser has validated the literal
+			imported, isOwn := strings.CutPrefix(name, module+"/")
+			if isOwn && !slices.Contains(table[i].imports, imported) {
+				report("%s imports %s, but %s may import only %v", f.path, imported, f.pkg(), table[i].imports)
+			}
+			if name == "github.com/quic-go/quic-go" && matches("netio broker/...", f.pkg()) && f.path != "netio/quic.go" {
+				report("%s imports quic-go; in the broker, only netio/quic.go may depend on it", f.path)
 			}
 		}
 	}
-	return problems
+	return violations
 }
 
-// TestPackageComments wants one package comment for each package: in doc.go, or in the file of a package that has one
-// file only; where there are only tests, in doc_test.go.
+// TestPackageComments checks that each package has exactly one package comment. It belongs in doc.go,
+// in doc_test.go if the package has only tests, or in the package's only file.
 func TestPackageComments(t *testing.T) {
-	files, docs := map[string]int{}, map[string][]string{}
+	fileCounts := map[string]int{}
+	commented := map[string][]string{}
 	for _, f := range readModule(t) {
-		if f.test && path.Base(f.path) != "doc_test.go" {
+		if f.isTest() && path.Base(f.path) != "doc_test.go" {
 			continue
 		}
-		files[f.pkg]++
+		fileCounts[f.pkg()]++
 		if f.syntax.Doc != nil {
-			docs[f.pkg] = append(docs[f.pkg], f.path)
+			commented[f.pkg()] = append(commented[f.pkg()], f.path)
 		}
 	}
-	for pkg, n := range files {
-		if in := docs[pkg]; len(in) != 1 || n > 1 && path.Base(in[0]) != "doc.go" {
-			t.Errorf("package %s has its package comment in %v; it belongs in one file, doc.go", pkg, in)
+	for pkg, count := range fileCounts {
+		files := commented[pkg]
+		if len(files) != 1 || count > 1 && path.Base(files[0]) != "doc.go" {
+			t.Errorf("package %s has its package comment in %v, want only doc.go", pkg, files)
 		}
 	}
 }
 
-// TestClocks finds reads of the wall clock where the clock is an argument, and sleeping tests.
+// TestClocks checks that the broker's packages do not read the clock directly, and that no test sleeps.
 func TestClocks(t *testing.T) {
-	for _, problem := range clockProblems(readModule(t)) {
-		t.Error(problem)
+	for _, violation := range clockViolations(readModule(t)) {
+		t.Error(violation)
 	}
 }
 
-// clockProblems lists the uses of package time that the rules forbid.
-func clockProblems(files []source) []string {
-	var problems []string
+// clockViolations lists the forbidden uses of package time.
+func clockViolations(files []sourceFile) []string {
+	var violations []string
 	for _, f := range files {
-		name := timeName(f.syntax)
-		if name == "" {
-			continue
-		}
+		timePackage := timeImportName(f.syntax)
 		ast.Inspect(f.syntax, func(n ast.Node) bool {
-			sel, ok := n.(*ast.SelectorExpr)
+			selector, ok := n.(*ast.SelectorExpr)
 			if !ok {
 				return true
 			}
-			if id, ok := sel.X.(*ast.Ident); !ok || id.Name != name {
+			if id, ok := selector.X.(*ast.Ident); !ok || id.Name != timePackage {
 				return true
 			}
-			switch sel.Sel.Name {
+			switch name := selector.Sel.Name; name {
 			case "Now", "Since", "Until":
-				if !f.test && !matches(clockAllowed, f.pkg) {
-					problems = append(problems, fmt.Sprintf("%s uses time.%s: the clock comes in as an argument", f.path, sel.Sel.Name))
+				if !f.isTest() && !matches(clockAllowed, f.pkg()) {
+					violations = append(violations, f.path+" uses time."+name+"; pass a clock as an argument")
 				}
 			case "Sleep":
-				if f.test {
-					problems = append(problems, fmt.Sprintf("%s uses time.Sleep: a test waits for a condition or uses testing/synctest", f.path))
+				if f.isTest() {
+					violations = append(violations, f.path+" uses time.Sleep; wait for a condition or use synctest")
 				}
 			}
 			return true
 		})
 	}
-	return problems
+	return violations
 }
 
-// timeName is the name under which a file knows package time, "" when it does not import it.
-func timeName(file *ast.File) string {
+// timeImportName returns the name under which a file imports package time, or "" if it does not.
+func timeImportName(file *ast.File) string {
 	for _, spec := range file.Imports {
 		if spec.Path.Value != `"time"` {
 			continue
@@ -256,46 +287,37 @@ func timeName(file *ast.File) string {
 	return ""
 }
 
-// TestLayerRulesBite gives each rule a file that breaks it, so that a rule that stops looking is noticed.
-func TestLayerRulesBite(t *testing.T) {
-	file := func(pkg, name, body string) source {
-		t.Helper()
-		syntax, err := parser.ParseFile(token.NewFileSet(), name, body, parser.ParseComments)
+// TestRulesDetectViolations gives each rule a file that breaks it and a similar file that does not.
+func TestRulesDetectViolations(t *testing.T) {
+	const importQUIC = `import _ "github.com/quic-go/quic-go"`
+	importOwn := func(pkg string) string { return `import _ "` + module + "/" + pkg + `"` }
+	tests := []struct {
+		name, path, source string
+		want               string // part of the expected violation, or "" for none
+	}{
+		{"lower layer", "core/a.go", importOwn("affinity"), ""},
+		{"higher layer", "core/a.go", importOwn("netio"), "may import only [affinity]"},
+		{"higher layer in a test", "core/a_test.go", importOwn("netio"), ""},
+		{"continued line", "broker/a.go", importOwn("broker/inner/monitor"), ""},
+		{"unknown package", "util/a.go", "", "is not in the layers table"},
+		{"QUIC outside its file", "netio/a.go", importQUIC, "only netio/quic.go"},
+		{"QUIC in its file", "netio/quic.go", importQUIC, ""},
+		{"clock", "core/a.go", `import "time"; var _ = time.Now()`, "time.Now"},
+		{"clock as a value", "core/a.go", `import "time"; var now = time.Now`, "time.Now"},
+		{"renamed import", "core/a.go", `import clock "time"; var _ = clock.Since(clock.Time{})`, "time.Since"},
+		{"clock in broker", "broker/a.go", `import "time"; var _ = time.Now()`, ""},
+		{"clock in a test", "core/a_test.go", `import "time"; var _ = time.Now()`, ""},
+		{"sleeping test", "client/a_test.go", `import "time"; func f() { time.Sleep(1) }`, "time.Sleep"},
+	}
+	for _, test := range tests {
+		syntax, err := parser.ParseFile(token.NewFileSet(), test.path, "package p\n"+test.source, 0)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return source{pkg + "/" + name, pkg, strings.HasSuffix(name, "_test.go"), syntax}
-	}
-	tests := []struct {
-		name    string
-		file    source
-		layer   bool // wanted: a problem of layers
-		clock   bool // wanted: a problem of clocks
-		because string
-	}{
-		{"down", file("core", "a.go", "package core\nimport _ \"felix/affinity\""), false, false, ""},
-		{"up", file("core", "a.go", "package core\nimport _ \"felix/netio\""), true, false, "may import only [affinity]"},
-		{"up in a test", file("core", "a_test.go", "package core\nimport _ \"felix/netio\""), false, false, ""},
-		{"root from below", file("netio", "a.go", "package netio\nimport _ \""+module+"\""), true, false, "may import only"},
-		{"command", file("core", "a_test.go", "package core\nimport _ \"felix/cmd/felixd\""), true, false, "nothing imports a command"},
-		{"perf among each other", file("perf/ceiling", "a.go", "package ceiling\nimport _ \"felix/perf\""), false, false, ""},
-		{"QUIC outside its file", file("netio", "a.go", "package netio\nimport _ \"github.com/quic-go/quic-go\""), true, false, "only quic.go"},
-		{"QUIC in its file", file("netio", "quic.go", "package netio\nimport _ \"github.com/quic-go/quic-go\""), false, false, ""},
-		{"unknown package", file("util", "a.go", "package util"), true, false, "is not in the table"},
-		{"clock", file("core", "a.go", "package core\nimport \"time\"\nvar _ = time.Now()"), false, true, "time.Now"},
-		{"clock as a value", file("core", "a.go", "package core\nimport \"time\"\nvar now = time.Now"), false, true, "time.Now"},
-		{"clock under another name", file("core", "a.go", "package core\nimport clock \"time\"\nvar _ = clock.Since(clock.Time{})"), false, true, "time.Since"},
-		{"clock at the root", file("felix", "a.go", "package felix\nimport \"time\"\nvar _ = time.Now()"), false, false, ""},
-		{"clock in a test", file("core", "a_test.go", "package core\nimport \"time\"\nvar _ = time.Now()"), false, false, ""},
-		{"sleeping test", file("client", "a_test.go", "package client\nimport \"time\"\nfunc f() { time.Sleep(1) }"), false, true, "time.Sleep"},
-	}
-	for _, test := range tests {
-		layer, clock := layerProblems([]source{test.file}), clockProblems([]source{test.file})
-		if (len(layer) > 0) != test.layer || (len(clock) > 0) != test.clock {
-			t.Errorf("%s: layer problems %q, clock problems %q", test.name, layer, clock)
-		}
-		if all := strings.Join(append(layer, clock...), "\n"); !strings.Contains(all, test.because) {
-			t.Errorf("%s: problems %q do not say %q", test.name, all, test.because)
+		files := []sourceFile{{test.path, syntax}}
+		got := strings.Join(append(layerViolations(files), clockViolations(files)...), "\n")
+		if (got == "") != (test.want == "") || !strings.Contains(got, test.want) {
+			t.Errorf("%s: got violations %q, want %q", test.name, got, test.want)
 		}
 	}
 }
