@@ -8,8 +8,10 @@ import (
 	"felix/broker/rbac"
 )
 
-// ChangeAccess changes who may do what in a tenant, or its quota, when by may do so. revision is 0 when all is as
-// asked. Errors wrap those of package rights, or are a *LimitError.
+// ChangeAccess changes a tenant's permissions, credentials or quota, if caller is authorized to
+// make the change. It returns the revision of the change, or 0 if the tenant was already in the
+// requested state. A rejected change yields an error that wraps an error of package rbac, or a
+// *LimitError.
 func (c *Catalog) ChangeAccess(
 	ctx context.Context, caller rbac.Identity, tenant string, change rbac.Change,
 ) (revision uint64, err error) {
@@ -29,15 +31,16 @@ func (c *Catalog) ChangeAccess(
 	}, nil)
 }
 
-// ViewAccess has look read who may do what in a tenant; one that is not there has nothing. look must neither block nor
-// keep what it sees. It waits for a change that is being applied, not for the journal's disk.
+// ViewAccess calls observe with a tenant's access state, which is empty if the tenant does not
+// exist. observe must not block, and must not modify or retain its argument. ViewAccess may wait
+// while an entry is applied in memory, but never waits for the disk.
 func (c *Catalog) ViewAccess(tenant string, observe func(*rbac.Tenant)) {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
 	observe(c.state.tenantAccess(tenant))
 }
 
-// Issuers returns those of all tenants.
+// Issuers returns the token issuers (identity providers) of all tenants, in no particular order.
 func (c *Catalog) Issuers() (all []rbac.Issuer) {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
@@ -49,13 +52,15 @@ func (c *Catalog) Issuers() (all []rbac.Issuer) {
 	return all
 }
 
-// Secured is as State.Secured.
+// Secured reports whether access control was ever configured; see State.Secured.
 func (c *Catalog) Secured() bool {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
 	return c.state.Secured()
 }
 
+// tenantAccess returns the access state of the named tenant, or an empty state if the tenant does
+// not exist.
 func (st *State) tenantAccess(tenant string) *rbac.Tenant {
 	if t := st.tenants.byName[tenant]; t != nil {
 		return t.accessOrEmpty()
@@ -63,6 +68,7 @@ func (st *State) tenantAccess(tenant string) *rbac.Tenant {
 	return rbac.NewTenant(tenant)
 }
 
+// accessOrEmpty returns the tenant's access state, or a new empty state if it has none yet.
 func (t *tenant) accessOrEmpty() *rbac.Tenant {
 	if t.access == nil {
 		return rbac.NewTenant(t.Name)

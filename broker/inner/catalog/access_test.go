@@ -13,7 +13,7 @@ import (
 	"felix/broker/rbac"
 )
 
-// accessJSON is what a catalog knows of who may do what in a tenant, as text.
+// accessJSON returns a tenant's access state as JSON.
 func accessJSON(c *Catalog, tenant string) (text string) {
 	c.ViewAccess(tenant, func(t *rbac.Tenant) {
 		b, err := json.Marshal(t)
@@ -43,13 +43,14 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 		return rbac.Change{Key: &rbac.Key{Name: name, Hash: make([]byte, 32)}}
 	}
 	if err := change(root, "t", key("a")); !errors.Is(err, ErrNotFound) {
-		t.Errorf("a tenant that is not there: %v", err)
+		t.Errorf("missing tenant: %v", err)
 	}
-	_, err := f.EnsureStream(ctx, "t", "n", "first use") // is no name
+	_, err := f.EnsureStream(ctx, "t", "n", "first use") // invalid name
 	if err == nil {
 		t.Fatal("no error")
 	}
-	_, err = f.EnsureStream(ctx, "t", "n", "s") // made by use, and kept from now on
+	// auto-creates the tenant; the access changes below make it permanent
+	_, err = f.EnsureStream(ctx, "t", "n", "s")
 	must(err)
 	_, _, err = f.CreateTenant(ctx, "u", "")
 	must(err)
@@ -62,8 +63,8 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	must(change(admin, "t", rule))
 	before := len(f.journal.entries)
 	must(change(admin, "t", rule))
-	check(t, "entries of a change that is there", len(f.journal.entries), before)
-	for _, tenant := range []string{"t", "u"} { // as somebody of another tenant, too
+	check(t, "entries after a repeated change", len(f.journal.entries), before)
+	for _, tenant := range []string{"t", "u"} { // also as a principal of another tenant
 		other := rbac.Identity{Tenant: tenant, Principal: "key:b"}
 		if err := change(other, "t", rule); !errors.Is(err, rbac.ErrForbidden) {
 			t.Errorf("%v: %v", other, err)
@@ -79,7 +80,7 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	check(t, "changed", strings.Join(changed, " "), "u t t t")
 	check(t, "cause", strings.Contains(string(f.journal.entries[before-1]), `"audit":{"time":"1970-01-01T00:00:07Z","principal":"root","from":"socket"`), true)
 
-	// A quota bounds what is made.
+	// A quota limits the creation of streams.
 	_, _, err = f.CreateNamespace(ctx, "u", "n", "")
 	must(err)
 	for i, name := range []string{"wide", "s", "second"} {
@@ -100,20 +101,20 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 		f.stop()
 	}
 
-	// A tenant that is made again has nothing of the one before, and the broker does not forget that it was secured.
+	// A recreated tenant starts with an empty access state, and the broker stays secured.
 	f.start(cfg)
 	must(f.DeleteTenant(ctx, "t"))
 	check(t, "changed at last", changed[len(changed)-1], "t")
 	_, _, err = f.CreateTenant(ctx, "t", "")
 	must(err)
-	check(t, "made again", accessJSON(f.Catalog, "t"), accessJSON((&fixture{t: t}).start(Config{}).Catalog, "t"))
+	check(t, "recreated tenant", accessJSON(f.Catalog, "t"), accessJSON((&fixture{t: t}).start(Config{}).Catalog, "t"))
 	f.journal.entries = [][]byte{f.Snapshot()}
 	f.stop()
 	f.start(cfg)
 	check(t, "still secured", f.state.Secured(), true)
 }
 
-// TestAccessFormat holds what is on disk.
+// TestAccessFormat pins the stored format of access changes and access state.
 func TestAccessFormat(t *testing.T) {
 	st, err := Replay([][]byte{
 		[]byte(`{"revision":1,"op":"access","tenant":"t","access_change":{"rule":{"subject":"a","object":"stream:t/n/s","action":"stream.publish"}}}`),

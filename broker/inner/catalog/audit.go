@@ -19,75 +19,92 @@ import (
 	"felix/wal/record"
 )
 
-// This file is the audit trail. The event of a change is part of its entry, so it is durable with the change, and is
-// copied to an internal stream afterwards: a full or failed lane holds no change up. Other events wait in memory.
+// This file implements the audit trail. The audit event of a catalog change is part of the change's
+// journal entry, so both become durable together. The event is flushed to an internal stream later,
+// so a full or failed lane never delays a change. Events that do not belong to a catalog change
+// exist only in memory until they are flushed.
 //
-//	entry.Audit, Note, AuditRateLimited -> trail.pending -> FlushAudit -> the stream -> ReadAudit
+//	entry.Audit, Audit, AuditRateLimited -> auditBuffer -> FlushAudit -> audit stream -> ReadAudit
 //
-// Invariant: revisions never fall along the trail. So the last event of the stream tells a start which events of the
-// journal are there already.
+// Invariant: revisions never decrease along the audit stream. At startup, the stream's last event
+// therefore shows which journaled events have already been flushed.
 
 const (
-	auditMaxAge, auditMaxBytes = 30 * 24 * time.Hour, 16 << 30
-	// maxPendingEvents bounds the events that the stream has not taken. Beyond it a change pushes the oldest one out; other
-	// events are left out from half of it on. Both are counted.
+	// auditMaxAge and auditMaxBytes are the retention limits of the audit stream.
+	auditMaxAge   = 30 * 24 * time.Hour
+	auditMaxBytes = 16 << 30
+	// maxPendingEvents limits the number of events that have not been flushed. At the limit, a
+	// journaled event evicts the oldest pending event. Other events are already dropped at half the
+	// limit. Both cases count as dropped events.
 	maxPendingEvents = 32_768
-	// maxPendingBytes limits the text of those events in the same way.
+	// maxPendingBytes limits the text of pending events, with the same rules as maxPendingEvents.
 	maxPendingBytes = 16 << 20
-	// auditBatchBytes is about what one append takes.
+	// auditBatchBytes is the approximate size of one append to the audit stream.
 	auditBatchBytes = 128 << 10
-	// AuditRateLimited keeps maxEventsPerMinute events of a kind in a minute, of maxRateLimitKeys kinds.
-	maxEventsPerMinute, maxRateLimitKeys = 10, 1024
-	maxEventTextRunes                    = 512 // of text that a client may have chosen
+	// maxEventsPerMinute is how many events AuditRateLimited records per rateLimitKey and minute.
+	maxEventsPerMinute = 10
+	// maxRateLimitKeys limits the number of rate windows. Beyond it, new keys share one window per
+	// action.
+	maxRateLimitKeys = 1024
+	// maxEventTextRunes is the length at which client-controlled text in an event is truncated.
+	maxEventTextRunes = 512
 )
 
 var auditStreamConfig = shard.StreamConfig{
 	Name: "audit", Retention: shard.Retention{MaxAge: auditMaxAge, MaxSizeBytes: auditMaxBytes},
 }
 
-// A Actor is who has asked for something.
+// An Actor records who made an audited request, when, and from which network address.
 type Actor struct {
 	Time            time.Time `json:"time"`
-	Principal       string    `json:"principal,omitempty"` // empty: not known
+	Principal       string    `json:"principal,omitempty"` // empty if unknown
 	PrincipalTenant string    `json:"principal_tenant,omitempty"`
-	RemoteAddr      string    `json:"from,omitempty"` // address
+	RemoteAddr      string    `json:"from,omitempty"` // for example the client's host:port
 }
 
-// An AuditEvent is one record of the audit trail. It holds no secret and no payload.
+// An AuditEvent is one record of the audit trail. It never contains secrets or record payloads.
 type AuditEvent struct {
 	Actor
-	Tenant   string          `json:"tenant_id,omitempty"` // whose administrators see it; empty: only the cluster's
-	Action   string          `json:"action"`
-	Object   string          `json:"object,omitempty"`
-	Before   json.RawMessage `json:"before,omitempty"`
-	After    json.RawMessage `json:"after,omitempty"`
-	Reason   string          `json:"reason,omitempty"` // of a refusal
-	Count    int             `json:"count,omitempty"`  // it stands for so many that were left out
-	Revision uint64          `json:"revision"`         // of its entry, or of the last entry with an event
+	// Tenant is the tenant whose administrators may read the event. If it is empty, only cluster
+	// administrators may.
+	Tenant string          `json:"tenant_id,omitempty"`
+	Action string          `json:"action"`
+	Object string          `json:"object,omitempty"`
+	Before json.RawMessage `json:"before,omitempty"` // the object's settings before the change
+	After  json.RawMessage `json:"after,omitempty"`  // the object's settings after the change
+	Reason string          `json:"reason,omitempty"` // why the request was rejected
+	// Count is the number of rate-limited events that this event summarizes, or zero.
+	Count int `json:"count,omitempty"`
+	// Revision is the revision of the entry that contains the event. An event outside the journal
+	// gets the revision of the latest journaled event.
+	Revision uint64 `json:"revision"`
 
-	journaled bool
-	seq       uint64 // in the trail of this process
+	journaled bool   // the event is stored in the journal
+	seq       uint64 // position in this process's auditBuffer
 }
 
-// textBytes returns the size of the fields whose length varies.
+// textBytes returns the total size of the event's variable-length fields.
 func (v *AuditEvent) textBytes() int {
 	return len(v.Principal) + len(v.Object) + len(v.Before) + len(v.After) + len(v.Reason)
 }
 
 type actorKey struct{}
 
-// WithActor returns a context whose changes are audited.
+// WithActor returns a context that causes catalog changes made with it to be audited and attributed
+// to actor.
 func WithActor(ctx context.Context, actor Actor) context.Context {
 	return context.WithValue(ctx, actorKey{}, actor)
 }
 
+// withoutActor returns a context whose changes are not audited, for the broker's own changes.
 func withoutActor(ctx context.Context) context.Context {
 	return context.WithValue(ctx, actorKey{}, nil)
 }
 
 func (c *Catalog) auditEnabled() bool { return c.cfg.AuditEnabled != nil && c.cfg.AuditEnabled() }
 
-// newAuditEvent returns the event of an entry that is about to be applied.
+// newAuditEvent returns the audit event for e. It must be called before e is applied, because it
+// reads the previous settings.
 func (st *State) newAuditEvent(e *entry, actor Actor) *AuditEvent {
 	v := &AuditEvent{Actor: actor, Tenant: e.Tenant, Action: e.Op, Revision: e.Revision}
 	var before, after any
@@ -101,27 +118,33 @@ func (st *State) newAuditEvent(e *entry, actor Actor) *AuditEvent {
 		after = auditSettings(cfg, cfg.Settings())
 	case opPatchStream:
 		s := st.streams[e.StreamID]
-		cfg, before, after = &s.Config, auditSettings(&s.Config, s.Settings()), auditSettings(&s.Config, *e.Settings)
+		cfg = &s.Config
+		before = auditSettings(cfg, s.Settings())
+		after = auditSettings(cfg, *e.Settings)
 	case opDeleteStream:
 		s := st.streams[e.StreamID]
-		cfg, before = &s.Config, auditSettings(&s.Config, s.Settings())
+		cfg = &s.Config
+		before = auditSettings(cfg, s.Settings())
 	default:
 		v.Object = strings.TrimSuffix(joinPath(e.Tenant, e.Namespace), "/")
 	}
 	if cfg != nil {
-		v.Tenant, v.Object, v.Action = cfg.Tenant, streamPath(cfg), strings.Replace(e.Op, "stream", cfg.Kind.Noun(), 1)
+		v.Tenant = cfg.Tenant
+		v.Object = streamPath(cfg)
+		v.Action = strings.Replace(e.Op, "stream", cfg.Kind.Noun(), 1)
 	}
 	v.Before, v.After = encode(before), encode(after)
 	return v
 }
 
-// auditSettings returns what is set of a stream, in the words of the REST API.
+// auditSettings returns a stream's settings under their REST API keys. Empty strings and zero
+// limits are omitted.
 func auditSettings(cfg *shard.StreamConfig, s shard.Settings) map[string]any {
 	all := map[string]any{
 		"shards": cfg.Shards, "durable": cfg.Durable, "on_slow": s.OnSlow.String(), "display_name": s.DisplayName,
 		"max_age_seconds": int64(s.Retention.MaxAge.Seconds()), "max_size_bytes": s.Retention.MaxSizeBytes,
 		"settled": s.Retention.SettledGroups, "consistency": s.Consistency, "delivery": s.Delivery,
-		"max_behind_seconds": int64(s.MaxLag.Seconds()),
+		"max_lag_seconds": int64(s.MaxLag.Seconds()),
 	}
 	if cfg.Durable {
 		all["fsync_mode"] = s.FsyncMode.String()
@@ -130,31 +153,38 @@ func auditSettings(cfg *shard.StreamConfig, s shard.Settings) map[string]any {
 	return all
 }
 
-// A auditBuffer is the events on their way to the stream. Its methods may be called from any goroutine.
+// An auditBuffer holds the audit events that have not been flushed to the audit stream yet. It is
+// safe for concurrent use.
 type auditBuffer struct {
-	mu           sync.Mutex
-	pending      []*AuditEvent
-	pendingBytes int // upper bound on the text of waiting; add makes it exact when it reaches a limit
-	lastSeq      uint64
-	dropped      uint64
-	revision     uint64
+	mu      sync.Mutex
+	pending []*AuditEvent // oldest first
+	// pendingBytes is an upper bound on the text in pending. addLocked recomputes the exact value
+	// when the bound reaches a limit.
+	pendingBytes int
+	lastSeq      uint64 // seq of the most recently added event
+	dropped      uint64 // events dropped because the buffer was full
+	revision     uint64 // revision given to events that are not journaled
 	rateWindows  map[rateLimitKey]*rateWindow
 
-	flushLock       chan struct{}          // capacity 1; a lock for what follows
-	appendDone      <-chan shard.Outcome   // nil while no append is under way
-	inBatch         func(*AuditEvent) bool // says whether an event is in that append
-	flushedRevision uint64                 // revision of the newest event of the journal that was appended
+	// flushLock is a mutex whose acquisition can be canceled (capacity 1). It guards the fields below.
+	flushLock       chan struct{}
+	appendDone      <-chan shard.Outcome   // receives the result of the append in flight; nil if none
+	inBatch         func(*AuditEvent) bool // reports whether an event is part of that append
+	flushedRevision uint64                 // revision of the newest journaled event flushed by this node
 }
 
+// A rateLimitKey identifies the events that AuditRateLimited counts together.
 type rateLimitKey struct{ tenant, principal, principalTenant, action, object string }
 
+// A rateWindow counts the events with one rateLimitKey during one minute.
 type rateWindow struct {
 	start time.Time
 	count int
 	last  AuditEvent
 }
 
-// addLocked adds an event. The mutex is held.
+// addLocked appends v to the pending events, and drops v or older events if the buffer is full. The
+// caller holds t.mu.
 func (t *auditBuffer) addLocked(v AuditEvent) {
 	limit, limitBytes := maxPendingEvents, maxPendingBytes
 	if !v.journaled {
@@ -186,14 +216,15 @@ func (t *auditBuffer) addLocked(v AuditEvent) {
 	t.pending = append(t.pending, &v)
 }
 
-// discardThrough forgets the events of the journal up to a revision: another node has copied them.
+// discardThrough removes the journaled events up to and including revision, because a node of the
+// cluster has flushed them.
 func (t *auditBuffer) discardThrough(revision uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.pending = slices.DeleteFunc(t.pending, func(v *AuditEvent) bool { return v.journaled && v.Revision <= revision })
 }
 
-// add takes the mutex and adds an event. journaled says that the journal holds the event.
+// add appends v to the pending events. journaled is true if the journal also stores v.
 func (t *auditBuffer) add(v AuditEvent, journaled bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -201,7 +232,8 @@ func (t *auditBuffer) add(v AuditEvent, journaled bool) {
 	t.addLocked(v)
 }
 
-// pendingEntries returns what a snapshot has to keep of the trail.
+// pendingEntries returns the unflushed journaled events as entries, so that a snapshot preserves
+// them.
 func (t *auditBuffer) pendingEntries() (entries []entry) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -213,40 +245,47 @@ func (t *auditBuffer) pendingEntries() (entries []entry) {
 	return entries
 }
 
-// discardFlushed forgets the events of the journal that the stream has. Where its last event is gone or cannot be read, they
-// are copied once more.
+// discardFlushed runs at startup and removes the replayed events that the audit stream s already
+// contains. If the stream's last event has expired or is unreadable, nothing is removed, and the
+// events are flushed a second time.
 func (t *auditBuffer) discardFlushed(s *stream, revision uint64) {
-	t.revision, t.dropped = revision, 0
+	t.revision = revision
+	t.dropped = 0
 	if s == nil || s.Shards[0].Committed() == 0 {
 		return
 	}
 	var last AuditEvent
 	page, _, err := s.Shards[0].ReadOffCore(s.Shards[0].Committed()-1, 0, 1, 0)
 	if err == nil && len(page) == 1 && json.Unmarshal(page[0].Payload, &last) == nil {
-		t.pending = slices.Clone(slices.DeleteFunc(t.pending, func(v *AuditEvent) bool { return v.Revision <= last.Revision }))
+		flushed := func(v *AuditEvent) bool { return v.Revision <= last.Revision }
+		t.pending = slices.Clone(slices.DeleteFunc(t.pending, flushed))
 	}
 }
 
-// Audit adds an event that is no change of the catalog. It never waits for a disk; a crash before the next FlushAudit
-// loses the event.
+// Audit records an event that is not a catalog change, if auditing is enabled. It never waits for
+// the disk, so a crash before the next FlushAudit loses the event.
 func (c *Catalog) Audit(v AuditEvent) {
 	if c.auditEnabled() {
 		c.state.audit.add(v, false)
 	}
 }
 
-// AuditRateLimited is Note for what clients can cause as often as they like, such as refusals. It keeps 10 a minute for
-// each tenant, principal, action and, unless it was refused, object; then a count.
+// AuditRateLimited is like Audit, for events that clients can trigger at any rate, such as rejected
+// requests. It records at most 10 events per minute for each combination of tenant, principal,
+// action and object. The object is ignored for rejections. Further events are only counted; see
+// SummarizeSuppressedEvents.
 func (c *Catalog) AuditRateLimited(v AuditEvent) {
 	if !c.auditEnabled() {
 		return
 	}
 	c.stateMu.RLock()
 	if c.state.tenants.byName[v.Tenant] == nil {
-		v.Tenant = "" // so that made-up names take nobody's place
+		// Nonexistent tenants share a key, so that they cannot use up the rate windows.
+		v.Tenant = ""
 	}
 	c.stateMu.RUnlock()
-	v.Object, v.Reason = fmt.Sprintf("%.*s", maxEventTextRunes, v.Object), fmt.Sprintf("%.*s", maxEventTextRunes, v.Reason)
+	v.Object = fmt.Sprintf("%.*s", maxEventTextRunes, v.Object)
+	v.Reason = fmt.Sprintf("%.*s", maxEventTextRunes, v.Reason)
 	t := c.state.audit
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -262,12 +301,15 @@ func (c *Catalog) AuditRateLimited(v AuditEvent) {
 		r = &rateWindow{start: v.Time}
 		t.rateWindows[key] = r
 	}
-	if r.count, r.last = r.count+1, v; r.count <= maxEventsPerMinute {
+	r.count++
+	r.last = v
+	if r.count <= maxEventsPerMinute {
 		t.addLocked(v)
 	}
 }
 
-// SummarizeSuppressedEvents adds the counts of AuditRateLimited whose minute is over at now.
+// SummarizeSuppressedEvents closes the one-minute windows of AuditRateLimited that have ended by
+// now. For each window that suppressed events, it records one event with their number in Count.
 func (c *Catalog) SummarizeSuppressedEvents(now time.Time) {
 	t := c.state.audit
 	t.mu.Lock()
@@ -278,13 +320,15 @@ func (c *Catalog) SummarizeSuppressedEvents(now time.Time) {
 		}
 		delete(t.rateWindows, key)
 		if v := r.last; r.count > maxEventsPerMinute {
-			v.Tenant, v.Principal, v.Count = key.tenant, key.principal, r.count-maxEventsPerMinute
+			v.Tenant, v.Principal = key.tenant, key.principal
+			v.Count = r.count - maxEventsPerMinute
 			t.addLocked(v)
 		}
 	}
 }
 
-// AuditBacklog returns how many events wait for the stream, and how many have found no room to wait.
+// AuditBacklog returns the number of audit events that are waiting to be flushed, and the number
+// that were dropped because the buffer was full.
 func (c *Catalog) AuditBacklog() (pending int, dropped uint64) {
 	t := c.state.audit
 	t.mu.Lock()
@@ -292,7 +336,8 @@ func (c *Catalog) AuditBacklog() (pending int, dropped uint64) {
 	return len(t.pending), t.dropped
 }
 
-// FlushAudit returns when the events that wait are durable in the stream. After an error they go on waiting.
+// FlushAudit appends the pending audit events to the audit stream and blocks until they are
+// durable. After an error, the unflushed events stay pending for the next call.
 func (c *Catalog) FlushAudit(ctx context.Context) error {
 	t := c.state.audit
 	select {
@@ -310,7 +355,8 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
-			a := t.nextBatch(shard.ServedLocally()) // every node has the events of the journal, and one copies them
+			// Every node has the journaled events, so only the node that serves the shard flushes them.
+			a := t.nextBatch(shard.ServedLocally())
 			if a.Count == 0 {
 				return c.replicateAuditedRevision(ctx)
 			}
@@ -322,8 +368,9 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 		}
 		select {
 		case outcome := <-t.appendDone:
-			if t.appendDone = nil; outcome != shard.Appended {
-				return fmt.Errorf("the log does not take the audit trail: %v", outcome)
+			t.appendDone = nil
+			if outcome != shard.Appended {
+				return fmt.Errorf("append to the audit stream: %v", outcome)
 			}
 		case <-ctx.Done():
 			return ctx.Err()
@@ -339,7 +386,9 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 	}
 }
 
-// replicateAuditedRevision lets the other nodes of a cluster forget what this one has copied.
+// replicateAuditedRevision records in the cluster layout how far this node has flushed the
+// journaled events, so that the other nodes can discard them. It does nothing on a standalone
+// broker.
 func (c *Catalog) replicateAuditedRevision(ctx context.Context) error {
 	step := &placement.Step{Layout: placement.Layout{AuditedRevision: c.state.audit.flushedRevision}}
 	if l := c.Layout(); l == nil || l.AuditedRevision >= step.AuditedRevision {
@@ -351,7 +400,8 @@ func (c *Catalog) replicateAuditedRevision(ctx context.Context) error {
 	return err
 }
 
-// nextBatch encodes the oldest events, with or without those of the journal.
+// nextBatch encodes the oldest pending events, about auditBatchBytes in total, as one append, and
+// sets t.inBatch to match them. It skips journaled events unless includeJournaled is set.
 func (t *auditBuffer) nextBatch(includeJournaled bool) *shard.Append {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -359,25 +409,30 @@ func (t *auditBuffer) nextBatch(includeJournaled bool) *shard.Append {
 	var last uint64
 	for _, v := range t.pending {
 		if len(a.Records) < auditBatchBytes && (includeJournaled || !v.journaled) {
-			a.Records, a.Count, last = record.Append(a.Records, encode(v)), a.Count+1, v.seq
+			a.Records = record.Append(a.Records, encode(v))
+			a.Count++
+			last = v.seq
 		}
 	}
 	t.inBatch = func(v *AuditEvent) bool { return v.seq <= last && (includeJournaled || !v.journaled) }
 	return a
 }
 
-// ReadAudit returns events from a time on, oldest first: those of a tenant in its present life, with "" all. A page may
-// be empty and have a next one. It waits for the disk.
+// ReadAudit returns one page of the audit events at or after since, oldest first. If tenant is not
+// empty, it returns only that tenant's events, without those of a deleted tenant of the same name.
+// next is the cursor of the following page, or "" at the end; a page may be empty and still have a
+// successor. ReadAudit blocks on the disk.
 func (c *Catalog) ReadAudit(tenant string, since time.Time, p Page) (events []AuditEvent, next string, err error) {
 	var current Tenant
 	if tenant != "" {
-		if current, err = c.Tenant(tenant); err != nil {
+		current, err = c.Tenant(tenant)
+		if err != nil {
 			return nil, "", err
 		}
 	}
 	var from record.Offset
 	if _, err := fmt.Sscan(cmp.Or(p.After, "0"), &from); err != nil || from > math.MaxInt64 {
-		return nil, "", fmt.Errorf("%w cursor %q: give the next_cursor of the page before", ErrInvalid, p.After)
+		return nil, "", fmt.Errorf("%w cursor %q: use the next_cursor of the previous page", ErrInvalid, p.After)
 	}
 	c.mu.Lock()
 	s := c.state.internal[auditStreamConfig.Name]
@@ -391,7 +446,7 @@ func (c *Catalog) ReadAudit(tenant string, since time.Time, p Page) (events []Au
 	}
 	page, end, err := s.Shards[0].ReadOffCore(max(from, first), 0, p.limit(), 0)
 	if errors.As(err, new(*fanout.CursorError)) {
-		err = fmt.Errorf("%w cursor %q: it is outside of the trail; leave it out", ErrInvalid, p.After)
+		err = fmt.Errorf("%w cursor %q: outside the retained audit trail; omit the cursor", ErrInvalid, p.After)
 	}
 	if err != nil || len(page) == 0 {
 		return nil, "", err
@@ -399,7 +454,7 @@ func (c *Catalog) ReadAudit(tenant string, since time.Time, p Page) (events []Au
 	for _, r := range page {
 		var v AuditEvent
 		if err := json.Unmarshal(r.Payload, &v); err != nil {
-			return nil, "", fmt.Errorf("event %d of the audit trail: %w", r.Offset, err)
+			return nil, "", fmt.Errorf("decode audit event at offset %d: %w", r.Offset, err)
 		}
 		if !v.Time.Before(since) && (tenant == "" || v.Tenant == tenant && v.Revision >= current.Revision) {
 			events = append(events, v)

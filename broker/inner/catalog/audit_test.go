@@ -14,10 +14,10 @@ func startAuditedFixture(t *testing.T) (*fixture, Config) {
 	return (&fixture{t: t, journal: &memoryJournal{}, dir: t.TempDir()}).start(cfg), cfg
 }
 
-// auditActions copies what waits, and returns the actions that a tenant sees.
+// auditActions flushes the pending events and returns the actions that are visible to tenant.
 func (f *fixture) auditActions(tenant string) string {
 	f.t.Helper()
-	check(f.t, "copy", f.FlushAudit(f.t.Context()), nil)
+	check(f.t, "flush", f.FlushAudit(f.t.Context()), nil)
 	var actions []string
 	for p, more := (Page{Limit: 3}), true; more; more = p.After != "" {
 		events, next, err := f.ReadAudit(tenant, time.Time{}, p)
@@ -30,7 +30,8 @@ func (f *fixture) auditActions(tenant string) string {
 	return strings.Join(actions, " ")
 }
 
-// TestEachChangeIsAuditedOnce restarts before and after events are copied, from the journal and from its snapshot.
+// TestEachChangeIsAuditedOnce restarts before and after events are flushed, both from the journal
+// and from a snapshot.
 func TestEachChangeIsAuditedOnce(t *testing.T) {
 	f, cfg := startAuditedFixture(t)
 	ctx := WithActor(t.Context(), Actor{Principal: "ann"})
@@ -53,7 +54,7 @@ func TestEachChangeIsAuditedOnce(t *testing.T) {
 	}
 	check(t, "delete", f.DeleteTenant(ctx, "t"), nil)
 	f.CreateTenant(ctx, "t", "")
-	check(t, "a new tenant of the name", f.auditActions("t"), "create_tenant")
+	check(t, "recreated tenant", f.auditActions("t"), "create_tenant")
 	check(t, "the cluster", f.auditActions(""), want+" delete_tenant create_tenant")
 	check(t, "streams", f.Counts().Streams, 0)
 	check(t, "by its name", f.Resolve([]byte(internalTenant), []byte(internalTenant), []byte("audit")), nil)
@@ -75,5 +76,5 @@ func TestSuppressedEventsAreCounted(t *testing.T) {
 	}
 	f.CreateTenant(WithActor(t.Context(), Actor{}), "t", "")
 	waiting, lost := f.AuditBacklog()
-	check(t, "a flood leaves room for changes", [2]int{waiting, int(lost)}, [2]int{maxPendingEvents/2 + 1, maxPendingEvents / 2})
+	check(t, "backlog after a flood and a change", [2]int{waiting, int(lost)}, [2]int{maxPendingEvents/2 + 1, maxPendingEvents / 2})
 }

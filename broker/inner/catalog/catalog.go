@@ -18,85 +18,99 @@ import (
 	"felix/wal"
 )
 
-// Config is what a Catalog is given. It is copied by New.
+// Config configures a Catalog. New copies it.
 type Config struct {
-	// Hosts are the hosts of all cores, by core, with the lanes of State. Required.
+	// Hosts holds the shard host of each core, indexed by core. The lanes of State must already be
+	// attached to the hosts. Hosts is required.
 	Hosts []*shard.Host
-	// State is what the journal holds. Nil means an empty catalog.
+	// State is the result of replaying the journal. Nil means an empty catalog.
 	State *State
-	// Journal keeps the changes. Nil means that the catalog is gone with the process.
+	// Journal stores changes durably. If it is nil, the catalog exists only in memory.
 	Journal Journal
-	// Entropy distinguishes streams and caches from earlier ones of the same name.
+	// Entropy supplies the values that distinguish a stream or cache from earlier ones with the
+	// same name.
 	Entropy Entropy
-	// AutoCreate lets Ensure create tenant, namespace and stream on first use.
+	// AutoCreate allows EnsureStream to create a missing tenant, namespace and stream on first use.
 	AutoCreate bool
-	// AutoCreateShards is the number of shards of streams that Ensure creates. Zero means 1; at most replicate.MaxShards.
+	// AutoCreateShards is the shard count of auto-created streams, at most shard.MaxShards. Zero
+	// means 1.
 	AutoCreateShards uint32
-	// AutoCreateDurable makes them durable where a host has a lane, with the rule catch_up.
+	// AutoCreateDurable makes auto-created streams durable, with the slow-subscriber policy
+	// catch_up. It has no effect if the broker has no lanes.
 	AutoCreateDurable bool
-	// MemoryOnSlow is the rule for a full queue of streams in memory that name none.
+	// MemoryOnSlow is the default slow-subscriber policy of in-memory streams.
 	MemoryOnSlow fanout.Policy
-	// DefaultFsync is what records of durable streams wait for that name no mode.
+	// DefaultFsync is the default fsync mode of durable streams.
 	DefaultFsync wal.Mode
-	// OnAccessChange is called when something was changed of who may do what in a tenant, and when a tenant is gone; from any
-	// goroutine, without a lock. Nil means nobody.
+	// OnAccessChange, if not nil, is called after a tenant's access state has changed or the tenant
+	// was deleted. It is called with an empty tenant after the cluster's signing secrets have
+	// changed. It may run on any goroutine, and no catalog lock is held.
 	OnAccessChange func(tenant string)
-	// AuditEnabled reports whether there is an audit trail: not while anybody may do anything. Nil means never.
+	// AuditEnabled reports whether events are recorded in the audit trail. The broker disables
+	// auditing while it runs without access control. Nil disables auditing.
 	AuditEnabled func() bool
-	// MaxAutoStreams bounds the streams that Ensure has created and nobody has by name: then *LimitError. Zero means
-	// 1,024.
+	// MaxAutoStreams limits the number of auto-created streams that have not been created
+	// explicitly since. At the limit, EnsureStream returns a *LimitError. Zero means 1,024.
 	MaxAutoStreams int
-	// MaxTenants, MaxNamespaces, MaxStreams and MaxTotalShards bound the whole catalog: then *LimitError. Zero means
-	// 4,096, 16,384, 65,536 and 131,072.
+	// MaxTenants, MaxNamespaces, MaxStreams and MaxTotalShards limit the size of the whole catalog.
+	// A command that would exceed a limit returns a *LimitError. Zero means 4,096, 16,384, 65,536
+	// and 131,072, respectively.
 	MaxTenants, MaxNamespaces, MaxStreams, MaxTotalShards int
 }
 
-// A Catalog is the State of a broker with its streams open, under a lock. Methods may be called from any goroutine,
-// those with a context from any but a loop's.
+// A Catalog holds a broker's metadata (its State) and keeps the shards of its streams open. It is
+// safe for concurrent use. Methods that take a context may block and must not be called on an event
+// loop.
 type Catalog struct {
 	*sharedState
-	kind shard.Kind // KindCache: the methods about streams are about caches
+	kind shard.Kind // KindCache if the stream methods operate on caches; see Caches
 }
 
-// Caches returns the same catalog with the caches in the place of the streams: Stream finds a cache, and so on.
+// Caches returns a view of the same catalog in which the stream methods (Stream, Streams, Resolve
+// and so on) operate on caches instead of streams.
 func (c *Catalog) Caches() *Catalog { return &Catalog{c.sharedState, shard.KindCache} }
 
-// sharedState is the catalog itself.
+// sharedState holds the data that a Catalog shares with its Caches view.
 type sharedState struct {
-	// Orphans and Notices are what New found in the lanes: shards of no stream, and lines for the operator.
+	// Orphans lists the shards that New found in the lanes but that belong to no known stream.
+	// Notices holds messages for the operator from the recovery of the lanes.
 	Orphans []shard.Orphan
 	Notices []string
 
 	cfg           Config
-	laneIDsByHost [][]uint64 // ids by host, of those that have any
+	laneIDsByHost [][]uint64 // omits hosts without lanes
 	seed          maphash.Seed
 
-	// directory finds streams by the hash of their names, those of equal hash in one slice, without a lock. Slices are
-	// replaced, never changed. Written under mu.
+	// directory is the lock-free index for Resolve. It maps the hash of a stream's full name to all
+	// streams with that hash. A stored slice is never modified, only replaced. Writers hold mu.
 	directory *xsync.MapOf[uint64, []*shard.Stream]
 
+	// mu guards state and serializes commands. It is held while the journal writes to disk.
 	mu    sync.Mutex
 	state *State
-	// stateMu is held, inside mu, while the state changes: what reads rights.Tenants takes it alone, and never waits for
-	// the journal's disk.
-	stateMu        sync.RWMutex
-	pruneThreshold int // deleted streams in state at which those that are through are taken out
+	// stateMu is locked, after mu, while an entry is applied to state. Readers that must not wait for
+	// the disk, such as ViewAccess, lock only stateMu.
+	stateMu sync.RWMutex
+	// pruneThreshold is the size of state.deleted above which pruneDeleted runs next.
+	pruneThreshold int
 
-	descriptionMu sync.Mutex // taken before mu, so that the newest description of a stream is the last
+	// descriptionMu is locked before mu. It ensures that a stream's newest description is stored last.
+	descriptionMu sync.Mutex
 
-	// In a cluster; see cluster.go.
+	// The remaining fields are used only in a cluster; see cluster.go.
 	layout       atomic.Pointer[placement.Layout]
 	applied      atomic.Pointer[appliedRevision]
 	byID         *xsync.MapOf[uint64, *shard.Stream]
-	proposalLock chan struct{} // capacity 1: a lock for proposal, which mu guards besides
-	proposal     *proposal
+	proposalLock chan struct{} // capacity 1; held by the command that owns proposal
+	proposal     *proposal     // guarded by mu
 }
 
-// New opens the streams of a State. It is called before the loops run and waits for the disk, if there are lanes. It
-// panics when cfg is not valid.
+// New returns a Catalog for cfg.State and opens its streams. It must be called before the event
+// loops start. On a standalone broker it recovers the shards from the lanes, which blocks on the
+// disk. It panics if cfg is invalid.
 func New(cfg Config) *Catalog {
 	if len(cfg.Hosts) == 0 || cfg.AutoCreateShards > shard.MaxShards {
-		panic(fmt.Sprintf("BUG: catalog: %d hosts, DevShards %d", len(cfg.Hosts), cfg.AutoCreateShards))
+		panic(fmt.Sprintf("BUG: catalog: invalid Config: %d hosts, AutoCreateShards %d", len(cfg.Hosts), cfg.AutoCreateShards))
 	}
 	setDefault(&cfg.AutoCreateShards, 1)
 	setDefault(&cfg.MaxAutoStreams, 1024)
@@ -104,10 +118,12 @@ func New(cfg Config) *Catalog {
 	setDefault(&cfg.MaxNamespaces, 16384)
 	setDefault(&cfg.MaxStreams, 65536)
 	setDefault(&cfg.MaxTotalShards, 131072)
-	// The seed decides only where entries lie in a table of this process.
+	// The random seed affects only the in-memory directory, so it does not make the state
+	// nondeterministic.
 	c := &Catalog{sharedState: &sharedState{cfg: cfg, state: cfg.State, seed: maphash.MakeSeed()}}
 	c.directory = xsync.NewMapOf[uint64, []*shard.Stream]()
-	c.byID, c.proposalLock = xsync.NewMapOf[uint64, *shard.Stream](), make(chan struct{}, 1)
+	c.byID = xsync.NewMapOf[uint64, *shard.Stream]()
+	c.proposalLock = make(chan struct{}, 1)
 	if c.state == nil {
 		c.state = newState()
 	}
@@ -123,7 +139,7 @@ func New(cfg Config) *Catalog {
 		c.openStream(c.state.streams[id])
 	}
 	if c.state.layout != nil {
-		c.startClusterMode() // its lanes are opened while the loops run
+		c.startClusterMode() // A cluster opens its lanes later, while the event loops run.
 		return c
 	}
 	c.Orphans, c.Notices = shard.Recover(cfg.Hosts, func(id uint64) *shard.Stream {
@@ -134,7 +150,8 @@ func New(cfg Config) *Catalog {
 	})
 	c.state.audit.discardFlushed(c.state.internal[auditStreamConfig.Name], c.state.revision)
 	for _, o := range c.Orphans {
-		c.state.revision = max(c.state.revision, o.Stream) // their ids are not used again
+		// Never reuse an orphan's stream ID.
+		c.state.revision = max(c.state.revision, o.Stream)
 	}
 	for _, s := range c.state.streams {
 		if s.Config.Durable {
@@ -144,16 +161,22 @@ func New(cfg Config) *Catalog {
 	return c
 }
 
+// setDefault sets *field to value if it is zero.
 func setDefault[T int | uint32](field *T, value T) {
 	if *field == 0 {
 		*field = value
 	}
 }
 
-// execute changes the catalog in three steps. decide checks a command against the present state and returns the entry that
-// carries it out, or nil when all is as it should be; the journal takes the entry; State.apply makes it so. look sees
-// the state after that. revision is that of the entry, 0 without one. do returns when the shards of deleted streams are
-// closed.
+// execute runs a command that changes the catalog.
+//
+// plan validates the command against the current state and returns the entry that implements it, or
+// nil if nothing needs to change. execute writes the entry to the journal and applies it. If the
+// command succeeds and observe is not nil, observe is then called to read the resulting state. Both
+// callbacks run with c.mu held.
+//
+// execute returns the entry's revision, or 0 if there was no entry. It blocks until the shards of
+// any deleted streams are closed.
 func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), observe func()) (revision uint64, err error) {
 	if err := ctx.Err(); err != nil {
 		return 0, err
@@ -178,32 +201,37 @@ func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), obse
 	return e.Revision, c.afterApply(ctx, e, deleted)
 }
 
-// prepareEntry returns the whole entry of a command, nil when it has none or is refused. The mutex is held.
+// prepareEntry calls plan, checks the resulting entry against the cluster version and the size
+// limits, and adds its revision and audit event. It returns a nil entry if the command is rejected
+// or changes nothing. The caller holds c.mu.
 func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error)) (*entry, error) {
 	e, err := plan()
 	if e == nil || err != nil {
 		return nil, err
 	}
 	if layout, feature := c.state.layout, e.version2Feature(); layout != nil && layout.Version < 2 && feature != "" {
-		return nil, fmt.Errorf("%w: a broker of the cluster does not know %s yet; finish the upgrade first",
+		return nil, fmt.Errorf("%w: not all brokers support %s yet; finish upgrading the cluster first",
 			placement.ErrRejected, feature)
 	}
 	if err := c.state.checkSize(e); err != nil {
 		return nil, err
 	}
 	e.Revision = c.state.revision + 1
-	// The first identity is audited, too, although it is made while anybody may.
+	// Access changes other than quotas are always audited. This covers the change that enables
+	// access control, which is made while auditing is still disabled.
 	if actor, ok := ctx.Value(actorKey{}).(Actor); ok && (c.auditEnabled() || e.Op == opAccess && e.AccessChange.Quota == nil) {
 		e.Audit = c.state.newAuditEvent(e, actor)
 	}
 	return e, nil
 }
 
-// writeAndApply writes and applies an entry, and returns the streams that it has deleted. The mutex is held.
+// writeAndApply writes e to the journal, applies it, updates the directory, and returns the streams
+// that e deleted. The caller holds c.mu.
 func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	if err := c.appendToJournal(e); err != nil {
 		if c.state.layout == nil {
-			c.state.revision++ // the entry may be there after a restart
+			// The entry may have reached the disk, so its revision must not be reused.
+			c.state.revision++
 		}
 		return nil, err
 	}
@@ -211,7 +239,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	created, deleted, err := c.state.apply(e)
 	c.stateMu.Unlock()
 	if err != nil {
-		panic(fmt.Sprintf("BUG: catalog: %+v was decided: %v", e, err))
+		panic(fmt.Sprintf("BUG: catalog: apply validated entry %+v: %v", e, err))
 	}
 	for _, s := range deleted {
 		c.unregisterStream(s)
@@ -223,9 +251,11 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	return deleted, nil
 }
 
-// afterApply tells sessions and shards of an entry, outside the lock: a loop may be slow to take the post.
+// afterApply calls Config.OnAccessChange if e affects access, and closes the shards of the deleted
+// streams. It runs without c.mu, because posting to a busy event loop can block.
 func (c *Catalog) afterApply(ctx context.Context, e *entry, deleted []*shard.Stream) (err error) {
-	if (e.Op == opAccess || e.Op == opDeleteTenant || e.LayoutStep != nil && e.LayoutStep.Secrets != nil) && c.cfg.OnAccessChange != nil {
+	secretsChanged := e.LayoutStep != nil && e.LayoutStep.Secrets != nil
+	if (e.Op == opAccess || e.Op == opDeleteTenant || secretsChanged) && c.cfg.OnAccessChange != nil {
 		c.cfg.OnAccessChange(e.Tenant)
 	}
 	for _, s := range deleted {
@@ -236,7 +266,9 @@ func (c *Catalog) afterApply(ctx context.Context, e *entry, deleted []*shard.Str
 	return err
 }
 
-// storeDescription keeps in the log what Rebuild needs of a stream that was created or changed.
+// storeDescription stores the current definition of a durable stream in the lane of its first
+// shard, so that Rebuild can recreate the stream if the journal is lost. It does nothing for an
+// in-memory stream.
 func (c *Catalog) storeDescription(target *shard.Stream) {
 	if !target.Config.Durable {
 		return
@@ -254,7 +286,8 @@ func (c *Catalog) storeDescription(target *shard.Stream) {
 	}
 }
 
-// openStream makes the shards of a stream and has Resolve find it.
+// openStream creates the shards of s and, unless s is internal, adds s to the directory for
+// Resolve.
 func (c *Catalog) openStream(s *stream) {
 	if c.state.layout != nil {
 		c.openInCluster(s)
@@ -269,7 +302,8 @@ func (c *Catalog) openStream(s *stream) {
 	c.directory.Store(h, append(slices.Clone(list), s.Stream))
 }
 
-// unregisterStream takes a deleted stream out of the directory. Its shards are still to be closed.
+// unregisterStream removes a deleted stream from the directory. The caller must still close its
+// shards.
 func (c *Catalog) unregisterStream(s *shard.Stream) {
 	if !s.Config.Durable {
 		c.byID.Delete(s.ID)
@@ -288,7 +322,8 @@ func (c *Catalog) unregisterStream(s *shard.Stream) {
 	}
 }
 
-// pruneDeleted forgets the deleted streams that no lane has anything of.
+// pruneDeleted removes from state.deleted the streams whose data every lane has purged. In a
+// cluster it removes only the oldest streams; see pruneOldestDeleted.
 func (c *Catalog) pruneDeleted() {
 	if c.state.layout != nil {
 		c.pruneOldestDeleted()
@@ -297,37 +332,42 @@ func (c *Catalog) pruneDeleted() {
 	maps.DeleteFunc(c.state.deleted, func(_ uint64, s *shard.Stream) bool { return s.Purged() })
 }
 
-// Resolve returns the stream of that name, nil when there is none. It neither locks nor allocates, and may be called on
-// a loop. The names are not kept.
+// Resolve returns the stream with the given name, or nil if there is none. It does not lock,
+// allocate or retain its arguments, and may be called on an event loop.
 func (c *Catalog) Resolve(tenant, namespace, stream []byte) *shard.Stream {
 	h := combineHashes(maphash.Bytes(c.seed, tenant), maphash.Bytes(c.seed, namespace), maphash.Bytes(c.seed, stream))
 	list, _ := c.directory.Load(h)
 	for _, s := range list {
 		cfg := &s.Config
-		if cfg.Name == string(stream) && cfg.Namespace == string(namespace) && cfg.Tenant == string(tenant) && c.matchesKind(s) {
+		if cfg.Name == string(stream) && cfg.Namespace == string(namespace) &&
+			cfg.Tenant == string(tenant) && c.matchesKind(s) {
 			return s
 		}
 	}
 	return nil
 }
 
+// combineHashes mixes the hashes of the three parts of a stream's name into a directory key.
 func combineHashes(tenant, namespace, stream uint64) uint64 {
 	h := bits.RotateLeft64(tenant*0x9e3779b97f4a7c15, 29) ^ namespace
 	return bits.RotateLeft64(h*0x9e3779b97f4a7c15, 29) ^ stream
 }
 
+// hashName returns the directory key of a stream. It must match the key that Resolve computes.
 func (c *Catalog) hashName(cfg *shard.StreamConfig) uint64 {
 	return combineHashes(maphash.String(c.seed, cfg.Tenant), maphash.String(c.seed, cfg.Namespace),
 		maphash.String(c.seed, cfg.Name))
 }
 
-// matchesKind reports whether s is of the kind that the methods of c are about.
+// matchesKind reports whether s belongs to this view of the catalog: a cache for the Caches view,
+// and a stream or queue otherwise.
 func (c *Catalog) matchesKind(s *shard.Stream) bool {
 	return (s.Config.Kind == shard.KindCache) == (c.kind == shard.KindCache)
 }
 
-// EachStream calls f with every stream, in no order, until f returns false. It does not lock: streams created or
-// deleted meanwhile may be missed. It may be called on a loop.
+// EachStream calls f for every stream, in no particular order, until f returns false. It takes no
+// lock, so it may miss streams that are created or deleted concurrently. It may be called on an
+// event loop.
 func (c *Catalog) EachStream(f func(*shard.Stream) bool) {
 	c.directory.Range(func(_ uint64, list []*shard.Stream) bool {
 		for _, s := range list {
@@ -339,10 +379,11 @@ func (c *Catalog) EachStream(f func(*shard.Stream) bool) {
 	})
 }
 
-// Counts is the size of a catalog.
+// Counts holds the number of objects of each type in a catalog. Streams excludes caches and
+// internal streams. AutoStreams counts auto-created streams and caches.
 type Counts struct{ Tenants, Namespaces, Streams, Caches, AutoStreams, Shards int }
 
-// Metrics calls emit for each figure of c, with the name that users see.
+// Metrics calls emit with the name and value of each metric derived from c.
 func (c Counts) Metrics(emit func(name string, value float64)) {
 	emit("felix_tenants", float64(c.Tenants))
 	emit("felix_namespaces", float64(c.Namespaces))
@@ -351,7 +392,7 @@ func (c Counts) Metrics(emit func(name string, value float64)) {
 	emit("felix_shards", float64(c.Shards))
 }
 
-// Counts returns the size.
+// Counts returns the current number of objects in the catalog.
 func (c *Catalog) Counts() Counts {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -360,7 +401,7 @@ func (c *Catalog) Counts() Counts {
 	return Counts{len(st.tenants.names), st.namespaces, streams, st.caches, st.autoCreated, st.shards}
 }
 
-// Tenant returns a tenant, or an error that wraps ErrNotFound.
+// Tenant returns the named tenant, or an error that wraps ErrNotFound or ErrInvalid.
 func (c *Catalog) Tenant(name string) (Tenant, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -371,7 +412,8 @@ func (c *Catalog) Tenant(name string) (Tenant, error) {
 	return t.Tenant, nil
 }
 
-// Tenants lists tenants; next is the cursor of the page that follows, "" at the end.
+// Tenants returns one page of tenants, sorted by name. next is the cursor of the following page, or
+// "" on the last page.
 func (c *Catalog) Tenants(p Page) (list []Tenant, next string, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -382,7 +424,7 @@ func (c *Catalog) Tenants(p Page) (list []Tenant, next string, err error) {
 	return list, next, nil
 }
 
-// Namespace returns a namespace, or an error that wraps ErrNotFound.
+// Namespace returns the named namespace, or an error that wraps ErrNotFound or ErrInvalid.
 func (c *Catalog) Namespace(tenant, name string) (Namespace, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -393,7 +435,8 @@ func (c *Catalog) Namespace(tenant, name string) (Namespace, error) {
 	return n.Namespace, nil
 }
 
-// Namespaces lists the namespaces of a tenant; next is the cursor of the page that follows, "" at the end.
+// Namespaces returns one page of a tenant's namespaces, sorted by name. next is the cursor of the
+// following page, or "" on the last page.
 func (c *Catalog) Namespaces(tenant string, p Page) (list []Namespace, next string, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -408,7 +451,8 @@ func (c *Catalog) Namespaces(tenant string, p Page) (list []Namespace, next stri
 	return list, next, nil
 }
 
-// Stream returns a stream, or an error that wraps ErrNotFound.
+// Stream returns the named stream, or an error that wraps ErrNotFound or ErrInvalid. Unlike
+// Resolve, it may block while a command writes to the journal.
 func (c *Catalog) Stream(tenant, namespace, name string) (*shard.Stream, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -419,7 +463,8 @@ func (c *Catalog) Stream(tenant, namespace, name string) (*shard.Stream, error) 
 	return s.Stream, nil
 }
 
-// Streams lists the streams of a namespace; next is the cursor of the page that follows, "" at the end.
+// Streams returns one page of a namespace's streams, sorted by name. next is the cursor of the
+// following page, or "" on the last page.
 func (c *Catalog) Streams(tenant, namespace string, p Page) (list []*shard.Stream, next string, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -434,7 +479,8 @@ func (c *Catalog) Streams(tenant, namespace string, p Page) (list []*shard.Strea
 	return list, next, nil
 }
 
-// Shards returns those of all streams and caches, by tenant, namespace, kind, name and number.
+// Shards returns the shards of all caches and streams except internal streams, ordered by tenant,
+// namespace, kind (caches first), name and shard index.
 func (c *Catalog) Shards() (list []*shard.Shard) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

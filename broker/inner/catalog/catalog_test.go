@@ -52,7 +52,7 @@ func TestStreamsAreCreatedOnce(t *testing.T) {
 		check(t, "resolved "+fmt.Sprint(names), c.Resolve([]byte(names[0]), []byte(names[1]), []byte(names[2])), nil)
 	}
 
-	// Again: exists, and takes no revision.
+	// Repeating a create succeeds and does not use a revision.
 	if _, created, err := c.CreateTenant(ctx, "t1", "One"); created || err != nil {
 		t.Fatal(created, err)
 	}
@@ -94,9 +94,9 @@ func TestInvalidConfigsAreRejected(t *testing.T) {
 	b := (&fixture{t: t}).start(Config{})
 	b.createStream(shard.StreamConfig{Name: "ok"})
 	for want, cfg := range map[string]shard.StreamConfig{
-		"no log to keep records in": {Name: "s", Durable: true},
+		"no write-ahead log":        {Name: "s", Durable: true},
 		"use 1 to 1024":             {Name: "s", Shards: 1025},
-		"reads a log on disk":       {Name: "s", OnSlow: fanout.CatchUp},
+		"requires a durable stream": {Name: "s", OnSlow: fanout.CatchUp},
 		"on_slow is 9":              {Name: "s", OnSlow: 9},
 		"routing is 7":              {Name: "s", Routing: 7},
 		"kind is 7":                 {Name: "s", Kind: 7},
@@ -104,11 +104,11 @@ func TestInvalidConfigsAreRejected(t *testing.T) {
 		"delivery is 7":             {Name: "s", Delivery: 7},
 		"use at least 1s":           {Name: "s", Retention: shard.Retention{MaxAge: time.Millisecond}},
 		"max size is -1 bytes":      {Name: "s", Retention: shard.Retention{MaxSizeBytes: -1}},
-		"has no groups":             {Name: "s", Retention: shard.Retention{SettledGroups: "a"}},
+		"has no consumer groups":    {Name: "s", Retention: shard.Retention{SettledGroups: "a"}},
 		"names 17 groups":           {Name: "s", Retention: shard.Retention{SettledGroups: "a" + strings.Repeat(",a", 16)}},
 		"group name: it is empty":   {Name: "s", Retention: shard.Retention{SettledGroups: "a,"}},
-		"retention is for records":  {Name: "s", Kind: shard.KindCache, Retention: shard.Retention{MaxAge: time.Hour}},
-		"which shard of a cache":    {Name: "s", Kind: shard.KindCache, Routing: record.RoutingJumpHash},
+		"does not apply to caches":  {Name: "s", Kind: shard.KindCache, Retention: shard.Retention{MaxAge: time.Hour}},
+		"cache keys map to shards":  {Name: "s", Kind: shard.KindCache, Routing: record.RoutingJumpHash},
 		"it is empty":               {Name: ""},
 	} {
 		cfg.Tenant, cfg.Namespace = "t", "n"
@@ -120,7 +120,7 @@ func TestInvalidConfigsAreRejected(t *testing.T) {
 	_, _, err := b.CreateStream(ctx, shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "-", Durable: true, Shards: 5000})
 	for _, want := range []string{"begin with a letter", "log", "5000"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("every problem at once: %v", err)
+			t.Errorf("error does not list every problem: %v", err)
 		}
 	}
 	for _, shards := range []uint32{1, 1024} {
@@ -179,7 +179,7 @@ func TestEnsureStreamAutoCreates(t *testing.T) {
 		if _, err := c.EnsureStream(ctx, "t3", "default", "s"); !errors.As(err, &limit) || limit.Limit != 2 {
 			t.Fatal(err)
 		}
-		check(t, "revision after a refusal", c.state.revision, revision)
+		check(t, "revision after a rejection", c.state.revision, revision)
 		if _, created, err := c.CreateStream(ctx, shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "explicit"}); !created || err != nil {
 			t.Fatal(err)
 		}
@@ -201,7 +201,7 @@ func TestEnsureStreamAutoCreates(t *testing.T) {
 		}
 		check(t, "auto", c.Counts().AutoStreams, 2)
 	})
-	t.Run("a deleted tenant stays away with all that was in it", func(t *testing.T) {
+	t.Run("a deleted tenant and its contents are not auto-created again", func(t *testing.T) {
 		c := (&fixture{t: t}).start(Config{AutoCreate: true})
 		if _, err := c.EnsureStream(ctx, "t1", "default", "s"); err != nil {
 			t.Fatal(err)
@@ -241,7 +241,7 @@ func TestEnsureStreamAutoCreates(t *testing.T) {
 	})
 }
 
-// A cache and a stream may have one name and do not know of each other, also after a restart.
+// A cache and a stream with the same name are independent, also after a restart.
 func TestCacheAndStreamMayShareAName(t *testing.T) {
 	ctx := t.Context()
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
@@ -310,7 +310,7 @@ func TestTombstonesAreBounded(t *testing.T) {
 	g.add("one more")
 	check(t, "has the oldest", g.has("kept"), false)
 	check(t, "has the newest", g.has("one more"), true)
-	for range 5 * maxTombstones { // deleted and created in turn
+	for range 5 * maxTombstones { // Repeatedly delete and create the same name.
 		g.add("again")
 		g.remove("again")
 	}
@@ -384,7 +384,8 @@ func TestListsAreSortedAndPaged(t *testing.T) {
 		if next == "" {
 			break
 		}
-		if err := b.DeleteStream(ctx, "t", "n", next); err != nil { // a cursor outlives its name
+		// The cursor stays valid after its stream is deleted.
+		if err := b.DeleteStream(ctx, "t", "n", next); err != nil {
 			t.Fatal(err)
 		}
 		after = next
@@ -433,7 +434,7 @@ func TestPatchStreamChangesSettings(t *testing.T) {
 	if _, err := b.PatchStream(ctx, "t", "n", "x", Patch{}); !errors.Is(err, ErrNotFound) {
 		t.Fatal(err)
 	}
-	// A repeated create asks for what there is now.
+	// A repeated create is compared with the patched settings.
 	cfg := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "s", OnSlow: fanout.Block}
 	if _, created, err := b.CreateStream(ctx, cfg); created || err != nil {
 		t.Fatal(created, err)
@@ -448,7 +449,8 @@ func TestPatchStreamChangesSettings(t *testing.T) {
 	}
 }
 
-// The shards of a stream spread evenly, and so do the only shards of many streams.
+// Both the shards of one large stream and many single-shard streams are spread evenly over the
+// cores.
 func TestShardsAreAssignedEvenly(t *testing.T) {
 	for _, cores := range []int{1, 2, 3, 4} {
 		b := (&fixture{t: t, cores: cores}).start(Config{})
@@ -473,7 +475,7 @@ func TestShardsAreAssignedEvenly(t *testing.T) {
 	}
 }
 
-// Deleting waits for the loops, but not longer than its context, and goes on without it.
+// A deletion stops waiting for the event loops when its context ends, and still completes.
 func TestDeleteReturnsWhenContextIsCanceled(t *testing.T) {
 	b := (&fixture{t: t}).start(Config{})
 	s := b.createStream(shard.StreamConfig{Name: "s"}).Shards[0]
@@ -511,8 +513,8 @@ func TestDeleteAfterEventLoopsHaveStopped(t *testing.T) {
 	}
 }
 
-// Readers resolve while streams come and go: they see a stream whole or not at all, and never an old one after its
-// deletion returned.
+// While a stream is created and deleted, Resolve returns either the complete stream or nil. It
+// never returns a stream after its deletion has returned.
 func TestResolveDuringChanges(t *testing.T) {
 	ctx := context.Background()
 	b := (&fixture{t: t, cores: 2}).start(Config{AutoCreate: true})
@@ -527,7 +529,7 @@ func TestResolveDuringChanges(t *testing.T) {
 				default:
 				}
 				if s := b.Resolve([]byte("t"), []byte("n"), []byte("s")); s != nil && len(s.Shards) != 2 {
-					t.Error("half a stream")
+					t.Error("Resolve returned a partially opened stream")
 					return
 				}
 			}
@@ -551,14 +553,15 @@ func TestResolveAllocatesNothing(t *testing.T) {
 	tenant, namespace, name := []byte("t"), []byte("n"), []byte("s")
 	if n := testing.AllocsPerRun(1000, func() {
 		if f.Resolve(tenant, namespace, name) != s || f.Resolve(tenant, namespace, namespace) != nil {
-			t.Fatal("resolved wrong")
+			t.Fatal("Resolve returned the wrong stream")
 		}
 	}); n != 0 {
 		t.Errorf("%v allocations", n)
 	}
 }
 
-// What a session does per run of publishes.
+// BenchmarkResolve measures the lookup that a session makes for each run of publishes to one
+// stream.
 func BenchmarkResolve(b *testing.B) {
 	for _, streams := range []int{1, 10_000} {
 		b.Run(fmt.Sprintf("streams=%d", streams), func(b *testing.B) {

@@ -16,23 +16,28 @@ import (
 	"felix/wal/record"
 )
 
-// This file is the catalog of a cluster. Its entries are the records of one shard in a lane of its own, each at the
-// offset of its revision, and every node applies them:
+// This file replicates the catalog in a cluster. Entries are stored as the records of a single
+// shard in a dedicated lane, and the offset of each record equals the entry's revision.
 //
-//	any node      catch up with the shard's end; decide; append if the end is still the same, else again
-//	every node    Apply: its own journal, State.apply, open
+// Any node can run a command. It catches up with the shard, validates the command, and appends the
+// entry on the condition that the shard's end offset has not changed; otherwise it starts over.
+// Every node then passes each committed entry to Apply, which writes it to the node's own journal
+// and applies it.
 
-// ErrNoQuorum is wrapped by the errors of commands that the cluster has not taken, or not in time.
-var ErrNoQuorum = errors.New("the catalog cannot be changed without a majority of its copies")
+// ErrNoQuorum is wrapped by the error of a command that the cluster could not commit in time. The
+// error's text states whether the change may still take effect.
+var ErrNoQuorum = errors.New("cannot change the catalog without a quorum of its replicas")
 
 const (
-	// commandTimeout bounds a command.
+	// commandTimeout limits how long a command or a read barrier may take in a cluster.
 	commandTimeout = 8 * time.Second
-	// maxDeletedStreams bounds the deleted streams that a cluster remembers for lanes which had no leader at the time.
+	// maxDeletedStreams limits how many deleted streams a cluster remembers. They are kept for
+	// lanes that had no leader at the time of the deletion and must delete the shards later.
 	maxDeletedStreams = 16384
 )
 
-// A proposal is an entry that this node waits for.
+// A proposal is an entry that this node has submitted to the catalog's lane and is waiting to see
+// applied.
 type proposal struct {
 	entry   []byte
 	observe func()
@@ -42,10 +47,12 @@ type proposal struct {
 // Layout returns the cluster's layout, or nil for a standalone broker.
 func (st *State) Layout() *placement.Layout { return st.layout }
 
-// HasUserData reports whether the catalog has streams or identities.
+// HasUserData reports whether the catalog contains any stream or has ever had access control
+// configured.
 func (st *State) HasUserData() bool { return st.secured || len(st.streams) > 0 }
 
-// IsChangelog reports whether a shard id holds changes to groups or keys rather than the records of a stream.
+// IsChangelog reports whether the log shard with the given ID is the changelog of a cache or of
+// consumer groups, as opposed to the records of a stream.
 func (c *Catalog) IsChangelog(shardID uint64) bool {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
@@ -53,25 +60,31 @@ func (c *Catalog) IsChangelog(shardID uint64) bool {
 	return shardID&shard.SideLog != 0 || s != nil && s.Config.Kind == shard.KindCache
 }
 
-// Layout is as State.Layout. It waits for nobody.
+// Layout returns the cluster's current layout, or nil for a standalone broker. It never blocks. The
+// caller must not modify the layout.
 func (c *Catalog) Layout() *placement.Layout { return c.layout.Load() }
 
-// Revision returns the revision of the last entry applied in a cluster. It never blocks.
+// Revision returns the revision of the last entry that this node has applied. It never blocks, and
+// may be called only in a cluster.
 func (c *Catalog) Revision() uint64 { return c.applied.Load().revision }
 
-// A appliedRevision is a revision; passed is closed when there is a later one.
+// An appliedRevision is the latest revision that this node has applied. superseded is closed when a
+// later revision is applied.
 type appliedRevision struct {
 	revision   uint64
 	superseded chan struct{}
 }
 
+// setAppliedRevision publishes revision and wakes the callers of WaitForRevision.
 func (c *Catalog) setAppliedRevision(revision uint64) {
-	if before := c.applied.Swap(&appliedRevision{revision, make(chan struct{})}); before != nil {
+	before := c.applied.Swap(&appliedRevision{revision, make(chan struct{})})
+	if before != nil {
 		close(before.superseded)
 	}
 }
 
-// WaitForRevision returns when the entry of a revision has taken effect here, or with the error of ctx.
+// WaitForRevision blocks until this node has applied the entry with the given revision, or returns
+// the error of ctx. It may be called only in a cluster.
 func (c *Catalog) WaitForRevision(ctx context.Context, revision uint64) error {
 	for applied := c.applied.Load(); applied.revision < revision; applied = c.applied.Load() {
 		select {
@@ -83,19 +96,21 @@ func (c *Catalog) WaitForRevision(ctx context.Context, revision uint64) error {
 	return nil
 }
 
-// StreamByID returns a stream of a cluster, also a deleted one while it is remembered; else nil. The catalog's own has the id
-// 0. It may be called on a loop.
+// StreamByID returns the stream with the given ID, or nil if it is unknown or the broker is
+// standalone. It also returns recently deleted durable streams. ID 0 is the stream that replicates
+// the catalog itself. StreamByID may be called on an event loop.
 func (c *Catalog) StreamByID(id uint64) *shard.Stream {
 	s, _ := c.byID.Load(id)
 	return s
 }
 
-// Lane returns the host's side of a lane of the layout.
+// Lane returns the local shard.Lane for a lane of the cluster layout.
 func (c *Catalog) Lane(lane *placement.Lane) *shard.Lane {
 	return c.cfg.Hosts[lane.Ordinal%len(c.cfg.Hosts)].LaneOffCore(lane.ID, lane.HashSeed)
 }
 
-// ShardsIn returns the shards that a lane of a cluster serves, the broker's own ones too, by stream and index.
+// ShardsIn returns the shards that are assigned to a lane of the cluster, including those of
+// internal streams, ordered by stream ID and shard index.
 func (c *Catalog) ShardsIn(lane uint64) (shards []*shard.Shard) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -117,14 +132,14 @@ func (c *Catalog) ShardsIn(lane uint64) (shards []*shard.Shard) {
 	return shards
 }
 
-// ShardCountByLane returns the number of shards in each lane.
+// ShardCountByLane returns a new map from lane ID to the number of shards assigned to that lane.
 func (c *Catalog) ShardCountByLane() map[uint64]int {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
 	return maps.Clone(c.state.shardCountByLane)
 }
 
-// openInCluster gives a stream's shards their lanes.
+// openInCluster attaches each shard of s to its cluster lane and registers s for StreamByID.
 func (c *Catalog) openInCluster(s *stream) {
 	lanes := make([]*shard.Lane, len(s.lanes))
 	for i, id := range s.lanes {
@@ -134,11 +149,13 @@ func (c *Catalog) openInCluster(s *stream) {
 	c.byID.Store(s.ID, s.Stream)
 }
 
-// startClusterMode makes this the catalog of a cluster, whose streams have entered their lanes.
+// startClusterMode opens the stream that replicates the catalog and publishes the layout and the
+// revision. The caller must already have called openInCluster for all other streams.
 func (c *Catalog) startClusterMode() {
 	c.openInCluster(&stream{lanes: []uint64{replicate.CatalogLane}, Stream: shard.NewStream(0, shard.StreamConfig{
 		Tenant: internalTenant, Namespace: internalTenant, Name: "catalog", Shards: 1, Durable: true,
-		Retention: shard.Retention{MaxAge: math.MaxInt64, MaxSizeBytes: math.MaxInt64}, // not the broker's default
+		// unlimited; zero would select the default
+		Retention: shard.Retention{MaxAge: math.MaxInt64, MaxSizeBytes: math.MaxInt64},
 	})})
 	for id, s := range c.state.deleted {
 		c.byID.Store(id, s)
@@ -150,7 +167,9 @@ func (c *Catalog) startClusterMode() {
 	c.layout.Store(c.state.layout)
 }
 
-// BootstrapCluster makes a broker that is alone the first node of a cluster, while it serves. The hosts have joined it.
+// BootstrapCluster turns the catalog of a running standalone broker into the catalog of a new
+// cluster, with first as its only node. version is the peer protocol version, and secrets holds the
+// sealed signing secrets. The hosts must already have joined the cluster.
 func (c *Catalog) BootstrapCluster(clusterID string, version int, first placement.Node, secrets []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -158,20 +177,25 @@ func (c *Catalog) BootstrapCluster(clusterID string, version int, first placemen
 	var lanes []placement.Lane
 	next := uint64(0)
 	for _, l := range st.lanes {
-		lanes, next = append(lanes, placement.Lane{ID: l.ID, HashSeed: l.HashSeed(), OffsetGeneration: len(l.LostLogIDs)}), max(next, l.ID+1)
+		lanes = append(lanes, placement.Lane{
+			ID: l.ID, HashSeed: l.HashSeed(), OffsetGeneration: len(l.LostLogIDs),
+		})
+		next = max(next, l.ID+1)
 	}
-	for ; len(lanes) < len(c.cfg.Hosts); next++ { // shards in memory stay with their cores
+	// Every core needs a lane, so that in-memory shards can stay on their cores.
+	for ; len(lanes) < len(c.cfg.Hosts); next++ {
 		lanes = append(lanes, placement.Lane{ID: next, HashSeed: lanes[0].HashSeed + next, BootstrapEmpty: true})
 	}
 	e := &entry{Revision: st.revision + 1, Op: opLayout}
 	e.LayoutStep = placement.Bootstrap(clusterID, e.Revision, version, first, lanes)
-	e.LayoutStep.Secrets, e.LayoutStep.AuditedRevision = secrets, st.revision
+	e.LayoutStep.Secrets = secrets
+	e.LayoutStep.AuditedRevision = st.revision
 	if pending := st.audit.pendingEntries(); len(pending) > 0 {
 		e.LayoutStep.AuditedRevision = pending[0].Audit.Revision - 1
 	}
 	ids := slices.Sorted(maps.Keys(st.streams))
-	for _, clusterID := range ids {
-		if s := st.streams[clusterID]; !s.Config.Durable {
+	for _, id := range ids {
+		if s := st.streams[id]; !s.Config.Durable {
 			inMemory := s.createEntry()
 			for _, shard := range s.Shards {
 				inMemory.ShardLanes = append(inMemory.ShardLanes, lanes[shard.Owner()].ID)
@@ -182,15 +206,16 @@ func (c *Catalog) BootstrapCluster(clusterID string, version int, first placemen
 	if _, err := c.writeAndApply(e); err != nil {
 		return err
 	}
-	for _, clusterID := range ids {
-		c.openInCluster(st.streams[clusterID])
+	for _, id := range ids {
+		c.openInCluster(st.streams[id])
 	}
 	c.startClusterMode()
 	return nil
 }
 
-// Apply takes the next entry of the cluster, and returns when it has taken effect. One that was applied changes
-// nothing. Calls come one after the other. After an error it may be tried again.
+// Apply writes the next committed entry of the cluster to the local journal, applies it, and
+// returns once it has taken effect. An entry that was already applied is ignored. Calls must not
+// overlap. After an error, the caller may retry the same entry.
 func (c *Catalog) Apply(encoded []byte) error {
 	e, err := parseEntry(encoded)
 	if err != nil || e.Revision <= c.Revision() {
@@ -199,7 +224,8 @@ func (c *Catalog) Apply(encoded []byte) error {
 	c.mu.Lock()
 	deleted, err := c.writeAndApply(e)
 	if p := c.proposal; err == nil && p != nil && bytes.Equal(p.entry, encoded) {
-		if p.applied = true; p.observe != nil {
+		p.applied = true
+		if p.observe != nil {
 			p.observe()
 		}
 	}
@@ -208,7 +234,7 @@ func (c *Catalog) Apply(encoded []byte) error {
 	if err != nil {
 		return err
 	}
-	ctx := context.Background() // with which neither of the two fails
+	ctx := context.Background() // The two calls below fail only if their context ends.
 	_ = c.afterApply(ctx, e, deleted)
 	if s := c.StreamByID(e.StreamID); e.Op == opPatchStream && s != nil {
 		_ = s.ApplyRetention(ctx)
@@ -231,8 +257,9 @@ func (c *Catalog) CatchUp(ctx context.Context) error {
 	return c.WaitForRevision(ctx, uint64(end)-1)
 }
 
-// RequireQuorum is CatchUp for a caller that is about to decide a command from the local state. It
-// blocks for up to 8 s, and its error wraps ErrNoQuorum. A standalone broker returns nil at once.
+// RequireQuorum is CatchUp for a caller that is about to validate a command against the local
+// state. It blocks for up to 8 s, and its error wraps ErrNoQuorum. On a standalone broker it
+// returns nil immediately.
 func (c *Catalog) RequireQuorum(ctx context.Context) error {
 	if c.CatchUp(ctx) != nil {
 		return noQuorumError(false)
@@ -240,9 +267,12 @@ func (c *Catalog) RequireQuorum(ctx context.Context) error {
 	return nil
 }
 
-// executeInCluster is the cluster's version of do. It calls decide only on a state that a quorum has confirmed
-// as current, because "nothing to do", "not found" and "already exists" can all be false otherwise.
-func (c *Catalog) executeInCluster(ctx context.Context, plan func() (*entry, error), observe func()) (revision uint64, err error) {
+// executeInCluster implements execute for a cluster. It calls plan only on a state that a quorum has
+// confirmed as current, because "nothing to do", "not found" and "already exists" can all be false
+// otherwise. If another entry takes the revision first, it calls plan again.
+func (c *Catalog) executeInCluster(
+	ctx context.Context, plan func() (*entry, error), observe func(),
+) (revision uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	if err := c.RequireQuorum(ctx); err != nil {
@@ -273,26 +303,31 @@ func (c *Catalog) executeInCluster(ctx context.Context, plan func() (*entry, err
 		if e == nil {
 			return 0, err
 		}
-		revision, p.entry = e.Revision, e.encode()
+		revision = e.Revision
+		p.entry = e.encode()
 		c.mu.Unlock()
-		switch o := c.propose(ctx, revision, p.entry); o {
+		o := c.propose(ctx, revision, p.entry)
+		switch o {
 		case shard.Appended, shard.OffsetMismatch:
 			catchUpErr = c.WaitForRevision(ctx, revision)
-			// Until the entry at this revision is known, it may be that of an earlier attempt.
+			// Until this node has applied the entry at this revision, that entry may be one of our
+			// own attempts.
 			mayBeCommitted = catchUpErr != nil && (mayBeCommitted || o == shard.Appended)
 		case shard.LeaderLost:
-			mayBeCommitted, catchUpErr = true, c.CatchUp(ctx)
+			mayBeCommitted = true
+			catchUpErr = c.CatchUp(ctx)
 		case shard.NoLeader:
 			catchUpErr = ErrNoQuorum
 		default:
 			c.mu.Lock()
-			return 0, fmt.Errorf("%w: %s: its lane says %v", ErrJournal, e.Op, o)
+			return 0, fmt.Errorf("%w: %s: append to the catalog lane: %v", ErrJournal, e.Op, o)
 		}
 	}
 	return revision, nil
 }
 
-// propose appends an entry if its revision is the next one.
+// propose appends entry to the catalog's shard, on the condition that the next offset equals
+// revision. It returns LeaderLost if ctx ends before the outcome is known.
 func (c *Catalog) propose(ctx context.Context, revision uint64, entry []byte) shard.Outcome {
 	done, err := c.StreamByID(0).Shards[0].AppendOffCore(&shard.Append{
 		Records: record.Append(nil, entry), Count: 1,
@@ -314,16 +349,20 @@ func noQuorumError(mayBeCommitted bool) error {
 	if mayBeCommitted {
 		outcome = "this change may still take effect"
 	}
-	return fmt.Errorf("%w: %s; `felix cluster status` says which brokers are missing", ErrNoQuorum, outcome)
+	return fmt.Errorf("%w: %s; run `felix cluster status` to see which brokers are unreachable",
+		ErrNoQuorum, outcome)
 }
 
-// ChangeLayout carries out the step that decide returns for the newest layout and the next revision, if there is one.
-// decide may be called several times, and does not call the catalog but for Load.
+// ChangeLayout changes the cluster layout and returns the step that was committed. It calls plan
+// with the current layout and the revision that the step will get; plan returns a nil step if
+// nothing needs to change. plan may be called several times. It runs with the catalog locked, so
+// the only Catalog method that it may call is ShardCountByLane.
 func (c *Catalog) ChangeLayout(
 	ctx context.Context, plan func(l *placement.Layout, revision uint64) (*placement.Step, error),
 ) (step *placement.Step, err error) {
 	_, err = c.executeInCluster(ctx, func() (e *entry, err error) {
-		if step, err = plan(c.state.layout, c.state.revision+1); step != nil {
+		step, err = plan(c.state.layout, c.state.revision+1)
+		if step != nil {
 			e = &entry{Op: opLayout, LayoutStep: step}
 		}
 		return e, err
@@ -331,22 +370,26 @@ func (c *Catalog) ChangeLayout(
 	return step, err
 }
 
-// EncodeLayoutEntry returns a step as the entry of a revision, for Apply where the catalog's lane cannot agree on it.
+// EncodeLayoutEntry encodes step as the entry with the given revision. Forced recovery passes the
+// result directly to Apply when the catalog's lane has lost its quorum.
 func EncodeLayoutEntry(step *placement.Step, revision uint64) []byte {
 	return (&entry{Revision: revision, Op: opLayout, LayoutStep: step}).encode()
 }
 
-// assignClusterLanes chooses the lanes of a new stream in a cluster.
+// assignClusterLanes chooses a lane for each shard of the stream that e creates. For an in-memory
+// stream it also records the current term of each lane.
 func (c *Catalog) assignClusterLanes(e *entry) {
 	layout := c.state.layout
-	if e.ShardLanes = layout.AssignShards(int(e.Config.Shards), c.state.shardCountByLane); !e.Config.Durable {
+	e.ShardLanes = layout.AssignShards(int(e.Config.Shards), c.state.shardCountByLane)
+	if !e.Config.Durable {
 		for _, id := range e.ShardLanes {
 			e.CreationTerms = append(e.CreationTerms, c.Lane(layout.Lane(id)).Route().Term)
 		}
 	}
 }
 
-// pruneOldestDeleted bounds the deleted streams of a cluster, where no node knows whether all lanes have let go of them.
+// pruneOldestDeleted keeps only the maxDeletedStreams deleted streams with the highest IDs. A
+// cluster needs this fixed limit, because no node knows when every lane has purged a stream.
 func (c *Catalog) pruneOldestDeleted() {
 	ids := slices.Sorted(maps.Keys(c.state.deleted))
 	for _, id := range ids[:max(len(ids)-maxDeletedStreams, 0)] {
@@ -355,8 +398,10 @@ func (c *Catalog) pruneOldestDeleted() {
 	}
 }
 
-// RestoreStandalone returns the state in a snapshot as that of a broker in no cluster, with the lanes that it has then. logOf
-// makes the log of each and returns its id. Every stream and cache gets a new origin.
+// RestoreStandalone converts a snapshot from a backup, of a standalone broker or of a cluster, into
+// the State of a standalone broker. It calls restoreLog for each lane to create the lane's log and
+// obtain its log ID; used is true if any shard is assigned to the lane. Every stream and cache gets
+// a new origin.
 func RestoreStandalone(
 	snapshot []byte, entropy Entropy, restoreLog func(lane uint64, used bool) (uint64, error),
 ) (*State, error) {
@@ -367,13 +412,16 @@ func RestoreStandalone(
 	if st.layout != nil {
 		st.lanes = nil
 		for _, l := range st.layout.DataLanes() {
-			st.lanes = append(st.lanes, Lane{ID: l.ID, RestoredHashSeed: l.HashSeed, LostLogIDs: make([]uint64, l.OffsetGeneration)})
+			st.lanes = append(st.lanes, Lane{
+				ID: l.ID, RestoredHashSeed: l.HashSeed, LostLogIDs: make([]uint64, l.OffsetGeneration),
+			})
 		}
 	}
 	for i := range st.lanes {
 		l := &st.lanes[i]
 		l.RestoredHashSeed = l.HashSeed()
-		if l.LogID, err = restoreLog(l.ID, st.shardCountByLane[l.ID] > 0); err != nil {
+		l.LogID, err = restoreLog(l.ID, st.shardCountByLane[l.ID] > 0)
+		if err != nil {
 			return nil, err
 		}
 	}

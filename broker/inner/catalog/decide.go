@@ -11,15 +11,18 @@ import (
 	"felix/wal"
 )
 
-// The functions of commands that are given to do only read. Every limit and every rule about names is checked there.
+// This file contains the commands. Each command passes a plan function to execute. That function
+// checks all limits and naming rules, and only reads the state.
 
-// SetLanes records the lanes of the broker. From then on a start needs exactly these.
+// SetLanes records the lanes of a standalone broker. Every later startup requires exactly these
+// lanes.
 func (c *Catalog) SetLanes(ctx context.Context, lanes []Lane) error {
 	_, err := c.execute(ctx, func() (*entry, error) { return &entry{Op: opSetLanes, LaneSet: lanes}, nil }, nil)
 	return err
 }
 
-// CreateTenant creates a tenant. created is false when it exists with that display name, or the display name is empty.
+// CreateTenant creates a tenant. If the tenant already exists, created is false, and the error is a
+// *ConflictError if displayName is neither empty nor equal to the existing display name.
 func (c *Catalog) CreateTenant(ctx context.Context, name, displayName string) (t Tenant, created bool, err error) {
 	if err := checkDisplayName(displayName); err != nil {
 		return t, false, err
@@ -27,7 +30,8 @@ func (c *Catalog) CreateTenant(ctx context.Context, name, displayName string) (t
 	revision, err := c.execute(ctx, func() (*entry, error) {
 		e := &entry{Op: opCreateTenant, Tenant: name, DisplayName: displayName}
 		if existing := c.state.tenants.byName[name]; existing != nil {
-			return e.ifAutoCreated(existing.autoCreated), checkSameDisplayName("tenant", name, existing.DisplayName, displayName)
+			err := checkSameDisplayName("tenant", name, existing.DisplayName, displayName)
+			return e.ifAutoCreated(existing.autoCreated), err
 		}
 		if err := checkName("tenant", name); err != nil {
 			return nil, err
@@ -37,8 +41,9 @@ func (c *Catalog) CreateTenant(ctx context.Context, name, displayName string) (t
 	return t, revision > 0 && t.Revision == revision, err
 }
 
-// CreateNamespace creates a namespace of a tenant that exists. created is false when it exists with that display name,
-// or the display name is empty.
+// CreateNamespace creates a namespace in an existing tenant. If the namespace already exists,
+// created is false, and the error is a *ConflictError if displayName is neither empty nor equal to
+// the existing display name.
 func (c *Catalog) CreateNamespace(
 	ctx context.Context, tenant, name, displayName string,
 ) (n Namespace, created bool, err error) {
@@ -63,8 +68,9 @@ func (c *Catalog) CreateNamespace(
 	return n, revision > 0 && n.Revision == revision, err
 }
 
-// ifAutoCreated returns e when it names what was created on first use: it is kept from now on. What was created by name
-// stays as it is.
+// ifAutoCreated returns the entry for an explicit create of an object that already exists. If the
+// object was auto-created, it returns e, which makes the object permanent. Otherwise nothing needs
+// to change, and it returns nil.
 func (e *entry) ifAutoCreated(auto bool) *entry {
 	if auto {
 		return e
@@ -72,7 +78,8 @@ func (e *entry) ifAutoCreated(auto bool) *entry {
 	return nil
 }
 
-// checkSameDisplayName lets a repeated create pass when it asks for nothing else than there is.
+// checkSameDisplayName returns a *ConflictError if a repeated create requests a different,
+// non-empty display name.
 func checkSameDisplayName(noun, name, have, want string) error {
 	if want == "" || want == have {
 		return nil
@@ -83,9 +90,10 @@ func checkSameDisplayName(noun, name, have, want string) error {
 	}
 }
 
-// CreateStream creates a stream, or a cache if cfg says so, in a namespace that exists. created is false when it exists
-// with that configuration; with another one the error is a *ConflictError. Others wrap ErrInvalid or ErrNotFound, or are
-// a *LimitError.
+// CreateStream creates a stream, or a cache if cfg.Kind is KindCache, in an existing namespace. If
+// it already exists with the same configuration, created is false. If it exists with a different
+// configuration, the error is a *ConflictError. Other rejections wrap ErrInvalid or ErrNotFound, or
+// are a *LimitError.
 func (c *Catalog) CreateStream(
 	ctx context.Context, cfg shard.StreamConfig,
 ) (s *shard.Stream, created bool, err error) {
@@ -99,11 +107,13 @@ func (c *Catalog) CreateStream(
 		}
 		if existing := n.tableFor(cfg.Kind).byName[cfg.Name]; existing != nil {
 			e := &entry{Op: opCreateStream, StreamID: existing.ID, Config: &cfg, ShardLanes: existing.lanes}
-			return e.ifAutoCreated(existing.autoCreated), checkConfigConflict(quotedName(&cfg), existing.currentConfig(), cfg)
+			err := checkConfigConflict(quotedName(&cfg), existing.currentConfig(), cfg)
+			return e.ifAutoCreated(existing.autoCreated), err
 		}
 		return c.newCreateStreamEntry(&cfg), c.checkStreamLimits(&cfg)
 	}, func() {
-		s = c.state.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].tableFor(cfg.Kind).byName[cfg.Name].Stream
+		n := c.state.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace]
+		s = n.tableFor(cfg.Kind).byName[cfg.Name].Stream
 	})
 	if revision > 0 {
 		c.storeDescription(s)
@@ -111,7 +121,8 @@ func (c *Catalog) CreateStream(
 	return s, revision > 0 && s.ID == revision, err
 }
 
-// CreateStreamWithParents is CreateStream that creates the tenant and the namespace, too, when they are missing.
+// CreateStreamWithParents is like CreateStream, but first creates the tenant and the namespace if
+// they do not exist.
 func (c *Catalog) CreateStreamWithParents(ctx context.Context, cfg shard.StreamConfig) error {
 	if _, _, err := c.CreateTenant(ctx, cfg.Tenant, ""); err != nil {
 		return err
@@ -123,6 +134,8 @@ func (c *Catalog) CreateStreamWithParents(ctx context.Context, cfg shard.StreamC
 	return err
 }
 
+// newCreateStreamEntry returns the entry that creates a new stream, with its origin and lanes
+// chosen.
 func (c *Catalog) newCreateStreamEntry(cfg *shard.StreamConfig) *entry {
 	e := &entry{Op: opCreateStream, Config: cfg, Origin: c.newOrigin(cfg)}
 	if c.state.layout != nil {
@@ -133,8 +146,9 @@ func (c *Catalog) newCreateStreamEntry(cfg *shard.StreamConfig) *entry {
 	return e
 }
 
-// assignStandaloneLanes chooses the lanes of a durable stream's shards. The shards are dealt to the hosts with lanes as those in memory
-// are to all, and go to the lane of that host with the least shards.
+// assignStandaloneLanes chooses a lane for each shard of a new durable stream. It distributes the
+// shards with shard.Assign over the hosts that have lanes, and picks the lane with the fewest
+// shards on each host.
 func (c *Catalog) assignStandaloneLanes(shards uint32) []uint64 {
 	lanes, added := make([]uint64, shards), make(map[uint64]int)
 	for i := range lanes {
@@ -151,14 +165,16 @@ func (c *Catalog) assignStandaloneLanes(shards uint32) []uint64 {
 	return lanes
 }
 
+// hasLog reports whether the broker has a write-ahead log, which durable streams require.
 func (c *Catalog) hasLog() bool { return len(c.laneIDsByHost) > 0 || c.state.layout != nil }
 
-// AutoCreates reports whether Ensure creates streams.
+// AutoCreates reports whether EnsureStream creates missing streams.
 func (c *Catalog) AutoCreates() bool { return c.cfg.AutoCreate }
 
-// EnsureStream returns the stream, and with AutoCreate creates what is missing of tenant, namespace and stream, with
-// AutoCreateShards shards, durable where AutoCreateDurable says so. What was deleted is not created again. Errors wrap ErrNotFound or
-// ErrInvalid, or are a *LimitError.
+// EnsureStream returns the named stream. If the stream does not exist and Config.AutoCreate is set,
+// it creates the stream, along with a missing tenant or namespace, as Config.AutoCreateShards and
+// Config.AutoCreateDurable specify. It never recreates a deleted tenant, namespace or stream.
+// Rejections wrap ErrNotFound or ErrInvalid, or are a *LimitError.
 func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name string) (s *shard.Stream, err error) {
 	revision, err := c.execute(ctx, func() (*entry, error) {
 		_, err := c.state.findStream(c.kind, tenant, namespace, name)
@@ -170,13 +186,14 @@ func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name stri
 		if err := c.normalize(&cfg); err != nil {
 			return nil, err
 		}
-		for _, p := range []string{tenant, joinPath(tenant, namespace), tombstoneKey(c.kind, joinPath(tenant, namespace, name))} {
+		streamKey := tombstoneKey(c.kind, joinPath(tenant, namespace, name))
+		for _, p := range []string{tenant, joinPath(tenant, namespace), streamKey} {
 			if c.state.tombstones.has(p) {
 				return nil, fmt.Errorf("%s %w: %q was deleted; create it again to use it", c.kind.Noun(), ErrNotFound, p)
 			}
 		}
 		err = checkBelowLimit("streams created on first use", c.state.autoCreated, c.cfg.MaxAutoStreams,
-			"create this one by name, or delete one")
+			"create this stream explicitly, or delete an auto-created stream")
 		if err != nil {
 			return nil, err
 		}
@@ -191,7 +208,8 @@ func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name stri
 			}
 		}
 		e := c.newCreateStreamEntry(&cfg)
-		e.AutoCreated, e.volatile = true, !cfg.Durable
+		e.AutoCreated = true
+		e.volatile = !cfg.Durable
 		return e, c.checkStreamLimits(&cfg)
 	}, func() {
 		s = c.state.tenants.byName[tenant].namespaces.byName[namespace].tableFor(c.kind).byName[name].Stream
@@ -203,17 +221,20 @@ func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name stri
 }
 
 func (c *Catalog) checkTenantLimit() error {
-	return checkBelowLimit("tenants", len(c.state.tenants.names), c.cfg.MaxTenants, "delete one")
+	return checkBelowLimit("tenants", len(c.state.tenants.names), c.cfg.MaxTenants, "delete a tenant")
 }
 
 func (c *Catalog) checkNamespaceLimit() error {
-	return checkBelowLimit("namespaces", c.state.namespaces, c.cfg.MaxNamespaces, "delete one")
+	return checkBelowLimit("namespaces", c.state.namespaces, c.cfg.MaxNamespaces, "delete a namespace")
 }
 
+// checkStreamLimits returns a *LimitError if a new stream with cfg would exceed its tenant's quota
+// or a limit of the catalog.
 func (c *Catalog) checkStreamLimits(cfg *shard.StreamConfig) error {
 	shards := int(cfg.Shards)
 	if t := c.state.tenants.byName[cfg.Tenant]; t != nil && t.access != nil {
-		q, hint := &t.access.Quota, "delete one, or ask the operator for a larger quota"
+		q := &t.access.Quota
+		const hint = "delete a stream or cache, or ask the operator for a larger quota"
 		if err := checkQuota("streams and caches of the tenant", t.streams+1, q.Streams, hint); err != nil {
 			return err
 		}
@@ -221,24 +242,26 @@ func (c *Catalog) checkStreamLimits(cfg *shard.StreamConfig) error {
 			return err
 		}
 	}
-	if err := checkBelowLimit("streams", len(c.state.streams), c.cfg.MaxStreams, "delete one"); err != nil {
+	err := checkBelowLimit("streams", len(c.state.streams), c.cfg.MaxStreams, "delete a stream or cache")
+	if err != nil {
 		return err
 	}
 	return checkBelowLimit("shards of all streams", c.state.shards+shards-1, c.cfg.MaxTotalShards,
-		"delete some, or create this one with fewer shards")
+		"delete a stream or cache, or request fewer shards")
 }
 
-// Limits returns how near the catalog is to its bounds.
+// Limits returns the current usage and the maximum of the catalog's stream and shard limits, for
+// health reports.
 func (c *Catalog) Limits() []health.Limit {
 	n := c.Counts()
 	return []health.Limit{
 		{Resource: "streams and caches", Used: int64(n.Streams + n.Caches), Max: int64(c.cfg.MaxStreams)},
-		{Resource: "streams made by first use", Used: int64(n.AutoStreams), Max: int64(c.cfg.MaxAutoStreams)},
+		{Resource: "auto-created streams", Used: int64(n.AutoStreams), Max: int64(c.cfg.MaxAutoStreams)},
 		{Resource: "shards", Used: int64(n.Shards), Max: int64(c.cfg.MaxTotalShards)},
 	}
 }
 
-// checkQuota refuses more than a quota allows; 0 allows any number.
+// checkQuota returns a *LimitError if want exceeds quota. A quota of 0 is unlimited.
 func checkQuota(resource string, want int, quota int64, hint string) error {
 	if quota == 0 || int64(want) <= quota {
 		return nil
@@ -246,7 +269,8 @@ func checkQuota(resource string, want int, quota int64, hint string) error {
 	return &LimitError{Resource: resource, Limit: int(quota), Hint: hint}
 }
 
-// checkBelowLimit refuses one more.
+// checkBelowLimit returns a *LimitError if count has reached limit, so that nothing more can be
+// added.
 func checkBelowLimit(resource string, count, limit int, hint string) error {
 	if count < limit {
 		return nil
@@ -254,24 +278,28 @@ func checkBelowLimit(resource string, count, limit int, hint string) error {
 	return &LimitError{Resource: resource, Limit: limit, Hint: hint}
 }
 
-// Patch changes a stream or a cache. Nil fields stay as they are.
+// A Patch lists changes to the settings of a stream or cache. A nil field leaves its setting
+// unchanged.
 type Patch struct {
 	OnSlow      *fanout.Policy
-	FsyncMode   *wal.Mode // of a durable stream
+	FsyncMode   *wal.Mode // only for durable streams
 	Retention   *shard.Retention
 	MaxLag      *time.Duration
-	DisplayName *string // of a cache
-	// Consistency and Delivery are only recorded: they change nothing, alone or in a cluster.
+	DisplayName *string // only for caches
+	// Consistency and Delivery are stored and reported, but do not affect the broker's behavior.
 	Consistency *shard.Consistency
 	Delivery    *shard.Delivery
 }
 
-// PatchStream changes a stream and returns when its shards act on it. Subscriptions that exist keep their rule for a
-// full queue. Errors wrap ErrInvalid or ErrNotFound; when ctx ends first, its error is returned and the change goes on.
+// PatchStream changes a stream's settings and blocks until its shards have applied the new
+// retention. Existing subscriptions keep their slow-subscriber policy. Rejections wrap ErrInvalid
+// or ErrNotFound. If ctx ends while PatchStream waits for the shards, it returns the context's
+// error, and the change still takes effect.
 func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name string, p Patch) (*shard.Stream, error) {
 	var s *stream
 	revision, err := c.execute(ctx, func() (e *entry, err error) {
-		if s, err = c.state.findStream(c.kind, tenant, namespace, name); err != nil {
+		s, err = c.state.findStream(c.kind, tenant, namespace, name)
+		if err != nil {
 			return nil, err
 		}
 		settings := s.Settings()
@@ -312,9 +340,10 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 	return s.Stream, s.ApplyRetention(ctx)
 }
 
-// DeleteStream deletes a stream and returns when every shard has ended its subscriptions with fanout.Deleted, answers
-// appends with StreamGone and has given its memory back. When ctx ends first, its error is returned and the deletion
-// goes on.
+// DeleteStream deletes a stream. It blocks until every shard has ended its subscriptions with
+// fanout.Deleted, rejects appends with shard.StreamDeleted, and has released its memory. If ctx
+// ends during that wait, DeleteStream returns the context's error, and the deletion continues in
+// the background.
 func (c *Catalog) DeleteStream(ctx context.Context, tenant, namespace, name string) error {
 	_, err := c.execute(ctx, func() (*entry, error) {
 		s, err := c.state.findStream(c.kind, tenant, namespace, name)
@@ -326,7 +355,7 @@ func (c *Catalog) DeleteStream(ctx context.Context, tenant, namespace, name stri
 	return err
 }
 
-// DeleteNamespace deletes a namespace with everything in it, as DeleteStream does.
+// DeleteNamespace deletes a namespace and all its streams and caches. It blocks like DeleteStream.
 func (c *Catalog) DeleteNamespace(ctx context.Context, tenant, name string) error {
 	_, err := c.execute(ctx, func() (*entry, error) {
 		_, err := c.state.findNamespace(tenant, name)
@@ -335,7 +364,8 @@ func (c *Catalog) DeleteNamespace(ctx context.Context, tenant, name string) erro
 	return err
 }
 
-// DeleteTenant deletes a tenant with everything in it, as DeleteStream does.
+// DeleteTenant deletes a tenant with its access state and all its namespaces. It blocks like
+// DeleteStream.
 func (c *Catalog) DeleteTenant(ctx context.Context, name string) error {
 	_, err := c.execute(ctx, func() (*entry, error) {
 		_, err := c.state.findTenant(name)

@@ -1,70 +1,93 @@
-// Package catalog is what a broker knows to have: tenants, namespaces, streams and caches with their settings, who may
-// do what with them, the lanes of its log, and which lane holds which shard.
+// Package catalog stores a broker's metadata: tenants, namespaces, streams and caches with their
+// settings, permissions and quotas, the lanes of the write-ahead log, and the assignment of shards
+// to lanes. It also maintains the audit trail.
 //
-// Shards themselves are package replicate's, which knows nothing of a catalog. The journal's file is the caller's.
+// Package shard implements the shards and does not depend on the catalog. The caller provides the
+// journal file (see package datadir).
 //
-// # Threads
+// # Threading
 //
-// A Catalog may be used from any goroutine. Changes take its lock, which the journal's disk may hold for long; Resolve
-// and EachStream, which publishes and subscriptions use, read the directory without one. ViewAccess, by which rights
-// are compiled, waits for no disk.
+// A Catalog is safe for concurrent use. Commands hold its mutex while the journal writes to disk,
+// which can take a long time. The data path avoids that mutex: Resolve and EachStream read a
+// lock-free directory, and ViewAccess takes a second lock that is never held during I/O.
 //
-// # A change
+// # Life of a change
 //
-//	decide   decide.go    checks a command against the present state, returns an entry; only reads
-//	write    journal.go   the journal makes the entry durable
-//	apply    state.go     changes the State, and is all that does
-//	         access.go    who may do what, and quotas: package rights decides and applies
-//	         audit.go     the event of an entry waits for the audit stream, one of the broker's own (internal.go)
-//	open     catalog.go   makes the shards of a created stream; Close ends those of deleted ones, on their loops
+//	plan     commands.go  validate the command against the current state and build an entry
+//	write    journal.go   make the entry durable
+//	apply    state.go     update the State
+//	         access.go    permissions and quotas, which package rbac validates and applies
+//	         audit.go     buffer the entry's audit event for an internal stream (internal.go)
+//	open     catalog.go   create the shards of a new stream, and close those of deleted streams
 //
-// A start is the last two: Replay applies what the journal holds, the caller opens State.Lanes, New opens the streams
-// and has replicate.Recover give their shards what the lanes hold. Whoever applies the same entries has the same State.
+// Startup repeats the last two steps. Replay applies the journal, the caller opens State.Lanes, and
+// New opens the streams and calls shard.Recover to load their shards from the lanes. Applying the
+// same entries always yields the same State.
 //
-// # In a cluster
+// # Clusters
 //
-// The entries are the records of a shard in a lane of its own (cluster.go). Any node plans a change on what it has, and
-// appends it on the condition that nothing came between. Every node applies what is committed to its own journal, so it
-// starts and reads without a majority. The event for the audit is a part of the entry: no change waits for two lanes.
+// In a cluster, entries are the records of a shard in a dedicated lane (cluster.go). Any node can
+// validate a command against its local state and append the entry, on the condition that no other
+// entry was appended in the meantime. Every node writes committed entries to its own journal, so it
+// can start and serve reads without a quorum. The audit event is part of the entry, so no change
+// has to wait for two lanes.
 //
 // Every command begins with a read barrier (RequireQuorum). Without a quorum it fails with
-// ErrNoQuorum, even if the local state says that there is nothing to do or that it must fail.
+// ErrNoQuorum, even if the local state suggests that the command is a no-op or invalid.
+//
+// # Format
+//
+// An entry is a JSON object with explicit snake_case keys (see the type entry). The same encoding
+// is used in the journal, in backups, in the catalog lane, and in the stream descriptions from which
+// Rebuild recovers a lost journal. Decoding rejects unknown keys and ops. This is format 4, and
+// testdata has a golden file for every op. A change to those files requires a new
+// datadir.FormatVersion, peer protocol version and backup format.
 //
 // # Invariants
 //
-//  1. A command that fails changes nothing; one that finds things as it wants them has no entry.
-//  2. Each entry has a revision of its own, above all before it. Applying one again changes nothing. An entry whose
-//     writing failed may be there after a restart, as if done then; its revision is not used again.
-//  3. The revision that created a stream is its id, so that no id is used twice, nor one that is found in a lane.
-//  4. A lane deletes a shard only because an entry deleted its stream. What no entry names is left alone and reported
-//     (Orphans).
-//  5. A start needs exactly the lanes of SetLanes, each with its own log. Their number stays, whatever the number of
-//     cores. One that begins anew after a loss keeps its id, its shards and the ids of the logs that it had.
+//  1. A failed command does not change the running catalog. A command that finds the requested
+//     state already in place writes no entry.
+//  2. Every entry has a higher revision than all earlier entries, and applying an entry again has
+//     no effect. An entry whose write failed may still be replayed after a restart, so its revision
+//     is never reused.
+//  3. A stream's ID is the revision that created it. IDs are never reused, including IDs that are
+//     found only in a lane.
+//  4. A lane deletes a shard only because an entry deleted its stream. Shards of unknown streams are
+//     left untouched and reported in Catalog.Orphans.
+//  5. Startup requires exactly the lanes recorded by SetLanes, each with its recorded log. The
+//     number of lanes does not change with the number of cores. A lane that is recreated after a
+//     loss keeps its ID, its shards and the IDs of its earlier logs.
 //
 // # Limits
 //
-// Config names them: tenants, namespaces, streams, shards of all streams, streams created on first use. Names have 1 to
-// 128 bytes, lists 10,000 entries a page, 65,536 deleted names are remembered. limits.go limits each
-// text field, all such text together, and the access state of one tenant and of all, in bytes.
-// A journal that is a Compactor is offered a snapshot whenever it has grown enough.
+// Config limits the number of tenants, namespaces, streams, shards and auto-created streams. A name
+// has 1 to 128 bytes, a page has at most 10,000 items, and 65,536 deleted names are remembered.
+// limits.go sets byte limits on each text field, on all such text together, and on the access state
+// of one tenant and of all tenants. A journal that implements Compactor receives a snapshot
+// whenever it reports that compaction is due.
 //
 // # Decisions
 //
-// What Ensure creates in memory is not written, nor are its tenant and namespace: a restart has nothing of it. The
-// first command that creates one of them by name is. Deleted names are remembered, so that clients that ask every few
-// seconds do not bring a stream back: only an explicit create does.
+// On a standalone broker, an auto-created in-memory stream is not written to the journal, and
+// neither are its auto-created tenant and namespace, so they disappear on restart. Creating such an
+// object explicitly makes it permanent. Deleted names are remembered as tombstones, so that clients
+// that retry every few seconds do not auto-create a deleted stream again. Only an explicit create
+// brings it back.
 //
-// The shards of a durable stream are dealt to the cores that have lanes, from one that the stream's id decides, and to
-// the lane there that has the fewest.
+// The shards of a durable stream are distributed over the cores that have lanes, starting at a core
+// derived from the stream's ID. On each core, a shard goes to the lane with the fewest shards.
 //
-// The directory is one concurrent map by a hash of the three names, whose entries are compared with the names: a lookup
-// takes 21 ns with 1 or 10,000 streams and builds no key (BenchmarkResolve, 2 vCPU EPYC).
+// The directory is a single concurrent map, keyed by a hash of the tenant, namespace and stream
+// names. A lookup compares the names of the candidates and does not build a key. It takes 21 ns with
+// either 1 or 10,000 streams (BenchmarkResolve, 2 vCPU EPYC).
 //
-// Each stream and cache has an origin (origin.go): a random incarnation, and a base that keeps its offsets or versions
-// apart from those of earlier ones with the same name. The tombstone of a deleted name holds the next base.
+// Each stream and cache has an origin (origin.go): a random incarnation, and a base that keeps its
+// offsets or versions distinct from those of earlier objects with the same name. The tombstone of a
+// deleted name holds the next base.
 //
-// A cache is a stream of the kind KindCache, with the same life, journal and limits. Only its names are apart: a cache
-// and a stream may have the same one. Catalog.Caches gives the methods that are about streams for caches.
+// A cache is a stream of kind KindCache, with the same lifecycle, journal entries and limits. Caches
+// have a separate name table, so a cache and a stream may have the same name. Catalog.Caches returns
+// a view whose stream methods operate on caches.
 //
 // Start reading at state.go.
 package catalog

@@ -20,7 +20,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// A memoryJournal is a Journal that outlives brokers.
+// A memoryJournal is an in-memory Journal that survives restarts of a fixture.
 type memoryJournal struct {
 	mu      sync.Mutex
 	entries [][]byte
@@ -37,10 +37,10 @@ func (j *memoryJournal) Append(_ uint64, entry []byte) error {
 	return nil
 }
 
-// A fixture is loops, hosts and a catalog, as package felix puts them together.
+// A fixture wires up event loops, hosts and a catalog, as package broker does.
 type fixture struct {
 	t       testing.TB
-	dir     string // of the lanes; none: without a log
+	dir     string // directory of the lanes; empty means no write-ahead log
 	lanes   int    // per core; 0 means 1
 	cores   int
 	journal *memoryJournal
@@ -50,7 +50,7 @@ type fixture struct {
 	hosts []*shard.Host
 }
 
-// start starts f, again after stop.
+// start starts the fixture. It may be called again after stop to simulate a restart.
 func (f *fixture) start(cfg Config) *fixture {
 	f.t.Helper()
 	started := time.Now()
@@ -112,7 +112,7 @@ func (f *fixture) stop() {
 	f.group = nil
 }
 
-// createStream creates a stream of tenant t, namespace n.
+// createStream creates a stream in tenant t and namespace n.
 func (f *fixture) createStream(cfg shard.StreamConfig) *shard.Stream {
 	f.t.Helper()
 	cfg.Tenant, cfg.Namespace = "t", "n"
@@ -130,7 +130,7 @@ func (f *fixture) createStreamIn(cfg shard.StreamConfig) *shard.Stream {
 	return s
 }
 
-// runOnLoop runs g on the loop of s.
+// runOnLoop runs g on the event loop that owns s and waits for it.
 func (f *fixture) runOnLoop(s *shard.Shard, g func(l *core.Loop)) {
 	f.t.Helper()
 	done := make(chan struct{})
@@ -156,13 +156,13 @@ func (f *fixture) publish(s *shard.Shard, n int) shard.Outcome {
 	return (<-done).Outcome
 }
 
-// endOffset returns one past the last record of s.
+// endOffset returns the offset after the last committed record of s.
 func (f *fixture) endOffset(s *shard.Shard) (end record.Offset) {
 	f.runOnLoop(s, func(*core.Loop) { end = s.Stats().Committed })
 	return end
 }
 
-// copyDir copies what a killed process would leave.
+// copyDir copies a directory that is in use, to simulate the files left by a killed process.
 func copyDir(t testing.TB, from string) string {
 	t.Helper()
 	for {
@@ -171,7 +171,8 @@ func copyDir(t testing.TB, from string) string {
 		if err == nil {
 			return to
 		}
-		if !errors.Is(err, os.ErrNotExist) { // the lane has finished a segment meanwhile, and given it its name
+		// ErrNotExist means that a lane renamed a segment during the copy.
+		if !errors.Is(err, os.ErrNotExist) {
 			t.Fatal(err)
 		}
 	}
@@ -180,6 +181,7 @@ func copyDir(t testing.TB, from string) string {
 func check[T comparable](t testing.TB, label string, got, want T) {
 	t.Helper()
 	if got != want {
-		t.Errorf("%s: got %v, want %v", label, got, want) // not Fatalf: it is called on loops, too
+		// Not Fatalf, because check also runs on event loops.
+		t.Errorf("%s: got %v, want %v", label, got, want)
 	}
 }

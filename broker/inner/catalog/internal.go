@@ -6,26 +6,33 @@ import (
 	"felix/broker/inner/shard"
 )
 
-// internalTenant stands for the tenant and the namespace of the broker's own streams. It is no valid name. These
-// streams are in no tenant, no list and not in the directory, so no request finds them, whatever its rights.
+// internalTenant is the tenant and namespace name of the broker's internal streams, such as the
+// audit stream. It is not a valid name for clients. Internal streams belong to no real tenant and
+// appear neither in lists nor in the directory, so no request can reach them, whatever its
+// permissions.
 const internalTenant = "_felix"
 
 func isInternal(cfg *shard.StreamConfig) bool { return cfg.Tenant == internalTenant }
 
-// InternalShard returns the only shard of a durable stream or cache of the broker's own, which the first call creates. Of
-// cfg the name, the kind and the retention count. It needs a lane.
+// InternalShard returns the only shard of an internal durable stream or cache, and creates it on
+// the first call. Callers set only the name, kind and retention in cfg. It fails if the broker has
+// no lanes.
 func (c *Catalog) InternalShard(ctx context.Context, cfg shard.StreamConfig) (*shard.Shard, error) {
 	c.stateMu.RLock()
 	s := c.state.internal[cfg.Name]
 	c.stateMu.RUnlock()
-	if s != nil && c.StreamByID(s.ID) != nil { // without asking the other nodes
+	// In a cluster, skip the read barrier if the stream is already open.
+	if s != nil && c.StreamByID(s.ID) != nil {
 		return s.Shards[0], nil
 	}
 	revision, err := c.execute(withoutActor(ctx), func() (*entry, error) {
 		if c.state.internal[cfg.Name] != nil {
 			return nil, nil
 		}
-		cfg.Tenant, cfg.Namespace, cfg.Durable, cfg.HasFsyncMode = "felix", "felix", true, true
+		// normalize would reject internalTenant, so validate under a placeholder name.
+		cfg.Tenant, cfg.Namespace = "felix", "felix"
+		cfg.Durable = true
+		cfg.HasFsyncMode = true
 		if err := c.normalize(&cfg); err != nil {
 			return nil, err
 		}
@@ -41,13 +48,15 @@ func (c *Catalog) InternalShard(ctx context.Context, cfg shard.StreamConfig) (*s
 	return s.Shards[0], nil
 }
 
-// createInternal is createStream for a stream of the broker's own.
+// createInternal applies a create_stream entry for an internal stream.
 func (st *State) createInternal(e *entry) *stream {
-	if stale := st.internal[e.Config.Name]; stale != nil { // its entry was kept all the same; nobody has used it
+	if stale := st.internal[e.Config.Name]; stale != nil {
+		// An earlier create failed although its entry reached the journal. That stream was never used.
 		delete(st.streams, stale.ID)
 	}
 	s := &stream{Stream: shard.NewStream(e.Revision, *e.Config), lanes: e.ShardLanes}
 	s.SetOrigin(e.Origin)
-	st.streams[s.ID], st.internal[s.Config.Name] = s, s
+	st.streams[s.ID] = s
+	st.internal[s.Config.Name] = s
 	return s
 }

@@ -16,11 +16,12 @@ import (
 	"felix/wal/record"
 )
 
-// A Journal keeps the entries of a catalog.
+// A Journal stores the entries of a catalog durably.
 type Journal interface {
-	// Append makes an entry durable. Revisions grow. It is called before the change takes effect, one call at a time, never on a loop,
-	// and may block for the disk. With an error the command is refused, although the entry may be there after a
-	// restart.
+	// Append durably stores an entry, and may block on the disk. The catalog calls it before the
+	// change takes effect, with increasing revisions, never concurrently and never on an event
+	// loop. If Append returns an error, the command fails, although the entry may still be replayed
+	// after a restart.
 	Append(revision uint64, entry []byte) error
 }
 
@@ -34,36 +35,37 @@ type Compactor interface {
 	Compact(snapshot iter.Seq[[]byte])
 }
 
-// namesPerEntry limits the deleted names in one entry of State.SnapshotEntries.
+// namesPerEntry is the maximum number of deleted names in one entry of State.SnapshotEntries.
 const namesPerEntry = 1024
 
-// ErrJournal is wrapped by the errors of commands that the journal did not take. Nothing was changed; whether a restart
-// will find the change is not known.
-var ErrJournal = errors.New("the catalog's journal failed")
+// ErrJournal is wrapped by the error of a command whose entry could not be written. The running
+// catalog is unchanged, but the change may appear after a restart.
+var ErrJournal = errors.New("catalog journal write failed")
 
-// Kinds of entries. They are on disk.
+// Values of entry.Op. They are part of the stored format. The three stream ops also apply to
+// caches.
 const (
 	opSetLanes        = "set_lanes"
 	opCreateTenant    = "create_tenant"
 	opDeleteTenant    = "delete_tenant"
 	opCreateNamespace = "create_namespace"
 	opDeleteNamespace = "delete_namespace"
-	opCreateStream    = "create_stream" // or a cache, as all three
+	opCreateStream    = "create_stream"
 	opPatchStream     = "patch_stream"
 	opDeleteStream    = "delete_stream"
-	opAccess          = "access"        // a change of who may do what, and of quotas
-	opLayout          = "layout"        // a step of a cluster's; the first one has the streams in memory
-	opSnapshot        = "snapshot"      // stands for all entries up to its revision
-	opSnapshotPart    = "snapshot_part" // a piece of the snapshot entry that follows; has no revision
-	opDeletedNames    = "deleted_names" // in a snapshot
-	opAccessState     = "access_state"  // in a snapshot
-	opAudit           = "audit"         // in a snapshot: an event that the audit stream lacks
+	opAccess          = "access" // changes a tenant's permissions, credentials or quota
+	// changes the cluster layout; the first also lists the in-memory streams
+	opLayout       = "layout"
+	opSnapshot     = "snapshot"      // replaces all entries up to its revision
+	opSnapshotPart = "snapshot_part" // holds part of the next snapshot entry; has no revision
+	opDeletedNames = "deleted_names" // only in snapshots: tombstones
+	opAccessState  = "access_state"  // only in snapshots: a tenant's complete access state
+	opAudit        = "audit"         // only in snapshots: an audit event that has not been flushed
 )
 
 // An entry is one change to the catalog. It is stored as JSON in the journal, in backups, in the
 // catalog lane of a cluster and, as a stream description, in data lanes. The golden files in
-// testdata pin the keys and enum numbers. A comment that starts with op names lists the ops that
-// use the field.
+// testdata pin the keys and enum numbers. The field comments name the ops that use each field.
 type entry struct {
 	Revision    uint64 `json:"revision"`
 	Op          string `json:"op"`
@@ -98,38 +100,42 @@ type entry struct {
 	volatile bool // the entry concerns a volatile stream and is not written to the journal
 }
 
-// version2Feature names what e has that a broker of version 1 would refuse; "" for nothing.
+// version2Feature returns the name of a feature in e that requires cluster version 2, or "" if e
+// uses no such feature.
 func (e *entry) version2Feature() string {
 	switch {
 	case e.Config != nil && e.Config.MaxLag != 0, e.Settings != nil && e.Settings.MaxLag != 0:
-		return "max_behind"
+		return "max_lag"
 	case e.AccessChange != nil && e.AccessChange.Issuer != nil && e.AccessChange.Issuer.Console != (rbac.ConsoleClient{}):
-		return "the console's client"
+		return "console clients for issuers"
 	}
 	return ""
 }
 
 func (e *entry) encode() []byte { return encode(e) }
 
-// encode returns the JSON of a value of ours, nil for nil.
+// encode returns v as JSON, or nil if v is nil. It panics if v cannot be encoded.
 func encode(v any) []byte {
 	if v == nil {
 		return nil
 	}
 	b, err := json.Marshal(v)
 	if err != nil {
-		panic(fmt.Sprintf("BUG: catalog: %+v has no JSON: %v", v, err))
+		panic(fmt.Sprintf("BUG: catalog: encode %+v as JSON: %v", v, err))
 	}
 	return b
 }
 
+// parseEntry decodes an entry. It rejects unknown keys, so that an entry in another format version
+// is never decoded partially.
 func parseEntry(b []byte) (*entry, error) {
-	e, d := new(entry), json.NewDecoder(bytes.NewReader(b))
+	e := new(entry)
+	d := json.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()
 	return e, d.Decode(e)
 }
 
-// appendToJournal gives an entry to the journal.
+// appendToJournal writes e to the journal, unless e is volatile or the catalog has no journal.
 func (c *Catalog) appendToJournal(e *entry) error {
 	if c.cfg.Journal == nil || e.volatile {
 		return nil
@@ -140,8 +146,8 @@ func (c *Catalog) appendToJournal(e *entry) error {
 	return nil
 }
 
-// Replay applies what a journal holds. What this version does not know makes it fail, so that nothing is lost by being
-// left out.
+// Replay applies the entries of a journal to an empty State and returns the result. It fails on an
+// unknown op or key, because ignoring either would silently lose metadata.
 func Replay(entries [][]byte) (*State, error) {
 	r := NewReplayer()
 	for _, b := range entries {
@@ -152,11 +158,11 @@ func Replay(entries [][]byte) (*State, error) {
 	return r.State()
 }
 
-// A Replayer is Replay for a journal that is read one entry at a time.
+// A Replayer rebuilds a State like Replay, but accepts the journal's entries one at a time.
 type Replayer struct {
 	state      *State
 	entries    int
-	inSnapshot bool // the last entry was a part of a snapshot
+	inSnapshot bool // the last entry was a snapshot_part, so more entries must follow
 }
 
 // NewReplayer returns a Replayer with an empty state.
@@ -187,7 +193,7 @@ func (r *Replayer) apply(encoded []byte) error {
 }
 
 // ErrIncomplete is wrapped by the error for a journal that ends in the middle of a snapshot.
-var ErrIncomplete = errors.New("the catalog has lost its end")
+var ErrIncomplete = errors.New("catalog journal is truncated")
 
 // State returns the state after the last entry, or an error if that state is not consistent.
 func (r *Replayer) State() (*State, error) {
@@ -204,7 +210,7 @@ func (r *Replayer) State() (*State, error) {
 		for i, id := range s.lanes {
 			known := st.layout != nil && st.layout.Lane(id) != nil
 			if !known && !slices.ContainsFunc(st.lanes, func(l Lane) bool { return l.ID == id }) {
-				return nil, fmt.Errorf("shard %d of %s is in lane %d, which the catalog lacks: restore the journal from a "+
+				return nil, fmt.Errorf("shard %d of %s is assigned to unknown lane %d: restore the journal from a "+
 					"backup", i, quotedName(&s.Config), id)
 			}
 		}
@@ -212,8 +218,8 @@ func (r *Replayer) State() (*State, error) {
 	return st, nil
 }
 
-// Snapshot returns an entry that stands for all before: a journal that holds it and what is appended from now on is
-// complete. It may be called from any goroutine.
+// Snapshot returns the whole catalog as a single encoded entry, which can replace all earlier
+// entries of a journal. It may be called from any goroutine.
 func (c *Catalog) Snapshot() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -221,15 +227,17 @@ func (c *Catalog) Snapshot() []byte {
 	return c.state.snapshot().encode()
 }
 
-// CompactJournal offers the journal a snapshot if the journal is a Compactor and asks for one. It
-// blocks for the disk. Commands do this by themselves; a start calls it once.
+// CompactJournal passes a snapshot to the journal if the journal is a Compactor and compaction is
+// due. It blocks on the disk. Commands compact automatically, so the broker calls this only once,
+// at startup.
 func (c *Catalog) CompactJournal() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.compactJournal()
 }
 
-// compactJournal is CompactJournal with the mutex held, so that no entry is appended meanwhile.
+// compactJournal implements CompactJournal. The caller holds c.mu, so no entry is appended
+// concurrently.
 func (c *Catalog) compactJournal() {
 	if j, ok := c.cfg.Journal.(Compactor); ok && j.CompactionDue() {
 		c.pruneDeleted()
@@ -267,6 +275,7 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 	}
 }
 
+// snapshot returns a snapshot entry that recreates st, except for its volatile streams.
 func (st *State) snapshot() *entry {
 	all := []entry{{Op: opSetLanes, LaneSet: st.lanes}}
 	if st.layout != nil {
@@ -307,9 +316,11 @@ func (st *State) snapshot() *entry {
 	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, Secured: st.secured}
 }
 
-// createEntry returns one that creates the stream as it is now.
+// createEntry returns a create_stream entry that recreates s with its current settings.
 func (s *stream) createEntry() *entry {
 	cfg := s.currentConfig()
-	return &entry{Revision: s.ID, Op: opCreateStream, Config: &cfg, AutoCreated: s.autoCreated, ShardLanes: s.lanes, CreationTerms: s.creationTerms,
-		Origin: s.Origin()}
+	return &entry{
+		Revision: s.ID, Op: opCreateStream, Config: &cfg, AutoCreated: s.autoCreated,
+		ShardLanes: s.lanes, CreationTerms: s.creationTerms, Origin: s.Origin(),
+	}
 }

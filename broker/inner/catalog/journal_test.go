@@ -18,7 +18,7 @@ import (
 	"felix/wal/record"
 )
 
-// dumpCatalog is the catalog as a person would compare it.
+// dumpCatalog returns the catalog's contents as text, for comparisons.
 func dumpCatalog(c *Catalog) string {
 	var b bytes.Buffer
 	tenants, _, _ := c.Tenants(Page{})
@@ -83,7 +83,7 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 	maps.DeleteFunc(f.state.shardCountByLane, func(_ uint64, n int) bool { return n == 0 })
 	loads := fmt.Sprint(f.state.shardCountByLane)
 
-	// On first use, in memory: leaves nothing behind.
+	// Auto-created in-memory streams must not survive the restart.
 	for _, name := range []string{"e1", "e2"} {
 		_, err = f.EnsureStream(ctx, "auto", "auto", name)
 		must(err)
@@ -94,7 +94,7 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 
 	entries := f.journal.entries
 	for round := range 3 {
-		if round == 1 { // whoever reads a journal twice has the same
+		if round == 1 { // Replaying a journal twice yields the same state.
 			f.journal.entries = append(entries[:len(entries):len(entries)], entries...)
 		}
 		f.start(cfg)
@@ -120,7 +120,7 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 		t.Fatalf("id %d is used again", id)
 	}
 	f.stop()
-	// A part of the journal from its beginning is a catalog, too.
+	// Every prefix of the journal is a valid catalog.
 	for n := range entries {
 		if _, err := Replay(entries[:n]); err != nil {
 			t.Fatal(err)
@@ -130,7 +130,7 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 
 func ptr[T any](v T) *T { return &v }
 
-// The journal of an older felix: its names and numbers keep their meaning.
+// Handwritten format 4 entries decode to the expected values, including the enum numbers.
 func TestJournalFormat(t *testing.T) {
 	st, err := Replay([][]byte{
 		[]byte(`{"revision":1,"op":"set_lanes","lane_set":[{"id":0,"log_id":18446744073709551615,"lost_log_ids":[7,8]}]}`),
@@ -160,10 +160,10 @@ func TestJournalFormat(t *testing.T) {
 
 func TestReplayRejectsInvalidEntries(t *testing.T) {
 	for entry, want := range map[string]string{
-		`{"revision":1,"op":"fly"}`: `op "fly" is unknown`,
+		`{"revision":1,"op":"fly"}`: `unknown op "fly"`,
 		`{`:                         "unexpected EOF",
 		`{"revision":1,"op":"set_lanes","Wings":2}`:                                                              "Wings",
-		`{"revision":1,"op":"create_stream","config":{"durable":true,"shards":1},"shard_lanes":[77]}`:                  "lane 77",
+		`{"revision":1,"op":"create_stream","config":{"durable":true,"shards":1},"shard_lanes":[77]}`:            "lane 77",
 		`{"revision":1,"op":"snapshot","entries":[{"op":"create_stream","config":{"durable":true,"shards":2}}]}`: "2 shards and 0 lanes",
 	} {
 		_, err := Replay([][]byte{[]byte(entry)})
@@ -193,7 +193,7 @@ func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 	check(t, "end", f.endOffset(again.Shards[1]), 3)
 	f.stop()
 
-	// In memory on first use, and then created by name: it stays.
+	// An auto-created in-memory stream survives a restart once it is created explicitly.
 	cfg.AutoCreateDurable = false
 	f.start(cfg)
 	if _, err := f.EnsureStream(ctx, "u", "n", "s"); err != nil {
@@ -213,7 +213,7 @@ func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 	f.stop()
 	f.start(cfg)
 	if f.Resolve([]byte("u"), []byte("n"), []byte("s")) == nil {
-		t.Fatal("gone")
+		t.Fatal("the stream did not survive the restart")
 	}
 }
 
@@ -239,11 +239,11 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 		}
 	}
 	check(t, "catalog", dumpCatalog(f.Catalog), before)
-	check(t, "revision", f.state.revision, revision+9) // each entry may be there
+	check(t, "revision", f.state.revision, revision+9) // Each failed write uses up a revision.
 	check(t, "counts", f.Counts(), counts)
 	f.journal.fail = nil
-	// An entry that was kept although its command was refused: the same name again is another stream, and that one is
-	// the stream.
+	// Simulate an entry that reached the journal although its command failed. A later stream with
+	// the same name must replace it.
 	kept := entry{Revision: f.state.revision, Op: opCreateStream, Config: &shard.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Shards: 1}}
 	f.journal.entries = append(f.journal.entries, kept.encode())
 	x := f.createStream(shard.StreamConfig{Name: "x", Durable: true})
@@ -254,7 +254,8 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 	check(t, "orphans", len(f.Orphans), 0)
 }
 
-// What is in a lane and in no entry stays there, is told, and its id is not used again.
+// Shards of a stream that the journal does not contain are kept and reported, and the stream's ID
+// is not reused.
 func TestOrphansAreReported(t *testing.T) {
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
 	f.start(Config{})
@@ -263,7 +264,7 @@ func TestOrphansAreReported(t *testing.T) {
 		f.publish(shard, 3)
 	}
 	f.stop()
-	f.journal.entries = f.journal.entries[:1] // from a backup
+	f.journal.entries = f.journal.entries[:1] // as if restored from an old backup
 	for range 2 {
 		f.start(Config{})
 		check(t, "orphans", fmt.Sprint(f.Orphans), fmt.Sprint([]shard.Orphan{{Stream: s.ID, End: 3}, {Stream: s.ID, Index: 1, End: 3}}))
@@ -274,7 +275,8 @@ func TestOrphansAreReported(t *testing.T) {
 	}
 }
 
-// A deletion that was recorded and had not reached the lane is made good, from a snapshot, too.
+// A deletion that reached the journal but not the lane is completed at startup, also from a
+// snapshot.
 func TestInterruptedDeletionCompletesAtStartup(t *testing.T) {
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
 	f.start(Config{})
@@ -308,7 +310,8 @@ func TestInterruptedDeletionCompletesAtStartup(t *testing.T) {
 	}
 }
 
-// What was deleted does not come back on first use, also after a restart that finds nothing of it in the journal.
+// A deleted namespace is not auto-created again, even after a restart with a journal that never
+// recorded its creation.
 func TestDeletedNamespaceIsNotAutoCreatedAgain(t *testing.T) {
 	f := (&fixture{t: t, journal: &memoryJournal{}}).start(Config{AutoCreate: true})
 	if _, err := f.EnsureStream(t.Context(), "t", "n", "s"); err != nil {
@@ -326,7 +329,8 @@ func TestDeletedNamespaceIsNotAutoCreatedAgain(t *testing.T) {
 	}
 }
 
-// A broker of version 1 refuses an entry with a field that it does not know, and would stop following the catalog.
+// A version 1 broker rejects entries with unknown fields and would stop applying the catalog, so
+// new fields must wait for the upgrade.
 func TestNewFieldsWaitForVersion2(t *testing.T) {
 	for i, e := range []entry{
 		{Settings: &shard.Settings{}, AccessChange: &rbac.Change{Issuer: &rbac.Issuer{}}},

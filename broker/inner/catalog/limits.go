@@ -8,7 +8,7 @@ import (
 	"felix/broker/rbac"
 )
 
-// Limits of single text fields, in bytes. Longer text is rejected with ErrInvalid.
+// Limits on individual text fields, in bytes. Longer text is rejected with ErrInvalid.
 const (
 	maxDisplayNameBytes = 256
 	maxRegionBytes      = 128
@@ -21,14 +21,15 @@ const (
 	// maxTextBytes limits all display names, regions and lists of settled groups together.
 	maxTextBytes = 8 << 20
 	// maxTenantAccessBytes limits the rules, groupings, keys, issuers and denylist of one tenant,
-	// and maxAccessBytes limits those of all tenants. Revocations may use a quarter more, so that a
-	// full catalog does not keep an administrator from locking out a leaked credential.
+	// and maxAccessBytes limits their total over all tenants. Revocations may exceed these limits
+	// by a quarter, so that an administrator can lock out a leaked credential even if the catalog
+	// is full.
 	maxTenantAccessBytes = 8 << 20
 	maxAccessBytes       = 32 << 20
 )
 
-// changeOverheadBytes is more than an access change adds to a tenant's JSON beyond its own JSON:
-// revisions and field names.
+// changeOverheadBytes is an upper bound on the JSON (revisions and field names) that an access
+// change adds to a tenant beyond the change's own encoding.
 const changeOverheadBytes = 256
 
 // checkText returns an error that wraps ErrInvalid if a text field is too long or is not UTF-8,
@@ -48,7 +49,7 @@ func checkDisplayName(name string) error {
 	return checkText("display name", name, maxDisplayNameBytes)
 }
 
-// textBytes returns how much the given fields count towards maxTextBytes.
+// textBytes returns the number of bytes that the given fields count towards maxTextBytes.
 func textBytes(fields ...string) (n int) {
 	for _, field := range fields {
 		if field != "" {
@@ -83,7 +84,7 @@ func (st *State) checkSize(e *entry) error {
 	return &LimitError{
 		Resource: "bytes of display names, regions and settled groups",
 		Limit:    maxTextBytes,
-		Hint:     "leave this text out, or delete objects that have such text",
+		Hint:     "omit this text, or delete objects that have such text",
 	}
 }
 
@@ -94,14 +95,17 @@ type accessSize struct {
 	exact bool
 }
 
+// changeBytes returns an upper bound on the growth of a tenant's access state caused by c.
 func changeBytes(c *rbac.Change) int { return len(encode(c)) + changeOverheadBytes }
 
+// measureAccess replaces the upper bound in t.accessSize with the exact size.
 func (t *tenant) measureAccess() {
 	if t.access != nil && !t.accessSize.exact {
 		t.accessSize = accessSize{bytes: len(encode(t.access)), exact: true}
 	}
 }
 
+// accessBytes returns an upper bound on the size of all tenants' access state.
 func (st *State) accessBytes() (n int) {
 	for _, t := range st.tenants.byName {
 		n += t.accessSize.bytes
@@ -109,7 +113,8 @@ func (st *State) accessBytes() (n int) {
 	return n
 }
 
-// checkAccessSize is checkSize for a change of access. It may tighten the cached bounds.
+// checkAccessSize implements checkSize for an access change. It may replace cached upper bounds
+// with exact sizes.
 func (st *State) checkAccessSize(t *tenant, c *rbac.Change) error {
 	if c.Remove || c.Deny == "*" || c.Quota != nil || c.SigningGeneration != nil {
 		return nil // these changes add at most a few numbers to a tenant
@@ -120,8 +125,8 @@ func (st *State) checkAccessSize(t *tenant, c *rbac.Change) error {
 		tenantLimit += tenantLimit / 4
 		totalLimit += totalLimit / 4
 	}
-	const resource, hint = "bytes of rules, groupings, keys, issuers and barred principals",
-		"remove some that are not in use"
+	const resource = "bytes of rules, groupings, keys, issuers and denylist entries"
+	const hint = "remove entries that are no longer needed"
 	added := changeBytes(c)
 	if t.accessSize.bytes+added > tenantLimit {
 		t.measureAccess()

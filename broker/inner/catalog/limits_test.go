@@ -106,14 +106,15 @@ func TestTotalAccessStateIsLimited(t *testing.T) {
 		}
 	}
 	check(t, "the last limit is the total", strings.Contains(err.Error(), "all tenants"), true)
-	check(t, "bar in a full catalog", change("a", rbac.Change{Deny: "x" + text}), nil)
+	check(t, "deny in a full catalog", change("a", rbac.Change{Deny: "x" + text}), nil)
 	for i := range 3 {
 		check(t, "remove", change("a", rbac.Change{Rule: rule("a", i), Remove: true}), nil)
 	}
 	check(t, "add after a removal", change("a", rbac.Change{Rule: rule("a", 0)}), nil)
 }
 
-// No command removes the record of a lifted bar, so these records must not fill the tenant's limit.
+// No command deletes the record of a removed denylist entry, so these records must not use up the
+// tenant's limit.
 func TestRemovedDenylistEntriesDoNotFillATenant(t *testing.T) {
 	access := rbac.NewTenant("t")
 	for i := range uint64(3000) {
@@ -122,7 +123,7 @@ func TestRemovedDenylistEntriesDoNotFillATenant(t *testing.T) {
 		access.Apply(&rbac.Change{Deny: subject, Remove: true}, 2*i+2)
 	}
 	if size := len(encode(access)); size > maxTenantAccessBytes/4 {
-		t.Errorf("lifted bars take %d bytes", size)
+		t.Errorf("removed denylist entries take %d bytes", size)
 	}
 }
 
@@ -148,7 +149,7 @@ func TestSnapshotEntriesReplayToTheSameState(t *testing.T) {
 		}
 	}
 	_, err := f.ChangeAccess(t.Context(), superuser, "t", rbac.Change{Deny: "cert:a"})
-	check(t, "bar", err, nil)
+	check(t, "deny", err, nil)
 	want := f.Snapshot()
 	entries := slices.Collect(f.state.SnapshotEntries())
 	st, err := Replay(entries)

@@ -15,17 +15,19 @@ import (
 	"felix/wal/record"
 )
 
-// Errors of the catalog. Those returned wrap them, name the object and say what to do.
+// Sentinel errors for use with errors.Is. The catalog wraps them with the object's name and, where
+// possible, a remedy.
 var (
 	ErrNotFound = rbac.ErrNotFound
 	ErrInvalid  = rbac.ErrInvalid
 )
 
-// ConflictError refuses to create what exists with another configuration.
+// A ConflictError reports an attempt to create an object that already exists with a different
+// configuration.
 type ConflictError struct {
 	Object     string // such as `stream "t1/default/updates"`
-	Field      string // the first that differs
-	Have, Want string
+	Field      string // the first field that differs
+	Have, Want string // the existing and the requested value
 }
 
 func (e *ConflictError) Error() string {
@@ -33,10 +35,11 @@ func (e *ConflictError) Error() string {
 		e.Want)
 }
 
-// LimitError refuses what would exceed a bound.
+// A LimitError reports that a command would exceed a limit or a quota.
 type LimitError = rbac.LimitError
 
-// checkName returns an error that wraps ErrInvalid when name cannot name a what.
+// checkName returns an error that wraps ErrInvalid if name is not a valid name. noun is the type of
+// object, for the error message.
 func checkName(noun, name string) error {
 	if err := record.CheckName(noun, name); err != nil {
 		return fmt.Errorf("%w %w", ErrInvalid, err)
@@ -48,7 +51,8 @@ func checkNames(kind shard.Kind, tenant, namespace, name string) error {
 	return errors.Join(checkName("tenant", tenant), checkName("namespace", namespace), checkName(kind.Noun(), name))
 }
 
-// normalize fills in defaults and returns every problem at once, wrapping ErrInvalid.
+// normalize fills in the defaults of cfg and validates it. The returned error lists every problem
+// and wraps ErrInvalid.
 func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
 	setDefault(&cfg.Shards, 1)
 	setDefault(&cfg.ReplicationFactor, 1)
@@ -74,7 +78,7 @@ func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
 		reject("kind is %d; use Stream, Queue or Cache", uint8(cfg.Kind))
 	}
 	if cfg.Kind == shard.KindCache && cfg.Routing != record.RoutingModulo {
-		reject("routing is %v; leave it out: the protocol says which shard of a cache has a key", cfg.Routing)
+		reject("routing is %v; omit it: the protocol defines how cache keys map to shards", cfg.Routing)
 	}
 	if _, ok := shard.ParseConsistency(cfg.Consistency.String()); !ok {
 		reject("consistency is %d; use Leader or Quorum", uint8(cfg.Consistency))
@@ -85,35 +89,39 @@ func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
 	if l := c.state.layout; l != nil {
 		nodes := len(l.NodesIn(placement.Active, placement.Draining))
 		if int(cfg.ReplicationFactor) > min(nodes, placement.ReplicationFactor) {
-			reject("replication_factor is %d, and the cluster has %d nodes and keeps up to %d copies; leave it out, or let more "+
-				"nodes join", cfg.ReplicationFactor, nodes, placement.ReplicationFactor)
+			reject("replication_factor is %d, but the cluster has %d nodes and keeps at most %d replicas; "+
+				"omit it, or add nodes", cfg.ReplicationFactor, nodes, placement.ReplicationFactor)
 		}
 	}
 	if cfg.Durable && !c.hasLog() {
-		reject("durable is true, and this broker has no log to keep records in; create it with durable false: its " +
-			"records live in memory")
+		reject("durable is true, but this broker has no write-ahead log; " +
+			"set durable to false to keep the records in memory")
 	}
 	errs = append(errs, checkText("region", cfg.Region, maxRegionBytes))
 	errs = append(errs, checkSettings(cfg, cfg.Settings()))
 	return errors.Join(errs...)
 }
 
+// invalidConfigError returns an error that wraps ErrInvalid and names the stream or cache.
 func invalidConfigError(cfg *shard.StreamConfig, format string, args ...any) error {
 	return fmt.Errorf("%w %s %q: %s", ErrInvalid, cfg.Kind.Noun(), cfg.Name, fmt.Sprintf(format, args...))
 }
 
-// maxSettledGroups bounds the groups that a retention names: each is asked about once a second.
+// maxSettledGroups limits the number of consumer groups in a retention rule, because each group's
+// progress is checked once per second.
 const maxSettledGroups = 16
 
-// checkSettings checks what a Patch can change, too.
+// checkSettings validates the settings that a Patch can change. The returned error lists every
+// problem and wraps ErrInvalid.
 func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
-	onSlow, r, durable := settings.OnSlow, settings.Retention, cfg.Durable
+	onSlow := settings.OnSlow
+	r := settings.Retention
+	durable := cfg.Durable
 	errs := []error{checkDisplayName(settings.DisplayName)}
 	reject := func(format string, args ...any) { errs = append(errs, invalidConfigError(cfg, format, args...)) }
 	switch {
 	case onSlow == fanout.CatchUp && !durable:
-		reject("on_slow is catch_up, which reads a log on disk, and the stream is in memory; use drop_new, drop_old or " +
-			"block")
+		reject("on_slow is catch_up, which requires a durable stream; use drop_new, drop_old or block")
 	case onSlow > fanout.CatchUp:
 		reject("on_slow is %d; use drop_new, drop_old, block or, for a durable stream, catch_up", uint8(onSlow))
 	}
@@ -121,22 +129,23 @@ func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
 	case settings.FsyncMode > wal.None:
 		reject("fsync mode is %d; use on_commit, periodic or none", uint8(settings.FsyncMode))
 	case settings.FsyncMode != wal.OnCommit && !durable:
-		reject("fsync mode is %v, and the stream is in memory; leave it out, or create the stream durable", settings.FsyncMode)
+		reject("fsync mode is %v, but the stream is in memory; omit it, or create a durable stream",
+			settings.FsyncMode)
 	}
 	if r.MaxAge != 0 && r.MaxAge < time.Second {
-		reject("retention max age is %v; use at least 1s, or leave it out", r.MaxAge)
+		reject("retention max age is %v; use at least 1s, or omit it", r.MaxAge)
 	}
 	if r.MaxSizeBytes < 0 {
-		reject("retention max size is %d bytes; use at least 1, or leave it out", r.MaxSizeBytes)
+		reject("retention max size is %d bytes; use at least 1, or omit it", r.MaxSizeBytes)
 	}
 	if r != (shard.Retention{}) && cfg.Kind == shard.KindCache {
-		reject("retention is for records; leave it out: an entry stays until it expires or is deleted")
+		reject("retention does not apply to caches; omit it: entries stay until they expire or are deleted")
 	}
 	if r.SettledGroups != "" {
 		groups := strings.Split(r.SettledGroups, ",")
 		if !durable {
-			reject("retention settled is %q, and a stream in memory has no groups; leave it out, or create the stream durable",
-				r.SettledGroups)
+			reject("retention settled is %q, but an in-memory stream has no consumer groups; "+
+				"omit it, or create a durable stream", r.SettledGroups)
 		}
 		if len(groups) > maxSettledGroups {
 			reject("retention settled names %d groups; use at most %d", len(groups), maxSettledGroups)
@@ -149,7 +158,8 @@ func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
 	return errors.Join(errs...)
 }
 
-// checkConfigConflict returns a *ConflictError for the first fixed field in which want differs from have, nil when they agree.
+// checkConfigConflict returns a *ConflictError for the first field in which want differs from have,
+// or nil if they match. A zero MaxLag or an empty DisplayName in want matches any value.
 func checkConfigConflict(object string, have, want shard.StreamConfig) error {
 	for _, f := range []struct {
 		name       string
@@ -168,7 +178,7 @@ func checkConfigConflict(object string, have, want shard.StreamConfig) error {
 		{"consistency", have.Consistency, want.Consistency},
 		{"delivery", have.Delivery, want.Delivery},
 		{"region", have.Region, want.Region},
-		{"max_behind", have.MaxLag, cmp.Or(want.MaxLag, have.MaxLag)},
+		{"max_lag", have.MaxLag, cmp.Or(want.MaxLag, have.MaxLag)},
 		{"display name", have.DisplayName, cmp.Or(want.DisplayName, have.DisplayName)},
 	} {
 		if f.have != f.want {

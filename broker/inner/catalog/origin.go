@@ -8,15 +8,16 @@ import (
 	"felix/wal/record"
 )
 
-// This file chooses the replicate.Origin of streams and caches. Offsets are divided as follows:
+// This file chooses the shard.Origin of streams and caches. Offsets jump by a different amount for
+// each kind of discontinuity:
 //
 //	multiples of 2^48   a lane was lost (record.GenerationOffsets)
-//	multiples of 2^40   an in-memory stream lost its records (replicate.MemoryEpochOffsets)
+//	multiples of 2^40   an in-memory stream lost its records (shard.MemoryEpochOffsets)
 //	multiples of 2^32   a stream was deleted and created again (recreateStep)
 
 const (
-	// recreateStep is the distance between the bases of successive streams or caches of one name.
-	// The base of a stream returns to 0 after 256 steps.
+	// recreateStep is the distance between the base offsets of successive streams or caches with
+	// the same name. The base of a stream wraps to 0 after 256 steps.
 	recreateStep record.Offset = 1 << 32
 	// rollbackStep is added to the versions of a cache that may have lost its newest changes. It
 	// exceeds the number of changes that can have been lost.
@@ -34,6 +35,7 @@ type Entropy struct {
 	NowMicros func() int64 // wall clock, in microseconds since 1970
 }
 
+// incarnation returns a new random incarnation, or 0 if e has no random source.
 func (e Entropy) incarnation() record.Incarnation {
 	if e.Random == nil {
 		return 0
@@ -41,8 +43,9 @@ func (e Entropy) incarnation() record.Incarnation {
 	return record.Incarnation(e.Random() & incarnationMask)
 }
 
-// cacheBase returns a version base that is not below least. A shard makes fewer than one change per
-// microsecond, so the wall clock exceeds the versions of earlier caches that the catalog has forgotten.
+// cacheBase returns a version base of at least minBase for a durable cache. A shard makes fewer
+// than one change per microsecond, so the wall clock exceeds the versions of any earlier cache
+// whose tombstone is gone.
 func (e Entropy) cacheBase(minBase record.Offset) record.Offset {
 	if e.NowMicros == nil {
 		return minBase
@@ -50,7 +53,7 @@ func (e Entropy) cacheBase(minBase record.Offset) record.Offset {
 	return max(minBase, record.Offset(max(e.NowMicros(), 0)))
 }
 
-// newOrigin returns the origin of a stream or cache that is being created. The mutex is held.
+// newOrigin returns the origin of a stream or cache that is being created. The caller holds c.mu.
 func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
 	if layout := c.state.layout; layout != nil && layout.Version < originVersion {
 		return shard.Origin{} // A rolling upgrade is in progress, and older nodes would reject it.
@@ -60,7 +63,8 @@ func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
 	switch {
 	case cfg.Kind != shard.KindCache:
 		o.Base = next
-	case cfg.Durable: // An in-memory cache takes its versions from the clock by itself.
+	// An in-memory cache derives its versions from the clock and needs no base.
+	case cfg.Durable:
 		o.Base = c.cfg.Entropy.cacheBase(next)
 	}
 	return o
@@ -75,9 +79,9 @@ func (s *stream) successorBase() record.Offset {
 	return next % shard.MemoryEpochOffsets
 }
 
-// renewInMemoryOrigins gives the in-memory streams of a standalone broker a new origin when it starts,
-// because their records are gone. The offset range is drawn at random rather than counted, so that
-// a start needs no write to the journal. It runs before the streams are opened.
+// renewInMemoryOrigins gives the in-memory streams of a standalone broker a new origin at startup,
+// because their records are gone. The offset range is chosen at random rather than from a counter,
+// so that startup needs no write to the journal. It must run before the streams are opened.
 func (st *State) renewInMemoryOrigins(e Entropy) {
 	if e.Random == nil {
 		return
@@ -92,8 +96,8 @@ func (st *State) renewInMemoryOrigins(e Entropy) {
 	}
 }
 
-// renewRestoredOrigins gives every stream and cache a new origin after a restore from a backup. Clients
-// may have seen offsets and versions that were assigned after the backup was made.
+// renewRestoredOrigins gives every stream and cache a new origin after a restore from a backup,
+// because clients may have seen offsets and versions that were assigned after the backup was made.
 func (st *State) renewRestoredOrigins(e Entropy) {
 	for _, s := range st.streams {
 		o := shard.Origin{Incarnation: e.incarnation(), Base: s.Origin().Base}
@@ -104,9 +108,10 @@ func (st *State) renewRestoredOrigins(e Entropy) {
 	}
 }
 
-// renewRolledBackOrigins gives a new origin to the streams and caches in each lane that step forces to
-// continue from a single replica, which may lack committed entries. A lane that starts empty needs
-// none, since its offsets jump. Every node must compute the same result, so nothing is random.
+// renewRolledBackOrigins gives a new origin to the streams and caches in each lane that step forces
+// to continue from a single replica, which may be missing committed entries. A lane that restarts
+// empty needs no new origins, because its offsets jump. Every node must compute the same result, so
+// no randomness is used.
 func (st *State) renewRolledBackOrigins(step *placement.Step) {
 	if st.layout == nil {
 		return

@@ -13,19 +13,20 @@ import (
 	"felix/wal/record"
 )
 
-// maxTombstones bounds the deleted names that Ensure does not bring back; beyond it the oldest are forgotten.
+// maxTombstones limits the number of deleted names that are remembered. Beyond it, the oldest name
+// is forgotten and can be auto-created again.
 const maxTombstones = 65536
 
-// Tenant is an entry of the catalog.
+// A Tenant is the top level of the naming hierarchy. It owns namespaces, permissions and a quota.
 type Tenant struct {
 	Name, DisplayName string
-	Revision          uint64 // that created it
+	Revision          uint64 // revision at which the tenant was created
 }
 
-// Namespace is an entry of the catalog.
+// A Namespace groups streams and caches within a tenant.
 type Namespace struct {
 	Tenant, Name, DisplayName string
-	Revision                  uint64 // that created it
+	Revision                  uint64 // revision at which the namespace was created
 }
 
 // A Lane identifies one lane of a standalone broker's write-ahead log.
@@ -42,44 +43,45 @@ type Lane struct {
 	RestoredHashSeed uint64 `json:"restored_hash_seed,omitempty"`
 }
 
-// HashSeed returns the seed of the hashes in the lane's folds.
+// HashSeed returns the seed of the hash functions that the lane's state machines use.
 func (l Lane) HashSeed() uint64 { return cmp.Or(l.RestoredHashSeed, l.LogID) }
 
-// A State is what the entries of a journal have made, in the order of their revisions. Only apply changes it. It holds
-// streams that are not open and knows no core, disk or lock, so that whoever applies the same entries has the same
-// State.
+// A State is the metadata that results from applying journal entries in revision order. It does no
+// I/O and takes no part in opening streams, so all brokers that apply the same entries reach the
+// same State. It is not safe for concurrent use; a Catalog guards its State with locks.
 type State struct {
-	revision   uint64
-	lanes      []Lane            // as they are dealt to the cores
-	layout     *placement.Layout // of a cluster, where it takes the place of lanes; nil outside
-	tenants    table[*tenant]
-	streams    map[uint64]*stream       // by id
-	deleted    map[uint64]*shard.Stream // by id: durable ones of which lanes may still have shards
-	internal   map[string]*stream       // the broker's own, by name
+	revision uint64
+	lanes    []Lane            // standalone lanes, in the order of their assignment to cores
+	layout   *placement.Layout // supersedes lanes in a cluster; nil if standalone
+	tenants  table[*tenant]
+	streams  map[uint64]*stream // by ID, including caches and internal streams
+	// by ID: deleted durable streams that may still have data in a lane
+	deleted    map[uint64]*shard.Stream
+	internal   map[string]*stream // internal streams, by name
 	tombstones tombstones
-	audit      *auditBuffer // events of entries, until this broker has copied them
+	audit      *auditBuffer // audit events that have not been flushed
 
-	// secured: somebody was given an identity here, ever. Such a broker never again takes any token.
+	// secured is set by the first access change other than a quota, and is never cleared.
 	secured bool
 
 	namespaces, shards int
-	caches             int            // of streams
-	autoCreated        int            // streams created on first use
-	shardCountByLane   map[uint64]int // shards by lane
+	caches             int            // number of caches in streams
+	autoCreated        int            // number of auto-created streams and caches
+	shardCountByLane   map[uint64]int // by lane ID
 	textBytes          int            // see maxTextBytes
 }
 
-// What was created on first use is auto until somebody creates it by name. A volatile stream is auto and in memory:
-// nothing of it is in the journal.
+// tenant, namespace and stream are the catalog's records of these objects. autoCreated is true from
+// an object's creation on first use until it is created explicitly.
 type (
 	tenant struct {
 		Tenant
 		autoCreated bool
 		namespaces  table[*namespace]
-		access      *rbac.Tenant // nil before its first change
+		access      *rbac.Tenant // nil until the first access change
 		accessSize  accessSize
 
-		streams, shards int // caches included
+		streams, shards int // current counts, including caches
 	}
 	namespace struct {
 		Namespace
@@ -89,14 +91,16 @@ type (
 	stream struct {
 		*shard.Stream
 		autoCreated   bool
-		lanes         []uint64   // of the shards of a durable stream; in a cluster of any
-		creationTerms []wal.Term // see replicate.Stream.OpenInCluster
+		lanes         []uint64   // lane ID of each shard; nil for a standalone in-memory stream
+		creationTerms []wal.Term // see shard.Stream.OpenInCluster
 	}
 )
 
+// isVolatile reports whether s is an auto-created in-memory stream of a standalone broker. Such a
+// stream is never written to the journal.
 func (s *stream) isVolatile() bool { return s.autoCreated && s.lanes == nil }
 
-// tableFor returns the streams or, for KindCache, the caches.
+// tableFor returns the namespace's caches if kind is KindCache, and its streams otherwise.
 func (n *namespace) tableFor(kind shard.Kind) *table[*stream] {
 	if kind == shard.KindCache {
 		return &n.caches
@@ -104,10 +108,13 @@ func (n *namespace) tableFor(kind shard.Kind) *table[*stream] {
 	return &n.streams
 }
 
-// currentConfig returns the configuration with what was patched.
+// currentConfig returns the stream's configuration with all patches applied.
 func (s *stream) currentConfig() shard.StreamConfig {
 	cfg, settings := s.Config, s.Settings()
-	cfg.OnSlow, cfg.FsyncMode, cfg.Retention, cfg.DisplayName = settings.OnSlow, settings.FsyncMode, settings.Retention, settings.DisplayName
+	cfg.OnSlow = settings.OnSlow
+	cfg.FsyncMode = settings.FsyncMode
+	cfg.Retention = settings.Retention
+	cfg.DisplayName = settings.DisplayName
 	cfg.MaxLag = settings.MaxLag
 	if settings.Consistency != "" {
 		cfg.Consistency, _ = shard.ParseConsistency(settings.Consistency)
@@ -124,11 +131,13 @@ func newState() *State {
 		audit: &auditBuffer{rateWindows: make(map[rateLimitKey]*rateWindow), flushLock: make(chan struct{}, 1)}}
 }
 
-// Lanes returns the lanes that a start has to open, in the order in which the cores get them. There are none before
-// SetLanes.
+// Lanes returns the lanes that a standalone broker must open at startup, in the order of their
+// assignment to cores. The result is empty before the first SetLanes. It is the State's own slice,
+// not a copy.
 func (st *State) Lanes() []Lane { return st.lanes }
 
-// ShardsIn ranges over the shards that a lane keeps, as the ids of their streams and their places there.
+// ShardsIn iterates over the shards assigned to a lane, and yields the stream ID and shard index of
+// each.
 func (st *State) ShardsIn(lane uint64) iter.Seq2[uint64, uint32] {
 	return func(yield func(uint64, uint32) bool) {
 		for id, s := range st.streams {
@@ -144,25 +153,28 @@ func (st *State) ShardsIn(lane uint64) iter.Seq2[uint64, uint32] {
 // FirstOffset returns the offset at which the shards of a stream began. The stream must exist.
 func (st *State) FirstOffset(stream uint64) record.Offset { return st.streams[stream].FirstOffset() }
 
-// Revision returns that of the last entry.
+// Revision returns the revision of the last applied entry.
 func (st *State) Revision() uint64 { return st.revision }
 
-// Secured reports whether there are identities, or ever were: such a broker does not take any token.
+// Secured reports whether access control was ever configured, that is, whether any access change
+// other than a quota was applied. A secured broker never again accepts arbitrary tokens.
 func (st *State) Secured() bool { return st.secured }
 
-// HasStreamID reports whether there is a durable stream of that id, or was one that the lanes are to delete.
+// HasStreamID reports whether id belongs to an existing stream, or to a deleted stream whose shards
+// the lanes may still have to remove.
 func (st *State) HasStreamID(id uint64) bool { return st.streams[id] != nil || st.deleted[id] != nil }
 
-// ShardName names a shard of a stream to people, also where the stream is gone.
+// ShardName returns a human-readable name for a shard, even if its stream is no longer in the
+// catalog.
 func (st *State) ShardName(stream uint64, index uint32) string {
 	if s := st.streams[stream]; s != nil {
 		return s.ShardName(index)
 	}
-	return fmt.Sprintf("shard %d of stream %d, which is gone,", index, stream)
+	return fmt.Sprintf("shard %d of stream %d (not in the catalog)", index, stream)
 }
 
-// apply carries out one entry and returns the stream it created and those it deleted. An entry that was applied before
-// changes nothing. The error is that of an entry which this version does not know.
+// apply applies e and returns the stream that it created and the streams that it deleted. It
+// ignores an entry whose revision was already applied. It fails only if e has an unknown op.
 func (st *State) apply(e *entry) (created *stream, deleted []*shard.Stream, err error) {
 	if e.Revision <= st.revision {
 		return nil, nil, nil
@@ -172,6 +184,8 @@ func (st *State) apply(e *entry) (created *stream, deleted []*shard.Stream, err 
 	return created, deleted, err
 }
 
+// applyOp is like apply, but neither checks nor advances the revision. Entries nested in a snapshot
+// or a layout entry are applied this way.
 func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, err error) {
 	if e.Audit != nil {
 		st.audit.add(*e.Audit, !e.volatile)
@@ -215,14 +229,17 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		if s := st.streams[e.StreamID]; s != nil {
 			return nil, st.deleteStream(s, nil), nil
 		}
-		s := shard.NewStream(e.StreamID, shard.StreamConfig{}) // of a snapshot
+		// The stream is unknown, as when a snapshot lists a deletion that a lane may not have completed.
+		s := shard.NewStream(e.StreamID, shard.StreamConfig{})
 		s.MarkDeleted()
 		st.deleted[s.ID] = s
 	case opDeleteNamespace:
 		if t := st.tenants.byName[e.Tenant]; t != nil && t.namespaces.byName[e.Namespace] != nil {
 			deleted = st.deleteNamespace(t, t.namespaces.byName[e.Namespace], nil)
 		}
-		st.tombstones.add(joinPath(e.Tenant, e.Namespace)) // also where it held nothing that is in the journal
+		// Add the tombstone even if the namespace is unknown: an auto-created namespace may not be in
+		// the journal.
+		st.tombstones.add(joinPath(e.Tenant, e.Namespace))
 	case opDeleteTenant:
 		if t := st.tenants.byName[e.Tenant]; t != nil {
 			for i := len(t.namespaces.names) - 1; i >= 0; i-- {
@@ -234,7 +251,8 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		st.tombstones.add(e.Tenant)
 	case opAccess:
 		t := st.ensureTenant(e.Tenant, e.Revision)
-		if t.autoCreated = false; t.access == nil {
+		t.autoCreated = false
+		if t.access == nil {
 			t.access = rbac.NewTenant(t.Name)
 		}
 		t.access.Apply(e.AccessChange, e.Revision)
@@ -250,17 +268,19 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 			st.tombstones.setNextBase(name, e.NextBases[name])
 		}
 	default:
-		err = fmt.Errorf("op %q is unknown", e.Op)
+		err = fmt.Errorf("unknown op %q", e.Op)
 	}
 	return nil, deleted, err
 }
 
+// setDisplayName sets *field to name and updates st.textBytes.
 func (st *State) setDisplayName(field *string, name string) {
 	st.textBytes += textBytes(name) - textBytes(*field)
 	*field = name
 }
 
-// ensureTenant returns the tenant, made if it is missing: those that were created on first use have no entry.
+// ensureTenant returns the named tenant, and adds it as auto-created if it is missing. Auto-created
+// tenants have no journal entry of their own.
 func (st *State) ensureTenant(name string, revision uint64) *tenant {
 	t := st.tenants.byName[name]
 	if t == nil {
@@ -271,6 +291,8 @@ func (st *State) ensureTenant(name string, revision uint64) *tenant {
 	return t
 }
 
+// ensureNamespace returns the named namespace, and adds it and its tenant as auto-created if they
+// are missing.
 func (st *State) ensureNamespace(tenant, name string, revision uint64) *namespace {
 	t := st.ensureTenant(tenant, revision)
 	n := t.namespaces.byName[name]
@@ -283,19 +305,23 @@ func (st *State) ensureNamespace(tenant, name string, revision uint64) *namespac
 	return n
 }
 
-// createStream makes a stream with the revision as its id, or keeps the one that the entry names.
+// createStream applies a create_stream entry. A new stream gets the entry's revision as its ID. If
+// the entry refers to an existing stream, createStream updates that stream's lanes, origin and
+// autoCreated flag instead.
 func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Stream, err error) {
 	cfg, id := e.Config, cmp.Or(e.StreamID, e.Revision)
 	names := st.ensureNamespace(cfg.Tenant, cfg.Namespace, e.Revision).tableFor(cfg.Kind)
 	if existing := names.byName[cfg.Name]; existing != nil {
 		if existing.ID == id {
-			if existing.lanes == nil { // a cluster is founded
+			// Bootstrapping a cluster assigns lanes to in-memory streams.
+			if existing.lanes == nil {
 				st.updateCounts(existing, -1)
 				existing.lanes = e.ShardLanes
 				st.updateCounts(existing, 1)
 			}
 			if e.Origin != (shard.Origin{}) {
-				existing.SetOrigin(e.Origin) // The founder may have renewed it when it started.
+				// The first node may have renewed the origin at startup.
+				existing.SetOrigin(e.Origin)
 			}
 			if existing.autoCreated && !e.AutoCreated {
 				existing.autoCreated = false
@@ -303,10 +329,14 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 			}
 			return nil, nil, nil
 		}
-		// The entry before was refused when it was made, and kept all the same: nobody has used that stream.
+		// An earlier create of this name failed although its entry reached the journal. That stream
+		// was never used, so replace it.
 		deleted = st.deleteStream(existing, nil)
 	}
-	created = &stream{Stream: shard.NewStream(id, *cfg), autoCreated: e.AutoCreated, lanes: e.ShardLanes, creationTerms: e.CreationTerms}
+	created = &stream{
+		Stream: shard.NewStream(id, *cfg), autoCreated: e.AutoCreated,
+		lanes: e.ShardLanes, creationTerms: e.CreationTerms,
+	}
 	created.SetOrigin(e.Origin)
 	names.put(cfg.Name, created)
 	st.streams[id] = created
@@ -315,6 +345,8 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 	return created, deleted, nil
 }
 
+// updateCounts adds s to the counters of the catalog and its tenant if delta is 1, and removes s if
+// delta is -1.
 func (st *State) updateCounts(s *stream, delta int) {
 	st.shards += delta * int(s.Config.Shards)
 	st.textBytes += delta * streamTextBytes(&s.Config, s.Settings())
@@ -332,6 +364,7 @@ func (st *State) updateCounts(s *stream, delta int) {
 	}
 }
 
+// deleteStream removes s, adds its tombstone, and returns deleted with s appended.
 func (st *State) deleteStream(s *stream, deleted []*shard.Stream) []*shard.Stream {
 	cfg := &s.Config
 	st.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].tableFor(cfg.Kind).remove(cfg.Name)
@@ -347,6 +380,8 @@ func (st *State) deleteStream(s *stream, deleted []*shard.Stream) []*shard.Strea
 	return append(deleted, s.Stream)
 }
 
+// deleteNamespace removes n and its contents, and returns deleted with n's streams and caches
+// appended.
 func (st *State) deleteNamespace(t *tenant, n *namespace, deleted []*shard.Stream) []*shard.Stream {
 	for _, all := range []*table[*stream]{&n.streams, &n.caches} {
 		for i := len(all.names) - 1; i >= 0; i-- {
@@ -382,7 +417,8 @@ func (st *State) findNamespace(tenantName, name string) (*namespace, error) {
 }
 
 func (st *State) findStream(kind shard.Kind, tenantName, namespaceName, name string) (*stream, error) {
-	// The text "stream not found" comes first whatever is missing: published tools look for it.
+	// The error must start with "stream not found" even if the tenant or namespace is missing,
+	// because published tools match that text.
 	full := joinPath(tenantName, namespaceName, name)
 	n, err := st.findNamespace(tenantName, namespaceName)
 	if err != nil {
@@ -396,17 +432,19 @@ func (st *State) findStream(kind shard.Kind, tenantName, namespaceName, name str
 	return s, nil
 }
 
-// joinPath names an object in messages and tombstones. Names have no slash.
+// joinPath joins names into a path for messages and tombstones. The path is unambiguous, because
+// names cannot contain a slash.
 func joinPath(names ...string) string { return strings.Join(names, "/") }
 
 func streamPath(cfg *shard.StreamConfig) string { return joinPath(cfg.Tenant, cfg.Namespace, cfg.Name) }
 
-// quotedName names a stream or a cache in messages.
+// quotedName returns the kind and path of a stream or cache for messages, such as `stream "t/n/s"`.
 func quotedName(cfg *shard.StreamConfig) string {
 	return fmt.Sprintf("%s %q", cfg.Kind.Noun(), streamPath(cfg))
 }
 
-// tombstoneKey returns the name of a stream's tombstone. A cache may have the path of a stream.
+// tombstoneKey returns the tombstone key of a stream or cache. Cache keys have a prefix, because a
+// cache and a stream may have the same path.
 func tombstoneKey(kind shard.Kind, path string) string {
 	if kind == shard.KindCache {
 		return "cache " + path
@@ -414,13 +452,13 @@ func tombstoneKey(kind shard.Kind, path string) string {
 	return path
 }
 
-// tombstones remember deleted names, so that clients that ask every few seconds do not bring them back. Bound:
-// maxTombstones; then the oldest is forgotten, and may be created on first use again.
+// tombstones is a set of deleted names. It keeps clients that retry every few seconds from
+// auto-creating a deleted object again. Beyond maxTombstones names, the oldest name is forgotten.
 type tombstones struct {
-	seqByName map[string]uint64 // name to its number
-	order     []tombstone       // by number; entries whose name has another number now are stale
+	seqByName map[string]uint64 // sequence number of each name's latest add
+	order     []tombstone       // oldest first; an element is stale if its seq differs from seqByName
 	lastSeq   uint64
-	// bases holds, for a deleted stream or cache, the Origin.Base of the next one of that name.
+	// bases maps the key of a deleted stream or cache to the Origin.Base of its successor.
 	bases map[string]record.Offset
 }
 
@@ -464,7 +502,7 @@ func (t *tombstones) setNextBase(name string, base record.Offset) {
 	t.bases[name] = base
 }
 
-// names returns the names, oldest first.
+// names returns the deleted names, oldest first.
 func (t *tombstones) names() (names []string) {
 	for _, entry := range t.order {
 		if t.seqByName[entry.name] == entry.seq {

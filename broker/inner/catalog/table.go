@@ -5,16 +5,17 @@ import (
 	"sort"
 )
 
-// Bounds of a list.
+// Page sizes of list methods, in items.
 const (
-	MaxPageSize     = 10000 // entries
+	MaxPageSize     = 10000
 	DefaultPageSize = 1000
 )
 
-// Page asks for a part of a list, which is sorted by name.
+// A Page selects part of a list that is sorted by name.
 type Page struct {
-	Limit int    // entries; 0 or less means DefaultPageSize, more than MaxPageSize means MaxPageSize
-	After string // the list goes on after this name: the cursor returned with the page before
+	// maximum number of items; 0 or less means DefaultPageSize; capped at MaxPageSize
+	Limit int
+	After string // cursor returned with the previous page; empty for the first page
 }
 
 func (p Page) limit() int {
@@ -24,7 +25,7 @@ func (p Page) limit() int {
 	return min(p.Limit, MaxPageSize)
 }
 
-// A table is a map with its keys in order, for lists that are read page by page.
+// A table is a map from names to values that also keeps its names sorted, for pagination.
 type table[T any] struct {
 	byName map[string]T
 	names  []string // sorted
@@ -48,7 +49,8 @@ func (t *table[T]) remove(name string) {
 	}
 }
 
-// Paginate returns a page of a list that is sorted by name; next is the last name when there are more.
+// Paginate returns the subslice of all that p selects. all must be sorted by name. next is the
+// cursor of the following page, or "" on the last page.
 func Paginate[T any](all []T, p Page, name func(T) string) (page []T, next string) {
 	page = all[sort.Search(len(all), func(i int) bool { return name(all[i]) > p.After }):]
 	if limit := p.limit(); len(page) > limit {
@@ -58,7 +60,8 @@ func Paginate[T any](all []T, p Page, name func(T) string) (page []T, next strin
 	return page, next
 }
 
-// page returns the entries after p.After; next is the last name when there are more.
+// page returns the values that p selects, and the cursor of the following page, or "" on the last
+// page.
 func (t *table[T]) page(p Page) (list []T, next string) {
 	names, next := Paginate(t.names, p, func(name string) string { return name })
 	list = make([]T, len(names))

@@ -30,7 +30,7 @@ const CatalogLane = replicate.CatalogLane
 // upgrade a node also supports the previous version, and uses new features only once the layout shows
 // that every node supports them.
 //
-//	2  max_behind for streams, console clients for issuers, Node.Query
+//	2  max_lag for streams, console clients for issuers, Node.Query
 //	3  tail requests of uncertain replicas, origins of streams and caches
 //	4  explicit snake_case JSON keys; not compatible with earlier versions
 const Version = 4
