@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// sockets are the ways to give quic-go a socket that the benchmarks compare.
+// sockets lists the socket implementations that the benchmarks compare.
 var sockets = []struct {
 	name string
 	open func(b *testing.B) net.PacketConn
@@ -44,8 +44,8 @@ func variant(change func(*settings)) func(b *testing.B) net.PacketConn {
 	}
 }
 
-// BenchmarkSink moves bytes one way over 4 connections into one server socket. Client and server share the
-// process. lost/MB counts the packets the senders had to repair.
+// BenchmarkSink sends bytes in one direction over 4 connections to one server socket in the same
+// process. lost/MB is the number of packets that the senders had to retransmit.
 func BenchmarkSink(b *testing.B) {
 	const chunk, conns = 256 << 10, 4
 	for _, s := range sockets {

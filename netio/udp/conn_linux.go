@@ -11,58 +11,60 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// A Conn is one UDP socket the way quic-go wants it: a quic.OOBCapablePacketConn that reads batches by
-// itself. Give it to a quic.Transport. Close it after the transport, which does not do so.
+// A Conn is a UDP socket for a quic.Transport. It implements quic.OOBCapablePacketConn and does its
+// own batched reads. The transport does not close the Conn, so close it after the transport.
 //
-// All methods may be called from any goroutine. Reads take turns; sends run side by side.
+// A Conn is safe for concurrent use. Reads are serialized; sends run in parallel.
 type Conn struct {
-	udp    *net.UDPConn    // owns the descriptor, its place in the runtime's poller and its deadlines
-	raw    syscall.RawConn // of udp
-	local  *net.UDPAddr    // never changed: callers share it
-	isIPv6 bool            // the socket's family is IPv6; IPv4 peers are mapped addresses to it
+	udp    *net.UDPConn    // owns the file descriptor, its poller registration and its deadlines
+	raw    syscall.RawConn // raw access to udp
+	local  *net.UDPAddr    // immutable, because it is shared with callers
+	isIPv6 bool            // AF_INET6 socket; IPv4 peers have IPv4-mapped addresses
 
-	gro, gso bool
-	syscalls syscalls // the system calls; tests put their own here before the first use
+	gro, gso bool     // generic receive offload is enabled; segmentation offload is supported
+	syscalls syscalls // tests may replace it before the first use
 
-	group  *portGroup // nil unless the port is shared by several
-	index  int        // within group
+	group  *portGroup // nil unless several sockets share the port
+	index  int        // position in group.members
 	closed atomic.Bool
 
 	reader     reader
 	inbox      inbox
-	sendPool   sync.Pool // of *send
+	sendPool   sync.Pool // holds *sendOp
 	cachedZone atomic.Pointer[zoneCacheEntry]
 
 	received receiveCounts
-	_        [64]byte // the two halves run on different CPUs
+	_        [64]byte // avoids false sharing between the reader and the senders
 	sent     sendCounts
 	socket   socketCounts
 }
 
 var _ quic.OOBCapablePacketConn = (*Conn)(nil)
 
-// A portGroup is the members of one shared port. It is complete before any of them is handed out, and fixed.
+// A portGroup is the set of sockets (members) that share one port through SO_REUSEPORT. It is fully
+// built before ListenShared returns and never changes afterwards.
 type portGroup struct {
 	members       []*Conn
-	kernelRouting bool // the kernel runs the program
+	kernelRouting bool // the kernel routes packets by connection ID
 }
 
-// receiveCounts are written by whoever reads, once per batch.
+// receiveCounts holds the receive counters of Stats. The reading goroutine updates them.
 type receiveCounts struct {
 	packets, bytes, calls, coalesced, forwardedOut, forwardDropped, forwardedIn, truncated, errs atomic.Uint64
 }
 
-// sendCounts are written by senders, side by side, once per send.
+// sendCounts holds the send counters of Stats. Senders update them concurrently, once per send.
 type sendCounts struct {
 	packets, bytes, calls, waits, noBuffers, dropped, gsoErrors atomic.Uint64
 }
 
-// socketCounts are what the kernel said last; they are kept for after Close.
+// socketCounts caches the values last read from the kernel, so that Stats still works after Close.
 type socketCounts struct {
 	drops, readBuffer, writeBuffer atomic.Uint64
 }
 
-// Stats returns the counts so far. It asks the kernel for its part and does not block.
+// Stats returns the socket's counters. It queries the kernel for the drop count and the buffer
+// sizes, and does not block.
 func (c *Conn) Stats() Stats {
 	c.refreshSocketStats()
 	return Stats{
@@ -90,7 +92,7 @@ func (c *Conn) Stats() Stats {
 	}
 }
 
-// LocalAddr returns the bound address, a *net.UDPAddr that must not be changed.
+// LocalAddr returns the bound address as a *net.UDPAddr, which the caller must not modify.
 func (c *Conn) LocalAddr() net.Addr { return c.local }
 
 // AddrPort returns the bound address.
@@ -99,16 +101,18 @@ func (c *Conn) AddrPort() netip.AddrPort {
 	return netip.AddrPortFrom(a.Addr().Unmap(), a.Port())
 }
 
-// Close ends blocked reads and sends with net.ErrClosed. The other members of a shared port go on: what the
-// kernel still steers to this one's place reaches them, and what belongs to this one alone is lost.
+// Close closes the socket. Blocked reads and sends fail with net.ErrClosed. The other members of a
+// shared port keep working and still receive their packets; only packets of this socket's
+// connections are lost.
 func (c *Conn) Close() error {
 	c.refreshSocketStats()
-	// Before the descriptor goes: siblings must stop handing over while there is still a reader.
+	// Set the flag before closing the descriptor, so that other members stop forwarding while this
+	// socket still has a reader.
 	c.closed.Store(true)
 	return c.udp.Close()
 }
 
-// SetDeadline sets both deadlines.
+// SetDeadline sets the read and write deadlines.
 func (c *Conn) SetDeadline(t time.Time) error {
 	if err := c.SetWriteDeadline(t); err != nil {
 		return err
@@ -116,18 +120,22 @@ func (c *Conn) SetDeadline(t time.Time) error {
 	return c.SetReadDeadline(t)
 }
 
-// SetReadDeadline ends reads that block at t or later with os.ErrDeadlineExceeded; zero means never.
+// SetReadDeadline makes reads fail with os.ErrDeadlineExceeded if they are still blocked at t or
+// start later. A zero t means no deadline.
 func (c *Conn) SetReadDeadline(t time.Time) error { return c.inbox.setDeadline(c.udp, t) }
 
-// SetWriteDeadline bounds the wait of sends for room in the socket buffer; zero means no bound.
+// SetWriteDeadline limits how long sends wait for space in the socket buffer. A zero t means no
+// deadline.
 func (c *Conn) SetWriteDeadline(t time.Time) error { return c.udp.SetWriteDeadline(t) }
 
-// SetReadBuffer asks the kernel for another receive buffer. quic-go calls it when the present one is small.
+// SetReadBuffer sets the size of the kernel's receive buffer. quic-go calls it if the buffer is too
+// small.
 func (c *Conn) SetReadBuffer(bytes int) error { return c.udp.SetReadBuffer(bytes) }
 
-// SetWriteBuffer asks the kernel for another send buffer. quic-go calls it when the present one is small.
+// SetWriteBuffer sets the size of the kernel's send buffer. quic-go calls it if the buffer is too
+// small.
 func (c *Conn) SetWriteBuffer(bytes int) error { return c.udp.SetWriteBuffer(bytes) }
 
-// SyscallConn gives access to the descriptor for socket options. Reading through it would bypass the
-// splitting of super-buffers.
+// SyscallConn returns the raw connection, for setting socket options. Do not read from it, because
+// that would bypass the splitting of coalesced messages.
 func (c *Conn) SyscallConn() (syscall.RawConn, error) { return c.udp.SyscallConn() }

@@ -12,8 +12,9 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// A Conn is one UDP socket for a quic.Transport. On this system it is package net's own: no receive offload,
-// datagrams above 1,452 bytes are cut, and counts are not kept.
+// A Conn is a UDP socket for a quic.Transport. On systems other than Linux it is a plain
+// net.UDPConn: it has no receive offload, datagrams longer than 1,452 bytes are truncated, and it
+// keeps no counters.
 type Conn struct {
 	*net.UDPConn
 	buffers struct{ read, write int }
@@ -21,8 +22,8 @@ type Conn struct {
 
 var _ quic.OOBCapablePacketConn = (*Conn)(nil)
 
-// Listen opens a socket on addr; port 0 takes a free one. An address of [::] takes IPv4 as well, as in
-// package net.
+// Listen opens a UDP socket on addr. Port 0 selects a free port. As in package net, the address
+// [::] accepts both IPv4 and IPv6.
 func Listen(addr netip.AddrPort, o Options) (*Conn, error) {
 	if err := o.validate(); err != nil {
 		return nil, err
@@ -38,24 +39,27 @@ func Listen(addr netip.AddrPort, o Options) (*Conn, error) {
 	}
 	c := &Conn{UDPConn: pc.(*net.UDPConn)}
 	c.buffers.read, c.buffers.write = o.ReadBufferBytes, o.WriteBufferBytes
-	if err := errors.Join(c.SetReadBuffer(o.ReadBufferBytes), c.SetWriteBuffer(o.WriteBufferBytes)); err != nil {
-		o.Logger.Warn("udp: the socket buffers came out smaller than asked, bursts may be lost", "addr", c.LocalAddr(), "err", err)
+	err = errors.Join(c.SetReadBuffer(o.ReadBufferBytes), c.SetWriteBuffer(o.WriteBufferBytes))
+	if err != nil {
+		o.Logger.Warn("udp: socket buffers are smaller than requested, so bursts may be dropped",
+			"addr", c.LocalAddr(), "err", err)
 	}
 	return c, nil
 }
 
-// ListenShared opens a single socket on this system: ports are not steered, so they are not shared. The
-// bool is true only for n = 1.
+// ListenShared opens a single socket whatever n is, because only Linux can route the packets of a
+// shared port by connection ID. The boolean result is true only if n is 1.
 func ListenShared(addr netip.AddrPort, n int, o Options) ([]*Conn, bool, error) {
 	if n < 1 || n > MaxSharedSockets {
-		return nil, false, fmt.Errorf("udp: %d sockets on one port: choose 1 to %d", n, MaxSharedSockets)
+		return nil, false, fmt.Errorf("udp: invalid socket count %d: use 1 to %d", n, MaxSharedSockets)
 	}
 	c, err := Listen(addr, o)
 	if err != nil {
 		return nil, false, err
 	}
 	if n > 1 {
-		o.withDefaults().Logger.Warn("udp: this system does not steer a shared port, so one socket serves it; give every core a port of its own",
+		o.withDefaults().Logger.Warn("udp: this system cannot route packets by connection ID, "+
+			"so a single socket serves the port; configure a separate port for each core",
 			"addr", c.LocalAddr(), "sockets", n)
 	}
 	return []*Conn{c}, n == 1, nil
@@ -67,7 +71,7 @@ func (c *Conn) AddrPort() netip.AddrPort {
 	return netip.AddrPortFrom(a.Addr().Unmap(), a.Port())
 }
 
-// Stats returns the buffer sizes that were asked for; nothing else is known here.
+// Stats returns only the requested buffer sizes. All other fields are zero on this system.
 func (c *Conn) Stats() Stats {
 	return Stats{ReadBufferBytes: c.buffers.read, WriteBufferBytes: c.buffers.write}
 }

@@ -6,17 +6,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A controlMessage is one control message (struct cmsghdr) within the list that goes with a message:
+// A controlMessage is one item of a message's ancillary data (struct cmsghdr). Its layout is:
 //
-//	length of header and body (8 bytes, 4 on 32-bit systems), level (4), type (4), body, padding to the next
+//	length of header and body (8 bytes; 4 on 32-bit systems), level (4), type (4), body, padding
 type controlMessage struct {
 	level, typ int
 	body       []byte
 	raw        []byte // header, body and padding
 }
 
-// nextControlMessage takes the first control message off b. It reports false at the end of the list, and at
-// anything that is not a control message.
+// nextControlMessage parses the first control message in b and returns the remaining bytes. ok is
+// false at the end of the list and for malformed input.
 func nextControlMessage(b []byte) (c controlMessage, rest []byte, ok bool) {
 	if len(b) < unix.SizeofCmsghdr {
 		return c, nil, false
@@ -33,14 +33,14 @@ func nextControlMessage(b []byte) (c controlMessage, rest []byte, ok bool) {
 	c.level = int(int32(binary.NativeEndian.Uint32(b[unix.SizeofCmsghdr-8:])))
 	c.typ = int(int32(binary.NativeEndian.Uint32(b[unix.SizeofCmsghdr-4:])))
 	c.body = b[unix.SizeofCmsghdr:n]
-	end := min(unix.CmsgSpace(len(c.body)), len(b)) // the last one may lack its padding
+	end := min(unix.CmsgSpace(len(c.body)), len(b)) // The last message may have no padding.
 	c.raw, rest = b[:end], b[end:]
 	return c, rest, true
 }
 
-// parseReceivedControl reads the control messages of a message from the kernel: the segment size of a
-// super-buffer, 0 if there is none, and those of the IP layer (traffic class, packet info), which it appends to
-// kept as they are, up to its capacity.
+// parseReceivedControl parses the control messages b of a received message. It returns the GRO
+// segment size, or 0 if there is none. It also appends the IP-level control messages (traffic class
+// and packet info) unchanged to oob, as long as they fit in its capacity, and returns the result.
 func parseReceivedControl(oob, b []byte) (segmentBytes int, _ []byte) {
 	for c, rest, ok := nextControlMessage(b); ok; c, rest, ok = nextControlMessage(rest) {
 		switch c.level {
@@ -57,7 +57,8 @@ func parseReceivedControl(oob, b []byte) (segmentBytes int, _ []byte) {
 	return segmentBytes, oob
 }
 
-// countSegments counts the datagrams that a send of n bytes with the control messages oob makes.
+// countSegments returns the number of datagrams that result from sending n bytes with the control
+// messages oob. It exceeds 1 only if oob sets a GSO segment size.
 func countSegments(n int, oob []byte) int {
 	for c, rest, ok := nextControlMessage(oob); ok; c, rest, ok = nextControlMessage(rest) {
 		if c.level == unix.IPPROTO_UDP && c.typ == unix.UDP_SEGMENT && len(c.body) >= 2 {

@@ -51,8 +51,8 @@ func TestParseReceivedControl(t *testing.T) {
 	}
 }
 
-// FuzzParseReceived feeds what a kernel would not write. The parser must not read beyond its input, and what it
-// keeps must be whole messages of the IP layer, in order.
+// FuzzParseReceived feeds the parser malformed control messages. It must not read beyond its input,
+// and must return only complete IP-level messages, in order.
 func FuzzParseReceived(f *testing.F) {
 	f.Add(slices.Concat(cmsg(unix.IPPROTO_IP, unix.IP_TOS, []byte{1}), cmsg(unix.IPPROTO_UDP, unix.UDP_GRO, []byte{0xac, 5, 0, 0})))
 	f.Add(cmsg(unix.IPPROTO_IPV6, unix.IPV6_PKTINFO, make([]byte, 20)))

@@ -10,44 +10,48 @@ import (
 )
 
 const (
-	// inboxSlots bounds the datagrams that wait for a member after another one has received them.
-	// Beyond it they are dropped and counted there; to QUIC they are lost packets. It is the bound
-	// that quic-go puts on the packets waiting for one connection.
+	// inboxSlots limits the number of forwarded datagrams that can wait for a member. Further
+	// datagrams are dropped and counted by the forwarding member, and QUIC treats them as lost. The
+	// value equals quic-go's limit on queued packets per connection.
 	inboxSlots = 256
 
-	// inboxSlotBytes is what a slot keeps for its next datagram. Longer ones get memory of their own, so
-	// an inbox holds 512 KiB when idle and 4 MiB at most.
+	// inboxSlotBytes is the size of the buffer that a slot retains for reuse. A longer datagram
+	// gets a temporary buffer, so an inbox uses 512 KiB when idle and at most 4 MiB.
 	inboxSlotBytes = 2048
 )
 
-// expiredDeadline is a deadline that has gone by.
+// expiredDeadline is a time in the past. Setting it as the read deadline wakes a blocked reader.
 var expiredDeadline = time.Unix(1, 0)
 
-// An inbox takes datagrams that belong to its Conn and came in at another member of the shared port. Any
-// member's reader fills it, the Conn's own reader empties it.
+// An inbox queues datagrams that belong to its Conn but arrived at another member of the shared
+// port. The readers of other members fill it, and the Conn's own reader drains it.
 //
-// That reader may be blocked in the runtime's poller on its own socket. A read deadline in the past gets it out:
+// That reader may be blocked in the runtime's poller on its own socket, so push wakes it with an
+// expired read deadline.
 //
-// Invariant: the socket's read deadline is past while slots are filled, and is deadline otherwise. Both change
-// together under mu. So a timeout with the inbox empty is the caller's, any other one is ours.
+// Invariant: the socket's read deadline is expiredDeadline while the inbox is not empty, and equals
+// the deadline field otherwise. Both change together under mu. A read timeout is therefore the
+// caller's own deadline if the inbox is empty, and a wake-up otherwise.
 type inbox struct {
-	count atomic.Int32 // filled slots, written under mu; lets the reader look without the lock
+	count atomic.Int32 // number of filled slots; written under mu, read without it
 
 	mu       sync.Mutex
-	slots    []inboxSlot // a ring, made when first used
+	slots    []inboxSlot // ring buffer, allocated on first use
 	head     int
-	deadline time.Time // what the caller asked for
+	deadline time.Time // read deadline set by the caller
 }
 
+// An inboxSlot holds one forwarded datagram with its control messages and its sender.
 type inboxSlot struct {
 	data   []byte
 	oob    [maxOOBBytes]byte
 	oobLen int
-	from   *net.UDPAddr // immutable, so the finder's address serves
+	from   *net.UDPAddr // immutable, so it can be shared with the forwarding member
 }
 
-// ownerOf returns the member that datagram p, which came in at c, belongs to. It is c for what names no member,
-// for a member that has been closed, and for new connections where the kernel does not steer.
+// ownerOf returns the member that should process the datagram p, which arrived at c. It returns c
+// if p identifies no member, if the owner is closed, or if p starts a new connection and kernel
+// routing is unavailable.
 func (g *portGroup) ownerOf(c *Conn, p []byte) *Conn {
 	i, established, ok := routePacket(p, len(g.members))
 	if !ok || i == c.index || !established && !g.kernelRouting {
@@ -59,7 +63,8 @@ func (g *portGroup) ownerOf(c *Conn, p []byte) *Conn {
 	return c
 }
 
-// push copies a datagram in and wakes the reader. It reports false when there is no room.
+// push copies a datagram into the inbox and wakes the reader of the socket udp. It returns false if
+// the inbox is full.
 func (in *inbox) push(udp *net.UDPConn, p, oob []byte, from *net.UDPAddr) bool {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -79,13 +84,13 @@ func (in *inbox) push(udp *net.UDPConn, p, oob []byte, from *net.UDPAddr) bool {
 	s.from = from
 	in.count.Store(int32(n + 1))
 	if n == 0 {
-		// It fails only on a closed socket, and then nobody reads.
+		// This fails only if the socket is closed, and then there is no reader to wake.
 		_ = udp.SetReadDeadline(expiredDeadline)
 	}
 	return true
 }
 
-// drainInbox moves datagrams that other members received to ms.
+// drainInbox moves up to len(ms) forwarded datagrams into ms and returns their number.
 func (c *Conn) drainInbox(ms []ipv4.Message) int {
 	in := &c.inbox
 	if !in.hasDatagrams() {
@@ -107,7 +112,7 @@ func (c *Conn) drainInbox(ms []ipv4.Message) int {
 	}
 	in.count.Store(int32(queued - n))
 	if queued == n {
-		_ = c.udp.SetReadDeadline(in.deadline) // as in offer
+		_ = c.udp.SetReadDeadline(in.deadline) // fails only if the socket is closed
 	}
 	c.received.forwardedIn.Add(uint64(n))
 	c.received.packets.Add(uint64(n))
@@ -115,10 +120,11 @@ func (c *Conn) drainInbox(ms []ipv4.Message) int {
 	return n
 }
 
-// hasDatagrams tells whether there is anything to take over.
+// hasDatagrams reports whether the inbox is not empty. It takes no lock.
 func (in *inbox) hasDatagrams() bool { return in.count.Load() > 0 }
 
-// setDeadline is the caller's SetReadDeadline. With datagrams waiting it takes effect after them.
+// setDeadline implements Conn.SetReadDeadline. If datagrams are queued, the deadline takes effect
+// once they have been read.
 func (in *inbox) setDeadline(udp *net.UDPConn, t time.Time) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()

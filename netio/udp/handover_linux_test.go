@@ -16,7 +16,8 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// listenSharedPort opens a shared port, with the kernel's steering or without.
+// listenSharedPort opens n sockets on one port, with or without routing by connection ID in the
+// kernel.
 func listenSharedPort(t testing.TB, n int, kernelRouting bool) []*Conn {
 	t.Helper()
 	s := newSettings(Options{})
@@ -32,10 +33,10 @@ func listenSharedPort(t testing.TB, n int, kernelRouting bool) []*Conn {
 		t.Fatalf("%d members, want %d", len(members), n)
 	}
 	if kernelRouting && !got {
-		t.Skip("this kernel does not steer by classic BPF")
+		t.Skip("this kernel cannot route packets with classic BPF")
 	}
 	if got != kernelRouting {
-		t.Fatalf("steered = %v, want %v", got, kernelRouting)
+		t.Fatalf("kernelRouting = %v, want %v", got, kernelRouting)
 	}
 	for _, c := range members {
 		if c.AddrPort() != members[0].AddrPort() {
@@ -45,19 +46,20 @@ func listenSharedPort(t testing.TB, n int, kernelRouting bool) []*Conn {
 	return members
 }
 
-// withAndWithoutKernelRouting runs a test with the kernel's steering and without.
+// withAndWithoutKernelRouting runs f as two subtests.
 func withAndWithoutKernelRouting(t *testing.T, f func(t *testing.T, kernelRouting bool)) {
 	for _, kernelRouting := range []bool{true, false} {
-		t.Run(fmt.Sprintf("steered=%v", kernelRouting), func(t *testing.T) { f(t, kernelRouting) })
+		t.Run(fmt.Sprintf("kernelRouting=%v", kernelRouting), func(t *testing.T) { f(t, kernelRouting) })
 	}
 }
 
-// packetFor makes a packet of 100 bytes for a member, with a short header.
+// packetFor returns a 100-byte short-header packet that belongs to member.
 func packetFor(member, number int) []byte {
 	return append([]byte{0x40, byte(member), byte(number)}, make([]byte, 97)...)
 }
 
-// collectWhile runs act while a reader waits at every member, and returns the next n datagrams by member.
+// collectWhile runs act while every member has a blocked reader, and returns the next n datagrams,
+// grouped by member.
 func collectWhile(t testing.TB, members []*Conn, n int, act func()) [][]datagram {
 	t.Helper()
 	type arrival struct {
@@ -130,7 +132,7 @@ func TestSharedPortRoutesByConnectionID(t *testing.T) {
 		}
 		expectNoDatagram(t, c)
 		if s := c.Stats(); s.ForwardedOut != 0 || s.ForwardedIn != 0 {
-			t.Errorf("member %d: the kernel did not steer: %+v", i, s)
+			t.Errorf("member %d: the kernel did not route by connection ID: %+v", i, s)
 		}
 	}
 }
@@ -180,7 +182,8 @@ func TestNewConnectionsInAMixedCoalescedMessage(t *testing.T) {
 		first := func(id byte) []byte {
 			return append([]byte{0xc0, 0, 0, 0, 1, 8, 0, 0, 0, id, 1, 2, 3, 4}, make([]byte, 86)...)
 		}
-		// Two connections' first packets travel together, and a second packet of the second one follows.
+		// The first packets of two connections arrive coalesced, followed by another packet of the
+		// second connection.
 		mustSend(t, u, append(first(0), first(1)...), segmentSize(100), members[0].AddrPort())
 		mustSend(t, u, first(1), nil, members[0].AddrPort())
 		got := make([]string, 2)
@@ -201,8 +204,9 @@ func TestNewConnectionsInAMixedCoalescedMessage(t *testing.T) {
 func TestInboxIsBounded(t *testing.T) {
 	members := listenSharedPort(t, 2, true)
 	u := sender(t, loopback4)
-	// forward passes packets numbered from..to-1 to member 1 by way of member 0, which owns the first and the
-	// last of each send and so has passed on all between when it has read both.
+	// forward sends the packets numbered from..to-1 to member 1 through member 0. Member 0 owns the
+	// first and last packet of each send, so once it has read both, it has forwarded all packets in
+	// between.
 	forward := func(from, to int) {
 		for k := from; k < to; {
 			mixed := packetFor(0, 0)
@@ -218,7 +222,7 @@ func TestInboxIsBounded(t *testing.T) {
 	if s := members[0].Stats(); s.ForwardedOut != inboxSlots || s.ForwardDropped != 44 {
 		t.Fatalf("%d handed over, %d dropped, want %d, 44", s.ForwardedOut, s.ForwardDropped, inboxSlots)
 	}
-	// What fits is kept in order, and the ring goes on after it was full.
+	// Datagrams that fit stay in order, and the ring still works after it has been full.
 	for round := range 3 {
 		for k, d := range read(t, members[1], inboxSlots) {
 			if d.data[2] != byte(round*100+k) {
@@ -233,7 +237,8 @@ func TestInboxIsBounded(t *testing.T) {
 func TestForwardingPreservesDeadlinesAndLargeDatagrams(t *testing.T) {
 	members := listenSharedPort(t, 2, false)
 	u := sender(t, loopback4)
-	// Without steering any member may get a packet; find the one that gets this sender's.
+	// Without kernel routing, any member may receive this sender's packets, so find out which
+	// member does.
 	mustSend(t, u, []byte{0x40}, nil, members[0].AddrPort())
 	receiver := 0
 	if found := collect(t, members, 1); len(found[1]) == 1 {
@@ -248,7 +253,7 @@ func TestForwardingPreservesDeadlinesAndLargeDatagrams(t *testing.T) {
 	}
 	c := members[owner]
 
-	// A deadline of the caller does not hide what waits, and is still there afterwards.
+	// The caller's deadline does not hide queued datagrams, and still applies after they are read.
 	forward()
 	check(t, c.SetReadDeadline(expiredDeadline))
 	ms := messages(2)
@@ -258,13 +263,13 @@ func TestForwardingPreservesDeadlinesAndLargeDatagrams(t *testing.T) {
 	if _, err := c.ReadBatch(ms, 0); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Fatalf("after the last datagram: %v", err)
 	}
-	// While something waits, a new deadline must not undo the wake-up of a reader that has not run yet.
+	// Setting a deadline while datagrams are queued must not cancel the reader's pending wake-up.
 	forward()
 	check(t, c.SetReadDeadline(time.Time{}))
 	if err := c.raw.Read(func(uintptr) bool { return false }); !errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Fatalf("a read of the socket with a datagram in the inbox: %v", err)
 	}
-	// And the wake-up leaves no deadline behind.
+	// The wake-up must not leave a deadline set.
 	if n, err := c.ReadBatch(ms, 0); n != 1 || err != nil {
 		t.Fatalf("ReadBatch = %d, %v", n, err)
 	}
@@ -279,7 +284,7 @@ func TestForwardingPreservesDeadlinesAndLargeDatagrams(t *testing.T) {
 	if _, err := c.ReadBatch(ms, 0); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("after Close: %v", err)
 	}
-	// Nobody takes over for a closed member; its packets stay where they came.
+	// Packets for a closed member stay on the socket that received them.
 	mustSend(t, u, foreign, nil, members[receiver].AddrPort())
 	if d := read(t, members[receiver], 1)[0]; !bytes.Equal(d.data, foreign) {
 		t.Errorf("read %d bytes", len(d.data))
@@ -303,8 +308,8 @@ func TestSharedPortSpreadsOneClientSocket(t *testing.T) {
 				}
 				return true
 			}
-			// Twenty come first; the chance that one of four members has none of them is 1 %, so a few
-			// more may follow.
+			// After 20 connections, there is a 1 % chance that one of the four members has none, so
+			// dial more if necessary.
 			for dialled := 0; dialled < 20 || !spread(); dialled++ {
 				if dialled == 200 {
 					t.Fatal("200 connections of one client socket do not reach every member")
@@ -355,7 +360,8 @@ func TestMigrationStaysWithItsMember(t *testing.T) {
 		}
 		conn := dial(t, transport(t, mustListen(t, loopback4, Options{}), 0), members[0].AddrPort())
 		check(t, exchange(testContext(t), conn, 10, 100<<10))
-		// Without steering the new port's hash may by chance name the same member: then move again.
+		// Without kernel routing, the new port may hash to the same member by chance. If so,
+		// migrate again.
 		for move := 0; ; move++ {
 			path, err := conn.AddPath(transport(t, mustListen(t, loopback4, Options{}), 0))
 			check(t, err)
@@ -389,7 +395,7 @@ func TestClosingAMemberDoesNotAffectOthers(t *testing.T) {
 			transports = append(transports, tr)
 			accepted = append(accepted, serve(t, tr))
 		}
-		// One connection for each member at least.
+		// Open at least one connection to each member.
 		conns := map[int]*quic.Conn{}
 		for dialled := 0; len(conns) < 4; dialled++ {
 			if dialled == 400 {
@@ -407,7 +413,7 @@ func TestClosingAMemberDoesNotAffectOthers(t *testing.T) {
 				}
 			}
 		}
-		// Member 1 goes: the kernel moves the last member to its place, so its index names another now.
+		// When member 1 closes, the kernel moves the last member's socket to index 1.
 		check(t, transports[1].Close())
 		check(t, members[1].Close())
 		for _, i := range []int{0, 2, 3} {
@@ -448,14 +454,14 @@ func TestListenSharedLogsOneWarningOnFallback(t *testing.T) {
 		kernelRouting bool
 		lines         string
 	}{
-		"steered":         {func(*settings) {}, 4, 4, true, ""},
+		"kernel routing":  {func(*settings) {}, 4, 4, true, ""},
 		"one member":      {func(s *settings) { s.noBPF = true }, 1, 1, true, ""},
-		"no BPF":          {func(s *settings) { s.noBPF = true }, 4, 4, false, "handed over"},
-		"no shared ports": {func(s *settings) { s.noReusePort = true }, 4, 1, false, "a port of its own"},
+		"no BPF":          {func(s *settings) { s.noBPF = true }, 4, 4, false, "forwarded between sockets"},
+		"no shared ports": {func(s *settings) { s.noReusePort = true }, 4, 1, false, "a separate port for each core"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var log bytes.Buffer
-			// Small buffers, so that a kernel that is mean with them has nothing to say here.
+			// Request small buffers, so that a low sysctl limit causes no additional warning.
 			s := newSettings(Options{ReadBufferBytes: 65536, WriteBufferBytes: 65536, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 			c.change(&s)
 			members, kernelRouting, err := listenShared(loopback4, c.n, s)
@@ -464,13 +470,13 @@ func TestListenSharedLogsOneWarningOnFallback(t *testing.T) {
 				defer m.Close()
 			}
 			if len(members) != c.members || kernelRouting != c.kernelRouting {
-				t.Errorf("%d members, steered %v, want %d, %v", len(members), kernelRouting, c.members, c.kernelRouting)
+				t.Errorf("%d members, kernel routing %v, want %d, %v", len(members), kernelRouting, c.members, c.kernelRouting)
 			}
 			lines := strings.Count(log.String(), "\n")
 			if c.lines == "" && lines != 0 || c.lines != "" && (lines != 1 || !strings.Contains(log.String(), c.lines)) {
 				t.Errorf("log %q, want one line about %q", log.String(), c.lines)
 			}
-			// What there is works.
+			// The sockets that were returned must work.
 			serve(t, transport(t, members[0], 0))
 			for i, m := range members[1:] {
 				serve(t, transport(t, m, uint8(i+1)))
@@ -481,7 +487,8 @@ func TestListenSharedLogsOneWarningOnFallback(t *testing.T) {
 }
 
 func TestListenSharedRejectsAPortInUse(t *testing.T) {
-	// Another process of the same user would be let in by the kernel and take a part of the packets.
+	// With SO_REUSEPORT, the kernel would let another process of the same user join the port and
+	// take some of its packets.
 	members := listenSharedPort(t, 2, true)
 	for _, n := range []int{1, 2} {
 		if _, _, err := ListenShared(members[0].AddrPort(), n, Options{}); err == nil || !strings.Contains(err.Error(), "already in use") {
@@ -502,7 +509,7 @@ func TestListenSharedRejectsAPortInUse(t *testing.T) {
 
 func TestSmallBuffersAreReported(t *testing.T) {
 	var log bytes.Buffer
-	// No kernel grants a size beyond its own integer arithmetic.
+	// Every kernel caps this size, because doubling it would overflow an int.
 	o := Options{ReadBufferBytes: 1 << 30, WriteBufferBytes: 1 << 30, Logger: slog.New(slog.NewTextHandler(&log, nil))}
 	c := mustListen(t, loopback4, o)
 	s := c.Stats()

@@ -8,8 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// syscalls is what sending and receiving ask of the system. Descriptors are non-blocking, so neither call
-// waits. An Errno of 0 is success.
+// syscalls holds the system calls used for sending and receiving, so that tests can inject faults.
+// Sockets are non-blocking, so recvmmsg and sendmsg never wait. An Errno of 0 means success.
 type syscalls struct {
 	recvmmsg func(fd uintptr, msgs []mmsghdr) (int, syscall.Errno)
 	sendmsg  func(fd uintptr, msg *unix.Msghdr) (int, syscall.Errno)
@@ -18,7 +18,7 @@ type syscalls struct {
 
 var realSyscalls = syscalls{recvmmsg: recvmmsg, sendmsg: sendmsg, sleep: time.Sleep}
 
-// mmsghdr is struct mmsghdr of sys/socket.h.
+// mmsghdr mirrors struct mmsghdr in sys/socket.h.
 type mmsghdr struct {
 	hdr unix.Msghdr
 	len uint32 // bytes received
@@ -26,7 +26,8 @@ type mmsghdr struct {
 
 func recvmmsg(fd uintptr, msgs []mmsghdr) (int, syscall.Errno) {
 	for {
-		n, _, errno := unix.Syscall6(unix.SYS_RECVMMSG, fd, uintptr(unsafe.Pointer(&msgs[0])), uintptr(len(msgs)), 0, 0, 0)
+		n, _, errno := unix.Syscall6(unix.SYS_RECVMMSG, fd,
+			uintptr(unsafe.Pointer(&msgs[0])), uintptr(len(msgs)), 0, 0, 0)
 		if errno != unix.EINTR {
 			return int(n), errno
 		}

@@ -13,21 +13,21 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// settings are Options with what only tests and benchmarks vary.
+// settings extends Options with parameters that only tests and benchmarks change.
 type settings struct {
 	Options
-	batchSize int // messages per system call; 0 is what doc.go decides
+	batchSize int // messages per recvmmsg call; 0 selects the default
 
-	noBPF       bool // as if the kernel refused the steering program
-	noReusePort bool // as if it refused to share a port
+	noBPF       bool // simulate a kernel that rejects the routing program
+	noReusePort bool // simulate a kernel without SO_REUSEPORT
 }
 
 func newSettings(o Options) settings {
 	return settings{Options: o.withDefaults()}
 }
 
-// Listen opens a socket on addr; port 0 takes a free one. An address of [::] takes IPv4 as well, as in
-// package net. Clients and probes listen on port 0 and dial from there.
+// Listen opens a UDP socket on addr. Port 0 selects a free port, which is how clients and probes
+// obtain a socket to dial from. As in package net, the address [::] accepts both IPv4 and IPv6.
 func Listen(addr netip.AddrPort, o Options) (*Conn, error) {
 	if err := o.validate(); err != nil {
 		return nil, err
@@ -35,16 +35,17 @@ func Listen(addr netip.AddrPort, o Options) (*Conn, error) {
 	return listen(addr, false, newSettings(o))
 }
 
-// ListenShared opens n sockets, 1 to MaxSharedSockets, on one port. The kernel gives each packet to the member
-// that owns its connection: member i's transport must use ConnectionIDs(i). First packets of new
-// connections are spread evenly.
+// ListenShared opens n sockets on the same port, where n is 1 to MaxSharedSockets. The kernel
+// delivers each packet to the socket that owns its connection, so the transport of socket i must
+// use ConnectionIDs(i). New connections are spread evenly over the sockets.
 //
-// The bool tells whether the kernel does this steering. If it cannot (one log line), packets arrive by the
-// kernel's hash of addresses and ports; new connections then stay where they came, and a packet of another
-// member's connection is handed over to it, so everything works, but all connections of one source port land on
-// one member. Where a port cannot be shared at all (another log line) the slice holds a single Conn.
+// The boolean result reports whether the kernel routes by connection ID. If it cannot, ListenShared
+// logs a warning, and the kernel distributes packets by a hash of addresses and ports. A new
+// connection then stays on the socket where it arrived, and misdirected packets are forwarded in
+// user space. Everything still works, but all connections from one source port share a socket. If
+// the port cannot be shared at all, ListenShared logs a warning and returns a single Conn.
 //
-// A port that any other socket holds is refused, also when that socket is willing to share it.
+// ListenShared fails if any other socket is bound to the port, even a socket with SO_REUSEPORT.
 func ListenShared(addr netip.AddrPort, n int, o Options) ([]*Conn, bool, error) {
 	if err := o.validate(); err != nil {
 		return nil, false, err
@@ -54,10 +55,10 @@ func ListenShared(addr netip.AddrPort, n int, o Options) ([]*Conn, bool, error) 
 
 func listenShared(addr netip.AddrPort, n int, s settings) ([]*Conn, bool, error) {
 	if n < 1 || n > MaxSharedSockets {
-		return nil, false, fmt.Errorf("udp: %d sockets on one port: choose 1 to %d", n, MaxSharedSockets)
+		return nil, false, fmt.Errorf("udp: invalid socket count %d: use 1 to %d", n, MaxSharedSockets)
 	}
-	// The first member binds alone, so that a port in use is noticed even where its holder (another
-	// process of the same user) would share it. Only then does it open the port to its siblings.
+	// Bind the first member without SO_REUSEPORT, so that the bind fails if another process of the
+	// same user holds the port with that option. Enable the option only afterwards.
 	first, err := listen(addr, false, s)
 	if err != nil {
 		return nil, false, err
@@ -76,17 +77,20 @@ func listenShared(addr netip.AddrPort, n int, s settings) ([]*Conn, bool, error)
 		err = unix.ENOPROTOOPT
 	}
 	if err != nil {
-		s.Logger.Warn("udp: this kernel cannot share a port, so one socket serves it; give every core a port of its own",
+		s.Logger.Warn("udp: this kernel cannot share a port (SO_REUSEPORT), so a single socket serves it; "+
+			"configure a separate port for each core",
 			"addr", first.AddrPort(), "err", err)
 		return members, false, nil
 	}
 	quiet := s
-	quiet.Logger = slog.New(slog.DiscardHandler) // what there is to say about buffers the first one has said
+	// The first socket has already logged any warnings.
+	quiet.Logger = slog.New(slog.DiscardHandler)
 	addr = netip.AddrPortFrom(addr.Addr(), first.AddrPort().Port())
 	for len(members) < n {
 		c, err := listen(addr, true, quiet)
 		if errors.Is(err, syscall.EADDRINUSE) && len(members) == 1 {
-			s.Logger.Warn("udp: this kernel does not let a second socket join the port, so one serves it; give every core a port of its own",
+			s.Logger.Warn("udp: this kernel cannot bind a second socket to the port, so a single socket "+
+				"serves it; configure a separate port for each core",
 				"addr", addr, "err", err)
 			return members, false, nil
 		}
@@ -103,7 +107,8 @@ func listenShared(addr netip.AddrPort, n int, s settings) ([]*Conn, bool, error)
 		err = first.withFD(func(fd uintptr) error { return attachRoutingProgram(fd, n) })
 	}
 	if err != nil {
-		s.Logger.Warn("udp: this kernel does not steer a shared port by connection ID; packets that arrive at the wrong socket are handed over, and all connections of one source port share a socket",
+		s.Logger.Warn("udp: this kernel cannot route packets by connection ID, so they are forwarded "+
+			"between sockets, and all connections from one source port share a socket",
 			"addr", addr, "sockets", n, "err", err)
 	}
 	g.kernelRouting = err == nil
@@ -113,7 +118,7 @@ func listenShared(addr netip.AddrPort, n int, s settings) ([]*Conn, bool, error)
 	return members, g.kernelRouting, nil
 }
 
-// listen opens one socket, as a further member of a shared port if asked to.
+// listen opens one socket. If reusePort is set, the socket joins an existing shared port.
 func listen(addr netip.AddrPort, reusePort bool, s settings) (*Conn, error) {
 	if !addr.IsValid() {
 		return nil, errNoAddress
@@ -143,6 +148,8 @@ func listen(addr netip.AddrPort, reusePort bool, s settings) (*Conn, error) {
 	return c, nil
 }
 
+// newConn wraps u in a Conn, sizes its socket buffers, and enables the offloads that the kernel
+// supports.
 func newConn(u *net.UDPConn, s settings) (*Conn, error) {
 	raw, err := u.SyscallConn()
 	if err != nil {
@@ -166,13 +173,13 @@ func newConn(u *net.UDPConn, s settings) (*Conn, error) {
 	c.growBuffer("send", "wmem_max", unix.SO_SNDBUFFORCE, unix.SO_SNDBUF, s.WriteBufferBytes, s.Logger)
 	if !s.DisableGRO {
 		if err := c.setOption(unix.IPPROTO_UDP, unix.UDP_GRO, 1); err != nil {
-			s.Logger.Warn("udp: this kernel has no receive offload, so every packet costs a read of its own",
+			s.Logger.Warn("udp: this kernel does not support receive offload (UDP_GRO), so reads use more CPU",
 				"addr", c.local, "err", err)
 		} else {
 			c.gro = true
 		}
 	}
-	// The same question quic-go asks.
+	// Detect GSO support in the same way as quic-go.
 	c.gso = c.withFD(func(fd uintptr) error {
 		_, err := unix.GetsockoptInt(int(fd), unix.IPPROTO_UDP, unix.UDP_SEGMENT)
 		return err
@@ -189,12 +196,15 @@ func newConn(u *net.UDPConn, s settings) (*Conn, error) {
 	return c, nil
 }
 
-// growBuffer asks for a socket buffer, with privilege first, and complains if it came out small.
-func (c *Conn) growBuffer(direction, sysctl string, forceOption, plainOption, wantBytes int, log *slog.Logger) {
+// growBuffer sets the size of a socket buffer, and logs a warning if the kernel grants less than
+// wantBytes. It first tries forceOption, which requires CAP_NET_ADMIN, and then plainOption.
+func (c *Conn) growBuffer(
+	direction, sysctl string, forceOption, plainOption, wantBytes int, log *slog.Logger,
+) {
 	got := 0
 	err := c.withFD(func(fd uintptr) error {
 		if unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, forceOption, wantBytes) != nil {
-			// Without the privilege the kernel quietly gives the most it may.
+			// The unprivileged option silently caps the size at the sysctl limit.
 			if err := unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, plainOption, wantBytes); err != nil {
 				return err
 			}
@@ -203,19 +213,21 @@ func (c *Conn) growBuffer(direction, sysctl string, forceOption, plainOption, wa
 		got, err = unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, plainOption)
 		return err
 	})
-	// The kernel doubles what it is asked for, to allow for its bookkeeping.
+	// The kernel reports twice the requested size, to allow for its own overhead.
 	if err != nil || got/2 < wantBytes {
-		log.Warn(fmt.Sprintf("udp: the %s buffer came out smaller than asked, bursts may be lost: sysctl -w net.core.%s=%d", direction, sysctl, wantBytes),
+		log.Warn(fmt.Sprintf("udp: the %s buffer is smaller than requested, so bursts may be dropped; "+
+			"raise the limit with sysctl -w net.core.%s=%d", direction, sysctl, wantBytes),
 			"addr", c.local, "asked_bytes", wantBytes, "granted_bytes", got/2, "err", err)
 	}
 }
 
-// GrowReadBuffer asks for a larger receive buffer than the socket has. Stats tells what came of it.
+// GrowReadBuffer requests a larger receive buffer from the kernel. It does not log or report
+// failure; Stats shows the size that was granted.
 func (c *Conn) GrowReadBuffer(bytes int) {
 	c.growBuffer("receive", "rmem_max", unix.SO_RCVBUFFORCE, unix.SO_RCVBUF, bytes, slog.New(slog.DiscardHandler))
 }
 
-// withFD runs f on the descriptor, which stays open meanwhile.
+// withFD calls f with the socket's file descriptor, which stays open during the call.
 func (c *Conn) withFD(f func(fd uintptr) error) error {
 	var err error
 	if cerr := c.raw.Control(func(fd uintptr) { err = f(fd) }); cerr != nil {
@@ -224,13 +236,14 @@ func (c *Conn) withFD(f func(fd uintptr) error) error {
 	return err
 }
 
-// setOption sets a socket option.
+// setOption sets an integer socket option.
 func (c *Conn) setOption(level, name, value int) error {
 	return c.withFD(func(fd uintptr) error { return unix.SetsockoptInt(int(fd), level, name, value) })
 }
 
-// refreshSocketStats brings the socket's drop count and buffer sizes up to date. What the kernel does not tell
-// (after Close; drops before Linux 4.12) stays as it was.
+// refreshSocketStats reads the socket's drop count and buffer sizes from the kernel. A value that
+// is unavailable keeps its previous reading; this applies to all values after Close, and to the
+// drop count before Linux 4.12.
 func (c *Conn) refreshSocketStats() {
 	const dropsField = 8 // SK_MEMINFO_DROPS of linux/sock_diag.h
 	var info [dropsField + 1]uint32

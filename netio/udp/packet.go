@@ -1,19 +1,22 @@
 package udp
 
 const (
-	// MinPacketBytes is what QUIC demands of every path (RFC 9000, section 14).
+	// MinPacketBytes is the packet size that QUIC requires every path to support (RFC 9000, section
+	// 14).
 	MinPacketBytes = 1200
-	// MaxPacketBytes is the largest packet of quic-go (v0.65.0, protocol.MaxPacketBufferSize): Ethernet's 1,500 bytes
-	// without the headers of IPv6 and UDP. Every loopback device carries it.
+	// MaxPacketBytes is the largest packet that quic-go sends (protocol.MaxPacketBufferSize in
+	// v0.65.0): the Ethernet MTU of 1,500 bytes minus the IPv6 and UDP headers. Every loopback
+	// device supports it.
 	MaxPacketBytes = 1452
-	// initialPacketBytes is what path MTU discovery starts from where the path is not known: the size that quic-go
-	// probes with itself.
+	// initialPacketBytes is the size at which path MTU discovery starts on an unknown path. It
+	// equals quic-go's default.
 	initialPacketBytes = 1280
 )
 
-// PacketSizes returns InitialPacketSize and DisablePathMTUDiscovery of a quic.Config for packets of at most the given
-// size, 0 for MaxPacketBytes. Discovery has no bound of its own below MaxPacketBytes, so a lower one fixes the size. On
-// loopback the largest is fixed, too: nothing is there to discover.
+// PacketSizes returns the values for InitialPacketSize and DisablePathMTUDiscovery in a quic.Config
+// that limit packets to maxBytes, where 0 means MaxPacketBytes. Path MTU discovery cannot be capped
+// below MaxPacketBytes, so a lower limit disables it. It is also disabled on loopback, where
+// MaxPacketBytes always fits.
 func PacketSizes(maxBytes int, loopback bool) (initial uint16, fixed bool) {
 	switch {
 	case maxBytes > 0 && maxBytes < MaxPacketBytes:

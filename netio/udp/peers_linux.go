@@ -8,17 +8,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// maxAddrsPerGeneration bounds each of the two generations of a peers cache, so 8,192 addresses in all, about 2 MiB.
+// maxAddrsPerGeneration limits each of the two generations of an addrCache. The cache therefore
+// holds at most 8,192 addresses, which take about 2 MiB.
 const maxAddrsPerGeneration = 4096
 
-// addrCache keeps one *net.UDPAddr for each sender, so that a packet costs no allocation. Addresses are never
-// changed once they are made: quic-go keeps them for as long as a connection lives.
+// An addrCache keeps one *net.UDPAddr per sender, so that receiving a packet does not allocate. A
+// cached address is never modified, because quic-go retains it for the lifetime of a connection.
 //
-// New addresses go to the young generation. When that is full it becomes the old one, and what was old is
-// forgotten. An address in use is moved to the young generation by its next packet, so a flood of forged senders
-// costs those who are really there a map lookup now and then.
+// New addresses enter the young generation. When it is full, it replaces the old generation, which
+// is discarded. An active sender returns to the young generation with its next packet, so a flood
+// of spoofed senders costs real peers only an occasional extra map lookup.
 type addrCache struct {
-	last       addrCacheEntry
+	last       addrCacheEntry // result of the most recent lookup
 	young, old map[addrKey]*net.UDPAddr
 }
 
@@ -27,10 +28,12 @@ type addrCacheEntry struct {
 	addr *net.UDPAddr
 }
 
-// A addrKey is a sender: address (16 bytes), scope (4), port (2), family (2). An array hashes in one go.
+// An addrKey identifies a sender: IP address (16 bytes), scope ID (4), port (2) and IP version (2).
+// It is an array so that the map can hash it in a single pass.
 type addrKey [24]byte
 
-// lookup returns the address in a sockaddr of the kernel, nil if it is of another family.
+// lookup returns the cached address for sa, and creates it if necessary. It returns nil if sa is
+// neither IPv4 nor IPv6.
 func (p *addrCache) lookup(sa *unix.RawSockaddrInet6) *net.UDPAddr {
 	key, ok := newAddrKey(sa)
 	if !ok {
@@ -41,7 +44,8 @@ func (p *addrCache) lookup(sa *unix.RawSockaddrInet6) *net.UDPAddr {
 	}
 	addr, ok := p.young[key]
 	if !ok {
-		if addr, ok = p.old[key]; !ok {
+		addr, ok = p.old[key]
+		if !ok {
 			addr = key.addr()
 		}
 		if p.young == nil || len(p.young) >= maxAddrsPerGeneration {
@@ -53,11 +57,12 @@ func (p *addrCache) lookup(sa *unix.RawSockaddrInet6) *net.UDPAddr {
 	return addr
 }
 
-// newAddrKey reads a sockaddr_in or sockaddr_in6. Both begin with family and port.
+// newAddrKey builds the key for a sockaddr_in or sockaddr_in6, which both start with the family and
+// the port. ok is false for other families.
 func newAddrKey(sa *unix.RawSockaddrInet6) (key addrKey, ok bool) {
 	switch sa.Family {
 	case unix.AF_INET:
-		// sockaddr_in has the address where sockaddr_in6 has the flow label.
+		// sockaddr_in stores the address at the offset of sockaddr_in6's flow label.
 		binary.NativeEndian.PutUint32(key[:4], sa.Flowinfo)
 		key[23] = 4
 	case unix.AF_INET6:
@@ -72,16 +77,18 @@ func newAddrKey(sa *unix.RawSockaddrInet6) (key addrKey, ok bool) {
 	default:
 		return key, false
 	}
-	// The port is in network order in either.
+	// Both structures store the port in network byte order, which this copy preserves.
 	binary.NativeEndian.PutUint16(key[20:22], sa.Port)
 	return key, true
 }
 
-// isIPv4Mapped tells an IPv4 address in IPv6 clothes, as a socket of both families shows it.
+// isIPv4Mapped reports whether a is an IPv4-mapped IPv6 address, which is how a dual-stack socket
+// reports IPv4 peers.
 func isIPv4Mapped(a [16]byte) bool {
 	return [12]byte(a[:12]) == [12]byte{10: 0xff, 11: 0xff}
 }
 
+// addr returns a newly allocated address for k.
 func (k addrKey) addr() *net.UDPAddr {
 	a := &net.UDPAddr{Port: int(binary.BigEndian.Uint16(k[20:22]))}
 	if k[23] == 4 {
@@ -90,7 +97,8 @@ func (k addrKey) addr() *net.UDPAddr {
 	}
 	a.IP = net.IP(append([]byte(nil), k[:16]...))
 	if scope := binary.NativeEndian.Uint32(k[16:20]); scope != 0 {
-		// The interface's number, not its name: a name costs system calls, and either is understood.
+		// Use the interface index as the zone. Package net accepts it, and looking up the name
+		// would cost system calls.
 		a.Zone = strconv.FormatUint(uint64(scope), 10)
 	}
 	return a

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// sockaddr is what the kernel writes for a sender.
+// sockaddr returns the sockaddr that the kernel would report for a sender.
 func sockaddr(a netip.AddrPort, scope uint32) *unix.RawSockaddrInet6 {
 	port := binary.NativeEndian.Uint16(binary.BigEndian.AppendUint16(nil, a.Port()))
 	if a.Addr().Is4() {
@@ -39,7 +39,8 @@ func TestAddrCacheReusesAddresses(t *testing.T) {
 		if first.String() != c.want {
 			t.Errorf("%s scope %d: %s, want %s", c.addr, c.scope, first, c.want)
 		}
-		p.lookup(sockaddr(netip.MustParseAddrPort("198.51.100.1:9"), 0)) // so that it is not only the last one
+		// Evict the most recent entry, to test the maps as well.
+		p.lookup(sockaddr(netip.MustParseAddrPort("198.51.100.1:9"), 0))
 		if again := p.lookup(sa); again != first {
 			t.Errorf("%s: a second address was made", c.addr)
 		}

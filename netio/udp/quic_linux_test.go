@@ -72,7 +72,8 @@ func transport(t testing.TB, pc net.PacketConn, core uint8) *quic.Transport {
 	return tr
 }
 
-// pattern is a stream of bytes that both ends can make: no byte of it can be lost, doubled or moved unseen.
+// pattern returns a deterministic byte stream, so that the receiver can detect lost, duplicated or
+// reordered bytes.
 func pattern(seed uint64) io.Reader {
 	var key [32]byte
 	binary.LittleEndian.PutUint64(key[:], seed)
@@ -107,7 +108,7 @@ func verifyPattern(r io.Reader, seed uint64, n int64) error {
 	return nil
 }
 
-// exchange moves n bytes each way on a stream of its own.
+// exchange transfers n bytes in each direction on a new stream.
 func exchange(ctx context.Context, c *quic.Conn, seed uint64, n int64) error {
 	str, err := c.OpenStreamSync(ctx)
 	if err != nil {
@@ -131,8 +132,8 @@ func exchange(ctx context.Context, c *quic.Conn, seed uint64, n int64) error {
 	return verifyPattern(str, seed+1, n)
 }
 
-// serve accepts connections on a transport until the test ends and answers exchanges. It returns the count of
-// connections accepted.
+// serve accepts connections and responds to exchanges until the test ends. It returns a counter of
+// accepted connections.
 func serve(t testing.TB, tr *quic.Transport) *atomic.Int64 {
 	t.Helper()
 	ln, err := tr.Listen(serverTLS(t), quicConfig())
@@ -173,7 +174,8 @@ func serve(t testing.TB, tr *quic.Transport) *atomic.Int64 {
 					}
 					all.Go(func() {
 						err := respond(str)
-						var closed *quic.ApplicationError // the client is content and leaves
+						// The client closes the connection when it is done.
+						var closed *quic.ApplicationError
 						var gone *quic.IdleTimeoutError
 						if err != nil && !errors.As(err, &closed) && !errors.As(err, &gone) && !errors.Is(err, quic.ErrTransportClosed) {
 							t.Errorf("server: %v", err)
@@ -232,7 +234,7 @@ func TestTransfer(t *testing.T) {
 	}
 }
 
-// A senderRecorder is a client's socket that notes the senders of its packets.
+// A senderRecorder is a client socket that records the source addresses of received packets.
 type senderRecorder struct {
 	*Conn
 	mu   sync.Mutex
@@ -265,7 +267,8 @@ func TestTransferOnAnUnspecifiedAddress(t *testing.T) {
 	}
 }
 
-// A paddingConn is a client's socket that makes first packets as long as those of the published clients.
+// A paddingConn is a client socket that pads Initial packets to the size that the published clients
+// use.
 type paddingConn struct {
 	*Conn
 	size   int
@@ -304,7 +307,7 @@ func TestTransferAmongEmptyDatagrams(t *testing.T) {
 	server := mustListen(t, loopback4, Options{})
 	serve(t, transport(t, server, 0))
 	conn := dial(t, transport(t, mustListen(t, loopback4, Options{}), 0), server.AddrPort())
-	stranger := sender(t, loopback4)
+	outsider := sender(t, loopback4)
 	stop := make(chan struct{})
 	var noise sync.WaitGroup
 	noise.Go(func() {
@@ -314,9 +317,10 @@ func TestTransferAmongEmptyDatagrams(t *testing.T) {
 				return
 			default:
 			}
-			// Empty, not QUIC, a short header of nobody, a long header cut short.
+			// An empty datagram, a non-QUIC datagram, an unknown connection ID, and a truncated
+			// long header.
 			p := [][]byte{nil, {0}, {0x40, 1, 2, 3, 4, 5, 6, 7, 8}, {0xc0, 0, 0, 0, 1, 20}}[i%4]
-			if _, _, err := stranger.WriteMsgUDPAddrPort(p, nil, server.AddrPort()); err != nil {
+			if _, _, err := outsider.WriteMsgUDPAddrPort(p, nil, server.AddrPort()); err != nil {
 				t.Error(err)
 				return
 			}
@@ -331,7 +335,7 @@ func TestTransferAmongEmptyDatagrams(t *testing.T) {
 func TestQUICGoDetectsOffloads(t *testing.T) {
 	c := mustListen(t, loopback4, Options{})
 	s := c.Stats()
-	// What the kernel of this machine can do is asked of it again, past our code.
+	// Query the kernel's capabilities directly, independently of newConn.
 	_, gso := 0, c.withFD(func(fd uintptr) error {
 		_, err := unix.GetsockoptInt(int(fd), unix.IPPROTO_UDP, unix.UDP_SEGMENT)
 		return err

@@ -2,5 +2,5 @@
 
 package udp
 
-// raceEnabled: the race detector makes sync.Pool lose objects on purpose, so allocations cannot be counted.
+// raceEnabled disables allocation checks, because the race detector makes sync.Pool drop objects.
 const raceEnabled = true

@@ -16,7 +16,7 @@ import (
 
 var loopback6 = netip.MustParseAddrPort("[::1]:0")
 
-// testTimeout bounds every wait of a test. No test measures time.
+// testTimeout limits every wait in the tests. No test depends on timing.
 const testTimeout = 2 * time.Minute
 
 func testContext(t testing.TB) context.Context {
@@ -26,7 +26,7 @@ func testContext(t testing.TB) context.Context {
 	return ctx
 }
 
-// messages is what quic-go gives to ReadBatch.
+// messages returns n messages with buffers like those that quic-go passes to ReadBatch.
 func messages(n int) []ipv4.Message {
 	ms := make([]ipv4.Message, n)
 	for i := range ms {
@@ -36,14 +36,14 @@ func messages(n int) []ipv4.Message {
 	return ms
 }
 
-// A datagram is what a test keeps of one.
+// A datagram is a test's copy of a received datagram.
 type datagram struct {
 	data []byte
 	oob  []byte
 	from *net.UDPAddr
 }
 
-// read takes n datagrams, in batches of up to 8.
+// read reads n datagrams, in batches of up to 8.
 func read(t testing.TB, c *Conn, n int) []datagram {
 	t.Helper()
 	var got []datagram
@@ -74,7 +74,7 @@ func expectNoDatagram(t testing.TB, c *Conn) {
 	}
 }
 
-// sender is a plain socket.
+// sender opens a plain net.UDPConn.
 func sender(t testing.TB, addr netip.AddrPort) *net.UDPConn {
 	t.Helper()
 	u, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(addr))
@@ -93,7 +93,8 @@ func cmsg(level, typ int, data []byte) []byte {
 	return b
 }
 
-// segmentSize asks the kernel to cut a send into datagrams.
+// segmentSize returns a control message that makes the kernel split a send into datagrams of n
+// bytes.
 func segmentSize(n int) []byte {
 	return cmsg(unix.IPPROTO_UDP, unix.UDP_SEGMENT, binary.NativeEndian.AppendUint16(nil, uint16(n)))
 }
@@ -116,7 +117,7 @@ func setOption(t testing.TB, c *Conn, level, name, value int) {
 	check(t, c.setOption(level, name, value))
 }
 
-// mustSend writes one send with control messages.
+// mustSend sends b with the control messages oob, and fails the test on an error.
 func mustSend(t testing.TB, u *net.UDPConn, b, oob []byte, to netip.AddrPort) {
 	t.Helper()
 	_, _, err := u.WriteMsgUDPAddrPort(b, oob, to)

@@ -14,54 +14,58 @@ import (
 )
 
 const (
-	// groBatchSize is the number of messages that one system call may bring with receive offload, and
-	// groBufferBytes holds the largest of them: the UDP length field has 16 bits, and a super-buffer is bounded
-	// alike. See Decisions in doc.go.
+	// groBatchSize is the number of messages that one recvmmsg call can return when generic receive
+	// offload (GRO) is enabled. groBufferBytes fits the largest message, because the 16-bit UDP
+	// length field also limits coalesced messages. See "Decisions" in doc.go.
 	groBatchSize   = 4
 	groBufferBytes = 64 << 10
 
-	// Without receive offload a message is one datagram, and more of them must share a call.
+	// Without GRO, each message is a single datagram, so a call reads more and smaller messages.
 	plainBatchSize   = 8
 	plainBufferBytes = MaxDatagramBytes
 
-	// controlBytes holds the control messages of one message: at most both families' packet info (72)
-	// and traffic class (48) and the segment size (24).
+	// controlBytes is the buffer size for the control messages of one message. They need at most 72
+	// bytes for IPv4 and IPv6 packet info, 48 for the traffic classes, and 24 for the segment size.
 	controlBytes = 256
 
-	// maxOOBBytes bounds the control messages that are passed on. quic-go gives room for as many.
+	// maxOOBBytes limits the control messages passed to the caller. It equals the size of quic-go's
+	// OOB buffer.
 	maxOOBBytes = 128
 
-	// lowMemoryBackoff is how long reading rests when the kernel is short of memory. The packets wait in the
-	// socket buffer.
+	// lowMemoryBackoff is how long the reader sleeps after the kernel reports that it is out of
+	// memory. Packets wait in the socket buffer meanwhile.
 	lowMemoryBackoff = time.Millisecond
 )
 
-// A reader is the receiving half of a Conn. Messages come from the kernel in batches into memory of its
-// own and leave datagram by datagram.
+// A reader is the receiving half of a Conn. It reads batches of messages from the kernel into its
+// own buffers, and splits them into datagrams for the caller.
 type reader struct {
-	mu sync.Mutex // held by the one goroutine that reads; it guards everything below
+	mu sync.Mutex // held during a read; guards all fields below
 
-	msgs        []mmsghdr // as given to the kernel; the slices below are what they point to
+	msgs        []mmsghdr // argument of recvmmsg; points into the slices below
 	iovs        []unix.Iovec
-	names       []unix.RawSockaddrInet6 // large enough for either family
+	names       []unix.RawSockaddrInet6 // large enough for IPv4 and IPv6
 	data        []byte                  // bufferBytes for each message
-	bufferBytes int                     // of one message
+	bufferBytes int                     // size of one message's buffer
 	ctrl        []byte                  // controlBytes for each message
 
-	msgCount, nextMsg int    // messages of the last call; the first not yet opened
-	remaining         []byte // of the message that is open: datagrams not yet delivered
-	segmentBytes      int    // of each datagram in rest but the last
+	// messages returned by the last call; index of the next unprocessed message
+	msgCount, nextMsg int
+	remaining         []byte // undelivered datagrams of the current message
+	segmentBytes      int    // size of each datagram in remaining; the last may be shorter
 	oob               [maxOOBBytes]byte
 	oobLen            int
-	from              *net.UDPAddr // sender of rest
+	from              *net.UDPAddr // sender of the current message
 
-	receive   func(fd uintptr) bool // made once: a new closure for each read would be garbage
+	// callback for RawConn.Read; created once to avoid allocations
+	receive   func(fd uintptr) bool
 	errno     syscall.Errno
 	addrs     addrCache
-	singleMsg [1]ipv4.Message // for the reads of one datagram
+	singleMsg [1]ipv4.Message // scratch space for ReadMsgUDP
 	singleBuf [1][]byte
 }
 
+// init allocates the buffers for batch messages of bufferBytes each.
 func (r *reader) init(c *Conn, batch, bufferBytes int) {
 	r.bufferBytes = bufferBytes
 	r.msgs = make([]mmsghdr, batch)
@@ -89,21 +93,23 @@ func (r *reader) init(c *Conn, batch, bufferBytes int) {
 	}
 }
 
-// ReadBatch waits for datagrams and fills at most len(ms) messages with one each: N, NN, Addr and the
-// contents of Buffers[0] and OOB. A datagram longer than Buffers[0] gets a new Buffers[0]. Addr is shared by
-// all packets of a peer and must not be changed. flags is not used.
+// ReadBatch blocks until datagrams arrive, stores one datagram in each of up to len(ms) messages,
+// and returns their number. It sets N, NN, Addr and the contents of Buffers[0] and OOB. If a
+// datagram does not fit in Buffers[0], that buffer is replaced. Addr is shared by all packets from
+// a peer and must not be modified. flags is ignored.
 //
-// It never returns without a datagram or an error, and never an error that goes away by itself:
-// quic-go would take the messages of the read before for new ones.
+// ReadBatch returns either at least one datagram or an error, and it retries transient errors
+// itself. Otherwise quic-go would process the messages of the previous read a second time.
 func (c *Conn) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	if len(ms) == 0 {
-		return 0, errors.New("udp: ReadBatch needs room for at least one message")
+		return 0, errors.New("udp: ReadBatch: empty message slice")
 	}
 	c.reader.mu.Lock()
 	defer c.reader.mu.Unlock()
 	return c.readBatch(ms)
 }
 
+// readBatch implements ReadBatch. The caller holds c.reader.mu.
 func (c *Conn) readBatch(ms []ipv4.Message) (int, error) {
 	for {
 		if n := c.deliver(ms); n > 0 {
@@ -118,7 +124,8 @@ func (c *Conn) readBatch(ms []ipv4.Message) (int, error) {
 	}
 }
 
-// deliver moves datagrams from the reader's memory to ms, and those of other members to their queues.
+// deliver moves buffered datagrams into ms and returns their number. It forwards datagrams that
+// belong to another member of the shared port to that member's inbox.
 func (c *Conn) deliver(ms []ipv4.Message) int {
 	r := &c.reader
 	n, bytes := 0, 0
@@ -153,11 +160,11 @@ func (c *Conn) deliver(ms []ipv4.Message) int {
 	return n
 }
 
-// fillMessage fills a message with one datagram.
+// fillMessage copies the datagram p, its control messages and its sender into m.
 func fillMessage(m *ipv4.Message, p, oob []byte, from *net.UDPAddr) {
 	if len(p) > len(m.Buffers[0]) {
-		// quic-go keeps its pooled buffer elsewhere and gives it back untouched; this one goes to the
-		// collector once the packet is done with.
+		// quic-go keeps its own reference to its pooled buffer and releases that. The replacement
+		// is garbage collected after the packet has been processed.
 		m.Buffers[0] = make([]byte, len(p))
 	}
 	m.N = copy(m.Buffers[0], p)
@@ -171,7 +178,8 @@ func fillMessage(m *ipv4.Message, p, oob []byte, from *net.UDPAddr) {
 	m.Addr = from
 }
 
-// advanceMessage goes to the next message that holds anything. It reports false when the last call's are used up.
+// advanceMessage makes the next valid, non-empty message of the batch the current message. It
+// returns false if the batch is exhausted.
 func (c *Conn) advanceMessage() bool {
 	r := &c.reader
 	for r.nextMsg < r.msgCount {
@@ -180,16 +188,17 @@ func (c *Conn) advanceMessage() bool {
 		m := &r.msgs[i]
 		n := int(m.len)
 		if m.hdr.Flags&(unix.MSG_TRUNC|unix.MSG_CTRUNC) != 0 {
-			// Without its control messages a super-buffer cannot be told from a datagram.
+			// Drop the message. Without its control messages, a coalesced message would look like a
+			// single datagram.
 			c.received.truncated.Add(1)
 			continue
 		}
 		if n == 0 {
-			continue // anyone may send an empty datagram; it means nothing to QUIC
+			continue // Empty datagrams are valid UDP but meaningless to QUIC.
 		}
 		from := r.addrs.lookup(&r.names[i])
 		if from == nil {
-			continue // no sender of ours: neither IPv4 nor IPv6
+			continue // The sender is neither IPv4 nor IPv6.
 		}
 		size, oob := parseReceivedControl(r.oob[:0], r.ctrl[i*controlBytes:][:m.hdr.Controllen])
 		r.oobLen = len(oob)
@@ -205,7 +214,8 @@ func (c *Conn) advanceMessage() bool {
 	return false
 }
 
-// receiveBatch waits for the next messages, or for datagrams from another member (then it returns without any).
+// receiveBatch blocks until it has read a new batch of messages from the kernel. It also returns
+// nil, with an empty batch, if another member has forwarded datagrams to the inbox.
 func (c *Conn) receiveBatch() error {
 	r := &c.reader
 	for {
@@ -231,8 +241,9 @@ func (c *Conn) receiveBatch() error {
 	}
 }
 
-// isTransientReadError tells errors that say nothing about the socket: reports of earlier sends, each of which
-// the kernel makes once, and want of memory.
+// isTransientReadError reports whether a read can be retried after errno. This is true for memory
+// shortages, and for asynchronous errors caused by earlier sends, which the kernel reports only
+// once.
 func isTransientReadError(errno syscall.Errno) bool {
 	switch errno {
 	case unix.ECONNREFUSED, unix.ECONNRESET, unix.EHOSTUNREACH, unix.EHOSTDOWN, unix.ENETUNREACH, unix.ENETDOWN,
@@ -243,23 +254,24 @@ func isTransientReadError(errno syscall.Errno) bool {
 	return false
 }
 
-// readError gives an error the form package net gives it.
+// readError wraps err in a *net.OpError, as package net does.
 func (c *Conn) readError(err error) error {
 	if op, ok := err.(*net.OpError); ok {
-		err = op.Err // of the poller, which knows less
+		err = op.Err // Replace the poller's less specific OpError.
 	}
 	return &net.OpError{Op: "read", Net: c.local.Network(), Source: c.local, Err: err}
 }
 
-// ReadMsgUDP reads one datagram; what does not fit into b is lost, as with any UDP socket, and flags has
-// MSG_TRUNC. quic-go uses ReadBatch instead. The address must not be changed.
+// ReadMsgUDP reads one datagram. If it does not fit in b, the excess is discarded and flags
+// includes MSG_TRUNC, as with any UDP socket. The returned address must not be modified. quic-go
+// uses ReadBatch instead.
 func (c *Conn) ReadMsgUDP(b, oob []byte) (n, oobn, flags int, addr *net.UDPAddr, err error) {
 	r := &c.reader
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.singleBuf[0] = b
 	r.singleMsg[0] = ipv4.Message{Buffers: r.singleBuf[:], OOB: oob}
-	defer func() { // keep nothing of the caller's
+	defer func() { // Do not retain the caller's buffers.
 		r.singleBuf[0] = nil
 		r.singleMsg[0] = ipv4.Message{}
 	}()

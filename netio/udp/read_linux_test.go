@@ -77,7 +77,7 @@ func testBigDatagrams(t *testing.T, disable bool) {
 			t.Errorf("a datagram of %d bytes came as %d bytes", size, len(d.data))
 		}
 	}
-	// Longer ones go, and nothing else with them.
+	// An oversized datagram is dropped without affecting other datagrams.
 	mustSend(t, u, make([]byte, MaxDatagramBytes+1), nil, c.AddrPort())
 	mustSend(t, u, make([]byte, 65507), nil, c.AddrPort())
 	mustSend(t, u, []byte("next"), nil, c.AddrPort())
@@ -90,8 +90,8 @@ func testBigDatagrams(t *testing.T, disable bool) {
 }
 
 func TestReadBatchKeepsTheCallersBuffer(t *testing.T) {
-	// quic-go gives its pooled buffer back after use; the reader must fill that very buffer, or
-	// replace it without touching it.
+	// quic-go returns its buffer to a pool after use, so the reader must either fill that buffer or
+	// replace it without modifying it.
 	c := mustListen(t, loopback4, Options{})
 	u := sender(t, loopback4)
 	ms := messages(1)
@@ -163,7 +163,7 @@ func TestReadKeepsECNAndPacketInfo(t *testing.T) {
 		tos                []byte
 		level, ecn, info   int
 		option, infoOption int
-		localAt            int // of the local address in the packet info
+		localAt            int // offset of the local address in the packet info
 	}{
 		{"IPv4", "0.0.0.0:0", "127.0.0.2", cmsg(unix.IPPROTO_IP, unix.IP_TOS, []byte{2}),
 			unix.IPPROTO_IP, unix.IP_TOS, unix.IP_PKTINFO, unix.IP_RECVTOS, unix.IP_PKTINFO, 8},
@@ -270,7 +270,7 @@ func TestCloseEndsRead(t *testing.T) {
 	if _, err := c.WriteTo([]byte("x"), c.LocalAddr()); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("write: %v", err)
 	}
-	c.Stats() // still answers
+	c.Stats() // Stats must still work after Close.
 }
 
 func TestKernelDropsAreCounted(t *testing.T) {
@@ -311,7 +311,8 @@ func TestReadAndWriteDoNotAllocate(t *testing.T) {
 			}
 		}
 		to := net.UDPAddrFromAddrPort(netip.AddrPortFrom(netip.MustParseAddr(c.dial), b.AddrPort().Port()))
-		second := mustListen(t, netip.MustParseAddrPort(c.listen), Options{}) // so that the last address is not always the next
+		// A second sender defeats the cache of the most recent address.
+		second := mustListen(t, netip.MustParseAddrPort(c.listen), Options{})
 		small, big, oob := make([]byte, 256), make([]byte, 14*1452), segmentSize(1452)
 		ms := messages(8)
 		one := make([]byte, 1452)

@@ -2,12 +2,16 @@ package udp
 
 import "encoding/binary"
 
-// routePacket tells which of n members of a shared port a packet belongs to, from its bytes alone. established
-// means that the packet carries a connection ID of ours, so that its connection lives at that member and
-// nowhere else; otherwise any member can take it, and always choosing the same one keeps the several
-// packets of a first flight together. ok is false for what names no member; it stays where it came.
+// routePacket returns which of the n members of a shared port owns the packet p, using only the
+// packet's bytes.
 //
-// The kernel's program (program) gives the same answer for every packet of at least routePrefixBytes.
+// established is true if p carries a connection ID from ConnectionIDs, so that only that member has
+// the connection. Otherwise p starts a new connection, which any member could accept; the choice is
+// deterministic so that all packets of the client's first flight reach the same member. ok is false
+// if p identifies no member, and such a packet stays on the socket that received it.
+//
+// routingProgram computes the same member in the kernel for every packet of at least
+// routePrefixBytes.
 func routePacket(p []byte, n int) (member int, established, ok bool) {
 	if len(p) < 2 {
 		return 0, false, false
@@ -25,5 +29,5 @@ func routePacket(p []byte, n int) (member int, established, ok bool) {
 	return int(binary.BigEndian.Uint32(p[6:]) % uint32(n)), false, true
 }
 
-// routePrefixBytes is as far as route looks.
+// routePrefixBytes is the number of leading bytes that routePacket examines.
 const routePrefixBytes = 10

@@ -5,9 +5,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// routingProgram is route for the kernel: it runs on the payload of a datagram and returns the index of the
-// socket within the group, in the order of their binds. An index outside the group makes the kernel fall
-// back to its hash of addresses and ports; a load beyond the packet's end ends the program with 0.
+// routingProgram returns routePacket as a classic BPF program for a group of n sockets. The program
+// runs on a datagram's payload and returns the index of a socket, counted in bind order. If the
+// index is out of range, the kernel falls back to its hash of addresses and ports. A load beyond
+// the end of the packet makes the program return 0.
 func routingProgram(n int) []bpf.Instruction {
 	return []bpf.Instruction{
 		bpf.LoadAbsolute{Off: 0, Size: 1},
@@ -18,21 +19,22 @@ func routingProgram(n int) []bpf.Instruction {
 
 		bpf.LoadAbsolute{Off: 5, Size: 1}, // long header: length of the destination ID
 		bpf.JumpIf{Cond: bpf.JumpEqual, Val: ConnectionIDBytes, SkipFalse: 2},
-		bpf.LoadAbsolute{Off: 6, Size: 1}, // ours: first byte of the connection ID
+		bpf.LoadAbsolute{Off: 6, Size: 1}, // ID from ConnectionIDs: its first byte
 		bpf.RetA{},
 
-		bpf.LoadAbsolute{Off: 6, Size: 4}, // the client's: random, any four bytes spread evenly
+		// random ID chosen by the client: four bytes modulo n
+		bpf.LoadAbsolute{Off: 6, Size: 4},
 		bpf.ALUOpConstant{Op: bpf.ALUOpMod, Val: uint32(n)},
 		bpf.RetA{},
 	}
 }
 
-// attachRoutingProgram gives the program to the group that the socket fd belongs to. All members must be bound before:
-// the index counts binds.
+// attachRoutingProgram attaches routingProgram to the SO_REUSEPORT group of the socket fd. All n
+// members must already be bound, because socket indexes follow the bind order.
 func attachRoutingProgram(fd uintptr, n int) error {
 	raw, err := bpf.Assemble(routingProgram(n))
 	if err != nil {
-		panic("BUG: udp: the steering program does not assemble: " + err.Error())
+		panic("BUG: udp: assemble the routing program: " + err.Error())
 	}
 	filter := make([]unix.SockFilter, len(raw))
 	for i, r := range raw {

@@ -6,8 +6,8 @@ import (
 	"golang.org/x/net/bpf"
 )
 
-// FuzzRoute holds the kernel's program and route together: where route names a member, so does the program;
-// where route says there is none, the program's answer is outside the group, or 0 for a packet too short for it.
+// FuzzRoute checks that routingProgram agrees with routePacket. If routePacket finds no member, the
+// program must return an index outside the group, or 0 for a packet that is too short.
 func FuzzRoute(f *testing.F) {
 	for _, c := range packets {
 		f.Add(c.p, uint8(4))

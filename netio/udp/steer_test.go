@@ -2,7 +2,7 @@ package udp
 
 import "testing"
 
-// packets are headers with their member in a group of 4.
+// packets lists packet headers and their owners in a group of 4 sockets.
 var packets = []struct {
 	name        string
 	p           []byte
@@ -35,8 +35,7 @@ func TestRouteSpreadsEvenly(t *testing.T) {
 	for _, n := range []int{2, 3, 4, 7, 48, 64} {
 		counts := make([]int, n)
 		const each = 200
-		// Any distribution of IDs that touches all bytes alike will do; a counter through a multiplier
-		// gives the same one every time.
+		// Multiplying a counter yields reproducible IDs that vary in every byte.
 		for i := range uint32(each * n) {
 			x := i * 2654435761
 			p := []byte{0xc0, 0, 0, 0, 1, 8, byte(x >> 24), byte(x >> 16), byte(x >> 8), byte(x), 0, 0, 0, 0}

@@ -13,56 +13,61 @@ import (
 )
 
 const (
-	// ConnectionIDBytes is the length of the connection IDs that ConnectionIDs makes. Clients must
-	// choose at least 8 bytes for the ID of a first packet (RFC 9000, 7.2), so the length alone tells
-	// ours from theirs.
+	// ConnectionIDBytes is the length of the connection IDs that ConnectionIDs generates. A client
+	// must choose an ID of at least 8 bytes for its first packet (RFC 9000, section 7.2), so the
+	// length alone distinguishes server-chosen IDs from client-chosen IDs.
 	ConnectionIDBytes = 7
 
-	// MaxDatagramBytes is the longest datagram that is delivered. Longer ones are dropped and counted
-	// in Stats.Truncated. The published clients start with 4,096 bytes on loopback and with up to
-	// 16,336 elsewhere; every other packet obeys the receiver's max_udp_payload_size.
+	// MaxDatagramBytes is the size of the largest datagram that a Conn delivers. Longer datagrams
+	// are dropped and counted in Stats.Truncated. The first datagram of a published client has
+	// 4,096 bytes on loopback and up to 16,336 bytes elsewhere. All later packets respect the
+	// receiver's max_udp_payload_size.
 	MaxDatagramBytes = 16 << 10
 
 	// MaxSharedSockets is the largest number of sockets on one shared port.
 	MaxSharedSockets = 64
 
-	// DefaultBufferBytes is asked of the kernel for either direction. quic-go asks for as much.
+	// DefaultBufferBytes is the default size of the kernel's receive and send buffers. It equals
+	// the size that quic-go requests.
 	DefaultBufferBytes = 7 << 20
 )
 
-// Options are copied by Listen and fixed afterwards.
+// Options configures a socket. Listen and ListenShared copy it.
 type Options struct {
-	// ReadBufferBytes is asked of the kernel for packets that were received and not yet read; what does
-	// not fit is lost. Zero means 7 MiB, and quic-go raises less to that. The privileged request
-	// (SO_RCVBUFFORCE) is tried first; a smaller grant is logged and shows in Stats.
+	// ReadBufferBytes is the requested size of the kernel's receive buffer. The kernel drops
+	// packets while the buffer is full. Zero means 7 MiB, and quic-go raises smaller values to that
+	// size. The privileged option SO_RCVBUFFORCE is tried first. If the kernel grants less, a
+	// warning is logged and Stats shows the actual size.
 	ReadBufferBytes int
 
-	// WriteBufferBytes is asked of the kernel for packets on their way out; beyond it a send waits.
-	// Zero means 7 MiB, and quic-go raises less to that.
+	// WriteBufferBytes is the requested size of the kernel's send buffer. Sends block while the
+	// buffer is full. Zero means 7 MiB, and quic-go raises smaller values to that size.
 	WriteBufferBytes int
 
-	// DisableGRO reads every datagram by itself, as on kernels before 5.0. It is for comparisons.
+	// DisableGRO turns off generic receive offload, so that each message holds a single datagram,
+	// as on Linux before 5.0. It exists for performance comparisons.
 	DisableGRO bool
 
-	// Logger gets one warning each for a buffer that came out small and for missing receive offload, and
-	// one for a shared port without steering: ListenShared says each once for all its sockets. Nil means silence.
+	// Logger receives warnings about undersized buffers, missing receive offload, and a shared port
+	// without routing by connection ID. ListenShared logs each warning once, not once per socket.
+	// Nil discards the warnings.
 	Logger *slog.Logger
 }
 
 func (o Options) validate() error {
 	var errs []error
 	if o.ReadBufferBytes < 0 {
-		errs = append(errs, fmt.Errorf("udp: ReadBufferBytes is %d: give a size, or 0 for %d",
+		errs = append(errs, fmt.Errorf("udp: ReadBufferBytes is %d: use a positive size, or 0 for the default of %d",
 			o.ReadBufferBytes, DefaultBufferBytes))
 	}
 	if o.WriteBufferBytes < 0 {
-		errs = append(errs, fmt.Errorf("udp: WriteBufferBytes is %d: give a size, or 0 for %d",
+		errs = append(errs, fmt.Errorf("udp: WriteBufferBytes is %d: use a positive size, or 0 for the default of %d",
 			o.WriteBufferBytes, DefaultBufferBytes))
 	}
 	return errors.Join(errs...)
 }
 
-// withDefaults fills in the sizes.
+// withDefaults returns o with default values in place of zero buffer sizes and a nil Logger.
 func (o Options) withDefaults() Options {
 	o.ReadBufferBytes = cmp.Or(o.ReadBufferBytes, DefaultBufferBytes)
 	o.WriteBufferBytes = cmp.Or(o.WriteBufferBytes, DefaultBufferBytes)
@@ -72,49 +77,55 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// Stats is what one socket has done since Listen. Counts only grow; the copy is not one instant, since the
-// socket goes on. On systems other than Linux only the buffer sizes asked for are known and all else is zero.
+// Stats holds the counters of one socket since it was opened. The counters only increase, and they
+// are not read as an atomic snapshot. On systems other than Linux, only the requested buffer sizes
+// are set.
 //
-// Every datagram a socket took from the kernel is in exactly one of: PacketsReceived without ForwardedIn,
-// ForwardedOut, ForwardDropped, Truncated, or it was empty.
+// Every non-empty datagram read from the kernel is counted in exactly one of PacketsReceived
+// (excluding ForwardedIn), ForwardedOut, ForwardDropped and Truncated.
 type Stats struct {
-	PacketsReceived   uint64 // datagrams given to the reader, those taken over included
-	BytesReceived     uint64 // their payload
-	ReadCalls         uint64 // system calls that brought at least one message
-	CoalescedMessages uint64 // messages that held several datagrams (receive offload)
-	ForwardedOut      uint64 // datagrams passed to the member of the shared port that owns them
-	ForwardDropped    uint64 // datagrams lost because that member's queue was full
-	ForwardedIn       uint64 // datagrams given to the reader that another member had received
-	Truncated         uint64 // datagrams longer than MaxDatagramBytes, or cut by the kernel: dropped
-	ReadErrors        uint64 // errors of earlier sends and of short memory that reading absorbed
-	KernelDrops       uint64 // datagrams the kernel dropped, for want of receive buffer above all
+	PacketsReceived   uint64 // datagrams returned to the caller, including ForwardedIn
+	BytesReceived     uint64 // payload bytes of PacketsReceived
+	ReadCalls         uint64 // system calls that returned at least one message
+	CoalescedMessages uint64 // messages in which GRO combined several datagrams
+	ForwardedOut      uint64 // datagrams forwarded to the socket that owns their connection
+	ForwardDropped    uint64 // datagrams dropped because the owning socket's inbox was full
+	ForwardedIn       uint64 // datagrams returned to the caller after another socket forwarded them
+	// datagrams dropped for exceeding MaxDatagramBytes or truncated by the kernel
+	Truncated  uint64
+	ReadErrors uint64 // transient read errors that were retried
+	// datagrams dropped by the kernel, mostly because the receive buffer was full
+	KernelDrops uint64
 
-	PacketsSent uint64 // datagrams handed to the kernel, segments of one send counted singly
-	BytesSent   uint64 // their payload
-	SendCalls   uint64 // system calls that sent
-	SendWaits   uint64 // sends that waited for room in the socket buffer (EAGAIN)
-	NoBuffers   uint64 // pauses because the device queue or memory was full (ENOBUFS)
-	SendDropped uint64 // sends given up after the last such pause; to QUIC they are lost packets
-	GSOErrors   uint64 // segmented sends the device refused (EIO); quic-go then sends singly
+	PacketsSent uint64 // datagrams passed to the kernel; each GSO segment counts separately
+	BytesSent   uint64 // payload bytes of PacketsSent
+	SendCalls   uint64 // successful sendmsg calls
+	SendWaits   uint64 // sends that waited for space in the socket buffer (EAGAIN)
+	NoBuffers   uint64 // retries because the device queue or kernel memory was full (ENOBUFS)
+	SendDropped uint64 // sends dropped after the last ENOBUFS retry; QUIC treats them as lost
+	GSOErrors   uint64 // GSO sends that the device rejected (EIO); quic-go then stops using GSO
 
-	GRO              bool // the kernel may hand over several datagrams in one read
-	GSO              bool // the kernel knows segmented sends; quic-go uses them unless told otherwise
-	ReadBufferBytes  int  // granted, as the kernel counts: twice what was asked if nothing stood in the way
-	WriteBufferBytes int  // granted, counted alike
+	GRO bool // generic receive offload is enabled: one message may hold several datagrams
+	GSO bool // the kernel supports segmentation offload, which quic-go uses by default
+	// size reported by the kernel; twice the requested size if fully granted
+	ReadBufferBytes  int
+	WriteBufferBytes int // size reported by the kernel, like ReadBufferBytes
 }
 
-// ConnectionIDs makes connection IDs for the transport of one core: ConnectionIDBytes long, the first byte
-// is the core, the rest is random. On a shared port the core is the index of the socket in the slice that
-// ListenShared returned, since the first byte is what steers packets there.
+// ConnectionIDs returns the connection ID generator for the transport of one core. Each ID has
+// ConnectionIDBytes bytes: the first is core, and the rest are random. On a shared port, packets
+// are routed by the first byte, so core must be the index of the transport's socket in the slice
+// from ListenShared.
 func ConnectionIDs(core uint8) quic.ConnectionIDGenerator { return connectionIDs(core) }
 
 type connectionIDs uint8
 
 func (c connectionIDs) GenerateConnectionID() (quic.ConnectionID, error) {
 	var id [ConnectionIDBytes]byte
-	// Guessable IDs would let outsiders aim packets at a connection, so this is no place for a seeded source.
+	// Use a cryptographic source, because an attacker who can guess an ID can send packets to its
+	// connection.
 	if _, err := rand.Read(id[:]); err != nil {
-		return quic.ConnectionID{}, fmt.Errorf("udp: make a connection ID: %w", err)
+		return quic.ConnectionID{}, fmt.Errorf("udp: generate connection ID: %w", err)
 	}
 	id[0] = uint8(c)
 	return quic.ConnectionIDFromBytes(id[:]), nil
@@ -122,9 +133,10 @@ func (c connectionIDs) GenerateConnectionID() (quic.ConnectionID, error) {
 
 func (c connectionIDs) ConnectionIDLen() int { return ConnectionIDBytes }
 
-var errNoAddress = errors.New("udp: listen: no address given; use 127.0.0.1:0 for any port of this machine")
+var errNoAddress = errors.New("udp: listen: no address given; use 127.0.0.1:0 for a free local port")
 
-// network is the name of addr's family for package net. The unspecified IPv6 address takes both families.
+// network returns the package net network name for addr. With "udp", the unspecified IPv6 address
+// accepts both IPv4 and IPv6.
 func network(addr netip.AddrPort) string {
 	if addr.Addr().Is4() {
 		return "udp4"
@@ -132,23 +144,25 @@ func network(addr netip.AddrPort) string {
 	return "udp"
 }
 
-// ListenError says what stood in the way of a bind and what to do about it.
+// ListenError wraps the error from binding a socket to addr. It adds the address and, for common
+// causes, a remedy for the operator.
 func ListenError(addr netip.AddrPort, err error) error {
 	remedy := ""
 	switch {
 	case errors.Is(err, syscall.EADDRINUSE):
 		remedy = ": another socket holds this port; stop its process or choose another port"
 	case errors.Is(err, syscall.EADDRNOTAVAIL):
-		remedy = ": no interface of this machine has this address; choose one of its own, or 0.0.0.0 or [::] for all"
+		remedy = ": no interface of this machine has this address; use a local address, or 0.0.0.0 or [::] for all"
 	case errors.Is(err, syscall.EACCES):
-		remedy = ": this process may not use this port; choose one from 1024 up or give it CAP_NET_BIND_SERVICE"
+		remedy = ": this process may not use this port; use port 1024 or higher, or grant CAP_NET_BIND_SERVICE"
 	case errors.Is(err, syscall.EAFNOSUPPORT):
-		remedy = ": this machine does not speak this address family; choose an address of the other one"
+		remedy = ": this machine does not support this address family; switch between IPv4 and IPv6"
 	}
 	return fmt.Errorf("udp: listen on %s: %w%s", addr, unwrapErrno(err), remedy)
 }
 
-// unwrapErrno takes the address, which package net puts into its errors, off again.
+// unwrapErrno returns the syscall.Errno inside err, or err itself if there is none. This removes
+// the address that package net adds, which ListenError would otherwise repeat.
 func unwrapErrno(err error) error {
 	if errno, ok := errors.AsType[syscall.Errno](err); ok {
 		return errno

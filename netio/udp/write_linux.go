@@ -14,25 +14,26 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ENOBUFS says that a device queue or memory is full and offers nothing to wait on. A send pauses and tries
-// again: 50 us, then twice as long each time, 6.35 ms in all. After that the packet counts as sent and lost, which
-// QUIC knows how to repair; an error would end the connection.
+// ENOBUFS means that a device queue or kernel memory is full, and there is no event to wait for. A
+// send therefore retries with exponential backoff, starting at 50 us, for 6.35 ms in total. After
+// that it drops the packet and reports success, because QUIC recovers from packet loss but closes
+// the connection on an error.
 const (
 	maxSendRetries     = 7
 	initialSendBackoff = 50 * time.Microsecond
 )
 
-// A sendOp is one call of WriteMsgUDP. The struct is reused, so that neither the kernel's structures nor the
-// functions the poller wants are garbage.
+// A sendOp holds the state of one WriteMsgUDP call. It is pooled, so that the kernel structures and
+// the poller callbacks are not allocated for each send.
 type sendOp struct {
 	hdr  unix.Msghdr
 	iov  unix.Iovec
-	name unix.RawSockaddrInet6 // large enough for either family
+	name unix.RawSockaddrInet6 // large enough for IPv4 and IPv6
 
 	n        int
 	errno    syscall.Errno
-	trySend  func(fd uintptr)      // sends or sets errno
-	pollSend func(fd uintptr) bool // try, until it is not EAGAIN
+	trySend  func(fd uintptr)      // calls sendmsg once and sets n and errno
+	pollSend func(fd uintptr) bool // trySend for RawConn.Write; returns false on EAGAIN
 }
 
 func newSendOp(c *Conn) *sendOp {
@@ -48,10 +49,10 @@ func newSendOp(c *Conn) *sendOp {
 	return s
 }
 
-// WriteMsgUDP sends b to addr with the control messages oob: one datagram, or several with a segment
-// size among them. It waits while the socket buffer is full, up to the write deadline. A datagram that is too
-// long for the path (EMSGSIZE) and a segmented send that the device refuses (EIO) come back as errors. b and oob
-// are free again when it returns.
+// WriteMsgUDP sends b to addr with the control messages oob. If oob sets a GSO segment size, the
+// kernel splits b into several datagrams. WriteMsgUDP blocks while the socket buffer is full, until
+// the write deadline. It returns an error if the datagram exceeds the path MTU (EMSGSIZE) or the
+// device rejects a GSO send (EIO). It does not retain b or oob.
 func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err error) {
 	if addr == nil {
 		return 0, 0, c.writeError(nil, errors.New("no address given"))
@@ -69,7 +70,7 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 		s.hdr.Control = nil
 	}
 
-	// Sends run side by side: this holds the descriptor open, not its write lock.
+	// Control keeps the descriptor open without taking its write lock, so sends run in parallel.
 	if err := c.raw.Control(s.trySend); err != nil {
 		return 0, 0, c.writeError(addr, err)
 	}
@@ -90,12 +91,13 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 			c.syscalls.sleep(initialSendBackoff << retries)
 			retries++
 		case s.errno == unix.ECONNREFUSED && !sawConnRefused:
-			sawConnRefused = true // the report of an earlier send; this one has not been tried
+			// The error belongs to an earlier send, so retry this send once.
+			sawConnRefused = true
 		default:
 			if s.errno == unix.EIO {
 				c.sent.gsoErrors.Add(1)
 			}
-			// quic-go looks for this type, this name and this number.
+			// quic-go checks the error's type, system call name and errno.
 			return 0, 0, c.writeError(addr, os.NewSyscallError("sendmsg", s.errno))
 		}
 		if err := c.raw.Control(s.trySend); err != nil {
@@ -108,14 +110,14 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 	return s.n, len(oob), nil
 }
 
-// releaseSendOp gives s back without the caller's memory.
+// releaseSendOp clears the references to the caller's buffers and returns s to the pool.
 func (c *Conn) releaseSendOp(s *sendOp) {
 	s.iov.Base = nil
 	s.hdr.Control = nil
 	c.sendPool.Put(s)
 }
 
-// WriteTo is WriteMsgUDP without control messages. addr is a *net.UDPAddr.
+// WriteTo is WriteMsgUDP without control messages. addr must be a *net.UDPAddr.
 func (c *Conn) WriteTo(b []byte, addr net.Addr) (int, error) {
 	a, ok := addr.(*net.UDPAddr)
 	if !ok {
@@ -125,7 +127,7 @@ func (c *Conn) WriteTo(b []byte, addr net.Addr) (int, error) {
 	return n, err
 }
 
-// setDestination writes addr into s as the socket's family wants it.
+// setDestination encodes addr into s as a sockaddr of the socket's address family.
 func (c *Conn) setDestination(s *sendOp, addr *net.UDPAddr) error {
 	if addr.Port < 0 || addr.Port > 0xffff {
 		return fmt.Errorf("port %d is out of range", addr.Port)
@@ -135,7 +137,7 @@ func (c *Conn) setDestination(s *sendOp, addr *net.UDPAddr) error {
 	v4 := addr.IP.To4()
 	switch {
 	case !c.isIPv6 && v4 != nil:
-		// sockaddr_in has the address where sockaddr_in6 has the flow label.
+		// sockaddr_in stores the address at the offset of sockaddr_in6's flow label.
 		s.name.Family = unix.AF_INET
 		s.name.Flowinfo = binary.NativeEndian.Uint32(v4)
 		s.hdr.Namelen = unix.SizeofSockaddrInet4
@@ -161,14 +163,15 @@ func (c *Conn) setDestination(s *sendOp, addr *net.UDPAddr) error {
 	return nil
 }
 
-// A zoneCacheEntry is the interface a link-local address was last looked up by name for.
+// A zoneCacheEntry caches the index of the network interface that was last looked up by name, for
+// link-local IPv6 addresses.
 type zoneCacheEntry struct {
 	name  string
 	index uint32
 }
 
-// zoneIndex returns the number of an interface. Our own addresses carry numbers; a name, which only a
-// dialled address has, is looked up once and remembered.
+// zoneIndex returns the interface index for an IPv6 zone. Addresses of received packets have
+// numeric zones. Only dialed addresses have interface names, and the last such lookup is cached.
 func (c *Conn) zoneIndex(name string) (uint32, error) {
 	if n, err := strconv.ParseUint(name, 10, 32); err == nil {
 		return uint32(n), nil
@@ -184,10 +187,10 @@ func (c *Conn) zoneIndex(name string) (uint32, error) {
 	return uint32(ifi.Index), nil
 }
 
-// writeError gives an error the form package net gives it.
+// writeError wraps err in a *net.OpError, as package net does.
 func (c *Conn) writeError(addr net.Addr, err error) error {
 	if op, ok := err.(*net.OpError); ok {
-		err = op.Err // of the poller, which knows less
+		err = op.Err // Replace the poller's less specific OpError.
 	}
 	return &net.OpError{Op: "write", Net: c.local.Network(), Source: c.local, Addr: addr, Err: err}
 }

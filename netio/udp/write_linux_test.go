@@ -84,7 +84,7 @@ func TestWriteReturnsPermanentErrors(t *testing.T) {
 		c := mustListen(t, loopback4, Options{})
 		calls, _ := failSends(c, errno)
 		_, _, err := c.WriteMsgUDP([]byte("x"), nil, c.LocalAddr().(*net.UDPAddr))
-		// This is what quic-go looks for.
+		// quic-go checks for exactly this error.
 		var sys *os.SyscallError
 		if !errors.As(err, &sys) || sys.Syscall != "sendmsg" || sys.Err != errno || *calls != 1 {
 			t.Errorf("%v: WriteMsgUDP = %v after %d calls", errno, err, *calls)
@@ -149,7 +149,7 @@ func TestWriteReachesBothFamilies(t *testing.T) {
 		if string(d.data) != "back" || d.from.AddrPort() != peer.AddrPort() {
 			t.Errorf("%s: %q from %v", addr, d.data, d.from)
 		}
-		// A mapped address is as good.
+		// An IPv4-mapped address works too.
 		_, err = both.WriteTo([]byte("mapped"), &net.UDPAddr{IP: peer.LocalAddr().(*net.UDPAddr).IP.To16(), Port: int(peer.AddrPort().Port())})
 		check(t, err)
 		read(t, peer, 1)
@@ -174,7 +174,7 @@ func TestWriteToAZone(t *testing.T) {
 func TestRepliesUseTheRequestedLocalAddress(t *testing.T) {
 	c := mustListen(t, netip.MustParseAddrPort("0.0.0.0:0"), Options{})
 	setOption(t, c, unix.IPPROTO_IP, unix.IP_PKTINFO, 1)
-	// A connected socket hears only the address it is connected to.
+	// A connected socket receives only from the address that it is connected to.
 	asked := &net.UDPAddr{IP: net.IPv4(127, 0, 0, 2), Port: int(c.AddrPort().Port())}
 	client, err := net.DialUDP("udp4", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)}, asked)
 	check(t, err)
@@ -186,16 +186,17 @@ func TestRepliesUseTheRequestedLocalAddress(t *testing.T) {
 	if !ok {
 		t.Fatalf("no packet info in %x", d.oob)
 	}
-	// in_pktinfo: interface, local address, destination of the packet. A reply's source is the second.
+	// in_pktinfo holds the interface, the local address and the packet's destination. The local
+	// address becomes the source of the reply.
 	reply := make([]byte, 12)
 	copy(reply[4:8], info[8:12])
-	_, _, err = c.WriteMsgUDP([]byte("answer"), cmsg(unix.IPPROTO_IP, unix.IP_PKTINFO, reply), d.from)
+	_, _, err = c.WriteMsgUDP([]byte("response"), cmsg(unix.IPPROTO_IP, unix.IP_PKTINFO, reply), d.from)
 	check(t, err)
 	check(t, client.SetReadDeadline(time.Now().Add(testTimeout)))
 	b := make([]byte, 16)
 	n, err := client.Read(b)
 	check(t, err)
-	if string(b[:n]) != "answer" {
+	if string(b[:n]) != "response" {
 		t.Errorf("read %q", b[:n])
 	}
 }
