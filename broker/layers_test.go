@@ -24,7 +24,7 @@ import (
 // A line that starts with a space continues the previous line, and "~" stands for "broker/inner/".
 const layers = `
 affinity/platform:
-affinity:
+affinity:              affinity/platform
 affinity/machine:      affinity/platform
 core:                  affinity
 wal/record:

@@ -116,7 +116,7 @@ func (g *testGroup) addNode() *testNode {
 // run completes disk writes and delivers messages until the group is idle.
 func (g *testGroup) run() {
 	for idleRounds := 0; idleRounds < 3; idleRounds++ {
-		time.Sleep(time.Millisecond)
+		<-time.After(time.Millisecond) // advances the fake clock of the synctest bubble
 		synctest.Wait()
 		for _, n := range g.nodes {
 			n.lane.Drain(n)
