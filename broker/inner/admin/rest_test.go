@@ -153,7 +153,7 @@ func TestInvalidStreamsAreRejected(t *testing.T) {
 		`{"stream":"s","shards":1025}`:                                       {"shards is 1025"},
 		`{"stream":"s","shards":-1}`:                                         {"shards is a JSON number"},
 		`{"stream":"s","shards":1.5}`:                                        {"shards is a JSON number"},
-		`{"stream":"s","durable":true}`:                                      {"durable is true, and this broker has no log"},
+		`{"stream":"s","durable":true}`:                                      {"durable is true, but this broker has no write-ahead log"},
 		`{"stream":"s","fsync_mode":"none"}`:                                 {`fsync_mode is "none", but the stream is in memory`},
 		`{"stream":"s","durable":true,"fsync_mode":"often"}`:                 {"on_commit, periodic or none"},
 		`{"stream":"s","durable":true,"on_slow":"x"}`:                        {"catch_up, drop_new, drop_old or block"},
