@@ -36,46 +36,46 @@ import (
 )
 
 const (
-	ofDefault = "/v1/tenants/default"
-	provider  = "https://id.invalid"
+	defaultTenantPath = "/v1/tenants/default"
+	provider          = "https://id.invalid"
 )
 
 type object = map[string]any
 
-// A secured daemon has an administrator's key, and a provider whose group staff may do everything with streams.
-type secured struct {
+// A securedDaemon daemon has an administrator's key, and a provider whose group staff may do everything with streams.
+type securedDaemon struct {
 	*daemon
-	args   []string
-	root   string
-	signer jose.Signer
-	said   output // all its refusals
+	args       []string
+	rootKey    string
+	signer     jose.Signer
+	rejections syncBuffer // all its refusals
 }
 
-func startSecured(t *testing.T, data string, args ...string) *secured {
+func startSecured(t *testing.T, data string, args ...string) *securedDaemon {
 	t.Helper()
-	s, file := &secured{root: rand.Text() + rand.Text()}, filepath.Join(t.TempDir(), "admin.key")
+	s, file := &securedDaemon{rootKey: rand.Text() + rand.Text()}, filepath.Join(t.TempDir(), "admin.key")
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err == nil {
 		s.signer, err = jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: key}, nil)
 	}
-	if err = errors.Join(err, os.WriteFile(file, []byte(s.root), 0o600)); err != nil {
+	if err = errors.Join(err, os.WriteFile(file, []byte(s.rootKey), 0o600)); err != nil {
 		t.Fatal(err)
 	}
 	s.args = append(args, "--auth", "tokens", "--admin-key-file", file, "--data", data, "--segment-bytes", "1MiB")
-	s.daemon = start(t, nil, s.args...)
-	s.must(201, s.root, "POST", ofDefault+"/idp-issuers", object{"issuer": provider, "audiences": []string{"felix"},
+	s.daemon = startDaemon(t, nil, s.args...)
+	s.expectStatus(201, s.rootKey, "POST", defaultTenantPath+"/idp-issuers", object{"issuer": provider, "audiences": []string{"felix"},
 		"claim_mappings": object{"groups_claim": "groups"}, "jwks": object{"keys": []jose.JSONWebKey{{Key: key.Public()}}}})
-	s.must(201, s.root, "POST", ofDefault+"/rbac/groupings", object{"user": "group:" + provider + "#staff", "role": "role:developer"})
+	s.expectStatus(201, s.rootKey, "POST", defaultTenantPath+"/rbac/groupings", object{"user": "group:" + provider + "#staff", "role": "role:developer"})
 	return s
 }
 
-// ask returns status 0 when there is no answer.
-func (s *secured) ask(token, method, path string, body any) (status int, answer string) {
+// request returns status 0 when there is no answer.
+func (s *securedDaemon) request(token, method, path string, body any) (status int, answer string) {
 	text, _ := json.Marshal(body)
 	request, _ := http.NewRequest(method, "http://"+s.Admin+path, bytes.NewReader(text))
 	request.Header.Set("Authorization", "Bearer "+token)
 	request.Close = true
-	response, err := (&http.Client{Timeout: patience}).Do(request)
+	response, err := (&http.Client{Timeout: testTimeout}).Do(request)
 	if err == nil {
 		defer response.Body.Close()
 		text, err = io.ReadAll(response.Body)
@@ -84,27 +84,27 @@ func (s *secured) ask(token, method, path string, body any) (status int, answer 
 		return 0, err.Error()
 	}
 	if response.StatusCode >= 400 {
-		s.said.Write(text)
+		s.rejections.Write(text)
 	}
 	return response.StatusCode, string(text)
 }
 
-func (s *secured) must(want int, token, method, path string, body any) string {
+func (s *securedDaemon) expectStatus(want int, token, method, path string, body any) string {
 	s.t.Helper()
-	status, answer := s.ask(token, method, path, body)
+	status, answer := s.request(token, method, path, body)
 	if status != want {
 		s.t.Fatalf("%s %s: %d %s, want %d", method, path, status, answer, want)
 	}
 	return answer
 }
 
-func decoded[T any](text string) (v T) {
+func decodeJSON[T any](text string) (v T) {
 	json.Unmarshal([]byte(text), &v)
 	return v
 }
 
-// vouch returns a token of the provider for somebody of the staff, but for the claims given.
-func (s *secured) vouch(claims object) string {
+// providerToken returns a token of the provider for somebody of the staff, but for the claims given.
+func (s *securedDaemon) providerToken(claims object) string {
 	token, err := jwt.Signed(s.signer).Claims(object{
 		"iss": provider, "aud": "felix", "sub": "ann", "groups": []string{"staff"}, "exp": time.Now().Add(time.Hour).Unix(),
 	}).Claims(claims).Serialize()
@@ -114,56 +114,56 @@ func (s *secured) vouch(claims object) string {
 	return token
 }
 
-func (s *secured) exchange(token string, body object) api.Tokens {
+func (s *securedDaemon) exchange(token string, body object) api.Tokens {
 	s.t.Helper()
-	return decoded[api.Tokens](s.must(200, token, "POST", ofDefault+"/token/exchange", body))
+	return decodeJSON[api.Tokens](s.expectStatus(200, token, "POST", defaultTenantPath+"/token/exchange", body))
 }
 
-func (s *secured) refresh(want int, token string) api.Tokens {
+func (s *securedDaemon) refresh(want int, token string) api.Tokens {
 	s.t.Helper()
-	return decoded[api.Tokens](s.must(want, "", "POST", ofDefault+"/token/refresh", object{"refresh_token": token}))
+	return decodeJSON[api.Tokens](s.expectStatus(want, "", "POST", defaultTenantPath+"/token/refresh", object{"refresh_token": token}))
 }
 
-func (s *secured) key(tenant, name, role string) string {
+func (s *securedDaemon) createKey(tenant, name, role string) string {
 	s.t.Helper()
-	key := decoded[api.Key](s.must(201, s.root, "POST", "/v1/tenants/"+tenant+"/keys", object{"name": name}))
-	s.must(201, s.root, "POST", "/v1/tenants/"+tenant+"/rbac/groupings", object{"user": key.Principal, "role": "role:" + role})
+	key := decodeJSON[api.Key](s.expectStatus(201, s.rootKey, "POST", "/v1/tenants/"+tenant+"/keys", object{"name": name}))
+	s.expectStatus(201, s.rootKey, "POST", "/v1/tenants/"+tenant+"/rbac/groupings", object{"user": key.Principal, "role": "role:" + role})
 	return key.Key
 }
 
 // publish publishes as a new client, which must end so.
-func (s *secured) publish(token, stream string, want error) {
+func (s *securedDaemon) publish(token, stream string, want error) {
 	s.t.Helper()
 	c, err := client.Dial(s.t.Context(), s.Listen, client.WithCAFile(s.CAFile), client.WithToken(token))
 	if err == nil {
 		defer c.Close()
 		_, err = c.Publish(s.t.Context(), stream, nil)
 	}
-	if fmt.Fprintln(&s.said, err); !errors.Is(err, want) {
+	if fmt.Fprintln(&s.rejections, err); !errors.Is(err, want) {
 		s.t.Errorf("publish to %s: %v, want %v", stream, err, want)
 	}
 }
 
-func (s *secured) restart() {
+func (s *securedDaemon) restart() {
 	s.signal(syscall.SIGKILL)
-	s.end()
-	s.daemon = start(s.t, nil, s.args...)
+	s.waitExit()
+	s.daemon = startDaemon(s.t, nil, s.args...)
 }
 
 // audit returns the whole trail.
-func (s *secured) audit() (all string) {
+func (s *securedDaemon) audit() (all string) {
 	for cursor := "0"; cursor != ""; {
-		page := s.must(200, s.root, "GET", "/v1/audit?cursor="+cursor, nil)
-		cursor, _ = decoded[object](page)["next_cursor"].(string)
+		page := s.expectStatus(200, s.rootKey, "GET", "/v1/audit?cursor="+cursor, nil)
+		cursor, _ = decodeJSON[object](page)["next_cursor"].(string)
 		all += page
 	}
 	return all
 }
 
-func TestExchangeOnlyNarrows(t *testing.T) {
+func TestTokenExchangeOnlyNarrowsPermissions(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, t.TempDir())
-	ann, shop := s.vouch(nil), s.key("default", "shop", "publisher")
+	ann, shop := s.providerToken(nil), s.createKey("default", "shop", "publisher")
 	const orders = "stream:default/default/orders"
 	for _, body := range []object{
 		{"resources": []string{orders}}, {"permissions": []string{"stream.publish:" + orders}},
@@ -177,9 +177,9 @@ func TestExchangeOnlyNarrows(t *testing.T) {
 	}
 	forAPI := s.exchange(ann, object{"audience": "felix-controlplane"})
 	s.publish(forAPI.FelixToken, "orders", client.ErrUnauthenticated)
-	s.must(403, "", "POST", ofDefault+"/token/refresh", object{"refresh_token": forAPI.RefreshToken, "audience": "felix-broker"})
-	s.must(403, "", "POST", "/v1/tenants/other/token/refresh", object{"refresh_token": forAPI.RefreshToken})
-	s.must(200, s.refresh(200, forAPI.RefreshToken).FelixToken, "GET", "/v1/whoami", nil)
+	s.expectStatus(403, "", "POST", defaultTenantPath+"/token/refresh", object{"refresh_token": forAPI.RefreshToken, "audience": "felix-broker"})
+	s.expectStatus(403, "", "POST", "/v1/tenants/other/token/refresh", object{"refresh_token": forAPI.RefreshToken})
+	s.expectStatus(200, s.refresh(200, forAPI.RefreshToken).FelixToken, "GET", "/v1/whoami", nil)
 	for _, tt := range []struct {
 		token  string
 		body   object
@@ -188,13 +188,13 @@ func TestExchangeOnlyNarrows(t *testing.T) {
 	}{
 		{"", nil, 401, "no token"},
 		{forAPI.FelixToken, nil, 401, "only an identity provider's token"},
-		{s.root, nil, 401, "only an identity provider's token"},
+		{s.rootKey, nil, 401, "only an identity provider's token"},
 		{ann + strings.Repeat("x", 16<<10), nil, 401, "the limit is 16384"},
-		{s.vouch(object{"iss": "https://other.invalid"}), nil, 401, "is not configured in tenant"},
-		{s.vouch(object{"exp": 10413792000}), nil, 401, "does not expire within"},
-		{s.vouch(object{"nbf": time.Now().Add(time.Hour).Unix()}), nil, 401, "not valid yet"},
-		{s.vouch(object{"groups": "guests"}), nil, 403, "id.invalid#guests"},
-		{s.vouch(object{"groups": nil, "_claim_names": object{"groups": "src1"}}), nil, 403, "use app roles"},
+		{s.providerToken(object{"iss": "https://other.invalid"}), nil, 401, "is not configured in tenant"},
+		{s.providerToken(object{"exp": 10413792000}), nil, 401, "does not expire within"},
+		{s.providerToken(object{"nbf": time.Now().Add(time.Hour).Unix()}), nil, 401, "not valid yet"},
+		{s.providerToken(object{"groups": "guests"}), nil, 403, "id.invalid#guests"},
+		{s.providerToken(object{"groups": nil, "_claim_names": object{"groups": "src1"}}), nil, 403, "use app roles"},
 		{ann, object{"requested": []string{"rbac.view"}}, 403, "the requested permissions"},
 		{ann, object{"requested": []string{}}, 403, "the requested permissions"},
 		{ann, object{"requested": []string{"stream.fly"}}, 400, "invalid action"},
@@ -202,20 +202,20 @@ func TestExchangeOnlyNarrows(t *testing.T) {
 		{ann, object{"resources": slices.Repeat([]string{orders}, 100)}, 400, "request at most"},
 		{ann, object{"audience": "all"}, 400, "invalid audience"},
 	} {
-		if status, text := s.ask(tt.token, "POST", ofDefault+"/token/exchange", tt.body); status != tt.status || !strings.Contains(text, tt.says) {
+		if status, text := s.request(tt.token, "POST", defaultTenantPath+"/token/exchange", tt.body); status != tt.status || !strings.Contains(text, tt.says) {
 			t.Errorf("%d %s, want %d %q", status, text, tt.status, tt.says)
 		}
 	}
 }
 
 // Of many who show one refresh token at a time, two at most get its one successor; then the login is over for all.
-func TestReplayEndsTheLogin(t *testing.T) {
+func TestRefreshTokenReplayRevokesLogin(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, t.TempDir())
-	stolen, other := s.exchange(s.vouch(nil), nil), s.exchange(s.vouch(object{"sub": "bob"}), nil)
+	stolen, other := s.exchange(s.providerToken(nil), nil), s.exchange(s.providerToken(object{"sub": "bob"}), nil)
 	c := s.dial(t.Context(), client.WithToken(stolen.FelixToken))
 	defer c.Close()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	sub, err := c.Subscribe(ctx, "quiet")
 	if err != nil {
@@ -225,8 +225,8 @@ func TestReplayEndsTheLogin(t *testing.T) {
 	var wg sync.WaitGroup
 	for range cap(successors) {
 		wg.Go(func() {
-			if status, text := s.ask("", "POST", ofDefault+"/token/refresh", object{"refresh_token": stolen.RefreshToken}); status != 403 {
-				successors <- decoded[api.Tokens](text).RefreshToken
+			if status, text := s.request("", "POST", defaultTenantPath+"/token/refresh", object{"refresh_token": stolen.RefreshToken}); status != 403 {
+				successors <- decodeJSON[api.Tokens](text).RefreshToken
 			}
 		})
 	}
@@ -246,52 +246,52 @@ func TestReplayEndsTheLogin(t *testing.T) {
 	s.publish(s.refresh(200, other.RefreshToken).FelixToken, "orders", nil)
 }
 
-// TestAnswersHoldOverKills kills the broker amid grants, rotations and refreshes.
-func TestAnswersHoldOverKills(t *testing.T) {
+// TestAcknowledgedAccessChangesSurviveKills kills the broker amid grants, rotations and refreshes.
+func TestAcknowledgedAccessChangesSurviveKills(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, t.TempDir())
 	var granted []string
 	for round := range 6 {
 		name := fmt.Sprint("k", round)
-		secrets, chain := []string{s.key("default", name, "viewer")}, []string{s.exchange(s.vouch(nil), nil).RefreshToken}
+		secrets, chain := []string{s.createKey("default", name, "viewer")}, []string{s.exchange(s.providerToken(nil), nil).RefreshToken}
 		var busy atomic.Int32
 		var wg sync.WaitGroup
-		repeat := func(token, path string, body func(i int) object, answered func(text string)) {
+		repeat := func(token, path string, body func(i int) object, onResponse func(text string)) {
 			wg.Go(func() {
 				for i := 0; ; i++ {
-					status, text := s.ask(token, "POST", ofDefault+path, body(i))
+					status, text := s.request(token, "POST", defaultTenantPath+path, body(i))
 					if status/100 != 2 {
 						if status != 0 {
 							t.Errorf("%s: %d %s", path, status, text)
 						}
 						return
 					}
-					if answered(text); i == 3+round {
+					if onResponse(text); i == 3+round {
 						busy.Add(1)
 					}
 				}
 			})
 		}
-		repeat(s.root, "/rbac/groupings", func(i int) object { return object{"user": fmt.Sprint("p:", name, "-", i), "role": "role:viewer"} },
-			func(text string) { granted = append(granted, decoded[rbac.Grouping](text).User) })
-		repeat(s.root, "/keys", func(int) object { return object{"name": name, "old_expires_in_seconds": 600} },
-			func(text string) { secrets = append(secrets, decoded[api.Key](text).Key) })
+		repeat(s.rootKey, "/rbac/groupings", func(i int) object { return object{"user": fmt.Sprint("p:", name, "-", i), "role": "role:viewer"} },
+			func(text string) { granted = append(granted, decodeJSON[rbac.Grouping](text).User) })
+		repeat(s.rootKey, "/keys", func(int) object { return object{"name": name, "old_expires_in_seconds": 600} },
+			func(text string) { secrets = append(secrets, decodeJSON[api.Key](text).Key) })
 		repeat("", "/token/refresh", func(i int) object { return object{"refresh_token": chain[i]} },
-			func(text string) { chain = append(chain, decoded[api.Tokens](text).RefreshToken) })
+			func(text string) { chain = append(chain, decodeJSON[api.Tokens](text).RefreshToken) })
 		eventually(t, "all are at work", func() bool { return busy.Load() == 3 })
 		s.signal(syscall.SIGKILL)
-		s.end()
+		s.waitExit()
 		wg.Wait()
-		s.daemon = start(t, nil, s.args...)
+		s.daemon = startDaemon(t, nil, s.args...)
 
 		// One more of each may have been done and not answered.
 		last := s.refresh(200, chain[len(chain)-1])
 		s.refresh(403, chain[len(chain)-2])
 		s.refresh(403, last.RefreshToken)
-		s.must(200, secrets[len(secrets)-1], "GET", "/v1/whoami", nil)
-		s.must(401, secrets[len(secrets)-3], "GET", "/v1/whoami", nil)
+		s.expectStatus(200, secrets[len(secrets)-1], "GET", "/v1/whoami", nil)
+		s.expectStatus(401, secrets[len(secrets)-3], "GET", "/v1/whoami", nil)
 	}
-	groupings, trail := s.must(200, s.root, "GET", ofDefault+"/rbac/groupings?limit=10000", nil), s.audit()
+	groupings, trail := s.expectStatus(200, s.rootKey, "GET", defaultTenantPath+"/rbac/groupings?limit=10000", nil), s.audit()
 	for _, user := range granted {
 		if text := fmt.Sprintf(`"user":%q`, user); strings.Count(groupings, text) != 1 || strings.Count(trail, text) != 1 {
 			t.Errorf("%s has its role %d times, and %d events", user, strings.Count(groupings, text), strings.Count(trail, text))
@@ -299,21 +299,21 @@ func TestAnswersHoldOverKills(t *testing.T) {
 	}
 }
 
-// refuseAll sends each request that needs a right with four tokens that do not have it.
-func (s *secured) refuseAll(nobody, foreign string) {
+// expectAllRoutesReject sends each request that needs a right with four tokens that do not have it.
+func (s *securedDaemon) expectAllRoutesReject(unprivilegedKey, foreign string) {
 	s.t.Helper()
 	changes := func() int {
 		journal, _ := os.ReadFile(filepath.Join(filepath.Dir(s.CAFile), "..", "meta", "catalog.journal"))
 		return bytes.Count(journal, []byte(`"Audit"`))
 	}
-	before, expired := changes(), s.vouch(object{"exp": time.Now().Add(-time.Hour).Unix()})
+	before, expired := changes(), s.providerToken(object{"exp": time.Now().Add(-time.Hour).Unix()})
 	for route, need := range rbac.RouteRequirements {
 		method, path, _ := strings.Cut(regexp.MustCompile(`\{.*?\}`).ReplaceAllString(route, "default"), " ")
-		for token, code := range map[string]string{"": "unauthenticated", expired: "unauthenticated", nobody: "forbidden", foreign: "forbidden"} {
+		for token, code := range map[string]string{"": "unauthenticated", expired: "unauthenticated", unprivilegedKey: "forbidden", foreign: "forbidden"} {
 			if need.Actions == 0 {
 				break
 			}
-			if status, text := s.ask(token, method, path, object{}); status/100 != 4 || decoded[object](text)["code"] != code {
+			if status, text := s.request(token, method, path, object{}); status/100 != 4 || decodeJSON[object](text)["code"] != code {
 				s.t.Errorf("%s: %d %s, want %s", route, status, text, code)
 			}
 		}
@@ -324,21 +324,21 @@ func (s *secured) refuseAll(nobody, foreign string) {
 }
 
 // startWithUnauthorizedKeys starts a broker and returns a key without permissions and a key of another tenant.
-func startWithUnauthorizedKeys(t *testing.T, data string, args ...string) (s *secured, nobody, foreign string) {
+func startWithUnauthorizedKeys(t *testing.T, data string, args ...string) (s *securedDaemon, unprivilegedKey, foreign string) {
 	s = startSecured(t, data, args...)
-	s.must(201, s.root, "POST", "/v1/tenants", object{"tenant_id": "other"})
-	s.publish(s.root, "default", nil)
-	return s, s.key("default", "nobody", "empty"), s.key("other", "admin", "admin")
+	s.expectStatus(201, s.rootKey, "POST", "/v1/tenants", object{"tenant_id": "other"})
+	s.publish(s.rootKey, "default", nil)
+	return s, s.createKey("default", "nobody", "empty"), s.createKey("other", "admin", "admin")
 }
 
-func TestEveryRouteRefuses(t *testing.T) {
+func TestEveryRouteRejectsUnauthorizedCallers(t *testing.T) {
 	t.Parallel()
 	t.Run("serving and draining", func(t *testing.T) {
-		s, nobody, foreign := startWithUnauthorizedKeys(t, t.TempDir(), "--shutdown-drain-timeout-ms", "120000")
-		s.refuseAll(nobody, foreign)
+		s, unprivilegedKey, foreign := startWithUnauthorizedKeys(t, t.TempDir(), "--shutdown-drain-timeout-ms", "120000")
+		s.expectAllRoutesReject(unprivilegedKey, foreign)
 		// A request that is being handled holds the drain up.
-		c, handling := s.dial(t.Context(), client.WithToken(s.root)), make(chan struct{})
-		ctx, cancel := context.WithTimeout(t.Context(), patience)
+		c, handling := s.dial(t.Context(), client.WithToken(s.rootKey)), make(chan struct{})
+		ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 		var wg sync.WaitGroup
 		defer func() { cancel(); wg.Wait(); c.Close() }()
 		wg.Go(func() {
@@ -359,19 +359,19 @@ func TestEveryRouteRefuses(t *testing.T) {
 			t.Fatal("no request has come")
 		}
 		s.signal(syscall.SIGTERM)
-		eventually(t, "it drains", func() bool { status, _ := s.ask("", "GET", "/ready", nil); return status == 503 })
-		s.refuseAll(nobody, foreign)
+		eventually(t, "it drains", func() bool { status, _ := s.request("", "GET", "/ready", nil); return status == 503 })
+		s.expectAllRoutesReject(unprivilegedKey, foreign)
 	})
 }
 
-// TestCanary uses each kind of secret in each place, whole and spoilt, and looks for it in all that the broker tells.
-func TestCanary(t *testing.T) {
+// TestSecretsNeverAppearInOutput uses each kind of secret in each place, whole and spoilt, and looks for it in all that the broker tells.
+func TestSecretsNeverAppearInOutput(t *testing.T) {
 	t.Parallel()
 	data := t.TempDir()
 	s := startSecured(t, data)
-	vouched := s.vouch(nil)
-	tokens := s.exchange(vouched, nil)
-	secrets := []string{s.root, s.key("default", "shop", "publisher"), vouched, tokens.FelixToken, tokens.RefreshToken}
+	providerToken := s.providerToken(nil)
+	tokens := s.exchange(providerToken, nil)
+	secrets := []string{s.rootKey, s.createKey("default", "shop", "publisher"), providerToken, tokens.FelixToken, tokens.RefreshToken}
 	for _, secret := range secrets {
 		for _, shown := range []string{secret, secret + "A", "A" + secret} {
 			for _, tenant := range []string{"default", "other"} {
@@ -380,38 +380,38 @@ func TestCanary(t *testing.T) {
 					_, _, err = c.Cache("c").Get(t.Context(), "k")
 					c.Close()
 				}
-				fmt.Fprintln(&s.said, err)
+				fmt.Fprintln(&s.rejections, err)
 				at := "/v1/tenants/" + tenant
-				s.ask(shown, "GET", at+"/keys", nil)
-				s.ask(shown, "POST", at+"/token/exchange", nil)
-				s.ask("", "POST", at+"/token/refresh", object{"refresh_token": shown})
-				s.ask(s.root, "POST", at+"/idp-issuers/"+url.PathEscape(provider)+"/test", object{"token": shown})
+				s.request(shown, "GET", at+"/keys", nil)
+				s.request(shown, "POST", at+"/token/exchange", nil)
+				s.request("", "POST", at+"/token/refresh", object{"refresh_token": shown})
+				s.request(s.rootKey, "POST", at+"/idp-issuers/"+url.PathEscape(provider)+"/test", object{"token": shown})
 			}
 		}
 	}
-	told := map[string]string{"audit": s.audit()}
-	for _, path := range []string{"/metrics", "/ready", ofDefault + "/keys", "/debug/pprof/cmdline", "/debug/pprof/heap",
+	outputs := map[string]string{"audit": s.audit()}
+	for _, path := range []string{"/metrics", "/ready", defaultTenantPath + "/keys", "/debug/pprof/cmdline", "/debug/pprof/heap",
 		"/debug/pprof/goroutine?debug=2", "/debug/pprof/trace?seconds=0.1"} {
-		told[path] = s.must(200, s.root, "GET", path, nil)
-		if packed, err := gzip.NewReader(strings.NewReader(told[path])); err == nil {
+		outputs[path] = s.expectStatus(200, s.rootKey, "GET", path, nil)
+		if packed, err := gzip.NewReader(strings.NewReader(outputs[path])); err == nil {
 			plain, _ := io.ReadAll(packed)
-			told[path] = string(plain)
+			outputs[path] = string(plain)
 		}
 	}
 	s.signal(syscall.SIGTERM)
-	s.end()
-	told["errors"], told["log"] = s.said.String(), s.stderr.String()
+	s.waitExit()
+	outputs["errors"], outputs["log"] = s.rejections.String(), s.stderr.String()
 	filepath.WalkDir(data, func(path string, _ fs.DirEntry, err error) error {
 		content, _ := os.ReadFile(path)
-		told[path] = string(content)
+		outputs[path] = string(content)
 		return err
 	})
 	for _, where := range []string{"audit", "errors", "log"} {
-		if !strings.Contains(told[where], "unauthenticated") {
-			t.Errorf("%s has no refusal: %s", where, told[where])
+		if !strings.Contains(outputs[where], "unauthenticated") {
+			t.Errorf("%s has no refusal: %s", where, outputs[where])
 		}
 	}
-	for where, text := range told {
+	for where, text := range outputs {
 		for i, secret := range secrets {
 			if strings.Contains(text, secret[len(secret)-30:len(secret)-10]) {
 				t.Errorf("secret %d is in %s", i, where)
@@ -420,12 +420,12 @@ func TestCanary(t *testing.T) {
 	}
 }
 
-// TestWhatIsTakenStaysAway tries the ways back in.
-func TestWhatIsTakenStaysAway(t *testing.T) {
+// TestRevokedAccessCannotBeRegained tries the ways back in.
+func TestRevokedAccessCannotBeRegained(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, t.TempDir())
-	s.key("default", "ann", "admin")
-	bob, barred := s.key("default", "bob", "admin"), object{"principal_id": "key:bob"}
+	s.createKey("default", "ann", "admin")
+	bob, denied := s.createKey("default", "bob", "admin"), object{"principal_id": "key:bob"}
 	stolen := s.exchange(bob, nil).FelixToken
 
 	// Bob has sent the head of a request when he is barred.
@@ -435,48 +435,48 @@ func TestWhatIsTakenStaysAway(t *testing.T) {
 	}
 	defer c.Close()
 	const body = `{"principal_id":"key:bob"}`
-	answers := bufio.NewReader(c)
+	responses := bufio.NewReader(c)
 	send := func(text string, want int) {
 		io.WriteString(c, text)
-		if response, err := http.ReadResponse(answers, nil); err != nil || response.StatusCode != want {
+		if response, err := http.ReadResponse(responses, nil); err != nil || response.StatusCode != want {
 			t.Fatalf("%+v, %v; want %d", response, err, want)
 		}
 	}
 	send(fmt.Sprintf("DELETE %s/denylist HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer %s\r\n"+
-		"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n", ofDefault, bob, len(body)), 100)
-	s.must(200, s.root, "POST", ofDefault+"/refresh-tokens/revoke", barred)
+		"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n", defaultTenantPath, bob, len(body)), 100)
+	s.expectStatus(200, s.rootKey, "POST", defaultTenantPath+"/refresh-tokens/revoke", denied)
 	send(body, 401)
-	s.must(204, s.root, "DELETE", ofDefault+"/denylist", barred)
+	s.expectStatus(204, s.rootKey, "DELETE", defaultTenantPath+"/denylist", denied)
 	s.publish(stolen, "orders", client.ErrUnauthenticated)
 	s.publish(s.exchange(bob, nil).FelixToken, "orders", nil)
 
 	// An expired secret gets no overlap.
-	short := decoded[api.Key](s.must(201, bob, "POST", ofDefault+"/keys", object{"name": "short", "expires_in_seconds": 1})).Key
-	eventually(t, "the key expires", func() bool { status, _ := s.ask(short, "GET", "/v1/whoami", nil); return status == 401 })
-	s.must(201, bob, "POST", ofDefault+"/keys", object{"name": "short", "old_expires_in_seconds": 3600})
-	s.must(401, short, "GET", "/v1/whoami", nil)
+	short := decodeJSON[api.Key](s.expectStatus(201, bob, "POST", defaultTenantPath+"/keys", object{"name": "short", "expires_in_seconds": 1})).Key
+	eventually(t, "the key expires", func() bool { status, _ := s.request(short, "GET", "/v1/whoami", nil); return status == 401 })
+	s.expectStatus(201, bob, "POST", defaultTenantPath+"/keys", object{"name": "short", "old_expires_in_seconds": 3600})
+	s.expectStatus(401, short, "GET", "/v1/whoami", nil)
 
 	// An audience goes with its tokens and logins.
-	seen := s.vouch(nil)
+	seen := s.providerToken(nil)
 	login := s.exchange(seen, nil)
-	issuer := decoded[struct{ Items []rbac.Issuer }](s.must(200, bob, "GET", ofDefault+"/idp-issuers", nil)).Items[0]
+	issuer := decodeJSON[struct{ Items []rbac.Issuer }](s.expectStatus(200, bob, "GET", defaultTenantPath+"/idp-issuers", nil)).Items[0]
 	issuer.Audiences = []string{"other"}
-	s.must(200, bob, "POST", ofDefault+"/idp-issuers", issuer)
+	s.expectStatus(200, bob, "POST", defaultTenantPath+"/idp-issuers", issuer)
 	s.publish(seen, "orders", client.ErrUnauthenticated)
 	s.refresh(403, login.RefreshToken)
 
 	// Nobody takes away more than they have.
-	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rbac.Rule{Subject: "role:clerk", Action: "rbac.assignment.manage", Object: "tenant:default"})
-	s.must(403, s.key("default", "clerk", "clerk"), "POST", ofDefault+"/refresh-tokens/revoke", object{"principal_id": strings.Repeat("a", 64)})
-	s.must(201, s.root, "POST", ofDefault+"/rbac/policies", rbac.Rule{Subject: "key:ann", Action: "cluster.manage", Object: "cluster:*"})
-	s.must(403, s.key("default", "ops", "operator"), "DELETE", ofDefault, nil)
+	s.expectStatus(201, s.rootKey, "POST", defaultTenantPath+"/rbac/policies", rbac.Rule{Subject: "role:clerk", Action: "rbac.assignment.manage", Object: "tenant:default"})
+	s.expectStatus(403, s.createKey("default", "clerk", "clerk"), "POST", defaultTenantPath+"/refresh-tokens/revoke", object{"principal_id": strings.Repeat("a", 64)})
+	s.expectStatus(201, s.rootKey, "POST", defaultTenantPath+"/rbac/policies", rbac.Rule{Subject: "key:ann", Action: "cluster.manage", Object: "cluster:*"})
+	s.expectStatus(403, s.createKey("default", "ops", "operator"), "DELETE", defaultTenantPath, nil)
 }
 
 func TestStoredBytesCountAfterARestart(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, t.TempDir())
-	s.publish(s.root, "orders", nil)
-	s.must(200, s.root, "PUT", ofDefault+"/quota", object{"stored_bytes": 1})
+	s.publish(s.rootKey, "orders", nil)
+	s.expectStatus(200, s.rootKey, "PUT", defaultTenantPath+"/quota", object{"stored_bytes": 1})
 	s.restart()
-	s.publish(s.root, "orders", client.ErrOverloaded)
+	s.publish(s.rootKey, "orders", client.ErrOverloaded)
 }

@@ -29,22 +29,22 @@ var smallLog = []string{"--segment-bytes", "1 MiB", "--core-shards", "1"}
 func makeLog(t *testing.T, records int) (data string) {
 	t.Helper()
 	data = filepath.Join(t.TempDir(), "data")
-	d := start(t, nil, append(smallLog[:len(smallLog):len(smallLog)], "--data", data)...)
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	d := startDaemon(t, nil, append(smallLog[:len(smallLog):len(smallLog)], "--data", data)...)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
 	f := &filler{t: t, ctx: ctx, c: d.dial(ctx), next: map[string]client.Offset{}}
 	f.fill("orders", records)
 	f.c.Close()
 	d.signal(syscall.SIGTERM)
-	if code := d.end(); code != exitOK {
+	if code := d.waitExit(); code != exitOK {
 		t.Fatalf("exit code %d\n%s", code, d.stderr.String())
 	}
 	return data
 }
 
-// listing names every file of a directory with its size, and the checksum of its content where a start has nothing to write: it
+// listFiles names every file of a directory with its size, and the checksum of its content where a start has nothing to write: it
 // may prove the end of a log that is well before it finds what is wrong with another.
-func listing(t *testing.T, dir string) string {
+func listFiles(t *testing.T, dir string) string {
 	t.Helper()
 	var list strings.Builder
 	err := filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
@@ -64,8 +64,8 @@ func listing(t *testing.T, dir string) string {
 	return list.String()
 }
 
-// TestBadInput starts felixd on data directories that something was done to.
-func TestBadInput(t *testing.T) {
+// TestStartOnCorruptDataDirectory starts felixd on data directories that something was done to.
+func TestStartOnCorruptDataDirectory(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts felixd on many directories")
 	}
@@ -165,14 +165,14 @@ func TestBadInput(t *testing.T) {
 				t.Fatal(err)
 			}
 			test.do(data)
-			before := listing(t, data)
-			sentence := refused(t, false, append(smallLog[:len(smallLog):len(smallLog)], "--data", data)...)
+			before := listFiles(t, data)
+			message := expectStartFailure(t, false, append(smallLog[:len(smallLog):len(smallLog)], "--data", data)...)
 			for _, want := range append(test.want, filepath.Join(data, test.file)) {
-				if !strings.Contains(sentence, want) {
-					t.Errorf("%q is missing in %s", want, sentence)
+				if !strings.Contains(message, want) {
+					t.Errorf("%q is missing in %s", want, message)
 				}
 			}
-			if after := listing(t, data); after != before {
+			if after := listFiles(t, data); after != before {
 				t.Errorf("files were changed:\n%sthen\n%s", before, after)
 			}
 		})
@@ -243,18 +243,18 @@ func TestBadInput(t *testing.T) {
 // late.
 func startFiller(t *testing.T, data string, records client.Offset) (*filler, func() string) {
 	t.Helper()
-	d := start(t, nil, append(smallLog[:len(smallLog):len(smallLog)], "--data", data)...)
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	d := startDaemon(t, nil, append(smallLog[:len(smallLog):len(smallLog)], "--data", data)...)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	t.Cleanup(cancel)
 	return &filler{t: t, ctx: ctx, c: d.dial(ctx), next: map[string]client.Offset{"orders": records}}, d.stderr.String
 }
 
 // A join is killed fifty times, each a little later. The same command then finishes it, and the
 // cluster has one more node.
-func TestJoinThatDies(t *testing.T) {
-	first, dir := start(t, nil, "--segment-bytes", "1 MiB"), t.TempDir()
+func TestInterruptedJoinCanBeResumed(t *testing.T) {
+	first, dir := startDaemon(t, nil, "--segment-bytes", "1 MiB"), t.TempDir()
 	var invitation struct{ Token string }
-	_, answer := first.admin("POST", "/v1/cluster/invitations", `{"auto":true}`)
+	_, answer := first.adminRequest("POST", "/v1/cluster/invitations", `{"auto":true}`)
 	err := json.Unmarshal([]byte(answer), &invitation)
 	if err = errors.Join(err, os.WriteFile(dir+"/token", []byte(invitation.Token), 0o600)); err != nil {
 		t.Fatal(err)
@@ -263,16 +263,16 @@ func TestJoinThatDies(t *testing.T) {
 	for i := range time.Duration(50) {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Millisecond+i*i*50*time.Microsecond)
 		cmd := exec.CommandContext(ctx, binary, append(args, "--listen", "127.0.0.1:0", "--admin", "off")...)
-		cmd.Env = environment(dir)
-		if said, _ := cmd.CombinedOutput(); cmd.ProcessState.ExitCode() >= 0 {
-			t.Fatalf("start %d has ended by itself: %s", i, said)
+		cmd.Env = testEnviron(dir)
+		if out, _ := cmd.CombinedOutput(); cmd.ProcessState.ExitCode() >= 0 {
+			t.Fatalf("start %d has ended by itself: %s", i, out)
 		}
 		cancel()
 	}
-	joined := start(t, nil, args...)
+	joined := startDaemon(t, nil, args...)
 	var r broker.ClusterReport
-	for end := time.Now().Add(patience); !r.Stable || len(r.Nodes) != 2; <-time.After(10 * time.Millisecond) {
-		if _, answer = joined.admin("GET", "/v1/cluster", ""); json.Unmarshal([]byte(answer), &r) != nil ||
+	for end := time.Now().Add(testTimeout); !r.Stable || len(r.Nodes) != 2; <-time.After(10 * time.Millisecond) {
+		if _, answer = joined.adminRequest("GET", "/v1/cluster", ""); json.Unmarshal([]byte(answer), &r) != nil ||
 			time.Now().After(end) {
 			t.Fatal(answer, joined.stderr.String())
 		}

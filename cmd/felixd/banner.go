@@ -10,7 +10,7 @@ import (
 
 // printBanner tells a person where the broker is and what to type next, in at most 12 lines. found says that the
 // felix command finds the broker by itself.
-func printBanner(w io.Writer, server *broker.Broker, found bool) {
+func printBanner(w io.Writer, server *broker.Broker, discoverable bool) {
 	ready := server.ReadyInfo()
 	listen := ready.Listen
 	if len(ready.Ports) > 0 {
@@ -30,7 +30,7 @@ func printBanner(w io.Writer, server *broker.Broker, found bool) {
 		kind = "pinned cores"
 	}
 	target := ""
-	if !found {
+	if !discoverable {
 		target = fmt.Sprintf(" --server %s --ca %s", ready.Listen, ready.CAFile)
 	} else if running, _ := broker.FindContexts(); len(running) > 1 {
 		target = " --server " + ready.Listen // the felix command does not guess

@@ -11,7 +11,7 @@ import (
 )
 
 // configCommand is "felixd config": looking at a configuration without starting a broker.
-func configCommand(p process, load func() (*settings.Settled, error)) *cobra.Command {
+func configCommand(p process, load func() (*settings.Result, error)) *cobra.Command {
 	config := &cobra.Command{
 		Use:   "config",
 		Short: "Look at the configuration without starting",
@@ -27,8 +27,8 @@ func configCommand(p process, load func() (*settings.Settled, error)) *cobra.Com
 		Short: "Print the settings that were given, with --effective all of them, and where each comes from",
 		Args:  cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
-			settled, err := load()
-			printValues(p, settled, effective)
+			loaded, err := load()
+			printValues(p, loaded, effective)
 			return err
 		},
 	}
@@ -39,12 +39,12 @@ func configCommand(p process, load func() (*settings.Settled, error)) *cobra.Com
 		Short: "Report every problem of the configuration; where none is given, of the running broker's",
 		Args:  cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
-			settled, err := load()
-			for _, warning := range settled.Warnings {
+			loaded, err := load()
+			for _, warning := range loaded.Warnings {
 				fmt.Fprintf(p.stderr, "felixd: warning: %s\n", warning)
 			}
-			if brokers := localBrokers(p); settled.File == "" && len(settled.Given()) == 0 && len(brokers) > 0 {
-				return checkRunning(p, brokers)
+			if brokers := localBrokers(p); loaded.File == "" && len(loaded.Explicit()) == 0 && len(brokers) > 0 {
+				return checkRunningBrokers(p, brokers)
 			}
 			if err != nil {
 				return err
@@ -68,17 +68,17 @@ func configCommand(p process, load func() (*settings.Settled, error)) *cobra.Com
 func printExample(p process) {
 	fmt.Fprintln(p.stdout, "# Settings of felixd, each with its default. Take the # away in front of those to change.")
 	for _, s := range settings.All() {
-		fmt.Fprintf(p.stdout, "\n# %s (%s; default %s)\n", s.Help, s.Bounds, s.Default)
+		fmt.Fprintf(p.stdout, "\n# %s (%s; default %s)\n", s.Help, s.AllowedValues, s.Default)
 		fmt.Fprintln(p.stdout, strings.TrimRight("#"+s.Key+": "+s.DefaultValue(), " "))
 	}
 }
 
 // printValues prints key, value and origin of each setting.
-func printValues(p process, settled *settings.Settled, effective bool) {
+func printValues(p process, loaded *settings.Result, effective bool) {
 	table := tabwriter.NewWriter(p.stdout, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(table, "KEY\tVALUE\tORIGIN")
 	shown := 0
-	for _, v := range settled.Values {
+	for _, v := range loaded.Values {
 		if v.Origin == settings.OriginDefault && !effective {
 			continue
 		}
@@ -95,6 +95,6 @@ func printValues(p process, settled *settings.Settled, effective bool) {
 	}
 	table.Flush()
 	if !effective {
-		fmt.Fprintf(p.stdout, "%d more have their defaults; --effective shows them.\n", len(settled.Values)-shown)
+		fmt.Fprintf(p.stdout, "%d more have their defaults; --effective shows them.\n", len(loaded.Values)-shown)
 	}
 }

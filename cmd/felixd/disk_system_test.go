@@ -78,10 +78,10 @@ func TestFullDisk(t *testing.T) {
 	t.Parallel()
 	root := mountTmpfs(t, "32m")
 	data := filepath.Join(root, "data")
-	ctx, cancel := context.WithTimeout(context.Background(), 4*patience)
+	ctx, cancel := context.WithTimeout(context.Background(), 4*testTimeout)
 	defer cancel()
 	once := client.WithTuning(client.Tuning{Attempts: 1}) // a refusal is what the test waits for
-	d := start(t, nil, "--data", data)
+	d := startDaemon(t, nil, "--data", data)
 	f := &filler{t: t, ctx: ctx, c: d.dial(ctx, once), next: map[string]client.Offset{}}
 	if n := f.fill("deleted", 75); n != 75 {
 		t.Fatalf("the disk is full after %d records", n)
@@ -91,30 +91,30 @@ func TestFullDisk(t *testing.T) {
 	}
 	f.verify("deleted", 0)
 	f.verify("orders", 0)
-	if code, answer := d.admin("GET", "/ready", ""); code != http.StatusOK {
+	if code, answer := d.adminRequest("GET", "/ready", ""); code != http.StatusOK {
 		t.Errorf("/ready on a full disk, which still serves reads: %d %s", code, answer)
 	}
 	eventually(t, "/ready tells of the full disk", func() bool {
-		_, answer := d.admin("GET", "/ready", "")
+		_, answer := d.adminRequest("GET", "/ready", "")
 		return strings.Contains(answer, `"code":"disk-full"`)
 	})
-	if _, text := d.admin("GET", "/metrics", ""); !strings.Contains(text, "felix_storage_full_total{") {
+	if _, text := d.adminRequest("GET", "/metrics", ""); !strings.Contains(text, "felix_storage_full_total{") {
 		t.Error("the metrics do not tell")
 	}
 	eventually(t, "the log to tell", func() bool { return strings.Contains(d.stderr.String(), "disk is full") })
 
 	// Retention goes on and makes room, by itself.
-	if code, answer := d.admin("PATCH", streamsPath+"orders", `{"retention":{"max_size_bytes":2000000}}`); code != http.StatusOK {
+	if code, answer := d.adminRequest("PATCH", streamsPath+"orders", `{"retention":{"max_size_bytes":2000000}}`); code != http.StatusOK {
 		t.Fatalf("%d %s", code, answer)
 	}
-	eventually(t, "retention on a full disk", func() bool { return f.start("orders") > 0 })
+	eventually(t, "retention on a full disk", func() bool { return f.firstOffset("orders") > 0 })
 	eventually(t, "publishing again", func() bool { return f.publish("orders") == nil })
-	if code, answer := d.admin("PATCH", streamsPath+"orders", `{"retention":{}}`); code != http.StatusOK {
+	if code, answer := d.adminRequest("PATCH", streamsPath+"orders", `{"retention":{}}`); code != http.StatusOK {
 		t.Fatalf("%d %s", code, answer)
 	}
-	f.verify("orders", f.start("orders")) // which stays where it is now
+	f.verify("orders", f.firstOffset("orders")) // which stays where it is now
 	f.fill("orders", 10000)
-	kept := f.start("orders")
+	kept := f.firstOffset("orders")
 
 	// Somebody else takes what is left, to the last byte; the broker is killed and started with nothing free.
 	foreign := filepath.Join(root, "foreign")
@@ -124,8 +124,8 @@ func TestFullDisk(t *testing.T) {
 	f.c.Close()
 	for round := range 2 {
 		d.signal([]os.Signal{syscall.SIGKILL, syscall.SIGTERM}[round])
-		d.end()
-		d = start(t, nil, "--data", data)
+		d.waitExit()
+		d = startDaemon(t, nil, "--data", data)
 		f.c = d.dial(ctx, once)
 		f.verify("deleted", 0)
 		f.verify("orders", kept)
@@ -138,7 +138,7 @@ func TestFullDisk(t *testing.T) {
 	}
 
 	// A stream can be deleted, and its room is had, with the foreign file still there.
-	if code, answer := d.admin("DELETE", streamsPath+"deleted", ""); code != http.StatusNoContent {
+	if code, answer := d.adminRequest("DELETE", streamsPath+"deleted", ""); code != http.StatusNoContent {
 		t.Errorf("a stream cannot be deleted from a full disk: %d %s\n%s", code, answer, d.stderr.String())
 	}
 	eventually(t, "publishing into the room of a deleted stream", func() bool { return f.publish("orders") == nil })
@@ -150,7 +150,7 @@ func TestFullDisk(t *testing.T) {
 	f.verify("orders", kept)
 	f.c.Close()
 	d.signal(syscall.SIGTERM)
-	if code := d.end(); code != exitOK {
+	if code := d.waitExit(); code != exitOK {
 		t.Errorf("exit code %d\n%s", code, d.stderr.String())
 	}
 }
@@ -160,21 +160,21 @@ func TestFullDisk(t *testing.T) {
 func TestDirectoryWithoutRights(t *testing.T) {
 	root := mountTmpfs(t, "32m")
 	data := filepath.Join(root, "data")
-	d := start(t, nil, "--data", data)
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	d := startDaemon(t, nil, "--data", data)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
 	f := &filler{t: t, ctx: ctx, c: d.dial(ctx), next: map[string]client.Offset{}}
 	f.fill("orders", 3)
 	f.c.Close()
 	d.signal(syscall.SIGTERM)
-	d.end()
+	d.waitExit()
 
-	check := func(what, sentence string, wants ...string) {
+	check := func(what, message string, wants ...string) {
 		t.Helper()
-		t.Logf("%s: %s", what, sentence)
+		t.Logf("%s: %s", what, message)
 		for _, want := range wants {
-			if strings.Count(sentence, want) != 1 {
-				t.Errorf("%s: %q is not once in %s", what, want, sentence)
+			if strings.Count(message, want) != 1 {
+				t.Errorf("%s: %q is not once in %s", what, want, message)
 			}
 		}
 	}
@@ -186,11 +186,11 @@ func TestDirectoryWithoutRights(t *testing.T) {
 	}
 	remount(unix.MS_RDONLY)
 	for _, dir := range []string{data, filepath.Join(root, "new")} {
-		check("read-only", refused(t, false, "--data", dir), fmt.Sprintf("%q", dir), "read-only file system", "make it readable and writable for this user, or use a different directory")
+		check("read-only", expectStartFailure(t, false, "--data", dir), fmt.Sprintf("%q", dir), "read-only file system", "make it readable and writable for this user, or use a different directory")
 	}
 	remount(0)
 
-	check("of somebody else", refused(t, true, "--data", filepath.Join(root, "data", "x")), filepath.Join(root, "data", "x"), "permission denied", "use a different directory")
+	check("of somebody else", expectStartFailure(t, true, "--data", filepath.Join(root, "data", "x")), filepath.Join(root, "data", "x"), "permission denied", "use a different directory")
 	// From here on everything is nobody's but one thing.
 	if err := os.Chmod(filepath.Dir(root), 0o755); err != nil {
 		t.Fatal(err)
@@ -222,7 +222,7 @@ func TestDirectoryWithoutRights(t *testing.T) {
 		case "meta":
 			named = data
 		}
-		check(path, refused(t, true, "--data", data), "permission denied", named, "for this user")
+		check(path, expectStartFailure(t, true, "--data", data), "permission denied", named, "for this user")
 		if err := errors.Join(os.Chmod(path, info.Mode()), os.Chown(path, 65534, 65534)); err != nil {
 			t.Fatal(err)
 		}
@@ -241,8 +241,8 @@ func TestDiskTurnsReadOnly(t *testing.T) {
 	}
 	image := mountExt4(t, lane, 256<<20)
 	args := []string{"--data", data, "--core-shards", "2", "--dev-shards", "2", "--segment-bytes", "4 MiB"}
-	d := start(t, nil, args...)
-	ctx, cancel := context.WithTimeout(context.Background(), 4*patience)
+	d := startDaemon(t, nil, args...)
+	ctx, cancel := context.WithTimeout(context.Background(), 4*testTimeout)
 	defer cancel()
 	c := d.dial(ctx)
 	acked := [2]client.Offset{}
@@ -269,20 +269,20 @@ func TestDiskTurnsReadOnly(t *testing.T) {
 		stopped = 1
 	}
 	healthy := 1 - stopped
-	var refusal *client.Error
+	var rejection *client.Error
 	eventually(t, "the lane stops", func() bool {
 		err := publish(stopped)
-		return errors.As(err, &refusal) && errors.Is(err, client.ErrStorage) && refusal.Retry == client.RetryRetry
+		return errors.As(err, &rejection) && errors.Is(err, client.ErrStorage) && rejection.Retry == client.RetryRetry
 	})
-	if !strings.Contains(refusal.Message, "stopped after a disk error") || !strings.Contains(refusal.Message, "restart") {
-		t.Errorf("the refusal reads %v", refusal)
+	if !strings.Contains(rejection.Message, "stopped after a disk error") || !strings.Contains(rejection.Message, "restart") {
+		t.Errorf("the refusal reads %v", rejection)
 	}
-	code, answer := d.admin("GET", "/ready", "")
+	code, answer := d.adminRequest("GET", "/ready", "")
 	var ready struct{ Reasons []string }
 	if err := json.Unmarshal([]byte(answer), &ready); err != nil || code != http.StatusServiceUnavailable || len(ready.Reasons) != 1 || !strings.HasPrefix(ready.Reasons[0], "lane 1: ") {
 		t.Errorf("/ready: %d %s", code, answer)
 	}
-	if _, text := d.admin("GET", "/metrics", ""); !strings.Contains(text, `felix_storage_sync_failures_total{lane="1"} 1`) || !strings.Contains(text, `felix_storage_sync_failures_total{lane="0"} 0`) {
+	if _, text := d.adminRequest("GET", "/metrics", ""); !strings.Contains(text, `felix_storage_sync_failures_total{lane="1"} 1`) || !strings.Contains(text, `felix_storage_sync_failures_total{lane="0"} 0`) {
 		t.Error("the metrics do not tell which lane failed")
 	}
 	read := func(shard uint32) {
@@ -308,7 +308,7 @@ func TestDiskTurnsReadOnly(t *testing.T) {
 			t.Fatalf("the other lane: %v", err)
 		}
 	}
-	if code, answer := d.admin("POST", "/v1/tenants/default/namespaces/default/streams", `{"stream":"memory","durable":false}`); code/100 != 2 {
+	if code, answer := d.adminRequest("POST", "/v1/tenants/default/namespaces/default/streams", `{"stream":"memory","durable":false}`); code/100 != 2 {
 		t.Errorf("a new stream: %d %s", code, answer)
 	}
 	if _, err := c.Publish(ctx, "memory", []byte("x")); err != nil {
@@ -316,13 +316,13 @@ func TestDiskTurnsReadOnly(t *testing.T) {
 	}
 	c.Close()
 	d.signal(syscall.SIGTERM)
-	d.end()
+	d.waitExit()
 	for _, command := range [][]string{{"umount", lane}, {"mount", "-o", "loop", image, lane}} {
 		if out, err := exec.Command(command[0], command[1:]...).CombinedOutput(); err != nil {
 			t.Fatalf("%v: %v %s", command, err, out)
 		}
 	}
-	d = start(t, nil, args...)
+	d = startDaemon(t, nil, args...)
 	c = d.dial(ctx)
 	defer c.Close()
 	read(0)
@@ -338,18 +338,18 @@ func TestDiskTurnsReadOnly(t *testing.T) {
 func TestEveryRouteRejectsOnFullDisk(t *testing.T) {
 	t.Parallel()
 	disk := mountTmpfs(t, "96m")
-	s, nobody, foreign := startWithUnauthorizedKeys(t, disk+"/data", "--core-shards", "1")
+	s, unprivilegedKey, foreign := startWithUnauthorizedKeys(t, disk+"/data", "--core-shards", "1")
 	s.audit()
 	takeAll(t, disk+"/foreign")
-	c := s.dial(t.Context(), client.WithToken(s.root), client.WithTuning(client.Tuning{Attempts: 1}))
+	c := s.dial(t.Context(), client.WithToken(s.rootKey), client.WithTuning(client.Tuning{Attempts: 1}))
 	defer c.Close()
 	eventually(t, "the log is full", func() bool {
 		_, err := c.Publish(t.Context(), "default", make([]byte, 256<<10))
 		return errors.Is(err, client.ErrOverloaded)
 	})
-	s.refuseAll(nobody, foreign)
-	s.publish(nobody, "default", client.ErrForbidden)
-	s.must(204, s.root, "DELETE", ofDefault+"/keys/nobody", nil) // no repair waits for the audit trail
+	s.expectAllRoutesReject(unprivilegedKey, foreign)
+	s.publish(unprivilegedKey, "default", client.ErrForbidden)
+	s.expectStatus(204, s.rootKey, "DELETE", defaultTenantPath+"/keys/nobody", nil) // no repair waits for the audit trail
 	os.Remove(disk + "/foreign")
 	eventually(t, "the change is audited", func() bool { return strings.Count(s.audit(), "remove_key") == 1 })
 }

@@ -18,35 +18,35 @@ import (
 	"felix/client"
 )
 
-// refused runs felixd, which is to end by itself with 1 and one sentence, which it returns. As nobody, it runs without rights.
-func refused(t *testing.T, nobody bool, args ...string) string {
+// expectStartFailure runs felixd, which is to end by itself with 1 and one sentence, which it returns. As nobody, it runs without rights.
+func expectStartFailure(t *testing.T, unprivileged bool, args ...string) string {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
-	var stderr output
+	var stderr syncBuffer
 	cmd := exec.CommandContext(ctx, binary, append([]string{"--listen", "127.0.0.1:0", "--admin", "off"}, args...)...)
-	cmd.Env = environment(t.TempDir())
+	cmd.Env = testEnviron(t.TempDir())
 	cmd.Stderr = &stderr
-	if nobody && os.Getuid() == 0 {
+	if unprivileged && os.Getuid() == 0 {
 		if err := os.Chmod(filepath.Dir(binary), 0o755); err != nil {
 			t.Fatal(err)
 		}
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
 	}
 	cmd.Run()
-	var sentences []string
+	var messages []string
 	for line := range strings.Lines(stderr.String()) {
 		if strings.HasPrefix(line, "felixd: ") {
-			sentences = append(sentences, line)
+			messages = append(messages, line)
 		}
 	}
-	if code := cmd.ProcessState.ExitCode(); code != exitFailure || len(sentences) != 1 {
+	if code := cmd.ProcessState.ExitCode(); code != exitFailure || len(messages) != 1 {
 		t.Errorf("exit code %d, want %d and one sentence:\n%s", code, exitFailure, stderr.String())
 	}
-	return strings.Join(sentences, "")
+	return strings.Join(messages, "")
 }
 
-func (d *daemon) admin(method, path, body string) (code int, answer string) {
+func (d *daemon) adminRequest(method, path, body string) (code int, answer string) {
 	d.t.Helper()
 	request, err := http.NewRequest(method, "http://"+d.Admin+path, strings.NewReader(body))
 	if err != nil {
@@ -71,14 +71,14 @@ const streamsPath = "/v1/tenants/default/namespaces/default/streams/"
 // eventually calls try until it says that it is done, patience at most.
 func eventually(t *testing.T, what string, try func() bool) {
 	t.Helper()
-	deadline := time.After(patience)
+	deadline := time.After(testTimeout)
 	again := time.NewTicker(20 * time.Millisecond)
 	defer again.Stop()
 	for !try() {
 		select {
 		case <-again.C:
 		case <-deadline:
-			t.Fatalf("%s: not within %v", what, patience)
+			t.Fatalf("%s: not within %v", what, testTimeout)
 		}
 	}
 }
@@ -100,8 +100,8 @@ func (f *filler) publish(stream string) error {
 	f.t.Helper()
 	ack, err := f.c.Publish(f.ctx, stream, record(stream, f.next[stream]))
 	if errors.Is(err, client.ErrOverloaded) {
-		var refusal *client.Error
-		if !errors.As(err, &refusal) || refusal.RetryAfter <= 0 || !strings.Contains(refusal.Message, "disk is full") || !strings.Contains(refusal.Message, "resume automatically") {
+		var rejection *client.Error
+		if !errors.As(err, &rejection) || rejection.RetryAfter <= 0 || !strings.Contains(rejection.Message, "disk is full") || !strings.Contains(rejection.Message, "resume automatically") {
 			f.t.Fatalf("the refusal of a full disk: %v", err)
 		}
 		return err
@@ -113,9 +113,9 @@ func (f *filler) publish(stream string) error {
 	return nil
 }
 
-func (f *filler) fill(stream string, most int) (n int) {
+func (f *filler) fill(stream string, limit int) (n int) {
 	f.t.Helper()
-	for ; n < most && f.publish(stream) == nil; n++ {
+	for ; n < limit && f.publish(stream) == nil; n++ {
 	}
 	return n
 }
@@ -137,8 +137,8 @@ func (f *filler) verify(stream string, from client.Offset) {
 	}
 }
 
-// start is the oldest offset that is kept.
-func (f *filler) start(stream string) client.Offset {
+// firstOffset is the oldest offset that is kept.
+func (f *filler) firstOffset(stream string) client.Offset {
 	f.t.Helper()
 	_, err := f.c.ReadPage(f.ctx, stream, 0, 0, client.ReadOptions{MaxRecords: 1})
 	var gone *client.CursorError

@@ -18,8 +18,8 @@ import (
 	"felix/client"
 )
 
-// limited writes a program that is felixd with at most n descriptors. The runtime raises a soft limit, so it is the hard one.
-func limited(t *testing.T, n int) string {
+// writeFileLimitWrapper writes a program that is felixd with at most n descriptors. The runtime raises a soft limit, so it is the hard one.
+func writeFileLimitWrapper(t *testing.T, n int) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "felixd-limited")
 	script := fmt.Sprintf("#!/bin/sh\nulimit -n %d && exec '%s' \"$@\"\n", n, binary)
@@ -32,8 +32,8 @@ func limited(t *testing.T, n int) string {
 	return file
 }
 
-// processorTime is what a process has used so far, in ticks of a hundredth of a second.
-func processorTime(t *testing.T, pid int) (ticks int) {
+// cpuTicks is what a process has used so far, in ticks of a hundredth of a second.
+func cpuTicks(t *testing.T, pid int) (ticks int) {
 	t.Helper()
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {
@@ -58,7 +58,7 @@ func TestFewDescriptors(t *testing.T) {
 	}
 	t.Parallel()
 	const descriptors, streams, read = 256, 1000, 100
-	program, data := limited(t, descriptors), t.TempDir()
+	program, data := writeFileLimitWrapper(t, descriptors), t.TempDir()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
 	name := func(i int) string { return fmt.Sprintf("s-%d", i) }
@@ -92,20 +92,20 @@ func TestFewDescriptors(t *testing.T) {
 			}
 		}
 		if round == 1 {
-			peersTakeDescriptors(ctx, t, d, descriptors)
+			exhaustDescriptors(ctx, t, d, descriptors)
 		}
 		if err := c.Close(); err != nil {
 			t.Error(err)
 		}
 		d.signal(syscall.SIGTERM)
-		if code := d.end(); code != 0 {
+		if code := d.waitExit(); code != 0 {
 			t.Fatalf("exit code %d: %s", code, d.stderr.String())
 		}
 	}
 }
 
-// peersTakeDescriptors opens more TCP connections to the admin listener than the broker has descriptors for.
-func peersTakeDescriptors(ctx context.Context, t *testing.T, d *daemon, descriptors int) {
+// exhaustDescriptors opens more TCP connections to the admin listener than the broker has descriptors for.
+func exhaustDescriptors(ctx context.Context, t *testing.T, d *daemon, descriptors int) {
 	t.Helper()
 	for range descriptors + 50 {
 		conn, err := net.Dial("tcp", d.Admin)
@@ -119,9 +119,9 @@ func peersTakeDescriptors(ctx context.Context, t *testing.T, d *daemon, descript
 	if _, err := c.Publish(ctx, "s-0", []byte("still here")); err != nil {
 		t.Errorf("with every descriptor taken: %v", err)
 	}
-	before := processorTime(t, d.PID)
+	before := cpuTicks(t, d.PID)
 	<-time.After(2 * time.Second)
-	if used := processorTime(t, d.PID) - before; used > 100 {
+	if used := cpuTicks(t, d.PID) - before; used > 100 {
 		t.Errorf("%d hundredths of a second of processor time in 2 s with nothing to do", used)
 	}
 	if files, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", d.PID)); err != nil || len(files) > descriptors {
@@ -133,12 +133,12 @@ func peersTakeDescriptors(ctx context.Context, t *testing.T, d *daemon, descript
 func TestTooFewDescriptors(t *testing.T) {
 	t.Parallel()
 	for n := 8; n <= 24; n += 4 {
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 		home := t.TempDir()
 		ready := filepath.Join(home, "ready.json")
-		cmd := exec.CommandContext(ctx, limited(t, n), "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--data", filepath.Join(home, "data"), "--ready-file", ready)
-		cmd.Env = environment(home)
-		var out output
+		cmd := exec.CommandContext(ctx, writeFileLimitWrapper(t, n), "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--data", filepath.Join(home, "data"), "--ready-file", ready)
+		cmd.Env = testEnviron(home)
+		var out syncBuffer
 		cmd.Stdout, cmd.Stderr = &out, &out
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)

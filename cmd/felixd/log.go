@@ -11,12 +11,12 @@ import (
 	"github.com/charmbracelet/x/term"
 )
 
-// Repeats of a message beyond repeatMost in repeatSpan are left out and counted. At most repeatTexts messages are
+// Repeats of a message beyond maxRepeats in repeatWindow are left out and counted. At most maxTrackedMessages messages are
 // told apart at a time; when there are more, counting starts afresh.
 const (
-	repeatMost  = 10
-	repeatSpan  = 10 * time.Second
-	repeatTexts = 1024
+	maxRepeats         = 10
+	repeatWindow       = 10 * time.Second
+	maxTrackedMessages = 1024
 )
 
 // newLogger writes text for people on a terminal and JSON for machines elsewhere.
@@ -27,7 +27,7 @@ func newLogger(w io.Writer, terminal bool, level slog.Leveler) *slog.Logger {
 	} else {
 		handler = slog.NewJSONHandler(w, &slog.HandlerOptions{Level: level})
 	}
-	return slog.New(&repeatHandler{next: handler, seen: &repeats{since: map[string]*repeat{}}})
+	return slog.New(&rateLimitHandler{next: handler, limiter: &messageLimiter{windows: map[string]*messageWindow{}}})
 }
 
 // isTerminal reports whether f is a terminal.
@@ -35,69 +35,69 @@ func isTerminal(f *os.File) bool {
 	return term.IsTerminal(f.Fd())
 }
 
-// repeatHandler passes records on until the same message comes too often.
-type repeatHandler struct {
-	next slog.Handler
-	seen *repeats // shared with the handlers derived from this one
+// rateLimitHandler passes records on until the same message comes too often.
+type rateLimitHandler struct {
+	next    slog.Handler
+	limiter *messageLimiter // shared with the handlers derived from this one
 }
 
-// repeats counts messages by their text.
-type repeats struct {
-	mu    sync.Mutex
-	since map[string]*repeat
+// messageLimiter counts messages by their text.
+type messageLimiter struct {
+	mu      sync.Mutex
+	windows map[string]*messageWindow
 }
 
-// repeat is one text in its present span.
-type repeat struct {
-	start   time.Time
-	passed  int
-	skipped int
+// messageWindow is one text in its present span.
+type messageWindow struct {
+	start      time.Time
+	logged     int
+	suppressed int
 }
 
-// admit reports whether a message logged at now goes out, and how many like it were left out before.
-func (r *repeats) admit(text string, now time.Time) (skipped int, ok bool) {
+// allow reports whether a message logged at now goes out, and how many like it were left out before.
+func (r *messageLimiter) allow(text string, now time.Time) (suppressed int, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	entry := r.since[text]
+	entry := r.windows[text]
 	if entry == nil {
-		if len(r.since) >= repeatTexts {
-			clear(r.since)
+		if len(r.windows) >= maxTrackedMessages {
+			clear(r.windows)
 		}
-		entry = &repeat{start: now}
-		r.since[text] = entry
+		entry = &messageWindow{start: now}
+		r.windows[text] = entry
 	}
-	if now.Sub(entry.start) >= repeatSpan {
-		skipped = entry.skipped
-		*entry = repeat{start: now}
+	if now.Sub(entry.start) >= repeatWindow {
+		suppressed = entry.suppressed
+		*entry = messageWindow{start: now}
 	}
-	if entry.passed == repeatMost {
-		entry.skipped++
+	if entry.logged == maxRepeats {
+		entry.suppressed++
 		return 0, false
 	}
-	entry.passed++
-	return skipped, true
+	entry.logged++
+	return suppressed, true
 }
 
-func (h *repeatHandler) Enabled(ctx context.Context, level slog.Level) bool {
+func (h *rateLimitHandler) Enabled(ctx context.Context, level slog.Level) bool {
 	return h.next.Enabled(ctx, level)
 }
 
-func (h *repeatHandler) Handle(ctx context.Context, record slog.Record) error {
-	skipped, ok := h.seen.admit(record.Message, record.Time)
+func (h *rateLimitHandler) Handle(ctx context.Context, record slog.Record) error {
+	suppressed, ok := h.limiter.allow(record.Message, record.Time)
 	if !ok {
 		return nil
 	}
-	if skipped > 0 {
+	if suppressed > 0 {
 		record = record.Clone()
-		record.AddAttrs(slog.Int("left_out", skipped))
+		record.AddAttrs(slog.Int("left_out", suppressed))
 	}
 	return h.next.Handle(ctx, record)
 }
 
-func (h *repeatHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return &repeatHandler{h.next.WithAttrs(attrs), h.seen}
+func (h *rateLimitHandler) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return &rateLimitHandler{h.next.WithAttrs(attrs), h.limiter}
 }
 
-func (h *repeatHandler) WithGroup(name string) slog.Handler {
-	return &repeatHandler{h.next.WithGroup(name), h.seen}
+func (h *rateLimitHandler) WithGroup(name string) slog.Handler {
+	return &rateLimitHandler{h.next.WithGroup(name), h.limiter}
 }

@@ -23,7 +23,7 @@ func TestLoggerFormats(t *testing.T) {
 	}
 }
 
-func TestRepeatsAreLimited(t *testing.T) {
+func TestRepeatedMessagesAreRateLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		log := newLogger(&out, true, nil)
@@ -31,10 +31,10 @@ func TestRepeatsAreLimited(t *testing.T) {
 			log.With("i", i).WithGroup("g").Warn("again")
 			log.Info("other")
 		}
-		if again, other := strings.Count(out.String(), "again"), strings.Count(out.String(), "other"); again != repeatMost || other != repeatMost {
-			t.Errorf("%d and %d lines, want %d each", again, other, repeatMost)
+		if again, other := strings.Count(out.String(), "again"), strings.Count(out.String(), "other"); again != maxRepeats || other != maxRepeats {
+			t.Errorf("%d and %d lines, want %d each", again, other, maxRepeats)
 		}
-		<-time.After(repeatSpan)
+		<-time.After(repeatWindow)
 		out.Reset()
 		log.Warn("again")
 		if text := out.String(); !strings.Contains(text, "left_out=15") {
@@ -43,13 +43,13 @@ func TestRepeatsAreLimited(t *testing.T) {
 	})
 }
 
-func TestRepeatsAreBounded(t *testing.T) {
-	r := &repeats{since: map[string]*repeat{}}
+func TestMessageLimiterSizeIsBounded(t *testing.T) {
+	r := &messageLimiter{windows: map[string]*messageWindow{}}
 	now := time.Unix(0, 0)
-	for i := range 10 * repeatTexts {
-		r.admit(fmt.Sprint(i), now)
-		if len(r.since) > repeatTexts {
-			t.Fatalf("%d texts are held", len(r.since))
+	for i := range 10 * maxTrackedMessages {
+		r.allow(fmt.Sprint(i), now)
+		if len(r.windows) > maxTrackedMessages {
+			t.Fatalf("%d texts are held", len(r.windows))
 		}
 	}
 }

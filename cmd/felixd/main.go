@@ -42,25 +42,25 @@ func main() {
 	}
 	os.Exit(run(process{
 		args: os.Args[1:], environ: os.Environ(), stdout: os.Stdout, stderr: os.Stderr,
-		terminal: isTerminal(os.Stderr), signals: signals, exit: os.Exit, restart: restart,
-		hangups: hangups, running: broker.FindContexts,
+		stderrIsTerminal: isTerminal(os.Stderr), stopSignals: signals, exit: os.Exit, restart: restart,
+		hangups: hangups, findBrokers: broker.FindContexts,
 	}))
 }
 
 // process is what a run of the command has of its surroundings.
 type process struct {
-	args, environ  []string
-	stdout, stderr io.Writer
-	terminal       bool // stderr is one
-	signals        <-chan os.Signal
-	hangups        <-chan os.Signal
-	running        func() ([]broker.ReadyInfo, error)   // is as felix.FindContexts
-	exit           func(code int)                       // ends the process at once
-	restart        func(timerSlack time.Duration) error // is as affinity.RestartWithTimerSlack
+	args, environ    []string
+	stdout, stderr   io.Writer
+	stderrIsTerminal bool // stderr is one
+	stopSignals      <-chan os.Signal
+	hangups          <-chan os.Signal
+	findBrokers      func() ([]broker.ReadyInfo, error)   // is as felix.FindContexts
+	exit             func(code int)                       // ends the process at once
+	restart          func(timerSlack time.Duration) error // is as affinity.RestartWithTimerSlack
 }
 
-// failure is an error that is not about usage: run exits with 1.
-type failure struct{ error }
+// runtimeError is an error that is not about usage: run exits with 1.
+type runtimeError struct{ error }
 
 // run executes the command line and returns the exit code.
 func run(p process) int {
@@ -77,7 +77,7 @@ func run(p process) int {
 		// Which package found it says nothing to a person.
 		fmt.Fprintf(p.stderr, "felixd: %s\n", strings.NewReplacer("udp: ", "", "wal: ", "").Replace(line))
 	}
-	if errors.As(err, new(failure)) {
+	if errors.As(err, new(runtimeError)) {
 		return exitFailure
 	}
 	fmt.Fprintf(p.stderr, "felixd: `felixd --help` lists flags and commands\n")
@@ -85,106 +85,106 @@ func run(p process) int {
 }
 
 // serve starts a broker, says so, and waits for a signal.
-func serve(p process, settled *settings.Settled, readyFile string) error {
+func serve(p process, loaded *settings.Result, readyFile string) error {
 	var level slog.LevelVar
-	level.Set(settled.Config.LogLevel)
-	evidence := newRecorder()
-	log := newLogger(io.MultiWriter(evidence, p.stderr), p.terminal, &level)
-	for _, warning := range settled.Warnings {
+	level.Set(loaded.Config.LogLevel)
+	recorder := newStallRecorder()
+	log := newLogger(io.MultiWriter(recorder, p.stderr), p.stderrIsTerminal, &level)
+	for _, warning := range loaded.Warnings {
 		log.Warn(warning)
 	}
-	config := settled.Config
-	config.Logger, config.Source = log, settled.Source()
+	config := loaded.Config
+	config.Logger, config.Source = log, loaded.Source()
 	config.Source.Applied = func(c broker.Config) { level.Set(c.LogLevel) }
-	config.RecentLog, config.OnStall = evidence.recentLog, evidence.onStall
+	config.RecentLog, config.OnStall = recorder.recentLog, recorder.onStall
 	if err := p.restart(config.TimerSlack); err != nil {
 		log.Warn("the broker goes on with the timer slack that it has", "error", err)
 	}
 	if readyFile != "" {
 		// One that is left from an earlier run would tell of a broker that is gone.
 		if err := os.Remove(readyFile); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return failure{notWritable(readyFile, err)}
+			return runtimeError{readyFileError(readyFile, err)}
 		}
 	}
 	ctx, stop := context.WithCancelCause(context.Background())
 	defer stop(nil)
 	go func() {
 		select {
-		case first := <-p.signals:
+		case first := <-p.stopSignals:
 			stop(errors.New(first.String()))
 		case <-ctx.Done():
 		}
 	}()
-	starting := context.Background()
+	startCtx := context.Background()
 	if config.Cluster.Join != "" || config.Cluster.Peers != "" {
-		starting = ctx // it may wait for other brokers
+		startCtx = ctx // it may wait for other brokers
 	}
-	systemd := newNotifier(p.environ, log)
+	systemd := newSystemdNotifier(p.environ, log)
 	defer systemd.close()
-	systemd.starting()
-	server, err := broker.Start(starting, config)
+	systemd.notifyStarting()
+	server, err := broker.Start(startCtx, config)
 	if err != nil {
-		return failure{err}
+		return runtimeError{err}
 	}
-	defer evidence.watch(filepath.Join(server.DataDir(), broker.StallDir), config.FlightRecorder, log)()
+	defer recorder.start(filepath.Join(server.DataDir(), broker.StallDir), config.FlightRecorder, log)()
 	if !slices.ContainsFunc(p.environ, func(entry string) bool { return strings.HasPrefix(entry, "GOMEMLIMIT=") }) {
 		debug.SetMemoryLimit(server.MemoryBudget())
 	}
 
 	go reloadOnHangup(ctx, p, server)
 	ready := server.ReadyInfo()
-	ready.ConfigFile = settled.File
+	ready.ConfigFile = loaded.File
 	if readyFile != "" {
 		if err := ready.WriteFile(readyFile); err != nil {
 			server.Close()
-			return failure{notWritable(readyFile, err)}
+			return runtimeError{readyFileError(readyFile, err)}
 		}
 	}
-	forget, contextErr := broker.WriteContext(ready)
+	removeContext, contextErr := broker.WriteContext(ready)
 	if contextErr != nil {
 		log.Warn("the felix command will not find this broker by itself: its context cannot be kept", "error", contextErr)
-		forget = func() {}
+		removeContext = func() {}
 	}
-	defer forget()
+	defer removeContext()
 	printBanner(p.stdout, server, contextErr == nil)
-	systemd.ready(ready.Listen, server.Live)
+	systemd.notifyReady(ready.Listen, server.Live)
 
 	select {
 	case <-ctx.Done():
 	case <-server.Removed():
 		stop(errors.New("none: it was removed"))
 	}
-	systemd.stopping()
+	systemd.notifyStopping()
 	log.Info("draining: new streams are refused, what was accepted is finished; a second signal ends at once",
 		"signal", context.Cause(ctx).Error())
 	finished := make(chan error, 1)
-	go func() { finished <- shutDown(server) }()
+	go func() { finished <- drainAndClose(server) }()
 	select {
 	case err := <-finished:
 		if err != nil {
-			return failure{err}
+			return runtimeError{err}
 		}
 		log.Info("drained")
 		return nil
-	case second := <-p.signals:
+	case second := <-p.stopSignals:
 		log.Warn("ended by a second signal; what was still open is lost", "signal", second.String())
-		forget()
+		removeContext()
 		p.exit(exitFailure)
 		return nil
 	}
 }
 
-func notWritable(readyFile string, err error) error {
+func readyFileError(readyFile string, err error) error {
 	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
 		err = pathErr.Err
 	}
 	return fmt.Errorf("the ready file %q cannot be written (%w); give a path in a directory that this user can write", readyFile, err)
 }
 
-// shutDown drains and closes the broker. Both are bounded by the broker's own settings.
-func shutDown(broker *broker.Broker) error {
-	err := broker.Drain(context.Background())
-	return errors.Join(err, broker.Close())
+// drainAndClose drains and closes the broker. Both are bounded by the broker's own settings.
+func drainAndClose(server *broker.Broker) error {
+	err := server.Drain(context.Background())
+	return errors.Join(err, server.Close())
 }
 
 // rootCommand is felixd with its flags and sub-commands.
@@ -211,7 +211,7 @@ func rootCommand(p process) *cobra.Command {
 		}
 		return err
 	})
-	given := settingFlags(root)
+	explicit := addSettingFlags(root)
 	root.PersistentFlags().StringVar(&configFile, "config", "", "configuration file of flat YAML keys ("+settings.FileEnv+")")
 	root.Flags().StringVar(&readyFile, "ready-file", "", "file that gets JSON {listen, ports, admin, ca_file, pid} once clients can connect")
 	root.Flags().BoolVar(&helpAll, "help-all", false, "help with every setting")
@@ -221,27 +221,27 @@ func rootCommand(p process) *cobra.Command {
 	root.Flags().BoolVar(&rejoin, "rejoin", false,
 		"once, after the disk was put back from an image: fetch all copies anew; a flag only")
 
-	load := func() (*settings.Settled, error) {
-		settled, err := settings.Load(settings.Input{
-			Flags: given(), Environ: p.environ, File: configFile, InsecureOpen: insecureOpen, Rejoin: rejoin,
+	load := func() (*settings.Result, error) {
+		loaded, err := settings.Load(settings.Input{
+			Flags: explicit(), Environ: p.environ, File: configFile, InsecureOpen: insecureOpen, Rejoin: rejoin,
 		})
 		if err != nil {
-			return settled, failure{err}
+			return loaded, runtimeError{err}
 		}
-		return settled, nil
+		return loaded, nil
 	}
 	root.RunE = func(*cobra.Command, []string) error {
 		if helpAll {
 			for _, s := range settings.All() {
-				root.PersistentFlags().Lookup(s.Flag()).Hidden = false
+				root.PersistentFlags().Lookup(s.FlagName()).Hidden = false
 			}
 			return root.Help()
 		}
-		settled, err := load()
+		loaded, err := load()
 		if err != nil {
 			return err
 		}
-		return serve(p, settled, readyFile)
+		return serve(p, loaded, readyFile)
 	}
 	root.AddCommand(configCommand(p, load), reloadCommand(p, load), &cobra.Command{
 		Use: "version", Short: "Print the version", Args: cobra.NoArgs,
@@ -250,29 +250,29 @@ func rootCommand(p process) *cobra.Command {
 	return root
 }
 
-// common are the settings that --help shows; --help-all shows the others too.
-var common = []string{
+// commonSettings are the settings that --help shows; --help-all shows the others too.
+var commonSettings = []string{
 	"listen", "advertise", "admin", "data", "auth", "fsync_mode", "retention_seconds", "retention_bytes", "tls_cert", "tls_key",
 	"join", "node_name", "zone",
 }
 
-// settingFlags gives cmd a flag for each setting and returns a function that collects those that were set.
-func settingFlags(cmd *cobra.Command) (given func() map[string]string) {
+// addSettingFlags gives cmd a flag for each setting and returns a function that collects those that were set.
+func addSettingFlags(cmd *cobra.Command) (explicit func() map[string]string) {
 	flags := cmd.PersistentFlags()
 	flags.SortFlags = false // the order of the table keeps together what belongs together
 	cmd.Flags().SortFlags = false
 	for _, s := range settings.All() {
-		help := fmt.Sprintf("%s (%s; default %s; %s)", s.Help, s.Bounds, s.Default, s.Env[0])
-		flags.String(s.Flag(), "", help)
-		flags.Lookup(s.Flag()).Hidden = !slices.Contains(common, s.Key)
-		if s.Bool {
-			flags.Lookup(s.Flag()).NoOptDefVal = "true"
+		help := fmt.Sprintf("%s (%s; default %s; %s)", s.Help, s.AllowedValues, s.Default, s.Env[0])
+		flags.String(s.FlagName(), "", help)
+		flags.Lookup(s.FlagName()).Hidden = !slices.Contains(commonSettings, s.Key)
+		if s.IsBool {
+			flags.Lookup(s.FlagName()).NoOptDefVal = "true"
 		}
 	}
 	return func() map[string]string {
 		values := map[string]string{}
 		for _, s := range settings.All() {
-			if f := flags.Lookup(s.Flag()); f.Changed {
+			if f := flags.Lookup(s.FlagName()); f.Changed {
 				values[s.Key] = f.Value.String()
 			}
 		}

@@ -28,8 +28,8 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// patience bounds every wait of these tests.
-const patience = 60 * time.Second
+// testTimeout bounds every wait of these tests.
+const testTimeout = 60 * time.Second
 
 // binary is felixd: this test program under that name.
 var binary string
@@ -62,19 +62,19 @@ func TestMain(m *testing.M) {
 	}))
 }
 
-// output takes what a process writes.
-type output struct {
+// syncBuffer takes what a process writes.
+type syncBuffer struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
 }
 
-func (o *output) Write(p []byte) (int, error) {
+func (o *syncBuffer) Write(p []byte) (int, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.buf.Write(p)
 }
 
-func (o *output) String() string {
+func (o *syncBuffer) String() string {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.buf.String()
@@ -83,15 +83,15 @@ func (o *output) String() string {
 // daemon is a running felixd.
 type daemon struct {
 	broker.ReadyInfo
-	t              *testing.T
-	cmd            *exec.Cmd
-	home, file     string
-	stdout, stderr output
-	ended          chan struct{} // closed when the process is gone
+	t               *testing.T
+	cmd             *exec.Cmd
+	home, readyFile string
+	stdout, stderr  syncBuffer
+	exited          chan struct{} // closed when the process is gone
 }
 
-// environment is that of a process: ours without settings of felix, with a home of its own.
-func environment(home string, extra ...string) []string {
+// testEnviron is that of a process: ours without settings of felix, with a home of its own.
+func testEnviron(home string, extra ...string) []string {
 	var environ []string
 	for _, entry := range os.Environ() {
 		if !strings.HasPrefix(entry, "FELIX_") {
@@ -101,8 +101,8 @@ func environment(home string, extra ...string) []string {
 	return append(append(environ, "HOME="+home, "XDG_CONFIG_HOME="+home), extra...)
 }
 
-// start runs felixd on free ports and waits until clients can connect. It is killed at the end of the test when it still runs.
-func start(t *testing.T, extra []string, args ...string) *daemon {
+// startDaemon runs felixd on free ports and waits until clients can connect. It is killed at the end of the test when it still runs.
+func startDaemon(t *testing.T, extra []string, args ...string) *daemon {
 	t.Helper()
 	return startProgram(t, binary, extra, args...)
 }
@@ -111,13 +111,13 @@ func start(t *testing.T, extra []string, args ...string) *daemon {
 func startProgram(t *testing.T, program string, extra []string, args ...string) *daemon {
 	t.Helper()
 	home := t.TempDir()
-	d := &daemon{t: t, home: home, file: filepath.Join(home, "ready.json"), ended: make(chan struct{})}
-	args = append([]string{"--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--data", filepath.Join(home, "data"), "--ready-file", d.file}, args...)
+	d := &daemon{t: t, home: home, readyFile: filepath.Join(home, "ready.json"), exited: make(chan struct{})}
+	args = append([]string{"--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--data", filepath.Join(home, "data"), "--ready-file", d.readyFile}, args...)
 	if os.Getenv("FELIX_TEST_PINNED") == "1" && !slices.Contains(args, "--core-shards") {
 		args = append(args, "--core-shards", "2")
 	}
 	d.cmd = exec.Command(program, args...)
-	d.cmd.Env = environment(home, extra...)
+	d.cmd.Env = testEnviron(home, extra...)
 	d.cmd.Stderr = &d.stderr
 	stdout, err := d.cmd.StdoutPipe()
 	if err != nil {
@@ -128,7 +128,7 @@ func startProgram(t *testing.T, program string, extra []string, args ...string) 
 	}
 	ready := make(chan struct{})
 	go func() {
-		defer close(d.ended)
+		defer close(d.exited)
 		for lines := bufio.NewScanner(stdout); lines.Scan(); {
 			fmt.Fprintln(&d.stdout, lines.Text())
 			if strings.HasPrefix(lines.Text(), "  publish ") {
@@ -139,16 +139,16 @@ func startProgram(t *testing.T, program string, extra []string, args ...string) 
 	}()
 	t.Cleanup(func() {
 		d.cmd.Process.Kill()
-		<-d.ended
+		<-d.exited
 	})
 	select {
 	case <-ready:
-	case <-d.ended:
+	case <-d.exited:
 		t.Fatalf("felixd ended: %s", d.stderr.String())
-	case <-time.After(patience):
+	case <-time.After(testTimeout):
 		t.Fatal("felixd is not ready")
 	}
-	content, err := os.ReadFile(d.file)
+	content, err := os.ReadFile(d.readyFile)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -158,12 +158,12 @@ func startProgram(t *testing.T, program string, extra []string, args ...string) 
 	return d
 }
 
-// end waits for the process and returns its exit code.
-func (d *daemon) end() int {
+// waitExit waits for the process and returns its exit code.
+func (d *daemon) waitExit() int {
 	d.t.Helper()
 	select {
-	case <-d.ended:
-	case <-time.After(patience):
+	case <-d.exited:
+	case <-time.After(testTimeout):
 		d.t.Fatal("felixd does not end")
 	}
 	return d.cmd.ProcessState.ExitCode()
@@ -192,7 +192,7 @@ func (d *daemon) dial(ctx context.Context, options ...client.Option) *client.Cli
 }
 
 func TestStartAndDrain(t *testing.T) {
-	d := start(t, nil)
+	d := startDaemon(t, nil)
 	if d.PID != d.cmd.Process.Pid || !strings.HasPrefix(d.Listen, "127.0.0.1:") || !strings.HasPrefix(d.Admin, "127.0.0.1:") || d.Ports == nil {
 		t.Errorf("ready file %+v", d.ReadyInfo)
 	}
@@ -206,7 +206,7 @@ func TestStartAndDrain(t *testing.T) {
 		}
 	}
 	note, err := os.ReadFile(filepath.Join(d.home, "felix", "contexts", fmt.Sprintf("local-%d.json", d.PID)))
-	file, _ := os.ReadFile(d.file)
+	file, _ := os.ReadFile(d.readyFile)
 	if err != nil || !bytes.Equal(note, file) {
 		t.Errorf("the context is %s, %v; the ready file %s", note, err, file)
 	}
@@ -217,7 +217,7 @@ func TestStartAndDrain(t *testing.T) {
 	response.Body.Close()
 	http.DefaultClient.CloseIdleConnections()
 
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
 	c := d.dial(ctx)
 	if _, err := c.Publish(ctx, "orders", []byte("hello")); err != nil {
@@ -225,7 +225,7 @@ func TestStartAndDrain(t *testing.T) {
 	}
 	c.Close()
 	d.signal(syscall.SIGTERM)
-	if code := d.end(); code != 0 {
+	if code := d.waitExit(); code != 0 {
 		t.Errorf("exit code %d\n%s", code, d.stderr.String())
 	}
 	if left := d.contexts(); len(left) != 0 {
@@ -239,11 +239,11 @@ func TestStartAndDrain(t *testing.T) {
 	}
 }
 
-// TestDrainKeepsWhatWasAccepted sends SIGTERM under load. What was acknowledged was appended, in order and without holes, and
+// TestDrainCompletesAcceptedPublishes sends SIGTERM under load. What was acknowledged was appended, in order and without holes, and
 // the process ends by itself with 0.
-func TestDrainKeepsWhatWasAccepted(t *testing.T) {
-	d := start(t, nil)
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+func TestDrainCompletesAcceptedPublishes(t *testing.T) {
+	d := startDaemon(t, nil)
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
 	c := d.dial(ctx)
 	defer c.Close()
@@ -253,7 +253,7 @@ func TestDrainKeepsWhatWasAccepted(t *testing.T) {
 	}
 	// The client would look for the broker again long after it is gone.
 	go func() {
-		<-d.ended
+		<-d.exited
 		cancel()
 	}()
 	var next atomic.Int64
@@ -276,22 +276,22 @@ func TestDrainKeepsWhatWasAccepted(t *testing.T) {
 	if next.Load() == 0 {
 		t.Error("nothing was acknowledged")
 	}
-	if code := d.end(); code != 0 {
+	if code := d.waitExit(); code != 0 {
 		t.Errorf("exit code %d\n%s", code, d.stderr.String())
 	}
 }
 
-// TestSecondSignal drains a broker whose client does not let go, and signals again.
-func TestSecondSignal(t *testing.T) {
+// TestSecondSignalExitsImmediately drains a broker whose client does not let go, and signals again.
+func TestSecondSignalExitsImmediately(t *testing.T) {
 	ended := make(chan int, 1)
 	signals := make(chan os.Signal, 2)
 	exited := make(chan int, 1)
-	var stdout, stderr output
+	var stdout, stderr syncBuffer
 	home := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", home)
 	p := process{
 		args:    []string{"--listen", "127.0.0.1:0", "--admin", "off", "--data", filepath.Join(home, "data")},
-		environ: []string{}, stdout: &stdout, stderr: &stderr, signals: signals,
+		environ: []string{}, stdout: &stdout, stderr: &stderr, stopSignals: signals,
 		exit:    func(code int) { exited <- code },
 		restart: func(time.Duration) error { return errors.New("not in a test") },
 	}
@@ -309,7 +309,7 @@ func TestSecondSignal(t *testing.T) {
 			t.Errorf("exit code %d\n%s", code, stderr.String())
 		}
 		ended <- code
-	case <-time.After(patience):
+	case <-time.After(testTimeout):
 		t.Fatal("neither signal ends felixd")
 	}
 	<-ended
@@ -318,8 +318,8 @@ func TestSecondSignal(t *testing.T) {
 	}
 }
 
-// TestBesideAnother starts a broker where the same user runs one: what it says to type next names it.
-func TestBesideAnother(t *testing.T) {
+// TestBannerNamesServerIfSeveralBrokersRun starts a broker where the same user runs one: what it says to type next names it.
+func TestBannerNamesServerIfSeveralBrokersRun(t *testing.T) {
 	home := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", home)
 	remove, err := broker.WriteContext(broker.ReadyInfo{Listen: "127.0.0.1:1", PID: os.Getpid()})
@@ -327,20 +327,20 @@ func TestBesideAnother(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer remove()
-	d := start(t, []string{"XDG_CONFIG_HOME=" + home})
+	d := startDaemon(t, []string{"XDG_CONFIG_HOME=" + home})
 	if banner := d.stdout.String(); !strings.Contains(banner, "felix pub orders hello --server "+d.Listen+"\n") {
 		t.Errorf("the banner does not name the broker:\n%s", banner)
 	}
 	d.signal(syscall.SIGTERM)
-	if code := d.end(); code != exitOK {
+	if code := d.waitExit(); code != exitOK {
 		t.Errorf("exit code %d", code)
 	}
 }
 
 func TestWithoutHome(t *testing.T) {
-	d := start(t, []string{"HOME=", "XDG_CONFIG_HOME="})
+	d := startDaemon(t, []string{"HOME=", "XDG_CONFIG_HOME="})
 	d.signal(os.Interrupt)
-	if code := d.end(); code != 0 {
+	if code := d.waitExit(); code != 0 {
 		t.Errorf("exit code %d\n%s", code, d.stderr.String())
 	}
 	if log := d.stderr.String(); !strings.Contains(log, "will not find this broker by itself") {
@@ -351,14 +351,14 @@ func TestWithoutHome(t *testing.T) {
 	}
 }
 
-// TestKilled ends felixd without warning: what was acknowledged is there when it starts again on its directory.
-func TestKilled(t *testing.T) {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+// TestAcknowledgedRecordsSurviveKill ends felixd without warning: what was acknowledged is there when it starts again on its directory.
+func TestAcknowledgedRecordsSurviveKill(t *testing.T) {
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
 	data := filepath.Join(t.TempDir(), "data")
 	next := client.Offset(0)
 	for range 3 {
-		d := start(t, nil, "--data", data)
+		d := startDaemon(t, nil, "--data", data)
 		c := d.dial(ctx)
 		for i := range client.Offset(50) {
 			ack, err := c.Publish(ctx, "orders", fmt.Appendf(nil, "record %d", next))
@@ -381,17 +381,17 @@ func TestKilled(t *testing.T) {
 		}
 		c.Close()
 		d.signal(syscall.SIGKILL)
-		d.end()
+		d.waitExit()
 	}
 }
 
 // TestDirectoryInUse starts a second felixd on the directory of one that runs.
 func TestDirectoryInUse(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
-	d := start(t, nil, "--data", data)
+	d := startDaemon(t, nil, "--data", data)
 	var stderr bytes.Buffer
 	cmd := exec.Command(binary, "--listen", "127.0.0.1:0", "--admin", "off", "--data", data)
-	cmd.Env = environment(t.TempDir())
+	cmd.Env = testEnviron(t.TempDir())
 	cmd.Stderr = &stderr
 	cmd.Run()
 	want := fmt.Sprintf("felixd: data directory %q is in use by another broker (pid %d); stop that broker or use a different directory\n", data, d.PID)
@@ -400,14 +400,14 @@ func TestDirectoryInUse(t *testing.T) {
 	}
 }
 
-// TestDurabilityIsSaid starts felixd with weaker promises than it makes by itself.
-func TestDurabilityIsSaid(t *testing.T) {
-	d := start(t, []string{"FELIX_ACK_ON_COMMIT=0"}, "--fsync-mode", "periodic", "--fsync-interval-ms", "100")
+// TestBannerShowsWeakerDurability starts felixd with weaker promises than it makes by itself.
+func TestBannerShowsWeakerDurability(t *testing.T) {
+	d := startDaemon(t, []string{"FELIX_ACK_ON_COMMIT=0"}, "--fsync-mode", "periodic", "--fsync-interval-ms", "100")
 	if want := "  durability   periodic: an ack means written; a power cut loses at most the last 100ms\n"; !strings.Contains(d.stdout.String(), want) {
 		t.Errorf("the banner lacks %q:\n%s", want, d.stdout.String())
 	}
 	d.signal(syscall.SIGTERM)
-	if code := d.end(); code != 0 { // then all of the log has come
+	if code := d.waitExit(); code != 0 { // then all of the log has come
 		t.Errorf("exit code %d\n%s", code, d.stderr.String())
 	}
 	if log := d.stderr.String(); !strings.Contains(log, "FELIX_ACK_ON_COMMIT=0 is not offered") {
@@ -415,8 +415,8 @@ func TestDurabilityIsSaid(t *testing.T) {
 	}
 }
 
-// TestRefused runs felixd with what it cannot start with.
-func TestRefused(t *testing.T) {
+// TestInvalidStartIsRejected runs felixd with what it cannot start with.
+func TestInvalidStartIsRejected(t *testing.T) {
 	udp, err := net.ListenPacket("udp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -454,7 +454,7 @@ func TestRefused(t *testing.T) {
 	for _, test := range tests {
 		var stderr bytes.Buffer
 		cmd := exec.Command(binary, test.args...)
-		cmd.Env = environment(dir, test.env...)
+		cmd.Env = testEnviron(dir, test.env...)
 		cmd.Dir = dir
 		cmd.Stderr = &stderr
 		cmd.Run()
@@ -487,24 +487,24 @@ func TestTimerSlack(t *testing.T) {
 		return bytes.Contains(environ, []byte("FELIXD_RESTARTED=1"))
 	}
 	for text, want := range map[string]bool{"300": true, "0": false} {
-		d := start(t, nil, "--timer-slack-us", text)
+		d := startDaemon(t, nil, "--timer-slack-us", text)
 		if got := restarted(d); got != want {
 			t.Errorf("with %s us it has restarted itself: %v, want %v", text, got, want)
 		}
 		d.signal(syscall.SIGTERM)
-		if code := d.end(); code != 0 {
+		if code := d.waitExit(); code != 0 {
 			t.Errorf("exit code %d\n%s", code, d.stderr.String())
 		}
 	}
 	var asked time.Duration
-	var out, errs output
+	var out, errs syncBuffer
 	signals := make(chan os.Signal, 1)
 	signals <- syscall.SIGTERM
 	home := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", home)
 	code := run(process{
 		args:   []string{"--listen", "127.0.0.1:0", "--admin", "off", "--data", filepath.Join(home, "data")},
-		stdout: &out, stderr: &errs, signals: signals,
+		stdout: &out, stderr: &errs, stopSignals: signals,
 		restart: func(d time.Duration) error {
 			asked = d
 			return errors.New("no such call here")
@@ -515,39 +515,39 @@ func TestTimerSlack(t *testing.T) {
 	}
 }
 
-// call runs the command in this process.
-func call(environ []string, args ...string) (code int, stdout, stderr string) {
-	var out, errs output
-	code = run(process{args: args, environ: environ, stdout: &out, stderr: &errs, running: noBrokers})
+// runInProcess runs the command in this process.
+func runInProcess(environ []string, args ...string) (code int, stdout, stderr string) {
+	var out, errs syncBuffer
+	code = run(process{args: args, environ: environ, stdout: &out, stderr: &errs, findBrokers: noBrokers})
 	return code, out.String(), errs.String()
 }
 
 func noBrokers() ([]broker.ReadyInfo, error) { return nil, nil }
 
 func TestConfigShow(t *testing.T) {
-	code, out, errs := call([]string{"FELIX_DEV_SHARDS=4", "FELIX_NOBODY=1"}, "config", "show", "--listen", "127.0.0.1:7000")
-	const given = `KEY         VALUE           ORIGIN
+	code, out, errs := runInProcess([]string{"FELIX_DEV_SHARDS=4", "FELIX_NOBODY=1"}, "config", "show", "--listen", "127.0.0.1:7000")
+	const explicit = `KEY         VALUE           ORIGIN
 listen      127.0.0.1:7000  flag --listen
 dev_shards  4               environment FELIX_DEV_SHARDS
 `
-	if code != 0 || !strings.HasPrefix(out, given) || strings.Count(out, "\n") != 4 {
+	if code != 0 || !strings.HasPrefix(out, explicit) || strings.Count(out, "\n") != 4 {
 		t.Errorf("code %d:\n%s%s", code, out, errs)
 	}
-	code, out, _ = call(nil, "config", "show", "--effective")
+	code, out, _ = runInProcess(nil, "config", "show", "--effective")
 	if code != 0 || strings.Count(out, "\n") != 1+len(settings.All()) || !strings.Contains(out, "127.0.0.1:8080") {
 		t.Errorf("code %d:\n%s", code, out)
 	}
-	if code, out, _ = call(nil, "config", "show"); code != 0 || !strings.HasPrefix(out, "Nothing is set") {
+	if code, out, _ = runInProcess(nil, "config", "show"); code != 0 || !strings.HasPrefix(out, "Nothing is set") {
 		t.Errorf("code %d:\n%s", code, out)
 	}
 }
 
 func TestConfigCheck(t *testing.T) {
-	code, out, errs := call([]string{"FELIX_NOBODY=1"}, "config", "check")
+	code, out, errs := runInProcess([]string{"FELIX_NOBODY=1"}, "config", "check")
 	if code != 0 || out != "The configuration is good.\n" || errs != "felixd: warning: environment FELIX_NOBODY is read by nothing\n" {
 		t.Errorf("code %d:\n%s%s", code, out, errs)
 	}
-	code, out, errs = call(nil, "config", "check", "--dev-shards", "x", "--admin", "nowhere")
+	code, out, errs = runInProcess(nil, "config", "check", "--dev-shards", "x", "--admin", "nowhere")
 	if code != 1 || out != "" || !strings.Contains(errs, "felixd: dev_shards is") || !strings.Contains(errs, "felixd: admin is") {
 		t.Errorf("code %d:\n%s%s", code, out, errs)
 	}
@@ -555,7 +555,7 @@ func TestConfigCheck(t *testing.T) {
 
 // TestConfigExample takes the # away from every setting that has a value: the file is good, and changes nothing.
 func TestConfigExample(t *testing.T) {
-	code, example, stderr := call(nil, "config", "example")
+	code, example, stderr := runInProcess(nil, "config", "example")
 	if code != exitOK || stderr != "" {
 		t.Fatalf("exit code %d, %s", code, stderr)
 	}
@@ -573,19 +573,19 @@ func TestConfigExample(t *testing.T) {
 	if err := os.WriteFile(name, []byte(file.String()), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if code, stdout, stderr := call(nil, "config", "check", "--config", name); code != exitOK || stderr != "" {
+	if code, stdout, stderr := runInProcess(nil, "config", "check", "--config", name); code != exitOK || stderr != "" {
 		t.Errorf("exit code %d, %s%s\n%s", code, stdout, stderr, file.String())
 	}
 }
 
 func TestHelp(t *testing.T) {
-	for flag, want := range map[string]int{"--help": len(common), "--help-all": len(settings.All())} {
-		code, stdout, _ := call(nil, flag)
+	for flag, want := range map[string]int{"--help": len(commonSettings), "--help-all": len(settings.All())} {
+		code, stdout, _ := runInProcess(nil, flag)
 		if got := strings.Count(stdout, "; default "); code != exitOK || got != want {
 			t.Errorf("%s: exit code %d, %d settings, want %d", flag, code, got, want)
 		}
 	}
-	if code, stdout, _ := call(nil, "version"); code != exitOK || stdout != "felixd "+broker.Version()+"\n" {
+	if code, stdout, _ := runInProcess(nil, "version"); code != exitOK || stdout != "felixd "+broker.Version()+"\n" {
 		t.Errorf("version: exit code %d, %q", code, stdout)
 	}
 }

@@ -76,14 +76,14 @@ var mistakes = []string{
 	"felixd --data /tmp/no-signing",
 }
 
-// rawError finds what only a Go programmer can read.
-var rawError = regexp.MustCompile(`\b(dial|read|write|listen) (tcp|udp)|\b(open|stat|mkdir|read|write) /|strconv\.|json: |yaml: |x509: |tls: |` +
+// rawErrorPattern finds what only a Go programmer can read.
+var rawErrorPattern = regexp.MustCompile(`\b(dial|read|write|listen) (tcp|udp)|\b(open|stat|mkdir|read|write) /|strconv\.|json: |yaml: |x509: |tls: |` +
 	`[Uu]nmarshal|\bEOF\b|context (deadline|canceled)|%!|<nil>|0x[0-9a-f]{4}|\b(client|felix|wal|udp|netio|core|catalog): [a-z]+`)
 
 var (
-	advice   = regexp.MustCompile("`([^`]+)`")
-	logID    = regexp.MustCompile(`:[0-9a-f]{16}\b`) // differs from run to run
-	unmarked = regexp.MustCompile(`\bfelix (pub|sub|stream|wal)\b|\bfelixd (-|config )|\brm /`)
+	advicePattern          = regexp.MustCompile("`([^`]+)`")
+	logIDPattern           = regexp.MustCompile(`:[0-9a-f]{16}\b`) // differs from run to run
+	unquotedCommandPattern = regexp.MustCompile(`\bfelix (pub|sub|stream|wal)\b|\bfelixd (-|config )|\brm /`)
 )
 
 // TestProvokedErrors makes the mistakes, holds the answers against testdata/mistakes.txt, and follows the advice in
@@ -113,17 +113,17 @@ func TestProvokedErrors(t *testing.T) {
 	if err := os.Mkdir(in("locked"), 0o500); err != nil {
 		t.Fatal(err)
 	}
-	whole, err := broker.Start(t.Context(), broker.Config{DataDir: in("whole"), Cores: 1, Log: broker.LogConfig{SegmentBytes: 1 << 20}})
+	intact, err := broker.Start(t.Context(), broker.Config{DataDir: in("whole"), Cores: 1, Log: broker.LogConfig{SegmentBytes: 1 << 20}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, name := range []string{"orders", "prices"} {
-		if err := whole.CreateStream(t.Context(), broker.StreamConfig{Name: name, Durable: true}); err != nil {
+		if err := intact.CreateStream(t.Context(), broker.StreamConfig{Name: name, Durable: true}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	admin := rbac.Change{Grouping: &rbac.Grouping{User: "ann", Role: "role:admin"}}
-	if err := whole.Close(); err != nil {
+	if err := intact.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if err := os.CopyFS(in("secured"), os.DirFS(in("whole"))); err != nil {
@@ -139,7 +139,7 @@ func TestProvokedErrors(t *testing.T) {
 	if err := secured.Close(); err != nil {
 		t.Fatal(err)
 	}
-	for name, lose := range map[string]func(data string) error{
+	for name, corrupt := range map[string]func(data string) error{
 		"no-signing": func(data string) error { return os.WriteFile(filepath.Join(data, "meta", "signing"), nil, 0o600) },
 		"no-catalog": func(data string) error { return os.Remove(filepath.Join(data, "meta", "catalog.journal")) },
 		"no-end":     func(data string) error { return os.WriteFile(filepath.Join(data, "meta", "catalog.end"), nil, 0o600) },
@@ -164,16 +164,16 @@ func TestProvokedErrors(t *testing.T) {
 		if err := os.CopyFS(in(name), os.DirFS(in("whole"))); err != nil {
 			t.Fatal(err)
 		}
-		if err := lose(in(name)); err != nil {
+		if err := corrupt(in(name)); err != nil {
 			t.Fatal(err)
 		}
 	}
 	toTest := strings.NewReplacer("/tmp/", dir+"/", "127.0.0.1:5000", used.Addr().String(), "127.0.0.1:5080", used.AdminAddr().String())
-	toTable := strings.NewReplacer(dir+"/", "/tmp/", used.Addr().String(), "127.0.0.1:5000", used.AdminAddr().String(), "127.0.0.1:5080",
+	toGolden := strings.NewReplacer(dir+"/", "/tmp/", used.Addr().String(), "127.0.0.1:5000", used.AdminAddr().String(), "127.0.0.1:5080",
 		"(pid "+strconv.Itoa(os.Getpid())+")", "(pid 4242)")
 
-	// paste runs a command line; a broker that starts is ended. It shows the answer as the table has it.
-	paste := func(line string) (code int, answer string) {
+	// runLine runs a command line; a broker that starts is ended. It shows the answer as the table has it.
+	runLine := func(line string) (code int, message string) {
 		t.Helper()
 		words, err := exec.CommandContext(t.Context(), "sh", "-c", `printf '%s\0' `+toTest.Replace(line)).Output()
 		if err != nil {
@@ -189,31 +189,31 @@ func TestProvokedErrors(t *testing.T) {
 		}
 		signals := make(chan os.Signal, 1)
 		signals <- syscall.SIGTERM
-		var stdout, stderr output
+		var stdout, stderr syncBuffer
 		code = run(process{
-			args: args[1:], stdout: &stdout, stderr: &stderr, signals: signals, running: noBrokers,
+			args: args[1:], stdout: &stdout, stderr: &stderr, stopSignals: signals, findBrokers: noBrokers,
 			restart: func(time.Duration) error { return nil },
 			environ: []string{"GOMEMLIMIT=off", "FELIX_QUIC_BIND=127.0.0.1:0", "FELIX_BROKER_METRICS_BIND=off", "FELIX_DURABLE_STORAGE_DIR=" + in("data")},
 		})
-		return code, toTable.Replace(stderr.String())
+		return code, toGolden.Replace(stderr.String())
 	}
 	var text strings.Builder
 	for _, line := range mistakes {
-		withoutRights := func(run func()) { run() }
+		asUser := func(run func()) { run() }
 		if strings.Contains(line, "locked") {
-			withoutRights = asNobody
+			asUser = asNobody
 		}
 		var code int
-		var answer string
-		withoutRights(func() { code, answer = paste(line) })
-		fmt.Fprintf(&text, "$ %s\n%s[%d]\n\n", line, logID.ReplaceAllString(answer, ":9f86d081884c7d65"), code)
-		if raw := rawError.FindString(answer); raw != "" || code == exitOK {
-			t.Errorf("%s: exit code %d, and %q is no word for people:\n%s", line, code, raw, answer)
+		var message string
+		asUser(func() { code, message = runLine(line) })
+		fmt.Fprintf(&text, "$ %s\n%s[%d]\n\n", line, logIDPattern.ReplaceAllString(message, ":9f86d081884c7d65"), code)
+		if raw := rawErrorPattern.FindString(message); raw != "" || code == exitOK {
+			t.Errorf("%s: exit code %d, and %q is no word for people:\n%s", line, code, raw, message)
 		}
-		if command := unmarked.FindString(advice.ReplaceAllString(answer, "")); command != "" {
-			t.Errorf("%s: %q is a command outside of backquotes:\n%s", line, command, answer)
+		if command := unquotedCommandPattern.FindString(advicePattern.ReplaceAllString(message, "")); command != "" {
+			t.Errorf("%s: %q is a command outside of backquotes:\n%s", line, command, message)
 		}
-		for _, quoted := range advice.FindAllStringSubmatch(answer, -1) {
+		for _, quoted := range advicePattern.FindAllStringSubmatch(message, -1) {
 			command, then := quoted[1], ""
 			switch {
 			case strings.HasPrefix(command, "felix "):
@@ -223,12 +223,12 @@ func TestProvokedErrors(t *testing.T) {
 			case !strings.HasPrefix(command, "felixd "):
 				then = line
 			}
-			code, said := paste(command)
+			code, out := runLine(command)
 			if code == exitOK && then != "" {
-				code, said = paste(then)
+				code, out = runLine(then)
 			}
 			if code != exitOK {
-				t.Errorf("the advice %s ends with %d:\n%sIt was given here:\n%s", command, code, said, answer)
+				t.Errorf("the advice %s ends with %d:\n%sIt was given here:\n%s", command, code, out, message)
 			}
 		}
 	}

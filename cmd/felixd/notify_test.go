@@ -19,7 +19,7 @@ func TestNotifyFromStartToStop(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer systemd.Close()
-	systemd.SetReadDeadline(time.Now().Add(patience))
+	systemd.SetReadDeadline(time.Now().Add(testTimeout))
 	await := func(want string) {
 		t.Helper()
 		for buf := make([]byte, 256); ; {
@@ -32,7 +32,7 @@ func TestNotifyFromStartToStop(t *testing.T) {
 			}
 		}
 	}
-	d := start(t, []string{"NOTIFY_SOCKET=" + socket, "WATCHDOG_USEC=4000000", "WATCHDOG_PID="})
+	d := startDaemon(t, []string{"NOTIFY_SOCKET=" + socket, "WATCHDOG_USEC=4000000", "WATCHDOG_PID="})
 	await("EXTEND_TIMEOUT_USEC=20000000\n")
 	await("READY=1\nSTATUS=serving at " + d.Listen)
 	await("WATCHDOG=1")
@@ -42,7 +42,7 @@ func TestNotifyFromStartToStop(t *testing.T) {
 
 func TestNotifyFeedsTheWatchdogOnlyWhileLive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := newNotifier([]string{"NOTIFY_SOCKET=@none", "WATCHDOG_USEC=20000000"}, nil)
+		n := newSystemdNotifier([]string{"NOTIFY_SOCKET=@none", "WATCHDOG_USEC=20000000"}, nil)
 		defer n.close()
 		sent := make(chan byte, 100)
 		n.send = func(message string) { sent <- message[0] }
@@ -58,15 +58,15 @@ func TestNotifyFeedsTheWatchdogOnlyWhileLive(t *testing.T) {
 			}
 		}
 		var stalled atomic.Bool
-		n.starting()
+		n.notifyStarting()
 		expect("EEE")
-		n.ready("", func() bool { return !stalled.Load() })
+		n.notifyReady("", func() bool { return !stalled.Load() })
 		expect("RWWW")
 		stalled.Store(true)
 		expect("")
 		stalled.Store(false)
 		expect("WW")
-		n.stopping()
+		n.notifyStopping()
 		expect("S")
 	})
 }

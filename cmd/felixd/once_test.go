@@ -13,12 +13,12 @@ import (
 
 // Adds, conditional puts and commits of one client go on while the broker is killed again and again: none fails, and
 // each counts once.
-func TestWritesCountOnceOverKills(t *testing.T) {
+func TestWritesApplyExactlyOnceAcrossKills(t *testing.T) {
 	t.Parallel()
 	args := []string{"--core-shards", "1", "--dev-shards", "1"}
-	d := start(t, nil, args...)
+	d := startDaemon(t, nil, args...)
 	args = append(args, "--data", d.home+"/data", "--listen", d.Listen)
-	ctx, cancel := context.WithTimeout(context.Background(), 4*patience)
+	ctx, cancel := context.WithTimeout(context.Background(), 4*testTimeout)
 	defer cancel()
 	c := d.dial(ctx)
 	defer c.Close()
@@ -64,8 +64,8 @@ func TestWritesCountOnceOverKills(t *testing.T) {
 			}
 		}
 		d.signal(syscall.SIGKILL) // the others are anywhere between two answers
-		d.end()
-		d = start(t, nil, args...)
+		d.waitExit()
+		d = startDaemon(t, nil, args...)
 	}
 	for range writers {
 		<-steps

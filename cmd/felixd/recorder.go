@@ -18,57 +18,57 @@ import (
 
 // Bounds of a recorder.
 const (
-	logBytes   = 1 << 20 // older lines go, half of this at a time
-	traceBytes = 16 << 20
-	// traceBefore reaches back beyond the 4 s that a watchdog may need to notice a stall.
-	traceBefore = 10 * time.Second
-	// traceAfter ends before /live fails and the process is killed.
-	traceAfter = 2 * time.Second
-	// stallPause keeps the evidence of a stall from being replaced by that of its effects.
-	stallPause = 10 * time.Minute
+	maxRecentLogBytes = 1 << 20 // older lines go, half of this at a time
+	maxTraceBytes     = 16 << 20
+	// traceBeforeStall reaches back beyond the 4 s that a watchdog may need to notice a stall.
+	traceBeforeStall = 10 * time.Second
+	// traceAfterStall ends before /live fails and the process is killed.
+	traceAfterStall = 2 * time.Second
+	// captureCooldown keeps the evidence of a stall from being replaced by that of its effects.
+	captureCooldown = 10 * time.Minute
 )
 
-// A recorder keeps evidence for `felix doctor --bundle`: the last lines of the log, and what the process did when a
+// A stallRecorder keeps evidence for `felix doctor --bundle`: the last lines of the log, and what the process did when a
 // watchdog fired. It is here and not in the broker, since a process has one flight recorder.
-type recorder struct {
+type stallRecorder struct {
 	stalls chan struct{}
 
 	mu           sync.Mutex
 	older, newer []byte // whole lines
 }
 
-func newRecorder() *recorder { return &recorder{stalls: make(chan struct{})} }
+func newStallRecorder() *stallRecorder { return &stallRecorder{stalls: make(chan struct{})} }
 
 // Write takes one line of the log.
-func (r *recorder) Write(line []byte) (int, error) {
+func (r *stallRecorder) Write(line []byte) (int, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(r.newer)+len(line) > logBytes/2 {
+	if len(r.newer)+len(line) > maxRecentLogBytes/2 {
 		r.older, r.newer = r.newer, r.older[:0]
 	}
-	r.newer = append(r.newer, line[max(len(line)-logBytes/2, 0):]...)
+	r.newer = append(r.newer, line[max(len(line)-maxRecentLogBytes/2, 0):]...)
 	return len(line), nil
 }
 
-func (r *recorder) recentLog() []byte {
+func (r *stallRecorder) recentLog() []byte {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Concat(r.older, r.newer)
 }
 
 // onStall never blocks the watchdog. A stall is dropped while another is being kept, and in the pause after that.
-func (r *recorder) onStall() {
+func (r *stallRecorder) onStall() {
 	select {
 	case r.stalls <- struct{}{}:
 	default:
 	}
 }
 
-// watch keeps the evidence of stalls in dir until stop is called. With always the trace is of the time before a stall,
+// start keeps the evidence of stalls in dir until stop is called. With always the trace is of the time before a stall,
 // otherwise of the time after it.
-func (r *recorder) watch(dir string, always bool, log *slog.Logger) (stop func()) {
-	flight := trace.NewFlightRecorder(trace.FlightRecorderConfig{MinAge: traceBefore, MaxBytes: traceBytes})
-	if always {
+func (r *stallRecorder) start(dir string, traceAlways bool, log *slog.Logger) (stop func()) {
+	flight := trace.NewFlightRecorder(trace.FlightRecorderConfig{MinAge: traceBeforeStall, MaxBytes: maxTraceBytes})
+	if traceAlways {
 		if err := flight.Start(); err != nil {
 			log.Warn("the flight recorder does not run", "error", err)
 		}
@@ -77,7 +77,7 @@ func (r *recorder) watch(dir string, always bool, log *slog.Logger) (stop func()
 	var running sync.WaitGroup
 	running.Go(func() {
 		defer flight.Stop()
-		for ; ctx.Err() == nil; wait(ctx, stallPause) {
+		for ; ctx.Err() == nil; sleepContext(ctx, captureCooldown) {
 			select {
 			case <-ctx.Done():
 				return
@@ -94,7 +94,7 @@ func (r *recorder) watch(dir string, always bool, log *slog.Logger) (stop func()
 	return func() { cancel(); running.Wait() }
 }
 
-func wait(ctx context.Context, d time.Duration) {
+func sleepContext(ctx context.Context, d time.Duration) {
 	select {
 	case <-ctx.Done():
 	case <-time.After(d):
@@ -102,13 +102,13 @@ func wait(ctx context.Context, d time.Duration) {
 }
 
 // capture returns the contents of admin.StallFiles. It touches no disk, which may be what stands still.
-func (r *recorder) capture(ctx context.Context, flight *trace.FlightRecorder) (map[string][]byte, error) {
+func (r *stallRecorder) capture(ctx context.Context, flight *trace.FlightRecorder) (map[string][]byte, error) {
 	var stacks, events bytes.Buffer
 	err := pprof.Lookup("goroutine").WriteTo(&stacks, 1) // 2 would print arguments, and so parts of secrets
 	if !flight.Enabled() {
 		err = cmp.Or(err, flight.Start())
 		defer flight.Stop()
-		wait(ctx, traceAfter)
+		sleepContext(ctx, traceAfterStall)
 	}
 	_, traceErr := flight.WriteTo(&events)
 	files := map[string][]byte{"goroutines.txt": stacks.Bytes(), "log": r.recentLog(), "trace": events.Bytes()}

@@ -15,9 +15,9 @@ import (
 )
 
 func TestRecentLogIsBounded(t *testing.T) {
-	r := newRecorder()
-	r.Write(make([]byte, 2*logBytes))
-	if n := len(r.recentLog()); n > logBytes {
+	r := newStallRecorder()
+	r.Write(make([]byte, 2*maxRecentLogBytes))
+	if n := len(r.recentLog()); n > maxRecentLogBytes {
 		t.Errorf("%d bytes of one line are kept", n)
 	}
 	var all strings.Builder
@@ -25,17 +25,17 @@ func TestRecentLogIsBounded(t *testing.T) {
 		fmt.Fprintf(io.MultiWriter(r, &all), "%1000d\n", i)
 	}
 	got := string(r.recentLog())
-	if len(got) > logBytes || len(got) < logBytes/2 || !strings.HasSuffix(all.String(), "\n"+got) {
+	if len(got) > maxRecentLogBytes || len(got) < maxRecentLogBytes/2 || !strings.HasSuffix(all.String(), "\n"+got) {
 		t.Errorf("%d bytes are kept, or they are not the last lines", len(got))
 	}
 }
 
-// TestStallIsKept has this process stall, and the next broker in that data directory serve the evidence.
-func TestStallIsKept(t *testing.T) {
+// TestStallDiagnosticsAreSaved has this process stall, and the next broker in that data directory serve the evidence.
+func TestStallDiagnosticsAreSaved(t *testing.T) {
 	for _, always := range []bool{false, true} {
-		r, data := newRecorder(), t.TempDir()
+		r, data := newStallRecorder(), t.TempDir()
 		fmt.Fprintln(r, "core 0 is stalled")
-		stop := r.watch(filepath.Join(data, broker.StallDir), always, slog.New(slog.DiscardHandler))
+		stop := r.start(filepath.Join(data, broker.StallDir), always, slog.New(slog.DiscardHandler))
 		trace.Log(t.Context(), "", "before the stall")
 		r.stalls <- struct{}{}
 		r.onStall() // does not wait for the first
@@ -43,10 +43,10 @@ func TestStallIsKept(t *testing.T) {
 			t.Error("tracing goes on")
 		}
 
-		d := start(t, []string{"FELIX_NO_SUCH=1"}, "--data", data, "--segment-bytes", "1MiB",
+		d := startDaemon(t, []string{"FELIX_NO_SUCH=1"}, "--data", data, "--segment-bytes", "1MiB",
 			fmt.Sprint("--flight-recorder=", always))
 		has := func(path, text string) bool {
-			response, err := (&http.Client{Timeout: patience}).Get("http://" + d.Admin + path)
+			response, err := (&http.Client{Timeout: testTimeout}).Get("http://" + d.Admin + path)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -54,7 +54,7 @@ func TestStallIsKept(t *testing.T) {
 			body, _ := io.ReadAll(response.Body)
 			return strings.Contains(string(body), text)
 		}
-		want := map[string]string{"goroutines.txt": "TestStallIsKept", "log": "core 0 is stalled", "trace": " trace\x00"}
+		want := map[string]string{"goroutines.txt": "TestStallDiagnosticsAreSaved", "log": "core 0 is stalled", "trace": " trace\x00"}
 		for _, name := range api.StallFiles() {
 			if !has("/debug/stall?file="+name, want[name]) {
 				t.Errorf("%s lacks %q", name, want[name])

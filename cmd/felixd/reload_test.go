@@ -14,62 +14,62 @@ import (
 	"felix/client"
 )
 
-// configured starts felixd with a configuration file.
-func configured(t *testing.T, content string, args ...string) *daemon {
+// startWithConfig starts felixd with a configuration file.
+func startWithConfig(t *testing.T, content string, args ...string) *daemon {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "felix.yaml")
-	rewrite(t, file, content)
-	return start(t, nil, append(args, "--config", file, "--segment-bytes", "1MiB")...)
+	writeFile(t, file, content)
+	return startDaemon(t, nil, append(args, "--config", file, "--segment-bytes", "1MiB")...)
 }
 
-func rewrite(t *testing.T, file, content string) {
+func writeFile(t *testing.T, file, content string) {
 	t.Helper()
 	if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// says runs another felixd as the user of d, and wants an exit code and parts of the output.
-func (d *daemon) says(args string, code int, parts ...string) {
+// expectCommand runs another felixd as the user of d, and wants an exit code and parts of the output.
+func (d *daemon) expectCommand(args string, code int, parts ...string) {
 	d.t.Helper()
 	cmd := exec.Command(binary, strings.Fields(args)...)
-	cmd.Env = environment(d.home)
+	cmd.Env = testEnviron(d.home)
 	out, _ := cmd.CombinedOutput()
-	lacks := func(part string) bool { return !strings.Contains(string(out), part) }
-	if cmd.ProcessState.ExitCode() != code || slices.ContainsFunc(parts, lacks) {
+	isMissing := func(part string) bool { return !strings.Contains(string(out), part) }
+	if cmd.ProcessState.ExitCode() != code || slices.ContainsFunc(parts, isMissing) {
 		d.t.Fatalf("felixd %s: %v\n%s\nwant code %d and %q", args, cmd.ProcessState, out, code, parts)
 	}
 }
 
 func (d *daemon) setting(key string) broker.Setting {
-	_, answer := d.admin("GET", "/v1/settings", "")
-	all := decoded[struct{ Items []broker.Setting }](answer).Items
+	_, answer := d.adminRequest("GET", "/v1/settings", "")
+	all := decodeJSON[struct{ Items []broker.Setting }](answer).Items
 	return all[slices.IndexFunc(all, func(s broker.Setting) bool { return s.Key == key })]
 }
 
-func (d *daemon) logs(text string) {
+func (d *daemon) waitForLog(text string) {
 	d.t.Helper()
 	eventually(d.t, text+" in the log", func() bool { return strings.Contains(d.stderr.String(), text) })
 }
 
 func TestReload(t *testing.T) {
-	d := configured(t, "max_client_connections: 1\nlog_level: error", "--max-connections-per-ip", "9")
+	d := startWithConfig(t, "max_client_connections: 1\nlog_level: error", "--max-connections-per-ip", "9")
 	defer d.dial(t.Context()).Close()
 	if c, err := client.Dial(t.Context(), d.Listen, client.WithCAFile(d.CAFile)); err == nil {
 		c.Close()
 		t.Fatal("a second client is let in")
 	}
-	d.says("reload", exitOK, "Nothing has changed.")
+	d.expectCommand("reload", exitOK, "Nothing has changed.")
 	if log := d.stderr.String(); strings.Contains(log, "is reloaded") {
 		t.Errorf("at log_level error: %s", log)
 	}
 
-	rewrite(t, d.ConfigFile, "max_client_connections: 0\ndev_shards: 4\nmax_connections_per_ip: 1")
-	d.says("config check", exitOK, "max_client_connections waits for `felixd reload`: 1 -> 0")
-	d.says("reload", exitOK, "max_client_connections changed: 1 -> 0", "log_level changed: error -> info",
+	writeFile(t, d.ConfigFile, "max_client_connections: 0\ndev_shards: 4\nmax_connections_per_ip: 1")
+	d.expectCommand("config check", exitOK, "max_client_connections waits for `felixd reload`: 1 -> 0")
+	d.expectCommand("reload", exitOK, "max_client_connections changed: 1 -> 0", "log_level changed: error -> info",
 		"dev_shards waits for a restart: 1 -> 4", "flag --max-connections-per-ip wins over the file")
 	d.dial(t.Context()).Close()
-	d.logs("the configuration is reloaded")
+	d.waitForLog("the configuration is reloaded")
 	if s := d.setting("dev_shards"); s.Value != "1" || s.Pending != "4" || s.Reloadable || s.Origin != "default" {
 		t.Errorf("%+v", s)
 	}
@@ -78,8 +78,8 @@ func TestReload(t *testing.T) {
 	}
 
 	// A change that is taken back waits no more, and other spellings of a value are no change.
-	rewrite(t, d.ConfigFile, "max_client_connections: 0\nmax_frame_bytes: 16777216\nauto_create: yes")
-	if _, answer := d.admin("POST", "/v1/reload", ""); strings.TrimSpace(answer) != `{"changed":[],"pending_restart":[]}` {
+	writeFile(t, d.ConfigFile, "max_client_connections: 0\nmax_frame_bytes: 16777216\nauto_create: yes")
+	if _, answer := d.adminRequest("POST", "/v1/reload", ""); strings.TrimSpace(answer) != `{"changed":[],"pending_restart":[]}` {
 		t.Error(answer)
 	}
 	if s := d.setting("dev_shards"); s.Pending != "" {
@@ -88,9 +88,9 @@ func TestReload(t *testing.T) {
 }
 
 func TestReloadOfBrokenFiles(t *testing.T) {
-	d := configured(t, "memory_budget: 128MiB\nmax_client_connections: 5")
+	d := startWithConfig(t, "memory_budget: 128MiB\nmax_client_connections: 5")
 	const good = "max_client_connections: 6\n"
-	for content, complaint := range map[string]string{
+	for content, wantError := range map[string]string{
 		"":                     "is empty, and had memory_budget before",
 		good + "[":             "is not valid YAML",
 		good + "log_levl: 1":   "did you mean log_level?",
@@ -102,38 +102,38 @@ func TestReloadOfBrokenFiles(t *testing.T) {
 		good + "tls_client_ca: /nowhere":                             "tls_client_ca is",
 		good + "memory_budget: 1GiB\npublish_inflight_bytes: 256MiB": "memory_budget stays 128 MiB until a restart",
 	} {
-		rewrite(t, d.ConfigFile, content)
+		writeFile(t, d.ConfigFile, content)
 		d.signal(syscall.SIGHUP)
 		d.signal(syscall.SIGHUP)
-		d.says("reload --config "+d.ConfigFile, exitFailure, complaint, "runs as before")
-		d.says("config check", exitFailure, complaint)
+		d.expectCommand("reload --config "+d.ConfigFile, exitFailure, wantError, "runs as before")
+		d.expectCommand("config check", exitFailure, wantError)
 		if s := d.setting("max_client_connections"); s.Value != "5" {
 			t.Fatalf("%q has changed %+v", content, s)
 		}
 	}
-	d.logs("configuration rejected")
-	rewrite(t, d.ConfigFile, "# defaults")
+	d.waitForLog("configuration rejected")
+	writeFile(t, d.ConfigFile, "# defaults")
 	d.signal(syscall.SIGHUP)
 	eventually(t, "the default", func() bool { return d.setting("max_client_connections").Origin == "default" })
 }
 
 func TestReloadFindsItsBroker(t *testing.T) {
-	d := configured(t, "")
-	other := start(t, []string{"XDG_CONFIG_HOME=" + d.home}, "--segment-bytes", "1MiB")
-	d.says("reload", exitUsage, "2 brokers run here", d.AdminSocket, other.AdminSocket)
-	d.says("reload --config "+d.ConfigFile, exitOK, "Nothing has changed.")
-	d.says("reload --admin-socket "+other.AdminSocket, exitOK, "has no configuration file")
-	d.says("reload --data "+filepath.Dir(other.AdminSocket), exitOK, "has no configuration file")
-	d.says("reload --data /nowhere", exitFailure, "no broker answers at /nowhere/admin.sock")
-	d.says("reload --log-level warn", exitUsage, "write `log_level: warn`")
+	d := startWithConfig(t, "")
+	other := startDaemon(t, []string{"XDG_CONFIG_HOME=" + d.home}, "--segment-bytes", "1MiB")
+	d.expectCommand("reload", exitUsage, "2 brokers run here", d.AdminSocket, other.AdminSocket)
+	d.expectCommand("reload --config "+d.ConfigFile, exitOK, "Nothing has changed.")
+	d.expectCommand("reload --admin-socket "+other.AdminSocket, exitOK, "has no configuration file")
+	d.expectCommand("reload --data "+filepath.Dir(other.AdminSocket), exitOK, "has no configuration file")
+	d.expectCommand("reload --data /nowhere", exitFailure, "no broker answers at /nowhere/admin.sock")
+	d.expectCommand("reload --log-level warn", exitUsage, "write `log_level: warn`")
 }
 
 // The signals begin before felixd replaces itself for its timer slack, and go on until it serves.
 func TestHangupsDuringStart(t *testing.T) {
 	home := t.TempDir()
 	cmd := exec.Command(binary, "--listen=127.0.0.1:0", "--admin=off", "--segment-bytes=1MiB", "--data", home+"/data")
-	var out output
-	cmd.Env, cmd.Stdout, cmd.Stderr = environment(home, "FELIX_UNREAD=1"), &out, &out
+	var out syncBuffer
+	cmd.Env, cmd.Stdout, cmd.Stderr = testEnviron(home, "FELIX_UNREAD=1"), &out, &out
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -144,7 +144,7 @@ func TestHangupsDuringStart(t *testing.T) {
 		<-ended
 	}()
 	for began := time.Now(); !strings.Contains(out.String(), "is reloaded"); <-time.After(100 * time.Microsecond) {
-		if len(ended) > 0 || time.Since(began) > patience {
+		if len(ended) > 0 || time.Since(began) > testTimeout {
 			t.Fatalf("felixd does not serve: %s", &out)
 		}
 		if strings.Contains(out.String(), "FELIX_UNREAD") { // main runs

@@ -41,32 +41,32 @@ type Value struct {
 	Origin string // OriginDefault, "felix.yaml:3", "environment FELIX_AUTH", "flag --auth"
 }
 
-// Settled is the outcome of Load.
-type Settled struct {
+// Result is the outcome of Load.
+type Result struct {
 	Config   broker.Config
 	Values   []Value  // one for each setting, in the order of the table
 	Warnings []string // names in the environment that nothing reads
 	File     string   // the configuration file, absolute; empty for none
 
-	input Input    // with the file as it was named
-	notes []string // for felix.Source
-	blank bool     // the file had not even a comment
+	input       Input    // with the file as it was named
+	notes       []string // for felix.Source
+	fileIsBlank bool     // the file had not even a comment
 }
 
-// Given returns the values that something sets.
-func (s *Settled) Given() []Value {
+// Explicit returns the values that something sets.
+func (s *Result) Explicit() []Value {
 	return slices.DeleteFunc(slices.Clone(s.Values), func(v Value) bool { return v.Origin == OriginDefault })
 }
 
 // Source returns what lets a broker show this configuration, and load it again with the same flags and environment.
-func (s *Settled) Source() broker.ConfigSource {
+func (s *Result) Source() broker.ConfigSource {
 	source := broker.ConfigSource{Notes: s.notes, Read: s.input.reload}
 	for _, v := range s.Values {
 		text := cmp.Or(v.Text, "none")
-		if on, err := parseBool(text); v.Bool && err == nil { // another spelling is no change
+		if on, err := parseBool(text); v.IsBool && err == nil { // another spelling is no change
 			text = strconv.FormatBool(on)
-		} else if v.get != nil && v.Origin != OriginDefault {
-			text = v.get(&s.Config)
+		} else if v.format != nil && v.Origin != OriginDefault {
+			text = v.format(&s.Config)
 		}
 		source.Settings = append(source.Settings,
 			broker.Setting{Key: v.Key, Value: text, Origin: v.Origin, Default: v.Default, Help: v.Help})
@@ -76,20 +76,20 @@ func (s *Settled) Source() broker.ConfigSource {
 
 // reload is felix.Source.Read. It takes a file that has become blank for broken: a full disk leaves one, and so does
 // every program for a moment that writes in place. All quotas would go with it.
-func (in Input) reload(inForce []broker.Setting) (broker.Config, error) {
+func (in Input) reload(current []broker.Setting) (broker.Config, error) {
 	next, err := Load(in)
-	i := slices.IndexFunc(inForce, func(s broker.Setting) bool { return strings.HasPrefix(s.Origin, in.File+":") })
-	if next.blank && i >= 0 {
+	i := slices.IndexFunc(current, func(s broker.Setting) bool { return strings.HasPrefix(s.Origin, in.File+":") })
+	if next.fileIsBlank && i >= 0 {
 		err = fmt.Errorf("%s is empty, and had %s before; write it again, or leave a comment in it to take the defaults",
-			in.File, inForce[i].Key)
+			in.File, current[i].Key)
 	}
 	next.Config.Source = next.Source()
 	return next.Config, err
 }
 
-// toolEnv are names that the command line tools and the clients read. They often stand in the same environment
+// clientEnvNames are names that the command line tools and the clients read. They often stand in the same environment
 // and are no mistake there.
-var toolEnv = []string{
+var clientEnvNames = []string{
 	"FELIX_ADMIN", "FELIX_AUTH_TENANT", "FELIX_AUTH_TOKEN", "FELIX_AUTH_TOKEN_FILE", "FELIX_BROKERS", "FELIX_CA_FILE",
 	"FELIX_CLIENT_CERT_FILE", "FELIX_CLIENT_KEY_FILE", "FELIX_CLI_CONFIG", "FELIX_CONTEXT", "FELIX_INITIAL_MTU",
 	"FELIX_KEEPALIVE_MS", "FELIX_MAX_IDLE_TIMEOUT_MS", "FELIX_MTU_UPPER_BOUND", "FELIX_NAMESPACE", "FELIX_OUTPUT",
@@ -101,23 +101,23 @@ const ackOnCommitEnv = "FELIX_ACK_ON_COMMIT"
 
 // secret is PEM, also in base64, an API key or an invitation. random is what `openssl rand` prints.
 var (
-	secret = regexp.MustCompile(`-----BEGIN|^LS0tLS1CRUdJT|^fx[kj]_\S{32}`)
-	random = regexp.MustCompile(`^([[:alnum:]]{32,}|[[:alnum:]+/]{32,}=+)\s*$`)
+	secretPattern    = regexp.MustCompile(`-----BEGIN|^LS0tLS1CRUdJT|^fx[kj]_\S{32}`)
+	randomKeyPattern = regexp.MustCompile(`^([[:alnum:]]{32,}|[[:alnum:]+/]{32,}=+)\s*$`)
 )
 
 // Load puts a configuration together and checks it. The error names every problem: keys that do not exist, values out of
 // bounds, and what Config.Validate finds. Settled is filled in as far as possible in either case.
-func Load(in Input) (*Settled, error) {
-	var problems []error
-	environ := felixEnviron(in.Environ)
+func Load(in Input) (*Result, error) {
+	var errs []error
+	environ := felixVariables(in.Environ)
 	in.File = cmp.Or(in.File, environ[FileEnv])
 	delete(environ, FileEnv)
-	settled := &Settled{input: in}
-	settled.Config.InsecureOpen, settled.Config.Cluster.Rejoin = in.InsecureOpen, in.Rejoin
-	fromFile, err := settled.readFile(in.File)
-	problems = append(problems, err)
+	result := &Result{input: in}
+	result.Config.InsecureOpen, result.Config.Cluster.Rejoin = in.InsecureOpen, in.Rejoin
+	fromFile, err := result.readFile(in.File)
+	errs = append(errs, err)
 
-	for _, s := range table {
+	for _, s := range allSettings {
 		value := Value{Setting: s, Text: s.Default, Origin: OriginDefault}
 		if given, ok := fromFile[s.Key]; ok {
 			value.Text, value.Origin = given.text, given.origin
@@ -133,33 +133,33 @@ func Load(in Input) (*Settled, error) {
 			value.Text, value.Origin = fromEnv, "environment "+name
 		}
 		if given, ok := in.Flags[s.Key]; ok {
-			value.Text, value.Origin = given, "flag --"+s.Flag()
+			value.Text, value.Origin = given, "flag --"+s.FlagName()
 		}
 		if given, ok := fromFile[s.Key]; ok && given.text != value.Text {
-			settled.notes = append(settled.notes,
+			result.notes = append(result.notes,
 				fmt.Sprintf("%s in %s has no effect: %s wins over the file", s.Key, given.origin, value.Origin))
 		}
-		if secret.MatchString(value.Text) || strings.HasSuffix(s.Key, "_file") && random.MatchString(value.Text) {
+		if secretPattern.MatchString(value.Text) || strings.HasSuffix(s.Key, "_file") && randomKeyPattern.MatchString(value.Text) {
 			// Every other complaint quotes the value, and goes to logs, other brokers and bundles.
-			problems = append(problems, fmt.Errorf("%s (%s) holds a key or a certificate itself; "+
+			errs = append(errs, fmt.Errorf("%s (%s) holds a key or a certificate itself; "+
 				"put that into a file, and give its path", s.Key, value.Origin))
 			value.Text = "(not shown)"
 		}
-		settled.Values = append(settled.Values, value)
-		if value.Origin == OriginDefault && !s.preset {
+		result.Values = append(result.Values, value)
+		if value.Origin == OriginDefault && !s.applyDefault {
 			continue
 		}
-		if err := s.set(&settled.Config, value.Text); err != nil {
-			problems = append(problems, fmt.Errorf("%s is %q (%s); %w", s.Key, value.Text, value.Origin, err))
+		if err := s.set(&result.Config, value.Text); err != nil {
+			errs = append(errs, fmt.Errorf("%s is %q (%s); %w", s.Key, value.Text, value.Origin, err))
 		}
 	}
-	settled.Warnings = unread(environ)
-	problems = append(problems, settled.Config.Validate())
-	return settled, errors.Join(problems...)
+	result.Warnings = unusedEnvWarnings(environ)
+	errs = append(errs, result.Config.Validate())
+	return result, errors.Join(errs...)
 }
 
-// felixEnviron picks the variables that are meant for felix. A blank one counts as not set.
-func felixEnviron(environ []string) map[string]string {
+// felixVariables picks the variables that are meant for felix. A blank one counts as not set.
+func felixVariables(environ []string) map[string]string {
 	picked := map[string]string{}
 	for _, entry := range environ {
 		name, value, _ := strings.Cut(entry, "=")
@@ -170,16 +170,16 @@ func felixEnviron(environ []string) map[string]string {
 	return picked
 }
 
-// unread warns of the variables that are left over when every setting has taken its own.
-func unread(environ map[string]string) []string {
+// unusedEnvWarnings warns of the variables that are left over when every setting has taken its own.
+func unusedEnvWarnings(environ map[string]string) []string {
 	var known []string
-	for _, s := range table {
+	for _, s := range allSettings {
 		known = append(known, s.Env...)
 	}
 	var warnings []string
 	for name := range environ {
 		switch {
-		case slices.Contains(toolEnv, name):
+		case slices.Contains(clientEnvNames, name):
 		case slices.Contains(known, name):
 			warnings = append(warnings, fmt.Sprintf("environment %s is not used: another name of the same setting is set too", name))
 		case name == ackOnCommitEnv:
@@ -199,7 +199,7 @@ type fileValue struct{ text, origin string }
 
 // readFile reads flat YAML: keys of the table with a scalar or a list of scalars each. The values that could
 // be read are returned beside the problems of the others.
-func (s *Settled) readFile(file string) (map[string]fileValue, error) {
+func (s *Result) readFile(file string) (map[string]fileValue, error) {
 	if file == "" {
 		s.notes = append(s.notes, "this broker has no configuration file; restart it with --config FILE to give it one")
 		return nil, nil
@@ -212,7 +212,7 @@ func (s *Settled) readFile(file string) (map[string]fileValue, error) {
 		}
 		return nil, fmt.Errorf("the configuration file %q cannot be read: %w; give the path of a file that this user can read", file, err)
 	}
-	s.blank = len(bytes.TrimSpace(content)) == 0
+	s.fileIsBlank = len(bytes.TrimSpace(content)) == 0
 	return parseSettingsFile(file, content)
 }
 
@@ -234,36 +234,36 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 		return nil, fmt.Errorf("%s:%d:%d: this is not a list of settings; write one key: value on each line", file, root.Line, root.Column)
 	}
 	var keys []string
-	for _, s := range table {
+	for _, s := range allSettings {
 		keys = append(keys, s.Key)
 	}
 	values := map[string]fileValue{}
-	var problems []error
+	var errs []error
 	for i := 0; i+1 < len(root.Content); i += 2 {
 		key, node := root.Content[i], root.Content[i+1]
-		bad := func(n *yaml.Node, format string, args ...any) {
-			problems = append(problems, fmt.Errorf("%s:%d:%d: "+format, append([]any{file, n.Line, n.Column}, args...)...))
+		reject := func(n *yaml.Node, format string, args ...any) {
+			errs = append(errs, fmt.Errorf("%s:%d:%d: "+format, append([]any{file, n.Line, n.Column}, args...)...))
 		}
 		if !slices.Contains(keys, key.Value) {
-			bad(key, "there is no setting %q%s", key.Value, didYouMean(key.Value, keys))
+			reject(key, "there is no setting %q%s", key.Value, didYouMean(key.Value, keys))
 			continue
 		}
-		if _, twice := values[key.Value]; twice {
-			bad(key, "%s is set twice; remove one", key.Value)
+		if _, duplicate := values[key.Value]; duplicate {
+			reject(key, "%s is set twice; remove one", key.Value)
 			continue
 		}
-		text, ok := scalars(node)
+		text, ok := scalarText(node)
 		if !ok {
-			bad(node, "%s has no plain value; write %s: value", key.Value, key.Value)
+			reject(node, "%s has no plain value; write %s: value", key.Value, key.Value)
 			continue
 		}
 		values[key.Value] = fileValue{text, file + ":" + strconv.Itoa(node.Line)}
 	}
-	return values, errors.Join(problems...)
+	return values, errors.Join(errs...)
 }
 
-// scalars returns the text of a scalar, or of a list of them with commas in between.
-func scalars(node *yaml.Node) (text string, ok bool) {
+// scalarText returns the text of a scalar, or of a list of them with commas in between.
+func scalarText(node *yaml.Node) (text string, ok bool) {
 	switch {
 	case node.Kind == yaml.ScalarNode && node.Tag != "!!null":
 		return node.Value, true
@@ -283,8 +283,8 @@ func scalars(node *yaml.Node) (text string, ok bool) {
 // NearestFlag returns the flag of the setting nearest to a misspelt one, "" when none is near.
 func NearestFlag(flag string) string {
 	var flags []string
-	for _, s := range table {
-		flags = append(flags, s.Flag())
+	for _, s := range allSettings {
+		flags = append(flags, s.FlagName())
 	}
 	return Nearest(flag, flags)
 }

@@ -14,20 +14,20 @@ import (
 
 // Setting is one row of the table that felixd's flags, environment, configuration file and documents come from.
 type Setting struct {
-	Key     string   // in the file; the flag is the key with dashes
-	Env     []string // environment names, the first is the one to use
-	Default string   // as one would write it, or in words; "none" where there is none
-	Bounds  string   // of the value, for people
-	Help    string   // one line
-	Bool    bool     // a switch: its flag needs no value
+	Key           string   // in the file; the flag is the key with dashes
+	Env           []string // environment names, the first is the one to use
+	Default       string   // as one would write it, or in words; "none" where there is none
+	AllowedValues string   // of the value, for people
+	Help          string   // one line
+	IsBool        bool     // a switch: its flag needs no value
 
-	preset bool                                      // Default is set where nothing is given: the zero value of the field means another
-	set    func(c *broker.Config, text string) error // an error says what to give instead
-	get    func(c *broker.Config) string             // of a number: its one spelling
+	applyDefault bool                                      // Default is set where nothing is given: the zero value of the field means another
+	set          func(c *broker.Config, text string) error // an error says what to give instead
+	format       func(c *broker.Config) string             // of a number: its one spelling
 }
 
-// Flag is the name of the command line flag.
-func (s Setting) Flag() string { return strings.ReplaceAll(s.Key, "_", "-") }
+// FlagName is the name of the command line flag.
+func (s Setting) FlagName() string { return strings.ReplaceAll(s.Key, "_", "-") }
 
 // DefaultValue is Default where that can be given as a value, and else "".
 func (s Setting) DefaultValue() string {
@@ -37,8 +37,8 @@ func (s Setting) DefaultValue() string {
 	return s.Default
 }
 
-// envNames are the environment names that do not follow from the key.
-var envNames = map[string][]string{
+// envOverrides are the environment names that do not follow from the key.
+var envOverrides = map[string][]string{
 	"listen":                      {"FELIX_QUIC_BIND"},
 	"listeners":                   {"FELIX_QUIC_LISTENERS"},
 	"advertise":                   {"FELIX_CLIENT_ADVERTISE_ADDR"},
@@ -64,17 +64,17 @@ var envNames = map[string][]string{
 }
 
 // All returns the table, in the order of the documents.
-func All() []Setting { return slices.Clone(table) }
+func All() []Setting { return slices.Clone(allSettings) }
 
-var table = makeTable()
+var allSettings = buildSettings()
 
-func makeTable() []Setting {
+func buildSettings() []Setting {
 	numbers := map[string]Setting{}
 	var keys []string
 	for _, l := range broker.AllLimits() {
 		if l.Key != "" {
 			numbers[l.Key] = Setting{
-				Key: l.Key, Default: l.DefaultText(), Bounds: l.RangeText(), Help: l.Description, set: l.Set, get: l.ValueText,
+				Key: l.Key, Default: l.DefaultText(), AllowedValues: l.RangeText(), Help: l.Description, set: l.Set, format: l.ValueText,
 			}
 			keys = append(keys, l.Key)
 		}
@@ -85,121 +85,121 @@ func makeTable() []Setting {
 		return s
 	}
 	slack := number("timer_slack_us")
-	slack.Default, slack.preset = "200", true
+	slack.Default, slack.applyDefault = "200", true
 	segment := number("segment_bytes")
-	segment.preset = true // a broker without a data directory would take smaller ones
+	segment.applyDefault = true // a broker without a data directory would take smaller ones
 
 	rows := []Setting{
-		text("listen", "127.0.0.1:5000", "IP:port", "address of the shared port, UDP and TCP; port 0 takes a free one",
+		stringSetting("listen", "127.0.0.1:5000", "IP:port", "address of the shared port, UDP and TCP; port 0 takes a free one",
 			func(c *broker.Config) *string { return &c.Listen }),
 		number("listeners"),
-		{Key: "listener_ports", Default: "listen + 1, + 2, ...", Bounds: "0 to 65535 each",
+		{Key: "listener_ports", Default: "listen + 1, + 2, ...", AllowedValues: "0 to 65535 each",
 			Help: "own ports of the listening cores, one for each",
-			set:  list(0, 65535, func(c *broker.Config) *[]uint16 { return &c.ListenerPorts })},
-		text("advertise", "", "host or host:port",
+			set:  listSetter(0, 65535, func(c *broker.Config) *[]uint16 { return &c.ListenerPorts })},
+		stringSetting("advertise", "", "host or host:port",
 			"address that clients are told; needed to announce own ports on an unspecified listen address",
 			func(c *broker.Config) *string { return &c.Advertise }),
 		number("core_shards"),
-		{Key: "core_cpus", Default: "every CPU allowed", Bounds: "0 to 4095 each", Help: "CPUs for pinned cores, in order",
-			set: list(0, 4095, func(c *broker.Config) *[]int { return &c.CoreCPUs })},
+		{Key: "core_cpus", Default: "every CPU allowed", AllowedValues: "0 to 4095 each", Help: "CPUs for pinned cores, in order",
+			set: listSetter(0, 4095, func(c *broker.Config) *[]int { return &c.CoreCPUs })},
 		number("core_spin_us"),
 		slack,
-		boolean("flight_recorder", false,
+		boolSetting("flight_recorder", false,
 			"traces all the time, which costs CPU, to keep the 10 s before a stall instead of the 2 s after it",
 			func(c *broker.Config, on bool) { c.FlightRecorder = on }),
-		text("admin", "127.0.0.1:8080", "IP:port, or off", "address of the HTTP listener for health, metrics, pprof and REST",
+		stringSetting("admin", "127.0.0.1:8080", "IP:port, or off", "address of the HTTP listener for health, metrics, pprof and REST",
 			func(c *broker.Config) *string { return &c.Admin }),
-		text("admin_socket", "", "path",
+		stringSetting("admin_socket", "", "path",
 			"unix socket with the same API, for the owner of the process only; without it admin.sock in data",
 			func(c *broker.Config) *string { return &c.AdminSocket }),
-		text("admin_key_file", "", "file",
+		stringSetting("admin_key_file", "", "file",
 			"holds a key for the admin listener and for clients that may do everything, where nobody reaches the socket",
 			func(c *broker.Config) *string { return &c.AdminKeyFile }),
-		text("data", "./felix-data", "directory", "node identity, development certificate, catalog and log",
+		stringSetting("data", "./felix-data", "directory", "node identity, development certificate, catalog and log",
 			func(c *broker.Config) *string { return &c.DataDir }),
 		number("memory_budget"),
-		choice("log_level", "info", "the lowest level that is logged",
+		enumSetting("log_level", "info", "the lowest level that is logged",
 			func(c *broker.Config) *slog.Level { return &c.LogLevel },
-			word[slog.Level]{"debug", slog.LevelDebug}, word[slog.Level]{"info", slog.LevelInfo},
-			word[slog.Level]{"warn", slog.LevelWarn}, word[slog.Level]{"error", slog.LevelError}),
-		text("join", "", "file", "holds the token of `felix cluster invite`; not looked at once the broker has joined",
+			enumValue[slog.Level]{"debug", slog.LevelDebug}, enumValue[slog.Level]{"info", slog.LevelInfo},
+			enumValue[slog.Level]{"warn", slog.LevelWarn}, enumValue[slog.Level]{"error", slog.LevelError}),
+		stringSetting("join", "", "file", "holds the token of `felix cluster invite`; not looked at once the broker has joined",
 			func(c *broker.Config) *string { return &c.Cluster.Join }),
-		text("cluster_peers", "", "host:port, ...",
+		stringSetting("cluster_peers", "", "host:port, ...",
 			"peer ports of the brokers that form a cluster, this one's too; later where it looks for those that have moved",
 			func(c *broker.Config) *string { return &c.Cluster.Peers }),
-		text("cluster_secret_file", "", "file", "holds the secret that lets the brokers of cluster_peers in",
+		stringSetting("cluster_secret_file", "", "file", "holds the secret that lets the brokers of cluster_peers in",
 			func(c *broker.Config) *string { return &c.Cluster.SecretFile }),
-		boolean("must_join", false, "the broker neither runs alone nor founds a cluster; for one that has lost its disk",
+		boolSetting("must_join", false, "the broker neither runs alone nor founds a cluster; for one that has lost its disk",
 			func(c *broker.Config, on bool) { c.Cluster.MustJoin = on }),
-		text("node_name", "", "as a host name", "of this broker in a cluster; without it felix- and eight digits",
+		stringSetting("node_name", "", "as a host name", "of this broker in a cluster; without it felix- and eight digits",
 			func(c *broker.Config) *string { return &c.Cluster.Name }),
-		text("zone", "", "text", "what can fail as a whole; the copies of a lane are in three where there are three",
+		stringSetting("zone", "", "text", "what can fail as a whole; the copies of a lane are in three where there are three",
 			func(c *broker.Config) *string { return &c.Cluster.Zone }),
-		text("peer_listen", "", "IP:port", "TCP port for other brokers, opened in a cluster only; without it listen + 100",
+		stringSetting("peer_listen", "", "IP:port", "TCP port for other brokers, opened in a cluster only; without it listen + 100",
 			func(c *broker.Config) *string { return &c.Cluster.Listen }),
-		text("peer_advertise", "", "host or host:port",
+		stringSetting("peer_advertise", "", "host or host:port",
 			"address that other brokers are told; without it that of peer_listen, of advertise, or the host name",
 			func(c *broker.Config) *string { return &c.Cluster.Advertise }),
-		choice("auth", "tokens, on loopback any until there is an identity",
+		enumSetting("auth", "tokens, on loopback any until there is an identity",
 			"tokens = API keys, tokens and certificates have the rights that they were given; "+
 				"any = whoever comes may do everything",
 			func(c *broker.Config) *broker.AuthMode { return &c.Auth },
-			word[broker.AuthMode]{"tokens", broker.AuthTokens}, word[broker.AuthMode]{"any", broker.AuthAny}),
+			enumValue[broker.AuthMode]{"tokens", broker.AuthTokens}, enumValue[broker.AuthMode]{"any", broker.AuthAny}),
 		number("session_max_age_seconds"),
 		number("exchange_token_ttl_seconds"),
-		text("oidc_algorithms", "RS256,ES256", "RS*, PS*, ES*, EdDSA", "what identity providers may sign their tokens with",
+		stringSetting("oidc_algorithms", "RS256,ES256", "RS*, PS*, ES*, EdDSA", "what identity providers may sign their tokens with",
 			func(c *broker.Config) *string { return &c.OIDCAlgorithms }),
-		boolean("oidc_allow_private", false, "lets identity providers have private addresses, which tenants can then probe",
+		boolSetting("oidc_allow_private", false, "lets identity providers have private addresses, which tenants can then probe",
 			func(c *broker.Config, on bool) { c.OIDCAllowPrivate = on }),
-		boolean("auto_create", true, "first use of a name creates tenant, namespace and stream, at most 1,024 streams; clients may create and delete streams",
+		boolSetting("auto_create", true, "first use of a name creates tenant, namespace and stream, at most 1,024 streams; clients may create and delete streams",
 			func(c *broker.Config, on bool) {
 				if c.AutoCreate = broker.Off; on {
 					c.AutoCreate = broker.On
 				}
 			}),
-		boolean("auto_create_memory", false, "makes streams of first use in memory instead of durable",
+		boolSetting("auto_create_memory", false, "makes streams of first use in memory instead of durable",
 			func(c *broker.Config, on bool) { c.AutoCreateMemory = on }),
 		number("dev_shards"),
-		choice("fsync_mode", "on_commit",
+		enumSetting("fsync_mode", "on_commit",
 			"what a durable record waits for where its stream names nothing: the disk, or the write with a sync later, or the write",
 			func(c *broker.Config) *broker.FsyncMode { return &c.Log.FsyncMode },
-			word[broker.FsyncMode]{"on_commit", broker.OnCommit}, word[broker.FsyncMode]{"periodic", broker.Periodic},
-			word[broker.FsyncMode]{"none", broker.NoSync}),
+			enumValue[broker.FsyncMode]{"on_commit", broker.OnCommit}, enumValue[broker.FsyncMode]{"periodic", broker.Periodic},
+			enumValue[broker.FsyncMode]{"none", broker.NoSync}),
 		number("fsync_interval_ms"),
 		segment,
 		number("retention_seconds"),
 		number("retention_bytes"),
-		choice("storage_backend", "auto", "how groups of records are written; 1 and 0 stand for io_uring and sync",
+		enumSetting("storage_backend", "auto", "how groups of records are written; 1 and 0 stand for io_uring and sync",
 			func(c *broker.Config) *broker.StorageBackend { return &c.Log.Backend },
-			word[broker.StorageBackend]{"auto", broker.StorageAuto}, word[broker.StorageBackend]{"sync", broker.StorageSync},
-			word[broker.StorageBackend]{"io_uring", broker.StorageURing}, word[broker.StorageBackend]{"1", broker.StorageURing},
-			word[broker.StorageBackend]{"0", broker.StorageSync}),
-		{Key: "accept_lost_lane", Default: "none", Bounds: "lane:log, ...",
+			enumValue[broker.StorageBackend]{"auto", broker.StorageAuto}, enumValue[broker.StorageBackend]{"sync", broker.StorageSync},
+			enumValue[broker.StorageBackend]{"io_uring", broker.StorageURing}, enumValue[broker.StorageBackend]{"1", broker.StorageURing},
+			enumValue[broker.StorageBackend]{"0", broker.StorageSync}),
+		{Key: "accept_lost_lane", Default: "none", AllowedValues: "lane:log, ...",
 			Help: "names lanes that are lost, as the refused start has printed them, and goes on without their records; good for one loss each",
 			set: func(c *broker.Config, value string) error {
-				if !lostLanes.MatchString(value) {
+				if !lostLanesPattern.MatchString(value) {
 					return errors.New("give what the refused start has printed, such as 0:9f86d081884c7d65")
 				}
 				c.Log.AcceptLostLane = value
 				return nil
 			}},
-		text("tls_cert", "", "PEM file", "certificate chain; without it a development certificate is made and kept in data",
+		stringSetting("tls_cert", "", "PEM file", "certificate chain; without it a development certificate is made and kept in data",
 			func(c *broker.Config) *string { return &c.TLSCert }),
-		text("tls_key", "", "PEM file", "key of tls_cert", func(c *broker.Config) *string { return &c.TLSKey }),
-		text("tls_client_ca", "", "PEM file",
+		stringSetting("tls_key", "", "PEM file", "key of tls_cert", func(c *broker.Config) *string { return &c.TLSKey }),
+		stringSetting("tls_client_ca", "", "PEM file",
 			"who signs the certificates of clients; one that shows such a certificate needs no token",
 			func(c *broker.Config) *string { return &c.TLSClientCA }),
-		text("tls_cert_export", "", "file", "where to write the development certificate for clients",
+		stringSetting("tls_cert_export", "", "file", "where to write the development certificate for clients",
 			func(c *broker.Config) *string { return &c.TLSCertExport }),
-		boolean("tls_require_alpn", false, "refuses clients that offer no ALPN",
+		boolSetting("tls_require_alpn", false, "refuses clients that offer no ALPN",
 			func(c *broker.Config, on bool) { c.RequireALPN = on }),
-		choice("sub_queue_policy", "drop_new", "rule for a full subscriber queue of in-memory streams that name none",
+		enumSetting("sub_queue_policy", "drop_new", "rule for a full subscriber queue of in-memory streams that name none",
 			func(c *broker.Config) *broker.OverflowPolicy { return &c.SubQueuePolicy },
-			word[broker.OverflowPolicy]{"drop_new", broker.DropNew}, word[broker.OverflowPolicy]{"drop_old", broker.DropOld}, word[broker.OverflowPolicy]{"block", broker.Block}),
-		boolean("pub_ingress_wait", true,
+			enumValue[broker.OverflowPolicy]{"drop_new", broker.DropNew}, enumValue[broker.OverflowPolicy]{"drop_old", broker.DropOld}, enumValue[broker.OverflowPolicy]{"block", broker.Block}),
+		boolSetting("pub_ingress_wait", true,
 			"publishes without ack wait for a slot, for bytes and for quota; false drops them at once, counted by tenant and stream",
 			func(c *broker.Config, on bool) { c.Limits.ShedUnacked = !on }),
-		{Key: "tenant_publish_quotas", Default: "none", Bounds: "tenant=bytes/records, ...",
+		{Key: "tenant_publish_quotas", Default: "none", AllowedValues: "tenant=bytes/records, ...",
 			Help: "quotas of single tenants in place of the two for each; what PUT /v1/tenants/T/quota has set goes before them",
 			set:  setQuotas},
 	}
@@ -210,19 +210,19 @@ func makeTable() []Setting {
 	}
 	for i := range rows {
 		s := &rows[i]
-		if s.Env = envNames[s.Key]; s.Env == nil {
+		if s.Env = envOverrides[s.Key]; s.Env == nil {
 			s.Env = []string{"FELIX_" + strings.ToUpper(s.Key)}
 		}
 	}
 	return rows
 }
 
-var lostLanes = regexp.MustCompile(`^([0-9]+:[0-9a-f]{16}(, *|$))+$`)
+var lostLanesPattern = regexp.MustCompile(`^([0-9]+:[0-9a-f]{16}(, *|$))+$`)
 
-// text is any string. Off stands for the empty one, which environment variables cannot say.
-func text(key, standard, bounds, help string, field func(*broker.Config) *string) Setting {
-	s := Setting{Key: key, Default: standard, Bounds: bounds, Help: help, preset: standard != ""}
-	if standard == "" {
+// stringSetting is any string. Off stands for the empty one, which environment variables cannot say.
+func stringSetting(key, defaultValue, allowed, help string, field func(*broker.Config) *string) Setting {
+	s := Setting{Key: key, Default: defaultValue, AllowedValues: allowed, Help: help, applyDefault: defaultValue != ""}
+	if defaultValue == "" {
 		s.Default = "none"
 	}
 	s.set = func(c *broker.Config, value string) error {
@@ -235,8 +235,8 @@ func text(key, standard, bounds, help string, field func(*broker.Config) *string
 	return s
 }
 
-// list reads comma-separated numbers from low to high, each at most once.
-func list[T int | uint16](low, high int, field func(*broker.Config) *[]T) func(*broker.Config, string) error {
+// listSetter reads comma-separated numbers from low to high, each at most once.
+func listSetter[T int | uint16](low, high int, field func(*broker.Config) *[]T) func(*broker.Config, string) error {
 	return func(c *broker.Config, value string) error {
 		var numbers []T
 		for word := range strings.SplitSeq(value, ",") {
@@ -254,9 +254,9 @@ func list[T int | uint16](low, high int, field func(*broker.Config) *[]T) func(*
 	}
 }
 
-// boolean is true or false, in the spellings of YAML and of environment files.
-func boolean(key string, standard bool, help string, apply func(c *broker.Config, on bool)) Setting {
-	return Setting{Key: key, Default: strconv.FormatBool(standard), Bounds: "true, false", Help: help, Bool: true,
+// boolSetting is true or false, in the spellings of YAML and of environment files.
+func boolSetting(key string, defaultValue bool, help string, apply func(c *broker.Config, on bool)) Setting {
+	return Setting{Key: key, Default: strconv.FormatBool(defaultValue), AllowedValues: "true, false", Help: help, IsBool: true,
 		set: func(c *broker.Config, value string) error {
 			on, err := parseBool(value)
 			if err == nil {
@@ -276,19 +276,19 @@ func parseBool(value string) (bool, error) {
 	return false, errors.New("give true or false")
 }
 
-// word is a text that stands for a value.
-type word[T any] struct {
+// enumValue is a text that stands for a value.
+type enumValue[T any] struct {
 	text  string
 	value T
 }
 
-// choice is one of a few words.
-func choice[T any](key, standard, help string, field func(*broker.Config) *T, words ...word[T]) Setting {
+// enumSetting is one of a few words.
+func enumSetting[T any](key, defaultValue, help string, field func(*broker.Config) *T, words ...enumValue[T]) Setting {
 	var texts []string
 	for _, w := range words {
 		texts = append(texts, w.text)
 	}
-	return Setting{Key: key, Default: standard, Bounds: strings.Join(texts, ", "), Help: help,
+	return Setting{Key: key, Default: defaultValue, AllowedValues: strings.Join(texts, ", "), Help: help,
 		set: func(c *broker.Config, value string) error {
 			for _, w := range words {
 				if w.text == value {
@@ -316,7 +316,7 @@ func setQuotas(c *broker.Config, value string) error {
 			return fmt.Errorf("%q is not a quota; give tenant=bytes/records for each tenant with commas between them, "+
 				"for example orders=10MiB/5000,audit=0/100, where 0 bounds nothing", word)
 		}
-		if _, twice := list[tenant]; twice {
+		if _, duplicate := list[tenant]; duplicate {
 			return fmt.Errorf("tenant %s is there twice; give one quota for each", tenant)
 		}
 		list[tenant] = broker.Quota{BytesPerSec: n, MsgsPerSec: m}

@@ -17,12 +17,12 @@ import (
 )
 
 // load is Load without a file.
-func load(environ []string, flags map[string]string) (*Settled, error) {
+func load(environ []string, flags map[string]string) (*Result, error) {
 	return Load(Input{Environ: environ, Flags: flags})
 }
 
-// value returns the setting key of s.
-func value(t *testing.T, s *Settled, key string) Value {
+// findValue returns the setting key of s.
+func findValue(t *testing.T, s *Result, key string) Value {
 	t.Helper()
 	for _, v := range s.Values {
 		if v.Key == key {
@@ -61,23 +61,23 @@ func TestSettingsPrecedence(t *testing.T) {
 		{"file named by the environment", Input{Environ: []string{FileEnv + "=" + file}}, "127.0.0.1:7001", file + ":2", 3, file + ":3"},
 	}
 	for _, test := range tests {
-		settled, err := Load(test.in)
+		result, err := Load(test.in)
 		if err != nil {
 			t.Errorf("%s: %v", test.name, err)
 			continue
 		}
-		if got := value(t, settled, "listen"); settled.Config.Listen != test.listen || got.Text != test.listen || got.Origin != test.origin {
-			t.Errorf("%s: listen is %q (%+v), want %q from %q", test.name, settled.Config.Listen, got, test.listen, test.origin)
+		if got := findValue(t, result, "listen"); result.Config.Listen != test.listen || got.Text != test.listen || got.Origin != test.origin {
+			t.Errorf("%s: listen is %q (%+v), want %q from %q", test.name, result.Config.Listen, got, test.listen, test.origin)
 		}
-		if got := value(t, settled, "dev_shards"); settled.Config.DevShards != test.devShards || got.Origin != test.shardsOrigin {
-			t.Errorf("%s: dev_shards is %d from %q, want %d from %q", test.name, settled.Config.DevShards, got.Origin, test.devShards, test.shardsOrigin)
+		if got := findValue(t, result, "dev_shards"); result.Config.DevShards != test.devShards || got.Origin != test.shardsOrigin {
+			t.Errorf("%s: dev_shards is %d from %q, want %d from %q", test.name, result.Config.DevShards, got.Origin, test.devShards, test.shardsOrigin)
 		}
-		if len(settled.Warnings) != 0 {
-			t.Errorf("%s: warnings %q", test.name, settled.Warnings)
+		if len(result.Warnings) != 0 {
+			t.Errorf("%s: warnings %q", test.name, result.Warnings)
 		}
 	}
-	settled, _ := Load(Input{File: file})
-	if got := settled.Config.ListenerPorts; !slices.Equal(got, []uint16{7002, 7003}) {
+	result, _ := Load(Input{File: file})
+	if got := result.Config.ListenerPorts; !slices.Equal(got, []uint16{7002, 7003}) {
 		t.Errorf("listener_ports is %v", got)
 	}
 }
@@ -85,8 +85,8 @@ func TestSettingsPrecedence(t *testing.T) {
 // TestSettingsNames checks what no reader of the table can see: names are unique and follow the rule.
 func TestSettingsNames(t *testing.T) {
 	seen := map[string]bool{}
-	for _, s := range table {
-		for _, name := range append([]string{s.Key, s.Flag()}, s.Env...) {
+	for _, s := range allSettings {
+		for _, name := range append([]string{s.Key, s.FlagName()}, s.Env...) {
 			if seen[name] && name != s.Key {
 				t.Errorf("%s: the name %s is taken", s.Key, name)
 			}
@@ -97,8 +97,8 @@ func TestSettingsNames(t *testing.T) {
 				t.Errorf("%s: environment name %s", s.Key, name)
 			}
 		}
-		if s.Help == "" || s.Bounds == "" {
-			t.Errorf("%s: help %q, bounds %q", s.Key, s.Help, s.Bounds)
+		if s.Help == "" || s.AllowedValues == "" {
+			t.Errorf("%s: help %q, bounds %q", s.Key, s.Help, s.AllowedValues)
 		}
 	}
 	for _, name := range []string{
@@ -219,37 +219,37 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"log_level":            {"warn", func(c broker.Config) bool { return c.LogLevel == slog.LevelWarn }},
 		"repair_bytes_per_sec": {"9 MiB", func(c broker.Config) bool { return c.Cluster.RepairBytesPerSec == 9<<20 }},
 	}
-	for _, s := range table {
+	for _, s := range allSettings {
 		test, ok := tests[s.Key]
 		if !ok {
 			t.Errorf("%s: no test", s.Key)
 			continue
 		}
-		settled, err := load(nil, map[string]string{s.Key: test.text})
-		if err != nil && !onlyRelations(err) {
+		result, err := load(nil, map[string]string{s.Key: test.text})
+		if err != nil && !isCrossSettingError(err) {
 			t.Errorf("%s=%s: %v", s.Key, test.text, err)
 		}
-		if !test.ok(settled.Config) {
+		if !test.ok(result.Config) {
 			t.Errorf("%s=%s has no effect on its field", s.Key, test.text)
 		}
-		standard, err := load(nil, nil)
+		defaultValue, err := load(nil, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if test.ok(standard.Config) {
+		if test.ok(defaultValue.Config) {
 			t.Errorf("%s=%s: the test cannot fail, the default passes it", s.Key, test.text)
 		}
 	}
 }
 
-// onlyRelations reports whether err is about settings that need others beside them.
-func onlyRelations(err error) bool {
+// isCrossSettingError reports whether err is about settings that need others beside them.
+func isCrossSettingError(err error) bool {
 	text := err.Error()
 	return strings.Contains(text, "no core is pinned") || strings.Contains(text, "is not set") || strings.Contains(text, "exceeds")
 }
 
-func TestSettingsRefused(t *testing.T) {
-	for _, s := range table {
+func TestInvalidValuesAreRejected(t *testing.T) {
+	for _, s := range allSettings {
 		if slices.Contains([]string{"data", "tls_cert", "tls_key", "tls_cert_export", "tls_client_ca", "admin_socket",
 			"admin_key_file", "join", "cluster_secret_file"}, s.Key) {
 			continue // any text is a path
@@ -290,8 +290,8 @@ func TestSettingsRefused(t *testing.T) {
 	}
 }
 
-// TestSettingsAllProblems wants every problem in one error, from every source.
-func TestSettingsAllProblems(t *testing.T) {
+// TestLoadReportsAllErrors wants every problem in one error, from every source.
+func TestLoadReportsAllErrors(t *testing.T) {
 	file := writeFile(t, "dev_shards: 0\nlissten: x\ntls_cert: a.pem\n")
 	_, err := Load(Input{
 		File: file, Environ: []string{"FELIX_CORE_SHARDS=many"}, Flags: map[string]string{"listen": "0.0.0.0:5000", "auth": "any"},
@@ -353,7 +353,7 @@ func FuzzSettingsFile(f *testing.F) {
 	f.Fuzz(func(t *testing.T, content []byte) {
 		values, _ := parseSettingsFile("f", content)
 		for key, v := range values {
-			for _, s := range table {
+			for _, s := range allSettings {
 				if s.Key == key {
 					s.set(&broker.Config{}, v.text)
 				}
@@ -363,7 +363,7 @@ func FuzzSettingsFile(f *testing.F) {
 }
 
 func TestSettingsWarnings(t *testing.T) {
-	settled, err := load([]string{
+	result, err := load([]string{
 		"FELIX_QUIK_BIND=x", "FELIX_AUTH_TOKEN=t", "FELIX_NAMESPACE=n", "OTHER=1", "FELIX_=",
 		"FELIX_SUBSCRIBER_QUEUE_CAPACITY=4", "FELIX_SUB_QUEUE_CAPACITY=5",
 	}, nil)
@@ -374,11 +374,11 @@ func TestSettingsWarnings(t *testing.T) {
 		"environment FELIX_QUIK_BIND is read by nothing; did you mean FELIX_QUIC_BIND?",
 		"environment FELIX_SUB_QUEUE_CAPACITY is not used: another name of the same setting is set too",
 	}
-	if !slices.Equal(settled.Warnings, want) {
-		t.Errorf("warnings %q, want %q", settled.Warnings, want)
+	if !slices.Equal(result.Warnings, want) {
+		t.Errorf("warnings %q, want %q", result.Warnings, want)
 	}
-	if settled.Config.Limits.SubscriberQueue != 4 {
-		t.Errorf("subscriber queue %d", settled.Config.Limits.SubscriberQueue)
+	if result.Config.Limits.SubscriberQueue != 4 {
+		t.Errorf("subscriber queue %d", result.Config.Limits.SubscriberQueue)
 	}
 }
 
@@ -394,14 +394,14 @@ func TestDidYouMean(t *testing.T) {
 	}
 }
 
-func TestAckOnCommitIsWarnedAbout(t *testing.T) {
+func TestDisablingAckOnCommitWarns(t *testing.T) {
 	for value, warned := range map[string]bool{"0": true, "false": true, "perhaps": true, "1": false, "true": false} {
-		settled, err := load([]string{"FELIX_ACK_ON_COMMIT=" + value}, nil)
+		result, err := load([]string{"FELIX_ACK_ON_COMMIT=" + value}, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := len(settled.Warnings) == 1 && strings.Contains(settled.Warnings[0], "is not offered"); got != warned || !warned && len(settled.Warnings) > 0 {
-			t.Errorf("%s: %q", value, settled.Warnings)
+		if got := len(result.Warnings) == 1 && strings.Contains(result.Warnings[0], "is not offered"); got != warned || !warned && len(result.Warnings) > 0 {
+			t.Errorf("%s: %q", value, result.Warnings)
 		}
 	}
 }
@@ -410,8 +410,8 @@ var update = flag.Bool("update", false, "write docs/settings.md anew")
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// TestDocument holds docs/settings.md against the table.
-func TestDocument(t *testing.T) {
+// TestSettingsDocumentIsCurrent holds docs/settings.md against the table.
+func TestSettingsDocumentIsCurrent(t *testing.T) {
 	var b strings.Builder
 	b.WriteString(`# Settings
 
@@ -430,13 +430,13 @@ Without flags ` + "`felixd config check`" + ` asks the running broker what a rel
 | key | environment | default | bounds | changes by | what it is |
 |---|---|---|---|---|---|
 `)
-	for _, s := range table {
+	for _, s := range allSettings {
 		by := "restart"
 		if broker.Reloadable(s.Key) {
 			by = "reload"
 		}
 		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s | %s |\n",
-			s.Key, strings.Join(s.Env, "`, `"), s.Default, s.Bounds, by, s.Help)
+			s.Key, strings.Join(s.Env, "`, `"), s.Default, s.AllowedValues, by, s.Help)
 	}
 	const file = "../../../docs/settings.md"
 	if *update {
@@ -449,7 +449,7 @@ Without flags ` + "`felixd config check`" + ` asks the running broker what a rel
 	}
 }
 
-func TestNothingOfAFileIsDroppedOrBetrayed(t *testing.T) {
+func TestFileRejectsExtraDocumentsAndInlineSecrets(t *testing.T) {
 	hidden := strings.Repeat("c0ffee", 8)
 	for content, want := range map[string]string{
 		"---\nlog_level: info\n":                                 "<nil>",
@@ -463,8 +463,8 @@ func TestNothingOfAFileIsDroppedOrBetrayed(t *testing.T) {
 		if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		settled, err := Load(Input{File: file})
-		if !strings.Contains(fmt.Sprint(err), want) || strings.Contains(fmt.Sprint(err, settled), hidden) {
+		result, err := Load(Input{File: file})
+		if !strings.Contains(fmt.Sprint(err), want) || strings.Contains(fmt.Sprint(err, result), hidden) {
 			t.Errorf("%q: %v", content, err)
 		}
 	}
