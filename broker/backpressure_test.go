@@ -24,7 +24,7 @@ func TestIdempotentPublisherThroughAFullQueue(t *testing.T) {
 		t.Fatal(err)
 	}
 	sent := 0
-	for b.Stats().PublishRefused == 0 || sent < 100 {
+	for b.Stats().PublishRejected == 0 || sent < 100 {
 		publishInOrder(t, ctx, p, sent, 50)
 		sent += 50
 	}
@@ -86,7 +86,7 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 	start := time.Now()
 	n := 0
 	// on a busy machine, publishes may be slow enough to stay within the quota
-	for n < 10 || b.Stats().PublishRefused == 0 {
+	for n < 10 || b.Stats().PublishRejected == 0 {
 		// The client makes at most 5 attempts, so it would fail if it used only its own backoff of
 		// 1 ms.
 		if _, err := c.Publish(ctx, "orders", fmt.Appendf(nil, "record %d", n)); err != nil {
@@ -126,19 +126,19 @@ func TestIdempotentPublisherKeepsItsOrderUnderAQuota(t *testing.T) {
 	const sent = 100
 	publishInOrder(t, ctx, p, 0, sent)
 	wantRecords(t, ctx, c, "orders", sent)
-	if s := b.Stats(); s.PublishRefused == 0 || s.PublishRecords != sent {
-		t.Errorf("%d refused, %d records", s.PublishRefused, s.PublishRecords)
+	if s := b.Stats(); s.PublishRejected == 0 || s.PublishRecords != sent {
+		t.Errorf("%d refused, %d records", s.PublishRejected, s.PublishRecords)
 	}
 }
 
 // A client that exceeds the request rate limit waits for the time that the broker specifies.
 func TestClientWaitsForItsRequests(t *testing.T) {
-	b := mustStart(t, Config{Limits: Limits{Requests: 10}}) // with a burst of 20
+	b := mustStart(t, Config{Limits: Limits{RequestsPerSecond: 10}}) // with a burst of 20
 	ctx := testContext(t)
 	c := mustDial(t, b, client.WithTuning(client.Tuning{Backoff: time.Millisecond, MaxBackoff: 4 * time.Millisecond}))
 	var names []string
 	// a slow machine may stay within the limit at first
-	for len(names) < 15 || b.Stats().RequestsRefused == 0 {
+	for len(names) < 15 || b.Stats().RequestsRejected == 0 {
 		name := fmt.Sprintf("orders-%d", len(names))
 		names = append(names, name)
 		if err := b.CreateStream(ctx, StreamConfig{Name: name}); err != nil {

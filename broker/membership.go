@@ -347,7 +347,7 @@ func (m *membership) newNode() *cluster.Node {
 func (m *membership) startNode(n *cluster.Node) error {
 	m.savePeers()
 	n.Start()
-	m.b.server.Enter(n)
+	m.b.server.SetCluster(n)
 	m.node.Store(n)
 	n.SetClientAddrs(m.b.server.Addrs(advertiseHost(m.addr)))
 	return m.mesh.SetHost(n, m.authority())

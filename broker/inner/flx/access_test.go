@@ -18,8 +18,8 @@ import (
 	"felix/wal/record"
 )
 
-// requestsAbout returns a request of each type that names something, by type, for things of a tenant.
-func requestsAbout(tenant string) map[string]wire.Message {
+// requestsByType returns a request of each type that names something, by type, for things of a tenant.
+func requestsByType(tenant string) map[string]wire.Message {
 	scope := wire.Scope{TenantID: tenant, Namespace: "default", Stream: "orders"}
 	key := wire.CacheKey{CacheScope: wire.CacheScope{TenantID: tenant, Namespace: "default", Cache: "orders"}, Key: "k"}
 	group := wire.GroupScope{Scope: scope, Group: "g"}
@@ -57,8 +57,8 @@ func requestsAbout(tenant string) map[string]wire.Message {
 var latest = record.Start{Kind: record.StartLatest}
 
 // codeOf is the code of an answer that refuses a request, 0 of others.
-func codeOf(answer wire.Message) wire.Code {
-	switch m := answer.(type) {
+func codeOf(response wire.Message) wire.Code {
+	switch m := response.(type) {
 	case *wire.Error:
 		return m.Code
 	case *wire.PublishError:
@@ -67,11 +67,11 @@ func codeOf(answer wire.Message) wire.Code {
 	return 0
 }
 
-// TestEveryRequestIsJudged sends each request that needs a right without one, for another tenant, and when its session has
+// TestEveryRequestIsAuthorized sends each request that needs a right without one, for another tenant, and when its session has
 // ended: on a broker like any other, on one whose disk is broken, and on one that drains.
-func TestEveryRequestIsJudged(t *testing.T) {
+func TestEveryRequestIsAuthorized(t *testing.T) {
 	for name, need := range requestRequirements {
-		if _, ok := requestsAbout("t1")[name]; !ok && need.Actions != 0 && name != "serve" {
+		if _, ok := requestsByType("t1")[name]; !ok && need.Actions != 0 && name != "serve" {
 			t.Errorf("no request of type %s is sent here", name)
 		}
 	}
@@ -80,36 +80,36 @@ func TestEveryRequestIsJudged(t *testing.T) {
 			var now atomic.Int64
 			wall := func() time.Time { return time.Unix(0, now.Load()) }
 			broken := new(atomic.Bool)
-			sessions := ruledBy("ann stream.publish stream:t1/default/mine", "boss tenant.manage tenant:t1")
-			f := start(t, fixtureOptions{
+			sessions := tenantWithRules("ann stream.publish stream:t1/default/mine", "boss tenant.manage tenant:t1")
+			f := startServer(t, fixtureOptions{
 				auto: true, log: true, now: func() time.Duration { return time.Duration(now.Load()) },
 				disk:   func(b wal.Backend) wal.Backend { return brokenDisk{b, broken} },
 				change: func(c *testConfig) { c.Sessions, c.Now = sessions.Sessions, wall },
 			})
 			p := f.connect()
-			old := map[string]*talk{}
+			old := map[string]*testStream{}
 			for _, who := range []string{"ann", "boss"} {
-				f.token = tokenOf(t, who, wall(), time.Hour)
-				for name := range requestsAbout("t1") {
-					old[who+name] = p.offering(wire.FeatureConsumers)
+				f.token = issueToken(t, who, wall(), time.Hour)
+				for name := range requestsByType("t1") {
+					old[who+name] = p.openWithFeatures(wire.FeatureConsumers)
 				}
-				old[who] = p.calling()
+				old[who] = p.openCaller()
 			}
-			binary := p.authed() // the boss
+			binary := p.openAuthenticated() // the boss
 			broken.Store(state == "broken disk")
 			f.server.draining.Store(state == "draining")
 			check := func(who, tenant string, want wire.Code) {
 				t.Helper()
-				for name, request := range requestsAbout(tenant) {
+				for name, request := range requestsByType(tenant) {
 					k := old[who+name]
 					k.send(request)
-					if answer := k.message(); codeOf(answer) != want {
-						t.Errorf("%s of %s to %s: %+v, want code %v", name, who, tenant, answer, want)
+					if response := k.readMessage(); codeOf(response) != want {
+						t.Errorf("%s of %s to %s: %+v, want code %v", name, who, tenant, response, want)
 					}
 				}
 				for _, kind := range []wire.CallKind{wire.CallServe, wire.CallRequest} {
-					old[who].call(wire.Call{Kind: kind, ID: 3, Limit: 1, Tenant: []byte(tenant)})
-					old[who].refused(3, want, "")
+					old[who].sendCall(wire.Call{Kind: kind, ID: 3, Limit: 1, Tenant: []byte(tenant)})
+					old[who].wantCallFailure(3, want, "")
 				}
 			}
 			publish := func(tenant string, want wire.Code) {
@@ -117,7 +117,7 @@ func TestEveryRequestIsJudged(t *testing.T) {
 				b := batch(1, "orders", "", "x")
 				b.Tenant = []byte(tenant)
 				binary.publish(b)
-				if a := binary.ack(); a.Code != want {
+				if a := binary.readAck(); a.Code != want {
 					t.Errorf("a binary publish to %s: %+v", tenant, a)
 				}
 			}
@@ -147,25 +147,25 @@ func TestEveryRequestIsJudged(t *testing.T) {
 				return
 			}
 			// Clients stay on a stream that refuses them, so they are made to connect again.
-			f.token = tokenOf(t, "boss", wall(), time.Hour)
+			f.token = issueToken(t, "boss", wall(), time.Hour)
 			k := p.open()
 			k.send(authMessage())
 			k.wantError(wire.CodeDraining)
-			now.Add(int64(renewAfter))
+			now.Add(int64(reconnectDelay))
 			for _, l := range f.group.Loops() {
 				l.WakeOffCore()
 			}
 			p.awaitEnd()
-			f.connect().authed()
+			f.connect().openAuthenticated()
 		})
 	}
 }
 
 // TestEveryMessageNeedsAToken sends each type of message first, and behind a dead token.
 func TestEveryMessageNeedsAToken(t *testing.T) {
-	f := start(t, fixtureOptions{auto: true, change: func(c *testConfig) { c.Sessions = known() }})
-	dead := tokenOf(t, "ann", time.Now(), -time.Second)
-	all := requestsAbout("t1")
+	f := startServer(t, fixtureOptions{auto: true, change: func(c *testConfig) { c.Sessions = tokenSessions() }})
+	dead := issueToken(t, "ann", time.Now(), -time.Second)
+	all := requestsByType("t1")
 	for _, m := range []wire.Message{&wire.ProducerInit{}, &wire.Extension{Name: "x"}, &wire.PublishWidth{}} {
 		all[m.MessageType()] = m
 	}
@@ -177,12 +177,12 @@ func TestEveryMessageNeedsAToken(t *testing.T) {
 		p := f.connect()
 		k := p.open()
 		k.send(m)
-		if e, ok := k.message().(*wire.Error); !ok || !strings.Contains(e.Message, "begins with auth") {
+		if e, ok := k.readMessage().(*wire.Error); !ok || !strings.Contains(e.Message, "begins with auth") {
 			t.Errorf("%s: %+v", name, e)
 		}
 		k.mustEnd()
 		f.token, k = dead, p.open()
-		k.raw(append(wire.AppendMessage(nil, &wire.Auth{
+		k.writeRaw(append(wire.AppendMessage(nil, &wire.Auth{
 			TenantID: "t1", Token: dead, ClientFeatures: allFeatures, HasClientFeatures: true,
 		}), wire.AppendMessage(nil, m)...))
 		k.wantError(wire.CodeUnauthenticated)
@@ -193,37 +193,37 @@ func TestEveryMessageNeedsAToken(t *testing.T) {
 	}
 }
 
-// TestRightsAreTaken has everything that goes on by itself end when its client may do it no more.
-func TestRightsAreTaken(t *testing.T) {
+// TestRevokedPermissionEndsRunningOperations has everything that goes on by itself end when its client may do it no more.
+func TestRevokedPermissionEndsRunningOperations(t *testing.T) {
 	for _, want := range []wire.Code{wire.CodeForbidden, wire.CodeRevoked} {
 		t.Run(want.String(), func(t *testing.T) {
 			const rule = "ann ns.manage namespace:t1/default"
-			r := ruledBy(rule)
-			f := start(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Sessions = r.Sessions }})
-			f.token = tokenOf(t, "ann", time.Now(), time.Hour)
+			r := tenantWithRules(rule)
+			f := startServer(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Sessions = r.Sessions }})
+			f.token = issueToken(t, "ann", time.Now(), time.Hour)
 			f.createDurable("updates", 1)
-			f.createPeople(1)
+			f.createPeopleCache(1)
 			f.createStream("prices", 1, 0)
 			p := f.connect()
-			publisher, poller, consumer := p.authed(), p.authed(), p.offering(wire.FeatureConsumers)
+			publisher, poller, consumer := p.openAuthenticated(), p.openAuthenticated(), p.openWithFeatures(wire.FeatureConsumers)
 			publisher.publish(batch(1, "prices", "", "a"))
-			if a := publisher.ack(); a.Failed {
+			if a := publisher.readAck(); a.Failed {
 				t.Fatalf("%+v", a)
 			}
-			asked := p.authed()
+			asked := p.openAuthenticated()
 			asked.send(subscribeTo("updates", 0, latest))
-			asked.message()
+			asked.readMessage()
 			subscription := p.acceptEvents()
 			if !f.tcp {
 				asked.s.Close() // the subscription goes on
 			}
-			watch, feed := p.watch(&wire.CacheWatch{HasPrefix: true}), p.offering(wire.FeatureInlineEvents)
+			watch, feed := p.watch(&wire.CacheWatch{HasPrefix: true}), p.openWithFeatures(wire.FeatureInlineEvents)
 			feed.send(subscribeTo("updates", 0, latest))
-			feed.message()
+			feed.readMessage()
 			feed.send(&wire.Deliver{})
-			server := f.serving(1)
+			server := f.startResponder(1)
 			consumer.send(&wire.GroupConsume{Scope: scopeOf("updates"), Group: "g", MaxRecords: 1, VisibilityMillis: 1000})
-			consumer.message()
+			consumer.readMessage()
 			poller.send(&wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, WaitMillis: 1 << 40, RequestID: 9})
 			waitFor(t, "the poll to wait", func() (waits bool) {
 				for _, c := range f.server.connections() {
@@ -237,7 +237,7 @@ func TestRightsAreTaken(t *testing.T) {
 				}
 				return waits
 			})
-			other := p.authed()
+			other := p.openAuthenticated()
 
 			if want == wire.CodeForbidden {
 				r.rule(rule, true)
@@ -272,11 +272,11 @@ func TestRightsAreTaken(t *testing.T) {
 			if want == wire.CodeRevoked {
 				publisher.wantError(want)
 				publisher.mustEnd()
-				poller.message() // the answer and the error come in any order
-				poller.message()
+				poller.readMessage() // the answer and the error come in any order
+				poller.readMessage()
 				poller.mustEnd()
 			} else {
-				if m, ok := poller.message().(*wire.GroupRecords); !ok || len(m.Records) > 0 {
+				if m, ok := poller.readMessage().(*wire.GroupRecords); !ok || len(m.Records) > 0 {
 					t.Errorf("a poll that waited: %+v", m)
 				}
 				poller.send(&wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9})
@@ -287,15 +287,15 @@ func TestRightsAreTaken(t *testing.T) {
 	}
 }
 
-// TestRightsToAPart holds those who may do something with a part to it.
-func TestRightsToAPart(t *testing.T) {
-	r := ruledBy("ann cache.write cache:t1/default/people/a*", "ann cache.read cache:t1/default/people/ab",
+// TestPermissionsOnSubresources holds those who may do something with a part to it.
+func TestPermissionsOnSubresources(t *testing.T) {
+	r := tenantWithRules("ann cache.write cache:t1/default/people/a*", "ann cache.read cache:t1/default/people/ab",
 		"ann group.consume group:t1/default/updates/g", "ann ns.view namespace:t1/*")
-	f := start(t, fixtureOptions{auto: true, log: true, change: func(c *testConfig) { c.Sessions = r.Sessions }})
+	f := startServer(t, fixtureOptions{auto: true, log: true, change: func(c *testConfig) { c.Sessions = r.Sessions }})
 	f.createDurable("updates", 1)
-	f.createPeople(1)
-	f.token = tokenOf(t, "ann", time.Now(), time.Hour)
-	k := f.connect().authed()
+	f.createPeopleCache(1)
+	f.token = issueToken(t, "ann", time.Now(), time.Hour)
+	k := f.connect().openAuthenticated()
 	key := func(name string) wire.CacheKey { return wire.CacheKey{CacheScope: people, Key: name} }
 	other := groupScope()
 	other.Group = "h"
@@ -313,7 +313,7 @@ func TestRightsToAPart(t *testing.T) {
 		{&wire.StreamShards{Scope: scopeOf("new")}, 0}, // which creates nothing
 	} {
 		k.send(tt.request)
-		if m := k.message(); codeOf(m) != tt.want {
+		if m := k.readMessage(); codeOf(m) != tt.want {
 			t.Errorf("%+v: %+v, want code %v", tt.request, m, tt.want)
 		}
 	}
@@ -322,15 +322,15 @@ func TestRightsToAPart(t *testing.T) {
 	}
 	for name, want := range map[string]bool{"ab": true, "ac": false} {
 		k.send(&wire.CachePut{CacheKey: key(name), Value: []byte("v")})
-		k.message()
+		k.readMessage()
 		k.send(&wire.CacheDelete{CacheKey: key(name)})
-		if m, ok := k.message().(*wire.CacheValue); !ok || m.HasValue != want {
+		if m, ok := k.readMessage().(*wire.CacheValue); !ok || m.HasValue != want {
 			t.Errorf("deleting %s tells %+v", name, m)
 		}
 	}
 	k.send(&wire.CacheGet{CacheKey: key("secret")})
-	k.message()
-	if told := fmt.Sprint(f.server.Pressure().Refusals); !strings.Contains(told, "cache.read on cache:") ||
+	k.readMessage()
+	if told := fmt.Sprint(f.server.Pressure().Rejections); !strings.Contains(told, "cache.read on cache:") ||
 		strings.Contains(told, "secret") {
 		t.Errorf("operators are told %s", told)
 	}
@@ -367,24 +367,24 @@ func TestHandlersDoNotUseTheCatalogDirectly(t *testing.T) {
 // TestCachesHaveTheirOwnNames asks about a cache and a stream of one name in turn, on one stream, which remembers what it
 // has found.
 func TestCachesHaveTheirOwnNames(t *testing.T) {
-	f := start(t, fixtureOptions{auto: true})
+	f := startServer(t, fixtureOptions{auto: true})
 	if err := f.catalog.CreateStreamWithParents(t.Context(), shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "x",
 		Kind: shard.KindCache, Shards: 3}); err != nil {
 		t.Fatal(err)
 	}
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	for range 2 {
 		k.send(&wire.StreamShards{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: "x"}})
-		if m, ok := k.message().(*wire.StreamShardsView); !ok || m.Shards != 1 {
+		if m, ok := k.readMessage().(*wire.StreamShardsView); !ok || m.Shards != 1 {
 			t.Errorf("%+v", m)
 		}
 		k.send(&wire.CacheShards{CacheScope: wire.CacheScope{TenantID: "t1", Namespace: "default", Cache: "x"}})
-		if m, ok := k.message().(*wire.CacheShardsView); !ok || m.Shards != 3 {
+		if m, ok := k.readMessage().(*wire.CacheShardsView); !ok || m.Shards != 3 {
 			t.Errorf("%+v", m)
 		}
 		for kind, shards := range map[wire.ShardKind]int{wire.ShardKindStream: 1, wire.ShardKindCache: 3} {
 			k.send(&wire.ShardOwners{TenantID: "t1", Namespace: "default", Name: "x", Kind: kind})
-			if m, ok := k.message().(*wire.ShardOwnersView); !ok || len(m.Owners) != shards {
+			if m, ok := k.readMessage().(*wire.ShardOwnersView); !ok || len(m.Owners) != shards {
 				t.Errorf("%v: %+v", kind, m)
 			}
 		}

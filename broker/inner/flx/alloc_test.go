@@ -17,9 +17,9 @@ import (
 	"felix/wal/record"
 )
 
-// intake is a stream and the parts behind it on cores whose loops never run: the caller owns them and calls what a pass
+// publishPath is a stream and the parts behind it on cores whose loops never run: the caller owns them and calls what a pass
 // would.
-type intake struct {
+type publishPath struct {
 	t      testing.TB
 	stream *clientStream
 	hosts  []*shard.Host
@@ -27,7 +27,7 @@ type intake struct {
 	group  *core.Group
 }
 
-func newIntake(t testing.TB, principal string) *intake {
+func newPublishPath(t testing.TB, principal string) *publishPath {
 	t.Helper()
 	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
 	if err != nil {
@@ -40,17 +40,17 @@ func newIntake(t testing.TB, principal string) *intake {
 	s := &Server{group: group}
 	s.limits.Store(new(Limits{}.WithDefaults()))
 	streams := catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, AutoCreateShards: 48})
-	s.bytes, s.large, s.huge = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
+	s.ingressBytes, s.largeFrameBytes, s.hugeFrameBytes = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
 	s.memory = netio.NewMemory(netio.MemoryConfig{}, netio.MemoryUsage{}, 0)
 	s.service, err = service.New(service.Config{
-		Group: group, Catalog: streams, Sessions: anybody(), Now: time.Now, Limits: ServiceLimits(Limits{}),
+		Group: group, Catalog: streams, Sessions: anonymousSessions(), Now: time.Now, Limits: ServiceLimits(Limits{}),
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	s.cores = []*coreState{newCoreState(s, 0)}
-	c := &conn{server: s, loop: group.Loop(0), coreState: s.cores[0], bytes: flow.NewBudget(1 << 30)}
-	d := &intake{t: t, stream: newClientStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.cores, group: group}
+	c := &conn{server: s, loop: group.Loop(0), coreState: s.cores[0], ingressBytes: flow.NewBudget(1 << 30)}
+	d := &publishPath{t: t, stream: newClientStream(c, nil, unusedSendStream{}), hosts: []*shard.Host{host}, ins: s.cores, group: group}
 	d.stream.flags = wire.DefaultClientFlags
 	credentials := service.Credentials{Tenant: "default", Token: "x", ClientName: "test"}
 	d.stream.session, err = s.service.Authenticate(sessionConn{}, credentials)
@@ -66,8 +66,8 @@ func newIntake(t testing.TB, principal string) *intake {
 }
 
 // pass is one read of a stream and the pass of the loop that takes it over.
-func (d *intake) pass(frames []byte) {
-	c, err := d.stream.conn.server.chunks.Borrow(context.Background(), d.stream.conn.budgets(), len(frames))
+func (d *publishPath) pass(frames []byte) {
+	c, err := d.stream.conn.server.chunks.Borrow(context.Background(), d.stream.conn.chunkBudgets(), len(frames))
 	if err != nil {
 		d.t.Fatal(err)
 	}
@@ -84,8 +84,8 @@ func (d *intake) pass(frames []byte) {
 	d.ins[0].Poll(l)
 }
 
-// publishes are frames of batch records of 256 bytes each, with keys in turn.
-func publishes(frames, records int, acked bool) []byte {
+// publishFrames are frames of batch records of 256 bytes each, with keys in turn.
+func publishFrames(frames, records int, acked bool) []byte {
 	p := wire.Publish{Flags: wire.FlagPublishBatch | wire.FlagPublishKeyed, Tenant: []byte("default"), Namespace: []byte("default"), Stream: []byte("updates"), Count: uint32(records)}
 	if acked {
 		p.Flags |= wire.FlagPublishAcked
@@ -116,8 +116,8 @@ func TestAllocations(t *testing.T) {
 		"acked": {64, 1, true, ""}, "acked batches": {8, 64, true, ""}, "unacked": {64, 1, false, ""}, "lone": {1, 1, true, ""},
 		"of somebody": {64, 1, true, strings.Repeat("ann", 20)},
 	} {
-		d := newIntake(t, tt.publisher)
-		frames := publishes(tt.frames, tt.records, tt.acked)
+		d := newPublishPath(t, tt.publisher)
+		frames := publishFrames(tt.frames, tt.records, tt.acked)
 		pass := func() { d.pass(frames) }
 		for range 2000 { // until rings, pools and buffers have grown
 			pass()
@@ -139,8 +139,8 @@ func BenchmarkIntake(b *testing.B) {
 	for _, records := range []int{1, 64} {
 		b.Run(map[int]string{1: "batch=1", 64: "batch=64"}[records], func(b *testing.B) {
 			const frames = 32
-			d := newIntake(b, "")
-			text := publishes(frames, records, true)
+			d := newPublishPath(b, "")
+			text := publishFrames(frames, records, true)
 			b.ReportAllocs()
 			b.SetBytes(int64(len(text)))
 			for b.Loop() {

@@ -30,14 +30,14 @@ func (f *fixture) onlyStream() *clientStream {
 	return found
 }
 
-// write gives st answers of n bytes, as if it owed them, and reports whether they wait for the peer.
-func (f *fixture) write(st *clientStream, n int) (waiting bool) {
+// queueResponseBytes gives st answers of n bytes, as if it owed them, and reports whether they wait for the peer.
+func (f *fixture) queueResponseBytes(st *clientStream, n int) (waiting bool) {
 	f.t.Helper()
 	result := make(chan bool, 1)
 	err := st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
 		st.writer.encoded = append(st.writer.encoded, make([]byte, n)...)
 		st.writer.flush()
-		result <- st.writer.waiting
+		result <- st.writer.writeBlocked
 	}))
 	if err != nil {
 		f.t.Fatal(err)
@@ -45,32 +45,32 @@ func (f *fixture) write(st *clientStream, n int) (waiting bool) {
 	return <-result
 }
 
-// TestAnswersDoNotPileUp shows that the broker waits for answers to be in packets before it queues more of them, however large the
+// TestResponsesDoNotAccumulate shows that the broker waits for answers to be in packets before it queues more of them, however large the
 // window of the peer is.
-func TestAnswersDoNotPileUp(t *testing.T) {
-	f := start(t, fixtureOptions{})
+func TestResponsesDoNotAccumulate(t *testing.T) {
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	k.publish(batch(1, "updates", "", "x"))
-	k.ack()
+	k.readAck()
 	st := f.onlyStream()
-	if f.write(st, 64<<10) {
+	if f.queueResponseBytes(st, 64<<10) {
 		t.Error("the first answers wait although the peer has room for them")
 	}
-	if !f.write(st, 1) {
+	if !f.queueResponseBytes(st, 1) {
 		t.Error("more answers are queued behind those that may not be sent yet")
 	}
-	waitFor(t, "all of them to be sent", func() bool { return !f.write(st, 0) })
+	waitFor(t, "all of them to be sent", func() bool { return !f.queueResponseBytes(st, 0) })
 }
 
-func TestPeerWithoutRoomForAnswersLosesItsStream(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.AnswerTimeout = 50 * time.Millisecond }})
+func TestUnreadResponsesResetTheStream(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.ResponseTimeout = 50 * time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	var reset *quic.StreamError
 	for i := uint64(1); ; i++ { // never reads
-		k.s.SetWriteDeadline(time.Now().Add(patience))
+		k.s.SetWriteDeadline(time.Now().Add(testTimeout))
 		_, err := k.s.Write(wire.AppendPublish(nil, batch(i, strings.Repeat("n", 250), "", "x"))) // refused by name
 		if errors.As(err, &reset) || f.tcp && err != nil {
 			break
@@ -79,6 +79,6 @@ func TestPeerWithoutRoomForAnswersLosesItsStream(t *testing.T) {
 			t.Fatalf("write %d: %v", i, err)
 		}
 	}
-	p.alive()
+	p.assertAlive()
 	waitFor(t, "its bytes to come back", func() bool { return f.server.Stats().IngressBytes == 0 })
 }

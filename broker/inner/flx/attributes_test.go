@@ -12,15 +12,15 @@ import (
 
 // Clients that know nothing of attributes get the same bytes, whether others have published the records with attributes
 // or without: live, from the log, as a page and as a group.
-func TestOthersSeeNoAttributes(t *testing.T) {
+func TestAttributesAreHiddenFromOlderClients(t *testing.T) {
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
-	f := start(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}})
+	f := startServer(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}})
 	p := f.connect()
 	own := p.open()
 	hello := authMessage()
 	hello.ClientFeatures |= wire.FeatureNamedShard | wire.FeatureAttributes
 	own.send(hello)
-	if m, ok := own.message().(*wire.AuthOK); !ok || !m.ServerFeatures.Has(wire.FeatureAttributes) {
+	if m, ok := own.readMessage().(*wire.AuthOK); !ok || !m.ServerFeatures.Has(wire.FeatureAttributes) {
 		t.Fatalf("answer to auth: %+v", m)
 	}
 	headers, err := record.AddHeader(nil, "trace", "7")
@@ -33,11 +33,11 @@ func TestOthersSeeNoAttributes(t *testing.T) {
 		hello.ClientFlags |= flags
 		k := p.open()
 		k.send(hello)
-		if m, ok := k.message().(*wire.AuthOK); !ok || m.ServerFeatures.Has(wire.FeatureAttributes) {
+		if m, ok := k.readMessage().(*wire.AuthOK); !ok || m.ServerFeatures.Has(wire.FeatureAttributes) {
 			t.Fatalf("answer to auth: %+v", m)
 		}
 		k.send(subscribeTo(stream, 0, record.Start{Kind: record.StartEarliest}))
-		if m, ok := k.message().(*wire.Subscribed); !ok {
+		if m, ok := k.readMessage().(*wire.Subscribed); !ok {
 			t.Fatalf("%+v", m)
 		}
 		return p.acceptEvents()
@@ -62,7 +62,7 @@ func TestOthersSeeNoAttributes(t *testing.T) {
 		for i := range uint64(batches) {
 			b := batch(2*i, plain, "", fmt.Sprint(i), "", "second")
 			own.publish(b)
-			if a := own.ack(); a.Failed {
+			if a := own.readAck(); a.Failed {
 				t.Fatalf("%+v", a)
 			}
 			if b.RequestID, b.Stream = 2*i+1, []byte(attributed); i%3 > 0 {
@@ -75,22 +75,22 @@ func TestOthersSeeNoAttributes(t *testing.T) {
 				}
 			}
 			own.publish(b)
-			if a := own.ack(); a.Failed {
+			if a := own.readAck(); a.Failed {
 				t.Fatalf("%+v", a)
 			}
 		}
 		if name == "durable" {
-			answers := make(map[string]string)
+			responses := make(map[string]string)
 			for _, stream := range []string{plain, attributed} {
 				page, _ := p.request(&wire.StreamRead{Scope: scopeOf(stream)}).(*wire.StreamRecords)
 				for i := range page.Records {
 					page.Records[i].TimestampMicros = 0
 				}
 				claimed := p.request(&wire.GroupPoll{GroupScope: wire.GroupScope{Scope: scopeOf(stream), Group: "g"}, MaxRecords: 99})
-				answers[stream] = text(page) + text(claimed)
+				responses[stream] = messageJSON(page) + messageJSON(claimed)
 			}
-			if len(answers[plain]) < 3*batches*50 || answers[plain] != answers[attributed] {
-				t.Errorf("a page and a poll of plain records:\n%s\nof those with attributes:\n%s", answers[plain], answers[attributed])
+			if len(responses[plain]) < 3*batches*50 || responses[plain] != responses[attributed] {
+				t.Errorf("a page and a poll of plain records:\n%s\nof those with attributes:\n%s", responses[plain], responses[attributed])
 			}
 			roads["log"] = road{subscribe(plain, 0), subscribe(attributed, 0)}
 			roads["log with times"] = road{subscribe(plain, exact), subscribe(attributed, exact)}

@@ -27,10 +27,10 @@ const (
 		wire.FeatureConsumerGroup | wire.FeatureGroupDeadLetters | wire.FeatureGroupConsumer | wire.FeatureGroupSkipped |
 		wire.FeatureGroupPublisher | wire.FeatureGroupAdmin | wire.FeatureGroupClaimControl |
 		wire.FeatureInspect | wire.FeatureSubscriptionLagged | wire.FeatureStreamDeleted | wire.FeaturePublishWidth | wire.FeatureExplicitShard |
-		wire.FeatureRedirect | wire.FeatureShardMoved | ownFeatures
+		wire.FeatureRedirect | wire.FeatureShardMoved | extensionFeatures
 
-	// ownFeatures are felix's, and announced only to clients that offer them.
-	ownFeatures = wire.FeatureGracefulPublishClose | wire.FeatureNamedShard | wire.FeatureCalls | wire.FeatureSharedStream |
+	// extensionFeatures are felix's, and announced only to clients that offer them.
+	extensionFeatures = wire.FeatureGracefulPublishClose | wire.FeatureNamedShard | wire.FeatureCalls | wire.FeatureSharedStream |
 		wire.FeatureIdempotentWrites | wire.FeatureConsumers | wire.FeatureAttributes | wire.FeatureInlineEvents | wire.FeatureTokenRenewal |
 		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations |
 		wire.FeatureExactResults
@@ -72,13 +72,13 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 		st.outbox.rejectWith(rejected)
 		return errEndStream
 	}
-	if refused := a.verifyCredentials(auth); refused != nil {
-		st.outbox.rejectWith(refused)
+	if rejected := a.verifyCredentials(auth); rejected != nil {
+		st.outbox.rejectWith(rejected)
 		return errEndStream
 	}
 	secret, err := st.conn.transport.Authenticate(netio.Identity{
 		Tenant: st.session.Tenant, Principal: st.session.Principal, Secret: auth.Session, Quota: st.session.Account,
-	}, server.secret)
+	}, server.newClientSecret)
 	if err != nil {
 		st.outbox.reject(wire.CodeOverloaded, err.Error())
 		return errEndStream
@@ -90,9 +90,9 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 	if !auth.HasClientFlags {
 		return st.outbox.reply(&wire.OK{})
 	}
-	answer := a.newAuthOK(auth)
-	answer.Session = secret
-	if err := st.outbox.reply(answer); err != nil {
+	response := a.newAuthOK(auth)
+	response.Session = secret
+	if err := st.outbox.reply(response); err != nil {
 		return err
 	}
 	a.startHeartbeats(auth)
@@ -111,11 +111,11 @@ func (s *Server) identity() wire.BrokerIdentity {
 // checkIdentity rejects a client that expects another broker. It runs before the token is verified,
 // so that the client can tell a wrong address from an invalid token. The error does not reveal this
 // broker's identity, because the client has not authenticated.
-func (s *Server) checkIdentity(auth *wire.Auth) *refusal {
+func (s *Server) checkIdentity(auth *wire.Auth) *rejection {
 	if s.identity().Matches(auth.ClusterID, auth.InstanceID) {
 		return nil
 	}
-	return &refusal{
+	return &rejection{
 		code: wire.CodeShardUnavailable, reason: wire.ReasonWrongBroker,
 		message: "this is not the broker that the client expects",
 	}
@@ -128,16 +128,16 @@ const maxAuthFailures = 3
 // verifyCredentials opens the stream's session with the credentials in auth, or renews the session if the
 // stream already has one. New credentials may have to queue for verification, so a connection
 // verifies one at a time and occupies only one place in that queue.
-func (a *authenticator) verifyCredentials(auth *wire.Auth) *refusal {
+func (a *authenticator) verifyCredentials(auth *wire.Auth) *rejection {
 	st := a.stream
 	c := st.conn
-	c.identifying.Lock()
-	defer c.identifying.Unlock()
+	c.authMu.Lock()
+	defer c.authMu.Unlock()
 	switch {
 	case c.server.draining.Load():
-		return refusef(wire.CodeDraining, "broker is shutting down; connect to another one")
-	case c.renewing.Load() || c.transport.Context().Err() != nil:
-		return refusef(wire.CodeDraining, "this connection is about to be closed; open another one")
+		return rejectf(wire.CodeDraining, "broker is shutting down; connect to another one")
+	case c.reconnectScheduled.Load() || c.transport.Context().Err() != nil:
+		return rejectf(wire.CodeDraining, "this connection is about to be closed; open another one")
 	}
 	credentials := service.Credentials{Tenant: auth.TenantID, Token: auth.Token, ClientName: auth.ClientName}
 	var err error
@@ -151,13 +151,13 @@ func (a *authenticator) verifyCredentials(auth *wire.Auth) *refusal {
 		return nil
 	case errors.Is(err, service.ErrDifferentPrincipal):
 		c.warn(netio.LogAuthFailed, "%v", err)
-		return refusef(wire.CodeForbidden, "%v", err)
+		return rejectf(wire.CodeForbidden, "%v", err)
 	}
-	code := refusalFor(err).code
+	code := rejectionFor(err).code
 	if code == wire.CodeUnauthenticated || code == wire.CodeForbidden {
-		c.strangers++
-		if c.strangers >= maxAuthFailures && !c.transport.Authenticated() {
-			c.renew()
+		c.authFailures++
+		if c.authFailures >= maxAuthFailures && !c.transport.Authenticated() {
+			c.scheduleReconnect()
 		}
 	}
 	return a.reject(code, "%v", err)
@@ -170,7 +170,7 @@ type sessionConn struct {
 }
 
 // OnSessionExpired closes the connection soon, so that the client reconnects with new credentials.
-func (c sessionConn) OnSessionExpired() { c.conn.renew() }
+func (c sessionConn) OnSessionExpired() { c.conn.scheduleReconnect() }
 
 // renewSession takes another token for the stream, which goes on with it. What was allowed for the one before is judged again.
 // Nothing is answered: after a bad token the stream goes on as it was, and the log says why.
@@ -184,24 +184,24 @@ func (a *authenticator) renewSession(auth *wire.Auth) error {
 }
 
 // failStream refuses the stream.
-func (a *authenticator) failStream(code wire.Code, why string) error {
-	a.stream.outbox.rejectWith(a.reject(code, "%s", why))
+func (a *authenticator) failStream(code wire.Code, cause string) error {
+	a.stream.outbox.rejectWith(a.reject(code, "%s", cause))
 	return errEndStream
 }
 
 // reject counts and logs a refused authentication.
-func (a *authenticator) reject(code wire.Code, format string, args ...any) *refusal {
-	refused := refusef(code, format, args...)
-	a.stream.conn.server.counts.authFailures.Add(1)
-	a.stream.conn.warn(netio.LogAuthFailed, "%s", refused.message)
-	return refused
+func (a *authenticator) reject(code wire.Code, format string, args ...any) *rejection {
+	rejected := rejectf(code, format, args...)
+	a.stream.conn.server.counters.authFailures.Add(1)
+	a.stream.conn.warn(netio.LogAuthFailed, "%s", rejected.message)
+	return rejected
 }
 
 // newAuthOK says what is served, and nothing that the client did not offer to read.
 func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
 	server := a.stream.conn.server
 	m := &wire.AuthOK{ServerFlags: serverFlags & auth.ClientFlags}
-	if server.announced() {
+	if server.advertisesCorePorts() {
 		m.ListenerPorts = server.listener.Ports()
 	}
 	if !auth.HasClientFeatures {
@@ -216,7 +216,7 @@ func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
 	} else if server.limits.Load().PublishWindow < 0 {
 		served &^= pipelineFeatures
 	}
-	served &^= ownFeatures &^ auth.ClientFeatures
+	served &^= extensionFeatures &^ auth.ClientFeatures
 	m.ServerFeatures, m.HasServerFeatures = served.AdvertisedTo(auth.ClientFeatures), true
 	return m
 }

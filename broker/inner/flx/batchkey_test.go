@@ -11,14 +11,14 @@ import (
 
 // Published clients send one key for the whole publish frame.
 func TestBatchKeyReachesSubscribers(t *testing.T) {
-	f := start(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}})
+	f := startServer(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}})
 	f.createStream("memory", 1, fanout.Block)
 	f.createDurable("durable", 1)
 	p := f.connect()
 	subscribe := func(stream string) *events {
-		k := p.offering(wire.FeatureAttributes)
+		k := p.openWithFeatures(wire.FeatureAttributes)
 		k.send(subscribeTo(stream, 0, record.Start{Kind: record.StartEarliest}))
-		if m, ok := k.message().(*wire.Subscribed); !ok {
+		if m, ok := k.readMessage().(*wire.Subscribed); !ok {
 			t.Fatalf("response to subscribe: %+v", m)
 		}
 		return p.acceptEvents()
@@ -39,14 +39,14 @@ func TestBatchKeyReachesSubscribers(t *testing.T) {
 			t.Errorf("%s: got %q, want %q", what, got, want)
 		}
 	}
-	publisher := p.authed()
+	publisher := p.openAuthenticated()
 	for _, stream := range []string{"memory", "durable"} {
 		live := subscribe(stream)
 		for _, b := range []*wire.Publish{
 			batch(1, stream, "k1", "a", "b"), batch(2, stream, "", "c"), batch(3, stream, "\xff", "d"),
 		} {
 			publisher.publish(b)
-			if ack := publisher.ack(); ack.Failed {
+			if ack := publisher.readAck(); ack.Failed {
 				t.Fatalf("%+v", ack)
 			}
 		}
@@ -56,11 +56,11 @@ func TestBatchKeyReachesSubscribers(t *testing.T) {
 }
 
 func TestBatchKeyTimesRecordsIsLimited(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	f.createStream("s", 1, fanout.Block)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	k.publish(batch(1, "s", strings.Repeat("k", record.MaxKeyBytes), make([]string, 1000)...))
-	if ack := k.ack(); !ack.Failed || !strings.Contains(ack.Message, "smaller batches") {
+	if ack := k.readAck(); !ack.Failed || !strings.Contains(ack.Message, "smaller batches") {
 		t.Errorf("got %+v, want a rejection", ack)
 	}
 }

@@ -13,28 +13,28 @@ import (
 const (
 	// minShardWaits is the least number of waits for records that a broker admits: one for each shard
 	// of each consumer, and one for each poll that may wait. A wait takes less than 1 KiB. The broker
-	// admits one per shardWaitShare bytes of its memory budget if that is more. One connection may
+	// admits one per budgetBytesPerShardWait bytes of its memory budget if that is more. One connection may
 	// have maxShardWaitsPerConn. At the limit the request is rejected as overloaded.
-	minShardWaits        = 1 << 16
-	maxShardWaitsPerConn = 1 << 14
-	shardWaitShare       = 8 << 10
+	minShardWaits           = 1 << 16
+	maxShardWaitsPerConn    = 1 << 14
+	budgetBytesPerShardWait = 8 << 10
 
 	// maxFetches limits the responses with claimed records that are read and encoded at a time. The
 	// size of a record is not known before it is read, so each may exceed its reservation by a frame.
 	// Further responses wait.
 	maxFetches = 4
 
-	// Auth frames above smallAuthBytes share largeAuthBytes while they arrive, and wait at the limit.
-	smallAuthBytes = 4 << 10
-	largeAuthBytes = 16 << 20
+	// Auth frames above smallAuthBytes share largeAuthBudgetBytes while they arrive, and wait at the limit.
+	smallAuthBytes       = 4 << 10
+	largeAuthBudgetBytes = 16 << 20
 )
 
 // reserveShardWaits admits n waits for records until releaseShardWaits.
-func (c *conn) reserveShardWaits(n int) *refusal {
-	if tryBoth(c.shardWaits, c.server.shardWaits, int64(n)) {
+func (c *conn) reserveShardWaits(n int) *rejection {
+	if tryReserveBoth(c.shardWaits, c.server.shardWaits, int64(n)) {
 		return nil
 	}
-	return refusef(wire.CodeOverloaded, "too many consumers and polls wait for records: each counts once "+
+	return rejectf(wire.CodeOverloaded, "too many consumers and polls wait for records: each counts once "+
 		"per shard, %d at most on a connection; close some, use another connection or raise memory_budget",
 		maxShardWaitsPerConn)
 }
@@ -48,7 +48,7 @@ func (c *conn) releaseShardWaits(n int) {
 // the bytes that it reserved: none once ctx has ended, since that response is dropped at once.
 func (s *Server) beginFetch(ctx context.Context, estimateBytes int64) int64 {
 	s.fetches <- struct{}{}
-	if s.pages.Reserve(ctx, estimateBytes) != nil {
+	if s.pageBytes.Reserve(ctx, estimateBytes) != nil {
 		return 0
 	}
 	return estimateBytes
@@ -56,8 +56,8 @@ func (s *Server) beginFetch(ctx context.Context, estimateBytes int64) int64 {
 
 // endFetch ends the turn of beginFetch and replaces its reservation by the actual size.
 func (s *Server) endFetch(reservedBytes, actualBytes int64) {
-	s.pages.ForceReserve(actualBytes)
-	s.pages.Release(reservedBytes)
+	s.pageBytes.ForceReserve(actualBytes)
+	s.pageBytes.Release(reservedBytes)
 	<-s.fetches
 }
 
@@ -69,12 +69,12 @@ func (a *authenticator) reserveAuthFrame(bytes int64) (release func(), err error
 	if bytes <= smallAuthBytes {
 		return func() {}, nil
 	}
-	if err := server.authFrames.Reserve(st.conn.transport.Context(), bytes); err != nil {
+	if err := server.authFrameBytes.Reserve(st.conn.transport.Context(), bytes); err != nil {
 		return nil, err
 	}
-	late := time.AfterFunc(server.limits.Load().FrameTimeout, st.recv.CancelRead)
+	timeout := time.AfterFunc(server.limits.Load().FrameTimeout, st.recv.CancelRead)
 	return func() {
-		late.Stop()
-		server.authFrames.Release(bytes)
+		timeout.Stop()
+		server.authFrameBytes.Release(bytes)
 	}, nil
 }

@@ -12,16 +12,16 @@ import (
 )
 
 func TestConsumersTimesShardsAreLimited(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
+	f := startServer(t, fixtureOptions{log: true})
 	f.createDurable("updates", 4)
 	f.server.shardWaits.SetLimit(5)
 	p := f.connect()
-	first, second := p.offering(wire.FeatureConsumers), p.offering(wire.FeatureConsumers)
-	first.send(consuming(nil))
-	if m, ok := first.message().(*wire.OK); !ok {
+	first, second := p.openWithFeatures(wire.FeatureConsumers), p.openWithFeatures(wire.FeatureConsumers)
+	first.send(consumeRequest(nil))
+	if m, ok := first.readMessage().(*wire.OK); !ok {
 		t.Fatalf("%#v", m)
 	}
-	second.send(consuming(nil))
+	second.send(consumeRequest(nil))
 	second.mustReject(wire.CodeOverloaded, "once per shard")
 
 	poll := &wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, WaitMillis: 1 << 30}
@@ -37,28 +37,28 @@ func TestUnreadPollResponsesWaitForMemory(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	const recordBytes, polls = 1 << 20, 24
 	p.publish(strings.Repeat("x", recordBytes))
-	f.server.pages.SetLimit(2 * recordBytes)
-	k := p.authed()
+	f.server.pageBytes.SetLimit(2 * recordBytes)
+	k := p.openAuthenticated()
 	for i := range polls {
 		scope := groupScope()
 		scope.Group = fmt.Sprint("g", i)
 		k.send(&wire.GroupPoll{GroupScope: scope, MaxRecords: 1})
 	}
-	tooMuch := func() bool { return f.server.pages.Held() > 12*recordBytes }
-	waitFor(t, "a response to wait", func() bool { return f.server.pages.Waiting() > 0 || tooMuch() })
+	tooMuch := func() bool { return f.server.pageBytes.Held() > 12*recordBytes }
+	waitFor(t, "a response to wait", func() bool { return f.server.pageBytes.Waiting() > 0 || tooMuch() })
 	if tooMuch() {
-		t.Fatalf("unread responses hold %d bytes", f.server.pages.Held())
+		t.Fatalf("unread responses hold %d bytes", f.server.pageBytes.Held())
 	}
 	for range polls {
-		if m, ok := k.message().(*wire.GroupRecords); !ok || len(m.Records) != 1 {
+		if m, ok := k.readMessage().(*wire.GroupRecords); !ok || len(m.Records) != 1 {
 			t.Fatalf("got %T, want one record", m)
 		}
 	}
-	waitFor(t, "the memory to be released", func() bool { return f.server.pages.Held() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.server.pageBytes.Held() == 0 })
 }
 
 func TestStalledSubscribersShareOneEncoding(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, 0)
 	const recordBytes, subscribers = 4 << 20, 32
 	subscribe := func(n int) *peer {
@@ -67,10 +67,10 @@ func TestStalledSubscribersShareOneEncoding(t *testing.T) {
 		withoutOffsets := authMessage() // so that the stored frames cannot be sent as they are
 		withoutOffsets.ClientFlags &^= wire.FlagEventOffsets
 		k.send(withoutOffsets)
-		k.message()
+		k.readMessage()
 		for range n {
 			k.send(subscribeTo("updates", 0, record.Start{}))
-			k.message()
+			k.readMessage()
 		}
 		return p
 	}
@@ -103,26 +103,26 @@ func TestStalledSubscribersShareOneEncoding(t *testing.T) {
 }
 
 func TestLargeAuthFramesShareABudget(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	const frameBytes = 2 * smallAuthBytes
-	f.server.authFrames.SetLimit(frameBytes)
+	f.server.authFrameBytes.SetLimit(frameBytes)
 	p := f.connect()
-	p.authed()
+	p.openAuthenticated()
 	for range 2 {
-		p.open().raw(wire.AppendHeader(nil, wire.Header{Length: frameBytes}))
+		p.open().writeRaw(wire.AppendHeader(nil, wire.Header{Length: frameBytes}))
 	}
-	waitFor(t, "the second frame to wait", func() bool { return f.server.authFrames.Waiting() == 1 })
-	p.authed() // a small frame does not wait
+	waitFor(t, "the second frame to wait", func() bool { return f.server.authFrameBytes.Waiting() == 1 })
+	p.openAuthenticated() // a small frame does not wait
 	p.close()
-	waitFor(t, "the memory to be released", func() bool { return f.server.authFrames.Held() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.server.authFrameBytes.Held() == 0 })
 }
 
 // The outcome of a forwarded request is a number that another broker has sent.
 func TestUnexpectedOutcomeIsAnError(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	sh := f.createStream("s", 1, 0).Shards[0]
 	for _, o := range []shard.Outcome{shard.Pending, shard.StaleClaim, 255} {
-		if r := logRefusal(o, sh); r.code != wire.CodeInternal || r.class() != wire.RetryOutcomeUnknown {
+		if r := shardRejection(o, sh); r.code != wire.CodeInternal || r.retryClass() != wire.RetryOutcomeUnknown {
 			t.Errorf("outcome %d: %+v", o, r)
 		}
 	}

@@ -19,28 +19,28 @@ import (
 //	reader            rights, bounds, shard; those of one read cross to the loop together
 //	owner's loop      replicate.Shard.SubmitCache, which calls cacheRequest.OnAnswered
 //	session's loop    the answer leaves with what the pass writes
-//	a goroutine       for a value above smallValue: waits for memory, asks again, and encodes the answer
+//	a goroutine       for a value above smallValueBytes: waits for memory, asks again, and encodes the answer
 //
 // A refusal is an error with a code, and the stream goes on. Nothing here counts as one of the requests of which a
 // connection may make so many in a second: a client has one connection for all that it does with a cache.
 
-// smallValue is the size up to which a loop copies and encodes a value itself.
-const smallValue = 4 << 10
+// smallValueBytes is the size up to which a loop copies and encodes a value itself.
+const smallValueBytes = 4 << 10
 
-// smallKey is the size up to which Limits.Calls alone limits the keys of pending requests. A request
+// smallKeyBytes is the size up to which Limits.PendingRequests alone limits the keys of pending requests. A request
 // with a longer key keeps its chunk, which counts towards the byte budgets.
-const smallKey = 512
+const smallKeyBytes = 512
 
 // A cacheRequest is a request to a cache on its way. Whoever runs it owns it.
 type cacheRequest struct {
 	service.CacheOperation
-	stream  *clientStream
-	request wire.Message // whose names the answer repeats
-	id      uint64
-	hasID   bool
-	chunk   *flow.Chunk // its memory stands for that of a value or a long key; nil when there is none
-	refused *refusal
-	unseen  bool // whoever deletes the value may not read it
+	stream    *clientStream
+	request   wire.Message // whose names the answer repeats
+	id        uint64
+	hasID     bool
+	chunk     *flow.Chunk // its memory stands for that of a value or a long key; nil when there is none
+	rejected  *rejection
+	hideValue bool // whoever deletes the value may not read it
 
 	next *cacheRequest // behind it in what one read has brought
 }
@@ -53,173 +53,173 @@ type cacheHandler struct {
 // handle takes a request to a cache, which lies in c.
 func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 	st := h.stream
-	a, _ := st.conn.server.cacheRequests.Get().(*cacheRequest)
-	if a == nil {
-		a = new(cacheRequest)
+	req, _ := st.conn.server.cacheRequests.Get().(*cacheRequest)
+	if req == nil {
+		req = new(cacheRequest)
 	}
-	a.stream, a.request, a.hasID = st, m, true
-	a.MaxResultBytes, a.Caller = smallValue, st.session.EncodedIdentity()
+	req.stream, req.request, req.hasID = st, m, true
+	req.MaxResultBytes, req.Caller = smallValueBytes, st.session.EncodedIdentity()
 	var key *wire.CacheKey
 	var ttl uint64
 	var expires bool
 	switch m := m.(type) {
 	case *wire.CacheGet:
-		a.Op, key, a.id, a.hasID = shard.GetValue, &m.CacheKey, m.RequestID, m.HasRequestID
+		req.Op, key, req.id, req.hasID = shard.GetValue, &m.CacheKey, m.RequestID, m.HasRequestID
 	case *wire.CacheDelete:
-		a.Op, key, a.id, a.hasID = shard.DeleteValue, &m.CacheKey, m.RequestID, m.HasRequestID
+		req.Op, key, req.id, req.hasID = shard.DeleteValue, &m.CacheKey, m.RequestID, m.HasRequestID
 	case *wire.CachePut:
-		a.Op, key, a.id, a.hasID = shard.PutValue, &m.CacheKey, m.RequestID, m.HasRequestID
-		a.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
+		req.Op, key, req.id, req.hasID = shard.PutValue, &m.CacheKey, m.RequestID, m.HasRequestID
+		req.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
 	case *wire.CachePutIf:
-		a.Op, key, a.id, a.Condition, a.Version = shard.PutValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
-		a.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
+		req.Op, key, req.id, req.Condition, req.Version = shard.PutValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
+		req.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
 		if m.IfAbsent {
-			a.Condition = shard.IfAbsent
+			req.Condition = shard.IfAbsent
 		}
 	case *wire.CacheDeleteIf:
-		a.Op, key, a.id, a.Condition, a.Version = shard.DeleteValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
+		req.Op, key, req.id, req.Condition, req.Version = shard.DeleteValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
 	case *wire.CounterGet:
-		a.Op, key, a.id = shard.GetCounter, &m.CacheKey, m.RequestID
+		req.Op, key, req.id = shard.GetCounter, &m.CacheKey, m.RequestID
 	case *wire.CounterAdd:
-		a.Op, key, a.id, a.Delta = shard.AddCounter, &m.CacheKey, m.RequestID, m.Delta
+		req.Op, key, req.id, req.Delta = shard.AddCounter, &m.CacheKey, m.RequestID, m.Delta
 	case *wire.StateGet:
-		a.Op, key, a.id = shard.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
+		req.Op, key, req.id = shard.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
 	}
 	if m, ok := m.(interface{ Idempotency() *wire.IdempotencyKey }); ok && st.features.Has(wire.FeatureIdempotentWrites) {
 		n := m.Idempotency()
-		a.Idempotent, a.ProducerID, a.Sequence = n.HasSequence, n.ProducerID, n.Sequence
+		req.Idempotent, req.ProducerID, req.Sequence = n.HasSequence, n.ProducerID, n.Sequence
 	}
-	a.Key, a.TTL = []byte(key.Key), time.Duration(ttl)*time.Millisecond
-	const mostMillis = uint64(shard.MaxTTL / time.Millisecond)
-	if expires && (ttl == 0 || ttl > mostMillis) {
-		a.refused = invalid("ttl_ms is %d; give 1 to %d, or leave it out for a value that does not expire", ttl, mostMillis)
+	req.Key, req.TTL = []byte(key.Key), time.Duration(ttl)*time.Millisecond
+	const maxTTLMillis = uint64(shard.MaxTTL / time.Millisecond)
+	if expires && (ttl == 0 || ttl > maxTTLMillis) {
+		req.rejected = invalidRequest("ttl_ms is %d; give 1 to %d, or leave it out for a value that does not expire", ttl, maxTTLMillis)
 	} else {
-		a.refused = a.route(key)
+		req.rejected = req.route(key)
 	}
-	if a.refused == nil && (len(a.Value) > 0 || len(a.Key) > smallKey) {
-		a.chunk = c
+	if req.rejected == nil && (len(req.Value) > 0 || len(req.Key) > smallKeyBytes) {
+		req.chunk = c
 		c.Retain()
 	}
-	st.pending.add()
+	st.pending.addRequest()
 	if st.outbox.lastCacheRequest == nil {
-		st.outbox.firstCacheRequest = a
+		st.outbox.firstCacheRequest = req
 	} else {
-		st.outbox.lastCacheRequest.next = a
+		st.outbox.lastCacheRequest.next = req
 	}
-	st.outbox.lastCacheRequest = a
+	st.outbox.lastCacheRequest = req
 }
 
 // route finds the shard for a request, or says why it is not asked.
-func (a *cacheRequest) route(key *wire.CacheKey) *refusal {
-	st := a.stream
+func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
+	st := req.stream
 	// What is put must fit the answer to a get.
 	names := len(key.TenantID) + len(key.Namespace) + len(key.Cache) + len(key.Key)
-	room := st.conn.server.limits.Load().FrameBytes - answerBytes - maxQuotedBytes*names
-	most := base64.StdEncoding.DecodedLen(max(room, 0))
+	availableBytes := st.conn.server.limits.Load().FrameBytes - responseOverheadBytes - maxJSONBytesPerByte*names
+	maxValueBytes := base64.StdEncoding.DecodedLen(max(availableBytes, 0))
 	switch {
-	case st.drained.Load():
+	case st.draining.Load():
 		return errDraining
-	case len(a.Key) > shard.MaxKeyBytes:
-		return invalid("the key has %d bytes; give at most %d", len(a.Key), shard.MaxKeyBytes)
-	case len(a.Value) > most:
-		return invalid("the value has %d bytes; give at most %d with this key", len(a.Value), most)
+	case len(req.Key) > shard.MaxKeyBytes:
+		return invalidRequest("the key has %d bytes; give at most %d", len(req.Key), shard.MaxKeyBytes)
+	case len(req.Value) > maxValueBytes:
+		return invalidRequest("the value has %d bytes; give at most %d with this key", len(req.Value), maxValueBytes)
 	}
-	if m, ok := a.request.(*wire.StateGet); ok {
-		shard, refused := st.router.route(&st.request.required, nil, targetOf(m.Scope, m.EntityKey, true, m.Shard, m.HasShard))
-		if a.Shard = shard; refused != nil {
-			return refused
+	if m, ok := req.request.(*wire.StateGet); ok {
+		shard, rejected := st.router.route(&st.request.required, nil, newRouteTarget(m.Scope, m.EntityKey, true, m.Shard, m.HasShard))
+		if req.Shard = shard; rejected != nil {
+			return rejected
 		}
-		return cmp.Or(noState(shard), st.router.requireLeader(shard))
+		return cmp.Or(requireDurableForCommit(shard), st.router.requireLeader(shard))
 	}
 	tenant, namespace, name := []byte(key.TenantID), []byte(key.Namespace), []byte(key.Cache)
-	s, refused := st.router.resolve(&st.request.required, service.KeySubresource(key.Key, false), tenant, namespace, name)
-	writes := a.Op == shard.PutValue || a.Op == shard.AddCounter
-	if refused == nil && writes {
-		refused = refusalFor(st.session.AdmitWrite(s, len(a.Value)))
+	s, rejected := st.router.resolve(&st.request.required, service.KeySubresource(key.Key, false), tenant, namespace, name)
+	writes := req.Op == shard.PutValue || req.Op == shard.AddCounter
+	if rejected == nil && writes {
+		rejected = rejectionFor(st.session.AdmitWrite(s, len(req.Value)))
 	}
-	if refused != nil {
-		return refused
+	if rejected != nil {
+		return rejected
 	}
-	a.Shard = s.ShardFor(a.Key, true)
-	if a.Op == shard.DeleteValue {
-		a.unseen = !st.session.Allows(reading, service.ObjectOf(s).Key(key.Key))
+	req.Shard = s.ShardFor(req.Key, true)
+	if req.Op == shard.DeleteValue {
+		req.hideValue = !st.session.Allows(cacheReadRequirement, service.ObjectOf(s).Key(key.Key))
 	}
 	return nil
 }
 
-// answerBytes is more than an answer has besides names, key and value.
-const answerBytes = 256
+// responseOverheadBytes is more than an answer has besides names, key and value.
+const responseOverheadBytes = 256
 
 // Run implements core.Task. It submits a and the requests that are linked to it, on the connection's loop.
-func (a *cacheRequest) Run(l *core.Loop) {
-	for a != nil {
-		next := a.next
-		a.next = nil
-		if a.refused != nil {
-			a.OnComplete(l)
+func (req *cacheRequest) Run(l *core.Loop) {
+	for req != nil {
+		next := req.next
+		req.next = nil
+		if req.rejected != nil {
+			req.OnComplete(l)
 		} else {
-			a.stream.conn.coreState.dispatcher.SubmitCache(l, &a.CacheOperation, a)
+			req.stream.conn.coreState.dispatcher.SubmitCache(l, &req.CacheOperation, req)
 		}
-		a = next
+		req = next
 	}
 }
 
 // OnComplete implements service.Handler. It queues the response for the next write.
-func (a *cacheRequest) OnComplete(*core.Loop) {
-	st := a.stream
-	if a.TimedOut() {
-		a.release()
+func (req *cacheRequest) OnComplete(*core.Loop) {
+	st := req.stream
+	if req.TimedOut() {
+		req.release()
 		return
 	}
-	if a.refused == nil && a.Outcome == shard.TooLarge && a.ValueBytes > a.MaxResultBytes && !st.writer.broken {
-		st.conn.goroutines.Go(a.fetch) // the stream's reader is there, or waits for the answer
+	if req.rejected == nil && req.Outcome == shard.TooLarge && req.ValueBytes > req.MaxResultBytes && !st.writer.broken {
+		st.conn.goroutines.Go(req.fetchLargeValue) // the stream's reader is there, or waits for the answer
 		return
 	}
 	before := len(st.writer.encoded)
-	st.writer.encoded = wire.AppendMessage(st.writer.encoded, a.answer())
-	held := int64(len(st.writer.encoded) - before)
-	st.conn.server.pages.ForceReserve(held)
-	a.release()
-	st.writer.responseQueued(held)
+	st.writer.encoded = wire.AppendMessage(st.writer.encoded, req.buildResponse())
+	reservedBytes := int64(len(st.writer.encoded) - before)
+	st.conn.server.pageBytes.ForceReserve(reservedBytes)
+	req.release()
+	st.writer.responseQueued(reservedBytes)
 }
 
 // OnTimeout implements service.Handler.
-func (a *cacheRequest) OnTimeout(_ *core.Loop, err error) {
-	a.stream.writer.respondTimeout(a.id, a.hasID, a.Op == shard.GetValue || a.Op == shard.GetCounter, err)
+func (req *cacheRequest) OnTimeout(_ *core.Loop, err error) {
+	req.stream.writer.respondTimeout(req.id, req.hasID, req.Op == shard.GetValue || req.Op == shard.GetCounter, err)
 }
 
 // fetch answers a request whose value is large. It waits for memory first, and asks again: nothing was done yet.
-func (a *cacheRequest) fetch() {
-	st := a.stream
-	server, gone := st.conn.server, st.conn.transport.Context()
-	held := int64(0)
+func (req *cacheRequest) fetchLargeValue() {
+	st := req.stream
+	server, connCtx := st.conn.server, st.conn.transport.Context()
+	reservedBytes := int64(0)
 	limit := server.limits.Load().AckWait
-	ctx, cancel := context.WithTimeout(gone, limit)
+	ctx, cancel := context.WithTimeout(connCtx, limit)
 	defer cancel()
-	for size := 0; a.Outcome == shard.TooLarge && a.ValueBytes > size; {
-		server.pages.Release(held)
-		size = a.ValueBytes
-		held = 3 * int64(size) // as read and, with a third more, as JSON
-		err := server.pages.Reserve(gone, held)
+	for size := 0; req.Outcome == shard.TooLarge && req.ValueBytes > size; {
+		server.pageBytes.Release(reservedBytes)
+		size = req.ValueBytes
+		reservedBytes = 3 * int64(size) // as read and, with a third more, as JSON
+		err := server.pageBytes.Reserve(connCtx, reservedBytes)
 		if err != nil {
-			held = 0
+			reservedBytes = 0
 		} else {
-			a.MaxResultBytes = size
-			err = st.conn.coreState.dispatcher.DoCacheOffCore(ctx, &a.CacheOperation)
+			req.MaxResultBytes = size
+			err = st.conn.coreState.dispatcher.DoCacheOffCore(ctx, &req.CacheOperation)
 			if err != nil && err == ctx.Err() {
-				server.pages.Release(held)
-				a.abandon(gone.Err() == nil, limit)
+				server.pageBytes.Release(reservedBytes)
+				req.abandon(connCtx.Err() == nil, limit)
 				return
 			}
 		}
 		if err != nil {
-			a.refused = errDraining // nobody will read it
+			req.rejected = errDraining // nobody will read it
 			break
 		}
 	}
-	frame := wire.AppendMessage(nil, a.answer())
-	server.pages.Release(held - int64(len(frame)))
-	a.release()
+	frame := wire.AppendMessage(nil, req.buildResponse())
+	server.pageBytes.Release(reservedBytes - int64(len(frame)))
+	req.release()
 	_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
 		if out := &st.writer; len(out.encoded) == 0 {
 			out.encoded = frame
@@ -232,75 +232,75 @@ func (a *cacheRequest) fetch() {
 
 // abandon ends a fetch whose request the shard still has, so a is not released. If the client is
 // still connected, it receives a timeout.
-func (a *cacheRequest) abandon(connected bool, waited time.Duration) {
-	_ = a.stream.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
+func (req *cacheRequest) abandon(connected bool, waited time.Duration) {
+	_ = req.stream.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if connected {
-			a.OnTimeout(l, service.TimeoutError(a.Shard, waited))
+			req.OnTimeout(l, service.TimeoutError(req.Shard, waited))
 		} else {
-			a.stream.writer.responseQueued(0)
+			req.stream.writer.responseQueued(0)
 		}
 	}))
 }
 
 // answer is the message that answers the request.
-func (a *cacheRequest) answer() wire.Message {
-	if a.refused == nil {
-		a.refused = a.outcome()
+func (req *cacheRequest) buildResponse() wire.Message {
+	if req.rejected == nil {
+		req.rejected = req.outcomeRejection()
 	}
-	if a.refused != nil && a.refused.producer.Kind != 0 {
-		return &wire.PublishRefused{RequestID: a.id, Reason: a.refused.producer, Message: a.refused.message}
+	if req.rejected != nil && req.rejected.producerReason.Kind != 0 {
+		return &wire.PublishRefused{RequestID: req.id, Reason: req.rejected.producerReason, Message: req.rejected.message}
 	}
-	if a.refused != nil {
-		return a.stream.refusalMessage(a.refused, a.id)
+	if req.rejected != nil {
+		return req.stream.rejectionMessage(req.rejected, req.id)
 	}
-	switch m := a.request.(type) {
+	switch m := req.request.(type) {
 	case *wire.CachePut:
-		if !a.hasID {
+		if !req.hasID {
 			return &wire.OK{}
 		}
-		return &wire.CacheOK{RequestID: a.id}
+		return &wire.CacheOK{RequestID: req.id}
 	case *wire.CacheGet:
 		return &wire.CacheValue{
-			CacheKey: m.CacheKey, Value: a.Result, HasValue: a.Found, RequestID: a.id, HasRequestID: a.hasID,
-			Version: a.CurrentVersion, HasVersion: a.Found && a.stream.features.Has(wire.FeatureCacheConditional),
+			CacheKey: m.CacheKey, Value: req.Result, HasValue: req.Found, RequestID: req.id, HasRequestID: req.hasID,
+			Version: req.CurrentVersion, HasVersion: req.Found && req.stream.features.Has(wire.FeatureCacheConditional),
 		}
 	case *wire.CacheDelete:
 		return &wire.CacheValue{
-			CacheKey: m.CacheKey, Value: a.Result, HasValue: a.Found && !a.unseen, RequestID: a.id, HasRequestID: a.hasID,
+			CacheKey: m.CacheKey, Value: req.Result, HasValue: req.Found && !req.hideValue, RequestID: req.id, HasRequestID: req.hasID,
 		}
 	case *wire.StateGet:
 		return &wire.StateValue{
-			Value: a.Result, HasValue: a.Found, Version: a.CurrentVersion, HasVersion: a.Found, AsOf: a.Committed - 1, HasAsOf: a.Committed > 0,
-			RequestID: a.id,
+			Value: req.Result, HasValue: req.Found, Version: req.CurrentVersion, HasVersion: req.Found, AsOf: req.Committed - 1, HasAsOf: req.Committed > 0,
+			RequestID: req.id,
 		}
 	case *wire.CounterGet, *wire.CounterAdd:
-		return &wire.CounterValue{Value: a.Counter, HasValue: a.Found || a.Applied, RequestID: a.id}
+		return &wire.CounterValue{Value: req.Counter, HasValue: req.Found || req.Applied, RequestID: req.id}
 	}
-	there := a.Found // as it was; a put has made it so, a delete has ended it
-	if a.Applied {
-		there = a.Op == shard.PutValue
+	exists := req.Found // as it was; a put has made it so, a delete has ended it
+	if req.Applied {
+		exists = req.Op == shard.PutValue
 	}
-	return &wire.CacheConditionResult{Applied: a.Applied, Version: a.CurrentVersion, HasVersion: there, RequestID: a.id}
+	return &wire.CacheConditionResult{Applied: req.Applied, Version: req.CurrentVersion, HasVersion: exists, RequestID: req.id}
 }
 
 // outcome says why the shard has not done what was asked; nil when it has.
-func (a *cacheRequest) outcome() *refusal {
-	if refused := numberRefusal(a.Outcome, a.ProducerID, a.Sequence, a.ExpectedSequence); refused != nil {
-		return refused
+func (req *cacheRequest) outcomeRejection() *rejection {
+	if rejected := sequenceRejection(req.Outcome, req.ProducerID, req.Sequence, req.ExpectedSequence); rejected != nil {
+		return rejected
 	}
-	return refusalFor(service.CacheError(&a.CacheRequest))
+	return rejectionFor(service.CacheError(&req.CacheRequest))
 }
 
 // release forgets the request. The memory of small values is kept for the next one.
-func (a *cacheRequest) release() {
-	if a.chunk != nil {
-		a.chunk.Release()
+func (req *cacheRequest) release() {
+	if req.chunk != nil {
+		req.chunk.Release()
 	}
-	server, result := a.stream.conn.server, a.Result[:0]
-	if cap(result) > smallValue {
+	server, result := req.stream.conn.server, req.Result[:0]
+	if cap(result) > smallValueBytes {
 		result = nil
 	}
-	*a = cacheRequest{}
-	a.Result = result
-	server.cacheRequests.Put(a)
+	*req = cacheRequest{}
+	req.Result = result
+	server.cacheRequests.Put(req)
 }

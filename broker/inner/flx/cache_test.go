@@ -26,14 +26,14 @@ func (f *fixture) createCache() {
 	}
 }
 
-// text is a message as it is sent.
-func text(m wire.Message) string { return string(wire.AppendMessage(nil, m)[wire.HeaderBytes:]) }
+// messageJSON is a message as it is sent.
+func messageJSON(m wire.Message) string { return string(wire.AppendMessage(nil, m)[wire.HeaderBytes:]) }
 
 // TestCacheRequests sends every request about a cache, and the wrong ones, on one stream, which stays open.
 func TestCacheRequests(t *testing.T) {
-	f := start(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.Requests = 1 }})
+	f := startServer(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.RequestsPerSecond = 1 }})
 	f.createCache()
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	key, long := cacheKey("k"), strings.Repeat("v", 5000)
 	scope := `"tenant_id":"t1","namespace":"default","cache":"c"`
 	for i, step := range []struct{ ask, want string }{
@@ -63,10 +63,10 @@ func TestCacheRequests(t *testing.T) {
 		body := strings.ReplaceAll(`{"type":`+step.ask+`}`, "%s", scope)
 		body = strings.ReplaceAll(strings.ReplaceAll(body, "V1", "1"), "V2", "2")
 		want := strings.ReplaceAll(strings.ReplaceAll(strings.ReplaceAll(step.want, "%s", scope), "V1", "1"), "V2", "2")
-		k.raw(append(wire.AppendHeader(nil, wire.Header{Length: uint32(len(body))}), body...))
-		answer := k.message()
-		got := text(answer)
-		if e, ok := answer.(*wire.Error); ok {
+		k.writeRaw(append(wire.AppendHeader(nil, wire.Header{Length: uint32(len(body))}), body...))
+		response := k.readMessage()
+		got := messageJSON(response)
+		if e, ok := response.(*wire.Error); ok {
 			got = fmt.Sprintf("error %d: %s", e.Code, e.Message)
 		}
 		if got != want && !(strings.HasPrefix(want, "error") && strings.HasPrefix(got, want)) {
@@ -77,27 +77,27 @@ func TestCacheRequests(t *testing.T) {
 	// Values that a goroutine answers, up to the largest that fits a frame.
 	k.s.Write(wire.AppendMessage(nil, &wire.CachePut{CacheKey: key, Value: make([]byte, 13<<20), RequestID: 1,
 		HasRequestID: true})) // which the broker does not read to its end
-	if e, ok := k.message().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
-		t.Errorf("a value beyond the frame: %.200s", text(e))
+	if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
+		t.Errorf("a value beyond the frame: %.200s", messageJSON(e))
 	}
-	k = f.connect().authed() // an answer to a frame that is too large ends its stream
-	for _, size := range []int{smallValue, smallValue + 1, 300_000, 12_582_000} {
+	k = f.connect().openAuthenticated() // an answer to a frame that is too large ends its stream
+	for _, size := range []int{smallValueBytes, smallValueBytes + 1, 300_000, 12_582_000} {
 		value := []byte(strings.Repeat(long, size/len(long)+1)[:size])
 		k.send(&wire.CachePut{CacheKey: key, Value: value, RequestID: 1, HasRequestID: true})
-		if m, ok := k.message().(*wire.CacheOK); !ok {
+		if m, ok := k.readMessage().(*wire.CacheOK); !ok {
 			t.Fatalf("put of %d bytes: %T", size, m)
 		}
 		k.send(&wire.CacheGet{CacheKey: key, RequestID: 2, HasRequestID: true})
-		if m, ok := k.message().(*wire.CacheValue); !ok || string(m.Value) != string(value) || m.RequestID != 2 {
-			t.Errorf("get of %d bytes: %.200s", size, text(m))
+		if m, ok := k.readMessage().(*wire.CacheValue); !ok || string(m.Value) != string(value) || m.RequestID != 2 {
+			t.Errorf("get of %d bytes: %.200s", size, messageJSON(m))
 		}
 	}
 	k.send(&wire.CacheDelete{CacheKey: key, RequestID: 3, HasRequestID: true})
-	if m, ok := k.message().(*wire.CacheValue); !ok || len(m.Value) != 12_582_000 {
-		t.Errorf("delete of a large value: %.200s", text(m))
+	if m, ok := k.readMessage().(*wire.CacheValue); !ok || len(m.Value) != 12_582_000 {
+		t.Errorf("delete of a large value: %.200s", messageJSON(m))
 	}
 	k.send(&wire.CounterAdd{CacheKey: key, Delta: math.MaxInt64, RequestID: 4})
-	if m, ok := k.message().(*wire.CounterValue); !ok || m.Value != math.MaxInt64-3 {
+	if m, ok := k.readMessage().(*wire.CounterValue); !ok || m.Value != math.MaxInt64-3 {
 		t.Errorf("the sum is %+v", m)
 	}
 }
@@ -105,13 +105,13 @@ func TestCacheRequests(t *testing.T) {
 // TestCacheRequestsSharedStream has many requests on their way on one stream: each is answered, and a refusal names its
 // request.
 func TestCacheRequestsSharedStream(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
+	f := startServer(t, fixtureOptions{log: true})
 	f.createCache()
 	k := f.connect().open()
 	hello := authMessage()
 	hello.ClientFeatures |= wire.FeatureSharedStream
 	k.send(hello)
-	k.message()
+	k.readMessage()
 	const requests = 2000
 	sent := make(chan struct{})
 	go func() {
@@ -135,7 +135,7 @@ func TestCacheRequestsSharedStream(t *testing.T) {
 	answered := make([]bool, requests)
 	for range requests {
 		id := uint64(math.MaxUint64)
-		switch m := k.message().(type) {
+		switch m := k.readMessage().(type) {
 		case *wire.CounterValue:
 			id = m.RequestID
 		case *wire.CacheOK:
@@ -156,19 +156,19 @@ func TestCacheRequestsSharedStream(t *testing.T) {
 	sum := int64(0)
 	for i := range 10 {
 		k.send(&wire.CounterGet{CacheKey: cacheKey(fmt.Sprint(i)), RequestID: 1})
-		sum += k.message().(*wire.CounterValue).Value
+		sum += k.readMessage().(*wire.CounterValue).Value
 	}
 	if sum != requests/4 {
 		t.Errorf("the counters have %d in all, want %d", sum, requests/4)
 	}
 }
 
-// TestWriteNumbers sends writes again under their numbers, and under wrong ones.
-func TestWriteNumbers(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
+// TestIdempotentWriteSequences sends writes again under their numbers, and under wrong ones.
+func TestIdempotentWriteSequences(t *testing.T) {
+	f := startServer(t, fixtureOptions{log: true})
 	f.createCache()
 	f.createDurable("s", 1)
-	k := f.connect().offering(wire.FeatureIdempotentWrites)
+	k := f.connect().openWithFeatures(wire.FeatureIdempotentWrites)
 	number := func(producer, sequence uint64) wire.IdempotencyKey {
 		return wire.IdempotencyKey{HasSequence: true, ProducerID: producer, Sequence: sequence}
 	}
@@ -198,7 +198,7 @@ func TestWriteNumbers(t *testing.T) {
 			`{"type":"publish_refused","request_id":1,"reason":{"offset_mismatch":{"tail":1}}`},
 	} {
 		k.send(step.ask)
-		if got := text(k.message()); !strings.HasPrefix(got, step.want) {
+		if got := messageJSON(k.readMessage()); !strings.HasPrefix(got, step.want) {
 			t.Errorf("step %d:\ngot  %s\nwant %s", i, got, step.want)
 		}
 	}

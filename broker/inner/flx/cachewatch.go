@@ -14,27 +14,27 @@ import (
 
 // This file serves watches of caches. A watch is a subscription whose queue the shard's watches fill.
 
-// watchQueue is how many changes wait for a watcher. Each is a frame of its own, and there are as many as keys change.
-const watchQueue = fanout.MaxCapacity
+// watchQueueFrames is how many changes wait for a watcher. Each is a frame of its own, and there are as many as keys change.
+const watchQueueFrames = fanout.MaxCapacity
 
 // handleWatch serves a cache_watch request: register, open the event stream, answer, deliver.
 func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 	st := h.stream
 	server := st.conn.server
-	sh, refused := h.routeWatch(m)
-	if refused == nil {
-		refused = st.router.requireLeader(sh)
+	sh, rejected := h.routeWatch(m)
+	if rejected == nil {
+		rejected = st.router.requireLeader(sh)
 	}
 	var id uint64
-	if refused == nil {
-		id, refused = h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
+	if rejected == nil {
+		id, rejected = h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
 	}
-	if refused != nil {
-		server.counts.subscribeRefused.Add(1)
-		return st.outbox.rejectWith(refused)
+	if rejected != nil {
+		server.counters.subscribesRejected.Add(1)
+		return st.outbox.rejectWith(rejected)
 	}
-	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, judged: st.session.ResolvedEpoch()}
-	sub.ID, sub.Capacity = id, watchQueue
+	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, authorizedEpoch: st.session.ResolvedEpoch()}
+	sub.ID, sub.Capacity = id, watchQueueFrames
 	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, From: m.FromOffset, HasFrom: m.HasFromOffset,
 		Retained: m.Retained, Encoder: cacheEventEncoder{binary: st.features.Has(wire.FeatureBinaryCacheEvents)}}
 	if m.HasPrefix {
@@ -46,28 +46,28 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 	}
 	if err != nil {
 		st.conn.releaseSubscription(id)
-		server.counts.subscribeRefused.Add(1)
+		server.counters.subscribesRejected.Add(1)
 		return h.replyFailure(err, sh.Stream())
 	}
-	server.counts.subscribes.Add(1)
-	answer := &wire.CacheWatchStarted{SubscriptionID: id, ResumeOffset: sub.watch.Base + sub.watch.Resume,
+	server.counters.subscribes.Add(1)
+	response := &wire.CacheWatchStarted{SubscriptionID: id, ResumeOffset: sub.watch.Base + sub.watch.Resume,
 		Resnapshot: sub.watch.Resnapshot, RetainedCount: sub.watch.InitialValues, HasRetainedCount: m.Retained}
 	if st.features.Has(wire.FeatureIncarnations) {
-		answer.Shards = sh.Stream().Config.Shards
+		response.Shards = sh.Stream().Config.Shards
 	}
 	if sub.watch.HasFrom {
-		answer.ResumeOffset = m.FromOffset // a client that has no change yet goes on there
+		response.ResumeOffset = m.FromOffset // a client that has no change yet goes on there
 	}
-	err = st.outbox.reply(answer) // first, as that to a subscribe
+	err = st.outbox.reply(response) // first, as that to a subscribe
 	st.session.Retain()
-	st.conn.goroutines.Go(sub.write)
+	st.conn.goroutines.Go(sub.writeLoop)
 	return err
 }
 
 // routeWatch returns the shard that a cache_watch is for.
-func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *refusal) {
-	invalid := func(format string, args ...any) (*shard.Shard, *refusal) {
-		return nil, &refusal{code: wire.CodeInvalidRequest, message: fmt.Sprintf(format, args...)}
+func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *rejection) {
+	invalid := func(format string, args ...any) (*shard.Shard, *rejection) {
+		return nil, &rejection{code: wire.CodeInvalidRequest, message: fmt.Sprintf(format, args...)}
 	}
 	switch {
 	case m.HasKey == m.HasPrefix:
@@ -83,10 +83,10 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *refusa
 	if isPrefix {
 		key = m.Prefix
 	}
-	s, refused := h.stream.router.resolve(&h.stream.request.required, service.KeySubresource(key, isPrefix), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	s, rejected := h.stream.router.resolve(&h.stream.request.required, service.KeySubresource(key, isPrefix), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
 	switch {
-	case refused != nil:
-		return nil, refused
+	case rejected != nil:
+		return nil, rejected
 	case m.HasKey:
 		return s.ShardFor([]byte(m.Key), true), nil
 	case !m.HasShard && len(s.Shards) > 1:
@@ -98,17 +98,17 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *refusa
 	return s.Shards[m.Shard], nil
 }
 
-// watching receives the outcome of Shard.Watch.
-type watching chan error
+// watchResult receives the outcome of Shard.Watch.
+type watchResult chan error
 
-func (w watching) OnWatching(_ *core.Loop, err error) { w <- err }
+func (w watchResult) OnWatching(_ *core.Loop, err error) { w <- err }
 
 // startWatch registers the watch, and waits until it is known what comes first.
 func (sub *subscription) startWatch() error {
-	ctx, done := sub.conn.transport.Context(), make(watching, 1)
+	ctx, done := sub.conn.transport.Context(), make(watchResult, 1)
 	sub.watch.Done = done
 	err := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
-		sub.since = l.Now()
+		sub.registeredAt = l.Now()
 		sub.shard.Watch(l, sub.watch)
 	}))
 	if err != nil {
@@ -123,20 +123,20 @@ func (sub *subscription) startWatch() error {
 	return err
 }
 
-// writeFirst writes what comes before the changes in the queue. finished says that the watch has ended there.
-func (sub *subscription) writeFirst(ctx context.Context) (finished bool, err error) {
+// writeInitialEvents writes what comes before the changes in the queue. finished says that the watch has ended there.
+func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool, err error) {
 	failed := sub.watch.InitialEventsOffCore(func(events []byte) error {
 		if err = ctx.Err(); err != nil {
 			return err
 		}
-		held := 2 * len(events) // the page that they were encoded from is in memory too
-		sub.conn.server.memory.AddEncodedEvents(int64(held))
-		sub.conn.transport.BeginWrite(held)
+		reservedBytes := 2 * len(events) // the page that they were encoded from is in memory too
+		sub.conn.server.memory.AddEncodedEvents(int64(reservedBytes))
+		sub.conn.transport.BeginWrite(reservedBytes)
 		sub.beginWrite()
 		_, err = sub.events.Write(events)
 		sub.endWrite()
-		sub.conn.transport.EndWrite(held)
-		sub.conn.server.memory.AddEncodedEvents(-int64(held))
+		sub.conn.transport.EndWrite(reservedBytes)
+		sub.conn.server.memory.AddEncodedEvents(-int64(reservedBytes))
 		return err
 	})
 	if failed == nil || err != nil {
@@ -146,7 +146,7 @@ func (sub *subscription) writeFirst(ctx context.Context) (finished bool, err err
 		// A watch from there begins with the live values.
 		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.Base + cursor.Requested})
 	} else {
-		sub.close(sub.client.errorFor(unreadableLog(failed)))
+		sub.close(sub.client.errorFor(logReadRejection(failed)))
 	}
 	return true, nil
 }

@@ -12,8 +12,8 @@ import (
 	"felix/wal/record"
 )
 
-// createPeople creates a durable cache of tenant t1.
-func (f *fixture) createPeople(shards uint32) {
+// createPeopleCache creates a durable cache of tenant t1.
+func (f *fixture) createPeopleCache(shards uint32) {
 	f.t.Helper()
 	f.createStream("people", 1, 0) // with tenant and namespace
 	_, _, err := f.catalog.CreateStream(f.t.Context(), shard.StreamConfig{Tenant: "t1", Namespace: "default",
@@ -26,18 +26,18 @@ func (f *fixture) createPeople(shards uint32) {
 var people = wire.CacheScope{TenantID: "t1", Namespace: "default", Cache: "people"}
 
 // put writes a value, or deletes it when there is none, and waits for the answer.
-func (k *talk) put(key string, value []byte, ttlMillis uint64) {
+func (k *testStream) put(key string, value []byte, ttlMillis uint64) {
 	k.t.Helper()
 	id := wire.CacheKey{CacheScope: people, Key: key}
 	if value == nil {
 		k.send(&wire.CacheDelete{CacheKey: id, RequestID: 1, HasRequestID: true})
-		if m, ok := k.message().(*wire.CacheValue); !ok {
+		if m, ok := k.readMessage().(*wire.CacheValue); !ok {
 			k.t.Fatalf("answer to a delete: %+v", m)
 		}
 		return
 	}
 	k.send(&wire.CachePut{CacheKey: id, Value: value, RequestID: 1, HasRequestID: true, TTLMillis: ttlMillis, HasTTL: ttlMillis > 0})
-	if m, ok := k.message().(*wire.CacheOK); !ok {
+	if m, ok := k.readMessage().(*wire.CacheOK); !ok {
 		k.t.Fatalf("answer to a put: %+v", m)
 	}
 }
@@ -55,12 +55,12 @@ func (p *peer) watch(m *wire.CacheWatch) watcher { return p.watchWith(0, m) }
 func (p *peer) watchWith(more wire.Features, m *wire.CacheWatch) watcher {
 	p.f.t.Helper()
 	m.CacheScope = people
-	k := p.offering(more)
+	k := p.openWithFeatures(more)
 	k.send(m)
-	answer := k.message()
-	started, ok := answer.(*wire.CacheWatchStarted)
+	response := k.readMessage()
+	started, ok := response.(*wire.CacheWatchStarted)
 	if !ok {
-		p.f.t.Fatalf("answer to a watch: %+v", answer)
+		p.f.t.Fatalf("answer to a watch: %+v", response)
 	}
 	e := p.acceptEvents()
 	if e.id != started.SubscriptionID {
@@ -112,9 +112,9 @@ func (w watcher) want(events string) (last *wire.CacheEvent) {
 
 // Each watch gets the changes of its keys, in order, and no others. An empty value is one, a deleted one is none.
 func TestWatches(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
-	f.createPeople(1)
-	p, k := f.connect(), f.connect().authed()
+	f := startServer(t, fixtureOptions{log: true})
+	f.createPeopleCache(1)
+	p, k := f.connect(), f.connect().openAuthenticated()
 	k.put("a/1", []byte("old"), 0)
 	one := p.watch(&wire.CacheWatch{Key: "a/1", HasKey: true})
 	some := p.watch(&wire.CacheWatch{Prefix: "a/", HasPrefix: true})
@@ -193,9 +193,9 @@ func TestWatches(t *testing.T) {
 
 // A watcher that does not read is told where to go on, and misses nothing there.
 func TestWatchLagged(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
-	f.createPeople(1)
-	p, k := f.connect(), f.connect().authed()
+	f := startServer(t, fixtureOptions{log: true})
+	f.createPeopleCache(1)
+	p, k := f.connect(), f.connect().openAuthenticated()
 	const before, after = 5, 180
 	value := make([]byte, 256<<10) // so many are more than queue and windows hold
 	for i := range before {
@@ -240,9 +240,9 @@ func TestWatchLagged(t *testing.T) {
 
 // Watches that begin while values are written have every change from then on, or from the first one on, once.
 func TestWatchJoinsWithoutGap(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
-	f.createPeople(1)
-	k := f.connect().authed()
+	f := startServer(t, fixtureOptions{log: true})
+	f.createPeopleCache(1)
+	k := f.connect().openAuthenticated()
 	const keys, rounds = 20, 30
 	turn := make(chan struct{})
 	go func() {
@@ -302,11 +302,11 @@ func TestWatchJoinsWithoutGap(t *testing.T) {
 }
 
 // Whatever is wrong with a watch is refused by name, and leaves nothing behind.
-func TestBadWatches(t *testing.T) {
-	f := start(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.Subscriptions = 2 }})
-	f.createPeople(4)
+func TestInvalidWatchesAreRejected(t *testing.T) {
+	f := startServer(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.Subscriptions = 2 }})
+	f.createPeopleCache(4)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	for want, m := range map[string]*wire.CacheWatch{
 		"either key or prefix":    {CacheScope: people},
 		"key or prefix, where":    {CacheScope: people, HasKey: true, HasPrefix: true},
@@ -317,13 +317,13 @@ func TestBadWatches(t *testing.T) {
 		"cache not found":         {CacheScope: wire.CacheScope{TenantID: "t1", Namespace: "default", Cache: "none"}, HasKey: true},
 	} {
 		k.send(m)
-		e, ok := k.message().(*wire.Error)
+		e, ok := k.readMessage().(*wire.Error)
 		if !ok || e.Code != wire.CodeInvalidRequest && e.Code != wire.CodeNotFound || !strings.Contains(e.Message, want) {
 			t.Errorf("want %q, got %+v", want, e)
 		}
 	}
 	k.send(&wire.CacheWatch{CacheScope: people, HasKey: true, FromOffset: 1, HasFromOffset: true})
-	if e, ok := k.message().(*wire.SubscribeCursorError); !ok || *e != (wire.SubscribeCursorError{Reason: record.CursorInFuture, Requested: 1}) {
+	if e, ok := k.readMessage().(*wire.SubscribeCursorError); !ok || *e != (wire.SubscribeCursorError{Reason: record.CursorInFuture, Requested: 1}) {
 		t.Errorf("a watch from the future: %+v", e)
 	}
 	if n := f.server.Stats().Subscriptions; n != 0 {
@@ -332,7 +332,7 @@ func TestBadWatches(t *testing.T) {
 	p.watch(&wire.CacheWatch{HasKey: true})
 	p.watch(&wire.CacheWatch{HasKey: true})
 	k.send(&wire.CacheWatch{CacheScope: people, HasKey: true})
-	if e, ok := k.message().(*wire.Error); !ok || e.Code != wire.CodeLimitExceeded || !strings.Contains(e.Message, "at most 2") {
+	if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != wire.CodeLimitExceeded || !strings.Contains(e.Message, "at most 2") {
 		t.Errorf("a watch too many: %+v", e)
 	}
 }

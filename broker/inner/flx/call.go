@@ -17,14 +17,14 @@ import (
 // is stored. The loop that owns the first shard of a stream owns its service, too:
 //
 //	caller's reader       rights, quota, size; one post
-//	service's loop        the next responder with a free place, and an openCall under a number of the service
+//	service's loop        the next responder with a free place, and an pendingCall under a number of the service
 //	responder's loop      the request leaves with what the pass writes
 //	responder's reader    the reply; one post
-//	service's loop        the openCall of the number says who has asked
+//	service's loop        the pendingCall of the number says who has asked
 //	caller's loop         the reply leaves with what the pass writes
 //
 // Clients connect to the port of the shard's owner, so the three loops are mostly one; others are a ring apart. Ids
-// belong to one connection each: an openCall could as well lead to another broker.
+// belong to one connection each: an pendingCall could as well lead to another broker.
 //
 // Who is told what:
 //
@@ -41,64 +41,64 @@ const (
 	maxCallWait = 10 * time.Minute
 	// maxResponders bounds those of one stream: a busy service looks at each for every request.
 	maxResponders = 1024
-	// callBytes bounds the requests and replies that wait until their client reads, callStreamBytes those of one
+	// callBudgetBytes bounds the requests and replies that wait until their client reads, maxCallBytesPerStream those of one
 	// stream.
-	callBytes       = 32 << 20
-	callStreamBytes = 4 << 20
+	callBudgetBytes       = 32 << 20
+	maxCallBytesPerStream = 4 << 20
 )
 
 // A responderPool is the responders of a stream. It is attached to the stream's first shard while there are any.
 type responderPool struct {
-	responders []*responder
-	next       int           // whose turn it is
-	number     uint64        // of the last request
-	timer      core.Timer    // for the earliest end of an openCall, or earlier
-	due        time.Duration // when it fires
-	rest       time.Duration // it does not fire before: see onTimer
-	expire     func(*core.Loop)
+	responders    []*responder
+	nextIndex     int           // whose turn it is
+	lastCallID    uint64        // of the last request
+	timer         core.Timer    // for the earliest end of an pendingCall, or earlier
+	timerDeadline time.Duration // when it fires
+	nextScanTime  time.Duration // it does not fire before: see onTimer
+	onTimerFunc   func(*core.Loop)
 }
 
 // A responder is a client's stream that answers requests. The service's loop owns it, but for what is fixed.
 type responder struct {
-	shard  *shard.Shard  // first of the stream that it serves; fixed
-	stream *clientStream // fixed
-	id     uint64        // of the serve; fixed
-	places int           // requests that it takes at a time; fixed
-	judged uint64        // epoch of its session for which it may serve; owned by Server.judge
-	open   map[uint64]openCall
-	stuck  bool // it does not read, and gets nothing until it has replied
-	left   bool // it gets no more requests, and has been told
+	shard           *shard.Shard  // first of the stream that it serves; fixed
+	stream          *clientStream // fixed
+	serveID         uint64        // of the serve; fixed
+	maxInFlight     int           // requests that it takes at a time; fixed
+	authorizedEpoch uint64        // epoch of its session for which it may serve; owned by Server.reauthorizeLoop
+	inFlight        map[uint64]pendingCall
+	stalled         bool // it does not read, and gets nothing until it has replied
+	hasLeft         bool // it gets no more requests, and has been told
 }
 
-// An openCall is a request that a responder holds.
-type openCall struct {
-	caller *clientStream // nil once it has been told something else than the reply
-	id     uint64        // that the caller has given
-	until  time.Duration
+// An pendingCall is a request that a responder holds.
+type pendingCall struct {
+	caller   *clientStream // nil once it has been told something else than the reply
+	callerID uint64        // that the caller has given
+	deadline time.Duration
 }
 
 // A callFrame is a frame on its way from client to client. Whoever runs it owns it.
 type callFrame struct {
 	wire.Call
-	server    *Server
-	chunk     *flow.Chunk   // holds Payload; nil for a frame of the broker
-	caller    *clientStream // who waits for the answer; nil for the end of a serve
-	shard     *shard.Shard  // first of the stream that a request is for
-	responder *responder    // who has the request, or answers it
-	to        *clientStream // who gets the frame; nil until the service has said
+	server      *Server
+	chunk       *flow.Chunk   // holds Payload; nil for a frame of the broker
+	caller      *clientStream // who waits for the answer; nil for the end of a serve
+	shard       *shard.Shard  // first of the stream that a request is for
+	responder   *responder    // who has the request, or answers it
+	destination *clientStream // who gets the frame; nil until the service has said
 }
 
 // What becomes of requests, as a coreState counts it.
 const (
-	callUnserved = iota // nobody serves the stream
+	callNoResponder = iota // nobody serves the stream
 	callBusy
-	callHeld
-	callAnswered // of those held
-	callLost     // of those held: the caller knows no outcome
-	callResults
+	callDispatched
+	callReplied // of those held
+	callLost    // of those held: the caller knows no outcome
+	numCallResults
 )
 
-var errDraining = &refusal{code: wire.CodeDraining, message: "broker is shutting down; go to another one"}
+var errDraining = &rejection{code: wire.CodeDraining, message: "broker is shutting down; go to another one"}
 
 func (s *Server) newCallFrame() *callFrame {
 	f, _ := s.callFrames.Get().(*callFrame)
@@ -119,15 +119,15 @@ func (f *callFrame) release() {
 	s.callFrames.Put(f)
 }
 
-// fail makes f the answer that there is no reply.
-func (f *callFrame) fail(why *refusal) {
+// setFailure makes f the answer that there is no reply.
+func (f *callFrame) setFailure(cause *rejection) {
 	if f.chunk != nil {
 		f.chunk.Release()
 		f.chunk = nil
 	}
 	f.Call = wire.Call{
-		Kind: wire.CallFailure, ID: f.ID, Code: why.code, Retry: why.class(), RetryAfterMillis: uint32(why.retryAfterMillis),
-		Reason: []byte(why.reason), Payload: []byte(why.message),
+		Kind: wire.CallFailure, ID: f.ID, Code: cause.code, Retry: cause.retryClass(), RetryAfterMillis: uint32(cause.retryAfterMillis),
+		Reason: []byte(cause.reason), Payload: []byte(cause.message),
 	}
 }
 
@@ -153,30 +153,30 @@ func (h *callHandler) handleFrame(c *flow.Chunk, body []byte) error {
 		st.outbox.flush() // in the order in which they came
 	}
 	st.outbox.usesLoop = true // from now on the loop writes
-	var refused *refusal
+	var rejected *rejection
 	switch f.Kind {
 	case wire.CallServe:
-		if refused = h.handleServe(f); refused == nil {
+		if rejected = h.handleServe(f); rejected == nil {
 			f.release()
 			return nil
 		}
-		st.pending.add()
-		f.caller, f.to = st, st
+		st.pending.addRequest()
+		f.caller, f.destination = st, st
 	case wire.CallRequest:
-		st.pending.add()
+		st.pending.addRequest()
 		f.caller = st
-		if refused = h.routeRequest(f); refused != nil {
-			f.to = st
+		if rejected = h.routeRequest(f); rejected != nil {
+			f.destination = st
 		}
 	default:
 		if f.responder = h.responder.Load(); f.responder == nil {
 			return st.outbox.reject(wire.CodeInvalidRequest, "a reply on a stream that serves nothing")
 		}
 		f.Code, f.RetryAfterMillis, f.Reason = 0, 0, nil // a client speaks for itself alone
-		refused = tooLargeCall(f)
+		rejected = checkCallSize(f)
 	}
-	if refused != nil {
-		f.fail(refused)
+	if rejected != nil {
+		f.setFailure(rejected)
 	} else {
 		f.chunk = c
 		c.Retain()
@@ -185,11 +185,11 @@ func (h *callHandler) handleFrame(c *flow.Chunk, body []byte) error {
 	return nil
 }
 
-func tooLargeCall(f *callFrame) *refusal {
+func checkCallSize(f *callFrame) *rejection {
 	if len(f.Payload) <= wire.MaxCallBytes {
 		return nil
 	}
-	return &refusal{
+	return &rejection{
 		code: wire.CodeInvalidRequest,
 		message: fmt.Sprintf("a request or a reply may have %d bytes, and this one has %d", wire.MaxCallBytes,
 			len(f.Payload)),
@@ -197,46 +197,46 @@ func tooLargeCall(f *callFrame) *refusal {
 }
 
 // routeRequest finds the service that a request is for.
-func (h *callHandler) routeRequest(f *callFrame) *refusal {
+func (h *callHandler) routeRequest(f *callFrame) *rejection {
 	st := h.stream
-	if st.drained.Load() {
+	if st.draining.Load() {
 		return errDraining
 	}
-	s, refused := st.router.resolve(&publishing, nil, f.Tenant, f.Namespace, f.Stream)
-	if refused != nil {
-		return refused
+	s, rejected := st.router.resolve(&publishRequirement, nil, f.Tenant, f.Namespace, f.Stream)
+	if rejected != nil {
+		return rejected
 	}
 	f.shard = s.Shards[0]
-	if refused = cmp.Or(tooLargeCall(f), st.router.requireLeader(f.shard)); refused != nil {
-		return refused
+	if rejected = cmp.Or(checkCallSize(f), st.router.requireLeader(f.shard)); rejected != nil {
+		return rejected
 	}
-	return refusalFor(st.session.Account.ChargePublish(len(f.Payload), 1))
+	return rejectionFor(st.session.Account.ChargePublish(len(f.Payload), 1))
 }
 
 // handleServe makes the stream a responder, or lets it leave.
-func (h *callHandler) handleServe(f *callFrame) *refusal {
+func (h *callHandler) handleServe(f *callFrame) *rejection {
 	st := h.stream
 	r := h.responder.Load()
 	switch {
-	case r != nil && r.id == f.ID && f.Limit == 0:
+	case r != nil && r.serveID == f.ID && f.Limit == 0:
 		r.post(func(l *core.Loop) { r.leave(l, nil) })
 		return nil
 	case r != nil || f.Limit == 0:
-		return &refusal{code: wire.CodeInvalidRequest, message: "a stream serves once, and at least a request at a time"}
+		return &rejection{code: wire.CodeInvalidRequest, message: "a stream serves once, and at least a request at a time"}
 	}
-	if refused := st.messages.checkRequestRate(); refused != nil {
-		return refused
+	if rejected := st.messages.checkRequestRate(); rejected != nil {
+		return rejected
 	}
-	s, refused := st.router.resolve(&serving, nil, f.Tenant, f.Namespace, f.Stream)
-	if refused == nil {
-		refused = st.router.requireLeader(s.Shards[0])
+	s, rejected := st.router.resolve(&serveRequirement, nil, f.Tenant, f.Namespace, f.Stream)
+	if rejected == nil {
+		rejected = st.router.requireLeader(s.Shards[0])
 	}
-	if refused != nil {
-		return refused
+	if rejected != nil {
+		return rejected
 	}
-	places := int(min(int64(f.Limit), int64(st.conn.server.limits.Load().Calls)))
+	maxInFlight := int(min(int64(f.Limit), int64(st.conn.server.limits.Load().PendingRequests)))
 	r = &responder{
-		shard: s.Shards[0], stream: st, id: f.ID, places: places, judged: st.session.ResolvedEpoch(), open: make(map[uint64]openCall),
+		shard: s.Shards[0], stream: st, serveID: f.ID, maxInFlight: maxInFlight, authorizedEpoch: st.session.ResolvedEpoch(), inFlight: make(map[uint64]pendingCall),
 	}
 	h.responder.Store(r) // before the post: a broker that drains from now on tells it
 	r.post(r.join)
@@ -249,108 +249,108 @@ func (r *responder) post(f core.Func) { _ = r.stream.conn.postTo(r.shard.Owner()
 // join makes the responder known to its service.
 func (r *responder) join(l *core.Loop) {
 	config := &r.shard.Stream().Config
-	s, _ := r.shard.Attached.(*responderPool)
+	pool, _ := r.shard.Attached.(*responderPool)
 	switch {
 	case r.shard.Stream().Deleted() || !r.shard.ServedLocally():
 		r.evict(l)
 		return
-	case s == nil:
-		s = new(responderPool)
-		s.expire = s.onTimer
-		r.shard.Attached = s
-	case len(s.responders) >= maxResponders:
-		r.leave(l, &refusal{
+	case pool == nil:
+		pool = new(responderPool)
+		pool.onTimerFunc = pool.onTimer
+		r.shard.Attached = pool
+	case len(pool.responders) >= maxResponders:
+		r.leave(l, &rejection{
 			code:    wire.CodeLimitExceeded,
 			message: fmt.Sprintf("%d clients serve stream %s, and no more can", maxResponders, config.Name),
 		})
 		return
 	}
-	s.responders = append(s.responders, r)
+	pool.responders = append(pool.responders, r)
 }
 
 // leave ends the requests for the responder and answers its serve: with a reply when there is nothing to say.
-func (r *responder) leave(l *core.Loop, why *refusal) {
-	if r.left {
+func (r *responder) leave(l *core.Loop, cause *rejection) {
+	if r.hasLeft {
 		return
 	}
-	r.left = true
+	r.hasLeft = true
 	f := r.stream.conn.server.newCallFrame()
-	f.to, f.Kind, f.ID = r.stream, wire.CallReply, r.id
-	if why != nil {
-		f.fail(why)
+	f.destination, f.Kind, f.ID = r.stream, wire.CallReply, r.serveID
+	if cause != nil {
+		f.setFailure(cause)
 	}
 	f.Run(l)
 }
 
-// end is called when nothing more is read from the responder.
-func (r *responder) end(l *core.Loop) {
+// disconnect is called when nothing more is read from the responder.
+func (r *responder) disconnect(l *core.Loop) {
 	r.leave(l, nil)
-	for _, held := range r.open {
-		held.lose(l, "the client that had the request has gone without a reply")
+	for _, call := range r.inFlight {
+		call.failOutcomeUnknown(l, "the client that had the request has gone without a reply")
 	}
-	clear(r.open)
-	s, _ := r.shard.Attached.(*responderPool)
-	if s == nil {
+	clear(r.inFlight)
+	pool, _ := r.shard.Attached.(*responderPool)
+	if pool == nil {
 		return // it was refused
 	}
-	s.responders = slices.DeleteFunc(s.responders, func(other *responder) bool { return other == r })
-	if len(s.responders) == 0 {
-		l.Disarm(&s.timer)
+	pool.responders = slices.DeleteFunc(pool.responders, func(other *responder) bool { return other == r })
+	if len(pool.responders) == 0 {
+		l.Disarm(&pool.timer)
 		r.shard.Attached = nil
 	}
 }
 
 // OnDetached implements replicate.Attachment.
-func (s *responderPool) OnDetached(l *core.Loop) {
-	for _, r := range s.responders {
+func (pool *responderPool) OnDetached(l *core.Loop) {
+	for _, r := range pool.responders {
 		r.evict(l)
 	}
 }
 
 // evict has a responder leave whose stream is deleted, or served by another broker.
 func (r *responder) evict(l *core.Loop) {
-	why := shard.NotLeader
+	cause := shard.NotLeader
 	if r.shard.Stream().Deleted() {
-		why = shard.StreamDeleted
+		cause = shard.StreamDeleted
 	}
-	r.leave(l, logRefusal(why, r.shard))
+	r.leave(l, shardRejection(cause, r.shard))
 }
 
 // Run does with the frame what is next, or sends it to the loop that does.
 func (f *callFrame) Run(l *core.Loop) {
-	at, next := core.ID(0), handOn
+	owner, next := core.ID(0), dispatchCall
 	switch {
-	case f.to != nil:
-		at, next = f.to.conn.core, deliver
+	case f.destination != nil:
+		owner, next = f.destination.conn.core, deliverCallFrame
 	case f.responder != nil:
-		at, next = f.responder.shard.Owner(), answer
+		owner, next = f.responder.shard.Owner(), routeReply
 	default:
-		at = f.shard.Owner()
+		owner = f.shard.Owner()
 	}
-	if at != l.ID() {
-		l.Send(at, f)
+	if owner != l.ID() {
+		l.Send(owner, f)
 		return
 	}
 	next(l, f)
 }
 
-// handOn gives a request to a responder.
-func handOn(l *core.Loop, f *callFrame) {
-	s, _ := f.shard.Attached.(*responderPool)
-	r, result := s.pick()
+// dispatchCall gives a request to a responder.
+func dispatchCall(l *core.Loop, f *callFrame) {
+	pool, _ := f.shard.Attached.(*responderPool)
+	r, result := pool.pickResponder()
 	f.server.cores[l.ID()].countCall(result)
 	if r == nil {
-		why := &refusal{
+		cause := &rejection{
 			code: wire.CodeShardUnavailable, reason: wire.ReasonNoServer, message: "no client serves the stream now",
 		}
 		switch {
 		case f.server.draining.Load():
-			why = errDraining // they have left before this caller was told
+			cause = errDraining // they have left before this caller was told
 		case result == callBusy:
-			why = &refusal{code: wire.CodeOverloaded, message: "all clients that serve the stream are busy"}
+			cause = &rejection{code: wire.CodeOverloaded, message: "all clients that serve the stream are busy"}
 		}
-		f.to = f.caller
-		f.fail(why)
+		f.destination = f.caller
+		f.setFailure(cause)
 		f.Run(l)
 		return
 	}
@@ -358,31 +358,31 @@ func handOn(l *core.Loop, f *callFrame) {
 	if f.Limit != 0 {
 		wait = min(wait, time.Duration(f.Limit)*time.Millisecond)
 	}
-	s.number++
-	r.open[s.number] = openCall{f.caller, f.ID, l.Now() + wait}
-	s.watch(l, l.Now()+wait)
-	f.responder, f.to = r, r.stream
-	f.ID, f.Tenant, f.Namespace, f.Stream = s.number, nil, nil, nil
+	pool.lastCallID++
+	r.inFlight[pool.lastCallID] = pendingCall{f.caller, f.ID, l.Now() + wait}
+	pool.armTimer(l, l.Now()+wait)
+	f.responder, f.destination = r, r.stream
+	f.ID, f.Tenant, f.Namespace, f.Stream = pool.lastCallID, nil, nil, nil
 	f.Run(l)
 }
 
 // pick returns the responder for the next request: of those that hold the fewest, the one whose turn it is. Without
 // one it says why.
-func (s *responderPool) pick() (best *responder, result int) {
-	if s == nil {
-		return nil, callUnserved
+func (pool *responderPool) pickResponder() (best *responder, result int) {
+	if pool == nil {
+		return nil, callNoResponder
 	}
-	first := s.next
-	for i := range s.responders {
-		at := (first + i) % len(s.responders)
-		r := s.responders[at]
-		if r.left {
+	first := pool.nextIndex
+	for i := range pool.responders {
+		index := (first + i) % len(pool.responders)
+		r := pool.responders[index]
+		if r.hasLeft {
 			continue
 		}
 		result = max(result, callBusy)
-		if len(r.open) < r.places && !r.stuck && (best == nil || len(r.open) < len(best.open)) {
-			best, s.next, result = r, at+1, callHeld
-			if len(r.open) == 0 {
+		if len(r.inFlight) < r.maxInFlight && !r.stalled && (best == nil || len(r.inFlight) < len(best.inFlight)) {
+			best, pool.nextIndex, result = r, index+1, callDispatched
+			if len(r.inFlight) == 0 {
 				break
 			}
 		}
@@ -390,97 +390,97 @@ func (s *responderPool) pick() (best *responder, result int) {
 	return best, result
 }
 
-// answer takes what a responder says to a request, or the broker in its place.
-func answer(l *core.Loop, f *callFrame) {
+// routeReply takes what a responder says to a request, or the broker in its place.
+func routeReply(l *core.Loop, f *callFrame) {
 	r := f.responder
-	held := r.open[f.ID]
-	delete(r.open, f.ID)
-	r.stuck = f.Code == wire.CodeOverloaded && len(r.open) > 0 // deliver says so; a client gives no codes
-	if held.caller == nil {                                    // who has asked waits no more, or nobody has
+	call := r.inFlight[f.ID]
+	delete(r.inFlight, f.ID)
+	r.stalled = f.Code == wire.CodeOverloaded && len(r.inFlight) > 0 // deliver says so; a client gives no codes
+	if call.caller == nil {                                          // who has asked waits no more, or nobody has
 		f.release()
 		return
 	}
-	f.server.cores[l.ID()].countCall(callAnswered)
-	f.caller, f.to, f.ID = held.caller, held.caller, held.id
+	f.server.cores[l.ID()].countCall(callReplied)
+	f.caller, f.destination, f.ID = call.caller, call.caller, call.callerID
 	f.Run(l)
 }
 
 // lose tells the caller that the outcome of its request is not known.
-func (held *openCall) lose(l *core.Loop, why string) {
-	if held.caller == nil {
+func (call *pendingCall) failOutcomeUnknown(l *core.Loop, cause string) {
+	if call.caller == nil {
 		return
 	}
-	f := held.caller.conn.server.newCallFrame()
+	f := call.caller.conn.server.newCallFrame()
 	f.server.cores[l.ID()].countCall(callLost)
-	f.caller, f.to, f.ID = held.caller, held.caller, held.id
-	f.fail(&refusal{code: wire.CodeUnacknowledged, message: why})
-	held.caller = nil
+	f.caller, f.destination, f.ID = call.caller, call.caller, call.callerID
+	f.setFailure(&rejection{code: wire.CodeUnacknowledged, message: cause})
+	call.caller = nil
 	f.Run(l)
 }
 
 // watch makes sure that the timer fires at until, or before, or at the end of its rest.
-func (s *responderPool) watch(l *core.Loop, until time.Duration) {
-	until = max(until, s.rest)
-	if !s.timer.Armed() || until < s.due {
-		s.due = until
-		l.Arm(&s.timer, until-l.Now(), s.expire)
+func (pool *responderPool) armTimer(l *core.Loop, until time.Duration) {
+	until = max(until, pool.nextScanTime)
+	if !pool.timer.Armed() || until < pool.timerDeadline {
+		pool.timerDeadline = until
+		l.Arm(&pool.timer, until-l.Now(), pool.onTimerFunc)
 	}
 }
 
 // onTimer gives up the requests whose time is over. The responders hold them on. It looks at every request, and rests
 // for a microsecond for each, so that it takes a small part of the loop's time however many there are.
-func (s *responderPool) onTimer(l *core.Loop) {
-	s.rest = l.Now()
-	for _, r := range s.responders {
-		s.rest += time.Duration(len(r.open)) * time.Microsecond
+func (pool *responderPool) onTimer(l *core.Loop) {
+	pool.nextScanTime = l.Now()
+	for _, r := range pool.responders {
+		pool.nextScanTime += time.Duration(len(r.inFlight)) * time.Microsecond
 	}
-	for _, r := range s.responders {
-		for number, held := range r.open {
+	for _, r := range pool.responders {
+		for number, call := range r.inFlight {
 			switch {
-			case held.caller == nil:
-			case held.until <= l.Now():
-				held.lose(l, "there was no reply in time")
-				r.open[number] = held
+			case call.caller == nil:
+			case call.deadline <= l.Now():
+				call.failOutcomeUnknown(l, "there was no reply in time")
+				r.inFlight[number] = call
 			default:
-				s.watch(l, held.until)
+				pool.armTimer(l, call.deadline)
 			}
 		}
 	}
 }
 
-// deliver puts the frame behind what is written to its stream next.
-func deliver(l *core.Loop, f *callFrame) {
-	st, isRequest := f.to, f.Kind == wire.CallRequest
-	a := &st.writer
+// deliverCallFrame puts the frame behind what is written to its stream next.
+func deliverCallFrame(l *core.Loop, f *callFrame) {
+	st, isRequest := f.destination, f.Kind == wire.CallRequest
+	w := &st.writer
 	if f.chunk != nil {
 		n := int64(len(f.Payload))
 		switch {
-		case int64(len(a.encoded))+n <= callStreamBytes && f.server.calls.Try(n):
-			a.calls.bytes += n
+		case int64(len(w.encoded))+n <= maxCallBytesPerStream && f.server.callBytes.Try(n):
+			w.reserved.callBytes += n
 		case isRequest: // back to the service, as if it were the answer
-			f.fail(&refusal{code: wire.CodeOverloaded, message: "the client that serves the stream does not read"})
-			f.to = nil
+			f.setFailure(&rejection{code: wire.CodeOverloaded, message: "the client that serves the stream does not read"})
+			f.destination = nil
 			f.Run(l)
 			return
 		default:
-			f.fail(&refusal{
+			f.setFailure(&rejection{
 				code: wire.CodeUnacknowledged, message: "there was no room for the reply: earlier ones are not read",
 			})
 		}
 	}
 	if !isRequest && f.caller == st {
-		a.calls.answers++
+		w.reserved.responses++
 	}
-	a.encoded = wire.AppendCall(a.encoded, &f.Call)
+	w.encoded = wire.AppendCall(w.encoded, &f.Call)
 	f.release()
-	if a.over { // nobody is there to read it
+	if w.closed { // nobody is there to read it
 		st.writer.releaseWritten()
 		return
 	}
 	st.conn.coreState.queueResponses(st)
 }
 
-func (in *coreState) countCall(result int) {
-	in.counters.calls[result]++
-	in.active = true
+func (cs *coreState) countCall(result int) {
+	cs.counters.calls[result]++
+	cs.active = true
 }

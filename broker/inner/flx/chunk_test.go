@@ -11,31 +11,31 @@ import (
 
 // A peer that begins the largest frames and does not go on stops those who send such frames, and nobody else, also where all may hold
 // only two of them.
-func TestHalfSentFramesLeaveRoom(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.IngressBytes = 32 << 20 }})
+func TestPartialLargeFramesDoNotBlockSmallFrames(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.IngressBytes = 32 << 20 }})
 	f.createStream("updates", 1, fanout.DropNew)
 	const most = 16 << 20
 	for range 2 {
-		k := f.connect().authed()
-		k.raw(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagPublishBatch, Length: most}))
-		k.raw(make([]byte, 5<<10))
+		k := f.connect().openAuthenticated()
+		k.writeRaw(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagPublishBatch, Length: most}))
+		k.writeRaw(make([]byte, 5<<10))
 	}
-	waitFor(t, "a chunk for one", func() bool { return f.server.bytes.Held() >= most })
+	waitFor(t, "a chunk for one", func() bool { return f.server.ingressBytes.Held() >= most })
 	waitFor(t, "the other to wait for one", func() bool {
-		return f.server.huge.Waiting()+f.server.large.Waiting()+f.server.bytes.Waiting() == 1
+		return f.server.hugeFrameBytes.Waiting()+f.server.largeFrameBytes.Waiting()+f.server.ingressBytes.Waiting() == 1
 	})
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	for i, size := range []int{100, 100 << 10, 900 << 10} {
 		k.publish(batch(uint64(i), "updates", "", strings.Repeat("x", size)))
-		if a := k.ack(); a.Failed || a.RequestID != uint64(i) {
+		if a := k.readAck(); a.Failed || a.RequestID != uint64(i) {
 			t.Fatalf("%d bytes: %+v", size, a)
 		}
 	}
 }
 
 // Frames that were begun and do not go on give way to one that waits for their memory, long before their time is over.
-func TestHalfSentFramesGiveWay(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) {
+func TestStalledFramesYieldMemoryToWaiters(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
 		c.Limits.IngressBytes = 32 << 20              // 8 MiB of it for frames of this size
 		c.Limits.FrameTimeout = 50 * time.Millisecond // and 15 s for their size
 	}})
@@ -43,13 +43,13 @@ func TestHalfSentFramesGiveWay(t *testing.T) {
 	p := f.connect()
 	frame := wire.AppendPublish(nil, batch(1, "updates", "", strings.Repeat("x", 1000<<10)))
 	for range 8 {
-		p.authed().raw(frame[:5<<10])
+		p.openAuthenticated().writeRaw(frame[:5<<10])
 	}
-	waitFor(t, "their chunks", func() bool { return f.server.large.Held() == 8<<20 })
+	waitFor(t, "their chunks", func() bool { return f.server.largeFrameBytes.Held() == 8<<20 })
 	begun := time.Now()
-	k := p.authed()
-	k.raw(frame)
-	if a := k.ack(); a.Failed {
+	k := p.openAuthenticated()
+	k.writeRaw(frame)
+	if a := k.readAck(); a.Failed {
 		t.Fatalf("ack %+v", a)
 	}
 	if took := time.Since(begun); took > 12*time.Second {

@@ -23,8 +23,8 @@ type Cluster interface {
 	Broker(shard.Route) cluster.Endpoint
 }
 
-// Enter switches the server to cluster mode.
-func (s *Server) Enter(c Cluster) { s.cluster.Store(&c) }
+// SetCluster switches the server to cluster mode.
+func (s *Server) SetCluster(c Cluster) { s.cluster.Store(&c) }
 
 // Addrs returns where clients reach this broker: the shared port, then those of the listening cores. host is for a
 // broker that has not been told its own.
@@ -51,7 +51,7 @@ func (s *Server) topology() []wire.Broker {
 		}
 		return brokers
 	}
-	return s.brokers
+	return s.coreEndpoints
 }
 
 // leaderOf returns who serves a shard in a cluster, without a NodeID while nobody does; ok is false outside one.
@@ -65,28 +65,28 @@ func (s *Server) leaderOf(shard *shard.Shard) (owner wire.Owner, ok bool) {
 	return wire.Owner{NodeID: b.NodeID, Addr: b.Addr, Generation: service.LeaderGeneration(shard, uint64(route.Term))}, true
 }
 
-// forwardedTo is leaderOf for the answers of a loop, which come many at a time.
-func (in *coreState) forwardedTo(sh *shard.Shard) wire.Owner {
+// cachedLeaderOf is leaderOf for the answers of a loop, which come many at a time.
+func (cs *coreState) cachedLeaderOf(sh *shard.Shard) wire.Owner {
 	route, _ := sh.Route()
-	owner := in.owners[route]
+	owner := cs.owners[route]
 	if owner.NodeID == "" {
-		if owner, _ = in.server.leaderOf(sh); len(in.owners) > maxOwners || in.owners == nil {
-			in.owners = make(map[shard.Route]wire.Owner)
+		if owner, _ = cs.server.leaderOf(sh); len(cs.owners) > maxCachedOwners || cs.owners == nil {
+			cs.owners = make(map[shard.Route]wire.Owner)
 		}
-		in.owners[route] = owner
+		cs.owners[route] = owner
 	}
 	owner.Generation = service.LeaderGeneration(sh, uint64(route.Term))
 	return owner
 }
 
-// maxOwners bounds the shard owners that a loop caches.
-const maxOwners = 1024
+// maxCachedOwners bounds the shard owners that a loop caches.
+const maxCachedOwners = 1024
 
 // finishMoved ends the events of a shard that another broker serves now.
 func (sub *subscription) finishMoved() {
 	_, _ = sub.shard.AwaitLeaderOffCore(sub.events.Context()) // else the client asks
 	if !sub.client.features.Has(wire.FeatureShardMoved) {
-		sub.close(sub.client.errorFor(logRefusal(shard.NotLeader, sub.shard)))
+		sub.close(sub.client.errorFor(shardRejection(shard.NotLeader, sub.shard)))
 		return
 	}
 	owner, _ := sub.conn.server.leaderOf(sub.shard)

@@ -24,7 +24,7 @@ func (h *publishHandler) handlePublishIf(c *flow.Chunk, m *wire.PublishIf) error
 		return err
 	}
 	p.Records, p.Count, p.Attributed = m.Records, m.Count, m.HasAttributes
-	h.admitCommit(p, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
+	h.admitCommit(p, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }
 
@@ -38,15 +38,15 @@ func (h *publishHandler) handleCommit(c *flow.Chunk, m *wire.Commit) error {
 	if err != nil {
 		return err
 	}
-	to := targetOf(m.Scope, m.EntityKey, true, m.Shard, m.HasShard)
-	_, p.failed = h.stream.router.route(&h.stream.request.required, nil, to)
-	if p.failed != nil {
+	to := newRouteTarget(m.Scope, m.EntityKey, true, m.Shard, m.HasShard)
+	_, p.rejected = h.stream.router.route(&h.stream.request.required, nil, to)
+	if p.rejected != nil {
 		return nil
 	}
 	commit.KeyPrefix = stateKey(m.EntityKey, "")
-	bytes, refused := h.commitBytes(m, len(commit.KeyPrefix))
-	if refused != nil {
-		p.failed = refused
+	bytes, rejected := h.commitBytes(m, len(commit.KeyPrefix))
+	if rejected != nil {
+		p.rejected = rejected
 		return nil
 	}
 	commit.Changes = make([]shard.StateChange, len(m.Changes))
@@ -63,23 +63,23 @@ func (h *publishHandler) handleCommit(c *flow.Chunk, m *wire.Commit) error {
 
 // commitBytes returns the size of a commit's changes in the log, where each key has a prefix of
 // prefixBytes, or the limit that the commit exceeds.
-func (h *publishHandler) commitBytes(m *wire.Commit, prefixBytes int) (int, *refusal) {
+func (h *publishHandler) commitBytes(m *wire.Commit, prefixBytes int) (int, *rejection) {
 	if len(m.Changes) > maxCommitChanges {
-		return 0, invalid("the commit has %d changes; give at most %d", len(m.Changes),
+		return 0, invalidRequest("the commit has %d changes; give at most %d", len(m.Changes),
 			maxCommitChanges)
 	}
 	bytes := 0
 	for i := range m.Changes {
 		keyBytes := prefixBytes + len(m.Changes[i].Key)
 		if keyBytes > shard.MaxKeyBytes {
-			return 0, invalid("key %d of the commit and its entity_key have %d bytes; give at most %d",
+			return 0, invalidRequest("key %d of the commit and its entity_key have %d bytes; give at most %d",
 				i, keyBytes, shard.MaxKeyBytes)
 		}
 		bytes += keyBytes + len(m.Changes[i].Value)
 	}
-	if most := h.stream.conn.server.limits.Load().FrameBytes; bytes > most {
-		return 0, invalid("the changes of the commit have %d bytes, with entity_key counted once per "+
-			"change, and max_frame_bytes is %d; use fewer changes or a shorter entity_key", bytes, most)
+	if maxBytes := h.stream.conn.server.limits.Load().FrameBytes; bytes > maxBytes {
+		return 0, invalidRequest("the changes of the commit have %d bytes, with entity_key counted once per "+
+			"change, and max_frame_bytes is %d; use fewer changes or a shorter entity_key", bytes, maxBytes)
 	}
 	return bytes, nil
 }
@@ -92,17 +92,17 @@ func (h *publishHandler) newCommit(
 	if err != nil {
 		return nil, err
 	}
-	p.json, p.requestID, p.Commit = true, id, commit
+	p.respondInJSON, p.requestID, p.Commit = true, id, commit
 	p.Idempotent = n.HasSequence && h.stream.features.Has(wire.FeatureIdempotentWrites)
 	p.ProducerID, p.Sequence = n.ProducerID, n.Sequence
 	return p, nil
 }
 
 // admitCommit routes p and charges so many bytes to the tenant's quota.
-func (h *publishHandler) admitCommit(p *publish, to target, bytes int) {
+func (h *publishHandler) admitCommit(p *publish, to routeTarget, bytes int) {
 	h.admit(p, &h.stream.request.required, to, bytes)
-	if p.failed == nil {
-		p.failed = cmp.Or(refuseCommit(p), h.stream.router.requireLeader(p.Shard))
+	if p.rejected == nil {
+		p.rejected = cmp.Or(validateCommit(p), h.stream.router.requireLeader(p.Shard))
 	}
 }
 
@@ -111,24 +111,24 @@ func stateKey(entity []byte, key string) []byte {
 	return append(append(binary.AppendUvarint(nil, uint64(len(entity))), entity...), key...)
 }
 
-// noState says why a shard has no keyed state and takes no conditions; nil when it does.
-func noState(s *shard.Shard) *refusal {
+// requireDurableForCommit says why a shard has no keyed state and takes no conditions; nil when it does.
+func requireDurableForCommit(s *shard.Shard) *rejection {
 	if s == nil || s.Stream().Config.Durable {
 		return nil
 	}
-	return invalid("commits, their state and conditional publishes need the log of a durable stream, and stream %s is in "+
+	return invalidRequest("commits, their state and conditional publishes need the log of a durable stream, and stream %s is in "+
 		"memory", s.Stream().Config.Name)
 }
 
-// refuseCommit says what no shard can do; nil when one can.
-func refuseCommit(p *publish) *refusal {
+// validateCommit says what no shard can do; nil when one can.
+func validateCommit(p *publish) *rejection {
 	if p.Count == 0 {
-		return invalid("a conditional publish without records; give at least one")
+		return invalidRequest("a conditional publish without records; give at least one")
 	}
 	if p.Attributed {
 		if err := record.CheckAttributes(p.Records, 0); err != nil {
-			return invalid("%v", err)
+			return invalidRequest("%v", err)
 		}
 	}
-	return noState(p.Shard)
+	return requireDurableForCommit(p.Shard)
 }

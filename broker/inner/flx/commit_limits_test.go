@@ -20,9 +20,9 @@ func allocatedBytes(f func()) uint64 {
 }
 
 func TestCommitDoesNotMultiplyItsEntityKey(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
+	f := startServer(t, fixtureOptions{log: true})
 	f.createDurable("s", 1)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	for _, test := range []struct {
 		tenant            string
 		keyBytes, changes int
@@ -51,16 +51,16 @@ func TestCommitDoesNotMultiplyItsEntityKey(t *testing.T) {
 
 func TestBatchThatOutgrowsAFrameIsRejected(t *testing.T) {
 	const frameBytes = 64 << 10
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.FrameBytes = frameBytes }})
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.FrameBytes = frameBytes }})
 	f.createStream("s", 1, 0)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	// An empty record takes 3 bytes in JSON and 4 in an event frame.
 	const records = frameBytes/4 + 1
 	k.send(&wire.PublishBatch{
 		Scope: scopeOf("s"), Count: records, Records: make([]byte, 4*records),
 		RequestID: 1, HasRequestID: true, Ack: wire.AckPerBatch,
 	})
-	m := k.message()
+	m := k.readMessage()
 	if e, ok := m.(*wire.PublishError); !ok || !strings.Contains(e.Message, "max_frame_bytes") {
 		t.Fatalf("got %#v, want an error about max_frame_bytes", m)
 	}

@@ -10,10 +10,10 @@ import (
 
 // TestCommitRequests sends every request about commits, and the wrong ones, on one stream, which stays open.
 func TestCommitRequests(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
+	f := startServer(t, fixtureOptions{log: true})
 	f.createDurable("s", 1)
 	f.createStream("m", 1, 0)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	scope := func(stream string) string {
 		return `"tenant_id":"t1","namespace":"default","stream":"` + stream + `"`
 	}
@@ -42,10 +42,10 @@ func TestCommitRequests(t *testing.T) {
 		{`"state_get",%s,"entity_key":"ZQ==","key":"k","request_id":17`, `{"type":"state_value","value":null,"as_of":3,"request_id":17}`},
 	} {
 		body := strings.ReplaceAll(strings.ReplaceAll(`{"type":`+step.ask+`}`, "%s", scope("s")), "%m", scope("m"))
-		k.raw(append(wire.AppendHeader(nil, wire.Header{Length: uint32(len(body))}), body...))
-		answer := k.message()
-		got := text(answer)
-		switch e := answer.(type) {
+		k.writeRaw(append(wire.AppendHeader(nil, wire.Header{Length: uint32(len(body))}), body...))
+		response := k.readMessage()
+		got := messageJSON(response)
+		switch e := response.(type) {
 		case *wire.Error:
 			got = fmt.Sprintf("error %d: %s", e.Code, e.Message)
 		case *wire.PublishError:

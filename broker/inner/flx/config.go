@@ -67,16 +67,16 @@ type Limits struct {
 	PreauthStreams      int           // unauthenticated streams of a connection that are read at a time
 	FrameBytes          int           // of a frame's payload
 	Subscriptions       int           // of a connection
-	Requests            int           // of a connection in a second, other than publishes; -1 means no limit
-	// Calls are unanswered requests of a connection to clients that serve a stream, and those that such a client takes at
+	RequestsPerSecond   int           // of a connection in a second, other than publishes; -1 means no limit
+	// PendingRequests are unanswered requests of a connection to clients that serve a stream, and those that such a client takes at
 	// a time.
-	Calls    int
-	LogLines int // a minute, about each thing that clients do wrong
+	PendingRequests   int
+	LogLinesPerMinute int // a minute, about each thing that clients do wrong
 	// SubscriberQueue is the depth of a subscriber's queue in frames, SubscriberQueueMax what a client may ask for.
 	SubscriberQueue, SubscriberQueueMax int
-	// AnswerTimeout is for a peer to make room for its answers. Published clients have given up by themselves after the
+	// ResponseTimeout is for a peer to make room for its answers. Published clients have given up by themselves after the
 	// default.
-	AnswerTimeout time.Duration
+	ResponseTimeout time.Duration
 	// FrameTimeout is for the rest of a frame, with a second for every 64 KiB of it besides: its first part holds memory
 	// that others may wait for. When they do, less than 64 KiB a second for 5 s is enough to end the stream.
 	FrameTimeout time.Duration
@@ -112,9 +112,9 @@ func (l Limits) WithDefaults() Limits {
 	l.PreauthStreams = cmp.Or(l.PreauthStreams, 16)
 	l.FrameBytes = cmp.Or(l.FrameBytes, wire.MaxFrameBytes)
 	l.Subscriptions = cmp.Or(l.Subscriptions, 4096)
-	l.Requests = cmp.Or(l.Requests, 5000)
-	l.Calls = cmp.Or(l.Calls, 1024)
-	l.LogLines = cmp.Or(l.LogLines, 10)
+	l.RequestsPerSecond = cmp.Or(l.RequestsPerSecond, 5000)
+	l.PendingRequests = cmp.Or(l.PendingRequests, 1024)
+	l.LogLinesPerMinute = cmp.Or(l.LogLinesPerMinute, 10)
 	l.SubscriberQueue = cmp.Or(l.SubscriberQueue, 512)
 	l.SubscriberQueueMax = cmp.Or(l.SubscriberQueueMax, 4096)
 	l.ReadRecords = cmp.Or(l.ReadRecords, shard.MaxReadRecords)
@@ -131,7 +131,7 @@ func (l Limits) WithDefaults() Limits {
 	l.AckWait = cmp.Or(l.AckWait, 6*time.Second)
 	l.QueueWait = cmp.Or(l.QueueWait, 2*time.Second)
 	l.AuthTimeout = cmp.Or(l.AuthTimeout, 10*time.Second)
-	l.AnswerTimeout = cmp.Or(l.AnswerTimeout, 30*time.Second)
+	l.ResponseTimeout = cmp.Or(l.ResponseTimeout, 30*time.Second)
 	l.ConnectionBytes = cmp.Or(l.ConnectionBytes, 16<<20)
 	l.IngressBytes = cmp.Or(l.IngressBytes, 64<<20)
 	return l
@@ -145,11 +145,11 @@ func (s *Server) SetLimits(l Limits) {
 	s.limits.Store(&l)
 	s.listener.SetLimits(l.listenerLimits())
 	s.memory.SetPublishBytes(l.IngressBytes)
-	s.bytes.SetLimit(l.IngressBytes)
-	s.large.SetLimit(l.IngressBytes / 4)
-	s.huge.SetLimit(l.IngressBytes / 4)
+	s.ingressBytes.SetLimit(l.IngressBytes)
+	s.largeFrameBytes.SetLimit(l.IngressBytes / 4)
+	s.hugeFrameBytes.SetLimit(l.IngressBytes / 4)
 	for _, c := range s.connections() {
-		c.bytes.SetLimit(l.ConnectionBytes)
+		c.ingressBytes.SetLimit(l.ConnectionBytes)
 	}
 }
 
@@ -168,7 +168,7 @@ func (l *Limits) listenerLimits() netio.Limits {
 		MaxStreamWindowBytes:     l.MaxStreamWindow,
 		InitialConnWindowBytes:   l.InitialConnectionWindow,
 		MaxConnWindowBytes:       l.MaxConnectionWindow,
-		LogLinesPerMinute:        l.LogLines,
+		LogLinesPerMinute:        l.LogLinesPerMinute,
 	}
 }
 

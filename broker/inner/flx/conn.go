@@ -19,32 +19,32 @@ import (
 // ends and every goroutine of its streams has returned.
 type conn struct {
 	server    *Server
-	number    uint64 // from 1
+	id        uint64 // from 1
 	transport *netio.Conn
 	core      core.ID    // whose socket accepted it
 	loop      *core.Loop // of core
 	coreState *coreState // of core
 
-	requests    flow.RequestRate // of what is no publish
-	renewing    atomic.Bool      // see renew
-	identifying sync.Mutex       // held while what its client shows is verified
-	strangers   int              // tokens that were refused; guarded by identifying
+	requestRate        flow.RequestRate // of what is no publish
+	reconnectScheduled atomic.Bool      // see renew
+	authMu             sync.Mutex       // held while what its client shows is verified
+	authFailures       int              // tokens that were refused; guarded by identifying
 
-	bytes   *flow.Budget  // publish bytes in chunks of this connection
-	calls   *flow.Budget  // its requests to clients that serve, until their answers are written
-	settles *flow.Budget  // its settle ranges that wait for their shards
-	preauth chan struct{} // one place per unauthenticated stream that is read
+	ingressBytes     *flow.Budget  // publish bytes in chunks of this connection
+	pendingResponses *flow.Budget  // its requests to clients that serve, until their answers are written
+	settleRanges     *flow.Budget  // its settle ranges that wait for their shards
+	preauthSlots     chan struct{} // one place per unauthenticated stream that is read
 
 	shardWaits *flow.Budget // waits of its consumers and polls for records
 
-	mu            sync.Mutex
-	streams       map[*clientStream]struct{}  // every stream with a reader; guarded by mu
-	draining      bool                        // streams finish what they hold; guarded by mu
-	quiet         chan struct{}               // closed when draining and no stream that had authenticated is left
-	isQuiet       bool                        // quiet is closed; guarded by mu
-	subscriptions int                         // open ones; guarded by mu
-	ids           map[uint64]*service.Account // by their ids, whose they are; guarded by mu
-	nextID        uint64                      // guarded by mu
+	mu                   sync.Mutex
+	streams              map[*clientStream]struct{}  // every stream with a reader; guarded by mu
+	draining             bool                        // streams finish what they hold; guarded by mu
+	drainDone            chan struct{}               // closed when draining and no stream that had authenticated is left
+	drainDoneClosed      bool                        // quiet is closed; guarded by mu
+	subscriptions        int                         // open ones; guarded by mu
+	subscriptionAccounts map[uint64]*service.Account // by their ids, whose they are; guarded by mu
+	lastSubscriptionID   uint64                      // guarded by mu
 
 	goroutines sync.WaitGroup // readers, event writers, blocked answers
 }
@@ -61,36 +61,36 @@ func (connHandler) CloseMessage(code netio.CloseCode, reason string) []byte {
 func (h connHandler) ServeConn(transport *netio.Conn) {
 	s, id := h.server, transport.Core()
 	c := &conn{
-		server:    s,
-		number:    s.counts.connNumber.Add(1),
-		transport: transport,
-		core:      id,
-		loop:      s.group.Loop(id),
-		coreState: s.cores[id],
-		bytes:     flow.NewBudget(s.limits.Load().ConnectionBytes),
-		calls:     flow.NewBudget(int64(s.limits.Load().Calls)),
-		settles:   flow.NewBudget(maxPendingRangesPerConn),
-		preauth:   make(chan struct{}, s.limits.Load().PreauthStreams),
-		streams:   make(map[*clientStream]struct{}),
-		ids:       make(map[uint64]*service.Account),
-		quiet:     make(chan struct{}),
+		server:               s,
+		id:                   s.counters.lastConnID.Add(1),
+		transport:            transport,
+		core:                 id,
+		loop:                 s.group.Loop(id),
+		coreState:            s.cores[id],
+		ingressBytes:         flow.NewBudget(s.limits.Load().ConnectionBytes),
+		pendingResponses:     flow.NewBudget(int64(s.limits.Load().PendingRequests)),
+		settleRanges:         flow.NewBudget(maxPendingRangesPerConn),
+		preauthSlots:         make(chan struct{}, s.limits.Load().PreauthStreams),
+		streams:              make(map[*clientStream]struct{}),
+		subscriptionAccounts: make(map[uint64]*service.Account),
+		drainDone:            make(chan struct{}),
 
 		shardWaits: flow.NewBudget(maxShardWaitsPerConn),
 	}
-	s.add(c)
-	defer s.remove(c)
+	s.addConn(c)
+	defer s.removeConn(c)
 	transport.AcceptStreams(func(recv netio.ReceiveStream, send netio.SendStream) bool {
-		if !c.admit() {
+		if !c.acquirePreauthSlot() {
 			return false
 		}
-		c.start(newClientStream(c, recv, send))
+		c.startStream(newClientStream(c, recv, send))
 		return true
 	})
 	c.goroutines.Wait()
 }
 
-// tryBoth reserves n from a connection's budget and from the broker's, or from neither.
-func tryBoth(conn, broker *flow.Budget, n int64) bool {
+// tryReserveBoth reserves n from a connection's budget and from the broker's, or from neither.
+func tryReserveBoth(conn, broker *flow.Budget, n int64) bool {
 	if !conn.Try(n) {
 		return false
 	}
@@ -101,20 +101,20 @@ func tryBoth(conn, broker *flow.Budget, n int64) bool {
 	return true
 }
 
-// admit waits for a place among the unauthenticated streams, which the stream's reader gives back. It is the accept
+// acquirePreauthSlot waits for a place among the unauthenticated streams, which the stream's reader gives back. It is the accept
 // loop that waits, so that a thousand streams of a peer that shows no token are not a thousand goroutines. False means
 // that the connection has ended.
-func (c *conn) admit() bool {
+func (c *conn) acquirePreauthSlot() bool {
 	select {
-	case c.preauth <- struct{}{}:
+	case c.preauthSlots <- struct{}{}:
 		return true
 	case <-c.transport.Context().Done():
 		return false
 	}
 }
 
-// start reads a new stream in a goroutine of its own. While the broker drains, its auth is refused.
-func (c *conn) start(st *clientStream) {
+// startStream reads a new stream in a goroutine of its own. While the broker drains, its auth is refused.
+func (c *conn) startStream(st *clientStream) {
 	c.mu.Lock()
 	c.streams[st] = struct{}{}
 	draining := c.draining
@@ -122,12 +122,12 @@ func (c *conn) start(st *clientStream) {
 	if draining {
 		st.drain()
 	}
-	c.server.counts.streams.Add(1)
+	c.server.counters.streams.Add(1)
 	c.goroutines.Go(func() {
-		st.read()
+		st.serve()
 		c.mu.Lock()
 		delete(c.streams, st)
-		c.settleQuiet()
+		c.checkDrainDoneLocked()
 		c.mu.Unlock()
 	})
 }
@@ -140,12 +140,12 @@ func (c *conn) drain() {
 	for st := range c.streams {
 		st.drain()
 	}
-	c.settleQuiet()
+	c.checkDrainDoneLocked()
 }
 
-// settleQuiet notes when a draining connection owes nothing more. The caller holds mu.
-func (c *conn) settleQuiet() {
-	if !c.draining || c.isQuiet {
+// checkDrainDoneLocked notes when a draining connection owes nothing more. The caller holds mu.
+func (c *conn) checkDrainDoneLocked() {
+	if !c.draining || c.drainDoneClosed {
 		return
 	}
 	for st := range c.streams {
@@ -153,8 +153,8 @@ func (c *conn) settleQuiet() {
 			return
 		}
 	}
-	c.isQuiet = true
-	close(c.quiet)
+	c.drainDoneClosed = true
+	close(c.drainDone)
 }
 
 var (
@@ -164,37 +164,37 @@ var (
 
 // reserveSubscription takes a place and an id for a subscription, which its tenant has counted. want 0 lets the broker
 // choose the id.
-func (c *conn) reserveSubscription(want uint64, given bool, of *service.Account) (uint64, error) {
+func (c *conn) reserveSubscription(requestedID uint64, hasID bool, account *service.Account) (uint64, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.subscriptions >= c.server.limits.Load().Subscriptions {
 		return 0, errSubscriptionLimit
 	}
-	id := want
-	if !given {
+	id := requestedID
+	if !hasID {
 		for {
-			c.nextID++
-			id = c.nextID
-			if _, taken := c.ids[id]; !taken {
+			c.lastSubscriptionID++
+			id = c.lastSubscriptionID
+			if _, taken := c.subscriptionAccounts[id]; !taken {
 				break
 			}
 		}
-	} else if _, taken := c.ids[id]; taken {
+	} else if _, taken := c.subscriptionAccounts[id]; taken {
 		return 0, errSubscriptionID
 	}
-	c.ids[id] = of
+	c.subscriptionAccounts[id] = account
 	c.subscriptions++
-	c.server.counts.subscriptions.Add(1)
+	c.server.counters.subscriptions.Add(1)
 	return id, nil
 }
 
 func (c *conn) releaseSubscription(id uint64) {
 	c.mu.Lock()
-	c.ids[id].ReleaseSubscription()
-	delete(c.ids, id)
+	c.subscriptionAccounts[id].ReleaseSubscription()
+	delete(c.subscriptionAccounts, id)
 	c.subscriptions--
 	c.mu.Unlock()
-	c.server.counts.subscriptions.Add(-1)
+	c.server.counters.subscriptions.Add(-1)
 }
 
 // postTo runs t on the loop of core to. It goes through the inbox of the connection's core, so that every inbox has the
@@ -211,14 +211,14 @@ func (c *conn) postTo(to core.ID, t core.Task) error {
 // does not read its answers gets no more than that; publishes that wait for their shard get all the time ctx has.
 func (c *conn) shutdown(ctx context.Context, linger time.Duration) {
 	c.drain()
-	quiet := c.quiet
+	quiet := c.drainDone
 	for pause := time.NewTimer(linger); ; pause.Reset(linger) {
 		select {
 		case <-quiet:
 			quiet = nil // then one linger more
 			continue
 		case <-pause.C:
-			if quiet != nil && c.busy(ctx) {
+			if quiet != nil && c.hasPendingWork(ctx) {
 				continue
 			}
 		case <-c.transport.Context().Done():
@@ -230,27 +230,27 @@ func (c *conn) shutdown(ctx context.Context, linger time.Duration) {
 	c.transport.Close(netio.CloseShutdown, "broker shutting down")
 }
 
-// busy reports whether a publish or a request of the connection is still on its way.
-func (c *conn) busy(ctx context.Context) bool {
+// hasPendingWork reports whether a publish or a request of the connection is still on its way.
+func (c *conn) hasPendingWork(ctx context.Context) bool {
 	c.mu.Lock()
 	streams := make([]*clientStream, 0, len(c.streams))
 	for st := range c.streams {
 		streams = append(streams, st)
 	}
 	c.mu.Unlock()
-	answer := make(chan bool, 1)
+	result := make(chan bool, 1)
 	err := c.loop.PostOffCore(core.Func(func(*core.Loop) {
-		answer <- slices.ContainsFunc(streams, func(st *clientStream) bool {
-			a := &st.writer
+		result <- slices.ContainsFunc(streams, func(st *clientStream) bool {
+			w := &st.writer
 			// A client that confirms the end is waited for, unless answers are held up because it does not read.
-			return a.oldest != nil || st.outbox.unackedWindow.Used() > 0 || st.pending.keepsStreamOpen() || st.confirms() && a.readerDone == a.over
+			return w.oldest != nil || st.outbox.unackedWindow.Used() > 0 || st.pending.keepsStreamOpen() || st.confirmsClose() && w.readerDone == w.closed
 		})
 	}))
 	if err != nil {
 		return false
 	}
 	select {
-	case busy := <-answer:
+	case busy := <-result:
 		return busy
 	case <-ctx.Done():
 		return false
@@ -262,19 +262,19 @@ func (c *conn) warn(cause netio.LogCause, format string, args ...any) {
 	c.server.listener.PeerLog().Warn(cause, c.transport.RemoteAddr(), format, args...)
 }
 
-// renewAfter is how long a connection goes on after the first refusal for an identity that has ended: time for what is
+// reconnectDelay is how long a connection goes on after the first refusal for an identity that has ended: time for what is
 // on its way to be answered, and less than clients go on trying.
-const renewAfter = time.Second
+const reconnectDelay = time.Second
 
-// renew closes the connection after renewAfter, as a broker does that drains. Clients keep their streams for as long as
-// these live, however often one refuses them. It is called by the readers of streams and by Server.judge.
-func (c *conn) renew() {
-	if c.renewing.Swap(true) {
+// scheduleReconnect closes the connection after reconnectDelay, as a broker does that drains. Clients keep their streams for as long as
+// these live, however often one refuses them. It is called by the readers of streams and by Server.reauthorizeLoop.
+func (c *conn) scheduleReconnect() {
+	if c.reconnectScheduled.Swap(true) {
 		return
 	}
 	ctx, due := c.transport.Context(), make(chan struct{})
 	err := c.loop.PostOffCore(core.Func(func(l *core.Loop) {
-		l.Arm(new(core.Timer), renewAfter, func(*core.Loop) { close(due) })
+		l.Arm(new(core.Timer), reconnectDelay, func(*core.Loop) { close(due) })
 	}))
 	if err != nil {
 		return // the broker ends

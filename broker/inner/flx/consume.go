@@ -26,8 +26,8 @@ import (
 const (
 	// maxConsumerRecords bounds what a consumer may hold.
 	maxConsumerRecords = 10_000
-	// consumerBytes is about what one claim brings, and what a loop encodes by itself.
-	consumerBytes = 256 << 10
+	// claimBytes is about what one claim brings, and what a loop encodes by itself.
+	claimBytes = 256 << 10
 	// maxRecordBytes is the largest record that fits an event frame of a consumer.
 	maxRecordBytes = wire.MaxFrameBytes - 1024
 )
@@ -35,60 +35,60 @@ const (
 // A consumer is a client's stream that works off a group. Its session's loop owns it, but for what is fixed and for
 // settling.
 type consumer struct {
-	stream     *clientStream  // fixed, as is what follows
-	shards     []*shard.Shard // of the stream that it works off
-	group      string
-	member     uint32 // random: whatever has this number is held over this stream
-	most       int    // records that the client holds at a time
-	visibility time.Duration
-	existing   bool   // the client has been attached to the group, so the group is not created
-	judged     uint64 // epoch of its session for which it may consume; owned by Server.judge once it has begun
+	stream          *clientStream  // fixed, as is what follows
+	shards          []*shard.Shard // of the stream that it works off
+	group           string
+	member          uint32 // random: whatever has this number is held over this stream
+	maxRecords      int    // records that the client holds at a time
+	visibility      time.Duration
+	groupExists     bool   // the client has been attached to the group, so the group is not created
+	authorizedEpoch uint64 // epoch of its session for which it may consume; owned by Server.reauthorizeLoop once it has begun
 
-	settling *settleRun // of the present read; the reader's
+	openSettles *settleBatch // of the present read; the reader's
 
-	waits    []shardWait  // one for each shard
-	ready    []*shardWait // shards that have work, in turn
-	claim    groupClaim   // at most one is on its way
-	handed   uint64       // records, with those that the client held before
-	done     uint64       // of these the client has done with
-	begun    bool         // it gets records
-	apart    bool         // it gets nothing before it has done with all
-	over     bool         // it gets nothing more
-	ended    bool         // nothing more is read, and the shards have not been notified yet
-	leaving  int          // shards that have not taken back what it holds
-	closing  bool         // the client has sent wire.SettleClose
-	replaced bool         // the client has sent wire.SettleLeave
+	waits            []shardWait  // one for each shard
+	ready            []*shardWait // shards that have work, in turn
+	claim            groupClaim   // at most one is on its way
+	deliveredRecords uint64       // records, with those that the client held before
+	finishedRecords  uint64       // of these the client has done with
+	started          bool         // it gets records
+	soloMode         bool         // it gets nothing before it has done with all
+	stopped          bool         // it gets nothing more
+	needsLeave       bool         // nothing more is read, and the shards have not been notified yet
+	pendingLeaves    int          // shards that have not taken back what it holds
+	releaseOnClose   bool         // the client has sent wire.SettleClose
+	previousReleased bool         // the client has sent wire.SettleLeave
 
-	sentBytes   uint64 // of records in event frames
-	windowBytes uint64 // no claim starts once sentBytes has reached this value
-	responses   uint64 // number of settle frames that have received a response
+	sentBytes       uint64 // of records in event frames
+	windowBytes     uint64 // no claim starts once sentBytes has reached this value
+	settleResponses uint64 // number of settle frames that have received a response
 
-	creating int             // shards that have not created the group yet
-	watches  []*shardRequest // the current watch of each shard; nil until the group exists
+	pendingCreates int             // shards that have not created the group yet
+	watches        []*shardRequest // the current watch of each shard; nil until the group exists
 
-	asked []*settleRun // that have no answer, oldest first
+	pendingSettles []*settleBatch // that have no answer, oldest first
 }
 
 // A shardWait waits until a shard has work. Its shard's loop has it while it waits.
 type shardWait struct {
 	service.GroupOperation
-	consumer *consumer
-	others   bool // it is not for records that are handed out alone; the session's
-	passed   bool // the client has no room, and the shard has been told; the session's
+	consumer      *consumer
+	skipsSolo     bool // it is not for records that are handed out alone; the session's
+	offerDeclined bool // the client has no room, and the shard has been told; the session's
 }
 
 // handleConsume makes the stream that of a consumer.
 func (h *groupHandler) handleConsume(m *wire.GroupConsume) error {
 	st := h.stream
 	c := &consumer{
-		stream: st, group: m.Group, member: cmp.Or(m.Member, uint32(st.conn.server.random()), 1),
-		windowBytes: math.MaxUint64, handed: min(m.HeldRecords, maxConsumerRecords),
-		most: int(min(m.MaxRecords, maxConsumerRecords+1)), visibility: millis(m.VisibilityMillis),
-		existing: m.Existing,
+		stream: st, group: m.Group, member: cmp.Or(m.Member, uint32(st.conn.server.randomUint64()), 1),
+		windowBytes: math.MaxUint64, deliveredRecords: min(m.HeldRecords, maxConsumerRecords),
+		maxRecords: int(min(m.MaxRecords, maxConsumerRecords+1)), visibility: durationFromMillis(m.VisibilityMillis),
+		groupExists: m.Existing,
 	}
-	refused := c.route(m)
-	if refused != nil {
-		e := st.errorFor(refused)
+	rejected := c.route(m)
+	if rejected != nil {
+		e := st.errorFor(rejected)
 		e.RequestID, e.HasRequestID = m.RequestID, true
 		return st.outbox.reply(e)
 	}
@@ -96,13 +96,13 @@ func (h *groupHandler) handleConsume(m *wire.GroupConsume) error {
 	return st.outbox.reply(&wire.OK{})
 }
 
-// begin has records come.
-func (c *consumer) begin(l *core.Loop) {
-	if c.begun || c.over {
+// start has records come.
+func (c *consumer) start(l *core.Loop) {
+	if c.started || c.stopped {
 		return
 	}
-	c.begun = true
-	if c.existing {
+	c.started = true
+	if c.groupExists {
 		c.attach(l)
 	} else {
 		c.createGroup(l)
@@ -110,34 +110,34 @@ func (c *consumer) begin(l *core.Loop) {
 }
 
 // route finds the shards, or says why the client cannot consume.
-func (c *consumer) route(m *wire.GroupConsume) *refusal {
+func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	st := c.stream
 	if other := st.groups.consumer.Load(); other != nil {
-		return invalid("the stream consumes group %s already; open another one", other.group)
+		return invalidRequest("the stream consumes group %s already; open another one", other.group)
 	}
-	if st.drained.Load() {
+	if st.draining.Load() {
 		return errDraining
 	}
 	if err := record.CheckName("group", m.Group); err != nil {
-		return invalid("%v", err)
+		return invalidRequest("%v", err)
 	}
-	if c.most < 1 || c.most > maxConsumerRecords {
-		return invalid("max_records is %d; a consumer may hold 1 to %d records", m.MaxRecords, maxConsumerRecords)
+	if c.maxRecords < 1 || c.maxRecords > maxConsumerRecords {
+		return invalidRequest("max_records is %d; a consumer may hold 1 to %d records", m.MaxRecords, maxConsumerRecords)
 	}
-	s, refused := st.router.resolve(&st.request.required, service.GroupSubresource(m.Group), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
-	if refused != nil {
-		return refused
+	s, rejected := st.router.resolve(&st.request.required, service.GroupSubresource(m.Group), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	if rejected != nil {
+		return rejected
 	}
 	if !s.Config.Durable {
-		return inMemory(m.Stream)
+		return groupNeedsDurableStream(m.Stream)
 	}
-	if refused := checkDelay(s.Shards[0], c.group, c.visibility, 1); refused != nil {
-		return refused
+	if rejected := checkDelay(s.Shards[0], c.group, c.visibility, 1); rejected != nil {
+		return rejected
 	}
-	if refused := st.conn.reserveShardWaits(len(s.Shards)); refused != nil {
-		return refused // after a successful reservation, stream.read releases the waits
+	if rejected := st.conn.reserveShardWaits(len(s.Shards)); rejected != nil {
+		return rejected // after a successful reservation, stream.read releases the waits
 	}
-	c.shards, c.waits, c.judged = s.Shards, make([]shardWait, len(s.Shards)), st.session.ResolvedEpoch()
+	c.shards, c.waits, c.authorizedEpoch = s.Shards, make([]shardWait, len(s.Shards)), st.session.ResolvedEpoch()
 	for i, shard := range s.Shards {
 		c.waits[i].consumer, c.waits[i].Shard = c, shard
 	}
@@ -145,21 +145,21 @@ func (c *consumer) route(m *wire.GroupConsume) *refusal {
 }
 
 // checkDelay refuses a time that is below the least one or above what groups allow.
-func checkDelay(s *shard.Shard, group string, d, least time.Duration) *refusal {
-	if most := s.GroupLimits().MaxVisibility; d < least || d > most {
-		return invalid("group %s: records may be held or delayed for up to %v, not for %v", group, most, d)
+func checkDelay(s *shard.Shard, group string, d, minDelay time.Duration) *rejection {
+	if maxDelay := s.GroupLimits().MaxVisibility; d < minDelay || d > maxDelay {
+		return invalidRequest("group %s: records may be held or delayed for up to %v, not for %v", group, maxDelay, d)
 	}
 	return nil
 }
 
-// wait asks the shard to say when it has work.
-func (w *shardWait) wait(l *core.Loop, others bool) {
+// submit asks the shard to say when it has work.
+func (w *shardWait) submit(l *core.Loop, skipsSolo bool) {
 	c := w.consumer
 	w.GroupRequest = shard.GroupRequest{
-		Op: shard.GroupPoll, Group: c.group, Member: c.member, Wait: true, Busy: others, Relay: true,
+		Op: shard.GroupPoll, Group: c.group, Member: c.member, Wait: true, Busy: skipsSolo, Relay: true,
 		MustExist: true,
 	}
-	w.others, w.passed = others, false
+	w.skipsSolo, w.offerDeclined = skipsSolo, false
 	c.dispatcher().SubmitGroupDeferred(l, &w.GroupOperation, w)
 }
 
@@ -167,226 +167,226 @@ func (w *shardWait) wait(l *core.Loop, others bool) {
 func (w *shardWait) OnComplete(l *core.Loop) {
 	c := w.consumer
 	switch {
-	case c.over:
+	case c.stopped:
 	case w.Outcome != shard.Succeeded:
-		c.fail(groupRefusal(w.Shard, &w.GroupRequest))
+		c.fail(groupRejection(w.Shard, &w.GroupRequest))
 	default:
 		c.ready = append(c.ready, w)
-		c.next(l)
+		c.claimNext(l)
 	}
 }
 
-// end cancels the wait, or passes the records that the shard has offered to other consumers.
-func (w *shardWait) end(l *core.Loop) { w.consumer.dispatcher().CancelPoll(l, &w.GroupOperation) }
+// cancel cancels the wait, or passes the records that the shard has offered to other consumers.
+func (w *shardWait) cancel(l *core.Loop) { w.consumer.dispatcher().CancelPoll(l, &w.GroupOperation) }
 
 // dispatcher returns the dispatcher of the consumer's core.
 func (c *consumer) dispatcher() *service.Dispatcher { return c.stream.conn.coreState.dispatcher }
 
-// next claims records, if there are some and the client may hold more.
-func (c *consumer) next(l *core.Loop) {
-	holds := int(c.handed - c.done)
-	if holds == 0 {
-		c.apart = false
+// claimNext claims records, if there are some and the client may hold more.
+func (c *consumer) claimNext(l *core.Loop) {
+	heldRecords := int(c.deliveredRecords - c.finishedRecords)
+	if heldRecords == 0 {
+		c.soloMode = false
 		for i := range c.waits {
-			if w := &c.waits[i]; w.others {
-				w.others = false
-				w.end(l)
+			if w := &c.waits[i]; w.skipsSolo {
+				w.skipsSolo = false
+				w.cancel(l)
 			}
 		}
 	}
 	switch {
-	case c.over || c.claim.busy || len(c.ready) == 0 || c.stream.writer.waiting:
-	case c.apart || holds >= c.most || c.sentBytes >= c.windowBytes:
+	case c.stopped || c.claim.inFlight || len(c.ready) == 0 || c.stream.writer.writeBlocked:
+	case c.soloMode || heldRecords >= c.maxRecords || c.sentBytes >= c.windowBytes:
 		for _, w := range c.ready {
-			if !w.passed {
-				w.passed = true
-				w.end(l)
+			if !w.offerDeclined {
+				w.offerDeclined = true
+				w.cancel(l)
 			}
 		}
 	default:
 		w := c.ready[0]
 		c.ready = append(c.ready[:0], c.ready[1:]...)
-		a := &c.claim
-		a.wait, a.Shard, a.busy = w, w.Shard, true
-		a.GroupRequest = shard.GroupRequest{
-			Op: shard.GroupPoll, Group: c.group, Member: c.member, Busy: holds > 0, Delay: c.visibility,
-			MaxRecords: min(c.most-holds, max(w.Offered, 1)), MaxBytes: consumerBytes, Claims: a.Claims[:0],
+		claim := &c.claim
+		claim.wait, claim.Shard, claim.inFlight = w, w.Shard, true
+		claim.GroupRequest = shard.GroupRequest{
+			Op: shard.GroupPoll, Group: c.group, Member: c.member, Busy: heldRecords > 0, Delay: c.visibility,
+			MaxRecords: min(c.maxRecords-heldRecords, max(w.Offered, 1)), MaxBytes: claimBytes, Claims: claim.Claims[:0],
 			Relay: true, Prefetch: true, MustExist: true,
 		}
-		if !w.passed {
-			a.Offered = w.Offered
+		if !w.offerDeclined {
+			claim.Offered = w.Offered
 		}
-		c.dispatcher().SubmitGroupDeferred(l, &a.GroupOperation, a)
+		c.dispatcher().SubmitGroupDeferred(l, &claim.GroupOperation, claim)
 	}
 }
 
 // A groupClaim is records on their way from a shard to a consumer.
 type groupClaim struct {
 	service.GroupOperation
-	wait    *shardWait
-	busy    bool // it is on its way; the session's
-	records []shard.GroupRecord
-	timed   []byte // scratch
-	bytes   uint64 // of the records that append has encoded and arrived has not counted yet
+	wait         *shardWait
+	inFlight     bool // it is on its way; the session's
+	records      []shard.GroupRecord
+	scratch      []byte // scratch
+	encodedBytes uint64 // of the records that append has encoded and arrived has not counted yet
 }
 
 // OnComplete implements service.Completer. It encodes the claimed records for the client.
-func (a *groupClaim) OnComplete(l *core.Loop) {
-	c := a.wait.consumer
+func (claim *groupClaim) OnComplete(l *core.Loop) {
+	c := claim.wait.consumer
 	out := &c.stream.writer
 	switch {
-	case a.Outcome != shard.Succeeded:
-		c.fail(groupRefusal(a.Shard, &a.GroupRequest))
-	case len(a.Claims) == 0:
-	case c.over || out.over || out.broken:
-		a.Return(l)
+	case claim.Outcome != shard.Succeeded:
+		c.fail(groupRejection(claim.Shard, &claim.GroupRequest))
+	case len(claim.Claims) == 0:
+	case c.stopped || out.closed || out.broken:
+		claim.Return(l)
 	default:
 		size := 0
-		if !a.NeedsRead {
-			a.records = a.RecordsInMemory(a.records[:0])
-			for i := range a.records {
-				size += len(a.records[i].Payload)
+		if !claim.NeedsRead {
+			claim.records = claim.RecordsInMemory(claim.records[:0])
+			for i := range claim.records {
+				size += len(claim.records[i].Payload)
 			}
 		}
-		if a.NeedsRead || size > 2*consumerBytes {
-			c.stream.conn.goroutines.Go(a.fetch) // the stream's reader is there, or waits for the consumer to leave
+		if claim.NeedsRead || size > 2*claimBytes {
+			c.stream.conn.goroutines.Go(claim.fetchRecords) // the stream's reader is there, or waits for the consumer to leave
 			return
 		}
-		out.encoded = a.append(out.encoded, a.records)
-		a.Release()
+		out.encoded = claim.appendFrames(out.encoded, claim.records)
+		claim.Release()
 	}
-	a.arrived(l, len(a.records))
-	clear(a.records)
-	a.records = a.records[:0]
+	claim.finishClaim(l, len(claim.records))
+	clear(claim.records)
+	claim.records = claim.records[:0]
 }
 
 // arrived goes on when the client has n records more.
-func (a *groupClaim) arrived(l *core.Loop, n int) {
-	c := a.wait.consumer
-	a.busy = false
-	c.handed += uint64(n)
-	c.sentBytes += a.bytes
-	a.bytes = 0
-	most := c.shards[0].GroupLimits().MaxAttempts
-	c.apart = c.apart || a.SoloReserved || n == 1 && a.Claims[0].Attempts > 1 && int(a.Claims[0].Attempts) >= most
+func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
+	c := claim.wait.consumer
+	claim.inFlight = false
+	c.deliveredRecords += uint64(n)
+	c.sentBytes += claim.encodedBytes
+	claim.encodedBytes = 0
+	maxAttempts := c.shards[0].GroupLimits().MaxAttempts
+	c.soloMode = c.soloMode || claim.SoloReserved || n == 1 && claim.Claims[0].Attempts > 1 && int(claim.Claims[0].Attempts) >= maxAttempts
 	if n > 0 {
 		c.stream.conn.coreState.queueResponses(c.stream)
-		if len(c.stream.writer.encoded) > consumerBytes {
+		if len(c.stream.writer.encoded) > claimBytes {
 			c.stream.writer.flush()
 		}
 	}
-	if c.over {
-		c.leave(l)
+	if c.stopped {
+		c.leaveIfIdle(l)
 		return
 	}
-	a.wait.wait(l, a.SoloPending)
-	c.next(l)
+	claim.wait.submit(l, claim.SoloPending)
+	c.claimNext(l)
 }
 
 // append appends the frames for records that the claim has brought to dst.
-func (a *groupClaim) append(dst []byte, records []shard.GroupRecord) []byte {
+func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) []byte {
 	for len(records) > 0 {
 		first, n := &records[0], 0
-		a.timed = a.timed[:0]
-		for ; n < len(records) && len(a.timed) < eventWriteBytes; n++ {
+		claim.scratch = claim.scratch[:0]
+		for ; n < len(records) && len(claim.scratch) < eventWriteBytes; n++ {
 			r := &records[n]
 			if r.Attempts != first.Attempts || r.Publisher != first.Publisher || r.Attributed != first.Attributed ||
-				r.Offset != first.Offset+record.Offset(n) || n > 0 && r.Offset == a.FirstNew {
+				r.Offset != first.Offset+record.Offset(n) || n > 0 && r.Offset == claim.FirstNew {
 				break
 			}
-			a.timed = wire.AppendTimedRecord(a.timed, uint64(max(r.AppendMicros, 0)), r.Payload)
+			claim.scratch = wire.AppendTimedRecord(claim.scratch, uint64(max(r.AppendMicros, 0)), r.Payload)
 		}
 		e := wire.Events{
 			Flags: wire.EventsHeadFlags | wire.FlagEventTimestamps | wire.FlagEventPublisher,
-			Base:  first.Offset, Count: uint32(n), Records: a.timed, Publisher: []byte(first.Publisher),
+			Base:  first.Offset, Count: uint32(n), Records: claim.scratch, Publisher: []byte(first.Publisher),
 		}
 		if first.Attributed {
 			e.Flags |= wire.FlagEventAttributes
 		}
 		dst = wire.AppendConsumerHeader(dst, wire.ConsumerHeader{
-			Delivery: a.Delivery, Shard: a.Shard.Index(), Attempts: first.Attempts,
-			Redelivered: first.Offset < a.FirstNew, Sequence: a.Sequence,
+			Delivery: claim.Delivery, Shard: claim.Shard.Index(), Attempts: first.Attempts,
+			Redelivered: first.Offset < claim.FirstNew, Sequence: claim.Sequence,
 		})
-		a.bytes += uint64(len(a.timed))
+		claim.encodedBytes += uint64(len(claim.scratch))
 		dst = wire.AppendEvents(dst, &e)
 		records = records[n:]
 	}
-	if cap(a.timed) > 2*consumerBytes {
-		a.timed = nil
+	if cap(claim.scratch) > 2*claimBytes {
+		claim.scratch = nil
 	}
 	return dst
 }
 
 // fetch brings records that are large or in the log.
-func (a *groupClaim) fetch() {
-	st := a.wait.consumer.stream
-	held := st.conn.server.beginFetch(st.send.Context(), 2*consumerBytes)
-	records, err := a.RecordsOffCore(a.records[:0], consumerBytes, record.LengthPrefixBytes)
+func (claim *groupClaim) fetchRecords() {
+	st := claim.wait.consumer.stream
+	reservedBytes := st.conn.server.beginFetch(st.send.Context(), 2*claimBytes)
+	records, err := claim.RecordsOffCore(claim.records[:0], claimBytes, record.LengthPrefixBytes)
 	if len(records) == 1 && len(records[0].Payload) > maxRecordBytes {
-		a.RejectOversizedOffCore(&records[0])
+		claim.RejectOversizedOffCore(&records[0])
 		records = nil
 	}
-	frames := a.append(nil, records)
+	frames := claim.appendFrames(nil, records)
 	clear(records)
-	a.records = records[:0]
-	a.Release()
-	st.conn.server.endFetch(held, int64(len(frames)))
+	claim.records = records[:0]
+	claim.Release()
+	st.conn.server.endFetch(reservedBytes, int64(len(frames)))
 	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if err != nil {
-			a.wait.consumer.fail(unreadableLog(err))
+			claim.wait.consumer.fail(logReadRejection(err))
 		}
 		st.writer.encoded = append(st.writer.encoded, frames...)
-		st.writer.calls.pages += int64(len(frames))
-		a.arrived(l, len(records))
+		st.writer.reserved.pageBytes += int64(len(frames))
+		claim.finishClaim(l, len(records))
 	}))
 }
 
 // fail ends the stream with an error.
-func (c *consumer) fail(why *refusal) {
-	if c.over {
+func (c *consumer) fail(cause *rejection) {
+	if c.stopped {
 		return
 	}
-	c.over = true
+	c.stopped = true
 	out := &c.stream.writer
-	out.encoded = wire.AppendMessage(out.encoded, c.stream.errorFor(why))
+	out.encoded = wire.AppendMessage(out.encoded, c.stream.errorFor(cause))
 	c.stream.conn.coreState.queueResponses(c.stream)
 	c.stream.conn.loop.WakeOffCore() // answers of this pass may have left
 	c.stream.recv.CancelRead()
 }
 
-// end is called when nothing more is read from the client.
-func (c *consumer) end() {
-	c.stream.pending.add()
+// onReaderDone is called when nothing more is read from the client.
+func (c *consumer) onReaderDone() {
+	c.stream.pending.addRequest()
 	c.stream.outbox.enqueue(core.Func(func(l *core.Loop) {
-		c.over = true
-		c.ended = true
+		c.stopped = true
+		c.needsLeave = true
 		for i, watch := range c.watches {
-			c.waits[i].end(l)
-			watch.end(l)
+			c.waits[i].cancel(l)
+			watch.cancel(l)
 		}
-		c.leave(l)
+		c.leaveIfIdle(l)
 	}))
 }
 
-// leave notifies the shards that the consumer is gone, once nothing more is read and no claim or settle is in flight.
+// leaveIfIdle notifies the shards that the consumer is gone, once nothing more is read and no claim or settle is in flight.
 // It waits for them only if they have leases to release.
-func (c *consumer) leave(l *core.Loop) {
-	if !c.ended || c.claim.busy || len(c.asked) > 0 {
+func (c *consumer) leaveIfIdle(l *core.Loop) {
+	if !c.needsLeave || c.claim.inFlight || len(c.pendingSettles) > 0 {
 		return
 	}
-	c.ended = false
-	if c.closing {
-		c.leaving = len(c.shards)
-		c.askShards(l, shard.GroupLeave, c.member, service.CompleterFunc(c.onShardLeft))
+	c.needsLeave = false
+	if c.releaseOnClose {
+		c.pendingLeaves = len(c.shards)
+		c.sendToAllShards(l, shard.GroupLeave, c.member, service.CompleterFunc(c.onShardLeft))
 		return
 	}
-	c.askShards(l, shard.GroupDisconnect, c.member, nil)
-	c.left()
+	c.sendToAllShards(l, shard.GroupDisconnect, c.member, nil)
+	c.finishLeave()
 }
 
-// askShards sends a request about a member to every shard. done is nil if a failure would only delay
+// sendToAllShards sends a request about a member to every shard. done is nil if a failure would only delay
 // a redelivery.
-func (c *consumer) askShards(l *core.Loop, op shard.GroupOp, member uint32, done service.Completer) {
+func (c *consumer) sendToAllShards(l *core.Loop, op shard.GroupOp, member uint32, done service.Completer) {
 	for _, sh := range c.shards {
 		request := shard.GroupRequest{Op: op, Group: c.group, Member: member, Relay: true}
 		c.dispatcher().SubmitGroupDeferred(l, &service.GroupOperation{GroupRequest: request, Shard: sh}, done)
@@ -395,38 +395,38 @@ func (c *consumer) askShards(l *core.Loop, op shard.GroupOp, member uint32, done
 
 // onShardLeft is called when a shard has released the leases of the leaving consumer.
 func (c *consumer) onShardLeft(*core.Loop) {
-	c.leaving--
-	if c.leaving == 0 {
-		c.left()
+	c.pendingLeaves--
+	if c.pendingLeaves == 0 {
+		c.finishLeave()
 	}
 }
 
-// left lets the stream end.
-func (c *consumer) left() {
-	c.stream.pending.release(callDebt{answers: 1})
+// finishLeave lets the stream end.
+func (c *consumer) finishLeave() {
+	c.stream.pending.release(writeReservation{responses: 1})
 	c.stream.conn.coreState.queueResponses(c.stream)
 	c.stream.conn.loop.WakeOffCore()
 }
 
-// A settleRun is what one read has brought of a consumer's settles. The session's loop owns it once it is posted.
-type settleRun struct {
-	consumer *consumer
-	refused  []*refusal // by frame; nil for what is carried out
-	done     uint64     // what the last frame says
-	begins   bool       // the client has said what it had to of earlier records
-	controls settleControls
-	parts    []*settlePart
-	left     int // parts without an answer
+// A settleBatch is what one read has brought of a consumer's settles. The session's loop owns it once it is posted.
+type settleBatch struct {
+	consumer        *consumer
+	rejections      []*rejection // by frame; nil for what is carried out
+	finishedRecords uint64       // what the last frame says
+	startsDelivery  bool         // the client has said what it had to of earlier records
+	controls        settleControls
+	parts           []*shardSettle
+	pendingParts    int // parts without an answer
 
-	records  int   // named by the admitted frames
-	reserved int64 // ranges charged to the connection and the broker; see admit
+	records        int   // named by the admitted frames
+	reservedRanges int64 // ranges charged to the connection and the broker; see admit
 }
 
-// A settlePart is what goes to one shard: settles, or one dead letter.
-type settlePart struct {
+// A shardSettle is what goes to one shard: settles, or one dead letter.
+type shardSettle struct {
 	service.GroupOperation
-	settling *settleRun
-	frames   []int // of each settle
+	batch        *settleBatch
+	frameIndexes []int // of each settle
 }
 
 var settleOps = [...]shard.GroupOp{
@@ -435,12 +435,12 @@ var settleOps = [...]shard.GroupOp{
 	wire.SettleRelease: shard.GroupRelease,
 }
 
-// settleControls holds the latest control operation of each kind in a settleRun.
+// settleControls holds the latest control operation of each kind in a settleBatch.
 type settleControls struct {
-	windowBytes uint64
-	hasWindow   bool
-	previous    uint32 // the member that wire.SettleLeave names; 0 for none
-	closing     bool
+	windowBytes    uint64
+	hasWindow      bool
+	previousMember uint32 // the member that wire.SettleLeave names; 0 for none
+	releaseOnClose bool
 }
 
 // extract records the control operations among settles and returns the other settles, in the same array.
@@ -452,9 +452,9 @@ func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
 			c.windowBytes = uint64(s.From)
 			c.hasWindow = true
 		case wire.SettleLeave:
-			c.previous = uint32(s.From)
+			c.previousMember = uint32(s.From)
 		case wire.SettleClose:
-			c.closing = true
+			c.releaseOnClose = true
 		default:
 			rest = append(rest, s)
 		}
@@ -462,17 +462,17 @@ func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
 	return rest
 }
 
-// control applies the control operations of a settleRun. A client has one earlier member per reconnection, and only
+// applyControls applies the control operations of a settleBatch. A client has one earlier member per reconnection, and only
 // the first wire.SettleLeave of a stream has an effect, which limits the requests to the shards.
-func (c *consumer) control(l *core.Loop, s *settleControls) {
+func (c *consumer) applyControls(l *core.Loop, s *settleControls) {
 	if s.hasWindow {
 		c.windowBytes = s.windowBytes
 	}
-	if s.previous != 0 && !c.replaced {
-		c.replaced = true
-		c.askShards(l, shard.GroupReturnUnstarted, s.previous, nil)
+	if s.previousMember != 0 && !c.previousReleased {
+		c.previousReleased = true
+		c.sendToAllShards(l, shard.GroupReturnUnstarted, s.previousMember, nil)
 	}
-	c.closing = c.closing || s.closing
+	c.releaseOnClose = c.releaseOnClose || s.releaseOnClose
 }
 
 // handleSettle takes a frame of settles.
@@ -482,8 +482,8 @@ func (h *groupHandler) handleSettle(body []byte) error {
 	if c == nil {
 		return st.outbox.reject(wire.CodeInvalidRequest, "a settle on a stream that consumes no group")
 	}
-	refused := c.checkSettleBytes(len(body))
-	if refused != nil {
+	rejected := c.checkSettleBytes(len(body))
+	if rejected != nil {
 		body = body[:wire.SettlesBytes(1)] // the count of finished records is still valid
 	}
 	var few [4]wire.Settle
@@ -493,64 +493,64 @@ func (h *groupHandler) handleSettle(body []byte) error {
 		st.outbox.reject(wire.CodeInvalidRequest, err.Error())
 		return errEndStream
 	}
-	if c.settling != nil && c.settling.records >= maxSettleRecords {
+	if c.openSettles != nil && c.openSettles.records >= maxSettleRecords {
 		st.outbox.flush() // limits the work of one task on a shard's loop
 	}
-	if c.settling == nil {
-		c.settling = &settleRun{consumer: c}
+	if c.openSettles == nil {
+		c.openSettles = &settleBatch{consumer: c}
 	}
-	st.pending.add()
-	s := c.settling
-	s.done = done
-	s.begins = s.begins || len(settles) == 0
+	st.pending.addRequest()
+	s := c.openSettles
+	s.finishedRecords = done
+	s.startsDelivery = s.startsDelivery || len(settles) == 0
 	settles = s.controls.extract(settles)
-	if refused == nil {
-		refused = c.check(settles)
+	if rejected == nil {
+		rejected = c.validateSettles(settles)
 	}
-	if refused == nil {
-		refused = s.admit(settles)
+	if rejected == nil {
+		rejected = s.admit(settles)
 	}
-	s.refused = append(s.refused, refused)
-	if refused == nil {
+	s.rejections = append(s.rejections, rejected)
+	if rejected == nil {
 		for i := range settles {
-			s.add(&settles[i], len(s.refused)-1)
+			s.add(&settles[i], len(s.rejections)-1)
 		}
 	}
 	return nil
 }
 
-// check refuses settles that cannot be meant.
-func (c *consumer) check(settles []wire.Settle) *refusal {
+// validateSettles refuses settles that cannot be meant.
+func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 	for i := range settles {
 		s := &settles[i]
 		switch {
 		case int(s.Shard) >= len(c.shards):
-			return invalid("group %s: shard %d is out of range: there are %d", c.group, s.Shard, len(c.shards))
+			return invalidRequest("group %s: shard %d is out of range: there are %d", c.group, s.Shard, len(c.shards))
 		case s.Records == 0 || s.Records > shard.MaxPollRecords:
-			return invalid("group %s: a settle of %d records; no delivery has more than %d", c.group, s.Records,
+			return invalidRequest("group %s: a settle of %d records; no delivery has more than %d", c.group, s.Records,
 				shard.MaxPollRecords)
 		case s.From > math.MaxUint64-record.Offset(s.Records):
-			return invalid("group %s: a settle of %d records from offset %d ends beyond the largest offset",
+			return invalidRequest("group %s: a settle of %d records from offset %d ends beyond the largest offset",
 				c.group, s.Records, s.From)
 		case s.Delivery == 0:
-			return invalid("group %s: a settle of offset %d without its delivery", c.group, s.From)
+			return invalidRequest("group %s: a settle of offset %d without its delivery", c.group, s.From)
 		}
-		least := time.Duration(0)
+		minDelay := time.Duration(0)
 		if s.Op == wire.SettleExtend {
-			least = time.Millisecond
+			minDelay = time.Millisecond
 		}
-		if refused := checkDelay(c.shards[0], c.group, millis(uint64(s.DelayMillis)), least); refused != nil {
-			return refused
+		if rejected := checkDelay(c.shards[0], c.group, durationFromMillis(uint64(s.DelayMillis)), minDelay); rejected != nil {
+			return rejected
 		}
 	}
 	return nil
 }
 
 // add adds a settle of a frame to the part of its shard.
-func (s *settleRun) add(m *wire.Settle, frame int) {
+func (s *settleBatch) add(m *wire.Settle, frame int) {
 	c, op, sh := s.consumer, settleOps[m.Op], s.consumer.shards[m.Shard]
-	part := func(o shard.GroupOp) *settlePart {
-		p := &settlePart{settling: s}
+	part := func(o shard.GroupOp) *shardSettle {
+		p := &shardSettle{batch: s}
 		p.Shard = sh
 		p.GroupRequest = shard.GroupRequest{Op: o, Group: c.group, Member: c.member, Relay: true}
 		s.parts = append(s.parts, p)
@@ -559,11 +559,11 @@ func (s *settleRun) add(m *wire.Settle, frame int) {
 	to := m.From + record.Offset(m.Records)
 	if op == shard.GroupDeadLetter {
 		p := part(op)
-		p.Offset, p.Delivery, p.frames = m.From, m.Delivery, []int{frame}
+		p.Offset, p.Delivery, p.frameIndexes = m.From, m.Delivery, []int{frame}
 		p.Resent = m.Resent
 		return
 	}
-	var p *settlePart // the newest of the shard, so that its settles stay in order
+	var p *shardSettle // the newest of the shard, so that its settles stay in order
 	for i := len(s.parts) - 1; i >= max(len(s.parts)-len(c.shards), 0) && p == nil; i-- {
 		if s.parts[i].Shard == sh {
 			p = s.parts[i]
@@ -572,34 +572,34 @@ func (s *settleRun) add(m *wire.Settle, frame int) {
 	if p == nil || p.Op != shard.GroupSettle {
 		p = part(shard.GroupSettle)
 	}
-	p.frames = append(p.frames, frame)
+	p.frameIndexes = append(p.frameIndexes, frame)
 	p.Settlements = append(p.Settlements, shard.GroupSettlement{
-		Op: op, Member: c.member, Delivery: m.Delivery, From: m.From, To: to, Delay: millis(uint64(m.DelayMillis)),
+		Op: op, Member: c.member, Delivery: m.Delivery, From: m.From, To: to, Delay: durationFromMillis(uint64(m.DelayMillis)),
 		Resent: m.Resent,
 	})
 }
 
 // Run takes the settles over on the session's loop.
-func (s *settleRun) Run(l *core.Loop) {
+func (s *settleBatch) Run(l *core.Loop) {
 	c := s.consumer
-	c.done = min(max(c.done, s.done), c.handed)
-	c.asked = append(c.asked, s)
-	s.left = len(s.parts)
+	c.finishedRecords = min(max(c.finishedRecords, s.finishedRecords), c.deliveredRecords)
+	c.pendingSettles = append(c.pendingSettles, s)
+	s.pendingParts = len(s.parts)
 	for _, p := range s.parts {
 		c.dispatcher().SubmitGroupDeferred(l, &p.GroupOperation, p)
 	}
-	c.control(l, &s.controls)
-	if s.begins {
-		c.begin(l)
+	c.applyControls(l, &s.controls)
+	if s.startsDelivery {
+		c.start(l)
 	}
-	c.next(l)
-	c.answer()
+	c.claimNext(l)
+	c.respondToSettles()
 }
 
 // OnComplete implements service.Completer. It records the result of each settle under its frame.
-func (p *settlePart) OnComplete(l *core.Loop) {
-	s := p.settling
-	for i, frame := range p.frames {
+func (p *shardSettle) OnComplete(l *core.Loop) {
+	s := p.batch
+	for i, frame := range p.frameIndexes {
 		r := &p.GroupRequest
 		if r.Outcome == shard.Succeeded && p.Op == shard.GroupSettle {
 			r = p.Settlements[i].Rejected
@@ -608,42 +608,42 @@ func (p *settlePart) OnComplete(l *core.Loop) {
 			continue
 		}
 		// A stale claim means that the other records are settled, so any other failure replaces it.
-		if first := s.refused[frame]; first == nil || first.code == wire.CodeStaleClaim {
-			s.refused[frame] = groupRefusal(p.Shard, r)
+		if first := s.rejections[frame]; first == nil || first.code == wire.CodeStaleClaim {
+			s.rejections[frame] = groupRejection(p.Shard, r)
 		}
 	}
-	s.left--
-	s.consumer.answer()
-	s.consumer.leave(l)
+	s.pendingParts--
+	s.consumer.respondToSettles()
+	s.consumer.leaveIfIdle(l)
 }
 
-// answer answers the settles that are carried out, in order.
-func (c *consumer) answer() {
+// respondToSettles answers the settles that are carried out, in order.
+func (c *consumer) respondToSettles() {
 	n := 0
 	out := &c.stream.writer
-	for ; n < len(c.asked) && c.asked[n].left == 0; n++ {
-		c.asked[n].release()
+	for ; n < len(c.pendingSettles) && c.pendingSettles[n].pendingParts == 0; n++ {
+		c.pendingSettles[n].release()
 		settled := uint32(0)
-		tell := func() {
+		flushSettled := func() {
 			if settled > 0 {
 				out.encoded = wire.AppendConsumerHeader(out.encoded, wire.ConsumerHeader{SettledFrames: settled})
 				settled = 0
 			}
 		}
-		for _, refused := range c.asked[n].refused {
-			c.responses++
-			if refused == nil {
+		for _, rejected := range c.pendingSettles[n].rejections {
+			c.settleResponses++
+			if rejected == nil {
 				settled++
 				continue
 			}
-			tell()
-			e := c.stream.errorFor(refused)
-			e.RequestID, e.HasRequestID = c.responses, true
+			flushSettled()
+			e := c.stream.errorFor(rejected)
+			e.RequestID, e.HasRequestID = c.settleResponses, true
 			out.encoded = wire.AppendMessage(out.encoded, e)
 		}
-		tell()
-		out.calls.answers += int32(len(c.asked[n].refused)) - 1
+		flushSettled()
+		out.reserved.responses += int32(len(c.pendingSettles[n].rejections)) - 1
 		c.stream.writer.responseQueued(0)
 	}
-	c.asked = append(c.asked[:0], c.asked[n:]...)
+	c.pendingSettles = append(c.pendingSettles[:0], c.pendingSettles[n:]...)
 }

@@ -10,7 +10,7 @@ import (
 	"felix/wal/record"
 )
 
-func consuming(more func(*wire.GroupConsume)) *wire.GroupConsume {
+func consumeRequest(more func(*wire.GroupConsume)) *wire.GroupConsume {
 	m := &wire.GroupConsume{Scope: scopeOf("updates"), Group: "g", MaxRecords: 2, VisibilityMillis: 30_000, RequestID: 3}
 	if more != nil {
 		more(m)
@@ -18,8 +18,8 @@ func consuming(more func(*wire.GroupConsume)) *wire.GroupConsume {
 	return m
 }
 
-// handed reads a hand-out with its records.
-func (k *talk) handed() (h wire.ConsumerHeader, e wire.Events) {
+// readDelivery reads a hand-out with its records.
+func (k *testStream) readDelivery() (h wire.ConsumerHeader, e wire.Events) {
 	k.t.Helper()
 	head, body, err := readFrame(k.s)
 	if err == nil && head.Flags != wire.FlagConsumer {
@@ -34,23 +34,23 @@ func (k *talk) handed() (h wire.ConsumerHeader, e wire.Events) {
 		k.t.Fatal(err)
 	}
 	if h.IsNotice {
-		return k.handed()
+		return k.readDelivery()
 	}
 	return h, e
 }
 
-// TestConsumerIsRefused says what cannot be meant. Each refusal has a code and names the thing, and nothing has changed.
-func TestConsumerIsRefused(t *testing.T) {
+// TestInvalidConsumerRequestsAreRejected says what cannot be meant. Each refusal has a code and names the thing, and nothing has changed.
+func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	f.createStream("memory", 1, 0)
 	p.publish("a", "b", "c", "d")
-	wants := func(k *talk, code wire.Code, text string) {
+	wants := func(k *testStream, code wire.Code, text string) {
 		t.Helper()
-		if e, ok := k.message().(*wire.Error); !ok || e.Code != code || !strings.Contains(e.Message, text) {
+		if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != code || !strings.Contains(e.Message, text) {
 			t.Errorf("%#v, want %v and %q", e, code, text)
 		}
 	}
-	k := p.offering(wire.FeatureConsumers)
+	k := p.openWithFeatures(wire.FeatureConsumers)
 	for _, test := range []struct {
 		change func(*wire.GroupConsume)
 		text   string
@@ -62,20 +62,20 @@ func TestConsumerIsRefused(t *testing.T) {
 		{func(m *wire.GroupConsume) { m.VisibilityMillis = 1 << 40 }, "up to 12h"},
 		{func(m *wire.GroupConsume) { m.VisibilityMillis = 0 }, "not for 0s"},
 	} {
-		k.send(consuming(test.change))
+		k.send(consumeRequest(test.change))
 		wants(k, wire.CodeInvalidRequest, test.text)
 	}
-	k.raw(wire.AppendSettles(nil, 0, nil))
+	k.writeRaw(wire.AppendSettles(nil, 0, nil))
 	wants(k, wire.CodeInvalidRequest, "consumes no group")
 
-	k.send(consuming(nil))
-	if m, ok := k.message().(*wire.OK); !ok {
+	k.send(consumeRequest(nil))
+	if m, ok := k.readMessage().(*wire.OK); !ok {
 		t.Fatalf("%#v", m)
 	}
-	k.raw(wire.AppendSettles(nil, 0, nil))
-	h, e := k.handed()
+	k.writeRaw(wire.AppendSettles(nil, 0, nil))
+	h, e := k.readDelivery()
 	if h.SettledFrames == 1 {
-		h, e = k.handed()
+		h, e = k.readDelivery()
 	}
 	if h.Attempts != 1 || e.Base != 0 || e.Count != 2 {
 		t.Fatalf("%+v, %+v", h, e)
@@ -97,27 +97,27 @@ func TestConsumerIsRefused(t *testing.T) {
 	} {
 		bad := good
 		test.change(&bad)
-		k.raw(wire.AppendSettles(nil, 0, []wire.Settle{bad}))
+		k.writeRaw(wire.AppendSettles(nil, 0, []wire.Settle{bad}))
 		wants(k, test.code, test.text)
 	}
 	if i := p.info(); i.Committed != 0 || i.InFlight != 2 {
 		t.Errorf("refused settles have changed the group: %+v", i)
 	}
-	k.send(consuming(nil))
+	k.send(consumeRequest(nil))
 	wants(k, wire.CodeInvalidRequest, "consumes group g already")
 
 	// Answers come in the order of what was asked, and room is there at once.
-	k.raw(wire.AppendSettles(wire.AppendSettles(wire.AppendSettles(nil, 0, []wire.Settle{good}), 0,
+	k.writeRaw(wire.AppendSettles(wire.AppendSettles(wire.AppendSettles(nil, 0, []wire.Settle{good}), 0,
 		[]wire.Settle{{Op: wire.SettleAck, Delivery: h.Delivery + 1, From: 1, Records: 1}}), 1, nil))
 	settled := uint32(0)
-	for refused, came := false, false; settled < 2 || !refused || !came; {
+	for rejected, came := false, false; settled < 2 || !rejected || !came; {
 		head, body, err := readFrame(k.s)
 		if err != nil {
-			t.Fatal(err, settled, refused, came)
+			t.Fatal(err, settled, rejected, came)
 		}
 		switch head.Flags {
 		case 0:
-			refused = true
+			rejected = true
 			m, _ := wire.ParseMessage(body)
 			if e, ok := m.(*wire.Error); !ok || e.RequestID != 11 {
 				t.Errorf("the error does not name settle frame 11: %s", body)
@@ -137,8 +137,8 @@ func TestConsumerIsRefused(t *testing.T) {
 			}
 		}
 	}
-	k.raw(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagConsumer, Length: 1}))
-	k.raw([]byte{0})
+	k.writeRaw(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagConsumer, Length: 1}))
+	k.writeRaw([]byte{0})
 	wants(k, wire.CodeInvalidRequest, "truncated field done")
 	k.mustEnd()
 	if got := p.poll(wire.GroupPoll{}); got != "3/1=d" {
@@ -153,12 +153,12 @@ func TestConsumerReadsTheLog(t *testing.T) {
 	for i := range records {
 		p.publish(strings.Repeat(string(rune('a'+i%26)), 1<<20))
 	}
-	k := p.offering(wire.FeatureConsumers)
-	k.send(consuming(func(m *wire.GroupConsume) { m.MaxRecords = 3 }))
-	k.message()
-	k.raw(wire.AppendSettles(nil, 0, nil))
+	k := p.openWithFeatures(wire.FeatureConsumers)
+	k.send(consumeRequest(func(m *wire.GroupConsume) { m.MaxRecords = 3 }))
+	k.readMessage()
+	k.writeRaw(wire.AppendSettles(nil, 0, nil))
 	for next := record.Offset(0); next < records; {
-		h, e := k.handed()
+		h, e := k.readDelivery()
 		if h.Delivery == 0 {
 			continue
 		}
@@ -166,7 +166,7 @@ func TestConsumerReadsTheLog(t *testing.T) {
 			t.Fatalf("%+v with offset %d, want %d", h, e.Base, next)
 		}
 		next += record.Offset(e.Count)
-		k.raw(wire.AppendSettles(nil, uint64(next), []wire.Settle{{Op: wire.SettleAck, Delivery: h.Delivery, From: e.Base, Records: e.Count}}))
+		k.writeRaw(wire.AppendSettles(nil, uint64(next), []wire.Settle{{Op: wire.SettleAck, Delivery: h.Delivery, From: e.Base, Records: e.Count}}))
 	}
 	k.s.Close()
 	if _, err := io.Copy(io.Discard, k.s); err != nil {
@@ -180,21 +180,21 @@ func TestConsumerReadsTheLog(t *testing.T) {
 func TestStaleClaimDoesNotHideAnotherFailure(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{})
 	p.publish("a")
-	k := p.offering(wire.FeatureConsumers)
-	k.send(consuming(nil))
-	if m, ok := k.message().(*wire.OK); !ok {
+	k := p.openWithFeatures(wire.FeatureConsumers)
+	k.send(consumeRequest(nil))
+	if m, ok := k.readMessage().(*wire.OK); !ok {
 		t.Fatalf("%#v", m)
 	}
-	k.raw(wire.AppendSettles(nil, 0, nil))
-	h, _ := k.handed()
+	k.writeRaw(wire.AppendSettles(nil, 0, nil))
+	h, _ := k.readDelivery()
 	if h.SettledFrames == 1 {
-		h, _ = k.handed()
+		h, _ = k.readDelivery()
 	}
-	k.raw(wire.AppendSettles(nil, 0, []wire.Settle{
+	k.writeRaw(wire.AppendSettles(nil, 0, []wire.Settle{
 		{Op: wire.SettleAck, Delivery: h.Delivery + 1, From: 0, Records: 1},
 		{Op: wire.SettleAck, Delivery: h.Delivery, From: 1 << 50, Records: 1},
 	}))
-	if e, ok := k.message().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
+	if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
 		t.Errorf("got %#v, want the error of the second settle", e)
 	}
 }

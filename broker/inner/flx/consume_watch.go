@@ -14,8 +14,8 @@ import (
 // A shardRequest is a request of a consumer whose response is handled on the session's loop.
 type shardRequest struct {
 	service.GroupOperation
-	consumer *consumer
-	handle   func(*core.Loop) // runs after success, unless the consumer has ended
+	consumer  *consumer
+	onSuccess func(*core.Loop) // runs after success, unless the consumer has ended
 }
 
 func (r *shardRequest) send(l *core.Loop) {
@@ -27,29 +27,29 @@ func (r *shardRequest) send(l *core.Loop) {
 // OnComplete implements service.Completer.
 func (r *shardRequest) OnComplete(l *core.Loop) {
 	switch c := r.consumer; {
-	case c.over:
+	case c.stopped:
 	case r.Outcome != shard.Succeeded:
-		c.fail(groupRefusal(r.Shard, &r.GroupRequest))
+		c.fail(groupRejection(r.Shard, &r.GroupRequest))
 	default:
-		r.handle(l)
+		r.onSuccess(l)
 	}
 }
 
-// end ends the request if it is waiting.
-func (r *shardRequest) end(l *core.Loop) { r.consumer.dispatcher().CancelPoll(l, &r.GroupOperation) }
+// cancel ends the request if it is waiting.
+func (r *shardRequest) cancel(l *core.Loop) { r.consumer.dispatcher().CancelPoll(l, &r.GroupOperation) }
 
 // createGroup creates the group in every shard that does not have it, and then attaches c.
 func (c *consumer) createGroup(l *core.Loop) {
-	c.creating = len(c.shards)
+	c.pendingCreates = len(c.shards)
 	created := func(l *core.Loop) {
-		c.creating--
-		if c.creating == 0 {
+		c.pendingCreates--
+		if c.pendingCreates == 0 {
 			c.sendNotice(0, 0)
 			c.attach(l)
 		}
 	}
 	for _, sh := range c.shards {
-		r := &shardRequest{consumer: c, handle: created}
+		r := &shardRequest{consumer: c, onSuccess: created}
 		r.Shard = sh
 		r.Op = shard.GroupSeek
 		r.IfNew = true
@@ -62,23 +62,23 @@ func (c *consumer) createGroup(l *core.Loop) {
 func (c *consumer) attach(l *core.Loop) {
 	c.watches = make([]*shardRequest, len(c.shards))
 	for i, shard := range c.shards {
-		c.watch(l, shard, 0)
-		c.waits[i].wait(l, false)
+		c.watchGroup(l, shard, 0)
+		c.waits[i].submit(l, false)
 	}
 }
 
-// watch waits until the group is deleted, or a seek revokes more deliveries than the client knows of.
-func (c *consumer) watch(l *core.Loop, sh *shard.Shard, known uint64) {
+// watchGroup waits until the group is deleted, or a seek revokes more deliveries than the client knows of.
+func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, known uint64) {
 	r := &shardRequest{consumer: c}
 	r.Shard = sh
 	r.GroupRequest = shard.GroupRequest{
 		Op: shard.GroupWatch, Wait: true, MustExist: true, RevokedBelow: known,
 	}
-	r.handle = func(l *core.Loop) {
+	r.onSuccess = func(l *core.Loop) {
 		if r.RevokedBelow > known {
 			c.sendNotice(sh.Index(), r.RevokedBelow)
 		}
-		c.watch(l, sh, r.RevokedBelow)
+		c.watchGroup(l, sh, r.RevokedBelow)
 	}
 	c.watches[sh.Index()] = r
 	r.send(l)
@@ -86,7 +86,7 @@ func (c *consumer) watch(l *core.Loop, sh *shard.Shard, known uint64) {
 
 func (c *consumer) sendNotice(shard uint32, revokedBelow uint64) {
 	out := &c.stream.writer
-	if out.over || out.broken {
+	if out.closed || out.broken {
 		return
 	}
 	notice := wire.ConsumerHeader{IsNotice: true, Shard: shard, RevokedBelow: revokedBelow}

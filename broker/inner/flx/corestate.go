@@ -15,8 +15,8 @@ type coreState struct {
 	server     *Server
 	dispatcher *service.Dispatcher
 
-	dirty  []*clientStream            // streams with responses to write, without duplicates
-	owners map[shard.Route]wire.Owner // see forwardedTo
+	streamsToFlush []*clientStream            // streams with responses to write, without duplicates
+	owners         map[shard.Route]wire.Owner // see cachedLeaderOf
 
 	counters coreCounters
 	active   bool // there was activity since the last Poll
@@ -25,14 +25,14 @@ type coreState struct {
 
 // coreCounters are the private counters of a coreState.
 type coreCounters struct {
-	json  uint64              // publishes that are answered in JSON
-	calls [callResults]uint64 // request-reply calls, by result
+	jsonPublishes uint64                 // publishes that are answered in JSON
+	calls         [numCallResults]uint64 // request-reply calls, by result
 }
 
 // sharedCoreCounters is a copy of coreCounters for other goroutines, updated once per pass.
 type sharedCoreCounters struct {
-	json  atomic.Uint64
-	calls [callResults]atomic.Uint64
+	jsonPublishes atomic.Uint64
+	calls         [numCallResults]atomic.Uint64
 }
 
 func newCoreState(s *Server, id core.ID) *coreState {
@@ -40,46 +40,46 @@ func newCoreState(s *Server, id core.ID) *coreState {
 }
 
 // queueResponses encodes the answers at the front of the stream's order that are ready.
-func (in *coreState) queueResponses(st *clientStream) {
-	a := &st.writer
-	for p := a.oldest; p != nil && p.answered; p = a.oldest {
-		a.oldest = p.after
-		if a.oldest == nil {
-			a.newest = nil
+func (cs *coreState) queueResponses(st *clientStream) {
+	w := &st.writer
+	for p := w.oldest; p != nil && p.responseReady; p = w.oldest {
+		w.oldest = p.next
+		if w.oldest == nil {
+			w.newest = nil
 		}
-		a.encoded = p.appendAnswer(a.encoded)
-		a.count++
-		p.run.finished()
+		w.encoded = p.appendResponse(w.encoded)
+		w.windowCredits++
+		p.run.unref()
 	}
-	if !a.dirty && (len(a.encoded) > 0 || st.writer.canClose()) {
-		a.dirty = true
-		in.dirty = append(in.dirty, st)
+	if !w.flushQueued && (len(w.encoded) > 0 || st.writer.canClose()) {
+		w.flushQueued = true
+		cs.streamsToFlush = append(cs.streamsToFlush, st)
 	}
 }
 
 // Poll implements core.Poller. It writes the responses of this pass, one write per stream.
-func (in *coreState) Poll(l *core.Loop) (did int) {
+func (cs *coreState) Poll(l *core.Loop) (did int) {
 	// Update the counters first, so that a client that has a response finds it counted.
-	if in.active || len(in.dirty) > 0 {
-		in.active = false
-		in.shareCounters()
-		in.server.memory.CheckBudget()
+	if cs.active || len(cs.streamsToFlush) > 0 {
+		cs.active = false
+		cs.shareCounters()
+		cs.server.memory.CheckBudget()
 	}
-	if len(in.dirty) > 0 {
-		did += len(in.dirty)
-		for i, st := range in.dirty {
-			in.dirty[i] = nil
-			st.writer.dirty = false
+	if len(cs.streamsToFlush) > 0 {
+		did += len(cs.streamsToFlush)
+		for i, st := range cs.streamsToFlush {
+			cs.streamsToFlush[i] = nil
+			st.writer.flushQueued = false
 			st.writer.flush()
 		}
-		in.dirty = in.dirty[:0]
+		cs.streamsToFlush = cs.streamsToFlush[:0]
 	}
 	return did
 }
 
-func (in *coreState) shareCounters() {
-	c, seen := &in.counters, &in.shared
-	seen.json.Store(c.json)
+func (cs *coreState) shareCounters() {
+	c, seen := &cs.counters, &cs.shared
+	seen.jsonPublishes.Store(c.jsonPublishes)
 	for result, n := range c.calls {
 		if n != seen.calls[result].Load() {
 			seen.calls[result].Store(n)

@@ -88,7 +88,7 @@
 //
 // Limits holds every bound with its default; each says what happens there. Besides: chunks of 4 to 64 KiB, larger only
 // for a frame that needs it; 4 KiB carried over between reads of a stream, up to a chunk of it while a larger one is
-// waited for; 1,024 widths remembered per stream. A line of the log that a client causes is one of Limits.LogLines a
+// waited for; 1,024 widths remembered per stream. A line of the log that a client causes is one of Limits.LogLinesPerMinute a
 // minute for its cause; netio.PeerLog counts the others and says how many they were. A connection that has shown three bad
 // tokens and no good one is closed a second later, and verifies none until then. A page that stream_read answers with
 // has 4 MiB and 10,000 records at most and is cut to what fits a frame; pages hold 64 MiB together, further reads wait,
@@ -113,7 +113,7 @@
 //     there and in event frames, to clients that offer those layouts. Such frames are encoded for each subscription;
 //     all others share the stored ones.
 //   - Records with attributes are stored with them, and go as they are to clients that offer FeatureAttributes. Others get
-//     the payloads, in frames that are encoded for them (subscription.asStored).
+//     the payloads, in frames that are encoded for them (subscription.countPassthroughFrames).
 //   - Answers are written by the loop. A goroutine hop per wake-up costs more than TryWriteAll, which copies up to a
 //     packet into the frame that leaves next, or makes one system call over TCP.
 //   - A subscription's event stream is opened after the subscription is registered and before subscribed is answered,

@@ -15,14 +15,14 @@ import (
 	"felix/netio/wire"
 )
 
-func TestDrainAnswersWhatItAccepted(t *testing.T) {
+func TestDrainRespondsToAcceptedPublishes(t *testing.T) {
 	// The last answers have half a second to arrive, since the client reads them on a machine that is busy with
 	// sending.
-	f := start(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.DrainLinger = 500 * time.Millisecond }})
+	f := startServer(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.DrainLinger = 500 * time.Millisecond }})
 	f.createStream("updates", 8, fanout.DropNew)
 	p := f.connect()
-	k := p.authed()
-	idle := p.authed()
+	k := p.openAuthenticated()
+	idle := p.openAuthenticated()
 	var acked atomic.Int64
 	read := make(chan struct{})
 	go func() {
@@ -78,10 +78,10 @@ func TestDrainAnswersWhatItAccepted(t *testing.T) {
 	}
 }
 
-func TestDrainRefusesNewStreams(t *testing.T) {
-	f := start(t, fixtureOptions{})
+func TestDrainRejectsNewStreams(t *testing.T) {
+	f := startServer(t, fixtureOptions{})
 	p := f.connect()
-	p.authed()
+	p.openAuthenticated()
 	f.server.draining.Store(true)
 	k := p.open()
 	k.send(authMessage())
@@ -90,10 +90,10 @@ func TestDrainRefusesNewStreams(t *testing.T) {
 }
 
 func TestDrainDoesNotWaitForAPeerThatDoesNotRead(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	// Answers beyond the client's window, never read: a writer waits for the peer.
 	st := f.onlyStream()
 	go func() {
@@ -105,7 +105,7 @@ func TestDrainDoesNotWaitForAPeerThatDoesNotRead(t *testing.T) {
 			}
 		}
 	}()
-	waitFor(t, "a full window", func() bool { return st.outbox.ackedWindow.Full() && f.write(st, 0) })
+	waitFor(t, "a full window", func() bool { return st.outbox.ackedWindow.Full() && f.queueResponseBytes(st, 0) })
 	if err := f.server.Drain(t.Context()); err != nil {
 		t.Fatalf("Drain: %v", err)
 	}

@@ -8,7 +8,7 @@ import (
 
 func TestEveryServiceErrorKindHasACode(t *testing.T) {
 	for kind := range service.NumKinds {
-		if refusalFor(&service.Error{Kind: kind}).code == 0 {
+		if rejectionFor(&service.Error{Kind: kind}).code == 0 {
 			t.Errorf("kind %d has no FLX1 code", kind)
 		}
 	}

@@ -35,22 +35,22 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// patience bounds every wait of these tests; it is far beyond what a loaded machine needs.
-const patience = 30 * time.Second
+// testTimeout bounds every wait of these tests; it is far beyond what a loaded machine needs.
+const testTimeout = 30 * time.Second
 
 // fixture is a server on loopback with its cores and catalog, without package felix.
 type fixture struct {
-	token   string            // of its clients, where it matters
-	shown   []tls.Certificate // by its clients
-	t       *testing.T
-	server  *Server
-	service *service.Service
-	catalog *catalog.Catalog
-	group   *core.Group
-	roots   *x509.CertPool
-	hosts   []*shard.Host
-	closed  bool
-	tcp     bool // peers connect over TCP: see TestOverTCP
+	token       string            // of its clients, where it matters
+	clientCerts []tls.Certificate // by its clients
+	t           *testing.T
+	server      *Server
+	service     *service.Service
+	catalog     *catalog.Catalog
+	group       *core.Group
+	roots       *x509.CertPool
+	hosts       []*shard.Host
+	closed      bool
+	tcp         bool // peers connect over TCP: see TestOverTCP
 }
 
 // testConfig holds the settings of the server and of its service that tests change.
@@ -72,7 +72,7 @@ type fixtureOptions struct {
 	change func(*testConfig)
 }
 
-func start(t *testing.T, o fixtureOptions) *fixture {
+func startServer(t *testing.T, o fixtureOptions) *fixture {
 	t.Helper()
 	if o.cores == 0 {
 		o.cores = 2
@@ -97,14 +97,14 @@ func start(t *testing.T, o fixtureOptions) *fixture {
 	f.catalog = catalog.New(catalog.Config{Hosts: hosts, AutoCreate: o.auto})
 	cert, roots := testCertificate(t)
 	f.roots = roots
-	config := testConfig{Sessions: anybody()}
+	config := testConfig{Sessions: anonymousSessions()}
 	config.Config = Config{
 		Group:  group,
 		Listen: netip.MustParseAddrPort("127.0.0.1:0"),
 		TLS:    &tls.Config{Certificates: []tls.Certificate{cert}},
 		Now:    time.Now,
 	}
-	config.Limits.AckWait = patience // a busy disk is no fault
+	config.Limits.AckWait = testTimeout // a busy disk is no fault
 	rand.Read(config.ResetSecret[:])
 	if o.change != nil {
 		o.change(&config)
@@ -167,7 +167,7 @@ func (f *fixture) close() {
 	waitFor(f.t, "the books to balance after Close", func() bool {
 		s := f.server.Stats()
 		return s.Connections == 0 && s.Unauthenticated == 0 && s.Streams == 0 && s.Subscriptions == 0 && f.server.SubscriptionStates()["live"] == 0 && s.IngressBytes == 0 && s.SlotsInUse == 0 && s.SlotsWaiting == 0 &&
-			f.server.calls.Held() == 0 && f.openCalls() == 0
+			f.server.callBytes.Held() == 0 && f.callsInFlight() == 0
 	})
 }
 
@@ -237,9 +237,9 @@ func (d *dialer) dial(protos ...string) (*quic.Conn, error) {
 }
 
 func (d *dialer) dialTo(addr netip.AddrPort, protos ...string) (*quic.Conn, error) {
-	ctx, cancel := context.WithTimeout(d.f.t.Context(), patience)
+	ctx, cancel := context.WithTimeout(d.f.t.Context(), testTimeout)
 	defer cancel()
-	return d.transport.Dial(ctx, net.UDPAddrFromAddrPort(addr), &tls.Config{RootCAs: d.f.roots, ServerName: "localhost", NextProtos: protos, Certificates: d.f.shown},
+	return d.transport.Dial(ctx, net.UDPAddrFromAddrPort(addr), &tls.Config{RootCAs: d.f.roots, ServerName: "localhost", NextProtos: protos, Certificates: d.f.clientCerts},
 		&quic.Config{MaxIdleTimeout: 6 * time.Second, KeepAlivePeriod: 2 * time.Second, MaxIncomingUniStreams: 1024, InitialPacketSize: 1452, DisablePathMTUDiscovery: true})
 }
 
@@ -248,9 +248,9 @@ type peer struct {
 	f    *fixture
 	conn *quic.Conn // nil over TCP
 
-	links  []tcpLink // one for each stream
-	secret string    // which joins them
-	asked  *talk     // on which the last subscription was made
+	links          []tcpLink   // one for each stream
+	secret         string      // which joins them
+	lastSubscriber *testStream // on which the last subscription was made
 }
 
 func (f *fixture) connect() *peer {
@@ -296,8 +296,8 @@ func (d *dialer) connect() *peer {
 	return &peer{f: d.f, conn: conn}
 }
 
-// talk is a bidirectional stream of a peer.
-type talk struct {
+// testStream is a bidirectional stream of a peer.
+type testStream struct {
 	t *testing.T
 	s interface {
 		io.ReadWriteCloser
@@ -308,26 +308,26 @@ type talk struct {
 	id uint64 // of the subscription that was made on it last
 }
 
-func (p *peer) open() *talk {
+func (p *peer) open() *testStream {
 	p.f.t.Helper()
-	ctx, cancel := context.WithTimeout(p.f.t.Context(), patience)
+	ctx, cancel := context.WithTimeout(p.f.t.Context(), testTimeout)
 	defer cancel()
 	if p.conn == nil {
 		c, err := tcp.Dial(ctx, p.f.server.Addr().String(),
-			&tls.Config{RootCAs: p.f.roots, ServerName: "localhost", NextProtos: []string{ALPN}, Certificates: p.f.shown})
+			&tls.Config{RootCAs: p.f.roots, ServerName: "localhost", NextProtos: []string{ALPN}, Certificates: p.f.clientCerts})
 		if err != nil {
 			p.f.t.Fatal(err)
 		}
 		p.f.t.Cleanup(func() { c.Close() })
 		c.SetBuffers(64<<10, 64<<10) // so that a peer that does not read is soon noticed
 		p.links = append(p.links, tcpLink{c})
-		return &talk{t: p.f.t, s: tcpLink{c}, p: p}
+		return &testStream{t: p.f.t, s: tcpLink{c}, p: p}
 	}
 	s, err := p.conn.OpenStreamSync(ctx)
 	if err != nil {
 		p.f.t.Fatal(err)
 	}
-	return &talk{t: p.f.t, s: s, p: p}
+	return &testStream{t: p.f.t, s: s, p: p}
 }
 
 // allFeatures is what a 0.6.2 client offers.
@@ -341,23 +341,23 @@ func authMessage() *wire.Auth {
 	}
 }
 
-// authed opens a stream and authenticates it.
-func (p *peer) authed() *talk { return p.offering(0) }
+// openAuthenticated opens a stream and authenticates it.
+func (p *peer) openAuthenticated() *testStream { return p.openWithFeatures(0) }
 
-// offering is authed for a client that offers more features.
-func (p *peer) offering(more wire.Features) *talk {
+// openWithFeatures is authed for a client that offers more features.
+func (p *peer) openWithFeatures(more wire.Features) *testStream {
 	p.f.t.Helper()
 	k := p.open()
 	hello := authMessage()
 	hello.ClientFeatures |= more
 	k.send(hello)
-	if _, ok := k.message().(*wire.AuthOK); !ok {
+	if _, ok := k.readMessage().(*wire.AuthOK); !ok {
 		p.f.t.Fatal("no auth_ok")
 	}
 	return k
 }
 
-func (k *talk) send(m wire.Message) {
+func (k *testStream) send(m wire.Message) {
 	k.t.Helper()
 	if m, ok := m.(*wire.Auth); ok {
 		if k.p.f.token != "" && m.Token == authMessage().Token {
@@ -365,20 +365,20 @@ func (k *talk) send(m wire.Message) {
 		}
 		m.Session = k.p.secret
 	}
-	k.raw(wire.AppendMessage(nil, m))
+	k.writeRaw(wire.AppendMessage(nil, m))
 }
 
-func (k *talk) raw(b []byte) {
+func (k *testStream) writeRaw(b []byte) {
 	k.t.Helper()
-	k.s.SetWriteDeadline(time.Now().Add(patience))
+	k.s.SetWriteDeadline(time.Now().Add(testTimeout))
 	if _, err := k.s.Write(b); err != nil {
 		k.t.Fatalf("write: %v", err)
 	}
 }
 
-func (k *talk) publish(p *wire.Publish) {
+func (k *testStream) publish(p *wire.Publish) {
 	k.t.Helper()
-	k.raw(wire.AppendPublish(nil, p))
+	k.writeRaw(wire.AppendPublish(nil, p))
 }
 
 type deadlineReader interface {
@@ -388,7 +388,7 @@ type deadlineReader interface {
 
 // readFrame reads one frame; io.EOF at a clean end.
 func readFrame(r deadlineReader) (wire.Header, []byte, error) {
-	r.SetReadDeadline(time.Now().Add(patience))
+	r.SetReadDeadline(time.Now().Add(testTimeout))
 	var head [wire.HeaderBytes]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
 		return wire.Header{}, nil, err
@@ -410,7 +410,7 @@ func readFrame(r deadlineReader) (wire.Header, []byte, error) {
 	return h, body, err
 }
 
-func (k *talk) message() wire.Message {
+func (k *testStream) readMessage() wire.Message {
 	k.t.Helper()
 	h, body, err := readFrame(k.s)
 	if err != nil {
@@ -427,14 +427,14 @@ func (k *talk) message() wire.Message {
 	case *wire.AuthOK:
 		k.p.secret = m.Session
 	case *wire.Subscribed:
-		k.p.asked, k.id = k, m.SubscriptionID
+		k.p.lastSubscriber, k.id = k, m.SubscriptionID
 	case *wire.CacheWatchStarted:
-		k.p.asked, k.id = k, m.SubscriptionID
+		k.p.lastSubscriber, k.id = k, m.SubscriptionID
 	}
 	return m
 }
 
-func (k *talk) ack() wire.Ack {
+func (k *testStream) readAck() wire.Ack {
 	k.t.Helper()
 	h, body, err := readFrame(k.s)
 	if err != nil {
@@ -450,7 +450,7 @@ func (k *talk) ack() wire.Ack {
 	return a
 }
 
-func (k *talk) mustEnd() {
+func (k *testStream) mustEnd() {
 	k.t.Helper()
 	if h, body, err := readFrame(k.s); !errors.Is(err, io.EOF) {
 		k.t.Fatalf("frame %v %s, %v where the stream should have ended", h, body, err)
@@ -485,10 +485,10 @@ type events struct {
 func (p *peer) acceptEvents() *events {
 	p.f.t.Helper()
 	if p.conn == nil { // they come where the subscription was made
-		p.asked.send(&wire.Deliver{})
-		return &events{p.f.t, p.asked.s, p.asked.id}
+		p.lastSubscriber.send(&wire.Deliver{})
+		return &events{p.f.t, p.lastSubscriber.s, p.lastSubscriber.id}
 	}
-	ctx, cancel := context.WithTimeout(p.f.t.Context(), patience)
+	ctx, cancel := context.WithTimeout(p.f.t.Context(), testTimeout)
 	defer cancel()
 	s, err := p.conn.AcceptUniStream(ctx)
 	if err != nil {
@@ -528,11 +528,11 @@ func waitFor(t *testing.T, what string, done func() bool) {
 	t.Helper()
 	tick := time.NewTicker(time.Millisecond)
 	defer tick.Stop()
-	for deadline := time.After(patience); !done(); {
+	for deadline := time.After(testTimeout); !done(); {
 		select {
 		case <-tick.C:
 		case <-deadline:
-			t.Fatalf("waited %s for: %s", patience, what)
+			t.Fatalf("waited %s for: %s", testTimeout, what)
 		}
 	}
 }

@@ -23,30 +23,30 @@ import (
 //	session's loop    a poll that may wait gets its timer
 //	owner's loop      replicate.Shard.SubmitGroup, which calls groupRequest.OnGroup
 //	session's loop    the answer leaves with what the pass writes
-//	a goroutine       for records of more than smallPoll bytes, or in the log: reads them, and writes the answer while it
+//	a goroutine       for records of more than smallPollBytes bytes, or in the log: reads them, and writes the answer while it
 //	                  is made, if the stream has no other one to write
 //
 // A poll ends without records when its time is over, when the broker drains, and with its client. What it has got goes
 // back when the answer cannot be written.
 
-// smallPoll is up to how many bytes of records a loop encodes by itself.
-const smallPoll = 8 << 10
+// smallPollBytes is up to how many bytes of records a loop encodes by itself.
+const smallPollBytes = 8 << 10
 
-// A list of more than smallLetterList dead letters reserves listedLetterBytes for each from the
+// A list of more than smallDeadLetterList dead letters reserves deadLetterEntryBytes for each from the
 // pages, and is rejected as overloaded if they are used up.
-const smallLetterList, listedLetterBytes = 256, len("18446744073709551615,")
+const smallDeadLetterList, deadLetterEntryBytes = 256, len("18446744073709551615,")
 
 // A groupRequest is a request about a group on its way. Whoever runs it owns it.
 type groupRequest struct {
 	service.GroupOperation
-	stream  *clientStream
-	id      uint64
-	wait    time.Duration // of a poll
-	judged  uint64        // epoch of its session for which it was allowed
-	timer   core.Timer    // its end
-	refused *refusal
+	stream          *clientStream
+	id              uint64
+	maxWait         time.Duration // of a poll
+	authorizedEpoch uint64        // epoch of its session for which it was allowed
+	timer           core.Timer    // its end
+	rejected        *rejection
 
-	counted bool // it holds one of the connection's shard waits
+	holdsShardWait bool // it holds one of the connection's shard waits
 
 	incarnation record.Incarnation // of the stream when the request was routed
 	mustExist   bool               // a discard fails if there is no such dead letter
@@ -75,218 +75,218 @@ type groupHandler struct {
 // handle takes a request about a group.
 func (h *groupHandler) handle(m wire.Message) {
 	st := h.stream
-	a := &groupRequest{stream: st, id: st.request.id}
+	req := &groupRequest{stream: st, id: st.request.id}
 	var g *wire.GroupScope
 	switch m := m.(type) {
 	case *wire.GroupPoll:
-		g, a.wait = &m.GroupScope, millis(m.WaitMillis)
-		a.MaxRecords, a.Delay = int(min(m.MaxRecords, shard.MaxPollRecords)), millis(m.VisibilityMillis)
+		g, req.maxWait = &m.GroupScope, durationFromMillis(m.WaitMillis)
+		req.MaxRecords, req.Delay = int(min(m.MaxRecords, shard.MaxPollRecords)), durationFromMillis(m.VisibilityMillis)
 		if n := len(m.Consumer); m.HasConsumer && (n == 0 || n > wire.MaxNameBytes) {
-			a.refused = invalid("consumer has %d bytes; give a name of 1 to %d, or leave it out", n, wire.MaxNameBytes)
+			req.rejected = invalidRequest("consumer has %d bytes; give a name of 1 to %d, or leave it out", n, wire.MaxNameBytes)
 		} else if m.HasConsumer {
-			a.Member, a.Reclaim = shard.GroupMember(st.session.Principal, m.Consumer), m.Reclaim
-			a.Connection = st.conn.identity()
+			req.Member, req.Reclaim = shard.GroupMember(st.session.Principal, m.Consumer), m.Reclaim
+			req.Connection = st.conn.clientID()
 		}
 	case *wire.GroupSettle:
-		g, a.Offset, a.Delay, a.Attempts = &m.GroupScope, m.Offset, millis(m.DelayMillis), m.Attempts
-		a.Op = groupOps[m.Type]
-		a.mustExist = m.MustExist && st.features.Has(wire.FeatureExactResults)
+		g, req.Offset, req.Delay, req.Attempts = &m.GroupScope, m.Offset, durationFromMillis(m.DelayMillis), m.Attempts
+		req.Op = groupOps[m.Type]
+		req.mustExist = m.MustExist && st.features.Has(wire.FeatureExactResults)
 	case *wire.GroupExtend:
-		g, a.Op, a.Offset, a.Attempts = &m.GroupScope, shard.GroupExtend, m.Offset, m.Attempts
-		if a.Delay = millis(m.ExtendMillis); a.Delay == 0 {
-			a.refused = invalid("extend_ms is 0; say for how long the claim is to stand, or give the record back with nack")
+		g, req.Op, req.Offset, req.Attempts = &m.GroupScope, shard.GroupExtend, m.Offset, m.Attempts
+		if req.Delay = durationFromMillis(m.ExtendMillis); req.Delay == 0 {
+			req.rejected = invalidRequest("extend_ms is 0; say for how long the claim is to stand, or give the record back with nack")
 		}
 	case *wire.GroupSeek:
-		g, a.Op, a.Start, a.IfNew = &m.GroupScope, shard.GroupSeek, m.Start, m.IfNew
+		g, req.Op, req.Start, req.IfNew = &m.GroupScope, shard.GroupSeek, m.Start, m.IfNew
 	case *wire.GroupRequest:
-		g, a.Op = &m.GroupScope, groupOps[m.Type]
+		g, req.Op = &m.GroupScope, groupOps[m.Type]
 	}
-	a.Group = g.Group
-	if a.refused == nil {
-		a.refused = a.route(g)
+	req.Group = g.Group
+	if req.rejected == nil {
+		req.rejected = req.route(g)
 	}
-	if a.refused == nil && st.request.required.Actions == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
+	if req.rejected == nil && st.request.required.Actions == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
 		st.session.Audit(catalog.AuditEvent{
-			Tenant: st.session.Tenant, Action: "ask_" + m.MessageType(), Object: service.ObjectOf(a.Shard.Stream(), a.Group).String(),
+			Tenant: st.session.Tenant, Action: "ask_" + m.MessageType(), Object: service.ObjectOf(req.Shard.Stream(), req.Group).String(),
 			After: wire.AppendMessage(nil, m)[wire.HeaderBytes:],
 		})
 	}
-	st.pending.add()
-	st.outbox.enqueue(a)
+	st.pending.addRequest()
+	st.outbox.enqueue(req)
 }
 
 // route finds the shard for a request, or says why it is not asked.
-func (a *groupRequest) route(g *wire.GroupScope) *refusal {
-	st := a.stream
-	if st.drained.Load() {
+func (req *groupRequest) route(g *wire.GroupScope) *rejection {
+	st := req.stream
+	if st.draining.Load() {
 		return errDraining
 	}
 	if err := record.CheckName("group", g.Group); err != nil {
-		return invalid("%v", err)
+		return invalidRequest("%v", err)
 	}
-	sh, refused := st.router.route(&st.request.required, service.GroupSubresource(g.Group), targetOf(g.Scope, nil, false, g.Shard, true))
-	if refused == nil && !sh.Stream().Config.Durable {
-		refused = inMemory(g.Stream)
+	sh, rejected := st.router.route(&st.request.required, service.GroupSubresource(g.Group), newRouteTarget(g.Scope, nil, false, g.Shard, true))
+	if rejected == nil && !sh.Stream().Config.Durable {
+		rejected = groupNeedsDurableStream(g.Stream)
 	}
-	if refused == nil && a.Op != shard.GroupExtend { // whose answer says how much it has got
-		refused = checkDelay(sh, g.Group, a.Delay, 0)
+	if rejected == nil && req.Op != shard.GroupExtend { // whose answer says how much it has got
+		rejected = checkDelay(sh, g.Group, req.Delay, 0)
 	}
-	if refused == nil {
-		refused = st.router.requireLeader(sh)
+	if rejected == nil {
+		rejected = st.router.requireLeader(sh)
 	}
-	if refused == nil && a.wait > 0 {
-		refused = st.conn.reserveShardWaits(1)
-		a.counted = refused == nil
+	if rejected == nil && req.maxWait > 0 {
+		rejected = st.conn.reserveShardWaits(1)
+		req.holdsShardWait = rejected == nil
 	}
-	if refused == nil {
-		a.Shard, a.wait = sh, min(a.wait, sh.GroupLimits().MaxWait)
-		a.Wait, a.judged = a.wait > 0, st.session.ResolvedEpoch()
-		a.incarnation = sh.Stream().Incarnation()
+	if rejected == nil {
+		req.Shard, req.maxWait = sh, min(req.maxWait, sh.GroupLimits().MaxWait)
+		req.Wait, req.authorizedEpoch = req.maxWait > 0, st.session.ResolvedEpoch()
+		req.incarnation = sh.Stream().Incarnation()
 	}
-	return refused
+	return rejected
 }
 
-func inMemory(stream string) *refusal {
-	return invalid("consumer groups need the log of a durable stream, and stream %s is in memory; create a durable one, or "+
+func groupNeedsDurableStream(stream string) *rejection {
+	return invalidRequest("consumer groups need the log of a durable stream, and stream %s is in memory; create a durable one, or "+
 		"subscribe", stream)
 }
 
-// millis is a time that a client names; it is cut to what fits.
-func millis(n uint64) time.Duration {
+// durationFromMillis is a time that a client names; it is cut to what fits.
+func durationFromMillis(n uint64) time.Duration {
 	return time.Duration(min(n, math.MaxInt64/uint64(time.Millisecond))) * time.Millisecond
 }
 
-// identity tells connections of different clients apart, those of one client over TCP not.
-func (c *conn) identity() uint64 {
+// clientID tells connections of different clients apart, those of one client over TCP not.
+func (c *conn) clientID() uint64 {
 	if secret := c.transport.ClientSecret(); secret != "" {
 		return record.KeyHash([]byte(secret))
 	}
-	return c.number
+	return c.id
 }
 
 // Run implements core.Task. It submits the request, on the connection's loop.
-func (a *groupRequest) Run(l *core.Loop) {
-	st := a.stream
-	if a.refused != nil {
-		a.OnComplete(l)
+func (req *groupRequest) Run(l *core.Loop) {
+	st := req.stream
+	if req.rejected != nil {
+		req.OnComplete(l)
 		return
 	}
-	if a.Wait {
+	if req.Wait {
 		if st.groups.polls == nil {
 			st.groups.polls = make(map[*groupRequest]struct{})
 		}
-		st.groups.polls[a] = struct{}{}
-		l.Arm(&a.timer, a.wait, a.end)
+		st.groups.polls[req] = struct{}{}
+		l.Arm(&req.timer, req.maxWait, req.cancelPoll)
 		// The stream may have drained or lost the permission before the poll was registered.
-		a.Wait = !st.drained.Load() && a.judged == st.session.Epoch()
+		req.Wait = !st.draining.Load() && req.authorizedEpoch == st.session.Epoch()
 	}
-	st.conn.coreState.dispatcher.SubmitGroup(l, &a.GroupOperation, a)
+	st.conn.coreState.dispatcher.SubmitGroup(l, &req.GroupOperation, req)
 }
 
 // end makes a waiting poll complete.
-func (a *groupRequest) end(l *core.Loop) {
-	a.stream.conn.coreState.dispatcher.CancelPoll(l, &a.GroupOperation)
+func (req *groupRequest) cancelPoll(l *core.Loop) {
+	req.stream.conn.coreState.dispatcher.CancelPoll(l, &req.GroupOperation)
 }
 
-// endPolls ends the polls of the stream that wait.
-func (h *groupHandler) endPolls(l *core.Loop) {
-	for a := range h.polls {
-		a.end(l)
+// cancelPolls ends the polls of the stream that wait.
+func (h *groupHandler) cancelPolls(l *core.Loop) {
+	for poll := range h.polls {
+		poll.cancelPoll(l)
 	}
 }
 
 // OnTimeout implements service.Handler.
-func (a *groupRequest) OnTimeout(_ *core.Loop, err error) {
-	a.stream.writer.respondTimeout(a.id, true, false, err)
+func (req *groupRequest) OnTimeout(_ *core.Loop, err error) {
+	req.stream.writer.respondTimeout(req.id, true, false, err)
 }
 
 // OnComplete implements service.Handler. It queues the response for the next write.
-func (a *groupRequest) OnComplete(l *core.Loop) {
-	st := a.stream
-	l.Disarm(&a.timer)
-	delete(st.groups.polls, a)
-	if a.counted {
+func (req *groupRequest) OnComplete(l *core.Loop) {
+	st := req.stream
+	l.Disarm(&req.timer)
+	delete(st.groups.polls, req)
+	if req.holdsShardWait {
 		st.conn.releaseShardWaits(1)
 	}
-	if a.TimedOut() {
+	if req.TimedOut() {
 		return
 	}
 	out := &st.writer
-	held := int64(0)
-	if len(a.DeadLetters) > smallLetterList {
-		held = int64(len(a.DeadLetters) * listedLetterBytes)
-		if !st.conn.server.pages.Try(held) {
-			held = 0
-			a.refused = refusef(wire.CodeOverloaded,
-				"group %s: no memory to list %d dead letters now; try again", a.Group, len(a.DeadLetters))
+	reservedBytes := int64(0)
+	if len(req.DeadLetters) > smallDeadLetterList {
+		reservedBytes = int64(len(req.DeadLetters) * deadLetterEntryBytes)
+		if !st.conn.server.pageBytes.Try(reservedBytes) {
+			reservedBytes = 0
+			req.rejected = rejectf(wire.CodeOverloaded,
+				"group %s: no memory to list %d dead letters now; try again", req.Group, len(req.DeadLetters))
 		}
 	}
 	switch {
-	case len(a.Claims) == 0 || a.Outcome != shard.Succeeded:
-		a.Release()
-		out.encoded = wire.AppendMessage(out.encoded, a.answer())
-	case out.over || out.broken:
-		a.Return(l)
-	case !a.isSmall():
-		st.conn.goroutines.Go(a.fetch) // the stream's reader is there, or waits for the answer
+	case len(req.Claims) == 0 || req.Outcome != shard.Succeeded:
+		req.Release()
+		out.encoded = wire.AppendMessage(out.encoded, req.buildResponse())
+	case out.closed || out.broken:
+		req.Return(l)
+	case !req.isSmall():
+		st.conn.goroutines.Go(req.fetchRecords) // the stream's reader is there, or waits for the answer
 		return
 	default:
-		out.encoded = wire.AppendMessage(out.encoded, a.shown(a.RecordsInMemory(nil)))
-		a.Release()
+		out.encoded = wire.AppendMessage(out.encoded, req.buildPollResponse(req.RecordsInMemory(nil)))
+		req.Release()
 	}
-	st.writer.responseQueued(held)
+	st.writer.responseQueued(reservedBytes)
 }
 
 // answer is the message that answers the request when it brings no records.
-func (a *groupRequest) answer() wire.Message {
-	if a.mustExist && a.Outcome == shard.Succeeded && !a.Applied {
-		a.Outcome = shard.DeadLetterNotFound
+func (req *groupRequest) buildResponse() wire.Message {
+	if req.mustExist && req.Outcome == shard.Succeeded && !req.Applied {
+		req.Outcome = shard.DeadLetterNotFound
 	}
-	moved := a.Op == shard.GroupPoll && a.Outcome == shard.NotLeader // while it waited: the next one is redirected
-	if a.refused == nil && a.Outcome != shard.Succeeded && !moved {
-		a.refused = groupRefusal(a.Shard, &a.GroupRequest)
+	moved := req.Op == shard.GroupPoll && req.Outcome == shard.NotLeader // while it waited: the next one is redirected
+	if req.rejected == nil && req.Outcome != shard.Succeeded && !moved {
+		req.rejected = groupRejection(req.Shard, &req.GroupRequest)
 	}
-	if a.refused != nil {
-		return a.stream.refusalMessage(a.refused, a.id)
+	if req.rejected != nil {
+		return req.stream.rejectionMessage(req.rejected, req.id)
 	}
-	switch a.Op {
+	switch req.Op {
 	case shard.GroupPoll:
-		return &wire.GroupRecords{RequestID: a.id}
+		return &wire.GroupRecords{RequestID: req.id}
 	case shard.GroupExtend:
-		return &wire.GroupExtended{VisibleMillis: uint64(a.GrantedDelay.Milliseconds()), RequestID: a.id}
+		return &wire.GroupExtended{VisibleMillis: uint64(req.GrantedDelay.Milliseconds()), RequestID: req.id}
 	case shard.GroupSeek:
-		position := &wire.GroupPosition{Offset: a.Position, Moved: a.Applied, RequestID: a.id}
-		if a.stream.features.Has(wire.FeatureConsumers) {
-			position.RevokedBelow = a.RevokedBelow
+		position := &wire.GroupPosition{Offset: req.Position, Moved: req.Applied, RequestID: req.id}
+		if req.stream.features.Has(wire.FeatureConsumers) {
+			position.RevokedBelow = req.RevokedBelow
 		}
 		return position
 	case shard.GroupDelete:
-		return &wire.GroupDeleted{Existed: a.Applied, RequestID: a.id}
+		return &wire.GroupDeleted{Existed: req.Applied, RequestID: req.id}
 	case shard.GroupListDeadLetters:
-		list := &wire.GroupDeadLetterList{Offsets: make([]record.Offset, len(a.DeadLetters)), RequestID: a.id}
-		for i, letter := range a.DeadLetters {
+		list := &wire.GroupDeadLetterList{Offsets: make([]record.Offset, len(req.DeadLetters)), RequestID: req.id}
+		for i, letter := range req.DeadLetters {
 			list.Offsets[i] = letter.Offset
 		}
-		if a.stream.features.Has(wire.FeatureIncarnations) {
-			list.Incarnation = a.incarnation
+		if req.stream.features.Has(wire.FeatureIncarnations) {
+			list.Incarnation = req.incarnation
 		}
 		return list
 	case shard.GroupDescribe:
-		i := &a.Info
+		i := &req.Info
 		return &wire.GroupInfo{
 			Committed: i.Position, HasCommitted: i.Exists, Tail: i.Tail, InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
-			DeadLetters: i.DeadLetters, RequestID: a.id,
+			DeadLetters: i.DeadLetters, RequestID: req.id,
 		}
 	}
-	return &wire.CacheOK{RequestID: a.id}
+	return &wire.CacheOK{RequestID: req.id}
 }
 
 // shown is the answer to a poll that has claimed records. They are good until Release.
-func (a *groupRequest) shown(records []shard.GroupRecord) *wire.GroupRecords {
-	features := a.stream.features
-	answer := &wire.GroupRecords{Records: make([]wire.GroupRecord, len(records)), RequestID: a.id}
+func (req *groupRequest) buildPollResponse(records []shard.GroupRecord) *wire.GroupRecords {
+	features := req.stream.features
+	response := &wire.GroupRecords{Records: make([]wire.GroupRecord, len(records)), RequestID: req.id}
 	for i := range records {
-		r, to := &records[i], &answer.Records[i]
+		r, to := &records[i], &response.Records[i]
 		to.Offset, to.Attempts = r.Offset, uint32(r.Attempts)
 		_, _, to.Payload = r.Split()
 		if features.Has(wire.FeatureGroupSkipped) {
@@ -299,76 +299,76 @@ func (a *groupRequest) shown(records []shard.GroupRecord) *wire.GroupRecords {
 			to.TimestampMicros = uint64(max(r.AppendMicros, 0))
 		}
 	}
-	return answer
+	return response
 }
 
 // isSmall reports that a loop may encode the answer to a poll.
-func (a *groupRequest) isSmall() bool {
-	bytes := a.MemoryBytes
-	for _, run := range a.Claims {
-		bytes += int(run.To-run.From) * pageRecordBytes
+func (req *groupRequest) isSmall() bool {
+	bytes := req.MemoryBytes
+	for _, run := range req.Claims {
+		bytes += int(run.To-run.From) * recordOverheadBytes
 	}
-	return !a.NeedsRead && bytes <= min(smallPoll, a.stream.conn.server.limits.Load().FrameBytes/2)
+	return !req.NeedsRead && bytes <= min(smallPollBytes, req.stream.conn.server.limits.Load().FrameBytes/2)
 }
 
 // fetch answers a poll whose records are many, large or in the log.
-func (a *groupRequest) fetch() {
-	st, server := a.stream, a.stream.conn.server
-	held, most := int64(0), server.limits.Load().FrameBytes
-	if a.NeedsRead {
-		held = server.beginFetch(st.send.Context(), pageMakeBytes/2)
+func (req *groupRequest) fetchRecords() {
+	st, server := req.stream, req.stream.conn.server
+	reservedBytes, maxFrameBytes := int64(0), server.limits.Load().FrameBytes
+	if req.NeedsRead {
+		reservedBytes = server.beginFetch(st.send.Context(), pageBuildBytes/2)
 	}
-	records, err := a.RecordsOffCore(nil, min(shard.MaxReadBytes, most/4*3), pageRecordBytes)
+	records, err := req.RecordsOffCore(nil, min(shard.MaxReadBytes, maxFrameBytes/4*3), recordOverheadBytes)
 	size := int64(0) // of the records as JSON
 	for i := range records {
-		size += int64(base64.StdEncoding.EncodedLen(len(records[i].Payload)) + pageRecordBytes)
+		size += int64(base64.StdEncoding.EncodedLen(len(records[i].Payload)) + recordOverheadBytes)
 	}
-	if a.NeedsRead {
-		server.endFetch(held, 2*size) // as read and as encoded
-		held = 2 * size
+	if req.NeedsRead {
+		server.endFetch(reservedBytes, 2*size) // as read and as encoded
+		reservedBytes = 2 * size
 	}
 	if st.features.Has(wire.FeatureFullResponses) {
-		most = wire.MaxStreamRecordsBytes
+		maxFrameBytes = wire.MaxStreamRecordsBytes
 	}
 	records = slices.DeleteFunc(records, func(r shard.GroupRecord) bool {
-		tooLarge := base64.StdEncoding.EncodedLen(len(r.Payload))+pageRecordBytes > most
+		tooLarge := base64.StdEncoding.EncodedLen(len(r.Payload))+recordOverheadBytes > maxFrameBytes
 		if tooLarge {
-			a.RejectOversizedOffCore(&r)
+			req.RejectOversizedOffCore(&r)
 		}
 		return tooLarge
 	})
-	answer := a.shown(records)
+	response := req.buildPollResponse(records)
 	if err == nil && st.writer.acquireStream() {
-		late := time.AfterFunc(pageTimeout, st.send.CancelWrite)
-		err = wire.WriteGroupRecords(st.send, answer)
-		late.Stop()
+		timeout := time.AfterFunc(pageWriteTimeout, st.send.CancelWrite)
+		err = wire.WriteGroupRecords(st.send, response)
+		timeout.Stop()
 		if err != nil {
-			a.ReturnOffCore()
+			req.ReturnOffCore()
 		}
-		a.Release()
-		server.pages.Release(held)
+		req.Release()
+		server.pageBytes.Release(reservedBytes)
 		st.writer.releaseStream(err)
 		return
 	}
-	message := wire.Message(answer)
+	message := wire.Message(response)
 	if err != nil {
-		a.refused = unreadableLog(err)
-		message = a.answer()
+		req.rejected = logReadRejection(err)
+		message = req.buildResponse()
 	}
-	if !a.NeedsRead { // until here the records were shared with the ring
-		held = server.beginFetch(st.send.Context(), size)
+	if !req.NeedsRead { // until here the records were shared with the ring
+		reservedBytes = server.beginFetch(st.send.Context(), size)
 	}
 	frame := wire.AppendMessage(nil, message)
-	a.Release()
-	if a.NeedsRead {
-		server.pages.ForceReserve(int64(len(frame)))
-		server.pages.Release(held)
+	req.Release()
+	if req.NeedsRead {
+		server.pageBytes.ForceReserve(int64(len(frame)))
+		server.pageBytes.Release(reservedBytes)
 	} else {
-		server.endFetch(held, int64(len(frame)))
+		server.endFetch(reservedBytes, int64(len(frame)))
 	}
 	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
-		if st.writer.over || st.writer.broken {
-			a.Return(l)
+		if st.writer.closed || st.writer.broken {
+			req.Return(l)
 		}
 		st.writer.encoded = append(st.writer.encoded, frame...)
 		st.writer.responseQueued(int64(len(frame)))

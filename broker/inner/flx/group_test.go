@@ -31,11 +31,11 @@ func (p groupPeer) poll(m wire.GroupPoll) string {
 }
 
 // records shows the answer to a poll as offset/attempts=payload.
-func (p groupPeer) records(answer wire.Message) string {
+func (p groupPeer) records(response wire.Message) string {
 	p.f.t.Helper()
-	a, ok := answer.(*wire.GroupRecords)
+	a, ok := response.(*wire.GroupRecords)
 	if !ok || a.RequestID != 9 {
-		p.f.t.Fatalf("a poll is answered with %#v", answer)
+		p.f.t.Fatalf("a poll is answered with %#v", response)
 	}
 	var all []string
 	for _, r := range a.Records {
@@ -48,7 +48,7 @@ func (p groupPeer) records(answer wire.Message) string {
 	return strings.Join(all, " ")
 }
 
-func settling(request string, offset record.Offset) *wire.GroupSettle {
+func settleRequest(request string, offset record.Offset) *wire.GroupSettle {
 	return &wire.GroupSettle{Type: request, GroupScope: groupScope(), Offset: offset, RequestID: 5}
 }
 
@@ -70,9 +70,9 @@ func (p groupPeer) info() *wire.GroupInfo {
 
 func (p groupPeer) publish(payloads ...string) {
 	p.f.t.Helper()
-	k := p.authed()
+	k := p.openAuthenticated()
 	k.publish(batch(1, "updates", "", payloads...))
-	if a := k.ack(); a.Failed {
+	if a := k.readAck(); a.Failed {
 		p.f.t.Fatalf("%+v", a)
 	}
 	k.s.Close()
@@ -82,7 +82,7 @@ func (p groupPeer) publish(payloads ...string) {
 func startGroups(t *testing.T, o fixtureOptions) (*fixture, groupPeer) {
 	t.Helper()
 	o.log = true
-	f := start(t, o)
+	f := startServer(t, o)
 	f.createDurable("updates", 1)
 	return f, groupPeer{f.connect()}
 }
@@ -103,9 +103,9 @@ func TestGroupRequests(t *testing.T) {
 	check("it waits", p.poll(wire.GroupPoll{WaitMillis: 20}), "")
 	p.publish("a", "", "c", "d", "e", "f")
 	check("polled", p.poll(wire.GroupPoll{MaxRecords: 3}), "0/1=a 1/1= 2/1=c")
-	p.settle(settling(wire.TypeGroupAck, 0))
-	p.settle(settling(wire.TypeGroupAck, 0))
-	nack := settling(wire.TypeGroupNack, 1)
+	p.settle(settleRequest(wire.TypeGroupAck, 0))
+	p.settle(settleRequest(wire.TypeGroupAck, 0))
+	nack := settleRequest(wire.TypeGroupNack, 1)
 	nack.Attempts = 1
 	p.settle(nack)
 	check("owed before new", p.poll(wire.GroupPoll{MaxRecords: 2}), "1/2= 3/1=d")
@@ -127,12 +127,12 @@ func TestGroupRequests(t *testing.T) {
 		}
 		return a.Offsets
 	}
-	p.settle(settling(wire.TypeGroupDeadLetter, 3))
-	p.settle(settling(wire.TypeGroupDeadLetter, 2))
+	p.settle(settleRequest(wire.TypeGroupDeadLetter, 3))
+	p.settle(settleRequest(wire.TypeGroupDeadLetter, 2))
 	check("dead letters", letters(), []record.Offset{2, 3})
-	p.settle(settling(wire.TypeGroupDiscard, 3))
-	p.settle(settling(wire.TypeGroupDiscard, 3)) // Published clients may repeat a discard.
-	p.settle(settling(wire.TypeGroupRedrive, 2))
+	p.settle(settleRequest(wire.TypeGroupDiscard, 3))
+	p.settle(settleRequest(wire.TypeGroupDiscard, 3)) // Published clients may repeat a discard.
+	p.settle(settleRequest(wire.TypeGroupRedrive, 2))
 	check("dead letters", letters(), "[]")
 	check("with a fresh count", p.poll(wire.GroupPoll{MaxRecords: 1}), "2/1=c")
 
@@ -155,7 +155,7 @@ func TestGroupRequests(t *testing.T) {
 		}
 	}
 	check("seek if new", seek(record.Start{Kind: record.StartLatest}, true), "6 true")
-	waitFor(t, "no pages to be held", func() bool { return f.server.pages.Held() == 0 })
+	waitFor(t, "no pages to be held", func() bool { return f.server.pageBytes.Held() == 0 })
 }
 
 // TestGroupBadInput sends what cannot be served. Nothing changes.
@@ -177,18 +177,18 @@ func TestGroupBadInput(t *testing.T) {
 		retry   wire.Retry
 		words   string
 	}{
-		{settling(wire.TypeGroupAck, 2), invalid, wire.RetryFatal, "offset 2 is outside"},
-		{settling(wire.TypeGroupAck, 1<<63), invalid, wire.RetryFatal, "offset 9223372036854775808"},
-		{settling(wire.TypeGroupAck, 1), stale, wire.RetryRetry, "has not been delivered"},
-		{settling(wire.TypeGroupNack, 1), stale, wire.RetryRetry, "has not been delivered"},
-		{settling(wire.TypeGroupDeadLetter, 1), stale, wire.RetryRetry, "has not been delivered"},
+		{settleRequest(wire.TypeGroupAck, 2), invalid, wire.RetryFatal, "offset 2 is outside"},
+		{settleRequest(wire.TypeGroupAck, 1<<63), invalid, wire.RetryFatal, "offset 9223372036854775808"},
+		{settleRequest(wire.TypeGroupAck, 1), stale, wire.RetryRetry, "has not been delivered"},
+		{settleRequest(wire.TypeGroupNack, 1), stale, wire.RetryRetry, "has not been delivered"},
+		{settleRequest(wire.TypeGroupDeadLetter, 1), stale, wire.RetryRetry, "has not been delivered"},
 		{&wire.GroupExtend{GroupScope: groupScope(), Attempts: 2, ExtendMillis: 1}, stale, wire.RetryFatal, "delivery 2 of offset 0"},
 		{&wire.GroupExtend{GroupScope: groupScope(), ExtendMillis: 1}, stale, wire.RetryFatal, "delivery 0"},
 		{&wire.GroupExtend{GroupScope: groupScope(), Attempts: 1}, invalid, wire.RetryFatal, "extend_ms is 0"},
 		{&wire.GroupPoll{GroupScope: groupScope(), VisibilityMillis: 1 << 40}, invalid, wire.RetryFatal, "for up to 12h"},
 		{&wire.GroupSettle{Type: wire.TypeGroupAck, GroupScope: scope(func(g *wire.GroupScope) { g.Group = "unknown" })},
 			stale, wire.RetryRetry, "unknown"},
-		{settling(wire.TypeGroupRedrive, 0), invalid, wire.RetryFatal, "not a dead letter"},
+		{settleRequest(wire.TypeGroupRedrive, 0), invalid, wire.RetryFatal, "not a dead letter"},
 		{&wire.GroupPoll{GroupScope: groupScope(), HasConsumer: true}, invalid, wire.RetryFatal, "consumer has 0 bytes"},
 		{&wire.GroupPoll{GroupScope: groupScope(), HasConsumer: true, Consumer: strings.Repeat("x", 129)}, invalid, wire.RetryFatal, "129 bytes"},
 		{&wire.GroupSeek{GroupScope: groupScope(), Start: record.Start{Kind: record.StartOffset, Offset: 3}}, invalid, wire.RetryFatal, "offset 3 is outside"},
@@ -205,8 +205,8 @@ func TestGroupBadInput(t *testing.T) {
 	}
 }
 
-// TestGroupsAreBounded makes as many groups as a shard may have.
-func TestGroupsAreBounded(t *testing.T) {
+// TestGroupsPerShardAreLimited makes as many groups as a shard may have.
+func TestGroupsPerShardAreLimited(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{groups: shard.GroupLimits{MaxPerShard: 2}})
 	p.publish("a")
 	for _, name := range []string{"a", "b", "c"} {
@@ -225,8 +225,8 @@ func TestGroupsAreBounded(t *testing.T) {
 // TestGroupPollWaits has polls wait for what makes records available, and gives them up with their clients.
 func TestGroupPollWaits(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
-	waiting := func() *talk {
-		k := p.authed()
+	waiting := func() *testStream {
+		k := p.openAuthenticated()
 		k.send(&wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 10, WaitMillis: 1 << 60, RequestID: 9})
 		return k
 	}
@@ -249,25 +249,25 @@ func TestGroupPollWaits(t *testing.T) {
 	first, second := waiting(), waiting()
 	polls(2)
 	// A stream's reader may release its buffer after the shard has registered the poll.
-	waitFor(t, "waiting polls to release their read buffers", func() bool { return f.server.bytes.Held() == 0 })
+	waitFor(t, "waiting polls to release their read buffers", func() bool { return f.server.ingressBytes.Held() == 0 })
 	polls(2)
 	p.publish("a")
 	p.publish("b")
-	if got := p.records(first.message()) + " " + p.records(second.message()); got != "0/1=a 1/1=b" && got != "1/1=b 0/1=a" {
+	if got := p.records(first.readMessage()) + " " + p.records(second.readMessage()); got != "0/1=a 1/1=b" && got != "1/1=b 0/1=a" {
 		t.Errorf("two polls get %q", got)
 	}
 	last := waiting()
 	polls(1)
 	go f.server.Drain(t.Context())
-	if got := p.records(last.message()); got != "" {
+	if got := p.records(last.readMessage()); got != "" {
 		t.Errorf("a poll gets %q when the broker drains", got)
 	}
 }
 
-// TestClaimsOutliveNobody kills consumers that hold records: a named one gets its own back over the next connection at
+// TestClaimsOfDeadConsumersAreRedelivered kills consumers that hold records: a named one gets its own back over the next connection at
 // once (nats-server 4627), and those of others are handed out again in their time, whoever held them (rabbitmq-server
 // 15473).
-func TestClaimsOutliveNobody(t *testing.T) {
+func TestClaimsOfDeadConsumersAreRedelivered(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	p.publish("a", "b", "c")
 	named := wire.GroupPoll{HasConsumer: true, Consumer: "w1", Reclaim: true, MaxRecords: 1}
@@ -300,7 +300,7 @@ func TestLateAck(t *testing.T) {
 	if got := p.poll(wire.GroupPoll{WaitMillis: 30_000}); got != "0/2=a" {
 		t.Fatalf("the second consumer gets %q", got)
 	}
-	ack := settling(wire.TypeGroupAck, 0)
+	ack := settleRequest(wire.TypeGroupAck, 0)
 	ack.Attempts = 1
 	p.wantError(ack, wire.CodeStaleClaim, wire.RetryFatal, "delivery 1 of offset 0")
 	if i := p.info(); i.InFlight != 1 {
@@ -320,7 +320,7 @@ func TestTrimmedClaims(t *testing.T) {
 	if err := sh.TrimOffCore(t.Context(), 4, shard.AnyTime); err != nil {
 		t.Fatal(err)
 	}
-	p.settle(settling(wire.TypeGroupAck, 0))
+	p.settle(settleRequest(wire.TypeGroupAck, 0))
 	if got := p.poll(wire.GroupPoll{}); got != "4/1=e(2)" {
 		t.Errorf("behind what is gone comes %q", got)
 	}
@@ -329,16 +329,16 @@ func TestTrimmedClaims(t *testing.T) {
 	}
 }
 
-// TestGroupAnswers polls records that are in memory and in the log, larger together than an answer, and one that no answer
+// TestPollResponsesFitAFrame polls records that are in memory and in the log, larger together than an answer, and one that no answer
 // can have.
-func TestGroupAnswers(t *testing.T) {
+func TestPollResponsesFitAFrame(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 10, RingRecords: 100, MinRecords: 1},
 		change: func(c *testConfig) {
 			c.Limits.FrameBytes = 1 << 20
-			c.Sessions = known("me")
+			c.Sessions = tokenSessions("me")
 		}})
-	f.token = tokenOf(t, "me", time.Now(), time.Hour)
-	k := p.authed()
+	f.token = issueToken(t, "me", time.Now(), time.Hour)
+	k := p.openAuthenticated()
 	want := map[record.Offset][]byte{}
 	for i := range 60 {
 		payload := bytes.Repeat([]byte{byte(i)}, 1+i*1000)
@@ -346,18 +346,18 @@ func TestGroupAnswers(t *testing.T) {
 			payload = make([]byte, 900<<10)
 		}
 		k.publish(batch(uint64(i), "updates", "", string(payload)))
-		if a := k.ack(); a.Failed {
+		if a := k.readAck(); a.Failed {
 			t.Fatalf("%+v", a)
 		}
 		want[record.Offset(i)] = payload
 	}
-	answers := 0
+	responses := 0
 	for len(want) > 1 {
 		a, ok := p.request(&wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1000, RequestID: 9}).(*wire.GroupRecords)
-		if !ok || len(a.Records) == 0 && len(want) > 1 && answers > 100 {
+		if !ok || len(a.Records) == 0 && len(want) > 1 && responses > 100 {
 			t.Fatalf("%d records are left: %#v", len(want), a)
 		}
-		answers++
+		responses++
 		for _, r := range a.Records {
 			if r.Attempts != 1 || !bytes.Equal(r.Payload, want[r.Offset]) || r.TimestampMicros != 0 || r.Publisher != "" {
 				t.Errorf("offset %d, attempt %d: %d bytes, want %d", r.Offset, r.Attempts, len(r.Payload), len(want[r.Offset]))
@@ -365,21 +365,21 @@ func TestGroupAnswers(t *testing.T) {
 			delete(want, r.Offset)
 		}
 	}
-	if _, ok := want[30]; !ok || answers < 2 {
-		t.Errorf("after %d answers %d records are left", answers, len(want))
+	if _, ok := want[30]; !ok || responses < 2 {
+		t.Errorf("after %d answers %d records are left", responses, len(want))
 	}
 	waitFor(t, "the one that is too large to be a dead letter", func() bool { return p.info().DeadLetters == 1 })
 	knows := p.open()
 	offer := authMessage()
 	offer.ClientFeatures |= wire.FeatureGroupPublisher | wire.FeatureRecordTimestamps
 	knows.send(offer)
-	knows.message()
+	knows.readMessage()
 	knows.send(&wire.GroupPoll{GroupScope: wire.GroupScope{Scope: scopeOf("updates"), Group: "other"}, MaxRecords: 1})
-	a := knows.message().(*wire.GroupRecords)
+	a := knows.readMessage().(*wire.GroupRecords)
 	if r := a.Records[0]; r.Publisher != "me" || time.Since(time.UnixMicro(int64(r.TimestampMicros))) > time.Hour {
 		t.Errorf("a client that reads publishers and times gets %+v", r)
 	}
-	waitFor(t, "no pages to be held", func() bool { return f.server.pages.Held() == 0 })
+	waitFor(t, "no pages to be held", func() bool { return f.server.pageBytes.Held() == 0 })
 }
 
 // A request that waits does not hold up those that share its stream, and an error says which one it refuses.
@@ -389,24 +389,24 @@ func TestSharedStream(t *testing.T) {
 	hello := authMessage()
 	hello.ClientFeatures |= wire.FeatureSharedStream
 	k.send(hello)
-	if a, ok := k.message().(*wire.AuthOK); !ok || !a.ServerFeatures.Has(wire.FeatureSharedStream) {
+	if a, ok := k.readMessage().(*wire.AuthOK); !ok || !a.ServerFeatures.Has(wire.FeatureSharedStream) {
 		t.Fatalf("%#v", a)
 	}
 	scope := groupScope()
 	k.send(&wire.GroupPoll{GroupScope: scope, MaxRecords: 5, WaitMillis: 30_000, RequestID: 1})
 	k.send(&wire.GroupPoll{GroupScope: scope, WaitMillis: 30_000, RequestID: 2}) // for none: until there are some
 	k.send(&wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: scope, RequestID: 3})
-	if a, ok := k.message().(*wire.GroupInfo); !ok || a.RequestID != 3 {
+	if a, ok := k.readMessage().(*wire.GroupInfo); !ok || a.RequestID != 3 {
 		t.Fatalf("%#v", a)
 	}
 	k.send(&wire.GroupSettle{Type: wire.TypeGroupAck, GroupScope: scope, Offset: 7, RequestID: 4})
-	if a, ok := k.message().(*wire.Error); !ok || a.RequestID != 4 || !a.HasRequestID || a.Code != wire.CodeInvalidRequest {
+	if a, ok := k.readMessage().(*wire.Error); !ok || a.RequestID != 4 || !a.HasRequestID || a.Code != wire.CodeInvalidRequest {
 		t.Fatalf("%#v", a)
 	}
 	p.publish("a", "b")
 	seen := make(map[uint64]int)
 	for range 2 {
-		a, ok := k.message().(*wire.GroupRecords)
+		a, ok := k.readMessage().(*wire.GroupRecords)
 		if !ok {
 			t.Fatalf("%#v", a)
 		}
@@ -430,7 +430,7 @@ func TestAckOfAnOffsetOfADeletedStreamIsStale(t *testing.T) {
 	f.createDurable("updates", 1)
 	p.publish("new")
 	p.poll(wire.GroupPoll{})
-	p.wantError(settling(wire.TypeGroupAck, 0), wire.CodeStaleClaim, wire.RetryFatal, "offset 0")
+	p.wantError(settleRequest(wire.TypeGroupAck, 0), wire.CodeStaleClaim, wire.RetryFatal, "offset 0")
 	if info := p.info(); info.InFlight != 1 {
 		t.Errorf("the new record is no longer in flight: %+v", info)
 	}

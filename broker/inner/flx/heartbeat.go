@@ -14,12 +14,12 @@ func heartbeatInterval(auth *wire.Auth) (time.Duration, bool) {
 }
 
 // checkHeartbeat rejects a heartbeat interval that is out of range.
-func checkHeartbeat(auth *wire.Auth) *refusal {
+func checkHeartbeat(auth *wire.Auth) *rejection {
 	interval, requested := heartbeatInterval(auth)
 	if !requested || interval >= wire.MinHeartbeatInterval && interval <= wire.MaxHeartbeatInterval {
 		return nil
 	}
-	return refusef(wire.CodeInvalidRequest, "heartbeat_ms is %d; give %d to %d", auth.HeartbeatMillis,
+	return rejectf(wire.CodeInvalidRequest, "heartbeat_ms is %d; give %d to %d", auth.HeartbeatMillis,
 		wire.MinHeartbeatInterval.Milliseconds(), wire.MaxHeartbeatInterval.Milliseconds())
 }
 
@@ -30,7 +30,7 @@ func (a *authenticator) startHeartbeats(auth *wire.Auth) {
 	if !requested || !needed {
 		return
 	}
-	a.stream.reader.heartbeats = true
+	a.stream.reader.expectsHeartbeats = true
 	transport.SendHeartbeats(interval, wire.AppendHeartbeat(nil))
 	transport.ExpectHeartbeats(interval, wire.MaxMissedHeartbeats)
 }

@@ -21,31 +21,31 @@ import (
 // This file answers who subscribes to what, and how far behind they are.
 
 const (
-	// inspectTask is how many subscriptions a loop looks at in one task, so that its shards go on in between.
-	inspectTask = 256
+	// subscriptionsPerInspectTask is how many subscriptions a loop looks at in one task, so that its shards go on in between.
+	subscriptionsPerInspectTask = 256
 	// inspectEntryBytes is at least what an entry of a list takes in JSON, with three names of the greatest length.
 	inspectEntryBytes = 1 << 10
 )
 
-// subscribers are the open subscriptions of a server. It may be used from any goroutine, and is on no record's way.
-type subscribers struct {
-	byID sync.Map // uint64 to *subscription; bounded by Limits.Connections and Limits.Subscriptions
-	last atomic.Uint64
+// subscriptionRegistry are the open subscriptions of a server. It may be used from any goroutine, and is on no record's way.
+type subscriptionRegistry struct {
+	byID   sync.Map // uint64 to *subscription; bounded by Limits.Connections and Limits.Subscriptions
+	lastID atomic.Uint64
 }
 
 // add gives sub its number.
-func (r *subscribers) add(sub *subscription) {
-	sub.number = r.last.Add(1)
-	r.byID.Store(sub.number, sub)
+func (r *subscriptionRegistry) add(sub *subscription) {
+	sub.subscriberID = r.lastID.Add(1)
+	r.byID.Store(sub.subscriberID, sub)
 }
 
-func (r *subscribers) remove(sub *subscription) { r.byID.Delete(sub.number) }
+func (r *subscriptionRegistry) remove(sub *subscription) { r.byID.Delete(sub.subscriberID) }
 
 // list returns those that are chosen, in no order. Others come and go meanwhile: a walk over very many holds nobody up.
-func (r *subscribers) list(chosen func(*subscription) bool) []*subscription {
+func (r *subscriptionRegistry) list(match func(*subscription) bool) []*subscription {
 	var list []*subscription
 	for _, sub := range r.byID.Range {
-		if sub := sub.(*subscription); chosen(sub) {
+		if sub := sub.(*subscription); match(sub) {
 			list = append(list, sub)
 		}
 	}
@@ -62,15 +62,15 @@ func (s *Server) Subscriptions(ctx context.Context, q service.SubscriptionQuery)
 	limit = min(limit, wire.MaxSubscriptionsPage)
 	// One at a time: a list of very many takes memory and a processor.
 	select {
-	case s.inspecting <- struct{}{}:
-		defer func() { <-s.inspecting }()
+	case s.listSemaphore <- struct{}{}:
+		defer func() { <-s.listSemaphore }()
 	case <-ctx.Done():
 		return nil, false, context.Cause(ctx)
 	}
 	subs := s.subscribers.list(func(sub *subscription) bool { return sub.matches(&q) })
 	subs, more = firstSubscriptions(subs, limit)
 	page = make([]service.SubscriptionInfo, len(subs))
-	err = s.inspect(ctx, subs, func(i int, now time.Duration, v shard.SubscriptionView) {
+	err = s.inspectSubscriptions(ctx, subs, func(i int, now time.Duration, v shard.SubscriptionView) {
 		page[i] = subs[i].info(now, v)
 	})
 	if err != nil {
@@ -90,17 +90,17 @@ func (s *Server) Subscriptions(ctx context.Context, q service.SubscriptionQuery)
 
 // EachSubscription calls see for every subscription, in no order, on the caller's goroutine. It waits for the loops,
 // for a few tasks at a time, until ctx ends.
-func (s *Server) EachSubscription(ctx context.Context, see func(*shard.Shard, service.SubscriptionInfo)) error {
+func (s *Server) EachSubscription(ctx context.Context, visit func(*shard.Shard, service.SubscriptionInfo)) error {
 	all := s.subscribers.list(func(*subscription) bool { return true })
-	infos := make([]service.SubscriptionInfo, min(len(all), 8*inspectTask))
-	for subs := range slices.Chunk(all, 8*inspectTask) {
-		if err := s.inspect(ctx, subs, func(i int, now time.Duration, v shard.SubscriptionView) {
+	infos := make([]service.SubscriptionInfo, min(len(all), 8*subscriptionsPerInspectTask))
+	for subs := range slices.Chunk(all, 8*subscriptionsPerInspectTask) {
+		if err := s.inspectSubscriptions(ctx, subs, func(i int, now time.Duration, v shard.SubscriptionView) {
 			infos[i] = subs[i].info(now, v)
 		}); err != nil {
 			return err
 		}
 		for i, sub := range subs {
-			see(sub.shard, infos[i])
+			visit(sub.shard, infos[i])
 		}
 	}
 	return nil
@@ -144,7 +144,7 @@ func (sub *subscription) cursor() service.SubscriptionCursor {
 	c := &sub.shard.Stream().Config
 	return service.SubscriptionCursor{
 		TenantID: c.Tenant, Namespace: c.Namespace, Stream: c.Name,
-		Shard: sub.shard.Index(), SubscriberID: sub.number,
+		Shard: sub.shard.Index(), SubscriberID: sub.subscriberID,
 	}
 }
 
@@ -152,17 +152,17 @@ func (sub *subscription) cursor() service.SubscriptionCursor {
 func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) service.SubscriptionInfo {
 	return service.SubscriptionInfo{
 		SubscriptionCursor: sub.cursor(),
-		SubscriptionID:     sub.ID, Connection: sub.conn.number, Peer: sub.conn.transport.RemoteAddr().String(),
+		SubscriptionID:     sub.ID, Connection: sub.conn.id, Peer: sub.conn.transport.RemoteAddr().String(),
 		Principal: sub.client.session.Principal, Name: sub.client.session.ClientName, Taken: v.Taken, Micros: v.OldestLagMicros,
 		Policy: sub.Policy, State: sub.stateName(v.State), Depth: v.Depth, Capacity: sub.Capacity, Dropped: v.Dropped,
-		Position: v.Position, Tail: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.since,
+		Position: v.Position, Tail: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.registeredAt,
 	}
 }
 
-// inspect calls see for each of subs on the loop of its shard, with the loop's time. When it returns with an error,
+// inspectSubscriptions calls see for each of subs on the loop of its shard, with the loop's time. When it returns with an error,
 // loops may still be calling it.
-func (s *Server) inspect(ctx context.Context, subs []*subscription,
-	see func(i int, now time.Duration, v shard.SubscriptionView)) error {
+func (s *Server) inspectSubscriptions(ctx context.Context, subs []*subscription,
+	visit func(i int, now time.Duration, v shard.SubscriptionView)) error {
 	byCore := make([][]int, len(s.group.Loops()))
 	for i, sub := range subs {
 		owner := sub.shard.Owner()
@@ -170,11 +170,11 @@ func (s *Server) inspect(ctx context.Context, subs []*subscription,
 	}
 	done := make(chan struct{}, len(subs)) // never blocks a loop
 	waiting := 0
-	for owner, places := range byCore {
-		for part := range slices.Chunk(places, inspectTask) {
-			err := s.post(ctx, core.ID(owner), core.Func(func(l *core.Loop) {
+	for owner, indexes := range byCore {
+		for part := range slices.Chunk(indexes, subscriptionsPerInspectTask) {
+			err := s.postWithContext(ctx, core.ID(owner), core.Func(func(l *core.Loop) {
 				for _, i := range part {
-					see(i, l.Now(), subs[i].shard.Inspect(&subs[i].Subscription))
+					visit(i, l.Now(), subs[i].shard.Inspect(&subs[i].Subscription))
 				}
 				done <- struct{}{}
 			}))
@@ -194,17 +194,17 @@ func (s *Server) inspect(ctx context.Context, subs []*subscription,
 	return nil
 }
 
-// postRetry is how long post lets a full inbox be before it tries again.
-const postRetry = 5 * time.Millisecond
+// postRetryInterval is how long post lets a full inbox be before it tries again.
+const postRetryInterval = 5 * time.Millisecond
 
-// post is PostOffCore that gives up with ctx: a loop that has stopped must not hold up those who ask how it is.
-func (s *Server) post(ctx context.Context, to core.ID, t core.Task) error {
+// postWithContext is PostOffCore that gives up with ctx: a loop that has stopped must not hold up those who ask how it is.
+func (s *Server) postWithContext(ctx context.Context, to core.ID, t core.Task) error {
 	loop := s.group.Loop(to)
 	for !loop.TryPostOffCore(t) {
 		if s.ctx.Err() != nil {
 			return core.ErrClosed
 		}
-		pause := time.NewTimer(postRetry)
+		pause := time.NewTimer(postRetryInterval)
 		select {
 		case <-pause.C:
 		case <-ctx.Done():
@@ -219,7 +219,7 @@ func (s *Server) post(ctx context.Context, to core.ID, t core.Task) error {
 func (s *Server) MaxLag(ctx context.Context) (records uint64, err error) {
 	subs := s.subscribers.list(func(*subscription) bool { return true })
 	lags := make([]uint64, len(subs))
-	if err := s.inspect(ctx, subs,
+	if err := s.inspectSubscriptions(ctx, subs,
 		func(i int, _ time.Duration, v shard.SubscriptionView) { lags[i] = v.LagRecords }); err != nil {
 		return 0, err
 	}
@@ -246,10 +246,10 @@ func (s *Server) SubscriptionStates() map[string]int64 {
 func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	st := h.stream
 	if err := st.session.Authorize(&st.request.required, rbac.Cluster); err != nil {
-		return st.outbox.rejectWith(refusalFor(err))
+		return st.outbox.rejectWith(rejectionFor(err))
 	}
-	if refused := st.outbox.requireOwnStream(m.MessageType()); refused != nil {
-		return st.outbox.rejectWith(refused)
+	if rejected := st.outbox.requireOwnStream(m.MessageType()); rejected != nil {
+		return st.outbox.rejectWith(rejected)
 	}
 	if m.HasLimit && (m.Limit < 1 || m.Limit > wire.MaxSubscriptionsPage) {
 		return st.outbox.reject(wire.CodeInvalidRequest,
@@ -270,11 +270,11 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	}
 	q.Limit = max(min(q.Limit, server.limits.Load().FrameBytes/inspectEntryBytes-1), 1)
 	ctx := st.conn.transport.Context()
-	held := int64(q.Limit * 2 * inspectEntryBytes) // as entries and as JSON
-	if err := server.pages.Reserve(ctx, held); err != nil {
+	reservedBytes := int64(q.Limit * 2 * inspectEntryBytes) // as entries and as JSON
+	if err := server.pageBytes.Reserve(ctx, reservedBytes); err != nil {
 		return err
 	}
-	defer server.pages.Release(held)
+	defer server.pageBytes.Release(reservedBytes)
 	page, more, err := server.Subscriptions(ctx, q)
 	if errors.Is(err, core.ErrClosed) {
 		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; ask another one")
@@ -282,17 +282,17 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	if err != nil {
 		return err // the connection is going away
 	}
-	answer := &wire.SubscriptionsListInfo{RequestID: m.RequestID,
+	response := &wire.SubscriptionsListInfo{RequestID: m.RequestID,
 		Subscriptions: make([]wire.SubscriptionEntry, len(page))}
 	for i := range page {
-		answer.Subscriptions[i] = subscriptionEntry(&page[i])
+		response.Subscriptions[i] = subscriptionEntry(&page[i])
 	}
 	if more {
-		last := &answer.Subscriptions[len(page)-1]
-		answer.NextCursor = wire.SubscriptionCursor{Scope: last.Scope, Shard: last.Shard, SubscriberID: last.SubscriberID}
-		answer.HasNextCursor = true
+		last := &response.Subscriptions[len(page)-1]
+		response.NextCursor = wire.SubscriptionCursor{Scope: last.Scope, Shard: last.Shard, SubscriberID: last.SubscriberID}
+		response.HasNextCursor = true
 	}
-	return st.outbox.replyPage(wire.AppendMessage(nil, answer))
+	return st.outbox.writePage(wire.AppendMessage(nil, response))
 }
 
 // subscriptionEntry converts i to FLX1, which has no catch_up policy.
@@ -316,25 +316,25 @@ func (h *metadataHandler) inspectShard(m *wire.ShardInspect) error {
 	st := h.stream
 	found, err := st.session.Inspect(&st.request.required, m.Kind == wire.ShardKindCache, m.TenantID, m.Namespace, m.Name)
 	if err != nil {
-		return st.outbox.rejectWith(refusalFor(err))
+		return st.outbox.rejectWith(rejectionFor(err))
 	}
 	if found == nil {
-		gone := notFound(m.Kind.String(), m.TenantID, m.Namespace, m.Name)
-		return st.outbox.rejectWith(gone)
+		rejected := notFound(m.Kind.String(), m.TenantID, m.Namespace, m.Name)
+		return st.outbox.rejectWith(rejected)
 	}
 	if m.Shard >= uint32(len(found.Shards)) {
-		return st.outbox.rejectWith(noShard(found, m.Shard))
+		return st.outbox.rejectWith(shardOutOfRange(found, m.Shard))
 	}
 	shard := found.Shards[m.Shard]
-	answer := make(chan record.Offset, 1)
+	result := make(chan record.Offset, 1)
 	ctx := st.conn.transport.Context()
-	if st.conn.server.post(ctx, shard.Owner(),
-		core.Func(func(*core.Loop) { answer <- shard.Stats().Appended })) != nil {
+	if st.conn.server.postWithContext(ctx, shard.Owner(),
+		core.Func(func(*core.Loop) { result <- shard.Stats().Appended })) != nil {
 		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; ask another one")
 	}
 	var tail record.Offset
 	select {
-	case tail = <-answer:
+	case tail = <-result:
 	case <-ctx.Done():
 		return context.Cause(ctx) // a loop that is stalled must not keep the goroutine of a client that is gone
 	}

@@ -11,41 +11,41 @@ import (
 	"felix/wal/record"
 )
 
-// subscribed subscribes on a stream of its own and returns the event stream.
-func (p *peer) subscribed(request *wire.Subscribe) *events {
+// subscribe subscribes on a stream of its own and returns the event stream.
+func (p *peer) subscribe(request *wire.Subscribe) *events {
 	p.f.t.Helper()
-	k := p.authed()
+	k := p.openAuthenticated()
 	k.send(request)
-	if m, ok := k.message().(*wire.Subscribed); !ok {
+	if m, ok := k.readMessage().(*wire.Subscribed); !ok {
 		p.f.t.Fatalf("subscribe: %#v", m)
 	}
 	return p.acceptEvents()
 }
 
 func TestSubscriptionsList(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 2, log: true})
+	f := startServer(t, fixtureOptions{cores: 2, log: true})
 	f.createStream("memory", 2, fanout.DropOld)
 	f.createDurable("durable", 1)
 	p, other := f.connect(), f.connect()
-	p.subscribed(subscribeTo("memory", 1, record.Start{}))
-	p.subscribed(subscribeTo("memory", 0, record.Start{}))
-	e := p.subscribed(subscribeTo("durable", 0, record.Start{}))
+	p.subscribe(subscribeTo("memory", 1, record.Start{}))
+	p.subscribe(subscribeTo("memory", 0, record.Start{}))
+	e := p.subscribe(subscribeTo("durable", 0, record.Start{}))
 	small := subscribeTo("memory", 0, record.Start{})
 	small.QueueCapacity, small.HasQueueCapacity = 7, true
-	other.subscribed(small)
-	k := p.authed()
+	other.subscribe(small)
+	k := p.openAuthenticated()
 	k.publish(batch(1, "durable", "", "a", "b", "c"))
-	k.ack()
+	k.readAck()
 	e.next()
 
 	list := func(m *wire.SubscriptionsList) *wire.SubscriptionsListInfo {
 		t.Helper()
 		m.RequestID = 9
-		answer, ok := other.request(m).(*wire.SubscriptionsListInfo)
-		if !ok || answer.RequestID != 9 || answer.NodeID != "" {
-			t.Fatalf("%#v", answer)
+		response, ok := other.request(m).(*wire.SubscriptionsListInfo)
+		if !ok || response.RequestID != 9 || response.NodeID != "" {
+			t.Fatalf("%#v", response)
 		}
-		return answer
+		return response
 	}
 	texts := func(entries []wire.SubscriptionEntry) (list []string) {
 		for _, e := range entries {
@@ -112,21 +112,21 @@ func TestSubscriptionsList(t *testing.T) {
 
 // The first of many in order are found without sorting all.
 func TestFirstSubscriptions(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	stream := f.createStream("s", 1, fanout.DropNew)
 	for _, n := range []int{0, 1, 2, 3, 4, 5, 50} {
 		for limit := 1; limit <= 6; limit++ {
 			var subs []*subscription
 			for i := range n {
-				subs = append(subs, &subscription{shard: stream.Shards[0], number: uint64((i*37)%n + 1)})
+				subs = append(subs, &subscription{shard: stream.Shards[0], subscriberID: uint64((i*37)%n + 1)})
 			}
 			first, more := firstSubscriptions(subs, limit)
 			if len(first) != min(n, limit) || more != (n > limit) {
 				t.Fatalf("%d of %d: %d, more %v", limit, n, len(first), more)
 			}
 			for i, sub := range first {
-				if sub.number != uint64(i+1) {
-					t.Fatalf("%d of %d: number %d at %d", limit, n, sub.number, i)
+				if sub.subscriberID != uint64(i+1) {
+					t.Fatalf("%d of %d: number %d at %d", limit, n, sub.subscriberID, i)
 				}
 			}
 		}
@@ -134,12 +134,12 @@ func TestFirstSubscriptions(t *testing.T) {
 }
 
 func TestShardInspect(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
+	f := startServer(t, fixtureOptions{log: true})
 	f.createDurable("orders", 2)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	k.publish(batch(1, "orders", "", "a", "b"))
-	k.ack()
+	k.readAck()
 	ask := &wire.ShardInspect{TenantID: "t1", Namespace: "default", Name: "orders", Kind: wire.ShardKindStream, RequestID: 3}
 	m, ok := p.request(ask).(*wire.ShardInspectInfo)
 	want := wire.ShardView{Shards: 2, Role: "leader", Phase: "active", Serving: true, Tail: 2, HasTail: true}
@@ -155,8 +155,8 @@ func TestShardInspect(t *testing.T) {
 }
 
 // Whoever looks at all subscriptions holds up none that begins or ends.
-func TestSubscribersComeAndGoDuringAWalk(t *testing.T) {
-	var r subscribers
+func TestListingDoesNotBlockSubscriptionChanges(t *testing.T) {
+	var r subscriptionRegistry
 	stays, leaves := new(subscription), new(subscription)
 	r.add(stays)
 	r.add(leaves)
@@ -173,7 +173,7 @@ func TestSubscribersComeAndGoDuringAWalk(t *testing.T) {
 		}()
 		select {
 		case <-done:
-		case <-time.After(patience):
+		case <-time.After(testTimeout):
 			t.Error("a subscription waits for the walk")
 		}
 		return false

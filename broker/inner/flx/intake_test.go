@@ -20,7 +20,7 @@ import (
 )
 
 func TestAuthOK(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 2})
+	f := startServer(t, fixtureOptions{cores: 2})
 	p := f.connect()
 	for _, tt := range []struct {
 		name     string
@@ -38,7 +38,7 @@ func TestAuthOK(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			k := p.open()
 			k.send(tt.auth)
-			m := k.message()
+			m := k.readMessage()
 			if tt.ok {
 				if _, isOK := m.(*wire.OK); !isOK {
 					t.Fatalf("answer %#v, want ok", m)
@@ -60,27 +60,27 @@ func TestAuthOK(t *testing.T) {
 }
 
 // wantError reads an error with a code.
-func (k *talk) wantError(code wire.Code) *wire.Error {
+func (k *testStream) wantError(code wire.Code) *wire.Error {
 	k.t.Helper()
-	e, ok := k.message().(*wire.Error)
+	e, ok := k.readMessage().(*wire.Error)
 	if !ok || e.Code != code || e.Retry != code.DefaultRetry() {
 		k.t.Fatalf("answer %#v, want error %s", e, code)
 	}
 	return e
 }
 
-// alive shows that the connection and another stream did not notice.
-func (p *peer) alive() {
+// assertAlive shows that the connection and another stream did not notice.
+func (p *peer) assertAlive() {
 	p.f.t.Helper()
-	k := p.authed()
+	k := p.openAuthenticated()
 	k.send(&wire.Topology{})
-	if _, ok := k.message().(*wire.TopologyView); !ok {
+	if _, ok := k.readMessage().(*wire.TopologyView); !ok {
 		p.f.t.Fatal("no topology_view")
 	}
 }
 
 func TestBadInput(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 4, fanout.DropNew)
 	withFlags := func(flags uint16, body string) []byte {
 		return append(wire.AppendHeader(nil, wire.Header{Flags: wire.Flags(flags), Length: uint32(len(body))}), body...)
@@ -88,154 +88,154 @@ func TestBadInput(t *testing.T) {
 	p := f.connect()
 	for _, tt := range []struct {
 		name string
-		do   func(k *talk) // on a stream that has not authenticated
+		do   func(k *testStream) // on a stream that has not authenticated
 		ends bool
 	}{
-		{"request before auth", func(k *talk) {
+		{"request before auth", func(k *testStream) {
 			k.send(&wire.Topology{})
 			k.wantPlainError("begins with auth")
 		}, true},
-		{"publish before auth", func(k *talk) {
+		{"publish before auth", func(k *testStream) {
 			k.publish(batch(1, "updates", "", "x"))
 			k.wantPlainError("begins with auth")
 		}, true},
-		{"second auth", func(k *talk) {
+		{"second auth", func(k *testStream) {
 			k.login()
 			k.send(authMessage())
 			k.wantError(wire.CodeInvalidRequest)
 		}, true},
-		{"bad magic", func(k *talk) {
+		{"bad magic", func(k *testStream) {
 			k.login()
-			k.raw([]byte("GET / HTTP/1.1\r\n\r\n"))
+			k.writeRaw([]byte("GET / HTTP/1.1\r\n\r\n"))
 		}, true},
-		{"bad magic at once", func(k *talk) { k.raw([]byte("GET / HTTP/1.1\r\n\r\n")) }, true},
-		{"bad version", func(k *talk) {
+		{"bad magic at once", func(k *testStream) { k.writeRaw([]byte("GET / HTTP/1.1\r\n\r\n")) }, true},
+		{"bad version", func(k *testStream) {
 			k.login()
 			b := withFlags(0, "{}")
 			binary.BigEndian.PutUint16(b[4:], 2)
-			k.raw(b)
+			k.writeRaw(b)
 		}, true},
-		{"frame too large before auth", func(k *talk) {
-			k.raw(wire.AppendHeader(nil, wire.Header{Length: 64<<10 + 1}))
+		{"frame too large before auth", func(k *testStream) {
+			k.writeRaw(wire.AppendHeader(nil, wire.Header{Length: 64<<10 + 1}))
 		}, true},
-		{"frame too large", func(k *talk) {
+		{"frame too large", func(k *testStream) {
 			k.login()
-			k.raw(wire.AppendHeader(nil, wire.Header{Length: 16<<20 + 1}))
+			k.writeRaw(wire.AppendHeader(nil, wire.Header{Length: 16<<20 + 1}))
 			k.wantError(wire.CodeInvalidRequest)
 		}, true},
-		{"acked publish too large", func(k *talk) {
+		{"acked publish too large", func(k *testStream) {
 			k.login()
-			k.raw(append(wire.AppendHeader(nil, wire.Header{Flags: 0x0009, Length: 16<<20 + 1}), "\x00\x00\x00\x00\x00\x00\x00\x06"...))
-			if a := k.ack(); a.RequestID != 6 || !a.Failed || a.Code != wire.CodeInvalidRequest || a.Retry != wire.RetryFatal {
+			k.writeRaw(append(wire.AppendHeader(nil, wire.Header{Flags: 0x0009, Length: 16<<20 + 1}), "\x00\x00\x00\x00\x00\x00\x00\x06"...))
+			if a := k.readAck(); a.RequestID != 6 || !a.Failed || a.Code != wire.CodeInvalidRequest || a.Retry != wire.RetryFatal {
 				t.Errorf("ack %+v", a)
 			}
 		}, true},
-		{"unknown flag", func(k *talk) {
+		{"unknown flag", func(k *testStream) {
 			k.login()
-			k.raw(withFlags(0x8000, "whatever"))
+			k.writeRaw(withFlags(0x8000, "whatever"))
 			k.wantError(wire.CodeInvalidRequest)
 		}, false},
-		{"unknown flag on an acked publish", func(k *talk) {
+		{"unknown flag on an acked publish", func(k *testStream) {
 			k.login()
-			k.raw(withFlags(0x8009, "\x00\x00\x00\x00\x00\x00\x00\x07rest"))
-			if a := k.ack(); a.RequestID != 7 || !a.Failed || a.Code != wire.CodeInvalidRequest || a.Retry != wire.RetryFatal {
+			k.writeRaw(withFlags(0x8009, "\x00\x00\x00\x00\x00\x00\x00\x07rest"))
+			if a := k.readAck(); a.RequestID != 7 || !a.Failed || a.Code != wire.CodeInvalidRequest || a.Retry != wire.RetryFatal {
 				t.Errorf("ack %+v", a)
 			}
 		}, false},
-		{"broken acked publish", func(k *talk) {
+		{"broken acked publish", func(k *testStream) {
 			k.login()
-			k.raw(withFlags(0x0009, "\x00\x00\x00\x00\x00\x00\x00\x08\x02\xff\xff"))
-			if a := k.ack(); a.RequestID != 8 || !a.Failed || a.Code != wire.CodeInvalidRequest {
+			k.writeRaw(withFlags(0x0009, "\x00\x00\x00\x00\x00\x00\x00\x08\x02\xff\xff"))
+			if a := k.readAck(); a.RequestID != 8 || !a.Failed || a.Code != wire.CodeInvalidRequest {
 				t.Errorf("ack %+v", a)
 			}
 		}, false},
-		{"count beyond the body", func(k *talk) {
+		{"count beyond the body", func(k *testStream) {
 			k.login()
 			b := batch(9, "updates", "", "x")
 			b.Count = 1 << 30
 			k.publish(b)
-			if a := k.ack(); a.RequestID != 9 || !a.Failed || a.Code != wire.CodeInvalidRequest {
+			if a := k.readAck(); a.RequestID != 9 || !a.Failed || a.Code != wire.CodeInvalidRequest {
 				t.Errorf("ack %+v", a)
 			}
 		}, false},
-		{"broken unacked publish is not answered", func(k *talk) {
+		{"broken unacked publish is not answered", func(k *testStream) {
 			k.login()
-			k.raw(withFlags(0x0001, "\xff"))
+			k.writeRaw(withFlags(0x0001, "\xff"))
 			k.publish(batch(1, "updates", "", "x"))
-			if a := k.ack(); a.RequestID != 1 || a.Failed {
+			if a := k.readAck(); a.RequestID != 1 || a.Failed {
 				t.Errorf("ack %+v", a)
 			}
 		}, false},
-		{"unknown stream", func(k *talk) {
+		{"unknown stream", func(k *testStream) {
 			k.login()
 			k.publish(batch(3, "nowhere", "", "x"))
-			a := k.ack()
+			a := k.readAck()
 			if !a.Failed || a.Code != wire.CodeNotFound || a.Retry != wire.RetryAfter || !strings.Contains(a.Message, "stream not found") {
 				t.Errorf("ack %+v", a)
 			}
 		}, false},
-		{"another tenant", func(k *talk) {
+		{"another tenant", func(k *testStream) {
 			k.login()
 			b := batch(3, "updates", "", "x")
 			b.Tenant = []byte("t2")
 			k.publish(b)
-			if a := k.ack(); !a.Failed || a.Code != wire.CodeForbidden {
+			if a := k.readAck(); !a.Failed || a.Code != wire.CodeForbidden {
 				t.Errorf("ack %+v", a)
 			}
 		}, false},
-		{"shard out of range", func(k *talk) {
+		{"shard out of range", func(k *testStream) {
 			k.login()
 			k.send(subscribeTo("updates", 4, record.Start{}))
 			k.wantError(wire.CodeInvalidRequest)
 		}, false},
-		{"explicit shard out of range", func(k *talk) {
+		{"explicit shard out of range", func(k *testStream) {
 			k.login()
 			k.send(&wire.PublishBatch{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: "updates"}, Count: 1, Records: record.Append(nil, nil),
 				Shard: 9, HasShard: true, RequestID: 4, HasRequestID: true, Ack: wire.AckPerBatch})
-			if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != 4 || e.Code != wire.CodeInvalidRequest {
+			if e, ok := k.readMessage().(*wire.PublishError); !ok || e.RequestID != 4 || e.Code != wire.CodeInvalidRequest {
 				t.Errorf("answer %+v", e)
 			}
 		}, false},
-		{"ack without request_id", func(k *talk) {
+		{"ack without request_id", func(k *testStream) {
 			k.login()
-			k.raw(withFlags(0, `{"type":"publish","tenant_id":"t1","namespace":"default","stream":"updates","payload":"","ack":"per_message"}`))
+			k.writeRaw(withFlags(0, `{"type":"publish","tenant_id":"t1","namespace":"default","stream":"updates","payload":"","ack":"per_message"}`))
 			k.wantError(wire.CodeInvalidRequest)
 		}, false},
-		{"not JSON", func(k *talk) {
+		{"not JSON", func(k *testStream) {
 			k.login()
-			k.raw(withFlags(0, "{nope"))
+			k.writeRaw(withFlags(0, "{nope"))
 			k.wantError(wire.CodeInvalidRequest)
 		}, false},
-		{"unknown type", func(k *talk) {
+		{"unknown type", func(k *testStream) {
 			k.login()
-			k.raw(withFlags(0, `{"type":"widget_get","request_id":5}`))
-			if u, ok := k.message().(*wire.Unsupported); !ok || u.RequestType != "widget_get" || u.RequestID != 5 {
+			k.writeRaw(withFlags(0, `{"type":"widget_get","request_id":5}`))
+			if u, ok := k.readMessage().(*wire.Unsupported); !ok || u.RequestType != "widget_get" || u.RequestID != 5 {
 				t.Errorf("answer %#v", u)
 			}
 		}, false},
-		{"extension", func(k *talk) {
+		{"extension", func(k *testStream) {
 			k.login()
-			k.raw(withFlags(0, `{"type":"extension","name":"vendor","request_id":6}`))
-			if u, ok := k.message().(*wire.Unsupported); !ok || u.RequestType != "extension" || u.Extension != "vendor" || u.RequestID != 6 {
+			k.writeRaw(withFlags(0, `{"type":"extension","name":"vendor","request_id":6}`))
+			if u, ok := k.readMessage().(*wire.Unsupported); !ok || u.RequestType != "extension" || u.Extension != "vendor" || u.RequestID != 6 {
 				t.Errorf("answer %#v", u)
 			}
 		}, false},
-		{"cache requests", func(k *talk) {
+		{"cache requests", func(k *testStream) {
 			k.login()
 			for _, m := range []string{"cache_put", "cache_get"} {
-				k.raw(withFlags(0, fmt.Sprintf(`{"type":%q,"request_id":5}`, m)))
+				k.writeRaw(withFlags(0, fmt.Sprintf(`{"type":%q,"request_id":5}`, m)))
 				k.wantError(wire.CodeInvalidRequest)
 			}
 		}, false},
-		{"a message only brokers send", func(k *talk) {
+		{"a message only brokers send", func(k *testStream) {
 			k.login()
 			k.send(&wire.OK{})
 			k.wantError(wire.CodeInvalidRequest)
 		}, false},
-		{"start offset in the future", func(k *talk) {
+		{"start offset in the future", func(k *testStream) {
 			k.login()
 			k.send(subscribeTo("updates", 3, record.Start{Kind: record.StartOffset, Offset: 77}))
-			e, ok := k.message().(*wire.SubscribeCursorError)
+			e, ok := k.readMessage().(*wire.SubscribeCursorError)
 			if !ok || e.Reason != record.CursorInFuture || e.Requested != 77 || e.Available != 0 {
 				t.Errorf("answer %+v", e)
 			}
@@ -249,36 +249,36 @@ func TestBadInput(t *testing.T) {
 				k.mustEnd()
 			} else {
 				k.send(&wire.StreamShards{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: "updates"}, RequestID: 99})
-				if v, ok := k.message().(*wire.StreamShardsView); !ok || v.Shards != 4 || v.RequestID != 99 {
+				if v, ok := k.readMessage().(*wire.StreamShardsView); !ok || v.Shards != 4 || v.RequestID != 99 {
 					t.Errorf("the stream did not go on: %#v", v)
 				}
 				k.s.Close()
 				k.mustEnd()
 			}
-			p.alive()
+			p.assertAlive()
 		})
 	}
 }
 
-func (k *talk) login() {
+func (k *testStream) login() {
 	k.t.Helper()
 	k.send(authMessage())
-	if m, ok := k.message().(*wire.AuthOK); !ok {
+	if m, ok := k.readMessage().(*wire.AuthOK); !ok {
 		k.t.Fatalf("answer %#v, want auth_ok", m)
 	}
 }
 
 // wantPlainError reads an error for a client whose offer is not known.
-func (k *talk) wantPlainError(part string) {
+func (k *testStream) wantPlainError(part string) {
 	k.t.Helper()
-	e, ok := k.message().(*wire.Error)
+	e, ok := k.readMessage().(*wire.Error)
 	if !ok || e.HasCode || !strings.Contains(e.Message, part) {
 		k.t.Fatalf("answer %#v, want an error without code that says %q", e, part)
 	}
 }
 
 func TestUnidirectionalStream(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.Block)
 	p := f.connect()
 	u, err := p.conn.OpenUniStreamSync(t.Context())
@@ -304,12 +304,12 @@ func TestUnidirectionalStream(t *testing.T) {
 		var reset *quic.StreamError
 		return errors.As(err, &reset)
 	})
-	p.alive()
+	p.assertAlive()
 }
 
 func TestALPN(t *testing.T) {
-	f := start(t, fixtureOptions{})
-	strict := start(t, fixtureOptions{change: func(c *testConfig) { c.RequireALPN = true }})
+	f := startServer(t, fixtureOptions{})
+	strict := startServer(t, fixtureOptions{change: func(c *testConfig) { c.RequireALPN = true }})
 	for _, tt := range []struct {
 		f      *fixture
 		protos []string
@@ -332,7 +332,7 @@ func TestConnectionsOfOneSourcePortSpread(t *testing.T) {
 	// One source port per kind, as published plain clients open their 20 connections: one client on 2 cores, four on 4, so that a
 	// core is left out by chance once in a million runs.
 	for cores, clients := range map[int]int{2: 1, 4: 4} {
-		f := start(t, fixtureOptions{cores: cores})
+		f := startServer(t, fixtureOptions{cores: cores})
 		for kind, n := range map[string]int{"publish": 4 * clients, "cache": 8 * clients, "event": 8 * clients} {
 			d := f.dialer()
 			for range n {
@@ -354,17 +354,17 @@ func TestConnectionsOfOneSourcePortSpread(t *testing.T) {
 	}
 }
 
-func TestOwnPortsReachTheOwner(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 2})
+func TestDedicatedPortsReachTheOwnerCore(t *testing.T) {
+	f := startServer(t, fixtureOptions{cores: 2})
 	f.createStream("updates", 8, fanout.DropNew)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	k.send(&wire.ShardOwners{TenantID: "t1", Namespace: "default", Name: "updates", Kind: wire.ShardKindStream, RequestID: 1})
-	view, ok := k.message().(*wire.ShardOwnersView)
+	view, ok := k.readMessage().(*wire.ShardOwnersView)
 	if !ok || len(view.Owners) != 8 {
 		t.Fatalf("shard_owners_view: %#v", view)
 	}
 	k.send(&wire.Topology{})
-	topology, ok := k.message().(*wire.TopologyView)
+	topology, ok := k.readMessage().(*wire.TopologyView)
 	if !ok || len(topology.Brokers) != 2 {
 		t.Fatalf("topology_view: %#v", topology)
 	}
@@ -384,8 +384,8 @@ func TestOwnPortsReachTheOwner(t *testing.T) {
 	}
 }
 
-func TestCapsRefuseInTheHandshake(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) {
+func TestConnectionLimitsRejectDuringHandshake(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
 		c.Limits.Connections, c.Limits.ConnectionsPerIP = 3, 2
 	}})
 	d := f.dialer()
@@ -397,16 +397,16 @@ func TestCapsRefuseInTheHandshake(t *testing.T) {
 		defer conn.CloseWithError(0, "")
 	}
 	_, err := d.dial()
-	var refused *quic.TransportError
-	if !errors.As(err, &refused) || refused.ErrorCode != quic.ConnectionRefused {
+	var rejected *quic.TransportError
+	if !errors.As(err, &rejected) || rejected.ErrorCode != quic.ConnectionRefused {
 		t.Fatalf("third connection of one address: %v, want CONNECTION_REFUSED", err)
 	}
 	// The hello takes two packets. The second may be looked at when the first has been refused, and counts meanwhile.
-	waitFor(t, "the refusal to leave no place taken", func() bool { s := f.server.Stats(); return s.RefusedPerIP > 0 && s.Connections == 2 })
+	waitFor(t, "the refusal to leave no place taken", func() bool { s := f.server.Stats(); return s.RejectedPerIPLimit > 0 && s.Connections == 2 })
 }
 
 func TestAuthTimeout(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.AuthTimeout = 50 * time.Millisecond }})
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.AuthTimeout = 50 * time.Millisecond }})
 	conn, err := f.dialer().dial("felix/1")
 	if err == nil { // the time may be over while the client is still dialling
 		<-conn.Context().Done()
@@ -422,10 +422,10 @@ func TestAuthTimeout(t *testing.T) {
 	}
 }
 
-func TestUnansweredPublishesStopTheReader(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.PublishWindow = 4 }})
+func TestFullPublishWindowPausesTheReader(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.PublishWindow = 4 }})
 	f.createStream("updates", 1, fanout.DropNew)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	// The peer reads no answer until all are sent: the broker stops at its window and goes on as answers leave.
 	const n = 3000
 	sent := make(chan struct{})
@@ -436,7 +436,7 @@ func TestUnansweredPublishesStopTheReader(t *testing.T) {
 		}
 	}()
 	for i := range uint64(n) {
-		if a := k.ack(); a.RequestID != i+1 || a.Failed || a.Offset != record.Offset(i) {
+		if a := k.readAck(); a.RequestID != i+1 || a.Failed || a.Offset != record.Offset(i) {
 			t.Fatalf("ack %+v, want request %d", a, i+1)
 		}
 	}
@@ -444,10 +444,10 @@ func TestUnansweredPublishesStopTheReader(t *testing.T) {
 }
 
 func TestLargeFrames(t *testing.T) {
-	f := start(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 20}}) // for all of them
+	f := startServer(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 20}}) // for all of them
 	f.createStream("updates", 1, fanout.Block)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	sizes := []int{0, 1, 63 << 10, 64 << 10, 300 << 10, 5 << 20, 16<<20 - 64}
 	if f.tcp && raceEnabled {
 		sizes = sizes[:5] // the others take half a minute
@@ -458,13 +458,13 @@ func TestLargeFrames(t *testing.T) {
 		}
 	}()
 	for i := range sizes {
-		if a := k.ack(); a.Failed || a.RequestID != uint64(i+1) {
+		if a := k.readAck(); a.Failed || a.RequestID != uint64(i+1) {
 			t.Fatalf("%d bytes: %+v", sizes[i], a)
 		}
 	}
-	sub := p.authed()
+	sub := p.openAuthenticated()
 	sub.send(subscribeTo("updates", 0, record.Start{Kind: record.StartEarliest}))
-	sub.message()
+	sub.readMessage()
 	e := p.acceptEvents()
 	for i := 0; i < len(sizes); {
 		ev := e.next()
@@ -478,56 +478,56 @@ func TestLargeFrames(t *testing.T) {
 }
 
 // A frame that has begun holds memory that others wait for: its stream ends when the rest does not come.
-func TestFrameThatDoesNotGoOn(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.FrameTimeout = 50 * time.Millisecond }})
+func TestIncompleteFrameTimesOut(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.FrameTimeout = 50 * time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	k.publish(batch(1, "updates", "", "whole"))
 	begun := wire.AppendPublish(nil, batch(2, "updates", "", strings.Repeat("x", 70<<10)))[:5<<10]
 	k.s.Write(begun) // fails when the broker has given up before all is sent
-	if a := k.ack(); a.Failed || a.RequestID != 1 {
+	if a := k.readAck(); a.Failed || a.RequestID != 1 {
 		t.Fatalf("ack %+v", a)
 	}
-	if a := k.ack(); !a.Failed || a.RequestID != 2 || !strings.Contains(a.Message, "did not come in time") {
+	if a := k.readAck(); !a.Failed || a.RequestID != 2 || !strings.Contains(a.Message, "did not come in time") {
 		t.Fatalf("ack %+v", a)
 	}
 	k.mustEnd()
 	waitFor(t, "its memory", func() bool { s := f.server.Stats(); return s.SlowFrames == 1 && s.IngressBytes == 0 })
-	p.alive()
+	p.assertAlive()
 }
 
 func TestPartialFrames(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	var b []byte
 	for i := range uint64(20) {
 		b = wire.AppendPublish(b, batch(i+1, "updates", "", "payload"))
 	}
 	for i := range b { // a write per byte: frames arrive in any piece
-		k.raw(b[i : i+1])
+		k.writeRaw(b[i : i+1])
 	}
 	for i := range uint64(20) {
-		if a := k.ack(); a.RequestID != i+1 || a.Failed {
+		if a := k.readAck(); a.RequestID != i+1 || a.Failed {
 			t.Fatalf("ack %+v", a)
 		}
 	}
 	// A half-closed stream in the middle of a frame ends without an answer for it.
-	k.raw(b[:len(b)/40])
+	k.writeRaw(b[:len(b)/40])
 	k.s.Close()
 	k.mustEnd()
 	waitFor(t, "the broken frame to be counted", func() bool { return f.server.Stats().MalformedFrames == 1 })
 }
 
-func TestVanishedPeerLeavesNothing(t *testing.T) {
-	f := start(t, fixtureOptions{})
+func TestVanishedPeerLeaksNothing(t *testing.T) {
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 2, fanout.DropNew)
 	for range 20 {
 		p := f.connect()
-		k := p.authed()
+		k := p.openAuthenticated()
 		k.send(subscribeTo("updates", 0, record.Start{}))
-		k.message()
+		k.readMessage()
 		for i := range uint64(50) {
 			k.publish(batch(i+1, "updates", "k", "payload"))
 		}
@@ -540,15 +540,15 @@ func TestVanishedPeerLeavesNothing(t *testing.T) {
 }
 
 func TestStreamDeletedEndsSubscription(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.Block)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	k.send(subscribeTo("updates", 0, record.Start{}))
-	k.message()
+	k.readMessage()
 	e := p.acceptEvents()
 	k.publish(batch(1, "updates", "", "last"))
-	k.ack()
+	k.readAck()
 	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
@@ -566,16 +566,16 @@ func TestStreamDeletedEndsSubscription(t *testing.T) {
 		t.Fatalf("after stream_deleted: %v", err)
 	}
 	k.publish(batch(2, "updates", "", "late"))
-	if a := k.ack(); !a.Failed || a.Code != wire.CodeNotFound {
+	if a := k.readAck(); !a.Failed || a.Code != wire.CodeNotFound {
 		t.Fatalf("publish to a deleted stream: %+v", a)
 	}
 }
 
 // A batch refused at the intake takes those behind it with it, so that none is answered with sequence_gap.
-func TestIdempotentBatchRefusedAtTheIntake(t *testing.T) {
-	f := start(t, fixtureOptions{})
+func TestReaderRejectionPropagatesToLaterBatches(t *testing.T) {
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 4, fanout.DropNew)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	scope := wire.Scope{TenantID: "t1", Namespace: "default", Stream: "updates"}
 	publish := func(id, sequence uint64) {
 		b := batch(id, "updates", "k", "x")
@@ -583,15 +583,15 @@ func TestIdempotentBatchRefusedAtTheIntake(t *testing.T) {
 		b.ProducerID, b.Sequence = 7, sequence
 		k.publish(b)
 	}
-	refused := func(id uint64) {
+	rejected := func(id uint64) {
 		t.Helper()
-		if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != id || e.Code != wire.CodeStaleWidth {
+		if e, ok := k.readMessage().(*wire.PublishError); !ok || e.RequestID != id || e.Code != wire.CodeStaleWidth {
 			t.Fatalf("request %d: %+v", id, e)
 		}
 	}
 	appended := func(id uint64, at record.Offset) {
 		t.Helper()
-		if m, ok := k.message().(*wire.PublishOK); !ok || m.RequestID != id || m.Offset != at {
+		if m, ok := k.readMessage().(*wire.PublishOK); !ok || m.RequestID != id || m.Offset != at {
 			t.Fatalf("request %d: %+v, want offset %d", id, m, at)
 		}
 	}
@@ -603,7 +603,7 @@ func TestIdempotentBatchRefusedAtTheIntake(t *testing.T) {
 	publish(3, 2)
 	publish(4, 3)
 	for id := range uint64(3) {
-		refused(id + 2)
+		rejected(id + 2)
 	}
 	for id := range uint64(3) { // sent again, in order
 		publish(5+id, 1+id)
@@ -613,13 +613,13 @@ func TestIdempotentBatchRefusedAtTheIntake(t *testing.T) {
 
 // A client that offers it names the shard of a publish and the width by which it chose, and has binary acks only.
 func TestNamedShard(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 4, fanout.DropNew)
 	k := f.connect().open()
 	a := authMessage()
 	a.ClientFeatures |= wire.FeatureNamedShard
 	k.send(a)
-	if m, ok := k.message().(*wire.AuthOK); !ok || !m.ServerFeatures.Has(wire.FeatureNamedShard) {
+	if m, ok := k.readMessage().(*wire.AuthOK); !ok || !m.ServerFeatures.Has(wire.FeatureNamedShard) {
 		t.Fatalf("answer to auth: %+v", m)
 	}
 	id := uint64(0)
@@ -629,7 +629,7 @@ func TestNamedShard(t *testing.T) {
 		b.Flags |= wire.FlagPublishShard | wire.FlagPublishIdempotent
 		b.ProducerID, b.Shard, b.Shards, b.Routing = id, shard, shards, routing
 		k.publish(b)
-		return k.ack()
+		return k.readAck()
 	}
 	for at := range 2 {
 		for _, key := range []string{"", "k"} {
@@ -655,13 +655,13 @@ func TestNamedShard(t *testing.T) {
 	b.Flags |= wire.FlagPublishIdempotent
 	b.ProducerID, b.Sequence = 99, 5
 	k.publish(b)
-	if m, ok := k.message().(*wire.PublishRefused); !ok || m.Reason.Kind != wire.RefusalUnknownProducer {
+	if m, ok := k.readMessage().(*wire.PublishRefused); !ok || m.Reason.Kind != wire.RefusalUnknownProducer {
 		t.Errorf("an unknown producer: %+v", m)
 	}
 }
 
 // What the catalog could not do is not the client's mistake, and the client may try again.
-func TestRefusalsOfTheCatalog(t *testing.T) {
+func TestCatalogErrorCodes(t *testing.T) {
 	for _, tt := range []struct {
 		err  error
 		code wire.Code
@@ -673,20 +673,20 @@ func TestRefusalsOfTheCatalog(t *testing.T) {
 		{fmt.Errorf("%w: disk", catalog.ErrJournal), wire.CodeStorage, wire.RetryRetry},
 		{context.Canceled, wire.CodeInternal, wire.RetryRetry},
 	} {
-		if r := refusalFor(tt.err); r.code != tt.code || r.class() != tt.want {
-			t.Errorf("%v: %s, %s", tt.err, r.code, r.class())
+		if r := rejectionFor(tt.err); r.code != tt.code || r.retryClass() != tt.want {
+			t.Errorf("%v: %s, %s", tt.err, r.code, r.retryClass())
 		}
 	}
 }
 
-func TestWidth(t *testing.T) {
-	f := start(t, fixtureOptions{})
+func TestStaleShardCountIsRejected(t *testing.T) {
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 4, fanout.DropNew)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	scope := wire.Scope{TenantID: "t1", Namespace: "default", Stream: "updates"}
 	publish := func(id uint64) wire.Ack {
 		k.publish(batch(id, "updates", "k", "x"))
-		return k.ack()
+		return k.readAck()
 	}
 	if a := publish(1); a.Failed {
 		t.Fatalf("without a width: %+v", a)
@@ -696,7 +696,7 @@ func TestWidth(t *testing.T) {
 		t.Fatalf("stale width: %+v", a)
 	}
 	k.publish(batch(3, "updates", "", "unkeyed"))
-	if a := k.ack(); a.Failed {
+	if a := k.readAck(); a.Failed {
 		t.Fatalf("unkeyed batches have no width: %+v", a)
 	}
 	k.send(&wire.PublishWidth{Scope: scope, Shards: 4, Routing: record.RoutingJumpHash})

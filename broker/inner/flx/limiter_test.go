@@ -10,28 +10,28 @@ import (
 // TestForgedAddressesDoNotFillTheLimiter connects beyond half the slots for unauthenticated connections, where peers
 // must show by a Retry that they are where they say.
 func TestForgedAddressesDoNotFillTheLimiter(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Unauthenticated = 4 }})
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Unauthenticated = 4 }})
 	d := f.dialer()
 	for i := range 4 {
-		retries := f.server.Stats().RetriesAsked
+		retries := f.server.Stats().RetriesSent
 		conn, err := d.dial()
 		if err != nil {
 			t.Fatal(err)
 		}
-		if retried := f.server.Stats().RetriesAsked > retries; retried != (i >= 2) {
+		if retried := f.server.Stats().RetriesSent > retries; retried != (i >= 2) {
 			t.Errorf("with %d connections, Retry sent: %v", i, retried)
 		}
 		defer conn.CloseWithError(0, "")
 	}
 	_, err := d.dial()
-	var refused *quic.TransportError
-	if !errors.As(err, &refused) || refused.ErrorCode != quic.ConnectionRefused {
+	var rejected *quic.TransportError
+	if !errors.As(err, &rejected) || rejected.ErrorCode != quic.ConnectionRefused {
 		t.Fatalf("fifth connection: %v, want CONNECTION_REFUSED", err)
 	}
 }
 
 // A peer that answers a Retry is let in whatever the rate, and none is asked for one while there is an allowance.
-func TestHandshakeRateAsksForARetry(t *testing.T) {
+func TestHandshakeRateTriggersRetry(t *testing.T) {
 	for _, tt := range []struct {
 		rate    int
 		dials   int
@@ -41,7 +41,7 @@ func TestHandshakeRateAsksForARetry(t *testing.T) {
 		{rate: 1000, dials: 20, retries: func(n uint64) bool { return n == 0 }},
 		{rate: -1, dials: 20, retries: func(n uint64) bool { return n == 0 }},
 	} {
-		f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.HandshakesPerSecond = tt.rate }})
+		f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.HandshakesPerSecond = tt.rate }})
 		d := f.dialer()
 		for range tt.dials {
 			conn, err := d.dial()
@@ -50,8 +50,8 @@ func TestHandshakeRateAsksForARetry(t *testing.T) {
 			}
 			defer conn.CloseWithError(0, "")
 		}
-		if s := f.server.Stats(); !tt.retries(s.RetriesAsked) || s.Connections != int64(tt.dials) {
-			t.Errorf("rate %d: %d retries for %d connections", tt.rate, s.RetriesAsked, s.Connections)
+		if s := f.server.Stats(); !tt.retries(s.RetriesSent) || s.Connections != int64(tt.dials) {
+			t.Errorf("rate %d: %d retries for %d connections", tt.rate, s.RetriesSent, s.Connections)
 		}
 	}
 }

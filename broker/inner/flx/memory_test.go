@@ -16,9 +16,9 @@ import (
 	"felix/netio/wire"
 )
 
-// tight starts a broker with a budget of 16 MiB: 8 for frames, 4 for publishes, 2 for windows.
-func tight(t *testing.T, frames func() int64) *fixture {
-	f := start(t, fixtureOptions{change: func(c *testConfig) {
+// startWithSmallBudget starts a broker with a budget of 16 MiB: 8 for frames, 4 for publishes, 2 for windows.
+func startWithSmallBudget(t *testing.T, frames func() int64) *fixture {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
 		c.Limits.FrameBytes, c.Limits.ConnectionBytes, c.Limits.IngressBytes = 1<<20, 1<<20, 4<<20
 		c.Memory = netio.MemoryConfig{BudgetBytes: 16 << 20, FrameBytes: frames}
 	}})
@@ -29,10 +29,10 @@ func tight(t *testing.T, frames func() int64) *fixture {
 // Whatever peers send and however many streams they open, windows and publishes stay within their parts of the budget: at first while
 // the broker reads all it can, then while it reads nothing.
 func TestMemoryIsBounded(t *testing.T) {
-	f := tight(t, nil)
+	f := startWithSmallBudget(t, nil)
 	const peers, streams, each = 6, 6, 20
 	var wait sync.WaitGroup
-	all := bytes.Repeat(wire.AppendPublish(nil, plain("updates", "", strings.Repeat("x", 30<<10))), each)
+	all := bytes.Repeat(wire.AppendPublish(nil, unackedBatch("updates", "", strings.Repeat("x", 30<<10))), each)
 	var most atomic.Int64
 	look := func() {
 		m := f.server.Stats().Memory
@@ -45,7 +45,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	for range peers {
 		p := f.connect()
 		for range streams {
-			k := p.authed()
+			k := p.openAuthenticated()
 			ends = append(ends, k.s)
 			wait.Go(func() {
 				if _, err := k.s.Write(all); err != nil {
@@ -70,12 +70,12 @@ func TestMemoryIsBounded(t *testing.T) {
 	}
 	var free []func()
 	for id := range f.server.cores {
-		free = append(free, f.fillCore(id))
+		free = append(free, f.occupyCoreSlots(id))
 	}
 	for _, s := range ends {
 		wait.Go(func() { s.Write(all) })
 	}
-	waitFor(t, "publishes to fill their part", func() bool { look(); return f.server.bytes.Waiting() > 0 })
+	waitFor(t, "publishes to fill their part", func() bool { look(); return f.server.ingressBytes.Waiting() > 0 })
 	look()
 	for _, f := range free {
 		f()
@@ -90,17 +90,17 @@ func TestMemoryIsBounded(t *testing.T) {
 // Above the budget connections are refused and those with the largest windows closed, as many as it takes.
 func TestMemoryHardLimit(t *testing.T) {
 	var frames atomic.Int64
-	f := tight(t, frames.Load)
+	f := startWithSmallBudget(t, frames.Load)
 	var peers []*peer
 	for i := range 3 {
 		p := f.connect()
-		k := p.authed()
+		k := p.openAuthenticated()
 		for n := 0; f.server.Stats().Memory.Windows < int64(i+1)*(160<<10); n++ { // the first frames make it grow
 			if n == 1000 {
 				t.Fatalf("memory %+v", f.server.Stats().Memory)
 			}
 			k.publish(batch(1, "updates", "", strings.Repeat("x", 200<<10)))
-			k.ack()
+			k.readAck()
 		}
 		peers = append(peers, p)
 	}
@@ -108,7 +108,7 @@ func TestMemoryHardLimit(t *testing.T) {
 	waitFor(t, "windows alone to be held", func() bool { m := f.server.Stats().Memory; return m.Held() == m.Windows })
 	held := f.server.Stats().Memory.Held()
 	frames.Store(16<<20 - held + 1) // one connection's worth too much
-	look := small.authed()
+	look := small.openAuthenticated()
 	look.publish(batch(1, "updates", "", "x")) // a pass
 	waitFor(t, "a connection to be closed", func() bool { return f.server.Stats().Memory.ConnectionsClosed == 1 })
 	waitFor(t, "its memory", func() bool { m := f.server.memory.Stats(); return m.Held() <= m.Budget })
@@ -125,9 +125,9 @@ func TestMemoryHardLimit(t *testing.T) {
 		}
 	}
 	frames.Store(32 << 20) // more than all of them
-	k := small.authed()
+	k := small.openAuthenticated()
 	k.publish(batch(1, "updates", "", "x"))
-	if a := k.ack(); a.Failed {
+	if a := k.readAck(); a.Failed {
 		t.Fatalf("ack %+v", a)
 	}
 	for _, p := range peers {
@@ -141,19 +141,19 @@ func TestMemoryHardLimit(t *testing.T) {
 		t.Errorf("memory %+v", m)
 	}
 	frames.Store(0)
-	f.connect().alive()
-	small.alive() // its window is not worth it
+	f.connect().assertAlive()
+	small.assertAlive() // its window is not worth it
 	small.conn.CloseWithError(0, "")
 }
 
 // What a connection is granted comes back when it ends, once.
-func TestWindowsComeBack(t *testing.T) {
-	f := tight(t, nil)
+func TestReceiveWindowsAreReleased(t *testing.T) {
+	f := startWithSmallBudget(t, nil)
 	for range 3 {
 		p := f.connect()
-		k := p.authed()
+		k := p.openAuthenticated()
 		k.publish(batch(1, "updates", "", strings.Repeat("x", 200<<10)))
-		k.ack()
+		k.readAck()
 		p.close()
 	}
 	waitFor(t, "no window to be left", func() bool { m := f.server.Stats().Memory; return m.Windows == 0 && m.Publishes == 0 })

@@ -32,14 +32,14 @@ func (h *metadataHandler) deleteStream(m *wire.StreamDelete) error {
 func (h *metadataHandler) streamShards(m *wire.StreamShards) error {
 	st := h.stream
 	view := &wire.StreamShardsView{RequestID: m.RequestID}
-	s, refused := st.router.resolve(&st.request.required, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	s, rejected := st.router.resolve(&st.request.required, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	switch {
-	case refused == nil:
+	case rejected == nil:
 		view.Shards, view.Routing = uint32(len(s.Shards)), s.Config.Routing
-	case refused.denies():
-		return st.outbox.reject(refused.code, refused.message)
+	case rejected.isAccessDenied():
+		return st.outbox.reject(rejected.code, rejected.message)
 	case st.features.Has(wire.FeatureFullResponses):
-		view.Rejection = *st.errorFor(refused)
+		view.Rejection = *st.errorFor(rejected)
 	}
 	return st.outbox.reply(view) // 0 shards: not known here
 }
@@ -47,12 +47,12 @@ func (h *metadataHandler) streamShards(m *wire.StreamShards) error {
 func (h *metadataHandler) cacheShards(m *wire.CacheShards) error {
 	st := h.stream
 	view := &wire.CacheShardsView{RequestID: m.RequestID}
-	s, refused := st.router.resolve(&st.request.required, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	s, rejected := st.router.resolve(&st.request.required, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
 	switch {
-	case refused == nil:
+	case rejected == nil:
 		view.Shards = uint32(len(s.Shards))
-	case refused.denies():
-		return st.outbox.reject(refused.code, refused.message)
+	case rejected.isAccessDenied():
+		return st.outbox.reject(rejected.code, rejected.message)
 	}
 	return st.outbox.reply(view)
 }
@@ -66,15 +66,15 @@ func (h *metadataHandler) shardOwners(m *wire.ShardOwners) error {
 	if m.Kind == wire.ShardKindCache {
 		need = requestRequirements[wire.TypeCacheShards]
 	}
-	s, refused := st.router.resolve(&need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Name))
+	s, rejected := st.router.resolve(&need, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Name))
 	switch {
-	case refused == nil:
+	case rejected == nil:
 		view.Owners = make([]wire.ShardOwner, len(s.Shards))
 		for i, shard := range s.Shards {
 			view.Owners[i] = st.conn.server.ownerOf(shard)
 		}
-	case refused.denies():
-		return st.outbox.reject(refused.code, refused.message)
+	case rejected.isAccessDenied():
+		return st.outbox.reject(rejected.code, rejected.message)
 	}
 	return st.outbox.reply(view)
 }

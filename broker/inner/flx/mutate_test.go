@@ -87,7 +87,7 @@ func TestMutatedFrames(t *testing.T) {
 	if testing.Short() {
 		total /= 10
 	}
-	f := start(t, fixtureOptions{auto: true})
+	f := startServer(t, fixtureOptions{auto: true})
 	f.createStream("updates", 4, fanout.DropNew)
 	seeds := frameSeeds(t)
 	r := rand.New(rand.NewPCG(1, 2))
@@ -124,7 +124,7 @@ func TestMutatedFrames(t *testing.T) {
 			sent += perStream
 			onConnection += perStream
 		}
-		p.alive()
+		p.assertAlive()
 		p.conn.CloseWithError(0, "")
 	}
 	waitFor(t, "the books to balance", func() bool {

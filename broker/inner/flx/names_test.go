@@ -10,9 +10,9 @@ import (
 // A name that can be none is refused with invalid_request and a message that says what is wrong with it, whatever asks for it and in
 // whichever place it stands; the connection goes on.
 func TestBadNames(t *testing.T) {
-	f := start(t, fixtureOptions{auto: true})
+	f := startServer(t, fixtureOptions{auto: true})
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	id := uint64(0)
 	for _, name := range []string{"", ".", "..", "a/b", "\x00", "a\x00b", "ä", "注文", "-a", "a b", strings.Repeat("a", wire.MaxNameBytes+1), strings.Repeat("a", 300), "\xff"} {
 		for place := range 2 {
@@ -26,7 +26,7 @@ func TestBadNames(t *testing.T) {
 			id++
 			b.RequestID = id
 			k.publish(b)
-			if a := k.ack(); !a.Failed || a.RequestID != id || a.Code != wire.CodeInvalidRequest || !strings.Contains(a.Message, "name") && !strings.Contains(a.Message, "UTF-8") || len(a.Message) > 400 {
+			if a := k.readAck(); !a.Failed || a.RequestID != id || a.Code != wire.CodeInvalidRequest || !strings.Contains(a.Message, "name") && !strings.Contains(a.Message, "UTF-8") || len(a.Message) > 400 {
 				t.Errorf("publish to %q in place %d: %+v", name, place, a)
 			}
 			p.wantError(&wire.Subscribe{Scope: scope}, wire.CodeInvalidRequest, wire.RetryFatal, "name")
@@ -36,7 +36,7 @@ func TestBadNames(t *testing.T) {
 		}
 	}
 	k.publish(batch(id+1, "orders", "", "x"))
-	if a := k.ack(); a.Failed {
+	if a := k.readAck(); a.Failed {
 		t.Fatalf("%+v", a)
 	}
 }

@@ -15,7 +15,7 @@ import (
 type outbox struct {
 	stream *clientStream
 
-	run                                 *run          // publishes that are not posted yet; nil if there are none
+	run                                 *publishRun   // publishes that are not posted yet; nil if there are none
 	firstCacheRequest, lastCacheRequest *cacheRequest // cache requests that are not posted yet
 	lastTask                            core.Task     // the latest task of enqueue, which flush posts
 	usesLoop                            bool          // a task was posted, so all further responses go through the loop
@@ -27,39 +27,39 @@ type outbox struct {
 // replyStatus responds with ok if err is nil, and otherwise with the error.
 func (o *outbox) replyStatus(err error) error {
 	if err != nil {
-		return o.rejectWith(refusalFor(err))
+		return o.rejectWith(rejectionFor(err))
 	}
 	return o.reply(&wire.OK{})
 }
 
 // requireOwnStream refuses a request whose answer is too large to wait among those to publishes, which are bounded in number
 // and not in size.
-func (o *outbox) requireOwnStream(request string) *refusal {
+func (o *outbox) requireOwnStream(request string) *rejection {
 	if o.usesLoop || o.run != nil {
-		return refusef(wire.CodeInvalidRequest,
+		return rejectf(wire.CodeInvalidRequest,
 			"%s needs a stream of its own, and this one publishes; open another one", request)
 	}
 	return nil
 }
 
-// replyPage writes an answer for which bytes of the pages are held, on a stream that does not publish.
-func (o *outbox) replyPage(frame []byte) error {
+// writePage writes an answer for which bytes of the pages are held, on a stream that does not publish.
+func (o *outbox) writePage(frame []byte) error {
 	st := o.stream
-	late := time.AfterFunc(pageTimeout, func() { st.send.CancelWrite() })
-	defer late.Stop()
+	timeout := time.AfterFunc(pageWriteTimeout, func() { st.send.CancelWrite() })
+	defer timeout.Stop()
 	_, err := st.send.Write(frame)
-	st.sent(len(frame))
+	st.chargeResponse(len(frame))
 	return err
 }
 
 // reject answers with a JSON error. The stream goes on.
 func (o *outbox) reject(code wire.Code, message string) error {
-	return o.rejectWith(&refusal{code: code, message: message})
+	return o.rejectWith(&rejection{code: code, message: message})
 }
 
 // rejectWith is reject with a class and details. It is for the message that is being served.
-func (o *outbox) rejectWith(r *refusal) error {
-	return o.reply(o.stream.refusalMessage(r, o.stream.request.id))
+func (o *outbox) rejectWith(r *rejection) error {
+	return o.reply(o.stream.rejectionMessage(r, o.stream.request.id))
 }
 
 // reply sends an answer that is no publish's. Once the stream has published it goes through the loop, behind the
@@ -74,7 +74,7 @@ func (o *outbox) reply(m wire.Message) error {
 			return err
 		}
 		o.ackedWindow.Acquire()
-		o.openRun().add().raw = frame
+		o.openRun().add().encodedResponse = frame
 		return nil
 	}
 	return o.stream.writer.writeBlocking(frame)
@@ -89,8 +89,8 @@ func (o *outbox) awaitWindow(window *flow.Window) error {
 	return window.Wait(o.stream.conn.transport.Context())
 }
 
-func (o *outbox) openRun() *run {
-	if r := o.run; r != nil && len(r.pubs) >= maxRunPublishes {
+func (o *outbox) openRun() *publishRun {
+	if r := o.run; r != nil && len(r.publishes) >= maxRunPublishes {
 		o.run = nil
 		o.enqueue(r)
 	}
@@ -104,13 +104,13 @@ func (o *outbox) openRun() *run {
 // its goroutine runs the loop first, if that is idle. With more under way it would make many small passes.
 func (o *outbox) flush() {
 	st := o.stream
-	if a := o.firstCacheRequest; a != nil {
+	if req := o.firstCacheRequest; req != nil {
 		o.firstCacheRequest, o.lastCacheRequest = nil, nil
-		o.enqueue(a)
+		o.enqueue(req)
 	}
-	if c := st.groups.consumer.Load(); c != nil && c.settling != nil {
-		s := c.settling
-		c.settling = nil
+	if c := st.groups.consumer.Load(); c != nil && c.openSettles != nil {
+		s := c.openSettles
+		c.openSettles = nil
 		o.enqueue(s)
 	}
 	if r := o.run; r != nil {
@@ -119,11 +119,11 @@ func (o *outbox) flush() {
 	}
 	if t := o.lastTask; t != nil {
 		o.lastTask = nil
-		hand := st.conn.loop.PostOffCore
+		post := st.conn.loop.PostOffCore
 		if o.ackedWindow.Used()+o.unackedWindow.Used()+int(st.pending.count.Load()) <= 1 {
-			hand = st.conn.loop.RunOffCore
+			post = st.conn.loop.RunOffCore
 		}
-		o.checkPosted(hand(t))
+		o.checkPosted(post(t))
 	}
 }
 

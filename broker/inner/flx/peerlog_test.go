@@ -34,13 +34,13 @@ func (b *lockedBuffer) lines() []string {
 	return strings.Split(text, "\n")
 }
 
-// logLines is the default of Limits.LogLines.
+// logLines is the default of Limits.LogLinesPerMinute.
 const logLines = 10
 
 // Whatever a peer does over and over, the log grows by a few lines.
 func TestPeersDoNotFillTheLog(t *testing.T) {
 	var out lockedBuffer
-	f := start(t, fixtureOptions{
+	f := startServer(t, fixtureOptions{
 		now:    func() time.Duration { return 0 }, // all within one window, however long it takes
 		change: func(c *testConfig) { c.Logger = slog.New(slog.NewTextHandler(&out, nil)) },
 	})
@@ -54,12 +54,12 @@ func TestPeersDoNotFillTheLog(t *testing.T) {
 		k.send(bad)
 		k.wantError(wire.CodeInvalidRequest)
 		k.mustEnd()
-		k = p.authed()
-		k.raw(jsonFrame("{"))
+		k = p.openAuthenticated()
+		k.writeRaw(jsonFrame("{"))
 		k.wantError(wire.CodeInvalidRequest)
-		k.raw(wire.AppendHeader(nil, wire.Header{Flags: 0x8000}))
+		k.writeRaw(wire.AppendHeader(nil, wire.Header{Flags: 0x8000}))
 		k.wantError(wire.CodeInvalidRequest)
-		k.raw([]byte("no frame at all"))
+		k.writeRaw([]byte("no frame at all"))
 		k.mustEnd()
 	}
 	lines := out.lines()

@@ -10,13 +10,13 @@ import (
 
 // Pressure is where a server's clients meet its bounds.
 type Pressure struct {
-	Memory   health.Memory
-	Limits   []health.Limit
-	Refusals []health.Rejection
-	HeldBack map[string]uint64 // by tenant: times that its quota has held it back since the last call
+	Memory     health.Memory
+	Limits     []health.Limit
+	Rejections []health.Rejection
+	QuotaHits  map[string]uint64 // by tenant: times that its quota has held it back since the last call
 
-	UDP                           health.UDP // its buffers
-	Datagrams, Dropped, SentBytes uint64     // since the start; the last is of payloads, to subscriptions
+	UDP                                    health.UDP // its buffers
+	Datagrams, DroppedDatagrams, SentBytes uint64     // since the start; the last is of payloads, to subscriptions
 }
 
 // Pressure returns the pressure now. One goroutine calls it. It waits for nobody.
@@ -25,7 +25,7 @@ func (s *Server) Pressure() Pressure {
 	p := Pressure{
 		Memory: health.Memory{
 			Bytes: memory.Held(), BudgetBytes: memory.Budget, LimitBytes: limits.IngressBytes,
-			WaitingPublishers: s.bytes.Waiting() + s.large.Waiting() + s.huge.Waiting(),
+			WaitingPublishers: s.ingressBytes.Waiting() + s.largeFrameBytes.Waiting() + s.hugeFrameBytes.Waiting(),
 		},
 		Limits: []health.Limit{
 			{Resource: "clients", Setting: "max_client_connections", Used: conns.Clients,
@@ -34,30 +34,30 @@ func (s *Server) Pressure() Pressure {
 				Max: int64(limits.ConnectionsPerIP)},
 			{Resource: "TCP connections", Setting: health.OpenFiles, Used: conns.TCPConnections, Max: netio.MaxTCPConnections()},
 		},
-		Refusals: s.service.Rejections(), HeldBack: s.service.QuotaHits(),
+		Rejections: s.service.Rejections(), QuotaHits: s.service.QuotaHits(),
 	}
 	if p.Memory.WaitingPublishers > 0 {
-		p.Memory.TopClient, p.Memory.TopClientBytes = s.holder()
-		p.Memory.TopClientBytes = min(p.Memory.TopClientBytes, s.bytes.Held()) // a connection is charged while it waits
+		p.Memory.TopClient, p.Memory.TopClientBytes = s.topIngressClient()
+		p.Memory.TopClientBytes = min(p.Memory.TopClientBytes, s.ingressBytes.Held()) // a connection is charged while it waits
 	}
 	for _, u := range s.listener.UDPStats() {
-		p.Datagrams, p.Dropped = p.Datagrams+u.PacketsReceived, p.Dropped+u.KernelDrops
+		p.Datagrams, p.DroppedDatagrams = p.Datagrams+u.PacketsReceived, p.DroppedDatagrams+u.KernelDrops
 		p.UDP = health.UDP{BufferBytes: u.ReadBufferBytes / 2, RequestedBufferBytes: udp.DefaultBufferBytes}
 	}
-	for i := range s.counts.events {
-		p.SentBytes += s.counts.events[i].bytes.Load()
+	for i := range s.counters.events {
+		p.SentBytes += s.counters.events[i].bytes.Load()
 	}
 	return p
 }
 
-// holder returns the client whose connections hold most publish bytes.
-func (s *Server) holder() (name string, bytes int64) {
+// topIngressClient returns the client whose connections hold most publish bytes.
+func (s *Server) topIngressClient() (name string, bytes int64) {
 	held := map[string]int64{}
 	for _, c := range s.connections() {
 		c.mu.Lock()
 		for st := range c.streams {
 			if st.authenticated.Load() {
-				if held[st.session.ClientName] += c.bytes.Held(); held[st.session.ClientName] > bytes {
+				if held[st.session.ClientName] += c.ingressBytes.Held(); held[st.session.ClientName] > bytes {
 					name, bytes = st.session.ClientName, held[st.session.ClientName]
 				}
 				break
@@ -68,7 +68,7 @@ func (s *Server) holder() (name string, bytes int64) {
 	return name, bytes
 }
 
-// GrowBuffers asks the kernel again for the receive buffers of the UDP sockets: its limit may have been raised.
-func (s *Server) GrowBuffers() {
+// GrowUDPBuffers asks the kernel again for the receive buffers of the UDP sockets: its limit may have been raised.
+func (s *Server) GrowUDPBuffers() {
 	s.listener.GrowUDPBuffers()
 }

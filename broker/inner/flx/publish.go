@@ -14,26 +14,26 @@ import (
 type publish struct {
 	service.Publish
 
-	run       *run
-	requestID uint64
-	json      bool // the response is a JSON message instead of a binary ack
-	answered  bool // the response is known and may be written in its turn
+	run           *publishRun
+	requestID     uint64
+	respondInJSON bool // the response is a JSON message instead of a binary ack
+	responseReady bool // the response is known and may be written in its turn
 
-	// failed is the reason for the rejection, unless the reason is the shard's outcome.
-	failed *refusal
-	// raw is a complete response that the reader has encoded. Such an entry is not a publish.
-	raw []byte
+	// rejected is the reason for the rejection, unless the reason is the shard's outcome.
+	rejected *rejection
+	// encodedResponse is a complete response that the reader has encoded. Such an entry is not a publish.
+	encodedResponse []byte
 
-	after *publish // next in the stream's queue of pending responses
+	next *publish // next in the stream's queue of pending responses
 }
 
-// A run is the publishes of one read of one stream: they cross to the session's loop together. It is recycled, with
+// A publishRun is the publishes of one read of one stream: they cross to the session's loop together. It is recycled, with
 // its chunk, when the last of them is finished and answered.
-type run struct {
-	stream *clientStream
-	chunk  *flow.Chunk // what they were read into; nil when all of them are answers made by the reader
-	pubs   []publish
-	open   int // publishes not yet finished or not yet answered; owned by the session's loop
+type publishRun struct {
+	stream    *clientStream
+	chunk     *flow.Chunk // what they were read into; nil when all of them are answers made by the reader
+	publishes []publish
+	refs      int // publishes not yet finished or not yet answered; owned by the session's loop
 
 	batch service.Batch
 }
@@ -44,10 +44,10 @@ const maxRunPublishes = 256
 // A runPool recycles runs with the memory of their publishes. It may be used from any goroutine.
 type runPool struct{ sync.Pool }
 
-func (p *runPool) get(st *clientStream) *run {
-	r, _ := p.Get().(*run)
+func (p *runPool) get(st *clientStream) *publishRun {
+	r, _ := p.Get().(*publishRun)
 	if r == nil {
-		r = new(run)
+		r = new(publishRun)
 	}
 	r.stream = st
 	return r
@@ -55,35 +55,35 @@ func (p *runPool) get(st *clientStream) *run {
 
 // add returns a zero publish at the end of r. Pointers to earlier ones may move until r is posted.
 // Invariant: what lies between the length and the capacity of pubs is zero.
-func (r *run) add() *publish {
-	if len(r.pubs) < cap(r.pubs) {
-		r.pubs = r.pubs[:len(r.pubs)+1]
+func (r *publishRun) add() *publish {
+	if len(r.publishes) < cap(r.publishes) {
+		r.publishes = r.publishes[:len(r.publishes)+1]
 	} else {
-		r.pubs = append(r.pubs, publish{})
+		r.publishes = append(r.publishes, publish{})
 	}
-	return &r.pubs[len(r.pubs)-1]
+	return &r.publishes[len(r.publishes)-1]
 }
 
 // Run implements core.Task. It submits the run's publishes in order, on the connection's loop.
-func (r *run) Run(l *core.Loop) {
+func (r *publishRun) Run(l *core.Loop) {
 	st := r.stream
-	in := st.conn.coreState
-	r.open = len(r.pubs) + 1 // the extra reference keeps r from being recycled during this call
-	in.active = true
-	r.batch.Begin(l, in.dispatcher, st.session)
-	for i := range r.pubs {
-		p := &r.pubs[i]
+	cs := st.conn.coreState
+	r.refs = len(r.publishes) + 1 // the extra reference keeps r from being recycled during this call
+	cs.active = true
+	r.batch.Begin(l, cs.dispatcher, st.session)
+	for i := range r.publishes {
+		p := &r.publishes[i]
 		p.run = r
-		if p.Acked || p.raw != nil {
-			st.writer.expect(p)
+		if p.Acked || p.encodedResponse != nil {
+			st.writer.enqueuePublish(p)
 		}
-		if p.json {
-			in.counters.json++
+		if p.respondInJSON {
+			cs.counters.jsonPublishes++
 		}
 		switch {
-		case p.raw != nil:
+		case p.encodedResponse != nil:
 			p.OnComplete(l)
-		case p.failed != nil:
+		case p.rejected != nil:
 			r.batch.CountRejected(p.Acked)
 			p.OnComplete(l)
 		default:
@@ -91,50 +91,50 @@ func (r *run) Run(l *core.Loop) {
 		}
 	}
 	r.batch.End(l)
-	r.finished()
+	r.unref()
 }
 
 // OnComplete implements service.Handler. The response may now be written in its turn.
 func (p *publish) OnComplete(l *core.Loop) {
 	st := p.run.stream
-	in := st.conn.coreState
-	in.active = true
+	cs := st.conn.coreState
+	cs.active = true
 	if p.Err != nil && (p.Acked || p.Idempotent) {
-		p.failed = refusalFor(p.Err)
+		p.rejected = rejectionFor(p.Err)
 	}
 	if p.Idempotent && p.Commit == nil && p.Outcome != shard.Appended {
-		st.writer.keepOrder(l, p)
+		st.writer.propagateRejection(l, p)
 	}
 	if p.TimedOut() {
 		// OnTimeout has provided the response, but it may still be waiting for its turn.
-		p.run.finished()
+		p.run.unref()
 		return
 	}
-	p.answered = true
-	if p.Acked || p.raw != nil {
-		in.queueResponses(st)
+	p.responseReady = true
+	if p.Acked || p.encodedResponse != nil {
+		cs.queueResponses(st)
 		return
 	}
 	st.outbox.unackedWindow.Release(1)
-	p.run.finished()
+	p.run.unref()
 	if st.writer.readerDone {
-		in.queueResponses(st)
+		cs.queueResponses(st)
 	}
 }
 
 // OnTimeout implements service.Handler. The client learns that the outcome is unknown.
 func (p *publish) OnTimeout(_ *core.Loop, err error) {
 	st := p.run.stream
-	p.failed = refusalFor(err)
-	p.answered = true
-	p.run.open++ // the response and the shard now release the run independently
+	p.rejected = rejectionFor(err)
+	p.responseReady = true
+	p.run.refs++ // the response and the shard now release the run independently
 	st.conn.coreState.queueResponses(st)
 }
 
-// finished is called when a publish has had its answer, or owes none any more.
-func (r *run) finished() {
-	r.open--
-	if r.open > 0 {
+// unref is called when a publish has had its answer, or owes none any more.
+func (r *publishRun) unref() {
+	r.refs--
+	if r.refs > 0 {
 		return
 	}
 	server := r.stream.conn.server
@@ -142,7 +142,7 @@ func (r *run) finished() {
 		r.chunk.Release()
 	}
 	r.chunk, r.stream, r.batch = nil, nil, service.Batch{}
-	clear(r.pubs)
-	r.pubs = r.pubs[:0] // of a run that was never longer than maxRunPublishes, so its memory is bounded
+	clear(r.publishes)
+	r.publishes = r.publishes[:0] // of a run that was never longer than maxRunPublishes, so its memory is bounded
 	server.runs.Put(r)
 }

@@ -36,26 +36,26 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 	p.requestID = f.RequestID
 	p.Records, p.Count, p.Attributed = f.Records, f.Count, f.HasAttributes
 	p.Idempotent, p.ProducerID, p.Sequence = f.Idempotent(), f.ProducerID, f.Sequence
-	to := target{
+	to := routeTarget{
 		tenant: f.Tenant, namespace: f.Namespace, stream: f.Stream, key: f.Key, hasKey: f.HasKey(),
-		shard: f.Shard, hasShard: f.HasShard(), width: width{f.Shards, f.Routing},
+		shard: f.Shard, hasShard: f.HasShard(), layout: shardLayout{f.Shards, f.Routing},
 	}
-	h.admit(p, &publishing, to, len(body))
+	h.admit(p, &publishRequirement, to, len(body))
 	return nil
 }
 
 // admit routes p to its shard and admits it. bytes is the size that counts towards the quota.
-func (h *publishHandler) admit(p *publish, need *rbac.Requirement, to target, bytes int) {
+func (h *publishHandler) admit(p *publish, need *rbac.Requirement, to routeTarget, bytes int) {
 	p.Key = to.key
-	p.Shard, p.failed = h.stream.router.route(need, nil, to)
-	if p.failed == nil {
-		p.failed = refusalFor(h.stream.session.AdmitPublish(&p.Publish, bytes))
+	p.Shard, p.rejected = h.stream.router.route(need, nil, to)
+	if p.rejected == nil {
+		p.rejected = rejectionFor(h.stream.session.AdmitPublish(&p.Publish, bytes))
 	}
 }
 
 // countShed counts an unacknowledged publish that was dropped because of the tenant's quota.
 func (h *publishHandler) countShed(tenant, namespace, name []byte, records uint32) {
-	target, _ := h.stream.router.resolve(&publishing, nil, tenant, namespace, name)
+	target, _ := h.stream.router.resolve(&publishRequirement, nil, tenant, namespace, name)
 	h.stream.session.CountShedForQuota(target, records)
 }
 
@@ -90,12 +90,12 @@ func (h *publishHandler) rejectFrame(flags wire.Flags, body []byte, reason strin
 	if !ok {
 		return errEndStream
 	}
-	why := &refusal{code: wire.CodeInvalidRequest, message: reason}
-	return h.rejectPublish(id, flags.Has(wire.FlagPublishIdempotent) && !h.stream.features.Has(wire.FeatureNamedShard), why)
+	cause := &rejection{code: wire.CodeInvalidRequest, message: reason}
+	return h.rejectPublish(id, flags.Has(wire.FlagPublishIdempotent) && !h.stream.features.Has(wire.FeatureNamedShard), cause)
 }
 
 // rejectPublish puts a failed answer in the place of a publish that could not be read.
-func (h *publishHandler) rejectPublish(requestID uint64, asJSON bool, why *refusal) error {
+func (h *publishHandler) rejectPublish(requestID uint64, asJSON bool, cause *rejection) error {
 	st := h.stream
 	if st.send == nil {
 		return errEndStream
@@ -105,7 +105,7 @@ func (h *publishHandler) rejectPublish(requestID uint64, asJSON bool, why *refus
 	}
 	st.outbox.ackedWindow.Acquire()
 	p := st.outbox.openRun().add()
-	p.Acked, p.requestID, p.json, p.failed = true, requestID, asJSON, why
+	p.Acked, p.requestID, p.respondInJSON, p.rejected = true, requestID, asJSON, cause
 	return nil
 }
 
@@ -124,9 +124,9 @@ func (h *publishHandler) handleBatch(c *flow.Chunk, m *wire.PublishBatch) error 
 	if err != nil {
 		return err
 	}
-	p.json, p.requestID = true, m.RequestID
+	p.respondInJSON, p.requestID = true, m.RequestID
 	p.Records, p.Count = m.Records, m.Count
-	h.admit(p, &st.request.required, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
+	h.admit(p, &st.request.required, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }
 
@@ -135,9 +135,9 @@ func (h *publishHandler) handleIdempotent(c *flow.Chunk, m *wire.PublishIdempote
 	if err != nil {
 		return err
 	}
-	p.json, p.requestID = true, m.RequestID
+	p.respondInJSON, p.requestID = true, m.RequestID
 	p.Records, p.Count = m.Records, m.Count
 	p.Idempotent, p.ProducerID, p.Sequence = true, m.ProducerID, m.Sequence
-	h.admit(p, &h.stream.request.required, targetOf(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
+	h.admit(p, &h.stream.request.required, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }

@@ -18,10 +18,10 @@ func TestPublishAndSubscribe(t *testing.T) {
 			}
 			t.Run(fmt.Sprintf("cores=%d/%s", cores, mode), func(t *testing.T) {
 				o.cores = cores
-				f := start(t, o)
+				f := startServer(t, o)
 				stream := f.createStream("updates", 8, fanout.Block)
 				p := f.connect()
-				pub := p.authed()
+				pub := p.openAuthenticated()
 				const n = 200
 				go func() {
 					for i := range uint64(n) {
@@ -30,7 +30,7 @@ func TestPublishAndSubscribe(t *testing.T) {
 				}()
 				next := make([]record.Offset, 8)
 				for i := range uint64(n) {
-					a := pub.ack()
+					a := pub.readAck()
 					shard := stream.ShardFor(fmt.Appendf(nil, "k%d", i), true).Index()
 					if a.RequestID != i+1 || a.Failed || !a.HasOffset || a.Offset != next[shard] {
 						t.Fatalf("ack %+v, want request %d at offset %d", a, i+1, next[shard])
@@ -39,9 +39,9 @@ func TestPublishAndSubscribe(t *testing.T) {
 				}
 				total := 0
 				for shard := range uint32(8) {
-					sub := p.authed()
+					sub := p.openAuthenticated()
 					sub.send(subscribeTo("updates", shard, record.Start{Kind: record.StartEarliest}))
-					ok, isOK := sub.message().(*wire.Subscribed)
+					ok, isOK := sub.readMessage().(*wire.Subscribed)
 					if !isOK || ok.StartOffset != 0 || ok.LiveOffset != wire.LiveOffsetBias+next[shard] {
 						t.Fatalf("subscribed: %+v", ok)
 					}
@@ -68,26 +68,26 @@ func TestPublishAndSubscribe(t *testing.T) {
 	}
 }
 
-// TestRunsKeepTheirMemory fills a run as a busy reader does. The next one like it needs no memory.
-func TestRunsKeepTheirMemory(t *testing.T) {
-	r := new(run)
+// TestRecycledRunsDoNotAllocate fills a run as a busy reader does. The next one like it needs no memory.
+func TestRecycledRunsDoNotAllocate(t *testing.T) {
+	r := new(publishRun)
 	for range 2 {
 		r.stream = &clientStream{conn: &conn{server: new(Server), coreState: new(coreState)}}
-		before := cap(r.pubs)
+		before := cap(r.publishes)
 		for range maxRunPublishes {
 			r.add().requestID = 7
 		}
-		if before != 0 && cap(r.pubs) != before {
-			t.Errorf("the memory of a full run was not kept: capacity %d, then %d", before, cap(r.pubs))
+		if before != 0 && cap(r.publishes) != before {
+			t.Errorf("the memory of a full run was not kept: capacity %d, then %d", before, cap(r.publishes))
 		}
-		r.open = 1
-		r.finished()
-		if len(r.pubs) != 0 || cap(r.pubs) < maxRunPublishes {
-			t.Errorf("length %d and capacity %d after use", len(r.pubs), cap(r.pubs))
+		r.refs = 1
+		r.unref()
+		if len(r.publishes) != 0 || cap(r.publishes) < maxRunPublishes {
+			t.Errorf("length %d and capacity %d after use", len(r.publishes), cap(r.publishes))
 		}
 		if r.add().requestID != 0 {
 			t.Error("a publish is not zero at first")
 		}
-		r.pubs = r.pubs[:0]
+		r.publishes = r.publishes[:0]
 	}
 }

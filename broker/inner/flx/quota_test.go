@@ -14,9 +14,9 @@ import (
 	"felix/wal/record"
 )
 
-// quotaOf starts a broker whose tenant t1 may publish a record per second, and has published one.
-func quotaOf(t *testing.T, q service.Quota, change func(*testConfig)) *fixture {
-	f := start(t, fixtureOptions{change: func(c *testConfig) {
+// startWithQuota starts a broker whose tenant t1 may publish a record per second, and has published one.
+func startWithQuota(t *testing.T, q service.Quota, change func(*testConfig)) *fixture {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
 		c.Quotas = service.QuotaConfig{Tenants: map[string]service.Quota{"t1": q}, Burst: time.Millisecond}
 		if change != nil {
 			change(c)
@@ -35,44 +35,44 @@ func (f *fixture) setQuota(q rbac.Quota) {
 	f.service.QuotaChanged("t1")
 }
 
-func TestQuotaRefusesAckedPublishes(t *testing.T) {
-	f := quotaOf(t, service.Quota{MsgsPerSec: 1}, nil)
-	k := f.connect().authed()
+func TestQuotaRejectsAckedPublishes(t *testing.T) {
+	f := startWithQuota(t, service.Quota{MsgsPerSec: 1}, nil)
+	k := f.connect().openAuthenticated()
 	all := wire.AppendPublish(nil, batch(1, "updates", "", "a", "b", "c")) // in one write, so that no second passes in between
 	all = wire.AppendPublish(all, batch(2, "updates", "", "x"))
 	all = wire.AppendMessage(all, &wire.PublishBatch{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: "updates"}, Count: 1, Records: record.Append(nil, nil), RequestID: 3, HasRequestID: true, Ack: wire.AckPerBatch})
 	all = wire.AppendPublish(all, idempotent(4, 7, 0))
 	all = wire.AppendPublish(all, idempotent(5, 7, 1)) // goes with the one before
-	k.raw(all)
-	if a := k.ack(); a.Failed {
+	k.writeRaw(all)
+	if a := k.readAck(); a.Failed {
 		t.Fatalf("ack %+v", a)
 	}
-	if a := k.ack(); !a.Failed || a.Code != wire.CodeOverloaded || a.Retry != wire.RetryAfter || a.Reason != wire.ReasonTenantQuota || a.RetryAfterMillis == 0 || a.RetryAfterMillis > 3000 {
+	if a := k.readAck(); !a.Failed || a.Code != wire.CodeOverloaded || a.Retry != wire.RetryAfter || a.Reason != wire.ReasonTenantQuota || a.RetryAfterMillis == 0 || a.RetryAfterMillis > 3000 {
 		t.Fatalf("ack %+v", a)
 	}
 	for id := uint64(3); id < 6; id++ {
-		if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != id || e.Reason != wire.ReasonTenantQuota || e.RetryAfterMillis == 0 {
+		if e, ok := k.readMessage().(*wire.PublishError); !ok || e.RequestID != id || e.Reason != wire.ReasonTenantQuota || e.RetryAfterMillis == 0 {
 			t.Fatalf("%+v", e)
 		}
 	}
 	f.setQuota(rbac.Quota{PublishRecordsPerSec: service.MaxQuota})
 	k.publish(idempotent(6, 7, 2))
-	if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != 6 || e.Reason != wire.ReasonTenantQuota {
+	if e, ok := k.readMessage().(*wire.PublishError); !ok || e.RequestID != 6 || e.Reason != wire.ReasonTenantQuota {
 		t.Fatalf("%+v, want the refusal of the batch before", e)
 	}
 	for sequence := range uint64(3) {
 		if sequence == 1 { // the one behind it cannot pass
 			k.publish(idempotent(20, 7, 2))
-			if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != 20 || e.Reason != wire.ReasonTenantQuota {
+			if e, ok := k.readMessage().(*wire.PublishError); !ok || e.RequestID != 20 || e.Reason != wire.ReasonTenantQuota {
 				t.Fatalf("%+v", e)
 			}
 		}
 		k.publish(idempotent(7+sequence, 7, sequence))
-		if m, ok := k.message().(*wire.PublishOK); !ok || m.Offset != record.Offset(3+sequence) {
+		if m, ok := k.readMessage().(*wire.PublishOK); !ok || m.Offset != record.Offset(3+sequence) {
 			t.Fatalf("%+v", m)
 		}
 	}
-	if s := f.server.Stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRejected != 4 || s.PublishRefused != 6 {
+	if s := f.server.Stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRejected != 4 || s.PublishRejected != 6 {
 		t.Errorf("stats %+v", s)
 	}
 	if q, from, _ := f.service.Quota("t1"); q != (rbac.Quota{PublishRecordsPerSec: service.MaxQuota}) || from != service.QuotaSet {
@@ -86,9 +86,9 @@ func TestQuotaRefusesAckedPublishes(t *testing.T) {
 
 // A reader of publishes without ack pauses: nothing is lost or overtaken, no memory is held meanwhile, and other tenants go on.
 func TestQuotaThrottlesReaders(t *testing.T) {
-	f := quotaOf(t, service.Quota{MsgsPerSec: 1}, nil)
+	f := startWithQuota(t, service.Quota{MsgsPerSec: 1}, nil)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	payloads := func(n int) (list []string) {
 		for i := range n {
 			list = append(list, strings.Repeat(fmt.Sprintf("%d ", i), 1+i*i*200))
@@ -97,7 +97,7 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 	}(30)
 	var all []byte
 	for i, payload := range payloads {
-		b := plain("updates", "", payload)
+		b := unackedBatch("updates", "", payload)
 		if i%7 == 3 { // some in JSON
 			all = wire.AppendMessage(all, &wire.PublishBatch{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: "updates"}, Count: 1, Records: b.Records})
 			continue
@@ -111,18 +111,18 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 		return s.PublishRecords >= 1 && s.IngressBytes == 0 && len(s.Tenants) == 1 && s.Tenants[0].QuotaWaits > 0
 	})
 	// Another stream of the connection, whose acked publishes are refused and not held up; and another tenant.
-	other := p.authed()
+	other := p.openAuthenticated()
 	other.publish(batch(1, "updates", "", "x"))
-	other.ack()
+	other.readAck()
 	other = p.open()
 	a := authMessage()
 	a.TenantID = "t2"
 	other.send(a)
-	other.message()
+	other.readMessage()
 	b := batch(2, "updates", "", "x")
 	b.Tenant = []byte("t2")
 	other.publish(b)
-	if a := other.ack(); a.Code != wire.CodeNotFound {
+	if a := other.readAck(); a.Code != wire.CodeNotFound {
 		t.Fatalf("ack %+v", a)
 	}
 	if n := f.server.Stats().PublishRecords; n >= uint64(len(payloads)) {
@@ -132,9 +132,9 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 	if err := <-wrote; err != nil {
 		t.Fatal(err)
 	}
-	sub := p.authed()
+	sub := p.openAuthenticated()
 	sub.send(subscribeTo("updates", 0, record.Start{Kind: record.StartEarliest}))
-	sub.message()
+	sub.readMessage()
 	e := p.acceptEvents()
 	for i := 0; i < len(payloads); {
 		ev := e.next()
@@ -153,14 +153,14 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 
 // What was read is published, also when the broker drains while the reader pauses.
 func TestQuotaDrain(t *testing.T) {
-	f := quotaOf(t, service.Quota{MsgsPerSec: 1}, nil)
-	k := f.connect().authed()
+	f := startWithQuota(t, service.Quota{MsgsPerSec: 1}, nil)
+	k := f.connect().openAuthenticated()
 	for _, records := range []uint64{2, 4} { // the first batch finds a full bucket
-		k.publish(plain("updates", "", "x", "y"))
+		k.publish(unackedBatch("updates", "", "x", "y"))
 		waitFor(t, "a batch to be published", func() bool { return f.server.Stats().PublishRecords == records })
 	}
 	waitFor(t, "the reader to pause", func() bool { s := f.server.Stats(); return len(s.Tenants) == 1 && s.Tenants[0].QuotaWaits == 1 })
-	k.publish(plain("updates", "", "z"))
+	k.publish(unackedBatch("updates", "", "z"))
 	if err := f.server.Drain(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -170,13 +170,13 @@ func TestQuotaDrain(t *testing.T) {
 }
 
 func TestQuotaSheds(t *testing.T) {
-	f := quotaOf(t, service.Quota{MsgsPerSec: 1}, func(c *testConfig) { c.Limits.ShedUnacked = true })
-	k := f.connect().authed()
+	f := startWithQuota(t, service.Quota{MsgsPerSec: 1}, func(c *testConfig) { c.Limits.ShedUnacked = true })
+	k := f.connect().openAuthenticated()
 	var all []byte
 	for range 3 {
-		all = wire.AppendPublish(all, plain("updates", "", "a", "b", "c"))
+		all = wire.AppendPublish(all, unackedBatch("updates", "", "a", "b", "c"))
 	}
-	k.raw(all)
+	k.writeRaw(all)
 	// The dropped ones are counted by the reader, the other one by its loop.
 	waitFor(t, "two to be dropped and one to be published", func() bool { s := f.server.Stats(); return s.PublishShed == 2 && s.PublishRecords == 3 })
 	s := f.server.Stats()
@@ -185,23 +185,23 @@ func TestQuotaSheds(t *testing.T) {
 	}
 }
 
-// TestQuotaOfWhatIsOpen bounds the connections and subscriptions of a tenant, and lets others take the places of those that
+// TestConnectionAndSubscriptionQuotas bounds the connections and subscriptions of a tenant, and lets others take the places of those that
 // are gone.
-func TestQuotaOfWhatIsOpen(t *testing.T) {
-	f := start(t, fixtureOptions{})
+func TestConnectionAndSubscriptionQuotas(t *testing.T) {
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)
 	f.setQuota(rbac.Quota{Connections: 1, Subscriptions: 1})
 	first := f.connect()
-	k := first.authed()
-	first.authed() // on the same connection
+	k := first.openAuthenticated()
+	first.openAuthenticated() // on the same connection
 	second := f.connect()
-	refused := second.open()
-	refused.send(authMessage())
-	refused.wantError(wire.CodeOverloaded)
+	rejected := second.open()
+	rejected.send(authMessage())
+	rejected.wantError(wire.CodeOverloaded)
 
 	subscribe := subscribeTo("updates", 0, record.Start{Kind: record.StartLatest})
 	k.send(subscribe)
-	if m, ok := k.message().(*wire.Subscribed); !ok {
+	if m, ok := k.readMessage().(*wire.Subscribed); !ok {
 		t.Fatalf("%+v", m)
 	}
 	k.send(subscribe)
@@ -214,28 +214,28 @@ func TestQuotaOfWhatIsOpen(t *testing.T) {
 		_, _, used := f.service.Quota("t1")
 		return used == service.Usage{Streams: 1, Shards: 1}
 	})
-	third := f.connect().authed()
+	third := f.connect().openAuthenticated()
 	third.send(subscribe)
-	if m, ok := third.message().(*wire.Subscribed); !ok {
+	if m, ok := third.readMessage().(*wire.Subscribed); !ok {
 		t.Errorf("%+v", m)
 	}
 }
 
-// TestQuotaOfDeliveries has a subscriber wait, and a reader's next request.
-func TestQuotaOfDeliveries(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Quotas.Burst = time.Millisecond }})
+// TestDeliveryQuota has a subscriber wait, and a reader's next request.
+func TestDeliveryQuota(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Quotas.Burst = time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	k.send(subscribeTo("updates", 0, record.Start{Kind: record.StartLatest}))
-	k.message()
+	k.readMessage()
 	e := p.acceptEvents()
 	const size, perSec = 1 << 10, 20 << 10
 	f.setQuota(rbac.Quota{DeliverBytesPerSec: perSec})
 	began := time.Now()
 	for i := range uint64(4) {
 		k.publish(batch(i, "updates", "", strings.Repeat("x", size)))
-		k.ack()
+		k.readAck()
 		e.next()
 	}
 	if took, least := time.Since(began), 3*(time.Second*size/perSec-time.Millisecond); took < least { // a burst each
@@ -247,15 +247,15 @@ func TestQuotaOfDeliveries(t *testing.T) {
 	}
 }
 
-// TestQuotaOfStoredBytes stops a tenant that stores as much as it may, in logs only, until something is trimmed.
-func TestQuotaOfStoredBytes(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
+// TestStorageQuota stops a tenant that stores as much as it may, in logs only, until something is trimmed.
+func TestStorageQuota(t *testing.T) {
+	f := startServer(t, fixtureOptions{log: true})
 	stored := f.createDurable("stored", 1)
 	f.createStream("updates", 1, fanout.DropNew)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	publish := func(stream string) wire.Ack {
 		k.publish(batch(1, stream, "", strings.Repeat("x", 1000)))
-		return k.ack()
+		return k.readAck()
 	}
 	f.setQuota(rbac.Quota{StoredBytes: 1000})
 	for _, full := range []bool{false, true} {

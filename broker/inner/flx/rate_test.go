@@ -8,30 +8,30 @@ import (
 
 // A connection that asks without end is refused, told when to ask again, and goes on; its publishes and other connections do not notice.
 func TestRequestsPerConnection(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Requests = 1 }})
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.RequestsPerSecond = 1 }})
 	f.createStream("orders", 1, 0)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	ask := &wire.StreamShards{Scope: scopeOf("orders"), RequestID: 1}
-	var refused *wire.Error
+	var rejected *wire.Error
 	for range 100 {
 		k.send(ask)
-		if e, ok := k.message().(*wire.Error); ok {
-			refused = e
+		if e, ok := k.readMessage().(*wire.Error); ok {
+			rejected = e
 			break
 		}
 	}
-	if refused == nil || refused.Code != wire.CodeLimitExceeded || refused.Retry != wire.RetryAfter || refused.RetryAfterMillis == 0 || refused.RetryAfterMillis > 1000 {
-		t.Fatalf("%+v", refused)
+	if rejected == nil || rejected.Code != wire.CodeLimitExceeded || rejected.Retry != wire.RetryAfter || rejected.RetryAfterMillis == 0 || rejected.RetryAfterMillis > 1000 {
+		t.Fatalf("%+v", rejected)
 	}
 	k.publish(batch(1, "orders", "", "a"))
-	if a := k.ack(); a.Failed {
+	if a := k.readAck(); a.Failed {
 		t.Fatalf("%+v", a)
 	}
 	if m, ok := f.connect().request(ask).(*wire.StreamShardsView); !ok || m.Shards != 1 {
 		t.Fatalf("another connection: %#v", m)
 	}
-	if n := f.server.Stats().RequestsRefused; n == 0 {
+	if n := f.server.Stats().RequestsRejected; n == 0 {
 		t.Error("none counted")
 	}
 }

@@ -18,18 +18,18 @@ import (
 // on a loop.
 
 const (
-	// pageBytes bounds the memory of pages in all, from the read until the client has taken the answer. Beyond it
+	// pageBudgetBytes bounds the memory of pages in all, from the read until the client has taken the answer. Beyond it
 	// requests wait, in order.
-	pageBytes = 64 << 20
-	// pageMakeBytes is reserved while a page is made, whatever was asked for: as read, as records and as JSON with a
+	pageBudgetBytes = 64 << 20
+	// pageBuildBytes is reserved while a page is made, whatever was asked for: as read, as records and as JSON with a
 	// third more it is in memory nearly four times, and one large record comes alone.
-	pageMakeBytes = 4 * shard.MaxReadBytes
-	// pageRecordBytes is at least what a record takes in the JSON of a page besides its payload, attributes and publisher.
-	pageRecordBytes = 128
-	// maxQuotedBytes is the most that JSON makes of a byte of text.
-	maxQuotedBytes = 6
-	// pageTimeout is how long a client may take to read a page; then its stream is reset.
-	pageTimeout = 10 * time.Second
+	pageBuildBytes = 4 * shard.MaxReadBytes
+	// recordOverheadBytes is at least what a record takes in the JSON of a page besides its payload, attributes and publisher.
+	recordOverheadBytes = 128
+	// maxJSONBytesPerByte is the most that JSON makes of a byte of text.
+	maxJSONBytesPerByte = 6
+	// pageWriteTimeout is how long a client may take to read a page; then its stream is reset.
+	pageWriteTimeout = 10 * time.Second
 )
 
 // A readHandler serves reads of a shard's log. It blocks the stream's reader goroutine while it reads.
@@ -40,19 +40,19 @@ type readHandler struct {
 // handleRead answers with a page of committed records.
 func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	st := h.stream
-	if refused := st.outbox.requireOwnStream("stream_read"); refused != nil {
-		return st.outbox.rejectWith(refused)
+	if rejected := st.outbox.requireOwnStream("stream_read"); rejected != nil {
+		return st.outbox.rejectWith(rejected)
 	}
-	sh, refused := h.routeRead("stream_read", m.Scope, m.Shard)
-	if refused != nil {
-		return st.outbox.rejectWith(refused)
+	sh, rejected := h.routeRead("stream_read", m.Scope, m.Shard)
+	if rejected != nil {
+		return st.outbox.rejectWith(rejected)
 	}
-	answer := &wire.StreamRecords{NextOffset: m.From, RequestID: m.RequestID}
+	response := &wire.StreamRecords{NextOffset: m.From, RequestID: m.RequestID}
 	if st.features.Has(wire.FeatureIncarnations) {
-		answer.Incarnation = sh.Stream().Incarnation()
+		response.Incarnation = sh.Stream().Incarnation()
 	}
 	if m.HasEnd && m.End <= m.From {
-		return st.outbox.reply(answer)
+		return st.outbox.reply(response)
 	}
 	server := st.conn.server
 	limits := server.limits.Load()
@@ -63,11 +63,11 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	if m.MaxBytes > 0 {
 		maxBytes = int(min(uint64(maxBytes), m.MaxBytes))
 	}
-	held := int64(pageMakeBytes)
-	if err := server.pages.Reserve(st.conn.transport.Context(), held); err != nil {
+	reservedBytes := int64(pageBuildBytes)
+	if err := server.pageBytes.Reserve(st.conn.transport.Context(), reservedBytes); err != nil {
 		return err
 	}
-	defer func() { server.pages.Release(held) }()
+	defer func() { server.pageBytes.Release(reservedBytes) }()
 	page, next, err := sh.ReadOffCore(m.From, m.End, maxRecords, maxBytes)
 	if err != nil || sh.Stream().Deleted() {
 		return h.replyFailure(sh, err)
@@ -90,8 +90,8 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	if n < len(page) {
 		next = page[n].Offset
 	}
-	answer.NextOffset = next
-	answer.Records = make([]wire.StreamRecord, n)
+	response.NextOffset = next
+	response.Records = make([]wire.StreamRecord, n)
 	for i, r := range page[:n] {
 		key, headers, payload := r.Split()
 		if !st.features.Has(wire.FeatureAttributes) {
@@ -100,27 +100,27 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		if key == nil {
 			key = r.Key
 		}
-		answer.Records[i] = wire.StreamRecord{
+		response.Records[i] = wire.StreamRecord{
 			Offset: r.Offset, Payload: payload, Publisher: r.Publisher, TimestampMicros: uint64(max(r.AppendMicros, 0)),
 			Key: key, HasKey: key != nil, Headers: headers,
 		}
 	}
-	frame := wire.AppendMessage(nil, answer)
-	if spare := held - int64(len(frame)); spare > 0 {
-		held -= spare
-		server.pages.Release(spare) // what the client takes its time for is the frame
+	frame := wire.AppendMessage(nil, response)
+	if spare := reservedBytes - int64(len(frame)); spare > 0 {
+		reservedBytes -= spare
+		server.pageBytes.Release(spare) // what the client takes its time for is the frame
 	}
-	return st.outbox.replyPage(frame)
+	return st.outbox.writePage(frame)
 }
 
 // fitPage returns how many records of a page fit a frame as JSON; ok is false when there are some and not even the
 // first does.
 func fitPage(page []shard.Record, frameBytes int) (n int, ok bool) {
-	size := pageRecordBytes // of the message around them
+	size := recordOverheadBytes // of the message around them
 	for i, r := range page {
-		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) + maxQuotedBytes*len(r.Publisher) + pageRecordBytes
+		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) + maxJSONBytesPerByte*len(r.Publisher) + recordOverheadBytes
 		// Each record repeats the key of its batch, which was read once.
-		if size > frameBytes || i > 0 && size > pageMakeBytes/2 {
+		if size > frameBytes || i > 0 && size > pageBuildBytes/2 {
 			return i, i > 0
 		}
 	}
@@ -129,9 +129,9 @@ func fitPage(page []shard.Record, frameBytes int) (n int, ok bool) {
 
 // handleOffsetForTime answers where a time is in a shard.
 func (h *readHandler) handleOffsetForTime(m *wire.OffsetForTime) error {
-	shard, refused := h.routeRead("offset_for_time", m.Scope, m.Shard)
-	if refused != nil {
-		return h.stream.outbox.rejectWith(refused)
+	shard, rejected := h.routeRead("offset_for_time", m.Scope, m.Shard)
+	if rejected != nil {
+		return h.stream.outbox.rejectWith(rejected)
 	}
 	offset, ok, err := shard.OffsetForTimeOffCore(int64(min(m.AtMicros, math.MaxInt64)))
 	if err != nil || shard.Stream().Deleted() {
@@ -141,19 +141,19 @@ func (h *readHandler) handleOffsetForTime(m *wire.OffsetForTime) error {
 }
 
 // routeRead resolves a shard whose log is to be read.
-func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*shard.Shard, *refusal) {
+func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*shard.Shard, *rejection) {
 	st := h.stream
-	found, refused := st.router.route(&st.request.required, nil, targetOf(s, nil, false, shardID, true))
-	if refused == nil && !found.Stream().Config.Durable {
-		refused = refusef(wire.CodeInvalidRequest, "%s needs the log of a durable stream, and stream %s is in memory; "+
+	found, rejected := st.router.route(&st.request.required, nil, newRouteTarget(s, nil, false, shardID, true))
+	if rejected == nil && !found.Stream().Config.Durable {
+		rejected = rejectf(wire.CodeInvalidRequest, "%s needs the log of a durable stream, and stream %s is in memory; "+
 			"subscribe from the earliest record or from an offset", request, s.Stream)
 	}
-	if refused != nil {
-		return nil, refused
+	if rejected != nil {
+		return nil, rejected
 	}
 	if _, clustered := found.Route(); clustered && found.ServedLocally() { // where the log ends is for the present leader to say
 		if _, err := found.EndOffCore(st.conn.transport.Context()); err != nil {
-			return nil, logRefusal(shard.NoLeader, found)
+			return nil, shardRejection(shard.NoLeader, found)
 		}
 	}
 	return found, st.router.requireLeader(found)
@@ -170,15 +170,15 @@ func (h *readHandler) replyFailure(shard *shard.Shard, err error) error {
 		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, Requested: cursor.Requested,
 			Available: cursor.Available})
 	}
-	return st.outbox.rejectWith(unreadableLog(err))
+	return st.outbox.rejectWith(logReadRejection(err))
 }
 
-// unreadableLog is the refusal of a read that the disk failed. Damage stays; what else went wrong may pass.
-func unreadableLog(err error) *refusal {
-	r := &refusal{code: wire.CodeStorage, retry: wire.RetryRetry,
+// logReadRejection is the refusal of a read that the disk failed. Damage stays; what else went wrong may pass.
+func logReadRejection(err error) *rejection {
+	r := &rejection{code: wire.CodeStorage, retryOverride: wire.RetryRetry,
 		message: "the log cannot be read: " + strings.TrimPrefix(err.Error(), "wal: ")}
 	if errors.As(err, new(*wal.CorruptionError)) {
-		r.retry = wire.RetryFatal
+		r.retryOverride = wire.RetryFatal
 	}
 	return r
 }

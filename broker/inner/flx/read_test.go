@@ -18,8 +18,8 @@ import (
 func (f *fixture) createDurable(name string, shards uint32) *shard.Stream {
 	f.t.Helper()
 	for _, err := range []error{
-		second(f.catalog.CreateTenant(f.t.Context(), "t1", "")),
-		second(f.catalog.CreateNamespace(f.t.Context(), "t1", "default", "")),
+		errorOnly(f.catalog.CreateTenant(f.t.Context(), "t1", "")),
+		errorOnly(f.catalog.CreateNamespace(f.t.Context(), "t1", "default", "")),
 	} {
 		if err != nil {
 			f.t.Fatal(err)
@@ -32,17 +32,17 @@ func (f *fixture) createDurable(name string, shards uint32) *shard.Stream {
 	return s
 }
 
-func second[T any](_ T, _ bool, err error) error { return err }
+func errorOnly[T any](_ T, _ bool, err error) error { return err }
 
 // request asks on a stream of its own and returns the answer.
 func (p *peer) request(m wire.Message) wire.Message {
 	p.f.t.Helper()
-	k := p.authed()
+	k := p.openAuthenticated()
 	k.send(m)
 	k.s.Close()
-	answer := k.message()
+	response := k.readMessage()
 	k.mustEnd()
-	return answer
+	return response
 }
 
 func (p *peer) wantError(request wire.Message, code wire.Code, retry wire.Retry, words ...string) {
@@ -64,26 +64,26 @@ func scopeOf(stream string) wire.Scope {
 }
 
 func TestStreamRead(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
+	f := startServer(t, fixtureOptions{log: true})
 	f.createDurable("updates", 2)
 	p := f.connect()
 	read := func(m wire.StreamRead) *wire.StreamRecords {
 		t.Helper()
 		m.Scope, m.RequestID = scopeOf("updates"), 7
-		answer, ok := p.request(&m).(*wire.StreamRecords)
-		if !ok || answer.RequestID != 7 {
-			t.Fatalf("%+v: %#v", m, answer)
+		response, ok := p.request(&m).(*wire.StreamRecords)
+		if !ok || response.RequestID != 7 {
+			t.Fatalf("%+v: %#v", m, response)
 		}
-		return answer
+		return response
 	}
 	if a := read(wire.StreamRead{}); len(a.Records) != 0 || a.NextOffset != 0 {
 		t.Errorf("an empty shard: %+v", a)
 	}
 	before := uint64(time.Now().UnixMicro())
-	k := p.authed()
+	k := p.openAuthenticated()
 	for i := range uint64(5) {
 		k.publish(batch(i, "updates", "", fmt.Sprint("a", i), "", fmt.Sprint("c", i)))
-		if a := k.ack(); a.Failed || !a.HasOffset || uint64(a.Offset) != 3*i {
+		if a := k.readAck(); a.Failed || !a.HasOffset || uint64(a.Offset) != 3*i {
 			t.Fatalf("%+v", a)
 		}
 	}
@@ -128,19 +128,19 @@ func TestStreamRead(t *testing.T) {
 	if e := k.wantError(wire.CodeInvalidRequest); !strings.Contains(e.Message, "a stream of its own") {
 		t.Errorf("%q", e.Message)
 	}
-	waitFor(t, "no pages to be held", func() bool { return f.server.pages.Held() == 0 })
+	waitFor(t, "no pages to be held", func() bool { return f.server.pageBytes.Held() == 0 })
 }
 
 // TestStreamReadFitsTheFrame reads records whose JSON is too much for one frame, and one that is too much for any.
 func TestStreamReadFitsTheFrame(t *testing.T) {
-	f := start(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.FrameBytes = 64 << 10; c.Limits.ReadRecords = 100 }})
+	f := startServer(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.FrameBytes = 64 << 10; c.Limits.ReadRecords = 100 }})
 	f.createDurable("updates", 1)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	sizes := []int{30 << 10, 20 << 10, 10 << 10, 10 << 10, 60 << 10, 1}
 	for i, size := range sizes {
 		k.publish(batch(uint64(i), "updates", "", strings.Repeat("x", size)))
-		if a := k.ack(); a.Failed {
+		if a := k.readAck(); a.Failed {
 			t.Fatalf("%+v", a)
 		}
 	}
@@ -165,9 +165,9 @@ func TestStreamReadFitsTheFrame(t *testing.T) {
 	a.ClientFeatures |= wire.FeatureFullResponses
 	whole := p.open()
 	whole.send(a)
-	whole.message()
+	whole.readMessage()
 	whole.send(&wire.StreamRead{Scope: scopeOf("updates"), From: 4})
-	if a, ok := whole.message().(*wire.StreamRecords); !ok || len(a.Records) != 1 || len(a.Records[0].Payload) != sizes[4] || a.NextOffset != 5 {
+	if a, ok := whole.readMessage().(*wire.StreamRecords); !ok || len(a.Records) != 1 || len(a.Records[0].Payload) != sizes[4] || a.NextOffset != 5 {
 		t.Errorf("a client that takes larger frames got %T", a)
 	}
 	if a, ok := p.request(&wire.StreamRead{Scope: scopeOf("updates"), From: 5}).(*wire.StreamRecords); !ok || len(a.Records) != 1 {
@@ -176,7 +176,7 @@ func TestStreamReadFitsTheFrame(t *testing.T) {
 }
 
 func TestOffsetForTime(t *testing.T) {
-	f := start(t, fixtureOptions{log: true})
+	f := startServer(t, fixtureOptions{log: true})
 	f.createDurable("updates", 2)
 	p := f.connect()
 	ask := func(shard uint32, at uint64) *wire.OffsetValue {
@@ -187,11 +187,11 @@ func TestOffsetForTime(t *testing.T) {
 		}
 		return v
 	}
-	k := p.authed()
+	k := p.openAuthenticated()
 	publish := func(payloads ...string) {
 		t.Helper()
 		k.publish(batch(1, "updates", "", payloads...))
-		if a := k.ack(); a.Failed {
+		if a := k.readAck(); a.Failed {
 			t.Fatalf("%+v", a)
 		}
 	}
@@ -220,7 +220,7 @@ func TestOffsetForTime(t *testing.T) {
 
 // TestReadsInMemory refuses what needs a log.
 func TestReadsInMemory(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, 0)
 	p := f.connect()
 	p.wantError(&wire.StreamRead{Scope: scopeOf("updates")}, wire.CodeInvalidRequest, wire.RetryFatal, "stream_read needs the log", "updates is in memory")
@@ -250,21 +250,21 @@ func (d brokenDisk) Sync(file wal.File) error {
 // TestDiskFails breaks the disk under a publish: its outcome is not known, later ones are refused, and what was acknowledged can be read.
 func TestDiskFails(t *testing.T) {
 	broken := new(atomic.Bool)
-	f := start(t, fixtureOptions{cores: 1, log: true, disk: func(b wal.Backend) wal.Backend { return brokenDisk{b, broken} }})
+	f := startServer(t, fixtureOptions{cores: 1, log: true, disk: func(b wal.Backend) wal.Backend { return brokenDisk{b, broken} }})
 	f.createDurable("updates", 1)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	k.publish(batch(1, "updates", "", "kept"))
-	if a := k.ack(); a.Failed {
+	if a := k.readAck(); a.Failed {
 		t.Fatalf("%+v", a)
 	}
 	broken.Store(true)
 	k.publish(batch(2, "updates", "", "lost"))
-	if a := k.ack(); !a.Failed || a.Code != wire.CodeStorage || a.Retry != wire.RetryOutcomeUnknown {
+	if a := k.readAck(); !a.Failed || a.Code != wire.CodeStorage || a.Retry != wire.RetryOutcomeUnknown {
 		t.Errorf("while it broke: %+v", a)
 	}
 	k.publish(batch(3, "updates", "", "refused"))
-	if a := k.ack(); !a.Failed || a.Code != wire.CodeStorage || a.Retry != wire.RetryRetry {
+	if a := k.readAck(); !a.Failed || a.Code != wire.CodeStorage || a.Retry != wire.RetryRetry {
 		t.Errorf("after it broke: %+v", a)
 	}
 	a, ok := p.request(&wire.StreamRead{Scope: scopeOf("updates")}).(*wire.StreamRecords)
@@ -273,8 +273,8 @@ func TestDiskFails(t *testing.T) {
 	}
 }
 
-// TestRefusalsOfTheLog encodes each way in which a log refuses, as a binary ack and as JSON.
-func TestRefusalsOfTheLog(t *testing.T) {
+// TestLogFailureEncodings encodes each way in which a log refuses, as a binary ack and as JSON.
+func TestLogFailureEncodings(t *testing.T) {
 	for outcome, want := range map[shard.Outcome]struct {
 		code   wire.Code
 		retry  wire.Retry
@@ -287,10 +287,10 @@ func TestRefusalsOfTheLog(t *testing.T) {
 		shard.OutcomeUnknown: {wire.CodeStorage, wire.RetryOutcomeUnknown, 0, "next start"},
 	} {
 		st := &clientStream{flags: wire.DefaultClientFlags, features: allFeatures}
-		p := &publish{run: &run{stream: st}, requestID: 3}
+		p := &publish{run: &publishRun{stream: st}, requestID: 3}
 		p.Acked = true
 		p.Outcome = outcome
-		frame := p.appendAnswer(nil)
+		frame := p.appendResponse(nil)
 		h, body, _, _, err := wire.SplitFrame(frame, wire.MaxFrameBytes)
 		var a wire.Ack
 		if err == nil {
@@ -299,15 +299,15 @@ func TestRefusalsOfTheLog(t *testing.T) {
 		if err != nil || !a.Failed || a.Code != want.code || a.Retry != want.retry || a.RetryAfterMillis != want.millis || !strings.Contains(a.Message, want.word) {
 			t.Errorf("%v: %+v, %v", outcome, a, err)
 		}
-		p.json = true
-		m, err := wire.ParseMessage(p.appendAnswer(nil)[wire.HeaderBytes:])
+		p.respondInJSON = true
+		m, err := wire.ParseMessage(p.appendResponse(nil)[wire.HeaderBytes:])
 		e, ok := m.(*wire.PublishError)
 		if err != nil || !ok || e.Code != want.code || e.Retry != want.retry || e.RetryAfterMillis != want.millis || e.Message != a.Message {
 			t.Errorf("%v: %+v, %v", outcome, m, err)
 		}
 		// A client that reads no codes gets the text only.
-		st.features, p.json = 0, false
-		h, body, _, _, err = wire.SplitFrame(p.appendAnswer(nil), wire.MaxFrameBytes)
+		st.features, p.respondInJSON = 0, false
+		h, body, _, _, err = wire.SplitFrame(p.appendResponse(nil), wire.MaxFrameBytes)
 		a = wire.Ack{}
 		if err == nil {
 			err = a.Parse(h.Flags, body)

@@ -15,51 +15,51 @@ import (
 
 // This file reads a stream: bytes become frames in place.
 
-// carriedBytes is how much of an unfinished frame a stream keeps between reads without a chunk.
-const carriedBytes = 4 << 10
+// maxCarryBytes is how much of an unfinished frame a stream keeps between reads without a chunk.
+const maxCarryBytes = 4 << 10
 
 // A frameReader reads a stream into memory chunks, splits the bytes into frames, and passes each
 // frame to its handler. It runs on the stream's reader goroutine.
 type frameReader struct {
 	stream *clientStream
 
-	carry      []byte // start of an incomplete frame, kept while the reader holds no chunk
-	frameTimer frameTimer
-	heartbeats bool // the client sends heartbeat frames
+	carry             []byte // start of an incomplete frame, kept while the reader holds no chunk
+	frameTimer        frameTimer
+	expectsHeartbeats bool // the client sends heartbeat frames
 }
 
 // readFrames reads frames until the stream is over.
 func (fr *frameReader) readFrames() error {
 	st := fr.stream
 	var (
-		c    *flow.Chunk
-		have int // c.Buf[:have] has not been parsed
-		upTo int // end of the part of c.Buf that is read into
-		size = flow.MinChunkBytes
-		part = &fr.frameTimer
+		c         *flow.Chunk
+		filled    int // c.Buf[:have] has not been parsed
+		readLimit int // end of the part of c.Buf that is read into
+		size      = flow.MinChunkBytes
+		timer     = &fr.frameTimer
 	)
 	defer func() {
-		part.stop()
-		if part.timer != nil {
-			part.timer.Stop()
+		timer.stop()
+		if timer.timer != nil {
+			timer.timer.Stop()
 		}
 		if c != nil {
 			c.Release()
 		}
 	}()
 	for {
-		if st.drained.Load() && !st.pending.keepsStreamOpen() {
+		if st.draining.Load() && !st.pending.keepsStreamOpen() {
 			return errEndStream
 		}
 		if c == nil {
 			// At a frame boundary, or within the carried start of a frame: whoever waits here holds no chunk.
-			st.session.Throttle(st.stop)
+			st.session.Throttle(st.drainStarted)
 			err := st.pending.awaitCapacity()
 			if err == nil {
-				err = fr.peek()
+				err = fr.awaitData()
 			}
 			if err != nil {
-				return fr.endError(err, len(fr.carry))
+				return fr.translateReadError(err, len(fr.carry))
 			}
 			if c, err = fr.borrowChunk(size); err != nil {
 				return err
@@ -67,46 +67,46 @@ func (fr *frameReader) readFrames() error {
 			if c == nil {
 				continue
 			}
-			upTo = min(len(c.Buf), flow.MaxReadChunkBytes) // until it is known what begins here
-			have = copy(c.Buf, fr.carry)
+			readLimit = min(len(c.Buf), flow.MaxReadChunkBytes) // until it is known what begins here
+			filled = copy(c.Buf, fr.carry)
 			fr.carry = fr.carry[:0]
 		}
-		n, readErr := st.recv.Read(c.Buf[have:upTo])
-		have += n
-		part.arrived(n, have)
-		rest, need, err := fr.parseFrames(c, c.Buf[:have])
+		n, readErr := st.recv.Read(c.Buf[filled:readLimit])
+		filled += n
+		timer.recordRead(n, filled)
+		rest, need, err := fr.parseFrames(c, c.Buf[:filled])
 		st.outbox.flush()
 		if err != nil {
 			return err
 		}
 		if readErr != nil {
-			if part.late.Load() {
-				fr.carry = append(fr.carry[:0], rest[:min(len(rest), carriedBytes)]...)
+			if timer.expired.Load() {
+				fr.carry = append(fr.carry[:0], rest[:min(len(rest), maxCarryBytes)]...)
 				c.Release() // the peer may be as slow to read
 				c = nil
 				return fr.rejectSlowFrame(fr.carry)
 			}
-			return fr.endError(readErr, len(rest))
+			return fr.translateReadError(readErr, len(rest))
 		}
-		size = nextSize(size, have, need)
+		size = nextChunkSize(size, filled, need)
 		throttled := st.session.NeedsThrottle() || st.pending.atLimit()
 		fits := len(rest) > 0 && need <= len(c.Buf) && c.Exclusive()
 		switch {
-		case len(rest) <= carriedBytes && (throttled || !fits && need <= flow.MaxReadChunkBytes):
-			part.stop()
+		case len(rest) <= maxCarryBytes && (throttled || !fits && need <= flow.MaxReadChunkBytes):
+			timer.stop()
 			fr.carry = append(fr.carry[:0], rest...)
 			c.Release()
 			c = nil
 			continue
 		case fits:
-			have = len(rest)
+			filled = len(rest)
 			if &rest[0] != &c.Buf[0] { // else it is a large frame that arrives in many reads
 				copy(c.Buf, rest)
 			}
 		default:
 			next := fr.tryBorrowChunk(size)
 			if next != nil {
-				have = copy(next.Buf, rest)
+				filled = copy(next.Buf, rest)
 				c.Release()
 				c = next
 				break
@@ -118,36 +118,36 @@ func (fr *frameReader) readFrames() error {
 				return err
 			}
 			if c == nil {
-				part.stop()
+				timer.stop()
 				continue
 			}
-			have = copy(c.Buf, fr.carry)
+			filled = copy(c.Buf, fr.carry)
 			fr.carry = nil
 		}
-		upTo = len(c.Buf)
+		readLimit = len(c.Buf)
 		if throttled || need > flow.MaxReadChunkBytes {
 			// To the end of the frame: there a stream can be throttled, and what comes behind a large one would have to
 			// be copied out of its chunk, which goes with it.
-			upTo = need
+			readLimit = need
 		}
 		fr.startFrameTimer(need)
 	}
 }
 
-// peek waits for a byte.
-func (fr *frameReader) peek() error {
+// awaitData waits for a byte.
+func (fr *frameReader) awaitData() error {
 	var one [1]byte
 	_, err := fr.stream.recv.Peek(one[:])
 	return err
 }
 
-// nextSize returns the size of the next chunk, after a read that filled have bytes of one: larger when it was full,
+// nextChunkSize returns the size of the next chunk, after a read that filled have bytes of one: larger when it was full,
 // smaller when it was nearly empty, and never too small for the frame that has begun, which needs need bytes.
-func nextSize(size, have, need int) int {
+func nextChunkSize(size, filled, need int) int {
 	switch {
-	case have >= size && size < flow.MaxReadChunkBytes:
+	case filled >= size && size < flow.MaxReadChunkBytes:
 		size = min(2*size, flow.MaxReadChunkBytes) // larger chunks are for large frames and have a bound of their own
-	case have < size/4 && size > flow.MinChunkBytes:
+	case filled < size/4 && size > flow.MinChunkBytes:
 		size /= 2
 	}
 	return max(min(size, flow.MaxPooledBytes), need)
@@ -164,106 +164,106 @@ func (fr *frameReader) borrowChunk(size int) (*flow.Chunk, error) {
 			return nil, err
 		}
 	}
-	return c.server.chunks.Borrow(c.transport.Context(), c.budgets(), size)
+	return c.server.chunks.Borrow(c.transport.Context(), c.chunkBudgets(), size)
 }
 
 // tryBorrowChunk returns a chunk, nil when there is no room for one now.
 func (fr *frameReader) tryBorrowChunk(size int) *flow.Chunk {
-	return fr.stream.conn.server.chunks.TryBorrow(fr.stream.conn.budgets(), size)
+	return fr.stream.conn.server.chunks.TryBorrow(fr.stream.conn.chunkBudgets(), size)
 }
 
-// budgets returns what the connection's chunks are charged to.
-func (c *conn) budgets() flow.Budgets {
-	return flow.Budgets{Conn: c.bytes, Huge: c.server.huge, Large: c.server.large, All: c.server.bytes}
+// chunkBudgets returns what the connection's chunks are charged to.
+func (c *conn) chunkBudgets() flow.Budgets {
+	return flow.Budgets{Conn: c.ingressBytes, Huge: c.server.hugeFrameBytes, Large: c.server.largeFrameBytes, All: c.server.ingressBytes}
 }
 
 // A frameTimer ends a stream that keeps part of a frame in a chunk for too long, which is memory that others wait for.
 // The stream's reader owns it; checkFrameProgress runs beside it.
 type frameTimer struct {
-	timer *time.Timer  // nil until it is needed
-	need  atomic.Int64 // bytes of the frame it runs for; 0 when it does not run
-	until atomic.Int64 // end of that frame's time, on the clock of the loops
-	read  atomic.Int64 // bytes that the stream has read
-	seen  atomic.Int64 // of them, when the frame began or was last checked
-	late  atomic.Bool  // the frame was given up
+	timer            *time.Timer  // nil until it is needed
+	frameBytes       atomic.Int64 // bytes of the frame it runs for; 0 when it does not run
+	deadline         atomic.Int64 // end of that frame's time, on the clock of the loops
+	bytesRead        atomic.Int64 // bytes that the stream has read
+	bytesAtLastCheck atomic.Int64 // of them, when the frame began or was last checked
+	expired          atomic.Bool  // the frame was given up
 }
 
 const (
-	// slowestFrame is the rate in bytes per second below which a frame that has begun is given up, once
+	// minFrameBytesPerSecond is the rate in bytes per second below which a frame that has begun is given up, once
 	// Limits.FrameTimeout has passed, or at the next check when others wait for its memory.
-	slowestFrame = 64 << 10
-	// partCheck is the time between two checks of a frame that has begun: longer than a path that loses packets is
+	minFrameBytesPerSecond = 64 << 10
+	// frameCheckInterval is the time between two checks of a frame that has begun: longer than a path that loses packets is
 	// silent.
-	partCheck = 5 * time.Second
+	frameCheckInterval = 5 * time.Second
 )
 
 // startFrameTimer bounds the time that a frame of need bytes takes to arrive.
 func (fr *frameReader) startFrameTimer(need int) {
 	p := &fr.frameTimer
-	if p.need.Load() != 0 {
+	if p.frameBytes.Load() != 0 {
 		return
 	}
 	limit := fr.stream.conn.server.limits.Load().FrameTimeout
-	p.until.Store(int64(fr.stream.conn.server.group.NowOffCore() + limit + time.Duration(need)*time.Second/slowestFrame))
-	p.seen.Store(p.read.Load())
+	p.deadline.Store(int64(fr.stream.conn.server.group.NowOffCore() + limit + time.Duration(need)*time.Second/minFrameBytesPerSecond))
+	p.bytesAtLastCheck.Store(p.bytesRead.Load())
 	if p.timer == nil {
-		p.timer = time.AfterFunc(min(partCheck, limit), fr.checkFrameProgress)
+		p.timer = time.AfterFunc(min(frameCheckInterval, limit), fr.checkFrameProgress)
 	} else {
-		p.timer.Reset(min(partCheck, limit))
+		p.timer.Reset(min(frameCheckInterval, limit))
 	}
-	p.need.Store(int64(need))
+	p.frameBytes.Store(int64(need))
 }
 
-// arrived notes n bytes, with which there are have of the frame. A whole one may wait for its place without a bound.
-func (p *frameTimer) arrived(n, have int) {
-	p.read.Add(int64(n))
-	if need := p.need.Load(); need != 0 && int64(have) >= need {
+// recordRead notes n bytes, with which there are have of the frame. A whole one may wait for its place without a bound.
+func (p *frameTimer) recordRead(n, filled int) {
+	p.bytesRead.Add(int64(n))
+	if need := p.frameBytes.Load(); need != 0 && int64(filled) >= need {
 		p.stop()
 	}
 }
 
-func (p *frameTimer) stop() { p.need.Store(0) } // a check that comes later does nothing
+func (p *frameTimer) stop() { p.frameBytes.Store(0) } // a check that comes later does nothing
 
 // checkFrameProgress ends the reading when the frame that has begun is too slow.
 func (fr *frameReader) checkFrameProgress() {
 	st := fr.stream
 	p, server := &fr.frameTimer, st.conn.server
-	need := p.need.Load()
+	need := p.frameBytes.Load()
 	if need == 0 {
 		return
 	}
-	pause := min(partCheck, server.limits.Load().FrameTimeout)
-	read := p.read.Load()
-	slow := read-p.seen.Swap(read) < int64(slowestFrame*pause/time.Second)
-	budgets := st.conn.budgets()
-	if int64(server.group.NowOffCore()) < p.until.Load() && !(slow && budgets.HasWaiters(need)) {
+	pause := min(frameCheckInterval, server.limits.Load().FrameTimeout)
+	read := p.bytesRead.Load()
+	slow := read-p.bytesAtLastCheck.Swap(read) < int64(minFrameBytesPerSecond*pause/time.Second)
+	budgets := st.conn.chunkBudgets()
+	if int64(server.group.NowOffCore()) < p.deadline.Load() && !(slow && budgets.HasWaiters(need)) {
 		p.timer.Reset(pause)
 		return
 	}
-	p.late.Store(true)
+	p.expired.Store(true)
 	st.recv.CancelRead()
 }
 
 // rejectSlowFrame answers the frame that begins with part and was given up, and ends the stream.
 func (fr *frameReader) rejectSlowFrame(part []byte) error {
 	st := fr.stream
-	const why = "the rest of a frame did not come in time, and nothing of it was kept; send smaller ones"
-	st.conn.server.counts.slowFrames.Add(1)
-	st.conn.warn(netio.LogSlowFrame, why)
+	const cause = "the rest of a frame did not come in time, and nothing of it was kept; send smaller ones"
+	st.conn.server.counters.slowFrames.Add(1)
+	st.conn.warn(netio.LogSlowFrame, cause)
 	if len(part) < wire.HeaderBytes {
 		return errEndStream
 	}
 	if h, err := wire.ParseHeader(part[:wire.HeaderBytes]); err == nil && h.Flags.Has(wire.FlagPublishBatch) {
-		st.publishes.rejectFrame(h.Flags, part[wire.HeaderBytes:], why)
+		st.publishes.rejectFrame(h.Flags, part[wire.HeaderBytes:], cause)
 	} else {
-		st.outbox.reject(wire.CodeInvalidRequest, why)
+		st.outbox.reject(wire.CodeInvalidRequest, cause)
 	}
 	return errEndStream
 }
 
-// endError turns a read error into the stream's end. left are the bytes of an unfinished frame.
-func (fr *frameReader) endError(err error, left int) error {
-	if fr.stream.drained.Load() && isTimeout(err) {
+// translateReadError turns a read error into the stream's end. left are the bytes of an unfinished frame.
+func (fr *frameReader) translateReadError(err error, left int) error {
+	if fr.stream.draining.Load() && isTimeout(err) {
 		return errEndStream
 	}
 	if errors.Is(err, io.EOF) && left > 0 {
@@ -291,7 +291,7 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 			return b, wire.HeaderBytes + int(h.Length), nil
 		}
 		b = rest
-		if fr.heartbeats && h.IsHeartbeat() {
+		if fr.expectsHeartbeats && h.IsHeartbeat() {
 			continue
 		}
 		kind := h.Flags.Kind()
@@ -338,19 +338,19 @@ func (fr *frameReader) rejectUnreadable(h wire.Header, b []byte, err error) erro
 
 // reportMalformed and sawOversized count what a peer sent, and log it within the bound of its cause.
 func (fr *frameReader) reportMalformed(err error) {
-	fr.stream.conn.server.counts.malformed.Add(1)
+	fr.stream.conn.server.counters.malformed.Add(1)
 	fr.stream.conn.warn(netio.LogMalformedFrame, "%v", err)
 }
 
 func (fr *frameReader) reportOversized(h wire.Header) {
-	fr.stream.conn.server.counts.oversized.Add(1)
+	fr.stream.conn.server.counters.oversized.Add(1)
 	fr.stream.conn.warn(netio.LogOversizedFrame, "a frame of %d bytes", h.Length)
 }
 
 // rejectUnknownFlags refuses a whole frame of a kind that the broker does not take.
 func (fr *frameReader) rejectUnknownFlags(h wire.Header, body []byte) error {
 	st := fr.stream
-	st.conn.server.counts.unknownFlags.Add(1)
+	st.conn.server.counters.unknownFlags.Add(1)
 	st.conn.warn(netio.LogUnknownFlags, "flags %#04x", uint16(h.Flags))
 	if st.send == nil {
 		return errEndStream

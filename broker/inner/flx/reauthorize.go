@@ -13,12 +13,12 @@ import (
 // This file ends the operations that outlive their request once the client has lost the permission
 // for them: streams, subscriptions, watches, polls, consumers and responders.
 
-// judgeInterval is how long something may go on that its client may do no more.
-const judgeInterval = 500 * time.Millisecond
+// reauthorizeInterval is how long something may go on that its client may do no more.
+const reauthorizeInterval = 500 * time.Millisecond
 
-// judge ends what goes on by itself and is allowed no more.
-func (s *Server) judge() {
-	ticker := time.NewTicker(judgeInterval)
+// reauthorizeLoop ends what goes on by itself and is allowed no more.
+func (s *Server) reauthorizeLoop() {
+	ticker := time.NewTicker(reauthorizeInterval)
 	defer ticker.Stop()
 	for {
 		select {
@@ -27,19 +27,19 @@ func (s *Server) judge() {
 			return
 		}
 		for _, c := range s.connections() {
-			for _, st := range c.unjudged() {
+			for _, st := range c.streamsToReauthorize() {
 				st.reauthorizer.checkStream()
 			}
 		}
 		s.subscribers.list(func(sub *subscription) bool {
-			sub.judge()
+			sub.reauthorize()
 			return false
 		})
 	}
 }
 
-// unjudged returns the streams whose session's epoch has moved.
-func (c *conn) unjudged() (list []*clientStream) {
+// streamsToReauthorize returns the streams whose session's epoch has moved.
+func (c *conn) streamsToReauthorize() (list []*clientStream) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for st := range c.streams {
@@ -47,7 +47,7 @@ func (c *conn) unjudged() (list []*clientStream) {
 			continue
 		}
 		epoch, r, g := st.session.Epoch(), st.calls.responder.Load(), st.groups.consumer.Load()
-		if st.reauthorizer.checkedEpoch != epoch || r != nil && r.judged != epoch || g != nil && g.judged != epoch {
+		if st.reauthorizer.checkedEpoch != epoch || r != nil && r.authorizedEpoch != epoch || g != nil && g.authorizedEpoch != epoch {
 			list = append(list, st)
 		}
 	}
@@ -55,7 +55,7 @@ func (c *conn) unjudged() (list []*clientStream) {
 }
 
 // A reauthorizer checks a stream's long-running operations again after the client's permissions
-// have changed. It runs on the goroutine of Server.judge.
+// have changed. It runs on the goroutine of Server.reauthorizeLoop.
 type reauthorizer struct {
 	stream *clientStream
 
@@ -68,53 +68,53 @@ func (z *reauthorizer) checkStream() {
 	grants, epoch, err := st.session.Grants()
 	if err != nil {
 		if err != service.ErrSessionExpired {
-			st.cut(refusalFor(err))
+			st.abort(rejectionFor(err))
 		}
 		return
 	}
 	z.checkedEpoch = epoch
 	if r := st.calls.responder.Load(); r != nil {
-		if why := z.checkOperation(&r.judged, "serve", service.ObjectOf(r.shard.Stream())); why != nil {
-			r.post(func(l *core.Loop) { r.leave(l, why) })
+		if cause := z.checkOperation(&r.authorizedEpoch, "serve", service.ObjectOf(r.shard.Stream())); cause != nil {
+			r.post(func(l *core.Loop) { r.leave(l, cause) })
 		}
 	}
 	if c := st.groups.consumer.Load(); c != nil {
-		if why := z.checkOperation(&c.judged, wire.TypeGroupConsume, service.ObjectOf(c.shards[0].Stream(), c.group)); why != nil {
-			_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) { c.fail(why) }))
+		if cause := z.checkOperation(&c.authorizedEpoch, wire.TypeGroupConsume, service.ObjectOf(c.shards[0].Stream(), c.group)); cause != nil {
+			_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) { c.fail(cause) }))
 		}
 	}
 	if st.pending.count.Load() > 0 {
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
-			for a := range st.groups.polls {
-				if grants.Authorize(requestRequirements[wire.TypeGroupPoll], service.ObjectOf(a.Shard.Stream(), a.Group)) != nil {
-					a.end(l) // the next one is refused
+			for poll := range st.groups.polls {
+				if grants.Authorize(requestRequirements[wire.TypeGroupPoll], service.ObjectOf(poll.Shard.Stream(), poll.Group)) != nil {
+					poll.cancelPoll(l) // the next one is refused
 				}
 			}
 		}))
 	}
 }
 
-// judge ends the subscription when its client may not read any more what it brings.
-func (sub *subscription) judge() {
-	stop, st := sub.stop.Load(), sub.client
-	if stop == nil || sub.judged == st.session.Epoch() {
+// reauthorize ends the subscription when its client may not read any more what it brings.
+func (sub *subscription) reauthorize() {
+	stop, st := sub.cancel.Load(), sub.client
+	if stop == nil || sub.authorizedEpoch == st.session.Epoch() {
 		return // or it is about to begin, and will be judged then
 	}
-	request, on := wire.TypeSubscribe, service.ObjectOf(sub.shard.Stream())
+	request, object := wire.TypeSubscribe, service.ObjectOf(sub.shard.Stream())
 	if w := sub.watch; w != nil {
-		request, on = wire.TypeCacheWatch, service.KeySubresource(w.Key, w.Prefix)(on)
+		request, object = wire.TypeCacheWatch, service.KeySubresource(w.Key, w.Prefix)(object)
 	}
-	if why := st.reauthorizer.checkOperation(&sub.judged, request, on); why != nil {
-		(*stop)(why)
+	if cause := st.reauthorizer.checkOperation(&sub.authorizedEpoch, request, object); cause != nil {
+		(*stop)(cause)
 	}
 }
 
 // checkOperation says why the client may not go on with what it once asked for; nil when it may, and judged is then the epoch for
 // which it may. A session that has ended takes its connection along, and its client goes on elsewhere.
-func (z *reauthorizer) checkOperation(judged *uint64, request string, on rbac.Object) *refusal {
-	epoch, err := z.stream.session.Reauthorize(requestRequirements[request], on)
+func (z *reauthorizer) checkOperation(authorizedEpoch *uint64, request string, object rbac.Object) *rejection {
+	epoch, err := z.stream.session.Reauthorize(requestRequirements[request], object)
 	if epoch != 0 {
-		*judged = epoch
+		*authorizedEpoch = epoch
 	}
-	return refusalFor(err)
+	return rejectionFor(err)
 }

@@ -73,7 +73,7 @@ func (sub *subscription) reencode(frames []*fanout.Frame) (b []byte, n int, shar
 		sub.buffer = sub.encode(sub.buffer[:0], frames[:n])
 		return sub.buffer, n, nil
 	}
-	shared = sub.conn.server.encodings.acquire(encodingKey{frames[0], sub.layout, sub.attributes})
+	shared = sub.conn.server.encodings.acquire(encodingKey{frames[0], sub.layout, sub.readsAttributes})
 	shared.once.Do(func() { shared.bytes = sub.encode(nil, frames[:1]) })
 	return shared.bytes, 1, shared
 }

@@ -10,55 +10,55 @@ import (
 )
 
 const (
-	// maxRefusedBatches bounds the refusals that a stream remembers, besides the publishes that it may have on their
+	// maxRejectedBatches bounds the refusals that a stream remembers, besides the publishes that it may have on their
 	// way: what was sent behind a refused one, before its answer arrived, is among these. Beyond it the oldest is
 	// forgotten, and batches behind that one are answered as the shard does.
-	maxRefusedBatches = 1024
-	// refusedFor is how long a refusal is remembered, besides the time that a batch may wait: longer than what was sent
+	maxRejectedBatches = 1024
+	// rejectedBatchTTL is how long a refusal is remembered, besides the time that a batch may wait: longer than what was sent
 	// before its answer arrived is on its way.
-	refusedFor = 5 * time.Second
+	rejectedBatchTTL = 5 * time.Second
 )
 
-// A refusedBatch is a batch of an idempotent producer that was refused for now, wherever that was: by the stream's
+// A rejectedBatch is a batch of an idempotent producer that was refused for now, wherever that was: by the stream's
 // reader, for want of a slot, or by the shard. Until it comes again, the shard finds a gap in front of those sent
 // behind it.
-type refusedBatch struct {
-	producer uint64
-	shard    *shard.Shard // nil when none was found: then it stands for all
-	why      *refusal
-	until    time.Duration // on the clock of the loops; then it is forgotten
+type rejectedBatch struct {
+	producerID uint64
+	shard      *shard.Shard // nil when none was found: then it stands for all
+	reason     *rejection
+	expiresAt  time.Duration // on the clock of the loops; then it is forgotten
 }
 
-// keepOrder is called on the session's loop with an idempotent batch that was not appended. One that the shard finds
+// propagateRejection is called on the session's loop with an idempotent batch that was not appended. One that the shard finds
 // out of order behind a refused batch is refused in the same way: sequence_gap and unknown_producer would end the
 // producer, which has done nothing wrong.
-func (w *responseWriter) keepOrder(l *core.Loop, p *publish) {
+func (w *responseWriter) propagateRejection(l *core.Loop, p *publish) {
 	st := p.run.stream
-	why := p.failed
+	cause := p.rejected
 	if p.Outcome != shard.Pending {
-		why = p.outcome(st.features) // also of a batch that was answered as unacknowledged before
+		cause = p.outcomeRejection(st.features) // also of a batch that was answered as unacknowledged before
 	}
-	if why == nil {
+	if cause == nil {
 		return
 	}
 	now := l.Now()
-	switch class := why.class(); {
-	case why.producer.Kind == wire.RefusalSequenceGap, why.producer.Kind == wire.RefusalUnknownProducer:
-		i := slices.IndexFunc(w.refused, func(r refusedBatch) bool {
-			return r.producer == p.ProducerID && (r.shard == nil || r.shard == p.Shard) && r.until > now
+	switch class := cause.retryClass(); {
+	case cause.producerReason.Kind == wire.RefusalSequenceGap, cause.producerReason.Kind == wire.RefusalUnknownProducer:
+		i := slices.IndexFunc(w.rejectedBatches, func(r rejectedBatch) bool {
+			return r.producerID == p.ProducerID && (r.shard == nil || r.shard == p.Shard) && r.expiresAt > now
 		})
 		if i >= 0 && !p.TimedOut() {
-			p.failed = w.refused[i].why
+			p.rejected = w.rejectedBatches[i].reason
 		}
-	case why.producer.Kind == 0 &&
-		(class == wire.RetryRetry || class == wire.RetryAfter || why.code == wire.CodeLeadershipLost):
-		w.refused = slices.DeleteFunc(w.refused, func(r refusedBatch) bool {
-			return r.producer == p.ProducerID && r.shard == p.Shard
+	case cause.producerReason.Kind == 0 &&
+		(class == wire.RetryRetry || class == wire.RetryAfter || cause.code == wire.CodeLeadershipLost):
+		w.rejectedBatches = slices.DeleteFunc(w.rejectedBatches, func(r rejectedBatch) bool {
+			return r.producerID == p.ProducerID && r.shard == p.Shard
 		})
-		if len(w.refused) == min(st.conn.server.window(), maxRefusedBatches) {
-			w.refused = slices.Delete(w.refused, 0, 1)
+		if len(w.rejectedBatches) == min(st.conn.server.publishWindow(), maxRejectedBatches) {
+			w.rejectedBatches = slices.Delete(w.rejectedBatches, 0, 1)
 		}
-		until := now + st.conn.server.limits.Load().QueueWait + refusedFor
-		w.refused = append(w.refused, refusedBatch{p.ProducerID, p.Shard, why, until})
+		until := now + st.conn.server.limits.Load().QueueWait + rejectedBatchTTL
+		w.rejectedBatches = append(w.rejectedBatches, rejectedBatch{p.ProducerID, p.Shard, cause, until})
 	}
 }

@@ -12,19 +12,19 @@ import (
 
 // The refusals that a stream remembers are bounded in number, by as many as it may have on their way, and in time. Then
 // the shard's own answer comes through.
-func TestRefusedBatchesAreForgotten(t *testing.T) {
+func TestRejectedBatchesExpire(t *testing.T) {
 	var clock atomic.Int64
-	f := start(t, fixtureOptions{cores: 1, now: func() time.Duration { return time.Duration(clock.Load()) }, change: func(c *testConfig) {
+	f := startServer(t, fixtureOptions{cores: 1, now: func() time.Duration { return time.Duration(clock.Load()) }, change: func(c *testConfig) {
 		c.Quotas = service.QuotaConfig{Tenants: map[string]service.Quota{"t1": {MsgsPerSec: 1}}, Burst: time.Millisecond}
 	}})
 	f.createStream("updates", 1, 0)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	k.publish(batch(0, "updates", "", "x", "y", "z")) // uses the quota up
-	k.ack()
-	producers := uint64(f.server.window() + 1)
+	k.readAck()
+	producers := uint64(f.server.publishWindow() + 1)
 	for id := range producers {
 		k.publish(idempotent(id, id, 0))
-		if e, ok := k.message().(*wire.PublishError); !ok || e.Reason != wire.ReasonTenantQuota {
+		if e, ok := k.readMessage().(*wire.PublishError); !ok || e.Reason != wire.ReasonTenantQuota {
 			t.Fatalf("producer %d: %+v", id, e)
 		}
 	}
@@ -32,7 +32,7 @@ func TestRefusedBatchesAreForgotten(t *testing.T) {
 	behind := func(producer uint64, remembered bool) {
 		t.Helper()
 		k.publish(idempotent(0, producer, 1))
-		switch m := k.message().(type) {
+		switch m := k.readMessage().(type) {
 		case *wire.PublishError:
 			if !remembered || m.Reason != wire.ReasonTenantQuota {
 				t.Errorf("producer %d: %+v", producer, m)
@@ -48,6 +48,6 @@ func TestRefusedBatchesAreForgotten(t *testing.T) {
 	behind(0, false) // the oldest
 	behind(1, true)
 	behind(producers-1, true)
-	clock.Add(int64(f.server.limits.Load().QueueWait + refusedFor))
+	clock.Add(int64(f.server.limits.Load().QueueWait + rejectedBatchTTL))
 	behind(producers-1, false)
 }

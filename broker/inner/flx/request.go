@@ -35,7 +35,7 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 	}
 	switch m := m.(type) {
 	case *wire.PublishMessage:
-		return st.publishes.handleBatch(c, batchOf(m))
+		return st.publishes.handleBatch(c, singleRecordBatch(m))
 	case *wire.PublishBatch:
 		return st.publishes.handleBatch(c, m)
 	case *wire.PublishIdempotent:
@@ -45,7 +45,7 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 	case *wire.Commit:
 		return st.publishes.handleCommit(c, m)
 	case *wire.PublishWidth:
-		st.router.setWidth(m)
+		st.router.setShardLayout(m)
 		return nil
 	case *wire.CacheGet, *wire.CachePut, *wire.CacheDelete, *wire.CachePutIf, *wire.CacheDeleteIf, *wire.CounterGet,
 		*wire.CounterAdd, *wire.StateGet:
@@ -56,17 +56,17 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 		return nil
 	}
 	if _, ok := m.(*wire.Deliver); ok {
-		if f := st.subscriptions.sharedFeed(); f != nil {
-			f.deliver()
+		if f := st.subscriptions.inlineEventMux(); f != nil {
+			f.startDelivery()
 			return nil
 		}
 	}
-	if refused := h.checkRequestRate(); refused != nil {
-		return st.outbox.rejectWith(refused)
+	if rejected := h.checkRequestRate(); rejected != nil {
+		return st.outbox.rejectWith(rejected)
 	}
 	switch m := m.(type) {
 	case *wire.ProducerInit:
-		return st.outbox.reply(&wire.ProducerInitOK{RequestID: m.RequestID, ProducerID: st.conn.server.random()})
+		return st.outbox.reply(&wire.ProducerInitOK{RequestID: m.RequestID, ProducerID: st.conn.server.randomUint64()})
 	case *wire.Subscribe:
 		return st.subscriptions.handleSubscribe(m)
 	case *wire.CacheWatch:
@@ -105,8 +105,8 @@ func (h *messageHandler) handleUnlisted(m wire.Message) error {
 	if auth, ok := m.(*wire.Auth); ok {
 		return st.authenticator.renewSession(auth)
 	}
-	if refused := h.checkRequestRate(); refused != nil {
-		return st.outbox.rejectWith(refused)
+	if rejected := h.checkRequestRate(); rejected != nil {
+		return st.outbox.rejectWith(rejected)
 	}
 	if m, ok := m.(*wire.Unknown); ok {
 		return h.replyUnsupported(m.Unsupported())
@@ -115,23 +115,23 @@ func (h *messageHandler) handleUnlisted(m wire.Message) error {
 }
 
 // checkRequestRate counts a request that is no publish against what a connection may ask in a second.
-func (h *messageHandler) checkRequestRate() *refusal {
+func (h *messageHandler) checkRequestRate() *rejection {
 	st := h.stream
 	server := st.conn.server
-	limit := server.limits.Load().Requests
+	limit := server.limits.Load().RequestsPerSecond
 	if limit < 0 {
 		return nil
 	}
-	wait := st.conn.requests.Take(server.group.NowOffCore(), limit)
+	wait := st.conn.requestRate.Take(server.group.NowOffCore(), limit)
 	if wait == 0 {
 		return nil
 	}
-	server.counts.requestsRefused.Add(1)
-	why := fmt.Sprintf("more than %d requests a second on one connection; ask less often, or over more connections",
+	server.counters.requestsRejected.Add(1)
+	cause := fmt.Sprintf("more than %d requests a second on one connection; ask less often, or over more connections",
 		limit)
-	st.conn.warn(netio.LogRequestRate, "%s", why)
-	return &refusal{
-		code: wire.CodeLimitExceeded, retry: wire.RetryAfter, message: why,
+	st.conn.warn(netio.LogRequestRate, "%s", cause)
+	return &rejection{
+		code: wire.CodeLimitExceeded, retryOverride: wire.RetryAfter, message: cause,
 		retryAfterMillis: uint64((wait + time.Millisecond - 1) / time.Millisecond),
 	}
 }
@@ -142,14 +142,14 @@ func (h *messageHandler) handleUnidirectional(c *flow.Chunk, m wire.Message) err
 	switch m := m.(type) {
 	case *wire.PublishMessage:
 		if m.Ack == wire.AckNone {
-			return st.publishes.handleBatch(c, batchOf(m))
+			return st.publishes.handleBatch(c, singleRecordBatch(m))
 		}
 	case *wire.PublishBatch:
 		if m.Ack == wire.AckNone {
 			return st.publishes.handleBatch(c, m)
 		}
 	case *wire.PublishWidth:
-		st.router.setWidth(m)
+		st.router.setShardLayout(m)
 		return nil
 	}
 	return errEndStream
@@ -169,11 +169,11 @@ func (h *messageHandler) rejectMalformed(err error) error {
 		case wire.TypePublish, wire.TypePublishBatch, wire.TypePublishIdempotent, wire.TypePublishIf:
 			if bad.HasRequestID {
 				return st.publishes.rejectPublish(bad.RequestID, true,
-					&refusal{code: wire.CodeInvalidRequest, message: err.Error()})
+					&rejection{code: wire.CodeInvalidRequest, message: err.Error()})
 			}
 		}
 	}
-	e := st.errorFor(&refusal{code: wire.CodeInvalidRequest, message: err.Error()})
+	e := st.errorFor(&rejection{code: wire.CodeInvalidRequest, message: err.Error()})
 	if bad != nil && st.features.Has(wire.FeatureSharedStream) {
 		e.RequestID, e.HasRequestID = bad.RequestID, bad.HasRequestID
 	}
@@ -194,8 +194,8 @@ func (h *messageHandler) replyUnsupported(m *wire.Unsupported) error {
 	return st.outbox.reply(m)
 }
 
-// batchOf is a publish of one record as a batch.
-func batchOf(m *wire.PublishMessage) *wire.PublishBatch {
+// singleRecordBatch is a publish of one record as a batch.
+func singleRecordBatch(m *wire.PublishMessage) *wire.PublishBatch {
 	return &wire.PublishBatch{
 		Scope: m.Scope, Count: 1, Records: record.Append(nil, m.Payload),
 		Key: m.Key, HasKey: m.HasKey, Shard: m.Shard, HasShard: m.HasShard,
@@ -210,8 +210,8 @@ func (s *Server) ownerOf(shard *shard.Shard) wire.ShardOwner {
 		if owner.NodeID, owner.Addr, owner.Generation = leader.NodeID, leader.Addr, leader.Generation; leader.NodeID == "" {
 			owner.Unavailable = wire.ReasonOwnerUnavailable
 		}
-	} else if s.announced() {
-		b := s.brokers[int(shard.Owner())%len(s.brokers)]
+	} else if s.advertisesCorePorts() {
+		b := s.coreEndpoints[int(shard.Owner())%len(s.coreEndpoints)]
 		owner.NodeID, owner.Addr, owner.Generation = b.NodeID, b.Addr, 1
 	}
 	return owner

@@ -60,7 +60,7 @@ var requestRequirements = map[string]rbac.Requirement{
 
 // These requirements are looked up once, because binary frames have no message type to look up.
 var (
-	publishing = requestRequirements[wire.TypePublish]
-	serving    = requestRequirements["serve"]
-	reading    = requestRequirements[wire.TypeCacheGet] // for the answer to cache_delete
+	publishRequirement   = requestRequirements[wire.TypePublish]
+	serveRequirement     = requestRequirements["serve"]
+	cacheReadRequirement = requestRequirements[wire.TypeCacheGet] // for the answer to cache_delete
 )

@@ -6,16 +6,16 @@ import (
 	"felix/netio/wire"
 )
 
-// appendAnswer appends the frame that answers p.
-func (p *publish) appendAnswer(dst []byte) []byte {
-	if p.raw != nil {
-		return append(dst, p.raw...)
+// appendResponse appends the frame that answers p.
+func (p *publish) appendResponse(dst []byte) []byte {
+	if p.encodedResponse != nil {
+		return append(dst, p.encodedResponse...)
 	}
 	st := p.run.stream
-	refused := p.refusal(st.features)
-	asJSON := p.json || p.Idempotent && !st.features.Has(wire.FeatureNamedShard)
+	rejected := p.finalRejection(st.features)
+	asJSON := p.respondInJSON || p.Idempotent && !st.features.Has(wire.FeatureNamedShard)
 	isCommit := p.Commit != nil && p.Commit.Changes != nil
-	if refused == nil {
+	if rejected == nil {
 		if isCommit {
 			return wire.AppendMessage(dst, &wire.CommitOK{
 				RequestID: p.requestID, Offset: p.Base,
@@ -28,41 +28,41 @@ func (p *publish) appendAnswer(dst []byte) []byte {
 				&wire.PublishOK{RequestID: p.requestID, Offset: p.Base, HasOffset: hasOffset})
 		}
 		if p.Forwarded && st.flags.Has(wire.FlagAckOwner) {
-			if owner := st.conn.coreState.forwardedTo(p.Shard); owner.NodeID != "" {
+			if owner := st.conn.coreState.cachedLeaderOf(p.Shard); owner.NodeID != "" {
 				return wire.AppendAck(dst, &wire.Ack{RequestID: p.requestID, Owner: &owner, Offset: p.Base, HasOffset: hasOffset})
 			}
 		}
 		return wire.AppendAckOK(dst, p.requestID, p.Base, hasOffset)
 	}
-	if refused.producer.Kind != 0 {
+	if rejected.producerReason.Kind != 0 {
 		return wire.AppendMessage(dst,
-			&wire.PublishRefused{RequestID: p.requestID, Reason: refused.producer, Message: refused.message})
+			&wire.PublishRefused{RequestID: p.requestID, Reason: rejected.producerReason, Message: rejected.message})
 	}
-	if isCommit || refused.moved != nil {
-		return wire.AppendMessage(dst, st.refusalMessage(refused, p.requestID))
+	if isCommit || rejected.movedShard != nil {
+		return wire.AppendMessage(dst, st.rejectionMessage(rejected, p.requestID))
 	}
 	if asJSON {
-		return wire.AppendMessage(dst, &wire.PublishError{RequestID: p.requestID, Error: *st.errorFor(refused)})
+		return wire.AppendMessage(dst, &wire.PublishError{RequestID: p.requestID, Error: *st.errorFor(rejected)})
 	}
 	hasCode := st.features.Has(wire.FeatureErrorCodes) && st.flags.Has(wire.FlagAckCode)
 	return wire.AppendAck(dst, &wire.Ack{
-		RequestID: p.requestID, Failed: true, Message: refused.message,
-		Code: refused.code, Retry: refused.class(), HasCode: hasCode,
-		Reason: refused.reason, RetryAfterMillis: refused.retryAfterMillis,
-		HasDetail: hasCode && refused.hasDetail() && st.flags.Has(wire.FlagAckDetail),
+		RequestID: p.requestID, Failed: true, Message: rejected.message,
+		Code: rejected.code, Retry: rejected.retryClass(), HasCode: hasCode,
+		Reason: rejected.reason, RetryAfterMillis: rejected.retryAfterMillis,
+		HasDetail: hasCode && rejected.hasDetail() && st.flags.Has(wire.FlagAckDetail),
 	})
 }
 
-// refusal says why p was not appended; nil when it was, or had been before.
-func (p *publish) refusal(client wire.Features) *refusal {
-	if p.failed != nil {
-		return p.failed
+// finalRejection says why p was not appended; nil when it was, or had been before.
+func (p *publish) finalRejection(client wire.Features) *rejection {
+	if p.rejected != nil {
+		return p.rejected
 	}
-	return p.outcome(client)
+	return p.outcomeRejection(client)
 }
 
-// outcome is refusal for what the shard has said.
-func (p *publish) outcome(client wire.Features) *refusal {
+// outcomeRejection is refusal for what the shard has said.
+func (p *publish) outcomeRejection(client wire.Features) *rejection {
 	switch p.Outcome {
 	case shard.Appended, shard.Duplicate:
 		return nil
@@ -70,28 +70,28 @@ func (p *publish) outcome(client wire.Features) *refusal {
 		if p.Outcome == shard.SequenceReused && !client.Has(wire.FeatureSequenceReused) {
 			return nil // as older clients expect; nothing was appended
 		}
-		return numberRefusal(p.Outcome, p.ProducerID, p.Sequence, p.ExpectedSequence)
+		return sequenceRejection(p.Outcome, p.ProducerID, p.Sequence, p.ExpectedSequence)
 	case shard.OffsetMismatch:
-		return outOfOrder(wire.RefusalReason{Kind: wire.RefusalOffsetMismatch, Tail: p.Base},
+		return producerRejection(wire.RefusalReason{Kind: wire.RefusalOffsetMismatch, Tail: p.Base},
 			"the shard's next offset is %d, not %d; nothing was appended", p.Base, p.Commit.Expected)
 	}
-	return refusalFor(service.AppendError(&p.Append))
+	return rejectionFor(service.AppendError(&p.Append))
 }
 
-// numberRefusal says why a shard has not taken a batch or a write for its number; nil for other outcomes.
-func numberRefusal(o shard.Outcome, producer, sequence, expected uint64) *refusal {
+// sequenceRejection says why a shard has not taken a batch or a write for its number; nil for other outcomes.
+func sequenceRejection(o shard.Outcome, producer, sequence, expected uint64) *rejection {
 	switch o {
 	case shard.SequenceGap:
-		return outOfOrder(wire.RefusalReason{Kind: wire.RefusalSequenceGap, Expected: expected},
+		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceGap, Expected: expected},
 			"sequence %d is ahead: %d comes next", sequence, expected)
 	case shard.UnknownProducer:
-		return outOfOrder(wire.RefusalReason{Kind: wire.RefusalUnknownProducer},
+		return producerRejection(wire.RefusalReason{Kind: wire.RefusalUnknownProducer},
 			"producer %d is not known here: start again at sequence 0 with a new id", producer)
 	case shard.SequenceExpired:
-		return outOfOrder(wire.RefusalReason{Kind: wire.RefusalSequenceExpired},
+		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceExpired},
 			"sequence %d is older than what is remembered", sequence)
 	case shard.SequenceReused:
-		return outOfOrder(wire.RefusalReason{Kind: wire.RefusalSequenceReused},
+		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceReused},
 			"sequence %d was used for other payloads", sequence)
 	}
 	return nil

@@ -13,50 +13,50 @@ import (
 type shardRouter struct {
 	stream *clientStream
 
-	widths      map[string]width // shard counts from publish_width messages, by scopeKey
-	widthStream *shard.Stream    // the stream of the previous request
-	width       width            // the entry of widths for widthStream
+	layouts    map[string]shardLayout // shard counts from publish_width messages, by scopeKey
+	lastStream *shard.Stream          // the stream of the previous request
+	lastLayout shardLayout            // the entry of widths for lastStream
 }
 
-// maxWidths bounds the widths a stream remembers; beyond it they are forgotten, and keyed batches are routed by what
+// maxShardLayouts bounds the widths a stream remembers; beyond it they are forgotten, and keyed batches are routed by what
 // the broker knows.
-const maxWidths = 1024
+const maxShardLayouts = 1024
 
-type width struct {
+type shardLayout struct {
 	shards  uint32
 	routing record.Routing
 }
 
-// A target is what a request says about the shard it is for.
-type target struct {
+// A routeTarget is what a request says about the shard it is for.
+type routeTarget struct {
 	tenant, namespace, stream []byte
 	key                       []byte
 	hasKey                    bool // an empty key is a key
 	shard                     uint32
 	hasShard                  bool
-	width                     width              // by which shard was chosen; zero when it is not known
+	layout                    shardLayout        // by which shard was chosen; zero when it is not known
 	incarnation               record.Incarnation // that the client expects; zero accepts any
 }
 
-func targetOf(s wire.Scope, key []byte, hasKey bool, shard uint32, hasShard bool) target {
-	return target{[]byte(s.TenantID), []byte(s.Namespace), []byte(s.Stream), key, hasKey, shard, hasShard, width{},
+func newRouteTarget(s wire.Scope, key []byte, hasKey bool, shard uint32, hasShard bool) routeTarget {
+	return routeTarget{[]byte(s.TenantID), []byte(s.Namespace), []byte(s.Stream), key, hasKey, shard, hasShard, shardLayout{},
 		s.Incarnation}
 }
 
 // checkIncarnation rejects a request whose offsets belong to another incarnation of s.
-func checkIncarnation(s *shard.Stream, expected record.Incarnation) *refusal {
+func checkIncarnation(s *shard.Stream, expected record.Incarnation) *rejection {
 	if expected == 0 || expected == s.Incarnation() {
 		return nil
 	}
-	r := refusef(wire.CodeInvalidRequest, "stream %s is incarnation %d, not %d: it was recreated, "+
+	r := rejectf(wire.CodeInvalidRequest, "stream %s is incarnation %d, not %d: it was recreated, "+
 		"restored or emptied by a restart; discard saved offsets and start again from the earliest "+
 		"or latest record", s.Config.Name, s.Incarnation(), expected)
 	r.reason = wire.ReasonIncarnationMismatch
 	return r
 }
 
-func noShard(s *shard.Stream, shard uint32) *refusal {
-	return refusef(wire.CodeInvalidRequest, "shard %d is out of range: stream %s has %d", shard, s.Config.Name,
+func shardOutOfRange(s *shard.Stream, shard uint32) *rejection {
+	return rejectf(wire.CodeInvalidRequest, "shard %d is out of range: stream %s has %d", shard, s.Config.Name,
 		len(s.Shards))
 }
 
@@ -67,48 +67,48 @@ func scopeKey[S ~string | ~[]byte](tenant, namespace, name S) string {
 
 // resolve is service.Session.Resolve with the error converted for the client.
 func (sr *shardRouter) resolve(
-	need *rbac.Requirement, of service.Subresource, tenant, namespace, name []byte,
-) (*shard.Stream, *refusal) {
-	found, err := sr.stream.session.Resolve(need, of, tenant, namespace, name)
-	return found, refusalFor(err)
+	need *rbac.Requirement, subresource service.Subresource, tenant, namespace, name []byte,
+) (*shard.Stream, *rejection) {
+	found, err := sr.stream.session.Resolve(need, subresource, tenant, namespace, name)
+	return found, rejectionFor(err)
 }
 
 // requireLeader rejects a request that shards do not forward, unless this broker leads the shard.
-func (sr *shardRouter) requireLeader(sh *shard.Shard) *refusal {
-	return refusalFor(service.RequireLeader(sr.stream.conn.transport.Context(), sh))
+func (sr *shardRouter) requireLeader(sh *shard.Shard) *rejection {
+	return rejectionFor(service.RequireLeader(sr.stream.conn.transport.Context(), sh))
 }
 
 // route picks the shard. An explicit shard beats the key; no key is shard 0.
-func (sr *shardRouter) route(need *rbac.Requirement, of service.Subresource, to target) (*shard.Shard, *refusal) {
-	s, refused := sr.resolve(need, of, to.tenant, to.namespace, to.stream)
-	if refused == nil {
-		refused = checkIncarnation(s, to.incarnation)
+func (sr *shardRouter) route(need *rbac.Requirement, subresource service.Subresource, to routeTarget) (*shard.Shard, *rejection) {
+	s, rejected := sr.resolve(need, subresource, to.tenant, to.namespace, to.stream)
+	if rejected == nil {
+		rejected = checkIncarnation(s, to.incarnation)
 	}
-	if refused != nil {
-		return nil, refused
+	if rejected != nil {
+		return nil, rejected
 	}
 	shards := uint32(len(s.Shards))
-	if s != sr.widthStream {
-		sr.widthStream, sr.width = s, width{}
-		if len(sr.widths) > 0 {
-			sr.width = sr.widths[scopeKey(to.tenant, to.namespace, to.stream)]
+	if s != sr.lastStream {
+		sr.lastStream, sr.lastLayout = s, shardLayout{}
+		if len(sr.layouts) > 0 {
+			sr.lastLayout = sr.layouts[scopeKey(to.tenant, to.namespace, to.stream)]
 		}
 	}
-	w := sr.width
+	w := sr.lastLayout
 	if to.hasShard {
-		w = to.width
+		w = to.layout
 	}
 	stale := w.shards != 0 && (w.shards != shards || w.routing != s.Config.Routing)
 	switch {
 	case len(to.key) > shard.MaxKeyBytes:
-		return nil, refusef(wire.CodeInvalidRequest, "the key has %d bytes; give at most %d", len(to.key),
+		return nil, rejectf(wire.CodeInvalidRequest, "the key has %d bytes; give at most %d", len(to.key),
 			shard.MaxKeyBytes)
 	case stale && (to.hasShard || to.hasKey):
-		return nil, refusef(wire.CodeStaleWidth,
+		return nil, rejectf(wire.CodeStaleWidth,
 			"stream %s has %d shards (%s), the client routed by %d (%s); ask the width again",
 			to.stream, shards, s.Config.Routing, w.shards, w.routing)
 	case to.hasShard && to.shard >= shards:
-		return nil, noShard(s, to.shard)
+		return nil, shardOutOfRange(s, to.shard)
 	case to.hasShard:
 		return s.Shards[to.shard], nil
 	case !to.hasKey:
@@ -117,14 +117,14 @@ func (sr *shardRouter) route(need *rbac.Requirement, of service.Subresource, to 
 	return s.ShardFor(to.key, true), nil
 }
 
-// setWidth remembers the width that the client routes the keyed batches of this stream by. It is not answered.
-func (sr *shardRouter) setWidth(m *wire.PublishWidth) {
+// setShardLayout remembers the width that the client routes the keyed batches of this stream by. It is not answered.
+func (sr *shardRouter) setShardLayout(m *wire.PublishWidth) {
 	if m.TenantID != sr.stream.session.Tenant || len(m.Namespace) > wire.MaxNameBytes || len(m.Stream) > wire.MaxNameBytes {
 		return // no batch of this stream reaches such a name
 	}
-	if sr.widths == nil || len(sr.widths) >= maxWidths {
-		sr.widths = make(map[string]width)
+	if sr.layouts == nil || len(sr.layouts) >= maxShardLayouts {
+		sr.layouts = make(map[string]shardLayout)
 	}
-	sr.widths[scopeKey(m.TenantID, m.Namespace, m.Stream)] = width{m.Shards, m.Routing}
-	sr.widthStream = nil // the next request looks its width up again
+	sr.layouts[scopeKey(m.TenantID, m.Namespace, m.Stream)] = shardLayout{m.Shards, m.Routing}
+	sr.lastStream = nil // the next request looks its width up again
 }

@@ -17,9 +17,9 @@ import (
 // Tests named after faults that brokers of this kind have had.
 
 // Herd wake-up: k slots that come back admit k publishes and touch no other, in the pass that frees them.
-func TestSeedHerdWakeUp(t *testing.T) {
+func TestFreedSlotsWakeNoExtraWaiters(t *testing.T) {
 	for _, k := range []int{1, 3, 50} {
-		f := start(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.Limits.QueueWait = time.Minute }})
+		f := startServer(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.Limits.QueueWait = time.Minute }})
 		stream := f.createStream("updates", 2, fanout.DropNew)
 		key := ""
 		for i := 0; key == ""; i++ { // of a shard on core 1: what core 0 admits ends in a later pass
@@ -28,23 +28,23 @@ func TestSeedHerdWakeUp(t *testing.T) {
 			}
 		}
 		slots, n := f.service.Dispatcher(0).Slots, f.server.limits.Load().Slots
-		free := f.fill()
+		free := f.occupySlots()
 		const peers, each = 5, 40
-		var talks []*talk
+		var talks []*testStream
 		d := f.dialer()
 		for range peers {
 			conn, err := d.dialTo(netip.AddrPortFrom(f.server.Addr().Addr(), f.server.Ports()[0]), "felix/1")
 			if err != nil {
 				t.Fatal(err)
 			}
-			talk := (&peer{f: f, conn: conn}).authed()
+			talk := (&peer{f: f, conn: conn}).openAuthenticated()
 			for i := range uint64(each) {
 				talk.publish(batch(i+1, "updates", key, "x"))
 			}
 			talks = append(talks, talk)
 		}
-		f.waiting(peers * each)
-		f.on(0, func(l *core.Loop) {
+		f.awaitSlotWaiters(peers * each)
+		f.runOnCore(0, func(l *core.Loop) {
 			before := slots().Stats()
 			slots().Release(l, k)
 			after := slots().Stats()
@@ -54,7 +54,7 @@ func TestSeedHerdWakeUp(t *testing.T) {
 		})
 		for _, talk := range talks { // each that ends lets one in
 			for i := range uint64(each) {
-				if a := talk.ack(); a.Failed || a.RequestID != i+1 {
+				if a := talk.readAck(); a.Failed || a.RequestID != i+1 {
 					t.Fatalf("ack %+v, want %d", a, i+1)
 				}
 			}
@@ -62,7 +62,7 @@ func TestSeedHerdWakeUp(t *testing.T) {
 		if s := f.server.Stats(); s.WaitersAdmitted != peers*each || s.WaitersAdmitted != s.SlotsFreedWhileWaiting {
 			t.Errorf("%d admissions for %d freed slots", s.WaitersAdmitted, s.SlotsFreedWhileWaiting)
 		}
-		f.on(0, func(l *core.Loop) {
+		f.runOnCore(0, func(l *core.Loop) {
 			for range k {
 				slots().Acquire(l, &core.Waiter{}) // free gives back as many as fill took
 			}
@@ -72,33 +72,33 @@ func TestSeedHerdWakeUp(t *testing.T) {
 }
 
 // Stalled control stream: a stream that waits with all it may hold holds up no other stream of its connection.
-func TestSeedStalledControlStream(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1})
+func TestStalledStreamDoesNotBlockItsConnection(t *testing.T) {
+	f := startServer(t, fixtureOptions{cores: 1})
 	f.createStream("updates", 2, fanout.DropNew)
-	free := f.fill()
+	free := f.occupySlots()
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	const n = 3000
 	sent := make(chan struct{})
 	go func() {
 		defer close(sent)
 		var all []byte
 		for range n {
-			all = wire.AppendPublish(all, plain("updates", "", "0123456789"))
+			all = wire.AppendPublish(all, unackedBatch("updates", "", "0123456789"))
 		}
-		k.raw(all)
+		k.writeRaw(all)
 	}()
 	window := int64(f.server.limits.Load().UnackedWindow)
 	waitFor(t, "the stream to hold all it may", func() bool { return f.server.Stats().SlotsWaiting == window })
-	p.alive()
-	sub := p.authed()
+	p.assertAlive()
+	sub := p.openAuthenticated()
 	sub.send(subscribeTo("updates", 0, record.Start{}))
-	if _, ok := sub.message().(*wire.Subscribed); !ok {
+	if _, ok := sub.readMessage().(*wire.Subscribed); !ok {
 		t.Fatal("not subscribed")
 	}
 	e := p.acceptEvents()
-	other := p.authed() // a full queue on one stream is not one on another: this one waits for itself
-	other.publish(plain("updates", "", "other"))
+	other := p.openAuthenticated() // a full queue on one stream is not one on another: this one waits for itself
+	other.publish(unackedBatch("updates", "", "other"))
 	waitFor(t, "the other stream's", func() bool { return f.server.Stats().SlotsWaiting == window+1 })
 	if s := f.server.Stats(); s.SlotsWaiting != window+1 || s.PublishRecords != 0 {
 		t.Errorf("stats %+v", s)
@@ -115,16 +115,16 @@ func TestSeedStalledControlStream(t *testing.T) {
 }
 
 // Unbounded finish on shutdown: neither Drain nor Close waits for ever for publishes that nothing ends.
-func TestSeedUnboundedFinishOnShutdown(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) {
+func TestShutdownDoesNotWaitForever(t *testing.T) {
+	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) {
 		c.Limits.QueueWait, c.Limits.AckWait = time.Hour, 50*time.Millisecond
 	}})
 	f.createStream("updates", 1, fanout.DropNew)
-	free := f.fill()
-	k := f.connect().authed()
-	k.publish(plain("updates", "", "x"))
+	free := f.occupySlots()
+	k := f.connect().openAuthenticated()
+	k.publish(unackedBatch("updates", "", "x"))
 	k.publish(batch(1, "updates", "", "x"))
-	f.waiting(2)
+	f.awaitSlotWaiters(2)
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
 	if err := f.server.Drain(ctx); !errors.Is(err, context.DeadlineExceeded) {
@@ -144,38 +144,38 @@ func TestSeedUnboundedFinishOnShutdown(t *testing.T) {
 }
 
 // A publish to a stream that was deleted and made again goes to the new one, and none that was for the old one does.
-func TestSeedDeletedAndRecreatedStream(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1})
+func TestPublishToRecreatedStream(t *testing.T) {
+	f := startServer(t, fixtureOptions{cores: 1})
 	f.createStream("updates", 1, fanout.DropNew)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	for i := range uint64(3) {
 		k.publish(batch(i+1, "updates", "", "old"))
-		if a := k.ack(); a.Failed || a.Offset != record.Offset(i) {
+		if a := k.readAck(); a.Failed || a.Offset != record.Offset(i) {
 			t.Fatalf("ack %+v", a)
 		}
 	}
 	k.publish(idempotent(4, 7, 0))
-	if m, ok := k.message().(*wire.PublishOK); !ok || m.Offset != 3 {
+	if m, ok := k.readMessage().(*wire.PublishOK); !ok || m.Offset != 3 {
 		t.Fatalf("%+v", m)
 	}
-	free := f.fill()
+	free := f.occupySlots()
 	k.publish(batch(5, "updates", "", "for the old one"))
-	f.waiting(1)
+	f.awaitSlotWaiters(1)
 	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
 	f.createStream("updates", 1, fanout.DropNew)
 	k.publish(batch(6, "updates", "", "for the new one"))
-	f.waiting(2)
+	f.awaitSlotWaiters(2)
 	free()
-	if a := k.ack(); a.RequestID != 5 || !a.Failed || a.Code != wire.CodeNotFound {
+	if a := k.readAck(); a.RequestID != 5 || !a.Failed || a.Code != wire.CodeNotFound {
 		t.Fatalf("ack %+v", a)
 	}
-	if a := k.ack(); a.RequestID != 6 || a.Failed || a.Offset != 1<<32 {
+	if a := k.readAck(); a.RequestID != 6 || a.Failed || a.Offset != 1<<32 {
 		t.Fatalf("ack %+v, want the first offset of the new stream", a)
 	}
 	k.publish(idempotent(7, 7, 1)) // the producer's first batch was the old stream's
-	if m, ok := k.message().(*wire.PublishRefused); !ok || m.Reason.Kind != wire.RefusalUnknownProducer {
+	if m, ok := k.readMessage().(*wire.PublishRefused); !ok || m.Reason.Kind != wire.RefusalUnknownProducer {
 		t.Fatalf("%+v", m)
 	}
 }

@@ -34,30 +34,30 @@ type Server struct {
 	rand    io.Reader
 	log     *slog.Logger
 
-	cores    []*coreState // by core
-	listener *netio.Server
-	memory   *netio.Memory
-	bytes    *flow.Budget // publish bytes in chunks of all connections
-	large    *flow.Budget // of them, in chunks for large frames
-	huge     *flow.Budget // of them, in chunks for the largest frames
-	pages    *flow.Budget // bytes of pages that are read and not yet taken
-	calls    *flow.Budget // bytes of requests and replies that are not yet written
-	settles  *flow.Budget // settle ranges that wait for their shards
-	chunks   flow.ChunkPool
+	cores           []*coreState // by core
+	listener        *netio.Server
+	memory          *netio.Memory
+	ingressBytes    *flow.Budget // publish bytes in chunks of all connections
+	largeFrameBytes *flow.Budget // of them, in chunks for large frames
+	hugeFrameBytes  *flow.Budget // of them, in chunks for the largest frames
+	pageBytes       *flow.Budget // bytes of pages that are read and not yet taken
+	callBytes       *flow.Budget // bytes of requests and replies that are not yet written
+	settleRanges    *flow.Budget // settle ranges that wait for their shards
+	chunks          flow.ChunkPool
 
-	shardWaits *flow.Budget  // waits of consumers and polls for records
-	authFrames *flow.Budget  // bytes of large auth frames that are being read
-	fetches    chan struct{} // semaphore of beginFetch
-	encodings  sharedEncodings
+	shardWaits     *flow.Budget  // waits of consumers and polls for records
+	authFrameBytes *flow.Budget  // bytes of large auth frames that are being read
+	fetches        chan struct{} // semaphore of beginFetch
+	encodings      sharedEncodings
 
 	runs          runPool
 	callFrames    sync.Pool
 	cacheRequests sync.Pool
 
-	subscribers subscribers   // who subscribes
-	inspecting  chan struct{} // the place of the one list of them that is made at a time
+	subscribers   subscriptionRegistry // who subscribes
+	listSemaphore chan struct{}        // the place of the one list of them that is made at a time
 
-	brokers []wire.Broker // what clients are told about the listening cores; empty when not announced
+	coreEndpoints []wire.Broker // what clients are told about the listening cores; empty when not announced
 
 	cluster atomic.Pointer[Cluster] // nil outside one
 
@@ -71,7 +71,7 @@ type Server struct {
 	conns      map[*conn]struct{} // guarded by mu
 	goroutines sync.WaitGroup     // background tasks; the listener waits for the connections
 
-	counts serverCounts
+	counters serverCounters
 }
 
 // Listen binds every socket. It reports each address that cannot be bound, with what to do. Nothing is accepted before
@@ -100,18 +100,18 @@ func Listen(config Config) (*Server, error) {
 	}
 	cores := len(s.group.Loops())
 
-	s.bytes = flow.NewBudget(limits.IngressBytes)
-	s.large, s.huge = flow.NewBudget(limits.IngressBytes/4), flow.NewBudget(limits.IngressBytes/4)
-	s.pages = flow.NewBudget(pageBytes)
-	s.calls = flow.NewBudget(callBytes)
-	s.settles = flow.NewBudget(maxPendingRanges)
-	s.shardWaits = flow.NewBudget(max(minShardWaits, config.Memory.BudgetBytes/shardWaitShare))
-	s.authFrames = flow.NewBudget(largeAuthBytes)
+	s.ingressBytes = flow.NewBudget(limits.IngressBytes)
+	s.largeFrameBytes, s.hugeFrameBytes = flow.NewBudget(limits.IngressBytes/4), flow.NewBudget(limits.IngressBytes/4)
+	s.pageBytes = flow.NewBudget(pageBudgetBytes)
+	s.callBytes = flow.NewBudget(callBudgetBytes)
+	s.settleRanges = flow.NewBudget(maxPendingRanges)
+	s.shardWaits = flow.NewBudget(max(minShardWaits, config.Memory.BudgetBytes/budgetBytesPerShardWait))
+	s.authFrameBytes = flow.NewBudget(largeAuthBudgetBytes)
 	s.fetches = make(chan struct{}, maxFetches)
-	usage := netio.MemoryUsage{Publishes: s.bytes, Pages: s.pages, Calls: s.calls}
+	usage := netio.MemoryUsage{Publishes: s.ingressBytes, Pages: s.pageBytes, Calls: s.callBytes}
 	s.memory = netio.NewMemory(config.Memory, usage, limits.IngressBytes)
-	s.inspecting = make(chan struct{}, 1)
-	s.counts.events = make([]eventCounts, cores)
+	s.listSemaphore = make(chan struct{}, 1)
+	s.counters.events = make([]eventCounters, cores)
 	listener, err := netio.Listen(netio.Config{
 		Group:          config.Group,
 		Handler:        connHandler{s},
@@ -133,7 +133,7 @@ func Listen(config Config) (*Server, error) {
 	}
 	s.listener = listener
 	s.ctx, s.cancel = context.WithCancel(context.Background())
-	s.announce()
+	s.initCoreEndpoints()
 	for id := range cores {
 		s.cores = append(s.cores, newCoreState(s, core.ID(id)))
 	}
@@ -144,9 +144,9 @@ func Listen(config Config) (*Server, error) {
 // after the service's dispatcher.
 func (s *Server) Poller(c core.ID) core.Poller { return s.cores[c] }
 
-// announce decides what clients are told about the cores' own ports. An address that a client cannot reach costs it six
+// initCoreEndpoints decides what clients are told about the cores' own ports. An address that a client cannot reach costs it six
 // seconds, so nothing is said unless the bind address, or advertise, names a host.
-func (s *Server) announce() {
+func (s *Server) initCoreEndpoints() {
 	if len(s.listener.Ports()) == 0 {
 		return
 	}
@@ -167,33 +167,33 @@ func (s *Server) announce() {
 		node = "felix"
 	}
 	for i, port := range s.listener.Ports() {
-		s.brokers = append(s.brokers, wire.Broker{
+		s.coreEndpoints = append(s.coreEndpoints, wire.Broker{
 			NodeID: node + "." + strconv.Itoa(i),
 			Addr:   net.JoinHostPort(host, strconv.Itoa(int(port))),
 		})
 	}
 }
 
-func (s *Server) announced() bool { return len(s.brokers) > 0 }
+func (s *Server) advertisesCorePorts() bool { return len(s.coreEndpoints) > 0 }
 
 // Start accepts connections. Group.Start must have been called.
 func (s *Server) Start() {
-	s.goroutines.Go(s.judge)
+	s.goroutines.Go(s.reauthorizeLoop)
 	s.listener.Start()
 }
 
-// add registers a connection. If the server is draining, the connection drains too.
-func (s *Server) add(c *conn) {
+// addConn registers a connection. If the server is draining, the connection drains too.
+func (s *Server) addConn(c *conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.draining.Load() {
 		c.drain()
 	}
-	c.bytes.SetLimit(s.limits.Load().ConnectionBytes) // SetLimits may have run since c was made
+	c.ingressBytes.SetLimit(s.limits.Load().ConnectionBytes) // SetLimits may have run since c was made
 	s.conns[c] = struct{}{}
 }
 
-func (s *Server) remove(c *conn) {
+func (s *Server) removeConn(c *conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.conns, c)
@@ -237,19 +237,21 @@ func (s *Server) Addr() netip.AddrPort { return s.listener.Addr() }
 // Ports are the own ports of the listening cores, in order; empty when there is only the shared port.
 func (s *Server) Ports() []uint16 { return s.listener.Ports() }
 
-// window is the bound on unanswered publishes of a stream, whether it is granted or not.
-func (s *Server) window() int {
+// publishWindow is the bound on unanswered publishes of a stream, whether it is granted or not.
+func (s *Server) publishWindow() int {
 	if s.limits.Load().PublishWindow < 0 {
 		return defaultPublishWindow
 	}
 	return s.limits.Load().PublishWindow
 }
 
-// secret returns 128 random bits as text.
-func (s *Server) secret() string { return fmt.Sprintf("%016x%016x", s.random(), s.random()) }
+// newClientSecret returns 128 random bits as text.
+func (s *Server) newClientSecret() string {
+	return fmt.Sprintf("%016x%016x", s.randomUint64(), s.randomUint64())
+}
 
-// random returns 64 random bits for a producer id.
-func (s *Server) random() uint64 {
+// randomUint64 returns 64 random bits for a producer id.
+func (s *Server) randomUint64() uint64 {
 	var b [8]byte
 	if _, err := io.ReadFull(s.rand, b[:]); err != nil {
 		panic(fmt.Sprintf("flx: no randomness: %v", err)) // the machine is wrong: ids could repeat

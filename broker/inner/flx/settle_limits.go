@@ -12,32 +12,32 @@ const (
 	maxSettleRecords = maxConsumerRecords
 	// maxPendingRanges limits the ranges that wait for their shards in the whole broker, and
 	// maxPendingRangesPerConn those of one connection. At the limit a frame is rejected as
-	// overloaded. The first range of a frame is exempt, because Limits.Calls counts frames.
+	// overloaded. The first range of a frame is exempt, because Limits.PendingRequests counts frames.
 	maxPendingRanges        = 1 << 15
 	maxPendingRangesPerConn = maxPendingRanges / 2
 )
 
 // checkSettleBytes rejects a frame with too many ranges before it is parsed.
-func (c *consumer) checkSettleBytes(bodyBytes int) *refusal {
+func (c *consumer) checkSettleBytes(bodyBytes int) *rejection {
 	if bodyBytes > wire.SettlesBytes(maxSettleRecords) {
 		return c.tooManySettles()
 	}
 	return nil
 }
 
-func (c *consumer) tooManySettles() *refusal {
-	return invalid("group %s: one frame settles more than %d records; split it", c.group,
+func (c *consumer) tooManySettles() *rejection {
+	return invalidRequest("group %s: one frame settles more than %d records; split it", c.group,
 		maxSettleRecords)
 }
 
 // admit checks the size of a frame and reserves its ranges until release is called.
-func (s *settleRun) admit(settles []wire.Settle) *refusal {
+func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 	c := s.consumer
 	records := 0
 	for i := range settles {
 		m := &settles[i]
 		if m.Op == wire.SettleDeadLetter && m.Records != 1 {
-			return invalid("group %s: a dead letter of %d records; send one range per record",
+			return invalidRequest("group %s: a dead letter of %d records; send one range per record",
 				c.group, m.Records)
 		}
 		records += int(m.Records)
@@ -47,21 +47,21 @@ func (s *settleRun) admit(settles []wire.Settle) *refusal {
 	}
 	if extra := int64(len(settles) - 1); extra > 0 {
 		conn := c.stream.conn
-		if !tryBoth(conn.settles, conn.server.settles, extra) {
-			return refusef(wire.CodeOverloaded,
+		if !tryReserveBoth(conn.settleRanges, conn.server.settleRanges, extra) {
+			return rejectf(wire.CodeOverloaded,
 				"group %s: too many settles are pending; nothing was applied, try again", c.group)
 		}
-		s.reserved += extra
+		s.reservedRanges += extra
 	}
 	s.records += records
 	return nil
 }
 
 // release returns the reservations of admit, once every shard has responded.
-func (s *settleRun) release() {
-	if s.reserved > 0 {
+func (s *settleBatch) release() {
+	if s.reservedRanges > 0 {
 		conn := s.consumer.stream.conn
-		conn.settles.Release(s.reserved)
-		conn.server.settles.Release(s.reserved)
+		conn.settleRanges.Release(s.reservedRanges)
+		conn.server.settleRanges.Release(s.reservedRanges)
 	}
 }

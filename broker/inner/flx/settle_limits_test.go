@@ -10,9 +10,9 @@ import (
 )
 
 // mustReject reads the next message, which has to be an error with the code and the text.
-func (k *talk) mustReject(code wire.Code, text string) {
+func (k *testStream) mustReject(code wire.Code, text string) {
 	k.t.Helper()
-	m := k.message()
+	m := k.readMessage()
 	e, ok := m.(*wire.Error)
 	if !ok || e.Code != code || !strings.Contains(e.Message, text) {
 		k.t.Fatalf("got %+v, want %v with %q", m, code, text)
@@ -21,12 +21,12 @@ func (k *talk) mustReject(code wire.Code, text string) {
 
 func TestOversizedSettleFramesAreRejected(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
-	k := p.offering(wire.FeatureConsumers)
-	k.send(consuming(nil))
-	k.message()
+	k := p.openWithFeatures(wire.FeatureConsumers)
+	k.send(consumeRequest(nil))
+	k.readMessage()
 	send := func(op wire.SettleOp, ranges int, records uint32) {
 		one := []wire.Settle{{Op: op, Delivery: 1, Records: records}}
-		k.raw(wire.AppendSettles(nil, 0, slices.Repeat(one, ranges)))
+		k.writeRaw(wire.AppendSettles(nil, 0, slices.Repeat(one, ranges)))
 	}
 
 	send(wire.SettleDeadLetter, 1100, 1000)
@@ -39,12 +39,12 @@ func TestOversizedSettleFramesAreRejected(t *testing.T) {
 	// The largest valid frame reaches the shard and returns its reservation.
 	send(wire.SettleDeadLetter, 10_000, 1)
 	k.mustReject(wire.CodeStaleClaim, "delivery 1 of offset 0")
-	if held := f.server.settles.Held(); held != 0 {
+	if held := f.server.settleRanges.Held(); held != 0 {
 		t.Errorf("%d ranges are still reserved", held)
 	}
 
 	// While other connections use up the broker's budget, only single ranges are accepted.
-	f.server.settles.ForceReserve(maxPendingRanges)
+	f.server.settleRanges.ForceReserve(maxPendingRanges)
 	send(wire.SettleAck, 2, 1)
 	k.mustReject(wire.CodeOverloaded, "settles are pending")
 	send(wire.SettleAck, 1, 1)
@@ -54,10 +54,10 @@ func TestOversizedSettleFramesAreRejected(t *testing.T) {
 // The end of such a range wraps to 0, so the shard would see an empty range and report success.
 func TestSettleBeyondTheLargestOffsetIsRejected(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{})
-	k := p.offering(wire.FeatureConsumers)
-	k.send(consuming(nil))
-	k.message()
+	k := p.openWithFeatures(wire.FeatureConsumers)
+	k.send(consumeRequest(nil))
+	k.readMessage()
 	ack := wire.Settle{Op: wire.SettleAck, Delivery: 1, From: math.MaxUint64, Records: 1}
-	k.raw(wire.AppendSettles(nil, 0, []wire.Settle{ack}))
+	k.writeRaw(wire.AppendSettles(nil, 0, []wire.Settle{ack}))
 	k.mustReject(wire.CodeInvalidRequest, "largest offset")
 }

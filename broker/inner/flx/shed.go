@@ -15,7 +15,7 @@ func (fr *frameReader) nextHeader() (wire.Header, error) {
 		n, err := fr.stream.recv.Read(b[:wire.HeaderBytes-len(fr.carry)])
 		fr.carry = append(fr.carry, b[:n]...)
 		if err != nil && len(fr.carry) < wire.HeaderBytes {
-			return wire.Header{}, fr.endError(err, len(fr.carry))
+			return wire.Header{}, fr.translateReadError(err, len(fr.carry))
 		}
 	}
 	h, err := wire.ParseHeader(fr.carry)
@@ -25,15 +25,15 @@ func (fr *frameReader) nextHeader() (wire.Header, error) {
 	return h, nil
 }
 
-// shedHeadBytes is how much of a dropped frame is parsed: enough for three names of the longest kind and a short key.
-const shedHeadBytes = 1 << 10
+// shedPrefixBytes is how much of a dropped frame is parsed: enough for three names of the longest kind and a short key.
+const shedPrefixBytes = 1 << 10
 
 // shedNextFrame drops the next frame of a stream that gets no chunk for it, if it is a publish without ack; it is read off
 // the stream without being kept. Others have to wait: each of them has an answer.
 func (fr *frameReader) shedNextFrame() (shed bool, err error) {
 	st := fr.stream
 	h, err := fr.nextHeader()
-	if err == nil && fr.heartbeats && h.IsHeartbeat() { // it must not wait for a chunk either
+	if err == nil && fr.expectsHeartbeats && h.IsHeartbeat() { // it must not wait for a chunk either
 		fr.carry = append(fr.carry[:0], fr.carry[wire.HeaderBytes:]...)
 		return true, nil
 	}
@@ -41,7 +41,7 @@ func (fr *frameReader) shedNextFrame() (shed bool, err error) {
 	if err != nil || !unacked || int64(h.Length) > int64(st.conn.server.limits.Load().FrameBytes) {
 		return false, err
 	}
-	var buf [shedHeadBytes]byte
+	var buf [shedPrefixBytes]byte
 	frame := wire.HeaderBytes + int(h.Length)
 	carried := min(len(fr.carry), frame)
 	head := buf[:copy(buf[:], fr.carry[:carried])]
@@ -51,19 +51,19 @@ func (fr *frameReader) shedNextFrame() (shed bool, err error) {
 		got, err := st.recv.Read(buf[len(head) : len(head)+n])
 		head, left = buf[:len(head)+got], left-got
 		if err != nil && left > 0 {
-			return false, fr.endError(err, left)
+			return false, fr.translateReadError(err, left)
 		}
 	}
 	var target *shard.Stream
 	p, ok := wire.ParsePublishPrefix(h.Flags, head[wire.HeaderBytes:])
 	if ok {
-		target, _ = st.session.Lookup(&publishing, nil, p.Tenant, p.Namespace, p.Stream)
+		target, _ = st.session.Lookup(&publishRequirement, nil, p.Tenant, p.Namespace, p.Stream)
 	}
 	st.session.CountShedForMemory(target, p.Count)
 	for left > 0 {
 		got, err := st.recv.Read(buf[:min(left, len(buf))])
 		if left -= got; err != nil && left > 0 {
-			return false, fr.endError(err, left)
+			return false, fr.translateReadError(err, left)
 		}
 	}
 	return true, nil // the next Read returns an end of the stream that came with the last byte

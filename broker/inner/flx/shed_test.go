@@ -10,8 +10,8 @@ import (
 	"felix/netio/wire"
 )
 
-// plain is a publish without ack.
-func plain(stream, key string, payloads ...string) *wire.Publish {
+// unackedBatch is a publish without ack.
+func unackedBatch(stream, key string, payloads ...string) *wire.Publish {
 	b := batch(0, stream, key, payloads...)
 	b.Flags &^= wire.FlagPublishAcked
 	return b
@@ -19,18 +19,18 @@ func plain(stream, key string, payloads ...string) *wire.Publish {
 
 // Without a slot publishes without ack are dropped and counted, and acked ones wait as ever.
 func TestShedWithoutASlot(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.ShedUnacked = 1, true }})
+	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.ShedUnacked = 1, true }})
 	stream := f.createStream("updates", 1, fanout.DropNew)
-	k := f.connect().authed()
-	k.publish(plain("updates", "", "kept"))
+	k := f.connect().openAuthenticated()
+	k.publish(unackedBatch("updates", "", "kept"))
 	waitFor(t, "the first", func() bool { return f.server.Stats().PublishRecords == 1 })
-	free := f.fill()
-	k.publish(plain("updates", "", "a"))
+	free := f.occupySlots()
+	k.publish(unackedBatch("updates", "", "a"))
 	k.publish(batch(1, "updates", "", "b"))
-	k.publish(plain("updates", "", "c", "d"))
+	k.publish(unackedBatch("updates", "", "c", "d"))
 	waitFor(t, "two to be dropped", func() bool { return f.server.Stats().PublishShed == 2 })
 	free()
-	if a := k.ack(); a.Failed || a.RequestID != 1 || a.Offset != 1 {
+	if a := k.readAck(); a.Failed || a.RequestID != 1 || a.Offset != 1 {
 		t.Fatalf("ack %+v", a)
 	}
 	frames, records := stream.Shed()
@@ -45,27 +45,27 @@ func TestShedWithoutASlot(t *testing.T) {
 
 // Without bytes they are read off the stream and dropped, whatever their size; acked ones are not read.
 func TestShedWithoutBytes(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.ShedUnacked = true }})
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.ShedUnacked = true }})
 	stream := f.createStream("updates", 1, fanout.DropNew)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	all := f.server.limits.Load().IngressBytes
-	if err := f.server.bytes.Reserve(t.Context(), all); err != nil {
+	if err := f.server.ingressBytes.Reserve(t.Context(), all); err != nil {
 		t.Fatal(err)
 	}
 	for i, size := range []int{0, 10, 500, 5000, 500_000} {
-		k.publish(plain("updates", strings.Repeat("k", size%1000), strings.Repeat("x", size)))
+		k.publish(unackedBatch("updates", strings.Repeat("k", size%1000), strings.Repeat("x", size)))
 		waitFor(t, "it to be dropped", func() bool { return f.server.Stats().PublishShed == uint64(i+1) })
 	}
-	k.publish(plain("nowhere", "", "x"))
+	k.publish(unackedBatch("nowhere", "", "x"))
 	k.publish(batch(1, "updates", "", "acked"))
 	waitFor(t, "it to be dropped", func() bool { return f.server.Stats().PublishShed == 6 })
-	f.server.bytes.Release(all)
-	if a := k.ack(); a.Failed || a.RequestID != 1 || a.Offset != 0 {
+	f.server.ingressBytes.Release(all)
+	if a := k.readAck(); a.Failed || a.RequestID != 1 || a.Offset != 0 {
 		t.Fatalf("ack %+v", a)
 	}
-	k.publish(plain("updates", "", "kept"))
+	k.publish(unackedBatch("updates", "", "kept"))
 	k.publish(batch(2, "updates", "", "x"))
-	if a := k.ack(); a.Failed || a.Offset != 2 {
+	if a := k.readAck(); a.Failed || a.Offset != 2 {
 		t.Fatalf("ack %+v", a)
 	}
 	if frames, records := stream.Shed(); frames != 5 || records != 5 {

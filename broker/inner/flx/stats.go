@@ -10,29 +10,29 @@ import (
 	"felix/netio"
 )
 
-// serverCounts are what goroutines off the loops count.
-type serverCounts struct {
-	events []eventCounts // by session core
+// serverCounters are what goroutines off the loops count.
+type serverCounters struct {
+	events []eventCounters // by session core
 
 	streams, subscriptions                         atomic.Int64
 	authFailures                                   atomic.Uint64
 	malformed, unknownFlags, oversized, slowFrames atomic.Uint64
-	subscribes, subscribeRefused                   atomic.Uint64
-	abandoned                                      atomic.Uint64 // streams given up by Close
+	subscribes, subscribesRejected                 atomic.Uint64
+	streamsAbandoned                               atomic.Uint64 // streams given up by Close
 
-	subscriberStalls, requestsRefused atomic.Uint64
-	connNumber                        atomic.Uint64 // of the last connection
+	subscriberStalls, requestsRejected atomic.Uint64
+	lastConnID                         atomic.Uint64 // of the last connection
 }
 
-// eventCounts are the deliveries of one core's sessions, on a cache line of their own.
-type eventCounts struct {
+// eventCounters are the deliveries of one core's sessions, on a cache line of their own.
+type eventCounters struct {
 	frames, records, bytes atomic.Uint64
 	_                      [40]byte
 }
 
-// delivered counts a frame that was written to a subscriber.
-func (s *Server) delivered(session core.ID, f *fanout.Frame) {
-	c := &s.counts.events[session]
+// countDelivered counts a frame that was written to a subscriber.
+func (s *Server) countDelivered(session core.ID, f *fanout.Frame) {
+	c := &s.counters.events[session]
 	c.frames.Add(1)
 	c.records.Add(uint64(f.Count))
 	c.bytes.Add(uint64(len(f.Records()) - 4*int(f.Count)))
@@ -44,21 +44,21 @@ type Stats struct {
 	Connections, Unauthenticated, Streams, Subscriptions int64
 	IngressBytes, SlotsInUse, SlotsWaiting               int64
 
-	ConnectionsAccepted                                        uint64
-	ConnectionsPerCore                                         []uint64 // accepted, by the core whose socket took them
-	RefusedLimit, RefusedPerIP, RefusedUnauthenticated         uint64   // connections refused in the handshake
-	RetriesAsked                                               uint64   // first packets that were answered with a Retry
-	AuthTimeouts                                               uint64
-	PublishFrames, PublishRecords, PublishBytes                uint64 // appended
-	PublishAcked, PublishRefused, PublishDropped               uint64 // frames answered ok, answered with an error, unacked and not appended
-	PublishShed                                                uint64 // frames without ack dropped because of Limits.ShedUnacked; in PublishDropped, too
-	MalformedFrames, UnknownFlags, OversizedFrames, SlowFrames uint64
-	WaitersAdmitted, SlotsFreedWhileWaiting                    uint64
-	Subscribes                                                 uint64
-	StreamsAbandoned                                           uint64 // by Close, with publishes that had not ended after Limits.AckWait
-	SubscriberStalls                                           uint64 // subscriptions that CheckSubscribers found stalled
-	RequestsRefused                                            uint64 // for their rate
-	LogLinesSuppressed                                         uint64 // about clients, beyond the bound of their cause
+	ConnectionsAccepted                                             uint64
+	ConnectionsPerCore                                              []uint64 // accepted, by the core whose socket took them
+	RejectedTotalLimit, RejectedPerIPLimit, RejectedUnauthenticated uint64   // connections refused in the handshake
+	RetriesSent                                                     uint64   // first packets that were answered with a Retry
+	AuthTimeouts                                                    uint64
+	PublishFrames, PublishRecords, PublishBytes                     uint64 // appended
+	PublishAcked, PublishRejected, PublishDropped                   uint64 // frames answered ok, answered with an error, unacked and not appended
+	PublishShed                                                     uint64 // frames without ack dropped because of Limits.ShedUnacked; in PublishDropped, too
+	MalformedFrames, UnknownFlags, OversizedFrames, SlowFrames      uint64
+	WaitersAdmitted, SlotsFreedWhileWaiting                         uint64
+	Subscribes                                                      uint64
+	StreamsAbandoned                                                uint64 // by Close, with publishes that had not ended after Limits.AckWait
+	SubscriberStalls                                                uint64 // subscriptions that CheckSubscribers found stalled
+	RequestsRejected                                                uint64 // for their rate
+	LogLinesSuppressed                                              uint64 // about clients, beyond the bound of their cause
 
 	Memory  netio.MemoryStats
 	Tenants []service.TenantStats // those that have counted something, by name
@@ -66,27 +66,27 @@ type Stats struct {
 
 // Stats is a snapshot of the server's counters. The counters rise only; gauges are named in Stats.
 func (s *Server) Stats() Stats {
-	c, conns := &s.counts, s.listener.Stats()
+	c, conns := &s.counters, s.listener.Stats()
 	st := Stats{
-		Connections:            conns.Clients,
-		Unauthenticated:        conns.Unauthenticated,
-		Streams:                c.streams.Load(),
-		Subscriptions:          c.subscriptions.Load(),
-		IngressBytes:           s.bytes.Held(),
-		RefusedLimit:           conns.RejectedTotalLimit,
-		RefusedPerIP:           conns.RejectedPerIPLimit,
-		RefusedUnauthenticated: conns.RejectedUnauthenticated,
-		RetriesAsked:           conns.RetriesSent,
-		AuthTimeouts:           conns.AuthTimeouts,
-		MalformedFrames:        c.malformed.Load(),
-		UnknownFlags:           c.unknownFlags.Load(),
-		OversizedFrames:        c.oversized.Load(),
-		SlowFrames:             c.slowFrames.Load(),
-		Subscribes:             c.subscribes.Load(),
-		StreamsAbandoned:       c.abandoned.Load(),
-		SubscriberStalls:       c.subscriberStalls.Load(),
-		RequestsRefused:        c.requestsRefused.Load(),
-		LogLinesSuppressed:     conns.SuppressedLogLines,
+		Connections:             conns.Clients,
+		Unauthenticated:         conns.Unauthenticated,
+		Streams:                 c.streams.Load(),
+		Subscriptions:           c.subscriptions.Load(),
+		IngressBytes:            s.ingressBytes.Held(),
+		RejectedTotalLimit:      conns.RejectedTotalLimit,
+		RejectedPerIPLimit:      conns.RejectedPerIPLimit,
+		RejectedUnauthenticated: conns.RejectedUnauthenticated,
+		RetriesSent:             conns.RetriesSent,
+		AuthTimeouts:            conns.AuthTimeouts,
+		MalformedFrames:         c.malformed.Load(),
+		UnknownFlags:            c.unknownFlags.Load(),
+		OversizedFrames:         c.oversized.Load(),
+		SlowFrames:              c.slowFrames.Load(),
+		Subscribes:              c.subscribes.Load(),
+		StreamsAbandoned:        c.streamsAbandoned.Load(),
+		SubscriberStalls:        c.subscriberStalls.Load(),
+		RequestsRejected:        c.requestsRejected.Load(),
+		LogLinesSuppressed:      conns.SuppressedLogLines,
 	}
 	st.ConnectionsPerCore = conns.AcceptedPerCore
 	for _, n := range conns.AcceptedPerCore {
@@ -97,7 +97,7 @@ func (s *Server) Stats() Stats {
 	st.PublishRecords = publishes.Records
 	st.PublishBytes = publishes.PayloadBytes
 	st.PublishAcked = publishes.Acked
-	st.PublishRefused = publishes.Rejected
+	st.PublishRejected = publishes.Rejected
 	st.PublishDropped = publishes.Dropped
 	st.PublishShed = publishes.Shed
 	st.SlotsInUse = publishes.SlotsInUse
@@ -114,7 +114,7 @@ func (s *Server) Stats() Stats {
 func (s *Server) Metrics(emit func(name string, value float64)) {
 	count := func(name string, value uint64) { emit(name, float64(value)) }
 	gauge := func(name string, value int64) { emit(name, float64(max(value, 0))) }
-	st, c, conns := s.Stats(), &s.counts, s.listener.Stats()
+	st, c, conns := s.Stats(), &s.counters, s.listener.Stats()
 
 	gauge("felix_quic_connections", st.Connections)
 	gauge("felix_quic_connections_unauthenticated", st.Unauthenticated)
@@ -122,10 +122,10 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	for core, n := range st.ConnectionsPerCore {
 		count(fmt.Sprintf(`felix_quic_connections_accepted_total{core="%d"}`, core), n)
 	}
-	count(`felix_quic_connections_rejected_total{reason="limit"}`, st.RefusedLimit)
-	count(`felix_quic_connections_rejected_total{reason="per_ip"}`, st.RefusedPerIP)
-	count(`felix_quic_connections_rejected_total{reason="unauthenticated"}`, st.RefusedUnauthenticated)
-	count("felix_quic_retries_total", st.RetriesAsked)
+	count(`felix_quic_connections_rejected_total{reason="limit"}`, st.RejectedTotalLimit)
+	count(`felix_quic_connections_rejected_total{reason="per_ip"}`, st.RejectedPerIPLimit)
+	count(`felix_quic_connections_rejected_total{reason="unauthenticated"}`, st.RejectedUnauthenticated)
+	count("felix_quic_retries_total", st.RetriesSent)
 	count("felix_quic_auth_timeout_total", st.AuthTimeouts)
 	count("felix_auth_rejected_total", c.authFailures.Load())
 	gauge("felix_quic_streams", st.Streams)
@@ -133,13 +133,13 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 
 	count(`felix_publish_requests_total{result="accepted"}`, st.PublishFrames)
 	count(`felix_publish_requests_total{result="ok"}`, st.PublishAcked)
-	count(`felix_publish_requests_total{result="error"}`, st.PublishRefused)
+	count(`felix_publish_requests_total{result="error"}`, st.PublishRejected)
 	count(`felix_publish_requests_total{result="dropped"}`, st.PublishDropped)
 	count("felix_publish_shed_total", st.PublishShed)
 	count("felix_publish_records_total", st.PublishRecords)
 	count("felix_publish_bytes_total", st.PublishBytes)
-	for _, in := range s.cores {
-		count("felix_broker_json_publishes_total", in.shared.json.Load())
+	for _, cs := range s.cores {
+		count("felix_broker_json_publishes_total", cs.shared.jsonPublishes.Load())
 	}
 	tenants := st.Tenants
 	if n := len(tenants); n == 0 || tenants[n-1].Tenant != service.OverflowTenant {
@@ -170,18 +170,18 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	count(`felix_frames_rejected_total{reason="unknown_flags"}`, st.UnknownFlags)
 	count(`felix_frames_rejected_total{reason="oversized"}`, st.OversizedFrames)
 	count(`felix_frames_rejected_total{reason="slow"}`, st.SlowFrames)
-	count("felix_requests_rejected_total", st.RequestsRefused)
+	count("felix_requests_rejected_total", st.RequestsRejected)
 	count("felix_log_lines_suppressed_total", st.LogLinesSuppressed)
 
 	inFlight := int64(0)
-	for _, in := range s.cores {
-		calls := &in.shared.calls
-		answered, lost := calls[callAnswered].Load(), calls[callLost].Load()
-		inFlight += int64(calls[callHeld].Load() - answered - lost)
+	for _, cs := range s.cores {
+		calls := &cs.shared.calls
+		answered, lost := calls[callReplied].Load(), calls[callLost].Load()
+		inFlight += int64(calls[callDispatched].Load() - answered - lost)
 		count(`felix_service_requests_total{result="ok"}`, answered)
 		count(`felix_service_requests_total{result="lost"}`, lost)
 		count(`felix_service_requests_total{result="busy"}`, calls[callBusy].Load())
-		count(`felix_service_requests_total{result="no_server"}`, calls[callUnserved].Load())
+		count(`felix_service_requests_total{result="no_server"}`, calls[callNoResponder].Load())
 	}
 	gauge("felix_service_requests_in_flight", inFlight)
 
@@ -191,7 +191,7 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	}
 	count("felix_sub_watchdog_stalls_total", st.SubscriberStalls)
 	count(`felix_subscribe_requests_total{result="ok"}`, st.Subscribes)
-	count(`felix_subscribe_requests_total{result="error"}`, c.subscribeRefused.Load())
+	count(`felix_subscribe_requests_total{result="error"}`, c.subscribesRejected.Load())
 	for i := range c.events {
 		e := &c.events[i]
 		count("felix_event_frames_sent_total", e.frames.Load())

@@ -29,9 +29,9 @@ type clientStream struct {
 	flags         wire.Flags       // frame layouts that the client can read
 	features      wire.Features    // protocol features that the client supports
 
-	drained atomic.Bool             // the reader must stop at the next frame boundary
-	stop    chan struct{}           // closed when drained is set
-	why     atomic.Pointer[refusal] // the error that ends the stream immediately; nil for a normal drain
+	draining     atomic.Bool               // the reader must stop at the next frame boundary
+	drainStarted chan struct{}             // closed when drained is set
+	abortReason  atomic.Pointer[rejection] // the error that ends the stream immediately; nil for a normal drain
 
 	request currentRequest
 
@@ -67,7 +67,7 @@ type currentRequest struct {
 var errEndStream = errors.New("flx: stream is over")
 
 func newClientStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *clientStream {
-	st := &clientStream{conn: c, recv: recv, send: send, stop: make(chan struct{})}
+	st := &clientStream{conn: c, recv: recv, send: send, drainStarted: make(chan struct{})}
 	st.authenticator.stream = st
 	st.reauthorizer.stream = st
 	st.reader.stream = st
@@ -83,22 +83,22 @@ func newClientStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *
 	st.subscriptions.stream = st
 	st.reads.stream = st
 	st.metadata.stream = st
-	st.outbox.ackedWindow = flow.NewWindow(c.server.window())
+	st.outbox.ackedWindow = flow.NewWindow(c.server.publishWindow())
 	st.outbox.unackedWindow = flow.NewWindow(c.server.limits.Load().UnackedWindow)
-	st.writer.ended = make(chan struct{})
+	st.writer.done = make(chan struct{})
 	return st
 }
 
 // drain makes the reader stop at the next frame boundary. It may be called from any goroutine.
 func (st *clientStream) drain() {
-	if !st.drained.Swap(true) {
-		close(st.stop)
+	if !st.draining.Swap(true) {
+		close(st.drainStarted)
 	}
 	if r := st.calls.responder.Load(); r != nil {
-		r.post(func(l *core.Loop) { r.leave(l, cmp.Or(st.why.Load(), errDraining)) })
+		r.post(func(l *core.Loop) { r.leave(l, cmp.Or(st.abortReason.Load(), errDraining)) })
 	}
 	if st.pending.count.Load() > 0 {
-		_ = st.conn.loop.PostOffCore(core.Func(st.groups.endPolls))
+		_ = st.conn.loop.PostOffCore(core.Func(st.groups.cancelPolls))
 	}
 	// A stream that has not authenticated goes on, to be told that the broker drains; when it authenticates at this
 	// moment, it sees drained.
@@ -110,34 +110,34 @@ func (st *clientStream) drain() {
 // wakeReader makes a reader that waits see that the stream is drained.
 func (st *clientStream) wakeReader() { st.recv.SetReadDeadline(time.Unix(1, 0)) }
 
-// read is the stream's goroutine: it reads until the stream is over and then waits until every answer is out.
-func (st *clientStream) read() {
-	defer st.conn.server.counts.streams.Add(-1)
+// serve is the stream's goroutine: it reads until the stream is over and then waits until every answer is out.
+func (st *clientStream) serve() {
+	defer st.conn.server.counters.streams.Add(-1)
 	err := st.authenticator.readAuthFrame()
-	<-st.conn.preauth // the place that conn.admit took
+	<-st.conn.preauthSlots // the place that conn.acquirePreauthSlot took
 	if err == nil {
 		err = st.reader.readFrames()
 	}
-	why := st.why.Load()
-	if why != nil && st.send != nil && errors.Is(err, errEndStream) {
+	cause := st.abortReason.Load()
+	if cause != nil && st.send != nil && errors.Is(err, errEndStream) {
 		defer time.AfterFunc(confirmTimeout, st.send.CancelWrite).Stop() // it may wait for replies
 		st.request.id = 0
-		st.outbox.rejectWith(why)
+		st.outbox.rejectWith(cause)
 	}
-	confirms := errors.Is(err, errEndStream) && st.drained.Load() && st.confirms()
+	confirms := errors.Is(err, errEndStream) && st.draining.Load() && st.confirmsClose()
 	if err != nil && !errors.Is(err, io.EOF) && !confirms {
 		// The peer may go on sending; nobody reads it.
 		st.recv.CancelRead()
 	}
 	st.outbox.flush()
 	if st.session != nil {
-		st.session.Throttle(st.stop) // at its end, too: a client may open a stream for each publish
+		st.session.Throttle(st.drainStarted) // at its end, too: a client may open a stream for each publish
 	}
 	if r := st.calls.responder.Load(); r != nil {
-		r.post(r.end)
+		r.post(r.disconnect)
 	}
 	if c := st.groups.consumer.Load(); c != nil {
-		c.end()
+		c.onReaderDone()
 	}
 	st.finish()
 	if c := st.groups.consumer.Load(); c != nil {
@@ -154,8 +154,8 @@ func (st *clientStream) read() {
 // confirmTimeout bounds how long a draining broker waits for a client to have read its answers.
 const confirmTimeout = 2 * time.Second
 
-// confirms says whether the client tells when it has read the end of the answers.
-func (st *clientStream) confirms() bool {
+// confirmsClose says whether the client tells when it has read the end of the answers.
+func (st *clientStream) confirmsClose() bool {
 	return st.authenticated.Load() && st.features.Has(wire.FeatureGracefulPublishClose) && st.send != nil
 }
 
@@ -191,22 +191,22 @@ func (st *clientStream) finish() {
 		defer context.AfterFunc(st.send.Context(), func() {
 			_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 				st.writer.broken = true
-				st.groups.endPolls(l)
+				st.groups.cancelPolls(l)
 				st.conn.coreState.queueResponses(st)
 			}))
 		})()
 	}
 	select {
-	case <-st.writer.ended:
+	case <-st.writer.done:
 		return
 	case <-st.conn.server.ctx.Done():
 	}
-	late := time.NewTimer(st.conn.server.limits.Load().AckWait)
-	defer late.Stop()
+	timeout := time.NewTimer(st.conn.server.limits.Load().AckWait)
+	defer timeout.Stop()
 	select {
-	case <-st.writer.ended:
-	case <-late.C:
-		st.conn.server.counts.abandoned.Add(1)
+	case <-st.writer.done:
+	case <-timeout.C:
+		st.conn.server.counters.streamsAbandoned.Add(1)
 		// From here on no goroutine may start for the stream: its connection is about to be gone.
 		broken := make(chan struct{})
 		if st.conn.loop.PostOffCore(core.Func(func(*core.Loop) { st.writer.broken = true; close(broken) })) == nil {
@@ -218,16 +218,16 @@ func (st *clientStream) finish() {
 	}
 }
 
-// sent charges response bytes to the tenant's quota.
-func (st *clientStream) sent(bytes int) {
+// chargeResponse charges response bytes to the tenant's quota.
+func (st *clientStream) chargeResponse(bytes int) {
 	if st.session != nil {
 		st.session.ChargeResponse(bytes)
 	}
 }
 
-// cut ends the stream, and tells its client why.
-func (st *clientStream) cut(why *refusal) {
-	if st.why.CompareAndSwap(nil, why) {
+// abort ends the stream, and tells its client why.
+func (st *clientStream) abort(cause *rejection) {
+	if st.abortReason.CompareAndSwap(nil, cause) {
 		st.drain()
 	}
 }

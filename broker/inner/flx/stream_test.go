@@ -10,16 +10,16 @@ import (
 	"felix/netio/wire"
 )
 
-// TestEndedStreamsGiveTheirCreditBack opens more streams than may be open at a time. Each ends while its reader waits at a
+// TestEndedStreamsReturnStreamCredit opens more streams than may be open at a time. Each ends while its reader waits at a
 // frame boundary.
-func TestEndedStreamsGiveTheirCreditBack(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Streams = 41 }})
+func TestEndedStreamsReturnStreamCredit(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Streams = 41 }})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
 	for i := range 100 {
-		k := p.authed()
+		k := p.openAuthenticated()
 		k.publish(batch(1, "updates", "", "x"))
-		if a := k.ack(); a.Failed {
+		if a := k.readAck(); a.Failed {
 			t.Fatalf("stream %d: %+v", i, a)
 		}
 		k.s.Close() // behind the answer, so the FIN comes by itself
@@ -28,27 +28,27 @@ func TestEndedStreamsGiveTheirCreditBack(t *testing.T) {
 }
 
 func TestUnauthenticatedStreamsWait(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.PreauthStreams = 2 }})
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.PreauthStreams = 2 }})
 	p := f.connect()
-	served := p.authed()
-	var silent []*talk
+	served := p.openAuthenticated()
+	var silent []*testStream
 	for range 5 {
 		k := p.open()
-		k.raw([]byte("F"))
+		k.writeRaw([]byte("F"))
 		silent = append(silent, k)
 	}
 	last := p.open()
 	last.send(authMessage())
 	waitFor(t, "two streams to be read", func() bool { return f.server.Stats().Streams >= 3 })
 	served.send(&wire.Topology{})
-	served.message()
+	served.readMessage()
 	if n := f.server.Stats().Streams; n != 3 {
 		t.Errorf("%d streams are read, want the authenticated one and two", n)
 	}
 	for _, k := range silent {
 		k.s.Close()
 	}
-	if m, ok := last.message().(*wire.AuthOK); !ok {
+	if m, ok := last.readMessage().(*wire.AuthOK); !ok {
 		t.Errorf("the last stream was answered with %#v", m)
 	}
 }
@@ -56,23 +56,23 @@ func TestUnauthenticatedStreamsWait(t *testing.T) {
 // TestLongNamesAreNotRepeated sends names that no stream can have: a peer that does not read its answers must not be able to make
 // the broker hold what it sent.
 func TestLongNamesAreNotRepeated(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	p := f.connect()
 	long := bytes.Repeat([]byte("ä"), 30_000)
-	k := p.authed()
+	k := p.openAuthenticated()
 	b := batch(1, "", "", "x")
 	b.Stream = long
 	k.publish(b)
-	if a := k.ack(); !a.Failed || a.Code != wire.CodeInvalidRequest || len(a.Message) > 1024 {
+	if a := k.readAck(); !a.Failed || a.Code != wire.CodeInvalidRequest || len(a.Message) > 1024 {
 		t.Errorf("%s answered with %d bytes", a.Code, len(a.Message))
 	}
 	b = batch(2, "updates", "", "x")
 	b.Tenant = long
 	k.publish(b)
-	if a := k.ack(); !a.Failed || a.Code != wire.CodeForbidden || len(a.Message) > 1024 {
+	if a := k.readAck(); !a.Failed || a.Code != wire.CodeForbidden || len(a.Message) > 1024 {
 		t.Errorf("%s answered with %d bytes", a.Code, len(a.Message))
 	}
-	k.raw(jsonFrame(`{"type":"` + string(long) + `"}`))
+	k.writeRaw(jsonFrame(`{"type":"` + string(long) + `"}`))
 	if e := k.wantError(wire.CodeInvalidRequest); len(e.Message) > 1024 {
 		t.Errorf("%d bytes about an unknown type", len(e.Message))
 	}
@@ -87,10 +87,10 @@ func TestLongNamesAreNotRepeated(t *testing.T) {
 	st := &clientStream{session: &service.Session{Tenant: "t1"}}
 	st.router.stream = st
 	for _, scope := range []wire.Scope{{TenantID: "t1", Namespace: "default", Stream: string(long)}, {TenantID: "t1", Namespace: string(long)}, {TenantID: "t2"}} {
-		st.router.setWidth(&wire.PublishWidth{Scope: scope, Shards: 1})
+		st.router.setShardLayout(&wire.PublishWidth{Scope: scope, Shards: 1})
 	}
-	if len(st.router.widths) > 0 {
-		t.Errorf("%d widths remembered", len(st.router.widths))
+	if len(st.router.layouts) > 0 {
+		t.Errorf("%d widths remembered", len(st.router.layouts))
 	}
 }
 
@@ -98,22 +98,22 @@ func jsonFrame(body string) []byte {
 	return append(wire.AppendHeader(nil, wire.Header{Length: uint32(len(body))}), body...)
 }
 
-// TestPublishStreamHearsOnlyAnswers sends what a publish stream may not be answered for.
-func TestPublishStreamHearsOnlyAnswers(t *testing.T) {
-	f := start(t, fixtureOptions{})
+// TestPublishStreamReceivesOnlyAcks sends what a publish stream may not be answered for.
+func TestPublishStreamReceivesOnlyAcks(t *testing.T) {
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 4, fanout.DropNew)
 	p := f.connect()
-	k := p.authed()
-	k.raw(jsonFrame(`{"type":"publish_width","tenant_id":"t1","namespace":"default","stream":"updates","shards":4,"routing":"a newer one"}`))
+	k := p.openAuthenticated()
+	k.writeRaw(jsonFrame(`{"type":"publish_width","tenant_id":"t1","namespace":"default","stream":"updates","shards":4,"routing":"a newer one"}`))
 	k.publish(batch(1, "updates", "k", "x"))
-	if a := k.ack(); a.Failed || a.RequestID != 1 {
+	if a := k.readAck(); a.Failed || a.RequestID != 1 {
 		t.Errorf("ack %+v", a)
 	}
 	// An acked publish without a whole request id: the answer that is owed cannot be given.
 	for _, flags := range []wire.Flags{0x0009, 0x8009} {
-		k := p.authed()
-		k.raw(append(wire.AppendHeader(nil, wire.Header{Flags: flags, Length: 2}), 0, 0))
+		k := p.openAuthenticated()
+		k.writeRaw(append(wire.AppendHeader(nil, wire.Header{Flags: flags, Length: 2}), 0, 0))
 		k.mustEnd()
 	}
-	p.alive()
+	p.assertAlive()
 }

@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	// openEventStream bounds the wait for stream credit. A client allows 1,024 open event streams at once.
-	openEventStream = 10 * time.Second
+	// openEventStreamTimeout bounds the wait for stream credit. A client allows 1,024 open event streams at once.
+	openEventStreamTimeout = 10 * time.Second
 	// eventWriteBytes is how much an event writer takes from its queue at a time, and the size of one write to the
 	// stream when the frames lie side by side.
 	eventWriteBytes = 256 << 10
@@ -33,65 +33,65 @@ type subscription struct {
 	watch  *shard.Watch  // that it carries; nil for records
 	client *clientStream // on which it was made
 	events netio.PushStream
-	feed   feedTask
+	refill refillTask
 	frames []*fanout.Frame // taken and not yet written
 	buffer []byte          // frames in another layout than the stored one
 	layout wire.Flags      // that the client reads
-	// attributes says that it reads those of records, too.
-	attributes bool
+	// readsAttributes says that it reads those of records, too.
+	readsAttributes bool
 
-	judged uint64                                  // epoch of its session for which it is allowed; owned by Server.judge
-	stop   atomic.Pointer[context.CancelCauseFunc] // ends it; the cause is a refusal
+	authorizedEpoch uint64                                  // epoch of its session for which it is allowed; owned by Server.reauthorizeLoop
+	cancel          atomic.Pointer[context.CancelCauseFunc] // ends it; the cause is a refusal
 
-	number  uint64             // the server's number for it
-	since   time.Duration      // when it was registered, on the clock of the shard's loop; written there
-	checked subscriberSnapshot // by the last check; owned by CheckSubscribers
+	subscriberID uint64             // the server's number for it
+	registeredAt time.Duration      // when it was registered, on the clock of the shard's loop; written there
+	lastSnapshot subscriberSnapshot // by the last check; owned by CheckSubscribers
 
-	phase     atomic.Uint32 // of the writer; written by it
-	writes    atomic.Uint64 // to the event stream, the one at work included; written by the writer
-	blockedAt atomic.Uint64 // the write that a second check found unfinished; written by CheckSubscribers
+	phase        atomic.Uint32 // of the writer; written by it
+	writes       atomic.Uint64 // to the event stream, the one at work included; written by the writer
+	blockedWrite atomic.Uint64 // the write that a second check found unfinished; written by CheckSubscribers
 }
 
 // A subscribeHandler starts subscriptions and cache watches. It runs on the stream's reader goroutine.
 type subscribeHandler struct {
 	stream *clientStream
 
-	feed *feed // carries their events on this stream; nil until it is needed
+	mux *eventMux // carries their events on this stream; nil until it is needed
 }
 
 // handleSubscribe serves a subscribe request: register, open the event stream, answer, deliver.
 func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	st := h.stream
 	server := st.conn.server
-	s, refused := st.router.resolve(&st.request.required, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
-	if refused == nil {
-		refused = checkIncarnation(s, m.Incarnation)
+	s, rejected := st.router.resolve(&st.request.required, nil, []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	if rejected == nil {
+		rejected = checkIncarnation(s, m.Incarnation)
 	}
-	if refused == nil && m.Shard >= uint32(len(s.Shards)) {
-		refused = noShard(s, m.Shard)
+	if rejected == nil && m.Shard >= uint32(len(s.Shards)) {
+		rejected = shardOutOfRange(s, m.Shard)
 	}
 	offsets := st.flags.Has(wire.FlagEventOffsets)
 	start := m.Start
-	if refused == nil && !offsets && start.Kind == record.StartOffset {
-		refused = refusef(wire.CodeInvalidRequest, "a start offset needs a client that reads offsets on events")
+	if rejected == nil && !offsets && start.Kind == record.StartOffset {
+		rejected = rejectf(wire.CodeInvalidRequest, "a start offset needs a client that reads offsets on events")
 	}
-	if refused == nil {
-		refused = st.router.requireLeader(s.Shards[m.Shard])
+	if rejected == nil {
+		rejected = st.router.requireLeader(s.Shards[m.Shard])
 	}
-	if refused != nil {
-		server.counts.subscribeRefused.Add(1)
-		return st.outbox.rejectWith(refused)
+	if rejected != nil {
+		server.counters.subscribesRejected.Add(1)
+		return st.outbox.rejectWith(rejected)
 	}
 	if start.Kind == record.StartOffset && start.Offset >= wire.LiveOffsetBias {
 		start.Offset -= wire.LiveOffsetBias // a client that resumes at the live_offset it was told
 	}
 
-	id, refused := h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
-	if refused != nil {
-		server.counts.subscribeRefused.Add(1)
-		return st.outbox.rejectWith(refused)
+	id, rejected := h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
+	if rejected != nil {
+		server.counters.subscribesRejected.Add(1)
+		return st.outbox.rejectWith(rejected)
 	}
-	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], client: st, judged: st.session.ResolvedEpoch()}
+	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], client: st, authorizedEpoch: st.session.ResolvedEpoch()}
 	sub.ID = id
 	sub.Capacity = server.limits.Load().SubscriberQueue
 	if m.HasQueueCapacity {
@@ -99,10 +99,10 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	}
 	sub.Policy = s.Settings().OnSlow
 	sub.EndOnDrop = s.Config.Durable && offsets && st.features.Has(wire.FeatureSubscriptionLagged)
-	sub.feed.sub = sub
+	sub.refill.sub = sub
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
 	sub.layout = wire.FlagEventBatchShared | st.flags&(wire.FlagEventOffsets|exact)
-	sub.attributes = st.features.Has(wire.FeatureAttributes)
+	sub.readsAttributes = st.features.Has(wire.FeatureAttributes)
 	sub.WholeBatches = sub.layout&exact != 0
 
 	from, tail, err := sub.register(start)
@@ -111,46 +111,46 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	}
 	if err != nil {
 		st.conn.releaseSubscription(id)
-		server.counts.subscribeRefused.Add(1)
+		server.counters.subscribesRejected.Add(1)
 		return h.replyFailure(err, s)
 	}
-	server.counts.subscribes.Add(1)
-	answer := &wire.Subscribed{SubscriptionID: id}
+	server.counters.subscribes.Add(1)
+	response := &wire.Subscribed{SubscriptionID: id}
 	if offsets {
-		answer.StartOffset, answer.HasStartOffset = from, true
-		answer.LiveOffset, answer.HasLiveOffset = wire.LiveOffsetBias+tail, true
+		response.StartOffset, response.HasStartOffset = from, true
+		response.LiveOffset, response.HasLiveOffset = wire.LiveOffsetBias+tail, true
 	}
 	if st.features.Has(wire.FeatureIncarnations) {
-		answer.Incarnation = s.Incarnation()
-		answer.Shards = s.Config.Shards
+		response.Incarnation = s.Incarnation()
+		response.Shards = s.Config.Shards
 	}
 	if m.HasQueueCapacity {
-		answer.QueueCapacity, answer.HasQueueCapacity = uint64(sub.Capacity), true
+		response.QueueCapacity, response.HasQueueCapacity = uint64(sub.Capacity), true
 	}
 	// The answer first: over TCP events share its connection. The subscription lives on whatever becomes of the stream
 	// that asked for it.
-	err = st.outbox.reply(answer)
+	err = st.outbox.reply(response)
 	st.session.Retain()
-	st.conn.goroutines.Go(sub.write)
+	st.conn.goroutines.Go(sub.writeLoop)
 	return err
 }
 
 // reserveID takes a place and an id for a subscription or a watch of the connection.
-func (h *subscribeHandler) reserveID(want uint64, given bool) (uint64, *refusal) {
+func (h *subscribeHandler) reserveID(requestedID uint64, hasID bool) (uint64, *rejection) {
 	st := h.stream
 	if err := st.session.Account.AcquireSubscription(); err != nil {
-		return 0, refusalFor(err)
+		return 0, rejectionFor(err)
 	}
-	id, err := st.conn.reserveSubscription(want, given, st.session.Account)
+	id, err := st.conn.reserveSubscription(requestedID, hasID, st.session.Account)
 	if err != nil {
 		st.session.Account.ReleaseSubscription()
 	}
 	switch {
 	case errors.Is(err, errSubscriptionLimit):
-		return 0, &refusal{code: wire.CodeLimitExceeded, message: fmt.Sprintf(
+		return 0, &rejection{code: wire.CodeLimitExceeded, message: fmt.Sprintf(
 			"%v: at most %d; close some or use another connection", err, st.conn.server.limits.Load().Subscriptions)}
 	case err != nil:
-		return 0, &refusal{code: wire.CodeInvalidRequest, message: fmt.Sprintf("%v: %d", err, want)}
+		return 0, &rejection{code: wire.CodeInvalidRequest, message: fmt.Sprintf("%v: %d", err, requestedID)}
 	}
 	return id, nil
 }
@@ -159,15 +159,15 @@ func (h *subscribeHandler) reserveID(want uint64, given bool) (uint64, *refusal)
 func (sub *subscription) register(start record.Start) (from, tail record.Offset, err error) {
 	ctx := sub.conn.transport.Context()
 	done := make(chan struct{})
-	post := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
+	postErr := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 		if err = shard.ErrNotLeader; sub.shard.ServedLocally() {
 			from, tail, err = sub.shard.Topic().Subscribe(l, &sub.Subscription, start)
 		}
-		sub.since = l.Now()
+		sub.registeredAt = l.Now()
 		close(done)
 	}))
-	if post != nil {
-		return 0, 0, post
+	if postErr != nil {
+		return 0, 0, postErr
 	}
 	// A loop answers within a pass; waiting for it keeps registering and unregistering in order.
 	<-done
@@ -181,9 +181,9 @@ func (sub *subscription) register(start record.Start) (from, tail record.Offset,
 // open lists the subscription, opens its event stream and lets the shard deliver.
 func (sub *subscription) open() error {
 	sub.conn.server.subscribers.add(sub)
-	ctx, cancel := context.WithTimeout(sub.conn.transport.Context(), openEventStream)
+	ctx, cancel := context.WithTimeout(sub.conn.transport.Context(), openEventStreamTimeout)
 	defer cancel()
-	events, err := sub.client.subscriptions.openEvents(ctx, sub.ID)
+	events, err := sub.client.subscriptions.openEventStream(ctx, sub.ID)
 	if err == nil {
 		sub.events = events
 		if sub.watch == nil {
@@ -224,58 +224,58 @@ func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
 		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, Requested: cursor.Requested,
 			Available: cursor.Available})
 	case errors.Is(err, fanout.ErrDeleted):
-		gone := notFound(s.Config.Kind.Noun(), s.Config.Tenant, s.Config.Namespace, s.Config.Name)
-		return st.outbox.reject(gone.code, gone.message)
+		rejected := notFound(s.Config.Kind.Noun(), s.Config.Tenant, s.Config.Namespace, s.Config.Name)
+		return st.outbox.reject(rejected.code, rejected.message)
 	case errors.Is(err, shard.ErrNotLeader):
 		return st.outbox.reject(wire.CodeNotLeader, err.Error())
 	case errors.Is(err, fanout.ErrTooManySubscriptions):
 		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
 	case errors.Is(err, shard.ErrLogFailed):
-		return st.outbox.rejectWith(&refusal{code: wire.CodeStorage, retry: wire.RetryRetry, message: err.Error()})
+		return st.outbox.rejectWith(&rejection{code: wire.CodeStorage, retryOverride: wire.RetryRetry, message: err.Error()})
 	case errors.Is(err, shard.ErrPossiblyStale):
-		return st.outbox.rejectWith(&refusal{code: wire.CodeStorage, retry: wire.RetryFatal, message: err.Error()})
+		return st.outbox.rejectWith(&rejection{code: wire.CodeStorage, retryOverride: wire.RetryFatal, message: err.Error()})
 	case errors.Is(err, shard.ErrTooManyKeys):
 		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
 	case errors.Is(err, context.DeadlineExceeded):
 		return st.outbox.reject(wire.CodeLimitExceeded,
-			fmt.Sprintf("no event stream within %s: the client has as many open as it allows", openEventStream))
+			fmt.Sprintf("no event stream within %s: the client has as many open as it allows", openEventStreamTimeout))
 	}
 	return err // the connection is going away
 }
 
-// write is the subscription's goroutine: it moves frames from the queue to the event stream until either ends.
-func (sub *subscription) write() {
+// writeLoop is the subscription's goroutine: it moves frames from the queue to the event stream until either ends.
+func (sub *subscription) writeLoop() {
 	// It ends when the client stops the stream, the connection ends, or the client may read no more.
 	ctx, stop := context.WithCancelCause(sub.events.Context())
 	defer stop(nil)
-	sub.stop.Store(&stop)
+	sub.cancel.Store(&stop)
 	finished, err := false, error(nil)
 	sub.phase.Store(writerWaiting)
 	if sub.watch != nil {
-		finished, err = sub.writeFirst(ctx)
+		finished, err = sub.writeInitialEvents(ctx)
 	}
 	for err == nil && !finished {
 		if sub.Wait(ctx) != nil || ctx.Err() != nil {
 			break
 		}
 		sub.frames = sub.Take(sub.frames[:0], eventWriteBytes)
-		if sub.NeedsRefill() && sub.conn.postTo(sub.shard.Owner(), &sub.feed) != nil {
+		if sub.NeedsRefill() && sub.conn.postTo(sub.shard.Owner(), &sub.refill) != nil {
 			break
 		}
 		if err = sub.writeFrames(); err != nil {
 			break
 		}
 		if reason, ended := sub.End(); ended {
-			sub.phase.Store(writerLeaving) // it may wait for the next leader, which is no stall
+			sub.phase.Store(writerClosing) // it may wait for the next leader, which is no stall
 			sub.finish(reason)
 			finished = true
 		}
 	}
-	if why, ok := context.Cause(ctx).(*refusal); ok && !finished {
-		sub.close(sub.client.errorFor(why))
+	if cause, ok := context.Cause(ctx).(*rejection); ok && !finished {
+		sub.close(sub.client.errorFor(cause))
 		finished = true
 	}
-	sub.phase.Store(writerLeaving)
+	sub.phase.Store(writerClosing)
 	fanout.ReleaseAll(sub.frames)
 	sub.unregister()
 	sub.conn.server.subscribers.remove(sub)
@@ -295,8 +295,8 @@ func (sub *subscription) writeFrames() error {
 			n      int
 			shared *sharedEncoding
 		)
-		if as := sub.asStored(frames); as > 0 {
-			b, n = fanout.Coalesce(frames[:as])
+		if stored := sub.countPassthroughFrames(frames); stored > 0 {
+			b, n = fanout.Coalesce(frames[:stored])
 		} else {
 			b, n, shared = sub.reencode(frames)
 		}
@@ -314,7 +314,7 @@ func (sub *subscription) writeFrames() error {
 			return err
 		}
 		for _, f := range frames[:n] {
-			sub.conn.server.delivered(sub.conn.core, f)
+			sub.conn.server.countDelivered(sub.conn.core, f)
 		}
 		fanout.ReleaseAll(frames[:n])
 		frames = frames[n:]
@@ -323,12 +323,12 @@ func (sub *subscription) writeFrames() error {
 	return nil
 }
 
-// asStored returns how many of the first frames the client can read as they are stored.
-func (sub *subscription) asStored(frames []*fanout.Frame) int {
+// countPassthroughFrames returns how many of the first frames the client can read as they are stored.
+func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
 	switch {
 	case sub.layout != wire.EventsHeadFlags:
 		return 0
-	case sub.attributes:
+	case sub.readsAttributes:
 		return len(frames)
 	}
 	if i := slices.IndexFunc(frames, (*fanout.Frame).Attributed); i >= 0 {
@@ -348,7 +348,7 @@ func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 		}
 		switch {
 		case !f.Attributed():
-		case sub.attributes:
+		case sub.readsAttributes:
 			e.Flags |= wire.FlagEventAttributes
 		default:
 			payloads = slices.Grow(payloads[:0], len(e.Records))
@@ -359,7 +359,7 @@ func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 			e.Records = payloads
 		}
 		if e.Flags.Has(wire.FlagEventTimestamps) {
-			b = appendTimed(b, e, uint64(max(f.AppendMicros, 0)))
+			b = appendTimestampedEvents(b, e, uint64(max(f.AppendMicros, 0)))
 		} else {
 			b = wire.AppendEvents(b, &e)
 		}
@@ -367,9 +367,9 @@ func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 	return b
 }
 
-// appendTimed appends e with a time before each record: as several frames, since one with as many small records as a
+// appendTimestampedEvents appends e with a time before each record: as several frames, since one with as many small records as a
 // publish can hold would be larger than a client takes.
-func appendTimed(b []byte, e wire.Events, micros uint64) []byte {
+func appendTimestampedEvents(b []byte, e wire.Events, micros uint64) []byte {
 	var timed []byte
 	for left := e.Records; len(left) > 0; e.Base += record.Offset(e.Count) {
 		timed, e.Count = timed[:0], 0
@@ -397,7 +397,7 @@ func (sub *subscription) finish(reason fanout.EndReason) {
 	case reason == fanout.Lagged:
 		sub.close(&wire.SubscriptionLagged{SubscriptionID: sub.ID, ResumeFrom: sub.Stats().Next})
 	case reason == fanout.Failed:
-		sub.close(sub.client.errorFor(unreadableLog(sub.Err())))
+		sub.close(sub.client.errorFor(logReadRejection(sub.Err())))
 	default:
 		sub.close(nil)
 	}
@@ -412,10 +412,10 @@ func (sub *subscription) close(last wire.Message) {
 	sub.events.Close()
 }
 
-// feedTask asks the owner's loop to go on reading the log for a subscription. There is at most one on its way: the
+// refillTask asks the owner's loop to go on reading the log for a subscription. There is at most one on its way: the
 // queue says once per stop that it wants to be fed.
-type feedTask struct{ sub *subscription }
+type refillTask struct{ sub *subscription }
 
-func (t *feedTask) Run(l *core.Loop) {
+func (t *refillTask) Run(l *core.Loop) {
 	t.sub.shard.Topic().Refill(l, &t.sub.Subscription)
 }

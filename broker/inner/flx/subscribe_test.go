@@ -26,9 +26,9 @@ func (f *fixture) setOnSlow(name string, policy fanout.Policy) {
 	}
 }
 
-// last reads an event stream to its end and returns the offset behind its last record, how many offsets were left out on the way, and the
+// readToEnd reads an event stream to its end and returns the offset behind its last record, how many offsets were left out on the way, and the
 // message that ended it, nil for none.
-func (e *events) last(next record.Offset) (end record.Offset, missed uint64, m wire.Message) {
+func (e *events) readToEnd(next record.Offset) (end record.Offset, missed uint64, m wire.Message) {
 	e.t.Helper()
 	for {
 		h, body, err := readFrame(e.s)
@@ -67,7 +67,7 @@ func TestSubscriptionLagged(t *testing.T) {
 		told   bool
 	}{{fanout.DropNew, true}, {fanout.DropOld, true}, {fanout.DropNew, false}} {
 		t.Run(fmt.Sprintf("%s, told %v", tt.policy, tt.told), func(t *testing.T) {
-			f := start(t, fixtureOptions{log: true})
+			f := startServer(t, fixtureOptions{log: true})
 			f.createDurable("orders", 1)
 			f.setOnSlow("orders", tt.policy)
 			p := f.connect()
@@ -77,20 +77,20 @@ func TestSubscriptionLagged(t *testing.T) {
 				offer.ClientFeatures &^= wire.FeatureSubscriptionLagged
 			}
 			k.send(offer)
-			k.message()
+			k.readMessage()
 			request := subscribeTo("orders", 0, record.Start{})
 			request.QueueCapacity, request.HasQueueCapacity = 4, true
 			k.send(request)
-			k.message()
+			k.readMessage()
 			e := p.acceptEvents()
 
 			// More than the peer's windows and the queue hold.
-			pub := p.authed()
+			pub := p.openAuthenticated()
 			payload := string(make([]byte, 64<<10))
 			const records = 64
 			for i := range records {
 				pub.publish(batch(uint64(i), "orders", "", payload))
-				if a := pub.ack(); a.Failed {
+				if a := pub.readAck(); a.Failed {
 					t.Fatalf("%+v", a)
 				}
 			}
@@ -98,13 +98,13 @@ func TestSubscriptionLagged(t *testing.T) {
 				if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "orders"); err != nil {
 					t.Fatal(err)
 				}
-				if end, missed, m := e.last(0); missed == 0 && end == records ||
+				if end, missed, m := e.readToEnd(0); missed == 0 && end == records ||
 					m.MessageType() != wire.TypeStreamDeleted {
 					t.Fatalf("read up to %d, missed %d, ended by %#v", end, missed, m)
 				}
 				return
 			}
-			end, missed, m := e.last(0)
+			end, missed, m := e.readToEnd(0)
 			lagged, ok := m.(*wire.SubscriptionLagged)
 			if !ok || lagged.SubscriptionID != e.id || lagged.ResumeFrom != end || missed != 0 || end == 0 ||
 				end == records {
@@ -114,9 +114,9 @@ func TestSubscriptionLagged(t *testing.T) {
 				waitFor(t, "the subscription to go", func() bool { return f.server.Stats().Subscriptions == 0 })
 			}
 
-			again := p.authed()
+			again := p.openAuthenticated()
 			again.send(subscribeTo("orders", 0, record.Start{Kind: record.StartOffset, Offset: lagged.ResumeFrom}))
-			again.message()
+			again.readMessage()
 			e = p.acceptEvents()
 			for next := lagged.ResumeFrom; next < records; {
 				ev := e.next()
@@ -132,19 +132,19 @@ func TestSubscriptionLagged(t *testing.T) {
 // A subscriber of a deleted stream gets stream_deleted: also one that is in the middle of the log, after what it has been promised by then,
 // without a hole.
 func TestDeletedStreamWhileCatchingUp(t *testing.T) {
-	f := start(t, fixtureOptions{log: true, ring: fanout.Limits{RingRecords: 64, MinRecords: 1, FrameRecords: 8}})
+	f := startServer(t, fixtureOptions{log: true, ring: fanout.Limits{RingRecords: 64, MinRecords: 1, FrameRecords: 8}})
 	f.createDurable("orders", 1)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	payload := string(make([]byte, 8<<10))
 	const records = 1500
 	for i := 0; i < records; i += 10 {
 		k.publish(batch(uint64(i), "orders", "", slices.Repeat([]string{payload}, 10)...))
-		if a := k.ack(); a.Failed {
+		if a := k.readAck(); a.Failed {
 			t.Fatalf("%+v", a)
 		}
 	}
-	e := p.subscribed(subscribeTo("orders", 0, record.Start{Kind: record.StartEarliest}))
+	e := p.subscribe(subscribeTo("orders", 0, record.Start{Kind: record.StartEarliest}))
 	first := e.next()
 	if n := f.server.SubscriptionStates()["catching_up"]; n != 1 {
 		t.Fatalf("the subscriber does not read the log: %v", f.server.SubscriptionStates())
@@ -152,7 +152,7 @@ func TestDeletedStreamWhileCatchingUp(t *testing.T) {
 	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "orders"); err != nil {
 		t.Fatal(err)
 	}
-	end, missed, m := e.last(first.Base + record.Offset(first.Count))
+	end, missed, m := e.readToEnd(first.Base + record.Offset(first.Count))
 	if deleted, ok := m.(*wire.StreamDeleted); !ok || deleted.SubscriptionID != e.id || missed != 0 || end >= records {
 		t.Fatalf("read up to %d, missed %d, ended by %#v", end, missed, m)
 	}
@@ -162,34 +162,34 @@ func TestDeletedStreamWhileCatchingUp(t *testing.T) {
 	offer := authMessage()
 	offer.ClientFeatures &^= wire.FeatureStreamDeleted
 	old.send(offer)
-	old.message()
+	old.readMessage()
 	old.send(subscribeTo("orders", 0, record.Start{}))
-	old.message()
+	old.readMessage()
 	e = p.acceptEvents()
 	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "orders"); err != nil {
 		t.Fatal(err)
 	}
-	if end, _, m := e.last(0); end != 0 || m != nil {
+	if end, _, m := e.readToEnd(0); end != 0 || m != nil {
 		t.Fatalf("read up to %d, ended by %#v", end, m)
 	}
 }
 
 // Who published a record, when and with which key comes back to those who can read it; others get the frames that they always got.
-func TestPublisherTimeAndKeyComeBack(t *testing.T) {
+func TestPublisherTimeAndKeyAreDelivered(t *testing.T) {
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
-	f := start(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}, change: func(c *testConfig) {
-		c.Sessions = known("reader", "ann", "bob", "", strings.Repeat("x", 255))
+	f := startServer(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}, change: func(c *testConfig) {
+		c.Sessions = tokenSessions("reader", "ann", "bob", "", strings.Repeat("x", 255))
 	}})
-	f.token = tokenOf(t, "reader", time.Now(), time.Hour)
+	f.token = issueToken(t, "reader", time.Now(), time.Hour)
 	p := f.connect()
-	as := func(token string, flags wire.Flags) *talk {
+	as := func(token string, flags wire.Flags) *testStream {
 		t.Helper()
 		a := authMessage()
-		a.Token, a.ClientFlags = tokenOf(t, token, time.Now(), time.Hour), a.ClientFlags|flags
+		a.Token, a.ClientFlags = issueToken(t, token, time.Now(), time.Hour), a.ClientFlags|flags
 		a.ClientFeatures |= wire.FeatureRecordKey
 		k := p.open()
 		k.send(a)
-		if ok, is := k.message().(*wire.AuthOK); !is || ok.ServerFlags&exact != flags {
+		if ok, is := k.readMessage().(*wire.AuthOK); !is || ok.ServerFlags&exact != flags {
 			t.Fatalf("%+v", ok)
 		}
 		return k
@@ -198,7 +198,7 @@ func TestPublisherTimeAndKeyComeBack(t *testing.T) {
 		t.Helper()
 		k := as("reader", flags)
 		k.send(subscribeTo(stream, 0, record.Start{Kind: record.StartEarliest}))
-		if m, ok := k.message().(*wire.Subscribed); !ok {
+		if m, ok := k.readMessage().(*wire.Subscribed); !ok {
 			t.Fatalf("%+v", m)
 		}
 		return p.acceptEvents()
@@ -207,7 +207,7 @@ func TestPublisherTimeAndKeyComeBack(t *testing.T) {
 	f.createDurable("durable", 1)
 	publishes := []struct{ publisher, key string }{{"ann", "k1"}, {"bob", ""}, {"", "k2"}, {"ann", "k1"},
 		{strings.Repeat("x", 255), ""}}
-	talks := map[string]*talk{}
+	talks := map[string]*testStream{}
 	for _, tt := range publishes {
 		if talks[tt.publisher] == nil {
 			talks[tt.publisher] = as(tt.publisher, 0)
@@ -218,7 +218,7 @@ func TestPublisherTimeAndKeyComeBack(t *testing.T) {
 	for i, tt := range publishes {
 		for _, stream := range []string{"memory", "durable"} {
 			talks[tt.publisher].publish(batch(uint64(i), stream, tt.key, payload, "second"))
-			if a := talks[tt.publisher].ack(); a.Failed {
+			if a := talks[tt.publisher].readAck(); a.Failed {
 				t.Fatalf("%+v", a)
 			}
 		}
@@ -226,7 +226,7 @@ func TestPublisherTimeAndKeyComeBack(t *testing.T) {
 	read, ok := func() (*wire.StreamRecords, bool) {
 		k := as("reader", 0)
 		k.send(&wire.StreamRead{Scope: scopeOf("durable")})
-		m, ok := k.message().(*wire.StreamRecords)
+		m, ok := k.readMessage().(*wire.StreamRecords)
 		return m, ok
 	}()
 	if !ok || len(read.Records) != 2*len(publishes) {
@@ -266,7 +266,7 @@ func TestPublisherTimeAndKeyComeBack(t *testing.T) {
 
 	long := batch(9, "memory", strings.Repeat("k", shard.MaxKeyBytes+1), "x")
 	talks["ann"].publish(long)
-	if a := talks["ann"].ack(); a.Code != wire.CodeInvalidRequest {
+	if a := talks["ann"].readAck(); a.Code != wire.CodeInvalidRequest {
 		t.Errorf("a key that is too long: %+v", a)
 	}
 }

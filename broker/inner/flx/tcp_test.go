@@ -24,64 +24,64 @@ import (
 func TestOverTCP(t *testing.T) {
 	for name, test := range map[string]func(*testing.T){
 		"BadInput":                          TestBadInput,
-		"Certificate":                       TestClientIsItsCertificate,
+		"Certificate":                       TestClientCertificateAuthentication,
 		"PublishAndSubscribe":               TestPublishAndSubscribe,
 		"LargeFrames":                       TestLargeFrames,
 		"PartialFrames":                     TestPartialFrames,
-		"SlowFrames":                        TestFrameThatDoesNotGoOn,
-		"HalfSentFrames":                    TestHalfSentFramesLeaveRoom,
-		"Windows":                           TestUnansweredPublishesStopTheReader,
-		"NoRoomForAnswers":                  TestPeerWithoutRoomForAnswersLosesItsStream,
-		"Churn":                             TestVanishedPeerLeavesNothing,
+		"SlowFrames":                        TestIncompleteFrameTimesOut,
+		"HalfSentFrames":                    TestPartialLargeFramesDoNotBlockSmallFrames,
+		"Windows":                           TestFullPublishWindowPausesTheReader,
+		"NoRoomForAnswers":                  TestUnreadResponsesResetTheStream,
+		"Churn":                             TestVanishedPeerLeaksNothing,
 		"Lagged":                            TestSubscriptionLagged,
 		"Watches":                           TestWatches,
 		"LaggedWatch":                       TestWatchLagged,
 		"Calls":                             TestCallsThatFail,
-		"DismissedServers":                  TestServersAreDismissed,
-		"UnreadCalls":                       TestServerThatDoesNotRead,
+		"DismissedServers":                  TestRespondersLeaveOnDeleteAndDrain,
+		"UnreadCalls":                       TestCallsToStalledResponderAreLimited,
 		"BlockedSubscriber":                 TestPeerThatDoesNotReadIsNoStall,
 		"QueueWaitAtTheShard":               TestQueueWaitAtTheShard,
 		"Quota":                             TestQuotaThrottlesReaders,
 		"Memory":                            TestMemoryIsBounded,
-		"MemoryComesBack":                   TestWindowsComeBack,
-		"Drain":                             TestDrainAnswersWhatItAccepted,
-		"DrainRefuses":                      TestDrainRefusesNewStreams,
+		"MemoryComesBack":                   TestReceiveWindowsAreReleased,
+		"Drain":                             TestDrainRespondsToAcceptedPublishes,
+		"DrainRefuses":                      TestDrainRejectsNewStreams,
 		"DrainUnread":                       TestDrainDoesNotWaitForAPeerThatDoesNotRead,
-		"EveryRequestIsJudged":              TestEveryRequestIsJudged,
+		"EveryRequestIsJudged":              TestEveryRequestIsAuthorized,
 		"EveryMessageNeedsAToken":           TestEveryMessageNeedsAToken,
-		"RightsAreTaken":                    TestRightsAreTaken,
-		"RightsToAPart":                     TestRightsToAPart,
-		"WriteNumbers":                      TestWriteNumbers,
-		"CallsInTurn":                       TestCallsInTurn,
+		"RightsAreTaken":                    TestRevokedPermissionEndsRunningOperations,
+		"RightsToAPart":                     TestPermissionsOnSubresources,
+		"WriteNumbers":                      TestIdempotentWriteSequences,
+		"CallsInTurn":                       TestCallsAreDistributedRoundRobin,
 		"TooManyCalls":                      TestTooManyCalls,
-		"RefusedServersThatDoNotRead":       TestRefusedServersThatDoNotRead,
-		"ManyOpenCalls":                     TestManyOpenCalls,
-		"HalfSentFramesGiveWay":             TestHalfSentFramesGiveWay,
+		"RefusedServersThatDoNotRead":       TestRejectedResponderGetsBackpressure,
+		"ManyOpenCalls":                     TestCallExpiryScanIsRateLimited,
+		"HalfSentFramesGiveWay":             TestStalledFramesYieldMemoryToWaiters,
 		"CommitRequests":                    TestCommitRequests,
-		"ConsumerIsRefused":                 TestConsumerIsRefused,
+		"ConsumerIsRefused":                 TestInvalidConsumerRequestsAreRejected,
 		"ConsumerReadsTheLog":               TestConsumerReadsTheLog,
 		"GroupRequests":                     TestGroupRequests,
 		"GroupBadInput":                     TestGroupBadInput,
 		"LateAck":                           TestLateAck,
 		"StreamDeletedEndsSubscription":     TestStreamDeletedEndsSubscription,
-		"IdempotentBatchRefusedAtTheIntake": TestIdempotentBatchRefusedAtTheIntake,
+		"IdempotentBatchRefusedAtTheIntake": TestReaderRejectionPropagatesToLaterBatches,
 		"MutatedFrames":                     TestMutatedFrames,
-		"QuotaRefusesAckedPublishes":        TestQuotaRefusesAckedPublishes,
+		"QuotaRefusesAckedPublishes":        TestQuotaRejectsAckedPublishes,
 		"QuotaDrain":                        TestQuotaDrain,
 		"QuotaSheds":                        TestQuotaSheds,
-		"QuotaOfWhatIsOpen":                 TestQuotaOfWhatIsOpen,
-		"QuotaOfDeliveries":                 TestQuotaOfDeliveries,
-		"QuotaOfStoredBytes":                TestQuotaOfStoredBytes,
+		"QuotaOfWhatIsOpen":                 TestConnectionAndSubscriptionQuotas,
+		"QuotaOfDeliveries":                 TestDeliveryQuota,
+		"QuotaOfStoredBytes":                TestStorageQuota,
 		"RequestsPerConnection":             TestRequestsPerConnection,
 		"DiskFails":                         TestDiskFails,
-		"SeedHerdWakeUp":                    TestSeedHerdWakeUp,
-		"SeedStalledControlStream":          TestSeedStalledControlStream,
-		"SeedUnboundedFinishOnShutdown":     TestSeedUnboundedFinishOnShutdown,
-		"SeedDeletedAndRecreatedStream":     TestSeedDeletedAndRecreatedStream,
+		"SeedHerdWakeUp":                    TestFreedSlotsWakeNoExtraWaiters,
+		"SeedStalledControlStream":          TestStalledStreamDoesNotBlockItsConnection,
+		"SeedUnboundedFinishOnShutdown":     TestShutdownDoesNotWaitForever,
+		"SeedDeletedAndRecreatedStream":     TestPublishToRecreatedStream,
 		"ShedWithoutASlot":                  TestShedWithoutASlot,
 		"ShedWithoutBytes":                  TestShedWithoutBytes,
-		"Renewal":                           TestRenewal,
-		"Unacknowledged":                    TestUnacknowledged,
+		"Renewal":                           TestTokenRenewal,
+		"Unacknowledged":                    TestBlockedPublishTimesOutAsUnacknowledged,
 		"HungDisk":                          TestHungDisk,
 		"QueueWait":                         TestQueueWait,
 		"QueueStalled":                      TestQueueStalled,
@@ -92,15 +92,15 @@ func TestOverTCP(t *testing.T) {
 	}
 }
 
-// overTCP starts a broker whose peers connect over TCP.
-func overTCP(t *testing.T, change func(*testConfig)) *fixture {
-	f := start(t, fixtureOptions{change: change})
+// startOverTCP starts a broker whose peers connect over TCP.
+func startOverTCP(t *testing.T, change func(*testConfig)) *fixture {
+	f := startServer(t, fixtureOptions{change: change})
 	f.tcp = true
 	return f
 }
 
-// goodbye reads the last frame of a connection and its end.
-func (k *talk) goodbye(want netio.CloseCode) {
+// wantGoodbye reads the last frame of a connection and its end.
+func (k *testStream) wantGoodbye(want netio.CloseCode) {
 	k.t.Helper()
 	b, err := io.ReadAll(k.s) // an error would be a lost connection
 	var h wire.Header
@@ -117,27 +117,27 @@ func (k *talk) goodbye(want netio.CloseCode) {
 }
 
 func TestGoodbye(t *testing.T) {
-	f := overTCP(t, nil)
+	f := startOverTCP(t, nil)
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
-	idle := p.authed()
-	p.subscribed(subscribeTo("updates", 0, record.Start{}))
-	subscriber := p.asked
+	idle := p.openAuthenticated()
+	p.subscribe(subscribeTo("updates", 0, record.Start{}))
+	subscriber := p.lastSubscriber
 	drained := make(chan error, 1)
 	go func() { drained <- f.server.Drain(t.Context()) }()
 	idle.mustEnd() // in order: it has every answer
-	subscriber.goodbye(netio.CloseShutdown)
+	subscriber.wantGoodbye(netio.CloseShutdown)
 	if err := <-drained; err != nil {
 		t.Error(err)
 	}
 
-	f = overTCP(t, func(c *testConfig) { c.Limits.AuthTimeout = time.Second })
+	f = startOverTCP(t, func(c *testConfig) { c.Limits.AuthTimeout = time.Second })
 	silent, err := net.Dial("tcp", f.server.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer silent.Close()
-	f.connect().open().goodbye(netio.CloseAuthTimeout)
+	f.connect().open().wantGoodbye(netio.CloseAuthTimeout)
 	if _, err := silent.Read(make([]byte, 1)); err == nil {
 		t.Error("a connection without a handshake was answered")
 	}
@@ -147,15 +147,15 @@ func TestGoodbye(t *testing.T) {
 // TestAbandonedStreamIsLost closes a broker that owes an answer. A clean end would say that the publish was not
 // applied.
 func TestAbandonedStreamIsLost(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) {
+	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) {
 		c.Limits.QueueWait, c.Limits.AckWait = time.Hour, 10*time.Millisecond
 	}})
 	f.tcp = true
 	f.createStream("updates", 1, fanout.DropNew)
-	free := f.fill()
-	k := f.connect().authed()
+	free := f.occupySlots()
+	k := f.connect().openAuthenticated()
 	k.publish(batch(1, "updates", "", "x"))
-	f.waiting(1)
+	f.awaitSlotWaiters(1)
 	if err := f.server.Close(); err != nil {
 		t.Error(err)
 	}
@@ -165,10 +165,10 @@ func TestAbandonedStreamIsLost(t *testing.T) {
 	}
 }
 
-// TestRefusedPeerReadsWhy sends on and on behind a frame that is refused.
-func TestRefusedPeerReadsWhy(t *testing.T) {
-	k := overTCP(t, nil).connect().authed()
-	k.raw(wire.AppendHeader(nil, wire.Header{Length: 16<<20 + 1}))
+// TestRejectedPeerCanReadTheError sends on and on behind a frame that is refused.
+func TestRejectedPeerCanReadTheError(t *testing.T) {
+	k := startOverTCP(t, nil).connect().openAuthenticated()
+	k.writeRaw(wire.AppendHeader(nil, wire.Header{Length: 16<<20 + 1}))
 	sent := make(chan struct{})
 	go func() {
 		defer close(sent)
@@ -186,7 +186,7 @@ func (zeros) Read(b []byte) (int, error) { return len(b), nil }
 // TestHandshakesThatFail has peers on the port that do not belong there. The log names each.
 func TestHandshakesThatFail(t *testing.T) {
 	var log bytes.Buffer
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }})
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }})
 	dial := func(first string) {
 		c, err := net.Dial("tcp", f.server.Addr().String())
 		if err != nil {
@@ -220,19 +220,19 @@ func TestHandshakesThatFail(t *testing.T) {
 	}
 }
 
-// TestClientsCount opens many connections for few clients: the limits hold for clients.
-func TestClientsCount(t *testing.T) {
-	f := overTCP(t, func(c *testConfig) { c.Limits.Connections, c.Limits.ConnectionsPerIP = 3, 2 })
+// TestConnectionLimitsCountClients opens many connections for few clients: the limits hold for clients.
+func TestConnectionLimitsCountClients(t *testing.T) {
+	f := startOverTCP(t, func(c *testConfig) { c.Limits.Connections, c.Limits.ConnectionsPerIP = 3, 2 })
 	first, second := f.connect(), f.connect()
 	for range netio.MaxConnsPerClient + 1 { // one too many for one client
-		first.authed()
+		first.openAuthenticated()
 	}
 	if n := f.server.Stats().Connections; n != 2 {
 		t.Fatalf("%d clients", n)
 	}
 	k := second.open()
 	k.send(authMessage())
-	if e, ok := k.message().(*wire.Error); !ok || e.Code != wire.CodeOverloaded || e.Retry != wire.RetryAfter {
+	if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != wire.CodeOverloaded || e.Retry != wire.RetryAfter {
 		t.Fatalf("a third client was answered with %#v", e)
 	}
 	k.mustEnd()
@@ -240,24 +240,24 @@ func TestClientsCount(t *testing.T) {
 	first.close()
 	waitFor(t, "the clients to go", func() bool { return f.server.Stats().Connections == 0 })
 	second.secret = secret // which is good no more
-	if second.authed(); second.secret == secret {
+	if second.openAuthenticated(); second.secret == secret {
 		t.Error("a secret outlived its client")
 	}
-	stranger := f.connect()
-	stranger.secret = second.secret
-	k = stranger.open()
+	otherClient := f.connect()
+	otherClient.secret = second.secret
+	k = otherClient.open()
 	a := authMessage()
 	a.TenantID = "t2"
 	k.send(a)
-	k.message()
-	if stranger.secret == second.secret || f.server.Stats().Connections != 2 {
+	k.readMessage()
+	if otherClient.secret == second.secret || f.server.Stats().Connections != 2 {
 		t.Error("another tenant joined a client")
 	}
 }
 
 // TestConnectionFlood opens connections that say nothing, more than may be without authentication.
 func TestConnectionFlood(t *testing.T) {
-	f := overTCP(t, func(c *testConfig) { c.Limits.Unauthenticated, c.Limits.AuthTimeout = 20, 10*time.Minute })
+	f := startOverTCP(t, func(c *testConfig) { c.Limits.Unauthenticated, c.Limits.AuthTimeout = 20, 10*time.Minute })
 	var open []net.Conn
 	for n := uint64(1); n <= 10_000; n++ {
 		if c, err := net.Dial("tcp", f.server.Addr().String()); err == nil { // some are refused at once
@@ -268,7 +268,7 @@ func TestConnectionFlood(t *testing.T) {
 			waitFor(t, "the first to be held", func() bool { return f.server.Stats().Unauthenticated == 20 })
 		}
 		if n%250 == 0 {
-			waitFor(t, "the others to be refused", func() bool { return f.server.Stats().RefusedUnauthenticated == n-20 })
+			waitFor(t, "the others to be refused", func() bool { return f.server.Stats().RejectedUnauthenticated == n-20 })
 			for _, c := range open[20:] {
 				c.Close()
 			}
@@ -282,19 +282,19 @@ func TestConnectionFlood(t *testing.T) {
 		c.Close()
 	}
 	waitFor(t, "room", func() bool { return f.server.Stats().Unauthenticated == 0 })
-	f.connect().alive()
+	f.connect().assertAlive()
 
 }
 
-// TestCutFrames ends connections behind every byte of a frame, half of them in order.
-func TestCutFrames(t *testing.T) {
-	f := overTCP(t, nil)
+// TestTruncatedFrames ends connections behind every byte of a frame, half of them in order.
+func TestTruncatedFrames(t *testing.T) {
+	f := startOverTCP(t, nil)
 	f.createStream("updates", 1, fanout.DropNew)
 	frame := wire.AppendPublish(nil, batch(1, "updates", "", "x"))
 	p := f.connect()
 	for i := range frame {
-		k := p.authed()
-		k.raw(frame[:i])
+		k := p.openAuthenticated()
+		k.writeRaw(frame[:i])
 		if i%2 == 0 {
 			k.s.Close()
 			k.mustEnd()
@@ -314,10 +314,10 @@ func TestCutFrames(t *testing.T) {
 // TestSharedEvents has two subscriptions on one connection: they wait for deliver, say whose events follow, and end
 // with it.
 func TestSharedEvents(t *testing.T) {
-	f := overTCP(t, nil)
+	f := startOverTCP(t, nil)
 	f.createStream("updates", 2, fanout.DropNew)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	next := func() wire.Message {
 		t.Helper()
 		h, body, err := readFrame(k.s.(tcpLink).Conn)
@@ -333,12 +333,12 @@ func TestSharedEvents(t *testing.T) {
 		}
 		return m
 	}
-	pub := p.authed()
+	pub := p.openAuthenticated()
 	publish := func(shard uint32) {
 		t.Helper()
 		pub.send(&wire.PublishBatch{Scope: scopeOf("updates"), Count: 1, Records: record.Append(nil, []byte("x")), Shard: shard,
 			HasShard: true, RequestID: 1, HasRequestID: true, Ack: wire.AckPerBatch})
-		if m, ok := pub.message().(*wire.PublishOK); !ok {
+		if m, ok := pub.readMessage().(*wire.PublishOK); !ok {
 			t.Fatalf("%#v", m)
 		}
 	}
@@ -368,9 +368,9 @@ func TestSharedEvents(t *testing.T) {
 	waitFor(t, "the subscriptions to end", func() bool { return f.server.Stats().Subscriptions == 0 })
 }
 
-// TestTCPSpreads has connections to the shared port go to every core, and those to a core's own port to that one.
-func TestTCPSpreads(t *testing.T) {
-	f := overTCP(t, nil)
+// TestTCPConnectionsSpreadOverCores has connections to the shared port go to every core, and those to a core's own port to that one.
+func TestTCPConnectionsSpreadOverCores(t *testing.T) {
+	f := startOverTCP(t, nil)
 	config := &tls.Config{RootCAs: f.roots, ServerName: "localhost"}
 	for _, port := range []uint16{f.server.Addr().Port(), f.server.Addr().Port(), f.server.Ports()[1]} {
 		c, err := tcp.Dial(t.Context(), fmt.Sprintf("127.0.0.1:%d", port), config)
@@ -390,16 +390,16 @@ func TestTCPSpreads(t *testing.T) {
 	}
 }
 
-// TestAnswersAmongEvents publishes and subscribes on one connection: answers and the events of two subscriptions take
+// TestResponsesInterleaveWithEvents publishes and subscribes on one connection: answers and the events of two subscriptions take
 // turns, frame by frame.
-func TestAnswersAmongEvents(t *testing.T) {
-	f := overTCP(t, nil)
+func TestResponsesInterleaveWithEvents(t *testing.T) {
+	f := startOverTCP(t, nil)
 	f.createStream("updates", 2, fanout.Block)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	shards := make(map[uint64]uint32) // by subscription
 	for shard := range uint32(2) {
 		k.send(subscribeTo("updates", shard, record.Start{}))
-		shards[k.message().(*wire.Subscribed).SubscriptionID] = shard
+		shards[k.readMessage().(*wire.Subscribed).SubscriptionID] = shard
 	}
 	k.send(&wire.Deliver{})
 	const n = 400
@@ -413,7 +413,7 @@ func TestAnswersAmongEvents(t *testing.T) {
 	}()
 	var from uint32
 	next := make([]record.Offset, 2)
-	for answers, events := uint64(0), 0; answers < n || events < n; {
+	for responses, events := uint64(0), 0; responses < n || events < n; {
 		h, body, err := readFrame(k.s.(tcpLink).Conn)
 		if err != nil {
 			t.Fatal(err)
@@ -421,10 +421,10 @@ func TestAnswersAmongEvents(t *testing.T) {
 		switch h.Flags.Kind() {
 		case wire.FrameAck:
 			var a wire.Ack
-			if err := a.Parse(h.Flags, body); err != nil || a.Failed || a.RequestID != answers {
-				t.Fatalf("ack %+v, %v, want %d", a, err, answers)
+			if err := a.Parse(h.Flags, body); err != nil || a.Failed || a.RequestID != responses {
+				t.Fatalf("ack %+v, %v, want %d", a, err, responses)
 			}
-			answers++
+			responses++
 		case wire.FrameMessage:
 			m, err := wire.ParseMessage(body)
 			hello, ok := m.(*wire.EventStreamHello)

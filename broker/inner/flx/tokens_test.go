@@ -14,8 +14,8 @@ import (
 	"felix/netio/wire"
 )
 
-// signing is what the tokens of tests are signed with.
-var signing = auth.Config{Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: make([]byte, 32)} }}
+// signingConfig is what the tokens of tests are signed with.
+var signingConfig = auth.Config{Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: make([]byte, 32)} }}
 
 func tenantOf(name string) *rbac.Tenant {
 	t := rbac.NewTenant(name)
@@ -23,42 +23,42 @@ func tenantOf(name string) *rbac.Tenant {
 	return t
 }
 
-// anybody returns sessions for whoever comes.
-func anybody() *auth.Sessions {
+// anonymousSessions returns sessions for whoever comes.
+func anonymousSessions() *auth.Sessions {
 	return auth.NewSessions(auth.Config{AllowAll: func() bool { return true }},
 		func(tenant string, look func(*rbac.Tenant)) { look(tenantOf(tenant)) })
 }
 
-// known returns sessions for those who have a token of tokenOf. The named ones may do everything with streams and caches.
-func known(principals ...string) *auth.Sessions {
-	r := ruledBy()
+// tokenSessions returns sessions for those who have a token of issueToken. The named ones may do everything with streams and caches.
+func tokenSessions(principals ...string) *auth.Sessions {
+	r := tenantWithRules()
 	for _, p := range principals {
 		r.change(&rbac.Change{Rule: &rbac.Rule{Subject: p, Action: "ns.manage", Object: "namespace:t1/*"}})
 	}
 	return r.Sessions
 }
 
-// tokenOf returns a token for tenant t1.
-func tokenOf(t *testing.T, principal string, now time.Time, lasts time.Duration) string {
+// issueToken returns a token for tenant t1.
+func issueToken(t *testing.T, principal string, now time.Time, lasts time.Duration) string {
 	t.Helper()
-	token, err := signing.Mint(tenantOf("t1"), rbac.Identity{Principal: principal}, []string{auth.AudienceBroker}, now, now.Add(lasts))
+	token, err := signingConfig.Mint(tenantOf("t1"), rbac.Identity{Principal: principal}, []string{auth.AudienceBroker}, now, now.Add(lasts))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return token
 }
 
-// A ruled tenant is t1, and its rules can be changed.
-type ruled struct {
+// A testTenant tenant is t1, and its rules can be changed.
+type testTenant struct {
 	mu     sync.RWMutex
 	tenant *rbac.Tenant
 	*auth.Sessions
 }
 
-// ruledBy returns the tenant with rules, each as subject, action and object.
-func ruledBy(rules ...string) *ruled {
-	r := &ruled{tenant: tenantOf("t1")}
-	r.Sessions = auth.NewSessions(signing, func(tenant string, look func(*rbac.Tenant)) {
+// tenantWithRules returns the tenant with rules, each as subject, action and object.
+func tenantWithRules(rules ...string) *testTenant {
+	r := &testTenant{tenant: tenantOf("t1")}
+	r.Sessions = auth.NewSessions(signingConfig, func(tenant string, look func(*rbac.Tenant)) {
 		if tenant != "t1" {
 			look(tenantOf(tenant))
 			return
@@ -73,28 +73,28 @@ func ruledBy(rules ...string) *ruled {
 	return r
 }
 
-func (r *ruled) rule(rule string, remove bool) {
+func (r *testTenant) rule(rule string, remove bool) {
 	f := strings.Fields(rule)
 	r.change(&rbac.Change{Rule: &rbac.Rule{Subject: f[0], Action: f[1], Object: f[2]}, Remove: remove})
 }
 
-func (r *ruled) change(c *rbac.Change) {
+func (r *testTenant) change(c *rbac.Change) {
 	r.mu.Lock()
 	r.tenant.Apply(c, r.tenant.Revision+1)
 	r.mu.Unlock()
 	r.Invalidate("t1")
 }
 
-func TestTokensAreAsked(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Sessions = known() }})
+func TestTokensAreVerified(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Sessions = tokenSessions() }})
 	p := f.connect()
-	good := tokenOf(t, "ann", time.Now(), time.Hour)
+	good := issueToken(t, "ann", time.Now(), time.Hour)
 	for _, tt := range []struct {
 		tenant, token string
 		code          wire.Code
 	}{
 		{"t1", "bad", wire.CodeUnauthenticated}, {"t1", good + "A", wire.CodeUnauthenticated},
-		{"t1", tokenOf(t, "ann", time.Now(), -time.Second), wire.CodeUnauthenticated}, {"t2", good, wire.CodeForbidden},
+		{"t1", issueToken(t, "ann", time.Now(), -time.Second), wire.CodeUnauthenticated}, {"t2", good, wire.CodeForbidden},
 	} {
 		k, a := f.connect().open(), authMessage()
 		a.TenantID, a.Token = tt.tenant, tt.token
@@ -113,69 +113,69 @@ func TestTokensAreAsked(t *testing.T) {
 	k.send(authMessage())
 	k.wantError(wire.CodeDraining)
 	p.awaitEnd()
-	f.connect().authed()
+	f.connect().openAuthenticated()
 }
 
-// TestRenewal has a stream go on with another token when the first has ended.
-func TestRenewal(t *testing.T) {
+// TestTokenRenewal has a stream go on with another token when the first has ended.
+func TestTokenRenewal(t *testing.T) {
 	begin := time.Now()
 	var now atomic.Int64
 	wall := func() time.Time { return begin.Add(time.Duration(now.Load())) }
-	r := ruledBy("ann stream.publish stream:t1/default/updates")
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Sessions, c.Now = r.Sessions, wall }})
+	r := tenantWithRules("ann stream.publish stream:t1/default/updates")
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Sessions, c.Now = r.Sessions, wall }})
 	f.createStream("updates", 1, 0)
 	p := f.connect()
-	again := func(k *talk, token string) {
+	again := func(k *testStream, token string) {
 		k.p.f.token = token
 		k.send(authMessage())
 	}
-	f.token = tokenOf(t, "ann", wall(), time.Minute)
-	published := p.authed()
+	f.token = issueToken(t, "ann", wall(), time.Minute)
+	published := p.openAuthenticated()
 	again(published, f.token)
 	published.wantError(wire.CodeInvalidRequest)
 	published.mustEnd()
 
-	k := p.offering(wire.FeatureTokenRenewal)
+	k := p.openWithFeatures(wire.FeatureTokenRenewal)
 	k.publish(batch(1, "updates", "", "a"))
-	if a := k.ack(); a.Failed {
+	if a := k.readAck(); a.Failed {
 		t.Fatalf("%+v", a)
 	}
-	again(k, tokenOf(t, "ann", wall(), time.Hour))
-	again(k, tokenOf(t, "bob", wall(), 3*time.Hour))
+	again(k, issueToken(t, "ann", wall(), time.Hour))
+	again(k, issueToken(t, "bob", wall(), 3*time.Hour))
 	again(k, "bad")
 	k.send(&wire.Topology{})
-	if m, ok := k.message().(*wire.TopologyView); !ok {
+	if m, ok := k.readMessage().(*wire.TopologyView); !ok {
 		t.Fatalf("a renewal is answered with %+v", m)
 	}
 	now.Store(int64(2 * time.Minute))
 	r.Sweep(wall())
 	k.publish(batch(2, "updates", "", "b"))
-	if a := k.ack(); a.Failed {
+	if a := k.readAck(); a.Failed {
 		t.Errorf("after the first token: %+v", a)
 	}
 	now.Store(int64(2 * time.Hour))
 	r.Sweep(wall())
 	k.publish(batch(3, "updates", "", "c"))
-	if a := k.ack(); a.Code != wire.CodeDraining {
+	if a := k.readAck(); a.Code != wire.CodeDraining {
 		t.Errorf("after the second token: %+v", a)
 	}
 }
 
-func TestClientIsItsCertificate(t *testing.T) {
+func TestClientCertificateAuthentication(t *testing.T) {
 	var own []tls.Certificate
 	var signers atomic.Pointer[x509.CertPool]
-	f := start(t, fixtureOptions{change: func(c *testConfig) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
 		own, c.TLS.ClientAuth = c.TLS.Certificates, tls.RequestClientCert
 		c.Sessions = auth.NewSessions(auth.Config{ClientCAs: signers.Load},
 			func(tenant string, look func(*rbac.Tenant)) {
-				look(ruledBy("cert:localhost ns.view tenant:t1").tenant)
+				look(tenantWithRules("cert:localhost ns.view tenant:t1").tenant)
 			})
 	}})
 	for _, tt := range []struct {
 		shown []tls.Certificate
 		known bool
 	}{{nil, true}, {own, false}, {own, true}} {
-		f.shown = tt.shown
+		f.clientCerts = tt.shown
 		if signers.Store(x509.NewCertPool()); tt.known {
 			signers.Store(f.roots)
 		}
@@ -184,7 +184,7 @@ func TestClientIsItsCertificate(t *testing.T) {
 		k.send(a)
 		if tt.shown == nil || !tt.known {
 			k.wantError(wire.CodeUnauthenticated)
-		} else if m, ok := k.message().(*wire.AuthOK); !ok {
+		} else if m, ok := k.readMessage().(*wire.AuthOK); !ok {
 			t.Errorf("%+v", m)
 		}
 	}

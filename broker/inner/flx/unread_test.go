@@ -9,34 +9,34 @@ import (
 
 func TestConnectionWithUnreadWatchesIsClosedAtTheMemoryBudget(t *testing.T) {
 	const valueBytes, watches = 1 << 20, 48
-	f := start(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Memory.BudgetBytes = 32 << 20 }})
+	f := startServer(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Memory.BudgetBytes = 32 << 20 }})
 	f.createCache()
-	writer := f.connect().authed()
+	writer := f.connect().openAuthenticated()
 	writer.send(&wire.CachePut{CacheKey: cacheKey("k"), Value: make([]byte, valueBytes)})
-	writer.message()
+	writer.readMessage()
 
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	watch := &wire.CacheWatch{Key: "k", HasKey: true, Retained: true}
 	watch.TenantID, watch.Namespace, watch.Cache = "t1", "default", "c"
 	var requests []byte
 	for range watches {
 		requests = wire.AppendMessage(requests, watch)
 	}
-	k.raw(requests)
+	k.writeRaw(requests)
 	waitFor(t, "a connection to be closed", func() bool { return f.server.memory.Stats().ConnectionsClosed > 0 })
 	p.awaitEnd()
 	waitFor(t, "the memory to be released", func() bool { return f.server.memory.Stats().Frames == 0 })
 
 	writer.send(&wire.CachePut{CacheKey: cacheKey("k")})
-	if m, ok := writer.message().(*wire.OK); !ok {
+	if m, ok := writer.readMessage().(*wire.OK); !ok {
 		t.Errorf("the other connection got %#v", m)
 	}
 }
 
 func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
-	const letters = smallLetterList + 1
+	const letters = smallDeadLetterList + 1
 	p.publish(make([]string, letters)...)
 	sh := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards[0]
 	poll := &shard.GroupRequest{Op: shard.GroupPoll, Group: "g", MaxRecords: letters}
@@ -50,15 +50,15 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 	}
 	waitFor(t, "the dead letters", func() bool { return p.info().DeadLetters == letters })
 
-	k := p.authed()
+	k := p.openAuthenticated()
 	list := &wire.GroupRequest{Type: wire.TypeGroupDeadLetters, GroupScope: groupScope()}
-	f.server.pages.ForceReserve(pageBytes)
+	f.server.pageBytes.ForceReserve(pageBudgetBytes)
 	k.send(list)
 	k.mustReject(wire.CodeOverloaded, "dead letters")
-	f.server.pages.Release(pageBytes)
+	f.server.pageBytes.Release(pageBudgetBytes)
 	k.send(list)
-	if m, ok := k.message().(*wire.GroupDeadLetterList); !ok || len(m.Offsets) != letters {
+	if m, ok := k.readMessage().(*wire.GroupDeadLetterList); !ok || len(m.Offsets) != letters {
 		t.Fatalf("got %T, want %d offsets", m, letters)
 	}
-	waitFor(t, "the memory to be released", func() bool { return f.server.pages.Held() == 0 })
+	waitFor(t, "the memory to be released", func() bool { return f.server.pageBytes.Held() == 0 })
 }

@@ -16,26 +16,26 @@ import (
 )
 
 // A publish that its shard holds back for too long is answered as unacknowledged, and written all the same.
-func TestUnacknowledged(t *testing.T) {
-	f := start(t, fixtureOptions{change: func(c *testConfig) { c.Limits.AckWait = 100 * time.Millisecond }})
+func TestBlockedPublishTimesOutAsUnacknowledged(t *testing.T) {
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.AckWait = 100 * time.Millisecond }})
 	f.createStream("updates", 1, fanout.Block)
 	p := f.connect()
-	sub := p.authed()
+	sub := p.openAuthenticated()
 	m := subscribeTo("updates", 0, record.Start{})
 	m.QueueCapacity, m.HasQueueCapacity = 1, true
 	sub.send(m)
-	sub.message()
+	sub.readMessage()
 	e := p.acceptEvents() // and not read
-	k := p.authed()
+	k := p.openAuthenticated()
 	payload := strings.Repeat("x", 64<<10)
-	sent, late := uint64(0), false
-	for !late {
+	sent, timeout := uint64(0), false
+	for !timeout {
 		sent++
 		if sent > 1000 {
 			t.Fatal("the subscriber held nothing back")
 		}
 		k.publish(batch(sent, "updates", "", payload))
-		a := k.ack()
+		a := k.readAck()
 		if a.RequestID != sent {
 			t.Fatalf("ack %+v, want request %d", a, sent)
 		}
@@ -43,7 +43,7 @@ func TestUnacknowledged(t *testing.T) {
 			if a.Code != wire.CodeUnacknowledged || a.Retry != wire.RetryOutcomeUnknown {
 				t.Fatalf("ack %+v", a)
 			}
-			late = true
+			timeout = true
 		}
 	}
 	for next := record.Offset(0); next < record.Offset(sent); {
@@ -55,11 +55,11 @@ func TestUnacknowledged(t *testing.T) {
 	}
 	waitFor(t, "the books to balance", func() bool {
 		s := f.server.Stats()
-		return s.SlotsInUse == 0 && s.IngressBytes == 0 && s.PublishRefused == 1
+		return s.SlotsInUse == 0 && s.IngressBytes == 0 && s.PublishRejected == 1
 	})
 	for next := sent; ; next++ { // one may be late again where the machine is
 		k.publish(batch(next+1, "updates", "", "after"))
-		a := k.ack()
+		a := k.readAck()
 		if !a.Failed && a.Offset == record.Offset(next) {
 			break
 		}
@@ -86,16 +86,16 @@ func (d hungDisk) Write(file wal.File, bufs [][]byte, off int64, sync bool) erro
 // have changed is there later.
 func TestHungDisk(t *testing.T) {
 	var gate atomic.Pointer[chan struct{}]
-	f := start(t, fixtureOptions{log: true, cores: 1, disk: func(b wal.Backend) wal.Backend { return hungDisk{b, &gate} },
+	f := startServer(t, fixtureOptions{log: true, cores: 1, disk: func(b wal.Backend) wal.Backend { return hungDisk{b, &gate} },
 		change: func(c *testConfig) { c.Limits.AckWait = 200 * time.Millisecond }})
 	f.createCache()
 	f.createDurable("s", 1)
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	g := wire.GroupScope{Scope: scopeOf("s"), Group: "g"}
 	k.publish(batch(1, "s", "", "x"))
-	k.ack()
+	k.readAck()
 	k.send(&wire.GroupPoll{GroupScope: g, MaxRecords: 1, RequestID: 1})
-	if m, ok := k.message().(*wire.GroupRecords); !ok || len(m.Records) != 1 {
+	if m, ok := k.readMessage().(*wire.GroupRecords); !ok || len(m.Records) != 1 {
 		t.Fatalf("%+v", m)
 	}
 	hangs := make(chan struct{})
@@ -115,7 +115,7 @@ func TestHungDisk(t *testing.T) {
 		{&wire.Commit{Scope: scopeOf("s"), RequestID: 1}, "", wire.RetryOutcomeUnknown},
 	} {
 		k.send(test.ask)
-		e, ok := k.message().(*wire.Error)
+		e, ok := k.readMessage().(*wire.Error)
 		if !ok || e.Code != wire.CodeUnacknowledged || e.Retry != test.retry || !strings.Contains(e.Message, test.name) {
 			t.Errorf("%s: %+v", test.ask.MessageType(), e)
 		}
@@ -123,32 +123,32 @@ func TestHungDisk(t *testing.T) {
 	open()
 	waitFor(t, "the add to be there", func() bool {
 		k.send(&wire.CounterGet{CacheKey: cacheKey("k"), RequestID: 2})
-		m, ok := k.message().(*wire.CounterValue)
+		m, ok := k.readMessage().(*wire.CounterValue)
 		return ok && m.Value == 1
 	})
 }
 
-// fill takes every slot of core 0 away. The function returned gives them back.
-func (f *fixture) fill() (free func()) { return f.fillCore(0) }
+// occupySlots takes every slot of core 0 away. The function returned gives them back.
+func (f *fixture) occupySlots() (free func()) { return f.occupyCoreSlots(0) }
 
-func (f *fixture) fillCore(id int) (free func()) {
+func (f *fixture) occupyCoreSlots(id int) (free func()) {
 	f.t.Helper()
 	slots, loop := f.service.Dispatcher(core.ID(id)).Slots, core.ID(id)
 	n := f.server.limits.Load().Slots
-	f.on(loop, func(l *core.Loop) {
+	f.runOnCore(loop, func(l *core.Loop) {
 		for range n {
 			if !slots().Acquire(l, &core.Waiter{}) {
 				f.t.Error("a slot was taken already")
 			}
 		}
 	})
-	free = sync.OnceFunc(func() { f.on(loop, func(l *core.Loop) { slots().Release(l, n) }) })
+	free = sync.OnceFunc(func() { f.runOnCore(loop, func(l *core.Loop) { slots().Release(l, n) }) })
 	f.t.Cleanup(free) // before the broker closes, which would wait for those who wait
 	return free
 }
 
-// on runs a function on the loop of a core and waits for it.
-func (f *fixture) on(id core.ID, run func(*core.Loop)) {
+// runOnCore runs a function on the loop of a core and waits for it.
+func (f *fixture) runOnCore(id core.ID, run func(*core.Loop)) {
 	f.t.Helper()
 	done := make(chan struct{})
 	if err := f.group.Loop(id).PostOffCore(core.Func(func(l *core.Loop) { run(l); close(done) })); err != nil {
@@ -157,7 +157,7 @@ func (f *fixture) on(id core.ID, run func(*core.Loop)) {
 	<-done
 }
 
-func (f *fixture) waiting(n int64) {
+func (f *fixture) awaitSlotWaiters(n int64) {
 	f.t.Helper()
 	waitFor(f.t, "publishes to wait for a slot", func() bool { return f.server.Stats().SlotsWaiting == n })
 }
@@ -171,35 +171,35 @@ func idempotent(id, producer, sequence uint64) *wire.Publish {
 
 // Acked publishes wait for a slot for QueueWait and are then refused with nothing kept. Those without ack go on waiting.
 func TestQueueWait(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.QueueWait = 2, 50*time.Millisecond }})
+	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.QueueWait = 2, 50*time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
-	free := f.fill()
-	k := f.connect().authed()
+	free := f.occupySlots()
+	k := f.connect().openAuthenticated()
 	plain := batch(0, "updates", "", "without ack")
 	plain.Flags = wire.FlagPublishBatch
 	k.publish(batch(1, "updates", "", "x"))
 	k.publish(plain)
 	k.publish(batch(2, "updates", "", "x"))
 	for id := range uint64(2) {
-		a := k.ack()
+		a := k.readAck()
 		if a.RequestID != id+1 || !a.Failed || a.Code != wire.CodeOverloaded || a.Retry != wire.RetryAfter || a.Reason != wire.ReasonPublishQueueFull || !strings.Contains(a.Message, "queue full") {
 			t.Fatalf("ack %+v", a)
 		}
 	}
-	f.waiting(1)
+	f.awaitSlotWaiters(1)
 	free()
 	k.publish(batch(3, "updates", "", "after"))
-	if a := k.ack(); a.Failed || a.RequestID != 3 || a.Offset != 1 {
+	if a := k.readAck(); a.Failed || a.RequestID != 3 || a.Offset != 1 {
 		t.Fatalf("ack %+v, want offset 1: behind the one without ack", a)
 	}
 	s := f.server.Stats()
-	if s.PublishRefused != 2 || s.PublishRecords != 2 || s.SlotsInUse != 0 || s.SlotsWaiting != 0 || s.WaitersAdmitted != s.SlotsFreedWhileWaiting {
+	if s.PublishRejected != 2 || s.PublishRecords != 2 || s.SlotsInUse != 0 || s.SlotsWaiting != 0 || s.WaitersAdmitted != s.SlotsFreedWhileWaiting {
 		t.Errorf("stats %+v", s)
 	}
 	// The timer serves later waits as well.
-	free = f.fill()
+	free = f.occupySlots()
 	k.publish(batch(4, "updates", "", "x"))
-	if a := k.ack(); !a.Failed || a.Reason != wire.ReasonPublishQueueFull {
+	if a := k.readAck(); !a.Failed || a.Reason != wire.ReasonPublishQueueFull {
 		t.Fatalf("ack %+v", a)
 	}
 	free()
@@ -207,19 +207,19 @@ func TestQueueWait(t *testing.T) {
 
 // A queue that moves is told from one that does not.
 func TestQueueStalled(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1})
+	f := startServer(t, fixtureOptions{cores: 1})
 	f.createStream("updates", 1, fanout.DropNew)
-	free := f.fill()
+	free := f.occupySlots()
 	before := f.service.Queues()[0]
-	k := f.connect().authed()
+	k := f.connect().openAuthenticated()
 	k.publish(batch(1, "updates", "", "x"))
-	f.waiting(1)
+	f.awaitSlotWaiters(1)
 	first := f.service.Queues()[0]
 	if first.Waiting != 1 || first.InUse != 512 || first.StalledSince(before) || !f.service.Queues()[0].StalledSince(first) {
 		t.Errorf("%+v, then %+v", before, first)
 	}
 	free()
-	k.ack()
+	k.readAck()
 	if now := f.service.Queues()[0]; now.StalledSince(first) || now.Waiting != 0 || now.InUse != 0 {
 		t.Errorf("%+v", now)
 	}
@@ -228,39 +228,39 @@ func TestQueueStalled(t *testing.T) {
 // A batch of an idempotent producer that is refused for want of a slot takes those behind it along, and those that come until it
 // is there again. None is answered with sequence_gap.
 func TestQueueWaitKeepsSequences(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.QueueWait = 1, time.Second }})
+	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.QueueWait = 1, time.Second }})
 	f.createStream("updates", 1, fanout.DropNew)
-	k := f.connect().authed()
-	refused := func(id uint64) {
+	k := f.connect().openAuthenticated()
+	rejected := func(id uint64) {
 		t.Helper()
-		if e, ok := k.message().(*wire.PublishError); !ok || e.RequestID != id || e.Code != wire.CodeOverloaded || e.Retry != wire.RetryAfter || e.Reason != wire.ReasonPublishQueueFull {
+		if e, ok := k.readMessage().(*wire.PublishError); !ok || e.RequestID != id || e.Code != wire.CodeOverloaded || e.Retry != wire.RetryAfter || e.Reason != wire.ReasonPublishQueueFull {
 			t.Fatalf("request %d: %+v", id, e)
 		}
 	}
 	appended := func(id uint64, at record.Offset) {
 		t.Helper()
-		if m, ok := k.message().(*wire.PublishOK); !ok || m.RequestID != id || m.Offset != at {
+		if m, ok := k.readMessage().(*wire.PublishOK); !ok || m.RequestID != id || m.Offset != at {
 			t.Fatalf("request %d: %+v, want offset %d", id, m, at)
 		}
 	}
-	free := f.fill()
+	free := f.occupySlots()
 	k.publish(idempotent(1, 7, 0))
-	waitFor(t, "the first to wait, or to have waited", func() bool { s := f.server.Stats(); return s.SlotsWaiting == 1 || s.PublishRefused == 1 })
+	waitFor(t, "the first to wait, or to have waited", func() bool { s := f.server.Stats(); return s.SlotsWaiting == 1 || s.PublishRejected == 1 })
 	k.publish(idempotent(2, 7, 1))
 	k.publish(idempotent(3, 8, 0)) // another producer: it waits for itself
 	k.publish(idempotent(4, 7, 2))
 	for id := range uint64(4) {
-		refused(id + 1)
+		rejected(id + 1)
 	}
 	free()
 	k.publish(idempotent(5, 7, 3))
-	refused(5)
+	rejected(5)
 	k.publish(idempotent(6, 8, 0))
 	appended(6, 0)
 	k.publish(idempotent(7, 7, 0))
 	appended(7, 1)
 	k.publish(idempotent(20, 7, 2)) // on its way before 1 was refused
-	refused(20)
+	rejected(20)
 	for i := uint64(1); i < 4; i++ {
 		k.publish(idempotent(7+i, 7, i))
 		appended(7+i, record.Offset(1+i))
@@ -272,20 +272,20 @@ func TestQueueWaitKeepsSequences(t *testing.T) {
 
 // What a subscriber holds back is refused after QueueWait, too, and so is what is on its way from another core behind it.
 func TestQueueWaitAtTheShard(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.Limits.QueueWait = 50 * time.Millisecond }})
+	f := startServer(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.Limits.QueueWait = 50 * time.Millisecond }})
 	f.createStream("updates", 2, fanout.Block) // one of the shards is not the session's
 	p := f.connect()
 	for shard := range uint32(2) {
-		sub := p.authed()
+		sub := p.openAuthenticated()
 		m := subscribeTo("updates", shard, record.Start{})
 		m.QueueCapacity, m.HasQueueCapacity = 1, true
 		sub.send(m)
-		sub.message()
+		sub.readMessage()
 		e := p.acceptEvents() // and not read until a batch was refused
-		k := p.authed()
+		k := p.openAuthenticated()
 		payload := strings.Repeat("x", 64<<10)
 		key := ""
-		for i := 0; key == "" || wireShard(f, key) != shard; i++ {
+		for i := 0; key == "" || shardOfKey(f, key) != shard; i++ {
 			key = strings.Repeat("k", i+1)
 		}
 		publish := func(sequence uint64) {
@@ -299,9 +299,9 @@ func TestQueueWaitAtTheShard(t *testing.T) {
 		for ; sent < inFlight; sent++ {
 			publish(sent)
 		}
-		answers := 0
-		for held := true; held; answers++ { // the broker holds what flow control leaves it with
-			switch m := k.message().(type) {
+		responses := 0
+		for held := true; held; responses++ { // the broker holds what flow control leaves it with
+			switch m := k.readMessage().(type) {
 			case *wire.PublishOK:
 				if next++; sent > 5000 {
 					t.Fatal("the subscriber held nothing back")
@@ -332,13 +332,13 @@ func TestQueueWaitAtTheShard(t *testing.T) {
 			read <- at
 		}()
 		for id := first + 1; id < sent; id++ {
-			if m, ok := k.message().(*wire.PublishError); !ok || m.RequestID != id || m.Code != wire.CodeOverloaded {
+			if m, ok := k.readMessage().(*wire.PublishError); !ok || m.RequestID != id || m.Code != wire.CodeOverloaded {
 				t.Fatalf("request %d: %#v", id, m)
 			}
 		}
 		for id := first; id < sent; { // one at a time: each is the first until it is taken
 			publish(id)
-			switch m := k.message().(type) {
+			switch m := k.readMessage().(type) {
 			case *wire.PublishOK:
 				if m.Offset != record.Offset(id) {
 					t.Fatalf("%+v, want offset %d", m, id)
@@ -358,17 +358,17 @@ func TestQueueWaitAtTheShard(t *testing.T) {
 	}
 }
 
-// wireShard is the shard of a key in the stream updates.
-func wireShard(f *fixture, key string) uint32 {
+// shardOfKey is the shard of a key in the stream updates.
+func shardOfKey(f *fixture, key string) uint32 {
 	return f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShardFor([]byte(key), true).Index()
 }
 
 // A publish that waits for bytes goes on as soon as its limit is raised, although nothing is released.
 func TestRaisedLimitEndsTheWait(t *testing.T) {
-	f := start(t, fixtureOptions{})
+	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)
-	k, limits := f.connect().authed(), *f.server.limits.Load()
-	budgets := f.server.connections()[0].budgets()
+	k, limits := f.connect().openAuthenticated(), *f.server.limits.Load()
+	budgets := f.server.connections()[0].chunkBudgets()
 	for i, budget := range []*flow.Budget{budgets.Conn, budgets.All, budgets.Large, budgets.Huge} {
 		taken := limits.IngressBytes
 		budget.ForceReserve(taken)
@@ -377,7 +377,7 @@ func TestRaisedLimitEndsTheWait(t *testing.T) {
 		waitFor(t, "the publish to wait", func() bool { return budget.Waiting() == 1 })
 		limits.IngressBytes, limits.ConnectionBytes = 8*taken, 8*taken
 		f.server.SetLimits(limits)
-		if a := k.ack(); a.Failed {
+		if a := k.readAck(); a.Failed {
 			t.Fatalf("budget %d: %+v", i, a)
 		}
 		sender.Wait()

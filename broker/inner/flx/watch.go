@@ -13,7 +13,7 @@ const (
 	writerOpening uint32 = iota // the event stream is not there yet
 	writerWaiting               // for something to take
 	writerWriting               // in a write to the event stream: the peer's windows decide how long
-	writerLeaving               // the subscription is over
+	writerClosing               // the subscription is over
 )
 
 // statePeerBlocked is a subscription whose client does not read.
@@ -21,7 +21,7 @@ const statePeerBlocked = "blocked_by_peer"
 
 // stateName is a fanout state, or statePeerBlocked when two checks found the writer in the same write.
 func (sub *subscription) stateName(state fanout.State) string {
-	if at := sub.blockedAt.Load(); at != 0 && at == sub.writes.Load() && sub.phase.Load() == writerWriting {
+	if at := sub.blockedWrite.Load(); at != 0 && at == sub.writes.Load() && sub.phase.Load() == writerWriting {
 		return statePeerBlocked
 	}
 	return state.String()
@@ -37,33 +37,33 @@ func (sub *subscription) endWrite() { sub.phase.Store(writerWaiting) }
 
 // subscriberSnapshot is what a check found of a subscription.
 type subscriberSnapshot struct {
-	seen     bool
-	phase    uint32
-	writes   uint64
-	state    fanout.State
-	next     record.Offset
-	taken    uint64
-	hasQueue bool
-	stalled  bool // reported
+	valid           bool
+	phase           uint32
+	writes          uint64
+	state           fanout.State
+	next            record.Offset
+	taken           uint64
+	hasQueuedFrames bool
+	stalled         bool // reported
 }
 
 // A StalledSubscriber is a subscription that has records to send, whose client reads, and that sends nothing: a fault
 // of ours.
 type StalledSubscriber struct {
 	service.SubscriptionCursor
-	Peer  string
-	State string
-	Depth int
-	Next  record.Offset // next offset to be queued
-	Taken uint64        // records
-	New   bool          // it was not stalled at the last check
+	Peer            string
+	State           string
+	QueuedFrames    int
+	NextOffset      record.Offset // next offset to be queued
+	DequeuedRecords uint64        // records
+	NewlyStalled    bool          // it was not stalled at the last check
 }
 
 // String says which it is and what it waits for.
 func (s StalledSubscriber) String() string {
 	return fmt.Sprintf("subscriber %d of %s shard %d, of client %s, is stalled: "+
 		"%s, %d frames queued, %d records taken, offset %d comes next",
-		s.SubscriberID, s.Path(), s.Shard, s.Peer, s.State, s.Depth, s.Taken, s.Next)
+		s.SubscriberID, s.Path(), s.Shard, s.Peer, s.State, s.QueuedFrames, s.DequeuedRecords, s.NextOffset)
 }
 
 // CheckSubscribers compares every subscription with its snapshot of the last check. It returns those that had work at
@@ -74,26 +74,26 @@ func (s *Server) CheckSubscribers() (stalled []StalledSubscriber) {
 	s.subscribers.list(func(sub *subscription) bool {
 		st := sub.Stats()
 		now := subscriberSnapshot{
-			seen: true, phase: sub.phase.Load(), writes: sub.writes.Load(),
-			state: st.State, next: st.Next, taken: st.Taken, hasQueue: st.Depth > 0,
+			valid: true, phase: sub.phase.Load(), writes: sub.writes.Load(),
+			state: st.State, next: st.Next, taken: st.Taken, hasQueuedFrames: st.Depth > 0,
 		}
-		before := sub.checked
-		same := before.seen && now.phase == before.phase && now.writes == before.writes
+		before := sub.lastSnapshot
+		same := before.valid && now.phase == before.phase && now.writes == before.writes
 		if same && now.phase == writerWriting {
-			sub.blockedAt.Store(now.writes)
+			sub.blockedWrite.Store(now.writes)
 		}
 		if same && now.phase == writerWaiting && now.state == before.state && now.next == before.next &&
 			now.taken == before.taken && now.hasWork() && before.hasWork() {
 			now.stalled = true
 			if !before.stalled {
-				s.counts.subscriberStalls.Add(1)
+				s.counters.subscriberStalls.Add(1)
 			}
 			stalled = append(stalled, StalledSubscriber{
 				SubscriptionCursor: sub.cursor(), Peer: sub.conn.transport.RemoteAddr().String(), State: st.State.String(),
-				Depth: st.Depth, Next: st.Next, Taken: st.Taken, New: !before.stalled,
+				QueuedFrames: st.Depth, NextOffset: st.Next, DequeuedRecords: st.Taken, NewlyStalled: !before.stalled,
 			})
 		}
-		sub.checked = now
+		sub.lastSnapshot = now
 		return false
 	})
 	return stalled
@@ -106,5 +106,5 @@ func (s *Server) FlushLog() { s.listener.PeerLog().Flush() }
 // hasWork reports that something should happen: there is something to take, or the log is to be read, or the writer is
 // to leave.
 func (l *subscriberSnapshot) hasWork() bool {
-	return l.hasQueue || l.state == fanout.CatchingUp || l.state == fanout.Blocked || l.state == fanout.Ended
+	return l.hasQueuedFrames || l.state == fanout.CatchingUp || l.state == fanout.Blocked || l.state == fanout.Ended
 }

@@ -22,10 +22,10 @@ func (f *fixture) onLoop(id core.ID, run func(*core.Loop)) {
 
 // A subscription that has something to take, or a log to read, and sends nothing is found by every check until it does.
 func TestStalledSubscriber(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1})
+	f := startServer(t, fixtureOptions{cores: 1})
 	stream := f.createStream("orders", 1, fanout.DropNew)
 	p := f.connect()
-	k := p.authed()
+	k := p.openAuthenticated()
 	waitFor(t, "the connection", func() bool { return len(f.server.connections()) == 1 })
 	// A subscription whose writer has gone to sleep for ever.
 	sub := &subscription{conn: f.server.connections()[0], shard: stream.Shards[0]}
@@ -44,7 +44,7 @@ func TestStalledSubscriber(t *testing.T) {
 	check := func(want int, isNew bool) {
 		t.Helper()
 		stalled := f.server.CheckSubscribers()
-		if len(stalled) != want || want > 0 && stalled[0].New != isNew {
+		if len(stalled) != want || want > 0 && stalled[0].NewlyStalled != isNew {
 			t.Fatalf("%d stalled: %+v", len(stalled), stalled)
 		}
 		if want > 0 && !strings.Contains(stalled[0].String(), "t1/default/orders shard 0") {
@@ -54,7 +54,7 @@ func TestStalledSubscriber(t *testing.T) {
 	check(0, false)
 	check(0, false) // nothing to do
 	k.publish(batch(1, "orders", "", "a"))
-	k.ack()
+	k.readAck()
 	waitFor(t, "the record to be queued", func() bool { return sub.Stats().Depth > 0 })
 	check(0, false) // the first that sees it
 	check(1, true)
@@ -63,7 +63,7 @@ func TestStalledSubscriber(t *testing.T) {
 	check(0, false)
 	check(0, false)
 	k.publish(batch(2, "orders", "", "b"))
-	k.ack()
+	k.readAck()
 	waitFor(t, "the record to be queued", func() bool { return sub.Stats().Depth > 0 })
 	check(0, false)
 	check(1, true)
@@ -74,15 +74,15 @@ func TestStalledSubscriber(t *testing.T) {
 
 // A client that does not read blocks its subscription, which is no stall.
 func TestPeerThatDoesNotReadIsNoStall(t *testing.T) {
-	f := start(t, fixtureOptions{cores: 1})
+	f := startServer(t, fixtureOptions{cores: 1})
 	f.createStream("orders", 1, fanout.DropNew)
 	p := f.connect()
-	e := p.subscribed(subscribeTo("orders", 0, record.Start{}))
-	k := p.authed()
+	e := p.subscribe(subscribeTo("orders", 0, record.Start{}))
+	k := p.openAuthenticated()
 	payload := string(make([]byte, 64<<10))
 	for i := range 64 { // more than the windows of the peer
 		k.publish(batch(uint64(i), "orders", "", payload))
-		k.ack()
+		k.readAck()
 	}
 	state := func() string {
 		for state, n := range f.server.SubscriptionStates() {

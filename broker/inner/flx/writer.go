@@ -14,30 +14,30 @@ import (
 type responseWriter struct {
 	stream *clientStream
 
-	oldest, newest *publish // owed; linked by after
-	encoded        []byte   // answers that may leave
-	count          int32    // how many they are, but for those to requests
-	calls          callDebt // of encoded
-	dirty          bool     // in coreState.dirty
-	waiting        bool     // a goroutine waits in Write; encoded grows behind it
-	broken         bool     // the peer or the connection ended the sending side: answers are dropped
+	oldest, newest *publish         // owed; linked by after
+	encoded        []byte           // answers that may leave
+	windowCredits  int32            // how many they are, but for those to requests
+	reserved       writeReservation // of encoded
+	flushQueued    bool             // in coreState.streamsToFlush
+	writeBlocked   bool             // a goroutine waits in Write; encoded grows behind it
+	broken         bool             // the peer or the connection ended the sending side: answers are dropped
 
-	refused []refusedBatch // of idempotent producers, oldest first; at most maxRefusedBatches
+	rejectedBatches []rejectedBatch // of idempotent producers, oldest first; at most maxRejectedBatches
 
 	readerDone bool          // nothing is read any more
-	ended      chan struct{} // closed when readerDone and everything owed has been written or dropped
-	over       bool          // ended is closed
+	done       chan struct{} // closed when readerDone and everything owed has been written or dropped
+	closed     bool          // ended is closed
 }
 
-// maxKeptAnswers bounds the buffer a stream keeps between writes, maxKeptRecords that of a consumer.
-const maxKeptAnswers, maxKeptRecords = 16 << 10, 128 << 10
+// maxIdleBufferBytes bounds the buffer a stream keeps between writes, maxIdleConsumerBufferBytes that of a consumer.
+const maxIdleBufferBytes, maxIdleConsumerBufferBytes = 16 << 10, 128 << 10
 
-// expect puts p at the end of the stream's order.
-func (w *responseWriter) expect(p *publish) {
+// enqueuePublish puts p at the end of the stream's order.
+func (w *responseWriter) enqueuePublish(p *publish) {
 	if w.newest == nil {
 		w.oldest = p
 	} else {
-		w.newest.after = p
+		w.newest.next = p
 	}
 	w.newest = p
 }
@@ -45,7 +45,7 @@ func (w *responseWriter) expect(p *publish) {
 // canClose reports that the sending side can be closed: nothing is read any more, everything accepted is finished, also
 // what owes no answer, and every answer has been written.
 func (w *responseWriter) canClose() bool {
-	return w.readerDone && w.oldest == nil && len(w.encoded) == 0 && !w.waiting && !w.over &&
+	return w.readerDone && w.oldest == nil && len(w.encoded) == 0 && !w.writeBlocked && !w.closed &&
 		w.stream.outbox.unackedWindow.Used() == 0 &&
 		(w.stream.pending.count.Load() == 0 || w.broken)
 }
@@ -53,7 +53,7 @@ func (w *responseWriter) canClose() bool {
 // flush hands the encoded answers to the stream in one write that does not block. When there is no room for them a
 // goroutine waits in its place; the stream's window keeps the answers behind it bounded.
 func (w *responseWriter) flush() {
-	if w.waiting {
+	if w.writeBlocked {
 		return
 	}
 	if len(w.encoded) > 0 {
@@ -70,22 +70,22 @@ func (w *responseWriter) flush() {
 		w.releaseWritten()
 	}
 	if w.canClose() {
-		w.over = true
+		w.closed = true
 		if w.stream.send != nil && !w.broken {
 			w.closeStream()
 		}
-		close(w.ended)
+		close(w.done)
 	}
 }
 
 // releaseWritten forgets the encoded answers and gives their places in the window back.
 func (w *responseWriter) releaseWritten() {
 	st := w.stream
-	st.sent(len(w.encoded))
-	st.outbox.ackedWindow.Release(w.count)
-	st.pending.release(w.calls)
-	w.count, w.calls = 0, callDebt{}
-	if n := cap(w.encoded); n > maxKeptRecords || n > maxKeptAnswers && st.groups.consumer.Load() == nil {
+	st.chargeResponse(len(w.encoded))
+	st.outbox.ackedWindow.Release(w.windowCredits)
+	st.pending.release(w.reserved)
+	w.windowCredits, w.reserved = 0, writeReservation{}
+	if n := cap(w.encoded); n > maxIdleConsumerBufferBytes || n > maxIdleBufferBytes && st.groups.consumer.Load() == nil {
 		w.encoded = nil
 	}
 	w.encoded = w.encoded[:0]
@@ -95,20 +95,20 @@ func (w *responseWriter) releaseWritten() {
 // ended, so that the connection outlives the goroutine.
 func (w *responseWriter) flushInBackground() {
 	st := w.stream
-	buf, count, calls := w.encoded, w.count, w.calls
-	w.encoded, w.count, w.calls = nil, 0, callDebt{}
-	w.waiting = true
+	buf, count, reserved := w.encoded, w.windowCredits, w.reserved
+	w.encoded, w.windowCredits, w.reserved = nil, 0, writeReservation{}
+	w.writeBlocked = true
 	st.conn.goroutines.Go(func() {
 		err := w.writeBlocking(buf)
 		// The loop outlives every connection; an error means that the broker is gone without Close.
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
-			w.waiting = false
+			w.writeBlocked = false
 			w.broken = w.broken || err != nil
 			st.outbox.ackedWindow.Release(count)
-			st.pending.release(calls)
+			st.pending.release(reserved)
 			w.flush()
 			if c := st.groups.consumer.Load(); c != nil {
-				c.next(l)
+				c.claimNext(l)
 			}
 		}))
 	})
@@ -117,11 +117,11 @@ func (w *responseWriter) flushInBackground() {
 // respondTimeout responds to a cache or group request whose shard has not responded in time. A read
 // can be retried safely, whereas the outcome of a write is unknown.
 func (w *responseWriter) respondTimeout(id uint64, hasID, isRead bool, err error) {
-	why := refusalFor(err)
+	cause := rejectionFor(err)
 	if isRead {
-		why.retry = wire.RetryRetry
+		cause.retryOverride = wire.RetryRetry
 	}
-	e := w.stream.errorFor(why)
+	e := w.stream.errorFor(cause)
 	e.RequestID, e.HasRequestID = id, hasID && w.stream.features.Has(wire.FeatureSharedStream)
 	w.encoded = wire.AppendMessage(w.encoded, e)
 	w.responseQueued(0)
@@ -130,61 +130,61 @@ func (w *responseWriter) respondTimeout(id uint64, hasID, isRead bool, err error
 // acquireStream has the caller write to the stream in the loop's place, behind which further answers wait. False: there
 // are others to be written first.
 func (w *responseWriter) acquireStream() bool {
-	mine := make(chan bool, 1)
+	acquired := make(chan bool, 1)
 	err := w.stream.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
-		free := !w.waiting && !w.broken && len(w.encoded) == 0
-		w.waiting = w.waiting || free
-		mine <- free
+		free := !w.writeBlocked && !w.broken && len(w.encoded) == 0
+		w.writeBlocked = w.writeBlocked || free
+		acquired <- free
 	}))
-	return err == nil && <-mine
+	return err == nil && <-acquired
 }
 
 // releaseStream ends what acquireStream has begun, with one answer written or err.
 func (w *responseWriter) releaseStream(err error) {
 	st := w.stream
 	_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
-		w.waiting = false
+		w.writeBlocked = false
 		w.broken = w.broken || err != nil
-		st.pending.release(callDebt{answers: 1})
+		st.pending.release(writeReservation{responses: 1})
 		st.conn.coreState.queueResponses(st)
 	}))
 }
 
 // responseQueued accounts for an answer of so many bytes that was encoded.
-func (w *responseWriter) responseQueued(pages int64) {
-	w.calls.answers++
-	w.calls.pages += pages
-	if w.over { // nobody is there to read it
+func (w *responseWriter) responseQueued(pageBytes int64) {
+	w.reserved.responses++
+	w.reserved.pageBytes += pageBytes
+	if w.closed { // nobody is there to read it
 		w.releaseWritten()
 		return
 	}
 	w.stream.conn.coreState.queueResponses(w.stream)
 }
 
-// writeBlocking writes answers and waits until the peer has room for them. A peer that makes none for AnswerTimeout
+// writeBlocking writes answers and waits until the peer has room for them. A peer that makes none for ResponseTimeout
 // loses the stream: what waits behind its answers holds a chunk of everybody's budget.
 func (w *responseWriter) writeBlocking(b []byte) error {
 	st := w.stream
-	late := time.AfterFunc(st.conn.server.limits.Load().AnswerTimeout, func() {
+	timeout := time.AfterFunc(st.conn.server.limits.Load().ResponseTimeout, func() {
 		st.recv.CancelRead()
 		st.send.CancelWrite()
 	})
-	defer late.Stop()
+	defer timeout.Stop()
 	st.conn.transport.BeginWrite(len(b))
 	_, err := st.send.Write(b)
 	st.conn.transport.EndWrite(len(b))
-	st.sent(len(b))
+	st.chargeResponse(len(b))
 	return err
 }
 
 // closeStream ends what the client gets on the stream. Subscriptions have a moment to send what they have.
 func (w *responseWriter) closeStream() {
 	st := w.stream
-	f := st.subscriptions.feed
+	f := st.subscriptions.mux
 	switch {
 	case f == nil || f.subscriptions.Load() == 0:
 		st.send.Close()
-	case !st.drained.Load() || st.why.Load() != nil: // else the end of the connection follows
+	case !st.draining.Load() || st.abortReason.Load() != nil: // else the end of the connection follows
 		time.AfterFunc(st.conn.server.config.DrainLinger, func() {
 			f.cancel()
 			st.send.Close()

@@ -74,7 +74,7 @@ func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
 		Memory:          pressure.Memory,
 		CPU:             h.sampleCPU(),
 		ClockStep:       health.SecondsOf(src.SystemNow().Round(0).Sub(src.Now())),
-		Rejections:      pressure.Refusals,
+		Rejections:      pressure.Rejections,
 		Faults:          h.monitor.Faults(),
 		Limits:          slices.Concat(pressure.Limits, t.catalogLimits, openFilesLimit()),
 		PendingSettings: state.PendingSettings,
@@ -84,7 +84,7 @@ func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
 		load := h.rate("core "+strconv.Itoa(i), loop.StatsOffCore().BusyTime.Seconds())
 		b.CoreLoads = append(b.CoreLoads, min(load, 1))
 	}
-	for tenant, times := range pressure.HeldBack {
+	for tenant, times := range pressure.QuotaHits {
 		b.ThrottledTenants = append(b.ThrottledTenants, health.ThrottledTenant{
 			Tenant: tenant, ThrottledPerSec: float64(times) / (h.now - previous).Seconds(),
 		})
@@ -118,7 +118,7 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.
 		"lag_records":  0,
 		"dead_letters": 0,
 		"out_bytes":    h.rate("sent", float64(p.SentBytes)),
-		"rejected":     h.rate("rejected", float64(stats.PublishRefused+stats.PublishDropped)),
+		"rejected":     h.rate("rejected", float64(stats.PublishRejected+stats.PublishDropped)),
 		"dropped":      h.rate("dropped", float64(eventsDropped)),
 		"cpus":         h.rate("cpu", platform.ProcessCPUTime().Seconds()),
 		"resident":     readProcFields("/proc/self/statm").number(1) * float64(os.Getpagesize()),
@@ -249,13 +249,13 @@ func (h *hostSampler) sampleUDP(p *flx.Pressure, m health.Metrics) health.UDP {
 	for _, port := range server.Ports() {
 		u.Ports += fmt.Sprintf(",%d", port)
 	}
-	dropped := h.rate("udp dropped", float64(p.Dropped))
+	dropped := h.rate("udp dropped", float64(p.DroppedDatagrams))
 	received := h.rate("udp received", float64(p.Datagrams))
 	m["udp_drops"] = dropped
 	if dropped > 0 {
 		u.Dropped = dropped / (dropped + received)
 		if u.BufferBytes < u.RequestedBufferBytes {
-			server.GrowBuffers()
+			server.GrowUDPBuffers()
 		}
 	}
 	return u

@@ -30,13 +30,13 @@ func (w *subscriberWatch) check() {
 	logged, omitted := 0, 0
 	for _, s := range stalled {
 		switch {
-		case !s.New:
+		case !s.NewlyStalled:
 		case logged < maxNamedSubscribers:
 			logged++
 			w.log.Error("a subscriber is stalled; `felix subscription ls` shows it",
 				"subscriber", s.SubscriberID, "stream", s.Path(), "shard", s.Shard, "client", s.Peer,
-				"state", s.State, "frames_queued", s.Depth, "records_sent", s.Taken,
-				"next_offset", uint64(s.Next))
+				"state", s.State, "frames_queued", s.QueuedFrames, "records_sent", s.DequeuedRecords,
+				"next_offset", uint64(s.NextOffset))
 		default:
 			omitted++
 		}

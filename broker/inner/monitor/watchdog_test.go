@@ -96,7 +96,7 @@ func TestWatchdogNotifiesWithoutItsLock(t *testing.T) {
 func TestSubscriberWarnings(t *testing.T) {
 	w := &subscriberWatch{}
 	for i := range maxNamedSubscribers + 5 {
-		s := flx.StalledSubscriber{Peer: "127.0.0.1:1", State: "live", Depth: 3, New: i == 0}
+		s := flx.StalledSubscriber{Peer: "127.0.0.1:1", State: "live", QueuedFrames: 3, NewlyStalled: i == 0}
 		s.SubscriberID, s.Stream = uint64(i), "orders"
 		w.stalled = append(w.stalled, s)
 	}

@@ -169,7 +169,7 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"preauth_max_streams_per_conn":  {"9", func(c broker.Config) bool { return c.Limits.PreauthStreams == 9 }},
 		"max_frame_bytes":               {"1 MiB", func(c broker.Config) bool { return c.Limits.FrameBytes == 1<<20 }},
 		"max_streams_per_conn":          {"99", func(c broker.Config) bool { return c.Limits.Streams == 99 }},
-		"max_requests_per_conn_per_sec": {"0", func(c broker.Config) bool { return c.Limits.Requests == -1 }},
+		"max_requests_per_conn_per_sec": {"0", func(c broker.Config) bool { return c.Limits.RequestsPerSecond == -1 }},
 		"max_subscriptions_per_conn":    {"9", func(c broker.Config) bool { return c.Limits.Subscriptions == 9 }},
 		"max_records_per_read":          {"9", func(c broker.Config) bool { return c.Limits.ReadRecords == 9 }},
 		"subscriber_queue_capacity":     {"9", func(c broker.Config) bool { return c.Limits.SubscriberQueue == 9 }},
