@@ -96,7 +96,7 @@ func TestLinks(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, file := range append(files, "../README.md", "../BUILD.md") {
+	for _, file := range append(files, "../README.md", "../BUILD.md", "../CONTRIBUTING.md", "../SECURITY.md") {
 		text, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
