@@ -16,27 +16,32 @@ import (
 	"felix/broker/rbac"
 )
 
+// standardRoles lists the built-in roles for help texts and error messages.
 const standardRoles = "admin, developer, publisher, subscriber, viewer, operator"
 
 func (a *app) accessCommand() *cobra.Command {
-	cmd := group("access", "Say who may do what",
-		a.rightCommand("grant", "Give somebody a role or an action", http.MethodPost, "%s has %s\n"),
-		a.rightCommand("revoke", "Take back what was granted; it is gone within a second",
+	cmd := group("access", "Manage permissions",
+		a.rightCommand("grant", "Grant a role or an action to a subject", http.MethodPost, "%s has %s\n"),
+		a.rightCommand("revoke", "Revoke a role or an action; takes effect within a second",
 			http.MethodDelete, "%s no longer has %s\n"),
-		listVerb("List who has what in the tenant", a.listAccess), a.whyCommand(),
+		listVerb("List the tenant's permissions", a.listAccess), a.whyCommand(),
 		a.barCommand("deny", "Add a principal to the denylist; * revokes all felix tokens and logins",
 			http.MethodPost, "/refresh-tokens/revoke"),
 		a.barCommand("undeny", "Remove a principal from the denylist", http.MethodDelete, "/denylist"))
-	cmd.Long = "WHO is the name of an API key, a principal as felix whoami shows it, group:ISSUER#NAME, " +
-		"cert:SAN or role:NAME.\n" +
-		"WHAT is a role (" + standardRoles + ", or role:NAME of your own)\n" +
-		"or an action such as stream.publish, cache.write, group.consume, cluster.manage."
+	cmd.Long = "Manage the permissions of a tenant.\n\n" +
+		"SUBJECT is the name of an API key, a principal as shown by felix whoami, group:ISSUER#NAME,\n" +
+		"cert:SAN or role:NAME.\n\n" +
+		"PERMISSION is a standard role (" + standardRoles + "),\n" +
+		"a custom role (role:NAME), or an action such as stream.publish, cache.write, group.consume or\n" +
+		"cluster.manage."
 	return cmd
 }
 
+// idpPrincipalPattern matches the principal ID of a user from an identity provider.
 var providersPrincipal = regexp.MustCompile(`^[0-9a-f]{64}$`)
 
-// subjectOf takes a bare name for that of a key.
+// parseSubject converts a command-line argument to an RBAC subject. A bare name refers to an API
+// key.
 func subjectOf(who string) string {
 	if who == "*" || strings.Contains(who, ":") || providersPrincipal.MatchString(who) {
 		return who
@@ -44,27 +49,30 @@ func subjectOf(who string) string {
 	return "key:" + who
 }
 
-// objectOptions are the flags that say what a right is about.
+// objectOptions holds the flags that restrict a permission to a single object.
 type objectOptions struct{ stream, cache, object string }
 
 func (o *objectOptions) addFlags(cmd *cobra.Command) {
-	cmd.Flags().StringVar(&o.stream, "stream", "", "for this stream of the namespace alone")
-	cmd.Flags().StringVar(&o.cache, "cache", "", "for this cache alone; CACHE/KEY or CACHE/PREFIX* for a part of it")
-	cmd.Flags().StringVar(&o.object, "object", "", "for this object alone, such as namespace:TENANT/NAME")
+	cmd.Flags().StringVar(&o.stream, "stream", "", "restrict the permission to this stream")
+	cmd.Flags().StringVar(&o.cache, "cache", "", "restrict the permission to this cache, or to CACHE/KEY or CACHE/PREFIX*")
+	cmd.Flags().StringVar(&o.object, "object", "", "restrict the permission to this object, such as namespace:TENANT/NAME")
 	cmd.MarkFlagsMutuallyExclusive("stream", "cache", "object")
 }
 
+// objectName returns the RBAC object name of a stream, cache or group in the current namespace.
 func (a *app) inNamespace(kind, name string) string {
 	return kind + ":" + a.tenant + "/" + a.namespace + "/" + name
 }
 
-// A right is a rule or a grouping, with the path that takes it and its words for people.
+// A grant is an RBAC rule or role assignment to add or remove. It holds the REST path below the
+// tenant, a description for the user, and the request body.
 type right struct {
 	path, text string
 	body       any
 }
 
-// rightsOf returns what stands for a role or an action. A standard role on one object is those of its rules that fit.
+// resolveGrants converts a role or an action to the grants that give it to subject. A standard role
+// that is restricted to an object expands to the role's actions that apply to that object.
 func (a *app) rightsOf(cmd *cobra.Command, subject, what string, o *objectOptions) (list []right, err error) {
 	object := o.object
 	switch {
@@ -84,16 +92,18 @@ func (a *app) rightsOf(cmd *cobra.Command, subject, what string, o *objectOption
 		}
 		object, permissions = cmp.Or(object, "tenant:"+a.tenant), []rbac.Permission{rbac.Permission(what)}
 	case permissions == nil && (!own || object != ""):
-		return nil, usage(cmd, fmt.Sprintf("%q is no action and none of the roles %s; a role of your own is role:NAME, "+
-			"and is given whole", what, standardRoles))
+		return nil, usage(cmd, fmt.Sprintf("%q is neither an action nor a standard role (%s); "+
+			"a custom role is written role:NAME and cannot be restricted to an object", what, standardRoles))
 	case object == "":
 		return []right{{"/rbac/groupings", "role:" + name, rbac.Grouping{User: subject, Role: "role:" + name}}}, nil
 	case name == "admin" || name == "operator":
-		return nil, usage(cmd, "role "+name+" is given whole; for a part give actions, such as ns.manage or stream.manage")
+		return nil, usage(cmd, "role "+name+" cannot be restricted to an object; "+
+			"grant actions such as ns.manage or stream.manage instead")
 	}
 	for _, p := range permissions {
 		action, _, _ := strings.Cut(string(p), ":")
-		if _, _, err = rbac.Permission(action + ":" + object).Parse(); err == nil {
+		_, _, err = rbac.Permission(action + ":" + object).Parse()
+		if err == nil {
 			rule := rbac.Rule{Subject: subject, Object: object, Action: action}
 			list = append(list, right{"/rbac/policies", action + " on " + object, rule})
 		}
@@ -104,6 +114,7 @@ func (a *app) rightsOf(cmd *cobra.Command, subject, what string, o *objectOption
 	return list, nil
 }
 
+// applyGrants adds (POST) or removes (DELETE) each grant. It stops at the first error.
 func (a *app) changeRights(cmd *cobra.Command, method string, list []right) error {
 	for _, r := range list {
 		if err := a.askAdmin(cmd, method, a.ofTenant(r.path), r.body, nil); err != nil {
@@ -113,9 +124,10 @@ func (a *app) changeRights(cmd *cobra.Command, method string, list []right) erro
 	return nil
 }
 
+// grantCommand returns the grant or the revoke command. done is the format of the success message.
 func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
 	var on objectOptions
-	cmd := verb(name+" WHO WHAT", short, 2, func(cmd *cobra.Command, args []string) error {
+	cmd := verb(name+" SUBJECT PERMISSION", short, 2, func(cmd *cobra.Command, args []string) error {
 		list, err := a.rightsOf(cmd, subjectOf(args[0]), args[1], &on)
 		if err == nil {
 			err = a.checkWayBack(cmd)
@@ -124,7 +136,8 @@ func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
 			return err
 		}
 		if who := subjectOf(args[0]); who != args[0] && method == http.MethodPost {
-			keys, err := askList[api.Key](a, cmd, "/keys") // who may not see them is not told
+			// The check is skipped if the caller may not list keys.
+			keys, err := askList[api.Key](a, cmd, "/keys")
 			if err == nil && !slices.ContainsFunc(keys, func(k api.Key) bool { return k.Principal == who }) {
 				return &problem{exitNotFound, "nothing was granted", "tenant " + a.tenant + " has no " + who, "`felix key ls`"}
 			}
@@ -132,7 +145,8 @@ func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
 		var texts []string
 		var bodies []any
 		for _, r := range list {
-			texts, bodies = append(texts, r.text), append(bodies, r.body)
+			texts = append(texts, r.text)
+			bodies = append(bodies, r.body)
 		}
 		return a.report(a.changeRights(cmd, method, list), bodies, done, subjectOf(args[0]), strings.Join(texts, " and "))
 	})
@@ -143,8 +157,9 @@ func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
 	return cmd
 }
 
+// denylistCommand returns the deny or the undeny command.
 func (a *app) barCommand(name, short, method, path string) *cobra.Command {
-	return verb(name+" WHO", short, 1, func(cmd *cobra.Command, args []string) error {
+	return verb(name+" SUBJECT", short, 1, func(cmd *cobra.Command, args []string) error {
 		body := api.DenylistEntry{PrincipalID: subjectOf(args[0])}
 		return a.report(a.askAdmin(cmd, method, a.ofTenant(path), body, nil), body,
 			"%sied %s in tenant %s\n", strings.TrimSuffix(name, "y"), body.PrincipalID, a.tenant)
@@ -161,7 +176,8 @@ func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
 		return err
 	}
 	barred, err := askList[api.DenylistEntry](a, cmd, "/denylist")
-	if r, ok := err.(*api.Error); err != nil && (!ok || r.Status != http.StatusForbidden) { // who sees a part sees no bars
+	// A caller with restricted permissions may not read the denylist, but still sees the rules.
+	if r, ok := err.(*api.Error); err != nil && (!ok || r.Status != http.StatusForbidden) {
 		return err
 	}
 	for _, g := range groupings {
@@ -173,11 +189,12 @@ func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
 		}
 	}
 	slices.SortStableFunc(rules, func(x, y rbac.Rule) int { return cmp.Compare(x.Subject, y.Subject) })
-	return printRows(a, cmd, rules, "No rules that you may see. Add one: `felix access grant --help`", "WHO HAS ON",
+	return printRows(a, cmd, rules, "No rules are visible to you. To add a rule, see `felix access grant --help`",
+		"SUBJECT PERMISSION OBJECT",
 		func(r rbac.Rule) []string { return []string{r.Subject, r.Action, r.Object} })
 }
 
-// shortActions are the words that why takes for actions.
+// actionAliases maps the short action names that `felix access why` accepts to full names.
 var shortActions = map[string]string{
 	"publish": "stream.publish", "subscribe": "stream.subscribe", "consume": "group.consume", "manage": "stream.manage",
 	"read": "cache.read", "write": "cache.write",
@@ -185,7 +202,7 @@ var shortActions = map[string]string{
 
 func (a *app) whyCommand() *cobra.Command {
 	var groups []string
-	cmd := verb("why WHO ACTION NAME", "Name the rule that allows something, or the command that would", 3,
+	cmd := verb("why SUBJECT ACTION NAME", "Explain why an action is allowed or denied", 3,
 		func(cmd *cobra.Command, args []string) error {
 			who, action, object := subjectOf(args[0]), cmp.Or(shortActions[args[1]], args[1]), args[2]
 			switch kind, _, _ := strings.Cut(action, "."); {
@@ -198,26 +215,26 @@ func (a *app) whyCommand() *cobra.Command {
 			var v api.AccessCheck
 			query := url.Values{"subject": append([]string{who}, groups...), "action": {action}, "object": {object}}
 			err := a.askAdmin(cmd, http.MethodGet, a.ofTenant("/rbac/why?"+query.Encode()), nil, &v)
-			text := fmt.Sprintf("no: no rule gives %s %s on %s\nthis would: `felix access grant %s %[2]s --object %[5]s`",
+			text := fmt.Sprintf("no: no rule grants %s %s on %s\nto grant it: `felix access grant %s %[2]s --object %[5]s`",
 				who, action, object, quoted(who), quoted(object))
 			switch {
 			case v.Allowed:
 				text = fmt.Sprintf("yes: %s has %s on %s", v.Rule.Subject, v.Rule.Action, v.Rule.Object)
 			case v.UnknownKey:
-				text = fmt.Sprintf("no: tenant %s has no %s\nthis lists its keys: `felix key ls`", a.tenant, who)
+				text = fmt.Sprintf("no: tenant %s has no %s\nto list its keys: `felix key ls`", a.tenant, who)
 			case v.Denied != "":
 				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`", v.Denied, quoted(v.Denied))
 			case v.DeniedLocally != "":
 				text = fmt.Sprintf("no: %s is denied on this broker\nto undo: `felix cluster deny --remove %s`",
 					v.DeniedLocally, quoted(v.DeniedLocally))
 			case !v.KeyExpiredAt.IsZero():
-				text = fmt.Sprintf("no: %s expired at %s\nthis renews it: `felix key rotate %s`",
+				text = fmt.Sprintf("no: %s expired at %s\nto renew it: `felix key rotate %s`",
 					who, v.KeyExpiredAt.Format(time.RFC3339), quoted(strings.TrimPrefix(who, "key:")))
 			}
 			return a.report(err, v, "%s\n", a.aimed(cmd, text))
 		})
 	cmd.Example = "  felix access why shop publish orders\n  felix access why web write sessions/eu-7\n" +
 		"  felix access why ann node.view 'cluster:*'"
-	cmd.Flags().StringArrayVar(&groups, "group", nil, "a group that WHO is in, as group:ISSUER#NAME")
+	cmd.Flags().StringArrayVar(&groups, "group", nil, "identity provider group that SUBJECT belongs to, as group:ISSUER#NAME")
 	return cmd
 }

@@ -12,7 +12,7 @@ import (
 	"felix/broker"
 )
 
-// A user has a directory of configuration, and perhaps a broker in the environment.
+// A user runs commands with a separate configuration directory and environment.
 type user struct {
 	t       *testing.T
 	environ []string
@@ -22,7 +22,8 @@ func newUser(t *testing.T, environ ...string) user {
 	return user{t, append(environ, "XDG_CONFIG_HOME="+t.TempDir())}
 }
 
-// run runs a command line, which must end so, and returns all that it has printed.
+// run runs a command line, checks its exit code, and returns its standard output and standard
+// error.
 func (u user) run(want int, format string, args ...any) string {
 	u.t.Helper()
 	line := fmt.Sprintf(format, args...)
@@ -33,8 +34,9 @@ func (u user) run(want int, format string, args ...any) string {
 	return stdout + stderr
 }
 
-// TestAccessStory goes from a new broker on a public address to tenants, keys and their audit trail. Its first two
-// commands, with the start and a copy of two files, are all that a publisher with a key of its own takes.
+// TestAccessScenario replays the commands in testdata/access.txt, which go from a new broker on a
+// public address to tenants, keys and their audit log. The first two commands are all that a
+// publisher with its own key needs.
 func TestAccessStory(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", dir)
@@ -61,7 +63,8 @@ func TestAccessStory(t *testing.T) {
 			ReplaceAllStringFunc(strings.NewReplacer(names...).Replace(stdout+stderr), func(s string) string {
 				return map[bool]string{true: "PEER  ", false: "TIME"}[strings.HasSuffix(s, " ")]
 			})
-		if fmt.Fprintf(&text, "%s\n%s", step[0], said); code != exitOK {
+		fmt.Fprintf(&text, "%s\n%s", step[0], said)
+		if code != exitOK {
 			fmt.Fprintf(&text, "exit code %d\n", code)
 		}
 	}
@@ -71,7 +74,7 @@ func TestAccessStory(t *testing.T) {
 	}
 }
 
-// Who makes the first key over the network would be refused the request that gives it a role.
+// An anonymous user who created the first key over the network could not then grant it a role.
 func TestFirstKeyComesByTheSocket(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	u := newUser(t, f.environ...)

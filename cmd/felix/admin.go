@@ -22,7 +22,7 @@ import (
 // adminTimeout limits each request to the admin listener.
 const adminTimeout = 10 * time.Second
 
-// An adminClient is an api.Client that converts connection failures to problems for the user.
+// An adminClient wraps an api.Client and converts connection failures to user errors.
 type adminClient struct {
 	client    api.Client
 	transport http.Transport // used by client
@@ -31,7 +31,9 @@ type adminClient struct {
 	err       error          // why no admin listener was found; every request returns it
 }
 
-// adminClient finds the admin listener. It makes a connection for each request, so that none is left.
+// adminClient returns a client for the broker's admin listener. Keep-alives are disabled, so the
+// client does not need to be closed. If no listener is found, the error is stored in the client's
+// err field.
 func (a *app) adminClient(cmd *cobra.Command, how access) *adminClient {
 	c := &adminClient{transport: http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
 	c.client = api.Client{
@@ -43,43 +45,48 @@ func (a *app) adminClient(cmd *cobra.Command, how access) *adminClient {
 	return c
 }
 
-// findAdmin tells c whom to ask. A user without a credential reaches their own broker by its socket.
+// resolveAdmin sets the address and TLS configuration of c. A user without a credential connects to
+// a local broker through its Unix socket.
 func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 	note, _, err := a.development(how)
 	if err != nil {
 		return err
 	}
 	address, ca := cmp.Or(a.admin, note.Admin), cmp.Or(a.ca, note.CAFile)
-	if c.at = cmp.Or(a.admin, note.Listen); a.admin == "" && !a.hasCredential() {
+	c.at = cmp.Or(a.admin, note.Listen)
+	if a.admin == "" && !a.hasCredential() {
 		address = cmp.Or(note.AdminSocket, address)
 	}
 	switch host, _, _ := net.SplitHostPort(address); {
 	case address == "":
 		return &problem{
-			exitUsage, "this command needs the admin listener of a broker",
-			"--admin is not given, FELIX_ADMIN is not set, and no development broker of this user tells of one",
-			"`felixd` if no broker runs; else add `--admin HOST:PORT`; felixd prints HOST:PORT when it starts",
+			exitUsage, "this command needs a broker's admin address",
+			"neither --admin nor FELIX_ADMIN is set, and no local broker with an admin listener was found",
+			"start a broker with `felixd`, or add `--admin HOST:PORT`; felixd prints HOST:PORT at startup",
 		}
 	case strings.Contains(address, "://"):
 		c.client.BaseURL = address
 	case strings.HasPrefix(address, "/") || strings.HasSuffix(address, ".sock"):
-		c.client.BaseURL, c.where, c.transport.Proxy = "http://localhost", address, nil
+		c.client.BaseURL = "http://localhost"
+		c.where = address
+		c.transport.Proxy = nil
 		c.transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "unix", address)
 		}
 		return nil
-	case note.Admin != fromHere(note.Admin) && sameAddress(address, note.Admin): // other machines reach it, too
+	// listens on all interfaces, so it uses TLS
+	case note.Admin != fromHere(note.Admin) && sameAddress(address, note.Admin):
 		c.client.BaseURL = "https://" + fromHere(address)
 	case host == "localhost" || net.ParseIP(host).IsLoopback():
 		c.client.BaseURL = "http://" + address
-	default: // off loopback the listener speaks TLS
+	default: // a listener on a non-loopback address uses TLS
 		c.client.BaseURL = "https://" + fromHere(address)
 	}
 	c.client.BaseURL = strings.TrimSuffix(c.client.BaseURL, "/")
 	c.where = c.client.BaseURL
 	u, err := url.Parse(c.client.BaseURL)
 	if err != nil || u.Host == "" || u.Port() == "" {
-		return usage(cmd, fmt.Sprintf("admin is %q; give HOST:PORT", address))
+		return usage(cmd, fmt.Sprintf("invalid --admin %q; use HOST:PORT", address))
 	}
 	if ca != "" && u.Scheme == "https" {
 		c.transport.TLSClientConfig = new(tls.Config)
@@ -88,11 +95,11 @@ func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 	return err
 }
 
-// rejectionProblem converts an error response to a problem with the given headline. The advice is
-// left empty if it depends on the command.
+// rejectionError converts an error response to a userError with the given summary. The hint is left
+// empty if it depends on the command.
 func rejectionProblem(r *api.Error, what string) *problem {
 	if r.Code == api.CodeIncomplete {
-		// The caller's headline would claim that nothing was changed.
+		// The caller's summary would claim that nothing was changed.
 		return &problem{
 			exitUnavailable, "the change is incomplete", r.Message,
 			"check the current state, then repeat the command to finish the change",
@@ -111,12 +118,12 @@ func rejectionProblem(r *api.Error, what string) *problem {
 	case http.StatusConflict:
 		p.code = exitConflict
 	case http.StatusServiceUnavailable:
-		p.code, p.next = exitUnavailable, "the same command in a moment"
+		p.code, p.next = exitUnavailable, "retry in a moment"
 	}
 	return p
 }
 
-// do is api.Client.Do, except that failures other than an *api.Error are returned as a *problem.
+// do is like api.Client.Do, but returns failures other than an *api.Error as a *userError.
 func (c *adminClient) do(ctx context.Context, method, path string, body, out any) (status int, err error) {
 	if c.err != nil {
 		return 0, c.err
@@ -125,8 +132,8 @@ func (c *adminClient) do(ctx context.Context, method, path string, body, out any
 	return status, c.explainFailure(ctx, err)
 }
 
-// explainFailure converts an error from the api.Client to a *problem. It returns nil and an *api.Error
-// unchanged.
+// explainFailure converts an error from the api.Client to a *userError. It returns nil and an
+// *api.Error unchanged.
 func (c *adminClient) explainFailure(ctx context.Context, err error) error {
 	var unexpected *api.UnexpectedResponseError
 	switch {
@@ -134,24 +141,24 @@ func (c *adminClient) explainFailure(ctx context.Context, err error) error {
 		return err
 	case errors.Is(err, api.ErrInvalidUTF8):
 		return &problem{
-			exitUsage, "an argument is not valid UTF-8", "names and descriptions are text",
+			exitUsage, "an argument is not valid UTF-8", "names and descriptions must be UTF-8 text",
 			"check the encoding of the arguments",
 		}
 	case errors.Is(err, api.ErrTLSRequired):
 		return &problem{
-			exitUsage, "the admin listener speaks TLS", c.where + " is open to other machines, too",
-			"the same command with `--admin https://" + strings.TrimPrefix(c.client.BaseURL, "http://") + "`",
+			exitUsage, "the admin listener requires TLS", c.where + " is reachable from other machines",
+			"retry with `--admin https://" + strings.TrimPrefix(c.client.BaseURL, "http://") + "`",
 		}
 	case !errors.As(err, &unexpected):
 		return c.unreachable(ctx, err)
 	case unexpected.Status < http.StatusMultipleChoices:
-		return c.notFelix("its answer to " + unexpected.Path + " is not the JSON of a felix broker")
+		return c.notFelix("the response to " + unexpected.Path + " is not the expected JSON")
 	}
 	status := unexpected.Status
-	return c.notFelix(fmt.Sprintf("it answered %d %s to %s", status, http.StatusText(status), unexpected.Path))
+	return c.notFelix(fmt.Sprintf("it returned %d %s for %s", status, http.StatusText(status), unexpected.Path))
 }
 
-// unreachable says that there was no answer.
+// unreachableError describes a request that received no HTTP response.
 func (c *adminClient) unreachable(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
@@ -161,28 +168,30 @@ func (c *adminClient) unreachable(ctx context.Context, err error) error {
 	var timeout net.Error
 	switch {
 	case errors.As(err, new(*problem)), errors.As(err, new(*fs.PathError)):
-		return err // there was no token to send
+		return err // the token could not be loaded
 	case distrust(err) != "":
-		return &problem{exitUnavailable, "the admin listener cannot be trusted", c.where + ": " + distrust(err), giveCA}
+		return &problem{exitUnavailable, "the admin listener is not trusted", c.where + ": " + distrust(err), giveCA}
 	case errors.As(err, &operation):
 		why = deepest(operation).Error()
 	case errors.As(err, &timeout) && timeout.Timeout():
-		why = fmt.Sprintf("no answer within %v", adminTimeout)
+		why = fmt.Sprintf("no response within %v", adminTimeout)
 	}
 	return &problem{
 		exitUnavailable, "the admin listener cannot be reached", c.where + ": " + why,
-		"`felixd`, if no broker runs there; otherwise the same command with another --admin",
+		"start a broker with `felixd`, or retry with a different --admin",
 	}
 }
 
+// notFelixError reports that the server at the admin address is not a felix broker.
 func (c *adminClient) notFelix(why string) error {
 	return &problem{
 		exitUnavailable, "the admin listener does not belong to a felix broker", c.where + ": " + why,
-		"the same command with the --admin of a broker; felixd prints it when it starts",
+		"set --admin to the address that felixd prints at startup",
 	}
 }
 
-// explainRefusal makes three lines of what the admin listener refused about a stream, or with noun "cache" about a cache.
+// explainRejection converts an *api.Error about the named stream or cache to a *userError. kind is
+// "stream" or "cache". Other errors, and nil, are returned unchanged.
 func explainRefusal(err error, what, noun, name string) error {
 	var r *api.Error
 	if !errors.As(err, &r) {
@@ -203,13 +212,13 @@ func explainRefusal(err error, what, noun, name string) error {
 	return p
 }
 
-// namespaces is the path of the namespaces of the tenant in use.
+// namespacesPath returns the REST path of the current tenant's namespaces.
 func (a *app) namespaces() string { return a.ofTenant("/namespaces") }
 
-// streams is the path of the streams of the namespace in use, or of one of them.
+// streamsPath returns the REST path of the current namespace's streams, or of the named stream.
 func (a *app) streams(name ...string) string { return a.named("stream", name...) }
 
-// named is streams for what a noun says: stream or cache.
+// resourcePath is like streamsPath for either kind of resource, "stream" or "cache".
 func (a *app) named(noun string, name ...string) string {
 	path := a.namespaces() + "/" + url.PathEscape(a.namespace) + "/" + noun + "s"
 	for _, n := range name {
@@ -229,5 +238,5 @@ func listAll[T any](ctx context.Context, c *adminClient, path string, query url.
 
 func (a *app) listStreams(ctx context.Context, c *adminClient) ([]api.Stream, error) {
 	all, err := listAll[api.Stream](ctx, c, a.streams(), url.Values{})
-	return all, explainRefusal(err, "the streams cannot be listed", "stream", "")
+	return all, explainRefusal(err, "cannot list streams", "stream", "")
 }

@@ -14,7 +14,7 @@ import (
 func (a *app) auditCommand() *cobra.Command {
 	var since time.Duration
 	var all bool
-	cmd := listVerb("Show who has changed what, and who was refused", func(cmd *cobra.Command, _ []string) error {
+	cmd := listVerb("Show the audit log of changes and rejected requests", func(cmd *cobra.Command, _ []string) error {
 		path := a.ofTenant("/audit")
 		if all {
 			path = "/v1/audit"
@@ -25,22 +25,22 @@ func (a *app) auditCommand() *cobra.Command {
 			return err
 		}
 		return printRows(a, cmd, events,
-			fmt.Sprintf("No events within %v. Look further back: `felix audit --since 720h`", since),
-			"TIME TENANT WHO FROM ACTION OBJECT DETAIL", func(v api.AuditEvent) []string {
+			fmt.Sprintf("No events in the last %v. To search further back: `felix audit --since 720h`", since),
+			"TIME TENANT PRINCIPAL FROM ACTION OBJECT DETAIL", func(v api.AuditEvent) []string {
 				detail := cmp.Or(v.Reason, string(v.After), string(v.Before))
 				if v.PrincipalTenant != "" && v.PrincipalTenant != v.Tenant {
 					v.Principal += " of " + v.PrincipalTenant
 				}
 				if v.Count > 0 {
-					detail = fmt.Sprintf("%d more such; the last: %s", v.Count, detail)
+					detail = fmt.Sprintf("%d similar events, most recently: %s", v.Count, detail)
 				}
 				return []string{v.Time.Format(time.RFC3339), v.Tenant, v.Principal, v.From, v.Action, v.Object, detail}
 			})
 	})
 	cmd.Use, cmd.Aliases = "audit", nil
-	cmd.Long = "Audit lists the events of the tenant, oldest first. " +
-		"With -o json each change has what was before and after it."
-	cmd.Flags().DurationVar(&since, "since", 24*time.Hour, "how far to look back; events are kept for 30 days")
-	cmd.Flags().BoolVar(&all, "all", false, "of all tenants and of the cluster")
+	cmd.Long = "List the tenant's audit events, oldest first.\n" +
+		"With -o json, each change includes the state before and after it."
+	cmd.Flags().DurationVar(&since, "since", 24*time.Hour, "how far back to search; events are kept for 30 days")
+	cmd.Flags().BoolVar(&all, "all", false, "include the events of all tenants and of the cluster")
 	return cmd
 }

@@ -12,7 +12,7 @@ import (
 
 func (a *app) backupCommand() *cobra.Command {
 	return verb("backup DIR",
-		"Copy all durable streams, caches, groups and rights into a new directory, while they are served", 1,
+		"Back up durable streams, caches, groups and permissions of a running broker", 1,
 		func(cmd *cobra.Command, args []string) error {
 			c := a.adminClient(cmd, reads)
 			if c.err != nil {
@@ -25,14 +25,14 @@ func (a *app) backupCommand() *cobra.Command {
 			defer body.Close()
 			m, err := broker.SaveBackup(args[0], body)
 			if err != nil {
-				return backupProblem("no backup was made", err)
+				return backupProblem("the backup failed", err)
 			}
-			return a.print(m, "%s has %s\n", args[0], manifestText(m))
+			return a.print(m, "%s contains %s\n", args[0], manifestText(m))
 		})
 }
 
 func (a *app) restoreCommand() *cobra.Command {
-	return verb("restore DIR [DATA]", "Check a backup, and make a new data directory of it", 1,
+	return verb("restore DIR [DATA]", "Verify a backup, or restore it into a new data directory", 1,
 		func(_ *cobra.Command, args []string) error {
 			data := append(args, "")[1]
 			m, err := broker.Restore(args[0], data)
@@ -40,22 +40,27 @@ func (a *app) restoreCommand() *cobra.Command {
 			case err != nil:
 				return backupProblem("nothing was restored", err)
 			case data == "":
-				return a.print(m, "%s is whole: %s\nname a data directory to restore it\n", args[0], manifestText(m))
+				return a.print(m, "%s is intact: %s\nto restore it, also specify a data directory\n", args[0], manifestText(m))
 			}
-			return a.print(m, "%s has %s\n`felixd --data %[1]s` serves it alone, and others can join. API keys hold; tokens "+
-				"and certificates are new.\nClients may have offsets beyond its ends: start them again.\n", data, manifestText(m))
+			return a.print(m, "%s contains %s\n"+
+				"Start a standalone broker with `felixd --data %[1]s`; other brokers can then join it.\n"+
+				"API keys remain valid, but tokens and certificates do not.\n"+
+				"Restart all clients, because their offsets may be beyond the restored data.\n",
+				data, manifestText(m))
 		})
 }
 
+// backupError converts an error of the form "cause; hint" to a *userError.
 func backupProblem(what string, err error) error {
 	why, next, _ := strings.Cut(err.Error(), "; ")
-	return &problem{exitFailure, what, why, cmp.Or(next, "the same command again")}
+	return &problem{exitFailure, what, why, cmp.Or(next, "retry the command")}
 }
 
 func manifestText(m *broker.BackupManifest) string {
 	records, bytes := 0, int64(0)
 	for _, f := range m.Files {
-		records, bytes = records+int(f.Records), bytes+f.Bytes
+		records += int(f.Records)
+		bytes += f.Bytes
 	}
 	return fmt.Sprintf("%d records and changes in %s, %s, as of %s", records, count(len(m.Files)-1, "lane"),
 		bytesText(bytes), endText(m.CreatedAt))

@@ -93,7 +93,7 @@ func TestBarRejectsUnknownKey(t *testing.T) {
 	f.expect(exitNotFound, "access deny key:shpo", `"shpo"`, "not found")
 	f.expect(exitNotFound, "access undeny key:shpo", "not found")
 
-	// A bar outlives its key and can still be lifted.
+	// A denylist entry outlives its key and can still be removed.
 	f.expect(0, "access deny shop", "denied key:shop")
 	f.changeAccess(rbac.Change{Key: &rbac.Key{Name: "shop"}, Remove: true})
 	f.expect(0, "access undeny shop", "undenied key:shop")

@@ -16,7 +16,7 @@ import (
 	"felix/perf/load"
 )
 
-// benchOptions are the flags of bench.
+// benchOptions holds the flags of `felix bench`.
 type benchOptions struct {
 	load.Config
 	acks, data, profile string
@@ -25,14 +25,22 @@ type benchOptions struct {
 func (a *app) benchCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bench",
-		Short: "Measure a broker: rates, latencies, what both sides spend, every count checked",
-		Long: "Bench drives a broker and reports what it did. Without --server and --stream it starts one in a process of its own, on free\n" +
-			"ports, with the settings of the environment, and ends it afterwards. A stream is made for each run and removed.\n\n" +
-			"Without --rate each publisher sends as fast as its window allows: a closed loop, which saturates, and whose latencies are\n" +
-			"those under saturation. With --rate batches are due at times that are fixed beforehand, and latencies are given from\n" +
-			"then (corrected for coordinated omission) and from when a batch was really sent.\n\n" +
-			"A run whose counts do not agree is void: it says why, and the command ends with 1.",
-		Example:     "  felix bench pub --batch 64\n  felix bench queue --rate 5000\n  felix bench cache --get --clients 1\n  felix bench e2e --rate 20000 --durability on_commit\n  felix bench fanout --subscribers 50 --slow 10 --durability on_commit -o json",
+		Short: "Measure a broker's throughput, latency and CPU use",
+		Long: `Generate load on a broker and report the results. Without --server and --stream, bench starts a
+temporary broker in a separate process, on free ports and with the FELIX_* settings from the
+environment. Each run creates its own stream and removes it afterwards.
+
+Without --rate, each publisher sends as fast as its in-flight limit allows (a closed loop), so the
+latencies are measured at saturation. With --rate, batches follow a fixed schedule (an open loop).
+Latencies are then reported both from the scheduled time, which corrects for coordinated omission,
+and from the actual send time.
+
+If the record counts do not match, the run is invalid: bench prints the reason and exits with 1.`,
+		Example: `  felix bench pub --batch 64
+  felix bench queue --rate 5000
+  felix bench cache --get --clients 1
+  felix bench e2e --rate 20000 --durability on_commit
+  felix bench fanout --subscribers 50 --slow 10 --durability on_commit -o json`,
 		Annotations: map[string]string{outputs: "table json yaml"},
 		Args:        unknownCommand,
 		RunE:        func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
@@ -41,20 +49,37 @@ func (a *app) benchCommand() *cobra.Command {
 		scenario    load.Scenario
 		short, long string
 	}{
-		{load.Pub, "Measure publishing", "Pub publishes and waits for the answers: 64 publishers with 64 batches in flight each, unless told otherwise."},
-		{load.E2E, "Measure from publisher to subscriber", "E2e publishes, subscribes to every shard, and measures how long each record takes: 8 publishers with 8 batches in flight each\nand one subscriber, unless told otherwise. A payload of 16 bytes or more holds the times."},
-		{load.FanOut, "Measure delivery to many subscribers", "Fanout delivers every record to many subscribers: one publisher with 16 batches of 64 records in flight, one shard and 10\nsubscribers, unless told otherwise."},
-		{load.Queue, "Measure a work queue", "Queue publishes jobs, and consumers of one group work them off: 8 consumers with 64 workers each, which ack every job and wait\nfor the answer, unless told otherwise. A publisher has no more than its window of jobs that are not finished. In the end every job\nis finished, a dead letter, or left."},
-		{load.Cache, "Measure puts or gets of a cache", "Cache has clients that put values, or get them with --get, each one after the other: 64 clients with 48 keys each, unless told\notherwise. In the end every key has the value that was put last."},
-		{load.Watch, "Measure watches of a cache", "Watch has clients that put values, and measures how long each takes to the watchers of the whole cache: one client and 50\nwatchers, unless told otherwise. Every watcher gets every change. A value of 16 bytes or more holds the times."},
-		{load.Count, "Measure counters", "Counter has clients that add to counters, each one after the other: 64 clients and 1,000 counters, unless told otherwise. In the\nend the sum of all counters is the number of adds that were answered."},
+		{load.Pub, "Measure publishing",
+			"Publish records and wait for their acks.\n" +
+				"The default is 64 publishers with 64 batches in flight each."},
+		{load.E2E, "Measure end-to-end latency from publisher to subscriber",
+			"Publish records, subscribe to every shard, and measure the latency of each record.\n" +
+				"The default is 8 publishers with 8 batches in flight each, and one subscriber.\n" +
+				"Timestamps are carried in the payload, which requires a --size of at least 16 bytes."},
+		{load.FanOut, "Measure delivery to many subscribers",
+			"Deliver every record to many subscribers. The default is one publisher with 16 batches of\n" +
+				"64 records in flight, one shard and 10 subscribers."},
+		{load.Queue, "Measure a work queue",
+			"Publish jobs and process them in one consumer group. The default is 8 consumers with 64\n" +
+				"workers each. A worker acks every job and waits for the response. --in-flight limits each\n" +
+				"publisher's unfinished jobs. At the end, every job must be acked, dead-lettered or still queued."},
+		{load.Cache, "Measure cache puts or gets",
+			"Put values, or get them with --get. Each client has one request in flight. The default is\n" +
+				"64 clients with 48 keys each. At the end, every key must hold the last value written to it."},
+		{load.Watch, "Measure cache watches",
+			"Put values and measure how long each change takes to reach the watchers of the cache.\n" +
+				"The default is one client and 50 watchers. Every watcher must receive every change.\n" +
+				"Timestamps are carried in the value, which requires a --size of at least 16 bytes."},
+		{load.Count, "Measure counters",
+			"Increment counters. Each client has one request in flight. The default is 64 clients and\n" +
+				"1,000 counters. At the end, the counters must add up to the number of acknowledged adds."},
 	} {
 		cmd.AddCommand(a.benchScenario(s.scenario, s.short, s.long))
 	}
 	return cmd
 }
 
-// benchScenario is one of the commands below bench.
+// benchScenarioCommand returns the subcommand of `felix bench` that runs scenario.
 func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.Command {
 	o := benchOptions{Config: load.Defaults(scenario), acks: "batch"}
 	cmd := &cobra.Command{
@@ -67,69 +92,73 @@ func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.C
 	}
 	f := cmd.Flags()
 	f.SortFlags = false
-	inFlight, keys := "not answered", "keys that a publisher uses in turn; 0: none, and all records on shard 0"
+	inFlight := "unacknowledged"
+	keys := "number of keys per publisher; 0 sends all records to shard 0 without a key"
 	switch scenario {
 	case load.Queue:
-		inFlight = "not worked off"
+		inFlight = "unprocessed"
 	case load.Cache, load.Watch:
-		keys = "keys that each client has"
+		keys = "number of keys per client"
 	case load.Count:
-		keys = "counters, which all clients share"
+		keys = "number of counters, shared by all clients"
 	}
-	f.Float64Var(&o.Rate, "rate", o.Rate, benchNoun(o.Config)+" due per second, all "+scenario.SenderNoun()+" together; 0: a closed loop")
-	f.IntVar(&o.Publishers, scenario.SenderNoun(), o.Publishers, scenario.SenderNoun())
+	f.Float64Var(&o.Rate, "rate", o.Rate,
+		benchNoun(o.Config)+" per second across all "+scenario.SenderNoun()+"; 0 runs a closed loop")
+	f.IntVar(&o.Publishers, scenario.SenderNoun(), o.Publishers, "number of "+scenario.SenderNoun())
 	f.IntVar(&o.Keys, "keys", o.Keys, keys)
 	if scenario != load.Count {
-		f.IntVar(&o.Size, "size", o.Size, "bytes of a payload")
+		f.IntVar(&o.Size, "size", o.Size, "payload size in bytes")
 	}
 	if scenario == load.Cache {
 		f.BoolVar(&o.Get, "get", false, "get values instead of putting them")
 	}
 	if o.Subscribers > 0 {
-		f.IntVar(&o.Subscribers, scenario.ReceiverNoun(), o.Subscribers, scenario.ReceiverNoun())
+		f.IntVar(&o.Subscribers, scenario.ReceiverNoun(), o.Subscribers, "number of "+scenario.ReceiverNoun())
 	}
 	made := "cache"
 	switch scenario {
 	case load.Queue:
 		f.IntVar(&o.Workers, "workers", o.Workers,
-			"workers of a consumer, each of which acks its job and waits for the answer")
-		f.IntVar(&o.AckBatch, "ack-batch", o.AckBatch, "jobs that a worker takes, and acks together")
+			"number of workers per consumer; each waits for the response to its ack")
+		f.IntVar(&o.AckBatch, "ack-batch", o.AckBatch, "number of jobs that a worker receives and acks together")
 		f.IntVar(&o.Backlog, "backlog", 0,
-			"jobs that are published before the consumers begin; then only working them off is measured")
+			"number of jobs to publish in advance; only their consumption is measured")
 		fallthrough
 	case load.Pub, load.E2E, load.FanOut:
 		made = "stream"
-		f.IntVar(&o.InFlight, "in-flight", o.InFlight, "batches of a publisher that are "+inFlight)
-		f.IntVar(&o.Batch, "batch", o.Batch, "records that are published together")
+		f.IntVar(&o.InFlight, "in-flight", o.InFlight, "maximum number of "+inFlight+" batches per publisher")
+		f.IntVar(&o.Batch, "batch", o.Batch, "number of records per batch")
 	}
-	f.IntVar(&o.Shards, "shards", o.Shards, "shards of the "+made+" that is made")
-	f.StringVar((*string)(&o.Durability), "durability", string(o.Durability), "promise of the "+made+" that is made: memory, on_commit, periodic or none")
+	f.IntVar(&o.Shards, "shards", o.Shards, "number of shards in the benchmark "+made)
+	f.StringVar((*string)(&o.Durability), "durability", string(o.Durability),
+		"durability of the benchmark "+made+": memory, on_commit, periodic or none")
 	switch scenario {
 	case load.E2E, load.FanOut:
-		f.IntVar(&o.Slow, "slow", 0, "how many of the subscribers do not read")
+		f.IntVar(&o.Slow, "slow", 0, "number of subscribers that never read")
 		fallthrough
 	case load.Pub:
-		f.StringVar(&o.acks, "acks", o.acks, "what publishers wait for, as in felix pub: none, each or batch")
-		f.StringVar(&o.Stream, "stream", "", "an existing stream to use, as it is")
-		_ = cmd.RegisterFlagCompletionFunc("stream", func(cmd *cobra.Command, _ []string, toComplete string) ([]string, cobra.ShellCompDirective) {
+		f.StringVar(&o.acks, "acks", o.acks, "acknowledgement mode, as in felix pub: none, each or batch")
+		f.StringVar(&o.Stream, "stream", "", "use this existing stream instead of creating a stream")
+		complete := func(cmd *cobra.Command, _ []string, toComplete string) ([]string, cobra.ShellCompDirective) {
 			return a.completeStream(cmd, nil, toComplete)
-		})
+		}
+		_ = cmd.RegisterFlagCompletionFunc("stream", complete)
 	}
-	f.DurationVar(&o.Duration, "duration", o.Duration, "measured time")
-	f.DurationVar(&o.Warmup, "warmup", o.Warmup, "time before it that is not measured")
-	f.IntVar(&o.Runs, "runs", o.Runs, "runs that count, with their medians; of several, one more comes first and does not")
-	f.StringVar(&o.data, "data", "", "directory for the data of the broker that is started (default a temporary one)")
-	f.StringVar(&o.profile, "profile", "", "directory that gets CPU, allocation, mutex and block profiles of the broker")
+	f.DurationVar(&o.Duration, "duration", o.Duration, "duration of the measurement")
+	f.DurationVar(&o.Warmup, "warmup", o.Warmup, "duration of the warm-up before the measurement")
+	f.IntVar(&o.Runs, "runs", o.Runs, "number of runs; if above 1, an extra first run is discarded and medians are reported")
+	f.StringVar(&o.data, "data", "", "data directory of the temporary broker (default: a temporary directory)")
+	f.StringVar(&o.profile, "profile", "", "write the broker's CPU, allocation, mutex and block profiles to this directory")
 	return cmd
 }
 
-// check finds what the flags ask for and cannot have, and says what acks mean for the load.
+// validate rejects conflicting flags and applies --acks to the load configuration.
 func (o *benchOptions) check(cmd *cobra.Command) error {
-	// without reports a flag that was given and has no meaning beside another.
+	// rejectFlags returns a usage error if any of the named flags was set.
 	without := func(why string, names ...string) error {
 		for _, name := range names {
 			if f := cmd.Flags().Lookup(name); f.Changed {
-				return usage(cmd, fmt.Sprintf("%s, and %s is %s; leave one of them out", why, name, f.Value))
+				return usage(cmd, fmt.Sprintf("--%s %s cannot be used here, because %s", name, f.Value, why))
 			}
 		}
 		return nil
@@ -139,16 +168,17 @@ func (o *benchOptions) check(cmd *cobra.Command) error {
 	case "batch":
 	case "none":
 		o.Unacked = true
-		err = without("acks none has no answers to wait for", "in-flight")
+		err = without("--acks none does not wait for acks", "in-flight")
 	case "each":
-		if err = without("acks each answers every record before the next is sent", "in-flight", "batch"); err == nil {
+		err = without("--acks each sends one record at a time", "in-flight", "batch")
+		if err == nil {
 			o.InFlight, o.Batch = 1, 1
 		}
 	default:
-		err = usage(cmd, fmt.Sprintf("acks %q is not one of none, each, batch", o.acks))
+		err = usage(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", o.acks))
 	}
 	if err == nil && o.Stream != "" {
-		err = without(fmt.Sprintf("stream %q is used as it is", o.Stream), "shards", "durability")
+		err = without(fmt.Sprintf("the existing stream %q is not modified", o.Stream), "shards", "durability")
 	}
 	if err != nil {
 		return err
@@ -205,12 +235,16 @@ func (a *app) bench(cmd *cobra.Command, o *benchOptions) (err error) {
 		return err
 	}
 	if profileErr != nil && ctx.Err() == nil {
-		return &problem{exitFailure, "the broker was not profiled", strings.ReplaceAll(profileErr.Error(), "\n", "; "), "the same command again, with a broker that has an admin listener"}
+		return &problem{
+			exitFailure, "cannot profile the broker", strings.ReplaceAll(profileErr.Error(), "\n", "; "),
+			"retry with a broker that has an admin listener",
+		}
 	}
 	return verdictOf(ctx, report)
 }
 
-// verdictOf is the error that a void or interrupted report ends the command with.
+// benchRunError returns an error if the benchmark was interrupted or its report is invalid, and nil
+// otherwise.
 func verdictOf(ctx context.Context, report *load.Report) error {
 	var reasons []string
 	for _, r := range report.Runs {
@@ -218,35 +252,48 @@ func verdictOf(ctx context.Context, report *load.Report) error {
 	}
 	switch {
 	case ctx.Err() != nil:
-		return &problem{exitFailure, "interrupted", "a signal ended the measurement before its time; what is printed is what there was", "the same command again, to start over"}
+		return &problem{
+			exitFailure, "interrupted", "a signal stopped the measurement early, so the results are partial",
+			"run the command again to start over",
+		}
 	case report.Void:
-		return &problem{exitFailure, "the run is void", strings.Join(reasons, "; "), "the same command again, with a broker that nobody else uses and, if records were missing, a lower --rate"}
+		return &problem{
+			exitFailure, "the run is invalid", strings.Join(reasons, "; "),
+			"retry on a broker without other clients, and lower --rate if records were missing",
+		}
 	}
 	return nil
 }
 
-// explainBench makes three lines of what kept a run from starting.
+// explainBench converts an error that prevented a run from starting to a *userError, if the cause
+// is known.
 func explainBench(cmd *cobra.Command, err error, stream string) error {
 	switch {
 	case errors.Is(err, load.ErrInvalid):
 		return usage(cmd, strings.ReplaceAll(err.Error(), "\n", "; "))
 	case errors.Is(err, load.ErrNoStream):
-		return &problem{exitNotFound, fmt.Sprintf("there is no stream %q to measure", stream), err.Error(), "`felix stream ls`, or the same command without --stream, which makes one"}
+		return &problem{
+			exitNotFound, fmt.Sprintf("stream %q does not exist", stream), err.Error(),
+			"check `felix stream ls`, or omit --stream to use a temporary stream",
+		}
 	}
 	return err
 }
 
-// brokerEnded is the problem of a broker that was started for a run and did not end well.
+// brokerExitError reports that the temporary broker did not shut down cleanly.
 func brokerEnded(err error) error {
-	return &problem{exitFailure, "the broker that was started for this run did not end well", strings.ReplaceAll(err.Error(), "\n", "; "), again}
+	return &problem{
+		exitFailure, "the temporary broker did not shut down cleanly",
+		strings.ReplaceAll(err.Error(), "\n", "; "), again,
+	}
 }
 
-// benchBroker is the broker of a run.
+// A benchBroker is the broker under test.
 type benchBroker struct {
 	felix   load.Felix
-	what    string        // for the header
-	process *load.Process // nil when it was there before
-	dir     string        // where its data is; "" when that is not known
+	what    string        // shown in the report header
+	process *load.Process // nil if the broker was already running
+	dir     string        // data directory, or "" if unknown
 }
 
 func (b *benchBroker) stop() error {
@@ -256,13 +303,13 @@ func (b *benchBroker) stop() error {
 	return b.process.Stop()
 }
 
-// benchBroker finds the broker that the flags name, or starts one.
+// openBenchBroker returns the running broker that the flags select, or starts a temporary broker.
 func (a *app) benchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, error) {
 	if a.server == "" && o.Stream == "" {
 		return a.startBenchBroker(cmd.Context(), o)
 	}
 	if o.data != "" {
-		return nil, usage(cmd, "--data is for a broker that is started, and --server or --stream names one that runs; leave one of them out")
+		return nil, usage(cmd, "--data applies only to a temporary broker and cannot be combined with --server or --stream")
 	}
 	token, err := a.tokenFor(cmd.Context(), api.AudienceBroker)
 	if err != nil {
@@ -288,23 +335,24 @@ func (a *app) benchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, er
 		c.Admin, c.AdminTransport, c.AdminToken = admin.client.BaseURL, admin.client.Transport, admin.client.Token
 	} else if o.Stream == "" {
 		return nil, &problem{
-			exitUsage, "a stream is to be made for the run, which the admin listener does", "--admin is not given, FELIX_ADMIN is not set, and --stream names none that exists",
-			"the same command with `--admin HOST:PORT`, which felixd prints as HOST:PORT when it starts, or with the --stream to use",
+			exitUsage, "creating the benchmark stream needs the broker's admin address",
+			"none of --admin, FELIX_ADMIN and --stream is set",
+			"add `--admin HOST:PORT` (felixd prints HOST:PORT at startup), or select an existing stream with --stream",
 		}
 	}
 	if o.profile != "" && c.Admin == "" {
-		return nil, usage(cmd, "--profile asks the admin listener, and there is none; give --admin")
+		return nil, usage(cmd, "--profile needs the broker's admin address; set --admin")
 	}
-	// One connection in front makes three lines of what keeps others from being made.
+	// Connect once before the run, so that a connection failure is reported with a helpful message.
 	probe, err := a.dial(cmd.Context())
 	if err != nil {
 		return nil, err
 	}
-	what := fmt.Sprintf("%s, which was running, over %v", c.Addr, probe.Stats()[0].Transport)
+	what := fmt.Sprintf("%s, already running, over %v", c.Addr, probe.Stats()[0].Transport)
 	return &benchBroker{felix: c, what: what}, probe.Close()
 }
 
-// startBenchBroker starts this program again, as a broker.
+// startBenchBroker starts a temporary broker by running this executable as a child process.
 func (a *app) startBenchBroker(ctx context.Context, o *benchOptions) (*benchBroker, error) {
 	program, err := os.Executable()
 	if err != nil {
@@ -324,7 +372,10 @@ func (a *app) startBenchBroker(ctx context.Context, o *benchOptions) (*benchBrok
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
-		return nil, &problem{exitFailure, "the broker for this run did not start", strings.ReplaceAll(err.Error(), "\n", "; "), "the same command once that is mended, or with the --server and --admin of a broker that runs"}
+		return nil, &problem{
+			exitFailure, "the temporary broker did not start", strings.ReplaceAll(err.Error(), "\n", "; "),
+			"fix the cause and retry, or select a running broker with --server and --admin",
+		}
 	}
 	b := &benchBroker{felix: process.Felix(), process: process, dir: cmp.Or(o.data, os.TempDir())}
 	b.felix.Tenant, b.felix.Namespace, b.felix.Token, b.felix.Transport = a.tenant, a.namespace, a.token, a.over
@@ -332,7 +383,7 @@ func (a *app) startBenchBroker(ctx context.Context, o *benchOptions) (*benchBrok
 	if err != nil {
 		return nil, errors.Join(err, b.stop())
 	}
-	b.what = fmt.Sprintf("started for this run, process %d, over %v", process.PID, probe.Stats()[0].Transport)
+	b.what = fmt.Sprintf("temporary, process %d, over %v", process.PID, probe.Stats()[0].Transport)
 	if err := probe.Close(); err != nil {
 		return nil, errors.Join(err, b.stop())
 	}

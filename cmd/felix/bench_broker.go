@@ -14,16 +14,19 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// benchBrokerName is the hidden command that felix bench starts itself with.
+// benchBrokerName is the name of the hidden command that runs the temporary broker of `felix
+// bench`.
 const benchBrokerName = "bench-broker"
 
-// What --profile-rates takes: one in so many contended locks, and waits of so many nanoseconds.
+// Sampling rates that --profile-rates enables: one in mutexProfileFraction contended locks, and one
+// blocking event per blockProfileRateNanos of waiting.
 const (
 	mutexFraction = 100
 	blockRate     = 10_000
 )
 
-// benchBrokerCommand is a broker as felixd runs one, but for its banner, its log and its note for the tools.
+// benchBrokerCommand returns a hidden command that runs a broker like felixd does, but without the
+// banner, the log output and the discovery file for local tools.
 func (a *app) benchBrokerCommand() *cobra.Command {
 	var listen, admin, data, readyFile string
 	var rates bool
@@ -39,7 +42,7 @@ func (a *app) benchBrokerCommand() *cobra.Command {
 				return err
 			}
 			if err := a.restart(settled.Config.TimerSlack); err != nil {
-				fmt.Fprintf(a.stderr, "felix: the broker goes on with the timer slack that it has: %v\n", err)
+				fmt.Fprintf(a.stderr, "felix: cannot set the broker's timer slack, continuing with the current value: %v\n", err)
 			}
 			if rates {
 				runtime.SetMutexProfileFraction(mutexFraction)
@@ -50,7 +53,8 @@ func (a *app) benchBrokerCommand() *cobra.Command {
 	}
 	f := cmd.Flags()
 	f.StringVar(&listen, "listen", "127.0.0.1:0", "")
-	f.StringVar(&admin, "admin", "127.0.0.1:0", "") // of the broker; hides the global flag
+	// the address to listen on; shadows the global flag
+	f.StringVar(&admin, "admin", "127.0.0.1:0", "")
 	f.StringVar(&data, "data", "", "")
 	f.StringVar(&readyFile, "ready-file", "", "")
 	f.BoolVar(&rates, "profile-rates", false, "")
@@ -68,10 +72,10 @@ func (a *app) runBenchBroker(ctx context.Context, config broker.Config, readyFil
 	}
 	if err := broker.ReadyInfo().WriteFile(readyFile); err != nil {
 		_ = broker.Close()
-		return fmt.Errorf("the ready file %q: %w", readyFile, err)
+		return fmt.Errorf("write ready file %q: %w", readyFile, err)
 	}
 	<-ctx.Done()
 	ctx = context.WithoutCancel(ctx)
-	_ = broker.Drain(ctx) // the run is over; what was still open is nobody's
+	_ = broker.Drain(ctx) // The run is over, so unfinished requests do not matter.
 	return broker.Close()
 }

@@ -15,7 +15,7 @@ import (
 	"felix/perf/load"
 )
 
-// benchJSON runs a bench with the given flags until its report says that enough was measured, each time for twice as long.
+// benchJSON runs a benchmark, doubling its duration until enough accepts the report.
 func benchJSON(t *testing.T, environ []string, enough func(*load.Report) bool, args ...string) *load.Report {
 	t.Helper()
 	for d := 200 * time.Millisecond; ; d *= 2 {
@@ -38,7 +38,7 @@ func benchJSON(t *testing.T, environ []string, enough func(*load.Report) bool, a
 }
 
 func TestBench(t *testing.T) {
-	t.Run("a broker of its own", func(t *testing.T) {
+	t.Run("temporary broker", func(t *testing.T) {
 		dir := t.TempDir()
 		r := benchJSON(t, []string{"FELIX_QUIC_LISTENERS=1"}, func(r *load.Report) bool {
 			return r.E2E != nil && r.Ack != nil && r.BrokerCPUCores != nil && *r.BrokerCPUCores > 0
@@ -52,7 +52,7 @@ func TestBench(t *testing.T) {
 		}
 	})
 	f := newFixture(t, broker.Config{})
-	t.Run("a broker that runs", func(t *testing.T) {
+	t.Run("running broker", func(t *testing.T) {
 		r := benchJSON(t, f.environ, func(r *load.Report) bool { return r.Ack != nil }, "pub", "--publishers", "2", "--size", "0", "--keys", "0", "--batch", "8")
 		if r.Config.Size != 0 || r.Config.Keys != 0 || r.E2E != nil || r.DeliveredPerSec != nil {
 			t.Errorf("%+v", r)
@@ -80,22 +80,22 @@ func TestBench(t *testing.T) {
 		}
 		// On a busy machine no job may finish within a short run, and the report then has no latency for acks.
 		var text string
-		for d := time.Second; d < 10*time.Second && !strings.Contains(text, "\nack of a job "); d *= 2 {
+		for d := time.Second; d < 10*time.Second && !strings.Contains(text, "\nconsumer ack "); d *= 2 {
 			text = f.ok("", "bench", "queue", "--duration", d.String(), "--warmup", "0", "--publishers", "1", "--in-flight", "2", "--workers", "1")
 		}
-		for _, want := range []string{"1 publisher x 256 B x 64, 2 in flight each, 48 keys each, 8 consumers with 1 worker each\n", "\nfinished  ", ", 0 dead letters, 0 left\n", " jobs/s out\n", "\nack of a job "} {
+		for _, want := range []string{"1 publisher x 256 B x 64, 2 in flight each, 48 keys each, 8 consumers with 1 worker each\n", "\nfinished  ", ", 0 dead letters, 0 left\n", " jobs/s out\n", "\nconsumer ack "} {
 			if !strings.Contains(text, want) {
 				t.Errorf("%q is missing in:\n%s", want, text)
 			}
 		}
 		text = f.ok("", "bench", "counter", "--duration", "1s", "--warmup", "0")
-		for _, want := range []string{"\ncache    8 shards, in memory\n", "64 clients, 1,000 counters\n", "each client sends the next request when it has an answer\n", " adds/s, counted at the broker\n"} {
+		for _, want := range []string{"\ncache    8 shards, in memory\n", "64 clients, 1,000 counters\n", "each client has one request in flight\n", " adds/s, counted at the broker\n"} {
 			if !strings.Contains(text, want) {
 				t.Errorf("%q is missing in:\n%s", want, text)
 			}
 		}
 	})
-	t.Run("a stream that is there", func(t *testing.T) {
+	t.Run("existing stream", func(t *testing.T) {
 		f.ok("", "stream", "create", "orders", "--shards", "2", "--memory", "--on-slow", "block")
 		r := benchJSON(t, f.environ, func(r *load.Report) bool { return r.Ack != nil }, "pub", "--stream", "orders", "--acks", "each", "--publishers", "2", "--runs", "2")
 		if len(r.Runs) != 3 || r.Config.Stream != "orders" || r.Config.InFlight != 1 || r.Config.Batch != 1 {
@@ -103,9 +103,13 @@ func TestBench(t *testing.T) {
 		}
 		f.ok("", "stream", "info", "orders")
 	})
-	t.Run("for people", func(t *testing.T) {
+	t.Run("table output", func(t *testing.T) {
 		text := f.ok("", "bench", "e2e", "--duration", "2s", "--warmup", "0", "--publishers", "2")
-		for _, want := range []string{"\nmachine ", ", which was running, over ", "\nstream   48 shards, in memory\n", "closed loop", "2 publishers x 256 B x 1, 8 in flight each, 48 keys each, 1 subscriber\n", "\noffered ", " 0 refused, 0 unknown\n", "counted at the broker", "\nLATENCY ", "\nend to end"} {
+		for _, want := range []string{
+			"\nmachine ", ", already running, over ", "\nstream   48 shards, in memory\n", "closed loop",
+			"2 publishers x 256 B x 1, 8 in flight each, 48 keys each, 1 subscriber\n", "\noffered ",
+			" 0 rejected, 0 unknown\n", "counted at the broker", "\nLATENCY ", "\nend to end",
+		} {
 			if !strings.Contains(text, want) {
 				t.Errorf("%q is missing in:\n%s", want, text)
 			}
@@ -113,7 +117,7 @@ func TestBench(t *testing.T) {
 	})
 }
 
-// TestBenchMistakes provokes errors: each has three lines and a code.
+// TestBenchErrors checks the exit code and the three-line message of each error.
 func TestBenchMistakes(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, broker.Config{})
@@ -124,28 +128,28 @@ func TestBenchMistakes(t *testing.T) {
 		code    int
 		text    string
 	}{
-		{nil, "bench oops", exitUsage, `there is no command "oops"`},
-		{nil, "bench pub --acks each --in-flight 8", exitUsage, "acks each answers every record before the next is sent, and in-flight is 8; leave one of them out"},
-		{nil, "bench pub --acks each --batch 8", exitUsage, "acks each answers every record before the next is sent, and batch is 8"},
-		{nil, "bench pub --acks none --in-flight 8", exitUsage, "acks none has no answers to wait for"},
+		{nil, "bench oops", exitUsage, `unknown command "oops"`},
+		{nil, "bench pub --acks each --in-flight 8", exitUsage, "--in-flight 8 cannot be used here, because --acks each sends one record at a time"},
+		{nil, "bench pub --acks each --batch 8", exitUsage, "--batch 8 cannot be used here, because --acks each sends one record at a time"},
+		{nil, "bench pub --acks none --in-flight 8", exitUsage, "--acks none does not wait for acks"},
 		{nil, "bench pub --acks none --rate 1000", exitUsage, "buffers on the way hold"},
-		{nil, "bench pub --acks sometimes", exitUsage, `acks "sometimes" is not one of none, each, batch`},
+		{nil, "bench pub --acks sometimes", exitUsage, `invalid --acks "sometimes"; use none, each or batch`},
 		{nil, "bench pub --transport pigeon", exitUsage, `transport "pigeon" is not one of auto, tcp, quic`},
 		{nil, "bench pub --subscribers 3", exitUsage, "unknown flag: --subscribers"},
 		{nil, "bench e2e --slow 1", exitUsage, "slow is 1 of 1 subscribers; leave at least one that reads"},
-		{nil, "bench pub --stream orders --durability memory", exitUsage, `stream "orders" is used as it is, and durability is memory`},
-		{nil, "bench pub --stream orders --data /tmp/x", exitUsage, "--data is for a broker that is started"},
+		{nil, "bench pub --stream orders --durability memory", exitUsage, `--durability memory cannot be used here, because the existing stream "orders"`},
+		{nil, "bench pub --stream orders --data /tmp/x", exitUsage, "--data applies only to a temporary broker"},
 		{nil, "bench pub --size -1", exitUsage, "size is -1; give a number from 0"},
 		{nil, "bench pub --publishers 0", exitUsage, "publishers is 0; give a number from 1"},
 		{nil, "bench pub --rate many", exitUsage, "is not a valid value for --rate"},
 		{nil, "bench pub --duration 0s", exitUsage, "duration is 0s; give 10ms"},
 		{nil, "bench pub --duration -1s", exitUsage, "duration is -1s"},
 		{nil, "bench pub --batch 64 --size 1000000", exitUsage, "do not fit into a frame"},
-		{nil, "bench pub --stream orders", exitUnavailable, "there is no broker to talk to"},
-		{[]string{"FELIX_CORE_SHARDS=99"}, "bench pub", exitFailure, "the broker for this run did not start"},
-		{[]string{"FELIX_SERVER=127.0.0.1:1", "FELIX_ADMIN=127.0.0.1:1"}, "bench pub", exitUnavailable, "127.0.0.1:1 does not answer"},
-		{nobody, "bench pub", exitUsage, "a stream is to be made for the run"},
-		{f.environ, "bench pub --stream nowhere", exitNotFound, `there is no stream "nowhere" to measure`},
+		{nil, "bench pub --stream orders", exitUnavailable, "no broker was found"},
+		{[]string{"FELIX_CORE_SHARDS=99"}, "bench pub", exitFailure, "the temporary broker did not start"},
+		{[]string{"FELIX_SERVER=127.0.0.1:1", "FELIX_ADMIN=127.0.0.1:1"}, "bench pub", exitUnavailable, "127.0.0.1:1 does not respond"},
+		{nobody, "bench pub", exitUsage, "creating the benchmark stream needs"},
+		{f.environ, "bench pub --stream nowhere", exitNotFound, `stream "nowhere" does not exist`},
 	} {
 		code, stdout, stderr := call(t.Context(), tt.environ, "", strings.Fields(tt.args)...)
 		if code != tt.code || !strings.Contains(stderr, tt.text) || strings.Count(stderr, "\n") != 3 || strings.Contains(stdout, "records/s") {
@@ -157,7 +161,7 @@ func TestBenchMistakes(t *testing.T) {
 	}
 }
 
-// whenBusy calls then once the broker has taken some records.
+// afterPublished calls then once the broker has received the given number of records.
 func (f *fixture) whenBusy(records uint64, then func()) (done <-chan struct{}) {
 	ended := make(chan struct{})
 	go func() {
@@ -176,7 +180,7 @@ func (f *fixture) whenBusy(records uint64, then func()) (done <-chan struct{}) {
 	return ended
 }
 
-// TestBenchInterrupted presses Ctrl-C in the middle: what there is is printed.
+// TestBenchInterrupted checks that Ctrl-C prints the partial results.
 func TestBenchInterrupted(t *testing.T) {
 	for _, format := range []string{"table", "json"} {
 		f := newFixture(t, broker.Config{})
@@ -203,20 +207,22 @@ func TestBenchInterrupted(t *testing.T) {
 	}
 }
 
-// TestBenchBrokerDies ends the broker in the middle: the run is void, and what was counted is told.
+// TestBenchBrokerDies stops the broker during a run. The run must be invalid and still report its
+// counts.
 func TestBenchBrokerDies(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, broker.Config{DrainLinger: time.Millisecond})
-	done := f.whenBusy(100, func() { f.broker.Close() }) // few: it dies before the run is over, however slow the machine is
+	// a small count, so that even a slow machine reaches it during the run
+	done := f.whenBusy(100, func() { f.broker.Close() })
 	code, stdout, stderr := call(t.Context(), f.environ, "", "bench", "pub", "--publishers", "4", "--duration", "3s", "--warmup", "0")
 	<-done
-	if code != exitFailure || !strings.HasPrefix(stderr, "felix: the run is void\n") || strings.Count(stderr, "\n") != 3 ||
-		!strings.Contains(stdout, ", over ") || !strings.Contains(stdout, "\nVOID: the broker could not be asked for its counts at the end") || !strings.Contains(stdout, " unknown: ") {
+	if code != exitFailure || !strings.HasPrefix(stderr, "felix: the run is invalid\n") || strings.Count(stderr, "\n") != 3 ||
+		!strings.Contains(stdout, ", over ") || !strings.Contains(stdout, "\nINVALID: the broker could not be asked for its counts at the end") || !strings.Contains(stdout, " unknown: ") {
 		t.Errorf("exit code %d\n%s%s", code, stdout, stderr)
 	}
 }
 
-// TestPrintBench keeps the final block.
+// TestPrintBench compares the final report with a golden file.
 func TestPrintBench(t *testing.T) {
 	p := func(v float64) *float64 { return &v }
 	l := &load.Latency{Min: 61.2, P50: 120, P90: 240.5, P99: 1234, P999: 2345, P9999: 34567, Max: 1_234_567}
@@ -245,9 +251,9 @@ func TestPrintBench(t *testing.T) {
 func TestBenchLive(t *testing.T) {
 	ms := time.Millisecond
 	for want, p := range map[string]load.Progress{
-		"run 1/1 3/10 s  1.23M/s  p99 4 ms ▃▅█":                                {Run: 1, TotalRuns: 1, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, AckedRate: 1_234_567},
-		"first run warm-up 1/2 s  950/s in, 12.3k/s out  p99 4 ms ▃▅█":         {TotalRuns: 5, Elapsed: time.Second, Total: 2 * time.Second, AckedRate: 950, DeliveredRate: 12_345},
-		"run 2/3 3/10 s  0/s  p99 4 ms ▃▅█  17 failed  broker does not answer": {Run: 2, TotalRuns: 3, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, Failed: 17, BrokerUnreachable: true},
+		"run 1/1 3/10 s  1.23M/s  p99 4 ms ▃▅█":                               {Run: 1, TotalRuns: 1, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, AckedRate: 1_234_567},
+		"first run warm-up 1/2 s  950/s in, 12.3k/s out  p99 4 ms ▃▅█":        {TotalRuns: 5, Elapsed: time.Second, Total: 2 * time.Second, AckedRate: 950, DeliveredRate: 12_345},
+		"run 2/3 3/10 s  0/s  p99 4 ms ▃▅█  17 failed  broker not responding": {Run: 2, TotalRuns: 3, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, Failed: 17, BrokerUnreachable: true},
 	} {
 		if got := liveText(p, []time.Duration{ms, 2 * ms, 4 * ms}); got != want {
 			t.Errorf("got  %q\nwant %q", got, want)

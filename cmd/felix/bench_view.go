@@ -14,14 +14,14 @@ import (
 	"felix/perf/load"
 )
 
-// benchView prints a run: what is measured, how it goes, what came out.
+// A benchView prints the configuration and the live progress of a benchmark.
 type benchView struct {
 	app    *app
 	config load.Config
 	broker *benchBroker
 	tty    bool
-	p99    []time.Duration // of the last samples
-	shown  bool            // a live line stands on the terminal
+	p99    []time.Duration // most recent samples, for the sparkline
+	shown  bool            // whether a progress line is on the terminal
 }
 
 // sparkWidth is the number of samples in the sparkline.
@@ -31,7 +31,8 @@ func newBenchView(a *app, c load.Config, broker *benchBroker) *benchView {
 	return &benchView{app: a, config: c, broker: broker, tty: isTerminal(a.stderr)}
 }
 
-// header says what is measured and on what. In JSON the report holds the same.
+// printHeader prints the machine and the benchmark configuration. It prints nothing for JSON
+// output, where the report contains this information.
 func (v *benchView) header(ctx context.Context) error {
 	if v.app.output == "json" {
 		return nil
@@ -40,7 +41,9 @@ func (v *benchView) header(ctx context.Context) error {
 	rows := [][]string{
 		{"felix", broker.Version()},
 		{"broker", v.broker.what},
-		{"machine", fmt.Sprintf("%s, %s, %s, %s, GOMAXPROCS %d, load %s", count(m.CPUs, "CPU"), cmp.Or(m.CPU, "not known"), bytesText(m.MemoryMB*1e6), m.Kernel, m.GOMAXPROCS, cmp.Or(m.LoadAverage, "not known"))},
+		{"machine", fmt.Sprintf("%s, %s, %s, %s, GOMAXPROCS %d, load %s",
+			count(m.CPUs, "CPU"), cmp.Or(m.CPU, "unknown"), bytesText(m.MemoryMB*1e6), m.Kernel,
+			m.GOMAXPROCS, cmp.Or(m.LoadAverage, "unknown"))},
 		{"sockets", fmt.Sprintf("rmem_max %s, wmem_max %s", bytesText(m.RmemMax), bytesText(m.WmemMax))},
 		{map[bool]string{true: "cache", false: "stream"}[c.Scenario.UsesCache()], v.streamText()},
 		{"load", v.loadText()},
@@ -49,17 +52,18 @@ func (v *benchView) header(ctx context.Context) error {
 		took, err := load.SyncTime(ctx, v.broker.dir, 4<<10, 64)
 		text := "a sync of 4 KiB takes " + durationText(took) + " in " + v.broker.dir
 		if err != nil {
-			text = "the time of a sync is not known: " + deepest(err).Error()
+			text = "cannot measure the sync latency: " + deepest(err).Error()
 		}
 		rows = append(rows, []string{"disk", text})
 	}
-	loop := "closed loop: both latencies are from the call of publish"
+	loop := "closed loop: latencies are measured from the publish call"
 	if c.Scenario.UsesCache() {
-		loop = "closed loop: each client sends the next request when it has an answer"
+		loop = "closed loop: each client has one request in flight"
 	}
 	if c.Rate > 0 {
 		noun := benchNoun(c)
-		loop = fmt.Sprintf("open loop, %s %s/s due; corrected latencies are from when a %s was due", humanize.Comma(int64(c.Rate)), noun, strings.TrimSuffix(noun, "s"))
+		loop = fmt.Sprintf("open loop, %s %s/s; corrected latencies are measured from each %s's scheduled time",
+			humanize.Comma(int64(c.Rate)), noun, strings.TrimSuffix(noun, "s"))
 	}
 	rows = append(rows, []string{"", loop}, []string{"", fmt.Sprintf("%v after %v of warm-up", c.Duration, c.Warmup)})
 	if err := printTable(w, nil, rows); err != nil {
@@ -72,7 +76,7 @@ func (v *benchView) header(ctx context.Context) error {
 func (v *benchView) streamText() string {
 	c := v.config
 	if c.Stream != "" {
-		return c.Stream + ", as it is"
+		return c.Stream + ", existing"
 	}
 	return count(c.Shards, "shard") + ", " + map[load.Durability]string{
 		load.Memory: "in memory", load.OnCommit: "durable, on_commit: an ack means on disk",
@@ -80,7 +84,7 @@ func (v *benchView) streamText() string {
 	}[c.Durability]
 }
 
-// benchNoun is what a load consists of.
+// benchUnit returns the plural noun for the operations of a scenario, such as "records" or "puts".
 func benchNoun(c load.Config) string {
 	switch {
 	case c.Get:
@@ -101,7 +105,8 @@ func (v *benchView) loadText() string {
 		return count(c.Publishers, "client") + ", " + count(c.Keys, "counter")
 	}
 	if c.Scenario.UsesCache() {
-		text := fmt.Sprintf("%s with %s each, %s of %s", count(c.Publishers, "client"), count(c.Keys, "key"), benchNoun(c), bytesText(int64(c.Size)))
+		text := fmt.Sprintf("%s with %s each, %s of %s",
+			count(c.Publishers, "client"), count(c.Keys, "key"), benchNoun(c), bytesText(int64(c.Size)))
 		if c.Scenario == load.Watch {
 			text += ", " + count(c.Subscribers, "watcher")
 		}
@@ -123,7 +128,7 @@ func (v *benchView) loadText() string {
 			text += fmt.Sprintf(", %d jobs per ack", c.AckBatch)
 		}
 		if c.Backlog > 0 {
-			text += fmt.Sprintf("; %s jobs are there before", humanize.Comma(int64(c.Backlog)))
+			text += fmt.Sprintf("; backlog of %s jobs", humanize.Comma(int64(c.Backlog)))
 		}
 		return text
 	}
@@ -136,7 +141,7 @@ func (v *benchView) loadText() string {
 	return text
 }
 
-// live writes the line that tells how it goes over the one before.
+// showProgress overwrites the progress line. It does nothing unless standard error is a terminal.
 func (v *benchView) live(p load.Progress) {
 	if !v.tty {
 		return
@@ -149,7 +154,7 @@ func (v *benchView) live(p load.Progress) {
 	v.shown = true
 }
 
-// liveText is the line, at most 80 columns wide in all but the longest runs.
+// progressText formats the progress line, which fits in 80 columns except for very long runs.
 func liveText(p load.Progress, p99 []time.Duration) string {
 	name := fmt.Sprintf("run %d/%d", p.Run, p.TotalRuns)
 	if p.Run == 0 {
@@ -169,12 +174,12 @@ func liveText(p load.Progress, p99 []time.Duration) string {
 		text += fmt.Sprintf("  %s failed", shortCount(float64(p.Failed)))
 	}
 	if p.BrokerUnreachable {
-		text += "  broker does not answer"
+		text += "  broker not responding"
 	}
 	return text
 }
 
-// shortCount is a number in at most 5 columns: 950, 12.3k, 1.20M.
+// shortCount formats n in at most 5 columns, such as 950, 12.3k or 1.20M.
 func shortCount(n float64) string {
 	for _, unit := range []string{"", "k", "M", "G"} {
 		switch {
@@ -192,7 +197,7 @@ func shortCount(n float64) string {
 	return fmt.Sprintf("%.0fT", n)
 }
 
-// sparkline draws values as bars, the largest one full.
+// sparkline draws values as bars, scaled to the largest value.
 func sparkline(values []time.Duration) string {
 	bars := []rune("▁▂▃▄▅▆▇█")
 	most := time.Duration(1)
@@ -206,7 +211,7 @@ func sparkline(values []time.Duration) string {
 	return text.String()
 }
 
-// clear takes the live line away.
+// clearProgress erases the progress line.
 func (v *benchView) clear() {
 	if v.shown {
 		fmt.Fprint(v.app.stderr, "\r\x1b[K")
@@ -214,24 +219,27 @@ func (v *benchView) clear() {
 	}
 }
 
-// printBench is the final block.
+// printBench prints the final report as tables.
 func printBench(w io.Writer, r *load.Report) error {
 	comma := func(n int64) string { return humanize.Comma(n) }
 	rate := func(n float64) string { return humanize.Comma(int64(n + 0.5)) }
 	noun := benchNoun(r.Config)
 	rows := [][]string{
 		{"offered", comma(r.Offered) + " " + noun},
-		{"answered", fmt.Sprintf("%s acknowledged, %s refused, %s unknown", comma(r.Acked), comma(r.Rejected), comma(r.Unknown))},
+		{"results", fmt.Sprintf("%s acknowledged, %s rejected, %s unknown", comma(r.Acked), comma(r.Rejected), comma(r.Unknown))},
 	}
 	if r.Config.Scenario == load.Queue {
-		rows = append(rows, []string{"finished", fmt.Sprintf("%s of %s, %s, %s left", comma(r.Delivered), comma(r.Expected), count(int(r.DeadLetters), "dead letter"), comma(r.Remaining))})
+		rows = append(rows, []string{"finished", fmt.Sprintf("%s of %s, %s, %s left",
+			comma(r.Delivered), comma(r.Expected), count(int(r.DeadLetters), "dead letter"), comma(r.Remaining))})
 	} else if r.DeliveredPerSec != nil {
-		rows = append(rows, []string{"delivered", fmt.Sprintf("%s of %s expected, %s again, %s in gaps", comma(r.Delivered), comma(r.Expected), comma(r.Duplicates), comma(r.Gaps))})
+		rows = append(rows, []string{"delivered", fmt.Sprintf("%s of %s expected, %s duplicates, %s in gaps",
+			comma(r.Delivered), comma(r.Expected), comma(r.Duplicates), comma(r.Gaps))})
 	}
 	countedAt := r.Runs[len(r.Runs)-1].CountedAt
 	text := fmt.Sprintf("%s %s/s, counted at the %s", rate(r.AckedPerSec), noun, countedAt)
 	if r.DeliveredPerSec != nil {
-		text = fmt.Sprintf("%s %s/s in, counted at the %s; %s %[2]s/s out", rate(r.AckedPerSec), noun, countedAt, rate(*r.DeliveredPerSec))
+		text = fmt.Sprintf("%s %s/s in, counted at the %s; %s %[2]s/s out",
+			rate(r.AckedPerSec), noun, countedAt, rate(*r.DeliveredPerSec))
 	}
 	if r.Config.Backlog > 0 {
 		text = fmt.Sprintf("%s %s/s finished", rate(*r.DeliveredPerSec), noun)
@@ -262,7 +270,7 @@ func printBench(w io.Writer, r *load.Report) error {
 		rows = append(rows, []string{"disk", text})
 	}
 	if r.PacketBytes != nil {
-		text := fmt.Sprintf("packets of %.0f B in the mean", *r.PacketBytes)
+		text := fmt.Sprintf("mean packet size %.0f B", *r.PacketBytes)
 		if r.SocketMB != nil {
 			text += ", socket buffers of " + bytesText(int64(*r.SocketMB*1e6))
 		}
@@ -280,7 +288,7 @@ func printBench(w io.Writer, r *load.Report) error {
 	return printRuns(w, r)
 }
 
-// printLatencies prints the distributions that there are.
+// printLatencies prints the latency distributions that the report contains.
 func printLatencies(w io.Writer, r *load.Report) error {
 	var rows [][]string
 	add := func(name string, l *load.Latency) {
@@ -302,7 +310,7 @@ func printLatencies(w io.Writer, r *load.Report) error {
 		add("ack", r.Ack)
 		add("end to end", r.E2E)
 	}
-	add("ack of a job", r.Finish)
+	add("consumer ack", r.Finish)
 	if len(rows) == 0 {
 		return nil
 	}
@@ -310,7 +318,8 @@ func printLatencies(w io.Writer, r *load.Report) error {
 	return printTable(w, []string{"LATENCY", "MIN", "P50", "P90", "P99", "P99.9", "P99.99", "MAX"}, rows)
 }
 
-// printRuns lists several runs, and what each has to say.
+// printRuns prints a table of the runs if there are several, followed by their notes and the
+// reasons why any of them is invalid.
 func printRuns(w io.Writer, r *load.Report) error {
 	if len(r.Runs) > 1 {
 		var rows [][]string
@@ -346,7 +355,7 @@ func printRuns(w io.Writer, r *load.Report) error {
 	}
 	for _, run := range r.Runs {
 		for _, reason := range run.VoidReasons {
-			fmt.Fprintf(w, "VOID: %s\n", oneLine(reason))
+			fmt.Fprintf(w, "INVALID: %s\n", oneLine(reason))
 		}
 	}
 	return nil

@@ -18,6 +18,8 @@ import (
 	"felix/netio/wire"
 )
 
+// cacheCells returns the table cells of a cache: name, shards, values, counters, size, storage and
+// display name.
 func cacheTexts(c api.Cache) []string {
 	held := []string{"-", "-", "-"}
 	if h := c.Contents; h != nil {
@@ -28,8 +30,9 @@ func cacheTexts(c api.Cache) []string {
 }
 
 func (a *app) cacheCommand() *cobra.Command {
-	return group("cache", "Read, write and watch the values of caches, and look after caches", a.cacheGetCommand(), a.cachePutCommand(),
-		a.cacheDeleteCommand(), a.cacheKeysCommand(), a.cacheWatchCommand(), a.cacheCreateCommand(), a.cacheListCommand(), a.cacheInfoCommand(),
+	return group("cache", "Read, write, watch and manage caches",
+		a.cacheGetCommand(), a.cachePutCommand(), a.cacheDeleteCommand(), a.cacheKeysCommand(),
+		a.cacheWatchCommand(), a.cacheCreateCommand(), a.cacheListCommand(), a.cacheInfoCommand(),
 		a.removeCommand("cache", "values and counters"))
 }
 
@@ -50,10 +53,11 @@ func (a *app) cacheCreateCommand() *cobra.Command {
 		return a.print(made, "%s (%s, %s)\n", text, count(int(made.Shards), "shard"), cacheTexts(made)[5])
 	})
 	flags := cmd.Flags()
-	flags.Uint32Var(&shards, "shards", 1, "number of shards, fixed for life")
-	flags.BoolVar(&memory, "memory", false, "keep values in memory; they are gone with the process")
-	flags.StringVar(&fsync, "fsync", "", "what an answer to a write waits for: on_commit, periodic or none (default the broker's fsync_mode)")
-	flags.StringVar(&title, "display-name", "", "name for people")
+	flags.Uint32Var(&shards, "shards", 1, "number of shards; cannot be changed later")
+	flags.BoolVar(&memory, "memory", false, "keep values in memory only; they are lost when the broker stops")
+	flags.StringVar(&fsync, "fsync", "",
+		"when writes are synced to disk: on_commit, periodic or none (default: the broker's fsync_mode)")
+	flags.StringVar(&title, "display-name", "", "human-readable name")
 	return cmd
 }
 
@@ -62,28 +66,30 @@ func (a *app) cacheListCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:         "ls",
 		Aliases:     []string{"list"},
-		Short:       "List the caches of the namespace",
+		Short:       "List the caches in the namespace",
 		Args:        withArgs(0, 0, "no arguments"),
 		Annotations: map[string]string{outputs: lists},
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			c := a.adminClient(cmd, reads)
 			all, err := listAll[api.Cache](cmd.Context(), c, a.named("cache"), url.Values{})
 			if err != nil {
-				return explainRefusal(err, "the caches cannot be listed", "cache", "")
+				return explainRefusal(err, "cannot list caches", "cache", "")
 			}
 			if len(all) == 0 && !a.asData() {
-				_, err := fmt.Fprintf(a.stderr, "No caches in namespace %s of tenant %s at %s. Create one: `felix cache create sessions`\n", a.namespace, a.tenant, c.at)
+				_, err := fmt.Fprintf(a.stderr, "No caches in namespace %s of tenant %s at %s. "+
+					"Create one: `felix cache create sessions`\n", a.namespace, a.tenant, c.at)
 				return err
 			}
-			return printList(a, all, []string{"CACHE", "SHARDS", "VALUES", "COUNTERS", "SIZE", "STORAGE", "DISPLAY NAME"}, 1, noHeaders, cacheTexts)
+			head := []string{"CACHE", "SHARDS", "VALUES", "COUNTERS", "SIZE", "STORAGE", "DISPLAY NAME"}
+			return printList(a, all, head, 1, noHeaders, cacheTexts)
 		},
 	}
-	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "leave the heading out")
+	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "omit the header row")
 	return cmd
 }
 
 func (a *app) cacheInfoCommand() *cobra.Command {
-	return a.onNamed("cache", "info NAME", "Show a cache", func(cmd *cobra.Command, name string) error {
+	return a.onNamed("cache", "info NAME", "Show a cache's settings and size", func(cmd *cobra.Command, name string) error {
 		c := a.adminClient(cmd, reads)
 		var found api.Cache
 		if err := a.get(cmd.Context(), c, "cache", name, &found); err != nil {
@@ -93,16 +99,19 @@ func (a *app) cacheInfoCommand() *cobra.Command {
 			return a.printData(found)
 		}
 		t := cacheTexts(found)
-		return printTable(a.stdout, nil, [][]string{{"cache", t[0]}, {"broker", c.at}, {"namespace", a.namespace}, {"tenant", a.tenant},
-			{"shards", t[1]}, {"values", t[2]}, {"counters", t[3]}, {"size", t[4]}, {"storage", t[5]}, {"display name", t[6]}})
+		return printTable(a.stdout, nil, [][]string{
+			{"cache", t[0]}, {"broker", c.at}, {"namespace", a.namespace}, {"tenant", a.tenant},
+			{"shards", t[1]}, {"values", t[2]}, {"counters", t[3]}, {"size", t[4]},
+			{"storage", t[5]}, {"display name", t[6]},
+		})
 	})
 }
 
-// A cached is the JSON of a value, or of a change of one.
+// A cacheEntry is the JSON output for a cache value or a change to it.
 type cached struct {
 	Cache       string    `json:"cache"`
 	Key         string    `json:"key"`
-	Value       *string   `json:"value"` // null: there is none, or it is no UTF-8 and in ValueBase64
+	Value       *string   `json:"value"` // null if the key is absent or ValueBase64 holds the value
 	ValueBase64 []byte    `json:"value_base64,omitempty"`
 	Version     *uint64   `json:"version,omitempty"`
 	Expires     time.Time `json:"expires,omitzero"`
@@ -123,12 +132,15 @@ func newCached(cache, key string, value []byte, version client.Offset) cached {
 	return v
 }
 
-// onKeys is a command on the keys of a cache, which talks to the broker with package client.
+// cacheDataCommand returns a command that connects to the broker's client port and calls run with
+// the cache named by the first argument. formats lists the supported output formats, the default
+// first.
 func (a *app) onKeys(use, short string, args cobra.PositionalArgs, formats string,
 	run func(cmd *cobra.Command, c *client.Cache, args []string) error,
 ) *cobra.Command {
 	return &cobra.Command{
-		Use: use, Short: short, Args: args, Annotations: map[string]string{outputs: formats}, ValidArgsFunction: a.complete("cache"),
+		Use: use, Short: short, Args: args,
+		Annotations: map[string]string{outputs: formats}, ValidArgsFunction: a.complete("cache"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c, err := a.dial(cmd.Context())
 			if err != nil {
@@ -139,7 +151,8 @@ func (a *app) onKeys(use, short string, args cobra.PositionalArgs, formats strin
 			if err != nil {
 				return err
 			}
-			if err = run(cmd, c.Cache(args[0]), args); err == nil {
+			err = run(cmd, c.Cache(args[0]), args)
+			if err == nil {
 				used()
 			}
 			return err
@@ -148,15 +161,18 @@ func (a *app) onKeys(use, short string, args cobra.PositionalArgs, formats strin
 }
 
 func (a *app) cacheGetCommand() *cobra.Command {
-	return a.onKeys("get CACHE KEY", "Print the value under a key", withArgs(2, 2, "a cache and a key"), "raw json yaml",
+	return a.onKeys("get CACHE KEY", "Print the value of a key", withArgs(2, 2, "a cache and a key"), "raw json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			value, version, err := c.Get(cmd.Context(), args[1])
 			switch {
 			case err != nil:
 				return err
 			case value == nil:
-				return &problem{exitNotFound, fmt.Sprintf("there is no value under %q", args[1]),
-					fmt.Sprintf("nothing was put there in cache %q, or it was deleted or has expired", args[0]), "`felix cache keys " + args[0] + "`"}
+				return &problem{
+					exitNotFound, fmt.Sprintf("key %q was not found", args[1]),
+					fmt.Sprintf("it was never written to cache %q, or it was deleted or has expired", args[0]),
+					"`felix cache keys " + args[0] + "`",
+				}
 			case a.output != "raw":
 				return a.printData(newCached(args[0], args[1], value, version))
 			}
@@ -168,18 +184,20 @@ func (a *app) cachePutCommand() *cobra.Command {
 	var ttl time.Duration
 	var absent bool
 	var version uint64
-	cmd := a.onKeys("put CACHE KEY [VALUE]", "Put a value under a key", withArgs(2, 3, "a cache, a key and a value"), "table json yaml",
+	cmd := a.onKeys("put CACHE KEY [VALUE]", "Set the value of a key",
+		withArgs(2, 3, "a cache, a key and a value"), "table json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			conditional := cmd.Flags().Changed("if-version")
 			if absent && conditional {
-				return usage(cmd, "a value that is absent has no version; leave --if-absent or --if-version out")
+				return usage(cmd, "--if-absent and --if-version cannot be combined")
 			}
 			ctx, key, value := cmd.Context(), args[1], []byte(nil)
 			if len(args) == 3 {
 				value = []byte(args[2])
 			} else {
 				var err error
-				if value, err = io.ReadAll(io.LimitReader(a.stdin, wire.MaxFrameBytes)); err != nil {
+				value, err = io.ReadAll(io.LimitReader(a.stdin, wire.MaxFrameBytes))
+				if err != nil {
 					return err
 				}
 			}
@@ -206,21 +224,26 @@ func (a *app) cachePutCommand() *cobra.Command {
 			}
 			return a.print(said, "put %s under %s in cache %s\n", bytesText(int64(len(value))), key, args[0])
 		})
-	cmd.Long = "Put puts VALUE, or without it all of standard input, under a key. What was there is replaced."
-	cmd.Example = "  felix cache put sessions alice '{\"cart\":3}' --ttl 30m\n  felix cache put locks import $HOSTNAME --if-absent --ttl 1m"
+	cmd.Long = "Set a key to VALUE, or to all of standard input if VALUE is omitted. An existing value is replaced."
+	cmd.Example = "  felix cache put sessions alice '{\"cart\":3}' --ttl 30m\n" +
+		"  felix cache put locks import $HOSTNAME --if-absent --ttl 1m"
 	flags := cmd.Flags()
-	flags.DurationVar(&ttl, "ttl", 0, "how long the value lives, such as 30m (default until it is deleted)")
-	flags.BoolVar(&absent, "if-absent", false, "only if there is no value")
-	flags.Uint64Var(&version, "if-version", 0, "only if the value has this version, which get -o json shows")
+	flags.DurationVar(&ttl, "ttl", 0, "time to live, such as 30m (default: no expiry)")
+	flags.BoolVar(&absent, "if-absent", false, "write only if the key does not exist")
+	flags.Uint64Var(&version, "if-version", 0, "write only if the value has this version, as shown by get -o json")
 	return cmd
 }
 
-// changedMeanwhile says that the condition of a put did not hold.
+// putConflictError describes a conditional put whose condition failed. currentVersion is
+// client.Absent if the key does not exist.
 func changedMeanwhile(args []string, now client.Offset) error {
-	p := &problem{exitConflict, fmt.Sprintf("nothing was put under %q", args[1]), "there is no value any more",
-		"the same command with --if-absent in the place of --if-version"}
+	p := &problem{
+		exitConflict, fmt.Sprintf("key %q was not written", args[1]), "the key does not exist",
+		"retry with --if-absent instead of --if-version",
+	}
 	if now != client.Absent {
-		p.why, p.next = fmt.Sprintf("the value there has version %d", now), fmt.Sprintf("`felix cache get %s %s`", args[0], quoted(args[1]))
+		p.why = fmt.Sprintf("the key exists with version %d", now)
+		p.next = fmt.Sprintf("`felix cache get %s %s`", args[0], quoted(args[1]))
 	}
 	return p
 }
@@ -234,7 +257,7 @@ func (a *app) cacheDeleteCommand() *cobra.Command {
 			}
 			text := "deleted %s from cache %s\n"
 			if old == nil {
-				text = "there was no %s in cache %s\n"
+				text = "key %s does not exist in cache %s\n"
 			}
 			return a.print(struct {
 				Deleted bool `json:"deleted"`
@@ -264,14 +287,14 @@ func (a *app) cacheKeysCommand() *cobra.Command {
 				return nil
 			})
 		})
-	cmd.Flags().StringVar(&prefix, "prefix", "", "only keys that begin so")
+	cmd.Flags().StringVar(&prefix, "prefix", "", "list only keys with this prefix")
 	return cmd
 }
 
 func (a *app) cacheWatchCommand() *cobra.Command {
 	var o client.WatchOptions
 	var most int
-	cmd := a.onKeys("watch CACHE [KEY]", "Print changes as they come", withArgs(1, 2, "a cache and a key"), "raw json",
+	cmd := a.onKeys("watch CACHE [KEY]", "Print changes to a cache as they happen", withArgs(1, 2, "a cache and a key"), "raw json",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			if len(args) == 2 {
 				o.Key = args[1]
@@ -280,7 +303,8 @@ func (a *app) cacheWatchCommand() *cobra.Command {
 				printed := 0
 				for change, err := range c.Watch(ctx, o) {
 					if gap, ok := errors.AsType[*client.GapError](err); ok {
-						fmt.Fprintf(a.stderr, "felix: missed changes of shard %d; its values follow, and what is not among them was deleted\n", gap.Shard)
+						fmt.Fprintf(a.stderr, "felix: missed changes in shard %d; its current values follow, "+
+							"and keys that are not listed were deleted\n", gap.Shard)
 						continue
 					}
 					switch {
@@ -299,7 +323,8 @@ func (a *app) cacheWatchCommand() *cobra.Command {
 					if err != nil {
 						return err
 					}
-					if printed++; printed == most {
+					printed++
+					if printed == most {
 						return nil
 					}
 				}
@@ -308,9 +333,9 @@ func (a *app) cacheWatchCommand() *cobra.Command {
 		})
 	cmd.Example = "  felix cache watch sessions alice\n  felix cache watch sessions --prefix eu- --retained -o json"
 	flags := cmd.Flags()
-	flags.StringVar(&o.Prefix, "prefix", "", "only keys that begin so")
-	flags.BoolVar(&o.Retained, "retained", false, "print the values that there are first")
-	flags.IntVar(&most, "count", 0, "end after this many changes")
+	flags.StringVar(&o.Prefix, "prefix", "", "watch only keys with this prefix")
+	flags.BoolVar(&o.Retained, "retained", false, "print the current values first")
+	flags.IntVar(&most, "count", 0, "exit after this many changes")
 	return cmd
 }
 
@@ -319,21 +344,26 @@ func (a *app) counterCommand() *cobra.Command {
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			sum, ok, err := c.Counter(cmd.Context(), args[1])
 			if err == nil && !ok {
-				err = &problem{exitNotFound, fmt.Sprintf("there is no counter under %q", args[1]),
-					fmt.Sprintf("nothing was ever added to it in cache %q", args[0]), fmt.Sprintf("`felix counter add %s %s`", args[0], quoted(args[1]))}
+				err = &problem{
+					exitNotFound, fmt.Sprintf("counter %q was not found", args[1]),
+					fmt.Sprintf("it has never been incremented in cache %q", args[0]),
+					fmt.Sprintf("`felix counter add %s %s`", args[0], quoted(args[1])),
+				}
 			}
 			if err != nil {
 				return err
 			}
 			return a.printSum(args, sum)
 		})
-	add := a.onKeys("add CACHE KEY [NUMBER]", "Add to a counter, and print the sum", withArgs(2, 3, "a cache, a key and a number"), "raw json yaml",
+	add := a.onKeys("add CACHE KEY [NUMBER]", "Add to a counter and print its new value",
+		withArgs(2, 3, "a cache, a key and a number"), "raw json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			delta := int64(1)
 			if len(args) == 3 {
 				var err error
-				if delta, err = strconv.ParseInt(args[2], 10, 64); err != nil {
-					return usage(cmd, fmt.Sprintf("%q is not a whole number of 64 bits", args[2]))
+				delta, err = strconv.ParseInt(args[2], 10, 64)
+				if err != nil {
+					return usage(cmd, fmt.Sprintf("%q is not a 64-bit integer", args[2]))
 				}
 			}
 			sum, err := c.Add(cmd.Context(), args[1], delta)
@@ -343,7 +373,7 @@ func (a *app) counterCommand() *cobra.Command {
 			return a.printSum(args, sum)
 		})
 	add.Example = "  felix counter add visits home\n  felix counter add stock apples -- -12"
-	return group("counter", "Count in a cache", add, get)
+	return group("counter", "Read and update the counters in a cache", add, get)
 }
 
 func (a *app) printSum(args []string, sum int64) error {

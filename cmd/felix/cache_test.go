@@ -9,7 +9,7 @@ import (
 	"felix/broker"
 )
 
-// story returns a function that runs a command and writes down what it says.
+// transcriptRunner returns a function that runs a command and appends it and its output to text.
 func (f *fixture) story(text *strings.Builder) func(stdin string, args ...string) {
 	return func(stdin string, args ...string) {
 		code, stdout, stderr := call(f.t.Context(), f.environ, stdin, args...)
@@ -20,7 +20,7 @@ func (f *fixture) story(text *strings.Builder) func(stdin string, args ...string
 	}
 }
 
-// TestCacheStory uses caches and counters, and compares every output.
+// TestCacheScenario runs cache and counter commands and compares their output with a golden file.
 func TestCacheStory(t *testing.T) {
 	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	var text strings.Builder

@@ -20,18 +20,18 @@ import (
 	"felix/broker/api"
 )
 
-// clusterPoll is how often a command that waits asks again.
+// clusterPollInterval is the time between status requests while a command waits for the cluster.
 const clusterPoll = 100 * time.Millisecond
 
 func (a *app) clusterCommand() *cobra.Command {
-	return group("cluster", "Look after the brokers as a whole",
+	return group("cluster", "Manage the cluster",
 		a.clusterStatusCommand(), a.nodesCommand(), a.lanesCommand(), a.inviteCommand(),
-		a.changeCommand("drain NODE", "Have a broker lead nothing, and its copies go where there are others for them"),
-		a.changeCommand("undrain NODE", "Have a broker take part again"),
-		a.changeCommand("remove NODE", "Take a broker out for good, once its copies are elsewhere"),
-		a.changeCommand("move LANE NODE", "Have a broker lead a lane, with all its shards"),
-		a.changeCommand("pause", "Begin no moves but those that are asked for; what has begun is finished"),
-		a.changeCommand("resume", "Let copies and leaders be restored and spread again"),
+		a.changeCommand("drain NODE", "Move leadership off a broker, and its replicas too if other brokers can take them"),
+		a.changeCommand("undrain NODE", "Return a drained broker to service"),
+		a.changeCommand("remove NODE", "Remove a broker permanently, after moving its replicas to other brokers"),
+		a.changeCommand("move LANE NODE", "Transfer leadership of a lane and all its shards to a broker"),
+		a.changeCommand("pause", "Pause automatic replica and leader moves; moves in progress still complete"),
+		a.changeCommand("resume", "Resume automatic replica repair and rebalancing"),
 		a.recoverCommand(), a.localBarCommand(), a.rotateSecretCommand())
 }
 
@@ -40,6 +40,7 @@ func (a *app) clusterReport(cmd *cobra.Command) (r api.ClusterReport, err error)
 	return r, err
 }
 
+// waitPollInterval sleeps for clusterPollInterval or until ctx ends, and returns ctx.Err().
 func pollAgain(ctx context.Context) error {
 	select {
 	case <-time.After(clusterPoll):
@@ -51,32 +52,34 @@ func pollAgain(ctx context.Context) error {
 func (a *app) clusterStatusCommand() *cobra.Command {
 	var wait time.Duration
 	var brokers int
-	cmd := verb("status", "Say whether all brokers and copies are there", 0, func(cmd *cobra.Command, _ []string) error {
+	cmd := verb("status", "Show the health of all brokers and replicas", 0, func(cmd *cobra.Command, _ []string) error {
 		r, err := a.clusterReport(cmd)
 		well := func() bool { return r.Stable && len(r.Nodes) >= brokers }
 		for end := time.Now().Add(wait); err == nil && !well() && time.Now().Before(end); {
-			if err = pollAgain(cmd.Context()); err == nil {
+			err = pollAgain(cmd.Context())
+			if err == nil {
 				r, err = a.clusterReport(cmd)
 			}
 		}
-		if err = a.report(err, r, "%s", statusText(&r)); err == nil && (wait > 0 || brokers > 0) && !well() {
+		err = a.report(err, r, "%s", statusText(&r))
+		if err == nil && (wait > 0 || brokers > 0) && !well() {
 			return &problem{
-				exitFailure, "the cluster is not at rest with all its brokers", "it was waited for " + wait.String(),
+				exitFailure, "the cluster is not stable, or has too few brokers", "timed out after " + wait.String(),
 				"`felix cluster lanes`",
 			}
 		}
 		return err
 	})
-	cmd.Flags().IntVar(&brokers, "brokers", 0, "all is well only with at least so many")
-	cmd.Flags().DurationVar(&wait, "wait", 0, "wait so long for all to be well and nothing to move, and fail if it is not")
+	cmd.Flags().IntVar(&brokers, "brokers", 0, "fail unless the cluster has at least this many brokers")
+	cmd.Flags().DurationVar(&wait, "wait", 0, "wait this long for the cluster to be healthy with no moves in progress, then fail")
 	return cmd
 }
 
 func statusText(r *api.ClusterReport) string {
 	if r.Cluster == "" {
-		return r.Self + " is alone; `felix cluster invite` lets another broker join\n"
+		return r.Self + " is standalone; add a broker with `felix cluster invite`\n"
 	}
-	up, state := 0, "copies or leaders are on their way"
+	up, state := 0, "replicas or leaders are moving"
 	for _, n := range r.Nodes {
 		if n.UnreachableMillis == 0 {
 			up++
@@ -84,11 +87,11 @@ func statusText(r *api.ClusterReport) string {
 	}
 	switch {
 	case len(r.Faults) > 0:
-		state = count(len(r.Faults), "trouble")
+		state = count(len(r.Faults), "fault")
 	case r.Stable && len(r.Nodes) < 3:
-		state = "at rest; it bears the loss of a broker once there are three"
+		state = "stable, but three brokers are needed to tolerate a failure"
 	case r.Stable:
-		state = "all is well"
+		state = "healthy"
 	}
 	text := fmt.Sprintf("cluster %s, seen from %s: %d of %s up, %s, %s\n",
 		r.Cluster, r.Self, up, count(len(r.Nodes), "broker"),
@@ -97,7 +100,7 @@ func statusText(r *api.ClusterReport) string {
 		text += "  " + oneLine(trouble) + "\n"
 	}
 	if r.Paused {
-		text += "  placement is paused, so lost copies are not restored; `felix cluster resume`\n"
+		text += "  placement is paused, so lost replicas are not replaced; run `felix cluster resume`\n"
 	}
 	return text
 }
@@ -108,13 +111,14 @@ func (a *app) nodesCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return printRows(a, cmd, r.Nodes, "", "NODE STATE ZONE CLIENTS PEERS LEADS COPIES NOTE",
+		return printRows(a, cmd, r.Nodes, "", "NODE STATE ZONE CLIENTS PEERS LEADERS REPLICAS NOTE",
 			func(n api.NodeReport) []string {
 				if n.UnreachableMillis > 0 {
-					n.Note = fmt.Sprint("away for ", (time.Duration(n.UnreachableMillis) * time.Millisecond).Round(time.Second))
+					n.Note = fmt.Sprint("unreachable for ", (time.Duration(n.UnreachableMillis) * time.Millisecond).Round(time.Second))
 				}
 				return []string{
-					n.Name, n.State, n.Zone, n.ClientAddr, n.PeerAddr, fmt.Sprint(n.LeaderCount), fmt.Sprint(n.ReplicaCount), n.Note,
+					n.Name, n.State, n.Zone, n.ClientAddr, n.PeerAddr,
+					fmt.Sprint(n.LeaderCount), fmt.Sprint(n.ReplicaCount), n.Note,
 				}
 			})
 	})
@@ -123,7 +127,7 @@ func (a *app) nodesCommand() *cobra.Command {
 }
 
 func (a *app) lanesCommand() *cobra.Command {
-	cmd := verb("lanes [LANE]", "List the lanes with their copies, or the shards of one", 0,
+	cmd := verb("lanes [LANE]", "List the lanes and their replicas, or the shards of one lane", 0,
 		func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
 				var lane api.LaneDetail
@@ -135,23 +139,26 @@ func (a *app) lanesCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return printRows(a, cmd, r.Lanes, strings.TrimSpace(statusText(&r)), "LANE HEALTH LEADER TERM COMMIT SHARDS COPIES",
+			return printRows(a, cmd, r.Lanes, strings.TrimSpace(statusText(&r)), "LANE HEALTH LEADER TERM COMMIT SHARDS REPLICAS",
 				func(l api.LaneReport) []string {
 					return []string{
-						l.Name, l.Health, l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.Commit), fmt.Sprint(l.Shards), copiesText(l.Replicas),
+						l.Name, l.Health, l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.Commit),
+						fmt.Sprint(l.Shards), copiesText(l.Replicas),
 					}
 				})
 		})
-	cmd.Flags().Bool("no-headers", false, "leave the heading out")
+	cmd.Flags().Bool("no-headers", false, "omit the header row")
 	return cmd
 }
 
+// replicasText lists the nodes of the replicas, with a status for each replica that is not an
+// in-sync voter.
 func copiesText(copies []api.ReplicaReport) string {
 	var all []string
 	for _, c := range copies {
 		switch {
 		case c.MissingRecords > 0:
-			c.Node += fmt.Sprintf(" (%s, %s to go)", c.State, count(int(c.MissingRecords), "record"))
+			c.Node += fmt.Sprintf(" (%s, %s missing)", c.State, count(int(c.MissingRecords), "record"))
 		case c.State != api.ReplicaInSync:
 			c.Node += " (" + c.State + ")"
 		case c.Role != "voter":
@@ -165,8 +172,9 @@ func copiesText(copies []api.ReplicaReport) string {
 
 func shardsText(shards []api.LaneShard) (text string) {
 	for _, s := range shards {
-		if text += "  " + s.Name; s.IntactBelow != nil {
-			text += fmt.Sprintf(": what was acknowledged from offset %d on may be missing", *s.IntactBelow)
+		text += "  " + s.Name
+		if s.IntactBelow != nil {
+			text += fmt.Sprintf(": acknowledged records from offset %d on may be missing", *s.IntactBelow)
 		}
 		text += "\n"
 	}
@@ -174,11 +182,12 @@ func shardsText(shards []api.LaneShard) (text string) {
 }
 
 const (
-	dryRunHelp = "say what would be done, and change nothing"
+	dryRunHelp = "show the planned changes without applying them"
 	dryRunText = "dry run: nothing was changed\n"
 )
 
-// changeCommand is one that placement carries out. Its last argument is a node.
+// placementCommand returns a command that asks the cluster to change replica or leader placement.
+// The last argument in use, if any, names a node.
 func (a *app) changeCommand(use, short string) *cobra.Command {
 	words := strings.Fields(use)
 	c := api.ClusterCommand{Verb: words[0]}
@@ -187,22 +196,23 @@ func (a *app) changeCommand(use, short string) *cobra.Command {
 			c.Node = args[len(args)-1]
 		}
 		if len(args) > 1 {
-			if c.Lane, err = strconv.ParseUint(args[0], 10, 64); err != nil {
-				return usage(cmd, fmt.Sprintf("the lane is %q; give its number, as `felix cluster lanes` lists it", args[0]))
+			c.Lane, err = strconv.ParseUint(args[0], 10, 64)
+			if err != nil {
+				return usage(cmd, fmt.Sprintf("invalid lane %q; use a lane number from `felix cluster lanes`", args[0]))
 			}
 		}
 		var done api.CommandResult
 		err = a.askAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
-		text := cmp.Or(done.Step, "it is so already") + "\n"
+		text := cmp.Or(done.Step, "no change is needed") + "\n"
 		if c.Verb == "move" && len(done.Lanes) > 0 {
 			text += shardsText(done.Lanes[0].HostedShards)
 		} else if len(done.Lanes) > 0 {
-			text += fmt.Sprintf("it has copies of %s\n", count(len(done.Lanes), "lane"))
+			text += fmt.Sprintf("the broker has replicas of %s\n", count(len(done.Lanes), "lane"))
 		}
 		if c.DryRun {
 			text += dryRunText
 		} else if len(done.Lanes) > 0 {
-			text += "`felix cluster status --wait 10m` returns when it is done\n"
+			text += "to wait for completion, run `felix cluster status --wait 10m`\n"
 		}
 		return a.report(err, done, "%s", text)
 	})
@@ -210,7 +220,7 @@ func (a *app) changeCommand(use, short string) *cobra.Command {
 	return cmd
 }
 
-// agrees asks a question on the terminal.
+// confirmYesNo asks a yes/no question on the terminal. It returns false if ctx ends first.
 func (a *app) agrees(ctx context.Context, question string) bool {
 	fmt.Fprintf(a.stderr, "%s [y/N] ", question)
 	answer := make(chan string, 1)
@@ -229,7 +239,7 @@ func (a *app) agrees(ctx context.Context, question string) bool {
 func (a *app) recoverCommand() *cobra.Command {
 	var c api.ClusterCommand
 	var yes bool
-	cmd := verb("recover", "Go on without a majority that is gone for good; acknowledged records may be lost", 0,
+	cmd := verb("recover", "Recover from a permanent loss of quorum; acknowledged records may be lost", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			var done api.CommandResult
 			ask := func(c api.ClusterCommand) error {
@@ -237,27 +247,29 @@ func (a *app) recoverCommand() *cobra.Command {
 			}
 			if !c.DryRun && !yes {
 				if !a.terminal {
-					return usage(cmd, "records may be lost, and there is no terminal to ask on; give --dry-run to look, then --yes")
+					return usage(cmd, "recovery may lose records; without a terminal, review it with --dry-run, then pass --yes")
 				}
 				if err := ask(api.ClusterCommand{Lost: c.Lost, DryRun: true}); err != nil {
 					return err
 				}
-				if !a.agrees(cmd.Context(), recoveryText(&done)+"They must never run again. Go on?") {
+				if !a.agrees(cmd.Context(), recoveryText(&done)+"The lost brokers must never run again. Continue?") {
 					return errors.New("nothing was changed")
 				}
 			}
-			err, last := ask(c), "the lost brokers are barred; `felix cluster invite` lets new ones join\n"
+			err := ask(c)
+			last := "the lost brokers are denylisted; add new brokers with `felix cluster invite`\n"
 			if c.DryRun {
 				last = dryRunText
 			}
 			return a.report(err, done, "%s%s", recoveryText(&done), last)
 		})
-	cmd.Flags().StringSliceVar(&c.Lost, "lost", nil, "the brokers that are gone, with commas between them")
+	cmd.Flags().StringSliceVar(&c.Lost, "lost", nil, "comma-separated names of the permanently lost brokers")
 	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunHelp)
-	cmd.Flags().BoolVar(&yes, "yes", false, "do not ask")
+	cmd.Flags().BoolVar(&yes, "yes", false, "skip the confirmation prompt")
 	return cmd
 }
 
+// recoveryText describes the surviving replicas of each lane and the data that recovery may lose.
 func recoveryText(done *api.CommandResult) (text string) {
 	for _, lane := range done.Lanes {
 		text += "lane " + lane.Name + ":"
@@ -270,9 +282,9 @@ func recoveryText(done *api.CommandResult) (text string) {
 			}
 		}
 		if lane.SourceNode == "" {
-			text += " no copy is left, so it begins empty, at offsets that were never used\n"
+			text += " no replica is left, so the lane restarts empty at unused offsets\n"
 		} else {
-			text += " it goes on with what " + lane.SourceNode + " has\n"
+			text += " the lane continues from the replica on " + lane.SourceNode + "\n"
 		}
 		text += shardsText(lane.HostedShards)
 	}
@@ -281,16 +293,18 @@ func recoveryText(done *api.CommandResult) (text string) {
 
 func (a *app) inviteCommand() *cobra.Command {
 	var auto, noWait bool
-	cmd := verb("invite [FILE]", "Write a token with which one broker can join, to felix.join, and wait for it", 0,
+	cmd := verb("invite [FILE]", "Write a single-use join token (default felix.join) and wait for the new broker", 0,
 		func(cmd *cobra.Command, args []string) error {
 			if !auto && (noWait || !a.terminal) {
-				return usage(cmd, "nobody can be asked when the broker comes; give --auto to let in whoever has the token")
+				return usage(cmd, "cannot prompt to approve the new broker; pass --auto to admit any broker with the token")
 			}
 			file := append(args, "felix.join")[0]
-			// Written whole, for this user only, and before a cluster is founded for nothing.
+			// Create the temporary file first, so that an unwritable path does not bootstrap a
+			// cluster in vain. The file has mode 0600 and is renamed into place when it is
+			// complete.
 			draft, err := os.CreateTemp(filepath.Dir(file), ".felix-join-")
 			if err != nil {
-				return usage(cmd, fmt.Sprintf("%s cannot be written (%v); give another file", file, errors.Unwrap(err)))
+				return usage(cmd, fmt.Sprintf("cannot write %s (%v); choose another file", file, errors.Unwrap(err)))
 			}
 			defer os.Remove(draft.Name())
 			defer draft.Close()
@@ -298,11 +312,12 @@ func (a *app) inviteCommand() *cobra.Command {
 			if err := a.askAdmin(cmd, http.MethodPost, invitations, api.InvitationRequest{Auto: auto}, &made); err != nil {
 				return err
 			}
-			if _, err = fmt.Fprintln(draft, made.Token); err == nil {
+			_, err = fmt.Fprintln(draft, made.Token)
+			if err == nil {
 				err = os.Rename(draft.Name(), file)
 			}
 			made.Token = ""
-			text := fmt.Sprintf("%s lets one broker join at %s, for an hour. Copy it there, and start\n\n"+
+			text := fmt.Sprintf("%s lets one broker join at %s within an hour. Copy it to the new broker and run\n\n"+
 				"    felixd --join %[1]s\n\n",
 				file, made.Addr)
 			if noWait || err != nil {
@@ -310,16 +325,17 @@ func (a *app) inviteCommand() *cobra.Command {
 			}
 			fmt.Fprint(a.stderr, text)
 			err = a.awaitJoin(cmd, &made)
-			return a.report(err, made, "%s has joined; `felix cluster status` says when it has its copies\n", made.Name)
+			return a.report(err, made, "%s has joined; `felix cluster status` shows when its replicas are in sync\n", made.Name)
 		})
-	cmd.Flags().BoolVar(&auto, "auto", false, "let in whoever shows the token first, without asking")
-	cmd.Flags().BoolVar(&noWait, "no-wait", false, "with --auto: end when the token is written")
+	cmd.Flags().BoolVar(&auto, "auto", false, "admit the first broker that presents the token, without a prompt")
+	cmd.Flags().BoolVar(&noWait, "no-wait", false, "with --auto: exit after writing the token")
 	return cmd
 }
 
 const invitations = "/v1/cluster/invitations"
 
-// awaitJoin follows an invitation to its end.
+// awaitJoin polls the invitation until a broker has joined or the invitation is declined or
+// expires. It prompts the user to approve a pending join request.
 func (a *app) awaitJoin(cmd *cobra.Command, v *api.Invitation) error {
 	path, trouble := invitations+"/"+v.ID, ""
 	for v.State != api.InvitationJoined {
@@ -327,21 +343,22 @@ func (a *app) awaitJoin(cmd *cobra.Command, v *api.Invitation) error {
 		switch {
 		case v.State == api.InvitationDeclined:
 			return &problem{
-				exitFailure, v.Name + " was not let in", "the token is void", "`felix cluster invite` for another one",
+				exitFailure, v.Name + " was not admitted", "the invitation was declined", "get a new token with `felix cluster invite`",
 			}
 		case time.Now().After(v.Expires):
 			return &problem{
-				exitFailure, "no broker has joined", "the token has expired", "`felix cluster invite` for another one",
+				exitFailure, "no broker has joined", "the token has expired", "get a new token with `felix cluster invite`",
 			}
 		case v.State == api.InvitationPending:
 			method, body = http.MethodPatch, api.InvitationRequest{State: api.InvitationDeclined}
-			if a.agrees(cmd.Context(), fmt.Sprintf("%s at %s wants to join, with the key\n%s, which it prints, too.\n"+
-				"It gets every record and secret. Let it in?", v.Name, v.From, v.Key)) {
+			if a.agrees(cmd.Context(), fmt.Sprintf("%s at %s wants to join with the key\n%s\n"+
+				"Check that the new broker prints the same key. It will receive every record and secret. Admit it?",
+				v.Name, v.From, v.Key)) {
 				body = api.InvitationRequest{State: api.InvitationAccepted}
 			}
 		case v.Error != trouble:
 			trouble = v.Error
-			fmt.Fprintf(a.stderr, "%s is not let in yet: %s\n", v.Name, oneLine(trouble))
+			fmt.Fprintf(a.stderr, "%s cannot join yet: %s\n", v.Name, oneLine(trouble))
 		}
 		if err := cmp.Or(pollAgain(cmd.Context()), a.askAdmin(cmd, method, path, body, v)); err != nil {
 			return err

@@ -21,12 +21,12 @@ func TestClusterCommands(t *testing.T) {
 		got, stdout, stderr := call(t.Context(), a.environ, "", strings.Fields(command)...)
 		for _, word := range words {
 			if got != code || !strings.Contains(stdout+stderr, word) {
-				t.Fatalf("felix %s ends with %d, want %d and %q:\n%s%s", command, got, code, word, stdout, stderr)
+				t.Fatalf("felix %s exited with %d, want %d and %q:\n%s%s", command, got, code, word, stdout, stderr)
 			}
 		}
 	}
 	says(0, "pub orders hello", "offset 0")
-	says(0, "cluster status", "is alone")
+	says(0, "cluster status", "is standalone")
 	says(exitUsage, "cluster invite", "--auto")
 	var others []*fixture
 	for _, name := range []string{"b", "c"} {
@@ -34,7 +34,7 @@ func TestClusterCommands(t *testing.T) {
 		others = append(others, node(name, dir+"/token"))
 	}
 	const rest = "cluster status --wait 1m"
-	says(0, rest, "3 of 3 brokers up", "all is well")
+	says(0, rest, "3 of 3 brokers up", "healthy")
 	says(0, "cluster lanes", "catalog", "a, b, c")
 	says(0, "cluster drain b", "b is draining")
 	says(0, "cluster nodes", "draining")
@@ -49,15 +49,15 @@ func TestClusterCommands(t *testing.T) {
 	says(0, "cluster remove c --dry-run", "one voter")
 	says(0, rest, "3 of 3 brokers up")
 	says(0, "cluster lanes 0", "led by b", "orders")
-	says(0, "backup "+dir+"/backup", "has ")
-	says(0, "restore "+dir+"/backup", "is whole")
+	says(0, "backup "+dir+"/backup", "contains ")
+	says(0, "restore "+dir+"/backup", "is intact")
 	says(exitConflict, "cluster recover --lost b,c --yes", "b is not lost")
 
 	for _, other := range others {
 		other.broker.Close()
 	}
 	says(0, "cluster recover --lost b,c --dry-run", "from offset 1 on may be missing")
-	says(0, "cluster recover --lost b,c --yes", "barred")
+	says(0, "cluster recover --lost b,c --yes", "denylisted")
 	says(0, rest, "1 of 1 broker up")
 	says(0, "pub orders again", "offset 1")
 }

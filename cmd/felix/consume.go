@@ -16,30 +16,32 @@ import (
 	"felix/client"
 )
 
-// settleTimeout bounds how long a record that was worked on waits to be finished. Then it is handed out again.
+// settleTimeout limits how long to wait for the ack or nack of a processed record. After a timeout
+// the record is redelivered.
 const settleTimeout = 30 * time.Second
 
-// consumer is a run of group poll or of consume.
+// A consumer holds the state of `felix consume` or `felix group poll`.
 type consumer struct {
 	*app
 	stream, group string
-	command       []string      // works on each record; none: records are printed
-	atOnce        int           // records at a time
-	count         int           // 0: any number
-	wait          time.Duration // for the next record
-	keep          bool          // the records are not finished
+	command       []string      // handler to run for each record; if empty, records are printed
+	atOnce        int           // maximum number of records in flight
+	count         int           // 0 means no limit
+	wait          time.Duration // how long to wait for the next record
+	keep          bool          // leave the records unacknowledged
 
 	*client.Group
-	printing sync.Mutex // of standard output and standard error, while commands run
+	printing sync.Mutex // serializes writes to standard output and standard error
 }
 
 func (a *app) groupPollCommand() *cobra.Command {
 	o := consumer{app: a}
 	cmd := &cobra.Command{
 		Use:   "poll STREAM GROUP",
-		Short: "Take the next records of a consumer group, print and finish them",
-		Long: "Poll takes records that the group has not finished, prints them and finishes them. With --keep they use an attempt and are\n" +
-			"redelivered after the group's retry delay. `felix consume` goes on without end.",
+		Short: "Print and acknowledge the next records of a consumer group",
+		Long: "Receive the group's next records, print them and acknowledge them. With --keep they are not\n" +
+			"acknowledged: each uses a delivery attempt and is redelivered after the group's retry delay.\n" +
+			"To consume continuously, use `felix consume`.",
 		Example:           "  felix group poll orders mail --count 10\n  felix group poll orders mail --keep -o json",
 		Args:              withArgs(2, 2, "a stream and a group"),
 		Annotations:       map[string]string{outputs: "raw json"},
@@ -50,9 +52,9 @@ func (a *app) groupPollCommand() *cobra.Command {
 		},
 	}
 	flags := cmd.Flags()
-	flags.IntVar(&o.count, "count", 1, "how many records at most, up to 10,000")
-	flags.DurationVar(&o.wait, "wait", 2*time.Second, "how long to wait for the next one")
-	flags.BoolVar(&o.keep, "keep", false, "do not finish them")
+	flags.IntVar(&o.count, "count", 1, "maximum number of records, up to 10,000")
+	flags.DurationVar(&o.wait, "wait", 2*time.Second, "how long to wait for the next record")
+	flags.BoolVar(&o.keep, "keep", false, "do not acknowledge the records")
 	return cmd
 }
 
@@ -60,22 +62,29 @@ func (a *app) consumeCommand() *cobra.Command {
 	o := consumer{app: a, wait: math.MaxInt64}
 	cmd := &cobra.Command{
 		Use:   "consume STREAM --group GROUP [-- COMMAND [ARGUMENT...]]",
-		Short: "Work off the records of a stream, together with others",
-		Long: "Consume takes records of a consumer group as they come; each goes to one of the group's consumers. Without COMMAND it prints them.\n" +
-			"With one it runs COMMAND for each, with the record on its standard input. When that fails the record is handed out again, and after\n" +
-			"some attempts it becomes a dead letter. Ctrl-C ends consume once what it works on is done.\n\n" +
-			"If the lease on a record is lost, COMMAND and its process group are killed, because another consumer may get the record.\n" +
-			"That happens after about 30 s without contact to the broker, after a seek, and when COMMAND has run for an hour.\n\n" +
-			"A record is acknowledged only after its output has been written. If that fails, consume stops with exit code 1.\n\n" +
-			"COMMAND gets FELIX_STREAM, FELIX_GROUP, FELIX_SHARD, FELIX_OFFSET and FELIX_ATTEMPT in its environment, the key in\n" +
-			"FELIX_KEY and FELIX_KEY_BASE64, each header in FELIX_HEADER_<NAME>, and all headers URL-encoded in FELIX_HEADERS.",
-		Example:           "  felix consume orders --group mail -- ./send-mail\n  felix consume orders --group audit >> audit.log",
+		Short: "Process the records of a stream in a consumer group",
+		Long: `Consume records as a member of a consumer group. Each record goes to one member of the group.
+Without COMMAND, records are printed. Otherwise COMMAND runs for each record, with the record on its
+standard input. If COMMAND fails, the record is redelivered, and is dead-lettered after the maximum
+number of attempts. Ctrl-C exits after the records in progress are done.
+
+If the lease on a record is lost, COMMAND and its process group are killed, because another consumer
+may get the record. That happens after about 30 s without contact to the broker, after a seek, and
+when COMMAND has run for an hour.
+
+A record is acknowledged only after its output has been written. If that fails, consume exits with 1.
+
+COMMAND gets FELIX_STREAM, FELIX_GROUP, FELIX_SHARD, FELIX_OFFSET and FELIX_ATTEMPT in its
+environment, the key in FELIX_KEY and FELIX_KEY_BASE64, each header in FELIX_HEADER_<NAME>, and all
+headers URL-encoded in FELIX_HEADERS.`,
+		Example: "  felix consume orders --group mail -- ./send-mail\n" +
+			"  felix consume orders --group audit >> audit.log",
 		Args:              withArgs(1, -1, "a stream and a command"),
 		Annotations:       map[string]string{outputs: "raw json"},
 		ValidArgsFunction: a.completeStream,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.group == "" {
-				return usage(cmd, "--group is missing; consumers that name the same one share the work")
+				return usage(cmd, "--group is required; consumers in the same group share the records")
 			}
 			o.stream, o.command = args[0], args[1:]
 			if len(o.command) == 0 {
@@ -87,8 +96,8 @@ func (a *app) consumeCommand() *cobra.Command {
 		},
 	}
 	flags := cmd.Flags()
-	flags.StringVar(&o.group, "group", "", "the group to work in; its first consumer makes it")
-	flags.IntVar(&o.atOnce, "concurrency", runtime.NumCPU(), "how many commands run at a time")
+	flags.StringVar(&o.group, "group", "", "consumer group to join; created on first use")
+	flags.IntVar(&o.atOnce, "concurrency", runtime.NumCPU(), "maximum number of commands that run at once")
 	return cmd
 }
 
@@ -102,22 +111,23 @@ func (o *consumer) run(cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
-	if o.Group, err = c.Group(o.stream, o.group, client.Prefetch(o.atOnce)); err != nil {
+	o.Group, err = c.Group(o.stream, o.group, client.Prefetch(o.atOnce))
+	if err != nil {
 		return err
 	}
-	defer o.Close() // behind the last settle
+	defer o.Close() // runs after the last record is settled
 	return o.flowing(cmd.Context(), func(ctx context.Context, _ *lateWriter) error { return o.consume(ctx, used) })
 }
 
-// consume works on records until the context ends or there is another reason to stop. Records are written at once, since
-// they are finished behind that.
+// consume processes records until ctx ends, maxRecords or idleTimeout is reached, or an error
+// occurs. Output is not buffered, because a record must be written before it is acknowledged.
 func (o *consumer) consume(ctx context.Context, used func()) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	patience := time.AfterFunc(o.wait, stop)
 	defer patience.Stop()
 	var working sync.WaitGroup
-	var failure atomic.Pointer[error] // the first one
+	var failure atomic.Pointer[error] // the first error
 	fail := func(err error) {
 		failure.CompareAndSwap(nil, &err)
 		stop()
@@ -144,7 +154,8 @@ func (o *consumer) consume(ctx context.Context, used func()) error {
 				}
 			})
 		}
-		if taken++; taken == o.count {
+		taken++
+		if taken == o.count {
 			break
 		}
 		patience.Reset(o.wait)
@@ -156,16 +167,17 @@ func (o *consumer) consume(ctx context.Context, used func()) error {
 	return nil
 }
 
-// lostOutput describes a record whose output could not be written. The record is not acknowledged.
+// lostOutputError describes a record whose output could not be written. The record is not
+// acknowledged.
 func lostOutput(m *client.Claim, err error) *problem {
 	return &problem{
 		exitFailure, fmt.Sprintf("record %d of shard %d was not acknowledged", m.Offset, m.Shard),
 		"standard output cannot be written: " + deepest(err).Error(),
-		"the same command with an output that can be written; the record is delivered again",
+		"retry with a writable output; the record will be redelivered",
 	}
 }
 
-// show prints a record.
+// printRecord writes a record to standard output in the selected format.
 func (o *consumer) show(m *client.Claim) error {
 	o.printing.Lock()
 	defer o.printing.Unlock()
@@ -199,15 +211,18 @@ func (o *consumer) settle(ctx context.Context, m client.Claim) error {
 	case failed == nil:
 		failed = o.Ack(ctx, m)
 	case m.Context().Err() != nil:
-		failed = context.Cause(m.Context()) // the command was killed, and there is no lease to give back
+		// the command was killed, and there is no lease to release
+		failed = context.Cause(m.Context())
 	default:
-		_ = o.Nack(ctx, m, 0) // otherwise it is handed out later
+		// if this fails, the record is redelivered when its lease expires
+		_ = o.Nack(ctx, m, 0)
 	}
 	if failed == nil || o.count > 0 {
 		return failed
 	}
 	o.printing.Lock()
 	defer o.printing.Unlock()
-	fmt.Fprintf(o.stderr, "felix: record %d of shard %d was not finished in attempt %d: %s\n", m.Offset, m.Shard, m.Attempts, oneLine(deepest(failed).Error()))
+	fmt.Fprintf(o.stderr, "felix: record %d of shard %d failed on attempt %d: %s\n",
+		m.Offset, m.Shard, m.Attempts, oneLine(deepest(failed).Error()))
 	return nil
 }

@@ -18,7 +18,8 @@ import (
 	"felix/wal/record"
 )
 
-// A savedContext is a broker and who the user is there. Flags and the environment win over it.
+// A savedContext holds a broker's addresses and the user's credential for it. Flags and environment
+// variables override its values.
 type savedContext struct {
 	Server    string `json:"server,omitempty"`
 	Admin     string `json:"admin,omitempty"`
@@ -29,14 +30,15 @@ type savedContext struct {
 	Login     *login `json:"login,omitempty"`
 }
 
-// savedContexts is the file felix/contexts.json in the user's directory of configuration. It holds refresh tokens, and
-// has mode 0600.
+// savedContexts is the content of felix/contexts.json in the user's configuration directory. The
+// file has mode 0600, because it contains refresh tokens.
 type savedContexts struct {
 	Current string                   `json:"current,omitempty"`
 	All     map[string]*savedContext `json:"contexts"`
 }
 
-// localContext is no context: the development broker of this user.
+// localContext is the reserved context name that selects the user's local broker instead of a saved
+// context.
 const localContext = "local"
 
 func (a *app) contextsFile() (string, error) {
@@ -51,7 +53,7 @@ func (a *app) readContexts() (*savedContexts, error) {
 	saved := &savedContexts{All: map[string]*savedContext{}}
 	file, err := a.contextsFile()
 	if err != nil {
-		return saved, nil // a user without a home has none
+		return saved, nil // without a home directory there are no saved contexts
 	}
 	content, err := os.ReadFile(file)
 	switch {
@@ -61,13 +63,15 @@ func (a *app) readContexts() (*savedContexts, error) {
 	case json.Unmarshal(content, saved) != nil || saved.All == nil ||
 		slices.Contains(slices.Collect(maps.Values(saved.All)), nil):
 		return nil, &problem{
-			exitFailure, "the contexts cannot be read", file + " is damaged", "`rm " + quoted(file) + "`, and add them again",
+			exitFailure, "cannot read the saved contexts", file + " is corrupt",
+			"run `rm " + quoted(file) + "` and add the contexts again",
 		}
 	}
 	return saved, nil
 }
 
-// changeContexts reads, changes and writes the file under a lock, so that two commands never spend one refresh token.
+// updateContexts reads the contexts file, calls change, and writes the result. It holds a file lock
+// throughout, so that two commands never use the same single-use refresh token.
 func (a *app) changeContexts(change func(*savedContexts) error) error {
 	file, err := a.contextsFile()
 	if err == nil {
@@ -89,11 +93,12 @@ func (a *app) changeContexts(change func(*savedContexts) error) error {
 		return err
 	}
 	err = writeSecret(file, func() ([]byte, error) { return json.MarshalIndent(saved, "", "  ") })
-	return cmp.Or(err, platform.SyncDir(filepath.Dir(file))) // a spent token that came back would end the login
+	// if a crash restored a used refresh token, the login would be revoked
+	return cmp.Or(err, platform.SyncDir(filepath.Dir(file)))
 }
 
-// writeSecret replaces a file by one of mode 0600, whole or not at all. It asks for the content once it knows that the
-// directory takes a file.
+// writeSecretFile atomically replaces file with a new file of mode 0600. It calls content only
+// after creating the temporary file, so that no secret is issued if the directory is not writable.
 func writeSecret(file string, content func() ([]byte, error)) error {
 	f, err := os.CreateTemp(filepath.Dir(file), filepath.Base(file)+".new")
 	if err != nil {
@@ -106,7 +111,7 @@ func writeSecret(file string, content func() ([]byte, error)) error {
 		return err
 	}
 	_, err = f.Write(append(text, '\n'))
-	if err = cmp.Or(err, f.Sync()); err != nil {
+	if err := cmp.Or(err, f.Sync()); err != nil {
 		return err
 	}
 	return os.Rename(f.Name(), file)
@@ -117,12 +122,13 @@ func (s *savedContexts) find(name string) (*savedContext, error) {
 		return c, nil
 	}
 	return nil, &problem{
-		exitNotFound, "the context is not known", fmt.Sprintf("none is called %q", name), "`felix context ls`",
+		exitNotFound, "unknown context", fmt.Sprintf("no saved context is named %q", name), "`felix context ls`",
 	}
 }
 
-// applyContext fills in what flags and the environment have left open. The current context does not count for a command
-// that names a broker itself: its credential is for its own broker alone.
+// applyContext fills in the settings that flags and environment variables left unset. The current
+// context is ignored if --server or --admin is set, so that its credential is never sent to a
+// different broker.
 func (a *app) applyContext() error {
 	if a.context == localContext || a.context == "" && (a.server != "" || a.admin != "") {
 		a.context = ""
@@ -132,15 +138,19 @@ func (a *app) applyContext() error {
 	if err != nil {
 		return err
 	}
-	if a.context = cmp.Or(a.context, saved.Current); a.context == "" {
+	a.context = cmp.Or(a.context, saved.Current)
+	if a.context == "" {
 		return nil
 	}
 	c, err := saved.find(a.context)
 	if err != nil {
 		return err
 	}
-	a.server, a.admin, a.ca = cmp.Or(a.server, c.Server), cmp.Or(a.admin, c.Admin), cmp.Or(a.ca, c.CA)
-	a.tenant, a.namespace = cmp.Or(a.tenant, c.Tenant), cmp.Or(a.namespace, c.Namespace)
+	a.server = cmp.Or(a.server, c.Server)
+	a.admin = cmp.Or(a.admin, c.Admin)
+	a.ca = cmp.Or(a.ca, c.CA)
+	a.tenant = cmp.Or(a.tenant, c.Tenant)
+	a.namespace = cmp.Or(a.namespace, c.Namespace)
 	if a.token == "" && a.keyFile == "" {
 		a.keyFile = c.KeyFile
 		a.login.Store(c.Login)
@@ -149,12 +159,12 @@ func (a *app) applyContext() error {
 }
 
 func (a *app) contextCommand() *cobra.Command {
-	add := verb("add NAME", "Save the broker, tenant and key file that the flags name, and use them", 1, a.addContext)
+	add := verb("add NAME", "Save the given broker, tenant and key file as a context, and switch to it", 1, a.addContext)
 	add.Example = "  felix context add prod --server felix.example.org:5000 --admin felix.example.org:8080 --ca ca.pem"
-	return group("context", "Keep the addresses of brokers, and who you are there", add,
-		verb("use NAME", "Use a context from now on; local is the broker on this machine", 1, a.useContext),
+	return group("context", "Manage saved broker addresses and credentials", add,
+		verb("use NAME", "Switch to a context; \"local\" selects the broker on this machine", 1, a.useContext),
 		listVerb("List the contexts", a.listContexts),
-		verb("rm NAME", "Forget a context and its login", 1, a.removeContext))
+		verb("rm NAME", "Remove a context and its login", 1, a.removeContext))
 }
 
 func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
@@ -162,11 +172,11 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 	case err != nil:
 		return usage(cmd, err.Error())
 	case args[0] == localContext:
-		return usage(cmd, "local is the name of the broker on this machine; choose another")
+		return usage(cmd, "the name \"local\" is reserved for the broker on this machine")
 	case a.server == "" && a.admin == "":
-		return usage(cmd, "a context names a broker; give --server, --admin or both")
+		return usage(cmd, "a context needs a broker address; set --server, --admin or both")
 	case cmd.Flags().Changed("token"):
-		return usage(cmd, "a context keeps no --token; put it into a file, and give --key-file")
+		return usage(cmd, "a context cannot store --token; save the token in a file and use --key-file")
 	}
 	c := &savedContext{
 		Server: a.server, Admin: a.admin, CA: a.ca, Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile,
@@ -175,12 +185,14 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 		if *file == "" || file == &c.Admin && !strings.HasSuffix(c.Admin, ".sock") {
 			continue
 		}
-		if *file, err = filepath.Abs(*file); err != nil {
+		*file, err = filepath.Abs(*file)
+		if err != nil {
 			return err
 		}
 	}
 	err = a.changeContexts(func(s *savedContexts) error {
-		s.All[args[0]], s.Current = c, args[0]
+		s.All[args[0]] = c
+		s.Current = args[0]
 		return nil
 	})
 	return a.report(err, c, "context %s is saved and in use\n", args[0])
@@ -188,7 +200,8 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 
 func (a *app) useContext(_ *cobra.Command, args []string) error {
 	err := a.changeContexts(func(s *savedContexts) (err error) {
-		if s.Current = ""; args[0] != localContext {
+		s.Current = ""
+		if args[0] != localContext {
 			s.Current = args[0]
 			_, err = s.find(args[0])
 		}
@@ -200,12 +213,13 @@ func (a *app) useContext(_ *cobra.Command, args []string) error {
 func (a *app) removeContext(_ *cobra.Command, args []string) error {
 	err := a.changeContexts(func(s *savedContexts) error {
 		_, err := s.find(args[0])
-		if delete(s.All, args[0]); s.Current == args[0] {
+		delete(s.All, args[0])
+		if s.Current == args[0] {
 			s.Current = ""
 		}
 		return err
 	})
-	return a.report(err, map[string]string{"removed": args[0]}, "context %s is forgotten\n", args[0])
+	return a.report(err, map[string]string{"removed": args[0]}, "removed context %s\n", args[0])
 }
 
 func (a *app) listContexts(cmd *cobra.Command, _ []string) error {

@@ -21,78 +21,84 @@ import (
 	"felix/client"
 )
 
-// The demo's size. Records go one at a time first, each with an answer before the next, and then all at once. Every publisher has keys of
-// its own, so that the order of a key is that of one publisher.
+// Parameters of the demo. It first publishes records one at a time to measure latency, and then
+// from many publishers at once to measure throughput. Each publisher has its own keys, so the
+// expected order within a key is that publisher's send order.
 const (
-	demoStream      = "demo"
-	demoShards      = 48
-	demoLone        = 1000 // one at a time, before the others
-	demoRecords     = 500_000
-	demoPublishers  = 64
-	demoInFlight    = 64 // publishes of one publisher that are not answered
-	demoKeys        = 16 // of one publisher
-	demoPayload     = 256
-	demoPatience    = 30 * time.Second // without a record; then the run has failed
-	demoEnd         = "end"            // payload of the last record of each shard
-	maxDemoRecords  = 10_000_000
-	demoHeadBytes   = 4 + 8 + 8 + 4 // record number, place in its key's order, time sent, checksum of the rest
+	demoStream     = "demo"
+	demoShards     = 48
+	demoLone       = 1000 // records published one at a time, before the load phase
+	demoRecords    = 500_000
+	demoPublishers = 64
+	demoInFlight   = 64 // unacknowledged records per publisher
+	demoKeys       = 16 // keys per publisher
+	demoPayload    = 256
+	demoPatience   = 30 * time.Second // the demo fails if no record arrives for this long
+	demoEnd        = "end"            // payload of the last record of each shard
+	maxDemoRecords = 10_000_000
+	// checksum, record number, sequence within the key, send time
+	demoHeadBytes   = 4 + 8 + 8 + 4
 	latencyMost     = int64(10 * time.Minute)
-	latencyAccuracy = 3 // digits
+	latencyAccuracy = 3 // significant digits of the latency histograms
 )
 
 func (a *app) demoCommand() *cobra.Command {
 	records, memory := 0, false
 	cmd := &cobra.Command{
 		Use:   "demo",
-		Short: "Start a broker in this process, send records through it and check every one",
-		Long: "Demo starts a broker with its defaults on a free port and sends records through real sockets: first one at a time, which\n" +
-			"shows how long an ack takes, then as fast as 64 publishers can, which shows the rate. It checks that every acknowledged\n" +
-			"record arrived exactly once and in the order of its key. Then a worker of a queue is killed in the middle of its jobs, and others\n" +
-			"must finish the rest, and no finished one again. Demo ends with 1 when something is not as it should be.\n\n" +
-			"The stream is on disk, in a temporary directory that is removed at the end, and an ack means that the record is there;\n" +
-			"--memory takes one in memory.",
+		Short: "Run a self-contained demo that publishes and verifies records",
+		Long: `Start a temporary broker with default settings and send records to it over real sockets: first one
+at a time to measure ack latency, then from 64 publishers to measure throughput. The demo verifies
+that every acknowledged record arrives exactly once and in order within its key.
+
+It then kills a work queue consumer in the middle of a job, and verifies that other consumers finish
+the remaining jobs and that no acknowledged job is redelivered. It exits with 1 if any check fails.
+
+The stream is stored in a temporary directory, and records are acknowledged after they are on disk.
+Use --memory for an in-memory stream.`,
 		Args:        withArgs(0, 0, "no arguments"),
 		Annotations: map[string]string{outputs: "table json yaml"},
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if records < demoPublishers || records > maxDemoRecords {
-				return usage(cmd, fmt.Sprintf("records is %d; give a number from %d to %d", records, demoPublishers, maxDemoRecords))
+				return usage(cmd, fmt.Sprintf("--records is %d; it must be between %d and %d",
+					records, demoPublishers, maxDemoRecords))
 			}
 			return a.demo(cmd.Context(), records/demoPublishers, memory)
 		},
 	}
-	cmd.Flags().IntVar(&records, "records", demoRecords, "records to publish under load")
+	cmd.Flags().IntVar(&records, "records", demoRecords, "number of records to publish under load")
 	cmd.Flags().BoolVar(&memory, "memory", false, "keep the stream in memory")
 	cmd.AddCommand(a.demoClusterCommand())
 	return cmd
 }
 
-// demoResult is the outcome. The order of the fields is that of --output json.
+// demoResult is the result of `felix demo`. The field order defines the JSON output.
 type demoResult struct {
 	PayloadBytes int     `json:"payload_bytes"`
 	Shards       int     `json:"shards"`
 	Storage      string  `json:"storage"`         // disk or memory
-	Fsync        string  `json:"fsync,omitempty"` // on disk: what an ack waited for
+	Fsync        string  `json:"fsync,omitempty"` // fsync mode of a durable stream
 	Cores        int     `json:"cores"`
-	Lone         int     `json:"lone_records"`           // one at a time
-	Ack          spread  `json:"lone_ack_micros"`        // of these
-	EndToEnd     spread  `json:"lone_end_to_end_micros"` // of these, until the subscriber has them
-	Records      int     `json:"records"`                // under load
+	Lone         int     `json:"serial_records"`           // records published one at a time
+	Ack          spread  `json:"serial_ack_micros"`        // ack latency of the serial records
+	EndToEnd     spread  `json:"serial_end_to_end_micros"` // their latency from publisher to subscriber
+	Records      int     `json:"records"`                  // records published under load
 	Publishers   int     `json:"publishers"`
 	InFlight     int     `json:"in_flight"`
 	Seconds      float64 `json:"seconds"` // from the first publish under load to the last record at the subscriber
 	PerSecond    float64 `json:"records_per_second"`
-	Acknowledged int     `json:"acknowledged"` // this and what follows: of both
-	Refused      int     `json:"refused"`
+	Acknowledged int     `json:"acknowledged"` // this and the following counts cover both phases
+	Refused      int     `json:"rejected"`
 	Delivered    int     `json:"delivered"`
 	Lost         int     `json:"lost"`
 	Duplicated   int     `json:"duplicated"`
 	OutOfOrder   int     `json:"out_of_order"`
-	Damaged      int     `json:"damaged"` // another payload, shard or offset than published
+	Damaged      int     `json:"corrupt"` // payload, shard or offset differs from the publish
 
 	Queue *queueResult `json:"queue"`
 }
 
-// wrong is the number of records that are not as they should be.
+// failureCount returns the number of records that failed a check.
 func (r *demoResult) wrong() int {
 	n := r.Refused + r.Lost + r.Duplicated + r.OutOfOrder + r.Damaged
 	if r.Queue != nil {
@@ -101,7 +107,7 @@ func (r *demoResult) wrong() int {
 	return n
 }
 
-// spread is a distribution in microseconds.
+// A latencySummary summarizes a latency distribution in microseconds.
 type spread struct {
 	P50 float64 `json:"p50"`
 	P99 float64 `json:"p99"`
@@ -118,26 +124,32 @@ func (s spread) String() string {
 	return fmt.Sprintf("p50 %s, p99 %s, max %s", text(s.P50), text(s.P99), text(s.Max))
 }
 
-// demo runs the demo with so many records from each publisher.
+// demo runs the demo with perPublisher records from each publisher.
 func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
 	server, err := broker.Start(ctx, broker.Config{})
 	if err != nil {
-		return &problem{exitFailure, "the broker of the demo did not start", strings.ReplaceAll(err.Error(), "\n", "; "), "the same command once that is mended"}
+		return &problem{
+			exitFailure, "the demo broker did not start", strings.ReplaceAll(err.Error(), "\n", "; "),
+			"fix the cause and retry",
+		}
 	}
 	defer server.Close()
-	config := broker.StreamConfig{Name: demoStream, Shards: demoShards, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true}
+	config := broker.StreamConfig{
+		Name: demoStream, Shards: demoShards, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true,
+	}
 	if memory {
 		config = broker.StreamConfig{Name: demoStream, Shards: demoShards, OnSlow: broker.Block}
 	}
 	if err := server.CreateStream(ctx, config); err != nil {
-		return &problem{exitFailure, "the stream of the demo was not created", err.Error(), "the same command again"}
+		return &problem{exitFailure, "cannot create the demo stream", err.Error(), "retry the command"}
 	}
 	run := newDemoRun(server, perPublisher)
 	result, err := run.do(ctx)
 	if err != nil {
 		return err
 	}
-	if result.Queue, err = run.workOff(ctx); err != nil {
+	result.Queue, err = run.workOff(ctx)
+	if err != nil {
 		return err
 	}
 	result.Cores, _ = server.Cores()
@@ -155,35 +167,39 @@ func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
 	}
 	if n := result.wrong(); n > 0 {
 		return &problem{
-			exitFailure, fmt.Sprintf("%s wrong", count(n, "record")),
-			fmt.Sprintf("%d refused, %d lost, %d duplicated, %d out of order, %d damaged; of the queue %d lost, %d finished and handed out again",
-				result.Refused, result.Lost, result.Duplicated, result.OutOfOrder, result.Damaged, result.Queue.Lost, result.Queue.CameAgain),
+			exitFailure, fmt.Sprintf("%s failed verification", count(n, "record")),
+			fmt.Sprintf("%d rejected, %d lost, %d duplicated, %d out of order, %d corrupt; "+
+				"work queue: %d lost, %d redelivered after their ack",
+				result.Refused, result.Lost, result.Duplicated, result.OutOfOrder, result.Damaged,
+				result.Queue.Lost, result.Queue.CameAgain),
 			again,
 		}
 	}
 	return nil
 }
 
-// demoRun is one run: what was published and acknowledged, what came back.
+// A demoRun tracks the records that the demo has published, had acknowledged and received.
 type demoRun struct {
 	broker       *broker.Broker
 	perPublisher int
-	started      time.Time // what the times in payloads count from
-	loaded       time.Time // the first publish under load
-	ended        time.Time // the last record at the subscriber
+	started      time.Time // origin of the timestamps in payloads
+	loaded       time.Time // time of the first publish under load
+	ended        time.Time // time at which the subscriber received the last record
 
-	// By record number: the lone ones, then the part of each publisher, which its answers write. The subscriber's are compared when all
-	// have ended.
+	// The first three slices are indexed by record number: the serial records come first, then one
+	// range per publisher. Publishers write acked, and the subscriber writes the other slices. They
+	// are compared after all goroutines have finished.
 	acked []demoAck
-	seen  []bool // by the subscriber
+	seen  []bool // whether the subscriber received the record
+	// position at which the subscriber received the record
 	heard []demoAck
-	next  []uint64 // by key: place of the next record in its order
+	next  []uint64 // next expected sequence number, by key
 
 	acks, endToEnd *hdrhistogram.Histogram
 	result         demoResult
 }
 
-// demoAck is where a record is.
+// A demoPosition is the shard and offset of a record.
 type demoAck struct {
 	known  bool
 	shard  uint32
@@ -194,7 +210,8 @@ func newDemoRun(broker *broker.Broker, perPublisher int) *demoRun {
 	n := demoLone + perPublisher*demoPublishers
 	return &demoRun{
 		broker: broker, perPublisher: perPublisher,
-		acked: make([]demoAck, n), seen: make([]bool, n), heard: make([]demoAck, n), next: make([]uint64, (1+demoPublishers)*demoKeys),
+		acked: make([]demoAck, n), seen: make([]bool, n), heard: make([]demoAck, n),
+		next: make([]uint64, (1+demoPublishers)*demoKeys),
 		acks: newHistogram(), endToEnd: newHistogram(),
 		result: demoResult{
 			PayloadBytes: demoPayload, Shards: demoShards, Lone: demoLone,
@@ -205,7 +222,7 @@ func newDemoRun(broker *broker.Broker, perPublisher int) *demoRun {
 
 func newHistogram() *hdrhistogram.Histogram { return hdrhistogram.New(1, latencyMost, latencyAccuracy) }
 
-// place returns the key of a record and its place in the order of that key.
+// keyAndSequence returns the key index of a record and its sequence number within that key.
 func (d *demoRun) place(number int) (key int, place uint64) {
 	group, n := 0, number
 	if number >= demoLone {
@@ -214,12 +231,13 @@ func (d *demoRun) place(number int) (key int, place uint64) {
 	return group*demoKeys + n%demoKeys, uint64(n / demoKeys)
 }
 
-// dial makes a client of the demo's broker.
+// dial connects a new client to the demo broker.
 func (d *demoRun) dial(ctx context.Context) (*client.Client, error) {
 	return client.Dial(ctx, d.broker.Addr().String(), client.WithCAFile(d.broker.CAFile()))
 }
 
-// do subscribes, publishes and compares.
+// publishAndVerify subscribes, publishes all records, and compares the received records with the
+// acks.
 func (d *demoRun) do(ctx context.Context) (*demoResult, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -250,7 +268,7 @@ func (d *demoRun) do(ctx context.Context) (*demoResult, error) {
 	}()
 	readErr := d.receive(ctx, sub)
 	if readErr != nil {
-		cancel() // publishers of a stream that is not read would wait for room
+		cancel() // otherwise backpressure would block the publishers forever
 	}
 	for _, err := range []error{<-published, readErr} {
 		if err != nil && !errors.Is(err, context.Canceled) {
@@ -264,8 +282,8 @@ func (d *demoRun) do(ctx context.Context) (*demoResult, error) {
 	return &d.result, nil
 }
 
-// publish sends the lone records, then those of all publishers at once, and behind the last record of each shard one that says so: what has
-// not come before it was lost.
+// publish sends the serial records, then runs all publishers concurrently, and finally writes an
+// end marker to each shard. A record that has not arrived before the marker is lost.
 func (d *demoRun) publish(ctx context.Context, c *client.Client) error {
 	keys := make([]string, len(d.next))
 	for i := range keys {
@@ -279,7 +297,7 @@ func (d *demoRun) publish(ctx context.Context, c *client.Client) error {
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
-		if err == nil { // a refused one has no ack, and compare counts it
+		if err == nil { // compare counts a record without an ack as rejected
 			d.acks.RecordValue(int64(time.Since(at)))
 			d.acked[number] = demoAck{true, ack.Shard, uint64(ack.Offset)}
 		}
@@ -302,7 +320,7 @@ func (d *demoRun) publish(ctx context.Context, c *client.Client) error {
 	return nil
 }
 
-// load sends the records of publisher i and waits for every answer.
+// runPublisher sends the records of publisher i and waits for all their acks.
 func (d *demoRun) load(ctx context.Context, c *client.Client, i int, keys []string) error {
 	p, err := c.Publisher(demoStream)
 	if err != nil {
@@ -335,8 +353,8 @@ func (d *demoRun) fill(payload []byte, number int, at time.Time) (key int) {
 	return key
 }
 
-// fillDemoPayload writes a record: its number, its place in the order of its key, when it was sent, and a checksum that covers
-// these and what follows.
+// fillDemoPayload writes a checksum, the record number, the sequence number within the key, the
+// send time and filler bytes to payload. The checksum covers all bytes after it.
 func fillDemoPayload(payload []byte, number int, place uint64, at time.Duration) {
 	binary.BigEndian.PutUint32(payload[4:], uint32(number))
 	binary.BigEndian.PutUint64(payload[8:], place)
@@ -347,15 +365,20 @@ func fillDemoPayload(payload []byte, number int, place uint64, at time.Duration)
 	binary.BigEndian.PutUint32(payload, crc32.ChecksumIEEE(payload[4:]))
 }
 
-// readDemoPayload reads a record that fillDemoPayload wrote.
+// readDemoPayload decodes a payload that fillDemoPayload wrote. ok is false if its size or checksum
+// is wrong.
 func readDemoPayload(payload []byte) (number int, place uint64, at time.Duration, ok bool) {
 	if len(payload) != demoPayload || crc32.ChecksumIEEE(payload[4:]) != binary.BigEndian.Uint32(payload) {
 		return 0, 0, 0, false
 	}
-	return int(binary.BigEndian.Uint32(payload[4:])), binary.BigEndian.Uint64(payload[8:]), time.Duration(binary.BigEndian.Uint64(payload[16:])), true
+	number = int(binary.BigEndian.Uint32(payload[4:]))
+	place = binary.BigEndian.Uint64(payload[8:])
+	at = time.Duration(binary.BigEndian.Uint64(payload[16:]))
+	return number, place, at, true
 }
 
-// receive takes records until every shard has ended. It fails when none has come for demoPatience.
+// receive checks records until it has seen every shard's end marker. It fails if no record arrives
+// for demoIdleTimeout.
 func (d *demoRun) receive(ctx context.Context, sub *client.Subscription) error {
 	reading, stop := context.WithCancel(ctx)
 	defer stop()
@@ -364,7 +387,7 @@ func (d *demoRun) receive(ctx context.Context, sub *client.Subscription) error {
 	ended := 0
 	for m, err := range sub.All(reading) {
 		if errors.As(err, new(*client.GapError)) {
-			continue // compare finds what is missing
+			continue // compare counts the missing records
 		}
 		if reading.Err() != nil {
 			break
@@ -378,7 +401,8 @@ func (d *demoRun) receive(ctx context.Context, sub *client.Subscription) error {
 			d.ended = time.Now()
 			continue
 		}
-		if ended++; ended == demoShards {
+		ended++
+		if ended == demoShards {
 			return nil
 		}
 	}
@@ -386,13 +410,13 @@ func (d *demoRun) receive(ctx context.Context, sub *client.Subscription) error {
 		return err
 	}
 	return &problem{
-		exitUnavailable, "the demo did not end",
+		exitUnavailable, "the demo timed out",
 		fmt.Sprintf("%d of %d records arrived, and then none for %v", d.result.Delivered, len(d.seen), demoPatience),
 		again,
 	}
 }
 
-// take checks one record that came.
+// checkRecord checks a received record for corruption, duplication and order.
 func (d *demoRun) take(shard uint32, offset uint64, payload []byte) {
 	number, place, at, ok := readDemoPayload(payload)
 	if !ok || number >= len(d.seen) {
@@ -417,7 +441,7 @@ func (d *demoRun) take(shard uint32, offset uint64, payload []byte) {
 	d.next[key] = place + 1
 }
 
-// compare holds what came against what was acknowledged.
+// compare matches the received records against the acks and completes the result.
 func (d *demoRun) compare() {
 	r := &d.result
 	for number, ack := range d.acked {
@@ -439,9 +463,9 @@ func (d *demoRun) compare() {
 	r.Ack, r.EndToEnd = newSpread(d.acks), newSpread(d.endToEnd)
 }
 
-// printDemo prints the table and how to go on.
+// printDemo prints the result tables and suggests commands to try next.
 func (a *app) printDemo(r *demoResult) error {
-	stored := "A stream in memory"
+	stored := "An in-memory stream"
 	if r.Storage == "disk" {
 		stored = "A durable stream (" + r.Fsync + ": an ack means on disk)"
 	}
@@ -456,8 +480,10 @@ func (a *app) printDemo(r *demoResult) error {
 			{"  ack", r.Ack.String()},
 			{"  end to end", r.EndToEnd.String()},
 		}},
-		{fmt.Sprintf("Under load: %s of %s from %d publishers with %d in flight each", count(r.Records, "record"), size, r.Publishers, r.InFlight), [][]string{
-			{"  rate", fmt.Sprintf("%s records/s, %s/s", number(int(r.PerSecond)), bytesText(int64(r.PerSecond)*int64(r.PayloadBytes)))},
+		{fmt.Sprintf("Under load: %s of %s from %d publishers with %d in flight each",
+			count(r.Records, "record"), size, r.Publishers, r.InFlight), [][]string{
+			{"  rate", fmt.Sprintf("%s records/s, %s/s",
+				number(int(r.PerSecond)), bytesText(int64(r.PerSecond)*int64(r.PayloadBytes)))},
 		}},
 		{fmt.Sprintf("Checked: all %s records", all), [][]string{
 			{"  acknowledged", number(r.Acknowledged)},
@@ -466,7 +492,8 @@ func (a *app) printDemo(r *demoResult) error {
 			{"  duplicated", number(r.Duplicated)},
 			{"  out of order", number(r.OutOfOrder)},
 		}},
-		{fmt.Sprintf("A work queue: %s, one worker killed on its job number %d", count(r.Queue.Jobs, "job"), r.Queue.ByKilled+1), r.Queue.rows()},
+		{fmt.Sprintf("A work queue: %s, one worker killed on its job number %d",
+			count(r.Queue.Jobs, "job"), r.Queue.ByKilled+1), r.Queue.rows()},
 	} {
 		fmt.Fprintf(a.stdout, "\n%s\n", part.title)
 		if err := printTable(a.stdout, nil, part.rows); err != nil {
@@ -474,12 +501,13 @@ func (a *app) printDemo(r *demoResult) error {
 		}
 	}
 	felixd, tool := commandNames()
-	_, err := fmt.Fprintf(a.stdout, "\nGo on, each in a terminal of its own:\n\n  %s\n  %s sub orders --from earliest\n  %s pub orders hello\n", felixd, tool, tool)
+	_, err := fmt.Fprintf(a.stdout, "\nNext, run each of these in its own terminal:\n\n"+
+		"  %s\n  %s sub orders --from earliest\n  %s pub orders hello\n", felixd, tool, tool)
 	return err
 }
 
-// commandNames is how this command and felixd are called from here: "go run" leaves its binary in a temporary directory, which is
-// no way to call it again.
+// commandNames returns the shell commands that run felixd and felix. Under "go run" they are "go
+// run" commands too, because the binary is in a temporary directory.
 func commandNames() (felixd, felix string) {
 	executable, err := os.Executable()
 	if err == nil && strings.Contains(executable, string(filepath.Separator)+"go-build") {

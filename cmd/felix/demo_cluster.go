@@ -14,15 +14,17 @@ import (
 	"felix/perf/load"
 )
 
-// The shards of the demo, and how many records each takes before, while and after a broker is dead.
+// The cluster demo uses clusterDemoShards shards. It publishes clusterDemoRecords records to each
+// shard before, during and after a broker's outage.
 const clusterDemoShards, clusterDemoRecords = 6, 500
 
-// clusterDemoResult is the outcome. The order of the fields is that of --output json.
+// clusterDemoResult is the result of `felix demo cluster`. The field order defines the JSON output.
 type clusterDemoResult struct {
-	Brokers      int    `json:"brokers"`
-	Killed       string `json:"killed"`
-	GapMillis    int64  `json:"gap_ms"`      // the longest wait for an ack when it died
-	BackMillis   int64  `json:"catch_up_ms"` // from its start until it had every record and led again
+	Brokers   int    `json:"brokers"`
+	Killed    string `json:"killed"`
+	GapMillis int64  `json:"gap_ms"` // longest wait for an ack during the failover
+	// from the restart until the broker was in sync and a leader again
+	BackMillis   int64  `json:"catch_up_ms"`
 	Acknowledged uint64 `json:"acknowledged"`
 }
 
@@ -30,7 +32,7 @@ func (a *app) demoClusterCommand() *cobra.Command {
 	return verb("cluster", "Start three brokers on this machine, kill one under load, and check every record", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			r, err := a.demoCluster(cmd.Context())
-			return a.report(err, r, "checked     %s: none failed, none lost, none twice, all in order\n",
+			return a.report(err, r, "checked     %s: none failed, none lost, none duplicated, all in order\n",
 				count(int(r.Acknowledged), "record"))
 		})
 }
@@ -56,7 +58,7 @@ func (a *app) demoCluster(ctx context.Context) (r clusterDemoResult, err error) 
 	if err := k.Start(ctx); err != nil {
 		return r, err
 	}
-	say("cluster     brokers a, b and c, each a process; an ack means on the disks of two")
+	say("cluster     brokers a, b and c in separate processes; a record is acked once it is on two disks")
 
 	c, err := client.Dial(ctx, k.Brokers[0].Listen, client.WithCAFile(k.Brokers[0].CAFile))
 	if err != nil {
@@ -67,15 +69,16 @@ func (a *app) demoCluster(ctx context.Context) (r clusterDemoResult, err error) 
 	if err != nil {
 		return r, err
 	}
-	say("publishing  to %d shards, two led by each broker, and one subscriber; the client was given a only",
+	say("publishing  to %d shards, two led by each broker, and one subscriber; the client knows only a's address",
 		clusterDemoShards)
-	if _, err = w.MaxAckWait(ctx, clusterDemoRecords); err != nil {
+	if _, err := w.MaxAckWait(ctx, clusterDemoRecords); err != nil {
 		return r, err
 	}
 
 	killed := k.StopNode(0, syscall.SIGKILL)
 	gap, err := w.MaxAckWait(ctx, clusterDemoRecords)
-	if r.GapMillis = gap.Milliseconds(); killed != nil || err != nil {
+	r.GapMillis = gap.Milliseconds()
+	if killed != nil || err != nil {
 		return r, errors.Join(killed, err)
 	}
 	say("kill -9 a   the longest wait for an ack was %d ms", r.GapMillis)
@@ -85,8 +88,9 @@ func (a *app) demoCluster(ctx context.Context) (r clusterDemoResult, err error) 
 		return r, err
 	}
 	r.BackMillis = time.Since(began).Milliseconds()
-	say("start a     after %d ms it had what it missed, and led again", r.BackMillis)
-	if _, err = w.MaxAckWait(ctx, clusterDemoRecords); err == nil {
+	say("start a     after %d ms it had caught up and was a leader again", r.BackMillis)
+	_, err = w.MaxAckWait(ctx, clusterDemoRecords)
+	if err == nil {
 		r.Acknowledged, err = w.Finish(ctx)
 	}
 	return r, err

@@ -21,30 +21,32 @@ import (
 	"felix/client"
 )
 
-// The demo's work queue. One worker is a process of its own, and is killed while it works on a job; then others go on.
+// Parameters of the work queue demo. The first worker runs in a child process and is killed in the
+// middle of a job. Other workers then finish the queue.
 const (
-	demoQueue       = "demo-jobs" // the stream, and its group
+	demoQueue       = "demo-jobs" // name of both the stream and the consumer group
 	demoJobs        = 2000
 	demoQueueShards = 4
-	demoKillAt      = 500 // jobs that the worker has finished when it is killed
-	demoOthers      = 2   // workers that go on
-	demoHands       = 8   // jobs that each of them works on at a time
+	demoKillAt      = 500 // jobs that the first worker acks before it is killed
+	demoOthers      = 2   // consumers that finish the queue
+	demoHands       = 8   // concurrent jobs per surviving consumer
 	demoWorkerName  = "demo-worker"
-	demoBusy        = "busy" // what the worker says when it is to be killed
+	demoBusy        = "busy" // printed by the first worker when it is ready to be killed
 )
 
-// queueResult is the outcome of the queue. The order of the fields is that of --output json.
+// queueResult is the result of the work queue demo. The field order defines the JSON output.
 type queueResult struct {
 	Jobs      int     `json:"jobs"`
 	ByKilled  int     `json:"finished_by_killed"`
 	ByOthers  int     `json:"finished_by_others"`
-	InHand    int     `json:"in_hand_of_killed"` // jobs that were handed out again, since the killed worker had them
-	Seconds   float64 `json:"seconds"`           // from the kill to the end of the last job
-	Lost      int     `json:"lost"`              // finished by nobody
-	CameAgain int     `json:"finished_and_handed_out_again"`
+	InHand    int     `json:"redelivered"` // jobs that the killed worker had in flight
+	Seconds   float64 `json:"seconds"`     // from the kill to the end of the last job
+	Lost      int     `json:"lost"`        // jobs that no worker finished
+	CameAgain int     `json:"redelivered_after_ack"`
 }
 
-// demoWorkerCommand is the worker that is killed. It says which jobs it has finished.
+// demoWorkerCommand returns the hidden command for the worker that gets killed. The worker prints
+// each job that it has acknowledged.
 func (a *app) demoWorkerCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:    demoWorkerName,
@@ -87,9 +89,13 @@ func (a *app) demoWorkerCommand() *cobra.Command {
 	}
 }
 
-// workOff publishes jobs, kills a worker in the middle of them, and has others finish the rest.
+// runQueueDemo publishes jobs, kills a worker partway through them, and lets other workers finish
+// the rest.
 func (d *demoRun) workOff(ctx context.Context) (*queueResult, error) {
-	if err := d.broker.CreateStream(ctx, broker.StreamConfig{Name: demoQueue, Shards: demoQueueShards, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true}); err != nil {
+	config := broker.StreamConfig{
+		Name: demoQueue, Shards: demoQueueShards, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true,
+	}
+	if err := d.broker.CreateStream(ctx, config); err != nil {
 		return nil, err
 	}
 	c, err := d.dial(ctx)
@@ -108,7 +114,7 @@ func (d *demoRun) workOff(ctx context.Context) (*queueResult, error) {
 		}
 	}
 	r := &queueResult{Jobs: demoJobs}
-	finished := make([]int, demoJobs) // how often
+	finished := make([]int, demoJobs) // number of acks per job
 	if err := d.killWorker(ctx, finished); err != nil {
 		return nil, err
 	}
@@ -130,20 +136,22 @@ func (d *demoRun) workOff(ctx context.Context) (*queueResult, error) {
 		return nil, err
 	}
 	shards, err := g.Describe(ctx)
-	for _, shard := range shards { // what is not finished for the broker would be handed out again
+	// the broker would redeliver every job that it has not committed
+	for _, shard := range shards {
 		r.CameAgain += int(shard.Tail - shard.Committed)
 	}
 	return r, err
 }
 
-// killWorker starts a worker and kills it when it has finished enough and works on the next job.
+// killWorker starts a worker process and kills it while it holds a job, after it has acked
+// demoJobsBeforeKill jobs. It counts the worker's acks in finished.
 func (d *demoRun) killWorker(ctx context.Context, finished []int) error {
 	program, err := os.Executable()
 	if err != nil {
 		return err
 	}
 	worker := exec.CommandContext(ctx, program, demoWorkerName, "--server", d.broker.Addr().String(), "--ca", d.broker.CAFile())
-	worker.Env = []string{"HOME=" + os.TempDir()} // nothing of a person's settings
+	worker.Env = []string{"HOME=" + os.TempDir()} // ignore the user's settings
 	platform.SetParentDeathSignal(worker, syscall.SIGKILL)
 	var said strings.Builder
 	worker.Stderr = &said
@@ -156,23 +164,25 @@ func (d *demoRun) killWorker(ctx context.Context, finished []int) error {
 	}
 	busy := false
 	for lines := bufio.NewScanner(out); !busy && lines.Scan(); {
-		if busy = lines.Text() == demoBusy; busy {
+		busy = lines.Text() == demoBusy
+		if busy {
 			break
 		}
 		job, err := strconv.Atoi(lines.Text())
 		if err != nil || job < 0 || job >= len(finished) {
-			return fmt.Errorf("the worker said %q", lines.Text())
+			return fmt.Errorf("demo worker printed unexpected line %q", lines.Text())
 		}
 		finished[job]++
 	}
 	_ = worker.Process.Kill()
 	if err := worker.Wait(); !busy {
-		return fmt.Errorf("the worker ended by itself: %v: %s", err, said.String())
+		return fmt.Errorf("demo worker exited before it was killed: %v: %s", err, said.String())
 	}
 	return nil
 }
 
-// finishRest has other workers take what is left, until the group has nothing more to hand out.
+// finishRemainingJobs runs the surviving workers until every job is acknowledged or demoIdleTimeout
+// has passed.
 func finishRest(ctx context.Context, c *client.Client, finished []int, r *queueResult) error {
 	ctx, stop := context.WithTimeout(ctx, demoPatience)
 	defer stop()
@@ -185,7 +195,7 @@ func finishRest(ctx context.Context, c *client.Client, finished []int, r *queueR
 			}
 			job, err := strconv.Atoi(string(m.Data))
 			if err != nil || job < 0 || job >= len(finished) {
-				return fmt.Errorf("a job is called %q", m.Data)
+				return fmt.Errorf("invalid demo job %q", m.Data)
 			}
 			if err := g.Ack(ctx, m); errors.Is(err, client.ErrStaleClaim) {
 				continue
@@ -196,10 +206,14 @@ func finishRest(ctx context.Context, c *client.Client, finished []int, r *queueR
 			if m.Attempts > 1 {
 				r.InHand++
 			}
-			if finished[job]++; finished[job] > 1 {
+			finished[job]++
+			if finished[job] > 1 {
 				r.CameAgain++
-			} else if r.ByOthers++; r.ByOthers == left {
-				stop()
+			} else {
+				r.ByOthers++
+				if r.ByOthers == left {
+					stop()
+				}
 			}
 			mu.Unlock()
 		}
@@ -234,10 +248,11 @@ func finishRest(ctx context.Context, c *client.Client, finished []int, r *queueR
 func (r *queueResult) rows() [][]string {
 	number := func(n int) string { return humanize.Comma(int64(n)) }
 	return [][]string{
-		{"  finished by the killed one", number(r.ByKilled)},
-		{"  by the others", fmt.Sprintf("%s, in %s", number(r.ByOthers), durationText(time.Duration(r.Seconds*float64(time.Second))))},
-		{"  of these it had in hand", number(r.InHand)},
+		{"  acked by the killed worker", number(r.ByKilled)},
+		{"  acked by other workers", fmt.Sprintf("%s, in %s",
+			number(r.ByOthers), durationText(time.Duration(r.Seconds*float64(time.Second))))},
+		{"  redelivered after the kill", number(r.InHand)},
 		{"  lost", number(r.Lost)},
-		{"  finished and came again", number(r.CameAgain)},
+		{"  redelivered after an ack", number(r.CameAgain)},
 	}
 }

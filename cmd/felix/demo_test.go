@@ -10,8 +10,15 @@ import (
 func TestDemo(t *testing.T) {
 	f := &fixture{t: t}
 	text := f.ok("", "demo", "--records", "8000")
-	for _, want := range []string{"A durable stream (on_commit: an ack means on disk), ", "\nOne at a time: 1,000 records of 256 B\n  ack ", "\nUnder load: 8,000 records of 256 B from 64 publishers with 64 in flight each\n  rate  ", "\n  acknowledged  9,000\n", "\n  delivered     9,000\n", "\n  lost          0\n", "\n  duplicated    0\n", "\n  out of order  0\n",
-		"\nA work queue: 2,000 jobs, one worker killed on its job number 501\n", "\n  by the others               1,500, in ", "\n  lost                        0\n", " pub orders hello\n"} {
+	for _, want := range []string{
+		"A durable stream (on_commit: an ack means on disk), ",
+		"\nOne at a time: 1,000 records of 256 B\n  ack ",
+		"\nUnder load: 8,000 records of 256 B from 64 publishers with 64 in flight each\n  rate  ",
+		"\n  acknowledged  9,000\n", "\n  delivered     9,000\n", "\n  lost          0\n",
+		"\n  duplicated    0\n", "\n  out of order  0\n",
+		"\nA work queue: 2,000 jobs, one worker killed on its job number 501\n",
+		"\n  acked by other workers      1,500, in ", "\n  lost                        0\n", " pub orders hello\n",
+	} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is missing in:\n%s", want, text)
 		}
@@ -25,7 +32,7 @@ func TestDemo(t *testing.T) {
 	}
 }
 
-// TestDemoNotices gives the checks records that are wrong, one kind at a time.
+// TestDemoDetectsFaults feeds each kind of faulty record to the demo's checks.
 func TestDemoNotices(t *testing.T) {
 	const perPublisher = 4 * demoKeys
 	type got struct {
@@ -33,7 +40,7 @@ func TestDemoNotices(t *testing.T) {
 		shard  uint32
 		offset uint64
 	}
-	// A stream in which everything is right, all on shard 0.
+	// correctRun returns a run without faults, with all records on shard 0.
 	right := func() (d *demoRun, records []got) {
 		d = newDemoRun(nil, perPublisher)
 		d.started = time.Now()
@@ -55,7 +62,7 @@ func TestDemoNotices(t *testing.T) {
 	check := func(name string, r *demoResult, want demoResult) {
 		t.Helper()
 		if r.Lost != want.Lost || r.Duplicated != want.Duplicated || r.OutOfOrder != want.OutOfOrder || r.Refused != want.Refused || r.Damaged != want.Damaged {
-			t.Errorf("%s: lost %d, duplicated %d, out of order %d, refused %d, damaged %d", name, r.Lost, r.Duplicated, r.OutOfOrder, r.Refused, r.Damaged)
+			t.Errorf("%s: lost %d, duplicated %d, out of order %d, rejected %d, corrupt %d", name, r.Lost, r.Duplicated, r.OutOfOrder, r.Refused, r.Damaged)
 		}
 	}
 	d, records := right()
@@ -72,7 +79,7 @@ func TestDemoNotices(t *testing.T) {
 	check("two of different keys swapped", feed(d, records), demoResult{})
 	d, records = right()
 	d.acked[5] = demoAck{}
-	check("one refused", feed(d, append(records[:5:5], records[6:]...)), demoResult{Refused: 1})
+	check("one rejected", feed(d, append(records[:5:5], records[6:]...)), demoResult{Refused: 1})
 	d, records = right()
 	records[9].offset++
 	check("one elsewhere", feed(d, records), demoResult{Damaged: 1})

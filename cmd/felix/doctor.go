@@ -20,13 +20,15 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// describedOfCode is how many problems of one code a terminal is shown in full. A file gets all.
+// maxDescribedPerCode limits how many problems with the same code are described on a terminal.
+// Redirected output includes all problems.
 const describedOfCode = 3
 
-// earlierProblems is how many are listed of a broker that does not answer. A bundle has all.
+// maxEarlierProblems limits how many past problems are listed for a broker that does not respond. A
+// support bundle includes all of them.
 const earlierProblems = 5
 
-// A doctor is one run of felix doctor.
+// A doctor holds the state of `felix doctor`.
 type doctor struct {
 	*app
 	only         []string
@@ -35,36 +37,40 @@ type doctor struct {
 
 	cmd     *cobra.Command
 	broker  *adminClient
-	status  *health.Status // empty where failure is set
-	failure error          // why the broker has told no status
+	status  *health.Status // empty if statusErr is set
+	failure error          // error from the status request
 	diagnosis
 }
 
-// A diagnosis is what a doctor has found; the order of the fields is that of --output json.
+// A diagnosis holds the findings of `felix doctor`. The field order defines the JSON output.
 type diagnosis struct {
 	Broker   string           `json:"broker,omitempty"`
 	Time     time.Time        `json:"time"`
-	Problems []health.Problem `json:"problems"` // null when they are not known
+	Problems []health.Problem `json:"problems"` // null if unknown
 	Network  []machine.Check  `json:"network,omitempty"`
-	Machine  *machine.Report  `json:"machine,omitempty"`          // as the broker sees its own
-	Local    *machine.Report  `json:"local_machine,omitempty"`    // in its place, where the broker does not answer
-	Earlier  []health.Problem `json:"earlier_problems,omitempty"` // likewise, from its data directory
-	Unknown  []string         `json:"unknown,omitempty"`          // what could not be looked at, and why
+	Machine  *machine.Report  `json:"machine,omitempty"` // host checks run by the broker
+	// host checks run locally if the broker does not respond
+	Local *machine.Report `json:"local_machine,omitempty"`
+	// from the data directory of a broker that does not respond
+	Earlier []health.Problem `json:"earlier_problems,omitempty"`
+	// checks that could not be run, with the reasons
+	Unknown []string `json:"unknown,omitempty"`
 }
 
 func (a *app) doctorCommand() *cobra.Command {
 	d := &doctor{app: a}
-	cmd := verb("doctor", "Say what is wrong, what is at stake, and what to type", 0, d.run)
+	cmd := verb("doctor", "Diagnose problems and suggest how to fix them", 0, d.run)
 	cmd.SuggestFor = []string{"status", "health"}
-	cmd.Long = "Doctor lists the problems of the cluster, tries TCP and UDP from here, and has the broker look at its\n" +
-		"machine. It exits with 1 while a problem says \"act now\", and with 5 when the broker does not answer."
+	cmd.Long = "List the cluster's problems, test TCP and UDP connectivity from this machine, and check the\n" +
+		"broker's host. Exits with 1 if a problem has severity \"act now\", and with 5 if the broker does\n" +
+		"not respond."
 	cmd.Example = "  felix doctor\n  felix doctor --only subscriber-lag -o json\n  felix doctor --bundle felix-bundle.tar.gz"
 	cmd.Annotations[outputs] = "table wide json yaml"
 	flags := cmd.Flags()
-	flags.StringSliceVar(&d.only, "only", nil, "only the problems with these `codes`; prints nothing without one")
-	flags.BoolVar(&d.fix, "fix", false, "show the recommended sysctls, and write them on this machine")
-	flags.StringVar(&d.bundle, "bundle", "", "new tar.gz `file` for history, log, settings, profiles and traces, or -")
-	flags.StringVar(&d.data, "data", "", "data `directory` to look at when the broker does not answer")
+	flags.StringSliceVar(&d.only, "only", nil, "show only problems with these `codes`; prints nothing if there are none")
+	flags.BoolVar(&d.fix, "fix", false, "show the recommended sysctls and apply them on this machine")
+	flags.StringVar(&d.bundle, "bundle", "", "write a support bundle to this new tar.gz `file`, or to standard output for -")
+	flags.StringVar(&d.data, "data", "", "data `directory` to inspect if the broker does not respond")
 	cmd.RegisterFlagCompletionFunc("only", cobra.FixedCompletions(problemCodes(), cobra.ShellCompDirectiveNoFileComp))
 	return cmd
 }
@@ -76,17 +82,19 @@ func (d *doctor) run(cmd *cobra.Command, _ []string) error {
 		}
 	}
 	if d.fix && d.bundle != "" || len(d.only) > 0 && (d.fix || d.bundle != "") {
-		return usage(cmd, "--only, --fix and --bundle do not go together; give one of them")
+		return usage(cmd, "--only, --fix and --bundle cannot be combined")
 	}
 	ctx := cmd.Context()
-	d.cmd, d.broker = cmd, d.adminClient(cmd, reads)
+	d.cmd = cmd
+	d.broker = d.adminClient(cmd, reads)
 	if d.data == "" && filepath.Base(d.broker.where) == "admin.sock" {
 		d.data = filepath.Dir(d.broker.where)
 	}
 	if d.fix {
 		return d.fixSysctls(ctx)
 	}
-	if d.examine(ctx); ctx.Err() != nil {
+	d.examine(ctx)
+	if ctx.Err() != nil {
 		return ctx.Err()
 	}
 	switch {
@@ -96,18 +104,19 @@ func (d *doctor) run(cmd *cobra.Command, _ []string) error {
 		return cmp.Or(d.printData(d.diagnosis), d.verdict())
 	}
 	err := d.screen().Print(d.stdout, d.lines(d.screen())...)
-	return cmp.Or(d.verdict(), err) // also for a reader that has left early
+	return cmp.Or(d.verdict(), err) // the diagnosis takes precedence over a closed pipe
 }
 
+// includesCode reports whether problems with code pass the --only filter.
 func (d *doctor) wants(code health.Code) bool {
 	return len(d.only) == 0 || slices.Contains(d.only, string(code))
 }
 
-// examine fills in the diagnosis. Each step does what it can without those that have failed.
+// examine fills in the diagnosis. A failed step does not prevent the other steps.
 func (d *doctor) examine(ctx context.Context) {
 	slow := time.AfterFunc(trialTimeout, func() {
 		if d.terminal {
-			fmt.Fprintf(d.stderr, "felix: %s has not answered yet; it gets %v\n", d.broker.where, adminTimeout)
+			fmt.Fprintf(d.stderr, "felix: %s has not responded yet; waiting up to %v\n", d.broker.where, adminTimeout)
 		}
 	})
 	d.status, d.failure = d.broker.status(ctx, top.Request{})
@@ -115,12 +124,15 @@ func (d *doctor) examine(ctx context.Context) {
 	if d.wants(health.UDPBlocked) {
 		d.tryNetwork(ctx)
 	}
-	d.Broker, d.Time, d.Problems = d.status.Self, cmp.Or(d.status.Time, time.Now()).UTC(), d.status.Problems
+	d.Broker = d.status.Self
+	d.Time = cmp.Or(d.status.Time, time.Now()).UTC()
+	d.Problems = d.status.Problems
 	if d.failure != nil {
-		if d.Problems = d.publicProblems(ctx); d.Problems == nil {
-			d.miss("the problems", d.failure)
+		d.Problems = d.publicProblems(ctx)
+		if d.Problems == nil {
+			d.miss("problems", d.failure)
 		} else {
-			d.miss("names and values of problems", d.failure)
+			d.miss("problem details", d.failure)
 		}
 	}
 	d.Problems = slices.DeleteFunc(d.Problems, func(p health.Problem) bool { return !d.wants(p.Code) })
@@ -135,23 +147,26 @@ func (d *doctor) examine(ctx context.Context) {
 			problems := history.Span(d.Time.AddDate(0, 0, -1), d.Time, 1).Problems
 			d.Earlier = problems[:min(len(problems), earlierProblems)]
 		} else {
-			d.miss("its earlier problems", err)
+			d.miss("earlier problems", err)
 		}
 	}
 }
 
-// miss notes that something could not be looked at, unless err is nil.
+// recordSkipped records that the named check could not be run. It does nothing if err is nil.
 func (d *doctor) miss(what string, err error) {
 	if err != nil {
 		d.Unknown = append(d.Unknown, what+": "+explain(d.cmd.Context(), err, d.cmd).why)
 	}
 }
 
+// inspectLocalMachine runs the host checks on this machine. data is the data directory, or "" if
+// unknown.
 func (d *doctor) examineHere(data string) *machine.Report {
 	return machine.NewInspector(d.systemRoot, data, time.Now).Inspect("")
 }
 
-// verdict returns the error with which the command ends. It repeats what is most urgent, which may have scrolled away.
+// exitError returns the error that determines the exit code, or nil. It repeats the most urgent
+// problem, which may have scrolled off the screen.
 func (d *doctor) verdict() error {
 	urgent := slices.DeleteFunc(slices.Clone(d.Problems), func(p health.Problem) bool {
 		return p.Severity != health.ActNow
@@ -159,21 +174,22 @@ func (d *doctor) verdict() error {
 	switch {
 	case len(urgent) > 0:
 		return &problem{
-			exitFailure, "act now: " + countOf(len(urgent), "problem hurts", "problems hurt") + " users",
-			health.Sanitize(urgent[0].Text), "what the first problem above says; `felix explain " +
-				string(d.Problems[0].Code) + "` tells more",
+			exitFailure, "act now: " + countOf(len(urgent), "problem affects", "problems affect") + " users",
+			health.Sanitize(urgent[0].Text),
+			"follow the advice for the first problem above; for details, run `felix explain " +
+				string(d.Problems[0].Code) + "`",
 		}
 	case d.broker.err != nil && d.admin == "" && d.server == "":
 		return &problem{
-			exitUnavailable, "there is no broker to ask", "none is named, and none of this user runs on this machine",
-			"`felixd` to start one, `journalctl -u felixd` for why it has ended, or the same command with " +
-				"`--admin HOST:PORT`; any broker of a cluster answers for all",
+			exitUnavailable, "no broker was found", "no broker address is set, and no local broker is running",
+			"start a broker with `felixd`, check `journalctl -u felixd` for why it stopped, or add " +
+				"`--admin HOST:PORT` with the address of any broker in the cluster",
 		}
 	}
 	return d.failure
 }
 
-// lines returns the diagnosis for people.
+// lines formats the diagnosis as text.
 func (d *doctor) lines(t top.Terminal) []string {
 	lines := d.problemLines(t)
 	if len(d.only) > 0 {
@@ -181,20 +197,20 @@ func (d *doctor) lines(t top.Terminal) []string {
 	}
 	summary := count(len(d.Problems), "problem")
 	if d.Problems == nil {
-		summary = "no answer"
+		summary = "no response"
 	} else if len(d.Problems) == 0 {
 		summary = "no problems"
 	}
 	name := health.Sanitize(cmp.Or(d.context, d.Broker, d.broker.at, "broker"))
 	lines = append([]string{name + ": " + summary + " at " + d.Time.Format("15:04:05 UTC"), ""}, lines...)
 	if len(d.Earlier) > 0 {
-		lines = append(lines, "The last problems that it has noted in "+d.data)
+		lines = append(lines, "Most recent problems recorded in "+d.data)
 		for _, p := range d.Earlier {
 			lines = append(lines, t.Wrap(2, p.Since.UTC().Format("15:04 UTC  ")+health.Sanitize(p.Text))...)
 		}
 		lines = append(lines, "")
 	}
-	lines = append(lines, d.checkLines(t, "From here to the broker", d.Network)...)
+	lines = append(lines, d.checkLines(t, "Connectivity to the broker", d.Network)...)
 	if m := d.Machine; m != nil {
 		lines = append(lines, d.checkLines(t, "Machine of broker "+d.Broker+", host "+m.Host, m.Checks)...)
 	}
@@ -203,7 +219,7 @@ func (d *doctor) lines(t top.Terminal) []string {
 		lines = append(lines, d.checkLines(t, title, m.Checks)...)
 	}
 	for _, text := range d.Unknown {
-		lines = append(append(lines, t.Wrap(0, "Not known: "+health.Sanitize(text))...), "")
+		lines = append(append(lines, t.Wrap(0, "Not checked: "+health.Sanitize(text))...), "")
 	}
 	return lines[:len(lines)-1]
 }
@@ -219,15 +235,15 @@ func (d *doctor) problemLines(t top.Terminal) (lines []string) {
 			lines = append(append(lines, t.Describe(&p, d.Time)...), "")
 		}
 	}
-	// The broker writes the commands, and does not know how it was found.
+	// The broker generates the suggested commands, but does not know which flags select it.
 	if flags := strings.TrimSpace(strings.TrimPrefix(d.aimed(d.cmd, "`felix "), "`felix")); flags != "" && lines != nil {
-		lines = append(lines, "Give each felix command above the flags of this one: "+flags, "")
+		lines = append(lines, "Add these flags to each felix command above: "+flags, "")
 	}
 	return lines
 }
 
-// checkLines returns a row for each check, and below one that is not met its remedy. Where the rows would push a
-// problem off the screen, it sums them up.
+// checkLines returns a row for each check, with the remedy below each failed check. On a terminal
+// that also shows problems, it returns only a summary, so that the problems stay visible.
 func (d *doctor) checkLines(t top.Terminal, title string, checks []machine.Check) []string {
 	if len(checks) == 0 {
 		return nil
@@ -239,9 +255,9 @@ func (d *doctor) checkLines(t top.Terminal, title string, checks []machine.Check
 				unmet = append(unmet, c.Name)
 			}
 		}
-		sum := "no warning"
+		sum := "no warnings"
 		if unmet != nil {
-			sum = "WARN " + strings.Join(unmet, ", ") + "; -o wide has values and remedies"
+			sum = "WARN " + strings.Join(unmet, ", ") + "; -o wide shows values and remedies"
 		}
 		return append(t.Wrap(0, health.Sanitize(title+": "+sum)), "")
 	}
@@ -253,43 +269,46 @@ func (d *doctor) checkLines(t top.Terminal, title string, checks []machine.Check
 	return append(lines, "")
 }
 
-// sysctlFile sorts behind the files of packages, whose values it is to replace.
+// sysctlFile is where --fix persists its settings. The name sorts after the files that packages
+// install, so its values override theirs.
 const sysctlFile = "/etc/sysctl.d/99-felix-doctor.conf"
 
-// fixSysctls takes names and values from its own look at this machine. It runs as root, so no broker may dictate them.
+// fixSysctls applies the recommended sysctls to this machine. Because it runs as root, it takes the
+// names and values only from the local checks and never from a broker.
 func (d *doctor) fixSysctls(ctx context.Context) error {
 	here := d.examineHere("")
 	var there machine.Report
 	if _, err := d.broker.do(ctx, http.MethodGet, "/v1/machine", nil, &there); err == nil && there.BootID != here.BootID {
 		return &problem{
 			exitFailure, "nothing was changed", "the broker runs on another machine, " + there.Host,
-			"the same command there, as root; with `--context local` it changes this machine",
+			"run the command as root on that machine, or add `--context local` to change this machine",
 		}
 	}
 	var fixes []string
 	for _, c := range here.Checks {
 		if c.Sysctl != "" {
 			fixes = append(fixes, c.Sysctl)
-			fmt.Fprintf(d.stdout, "%s   # is %s\n", c.Sysctl, c.Value)
+			fmt.Fprintf(d.stdout, "%s   # currently %s\n", c.Sysctl, c.Value)
 		}
 	}
 	if fixes == nil {
-		_, err := fmt.Fprintf(d.stdout, "no sysctl that can be read on this machine, %s, needs a change\n", here.Host)
+		_, err := fmt.Fprintf(d.stdout, "no sysctl that is readable on this machine (%s) needs to be changed\n", here.Host)
 		return err
 	}
 	if d.terminal && !strings.HasPrefix(strings.ToLower(d.ask("Write these on "+here.Host+"? [y/N] ")), "y") {
-		return &problem{exitFailure, "nothing was changed", "the answer was not y", "the same command again"}
+		return &problem{exitFailure, "nothing was changed", "the change was not confirmed", "run the command again and enter y"}
 	}
 	for _, fix := range fixes {
 		if err := cmp.Or(ctx.Err(), writeSysctl(d.systemRoot, fix)); err != nil {
-			return &problem{exitFailure, fix + " was not written", err.Error(), "the same command as root, on the host"}
+			return &problem{exitFailure, fix + " was not written", err.Error(), "run the command as root on the host"}
 		}
 	}
-	_, err := fmt.Fprintf(d.stdout, "set on this machine, %s, and kept in %s\n", here.Host, sysctlFile)
+	_, err := fmt.Fprintf(d.stdout, "applied on this machine (%s) and saved in %s\n", here.Host, sysctlFile)
 	return err
 }
 
-// writeSysctl gives the kernel a setting, name=value, and keeps it for the next boot.
+// writeSysctl applies a setting of the form name=value and saves it in sysctlFile for the next
+// boot.
 func writeSysctl(root, setting string) error {
 	name, value, _ := strings.Cut(setting, "=")
 	if err := os.WriteFile(root+"/proc/sys/"+strings.ReplaceAll(name, ".", "/"), []byte(value+"\n"), 0o644); err != nil {
@@ -309,8 +328,9 @@ func writeSysctl(root, setting string) error {
 }
 
 func (a *app) explainCommand() *cobra.Command {
-	cmd := verb("explain [CODE]", "Explain a kind of problem, or list them all; needs no broker", 0, a.explainCode)
-	cmd.Annotations[outputs], cmd.ValidArgs = "table", problemCodes()
+	cmd := verb("explain [CODE]", "Explain a problem code, or list all codes; needs no broker", 0, a.explainCode)
+	cmd.Annotations[outputs] = "table"
+	cmd.ValidArgs = problemCodes()
 	return cmd
 }
 
@@ -320,7 +340,7 @@ func (a *app) explainCode(_ *cobra.Command, args []string) error {
 		for _, k := range health.Kinds {
 			rows = append(rows, []string{string(k.Code), string(k.Severity), k.Title})
 		}
-		return printTable(a.stdout, []string{"CODE", "SEVERITY", "MEANS"}, rows)
+		return printTable(a.stdout, []string{"CODE", "SEVERITY", "DESCRIPTION"}, rows)
 	}
 	kind := health.KindOf(health.Code(args[0]))
 	if kind == nil {
@@ -338,9 +358,9 @@ func problemCodes() (codes []string) {
 }
 
 func unknownCode(code string) error {
-	why := fmt.Sprintf("%q is none of the %d codes", code, len(health.Kinds))
+	why := fmt.Sprintf("%q is not among the %d problem codes", code, len(health.Kinds))
 	if near := settings.Nearest(code, problemCodes()); near != "" {
 		why += "; did you mean " + near + "?"
 	}
-	return &problem{exitUsage, "there is no such kind of problem", why, "`felix explain`, which lists them"}
+	return &problem{exitUsage, "unknown problem code", why, "list the codes with `felix explain`"}
 }

@@ -21,29 +21,31 @@ import (
 	"felix/cmd/felix/top"
 )
 
-// A bundle is a tar archive in the making. A part that cannot be had does not stop it: a sick broker is its purpose.
+// A bundle is a support bundle that is being written as a tar archive. Parts that cannot be
+// collected are skipped, because bundles are mostly taken from unhealthy brokers.
 type bundle struct {
 	archive *tar.Writer
 	time    time.Time
-	err     error // the first of the archive
+	err     error // first error from writing the archive
 
 	File    string   `json:"file"`
 	Parts   []string `json:"parts"`
-	Missing []string `json:"missing"` // each with its reason
+	Missing []string `json:"missing"` // skipped parts, each with the reason
 }
 
-const bundleReadme = `Made by felix doctor --bundle, version %s. Start with doctor.txt.
+const bundleReadme = `Created by felix doctor --bundle, version %s. Start with doctor.txt.
 
-It has names of streams, clients, hosts and files, and addresses.
-It has no credentials, payloads or record keys.
+This bundle contains addresses and the names of streams, clients, hosts and files.
+It contains no credentials, payloads or record keys.
 
 *.pprof  go tool pprof FILE
-stall/   what was kept when a watchdog last fired; go tool trace stall/trace
+stall/   diagnostics from the last time a watchdog fired; go tool trace stall/trace
 %s`
 
-// writeBundle writes what somebody needs who is asked for help. It succeeds whatever the problems are.
+// writeBundle writes a support bundle to the file named by --bundle. Unlike a normal run, it
+// succeeds even if the broker has problems.
 func (d *doctor) writeBundle(ctx context.Context) error {
-	if d.bundle == "-" { // the way out of a container that has no tar
+	if d.bundle == "-" { // useful in containers that have no tar for copying files out
 		if isTerminal(d.stdout) {
 			return usage(d.cmd, "--bundle - writes an archive to standard output, which is a terminal; add > FILE")
 		}
@@ -52,7 +54,7 @@ func (d *doctor) writeBundle(ctx context.Context) error {
 	}
 	file, err := os.OpenFile(d.bundle, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, os.ErrExist) {
-		return &problem{exitConflict, "no bundle was written", d.bundle + " exists", "the same command with another file"}
+		return &problem{exitConflict, "no bundle was written", d.bundle + " exists", "choose a different file name"}
 	} else if err != nil {
 		return err
 	}
@@ -65,6 +67,7 @@ func (d *doctor) writeBundle(ctx context.Context) error {
 		d.bundle, count(len(b.Parts), "file"), b.lacks())
 }
 
+// writeArchive collects the parts of the bundle and writes them as a gzipped tar archive.
 func (d *doctor) pack(ctx context.Context, to io.Writer) (*bundle, error) {
 	packed := gzip.NewWriter(to)
 	b := &bundle{archive: tar.NewWriter(packed), time: d.Time, File: d.bundle, Missing: []string{}}
@@ -75,22 +78,24 @@ func (d *doctor) pack(ctx context.Context, to io.Writer) (*bundle, error) {
 	if d.failure == nil {
 		b.askBroker(ctx, d.broker)
 	} else {
-		b.add("all that the broker tells", nil, d.failure)
+		b.add("data from the running broker", nil, d.failure)
 		b.readData(d.data)
 	}
 	b.add("README.txt", fmt.Appendf(nil, bundleReadme, broker.Version(), "\n"+b.lacks()), nil)
 	return b, cmp.Or(ctx.Err(), b.err, b.archive.Close(), packed.Close())
 }
 
+// missingText returns a line for each part that could not be collected.
 func (b *bundle) lacks() (lines string) {
 	for _, why := range b.Missing {
-		lines += "  without " + health.Sanitize(why) + "\n"
+		lines += "  missing " + health.Sanitize(why) + "\n"
 	}
 	return lines
 }
 
-// askBroker adds the parts that a running broker has. Two of pprof's are left out on purpose: the command line, and
-// goroutine?debug=2, which prints the arguments of calls.
+// collectFromBroker adds the parts that a running broker serves. It deliberately omits two pprof
+// endpoints that could expose secrets: the command line, and goroutine?debug=2, which prints
+// function arguments.
 func (b *bundle) askBroker(ctx context.Context, c *adminClient) {
 	status, err := c.wholeStatus(ctx, top.Request{})
 	forgetKeys(status)
@@ -122,7 +127,8 @@ func (b *bundle) askBroker(ctx context.Context, c *adminClient) {
 	}
 }
 
-// readData adds what a broker that does not answer has left in its data directory.
+// collectFromDataDir adds the history and stall diagnostics from the data directory of a broker
+// that does not respond.
 func (b *bundle) readData(dir string) {
 	history, err := readHistory(dir)
 	b.addJSON("series.json", history.Span(b.time.AddDate(0, 0, -1), b.time, health.MaxPoints), err)
@@ -137,15 +143,17 @@ func (b *bundle) readData(dir string) {
 	}
 }
 
-// readHistory returns the history in a data directory, and with an error an empty one. It changes nothing there.
+// readHistory reads the health history in a data directory without modifying it. On error it also
+// returns an empty history.
 func readHistory(dir string) (*health.History, error) {
 	if dir == "" {
-		return health.OpenHistory(nil, nowhere{}), errors.New("give --data DIRECTORY on its machine")
+		return health.OpenHistory(nil, nowhere{}), errors.New("run with --data DIRECTORY on the broker's machine")
 	}
 	content, err := os.ReadFile(filepath.Join(dir, "meta", "history"))
 	return health.OpenHistory(content, nowhere{}), err
 }
 
+// discardWriterAt is an io.WriterAt that discards all writes.
 type nowhere struct{}
 
 func (nowhere) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
@@ -155,20 +163,22 @@ func (b *bundle) addJSON(name string, value any, missing error) {
 	b.add(name, content, cmp.Or(missing, err))
 }
 
-// add writes a part, or notes why it is missing.
+// add writes a part to the archive or, if missing is not nil, records why the part was skipped.
 func (b *bundle) add(name string, content []byte, missing error) {
 	if missing != nil {
 		b.Missing = append(b.Missing, name+": "+missing.Error())
 		return
 	}
 	header := &tar.Header{Name: "felix-bundle/" + name, Size: int64(len(content)), Mode: 0o600, ModTime: b.time}
-	if b.err = cmp.Or(b.err, b.archive.WriteHeader(header)); b.err == nil {
+	b.err = cmp.Or(b.err, b.archive.WriteHeader(header))
+	if b.err == nil {
 		_, b.err = b.archive.Write(content)
 	}
 	b.Parts = append(b.Parts, name)
 }
 
-// forgetKeys removes the record keys, which package health keeps to these two fields.
+// redactRecordKeys removes all record keys from s. Package health stores them only in these two
+// fields.
 func forgetKeys(s *health.Status) {
 	for i := range s.Problems {
 		s.Problems[i].Keys = nil

@@ -22,12 +22,15 @@ import (
 	"felix/cmd/felix/top"
 )
 
-// This file is what only a client can find out: whether TCP and UDP reach the broker, and its certificate is trusted.
+// This file contains the checks that only a client can run: whether the broker is reachable over
+// TCP and UDP, and whether its certificate is trusted.
 
-// trialTimeout bounds a handshake. QUIC sends its first packet four times in it.
+// probeTimeout limits each handshake. It is long enough for QUIC to send its first packet four
+// times.
 const trialTimeout = 2 * time.Second
 
-// A trial is a handshake over each transport with one port. It sends no credential, so it takes any certificate.
+// A portProbe performs a TCP and a QUIC handshake with one port. It sends no credential, so it
+// accepts any certificate.
 type trial struct {
 	address          string
 	tcpErr, udpErr   error
@@ -37,12 +40,15 @@ type trial struct {
 
 func (t *trial) run(ctx context.Context) {
 	config := &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"felix/1"}}
-	dialer, start := tls.Dialer{NetDialer: &net.Dialer{Timeout: trialTimeout}, Config: config}, time.Now()
+	dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: trialTimeout}, Config: config}
+	start := time.Now()
 	address, timeout := t.address, trialTimeout
 	conn, err := dialer.DialContext(ctx, "tcp", address)
-	if t.tcpErr, t.tcpTime = err, time.Since(start); err == nil {
-		t.chain, address = conn.(*tls.Conn).ConnectionState().PeerCertificates, conn.RemoteAddr().String()
-		timeout += 4 * t.tcpTime // a broker that is far or busy is not taken for a firewall
+	t.tcpErr, t.tcpTime = err, time.Since(start)
+	if err == nil {
+		t.chain = conn.(*tls.Conn).ConnectionState().PeerCertificates
+		address = conn.RemoteAddr().String()
+		timeout += 4 * t.tcpTime // do not mistake a distant or busy broker for a firewall
 		conn.Close()
 	}
 	start = time.Now()
@@ -62,7 +68,7 @@ func (t *trial) overUDP(ctx context.Context, address string, config *tls.Config,
 	defer socket.Close()
 	conn, err := quic.Dial(ctx, smallSocket{socket}, to, config, &quic.Config{HandshakeIdleTimeout: timeout})
 	if refused, ok := errors.AsType[*quic.TransportError](err); ok && refused.Remote {
-		return nil // a refusal has come over UDP, too
+		return nil // a rejection also proves that UDP gets through
 	} else if err != nil {
 		return err
 	}
@@ -70,15 +76,18 @@ func (t *trial) overUDP(ctx context.Context, address string, config *tls.Config,
 	return conn.CloseWithError(0, "")
 }
 
-// A smallSocket keeps its buffers. quic-go would ask for large ones, and complain on standard error.
+// A fixedBufferConn ignores requests to resize its socket buffers. Otherwise quic-go would request
+// large buffers and print a warning to standard error if it cannot get them.
 type smallSocket struct{ net.PacketConn }
 
 func (smallSocket) SetReadBuffer(int) error  { return nil }
 func (smallSocket) SetWriteBuffer(int) error { return nil }
 
+// udpBlocked reports whether the port is reachable over TCP but not over UDP.
 func (t trial) blocked() bool { return t.tcpErr == nil && t.udpErr != nil }
 
-// tryNetwork tries the broker's ports, and tells it whether UDP gets through where TCP does.
+// probeNetwork probes the broker's ports, and reports to the broker whether UDP is blocked while
+// TCP works.
 func (d *doctor) tryNetwork(ctx context.Context) {
 	note, _, _ := d.development(reads)
 	address := cmp.Or(d.servers()[0], note.Listen)
@@ -87,12 +96,13 @@ func (d *doctor) tryNetwork(ctx context.Context) {
 	}
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
-		d.miss("whether TCP and UDP reach the broker", errors.New("give --server HOST:PORT"))
+		d.miss("whether TCP and UDP reach the broker", errors.New("set --server HOST:PORT"))
 		return
 	}
 	trials := []trial{{address: address}}
 	for _, b := range d.status.Brokers {
-		// Behind a port mapping the broker's own numbers mean nothing.
+		// Probe the other ports only if the dialed port is among them. Behind a port mapping, the
+		// broker's port numbers are not valid from here.
 		if ports := strings.Split(b.UDP.Ports, ","); b.Name == d.status.Self && slices.Contains(ports, port) {
 			for _, own := range slices.DeleteFunc(ports, func(p string) bool { return p == port }) {
 				trials = append(trials, trial{address: net.JoinHostPort(host, own)})
@@ -110,17 +120,17 @@ func (d *doctor) tryNetwork(ctx context.Context) {
 	}
 	if t.tcpErr != nil && t.udpErr != nil {
 		d.Network[0].Remedy = ""
-		d.Network[1].Remedy = "The broker has ended, stands still or is cut off. On its machine: systemctl status felixd"
+		d.Network[1].Remedy = "The broker is stopped, hung or unreachable. On its machine, run: systemctl status felixd"
 	}
 	if len(t.chain) > 0 {
 		d.Network = append(d.Network, certificateCheck(t.chain, host, cmp.Or(d.ca, note.CAFile)))
 	}
 	if d.failure == nil && t.tcpErr == nil {
-		d.miss("to the broker, whether UDP reaches it", d.reportUDP(ctx, t.blocked()))
+		d.miss("reporting the UDP result to the broker", d.reportUDP(ctx, t.blocked()))
 	}
 }
 
-// advertised returns where the broker says that clients find it, "" if it does not.
+// advertisedAddr returns the client address that the broker advertises, or "" if it is unavailable.
 func (d *doctor) advertised(ctx context.Context) string {
 	var view api.NodeView
 	if _, err := d.broker.do(ctx, http.MethodGet, "/v1/nodes/"+url.PathEscape(d.status.Self), nil, &view); err != nil {
@@ -136,14 +146,14 @@ func (d *doctor) advertised(ctx context.Context) string {
 func handshakeCheck(transport, address string, took time.Duration, err error) machine.Check {
 	c := machine.Check{Name: transport, Value: address + " in " + health.SecondsOf(took).String(), Limit: "a handshake"}
 	if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
-		c.Value = address + ": no answer"
+		c.Value = address + ": no response"
 	} else if err != nil {
 		c.Value = address + ": " + deepest(err).Error()
 	}
-	return c.Evaluate(err == nil, "Open the port for "+transport+" in every firewall on the way.")
+	return c.Evaluate(err == nil, "Open the port for "+transport+" in every firewall on the path.")
 }
 
-// certificateCheck verifies a chain as a client on this machine does.
+// certificateCheck verifies a certificate chain in the same way as a client on this machine.
 func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check {
 	leaf, options := chain[0], x509.VerifyOptions{DNSName: host, Intermediates: x509.NewCertPool()}
 	c := machine.Check{Name: "certificate", Value: leaf.NotAfter.Format("until 2 Jan 2006 15:04 UTC"), Limit: "trusted"}
@@ -152,39 +162,45 @@ func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check 
 	}
 	var err error
 	if ca != "" {
-		if options.Roots, err = readCA(ca); err != nil {
+		options.Roots, err = readCA(ca)
+		if err != nil {
 			return c.Evaluate(false, err.Error())
 		}
 	}
-	remedy := "Give --ca FILE, and in --server a name that the certificate has."
+	remedy := "Set --ca FILE, and use a host name in --server that the certificate covers."
 	if time.Now().After(leaf.NotAfter) {
-		remedy = "On its machine replace the files tls_cert and tls_key, then: felixd reload"
+		remedy = "Replace the broker's tls_cert and tls_key files, then run: felixd reload"
 	}
-	if _, err = leaf.Verify(options); err != nil {
-		remedy = "No client connects from here: " + cmp.Or(distrust(err), err.Error()) + ". " + remedy
+	_, err = leaf.Verify(options)
+	if err != nil {
+		remedy = "Clients cannot connect from this machine: " + cmp.Or(distrust(err), err.Error()) + ". " + remedy
 	}
 	return c.Evaluate(err == nil, remedy)
 }
 
-// reportUDP tells the broker, and waits until its status agrees. It may never, where another client is blocked.
+// reportUDP sends the probe result to the broker and waits up to three health intervals for the
+// status to reflect it. The status may never do so if UDP is blocked for another client.
 func (d *doctor) reportUDP(ctx context.Context, blocked bool) error {
 	code, err := d.broker.do(ctx, http.MethodPost, "/v1/udp-probes", api.UDPProbe{Reachable: !blocked}, nil)
 	if code == http.StatusForbidden && !blocked {
 		return nil
 	}
 	said := func(p health.Problem) bool { return p.Code == health.UDPBlocked && p.Broker == d.status.Self }
-	end, ticks := time.Now().Add(3*health.Interval), time.Tick(health.Interval/10)
+	end := time.Now().Add(3 * health.Interval)
+	ticks := time.Tick(health.Interval / 10)
 	for err == nil && slices.ContainsFunc(d.status.Problems, said) != blocked && (<-ticks).Before(end) {
 		var status *health.Status
-		if status, err = d.broker.status(ctx, top.Request{}); err == nil {
+		status, err = d.broker.status(ctx, top.Request{})
+		if err == nil {
 			d.status = status
 		}
 	}
 	return err
 }
 
-// publicProblems returns what /ready tells anybody, nil without an answer. It sends no credential, and so it can accept
-// a certificate whose only fault is that it has expired.
+// publicProblems returns the problems that /ready reports to anonymous callers, or nil if the
+// request fails. It sends no credential, so it can safely accept a certificate that has expired but
+// is otherwise valid.
 func (d *doctor) publicProblems(ctx context.Context) []health.Problem {
 	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
 	defer cancel()

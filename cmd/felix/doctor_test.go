@@ -66,7 +66,7 @@ func TestDoctorTellsProblems(t *testing.T) {
 	for _, p := range badNight(0).Problems {
 		wantAll(t, text, append(p.Evidence, string(p.Code), p.Text, p.Impact, p.Advice, "\n    "+p.Command+"\n")...)
 	}
-	wantAll(t, text, "prod-eu: 3 problems", hotKey, "this one: --context prod-eu", "Not known: the broker's machine")
+	wantAll(t, text, "prod-eu: 3 problems", hotKey, "command above: --context prod-eu", "Not checked: the broker's machine")
 	wantNone(t, text, "\x1b", "open files")
 	wantNone(t, u.run(exitFailure, "doctor --only subscriber-lag,shard-hot"), "fx-2")
 	wantAll(t, u.run(exitOK, "doctor --only disk-slow -o json"), `"problems":[{"code":"disk-slow"`)
@@ -76,7 +76,7 @@ func TestDoctorTellsProblems(t *testing.T) {
 	}
 
 	s.status.Store(flood())
-	if text := u.run(exitOK, "doctor"); strings.Count(text, "trouble") != 1000 || strings.Contains(text, "\x1b") {
+	if text := u.run(exitOK, "doctor"); strings.Count(text, "failure") != 1000 || strings.Contains(text, "\x1b") {
 		t.Errorf("a file gets:\n%.2000s", text)
 	}
 	openTerminal(t, 80, 24, s.environ, "doctor").press("", "more problems like these: felix doctor --only config-not-applied")
@@ -91,7 +91,7 @@ func TestExplain(t *testing.T) {
 	u.run(exitUsage, "explain nothing")
 }
 
-// forwardTCP returns an address that leads to another by TCP only.
+// forwardTCP returns the address of a proxy that forwards TCP, but not UDP, to the given address.
 func forwardTCP(t *testing.T, to string) string {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
@@ -119,7 +119,7 @@ func TestDoctorFindsBlockedUDP(t *testing.T) {
 		press("", "udp-blocked", "WARN TCP, UDP; -o wide", "Machine of broker")
 	text := u.run(exitOK, "doctor")
 	wantAll(t, text, "ok    UDP", "ok    certificate", "Machine of broker", "mount options")
-	wantNone(t, text, "udp-blocked", "Not known")
+	wantNone(t, text, "udp-blocked", "Not checked")
 }
 
 func TestDoctorWithoutABroker(t *testing.T) {
@@ -134,12 +134,12 @@ func TestDoctorWithoutABroker(t *testing.T) {
 	}}
 	must(t, health.OpenHistory(nil, file).Record(last))
 	text := u.run(exitUnavailable, "doctor --admin %s/admin.sock --server 127.0.0.1:1", data)
-	wantAll(t, text, "no answer", "WARN  TCP", "systemctl status", "may NOT be the broker's", "last words")
+	wantAll(t, text, "no response", "WARN  TCP", "systemctl status", "may NOT be the broker's", "last words")
 	wantNone(t, text, "no problems")
 	u.run(exitUnavailable, "doctor --only subscriber-lag --admin 127.0.0.1:1")
 
 	putFile(t, filepath.Join(data, broker.StallDir, "trace"), "of the stall")
-	wantAll(t, u.run(exitOK, "doctor --admin 127.0.0.1:1 --data %s --bundle %[1]s/b", data), "without all that")
+	wantAll(t, u.run(exitOK, "doctor --admin 127.0.0.1:1 --data %s --bundle %[1]s/b", data), "missing data from the running broker")
 	files := unpack(t, data+"/b")
 	wantAll(t, files["stall/trace"]+files["problems.json"], "of the stall", "last words")
 }
@@ -167,7 +167,8 @@ func TestDoctorWithAnExpiredCertificate(t *testing.T) {
 	u := newUser(t, "FELIX_ADMIN="+server.URL, "FELIX_AUTH_TOKEN=secret")
 	wantAll(t, u.run(exitFailure, "doctor --ca %s --server %s", ca, server.Listener.Addr()),
 		"cert-expiring", "WARN  certificate", "has expired", "felixd reload")
-	wantNone(t, u.run(exitUnavailable, "doctor"), "cert-expiring") // nobody vouches for it
+	// the certificate is not trusted
+	wantNone(t, u.run(exitUnavailable, "doctor"), "cert-expiring")
 }
 
 func TestDoctorFix(t *testing.T) {
@@ -183,12 +184,13 @@ func TestDoctorFix(t *testing.T) {
 			args: []string{"doctor", "--fix"}, environ: environ, stdin: strings.NewReader(typed), stdout: &out, stderr: &out,
 			terminal: true, systemRoot: root,
 		})
-		if wantAll(t, out.String(), wantText); code != wantCode || fileText(rmem) != wantValue {
+		wantAll(t, out.String(), wantText)
+		if code != wantCode || fileText(rmem) != wantValue {
 			t.Errorf("exit code %d, rmem_max is %q", code, fileText(rmem))
 		}
 	}
 	fix(newFixture(t, broker.Config{}).environ, "y\n", exitFailure, "another machine", "212992\n")
-	fix(nil, "n\n", exitFailure, "net.core.rmem_max=16777216   # is 208 KiB\nWrite these", "212992\n")
+	fix(nil, "n\n", exitFailure, "net.core.rmem_max=16777216   # currently 208 KiB\nWrite these", "212992\n")
 	fix(nil, "y\n", exitOK, sysctlFile, "16777216\n")
 	fix(nil, "", exitOK, "no sysctl", "16777216\n")
 	got := fileText(wmem) + fileText(root+sysctlFile)
@@ -197,7 +199,7 @@ func TestDoctorFix(t *testing.T) {
 	}
 }
 
-// unpack returns the files of a bundle, profiles uncompressed.
+// readBundle returns the files in a support bundle, with profiles decompressed.
 func unpack(t *testing.T, file string) map[string]string {
 	t.Helper()
 	packed, err := gzip.NewReader(strings.NewReader(fileText(file)))
@@ -244,10 +246,11 @@ func TestBundle(t *testing.T) {
 	} {
 		wantAll(t, name+": "+files[name], part)
 	}
-	wantNone(t, files["README.txt"], "without")
+	wantNone(t, files["README.txt"], "missing")
 	for _, secret := range []string{
 		adminKey, apiKey, "mistyped-password", "card-5555", hotKey, strings.Split(fileText(data+"/tls/key.pem"), "\n")[2],
-		fileText(data + "/meta/secret")[:24], os.Args[0] + "\x00", // as /debug/pprof/cmdline has it
+		// the format of /debug/pprof/cmdline
+		fileText(data + "/meta/secret")[:24], os.Args[0] + "\x00",
 	} {
 		for _, content := range files {
 			wantNone(t, content, secret, hex.EncodeToString([]byte(secret)), base64.StdEncoding.EncodeToString([]byte(secret)))
@@ -257,8 +260,8 @@ func TestBundle(t *testing.T) {
 	putFile(t, dir+"/piped", u.run(exitOK, "doctor --bundle -"))
 	wantAll(t, unpack(t, dir+"/piped")["log"], "a line")
 
-	// The administrator of a tenant is not that of the broker.
-	wantAll(t, u.run(exitOK, "doctor --bundle %s/tenant --token %s", dir, apiKey), "without log", "without stall/trace")
+	// A tenant administrator may not read the broker's log or traces.
+	wantAll(t, u.run(exitOK, "doctor --bundle %s/tenant --token %s", dir, apiKey), "missing log", "missing stall/trace")
 }
 
 func TestBundleHasNoKeysOfAHotShard(t *testing.T) {

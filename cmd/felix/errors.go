@@ -30,23 +30,24 @@ const (
 	exitConflict    = 6
 )
 
-// Advice for several problems.
+// Hints that several errors share.
 const (
-	otherNamespace = "the same command with the --tenant and --namespace of a stream; creating a stream makes them, too"
-	again          = "the same command again; report it with this output and that of `felix version`"
-	giveCA         = "the same command with `--ca FILE`, FILE being the certificate that the broker exports (tls_cert_export)"
-	giveData       = "the same command with the data directory of a broker; felixd prints it when it starts"
-	giveKey        = "the same command with `--key-file FILE`, FILE being an API key of this tenant, or after felix login"
-	seeRights      = "`felix whoami`, which shows what you may do"
-	removeOne      = "`felix stream ls`, and `felix stream rm NAME`, NAME being one that is not needed"
+	otherNamespace = "check --tenant and --namespace; creating a stream also creates its tenant and namespace"
+	again          = "retry; if the error persists, report it with this output and the output of `felix version`"
+	giveCA         = "retry with `--ca FILE`, where FILE is the certificate that the broker exports (tls_cert_export)"
+	giveData       = "specify a broker's data directory, which felixd prints at startup"
+	giveKey        = "retry with `--key-file FILE`, where FILE holds an API key for this tenant, or run felix login first"
+	seeRights      = "check your permissions with `felix whoami`"
+	removeOne      = "find an unused stream NAME with `felix stream ls`, and remove it with `felix stream rm NAME`"
 )
 
-// problem is an error for a person: three lines and an exit code.
+// A userError is an error that is shown to the user as three lines, and that determines the exit
+// code.
 type problem struct {
 	code int
-	what string // what happened
-	why  string // why, with values
-	next string // what to do next; what stands in backquotes can be pasted: a command, or flags to add to this one
+	what string // the operation that failed
+	why  string // the reason, including the offending values
+	next string // the next step; text in backquotes is a command to run or flags to add
 }
 
 func (p *problem) Error() string { return p.what + ": " + p.why }
@@ -55,7 +56,8 @@ func (p *problem) print(w io.Writer) {
 	fmt.Fprintf(w, "felix: %s\n  why:  %s\n  next: %s\n", oneLine(p.what), oneLine(p.why), oneLine(p.next))
 }
 
-// oneLine keeps a text from the other side to its line.
+// oneLine replaces control characters with spaces, so that untrusted text cannot add lines or
+// terminal escape sequences to the output.
 func oneLine(text string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsControl(r) {
@@ -65,52 +67,63 @@ func oneLine(text string) string {
 	}, text)
 }
 
-// flagError is usage for what the flag package found. Of a value that is none it keeps the value and not how that was found out.
+// flagError converts a flag parsing error to a usage error. For an invalid value, it keeps the
+// value and the flag name and drops the parser's details.
 func flagError(cmd *cobra.Command, err error) error {
 	text := err.Error()
 	if argument, rest, ok := strings.Cut(text, " for "); ok && strings.HasPrefix(argument, "invalid argument ") {
 		name, _, _ := strings.Cut(rest, " flag:")
-		text = fmt.Sprintf("%s is not a valid value for %s", strings.TrimPrefix(argument, "invalid argument "), strings.Trim(name, `"`))
+		text = fmt.Sprintf("%s is not a valid value for %s",
+			strings.TrimPrefix(argument, "invalid argument "), strings.Trim(name, `"`))
 	}
 	return usage(cmd, text)
 }
 
-// usage is a command line that cannot be understood.
+// usageError returns an error for an invalid command line, with a hint to read the command's help.
 func usage(cmd *cobra.Command, why string) *problem {
-	return &problem{exitUsage, "the command line is not understood", why, "`" + cmd.CommandPath() + " --help`"}
+	return &problem{exitUsage, "invalid command line", why, "`" + cmd.CommandPath() + " --help`"}
 }
 
-// explain makes three lines of any error.
+// explain converts any error to a userError.
 func explain(ctx context.Context, err error, cmd *cobra.Command) *problem {
 	var p *problem
 	if errors.As(err, &p) {
 		return p
 	}
 	if ctx.Err() != nil {
-		return &problem{exitFailure, "interrupted", "a signal ended the command before it was done", "the same command again, to start over"}
+		return &problem{
+			exitFailure, "interrupted", "a signal stopped the command before it finished",
+			"run the command again to start over",
+		}
 	}
 	if p := cmp.Or(explainVerb(err, cmd), explainClient(err)); p != nil {
 		return p
 	}
 	var pathErr *fs.PathError
 	if errors.As(err, &pathErr) {
-		return &problem{exitFailure, "a file cannot be used", fmt.Sprintf("%s: %v", pathErr.Path, pathErr.Err), "the same command with a file that this user can use"}
+		return &problem{
+			exitFailure, "cannot access a file", fmt.Sprintf("%s: %v", pathErr.Path, pathErr.Err),
+			"check the file's path and permissions",
+		}
 	}
 	return &problem{exitFailure, cmd.CommandPath() + " failed", deepest(err).Error(), "`" + cmd.CommandPath() + " --help`"}
 }
 
-// explainClient makes three lines of what package client returns; nil for other errors.
+// explainClient converts an error from package client to a userError. It returns nil for other
+// errors.
 func explainClient(err error) *problem {
 	var cursor *client.CursorError
 	if errors.As(err, &cursor) {
-		p := &problem{exitFailure, fmt.Sprintf("%s cannot be read from offset %d", quoteStream(cursor.Stream), cursor.Requested), "", ""}
+		summary := fmt.Sprintf("%s cannot be read from offset %d", quoteStream(cursor.Stream), cursor.Requested)
+		p := &problem{exitFailure, summary, "", ""}
 		if cursor.InFuture {
-			p.why = fmt.Sprintf("the next record of shard %d gets offset %d", cursor.Shard, cursor.Available)
+			p.why = fmt.Sprintf("the next offset of shard %d is %d", cursor.Shard, cursor.Available)
 			p.next = fmt.Sprintf("`felix sub %s --from latest`", cursor.Stream)
 		} else {
-			p.why = fmt.Sprintf("the oldest record that shard %d keeps has offset %d", cursor.Shard, cursor.Available)
+			p.why = fmt.Sprintf("the oldest retained offset of shard %d is %d", cursor.Shard, cursor.Available)
 			if cursor.LostLog() {
-				p.why = fmt.Sprintf("the broker has lost the log of shard %d, which goes on at offset %d", cursor.Shard, cursor.Available)
+				p.why = fmt.Sprintf("the broker has lost the log of shard %d, which continues at offset %d",
+					cursor.Shard, cursor.Available)
 			}
 			p.next = fmt.Sprintf("`felix sub %s --from earliest`", cursor.Stream)
 		}
@@ -122,14 +135,14 @@ func explainClient(err error) *problem {
 	if errors.Is(err, client.ErrGroupDeleted) {
 		return &problem{
 			exitNotFound, "the consumer ended", "its group was deleted",
-			"`felix group create`, or the same command to start again at the oldest record",
+			"recreate it with `felix group create`, or rerun the command to start at the oldest record",
 		}
 	}
 	var unanswered *client.HandlerError
 	if errors.As(err, &unanswered) {
 		return &problem{
-			exitFailure, "there is no reply from " + quoteStream(unanswered.Stream), unanswered.Message,
-			"the same command with other data; this is what the program says that serves the stream",
+			exitFailure, "no reply from " + quoteStream(unanswered.Stream), unanswered.Message,
+			"check the request data; this error comes from the program that serves the stream",
 		}
 	}
 	var refused *client.Error
@@ -140,15 +153,15 @@ func explainClient(err error) *problem {
 	switch {
 	case errors.Is(err, client.ErrNoServer):
 		p.code = exitUnavailable
-		p.next = "felix serve " + refused.Stream + " -- COMMAND, in another terminal"
+		p.next = "run felix serve " + refused.Stream + " -- COMMAND in another terminal"
 	case refused.Op == "request" && errors.Is(err, client.ErrOutcomeUnknown):
 		p.code = exitUnavailable
-		p.next = "the same command again, if the request may be handled twice"
+		p.next = "retry if it is safe to handle the request twice"
 	case errors.Is(err, client.ErrNotFound):
 		p.code = exitNotFound
 		p.next = fmt.Sprintf("`felix %s ls`, or `felix %[1]s create %s`", noun(refused), refused.Stream)
 	case errors.Is(err, client.ErrUnauthenticated):
-		p.code, p.what, p.next = exitDenied, "the broker does not let you in", giveKey
+		p.code, p.what, p.next = exitDenied, "authentication failed", giveKey
 	case errors.Is(err, client.ErrForbidden):
 		p.code, p.next = exitDenied, seeRights
 	case distrust(err) != "":
@@ -160,7 +173,7 @@ func explainClient(err error) *problem {
 		p.next = "`felix tenant describe` to see the quota, or `felix stream ls` to find a stream to remove"
 	case errors.Is(err, client.ErrOverloaded):
 		p.code = exitUnavailable
-		p.next = "the same command in a moment"
+		p.next = "retry in a moment"
 	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrUnsupported):
 		p.code = exitUsage
 		p.next = fmt.Sprintf("`felix %s info %s`", noun(refused), refused.Stream)
@@ -169,22 +182,23 @@ func explainClient(err error) *problem {
 		}
 	case errors.Is(err, client.ErrOutcomeUnknown) && noun(refused) == "cache":
 		p.code = exitUnavailable
-		p.next = "`felix cache keys " + refused.Stream + "`, and get with the key, to see what is there now"
+		p.next = "check whether the change was applied with `felix cache keys " + refused.Stream + "` or a get of the key"
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		p.code = exitUnavailable
-		p.next = "`felix sub " + refused.Stream + " --from earliest`, to see whether it arrived"
+		p.next = "check whether the record was stored with `felix sub " + refused.Stream + " --from earliest`"
 	case errors.Is(err, client.ErrStorage):
-		p.next = "`felix wal verify DATA` when the broker has ended, DATA being its data directory; its log and /ready say more"
+		p.next = "check the broker's log and /ready; after stopping the broker, " +
+			"run `felix wal verify DATA`, where DATA is its data directory"
 	case errors.Is(err, client.ErrUnavailable), errors.Is(err, context.DeadlineExceeded):
 		p.code = exitUnavailable
-		p.next = "`felixd`, if the broker does not run; otherwise the same command with another --server"
+		p.next = "start a broker with `felixd`, or retry with a different --server"
 	default:
-		p.next = "the same command again; the broker's log says more"
+		p.next = "retry, and check the broker's log for details"
 	}
 	return p
 }
 
-// noun says what the name in an error is the name of: a stream or a cache.
+// resourceKind returns "cache" or "stream", depending on the kind of resource that e.Stream names.
 func noun(e *client.Error) string {
 	if op, _, _ := strings.Cut(e.Op, " "); op == "cache" || op == "counter" {
 		return "cache"
@@ -192,11 +206,11 @@ func noun(e *client.Error) string {
 	return "stream"
 }
 
-// failedTo says which operation failed.
+// failureSummary returns the summary line for a failed client operation.
 func failedTo(e *client.Error) string {
 	switch e.Op {
 	case "request":
-		return "there is no reply from " + quoteStream(e.Stream)
+		return "no reply from " + quoteStream(e.Stream)
 	case "publish":
 		return "nothing was published to " + quoteStream(e.Stream)
 	case "subscribe":
@@ -213,7 +227,8 @@ func failedTo(e *client.Error) string {
 	return e.Op + " failed"
 }
 
-// reason says why in words of the broker, or of the network when it never answered.
+// failureCause returns the broker's error message, or the network error if the broker did not
+// respond.
 func reason(e *client.Error) string {
 	if why := distrust(e); why != "" {
 		return why
@@ -229,12 +244,13 @@ func reason(e *client.Error) string {
 		text = strings.TrimSuffix(fmt.Sprintf("%s (%s)", text, e.Code), " ()")
 	}
 	if text == "" {
-		return "it gave no reason"
+		return "no reason was given"
 	}
 	return text
 }
 
-// deepest is the cause at the end of a chain, which has the values; what wraps it says where in our code.
+// rootCause returns the innermost error in err's chain. The wrapping errors only describe the call
+// path, which does not help users.
 func deepest(err error) error {
 	for {
 		next := errors.Unwrap(err)
@@ -245,15 +261,16 @@ func deepest(err error) error {
 	}
 }
 
-// distrust says why the broker's certificate is not trusted, "" when that is not the reason of err.
+// certificateFailure explains why the broker's certificate was rejected. It returns "" if err is
+// not a certificate error.
 func distrust(err error) string {
 	var host x509.HostnameError
 	var invalid x509.CertificateInvalidError
 	switch {
 	case errors.As(err, new(x509.UnknownAuthorityError)):
-		return "none of the trusted certificates vouches for that of the broker"
+		return "the broker's certificate is not signed by a trusted CA"
 	case errors.As(err, &host):
-		return fmt.Sprintf("the broker's certificate is not for %s", host.Host)
+		return fmt.Sprintf("the broker's certificate is not valid for %s", host.Host)
 	case errors.As(err, &invalid) && invalid.Reason == x509.Expired:
 		return "the broker's certificate has expired, or the clock of this machine is wrong"
 	case errors.As(err, &invalid):
@@ -269,7 +286,7 @@ func quoteStream(name string) string {
 	return fmt.Sprintf("stream %q", name)
 }
 
-// quoted makes one word for a shell of a path.
+// shellQuote quotes path, if necessary, so that a shell treats it as a single word.
 func quoted(path string) string {
 	if !strings.ContainsAny(path, " \t'\"`$&|;<>()*?#~[]{}!\\") {
 		return path
@@ -277,10 +294,12 @@ func quoted(path string) string {
 	return "'" + strings.ReplaceAll(path, "'", `'\''`) + "'"
 }
 
-// asksAdmin finds the commands that ask the admin listener.
+// adminCommandPattern matches suggested commands that need the admin listener.
 var asksAdmin = regexp.MustCompile("`felix (stream |group |whoami|tenant |cache (?:ls|info|create))")
 
-// aimed gives the commands in a text the broker and the names that flags gave to this one, so that they are about the same.
+// addGlobalFlags adds the global flags of the current command line, except --token and --output, to
+// every felix command suggested in text. The suggested commands then address the same broker,
+// tenant and namespace.
 func (a *app) aimed(cmd *cobra.Command, text string) string {
 	if strings.HasSuffix(text, " --help`") {
 		return text
@@ -293,7 +312,8 @@ func (a *app) aimed(cmd *cobra.Command, text string) string {
 	}
 	if a.server != "" && a.admin == "" && asksAdmin.MatchString(text) {
 		if note, _, _ := a.development(reads); note.Admin == "" {
-			text = asksAdmin.ReplaceAllString(text, "`felix --admin HOST:PORT $1") + "; HOST:PORT is the admin listener of the broker"
+			text = asksAdmin.ReplaceAllString(text, "`felix --admin HOST:PORT $1") +
+				"; HOST:PORT is the broker's admin address"
 		}
 	}
 	return strings.ReplaceAll(text, "`felix ", "`felix"+flags+" ")

@@ -16,7 +16,7 @@ import (
 	"felix/broker/api"
 )
 
-// deadLetter is a record that a group has given up.
+// A deadLetter is a dead-lettered record as listed by the admin API.
 type deadLetter struct {
 	Shard         uint32  `json:"shard"`
 	Offset        uint64  `json:"offset"`
@@ -28,12 +28,16 @@ type deadLetter struct {
 }
 
 func (a *app) groupCommand() *cobra.Command {
-	return group("group", "Look after consumer groups: who has finished what of a stream", a.groupCreateCommand(), a.groupListCommand(),
-		a.groupDescribeCommand(), a.groupPollCommand(), a.groupSeekCommand(), a.groupRemoveCommand(), a.deadLettersCommand())
+	return group("group", "Manage consumer groups",
+		a.groupCreateCommand(), a.groupListCommand(), a.groupDescribeCommand(), a.groupPollCommand(),
+		a.groupSeekCommand(), a.groupRemoveCommand(), a.deadLettersCommand())
 }
 
-// onGroup is a command on a group of a stream.
-func (a *app) onGroup(use, short string, how access, run func(cmd *cobra.Command, c *adminClient, path, stream, group string) error) *cobra.Command {
+// groupSubcommand returns a command that takes a stream and a group as arguments. It passes the
+// group's REST path to run.
+func (a *app) onGroup(use, short string, how access,
+	run func(cmd *cobra.Command, c *adminClient, path, stream, group string) error,
+) *cobra.Command {
 	return &cobra.Command{
 		Use: use + " STREAM GROUP", Short: short, Args: withArgs(2, 2, "a stream and a group"),
 		Annotations: map[string]string{outputs: "table json yaml"}, ValidArgsFunction: a.completeStream,
@@ -47,7 +51,7 @@ func (a *app) groupCreateCommand() *cobra.Command {
 	var from string
 	var inFlight uint32
 	var delays []string
-	cmd := a.onGroup("create", "Create a consumer group, or change its settings", writes, func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{"group": name}
 		if err := startOf(cmd, "from", from, body); err != nil {
 			return err
@@ -65,26 +69,33 @@ func (a *app) groupCreateCommand() *cobra.Command {
 		}
 		text := "created group %s of stream %s at %s (%s)\n"
 		if status == http.StatusOK {
-			text = "group %s of stream %s exists already at %s (%s)\n"
+			text = "group %s of stream %s already exists at %s (%s)\n"
 		}
 		return a.print(made, text, name, stream, c.at, groupSettingsText(made))
-	})
-	cmd.Long = "Create makes a group that begins where --from says. The first consumer of a group makes it, too, with the oldest record.\n" +
-		"A group that exists stays where it is; its settings change as the flags say."
-	cmd.Example = "  felix group create orders mail --from latest --retry-delays 1s,10s,1m\n  felix group create orders ledger --max-in-flight 1"
+	}
+	cmd := a.onGroup("create", "Create a consumer group, or change its settings", writes, run)
+	cmd.Long = "Create a consumer group that starts at the position given by --from. A group is also created\n" +
+		"automatically by its first consumer, and then starts at the oldest record.\n" +
+		"If the group exists, its position is kept and only the given settings change."
+	cmd.Example = "  felix group create orders mail --from latest --retry-delays 1s,10s,1m\n" +
+		"  felix group create orders billing --max-in-flight 1"
 	flags := cmd.Flags()
-	flags.StringVar(&from, "from", "earliest", "where a new group begins: earliest, latest, an offset, a time (RFC 3339), or a time ago such as -10m")
-	flags.Uint32Var(&inFlight, "max-in-flight", 0, "unfinished records at a time, of each shard; 1 = one after the other in order, 0 = the broker's setting")
-	flags.StringSliceVar(&delays, "retry-delays", nil, "how long a record waits after its first, second, ... failed attempt (default 1s, doubling up to 1m)")
+	flags.StringVar(&from, "from", "earliest",
+		"start position: earliest, latest, an offset, a time (RFC 3339), or a relative time such as -10m")
+	flags.Uint32Var(&inFlight, "max-in-flight", 0,
+		"maximum unacknowledged records per shard; 1 processes them in order, 0 uses the broker's setting")
+	flags.StringSliceVar(&delays, "retry-delays", nil,
+		"redelivery delays after the first, second, ... failed attempt (default 1s, doubling up to 1m)")
 	return cmd
 }
 
-// startOf puts a place in a stream into the body of a request.
+// setPosition parses text, the value of the named flag, as a stream position and adds it to a
+// request body.
 func startOf(cmd *cobra.Command, flag, text string, body map[string]any) error {
 	o := subOptions{from: text}
 	switch ok := o.parseFrom(time.Now()); {
 	case !ok:
-		return usage(cmd, fmt.Sprintf("%s %q is not one of latest, earliest, an offset, a time such as 2026-01-31T12:00:00Z or a time ago such as -10m", flag, text))
+		return usage(cmd, fmt.Sprintf("invalid --%s %q; use %s", flag, text, positionSyntax))
 	case o.atOffset:
 		body["offset"] = o.offset
 	case !o.at.IsZero():
@@ -103,10 +114,10 @@ func groupSettingsText(g api.Group) string {
 	if len(g.RetryDelays) > 0 {
 		parts = append(parts, "retries after "+strings.Join(g.RetryDelays, ", "))
 	}
-	return cmp.Or(strings.Join(parts, "; "), "as the broker")
+	return cmp.Or(strings.Join(parts, "; "), "broker defaults")
 }
 
-// texts are the records for a table, under groupHead.
+// groupCountCells returns the table cells for the columns in groupCountHeaders.
 func groupCountTexts(g api.GroupCounts) []string {
 	age := "-"
 	if at := g.OldestTime; !at.IsZero() {
@@ -116,7 +127,7 @@ func groupCountTexts(g api.GroupCounts) []string {
 	return []string{number(g.Lag), number(g.InFlight), number(g.AwaitingRedelivery), age, number(g.DeadLetters), number(g.Lost)}
 }
 
-var groupHead = []string{"WAITING", "IN FLIGHT", "OWED", "OLDEST", "DEAD LETTERS", "LOST"}
+var groupHead = []string{"LAG", "IN FLIGHT", "TO REDELIVER", "OLDEST", "DEAD LETTERS", "LOST"}
 
 func (a *app) groupListCommand() *cobra.Command {
 	var noHeaders bool
@@ -124,8 +135,14 @@ func (a *app) groupListCommand() *cobra.Command {
 		Use:     "ls STREAM",
 		Aliases: []string{"list"},
 		Short:   "List the consumer groups of a stream",
-		Long: "Ls lists consumer groups and the records that they have not finished: WAITING were never handed out, IN FLIGHT are with a consumer or\n" +
-			"delayed, OWED are to be handed out again. OLDEST is the age of the oldest of them. LOST were taken by retention or damage before.",
+		Long: `List the consumer groups of a stream and their unacknowledged records.
+
+  LAG           records that have not been delivered yet
+  IN FLIGHT     records that are leased to a consumer or in a retry delay
+  TO REDELIVER  records that are awaiting redelivery
+  OLDEST        age of the oldest unacknowledged record
+  DEAD LETTERS  records that were dead-lettered
+  LOST          records lost to retention or corruption before they were acknowledged`,
 		Args:              withArgs(1, 1, "the name of a stream"),
 		Annotations:       map[string]string{outputs: lists},
 		ValidArgsFunction: a.completeStream,
@@ -133,10 +150,11 @@ func (a *app) groupListCommand() *cobra.Command {
 			c := a.adminClient(cmd, reads)
 			all, err := listAll[api.Group](cmd.Context(), c, a.streams(args[0])+"/groups", url.Values{})
 			if err != nil {
-				return explainRefusal(err, "the groups cannot be listed", "stream", args[0])
+				return explainRefusal(err, "cannot list groups", "stream", args[0])
 			}
 			if len(all) == 0 && !a.asData() {
-				_, err := fmt.Fprintf(a.stderr, "No groups of stream %s at %s. Create one: `felix group create %[1]s mail`\n", args[0], c.at)
+				_, err := fmt.Fprintf(a.stderr,
+					"No groups of stream %s at %s. Create one: `felix group create %[1]s mail`\n", args[0], c.at)
 				return err
 			}
 			return printList(a, all, append([]string{"GROUP"}, groupHead...), 0, noHeaders, func(g api.Group) []string {
@@ -144,12 +162,12 @@ func (a *app) groupListCommand() *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "leave the heading out")
+	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "omit the header row")
 	return cmd
 }
 
 func (a *app) groupDescribeCommand() *cobra.Command {
-	return a.onGroup("describe", "Show where a consumer group stands in each shard", reads, func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		var g api.Group
 		if _, err := c.do(cmd.Context(), http.MethodGet, path, nil, &g); err != nil {
 			return explainGroup(err, "was not found", stream, name)
@@ -157,22 +175,30 @@ func (a *app) groupDescribeCommand() *cobra.Command {
 		if a.asData() {
 			return a.printData(g)
 		}
-		if err := printTable(a.stdout, nil, [][]string{{"group", g.Group}, {"stream", stream}, {"broker", c.at}, {"settings", groupSettingsText(g)}}); err != nil {
+		summary := [][]string{
+			{"group", g.Group}, {"stream", stream}, {"broker", c.at}, {"settings", groupSettingsText(g)},
+		}
+		if err := printTable(a.stdout, nil, summary); err != nil {
 			return err
 		}
 		var rows [][]string
 		for _, s := range g.Shards {
-			rows = append(rows, append([]string{strconv.Itoa(int(s.Shard)), strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10)}, groupCountTexts(s.GroupCounts)...))
+			row := []string{
+				strconv.Itoa(int(s.Shard)), strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10),
+			}
+			rows = append(rows, append(row, groupCountTexts(s.GroupCounts)...))
 		}
 		if len(rows) > 1 {
 			rows = append(rows, append([]string{"all", "", ""}, groupCountTexts(g.GroupCounts)...))
 		}
 		fmt.Fprintln(a.stdout)
 		return printTable(a.stdout, append([]string{"SHARD", "POSITION", "TAIL"}, groupHead...), rows)
-	})
+	}
+	return a.onGroup("describe", "Show a consumer group's position and lag in each shard", reads, run)
 }
 
-// explainGroup is explainRefusal about a group.
+// explainGroup is like explainRejection for a consumer group. outcome completes the summary, as in
+// "was not removed".
 func explainGroup(err error, what, stream, group string) error {
 	err = explainRefusal(err, fmt.Sprintf("group %q of stream %q %s", group, stream, what), "stream", stream)
 	if p, ok := errors.AsType[*problem](err); ok && strings.HasPrefix(p.why, "group ") {
@@ -184,7 +210,7 @@ func explainGroup(err error, what, stream, group string) error {
 func (a *app) groupSeekCommand() *cobra.Command {
 	var to string
 	var shard uint32
-	cmd := a.onGroup("seek", "Have a consumer group go on somewhere else", writes, func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{}
 		if err := startOf(cmd, "to", to, body); err != nil {
 			return err
@@ -196,20 +222,22 @@ func (a *app) groupSeekCommand() *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/seek", body, &g); err != nil {
 			return explainGroup(err, "was not moved", stream, name)
 		}
-		return a.print(g, "group %s of stream %s goes on at %s; records that wait for it: %s\n", name, stream, to, humanize.Comma(int64(g.Lag)))
-	})
-	cmd.Long = "Seek moves a group. What its consumers hold is theirs no more; dead letters stay."
+		return a.print(g, "moved group %s of stream %s to %s; lag: %s\n", name, stream, to, humanize.Comma(int64(g.Lag)))
+	}
+	cmd := a.onGroup("seek", "Move a consumer group to another position", writes, run)
+	cmd.Long = "Move a consumer group to another position. Its consumers lose their leases; dead letters are kept."
 	cmd.Example = "  felix group seek orders mail --to latest\n  felix group seek orders mail --to -2h"
-	cmd.Flags().StringVar(&to, "to", "", "latest, earliest, an offset (on several shards with --shard), a time (RFC 3339), or a time ago such as -10m")
+	cmd.Flags().StringVar(&to, "to", "", "new position: "+positionHelp)
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "only this shard (default all)")
 	return cmd
 }
 
 func (a *app) groupRemoveCommand() *cobra.Command {
 	var yes bool
-	cmd := a.onGroup("rm", "Remove a consumer group with its dead letters", writes, func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		if !yes {
-			if err := a.confirm(cmd, name, fmt.Sprintf("group %s of stream %s at %s with its dead letters", name, stream, c.at)); err != nil {
+			target := fmt.Sprintf("group %s of stream %s at %s with its dead letters", name, stream, c.at)
+			if err := a.confirm(cmd, name, target); err != nil {
 				return err
 			}
 		}
@@ -220,32 +248,38 @@ func (a *app) groupRemoveCommand() *cobra.Command {
 			Removed string `json:"removed"`
 			Broker  string `json:"broker"`
 		}{name, c.at}, "removed group %s of stream %s at %s\n", name, stream, c.at)
-	})
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask")
+	}
+	cmd := a.onGroup("rm", "Remove a consumer group and its dead letters", writes, run)
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	return cmd
 }
 
 func (a *app) deadLettersCommand() *cobra.Command {
-	ls := a.onGroup("ls", "List the records that a group has given up", reads, func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		all, err := listAll[deadLetter](cmd.Context(), c, path+"/dead-letters", url.Values{})
 		if err != nil {
-			return explainGroup(err, "has no list of dead letters", stream, name)
+			return explainGroup(err, "could not be read", stream, name)
 		}
 		if len(all) == 0 && !a.asData() {
 			_, err := fmt.Fprintf(a.stderr, "No dead letters of group %s of stream %s at %s\n", name, stream, c.at)
 			return err
 		}
-		return printList(a, all, []string{"SHARD", "OFFSET", "ATTEMPTS", "REASON", "TIME", "PAYLOAD"}, 0, false, func(d deadLetter) []string {
-			return []string{strconv.Itoa(int(d.Shard)), strconv.FormatUint(d.Offset, 10), strconv.Itoa(int(d.Attempts)), cmp.Or(d.Reason, "-"),
-				cmp.Or(d.Time, "-"), d.beginning()}
+		head := []string{"SHARD", "OFFSET", "ATTEMPTS", "REASON", "TIME", "PAYLOAD"}
+		return printList(a, all, head, 0, false, func(d deadLetter) []string {
+			return []string{
+				strconv.Itoa(int(d.Shard)), strconv.FormatUint(d.Offset, 10), strconv.Itoa(int(d.Attempts)),
+				cmp.Or(d.Reason, "-"), cmp.Or(d.Time, "-"), d.beginning(),
+			}
 		})
-	})
+	}
+	ls := a.onGroup("ls", "List a consumer group's dead letters", reads, run)
 	ls.Annotations[outputs] = lists
-	return group("dead-letters", "Look at the records that a consumer group has given up, and settle them", ls,
-		a.unlistCommand("redrive", "Hand dead letters out again", "redriven"), a.unlistCommand("discard", "Forget dead letters", "discarded"))
+	return group("dead-letters", "List, redrive or discard a consumer group's dead letters", ls,
+		a.unlistCommand("redrive", "Redeliver dead letters to the group", "redrove"),
+		a.unlistCommand("discard", "Discard dead letters", "discarded"))
 }
 
-// beginning is as much of the payload as a table has room for.
+// payloadPreview returns the payload, truncated to fit a table cell.
 func (d *deadLetter) beginning() string {
 	const most = 60
 	if d.Payload == nil {
@@ -258,7 +292,8 @@ func (d *deadLetter) beginning() string {
 	return string(text)
 }
 
-// unlistCommand takes dead letters off the list.
+// resolveDeadLettersCommand returns the redrive or the discard command. done is the verb for the
+// success message.
 func (a *app) unlistCommand(verb, short, done string) *cobra.Command {
 	var all bool
 	var shard uint32
@@ -266,7 +301,7 @@ func (a *app) unlistCommand(verb, short, done string) *cobra.Command {
 	cmd := a.onGroup(verb, short, writes, func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{"all": true}
 		if one := cmd.Flags().Changed("offset"); one == all {
-			return usage(cmd, "give --offset with --shard for one dead letter, or --all")
+			return usage(cmd, "specify either --all, or --offset and --shard for a single dead letter")
 		} else if one {
 			body = map[string]any{"shard": shard, "offset": offset}
 		} else if cmd.Flags().Changed("shard") {
@@ -276,13 +311,13 @@ func (a *app) unlistCommand(verb, short, done string) *cobra.Command {
 			Changed int `json:"changed"`
 		}
 		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/dead-letters/"+verb, body, &changed); err != nil {
-			return explainGroup(err, "keeps its dead letters", stream, name)
+			return explainGroup(err, "was not changed", stream, name)
 		}
 		return a.print(changed, "%s %s of group %s\n", done, count(changed.Changed, "dead letter"), name)
 	})
 	flags := cmd.Flags()
-	flags.BoolVar(&all, "all", false, "all of them")
-	flags.Uint64Var(&offset, "offset", 0, "the one with this offset")
-	flags.Uint32Var(&shard, "shard", 0, "of this shard")
+	flags.BoolVar(&all, "all", false, "select all dead letters")
+	flags.Uint64Var(&offset, "offset", 0, "select the dead letter at this offset")
+	flags.Uint32Var(&shard, "shard", 0, "select only dead letters in this shard")
 	return cmd
 }

@@ -9,7 +9,7 @@ import (
 	"felix/broker"
 )
 
-// TestGroupStory uses a consumer group, and compares every output.
+// TestGroupScenario runs consumer group commands and compares their output with a golden file.
 func TestGroupStory(t *testing.T) {
 	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	var text strings.Builder
@@ -31,7 +31,7 @@ func TestGroupStory(t *testing.T) {
 	golden(t, "groups.txt", f.anonymous(text.String()))
 }
 
-// TestConsume has commands work off records, one of which fails every time.
+// TestConsume runs a handler that always fails on one record, which must then be dead-lettered.
 func TestConsume(t *testing.T) {
 	f := newFixture(t, broker.Config{Groups: broker.GroupLimits{MaxAttempts: 3}})
 	f.ok("", "pub", "jobs", "a", "bad", "c")

@@ -16,10 +16,10 @@ import (
 )
 
 func (a *app) issuerCommand() *cobra.Command {
-	return group("issuer", "Trust the tokens of identity providers", a.issuerAddCommand(),
-		verb("test URL [TOKEN-FILE]", "Fetch a provider's keys now, and say whom a token of it stands for", 1, a.testIssuer),
+	return group("issuer", "Manage trusted identity providers", a.issuerAddCommand(),
+		verb("test URL [TOKEN-FILE]", "Fetch a provider's keys, and show the identity in one of its tokens", 1, a.testIssuer),
 		listVerb("List the issuers of the tenant", a.listIssuers),
-		verb("rm URL", "Stop trusting a provider; its people are cut off at once", 1, a.removeIssuer))
+		verb("rm URL", "Stop trusting a provider; its users lose access immediately", 1, a.removeIssuer))
 }
 
 func (a *app) issuerPath(issuer string) string {
@@ -29,13 +29,15 @@ func (a *app) issuerPath(issuer string) string {
 func (a *app) issuerAddCommand() *cobra.Command {
 	var i rbac.Issuer
 	var keysFile string
-	cmd := verb("add URL", "Trust a provider, or correct how", 1, func(cmd *cobra.Command, args []string) (err error) {
-		if i.URL = args[0]; keysFile != "" {
-			if i.JWKS, err = os.ReadFile(keysFile); err != nil {
+	cmd := verb("add URL", "Trust an identity provider, or update its settings", 1, func(cmd *cobra.Command, args []string) (err error) {
+		i.URL = args[0]
+		if keysFile != "" {
+			i.JWKS, err = os.ReadFile(keysFile)
+			if err != nil {
 				return err
 			}
 			if !json.Valid(i.JWKS) {
-				return usage(cmd, fmt.Sprintf("jwks-file is %q, which holds no JSON", keysFile))
+				return usage(cmd, fmt.Sprintf("--jwks-file %q does not contain valid JSON", keysFile))
 			}
 		}
 		if err := a.checkWayBack(cmd); err != nil {
@@ -46,21 +48,22 @@ func (a *app) issuerAddCommand() *cobra.Command {
 	})
 	cmd.Example = "  felix issuer add https://id.example.org/realms/staff --audience felix --groups-claim groups"
 	f := cmd.Flags()
-	f.StringSliceVar(&i.Audiences, "audience", nil, "what its tokens for felix have as aud")
-	f.StringVar(&i.Claims.Subject, "subject-claim", "", "claim that says who somebody is (default \"sub\")")
-	f.StringVar(&i.Claims.Groups, "groups-claim", "", "claim with the groups; a path has dots, as realm_access.roles")
-	f.StringVar(&i.Console.ClientID, "console-client-id", "", "public client there as which the console signs people in")
-	f.StringVar(&i.Console.Scopes, "console-scopes", "", "what the console asks it for (default \"openid\")")
-	f.StringVar(&i.DiscoveryURL, "discovery-url", "", "its discovery document, where that is not below URL")
-	f.StringVar(&i.JWKSURL, "jwks-url", "", "its keys, where it has no discovery document")
-	f.StringVar(&keysFile, "jwks-file", "", "file with its public keys, where the broker cannot ask it")
+	f.StringSliceVar(&i.Audiences, "audience", nil, "accepted values of the aud claim")
+	f.StringVar(&i.Claims.Subject, "subject-claim", "", "claim that identifies the user (default \"sub\")")
+	f.StringVar(&i.Claims.Groups, "groups-claim", "", "claim that lists the user's groups; may be a path such as realm_access.roles")
+	f.StringVar(&i.Console.ClientID, "console-client-id", "", "ID of the public OAuth client that the console uses for sign-in")
+	f.StringVar(&i.Console.Scopes, "console-scopes", "", "OAuth scopes that the console requests (default \"openid\")")
+	f.StringVar(&i.DiscoveryURL, "discovery-url", "", "URL of the discovery document, if it is not at the standard location")
+	f.StringVar(&i.JWKSURL, "jwks-url", "", "URL of the provider's keys, if it has no discovery document")
+	f.StringVar(&keysFile, "jwks-file", "", "file with the provider's public keys, if the broker cannot reach the provider")
 	return cmd
 }
 
 func (a *app) testIssuer(cmd *cobra.Command, args []string) (err error) {
 	var token []byte
 	if len(args) > 1 {
-		if token, err = os.ReadFile(args[1]); err != nil {
+		token, err = os.ReadFile(args[1])
+		if err != nil {
 			return err
 		}
 	}

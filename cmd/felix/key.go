@@ -15,24 +15,26 @@ import (
 )
 
 func (a *app) keyCommand() *cobra.Command {
-	return group("key", "Make and remove API keys", a.keyCreateCommand(),
+	return group("key", "Manage API keys", a.keyCreateCommand(),
 		listVerb("List the keys of the tenant", a.listKeys),
 		a.keyRotateCommand(),
-		verb("rm NAME", "Remove a key with its rights; its clients are cut off at once", 1, a.removeKey))
+		verb("rm NAME", "Remove a key and its permissions; its clients lose access immediately", 1, a.removeKey))
 }
 
-// keyOptions are the flags of what gives a key a secret.
+// keyOptions holds the flags that `key create` and `key rotate` share.
 type keyOptions struct {
 	out  string
 	days uint16
 }
 
 func (o *keyOptions) addFlags(cmd *cobra.Command) {
-	cmd.Flags().StringVar(&o.out, "out", "", "file for the key, which only you can read; without it standard output")
-	cmd.Flags().Uint16Var(&o.days, "days", 90, "how long the key is good; 0 is for ever")
+	cmd.Flags().StringVar(&o.out, "out", "", "write the key to this file, readable only by you (default: standard output)")
+	cmd.Flags().Uint16Var(&o.days, "days", 90, "days until the key expires; 0 means never")
 }
 
-// issueKey has the broker make a secret, which is shown this once. finish may refuse the key before anybody has it.
+// issueKey requests a new secret from the broker and prints it or writes it to a file. The secret
+// cannot be retrieved later. finish runs before the secret is output; if it fails, the secret is
+// discarded.
 func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, finish func() error) error {
 	var key api.Key
 	body["expires_in_seconds"] = int64(o.days) * 24 * 3600
@@ -41,7 +43,7 @@ func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, f
 			return nil, err
 		}
 		if !key.OldExpiresAt.IsZero() {
-			fmt.Fprintf(a.stderr, "felix: the old secret opens streams until %s\n", endText(key.OldExpiresAt))
+			fmt.Fprintf(a.stderr, "felix: the old secret is accepted until %s\n", endText(key.OldExpiresAt))
 		}
 		return []byte(key.Key), finish()
 	}
@@ -50,11 +52,11 @@ func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, f
 		return a.report(err, key, "%s\n", key.Key)
 	}
 	if info, err := os.Lstat(o.out); err == nil && !info.Mode().IsRegular() {
-		return usage(cmd, fmt.Sprintf("out is %q, which is no plain file", o.out))
+		return usage(cmd, fmt.Sprintf("--out %q is not a regular file", o.out))
 	}
 	if old, _ := os.ReadFile(o.out); len(old) > 0 {
 		if tenant, name, _, _ := api.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
-			return usage(cmd, fmt.Sprintf("out is %q, which holds something else than this key; give another file", o.out))
+			return usage(cmd, fmt.Sprintf("--out %q exists and does not contain this key; choose another file", o.out))
 		}
 	}
 	err := writeSecret(o.out, issue)
@@ -67,7 +69,7 @@ func (a *app) keyCreateCommand() *cobra.Command {
 	var o keyOptions
 	var on objectOptions
 	var roles []string
-	cmd := verb("create NAME", "Make an API key; the first one makes the broker ask everybody for a token", 1,
+	cmd := verb("create NAME", "Create an API key; the first key turns on authentication for all clients", 1,
 		func(cmd *cobra.Command, args []string) error {
 			var all []right
 			for _, role := range roles {
@@ -78,7 +80,7 @@ func (a *app) keyCreateCommand() *cobra.Command {
 				all = append(all, more...)
 			}
 			if len(roles) == 0 && on != (objectOptions{}) {
-				return usage(cmd, "give a --role that says what the key may do there")
+				return usage(cmd, "--stream, --cache and --object require --role")
 			}
 			if err := a.checkWayBack(cmd); err != nil {
 				return err
@@ -92,13 +94,14 @@ func (a *app) keyCreateCommand() *cobra.Command {
 		})
 	cmd.Example = "  felix key create shop --role publisher --stream orders --out shop.key\n" +
 		"  felix key create ann --role admin --out ann.key"
-	cmd.Flags().StringSliceVar(&roles, "role", nil, "what it may do, as with felix access grant: "+standardRoles)
+	cmd.Flags().StringSliceVar(&roles, "role", nil, "roles or actions to grant, as in felix access grant: "+standardRoles)
 	o.addFlags(cmd)
 	on.addFlags(cmd)
 	return cmd
 }
 
-// checkWayBack refuses to make the first identity over the network: the next request would need a token.
+// checkLockout returns an error if the caller is anonymous. Creating the first identity turns on
+// authentication, which would lock such a caller out of the next request.
 func (a *app) checkWayBack(cmd *cobra.Command) error {
 	var who api.Caller
 	err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
@@ -106,21 +109,22 @@ func (a *app) checkWayBack(cmd *cobra.Command) error {
 		return err
 	}
 	return &problem{
-		exitUsage, "nothing was changed", "this broker asks for no token yet; with its first identity it will, also of you",
-		"the same command on the broker's machine with `--admin DATA/admin.sock`, DATA being its data directory",
+		exitUsage, "nothing was changed",
+		"authentication is off, and adding the first identity would turn it on and lock you out",
+		"run the command on the broker's machine with `--admin DATA/admin.sock`, where DATA is its data directory",
 	}
 }
 
 func (a *app) keyRotateCommand() *cobra.Command {
 	var o keyOptions
 	var overlap time.Duration
-	cmd := verb("rotate NAME", "Give a key another secret; its rights stay", 1,
+	cmd := verb("rotate NAME", "Replace a key's secret and keep its permissions", 1,
 		func(cmd *cobra.Command, args []string) error {
 			body := map[string]any{"name": args[0], "old_expires_in_seconds": int64(overlap.Seconds())}
 			return a.issueKey(cmd, &o, body, func() error { return nil })
 		})
 	cmd.Flags().DurationVar(&overlap, "overlap", time.Hour,
-		"how long the old secret opens streams; 0 cuts its clients off at once")
+		"how long the old secret is still accepted; 0 revokes it immediately")
 	o.addFlags(cmd)
 	return cmd
 }
@@ -137,6 +141,6 @@ func (a *app) listKeys(cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	return printRows(a, cmd, keys, "No keys in tenant "+a.tenant+". Make one: `felix key create shop --role publisher`",
+	return printRows(a, cmd, keys, "No keys in tenant "+a.tenant+". Create one: `felix key create shop --role publisher`",
 		"NAME PRINCIPAL EXPIRES", func(k api.Key) []string { return []string{k.Name, k.Principal, endText(k.ExpiresAt)} })
 }

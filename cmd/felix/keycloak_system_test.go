@@ -14,7 +14,8 @@ import (
 	"felix/broker"
 )
 
-// TestKeycloak asks a Keycloak that .ci/keycloak has started, and then changes its keys and groups.
+// TestKeycloak uses the Keycloak that .ci/keycloak has started, and then changes its keys and
+// groups.
 func TestKeycloak(t *testing.T) {
 	base := os.Getenv("FELIX_KEYCLOAK")
 	if base == "" {

@@ -12,7 +12,8 @@ import (
 	"felix/broker"
 )
 
-// A recording is what Keycloak has given out for testdata/keycloak-realm.json. Its private keys are gone with it.
+// A recording holds the public keys and tokens that Keycloak issued for
+// testdata/keycloak-realm.json. The private keys were not kept.
 type recording struct {
 	At                    time.Time
 	Issuer                string
@@ -49,7 +50,8 @@ func TestRecordedKeycloak(t *testing.T) {
 	r.check(t, host, ann)
 }
 
-// withIssuer starts a broker that asks for tokens, and returns its owner and somebody who has a context for it.
+// withIssuer starts a broker that requires tokens. It returns the broker's owner and a remote user
+// with a context for it.
 func withIssuer(t *testing.T, config broker.Config, issuer string) (host, ann user) {
 	config.Auth = broker.AuthTokens
 	b := newFixture(t, config).broker

@@ -24,12 +24,13 @@ import (
 // maxDiscoveryBytes limits the discovery document that is read from an identity provider.
 const maxDiscoveryBytes = 256 << 20
 
-// A login is what a context keeps of a visit to an identity provider.
+// A login holds the identity provider settings and the tokens that `felix login` saves in a
+// context.
 type login struct {
 	Issuer       string                `json:"issuer"`
 	ClientID     string                `json:"client_id"`
 	Scopes       string                `json:"scopes"`
-	RefreshToken string                `json:"refresh_token"` // of felix
+	RefreshToken string                `json:"refresh_token"` // issued by felix, not by the provider
 	Tokens       map[string]savedToken `json:"tokens"`        // by audience
 }
 
@@ -38,9 +39,11 @@ type savedToken struct {
 	RenewAt time.Time `json:"renew_at"`
 }
 
-// take keeps an answer. Its token is used for half of its life.
+// storeTokens saves a token response. The access token is due for renewal after half of its
+// lifetime.
 func (l *login) take(audience string, t *api.Tokens) {
-	if l.RefreshToken = t.RefreshToken; l.Tokens == nil {
+	l.RefreshToken = t.RefreshToken
+	if l.Tokens == nil {
 		l.Tokens = map[string]savedToken{}
 	}
 	l.Tokens[audience] = savedToken{t.FelixToken, time.Now().Add(time.Duration(t.ExpiresIn) * time.Second / 2)}
@@ -50,8 +53,8 @@ func (l *login) isFresh(audience string) bool { return time.Now().Before(l.Token
 
 func (a *app) hasCredential() bool { return a.token != "" || a.keyFile != "" || a.login.Load() != nil }
 
-// tokenFor returns what the user shows to a broker or to its admin listener, "" for nothing. It may be called from any
-// goroutine.
+// tokenFor returns the user's token for audience, or "" if the user has no credential. It refreshes
+// a saved login if necessary, and is safe for concurrent use.
 func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 	l := a.login.Load()
 	switch {
@@ -65,16 +68,17 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 	}
 	err := a.changeContexts(func(s *savedContexts) error {
 		ended := &problem{
-			exitDenied, "you are not logged in", "the login of context " + a.context + " has ended", "`felix login`",
+			exitDenied, "you are not logged in", "the login of context " + a.context + " has expired or was revoked", "`felix login`",
 		}
 		c := s.All[a.context]
 		if c == nil || c.Login == nil {
 			return ended
 		}
-		if l = c.Login; l.isFresh(audience) { // another command was faster
+		l = c.Login
+		if l.isFresh(audience) { // another process has already refreshed it
 			return nil
 		}
-		// The answer is awaited even if the command ends: the token that was sent is spent.
+		// Wait for the response even if ctx ends, because the refresh token can be used only once.
 		tokens, err := a.getTokens(context.WithoutCancel(ctx), c.Tenant, "refresh", "",
 			map[string]string{"refresh_token": l.RefreshToken, "audience": audience})
 		if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusForbidden {
@@ -90,7 +94,7 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 	return l.Tokens[audience].Text, nil
 }
 
-// getTokens asks for an exchange or a refresh.
+// requestTokens calls the tenant's token endpoint. operation is "exchange" or "refresh".
 func (a *app) getTokens(ctx context.Context, tenant, how, bearer string, body any) (*api.Tokens, error) {
 	c, tokens := a.adminClient(a.root, writes), new(api.Tokens)
 	c.client.Token = api.StaticToken(bearer)
@@ -100,11 +104,11 @@ func (a *app) getTokens(ctx context.Context, tenant, how, bearer string, body an
 
 func (a *app) loginCommand() *cobra.Command {
 	var asked login
-	cmd := verb("login", "Say who you are in the context: by an identity provider, or by a key file", 0,
+	cmd := verb("login", "Log in to the current context with an identity provider or a key file", 0,
 		func(cmd *cobra.Command, _ []string) (err error) {
 			if a.context == "" {
 				return &problem{
-					exitUsage, "a login is kept in a context", "none is in use, or --server or --admin name another broker",
+					exitUsage, "login requires a context", "no context is in use, or --server or --admin overrides it",
 					"`felix context add --help`",
 				}
 			}
@@ -131,22 +135,23 @@ func (a *app) loginCommand() *cobra.Command {
 				return err
 			})
 			return a.report(err, map[string]string{"context": a.context, "tenant_id": a.tenant},
-				"logged in to tenant %s of context %s; `felix whoami` says as whom\n", a.tenant, a.context)
+				"logged in to tenant %s of context %s; `felix whoami` shows your identity\n", a.tenant, a.context)
 		})
 	cmd.Example = "  felix login --issuer https://id.example.org/realms/staff --client-id felix-cli\n" +
-		"  felix login                      # as the last time\n  felix login --key-file shop.key"
+		"  felix login                      # reuse the previous provider\n  felix login --key-file shop.key"
 	cmd.Flags().StringVar(&asked.Issuer, "issuer", "", "URL of the identity provider")
-	cmd.Flags().StringVar(&asked.ClientID, "client-id", "", "public client there that may use the device flow")
-	cmd.Flags().StringVar(&asked.Scopes, "scopes", "", "what to ask it for, with spaces between (default \"openid\")")
+	cmd.Flags().StringVar(&asked.ClientID, "client-id", "", "ID of a public OAuth client that allows the device flow")
+	cmd.Flags().StringVar(&asked.Scopes, "scopes", "", "space-separated OAuth scopes to request (default \"openid\")")
 	return cmd
 }
 
-// logIn has the user visit the provider, and exchanges what that gives.
+// logIn runs the provider's device flow and exchanges the resulting token for felix tokens.
 func (a *app) logIn(cmd *cobra.Command, l *login) error {
 	last := cmp.Or(a.login.Load(), new(login))
 	l.Issuer, l.ClientID = cmp.Or(l.Issuer, last.Issuer), cmp.Or(l.ClientID, last.ClientID)
-	if l.Scopes = cmp.Or(l.Scopes, last.Scopes, "openid"); l.Issuer == "" || l.ClientID == "" {
-		return usage(cmd, "give --issuer and --client-id, or --key-file")
+	l.Scopes = cmp.Or(l.Scopes, last.Scopes, "openid")
+	if l.Issuer == "" || l.ClientID == "" {
+		return usage(cmd, "specify either --issuer and --client-id, or --key-file")
 	}
 	if err := a.adminClient(cmd, writes).err; err != nil {
 		return err
@@ -154,11 +159,12 @@ func (a *app) logIn(cmd *cobra.Command, l *login) error {
 	given, err := a.deviceFlow(cmd.Context(), l)
 	if err != nil {
 		return &problem{
-			exitDenied, "the identity provider has given no token", err.Error(),
-			"the same command with the --issuer and --client-id of a public client that may use the device flow",
+			exitDenied, "the identity provider did not issue a token", err.Error(),
+			"check that --issuer and --client-id name a public client that allows the device flow",
 		}
 	}
-	// Which of the two is a JWT for the broker depends on the provider.
+	// Depending on the provider, the broker accepts either the access token or the ID token, so try
+	// both.
 	tokens, err := a.getTokens(cmd.Context(), a.tenant, "exchange", given.AccessToken, nil)
 	if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusUnauthorized {
 		if id, _ := given.Extra("id_token").(string); id != "" {
@@ -166,8 +172,8 @@ func (a *app) logIn(cmd *cobra.Command, l *login) error {
 		}
 	}
 	if r, ok := errors.AsType[*api.Error](err); ok {
-		p := rejectionProblem(r, "the broker has not taken the provider's token")
-		p.next = "the same command again, once an administrator has seen the line above"
+		p := rejectionProblem(r, "the broker rejected the provider's token")
+		p.next = "send the line above to an administrator, then retry"
 		return p
 	}
 	l.take(api.AudienceBroker, tokens)
@@ -176,7 +182,8 @@ func (a *app) logIn(cmd *cobra.Command, l *login) error {
 	return err
 }
 
-// deviceFlow gets a token by RFC 8628. It waits for the user as long as the provider does.
+// deviceFlow obtains a token through the OAuth device authorization grant (RFC 8628). It blocks
+// until the user approves the request or the provider's code expires.
 func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 	web := &http.Client{
 		Timeout:   adminTimeout,
@@ -198,7 +205,7 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 		Token  string `json:"token_endpoint"`
 	}
 	if json.NewDecoder(io.LimitReader(response.Body, maxDiscoveryBytes)).Decode(&document) != nil || document.Device == "" {
-		return nil, fmt.Errorf("%s (%s) names no device_authorization_endpoint", where, response.Status)
+		return nil, fmt.Errorf("%s (%s) has no device_authorization_endpoint", where, response.Status)
 	}
 	if err := cmp.Or(rbac.CheckURL(document.Device), rbac.CheckURL(document.Token)); err != nil {
 		return nil, err
@@ -216,7 +223,7 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 }
 
 func (a *app) whoamiCommand() *cobra.Command {
-	return verb("whoami", "Show who the broker takes you for, and what you may do", 0,
+	return verb("whoami", "Show your identity and permissions", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			var who api.Caller
 			err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
@@ -227,17 +234,17 @@ func (a *app) whoamiCommand() *cobra.Command {
 func callerText(who *api.Caller) string {
 	var text strings.Builder
 	line := func(name, value string) { fmt.Fprintf(&text, "%-11s %s\n", name, oneLine(value)) }
-	line("principal", cmp.Or(who.Principal, "anybody: this broker asks for no token"))
+	line("principal", cmp.Or(who.Principal, "anonymous (authentication is off)"))
 	line("tenant", cmp.Or(who.TenantID, "all"))
 	for _, group := range who.Groups {
 		line("group", group)
 	}
 	line("expires", endText(who.ExpiresAt))
 	for _, r := range who.Rules {
-		line("may", fmt.Sprintf("%s on %s, as %s", r.Action, r.Object, cmp.Or(r.Subject, "anybody")))
+		line("permission", fmt.Sprintf("%s on %s, as %s", r.Action, r.Object, cmp.Or(r.Subject, "anonymous")))
 	}
 	if len(who.Rules) == 0 {
-		line("may", "nothing")
+		line("permission", "none")
 	}
 	for _, p := range who.LimitedTo {
 		line("limited to", string(p))

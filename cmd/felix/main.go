@@ -36,28 +36,30 @@ func main() {
 	}))
 }
 
-// surroundings is what a run of the command has around it.
+// A processEnv holds the arguments, environment and standard streams of the process. Tests
+// substitute their own.
 type surroundings struct {
 	args, environ  []string
 	stdin          io.Reader
 	stdout, stderr io.Writer
-	terminal       bool                                 // stdin and stderr are one: a person can be asked
-	restart        func(timerSlack time.Duration) error // is as affinity.RestartWithTimerSlack
-	systemRoot     string                               // before /proc, /sys and /etc; empty but in tests
+	terminal       bool // stdin and stderr are terminals, so prompts are possible
+	// affinity.RestartWithTimerSlack outside tests
+	restart    func(timerSlack time.Duration) error
+	systemRoot string // prefix for /proc, /sys and /etc; set only in tests
 }
 
-// app is one run of the command: its surroundings and the global flags.
+// An app holds the state of one invocation: the process environment and the global flags.
 type app struct {
 	surroundings
 	context, server, admin, ca, transport, tenant, namespace, token, keyFile, output string
 
 	root  *cobra.Command
-	which sync.Once             // says which of several brokers is meant
-	login atomic.Pointer[login] // of the context, where that is the credential
-	over  client.Transport      // what transport says
+	which sync.Once             // reports once which of several local brokers was chosen
+	login atomic.Pointer[login] // the context's login, if that is the credential in use
+	over  client.Transport      // parsed value of --transport
 
-	// readerMayLeave is set by commands that print until they are stopped. For them, a reader that
-	// closes the pipe is a normal end.
+	// allowClosedPipe is set by commands that print until they are stopped. They exit normally if
+	// the reader closes the pipe.
 	readerMayLeave bool
 }
 
@@ -87,7 +89,8 @@ func run(ctx context.Context, s surroundings) int {
 	return p.code
 }
 
-// global is a flag that every command has, with its twins in the environment; the first that is set counts.
+// A globalFlag is a flag that every command accepts. If the flag is absent, the first variable in
+// env that is set provides its value.
 type global struct {
 	name, short, help string
 	env               []string
@@ -96,27 +99,30 @@ type global struct {
 
 func (a *app) globals() []global {
 	return []global{
-		{"context", "", "saved broker and credential, instead of the one in use", []string{"FELIX_CLI_CONTEXT"}, &a.context},
-		{"server", "", "broker, HOST:PORT, or several of one cluster with commas", []string{"FELIX_SERVER", "FELIX_BROKERS"}, &a.server},
-		{"admin", "", "admin listener of the broker: HOST:PORT, a URL, or its socket",
+		{"context", "", "saved context to use instead of the current context", []string{"FELIX_CLI_CONTEXT"}, &a.context},
+		{"server", "", "broker address as HOST:PORT, or a comma-separated list for a cluster",
+			[]string{"FELIX_SERVER", "FELIX_BROKERS"}, &a.server},
+		{"admin", "", "broker's admin address: HOST:PORT, a URL or a socket path",
 			[]string{"FELIX_ADMIN"}, &a.admin},
-		{"ca", "", "PEM file with the certificates to trust", []string{"FELIX_CA_FILE"}, &a.ca},
+		{"ca", "", "PEM file with the CA certificates to trust", []string{"FELIX_CA_FILE"}, &a.ca},
 		{"transport", "", "transport to the broker: auto, tcp or quic", []string{"FELIX_TRANSPORT"}, &a.transport},
 		{"tenant", "", "tenant (default \"default\")", []string{"FELIX_AUTH_TENANT"}, &a.tenant},
 		{"namespace", "n", "namespace (default \"default\")", []string{"FELIX_NAMESPACE"}, &a.namespace},
-		{"token", "", "API key or token; other users see it in the list of processes",
+		{"token", "", "API key or token; visible to other users in the process list",
 			[]string{"FELIX_AUTH_TOKEN"}, &a.token},
 		{"key-file", "", "file with an API key or token", []string{"FELIX_AUTH_TOKEN_FILE"}, &a.keyFile},
-		{"output", "o", "output: table, json or yaml; of lists also wide or csv, of sub raw or json", []string{"FELIX_OUTPUT"}, &a.output},
+		{"output", "o", "output format: table, json or yaml; lists also support wide and csv; sub uses raw or json",
+			[]string{"FELIX_OUTPUT"}, &a.output},
 	}
 }
 
-// rootCommand is felix with its global flags and commands.
+// rootCommand returns the felix command with its global flags and subcommands.
 func (a *app) rootCommand() *cobra.Command {
 	root := &cobra.Command{
-		Use:           "felix",
-		Short:         "Publish to, subscribe to and look after a felix broker",
-		Long:          "Felix publishes to, subscribes to and looks after a felix broker. Without --server it takes the development\nbroker that runs on this machine; felix demo needs none.",
+		Use:   "felix",
+		Short: "Command-line client for the felix message broker",
+		Long: "Publish, subscribe, and manage felix brokers. Without --server or a saved context, commands use\n" +
+			"the broker that runs on this machine. To try felix without a broker, run felix demo.",
 		Version:       broker.Version(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
@@ -140,21 +146,27 @@ func (a *app) rootCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		if a.over, err = client.ParseTransport(cmp.Or(a.transport, "auto")); err != nil {
+		a.over, err = client.ParseTransport(cmp.Or(a.transport, "auto"))
+		if err != nil {
 			return usage(cmd, err.Error())
 		}
 		return a.chooseOutput(cmd)
 	}
-	root.AddCommand(a.pubCommand(), a.subCommand(), a.requestCommand(), a.serveCommand(), a.streamCommand(), a.groupCommand(), a.consumeCommand(), a.cacheCommand(), a.counterCommand(), a.subscriptionCommand(), a.walCommand(), a.demoCommand(), a.demoWorkerCommand(),
-		a.benchCommand(), a.benchBrokerCommand(), a.versionCommand(), a.contextCommand(), a.loginCommand(), a.whoamiCommand(),
-		a.keyCommand(), a.accessCommand(), a.tenantCommand(), a.issuerCommand(), a.auditCommand(), a.clusterCommand(),
-		a.backupCommand(), a.restoreCommand(), a.topCommand(), a.doctorCommand(), a.explainCommand())
+	root.AddCommand(
+		a.pubCommand(), a.subCommand(), a.requestCommand(), a.serveCommand(), a.streamCommand(),
+		a.groupCommand(), a.consumeCommand(), a.cacheCommand(), a.counterCommand(),
+		a.subscriptionCommand(), a.walCommand(), a.demoCommand(), a.demoWorkerCommand(),
+		a.benchCommand(), a.benchBrokerCommand(), a.versionCommand(), a.contextCommand(),
+		a.loginCommand(), a.whoamiCommand(), a.keyCommand(), a.accessCommand(), a.tenantCommand(),
+		a.issuerCommand(), a.auditCommand(), a.clusterCommand(), a.backupCommand(), a.restoreCommand(),
+		a.topCommand(), a.doctorCommand(), a.explainCommand(),
+	)
 	a.root = root
 	return root
 }
 
-// settleIdentity decides on broker, credential and tenant: by flags, the environment, the key, the context, in that
-// order.
+// resolveIdentity determines the broker, credential and tenant. The order of precedence is flags,
+// environment variables, the tenant named in the token, and the saved context.
 func (a *app) settleIdentity(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("token") {
 		a.keyFile = ""
@@ -164,7 +176,8 @@ func (a *app) settleIdentity(cmd *cobra.Command) error {
 		return err
 	}
 	a.tenant = cmp.Or(a.tenant, api.TenantOf(token))
-	// These need no broker, or start their own: a load is not put on the one of the context by accident.
+	// These commands need no broker or start their own. They ignore the current context, so that a
+	// benchmark never loads a production broker by accident.
 	alone := []string{"context", "wal", "version", "explain", "demo", "bench", demoWorkerName, benchBrokerName}
 	path := strings.Fields(cmd.CommandPath())
 	if len(path) > 1 && !slices.Contains(alone, path[1]) || cmd.Flags().Changed("context") {
@@ -174,7 +187,8 @@ func (a *app) settleIdentity(cmd *cobra.Command) error {
 	return err
 }
 
-// lookup returns the first of names that is set in the environment. A blank one counts as not set.
+// lookupEnv returns the value of the first of the named environment variables that is set and not
+// blank.
 func (a *app) lookup(names []string) string {
 	for _, name := range names {
 		for _, entry := range a.environ {
@@ -186,24 +200,25 @@ func (a *app) lookup(names []string) string {
 	return ""
 }
 
-// outputs names the annotation that lists the outputs of a command, its default first.
+// outputsAnnotation is the key of the command annotation that lists the supported output formats,
+// the default first.
 const outputs = "outputs"
 
-// chooseOutput checks --output against what the command can do. An environment name serves many commands, so one that does not
-// fit is left aside.
+// chooseOutput validates --output against the formats that cmd supports. An unsupported format in
+// FELIX_OUTPUT falls back to the command's default, because the variable applies to all commands.
 func (a *app) chooseOutput(cmd *cobra.Command) error {
 	can := strings.Fields(cmd.Annotations[outputs])
 	if len(can) == 0 || slices.Contains(can, a.output) {
 		return nil
 	}
 	if cmd.Flags().Changed("output") {
-		return usage(cmd, fmt.Sprintf("output %q is not one of %s", a.output, strings.Join(can, ", ")))
+		return usage(cmd, fmt.Sprintf("invalid --output %q; use one of %s", a.output, strings.Join(can, ", ")))
 	}
 	a.output = can[0]
 	return nil
 }
 
-// group is a command that only has others below it.
+// parentCommand returns a command that only groups subcommands.
 func group(use, short string, below ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: use, Short: short, Args: unknownCommand,
@@ -213,12 +228,13 @@ func group(use, short string, below ...*cobra.Command) *cobra.Command {
 	return cmd
 }
 
-// unknownCommand refuses arguments of a command that only has others below it, with the nearest name.
+// unknownCommand validates the arguments of a parent command. It rejects any argument and suggests
+// the most similar subcommand.
 func unknownCommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
 	}
-	p := usage(cmd, fmt.Sprintf("there is no command %q", args[0]))
+	p := usage(cmd, fmt.Sprintf("unknown command %q", args[0]))
 	cmd.SuggestionsMinimumDistance = 2
 	if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
 		p.next = "`" + cmd.CommandPath() + " " + near[0] + " --help`"
@@ -226,11 +242,12 @@ func unknownCommand(cmd *cobra.Command, args []string) error {
 	return p
 }
 
-// withArgs bounds the number of arguments; most < 0 means any number.
+// withArgs returns a validator for the number of arguments. A negative maxArgs means no limit.
+// names describes the expected arguments in the error message.
 func withArgs(least, most int, names string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) < least || most >= 0 && len(args) > most {
-			return usage(cmd, fmt.Sprintf("it takes %s, and %d arguments were given", names, len(args)))
+			return usage(cmd, fmt.Sprintf("expected %s, but got %s", names, count(len(args), "argument")))
 		}
 		return nil
 	}
@@ -250,7 +267,7 @@ func (a *app) versionCommand() *cobra.Command {
 	}
 }
 
-// isClosedPipe reports whether err says that the reader of our output has gone.
+// isClosedPipe reports whether err means that the reader of a pipe has closed it.
 func isClosedPipe(err error) bool {
 	return errors.Is(err, syscall.EPIPE) || errors.Is(err, io.ErrClosedPipe)
 }

@@ -22,14 +22,15 @@ import (
 	"felix/wal/record"
 )
 
-var update = flag.Bool("update", false, "write the golden files anew")
+var update = flag.Bool("update", false, "rewrite the golden files")
 
-// patience bounds every wait of these tests.
+// testTimeout limits every wait in these tests.
 const patience = 60 * time.Second
 
 func TestMain(m *testing.M) {
 	if os.Args[0] == inTerminal || len(os.Args) > 1 && (os.Args[1] == benchBrokerName || os.Args[1] == demoWorkerName) {
-		main() // a test has started this program on a terminal, as its broker, or as a worker
+		// a test started this binary as the felix command, a bench broker or a demo worker
+		main()
 		return
 	}
 	flag.Parse()
@@ -37,14 +38,14 @@ func TestMain(m *testing.M) {
 	if err != nil {
 		panic(err)
 	}
-	os.Setenv("XDG_CONFIG_HOME", home) // no development broker but those of the tests
+	os.Setenv("XDG_CONFIG_HOME", home) // hide the developer's own local brokers
 	goleak.VerifyTestMain(m, goleak.Cleanup(func(code int) {
 		os.RemoveAll(home)
 		os.Exit(code)
 	}))
 }
 
-// output takes what a command writes.
+// A syncBuffer collects a command's output. It is safe for concurrent use.
 type output struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -62,7 +63,7 @@ func (o *output) String() string {
 	return o.buf.String()
 }
 
-// fixture is a broker with an environment that names it.
+// A fixture is a running broker and the environment variables that select it.
 type fixture struct {
 	t       *testing.T
 	broker  *broker.Broker
@@ -89,7 +90,7 @@ func newFixture(t *testing.T, config broker.Config) *fixture {
 	}}
 }
 
-// call runs a command to its end.
+// runCommand runs a command to completion.
 func call(ctx context.Context, environ []string, stdin string, args ...string) (code int, stdout, stderr string) {
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
@@ -98,7 +99,7 @@ func call(ctx context.Context, environ []string, stdin string, args ...string) (
 	return code, out.String(), errs.String()
 }
 
-// ok runs a command that must succeed and returns its output.
+// mustRun runs a command that must succeed and returns its standard output.
 func (f *fixture) ok(stdin string, args ...string) string {
 	f.t.Helper()
 	code, stdout, stderr := call(f.t.Context(), f.environ, stdin, args...)
@@ -108,12 +109,12 @@ func (f *fixture) ok(stdin string, args ...string) string {
 	return stdout
 }
 
-// anonymous puts ADDR and ADMIN in the place of the broker's addresses.
+// maskAddresses replaces the broker's addresses in text with ADDR and ADMIN.
 func (f *fixture) anonymous(text string) string {
 	return strings.NewReplacer(f.broker.Addr().String(), "ADDR", f.broker.AdminAddr().String(), "ADMIN").Replace(text)
 }
 
-// golden compares text with a file of testdata.
+// checkGolden compares text with a file in testdata.
 func golden(t *testing.T, name, text string) {
 	t.Helper()
 	file := filepath.Join("testdata", name)
@@ -131,7 +132,8 @@ func golden(t *testing.T, name, text string) {
 	}
 }
 
-// TestGolden runs one story and compares every output, tables and JSON.
+// TestStreamScenario runs stream, pub and sub commands and compares their output with a golden
+// file.
 func TestGolden(t *testing.T) {
 	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	var text strings.Builder
@@ -175,10 +177,10 @@ func TestGolden(t *testing.T) {
 	step("", "stream", "rm", "events", "-y", "-o", "json")
 	step("", "stream", "purge", "orders", "--yes")
 	step("", "stream", "ls")
-	golden(t, "story.txt", f.anonymous(text.String()))
+	golden(t, "streams.txt", f.anonymous(text.String()))
 }
 
-// TestJSONOfBytes prints a payload that is no text.
+// TestJSONOutputOfBinaryPayload checks that a payload that is not UTF-8 is printed in base64.
 func TestJSONOfBytes(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "text <&> ü", "\xff\x00", "")
@@ -230,7 +232,8 @@ func TestCreateMakesTheNamespace(t *testing.T) {
 	}
 }
 
-// TestFindsTheDevelopmentBroker uses the note that felixd leaves, and the environment and flags over it.
+// TestFindsLocalBroker checks that the discovery file is used, and that the environment and flags
+// override it.
 func TestFindsTheDevelopmentBroker(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	local, other := newFixture(t, broker.Config{}), newFixture(t, broker.Config{})
@@ -263,14 +266,15 @@ func TestFindsTheDevelopmentBroker(t *testing.T) {
 	}
 }
 
-// TestSeveralDevelopmentBrokers runs two: what writes must name one, by its address or that of its admin listener, and what reads
-// says which one it took.
+// TestSeveralLocalBrokers runs two brokers. A writing command must select a broker by its client or
+// admin address, and a reading command reports which broker it chose.
 func TestSeveralDevelopmentBrokers(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	first, last := newFixture(t, broker.Config{}), newFixture(t, broker.Config{})
 	for i, f := range []*fixture{first, last} {
 		note := f.broker.ReadyInfo()
-		note.PID = []int{os.Getpid(), os.Getppid()}[i] // a note for each process that runs
+		// discovery files are per running process
+		note.PID = []int{os.Getpid(), os.Getppid()}[i]
 		remove, err := broker.WriteContext(note)
 		if err != nil {
 			t.Fatal(err)
@@ -280,8 +284,9 @@ func TestSeveralDevelopmentBrokers(t *testing.T) {
 	one, two := first.broker.Addr().String(), last.broker.Addr().String()
 	for _, args := range []string{"pub orders x", "sub orders", "stream create orders", "stream set orders --fsync none", "stream rm orders --yes", "bench pub --stream orders"} {
 		code, stdout, stderr := call(t.Context(), nil, "", strings.Fields(args)...)
-		want := "felix: it is not clear which broker is meant\n  why:  --server is not given, and brokers of this user run at " + two + ", " + one +
-			"\n  next: the same command with `--server " + two + "`, or another of them\n"
+		want := "felix: several local brokers are running\n" +
+			"  why:  --server is not set, and your brokers listen at " + two + ", " + one + "\n" +
+			"  next: select a broker, for example with `--server " + two + "`\n"
 		if code != exitUsage || stdout != "" || stderr != want {
 			t.Errorf("felix %s: exit code %d\n%s%s", args, code, stdout, stderr)
 		}
@@ -296,12 +301,12 @@ func TestSeveralDevelopmentBrokers(t *testing.T) {
 		t.Errorf("exit code %d\n%s%s", code, stdout, stderr)
 	}
 	code, _, stderr := call(t.Context(), nil, "", "stream", "ls")
-	if code != exitOK || !strings.HasPrefix(stderr, "felix: this is the broker at "+two+"; ") || !strings.Contains(stderr, "others run at "+one+"\n") {
+	if code != exitOK || !strings.HasPrefix(stderr, "felix: using the most recently started broker at "+two+"; ") || !strings.Contains(stderr, "others run at "+one+"\n") {
 		t.Errorf("exit code %d\n%s", code, stderr)
 	}
 }
 
-// like compares a text with a pattern in which * stands for anything within a line.
+// matchesPattern reports whether text matches pattern, in which * matches any text within a line.
 func like(pattern, text string) bool {
 	want, got := strings.Split(pattern, "\n"), strings.Split(text, "\n")
 	return slices.EqualFunc(want, got, func(pattern, line string) bool {
@@ -352,7 +357,7 @@ func TestVersion(t *testing.T) {
 	if err := json.Unmarshal([]byte(f.ok("", "version", "-o", "json")), &answer); err != nil || answer["version"] != broker.Version() {
 		t.Errorf("%v, %v", answer, err)
 	}
-	// A word in the environment that serves other commands is no error here.
+	// An unsupported format in FELIX_OUTPUT is not an error.
 	f.environ = []string{"FELIX_OUTPUT=raw"}
 	if got := f.ok("", "version"); !strings.HasPrefix(got, "felix ") {
 		t.Errorf("%q", got)
@@ -370,7 +375,7 @@ func TestCompletion(t *testing.T) {
 	}
 }
 
-// TestStreamHolds shows what is in a stream.
+// TestStreamContents checks the record counts that ls, info, trim and purge print.
 func TestStreamHolds(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "a", "b", "c")

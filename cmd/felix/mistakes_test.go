@@ -16,14 +16,14 @@ import (
 	"felix/broker"
 )
 
-// Mistakes that people make, by where they make them. Addresses and paths stand for those of the test: brokers at 5000
-// and 6000 with their admin listeners at 5080 and 6080, a web server at 7000, nobody at port 1; files and directories
-// in /tmp.
+// mistakes lists commands that must fail, grouped by environment. The test substitutes real values
+// for the addresses and paths: brokers at ports 5000 and 6000 with admin listeners at 5080 and
+// 6080, a web server at 7000, a closed port 1, and files and directories in /tmp.
 var mistakes = []struct {
 	where    string
-	brokers  int  // how many development brokers of this user the command finds by itself
+	brokers  int  // number of local brokers that the command can discover
 	named    bool // the environment names the broker at 5000
-	terminal bool // a person is there, and answers every question with n
+	terminal bool // the command is interactive, and the user types n at every prompt
 	commands []string
 }{
 	{"with a broker named by the environment", 0, true, false, []string{
@@ -72,7 +72,7 @@ var mistakes = []struct {
 		"felix stream rm nothing --yes",
 		"felix stream ls -n none",
 		"felix -n none stream info orders",
-		// What a stream cannot do.
+		// Operations that the stream does not support.
 		"felix sub orders --from 1",
 		"felix sub orders --shard 7",
 		"felix sub single --from 9",
@@ -150,7 +150,7 @@ var mistakes = []struct {
 	}},
 }
 
-// rawError finds what only a Go programmer can read.
+// rawError matches fragments of raw Go errors, which users should never see.
 var rawError = regexp.MustCompile(`\b(dial|read|write|listen) (tcp|udp)|\b(open|stat|mkdir|read|write) /|strconv\.|json: |yaml: |x509: |tls: |` +
 	`[Uu]nmarshal|\bEOF\b|context (deadline|canceled)|%!|<nil>|0x[0-9a-f]{4}|\b(client|felix|wal|udp|netio|core|catalog): [a-z]+: |CRYPTO_ERROR|sendmsg`)
 
@@ -160,8 +160,9 @@ var (
 	placeholder = regexp.MustCompile(`\b[A-Z]{4,}(:[A-Z]+)?\b`)
 )
 
-// TestProvokedErrors makes the mistakes, holds the answers against testdata/mistakes.txt, and then follows every advice
-// in them: it pastes what stands in backquotes, a command as it is, and flags behind the command that failed.
+// TestErrorMessagesAndHints runs the failing commands and compares their output with
+// testdata/mistakes.txt. It then follows every hint in backquotes: a command is run as it is, and
+// flags are appended to the failed command.
 func TestProvokedErrors(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	f := newFixture(t, broker.Config{
@@ -190,7 +191,7 @@ func TestProvokedErrors(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(dir, "text"), []byte("a\nb\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	var here, there []string // pairs: what stands in the table, what it is now
+	var here, there []string // replacement pairs, from table values to real values and back
 	for _, pair := range [][2]string{
 		{"127.0.0.1:5000", f.broker.Addr().String()}, {"127.0.0.1:5080", f.broker.AdminAddr().String()},
 		{"127.0.0.1:6000", other.broker.Addr().String()}, {"127.0.0.1:6080", other.broker.AdminAddr().String()},
@@ -213,14 +214,15 @@ func TestProvokedErrors(t *testing.T) {
 		}
 		for i, b := range []*broker.Broker{f.broker, other.broker}[:group.brokers] {
 			note := b.ReadyInfo()
-			note.PID = []int{os.Getpid(), os.Getppid()}[i] // a note for each process that runs
+			// discovery files are per running process
+			note.PID = []int{os.Getpid(), os.Getppid()}[i]
 			remove, err := broker.WriteContext(note)
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer remove()
 		}
-		// paste runs a command line. It shows the answer as the table has it.
+		// paste runs a command line and returns its output with the table's addresses and paths.
 		paste := func(line, typed string, terminal bool) (code int, answer string) {
 			words := split(t, toTest.Replace(line))
 			var stdout, stderr output
@@ -233,7 +235,7 @@ func TestProvokedErrors(t *testing.T) {
 				code = curl(t, &stdout, words[1:])
 			case "felixd":
 				if len(words) > 1 {
-					t.Errorf("%s: its flags are checked by nothing here", line)
+					t.Errorf("%s: this test cannot check felixd flags", line)
 				}
 			default:
 				command := exec.CommandContext(t.Context(), words[0], words[1:]...)
@@ -243,13 +245,14 @@ func TestProvokedErrors(t *testing.T) {
 			}
 			return code, toTable.Replace(stdout.String() + stderr.String())
 		}
-		follow := map[string]string{} // by command, whose advice it was
+		// maps a suggested command to the message that suggested it
+		follow := map[string]string{}
 		var order []string
 		for _, line := range group.commands {
 			code, answer := paste(line, "n\n", group.terminal)
 			fmt.Fprintf(&text, "\n$ %s\n%s[%d]\n", line, answer, code)
 			if raw := rawError.FindString(answer); raw != "" || code == exitOK {
-				t.Errorf("%s: exit code %d, and %q is no word for people:\n%s", line, code, raw, answer)
+				t.Errorf("%s: exit code %d, raw Go error %q:\n%s", line, code, raw, answer)
 			}
 			prose := advice.ReplaceAllString(answer, "")
 			if command := unmarked.FindString(prose); command != "" {
@@ -258,7 +261,7 @@ func TestProvokedErrors(t *testing.T) {
 			for _, quoted := range advice.FindAllStringSubmatch(answer, -1) {
 				for _, word := range placeholder.FindAllString(quoted[1], -1) {
 					if !strings.Contains(prose, word) {
-						t.Errorf("%s: nothing says what %s is:\n%s", line, word, answer)
+						t.Errorf("%s: placeholder %s is not explained:\n%s", line, word, answer)
 					}
 				}
 				command := filled.Replace(quoted[1])
@@ -266,7 +269,7 @@ func TestProvokedErrors(t *testing.T) {
 					command = line + " " + command
 				}
 				if strings.Contains(command, "felix sub ") {
-					command += " --until-end" // else it waits for records
+					command += " --until-end" // otherwise it would wait for records
 				}
 				if follow[command] == "" {
 					follow[command], order = answer, append(order, command)
@@ -275,7 +278,7 @@ func TestProvokedErrors(t *testing.T) {
 		}
 		for _, command := range order {
 			if code, answer := paste(command, "unused\n", true); code != exitOK {
-				t.Errorf("the advice %s ends with %d:\n%sIt was given here:\n%s", command, code, answer, follow[command])
+				t.Errorf("the hint %s exited with %d:\n%sIt was suggested by:\n%s", command, code, answer, follow[command])
 			}
 		}
 		text.WriteString("\n")
@@ -283,7 +286,7 @@ func TestProvokedErrors(t *testing.T) {
 	golden(t, "mistakes.txt", text.String())
 }
 
-// split has a shell take a line apart.
+// shellSplit uses a shell to split a command line into words.
 func split(t *testing.T, line string) []string {
 	t.Helper()
 	words, err := exec.CommandContext(t.Context(), "sh", "-c", `printf '%s\0' `+line).Output()
@@ -293,7 +296,7 @@ func split(t *testing.T, line string) []string {
 	return strings.Split(strings.TrimSuffix(string(words), "\x00"), "\x00")
 }
 
-// curl sends one request, as the command of that name with an address and perhaps -d does, and returns the status.
+// curl emulates the curl command with an address and an optional -d, and returns the HTTP status.
 func curl(t *testing.T, out io.Writer, words []string) int {
 	t.Helper()
 	method, body := http.MethodGet, ""

@@ -21,10 +21,11 @@ import (
 	"felix/client"
 )
 
-// asData reports whether the output is for programs, and not a table.
+// isStructuredOutput reports whether the output format is machine-readable rather than a table.
 func (a *app) asData() bool { return a.output != "table" && a.output != "wide" }
 
-// printData writes one value: as JSON on a line of its own, or as YAML with the same fields in the same order.
+// printData writes value as a line of JSON or, for --output yaml, as YAML with the same fields in
+// the same order.
 func (a *app) printData(value any) error {
 	if a.output != "yaml" {
 		return newJSONEncoder(a.stdout).Encode(value)
@@ -33,7 +34,7 @@ func (a *app) printData(value any) error {
 	if err != nil {
 		return err
 	}
-	var document yaml.Node // JSON is YAML; only its style is another
+	var document yaml.Node // JSON is valid YAML, so only the style needs to change
 	if err := yaml.Unmarshal(escapeForYAML(text), &document); err != nil {
 		return err
 	}
@@ -76,7 +77,7 @@ func needsQuotes(s string) bool {
 	return strings.ContainsFunc(s, unprintable) || yaml11Scalar.MatchString(s)
 }
 
-// print tells a program the value, and a person the sentence.
+// print writes value if the output format is machine-readable, and the formatted message otherwise.
 func (a *app) print(value any, sentence string, args ...any) error {
 	if a.asData() {
 		return a.printData(value)
@@ -85,10 +86,11 @@ func (a *app) print(value any, sentence string, args ...any) error {
 	return err
 }
 
-// lists are the outputs of commands that end in printList.
+// listFormats are the output formats that printList supports.
 const lists = "table wide json yaml csv"
 
-// printList writes a list: as data, as CSV with the fields of its JSON, or as a table. The last extra columns are for wide alone.
+// printList writes list as JSON, YAML, CSV or a table. CSV has the same fields as JSON. The last
+// wideColumns columns of the table appear only with --output wide.
 func printList[T any](a *app, list []T, head []string, extra int, noHeaders bool, row func(T) []string) error {
 	if a.output == "csv" {
 		w := csv.NewWriter(a.stdout)
@@ -101,7 +103,7 @@ func printList[T any](a *app, list []T, head []string, extra int, noHeaders bool
 			w.Write(values)
 		}
 		w.Flush()
-		return w.Error() // also of the calls before
+		return w.Error() // includes errors from earlier writes
 	}
 	if a.asData() {
 		return a.printData(list)
@@ -114,17 +116,20 @@ func printList[T any](a *app, list []T, head []string, extra int, noHeaders bool
 	for _, one := range list {
 		rows = append(rows, row(one)[:shown])
 	}
-	if head = head[:shown]; noHeaders {
+	head = head[:shown]
+	if noHeaders {
 		head = nil
 	}
 	return printTable(a.stdout, head, rows)
 }
 
-// flatten returns the JSON names and the values of a type's fields, those of inner structs behind the name of these. Without a value
-// the texts are empty.
+// flatten returns the CSV column names and values for type t. Names come from JSON tags, and the
+// fields of a nested struct are prefixed with that struct's name. If v is the zero Value, all
+// values are empty.
 func flatten(name string, t reflect.Type, v reflect.Value) (names, values []string) {
 	if t.Kind() == reflect.Pointer {
-		if t = t.Elem(); v.IsValid() {
+		t = t.Elem()
+		if v.IsValid() {
 			v = v.Elem()
 		}
 	}
@@ -144,7 +149,7 @@ func flatten(name string, t reflect.Type, v reflect.Value) (names, values []stri
 	}
 	for i := range t.NumField() {
 		if t.Field(i).Type.Kind() == reflect.Slice {
-			continue // a list has no place in a row
+			continue // a slice does not fit in a CSV cell
 		}
 		field, _, _ := strings.Cut(t.Field(i).Tag.Get("json"), ",")
 		if name != "" {
@@ -160,14 +165,15 @@ func flatten(name string, t reflect.Type, v reflect.Value) (names, values []stri
 	return names, values
 }
 
-// newJSONEncoder makes an encoder that leaves < > & as they are: what it writes goes to terminals and files, not into pages.
+// newJSONEncoder returns an encoder that does not escape <, > and &, because the output is not
+// embedded in HTML.
 func newJSONEncoder(w io.Writer) *json.Encoder {
 	encoder := json.NewEncoder(w)
 	encoder.SetEscapeHTML(false)
 	return encoder
 }
 
-// printTable writes rows in columns, with a heading unless head is empty.
+// printTable writes rows in aligned columns, below a header row unless head is empty.
 func printTable(w io.Writer, head []string, rows [][]string) error {
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	if len(head) > 0 {
@@ -179,10 +185,10 @@ func printTable(w io.Writer, head []string, rows [][]string) error {
 	return table.Flush()
 }
 
-// count is a number of things with its noun: "1 record", "200,000 records".
+// pluralize formats n with a noun, as in "1 record" or "200,000 records".
 func count(n int, noun string) string { return countOf(n, noun, noun+"s") }
 
-// countOf is count of a noun with a plural of its own.
+// pluralizeIrregular is like pluralize with explicit singular and plural forms.
 func countOf(n int, one, many string) string {
 	if n == 1 {
 		return "1 " + one
@@ -190,10 +196,10 @@ func countOf(n int, one, many string) string {
 	return humanize.Comma(int64(n)) + " " + many
 }
 
-// bytesText is a size for people.
+// bytesText formats a size with a binary unit, such as "1.5 MiB".
 func bytesText(n int64) string { return humanize.IBytes(uint64(n)) }
 
-// durationText is a duration for people: three digits that count.
+// durationText formats a duration with three significant digits.
 func durationText(d time.Duration) string {
 	switch {
 	case d >= 100*time.Second:
@@ -206,7 +212,7 @@ func durationText(d time.Duration) string {
 	return fmt.Sprintf("%.3g us", float64(d)/float64(time.Microsecond))
 }
 
-// receivedRecord is the JSON of a record that was received.
+// A receivedRecord is the JSON output for a received record.
 type receivedRecord struct {
 	Stream string        `json:"stream"`
 	Shard  uint32        `json:"shard"`

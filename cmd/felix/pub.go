@@ -19,19 +19,21 @@ import (
 	"felix/client"
 )
 
-// maxRecord bounds a line of standard input: with names and head it fits into a frame of 16 MiB.
+// maxRecordBytes limits a record read from standard input or a file. It leaves space for names and
+// headers in a 16 MiB frame.
 const maxRecord = 15 << 20
 
-// inFlight bounds the batches that are sent and not answered.
+// maxBatchesInFlight limits the unacknowledged batches. At the limit, pub waits for the oldest ack.
 const inFlight = 256
 
 // batchLinger is how long the first line of an incomplete batch waits for further lines.
 const batchLinger = 100 * time.Millisecond
 
-// lastAnswers is how long an interrupted pub waits for the answers to what it has sent, so that it can say what is stored.
+// interruptAckTimeout is how long an interrupted pub waits for outstanding acks, so that it can
+// report which records were stored.
 const lastAnswers = 5 * time.Second
 
-// ackMode is what a publisher waits for.
+// An ackMode is a value of --acks. It selects which acknowledgements pub waits for.
 type ackMode string
 
 const (
@@ -40,7 +42,7 @@ const (
 	acksBatch ackMode = "batch"
 )
 
-// pubOptions are the flags of pub.
+// pubOptions holds the flags and arguments of `felix pub`.
 type pubOptions struct {
 	stream   string
 	key      string
@@ -59,14 +61,18 @@ func (a *app) pubCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "pub STREAM [MESSAGE...]",
 		Aliases: []string{"publish"},
-		Short:   "Publish the messages, or the lines of standard input",
-		Long: "Pub publishes each MESSAGE as a record, or without any, and for a single -, each line of standard input.\n" +
-			"Only the newline is removed from a line; a carriage return is kept. --file publishes a whole file as one record.\n" +
-			"An incomplete --batch is sent after 100 ms, and on Ctrl-C or SIGTERM.\n\n" +
-			"--acks says what it waits for: batch, the default, waits for one answer to each batch and ends with a summary;\n" +
-			"each waits for the answer to a record before it sends the next, and prints it; none waits until the broker has\n" +
-			"read everything, and is told of no refusal.",
-		Example:           "  felix pub orders hello\n  felix pub orders --key customer-1 --header source=shop --batch 64 < orders.jsonl\n  felix pub photos --file cat.jpg",
+		Short:   "Publish messages or the lines of standard input",
+		Long: `Publish each MESSAGE as a record. If there is no MESSAGE, or it is -, publish each line of standard
+input. Only the newline is removed from a line; a carriage return is kept. --file publishes a whole
+file as one record. An incomplete --batch is sent after 100 ms, and on Ctrl-C or SIGTERM.
+
+--acks selects the acknowledgement mode:
+  batch  wait for one ack per batch and print a summary (default)
+  each   wait for each record's ack before sending the next record, and print every ack
+  none   wait only until the broker has read all records; rejections are not reported`,
+		Example: `  felix pub orders hello
+  felix pub orders --key customer-1 --header source=shop --batch 64 < orders.jsonl
+  felix pub photos --file cat.jpg`,
 		Args:              withArgs(1, -1, "a stream and messages"),
 		Annotations:       map[string]string{outputs: "table json"},
 		ValidArgsFunction: a.completeStream,
@@ -74,28 +80,28 @@ func (a *app) pubCommand() *cobra.Command {
 			o.stream, o.messages = args[0], args[1:]
 			if slices.Contains(o.messages, "-") {
 				if len(o.messages) > 1 {
-					return usage(cmd, "- stands for the lines of standard input, and is no message among others; give it alone")
+					return usage(cmd, "\"-\" reads standard input and cannot be combined with other messages")
 				}
 				o.messages = nil
 			}
 			o.keyed = cmd.Flags().Changed("key")
 			o.acks = ackMode(acks)
 			if i := slices.IndexFunc(o.headers, func(h string) bool { return !strings.Contains(h, "=") }); i >= 0 {
-				return usage(cmd, fmt.Sprintf("header %q has no value; give name=value", o.headers[i]))
+				return usage(cmd, fmt.Sprintf("header %q has no value; use name=value", o.headers[i]))
 			}
 			switch {
 			case o.acks != acksNone && o.acks != acksEach && o.acks != acksBatch:
-				return usage(cmd, fmt.Sprintf("acks %q is not one of none, each, batch", acks))
+				return usage(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", acks))
 			case o.batch < 1 || o.batch > 65536:
-				return usage(cmd, fmt.Sprintf("batch is %d; give a number from 1 to 65536", o.batch))
+				return usage(cmd, fmt.Sprintf("--batch is %d; it must be between 1 and 65536", o.batch))
 			case o.acks == acksEach && o.batch > 1:
-				return usage(cmd, fmt.Sprintf("acks each answers every record by itself, and batch is %d; leave one of them out", o.batch))
+				return usage(cmd, fmt.Sprintf("--acks each cannot be combined with --batch %d", o.batch))
 			case cmd.Flags().Changed("count") && o.count < 1:
-				return usage(cmd, fmt.Sprintf("count is %d; give a number from 1", o.count))
+				return usage(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.count))
 			}
 			if cmd.Flags().Changed("file") {
 				if len(args) > 1 {
-					return usage(cmd, "--file and messages are both given; leave one of them out")
+					return usage(cmd, "--file cannot be combined with message arguments")
 				}
 				content, err := a.readRecord(cmd.Context(), o.file)
 				if err != nil {
@@ -107,31 +113,33 @@ func (a *app) pubCommand() *cobra.Command {
 		},
 	}
 	flags := cmd.Flags()
-	flags.StringVar(&o.key, "key", "", "key of the records; records with one key stay in order on one shard")
-	flags.StringArrayVar(&o.headers, "header", nil, "header of the records, as name=value; may be given more than once")
+	flags.StringVar(&o.key, "key", "", "record key; records with the same key go to the same shard, in order")
+	flags.StringArrayVar(&o.headers, "header", nil, "record header as name=value; may be repeated")
 	flags.StringVar(&o.file, "file", "", "publish this file as one record; - is standard input")
-	flags.IntVar(&o.count, "count", 0, "publish the messages this many times; of standard input, this many lines")
-	flags.IntVar(&o.batch, "batch", 1, "records that are sent together")
-	flags.StringVar(&acks, "acks", string(acksBatch), "what to wait for: none, each or batch")
+	flags.IntVar(&o.count, "count", 0, "publish the messages this many times, or at most this many lines of standard input")
+	flags.IntVar(&o.batch, "batch", 1, "number of records per batch")
+	flags.StringVar(&acks, "acks", string(acksBatch), "acknowledgement mode: none, each or batch")
 	return cmd
 }
 
-// published is what a pub has done. The order of the fields is that of --output json.
+// A pubSummary is the result of `felix pub`. The field order defines the JSON output.
 type published struct {
-	Stream      string  `json:"stream"`
-	Broker      string  `json:"broker"`
-	Acks        ackMode `json:"acks"`
-	Records     int     `json:"records"`
-	Bytes       int64   `json:"bytes"`
-	Shard       *uint32 `json:"shard,omitempty"`        // absent without acks
-	FirstOffset *uint64 `json:"first_offset,omitempty"` // of the first record; absent where the broker gives none
-	LastOffset  *uint64 `json:"last_offset,omitempty"`  // of the last one; others may have published in between
+	Stream  string  `json:"stream"`
+	Broker  string  `json:"broker"`
+	Acks    ackMode `json:"acks"`
+	Records int     `json:"records"`
+	Bytes   int64   `json:"bytes"`
+	Shard   *uint32 `json:"shard,omitempty"` // absent without acks
+	// absent if the broker returns no offsets
+	FirstOffset *uint64 `json:"first_offset,omitempty"`
+	// other publishers' records may lie between the two offsets
+	LastOffset *uint64 `json:"last_offset,omitempty"`
 
-	behind  int // records that were stored although one before them failed
-	unknown int // records that may be stored
+	behind  int // records that were stored although an earlier record failed
+	unknown int // records whose outcome is unknown
 }
 
-// answer takes up the answer to a batch of n records.
+// recordAck adds the ack of a batch of n records to the summary.
 func (p *published) answer(ack client.Ack, n int) {
 	p.Records += n
 	p.Shard = &ack.Shard
@@ -145,20 +153,20 @@ func (p *published) answer(ack client.Ack, n int) {
 	p.LastOffset = &last
 }
 
-// pending is a batch that was sent.
+// A pendingBatch is a batch that has been sent and awaits its result.
 type pending struct {
 	ended   chan outcome // capacity 1
 	records int
 	bytes   int64
 }
 
-// outcome is what became of a batch.
+// A batchResult is the ack or the error for a batch.
 type outcome struct {
 	ack client.Ack
 	err error
 }
 
-// publish sends every record and reports.
+// publish sends all records and prints the result.
 func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 	ctx := cmd.Context()
 	c, err := a.dial(ctx)
@@ -178,7 +186,7 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 	if err != nil {
 		return err
 	}
-	options := []client.PublishOption{client.Ordered()} // as they were given
+	options := []client.PublishOption{client.Ordered()} // preserve the input order
 	for _, header := range o.headers {
 		name, value, _ := strings.Cut(header, "=")
 		options = append(options, client.Header(name, value))
@@ -199,8 +207,8 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(lastAnswers, giveUp) })()
 
 	done := published{Stream: o.stream, Broker: a.server, Acks: o.acks}
-	var sent []pending // oldest first, at most inFlight
-	var failed error   // first one that was answered
+	var sent []pending // oldest first, at most maxBatchesInFlight
+	var failed error   // error of the first failed batch
 	settle := func() error {
 		unit := sent[0]
 		sent = sent[1:]
@@ -258,7 +266,7 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 		return nil
 	}
 	err = a.eachBatch(ctx, o, send)
-	for len(sent) > 0 { // after an error too: what was sent may be stored
+	for len(sent) > 0 { // also after an error, because sent batches may have been stored
 		if late := settle(); err == nil {
 			err = late
 		}
@@ -272,7 +280,8 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 	return a.printPublished(done)
 }
 
-// unfinished adds to the problem that ended a pub what is stored all the same, and where to go on.
+// explainPartial extends the error that stopped pub with the number of stored records and a hint on
+// how to resume.
 func (p *published) unfinished(why *problem, err error) error {
 	if p.Records+p.behind+p.unknown == 0 {
 		return why
@@ -281,7 +290,8 @@ func (p *published) unfinished(why *problem, err error) error {
 	if errors.As(err, new(*client.Error)) {
 		why.what = fmt.Sprintf("record %s was not published to %s", humanize.Comma(int64(next)), quoteStream(p.Stream))
 		if errors.Is(err, client.ErrOutcomeUnknown) {
-			why.what = fmt.Sprintf("it is not known whether record %s was published to %s", humanize.Comma(int64(next)), quoteStream(p.Stream))
+			why.what = fmt.Sprintf("it is unknown whether record %s was published to %s",
+				humanize.Comma(int64(next)), quoteStream(p.Stream))
 		}
 	}
 	stored := "stored"
@@ -290,24 +300,24 @@ func (p *published) unfinished(why *problem, err error) error {
 	}
 	why.why += fmt.Sprintf("; %s before that: %s", stored, count(p.Records, "record"))
 	if p.behind > 0 {
-		why.why += fmt.Sprintf(", and %s behind it", humanize.Comma(int64(p.behind)))
+		why.why += fmt.Sprintf(", and %s after it", humanize.Comma(int64(p.behind)))
 	}
 	if p.unknown > 0 {
-		why.why += fmt.Sprintf(", and perhaps %s more", humanize.Comma(int64(p.unknown)))
+		why.why += fmt.Sprintf(", and possibly %s more", humanize.Comma(int64(p.unknown)))
 	}
-	rest := fmt.Sprintf("from record %d; of a FILE: `tail -n +%d FILE`", next, next)
+	rest := fmt.Sprintf("from record %d; for an input FILE, use `tail -n +%d FILE`", next, next)
 	switch {
 	case p.behind+p.unknown > 0:
-		why.next = fmt.Sprintf("`felix sub %s --from earliest`, to see which arrived", p.Stream)
+		why.next = fmt.Sprintf("check which records were stored with `felix sub %s --from earliest`", p.Stream)
 	case errors.Is(err, context.Canceled):
-		why.next = "the same command, " + rest
+		why.next = "resume " + rest
 	default:
-		why.next += "; then go on " + rest
+		why.next += "; then resume " + rest
 	}
 	return why
 }
 
-// printAck tells of one record. Some brokers answer without an offset.
+// printAck prints the ack of a single record. Some brokers do not return an offset.
 func (a *app) printAck(ack client.Ack) error {
 	if a.output == "json" {
 		answer := struct {
@@ -327,10 +337,10 @@ func (a *app) printAck(ack client.Ack) error {
 	return err
 }
 
-// printPublished tells what was done.
+// printPubSummary prints the result of a successful pub.
 func (a *app) printPublished(p published) error {
 	if p.Acks == acksEach {
-		return nil // every answer has its line
+		return nil // every ack has already been printed
 	}
 	if a.output == "json" {
 		return a.printData(p)
@@ -348,7 +358,8 @@ func (a *app) printPublished(p published) error {
 			where += fmt.Sprintf(" to %d", *p.LastOffset)
 		}
 	}
-	_, err := fmt.Fprintf(a.stdout, "published %s (%s) to %s at %s%s\n", count(p.Records, "record"), bytesText(p.Bytes), p.Stream, p.Broker, where)
+	_, err := fmt.Fprintf(a.stdout, "published %s (%s) to %s at %s%s\n",
+		count(p.Records, "record"), bytesText(p.Bytes), p.Stream, p.Broker, where)
 	return err
 }
 
@@ -441,7 +452,7 @@ func batchLines(ctx context.Context, r io.Reader, limit int, b *batcher) error {
 	return nil
 }
 
-// lineProblem describes why line n, counted from 1, could not be read.
+// lineError describes why line n, counted from 1, could not be read.
 func lineProblem(n int, err error) error {
 	switch {
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
@@ -449,14 +460,14 @@ func lineProblem(n int, err error) error {
 	case errors.Is(err, bufio.ErrTooLong):
 		return &problem{
 			exitFailure, fmt.Sprintf("line %d of standard input was not published", n),
-			fmt.Sprintf("it is longer than %s, which is what fits into a frame", bytesText(maxRecord)),
-			"the same command with shorter lines",
+			fmt.Sprintf("it is longer than %s, the limit for one record", bytesText(maxRecord)),
+			"retry with shorter lines",
 		}
 	}
-	return &problem{exitFailure, "standard input cannot be read", deepest(err).Error(), "the same command with its input from a file that can be read"}
+	return &problem{exitFailure, "cannot read standard input", deepest(err).Error(), "retry with a readable input"}
 }
 
-// line is a line of standard input, or why there is none.
+// An inputLine is a line of standard input or a read error.
 type line struct {
 	text []byte
 	err  error
@@ -544,7 +555,7 @@ func (a *app) readRecord(ctx context.Context, path string) ([]byte, error) {
 			return nil, &problem{
 				exitFailure, fmt.Sprintf("file %q was not published", path),
 				fmt.Sprintf("it is larger than %s, the limit for one record", bytesText(maxRecord)),
-				"the same command with a smaller file",
+				"retry with a smaller file",
 			}
 		}
 		return r.content, r.err

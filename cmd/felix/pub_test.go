@@ -13,7 +13,7 @@ import (
 func TestPubLineTooLong(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	code, stdout, stderr := call(t.Context(), f.environ, "short\n"+strings.Repeat("x", maxRecord+1)+"\n", "pub", "orders")
-	if code != exitFailure || stdout != "" || !strings.Contains(stderr, "felix: line 2 of standard input was not published\n  why:  it is longer than 15 MiB, which is what fits into a frame; stored before that: 1 record\n") {
+	if code != exitFailure || stdout != "" || !strings.Contains(stderr, "felix: line 2 of standard input was not published\n  why:  it is longer than 15 MiB, the limit for one record; stored before that: 1 record\n") {
 		t.Errorf("exit code %d\n%s%s", code, stdout, stderr)
 	}
 }
@@ -45,7 +45,7 @@ func TestPubManyLines(t *testing.T) {
 	}
 }
 
-// TestPubInterrupted ends while it waits for a line that never comes.
+// TestPubInterrupted interrupts pub while it waits for input.
 func TestPubInterrupted(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	stdin, hold := io.Pipe()
@@ -63,15 +63,15 @@ func TestPubInterrupted(t *testing.T) {
 		t.Errorf("%q", got)
 	}
 	cancel()
-	const want = "felix: interrupted\n  why:  a signal ended the command before it was done; stored before that: 1 record\n" +
-		"  next: the same command, from record 2; of a FILE: `tail -n +2 FILE`\n"
+	const want = "felix: interrupted\n  why:  a signal stopped the command before it finished; stored before that: 1 record\n" +
+		"  next: resume from record 2; for an input FILE, use `tail -n +2 FILE`\n"
 	if got := <-code; got != exitFailure || !strings.HasSuffix(stderr.String(), want) {
 		t.Errorf("exit code %d\n%s", got, stderr.String())
 	}
-	hold.Close() // the reader of standard input ends with it
+	hold.Close() // stops the goroutine that reads standard input
 }
 
-// TestPubRefusedLater deletes the stream after the first record.
+// TestPubRejectedMidway deletes the stream after the first record.
 func TestPubRefusedLater(t *testing.T) {
 	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	f.ok("", "stream", "create", "orders")
@@ -90,13 +90,14 @@ func TestPubRefusedLater(t *testing.T) {
 	f.ok("", "stream", "rm", "orders", "--yes")
 	io.WriteString(lines, "two\n")
 	const want = "felix: record 2 was not published to stream \"orders\"\n  why:  *; stored before that: 1 record\n" +
-		"  next: `felix stream ls`, or `felix stream create orders`; then go on from record 2; of a FILE: `tail -n +2 FILE`\n"
+		"  next: `felix stream ls`, or `felix stream create orders`; then resume from record 2; for an input FILE, use `tail -n +2 FILE`\n"
 	if got := <-code; got != exitNotFound || !like(want, stderr.String()) {
 		t.Errorf("exit code %d\n%s", got, stderr.String())
 	}
 }
 
-// TestFirstUse makes a stream by publishing and by subscribing: both say so. A person is asked about a name that is nearly another.
+// TestAutoCreateNotice checks that pub reports a stream that it has created, and prompts if the
+// name resembles an existing stream.
 func TestFirstUse(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	const created = "felix: created stream orders (1 shard, disk, fsync on_commit)\n"
@@ -105,12 +106,12 @@ func TestFirstUse(t *testing.T) {
 			t.Errorf("%d: exit code %d, %q, want %q", i, code, stderr, want)
 		}
 	}
-	const question = "There is no stream ordrs at ADMIN, but orders. Go on with ordrs? [y/N] "
+	const question = "There is no stream ordrs at ADMIN, but orders exists. Continue with ordrs? [y/N] "
 	for _, test := range []struct {
 		typed, said string
 		code        int
 	}{
-		{"\n", question + "felix: stream \"ordrs\" was not used\n  why:  it does not exist, and stream \"orders\" does\n  next: the same command with stream orders\n", exitFailure},
+		{"\n", question + "felix: stream \"ordrs\" was not used\n  why:  it does not exist, but stream \"orders\" does\n  next: retry with stream orders\n", exitFailure},
 		{"y\n", question + strings.Replace(created, "orders", "ordrs", 1), exitOK},
 		{"", "", exitOK}, // it is there now
 	} {

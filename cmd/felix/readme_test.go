@@ -10,13 +10,13 @@ import (
 	"felix/broker"
 )
 
-// readme is the front page, cut at its blocks of code.
+// A readme iterates over the code blocks in README.md.
 type readme struct {
 	t    *testing.T
 	text string
 }
 
-// block returns the next block in that language and moves behind it.
+// block returns the next code block in the given language and advances past it.
 func (r *readme) block(language string) string {
 	r.t.Helper()
 	_, rest, ok := strings.Cut(r.text, "\n```"+language+"\n")
@@ -28,8 +28,8 @@ func (r *readme) block(language string) string {
 	return block + "\n"
 }
 
-// TestReadme does what the front page says, in its order, and compares what it prints: the first record, then a program in a directory of its
-// own that uses the client. The port alone is another.
+// TestReadme runs the examples in README.md in order and compares their output: first pub and sub,
+// then a Go program in a separate module. Only the port differs from the README.
 func TestReadme(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds a program")
@@ -45,7 +45,7 @@ func TestReadme(t *testing.T) {
 	}
 	r := &readme{t, string(page)}
 
-	// The clone, without what a broker leaves there, and hello beside it.
+	// Emulate a fresh clone with symbolic links, and create the example module next to it.
 	work := t.TempDir()
 	clone, hello := filepath.Join(work, "felix"), filepath.Join(work, "hello")
 	for _, dir := range []string{clone, hello} {

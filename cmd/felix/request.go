@@ -22,9 +22,9 @@ func (a *app) requestCommand() *cobra.Command {
 	var timeout time.Duration
 	cmd := &cobra.Command{
 		Use:   "request STREAM [DATA]",
-		Short: "Ask a program that serves the stream, and print its reply",
-		Long: "Request sends DATA, or without it all of standard input, to one of the programs that serve the stream, and prints\n" +
-			"the reply as it is. Nothing is stored.",
+		Short: "Send a request to a service and print its reply",
+		Long: "Send DATA, or all of standard input if DATA is omitted, to one of the programs that serve the\n" +
+			"stream, and print the reply unchanged. Requests and replies are not stored.",
 		Example:           "  felix request prices coffee\n  felix request thumbnails < photo.jpg > small.jpg",
 		Args:              withArgs(1, 2, "a stream and data"),
 		ValidArgsFunction: a.completeStream,
@@ -34,7 +34,8 @@ func (a *app) requestCommand() *cobra.Command {
 				data = []byte(args[1])
 			} else {
 				var err error
-				if data, err = io.ReadAll(io.LimitReader(a.stdin, wire.MaxCallBytes+1)); err != nil {
+				data, err = io.ReadAll(io.LimitReader(a.stdin, wire.MaxCallBytes+1))
+				if err != nil {
 					return err
 				}
 			}
@@ -61,7 +62,8 @@ func (a *app) requestCommand() *cobra.Command {
 	return cmd
 }
 
-// printRaw prints data as it is; on a terminal the next prompt gets a line of its own.
+// printRaw writes data unchanged. On a terminal it adds a missing final newline, so that the shell
+// prompt starts on a new line.
 func (a *app) printRaw(data []byte) error {
 	if isTerminal(a.stdout) && !bytes.HasSuffix(data, []byte("\n")) {
 		data = append(data, '\n')
@@ -74,10 +76,10 @@ func (a *app) serveCommand() *cobra.Command {
 	var concurrency int
 	cmd := &cobra.Command{
 		Use:   "serve STREAM -- COMMAND [ARGUMENT...]",
-		Short: "Answer requests to the stream with a command",
-		Long: "Serve runs COMMAND for each request: it reads the request from its standard input, and what it prints is the reply.\n" +
-			"When it fails, the caller gets what it has said on standard error. Of several that serve a stream each request\n" +
-			"goes to one, in turn. Ctrl-C ends serve once everything it has is answered.",
+		Short: "Handle requests to a stream with a command",
+		Long: "Run COMMAND for each request, with the request on its standard input. Its standard output is the\n" +
+			"reply. If it fails, the caller receives its standard error. When several programs serve a stream,\n" +
+			"requests are distributed round-robin. Ctrl-C exits after the requests in progress are done.",
 		Example:           "  felix serve lengths -- wc -c",
 		Args:              withArgs(2, -1, "a stream and a command"),
 		ValidArgsFunction: a.completeStream,
@@ -95,24 +97,27 @@ func (a *app) serveCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if _, err := c.StreamInfo(cmd.Context(), stream); err != nil { // makes it
+			// creates the stream if necessary
+			if _, err := c.StreamInfo(cmd.Context(), stream); err != nil {
 				return err
 			}
 			used()
-			fmt.Fprintf(a.stderr, "felix: requests to %s at %s are answered by %s\n", stream, a.server, strings.Join(command, " "))
+			fmt.Fprintf(a.stderr, "felix: serving requests to %s at %s with %s\n", stream, a.server, strings.Join(command, " "))
 			return c.Serve(cmd.Context(), stream, func(ctx context.Context, request []byte) ([]byte, error) {
 				return answer(ctx, command, nil, request)
 			}, client.Concurrency(concurrency))
 		},
 	}
-	cmd.Flags().IntVar(&concurrency, "concurrency", runtime.NumCPU(), "how many commands run at a time")
+	cmd.Flags().IntVar(&concurrency, "concurrency", runtime.NumCPU(), "maximum number of commands that run at once")
 	return cmd
 }
 
-// answer runs a command on a request. A nil environ stands for the environment of this process.
+// runHandler runs command with request on its standard input and returns its standard output. If
+// the command fails, the error contains its standard error. A nil environ inherits this process's
+// environment.
 func answer(ctx context.Context, command, environ []string, request []byte) ([]byte, error) {
 	run := exec.CommandContext(ctx, command[0], command[1:]...)
-	platform.SetProcessGroup(run) // Ctrl-C is for serve alone
+	platform.SetProcessGroup(run) // keeps Ctrl-C from reaching the handler
 	// Cancellation kills the whole process group, because a shell leaves the work to its children.
 	run.Cancel = func() error { return platform.KillProcessGroup(run.Process) }
 	run.Env = environ

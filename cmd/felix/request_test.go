@@ -11,15 +11,15 @@ import (
 func TestRequestAndServe(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	if code, _, stderr := call(t.Context(), f.environ, "", "request", "lengths", "x"); code != exitUnavailable ||
-		!strings.Contains(stderr, "felix: there is no reply from stream \"lengths\"\n") || !strings.Contains(stderr, "felix serve lengths -- COMMAND") {
+		!strings.Contains(stderr, "felix: no reply from stream \"lengths\"\n") || !strings.Contains(stderr, "felix serve lengths -- COMMAND") {
 		t.Errorf("without a server: exit code %d\n%s", code, stderr)
 	}
 	ctx, stop := context.WithCancel(t.Context())
 	served := make(chan int, 1)
 	go func() {
 		code, _, stderr := call(ctx, f.environ, "", "serve", "lengths", "--", "sh", "-c", `read x; test "$x" != bad || { echo "bad data" >&2; exit 3; }; echo ${#x}`)
-		if !strings.Contains(stderr, "are answered by sh -c") {
-			t.Errorf("serve says %q", stderr)
+		if !strings.Contains(stderr, "with sh -c") {
+			t.Errorf("serve printed %q", stderr)
 		}
 		served <- code
 	}()

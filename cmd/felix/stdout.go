@@ -6,9 +6,9 @@ import (
 	"sync"
 )
 
-// A checkedWriter is standard output. It remembers the first failed write, so that run can report
-// it even if the command has ignored the error. Later writes fail too, so that the output never has
-// a hole. It is safe for concurrent use.
+// A checkedWriter wraps standard output. It remembers the first failed write, so that run can
+// report it even if the command has ignored the error. Later writes fail too, so that the output
+// never has a gap. It is safe for concurrent use.
 type checkedWriter struct {
 	w io.Writer
 
@@ -37,7 +37,7 @@ func (c *checkedWriter) firstError() error {
 	return c.err
 }
 
-// fileOf returns the file behind standard input or output, if there is one.
+// fileOf returns the *os.File that underlies a standard stream, if there is such a file.
 func fileOf(stream any) (*os.File, bool) {
 	if checked, ok := stream.(*checkedWriter); ok {
 		stream = checked.w
@@ -46,10 +46,10 @@ func fileOf(stream any) (*os.File, bool) {
 	return f, ok
 }
 
-// outputProblem describes a failed write to standard output.
+// outputError describes a failed write to standard output.
 func outputProblem(err error) *problem {
 	return &problem{
 		exitFailure, "standard output cannot be written", deepest(err).Error(),
-		"the same command with an output that can be written; changes that it has made remain in effect",
+		"retry with a writable output; changes that the command has already made remain in effect",
 	}
 }

@@ -24,11 +24,12 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// onSlow are the words of --on-slow and what the catalog calls them.
+// onSlowPolicies maps the values of --on-slow to their names in the admin API.
 var onSlow = [...]struct{ flag, catalog string }{
 	{"catch-up", "catch_up"}, {"drop", "drop_new"}, {"drop-oldest", "drop_old"}, {"block", "block"},
 }
 
+// onSlowFlag returns the --on-slow value for a policy name from the admin API.
 func onSlowFlag(catalog string) string {
 	for _, o := range onSlow {
 		if o.catalog == catalog {
@@ -39,17 +40,17 @@ func onSlowFlag(catalog string) string {
 }
 
 func (a *app) streamCommand() *cobra.Command {
-	return group("stream", "Create, list, look at, change and remove streams",
+	return group("stream", "Manage streams",
 		a.streamCreateCommand(), a.streamListCommand(), a.streamInfoCommand(), a.streamSetCommand(),
 		a.streamTrimCommand(), a.streamPurgeCommand(), a.removeCommand("stream", "records"))
 }
 
-// onStream is a command on the stream that its argument names.
+// streamSubcommand returns a command that takes a stream name as its only argument.
 func (a *app) onStream(use, short string, run func(cmd *cobra.Command, name string) error) *cobra.Command {
 	return a.onNamed("stream", use, short, run)
 }
 
-// onNamed is onStream for what a noun says: stream or cache.
+// resourceSubcommand is like streamSubcommand for either kind of resource, "stream" or "cache".
 func (a *app) onNamed(noun, use, short string, run func(cmd *cobra.Command, name string) error) *cobra.Command {
 	return &cobra.Command{
 		Use:               use,
@@ -61,46 +62,51 @@ func (a *app) onNamed(noun, use, short string, run func(cmd *cobra.Command, name
 	}
 }
 
-// promises are the flags that create and set share: what a stream promises and keeps.
+// streamSettings holds the flags that `stream create` and `stream set` share. An empty string means
+// that the flag was not set.
 type promises struct{ fsync, slow, size, age, settled, behind string }
 
 func (p *promises) flags(cmd *cobra.Command) {
 	flags := cmd.Flags()
-	flags.StringVar(&p.fsync, "fsync", "", "what an ack waits for: on_commit, periodic or none (default of a new stream: the broker's fsync_mode)")
-	flags.StringVar(&p.slow, "on-slow", "", "a subscriber's queue is full: catch-up, drop, drop-oldest or block (default of a new stream: catch-up, in memory drop)")
-	flags.StringVar(&p.age, "retention", "", "age of the records that are kept, such as 12h or 7d; 0 = as the broker")
-	flags.StringVar(&p.settled, "retention-settled", "", "consumer groups, such as mail,audit: what all of them have finished goes; 0 = none")
-	flags.StringVar(&p.behind, "max-lag", "", "how late a subscriber may be before that is a problem; 0 = 1m")
-	flags.StringVar(&p.size, "retention-bytes", "", "size that each shard keeps, such as 10GiB; 0 = as the broker")
+	flags.StringVar(&p.fsync, "fsync", "",
+		"when records are synced to disk: on_commit, periodic or none (default for a new stream: the broker's fsync_mode)")
+	flags.StringVar(&p.slow, "on-slow", "", "policy when a subscriber's queue is full: catch-up, drop, drop-oldest or block "+
+		"(default for a new stream: catch-up, or drop with --memory)")
+	flags.StringVar(&p.age, "retention", "", "maximum age of records, such as 12h or 7d; 0 uses the broker's setting")
+	flags.StringVar(&p.settled, "retention-settled", "",
+		"delete records once all of these consumer groups have settled them, such as mail,audit; 0 turns this off")
+	flags.StringVar(&p.behind, "max-lag", "", "subscriber lag above which a problem is reported; 0 uses the default of 1m")
+	flags.StringVar(&p.size, "retention-bytes", "", "maximum size of each shard, such as 10GiB; 0 uses the broker's setting")
 }
 
-// into adds what was given to the body of a request. Retention is one value over there: a bound that is not named stays as in kept.
+// addToRequest validates the flags that were set and adds them to a request body. The API replaces
+// retention as a whole, so limits without a flag are taken from currentRetention.
 func (p *promises) into(cmd *cobra.Command, body map[string]any, kept func() (*api.Retention, error)) error {
 	if p.slow != "" {
 		i := slices.IndexFunc(onSlow[:], func(o struct{ flag, catalog string }) bool { return o.flag == p.slow })
 		if i < 0 {
-			return usage(cmd, fmt.Sprintf("on-slow %q is not one of catch-up, drop, drop-oldest, block", p.slow))
+			return usage(cmd, fmt.Sprintf("invalid --on-slow %q; use catch-up, drop, drop-oldest or block", p.slow))
 		}
 		body["on_slow"] = onSlow[i].catalog
 	}
 	if p.fsync != "" {
 		if p.fsync != "on_commit" && p.fsync != "periodic" && p.fsync != "none" {
-			return usage(cmd, fmt.Sprintf("fsync %q is not one of on_commit, periodic, none", p.fsync))
+			return usage(cmd, fmt.Sprintf("invalid --fsync %q; use on_commit, periodic or none", p.fsync))
 		}
 		body["fsync_mode"] = p.fsync
 	}
 	if behind, ok := parseAge(p.behind); ok {
 		body["max_lag_seconds"] = int64(behind.Seconds())
 	} else if p.behind != "" {
-		return usage(cmd, fmt.Sprintf("max-behind %q is not an age in whole seconds; give one such as 30s or 25h", p.behind))
+		return usage(cmd, fmt.Sprintf("invalid --max-lag %q; use a duration in whole seconds, such as 30s or 25h", p.behind))
 	}
 	size, err := humanize.ParseBytes(p.size)
 	if err != nil && p.size != "" {
-		return usage(cmd, fmt.Sprintf("retention-bytes %q is not a size; give one such as 1073741824 or 1GiB", p.size))
+		return usage(cmd, fmt.Sprintf("invalid --retention-bytes %q; use a size such as 1073741824 or 1GiB", p.size))
 	}
 	age, ok := parseAge(p.age)
 	if !ok && p.age != "" {
-		return usage(cmd, fmt.Sprintf("retention %q is not an age in whole seconds; give one such as 90m, 12h or 7d", p.age))
+		return usage(cmd, fmt.Sprintf("invalid --retention %q; use a duration in whole seconds, such as 90m, 12h or 7d", p.age))
 	}
 	if p.size == "" && p.age == "" && p.settled == "" {
 		return nil
@@ -127,7 +133,7 @@ func (p *promises) into(cmd *cobra.Command, body map[string]any, kept func() (*a
 	return nil
 }
 
-// parseAge reads a duration, also one in days.
+// parseAge parses a non-negative duration in whole seconds. It also accepts days, as in "7d".
 func parseAge(text string) (age time.Duration, ok bool) {
 	if days, isDays := strings.CutSuffix(text, "d"); isDays {
 		n, err := strconv.ParseUint(days, 10, 16)
@@ -145,25 +151,29 @@ func (a *app) streamCreateCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "create NAME",
 		Short: "Create a stream",
-		Long: "Create makes a stream whose records are kept on disk, or with --memory in the broker's memory.\n\n" +
-			"On disk --fsync says what an ack means: on_commit the record is on disk and survives a power cut; periodic it is written and\n" +
-			"synced 250 ms later, which a power cut can cost; none it is written, and the system saves it when it likes. All of them\n" +
-			"survive the end of the broker's process.",
-		Example:     "  felix stream create orders --shards 8 --retention 7d\n  felix stream create prices --shards 8 --memory --on-slow drop-oldest",
+		Long: `Create a stream. Records are stored on disk, or only in the broker's memory with --memory.
+
+For a stream on disk, --fsync selects the durability of an acknowledged record:
+  on_commit  the record is synced before the ack and survives a power failure
+  periodic   the record is synced within 250 ms; a power failure before then can lose it
+  none       the operating system decides when to sync the record
+In all three modes, acknowledged records survive a crash of the broker process.`,
+		Example: "  felix stream create orders --shards 8 --retention 7d\n" +
+			"  felix stream create prices --shards 8 --memory --on-slow drop-oldest",
 		Args:        withArgs(1, 1, "the name of a stream"),
 		Annotations: map[string]string{outputs: "table json yaml"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case memory && durable:
-				return usage(cmd, "a stream is kept in memory or on disk; leave --memory or --durable out")
+				return usage(cmd, "--memory and --durable cannot be combined")
 			case memory && p.slow == "catch-up":
-				return usage(cmd, "a stream in memory has no log to catch up from; on-slow is one of drop, drop-oldest, block")
+				return usage(cmd, "an in-memory stream has no log to catch up from; set --on-slow to drop, drop-oldest or block")
 			case memory && p.settled != "":
-				return usage(cmd, "a stream in memory has no consumer groups; leave --retention-settled or --memory out")
+				return usage(cmd, "an in-memory stream has no consumer groups; omit --retention-settled or --memory")
 			case memory && p.fsync != "":
-				return usage(cmd, "a stream in memory syncs nothing; leave --fsync or --memory out")
+				return usage(cmd, "an in-memory stream is never synced to disk; omit --fsync or --memory")
 			case routing != "" && routing != "modulo" && routing != "jump_hash":
-				return usage(cmd, fmt.Sprintf("routing %q is not one of modulo, jump_hash", routing))
+				return usage(cmd, fmt.Sprintf("invalid --routing %q; use modulo or jump_hash", routing))
 			}
 			body := map[string]any{"stream": args[0], "shards": shards, "durable": !memory}
 			if routing != "" {
@@ -178,25 +188,30 @@ func (a *app) streamCreateCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return a.print(made, "%s (%s, %s, on slow subscribers: %s)\n", text, count(int(made.Shards), "shard"), storageText(made),
-				onSlowFlag(made.OnSlow))
+			return a.print(made, "%s (%s, %s, on slow subscribers: %s)\n",
+				text, count(int(made.Shards), "shard"), storageText(made), onSlowFlag(made.OnSlow))
 		},
 	}
 	flags := cmd.Flags()
-	flags.Uint32Var(&shards, "shards", 1, "number of shards, fixed for life")
+	flags.Uint32Var(&shards, "shards", 1, "number of shards; cannot be changed later")
 	flags.BoolVar(&durable, "durable", false, "keep records on disk (default)")
-	flags.BoolVar(&memory, "memory", false, "keep records in memory; they are gone with the process")
-	flags.StringVar(&routing, "routing", "", "how keys find shards: modulo or jump_hash (default modulo)")
+	flags.BoolVar(&memory, "memory", false, "keep records in memory only; they are lost when the broker stops")
+	flags.StringVar(&routing, "routing", "", "how keys are mapped to shards: modulo or jump_hash (default modulo)")
 	p.flags(cmd)
 	return cmd
 }
 
-// create creates a stream or a cache, and its namespace when that is missing: it then says so. text says what it did.
-func (a *app) create(ctx context.Context, c *adminClient, noun, name string, body map[string]any, made any) (text string, err error) {
+// createResource creates a stream or a cache and decodes the response into created. It also creates
+// the tenant and namespace if they are missing. The returned text describes the result for the
+// user.
+func (a *app) create(
+	ctx context.Context, c *adminClient, noun, name string, body map[string]any, made any,
+) (text string, err error) {
 	status, err := c.do(ctx, http.MethodPost, a.named(noun), body, made)
 	if status == http.StatusNotFound {
 		status, err = c.do(ctx, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": a.tenant}, nil)
-		if err != nil && status != http.StatusForbidden { // a user who may not make tenants has one
+		// a user who may not create tenants already belongs to this tenant
+		if err != nil && status != http.StatusForbidden {
 			return "", explainRefusal(err, fmt.Sprintf("tenant %q was not created", a.tenant), noun, name)
 		}
 		if _, err := c.do(ctx, http.MethodPost, a.namespaces(), map[string]string{"namespace": a.namespace}, nil); err != nil {
@@ -213,7 +228,7 @@ func (a *app) create(ctx context.Context, c *adminClient, noun, name string, bod
 		return "", err
 	}
 	if status == http.StatusOK {
-		return fmt.Sprintf("%s %s exists already at %s", noun, name, c.at), nil
+		return fmt.Sprintf("%s %s already exists at %s", noun, name, c.at), nil
 	}
 	return fmt.Sprintf("created %s %s at %s", noun, name, c.at), nil
 }
@@ -223,7 +238,7 @@ func (a *app) streamListCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:         "ls",
 		Aliases:     []string{"list"},
-		Short:       "List the streams of the namespace",
+		Short:       "List the streams in the namespace",
 		Args:        withArgs(0, 0, "no arguments"),
 		Annotations: map[string]string{outputs: lists},
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -233,7 +248,8 @@ func (a *app) streamListCommand() *cobra.Command {
 				return err
 			}
 			if len(all) == 0 && !a.asData() {
-				_, err := fmt.Fprintf(a.stderr, "No streams in namespace %s of tenant %s at %s. Create one: `felix stream create orders --shards 8`\n", a.namespace, a.tenant, c.at)
+				_, err := fmt.Fprintf(a.stderr, "No streams in namespace %s of tenant %s at %s. "+
+					"Create one: `felix stream create orders --shards 8`\n", a.namespace, a.tenant, c.at)
 				return err
 			}
 			head := []string{"STREAM", "SHARDS", "RECORDS", "SIZE", "STORAGE", "FSYNC", "ON SLOW", "ROUTING", "RETENTION",
@@ -246,12 +262,12 @@ func (a *app) streamListCommand() *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "leave the heading out")
+	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "omit the header row")
 	return cmd
 }
 
 func (a *app) streamInfoCommand() *cobra.Command {
-	return a.onStream("info NAME", "Show a stream", func(cmd *cobra.Command, name string) error {
+	return a.onStream("info NAME", "Show a stream's settings and shards", func(cmd *cobra.Command, name string) error {
 		c := a.adminClient(cmd, reads)
 		s, err := a.getStream(cmd.Context(), c, name)
 		if err != nil {
@@ -271,7 +287,7 @@ func (a *app) streamInfoCommand() *cobra.Command {
 			{"on slow", onSlowFlag(s.OnSlow)},
 			{"routing", routing(s)},
 			{"retention", retentionText(s)},
-			{"max behind", maxBehind(s).String()},
+			{"max lag", maxBehind(s).String()},
 			{"kind", s.Kind},
 			{"consistency", s.Consistency},
 			{"delivery", s.Delivery},
@@ -317,7 +333,7 @@ func (a *app) getStream(ctx context.Context, c *adminClient, name string) (s api
 	return s, err
 }
 
-// get reads a stream or a cache.
+// getResource fetches the named stream or cache and decodes it into out.
 func (a *app) get(ctx context.Context, c *adminClient, noun, name string, out any) error {
 	_, err := c.do(ctx, http.MethodGet, a.named(noun, name), nil, out)
 	return explainRefusal(err, fmt.Sprintf("%s %q was not found", noun, name), noun, name)
@@ -325,9 +341,9 @@ func (a *app) get(ctx context.Context, c *adminClient, noun, name string, out an
 
 func (a *app) streamSetCommand() *cobra.Command {
 	var p promises
-	cmd := a.onStream("set NAME", "Change what a stream promises and keeps", func(cmd *cobra.Command, name string) error {
+	cmd := a.onStream("set NAME", "Change a stream's settings", func(cmd *cobra.Command, name string) error {
 		if p == (promises{}) {
-			return usage(cmd, "nothing is to be changed; give --fsync, --on-slow, --max-lag, --retention, "+
+			return usage(cmd, "no setting to change; specify --fsync, --on-slow, --max-lag, --retention, "+
 				"--retention-bytes or --retention-settled")
 		}
 		c := a.adminClient(cmd, writes)
@@ -343,28 +359,30 @@ func (a *app) streamSetCommand() *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodPatch, a.streams(name), body, &changed); err != nil {
 			return explainRefusal(err, fmt.Sprintf("stream %q was not changed", name), "stream", name)
 		}
-		return a.print(changed, "changed stream %s at %s (%s, %s, on slow subscribers: %s, max behind: %v, retention: %s)\n",
+		return a.print(changed, "changed stream %s at %s (%s, %s, on slow subscribers: %s, max lag: %v, retention: %s)\n",
 			changed.Stream, c.at, count(int(changed.Shards), "shard"), storageText(changed), onSlowFlag(changed.OnSlow),
 			maxBehind(changed), retentionText(changed))
 	})
-	cmd.Long = "Set changes a stream. --fsync holds for records from now on, --on-slow for subscriptions from now on, and retention at once: records\n" +
-		"beyond it are deleted."
+	cmd.Long = "Change a stream's settings. --fsync applies to new records and --on-slow to new subscriptions.\n" +
+		"Retention applies immediately: records beyond the new limits are deleted."
 	cmd.Example = "  felix stream set orders --retention 7d --retention-bytes 10GiB\n  felix stream set orders --fsync periodic"
 	p.flags(cmd)
 	return cmd
 }
 
-// removeCommand removes a stream or a cache.
+// removeCommand returns the rm command for streams or caches. contents names the data that is
+// deleted with the resource.
 func (a *app) removeCommand(noun, contents string) *cobra.Command {
 	var yes, dryRun bool
-	cmd := a.onNamed(noun, "rm NAME", "Remove a "+noun+" with its "+contents, func(cmd *cobra.Command, name string) error {
+	cmd := a.onNamed(noun, "rm NAME", "Remove a "+noun+" and its "+contents, func(cmd *cobra.Command, name string) error {
 		c := a.adminClient(cmd, writes)
 		if dryRun || !yes {
-			var s api.Stream // of a cache, too, what is shown
+			var s api.Stream // a cache also has the fields that are shown
 			if err := a.get(cmd.Context(), c, noun, name, &s); err != nil {
 				return err
 			}
-			what := fmt.Sprintf("%s %s at %s (%s, %s) with its %s", noun, name, c.at, count(int(s.Shards), "shard"), storage(s), contents)
+			what := fmt.Sprintf("%s %s at %s (%s, %s) with its %s",
+				noun, name, c.at, count(int(s.Shards), "shard"), storage(s), contents)
 			var err error
 			if dryRun {
 				_, err = fmt.Fprintf(a.stdout, "would remove %s\n", what)
@@ -383,15 +401,15 @@ func (a *app) removeCommand(noun, contents string) *cobra.Command {
 			Broker  string `json:"broker"`
 		}{name, c.at}, "removed %s %s at %s\n", noun, name, c.at)
 	})
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "say what would be removed")
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be removed, without removing it")
 	return cmd
 }
 
 func (a *app) streamTrimCommand() *cobra.Command {
 	var before string
 	var shard uint32
-	cmd := a.onStream("trim NAME --before AGE|OFFSET", "Delete the oldest records of a stream", func(cmd *cobra.Command, name string) error {
+	run := func(cmd *cobra.Command, name string) error {
 		body := map[string]any{}
 		if offset, err := strconv.ParseUint(before, 10, 64); err == nil {
 			body["before_offset"] = offset
@@ -400,43 +418,47 @@ func (a *app) streamTrimCommand() *cobra.Command {
 		} else if at, err := time.Parse(time.RFC3339, before); err == nil {
 			body["before_time"] = at
 		} else {
-			return usage(cmd, fmt.Sprintf("before %q is neither an offset nor an age in whole seconds; give one such as 120000, 12h or 7d", before))
+			return usage(cmd, fmt.Sprintf(
+				"invalid --before %q; use an offset or an age in whole seconds, such as 120000, 12h or 7d", before))
 		}
 		if cmd.Flags().Changed("shard") {
 			body["shard"] = shard
 		}
 		c := a.adminClient(cmd, writes)
 		return a.trimStream(cmd, c, name, body)
-	})
-	cmd.Long = "Trim deletes the records that are older than an age, or those below an offset. Offsets go on counting. In memory some records\n" +
-		"beyond may stay, since those that came together go together."
+	}
+	cmd := a.onStream("trim NAME --before AGE|OFFSET", "Delete the oldest records of a stream", run)
+	cmd.Long = "Delete the records that are older than an age or below an offset. Offsets are not reused.\n" +
+		"An in-memory stream deletes only whole batches, so it may keep a few more records."
 	cmd.Example = "  felix stream trim orders --before 7d\n  felix stream trim orders --before 120000 --shard 3"
 	cmd.Flags().StringVar(&before, "before", "",
-		"age such as 12h or 7d, a time (RFC 3339), or an offset: what is older goes")
+		"delete records before this age (such as 12h or 7d), time (RFC 3339) or offset")
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "only this shard (default all)")
 	return cmd
 }
 
 func (a *app) streamPurgeCommand() *cobra.Command {
 	var yes bool
-	cmd := a.onStream("purge NAME", "Delete all records of a stream and keep the stream", func(cmd *cobra.Command, name string) error {
+	run := func(cmd *cobra.Command, name string) error {
 		c := a.adminClient(cmd, writes)
 		if !yes {
 			s, err := a.getStream(cmd.Context(), c, name)
 			if err == nil {
-				err = a.confirm(cmd, name, fmt.Sprintf("all records (%s) of stream %s at %s", contentsTexts(s.Contents)[0], name, c.at))
+				target := fmt.Sprintf("all records (%s) of stream %s at %s", contentsTexts(s.Contents)[0], name, c.at)
+				err = a.confirm(cmd, name, target)
 			}
 			if err != nil {
 				return err
 			}
 		}
 		return a.trimStream(cmd, c, name, map[string]any{"all": true})
-	})
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask")
+	}
+	cmd := a.onStream("purge NAME", "Delete all records of a stream and keep the stream", run)
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	return cmd
 }
 
-// trimStream has the broker delete records and tells what is left.
+// trimStream sends a trim request and prints how many records remain.
 func (a *app) trimStream(cmd *cobra.Command, c *adminClient, name string, body map[string]any) error {
 	var s api.Stream
 	if _, err := c.do(cmd.Context(), http.MethodPost, a.streams(name)+"/trim", body, &s); err != nil {
@@ -446,33 +468,39 @@ func (a *app) trimStream(cmd *cobra.Command, c *adminClient, name string, body m
 	return a.print(s, "trimmed stream %s at %s; records left: %s (%s)\n", name, c.at, left[0], left[1])
 }
 
-// confirm has a person type the name of what is to be removed. Where nobody can, --yes is needed.
+// confirmRemoval requires the user to type name before target is removed. Without a terminal it
+// returns an error that suggests --yes.
 func (a *app) confirm(cmd *cobra.Command, name, what string) error {
 	if !a.terminal {
-		p := usage(cmd, "it removes records, and standard input is not a terminal to ask on")
+		p := usage(cmd, "this command deletes data and needs confirmation, but standard input is not a terminal")
 		p.next = fmt.Sprintf("`%s %s --yes`", cmd.CommandPath(), strings.Join(cmd.Flags().Args(), " "))
 		return p
 	}
-	typed := a.ask(fmt.Sprintf("This removes %s. Type its name to go on: ", what))
+	typed := a.ask(fmt.Sprintf("This removes %s. Type its name to confirm: ", what))
 	switch {
 	case typed == name:
 		return nil
 	case cmd.Context().Err() != nil:
 		return cmd.Context().Err()
 	}
-	return &problem{exitFailure, "nothing was removed", fmt.Sprintf("%q was typed, not %q", typed, name), "the same command again"}
+	return &problem{
+		exitFailure, "nothing was removed", fmt.Sprintf("you typed %q instead of %q", typed, name),
+		"run the command again",
+	}
 }
 
-// ask returns what a person types after a question, "" when that is nothing.
+// prompt prints a question to standard error and returns the next line of standard input, without
+// surrounding space.
 func (a *app) ask(question string) string {
 	fmt.Fprint(a.stderr, question)
 	answer, _ := bufio.NewReader(a.stdin).ReadString('\n')
 	return strings.TrimSpace(answer)
 }
 
-// firstUse looks whether a stream or cache is there, as far as an admin listener is known, since the broker may make it upon its first use.
-// If it is not there and its name is nearly that of another, a person is asked first. Call used after the first use: it tells
-// of a stream that was made.
+// checkAutoCreate guards against creating a stream or cache by a typo, since the broker may create
+// it on first use. If the resource does not exist but a similar name does, it asks an interactive
+// user for confirmation. The caller calls reportCreated after the first use, which prints a notice
+// if the resource was created. The check is skipped if the admin listener is unavailable.
 func (a *app) firstUse(cmd *cobra.Command, noun, name string) (used func(), err error) {
 	ctx, cancel := context.WithTimeout(cmd.Context(), time.Second)
 	defer cancel()
@@ -482,19 +510,24 @@ func (a *app) firstUse(cmd *cobra.Command, noun, name string) (used func(), err 
 	}
 	if a.terminal {
 		near := settings.Nearest(name, a.names(ctx, c, noun))
-		if near != "" && !strings.HasPrefix(strings.ToLower(a.ask(fmt.Sprintf("There is no %s %s at %s, but %s. Go on with %s? [y/N] ", noun, name, c.at, near, name))), "y") {
-			return nil, &problem{exitFailure, fmt.Sprintf("%s %q was not used", noun, name), fmt.Sprintf("it does not exist, and %s %q does", noun, near), "the same command with " + noun + " " + near}
+		question := fmt.Sprintf("There is no %s %s at %s, but %s exists. Continue with %s? [y/N] ",
+			noun, name, c.at, near, name)
+		if near != "" && !strings.HasPrefix(strings.ToLower(a.ask(question)), "y") {
+			return nil, &problem{
+				exitFailure, fmt.Sprintf("%s %q was not used", noun, name),
+				fmt.Sprintf("it does not exist, but %s %q does", noun, near), "retry with " + noun + " " + near,
+			}
 		}
 	}
 	return sync.OnceFunc(func() {
-		var s api.Stream // of a cache, too, what is shown
+		var s api.Stream // a cache also has the fields that are shown
 		if a.get(cmd.Context(), c, noun, name, &s) == nil {
 			fmt.Fprintf(a.stderr, "felix: created %s %s (%s, %s)\n", noun, name, count(int(s.Shards), "shard"), storageText(s))
 		}
 	}), nil
 }
 
-// isTerminal reports whether a reader is a terminal.
+// isTerminal reports whether a standard stream is a terminal.
 func isTerminal(r any) bool {
 	f, ok := fileOf(r)
 	if !ok {
@@ -503,12 +536,13 @@ func isTerminal(r any) bool {
 	return term.IsTerminal(f.Fd())
 }
 
-// completeStream lists the names of streams for the shell.
+// completeStream provides shell completion for stream names.
 func (a *app) completeStream(cmd *cobra.Command, args []string, begun string) ([]string, cobra.ShellCompDirective) {
 	return a.complete("stream")(cmd, args, begun)
 }
 
-// complete returns a function that lists the names of streams or caches for the shell. It keeps still about every failure.
+// completeNames returns a shell completion function for stream or cache names. The function ignores
+// all errors.
 func (a *app) complete(noun string) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
 	return func(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 		const nothing = cobra.ShellCompDirectiveNoFileComp
@@ -523,11 +557,12 @@ func (a *app) complete(noun string) func(*cobra.Command, []string, string) ([]st
 	}
 }
 
-// names lists the names of streams or caches, none when they cannot be read.
+// listNames returns the names of all streams or caches in the namespace, or nil on error.
 func (a *app) names(ctx context.Context, c *adminClient, noun string) (names []string) {
 	all, _ := listAll[map[string]any](ctx, c, a.named(noun), url.Values{})
 	for _, one := range all {
-		names = append(names, fmt.Sprint(one[noun])) // the field has the same name
+		// the JSON key of the name is "stream" or "cache"
+		names = append(names, fmt.Sprint(one[noun]))
 	}
 	return names
 }
@@ -539,7 +574,7 @@ func storage(s api.Stream) string {
 	return "memory"
 }
 
-// storageText is storage with what an ack means.
+// storageText is like storageKind, but includes the fsync mode of a durable stream.
 func storageText(s api.Stream) string {
 	if s.Durable {
 		return "disk, fsync " + s.FsyncMode
@@ -551,7 +586,7 @@ func routing(s api.Stream) string { return cmp.Or(s.Routing, "modulo") }
 
 func retentionText(s api.Stream) string {
 	if s.Retention == nil {
-		return "as the broker"
+		return "broker default"
 	}
 	var parts []string
 	if n := s.Retention.MaxAgeSeconds; n > 0 {
@@ -561,7 +596,7 @@ func retentionText(s api.Stream) string {
 		parts = append(parts, humanize.IBytes(n))
 	}
 	if groups := s.Retention.Settled; len(groups) > 0 {
-		parts = append(parts, "until finished by "+strings.Join(groups, " and "))
+		parts = append(parts, "until settled by "+strings.Join(groups, " and "))
 	}
 	return strings.Join(parts, ", ")
 }

@@ -17,19 +17,29 @@ import (
 	"felix/client"
 )
 
-// flushDelay is how long a record may wait for others to be written with. A person does not notice it.
+// flushDelay is the longest time that output stays buffered. It batches writes without a noticeable
+// delay.
 const flushDelay = 2 * time.Millisecond
 
-// waitingAfter is how long a person sees nothing before sub says that it waits.
+// waitingNoticeDelay is how long sub waits for its first record before it prints a notice to an
+// interactive user.
 const waitingAfter = time.Second
 
-// subOptions are the flags of sub.
+// Descriptions of the stream positions that parseFrom accepts, for flag help and for errors.
+const (
+	positionHelp = "latest, earliest, an offset (needs --shard if there are several shards), " +
+		"a time (RFC 3339), or a relative time such as -10m"
+	positionSyntax = "latest, earliest, an offset, a time such as 2026-01-31T12:00:00Z, " +
+		"or a relative time such as -10m"
+)
+
+// subOptions holds the flags and arguments of `felix sub`.
 type subOptions struct {
 	stream   string
 	from     string
 	offset   uint64
 	atOffset bool
-	at       time.Time // zero: no time
+	at       time.Time // zero unless --from is a time
 	shard    uint32
 	oneShard bool
 	count    int
@@ -42,10 +52,15 @@ func (a *app) subCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "sub STREAM",
 		Aliases: []string{"subscribe"},
-		Short:   "Subscribe and print records as they come",
-		Long: "Sub prints the records of all shards, or of one, as they come, until it is interrupted, has printed --count, or with --until-end what was there when it began.\n\n" +
-			"Records that a slow subscriber missed are named on standard error.",
-		Example:           "  felix sub orders --from earliest\n  felix sub orders --from -10m\n  felix sub orders --last 10 --until-end\n  felix sub orders --shard 3 --from 42 --count 10 -o json",
+		Short:   "Subscribe to a stream and print its records",
+		Long: `Print the records of all shards, or of one shard, as they arrive. Sub runs until it is interrupted,
+has printed --count records, or with --until-end has printed the records that existed when it started.
+
+If a slow subscriber misses records, the gap is reported on standard error.`,
+		Example: `  felix sub orders --from earliest
+  felix sub orders --from -10m
+  felix sub orders --last 10 --until-end
+  felix sub orders --shard 3 --from 42 --count 10 -o json`,
 		Args:              withArgs(1, 1, "the name of a stream"),
 		Annotations:       map[string]string{outputs: "raw json"},
 		ValidArgsFunction: a.completeStream,
@@ -53,17 +68,17 @@ func (a *app) subCommand() *cobra.Command {
 			o.stream = args[0]
 			o.oneShard = cmd.Flags().Changed("shard")
 			if !o.parseFrom(time.Now()) {
-				return usage(cmd, fmt.Sprintf("from %q is not one of latest, earliest, an offset, a time such as 2026-01-31T12:00:00Z or a time ago such as -10m", o.from))
+				return usage(cmd, fmt.Sprintf("invalid --from %q; use %s", o.from, positionSyntax))
 			}
 			if cmd.Flags().Changed("count") && o.count < 1 {
-				return usage(cmd, fmt.Sprintf("count is %d; give a number from 1", o.count))
+				return usage(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.count))
 			}
 			if cmd.Flags().Changed("last") && o.last < 1 {
-				return usage(cmd, fmt.Sprintf("last is %d; give a number from 1", o.last))
+				return usage(cmd, fmt.Sprintf("--last is %d; it must be at least 1", o.last))
 			}
 			if cmd.Flags().Changed("from") {
 				if o.last > 0 {
-					return usage(cmd, "--last and --from both say where to start; leave one of them out")
+					return usage(cmd, "--last and --from cannot be combined")
 				}
 			} else if o.untilEnd {
 				o.from = "earliest"
@@ -72,15 +87,16 @@ func (a *app) subCommand() *cobra.Command {
 		},
 	}
 	flags := cmd.Flags()
-	flags.StringVar(&o.from, "from", "latest", "where to start: latest, earliest, an offset (on several shards with --shard), a time (RFC 3339), or a time ago such as -10m")
+	flags.StringVar(&o.from, "from", "latest", "start position: "+positionHelp)
 	flags.Uint32Var(&o.shard, "shard", 0, "only this shard")
 	flags.IntVar(&o.last, "last", 0, "start this many records before the end of each shard")
-	flags.IntVar(&o.count, "count", 0, "end after this many records")
-	flags.BoolVar(&o.untilEnd, "until-end", false, "end after the records that are there now; --from is then earliest")
+	flags.IntVar(&o.count, "count", 0, "exit after this many records")
+	flags.BoolVar(&o.untilEnd, "until-end", false, "exit at the current end of the stream; --from then defaults to earliest")
 	return cmd
 }
 
-// parseFrom reads --from. A time ago counts from now.
+// parseFrom parses o.from into the other fields of o and reports whether it is valid. A relative
+// time is measured from now.
 func (o *subOptions) parseFrom(now time.Time) bool {
 	if o.from == "latest" || o.from == "earliest" {
 		return true
@@ -98,7 +114,7 @@ func (o *subOptions) parseFrom(now time.Time) bool {
 	return err == nil && !at.IsZero()
 }
 
-// subscribe prints records until there is a reason to stop.
+// subscribe opens the subscription and prints its records.
 func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	ctx := cmd.Context()
 	c, err := a.dial(ctx)
@@ -116,7 +132,8 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	}
 	var ends map[uint32]client.Offset
 	if o.last > 0 || o.untilEnd {
-		if ends, err = o.findEnds(ctx, c); err != nil {
+		ends, err = o.findEnds(ctx, c)
+		if err != nil {
 			return err
 		}
 	}
@@ -136,7 +153,8 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	return a.flowing(ctx, func(ctx context.Context, out *lateWriter) error { return a.printRecords(ctx, sub, o, ends, out) })
 }
 
-// flowing runs print until it returns, Ctrl-C ends it, or nobody reads its output any more.
+// streamOutput calls print with a buffered standard output. It cancels print's context on Ctrl-C or
+// when the reader closes the pipe, and treats both as a normal exit.
 func (a *app) flowing(ctx context.Context, print func(ctx context.Context, out *lateWriter) error) error {
 	a.readerMayLeave = true
 	reading, stop := context.WithCancel(ctx)
@@ -149,12 +167,13 @@ func (a *app) flowing(ctx context.Context, print func(ctx context.Context, out *
 		err = closeErr
 	}
 	if reading.Err() != nil && errors.Is(err, context.Canceled) {
-		return nil // Ctrl-C, or nobody reads any more
+		return nil // Ctrl-C, or the reader closed the pipe
 	}
 	return err
 }
 
-// options says where to start. An offset means one shard, so with several of them it must be named.
+// subscribeOptions returns the client options for the shard and the start position. Offsets are per
+// shard, so an offset requires --shard if the stream has several shards.
 func (o subOptions) options(ctx context.Context, c *client.Client) ([]client.SubscribeOption, error) {
 	var options []client.SubscribeOption
 	if o.oneShard {
@@ -168,8 +187,8 @@ func (o subOptions) options(ctx context.Context, c *client.Client) ([]client.Sub
 		}
 		if info.Shards > 1 {
 			return nil, &problem{
-				exitUsage, fmt.Sprintf("offset %d does not say where to start", o.offset),
-				fmt.Sprintf("stream %q has %d shards, each with offsets of its own", o.stream, info.Shards),
+				exitUsage, fmt.Sprintf("offset %d is ambiguous without --shard", o.offset),
+				fmt.Sprintf("stream %q has %d shards, each with its own offsets", o.stream, info.Shards),
 				fmt.Sprintf("`felix sub %s --from %d --shard 0`", o.stream, o.offset),
 			}
 		}
@@ -184,7 +203,7 @@ func (o subOptions) options(ctx context.Context, c *client.Client) ([]client.Sub
 	return options, nil
 }
 
-// findEnds returns the offset that the next record of each shard gets.
+// fetchEndOffsets returns the next offset to be written in each selected shard.
 func (o subOptions) findEnds(ctx context.Context, c *client.Client) (map[uint32]client.Offset, error) {
 	var options []client.SubscribeOption
 	if o.oneShard {
@@ -197,8 +216,11 @@ func (o subOptions) findEnds(ctx context.Context, c *client.Client) (map[uint32]
 	return sub.Positions(), sub.Close()
 }
 
-// begin subscribes; for --last so many records before the ends, or where a shard keeps fewer, at its first one.
-func (o subOptions) begin(ctx context.Context, c *client.Client, options []client.SubscribeOption, ends map[uint32]client.Offset) (*client.Subscription, error) {
+// openSubscription subscribes to the stream. With --last, each shard starts that many records
+// before its end, or at its oldest retained record if it has fewer.
+func (o subOptions) begin(
+	ctx context.Context, c *client.Client, options []client.SubscribeOption, ends map[uint32]client.Offset,
+) (*client.Subscription, error) {
 	starts := map[uint32]client.Offset{}
 	if o.last > 0 {
 		for shard, end := range ends {
@@ -215,8 +237,11 @@ func (o subOptions) begin(ctx context.Context, c *client.Client, options []clien
 	}
 }
 
-// printRecords prints until count records are out, with --until-end every shard has come to its end, or the subscription ends.
-func (a *app) printRecords(ctx context.Context, sub *client.Subscription, o subOptions, ends map[uint32]client.Offset, out *lateWriter) error {
+// printRecords prints records until --count is reached, every shard has reached its end offset
+// (with --until-end), or the subscription ends. It modifies ends.
+func (a *app) printRecords(
+	ctx context.Context, sub *client.Subscription, o subOptions, ends map[uint32]client.Offset, out *lateWriter,
+) error {
 	reached := func(shard uint32, next client.Offset) (all bool) {
 		if next >= ends[shard] {
 			delete(ends, shard)
@@ -229,7 +254,7 @@ func (a *app) printRecords(ctx context.Context, sub *client.Subscription, o subO
 		}
 	}
 	quiet := time.AfterFunc(waitingAfter, func() {
-		fmt.Fprintf(a.stderr, "felix: waiting for records of %s at %s; Ctrl-C ends it\n", o.stream, a.server)
+		fmt.Fprintf(a.stderr, "felix: waiting for records of %s at %s; press Ctrl-C to stop\n", o.stream, a.server)
 	})
 	defer quiet.Stop()
 	if !a.terminal {
@@ -241,9 +266,11 @@ func (a *app) printRecords(ctx context.Context, sub *client.Subscription, o subO
 	for m, err := range sub.All(ctx) {
 		if gap, ok := errors.AsType[*client.GapError](err); ok {
 			if gap.LostLog() {
-				fmt.Fprintf(a.stderr, "felix: the broker has lost the log of shard %d, with the records from offset %d on; it goes on at %d\n", gap.Shard, gap.From, gap.To)
+				fmt.Fprintf(a.stderr, "felix: the broker has lost the log of shard %d from offset %d on; continuing at %d\n",
+					gap.Shard, gap.From, gap.To)
 			} else {
-				fmt.Fprintf(a.stderr, "felix: missed %s of shard %d, offsets %d to %d\n", count(int(gap.To-gap.From), "record"), gap.Shard, gap.From, gap.To-1)
+				fmt.Fprintf(a.stderr, "felix: missed %s of shard %d, offsets %d to %d\n",
+					count(int(gap.To-gap.From), "record"), gap.Shard, gap.From, gap.To-1)
 			}
 			if reached(gap.Shard, gap.To) {
 				return nil
@@ -268,20 +295,23 @@ func (a *app) printRecords(ctx context.Context, sub *client.Subscription, o subO
 		if printed == 0 {
 			quiet.Stop()
 		}
-		if printed++; printed == o.count || reached(m.Shard, m.Offset+1) {
+		printed++
+		if printed == o.count || reached(m.Shard, m.Offset+1) {
 			return nil
 		}
 	}
 	return nil
 }
 
-// lateWriter writes together what comes close after one another. A failed write is told once more by every later one.
+// An autoFlushWriter buffers writes and flushes them within flushDelay. After a write has failed,
+// all later writes return the same error. It is safe for concurrent use.
 type lateWriter struct {
-	mu      sync.Mutex
-	buf     *bufio.Writer // guarded by mu
-	timer   *time.Timer   // armed while buf holds something; guarded by mu
-	armed   bool          // guarded by mu
-	failed  error         // first error of a write; guarded by mu
+	mu     sync.Mutex
+	buf    *bufio.Writer // guarded by mu
+	timer  *time.Timer   // armed while buf holds data; guarded by mu
+	armed  bool          // guarded by mu
+	failed error         // first write error; guarded by mu
+	// onError is called when a timed flush fails.
 	onError func()
 }
 
@@ -292,7 +322,7 @@ func newLateWriter(w io.Writer, onError func()) *lateWriter {
 	return l
 }
 
-// Write writes text within flushDelay.
+// Write buffers text and schedules a flush.
 func (l *lateWriter) Write(text []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -307,7 +337,7 @@ func (l *lateWriter) Write(text []byte) (int, error) {
 	return n, l.failed
 }
 
-// late writes what has waited long enough.
+// onFlushTimer flushes the buffer when flushDelay has passed.
 func (l *lateWriter) late() {
 	l.mu.Lock()
 	l.armed = false
@@ -325,7 +355,7 @@ func (l *lateWriter) flush() error {
 	return l.failed
 }
 
-// close writes what is left.
+// close stops the timer and flushes the remaining data.
 func (l *lateWriter) close() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -333,8 +363,9 @@ func (l *lateWriter) close() error {
 	return l.flush()
 }
 
-// watchReader calls gone when the reader of the pipe w goes away, also while nothing is written. It returns a channel that
-// is closed when it looks no more, which is soon after ctx ends, and at once when w is no pipe.
+// watchPipeClose calls onClose when the reader of the pipe w closes it, even if nothing is being
+// written. The returned channel is closed when the watch has stopped: within 100 ms after ctx ends,
+// or immediately if w is not a pipe.
 func watchReader(ctx context.Context, w io.Writer, gone func()) (done <-chan struct{}) {
 	ended := make(chan struct{})
 	f, ok := fileOf(w)

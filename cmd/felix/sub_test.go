@@ -15,10 +15,10 @@ import (
 	"felix/broker"
 )
 
-// started is a command that runs.
+// A runningCommand is a command that runs in the background.
 type started struct {
 	t      *testing.T
-	cancel context.CancelFunc // what Ctrl-C does
+	cancel context.CancelFunc // simulates Ctrl-C
 	code   chan int
 	stderr *output
 }
@@ -34,7 +34,7 @@ func (f *fixture) start(w io.Writer, args ...string) *started {
 	return s
 }
 
-// end waits for the command and returns its exit code.
+// wait waits for the command to exit and returns its exit code.
 func (s *started) end() int {
 	s.t.Helper()
 	select {
@@ -74,7 +74,7 @@ func mustPipe(t *testing.T) (r, w *os.File) {
 	return r, w
 }
 
-// TestSubFollows prints what is there and what comes, and ends cleanly on Ctrl-C.
+// TestSubFollows checks that sub prints existing and new records, and exits cleanly on Ctrl-C.
 func TestSubFollows(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "old")
@@ -94,7 +94,7 @@ func TestSubFollows(t *testing.T) {
 	}
 }
 
-// TestSubSaysThatItWaits subscribes to a stream that its first use makes, and in which nothing comes.
+// TestSubPrintsWaitingNotice subscribes to a new stream that receives no records.
 func TestSubSaysThatItWaits(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	ctx, cancel := context.WithCancel(t.Context())
@@ -105,7 +105,7 @@ func TestSubSaysThatItWaits(t *testing.T) {
 		code <- run(ctx, surroundings{args: []string{"sub", "orders"}, environ: f.environ, stdin: strings.NewReader(""), stdout: io.Discard, stderr: w, terminal: true})
 	}()
 	lines := bufio.NewReader(r)
-	for _, want := range []string{"felix: created stream orders (1 shard, disk, fsync on_commit)\n", "felix: waiting for records of orders at ADDR; Ctrl-C ends it\n"} {
+	for _, want := range []string{"felix: created stream orders (1 shard, disk, fsync on_commit)\n", "felix: waiting for records of orders at ADDR; press Ctrl-C to stop\n"} {
 		if got := f.anonymous(readLine(t, lines)); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
@@ -116,7 +116,8 @@ func TestSubSaysThatItWaits(t *testing.T) {
 	}
 }
 
-// TestSubClosedPipe ends when the reader goes, on a quiet stream as well as on a busy one.
+// TestSubClosedPipe checks that sub exits when its reader closes the pipe, on both an idle and a
+// busy stream.
 func TestSubClosedPipe(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "one")
@@ -169,7 +170,8 @@ func TestSubReadsAllShards(t *testing.T) {
 	}
 }
 
-// TestSubFromTime starts every shard at its first record of a time, also those that have none yet.
+// TestSubFromTime checks that every shard starts at the given time, including shards without later
+// records.
 func TestSubFromTime(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.ok("", "stream", "create", "orders", "--shards", "4")
@@ -189,7 +191,7 @@ func TestSubFromTime(t *testing.T) {
 	}
 }
 
-// TestSubLast starts before the end of each shard, and ends with what is there.
+// TestSubLast checks --last and --until-end.
 func TestSubLast(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.ok("", "stream", "create", "orders", "--shards", "2")
@@ -234,7 +236,7 @@ func TestParseFrom(t *testing.T) {
 	}
 	for _, from := range []string{"", "10m", "-10", "-0s", "yesterday", "2026-01-31", "1.5", "0001-01-01T00:00:00Z"} {
 		if o := (subOptions{from: from}); o.parseFrom(now) {
-			t.Errorf("%q is taken: %+v", from, o)
+			t.Errorf("%q was accepted: %+v", from, o)
 		}
 	}
 }
@@ -270,7 +272,7 @@ func TestLateWriter(t *testing.T) {
 		<-time.After(2 * flushDelay)
 		synctest.Wait()
 		if _, err := io.WriteString(l, "b"); told != 1 || !errors.Is(err, syscall.EPIPE) {
-			t.Errorf("told %d times, %v", told, err)
+			t.Errorf("onError was called %d times, %v", told, err)
 		}
 		l.close()
 	})

@@ -14,7 +14,7 @@ import (
 )
 
 func (a *app) subscriptionCommand() *cobra.Command {
-	cmd := group("subscription", "Look at who subscribes and how far behind they are", a.subscriptionListCommand())
+	cmd := group("subscription", "Inspect subscriptions and their lag", a.subscriptionListCommand())
 	cmd.Aliases = []string{"subscriptions"}
 	return cmd
 }
@@ -25,11 +25,19 @@ func (a *app) subscriptionListCommand() *cobra.Command {
 		Use:     "ls [STREAM]",
 		Aliases: []string{"list"},
 		Short:   "List the subscriptions of the namespace, or of one stream",
-		Long: "Ls lists subscriptions, one for each shard that a client reads.\n\n" +
-			"STATE is live (gets records as they come), catching_up (reads the log), blocked (holds publishers back, as the stream asks for),\n" +
-			"blocked_by_peer (the client does not read), joining (the client has not taken the event stream yet) or ended (the rest is on its way).\n" +
-			"BEHIND is the age of the first record that waits for it.\n" +
-			"LAG is what the client has not been sent, SIZE of it an estimate, QUEUE the frames that wait for it, DROPPED the records it lost.",
+		Long: `List subscriptions. A client has one subscription for each shard that it reads.
+
+STATE is one of:
+  live             receives records as they are published
+  catching_up      reads older records from the log
+  blocked          applies backpressure to publishers (--on-slow block)
+  blocked_by_peer  the client is not reading
+  joining          the client has not accepted the event stream yet
+  ended            has ended, and its last records are in flight
+
+LAG is the number of records not yet sent to the client, LAG TIME the age of the oldest of them, and
+SIZE their estimated size. QUEUE is the number of queued frames and the queue's capacity. DROPPED is
+the number of records that the client has missed.`,
 		Example:           "  felix subscription ls\n  felix subscription ls orders -o json",
 		Args:              withArgs(0, 1, "the name of a stream, or nothing"),
 		Annotations:       map[string]string{outputs: lists},
@@ -50,12 +58,12 @@ func (a *app) subscriptionListCommand() *cobra.Command {
 					what, example = "of stream "+name, name
 				}
 				if dropping {
-					what += " that lost records"
+					what += " that dropped records"
 				}
-				_, err := fmt.Fprintf(a.stderr, "No subscriptions %s at %s. Make one: `felix sub %s`\n", what, c.at, example)
+				_, err := fmt.Fprintf(a.stderr, "No subscriptions %s at %s. Start one: `felix sub %s`\n", what, c.at, example)
 				return err
 			}
-			head := []string{"STREAM", "SHARD", "NAME", "CLIENT", "STATE", "ON SLOW", "BEHIND", "LAG", "SIZE",
+			head := []string{"STREAM", "SHARD", "NAME", "CLIENT", "STATE", "ON SLOW", "LAG TIME", "LAG", "SIZE",
 				"QUEUE", "DROPPED", "AGE", "POSITION", "TAIL"}
 			return printList(a, all, head, 2, noHeaders, func(s api.Subscription) []string {
 				return []string{
@@ -67,12 +75,13 @@ func (a *app) subscriptionListCommand() *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "leave the heading out")
-	cmd.Flags().BoolVar(&dropping, "dropping", false, "only those that lost records")
+	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "omit the header row")
+	cmd.Flags().BoolVar(&dropping, "dropping", false, "list only subscriptions that have dropped records")
 	return cmd
 }
 
-// listSubscriptions reads every page of the namespace, or of a stream.
+// listSubscriptions returns the subscriptions of the named stream, or of the whole namespace if
+// name is empty.
 func (a *app) listSubscriptions(ctx context.Context, c *adminClient, name string, dropping bool) ([]api.Subscription, error) {
 	path := a.namespaces() + "/" + url.PathEscape(a.namespace) + "/subscriptions"
 	if name != "" {
@@ -83,5 +92,5 @@ func (a *app) listSubscriptions(ctx context.Context, c *adminClient, name string
 		query.Set("dropping", "true")
 	}
 	all, err := listAll[api.Subscription](ctx, c, path, query)
-	return all, explainRefusal(err, "the subscriptions cannot be listed", "stream", name)
+	return all, explainRefusal(err, "cannot list subscriptions", "stream", name)
 }

@@ -15,7 +15,7 @@ func TestSubscriptionList(t *testing.T) {
 	f.ok("", "stream", "create", "orders", "--shards", "2")
 	f.ok("", "stream", "create", "prices", "--memory")
 	code, stdout, stderr := call(t.Context(), f.environ, "", "subscription", "ls")
-	if code != exitOK || stdout != "" || f.anonymous(stderr) != "No subscriptions in namespace default of tenant default at ADMIN. Make one: `felix sub orders`\n" {
+	if code != exitOK || stdout != "" || f.anonymous(stderr) != "No subscriptions in namespace default of tenant default at ADMIN. Start one: `felix sub orders`\n" {
 		t.Errorf("exit code %d, %q, %q", code, stdout, stderr)
 	}
 	if got := f.ok("", "subscription", "ls", "orders", "-o", "json"); got != "[]\n" {
@@ -51,7 +51,7 @@ func TestSubscriptionList(t *testing.T) {
 		t.Errorf("%+v, %v", list, err)
 	}
 	code, _, stderr = call(t.Context(), f.environ, "", "subscription", "ls", "--dropping", "prices")
-	if code != exitOK || f.anonymous(stderr) != "No subscriptions of stream prices that lost records at ADMIN. Make one: `felix sub prices`\n" {
+	if code != exitOK || f.anonymous(stderr) != "No subscriptions of stream prices that dropped records at ADMIN. Start one: `felix sub prices`\n" {
 		t.Errorf("exit code %d, %q", code, stderr)
 	}
 	if code, _, stderr := call(t.Context(), f.environ, "", "subscription", "ls", "none"); code != exitNotFound || !strings.Contains(stderr, "none") {

@@ -18,10 +18,11 @@ import (
 	"felix/client"
 )
 
-// dialTimeout bounds how long a command tries to reach its broker.
+// dialTimeout limits how long a command tries to connect to its broker.
 const dialTimeout = 10 * time.Second
 
-// access says what a command does to its broker.
+// An accessMode states whether a command modifies the broker. A command that does must not guess
+// among several local brokers.
 type access bool
 
 const (
@@ -29,10 +30,12 @@ const (
 	writes access = true
 )
 
-// development returns the note of the development broker of this user that the command talks to: the one that --server or --admin
-// names, and without both the only one. Of several a reading command takes the one started last and says so; a writing one refuses.
+// findLocalBroker returns the discovery information of the user's local broker that --server or
+// --admin names. If neither flag is set, it returns the only local broker. If there are several, a
+// read-only command uses the most recently started broker and prints a notice, and a writing
+// command gets an error.
 func (a *app) development(how access) (note broker.ReadyInfo, ok bool, err error) {
-	notes, _ := broker.FindContexts() // none can be read: none is there
+	notes, _ := broker.FindContexts() // treat an unreadable directory as empty
 	for i := range notes {
 		notes[i].Listen = fromHere(notes[i].Listen)
 	}
@@ -64,13 +67,14 @@ func (a *app) development(how access) (note broker.ReadyInfo, ok bool, err error
 		}
 		if how == writes {
 			return broker.ReadyInfo{}, false, &problem{
-				exitUsage, "it is not clear which broker is meant", "--server is not given, and brokers of this user run at " + strings.Join(addresses, ", "),
-				"the same command with `--server " + addresses[0] + "`, or another of them",
+				exitUsage, "several local brokers are running",
+				"--server is not set, and your brokers listen at " + strings.Join(addresses, ", "),
+				"select a broker, for example with `--server " + addresses[0] + "`",
 			}
 		}
 		a.which.Do(func() {
-			fmt.Fprintf(a.stderr, "felix: this is the broker at %s; without --server it is the one started last, and others "+
-				"run at %s\n", addresses[0], strings.Join(addresses[1:], ", "))
+			fmt.Fprintf(a.stderr, "felix: using the most recently started broker at %s; others run at %s\n",
+				addresses[0], strings.Join(addresses[1:], ", "))
 		})
 	}
 	return notes[0], true, nil
@@ -86,7 +90,7 @@ func (a *app) servers() []string {
 	return servers
 }
 
-// fromHere returns the address at which this machine reaches a listener of its own.
+// dialableAddr replaces an unspecified host in a listen address, such as 0.0.0.0, with 127.0.0.1.
 func fromHere(listen string) string {
 	if addr, err := netip.ParseAddrPort(listen); err == nil && addr.Addr().IsUnspecified() {
 		return fmt.Sprintf("127.0.0.1:%d", addr.Port())
@@ -94,7 +98,8 @@ func fromHere(listen string) string {
 	return listen
 }
 
-// sameAddress compares host:port texts, with localhost for 127.0.0.1.
+// sameAddress reports whether two HOST:PORT addresses are equal. It treats localhost and
+// unspecified hosts as 127.0.0.1.
 func sameAddress(a, b string) bool {
 	normal := func(text string) string {
 		host, port, err := net.SplitHostPort(fromHere(text))
@@ -109,10 +114,10 @@ func sameAddress(a, b string) bool {
 	return normal(a) == normal(b)
 }
 
-// dial connects to the broker. From then on a.server is the address that it has reached.
+// dial connects to the broker and sets a.server to the address that it connected to.
 func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	server, ca := a.server, a.ca
-	note, ok, err := a.development(writes) // a subscription may make its stream
+	note, ok, err := a.development(writes) // even a subscription may create its stream
 	if err != nil {
 		return nil, err
 	}
@@ -124,15 +129,20 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	}
 	if server == "" {
 		return nil, &problem{
-			exitUnavailable, "there is no broker to talk to",
-			"--server is not given, FELIX_SERVER is not set, and no development broker of this user is running",
-			"`felixd` in another terminal, or the same command with `--server HOST:PORT --ca FILE`: HOST:PORT is where a broker listens, FILE its certificate",
+			exitUnavailable, "no broker was found",
+			"neither --server nor FELIX_SERVER is set, and no local broker is running",
+			"run `felixd` in another terminal, or add `--server HOST:PORT --ca FILE`, " +
+				"where HOST:PORT is a broker's address and FILE its certificate",
 		}
 	}
 	a.server = server
 	for _, address := range a.servers() {
 		if _, _, err := net.SplitHostPort(address); err != nil {
-			return nil, &problem{exitUsage, "there is no broker to talk to", fmt.Sprintf("server is %q; give HOST:PORT such as 127.0.0.1:5000", server), "the same command with `--server HOST:PORT`"}
+			return nil, &problem{
+				exitUsage, "invalid broker address",
+				fmt.Sprintf("--server is %q; use HOST:PORT, such as 127.0.0.1:5000", server),
+				"retry with `--server HOST:PORT`",
+			}
 		}
 	}
 	options := []client.Option{
@@ -153,24 +163,24 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	}
 	if err != nil && ctx.Err() == nil {
 		if p := explainClient(err); p != nil && p.code == exitUnavailable && distrust(err) == "" {
-			p.why = server + " does not answer: " + strings.TrimPrefix(p.why, server+": ")
-			p.next = "`felixd`, if no broker runs there; otherwise the same command with another --server"
+			p.why = server + " does not respond: " + strings.TrimPrefix(p.why, server+": ")
+			p.next = "start a broker with `felixd`, or retry with a different --server"
 			return nil, p
 		}
 	}
 	return c, err
 }
 
-// readCA reads the certificates to trust. The error is a *problem.
+// readCA reads CA certificates from a PEM file. The error is a *userError.
 func readCA(file string) (*x509.CertPool, error) {
 	pool := x509.NewCertPool()
 	content, err := os.ReadFile(file)
 	if err == nil && !pool.AppendCertsFromPEM(content) {
-		err = errors.New("it holds no certificate in PEM")
+		err = errors.New("the file contains no PEM certificate")
 	}
 	if err != nil {
 		return nil, &problem{
-			exitFailure, "the broker cannot be trusted", fmt.Sprintf("ca is %q: %v", file, deepest(err)), giveCA,
+			exitFailure, "cannot load the CA certificates", fmt.Sprintf("--ca %q: %v", file, deepest(err)), giveCA,
 		}
 	}
 	return pool, nil

@@ -14,20 +14,20 @@ import (
 )
 
 func (a *app) tenantCommand() *cobra.Command {
-	quota := verb("quota [NAME]", "Change what a tenant may use, and show it; 0 bounds nothing", 0, a.tenantQuota)
+	quota := verb("quota [NAME]", "Set and show a tenant's quota; 0 means unlimited", 0, a.tenantQuota)
 	quota.Example = "  felix tenant quota acme --publish-bytes 50MiB --streams 100 --stored-bytes 1TiB"
 	for _, q := range quotaRows(new(api.Quota)) {
-		quota.Flags().String(q.flag, "", q.what)
+		quota.Flags().String(q.flag, "", "limit on "+q.what)
 	}
-	return group("tenant", "Make tenants, and bound what they use",
-		verb("create NAME", "Make a tenant", 1, a.createTenant), listVerb("List the tenants", a.listTenants),
-		verb("describe [NAME]", "Show what a tenant uses, and what it may", 0, a.tenantQuota), quota)
+	return group("tenant", "Manage tenants and their quotas",
+		verb("create NAME", "Create a tenant", 1, a.createTenant), listVerb("List the tenants", a.listTenants),
+		verb("describe [NAME]", "Show a tenant's usage and quota", 0, a.tenantQuota), quota)
 }
 
 func (a *app) createTenant(cmd *cobra.Command, args []string) error {
 	var t api.Tenant
 	err := a.askAdmin(cmd, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": args[0]}, &t)
-	return a.report(err, t, "tenant %s is there; the cluster's administrator makes its first key: %s\n", args[0],
+	return a.report(err, t, "tenant %s is ready; a cluster administrator can create its first key with %s\n", args[0],
 		a.aimed(cmd, "`felix key create admin --role admin --tenant "+args[0]+"`"))
 }
 
@@ -36,11 +36,11 @@ func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	return printRows(a, cmd, all, "No tenants. Make one: `felix tenant create acme`", "TENANT NAME",
+	return printRows(a, cmd, all, "No tenants. Create one: `felix tenant create acme`", "TENANT NAME",
 		func(t api.Tenant) []string { return []string{t.TenantID, t.DisplayName} })
 }
 
-// A quotaRow is one bound of a tenant.
+// A quotaRow describes one limit of a tenant's quota and its current usage.
 type quotaRow struct {
 	flag, what string
 	limit      *int64
@@ -49,14 +49,14 @@ type quotaRow struct {
 
 func quotaRows(q *api.Quota) []quotaRow {
 	return []quotaRow{
-		{"publish-bytes", "published a second", &q.PublishBytesPerSec, q.Used.PublishBytes},
-		{"publish-records", "records published a second", &q.PublishRecordsPerSec, q.Used.PublishRecords},
-		{"deliver-bytes", "delivered a second", &q.DeliverBytesPerSec, q.Used.DeliverBytes},
+		{"publish-bytes", "bytes published per second", &q.PublishBytesPerSec, q.Used.PublishBytes},
+		{"publish-records", "records published per second", &q.PublishRecordsPerSec, q.Used.PublishRecords},
+		{"deliver-bytes", "bytes delivered per second", &q.DeliverBytesPerSec, q.Used.DeliverBytes},
 		{"connections", "connections", &q.Connections, q.Used.Connections},
 		{"subscriptions", "subscriptions", &q.Subscriptions, q.Used.Subscriptions},
 		{"streams", "streams and caches", &q.Streams, q.Used.Streams},
 		{"shards", "shards", &q.Shards, q.Used.Shards},
-		{"stored-bytes", "stored", &q.StoredBytes, q.Used.StoredBytes},
+		{"stored-bytes", "bytes stored", &q.StoredBytes, q.Used.StoredBytes},
 	}
 }
 
@@ -80,9 +80,10 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 		if f := cmd.Flags().Lookup(r.flag); f != nil && f.Changed {
 			n, err := humanize.ParseBytes(f.Value.String())
 			if err != nil || n > math.MaxInt64 {
-				return usage(cmd, fmt.Sprintf("%s is %q; give a number such as 100, 50k or 10MiB", r.flag, f.Value))
+				return usage(cmd, fmt.Sprintf("invalid --%s %q; use a number such as 100, 50k or 10MiB", r.flag, f.Value))
 			}
-			*r.limit, changed = int64(n), true
+			*r.limit = int64(n)
+			changed = true
 		}
 	}
 	if changed {
@@ -98,8 +99,8 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 		used, limit := r.text(r.used), "none"
 		if *r.limit > 0 {
 			limit = r.text(*r.limit)
-		} else if strings.HasSuffix(r.what, "a second") {
-			used = "-" // not measured
+		} else if strings.HasSuffix(r.what, "per second") {
+			used = "-" // rates are measured only if they have a limit
 		}
 		rows = append(rows, []string{r.what, used, limit})
 	}
@@ -108,15 +109,15 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 
 func (a *app) rotateSecretCommand() *cobra.Command {
 	var leaked bool
-	rotate := verb("rotate-secret", "Sign tokens with a new secret; API keys are not touched", 0,
+	rotate := verb("rotate-secret", "Sign tokens with a new secret; API keys are not affected", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			body, old := map[string]bool{"leaked": leaked}, "good until they expire"
+			body, old := map[string]bool{"leaked": leaked}, "valid until they expire"
 			if leaked {
-				old = "void"
+				old = "revoked"
 			}
 			return a.report(a.askAdmin(cmd, http.MethodPost, "/v1/cluster/rotate-secret", body, nil), body,
-				"tokens are signed with a new secret; those of the old one are %s\n", old)
+				"tokens are now signed with a new secret; existing tokens are %s\n", old)
 		})
-	rotate.Flags().BoolVar(&leaked, "leaked", false, "void the tokens of the old secret at once, and end their streams")
+	rotate.Flags().BoolVar(&leaked, "leaked", false, "revoke all existing tokens immediately and close their client streams")
 	return rotate
 }

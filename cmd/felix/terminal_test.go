@@ -20,7 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// inTerminal is the name under which the test program is the felix command.
+// felixArgv0 is the program name that makes the test binary act as the felix command.
 const inTerminal = "felix"
 
 // A terminal is a felix process on a pseudo-terminal, with an emulator at the other end.
@@ -29,7 +29,7 @@ type terminal struct {
 	cmd     *exec.Cmd
 	master  *os.File
 	screen  *vt.SafeEmulator
-	raw     output        // all that the process has written
+	raw     output        // all output of the process
 	changed chan struct{} // closed at the end of its output
 }
 
@@ -59,7 +59,8 @@ func openTerminal(t testing.TB, width, height int, environ []string, args ...str
 	}
 	must(t, term.cmd.Start())
 	var copying sync.WaitGroup
-	copying.Go(func() { io.Copy(master, term.screen); io.Copy(io.Discard, term.screen) }) // answers to queries
+	// responses to terminal queries
+	copying.Go(func() { io.Copy(master, term.screen); io.Copy(io.Discard, term.screen) })
 	copying.Go(func() { io.Copy(term, master); term.screen.Close(); close(term.changed) })
 	t.Cleanup(func() {
 		term.cmd.Process.Kill()
@@ -89,7 +90,8 @@ func (term *terminal) text() string {
 	return regexp.MustCompile(`(?m)[ \r]+$`).ReplaceAllString(ansi.Strip(term.screen.Render()), "")
 }
 
-// press types keys, and waits until the screen has all the texts. It returns that screen: the next may be half drawn.
+// press types keys and waits until the screen contains all texts. It returns that screen, because a
+// later screen may be partly drawn.
 func (term *terminal) press(keys string, texts ...string) string {
 	term.t.Helper()
 	term.master.WriteString(keys)
@@ -109,7 +111,7 @@ func (term *terminal) press(keys string, texts ...string) string {
 	}
 }
 
-// end waits for the process and its output, and returns the exit code.
+// wait waits for the process and its output, and returns the exit code.
 func (term *terminal) end() int {
 	defer time.AfterFunc(patience, func() { term.cmd.Process.Kill() }).Stop()
 	term.cmd.Wait()
@@ -118,7 +120,7 @@ func (term *terminal) end() int {
 	return term.cmd.ProcessState.ExitCode()
 }
 
-// A word is cells side by side that look alike.
+// A word is a run of adjacent cells with the same style.
 type word struct {
 	x, y       int
 	text, look string
@@ -157,7 +159,7 @@ func lookOf(cell *uv.Cell) string {
 	return "plain"
 }
 
-// wordsIn returns the words of one look.
+// wordsIn returns all words that have the given style.
 func (term *terminal) wordsIn(look string) (text string) {
 	for _, w := range term.words() {
 		if w.look == look {
@@ -167,12 +169,13 @@ func (term *terminal) wordsIn(look string) (text string) {
 	return strings.TrimSpace(text)
 }
 
-// svg draws the screen. Each word has its own place and bars are shapes, so that it needs no particular font.
+// svg renders the screen. Words are positioned individually and bars are shapes, so the image does
+// not depend on a font.
 func (term *terminal) svg() string {
 	const cellWidth, cellHeight, margin = 9, 20, 24
 	var out strings.Builder
 	fmt.Fprintf(&out, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" width="%[1]d" height="%[2]d">
-<title>felix top, with example figures; drawn by TestTopPicture</title>
+<title>felix top, with example data; drawn by TestTopPicture</title>
 <style>text{font-family:'JetBrains Mono',Menlo,'DejaVu Sans Mono',monospace;font-size:15px}
 .plain{fill:#dcdcd7}.bold{fill:#fff;font-weight:700}.quiet{fill:#85878e}.red{fill:#ff7b66}.amber{fill:#e9a63c}</style>
 <rect width="100%%" height="100%%" rx="8" fill="#141517"/>

@@ -26,15 +26,15 @@ type topOptions struct {
 
 func (a *app) topCommand() *cobra.Command {
 	var o topOptions
-	cmd := verb("top", "Watch problems, streams, subscribers and brokers", 0, func(cmd *cobra.Command, _ []string) error {
+	cmd := verb("top", "Monitor problems, streams, subscribers and brokers", 0, func(cmd *cobra.Command, _ []string) error {
 		return a.top(cmd, o)
 	})
 	cmd.Example = "  felix top\n  felix top --at 02:50\n  felix top --once --sort lag -o json"
 	flags := cmd.Flags()
-	flags.BoolVar(&o.once, "once", false, "print the overview and end, as it does without a terminal")
-	flags.StringVar(&o.at, "at", "", "go back to 02:50 (UTC), -20m or 2026-01-31T02:50:00+01:00")
-	flags.StringVar(&o.Find, "find", "", "only streams and subscribers with this in their name")
-	flags.StringVar(&o.Sort, "sort", "", "order: "+strings.Join(health.SortOrders, ", "))
+	flags.BoolVar(&o.once, "once", false, "print the overview and exit (the default without a terminal)")
+	flags.StringVar(&o.at, "at", "", "show a past time, such as 02:50 (UTC), -20m or 2026-01-31T02:50:00+01:00")
+	flags.StringVar(&o.Find, "find", "", "show only streams and subscribers whose name contains this text")
+	flags.StringVar(&o.Sort, "sort", "", "sort order: "+strings.Join(health.SortOrders, ", "))
 	return cmd
 }
 
@@ -57,16 +57,18 @@ func (a *app) top(cmd *cobra.Command, o topOptions) (err error) {
 	if o.once || config.Width == 0 || !isTerminal(a.stdin) {
 		return top.Once(ctx, config, a.stdout)
 	}
-	terminal, _ := fileOf(a.stdout) // it has a width, so it is a file
+	terminal, _ := fileOf(a.stdout) // a terminal width is known only for a file
 	return top.Run(ctx, config, a.stdin, terminal, a.environ)
 }
 
-// parseMoment reads a time that has passed. A time of day is the last one before now, in UTC like all that top shows.
+// parsePastTime parses the value of --at. A time of day means its most recent occurrence in UTC,
+// the time zone that top displays.
 func parseMoment(text string, now time.Time) (time.Time, error) {
 	for _, layout := range []string{"15:04", time.TimeOnly} {
 		if t, err := time.Parse(layout, text); err == nil {
 			year, month, day := now.UTC().Date()
-			if t = time.Date(year, month, day, t.Hour(), t.Minute(), t.Second(), 0, time.UTC); t.After(now) {
+			t = time.Date(year, month, day, t.Hour(), t.Minute(), t.Second(), 0, time.UTC)
+			if t.After(now) {
 				t = t.AddDate(0, 0, -1)
 			}
 			return t, nil
@@ -78,10 +80,11 @@ func parseMoment(text string, now time.Time) (time.Time, error) {
 	if age, ok := parseAge(strings.TrimPrefix(text, "-")); ok && age > 0 && text[0] == '-' {
 		return now.Add(-age), nil
 	}
-	return now, fmt.Errorf("at is %q; give a time that has passed: 02:50 (UTC), -20m or 2026-01-31T02:50:00Z", text)
+	return now, fmt.Errorf("invalid --at %q; use a past time such as 02:50 (UTC), -20m or 2026-01-31T02:50:00Z", text)
 }
 
-// screen returns what standard output can show. It asks the kernel and the environment, never the terminal.
+// outputTerminal returns the capabilities of standard output. It uses only the kernel and the
+// environment, and never sends queries to the terminal.
 func (a *app) screen() (t top.Terminal) {
 	if f, ok := fileOf(a.stdout); ok && a.lookup([]string{"TERM"}) != "dumb" {
 		if width, height, err := term.GetSize(f.Fd()); err == nil {
@@ -107,19 +110,20 @@ func (c *adminClient) status(ctx context.Context, r top.Request) (*health.Status
 	return status, err
 }
 
-// wholeStatus reads every page of the streams and subscribers.
+// fullStatus returns the status with all pages of streams and subscribers.
 func (c *adminClient) wholeStatus(ctx context.Context, r top.Request) (*health.Status, error) {
 	r.Limit = api.MaxPageSize
 	all, err := c.status(ctx, r)
 	for r.Offset = r.Limit; err == nil && r.Offset < max(all.StreamCount, all.SubscriberCount); r.Offset += r.Limit {
 		var page *health.Status
 		page, err = c.status(ctx, r)
-		all.Streams, all.Subscribers = append(all.Streams, page.Streams...), append(all.Subscribers, page.Subscribers...)
+		all.Streams = append(all.Streams, page.Streams...)
+		all.Subscribers = append(all.Subscribers, page.Subscribers...)
 	}
 	return all, err
 }
 
-// recent returns a status and the minutes before it.
+// statusWithHistory returns a status and the 15 minutes of history before it.
 func (c *adminClient) recent(ctx context.Context, r top.Request) (*health.Status, *health.Span, error) {
 	status, err := c.status(ctx, r)
 	if err != nil {

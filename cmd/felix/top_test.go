@@ -21,7 +21,7 @@ import (
 )
 
 const (
-	keyEsc   = "\x1b[27u" // a bare escape would wait for what follows
+	keyEsc   = "\x1b[27u" // a bare escape would be read as the start of a sequence
 	keyEnd   = "\x1b[F"
 	focusIn  = "\x1b[I"
 	attack   = "\x1b]0;owned\a\x1b[2J\u009b31m\u202e"
@@ -35,7 +35,8 @@ func streamName(name string) health.StreamName {
 	return health.StreamName{Tenant: "default", Namespace: "default", Stream: name}
 }
 
-// badNight returns a cluster with three problems. Every rate, latency and bar is another in each round.
+// incidentStatus returns the status of a cluster with three problems. All rates and latencies
+// differ in each round.
 func badNight(round int) *health.Status {
 	random := rand.New(rand.NewPCG(1, uint64(round)))
 	about := func(value float64) float64 { return value * float64(80+random.IntN(41)) / 100 }
@@ -97,14 +98,15 @@ func badNight(round int) *health.Status {
 	return s
 }
 
-// flood returns 1,000 problems of all kinds and 10,000 streams, some with hostile names.
+// floodedStatus returns a status with 1,000 problems of all kinds and 10,000 streams, some with
+// hostile names.
 func flood() *health.Status {
 	s := badNight(0)
 	s.Problems = nil
 	for i := range 1000 {
 		s.Problems = append(s.Problems, health.Problem{
 			Code: health.Kinds[i*len(health.Kinds)/1000].Code, Severity: health.Soon, Subject: fmt.Sprint(i), Since: night,
-			Text: fmt.Sprintf("trouble %d. %s", i, attack), Command: "mend " + attack,
+			Text: fmt.Sprintf("failure %d. %s", i, attack), Command: "repair " + attack,
 		})
 	}
 	for i, name := range []string{attack, strings.Repeat("x", 297) + "end", "שלום עולם", strings.Repeat("注文", 50)} {
@@ -116,7 +118,8 @@ func flood() *health.Status {
 	return s
 }
 
-// A stage is an admin listener that tells a made-up status, and the quarter of an hour before badNight.
+// A fakeAdmin is an admin listener that serves a given status, and 15 minutes of history that lead
+// up to incidentStatus.
 type stage struct {
 	status  atomic.Pointer[health.Status]
 	environ []string
@@ -128,7 +131,8 @@ func newStage(t testing.TB, status *health.Status) *stage {
 	for step := -90; step <= 0; step++ {
 		past := badNight(5 * step)
 		past.Problems = slices.DeleteFunc(past.Problems, func(p health.Problem) bool { return p.Since.After(past.Time) })
-		if past.Metrics["lag"] = max(float64(250+10*step), 0.2); len(past.Problems) == 1 {
+		past.Metrics["lag"] = max(float64(250+10*step), 0.2)
+		if len(past.Problems) == 1 {
 			past.Metrics["ack_p99"] = 0.0009
 		}
 		history.Record(past)
@@ -166,7 +170,7 @@ func TestTopPicture(t *testing.T) {
 	calm := badNight(1)
 	calm.Problems = nil
 	s.status.Store(calm)
-	term.press(focusIn, "Nothing is wrong.", "4 min 10 s", "\ns streams")
+	term.press(focusIn, "No problems.", "4 min 10 s", "\ns streams")
 	if coloured := term.wordsIn("red") + term.wordsIn("amber"); coloured != "" {
 		t.Errorf("without a problem these have a colour: %s", coloured)
 	}
@@ -178,11 +182,11 @@ func TestTopKeys(t *testing.T) {
 	term.press("\r", "subscriber-lag, act now", "Nothing is lost", "served by fx-1", "felix group info payments billing")
 	term.press("c", "SUBSCRIBER", "billing")
 	term.press("b", "\n\nBROKER", "fx-3")
-	term.press("f", "USUAL", "740,000/s")
+	term.press("f", "BASELINE", "740,000/s")
 	term.press("?", "an hour earlier")
 	term.press("so", "BY SHARD\naudit", "by name")
-	term.press("/cliq\x7f\r", "BY SHARD\nclicks", `with "cli"`)
-	term.press("\r", "HEAVIEST", `"customer-`)
+	term.press("/cliq\x7f\r", "BY SHARD\nclicks", `matching "cli"`)
+	term.press("\r", "HOTTEST", `"customer-`)
 	term.press(keyEsc+keyEsc+keyEsc+"p", "paused", "BY CORE")
 	term.press(",,,,,,,,,,", "past", "03:02:00 UTC\n\n▲ shard 5", "0.90 ms")
 	term.press("n", "03:12:07", "telemetry")
@@ -194,12 +198,12 @@ func TestTopKeys(t *testing.T) {
 	term.press("", "    felix cluster drain fx-2\n")
 }
 
-// After any dragging the screen is that of a top which has started at the last size.
+// After any sequence of resizes, the screen equals that of a top that started at the final size.
 func TestTopResized(t *testing.T) {
 	environ := newStage(t, badNight(0)).environ
 	dragged := openTerminal(t, 100, 30, environ, "top")
 	dragged.press("", lastLine)
-	for size, text := range map[[2]int]string{{200, 60}: "FURTHEST BEHIND", {20, 5}: "● billing", {80, 24}: "BY CORE"} {
+	for size, text := range map[[2]int]string{{200, 60}: "SLOWEST SUBSCRIBER", {20, 5}: "● billing", {80, 24}: "BY CORE"} {
 		fresh := openTerminal(t, size[0], size[1], environ, "top").press("", text, lastLine)
 		for more := 20; more >= 0; more-- {
 			dragged.resize(size[0]+more, size[1]+more)
@@ -239,9 +243,9 @@ func TestTopBytesASecond(t *testing.T) {
 func TestTopFlooded(t *testing.T) {
 	environ := newStage(t, flood()).environ
 	term := openTerminal(t, 80, 24, environ, "top")
-	term.press("", "like it", "others", "9,997 more: s", "xxend", lastLine)
+	term.press("", "similar", "others", "9,997 more: s", "xxend", lastLine)
 	term.press("jjjjj\r", "PROBLEM", "of 1,000")
-	term.press(keyEnd+"\r", "trouble 999.", "mend")
+	term.press(keyEnd+"\r", "failure 999.", "repair")
 	term.press("s", "1-19 of 10,000", "注文", "שלום")
 	term.press(keyEnd, "s9999", "9,982-10,000 of 10,000")
 	term.press("/s777", "BY SHARD\ns7770")
@@ -250,18 +254,19 @@ func TestTopFlooded(t *testing.T) {
 	}
 
 	poor := openTerminal(t, 20, 5, append(environ, "LANG=C", "NO_COLOR=1"), "top")
-	poor.press("", "^ trouble 0.", lastLine)
+	poor.press("", "^ failure 0.", lastLine)
 	poor.press("sjjj", "???")
 	if bad := regexp.MustCompile(`[^\x00-\x7f]|[\[;]3\d(;\d+)*m`).FindString(poor.raw.String()); bad != "" {
 		t.Errorf("a terminal without colour and UTF-8 was sent %q", bad)
 	}
 
 	u := user{t, environ}
-	if text := u.run(exitOK, "top"); strings.Count(text, "trouble") != 1000 || strings.Contains(text, "\x1b") {
+	if text := u.run(exitOK, "top"); strings.Count(text, "failure") != 1000 || strings.Contains(text, "\x1b") {
 		t.Errorf("a file gets:\n%.2000s", text)
 	}
 	var all health.Status
-	if must(t, json.Unmarshal([]byte(u.run(exitOK, "top --once -o json")), &all)); len(all.Streams) != 10000 {
+	must(t, json.Unmarshal([]byte(u.run(exitOK, "top --once -o json")), &all))
+	if len(all.Streams) != 10000 {
 		t.Errorf("the JSON has %d streams", len(all.Streams))
 	}
 }
@@ -273,7 +278,7 @@ func TestTopOverARestart(t *testing.T) {
 	term := openTerminal(t, 80, 24, nil, "top", "--admin", f.broker.ReadyInfo().AdminSocket)
 	term.press("", "\norders")
 	must(t, f.broker.Close())
-	term.press(focusIn, "no answer", "cannot be reached", "\norders")
+	term.press(focusIn, "no response", "cannot be reached", "\norders")
 	newFixture(t, config).ok("", "pub", "second", "x")
 	term.press(focusIn, "\nsecond", "UTC\n\n")
 	must(t, term.cmd.Process.Signal(syscall.SIGTERM))
@@ -302,7 +307,8 @@ func TestParseMoment(t *testing.T) {
 	}
 }
 
-// BenchmarkTopFirstScreen times from the start of the process to the last line of its screen, with a real broker.
+// BenchmarkTopFirstScreen measures the time from process start to a complete screen, with a real
+// broker.
 func BenchmarkTopFirstScreen(b *testing.B) {
 	server, err := broker.Start(b.Context(), broker.Config{Admin: "127.0.0.1:0"})
 	must(b, err)

@@ -14,9 +14,11 @@ import (
 	"felix/broker/api"
 )
 
-// This file is what the commands about access share: each asks the admin listener and tells the answer.
+// This file contains helpers for commands that send a request to the admin listener and print the
+// response.
 
-// verb returns a command that takes at least args arguments, and at most those that use names.
+// simpleCommand returns a command that takes at least minArgs arguments, and at most as many as use
+// lists.
 func verb(use, short string, args int, run func(*cobra.Command, []string) error) *cobra.Command {
 	_, names, _ := strings.Cut(use, " ")
 	return &cobra.Command{
@@ -25,15 +27,17 @@ func verb(use, short string, args int, run func(*cobra.Command, []string) error)
 	}
 }
 
-// listVerb is a command that ends in printRows.
+// listCommand returns an ls command with the --no-headers flag that printRows reads.
 func listVerb(short string, run func(*cobra.Command, []string) error) *cobra.Command {
 	cmd := verb("ls", short, 0, run)
 	cmd.Aliases = []string{"list"}
-	cmd.Flags().Bool("no-headers", false, "leave the heading out")
+	cmd.Flags().Bool("no-headers", false, "omit the header row")
 	return cmd
 }
 
-// printRows prints a list, or says how to fill it. Its texts may be a stranger's.
+// printRows prints list below the space-separated headers in head. If list is empty and the output
+// is a table, it prints the message empty to standard error instead. Cells are sanitized, because
+// they may contain untrusted text.
 func printRows[T any](a *app, cmd *cobra.Command, list []T, empty, head string, row func(T) []string) error {
 	if len(list) == 0 && !a.asData() {
 		_, err := fmt.Fprintln(a.stderr, empty)
@@ -49,7 +53,7 @@ func printRows[T any](a *app, cmd *cobra.Command, list []T, empty, head string, 
 	})
 }
 
-// report is print for what has not failed.
+// printResult returns err if it is not nil, and otherwise calls print.
 func (a *app) report(err error, value any, sentence string, args ...any) error {
 	if err != nil {
 		return err
@@ -57,27 +61,29 @@ func (a *app) report(err error, value any, sentence string, args ...any) error {
 	return a.print(value, sentence, args...)
 }
 
-// ofTenant is a path below the tenant in use.
+// tenantPath returns the REST path for path below the current tenant.
 func (a *app) ofTenant(path string) string { return "/v1/tenants/" + url.PathEscape(a.tenant) + path }
 
-// askAdmin sends one request to the admin listener.
+// callAdmin sends a request to the admin listener and decodes the response into out, unless out is
+// nil.
 func (a *app) askAdmin(cmd *cobra.Command, method, path string, body, out any) error {
 	_, err := a.adminClient(cmd, method != http.MethodGet).do(cmd.Context(), method, path, body, out)
 	return err
 }
 
-// askList reads a list of the tenant in use.
+// listInTenant fetches all pages of the list at path below the current tenant.
 func askList[T any](a *app, cmd *cobra.Command, path string) ([]T, error) {
 	return listAll[T](cmd.Context(), a.adminClient(cmd, reads), a.ofTenant(path), url.Values{})
 }
 
-// explainVerb makes three lines of a refusal that no command has explained; nil for other errors.
+// explainAdminError converts an *api.Error that the command has not handled to a userError. It
+// returns nil for other errors.
 func explainVerb(err error, cmd *cobra.Command) *problem {
 	r, ok := errors.AsType[*api.Error](err)
 	if !ok {
 		return nil
 	}
-	p := rejectionProblem(r, strings.TrimPrefix(cmd.CommandPath(), "felix ")+" was refused")
+	p := rejectionProblem(r, strings.TrimPrefix(cmd.CommandPath(), "felix ")+" was rejected")
 	if ls, _, _ := cmd.Parent().Find([]string{"ls"}); ls.Name() == "ls" && ls != cmd && p.code != exitUsage {
 		p.next = cmp.Or(p.next, "`"+ls.CommandPath()+"`")
 	}
@@ -85,7 +91,7 @@ func explainVerb(err error, cmd *cobra.Command) *problem {
 	return p
 }
 
-// endText formats an expiry for people.
+// expiryText formats an expiry time in UTC. The zero time is "never".
 func endText(t time.Time) string {
 	if t.IsZero() {
 		return "never"

@@ -20,7 +20,7 @@ import (
 	"felix/wal/record"
 )
 
-// Names in a data directory. Those of segments are wal's.
+// File and directory names in a data directory. segmentSuffix must match package wal.
 const (
 	lanesDir      = "lanes"
 	lanePrefix    = "lane-"
@@ -29,21 +29,25 @@ const (
 )
 
 func (a *app) walCommand() *cobra.Command {
-	cmd := group("wal", "Look at the log of a data directory, without a broker", a.walInspectCommand(), a.walVerifyCommand(),
-		a.walDumpCommand(), group("catalog", "Make a lost catalog anew from the log", a.walCatalogRebuildCommand()))
-	cmd.Long = "Wal reads the log in a data directory of felixd, or in one lane of it. Only catalog rebuild changes anything.\n\n" +
-		"Inspect and dump may be used beside a running broker; the end of the log is then on the move. Verify wants the\n" +
-		"directory for itself, since what a broker is writing looks like damage."
+	cmd := group("wal", "Inspect the write-ahead log in a data directory, without a broker",
+		a.walInspectCommand(), a.walVerifyCommand(), a.walDumpCommand(),
+		group("catalog", "Rebuild a lost catalog from the log", a.walCatalogRebuildCommand()))
+	cmd.Long = `Read the write-ahead log in a felixd data directory, or in a single lane directory. Only
+"catalog rebuild" modifies files.
+
+Inspect and dump work while a broker is running, although the end of the log may then change. Verify
+needs exclusive access, because a write in progress would look like corruption.`
 	return cmd
 }
 
 // A laneDir is the directory of one lane.
 type laneDir struct {
-	id   uint64 // by its name, for the order
+	id   uint64 // parsed from the directory name; used for sorting
 	path string
 }
 
-// findLanes returns the lanes that dir names: all of a data directory, or one that is a lane itself.
+// findLanes returns the lane directories in dir, sorted by ID. dir may be a data directory, its
+// lanes directory, or a single lane.
 func findLanes(dir string) ([]laneDir, error) {
 	if err := platform.CheckBrokerSupport(); err != nil {
 		return nil, err
@@ -55,7 +59,7 @@ func findLanes(dir string) ([]laneDir, error) {
 		root = dir
 	}
 	if err != nil {
-		return nil, &problem{exitFailure, "the log cannot be read", fmt.Sprintf("%s: %v", dir, deepest(err)), giveData}
+		return nil, &problem{exitFailure, "cannot read the log", fmt.Sprintf("%s: %v", dir, deepest(err)), giveData}
 	}
 	var lanes []laneDir
 	for _, e := range entries {
@@ -71,14 +75,15 @@ func findLanes(dir string) ([]laneDir, error) {
 		}
 	}
 	if len(lanes) == 0 {
-		return nil, &problem{exitNotFound, "there is no log", fmt.Sprintf("%s has neither lanes nor segments", dir), giveData}
+		return nil, &problem{exitNotFound, "no log was found", fmt.Sprintf("%s has neither lanes nor segments", dir), giveData}
 	}
 	slices.SortFunc(lanes, func(a, b laneDir) int { return int(a.id) - int(b.id) })
 	return lanes, nil
 }
 
-// holdLanes locks the lanes against brokers, as far as somebody has ever used them. When a broker has one, holder is its pid, or what
-// stands in its place.
+// lockLanes locks every lane that has a lock file, so that no broker can open it. If a broker
+// already holds a lock, lockLanes locks nothing and returns that broker's PID, or "unknown", as
+// holder.
 func holdLanes(lanes []laneDir) (release func(), holder string) {
 	var held []*os.File
 	release = func() {
@@ -89,14 +94,15 @@ func holdLanes(lanes []laneDir) (release func(), holder string) {
 	for _, lane := range lanes {
 		f, err := os.Open(filepath.Join(lane.path, lockFile))
 		if err != nil {
-			continue // nobody could have locked it
+			continue // without a lock file, no broker is using the lane
 		}
 		if err := platform.TryLock(f); err != nil {
 			pid := make([]byte, 20)
 			n, _ := f.Read(pid)
 			f.Close()
 			release()
-			if holder = strings.TrimSpace(string(pid[:n])); holder == "" {
+			holder = strings.TrimSpace(string(pid[:n]))
+			if holder == "" {
 				holder = "unknown"
 			}
 			return func() {}, holder
@@ -106,38 +112,43 @@ func holdLanes(lanes []laneDir) (release func(), holder string) {
 	return release, ""
 }
 
-// inUse says on standard error that a broker is at work on what is read.
+// warnIfInUse prints a warning if a running broker is using any of the lanes.
 func (a *app) inUse(lanes []laneDir) {
 	release, holder := holdLanes(lanes)
 	release()
 	if holder != "" {
-		fmt.Fprintf(a.stderr, "felix: a broker (pid %s) is using this log; its end is on the move\n", holder)
+		fmt.Fprintf(a.stderr, "felix: a broker (pid %s) is using this log, so its end may change\n", holder)
 	}
 }
 
-// busy refuses what needs a directory that no broker uses.
+// inUseError reports that an operation needs exclusive access to dir, which the broker with PID
+// holder is using.
 func busy(what, holder, dir string) error {
 	return &problem{exitConflict, what, fmt.Sprintf("a broker (pid %s) is using %s", holder, dir),
-		"the same command when that broker has ended, or on a copy; `felix wal inspect " + quoted(dir) + "` works beside it"}
+		"stop the broker or copy the directory first; `felix wal inspect " + quoted(dir) + "` works while it runs"}
 }
 
-// unreadable makes three lines of what package wal returned.
+// unreadableLaneError converts an error from package wal to a *userError.
 func unreadable(lane laneDir, err error) error {
-	return &problem{exitFailure, "the log cannot be read", fmt.Sprintf("%s: %s", lane.path, strings.TrimPrefix(err.Error(), "wal: ")), "the same command when that is mended, or with a backup of the directory"}
+	return &problem{
+		exitFailure, "cannot read the log", fmt.Sprintf("%s: %s", lane.path, strings.TrimPrefix(err.Error(), "wal: ")),
+		"fix the cause and retry, or use a backup of the directory",
+	}
 }
 
-// damaged is how a command ends that has found damage and printed it.
+// corruptionError returns the final error of a command that has found and listed corrupt regions.
 func damaged(places int) error {
 	return &problem{
-		exitFailure, fmt.Sprintf("the log is damaged in %s", count(places, "place")), "they are listed above with what is lost; everything else reads well",
-		"restore the files named from a backup, or start the broker: it refuses what is lost and serves the rest",
+		exitFailure, fmt.Sprintf("the log has %s", count(places, "corrupt region")),
+		"the regions and the lost records are listed above; the rest of the log is readable",
+		"restore the listed files from a backup, or start the broker, which serves all records that are not lost",
 	}
 }
 
 func (a *app) walInspectCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:         "inspect DIR",
-		Short:       "Show segments, shards and damage of a log",
+		Short:       "Show a log's segments, shards and known corruption",
 		Example:     "  felix wal inspect ./felix-data\n  felix wal inspect ./felix-data/lanes/lane-0 -o json",
 		Args:        withArgs(1, 1, "a directory"),
 		Annotations: map[string]string{outputs: "table json yaml"},
@@ -177,7 +188,8 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 		if n > 0 {
 			fmt.Fprintln(a.stdout)
 		}
-		fmt.Fprintf(a.stdout, "lane %d in %s: format %d, %s, %s, last group %d\n", i.Lane, i.Dir, i.Version, count(len(i.Segments), "segment"), count(i.Spares, "spare"), i.Sequence)
+		fmt.Fprintf(a.stdout, "lane %d in %s: format %d, %s, %s, last commit group %d\n",
+			i.Lane, i.Dir, i.Version, count(len(i.Segments), "segment"), count(i.Spares, "spare"), i.Sequence)
 		var rows [][]string
 		for _, s := range i.Segments {
 			state := "open"
@@ -187,7 +199,7 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 			case s.Sealed:
 				state = "sealed, no footer"
 			}
-			used := "-" // of a sealed one that recovery had no need to scan
+			used := "-" // unknown for a sealed segment that recovery did not scan
 			if s.UsedBytes > 0 {
 				used = bytesText(s.UsedBytes)
 			}
@@ -209,10 +221,14 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 			if s.LastTimeMicros > 0 {
 				last = time.UnixMicro(s.LastTimeMicros).UTC().Format(time.RFC3339)
 			}
-			rows = append(rows, []string{"  " + strconv.FormatUint(s.Shard, 10), strconv.FormatUint(stream, 10), index, s.Offsets, bytesText(s.Bytes), last})
+			rows = append(rows, []string{
+				"  " + strconv.FormatUint(s.Shard, 10), strconv.FormatUint(stream, 10), index,
+				s.Offsets, bytesText(s.Bytes), last,
+			})
 		}
 		if len(rows) > 0 {
-			if err := printTable(a.stdout, []string{"  SHARD", "STREAM ID", "INDEX", "OFFSETS", "SIZE", "LAST RECORD"}, rows); err != nil {
+			head := []string{"  SHARD", "STREAM ID", "INDEX", "OFFSETS", "SIZE", "LAST RECORD"}
+			if err := printTable(a.stdout, head, rows); err != nil {
 				return err
 			}
 		}
@@ -221,28 +237,30 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 	return nil
 }
 
-// printFindings prints what an operator should know of a lane.
+// printFindings prints a lane's corrupt regions, torn tail and warnings.
 func (a *app) printFindings(damage []wal.Corruption, notices []string, cut *wal.DiscardedTail) {
 	for _, d := range damage {
-		fmt.Fprintf(a.stdout, "  damage: %s\n", oneLine(d.String()))
+		fmt.Fprintf(a.stdout, "  corruption: %s\n", oneLine(d.String()))
 	}
 	if cut != nil {
-		fmt.Fprintf(a.stdout, "  torn end: %s byte %d; an interrupted write or corruption, which the next start discards\n",
+		fmt.Fprintf(a.stdout, "  torn tail: %s byte %d; an interrupted write or corruption, which the next start discards\n",
 			cut.Segment, cut.Position)
 		if cut.SyncedGroups > 0 {
 			fmt.Fprintf(a.stdout, "  corruption: %d of the discarded commit groups had been synced\n", cut.SyncedGroups)
 		}
 	}
 	for _, n := range notices {
-		fmt.Fprintf(a.stdout, "  notice: %s\n", oneLine(n))
+		fmt.Fprintf(a.stdout, "  warning: %s\n", oneLine(n))
 	}
 }
 
 func (a *app) walVerifyCommand() *cobra.Command {
 	return &cobra.Command{
-		Use:         "verify DIR",
-		Short:       "Read every byte of a log and report damage",
-		Long:        "Verify reads every segment from front to back: headers, groups, batches, footers, and whether the offsets of every shard are\nthere. It needs a directory that no broker uses, keeps brokers out while it reads, changes nothing, and ends with 1 when it\nfinds damage.",
+		Use:   "verify DIR",
+		Short: "Read an entire log and report corruption",
+		Long: `Read every segment completely. Verify checks headers, commit groups, batches and footers, and that
+no shard has missing offsets. It changes nothing, but needs a directory that no broker is using and
+locks the directory while it runs. It exits with 1 if it finds corruption.`,
 		Args:        withArgs(1, 1, "a directory"),
 		Annotations: map[string]string{outputs: "table json yaml"},
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -276,12 +294,13 @@ func (a *app) walVerifyCommand() *cobra.Command {
 				}
 			} else {
 				for _, v := range found.Lanes {
-					verdict := "no damage"
+					verdict := "no corruption"
 					if n := len(v.Corruption); n > 0 {
-						verdict = count(n, "place") + " damaged"
+						verdict = count(n, "corrupt region")
 					}
 					fmt.Fprintf(a.stdout, "lane %d in %s: %s, %s, %s, %s read: %s\n", v.Lane, v.Dir,
-						count(v.Segments, "segment"), count(v.Groups, "group"), countOf(v.Batches, "batch", "batches"), bytesText(v.Bytes), verdict)
+						count(v.Segments, "segment"), count(v.Groups, "commit group"),
+						countOf(v.Batches, "batch", "batches"), bytesText(v.Bytes), verdict)
 					a.printFindings(v.Corruption, v.Warnings, v.DiscardedTail)
 				}
 			}
@@ -298,13 +317,13 @@ func (a *app) walDumpCommand() *cobra.Command {
 	var from, to uint64
 	cmd := &cobra.Command{
 		Use:         "dump DIR",
-		Short:       "Print every batch of a log, in the order in which they were written",
+		Short:       "Print every batch in a log, in write order",
 		Example:     "  felix wal dump ./felix-data/lanes/lane-0 --shard 1024 --payloads",
 		Args:        withArgs(1, 1, "a directory"),
 		Annotations: map[string]string{outputs: "table json"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.Shard == 0 && (from != 0 || to != 0) {
-				return usage(cmd, "from and to are offsets of one shard, and shard is not given; `felix wal inspect "+quoted(args[0])+"` lists the shards")
+				return usage(cmd, "--from and --to require --shard; `felix wal inspect "+quoted(args[0])+"` lists the shards")
 			}
 			lanes, err := findLanes(args[0])
 			if err != nil {
@@ -339,8 +358,8 @@ func (a *app) walDumpCommand() *cobra.Command {
 	}
 	flags := cmd.Flags()
 	flags.Uint64Var(&o.Shard, "shard", 0, "only this shard, by its number in felix wal inspect")
-	flags.Uint64Var(&from, "from", 0, "of that shard, batches from this offset on")
-	flags.Uint64Var(&to, "to", 0, "of that shard, batches below this offset (default no end)")
-	flags.BoolVar(&o.Payloads, "payloads", false, "print the records, too")
+	flags.Uint64Var(&from, "from", 0, "with --shard: start at this offset")
+	flags.Uint64Var(&to, "to", 0, "with --shard: stop before this offset (default: end of the log)")
+	flags.BoolVar(&o.Payloads, "payloads", false, "also print the record payloads")
 	return cmd
 }

@@ -14,8 +14,8 @@ import (
 	"felix/wal"
 )
 
-// dataDir makes a data directory with a log of two lanes: a stream of 4 shards with records that say which they are, and a
-// group that has finished one of them.
+// dataDir creates a data directory with two lanes. It contains a stream of 4 shards with
+// self-describing records, and a consumer group that has acknowledged one record.
 func dataDir(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -91,7 +91,7 @@ func TestWalReadsALog(t *testing.T) {
 	}
 
 	text = f.ok("", "wal", "verify", dir)
-	if strings.Count(text, ": no damage\n") != 2 {
+	if strings.Count(text, ": no corruption\n") != 2 {
 		t.Errorf("verify:\n%s", text)
 	}
 	var verified struct{ Lanes []wal.Verification }
@@ -133,7 +133,7 @@ func TestWalReadsALog(t *testing.T) {
 	}
 }
 
-// TestWalFindsDamage flips a bit of a record in the middle of the log.
+// TestWalFindsCorruption flips a bit of a record in the middle of the log.
 func TestWalFindsDamage(t *testing.T) {
 	dir := dataDir(t)
 	files, err := filepath.Glob(filepath.Join(dir, "lanes", "*", "*.seg"))
@@ -158,7 +158,9 @@ func TestWalFindsDamage(t *testing.T) {
 		t.Fatal("the record is in no segment")
 	}
 	code, stdout, stderr := call(t.Context(), nil, "", "wal", "verify", dir)
-	if code != exitFailure || !strings.Contains(stdout, "1 place damaged") || !strings.Contains(stdout, "  damage: lane ") || !strings.Contains(stdout, "offsets [5, 6)") || !strings.HasPrefix(stderr, "felix: the log is damaged in 1 place\n") {
+	if code != exitFailure || !strings.Contains(stdout, "1 corrupt region") ||
+		!strings.Contains(stdout, "  corruption: lane ") || !strings.Contains(stdout, "offsets [5, 6)") ||
+		!strings.HasPrefix(stderr, "felix: the log has 1 corrupt region\n") {
 		t.Errorf("exit code %d\n%s%s", code, stdout, stderr)
 	}
 	code, stdout, _ = call(t.Context(), nil, "", "wal", "verify", dir, "-o", "json")
@@ -168,21 +170,22 @@ func TestWalFindsDamage(t *testing.T) {
 	}
 }
 
-// TestWalBesideABroker reads the log of one that runs.
+// TestWalWithRunningBroker reads the log of a running broker.
 func TestWalBesideABroker(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.ok("", "pub", "orders", "hello")
 	for _, verb := range []string{"inspect", "dump"} {
 		code, stdout, stderr := call(t.Context(), nil, "", "wal", verb, f.broker.DataDir())
-		if want := fmt.Sprintf("felix: a broker (pid %d) is using this log; its end is on the move\n", os.Getpid()); code != exitOK || stdout == "" || stderr != want {
+		if want := fmt.Sprintf("felix: a broker (pid %d) is using this log, so its end may change\n", os.Getpid()); code != exitOK || stdout == "" || stderr != want {
 			t.Errorf("%s: exit code %d\n%s%s", verb, code, stdout, stderr)
 		}
 	}
-	// Looking has not kept it from anything.
+	// The broker is unaffected.
 	f.ok("", "pub", "orders", "again")
 }
 
-// TestWalCatalogRebuild loses a catalog and makes it anew, with the command that the refused start tells.
+// TestWalCatalogRebuild deletes the catalog and rebuilds it with the command that the failed start
+// suggests.
 func TestWalCatalogRebuild(t *testing.T) {
 	dir := dataDir(t)
 	f := &fixture{t: t}
@@ -194,7 +197,8 @@ func TestWalCatalogRebuild(t *testing.T) {
 	if err == nil {
 		t.Fatal("a broker started without its catalog")
 	}
-	command := split(t, strings.Trim(advice.FindString(err.Error()), "`")) // what a person pastes
+	// the suggested command
+	command := split(t, strings.Trim(advice.FindString(err.Error()), "`"))
 	for _, step := range []struct{ flag, want string }{{"--dry-run", "nothing was changed"}, {"--dry-run=false", "wrote " + journal + " with 1 stream"}} {
 		text := f.ok("", append(command[1:len(command):len(command)], step.flag)...)
 		if !strings.Contains(text, "default/default/orders") || !strings.Contains(text, "80") || !strings.Contains(text, step.want) {

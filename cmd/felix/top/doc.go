@@ -1,28 +1,35 @@
-// Package top draws a health.Status on a terminal: the screens of `felix top`, and the problems of `felix doctor`.
+// Package top renders a health.Status on a terminal. It implements the screens of `felix top` and
+// formats the problems that `felix doctor` prints.
 //
-// It owns layout and keys. It leaves asking the broker to the felix command, and judging to package health.
+// The package handles layout and keyboard input. The felix command fetches the data, and package
+// health decides which conditions are problems. The pages are:
 //
-//	overview --+-- problems ---- one problem: stake, evidence, command
-//	           +-- streams ----- the shards of one, with their heaviest keys
-//	           +-- subscribers, brokers, figures, help
+//	overview --+-- problems ---- problem details: impact, evidence, command
+//	           +-- streams ----- the shards of a stream, with their hottest keys
+//	           +-- subscribers, brokers, metrics, help
 //
-// # Threads
+// # Threading
 //
-// Bubbletea's loop owns the model. Config.Fetch runs beside it, and a newer request cancels the one before.
+// The Bubble Tea event loop owns the model. Config.Fetch runs in another goroutine, and a new request
+// cancels the previous request.
 //
 // # Invariants
 //
-//  1. Only a problem of the status gives a colour. The package compares no figure with a limit.
-//  2. What does not fit is counted, and a key leads to it.
-//  3. Every text from a broker passes health.Sanitize.
-//  4. Figures that are not of the present say so in the first line.
+//  1. Only a problem in the status causes colouring. The package never compares a metric with a
+//     threshold.
+//  2. Rows that do not fit on the screen are counted, and a key shows them.
+//  3. All text from a broker passes through health.Sanitize.
+//  4. The header line indicates when the data is historical, paused or stale.
 //
 // # Decisions
 //
-//   - The broker finds, sorts and pages. Two screens of rows cross the network, also of 10,000 streams.
-//   - Problems and the main figures are new every 2 s. A table of 25 to 48 rows is new every 4 s, and so on.
-//   - Times are UTC, as in the sentences of problems.
-//   - Colours are the terminal's own red and yellow, so they suit its background and it is not asked for that.
+//   - The broker filters, sorts and paginates, so only two screens of rows cross the network, even
+//     with 10,000 streams.
+//   - Problems and the main metrics refresh every 2 s. A table of 25 to 48 rows refreshes every 4 s,
+//     and longer tables proportionally less often.
+//   - Times are in UTC, like the times in problem texts.
+//   - The colours are the terminal's own red and yellow. They suit its background, so the package
+//     does not need to query the terminal.
 //
-// Start reading at Run in model.go, then lines in view.go.
+// Start reading at Run in model.go, then screenLines in view.go.
 package top

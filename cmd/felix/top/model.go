@@ -15,35 +15,39 @@ import (
 )
 
 const (
-	// unfocusedInterval is the time between two requests while another window has the focus.
+	// unfocusedInterval is the refresh interval while the terminal window does not have the focus.
 	unfocusedInterval = 10 * time.Second
-	// resizeDelay is how long a size has to last to be drawn. Dragging a corner sends dozens, each a whole screen.
+	// resizeDelay is how long a new terminal size must be stable before it is drawn. Dragging a
+	// window corner sends dozens of sizes, and each would redraw the whole screen.
 	resizeDelay = 100 * time.Millisecond
-	// rowsPerAnswer is how many rows one answer pays for. A longer table stands for several answers, which keeps a busy
-	// screen of 200x60 below 1 KB/s (TestTopBytesASecond).
+	// rowsPerRefresh is the number of table rows that may be redrawn per refresh, on average. A
+	// longer table is redrawn only every few refreshes, which keeps the output of a busy 200x60
+	// screen below 1 KB/s (TestTopOutputRate).
 	rowsPerAnswer = 24
 	maxFindBytes  = 256
 )
 
-// Mode 8 of ECMA-48. While it is on, a terminal that knows it reverses the figures that follow a right-to-left name.
+// bidiOff and bidiOn switch bidirectional text support (ECMA-48 mode 8). While it is on, some
+// terminals reverse the numbers that follow a right-to-left name.
 const bidiOff, bidiOn = "\x1b[8l", "\x1b[8h"
 
-// A Request is what a screen needs of the broker.
+// A Request selects the status data to fetch from the broker.
 type Request struct {
 	health.Query
-	At time.Time // zero for now
+	At time.Time // zero means the current status
 }
 
-// Config says what is shown first, and where.
+// Config specifies the terminal, the initial view and the data source.
 type Config struct {
 	Terminal
-	Name       string // of the context; empty for that of the broker
+	Name       string // context name for the header; if empty, the broker's name is shown
 	Find, Sort string // as in health.Query
 	At         time.Time
-	// Fetch returns a status and the 15 minutes before it.
+	// Fetch returns a status and the 15 minutes of history before it.
 	Fetch func(context.Context, Request) (*health.Status, *health.Span, error)
 }
 
+// A page identifies one of the screens.
 type page int
 
 const (
@@ -62,43 +66,45 @@ var pageKeys = map[string]page{
 	"a": problemsPage, "s": streamsPage, "c": subscribersPage, "b": brokersPage, "f": figuresPage, "?": helpPage,
 }
 
-// isPaged reports whether the broker chooses the rows of p.
+// isPaged reports whether the broker paginates the rows of p.
 func (p page) isPaged() bool { return p == streamsPage || p == subscribersPage }
 
 // hasCursor reports whether Enter opens a row of p. Other pages only scroll.
 func (p page) hasCursor() bool { return p == overviewPage || p == problemsPage || p == streamsPage }
 
-// A place is a page and a position in it.
+// A viewState is a page and the scroll position within it.
 type place struct {
 	page          page
-	first, cursor int               // rows. Invariant: first <= cursor < first+visible
-	moved         bool              // the cursor is drawn
-	problem       health.Problem    // of problemPage
-	stream        health.StreamName // of shardsPage
+	first, cursor int               // row indexes; firstRow <= cursor < firstRow+visibleRows()
+	moved         bool              // set once the user has moved the cursor
+	problem       health.Problem    // the problem shown on problemPage
+	stream        health.StreamName // the stream shown on shardsPage
 }
 
+// model is the Bubble Tea model. It holds all state of the user interface.
 type model struct {
 	Config
 	place
-	trail []place // where Esc leads, the last first; after them to the overview
-	once  bool    // the output scrolls, so nothing is cut
+	trail []place // views that Esc returns to; when empty, Esc opens the overview
+	once  bool    // print once instead of filling the screen, so nothing is truncated
 
 	status   *health.Status
 	history  *health.Span
-	answered Request // by these two
-	failure  string  // of the last request
-	stood    int     // answers since the one that the streams and subscribers of status are from
+	answered Request // the request that returned status and history
+	failure  string  // error text of the last request, or ""
+	stood    int     // responses since the stream and subscriber rows were last updated
 
-	ctx    context.Context
+	ctx context.Context
+	// requested is the most recently sent request.
 	asked  Request
-	turn   int // counts requests; answers and timers of earlier ones are dropped
+	turn   int // number of the latest request; older responses and timers are ignored
 	cancel context.CancelFunc
 
-	resizes                   int // likewise
+	resizes                   int // number of the latest resize; older resize timers are ignored
 	typing, paused, unfocused bool
 }
 
-// Messages of the loop.
+// Messages for the Bubble Tea event loop.
 type (
 	due    struct{ turn int }
 	answer struct {
@@ -114,7 +120,8 @@ type (
 	}
 )
 
-// newModel makes the first request, so that a wrong address or key is an ordinary error and not an empty screen.
+// newModel fetches the initial status, so that a wrong address or key is reported as an error
+// instead of an empty screen.
 func newModel(ctx context.Context, c Config) (m *model, err error) {
 	c.Width, c.Height = cmp.Or(c.Width, 80), cmp.Or(c.Height, 24)
 	m = &model{Config: c, ctx: ctx, cancel: func() {}}
@@ -123,7 +130,7 @@ func newModel(ctx context.Context, c Config) (m *model, err error) {
 	return m, err
 }
 
-// Once prints the overview with every problem, and cuts no sentence or name.
+// Once prints the overview with all problems, without truncating any text.
 func Once(ctx context.Context, c Config, out io.Writer) error {
 	m, err := newModel(ctx, c)
 	if err != nil {
@@ -133,7 +140,8 @@ func Once(ctx context.Context, c Config, out io.Writer) error {
 	return c.Print(out, append([]string{m.header(), ""}, m.overview()...)...)
 }
 
-// Run has the terminal until the user quits or ctx ends. A problem that is open then stays on the screen.
+// Run runs the interactive interface until the user quits or ctx ends. If a problem page is open at
+// that time, Run prints the problem, so that its command stays visible.
 func Run(ctx context.Context, c Config, in io.Reader, out io.Writer, environ []string) error {
 	m, err := newModel(ctx, c)
 	if err != nil {
@@ -147,7 +155,7 @@ func Run(ctx context.Context, c Config, in io.Reader, out io.Writer, environ []s
 		tea.WithWindowSize(m.Width, m.Height), tea.WithColorProfile(profile), tea.WithFilter(m.delayResize),
 		tea.WithoutSignalHandler())
 	defer context.AfterFunc(ctx, program.Quit)()
-	io.WriteString(out, bidiOff) // Run meets the same error
+	io.WriteString(out, bidiOff) // program.Run reports a failing output
 	_, err = program.Run()
 	io.WriteString(out, bidiOn)
 	m.cancel()
@@ -157,7 +165,8 @@ func Run(ctx context.Context, c Config, in io.Reader, out io.Writer, environ []s
 	return err
 }
 
-// delayResize keeps a new size from the renderer until it has lasted for resizeDelay.
+// delayResize is a message filter that withholds a new size from the renderer until it has been
+// stable for resizeDelay.
 func (m *model) delayResize(_ tea.Model, msg tea.Msg) tea.Msg {
 	switch msg := msg.(type) {
 	case tea.WindowSizeMsg:
@@ -203,16 +212,17 @@ func (m *model) Update(msg tea.Msg) (_ tea.Model, cmd tea.Cmd) {
 	case tea.BlurMsg:
 		m.unfocused = true
 	case tea.FocusMsg:
-		m.unfocused, refresh = false, true
+		m.unfocused = false
+		refresh = true
 	case tea.PasteMsg:
 		m.onText(msg.Content)
 	case tea.KeyPressMsg:
 		before := m.request()
-		refresh = m.paused // if the key ends the pause
+		refresh = m.paused // refresh immediately if this key ends the pause
 		cmd = m.onKey(msg)
 		m.paused = m.paused && m.request() == before
 	}
-	if m.request() == m.answered { // else the rows are those of another page
+	if m.request() == m.answered { // otherwise the loaded rows belong to another page
 		m.move(0)
 	}
 	if !m.paused && (refresh || m.request() != m.asked) {
@@ -221,7 +231,8 @@ func (m *model) Update(msg tea.Msg) (_ tea.Model, cmd tea.Cmd) {
 	return m, cmd
 }
 
-// request returns what the page needs. It covers two screens, so that most scrolling asks for nothing.
+// request returns the request for the current page. It covers two screens of rows, so most
+// scrolling needs no new request.
 func (m *model) request() Request {
 	r := Request{health.Query{Find: m.Find, Sort: m.Sort, Limit: 2 * m.Height}, m.At}
 	switch {
@@ -233,37 +244,46 @@ func (m *model) request() Request {
 	return r
 }
 
+// fetch cancels the request in flight and returns a command that sends a new request.
 func (m *model) fetch() tea.Cmd {
 	m.cancel()
 	ctx, cancel := context.WithCancel(m.ctx)
 	turn, request := m.turn+1, m.request()
-	m.turn, m.asked, m.cancel = turn, request, cancel
+	m.turn = turn
+	m.asked = request
+	m.cancel = cancel
 	return func() tea.Msg {
 		status, history, err := m.Fetch(ctx, request)
 		return answer{turn, status, history, err}
 	}
 }
 
-// onAnswer keeps the last status through a failure: what a broker said before it went away is the best clue.
+// onResponse applies the result of a fetch. After an error it keeps the previous status, because a
+// broker's last status is the best evidence of why it failed.
 func (m *model) onAnswer(a answer) {
 	if a.err != nil {
 		m.failure = a.err.Error()
 		return
 	}
-	if m.stood++; m.rowsStand(a.status) {
+	m.stood++
+	if m.rowsStand(a.status) {
 		mixed := *a.status
-		mixed.Streams, mixed.Subscribers, a.status = m.status.Streams, m.status.Subscribers, &mixed
+		mixed.Streams, mixed.Subscribers = m.status.Streams, m.status.Subscribers
+		a.status = &mixed
 	} else {
 		m.stood = 0
 	}
-	m.status, m.history, m.answered, m.failure = a.status, a.history, m.asked, ""
+	m.status, m.history = a.status, a.history
+	m.answered = m.asked
+	m.failure = ""
 	if !m.status.Historical {
 		m.At = time.Time{}
 	}
 }
 
-// rowsStand reports whether the table on the screen is kept although next has newer figures. Whatever else is new about
-// it, a problem above all, is drawn at once.
+// shouldKeepRows reports whether to keep the displayed table rows although next has newer values,
+// in order to limit the output rate. A change in the number of problems, streams or subscribers is
+// always drawn immediately.
 func (m *model) rowsStand(next *health.Status) bool {
 	s, rows := m.status, m.length()
 	if m.page == overviewPage {
@@ -307,7 +327,8 @@ func (m *model) onKey(press tea.KeyPressMsg) tea.Cmd {
 		m.Sort = health.SortOrders[(slices.Index(health.SortOrders, m.Sort)+1)%len(health.SortOrders)]
 		m.first, m.cursor = 0, 0
 	case key == "/":
-		if m.typing = true; !m.page.isPaged() {
+		m.typing = true
+		if !m.page.isPaged() {
 			m.place, m.trail = place{page: streamsPage}, nil
 		}
 	case moves[key] != 0:
@@ -321,13 +342,15 @@ func (m *model) onKey(press tea.KeyPressMsg) tea.Cmd {
 	return nil
 }
 
+// onText appends typed or pasted text to the search filter, if the user is editing it.
 func (m *model) onText(text string) {
 	if m.typing && len(m.Find)+len(text) <= maxFindBytes {
 		m.Find, m.first, m.cursor = m.Find+text, 0, 0
 	}
 }
 
-// move moves the cursor, or scrolls a page without one, within the rows that there are.
+// moveCursor moves the cursor by the given number of rows, or scrolls a page that has no cursor.
+// The position is clamped to the existing rows.
 func (m *model) move(by int) {
 	length := m.length()
 	if m.page.hasCursor() {
@@ -339,7 +362,8 @@ func (m *model) move(by int) {
 	}
 }
 
-// open goes to what is under the cursor. A line that stands for several problems leads to their list.
+// openSelected opens the row under the cursor. A row that summarizes several problems opens the
+// problem list.
 func (m *model) open() {
 	from := m.place
 	switch rows, i := m.problemRows(), m.cursor-m.answered.Offset; {
@@ -360,6 +384,8 @@ func (m *model) open() {
 	m.trail = append(m.trail, from)
 }
 
+// goBack handles Esc. It returns to the previous view, or else clears the search filter, or else
+// opens the overview.
 func (m *model) back() {
 	switch last := len(m.trail) - 1; {
 	case last >= 0:

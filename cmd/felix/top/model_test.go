@@ -19,9 +19,9 @@ import (
 	"felix/broker/health"
 )
 
-// The tests on a pseudo-terminal are those of the felix command.
+// The tests that use a pseudo-terminal are in the felix command's package.
 
-// hostile returns a status with n of everything, and every text as bad as can be.
+// hostileStatus returns a status with n objects of each kind, whose texts are hostile to terminals.
 func hostile(n int) *health.Status {
 	texts := []string{"\x1b]0;x\a\n\u202e\xff", strings.Repeat("x", 300), "שלום", strings.Repeat("注", 100), "e\u0301👍", ""}
 	s := &health.Status{Self: texts[0], Time: time.Unix(1e9, 0)}
@@ -55,7 +55,8 @@ func key(r rune) tea.KeyPressMsg {
 	return tea.KeyPressMsg{Code: r}
 }
 
-// TestAnyKeysAtAnySize types at random while the size changes, and answers come late, fail, or have fewer rows.
+// TestAnyKeysAtAnySize presses random keys while the size changes and responses arrive late, fail
+// or shrink.
 func TestAnyKeysAtAnySize(t *testing.T) {
 	random, statuses := rand.New(rand.NewPCG(1, 2)), []*health.Status{hostile(0), hostile(6), hostile(40)}
 	keys := append([]rune("ascbf?/opn,.jjjk \r\r\r\r\x1b\x1b\x1b\x7f"), tea.KeyEnd, tea.KeyHome)
@@ -140,10 +141,12 @@ func TestPace(t *testing.T) {
 		waits(update(key('p')), health.Interval)
 
 		first, last := update(tea.WindowSizeMsg{Width: 90, Height: 24}), update(tea.WindowSizeMsg{Width: 99, Height: 24})
-		if update(first()); m.Width != 80 {
+		update(first())
+		if m.Width != 80 {
 			t.Errorf("the passing width %d is drawn", m.Width)
 		}
-		if update(last()); m.Width != 99 {
+		update(last())
+		if m.Width != 99 {
 			t.Errorf("the width is %d, want the last one", m.Width)
 		}
 	})
@@ -154,7 +157,8 @@ func TestLongTableStands(t *testing.T) {
 		m, shown := modelOf(t, hostile(100), 200, height), ""
 		for round := 1; round <= 6; round++ {
 			s := hostile(100).Select(m.asked.Query)
-			if s.Streams[0].InRecordsPerSec = float64(round); round >= 5 {
+			s.Streams[0].InRecordsPerSec = float64(round)
+			if round >= 5 {
 				s.Problems = s.Problems[round:]
 			}
 			m.onAnswer(answer{status: s, history: new(health.Span)})

@@ -19,7 +19,7 @@ func colourOf(p *health.Problem) style {
 	return amber
 }
 
-// markOf tells the severities apart by shape, too.
+// severityMarker returns a symbol whose colour and shape both indicate the severity of p.
 func markOf(p *health.Problem) string {
 	if p.Severity == health.ActNow {
 		return red.of("●") + " "
@@ -27,7 +27,8 @@ func markOf(p *health.Problem) string {
 	return amber.of("▲") + " "
 }
 
-// colourFor returns the colour of the gravest problem that has one of the codes and is about an object.
+// colourFor returns the colour of the most severe problem that has one of the codes and satisfies
+// matches.
 func (m *model) colourFor(codes []health.Code, about func(*health.Problem) bool) (colour style) {
 	for i := range m.status.Problems {
 		if p := &m.status.Problems[i]; colour != red && slices.Contains(codes, p.Code) && about(p) {
@@ -39,7 +40,7 @@ func (m *model) colourFor(codes []health.Code, about func(*health.Problem) bool)
 
 var measurement = regexp.MustCompile(`( -?\d[\d.,]* (%|(ms|s|min|h|d|[KMGT]iB)\b))+`)
 
-// sentence returns the text of a problem with its first measurement in colour.
+// highlightedText returns the text of a problem with its first measurement in colour.
 func sentence(p *health.Problem) string {
 	text := health.Sanitize(p.Text)
 	if at := measurement.FindStringIndex(text); at != nil {
@@ -55,11 +56,12 @@ func period(p *health.Problem, now time.Time) string {
 	return clock(p.Since, now) + " to " + clock(p.Until, now)
 }
 
-// Describe returns all that is known of a problem. The last line is its command, never wrapped.
+// Describe formats all details of a problem. The last line is the suggested command, which is never
+// wrapped.
 func (t Terminal) Describe(p *health.Problem, now time.Time) []string {
 	about := fmt.Sprintf("%s, %s, %s UTC", p.Code, strings.ReplaceAll(string(p.Severity), "-", " "), period(p, now))
 	if p.Cause != "" {
-		about += "; may come from " + string(p.Cause)
+		about += "; possibly caused by " + string(p.Cause)
 	}
 	lines := strings.Split(markOf(p)+strings.TrimSpace(strings.Join(t.Wrap(2, sentence(p)), "\n")), "\n")
 	add := func(look style, indent int, text string) {
@@ -73,7 +75,7 @@ func (t Terminal) Describe(p *health.Problem, now time.Time) []string {
 		add(quiet, 2, "- "+evidence)
 	}
 	if len(p.Keys) > 0 {
-		add(normal, 2, "Heaviest keys: "+keysText(p.Keys))
+		add(normal, 2, "Hottest keys: "+keysText(p.Keys))
 	}
 	add(normal, 2, p.Advice)
 	return append(lines, spaces(4)+bold.of(health.Sanitize(p.Command)))
@@ -87,19 +89,21 @@ func keysText(keys []health.HotKey) string {
 	return strings.Join(texts, ", ")
 }
 
-// ByCode cuts the problems of a status into those of each code.
+// ByCode splits problems into runs of consecutive problems with the same code. The results share
+// memory with problems.
 func ByCode(problems []health.Problem) (groups [][]health.Problem) {
 	start := 0
 	for i, p := range problems {
 		if i+1 == len(problems) || problems[i+1].Code != p.Code {
-			groups, start = append(groups, problems[start:i+1]), i+1
+			groups = append(groups, problems[start:i+1])
+			start = i + 1
 		}
 	}
 	return groups
 }
 
-// problemRows returns the problems that each line of the overview stands for: one while they fit, then those of a code,
-// and in the last line all that are left.
+// problemRows groups the problems into lines for the overview. Each problem gets its own line if
+// all fit. Otherwise each code gets a line, and the last line takes all remaining problems.
 func (m *model) problemRows() [][]health.Problem {
 	room, problems := min(max(m.room()/3, 3), m.room()), m.status.Problems
 	if m.once || len(problems) <= room {
@@ -112,7 +116,8 @@ func (m *model) problemRows() [][]health.Problem {
 	return rows
 }
 
-// problemLine shows the first of some problems and counts the others. The sentence has the room before time and code.
+// problemLine formats the first of problems and counts the others. The time and the code are
+// dropped if the text needs their space.
 func (m *model) problemLine(problems []health.Problem) string {
 	p, mark := &problems[0], markOf(&problems[0])
 	if i := slices.IndexFunc(problems, func(p health.Problem) bool { return p.Severity == health.ActNow }); i >= 0 {
@@ -122,7 +127,7 @@ func (m *model) problemLine(problems []health.Problem) string {
 	if others := len(problems) - 1; others > 0 {
 		more := " +" + number(others)
 		if m.Width >= narrow && problems[others].Code == p.Code {
-			more += " like it"
+			more += " similar"
 		} else if m.Width >= narrow {
 			more += " others"
 		}
@@ -137,23 +142,25 @@ func (m *model) problemLine(problems []health.Problem) string {
 	return text
 }
 
-// allClear is the line in the place of the problems. It tells who was woken by one that it has ended.
+// noProblemsText returns the line that is shown when there are no problems. It mentions a recently
+// resolved problem, for an operator who was alerted about it.
 func (m *model) allClear() string {
 	switch {
 	case m.status.Historical && len(m.status.Metrics) == 0:
-		return "No figures of that time: the broker did not run, or does not show them to you."
+		return "No metrics for that time: the broker was not running, or you lack permission."
 	case m.status.Historical:
-		return quiet.of("Nothing was wrong.")
+		return quiet.of("No problems at that time.")
 	}
 	for _, p := range m.history.Problems {
 		if !p.Until.IsZero() {
-			return quiet.of("Nothing is wrong. Until " + clock(p.Until, m.status.Time) + ": " + health.Sanitize(p.Text))
+			return quiet.of("No problems. Resolved at " + clock(p.Until, m.status.Time) + ": " + health.Sanitize(p.Text))
 		}
 	}
-	return quiet.of("Nothing is wrong.")
+	return quiet.of("No problems.")
 }
 
-// openProblem returns the newest words for the problem that was opened, nil when it has ended.
+// selectedProblem returns the current state of the problem on problemPage, or nil if it has been
+// resolved.
 func (m *model) openProblem() *health.Problem {
 	for i, p := range m.status.Problems {
 		if p.Code == m.problem.Code && p.Subject == m.problem.Subject {
@@ -163,14 +170,14 @@ func (m *model) openProblem() *health.Problem {
 	return nil
 }
 
-// problemText is the page of one problem.
+// problemText returns the lines of problemPage.
 func (m *model) problemText() []string {
 	p := m.openProblem()
 	if p == nil {
-		return m.Wrap(0, "This has ended: "+health.Sanitize(m.problem.Text))
+		return m.Wrap(0, "Resolved: "+health.Sanitize(m.problem.Text))
 	}
 	lines := m.Describe(p, m.status.Time)
-	lines[len(lines)-1] = "" // a screen has to wrap the command
+	lines[len(lines)-1] = "" // the command is added below, wrapped to the screen width
 	for line := range strings.SplitSeq(ansi.HardwrapWc(spaces(4)+health.Sanitize(p.Command), m.Width, true), "\n") {
 		lines = append(lines, bold.of(line))
 	}

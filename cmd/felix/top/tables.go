@@ -10,7 +10,7 @@ import (
 	"felix/broker/health"
 )
 
-// Widths of terminals from which more columns are shown.
+// Terminal widths at which additional columns appear.
 const (
 	narrow   = 50
 	standard = 72
@@ -20,26 +20,30 @@ const (
 
 type codes = []health.Code
 
-// A column is one of figures, or with a negative width one of text.
+// A column describes a table column. Numeric columns have a positive width and are right-aligned.
+// Text columns have a negative width and are left-aligned.
 type column struct {
 	head  string
-	width int   // with the gap before it
-	from  int   // the narrowest terminal that shows it
-	codes codes // of the problems that colour it
+	width int   // includes the gap before the column
+	from  int   // the column is hidden on narrower terminals
+	codes codes // problems with these codes colour the column's cells
 }
 
-// A table has a name on the left, columns, and a tail of bars or text in the room that is left.
+// A table has a name column on the left, fixed-width columns, and a tail of bars or text that fills
+// the remaining width.
 type table struct {
 	name    column
 	columns []column
 	tail    string
 }
 
-// A row is an object in a table.
+// A row holds the cells for one object, such as a stream or a broker.
 type row struct {
 	name  string
 	cells []string
-	tail  func(width int) string
+	// tail renders the last column in the given width. It may be nil.
+	tail func(width int) string
+	// matches reports whether a problem concerns this row's object.
 	about func(*health.Problem) bool
 }
 
@@ -49,7 +53,7 @@ const (
 	tailGap      = 3
 )
 
-// nameWidth returns the room for the names of rows. Long ones take it from the tail.
+// nameWidth returns the width of the name column. Long names take space from the tail.
 func (m *model) nameWidth(t *table, rows []row) int {
 	longest, left := t.name.width, m.Width
 	for _, r := range rows {
@@ -69,7 +73,7 @@ func (m *model) nameWidth(t *table, rows []row) int {
 	return max(min(longest, left, maxNameWidth), 1)
 }
 
-// draw returns the heading of a table and a line for each row.
+// renderTable returns the header line and a line for each row.
 func (m *model) draw(t *table, rows []row, nameWidth int) []string {
 	line := func(r row) string {
 		name := cutMiddle(health.Sanitize(r.name), nameWidth)
@@ -107,13 +111,14 @@ func ofShard(p *health.Problem, stream health.StreamName, shard int) bool {
 
 var lagging = codes{health.SubscriberLag, health.RetentionOverrun}
 
-// The columns of streams and of brokers have the same widths, so that their figures end in one line.
+// The stream and broker tables use the same column widths, so that they line up in the overview.
 var trafficColumns = []column{
-	{"IN/S", 10, 0, nil}, {"OUT/S", 10, standard, nil}, {"ACK P99", 10, narrow, nil}, {"BEHIND", 12, 32, lagging},
+	{"IN/S", 10, 0, nil}, {"OUT/S", 10, standard, nil}, {"ACK P99", 10, narrow, nil}, {"LAG", 12, 32, lagging},
 	{"STORED", 9, standard, nil}, {"BYTES IN", 12, wide, nil},
 }
 
-// trafficCells has no sizes where one of the shards has no leader to tell them.
+// trafficCells returns the cells for trafficColumns, followed by more. Lag and stored size are
+// shown as "?" if a shard has no leader to report them.
 func (m *model) trafficCells(t health.Traffic, shards []health.Shard, more ...string) []string {
 	behind, stored := duration(t.Lag), size(t.StoredBytes)
 	unled := func(s health.Shard) bool { return s.Broker == "" }
@@ -128,13 +133,14 @@ func (m *model) trafficCells(t health.Traffic, shards []health.Shard, more ...st
 var streamTable = table{
 	name: column{head: "STREAM", width: 10, codes: codes{health.GroupStuck}}, tail: "BY SHARD",
 	columns: slices.Concat(trafficColumns, []column{
-		{"KEPT", 13, wide, codes{health.RetentionOverrun}}, {"SHARDS", 12, widest, nil}, {"FURTHEST BEHIND", -26, widest, nil},
+		{"RETENTION", 13, wide, codes{health.RetentionOverrun}}, {"SHARDS", 12, widest, nil},
+		{"SLOWEST SUBSCRIBER", -26, widest, nil},
 	}),
 }
 
 func (m *model) streamRows() (rows []row) {
 	for _, s := range m.status.Streams {
-		kept := "all"
+		kept := "unlimited"
 		switch {
 		case !s.Durable:
 			kept = "in memory"
@@ -166,7 +172,7 @@ func (m *model) streamRows() (rows []row) {
 }
 
 var shardTable = table{
-	name: column{head: "SHARD", width: 5, codes: codes{health.ShardHot}}, tail: "BROKER, HEAVIEST KEYS",
+	name: column{head: "SHARD", width: 5, codes: codes{health.ShardHot}}, tail: "BROKER, HOTTEST KEYS",
 	columns: slices.Concat(trafficColumns, []column{{"LANE", 6, wide, nil}, {"CORE", 6, wide, nil}}),
 }
 
@@ -189,8 +195,8 @@ var subscriberTable = table{
 	name: column{head: "SUBSCRIBER", width: 12, codes: codes{health.GroupStuck}},
 	columns: []column{
 		{"STREAM", -14, narrow, nil}, {"SHARD", 6, narrow, nil}, {"IN/S", 10, standard, nil},
-		{"OUT/S", 10, standard, nil}, {"BEHIND", 12, 0, lagging}, {"RECORDS", 12, 80, nil},
-		{"LOSES IN", 12, wide, codes{health.RetentionOverrun}}, {"DEAD", 8, widest, codes{health.GroupStuck}},
+		{"OUT/S", 10, standard, nil}, {"LAG", 12, 0, lagging}, {"RECORDS", 12, 80, nil},
+		{"LOSS IN", 12, wide, codes{health.RetentionOverrun}}, {"DEAD", 8, widest, codes{health.GroupStuck}},
 		{"STATE", -13, wide, nil}, {"BROKER", -16, widest, nil}, {"FROM", -23, widest, nil},
 	},
 }
@@ -202,8 +208,10 @@ func (m *model) subscriberRows() (rows []row) {
 				s.StreamName.String(), fmt.Sprint(s.Shard), number(s.ArrivalRate), number(s.ReadRate), duration(s.Lag),
 				number(s.LagRecords), duration(s.TimeToLoss), number(s.DeadLetters), s.State, s.Broker, cmp.Or(s.Peer, "group"),
 			},
-			about: func(p *health.Problem) bool { // two clients can have one name, and the subject ends in the address
-				return p.Subscriber == s.DisplayName && ofShard(p, s.StreamName, int(s.Shard)) && strings.HasSuffix(p.Subject, s.Peer)
+			// two clients can share a name, so also compare the address
+			about: func(p *health.Problem) bool {
+				return p.Subscriber == s.DisplayName && ofShard(p, s.StreamName, int(s.Shard)) &&
+					strings.HasSuffix(p.Subject, s.Peer)
 			},
 		})
 	}
@@ -220,7 +228,7 @@ var brokerTable = table{
 	columns: []column{
 		{"MEMORY", 10, standard, codes{health.MemoryFull}}, {"DISK", 10, 0, filling},
 		{"SYNC P99", 10, narrow, codes{health.DiskSlow}}, {"CLOCK", 12, 32, codes{health.ClockSkew}},
-		{"LEADS", 9, standard, codes{health.LeaderFlapping}}, {"DISK FREE", 12, wide, filling},
+		{"LEADERS", 9, standard, codes{health.LeaderFlapping}}, {"DISK FREE", 12, wide, filling},
 		{"USUAL SYNC", 13, wide, nil}, {"UP", 12, widest, nil}, {"VERSION, ZONE", -26, widest, nil},
 	},
 }
@@ -237,13 +245,13 @@ func (m *model) brokerRows() (rows []row) {
 			duration(b.Disk.SyncP99), offset, number(b.LedLanes), size(b.Disk.FreeBytes), duration(b.Disk.BaselineSync),
 			duration(b.Uptime), b.Version + " " + b.Zone,
 		}}
-		if b.Version == "" { // it has not reported
+		if b.Version == "" { // the broker has not reported its status
 			r.cells = slices.Repeat([]string{"-"}, len(r.cells))
 		}
 		r.tail = func(width int) string {
 			switch {
 			case b.UnreachableFor > 0:
-				return "away " + b.UnreachableFor.String()
+				return "down " + b.UnreachableFor.String()
 			case b.State != "active":
 				return health.Sanitize(b.State)
 			}
@@ -259,7 +267,7 @@ func (m *model) brokerRows() (rows []row) {
 	return rows
 }
 
-// seriesCodes names the problems that show in a series.
+// seriesCodes maps the name of a metric series to the problem codes that colour it.
 var seriesCodes = map[string]codes{
 	"ack_p99": {health.DiskSlow, health.MemoryFull}, "lag": lagging, "sync_p99": {health.DiskSlow},
 	"disk_free": filling, "busiest_core": {health.CoreHot}, "starved": {health.CPUStarved},
@@ -267,9 +275,9 @@ var seriesCodes = map[string]codes{
 }
 
 var figureTable = table{
-	name: column{head: "FIGURE", width: 11}, tail: "15 MINUTES",
+	name: column{head: "METRIC", width: 11}, tail: "15 MINUTES",
 	columns: []column{
-		{"VALUE", 12, 0, slices.Concat(slices.Collect(maps.Values(seriesCodes))...)}, {"USUAL", 12, narrow, nil},
+		{"VALUE", 12, 0, slices.Concat(slices.Collect(maps.Values(seriesCodes))...)}, {"BASELINE", 12, narrow, nil},
 	},
 }
 

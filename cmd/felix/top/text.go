@@ -15,14 +15,15 @@ import (
 	"felix/broker/health"
 )
 
-// A Terminal is what the output can show. The zero value is a file: no size, no colour, UTF-8.
+// A Terminal describes the capabilities of the output. The zero value describes a file: no size
+// limit, no colour, and UTF-8.
 type Terminal struct {
 	Width, Height int
 	Colour        bool
 	ASCII         bool
 }
 
-// Print writes lines as t can show them.
+// Print writes lines to w, removing colours and non-ASCII characters if t does not support them.
 func (t Terminal) Print(w io.Writer, lines ...string) error {
 	var text strings.Builder
 	for _, line := range lines {
@@ -35,14 +36,15 @@ func (t Terminal) Print(w io.Writer, lines ...string) error {
 	return err
 }
 
-// The glyphs of the screens, and what stands for each without UTF-8.
+// The non-ASCII glyphs that the screens use, and their ASCII replacements in the same order.
 const (
 	levels      = "▁▂▃▄▅▆▇█"
 	glyphs      = levels + "●▲…"
 	asciiGlyphs = "_.:-=+*#" + "!^~"
 )
 
-// encode keeps the width of text.
+// encode replaces non-ASCII characters if t is limited to ASCII. It preserves the display width of
+// text.
 func (t Terminal) encode(text string) string {
 	if !t.ASCII {
 		return text
@@ -60,7 +62,8 @@ func (t Terminal) encode(text string) string {
 	return out.String()
 }
 
-// Wrap returns text in indented lines that fit. A file gets one line, which grep can find.
+// Wrap splits text into indented lines that fit the terminal, up to 120 columns. If t has no width,
+// text is not wrapped, so that grep can match it.
 func (t Terminal) Wrap(indent int, text string) (lines []string) {
 	if t.Width > 0 {
 		text = ansi.WrapWc(text, max(min(t.Width, 120)-indent, 8), "")
@@ -96,7 +99,8 @@ func spaces(n int) string { return strings.Repeat(" ", max(n, 0)) }
 
 func cut(text string, width int) string { return ansi.TruncateWc(text, max(width, 0), "…") }
 
-// cutMiddle shortens a name. Long names mostly differ at their ends.
+// truncateMiddle shortens name to width by removing its middle, because long names often differ
+// only at the end.
 func cutMiddle(name string, width int) string {
 	if widthOf(name) <= width {
 		return name
@@ -115,13 +119,14 @@ func alignRight(text string, width int) string {
 	return spaces(width-widthOf(text)) + text
 }
 
-// spread puts two texts at the ends of a line, two columns apart at least.
+// justify places left and right at the two ends of a line, at least two columns apart.
 func spread(left, right string, width int) string {
 	return left + spaces(max(width-widthOf(left)-widthOf(right), 2)) + right
 }
 
-// bars draws values from 0 to full, and NaN as a gap. Where they are more than width, a bar is the highest of its
-// neighbours, so that a hot one stays in sight.
+// renderBars draws values as bars on a scale from 0 to full, and NaN as a gap. If there are more
+// values than width, each bar shows the maximum of several values, so that a single peak stays
+// visible.
 func bars(values []float64, full float64, width int, styleOf func(i int) style) string {
 	var text strings.Builder
 	steps, n := []rune(levels), min(len(values), width)
@@ -141,7 +146,8 @@ func bars(values []float64, full float64, width int, styleOf func(i int) style) 
 	return text.String()
 }
 
-// scaleOf returns the value of a full bar. Even values stand at half height, which keeps the rows apart.
+// barScale returns the value of a full-height bar. Uniform values are drawn at about half height,
+// so that adjacent rows do not touch.
 func scaleOf(values []float64) float64 {
 	known := slices.DeleteFunc(slices.Clone(values), math.IsNaN)
 	if len(known) == 0 {
@@ -161,7 +167,7 @@ func size[N int64 | float64](bytes N) string { return humanize.IBytes(uint64(max
 
 func percent(share float64) string { return fmt.Sprintf("%.0f %%", 100*share) }
 
-// duration writes a time of which 0 means that there is none.
+// formatDuration formats s, or returns "-" if s is zero.
 func duration(s health.Seconds) string {
 	if s == 0 {
 		return "-"
@@ -169,7 +175,8 @@ func duration(s health.Seconds) string {
 	return s.String()
 }
 
-// figure writes the value that figures have for a series.
+// formatMetric formats the value of series s in its unit, or returns "-" if metrics has no such
+// value.
 func figure(figures health.Metrics, s health.Series) string {
 	value, known := figures[s.Name]
 	switch {
@@ -185,13 +192,13 @@ func figure(figures health.Metrics, s health.Series) string {
 	return number(value) + s.Unit
 }
 
-// quietUnit dims what follows the last digit of a figure.
+// dimUnit dims the unit that follows the last digit of text.
 func quietUnit(text string) string {
 	end := strings.LastIndexAny(text, "0123456789") + 1
 	return text[:end] + quiet.of(text[end:])
 }
 
-// clock names a moment to somebody who reads it at now.
+// formatClock formats t as a UTC time of day, and adds the date if t is at least 24 hours from now.
 func clock(t, now time.Time) string {
 	if now.Sub(t).Abs() >= 24*time.Hour {
 		return t.UTC().Format("2 Jan 15:04")

@@ -13,7 +13,7 @@ import (
 	"felix/broker/health"
 )
 
-// airyHeight is the height from which empty lines separate the parts.
+// minSpacedHeight is the smallest terminal height at which blank lines separate the sections.
 const airyHeight = 12
 
 func (m *model) View() tea.View {
@@ -26,7 +26,7 @@ func (m *model) View() tea.View {
 	return view
 }
 
-// lines returns the screen: header, page and keys.
+// screenLines returns the whole screen: the header, the page body and the key hints.
 func (m *model) lines() []string {
 	lines := []string{m.header()}
 	if m.Height >= airyHeight {
@@ -45,7 +45,7 @@ func (m *model) lines() []string {
 	return append(lines, m.footer())[:m.Height]
 }
 
-// room returns the lines that a page has.
+// bodyHeight returns the number of lines available to the page body.
 func (m *model) room() int {
 	if m.Height >= airyHeight {
 		return m.Height - 4
@@ -58,7 +58,7 @@ func (m *model) header() string {
 	notes := []string{quiet.of(s.Time.UTC().Format("15:04:05 UTC"))}
 	switch {
 	case m.failure != "":
-		state = "no answer"
+		state = "no response"
 	case s.Historical:
 		state, notes[0] = "past", s.Time.UTC().Format("Mon 2 Jan 15:04:05 UTC")
 	case m.paused:
@@ -86,14 +86,15 @@ func (m *model) header() string {
 	}
 	line, right := left, ""
 	for _, note := range notes {
-		if right = strings.TrimSpace(note + "   " + right); widthOf(left)+2+widthOf(right) <= m.Width {
+		right = strings.TrimSpace(note + "   " + right)
+		if widthOf(left)+2+widthOf(right) <= m.Width {
 			line = spread(left, right, m.Width)
 		}
 	}
 	return line
 }
 
-// footer says which rows are shown, and names as many keys as fit.
+// footer returns the last line, which shows the scroll position and as many key hints as fit.
 func (m *model) footer() string {
 	if m.typing {
 		return "find: " + health.Sanitize(m.Find) + selected.of(" ")
@@ -107,16 +108,16 @@ func (m *model) footer() string {
 	case m.page == problemPage:
 		hints = append(hints, "q quit and keep the command")
 	case m.status.Historical:
-		hints = []string{", earlier", ". later", "n now", "f figures"}
+		hints = []string{", earlier", ". later", "n now", "f metrics"}
 	case m.page == overviewPage:
 		hints = []string{"s streams", "c subscribers", "b brokers", "/ find", "p pause", "q quit"}
 	case m.page == streamsPage:
-		hints = append(hints, enter+" shards", "o order", "/ find")
+		hints = append(hints, enter+" shards", "o sort", "/ find")
 	case m.page == subscribersPage:
-		hints = append(hints, "o order", "/ find")
+		hints = append(hints, "o sort", "/ find")
 	}
 	if (m.page == overviewPage || m.page == problemsPage) && len(m.status.Problems) > 0 {
-		hints = slices.Insert(hints, 0, enter+" what to do")
+		hints = slices.Insert(hints, 0, enter+" details")
 	}
 	hint := func(text string) string {
 		key, does, _ := strings.Cut(text, " ")
@@ -143,12 +144,13 @@ func (m *model) position() string {
 		parts = append(parts, "by "+m.Sort)
 	}
 	if (m.page == overviewPage || m.page.isPaged()) && m.Find != "" {
-		parts = append(parts, fmt.Sprintf("with %.20q", m.Find))
+		parts = append(parts, fmt.Sprintf("matching %.20q", m.Find))
 	}
 	return strings.Join(parts, " ")
 }
 
-// table returns that of the page with the rows at hand; nil for a page of text.
+// currentTable returns the current page's table and its loaded rows, or nil if the page has no
+// table.
 func (m *model) table() (*table, []row) {
 	switch m.page {
 	case streamsPage:
@@ -165,7 +167,7 @@ func (m *model) table() (*table, []row) {
 	return nil, nil
 }
 
-// length returns the rows through which the cursor moves.
+// rowCount returns the total number of scrollable rows on the current page.
 func (m *model) length() int {
 	switch m.page {
 	case overviewPage:
@@ -183,10 +185,10 @@ func (m *model) length() int {
 	return len(rows)
 }
 
-// visible returns how many of them the screen shows below a heading.
+// visibleRows returns the number of rows that fit below a table header.
 func (m *model) visible() int { return max(m.room()-1, 1) }
 
-// window returns the n items from first on, or as many as there are.
+// window returns up to n items of all, starting at index first.
 func window[T any](all []T, first, n int) []T {
 	if first < 0 || first > len(all) {
 		return nil
@@ -222,25 +224,27 @@ func (m *model) body() (lines []string) {
 	return lines
 }
 
+// emptyPageText returns the message for a page without rows.
 func (m *model) whyEmpty() string {
 	switch {
 	case m.page == problemsPage:
 		return m.allClear()
 	case m.status.Historical:
-		return "The history has problems and figures only. n returns to the present."
+		return "The history contains only problems and metrics. Press n to return to the present."
 	case m.page == brokersPage:
-		return "You may not view brokers: felix whoami"
+		return "You lack permission to view brokers. See: felix whoami"
 	case m.page == shardsPage:
-		return "The stream is gone."
+		return "The stream no longer exists."
 	case m.Find != "":
 		return fmt.Sprintf("No name contains %.40q.", m.Find)
 	case m.page == subscribersPage:
-		return "No subscriber that you may see. To start one: felix sub STREAM"
+		return "No subscribers are visible to you. To start one: felix sub STREAM"
 	}
-	return "No stream that you may see. To make one: felix stream create orders"
+	return "No streams are visible to you. To create one: felix stream create orders"
 }
 
-// overview is the first page. Its parts get room in the order problems, figures, brokers, streams.
+// overview returns the lines of the start page. Space goes first to problems, then to metrics,
+// brokers and streams.
 func (m *model) overview() (lines []string) {
 	for _, problems := range m.problemRows() {
 		lines = append(lines, m.problemLine(problems))
@@ -272,9 +276,11 @@ func (m *model) overview() (lines []string) {
 	return slices.Concat(lines, above, below)
 }
 
-// excerpt draws the start of a table of total rows in room lines, and names the key that shows the rest.
+// tableExcerpt draws the first rows of a table with total rows in at most height lines. If rows are
+// left out, the last line names the key that shows them.
 func (m *model) excerpt(t *table, rows []row, total, nameWidth, room int, key string) []string {
-	if room -= 2; room < 1 || total == 0 { // an empty line and the heading
+	room -= 2 // the blank line and the header
+	if room < 1 || total == 0 {
 		return nil
 	}
 	if total > room {
@@ -290,9 +296,11 @@ func (m *model) excerpt(t *table, rows []row, total, nameWidth, room int, key st
 	return lines
 }
 
-// mainFigures returns in, out, ack and lag, each beside its last minutes.
+// mainMetrics returns the publish rate, delivery rate, ack latency and lag, each with a sparkline
+// of its recent history.
 func (m *model) mainFigures() (lines []string) {
-	widths, share := []int{20}, m.Width // of label and value; at 80 columns they end where those of the tables do
+	// widths holds the width of each label and value. At 80 columns they line up with the tables.
+	widths, share := []int{20}, m.Width
 	if m.Width >= standard {
 		widths, share = []int{20, 19}, (m.Width-2)/2
 	}
@@ -315,7 +323,8 @@ func (m *model) mainFigures() (lines []string) {
 	return lines
 }
 
-// sparkline draws the history of a series, in colour from where a problem that shows in it began.
+// sparkline draws the history of the named series. Bars are coloured from the time at which a
+// related problem began.
 func (m *model) sparkline(name string, width int) string {
 	at := slices.IndexFunc(m.history.Series, func(l health.SeriesValues) bool { return l.Name == name })
 	if at < 0 {
@@ -339,22 +348,22 @@ func (m *model) text() []string {
 	if m.page == problemPage {
 		return m.problemText()
 	}
-	return m.Wrap(0, red.of("●")+" act now: users are hurt   "+amber.of("▲")+" soon: they will be\n"+help)
+	return m.Wrap(0, red.of("●")+" act now: users are affected   "+amber.of("▲")+" soon: they will be\n"+help)
 }
 
 const help = `
-up down   choose; also j k, page up and down, home, end
-enter     what to do about a problem; the shards of a stream
-esc       back, or forget what was to be found
+up down   select a row; also j k, page up and down, home, end
+enter     show a problem's details or a stream's shards
+esc       go back, or clear the search
 a         all problems
 s c b     streams, subscribers, brokers
-f         all figures beside what is usual, the median of 24 h
-/         find streams and subscribers by a part of their name
-o         the next order: name, in, out, ack, behind, stored
-p         pause, until p or a key that needs other rows
+f         all metrics with their baselines (24-hour medians)
+/         search streams and subscribers by name
+o         change the sort order: name, in, out, ack, lag, stored
+p         pause until p is pressed again or other rows are needed
 , .       a minute earlier, later; also left and right
 < > n     an hour earlier, later; now
 q         quit
 
-Bars beside a figure are its last 15 minutes. Behind is the age of the first
-record that a subscriber has not been sent.`
+The bars next to a metric show its last 15 minutes. Lag is the age of the oldest
+record that has not been sent to a subscriber.`
