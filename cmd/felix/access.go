@@ -20,14 +20,14 @@ import (
 const standardRoles = "admin, developer, publisher, subscriber, viewer, operator"
 
 func (a *app) accessCommand() *cobra.Command {
-	cmd := group("access", "Manage permissions",
-		a.rightCommand("grant", "Grant a role or an action to a subject", http.MethodPost, "%s has %s\n"),
-		a.rightCommand("revoke", "Revoke a role or an action; takes effect within a second",
+	cmd := parentCommand("access", "Manage permissions",
+		a.grantCommand("grant", "Grant a role or an action to a subject", http.MethodPost, "%s has %s\n"),
+		a.grantCommand("revoke", "Revoke a role or an action; takes effect within a second",
 			http.MethodDelete, "%s no longer has %s\n"),
-		listVerb("List the tenant's permissions", a.listAccess), a.whyCommand(),
-		a.barCommand("deny", "Add a principal to the denylist; * revokes all felix tokens and logins",
+		listCommand("List the tenant's permissions", a.listAccess), a.whyCommand(),
+		a.denylistCommand("deny", "Add a principal to the denylist; * revokes all felix tokens and logins",
 			http.MethodPost, "/refresh-tokens/revoke"),
-		a.barCommand("undeny", "Remove a principal from the denylist", http.MethodDelete, "/denylist"))
+		a.denylistCommand("undeny", "Remove a principal from the denylist", http.MethodDelete, "/denylist"))
 	cmd.Long = "Manage the permissions of a tenant.\n\n" +
 		"SUBJECT is the name of an API key, a principal as shown by felix whoami, group:ISSUER#NAME,\n" +
 		"cert:SAN or role:NAME.\n\n" +
@@ -38,12 +38,12 @@ func (a *app) accessCommand() *cobra.Command {
 }
 
 // idpPrincipalPattern matches the principal ID of a user from an identity provider.
-var providersPrincipal = regexp.MustCompile(`^[0-9a-f]{64}$`)
+var idpPrincipalPattern = regexp.MustCompile(`^[0-9a-f]{64}$`)
 
 // parseSubject converts a command-line argument to an RBAC subject. A bare name refers to an API
 // key.
-func subjectOf(who string) string {
-	if who == "*" || strings.Contains(who, ":") || providersPrincipal.MatchString(who) {
+func parseSubject(who string) string {
+	if who == "*" || strings.Contains(who, ":") || idpPrincipalPattern.MatchString(who) {
 		return who
 	}
 	return "key:" + who
@@ -60,44 +60,44 @@ func (o *objectOptions) addFlags(cmd *cobra.Command) {
 }
 
 // objectName returns the RBAC object name of a stream, cache or group in the current namespace.
-func (a *app) inNamespace(kind, name string) string {
+func (a *app) objectName(kind, name string) string {
 	return kind + ":" + a.tenant + "/" + a.namespace + "/" + name
 }
 
 // A grant is an RBAC rule or role assignment to add or remove. It holds the REST path below the
 // tenant, a description for the user, and the request body.
-type right struct {
-	path, text string
-	body       any
+type grant struct {
+	path, description string
+	body              any
 }
 
 // resolveGrants converts a role or an action to the grants that give it to subject. A standard role
 // that is restricted to an object expands to the role's actions that apply to that object.
-func (a *app) rightsOf(cmd *cobra.Command, subject, what string, o *objectOptions) (list []right, err error) {
+func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *objectOptions) (list []grant, err error) {
 	object := o.object
 	switch {
 	case o.stream != "":
-		object = a.inNamespace("stream", o.stream)
+		object = a.objectName("stream", o.stream)
 	case o.cache != "":
-		object = a.inNamespace("cache", o.cache)
+		object = a.objectName("cache", o.cache)
 	case object == "" && cmd.Flags().Changed("namespace"):
 		object = "namespace:" + a.tenant + "/" + a.namespace
 	}
-	name, own := strings.CutPrefix(what, "role:")
+	name, isCustomRole := strings.CutPrefix(permission, "role:")
 	permissions := rbac.StandardRole("role:"+name, a.tenant)
 	switch {
-	case !own && strings.Contains(what, "."):
-		if strings.HasPrefix(what, "node.") || strings.HasPrefix(what, "cluster.") {
+	case !isCustomRole && strings.Contains(permission, "."):
+		if strings.HasPrefix(permission, "node.") || strings.HasPrefix(permission, "cluster.") {
 			object = cmp.Or(object, "cluster:*")
 		}
-		object, permissions = cmp.Or(object, "tenant:"+a.tenant), []rbac.Permission{rbac.Permission(what)}
-	case permissions == nil && (!own || object != ""):
-		return nil, usage(cmd, fmt.Sprintf("%q is neither an action nor a standard role (%s); "+
-			"a custom role is written role:NAME and cannot be restricted to an object", what, standardRoles))
+		object, permissions = cmp.Or(object, "tenant:"+a.tenant), []rbac.Permission{rbac.Permission(permission)}
+	case permissions == nil && (!isCustomRole || object != ""):
+		return nil, usageError(cmd, fmt.Sprintf("%q is neither an action nor a standard role (%s); "+
+			"a custom role is written role:NAME and cannot be restricted to an object", permission, standardRoles))
 	case object == "":
-		return []right{{"/rbac/groupings", "role:" + name, rbac.Grouping{User: subject, Role: "role:" + name}}}, nil
+		return []grant{{"/rbac/groupings", "role:" + name, rbac.Grouping{User: subject, Role: "role:" + name}}}, nil
 	case name == "admin" || name == "operator":
-		return nil, usage(cmd, "role "+name+" cannot be restricted to an object; "+
+		return nil, usageError(cmd, "role "+name+" cannot be restricted to an object; "+
 			"grant actions such as ns.manage or stream.manage instead")
 	}
 	for _, p := range permissions {
@@ -105,19 +105,19 @@ func (a *app) rightsOf(cmd *cobra.Command, subject, what string, o *objectOption
 		_, _, err = rbac.Permission(action + ":" + object).Parse()
 		if err == nil {
 			rule := rbac.Rule{Subject: subject, Object: object, Action: action}
-			list = append(list, right{"/rbac/policies", action + " on " + object, rule})
+			list = append(list, grant{"/rbac/policies", action + " on " + object, rule})
 		}
 	}
 	if len(list) == 0 {
-		return nil, usage(cmd, err.Error())
+		return nil, usageError(cmd, err.Error())
 	}
 	return list, nil
 }
 
 // applyGrants adds (POST) or removes (DELETE) each grant. It stops at the first error.
-func (a *app) changeRights(cmd *cobra.Command, method string, list []right) error {
+func (a *app) applyGrants(cmd *cobra.Command, method string, list []grant) error {
 	for _, r := range list {
-		if err := a.askAdmin(cmd, method, a.ofTenant(r.path), r.body, nil); err != nil {
+		if err := a.callAdmin(cmd, method, a.tenantPath(r.path), r.body, nil); err != nil {
 			return err
 		}
 	}
@@ -125,30 +125,30 @@ func (a *app) changeRights(cmd *cobra.Command, method string, list []right) erro
 }
 
 // grantCommand returns the grant or the revoke command. done is the format of the success message.
-func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
+func (a *app) grantCommand(name, short, method, done string) *cobra.Command {
 	var on objectOptions
-	cmd := verb(name+" SUBJECT PERMISSION", short, 2, func(cmd *cobra.Command, args []string) error {
-		list, err := a.rightsOf(cmd, subjectOf(args[0]), args[1], &on)
+	cmd := simpleCommand(name+" SUBJECT PERMISSION", short, 2, func(cmd *cobra.Command, args []string) error {
+		list, err := a.resolveGrants(cmd, parseSubject(args[0]), args[1], &on)
 		if err == nil {
-			err = a.checkWayBack(cmd)
+			err = a.checkLockout(cmd)
 		}
 		if err != nil {
 			return err
 		}
-		if who := subjectOf(args[0]); who != args[0] && method == http.MethodPost {
+		if who := parseSubject(args[0]); who != args[0] && method == http.MethodPost {
 			// The check is skipped if the caller may not list keys.
-			keys, err := askList[api.Key](a, cmd, "/keys")
+			keys, err := listInTenant[api.Key](a, cmd, "/keys")
 			if err == nil && !slices.ContainsFunc(keys, func(k api.Key) bool { return k.Principal == who }) {
-				return &problem{exitNotFound, "nothing was granted", "tenant " + a.tenant + " has no " + who, "`felix key ls`"}
+				return &userError{exitNotFound, "nothing was granted", "tenant " + a.tenant + " has no " + who, "`felix key ls`"}
 			}
 		}
 		var texts []string
 		var bodies []any
 		for _, r := range list {
-			texts = append(texts, r.text)
+			texts = append(texts, r.description)
 			bodies = append(bodies, r.body)
 		}
-		return a.report(a.changeRights(cmd, method, list), bodies, done, subjectOf(args[0]), strings.Join(texts, " and "))
+		return a.printResult(a.applyGrants(cmd, method, list), bodies, done, parseSubject(args[0]), strings.Join(texts, " and "))
 	})
 	cmd.Example = strings.ReplaceAll("  felix access % shop publisher --stream orders\n"+
 		"  felix access % 'group:https://id.example.org#payments' developer --namespace payments\n"+
@@ -158,24 +158,24 @@ func (a *app) rightCommand(name, short, method, done string) *cobra.Command {
 }
 
 // denylistCommand returns the deny or the undeny command.
-func (a *app) barCommand(name, short, method, path string) *cobra.Command {
-	return verb(name+" SUBJECT", short, 1, func(cmd *cobra.Command, args []string) error {
-		body := api.DenylistEntry{PrincipalID: subjectOf(args[0])}
-		return a.report(a.askAdmin(cmd, method, a.ofTenant(path), body, nil), body,
+func (a *app) denylistCommand(name, short, method, path string) *cobra.Command {
+	return simpleCommand(name+" SUBJECT", short, 1, func(cmd *cobra.Command, args []string) error {
+		body := api.DenylistEntry{PrincipalID: parseSubject(args[0])}
+		return a.printResult(a.callAdmin(cmd, method, a.tenantPath(path), body, nil), body,
 			"%sied %s in tenant %s\n", strings.TrimSuffix(name, "y"), body.PrincipalID, a.tenant)
 	})
 }
 
 func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
-	rules, err := askList[rbac.Rule](a, cmd, "/rbac/policies")
+	rules, err := listInTenant[rbac.Rule](a, cmd, "/rbac/policies")
 	if err != nil {
 		return err
 	}
-	groupings, err := askList[rbac.Grouping](a, cmd, "/rbac/groupings")
+	groupings, err := listInTenant[rbac.Grouping](a, cmd, "/rbac/groupings")
 	if err != nil {
 		return err
 	}
-	barred, err := askList[api.DenylistEntry](a, cmd, "/denylist")
+	denied, err := listInTenant[api.DenylistEntry](a, cmd, "/denylist")
 	// A caller with restricted permissions may not read the denylist, but still sees the rules.
 	if r, ok := err.(*api.Error); err != nil && (!ok || r.Status != http.StatusForbidden) {
 		return err
@@ -183,7 +183,7 @@ func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
 	for _, g := range groupings {
 		rules = append(rules, rbac.Rule{Subject: g.User, Action: g.Role})
 	}
-	for _, b := range barred {
+	for _, b := range denied {
 		if b.PrincipalID != "*" {
 			rules = append(rules, rbac.Rule{Subject: b.PrincipalID, Action: "denied"})
 		}
@@ -195,43 +195,43 @@ func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
 }
 
 // actionAliases maps the short action names that `felix access why` accepts to full names.
-var shortActions = map[string]string{
+var actionAliases = map[string]string{
 	"publish": "stream.publish", "subscribe": "stream.subscribe", "consume": "group.consume", "manage": "stream.manage",
 	"read": "cache.read", "write": "cache.write",
 }
 
 func (a *app) whyCommand() *cobra.Command {
 	var groups []string
-	cmd := verb("why SUBJECT ACTION NAME", "Explain why an action is allowed or denied", 3,
+	cmd := simpleCommand("why SUBJECT ACTION NAME", "Explain why an action is allowed or denied", 3,
 		func(cmd *cobra.Command, args []string) error {
-			who, action, object := subjectOf(args[0]), cmp.Or(shortActions[args[1]], args[1]), args[2]
+			who, action, object := parseSubject(args[0]), cmp.Or(actionAliases[args[1]], args[1]), args[2]
 			switch kind, _, _ := strings.Cut(action, "."); {
 			case strings.Contains(strings.Split(object, "/")[0], ":"):
 			case kind == "cache" || kind == "group" && strings.Contains(object, "/"):
-				object = a.inNamespace(kind, object)
+				object = a.objectName(kind, object)
 			default:
-				object = a.inNamespace("stream", object)
+				object = a.objectName("stream", object)
 			}
 			var v api.AccessCheck
 			query := url.Values{"subject": append([]string{who}, groups...), "action": {action}, "object": {object}}
-			err := a.askAdmin(cmd, http.MethodGet, a.ofTenant("/rbac/why?"+query.Encode()), nil, &v)
+			err := a.callAdmin(cmd, http.MethodGet, a.tenantPath("/rbac/why?"+query.Encode()), nil, &v)
 			text := fmt.Sprintf("no: no rule grants %s %s on %s\nto grant it: `felix access grant %s %[2]s --object %[5]s`",
-				who, action, object, quoted(who), quoted(object))
+				who, action, object, shellQuote(who), shellQuote(object))
 			switch {
 			case v.Allowed:
 				text = fmt.Sprintf("yes: %s has %s on %s", v.Rule.Subject, v.Rule.Action, v.Rule.Object)
 			case v.UnknownKey:
 				text = fmt.Sprintf("no: tenant %s has no %s\nto list its keys: `felix key ls`", a.tenant, who)
 			case v.Denied != "":
-				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`", v.Denied, quoted(v.Denied))
+				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`", v.Denied, shellQuote(v.Denied))
 			case v.DeniedLocally != "":
 				text = fmt.Sprintf("no: %s is denied on this broker\nto undo: `felix cluster deny --remove %s`",
-					v.DeniedLocally, quoted(v.DeniedLocally))
+					v.DeniedLocally, shellQuote(v.DeniedLocally))
 			case !v.KeyExpiredAt.IsZero():
 				text = fmt.Sprintf("no: %s expired at %s\nto renew it: `felix key rotate %s`",
-					who, v.KeyExpiredAt.Format(time.RFC3339), quoted(strings.TrimPrefix(who, "key:")))
+					who, v.KeyExpiredAt.Format(time.RFC3339), shellQuote(strings.TrimPrefix(who, "key:")))
 			}
-			return a.report(err, v, "%s\n", a.aimed(cmd, text))
+			return a.printResult(err, v, "%s\n", a.addGlobalFlags(cmd, text))
 		})
 	cmd.Example = "  felix access why shop publish orders\n  felix access why web write sessions/eu-7\n" +
 		"  felix access why ann node.view 'cluster:*'"

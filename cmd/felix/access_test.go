@@ -27,7 +27,7 @@ func newUser(t *testing.T, environ ...string) user {
 func (u user) run(want int, format string, args ...any) string {
 	u.t.Helper()
 	line := fmt.Sprintf(format, args...)
-	code, stdout, stderr := call(u.t.Context(), u.environ, "", strings.Fields(line)...)
+	code, stdout, stderr := runCommand(u.t.Context(), u.environ, "", strings.Fields(line)...)
 	if code != want {
 		u.t.Errorf("felix %s: exit code %d, want %d\n%s%s", line, code, want, stdout, stderr)
 	}
@@ -37,7 +37,7 @@ func (u user) run(want int, format string, args ...any) string {
 // TestAccessScenario replays the commands in testdata/access.txt, which go from a new broker on a
 // public address to tenants, keys and their audit log. The first two commands are all that a
 // publisher with its own key needs.
-func TestAccessStory(t *testing.T) {
+func TestAccessScenario(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", dir)
 	b, err := broker.Start(t.Context(), broker.Config{Listen: "0.0.0.0:0", Admin: "0.0.0.0:0"})
@@ -48,34 +48,34 @@ func TestAccessStory(t *testing.T) {
 	if _, err := broker.WriteContext(b.ReadyInfo()); err != nil {
 		t.Fatal(err)
 	}
-	story, err := os.ReadFile(filepath.Join("testdata", "access.txt"))
+	script, err := os.ReadFile(filepath.Join("testdata", "access.txt"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := []string{"$ADDR", fromHere(b.Addr().String()), "$ADMIN", fromHere(b.AdminAddr().String()), "$CA", b.CAFile(), "$DIR", dir}
+	names := []string{"$ADDR", dialableAddr(b.Addr().String()), "$ADMIN", dialableAddr(b.AdminAddr().String()), "$CA", b.CAFile(), "$DIR", dir}
 	fill := strings.NewReplacer(names...)
 	slices.Reverse(names)
 	users := map[string]user{"host": newUser(t), "shop": newUser(t), "ann": newUser(t)}
 	var text strings.Builder
-	for _, step := range regexp.MustCompile(`(?m)^(\w+)\$ felix (.*)$`).FindAllStringSubmatch(string(story), -1) {
-		code, stdout, stderr := call(t.Context(), users[step[1]].environ, "", strings.Fields(fill.Replace(step[2]))...)
-		said := regexp.MustCompile(`\d{4}-\S+Z|127.0.0.1:\d+ +|\b\d{10}\b`).
+	for _, step := range regexp.MustCompile(`(?m)^(\w+)\$ felix (.*)$`).FindAllStringSubmatch(string(script), -1) {
+		code, stdout, stderr := runCommand(t.Context(), users[step[1]].environ, "", strings.Fields(fill.Replace(step[2]))...)
+		printed := regexp.MustCompile(`\d{4}-\S+Z|127.0.0.1:\d+ +|\b\d{10}\b`).
 			ReplaceAllStringFunc(strings.NewReplacer(names...).Replace(stdout+stderr), func(s string) string {
 				return map[bool]string{true: "PEER  ", false: "TIME"}[strings.HasSuffix(s, " ")]
 			})
-		fmt.Fprintf(&text, "%s\n%s", step[0], said)
+		fmt.Fprintf(&text, "%s\n%s", step[0], printed)
 		if code != exitOK {
 			fmt.Fprintf(&text, "exit code %d\n", code)
 		}
 	}
-	golden(t, "access.txt", text.String())
+	checkGolden(t, "access.txt", text.String())
 	if info, err := os.Stat(filepath.Join(dir, "shop.key")); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("%v, %v", info, err)
 	}
 }
 
 // An anonymous user who created the first key over the network could not then grant it a role.
-func TestFirstKeyComesByTheSocket(t *testing.T) {
+func TestFirstKeyRequiresAdminSocket(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	u := newUser(t, f.environ...)
 	u.run(exitUsage, "key create ann --role admin")

@@ -24,42 +24,42 @@ const adminTimeout = 10 * time.Second
 
 // An adminClient wraps an api.Client and converts connection failures to user errors.
 type adminClient struct {
-	client    api.Client
-	transport http.Transport // used by client
-	where     string         // the base URL or the socket path, for error messages
-	at        string         // the broker's client address if it is known, or else its admin address
-	err       error          // why no admin listener was found; every request returns it
+	client     api.Client
+	transport  http.Transport // used by client
+	endpoint   string         // the base URL or the socket path, for error messages
+	brokerAddr string         // the broker's client address if it is known, or else its admin address
+	err        error          // why no admin listener was found; every request returns it
 }
 
 // adminClient returns a client for the broker's admin listener. Keep-alives are disabled, so the
 // client does not need to be closed. If no listener is found, the error is stored in the client's
 // err field.
-func (a *app) adminClient(cmd *cobra.Command, how access) *adminClient {
+func (a *app) adminClient(cmd *cobra.Command, mode accessMode) *adminClient {
 	c := &adminClient{transport: http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
 	c.client = api.Client{
 		Token:     func(ctx context.Context) (string, error) { return a.tokenFor(ctx, api.AudienceControlPlane) },
 		Transport: &c.transport,
 		Timeout:   adminTimeout,
 	}
-	c.err = a.findAdmin(cmd, how, c)
+	c.err = a.resolveAdmin(cmd, mode, c)
 	return c
 }
 
 // resolveAdmin sets the address and TLS configuration of c. A user without a credential connects to
 // a local broker through its Unix socket.
-func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
-	note, _, err := a.development(how)
+func (a *app) resolveAdmin(cmd *cobra.Command, mode accessMode, c *adminClient) error {
+	ready, _, err := a.findLocalBroker(mode)
 	if err != nil {
 		return err
 	}
-	address, ca := cmp.Or(a.admin, note.Admin), cmp.Or(a.ca, note.CAFile)
-	c.at = cmp.Or(a.admin, note.Listen)
+	address, ca := cmp.Or(a.admin, ready.Admin), cmp.Or(a.ca, ready.CAFile)
+	c.brokerAddr = cmp.Or(a.admin, ready.Listen)
 	if a.admin == "" && !a.hasCredential() {
-		address = cmp.Or(note.AdminSocket, address)
+		address = cmp.Or(ready.AdminSocket, address)
 	}
 	switch host, _, _ := net.SplitHostPort(address); {
 	case address == "":
-		return &problem{
+		return &userError{
 			exitUsage, "this command needs a broker's admin address",
 			"neither --admin nor FELIX_ADMIN is set, and no local broker with an admin listener was found",
 			"start a broker with `felixd`, or add `--admin HOST:PORT`; felixd prints HOST:PORT at startup",
@@ -68,25 +68,25 @@ func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 		c.client.BaseURL = address
 	case strings.HasPrefix(address, "/") || strings.HasSuffix(address, ".sock"):
 		c.client.BaseURL = "http://localhost"
-		c.where = address
+		c.endpoint = address
 		c.transport.Proxy = nil
 		c.transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "unix", address)
 		}
 		return nil
 	// listens on all interfaces, so it uses TLS
-	case note.Admin != fromHere(note.Admin) && sameAddress(address, note.Admin):
-		c.client.BaseURL = "https://" + fromHere(address)
+	case ready.Admin != dialableAddr(ready.Admin) && sameAddress(address, ready.Admin):
+		c.client.BaseURL = "https://" + dialableAddr(address)
 	case host == "localhost" || net.ParseIP(host).IsLoopback():
 		c.client.BaseURL = "http://" + address
 	default: // a listener on a non-loopback address uses TLS
-		c.client.BaseURL = "https://" + fromHere(address)
+		c.client.BaseURL = "https://" + dialableAddr(address)
 	}
 	c.client.BaseURL = strings.TrimSuffix(c.client.BaseURL, "/")
-	c.where = c.client.BaseURL
+	c.endpoint = c.client.BaseURL
 	u, err := url.Parse(c.client.BaseURL)
 	if err != nil || u.Host == "" || u.Port() == "" {
-		return usage(cmd, fmt.Sprintf("invalid --admin %q; use HOST:PORT", address))
+		return usageError(cmd, fmt.Sprintf("invalid --admin %q; use HOST:PORT", address))
 	}
 	if ca != "" && u.Scheme == "https" {
 		c.transport.TLSClientConfig = new(tls.Config)
@@ -97,28 +97,28 @@ func (a *app) findAdmin(cmd *cobra.Command, how access, c *adminClient) error {
 
 // rejectionError converts an error response to a userError with the given summary. The hint is left
 // empty if it depends on the command.
-func rejectionProblem(r *api.Error, what string) *problem {
+func rejectionError(r *api.Error, summary string) *userError {
 	if r.Code == api.CodeIncomplete {
 		// The caller's summary would claim that nothing was changed.
-		return &problem{
+		return &userError{
 			exitUnavailable, "the change is incomplete", r.Message,
 			"check the current state, then repeat the command to finish the change",
 		}
 	}
-	p := &problem{exitFailure, what, r.Message, ""}
+	p := &userError{exitFailure, summary, r.Message, ""}
 	switch r.Status {
 	case http.StatusBadRequest:
-		p.code = exitUsage
+		p.exitCode = exitUsage
 	case http.StatusUnauthorized:
-		p.code, p.next = exitDenied, giveKey
+		p.exitCode, p.hint = exitDenied, hintCredential
 	case http.StatusForbidden:
-		p.code, p.next = exitDenied, seeRights
+		p.exitCode, p.hint = exitDenied, hintWhoami
 	case http.StatusNotFound:
-		p.code = exitNotFound
+		p.exitCode = exitNotFound
 	case http.StatusConflict:
-		p.code = exitConflict
+		p.exitCode = exitConflict
 	case http.StatusServiceUnavailable:
-		p.code, p.next = exitUnavailable, "retry in a moment"
+		p.exitCode, p.hint = exitUnavailable, "retry in a moment"
 	}
 	return p
 }
@@ -140,26 +140,26 @@ func (c *adminClient) explainFailure(ctx context.Context, err error) error {
 	case err == nil, errors.As(err, new(*api.Error)):
 		return err
 	case errors.Is(err, api.ErrInvalidUTF8):
-		return &problem{
+		return &userError{
 			exitUsage, "an argument is not valid UTF-8", "names and descriptions must be UTF-8 text",
 			"check the encoding of the arguments",
 		}
 	case errors.Is(err, api.ErrTLSRequired):
-		return &problem{
-			exitUsage, "the admin listener requires TLS", c.where + " is reachable from other machines",
+		return &userError{
+			exitUsage, "the admin listener requires TLS", c.endpoint + " is reachable from other machines",
 			"retry with `--admin https://" + strings.TrimPrefix(c.client.BaseURL, "http://") + "`",
 		}
 	case !errors.As(err, &unexpected):
-		return c.unreachable(ctx, err)
+		return c.unreachableError(ctx, err)
 	case unexpected.Status < http.StatusMultipleChoices:
-		return c.notFelix("the response to " + unexpected.Path + " is not the expected JSON")
+		return c.notFelixError("the response to " + unexpected.Path + " is not the expected JSON")
 	}
 	status := unexpected.Status
-	return c.notFelix(fmt.Sprintf("it returned %d %s for %s", status, http.StatusText(status), unexpected.Path))
+	return c.notFelixError(fmt.Sprintf("it returned %d %s for %s", status, http.StatusText(status), unexpected.Path))
 }
 
 // unreachableError describes a request that received no HTTP response.
-func (c *adminClient) unreachable(ctx context.Context, err error) error {
+func (c *adminClient) unreachableError(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -167,60 +167,60 @@ func (c *adminClient) unreachable(ctx context.Context, err error) error {
 	var operation *net.OpError
 	var timeout net.Error
 	switch {
-	case errors.As(err, new(*problem)), errors.As(err, new(*fs.PathError)):
+	case errors.As(err, new(*userError)), errors.As(err, new(*fs.PathError)):
 		return err // the token could not be loaded
-	case distrust(err) != "":
-		return &problem{exitUnavailable, "the admin listener is not trusted", c.where + ": " + distrust(err), giveCA}
+	case certificateFailure(err) != "":
+		return &userError{exitUnavailable, "the admin listener is not trusted", c.endpoint + ": " + certificateFailure(err), hintSetCA}
 	case errors.As(err, &operation):
-		why = deepest(operation).Error()
+		why = rootCause(operation).Error()
 	case errors.As(err, &timeout) && timeout.Timeout():
 		why = fmt.Sprintf("no response within %v", adminTimeout)
 	}
-	return &problem{
-		exitUnavailable, "the admin listener cannot be reached", c.where + ": " + why,
+	return &userError{
+		exitUnavailable, "the admin listener cannot be reached", c.endpoint + ": " + why,
 		"start a broker with `felixd`, or retry with a different --admin",
 	}
 }
 
 // notFelixError reports that the server at the admin address is not a felix broker.
-func (c *adminClient) notFelix(why string) error {
-	return &problem{
-		exitUnavailable, "the admin listener does not belong to a felix broker", c.where + ": " + why,
+func (c *adminClient) notFelixError(why string) error {
+	return &userError{
+		exitUnavailable, "the admin listener does not belong to a felix broker", c.endpoint + ": " + why,
 		"set --admin to the address that felixd prints at startup",
 	}
 }
 
 // explainRejection converts an *api.Error about the named stream or cache to a *userError. kind is
 // "stream" or "cache". Other errors, and nil, are returned unchanged.
-func explainRefusal(err error, what, noun, name string) error {
+func explainRejection(err error, summary, kind, name string) error {
 	var r *api.Error
 	if !errors.As(err, &r) {
 		return err
 	}
-	p := rejectionProblem(r, what)
+	p := rejectionError(r, summary)
 	switch {
-	case p.next != "":
+	case p.hint != "":
 	case r.Reason == api.ReasonTenantNotFound, r.Reason == api.ReasonNamespaceNotFound:
-		p.next = otherNamespace
+		p.hint = hintCheckNamespace
 	case r.Code == api.CodeLimitExceeded:
-		p.code, p.next = exitFailure, removeOne
-	case p.code == exitConflict, p.code == exitUsage && record.CheckName(noun, name) == nil:
-		p.next = "`felix " + noun + " info " + name + "`"
+		p.exitCode, p.hint = exitFailure, hintRemoveStream
+	case p.exitCode == exitConflict, p.exitCode == exitUsage && record.CheckName(kind, name) == nil:
+		p.hint = "`felix " + kind + " info " + name + "`"
 	default:
-		p.next = "`felix " + noun + " ls`"
+		p.hint = "`felix " + kind + " ls`"
 	}
 	return p
 }
 
 // namespacesPath returns the REST path of the current tenant's namespaces.
-func (a *app) namespaces() string { return a.ofTenant("/namespaces") }
+func (a *app) namespacesPath() string { return a.tenantPath("/namespaces") }
 
 // streamsPath returns the REST path of the current namespace's streams, or of the named stream.
-func (a *app) streams(name ...string) string { return a.named("stream", name...) }
+func (a *app) streamsPath(name ...string) string { return a.resourcePath("stream", name...) }
 
 // resourcePath is like streamsPath for either kind of resource, "stream" or "cache".
-func (a *app) named(noun string, name ...string) string {
-	path := a.namespaces() + "/" + url.PathEscape(a.namespace) + "/" + noun + "s"
+func (a *app) resourcePath(kind string, name ...string) string {
+	path := a.namespacesPath() + "/" + url.PathEscape(a.namespace) + "/" + kind + "s"
 	for _, n := range name {
 		path += "/" + url.PathEscape(n)
 	}
@@ -237,6 +237,6 @@ func listAll[T any](ctx context.Context, c *adminClient, path string, query url.
 }
 
 func (a *app) listStreams(ctx context.Context, c *adminClient) ([]api.Stream, error) {
-	all, err := listAll[api.Stream](ctx, c, a.streams(), url.Values{})
-	return all, explainRefusal(err, "cannot list streams", "stream", "")
+	all, err := listAll[api.Stream](ctx, c, a.streamsPath(), url.Values{})
+	return all, explainRejection(err, "cannot list streams", "stream", "")
 }

@@ -14,13 +14,13 @@ import (
 func (a *app) auditCommand() *cobra.Command {
 	var since time.Duration
 	var all bool
-	cmd := listVerb("Show the audit log of changes and rejected requests", func(cmd *cobra.Command, _ []string) error {
-		path := a.ofTenant("/audit")
+	cmd := listCommand("Show the audit log of changes and rejected requests", func(cmd *cobra.Command, _ []string) error {
+		path := a.tenantPath("/audit")
 		if all {
 			path = "/v1/audit"
 		}
 		query := url.Values{"since": {time.Now().Add(-since).Format(time.RFC3339)}}
-		events, err := listAll[api.AuditEvent](cmd.Context(), a.adminClient(cmd, reads), path, query)
+		events, err := listAll[api.AuditEvent](cmd.Context(), a.adminClient(cmd, readAccess), path, query)
 		if err != nil {
 			return err
 		}

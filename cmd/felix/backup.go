@@ -11,10 +11,10 @@ import (
 )
 
 func (a *app) backupCommand() *cobra.Command {
-	return verb("backup DIR",
+	return simpleCommand("backup DIR",
 		"Back up durable streams, caches, groups and permissions of a running broker", 1,
 		func(cmd *cobra.Command, args []string) error {
-			c := a.adminClient(cmd, reads)
+			c := a.adminClient(cmd, readAccess)
 			if c.err != nil {
 				return c.err
 			}
@@ -25,20 +25,20 @@ func (a *app) backupCommand() *cobra.Command {
 			defer body.Close()
 			m, err := broker.SaveBackup(args[0], body)
 			if err != nil {
-				return backupProblem("the backup failed", err)
+				return backupError("the backup failed", err)
 			}
 			return a.print(m, "%s contains %s\n", args[0], manifestText(m))
 		})
 }
 
 func (a *app) restoreCommand() *cobra.Command {
-	return verb("restore DIR [DATA]", "Verify a backup, or restore it into a new data directory", 1,
+	return simpleCommand("restore DIR [DATA]", "Verify a backup, or restore it into a new data directory", 1,
 		func(_ *cobra.Command, args []string) error {
 			data := append(args, "")[1]
 			m, err := broker.Restore(args[0], data)
 			switch {
 			case err != nil:
-				return backupProblem("nothing was restored", err)
+				return backupError("nothing was restored", err)
 			case data == "":
 				return a.print(m, "%s is intact: %s\nto restore it, also specify a data directory\n", args[0], manifestText(m))
 			}
@@ -51,9 +51,9 @@ func (a *app) restoreCommand() *cobra.Command {
 }
 
 // backupError converts an error of the form "cause; hint" to a *userError.
-func backupProblem(what string, err error) error {
+func backupError(summary string, err error) error {
 	why, next, _ := strings.Cut(err.Error(), "; ")
-	return &problem{exitFailure, what, why, cmp.Or(next, "retry the command")}
+	return &userError{exitFailure, summary, why, cmp.Or(next, "retry the command")}
 }
 
 func manifestText(m *broker.BackupManifest) string {
@@ -62,6 +62,6 @@ func manifestText(m *broker.BackupManifest) string {
 		records += int(f.Records)
 		bytes += f.Bytes
 	}
-	return fmt.Sprintf("%d records and changes in %s, %s, as of %s", records, count(len(m.Files)-1, "lane"),
-		bytesText(bytes), endText(m.CreatedAt))
+	return fmt.Sprintf("%d records and changes in %s, %s, as of %s", records, pluralize(len(m.Files)-1, "lane"),
+		bytesText(bytes), expiryText(m.CreatedAt))
 }

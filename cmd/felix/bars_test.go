@@ -50,7 +50,7 @@ func (f accessFixture) putKey(secret string, key rbac.Key) {
 func (f accessFixture) expect(code int, command string, phrases ...string) {
 	f.t.Helper()
 	args := append(strings.Fields(command), "--token", operatorKey)
-	got, stdout, stderr := call(f.t.Context(), f.environ, "", args...)
+	got, stdout, stderr := runCommand(f.t.Context(), f.environ, "", args...)
 	for _, phrase := range phrases {
 		if got != code || !strings.Contains(stdout+stderr, phrase) {
 			f.t.Errorf("felix %s: exit code %d, want %d and %q:\n%s%s",
@@ -59,7 +59,7 @@ func (f accessFixture) expect(code int, command string, phrases ...string) {
 	}
 }
 
-func TestWhyReportsLocalBars(t *testing.T) {
+func TestWhyReportsLocalDenylist(t *testing.T) {
 	f := newAccessFixture(t)
 	const why = "access why shop publish orders"
 	f.expect(0, "cluster deny key:shop", "is denied")
@@ -88,7 +88,7 @@ func TestWhyReportsExpiredAndUnknownKeys(t *testing.T) {
 	f.expect(0, "access why new publish orders", "no: tenant default has no key:new")
 }
 
-func TestBarRejectsUnknownKey(t *testing.T) {
+func TestDenyRejectsUnknownKey(t *testing.T) {
 	f := newAccessFixture(t)
 	f.expect(exitNotFound, "access deny key:shpo", `"shpo"`, "not found")
 	f.expect(exitNotFound, "access undeny key:shpo", "not found")
@@ -100,7 +100,7 @@ func TestBarRejectsUnknownKey(t *testing.T) {
 	f.expect(exitNotFound, "access deny shop", "not found")
 }
 
-func TestLocalBarReportsMistypedSubjects(t *testing.T) {
+func TestLocalDenyReportsMistypedSubjects(t *testing.T) {
 	f := newAccessFixture(t)
 	f.expect(0, "cluster deny key:shpo", "this broker knows no key:shpo")
 	f.expect(exitNotFound, "cluster deny --remove key:shop", "key:shop", "not found")

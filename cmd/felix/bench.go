@@ -41,7 +41,7 @@ If the record counts do not match, the run is invalid: bench prints the reason a
   felix bench cache --get --clients 1
   felix bench e2e --rate 20000 --durability on_commit
   felix bench fanout --subscribers 50 --slow 10 --durability on_commit -o json`,
-		Annotations: map[string]string{outputs: "table json yaml"},
+		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
 		Args:        unknownCommand,
 		RunE:        func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
@@ -74,20 +74,20 @@ If the record counts do not match, the run is invalid: bench prints the reason a
 			"Increment counters. Each client has one request in flight. The default is 64 clients and\n" +
 				"1,000 counters. At the end, the counters must add up to the number of acknowledged adds."},
 	} {
-		cmd.AddCommand(a.benchScenario(s.scenario, s.short, s.long))
+		cmd.AddCommand(a.benchScenarioCommand(s.scenario, s.short, s.long))
 	}
 	return cmd
 }
 
 // benchScenarioCommand returns the subcommand of `felix bench` that runs scenario.
-func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.Command {
+func (a *app) benchScenarioCommand(scenario load.Scenario, short, long string) *cobra.Command {
 	o := benchOptions{Config: load.Defaults(scenario), acks: "batch"}
 	cmd := &cobra.Command{
 		Use:         string(scenario),
 		Short:       short,
 		Long:        long,
 		Args:        withArgs(0, 0, "no arguments"),
-		Annotations: map[string]string{outputs: "table json yaml"},
+		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
 		RunE:        func(cmd *cobra.Command, _ []string) error { return a.bench(cmd, &o) },
 	}
 	f := cmd.Flags()
@@ -103,7 +103,7 @@ func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.C
 		keys = "number of counters, shared by all clients"
 	}
 	f.Float64Var(&o.Rate, "rate", o.Rate,
-		benchNoun(o.Config)+" per second across all "+scenario.SenderNoun()+"; 0 runs a closed loop")
+		benchUnit(o.Config)+" per second across all "+scenario.SenderNoun()+"; 0 runs a closed loop")
 	f.IntVar(&o.Publishers, scenario.SenderNoun(), o.Publishers, "number of "+scenario.SenderNoun())
 	f.IntVar(&o.Keys, "keys", o.Keys, keys)
 	if scenario != load.Count {
@@ -115,7 +115,7 @@ func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.C
 	if o.Subscribers > 0 {
 		f.IntVar(&o.Subscribers, scenario.ReceiverNoun(), o.Subscribers, "number of "+scenario.ReceiverNoun())
 	}
-	made := "cache"
+	kind := "cache"
 	switch scenario {
 	case load.Queue:
 		f.IntVar(&o.Workers, "workers", o.Workers,
@@ -125,13 +125,13 @@ func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.C
 			"number of jobs to publish in advance; only their consumption is measured")
 		fallthrough
 	case load.Pub, load.E2E, load.FanOut:
-		made = "stream"
+		kind = "stream"
 		f.IntVar(&o.InFlight, "in-flight", o.InFlight, "maximum number of "+inFlight+" batches per publisher")
 		f.IntVar(&o.Batch, "batch", o.Batch, "number of records per batch")
 	}
-	f.IntVar(&o.Shards, "shards", o.Shards, "number of shards in the benchmark "+made)
+	f.IntVar(&o.Shards, "shards", o.Shards, "number of shards in the benchmark "+kind)
 	f.StringVar((*string)(&o.Durability), "durability", string(o.Durability),
-		"durability of the benchmark "+made+": memory, on_commit, periodic or none")
+		"durability of the benchmark "+kind+": memory, on_commit, periodic or none")
 	switch scenario {
 	case load.E2E, load.FanOut:
 		f.IntVar(&o.Slow, "slow", 0, "number of subscribers that never read")
@@ -153,12 +153,12 @@ func (a *app) benchScenario(scenario load.Scenario, short, long string) *cobra.C
 }
 
 // validate rejects conflicting flags and applies --acks to the load configuration.
-func (o *benchOptions) check(cmd *cobra.Command) error {
+func (o *benchOptions) validate(cmd *cobra.Command) error {
 	// rejectFlags returns a usage error if any of the named flags was set.
-	without := func(why string, names ...string) error {
+	rejectFlags := func(why string, names ...string) error {
 		for _, name := range names {
 			if f := cmd.Flags().Lookup(name); f.Changed {
-				return usage(cmd, fmt.Sprintf("--%s %s cannot be used here, because %s", name, f.Value, why))
+				return usageError(cmd, fmt.Sprintf("--%s %s cannot be used here, because %s", name, f.Value, why))
 			}
 		}
 		return nil
@@ -168,23 +168,23 @@ func (o *benchOptions) check(cmd *cobra.Command) error {
 	case "batch":
 	case "none":
 		o.Unacked = true
-		err = without("--acks none does not wait for acks", "in-flight")
+		err = rejectFlags("--acks none does not wait for acks", "in-flight")
 	case "each":
-		err = without("--acks each sends one record at a time", "in-flight", "batch")
+		err = rejectFlags("--acks each sends one record at a time", "in-flight", "batch")
 		if err == nil {
 			o.InFlight, o.Batch = 1, 1
 		}
 	default:
-		err = usage(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", o.acks))
+		err = usageError(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", o.acks))
 	}
 	if err == nil && o.Stream != "" {
-		err = without(fmt.Sprintf("the existing stream %q is not modified", o.Stream), "shards", "durability")
+		err = rejectFlags(fmt.Sprintf("the existing stream %q is not modified", o.Stream), "shards", "durability")
 	}
 	if err != nil {
 		return err
 	}
 	if err := o.Validate(load.Felix{}); err != nil {
-		return usage(cmd, strings.ReplaceAll(err.Error(), "\n", "; "))
+		return usageError(cmd, strings.ReplaceAll(err.Error(), "\n", "; "))
 	}
 	return nil
 }
@@ -192,21 +192,21 @@ func (o *benchOptions) check(cmd *cobra.Command) error {
 // bench runs the load and prints the report.
 func (a *app) bench(cmd *cobra.Command, o *benchOptions) (err error) {
 	ctx := cmd.Context()
-	if err := o.check(cmd); err != nil {
+	if err := o.validate(cmd); err != nil {
 		return err
 	}
-	broker, err := a.benchBroker(cmd, o)
+	broker, err := a.openBenchBroker(cmd, o)
 	if err != nil {
 		return err
 	}
 	defer func() {
 		if stopErr := broker.stop(); err == nil && stopErr != nil {
-			err = brokerEnded(stopErr)
+			err = brokerExitError(stopErr)
 		}
 	}()
 	c := o.Config
 	view := newBenchView(a, c, broker)
-	if err := view.header(ctx); err != nil {
+	if err := view.printHeader(ctx); err != nil {
 		return err
 	}
 	var profiling sync.WaitGroup
@@ -218,15 +218,15 @@ func (a *app) bench(cmd *cobra.Command, o *benchOptions) (err error) {
 			took := min(p.Total-p.Elapsed, time.Minute)
 			profiling.Go(func() { profileErr = broker.felix.Profile(ctx, o.profile, took) })
 		}
-		view.live(p)
+		view.showProgress(p)
 	}
 	report, err := load.Run(ctx, broker.felix, c)
 	profiling.Wait()
-	view.clear()
+	view.clearProgress()
 	if err != nil {
 		return explainBench(cmd, err, o.Stream)
 	}
-	if a.asData() {
+	if a.isStructuredOutput() {
 		err = a.printData(report)
 	} else {
 		err = printBench(a.stdout, report)
@@ -235,29 +235,29 @@ func (a *app) bench(cmd *cobra.Command, o *benchOptions) (err error) {
 		return err
 	}
 	if profileErr != nil && ctx.Err() == nil {
-		return &problem{
+		return &userError{
 			exitFailure, "cannot profile the broker", strings.ReplaceAll(profileErr.Error(), "\n", "; "),
 			"retry with a broker that has an admin listener",
 		}
 	}
-	return verdictOf(ctx, report)
+	return benchRunError(ctx, report)
 }
 
 // benchRunError returns an error if the benchmark was interrupted or its report is invalid, and nil
 // otherwise.
-func verdictOf(ctx context.Context, report *load.Report) error {
+func benchRunError(ctx context.Context, report *load.Report) error {
 	var reasons []string
 	for _, r := range report.Runs {
 		reasons = append(reasons, r.VoidReasons...)
 	}
 	switch {
 	case ctx.Err() != nil:
-		return &problem{
+		return &userError{
 			exitFailure, "interrupted", "a signal stopped the measurement early, so the results are partial",
 			"run the command again to start over",
 		}
 	case report.Void:
-		return &problem{
+		return &userError{
 			exitFailure, "the run is invalid", strings.Join(reasons, "; "),
 			"retry on a broker without other clients, and lower --rate if records were missing",
 		}
@@ -270,9 +270,9 @@ func verdictOf(ctx context.Context, report *load.Report) error {
 func explainBench(cmd *cobra.Command, err error, stream string) error {
 	switch {
 	case errors.Is(err, load.ErrInvalid):
-		return usage(cmd, strings.ReplaceAll(err.Error(), "\n", "; "))
+		return usageError(cmd, strings.ReplaceAll(err.Error(), "\n", "; "))
 	case errors.Is(err, load.ErrNoStream):
-		return &problem{
+		return &userError{
 			exitNotFound, fmt.Sprintf("stream %q does not exist", stream), err.Error(),
 			"check `felix stream ls`, or omit --stream to use a temporary stream",
 		}
@@ -281,19 +281,19 @@ func explainBench(cmd *cobra.Command, err error, stream string) error {
 }
 
 // brokerExitError reports that the temporary broker did not shut down cleanly.
-func brokerEnded(err error) error {
-	return &problem{
+func brokerExitError(err error) error {
+	return &userError{
 		exitFailure, "the temporary broker did not shut down cleanly",
-		strings.ReplaceAll(err.Error(), "\n", "; "), again,
+		strings.ReplaceAll(err.Error(), "\n", "; "), hintReportBug,
 	}
 }
 
-// A benchBroker is the broker under test.
+// A openBenchBroker is the broker under test.
 type benchBroker struct {
-	felix   load.Felix
-	what    string        // shown in the report header
-	process *load.Process // nil if the broker was already running
-	dir     string        // data directory, or "" if unknown
+	felix       load.Felix
+	description string        // shown in the report header
+	process     *load.Process // nil if the broker was already running
+	dir         string        // data directory, or "" if unknown
 }
 
 func (b *benchBroker) stop() error {
@@ -304,12 +304,12 @@ func (b *benchBroker) stop() error {
 }
 
 // openBenchBroker returns the running broker that the flags select, or starts a temporary broker.
-func (a *app) benchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, error) {
+func (a *app) openBenchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, error) {
 	if a.server == "" && o.Stream == "" {
 		return a.startBenchBroker(cmd.Context(), o)
 	}
 	if o.data != "" {
-		return nil, usage(cmd, "--data applies only to a temporary broker and cannot be combined with --server or --stream")
+		return nil, usageError(cmd, "--data applies only to a temporary broker and cannot be combined with --server or --stream")
 	}
 	token, err := a.tokenFor(cmd.Context(), api.AudienceBroker)
 	if err != nil {
@@ -317,39 +317,39 @@ func (a *app) benchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, er
 	}
 	c := load.Felix{
 		Addr: a.server, Admin: a.admin, CAFile: a.ca, Tenant: a.tenant, Namespace: a.namespace,
-		Token: token, Transport: a.over,
+		Token: token, Transport: a.clientTransport,
 	}
-	note, ok, err := a.development(writes)
+	ready, ok, err := a.findLocalBroker(writeAccess)
 	if err != nil {
 		return nil, err
 	}
 	if ok {
-		c.Addr, c.Cores = note.Listen, len(note.Ports)
-		c.CAFile, c.Admin = cmp.Or(c.CAFile, note.CAFile), cmp.Or(c.Admin, note.Admin)
+		c.Addr, c.Cores = ready.Listen, len(ready.Ports)
+		c.CAFile, c.Admin = cmp.Or(c.CAFile, ready.CAFile), cmp.Or(c.Admin, ready.Admin)
 	}
 	if c.Admin != "" {
-		admin := a.adminClient(cmd, writes)
+		admin := a.adminClient(cmd, writeAccess)
 		if admin.err != nil {
 			return nil, admin.err
 		}
 		c.Admin, c.AdminTransport, c.AdminToken = admin.client.BaseURL, admin.client.Transport, admin.client.Token
 	} else if o.Stream == "" {
-		return nil, &problem{
+		return nil, &userError{
 			exitUsage, "creating the benchmark stream needs the broker's admin address",
 			"none of --admin, FELIX_ADMIN and --stream is set",
 			"add `--admin HOST:PORT` (felixd prints HOST:PORT at startup), or select an existing stream with --stream",
 		}
 	}
 	if o.profile != "" && c.Admin == "" {
-		return nil, usage(cmd, "--profile needs the broker's admin address; set --admin")
+		return nil, usageError(cmd, "--profile needs the broker's admin address; set --admin")
 	}
 	// Connect once before the run, so that a connection failure is reported with a helpful message.
 	probe, err := a.dial(cmd.Context())
 	if err != nil {
 		return nil, err
 	}
-	what := fmt.Sprintf("%s, already running, over %v", c.Addr, probe.Stats()[0].Transport)
-	return &benchBroker{felix: c, what: what}, probe.Close()
+	description := fmt.Sprintf("%s, already running, over %v", c.Addr, probe.Stats()[0].Transport)
+	return &benchBroker{felix: c, description: description}, probe.Close()
 }
 
 // startBenchBroker starts a temporary broker by running this executable as a child process.
@@ -372,18 +372,18 @@ func (a *app) startBenchBroker(ctx context.Context, o *benchOptions) (*benchBrok
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
-		return nil, &problem{
+		return nil, &userError{
 			exitFailure, "the temporary broker did not start", strings.ReplaceAll(err.Error(), "\n", "; "),
 			"fix the cause and retry, or select a running broker with --server and --admin",
 		}
 	}
 	b := &benchBroker{felix: process.Felix(), process: process, dir: cmp.Or(o.data, os.TempDir())}
-	b.felix.Tenant, b.felix.Namespace, b.felix.Token, b.felix.Transport = a.tenant, a.namespace, a.token, a.over
+	b.felix.Tenant, b.felix.Namespace, b.felix.Token, b.felix.Transport = a.tenant, a.namespace, a.token, a.clientTransport
 	probe, err := b.felix.Dial(ctx)
 	if err != nil {
 		return nil, errors.Join(err, b.stop())
 	}
-	b.what = fmt.Sprintf("temporary, process %d, over %v", process.PID, probe.Stats()[0].Transport)
+	b.description = fmt.Sprintf("temporary, process %d, over %v", process.PID, probe.Stats()[0].Transport)
 	if err := probe.Close(); err != nil {
 		return nil, errors.Join(err, b.stop())
 	}

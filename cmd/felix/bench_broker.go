@@ -21,8 +21,8 @@ const benchBrokerName = "bench-broker"
 // Sampling rates that --profile-rates enables: one in mutexProfileFraction contended locks, and one
 // blocking event per blockProfileRateNanos of waiting.
 const (
-	mutexFraction = 100
-	blockRate     = 10_000
+	mutexProfileFraction  = 100
+	blockProfileRateNanos = 10_000
 )
 
 // benchBrokerCommand returns a hidden command that runs a broker like felixd does, but without the
@@ -35,20 +35,20 @@ func (a *app) benchBrokerCommand() *cobra.Command {
 		Hidden: true,
 		Args:   withArgs(0, 0, "no arguments"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			settled, err := settings.Load(settings.Input{
+			loaded, err := settings.Load(settings.Input{
 				Flags: map[string]string{"listen": listen, "admin": admin, "data": data}, Environ: a.environ,
 			})
 			if err != nil {
 				return err
 			}
-			if err := a.restart(settled.Config.TimerSlack); err != nil {
+			if err := a.restartWithTimerSlack(loaded.Config.TimerSlack); err != nil {
 				fmt.Fprintf(a.stderr, "felix: cannot set the broker's timer slack, continuing with the current value: %v\n", err)
 			}
 			if rates {
-				runtime.SetMutexProfileFraction(mutexFraction)
-				runtime.SetBlockProfileRate(blockRate)
+				runtime.SetMutexProfileFraction(mutexProfileFraction)
+				runtime.SetBlockProfileRate(blockProfileRateNanos)
 			}
-			return a.runBenchBroker(cmd.Context(), settled.Config, readyFile)
+			return a.runBenchBroker(cmd.Context(), loaded.Config, readyFile)
 		},
 	}
 	f := cmd.Flags()

@@ -20,7 +20,7 @@ func benchJSON(t *testing.T, environ []string, enough func(*load.Report) bool, a
 	t.Helper()
 	for d := 200 * time.Millisecond; ; d *= 2 {
 		full := append(append([]string{"bench"}, args...), "--warmup", "0", "--duration", d.String(), "-o", "json")
-		code, stdout, stderr := call(t.Context(), environ, "", full...)
+		code, stdout, stderr := runCommand(t.Context(), environ, "", full...)
 		var r load.Report
 		if err := json.Unmarshal([]byte(stdout), &r); err != nil {
 			t.Fatalf("felix %s: exit code %d, %v\n%s%s", strings.Join(full, " "), code, err, stdout, stderr)
@@ -81,14 +81,14 @@ func TestBench(t *testing.T) {
 		// On a busy machine no job may finish within a short run, and the report then has no latency for acks.
 		var text string
 		for d := time.Second; d < 10*time.Second && !strings.Contains(text, "\nconsumer ack "); d *= 2 {
-			text = f.ok("", "bench", "queue", "--duration", d.String(), "--warmup", "0", "--publishers", "1", "--in-flight", "2", "--workers", "1")
+			text = f.mustRun("", "bench", "queue", "--duration", d.String(), "--warmup", "0", "--publishers", "1", "--in-flight", "2", "--workers", "1")
 		}
 		for _, want := range []string{"1 publisher x 256 B x 64, 2 in flight each, 48 keys each, 8 consumers with 1 worker each\n", "\nfinished  ", ", 0 dead letters, 0 left\n", " jobs/s out\n", "\nconsumer ack "} {
 			if !strings.Contains(text, want) {
 				t.Errorf("%q is missing in:\n%s", want, text)
 			}
 		}
-		text = f.ok("", "bench", "counter", "--duration", "1s", "--warmup", "0")
+		text = f.mustRun("", "bench", "counter", "--duration", "1s", "--warmup", "0")
 		for _, want := range []string{"\ncache    8 shards, in memory\n", "64 clients, 1,000 counters\n", "each client has one request in flight\n", " adds/s, counted at the broker\n"} {
 			if !strings.Contains(text, want) {
 				t.Errorf("%q is missing in:\n%s", want, text)
@@ -96,15 +96,15 @@ func TestBench(t *testing.T) {
 		}
 	})
 	t.Run("existing stream", func(t *testing.T) {
-		f.ok("", "stream", "create", "orders", "--shards", "2", "--memory", "--on-slow", "block")
+		f.mustRun("", "stream", "create", "orders", "--shards", "2", "--memory", "--on-slow", "block")
 		r := benchJSON(t, f.environ, func(r *load.Report) bool { return r.Ack != nil }, "pub", "--stream", "orders", "--acks", "each", "--publishers", "2", "--runs", "2")
 		if len(r.Runs) != 3 || r.Config.Stream != "orders" || r.Config.InFlight != 1 || r.Config.Batch != 1 {
 			t.Errorf("%+v", r)
 		}
-		f.ok("", "stream", "info", "orders")
+		f.mustRun("", "stream", "info", "orders")
 	})
 	t.Run("table output", func(t *testing.T) {
-		text := f.ok("", "bench", "e2e", "--duration", "2s", "--warmup", "0", "--publishers", "2")
+		text := f.mustRun("", "bench", "e2e", "--duration", "2s", "--warmup", "0", "--publishers", "2")
 		for _, want := range []string{
 			"\nmachine ", ", already running, over ", "\nstream   48 shards, in memory\n", "closed loop",
 			"2 publishers x 256 B x 1, 8 in flight each, 48 keys each, 1 subscriber\n", "\noffered ",
@@ -118,10 +118,10 @@ func TestBench(t *testing.T) {
 }
 
 // TestBenchErrors checks the exit code and the three-line message of each error.
-func TestBenchMistakes(t *testing.T) {
+func TestBenchErrors(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, broker.Config{})
-	nobody := []string{"FELIX_SERVER=" + f.broker.Addr().String(), "FELIX_CA_FILE=" + f.broker.CAFile()}
+	withoutAdmin := []string{"FELIX_SERVER=" + f.broker.Addr().String(), "FELIX_CA_FILE=" + f.broker.CAFile()}
 	for _, tt := range []struct {
 		environ []string
 		args    string
@@ -148,10 +148,10 @@ func TestBenchMistakes(t *testing.T) {
 		{nil, "bench pub --stream orders", exitUnavailable, "no broker was found"},
 		{[]string{"FELIX_CORE_SHARDS=99"}, "bench pub", exitFailure, "the temporary broker did not start"},
 		{[]string{"FELIX_SERVER=127.0.0.1:1", "FELIX_ADMIN=127.0.0.1:1"}, "bench pub", exitUnavailable, "127.0.0.1:1 does not respond"},
-		{nobody, "bench pub", exitUsage, "creating the benchmark stream needs"},
+		{withoutAdmin, "bench pub", exitUsage, "creating the benchmark stream needs"},
 		{f.environ, "bench pub --stream nowhere", exitNotFound, `stream "nowhere" does not exist`},
 	} {
-		code, stdout, stderr := call(t.Context(), tt.environ, "", strings.Fields(tt.args)...)
+		code, stdout, stderr := runCommand(t.Context(), tt.environ, "", strings.Fields(tt.args)...)
 		if code != tt.code || !strings.Contains(stderr, tt.text) || strings.Count(stderr, "\n") != 3 || strings.Contains(stdout, "records/s") {
 			t.Errorf("felix %s: exit code %d, want %d with %q\n%s%s", tt.args, code, tt.code, tt.text, stdout, stderr)
 		}
@@ -162,7 +162,7 @@ func TestBenchMistakes(t *testing.T) {
 }
 
 // afterPublished calls then once the broker has received the given number of records.
-func (f *fixture) whenBusy(records uint64, then func()) (done <-chan struct{}) {
+func (f *fixture) afterPublished(records uint64, then func()) (done <-chan struct{}) {
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -185,8 +185,8 @@ func TestBenchInterrupted(t *testing.T) {
 	for _, format := range []string{"table", "json"} {
 		f := newFixture(t, broker.Config{})
 		ctx, cancel := context.WithCancel(t.Context())
-		done := f.whenBusy(2000, cancel)
-		code, stdout, stderr := call(ctx, f.environ, "", "bench", "pub", "--duration", "50s", "--warmup", "0", "-o", format)
+		done := f.afterPublished(2000, cancel)
+		code, stdout, stderr := runCommand(ctx, f.environ, "", "bench", "pub", "--duration", "50s", "--warmup", "0", "-o", format)
 		<-done
 		if code != exitFailure || !strings.HasPrefix(stderr, "felix: interrupted\n") || strings.Count(stderr, "\n") != 3 {
 			t.Errorf("exit code %d\n%s", code, stderr)
@@ -213,8 +213,8 @@ func TestBenchBrokerDies(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, broker.Config{DrainLinger: time.Millisecond})
 	// a small count, so that even a slow machine reaches it during the run
-	done := f.whenBusy(100, func() { f.broker.Close() })
-	code, stdout, stderr := call(t.Context(), f.environ, "", "bench", "pub", "--publishers", "4", "--duration", "3s", "--warmup", "0")
+	done := f.afterPublished(100, func() { f.broker.Close() })
+	code, stdout, stderr := runCommand(t.Context(), f.environ, "", "bench", "pub", "--publishers", "4", "--duration", "3s", "--warmup", "0")
 	<-done
 	if code != exitFailure || !strings.HasPrefix(stderr, "felix: the run is invalid\n") || strings.Count(stderr, "\n") != 3 ||
 		!strings.Contains(stdout, ", over ") || !strings.Contains(stdout, "\nINVALID: the broker could not be asked for its counts at the end") || !strings.Contains(stdout, " unknown: ") {
@@ -226,15 +226,15 @@ func TestBenchBrokerDies(t *testing.T) {
 func TestPrintBench(t *testing.T) {
 	p := func(v float64) *float64 { return &v }
 	l := &load.Latency{Min: 61.2, P50: 120, P90: 240.5, P99: 1234, P999: 2345, P9999: 34567, Max: 1_234_567}
-	figures := load.Metrics{
+	metrics := load.Metrics{
 		Offered: 1_234_567, Acked: 1_234_500, Rejected: 60, Unknown: 7, Expected: 2_469_000, Delivered: 2_469_000,
 		AckedPerSec: 123_456.7, DeliveredPerSec: p(246_913.4), PayloadMBPerSec: 63.21, Ack: l, AckUncorrected: l, E2E: l, E2EUncorrected: l,
 		BrokerCPUCores: p(0.951), ClientCPUCores: p(0.42), BrokerCPUSecPerMillion: p(7.712), ClientCPUSecPerMillion: p(3.4), ZeroedGroupShare: p(0.998),
 		BrokerRSSMB: p(123.4), SyncsPerSec: p(5432.1), RecordsPerSync: p(22.73), PacketBytes: p(1311.6), SocketMB: p(7.340032), KernelDrops: p(3),
 	}
 	report := &load.Report{
-		Config: load.Config{Rate: 123_457}, Metrics: figures,
-		Runs: []load.RunReport{{Metrics: figures, Discarded: true, Notes: []string{"one note"}}, {Metrics: figures, CountedAt: "broker", Notes: []string{"one note", "another\nnote"}, VoidReasons: []string{"it is only a test"}}},
+		Config: load.Config{Rate: 123_457}, Metrics: metrics,
+		Runs: []load.RunReport{{Metrics: metrics, Discarded: true, Notes: []string{"one note"}}, {Metrics: metrics, CountedAt: "broker", Notes: []string{"one note", "another\nnote"}, VoidReasons: []string{"it is only a test"}}},
 	}
 	var all strings.Builder
 	if err := printBench(&all, report); err != nil {
@@ -245,17 +245,17 @@ func TestPrintBench(t *testing.T) {
 	if err := printBench(&all, small); err != nil {
 		t.Fatal(err)
 	}
-	golden(t, "bench.txt", all.String())
+	checkGolden(t, "bench.txt", all.String())
 }
 
-func TestBenchLive(t *testing.T) {
+func TestBenchProgressLine(t *testing.T) {
 	ms := time.Millisecond
 	for want, p := range map[string]load.Progress{
 		"run 1/1 3/10 s  1.23M/s  p99 4 ms ▃▅█":                               {Run: 1, TotalRuns: 1, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, AckedRate: 1_234_567},
 		"first run warm-up 1/2 s  950/s in, 12.3k/s out  p99 4 ms ▃▅█":        {TotalRuns: 5, Elapsed: time.Second, Total: 2 * time.Second, AckedRate: 950, DeliveredRate: 12_345},
 		"run 2/3 3/10 s  0/s  p99 4 ms ▃▅█  17 failed  broker not responding": {Run: 2, TotalRuns: 3, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, Failed: 17, BrokerUnreachable: true},
 	} {
-		if got := liveText(p, []time.Duration{ms, 2 * ms, 4 * ms}); got != want {
+		if got := progressText(p, []time.Duration{ms, 2 * ms, 4 * ms}); got != want {
 			t.Errorf("got  %q\nwant %q", got, want)
 		}
 	}

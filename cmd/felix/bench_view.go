@@ -16,12 +16,12 @@ import (
 
 // A benchView prints the configuration and the live progress of a benchmark.
 type benchView struct {
-	app    *app
-	config load.Config
-	broker *benchBroker
-	tty    bool
-	p99    []time.Duration // most recent samples, for the sparkline
-	shown  bool            // whether a progress line is on the terminal
+	app           *app
+	config        load.Config
+	broker        *benchBroker
+	tty           bool
+	p99           []time.Duration // most recent samples, for the sparkline
+	progressShown bool            // whether a progress line is on the terminal
 }
 
 // sparkWidth is the number of samples in the sparkline.
@@ -33,16 +33,16 @@ func newBenchView(a *app, c load.Config, broker *benchBroker) *benchView {
 
 // printHeader prints the machine and the benchmark configuration. It prints nothing for JSON
 // output, where the report contains this information.
-func (v *benchView) header(ctx context.Context) error {
+func (v *benchView) printHeader(ctx context.Context) error {
 	if v.app.output == "json" {
 		return nil
 	}
 	m, c, w := load.ThisMachine(), v.config, v.app.stdout
 	rows := [][]string{
 		{"felix", broker.Version()},
-		{"broker", v.broker.what},
+		{"broker", v.broker.description},
 		{"machine", fmt.Sprintf("%s, %s, %s, %s, GOMAXPROCS %d, load %s",
-			count(m.CPUs, "CPU"), cmp.Or(m.CPU, "unknown"), bytesText(m.MemoryMB*1e6), m.Kernel,
+			pluralize(m.CPUs, "CPU"), cmp.Or(m.CPU, "unknown"), bytesText(m.MemoryMB*1e6), m.Kernel,
 			m.GOMAXPROCS, cmp.Or(m.LoadAverage, "unknown"))},
 		{"sockets", fmt.Sprintf("rmem_max %s, wmem_max %s", bytesText(m.RmemMax), bytesText(m.WmemMax))},
 		{map[bool]string{true: "cache", false: "stream"}[c.Scenario.UsesCache()], v.streamText()},
@@ -52,7 +52,7 @@ func (v *benchView) header(ctx context.Context) error {
 		took, err := load.SyncTime(ctx, v.broker.dir, 4<<10, 64)
 		text := "a sync of 4 KiB takes " + durationText(took) + " in " + v.broker.dir
 		if err != nil {
-			text = "cannot measure the sync latency: " + deepest(err).Error()
+			text = "cannot measure the sync latency: " + rootCause(err).Error()
 		}
 		rows = append(rows, []string{"disk", text})
 	}
@@ -61,7 +61,7 @@ func (v *benchView) header(ctx context.Context) error {
 		loop = "closed loop: each client has one request in flight"
 	}
 	if c.Rate > 0 {
-		noun := benchNoun(c)
+		noun := benchUnit(c)
 		loop = fmt.Sprintf("open loop, %s %s/s; corrected latencies are measured from each %s's scheduled time",
 			humanize.Comma(int64(c.Rate)), noun, strings.TrimSuffix(noun, "s"))
 	}
@@ -78,14 +78,14 @@ func (v *benchView) streamText() string {
 	if c.Stream != "" {
 		return c.Stream + ", existing"
 	}
-	return count(c.Shards, "shard") + ", " + map[load.Durability]string{
+	return pluralize(c.Shards, "shard") + ", " + map[load.Durability]string{
 		load.Memory: "in memory", load.OnCommit: "durable, on_commit: an ack means on disk",
 		load.Periodic: "durable, periodic: an ack means written", load.NoSync: "durable, none: an ack means written",
 	}[c.Durability]
 }
 
 // benchUnit returns the plural noun for the operations of a scenario, such as "records" or "puts".
-func benchNoun(c load.Config) string {
+func benchUnit(c load.Config) string {
 	switch {
 	case c.Get:
 		return "gets"
@@ -102,17 +102,17 @@ func benchNoun(c load.Config) string {
 func (v *benchView) loadText() string {
 	c := v.config
 	if c.Scenario == load.Count {
-		return count(c.Publishers, "client") + ", " + count(c.Keys, "counter")
+		return pluralize(c.Publishers, "client") + ", " + pluralize(c.Keys, "counter")
 	}
 	if c.Scenario.UsesCache() {
 		text := fmt.Sprintf("%s with %s each, %s of %s",
-			count(c.Publishers, "client"), count(c.Keys, "key"), benchNoun(c), bytesText(int64(c.Size)))
+			pluralize(c.Publishers, "client"), pluralize(c.Keys, "key"), benchUnit(c), bytesText(int64(c.Size)))
 		if c.Scenario == load.Watch {
-			text += ", " + count(c.Subscribers, "watcher")
+			text += ", " + pluralize(c.Subscribers, "watcher")
 		}
 		return text
 	}
-	text := fmt.Sprintf("%s x %s x %d", count(c.Publishers, "publisher"), bytesText(int64(c.Size)), c.Batch)
+	text := fmt.Sprintf("%s x %s x %d", pluralize(c.Publishers, "publisher"), bytesText(int64(c.Size)), c.Batch)
 	switch {
 	case c.Unacked:
 		text += ", without acks"
@@ -121,9 +121,9 @@ func (v *benchView) loadText() string {
 	default:
 		text += fmt.Sprintf(", %d in flight each", c.InFlight)
 	}
-	text += ", " + count(c.Keys, "key") + " each"
+	text += ", " + pluralize(c.Keys, "key") + " each"
 	if c.Scenario == load.Queue {
-		text += fmt.Sprintf(", %s with %s each", count(c.Subscribers, "consumer"), count(c.Workers, "worker"))
+		text += fmt.Sprintf(", %s with %s each", pluralize(c.Subscribers, "consumer"), pluralize(c.Workers, "worker"))
 		if c.AckBatch > 1 {
 			text += fmt.Sprintf(", %d jobs per ack", c.AckBatch)
 		}
@@ -133,7 +133,7 @@ func (v *benchView) loadText() string {
 		return text
 	}
 	if c.Subscribers > 0 {
-		text += ", " + count(c.Subscribers, "subscriber")
+		text += ", " + pluralize(c.Subscribers, "subscriber")
 		if c.Slow > 0 {
 			text += fmt.Sprintf(", %d of which do not read", c.Slow)
 		}
@@ -142,7 +142,7 @@ func (v *benchView) loadText() string {
 }
 
 // showProgress overwrites the progress line. It does nothing unless standard error is a terminal.
-func (v *benchView) live(p load.Progress) {
+func (v *benchView) showProgress(p load.Progress) {
 	if !v.tty {
 		return
 	}
@@ -150,12 +150,12 @@ func (v *benchView) live(p load.Progress) {
 	if len(v.p99) > sparkWidth {
 		v.p99 = v.p99[1:]
 	}
-	fmt.Fprint(v.app.stderr, "\r\x1b[K"+liveText(p, v.p99))
-	v.shown = true
+	fmt.Fprint(v.app.stderr, "\r\x1b[K"+progressText(p, v.p99))
+	v.progressShown = true
 }
 
 // progressText formats the progress line, which fits in 80 columns except for very long runs.
-func liveText(p load.Progress, p99 []time.Duration) string {
+func progressText(p load.Progress, p99 []time.Duration) string {
 	name := fmt.Sprintf("run %d/%d", p.Run, p.TotalRuns)
 	if p.Run == 0 {
 		name = "first run"
@@ -200,22 +200,22 @@ func shortCount(n float64) string {
 // sparkline draws values as bars, scaled to the largest value.
 func sparkline(values []time.Duration) string {
 	bars := []rune("▁▂▃▄▅▆▇█")
-	most := time.Duration(1)
+	maxValue := time.Duration(1)
 	for _, v := range values {
-		most = max(most, v)
+		maxValue = max(maxValue, v)
 	}
 	var text strings.Builder
 	for _, v := range values {
-		text.WriteRune(bars[int(float64(v)/float64(most)*float64(len(bars)-1)+0.5)])
+		text.WriteRune(bars[int(float64(v)/float64(maxValue)*float64(len(bars)-1)+0.5)])
 	}
 	return text.String()
 }
 
 // clearProgress erases the progress line.
-func (v *benchView) clear() {
-	if v.shown {
+func (v *benchView) clearProgress() {
+	if v.progressShown {
 		fmt.Fprint(v.app.stderr, "\r\x1b[K")
-		v.shown = false
+		v.progressShown = false
 	}
 }
 
@@ -223,14 +223,14 @@ func (v *benchView) clear() {
 func printBench(w io.Writer, r *load.Report) error {
 	comma := func(n int64) string { return humanize.Comma(n) }
 	rate := func(n float64) string { return humanize.Comma(int64(n + 0.5)) }
-	noun := benchNoun(r.Config)
+	noun := benchUnit(r.Config)
 	rows := [][]string{
 		{"offered", comma(r.Offered) + " " + noun},
 		{"results", fmt.Sprintf("%s acknowledged, %s rejected, %s unknown", comma(r.Acked), comma(r.Rejected), comma(r.Unknown))},
 	}
 	if r.Config.Scenario == load.Queue {
 		rows = append(rows, []string{"finished", fmt.Sprintf("%s of %s, %s, %s left",
-			comma(r.Delivered), comma(r.Expected), count(int(r.DeadLetters), "dead letter"), comma(r.Remaining))})
+			comma(r.Delivered), comma(r.Expected), pluralize(int(r.DeadLetters), "dead letter"), comma(r.Remaining))})
 	} else if r.DeliveredPerSec != nil {
 		rows = append(rows, []string{"delivered", fmt.Sprintf("%s of %s expected, %s duplicates, %s in gaps",
 			comma(r.Delivered), comma(r.Expected), comma(r.Duplicates), comma(r.Gaps))})
@@ -339,18 +339,18 @@ func printRuns(w io.Writer, r *load.Report) error {
 			return err
 		}
 	}
-	var notes []string
+	var localBrokers []string
 	for _, run := range r.Runs {
-		notes = append(notes, run.Notes...)
+		localBrokers = append(localBrokers, run.Notes...)
 	}
 	seen := map[string]bool{}
-	for _, note := range notes {
-		if !seen[note] {
-			fmt.Fprintf(w, "\nnote: %s", oneLine(note))
-			seen[note] = true
+	for _, ready := range localBrokers {
+		if !seen[ready] {
+			fmt.Fprintf(w, "\nnote: %s", oneLine(ready))
+			seen[ready] = true
 		}
 	}
-	if len(notes) > 0 {
+	if len(localBrokers) > 0 {
 		fmt.Fprintln(w)
 	}
 	for _, run := range r.Runs {

@@ -20,17 +20,17 @@ import (
 
 // cacheCells returns the table cells of a cache: name, shards, values, counters, size, storage and
 // display name.
-func cacheTexts(c api.Cache) []string {
-	held := []string{"-", "-", "-"}
+func cacheCells(c api.Cache) []string {
+	contents := []string{"-", "-", "-"}
 	if h := c.Contents; h != nil {
-		held = []string{humanize.Comma(int64(h.Values)), humanize.Comma(int64(h.Counters)), bytesText(h.Bytes)}
+		contents = []string{humanize.Comma(int64(h.Values)), humanize.Comma(int64(h.Counters)), bytesText(h.Bytes)}
 	}
 	storage := storageText(api.Stream{Durable: c.Durable, FsyncMode: c.FsyncMode})
-	return append(append([]string{c.Cache, strconv.Itoa(int(c.Shards))}, held...), storage, c.DisplayName)
+	return append(append([]string{c.Cache, strconv.Itoa(int(c.Shards))}, contents...), storage, c.DisplayName)
 }
 
 func (a *app) cacheCommand() *cobra.Command {
-	return group("cache", "Read, write, watch and manage caches",
+	return parentCommand("cache", "Read, write, watch and manage caches",
 		a.cacheGetCommand(), a.cachePutCommand(), a.cacheDeleteCommand(), a.cacheKeysCommand(),
 		a.cacheWatchCommand(), a.cacheCreateCommand(), a.cacheListCommand(), a.cacheInfoCommand(),
 		a.removeCommand("cache", "values and counters"))
@@ -40,17 +40,17 @@ func (a *app) cacheCreateCommand() *cobra.Command {
 	var shards uint32
 	var memory bool
 	var fsync, title string
-	cmd := a.onNamed("cache", "create NAME", "Create a cache", func(cmd *cobra.Command, name string) error {
+	cmd := a.resourceSubcommand("cache", "create NAME", "Create a cache", func(cmd *cobra.Command, name string) error {
 		body := map[string]any{"cache": name, "shards": shards, "durable": !memory, "display_name": title}
 		if fsync != "" {
 			body["fsync_mode"] = fsync
 		}
-		var made api.Cache
-		text, err := a.create(cmd.Context(), a.adminClient(cmd, writes), "cache", name, body, &made)
+		var created api.Cache
+		text, err := a.createResource(cmd.Context(), a.adminClient(cmd, writeAccess), "cache", name, body, &created)
 		if err != nil {
 			return err
 		}
-		return a.print(made, "%s (%s, %s)\n", text, count(int(made.Shards), "shard"), cacheTexts(made)[5])
+		return a.print(created, "%s (%s, %s)\n", text, pluralize(int(created.Shards), "shard"), cacheCells(created)[5])
 	})
 	flags := cmd.Flags()
 	flags.Uint32Var(&shards, "shards", 1, "number of shards; cannot be changed later")
@@ -68,20 +68,20 @@ func (a *app) cacheListCommand() *cobra.Command {
 		Aliases:     []string{"list"},
 		Short:       "List the caches in the namespace",
 		Args:        withArgs(0, 0, "no arguments"),
-		Annotations: map[string]string{outputs: lists},
+		Annotations: map[string]string{outputsAnnotation: listFormats},
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			c := a.adminClient(cmd, reads)
-			all, err := listAll[api.Cache](cmd.Context(), c, a.named("cache"), url.Values{})
+			c := a.adminClient(cmd, readAccess)
+			all, err := listAll[api.Cache](cmd.Context(), c, a.resourcePath("cache"), url.Values{})
 			if err != nil {
-				return explainRefusal(err, "cannot list caches", "cache", "")
+				return explainRejection(err, "cannot list caches", "cache", "")
 			}
-			if len(all) == 0 && !a.asData() {
+			if len(all) == 0 && !a.isStructuredOutput() {
 				_, err := fmt.Fprintf(a.stderr, "No caches in namespace %s of tenant %s at %s. "+
-					"Create one: `felix cache create sessions`\n", a.namespace, a.tenant, c.at)
+					"Create one: `felix cache create sessions`\n", a.namespace, a.tenant, c.brokerAddr)
 				return err
 			}
 			head := []string{"CACHE", "SHARDS", "VALUES", "COUNTERS", "SIZE", "STORAGE", "DISPLAY NAME"}
-			return printList(a, all, head, 1, noHeaders, cacheTexts)
+			return printList(a, all, head, 1, noHeaders, cacheCells)
 		},
 	}
 	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "omit the header row")
@@ -89,18 +89,18 @@ func (a *app) cacheListCommand() *cobra.Command {
 }
 
 func (a *app) cacheInfoCommand() *cobra.Command {
-	return a.onNamed("cache", "info NAME", "Show a cache's settings and size", func(cmd *cobra.Command, name string) error {
-		c := a.adminClient(cmd, reads)
+	return a.resourceSubcommand("cache", "info NAME", "Show a cache's settings and size", func(cmd *cobra.Command, name string) error {
+		c := a.adminClient(cmd, readAccess)
 		var found api.Cache
-		if err := a.get(cmd.Context(), c, "cache", name, &found); err != nil {
+		if err := a.getResource(cmd.Context(), c, "cache", name, &found); err != nil {
 			return err
 		}
-		if a.asData() {
+		if a.isStructuredOutput() {
 			return a.printData(found)
 		}
-		t := cacheTexts(found)
+		t := cacheCells(found)
 		return printTable(a.stdout, nil, [][]string{
-			{"cache", t[0]}, {"broker", c.at}, {"namespace", a.namespace}, {"tenant", a.tenant},
+			{"cache", t[0]}, {"broker", c.brokerAddr}, {"namespace", a.namespace}, {"tenant", a.tenant},
 			{"shards", t[1]}, {"values", t[2]}, {"counters", t[3]}, {"size", t[4]},
 			{"storage", t[5]}, {"display name", t[6]},
 		})
@@ -108,7 +108,7 @@ func (a *app) cacheInfoCommand() *cobra.Command {
 }
 
 // A cacheEntry is the JSON output for a cache value or a change to it.
-type cached struct {
+type cacheEntry struct {
 	Cache       string    `json:"cache"`
 	Key         string    `json:"key"`
 	Value       *string   `json:"value"` // null if the key is absent or ValueBase64 holds the value
@@ -117,8 +117,8 @@ type cached struct {
 	Expires     time.Time `json:"expires,omitzero"`
 }
 
-func newCached(cache, key string, value []byte, version client.Offset) cached {
-	v := cached{Cache: cache, Key: key}
+func newCacheEntry(cache, key string, value []byte, version client.Offset) cacheEntry {
+	v := cacheEntry{Cache: cache, Key: key}
 	if version != client.Absent {
 		v.Version = new(uint64(version))
 	}
@@ -135,25 +135,25 @@ func newCached(cache, key string, value []byte, version client.Offset) cached {
 // cacheDataCommand returns a command that connects to the broker's client port and calls run with
 // the cache named by the first argument. formats lists the supported output formats, the default
 // first.
-func (a *app) onKeys(use, short string, args cobra.PositionalArgs, formats string,
+func (a *app) cacheDataCommand(use, short string, args cobra.PositionalArgs, formats string,
 	run func(cmd *cobra.Command, c *client.Cache, args []string) error,
 ) *cobra.Command {
 	return &cobra.Command{
 		Use: use, Short: short, Args: args,
-		Annotations: map[string]string{outputs: formats}, ValidArgsFunction: a.complete("cache"),
+		Annotations: map[string]string{outputsAnnotation: formats}, ValidArgsFunction: a.completeNames("cache"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c, err := a.dial(cmd.Context())
 			if err != nil {
 				return err
 			}
 			defer c.Close()
-			used, err := a.firstUse(cmd, "cache", args[0])
+			reportCreated, err := a.checkAutoCreate(cmd, "cache", args[0])
 			if err != nil {
 				return err
 			}
 			err = run(cmd, c.Cache(args[0]), args)
 			if err == nil {
-				used()
+				reportCreated()
 			}
 			return err
 		},
@@ -161,20 +161,20 @@ func (a *app) onKeys(use, short string, args cobra.PositionalArgs, formats strin
 }
 
 func (a *app) cacheGetCommand() *cobra.Command {
-	return a.onKeys("get CACHE KEY", "Print the value of a key", withArgs(2, 2, "a cache and a key"), "raw json yaml",
+	return a.cacheDataCommand("get CACHE KEY", "Print the value of a key", withArgs(2, 2, "a cache and a key"), "raw json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			value, version, err := c.Get(cmd.Context(), args[1])
 			switch {
 			case err != nil:
 				return err
 			case value == nil:
-				return &problem{
+				return &userError{
 					exitNotFound, fmt.Sprintf("key %q was not found", args[1]),
 					fmt.Sprintf("it was never written to cache %q, or it was deleted or has expired", args[0]),
 					"`felix cache keys " + args[0] + "`",
 				}
 			case a.output != "raw":
-				return a.printData(newCached(args[0], args[1], value, version))
+				return a.printData(newCacheEntry(args[0], args[1], value, version))
 			}
 			return a.printRaw(value)
 		})
@@ -184,12 +184,12 @@ func (a *app) cachePutCommand() *cobra.Command {
 	var ttl time.Duration
 	var absent bool
 	var version uint64
-	cmd := a.onKeys("put CACHE KEY [VALUE]", "Set the value of a key",
+	cmd := a.cacheDataCommand("put CACHE KEY [VALUE]", "Set the value of a key",
 		withArgs(2, 3, "a cache, a key and a value"), "table json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			conditional := cmd.Flags().Changed("if-version")
 			if absent && conditional {
-				return usage(cmd, "--if-absent and --if-version cannot be combined")
+				return usageError(cmd, "--if-absent and --if-version cannot be combined")
 			}
 			ctx, key, value := cmd.Context(), args[1], []byte(nil)
 			if len(args) == 3 {
@@ -201,7 +201,7 @@ func (a *app) cachePutCommand() *cobra.Command {
 					return err
 				}
 			}
-			said := struct {
+			result := struct {
 				Cache   string  `json:"cache"`
 				Key     string  `json:"key"`
 				Version *uint64 `json:"version,omitempty"`
@@ -211,18 +211,18 @@ func (a *app) cachePutCommand() *cobra.Command {
 				if !conditional {
 					expected = client.Absent
 				}
-				now, ok, err := c.PutIf(ctx, key, value, ttl, expected)
+				currentVersion, ok, err := c.PutIf(ctx, key, value, ttl, expected)
 				if err != nil {
 					return err
 				}
 				if !ok {
-					return changedMeanwhile(args, now)
+					return putConflictError(args, currentVersion)
 				}
-				said.Version = new(uint64(now))
+				result.Version = new(uint64(currentVersion))
 			} else if err := c.Put(ctx, key, value, ttl); err != nil {
 				return err
 			}
-			return a.print(said, "put %s under %s in cache %s\n", bytesText(int64(len(value))), key, args[0])
+			return a.print(result, "put %s under %s in cache %s\n", bytesText(int64(len(value))), key, args[0])
 		})
 	cmd.Long = "Set a key to VALUE, or to all of standard input if VALUE is omitted. An existing value is replaced."
 	cmd.Example = "  felix cache put sessions alice '{\"cart\":3}' --ttl 30m\n" +
@@ -236,20 +236,20 @@ func (a *app) cachePutCommand() *cobra.Command {
 
 // putConflictError describes a conditional put whose condition failed. currentVersion is
 // client.Absent if the key does not exist.
-func changedMeanwhile(args []string, now client.Offset) error {
-	p := &problem{
+func putConflictError(args []string, currentVersion client.Offset) error {
+	p := &userError{
 		exitConflict, fmt.Sprintf("key %q was not written", args[1]), "the key does not exist",
 		"retry with --if-absent instead of --if-version",
 	}
-	if now != client.Absent {
-		p.why = fmt.Sprintf("the key exists with version %d", now)
-		p.next = fmt.Sprintf("`felix cache get %s %s`", args[0], quoted(args[1]))
+	if currentVersion != client.Absent {
+		p.cause = fmt.Sprintf("the key exists with version %d", currentVersion)
+		p.hint = fmt.Sprintf("`felix cache get %s %s`", args[0], shellQuote(args[1]))
 	}
 	return p
 }
 
 func (a *app) cacheDeleteCommand() *cobra.Command {
-	cmd := a.onKeys("del CACHE KEY", "Delete a key", withArgs(2, 2, "a cache and a key"), "table json yaml",
+	cmd := a.cacheDataCommand("del CACHE KEY", "Delete a key", withArgs(2, 2, "a cache and a key"), "table json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			old, err := c.Delete(cmd.Context(), args[1])
 			if err != nil {
@@ -269,9 +269,9 @@ func (a *app) cacheDeleteCommand() *cobra.Command {
 
 func (a *app) cacheKeysCommand() *cobra.Command {
 	var prefix string
-	cmd := a.onKeys("keys CACHE", "List the keys of a cache", withArgs(1, 1, "a cache"), "raw json",
+	cmd := a.cacheDataCommand("keys CACHE", "List the keys of a cache", withArgs(1, 1, "a cache"), "raw json",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
-			return a.flowing(cmd.Context(), func(ctx context.Context, out *lateWriter) error {
+			return a.streamOutput(cmd.Context(), func(ctx context.Context, out *autoFlushWriter) error {
 				for key, err := range c.Keys(ctx, prefix) {
 					if err == nil && a.output == "json" {
 						err = newJSONEncoder(out).Encode(struct {
@@ -293,13 +293,13 @@ func (a *app) cacheKeysCommand() *cobra.Command {
 
 func (a *app) cacheWatchCommand() *cobra.Command {
 	var o client.WatchOptions
-	var most int
-	cmd := a.onKeys("watch CACHE [KEY]", "Print changes to a cache as they happen", withArgs(1, 2, "a cache and a key"), "raw json",
+	var maxChanges int
+	cmd := a.cacheDataCommand("watch CACHE [KEY]", "Print changes to a cache as they happen", withArgs(1, 2, "a cache and a key"), "raw json",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			if len(args) == 2 {
 				o.Key = args[1]
 			}
-			return a.flowing(cmd.Context(), func(ctx context.Context, out *lateWriter) error {
+			return a.streamOutput(cmd.Context(), func(ctx context.Context, out *autoFlushWriter) error {
 				printed := 0
 				for change, err := range c.Watch(ctx, o) {
 					if gap, ok := errors.AsType[*client.GapError](err); ok {
@@ -312,7 +312,7 @@ func (a *app) cacheWatchCommand() *cobra.Command {
 					case change.Synced:
 						continue
 					case a.output == "json":
-						v := newCached(args[0], change.Key, change.Value, change.Offset)
+						v := newCacheEntry(args[0], change.Key, change.Value, change.Offset)
 						v.Expires = change.Expires
 						err = newJSONEncoder(out).Encode(v)
 					case change.Value == nil:
@@ -324,7 +324,7 @@ func (a *app) cacheWatchCommand() *cobra.Command {
 						return err
 					}
 					printed++
-					if printed == most {
+					if printed == maxChanges {
 						return nil
 					}
 				}
@@ -335,27 +335,27 @@ func (a *app) cacheWatchCommand() *cobra.Command {
 	flags := cmd.Flags()
 	flags.StringVar(&o.Prefix, "prefix", "", "watch only keys with this prefix")
 	flags.BoolVar(&o.Retained, "retained", false, "print the current values first")
-	flags.IntVar(&most, "count", 0, "exit after this many changes")
+	flags.IntVar(&maxChanges, "count", 0, "exit after this many changes")
 	return cmd
 }
 
 func (a *app) counterCommand() *cobra.Command {
-	get := a.onKeys("get CACHE KEY", "Print a counter", withArgs(2, 2, "a cache and a key"), "raw json yaml",
+	get := a.cacheDataCommand("get CACHE KEY", "Print a counter", withArgs(2, 2, "a cache and a key"), "raw json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			sum, ok, err := c.Counter(cmd.Context(), args[1])
 			if err == nil && !ok {
-				err = &problem{
+				err = &userError{
 					exitNotFound, fmt.Sprintf("counter %q was not found", args[1]),
 					fmt.Sprintf("it has never been incremented in cache %q", args[0]),
-					fmt.Sprintf("`felix counter add %s %s`", args[0], quoted(args[1])),
+					fmt.Sprintf("`felix counter add %s %s`", args[0], shellQuote(args[1])),
 				}
 			}
 			if err != nil {
 				return err
 			}
-			return a.printSum(args, sum)
+			return a.printCounter(args, sum)
 		})
-	add := a.onKeys("add CACHE KEY [NUMBER]", "Add to a counter and print its new value",
+	add := a.cacheDataCommand("add CACHE KEY [NUMBER]", "Add to a counter and print its new value",
 		withArgs(2, 3, "a cache, a key and a number"), "raw json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			delta := int64(1)
@@ -363,20 +363,20 @@ func (a *app) counterCommand() *cobra.Command {
 				var err error
 				delta, err = strconv.ParseInt(args[2], 10, 64)
 				if err != nil {
-					return usage(cmd, fmt.Sprintf("%q is not a 64-bit integer", args[2]))
+					return usageError(cmd, fmt.Sprintf("%q is not a 64-bit integer", args[2]))
 				}
 			}
 			sum, err := c.Add(cmd.Context(), args[1], delta)
 			if err != nil {
 				return err
 			}
-			return a.printSum(args, sum)
+			return a.printCounter(args, sum)
 		})
 	add.Example = "  felix counter add visits home\n  felix counter add stock apples -- -12"
-	return group("counter", "Read and update the counters in a cache", add, get)
+	return parentCommand("counter", "Read and update the counters in a cache", add, get)
 }
 
-func (a *app) printSum(args []string, sum int64) error {
+func (a *app) printCounter(args []string, sum int64) error {
 	if a.output == "raw" {
 		_, err := fmt.Fprintln(a.stdout, sum)
 		return err

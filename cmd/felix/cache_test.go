@@ -10,9 +10,9 @@ import (
 )
 
 // transcriptRunner returns a function that runs a command and appends it and its output to text.
-func (f *fixture) story(text *strings.Builder) func(stdin string, args ...string) {
+func (f *fixture) transcriptRunner(text *strings.Builder) func(stdin string, args ...string) {
 	return func(stdin string, args ...string) {
-		code, stdout, stderr := call(f.t.Context(), f.environ, stdin, args...)
+		code, stdout, stderr := runCommand(f.t.Context(), f.environ, stdin, args...)
 		fmt.Fprintf(text, "$ felix %s\n%s%s", strings.Join(args, " "), stdout, stderr)
 		if code != exitOK {
 			fmt.Fprintf(text, "[%d]\n", code)
@@ -21,10 +21,10 @@ func (f *fixture) story(text *strings.Builder) func(stdin string, args ...string
 }
 
 // TestCacheScenario runs cache and counter commands and compares their output with a golden file.
-func TestCacheStory(t *testing.T) {
+func TestCacheScenario(t *testing.T) {
 	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	var text strings.Builder
-	step := f.story(&text)
+	step := f.transcriptRunner(&text)
 	step("", "cache", "ls")
 	step("", "cache", "create", "sessions", "--shards", "2", "--display-name", "Who is here")
 	step("", "cache", "create", "sessions", "--shards", "2")
@@ -54,5 +54,5 @@ func TestCacheStory(t *testing.T) {
 	step("", "counter", "get", "sessions", "visits", "-o", "json")
 	step("", "cache", "rm", "quick", "--yes")
 	versions := regexp.MustCompile(`\b\d{16}\b`) // They derive from the clock.
-	golden(t, "caches.txt", versions.ReplaceAllString(f.anonymous(text.String()), "VERSION"))
+	checkGolden(t, "caches.txt", versions.ReplaceAllString(f.maskAddresses(text.String()), "VERSION"))
 }

@@ -21,29 +21,29 @@ import (
 )
 
 // clusterPollInterval is the time between status requests while a command waits for the cluster.
-const clusterPoll = 100 * time.Millisecond
+const clusterPollInterval = 100 * time.Millisecond
 
 func (a *app) clusterCommand() *cobra.Command {
-	return group("cluster", "Manage the cluster",
+	return parentCommand("cluster", "Manage the cluster",
 		a.clusterStatusCommand(), a.nodesCommand(), a.lanesCommand(), a.inviteCommand(),
-		a.changeCommand("drain NODE", "Move leadership off a broker, and its replicas too if other brokers can take them"),
-		a.changeCommand("undrain NODE", "Return a drained broker to service"),
-		a.changeCommand("remove NODE", "Remove a broker permanently, after moving its replicas to other brokers"),
-		a.changeCommand("move LANE NODE", "Transfer leadership of a lane and all its shards to a broker"),
-		a.changeCommand("pause", "Pause automatic replica and leader moves; moves in progress still complete"),
-		a.changeCommand("resume", "Resume automatic replica repair and rebalancing"),
-		a.recoverCommand(), a.localBarCommand(), a.rotateSecretCommand())
+		a.placementCommand("drain NODE", "Move leadership off a broker, and its replicas too if other brokers can take them"),
+		a.placementCommand("undrain NODE", "Return a drained broker to service"),
+		a.placementCommand("remove NODE", "Remove a broker permanently, after moving its replicas to other brokers"),
+		a.placementCommand("move LANE NODE", "Transfer leadership of a lane and all its shards to a broker"),
+		a.placementCommand("pause", "Pause automatic replica and leader moves; moves in progress still complete"),
+		a.placementCommand("resume", "Resume automatic replica repair and rebalancing"),
+		a.recoverCommand(), a.localDenyCommand(), a.rotateSecretCommand())
 }
 
 func (a *app) clusterReport(cmd *cobra.Command) (r api.ClusterReport, err error) {
-	err = a.askAdmin(cmd, http.MethodGet, "/v1/cluster", nil, &r)
+	err = a.callAdmin(cmd, http.MethodGet, "/v1/cluster", nil, &r)
 	return r, err
 }
 
 // waitPollInterval sleeps for clusterPollInterval or until ctx ends, and returns ctx.Err().
-func pollAgain(ctx context.Context) error {
+func waitPollInterval(ctx context.Context) error {
 	select {
-	case <-time.After(clusterPoll):
+	case <-time.After(clusterPollInterval):
 	case <-ctx.Done():
 	}
 	return ctx.Err()
@@ -52,18 +52,18 @@ func pollAgain(ctx context.Context) error {
 func (a *app) clusterStatusCommand() *cobra.Command {
 	var wait time.Duration
 	var brokers int
-	cmd := verb("status", "Show the health of all brokers and replicas", 0, func(cmd *cobra.Command, _ []string) error {
+	cmd := simpleCommand("status", "Show the health of all brokers and replicas", 0, func(cmd *cobra.Command, _ []string) error {
 		r, err := a.clusterReport(cmd)
-		well := func() bool { return r.Stable && len(r.Nodes) >= brokers }
-		for end := time.Now().Add(wait); err == nil && !well() && time.Now().Before(end); {
-			err = pollAgain(cmd.Context())
+		isHealthy := func() bool { return r.Stable && len(r.Nodes) >= brokers }
+		for end := time.Now().Add(wait); err == nil && !isHealthy() && time.Now().Before(end); {
+			err = waitPollInterval(cmd.Context())
 			if err == nil {
 				r, err = a.clusterReport(cmd)
 			}
 		}
-		err = a.report(err, r, "%s", statusText(&r))
-		if err == nil && (wait > 0 || brokers > 0) && !well() {
-			return &problem{
+		err = a.printResult(err, r, "%s", statusText(&r))
+		if err == nil && (wait > 0 || brokers > 0) && !isHealthy() {
+			return &userError{
 				exitFailure, "the cluster is not stable, or has too few brokers", "timed out after " + wait.String(),
 				"`felix cluster lanes`",
 			}
@@ -87,17 +87,17 @@ func statusText(r *api.ClusterReport) string {
 	}
 	switch {
 	case len(r.Faults) > 0:
-		state = count(len(r.Faults), "fault")
+		state = pluralize(len(r.Faults), "fault")
 	case r.Stable && len(r.Nodes) < 3:
 		state = "stable, but three brokers are needed to tolerate a failure"
 	case r.Stable:
 		state = "healthy"
 	}
 	text := fmt.Sprintf("cluster %s, seen from %s: %d of %s up, %s, %s\n",
-		r.Cluster, r.Self, up, count(len(r.Nodes), "broker"),
-		count(len(r.Lanes)-1, "lane"), state)
-	for _, trouble := range r.Faults {
-		text += "  " + oneLine(trouble) + "\n"
+		r.Cluster, r.Self, up, pluralize(len(r.Nodes), "broker"),
+		pluralize(len(r.Lanes)-1, "lane"), state)
+	for _, fault := range r.Faults {
+		text += "  " + oneLine(fault) + "\n"
 	}
 	if r.Paused {
 		text += "  placement is paused, so lost replicas are not replaced; run `felix cluster resume`\n"
@@ -106,7 +106,7 @@ func statusText(r *api.ClusterReport) string {
 }
 
 func (a *app) nodesCommand() *cobra.Command {
-	cmd := listVerb("List the brokers", func(cmd *cobra.Command, _ []string) error {
+	cmd := listCommand("List the brokers", func(cmd *cobra.Command, _ []string) error {
 		r, err := a.clusterReport(cmd)
 		if err != nil {
 			return err
@@ -127,13 +127,13 @@ func (a *app) nodesCommand() *cobra.Command {
 }
 
 func (a *app) lanesCommand() *cobra.Command {
-	cmd := verb("lanes [LANE]", "List the lanes and their replicas, or the shards of one lane", 0,
+	cmd := simpleCommand("lanes [LANE]", "List the lanes and their replicas, or the shards of one lane", 0,
 		func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
 				var lane api.LaneDetail
-				err := a.askAdmin(cmd, http.MethodGet, "/v1/cluster/lanes/"+url.PathEscape(args[0]), nil, &lane)
-				return a.report(err, lane, "lane %s: %s, led by %s, on %s\n%s", lane.Name, lane.Health,
-					cmp.Or(lane.Leader, "nobody"), copiesText(lane.Replicas), shardsText(lane.HostedShards))
+				err := a.callAdmin(cmd, http.MethodGet, "/v1/cluster/lanes/"+url.PathEscape(args[0]), nil, &lane)
+				return a.printResult(err, lane, "lane %s: %s, led by %s, on %s\n%s", lane.Name, lane.Health,
+					cmp.Or(lane.Leader, "nobody"), replicasText(lane.Replicas), shardsText(lane.HostedShards))
 			}
 			r, err := a.clusterReport(cmd)
 			if err != nil {
@@ -143,7 +143,7 @@ func (a *app) lanesCommand() *cobra.Command {
 				func(l api.LaneReport) []string {
 					return []string{
 						l.Name, l.Health, l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.Commit),
-						fmt.Sprint(l.Shards), copiesText(l.Replicas),
+						fmt.Sprint(l.Shards), replicasText(l.Replicas),
 					}
 				})
 		})
@@ -153,12 +153,12 @@ func (a *app) lanesCommand() *cobra.Command {
 
 // replicasText lists the nodes of the replicas, with a status for each replica that is not an
 // in-sync voter.
-func copiesText(copies []api.ReplicaReport) string {
+func replicasText(replicas []api.ReplicaReport) string {
 	var all []string
-	for _, c := range copies {
+	for _, c := range replicas {
 		switch {
 		case c.MissingRecords > 0:
-			c.Node += fmt.Sprintf(" (%s, %s missing)", c.State, count(int(c.MissingRecords), "record"))
+			c.Node += fmt.Sprintf(" (%s, %s missing)", c.State, pluralize(int(c.MissingRecords), "record"))
 		case c.State != api.ReplicaInSync:
 			c.Node += " (" + c.State + ")"
 		case c.Role != "voter":
@@ -188,48 +188,48 @@ const (
 
 // placementCommand returns a command that asks the cluster to change replica or leader placement.
 // The last argument in use, if any, names a node.
-func (a *app) changeCommand(use, short string) *cobra.Command {
+func (a *app) placementCommand(use, short string) *cobra.Command {
 	words := strings.Fields(use)
 	c := api.ClusterCommand{Verb: words[0]}
-	cmd := verb(use, short, len(words)-1, func(cmd *cobra.Command, args []string) (err error) {
+	cmd := simpleCommand(use, short, len(words)-1, func(cmd *cobra.Command, args []string) (err error) {
 		if len(args) > 0 {
 			c.Node = args[len(args)-1]
 		}
 		if len(args) > 1 {
 			c.Lane, err = strconv.ParseUint(args[0], 10, 64)
 			if err != nil {
-				return usage(cmd, fmt.Sprintf("invalid lane %q; use a lane number from `felix cluster lanes`", args[0]))
+				return usageError(cmd, fmt.Sprintf("invalid lane %q; use a lane number from `felix cluster lanes`", args[0]))
 			}
 		}
 		var done api.CommandResult
-		err = a.askAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
+		err = a.callAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
 		text := cmp.Or(done.Step, "no change is needed") + "\n"
 		if c.Verb == "move" && len(done.Lanes) > 0 {
 			text += shardsText(done.Lanes[0].HostedShards)
 		} else if len(done.Lanes) > 0 {
-			text += fmt.Sprintf("the broker has replicas of %s\n", count(len(done.Lanes), "lane"))
+			text += fmt.Sprintf("the broker has replicas of %s\n", pluralize(len(done.Lanes), "lane"))
 		}
 		if c.DryRun {
 			text += dryRunText
 		} else if len(done.Lanes) > 0 {
 			text += "to wait for completion, run `felix cluster status --wait 10m`\n"
 		}
-		return a.report(err, done, "%s", text)
+		return a.printResult(err, done, "%s", text)
 	})
 	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunHelp)
 	return cmd
 }
 
 // confirmYesNo asks a yes/no question on the terminal. It returns false if ctx ends first.
-func (a *app) agrees(ctx context.Context, question string) bool {
+func (a *app) confirmYesNo(ctx context.Context, question string) bool {
 	fmt.Fprintf(a.stderr, "%s [y/N] ", question)
-	answer := make(chan string, 1)
+	input := make(chan string, 1)
 	go func() {
 		line, _ := bufio.NewReader(a.stdin).ReadString('\n')
-		answer <- strings.ToLower(strings.TrimSpace(line))
+		input <- strings.ToLower(strings.TrimSpace(line))
 	}()
 	select {
-	case line := <-answer:
+	case line := <-input:
 		return line == "y" || line == "yes"
 	case <-ctx.Done():
 		return false
@@ -239,29 +239,29 @@ func (a *app) agrees(ctx context.Context, question string) bool {
 func (a *app) recoverCommand() *cobra.Command {
 	var c api.ClusterCommand
 	var yes bool
-	cmd := verb("recover", "Recover from a permanent loss of quorum; acknowledged records may be lost", 0,
+	cmd := simpleCommand("recover", "Recover from a permanent loss of quorum; acknowledged records may be lost", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			var done api.CommandResult
-			ask := func(c api.ClusterCommand) error {
-				return a.askAdmin(cmd, http.MethodPost, "/v1/cluster/recover", c, &done)
+			send := func(c api.ClusterCommand) error {
+				return a.callAdmin(cmd, http.MethodPost, "/v1/cluster/recover", c, &done)
 			}
 			if !c.DryRun && !yes {
-				if !a.terminal {
-					return usage(cmd, "recovery may lose records; without a terminal, review it with --dry-run, then pass --yes")
+				if !a.interactive {
+					return usageError(cmd, "recovery may lose records; without a terminal, review it with --dry-run, then pass --yes")
 				}
-				if err := ask(api.ClusterCommand{Lost: c.Lost, DryRun: true}); err != nil {
+				if err := send(api.ClusterCommand{Lost: c.Lost, DryRun: true}); err != nil {
 					return err
 				}
-				if !a.agrees(cmd.Context(), recoveryText(&done)+"The lost brokers must never run again. Continue?") {
+				if !a.confirmYesNo(cmd.Context(), recoveryText(&done)+"The lost brokers must never run again. Continue?") {
 					return errors.New("nothing was changed")
 				}
 			}
-			err := ask(c)
+			err := send(c)
 			last := "the lost brokers are denylisted; add new brokers with `felix cluster invite`\n"
 			if c.DryRun {
 				last = dryRunText
 			}
-			return a.report(err, done, "%s%s", recoveryText(&done), last)
+			return a.printResult(err, done, "%s%s", recoveryText(&done), last)
 		})
 	cmd.Flags().StringSliceVar(&c.Lost, "lost", nil, "comma-separated names of the permanently lost brokers")
 	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunHelp)
@@ -293,10 +293,10 @@ func recoveryText(done *api.CommandResult) (text string) {
 
 func (a *app) inviteCommand() *cobra.Command {
 	var auto, noWait bool
-	cmd := verb("invite [FILE]", "Write a single-use join token (default felix.join) and wait for the new broker", 0,
+	cmd := simpleCommand("invite [FILE]", "Write a single-use join token (default felix.join) and wait for the new broker", 0,
 		func(cmd *cobra.Command, args []string) error {
-			if !auto && (noWait || !a.terminal) {
-				return usage(cmd, "cannot prompt to approve the new broker; pass --auto to admit any broker with the token")
+			if !auto && (noWait || !a.interactive) {
+				return usageError(cmd, "cannot prompt to approve the new broker; pass --auto to admit any broker with the token")
 			}
 			file := append(args, "felix.join")[0]
 			// Create the temporary file first, so that an unwritable path does not bootstrap a
@@ -304,85 +304,85 @@ func (a *app) inviteCommand() *cobra.Command {
 			// complete.
 			draft, err := os.CreateTemp(filepath.Dir(file), ".felix-join-")
 			if err != nil {
-				return usage(cmd, fmt.Sprintf("cannot write %s (%v); choose another file", file, errors.Unwrap(err)))
+				return usageError(cmd, fmt.Sprintf("cannot write %s (%v); choose another file", file, errors.Unwrap(err)))
 			}
 			defer os.Remove(draft.Name())
 			defer draft.Close()
-			var made api.Invitation
-			if err := a.askAdmin(cmd, http.MethodPost, invitations, api.InvitationRequest{Auto: auto}, &made); err != nil {
+			var invitation api.Invitation
+			if err := a.callAdmin(cmd, http.MethodPost, invitationsPath, api.InvitationRequest{Auto: auto}, &invitation); err != nil {
 				return err
 			}
-			_, err = fmt.Fprintln(draft, made.Token)
+			_, err = fmt.Fprintln(draft, invitation.Token)
 			if err == nil {
 				err = os.Rename(draft.Name(), file)
 			}
-			made.Token = ""
+			invitation.Token = ""
 			text := fmt.Sprintf("%s lets one broker join at %s within an hour. Copy it to the new broker and run\n\n"+
 				"    felixd --join %[1]s\n\n",
-				file, made.Addr)
+				file, invitation.Addr)
 			if noWait || err != nil {
-				return a.report(err, made, "%s", text)
+				return a.printResult(err, invitation, "%s", text)
 			}
 			fmt.Fprint(a.stderr, text)
-			err = a.awaitJoin(cmd, &made)
-			return a.report(err, made, "%s has joined; `felix cluster status` shows when its replicas are in sync\n", made.Name)
+			err = a.awaitJoin(cmd, &invitation)
+			return a.printResult(err, invitation, "%s has joined; `felix cluster status` shows when its replicas are in sync\n", invitation.Name)
 		})
 	cmd.Flags().BoolVar(&auto, "auto", false, "admit the first broker that presents the token, without a prompt")
 	cmd.Flags().BoolVar(&noWait, "no-wait", false, "with --auto: exit after writing the token")
 	return cmd
 }
 
-const invitations = "/v1/cluster/invitations"
+const invitationsPath = "/v1/cluster/invitations"
 
 // awaitJoin polls the invitation until a broker has joined or the invitation is declined or
 // expires. It prompts the user to approve a pending join request.
 func (a *app) awaitJoin(cmd *cobra.Command, v *api.Invitation) error {
-	path, trouble := invitations+"/"+v.ID, ""
+	path, lastError := invitationsPath+"/"+v.ID, ""
 	for v.State != api.InvitationJoined {
 		method, body := http.MethodGet, any(nil)
 		switch {
 		case v.State == api.InvitationDeclined:
-			return &problem{
+			return &userError{
 				exitFailure, v.Name + " was not admitted", "the invitation was declined", "get a new token with `felix cluster invite`",
 			}
 		case time.Now().After(v.Expires):
-			return &problem{
+			return &userError{
 				exitFailure, "no broker has joined", "the token has expired", "get a new token with `felix cluster invite`",
 			}
 		case v.State == api.InvitationPending:
 			method, body = http.MethodPatch, api.InvitationRequest{State: api.InvitationDeclined}
-			if a.agrees(cmd.Context(), fmt.Sprintf("%s at %s wants to join with the key\n%s\n"+
+			if a.confirmYesNo(cmd.Context(), fmt.Sprintf("%s at %s wants to join with the key\n%s\n"+
 				"Check that the new broker prints the same key. It will receive every record and secret. Admit it?",
 				v.Name, v.From, v.Key)) {
 				body = api.InvitationRequest{State: api.InvitationAccepted}
 			}
-		case v.Error != trouble:
-			trouble = v.Error
-			fmt.Fprintf(a.stderr, "%s cannot join yet: %s\n", v.Name, oneLine(trouble))
+		case v.Error != lastError:
+			lastError = v.Error
+			fmt.Fprintf(a.stderr, "%s cannot join yet: %s\n", v.Name, oneLine(lastError))
 		}
-		if err := cmp.Or(pollAgain(cmd.Context()), a.askAdmin(cmd, method, path, body, v)); err != nil {
+		if err := cmp.Or(waitPollInterval(cmd.Context()), a.callAdmin(cmd, method, path, body, v)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (a *app) localBarCommand() *cobra.Command {
-	var lift bool
-	cmd := verb("deny SUBJECT", "Deny a subject (key:NAME) on this broker until it stops; needs no quorum", 1,
+func (a *app) localDenyCommand() *cobra.Command {
+	var remove bool
+	cmd := simpleCommand("deny SUBJECT", "Deny a subject (key:NAME) on this broker until it stops; needs no quorum", 1,
 		func(cmd *cobra.Command, args []string) error {
-			body, text := api.LocalDenyRequest{Tenant: a.tenant, Subject: args[0], Denied: !lift}, "until it stops"
-			if lift {
+			body, text := api.LocalDenyRequest{Tenant: a.tenant, Subject: args[0], Denied: !remove}, "until it stops"
+			if remove {
 				text = "no longer"
 			}
 			var result api.LocalDenyResult
-			err := a.askAdmin(cmd, http.MethodPost, "/v1/cluster/local-denylist", body, &result)
+			err := a.callAdmin(cmd, http.MethodPost, "/v1/cluster/local-denylist", body, &result)
 			if result.UnknownKey {
 				text += fmt.Sprintf("\nwarning: this broker knows no %s in tenant %s; check the name",
 					args[0], a.tenant)
 			}
-			return a.report(err, result, "%s is denied on this broker %s\n", args[0], text)
+			return a.printResult(err, result, "%s is denied on this broker %s\n", args[0], text)
 		})
-	cmd.Flags().BoolVar(&lift, "remove", false, "remove the subject from this broker's denylist")
+	cmd.Flags().BoolVar(&remove, "remove", false, "remove the subject from this broker's denylist")
 	return cmd
 }

@@ -25,13 +25,13 @@ type consumer struct {
 	*app
 	stream, group string
 	command       []string      // handler to run for each record; if empty, records are printed
-	atOnce        int           // maximum number of records in flight
-	count         int           // 0 means no limit
-	wait          time.Duration // how long to wait for the next record
-	keep          bool          // leave the records unacknowledged
+	concurrency   int           // maximum number of records in flight
+	maxRecords    int           // 0 means no limit
+	idleTimeout   time.Duration // how long to wait for the next record
+	skipAck       bool          // leave the records unacknowledged
 
 	*client.Group
-	printing sync.Mutex // serializes writes to standard output and standard error
+	outputMu sync.Mutex // serializes writes to standard output and standard error
 }
 
 func (a *app) groupPollCommand() *cobra.Command {
@@ -44,22 +44,22 @@ func (a *app) groupPollCommand() *cobra.Command {
 			"To consume continuously, use `felix consume`.",
 		Example:           "  felix group poll orders mail --count 10\n  felix group poll orders mail --keep -o json",
 		Args:              withArgs(2, 2, "a stream and a group"),
-		Annotations:       map[string]string{outputs: "raw json"},
+		Annotations:       map[string]string{outputsAnnotation: "raw json"},
 		ValidArgsFunction: a.completeStream,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			o.stream, o.group, o.atOnce = args[0], args[1], o.count
+			o.stream, o.group, o.concurrency = args[0], args[1], o.maxRecords
 			return o.run(cmd)
 		},
 	}
 	flags := cmd.Flags()
-	flags.IntVar(&o.count, "count", 1, "maximum number of records, up to 10,000")
-	flags.DurationVar(&o.wait, "wait", 2*time.Second, "how long to wait for the next record")
-	flags.BoolVar(&o.keep, "keep", false, "do not acknowledge the records")
+	flags.IntVar(&o.maxRecords, "count", 1, "maximum number of records, up to 10,000")
+	flags.DurationVar(&o.idleTimeout, "wait", 2*time.Second, "how long to wait for the next record")
+	flags.BoolVar(&o.skipAck, "keep", false, "do not acknowledge the records")
 	return cmd
 }
 
 func (a *app) consumeCommand() *cobra.Command {
-	o := consumer{app: a, wait: math.MaxInt64}
+	o := consumer{app: a, idleTimeout: math.MaxInt64}
 	cmd := &cobra.Command{
 		Use:   "consume STREAM --group GROUP [-- COMMAND [ARGUMENT...]]",
 		Short: "Process the records of a stream in a consumer group",
@@ -80,24 +80,24 @@ headers URL-encoded in FELIX_HEADERS.`,
 		Example: "  felix consume orders --group mail -- ./send-mail\n" +
 			"  felix consume orders --group audit >> audit.log",
 		Args:              withArgs(1, -1, "a stream and a command"),
-		Annotations:       map[string]string{outputs: "raw json"},
+		Annotations:       map[string]string{outputsAnnotation: "raw json"},
 		ValidArgsFunction: a.completeStream,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.group == "" {
-				return usage(cmd, "--group is required; consumers in the same group share the records")
+				return usageError(cmd, "--group is required; consumers in the same group share the records")
 			}
 			o.stream, o.command = args[0], args[1:]
 			if len(o.command) == 0 {
-				o.atOnce = 64
+				o.concurrency = 64
 			} else if _, err := exec.LookPath(o.command[0]); err != nil {
-				return usage(cmd, fmt.Sprintf("command %q cannot be run: %v", o.command[0], deepest(err)))
+				return usageError(cmd, fmt.Sprintf("command %q cannot be run: %v", o.command[0], rootCause(err)))
 			}
 			return o.run(cmd)
 		},
 	}
 	flags := cmd.Flags()
 	flags.StringVar(&o.group, "group", "", "consumer group to join; created on first use")
-	flags.IntVar(&o.atOnce, "concurrency", runtime.NumCPU(), "maximum number of commands that run at once")
+	flags.IntVar(&o.concurrency, "concurrency", runtime.NumCPU(), "maximum number of commands that run at once")
 	return cmd
 }
 
@@ -107,32 +107,32 @@ func (o *consumer) run(cmd *cobra.Command) error {
 		return err
 	}
 	defer c.Close()
-	used, err := o.firstUse(cmd, "stream", o.stream)
+	reportCreated, err := o.checkAutoCreate(cmd, "stream", o.stream)
 	if err != nil {
 		return err
 	}
-	o.Group, err = c.Group(o.stream, o.group, client.Prefetch(o.atOnce))
+	o.Group, err = c.Group(o.stream, o.group, client.Prefetch(o.concurrency))
 	if err != nil {
 		return err
 	}
 	defer o.Close() // runs after the last record is settled
-	return o.flowing(cmd.Context(), func(ctx context.Context, _ *lateWriter) error { return o.consume(ctx, used) })
+	return o.streamOutput(cmd.Context(), func(ctx context.Context, _ *autoFlushWriter) error { return o.consume(ctx, reportCreated) })
 }
 
 // consume processes records until ctx ends, maxRecords or idleTimeout is reached, or an error
 // occurs. Output is not buffered, because a record must be written before it is acknowledged.
-func (o *consumer) consume(ctx context.Context, used func()) error {
+func (o *consumer) consume(ctx context.Context, reportCreated func()) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	patience := time.AfterFunc(o.wait, stop)
-	defer patience.Stop()
+	idleTimer := time.AfterFunc(o.idleTimeout, stop)
+	defer idleTimer.Stop()
 	var working sync.WaitGroup
 	var failure atomic.Pointer[error] // the first error
 	fail := func(err error) {
 		failure.CompareAndSwap(nil, &err)
 		stop()
 	}
-	taken := 0
+	received := 0
 	for m, err := range o.Messages(ctx) {
 		if err != nil { // a yielded record has used an attempt, so it is processed even after Ctrl-C
 			if ctx.Err() == nil {
@@ -140,25 +140,25 @@ func (o *consumer) consume(ctx context.Context, used func()) error {
 			}
 			break
 		}
-		used()
+		reportCreated()
 		if len(o.command) == 0 {
-			if err := o.show(&m); err != nil {
-				fail(lostOutput(&m, err))
+			if err := o.printRecord(&m); err != nil {
+				fail(lostOutputError(&m, err))
 				break
 			}
 		}
-		if !o.keep {
+		if !o.skipAck {
 			working.Go(func() {
 				if err := o.settle(context.WithoutCancel(ctx), m); err != nil {
 					fail(err)
 				}
 			})
 		}
-		taken++
-		if taken == o.count {
+		received++
+		if received == o.maxRecords {
 			break
 		}
-		patience.Reset(o.wait)
+		idleTimer.Reset(o.idleTimeout)
 	}
 	working.Wait()
 	if err := failure.Load(); err != nil {
@@ -169,18 +169,18 @@ func (o *consumer) consume(ctx context.Context, used func()) error {
 
 // lostOutputError describes a record whose output could not be written. The record is not
 // acknowledged.
-func lostOutput(m *client.Claim, err error) *problem {
-	return &problem{
+func lostOutputError(m *client.Claim, err error) *userError {
+	return &userError{
 		exitFailure, fmt.Sprintf("record %d of shard %d was not acknowledged", m.Offset, m.Shard),
-		"standard output cannot be written: " + deepest(err).Error(),
+		"standard output cannot be written: " + rootCause(err).Error(),
 		"retry with a writable output; the record will be redelivered",
 	}
 }
 
 // printRecord writes a record to standard output in the selected format.
-func (o *consumer) show(m *client.Claim) error {
-	o.printing.Lock()
-	defer o.printing.Unlock()
+func (o *consumer) printRecord(m *client.Claim) error {
+	o.outputMu.Lock()
+	defer o.outputMu.Unlock()
 	if o.output == "json" {
 		return newJSONEncoder(o.stdout).Encode(struct {
 			receivedRecord
@@ -197,12 +197,12 @@ func (o *consumer) settle(ctx context.Context, m client.Claim) error {
 	var failed error
 	if len(o.command) > 0 {
 		var output []byte
-		output, failed = answer(m.Context(), o.command, handlerEnviron(os.Environ(), o.group, &m), m.Data)
-		o.printing.Lock()
+		output, failed = runHandler(m.Context(), o.command, handlerEnviron(os.Environ(), o.group, &m), m.Data)
+		o.outputMu.Lock()
 		_, err := o.stdout.Write(output)
-		o.printing.Unlock()
+		o.outputMu.Unlock()
 		if err != nil {
-			return lostOutput(&m, err) // closing the group releases the record
+			return lostOutputError(&m, err) // closing the group releases the record
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, settleTimeout)
@@ -217,12 +217,12 @@ func (o *consumer) settle(ctx context.Context, m client.Claim) error {
 		// if this fails, the record is redelivered when its lease expires
 		_ = o.Nack(ctx, m, 0)
 	}
-	if failed == nil || o.count > 0 {
+	if failed == nil || o.maxRecords > 0 {
 		return failed
 	}
-	o.printing.Lock()
-	defer o.printing.Unlock()
+	o.outputMu.Lock()
+	defer o.outputMu.Unlock()
 	fmt.Fprintf(o.stderr, "felix: record %d of shard %d failed on attempt %d: %s\n",
-		m.Offset, m.Shard, m.Attempts, oneLine(deepest(failed).Error()))
+		m.Offset, m.Shard, m.Attempts, oneLine(rootCause(failed).Error()))
 	return nil
 }

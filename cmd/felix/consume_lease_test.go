@@ -15,12 +15,12 @@ import (
 // The handler's child holds a FIFO open, so the end of the FIFO shows that the child was killed.
 func TestConsumeKillsTheHandlerOfALostLease(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "pub", "jobs", "slow")
+	f.mustRun("", "pub", "jobs", "slow")
 	path := filepath.Join(t.TempDir(), "running")
 	if err := syscall.Mkfifo(path, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	s := f.start(&output{}, "consume", "jobs", "--group", "g", "--",
+	s := f.start(&syncBuffer{}, "consume", "jobs", "--group", "g", "--",
 		"sh", "-c", `(echo started; exec sleep 60) >"$0" & wait`, path)
 	fifo, err := os.Open(path)
 	if err != nil {
@@ -30,16 +30,16 @@ func TestConsumeKillsTheHandlerOfALostLease(t *testing.T) {
 	lines := bufio.NewReader(fifo)
 	readLine(t, lines)
 
-	f.ok("", "group", "seek", "jobs", "g", "--to", "latest")
+	f.mustRun("", "group", "seek", "jobs", "g", "--to", "latest")
 	readLine(t, lines)
-	for deadline := time.Now().Add(patience); !strings.Contains(s.stderr.String(), "lost the lease"); {
+	for deadline := time.Now().Add(testTimeout); !strings.Contains(s.stderr.String(), "lost the lease"); {
 		if time.Now().After(deadline) {
 			t.Fatalf("the lost lease is not reported: %q", s.stderr.String())
 		}
-		f.ok("", "group", "ls", "jobs")
+		f.mustRun("", "group", "ls", "jobs")
 	}
 	s.cancel()
-	if code := s.end(); code != exitOK {
+	if code := s.wait(); code != exitOK {
 		t.Errorf("exit code %d", code)
 	}
 }

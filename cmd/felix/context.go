@@ -43,7 +43,7 @@ const localContext = "local"
 
 func (a *app) contextsFile() (string, error) {
 	dir, err := os.UserConfigDir()
-	if given := a.lookup([]string{"XDG_CONFIG_HOME"}); given != "" {
+	if given := a.lookupEnv([]string{"XDG_CONFIG_HOME"}); given != "" {
 		dir, err = given, nil
 	}
 	return filepath.Join(dir, "felix", "contexts.json"), err
@@ -62,9 +62,9 @@ func (a *app) readContexts() (*savedContexts, error) {
 		return nil, err
 	case json.Unmarshal(content, saved) != nil || saved.All == nil ||
 		slices.Contains(slices.Collect(maps.Values(saved.All)), nil):
-		return nil, &problem{
+		return nil, &userError{
 			exitFailure, "cannot read the saved contexts", file + " is corrupt",
-			"run `rm " + quoted(file) + "` and add the contexts again",
+			"run `rm " + shellQuote(file) + "` and add the contexts again",
 		}
 	}
 	return saved, nil
@@ -72,7 +72,7 @@ func (a *app) readContexts() (*savedContexts, error) {
 
 // updateContexts reads the contexts file, calls change, and writes the result. It holds a file lock
 // throughout, so that two commands never use the same single-use refresh token.
-func (a *app) changeContexts(change func(*savedContexts) error) error {
+func (a *app) updateContexts(change func(*savedContexts) error) error {
 	file, err := a.contextsFile()
 	if err == nil {
 		err = os.MkdirAll(filepath.Dir(file), 0o700)
@@ -92,17 +92,17 @@ func (a *app) changeContexts(change func(*savedContexts) error) error {
 	if err != nil {
 		return err
 	}
-	err = writeSecret(file, func() ([]byte, error) { return json.MarshalIndent(saved, "", "  ") })
+	err = writeSecretFile(file, func() ([]byte, error) { return json.MarshalIndent(saved, "", "  ") })
 	// if a crash restored a used refresh token, the login would be revoked
 	return cmp.Or(err, platform.SyncDir(filepath.Dir(file)))
 }
 
 // writeSecretFile atomically replaces file with a new file of mode 0600. It calls content only
 // after creating the temporary file, so that no secret is issued if the directory is not writable.
-func writeSecret(file string, content func() ([]byte, error)) error {
+func writeSecretFile(file string, content func() ([]byte, error)) error {
 	f, err := os.CreateTemp(filepath.Dir(file), filepath.Base(file)+".new")
 	if err != nil {
-		return &fs.PathError{Op: "write", Path: file, Err: deepest(err)}
+		return &fs.PathError{Op: "write", Path: file, Err: rootCause(err)}
 	}
 	defer os.Remove(f.Name())
 	defer f.Close()
@@ -121,7 +121,7 @@ func (s *savedContexts) find(name string) (*savedContext, error) {
 	if c := s.All[name]; c != nil {
 		return c, nil
 	}
-	return nil, &problem{
+	return nil, &userError{
 		exitNotFound, "unknown context", fmt.Sprintf("no saved context is named %q", name), "`felix context ls`",
 	}
 }
@@ -159,24 +159,24 @@ func (a *app) applyContext() error {
 }
 
 func (a *app) contextCommand() *cobra.Command {
-	add := verb("add NAME", "Save the given broker, tenant and key file as a context, and switch to it", 1, a.addContext)
+	add := simpleCommand("add NAME", "Save the given broker, tenant and key file as a context, and switch to it", 1, a.addContext)
 	add.Example = "  felix context add prod --server felix.example.org:5000 --admin felix.example.org:8080 --ca ca.pem"
-	return group("context", "Manage saved broker addresses and credentials", add,
-		verb("use NAME", "Switch to a context; \"local\" selects the broker on this machine", 1, a.useContext),
-		listVerb("List the contexts", a.listContexts),
-		verb("rm NAME", "Remove a context and its login", 1, a.removeContext))
+	return parentCommand("context", "Manage saved broker addresses and credentials", add,
+		simpleCommand("use NAME", "Switch to a context; \"local\" selects the broker on this machine", 1, a.useContext),
+		listCommand("List the contexts", a.listContexts),
+		simpleCommand("rm NAME", "Remove a context and its login", 1, a.removeContext))
 }
 
 func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 	switch err := record.CheckName("context", args[0]); {
 	case err != nil:
-		return usage(cmd, err.Error())
+		return usageError(cmd, err.Error())
 	case args[0] == localContext:
-		return usage(cmd, "the name \"local\" is reserved for the broker on this machine")
+		return usageError(cmd, "the name \"local\" is reserved for the broker on this machine")
 	case a.server == "" && a.admin == "":
-		return usage(cmd, "a context needs a broker address; set --server, --admin or both")
+		return usageError(cmd, "a context needs a broker address; set --server, --admin or both")
 	case cmd.Flags().Changed("token"):
-		return usage(cmd, "a context cannot store --token; save the token in a file and use --key-file")
+		return usageError(cmd, "a context cannot store --token; save the token in a file and use --key-file")
 	}
 	c := &savedContext{
 		Server: a.server, Admin: a.admin, CA: a.ca, Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile,
@@ -190,16 +190,16 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 			return err
 		}
 	}
-	err = a.changeContexts(func(s *savedContexts) error {
+	err = a.updateContexts(func(s *savedContexts) error {
 		s.All[args[0]] = c
 		s.Current = args[0]
 		return nil
 	})
-	return a.report(err, c, "context %s is saved and in use\n", args[0])
+	return a.printResult(err, c, "context %s is saved and in use\n", args[0])
 }
 
 func (a *app) useContext(_ *cobra.Command, args []string) error {
-	err := a.changeContexts(func(s *savedContexts) (err error) {
+	err := a.updateContexts(func(s *savedContexts) (err error) {
 		s.Current = ""
 		if args[0] != localContext {
 			s.Current = args[0]
@@ -207,11 +207,11 @@ func (a *app) useContext(_ *cobra.Command, args []string) error {
 		}
 		return err
 	})
-	return a.report(err, map[string]string{"current": args[0]}, "context %s is in use\n", args[0])
+	return a.printResult(err, map[string]string{"current": args[0]}, "context %s is in use\n", args[0])
 }
 
 func (a *app) removeContext(_ *cobra.Command, args []string) error {
-	err := a.changeContexts(func(s *savedContexts) error {
+	err := a.updateContexts(func(s *savedContexts) error {
 		_, err := s.find(args[0])
 		delete(s.All, args[0])
 		if s.Current == args[0] {
@@ -219,7 +219,7 @@ func (a *app) removeContext(_ *cobra.Command, args []string) error {
 		}
 		return err
 	})
-	return a.report(err, map[string]string{"removed": args[0]}, "removed context %s\n", args[0])
+	return a.printResult(err, map[string]string{"removed": args[0]}, "removed context %s\n", args[0])
 }
 
 func (a *app) listContexts(cmd *cobra.Command, _ []string) error {

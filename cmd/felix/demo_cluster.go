@@ -24,22 +24,22 @@ type clusterDemoResult struct {
 	Killed    string `json:"killed"`
 	GapMillis int64  `json:"gap_ms"` // longest wait for an ack during the failover
 	// from the restart until the broker was in sync and a leader again
-	BackMillis   int64  `json:"catch_up_ms"`
-	Acknowledged uint64 `json:"acknowledged"`
+	CatchUpMillis int64  `json:"catch_up_ms"`
+	Acknowledged  uint64 `json:"acknowledged"`
 }
 
 func (a *app) demoClusterCommand() *cobra.Command {
-	return verb("cluster", "Start three brokers on this machine, kill one under load, and check every record", 0,
+	return simpleCommand("cluster", "Start three brokers on this machine, kill one under load, and check every record", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			r, err := a.demoCluster(cmd.Context())
-			return a.report(err, r, "checked     %s: none failed, none lost, none duplicated, all in order\n",
-				count(int(r.Acknowledged), "record"))
+			return a.printResult(err, r, "checked     %s: none failed, none lost, none duplicated, all in order\n",
+				pluralize(int(r.Acknowledged), "record"))
 		})
 }
 
 func (a *app) demoCluster(ctx context.Context) (r clusterDemoResult, err error) {
-	say := func(format string, args ...any) {
-		if !a.asData() {
+	printStep := func(format string, args ...any) {
+		if !a.isStructuredOutput() {
 			fmt.Fprintf(a.stdout, format+"\n", args...)
 		}
 	}
@@ -58,7 +58,7 @@ func (a *app) demoCluster(ctx context.Context) (r clusterDemoResult, err error) 
 	if err := k.Start(ctx); err != nil {
 		return r, err
 	}
-	say("cluster     brokers a, b and c in separate processes; a record is acked once it is on two disks")
+	printStep("cluster     brokers a, b and c in separate processes; a record is acked once it is on two disks")
 
 	c, err := client.Dial(ctx, k.Brokers[0].Listen, client.WithCAFile(k.Brokers[0].CAFile))
 	if err != nil {
@@ -69,7 +69,7 @@ func (a *app) demoCluster(ctx context.Context) (r clusterDemoResult, err error) 
 	if err != nil {
 		return r, err
 	}
-	say("publishing  to %d shards, two led by each broker, and one subscriber; the client knows only a's address",
+	printStep("publishing  to %d shards, two led by each broker, and one subscriber; the client knows only a's address",
 		clusterDemoShards)
 	if _, err := w.MaxAckWait(ctx, clusterDemoRecords); err != nil {
 		return r, err
@@ -81,14 +81,14 @@ func (a *app) demoCluster(ctx context.Context) (r clusterDemoResult, err error) 
 	if killed != nil || err != nil {
 		return r, errors.Join(killed, err)
 	}
-	say("kill -9 a   the longest wait for an ack was %d ms", r.GapMillis)
+	printStep("kill -9 a   the longest wait for an ack was %d ms", r.GapMillis)
 
 	began := time.Now()
 	if err := k.Start(ctx); err != nil {
 		return r, err
 	}
-	r.BackMillis = time.Since(began).Milliseconds()
-	say("start a     after %d ms it had caught up and was a leader again", r.BackMillis)
+	r.CatchUpMillis = time.Since(began).Milliseconds()
+	printStep("start a     after %d ms it had caught up and was a leader again", r.CatchUpMillis)
 	_, err = w.MaxAckWait(ctx, clusterDemoRecords)
 	if err == nil {
 		r.Acknowledged, err = w.Finish(ctx)

@@ -24,25 +24,25 @@ import (
 // Parameters of the work queue demo. The first worker runs in a child process and is killed in the
 // middle of a job. Other workers then finish the queue.
 const (
-	demoQueue       = "demo-jobs" // name of both the stream and the consumer group
-	demoJobs        = 2000
-	demoQueueShards = 4
-	demoKillAt      = 500 // jobs that the first worker acks before it is killed
-	demoOthers      = 2   // consumers that finish the queue
-	demoHands       = 8   // concurrent jobs per surviving consumer
-	demoWorkerName  = "demo-worker"
-	demoBusy        = "busy" // printed by the first worker when it is ready to be killed
+	demoQueue           = "demo-jobs" // name of both the stream and the consumer group
+	demoJobs            = 2000
+	demoQueueShards     = 4
+	demoJobsBeforeKill  = 500 // jobs that the first worker acks before it is killed
+	demoSurvivors       = 2   // consumers that finish the queue
+	demoJobsPerSurvivor = 8   // concurrent jobs per surviving consumer
+	demoWorkerName      = "demo-worker"
+	demoBusyMarker      = "busy" // printed by the first worker when it is ready to be killed
 )
 
 // queueResult is the result of the work queue demo. The field order defines the JSON output.
 type queueResult struct {
-	Jobs      int     `json:"jobs"`
-	ByKilled  int     `json:"finished_by_killed"`
-	ByOthers  int     `json:"finished_by_others"`
-	InHand    int     `json:"redelivered"` // jobs that the killed worker had in flight
-	Seconds   float64 `json:"seconds"`     // from the kill to the end of the last job
-	Lost      int     `json:"lost"`        // jobs that no worker finished
-	CameAgain int     `json:"redelivered_after_ack"`
+	Jobs                int     `json:"jobs"`
+	AckedByKilled       int     `json:"finished_by_killed"`
+	AckedByOthers       int     `json:"finished_by_others"`
+	Redelivered         int     `json:"redelivered"` // jobs that the killed worker had in flight
+	Seconds             float64 `json:"seconds"`     // from the kill to the end of the last job
+	Lost                int     `json:"lost"`        // jobs that no worker finished
+	RedeliveredAfterAck int     `json:"redelivered_after_ack"`
 }
 
 // demoWorkerCommand returns the hidden command for the worker that gets killed. The worker prints
@@ -69,12 +69,12 @@ func (a *app) demoWorkerCommand() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				if finished == demoKillAt {
+				if finished == demoJobsBeforeKill {
 					// The round trip ensures that the broker has counted this attempt before the kill.
 					if err := g.Extend(ctx, m, time.Second); err != nil {
 						return err
 					}
-					fmt.Fprintln(a.stdout, demoBusy)
+					fmt.Fprintln(a.stdout, demoBusyMarker)
 					<-ctx.Done()
 					return ctx.Err()
 				}
@@ -91,7 +91,7 @@ func (a *app) demoWorkerCommand() *cobra.Command {
 
 // runQueueDemo publishes jobs, kills a worker partway through them, and lets other workers finish
 // the rest.
-func (d *demoRun) workOff(ctx context.Context) (*queueResult, error) {
+func (d *demoRun) runQueueDemo(ctx context.Context) (*queueResult, error) {
 	config := broker.StreamConfig{
 		Name: demoQueue, Shards: demoQueueShards, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true,
 	}
@@ -119,10 +119,10 @@ func (d *demoRun) workOff(ctx context.Context) (*queueResult, error) {
 		return nil, err
 	}
 	for _, n := range finished {
-		r.ByKilled += n
+		r.AckedByKilled += n
 	}
 	killed := time.Now()
-	if err := finishRest(ctx, c, finished, r); err != nil {
+	if err := finishRemainingJobs(ctx, c, finished, r); err != nil {
 		return nil, err
 	}
 	r.Seconds = time.Since(killed).Seconds()
@@ -138,7 +138,7 @@ func (d *demoRun) workOff(ctx context.Context) (*queueResult, error) {
 	shards, err := g.Describe(ctx)
 	// the broker would redeliver every job that it has not committed
 	for _, shard := range shards {
-		r.CameAgain += int(shard.Tail - shard.Committed)
+		r.RedeliveredAfterAck += int(shard.Tail - shard.Committed)
 	}
 	return r, err
 }
@@ -153,8 +153,8 @@ func (d *demoRun) killWorker(ctx context.Context, finished []int) error {
 	worker := exec.CommandContext(ctx, program, demoWorkerName, "--server", d.broker.Addr().String(), "--ca", d.broker.CAFile())
 	worker.Env = []string{"HOME=" + os.TempDir()} // ignore the user's settings
 	platform.SetParentDeathSignal(worker, syscall.SIGKILL)
-	var said strings.Builder
-	worker.Stderr = &said
+	var stderr strings.Builder
+	worker.Stderr = &stderr
 	out, err := worker.StdoutPipe()
 	if err != nil {
 		return err
@@ -164,7 +164,7 @@ func (d *demoRun) killWorker(ctx context.Context, finished []int) error {
 	}
 	busy := false
 	for lines := bufio.NewScanner(out); !busy && lines.Scan(); {
-		busy = lines.Text() == demoBusy
+		busy = lines.Text() == demoBusyMarker
 		if busy {
 			break
 		}
@@ -176,18 +176,18 @@ func (d *demoRun) killWorker(ctx context.Context, finished []int) error {
 	}
 	_ = worker.Process.Kill()
 	if err := worker.Wait(); !busy {
-		return fmt.Errorf("demo worker exited before it was killed: %v: %s", err, said.String())
+		return fmt.Errorf("demo worker exited before it was killed: %v: %s", err, stderr.String())
 	}
 	return nil
 }
 
 // finishRemainingJobs runs the surviving workers until every job is acknowledged or demoIdleTimeout
 // has passed.
-func finishRest(ctx context.Context, c *client.Client, finished []int, r *queueResult) error {
-	ctx, stop := context.WithTimeout(ctx, demoPatience)
+func finishRemainingJobs(ctx context.Context, c *client.Client, finished []int, r *queueResult) error {
+	ctx, stop := context.WithTimeout(ctx, demoIdleTimeout)
 	defer stop()
 	var mu sync.Mutex // guards finished and r
-	left := demoJobs - r.ByKilled
+	left := demoJobs - r.AckedByKilled
 	work := func(g *client.Group) error {
 		for m, err := range g.Messages(ctx) {
 			if err != nil {
@@ -204,14 +204,14 @@ func finishRest(ctx context.Context, c *client.Client, finished []int, r *queueR
 			}
 			mu.Lock()
 			if m.Attempts > 1 {
-				r.InHand++
+				r.Redelivered++
 			}
 			finished[job]++
 			if finished[job] > 1 {
-				r.CameAgain++
+				r.RedeliveredAfterAck++
 			} else {
-				r.ByOthers++
-				if r.ByOthers == left {
+				r.AckedByOthers++
+				if r.AckedByOthers == left {
 					stop()
 				}
 			}
@@ -220,15 +220,15 @@ func finishRest(ctx context.Context, c *client.Client, finished []int, r *queueR
 		return nil
 	}
 	var working sync.WaitGroup
-	errs := make(chan error, demoOthers*demoHands)
+	errs := make(chan error, demoSurvivors*demoJobsPerSurvivor)
 	var groups []*client.Group
-	for range demoOthers {
+	for range demoSurvivors {
 		g, err := c.Group(demoQueue, demoQueue)
 		if err != nil {
 			return err
 		}
 		groups = append(groups, g)
-		for range demoHands {
+		for range demoJobsPerSurvivor {
 			working.Go(func() { errs <- work(g) })
 		}
 	}
@@ -248,11 +248,11 @@ func finishRest(ctx context.Context, c *client.Client, finished []int, r *queueR
 func (r *queueResult) rows() [][]string {
 	number := func(n int) string { return humanize.Comma(int64(n)) }
 	return [][]string{
-		{"  acked by the killed worker", number(r.ByKilled)},
+		{"  acked by the killed worker", number(r.AckedByKilled)},
 		{"  acked by other workers", fmt.Sprintf("%s, in %s",
-			number(r.ByOthers), durationText(time.Duration(r.Seconds*float64(time.Second))))},
-		{"  redelivered after the kill", number(r.InHand)},
+			number(r.AckedByOthers), durationText(time.Duration(r.Seconds*float64(time.Second))))},
+		{"  redelivered after the kill", number(r.Redelivered)},
 		{"  lost", number(r.Lost)},
-		{"  redelivered after an ack", number(r.CameAgain)},
+		{"  redelivered after an ack", number(r.RedeliveredAfterAck)},
 	}
 }

@@ -9,7 +9,7 @@ import (
 
 func TestDemo(t *testing.T) {
 	f := &fixture{t: t}
-	text := f.ok("", "demo", "--records", "8000")
+	text := f.mustRun("", "demo", "--records", "8000")
 	for _, want := range []string{
 		"A durable stream (on_commit: an ack means on disk), ",
 		"\nOne at a time: 1,000 records of 256 B\n  ack ",
@@ -24,16 +24,16 @@ func TestDemo(t *testing.T) {
 		}
 	}
 	var r demoResult
-	if err := json.Unmarshal([]byte(f.ok("", "demo", "--records", "4032", "--memory", "-o", "json")), &r); err != nil {
+	if err := json.Unmarshal([]byte(f.mustRun("", "demo", "--records", "4032", "--memory", "-o", "json")), &r); err != nil {
 		t.Fatal(err)
 	}
-	if r.Storage != "memory" || r.Fsync != "" || r.Records != 4032 || r.Acknowledged != 5032 || r.Delivered != 5032 || r.wrong() != 0 || r.PerSecond <= 0 || r.Ack.P50 <= 0 || r.EndToEnd.Max < r.EndToEnd.P50 || r.Queue == nil || r.Queue.ByKilled != demoKillAt || r.Queue.InHand == 0 {
+	if r.Storage != "memory" || r.Fsync != "" || r.Records != 4032 || r.Acknowledged != 5032 || r.Delivered != 5032 || r.failureCount() != 0 || r.PerSecond <= 0 || r.Ack.P50 <= 0 || r.EndToEnd.Max < r.EndToEnd.P50 || r.Queue == nil || r.Queue.AckedByKilled != demoJobsBeforeKill || r.Queue.Redelivered == 0 {
 		t.Errorf("%+v", r)
 	}
 }
 
 // TestDemoDetectsFaults feeds each kind of faulty record to the demo's checks.
-func TestDemoNotices(t *testing.T) {
+func TestDemoDetectsFaults(t *testing.T) {
 	const perPublisher = 4 * demoKeys
 	type got struct {
 		number int
@@ -41,56 +41,56 @@ func TestDemoNotices(t *testing.T) {
 		offset uint64
 	}
 	// correctRun returns a run without faults, with all records on shard 0.
-	right := func() (d *demoRun, records []got) {
+	correctRun := func() (d *demoRun, records []got) {
 		d = newDemoRun(nil, perPublisher)
 		d.started = time.Now()
 		for n := range d.acked {
-			d.acked[n] = demoAck{true, 0, uint64(n)}
+			d.acked[n] = demoPosition{true, 0, uint64(n)}
 			records = append(records, got{n, 0, uint64(n)})
 		}
 		return d, records
 	}
 	feed := func(d *demoRun, records []got) *demoResult {
-		payload := make([]byte, demoPayload)
+		payload := make([]byte, demoPayloadBytes)
 		for _, r := range records {
-			d.fill(payload, r.number, d.started)
-			d.take(r.shard, r.offset, payload)
+			d.fillPayload(payload, r.number, d.started)
+			d.checkRecord(r.shard, r.offset, payload)
 		}
 		d.compare()
 		return &d.result
 	}
 	check := func(name string, r *demoResult, want demoResult) {
 		t.Helper()
-		if r.Lost != want.Lost || r.Duplicated != want.Duplicated || r.OutOfOrder != want.OutOfOrder || r.Refused != want.Refused || r.Damaged != want.Damaged {
-			t.Errorf("%s: lost %d, duplicated %d, out of order %d, rejected %d, corrupt %d", name, r.Lost, r.Duplicated, r.OutOfOrder, r.Refused, r.Damaged)
+		if r.Lost != want.Lost || r.Duplicated != want.Duplicated || r.OutOfOrder != want.OutOfOrder || r.Rejected != want.Rejected || r.Corrupt != want.Corrupt {
+			t.Errorf("%s: lost %d, duplicated %d, out of order %d, rejected %d, corrupt %d", name, r.Lost, r.Duplicated, r.OutOfOrder, r.Rejected, r.Corrupt)
 		}
 	}
-	d, records := right()
+	d, records := correctRun()
 	check("all right", feed(d, records), demoResult{})
-	d, records = right()
+	d, records = correctRun()
 	check("one lost", feed(d, records[1:]), demoResult{Lost: 1})
-	d, records = right()
+	d, records = correctRun()
 	check("one twice", feed(d, append(records, records[7])), demoResult{Duplicated: 1})
-	d, records = right()
+	d, records = correctRun()
 	records[3], records[3+demoKeys] = records[3+demoKeys], records[3]
 	check("two of a key swapped", feed(d, records), demoResult{OutOfOrder: 1})
-	d, records = right()
+	d, records = correctRun()
 	records[3], records[4] = records[4], records[3]
 	check("two of different keys swapped", feed(d, records), demoResult{})
-	d, records = right()
-	d.acked[5] = demoAck{}
-	check("one rejected", feed(d, append(records[:5:5], records[6:]...)), demoResult{Refused: 1})
-	d, records = right()
+	d, records = correctRun()
+	d.acked[5] = demoPosition{}
+	check("one rejected", feed(d, append(records[:5:5], records[6:]...)), demoResult{Rejected: 1})
+	d, records = correctRun()
 	records[9].offset++
-	check("one elsewhere", feed(d, records), demoResult{Damaged: 1})
-	d, records = right()
-	d.take(0, 0, []byte("nonsense"))
-	check("one unreadable", feed(d, records), demoResult{Damaged: 1})
+	check("one elsewhere", feed(d, records), demoResult{Corrupt: 1})
+	d, records = correctRun()
+	d.checkRecord(0, 0, []byte("nonsense"))
+	check("one unreadable", feed(d, records), demoResult{Corrupt: 1})
 
-	payload := make([]byte, demoPayload)
+	payload := make([]byte, demoPayloadBytes)
 	fillDemoPayload(payload, 12, 3, 45)
-	if number, place, at, ok := readDemoPayload(payload); !ok || number != 12 || place != 3 || at != 45 {
-		t.Errorf("read back %d, %d, %d, %v", number, place, at, ok)
+	if number, sequence, at, ok := readDemoPayload(payload); !ok || number != 12 || sequence != 3 || at != 45 {
+		t.Errorf("read back %d, %d, %d, %v", number, sequence, at, ok)
 	}
 	for i := range payload {
 		payload[i] ^= 1

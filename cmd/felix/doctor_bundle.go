@@ -45,48 +45,48 @@ stall/   diagnostics from the last time a watchdog fired; go tool trace stall/tr
 // writeBundle writes a support bundle to the file named by --bundle. Unlike a normal run, it
 // succeeds even if the broker has problems.
 func (d *doctor) writeBundle(ctx context.Context) error {
-	if d.bundle == "-" { // useful in containers that have no tar for copying files out
+	if d.bundlePath == "-" { // useful in containers that have no tar for copying files out
 		if isTerminal(d.stdout) {
-			return usage(d.cmd, "--bundle - writes an archive to standard output, which is a terminal; add > FILE")
+			return usageError(d.cmd, "--bundle - writes an archive to standard output, which is a terminal; add > FILE")
 		}
-		_, err := d.pack(ctx, d.stdout)
+		_, err := d.writeArchive(ctx, d.stdout)
 		return err
 	}
-	file, err := os.OpenFile(d.bundle, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	file, err := os.OpenFile(d.bundlePath, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, os.ErrExist) {
-		return &problem{exitConflict, "no bundle was written", d.bundle + " exists", "choose a different file name"}
+		return &userError{exitConflict, "no bundle was written", d.bundlePath + " exists", "choose a different file name"}
 	} else if err != nil {
 		return err
 	}
-	b, err := d.pack(ctx, file)
+	b, err := d.writeArchive(ctx, file)
 	if err := cmp.Or(err, file.Close()); err != nil {
-		os.Remove(d.bundle)
+		os.Remove(d.bundlePath)
 		return err
 	}
 	return d.print(b, "wrote %s: %s with names and addresses, and no credentials, payloads or record keys\n%s",
-		d.bundle, count(len(b.Parts), "file"), b.lacks())
+		d.bundlePath, pluralize(len(b.Parts), "file"), b.missingText())
 }
 
 // writeArchive collects the parts of the bundle and writes them as a gzipped tar archive.
-func (d *doctor) pack(ctx context.Context, to io.Writer) (*bundle, error) {
+func (d *doctor) writeArchive(ctx context.Context, to io.Writer) (*bundle, error) {
 	packed := gzip.NewWriter(to)
-	b := &bundle{archive: tar.NewWriter(packed), time: d.Time, File: d.bundle, Missing: []string{}}
+	b := &bundle{archive: tar.NewWriter(packed), time: d.Time, File: d.bundlePath, Missing: []string{}}
 	var text strings.Builder
-	forgetKeys(&health.Status{Problems: d.Problems})
+	redactRecordKeys(&health.Status{Problems: d.Problems})
 	err := top.Terminal{}.Print(&text, d.lines(top.Terminal{})...)
 	b.add("doctor.txt", []byte(text.String()), err)
-	if d.failure == nil {
-		b.askBroker(ctx, d.broker)
+	if d.statusErr == nil {
+		b.collectFromBroker(ctx, d.broker)
 	} else {
-		b.add("data from the running broker", nil, d.failure)
-		b.readData(d.data)
+		b.add("data from the running broker", nil, d.statusErr)
+		b.collectFromDataDir(d.dataDir)
 	}
-	b.add("README.txt", fmt.Appendf(nil, bundleReadme, broker.Version(), "\n"+b.lacks()), nil)
+	b.add("README.txt", fmt.Appendf(nil, bundleReadme, broker.Version(), "\n"+b.missingText()), nil)
 	return b, cmp.Or(ctx.Err(), b.err, b.archive.Close(), packed.Close())
 }
 
 // missingText returns a line for each part that could not be collected.
-func (b *bundle) lacks() (lines string) {
+func (b *bundle) missingText() (lines string) {
 	for _, why := range b.Missing {
 		lines += "  missing " + health.Sanitize(why) + "\n"
 	}
@@ -96,9 +96,9 @@ func (b *bundle) lacks() (lines string) {
 // collectFromBroker adds the parts that a running broker serves. It deliberately omits two pprof
 // endpoints that could expose secrets: the command line, and goroutine?debug=2, which prints
 // function arguments.
-func (b *bundle) askBroker(ctx context.Context, c *adminClient) {
-	status, err := c.wholeStatus(ctx, top.Request{})
-	forgetKeys(status)
+func (b *bundle) collectFromBroker(ctx context.Context, c *adminClient) {
+	status, err := c.fullStatus(ctx, top.Request{})
+	redactRecordKeys(status)
 	b.addJSON("status.json", status, err)
 
 	history := func(days int) string { return "/v1/history?from=" + b.time.AddDate(0, 0, -days).Format(time.RFC3339) }
@@ -129,7 +129,7 @@ func (b *bundle) askBroker(ctx context.Context, c *adminClient) {
 
 // collectFromDataDir adds the history and stall diagnostics from the data directory of a broker
 // that does not respond.
-func (b *bundle) readData(dir string) {
+func (b *bundle) collectFromDataDir(dir string) {
 	history, err := readHistory(dir)
 	b.addJSON("series.json", history.Span(b.time.AddDate(0, 0, -1), b.time, health.MaxPoints), err)
 	b.addJSON("problems.json", history.Span(b.time.AddDate(0, 0, -30), b.time, 1), err)
@@ -147,16 +147,16 @@ func (b *bundle) readData(dir string) {
 // returns an empty history.
 func readHistory(dir string) (*health.History, error) {
 	if dir == "" {
-		return health.OpenHistory(nil, nowhere{}), errors.New("run with --data DIRECTORY on the broker's machine")
+		return health.OpenHistory(nil, discardWriterAt{}), errors.New("run with --data DIRECTORY on the broker's machine")
 	}
 	content, err := os.ReadFile(filepath.Join(dir, "meta", "history"))
-	return health.OpenHistory(content, nowhere{}), err
+	return health.OpenHistory(content, discardWriterAt{}), err
 }
 
 // discardWriterAt is an io.WriterAt that discards all writes.
-type nowhere struct{}
+type discardWriterAt struct{}
 
-func (nowhere) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
+func (discardWriterAt) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
 
 func (b *bundle) addJSON(name string, value any, missing error) {
 	content, err := json.Marshal(value)
@@ -179,7 +179,7 @@ func (b *bundle) add(name string, content []byte, missing error) {
 
 // redactRecordKeys removes all record keys from s. Package health stores them only in these two
 // fields.
-func forgetKeys(s *health.Status) {
+func redactRecordKeys(s *health.Status) {
 	for i := range s.Problems {
 		s.Problems[i].Keys = nil
 	}

@@ -27,22 +27,22 @@ import (
 
 // probeTimeout limits each handshake. It is long enough for QUIC to send its first packet four
 // times.
-const trialTimeout = 2 * time.Second
+const probeTimeout = 2 * time.Second
 
 // A portProbe performs a TCP and a QUIC handshake with one port. It sends no credential, so it
 // accepts any certificate.
-type trial struct {
+type portProbe struct {
 	address          string
 	tcpErr, udpErr   error
 	tcpTime, udpTime time.Duration
 	chain            []*x509.Certificate
 }
 
-func (t *trial) run(ctx context.Context) {
+func (t *portProbe) run(ctx context.Context) {
 	config := &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"felix/1"}}
-	dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: trialTimeout}, Config: config}
+	dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: probeTimeout}, Config: config}
 	start := time.Now()
-	address, timeout := t.address, trialTimeout
+	address, timeout := t.address, probeTimeout
 	conn, err := dialer.DialContext(ctx, "tcp", address)
 	t.tcpErr, t.tcpTime = err, time.Since(start)
 	if err == nil {
@@ -52,11 +52,11 @@ func (t *trial) run(ctx context.Context) {
 		conn.Close()
 	}
 	start = time.Now()
-	t.udpErr = t.overUDP(ctx, address, config, timeout)
+	t.udpErr = t.probeUDP(ctx, address, config, timeout)
 	t.udpTime = time.Since(start)
 }
 
-func (t *trial) overUDP(ctx context.Context, address string, config *tls.Config, timeout time.Duration) error {
+func (t *portProbe) probeUDP(ctx context.Context, address string, config *tls.Config, timeout time.Duration) error {
 	to, err := net.ResolveUDPAddr("udp", address)
 	if err != nil {
 		return err
@@ -66,8 +66,8 @@ func (t *trial) overUDP(ctx context.Context, address string, config *tls.Config,
 		return err
 	}
 	defer socket.Close()
-	conn, err := quic.Dial(ctx, smallSocket{socket}, to, config, &quic.Config{HandshakeIdleTimeout: timeout})
-	if refused, ok := errors.AsType[*quic.TransportError](err); ok && refused.Remote {
+	conn, err := quic.Dial(ctx, fixedBufferConn{socket}, to, config, &quic.Config{HandshakeIdleTimeout: timeout})
+	if rejected, ok := errors.AsType[*quic.TransportError](err); ok && rejected.Remote {
 		return nil // a rejection also proves that UDP gets through
 	} else if err != nil {
 		return err
@@ -78,43 +78,43 @@ func (t *trial) overUDP(ctx context.Context, address string, config *tls.Config,
 
 // A fixedBufferConn ignores requests to resize its socket buffers. Otherwise quic-go would request
 // large buffers and print a warning to standard error if it cannot get them.
-type smallSocket struct{ net.PacketConn }
+type fixedBufferConn struct{ net.PacketConn }
 
-func (smallSocket) SetReadBuffer(int) error  { return nil }
-func (smallSocket) SetWriteBuffer(int) error { return nil }
+func (fixedBufferConn) SetReadBuffer(int) error  { return nil }
+func (fixedBufferConn) SetWriteBuffer(int) error { return nil }
 
 // udpBlocked reports whether the port is reachable over TCP but not over UDP.
-func (t trial) blocked() bool { return t.tcpErr == nil && t.udpErr != nil }
+func (t portProbe) udpBlocked() bool { return t.tcpErr == nil && t.udpErr != nil }
 
 // probeNetwork probes the broker's ports, and reports to the broker whether UDP is blocked while
 // TCP works.
-func (d *doctor) tryNetwork(ctx context.Context) {
-	note, _, _ := d.development(reads)
-	address := cmp.Or(d.servers()[0], note.Listen)
-	if address == "" && d.failure == nil {
-		address = d.advertised(ctx)
+func (d *doctor) probeNetwork(ctx context.Context) {
+	ready, _, _ := d.findLocalBroker(readAccess)
+	address := cmp.Or(d.servers()[0], ready.Listen)
+	if address == "" && d.statusErr == nil {
+		address = d.advertisedAddr(ctx)
 	}
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
-		d.miss("whether TCP and UDP reach the broker", errors.New("set --server HOST:PORT"))
+		d.recordSkipped("whether TCP and UDP reach the broker", errors.New("set --server HOST:PORT"))
 		return
 	}
-	trials := []trial{{address: address}}
+	probes := []portProbe{{address: address}}
 	for _, b := range d.status.Brokers {
 		// Probe the other ports only if the dialed port is among them. Behind a port mapping, the
 		// broker's port numbers are not valid from here.
 		if ports := strings.Split(b.UDP.Ports, ","); b.Name == d.status.Self && slices.Contains(ports, port) {
 			for _, own := range slices.DeleteFunc(ports, func(p string) bool { return p == port }) {
-				trials = append(trials, trial{address: net.JoinHostPort(host, own)})
+				probes = append(probes, portProbe{address: net.JoinHostPort(host, own)})
 			}
 		}
 	}
 	var running sync.WaitGroup
-	for i := range trials {
-		running.Go(func() { trials[i].run(ctx) })
+	for i := range probes {
+		running.Go(func() { probes[i].run(ctx) })
 	}
 	running.Wait()
-	t := trials[max(slices.IndexFunc(trials, trial.blocked), 0)]
+	t := probes[max(slices.IndexFunc(probes, portProbe.udpBlocked), 0)]
 	d.Network = []machine.Check{
 		handshakeCheck("TCP", t.address, t.tcpTime, t.tcpErr), handshakeCheck("UDP", t.address, t.udpTime, t.udpErr),
 	}
@@ -123,15 +123,15 @@ func (d *doctor) tryNetwork(ctx context.Context) {
 		d.Network[1].Remedy = "The broker is stopped, hung or unreachable. On its machine, run: systemctl status felixd"
 	}
 	if len(t.chain) > 0 {
-		d.Network = append(d.Network, certificateCheck(t.chain, host, cmp.Or(d.ca, note.CAFile)))
+		d.Network = append(d.Network, certificateCheck(t.chain, host, cmp.Or(d.ca, ready.CAFile)))
 	}
-	if d.failure == nil && t.tcpErr == nil {
-		d.miss("reporting the UDP result to the broker", d.reportUDP(ctx, t.blocked()))
+	if d.statusErr == nil && t.tcpErr == nil {
+		d.recordSkipped("reporting the UDP result to the broker", d.reportUDP(ctx, t.udpBlocked()))
 	}
 }
 
 // advertisedAddr returns the client address that the broker advertises, or "" if it is unavailable.
-func (d *doctor) advertised(ctx context.Context) string {
+func (d *doctor) advertisedAddr(ctx context.Context) string {
 	var view api.NodeView
 	if _, err := d.broker.do(ctx, http.MethodGet, "/v1/nodes/"+url.PathEscape(d.status.Self), nil, &view); err != nil {
 		return ""
@@ -148,7 +148,7 @@ func handshakeCheck(transport, address string, took time.Duration, err error) ma
 	if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
 		c.Value = address + ": no response"
 	} else if err != nil {
-		c.Value = address + ": " + deepest(err).Error()
+		c.Value = address + ": " + rootCause(err).Error()
 	}
 	return c.Evaluate(err == nil, "Open the port for "+transport+" in every firewall on the path.")
 }
@@ -173,7 +173,7 @@ func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check 
 	}
 	_, err = leaf.Verify(options)
 	if err != nil {
-		remedy = "Clients cannot connect from this machine: " + cmp.Or(distrust(err), err.Error()) + ". " + remedy
+		remedy = "Clients cannot connect from this machine: " + cmp.Or(certificateFailure(err), err.Error()) + ". " + remedy
 	}
 	return c.Evaluate(err == nil, remedy)
 }
@@ -185,10 +185,10 @@ func (d *doctor) reportUDP(ctx context.Context, blocked bool) error {
 	if code == http.StatusForbidden && !blocked {
 		return nil
 	}
-	said := func(p health.Problem) bool { return p.Code == health.UDPBlocked && p.Broker == d.status.Self }
+	isUDPProblem := func(p health.Problem) bool { return p.Code == health.UDPBlocked && p.Broker == d.status.Self }
 	end := time.Now().Add(3 * health.Interval)
 	ticks := time.Tick(health.Interval / 10)
-	for err == nil && slices.ContainsFunc(d.status.Problems, said) != blocked && (<-ticks).Before(end) {
+	for err == nil && slices.ContainsFunc(d.status.Problems, isUDPProblem) != blocked && (<-ticks).Before(end) {
 		var status *health.Status
 		status, err = d.broker.status(ctx, top.Request{})
 		if err == nil {
@@ -202,7 +202,7 @@ func (d *doctor) reportUDP(ctx context.Context, blocked bool) error {
 // request fails. It sends no credential, so it can safely accept a certificate that has expired but
 // is otherwise valid.
 func (d *doctor) publicProblems(ctx context.Context) []health.Problem {
-	ctx, cancel := context.WithTimeout(ctx, trialTimeout)
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	transport := d.broker.transport.Clone()
 	anonymous := api.Client{BaseURL: d.broker.client.BaseURL, Transport: transport}

@@ -59,11 +59,11 @@ func fileText(name string) string {
 	return string(content)
 }
 
-func TestDoctorTellsProblems(t *testing.T) {
-	s := newStage(t, badNight(0))
+func TestDoctorReportsProblems(t *testing.T) {
+	s := newFakeAdmin(t, incidentStatus(0))
 	u := user{t, s.environ}
 	text := u.run(exitFailure, "doctor --context prod-eu")
-	for _, p := range badNight(0).Problems {
+	for _, p := range incidentStatus(0).Problems {
 		wantAll(t, text, append(p.Evidence, string(p.Code), p.Text, p.Impact, p.Advice, "\n    "+p.Command+"\n")...)
 	}
 	wantAll(t, text, "prod-eu: 3 problems", hotKey, "command above: --context prod-eu", "Not checked: the broker's machine")
@@ -75,7 +75,7 @@ func TestDoctorTellsProblems(t *testing.T) {
 		t.Errorf("without such a problem: %q", text)
 	}
 
-	s.status.Store(flood())
+	s.status.Store(floodedStatus())
 	if text := u.run(exitOK, "doctor"); strings.Count(text, "failure") != 1000 || strings.Contains(text, "\x1b") {
 		t.Errorf("a file gets:\n%.2000s", text)
 	}
@@ -140,7 +140,7 @@ func TestDoctorWithoutABroker(t *testing.T) {
 
 	putFile(t, filepath.Join(data, broker.StallDir, "trace"), "of the stall")
 	wantAll(t, u.run(exitOK, "doctor --admin 127.0.0.1:1 --data %s --bundle %[1]s/b", data), "missing data from the running broker")
-	files := unpack(t, data+"/b")
+	files := readBundle(t, data+"/b")
 	wantAll(t, files["stall/trace"]+files["problems.json"], "of the stall", "last words")
 }
 
@@ -179,10 +179,10 @@ func TestDoctorFix(t *testing.T) {
 	putFile(t, root+sysctlFile, "vm.swappiness=1\nnet.core.rmem_max=1")
 	fix := func(environ []string, typed string, wantCode int, wantText, wantValue string) {
 		t.Helper()
-		var out output
-		code := run(t.Context(), surroundings{
+		var out syncBuffer
+		code := run(t.Context(), processEnv{
 			args: []string{"doctor", "--fix"}, environ: environ, stdin: strings.NewReader(typed), stdout: &out, stderr: &out,
-			terminal: true, systemRoot: root,
+			interactive: true, systemRoot: root,
 		})
 		wantAll(t, out.String(), wantText)
 		if code != wantCode || fileText(rmem) != wantValue {
@@ -200,7 +200,7 @@ func TestDoctorFix(t *testing.T) {
 }
 
 // readBundle returns the files in a support bundle, with profiles decompressed.
-func unpack(t *testing.T, file string) map[string]string {
+func readBundle(t *testing.T, file string) map[string]string {
 	t.Helper()
 	packed, err := gzip.NewReader(strings.NewReader(fileText(file)))
 	must(t, err)
@@ -219,13 +219,13 @@ func unpack(t *testing.T, file string) map[string]string {
 
 func TestBundle(t *testing.T) {
 	t.Parallel()
-	var logged output
+	var logged syncBuffer
 	dir, adminKey := t.TempDir(), rand.Text()+rand.Text()
 	putFile(t, dir+"/admin.key", adminKey)
-	settled, err := settings.Load(settings.Input{Flags: map[string]string{"admin_key_file": dir + "/admin.key"}})
+	loaded, err := settings.Load(settings.Input{Flags: map[string]string{"admin_key_file": dir + "/admin.key"}})
 	must(t, err)
 	f := newFixture(t, broker.Config{
-		Auth: broker.AuthTokens, Source: settled.Source(),
+		Auth: broker.AuthTokens, Source: loaded.Source(),
 		AdminKeyFile: dir + "/admin.key", RecentLog: func() []byte { return []byte(logged.String()) },
 		Logger: slog.New(slog.NewTextHandler(&logged, &slog.HandlerOptions{Level: slog.LevelDebug})),
 	})
@@ -238,7 +238,7 @@ func TestBundle(t *testing.T) {
 
 	u.run(exitOK, "doctor --bundle %s/b", dir)
 	u.run(exitConflict, "doctor --bundle %s/b", dir)
-	files := unpack(t, dir+"/b")
+	files := readBundle(t, dir+"/b")
 	for name, part := range map[string]string{
 		"doctor.txt": "Machine of broker", "status.json": `"brokers":[{`, "series.json": `"step_seconds":10,`,
 		"problems.json": `"problems":[`, "settings.json": "admin_key_file", "log": "a line", "metrics.txt": "felix_",
@@ -258,17 +258,17 @@ func TestBundle(t *testing.T) {
 	}
 
 	putFile(t, dir+"/piped", u.run(exitOK, "doctor --bundle -"))
-	wantAll(t, unpack(t, dir+"/piped")["log"], "a line")
+	wantAll(t, readBundle(t, dir+"/piped")["log"], "a line")
 
 	// A tenant administrator may not read the broker's log or traces.
 	wantAll(t, u.run(exitOK, "doctor --bundle %s/tenant --token %s", dir, apiKey), "missing log", "missing stall/trace")
 }
 
 func TestBundleHasNoKeysOfAHotShard(t *testing.T) {
-	u, file := user{t, newStage(t, badNight(0)).environ}, filepath.Join(t.TempDir(), "b")
+	u, file := user{t, newFakeAdmin(t, incidentStatus(0)).environ}, filepath.Join(t.TempDir(), "b")
 	wantAll(t, u.run(exitOK, "top -o json"), hotKey)
 	u.run(exitOK, "doctor --bundle %s", file)
-	files := unpack(t, file)
+	files := readBundle(t, file)
 	for _, name := range []string{"doctor.txt", "status.json"} {
 		wantAll(t, files[name], "shard 5 of clicks")
 		wantNone(t, files[name], hotKey)

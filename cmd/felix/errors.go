@@ -32,28 +32,28 @@ const (
 
 // Hints that several errors share.
 const (
-	otherNamespace = "check --tenant and --namespace; creating a stream also creates its tenant and namespace"
-	again          = "retry; if the error persists, report it with this output and the output of `felix version`"
-	giveCA         = "retry with `--ca FILE`, where FILE is the certificate that the broker exports (tls_cert_export)"
-	giveData       = "specify a broker's data directory, which felixd prints at startup"
-	giveKey        = "retry with `--key-file FILE`, where FILE holds an API key for this tenant, or run felix login first"
-	seeRights      = "check your permissions with `felix whoami`"
-	removeOne      = "find an unused stream NAME with `felix stream ls`, and remove it with `felix stream rm NAME`"
+	hintCheckNamespace = "check --tenant and --namespace; creating a stream also creates its tenant and namespace"
+	hintReportBug      = "retry; if the error persists, report it with this output and the output of `felix version`"
+	hintSetCA          = "retry with `--ca FILE`, where FILE is the certificate that the broker exports (tls_cert_export)"
+	hintDataDir        = "specify a broker's data directory, which felixd prints at startup"
+	hintCredential     = "retry with `--key-file FILE`, where FILE holds an API key for this tenant, or run felix login first"
+	hintWhoami         = "check your permissions with `felix whoami`"
+	hintRemoveStream   = "find an unused stream NAME with `felix stream ls`, and remove it with `felix stream rm NAME`"
 )
 
 // A userError is an error that is shown to the user as three lines, and that determines the exit
 // code.
-type problem struct {
-	code int
-	what string // the operation that failed
-	why  string // the reason, including the offending values
-	next string // the next step; text in backquotes is a command to run or flags to add
+type userError struct {
+	exitCode int
+	summary  string // the operation that failed
+	cause    string // the reason, including the offending values
+	hint     string // the next step; text in backquotes is a command to run or flags to add
 }
 
-func (p *problem) Error() string { return p.what + ": " + p.why }
+func (p *userError) Error() string { return p.summary + ": " + p.cause }
 
-func (p *problem) print(w io.Writer) {
-	fmt.Fprintf(w, "felix: %s\n  why:  %s\n  next: %s\n", oneLine(p.what), oneLine(p.why), oneLine(p.next))
+func (p *userError) print(w io.Writer) {
+	fmt.Fprintf(w, "felix: %s\n  why:  %s\n  next: %s\n", oneLine(p.summary), oneLine(p.cause), oneLine(p.hint))
 }
 
 // oneLine replaces control characters with spaces, so that untrusted text cannot add lines or
@@ -76,130 +76,130 @@ func flagError(cmd *cobra.Command, err error) error {
 		text = fmt.Sprintf("%s is not a valid value for %s",
 			strings.TrimPrefix(argument, "invalid argument "), strings.Trim(name, `"`))
 	}
-	return usage(cmd, text)
+	return usageError(cmd, text)
 }
 
 // usageError returns an error for an invalid command line, with a hint to read the command's help.
-func usage(cmd *cobra.Command, why string) *problem {
-	return &problem{exitUsage, "invalid command line", why, "`" + cmd.CommandPath() + " --help`"}
+func usageError(cmd *cobra.Command, why string) *userError {
+	return &userError{exitUsage, "invalid command line", why, "`" + cmd.CommandPath() + " --help`"}
 }
 
 // explain converts any error to a userError.
-func explain(ctx context.Context, err error, cmd *cobra.Command) *problem {
-	var p *problem
+func explain(ctx context.Context, err error, cmd *cobra.Command) *userError {
+	var p *userError
 	if errors.As(err, &p) {
 		return p
 	}
 	if ctx.Err() != nil {
-		return &problem{
+		return &userError{
 			exitFailure, "interrupted", "a signal stopped the command before it finished",
 			"run the command again to start over",
 		}
 	}
-	if p := cmp.Or(explainVerb(err, cmd), explainClient(err)); p != nil {
+	if p := cmp.Or(explainAdminError(err, cmd), explainClient(err)); p != nil {
 		return p
 	}
 	var pathErr *fs.PathError
 	if errors.As(err, &pathErr) {
-		return &problem{
+		return &userError{
 			exitFailure, "cannot access a file", fmt.Sprintf("%s: %v", pathErr.Path, pathErr.Err),
 			"check the file's path and permissions",
 		}
 	}
-	return &problem{exitFailure, cmd.CommandPath() + " failed", deepest(err).Error(), "`" + cmd.CommandPath() + " --help`"}
+	return &userError{exitFailure, cmd.CommandPath() + " failed", rootCause(err).Error(), "`" + cmd.CommandPath() + " --help`"}
 }
 
 // explainClient converts an error from package client to a userError. It returns nil for other
 // errors.
-func explainClient(err error) *problem {
+func explainClient(err error) *userError {
 	var cursor *client.CursorError
 	if errors.As(err, &cursor) {
 		summary := fmt.Sprintf("%s cannot be read from offset %d", quoteStream(cursor.Stream), cursor.Requested)
-		p := &problem{exitFailure, summary, "", ""}
+		p := &userError{exitFailure, summary, "", ""}
 		if cursor.InFuture {
-			p.why = fmt.Sprintf("the next offset of shard %d is %d", cursor.Shard, cursor.Available)
-			p.next = fmt.Sprintf("`felix sub %s --from latest`", cursor.Stream)
+			p.cause = fmt.Sprintf("the next offset of shard %d is %d", cursor.Shard, cursor.Available)
+			p.hint = fmt.Sprintf("`felix sub %s --from latest`", cursor.Stream)
 		} else {
-			p.why = fmt.Sprintf("the oldest retained offset of shard %d is %d", cursor.Shard, cursor.Available)
+			p.cause = fmt.Sprintf("the oldest retained offset of shard %d is %d", cursor.Shard, cursor.Available)
 			if cursor.LostLog() {
-				p.why = fmt.Sprintf("the broker has lost the log of shard %d, which continues at offset %d",
+				p.cause = fmt.Sprintf("the broker has lost the log of shard %d, which continues at offset %d",
 					cursor.Shard, cursor.Available)
 			}
-			p.next = fmt.Sprintf("`felix sub %s --from earliest`", cursor.Stream)
+			p.hint = fmt.Sprintf("`felix sub %s --from earliest`", cursor.Stream)
 		}
 		return p
 	}
 	if errors.Is(err, client.ErrStreamDeleted) {
-		return &problem{exitNotFound, "the subscription ended", "the stream was deleted", "`felix stream ls`"}
+		return &userError{exitNotFound, "the subscription ended", "the stream was deleted", "`felix stream ls`"}
 	}
 	if errors.Is(err, client.ErrGroupDeleted) {
-		return &problem{
+		return &userError{
 			exitNotFound, "the consumer ended", "its group was deleted",
 			"recreate it with `felix group create`, or rerun the command to start at the oldest record",
 		}
 	}
-	var unanswered *client.HandlerError
-	if errors.As(err, &unanswered) {
-		return &problem{
-			exitFailure, "no reply from " + quoteStream(unanswered.Stream), unanswered.Message,
+	var handlerErr *client.HandlerError
+	if errors.As(err, &handlerErr) {
+		return &userError{
+			exitFailure, "no reply from " + quoteStream(handlerErr.Stream), handlerErr.Message,
 			"check the request data; this error comes from the program that serves the stream",
 		}
 	}
-	var refused *client.Error
-	if !errors.As(err, &refused) {
+	var clientErr *client.Error
+	if !errors.As(err, &clientErr) {
 		return nil
 	}
-	p := &problem{exitFailure, failedTo(refused), reason(refused), ""}
+	p := &userError{exitFailure, failureSummary(clientErr), failureCause(clientErr), ""}
 	switch {
 	case errors.Is(err, client.ErrNoServer):
-		p.code = exitUnavailable
-		p.next = "run felix serve " + refused.Stream + " -- COMMAND in another terminal"
-	case refused.Op == "request" && errors.Is(err, client.ErrOutcomeUnknown):
-		p.code = exitUnavailable
-		p.next = "retry if it is safe to handle the request twice"
+		p.exitCode = exitUnavailable
+		p.hint = "run felix serve " + clientErr.Stream + " -- COMMAND in another terminal"
+	case clientErr.Op == "request" && errors.Is(err, client.ErrOutcomeUnknown):
+		p.exitCode = exitUnavailable
+		p.hint = "retry if it is safe to handle the request twice"
 	case errors.Is(err, client.ErrNotFound):
-		p.code = exitNotFound
-		p.next = fmt.Sprintf("`felix %s ls`, or `felix %[1]s create %s`", noun(refused), refused.Stream)
+		p.exitCode = exitNotFound
+		p.hint = fmt.Sprintf("`felix %s ls`, or `felix %[1]s create %s`", resourceKind(clientErr), clientErr.Stream)
 	case errors.Is(err, client.ErrUnauthenticated):
-		p.code, p.what, p.next = exitDenied, "authentication failed", giveKey
+		p.exitCode, p.summary, p.hint = exitDenied, "authentication failed", hintCredential
 	case errors.Is(err, client.ErrForbidden):
-		p.code, p.next = exitDenied, seeRights
-	case distrust(err) != "":
-		p.code = exitUnavailable
-		p.next = giveCA
-	case refused.Reason == wire.ReasonTenantQuota:
-		p.next = "`felix tenant describe`"
-	case refused.Code == wire.CodeLimitExceeded:
-		p.next = "`felix tenant describe` to see the quota, or `felix stream ls` to find a stream to remove"
+		p.exitCode, p.hint = exitDenied, hintWhoami
+	case certificateFailure(err) != "":
+		p.exitCode = exitUnavailable
+		p.hint = hintSetCA
+	case clientErr.Reason == wire.ReasonTenantQuota:
+		p.hint = "`felix tenant describe`"
+	case clientErr.Code == wire.CodeLimitExceeded:
+		p.hint = "`felix tenant describe` to see the quota, or `felix stream ls` to find a stream to remove"
 	case errors.Is(err, client.ErrOverloaded):
-		p.code = exitUnavailable
-		p.next = "retry in a moment"
+		p.exitCode = exitUnavailable
+		p.hint = "retry in a moment"
 	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrUnsupported):
-		p.code = exitUsage
-		p.next = fmt.Sprintf("`felix %s info %s`", noun(refused), refused.Stream)
-		if record.CheckName(noun(refused), refused.Stream) != nil {
-			p.next = "`felix " + noun(refused) + " ls`"
+		p.exitCode = exitUsage
+		p.hint = fmt.Sprintf("`felix %s info %s`", resourceKind(clientErr), clientErr.Stream)
+		if record.CheckName(resourceKind(clientErr), clientErr.Stream) != nil {
+			p.hint = "`felix " + resourceKind(clientErr) + " ls`"
 		}
-	case errors.Is(err, client.ErrOutcomeUnknown) && noun(refused) == "cache":
-		p.code = exitUnavailable
-		p.next = "check whether the change was applied with `felix cache keys " + refused.Stream + "` or a get of the key"
+	case errors.Is(err, client.ErrOutcomeUnknown) && resourceKind(clientErr) == "cache":
+		p.exitCode = exitUnavailable
+		p.hint = "check whether the change was applied with `felix cache keys " + clientErr.Stream + "` or a get of the key"
 	case errors.Is(err, client.ErrOutcomeUnknown):
-		p.code = exitUnavailable
-		p.next = "check whether the record was stored with `felix sub " + refused.Stream + " --from earliest`"
+		p.exitCode = exitUnavailable
+		p.hint = "check whether the record was stored with `felix sub " + clientErr.Stream + " --from earliest`"
 	case errors.Is(err, client.ErrStorage):
-		p.next = "check the broker's log and /ready; after stopping the broker, " +
+		p.hint = "check the broker's log and /ready; after stopping the broker, " +
 			"run `felix wal verify DATA`, where DATA is its data directory"
 	case errors.Is(err, client.ErrUnavailable), errors.Is(err, context.DeadlineExceeded):
-		p.code = exitUnavailable
-		p.next = "start a broker with `felixd`, or retry with a different --server"
+		p.exitCode = exitUnavailable
+		p.hint = "start a broker with `felixd`, or retry with a different --server"
 	default:
-		p.next = "retry, and check the broker's log for details"
+		p.hint = "retry, and check the broker's log for details"
 	}
 	return p
 }
 
 // resourceKind returns "cache" or "stream", depending on the kind of resource that e.Stream names.
-func noun(e *client.Error) string {
+func resourceKind(e *client.Error) string {
 	if op, _, _ := strings.Cut(e.Op, " "); op == "cache" || op == "counter" {
 		return "cache"
 	}
@@ -207,7 +207,7 @@ func noun(e *client.Error) string {
 }
 
 // failureSummary returns the summary line for a failed client operation.
-func failedTo(e *client.Error) string {
+func failureSummary(e *client.Error) string {
 	switch e.Op {
 	case "request":
 		return "no reply from " + quoteStream(e.Stream)
@@ -218,7 +218,7 @@ func failedTo(e *client.Error) string {
 	case "dial", "connect":
 		return "the broker cannot be reached"
 	}
-	if noun(e) == "cache" {
+	if resourceKind(e) == "cache" {
 		return fmt.Sprintf("%s failed in cache %q", e.Op, e.Stream)
 	}
 	if e.Stream != "" {
@@ -229,8 +229,8 @@ func failedTo(e *client.Error) string {
 
 // failureCause returns the broker's error message, or the network error if the broker did not
 // respond.
-func reason(e *client.Error) string {
-	if why := distrust(e); why != "" {
+func failureCause(e *client.Error) string {
+	if why := certificateFailure(e); why != "" {
 		return why
 	}
 	text := strings.TrimPrefix(e.Message, e.Code.String()+": ")
@@ -238,7 +238,7 @@ func reason(e *client.Error) string {
 		if text != "" {
 			text += ": "
 		}
-		text += deepest(e.Err).Error()
+		text += rootCause(e.Err).Error()
 	}
 	if e.Code != 0 {
 		text = strings.TrimSuffix(fmt.Sprintf("%s (%s)", text, e.Code), " ()")
@@ -251,7 +251,7 @@ func reason(e *client.Error) string {
 
 // rootCause returns the innermost error in err's chain. The wrapping errors only describe the call
 // path, which does not help users.
-func deepest(err error) error {
+func rootCause(err error) error {
 	for {
 		next := errors.Unwrap(err)
 		if next == nil {
@@ -263,7 +263,7 @@ func deepest(err error) error {
 
 // certificateFailure explains why the broker's certificate was rejected. It returns "" if err is
 // not a certificate error.
-func distrust(err error) string {
+func certificateFailure(err error) string {
 	var host x509.HostnameError
 	var invalid x509.CertificateInvalidError
 	switch {
@@ -287,7 +287,7 @@ func quoteStream(name string) string {
 }
 
 // shellQuote quotes path, if necessary, so that a shell treats it as a single word.
-func quoted(path string) string {
+func shellQuote(path string) string {
 	if !strings.ContainsAny(path, " \t'\"`$&|;<>()*?#~[]{}!\\") {
 		return path
 	}
@@ -295,24 +295,24 @@ func quoted(path string) string {
 }
 
 // adminCommandPattern matches suggested commands that need the admin listener.
-var asksAdmin = regexp.MustCompile("`felix (stream |group |whoami|tenant |cache (?:ls|info|create))")
+var adminCommandPattern = regexp.MustCompile("`felix (stream |group |whoami|tenant |cache (?:ls|info|create))")
 
 // addGlobalFlags adds the global flags of the current command line, except --token and --output, to
 // every felix command suggested in text. The suggested commands then address the same broker,
 // tenant and namespace.
-func (a *app) aimed(cmd *cobra.Command, text string) string {
+func (a *app) addGlobalFlags(cmd *cobra.Command, text string) string {
 	if strings.HasSuffix(text, " --help`") {
 		return text
 	}
 	flags := ""
-	for _, g := range a.globals() {
+	for _, g := range a.globalFlags() {
 		if g.name != "token" && g.name != "output" && cmd.Flags().Changed(g.name) {
-			flags += " --" + g.name + " " + quoted(*g.field)
+			flags += " --" + g.name + " " + shellQuote(*g.field)
 		}
 	}
-	if a.server != "" && a.admin == "" && asksAdmin.MatchString(text) {
-		if note, _, _ := a.development(reads); note.Admin == "" {
-			text = asksAdmin.ReplaceAllString(text, "`felix --admin HOST:PORT $1") +
+	if a.server != "" && a.admin == "" && adminCommandPattern.MatchString(text) {
+		if ready, _, _ := a.findLocalBroker(readAccess); ready.Admin == "" {
+			text = adminCommandPattern.ReplaceAllString(text, "`felix --admin HOST:PORT $1") +
 				"; HOST:PORT is the broker's admin address"
 		}
 	}

@@ -13,7 +13,7 @@ func TestYAMLOutputKeepsEveryString(t *testing.T) {
 		" a\nb", "a \nb", "\n", "0123", "null", "<<", "é😀",
 	} {
 		var out bytes.Buffer
-		a := &app{surroundings: surroundings{stdout: &out}}
+		a := &app{processEnv: processEnv{stdout: &out}}
 		a.output = "yaml"
 		if err := a.printData(map[string]string{"value": value}); err != nil {
 			t.Errorf("print %q: %v", value, err)
@@ -30,7 +30,7 @@ func TestYAMLOutputKeepsEveryString(t *testing.T) {
 // YAML 1.1 readers, such as PyYAML, take these words for booleans unless they are quoted.
 func TestYAMLOutputQuotesOldBooleans(t *testing.T) {
 	var out bytes.Buffer
-	a := &app{surroundings: surroundings{stdout: &out}}
+	a := &app{processEnv: processEnv{stdout: &out}}
 	a.output = "yaml"
 	err := a.printData([]string{"NO", "on", "north"})
 	if want := "- \"NO\"\n- \"on\"\n- north\n"; err != nil || out.String() != want {

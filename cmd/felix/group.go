@@ -28,21 +28,21 @@ type deadLetter struct {
 }
 
 func (a *app) groupCommand() *cobra.Command {
-	return group("group", "Manage consumer groups",
+	return parentCommand("group", "Manage consumer groups",
 		a.groupCreateCommand(), a.groupListCommand(), a.groupDescribeCommand(), a.groupPollCommand(),
 		a.groupSeekCommand(), a.groupRemoveCommand(), a.deadLettersCommand())
 }
 
 // groupSubcommand returns a command that takes a stream and a group as arguments. It passes the
 // group's REST path to run.
-func (a *app) onGroup(use, short string, how access,
+func (a *app) groupSubcommand(use, short string, mode accessMode,
 	run func(cmd *cobra.Command, c *adminClient, path, stream, group string) error,
 ) *cobra.Command {
 	return &cobra.Command{
 		Use: use + " STREAM GROUP", Short: short, Args: withArgs(2, 2, "a stream and a group"),
-		Annotations: map[string]string{outputs: "table json yaml"}, ValidArgsFunction: a.completeStream,
+		Annotations: map[string]string{outputsAnnotation: "table json yaml"}, ValidArgsFunction: a.completeStream,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return run(cmd, a.adminClient(cmd, how), a.streams(args[0])+"/groups/"+url.PathEscape(args[1]), args[0], args[1])
+			return run(cmd, a.adminClient(cmd, mode), a.streamsPath(args[0])+"/groups/"+url.PathEscape(args[1]), args[0], args[1])
 		},
 	}
 }
@@ -53,7 +53,7 @@ func (a *app) groupCreateCommand() *cobra.Command {
 	var delays []string
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{"group": name}
-		if err := startOf(cmd, "from", from, body); err != nil {
+		if err := setPosition(cmd, "from", from, body); err != nil {
 			return err
 		}
 		if cmd.Flags().Changed("max-in-flight") {
@@ -62,18 +62,18 @@ func (a *app) groupCreateCommand() *cobra.Command {
 		if cmd.Flags().Changed("retry-delays") {
 			body["retry_delays"] = delays
 		}
-		var made api.Group
-		status, err := c.do(cmd.Context(), http.MethodPost, a.streams(stream)+"/groups", body, &made)
+		var created api.Group
+		status, err := c.do(cmd.Context(), http.MethodPost, a.streamsPath(stream)+"/groups", body, &created)
 		if err != nil {
-			return explainRefusal(err, fmt.Sprintf("group %q was not created", name), "stream", stream)
+			return explainRejection(err, fmt.Sprintf("group %q was not created", name), "stream", stream)
 		}
 		text := "created group %s of stream %s at %s (%s)\n"
 		if status == http.StatusOK {
 			text = "group %s of stream %s already exists at %s (%s)\n"
 		}
-		return a.print(made, text, name, stream, c.at, groupSettingsText(made))
+		return a.print(created, text, name, stream, c.brokerAddr, groupSettingsText(created))
 	}
-	cmd := a.onGroup("create", "Create a consumer group, or change its settings", writes, run)
+	cmd := a.groupSubcommand("create", "Create a consumer group, or change its settings", writeAccess, run)
 	cmd.Long = "Create a consumer group that starts at the position given by --from. A group is also created\n" +
 		"automatically by its first consumer, and then starts at the oldest record.\n" +
 		"If the group exists, its position is kept and only the given settings change."
@@ -91,15 +91,15 @@ func (a *app) groupCreateCommand() *cobra.Command {
 
 // setPosition parses text, the value of the named flag, as a stream position and adds it to a
 // request body.
-func startOf(cmd *cobra.Command, flag, text string, body map[string]any) error {
+func setPosition(cmd *cobra.Command, flag, text string, body map[string]any) error {
 	o := subOptions{from: text}
 	switch ok := o.parseFrom(time.Now()); {
 	case !ok:
-		return usage(cmd, fmt.Sprintf("invalid --%s %q; use %s", flag, text, positionSyntax))
-	case o.atOffset:
+		return usageError(cmd, fmt.Sprintf("invalid --%s %q; use %s", flag, text, positionSyntax))
+	case o.hasOffset:
 		body["offset"] = o.offset
-	case !o.at.IsZero():
-		body["time"] = o.at
+	case !o.startTime.IsZero():
+		body["time"] = o.startTime
 	default:
 		body["start"] = text
 	}
@@ -118,7 +118,7 @@ func groupSettingsText(g api.Group) string {
 }
 
 // groupCountCells returns the table cells for the columns in groupCountHeaders.
-func groupCountTexts(g api.GroupCounts) []string {
+func groupCountCells(g api.GroupCounts) []string {
 	age := "-"
 	if at := g.OldestTime; !at.IsZero() {
 		age = durationText(time.Since(at))
@@ -127,7 +127,7 @@ func groupCountTexts(g api.GroupCounts) []string {
 	return []string{number(g.Lag), number(g.InFlight), number(g.AwaitingRedelivery), age, number(g.DeadLetters), number(g.Lost)}
 }
 
-var groupHead = []string{"LAG", "IN FLIGHT", "TO REDELIVER", "OLDEST", "DEAD LETTERS", "LOST"}
+var groupCountHeaders = []string{"LAG", "IN FLIGHT", "TO REDELIVER", "OLDEST", "DEAD LETTERS", "LOST"}
 
 func (a *app) groupListCommand() *cobra.Command {
 	var noHeaders bool
@@ -144,21 +144,21 @@ func (a *app) groupListCommand() *cobra.Command {
   DEAD LETTERS  records that were dead-lettered
   LOST          records lost to retention or corruption before they were acknowledged`,
 		Args:              withArgs(1, 1, "the name of a stream"),
-		Annotations:       map[string]string{outputs: lists},
+		Annotations:       map[string]string{outputsAnnotation: listFormats},
 		ValidArgsFunction: a.completeStream,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			c := a.adminClient(cmd, reads)
-			all, err := listAll[api.Group](cmd.Context(), c, a.streams(args[0])+"/groups", url.Values{})
+			c := a.adminClient(cmd, readAccess)
+			all, err := listAll[api.Group](cmd.Context(), c, a.streamsPath(args[0])+"/groups", url.Values{})
 			if err != nil {
-				return explainRefusal(err, "cannot list groups", "stream", args[0])
+				return explainRejection(err, "cannot list groups", "stream", args[0])
 			}
-			if len(all) == 0 && !a.asData() {
+			if len(all) == 0 && !a.isStructuredOutput() {
 				_, err := fmt.Fprintf(a.stderr,
-					"No groups of stream %s at %s. Create one: `felix group create %[1]s mail`\n", args[0], c.at)
+					"No groups of stream %s at %s. Create one: `felix group create %[1]s mail`\n", args[0], c.brokerAddr)
 				return err
 			}
-			return printList(a, all, append([]string{"GROUP"}, groupHead...), 0, noHeaders, func(g api.Group) []string {
-				return append([]string{g.Group}, groupCountTexts(g.GroupCounts)...)
+			return printList(a, all, append([]string{"GROUP"}, groupCountHeaders...), 0, noHeaders, func(g api.Group) []string {
+				return append([]string{g.Group}, groupCountCells(g.GroupCounts)...)
 			})
 		},
 	}
@@ -172,11 +172,11 @@ func (a *app) groupDescribeCommand() *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodGet, path, nil, &g); err != nil {
 			return explainGroup(err, "was not found", stream, name)
 		}
-		if a.asData() {
+		if a.isStructuredOutput() {
 			return a.printData(g)
 		}
 		summary := [][]string{
-			{"group", g.Group}, {"stream", stream}, {"broker", c.at}, {"settings", groupSettingsText(g)},
+			{"group", g.Group}, {"stream", stream}, {"broker", c.brokerAddr}, {"settings", groupSettingsText(g)},
 		}
 		if err := printTable(a.stdout, nil, summary); err != nil {
 			return err
@@ -186,23 +186,23 @@ func (a *app) groupDescribeCommand() *cobra.Command {
 			row := []string{
 				strconv.Itoa(int(s.Shard)), strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10),
 			}
-			rows = append(rows, append(row, groupCountTexts(s.GroupCounts)...))
+			rows = append(rows, append(row, groupCountCells(s.GroupCounts)...))
 		}
 		if len(rows) > 1 {
-			rows = append(rows, append([]string{"all", "", ""}, groupCountTexts(g.GroupCounts)...))
+			rows = append(rows, append([]string{"all", "", ""}, groupCountCells(g.GroupCounts)...))
 		}
 		fmt.Fprintln(a.stdout)
-		return printTable(a.stdout, append([]string{"SHARD", "POSITION", "TAIL"}, groupHead...), rows)
+		return printTable(a.stdout, append([]string{"SHARD", "POSITION", "TAIL"}, groupCountHeaders...), rows)
 	}
-	return a.onGroup("describe", "Show a consumer group's position and lag in each shard", reads, run)
+	return a.groupSubcommand("describe", "Show a consumer group's position and lag in each shard", readAccess, run)
 }
 
 // explainGroup is like explainRejection for a consumer group. outcome completes the summary, as in
 // "was not removed".
-func explainGroup(err error, what, stream, group string) error {
-	err = explainRefusal(err, fmt.Sprintf("group %q of stream %q %s", group, stream, what), "stream", stream)
-	if p, ok := errors.AsType[*problem](err); ok && strings.HasPrefix(p.why, "group ") {
-		p.next = "`felix group ls " + stream + "`"
+func explainGroup(err error, outcome, stream, group string) error {
+	err = explainRejection(err, fmt.Sprintf("group %q of stream %q %s", group, stream, outcome), "stream", stream)
+	if p, ok := errors.AsType[*userError](err); ok && strings.HasPrefix(p.cause, "group ") {
+		p.hint = "`felix group ls " + stream + "`"
 	}
 	return err
 }
@@ -212,7 +212,7 @@ func (a *app) groupSeekCommand() *cobra.Command {
 	var shard uint32
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{}
-		if err := startOf(cmd, "to", to, body); err != nil {
+		if err := setPosition(cmd, "to", to, body); err != nil {
 			return err
 		}
 		if cmd.Flags().Changed("shard") {
@@ -224,7 +224,7 @@ func (a *app) groupSeekCommand() *cobra.Command {
 		}
 		return a.print(g, "moved group %s of stream %s to %s; lag: %s\n", name, stream, to, humanize.Comma(int64(g.Lag)))
 	}
-	cmd := a.onGroup("seek", "Move a consumer group to another position", writes, run)
+	cmd := a.groupSubcommand("seek", "Move a consumer group to another position", writeAccess, run)
 	cmd.Long = "Move a consumer group to another position. Its consumers lose their leases; dead letters are kept."
 	cmd.Example = "  felix group seek orders mail --to latest\n  felix group seek orders mail --to -2h"
 	cmd.Flags().StringVar(&to, "to", "", "new position: "+positionHelp)
@@ -236,8 +236,8 @@ func (a *app) groupRemoveCommand() *cobra.Command {
 	var yes bool
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		if !yes {
-			target := fmt.Sprintf("group %s of stream %s at %s with its dead letters", name, stream, c.at)
-			if err := a.confirm(cmd, name, target); err != nil {
+			target := fmt.Sprintf("group %s of stream %s at %s with its dead letters", name, stream, c.brokerAddr)
+			if err := a.confirmRemoval(cmd, name, target); err != nil {
 				return err
 			}
 		}
@@ -247,9 +247,9 @@ func (a *app) groupRemoveCommand() *cobra.Command {
 		return a.print(struct {
 			Removed string `json:"removed"`
 			Broker  string `json:"broker"`
-		}{name, c.at}, "removed group %s of stream %s at %s\n", name, stream, c.at)
+		}{name, c.brokerAddr}, "removed group %s of stream %s at %s\n", name, stream, c.brokerAddr)
 	}
-	cmd := a.onGroup("rm", "Remove a consumer group and its dead letters", writes, run)
+	cmd := a.groupSubcommand("rm", "Remove a consumer group and its dead letters", writeAccess, run)
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	return cmd
 }
@@ -260,48 +260,48 @@ func (a *app) deadLettersCommand() *cobra.Command {
 		if err != nil {
 			return explainGroup(err, "could not be read", stream, name)
 		}
-		if len(all) == 0 && !a.asData() {
-			_, err := fmt.Fprintf(a.stderr, "No dead letters of group %s of stream %s at %s\n", name, stream, c.at)
+		if len(all) == 0 && !a.isStructuredOutput() {
+			_, err := fmt.Fprintf(a.stderr, "No dead letters of group %s of stream %s at %s\n", name, stream, c.brokerAddr)
 			return err
 		}
 		head := []string{"SHARD", "OFFSET", "ATTEMPTS", "REASON", "TIME", "PAYLOAD"}
 		return printList(a, all, head, 0, false, func(d deadLetter) []string {
 			return []string{
 				strconv.Itoa(int(d.Shard)), strconv.FormatUint(d.Offset, 10), strconv.Itoa(int(d.Attempts)),
-				cmp.Or(d.Reason, "-"), cmp.Or(d.Time, "-"), d.beginning(),
+				cmp.Or(d.Reason, "-"), cmp.Or(d.Time, "-"), d.payloadPreview(),
 			}
 		})
 	}
-	ls := a.onGroup("ls", "List a consumer group's dead letters", reads, run)
-	ls.Annotations[outputs] = lists
-	return group("dead-letters", "List, redrive or discard a consumer group's dead letters", ls,
-		a.unlistCommand("redrive", "Redeliver dead letters to the group", "redrove"),
-		a.unlistCommand("discard", "Discard dead letters", "discarded"))
+	ls := a.groupSubcommand("ls", "List a consumer group's dead letters", readAccess, run)
+	ls.Annotations[outputsAnnotation] = listFormats
+	return parentCommand("dead-letters", "List, redrive or discard a consumer group's dead letters", ls,
+		a.resolveDeadLettersCommand("redrive", "Redeliver dead letters to the group", "redrove"),
+		a.resolveDeadLettersCommand("discard", "Discard dead letters", "discarded"))
 }
 
 // payloadPreview returns the payload, truncated to fit a table cell.
-func (d *deadLetter) beginning() string {
-	const most = 60
+func (d *deadLetter) payloadPreview() string {
+	const maxRunes = 60
 	if d.Payload == nil {
 		return fmt.Sprintf("(%s, not text)", bytesText(int64(len(d.PayloadBase64))))
 	}
 	text := []rune(oneLine(*d.Payload))
-	if len(text) > most {
-		return string(text[:most]) + "..."
+	if len(text) > maxRunes {
+		return string(text[:maxRunes]) + "..."
 	}
 	return string(text)
 }
 
 // resolveDeadLettersCommand returns the redrive or the discard command. done is the verb for the
 // success message.
-func (a *app) unlistCommand(verb, short, done string) *cobra.Command {
+func (a *app) resolveDeadLettersCommand(verb, short, done string) *cobra.Command {
 	var all bool
 	var shard uint32
 	var offset uint64
-	cmd := a.onGroup(verb, short, writes, func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	cmd := a.groupSubcommand(verb, short, writeAccess, func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{"all": true}
 		if one := cmd.Flags().Changed("offset"); one == all {
-			return usage(cmd, "specify either --all, or --offset and --shard for a single dead letter")
+			return usageError(cmd, "specify either --all, or --offset and --shard for a single dead letter")
 		} else if one {
 			body = map[string]any{"shard": shard, "offset": offset}
 		} else if cmd.Flags().Changed("shard") {
@@ -313,7 +313,7 @@ func (a *app) unlistCommand(verb, short, done string) *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/dead-letters/"+verb, body, &changed); err != nil {
 			return explainGroup(err, "was not changed", stream, name)
 		}
-		return a.print(changed, "%s %s of group %s\n", done, count(changed.Changed, "dead letter"), name)
+		return a.print(changed, "%s %s of group %s\n", done, pluralize(changed.Changed, "dead letter"), name)
 	})
 	flags := cmd.Flags()
 	flags.BoolVar(&all, "all", false, "select all dead letters")

@@ -10,10 +10,10 @@ import (
 )
 
 // TestGroupScenario runs consumer group commands and compares their output with a golden file.
-func TestGroupStory(t *testing.T) {
+func TestGroupScenario(t *testing.T) {
 	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	var text strings.Builder
-	step := f.story(&text)
+	step := f.transcriptRunner(&text)
 	step("", "stream", "create", "jobs", "--retention-settled", "mail")
 	step("", "group", "ls", "jobs")
 	step("", "group", "create", "jobs", "mail", "--retry-delays", "1s,1m")
@@ -28,28 +28,28 @@ func TestGroupStory(t *testing.T) {
 	step("", "group", "describe", "jobs", "none")
 	step("", "group", "rm", "jobs", "mail")
 	step("", "group", "rm", "jobs", "mail", "--yes")
-	golden(t, "groups.txt", f.anonymous(text.String()))
+	checkGolden(t, "groups.txt", f.maskAddresses(text.String()))
 }
 
 // TestConsume runs a handler that always fails on one record, which must then be dead-lettered.
 func TestConsume(t *testing.T) {
 	f := newFixture(t, broker.Config{Groups: broker.GroupLimits{MaxAttempts: 3}})
-	f.ok("", "pub", "jobs", "a", "bad", "c")
+	f.mustRun("", "pub", "jobs", "a", "bad", "c")
 	ctx, stop := context.WithCancel(t.Context())
-	var out, errs output
+	var out, errs syncBuffer
 	ended := make(chan int, 1)
 	go func() {
-		ended <- run(ctx, surroundings{
+		ended <- run(ctx, processEnv{
 			args:    []string{"consume", "jobs", "--group", "g", "--concurrency", "2", "--", "sh", "-c", `read x; echo "did $x"; test "$x" != bad || { echo no good >&2; exit 1; }`},
 			environ: f.environ, stdin: strings.NewReader(""), stdout: &out, stderr: &errs,
 		})
 	}()
 	letters := "[]\n"
-	for deadline := time.Now().Add(patience); letters == "[]\n" || !strings.Contains(out.String(), "did a\n") || !strings.Contains(out.String(), "did c\n"); {
+	for deadline := time.Now().Add(testTimeout); letters == "[]\n" || !strings.Contains(out.String(), "did a\n") || !strings.Contains(out.String(), "did c\n"); {
 		if time.Now().After(deadline) {
 			t.Fatalf("%s%s%s", letters, out.String(), errs.String())
 		}
-		letters = f.ok("", "group", "dead-letters", "ls", "jobs", "g", "-o", "json")
+		letters = f.mustRun("", "group", "dead-letters", "ls", "jobs", "g", "-o", "json")
 	}
 	stop()
 	if code := <-ended; code != exitOK {
@@ -58,22 +58,22 @@ func TestConsume(t *testing.T) {
 	if !strings.Contains(letters, `"offset":1,"attempts":3,"reason":"attempts"`) || strings.Count(errs.String(), ": no good\n") != 3 {
 		t.Errorf("%s%s", letters, errs.String())
 	}
-	if got := f.ok("", "group", "ls", "jobs", "--no-headers"); strings.Join(strings.Fields(got), " ") != "g 0 0 0 - 1 0" {
+	if got := f.mustRun("", "group", "ls", "jobs", "--no-headers"); strings.Join(strings.Fields(got), " ") != "g 0 0 0 - 1 0" {
 		t.Errorf("%q", got)
 	}
-	f.ok("", "group", "dead-letters", "redrive", "jobs", "g", "--all")
+	f.mustRun("", "group", "dead-letters", "redrive", "jobs", "g", "--all")
 	const record = `{"stream":"jobs","shard":0,"offset":1,"payload":"bad","attempts":1}` + "\n"
-	if got := f.ok("", "group", "poll", "jobs", "g", "-o", "json"); got != record {
+	if got := f.mustRun("", "group", "poll", "jobs", "g", "-o", "json"); got != record {
 		t.Errorf("%q", got)
 	}
 }
 
 func TestDiscardAllPassesTheShardToTheBroker(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "pub", "jobs", "a")
-	f.ok("", "group", "create", "jobs", "g")
+	f.mustRun("", "pub", "jobs", "a")
+	f.mustRun("", "group", "create", "jobs", "g")
 	args := strings.Fields("group dead-letters discard jobs g --all --shard 7")
-	code, stdout, stderr := call(t.Context(), f.environ, "", args...)
+	code, stdout, stderr := runCommand(t.Context(), f.environ, "", args...)
 	if code == exitOK || !strings.Contains(stderr, "shard is 7") {
 		t.Errorf("got exit code %d with %s%s, want an error about shard 7", code, stdout, stderr)
 	}

@@ -16,20 +16,20 @@ import (
 )
 
 func (a *app) issuerCommand() *cobra.Command {
-	return group("issuer", "Manage trusted identity providers", a.issuerAddCommand(),
-		verb("test URL [TOKEN-FILE]", "Fetch a provider's keys, and show the identity in one of its tokens", 1, a.testIssuer),
-		listVerb("List the issuers of the tenant", a.listIssuers),
-		verb("rm URL", "Stop trusting a provider; its users lose access immediately", 1, a.removeIssuer))
+	return parentCommand("issuer", "Manage trusted identity providers", a.issuerAddCommand(),
+		simpleCommand("test URL [TOKEN-FILE]", "Fetch a provider's keys, and show the identity in one of its tokens", 1, a.testIssuer),
+		listCommand("List the issuers of the tenant", a.listIssuers),
+		simpleCommand("rm URL", "Stop trusting a provider; its users lose access immediately", 1, a.removeIssuer))
 }
 
 func (a *app) issuerPath(issuer string) string {
-	return a.ofTenant("/idp-issuers/" + url.PathEscape(issuer))
+	return a.tenantPath("/idp-issuers/" + url.PathEscape(issuer))
 }
 
 func (a *app) issuerAddCommand() *cobra.Command {
 	var i rbac.Issuer
 	var keysFile string
-	cmd := verb("add URL", "Trust an identity provider, or update its settings", 1, func(cmd *cobra.Command, args []string) (err error) {
+	cmd := simpleCommand("add URL", "Trust an identity provider, or update its settings", 1, func(cmd *cobra.Command, args []string) (err error) {
 		i.URL = args[0]
 		if keysFile != "" {
 			i.JWKS, err = os.ReadFile(keysFile)
@@ -37,14 +37,14 @@ func (a *app) issuerAddCommand() *cobra.Command {
 				return err
 			}
 			if !json.Valid(i.JWKS) {
-				return usage(cmd, fmt.Sprintf("--jwks-file %q does not contain valid JSON", keysFile))
+				return usageError(cmd, fmt.Sprintf("--jwks-file %q does not contain valid JSON", keysFile))
 			}
 		}
-		if err := a.checkWayBack(cmd); err != nil {
+		if err := a.checkLockout(cmd); err != nil {
 			return err
 		}
-		return a.report(a.askAdmin(cmd, http.MethodPost, a.ofTenant("/idp-issuers"), i, nil), i, "%s\n",
-			a.aimed(cmd, fmt.Sprintf("tenant %s trusts %s; try it: `felix issuer test %s`", a.tenant, i.URL, quoted(i.URL))))
+		return a.printResult(a.callAdmin(cmd, http.MethodPost, a.tenantPath("/idp-issuers"), i, nil), i, "%s\n",
+			a.addGlobalFlags(cmd, fmt.Sprintf("tenant %s trusts %s; try it: `felix issuer test %s`", a.tenant, i.URL, shellQuote(i.URL))))
 	})
 	cmd.Example = "  felix issuer add https://id.example.org/realms/staff --audience felix --groups-claim groups"
 	f := cmd.Flags()
@@ -67,19 +67,19 @@ func (a *app) testIssuer(cmd *cobra.Command, args []string) (err error) {
 			return err
 		}
 	}
-	var trial api.IssuerTestResult
-	err = a.askAdmin(cmd, http.MethodPost, a.issuerPath(args[0])+"/test",
-		map[string]string{"token": strings.TrimSpace(string(token))}, &trial)
+	var result api.IssuerTestResult
+	err = a.callAdmin(cmd, http.MethodPost, a.issuerPath(args[0])+"/test",
+		map[string]string{"token": strings.TrimSpace(string(token))}, &result)
 	text := oneLine(fmt.Sprintf("%s publishes %s: %s",
-		args[0], count(len(trial.KeyIDs), "key"), strings.Join(trial.KeyIDs, ", "))) + "\n"
-	if trial.Caller != nil {
-		text += callerText(trial.Caller)
+		args[0], pluralize(len(result.KeyIDs), "key"), strings.Join(result.KeyIDs, ", "))) + "\n"
+	if result.Caller != nil {
+		text += callerText(result.Caller)
 	}
-	return a.report(err, trial, "%s", text)
+	return a.printResult(err, result, "%s", text)
 }
 
 func (a *app) listIssuers(cmd *cobra.Command, _ []string) error {
-	all, err := askList[rbac.Issuer](a, cmd, "/idp-issuers")
+	all, err := listInTenant[rbac.Issuer](a, cmd, "/idp-issuers")
 	if err != nil {
 		return err
 	}
@@ -90,6 +90,6 @@ func (a *app) listIssuers(cmd *cobra.Command, _ []string) error {
 }
 
 func (a *app) removeIssuer(cmd *cobra.Command, args []string) error {
-	err := a.askAdmin(cmd, http.MethodDelete, a.issuerPath(args[0]), nil, nil)
-	return a.report(err, map[string]string{"removed": args[0]}, "tenant %s no longer trusts %s\n", a.tenant, args[0])
+	err := a.callAdmin(cmd, http.MethodDelete, a.issuerPath(args[0]), nil, nil)
+	return a.printResult(err, map[string]string{"removed": args[0]}, "tenant %s no longer trusts %s\n", a.tenant, args[0])
 }

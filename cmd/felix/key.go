@@ -15,10 +15,10 @@ import (
 )
 
 func (a *app) keyCommand() *cobra.Command {
-	return group("key", "Manage API keys", a.keyCreateCommand(),
-		listVerb("List the keys of the tenant", a.listKeys),
+	return parentCommand("key", "Manage API keys", a.keyCreateCommand(),
+		listCommand("List the keys of the tenant", a.listKeys),
 		a.keyRotateCommand(),
-		verb("rm NAME", "Remove a key and its permissions; its clients lose access immediately", 1, a.removeKey))
+		simpleCommand("rm NAME", "Remove a key and its permissions; its clients lose access immediately", 1, a.removeKey))
 }
 
 // keyOptions holds the flags that `key create` and `key rotate` share.
@@ -39,55 +39,55 @@ func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, f
 	var key api.Key
 	body["expires_in_seconds"] = int64(o.days) * 24 * 3600
 	issue := func() ([]byte, error) {
-		if err := a.askAdmin(cmd, http.MethodPost, a.ofTenant("/keys"), body, &key); err != nil {
+		if err := a.callAdmin(cmd, http.MethodPost, a.tenantPath("/keys"), body, &key); err != nil {
 			return nil, err
 		}
 		if !key.OldExpiresAt.IsZero() {
-			fmt.Fprintf(a.stderr, "felix: the old secret is accepted until %s\n", endText(key.OldExpiresAt))
+			fmt.Fprintf(a.stderr, "felix: the old secret is accepted until %s\n", expiryText(key.OldExpiresAt))
 		}
 		return []byte(key.Key), finish()
 	}
 	if o.out == "" {
 		_, err := issue()
-		return a.report(err, key, "%s\n", key.Key)
+		return a.printResult(err, key, "%s\n", key.Key)
 	}
 	if info, err := os.Lstat(o.out); err == nil && !info.Mode().IsRegular() {
-		return usage(cmd, fmt.Sprintf("--out %q is not a regular file", o.out))
+		return usageError(cmd, fmt.Sprintf("--out %q is not a regular file", o.out))
 	}
 	if old, _ := os.ReadFile(o.out); len(old) > 0 {
 		if tenant, name, _, _ := api.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
-			return usage(cmd, fmt.Sprintf("--out %q exists and does not contain this key; choose another file", o.out))
+			return usageError(cmd, fmt.Sprintf("--out %q exists and does not contain this key; choose another file", o.out))
 		}
 	}
-	err := writeSecret(o.out, issue)
+	err := writeSecretFile(o.out, issue)
 	key.Key = ""
-	return a.report(err, key, "%s of tenant %s is in %s; it expires: %s\n",
-		key.Principal, a.tenant, o.out, endText(key.ExpiresAt))
+	return a.printResult(err, key, "%s of tenant %s is in %s; it expires: %s\n",
+		key.Principal, a.tenant, o.out, expiryText(key.ExpiresAt))
 }
 
 func (a *app) keyCreateCommand() *cobra.Command {
 	var o keyOptions
 	var on objectOptions
 	var roles []string
-	cmd := verb("create NAME", "Create an API key; the first key turns on authentication for all clients", 1,
+	cmd := simpleCommand("create NAME", "Create an API key; the first key turns on authentication for all clients", 1,
 		func(cmd *cobra.Command, args []string) error {
-			var all []right
+			var all []grant
 			for _, role := range roles {
-				more, err := a.rightsOf(cmd, "key:"+args[0], role, &on)
+				more, err := a.resolveGrants(cmd, "key:"+args[0], role, &on)
 				if err != nil {
 					return err
 				}
 				all = append(all, more...)
 			}
 			if len(roles) == 0 && on != (objectOptions{}) {
-				return usage(cmd, "--stream, --cache and --object require --role")
+				return usageError(cmd, "--stream, --cache and --object require --role")
 			}
-			if err := a.checkWayBack(cmd); err != nil {
+			if err := a.checkLockout(cmd); err != nil {
 				return err
 			}
 			return a.issueKey(cmd, &o, map[string]any{"name": args[0]}, func() error {
-				if err := a.changeRights(cmd, http.MethodPost, all); err != nil {
-					return errors.Join(err, a.askAdmin(cmd, http.MethodDelete, a.keyPath(args[0]), nil, nil))
+				if err := a.applyGrants(cmd, http.MethodPost, all); err != nil {
+					return errors.Join(err, a.callAdmin(cmd, http.MethodDelete, a.keyPath(args[0]), nil, nil))
 				}
 				return nil
 			})
@@ -102,13 +102,13 @@ func (a *app) keyCreateCommand() *cobra.Command {
 
 // checkLockout returns an error if the caller is anonymous. Creating the first identity turns on
 // authentication, which would lock such a caller out of the next request.
-func (a *app) checkWayBack(cmd *cobra.Command) error {
+func (a *app) checkLockout(cmd *cobra.Command) error {
 	var who api.Caller
-	err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
+	err := a.callAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
 	if err != nil || who.Principal != "" {
 		return err
 	}
-	return &problem{
+	return &userError{
 		exitUsage, "nothing was changed",
 		"authentication is off, and adding the first identity would turn it on and lock you out",
 		"run the command on the broker's machine with `--admin DATA/admin.sock`, where DATA is its data directory",
@@ -118,7 +118,7 @@ func (a *app) checkWayBack(cmd *cobra.Command) error {
 func (a *app) keyRotateCommand() *cobra.Command {
 	var o keyOptions
 	var overlap time.Duration
-	cmd := verb("rotate NAME", "Replace a key's secret and keep its permissions", 1,
+	cmd := simpleCommand("rotate NAME", "Replace a key's secret and keep its permissions", 1,
 		func(cmd *cobra.Command, args []string) error {
 			body := map[string]any{"name": args[0], "old_expires_in_seconds": int64(overlap.Seconds())}
 			return a.issueKey(cmd, &o, body, func() error { return nil })
@@ -129,18 +129,18 @@ func (a *app) keyRotateCommand() *cobra.Command {
 	return cmd
 }
 
-func (a *app) keyPath(name string) string { return a.ofTenant("/keys/" + url.PathEscape(name)) }
+func (a *app) keyPath(name string) string { return a.tenantPath("/keys/" + url.PathEscape(name)) }
 
 func (a *app) removeKey(cmd *cobra.Command, args []string) error {
-	err := a.askAdmin(cmd, http.MethodDelete, a.keyPath(args[0]), nil, nil)
-	return a.report(err, map[string]string{"removed": args[0]}, "removed key %s of tenant %s\n", args[0], a.tenant)
+	err := a.callAdmin(cmd, http.MethodDelete, a.keyPath(args[0]), nil, nil)
+	return a.printResult(err, map[string]string{"removed": args[0]}, "removed key %s of tenant %s\n", args[0], a.tenant)
 }
 
 func (a *app) listKeys(cmd *cobra.Command, _ []string) error {
-	keys, err := askList[api.Key](a, cmd, "/keys")
+	keys, err := listInTenant[api.Key](a, cmd, "/keys")
 	if err != nil {
 		return err
 	}
 	return printRows(a, cmd, keys, "No keys in tenant "+a.tenant+". Create one: `felix key create shop --role publisher`",
-		"NAME PRINCIPAL EXPIRES", func(k api.Key) []string { return []string{k.Name, k.Principal, endText(k.ExpiresAt)} })
+		"NAME PRINCIPAL EXPIRES", func(k api.Key) []string { return []string{k.Name, k.Principal, expiryText(k.ExpiresAt)} })
 }

@@ -52,7 +52,7 @@ func TestKeycloak(t *testing.T) {
 	}
 	if ask("GET", "/realms/felix/protocol/openid-connect/certs", "", &r.Keys); *update {
 		text, _ := json.MarshalIndent(r, "", " ")
-		golden(t, "keycloak.json", string(text)+"\n")
+		checkGolden(t, "keycloak.json", string(text)+"\n")
 	}
 	host, ann := withIssuer(t, broker.Config{}, r.Issuer+" --audience felix")
 	r.check(t, host, ann)

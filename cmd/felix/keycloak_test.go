@@ -25,7 +25,7 @@ func (r *recording) check(t *testing.T, host, ann user) {
 	ann.run(exitDenied, "pub orders x --token %s", r.Access)
 	host.run(exitOK, "access grant group:%s#payments publisher", r.Issuer)
 	ann.run(exitOK, "pub orders x --token %s", r.Access)
-	says(t, ann.run(exitDenied, "pub orders x --token %s", r.ID), `the token is for ["felix-cli"]`)
+	wantContains(t, ann.run(exitDenied, "pub orders x --token %s", r.ID), `the token is for ["felix-cli"]`)
 	ann.run(exitDenied, "pub orders x --token %s", r.OfService) // it has no groups
 	file := filepath.Join(t.TempDir(), "token")
 	if err := os.WriteFile(file, []byte(r.OfService), 0o600); err != nil {
@@ -61,7 +61,7 @@ func withIssuer(t *testing.T, config broker.Config, issuer string) (host, ann us
 	return host, ann
 }
 
-func says(t *testing.T, text, want string) {
+func wantContains(t *testing.T, text, want string) {
 	t.Helper()
 	if !strings.Contains(text, want) {
 		t.Errorf("%q is not in:\n%s", want, text)

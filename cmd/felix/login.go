@@ -41,7 +41,7 @@ type savedToken struct {
 
 // storeTokens saves a token response. The access token is due for renewal after half of its
 // lifetime.
-func (l *login) take(audience string, t *api.Tokens) {
+func (l *login) storeTokens(audience string, t *api.Tokens) {
 	l.RefreshToken = t.RefreshToken
 	if l.Tokens == nil {
 		l.Tokens = map[string]savedToken{}
@@ -66,8 +66,8 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 	case l.isFresh(audience):
 		return l.Tokens[audience].Text, nil
 	}
-	err := a.changeContexts(func(s *savedContexts) error {
-		ended := &problem{
+	err := a.updateContexts(func(s *savedContexts) error {
+		ended := &userError{
 			exitDenied, "you are not logged in", "the login of context " + a.context + " has expired or was revoked", "`felix login`",
 		}
 		c := s.All[a.context]
@@ -79,12 +79,12 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 			return nil
 		}
 		// Wait for the response even if ctx ends, because the refresh token can be used only once.
-		tokens, err := a.getTokens(context.WithoutCancel(ctx), c.Tenant, "refresh", "",
+		tokens, err := a.requestTokens(context.WithoutCancel(ctx), c.Tenant, "refresh", "",
 			map[string]string{"refresh_token": l.RefreshToken, "audience": audience})
 		if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusForbidden {
 			return ended
 		}
-		l.take(audience, tokens)
+		l.storeTokens(audience, tokens)
 		return err
 	})
 	if err != nil {
@@ -95,19 +95,19 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 }
 
 // requestTokens calls the tenant's token endpoint. operation is "exchange" or "refresh".
-func (a *app) getTokens(ctx context.Context, tenant, how, bearer string, body any) (*api.Tokens, error) {
-	c, tokens := a.adminClient(a.root, writes), new(api.Tokens)
+func (a *app) requestTokens(ctx context.Context, tenant, operation, bearer string, body any) (*api.Tokens, error) {
+	c, tokens := a.adminClient(a.root, writeAccess), new(api.Tokens)
 	c.client.Token = api.StaticToken(bearer)
-	_, err := c.do(ctx, http.MethodPost, "/v1/tenants/"+url.PathEscape(tenant)+"/token/"+how, body, tokens)
+	_, err := c.do(ctx, http.MethodPost, "/v1/tenants/"+url.PathEscape(tenant)+"/token/"+operation, body, tokens)
 	return tokens, err
 }
 
 func (a *app) loginCommand() *cobra.Command {
-	var asked login
-	cmd := verb("login", "Log in to the current context with an identity provider or a key file", 0,
+	var requested login
+	cmd := simpleCommand("login", "Log in to the current context with an identity provider or a key file", 0,
 		func(cmd *cobra.Command, _ []string) (err error) {
 			if a.context == "" {
-				return &problem{
+				return &userError{
 					exitUsage, "login requires a context", "no context is in use, or --server or --admin overrides it",
 					"`felix context add --help`",
 				}
@@ -115,7 +115,7 @@ func (a *app) loginCommand() *cobra.Command {
 			if cmd.Flags().Changed("key-file") {
 				a.keyFile, err = filepath.Abs(a.keyFile)
 			} else {
-				err = a.logIn(cmd, &asked)
+				err = a.logIn(cmd, &requested)
 			}
 			if err != nil {
 				return err
@@ -127,21 +127,21 @@ func (a *app) loginCommand() *cobra.Command {
 				}
 				c.Close()
 			}
-			err = a.changeContexts(func(s *savedContexts) error {
+			err = a.updateContexts(func(s *savedContexts) error {
 				c, err := s.find(a.context)
 				if err == nil {
 					c.Tenant, c.KeyFile, c.Login = a.tenant, a.keyFile, a.login.Load()
 				}
 				return err
 			})
-			return a.report(err, map[string]string{"context": a.context, "tenant_id": a.tenant},
+			return a.printResult(err, map[string]string{"context": a.context, "tenant_id": a.tenant},
 				"logged in to tenant %s of context %s; `felix whoami` shows your identity\n", a.tenant, a.context)
 		})
 	cmd.Example = "  felix login --issuer https://id.example.org/realms/staff --client-id felix-cli\n" +
 		"  felix login                      # reuse the previous provider\n  felix login --key-file shop.key"
-	cmd.Flags().StringVar(&asked.Issuer, "issuer", "", "URL of the identity provider")
-	cmd.Flags().StringVar(&asked.ClientID, "client-id", "", "ID of a public OAuth client that allows the device flow")
-	cmd.Flags().StringVar(&asked.Scopes, "scopes", "", "space-separated OAuth scopes to request (default \"openid\")")
+	cmd.Flags().StringVar(&requested.Issuer, "issuer", "", "URL of the identity provider")
+	cmd.Flags().StringVar(&requested.ClientID, "client-id", "", "ID of a public OAuth client that allows the device flow")
+	cmd.Flags().StringVar(&requested.Scopes, "scopes", "", "space-separated OAuth scopes to request (default \"openid\")")
 	return cmd
 }
 
@@ -151,32 +151,32 @@ func (a *app) logIn(cmd *cobra.Command, l *login) error {
 	l.Issuer, l.ClientID = cmp.Or(l.Issuer, last.Issuer), cmp.Or(l.ClientID, last.ClientID)
 	l.Scopes = cmp.Or(l.Scopes, last.Scopes, "openid")
 	if l.Issuer == "" || l.ClientID == "" {
-		return usage(cmd, "specify either --issuer and --client-id, or --key-file")
+		return usageError(cmd, "specify either --issuer and --client-id, or --key-file")
 	}
-	if err := a.adminClient(cmd, writes).err; err != nil {
+	if err := a.adminClient(cmd, writeAccess).err; err != nil {
 		return err
 	}
 	given, err := a.deviceFlow(cmd.Context(), l)
 	if err != nil {
-		return &problem{
+		return &userError{
 			exitDenied, "the identity provider did not issue a token", err.Error(),
 			"check that --issuer and --client-id name a public client that allows the device flow",
 		}
 	}
 	// Depending on the provider, the broker accepts either the access token or the ID token, so try
 	// both.
-	tokens, err := a.getTokens(cmd.Context(), a.tenant, "exchange", given.AccessToken, nil)
+	tokens, err := a.requestTokens(cmd.Context(), a.tenant, "exchange", given.AccessToken, nil)
 	if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusUnauthorized {
 		if id, _ := given.Extra("id_token").(string); id != "" {
-			tokens, err = a.getTokens(cmd.Context(), a.tenant, "exchange", id, nil)
+			tokens, err = a.requestTokens(cmd.Context(), a.tenant, "exchange", id, nil)
 		}
 	}
 	if r, ok := errors.AsType[*api.Error](err); ok {
-		p := rejectionProblem(r, "the broker rejected the provider's token")
-		p.next = "send the line above to an administrator, then retry"
+		p := rejectionError(r, "the broker rejected the provider's token")
+		p.hint = "send the line above to an administrator, then retry"
 		return p
 	}
-	l.take(api.AudienceBroker, tokens)
+	l.storeTokens(api.AudienceBroker, tokens)
 	a.token, a.keyFile = "", ""
 	a.login.Store(l)
 	return err
@@ -190,8 +190,8 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 		Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true},
 	}
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, web)
-	where := strings.TrimSuffix(l.Issuer, "/") + "/.well-known/openid-configuration"
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, where, nil)
+	discoveryURL := strings.TrimSuffix(l.Issuer, "/") + "/.well-known/openid-configuration"
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, discoveryURL, nil)
 	if err := cmp.Or(rbac.CheckURL(l.Issuer), err); err != nil {
 		return nil, err
 	}
@@ -205,7 +205,7 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 		Token  string `json:"token_endpoint"`
 	}
 	if json.NewDecoder(io.LimitReader(response.Body, maxDiscoveryBytes)).Decode(&document) != nil || document.Device == "" {
-		return nil, fmt.Errorf("%s (%s) has no device_authorization_endpoint", where, response.Status)
+		return nil, fmt.Errorf("%s (%s) has no device_authorization_endpoint", discoveryURL, response.Status)
 	}
 	if err := cmp.Or(rbac.CheckURL(document.Device), rbac.CheckURL(document.Token)); err != nil {
 		return nil, err
@@ -223,11 +223,11 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 }
 
 func (a *app) whoamiCommand() *cobra.Command {
-	return verb("whoami", "Show your identity and permissions", 0,
+	return simpleCommand("whoami", "Show your identity and permissions", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			var who api.Caller
-			err := a.askAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
-			return a.report(err, who, "%s", callerText(&who))
+			err := a.callAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
+			return a.printResult(err, who, "%s", callerText(&who))
 		})
 }
 
@@ -239,7 +239,7 @@ func callerText(who *api.Caller) string {
 	for _, group := range who.Groups {
 		line("group", group)
 	}
-	line("expires", endText(who.ExpiresAt))
+	line("expires", expiryText(who.ExpiresAt))
 	for _, r := range who.Rules {
 		line("permission", fmt.Sprintf("%s on %s, as %s", r.Action, r.Object, cmp.Or(r.Subject, "anonymous")))
 	}

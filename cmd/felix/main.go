@@ -29,45 +29,45 @@ func main() {
 	// Catching SIGPIPE turns a closed pipe into a write error. Ignoring it would do the same, but child
 	// processes would inherit that.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
-	os.Exit(run(ctx, surroundings{
+	os.Exit(run(ctx, processEnv{
 		args: os.Args[1:], environ: os.Environ(), stdin: os.Stdin, stdout: os.Stdout, stderr: os.Stderr,
-		terminal: isTerminal(os.Stdin) && isTerminal(os.Stderr),
-		restart:  affinity.RestartWithTimerSlack,
+		interactive:           isTerminal(os.Stdin) && isTerminal(os.Stderr),
+		restartWithTimerSlack: affinity.RestartWithTimerSlack,
 	}))
 }
 
 // A processEnv holds the arguments, environment and standard streams of the process. Tests
 // substitute their own.
-type surroundings struct {
+type processEnv struct {
 	args, environ  []string
 	stdin          io.Reader
 	stdout, stderr io.Writer
-	terminal       bool // stdin and stderr are terminals, so prompts are possible
+	interactive    bool // stdin and stderr are terminals, so prompts are possible
 	// affinity.RestartWithTimerSlack outside tests
-	restart    func(timerSlack time.Duration) error
-	systemRoot string // prefix for /proc, /sys and /etc; set only in tests
+	restartWithTimerSlack func(timerSlack time.Duration) error
+	systemRoot            string // prefix for /proc, /sys and /etc; set only in tests
 }
 
 // An app holds the state of one invocation: the process environment and the global flags.
 type app struct {
-	surroundings
+	processEnv
 	context, server, admin, ca, transport, tenant, namespace, token, keyFile, output string
 
-	root  *cobra.Command
-	which sync.Once             // reports once which of several local brokers was chosen
-	login atomic.Pointer[login] // the context's login, if that is the credential in use
-	over  client.Transport      // parsed value of --transport
+	root             *cobra.Command
+	brokerNoticeOnce sync.Once             // reports once which of several local brokers was chosen
+	login            atomic.Pointer[login] // the context's login, if that is the credential in use
+	clientTransport  client.Transport      // parsed value of --transport
 
 	// allowClosedPipe is set by commands that print until they are stopped. They exit normally if
 	// the reader closes the pipe.
-	readerMayLeave bool
+	allowClosedPipe bool
 }
 
 // run executes the command line and returns the exit code.
-func run(ctx context.Context, s surroundings) int {
+func run(ctx context.Context, s processEnv) int {
 	stdout := &checkedWriter{w: s.stdout}
 	s.stdout = stdout
-	a := &app{surroundings: s}
+	a := &app{processEnv: s}
 	root := a.rootCommand()
 	root.SetArgs(s.args)
 	root.SetIn(s.stdin)
@@ -75,30 +75,30 @@ func run(ctx context.Context, s surroundings) int {
 	root.SetErr(s.stderr)
 	cmd, err := root.ExecuteContextC(ctx)
 	if writeErr := stdout.firstError(); writeErr != nil && (err == nil || errors.Is(err, writeErr)) {
-		if a.readerMayLeave && isClosedPipe(writeErr) {
+		if a.allowClosedPipe && isClosedPipe(writeErr) {
 			return exitOK
 		}
-		err = outputProblem(writeErr)
+		err = outputError(writeErr)
 	}
 	if err == nil {
 		return exitOK
 	}
 	p := explain(ctx, err, cmd)
-	p.next = a.aimed(cmd, p.next)
+	p.hint = a.addGlobalFlags(cmd, p.hint)
 	p.print(s.stderr)
-	return p.code
+	return p.exitCode
 }
 
 // A globalFlag is a flag that every command accepts. If the flag is absent, the first variable in
 // env that is set provides its value.
-type global struct {
+type globalFlag struct {
 	name, short, help string
 	env               []string
 	field             *string
 }
 
-func (a *app) globals() []global {
-	return []global{
+func (a *app) globalFlags() []globalFlag {
+	return []globalFlag{
 		{"context", "", "saved context to use instead of the current context", []string{"FELIX_CLI_CONTEXT"}, &a.context},
 		{"server", "", "broker address as HOST:PORT, or a comma-separated list for a cluster",
 			[]string{"FELIX_SERVER", "FELIX_BROKERS"}, &a.server},
@@ -132,23 +132,23 @@ func (a *app) rootCommand() *cobra.Command {
 	root.SetVersionTemplate("felix {{.Version}}\n")
 	root.SetFlagErrorFunc(flagError)
 	root.CompletionOptions.HiddenDefaultCmd = true
-	globals := a.globals()
+	globals := a.globalFlags()
 	for _, g := range globals {
 		root.PersistentFlags().StringVarP(g.field, g.name, g.short, "", g.help+" ("+g.env[0]+")")
 	}
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		for _, g := range globals {
 			if !cmd.Flags().Changed(g.name) {
-				*g.field = a.lookup(g.env)
+				*g.field = a.lookupEnv(g.env)
 			}
 		}
-		err := a.settleIdentity(cmd)
+		err := a.resolveIdentity(cmd)
 		if err != nil {
 			return err
 		}
-		a.over, err = client.ParseTransport(cmp.Or(a.transport, "auto"))
+		a.clientTransport, err = client.ParseTransport(cmp.Or(a.transport, "auto"))
 		if err != nil {
-			return usage(cmd, err.Error())
+			return usageError(cmd, err.Error())
 		}
 		return a.chooseOutput(cmd)
 	}
@@ -167,7 +167,7 @@ func (a *app) rootCommand() *cobra.Command {
 
 // resolveIdentity determines the broker, credential and tenant. The order of precedence is flags,
 // environment variables, the tenant named in the token, and the saved context.
-func (a *app) settleIdentity(cmd *cobra.Command) error {
+func (a *app) resolveIdentity(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("token") {
 		a.keyFile = ""
 	}
@@ -178,9 +178,9 @@ func (a *app) settleIdentity(cmd *cobra.Command) error {
 	a.tenant = cmp.Or(a.tenant, api.TenantOf(token))
 	// These commands need no broker or start their own. They ignore the current context, so that a
 	// benchmark never loads a production broker by accident.
-	alone := []string{"context", "wal", "version", "explain", "demo", "bench", demoWorkerName, benchBrokerName}
+	contextFree := []string{"context", "wal", "version", "explain", "demo", "bench", demoWorkerName, benchBrokerName}
 	path := strings.Fields(cmd.CommandPath())
-	if len(path) > 1 && !slices.Contains(alone, path[1]) || cmd.Flags().Changed("context") {
+	if len(path) > 1 && !slices.Contains(contextFree, path[1]) || cmd.Flags().Changed("context") {
 		err = a.applyContext()
 	}
 	a.tenant, a.namespace = cmp.Or(a.tenant, broker.DefaultName), cmp.Or(a.namespace, broker.DefaultName)
@@ -189,7 +189,7 @@ func (a *app) settleIdentity(cmd *cobra.Command) error {
 
 // lookupEnv returns the value of the first of the named environment variables that is set and not
 // blank.
-func (a *app) lookup(names []string) string {
+func (a *app) lookupEnv(names []string) string {
 	for _, name := range names {
 		for _, entry := range a.environ {
 			if value, ok := strings.CutPrefix(entry, name+"="); ok && strings.TrimSpace(value) != "" {
@@ -202,29 +202,29 @@ func (a *app) lookup(names []string) string {
 
 // outputsAnnotation is the key of the command annotation that lists the supported output formats,
 // the default first.
-const outputs = "outputs"
+const outputsAnnotation = "outputs"
 
 // chooseOutput validates --output against the formats that cmd supports. An unsupported format in
 // FELIX_OUTPUT falls back to the command's default, because the variable applies to all commands.
 func (a *app) chooseOutput(cmd *cobra.Command) error {
-	can := strings.Fields(cmd.Annotations[outputs])
-	if len(can) == 0 || slices.Contains(can, a.output) {
+	supported := strings.Fields(cmd.Annotations[outputsAnnotation])
+	if len(supported) == 0 || slices.Contains(supported, a.output) {
 		return nil
 	}
 	if cmd.Flags().Changed("output") {
-		return usage(cmd, fmt.Sprintf("invalid --output %q; use one of %s", a.output, strings.Join(can, ", ")))
+		return usageError(cmd, fmt.Sprintf("invalid --output %q; use one of %s", a.output, strings.Join(supported, ", ")))
 	}
-	a.output = can[0]
+	a.output = supported[0]
 	return nil
 }
 
 // parentCommand returns a command that only groups subcommands.
-func group(use, short string, below ...*cobra.Command) *cobra.Command {
+func parentCommand(use, short string, subcommands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: use, Short: short, Args: unknownCommand,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	cmd.AddCommand(below...)
+	cmd.AddCommand(subcommands...)
 	return cmd
 }
 
@@ -234,20 +234,20 @@ func unknownCommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
 	}
-	p := usage(cmd, fmt.Sprintf("unknown command %q", args[0]))
+	p := usageError(cmd, fmt.Sprintf("unknown command %q", args[0]))
 	cmd.SuggestionsMinimumDistance = 2
 	if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
-		p.next = "`" + cmd.CommandPath() + " " + near[0] + " --help`"
+		p.hint = "`" + cmd.CommandPath() + " " + near[0] + " --help`"
 	}
 	return p
 }
 
 // withArgs returns a validator for the number of arguments. A negative maxArgs means no limit.
 // names describes the expected arguments in the error message.
-func withArgs(least, most int, names string) cobra.PositionalArgs {
+func withArgs(minArgs, maxArgs int, names string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
-		if len(args) < least || most >= 0 && len(args) > most {
-			return usage(cmd, fmt.Sprintf("expected %s, but got %s", names, count(len(args), "argument")))
+		if len(args) < minArgs || maxArgs >= 0 && len(args) > maxArgs {
+			return usageError(cmd, fmt.Sprintf("expected %s, but got %s", names, pluralize(len(args), "argument")))
 		}
 		return nil
 	}
@@ -258,7 +258,7 @@ func (a *app) versionCommand() *cobra.Command {
 		Use:         "version",
 		Short:       "Print the version",
 		Args:        withArgs(0, 0, "no arguments"),
-		Annotations: map[string]string{outputs: "table json yaml"},
+		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
 		RunE: func(*cobra.Command, []string) error {
 			return a.print(struct {
 				Version string `json:"version"`

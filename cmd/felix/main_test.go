@@ -25,10 +25,10 @@ import (
 var update = flag.Bool("update", false, "rewrite the golden files")
 
 // testTimeout limits every wait in these tests.
-const patience = 60 * time.Second
+const testTimeout = 60 * time.Second
 
 func TestMain(m *testing.M) {
-	if os.Args[0] == inTerminal || len(os.Args) > 1 && (os.Args[1] == benchBrokerName || os.Args[1] == demoWorkerName) {
+	if os.Args[0] == felixArgv0 || len(os.Args) > 1 && (os.Args[1] == benchBrokerName || os.Args[1] == demoWorkerName) {
 		// a test started this binary as the felix command, a bench broker or a demo worker
 		main()
 		return
@@ -46,18 +46,18 @@ func TestMain(m *testing.M) {
 }
 
 // A syncBuffer collects a command's output. It is safe for concurrent use.
-type output struct {
+type syncBuffer struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
 }
 
-func (o *output) Write(p []byte) (int, error) {
+func (o *syncBuffer) Write(p []byte) (int, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.buf.Write(p)
 }
 
-func (o *output) String() string {
+func (o *syncBuffer) String() string {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.buf.String()
@@ -91,18 +91,18 @@ func newFixture(t *testing.T, config broker.Config) *fixture {
 }
 
 // runCommand runs a command to completion.
-func call(ctx context.Context, environ []string, stdin string, args ...string) (code int, stdout, stderr string) {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+func runCommand(ctx context.Context, environ []string, stdin string, args ...string) (code int, stdout, stderr string) {
+	ctx, cancel := context.WithTimeout(ctx, testTimeout)
 	defer cancel()
-	var out, errs output
-	code = run(ctx, surroundings{args: args, environ: environ, stdin: strings.NewReader(stdin), stdout: &out, stderr: &errs})
+	var out, errs syncBuffer
+	code = run(ctx, processEnv{args: args, environ: environ, stdin: strings.NewReader(stdin), stdout: &out, stderr: &errs})
 	return code, out.String(), errs.String()
 }
 
 // mustRun runs a command that must succeed and returns its standard output.
-func (f *fixture) ok(stdin string, args ...string) string {
+func (f *fixture) mustRun(stdin string, args ...string) string {
 	f.t.Helper()
-	code, stdout, stderr := call(f.t.Context(), f.environ, stdin, args...)
+	code, stdout, stderr := runCommand(f.t.Context(), f.environ, stdin, args...)
 	if code != exitOK || stderr != "" && !strings.HasPrefix(stderr, "felix: created stream ") {
 		f.t.Errorf("felix %s: exit code %d\n%s%s", strings.Join(args, " "), code, stdout, stderr)
 	}
@@ -110,12 +110,12 @@ func (f *fixture) ok(stdin string, args ...string) string {
 }
 
 // maskAddresses replaces the broker's addresses in text with ADDR and ADMIN.
-func (f *fixture) anonymous(text string) string {
+func (f *fixture) maskAddresses(text string) string {
 	return strings.NewReplacer(f.broker.Addr().String(), "ADDR", f.broker.AdminAddr().String(), "ADMIN").Replace(text)
 }
 
 // checkGolden compares text with a file in testdata.
-func golden(t *testing.T, name, text string) {
+func checkGolden(t *testing.T, name, text string) {
 	t.Helper()
 	file := filepath.Join("testdata", name)
 	if *update {
@@ -134,11 +134,11 @@ func golden(t *testing.T, name, text string) {
 
 // TestStreamScenario runs stream, pub and sub commands and compares their output with a golden
 // file.
-func TestGolden(t *testing.T) {
+func TestStreamScenario(t *testing.T) {
 	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
 	var text strings.Builder
 	step := func(stdin string, args ...string) {
-		text.WriteString("$ felix " + strings.Join(args, " ") + "\n" + f.ok(stdin, args...))
+		text.WriteString("$ felix " + strings.Join(args, " ") + "\n" + f.mustRun(stdin, args...))
 	}
 	step("", "stream", "create", "orders")
 	step("", "stream", "create", "orders")
@@ -177,18 +177,18 @@ func TestGolden(t *testing.T) {
 	step("", "stream", "rm", "events", "-y", "-o", "json")
 	step("", "stream", "purge", "orders", "--yes")
 	step("", "stream", "ls")
-	golden(t, "streams.txt", f.anonymous(text.String()))
+	checkGolden(t, "streams.txt", f.maskAddresses(text.String()))
 }
 
 // TestJSONOutputOfBinaryPayload checks that a payload that is not UTF-8 is printed in base64.
-func TestJSONOfBytes(t *testing.T) {
+func TestJSONOutputOfBinaryPayload(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "pub", "orders", "text <&> ü", "\xff\x00", "")
+	f.mustRun("", "pub", "orders", "text <&> ü", "\xff\x00", "")
 	const want = `{"stream":"orders","shard":0,"offset":0,"payload":"text <&> ü"}
 {"stream":"orders","shard":0,"offset":1,"payload_base64":"/wA="}
 {"stream":"orders","shard":0,"offset":2,"payload":""}
 `
-	if got := f.ok("", "sub", "orders", "--from", "earliest", "--count", "3", "-o", "json"); got != want {
+	if got := f.mustRun("", "sub", "orders", "--from", "earliest", "--count", "3", "-o", "json"); got != want {
 		t.Errorf("got\n%s\nwant\n%s", got, want)
 	}
 }
@@ -201,40 +201,40 @@ func TestListReadsEveryPage(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	if got := strings.Count(f.ok("", "stream", "ls", "--no-headers"), "\n"); got != streams {
+	if got := strings.Count(f.mustRun("", "stream", "ls", "--no-headers"), "\n"); got != streams {
 		t.Errorf("%d streams are listed, want %d", got, streams)
 	}
 }
 
-func TestEmptyListSaysHowToCreateOne(t *testing.T) {
+func TestEmptyListSuggestsCreate(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	code, stdout, stderr := call(t.Context(), f.environ, "", "stream", "ls")
+	code, stdout, stderr := runCommand(t.Context(), f.environ, "", "stream", "ls")
 	if code != exitOK || stdout != "" || !strings.Contains(stderr, "`felix stream create orders --shards 8`") {
 		t.Errorf("exit code %d, %q, %q", code, stdout, stderr)
 	}
-	if got := f.ok("", "stream", "ls", "-o", "json"); got != "[]\n" {
+	if got := f.mustRun("", "stream", "ls", "-o", "json"); got != "[]\n" {
 		t.Errorf("JSON of an empty list: %q", got)
 	}
-	if got := f.ok("", "stream", "ls", "-o", "csv"); !strings.HasPrefix(got, "stream,kind,shards,") || strings.Count(got, "\n") != 1 {
+	if got := f.mustRun("", "stream", "ls", "-o", "csv"); !strings.HasPrefix(got, "stream,kind,shards,") || strings.Count(got, "\n") != 1 {
 		t.Errorf("CSV of an empty list: %q", got)
 	}
 }
 
-func TestCreateMakesTheNamespace(t *testing.T) {
+func TestStreamCreateCreatesNamespace(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	args := []string{"--tenant", "t1", "--namespace", "n1"}
-	code, stdout, stderr := call(t.Context(), f.environ, "", append(args, "stream", "create", "s")...)
+	code, stdout, stderr := runCommand(t.Context(), f.environ, "", append(args, "stream", "create", "s")...)
 	if code != exitOK || !strings.HasPrefix(stdout, "created stream s") || stderr != "felix: created namespace n1 of tenant t1\n" {
 		t.Errorf("exit code %d, %q, %q", code, stdout, stderr)
 	}
-	if got := f.ok("", append(args, "stream", "create", "s2")...); !strings.HasPrefix(got, "created stream s2") {
+	if got := f.mustRun("", append(args, "stream", "create", "s2")...); !strings.HasPrefix(got, "created stream s2") {
 		t.Errorf("%q", got)
 	}
 }
 
 // TestFindsLocalBroker checks that the discovery file is used, and that the environment and flags
 // override it.
-func TestFindsTheDevelopmentBroker(t *testing.T) {
+func TestFindsLocalBroker(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	local, other := newFixture(t, broker.Config{}), newFixture(t, broker.Config{})
 	remove, err := broker.WriteContext(local.broker.ReadyInfo())
@@ -254,28 +254,28 @@ func TestFindsTheDevelopmentBroker(t *testing.T) {
 		{[]string{"FELIX_BROKERS=" + other.broker.Addr().String() + ",10.0.0.1:1", "FELIX_CA_FILE=" + other.broker.CAFile()}, nil, 3, 2},
 		{other.environ, []string{"--server", local.broker.Addr().String(), "--ca", local.broker.CAFile()}, 4, 2},
 	} {
-		if code, _, stderr := call(t.Context(), test.environ, "", append(test.args, "pub", "orders", "x")...); code != exitOK {
+		if code, _, stderr := runCommand(t.Context(), test.environ, "", append(test.args, "pub", "orders", "x")...); code != exitOK {
 			t.Errorf("%d: exit code %d\n%s", i, code, stderr)
 		}
 		if published(local) != test.local || published(other) != test.other {
 			t.Errorf("%d: %d and %d published, want %d and %d", i, published(local), published(other), test.local, test.other)
 		}
 	}
-	if code, stdout, stderr := call(t.Context(), nil, "", "stream", "ls", "--no-headers"); code != exitOK || !strings.HasPrefix(stdout, "orders ") {
+	if code, stdout, stderr := runCommand(t.Context(), nil, "", "stream", "ls", "--no-headers"); code != exitOK || !strings.HasPrefix(stdout, "orders ") {
 		t.Errorf("stream ls: exit code %d, %q, %q", code, stdout, stderr)
 	}
 }
 
 // TestSeveralLocalBrokers runs two brokers. A writing command must select a broker by its client or
 // admin address, and a reading command reports which broker it chose.
-func TestSeveralDevelopmentBrokers(t *testing.T) {
+func TestSeveralLocalBrokers(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	first, last := newFixture(t, broker.Config{}), newFixture(t, broker.Config{})
 	for i, f := range []*fixture{first, last} {
-		note := f.broker.ReadyInfo()
+		ready := f.broker.ReadyInfo()
 		// discovery files are per running process
-		note.PID = []int{os.Getpid(), os.Getppid()}[i]
-		remove, err := broker.WriteContext(note)
+		ready.PID = []int{os.Getpid(), os.Getppid()}[i]
+		remove, err := broker.WriteContext(ready)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -283,7 +283,7 @@ func TestSeveralDevelopmentBrokers(t *testing.T) {
 	}
 	one, two := first.broker.Addr().String(), last.broker.Addr().String()
 	for _, args := range []string{"pub orders x", "sub orders", "stream create orders", "stream set orders --fsync none", "stream rm orders --yes", "bench pub --stream orders"} {
-		code, stdout, stderr := call(t.Context(), nil, "", strings.Fields(args)...)
+		code, stdout, stderr := runCommand(t.Context(), nil, "", strings.Fields(args)...)
 		want := "felix: several local brokers are running\n" +
 			"  why:  --server is not set, and your brokers listen at " + two + ", " + one + "\n" +
 			"  next: select a broker, for example with `--server " + two + "`\n"
@@ -292,22 +292,22 @@ func TestSeveralDevelopmentBrokers(t *testing.T) {
 		}
 	}
 	for _, named := range [][]string{{"--server", one}, {"--admin", first.broker.AdminAddr().String()}} {
-		code, stdout, stderr := call(t.Context(), nil, "", append(named, "pub", "orders", "x")...)
+		code, stdout, stderr := runCommand(t.Context(), nil, "", append(named, "pub", "orders", "x")...)
 		if code != exitOK || !strings.HasPrefix(stdout, "published 1 record (1 B) to orders at "+one+", ") {
 			t.Errorf("%v: exit code %d\n%s%s", named, code, stdout, stderr)
 		}
 	}
-	if code, stdout, stderr := call(t.Context(), nil, "", "--server", one, "stream", "rm", "orders", "--yes"); code != exitOK || stdout != "removed stream orders at "+one+"\n" {
+	if code, stdout, stderr := runCommand(t.Context(), nil, "", "--server", one, "stream", "rm", "orders", "--yes"); code != exitOK || stdout != "removed stream orders at "+one+"\n" {
 		t.Errorf("exit code %d\n%s%s", code, stdout, stderr)
 	}
-	code, _, stderr := call(t.Context(), nil, "", "stream", "ls")
+	code, _, stderr := runCommand(t.Context(), nil, "", "stream", "ls")
 	if code != exitOK || !strings.HasPrefix(stderr, "felix: using the most recently started broker at "+two+"; ") || !strings.Contains(stderr, "others run at "+one+"\n") {
 		t.Errorf("exit code %d\n%s", code, stderr)
 	}
 }
 
 // matchesPattern reports whether text matches pattern, in which * matches any text within a line.
-func like(pattern, text string) bool {
+func matchesPattern(pattern, text string) bool {
 	want, got := strings.Split(pattern, "\n"), strings.Split(text, "\n")
 	return slices.EqualFunc(want, got, func(pattern, line string) bool {
 		parts := strings.Split(pattern, "*")
@@ -325,20 +325,20 @@ func like(pattern, text string) bool {
 	})
 }
 
-func TestNoGoErrorReachesAPerson(t *testing.T) {
+func TestExplainHidesRawGoErrors(t *testing.T) {
 	p := explain(t.Context(), &client.Error{
 		Op: "publish", Stream: "s", Retry: client.RetryRetry, Err: &net.OpError{Op: "dial", Net: "udp", Err: os.NewSyscallError("sendmsg", os.ErrPermission)},
 	}, (&app{}).rootCommand())
-	if p.code != exitUnavailable || strings.Contains(p.why, "sendmsg") || strings.Contains(p.why, "client:") {
+	if p.exitCode != exitUnavailable || strings.Contains(p.cause, "sendmsg") || strings.Contains(p.cause, "client:") {
 		t.Errorf("%+v", p)
 	}
 	cancelled, cancel := context.WithCancel(t.Context())
 	cancel()
-	if p := explain(cancelled, errors.New("x"), (&app{}).rootCommand()); p.what != "interrupted" || p.code != exitFailure {
+	if p := explain(cancelled, errors.New("x"), (&app{}).rootCommand()); p.summary != "interrupted" || p.exitCode != exitFailure {
 		t.Errorf("%+v", p)
 	}
 	lost := &client.CursorError{Op: "subscribe", Stream: "s", Requested: 5, Available: record.GenerationOffsets}
-	if p := explain(t.Context(), lost, (&app{}).rootCommand()); !strings.Contains(p.why, "has lost the log of shard 0") {
+	if p := explain(t.Context(), lost, (&app{}).rootCommand()); !strings.Contains(p.cause, "has lost the log of shard 0") {
 		t.Errorf("%+v", p)
 	}
 	if text := oneLine("a\nb\x1b[31m"); strings.ContainsAny(text, "\n\x1b") {
@@ -349,45 +349,45 @@ func TestNoGoErrorReachesAPerson(t *testing.T) {
 func TestVersion(t *testing.T) {
 	f := &fixture{t: t}
 	for _, word := range []string{"version", "--version"} {
-		if got := f.ok("", word); got != "felix "+broker.Version()+"\n" {
+		if got := f.mustRun("", word); got != "felix "+broker.Version()+"\n" {
 			t.Errorf("%s: %q", word, got)
 		}
 	}
-	var answer map[string]string
-	if err := json.Unmarshal([]byte(f.ok("", "version", "-o", "json")), &answer); err != nil || answer["version"] != broker.Version() {
-		t.Errorf("%v, %v", answer, err)
+	var response map[string]string
+	if err := json.Unmarshal([]byte(f.mustRun("", "version", "-o", "json")), &response); err != nil || response["version"] != broker.Version() {
+		t.Errorf("%v, %v", response, err)
 	}
 	// An unsupported format in FELIX_OUTPUT is not an error.
 	f.environ = []string{"FELIX_OUTPUT=raw"}
-	if got := f.ok("", "version"); !strings.HasPrefix(got, "felix ") {
+	if got := f.mustRun("", "version"); !strings.HasPrefix(got, "felix ") {
 		t.Errorf("%q", got)
 	}
 }
 
 func TestCompletion(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "stream", "create", "orders")
-	if code, got, _ := call(t.Context(), f.environ, "", "__completeNoDesc", "sub", ""); code != exitOK || !strings.HasPrefix(got, "orders\n") {
+	f.mustRun("", "stream", "create", "orders")
+	if code, got, _ := runCommand(t.Context(), f.environ, "", "__completeNoDesc", "sub", ""); code != exitOK || !strings.HasPrefix(got, "orders\n") {
 		t.Errorf("exit code %d, %q", code, got)
 	}
-	if code, got, _ := call(t.Context(), nil, "", "__completeNoDesc", "sub", ""); code != exitOK || strings.Contains(got, "orders") {
+	if code, got, _ := runCommand(t.Context(), nil, "", "__completeNoDesc", "sub", ""); code != exitOK || strings.Contains(got, "orders") {
 		t.Errorf("without a broker: exit code %d, %q", code, got)
 	}
 }
 
 // TestStreamContents checks the record counts that ls, info, trim and purge print.
-func TestStreamHolds(t *testing.T) {
+func TestStreamContents(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "pub", "orders", "a", "b", "c")
+	f.mustRun("", "pub", "orders", "a", "b", "c")
 	words := func(text string) string { return strings.Join(strings.Fields(text), " ") }
-	if got := words(f.ok("", "stream", "ls", "--no-headers")); !strings.HasPrefix(got, "orders 1 3 ") {
+	if got := words(f.mustRun("", "stream", "ls", "--no-headers")); !strings.HasPrefix(got, "orders 1 3 ") {
 		t.Errorf("ls: %s", got)
 	}
-	if got := words(f.ok("", "stream", "info", "orders")); !strings.Contains(got, " OLDEST NEWEST 0 3 ") || !strings.Contains(got, " B 0 2 20") {
+	if got := words(f.mustRun("", "stream", "info", "orders")); !strings.Contains(got, " OLDEST NEWEST 0 3 ") || !strings.Contains(got, " B 0 2 20") {
 		t.Errorf("info: %s", got)
 	}
 	for _, step := range [][2]string{{"trim orders --before 1h", "3"}, {"trim orders --before 2 --shard 0", "1"}, {"purge orders --yes", "0"}} {
-		if got := f.ok("", append([]string{"stream"}, strings.Fields(step[0])...)...); !strings.Contains(got, "; records left: "+step[1]+" (") {
+		if got := f.mustRun("", append([]string{"stream"}, strings.Fields(step[0])...)...); !strings.Contains(got, "; records left: "+step[1]+" (") {
 			t.Errorf("%s: %s", step[0], got)
 		}
 	}

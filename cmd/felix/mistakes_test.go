@@ -155,7 +155,7 @@ var rawError = regexp.MustCompile(`\b(dial|read|write|listen) (tcp|udp)|\b(open|
 	`[Uu]nmarshal|\bEOF\b|context (deadline|canceled)|%!|<nil>|0x[0-9a-f]{4}|\b(client|felix|wal|udp|netio|core|catalog): [a-z]+: |CRYPTO_ERROR|sendmsg`)
 
 var (
-	advice      = regexp.MustCompile("`([^`]+)`")
+	hintPattern = regexp.MustCompile("`([^`]+)`")
 	unmarked    = regexp.MustCompile(`\bfelix (pub|sub|stream|wal|bench|demo|version|subscription|group|consume|cache|counter)\b|\bfelixd (-|config)`)
 	placeholder = regexp.MustCompile(`\b[A-Z]{4,}(:[A-Z]+)?\b`)
 )
@@ -163,7 +163,7 @@ var (
 // TestErrorMessagesAndHints runs the failing commands and compares their output with
 // testdata/mistakes.txt. It then follows every hint in backquotes: a command is run as it is, and
 // flags are appended to the failed command.
-func TestProvokedErrors(t *testing.T) {
+func TestErrorMessagesAndHints(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	f := newFixture(t, broker.Config{
 		AutoCreate: broker.Off, Limits: broker.Limits{FrameBytes: 64 << 10},
@@ -175,7 +175,7 @@ func TestProvokedErrors(t *testing.T) {
 		"stream create unused", "stream create removed", "stream rm removed --yes", "stream create trimmed", "pub trimmed a b", "stream trim trimmed --before 1",
 		"cache create sessions", "group create orders mail",
 	} {
-		f.ok("", strings.Fields(command)...)
+		f.mustRun("", strings.Fields(command)...)
 	}
 	page := &http.Server{Handler: http.NotFoundHandler()}
 	pageListener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -213,24 +213,24 @@ func TestProvokedErrors(t *testing.T) {
 			environ = f.environ
 		}
 		for i, b := range []*broker.Broker{f.broker, other.broker}[:group.brokers] {
-			note := b.ReadyInfo()
+			ready := b.ReadyInfo()
 			// discovery files are per running process
-			note.PID = []int{os.Getpid(), os.Getppid()}[i]
-			remove, err := broker.WriteContext(note)
+			ready.PID = []int{os.Getpid(), os.Getppid()}[i]
+			remove, err := broker.WriteContext(ready)
 			if err != nil {
 				t.Fatal(err)
 			}
 			defer remove()
 		}
 		// paste runs a command line and returns its output with the table's addresses and paths.
-		paste := func(line, typed string, terminal bool) (code int, answer string) {
-			words := split(t, toTest.Replace(line))
-			var stdout, stderr output
+		paste := func(line, typed string, terminal bool) (code int, printed string) {
+			words := shellSplit(t, toTest.Replace(line))
+			var stdout, stderr syncBuffer
 			switch words[0] {
 			case "felix":
-				ctx, cancel := context.WithTimeout(t.Context(), patience)
+				ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 				defer cancel()
-				code = run(ctx, surroundings{args: words[1:], environ: environ, stdin: strings.NewReader(typed), stdout: &stdout, stderr: &stderr, terminal: terminal})
+				code = run(ctx, processEnv{args: words[1:], environ: environ, stdin: strings.NewReader(typed), stdout: &stdout, stderr: &stderr, interactive: terminal})
 			case "curl":
 				code = curl(t, &stdout, words[1:])
 			case "felixd":
@@ -249,19 +249,19 @@ func TestProvokedErrors(t *testing.T) {
 		follow := map[string]string{}
 		var order []string
 		for _, line := range group.commands {
-			code, answer := paste(line, "n\n", group.terminal)
-			fmt.Fprintf(&text, "\n$ %s\n%s[%d]\n", line, answer, code)
-			if raw := rawError.FindString(answer); raw != "" || code == exitOK {
-				t.Errorf("%s: exit code %d, raw Go error %q:\n%s", line, code, raw, answer)
+			code, printed := paste(line, "n\n", group.terminal)
+			fmt.Fprintf(&text, "\n$ %s\n%s[%d]\n", line, printed, code)
+			if raw := rawError.FindString(printed); raw != "" || code == exitOK {
+				t.Errorf("%s: exit code %d, raw Go error %q:\n%s", line, code, raw, printed)
 			}
-			prose := advice.ReplaceAllString(answer, "")
+			prose := hintPattern.ReplaceAllString(printed, "")
 			if command := unmarked.FindString(prose); command != "" {
-				t.Errorf("%s: %q is a command outside of backquotes:\n%s", line, command, answer)
+				t.Errorf("%s: %q is a command outside of backquotes:\n%s", line, command, printed)
 			}
-			for _, quoted := range advice.FindAllStringSubmatch(answer, -1) {
+			for _, quoted := range hintPattern.FindAllStringSubmatch(printed, -1) {
 				for _, word := range placeholder.FindAllString(quoted[1], -1) {
 					if !strings.Contains(prose, word) {
-						t.Errorf("%s: placeholder %s is not explained:\n%s", line, word, answer)
+						t.Errorf("%s: placeholder %s is not explained:\n%s", line, word, printed)
 					}
 				}
 				command := filled.Replace(quoted[1])
@@ -272,22 +272,22 @@ func TestProvokedErrors(t *testing.T) {
 					command += " --until-end" // otherwise it would wait for records
 				}
 				if follow[command] == "" {
-					follow[command], order = answer, append(order, command)
+					follow[command], order = printed, append(order, command)
 				}
 			}
 		}
 		for _, command := range order {
-			if code, answer := paste(command, "unused\n", true); code != exitOK {
-				t.Errorf("the hint %s exited with %d:\n%sIt was suggested by:\n%s", command, code, answer, follow[command])
+			if code, printed := paste(command, "unused\n", true); code != exitOK {
+				t.Errorf("the hint %s exited with %d:\n%sIt was suggested by:\n%s", command, code, printed, follow[command])
 			}
 		}
 		text.WriteString("\n")
 	}
-	golden(t, "mistakes.txt", text.String())
+	checkGolden(t, "mistakes.txt", text.String())
 }
 
 // shellSplit uses a shell to split a command line into words.
-func split(t *testing.T, line string) []string {
+func shellSplit(t *testing.T, line string) []string {
 	t.Helper()
 	words, err := exec.CommandContext(t.Context(), "sh", "-c", `printf '%s\0' `+line).Output()
 	if err != nil {

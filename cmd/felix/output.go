@@ -22,7 +22,7 @@ import (
 )
 
 // isStructuredOutput reports whether the output format is machine-readable rather than a table.
-func (a *app) asData() bool { return a.output != "table" && a.output != "wide" }
+func (a *app) isStructuredOutput() bool { return a.output != "table" && a.output != "wide" }
 
 // printData writes value as a line of JSON or, for --output yaml, as YAML with the same fields in
 // the same order.
@@ -78,20 +78,20 @@ func needsQuotes(s string) bool {
 }
 
 // print writes value if the output format is machine-readable, and the formatted message otherwise.
-func (a *app) print(value any, sentence string, args ...any) error {
-	if a.asData() {
+func (a *app) print(value any, format string, args ...any) error {
+	if a.isStructuredOutput() {
 		return a.printData(value)
 	}
-	_, err := fmt.Fprintf(a.stdout, sentence, args...)
+	_, err := fmt.Fprintf(a.stdout, format, args...)
 	return err
 }
 
 // listFormats are the output formats that printList supports.
-const lists = "table wide json yaml csv"
+const listFormats = "table wide json yaml csv"
 
 // printList writes list as JSON, YAML, CSV or a table. CSV has the same fields as JSON. The last
 // wideColumns columns of the table appear only with --output wide.
-func printList[T any](a *app, list []T, head []string, extra int, noHeaders bool, row func(T) []string) error {
+func printList[T any](a *app, list []T, head []string, wideColumns int, noHeaders bool, row func(T) []string) error {
 	if a.output == "csv" {
 		w := csv.NewWriter(a.stdout)
 		if !noHeaders {
@@ -105,12 +105,12 @@ func printList[T any](a *app, list []T, head []string, extra int, noHeaders bool
 		w.Flush()
 		return w.Error() // includes errors from earlier writes
 	}
-	if a.asData() {
+	if a.isStructuredOutput() {
 		return a.printData(list)
 	}
 	shown := len(head)
 	if a.output != "wide" {
-		shown -= extra
+		shown -= wideColumns
 	}
 	var rows [][]string
 	for _, one := range list {
@@ -186,14 +186,14 @@ func printTable(w io.Writer, head []string, rows [][]string) error {
 }
 
 // pluralize formats n with a noun, as in "1 record" or "200,000 records".
-func count(n int, noun string) string { return countOf(n, noun, noun+"s") }
+func pluralize(n int, noun string) string { return pluralizeIrregular(n, noun, noun+"s") }
 
 // pluralizeIrregular is like pluralize with explicit singular and plural forms.
-func countOf(n int, one, many string) string {
+func pluralizeIrregular(n int, singular, plural string) string {
 	if n == 1 {
-		return "1 " + one
+		return "1 " + singular
 	}
-	return humanize.Comma(int64(n)) + " " + many
+	return humanize.Comma(int64(n)) + " " + plural
 }
 
 // bytesText formats a size with a binary unit, such as "1.5 MiB".

@@ -17,16 +17,16 @@ import (
 
 func TestServerFlagTriesEveryAddress(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	got := f.ok("", "pub", "orders", "x", "--server", "127.0.0.1:1,"+f.broker.Addr().String())
-	if !strings.Contains(f.anonymous(got), "to orders at ADDR,") {
+	got := f.mustRun("", "pub", "orders", "x", "--server", "127.0.0.1:1,"+f.broker.Addr().String())
+	if !strings.Contains(f.maskAddresses(got), "to orders at ADDR,") {
 		t.Errorf("%q", got)
 	}
 }
 
 func TestPubKeepsCarriageReturns(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("one\r\n\r\nlast\r", "pub", "orders")
-	if got := f.ok("", "sub", "orders", "--from", "earliest", "--count", "3"); got != "one\r\n\r\nlast\r\n" {
+	f.mustRun("one\r\n\r\nlast\r", "pub", "orders")
+	if got := f.mustRun("", "sub", "orders", "--from", "earliest", "--count", "3"); got != "one\r\n\r\nlast\r\n" {
 		t.Errorf("%q", got)
 	}
 }
@@ -36,13 +36,13 @@ func TestPubFileIsOneRecord(t *testing.T) {
 	const content = "a\r\n\x00\xff\nb\n"
 	file := filepath.Join(t.TempDir(), "record")
 	putFile(t, file, content)
-	f.ok("", "pub", "orders", "--file", file)
-	f.ok(content, "pub", "orders", "--file", "-")
-	f.ok("", "pub", "orders", "--file", "-")
-	if got := f.ok("", "sub", "orders", "--from", "earliest", "--count", "3"); got != content+"\n"+content+"\n\n" {
+	f.mustRun("", "pub", "orders", "--file", file)
+	f.mustRun(content, "pub", "orders", "--file", "-")
+	f.mustRun("", "pub", "orders", "--file", "-")
+	if got := f.mustRun("", "sub", "orders", "--from", "earliest", "--count", "3"); got != content+"\n"+content+"\n\n" {
 		t.Errorf("%q", got)
 	}
-	code, _, stderr := call(t.Context(), f.environ, strings.Repeat("x", maxRecord+1), "pub", "orders", "--file", "-")
+	code, _, stderr := runCommand(t.Context(), f.environ, strings.Repeat("x", maxRecordBytes+1), "pub", "orders", "--file", "-")
 	if code != exitFailure || !strings.Contains(stderr, "larger than 15 MiB") {
 		t.Errorf("exit code %d\n%s", code, stderr)
 	}
@@ -53,13 +53,13 @@ func TestPubSendsAnIncompleteBatchAfterTheLinger(t *testing.T) {
 	stdin, lines := io.Pipe()
 	code := make(chan int, 1)
 	go func() {
-		code <- run(t.Context(), surroundings{
+		code <- run(t.Context(), processEnv{
 			args: []string{"pub", "orders", "--batch", "64"}, environ: f.environ,
 			stdin: stdin, stdout: io.Discard, stderr: io.Discard,
 		})
 	}()
 	io.WriteString(lines, "one\ntwo\n")
-	if got := f.ok("", "sub", "orders", "--from", "earliest", "--count", "2"); got != "one\ntwo\n" {
+	if got := f.mustRun("", "sub", "orders", "--from", "earliest", "--count", "2"); got != "one\ntwo\n" {
 		t.Errorf("%q", got)
 	}
 	lines.Close()
@@ -83,8 +83,8 @@ func TestPubPublishesTheLinesThatItHasReadOnASignal(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	var stderr output
-	code := run(ctx, surroundings{
+	var stderr syncBuffer
+	code := run(ctx, processEnv{
 		args: []string{"pub", "orders", "--batch", "64"}, environ: f.environ,
 		stdin: signalledReader{"one\ntwo\nthree\nincompl", cancel}, stdout: io.Discard, stderr: &stderr,
 	})
@@ -96,14 +96,14 @@ func TestPubPublishesTheLinesThatItHasReadOnASignal(t *testing.T) {
 // The test runs main in a process of its own, because signal dispositions belong to the process.
 func TestConsumeHandlerHasRecordMetadataAndDefaultSIGPIPE(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "pub", "jobs", "x", "--key", "k 1", "--header", "trace-id=a=b")
+	f.mustRun("", "pub", "jobs", "x", "--key", "k 1", "--header", "trace-id=a=b")
 	const script = `sh -c 'kill -PIPE $$'
 		echo "$? $FELIX_STREAM $FELIX_GROUP $FELIX_SHARD $FELIX_OFFSET $FELIX_ATTEMPT $FELIX_KEY $FELIX_HEADER_TRACE_ID"
 		kill $PPID`
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	consume := exec.CommandContext(ctx, os.Args[0], "consume", "jobs", "--group", "g", "--", "sh", "-c", script)
-	consume.Args[0] = inTerminal
+	consume.Args[0] = felixArgv0
 	consume.Env = append(os.Environ(), f.environ...)
 	got, err := consume.Output()
 	if want := "141 jobs g 0 0 1 k 1 a=b\n"; err != nil || string(got) != want {
@@ -126,10 +126,10 @@ func TestHandlerEnvironmentHasNoNULAndNoInheritedMetadata(t *testing.T) {
 
 // runWithFailingOutput runs a command whose every write to standard output fails with cause.
 func (f *fixture) runWithFailingOutput(cause error, args ...string) (code int, stderr string) {
-	ctx, cancel := context.WithTimeout(f.t.Context(), patience/4)
+	ctx, cancel := context.WithTimeout(f.t.Context(), testTimeout/4)
 	defer cancel()
-	var errs output
-	code = run(ctx, surroundings{
+	var errs syncBuffer
+	code = run(ctx, processEnv{
 		args: args, environ: f.environ, stdin: strings.NewReader(""), stdout: failingWriter{cause}, stderr: &errs,
 	})
 	return code, errs.String()
@@ -137,7 +137,7 @@ func (f *fixture) runWithFailingOutput(cause error, args ...string) (code int, s
 
 func TestConsumeDoesNotAcknowledgeLostOutput(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "pub", "jobs", "a")
+	f.mustRun("", "pub", "jobs", "a")
 	for group, test := range map[string]struct {
 		cause   error
 		command []string
@@ -151,7 +151,7 @@ func TestConsumeDoesNotAcknowledgeLostOutput(t *testing.T) {
 		if code != exitFailure || !strings.Contains(stderr, "record 0 of shard 0 was not acknowledged") {
 			t.Fatalf("%s: exit code %d\n%s", group, code, stderr)
 		}
-		if got := f.ok("", "group", "poll", "jobs", group, "--wait", "30s"); got != "a\n" {
+		if got := f.mustRun("", "group", "poll", "jobs", group, "--wait", "30s"); got != "a\n" {
 			t.Errorf("%s: the record was not delivered again: %q", group, got)
 		}
 	}
@@ -159,7 +159,7 @@ func TestConsumeDoesNotAcknowledgeLostOutput(t *testing.T) {
 
 func TestNoCommandSucceedsAfterAFailedWrite(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "pub", "orders", "a")
+	f.mustRun("", "pub", "orders", "a")
 	for _, command := range []string{
 		"--help", "stream", "--version", "version", "completion bash", "stream ls", "stream info orders", "top --once",
 		"pub orders a b --acks each", "pub orders a", "counter add visits home 1", "explain",

@@ -21,17 +21,17 @@ import (
 
 // maxRecordBytes limits a record read from standard input or a file. It leaves space for names and
 // headers in a 16 MiB frame.
-const maxRecord = 15 << 20
+const maxRecordBytes = 15 << 20
 
 // maxBatchesInFlight limits the unacknowledged batches. At the limit, pub waits for the oldest ack.
-const inFlight = 256
+const maxBatchesInFlight = 256
 
 // batchLinger is how long the first line of an incomplete batch waits for further lines.
 const batchLinger = 100 * time.Millisecond
 
 // interruptAckTimeout is how long an interrupted pub waits for outstanding acks, so that it can
 // report which records were stored.
-const lastAnswers = 5 * time.Second
+const interruptAckTimeout = 5 * time.Second
 
 // An ackMode is a value of --acks. It selects which acknowledgements pub waits for.
 type ackMode string
@@ -74,34 +74,34 @@ file as one record. An incomplete --batch is sent after 100 ms, and on Ctrl-C or
   felix pub orders --key customer-1 --header source=shop --batch 64 < orders.jsonl
   felix pub photos --file cat.jpg`,
 		Args:              withArgs(1, -1, "a stream and messages"),
-		Annotations:       map[string]string{outputs: "table json"},
+		Annotations:       map[string]string{outputsAnnotation: "table json"},
 		ValidArgsFunction: a.completeStream,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			o.stream, o.messages = args[0], args[1:]
 			if slices.Contains(o.messages, "-") {
 				if len(o.messages) > 1 {
-					return usage(cmd, "\"-\" reads standard input and cannot be combined with other messages")
+					return usageError(cmd, "\"-\" reads standard input and cannot be combined with other messages")
 				}
 				o.messages = nil
 			}
 			o.keyed = cmd.Flags().Changed("key")
 			o.acks = ackMode(acks)
 			if i := slices.IndexFunc(o.headers, func(h string) bool { return !strings.Contains(h, "=") }); i >= 0 {
-				return usage(cmd, fmt.Sprintf("header %q has no value; use name=value", o.headers[i]))
+				return usageError(cmd, fmt.Sprintf("header %q has no value; use name=value", o.headers[i]))
 			}
 			switch {
 			case o.acks != acksNone && o.acks != acksEach && o.acks != acksBatch:
-				return usage(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", acks))
+				return usageError(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", acks))
 			case o.batch < 1 || o.batch > 65536:
-				return usage(cmd, fmt.Sprintf("--batch is %d; it must be between 1 and 65536", o.batch))
+				return usageError(cmd, fmt.Sprintf("--batch is %d; it must be between 1 and 65536", o.batch))
 			case o.acks == acksEach && o.batch > 1:
-				return usage(cmd, fmt.Sprintf("--acks each cannot be combined with --batch %d", o.batch))
+				return usageError(cmd, fmt.Sprintf("--acks each cannot be combined with --batch %d", o.batch))
 			case cmd.Flags().Changed("count") && o.count < 1:
-				return usage(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.count))
+				return usageError(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.count))
 			}
 			if cmd.Flags().Changed("file") {
 				if len(args) > 1 {
-					return usage(cmd, "--file cannot be combined with message arguments")
+					return usageError(cmd, "--file cannot be combined with message arguments")
 				}
 				content, err := a.readRecord(cmd.Context(), o.file)
 				if err != nil {
@@ -123,7 +123,7 @@ file as one record. An incomplete --batch is sent after 100 ms, and on Ctrl-C or
 }
 
 // A pubSummary is the result of `felix pub`. The field order defines the JSON output.
-type published struct {
+type pubSummary struct {
 	Stream  string  `json:"stream"`
 	Broker  string  `json:"broker"`
 	Acks    ackMode `json:"acks"`
@@ -135,12 +135,12 @@ type published struct {
 	// other publishers' records may lie between the two offsets
 	LastOffset *uint64 `json:"last_offset,omitempty"`
 
-	behind  int // records that were stored although an earlier record failed
-	unknown int // records whose outcome is unknown
+	storedAfterFailure int // records that were stored although an earlier record failed
+	unknown            int // records whose outcome is unknown
 }
 
 // recordAck adds the ack of a batch of n records to the summary.
-func (p *published) answer(ack client.Ack, n int) {
+func (p *pubSummary) recordAck(ack client.Ack, n int) {
 	p.Records += n
 	p.Shard = &ack.Shard
 	if !ack.HasOffset {
@@ -154,14 +154,14 @@ func (p *published) answer(ack client.Ack, n int) {
 }
 
 // A pendingBatch is a batch that has been sent and awaits its result.
-type pending struct {
-	ended   chan outcome // capacity 1
+type pendingBatch struct {
+	result  chan batchResult // capacity 1
 	records int
 	bytes   int64
 }
 
 // A batchResult is the ack or the error for a batch.
-type outcome struct {
+type batchResult struct {
 	ack client.Ack
 	err error
 }
@@ -182,7 +182,7 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 			err = closeErr
 		}
 	}()
-	used, err := a.firstUse(cmd, "stream", o.stream)
+	reportCreated, err := a.checkAutoCreate(cmd, "stream", o.stream)
 	if err != nil {
 		return err
 	}
@@ -202,22 +202,22 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 		return err
 	}
 
-	sending, giveUp := context.WithCancel(context.WithoutCancel(ctx))
-	defer giveUp()
-	defer context.AfterFunc(ctx, func() { time.AfterFunc(lastAnswers, giveUp) })()
+	sending, cancelSending := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancelSending()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(interruptAckTimeout, cancelSending) })()
 
-	done := published{Stream: o.stream, Broker: a.server, Acks: o.acks}
-	var sent []pending // oldest first, at most maxBatchesInFlight
-	var failed error   // error of the first failed batch
-	settle := func() error {
+	summary := pubSummary{Stream: o.stream, Broker: a.server, Acks: o.acks}
+	var sent []pendingBatch // oldest first, at most maxBatchesInFlight
+	var failed error        // error of the first failed batch
+	awaitOldest := func() error {
 		unit := sent[0]
 		sent = sent[1:]
-		var end outcome
+		var end batchResult
 		select {
-		case end = <-unit.ended:
+		case end = <-unit.result:
 		case <-sending.Done():
 			select {
-			case end = <-unit.ended:
+			case end = <-unit.result:
 			default:
 				end.err = context.Cause(sending)
 			}
@@ -229,23 +229,23 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 				failed = err
 			}
 			if errors.Is(err, client.ErrOutcomeUnknown) || sending.Err() != nil {
-				done.unknown += unit.records
+				summary.unknown += unit.records
 			}
 			return err
 		case failed != nil:
-			done.behind += unit.records
+			summary.storedAfterFailure += unit.records
 			return nil
 		}
-		used()
+		reportCreated()
 		if o.acks != acksNone {
-			done.answer(ack, unit.records)
+			summary.recordAck(ack, unit.records)
 		} else {
-			done.Records += unit.records
+			summary.Records += unit.records
 		}
-		done.Bytes += unit.bytes
+		summary.Bytes += unit.bytes
 		if o.acks == acksEach {
 			if err := a.printAck(ack); err != nil {
-				return outputProblem(err)
+				return outputError(err)
 			}
 		}
 		return nil
@@ -254,43 +254,43 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 		if sending.Err() != nil {
 			return sending.Err()
 		}
-		unit := pending{ended: make(chan outcome, 1), records: len(batch)}
+		unit := pendingBatch{result: make(chan batchResult, 1), records: len(batch)}
 		for _, record := range batch {
 			unit.bytes += int64(len(record))
 		}
-		p.PublishBatchAsync(sending, batch, func(ack client.Ack, err error) { unit.ended <- outcome{ack, err} })
+		p.PublishBatchAsync(sending, batch, func(ack client.Ack, err error) { unit.result <- batchResult{ack, err} })
 		sent = append(sent, unit)
-		if o.acks == acksEach || len(sent) == inFlight {
-			return settle()
+		if o.acks == acksEach || len(sent) == maxBatchesInFlight {
+			return awaitOldest()
 		}
 		return nil
 	}
-	err = a.eachBatch(ctx, o, send)
+	err = a.forEachBatch(ctx, o, send)
 	for len(sent) > 0 { // also after an error, because sent batches may have been stored
-		if late := settle(); err == nil {
+		if late := awaitOldest(); err == nil {
 			err = late
 		}
 	}
 	if err != nil {
-		return done.unfinished(explain(ctx, err, cmd), err)
+		return summary.explainPartial(explain(ctx, err, cmd), err)
 	}
 	if err := p.Close(ctx); err != nil {
 		return err
 	}
-	return a.printPublished(done)
+	return a.printPubSummary(summary)
 }
 
 // explainPartial extends the error that stopped pub with the number of stored records and a hint on
 // how to resume.
-func (p *published) unfinished(why *problem, err error) error {
-	if p.Records+p.behind+p.unknown == 0 {
-		return why
+func (p *pubSummary) explainPartial(userErr *userError, err error) error {
+	if p.Records+p.storedAfterFailure+p.unknown == 0 {
+		return userErr
 	}
 	next := p.Records + 1
 	if errors.As(err, new(*client.Error)) {
-		why.what = fmt.Sprintf("record %s was not published to %s", humanize.Comma(int64(next)), quoteStream(p.Stream))
+		userErr.summary = fmt.Sprintf("record %s was not published to %s", humanize.Comma(int64(next)), quoteStream(p.Stream))
 		if errors.Is(err, client.ErrOutcomeUnknown) {
-			why.what = fmt.Sprintf("it is unknown whether record %s was published to %s",
+			userErr.summary = fmt.Sprintf("it is unknown whether record %s was published to %s",
 				humanize.Comma(int64(next)), quoteStream(p.Stream))
 		}
 	}
@@ -298,36 +298,36 @@ func (p *published) unfinished(why *problem, err error) error {
 	if p.Acks == acksNone {
 		stored = "sent"
 	}
-	why.why += fmt.Sprintf("; %s before that: %s", stored, count(p.Records, "record"))
-	if p.behind > 0 {
-		why.why += fmt.Sprintf(", and %s after it", humanize.Comma(int64(p.behind)))
+	userErr.cause += fmt.Sprintf("; %s before that: %s", stored, pluralize(p.Records, "record"))
+	if p.storedAfterFailure > 0 {
+		userErr.cause += fmt.Sprintf(", and %s after it", humanize.Comma(int64(p.storedAfterFailure)))
 	}
 	if p.unknown > 0 {
-		why.why += fmt.Sprintf(", and possibly %s more", humanize.Comma(int64(p.unknown)))
+		userErr.cause += fmt.Sprintf(", and possibly %s more", humanize.Comma(int64(p.unknown)))
 	}
 	rest := fmt.Sprintf("from record %d; for an input FILE, use `tail -n +%d FILE`", next, next)
 	switch {
-	case p.behind+p.unknown > 0:
-		why.next = fmt.Sprintf("check which records were stored with `felix sub %s --from earliest`", p.Stream)
+	case p.storedAfterFailure+p.unknown > 0:
+		userErr.hint = fmt.Sprintf("check which records were stored with `felix sub %s --from earliest`", p.Stream)
 	case errors.Is(err, context.Canceled):
-		why.next = "resume " + rest
+		userErr.hint = "resume " + rest
 	default:
-		why.next += "; then resume " + rest
+		userErr.hint += "; then resume " + rest
 	}
-	return why
+	return userErr
 }
 
 // printAck prints the ack of a single record. Some brokers do not return an offset.
 func (a *app) printAck(ack client.Ack) error {
 	if a.output == "json" {
-		answer := struct {
+		result := struct {
 			Shard  uint32         `json:"shard"`
 			Offset *client.Offset `json:"offset,omitempty"`
 		}{Shard: ack.Shard}
 		if ack.HasOffset {
-			answer.Offset = &ack.Offset
+			result.Offset = &ack.Offset
 		}
-		return a.printData(answer)
+		return a.printData(result)
 	}
 	offset := ""
 	if ack.HasOffset {
@@ -338,7 +338,7 @@ func (a *app) printAck(ack client.Ack) error {
 }
 
 // printPubSummary prints the result of a successful pub.
-func (a *app) printPublished(p published) error {
+func (a *app) printPubSummary(p pubSummary) error {
 	if p.Acks == acksEach {
 		return nil // every ack has already been printed
 	}
@@ -359,7 +359,7 @@ func (a *app) printPublished(p published) error {
 		}
 	}
 	_, err := fmt.Fprintf(a.stdout, "published %s (%s) to %s at %s%s\n",
-		count(p.Records, "record"), bytesText(p.Bytes), p.Stream, p.Broker, where)
+		pluralize(p.Records, "record"), bytesText(p.Bytes), p.Stream, p.Broker, where)
 	return err
 }
 
@@ -389,8 +389,8 @@ func (b *batcher) flush() error {
 	return b.send(records)
 }
 
-// eachBatch calls send with batches of the records to publish.
-func (a *app) eachBatch(ctx context.Context, o pubOptions, send func([][]byte) error) error {
+// forEachBatch calls send with batches of the records to publish.
+func (a *app) forEachBatch(ctx context.Context, o pubOptions, send func([][]byte) error) error {
 	b := &batcher{size: o.batch, send: send}
 	if len(o.messages) == 0 {
 		err := batchLines(ctx, a.stdin, o.count, b)
@@ -416,13 +416,13 @@ func batchLines(ctx context.Context, r io.Reader, limit int, b *batcher) error {
 	done := make(chan struct{})
 	defer close(done)
 	lines := readLines(ctx, r, done)
-	var linger, giveUp <-chan time.Time
+	var linger, drainTimeout <-chan time.Time
 	interrupted := ctx.Done()
 	for n := 0; limit == 0 || n < limit; {
 		if ctx.Err() != nil {
 			// The reader may still hold lines, or wait in a read that cannot be interrupted.
 			interrupted = nil
-			giveUp = time.After(batchLinger)
+			drainTimeout = time.After(batchLinger)
 		}
 		select {
 		case <-linger:
@@ -431,7 +431,7 @@ func batchLines(ctx context.Context, r io.Reader, limit int, b *batcher) error {
 				return err
 			}
 		case <-interrupted:
-		case <-giveUp:
+		case <-drainTimeout:
 			return ctx.Err()
 		case l, more := <-lines:
 			if !more {
@@ -439,7 +439,7 @@ func batchLines(ctx context.Context, r io.Reader, limit int, b *batcher) error {
 			}
 			n++
 			if l.err != nil {
-				return lineProblem(n, l.err)
+				return lineError(n, l.err)
 			}
 			if err := b.add(l.text); err != nil {
 				return err
@@ -453,22 +453,22 @@ func batchLines(ctx context.Context, r io.Reader, limit int, b *batcher) error {
 }
 
 // lineError describes why line n, counted from 1, could not be read.
-func lineProblem(n int, err error) error {
+func lineError(n int, err error) error {
 	switch {
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
 		return err
 	case errors.Is(err, bufio.ErrTooLong):
-		return &problem{
+		return &userError{
 			exitFailure, fmt.Sprintf("line %d of standard input was not published", n),
-			fmt.Sprintf("it is longer than %s, the limit for one record", bytesText(maxRecord)),
+			fmt.Sprintf("it is longer than %s, the limit for one record", bytesText(maxRecordBytes)),
 			"retry with shorter lines",
 		}
 	}
-	return &problem{exitFailure, "cannot read standard input", deepest(err).Error(), "retry with a readable input"}
+	return &userError{exitFailure, "cannot read standard input", rootCause(err).Error(), "retry with a readable input"}
 }
 
 // An inputLine is a line of standard input or a read error.
-type line struct {
+type inputLine struct {
 	text []byte
 	err  error
 }
@@ -476,13 +476,13 @@ type line struct {
 // readLines reads lines in a goroutine, since a read cannot be interrupted. After ctx has ended it
 // starts no further read, delivers the complete lines that it has, and then the context's error.
 // It closes the channel at the end of the input, and stops early when done is closed.
-func readLines(ctx context.Context, r io.Reader, done <-chan struct{}) <-chan line {
-	lines := make(chan line)
+func readLines(ctx context.Context, r io.Reader, done <-chan struct{}) <-chan inputLine {
+	lines := make(chan inputLine)
 	go func() {
 		defer close(lines)
 		input := &inputReader{ctx: ctx, r: r}
 		scanner := bufio.NewScanner(input)
-		scanner.Buffer(make([]byte, 64<<10), maxRecord)
+		scanner.Buffer(make([]byte, 64<<10), maxRecordBytes)
 		// Unlike bufio.ScanLines, this keeps a carriage return, and drops a line that an error has cut.
 		scanner.Split(func(data []byte, _ bool) (int, []byte, error) {
 			if i := bytes.IndexByte(data, '\n'); i >= 0 {
@@ -495,14 +495,14 @@ func readLines(ctx context.Context, r io.Reader, done <-chan struct{}) <-chan li
 		})
 		for scanner.Scan() {
 			select {
-			case lines <- line{text: bytes.Clone(scanner.Bytes())}:
+			case lines <- inputLine{text: bytes.Clone(scanner.Bytes())}:
 			case <-done:
 				return
 			}
 		}
 		if err := scanner.Err(); err != nil {
 			select {
-			case lines <- line{err: err}:
+			case lines <- inputLine{err: err}:
 			case <-done:
 			}
 		}
@@ -544,17 +544,17 @@ func (a *app) readRecord(ctx context.Context, path string) ([]byte, error) {
 			defer file.Close()
 			r = file
 		}
-		content, err := io.ReadAll(io.LimitReader(r, maxRecord+1))
+		content, err := io.ReadAll(io.LimitReader(r, maxRecordBytes+1))
 		results <- result{content, err}
 	}()
 	select {
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	case r := <-results:
-		if len(r.content) > maxRecord {
-			return nil, &problem{
+		if len(r.content) > maxRecordBytes {
+			return nil, &userError{
 				exitFailure, fmt.Sprintf("file %q was not published", path),
-				fmt.Sprintf("it is larger than %s, the limit for one record", bytesText(maxRecord)),
+				fmt.Sprintf("it is larger than %s, the limit for one record", bytesText(maxRecordBytes)),
 				"retry with a smaller file",
 			}
 		}

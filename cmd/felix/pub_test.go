@@ -12,7 +12,7 @@ import (
 
 func TestPubLineTooLong(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	code, stdout, stderr := call(t.Context(), f.environ, "short\n"+strings.Repeat("x", maxRecord+1)+"\n", "pub", "orders")
+	code, stdout, stderr := runCommand(t.Context(), f.environ, "short\n"+strings.Repeat("x", maxRecordBytes+1)+"\n", "pub", "orders")
 	if code != exitFailure || stdout != "" || !strings.Contains(stderr, "felix: line 2 of standard input was not published\n  why:  it is longer than 15 MiB, the limit for one record; stored before that: 1 record\n") {
 		t.Errorf("exit code %d\n%s%s", code, stdout, stderr)
 	}
@@ -21,10 +21,10 @@ func TestPubLineTooLong(t *testing.T) {
 func TestPubLargeRecord(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	text := strings.Repeat("0123456789abcdef", 1<<16) // 1 MiB
-	if got := f.anonymous(f.ok(text+"\n", "pub", "orders")); got != "published 1 record (1.0 MiB) to orders at ADDR, shard 0, offset 0\n" {
+	if got := f.maskAddresses(f.mustRun(text+"\n", "pub", "orders")); got != "published 1 record (1.0 MiB) to orders at ADDR, shard 0, offset 0\n" {
 		t.Errorf("%q", got)
 	}
-	if got := f.ok("", "sub", "orders", "--from", "earliest", "--count", "1"); got != text+"\n" {
+	if got := f.mustRun("", "sub", "orders", "--from", "earliest", "--count", "1"); got != text+"\n" {
 		t.Errorf("got %d bytes back", len(got))
 	}
 }
@@ -33,13 +33,13 @@ func TestPubLargeRecord(t *testing.T) {
 func TestPubManyLines(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	var lines strings.Builder
-	for i := range 3 * inFlight {
+	for i := range 3 * maxBatchesInFlight {
 		lines.WriteString(strings.Repeat("z", i%7))
 		lines.WriteString("\n")
 	}
 	for _, acks := range []string{"batch", "each", "none"} {
-		f.ok(lines.String(), "pub", acks, "--acks", acks)
-		if got := f.ok("", "sub", acks, "--from", "earliest", "--count", "768"); got != lines.String() {
+		f.mustRun(lines.String(), "pub", acks, "--acks", acks)
+		if got := f.mustRun("", "sub", acks, "--from", "earliest", "--count", "768"); got != lines.String() {
 			t.Errorf("acks %s: %d bytes back, want %d", acks, len(got), lines.Len())
 		}
 	}
@@ -51,15 +51,15 @@ func TestPubInterrupted(t *testing.T) {
 	stdin, hold := io.Pipe()
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	var stdout, stderr output
+	var stdout, stderr syncBuffer
 	code := make(chan int, 1)
 	go func() {
-		code <- run(ctx, surroundings{args: []string{"pub", "orders", "--acks", "each"}, environ: f.environ, stdin: stdin, stdout: &stdout, stderr: &stderr})
+		code <- run(ctx, processEnv{args: []string{"pub", "orders", "--acks", "each"}, environ: f.environ, stdin: stdin, stdout: &stdout, stderr: &stderr})
 	}()
 	if _, err := io.WriteString(hold, "one\n"); err != nil {
 		t.Fatal(err)
 	}
-	if got := f.ok("", "sub", "orders", "--from", "earliest", "--count", "1"); got != "one\n" {
+	if got := f.mustRun("", "sub", "orders", "--from", "earliest", "--count", "1"); got != "one\n" {
 		t.Errorf("%q", got)
 	}
 	cancel()
@@ -72,37 +72,37 @@ func TestPubInterrupted(t *testing.T) {
 }
 
 // TestPubRejectedMidway deletes the stream after the first record.
-func TestPubRefusedLater(t *testing.T) {
+func TestPubRejectedMidway(t *testing.T) {
 	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
-	f.ok("", "stream", "create", "orders")
+	f.mustRun("", "stream", "create", "orders")
 	stdin, lines := io.Pipe()
 	defer lines.Close()
 	r, w := mustPipe(t)
-	var stderr output
+	var stderr syncBuffer
 	code := make(chan int, 1)
 	go func() {
-		code <- run(t.Context(), surroundings{args: []string{"pub", "orders", "--acks", "each"}, environ: f.environ, stdin: stdin, stdout: w, stderr: &stderr})
+		code <- run(t.Context(), processEnv{args: []string{"pub", "orders", "--acks", "each"}, environ: f.environ, stdin: stdin, stdout: w, stderr: &stderr})
 	}()
 	io.WriteString(lines, "one\n")
 	if got := readLine(t, bufio.NewReader(r)); got != "shard 0 offset 0\n" {
 		t.Errorf("%q", got)
 	}
-	f.ok("", "stream", "rm", "orders", "--yes")
+	f.mustRun("", "stream", "rm", "orders", "--yes")
 	io.WriteString(lines, "two\n")
 	const want = "felix: record 2 was not published to stream \"orders\"\n  why:  *; stored before that: 1 record\n" +
 		"  next: `felix stream ls`, or `felix stream create orders`; then resume from record 2; for an input FILE, use `tail -n +2 FILE`\n"
-	if got := <-code; got != exitNotFound || !like(want, stderr.String()) {
+	if got := <-code; got != exitNotFound || !matchesPattern(want, stderr.String()) {
 		t.Errorf("exit code %d\n%s", got, stderr.String())
 	}
 }
 
 // TestAutoCreateNotice checks that pub reports a stream that it has created, and prompts if the
 // name resembles an existing stream.
-func TestFirstUse(t *testing.T) {
+func TestAutoCreateNotice(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	const created = "felix: created stream orders (1 shard, disk, fsync on_commit)\n"
 	for i, want := range []string{created, ""} {
-		if code, _, stderr := call(t.Context(), f.environ, "", "pub", "orders", "x"); code != exitOK || stderr != want {
+		if code, _, stderr := runCommand(t.Context(), f.environ, "", "pub", "orders", "x"); code != exitOK || stderr != want {
 			t.Errorf("%d: exit code %d, %q, want %q", i, code, stderr, want)
 		}
 	}
@@ -115,11 +115,11 @@ func TestFirstUse(t *testing.T) {
 		{"y\n", question + strings.Replace(created, "orders", "ordrs", 1), exitOK},
 		{"", "", exitOK}, // it is there now
 	} {
-		var stdout, stderr output
-		code := run(t.Context(), surroundings{
-			args: []string{"pub", "ordrs", "x"}, environ: f.environ, stdin: strings.NewReader(test.typed), stdout: &stdout, stderr: &stderr, terminal: true,
+		var stdout, stderr syncBuffer
+		code := run(t.Context(), processEnv{
+			args: []string{"pub", "ordrs", "x"}, environ: f.environ, stdin: strings.NewReader(test.typed), stdout: &stdout, stderr: &stderr, interactive: true,
 		})
-		if got := f.anonymous(stderr.String()); code != test.code || got != test.said {
+		if got := f.maskAddresses(stderr.String()); code != test.code || got != test.said {
 			t.Errorf("typed %q: exit code %d, %q, want %q", test.typed, code, got, test.said)
 		}
 	}

@@ -72,7 +72,7 @@ func TestReadme(t *testing.T) {
 		if args[0] == "sub" {
 			args = append(args, "--count", "1")
 		}
-		_, stdout, stderr := call(t.Context(), f.environ, "", args...)
+		_, stdout, stderr := runCommand(t.Context(), f.environ, "", args...)
 		if got := strings.ReplaceAll(stderr+stdout, f.broker.Addr().String(), "127.0.0.1:5000"); got != want {
 			t.Errorf("%s\nprints  %qREADME.md has %q", command, got, want)
 		}
@@ -87,10 +87,10 @@ func TestReadme(t *testing.T) {
 	sh.Dir = hello
 	// The modules that built this test are all it needs, so nothing is downloaded.
 	sh.Env = append(os.Environ(), "GOPROXY=off", "GOSUMDB=off", "GOWORK=off")
-	var said strings.Builder
-	sh.Stderr = &said
+	var stderrText strings.Builder
+	sh.Stderr = &stderrText
 	got, err := sh.Output()
 	if err != nil || string(got) != want {
-		t.Errorf("%s%v\n%s\nprints %q, README.md has %q", commands, err, said.String(), got, want)
+		t.Errorf("%s%v\n%s\nprints %q, README.md has %q", commands, err, stderrText.String(), got, want)
 	}
 }

@@ -44,14 +44,14 @@ func (a *app) requestCommand() *cobra.Command {
 				return err
 			}
 			defer c.Close()
-			used, err := a.firstUse(cmd, "stream", args[0])
+			reportCreated, err := a.checkAutoCreate(cmd, "stream", args[0])
 			if err != nil {
 				return err
 			}
 			ctx, cancel := context.WithTimeout(cmd.Context(), timeout)
 			defer cancel()
 			reply, err := c.Request(ctx, args[0], data)
-			used()
+			reportCreated()
 			if err != nil {
 				return err
 			}
@@ -86,14 +86,14 @@ func (a *app) serveCommand() *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			stream, command := args[0], args[1:]
 			if _, err := exec.LookPath(command[0]); err != nil {
-				return usage(cmd, fmt.Sprintf("command %q cannot be run: %v", command[0], deepest(err)))
+				return usageError(cmd, fmt.Sprintf("command %q cannot be run: %v", command[0], rootCause(err)))
 			}
 			c, err := a.dial(cmd.Context())
 			if err != nil {
 				return err
 			}
 			defer c.Close()
-			used, err := a.firstUse(cmd, "stream", stream)
+			reportCreated, err := a.checkAutoCreate(cmd, "stream", stream)
 			if err != nil {
 				return err
 			}
@@ -101,10 +101,10 @@ func (a *app) serveCommand() *cobra.Command {
 			if _, err := c.StreamInfo(cmd.Context(), stream); err != nil {
 				return err
 			}
-			used()
+			reportCreated()
 			fmt.Fprintf(a.stderr, "felix: serving requests to %s at %s with %s\n", stream, a.server, strings.Join(command, " "))
 			return c.Serve(cmd.Context(), stream, func(ctx context.Context, request []byte) ([]byte, error) {
-				return answer(ctx, command, nil, request)
+				return runHandler(ctx, command, nil, request)
 			}, client.Concurrency(concurrency))
 		},
 	}
@@ -115,7 +115,7 @@ func (a *app) serveCommand() *cobra.Command {
 // runHandler runs command with request on its standard input and returns its standard output. If
 // the command fails, the error contains its standard error. A nil environ inherits this process's
 // environment.
-func answer(ctx context.Context, command, environ []string, request []byte) ([]byte, error) {
+func runHandler(ctx context.Context, command, environ []string, request []byte) ([]byte, error) {
 	run := exec.CommandContext(ctx, command[0], command[1:]...)
 	platform.SetProcessGroup(run) // keeps Ctrl-C from reaching the handler
 	// Cancellation kills the whole process group, because a shell leaves the work to its children.

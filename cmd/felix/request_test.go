@@ -10,21 +10,21 @@ import (
 
 func TestRequestAndServe(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	if code, _, stderr := call(t.Context(), f.environ, "", "request", "lengths", "x"); code != exitUnavailable ||
+	if code, _, stderr := runCommand(t.Context(), f.environ, "", "request", "lengths", "x"); code != exitUnavailable ||
 		!strings.Contains(stderr, "felix: no reply from stream \"lengths\"\n") || !strings.Contains(stderr, "felix serve lengths -- COMMAND") {
 		t.Errorf("without a server: exit code %d\n%s", code, stderr)
 	}
 	ctx, stop := context.WithCancel(t.Context())
 	served := make(chan int, 1)
 	go func() {
-		code, _, stderr := call(ctx, f.environ, "", "serve", "lengths", "--", "sh", "-c", `read x; test "$x" != bad || { echo "bad data" >&2; exit 3; }; echo ${#x}`)
+		code, _, stderr := runCommand(ctx, f.environ, "", "serve", "lengths", "--", "sh", "-c", `read x; test "$x" != bad || { echo "bad data" >&2; exit 3; }; echo ${#x}`)
 		if !strings.Contains(stderr, "with sh -c") {
 			t.Errorf("serve printed %q", stderr)
 		}
 		served <- code
 	}()
 	for { // until it serves
-		code, stdout, stderr := call(t.Context(), f.environ, "hello\n", "request", "lengths")
+		code, stdout, stderr := runCommand(t.Context(), f.environ, "hello\n", "request", "lengths")
 		if code == exitUnavailable {
 			continue
 		}
@@ -33,14 +33,14 @@ func TestRequestAndServe(t *testing.T) {
 		}
 		break
 	}
-	if code, _, stderr := call(t.Context(), f.environ, "", "request", "lengths", "bad"); code != exitFailure || !strings.Contains(stderr, "why:  bad data\n") {
+	if code, _, stderr := runCommand(t.Context(), f.environ, "", "request", "lengths", "bad"); code != exitFailure || !strings.Contains(stderr, "why:  bad data\n") {
 		t.Errorf("a command that fails: exit code %d\n%s", code, stderr)
 	}
 	stop()
 	if code := <-served; code != exitOK {
 		t.Errorf("serve ended with %d", code)
 	}
-	if code, _, stderr := call(t.Context(), f.environ, "", "serve", "lengths", "--", "no-such-command"); code != exitUsage || !strings.Contains(stderr, `command "no-such-command" cannot be run`) {
+	if code, _, stderr := runCommand(t.Context(), f.environ, "", "serve", "lengths", "--", "no-such-command"); code != exitUsage || !strings.Contains(stderr, `command "no-such-command" cannot be run`) {
 		t.Errorf("a command that is not there: exit code %d\n%s", code, stderr)
 	}
 }

@@ -47,9 +47,9 @@ func fileOf(stream any) (*os.File, bool) {
 }
 
 // outputError describes a failed write to standard output.
-func outputProblem(err error) *problem {
-	return &problem{
-		exitFailure, "standard output cannot be written", deepest(err).Error(),
+func outputError(err error) *userError {
+	return &userError{
+		exitFailure, "standard output cannot be written", rootCause(err).Error(),
 		"retry with a writable output; changes that the command has already made remain in effect",
 	}
 }

@@ -25,13 +25,13 @@ import (
 )
 
 // onSlowPolicies maps the values of --on-slow to their names in the admin API.
-var onSlow = [...]struct{ flag, catalog string }{
+var onSlowPolicies = [...]struct{ flag, catalog string }{
 	{"catch-up", "catch_up"}, {"drop", "drop_new"}, {"drop-oldest", "drop_old"}, {"block", "block"},
 }
 
 // onSlowFlag returns the --on-slow value for a policy name from the admin API.
 func onSlowFlag(catalog string) string {
-	for _, o := range onSlow {
+	for _, o := range onSlowPolicies {
 		if o.catalog == catalog {
 			return o.flag
 		}
@@ -40,96 +40,96 @@ func onSlowFlag(catalog string) string {
 }
 
 func (a *app) streamCommand() *cobra.Command {
-	return group("stream", "Manage streams",
+	return parentCommand("stream", "Manage streams",
 		a.streamCreateCommand(), a.streamListCommand(), a.streamInfoCommand(), a.streamSetCommand(),
 		a.streamTrimCommand(), a.streamPurgeCommand(), a.removeCommand("stream", "records"))
 }
 
 // streamSubcommand returns a command that takes a stream name as its only argument.
-func (a *app) onStream(use, short string, run func(cmd *cobra.Command, name string) error) *cobra.Command {
-	return a.onNamed("stream", use, short, run)
+func (a *app) streamSubcommand(use, short string, run func(cmd *cobra.Command, name string) error) *cobra.Command {
+	return a.resourceSubcommand("stream", use, short, run)
 }
 
 // resourceSubcommand is like streamSubcommand for either kind of resource, "stream" or "cache".
-func (a *app) onNamed(noun, use, short string, run func(cmd *cobra.Command, name string) error) *cobra.Command {
+func (a *app) resourceSubcommand(kind, use, short string, run func(cmd *cobra.Command, name string) error) *cobra.Command {
 	return &cobra.Command{
 		Use:               use,
 		Short:             short,
-		Args:              withArgs(1, 1, "the name of a "+noun),
-		Annotations:       map[string]string{outputs: "table json yaml"},
-		ValidArgsFunction: a.complete(noun),
+		Args:              withArgs(1, 1, "the name of a "+kind),
+		Annotations:       map[string]string{outputsAnnotation: "table json yaml"},
+		ValidArgsFunction: a.completeNames(kind),
 		RunE:              func(cmd *cobra.Command, args []string) error { return run(cmd, args[0]) },
 	}
 }
 
 // streamSettings holds the flags that `stream create` and `stream set` share. An empty string means
 // that the flag was not set.
-type promises struct{ fsync, slow, size, age, settled, behind string }
+type streamSettings struct{ fsync, onSlow, retentionBytes, retentionAge, retentionSettled, maxLag string }
 
-func (p *promises) flags(cmd *cobra.Command) {
+func (p *streamSettings) addFlags(cmd *cobra.Command) {
 	flags := cmd.Flags()
 	flags.StringVar(&p.fsync, "fsync", "",
 		"when records are synced to disk: on_commit, periodic or none (default for a new stream: the broker's fsync_mode)")
-	flags.StringVar(&p.slow, "on-slow", "", "policy when a subscriber's queue is full: catch-up, drop, drop-oldest or block "+
+	flags.StringVar(&p.onSlow, "on-slow", "", "policy when a subscriber's queue is full: catch-up, drop, drop-oldest or block "+
 		"(default for a new stream: catch-up, or drop with --memory)")
-	flags.StringVar(&p.age, "retention", "", "maximum age of records, such as 12h or 7d; 0 uses the broker's setting")
-	flags.StringVar(&p.settled, "retention-settled", "",
+	flags.StringVar(&p.retentionAge, "retention", "", "maximum age of records, such as 12h or 7d; 0 uses the broker's setting")
+	flags.StringVar(&p.retentionSettled, "retention-settled", "",
 		"delete records once all of these consumer groups have settled them, such as mail,audit; 0 turns this off")
-	flags.StringVar(&p.behind, "max-lag", "", "subscriber lag above which a problem is reported; 0 uses the default of 1m")
-	flags.StringVar(&p.size, "retention-bytes", "", "maximum size of each shard, such as 10GiB; 0 uses the broker's setting")
+	flags.StringVar(&p.maxLag, "max-lag", "", "subscriber lag above which a problem is reported; 0 uses the default of 1m")
+	flags.StringVar(&p.retentionBytes, "retention-bytes", "", "maximum size of each shard, such as 10GiB; 0 uses the broker's setting")
 }
 
 // addToRequest validates the flags that were set and adds them to a request body. The API replaces
 // retention as a whole, so limits without a flag are taken from currentRetention.
-func (p *promises) into(cmd *cobra.Command, body map[string]any, kept func() (*api.Retention, error)) error {
-	if p.slow != "" {
-		i := slices.IndexFunc(onSlow[:], func(o struct{ flag, catalog string }) bool { return o.flag == p.slow })
+func (p *streamSettings) addToRequest(cmd *cobra.Command, body map[string]any, currentRetention func() (*api.Retention, error)) error {
+	if p.onSlow != "" {
+		i := slices.IndexFunc(onSlowPolicies[:], func(o struct{ flag, catalog string }) bool { return o.flag == p.onSlow })
 		if i < 0 {
-			return usage(cmd, fmt.Sprintf("invalid --on-slow %q; use catch-up, drop, drop-oldest or block", p.slow))
+			return usageError(cmd, fmt.Sprintf("invalid --on-slow %q; use catch-up, drop, drop-oldest or block", p.onSlow))
 		}
-		body["on_slow"] = onSlow[i].catalog
+		body["on_slow"] = onSlowPolicies[i].catalog
 	}
 	if p.fsync != "" {
 		if p.fsync != "on_commit" && p.fsync != "periodic" && p.fsync != "none" {
-			return usage(cmd, fmt.Sprintf("invalid --fsync %q; use on_commit, periodic or none", p.fsync))
+			return usageError(cmd, fmt.Sprintf("invalid --fsync %q; use on_commit, periodic or none", p.fsync))
 		}
 		body["fsync_mode"] = p.fsync
 	}
-	if behind, ok := parseAge(p.behind); ok {
-		body["max_lag_seconds"] = int64(behind.Seconds())
-	} else if p.behind != "" {
-		return usage(cmd, fmt.Sprintf("invalid --max-lag %q; use a duration in whole seconds, such as 30s or 25h", p.behind))
+	if lag, ok := parseAge(p.maxLag); ok {
+		body["max_lag_seconds"] = int64(lag.Seconds())
+	} else if p.maxLag != "" {
+		return usageError(cmd, fmt.Sprintf("invalid --max-lag %q; use a duration in whole seconds, such as 30s or 25h", p.maxLag))
 	}
-	size, err := humanize.ParseBytes(p.size)
-	if err != nil && p.size != "" {
-		return usage(cmd, fmt.Sprintf("invalid --retention-bytes %q; use a size such as 1073741824 or 1GiB", p.size))
+	size, err := humanize.ParseBytes(p.retentionBytes)
+	if err != nil && p.retentionBytes != "" {
+		return usageError(cmd, fmt.Sprintf("invalid --retention-bytes %q; use a size such as 1073741824 or 1GiB", p.retentionBytes))
 	}
-	age, ok := parseAge(p.age)
-	if !ok && p.age != "" {
-		return usage(cmd, fmt.Sprintf("invalid --retention %q; use a duration in whole seconds, such as 90m, 12h or 7d", p.age))
+	age, ok := parseAge(p.retentionAge)
+	if !ok && p.retentionAge != "" {
+		return usageError(cmd, fmt.Sprintf("invalid --retention %q; use a duration in whole seconds, such as 90m, 12h or 7d", p.retentionAge))
 	}
-	if p.size == "" && p.age == "" && p.settled == "" {
+	if p.retentionBytes == "" && p.retentionAge == "" && p.retentionSettled == "" {
 		return nil
 	}
-	keep := api.Retention{}
-	if before, err := kept(); err != nil {
+	retention := api.Retention{}
+	if before, err := currentRetention(); err != nil {
 		return err
 	} else if before != nil {
-		keep = *before
+		retention = *before
 	}
-	if p.size != "" {
-		keep.MaxSizeBytes = size
+	if p.retentionBytes != "" {
+		retention.MaxSizeBytes = size
 	}
-	if p.age != "" {
-		keep.MaxAgeSeconds = uint64(age / time.Second)
+	if p.retentionAge != "" {
+		retention.MaxAgeSeconds = uint64(age / time.Second)
 	}
-	if p.settled != "" {
-		keep.Settled = nil
-		if p.settled != "0" {
-			keep.Settled = strings.Split(p.settled, ",")
+	if p.retentionSettled != "" {
+		retention.Settled = nil
+		if p.retentionSettled != "0" {
+			retention.Settled = strings.Split(p.retentionSettled, ",")
 		}
 	}
-	body["retention"] = keep
+	body["retention"] = retention
 	return nil
 }
 
@@ -147,7 +147,7 @@ func (a *app) streamCreateCommand() *cobra.Command {
 	var shards uint32
 	var memory, durable bool
 	var routing string
-	var p promises
+	var p streamSettings
 	cmd := &cobra.Command{
 		Use:   "create NAME",
 		Short: "Create a stream",
@@ -161,35 +161,35 @@ In all three modes, acknowledged records survive a crash of the broker process.`
 		Example: "  felix stream create orders --shards 8 --retention 7d\n" +
 			"  felix stream create prices --shards 8 --memory --on-slow drop-oldest",
 		Args:        withArgs(1, 1, "the name of a stream"),
-		Annotations: map[string]string{outputs: "table json yaml"},
+		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case memory && durable:
-				return usage(cmd, "--memory and --durable cannot be combined")
-			case memory && p.slow == "catch-up":
-				return usage(cmd, "an in-memory stream has no log to catch up from; set --on-slow to drop, drop-oldest or block")
-			case memory && p.settled != "":
-				return usage(cmd, "an in-memory stream has no consumer groups; omit --retention-settled or --memory")
+				return usageError(cmd, "--memory and --durable cannot be combined")
+			case memory && p.onSlow == "catch-up":
+				return usageError(cmd, "an in-memory stream has no log to catch up from; set --on-slow to drop, drop-oldest or block")
+			case memory && p.retentionSettled != "":
+				return usageError(cmd, "an in-memory stream has no consumer groups; omit --retention-settled or --memory")
 			case memory && p.fsync != "":
-				return usage(cmd, "an in-memory stream is never synced to disk; omit --fsync or --memory")
+				return usageError(cmd, "an in-memory stream is never synced to disk; omit --fsync or --memory")
 			case routing != "" && routing != "modulo" && routing != "jump_hash":
-				return usage(cmd, fmt.Sprintf("invalid --routing %q; use modulo or jump_hash", routing))
+				return usageError(cmd, fmt.Sprintf("invalid --routing %q; use modulo or jump_hash", routing))
 			}
 			body := map[string]any{"stream": args[0], "shards": shards, "durable": !memory}
 			if routing != "" {
 				body["routing"] = routing
 			}
-			if err := p.into(cmd, body, func() (*api.Retention, error) { return nil, nil }); err != nil {
+			if err := p.addToRequest(cmd, body, func() (*api.Retention, error) { return nil, nil }); err != nil {
 				return err
 			}
-			c := a.adminClient(cmd, writes)
-			var made api.Stream
-			text, err := a.create(cmd.Context(), c, "stream", args[0], body, &made)
+			c := a.adminClient(cmd, writeAccess)
+			var created api.Stream
+			text, err := a.createResource(cmd.Context(), c, "stream", args[0], body, &created)
 			if err != nil {
 				return err
 			}
-			return a.print(made, "%s (%s, %s, on slow subscribers: %s)\n",
-				text, count(int(made.Shards), "shard"), storageText(made), onSlowFlag(made.OnSlow))
+			return a.print(created, "%s (%s, %s, on slow subscribers: %s)\n",
+				text, pluralize(int(created.Shards), "shard"), storageText(created), onSlowFlag(created.OnSlow))
 		},
 	}
 	flags := cmd.Flags()
@@ -197,40 +197,40 @@ In all three modes, acknowledged records survive a crash of the broker process.`
 	flags.BoolVar(&durable, "durable", false, "keep records on disk (default)")
 	flags.BoolVar(&memory, "memory", false, "keep records in memory only; they are lost when the broker stops")
 	flags.StringVar(&routing, "routing", "", "how keys are mapped to shards: modulo or jump_hash (default modulo)")
-	p.flags(cmd)
+	p.addFlags(cmd)
 	return cmd
 }
 
 // createResource creates a stream or a cache and decodes the response into created. It also creates
 // the tenant and namespace if they are missing. The returned text describes the result for the
 // user.
-func (a *app) create(
-	ctx context.Context, c *adminClient, noun, name string, body map[string]any, made any,
+func (a *app) createResource(
+	ctx context.Context, c *adminClient, kind, name string, body map[string]any, created any,
 ) (text string, err error) {
-	status, err := c.do(ctx, http.MethodPost, a.named(noun), body, made)
+	status, err := c.do(ctx, http.MethodPost, a.resourcePath(kind), body, created)
 	if status == http.StatusNotFound {
 		status, err = c.do(ctx, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": a.tenant}, nil)
 		// a user who may not create tenants already belongs to this tenant
 		if err != nil && status != http.StatusForbidden {
-			return "", explainRefusal(err, fmt.Sprintf("tenant %q was not created", a.tenant), noun, name)
+			return "", explainRejection(err, fmt.Sprintf("tenant %q was not created", a.tenant), kind, name)
 		}
-		if _, err := c.do(ctx, http.MethodPost, a.namespaces(), map[string]string{"namespace": a.namespace}, nil); err != nil {
-			return "", explainRefusal(err, fmt.Sprintf("namespace %q was not created", a.namespace), noun, name)
+		if _, err := c.do(ctx, http.MethodPost, a.namespacesPath(), map[string]string{"namespace": a.namespace}, nil); err != nil {
+			return "", explainRejection(err, fmt.Sprintf("namespace %q was not created", a.namespace), kind, name)
 		}
 		fmt.Fprintf(a.stderr, "felix: created namespace %s of tenant %s\n", a.namespace, a.tenant)
-		status, err = c.do(ctx, http.MethodPost, a.named(noun), body, made)
+		status, err = c.do(ctx, http.MethodPost, a.resourcePath(kind), body, created)
 	}
 	if err != nil {
-		err = explainRefusal(err, fmt.Sprintf("%s %q was not created", noun, name), noun, name)
-		if p, ok := errors.AsType[*problem](err); ok && status == http.StatusBadRequest {
-			p.next = "`felix " + noun + " create --help`"
+		err = explainRejection(err, fmt.Sprintf("%s %q was not created", kind, name), kind, name)
+		if p, ok := errors.AsType[*userError](err); ok && status == http.StatusBadRequest {
+			p.hint = "`felix " + kind + " create --help`"
 		}
 		return "", err
 	}
 	if status == http.StatusOK {
-		return fmt.Sprintf("%s %s already exists at %s", noun, name, c.at), nil
+		return fmt.Sprintf("%s %s already exists at %s", kind, name, c.brokerAddr), nil
 	}
-	return fmt.Sprintf("created %s %s at %s", noun, name, c.at), nil
+	return fmt.Sprintf("created %s %s at %s", kind, name, c.brokerAddr), nil
 }
 
 func (a *app) streamListCommand() *cobra.Command {
@@ -240,25 +240,25 @@ func (a *app) streamListCommand() *cobra.Command {
 		Aliases:     []string{"list"},
 		Short:       "List the streams in the namespace",
 		Args:        withArgs(0, 0, "no arguments"),
-		Annotations: map[string]string{outputs: lists},
+		Annotations: map[string]string{outputsAnnotation: listFormats},
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			c := a.adminClient(cmd, reads)
+			c := a.adminClient(cmd, readAccess)
 			all, err := a.listStreams(cmd.Context(), c)
 			if err != nil {
 				return err
 			}
-			if len(all) == 0 && !a.asData() {
+			if len(all) == 0 && !a.isStructuredOutput() {
 				_, err := fmt.Fprintf(a.stderr, "No streams in namespace %s of tenant %s at %s. "+
-					"Create one: `felix stream create orders --shards 8`\n", a.namespace, a.tenant, c.at)
+					"Create one: `felix stream create orders --shards 8`\n", a.namespace, a.tenant, c.brokerAddr)
 				return err
 			}
 			head := []string{"STREAM", "SHARDS", "RECORDS", "SIZE", "STORAGE", "FSYNC", "ON SLOW", "ROUTING", "RETENTION",
 				"FIRST", "LAST", "OLDEST", "NEWEST", "KIND", "CONSISTENCY", "DELIVERY"}
 			return printList(a, all, head, 7, noHeaders, func(s api.Stream) []string {
-				held := contentsTexts(s.Contents)
-				row := append([]string{s.Stream, strconv.Itoa(int(s.Shards))}, held[:2]...)
-				row = append(row, storage(s), cmp.Or(s.FsyncMode, "-"), onSlowFlag(s.OnSlow), routing(s), retentionText(s))
-				return append(append(row, held[2:]...), s.Kind, s.Consistency, s.Delivery)
+				contents := contentsCells(s.Contents)
+				row := append([]string{s.Stream, strconv.Itoa(int(s.Shards))}, contents[:2]...)
+				row = append(row, storageKind(s), cmp.Or(s.FsyncMode, "-"), onSlowFlag(s.OnSlow), routingText(s), retentionText(s))
+				return append(append(row, contents[2:]...), s.Kind, s.Consistency, s.Delivery)
 			})
 		},
 	}
@@ -267,27 +267,27 @@ func (a *app) streamListCommand() *cobra.Command {
 }
 
 func (a *app) streamInfoCommand() *cobra.Command {
-	return a.onStream("info NAME", "Show a stream's settings and shards", func(cmd *cobra.Command, name string) error {
-		c := a.adminClient(cmd, reads)
+	return a.streamSubcommand("info NAME", "Show a stream's settings and shards", func(cmd *cobra.Command, name string) error {
+		c := a.adminClient(cmd, readAccess)
 		s, err := a.getStream(cmd.Context(), c, name)
 		if err != nil {
 			return err
 		}
-		if a.asData() {
+		if a.isStructuredOutput() {
 			return a.printData(s)
 		}
 		err = printTable(a.stdout, nil, [][]string{
 			{"stream", s.Stream},
-			{"broker", c.at},
+			{"broker", c.brokerAddr},
 			{"namespace", a.namespace},
 			{"tenant", a.tenant},
 			{"shards", strconv.Itoa(int(s.Shards))},
-			{"storage", storage(s)},
+			{"storage", storageKind(s)},
 			{"fsync", cmp.Or(s.FsyncMode, "-")},
 			{"on slow", onSlowFlag(s.OnSlow)},
-			{"routing", routing(s)},
+			{"routing", routingText(s)},
 			{"retention", retentionText(s)},
-			{"max lag", maxBehind(s).String()},
+			{"max lag", effectiveMaxLag(s).String()},
 			{"kind", s.Kind},
 			{"consistency", s.Consistency},
 			{"delivery", s.Delivery},
@@ -297,18 +297,18 @@ func (a *app) streamInfoCommand() *cobra.Command {
 		}
 		var rows [][]string
 		for i, h := range s.ShardContents {
-			rows = append(rows, append([]string{strconv.Itoa(i)}, contentsTexts(&h)...))
+			rows = append(rows, append([]string{strconv.Itoa(i)}, contentsCells(&h)...))
 		}
 		if len(rows) > 1 {
-			rows = append(rows, append([]string{"all"}, contentsTexts(s.Contents)...))
+			rows = append(rows, append([]string{"all"}, contentsCells(s.Contents)...))
 		}
 		fmt.Fprintln(a.stdout)
 		return printTable(a.stdout, []string{"SHARD", "RECORDS", "SIZE", "FIRST", "LAST", "OLDEST", "NEWEST"}, rows)
 	})
 }
 
-// contentsTexts returns records, size, first and last offset, and first and last time for a table.
-func contentsTexts(h *api.StreamContents) []string {
+// contentsCells returns records, size, first and last offset, and first and last time for a table.
+func contentsCells(h *api.StreamContents) []string {
 	switch {
 	case h == nil:
 		return []string{"-", "-", "-", "-", "-", "-"}
@@ -329,26 +329,26 @@ func appendTimeText(t time.Time) string {
 
 // getStream reads one stream.
 func (a *app) getStream(ctx context.Context, c *adminClient, name string) (s api.Stream, err error) {
-	err = a.get(ctx, c, "stream", name, &s)
+	err = a.getResource(ctx, c, "stream", name, &s)
 	return s, err
 }
 
 // getResource fetches the named stream or cache and decodes it into out.
-func (a *app) get(ctx context.Context, c *adminClient, noun, name string, out any) error {
-	_, err := c.do(ctx, http.MethodGet, a.named(noun, name), nil, out)
-	return explainRefusal(err, fmt.Sprintf("%s %q was not found", noun, name), noun, name)
+func (a *app) getResource(ctx context.Context, c *adminClient, kind, name string, out any) error {
+	_, err := c.do(ctx, http.MethodGet, a.resourcePath(kind, name), nil, out)
+	return explainRejection(err, fmt.Sprintf("%s %q was not found", kind, name), kind, name)
 }
 
 func (a *app) streamSetCommand() *cobra.Command {
-	var p promises
-	cmd := a.onStream("set NAME", "Change a stream's settings", func(cmd *cobra.Command, name string) error {
-		if p == (promises{}) {
-			return usage(cmd, "no setting to change; specify --fsync, --on-slow, --max-lag, --retention, "+
+	var p streamSettings
+	cmd := a.streamSubcommand("set NAME", "Change a stream's settings", func(cmd *cobra.Command, name string) error {
+		if p == (streamSettings{}) {
+			return usageError(cmd, "no setting to change; specify --fsync, --on-slow, --max-lag, --retention, "+
 				"--retention-bytes or --retention-settled")
 		}
-		c := a.adminClient(cmd, writes)
+		c := a.adminClient(cmd, writeAccess)
 		body := map[string]any{}
-		err := p.into(cmd, body, func() (*api.Retention, error) {
+		err := p.addToRequest(cmd, body, func() (*api.Retention, error) {
 			s, err := a.getStream(cmd.Context(), c, name)
 			return s.Retention, err
 		})
@@ -356,50 +356,50 @@ func (a *app) streamSetCommand() *cobra.Command {
 			return err
 		}
 		var changed api.Stream
-		if _, err := c.do(cmd.Context(), http.MethodPatch, a.streams(name), body, &changed); err != nil {
-			return explainRefusal(err, fmt.Sprintf("stream %q was not changed", name), "stream", name)
+		if _, err := c.do(cmd.Context(), http.MethodPatch, a.streamsPath(name), body, &changed); err != nil {
+			return explainRejection(err, fmt.Sprintf("stream %q was not changed", name), "stream", name)
 		}
 		return a.print(changed, "changed stream %s at %s (%s, %s, on slow subscribers: %s, max lag: %v, retention: %s)\n",
-			changed.Stream, c.at, count(int(changed.Shards), "shard"), storageText(changed), onSlowFlag(changed.OnSlow),
-			maxBehind(changed), retentionText(changed))
+			changed.Stream, c.brokerAddr, pluralize(int(changed.Shards), "shard"), storageText(changed), onSlowFlag(changed.OnSlow),
+			effectiveMaxLag(changed), retentionText(changed))
 	})
 	cmd.Long = "Change a stream's settings. --fsync applies to new records and --on-slow to new subscriptions.\n" +
 		"Retention applies immediately: records beyond the new limits are deleted."
 	cmd.Example = "  felix stream set orders --retention 7d --retention-bytes 10GiB\n  felix stream set orders --fsync periodic"
-	p.flags(cmd)
+	p.addFlags(cmd)
 	return cmd
 }
 
 // removeCommand returns the rm command for streams or caches. contents names the data that is
 // deleted with the resource.
-func (a *app) removeCommand(noun, contents string) *cobra.Command {
+func (a *app) removeCommand(kind, contents string) *cobra.Command {
 	var yes, dryRun bool
-	cmd := a.onNamed(noun, "rm NAME", "Remove a "+noun+" and its "+contents, func(cmd *cobra.Command, name string) error {
-		c := a.adminClient(cmd, writes)
+	cmd := a.resourceSubcommand(kind, "rm NAME", "Remove a "+kind+" and its "+contents, func(cmd *cobra.Command, name string) error {
+		c := a.adminClient(cmd, writeAccess)
 		if dryRun || !yes {
 			var s api.Stream // a cache also has the fields that are shown
-			if err := a.get(cmd.Context(), c, noun, name, &s); err != nil {
+			if err := a.getResource(cmd.Context(), c, kind, name, &s); err != nil {
 				return err
 			}
-			what := fmt.Sprintf("%s %s at %s (%s, %s) with its %s",
-				noun, name, c.at, count(int(s.Shards), "shard"), storage(s), contents)
+			target := fmt.Sprintf("%s %s at %s (%s, %s) with its %s",
+				kind, name, c.brokerAddr, pluralize(int(s.Shards), "shard"), storageKind(s), contents)
 			var err error
 			if dryRun {
-				_, err = fmt.Fprintf(a.stdout, "would remove %s\n", what)
+				_, err = fmt.Fprintf(a.stdout, "would remove %s\n", target)
 			} else {
-				err = a.confirm(cmd, name, what)
+				err = a.confirmRemoval(cmd, name, target)
 			}
 			if dryRun || err != nil {
 				return err
 			}
 		}
-		if _, err := c.do(cmd.Context(), http.MethodDelete, a.named(noun, name), nil, nil); err != nil {
-			return explainRefusal(err, fmt.Sprintf("%s %q was not removed", noun, name), noun, name)
+		if _, err := c.do(cmd.Context(), http.MethodDelete, a.resourcePath(kind, name), nil, nil); err != nil {
+			return explainRejection(err, fmt.Sprintf("%s %q was not removed", kind, name), kind, name)
 		}
 		return a.print(struct {
 			Removed string `json:"removed"`
 			Broker  string `json:"broker"`
-		}{name, c.at}, "removed %s %s at %s\n", noun, name, c.at)
+		}{name, c.brokerAddr}, "removed %s %s at %s\n", kind, name, c.brokerAddr)
 	})
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be removed, without removing it")
@@ -418,16 +418,16 @@ func (a *app) streamTrimCommand() *cobra.Command {
 		} else if at, err := time.Parse(time.RFC3339, before); err == nil {
 			body["before_time"] = at
 		} else {
-			return usage(cmd, fmt.Sprintf(
+			return usageError(cmd, fmt.Sprintf(
 				"invalid --before %q; use an offset or an age in whole seconds, such as 120000, 12h or 7d", before))
 		}
 		if cmd.Flags().Changed("shard") {
 			body["shard"] = shard
 		}
-		c := a.adminClient(cmd, writes)
+		c := a.adminClient(cmd, writeAccess)
 		return a.trimStream(cmd, c, name, body)
 	}
-	cmd := a.onStream("trim NAME --before AGE|OFFSET", "Delete the oldest records of a stream", run)
+	cmd := a.streamSubcommand("trim NAME --before AGE|OFFSET", "Delete the oldest records of a stream", run)
 	cmd.Long = "Delete the records that are older than an age or below an offset. Offsets are not reused.\n" +
 		"An in-memory stream deletes only whole batches, so it may keep a few more records."
 	cmd.Example = "  felix stream trim orders --before 7d\n  felix stream trim orders --before 120000 --shard 3"
@@ -440,12 +440,12 @@ func (a *app) streamTrimCommand() *cobra.Command {
 func (a *app) streamPurgeCommand() *cobra.Command {
 	var yes bool
 	run := func(cmd *cobra.Command, name string) error {
-		c := a.adminClient(cmd, writes)
+		c := a.adminClient(cmd, writeAccess)
 		if !yes {
 			s, err := a.getStream(cmd.Context(), c, name)
 			if err == nil {
-				target := fmt.Sprintf("all records (%s) of stream %s at %s", contentsTexts(s.Contents)[0], name, c.at)
-				err = a.confirm(cmd, name, target)
+				target := fmt.Sprintf("all records (%s) of stream %s at %s", contentsCells(s.Contents)[0], name, c.brokerAddr)
+				err = a.confirmRemoval(cmd, name, target)
 			}
 			if err != nil {
 				return err
@@ -453,7 +453,7 @@ func (a *app) streamPurgeCommand() *cobra.Command {
 		}
 		return a.trimStream(cmd, c, name, map[string]any{"all": true})
 	}
-	cmd := a.onStream("purge NAME", "Delete all records of a stream and keep the stream", run)
+	cmd := a.streamSubcommand("purge NAME", "Delete all records of a stream and keep the stream", run)
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	return cmd
 }
@@ -461,29 +461,29 @@ func (a *app) streamPurgeCommand() *cobra.Command {
 // trimStream sends a trim request and prints how many records remain.
 func (a *app) trimStream(cmd *cobra.Command, c *adminClient, name string, body map[string]any) error {
 	var s api.Stream
-	if _, err := c.do(cmd.Context(), http.MethodPost, a.streams(name)+"/trim", body, &s); err != nil {
-		return explainRefusal(err, fmt.Sprintf("stream %q was not trimmed", name), "stream", name)
+	if _, err := c.do(cmd.Context(), http.MethodPost, a.streamsPath(name)+"/trim", body, &s); err != nil {
+		return explainRejection(err, fmt.Sprintf("stream %q was not trimmed", name), "stream", name)
 	}
-	left := contentsTexts(s.Contents)
-	return a.print(s, "trimmed stream %s at %s; records left: %s (%s)\n", name, c.at, left[0], left[1])
+	left := contentsCells(s.Contents)
+	return a.print(s, "trimmed stream %s at %s; records left: %s (%s)\n", name, c.brokerAddr, left[0], left[1])
 }
 
 // confirmRemoval requires the user to type name before target is removed. Without a terminal it
 // returns an error that suggests --yes.
-func (a *app) confirm(cmd *cobra.Command, name, what string) error {
-	if !a.terminal {
-		p := usage(cmd, "this command deletes data and needs confirmation, but standard input is not a terminal")
-		p.next = fmt.Sprintf("`%s %s --yes`", cmd.CommandPath(), strings.Join(cmd.Flags().Args(), " "))
+func (a *app) confirmRemoval(cmd *cobra.Command, name, target string) error {
+	if !a.interactive {
+		p := usageError(cmd, "this command deletes data and needs confirmation, but standard input is not a terminal")
+		p.hint = fmt.Sprintf("`%s %s --yes`", cmd.CommandPath(), strings.Join(cmd.Flags().Args(), " "))
 		return p
 	}
-	typed := a.ask(fmt.Sprintf("This removes %s. Type its name to confirm: ", what))
+	typed := a.prompt(fmt.Sprintf("This removes %s. Type its name to confirm: ", target))
 	switch {
 	case typed == name:
 		return nil
 	case cmd.Context().Err() != nil:
 		return cmd.Context().Err()
 	}
-	return &problem{
+	return &userError{
 		exitFailure, "nothing was removed", fmt.Sprintf("you typed %q instead of %q", typed, name),
 		"run the command again",
 	}
@@ -491,38 +491,38 @@ func (a *app) confirm(cmd *cobra.Command, name, what string) error {
 
 // prompt prints a question to standard error and returns the next line of standard input, without
 // surrounding space.
-func (a *app) ask(question string) string {
+func (a *app) prompt(question string) string {
 	fmt.Fprint(a.stderr, question)
-	answer, _ := bufio.NewReader(a.stdin).ReadString('\n')
-	return strings.TrimSpace(answer)
+	input, _ := bufio.NewReader(a.stdin).ReadString('\n')
+	return strings.TrimSpace(input)
 }
 
 // checkAutoCreate guards against creating a stream or cache by a typo, since the broker may create
 // it on first use. If the resource does not exist but a similar name does, it asks an interactive
 // user for confirmation. The caller calls reportCreated after the first use, which prints a notice
 // if the resource was created. The check is skipped if the admin listener is unavailable.
-func (a *app) firstUse(cmd *cobra.Command, noun, name string) (used func(), err error) {
+func (a *app) checkAutoCreate(cmd *cobra.Command, kind, name string) (reportCreated func(), err error) {
 	ctx, cancel := context.WithTimeout(cmd.Context(), time.Second)
 	defer cancel()
-	c := a.adminClient(cmd, writes)
-	if status, _ := c.do(ctx, http.MethodGet, a.named(noun, name), nil, nil); status != http.StatusNotFound {
+	c := a.adminClient(cmd, writeAccess)
+	if status, _ := c.do(ctx, http.MethodGet, a.resourcePath(kind, name), nil, nil); status != http.StatusNotFound {
 		return func() {}, nil
 	}
-	if a.terminal {
-		near := settings.Nearest(name, a.names(ctx, c, noun))
+	if a.interactive {
+		near := settings.Nearest(name, a.listNames(ctx, c, kind))
 		question := fmt.Sprintf("There is no %s %s at %s, but %s exists. Continue with %s? [y/N] ",
-			noun, name, c.at, near, name)
-		if near != "" && !strings.HasPrefix(strings.ToLower(a.ask(question)), "y") {
-			return nil, &problem{
-				exitFailure, fmt.Sprintf("%s %q was not used", noun, name),
-				fmt.Sprintf("it does not exist, but %s %q does", noun, near), "retry with " + noun + " " + near,
+			kind, name, c.brokerAddr, near, name)
+		if near != "" && !strings.HasPrefix(strings.ToLower(a.prompt(question)), "y") {
+			return nil, &userError{
+				exitFailure, fmt.Sprintf("%s %q was not used", kind, name),
+				fmt.Sprintf("it does not exist, but %s %q does", kind, near), "retry with " + kind + " " + near,
 			}
 		}
 	}
 	return sync.OnceFunc(func() {
 		var s api.Stream // a cache also has the fields that are shown
-		if a.get(cmd.Context(), c, noun, name, &s) == nil {
-			fmt.Fprintf(a.stderr, "felix: created %s %s (%s, %s)\n", noun, name, count(int(s.Shards), "shard"), storageText(s))
+		if a.getResource(cmd.Context(), c, kind, name, &s) == nil {
+			fmt.Fprintf(a.stderr, "felix: created %s %s (%s, %s)\n", kind, name, pluralize(int(s.Shards), "shard"), storageText(s))
 		}
 	}), nil
 }
@@ -537,37 +537,37 @@ func isTerminal(r any) bool {
 }
 
 // completeStream provides shell completion for stream names.
-func (a *app) completeStream(cmd *cobra.Command, args []string, begun string) ([]string, cobra.ShellCompDirective) {
-	return a.complete("stream")(cmd, args, begun)
+func (a *app) completeStream(cmd *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
+	return a.completeNames("stream")(cmd, args, prefix)
 }
 
 // completeNames returns a shell completion function for stream or cache names. The function ignores
 // all errors.
-func (a *app) complete(noun string) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
+func (a *app) completeNames(kind string) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
 	return func(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 		const nothing = cobra.ShellCompDirectiveNoFileComp
 		if len(args) > 0 || cmd.Root().PersistentPreRunE(cmd, nil) != nil {
 			return nil, nothing
 		}
 		a.stderr = io.Discard
-		c := a.adminClient(cmd, reads)
+		c := a.adminClient(cmd, readAccess)
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		return a.names(ctx, c, noun), nothing
+		return a.listNames(ctx, c, kind), nothing
 	}
 }
 
 // listNames returns the names of all streams or caches in the namespace, or nil on error.
-func (a *app) names(ctx context.Context, c *adminClient, noun string) (names []string) {
-	all, _ := listAll[map[string]any](ctx, c, a.named(noun), url.Values{})
+func (a *app) listNames(ctx context.Context, c *adminClient, kind string) (names []string) {
+	all, _ := listAll[map[string]any](ctx, c, a.resourcePath(kind), url.Values{})
 	for _, one := range all {
 		// the JSON key of the name is "stream" or "cache"
-		names = append(names, fmt.Sprint(one[noun]))
+		names = append(names, fmt.Sprint(one[kind]))
 	}
 	return names
 }
 
-func storage(s api.Stream) string {
+func storageKind(s api.Stream) string {
 	if s.Durable {
 		return "disk"
 	}
@@ -582,7 +582,7 @@ func storageText(s api.Stream) string {
 	return "memory"
 }
 
-func routing(s api.Stream) string { return cmp.Or(s.Routing, "modulo") }
+func routingText(s api.Stream) string { return cmp.Or(s.Routing, "modulo") }
 
 func retentionText(s api.Stream) string {
 	if s.Retention == nil {
@@ -601,6 +601,6 @@ func retentionText(s api.Stream) string {
 	return strings.Join(parts, ", ")
 }
 
-func maxBehind(s api.Stream) health.Seconds {
+func effectiveMaxLag(s api.Stream) health.Seconds {
 	return cmp.Or(health.Seconds(s.MaxLagSeconds), health.DefaultMaxLag)
 }

@@ -23,7 +23,7 @@ const flushDelay = 2 * time.Millisecond
 
 // waitingNoticeDelay is how long sub waits for its first record before it prints a notice to an
 // interactive user.
-const waitingAfter = time.Second
+const waitingNoticeDelay = time.Second
 
 // Descriptions of the stream positions that parseFrom accepts, for flag help and for errors.
 const (
@@ -35,16 +35,16 @@ const (
 
 // subOptions holds the flags and arguments of `felix sub`.
 type subOptions struct {
-	stream   string
-	from     string
-	offset   uint64
-	atOffset bool
-	at       time.Time // zero unless --from is a time
-	shard    uint32
-	oneShard bool
-	count    int
-	last     int
-	untilEnd bool
+	stream    string
+	from      string
+	offset    uint64
+	hasOffset bool
+	startTime time.Time // zero unless --from is a time
+	shard     uint32
+	hasShard  bool
+	count     int
+	last      int
+	untilEnd  bool
 }
 
 func (a *app) subCommand() *cobra.Command {
@@ -62,23 +62,23 @@ If a slow subscriber misses records, the gap is reported on standard error.`,
   felix sub orders --last 10 --until-end
   felix sub orders --shard 3 --from 42 --count 10 -o json`,
 		Args:              withArgs(1, 1, "the name of a stream"),
-		Annotations:       map[string]string{outputs: "raw json"},
+		Annotations:       map[string]string{outputsAnnotation: "raw json"},
 		ValidArgsFunction: a.completeStream,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			o.stream = args[0]
-			o.oneShard = cmd.Flags().Changed("shard")
+			o.hasShard = cmd.Flags().Changed("shard")
 			if !o.parseFrom(time.Now()) {
-				return usage(cmd, fmt.Sprintf("invalid --from %q; use %s", o.from, positionSyntax))
+				return usageError(cmd, fmt.Sprintf("invalid --from %q; use %s", o.from, positionSyntax))
 			}
 			if cmd.Flags().Changed("count") && o.count < 1 {
-				return usage(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.count))
+				return usageError(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.count))
 			}
 			if cmd.Flags().Changed("last") && o.last < 1 {
-				return usage(cmd, fmt.Sprintf("--last is %d; it must be at least 1", o.last))
+				return usageError(cmd, fmt.Sprintf("--last is %d; it must be at least 1", o.last))
 			}
 			if cmd.Flags().Changed("from") {
 				if o.last > 0 {
-					return usage(cmd, "--last and --from cannot be combined")
+					return usageError(cmd, "--last and --from cannot be combined")
 				}
 			} else if o.untilEnd {
 				o.from = "earliest"
@@ -102,15 +102,15 @@ func (o *subOptions) parseFrom(now time.Time) bool {
 		return true
 	}
 	if offset, err := strconv.ParseUint(o.from, 10, 64); err == nil {
-		o.offset, o.atOffset = offset, true
+		o.offset, o.hasOffset = offset, true
 		return true
 	}
 	if ago, err := time.ParseDuration(o.from); err == nil && ago < 0 {
-		o.at = now.Add(ago)
+		o.startTime = now.Add(ago)
 		return true
 	}
 	at, err := time.Parse(time.RFC3339, o.from)
-	o.at = at
+	o.startTime = at
 	return err == nil && !at.IsZero()
 }
 
@@ -122,46 +122,46 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 		return err
 	}
 	defer c.Close()
-	used, err := a.firstUse(cmd, "stream", o.stream)
+	reportCreated, err := a.checkAutoCreate(cmd, "stream", o.stream)
 	if err != nil {
 		return err
 	}
-	options, err := o.options(ctx, c)
+	options, err := o.subscribeOptions(ctx, c)
 	if err != nil {
 		return err
 	}
 	var ends map[uint32]client.Offset
 	if o.last > 0 || o.untilEnd {
-		ends, err = o.findEnds(ctx, c)
+		ends, err = o.fetchEndOffsets(ctx, c)
 		if err != nil {
 			return err
 		}
 	}
-	sub, err := o.begin(ctx, c, options, ends)
+	sub, err := o.openSubscription(ctx, c, options, ends)
 	if err != nil {
-		if !o.at.IsZero() && errors.Is(err, client.ErrInvalid) {
+		if !o.startTime.IsZero() && errors.Is(err, client.ErrInvalid) {
 			if p := explainClient(err); p != nil {
-				p.next = fmt.Sprintf("`felix sub %s --from earliest`", o.stream)
+				p.hint = fmt.Sprintf("`felix sub %s --from earliest`", o.stream)
 				return p
 			}
 		}
 		return err
 	}
 	defer sub.Close()
-	used()
+	reportCreated()
 
-	return a.flowing(ctx, func(ctx context.Context, out *lateWriter) error { return a.printRecords(ctx, sub, o, ends, out) })
+	return a.streamOutput(ctx, func(ctx context.Context, out *autoFlushWriter) error { return a.printRecords(ctx, sub, o, ends, out) })
 }
 
 // streamOutput calls print with a buffered standard output. It cancels print's context on Ctrl-C or
 // when the reader closes the pipe, and treats both as a normal exit.
-func (a *app) flowing(ctx context.Context, print func(ctx context.Context, out *lateWriter) error) error {
-	a.readerMayLeave = true
+func (a *app) streamOutput(ctx context.Context, print func(ctx context.Context, out *autoFlushWriter) error) error {
+	a.allowClosedPipe = true
 	reading, stop := context.WithCancel(ctx)
 	defer stop()
-	watched := watchReader(reading, a.stdout, stop)
+	watched := watchPipeClose(reading, a.stdout, stop)
 	defer func() { stop(); <-watched }()
-	out := newLateWriter(a.stdout, stop)
+	out := newAutoFlushWriter(a.stdout, stop)
 	err := print(reading, out)
 	if closeErr := out.close(); err == nil {
 		err = closeErr
@@ -174,29 +174,29 @@ func (a *app) flowing(ctx context.Context, print func(ctx context.Context, out *
 
 // subscribeOptions returns the client options for the shard and the start position. Offsets are per
 // shard, so an offset requires --shard if the stream has several shards.
-func (o subOptions) options(ctx context.Context, c *client.Client) ([]client.SubscribeOption, error) {
+func (o subOptions) subscribeOptions(ctx context.Context, c *client.Client) ([]client.SubscribeOption, error) {
 	var options []client.SubscribeOption
-	if o.oneShard {
+	if o.hasShard {
 		options = append(options, client.Shard(o.shard))
 	}
 	switch {
-	case o.atOffset && !o.oneShard:
+	case o.hasOffset && !o.hasShard:
 		info, err := c.StreamInfo(ctx, o.stream)
 		if err != nil {
 			return nil, err
 		}
 		if info.Shards > 1 {
-			return nil, &problem{
+			return nil, &userError{
 				exitUsage, fmt.Sprintf("offset %d is ambiguous without --shard", o.offset),
 				fmt.Sprintf("stream %q has %d shards, each with its own offsets", o.stream, info.Shards),
 				fmt.Sprintf("`felix sub %s --from %d --shard 0`", o.stream, o.offset),
 			}
 		}
 		options = append(options, client.Shard(0), client.FromOffset(client.Offset(o.offset)))
-	case o.atOffset:
+	case o.hasOffset:
 		options = append(options, client.FromOffset(client.Offset(o.offset)))
-	case !o.at.IsZero():
-		options = append(options, client.FromTime(o.at))
+	case !o.startTime.IsZero():
+		options = append(options, client.FromTime(o.startTime))
 	case o.from == "earliest":
 		options = append(options, client.FromEarliest())
 	}
@@ -204,9 +204,9 @@ func (o subOptions) options(ctx context.Context, c *client.Client) ([]client.Sub
 }
 
 // fetchEndOffsets returns the next offset to be written in each selected shard.
-func (o subOptions) findEnds(ctx context.Context, c *client.Client) (map[uint32]client.Offset, error) {
+func (o subOptions) fetchEndOffsets(ctx context.Context, c *client.Client) (map[uint32]client.Offset, error) {
 	var options []client.SubscribeOption
-	if o.oneShard {
+	if o.hasShard {
 		options = append(options, client.Shard(o.shard))
 	}
 	sub, err := c.Subscribe(ctx, o.stream, options...)
@@ -218,7 +218,7 @@ func (o subOptions) findEnds(ctx context.Context, c *client.Client) (map[uint32]
 
 // openSubscription subscribes to the stream. With --last, each shard starts that many records
 // before its end, or at its oldest retained record if it has fewer.
-func (o subOptions) begin(
+func (o subOptions) openSubscription(
 	ctx context.Context, c *client.Client, options []client.SubscribeOption, ends map[uint32]client.Offset,
 ) (*client.Subscription, error) {
 	starts := map[uint32]client.Offset{}
@@ -240,7 +240,7 @@ func (o subOptions) begin(
 // printRecords prints records until --count is reached, every shard has reached its end offset
 // (with --until-end), or the subscription ends. It modifies ends.
 func (a *app) printRecords(
-	ctx context.Context, sub *client.Subscription, o subOptions, ends map[uint32]client.Offset, out *lateWriter,
+	ctx context.Context, sub *client.Subscription, o subOptions, ends map[uint32]client.Offset, out *autoFlushWriter,
 ) error {
 	reached := func(shard uint32, next client.Offset) (all bool) {
 		if next >= ends[shard] {
@@ -253,12 +253,12 @@ func (a *app) printRecords(
 			return nil
 		}
 	}
-	quiet := time.AfterFunc(waitingAfter, func() {
+	waitingNotice := time.AfterFunc(waitingNoticeDelay, func() {
 		fmt.Fprintf(a.stderr, "felix: waiting for records of %s at %s; press Ctrl-C to stop\n", o.stream, a.server)
 	})
-	defer quiet.Stop()
-	if !a.terminal {
-		quiet.Stop()
+	defer waitingNotice.Stop()
+	if !a.interactive {
+		waitingNotice.Stop()
 	}
 	printed := 0
 	asJSON := newJSONEncoder(out)
@@ -270,7 +270,7 @@ func (a *app) printRecords(
 					gap.Shard, gap.From, gap.To)
 			} else {
 				fmt.Fprintf(a.stderr, "felix: missed %s of shard %d, offsets %d to %d\n",
-					count(int(gap.To-gap.From), "record"), gap.Shard, gap.From, gap.To-1)
+					pluralize(int(gap.To-gap.From), "record"), gap.Shard, gap.From, gap.To-1)
 			}
 			if reached(gap.Shard, gap.To) {
 				return nil
@@ -293,7 +293,7 @@ func (a *app) printRecords(
 			return err
 		}
 		if printed == 0 {
-			quiet.Stop()
+			waitingNotice.Stop()
 		}
 		printed++
 		if printed == o.count || reached(m.Shard, m.Offset+1) {
@@ -305,40 +305,40 @@ func (a *app) printRecords(
 
 // An autoFlushWriter buffers writes and flushes them within flushDelay. After a write has failed,
 // all later writes return the same error. It is safe for concurrent use.
-type lateWriter struct {
-	mu     sync.Mutex
-	buf    *bufio.Writer // guarded by mu
-	timer  *time.Timer   // armed while buf holds data; guarded by mu
-	armed  bool          // guarded by mu
-	failed error         // first write error; guarded by mu
+type autoFlushWriter struct {
+	mu    sync.Mutex
+	buf   *bufio.Writer // guarded by mu
+	timer *time.Timer   // armed while buf holds data; guarded by mu
+	armed bool          // guarded by mu
+	err   error         // first write error; guarded by mu
 	// onError is called when a timed flush fails.
 	onError func()
 }
 
-func newLateWriter(w io.Writer, onError func()) *lateWriter {
-	l := &lateWriter{buf: bufio.NewWriterSize(w, 64<<10), onError: onError}
-	l.timer = time.AfterFunc(time.Hour, l.late)
+func newAutoFlushWriter(w io.Writer, onError func()) *autoFlushWriter {
+	l := &autoFlushWriter{buf: bufio.NewWriterSize(w, 64<<10), onError: onError}
+	l.timer = time.AfterFunc(time.Hour, l.onFlushTimer)
 	l.timer.Stop()
 	return l
 }
 
 // Write buffers text and schedules a flush.
-func (l *lateWriter) Write(text []byte) (int, error) {
+func (l *autoFlushWriter) Write(text []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	n, err := l.buf.Write(text)
-	if err != nil && l.failed == nil {
-		l.failed = err
+	if err != nil && l.err == nil {
+		l.err = err
 	}
 	if !l.armed {
 		l.armed = true
 		l.timer.Reset(flushDelay)
 	}
-	return n, l.failed
+	return n, l.err
 }
 
 // onFlushTimer flushes the buffer when flushDelay has passed.
-func (l *lateWriter) late() {
+func (l *autoFlushWriter) onFlushTimer() {
 	l.mu.Lock()
 	l.armed = false
 	err := l.flush()
@@ -348,15 +348,15 @@ func (l *lateWriter) late() {
 	}
 }
 
-func (l *lateWriter) flush() error {
-	if err := l.buf.Flush(); err != nil && l.failed == nil {
-		l.failed = err
+func (l *autoFlushWriter) flush() error {
+	if err := l.buf.Flush(); err != nil && l.err == nil {
+		l.err = err
 	}
-	return l.failed
+	return l.err
 }
 
 // close stops the timer and flushes the remaining data.
-func (l *lateWriter) close() error {
+func (l *autoFlushWriter) close() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.timer.Stop()
@@ -366,7 +366,7 @@ func (l *lateWriter) close() error {
 // watchPipeClose calls onClose when the reader of the pipe w closes it, even if nothing is being
 // written. The returned channel is closed when the watch has stopped: within 100 ms after ctx ends,
 // or immediately if w is not a pipe.
-func watchReader(ctx context.Context, w io.Writer, gone func()) (done <-chan struct{}) {
+func watchPipeClose(ctx context.Context, w io.Writer, onClose func()) (done <-chan struct{}) {
 	ended := make(chan struct{})
 	f, ok := fileOf(w)
 	if ok {
@@ -385,7 +385,7 @@ func watchReader(ctx context.Context, w io.Writer, gone func()) (done <-chan str
 				return
 			}
 			if hungUp {
-				gone()
+				onClose()
 				return
 			}
 		}

@@ -16,32 +16,32 @@ import (
 )
 
 // A runningCommand is a command that runs in the background.
-type started struct {
+type runningCommand struct {
 	t      *testing.T
 	cancel context.CancelFunc // simulates Ctrl-C
 	code   chan int
-	stderr *output
+	stderr *syncBuffer
 }
 
 // start runs a command in the background with its output in w.
-func (f *fixture) start(w io.Writer, args ...string) *started {
+func (f *fixture) start(w io.Writer, args ...string) *runningCommand {
 	f.t.Helper()
 	ctx, cancel := context.WithCancel(f.t.Context())
-	s := &started{f.t, cancel, make(chan int, 1), &output{}}
+	s := &runningCommand{f.t, cancel, make(chan int, 1), &syncBuffer{}}
 	go func() {
-		s.code <- run(ctx, surroundings{args: args, environ: f.environ, stdin: strings.NewReader(""), stdout: w, stderr: s.stderr})
+		s.code <- run(ctx, processEnv{args: args, environ: f.environ, stdin: strings.NewReader(""), stdout: w, stderr: s.stderr})
 	}()
 	return s
 }
 
 // wait waits for the command to exit and returns its exit code.
-func (s *started) end() int {
+func (s *runningCommand) wait() int {
 	s.t.Helper()
 	select {
 	case code := <-s.code:
 		s.cancel()
 		return code
-	case <-time.After(patience):
+	case <-time.After(testTimeout):
 		s.t.Fatalf("the command does not end\n%s", s.stderr.String())
 		return 0
 	}
@@ -58,7 +58,7 @@ func readLine(t *testing.T, r *bufio.Reader) string {
 	select {
 	case text := <-line:
 		return text
-	case <-time.After(patience):
+	case <-time.After(testTimeout):
 		t.Fatal("no line comes")
 		return ""
 	}
@@ -77,36 +77,36 @@ func mustPipe(t *testing.T) (r, w *os.File) {
 // TestSubFollows checks that sub prints existing and new records, and exits cleanly on Ctrl-C.
 func TestSubFollows(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "pub", "orders", "old")
+	f.mustRun("", "pub", "orders", "old")
 	r, w := mustPipe(t)
 	s := f.start(w, "sub", "orders", "--from", "earliest")
 	lines := bufio.NewReader(r)
 	if got := readLine(t, lines); got != "old\n" {
 		t.Errorf("%q", got)
 	}
-	f.ok("", "pub", "orders", "new")
+	f.mustRun("", "pub", "orders", "new")
 	if got := readLine(t, lines); got != "new\n" {
 		t.Errorf("%q", got)
 	}
 	s.cancel()
-	if code := s.end(); code != exitOK || s.stderr.String() != "" {
+	if code := s.wait(); code != exitOK || s.stderr.String() != "" {
 		t.Errorf("exit code %d\n%s", code, s.stderr.String())
 	}
 }
 
 // TestSubPrintsWaitingNotice subscribes to a new stream that receives no records.
-func TestSubSaysThatItWaits(t *testing.T) {
+func TestSubPrintsWaitingNotice(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	r, w := mustPipe(t)
 	code := make(chan int, 1)
 	go func() {
-		code <- run(ctx, surroundings{args: []string{"sub", "orders"}, environ: f.environ, stdin: strings.NewReader(""), stdout: io.Discard, stderr: w, terminal: true})
+		code <- run(ctx, processEnv{args: []string{"sub", "orders"}, environ: f.environ, stdin: strings.NewReader(""), stdout: io.Discard, stderr: w, interactive: true})
 	}()
 	lines := bufio.NewReader(r)
 	for _, want := range []string{"felix: created stream orders (1 shard, disk, fsync on_commit)\n", "felix: waiting for records of orders at ADDR; press Ctrl-C to stop\n"} {
-		if got := f.anonymous(readLine(t, lines)); got != want {
+		if got := f.maskAddresses(readLine(t, lines)); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
@@ -120,16 +120,16 @@ func TestSubSaysThatItWaits(t *testing.T) {
 // busy stream.
 func TestSubClosedPipe(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "pub", "orders", "one")
+	f.mustRun("", "pub", "orders", "one")
 	for _, busy := range []bool{false, true} {
 		r, w := mustPipe(t)
 		s := f.start(w, "sub", "orders", "--from", "earliest")
 		readLine(t, bufio.NewReader(r))
 		r.Close()
 		if busy {
-			f.ok("", "pub", "orders", "two")
+			f.mustRun("", "pub", "orders", "two")
 		}
-		if code := s.end(); code != exitOK || s.stderr.String() != "" {
+		if code := s.wait(); code != exitOK || s.stderr.String() != "" {
 			t.Errorf("busy %v: exit code %d\n%s", busy, code, s.stderr.String())
 		}
 	}
@@ -138,28 +138,28 @@ func TestSubClosedPipe(t *testing.T) {
 // TestSubStreamDeleted deletes the stream under a subscriber.
 func TestSubStreamDeleted(t *testing.T) {
 	f := newFixture(t, broker.Config{AutoCreate: broker.Off})
-	f.ok("", "stream", "create", "orders")
-	f.ok("", "pub", "orders", "one")
+	f.mustRun("", "stream", "create", "orders")
+	f.mustRun("", "pub", "orders", "one")
 	r, w := mustPipe(t)
 	s := f.start(w, "sub", "orders", "--from", "earliest", "--shard", "0")
 	readLine(t, bufio.NewReader(r))
-	f.ok("", "stream", "rm", "orders", "--yes")
+	f.mustRun("", "stream", "rm", "orders", "--yes")
 	const want = "felix: the subscription ended\n  why:  the stream was deleted\n  next: `felix stream ls`\n"
-	if code := s.end(); code != exitNotFound || s.stderr.String() != want {
+	if code := s.wait(); code != exitNotFound || s.stderr.String() != want {
 		t.Errorf("exit code %d\n%s", code, s.stderr.String())
 	}
 }
 
 func TestSubReadsAllShards(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "stream", "create", "orders", "--shards", "4")
+	f.mustRun("", "stream", "create", "orders", "--shards", "4")
 	want := map[string]bool{}
 	for _, key := range []string{"a", "b", "c", "d", "e", "f", "g", "h"} {
-		f.ok("", "pub", "orders", "of "+key, "--key", key)
+		f.mustRun("", "pub", "orders", "of "+key, "--key", key)
 		want["of "+key] = true
 	}
 	shards := map[string]bool{}
-	for line := range strings.Lines(f.ok("", "sub", "orders", "--from", "earliest", "--count", "8", "-o", "json")) {
+	for line := range strings.Lines(f.mustRun("", "sub", "orders", "--from", "earliest", "--count", "8", "-o", "json")) {
 		_, rest, _ := strings.Cut(line, `"shard":`)
 		shards[rest[:1]] = true
 		_, rest, _ = strings.Cut(line, `"payload":"`)
@@ -174,19 +174,19 @@ func TestSubReadsAllShards(t *testing.T) {
 // records.
 func TestSubFromTime(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "stream", "create", "orders", "--shards", "4")
+	f.mustRun("", "stream", "create", "orders", "--shards", "4")
 	keys := []string{"a", "b", "c", "d", "e", "f", "g", "h"}
 	for _, key := range keys {
-		f.ok("", "pub", "orders", "old", "--key", key)
+		f.mustRun("", "pub", "orders", "old", "--key", key)
 	}
 	at := time.Now().Format(time.RFC3339Nano)
 	for _, key := range keys[:4] {
-		f.ok("", "pub", "orders", "new", "--key", key)
+		f.mustRun("", "pub", "orders", "new", "--key", key)
 	}
-	if got := f.ok("", "sub", "orders", "--from", at, "--count", "4"); got != strings.Repeat("new\n", 4) {
+	if got := f.mustRun("", "sub", "orders", "--from", at, "--count", "4"); got != strings.Repeat("new\n", 4) {
 		t.Errorf("from %s: %q", at, got)
 	}
-	if got := f.ok("", "sub", "orders", "--from", "-1h", "--count", "12"); strings.Count(got, "old") != 8 || strings.Count(got, "new") != 4 {
+	if got := f.mustRun("", "sub", "orders", "--from", "-1h", "--count", "12"); strings.Count(got, "old") != 8 || strings.Count(got, "new") != 4 {
 		t.Errorf("from an hour ago: %q", got)
 	}
 }
@@ -194,11 +194,11 @@ func TestSubFromTime(t *testing.T) {
 // TestSubLast checks --last and --until-end.
 func TestSubLast(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "stream", "create", "orders", "--shards", "2")
-	f.ok("", "stream", "create", "prices", "--memory")
-	f.ok("", "stream", "create", "empty", "--shards", "3")
-	f.ok("", "pub", "orders", "a", "b", "c") // without a key: all on shard 0
-	f.ok("", "pub", "prices", "a", "b", "c")
+	f.mustRun("", "stream", "create", "orders", "--shards", "2")
+	f.mustRun("", "stream", "create", "prices", "--memory")
+	f.mustRun("", "stream", "create", "empty", "--shards", "3")
+	f.mustRun("", "pub", "orders", "a", "b", "c") // without a key: all on shard 0
+	f.mustRun("", "pub", "prices", "a", "b", "c")
 	for args, want := range map[string]string{
 		"orders --until-end":                    "a\nb\nc\n",
 		"orders --until-end --last 2":           "b\nc\n",
@@ -211,7 +211,7 @@ func TestSubLast(t *testing.T) {
 		"prices --until-end --last 2":           "b\nc\n",
 		"empty --until-end":                     "",
 	} {
-		if got := f.ok("", append([]string{"sub"}, strings.Fields(args)...)...); got != want {
+		if got := f.mustRun("", append([]string{"sub"}, strings.Fields(args)...)...); got != want {
 			t.Errorf("sub %s: %q, want %q", args, got, want)
 		}
 	}
@@ -222,15 +222,15 @@ func TestParseFrom(t *testing.T) {
 	for from, want := range map[string]subOptions{
 		"latest":                    {},
 		"earliest":                  {},
-		"0":                         {atOffset: true},
-		"42":                        {atOffset: true, offset: 42},
-		"-10m":                      {at: now.Add(-10 * time.Minute)},
-		"-1h30m":                    {at: now.Add(-90 * time.Minute)},
-		"2026-01-31T11:00:00Z":      {at: now.Add(-time.Hour)},
-		"2026-01-31T13:00:00+01:00": {at: now},
+		"0":                         {hasOffset: true},
+		"42":                        {hasOffset: true, offset: 42},
+		"-10m":                      {startTime: now.Add(-10 * time.Minute)},
+		"-1h30m":                    {startTime: now.Add(-90 * time.Minute)},
+		"2026-01-31T11:00:00Z":      {startTime: now.Add(-time.Hour)},
+		"2026-01-31T13:00:00+01:00": {startTime: now},
 	} {
 		o := subOptions{from: from}
-		if !o.parseFrom(now) || o.offset != want.offset || o.atOffset != want.atOffset || !o.at.Equal(want.at) {
+		if !o.parseFrom(now) || o.offset != want.offset || o.hasOffset != want.hasOffset || !o.startTime.Equal(want.startTime) {
 			t.Errorf("%s: %+v", from, o)
 		}
 	}
@@ -246,10 +246,10 @@ type failingWriter struct{ err error }
 
 func (w failingWriter) Write([]byte) (int, error) { return 0, w.err }
 
-func TestLateWriter(t *testing.T) {
+func TestAutoFlushWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var out output
-		l := newLateWriter(&out, func() { t.Error("a write failed") })
+		var out syncBuffer
+		l := newAutoFlushWriter(&out, func() { t.Error("a write failed") })
 		io.WriteString(l, "a\n")
 		io.WriteString(l, "b\n")
 		if out.String() != "" {
@@ -266,13 +266,13 @@ func TestLateWriter(t *testing.T) {
 		}
 	})
 	synctest.Test(t, func(t *testing.T) {
-		told := 0
-		l := newLateWriter(failingWriter{syscall.EPIPE}, func() { told++ })
+		errorCalls := 0
+		l := newAutoFlushWriter(failingWriter{syscall.EPIPE}, func() { errorCalls++ })
 		io.WriteString(l, "a\n")
 		<-time.After(2 * flushDelay)
 		synctest.Wait()
-		if _, err := io.WriteString(l, "b"); told != 1 || !errors.Is(err, syscall.EPIPE) {
-			t.Errorf("onError was called %d times, %v", told, err)
+		if _, err := io.WriteString(l, "b"); errorCalls != 1 || !errors.Is(err, syscall.EPIPE) {
+			t.Errorf("onError was called %d times, %v", errorCalls, err)
 		}
 		l.close()
 	})

@@ -14,7 +14,7 @@ import (
 )
 
 func (a *app) subscriptionCommand() *cobra.Command {
-	cmd := group("subscription", "Inspect subscriptions and their lag", a.subscriptionListCommand())
+	cmd := parentCommand("subscription", "Inspect subscriptions and their lag", a.subscriptionListCommand())
 	cmd.Aliases = []string{"subscriptions"}
 	return cmd
 }
@@ -40,10 +40,10 @@ SIZE their estimated size. QUEUE is the number of queued frames and the queue's 
 the number of records that the client has missed.`,
 		Example:           "  felix subscription ls\n  felix subscription ls orders -o json",
 		Args:              withArgs(0, 1, "the name of a stream, or nothing"),
-		Annotations:       map[string]string{outputs: lists},
+		Annotations:       map[string]string{outputsAnnotation: listFormats},
 		ValidArgsFunction: a.completeStream,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			c := a.adminClient(cmd, reads)
+			c := a.adminClient(cmd, readAccess)
 			name := ""
 			if len(args) > 0 {
 				name = args[0]
@@ -52,15 +52,15 @@ the number of records that the client has missed.`,
 			if err != nil {
 				return err
 			}
-			if len(all) == 0 && !a.asData() {
-				what, example := "in namespace "+a.namespace+" of tenant "+a.tenant, "orders"
+			if len(all) == 0 && !a.isStructuredOutput() {
+				scope, example := "in namespace "+a.namespace+" of tenant "+a.tenant, "orders"
 				if name != "" {
-					what, example = "of stream "+name, name
+					scope, example = "of stream "+name, name
 				}
 				if dropping {
-					what += " that dropped records"
+					scope += " that dropped records"
 				}
-				_, err := fmt.Fprintf(a.stderr, "No subscriptions %s at %s. Start one: `felix sub %s`\n", what, c.at, example)
+				_, err := fmt.Fprintf(a.stderr, "No subscriptions %s at %s. Start one: `felix sub %s`\n", scope, c.brokerAddr, example)
 				return err
 			}
 			head := []string{"STREAM", "SHARD", "NAME", "CLIENT", "STATE", "ON SLOW", "LAG TIME", "LAG", "SIZE",
@@ -83,14 +83,14 @@ the number of records that the client has missed.`,
 // listSubscriptions returns the subscriptions of the named stream, or of the whole namespace if
 // name is empty.
 func (a *app) listSubscriptions(ctx context.Context, c *adminClient, name string, dropping bool) ([]api.Subscription, error) {
-	path := a.namespaces() + "/" + url.PathEscape(a.namespace) + "/subscriptions"
+	path := a.namespacesPath() + "/" + url.PathEscape(a.namespace) + "/subscriptions"
 	if name != "" {
-		path = a.streams(name) + "/subscriptions"
+		path = a.streamsPath(name) + "/subscriptions"
 	}
 	query := url.Values{}
 	if dropping {
 		query.Set("dropping", "true")
 	}
 	all, err := listAll[api.Subscription](ctx, c, path, query)
-	return all, explainRefusal(err, "cannot list subscriptions", "stream", name)
+	return all, explainRejection(err, "cannot list subscriptions", "stream", name)
 }

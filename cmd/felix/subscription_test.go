@@ -12,13 +12,13 @@ import (
 
 func TestSubscriptionList(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "stream", "create", "orders", "--shards", "2")
-	f.ok("", "stream", "create", "prices", "--memory")
-	code, stdout, stderr := call(t.Context(), f.environ, "", "subscription", "ls")
-	if code != exitOK || stdout != "" || f.anonymous(stderr) != "No subscriptions in namespace default of tenant default at ADMIN. Start one: `felix sub orders`\n" {
+	f.mustRun("", "stream", "create", "orders", "--shards", "2")
+	f.mustRun("", "stream", "create", "prices", "--memory")
+	code, stdout, stderr := runCommand(t.Context(), f.environ, "", "subscription", "ls")
+	if code != exitOK || stdout != "" || f.maskAddresses(stderr) != "No subscriptions in namespace default of tenant default at ADMIN. Start one: `felix sub orders`\n" {
 		t.Errorf("exit code %d, %q, %q", code, stdout, stderr)
 	}
-	if got := f.ok("", "subscription", "ls", "orders", "-o", "json"); got != "[]\n" {
+	if got := f.mustRun("", "subscription", "ls", "orders", "-o", "json"); got != "[]\n" {
 		t.Errorf("%q", got)
 	}
 	c, err := client.Dial(t.Context(), f.broker.Addr().String(), client.WithCAFile(f.broker.CAFile()),
@@ -32,7 +32,7 @@ func TestSubscriptionList(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	lines := strings.Split(f.ok("", "subscription", "ls"), "\n")
+	lines := strings.Split(f.mustRun("", "subscription", "ls"), "\n")
 	if len(lines) != 5 || !strings.HasPrefix(lines[0], "STREAM  SHARD  NAME ") ||
 		!strings.HasPrefix(lines[1], "orders  0 ") || !strings.HasPrefix(lines[3], "prices  0 ") {
 		t.Errorf("%q", lines)
@@ -42,19 +42,19 @@ func TestSubscriptionList(t *testing.T) {
 			t.Errorf("%q lacks %q", lines[1], word)
 		}
 	}
-	if got := strings.Count(f.ok("", "subscriptions", "ls", "prices", "--no-headers"), "\n"); got != 1 {
+	if got := strings.Count(f.mustRun("", "subscriptions", "ls", "prices", "--no-headers"), "\n"); got != 1 {
 		t.Errorf("%d lines for prices", got)
 	}
 	var list []api.Subscription
-	if err := json.Unmarshal([]byte(f.ok("", "subscription", "ls", "prices", "-o", "json")), &list); err != nil || len(list) != 1 ||
+	if err := json.Unmarshal([]byte(f.mustRun("", "subscription", "ls", "prices", "-o", "json")), &list); err != nil || len(list) != 1 ||
 		list[0].Stream != "prices" || list[0].State != "live" || list[0].Policy != "drop_new" || list[0].Capacity != 512 {
 		t.Errorf("%+v, %v", list, err)
 	}
-	code, _, stderr = call(t.Context(), f.environ, "", "subscription", "ls", "--dropping", "prices")
-	if code != exitOK || f.anonymous(stderr) != "No subscriptions of stream prices that dropped records at ADMIN. Start one: `felix sub prices`\n" {
+	code, _, stderr = runCommand(t.Context(), f.environ, "", "subscription", "ls", "--dropping", "prices")
+	if code != exitOK || f.maskAddresses(stderr) != "No subscriptions of stream prices that dropped records at ADMIN. Start one: `felix sub prices`\n" {
 		t.Errorf("exit code %d, %q", code, stderr)
 	}
-	if code, _, stderr := call(t.Context(), f.environ, "", "subscription", "ls", "none"); code != exitNotFound || !strings.Contains(stderr, "none") {
+	if code, _, stderr := runCommand(t.Context(), f.environ, "", "subscription", "ls", "none"); code != exitNotFound || !strings.Contains(stderr, "none") {
 		t.Errorf("exit code %d, %q", code, stderr)
 	}
 }

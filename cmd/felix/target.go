@@ -23,61 +23,61 @@ const dialTimeout = 10 * time.Second
 
 // An accessMode states whether a command modifies the broker. A command that does must not guess
 // among several local brokers.
-type access bool
+type accessMode bool
 
 const (
-	reads  access = false
-	writes access = true
+	readAccess  accessMode = false
+	writeAccess accessMode = true
 )
 
 // findLocalBroker returns the discovery information of the user's local broker that --server or
 // --admin names. If neither flag is set, it returns the only local broker. If there are several, a
 // read-only command uses the most recently started broker and prints a notice, and a writing
 // command gets an error.
-func (a *app) development(how access) (note broker.ReadyInfo, ok bool, err error) {
-	notes, _ := broker.FindContexts() // treat an unreadable directory as empty
-	for i := range notes {
-		notes[i].Listen = fromHere(notes[i].Listen)
+func (a *app) findLocalBroker(mode accessMode) (ready broker.ReadyInfo, ok bool, err error) {
+	localBrokers, _ := broker.FindContexts() // treat an unreadable directory as empty
+	for i := range localBrokers {
+		localBrokers[i].Listen = dialableAddr(localBrokers[i].Listen)
 	}
 	if a.server != "" {
 		for _, server := range a.servers() {
-			i := slices.IndexFunc(notes, func(n broker.ReadyInfo) bool { return sameAddress(server, n.Listen) })
+			i := slices.IndexFunc(localBrokers, func(n broker.ReadyInfo) bool { return sameAddress(server, n.Listen) })
 			if i >= 0 {
-				return notes[i], true, nil
+				return localBrokers[i], true, nil
 			}
 		}
 		return broker.ReadyInfo{}, false, nil
 	}
 	if a.admin != "" {
-		i := slices.IndexFunc(notes, func(n broker.ReadyInfo) bool {
+		i := slices.IndexFunc(localBrokers, func(n broker.ReadyInfo) bool {
 			return sameAddress(a.admin, n.Admin) || a.admin == n.AdminSocket
 		})
 		if i < 0 {
 			return broker.ReadyInfo{}, false, nil
 		}
-		return notes[i], true, nil
+		return localBrokers[i], true, nil
 	}
-	if len(notes) == 0 {
+	if len(localBrokers) == 0 {
 		return broker.ReadyInfo{}, false, nil
 	}
-	if len(notes) > 1 {
+	if len(localBrokers) > 1 {
 		var addresses []string
-		for _, n := range notes {
+		for _, n := range localBrokers {
 			addresses = append(addresses, n.Listen)
 		}
-		if how == writes {
-			return broker.ReadyInfo{}, false, &problem{
+		if mode == writeAccess {
+			return broker.ReadyInfo{}, false, &userError{
 				exitUsage, "several local brokers are running",
 				"--server is not set, and your brokers listen at " + strings.Join(addresses, ", "),
 				"select a broker, for example with `--server " + addresses[0] + "`",
 			}
 		}
-		a.which.Do(func() {
+		a.brokerNoticeOnce.Do(func() {
 			fmt.Fprintf(a.stderr, "felix: using the most recently started broker at %s; others run at %s\n",
 				addresses[0], strings.Join(addresses[1:], ", "))
 		})
 	}
-	return notes[0], true, nil
+	return localBrokers[0], true, nil
 }
 
 // servers returns the addresses in the comma-separated value of --server. It has at least one
@@ -91,7 +91,7 @@ func (a *app) servers() []string {
 }
 
 // dialableAddr replaces an unspecified host in a listen address, such as 0.0.0.0, with 127.0.0.1.
-func fromHere(listen string) string {
+func dialableAddr(listen string) string {
 	if addr, err := netip.ParseAddrPort(listen); err == nil && addr.Addr().IsUnspecified() {
 		return fmt.Sprintf("127.0.0.1:%d", addr.Port())
 	}
@@ -102,7 +102,7 @@ func fromHere(listen string) string {
 // unspecified hosts as 127.0.0.1.
 func sameAddress(a, b string) bool {
 	normal := func(text string) string {
-		host, port, err := net.SplitHostPort(fromHere(text))
+		host, port, err := net.SplitHostPort(dialableAddr(text))
 		if err != nil {
 			return text
 		}
@@ -117,18 +117,18 @@ func sameAddress(a, b string) bool {
 // dial connects to the broker and sets a.server to the address that it connected to.
 func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	server, ca := a.server, a.ca
-	note, ok, err := a.development(writes) // even a subscription may create its stream
+	ready, ok, err := a.findLocalBroker(writeAccess) // even a subscription may create its stream
 	if err != nil {
 		return nil, err
 	}
 	if ok {
-		ca = cmp.Or(ca, note.CAFile)
+		ca = cmp.Or(ca, ready.CAFile)
 	}
 	if ok && len(a.servers()) == 1 {
-		server = note.Listen
+		server = ready.Listen
 	}
 	if server == "" {
-		return nil, &problem{
+		return nil, &userError{
 			exitUnavailable, "no broker was found",
 			"neither --server nor FELIX_SERVER is set, and no local broker is running",
 			"run `felixd` in another terminal, or add `--server HOST:PORT --ca FILE`, " +
@@ -138,7 +138,7 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	a.server = server
 	for _, address := range a.servers() {
 		if _, _, err := net.SplitHostPort(address); err != nil {
-			return nil, &problem{
+			return nil, &userError{
 				exitUsage, "invalid broker address",
 				fmt.Sprintf("--server is %q; use HOST:PORT, such as 127.0.0.1:5000", server),
 				"retry with `--server HOST:PORT`",
@@ -146,7 +146,7 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 		}
 	}
 	options := []client.Option{
-		client.WithTenant(a.tenant), client.WithNamespace(a.namespace), client.WithTransport(a.over),
+		client.WithTenant(a.tenant), client.WithNamespace(a.namespace), client.WithTransport(a.clientTransport),
 		client.WithTokenFunc(func(ctx context.Context) (string, error) { return a.tokenFor(ctx, api.AudienceBroker) }),
 	}
 	if ca != "" {
@@ -162,9 +162,9 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 		a.server = c.Stats()[0].Addr
 	}
 	if err != nil && ctx.Err() == nil {
-		if p := explainClient(err); p != nil && p.code == exitUnavailable && distrust(err) == "" {
-			p.why = server + " does not respond: " + strings.TrimPrefix(p.why, server+": ")
-			p.next = "start a broker with `felixd`, or retry with a different --server"
+		if p := explainClient(err); p != nil && p.exitCode == exitUnavailable && certificateFailure(err) == "" {
+			p.cause = server + " does not respond: " + strings.TrimPrefix(p.cause, server+": ")
+			p.hint = "start a broker with `felixd`, or retry with a different --server"
 			return nil, p
 		}
 	}
@@ -179,8 +179,8 @@ func readCA(file string) (*x509.CertPool, error) {
 		err = errors.New("the file contains no PEM certificate")
 	}
 	if err != nil {
-		return nil, &problem{
-			exitFailure, "cannot load the CA certificates", fmt.Sprintf("--ca %q: %v", file, deepest(err)), giveCA,
+		return nil, &userError{
+			exitFailure, "cannot load the CA certificates", fmt.Sprintf("--ca %q: %v", file, rootCause(err)), hintSetCA,
 		}
 	}
 	return pool, nil

@@ -14,25 +14,25 @@ import (
 )
 
 func (a *app) tenantCommand() *cobra.Command {
-	quota := verb("quota [NAME]", "Set and show a tenant's quota; 0 means unlimited", 0, a.tenantQuota)
+	quota := simpleCommand("quota [NAME]", "Set and show a tenant's quota; 0 means unlimited", 0, a.tenantQuota)
 	quota.Example = "  felix tenant quota acme --publish-bytes 50MiB --streams 100 --stored-bytes 1TiB"
 	for _, q := range quotaRows(new(api.Quota)) {
-		quota.Flags().String(q.flag, "", "limit on "+q.what)
+		quota.Flags().String(q.flag, "", "limit on "+q.label)
 	}
-	return group("tenant", "Manage tenants and their quotas",
-		verb("create NAME", "Create a tenant", 1, a.createTenant), listVerb("List the tenants", a.listTenants),
-		verb("describe [NAME]", "Show a tenant's usage and quota", 0, a.tenantQuota), quota)
+	return parentCommand("tenant", "Manage tenants and their quotas",
+		simpleCommand("create NAME", "Create a tenant", 1, a.createTenant), listCommand("List the tenants", a.listTenants),
+		simpleCommand("describe [NAME]", "Show a tenant's usage and quota", 0, a.tenantQuota), quota)
 }
 
 func (a *app) createTenant(cmd *cobra.Command, args []string) error {
 	var t api.Tenant
-	err := a.askAdmin(cmd, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": args[0]}, &t)
-	return a.report(err, t, "tenant %s is ready; a cluster administrator can create its first key with %s\n", args[0],
-		a.aimed(cmd, "`felix key create admin --role admin --tenant "+args[0]+"`"))
+	err := a.callAdmin(cmd, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": args[0]}, &t)
+	return a.printResult(err, t, "tenant %s is ready; a cluster administrator can create its first key with %s\n", args[0],
+		a.addGlobalFlags(cmd, "`felix key create admin --role admin --tenant "+args[0]+"`"))
 }
 
 func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
-	all, err := listAll[api.Tenant](cmd.Context(), a.adminClient(cmd, reads), "/v1/tenants", url.Values{})
+	all, err := listAll[api.Tenant](cmd.Context(), a.adminClient(cmd, readAccess), "/v1/tenants", url.Values{})
 	if err != nil {
 		return err
 	}
@@ -42,9 +42,9 @@ func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
 
 // A quotaRow describes one limit of a tenant's quota and its current usage.
 type quotaRow struct {
-	flag, what string
-	limit      *int64
-	used       int64
+	flag, label string
+	limit       *int64
+	used        int64
 }
 
 func quotaRows(q *api.Quota) []quotaRow {
@@ -72,7 +72,7 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 		a.tenant = args[0]
 	}
 	var q api.Quota
-	if err := a.askAdmin(cmd, http.MethodGet, a.ofTenant("/quota"), nil, &q); err != nil {
+	if err := a.callAdmin(cmd, http.MethodGet, a.tenantPath("/quota"), nil, &q); err != nil {
 		return err
 	}
 	changed := false
@@ -80,18 +80,18 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 		if f := cmd.Flags().Lookup(r.flag); f != nil && f.Changed {
 			n, err := humanize.ParseBytes(f.Value.String())
 			if err != nil || n > math.MaxInt64 {
-				return usage(cmd, fmt.Sprintf("invalid --%s %q; use a number such as 100, 50k or 10MiB", r.flag, f.Value))
+				return usageError(cmd, fmt.Sprintf("invalid --%s %q; use a number such as 100, 50k or 10MiB", r.flag, f.Value))
 			}
 			*r.limit = int64(n)
 			changed = true
 		}
 	}
 	if changed {
-		if err := a.askAdmin(cmd, http.MethodPut, a.ofTenant("/quota"), q.Quota, &q); err != nil {
+		if err := a.callAdmin(cmd, http.MethodPut, a.tenantPath("/quota"), q.Quota, &q); err != nil {
 			return err
 		}
 	}
-	if a.asData() {
+	if a.isStructuredOutput() {
 		return a.printData(q)
 	}
 	var rows [][]string
@@ -99,23 +99,23 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 		used, limit := r.text(r.used), "none"
 		if *r.limit > 0 {
 			limit = r.text(*r.limit)
-		} else if strings.HasSuffix(r.what, "per second") {
+		} else if strings.HasSuffix(r.label, "per second") {
 			used = "-" // rates are measured only if they have a limit
 		}
-		rows = append(rows, []string{r.what, used, limit})
+		rows = append(rows, []string{r.label, used, limit})
 	}
 	return printTable(a.stdout, []string{"TENANT " + a.tenant, "USED", "LIMIT"}, rows)
 }
 
 func (a *app) rotateSecretCommand() *cobra.Command {
 	var leaked bool
-	rotate := verb("rotate-secret", "Sign tokens with a new secret; API keys are not affected", 0,
+	rotate := simpleCommand("rotate-secret", "Sign tokens with a new secret; API keys are not affected", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			body, old := map[string]bool{"leaked": leaked}, "valid until they expire"
 			if leaked {
 				old = "revoked"
 			}
-			return a.report(a.askAdmin(cmd, http.MethodPost, "/v1/cluster/rotate-secret", body, nil), body,
+			return a.printResult(a.callAdmin(cmd, http.MethodPost, "/v1/cluster/rotate-secret", body, nil), body,
 				"tokens are now signed with a new secret; existing tokens are %s\n", old)
 		})
 	rotate.Flags().BoolVar(&leaked, "leaked", false, "revoke all existing tokens immediately and close their client streams")

@@ -21,7 +21,7 @@ import (
 )
 
 // felixArgv0 is the program name that makes the test binary act as the felix command.
-const inTerminal = "felix"
+const felixArgv0 = "felix"
 
 // A terminal is a felix process on a pseudo-terminal, with an emulator at the other end.
 type terminal struct {
@@ -29,7 +29,7 @@ type terminal struct {
 	cmd     *exec.Cmd
 	master  *os.File
 	screen  *vt.SafeEmulator
-	raw     output        // all output of the process
+	raw     syncBuffer    // all output of the process
 	changed chan struct{} // closed at the end of its output
 }
 
@@ -53,7 +53,7 @@ func openTerminal(t testing.TB, width, height int, environ []string, args ...str
 	term := &terminal{t: t, master: master, screen: vt.NewSafeEmulator(width, height), changed: make(chan struct{}, 1)}
 	term.resize(width, height)
 	term.cmd = &exec.Cmd{
-		Path: "/proc/self/exe", Args: append([]string{inTerminal}, args...), Stdin: slave, Stdout: slave, Stderr: slave,
+		Path: "/proc/self/exe", Args: append([]string{felixArgv0}, args...), Stdin: slave, Stdout: slave, Stderr: slave,
 		Env:         append([]string{"TERM=xterm-256color", "LANG=C.UTF-8", "XDG_CONFIG_HOME=" + t.TempDir()}, environ...),
 		SysProcAttr: &syscall.SysProcAttr{Setsid: true, Setctty: true},
 	}
@@ -95,13 +95,13 @@ func (term *terminal) text() string {
 func (term *terminal) press(keys string, texts ...string) string {
 	term.t.Helper()
 	term.master.WriteString(keys)
-	for running, timeout := true, time.After(patience); ; {
+	for running, timeout := true, time.After(testTimeout); ; {
 		screen := term.text()
-		lacks := slices.IndexFunc(texts, func(text string) bool { return !strings.Contains(screen, text) })
-		if lacks < 0 {
+		missing := slices.IndexFunc(texts, func(text string) bool { return !strings.Contains(screen, text) })
+		if missing < 0 {
 			return screen
 		} else if !running {
-			term.t.Fatalf("after %q the screen lacks\n%s\nIt is:\n%s", keys, texts[lacks], screen)
+			term.t.Fatalf("after %q the screen lacks\n%s\nIt is:\n%s", keys, texts[missing], screen)
 		}
 		select {
 		case _, running = <-term.changed:
@@ -112,8 +112,8 @@ func (term *terminal) press(keys string, texts ...string) string {
 }
 
 // wait waits for the process and its output, and returns the exit code.
-func (term *terminal) end() int {
-	defer time.AfterFunc(patience, func() { term.cmd.Process.Kill() }).Stop()
+func (term *terminal) wait() int {
+	defer time.AfterFunc(testTimeout, func() { term.cmd.Process.Kill() }).Stop()
 	term.cmd.Wait()
 	for range term.changed {
 	}
@@ -122,8 +122,8 @@ func (term *terminal) end() int {
 
 // A word is a run of adjacent cells with the same style.
 type word struct {
-	x, y       int
-	text, look string
+	x, y        int
+	text, style string
 }
 
 func (term *terminal) words() (words []word) {
@@ -131,7 +131,7 @@ func (term *terminal) words() (words []word) {
 		before := ""
 		for x := range term.screen.Width() {
 			cell := term.screen.CellAt(x, y)
-			look := lookOf(cell)
+			look := cellStyle(cell)
 			if look != "" && look == before {
 				words[len(words)-1].text += cell.Content
 			} else if look != "" {
@@ -143,7 +143,7 @@ func (term *terminal) words() (words []word) {
 	return words
 }
 
-func lookOf(cell *uv.Cell) string {
+func cellStyle(cell *uv.Cell) string {
 	switch {
 	case strings.TrimSpace(cell.Content) == "":
 		return ""
@@ -162,7 +162,7 @@ func lookOf(cell *uv.Cell) string {
 // wordsIn returns all words that have the given style.
 func (term *terminal) wordsIn(look string) (text string) {
 	for _, w := range term.words() {
-		if w.look == look {
+		if w.style == look {
 			text += " " + w.text
 		}
 	}
@@ -183,14 +183,14 @@ func (term *terminal) svg() string {
 	for _, w := range term.words() {
 		x, y, runes := margin+w.x*cellWidth, margin+w.y*cellHeight+15, []rune(w.text)
 		if runes[0] < '▁' || runes[0] > '█' {
-			fmt.Fprintf(&out, "<text class=%q x=\"%d\" y=\"%d\">%s</text>\n", w.look, x, y, html.EscapeString(w.text))
+			fmt.Fprintf(&out, "<text class=%q x=\"%d\" y=\"%d\">%s</text>\n", w.style, x, y, html.EscapeString(w.text))
 			continue
 		}
 		path := ""
 		for i, r := range runes {
 			path += fmt.Sprintf("M%d %dv-%dh8V%[2]dz", x+i*cellWidth, y+2, 2*(r-'▁'+1))
 		}
-		fmt.Fprintf(&out, "<path class=%q d=%q/>\n", w.look, path)
+		fmt.Fprintf(&out, "<path class=%q d=%q/>\n", w.style, path)
 	}
 	return out.String() + "</svg>\n"
 }

@@ -12,7 +12,7 @@ import (
 func TestBinaryHeaderValuesAreNotChanged(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	var text strings.Builder
-	step := f.story(&text)
+	step := f.transcriptRunner(&text)
 	step("", "pub", "orders", "one", "--header", "sum=\xff", "--header", "from=shop")
 	step("", "sub", "orders", "--from", "earliest", "--count", "1", "-o", "json")
 	step("", "cache", "create", "users", "--display-name", "a\xff")

@@ -26,7 +26,7 @@ type topOptions struct {
 
 func (a *app) topCommand() *cobra.Command {
 	var o topOptions
-	cmd := verb("top", "Monitor problems, streams, subscribers and brokers", 0, func(cmd *cobra.Command, _ []string) error {
+	cmd := simpleCommand("top", "Monitor problems, streams, subscribers and brokers", 0, func(cmd *cobra.Command, _ []string) error {
 		return a.top(cmd, o)
 	})
 	cmd.Example = "  felix top\n  felix top --at 02:50\n  felix top --once --sort lag -o json"
@@ -40,20 +40,20 @@ func (a *app) topCommand() *cobra.Command {
 
 func (a *app) top(cmd *cobra.Command, o topOptions) (err error) {
 	if o.at != "" {
-		o.At, err = parseMoment(o.at, time.Now())
+		o.At, err = parsePastTime(o.at, time.Now())
 	}
 	if err := cmp.Or(err, o.Validate()); err != nil {
-		return usage(cmd, err.Error())
+		return usageError(cmd, err.Error())
 	}
-	ctx, c := cmd.Context(), a.adminClient(cmd, reads)
-	if a.asData() {
-		status, err := c.wholeStatus(ctx, o.Request)
+	ctx, c := cmd.Context(), a.adminClient(cmd, readAccess)
+	if a.isStructuredOutput() {
+		status, err := c.fullStatus(ctx, o.Request)
 		if err != nil {
 			return err
 		}
 		return a.printData(status)
 	}
-	config := top.Config{Terminal: a.screen(), Name: a.context, Find: o.Find, Sort: o.Sort, At: o.At, Fetch: c.recent}
+	config := top.Config{Terminal: a.outputTerminal(), Name: a.context, Find: o.Find, Sort: o.Sort, At: o.At, Fetch: c.statusWithHistory}
 	if o.once || config.Width == 0 || !isTerminal(a.stdin) {
 		return top.Once(ctx, config, a.stdout)
 	}
@@ -63,7 +63,7 @@ func (a *app) top(cmd *cobra.Command, o topOptions) (err error) {
 
 // parsePastTime parses the value of --at. A time of day means its most recent occurrence in UTC,
 // the time zone that top displays.
-func parseMoment(text string, now time.Time) (time.Time, error) {
+func parsePastTime(text string, now time.Time) (time.Time, error) {
 	for _, layout := range []string{"15:04", time.TimeOnly} {
 		if t, err := time.Parse(layout, text); err == nil {
 			year, month, day := now.UTC().Date()
@@ -85,14 +85,14 @@ func parseMoment(text string, now time.Time) (time.Time, error) {
 
 // outputTerminal returns the capabilities of standard output. It uses only the kernel and the
 // environment, and never sends queries to the terminal.
-func (a *app) screen() (t top.Terminal) {
-	if f, ok := fileOf(a.stdout); ok && a.lookup([]string{"TERM"}) != "dumb" {
+func (a *app) outputTerminal() (t top.Terminal) {
+	if f, ok := fileOf(a.stdout); ok && a.lookupEnv([]string{"TERM"}) != "dumb" {
 		if width, height, err := term.GetSize(f.Fd()); err == nil {
 			t.Width, t.Height = cmp.Or(width, 80), cmp.Or(height, 24) // a serial line has no size
-			t.Colour = a.lookup([]string{"NO_COLOR"}) == ""
+			t.Colour = a.lookupEnv([]string{"NO_COLOR"}) == ""
 		}
 	}
-	locale := strings.ToLower(a.lookup([]string{"LC_ALL", "LC_CTYPE", "LANG"}))
+	locale := strings.ToLower(a.lookupEnv([]string{"LC_ALL", "LC_CTYPE", "LANG"}))
 	t.ASCII = isTerminal(a.stdout) && !strings.Contains(locale, "utf")
 	return t
 }
@@ -111,7 +111,7 @@ func (c *adminClient) status(ctx context.Context, r top.Request) (*health.Status
 }
 
 // fullStatus returns the status with all pages of streams and subscribers.
-func (c *adminClient) wholeStatus(ctx context.Context, r top.Request) (*health.Status, error) {
+func (c *adminClient) fullStatus(ctx context.Context, r top.Request) (*health.Status, error) {
 	r.Limit = api.MaxPageSize
 	all, err := c.status(ctx, r)
 	for r.Offset = r.Limit; err == nil && r.Offset < max(all.StreamCount, all.SubscriberCount); r.Offset += r.Limit {
@@ -124,7 +124,7 @@ func (c *adminClient) wholeStatus(ctx context.Context, r top.Request) (*health.S
 }
 
 // statusWithHistory returns a status and the 15 minutes of history before it.
-func (c *adminClient) recent(ctx context.Context, r top.Request) (*health.Status, *health.Span, error) {
+func (c *adminClient) statusWithHistory(ctx context.Context, r top.Request) (*health.Status, *health.Span, error) {
 	status, err := c.status(ctx, r)
 	if err != nil {
 		return nil, nil, err

@@ -29,7 +29,7 @@ const (
 	lastLine = "? help"
 )
 
-var night = time.Date(2026, 1, 31, 3, 12, 7, 0, time.UTC)
+var incidentTime = time.Date(2026, 1, 31, 3, 12, 7, 0, time.UTC)
 
 func streamName(name string) health.StreamName {
 	return health.StreamName{Tenant: "default", Namespace: "default", Stream: name}
@@ -37,11 +37,11 @@ func streamName(name string) health.StreamName {
 
 // incidentStatus returns the status of a cluster with three problems. All rates and latencies
 // differ in each round.
-func badNight(round int) *health.Status {
+func incidentStatus(round int) *health.Status {
 	random := rand.New(rand.NewPCG(1, uint64(round)))
 	about := func(value float64) float64 { return value * float64(80+random.IntN(41)) / 100 }
 	s := &health.Status{
-		Self: "fx-1", Time: night.Add(time.Duration(round) * health.Interval),
+		Self: "fx-1", Time: incidentTime.Add(time.Duration(round) * health.Interval),
 		Baseline: health.Metrics{"in": 740000, "out": 880000, "ack_p99": 0.0009, "lag": 0.2},
 	}
 	var total health.Traffic
@@ -81,17 +81,17 @@ func badNight(round int) *health.Status {
 	s.Streams[1].Shards[5].Keys, s.Brokers[0].CoreLoads[5] = keys, 0.8
 	s.Subscribers = []health.Subscriber{{StreamName: streamName("payments"), Shard: 3, DisplayName: "billing", Lag: 250}}
 	s.Problems = []health.Problem{{
-		Code: health.SubscriberLag, Severity: health.ActNow, Since: night.Add(-3 * time.Minute),
+		Code: health.SubscriberLag, Severity: health.ActNow, Since: incidentTime.Add(-3 * time.Minute),
 		StreamName: streamName("payments"), Shard: new(uint32(3)), Subscriber: "billing",
 		Text:   "billing is 4 min 10 s behind on payments, shard 3",
 		Impact: "It reads 0 records/s where 301 arrive. Nothing is lost before Sunday 03:07 UTC, when retention reaches it.",
 		Advice: "Start more workers of billing.", Evidence: []string{"consumer group, served by fx-1"},
 		Command: "felix group info payments billing",
 	}, {
-		Code: health.DiskSlow, Severity: health.Soon, Since: night.Add(-7 * time.Minute), Broker: "fx-2",
+		Code: health.DiskSlow, Severity: health.Soon, Since: incidentTime.Add(-7 * time.Minute), Broker: "fx-2",
 		Text: "disk of fx-2 needs 8.4 ms for a sync, usually 0.30 ms", Command: "felix cluster drain fx-2",
 	}, {
-		Code: health.ShardHot, Severity: health.Soon, Since: night.Add(-3 * time.Hour), StreamName: streamName("clicks"),
+		Code: health.ShardHot, Severity: health.Soon, Since: incidentTime.Add(-3 * time.Hour), StreamName: streamName("clicks"),
 		Shard: new(uint32(5)), Keys: keys, Text: "shard 5 of clicks takes 58 % of its records",
 		Command: "felix stream info clicks",
 	}}
@@ -100,12 +100,12 @@ func badNight(round int) *health.Status {
 
 // floodedStatus returns a status with 1,000 problems of all kinds and 10,000 streams, some with
 // hostile names.
-func flood() *health.Status {
-	s := badNight(0)
+func floodedStatus() *health.Status {
+	s := incidentStatus(0)
 	s.Problems = nil
 	for i := range 1000 {
 		s.Problems = append(s.Problems, health.Problem{
-			Code: health.Kinds[i*len(health.Kinds)/1000].Code, Severity: health.Soon, Subject: fmt.Sprint(i), Since: night,
+			Code: health.Kinds[i*len(health.Kinds)/1000].Code, Severity: health.Soon, Subject: fmt.Sprint(i), Since: incidentTime,
 			Text: fmt.Sprintf("failure %d. %s", i, attack), Command: "repair " + attack,
 		})
 	}
@@ -120,16 +120,16 @@ func flood() *health.Status {
 
 // A fakeAdmin is an admin listener that serves a given status, and 15 minutes of history that lead
 // up to incidentStatus.
-type stage struct {
+type fakeAdmin struct {
 	status  atomic.Pointer[health.Status]
 	environ []string
 }
 
-func newStage(t testing.TB, status *health.Status) *stage {
-	s, history := new(stage), health.OpenHistory(nil, nowhere{})
+func newFakeAdmin(t testing.TB, status *health.Status) *fakeAdmin {
+	s, history := new(fakeAdmin), health.OpenHistory(nil, discardWriterAt{})
 	s.status.Store(status)
 	for step := -90; step <= 0; step++ {
-		past := badNight(5 * step)
+		past := incidentStatus(5 * step)
 		past.Problems = slices.DeleteFunc(past.Problems, func(p health.Problem) bool { return p.Since.After(past.Time) })
 		past.Metrics["lag"] = max(float64(250+10*step), 0.2)
 		if len(past.Problems) == 1 {
@@ -155,19 +155,19 @@ func newStage(t testing.TB, status *health.Status) *stage {
 	server := httptest.NewServer(mux)
 	t.Cleanup(server.Close)
 	s.environ = []string{"XDG_CONFIG_HOME=" + t.TempDir()}
-	if code, _, stderr := call(t.Context(), s.environ, "", "context", "add", "prod-eu", "--admin", server.URL); code != 0 {
+	if code, _, stderr := runCommand(t.Context(), s.environ, "", "context", "add", "prod-eu", "--admin", server.URL); code != 0 {
 		t.Fatal(stderr)
 	}
 	return s
 }
 
 func TestTopPicture(t *testing.T) {
-	s := newStage(t, badNight(0))
+	s := newFakeAdmin(t, incidentStatus(0))
 	term := openTerminal(t, 80, 24, s.environ, "top")
 	term.press("", "prod-eu", lastLine)
-	golden(t, "../../../docs/top.svg", term.svg())
+	checkGolden(t, "../../../docs/top.svg", term.svg())
 
-	calm := badNight(1)
+	calm := incidentStatus(1)
 	calm.Problems = nil
 	s.status.Store(calm)
 	term.press(focusIn, "No problems.", "4 min 10 s", "\ns streams")
@@ -177,7 +177,7 @@ func TestTopPicture(t *testing.T) {
 }
 
 func TestTopKeys(t *testing.T) {
-	term := openTerminal(t, 80, 24, newStage(t, badNight(0)).environ, "top")
+	term := openTerminal(t, 80, 24, newFakeAdmin(t, incidentStatus(0)).environ, "top")
 	term.press("", lastLine)
 	term.press("\r", "subscriber-lag, act now", "Nothing is lost", "served by fx-1", "felix group info payments billing")
 	term.press("c", "SUBSCRIBER", "billing")
@@ -192,7 +192,7 @@ func TestTopKeys(t *testing.T) {
 	term.press("n", "03:12:07", "telemetry")
 	term.press("j\r", "disk-slow")
 	term.press("q")
-	if code := term.end(); code != exitOK || term.screen.IsAltScreen() || term.screen.CursorHidden() {
+	if code := term.wait(); code != exitOK || term.screen.IsAltScreen() || term.screen.CursorHidden() {
 		t.Errorf("exit code %d, or the terminal is not as it was", code)
 	}
 	term.press("", "    felix cluster drain fx-2\n")
@@ -200,7 +200,7 @@ func TestTopKeys(t *testing.T) {
 
 // After any sequence of resizes, the screen equals that of a top that started at the final size.
 func TestTopResized(t *testing.T) {
-	environ := newStage(t, badNight(0)).environ
+	environ := newFakeAdmin(t, incidentStatus(0)).environ
 	dragged := openTerminal(t, 100, 30, environ, "top")
 	dragged.press("", lastLine)
 	for size, text := range map[[2]int]string{{200, 60}: "SLOWEST SUBSCRIBER", {20, 5}: "● billing", {80, 24}: "BY CORE"} {
@@ -212,12 +212,12 @@ func TestTopResized(t *testing.T) {
 	}
 }
 
-func TestTopBytesASecond(t *testing.T) {
-	const rounds, most = 12, 1000
+func TestTopOutputRate(t *testing.T) {
+	const rounds, maxBytesPerSec = 12, 1000
 	busy := func(round int) *health.Status { // more streams than fit, whose order changes, too
-		s := badNight(round)
+		s := incidentStatus(round)
 		for i := range 8 {
-			for _, stream := range badNight(100*(i+1) + round).Streams {
+			for _, stream := range incidentStatus(100*(i+1) + round).Streams {
 				stream.Stream += fmt.Sprint(i)
 				s.Streams = append(s.Streams, stream)
 			}
@@ -225,7 +225,7 @@ func TestTopBytesASecond(t *testing.T) {
 		return s
 	}
 	for _, size := range [][2]int{{80, 24}, {200, 60}} {
-		s := newStage(t, busy(0))
+		s := newFakeAdmin(t, busy(0))
 		term := openTerminal(t, size[0], size[1], s.environ, "top")
 		term.press("", lastLine)
 		first := len(term.raw.String())
@@ -234,14 +234,14 @@ func TestTopBytesASecond(t *testing.T) {
 			term.press(focusIn, s.status.Load().Time.Format(time.TimeOnly))
 		}
 		rate := float64(len(term.raw.String())-first) / rounds / health.Interval.Seconds()
-		if t.Logf("%v: first screen %d bytes, then %.0f bytes a second", size, first, rate); rate > most {
-			t.Errorf("want at most %v", most)
+		if t.Logf("%v: first screen %d bytes, then %.0f bytes a second", size, first, rate); rate > maxBytesPerSec {
+			t.Errorf("want at most %v", maxBytesPerSec)
 		}
 	}
 }
 
 func TestTopFlooded(t *testing.T) {
-	environ := newStage(t, flood()).environ
+	environ := newFakeAdmin(t, floodedStatus()).environ
 	term := openTerminal(t, 80, 24, environ, "top")
 	term.press("", "similar", "others", "9,997 more: s", "xxend", lastLine)
 	term.press("jjjjj\r", "PROBLEM", "of 1,000")
@@ -271,36 +271,36 @@ func TestTopFlooded(t *testing.T) {
 	}
 }
 
-func TestTopOverARestart(t *testing.T) {
+func TestTopSurvivesBrokerRestart(t *testing.T) {
 	config := broker.Config{DataDir: t.TempDir(), Log: broker.LogConfig{SegmentBytes: 1 << 20}}
 	f := newFixture(t, config)
-	f.ok("", "pub", "orders", "x")
+	f.mustRun("", "pub", "orders", "x")
 	term := openTerminal(t, 80, 24, nil, "top", "--admin", f.broker.ReadyInfo().AdminSocket)
 	term.press("", "\norders")
 	must(t, f.broker.Close())
 	term.press(focusIn, "no response", "cannot be reached", "\norders")
-	newFixture(t, config).ok("", "pub", "second", "x")
+	newFixture(t, config).mustRun("", "pub", "second", "x")
 	term.press(focusIn, "\nsecond", "UTC\n\n")
 	must(t, term.cmd.Process.Signal(syscall.SIGTERM))
-	if code := term.end(); code != exitOK || term.screen.IsAltScreen() {
+	if code := term.wait(); code != exitOK || term.screen.IsAltScreen() {
 		t.Errorf("exit code %d, or the terminal is not as it was", code)
 	}
 }
 
 // Version 1 of bubbletea asked the terminal for its colours in every program that imported it.
-func TestOtherCommandsAskTheTerminalNothing(t *testing.T) {
+func TestOtherCommandsDoNotQueryTheTerminal(t *testing.T) {
 	term := openTerminal(t, 80, 24, nil, "version")
-	if code := term.end(); code != exitOK || term.raw.String() != "felix "+broker.Version()+"\r\n" {
+	if code := term.wait(); code != exitOK || term.raw.String() != "felix "+broker.Version()+"\r\n" {
 		t.Errorf("exit code %d, %q", code, term.raw.String())
 	}
 }
 
-func TestParseMoment(t *testing.T) {
+func TestParsePastTime(t *testing.T) {
 	for text, want := range map[string]string{
 		"02:50": "Jan 31 02:50:00", "23:50:10": "Jan 30 23:50:10", "-2d": "Jan 29 03:12:07",
 		"2026-01-31T02:50:00+01:00": "Jan 31 01:50:00", "2027-01-01T00:00:00Z": "", "25:00": "", "20m": "", "-": "",
 	} {
-		got, err := parseMoment(text, night.In(time.FixedZone("west", -8*3600)))
+		got, err := parsePastTime(text, incidentTime.In(time.FixedZone("west", -8*3600)))
 		if (err != nil) != (want == "") || err == nil && got.UTC().Format(time.Stamp) != want {
 			t.Errorf("%s is %v, %v; want %q", text, got, err, want)
 		}

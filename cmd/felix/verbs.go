@@ -19,17 +19,17 @@ import (
 
 // simpleCommand returns a command that takes at least minArgs arguments, and at most as many as use
 // lists.
-func verb(use, short string, args int, run func(*cobra.Command, []string) error) *cobra.Command {
+func simpleCommand(use, short string, args int, run func(*cobra.Command, []string) error) *cobra.Command {
 	_, names, _ := strings.Cut(use, " ")
 	return &cobra.Command{
 		Use: use, Short: short, Args: withArgs(args, len(strings.Fields(names)), cmp.Or(names, "no arguments")),
-		Annotations: map[string]string{outputs: "table json yaml"}, RunE: run,
+		Annotations: map[string]string{outputsAnnotation: "table json yaml"}, RunE: run,
 	}
 }
 
 // listCommand returns an ls command with the --no-headers flag that printRows reads.
-func listVerb(short string, run func(*cobra.Command, []string) error) *cobra.Command {
-	cmd := verb("ls", short, 0, run)
+func listCommand(short string, run func(*cobra.Command, []string) error) *cobra.Command {
+	cmd := simpleCommand("ls", short, 0, run)
 	cmd.Aliases = []string{"list"}
 	cmd.Flags().Bool("no-headers", false, "omit the header row")
 	return cmd
@@ -39,7 +39,7 @@ func listVerb(short string, run func(*cobra.Command, []string) error) *cobra.Com
 // is a table, it prints the message empty to standard error instead. Cells are sanitized, because
 // they may contain untrusted text.
 func printRows[T any](a *app, cmd *cobra.Command, list []T, empty, head string, row func(T) []string) error {
-	if len(list) == 0 && !a.asData() {
+	if len(list) == 0 && !a.isStructuredOutput() {
 		_, err := fmt.Fprintln(a.stderr, empty)
 		return err
 	}
@@ -54,45 +54,45 @@ func printRows[T any](a *app, cmd *cobra.Command, list []T, empty, head string, 
 }
 
 // printResult returns err if it is not nil, and otherwise calls print.
-func (a *app) report(err error, value any, sentence string, args ...any) error {
+func (a *app) printResult(err error, value any, format string, args ...any) error {
 	if err != nil {
 		return err
 	}
-	return a.print(value, sentence, args...)
+	return a.print(value, format, args...)
 }
 
 // tenantPath returns the REST path for path below the current tenant.
-func (a *app) ofTenant(path string) string { return "/v1/tenants/" + url.PathEscape(a.tenant) + path }
+func (a *app) tenantPath(path string) string { return "/v1/tenants/" + url.PathEscape(a.tenant) + path }
 
 // callAdmin sends a request to the admin listener and decodes the response into out, unless out is
 // nil.
-func (a *app) askAdmin(cmd *cobra.Command, method, path string, body, out any) error {
+func (a *app) callAdmin(cmd *cobra.Command, method, path string, body, out any) error {
 	_, err := a.adminClient(cmd, method != http.MethodGet).do(cmd.Context(), method, path, body, out)
 	return err
 }
 
 // listInTenant fetches all pages of the list at path below the current tenant.
-func askList[T any](a *app, cmd *cobra.Command, path string) ([]T, error) {
-	return listAll[T](cmd.Context(), a.adminClient(cmd, reads), a.ofTenant(path), url.Values{})
+func listInTenant[T any](a *app, cmd *cobra.Command, path string) ([]T, error) {
+	return listAll[T](cmd.Context(), a.adminClient(cmd, readAccess), a.tenantPath(path), url.Values{})
 }
 
 // explainAdminError converts an *api.Error that the command has not handled to a userError. It
 // returns nil for other errors.
-func explainVerb(err error, cmd *cobra.Command) *problem {
+func explainAdminError(err error, cmd *cobra.Command) *userError {
 	r, ok := errors.AsType[*api.Error](err)
 	if !ok {
 		return nil
 	}
-	p := rejectionProblem(r, strings.TrimPrefix(cmd.CommandPath(), "felix ")+" was rejected")
-	if ls, _, _ := cmd.Parent().Find([]string{"ls"}); ls.Name() == "ls" && ls != cmd && p.code != exitUsage {
-		p.next = cmp.Or(p.next, "`"+ls.CommandPath()+"`")
+	p := rejectionError(r, strings.TrimPrefix(cmd.CommandPath(), "felix ")+" was rejected")
+	if ls, _, _ := cmd.Parent().Find([]string{"ls"}); ls.Name() == "ls" && ls != cmd && p.exitCode != exitUsage {
+		p.hint = cmp.Or(p.hint, "`"+ls.CommandPath()+"`")
 	}
-	p.next = cmp.Or(p.next, "`"+cmd.CommandPath()+" --help`")
+	p.hint = cmp.Or(p.hint, "`"+cmd.CommandPath()+" --help`")
 	return p
 }
 
 // expiryText formats an expiry time in UTC. The zero time is "never".
-func endText(t time.Time) string {
+func expiryText(t time.Time) string {
 	if t.IsZero() {
 		return "never"
 	}

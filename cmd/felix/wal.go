@@ -29,9 +29,9 @@ const (
 )
 
 func (a *app) walCommand() *cobra.Command {
-	cmd := group("wal", "Inspect the write-ahead log in a data directory, without a broker",
+	cmd := parentCommand("wal", "Inspect the write-ahead log in a data directory, without a broker",
 		a.walInspectCommand(), a.walVerifyCommand(), a.walDumpCommand(),
-		group("catalog", "Rebuild a lost catalog from the log", a.walCatalogRebuildCommand()))
+		parentCommand("catalog", "Rebuild a lost catalog from the log", a.walCatalogRebuildCommand()))
 	cmd.Long = `Read the write-ahead log in a felixd data directory, or in a single lane directory. Only
 "catalog rebuild" modifies files.
 
@@ -59,7 +59,7 @@ func findLanes(dir string) ([]laneDir, error) {
 		root = dir
 	}
 	if err != nil {
-		return nil, &problem{exitFailure, "cannot read the log", fmt.Sprintf("%s: %v", dir, deepest(err)), giveData}
+		return nil, &userError{exitFailure, "cannot read the log", fmt.Sprintf("%s: %v", dir, rootCause(err)), hintDataDir}
 	}
 	var lanes []laneDir
 	for _, e := range entries {
@@ -75,7 +75,7 @@ func findLanes(dir string) ([]laneDir, error) {
 		}
 	}
 	if len(lanes) == 0 {
-		return nil, &problem{exitNotFound, "no log was found", fmt.Sprintf("%s has neither lanes nor segments", dir), giveData}
+		return nil, &userError{exitNotFound, "no log was found", fmt.Sprintf("%s has neither lanes nor segments", dir), hintDataDir}
 	}
 	slices.SortFunc(lanes, func(a, b laneDir) int { return int(a.id) - int(b.id) })
 	return lanes, nil
@@ -84,7 +84,7 @@ func findLanes(dir string) ([]laneDir, error) {
 // lockLanes locks every lane that has a lock file, so that no broker can open it. If a broker
 // already holds a lock, lockLanes locks nothing and returns that broker's PID, or "unknown", as
 // holder.
-func holdLanes(lanes []laneDir) (release func(), holder string) {
+func lockLanes(lanes []laneDir) (release func(), holder string) {
 	var held []*os.File
 	release = func() {
 		for _, f := range held {
@@ -113,8 +113,8 @@ func holdLanes(lanes []laneDir) (release func(), holder string) {
 }
 
 // warnIfInUse prints a warning if a running broker is using any of the lanes.
-func (a *app) inUse(lanes []laneDir) {
-	release, holder := holdLanes(lanes)
+func (a *app) warnIfInUse(lanes []laneDir) {
+	release, holder := lockLanes(lanes)
 	release()
 	if holder != "" {
 		fmt.Fprintf(a.stderr, "felix: a broker (pid %s) is using this log, so its end may change\n", holder)
@@ -123,23 +123,23 @@ func (a *app) inUse(lanes []laneDir) {
 
 // inUseError reports that an operation needs exclusive access to dir, which the broker with PID
 // holder is using.
-func busy(what, holder, dir string) error {
-	return &problem{exitConflict, what, fmt.Sprintf("a broker (pid %s) is using %s", holder, dir),
-		"stop the broker or copy the directory first; `felix wal inspect " + quoted(dir) + "` works while it runs"}
+func inUseError(summary, holder, dir string) error {
+	return &userError{exitConflict, summary, fmt.Sprintf("a broker (pid %s) is using %s", holder, dir),
+		"stop the broker or copy the directory first; `felix wal inspect " + shellQuote(dir) + "` works while it runs"}
 }
 
 // unreadableLaneError converts an error from package wal to a *userError.
-func unreadable(lane laneDir, err error) error {
-	return &problem{
+func unreadableLaneError(lane laneDir, err error) error {
+	return &userError{
 		exitFailure, "cannot read the log", fmt.Sprintf("%s: %s", lane.path, strings.TrimPrefix(err.Error(), "wal: ")),
 		"fix the cause and retry, or use a backup of the directory",
 	}
 }
 
 // corruptionError returns the final error of a command that has found and listed corrupt regions.
-func damaged(places int) error {
-	return &problem{
-		exitFailure, fmt.Sprintf("the log has %s", count(places, "corrupt region")),
+func corruptionError(regions int) error {
+	return &userError{
+		exitFailure, fmt.Sprintf("the log has %s", pluralize(regions, "corrupt region")),
 		"the regions and the lost records are listed above; the rest of the log is readable",
 		"restore the listed files from a backup, or start the broker, which serves all records that are not lost",
 	}
@@ -151,32 +151,32 @@ func (a *app) walInspectCommand() *cobra.Command {
 		Short:       "Show a log's segments, shards and known corruption",
 		Example:     "  felix wal inspect ./felix-data\n  felix wal inspect ./felix-data/lanes/lane-0 -o json",
 		Args:        withArgs(1, 1, "a directory"),
-		Annotations: map[string]string{outputs: "table json yaml"},
+		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
 		RunE: func(_ *cobra.Command, args []string) error {
 			lanes, err := findLanes(args[0])
 			if err != nil {
 				return err
 			}
-			a.inUse(lanes)
+			a.warnIfInUse(lanes)
 			found := struct {
 				Lanes []*wal.Inspection `json:"lanes"`
 			}{}
-			places := 0
+			regions := 0
 			for _, lane := range lanes {
 				i, err := wal.Inspect(nil, lane.path)
 				if err != nil {
-					return unreadable(lane, err)
+					return unreadableLaneError(lane, err)
 				}
-				places += len(i.Corruption)
+				regions += len(i.Corruption)
 				found.Lanes = append(found.Lanes, i)
 			}
-			if a.asData() {
+			if a.isStructuredOutput() {
 				err = a.printData(found)
 			} else {
 				err = a.printInspections(found.Lanes)
 			}
-			if err == nil && places > 0 {
-				err = damaged(places)
+			if err == nil && regions > 0 {
+				err = corruptionError(regions)
 			}
 			return err
 		},
@@ -189,7 +189,7 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 			fmt.Fprintln(a.stdout)
 		}
 		fmt.Fprintf(a.stdout, "lane %d in %s: format %d, %s, %s, last commit group %d\n",
-			i.Lane, i.Dir, i.Version, count(len(i.Segments), "segment"), count(i.Spares, "spare"), i.Sequence)
+			i.Lane, i.Dir, i.Version, pluralize(len(i.Segments), "segment"), pluralize(i.Spares, "spare"), i.Sequence)
 		var rows [][]string
 		for _, s := range i.Segments {
 			state := "open"
@@ -238,18 +238,18 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 }
 
 // printFindings prints a lane's corrupt regions, torn tail and warnings.
-func (a *app) printFindings(damage []wal.Corruption, notices []string, cut *wal.DiscardedTail) {
-	for _, d := range damage {
+func (a *app) printFindings(corruption []wal.Corruption, warnings []string, tail *wal.DiscardedTail) {
+	for _, d := range corruption {
 		fmt.Fprintf(a.stdout, "  corruption: %s\n", oneLine(d.String()))
 	}
-	if cut != nil {
+	if tail != nil {
 		fmt.Fprintf(a.stdout, "  torn tail: %s byte %d; an interrupted write or corruption, which the next start discards\n",
-			cut.Segment, cut.Position)
-		if cut.SyncedGroups > 0 {
-			fmt.Fprintf(a.stdout, "  corruption: %d of the discarded commit groups had been synced\n", cut.SyncedGroups)
+			tail.Segment, tail.Position)
+		if tail.SyncedGroups > 0 {
+			fmt.Fprintf(a.stdout, "  corruption: %d of the discarded commit groups had been synced\n", tail.SyncedGroups)
 		}
 	}
-	for _, n := range notices {
+	for _, n := range warnings {
 		fmt.Fprintf(a.stdout, "  warning: %s\n", oneLine(n))
 	}
 }
@@ -262,33 +262,33 @@ func (a *app) walVerifyCommand() *cobra.Command {
 no shard has missing offsets. It changes nothing, but needs a directory that no broker is using and
 locks the directory while it runs. It exits with 1 if it finds corruption.`,
 		Args:        withArgs(1, 1, "a directory"),
-		Annotations: map[string]string{outputs: "table json yaml"},
+		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			lanes, err := findLanes(args[0])
 			if err != nil {
 				return err
 			}
-			release, holder := holdLanes(lanes)
+			release, holder := lockLanes(lanes)
 			defer release()
 			if holder != "" {
-				return busy("the log was not verified", holder, args[0])
+				return inUseError("the log was not verified", holder, args[0])
 			}
 			found := struct {
 				Lanes []*wal.Verification `json:"lanes"`
 			}{}
-			places := 0
+			regions := 0
 			for _, lane := range lanes {
 				if err := cmd.Context().Err(); err != nil {
 					return err
 				}
 				v, err := wal.Verify(nil, lane.path)
 				if err != nil {
-					return unreadable(lane, err)
+					return unreadableLaneError(lane, err)
 				}
-				places += len(v.Corruption)
+				regions += len(v.Corruption)
 				found.Lanes = append(found.Lanes, v)
 			}
-			if a.asData() {
+			if a.isStructuredOutput() {
 				if err := a.printData(found); err != nil {
 					return err
 				}
@@ -296,16 +296,16 @@ locks the directory while it runs. It exits with 1 if it finds corruption.`,
 				for _, v := range found.Lanes {
 					verdict := "no corruption"
 					if n := len(v.Corruption); n > 0 {
-						verdict = count(n, "corrupt region")
+						verdict = pluralize(n, "corrupt region")
 					}
 					fmt.Fprintf(a.stdout, "lane %d in %s: %s, %s, %s, %s read: %s\n", v.Lane, v.Dir,
-						count(v.Segments, "segment"), count(v.Groups, "commit group"),
-						countOf(v.Batches, "batch", "batches"), bytesText(v.Bytes), verdict)
+						pluralize(v.Segments, "segment"), pluralize(v.Groups, "commit group"),
+						pluralizeIrregular(v.Batches, "batch", "batches"), bytesText(v.Bytes), verdict)
 					a.printFindings(v.Corruption, v.Warnings, v.DiscardedTail)
 				}
 			}
-			if places > 0 {
-				return damaged(places)
+			if regions > 0 {
+				return corruptionError(regions)
 			}
 			return nil
 		},
@@ -320,18 +320,18 @@ func (a *app) walDumpCommand() *cobra.Command {
 		Short:       "Print every batch in a log, in write order",
 		Example:     "  felix wal dump ./felix-data/lanes/lane-0 --shard 1024 --payloads",
 		Args:        withArgs(1, 1, "a directory"),
-		Annotations: map[string]string{outputs: "table json"},
+		Annotations: map[string]string{outputsAnnotation: "table json"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.Shard == 0 && (from != 0 || to != 0) {
-				return usage(cmd, "--from and --to require --shard; `felix wal inspect "+quoted(args[0])+"` lists the shards")
+				return usageError(cmd, "--from and --to require --shard; `felix wal inspect "+shellQuote(args[0])+"` lists the shards")
 			}
 			lanes, err := findLanes(args[0])
 			if err != nil {
 				return err
 			}
-			a.inUse(lanes)
+			a.warnIfInUse(lanes)
 			o.From, o.To, o.JSON = record.Offset(from), record.Offset(to), a.output == "json"
-			out := newLateWriter(a.stdout, func() {})
+			out := newAutoFlushWriter(a.stdout, func() {})
 			defer out.close()
 			for _, lane := range lanes {
 				if len(lanes) > 1 {
@@ -350,7 +350,7 @@ func (a *app) walDumpCommand() *cobra.Command {
 					if isClosedPipe(err) {
 						return err
 					}
-					return unreadable(lane, err)
+					return unreadableLaneError(lane, err)
 				}
 			}
 			return out.close()

@@ -21,22 +21,22 @@ names cannot be recovered, because they are not in the log. The old catalog is k
 catalog. No broker may be using the directory.`,
 		Example:     "  felix wal catalog rebuild ./felix-data --dry-run\n  felix wal catalog rebuild ./felix-data",
 		Args:        withArgs(1, 1, "a data directory"),
-		Annotations: map[string]string{outputs: "table json yaml"},
+		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
 		RunE: func(_ *cobra.Command, args []string) error {
 			lanes, err := findLanes(args[0])
 			if err != nil {
 				return err
 			}
-			release, holder := holdLanes(lanes)
+			release, holder := lockLanes(lanes)
 			release()
 			if holder != "" {
-				return busy("the catalog was not rebuilt", holder, args[0])
+				return inUseError("the catalog was not rebuilt", holder, args[0])
 			}
 			r, err := broker.RebuildCatalog(args[0], dryRun)
 			if err != nil {
-				return &problem{exitFailure, "the catalog was not rebuilt", err.Error(), "fix the cause and retry"}
+				return &userError{exitFailure, "the catalog was not rebuilt", err.Error(), "fix the cause and retry"}
 			}
-			if a.asData() {
+			if a.isStructuredOutput() {
 				return a.printData(r)
 			}
 			var rows [][]string
@@ -58,15 +58,15 @@ catalog. No broker may be using the directory.`,
 					return err
 				}
 			}
-			said := []string{fmt.Sprintf("wrote %s with %s", r.Journal, count(len(r.Streams), "stream"))}
+			messages := []string{fmt.Sprintf("wrote %s with %s", r.Journal, pluralize(len(r.Streams), "stream"))}
 			if dryRun {
-				said[0] = fmt.Sprintf("nothing was changed; without --dry-run, %s would contain %s",
-					r.Journal, count(len(r.Streams), "stream"))
+				messages[0] = fmt.Sprintf("nothing was changed; without --dry-run, %s would contain %s",
+					r.Journal, pluralize(len(r.Streams), "stream"))
 			}
 			if r.Replaced != "" {
-				said = append(said, "the previous catalog is "+r.Replaced)
+				messages = append(messages, "the previous catalog is "+r.Replaced)
 			}
-			fmt.Fprintln(a.stdout, strings.Join(said, "; "))
+			fmt.Fprintln(a.stdout, strings.Join(messages, "; "))
 			return nil
 		},
 	}

@@ -67,7 +67,7 @@ func TestWalReadsALog(t *testing.T) {
 	f := &fixture{t: t}
 	one := filepath.Join(dir, "lanes", "lane-1")
 
-	text := f.ok("", "wal", "inspect", dir)
+	text := f.mustRun("", "wal", "inspect", dir)
 	for _, want := range []string{"lane 0 in " + filepath.Join(dir, "lanes", "lane-0") + ": format ", "lane 1 in " + one, "  SEGMENT ", "  SHARD ", "[0, 20)"} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is missing in:\n%s", want, text)
@@ -80,26 +80,26 @@ func TestWalReadsALog(t *testing.T) {
 		t.Errorf("the log of the group is missing in:\n%s", text)
 	}
 	var inspected struct{ Lanes []wal.Inspection }
-	if err := json.Unmarshal([]byte(f.ok("", "wal", "inspect", dir, "-o", "json")), &inspected); err != nil || len(inspected.Lanes) != 2 || inspected.Lanes[1].Lane != 1 {
+	if err := json.Unmarshal([]byte(f.mustRun("", "wal", "inspect", dir, "-o", "json")), &inspected); err != nil || len(inspected.Lanes) != 2 || inspected.Lanes[1].Lane != 1 {
 		t.Errorf("%+v, %v", inspected, err)
 	}
-	if text := f.ok("", "wal", "inspect", one); strings.Contains(text, "lane-0") || strings.Count(text, "[0, 20)") != 2 {
+	if text := f.mustRun("", "wal", "inspect", one); strings.Contains(text, "lane-0") || strings.Count(text, "[0, 20)") != 2 {
 		t.Errorf("one lane:\n%s", text)
 	}
-	if text := f.ok("", "wal", "inspect", filepath.Join(dir, "lanes")); strings.Count(text, "[0, 20)") != 4 {
+	if text := f.mustRun("", "wal", "inspect", filepath.Join(dir, "lanes")); strings.Count(text, "[0, 20)") != 4 {
 		t.Errorf("the directory of the lanes:\n%s", text)
 	}
 
-	text = f.ok("", "wal", "verify", dir)
+	text = f.mustRun("", "wal", "verify", dir)
 	if strings.Count(text, ": no corruption\n") != 2 {
 		t.Errorf("verify:\n%s", text)
 	}
 	var verified struct{ Lanes []wal.Verification }
-	if err := json.Unmarshal([]byte(f.ok("", "wal", "verify", one, "-o", "json")), &verified); err != nil || len(verified.Lanes) != 1 || verified.Lanes[0].Batches == 0 {
+	if err := json.Unmarshal([]byte(f.mustRun("", "wal", "verify", one, "-o", "json")), &verified); err != nil || len(verified.Lanes) != 1 || verified.Lanes[0].Batches == 0 {
 		t.Errorf("%+v, %v", verified, err)
 	}
 
-	text = f.ok("", "wal", "dump", dir, "--payloads")
+	text = f.mustRun("", "wal", "dump", dir, "--payloads")
 	for i := range 20 {
 		for shard := range 4 {
 			if want := fmt.Sprintf("record %02d of shard %d", i, shard); strings.Count(text, want) != 1 {
@@ -108,7 +108,7 @@ func TestWalReadsALog(t *testing.T) {
 		}
 	}
 	number := fmt.Sprint(inspected.Lanes[0].Shards[0].Shard)
-	lines := strings.Split(strings.TrimSpace(f.ok("", "wal", "dump", filepath.Join(dir, "lanes", "lane-0"), "--shard", number, "--from", "5", "--to", "7", "-o", "json")), "\n")
+	lines := strings.Split(strings.TrimSpace(f.mustRun("", "wal", "dump", filepath.Join(dir, "lanes", "lane-0"), "--shard", number, "--from", "5", "--to", "7", "-o", "json")), "\n")
 	found := 0
 	for _, line := range lines {
 		var batch struct {
@@ -134,7 +134,7 @@ func TestWalReadsALog(t *testing.T) {
 }
 
 // TestWalFindsCorruption flips a bit of a record in the middle of the log.
-func TestWalFindsDamage(t *testing.T) {
+func TestWalFindsCorruption(t *testing.T) {
 	dir := dataDir(t)
 	files, err := filepath.Glob(filepath.Join(dir, "lanes", "*", "*.seg"))
 	if err != nil {
@@ -157,13 +157,13 @@ func TestWalFindsDamage(t *testing.T) {
 	if !flipped {
 		t.Fatal("the record is in no segment")
 	}
-	code, stdout, stderr := call(t.Context(), nil, "", "wal", "verify", dir)
+	code, stdout, stderr := runCommand(t.Context(), nil, "", "wal", "verify", dir)
 	if code != exitFailure || !strings.Contains(stdout, "1 corrupt region") ||
 		!strings.Contains(stdout, "  corruption: lane ") || !strings.Contains(stdout, "offsets [5, 6)") ||
 		!strings.HasPrefix(stderr, "felix: the log has 1 corrupt region\n") {
 		t.Errorf("exit code %d\n%s%s", code, stdout, stderr)
 	}
-	code, stdout, _ = call(t.Context(), nil, "", "wal", "verify", dir, "-o", "json")
+	code, stdout, _ = runCommand(t.Context(), nil, "", "wal", "verify", dir, "-o", "json")
 	var verified struct{ Lanes []wal.Verification }
 	if err := json.Unmarshal([]byte(stdout), &verified); err != nil || code != exitFailure || len(verified.Lanes[0].Corruption)+len(verified.Lanes[1].Corruption) != 1 {
 		t.Errorf("exit code %d, %v\n%s", code, err, stdout)
@@ -171,17 +171,17 @@ func TestWalFindsDamage(t *testing.T) {
 }
 
 // TestWalWithRunningBroker reads the log of a running broker.
-func TestWalBesideABroker(t *testing.T) {
+func TestWalWithRunningBroker(t *testing.T) {
 	f := newFixture(t, broker.Config{})
-	f.ok("", "pub", "orders", "hello")
+	f.mustRun("", "pub", "orders", "hello")
 	for _, verb := range []string{"inspect", "dump"} {
-		code, stdout, stderr := call(t.Context(), nil, "", "wal", verb, f.broker.DataDir())
+		code, stdout, stderr := runCommand(t.Context(), nil, "", "wal", verb, f.broker.DataDir())
 		if want := fmt.Sprintf("felix: a broker (pid %d) is using this log, so its end may change\n", os.Getpid()); code != exitOK || stdout == "" || stderr != want {
 			t.Errorf("%s: exit code %d\n%s%s", verb, code, stdout, stderr)
 		}
 	}
 	// The broker is unaffected.
-	f.ok("", "pub", "orders", "again")
+	f.mustRun("", "pub", "orders", "again")
 }
 
 // TestWalCatalogRebuild deletes the catalog and rebuilds it with the command that the failed start
@@ -198,9 +198,9 @@ func TestWalCatalogRebuild(t *testing.T) {
 		t.Fatal("a broker started without its catalog")
 	}
 	// the suggested command
-	command := split(t, strings.Trim(advice.FindString(err.Error()), "`"))
+	command := shellSplit(t, strings.Trim(hintPattern.FindString(err.Error()), "`"))
 	for _, step := range []struct{ flag, want string }{{"--dry-run", "nothing was changed"}, {"--dry-run=false", "wrote " + journal + " with 1 stream"}} {
-		text := f.ok("", append(command[1:len(command):len(command)], step.flag)...)
+		text := f.mustRun("", append(command[1:len(command):len(command)], step.flag)...)
 		if !strings.Contains(text, "default/default/orders") || !strings.Contains(text, "80") || !strings.Contains(text, step.want) {
 			t.Errorf("%s prints:\n%s", step.flag, text)
 		}

@@ -23,8 +23,8 @@ const (
 	// rowsPerRefresh is the number of table rows that may be redrawn per refresh, on average. A
 	// longer table is redrawn only every few refreshes, which keeps the output of a busy 200x60
 	// screen below 1 KB/s (TestTopOutputRate).
-	rowsPerAnswer = 24
-	maxFindBytes  = 256
+	rowsPerRefresh = 24
+	maxFindBytes   = 256
 )
 
 // bidiOff and bidiOn switch bidirectional text support (ECMA-48 mode 8). While it is on, some
@@ -58,12 +58,12 @@ const (
 	shardsPage
 	subscribersPage
 	brokersPage
-	figuresPage
+	metricsPage
 	helpPage
 )
 
 var pageKeys = map[string]page{
-	"a": problemsPage, "s": streamsPage, "c": subscribersPage, "b": brokersPage, "f": figuresPage, "?": helpPage,
+	"a": problemsPage, "s": streamsPage, "c": subscribersPage, "b": brokersPage, "f": metricsPage, "?": helpPage,
 }
 
 // isPaged reports whether the broker paginates the rows of p.
@@ -73,50 +73,50 @@ func (p page) isPaged() bool { return p == streamsPage || p == subscribersPage }
 func (p page) hasCursor() bool { return p == overviewPage || p == problemsPage || p == streamsPage }
 
 // A viewState is a page and the scroll position within it.
-type place struct {
-	page          page
-	first, cursor int               // row indexes; firstRow <= cursor < firstRow+visibleRows()
-	moved         bool              // set once the user has moved the cursor
-	problem       health.Problem    // the problem shown on problemPage
-	stream        health.StreamName // the stream shown on shardsPage
+type viewState struct {
+	page             page
+	firstRow, cursor int               // row indexes; firstRow <= cursor < firstRow+visibleRows()
+	cursorVisible    bool              // set once the user has moved the cursor
+	problem          health.Problem    // the problem shown on problemPage
+	stream           health.StreamName // the stream shown on shardsPage
 }
 
 // model is the Bubble Tea model. It holds all state of the user interface.
 type model struct {
 	Config
-	place
-	trail []place // views that Esc returns to; when empty, Esc opens the overview
-	once  bool    // print once instead of filling the screen, so nothing is truncated
+	viewState
+	backStack []viewState // views that Esc returns to; when empty, Esc opens the overview
+	printOnce bool        // print once instead of filling the screen, so nothing is truncated
 
-	status   *health.Status
-	history  *health.Span
-	answered Request // the request that returned status and history
-	failure  string  // error text of the last request, or ""
-	stood    int     // responses since the stream and subscriber rows were last updated
+	status         *health.Status
+	history        *health.Span
+	loaded         Request // the request that returned status and history
+	fetchError     string  // error text of the last request, or ""
+	staleRefreshes int     // responses since the stream and subscriber rows were last updated
 
 	ctx context.Context
 	// requested is the most recently sent request.
-	asked  Request
-	turn   int // number of the latest request; older responses and timers are ignored
-	cancel context.CancelFunc
+	requested  Request
+	requestSeq int // number of the latest request; older responses and timers are ignored
+	cancel     context.CancelFunc
 
-	resizes                   int // number of the latest resize; older resize timers are ignored
-	typing, paused, unfocused bool
+	resizeSeq                      int // number of the latest resize; older resize timers are ignored
+	editingFind, paused, unfocused bool
 }
 
 // Messages for the Bubble Tea event loop.
 type (
-	due    struct{ turn int }
-	answer struct {
-		turn    int
+	refreshMsg  struct{ seq int }
+	responseMsg struct {
+		seq     int
 		status  *health.Status
 		history *health.Span
 		err     error
 	}
-	resizing tea.WindowSizeMsg
-	resized  struct {
+	resizeStartedMsg tea.WindowSizeMsg
+	resizeSettledMsg struct {
 		tea.WindowSizeMsg
-		turn int
+		seq int
 	}
 )
 
@@ -125,8 +125,8 @@ type (
 func newModel(ctx context.Context, c Config) (m *model, err error) {
 	c.Width, c.Height = cmp.Or(c.Width, 80), cmp.Or(c.Height, 24)
 	m = &model{Config: c, ctx: ctx, cancel: func() {}}
-	m.asked, m.answered = m.request(), m.request()
-	m.status, m.history, err = c.Fetch(ctx, m.asked)
+	m.requested, m.loaded = m.request(), m.request()
+	m.status, m.history, err = c.Fetch(ctx, m.requested)
 	return m, err
 }
 
@@ -136,7 +136,7 @@ func Once(ctx context.Context, c Config, out io.Writer) error {
 	if err != nil {
 		return err
 	}
-	m.once = true
+	m.printOnce = true
 	return c.Print(out, append([]string{m.header(), ""}, m.overview()...)...)
 }
 
@@ -159,7 +159,7 @@ func Run(ctx context.Context, c Config, in io.Reader, out io.Writer, environ []s
 	_, err = program.Run()
 	io.WriteString(out, bidiOn)
 	m.cancel()
-	if p := m.openProblem(); err == nil && p != nil {
+	if p := m.selectedProblem(); err == nil && p != nil {
 		return m.Print(out, m.Describe(p, m.status.Time)...)
 	}
 	return err
@@ -170,22 +170,22 @@ func Run(ctx context.Context, c Config, in io.Reader, out io.Writer, environ []s
 func (m *model) delayResize(_ tea.Model, msg tea.Msg) tea.Msg {
 	switch msg := msg.(type) {
 	case tea.WindowSizeMsg:
-		if m.resizes > 0 || msg.Width != m.Width || msg.Height != m.Height {
-			return resizing(msg)
+		if m.resizeSeq > 0 || msg.Width != m.Width || msg.Height != m.Height {
+			return resizeStartedMsg(msg)
 		}
-	case resized:
-		if msg.turn == m.resizes {
+	case resizeSettledMsg:
+		if msg.seq == m.resizeSeq {
 			return msg.WindowSizeMsg
 		}
 	}
 	return msg
 }
 
-func after(d time.Duration, msg tea.Msg) tea.Cmd {
+func sendAfter(d time.Duration, msg tea.Msg) tea.Cmd {
 	return tea.Tick(d, func(time.Time) tea.Msg { return msg })
 }
 
-func (m *model) Init() tea.Cmd { return after(m.interval(), due{m.turn}) }
+func (m *model) Init() tea.Cmd { return sendAfter(m.interval(), refreshMsg{m.requestSeq}) }
 
 func (m *model) interval() time.Duration {
 	if m.unfocused {
@@ -197,16 +197,16 @@ func (m *model) interval() time.Duration {
 func (m *model) Update(msg tea.Msg) (_ tea.Model, cmd tea.Cmd) {
 	refresh := false
 	switch msg := msg.(type) {
-	case due:
-		refresh = msg.turn == m.turn
-	case answer:
-		if msg.turn == m.turn && !m.paused {
-			m.onAnswer(msg)
-			cmd = after(m.interval(), due{m.turn})
+	case refreshMsg:
+		refresh = msg.seq == m.requestSeq
+	case responseMsg:
+		if msg.seq == m.requestSeq && !m.paused {
+			m.onResponse(msg)
+			cmd = sendAfter(m.interval(), refreshMsg{m.requestSeq})
 		}
-	case resizing:
-		m.resizes++
-		cmd = after(resizeDelay, resized{tea.WindowSizeMsg(msg), m.resizes})
+	case resizeStartedMsg:
+		m.resizeSeq++
+		cmd = sendAfter(resizeDelay, resizeSettledMsg{tea.WindowSizeMsg(msg), m.resizeSeq})
 	case tea.WindowSizeMsg:
 		m.Width, m.Height = max(msg.Width, 1), max(msg.Height, 1)
 	case tea.BlurMsg:
@@ -222,10 +222,10 @@ func (m *model) Update(msg tea.Msg) (_ tea.Model, cmd tea.Cmd) {
 		cmd = m.onKey(msg)
 		m.paused = m.paused && m.request() == before
 	}
-	if m.request() == m.answered { // otherwise the loaded rows belong to another page
-		m.move(0)
+	if m.request() == m.loaded { // otherwise the loaded rows belong to another page
+		m.moveCursor(0)
 	}
-	if !m.paused && (refresh || m.request() != m.asked) {
+	if !m.paused && (refresh || m.request() != m.requested) {
 		cmd = tea.Batch(cmd, m.fetch())
 	}
 	return m, cmd
@@ -239,7 +239,7 @@ func (m *model) request() Request {
 	case m.page == shardsPage:
 		r.StreamName = m.stream
 	case m.page.isPaged():
-		r.Offset = m.first - m.first%m.Height
+		r.Offset = m.firstRow - m.firstRow%m.Height
 	}
 	return r
 }
@@ -248,34 +248,34 @@ func (m *model) request() Request {
 func (m *model) fetch() tea.Cmd {
 	m.cancel()
 	ctx, cancel := context.WithCancel(m.ctx)
-	turn, request := m.turn+1, m.request()
-	m.turn = turn
-	m.asked = request
+	seq, request := m.requestSeq+1, m.request()
+	m.requestSeq = seq
+	m.requested = request
 	m.cancel = cancel
 	return func() tea.Msg {
 		status, history, err := m.Fetch(ctx, request)
-		return answer{turn, status, history, err}
+		return responseMsg{seq, status, history, err}
 	}
 }
 
 // onResponse applies the result of a fetch. After an error it keeps the previous status, because a
 // broker's last status is the best evidence of why it failed.
-func (m *model) onAnswer(a answer) {
+func (m *model) onResponse(a responseMsg) {
 	if a.err != nil {
-		m.failure = a.err.Error()
+		m.fetchError = a.err.Error()
 		return
 	}
-	m.stood++
-	if m.rowsStand(a.status) {
+	m.staleRefreshes++
+	if m.shouldKeepRows(a.status) {
 		mixed := *a.status
 		mixed.Streams, mixed.Subscribers = m.status.Streams, m.status.Subscribers
 		a.status = &mixed
 	} else {
-		m.stood = 0
+		m.staleRefreshes = 0
 	}
 	m.status, m.history = a.status, a.history
-	m.answered = m.asked
-	m.failure = ""
+	m.loaded = m.requested
+	m.fetchError = ""
 	if !m.status.Historical {
 		m.At = time.Time{}
 	}
@@ -284,12 +284,12 @@ func (m *model) onAnswer(a answer) {
 // shouldKeepRows reports whether to keep the displayed table rows although next has newer values,
 // in order to limit the output rate. A change in the number of problems, streams or subscribers is
 // always drawn immediately.
-func (m *model) rowsStand(next *health.Status) bool {
-	s, rows := m.status, m.length()
+func (m *model) shouldKeepRows(next *health.Status) bool {
+	s, rows := m.status, m.rowCount()
 	if m.page == overviewPage {
 		rows = s.StreamCount
 	}
-	return m.stood*rowsPerAnswer < min(rows, m.visible()) && m.asked == m.answered && m.failure == "" &&
+	return m.staleRefreshes*rowsPerRefresh < min(rows, m.visibleRows()) && m.requested == m.loaded && m.fetchError == "" &&
 		next.Time.Sub(s.Time) < unfocusedInterval/2 && len(next.Problems) == len(s.Problems) &&
 		next.StreamCount == s.StreamCount && next.SubscriberCount == s.SubscriberCount
 }
@@ -300,99 +300,99 @@ var timeKeys = map[string]time.Duration{
 
 func (m *model) onKey(press tea.KeyPressMsg) tea.Cmd {
 	moves := map[string]int{
-		"up": -1, "k": -1, "down": 1, "j": 1, "pgup": -m.visible(), "pgdown": m.visible(), "space": m.visible(),
-		"home": -m.length(), "end": m.length(),
+		"up": -1, "k": -1, "down": 1, "j": 1, "pgup": -m.visibleRows(), "pgdown": m.visibleRows(), "space": m.visibleRows(),
+		"home": -m.rowCount(), "end": m.rowCount(),
 	}
 	switch key := press.String(); {
-	case m.typing && press.Text != "":
+	case m.editingFind && press.Text != "":
 		m.onText(press.Text)
-	case m.typing && key == "backspace":
+	case m.editingFind && key == "backspace":
 		_, last := utf8.DecodeLastRuneInString(m.Find)
 		m.Find = m.Find[:len(m.Find)-last]
-	case m.typing && key == "enter":
-		m.typing = false
+	case m.editingFind && key == "enter":
+		m.editingFind = false
 	case key == "q", key == "ctrl+c":
 		return tea.Quit
 	case key == "ctrl+z":
 		return tea.Suspend
 	case key == "enter":
-		m.open()
+		m.openSelected()
 	case key == "esc":
-		m.back()
+		m.goBack()
 	case key == "p":
 		m.paused = !m.paused
 	case key == "n":
 		m.At = time.Time{}
 	case key == "o":
 		m.Sort = health.SortOrders[(slices.Index(health.SortOrders, m.Sort)+1)%len(health.SortOrders)]
-		m.first, m.cursor = 0, 0
+		m.firstRow, m.cursor = 0, 0
 	case key == "/":
-		m.typing = true
+		m.editingFind = true
 		if !m.page.isPaged() {
-			m.place, m.trail = place{page: streamsPage}, nil
+			m.viewState, m.backStack = viewState{page: streamsPage}, nil
 		}
 	case moves[key] != 0:
-		m.moved = true
-		m.move(moves[key])
+		m.cursorVisible = true
+		m.moveCursor(moves[key])
 	case timeKeys[key] != 0:
 		m.At = cmp.Or(m.At, m.status.Time).Add(timeKeys[key])
 	case pageKeys[key] != overviewPage:
-		m.place, m.trail = place{page: pageKeys[key]}, nil
+		m.viewState, m.backStack = viewState{page: pageKeys[key]}, nil
 	}
 	return nil
 }
 
 // onText appends typed or pasted text to the search filter, if the user is editing it.
 func (m *model) onText(text string) {
-	if m.typing && len(m.Find)+len(text) <= maxFindBytes {
-		m.Find, m.first, m.cursor = m.Find+text, 0, 0
+	if m.editingFind && len(m.Find)+len(text) <= maxFindBytes {
+		m.Find, m.firstRow, m.cursor = m.Find+text, 0, 0
 	}
 }
 
 // moveCursor moves the cursor by the given number of rows, or scrolls a page that has no cursor.
 // The position is clamped to the existing rows.
-func (m *model) move(by int) {
-	length := m.length()
+func (m *model) moveCursor(by int) {
+	length := m.rowCount()
 	if m.page.hasCursor() {
 		m.cursor = max(min(m.cursor+by, length-1), 0)
-		m.first = max(min(m.first, m.cursor, length-m.visible()), m.cursor-m.visible()+1, 0)
+		m.firstRow = max(min(m.firstRow, m.cursor, length-m.visibleRows()), m.cursor-m.visibleRows()+1, 0)
 	} else {
-		m.first = max(min(m.first+by, length-m.visible()), 0)
-		m.cursor = m.first
+		m.firstRow = max(min(m.firstRow+by, length-m.visibleRows()), 0)
+		m.cursor = m.firstRow
 	}
 }
 
 // openSelected opens the row under the cursor. A row that summarizes several problems opens the
 // problem list.
-func (m *model) open() {
-	from := m.place
-	switch rows, i := m.problemRows(), m.cursor-m.answered.Offset; {
-	case m.cursor >= m.length():
+func (m *model) openSelected() {
+	from := m.viewState
+	switch rows, i := m.problemRows(), m.cursor-m.loaded.Offset; {
+	case m.cursor >= m.rowCount():
 		return
 	case m.page == overviewPage && len(rows[m.cursor]) == 1:
-		m.place = place{page: problemPage, problem: rows[m.cursor][0]}
+		m.viewState = viewState{page: problemPage, problem: rows[m.cursor][0]}
 	case m.page == overviewPage:
 		first := len(slices.Concat(rows[:m.cursor]...))
-		m.place = place{page: problemsPage, first: first, cursor: first, moved: true}
+		m.viewState = viewState{page: problemsPage, firstRow: first, cursor: first, cursorVisible: true}
 	case m.page == problemsPage:
-		m.place = place{page: problemPage, problem: m.status.Problems[m.cursor]}
+		m.viewState = viewState{page: problemPage, problem: m.status.Problems[m.cursor]}
 	case m.page == streamsPage && i >= 0 && i < len(m.status.Streams):
-		m.place = place{page: shardsPage, stream: m.status.Streams[i].StreamName}
+		m.viewState = viewState{page: shardsPage, stream: m.status.Streams[i].StreamName}
 	default:
 		return
 	}
-	m.trail = append(m.trail, from)
+	m.backStack = append(m.backStack, from)
 }
 
 // goBack handles Esc. It returns to the previous view, or else clears the search filter, or else
 // opens the overview.
-func (m *model) back() {
-	switch last := len(m.trail) - 1; {
+func (m *model) goBack() {
+	switch last := len(m.backStack) - 1; {
 	case last >= 0:
-		m.place, m.trail = m.trail[last], m.trail[:last]
-	case m.typing || m.Find != "":
-		m.typing, m.Find = false, ""
+		m.viewState, m.backStack = m.backStack[last], m.backStack[:last]
+	case m.editingFind || m.Find != "":
+		m.editingFind, m.Find = false, ""
 	default:
-		m.place = place{}
+		m.viewState = viewState{}
 	}
 }

@@ -22,7 +22,7 @@ import (
 // The tests that use a pseudo-terminal are in the felix command's package.
 
 // hostileStatus returns a status with n objects of each kind, whose texts are hostile to terminals.
-func hostile(n int) *health.Status {
+func hostileStatus(n int) *health.Status {
 	texts := []string{"\x1b]0;x\a\n\u202e\xff", strings.Repeat("x", 300), "שלום", strings.Repeat("注", 100), "e\u0301👍", ""}
 	s := &health.Status{Self: texts[0], Time: time.Unix(1e9, 0)}
 	for i := range n {
@@ -40,7 +40,7 @@ func hostile(n int) *health.Status {
 	return s
 }
 
-func modelOf(t *testing.T, s *health.Status, width, height int) *model {
+func newTestModel(t *testing.T, s *health.Status, width, height int) *model {
 	fetch := func(_ context.Context, r Request) (*health.Status, *health.Span, error) {
 		return s.Select(r.Query), new(health.Span), nil
 	}
@@ -58,20 +58,20 @@ func key(r rune) tea.KeyPressMsg {
 // TestAnyKeysAtAnySize presses random keys while the size changes and responses arrive late, fail
 // or shrink.
 func TestAnyKeysAtAnySize(t *testing.T) {
-	random, statuses := rand.New(rand.NewPCG(1, 2)), []*health.Status{hostile(0), hostile(6), hostile(40)}
+	random, statuses := rand.New(rand.NewPCG(1, 2)), []*health.Status{hostileStatus(0), hostileStatus(6), hostileStatus(40)}
 	keys := append([]rune("ascbf?/opn,.jjjk \r\r\r\r\x1b\x1b\x1b\x7f"), tea.KeyEnd, tea.KeyHome)
-	m, styles, seen := modelOf(t, statuses[1], 80, 24), regexp.MustCompile(`\x1b\[\d*m`), map[page]bool{}
+	m, styles, seen := newTestModel(t, statuses[1], 80, 24), regexp.MustCompile(`\x1b\[\d*m`), map[page]bool{}
 	for step := range 4000 {
 		switch n := random.IntN(20); {
 		case n == 0:
-			m.Update(answer{turn: m.turn, err: errors.New(m.status.Self)})
+			m.Update(responseMsg{seq: m.requestSeq, err: errors.New(m.status.Self)})
 		case n < 3:
 			m.ASCII = n == 1
 			m.Update(tea.WindowSizeMsg{Width: random.IntN(170), Height: random.IntN(30)})
 		case n < 9:
-			s := statuses[n%3].Select(m.asked.Query)
+			s := statuses[n%3].Select(m.requested.Query)
 			s.Historical = !m.At.IsZero()
-			m.Update(answer{m.turn, s, m.history, nil})
+			m.Update(responseMsg{m.requestSeq, s, m.history, nil})
 		default:
 			m.Update(key(keys[random.IntN(len(keys))]))
 		}
@@ -92,7 +92,7 @@ func TestAnyKeysAtAnySize(t *testing.T) {
 func TestNoProblemIsHidden(t *testing.T) {
 	for _, n := range []int{1, 4, 7, 31, 1000} {
 		for _, size := range [][2]int{{20, 3}, {20, 5}, {80, 24}, {200, 60}} {
-			screen := ansi.Strip(modelOf(t, hostile(n), size[0], size[1]).View().Content)
+			screen := ansi.Strip(newTestModel(t, hostileStatus(n), size[0], size[1]).View().Content)
 			counted := strings.Count(screen, "▲")
 			for _, more := range regexp.MustCompile(`▲.* \+(\d+)`).FindAllStringSubmatch(screen, -1) {
 				others, _ := strconv.Atoi(more[1])
@@ -106,7 +106,7 @@ func TestNoProblemIsHidden(t *testing.T) {
 }
 
 func TestNamesKeepColumnsInLine(t *testing.T) {
-	m := modelOf(t, hostile(6), 80, 24)
+	m := newTestModel(t, hostileStatus(6), 80, 24)
 	m.Update(key('s'))
 	for _, line := range m.body()[1:] {
 		if before, _, _ := strings.Cut(ansi.Strip(line), "▁"); widthOf(before) != 80-minTailWidth {
@@ -115,9 +115,9 @@ func TestNamesKeepColumnsInLine(t *testing.T) {
 	}
 }
 
-func TestPace(t *testing.T) {
+func TestRefreshAndResizeTiming(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := modelOf(t, hostile(1), 80, 24)
+		m := newTestModel(t, hostileStatus(1), 80, 24)
 		update := func(msg tea.Msg) tea.Cmd {
 			_, cmd := m.Update(m.delayResize(m, msg))
 			return cmd
@@ -152,16 +152,16 @@ func TestPace(t *testing.T) {
 	})
 }
 
-func TestLongTableStands(t *testing.T) {
+func TestLongTableRefreshesLessOften(t *testing.T) {
 	for height, want := range map[int]string{24: "123456", 60: "003356"} {
-		m, shown := modelOf(t, hostile(100), 200, height), ""
+		m, shown := newTestModel(t, hostileStatus(100), 200, height), ""
 		for round := 1; round <= 6; round++ {
-			s := hostile(100).Select(m.asked.Query)
+			s := hostileStatus(100).Select(m.requested.Query)
 			s.Streams[0].InRecordsPerSec = float64(round)
 			if round >= 5 {
 				s.Problems = s.Problems[round:]
 			}
-			m.onAnswer(answer{status: s, history: new(health.Span)})
+			m.onResponse(responseMsg{status: s, history: new(health.Span)})
 			shown += fmt.Sprint(m.status.Streams[0].InRecordsPerSec)
 		}
 		if shown != want {
@@ -170,10 +170,10 @@ func TestLongTableStands(t *testing.T) {
 	}
 }
 
-func TestOneHotShardOfManyStaysInSight(t *testing.T) {
+func TestSingleHotShardStaysVisible(t *testing.T) {
 	rates := make([]float64, 1024)
 	rates[700] = 1
-	if got := ansi.Strip(bars(rates, scaleOf(rates), 4, func(int) style { return normal })); got != "▁▁█▁" {
+	if got := ansi.Strip(renderBars(rates, barScale(rates), 4, func(int) style { return normal })); got != "▁▁█▁" {
 		t.Error(got)
 	}
 }

@@ -20,71 +20,71 @@ func colourOf(p *health.Problem) style {
 }
 
 // severityMarker returns a symbol whose colour and shape both indicate the severity of p.
-func markOf(p *health.Problem) string {
+func severityMarker(p *health.Problem) string {
 	if p.Severity == health.ActNow {
-		return red.of("●") + " "
+		return red.render("●") + " "
 	}
-	return amber.of("▲") + " "
+	return amber.render("▲") + " "
 }
 
 // colourFor returns the colour of the most severe problem that has one of the codes and satisfies
 // matches.
-func (m *model) colourFor(codes []health.Code, about func(*health.Problem) bool) (colour style) {
+func (m *model) colourFor(codes []health.Code, matches func(*health.Problem) bool) (colour style) {
 	for i := range m.status.Problems {
-		if p := &m.status.Problems[i]; colour != red && slices.Contains(codes, p.Code) && about(p) {
+		if p := &m.status.Problems[i]; colour != red && slices.Contains(codes, p.Code) && matches(p) {
 			colour = colourOf(p)
 		}
 	}
 	return colour
 }
 
-var measurement = regexp.MustCompile(`( -?\d[\d.,]* (%|(ms|s|min|h|d|[KMGT]iB)\b))+`)
+var measurementPattern = regexp.MustCompile(`( -?\d[\d.,]* (%|(ms|s|min|h|d|[KMGT]iB)\b))+`)
 
 // highlightedText returns the text of a problem with its first measurement in colour.
-func sentence(p *health.Problem) string {
+func highlightedText(p *health.Problem) string {
 	text := health.Sanitize(p.Text)
-	if at := measurement.FindStringIndex(text); at != nil {
-		return text[:at[0]] + colourOf(p).of(text[at[0]:at[1]]) + text[at[1]:]
+	if at := measurementPattern.FindStringIndex(text); at != nil {
+		return text[:at[0]] + colourOf(p).render(text[at[0]:at[1]]) + text[at[1]:]
 	}
 	return text
 }
 
-func period(p *health.Problem, now time.Time) string {
+func formatPeriod(p *health.Problem, now time.Time) string {
 	if p.Until.IsZero() {
-		return "since " + clock(p.Since, now)
+		return "since " + formatClock(p.Since, now)
 	}
-	return clock(p.Since, now) + " to " + clock(p.Until, now)
+	return formatClock(p.Since, now) + " to " + formatClock(p.Until, now)
 }
 
 // Describe formats all details of a problem. The last line is the suggested command, which is never
 // wrapped.
 func (t Terminal) Describe(p *health.Problem, now time.Time) []string {
-	about := fmt.Sprintf("%s, %s, %s UTC", p.Code, strings.ReplaceAll(string(p.Severity), "-", " "), period(p, now))
+	about := fmt.Sprintf("%s, %s, %s UTC", p.Code, strings.ReplaceAll(string(p.Severity), "-", " "), formatPeriod(p, now))
 	if p.Cause != "" {
 		about += "; possibly caused by " + string(p.Cause)
 	}
-	lines := strings.Split(markOf(p)+strings.TrimSpace(strings.Join(t.Wrap(2, sentence(p)), "\n")), "\n")
+	lines := strings.Split(severityMarker(p)+strings.TrimSpace(strings.Join(t.Wrap(2, highlightedText(p)), "\n")), "\n")
 	add := func(look style, indent int, text string) {
 		for _, line := range t.Wrap(indent, health.Sanitize(text)) {
-			lines = append(lines, look.of(line))
+			lines = append(lines, look.render(line))
 		}
 	}
-	add(quiet, 2, about)
+	add(dim, 2, about)
 	add(normal, 2, p.Impact)
 	for _, evidence := range p.Evidence {
-		add(quiet, 2, "- "+evidence)
+		add(dim, 2, "- "+evidence)
 	}
 	if len(p.Keys) > 0 {
 		add(normal, 2, "Hottest keys: "+keysText(p.Keys))
 	}
 	add(normal, 2, p.Advice)
-	return append(lines, spaces(4)+bold.of(health.Sanitize(p.Command)))
+	return append(lines, spaces(4)+bold.render(health.Sanitize(p.Command)))
 }
 
 func keysText(keys []health.HotKey) string {
 	var texts []string
 	for _, k := range keys {
-		texts = append(texts, fmt.Sprintf("%q %s", k.Key, percent(k.Share)))
+		texts = append(texts, fmt.Sprintf("%q %s", k.Key, formatPercent(k.Share)))
 	}
 	return strings.Join(texts, ", ")
 }
@@ -105,13 +105,13 @@ func ByCode(problems []health.Problem) (groups [][]health.Problem) {
 // problemRows groups the problems into lines for the overview. Each problem gets its own line if
 // all fit. Otherwise each code gets a line, and the last line takes all remaining problems.
 func (m *model) problemRows() [][]health.Problem {
-	room, problems := min(max(m.room()/3, 3), m.room()), m.status.Problems
-	if m.once || len(problems) <= room {
+	height, problems := min(max(m.bodyHeight()/3, 3), m.bodyHeight()), m.status.Problems
+	if m.printOnce || len(problems) <= height {
 		return slices.Collect(slices.Chunk(problems, 1))
 	}
 	rows := ByCode(problems)
-	if len(rows) > room {
-		rows = append(rows[:room-1], slices.Concat(rows[room-1:]...))
+	if len(rows) > height {
+		rows = append(rows[:height-1], slices.Concat(rows[height-1:]...))
 	}
 	return rows
 }
@@ -119,24 +119,24 @@ func (m *model) problemRows() [][]health.Problem {
 // problemLine formats the first of problems and counts the others. The time and the code are
 // dropped if the text needs their space.
 func (m *model) problemLine(problems []health.Problem) string {
-	p, mark := &problems[0], markOf(&problems[0])
+	p, mark := &problems[0], severityMarker(&problems[0])
 	if i := slices.IndexFunc(problems, func(p health.Problem) bool { return p.Severity == health.ActNow }); i >= 0 {
-		mark = markOf(&problems[i])
+		mark = severityMarker(&problems[i])
 	}
-	text, when := mark+sentence(p), period(p, m.status.Time)
+	text, when := mark+highlightedText(p), formatPeriod(p, m.status.Time)
 	if others := len(problems) - 1; others > 0 {
-		more := " +" + number(others)
-		if m.Width >= narrow && problems[others].Code == p.Code {
+		more := " +" + formatNumber(others)
+		if m.Width >= narrowWidth && problems[others].Code == p.Code {
 			more += " similar"
-		} else if m.Width >= narrow {
+		} else if m.Width >= narrowWidth {
 			more += " others"
 		}
-		text = cut(text, m.Width-len(more)) + bold.of(more)
+		text = truncate(text, m.Width-len(more)) + bold.render(more)
 	}
-	if m.once || m.Width >= wide {
+	if m.printOnce || m.Width >= wideWidth {
 		when = health.Sanitize(string(p.Code)) + "   " + when
 	}
-	if line := spread(text, quiet.of(when), m.Width); m.once || widthOf(line) <= m.Width {
+	if line := justify(text, dim.render(when), m.Width); m.printOnce || widthOf(line) <= m.Width {
 		return line
 	}
 	return text
@@ -144,24 +144,24 @@ func (m *model) problemLine(problems []health.Problem) string {
 
 // noProblemsText returns the line that is shown when there are no problems. It mentions a recently
 // resolved problem, for an operator who was alerted about it.
-func (m *model) allClear() string {
+func (m *model) noProblemsText() string {
 	switch {
 	case m.status.Historical && len(m.status.Metrics) == 0:
 		return "No metrics for that time: the broker was not running, or you lack permission."
 	case m.status.Historical:
-		return quiet.of("No problems at that time.")
+		return dim.render("No problems at that time.")
 	}
 	for _, p := range m.history.Problems {
 		if !p.Until.IsZero() {
-			return quiet.of("No problems. Resolved at " + clock(p.Until, m.status.Time) + ": " + health.Sanitize(p.Text))
+			return dim.render("No problems. Resolved at " + formatClock(p.Until, m.status.Time) + ": " + health.Sanitize(p.Text))
 		}
 	}
-	return quiet.of("No problems.")
+	return dim.render("No problems.")
 }
 
 // selectedProblem returns the current state of the problem on problemPage, or nil if it has been
 // resolved.
-func (m *model) openProblem() *health.Problem {
+func (m *model) selectedProblem() *health.Problem {
 	for i, p := range m.status.Problems {
 		if p.Code == m.problem.Code && p.Subject == m.problem.Subject {
 			return &m.status.Problems[i]
@@ -172,20 +172,20 @@ func (m *model) openProblem() *health.Problem {
 
 // problemText returns the lines of problemPage.
 func (m *model) problemText() []string {
-	p := m.openProblem()
+	p := m.selectedProblem()
 	if p == nil {
 		return m.Wrap(0, "Resolved: "+health.Sanitize(m.problem.Text))
 	}
 	lines := m.Describe(p, m.status.Time)
 	lines[len(lines)-1] = "" // the command is added below, wrapped to the screen width
 	for line := range strings.SplitSeq(ansi.HardwrapWc(spaces(4)+health.Sanitize(p.Command), m.Width, true), "\n") {
-		lines = append(lines, bold.of(line))
+		lines = append(lines, bold.render(line))
 	}
 	if kind := health.KindOf(p.Code); kind != nil {
 		for paragraph := range strings.SplitSeq(kind.Help, "\n\n") {
 			lines = append(lines, "")
 			for _, line := range m.Wrap(2, health.Sanitize(paragraph)) {
-				lines = append(lines, quiet.of(line))
+				lines = append(lines, dim.render(line))
 			}
 		}
 	}

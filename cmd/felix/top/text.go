@@ -38,8 +38,8 @@ func (t Terminal) Print(w io.Writer, lines ...string) error {
 
 // The non-ASCII glyphs that the screens use, and their ASCII replacements in the same order.
 const (
-	levels      = "▁▂▃▄▅▆▇█"
-	glyphs      = levels + "●▲…"
+	barGlyphs   = "▁▂▃▄▅▆▇█"
+	glyphs      = barGlyphs + "●▲…"
 	asciiGlyphs = "_.:-=+*#" + "!^~"
 )
 
@@ -80,13 +80,13 @@ type style string
 const (
 	normal   style = ""
 	bold     style = "1"
-	quiet    style = "2"
+	dim      style = "2"
 	selected style = "7"
 	red      style = "31"
 	amber    style = "33"
 )
 
-func (s style) of(text string) string {
+func (s style) render(text string) string {
 	if s == normal || text == "" {
 		return text
 	}
@@ -97,41 +97,41 @@ func widthOf(text string) int { return ansi.StringWidthWc(text) }
 
 func spaces(n int) string { return strings.Repeat(" ", max(n, 0)) }
 
-func cut(text string, width int) string { return ansi.TruncateWc(text, max(width, 0), "…") }
+func truncate(text string, width int) string { return ansi.TruncateWc(text, max(width, 0), "…") }
 
 // truncateMiddle shortens name to width by removing its middle, because long names often differ
 // only at the end.
-func cutMiddle(name string, width int) string {
+func truncateMiddle(name string, width int) string {
 	if widthOf(name) <= width {
 		return name
 	}
 	end := ansi.TruncateLeftWc(name, widthOf(name)-width/2, "")
-	return cut(name, width-widthOf(end)) + end
+	return truncate(name, width-widthOf(end)) + end
 }
 
 func alignLeft(text string, width int) string {
-	text = cut(text, width)
+	text = truncate(text, width)
 	return text + spaces(width-widthOf(text))
 }
 
 func alignRight(text string, width int) string {
-	text = cut(text, width)
+	text = truncate(text, width)
 	return spaces(width-widthOf(text)) + text
 }
 
 // justify places left and right at the two ends of a line, at least two columns apart.
-func spread(left, right string, width int) string {
+func justify(left, right string, width int) string {
 	return left + spaces(max(width-widthOf(left)-widthOf(right), 2)) + right
 }
 
 // renderBars draws values as bars on a scale from 0 to full, and NaN as a gap. If there are more
 // values than width, each bar shows the maximum of several values, so that a single peak stays
 // visible.
-func bars(values []float64, full float64, width int, styleOf func(i int) style) string {
+func renderBars(values []float64, full float64, width int, styleOf func(i int) style) string {
 	var text strings.Builder
-	steps, n := []rune(levels), min(len(values), width)
+	steps, n := []rune(barGlyphs), min(len(values), width)
 	for bar := range n {
-		glyph, look := ' ', quiet
+		glyph, look := ' ', dim
 		for i := bar * len(values) / n; i < (bar+1)*len(values)/n; i++ {
 			if !math.IsNaN(values[i]) {
 				share := min(max(values[i]/max(full, 1e-9), 0), 1)
@@ -141,14 +141,14 @@ func bars(values []float64, full float64, width int, styleOf func(i int) style) 
 				look = s
 			}
 		}
-		text.WriteString(look.of(string(glyph)))
+		text.WriteString(look.render(string(glyph)))
 	}
 	return text.String()
 }
 
 // barScale returns the value of a full-height bar. Uniform values are drawn at about half height,
 // so that adjacent rows do not touch.
-func scaleOf(values []float64) float64 {
+func barScale(values []float64) float64 {
 	known := slices.DeleteFunc(slices.Clone(values), math.IsNaN)
 	if len(known) == 0 {
 		return 0
@@ -156,19 +156,19 @@ func scaleOf(values []float64) float64 {
 	return max(slices.Max(known), 7.0/3*health.Median(known))
 }
 
-func number[N int | uint32 | uint64 | float64](n N) string {
+func formatNumber[N int | uint32 | uint64 | float64](n N) string {
 	if n < 10 {
 		return humanize.FtoaWithDigits(float64(n), 1)
 	}
 	return humanize.Comma(int64(math.Round(float64(n))))
 }
 
-func size[N int64 | float64](bytes N) string { return humanize.IBytes(uint64(max(bytes, 0))) }
+func formatSize[N int64 | float64](bytes N) string { return humanize.IBytes(uint64(max(bytes, 0))) }
 
-func percent(share float64) string { return fmt.Sprintf("%.0f %%", 100*share) }
+func formatPercent(share float64) string { return fmt.Sprintf("%.0f %%", 100*share) }
 
 // formatDuration formats s, or returns "-" if s is zero.
-func duration(s health.Seconds) string {
+func formatDuration(s health.Seconds) string {
 	if s == 0 {
 		return "-"
 	}
@@ -177,29 +177,29 @@ func duration(s health.Seconds) string {
 
 // formatMetric formats the value of series s in its unit, or returns "-" if metrics has no such
 // value.
-func figure(figures health.Metrics, s health.Series) string {
-	value, known := figures[s.Name]
+func formatMetric(metrics health.Metrics, s health.Series) string {
+	value, known := metrics[s.Name]
 	switch {
 	case !known:
 		return "-"
 	case s.Unit == "seconds":
 		return health.Seconds(value).String()
 	case s.Unit == "share":
-		return percent(value)
+		return formatPercent(value)
 	case strings.HasPrefix(s.Unit, "bytes"):
-		return size(value) + strings.TrimPrefix(s.Unit, "bytes")
+		return formatSize(value) + strings.TrimPrefix(s.Unit, "bytes")
 	}
-	return number(value) + s.Unit
+	return formatNumber(value) + s.Unit
 }
 
 // dimUnit dims the unit that follows the last digit of text.
-func quietUnit(text string) string {
+func dimUnit(text string) string {
 	end := strings.LastIndexAny(text, "0123456789") + 1
-	return text[:end] + quiet.of(text[end:])
+	return text[:end] + dim.render(text[end:])
 }
 
 // formatClock formats t as a UTC time of day, and adds the date if t is at least 24 hours from now.
-func clock(t, now time.Time) string {
+func formatClock(t, now time.Time) string {
 	if now.Sub(t).Abs() >= 24*time.Hour {
 		return t.UTC().Format("2 Jan 15:04")
 	}

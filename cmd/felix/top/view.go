@@ -14,12 +14,12 @@ import (
 )
 
 // minSpacedHeight is the smallest terminal height at which blank lines separate the sections.
-const airyHeight = 12
+const minSpacedHeight = 12
 
 func (m *model) View() tea.View {
-	lines := m.lines()
+	lines := m.screenLines()
 	for i := range lines {
-		lines[i] = m.encode(cut(lines[i], m.Width))
+		lines[i] = m.encode(truncate(lines[i], m.Width))
 	}
 	view := tea.NewView(strings.Join(lines, "\n"))
 	view.AltScreen, view.ReportFocus = true, true
@@ -27,15 +27,15 @@ func (m *model) View() tea.View {
 }
 
 // screenLines returns the whole screen: the header, the page body and the key hints.
-func (m *model) lines() []string {
+func (m *model) screenLines() []string {
 	lines := []string{m.header()}
-	if m.Height >= airyHeight {
-		lines = append(lines, health.Sanitize(m.failure))
+	if m.Height >= minSpacedHeight {
+		lines = append(lines, health.Sanitize(m.fetchError))
 	}
 	body := m.body()
-	for _, line := range body[:min(len(body), m.room())] {
-		if m.failure != "" {
-			line = quiet.of(line)
+	for _, line := range body[:min(len(body), m.bodyHeight())] {
+		if m.fetchError != "" {
+			line = dim.render(line)
 		}
 		lines = append(lines, line)
 	}
@@ -46,8 +46,8 @@ func (m *model) lines() []string {
 }
 
 // bodyHeight returns the number of lines available to the page body.
-func (m *model) room() int {
-	if m.Height >= airyHeight {
+func (m *model) bodyHeight() int {
+	if m.Height >= minSpacedHeight {
 		return m.Height - 4
 	}
 	return max(m.Height-2, 1)
@@ -55,9 +55,9 @@ func (m *model) room() int {
 
 func (m *model) header() string {
 	s, state := m.status, ""
-	notes := []string{quiet.of(s.Time.UTC().Format("15:04:05 UTC"))}
+	notes := []string{dim.render(s.Time.UTC().Format("15:04:05 UTC"))}
 	switch {
-	case m.failure != "":
+	case m.fetchError != "":
 		state = "no response"
 	case s.Historical:
 		state, notes[0] = "past", s.Time.UTC().Format("Mon 2 Jan 15:04:05 UTC")
@@ -70,25 +70,25 @@ func (m *model) header() string {
 				up--
 			}
 		}
-		colour := cmp.Or(m.colourFor(seriesCodes["brokers"], anything), quiet)
-		notes = append(notes, colour.of(fmt.Sprintf("%d of %d brokers", up, len(s.Brokers))))
+		colour := cmp.Or(m.colourFor(seriesCodes["brokers"], anyProblem), dim)
+		notes = append(notes, colour.render(fmt.Sprintf("%d of %d brokers", up, len(s.Brokers))))
 	}
 	if len(s.Problems) > 0 && m.page != overviewPage {
 		worst := slices.MinFunc(s.Problems, func(a, b health.Problem) int { return cmp.Compare(a.Severity, b.Severity) })
-		notes = slices.Insert(notes, 1, markOf(&worst)+number(len(s.Problems)))
+		notes = slices.Insert(notes, 1, severityMarker(&worst)+formatNumber(len(s.Problems)))
 	}
-	left := bold.of(cutMiddle(health.Sanitize(cmp.Or(m.Name, s.Self)), m.Width/2))
+	left := bold.render(truncateMiddle(health.Sanitize(cmp.Or(m.Name, s.Self)), m.Width/2))
 	if state != "" {
-		left += " " + selected.of(state)
+		left += " " + selected.render(state)
 	}
 	if m.page == shardsPage {
-		left += "   " + cutMiddle(health.Sanitize(m.stream.String()), m.Width/3)
+		left += "   " + truncateMiddle(health.Sanitize(m.stream.String()), m.Width/3)
 	}
 	line, right := left, ""
 	for _, note := range notes {
 		right = strings.TrimSpace(note + "   " + right)
 		if widthOf(left)+2+widthOf(right) <= m.Width {
-			line = spread(left, right, m.Width)
+			line = justify(left, right, m.Width)
 		}
 	}
 	return line
@@ -96,8 +96,8 @@ func (m *model) header() string {
 
 // footer returns the last line, which shows the scroll position and as many key hints as fit.
 func (m *model) footer() string {
-	if m.typing {
-		return "find: " + health.Sanitize(m.Find) + selected.of(" ")
+	if m.editingFind {
+		return "find: " + health.Sanitize(m.Find) + selected.render(" ")
 	}
 	enter := "↵"
 	if m.ASCII {
@@ -121,10 +121,10 @@ func (m *model) footer() string {
 	}
 	hint := func(text string) string {
 		key, does, _ := strings.Cut(text, " ")
-		return bold.of(key) + " " + quiet.of(does)
+		return bold.render(key) + " " + dim.render(does)
 	}
 	line, last := "", hint("? help")
-	if position := m.position(); position != "" {
+	if position := m.positionText(); position != "" {
 		line = position + "   "
 	}
 	for _, text := range hints {
@@ -135,10 +135,10 @@ func (m *model) footer() string {
 	return line + last
 }
 
-func (m *model) position() string {
+func (m *model) positionText() string {
 	var parts []string
-	if n := m.length(); m.page != overviewPage && n > m.visible() {
-		parts = append(parts, number(m.first+1)+"-"+number(min(m.first+m.visible(), n))+" of "+number(n))
+	if n := m.rowCount(); m.page != overviewPage && n > m.visibleRows() {
+		parts = append(parts, formatNumber(m.firstRow+1)+"-"+formatNumber(min(m.firstRow+m.visibleRows(), n))+" of "+formatNumber(n))
 	}
 	if (m.page == overviewPage || m.page.isPaged()) && m.Sort != "" {
 		parts = append(parts, "by "+m.Sort)
@@ -151,7 +151,7 @@ func (m *model) position() string {
 
 // currentTable returns the current page's table and its loaded rows, or nil if the page has no
 // table.
-func (m *model) table() (*table, []row) {
+func (m *model) currentTable() (*table, []row) {
 	switch m.page {
 	case streamsPage:
 		return &streamTable, m.streamRows()
@@ -161,14 +161,14 @@ func (m *model) table() (*table, []row) {
 		return &subscriberTable, m.subscriberRows()
 	case brokersPage:
 		return &brokerTable, m.brokerRows()
-	case figuresPage:
-		return &figureTable, m.figureRows()
+	case metricsPage:
+		return &metricTable, m.metricRows()
 	}
 	return nil, nil
 }
 
 // rowCount returns the total number of scrollable rows on the current page.
-func (m *model) length() int {
+func (m *model) rowCount() int {
 	switch m.page {
 	case overviewPage:
 		return len(m.problemRows())
@@ -179,14 +179,14 @@ func (m *model) length() int {
 	case subscribersPage:
 		return m.status.SubscriberCount
 	case problemPage, helpPage:
-		return len(m.text())
+		return len(m.textPageLines())
 	}
-	_, rows := m.table()
+	_, rows := m.currentTable()
 	return len(rows)
 }
 
 // visibleRows returns the number of rows that fit below a table header.
-func (m *model) visible() int { return max(m.room()-1, 1) }
+func (m *model) visibleRows() int { return max(m.bodyHeight()-1, 1) }
 
 // window returns up to n items of all, starting at index first.
 func window[T any](all []T, first, n int) []T {
@@ -197,38 +197,38 @@ func window[T any](all []T, first, n int) []T {
 }
 
 func (m *model) body() (lines []string) {
-	cursor := m.cursor - m.first + 1
+	cursor := m.cursor - m.firstRow + 1
 	switch m.page {
 	case problemPage, helpPage:
-		return window(m.text(), m.first, m.visible())
+		return window(m.textPageLines(), m.firstRow, m.visibleRows())
 	case overviewPage:
 		lines, cursor = m.overview(), m.cursor
 	case problemsPage:
-		lines = []string{quiet.of("PROBLEM")}
-		for one := range slices.Chunk(window(m.status.Problems, m.first, m.visible()), 1) {
+		lines = []string{dim.render("PROBLEM")}
+		for one := range slices.Chunk(window(m.status.Problems, m.firstRow, m.visibleRows()), 1) {
 			lines = append(lines, m.problemLine(one))
 		}
 	default:
-		t, rows := m.table()
-		first := m.first
+		t, rows := m.currentTable()
+		first := m.firstRow
 		if m.page.isPaged() {
-			first -= m.answered.Offset
+			first -= m.loaded.Offset
 		}
-		lines = m.draw(t, window(rows, first, m.visible()), m.nameWidth(t, rows))
+		lines = m.renderTable(t, window(rows, first, m.visibleRows()), m.nameWidth(t, rows))
 	}
-	if empty := m.length() == 0; empty && m.page != overviewPage {
-		return m.Wrap(0, m.whyEmpty())
-	} else if !empty && m.page.hasCursor() && m.moved && cursor < len(lines) {
-		lines[cursor] = selected.of(alignLeft(lines[cursor], m.Width))
+	if empty := m.rowCount() == 0; empty && m.page != overviewPage {
+		return m.Wrap(0, m.emptyPageText())
+	} else if !empty && m.page.hasCursor() && m.cursorVisible && cursor < len(lines) {
+		lines[cursor] = selected.render(alignLeft(lines[cursor], m.Width))
 	}
 	return lines
 }
 
 // emptyPageText returns the message for a page without rows.
-func (m *model) whyEmpty() string {
+func (m *model) emptyPageText() string {
 	switch {
 	case m.page == problemsPage:
-		return m.allClear()
+		return m.noProblemsText()
 	case m.status.Historical:
 		return "The history contains only problems and metrics. Press n to return to the present."
 	case m.page == brokersPage:
@@ -250,69 +250,69 @@ func (m *model) overview() (lines []string) {
 		lines = append(lines, m.problemLine(problems))
 	}
 	if lines == nil {
-		lines = []string{m.allClear()}
+		lines = []string{m.noProblemsText()}
 	}
 	left := func() int {
-		if m.once {
+		if m.printOnce {
 			return math.MaxInt
 		}
-		return m.room() - len(lines)
+		return m.bodyHeight() - len(lines)
 	}
 	if m.status.Historical {
-		rows := m.figureRows()
-		return append(lines, m.excerpt(&figureTable, rows, len(rows), m.nameWidth(&figureTable, rows), left(), "f")...)
+		rows := m.metricRows()
+		return append(lines, m.tableExcerpt(&metricTable, rows, len(rows), m.nameWidth(&metricTable, rows), left(), "f")...)
 	}
-	if m.Height >= airyHeight {
+	if m.Height >= minSpacedHeight {
 		lines = append(lines, "")
 	}
-	lines = append(lines, m.mainFigures()...)
+	lines = append(lines, m.mainMetrics()...)
 	streams, brokers := m.streamRows(), m.brokerRows()
 	nameWidth := m.nameWidth(&streamTable, slices.Concat(streams, brokers))
-	below := m.excerpt(&brokerTable, brokers, len(brokers), nameWidth, max(left()/2, left()-len(streams)-2), "b")
+	below := m.tableExcerpt(&brokerTable, brokers, len(brokers), nameWidth, max(left()/2, left()-len(streams)-2), "b")
 	if len(streams) == 0 {
-		lines = append(lines, "", quiet.of(m.whyEmpty()))
+		lines = append(lines, "", dim.render(m.emptyPageText()))
 	}
-	above := m.excerpt(&streamTable, streams, m.status.StreamCount, nameWidth, left()-len(below), "s")
+	above := m.tableExcerpt(&streamTable, streams, m.status.StreamCount, nameWidth, left()-len(below), "s")
 	return slices.Concat(lines, above, below)
 }
 
 // tableExcerpt draws the first rows of a table with total rows in at most height lines. If rows are
 // left out, the last line names the key that shows them.
-func (m *model) excerpt(t *table, rows []row, total, nameWidth, room int, key string) []string {
-	room -= 2 // the blank line and the header
-	if room < 1 || total == 0 {
+func (m *model) tableExcerpt(t *table, rows []row, total, nameWidth, height int, key string) []string {
+	height -= 2 // the blank line and the header
+	if height < 1 || total == 0 {
 		return nil
 	}
-	if total > room {
-		rows = window(rows, 0, room-1)
+	if total > height {
+		rows = window(rows, 0, height-1)
 	}
-	lines := append([]string{""}, m.draw(t, rows, nameWidth)...)
-	if m.once {
+	lines := append([]string{""}, m.renderTable(t, rows, nameWidth)...)
+	if m.printOnce {
 		key = "-o json"
 	}
 	if total > len(rows) {
-		lines = append(lines, quiet.of(number(total-len(rows))+" more: ")+bold.of(key))
+		lines = append(lines, dim.render(formatNumber(total-len(rows))+" more: ")+bold.render(key))
 	}
 	return lines
 }
 
 // mainMetrics returns the publish rate, delivery rate, ack latency and lag, each with a sparkline
 // of its recent history.
-func (m *model) mainFigures() (lines []string) {
+func (m *model) mainMetrics() (lines []string) {
 	// widths holds the width of each label and value. At 80 columns they line up with the tables.
 	widths, share := []int{20}, m.Width
-	if m.Width >= standard {
+	if m.Width >= standardWidth {
 		widths, share = []int{20, 19}, (m.Width-2)/2
 	}
 	for i, s := range health.AllSeries[:4] {
-		label := quiet.of(strings.ReplaceAll(s.Name, "_", " "))
-		value := cmp.Or(m.colourFor(seriesCodes[s.Name], anything), bold).of(figure(m.status.Metrics, s))
-		text, usual := spread(label, value, widths[i%len(widths)]), ""
-		if m.Width >= wide {
-			usual = quiet.of(alignLeft("  usually "+figure(m.status.Baseline, s), 21))
+		label := dim.render(strings.ReplaceAll(s.Name, "_", " "))
+		value := cmp.Or(m.colourFor(seriesCodes[s.Name], anyProblem), bold).render(formatMetric(m.status.Metrics, s))
+		text, baseline := justify(label, value, widths[i%len(widths)]), ""
+		if m.Width >= wideWidth {
+			baseline = dim.render(alignLeft("  usually "+formatMetric(m.status.Baseline, s), 21))
 		}
-		if left := share - widths[0] - widthOf(usual) - tailGap; left > 0 {
-			text += usual + spaces(tailGap) + alignLeft(m.sparkline(s.Name, left), left)
+		if left := share - widths[0] - widthOf(baseline) - tailGap; left > 0 {
+			text += baseline + spaces(tailGap) + alignLeft(m.sparkline(s.Name, left), left)
 		}
 		if i%len(widths) == 0 {
 			lines = append(lines, text)
@@ -338,20 +338,20 @@ func (m *model) sparkline(name string, width int) string {
 			values = append(values, float64(*value))
 		}
 	}
-	return bars(values, max(scaleOf(values), m.status.Baseline[name]), width, func(i int) style {
+	return renderBars(values, max(barScale(values), m.status.Baseline[name]), width, func(i int) style {
 		end := m.history.From.Add(time.Duration(i+1) * m.history.Step.Duration())
 		return m.colourFor(seriesCodes[name], func(p *health.Problem) bool { return p.Since.Before(end) })
 	})
 }
 
-func (m *model) text() []string {
+func (m *model) textPageLines() []string {
 	if m.page == problemPage {
 		return m.problemText()
 	}
-	return m.Wrap(0, red.of("●")+" act now: users are affected   "+amber.of("▲")+" soon: they will be\n"+help)
+	return m.Wrap(0, red.render("●")+" act now: users are affected   "+amber.render("▲")+" soon: they will be\n"+helpText)
 }
 
-const help = `
+const helpText = `
 up down   select a row; also j k, page up and down, home, end
 enter     show a problem's details or a stream's shards
 esc       go back, or clear the search
