@@ -414,7 +414,7 @@ Its flags change the limits immediately on all brokers.`,
 	Begins:      "one client is rejected 10 times in a minute",
 	Ends:        "fewer than 3 times in a minute, or not at all for 20 s",
 	Causes:      []Code{ClockSkew, IssuerDown},
-	Remediation: "`felix access why WHO ACTION NAME`",
+	Remediation: "`felix access why SUBJECT ACTION NAME`",
 	Help: `The client's key has expired or was revoked, or the client lacks a permission.
 "felix access why" prints the command that would grant the permission. Grant it
 only if the client should have it, because an intruder causes the same symptom.`,

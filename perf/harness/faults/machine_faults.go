@@ -142,7 +142,7 @@ func corruptDisk(sc *scenario.Run) {
 	}
 	p := n.expectProblem(health.DiskCorrupt, "fx-1", 0)
 	n.stop(syscall.SIGTERM)
-	if out, _ := n.shell(p.Command).CombinedOutput(); !strings.Contains(string(out), "damage") {
+	if out, _ := n.shell(p.Command).CombinedOutput(); !strings.Contains(string(out), "corrupt region") {
 		sc.Errorf("suggested command does not report the corruption: %s", out)
 	}
 	n.start()
