@@ -74,7 +74,7 @@ func (a *app) resolveAdmin(cmd *cobra.Command, mode accessMode, c *adminClient) 
 			return new(net.Dialer).DialContext(ctx, "unix", address)
 		}
 		return nil
-	// listens on all interfaces, so it uses TLS
+	// A broker that listens on all interfaces uses TLS.
 	case ready.Admin != dialableAddr(ready.Admin) && sameAddress(address, ready.Admin):
 		c.client.BaseURL = "https://" + dialableAddr(address)
 	case host == "localhost" || net.ParseIP(host).IsLoopback():
@@ -170,7 +170,8 @@ func (c *adminClient) unreachableError(ctx context.Context, err error) error {
 	case errors.As(err, new(*userError)), errors.As(err, new(*fs.PathError)):
 		return err // the token could not be loaded
 	case certificateFailure(err) != "":
-		return &userError{exitUnavailable, "the admin listener is not trusted", c.endpoint + ": " + certificateFailure(err), hintSetCA}
+		return &userError{exitUnavailable, "the admin listener is not trusted",
+			c.endpoint + ": " + certificateFailure(err), hintSetCA}
 	case errors.As(err, &operation):
 		why = rootCause(operation).Error()
 	case errors.As(err, &timeout) && timeout.Timeout():

@@ -53,7 +53,7 @@ func (a *app) benchBrokerCommand() *cobra.Command {
 	}
 	f := cmd.Flags()
 	f.StringVar(&listen, "listen", "127.0.0.1:0", "")
-	// the address to listen on; shadows the global flag
+	// This flag is the address to listen on. It shadows the global --admin flag.
 	f.StringVar(&admin, "admin", "127.0.0.1:0", "")
 	f.StringVar(&data, "data", "", "")
 	f.StringVar(&readyFile, "ready-file", "", "")

@@ -212,7 +212,7 @@ func TestBenchInterrupted(t *testing.T) {
 func TestBenchBrokerDies(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, broker.Config{DrainLinger: time.Millisecond})
-	// a small count, so that even a slow machine reaches it during the run
+	// The count is small, so that even a slow machine reaches it during the run.
 	done := f.afterPublished(100, func() { f.broker.Close() })
 	code, stdout, stderr := runCommand(t.Context(), f.environ, "", "bench", "pub", "--publishers", "4", "--duration", "3s", "--warmup", "0")
 	<-done

@@ -89,7 +89,8 @@ func (a *app) cacheListCommand() *cobra.Command {
 }
 
 func (a *app) cacheInfoCommand() *cobra.Command {
-	return a.resourceSubcommand("cache", "info NAME", "Show a cache's settings and size", func(cmd *cobra.Command, name string) error {
+	const short = "Show a cache's settings and size"
+	return a.resourceSubcommand("cache", "info NAME", short, func(cmd *cobra.Command, name string) error {
 		c := a.adminClient(cmd, readAccess)
 		var found api.Cache
 		if err := a.getResource(cmd.Context(), c, "cache", name, &found); err != nil {
@@ -294,7 +295,8 @@ func (a *app) cacheKeysCommand() *cobra.Command {
 func (a *app) cacheWatchCommand() *cobra.Command {
 	var o client.WatchOptions
 	var maxChanges int
-	cmd := a.cacheDataCommand("watch CACHE [KEY]", "Print changes to a cache as they happen", withArgs(1, 2, "a cache and a key"), "raw json",
+	cmd := a.cacheDataCommand("watch CACHE [KEY]", "Print changes to a cache as they happen",
+		withArgs(1, 2, "a cache and a key"), "raw json",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			if len(args) == 2 {
 				o.Key = args[1]

@@ -114,7 +114,8 @@ func (a *app) nodesCommand() *cobra.Command {
 		return printRows(a, cmd, r.Nodes, "", "NODE STATE ZONE CLIENTS PEERS LEADERS REPLICAS NOTE",
 			func(n api.NodeReport) []string {
 				if n.UnreachableMillis > 0 {
-					n.Note = fmt.Sprint("unreachable for ", (time.Duration(n.UnreachableMillis) * time.Millisecond).Round(time.Second))
+					n.Note = fmt.Sprint("unreachable for ",
+						(time.Duration(n.UnreachableMillis) * time.Millisecond).Round(time.Second))
 				}
 				return []string{
 					n.Name, n.State, n.Zone, n.ClientAddr, n.PeerAddr,
@@ -133,7 +134,7 @@ func (a *app) lanesCommand() *cobra.Command {
 				var lane api.LaneDetail
 				err := a.callAdmin(cmd, http.MethodGet, "/v1/cluster/lanes/"+url.PathEscape(args[0]), nil, &lane)
 				return a.printResult(err, lane, "lane %s: %s, led by %s, on %s\n%s", lane.Name, lane.Health,
-					cmp.Or(lane.Leader, "nobody"), replicasText(lane.Replicas), shardsText(lane.HostedShards))
+					cmp.Or(lane.Leader, "no broker"), replicasText(lane.Replicas), shardsText(lane.HostedShards))
 			}
 			r, err := a.clusterReport(cmd)
 			if err != nil {
@@ -247,7 +248,8 @@ func (a *app) recoverCommand() *cobra.Command {
 			}
 			if !c.DryRun && !yes {
 				if !a.interactive {
-					return usageError(cmd, "recovery may lose records; without a terminal, review it with --dry-run, then pass --yes")
+					return usageError(cmd,
+						"recovery may lose records; without a terminal, review it with --dry-run, then pass --yes")
 				}
 				if err := send(api.ClusterCommand{Lost: c.Lost, DryRun: true}); err != nil {
 					return err
@@ -309,7 +311,8 @@ func (a *app) inviteCommand() *cobra.Command {
 			defer os.Remove(draft.Name())
 			defer draft.Close()
 			var invitation api.Invitation
-			if err := a.callAdmin(cmd, http.MethodPost, invitationsPath, api.InvitationRequest{Auto: auto}, &invitation); err != nil {
+			request := api.InvitationRequest{Auto: auto}
+			if err := a.callAdmin(cmd, http.MethodPost, invitationsPath, request, &invitation); err != nil {
 				return err
 			}
 			_, err = fmt.Fprintln(draft, invitation.Token)
@@ -325,7 +328,8 @@ func (a *app) inviteCommand() *cobra.Command {
 			}
 			fmt.Fprint(a.stderr, text)
 			err = a.awaitJoin(cmd, &invitation)
-			return a.printResult(err, invitation, "%s has joined; `felix cluster status` shows when its replicas are in sync\n", invitation.Name)
+			return a.printResult(err, invitation, "%s has joined; `felix cluster status` shows when its replicas are in sync\n",
+				invitation.Name)
 		})
 	cmd.Flags().BoolVar(&auto, "auto", false, "admit the first broker that presents the token, without a prompt")
 	cmd.Flags().BoolVar(&noWait, "no-wait", false, "with --auto: exit after writing the token")
@@ -343,7 +347,8 @@ func (a *app) awaitJoin(cmd *cobra.Command, v *api.Invitation) error {
 		switch {
 		case v.State == api.InvitationDeclined:
 			return &userError{
-				exitFailure, v.Name + " was not admitted", "the invitation was declined", "get a new token with `felix cluster invite`",
+				exitFailure, v.Name + " was not admitted", "the invitation was declined",
+				"get a new token with `felix cluster invite`",
 			}
 		case time.Now().After(v.Expires):
 			return &userError{

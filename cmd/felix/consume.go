@@ -116,7 +116,9 @@ func (o *consumer) run(cmd *cobra.Command) error {
 		return err
 	}
 	defer o.Close() // runs after the last record is settled
-	return o.streamOutput(cmd.Context(), func(ctx context.Context, _ *autoFlushWriter) error { return o.consume(ctx, reportCreated) })
+	return o.streamOutput(cmd.Context(), func(ctx context.Context, _ *autoFlushWriter) error {
+		return o.consume(ctx, reportCreated)
+	})
 }
 
 // consume processes records until ctx ends, maxRecords or idleTimeout is reached, or an error
@@ -211,10 +213,10 @@ func (o *consumer) settle(ctx context.Context, m client.Claim) error {
 	case failed == nil:
 		failed = o.Ack(ctx, m)
 	case m.Context().Err() != nil:
-		// the command was killed, and there is no lease to release
+		// The command was killed, and there is no lease to release.
 		failed = context.Cause(m.Context())
 	default:
-		// if this fails, the record is redelivered when its lease expires
+		// If this fails, the record is redelivered when its lease expires.
 		_ = o.Nack(ctx, m, 0)
 	}
 	if failed == nil || o.maxRecords > 0 {

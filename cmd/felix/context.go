@@ -93,7 +93,7 @@ func (a *app) updateContexts(change func(*savedContexts) error) error {
 		return err
 	}
 	err = writeSecretFile(file, func() ([]byte, error) { return json.MarshalIndent(saved, "", "  ") })
-	// if a crash restored a used refresh token, the login would be revoked
+	// If a crash restored a used refresh token, the login would be revoked.
 	return cmp.Or(err, platform.SyncDir(filepath.Dir(file)))
 }
 

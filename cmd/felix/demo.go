@@ -36,7 +36,7 @@ const (
 	demoIdleTimeout   = 30 * time.Second // the demo fails if no record arrives for this long
 	demoEndMarker     = "end"            // payload of the last record of each shard
 	maxDemoRecords    = 10_000_000
-	// checksum, record number, sequence within the key, send time
+	// demoHeaderBytes covers the checksum, record number, sequence number and send time.
 	demoHeaderBytes = 4 + 8 + 8 + 4
 	maxLatencyNanos = int64(10 * time.Minute)
 	latencyDigits   = 3 // significant digits of the latency histograms
@@ -191,7 +191,7 @@ type demoRun struct {
 	// are compared after all goroutines have finished.
 	acked []demoPosition
 	seen  []bool // whether the subscriber received the record
-	// position at which the subscriber received the record
+	// receivedAt is the position at which the subscriber received the record.
 	receivedAt   []demoPosition
 	nextSequence []uint64 // next expected sequence number, by key
 

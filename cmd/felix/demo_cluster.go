@@ -23,7 +23,7 @@ type clusterDemoResult struct {
 	Brokers   int    `json:"brokers"`
 	Killed    string `json:"killed"`
 	GapMillis int64  `json:"gap_ms"` // longest wait for an ack during the failover
-	// from the restart until the broker was in sync and a leader again
+	// CatchUpMillis is the time from the restart until the broker was in sync and a leader again.
 	CatchUpMillis int64  `json:"catch_up_ms"`
 	Acknowledged  uint64 `json:"acknowledged"`
 }

@@ -136,7 +136,7 @@ func (d *demoRun) runQueueDemo(ctx context.Context) (*queueResult, error) {
 		return nil, err
 	}
 	shards, err := g.Describe(ctx)
-	// the broker would redeliver every job that it has not committed
+	// The broker would redeliver every job that it has not committed.
 	for _, shard := range shards {
 		r.RedeliveredAfterAck += int(shard.Tail - shard.Committed)
 	}

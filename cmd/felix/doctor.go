@@ -49,11 +49,11 @@ type diagnosis struct {
 	Problems []health.Problem `json:"problems"` // null if unknown
 	Network  []machine.Check  `json:"network,omitempty"`
 	Machine  *machine.Report  `json:"machine,omitempty"` // host checks run by the broker
-	// host checks run locally if the broker does not respond
+	// Local holds the checks of this machine, which are run if the broker does not respond.
 	Local *machine.Report `json:"local_machine,omitempty"`
-	// from the data directory of a broker that does not respond
+	// Earlier holds past problems from the data directory of a broker that does not respond.
 	Earlier []health.Problem `json:"earlier_problems,omitempty"`
-	// checks that could not be run, with the reasons
+	// Skipped lists the checks that could not be run, with the reasons.
 	Skipped []string `json:"unknown,omitempty"`
 }
 

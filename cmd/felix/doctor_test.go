@@ -167,7 +167,7 @@ func TestDoctorWithAnExpiredCertificate(t *testing.T) {
 	u := newUser(t, "FELIX_ADMIN="+server.URL, "FELIX_AUTH_TOKEN=secret")
 	wantAll(t, u.run(exitFailure, "doctor --ca %s --server %s", ca, server.Listener.Addr()),
 		"cert-expiring", "WARN  certificate", "has expired", "felixd reload")
-	// the certificate is not trusted
+	// The certificate is not trusted.
 	wantNone(t, u.run(exitUnavailable, "doctor"), "cert-expiring")
 }
 
@@ -249,7 +249,7 @@ func TestBundle(t *testing.T) {
 	wantNone(t, files["README.txt"], "missing")
 	for _, secret := range []string{
 		adminKey, apiKey, "mistyped-password", "card-5555", hotKey, strings.Split(fileText(data+"/tls/key.pem"), "\n")[2],
-		// the format of /debug/pprof/cmdline
+		// The last entry has the format of /debug/pprof/cmdline.
 		fileText(data + "/meta/secret")[:24], os.Args[0] + "\x00",
 	} {
 		for _, content := range files {

@@ -214,7 +214,7 @@ func TestErrorMessagesAndHints(t *testing.T) {
 		}
 		for i, b := range []*broker.Broker{f.broker, other.broker}[:group.brokers] {
 			ready := b.ReadyInfo()
-			// discovery files are per running process
+			// Discovery files are per running process.
 			ready.PID = []int{os.Getpid(), os.Getppid()}[i]
 			remove, err := broker.WriteContext(ready)
 			if err != nil {
@@ -245,7 +245,7 @@ func TestErrorMessagesAndHints(t *testing.T) {
 			}
 			return code, toTable.Replace(stdout.String() + stderr.String())
 		}
-		// maps a suggested command to the message that suggested it
+		// follow maps a suggested command to the message that suggested it.
 		follow := map[string]string{}
 		var order []string
 		for _, line := range group.commands {

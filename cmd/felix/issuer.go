@@ -17,7 +17,8 @@ import (
 
 func (a *app) issuerCommand() *cobra.Command {
 	return parentCommand("issuer", "Manage trusted identity providers", a.issuerAddCommand(),
-		simpleCommand("test URL [TOKEN-FILE]", "Fetch a provider's keys, and show the identity in one of its tokens", 1, a.testIssuer),
+		simpleCommand("test URL [TOKEN-FILE]", "Fetch a provider's keys, and show the identity in one of its tokens",
+			1, a.testIssuer),
 		listCommand("List the issuers of the tenant", a.listIssuers),
 		simpleCommand("rm URL", "Stop trusting a provider; its users lose access immediately", 1, a.removeIssuer))
 }
@@ -29,7 +30,8 @@ func (a *app) issuerPath(issuer string) string {
 func (a *app) issuerAddCommand() *cobra.Command {
 	var i rbac.Issuer
 	var keysFile string
-	cmd := simpleCommand("add URL", "Trust an identity provider, or update its settings", 1, func(cmd *cobra.Command, args []string) (err error) {
+	const short = "Trust an identity provider, or update its settings"
+	cmd := simpleCommand("add URL", short, 1, func(cmd *cobra.Command, args []string) (err error) {
 		i.URL = args[0]
 		if keysFile != "" {
 			i.JWKS, err = os.ReadFile(keysFile)
@@ -44,13 +46,15 @@ func (a *app) issuerAddCommand() *cobra.Command {
 			return err
 		}
 		return a.printResult(a.callAdmin(cmd, http.MethodPost, a.tenantPath("/idp-issuers"), i, nil), i, "%s\n",
-			a.addGlobalFlags(cmd, fmt.Sprintf("tenant %s trusts %s; try it: `felix issuer test %s`", a.tenant, i.URL, shellQuote(i.URL))))
+			a.addGlobalFlags(cmd, fmt.Sprintf("tenant %s trusts %s; try it: `felix issuer test %s`",
+				a.tenant, i.URL, shellQuote(i.URL))))
 	})
 	cmd.Example = "  felix issuer add https://id.example.org/realms/staff --audience felix --groups-claim groups"
 	f := cmd.Flags()
 	f.StringSliceVar(&i.Audiences, "audience", nil, "accepted values of the aud claim")
 	f.StringVar(&i.Claims.Subject, "subject-claim", "", "claim that identifies the user (default \"sub\")")
-	f.StringVar(&i.Claims.Groups, "groups-claim", "", "claim that lists the user's groups; may be a path such as realm_access.roles")
+	f.StringVar(&i.Claims.Groups, "groups-claim", "",
+		"claim that lists the user's groups; may be a path such as realm_access.roles")
 	f.StringVar(&i.Console.ClientID, "console-client-id", "", "ID of the public OAuth client that the console uses for sign-in")
 	f.StringVar(&i.Console.Scopes, "console-scopes", "", "OAuth scopes that the console requests (default \"openid\")")
 	f.StringVar(&i.DiscoveryURL, "discovery-url", "", "URL of the discovery document, if it is not at the standard location")

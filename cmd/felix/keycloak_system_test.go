@@ -22,7 +22,7 @@ func TestKeycloak(t *testing.T) {
 		t.Skip(".ci/keycloak runs it")
 	}
 	var admin string
-	ask := func(method, path, body string, out any) {
+	send := func(method, path, body string, out any) {
 		t.Helper()
 		request, _ := http.NewRequest(method, base+path, strings.NewReader(body))
 		request.Header.Set("Content-Type", "application/x-www-form-urlencoded")
@@ -40,9 +40,9 @@ func TestKeycloak(t *testing.T) {
 		}
 	}
 	token := func(realm, kind, form string) string {
-		var answer map[string]any
-		ask("POST", "/realms/"+realm+"/protocol/openid-connect/token", form, &answer)
-		return answer[kind].(string)
+		var tokens map[string]any
+		send("POST", "/realms/"+realm+"/protocol/openid-connect/token", form, &tokens)
+		return tokens[kind].(string)
 	}
 	const asAnn = "grant_type=password&client_id=felix-cli&username=ann&password=ann&scope=openid"
 	r := recording{
@@ -50,7 +50,7 @@ func TestKeycloak(t *testing.T) {
 		Access: token("felix", "access_token", asAnn), ID: token("felix", "id_token", asAnn),
 		OfService: token("felix", "access_token", "grant_type=client_credentials&client_id=service&client_secret=service"),
 	}
-	if ask("GET", "/realms/felix/protocol/openid-connect/certs", "", &r.Keys); *update {
+	if send("GET", "/realms/felix/protocol/openid-connect/certs", "", &r.Keys); *update {
 		text, _ := json.MarshalIndent(r, "", " ")
 		checkGolden(t, "keycloak.json", string(text)+"\n")
 	}
@@ -60,15 +60,15 @@ func TestKeycloak(t *testing.T) {
 	admin = token("master", "access_token", "grant_type=password&client_id=admin-cli&username=admin&password=admin")
 	idOf := func(path string) string {
 		var found []struct{ ID string }
-		ask("GET", "/admin/realms/felix/"+path, "", &found)
+		send("GET", "/admin/realms/felix/"+path, "", &found)
 		return found[0].ID
 	}
-	ask("POST", "/admin/realms/felix/components", `{"name":"next","providerId":"rsa-generated",`+
+	send("POST", "/admin/realms/felix/components", `{"name":"next","providerId":"rsa-generated",`+
 		`"providerType":"org.keycloak.keys.KeyProvider","config":{"priority":["200"]}}`, nil)
-	ask("DELETE", "/admin/realms/felix/components/"+idOf("components?name=rsa-generated"), "", nil)
+	send("DELETE", "/admin/realms/felix/components/"+idOf("components?name=rsa-generated"), "", nil)
 	host.run(exitOK, "issuer test %s", r.Issuer)
 	ann.run(exitDenied, "pub orders x --token %s", r.Access)
 	ann.run(exitOK, "pub orders x --token %s", token("felix", "access_token", asAnn))
-	ask("DELETE", "/admin/realms/felix/groups/"+idOf("groups"), "", nil)
+	send("DELETE", "/admin/realms/felix/groups/"+idOf("groups"), "", nil)
 	ann.run(exitDenied, "pub orders x --token %s", token("felix", "access_token", asAnn))
 }

@@ -68,7 +68,8 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 	}
 	err := a.updateContexts(func(s *savedContexts) error {
 		ended := &userError{
-			exitDenied, "you are not logged in", "the login of context " + a.context + " has expired or was revoked", "`felix login`",
+			exitDenied, "you are not logged in", "the login of context " + a.context + " has expired or was revoked",
+			"`felix login`",
 		}
 		c := s.All[a.context]
 		if c == nil || c.Login == nil {

@@ -43,7 +43,7 @@ type processEnv struct {
 	stdin          io.Reader
 	stdout, stderr io.Writer
 	interactive    bool // stdin and stderr are terminals, so prompts are possible
-	// affinity.RestartWithTimerSlack outside tests
+	// restartWithTimerSlack is affinity.RestartWithTimerSlack, except in tests.
 	restartWithTimerSlack func(timerSlack time.Duration) error
 	systemRoot            string // prefix for /proc, /sys and /etc; set only in tests
 }

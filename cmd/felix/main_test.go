@@ -29,7 +29,7 @@ const testTimeout = 60 * time.Second
 
 func TestMain(m *testing.M) {
 	if os.Args[0] == felixArgv0 || len(os.Args) > 1 && (os.Args[1] == benchBrokerName || os.Args[1] == demoWorkerName) {
-		// a test started this binary as the felix command, a bench broker or a demo worker
+		// A test started this binary as the felix command, a bench broker or a demo worker.
 		main()
 		return
 	}
@@ -273,7 +273,7 @@ func TestSeveralLocalBrokers(t *testing.T) {
 	first, last := newFixture(t, broker.Config{}), newFixture(t, broker.Config{})
 	for i, f := range []*fixture{first, last} {
 		ready := f.broker.ReadyInfo()
-		// discovery files are per running process
+		// Discovery files are per running process.
 		ready.PID = []int{os.Getpid(), os.Getppid()}[i]
 		remove, err := broker.WriteContext(ready)
 		if err != nil {

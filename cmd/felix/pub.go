@@ -130,9 +130,9 @@ type pubSummary struct {
 	Records int     `json:"records"`
 	Bytes   int64   `json:"bytes"`
 	Shard   *uint32 `json:"shard,omitempty"` // absent without acks
-	// absent if the broker returns no offsets
+	// FirstOffset is the offset of the first record, or nil if the broker returns no offsets.
 	FirstOffset *uint64 `json:"first_offset,omitempty"`
-	// other publishers' records may lie between the two offsets
+	// LastOffset is the offset of the last record. Other publishers' records may lie in between.
 	LastOffset *uint64 `json:"last_offset,omitempty"`
 
 	storedAfterFailure int // records that were stored although an earlier record failed

@@ -97,7 +97,7 @@ func (a *app) serveCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			// creates the stream if necessary
+			// StreamInfo creates the stream if necessary.
 			if _, err := c.StreamInfo(cmd.Context(), stream); err != nil {
 				return err
 			}

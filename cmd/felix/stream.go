@@ -76,12 +76,15 @@ func (p *streamSettings) addFlags(cmd *cobra.Command) {
 	flags.StringVar(&p.retentionSettled, "retention-settled", "",
 		"delete records once all of these consumer groups have settled them, such as mail,audit; 0 turns this off")
 	flags.StringVar(&p.maxLag, "max-lag", "", "subscriber lag above which a problem is reported; 0 uses the default of 1m")
-	flags.StringVar(&p.retentionBytes, "retention-bytes", "", "maximum size of each shard, such as 10GiB; 0 uses the broker's setting")
+	flags.StringVar(&p.retentionBytes, "retention-bytes", "",
+		"maximum size of each shard, such as 10GiB; 0 uses the broker's setting")
 }
 
 // addToRequest validates the flags that were set and adds them to a request body. The API replaces
 // retention as a whole, so limits without a flag are taken from currentRetention.
-func (p *streamSettings) addToRequest(cmd *cobra.Command, body map[string]any, currentRetention func() (*api.Retention, error)) error {
+func (p *streamSettings) addToRequest(
+	cmd *cobra.Command, body map[string]any, currentRetention func() (*api.Retention, error),
+) error {
 	if p.onSlow != "" {
 		i := slices.IndexFunc(onSlowPolicies[:], func(o struct{ flag, catalog string }) bool { return o.flag == p.onSlow })
 		if i < 0 {
@@ -102,11 +105,13 @@ func (p *streamSettings) addToRequest(cmd *cobra.Command, body map[string]any, c
 	}
 	size, err := humanize.ParseBytes(p.retentionBytes)
 	if err != nil && p.retentionBytes != "" {
-		return usageError(cmd, fmt.Sprintf("invalid --retention-bytes %q; use a size such as 1073741824 or 1GiB", p.retentionBytes))
+		return usageError(cmd, fmt.Sprintf("invalid --retention-bytes %q; use a size such as 1073741824 or 1GiB",
+			p.retentionBytes))
 	}
 	age, ok := parseAge(p.retentionAge)
 	if !ok && p.retentionAge != "" {
-		return usageError(cmd, fmt.Sprintf("invalid --retention %q; use a duration in whole seconds, such as 90m, 12h or 7d", p.retentionAge))
+		return usageError(cmd, fmt.Sprintf("invalid --retention %q; use a duration in whole seconds, such as 90m, 12h or 7d",
+			p.retentionAge))
 	}
 	if p.retentionBytes == "" && p.retentionAge == "" && p.retentionSettled == "" {
 		return nil
@@ -167,7 +172,8 @@ In all three modes, acknowledged records survive a crash of the broker process.`
 			case memory && durable:
 				return usageError(cmd, "--memory and --durable cannot be combined")
 			case memory && p.onSlow == "catch-up":
-				return usageError(cmd, "an in-memory stream has no log to catch up from; set --on-slow to drop, drop-oldest or block")
+				return usageError(cmd,
+					"an in-memory stream has no log to catch up from; set --on-slow to drop, drop-oldest or block")
 			case memory && p.retentionSettled != "":
 				return usageError(cmd, "an in-memory stream has no consumer groups; omit --retention-settled or --memory")
 			case memory && p.fsync != "":
@@ -210,11 +216,12 @@ func (a *app) createResource(
 	status, err := c.do(ctx, http.MethodPost, a.resourcePath(kind), body, created)
 	if status == http.StatusNotFound {
 		status, err = c.do(ctx, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": a.tenant}, nil)
-		// a user who may not create tenants already belongs to this tenant
+		// A user who may not create tenants already belongs to this tenant.
 		if err != nil && status != http.StatusForbidden {
 			return "", explainRejection(err, fmt.Sprintf("tenant %q was not created", a.tenant), kind, name)
 		}
-		if _, err := c.do(ctx, http.MethodPost, a.namespacesPath(), map[string]string{"namespace": a.namespace}, nil); err != nil {
+		namespace := map[string]string{"namespace": a.namespace}
+		if _, err := c.do(ctx, http.MethodPost, a.namespacesPath(), namespace, nil); err != nil {
 			return "", explainRejection(err, fmt.Sprintf("namespace %q was not created", a.namespace), kind, name)
 		}
 		fmt.Fprintf(a.stderr, "felix: created namespace %s of tenant %s\n", a.namespace, a.tenant)
@@ -257,7 +264,8 @@ func (a *app) streamListCommand() *cobra.Command {
 			return printList(a, all, head, 7, noHeaders, func(s api.Stream) []string {
 				contents := contentsCells(s.Contents)
 				row := append([]string{s.Stream, strconv.Itoa(int(s.Shards))}, contents[:2]...)
-				row = append(row, storageKind(s), cmp.Or(s.FsyncMode, "-"), onSlowFlag(s.OnSlow), routingText(s), retentionText(s))
+				row = append(row, storageKind(s), cmp.Or(s.FsyncMode, "-"), onSlowFlag(s.OnSlow),
+					routingText(s), retentionText(s))
 				return append(append(row, contents[2:]...), s.Kind, s.Consistency, s.Delivery)
 			})
 		},
@@ -360,7 +368,8 @@ func (a *app) streamSetCommand() *cobra.Command {
 			return explainRejection(err, fmt.Sprintf("stream %q was not changed", name), "stream", name)
 		}
 		return a.print(changed, "changed stream %s at %s (%s, %s, on slow subscribers: %s, max lag: %v, retention: %s)\n",
-			changed.Stream, c.brokerAddr, pluralize(int(changed.Shards), "shard"), storageText(changed), onSlowFlag(changed.OnSlow),
+			changed.Stream, c.brokerAddr, pluralize(int(changed.Shards), "shard"),
+			storageText(changed), onSlowFlag(changed.OnSlow),
 			effectiveMaxLag(changed), retentionText(changed))
 	})
 	cmd.Long = "Change a stream's settings. --fsync applies to new records and --on-slow to new subscriptions.\n" +
@@ -374,7 +383,8 @@ func (a *app) streamSetCommand() *cobra.Command {
 // deleted with the resource.
 func (a *app) removeCommand(kind, contents string) *cobra.Command {
 	var yes, dryRun bool
-	cmd := a.resourceSubcommand(kind, "rm NAME", "Remove a "+kind+" and its "+contents, func(cmd *cobra.Command, name string) error {
+	short := "Remove a " + kind + " and its " + contents
+	cmd := a.resourceSubcommand(kind, "rm NAME", short, func(cmd *cobra.Command, name string) error {
 		c := a.adminClient(cmd, writeAccess)
 		if dryRun || !yes {
 			var s api.Stream // a cache also has the fields that are shown
@@ -522,7 +532,8 @@ func (a *app) checkAutoCreate(cmd *cobra.Command, kind, name string) (reportCrea
 	return sync.OnceFunc(func() {
 		var s api.Stream // a cache also has the fields that are shown
 		if a.getResource(cmd.Context(), c, kind, name, &s) == nil {
-			fmt.Fprintf(a.stderr, "felix: created %s %s (%s, %s)\n", kind, name, pluralize(int(s.Shards), "shard"), storageText(s))
+			fmt.Fprintf(a.stderr, "felix: created %s %s (%s, %s)\n",
+				kind, name, pluralize(int(s.Shards), "shard"), storageText(s))
 		}
 	}), nil
 }
@@ -561,7 +572,7 @@ func (a *app) completeNames(kind string) func(*cobra.Command, []string, string) 
 func (a *app) listNames(ctx context.Context, c *adminClient, kind string) (names []string) {
 	all, _ := listAll[map[string]any](ctx, c, a.resourcePath(kind), url.Values{})
 	for _, one := range all {
-		// the JSON key of the name is "stream" or "cache"
+		// The JSON key of the name is "stream" or "cache".
 		names = append(names, fmt.Sprint(one[kind]))
 	}
 	return names

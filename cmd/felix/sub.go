@@ -150,7 +150,9 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	defer sub.Close()
 	reportCreated()
 
-	return a.streamOutput(ctx, func(ctx context.Context, out *autoFlushWriter) error { return a.printRecords(ctx, sub, o, ends, out) })
+	return a.streamOutput(ctx, func(ctx context.Context, out *autoFlushWriter) error {
+		return a.printRecords(ctx, sub, o, ends, out)
+	})
 }
 
 // streamOutput calls print with a buffered standard output. It cancels print's context on Ctrl-C or

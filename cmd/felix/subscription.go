@@ -60,7 +60,8 @@ the number of records that the client has missed.`,
 				if dropping {
 					scope += " that dropped records"
 				}
-				_, err := fmt.Fprintf(a.stderr, "No subscriptions %s at %s. Start one: `felix sub %s`\n", scope, c.brokerAddr, example)
+				_, err := fmt.Fprintf(a.stderr, "No subscriptions %s at %s. Start one: `felix sub %s`\n",
+					scope, c.brokerAddr, example)
 				return err
 			}
 			head := []string{"STREAM", "SHARD", "NAME", "CLIENT", "STATE", "ON SLOW", "LAG TIME", "LAG", "SIZE",

@@ -59,7 +59,7 @@ func openTerminal(t testing.TB, width, height int, environ []string, args ...str
 	}
 	must(t, term.cmd.Start())
 	var copying sync.WaitGroup
-	// responses to terminal queries
+	// Forward the emulator's responses to terminal queries.
 	copying.Go(func() { io.Copy(master, term.screen); io.Copy(io.Discard, term.screen) })
 	copying.Go(func() { io.Copy(term, master); term.screen.Close(); close(term.changed) })
 	t.Cleanup(func() {

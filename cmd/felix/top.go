@@ -26,7 +26,8 @@ type topOptions struct {
 
 func (a *app) topCommand() *cobra.Command {
 	var o topOptions
-	cmd := simpleCommand("top", "Monitor problems, streams, subscribers and brokers", 0, func(cmd *cobra.Command, _ []string) error {
+	const short = "Monitor problems, streams, subscribers and brokers"
+	cmd := simpleCommand("top", short, 0, func(cmd *cobra.Command, _ []string) error {
 		return a.top(cmd, o)
 	})
 	cmd.Example = "  felix top\n  felix top --at 02:50\n  felix top --once --sort lag -o json"
@@ -53,7 +54,10 @@ func (a *app) top(cmd *cobra.Command, o topOptions) (err error) {
 		}
 		return a.printData(status)
 	}
-	config := top.Config{Terminal: a.outputTerminal(), Name: a.context, Find: o.Find, Sort: o.Sort, At: o.At, Fetch: c.statusWithHistory}
+	config := top.Config{
+		Terminal: a.outputTerminal(), Name: a.context, Find: o.Find, Sort: o.Sort, At: o.At,
+		Fetch: c.statusWithHistory,
+	}
 	if o.once || config.Width == 0 || !isTerminal(a.stdin) {
 		return top.Once(ctx, config, a.stdout)
 	}

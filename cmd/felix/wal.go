@@ -75,7 +75,8 @@ func findLanes(dir string) ([]laneDir, error) {
 		}
 	}
 	if len(lanes) == 0 {
-		return nil, &userError{exitNotFound, "no log was found", fmt.Sprintf("%s has neither lanes nor segments", dir), hintDataDir}
+		return nil, &userError{exitNotFound, "no log was found",
+			fmt.Sprintf("%s has neither lanes nor segments", dir), hintDataDir}
 	}
 	slices.SortFunc(lanes, func(a, b laneDir) int { return int(a.id) - int(b.id) })
 	return lanes, nil
@@ -323,7 +324,8 @@ func (a *app) walDumpCommand() *cobra.Command {
 		Annotations: map[string]string{outputsAnnotation: "table json"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.Shard == 0 && (from != 0 || to != 0) {
-				return usageError(cmd, "--from and --to require --shard; `felix wal inspect "+shellQuote(args[0])+"` lists the shards")
+				return usageError(cmd,
+					"--from and --to require --shard; `felix wal inspect "+shellQuote(args[0])+"` lists the shards")
 			}
 			lanes, err := findLanes(args[0])
 			if err != nil {

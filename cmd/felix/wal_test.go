@@ -197,7 +197,7 @@ func TestWalCatalogRebuild(t *testing.T) {
 	if err == nil {
 		t.Fatal("a broker started without its catalog")
 	}
-	// the suggested command
+	// Extract the suggested command.
 	command := shellSplit(t, strings.Trim(hintPattern.FindString(err.Error()), "`"))
 	for _, step := range []struct{ flag, want string }{{"--dry-run", "nothing was changed"}, {"--dry-run=false", "wrote " + journal + " with 1 stream"}} {
 		text := f.mustRun("", append(command[1:len(command):len(command)], step.flag)...)

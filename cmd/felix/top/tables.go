@@ -126,7 +126,8 @@ func (m *model) trafficCells(t health.Traffic, shards []health.Shard, more ...st
 		lag, stored = "?", "?"
 	}
 	return append([]string{
-		formatNumber(t.InRecordsPerSec), formatNumber(t.OutRecordsPerSec), formatDuration(t.AckP99), lag, stored, formatSize(t.InBytesPerSec) + "/s",
+		formatNumber(t.InRecordsPerSec), formatNumber(t.OutRecordsPerSec), formatDuration(t.AckP99),
+		lag, stored, formatSize(t.InBytesPerSec) + "/s",
 	}, more...)
 }
 
@@ -205,10 +206,12 @@ func (m *model) subscriberRows() (rows []row) {
 	for _, s := range m.status.Subscribers {
 		rows = append(rows, row{
 			name: s.DisplayName, cells: []string{
-				s.StreamName.String(), fmt.Sprint(s.Shard), formatNumber(s.ArrivalRate), formatNumber(s.ReadRate), formatDuration(s.Lag),
-				formatNumber(s.LagRecords), formatDuration(s.TimeToLoss), formatNumber(s.DeadLetters), s.State, s.Broker, cmp.Or(s.Peer, "group"),
+				s.StreamName.String(), fmt.Sprint(s.Shard), formatNumber(s.ArrivalRate),
+				formatNumber(s.ReadRate), formatDuration(s.Lag),
+				formatNumber(s.LagRecords), formatDuration(s.TimeToLoss), formatNumber(s.DeadLetters),
+				s.State, s.Broker, cmp.Or(s.Peer, "group"),
 			},
-			// two clients can share a name, so also compare the address
+			// Two clients can share a name, so also compare the address.
 			matches: func(p *health.Problem) bool {
 				return p.Subscriber == s.DisplayName && concernsShard(p, s.StreamName, int(s.Shard)) &&
 					strings.HasSuffix(p.Subject, s.Peer)
@@ -242,7 +245,8 @@ func (m *model) brokerRows() (rows []row) {
 		}
 		r := row{name: b.Name, matches: func(p *health.Problem) bool { return p.Broker == b.Name }, cells: []string{
 			share(b.Memory.Bytes, b.Memory.BudgetBytes), share(b.Disk.Bytes-b.Disk.FreeBytes, b.Disk.Bytes),
-			formatDuration(b.Disk.SyncP99), offset, formatNumber(b.LedLanes), formatSize(b.Disk.FreeBytes), formatDuration(b.Disk.BaselineSync),
+			formatDuration(b.Disk.SyncP99), offset, formatNumber(b.LedLanes),
+			formatSize(b.Disk.FreeBytes), formatDuration(b.Disk.BaselineSync),
 			formatDuration(b.Uptime), b.Version + " " + b.Zone,
 		}}
 		if b.Version == "" { // the broker has not reported its status

@@ -138,7 +138,8 @@ func (m *model) footer() string {
 func (m *model) positionText() string {
 	var parts []string
 	if n := m.rowCount(); m.page != overviewPage && n > m.visibleRows() {
-		parts = append(parts, formatNumber(m.firstRow+1)+"-"+formatNumber(min(m.firstRow+m.visibleRows(), n))+" of "+formatNumber(n))
+		parts = append(parts, formatNumber(m.firstRow+1)+"-"+formatNumber(min(m.firstRow+m.visibleRows(), n))+
+			" of "+formatNumber(n))
 	}
 	if (m.page == overviewPage || m.page.isPaged()) && m.Sort != "" {
 		parts = append(parts, "by "+m.Sort)
