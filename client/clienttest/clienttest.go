@@ -1,7 +1,8 @@
-// Package clienttest starts a real broker inside a test.
+// Package clienttest runs a real broker inside a Go test.
 //
-// Run gives a test a broker of its own: on a free port of 127.0.0.1, with a certificate of its own, its files in a temporary directory,
-// nothing shared with another test. Broker.Client connects to it. Both end with the test, the clients first.
+// Run starts an isolated broker on a free port of 127.0.0.1, with its own certificate and temporary
+// data directory. Broker.Client connects a client to it. When the test ends, the clients are closed
+// first and then the broker.
 //
 //	func TestOrders(t *testing.T) {
 //		c := clienttest.Run(t).Client()
@@ -9,8 +10,11 @@
 //		...
 //	}
 //
-// Streams are made by their first use, with one shard, as on a development broker; Broker.Stream and CreateStream make others. The broker
-// runs in the process of the test: its goroutines are gone when the test has ended, so that leak checks work.
+// As on a development broker, a stream is created with one shard on first use. To create a stream
+// with other settings, call Broker.Stream or CreateStream. The broker runs in the test's process
+// and stops all its goroutines during cleanup, so goroutine leak checks work.
+//
+// The broker runs on Linux and macOS. On Windows, Run skips the test.
 package clienttest
 
 import (
@@ -23,17 +27,21 @@ import (
 	"felix/client"
 )
 
-// A Broker is a running broker that ends with its test. Its methods may be called from any goroutine, Client from the test's.
+// A Broker is a running broker that is closed when its test ends. Client and Stream must be called
+// from the test's goroutine, because they may call t.Fatal. All other methods are safe for
+// concurrent use.
 type Broker struct {
 	*broker.Broker
 	t testing.TB
 }
 
-// startTimeout bounds the start of the broker and of each client.
+// startTimeout limits the time to start the broker, connect a client or create a stream.
 const startTimeout = 30 * time.Second
 
-// Run starts a broker for the test. Each function of configure may change its configuration, whose zero value listens on a free loopback
-// port. A broker that does not start, or does not close at the end, fails the test.
+// Run starts a broker and closes it when the test ends. Each configure function may modify the
+// configuration, which starts as the zero value and listens on a free loopback port. Run fails the
+// test if the broker cannot be started or closed, and skips the test on a platform that cannot run
+// a broker.
 func Run(t testing.TB, configure ...func(*broker.Config)) *Broker {
 	t.Helper()
 	if err := platform.CheckBrokerSupport(); err != nil {
@@ -47,43 +55,50 @@ func Run(t testing.TB, configure ...func(*broker.Config)) *Broker {
 	defer cancel()
 	b, err := broker.Start(ctx, config)
 	if err != nil {
-		t.Fatalf("start a broker: %v", err)
+		t.Fatalf("clienttest: start broker: %v", err)
 	}
 	t.Cleanup(func() {
 		if err := b.Close(); err != nil {
-			t.Errorf("close the broker: %v", err)
+			t.Errorf("clienttest: close broker: %v", err)
 		}
 	})
 	return &Broker{Broker: b, t: t}
 }
 
-// Client connects a client to the broker. It trusts the broker's certificate, takes further options, and is closed with the test.
+// Client returns a connected client that trusts the broker's certificate and is configured with
+// opts. The client is closed when the test ends. Client fails the test if it cannot connect.
 func (b *Broker) Client(opts ...client.Option) *client.Client {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
-	c, err := client.Dial(ctx, b.Addr().String(), append([]client.Option{client.WithCAFile(b.CAFile())}, opts...)...)
+	opts = append([]client.Option{client.WithCAFile(b.CAFile())}, opts...)
+	c, err := client.Dial(ctx, b.Addr().String(), opts...)
 	if err != nil {
-		b.t.Fatalf("connect to the broker: %v", err)
+		b.t.Fatalf("clienttest: connect to broker: %v", err)
 	}
 	b.t.Cleanup(func() {
 		if err := c.Close(); err != nil {
-			b.t.Errorf("close the client: %v", err)
+			b.t.Errorf("clienttest: close client: %v", err)
 		}
 	})
 	return c
 }
 
-// Stream creates an in-memory stream in the default tenant and namespace. A subscriber whose queue is full holds publishers back, for 5 s
-// at most, so that a test loses nothing.
+// Stream creates an in-memory stream with the given shard count in the default tenant and
+// namespace, or fails the test. To avoid dropping records, a full subscriber queue blocks
+// publishers for up to 5 s.
 func (b *Broker) Stream(name string, shards int) {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
 	err := b.CreateStream(ctx, broker.StreamConfig{
-		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: name, Shards: uint32(shards), OnSlow: broker.Block,
+		Tenant:    broker.DefaultName,
+		Namespace: broker.DefaultName,
+		Name:      name,
+		Shards:    uint32(shards),
+		OnSlow:    broker.Block,
 	})
 	if err != nil {
-		b.t.Fatalf("create stream %q: %v", name, err)
+		b.t.Fatalf("clienttest: create stream %q: %v", name, err)
 	}
 }

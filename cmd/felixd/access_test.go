@@ -42,13 +42,14 @@ const (
 
 type object = map[string]any
 
-// A securedDaemon daemon has an administrator's key, and a provider whose group staff may do everything with streams.
+// A securedDaemon is a daemon with an admin key and an identity provider, whose group "staff" has
+// all permissions on streams.
 type securedDaemon struct {
 	*daemon
 	args       []string
 	rootKey    string
 	signer     jose.Signer
-	rejections syncBuffer // all its refusals
+	rejections syncBuffer // the text of every error received
 }
 
 func startSecured(t *testing.T, data string, args ...string) *securedDaemon {
@@ -69,8 +70,8 @@ func startSecured(t *testing.T, data string, args ...string) *securedDaemon {
 	return s
 }
 
-// request returns status 0 when there is no answer.
-func (s *securedDaemon) request(token, method, path string, body any) (status int, answer string) {
+// request sends an admin API request. The status is 0 if there is no response.
+func (s *securedDaemon) request(token, method, path string, body any) (status int, responseBody string) {
 	text, _ := json.Marshal(body)
 	request, _ := http.NewRequest(method, "http://"+s.Admin+path, bytes.NewReader(text))
 	request.Header.Set("Authorization", "Bearer "+token)
@@ -91,11 +92,11 @@ func (s *securedDaemon) request(token, method, path string, body any) (status in
 
 func (s *securedDaemon) expectStatus(want int, token, method, path string, body any) string {
 	s.t.Helper()
-	status, answer := s.request(token, method, path, body)
+	status, responseBody := s.request(token, method, path, body)
 	if status != want {
-		s.t.Fatalf("%s %s: %d %s, want %d", method, path, status, answer, want)
+		s.t.Fatalf("%s %s: %d %s, want %d", method, path, status, responseBody, want)
 	}
-	return answer
+	return responseBody
 }
 
 func decodeJSON[T any](text string) (v T) {
@@ -103,7 +104,8 @@ func decodeJSON[T any](text string) (v T) {
 	return v
 }
 
-// providerToken returns a token of the provider for somebody of the staff, but for the claims given.
+// providerToken returns an identity provider token for a member of "staff". claims override the
+// default claims.
 func (s *securedDaemon) providerToken(claims object) string {
 	token, err := jwt.Signed(s.signer).Claims(object{
 		"iss": provider, "aud": "felix", "sub": "ann", "groups": []string{"staff"}, "exp": time.Now().Add(time.Hour).Unix(),
@@ -131,7 +133,7 @@ func (s *securedDaemon) createKey(tenant, name, role string) string {
 	return key.Key
 }
 
-// publish publishes as a new client, which must end so.
+// publish publishes with a new client and checks that the error matches want.
 func (s *securedDaemon) publish(token, stream string, want error) {
 	s.t.Helper()
 	c, err := client.Dial(s.t.Context(), s.Listen, client.WithCAFile(s.CAFile), client.WithToken(token))
@@ -139,7 +141,8 @@ func (s *securedDaemon) publish(token, stream string, want error) {
 		defer c.Close()
 		_, err = c.Publish(s.t.Context(), stream, nil)
 	}
-	if fmt.Fprintln(&s.rejections, err); !errors.Is(err, want) {
+	fmt.Fprintln(&s.rejections, err)
+	if !errors.Is(err, want) {
 		s.t.Errorf("publish to %s: %v, want %v", stream, err, want)
 	}
 }
@@ -150,7 +153,7 @@ func (s *securedDaemon) restart() {
 	s.daemon = startDaemon(s.t, nil, s.args...)
 }
 
-// audit returns the whole trail.
+// audit returns the complete audit log.
 func (s *securedDaemon) audit() (all string) {
 	for cursor := "0"; cursor != ""; {
 		page := s.expectStatus(200, s.rootKey, "GET", "/v1/audit?cursor="+cursor, nil)
@@ -181,10 +184,10 @@ func TestTokenExchangeOnlyNarrowsPermissions(t *testing.T) {
 	s.expectStatus(403, "", "POST", "/v1/tenants/other/token/refresh", object{"refresh_token": forAPI.RefreshToken})
 	s.expectStatus(200, s.refresh(200, forAPI.RefreshToken).FelixToken, "GET", "/v1/whoami", nil)
 	for _, tt := range []struct {
-		token  string
-		body   object
-		status int
-		says   string
+		token   string
+		body    object
+		status  int
+		message string
 	}{
 		{"", nil, 401, "no token"},
 		{forAPI.FelixToken, nil, 401, "only an identity provider's token"},
@@ -202,13 +205,14 @@ func TestTokenExchangeOnlyNarrowsPermissions(t *testing.T) {
 		{ann, object{"resources": slices.Repeat([]string{orders}, 100)}, 400, "request at most"},
 		{ann, object{"audience": "all"}, 400, "invalid audience"},
 	} {
-		if status, text := s.request(tt.token, "POST", defaultTenantPath+"/token/exchange", tt.body); status != tt.status || !strings.Contains(text, tt.says) {
-			t.Errorf("%d %s, want %d %q", status, text, tt.status, tt.says)
+		if status, text := s.request(tt.token, "POST", defaultTenantPath+"/token/exchange", tt.body); status != tt.status || !strings.Contains(text, tt.message) {
+			t.Errorf("%d %s, want %d %q", status, text, tt.status, tt.message)
 		}
 	}
 }
 
-// Of many who show one refresh token at a time, two at most get its one successor; then the login is over for all.
+// If many requests present the same refresh token concurrently, only two succeed, and both receive
+// the same successor. The login is then revoked.
 func TestRefreshTokenReplayRevokesLogin(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, t.TempDir())
@@ -230,12 +234,13 @@ func TestRefreshTokenReplayRevokesLogin(t *testing.T) {
 			}
 		})
 	}
-	if wg.Wait(); len(successors) != 2 {
-		t.Fatalf("%d were not refused", len(successors))
+	wg.Wait()
+	if len(successors) != 2 {
+		t.Fatalf("%d requests succeeded, want 2", len(successors))
 	}
 	next := <-successors
 	if next == "" || next != <-successors {
-		t.Error("the retry has got another successor")
+		t.Error("the retry received a different successor")
 	}
 	if _, err := sub.Next(ctx); !errors.Is(err, client.ErrUnauthenticated) {
 		t.Errorf("the subscription has ended with %v", err)
@@ -246,7 +251,7 @@ func TestRefreshTokenReplayRevokesLogin(t *testing.T) {
 	s.publish(s.refresh(200, other.RefreshToken).FelixToken, "orders", nil)
 }
 
-// TestAcknowledgedAccessChangesSurviveKills kills the broker amid grants, rotations and refreshes.
+// Acknowledged grants, key rotations and token refreshes survive SIGKILL.
 func TestAcknowledgedAccessChangesSurviveKills(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, t.TempDir())
@@ -266,7 +271,8 @@ func TestAcknowledgedAccessChangesSurviveKills(t *testing.T) {
 						}
 						return
 					}
-					if onResponse(text); i == 3+round {
+					onResponse(text)
+					if i == 3+round {
 						busy.Add(1)
 					}
 				}
@@ -278,13 +284,13 @@ func TestAcknowledgedAccessChangesSurviveKills(t *testing.T) {
 			func(text string) { secrets = append(secrets, decodeJSON[api.Key](text).Key) })
 		repeat("", "/token/refresh", func(i int) object { return object{"refresh_token": chain[i]} },
 			func(text string) { chain = append(chain, decodeJSON[api.Tokens](text).RefreshToken) })
-		eventually(t, "all are at work", func() bool { return busy.Load() == 3 })
+		eventually(t, "all workers are busy", func() bool { return busy.Load() == 3 })
 		s.signal(syscall.SIGKILL)
 		s.waitExit()
 		wg.Wait()
 		s.daemon = startDaemon(t, nil, s.args...)
 
-		// One more of each may have been done and not answered.
+		// One more request of each kind may have been applied without a response.
 		last := s.refresh(200, chain[len(chain)-1])
 		s.refresh(403, chain[len(chain)-2])
 		s.refresh(403, last.RefreshToken)
@@ -299,12 +305,13 @@ func TestAcknowledgedAccessChangesSurviveKills(t *testing.T) {
 	}
 }
 
-// expectAllRoutesReject sends each request that needs a right with four tokens that do not have it.
+// expectAllRoutesReject calls each route that requires a permission with four tokens that do not
+// have it, and checks that the catalog does not change.
 func (s *securedDaemon) expectAllRoutesReject(unprivilegedKey, foreign string) {
 	s.t.Helper()
 	changes := func() int {
 		journal, _ := os.ReadFile(filepath.Join(filepath.Dir(s.CAFile), "..", "meta", "catalog.journal"))
-		return bytes.Count(journal, []byte(`"Audit"`))
+		return bytes.Count(journal, []byte(`"audit":`))
 	}
 	before, expired := changes(), s.providerToken(object{"exp": time.Now().Add(-time.Hour).Unix()})
 	for route, need := range rbac.RouteRequirements {
@@ -328,7 +335,7 @@ func startWithUnauthorizedKeys(t *testing.T, data string, args ...string) (s *se
 	s = startSecured(t, data, args...)
 	s.expectStatus(201, s.rootKey, "POST", "/v1/tenants", object{"tenant_id": "other"})
 	s.publish(s.rootKey, "default", nil)
-	return s, s.createKey("default", "nobody", "empty"), s.createKey("other", "admin", "admin")
+	return s, s.createKey("default", "unprivileged", "empty"), s.createKey("other", "admin", "admin")
 }
 
 func TestEveryRouteRejectsUnauthorizedCallers(t *testing.T) {
@@ -336,7 +343,7 @@ func TestEveryRouteRejectsUnauthorizedCallers(t *testing.T) {
 	t.Run("serving and draining", func(t *testing.T) {
 		s, unprivilegedKey, foreign := startWithUnauthorizedKeys(t, t.TempDir(), "--shutdown-drain-timeout-ms", "120000")
 		s.expectAllRoutesReject(unprivilegedKey, foreign)
-		// A request that is being handled holds the drain up.
+		// A request in progress keeps the drain from finishing.
 		c, handling := s.dial(t.Context(), client.WithToken(s.rootKey)), make(chan struct{})
 		ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 		var wg sync.WaitGroup
@@ -356,7 +363,7 @@ func TestEveryRouteRejectsUnauthorizedCallers(t *testing.T) {
 		select {
 		case <-handling:
 		case <-ctx.Done():
-			t.Fatal("no request has come")
+			t.Fatal("the handler received no request")
 		}
 		s.signal(syscall.SIGTERM)
 		eventually(t, "it drains", func() bool { status, _ := s.request("", "GET", "/ready", nil); return status == 503 })
@@ -364,7 +371,8 @@ func TestEveryRouteRejectsUnauthorizedCallers(t *testing.T) {
 	})
 }
 
-// TestSecretsNeverAppearInOutput uses each kind of secret in each place, whole and spoilt, and looks for it in all that the broker tells.
+// The test presents each kind of secret, valid and altered, to each endpoint. It then searches all
+// output and files of the broker for the secrets.
 func TestSecretsNeverAppearInOutput(t *testing.T) {
 	t.Parallel()
 	data := t.TempDir()
@@ -408,7 +416,7 @@ func TestSecretsNeverAppearInOutput(t *testing.T) {
 	})
 	for _, where := range []string{"audit", "errors", "log"} {
 		if !strings.Contains(outputs[where], "unauthenticated") {
-			t.Errorf("%s has no refusal: %s", where, outputs[where])
+			t.Errorf("%s contains no rejection: %s", where, outputs[where])
 		}
 	}
 	for where, text := range outputs {
@@ -420,7 +428,7 @@ func TestSecretsNeverAppearInOutput(t *testing.T) {
 	}
 }
 
-// TestRevokedAccessCannotBeRegained tries the ways back in.
+// The test tries several ways to regain access after a revocation.
 func TestRevokedAccessCannotBeRegained(t *testing.T) {
 	t.Parallel()
 	s := startSecured(t, t.TempDir())
@@ -428,7 +436,7 @@ func TestRevokedAccessCannotBeRegained(t *testing.T) {
 	bob, denied := s.createKey("default", "bob", "admin"), object{"principal_id": "key:bob"}
 	stolen := s.exchange(bob, nil).FelixToken
 
-	// Bob has sent the head of a request when he is barred.
+	// Bob is denylisted after he has sent the headers of a request, but before its body.
 	c, err := net.Dial("tcp", s.Admin)
 	if err != nil {
 		t.Fatal(err)
@@ -450,13 +458,13 @@ func TestRevokedAccessCannotBeRegained(t *testing.T) {
 	s.publish(stolen, "orders", client.ErrUnauthenticated)
 	s.publish(s.exchange(bob, nil).FelixToken, "orders", nil)
 
-	// An expired secret gets no overlap.
+	// Rotating an expired key does not give its old secret a grace period.
 	short := decodeJSON[api.Key](s.expectStatus(201, bob, "POST", defaultTenantPath+"/keys", object{"name": "short", "expires_in_seconds": 1})).Key
 	eventually(t, "the key expires", func() bool { status, _ := s.request(short, "GET", "/v1/whoami", nil); return status == 401 })
 	s.expectStatus(201, bob, "POST", defaultTenantPath+"/keys", object{"name": "short", "old_expires_in_seconds": 3600})
 	s.expectStatus(401, short, "GET", "/v1/whoami", nil)
 
-	// An audience goes with its tokens and logins.
+	// Removing an audience invalidates its tokens and logins.
 	seen := s.providerToken(nil)
 	login := s.exchange(seen, nil)
 	issuer := decodeJSON[struct{ Items []rbac.Issuer }](s.expectStatus(200, bob, "GET", defaultTenantPath+"/idp-issuers", nil)).Items[0]
@@ -465,7 +473,7 @@ func TestRevokedAccessCannotBeRegained(t *testing.T) {
 	s.publish(seen, "orders", client.ErrUnauthenticated)
 	s.refresh(403, login.RefreshToken)
 
-	// Nobody takes away more than they have.
+	// A caller cannot revoke permissions that exceed its own.
 	s.expectStatus(201, s.rootKey, "POST", defaultTenantPath+"/rbac/policies", rbac.Rule{Subject: "role:clerk", Action: "rbac.assignment.manage", Object: "tenant:default"})
 	s.expectStatus(403, s.createKey("default", "clerk", "clerk"), "POST", defaultTenantPath+"/refresh-tokens/revoke", object{"principal_id": strings.Repeat("a", 64)})
 	s.expectStatus(201, s.rootKey, "POST", defaultTenantPath+"/rbac/policies", rbac.Rule{Subject: "key:ann", Action: "cluster.manage", Object: "cluster:*"})

@@ -8,13 +8,13 @@ import (
 	"felix/broker"
 )
 
-// printBanner tells a person where the broker is and what to type next, in at most 12 lines. found says that the
-// felix command finds the broker by itself.
+// printBanner prints the broker's addresses and example commands, in at most 12 lines. discoverable
+// reports whether the felix CLI can find the broker through its context file.
 func printBanner(w io.Writer, server *broker.Broker, discoverable bool) {
 	ready := server.ReadyInfo()
 	listen := ready.Listen
 	if len(ready.Ports) > 0 {
-		listen += ", own ports " + strings.Trim(fmt.Sprint(ready.Ports), "[]")
+		listen += ", per-core ports " + strings.Trim(fmt.Sprint(ready.Ports), "[]")
 	}
 	admin := "off"
 	if ready.Admin != "" {
@@ -33,7 +33,7 @@ func printBanner(w io.Writer, server *broker.Broker, discoverable bool) {
 	if !discoverable {
 		target = fmt.Sprintf(" --server %s --ca %s", ready.Listen, ready.CAFile)
 	} else if running, _ := broker.FindContexts(); len(running) > 1 {
-		target = " --server " + ready.Listen // the felix command does not guess
+		target = " --server " + ready.Listen // with several brokers, the CLI requires a choice
 	}
 	if server.RequiresAuth() {
 		target += " --key-file FILE"

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"text/tabwriter"
@@ -10,21 +11,22 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// configCommand is "felixd config": looking at a configuration without starting a broker.
+// configCommand returns "felixd config", which inspects the configuration without starting a
+// broker.
 func configCommand(p process, load func() (*settings.Result, error)) *cobra.Command {
 	config := &cobra.Command{
 		Use:   "config",
-		Short: "Look at the configuration without starting",
+		Short: "Inspect the configuration without starting a broker",
 		Args:  cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return fmt.Errorf("config needs a command: show, check or example")
+			return errors.New("config requires a subcommand: show, check or example")
 		},
 	}
 
 	var effective bool
 	show := &cobra.Command{
 		Use:   "show",
-		Short: "Print the settings that were given, with --effective all of them, and where each comes from",
+		Short: "Print the configured settings with their values and origins",
 		Args:  cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			loaded, err := load()
@@ -32,31 +34,32 @@ func configCommand(p process, load func() (*settings.Result, error)) *cobra.Comm
 			return err
 		},
 	}
-	show.Flags().BoolVar(&effective, "effective", false, "print every setting, defaults too")
+	show.Flags().BoolVar(&effective, "effective", false, "include settings that have their default value")
 
 	check := &cobra.Command{
 		Use:   "check",
-		Short: "Report every problem of the configuration; where none is given, of the running broker's",
+		Short: "Validate the given configuration, or that of the running broker if none is given",
 		Args:  cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			loaded, err := load()
 			for _, warning := range loaded.Warnings {
 				fmt.Fprintf(p.stderr, "felixd: warning: %s\n", warning)
 			}
-			if brokers := localBrokers(p); loaded.File == "" && len(loaded.Explicit()) == 0 && len(brokers) > 0 {
+			brokers := localBrokers(p)
+			if loaded.File == "" && len(loaded.Explicit()) == 0 && len(brokers) > 0 {
 				return checkRunningBrokers(p, brokers)
 			}
 			if err != nil {
 				return err
 			}
-			fmt.Fprintln(p.stdout, "The configuration is good.")
+			fmt.Fprintln(p.stdout, "The configuration is valid.")
 			return nil
 		},
 	}
 
 	example := &cobra.Command{
 		Use:   "example",
-		Short: "Print a configuration file with every setting and its default, for --config",
+		Short: "Print a sample file for --config that lists every setting and its default",
 		Args:  cobra.NoArgs,
 		Run:   func(*cobra.Command, []string) { printExample(p) },
 	}
@@ -64,16 +67,18 @@ func configCommand(p process, load func() (*settings.Result, error)) *cobra.Comm
 	return config
 }
 
-// printExample prints every setting as a comment. One whose default is told in words gets no value.
+// printExample prints a configuration file in which every setting is commented out. A setting whose
+// default is a description, such as "one per core", is printed without a value.
 func printExample(p process) {
-	fmt.Fprintln(p.stdout, "# Settings of felixd, each with its default. Take the # away in front of those to change.")
+	fmt.Fprintln(p.stdout, "# felixd settings with their defaults. Uncomment a setting to change it.")
 	for _, s := range settings.All() {
 		fmt.Fprintf(p.stdout, "\n# %s (%s; default %s)\n", s.Help, s.AllowedValues, s.Default)
 		fmt.Fprintln(p.stdout, strings.TrimRight("#"+s.Key+": "+s.DefaultValue(), " "))
 	}
 }
 
-// printValues prints key, value and origin of each setting.
+// printValues prints the key, value and origin of each setting. It omits settings that have their
+// default unless effective is true.
 func printValues(p process, loaded *settings.Result, effective bool) {
 	table := tabwriter.NewWriter(p.stdout, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(table, "KEY\tVALUE\tORIGIN")
@@ -90,11 +95,11 @@ func printValues(p process, loaded *settings.Result, effective bool) {
 		fmt.Fprintf(table, "%s\t%s\t%s\n", v.Key, value, v.Origin)
 	}
 	if shown == 0 {
-		fmt.Fprintln(p.stdout, "Nothing is set; every setting has its default. `felixd config show --effective` prints them.")
+		fmt.Fprintln(p.stdout, "All settings have their default values. `felixd config show --effective` prints them.")
 		return
 	}
 	table.Flush()
 	if !effective {
-		fmt.Fprintf(p.stdout, "%d more have their defaults; --effective shows them.\n", len(loaded.Values)-shown)
+		fmt.Fprintf(p.stdout, "%d other settings have their default values; --effective shows them.\n", len(loaded.Values)-shown)
 	}
 }

@@ -20,7 +20,7 @@ import (
 	"felix/client"
 )
 
-// mountTmpfs mounts a tmpfs of the given size for the length of the test.
+// mountTmpfs mounts a tmpfs of the given size for the duration of the test.
 func mountTmpfs(t *testing.T, size string) string {
 	t.Helper()
 	root := t.TempDir()
@@ -31,7 +31,8 @@ func mountTmpfs(t *testing.T, size string) string {
 	return root
 }
 
-// mountExt4 mounts an ext4 of the given size in a file for the length of the test, and returns that file.
+// mountExt4 mounts an ext4 image of the given size for the duration of the test, and returns the
+// path of the image.
 func mountExt4(t *testing.T, at string, bytes int64) (image string) {
 	t.Helper()
 	image = filepath.Join(t.TempDir(), "image")
@@ -51,8 +52,8 @@ func mountExt4(t *testing.T, at string, bytes int64) (image string) {
 	return image
 }
 
-// takeAll fills a file system to the last byte.
-func takeAll(t *testing.T, name string) {
+// fillFileSystem writes to the named file until its file system has no space left.
+func fillFileSystem(t *testing.T, name string) {
 	t.Helper()
 	file, err := os.Create(name)
 	if err != nil {
@@ -70,7 +71,8 @@ func takeAll(t *testing.T, name string) {
 	}
 }
 
-// TestFullDisk fills a disk of 64 MiB with records and then to the last byte with a foreign file.
+// TestFullDisk fills a small disk with records, and then fills the remaining space with an
+// unrelated file.
 func TestFullDisk(t *testing.T) {
 	if testing.Short() {
 		t.Skip("fills a disk")
@@ -80,7 +82,8 @@ func TestFullDisk(t *testing.T) {
 	data := filepath.Join(root, "data")
 	ctx, cancel := context.WithTimeout(context.Background(), 4*testTimeout)
 	defer cancel()
-	once := client.WithTuning(client.Tuning{Attempts: 1}) // a refusal is what the test waits for
+	// do not retry, because the test expects rejections
+	once := client.WithTuning(client.Tuning{Attempts: 1})
 	d := startDaemon(t, nil, "--data", data)
 	f := &filler{t: t, ctx: ctx, c: d.dial(ctx, once), next: map[string]client.Offset{}}
 	if n := f.fill("deleted", 75); n != 75 {
@@ -91,35 +94,36 @@ func TestFullDisk(t *testing.T) {
 	}
 	f.verify("deleted", 0)
 	f.verify("orders", 0)
-	if code, answer := d.adminRequest("GET", "/ready", ""); code != http.StatusOK {
-		t.Errorf("/ready on a full disk, which still serves reads: %d %s", code, answer)
+	if code, response := d.adminRequest("GET", "/ready", ""); code != http.StatusOK {
+		t.Errorf("/ready on a full disk, which still serves reads: %d %s", code, response)
 	}
-	eventually(t, "/ready tells of the full disk", func() bool {
-		_, answer := d.adminRequest("GET", "/ready", "")
-		return strings.Contains(answer, `"code":"disk-full"`)
+	eventually(t, "/ready reports the full disk", func() bool {
+		_, response := d.adminRequest("GET", "/ready", "")
+		return strings.Contains(response, `"code":"disk-full"`)
 	})
 	if _, text := d.adminRequest("GET", "/metrics", ""); !strings.Contains(text, "felix_storage_full_total{") {
-		t.Error("the metrics do not tell")
+		t.Error("the metrics do not report the full disk")
 	}
-	eventually(t, "the log to tell", func() bool { return strings.Contains(d.stderr.String(), "disk is full") })
+	eventually(t, "the log reports the full disk", func() bool { return strings.Contains(d.stderr.String(), "disk is full") })
 
-	// Retention goes on and makes room, by itself.
-	if code, answer := d.adminRequest("PATCH", streamsPath+"orders", `{"retention":{"max_size_bytes":2000000}}`); code != http.StatusOK {
-		t.Fatalf("%d %s", code, answer)
+	// Retention still runs and frees space.
+	if code, response := d.adminRequest("PATCH", streamsPath+"orders", `{"retention":{"max_size_bytes":2000000}}`); code != http.StatusOK {
+		t.Fatalf("%d %s", code, response)
 	}
 	eventually(t, "retention on a full disk", func() bool { return f.firstOffset("orders") > 0 })
 	eventually(t, "publishing again", func() bool { return f.publish("orders") == nil })
-	if code, answer := d.adminRequest("PATCH", streamsPath+"orders", `{"retention":{}}`); code != http.StatusOK {
-		t.Fatalf("%d %s", code, answer)
+	if code, response := d.adminRequest("PATCH", streamsPath+"orders", `{"retention":{}}`); code != http.StatusOK {
+		t.Fatalf("%d %s", code, response)
 	}
-	f.verify("orders", f.firstOffset("orders")) // which stays where it is now
+	f.verify("orders", f.firstOffset("orders")) // the first offset no longer advances
 	f.fill("orders", 10000)
 	kept := f.firstOffset("orders")
 
-	// Somebody else takes what is left, to the last byte; the broker is killed and started with nothing free.
+	// Another file takes all remaining space. The broker is then killed and restarted on the full
+	// disk.
 	foreign := filepath.Join(root, "foreign")
-	takeAll(t, foreign)
-	f.fill("orders", 10000) // what room the segment had
+	fillFileSystem(t, foreign)
+	f.fill("orders", 10000) // uses up the current segment
 	f.verify("orders", kept)
 	f.c.Close()
 	for round := range 2 {
@@ -130,18 +134,18 @@ func TestFullDisk(t *testing.T) {
 		f.verify("deleted", 0)
 		f.verify("orders", kept)
 		if f.publish("orders") == nil {
-			t.Error("there is room on a disk with 0 bytes free")
+			t.Error("a publish succeeded on a disk with 0 bytes free")
 		}
 		if round == 0 {
 			f.c.Close()
 		}
 	}
 
-	// A stream can be deleted, and its room is had, with the foreign file still there.
-	if code, answer := d.adminRequest("DELETE", streamsPath+"deleted", ""); code != http.StatusNoContent {
-		t.Errorf("a stream cannot be deleted from a full disk: %d %s\n%s", code, answer, d.stderr.String())
+	// Deleting a stream works and frees its space while the other file still exists.
+	if code, response := d.adminRequest("DELETE", streamsPath+"deleted", ""); code != http.StatusNoContent {
+		t.Errorf("a stream cannot be deleted from a full disk: %d %s\n%s", code, response, d.stderr.String())
 	}
-	eventually(t, "publishing into the room of a deleted stream", func() bool { return f.publish("orders") == nil })
+	eventually(t, "publishing into the space of a deleted stream", func() bool { return f.publish("orders") == nil })
 	f.fill("orders", 10000)
 	if err := os.Remove(foreign); err != nil {
 		t.Fatal(err)
@@ -155,9 +159,9 @@ func TestFullDisk(t *testing.T) {
 	}
 }
 
-// TestDirectoryWithoutRights starts felixd where it may not write: on a read-only file system, in a directory of somebody else, and
-// on a data directory in which one thing is somebody else's.
-func TestDirectoryWithoutRights(t *testing.T) {
+// The test starts felixd on a read-only file system, in another user's directory, and on a data
+// directory in which a single entry belongs to another user.
+func TestDirectoryWithoutPermission(t *testing.T) {
 	root := mountTmpfs(t, "32m")
 	data := filepath.Join(root, "data")
 	d := startDaemon(t, nil, "--data", data)
@@ -190,8 +194,8 @@ func TestDirectoryWithoutRights(t *testing.T) {
 	}
 	remount(0)
 
-	check("of somebody else", expectStartFailure(t, true, "--data", filepath.Join(root, "data", "x")), filepath.Join(root, "data", "x"), "permission denied", "use a different directory")
-	// From here on everything is nobody's but one thing.
+	check("owned by another user", expectStartFailure(t, true, "--data", filepath.Join(root, "data", "x")), filepath.Join(root, "data", "x"), "permission denied", "use a different directory")
+	// From here on, the user nobody owns all entries but one.
 	if err := os.Chmod(filepath.Dir(root), 0o755); err != nil {
 		t.Fatal(err)
 	}
@@ -201,7 +205,7 @@ func TestDirectoryWithoutRights(t *testing.T) {
 		}
 		return os.Chown(path, 65534, 65534)
 	}); err != nil {
-		t.Skipf("no file can be given away: %v", err)
+		t.Skipf("cannot change file ownership: %v", err)
 	}
 	segments, _ := filepath.Glob(filepath.Join(data, "lanes", "lane-0", "*.seg"))
 	for _, path := range []string{filepath.Join(data, "lanes"), filepath.Join(data, "lanes", "lane-0"), segments[0], filepath.Join(data, "meta"), filepath.Join(data, "meta", "catalog.journal")} {
@@ -229,8 +233,9 @@ func TestDirectoryWithoutRights(t *testing.T) {
 	}
 }
 
-// TestDiskTurnsReadOnly has one of two lanes on a disk of its own, which turns read-only under the broker: that lane stops and
-// says so, everything else goes on, and a start after the disk is well again has what was acknowledged.
+// One of two lanes is on a separate disk, which becomes read-only. That lane stops and reports the
+// fault while the rest of the broker keeps working. After a remount and a restart, all acknowledged
+// records are present.
 func TestDiskTurnsReadOnly(t *testing.T) {
 	t.Parallel()
 	home := t.TempDir()
@@ -275,15 +280,15 @@ func TestDiskTurnsReadOnly(t *testing.T) {
 		return errors.As(err, &rejection) && errors.Is(err, client.ErrStorage) && rejection.Retry == client.RetryRetry
 	})
 	if !strings.Contains(rejection.Message, "stopped after a disk error") || !strings.Contains(rejection.Message, "restart") {
-		t.Errorf("the refusal reads %v", rejection)
+		t.Errorf("unexpected error: %v", rejection)
 	}
-	code, answer := d.adminRequest("GET", "/ready", "")
+	code, response := d.adminRequest("GET", "/ready", "")
 	var ready struct{ Reasons []string }
-	if err := json.Unmarshal([]byte(answer), &ready); err != nil || code != http.StatusServiceUnavailable || len(ready.Reasons) != 1 || !strings.HasPrefix(ready.Reasons[0], "lane 1: ") {
-		t.Errorf("/ready: %d %s", code, answer)
+	if err := json.Unmarshal([]byte(response), &ready); err != nil || code != http.StatusServiceUnavailable || len(ready.Reasons) != 1 || !strings.HasPrefix(ready.Reasons[0], "lane 1: ") {
+		t.Errorf("/ready: %d %s", code, response)
 	}
 	if _, text := d.adminRequest("GET", "/metrics", ""); !strings.Contains(text, `felix_storage_sync_failures_total{lane="1"} 1`) || !strings.Contains(text, `felix_storage_sync_failures_total{lane="0"} 0`) {
-		t.Error("the metrics do not tell which lane failed")
+		t.Error("the metrics do not report which lane failed")
 	}
 	read := func(shard uint32) {
 		t.Helper()
@@ -300,7 +305,8 @@ func TestDiskTurnsReadOnly(t *testing.T) {
 			}
 		}
 	}
-	// Everything else goes on: reads of both, writes of the other lane, the catalog, streams in memory.
+	// Reads of both lanes, writes to the healthy lane, the catalog and in-memory streams keep
+	// working.
 	read(0)
 	read(1)
 	for range 20 {
@@ -308,8 +314,8 @@ func TestDiskTurnsReadOnly(t *testing.T) {
 			t.Fatalf("the other lane: %v", err)
 		}
 	}
-	if code, answer := d.adminRequest("POST", "/v1/tenants/default/namespaces/default/streams", `{"stream":"memory","durable":false}`); code/100 != 2 {
-		t.Errorf("a new stream: %d %s", code, answer)
+	if code, response := d.adminRequest("POST", "/v1/tenants/default/namespaces/default/streams", `{"stream":"memory","durable":false}`); code/100 != 2 {
+		t.Errorf("a new stream: %d %s", code, response)
 	}
 	if _, err := c.Publish(ctx, "memory", []byte("x")); err != nil {
 		t.Errorf("a stream in memory: %v", err)
@@ -328,9 +334,9 @@ func TestDiskTurnsReadOnly(t *testing.T) {
 	read(0)
 	read(1)
 	for shard := range uint32(2) {
-		// What had no answer may be there; an offset that was acknowledged is not given again.
+		// Unacknowledged records may have been stored, but an acknowledged offset is never reused.
 		if ack, err := c.Publish(ctx, "orders", []byte("x"), client.ToShard(shard)); err != nil || ack.Offset < acked[shard] {
-			t.Errorf("shard %d goes on with %+v, %v, acknowledged were %d", shard, ack, err, acked[shard])
+			t.Errorf("shard %d continues with %+v, %v, acknowledged were %d", shard, ack, err, acked[shard])
 		}
 	}
 }
@@ -340,7 +346,7 @@ func TestEveryRouteRejectsOnFullDisk(t *testing.T) {
 	disk := mountTmpfs(t, "96m")
 	s, unprivilegedKey, foreign := startWithUnauthorizedKeys(t, disk+"/data", "--core-shards", "1")
 	s.audit()
-	takeAll(t, disk+"/foreign")
+	fillFileSystem(t, disk+"/foreign")
 	c := s.dial(t.Context(), client.WithToken(s.rootKey), client.WithTuning(client.Tuning{Attempts: 1}))
 	defer c.Close()
 	eventually(t, "the log is full", func() bool {
@@ -349,7 +355,8 @@ func TestEveryRouteRejectsOnFullDisk(t *testing.T) {
 	})
 	s.expectAllRoutesReject(unprivilegedKey, foreign)
 	s.publish(unprivilegedKey, "default", client.ErrForbidden)
-	s.expectStatus(204, s.rootKey, "DELETE", defaultTenantPath+"/keys/nobody", nil) // no repair waits for the audit trail
+	// revoking a key must not wait for the audit log
+	s.expectStatus(204, s.rootKey, "DELETE", defaultTenantPath+"/keys/unprivileged", nil)
 	os.Remove(disk + "/foreign")
 	eventually(t, "the change is audited", func() bool { return strings.Count(s.audit(), "remove_key") == 1 })
 }

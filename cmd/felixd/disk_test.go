@@ -18,7 +18,9 @@ import (
 	"felix/client"
 )
 
-// expectStartFailure runs felixd, which is to end by itself with 1 and one sentence, which it returns. As nobody, it runs without rights.
+// expectStartFailure runs felixd, checks that it exits with code 1 and one error message, and
+// returns that message. If unprivileged is true and the test runs as root, felixd runs as the user
+// nobody.
 func expectStartFailure(t *testing.T, unprivileged bool, args ...string) string {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
@@ -41,12 +43,12 @@ func expectStartFailure(t *testing.T, unprivileged bool, args ...string) string 
 		}
 	}
 	if code := cmd.ProcessState.ExitCode(); code != exitFailure || len(messages) != 1 {
-		t.Errorf("exit code %d, want %d and one sentence:\n%s", code, exitFailure, stderr.String())
+		t.Errorf("exit code %d, want %d and one error message:\n%s", code, exitFailure, stderr.String())
 	}
 	return strings.Join(messages, "")
 }
 
-func (d *daemon) adminRequest(method, path, body string) (code int, answer string) {
+func (d *daemon) adminRequest(method, path, body string) (code int, responseBody string) {
 	d.t.Helper()
 	request, err := http.NewRequest(method, "http://"+d.Admin+path, strings.NewReader(body))
 	if err != nil {
@@ -68,7 +70,7 @@ func (d *daemon) adminRequest(method, path, body string) (code int, answer strin
 
 const streamsPath = "/v1/tenants/default/namespaces/default/streams/"
 
-// eventually calls try until it says that it is done, patience at most.
+// eventually polls try until it returns true, and fails the test after testTimeout.
 func eventually(t *testing.T, what string, try func() bool) {
 	t.Helper()
 	deadline := time.After(testTimeout)
@@ -83,7 +85,8 @@ func eventually(t *testing.T, what string, try func() bool) {
 	}
 }
 
-// filler publishes records of 64 KiB, each with its number, and knows how many a stream has.
+// A filler publishes 64 KiB records that contain their offset, and tracks the next offset of each
+// stream.
 type filler struct {
 	t    *testing.T
 	ctx  context.Context
@@ -95,14 +98,15 @@ func record(stream string, offset client.Offset) []byte {
 	return bytes.Repeat(fmt.Appendf(nil, "%s %8d;", stream, offset), 64<<10/(len(stream)+10))
 }
 
-// publish returns the refusal of a full disk, or nil. Anything else fails the test.
+// publish publishes the next record. It returns an error if the disk is full, and fails the test on
+// any other error.
 func (f *filler) publish(stream string) error {
 	f.t.Helper()
 	ack, err := f.c.Publish(f.ctx, stream, record(stream, f.next[stream]))
 	if errors.Is(err, client.ErrOverloaded) {
 		var rejection *client.Error
 		if !errors.As(err, &rejection) || rejection.RetryAfter <= 0 || !strings.Contains(rejection.Message, "disk is full") || !strings.Contains(rejection.Message, "resume automatically") {
-			f.t.Fatalf("the refusal of a full disk: %v", err)
+			f.t.Fatalf("unexpected error for a full disk: %v", err)
 		}
 		return err
 	}
@@ -120,7 +124,7 @@ func (f *filler) fill(stream string, limit int) (n int) {
 	return n
 }
 
-// verify reads a stream from an offset to its end.
+// verify checks the records of a stream from an offset to the end.
 func (f *filler) verify(stream string, from client.Offset) {
 	f.t.Helper()
 	for from < f.next[stream] {
@@ -137,7 +141,7 @@ func (f *filler) verify(stream string, from client.Offset) {
 	}
 }
 
-// firstOffset is the oldest offset that is kept.
+// firstOffset returns the oldest retained offset of a stream.
 func (f *filler) firstOffset(stream string) client.Offset {
 	f.t.Helper()
 	_, err := f.c.ReadPage(f.ctx, stream, 0, 0, client.ReadOptions{MaxRecords: 1})

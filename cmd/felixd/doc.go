@@ -1,37 +1,44 @@
-// Felixd runs a broker.
+// Felixd runs a felix broker.
 //
-//	felixd                            start with defaults: loopback, development certificate, any token
-//	felixd --listen 10.0.0.5:5000     where other machines can connect clients need a token: felix key create
-//	felixd --config felix.yaml        flat YAML keys; environment and flags beat it
-//	felixd config show --effective    every setting, its value and where that comes from
-//	felixd config check               every problem of the configuration, without starting
-//	felixd config example             a file to start from
-//	felixd reload                     the running broker reads its file and certificates again
+//	felixd                            start on loopback, with a development certificate and no authentication
+//	felixd --listen 10.0.0.5:5000     accept remote clients, which need a token (felix key create)
+//	felixd --config felix.yaml        read flat YAML keys; flags and the environment override them
+//	felixd config show --effective    print every setting with its value and origin
+//	felixd config check               validate the configuration without starting
+//	felixd config example             print a sample configuration file
+//	felixd reload                     make the running broker reread its file and certificates
 //
-// The flags are the table of felix/cmd/internal/settings with dashes for underscores; docs/settings.md has it in full. Everything else is
-// in package felix: this command adds flags, signals, the banner and the log.
+// Every setting of package cmd/internal/settings is a flag, with dashes in place of underscores.
+// docs/settings.md lists them. Package broker implements the broker; this command adds only flags,
+// signal handling, logging, the startup banner and systemd integration.
 //
-// # What it leaves on disk
+// # Files
 //
-// The data directory; the file of --ready-file, JSON {listen, ports, admin, ca_file, pid}, written once clients can
-// connect; and the same JSON as felix/contexts/local-PID.json in the configuration directory of the user, by which
-// the command line tool finds a development broker. The last one goes away at a clean end.
+// Besides the data directory, felixd writes these files:
 //
-// When a watchdog fires, stall/ in the data directory gets stacks, the last lines of the log and an execution trace,
-// for `felix doctor --bundle`. A stall 10 minutes later, or after a restart, replaces them.
+//   - The ready file (--ready-file) is written when clients can connect. It contains a JSON object
+//     with the keys listen, ports, admin, ca_file and pid, among others.
+//   - The context file, felix/contexts/local-PID.json in the user's configuration directory, has
+//     the same content. The felix CLI uses it to discover local brokers. It is removed on a clean
+//     shutdown.
+//   - When a watchdog detects a stall, goroutine stacks, recent log lines and an execution trace
+//     are saved to stall/ in the data directory, for `felix doctor --bundle`. The next stall
+//     replaces them if it occurs at least 10 minutes later or after a restart.
 //
 // # Signals
 //
-// SIGTERM and SIGINT drain: new streams are refused, accepted work is finished and answered, connections are closed. A
-// second signal ends the process at once. SIGHUP reloads, and logs the outcome.
+// SIGTERM and SIGINT start a graceful shutdown: the broker rejects new client streams, completes
+// the requests that it has accepted, and closes its connections. A second signal terminates the
+// process immediately. SIGHUP reloads the configuration and logs the result.
 //
-// # Under systemd
+// # Systemd
 //
-// With NOTIFY_SOCKET it says when clients can connect and when it drains, and feeds the watchdog while /live is good.
+// If NOTIFY_SOCKET is set, felixd notifies systemd when it is ready and when it is stopping. It
+// sends watchdog heartbeats as long as the liveness check (/live) passes.
 //
 // # Exit codes
 //
-//	0  ended by a signal, everything accepted was finished
-//	1  could not start, or could not finish; one sentence for each problem on standard error
-//	2  usage
+//	0  graceful shutdown; all accepted requests were completed
+//	1  startup or shutdown failed; standard error has one line per error
+//	2  invalid command line
 package main

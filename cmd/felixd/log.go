@@ -11,15 +11,18 @@ import (
 	"github.com/charmbracelet/x/term"
 )
 
-// Repeats of a message beyond maxRepeats in repeatWindow are left out and counted. At most maxTrackedMessages messages are
-// told apart at a time; when there are more, counting starts afresh.
+// Limits of log rate limiting.
 const (
-	maxRepeats         = 10
-	repeatWindow       = 10 * time.Second
+	// maxRepeats is how often the same message is logged per repeatWindow. Further repeats are
+	// suppressed, and their count is added to the first line of the next window.
+	maxRepeats   = 10
+	repeatWindow = 10 * time.Second
+	// maxTrackedMessages limits the number of distinct messages that are counted. At the limit, all
+	// counts are reset.
 	maxTrackedMessages = 1024
 )
 
-// newLogger writes text for people on a terminal and JSON for machines elsewhere.
+// newLogger returns a rate-limited logger that writes text if w is a terminal, and JSON otherwise.
 func newLogger(w io.Writer, terminal bool, level slog.Leveler) *slog.Logger {
 	var handler slog.Handler
 	if terminal {
@@ -27,7 +30,8 @@ func newLogger(w io.Writer, terminal bool, level slog.Leveler) *slog.Logger {
 	} else {
 		handler = slog.NewJSONHandler(w, &slog.HandlerOptions{Level: level})
 	}
-	return slog.New(&rateLimitHandler{next: handler, limiter: &messageLimiter{windows: map[string]*messageWindow{}}})
+	limiter := &messageLimiter{windows: map[string]*messageWindow{}}
+	return slog.New(&rateLimitHandler{next: handler, limiter: limiter})
 }
 
 // isTerminal reports whether f is a terminal.
@@ -35,26 +39,28 @@ func isTerminal(f *os.File) bool {
 	return term.IsTerminal(f.Fd())
 }
 
-// rateLimitHandler passes records on until the same message comes too often.
+// A rateLimitHandler is a slog.Handler that suppresses messages that repeat too often, and passes
+// all others to next.
 type rateLimitHandler struct {
 	next    slog.Handler
 	limiter *messageLimiter // shared with the handlers derived from this one
 }
 
-// messageLimiter counts messages by their text.
+// A messageLimiter counts log messages by their text. It is safe for concurrent use.
 type messageLimiter struct {
 	mu      sync.Mutex
 	windows map[string]*messageWindow
 }
 
-// messageWindow is one text in its present span.
+// A messageWindow holds the counts of one message in its current repeatWindow.
 type messageWindow struct {
 	start      time.Time
 	logged     int
 	suppressed int
 }
 
-// allow reports whether a message logged at now goes out, and how many like it were left out before.
+// allow reports whether a message with the given text may be logged at now. For the first message
+// of a window, it also returns the number of repeats suppressed in the previous window.
 func (r *messageLimiter) allow(text string, now time.Time) (suppressed int, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -89,7 +95,7 @@ func (h *rateLimitHandler) Handle(ctx context.Context, record slog.Record) error
 	}
 	if suppressed > 0 {
 		record = record.Clone()
-		record.AddAttrs(slog.Int("left_out", suppressed))
+		record.AddAttrs(slog.Int("suppressed", suppressed))
 	}
 	return h.next.Handle(ctx, record)
 }

@@ -15,11 +15,11 @@ func TestLoggerFormats(t *testing.T) {
 	newLogger(&text, true, nil).Info("hello", "n", 1)
 	newLogger(&machine, false, nil).Info("hello", "n", 1)
 	if !strings.Contains(text.String(), "msg=hello n=1") {
-		t.Errorf("for people: %s", text.String())
+		t.Errorf("text format: %s", text.String())
 	}
 	var line map[string]any
 	if err := json.Unmarshal(machine.Bytes(), &line); err != nil || line["msg"] != "hello" || line["n"] != 1.0 {
-		t.Errorf("for machines: %s, %v", machine.String(), err)
+		t.Errorf("JSON format: %s, %v", machine.String(), err)
 	}
 }
 
@@ -37,8 +37,8 @@ func TestRepeatedMessagesAreRateLimited(t *testing.T) {
 		<-time.After(repeatWindow)
 		out.Reset()
 		log.Warn("again")
-		if text := out.String(); !strings.Contains(text, "left_out=15") {
-			t.Errorf("after a while: %s", text)
+		if text := out.String(); !strings.Contains(text, "suppressed=15") {
+			t.Errorf("in the next window: %s", text)
 		}
 	})
 }
@@ -49,7 +49,7 @@ func TestMessageLimiterSizeIsBounded(t *testing.T) {
 	for i := range 10 * maxTrackedMessages {
 		r.allow(fmt.Sprint(i), now)
 		if len(r.windows) > maxTrackedMessages {
-			t.Fatalf("%d texts are held", len(r.windows))
+			t.Fatalf("%d messages are tracked", len(r.windows))
 		}
 	}
 }

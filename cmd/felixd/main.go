@@ -33,33 +33,43 @@ const (
 func main() {
 	signals := make(chan os.Signal, 2)
 	signal.Notify(signals, syscall.SIGTERM, os.Interrupt)
-	hangups := make(chan os.Signal, 1) // one that comes during the start waits here
+	hangups := make(chan os.Signal, 1) // buffers a SIGHUP that arrives during startup
 	signal.Notify(hangups, syscall.SIGHUP)
 	restart := func(timerSlack time.Duration) error {
-		signal.Ignore(syscall.SIGHUP) // exec resets a handler, and keeps this
+		// exec resets signal handlers, but an ignored signal stays ignored
+		signal.Ignore(syscall.SIGHUP)
 		defer signal.Notify(hangups, syscall.SIGHUP)
 		return affinity.RestartWithTimerSlack(timerSlack)
 	}
 	os.Exit(run(process{
-		args: os.Args[1:], environ: os.Environ(), stdout: os.Stdout, stderr: os.Stderr,
-		stderrIsTerminal: isTerminal(os.Stderr), stopSignals: signals, exit: os.Exit, restart: restart,
-		hangups: hangups, findBrokers: broker.FindContexts,
+		args:             os.Args[1:],
+		environ:          os.Environ(),
+		stdout:           os.Stdout,
+		stderr:           os.Stderr,
+		stderrIsTerminal: isTerminal(os.Stderr),
+		stopSignals:      signals,
+		hangups:          hangups,
+		findBrokers:      broker.FindContexts,
+		exit:             os.Exit,
+		restart:          restart,
 	}))
 }
 
-// process is what a run of the command has of its surroundings.
+// A process holds the command's dependencies on the operating system, so that tests can replace
+// them.
 type process struct {
 	args, environ    []string
 	stdout, stderr   io.Writer
-	stderrIsTerminal bool // stderr is one
-	stopSignals      <-chan os.Signal
-	hangups          <-chan os.Signal
-	findBrokers      func() ([]broker.ReadyInfo, error)   // is as felix.FindContexts
-	exit             func(code int)                       // ends the process at once
-	restart          func(timerSlack time.Duration) error // is as affinity.RestartWithTimerSlack
+	stderrIsTerminal bool
+	stopSignals      <-chan os.Signal                     // SIGTERM and SIGINT
+	hangups          <-chan os.Signal                     // SIGHUP
+	findBrokers      func() ([]broker.ReadyInfo, error)   // see broker.FindContexts
+	exit             func(code int)                       // terminates the process immediately
+	restart          func(timerSlack time.Duration) error // see affinity.RestartWithTimerSlack
 }
 
-// runtimeError is an error that is not about usage: run exits with 1.
+// A runtimeError marks an error that is not a usage error. It makes run return exitFailure instead
+// of exitUsage.
 type runtimeError struct{ error }
 
 // run executes the command line and returns the exit code.
@@ -72,19 +82,20 @@ func run(p process) int {
 	if err == nil {
 		return exitOK
 	}
-	// A joined error has one sentence on each line.
+	// A joined error has one message per line.
 	for line := range strings.SplitSeq(err.Error(), "\n") {
-		// Which package found it says nothing to a person.
+		// Package prefixes mean nothing to an operator.
 		fmt.Fprintf(p.stderr, "felixd: %s\n", strings.NewReplacer("udp: ", "", "wal: ", "").Replace(line))
 	}
 	if errors.As(err, new(runtimeError)) {
 		return exitFailure
 	}
-	fmt.Fprintf(p.stderr, "felixd: `felixd --help` lists flags and commands\n")
+	fmt.Fprintf(p.stderr, "felixd: run `felixd --help` for usage\n")
 	return exitUsage
 }
 
-// serve starts a broker, says so, and waits for a signal.
+// serve starts a broker, announces that it is ready, and blocks until the broker has shut down
+// after a stop signal or after its removal from the cluster.
 func serve(p process, loaded *settings.Result, readyFile string) error {
 	var level slog.LevelVar
 	level.Set(loaded.Config.LogLevel)
@@ -94,14 +105,16 @@ func serve(p process, loaded *settings.Result, readyFile string) error {
 		log.Warn(warning)
 	}
 	config := loaded.Config
-	config.Logger, config.Source = log, loaded.Source()
+	config.Logger = log
+	config.Source = loaded.Source()
 	config.Source.Applied = func(c broker.Config) { level.Set(c.LogLevel) }
-	config.RecentLog, config.OnStall = recorder.recentLog, recorder.onStall
+	config.RecentLog = recorder.recentLog
+	config.OnStall = recorder.onStall
 	if err := p.restart(config.TimerSlack); err != nil {
-		log.Warn("the broker goes on with the timer slack that it has", "error", err)
+		log.Warn("cannot apply timer_slack_us; continuing with the current timer slack", "error", err)
 	}
 	if readyFile != "" {
-		// One that is left from an earlier run would tell of a broker that is gone.
+		// A ready file from an earlier run would describe a broker that no longer exists.
 		if err := os.Remove(readyFile); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return runtimeError{readyFileError(readyFile, err)}
 		}
@@ -117,7 +130,7 @@ func serve(p process, loaded *settings.Result, readyFile string) error {
 	}()
 	startCtx := context.Background()
 	if config.Cluster.Join != "" || config.Cluster.Peers != "" {
-		startCtx = ctx // it may wait for other brokers
+		startCtx = ctx // waiting for peers can take indefinitely, so let a signal cancel it
 	}
 	systemd := newSystemdNotifier(p.environ, log)
 	defer systemd.close()
@@ -126,8 +139,10 @@ func serve(p process, loaded *settings.Result, readyFile string) error {
 	if err != nil {
 		return runtimeError{err}
 	}
-	defer recorder.start(filepath.Join(server.DataDir(), broker.StallDir), config.FlightRecorder, log)()
-	if !slices.ContainsFunc(p.environ, func(entry string) bool { return strings.HasPrefix(entry, "GOMEMLIMIT=") }) {
+	stopRecorder := recorder.start(filepath.Join(server.DataDir(), broker.StallDir), config.FlightRecorder, log)
+	defer stopRecorder()
+	setsMemoryLimit := func(entry string) bool { return strings.HasPrefix(entry, "GOMEMLIMIT=") }
+	if !slices.ContainsFunc(p.environ, setsMemoryLimit) {
 		debug.SetMemoryLimit(server.MemoryBudget())
 	}
 
@@ -142,7 +157,7 @@ func serve(p process, loaded *settings.Result, readyFile string) error {
 	}
 	removeContext, contextErr := broker.WriteContext(ready)
 	if contextErr != nil {
-		log.Warn("the felix command will not find this broker by itself: its context cannot be kept", "error", contextErr)
+		log.Warn("cannot write the context file; pass --server and --ca to the felix CLI", "error", contextErr)
 		removeContext = func() {}
 	}
 	defer removeContext()
@@ -152,10 +167,10 @@ func serve(p process, loaded *settings.Result, readyFile string) error {
 	select {
 	case <-ctx.Done():
 	case <-server.Removed():
-		stop(errors.New("none: it was removed"))
+		stop(errors.New("none (the broker was removed from the cluster)"))
 	}
 	systemd.notifyStopping()
-	log.Info("draining: new streams are refused, what was accepted is finished; a second signal ends at once",
+	log.Info("draining: rejecting new client streams and completing accepted requests; a second signal exits immediately",
 		"signal", context.Cause(ctx).Error())
 	finished := make(chan error, 1)
 	go func() { finished <- drainAndClose(server) }()
@@ -167,35 +182,39 @@ func serve(p process, loaded *settings.Result, readyFile string) error {
 		log.Info("drained")
 		return nil
 	case second := <-p.stopSignals:
-		log.Warn("ended by a second signal; what was still open is lost", "signal", second.String())
+		log.Warn("exiting on a second signal; requests in flight are abandoned", "signal", second.String())
 		removeContext()
 		p.exit(exitFailure)
 		return nil
 	}
 }
 
+// readyFileError returns the error for a ready file that cannot be written, with a remedy.
 func readyFileError(readyFile string, err error) error {
 	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
 		err = pathErr.Err
 	}
-	return fmt.Errorf("the ready file %q cannot be written (%w); give a path in a directory that this user can write", readyFile, err)
+	return fmt.Errorf("write ready file %q: %w; give a path in a directory that this user can write",
+		readyFile, err)
 }
 
-// drainAndClose drains and closes the broker. Both are bounded by the broker's own settings.
+// drainAndClose drains the broker and then closes it. The broker's own settings limit the duration
+// of both steps.
 func drainAndClose(server *broker.Broker) error {
 	err := server.Drain(context.Background())
 	return errors.Join(err, server.Close())
 }
 
-// rootCommand is felixd with its flags and sub-commands.
+// rootCommand returns the felixd command with its flags and subcommands.
 func rootCommand(p process) *cobra.Command {
 	var readyFile, configFile string
 	var helpAll, insecureOpen, rejoin bool
 	root := &cobra.Command{
 		Use:   "felixd",
 		Short: "Run a felix broker",
-		Long: "Felixd runs a broker. It needs no configuration: it then listens on loopback with a development\n" +
-			"certificate and accepts any token, until somebody is given one. --help-all lists every setting.",
+		Long: "Felixd runs a felix broker. Without configuration, it listens on loopback with a development\n" +
+			"certificate, and accepts any token until the first identity is created.\n" +
+			"--help-all lists every setting.",
 		Args:          cobra.NoArgs,
 		SilenceErrors: true,
 		SilenceUsage:  true,
@@ -212,14 +231,16 @@ func rootCommand(p process) *cobra.Command {
 		return err
 	})
 	explicit := addSettingFlags(root)
-	root.PersistentFlags().StringVar(&configFile, "config", "", "configuration file of flat YAML keys ("+settings.FileEnv+")")
-	root.Flags().StringVar(&readyFile, "ready-file", "", "file that gets JSON {listen, ports, admin, ca_file, pid} once clients can connect")
-	root.Flags().BoolVar(&helpAll, "help-all", false, "help with every setting")
+	root.PersistentFlags().StringVar(&configFile, "config", "",
+		"YAML configuration file with one key per setting ("+settings.FileEnv+")")
+	root.Flags().StringVar(&readyFile, "ready-file", "",
+		"write JSON {listen, ports, admin, ca_file, pid} to this file when clients can connect")
+	root.Flags().BoolVar(&helpAll, "help-all", false, "show help for every setting")
 
 	root.PersistentFlags().BoolVar(&insecureOpen, "insecure-open", false,
-		"ask for no token, although other machines can connect; a flag only")
+		"disable authentication even if other machines can connect (command line only)")
 	root.Flags().BoolVar(&rejoin, "rejoin", false,
-		"once, after the disk was put back from an image: fetch all copies anew; a flag only")
+		"refetch all replicas from peers; use once after restoring a disk image (command line only)")
 
 	load := func() (*settings.Result, error) {
 		loaded, err := settings.Load(settings.Input{
@@ -250,16 +271,17 @@ func rootCommand(p process) *cobra.Command {
 	return root
 }
 
-// commonSettings are the settings that --help shows; --help-all shows the others too.
+// commonSettings lists the keys of the settings that --help shows. --help-all shows all settings.
 var commonSettings = []string{
 	"listen", "advertise", "admin", "data", "auth", "fsync_mode", "retention_seconds", "retention_bytes", "tls_cert", "tls_key",
 	"join", "node_name", "zone",
 }
 
-// addSettingFlags gives cmd a flag for each setting and returns a function that collects those that were set.
+// addSettingFlags adds a flag to cmd for each setting. After the flags have been parsed, the
+// returned function returns the values of the flags that were set, by setting key.
 func addSettingFlags(cmd *cobra.Command) (explicit func() map[string]string) {
 	flags := cmd.PersistentFlags()
-	flags.SortFlags = false // the order of the table keeps together what belongs together
+	flags.SortFlags = false // the table's order groups related settings
 	cmd.Flags().SortFlags = false
 	for _, s := range settings.All() {
 		help := fmt.Sprintf("%s (%s; default %s; %s)", s.Help, s.AllowedValues, s.Default, s.Env[0])

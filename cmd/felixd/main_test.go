@@ -28,10 +28,10 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// testTimeout bounds every wait of these tests.
+// testTimeout limits every wait in these tests.
 const testTimeout = 60 * time.Second
 
-// binary is felixd: this test program under that name.
+// binary is the path of a copy of the test program named felixd. Under that name, it runs main.
 var binary string
 
 func TestMain(m *testing.M) {
@@ -48,7 +48,7 @@ func TestMain(m *testing.M) {
 	if err != nil {
 		panic(err)
 	}
-	// A copy, since go test keeps its own where nobody else may look.
+	// Copy the program, because go test puts it in a directory that other users cannot read.
 	content, err := os.ReadFile(program)
 	if err == nil {
 		err = os.WriteFile(binary, content, 0o755)
@@ -62,7 +62,7 @@ func TestMain(m *testing.M) {
 	}))
 }
 
-// syncBuffer takes what a process writes.
+// A syncBuffer collects the output of a process. It is safe for concurrent use.
 type syncBuffer struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -80,17 +80,18 @@ func (o *syncBuffer) String() string {
 	return o.buf.String()
 }
 
-// daemon is a running felixd.
+// A daemon is a running felixd process.
 type daemon struct {
 	broker.ReadyInfo
 	t               *testing.T
 	cmd             *exec.Cmd
 	home, readyFile string
 	stdout, stderr  syncBuffer
-	exited          chan struct{} // closed when the process is gone
+	exited          chan struct{} // closed when the process has exited
 }
 
-// testEnviron is that of a process: ours without settings of felix, with a home of its own.
+// testEnviron returns the current environment without FELIX_ variables, with the given home
+// directory and extra entries.
 func testEnviron(home string, extra ...string) []string {
 	var environ []string
 	for _, entry := range os.Environ() {
@@ -101,13 +102,14 @@ func testEnviron(home string, extra ...string) []string {
 	return append(append(environ, "HOME="+home, "XDG_CONFIG_HOME="+home), extra...)
 }
 
-// startDaemon runs felixd on free ports and waits until clients can connect. It is killed at the end of the test when it still runs.
+// startDaemon runs felixd on free ports and waits until clients can connect. The process is killed
+// when the test ends.
 func startDaemon(t *testing.T, extra []string, args ...string) *daemon {
 	t.Helper()
 	return startProgram(t, binary, extra, args...)
 }
 
-// startProgram is start for a program that becomes felixd.
+// startProgram is like startDaemon, but runs a wrapper program that executes felixd.
 func startProgram(t *testing.T, program string, extra []string, args ...string) *daemon {
 	t.Helper()
 	home := t.TempDir()
@@ -144,7 +146,7 @@ func startProgram(t *testing.T, program string, extra []string, args ...string) 
 	select {
 	case <-ready:
 	case <-d.exited:
-		t.Fatalf("felixd ended: %s", d.stderr.String())
+		t.Fatalf("felixd exited: %s", d.stderr.String())
 	case <-time.After(testTimeout):
 		t.Fatal("felixd is not ready")
 	}
@@ -158,13 +160,13 @@ func startProgram(t *testing.T, program string, extra []string, args ...string) 
 	return d
 }
 
-// waitExit waits for the process and returns its exit code.
+// waitExit waits for the process to exit and returns its exit code.
 func (d *daemon) waitExit() int {
 	d.t.Helper()
 	select {
 	case <-d.exited:
 	case <-time.After(testTimeout):
-		d.t.Fatal("felixd does not end")
+		d.t.Fatal("felixd did not exit")
 	}
 	return d.cmd.ProcessState.ExitCode()
 }
@@ -176,7 +178,7 @@ func (d *daemon) signal(s os.Signal) {
 	}
 }
 
-// contexts are the notes of development brokers in the home of d.
+// contexts returns the paths of the context files in the daemon's home directory.
 func (d *daemon) contexts() []string {
 	names, _ := filepath.Glob(filepath.Join(d.home, "felix", "contexts", "local-*.json"))
 	return names
@@ -202,7 +204,7 @@ func TestStartAndDrain(t *testing.T) {
 	}
 	for _, want := range []string{"felixd ", d.Listen, "http://" + d.Admin, "on_commit: an ack means on disk", filepath.Join(d.home, "data"), d.CAFile, "felix sub orders --from earliest\n", "felix pub orders hello\n"} {
 		if !strings.Contains(banner, want) {
-			t.Errorf("the banner lacks %q:\n%s", want, banner)
+			t.Errorf("the banner does not contain %q:\n%s", want, banner)
 		}
 	}
 	note, err := os.ReadFile(filepath.Join(d.home, "felix", "contexts", fmt.Sprintf("local-%d.json", d.PID)))
@@ -231,16 +233,16 @@ func TestStartAndDrain(t *testing.T) {
 	if left := d.contexts(); len(left) != 0 {
 		t.Errorf("contexts left: %v", left)
 	}
-	// Standard error is no terminal here, so every line is JSON.
+	// Standard error is not a terminal, so every line must be JSON.
 	for line := range strings.Lines(d.stderr.String()) {
 		if !json.Valid([]byte(line)) {
-			t.Errorf("log line %q is no JSON", line)
+			t.Errorf("log line %q is not JSON", line)
 		}
 	}
 }
 
-// TestDrainCompletesAcceptedPublishes sends SIGTERM under load. What was acknowledged was appended, in order and without holes, and
-// the process ends by itself with 0.
+// After SIGTERM under load, the acknowledged records have consecutive offsets and the process exits
+// with code 0.
 func TestDrainCompletesAcceptedPublishes(t *testing.T) {
 	d := startDaemon(t, nil)
 	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
@@ -251,7 +253,7 @@ func TestDrainCompletesAcceptedPublishes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	// The client would look for the broker again long after it is gone.
+	// Cancel the context, or the client would keep reconnecting after the broker has exited.
 	go func() {
 		<-d.exited
 		cancel()
@@ -281,7 +283,7 @@ func TestDrainCompletesAcceptedPublishes(t *testing.T) {
 	}
 }
 
-// TestSecondSignalExitsImmediately drains a broker whose client does not let go, and signals again.
+// A second signal during the drain exits without waiting for the drain.
 func TestSecondSignalExitsImmediately(t *testing.T) {
 	ended := make(chan int, 1)
 	signals := make(chan os.Signal, 2)
@@ -295,13 +297,13 @@ func TestSecondSignalExitsImmediately(t *testing.T) {
 		exit:    func(code int) { exited <- code },
 		restart: func(time.Duration) error { return errors.New("not in a test") },
 	}
-	// Both signals are there before the drain can be over.
+	// Queue both signals before the drain can finish.
 	signals <- syscall.SIGTERM
 	signals <- syscall.SIGTERM
 	go func() { ended <- run(p) }()
 	select {
 	case code := <-exited:
-		if code != exitFailure || !strings.Contains(stderr.String(), "ended by a second signal") {
+		if code != exitFailure || !strings.Contains(stderr.String(), "exiting on a second signal") {
 			t.Errorf("exit code %d\n%s", code, stderr.String())
 		}
 	case code := <-ended:
@@ -310,7 +312,7 @@ func TestSecondSignalExitsImmediately(t *testing.T) {
 		}
 		ended <- code
 	case <-time.After(testTimeout):
-		t.Fatal("neither signal ends felixd")
+		t.Fatal("felixd did not exit after two signals")
 	}
 	<-ended
 	if left, _ := filepath.Glob(filepath.Join(home, "felix", "contexts", "*")); len(left) != 0 {
@@ -318,7 +320,7 @@ func TestSecondSignalExitsImmediately(t *testing.T) {
 	}
 }
 
-// TestBannerNamesServerIfSeveralBrokersRun starts a broker where the same user runs one: what it says to type next names it.
+// If the user already runs a broker, the example commands in the banner include --server.
 func TestBannerNamesServerIfSeveralBrokersRun(t *testing.T) {
 	home := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", home)
@@ -343,15 +345,15 @@ func TestWithoutHome(t *testing.T) {
 	if code := d.waitExit(); code != 0 {
 		t.Errorf("exit code %d\n%s", code, d.stderr.String())
 	}
-	if log := d.stderr.String(); !strings.Contains(log, "will not find this broker by itself") {
+	if log := d.stderr.String(); !strings.Contains(log, "cannot write the context file") {
 		t.Errorf("the log does not warn: %s", log)
 	}
 	if banner := d.stdout.String(); !strings.Contains(banner, "felix pub orders hello --server "+d.Listen+" --ca "+d.CAFile+"\n") {
-		t.Errorf("the lines to paste do not name the broker:\n%s", banner)
+		t.Errorf("the example commands do not name the broker:\n%s", banner)
 	}
 }
 
-// TestAcknowledgedRecordsSurviveKill ends felixd without warning: what was acknowledged is there when it starts again on its directory.
+// Acknowledged records are readable after SIGKILL and a restart on the same data directory.
 func TestAcknowledgedRecordsSurviveKill(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
@@ -385,7 +387,7 @@ func TestAcknowledgedRecordsSurviveKill(t *testing.T) {
 	}
 }
 
-// TestDirectoryInUse starts a second felixd on the directory of one that runs.
+// A second felixd cannot start on the data directory of a running broker.
 func TestDirectoryInUse(t *testing.T) {
 	data := filepath.Join(t.TempDir(), "data")
 	d := startDaemon(t, nil, "--data", data)
@@ -400,22 +402,22 @@ func TestDirectoryInUse(t *testing.T) {
 	}
 }
 
-// TestBannerShowsWeakerDurability starts felixd with weaker promises than it makes by itself.
+// The banner describes a durability mode that is weaker than the default.
 func TestBannerShowsWeakerDurability(t *testing.T) {
 	d := startDaemon(t, []string{"FELIX_ACK_ON_COMMIT=0"}, "--fsync-mode", "periodic", "--fsync-interval-ms", "100")
 	if want := "  durability   periodic: an ack means written; a power cut loses at most the last 100ms\n"; !strings.Contains(d.stdout.String(), want) {
-		t.Errorf("the banner lacks %q:\n%s", want, d.stdout.String())
+		t.Errorf("the banner does not contain %q:\n%s", want, d.stdout.String())
 	}
 	d.signal(syscall.SIGTERM)
-	if code := d.waitExit(); code != 0 { // then all of the log has come
+	if code := d.waitExit(); code != 0 { // after the exit, the log is complete
 		t.Errorf("exit code %d\n%s", code, d.stderr.String())
 	}
-	if log := d.stderr.String(); !strings.Contains(log, "FELIX_ACK_ON_COMMIT=0 is not offered") {
+	if log := d.stderr.String(); !strings.Contains(log, "FELIX_ACK_ON_COMMIT=0 is not supported") {
 		t.Errorf("the log does not warn:\n%s", log)
 	}
 }
 
-// TestInvalidStartIsRejected runs felixd with what it cannot start with.
+// An invalid command line or configuration produces the right exit code and messages.
 func TestInvalidStartIsRejected(t *testing.T) {
 	udp, err := net.ListenPacket("udp", "127.0.0.1:0")
 	if err != nil {
@@ -443,11 +445,11 @@ func TestInvalidStartIsRejected(t *testing.T) {
 		{"bad address", []string{"--listen", "nowhere"}, nil, 1, 1, []string{`listen is "nowhere", which has no port; give IP:port`}},
 		{"unreadable data directory", append(free[:4:4], "--data", file), nil, 1, 1, []string{file, "not a directory"}},
 		{"certificate without key", append(free, "--tls-cert", "c.pem"), nil, 1, 1, []string{"tls_key is not set"}},
-		{"everybody", []string{"--listen", "0.0.0.0:0"}, []string{"FELIX_AUTH=any"}, 1, 1, []string{"auth is any, and other machines can reach 0.0.0.0:0"}},
-		{"ready file nowhere", append(free, "--ready-file", filepath.Join(file, "r")), nil, 1, 1, []string{"ready file", "not a directory"}},
+		{"public address without authentication", []string{"--listen", "0.0.0.0:0"}, []string{"FELIX_AUTH=any"}, 1, 1, []string{"auth is any, and other machines can reach 0.0.0.0:0"}},
+		{"unwritable ready file", append(free, "--ready-file", filepath.Join(file, "r")), nil, 1, 1, []string{"ready file", "not a directory"}},
 		{"several problems", []string{"--listen", "x", "--dev-shards", "0"}, nil, 1, 2, []string{"listen is", "dev_shards is"}},
 		{"environment", nil, []string{"FELIX_QUIC_BIND=x"}, 1, 1, []string{`listen is "x"`}},
-		{"file", []string{"--config", config}, nil, 1, 1, []string{config + `:1:1: there is no setting "lissen"; did you mean listen?`}},
+		{"file", []string{"--config", config}, nil, 1, 1, []string{config + `:1:1: unknown setting "lissen"; did you mean listen?`}},
 		{"unknown flag", []string{"--lissen", "x"}, nil, 2, 2, []string{"unknown flag: --lissen; did you mean --listen?", "felixd --help"}},
 		{"argument", []string{"start"}, nil, 2, 2, []string{`unknown command "start"`}},
 	}
@@ -470,11 +472,11 @@ func TestInvalidStartIsRejected(t *testing.T) {
 	}
 }
 
-// A broker restarts itself as the same process for the timer slack of its settings, which package affinity shows to reach every thread.
-// Where it cannot, it says so and goes on.
+// The broker re-executes itself with the same process ID to apply timer_slack_us. If that fails, it
+// logs a warning and continues. Package affinity tests that the slack reaches every thread.
 func TestTimerSlack(t *testing.T) {
 	if runtime.GOOS != "linux" {
-		t.Skip("timer slack is Linux's")
+		t.Skip("only Linux has timer slack")
 	}
 	restarted := func(d *daemon) bool {
 		environ, err := os.ReadFile(fmt.Sprintf("/proc/%d/environ", d.cmd.Process.Pid))
@@ -515,7 +517,7 @@ func TestTimerSlack(t *testing.T) {
 	}
 }
 
-// runInProcess runs the command in this process.
+// runInProcess runs the command in the test's process.
 func runInProcess(environ []string, args ...string) (code int, stdout, stderr string) {
 	var out, errs syncBuffer
 	code = run(process{args: args, environ: environ, stdout: &out, stderr: &errs, findBrokers: noBrokers})
@@ -525,7 +527,7 @@ func runInProcess(environ []string, args ...string) (code int, stdout, stderr st
 func noBrokers() ([]broker.ReadyInfo, error) { return nil, nil }
 
 func TestConfigShow(t *testing.T) {
-	code, out, errs := runInProcess([]string{"FELIX_DEV_SHARDS=4", "FELIX_NOBODY=1"}, "config", "show", "--listen", "127.0.0.1:7000")
+	code, out, errs := runInProcess([]string{"FELIX_DEV_SHARDS=4", "FELIX_UNKNOWN_X=1"}, "config", "show", "--listen", "127.0.0.1:7000")
 	const explicit = `KEY         VALUE           ORIGIN
 listen      127.0.0.1:7000  flag --listen
 dev_shards  4               environment FELIX_DEV_SHARDS
@@ -537,14 +539,15 @@ dev_shards  4               environment FELIX_DEV_SHARDS
 	if code != 0 || strings.Count(out, "\n") != 1+len(settings.All()) || !strings.Contains(out, "127.0.0.1:8080") {
 		t.Errorf("code %d:\n%s", code, out)
 	}
-	if code, out, _ = runInProcess(nil, "config", "show"); code != 0 || !strings.HasPrefix(out, "Nothing is set") {
+	if code, out, _ = runInProcess(nil, "config", "show"); code != 0 || !strings.HasPrefix(out, "All settings have their default") {
 		t.Errorf("code %d:\n%s", code, out)
 	}
 }
 
 func TestConfigCheck(t *testing.T) {
-	code, out, errs := runInProcess([]string{"FELIX_NOBODY=1"}, "config", "check")
-	if code != 0 || out != "The configuration is good.\n" || errs != "felixd: warning: environment FELIX_NOBODY is read by nothing\n" {
+	code, out, errs := runInProcess([]string{"FELIX_UNKNOWN_X=1"}, "config", "check")
+	const warning = "felixd: warning: unknown environment variable FELIX_UNKNOWN_X\n"
+	if code != 0 || out != "The configuration is valid.\n" || errs != warning {
 		t.Errorf("code %d:\n%s%s", code, out, errs)
 	}
 	code, out, errs = runInProcess(nil, "config", "check", "--dev-shards", "x", "--admin", "nowhere")
@@ -553,7 +556,7 @@ func TestConfigCheck(t *testing.T) {
 	}
 }
 
-// TestConfigExample takes the # away from every setting that has a value: the file is good, and changes nothing.
+// The example file is valid when every setting that has a value is uncommented.
 func TestConfigExample(t *testing.T) {
 	code, example, stderr := runInProcess(nil, "config", "example")
 	if code != exitOK || stderr != "" {

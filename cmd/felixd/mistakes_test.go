@@ -21,11 +21,12 @@ import (
 	"felix/broker/rbac"
 )
 
-var update = flag.Bool("update", false, "write the golden files anew")
+var update = flag.Bool("update", false, "rewrite the golden files")
 
-// Mistakes that people make. Addresses and paths stand for those of the test: a broker at 5000 with its admin listener
-// at 5080; files and directories in /tmp. Where nothing is said felixd listens on a free port, without admin listener,
-// with its data in /tmp/data.
+// mistakes lists common operator mistakes. The test replaces the addresses and paths with its own:
+// port 5000 is a running broker, port 5080 is its admin listener, and /tmp is a temporary
+// directory. By default, felixd listens on a free port, has no admin listener and keeps its data in
+// /tmp/data.
 var mistakes = []string{
 	// The command line.
 	"felixd start",
@@ -59,7 +60,7 @@ var mistakes = []string{
 	"felixd --admin-key-file /tmp/open-key",
 	"felixd --auth tokens --admin-socket /tmp/text",
 	"felixd --ready-file /tmp/text/ready",
-	// Addresses that cannot be had.
+	// Unavailable addresses.
 	"felixd --listen 127.0.0.1:5000",
 	"felixd --admin 127.0.0.1:5080",
 	"felixd --listen 192.0.2.1:5000",
@@ -76,7 +77,7 @@ var mistakes = []string{
 	"felixd --data /tmp/no-signing",
 }
 
-// rawErrorPattern finds what only a Go programmer can read.
+// rawErrorPattern matches internal Go error text, which operators should not see.
 var rawErrorPattern = regexp.MustCompile(`\b(dial|read|write|listen) (tcp|udp)|\b(open|stat|mkdir|read|write) /|strconv\.|json: |yaml: |x509: |tls: |` +
 	`[Uu]nmarshal|\bEOF\b|context (deadline|canceled)|%!|<nil>|0x[0-9a-f]{4}|\b(client|felix|wal|udp|netio|core|catalog): [a-z]+`)
 
@@ -86,9 +87,9 @@ var (
 	unquotedCommandPattern = regexp.MustCompile(`\bfelix (pub|sub|stream|wal)\b|\bfelixd (-|config )|\brm /`)
 )
 
-// TestProvokedErrors makes the mistakes, holds the answers against testdata/mistakes.txt, and follows the advice in
-// them: it pastes what stands in backquotes. With flags, or after a command of the shell, the same command must start a
-// broker.
+// TestProvokedErrors runs each command in mistakes and compares the errors with
+// testdata/mistakes.txt. It also follows any advice in backquotes: after the suggested flags are
+// added, or the suggested shell command has run, the original command must start a broker.
 func TestProvokedErrors(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", dir)
@@ -105,7 +106,7 @@ func TestProvokedErrors(t *testing.T) {
 	}
 	err = os.WriteFile(in("open-key"), []byte(strings.Repeat("k", 32)), 0o600)
 	if err == nil {
-		err = os.Chmod(in("open-key"), 0o644) // whatever the umask says
+		err = os.Chmod(in("open-key"), 0o644) // regardless of the umask
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -172,7 +173,8 @@ func TestProvokedErrors(t *testing.T) {
 	toGolden := strings.NewReplacer(dir+"/", "/tmp/", used.Addr().String(), "127.0.0.1:5000", used.AdminAddr().String(), "127.0.0.1:5080",
 		"(pid "+strconv.Itoa(os.Getpid())+")", "(pid 4242)")
 
-	// runLine runs a command line; a broker that starts is ended. It shows the answer as the table has it.
+	// runLine runs a command line and stops any broker that it starts. It returns the output with
+	// the addresses and paths of the golden file.
 	runLine := func(line string) (code int, message string) {
 		t.Helper()
 		words, err := exec.CommandContext(t.Context(), "sh", "-c", `printf '%s\0' `+toTest.Replace(line)).Output()
@@ -208,7 +210,7 @@ func TestProvokedErrors(t *testing.T) {
 		asUser(func() { code, message = runLine(line) })
 		fmt.Fprintf(&text, "$ %s\n%s[%d]\n\n", line, logIDPattern.ReplaceAllString(message, ":9f86d081884c7d65"), code)
 		if raw := rawErrorPattern.FindString(message); raw != "" || code == exitOK {
-			t.Errorf("%s: exit code %d, and %q is no word for people:\n%s", line, code, raw, message)
+			t.Errorf("%s: exit code %d, raw error text %q:\n%s", line, code, raw, message)
 		}
 		if command := unquotedCommandPattern.FindString(advicePattern.ReplaceAllString(message, "")); command != "" {
 			t.Errorf("%s: %q is a command outside of backquotes:\n%s", line, command, message)
@@ -217,7 +219,9 @@ func TestProvokedErrors(t *testing.T) {
 			command, then := quoted[1], ""
 			switch {
 			case strings.HasPrefix(command, "felix "):
-				continue // TestWalCatalogRebuild in cmd/felix pastes the only one
+				continue // TestWalCatalogRebuild in cmd/felix covers the only such advice
+			case strings.HasPrefix(command, "openssl "):
+				continue // only an example of how to generate a key, and may not be installed
 			case strings.HasPrefix(command, "-"):
 				command = line + " " + command
 			case !strings.HasPrefix(command, "felixd "):
@@ -228,7 +232,7 @@ func TestProvokedErrors(t *testing.T) {
 				code, out = runLine(then)
 			}
 			if code != exitOK {
-				t.Errorf("the advice %s ends with %d:\n%sIt was given here:\n%s", command, code, out, message)
+				t.Errorf("suggested command %s exited with %d:\n%sIt was suggested by:\n%s", command, code, out, message)
 			}
 		}
 	}
@@ -243,8 +247,8 @@ func TestProvokedErrors(t *testing.T) {
 	}
 }
 
-// asNobody runs a function that opens no file in another goroutine with the rights of nobody, where the tests run as
-// root.
+// asNobody calls run with the file permissions of the user nobody if the test runs as root. Only
+// the calling thread is affected, so run must not open files from other goroutines.
 func asNobody(run func()) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()

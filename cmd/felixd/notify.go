@@ -12,21 +12,22 @@ import (
 )
 
 const (
-	// startTimeoutExtension is how much more time a start asks for, again and again. A start has no bound of its own: recovery
-	// takes as long as the log is, peers come when they come, and a restart would help with neither.
+	// startTimeoutExtension is the additional time that felixd repeatedly requests from systemd
+	// during startup. Startup has no time limit, because log recovery grows with the size of the
+	// log, peers may be unavailable, and a restart would help in neither case.
 	startTimeoutExtension = 20 * time.Second
-	// heartbeatsPerTimeout is how often a message is sent within the time that systemd waits for it.
+	// heartbeatsPerTimeout is the number of heartbeats sent during each systemd timeout period.
 	heartbeatsPerTimeout = 4
-	// notifyTimeout bounds the wait for a systemd that does not read.
+	// notifyTimeout limits how long a notification blocks if systemd does not read its socket.
 	notifyTimeout = 5 * time.Second
 )
 
-// A systemdNotifier tells systemd how the broker is, by the protocol of sd_notify(3). Without NOTIFY_SOCKET it does nothing.
-// One goroutine calls its methods.
+// A systemdNotifier reports the broker's state to systemd with the sd_notify(3) protocol. It does
+// nothing if NOTIFY_SOCKET is not set. It is not safe for concurrent use.
 type systemdNotifier struct {
 	send            func(message string)
-	watchdogTimeout time.Duration // WatchdogSec of the unit; zero when there is none
-	stopHeartbeat   func()        // ends the message that is being repeated, and waits for that
+	watchdogTimeout time.Duration // the unit's WatchdogSec, or 0 if it has none
+	stopHeartbeat   func()        // stops the current heartbeat goroutine and waits for it
 }
 
 func newSystemdNotifier(environ []string, log *slog.Logger) *systemdNotifier {
@@ -42,7 +43,7 @@ func newSystemdNotifier(environ []string, log *slog.Logger) *systemdNotifier {
 	}
 	n.send = func(message string) {
 		if err := sendDatagram(socket, message); err != nil {
-			log.Warn("systemd is not told how the broker is, and may end it; check NOTIFY_SOCKET", "error", err)
+			log.Warn("cannot notify systemd, which may terminate the broker; check NOTIFY_SOCKET", "error", err)
 		}
 	}
 	micros, err := strconv.ParseUint(env["WATCHDOG_USEC"], 10, 48)
@@ -52,7 +53,7 @@ func newSystemdNotifier(environ []string, log *slog.Logger) *systemdNotifier {
 	return n
 }
 
-// notifyStarting keeps the start from timing out.
+// notifyStarting keeps extending systemd's startup timeout until the broker is ready.
 func (n *systemdNotifier) notifyStarting() {
 	n.startHeartbeat(startTimeoutExtension, func() {
 		n.send(fmt.Sprintf("EXTEND_TIMEOUT_USEC=%d\nSTATUS=recovering the log, or waiting for peers",
@@ -60,7 +61,8 @@ func (n *systemdNotifier) notifyStarting() {
 	})
 }
 
-// notifyReady says that clients can connect, and from then on feeds the watchdog while live reports true.
+// notifyReady reports that clients can connect. It then sends watchdog heartbeats whenever live
+// returns true.
 func (n *systemdNotifier) notifyReady(listen string, live func() bool) {
 	n.stopHeartbeat()
 	n.send("READY=1\nSTATUS=serving at " + listen)
@@ -73,7 +75,8 @@ func (n *systemdNotifier) notifyReady(listen string, live func() bool) {
 	}
 }
 
-// notifyStopping says that the broker drains. Systemd then goes by TimeoutStopSec instead of the watchdog.
+// notifyStopping reports that the broker is draining. Systemd then applies TimeoutStopSec instead
+// of the watchdog.
 func (n *systemdNotifier) notifyStopping() {
 	n.stopHeartbeat()
 	n.send("STOPPING=1\nSTATUS=draining")
@@ -81,7 +84,8 @@ func (n *systemdNotifier) notifyStopping() {
 
 func (n *systemdNotifier) close() { n.stopHeartbeat() }
 
-// startHeartbeat calls beat at once, and then often enough for timeout, until hush.
+// startHeartbeat starts a goroutine that calls beat immediately, and then heartbeatsPerTimeout
+// times per timeout until stopHeartbeat is called.
 func (n *systemdNotifier) startHeartbeat(timeout time.Duration, beat func()) {
 	quit := make(chan struct{})
 	var beating sync.WaitGroup
@@ -101,7 +105,8 @@ func (n *systemdNotifier) startHeartbeat(timeout time.Duration, beat func()) {
 	})
 }
 
-// sendDatagram connects for each message, since systemd may have a new socket after it has executed itself again.
+// sendDatagram sends message to a Unix datagram socket. It connects for each message, because
+// systemd may recreate the socket when it re-executes itself.
 func sendDatagram(socket, message string) error {
 	conn, err := net.Dial("unixgram", socket)
 	if err != nil {

@@ -16,30 +16,35 @@ import (
 	"time"
 )
 
-// Bounds of a recorder.
+// Limits of a stallRecorder.
 const (
-	maxRecentLogBytes = 1 << 20 // older lines go, half of this at a time
+	maxRecentLogBytes = 1 << 20 // at the limit, the older half is discarded
 	maxTraceBytes     = 16 << 20
-	// traceBeforeStall reaches back beyond the 4 s that a watchdog may need to notice a stall.
+	// traceBeforeStall is how much history the flight recorder keeps. It exceeds the 4 s that a
+	// watchdog may need to detect a stall.
 	traceBeforeStall = 10 * time.Second
-	// traceAfterStall ends before /live fails and the process is killed.
+	// traceAfterStall is how long to trace after a stall if the flight recorder is off. The trace
+	// must finish before /live fails and the process is killed.
 	traceAfterStall = 2 * time.Second
-	// captureCooldown keeps the evidence of a stall from being replaced by that of its effects.
+	// captureCooldown is the minimum time between captures. It prevents follow-up stalls from
+	// overwriting the diagnostics of the original stall.
 	captureCooldown = 10 * time.Minute
 )
 
-// A stallRecorder keeps evidence for `felix doctor --bundle`: the last lines of the log, and what the process did when a
-// watchdog fired. It is here and not in the broker, since a process has one flight recorder.
+// A stallRecorder collects diagnostics for `felix doctor --bundle`: recent log lines, and goroutine
+// stacks and an execution trace when a watchdog detects a stall. It belongs to felixd rather than
+// to package broker, because a process can have only one flight recorder.
 type stallRecorder struct {
-	stalls chan struct{}
+	stalls chan struct{} // unbuffered; triggers a capture
 
 	mu           sync.Mutex
-	older, newer []byte // whole lines
+	older, newer []byte // the two halves of the recent log; each holds complete lines
 }
 
 func newStallRecorder() *stallRecorder { return &stallRecorder{stalls: make(chan struct{})} }
 
-// Write takes one line of the log.
+// Write appends a log line to the recent log. Of a line that exceeds half of maxRecentLogBytes, it
+// keeps only the end.
 func (r *stallRecorder) Write(line []byte) (int, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -50,13 +55,15 @@ func (r *stallRecorder) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
+// recentLog returns a copy of the most recent log lines.
 func (r *stallRecorder) recentLog() []byte {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Concat(r.older, r.newer)
 }
 
-// onStall never blocks the watchdog. A stall is dropped while another is being kept, and in the pause after that.
+// onStall triggers a capture without blocking the watchdog. It does nothing during another capture
+// or its cooldown.
 func (r *stallRecorder) onStall() {
 	select {
 	case r.stalls <- struct{}{}:
@@ -64,13 +71,14 @@ func (r *stallRecorder) onStall() {
 	}
 }
 
-// start keeps the evidence of stalls in dir until stop is called. With always the trace is of the time before a stall,
-// otherwise of the time after it.
+// start starts a goroutine that saves the diagnostics of each stall to dir until stop is called. If
+// traceAlways is true, the flight recorder runs continuously and the trace covers the time before
+// the stall. Otherwise the trace covers the time after it.
 func (r *stallRecorder) start(dir string, traceAlways bool, log *slog.Logger) (stop func()) {
 	flight := trace.NewFlightRecorder(trace.FlightRecorderConfig{MinAge: traceBeforeStall, MaxBytes: maxTraceBytes})
 	if traceAlways {
 		if err := flight.Start(); err != nil {
-			log.Warn("the flight recorder does not run", "error", err)
+			log.Warn("cannot start the flight recorder", "error", err)
 		}
 	}
 	ctx, cancel := context.WithCancel(context.Background())
@@ -84,16 +92,21 @@ func (r *stallRecorder) start(dir string, traceAlways bool, log *slog.Logger) (s
 			case <-r.stalls:
 			}
 			files, err := r.capture(ctx, flight)
-			if err = errors.Join(err, replaceFiles(dir, files)); err != nil {
-				log.Warn("not all evidence of the stall was kept", "directory", dir, "error", err)
+			err = errors.Join(err, replaceFiles(dir, files))
+			if err != nil {
+				log.Warn("cannot save all stall diagnostics", "directory", dir, "error", err)
 			} else {
-				log.Info("evidence of the stall is kept for `felix doctor --bundle FILE`", "directory", dir)
+				log.Info("saved stall diagnostics; collect them with `felix doctor --bundle FILE`", "directory", dir)
 			}
 		}
 	})
-	return func() { cancel(); running.Wait() }
+	return func() {
+		cancel()
+		running.Wait()
+	}
 }
 
+// sleepContext blocks for d or until ctx is done.
 func sleepContext(ctx context.Context, d time.Duration) {
 	select {
 	case <-ctx.Done():
@@ -101,10 +114,12 @@ func sleepContext(ctx context.Context, d time.Duration) {
 	}
 }
 
-// capture returns the contents of admin.StallFiles. It touches no disk, which may be what stands still.
+// capture returns the content of each file in api.StallFiles, by name. It does no disk I/O, because
+// the disk may be the cause of the stall.
 func (r *stallRecorder) capture(ctx context.Context, flight *trace.FlightRecorder) (map[string][]byte, error) {
 	var stacks, events bytes.Buffer
-	err := pprof.Lookup("goroutine").WriteTo(&stacks, 1) // 2 would print arguments, and so parts of secrets
+	// debug level 2 would print arguments, which may leak secrets
+	err := pprof.Lookup("goroutine").WriteTo(&stacks, 1)
 	if !flight.Enabled() {
 		err = cmp.Or(err, flight.Start())
 		defer flight.Stop()
@@ -115,10 +130,11 @@ func (r *stallRecorder) capture(ctx context.Context, flight *trace.FlightRecorde
 	return files, cmp.Or(err, traceErr)
 }
 
-// replaceFiles leaves no file of an earlier stall. It does not sync: the files are to outlive the process only.
+// replaceFiles replaces the content of dir with files. It does not sync, because the files need to
+// survive only a process crash.
 func replaceFiles(dir string, files map[string][]byte) error {
 	err := cmp.Or(os.RemoveAll(dir), os.Mkdir(dir, 0o700))
-	for _, name := range slices.Sorted(maps.Keys(files)) { // the large trace last
+	for _, name := range slices.Sorted(maps.Keys(files)) { // writes the large trace last
 		err = cmp.Or(err, os.WriteFile(filepath.Join(dir, name), files[name], 0o600))
 	}
 	return err

@@ -30,7 +30,8 @@ func TestRecentLogIsBounded(t *testing.T) {
 	}
 }
 
-// TestStallDiagnosticsAreSaved has this process stall, and the next broker in that data directory serve the evidence.
+// The test triggers a stall capture in its own process. A broker that is then started on the same
+// data directory serves the diagnostics.
 func TestStallDiagnosticsAreSaved(t *testing.T) {
 	for _, always := range []bool{false, true} {
 		r, data := newStallRecorder(), t.TempDir()
@@ -38,9 +39,10 @@ func TestStallDiagnosticsAreSaved(t *testing.T) {
 		stop := r.start(filepath.Join(data, broker.StallDir), always, slog.New(slog.DiscardHandler))
 		trace.Log(t.Context(), "", "before the stall")
 		r.stalls <- struct{}{}
-		r.onStall() // does not wait for the first
-		if stop(); trace.IsEnabled() {
-			t.Error("tracing goes on")
+		r.onStall() // must not block during the first capture
+		stop()
+		if trace.IsEnabled() {
+			t.Error("tracing is still enabled after stop")
 		}
 
 		d := startDaemon(t, []string{"FELIX_NO_SUCH=1"}, "--data", data, "--segment-bytes", "1MiB",
@@ -57,7 +59,7 @@ func TestStallDiagnosticsAreSaved(t *testing.T) {
 		want := map[string]string{"goroutines.txt": "TestStallDiagnosticsAreSaved", "log": "core 0 is stalled", "trace": " trace\x00"}
 		for _, name := range api.StallFiles() {
 			if !has("/debug/stall?file="+name, want[name]) {
-				t.Errorf("%s lacks %q", name, want[name])
+				t.Errorf("%s does not contain %q", name, want[name])
 			}
 		}
 		before := has("/debug/stall?file=trace", "before the stall")
@@ -65,7 +67,7 @@ func TestStallDiagnosticsAreSaved(t *testing.T) {
 			t.Errorf("flight_recorder %v: the time before the stall is kept: %v, felixd traces: %v", always, before, traces)
 		}
 		if !has("/debug/log", "FELIX_NO_SUCH") {
-			t.Error("the log lacks the warning of the start")
+			t.Error("the log does not contain the startup warning")
 		}
 		if !has("/debug/stall?file=../meta/secret", "invalid_request") {
 			t.Error("another file of the data directory is served")

@@ -20,35 +20,38 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// reloadTimeout bounds the wait for a broker, which only has a few files to read.
+// reloadTimeout limits the wait for the broker's response. A reload reads only a few files.
 const reloadTimeout = 15 * time.Second
 
-// reloadOnHangup reloads for each SIGHUP until ctx ends. Signals that come during a reload make one more.
+// reloadOnHangup reloads the configuration on each SIGHUP until ctx is done. Signals that arrive
+// during a reload are coalesced into one further reload.
 func reloadOnHangup(ctx context.Context, p process, server *broker.Broker) {
 	for {
 		select {
 		case <-p.hangups:
-			_, _ = server.Reload() // it logs the outcome, and a failure becomes a problem
+			// Reload logs the result, and reports a failure as a health problem
+			_, _ = server.Reload()
 		case <-ctx.Done():
 			return
 		}
 	}
 }
 
-// reloadCommand is "felixd reload".
+// reloadCommand returns "felixd reload", which asks a running broker to reload its configuration.
 func reloadCommand(p process, load func() (*settings.Result, error)) *cobra.Command {
 	return &cobra.Command{
 		Use:   "reload",
-		Short: "Have the running broker read its configuration file and certificates again",
-		Long: "Reload has the broker of this machine read its configuration file and certificates again, as SIGHUP does,\n" +
-			"and prints what has changed and what waits for a restart. A broken file changes nothing.\n" +
-			"Of several brokers, --config, --data or --admin-socket names one.",
+		Short: "Reload the running broker's configuration file and certificates",
+		Long: "Reload makes the local broker reread its configuration file and certificates, as SIGHUP does.\n" +
+			"It prints the settings that changed and the settings that require a restart.\n" +
+			"If the file is invalid, nothing changes.\n" +
+			"If several brokers are running, select one with --config, --data or --admin-socket.",
 		Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			loaded, loadErr := load()
 			for _, v := range loaded.Values {
 				if strings.HasPrefix(v.Origin, "flag ") && v.Key != "data" && v.Key != "admin_socket" {
-					return fmt.Errorf("reload takes no --%s; write `%s: %s` into the broker's configuration file",
+					return fmt.Errorf("reload does not accept --%s; write `%s: %s` into the broker's configuration file",
 						v.FlagName(), v.Key, v.Text)
 				}
 			}
@@ -69,34 +72,39 @@ func reloadCommand(p process, load func() (*settings.Result, error)) *cobra.Comm
 	}
 }
 
-// checkRunningBrokers has brokers check their own configuration: only they know their flags and what their user can read.
+// checkRunningBrokers asks each broker to validate its own configuration, because only the broker
+// knows its flags and the files that its user can read.
 func checkRunningBrokers(p process, brokers []broker.ReadyInfo) error {
 	var errs []error
 	for _, info := range brokers {
 		preview, err := requestReload(p, http.MethodGet, info.AdminSocket)
-		if errs = append(errs, err); err == nil {
-			fmt.Fprintf(p.stdout, "The configuration of the broker at %s is good.\n", info.Listen)
-			printReloadResult(p.stdout, "waits for `felixd reload`", preview)
+		errs = append(errs, err)
+		if err == nil {
+			fmt.Fprintf(p.stdout, "The configuration of the broker at %s is valid.\n", info.Listen)
+			printReloadResult(p.stdout, "will change on `felixd reload`", preview)
 		}
 	}
 	return errors.Join(errs...)
 }
 
+// printReloadResult prints one line per change or note in r. changedLabel describes the changes
+// that need no restart.
 func printReloadResult(w io.Writer, changedLabel string, r broker.ReloadResult) {
 	for _, c := range r.Changed {
 		fmt.Fprintf(w, "%s %s: %s -> %s\n", c.Key, changedLabel, c.From, c.To)
 	}
 	for _, c := range r.PendingRestart {
-		fmt.Fprintf(w, "%s waits for a restart: %s -> %s\n", c.Key, c.From, c.To)
+		fmt.Fprintf(w, "%s requires a restart: %s -> %s\n", c.Key, c.From, c.To)
 	}
 	for _, note := range r.Notes {
 		fmt.Fprintln(w, "note:", note)
 	}
 }
 
-// localBrokers returns the brokers that the felix command would find: the one that its environment names, or all.
+// localBrokers returns the local broker that FELIX_SERVER or FELIX_ADMIN selects, or all local
+// brokers if neither selects one.
 func localBrokers(p process) []broker.ReadyInfo {
-	all, _ := p.findBrokers() // none can be read: none is there
+	all, _ := p.findBrokers() // unreadable context files are treated as no brokers
 	for _, b := range all {
 		if slices.Contains(p.environ, "FELIX_SERVER="+b.Listen) || slices.Contains(p.environ, "FELIX_ADMIN="+b.AdminSocket) {
 			return []broker.ReadyInfo{b}
@@ -105,7 +113,9 @@ func localBrokers(p process) []broker.ReadyInfo {
 	return all
 }
 
-// findAdminSocket returns the admin socket of the broker that is meant. A configuration that is invalid may still name one.
+// findAdminSocket returns the admin socket of the broker that the command line selects. loadErr is
+// the error from loading the configuration. It is returned only if no broker can be identified,
+// because an invalid configuration may still identify one.
 func findAdminSocket(p process, loaded *settings.Result, loadErr error) (string, error) {
 	configured := cmp.Or(loaded.Config.AdminSocket, filepath.Join(loaded.Config.DataDir, "admin.sock"))
 	var sockets []string
@@ -114,10 +124,12 @@ func findAdminSocket(p process, loaded *settings.Result, loadErr error) (string,
 			sockets = append(sockets, b.AdminSocket)
 		}
 	}
-	explicit, matchedByFile := false, loaded.File != "" && len(sockets) == 1
+	explicit := false
+	matchedByFile := loaded.File != "" && len(sockets) == 1
 	for _, v := range loaded.Explicit() {
 		if v.Key == "data" || v.Key == "admin_socket" {
-			// A path in the file may be relative to the broker's directory, or be the very change that waits.
+			// Prefer the broker that uses this file to a path in the file. The path may be relative
+			// to the broker's working directory, or may be a change that has not been applied yet.
 			explicit = explicit || !matchedByFile || strings.HasPrefix(v.Origin, "flag ")
 		}
 	}
@@ -127,24 +139,26 @@ func findAdminSocket(p process, loaded *settings.Result, loadErr error) (string,
 	case len(sockets) == 0:
 		return configured, loadErr
 	case len(sockets) > 1:
-		return "", fmt.Errorf("%d brokers run here; name one with --admin-socket: %s",
+		return "", fmt.Errorf("%d local brokers are running; select one with --admin-socket: %s",
 			len(sockets), strings.Join(sockets, ", "))
 	}
 	return sockets[0], nil
 }
 
-// requestReload sends a request for /v1/reload to an admin socket. A signal ends the wait.
+// requestReload sends a request for /v1/reload to an admin socket. POST reloads the configuration,
+// and GET only previews the result. A stop signal cancels the request.
 func requestReload(p process, method, socket string) (broker.ReloadResult, error) {
 	fail := func(format string, args ...any) (broker.ReloadResult, error) {
 		return broker.ReloadResult{}, runtimeError{fmt.Errorf(format, args...)}
 	}
 	if socket == "" {
-		return fail("the broker has no admin socket for this user; run this as root, or send it SIGHUP and read its log")
+		return fail("this user cannot access the broker's admin socket; " +
+			"run this command as root, or send SIGHUP to the broker and check its log")
 	}
 	conn, err := net.DialTimeout("unix", socket, reloadTimeout)
 	if err != nil {
-		return fail("no broker answers at %s (%w); if one runs, type this as its user or as root, with its "+
-			"--config, --data or --admin-socket", socket, errors.Unwrap(err))
+		return fail("connect to broker at %s: %w; if the broker is running, run this command as its user or "+
+			"as root, with the same --config, --data or --admin-socket", socket, errors.Unwrap(err))
 	}
 	defer conn.Close()
 	client := api.Client{BaseURL: "http://localhost", Timeout: reloadTimeout, Transport: &http.Transport{
@@ -162,10 +176,11 @@ func requestReload(p process, method, socket string) (broker.ReloadResult, error
 	var result broker.ReloadResult
 	_, err = client.Do(ctx, method, "/v1/reload", nil, &result)
 	if rejection, ok := errors.AsType[*api.Error](err); ok {
-		return fail("%s\nthe broker runs as before; mend this, then `felixd reload`", rejection.Message)
+		return fail("%s\nthe broker keeps its current configuration; fix the error, then run `felixd reload`",
+			rejection.Message)
 	}
 	if err != nil {
-		return fail("the broker at %s has not answered (%w); its log says what it has done", socket, err)
+		return fail("no response from broker at %s: %w; check its log for the result", socket, err)
 	}
 	return result, nil
 }

@@ -14,7 +14,7 @@ import (
 	"felix/client"
 )
 
-// startWithConfig starts felixd with a configuration file.
+// startWithConfig starts felixd with a configuration file that has the given content.
 func startWithConfig(t *testing.T, content string, args ...string) *daemon {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "felix.yaml")
@@ -29,7 +29,8 @@ func writeFile(t *testing.T, file, content string) {
 	}
 }
 
-// expectCommand runs another felixd as the user of d, and wants an exit code and parts of the output.
+// expectCommand runs another felixd with the home directory of d. It fails the test unless the exit
+// code is code and the output contains all parts.
 func (d *daemon) expectCommand(args string, code int, parts ...string) {
 	d.t.Helper()
 	cmd := exec.Command(binary, strings.Fields(args)...)
@@ -42,8 +43,8 @@ func (d *daemon) expectCommand(args string, code int, parts ...string) {
 }
 
 func (d *daemon) setting(key string) broker.Setting {
-	_, answer := d.adminRequest("GET", "/v1/settings", "")
-	all := decodeJSON[struct{ Items []broker.Setting }](answer).Items
+	_, response := d.adminRequest("GET", "/v1/settings", "")
+	all := decodeJSON[struct{ Items []broker.Setting }](response).Items
 	return all[slices.IndexFunc(all, func(s broker.Setting) bool { return s.Key == key })]
 }
 
@@ -57,7 +58,7 @@ func TestReload(t *testing.T) {
 	defer d.dial(t.Context()).Close()
 	if c, err := client.Dial(t.Context(), d.Listen, client.WithCAFile(d.CAFile)); err == nil {
 		c.Close()
-		t.Fatal("a second client is let in")
+		t.Fatal("a second client was accepted")
 	}
 	d.expectCommand("reload", exitOK, "Nothing has changed.")
 	if log := d.stderr.String(); strings.Contains(log, "is reloaded") {
@@ -65,9 +66,9 @@ func TestReload(t *testing.T) {
 	}
 
 	writeFile(t, d.ConfigFile, "max_client_connections: 0\ndev_shards: 4\nmax_connections_per_ip: 1")
-	d.expectCommand("config check", exitOK, "max_client_connections waits for `felixd reload`: 1 -> 0")
+	d.expectCommand("config check", exitOK, "max_client_connections will change on `felixd reload`: 1 -> 0")
 	d.expectCommand("reload", exitOK, "max_client_connections changed: 1 -> 0", "log_level changed: error -> info",
-		"dev_shards waits for a restart: 1 -> 4", "flag --max-connections-per-ip wins over the file")
+		"dev_shards requires a restart: 1 -> 4", "flag --max-connections-per-ip overrides it")
 	d.dial(t.Context()).Close()
 	d.waitForLog("the configuration is reloaded")
 	if s := d.setting("dev_shards"); s.Value != "1" || s.Pending != "4" || s.Reloadable || s.Origin != "default" {
@@ -77,10 +78,10 @@ func TestReload(t *testing.T) {
 		t.Errorf("%+v", s)
 	}
 
-	// A change that is taken back waits no more, and other spellings of a value are no change.
+	// A reverted change is no longer pending, and a new spelling of a value is not a change.
 	writeFile(t, d.ConfigFile, "max_client_connections: 0\nmax_frame_bytes: 16777216\nauto_create: yes")
-	if _, answer := d.adminRequest("POST", "/v1/reload", ""); strings.TrimSpace(answer) != `{"changed":[],"pending_restart":[]}` {
-		t.Error(answer)
+	if _, response := d.adminRequest("POST", "/v1/reload", ""); strings.TrimSpace(response) != `{"changed":[],"pending_restart":[]}` {
+		t.Error(response)
 	}
 	if s := d.setting("dev_shards"); s.Pending != "" {
 		t.Errorf("%+v", s)
@@ -91,7 +92,7 @@ func TestReloadOfBrokenFiles(t *testing.T) {
 	d := startWithConfig(t, "memory_budget: 128MiB\nmax_client_connections: 5")
 	const good = "max_client_connections: 6\n"
 	for content, wantError := range map[string]string{
-		"":                     "is empty, and had memory_budget before",
+		"":                     "is empty, but previously set memory_budget",
 		good + "[":             "is not valid YAML",
 		good + "log_levl: 1":   "did you mean log_level?",
 		good + "dev_shards: 0": "dev_shards is",
@@ -105,7 +106,7 @@ func TestReloadOfBrokenFiles(t *testing.T) {
 		writeFile(t, d.ConfigFile, content)
 		d.signal(syscall.SIGHUP)
 		d.signal(syscall.SIGHUP)
-		d.expectCommand("reload --config "+d.ConfigFile, exitFailure, wantError, "runs as before")
+		d.expectCommand("reload --config "+d.ConfigFile, exitFailure, wantError, "keeps its current configuration")
 		d.expectCommand("config check", exitFailure, wantError)
 		if s := d.setting("max_client_connections"); s.Value != "5" {
 			t.Fatalf("%q has changed %+v", content, s)
@@ -120,15 +121,16 @@ func TestReloadOfBrokenFiles(t *testing.T) {
 func TestReloadFindsItsBroker(t *testing.T) {
 	d := startWithConfig(t, "")
 	other := startDaemon(t, []string{"XDG_CONFIG_HOME=" + d.home}, "--segment-bytes", "1MiB")
-	d.expectCommand("reload", exitUsage, "2 brokers run here", d.AdminSocket, other.AdminSocket)
+	d.expectCommand("reload", exitUsage, "2 local brokers are running", d.AdminSocket, other.AdminSocket)
 	d.expectCommand("reload --config "+d.ConfigFile, exitOK, "Nothing has changed.")
 	d.expectCommand("reload --admin-socket "+other.AdminSocket, exitOK, "has no configuration file")
 	d.expectCommand("reload --data "+filepath.Dir(other.AdminSocket), exitOK, "has no configuration file")
-	d.expectCommand("reload --data /nowhere", exitFailure, "no broker answers at /nowhere/admin.sock")
+	d.expectCommand("reload --data /nowhere", exitFailure, "connect to broker at /nowhere/admin.sock")
 	d.expectCommand("reload --log-level warn", exitUsage, "write `log_level: warn`")
 }
 
-// The signals begin before felixd replaces itself for its timer slack, and go on until it serves.
+// felixd survives SIGHUPs that start before it re-executes itself to set the timer slack, and
+// continue until it is ready.
 func TestHangupsDuringStart(t *testing.T) {
 	home := t.TempDir()
 	cmd := exec.Command(binary, "--listen=127.0.0.1:0", "--admin=off", "--segment-bytes=1MiB", "--data", home+"/data")
@@ -145,9 +147,10 @@ func TestHangupsDuringStart(t *testing.T) {
 	}()
 	for began := time.Now(); !strings.Contains(out.String(), "is reloaded"); <-time.After(100 * time.Microsecond) {
 		if len(ended) > 0 || time.Since(began) > testTimeout {
-			t.Fatalf("felixd does not serve: %s", &out)
+			t.Fatalf("felixd did not become ready: %s", &out)
 		}
-		if strings.Contains(out.String(), "FELIX_UNREAD") { // main runs
+		// the signal handlers are installed
+		if strings.Contains(out.String(), "FELIX_UNREAD") {
 			cmd.Process.Signal(syscall.SIGHUP)
 		}
 	}

@@ -1,12 +1,21 @@
-// Package settings reads the configuration of a broker as a program gets it: flags, environment and a file. One table has every
-// setting; the numbers in it are those of felix.AllLimits. Felixd and the broker of felix bench use it; a program that embeds a
-// broker fills in a felix.Config.
+// Package settings builds a broker.Config from flags, environment variables and a YAML file.
 //
-// A flag wins over the environment, the environment over the file, and the file over the default. Every problem is reported at
-// once, each in a sentence with key, value, origin and remedy.
+// A single table defines all settings, and takes the numeric ones from broker.AllLimits. felixd and
+// the broker that felix bench starts use this package. A program that embeds a broker fills in a
+// broker.Config directly instead.
 //
-// # To add a setting
+// Flags override the environment, the environment overrides the file, and the file overrides the
+// defaults. Load reports all errors together, each with the key, value, origin and remedy.
 //
-// A number is a row of felix.AllLimits with a Key and needs nothing here. Anything else is a row of table in settings.go. Then
-// go test ./cmd/internal/settings -update writes docs/settings.md.
+// # Adding a setting
+//
+// For a numeric setting, add a row with a Key to the table in broker/limits.go; this package needs
+// no change. For any other setting, add a row to buildSettings in settings.go. Then regenerate
+// docs/settings.md:
+//
+//	go test ./cmd/internal/settings -update
+//
+// # Threading
+//
+// The table is never modified after initialization, so every function is safe for concurrent use.
 package settings

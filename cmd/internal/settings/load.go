@@ -19,51 +19,56 @@ import (
 	"felix/broker"
 )
 
-// Input is where the values of settings come from.
+// Input holds the sources from which Load reads settings.
 type Input struct {
-	Flags   map[string]string // by key
-	Environ []string          // NAME=value, as os.Environ gives it
-	File    string            // of flat YAML keys; empty means the one named by FELIX_BROKER_CONFIG, or none
-	// InsecureOpen and Rejoin can be said on the command line only, so that nobody inherits them.
+	Flags   map[string]string // values of the flags that were set, by setting key
+	Environ []string          // NAME=value entries, as returned by os.Environ
+	File    string            // path of the YAML file; if empty, FileEnv names the file, if any
+	// InsecureOpen and Rejoin set the broker.Config fields of the same names. They are available
+	// only as flags, so that a broker cannot inherit them by accident from a file or the
+	// environment.
 	InsecureOpen, Rejoin bool
 }
 
-// FileEnv names the configuration file where no flag does.
+// FileEnv is the environment variable that names the configuration file if --config is not set.
 const FileEnv = "FELIX_BROKER_CONFIG"
 
-// OriginDefault is the Origin of a Value that nothing sets.
+// OriginDefault is the Origin of a Value that no flag, environment variable or file sets.
 const OriginDefault = "default"
 
-// Value is a setting as it is in force, with where it came from.
+// A Value is a setting together with its effective value and the origin of that value.
 type Value struct {
 	Setting
-	Text   string // as it was written; the default where nothing was
-	Origin string // OriginDefault, "felix.yaml:3", "environment FELIX_AUTH", "flag --auth"
+	Text string // the value as the user wrote it, or the default
+	// such as "default", "felix.yaml:3", "environment FELIX_AUTH" or "flag --auth"
+	Origin string
 }
 
-// Result is the outcome of Load.
+// A Result is the configuration that Load produced, with the origin of each value.
 type Result struct {
 	Config   broker.Config
-	Values   []Value  // one for each setting, in the order of the table
-	Warnings []string // names in the environment that nothing reads
-	File     string   // the configuration file, absolute; empty for none
+	Values   []Value  // one per setting, in the order of All
+	Warnings []string // messages about FELIX_ environment variables that have no effect
+	File     string   // absolute path of the configuration file, or "" if there is none
 
-	input       Input    // with the file as it was named
-	notes       []string // for felix.Source
-	fileIsBlank bool     // the file had not even a comment
+	input       Input    // for reloading; its File includes a path from FileEnv
+	notes       []string // becomes broker.ConfigSource.Notes
+	fileIsBlank bool     // the file contains only whitespace
 }
 
-// Explicit returns the values that something sets.
+// Explicit returns the values that a flag, an environment variable or the file sets.
 func (s *Result) Explicit() []Value {
 	return slices.DeleteFunc(slices.Clone(s.Values), func(v Value) bool { return v.Origin == OriginDefault })
 }
 
-// Source returns what lets a broker show this configuration, and load it again with the same flags and environment.
+// Source returns the broker.ConfigSource with which a broker reports this configuration, and
+// reloads it with the same flags and environment.
 func (s *Result) Source() broker.ConfigSource {
 	source := broker.ConfigSource{Notes: s.notes, Read: s.input.reload}
 	for _, v := range s.Values {
 		text := cmp.Or(v.Text, "none")
-		if on, err := parseBool(text); v.IsBool && err == nil { // another spelling is no change
+		// normalize, so that a new spelling is not a change
+		if on, err := parseBool(text); v.IsBool && err == nil {
 			text = strconv.FormatBool(on)
 		} else if v.format != nil && v.Origin != OriginDefault {
 			text = v.format(&s.Config)
@@ -74,21 +79,22 @@ func (s *Result) Source() broker.ConfigSource {
 	return source
 }
 
-// reload is felix.Source.Read. It takes a file that has become blank for broken: a full disk leaves one, and so does
-// every program for a moment that writes in place. All quotas would go with it.
+// reload implements broker.ConfigSource.Read. It rejects a blank file if any current setting came
+// from that file. A full disk or an editor that rewrites the file in place can leave it blank, and
+// accepting it would reset all its settings, including quotas.
 func (in Input) reload(current []broker.Setting) (broker.Config, error) {
 	next, err := Load(in)
 	i := slices.IndexFunc(current, func(s broker.Setting) bool { return strings.HasPrefix(s.Origin, in.File+":") })
 	if next.fileIsBlank && i >= 0 {
-		err = fmt.Errorf("%s is empty, and had %s before; write it again, or leave a comment in it to take the defaults",
+		err = fmt.Errorf("%s is empty, but previously set %s; restore it, or add a comment line to use the defaults",
 			in.File, current[i].Key)
 	}
 	next.Config.Source = next.Source()
 	return next.Config, err
 }
 
-// clientEnvNames are names that the command line tools and the clients read. They often stand in the same environment
-// and are no mistake there.
+// clientEnvNames lists the environment variables that the CLI and the clients read. They often
+// share an environment with the broker, so they cause no warning.
 var clientEnvNames = []string{
 	"FELIX_ADMIN", "FELIX_AUTH_TENANT", "FELIX_AUTH_TOKEN", "FELIX_AUTH_TOKEN_FILE", "FELIX_BROKERS", "FELIX_CA_FILE",
 	"FELIX_CLIENT_CERT_FILE", "FELIX_CLIENT_KEY_FILE", "FELIX_CLI_CONFIG", "FELIX_CONTEXT", "FELIX_INITIAL_MTU",
@@ -96,24 +102,29 @@ var clientEnvNames = []string{
 	"FELIX_SERVER", "FELIX_SERVER_NAME", "FELIX_TRANSPORT", "FELIX_UDP_RECV_BUFFER", "FELIX_UDP_SEND_BUFFER",
 }
 
-// ackOnCommitEnv turns acks after the write off and on for other brokers of this protocol. Here they always are.
+// ackOnCommitEnv is the variable with which other FLX1 brokers choose whether to acknowledge a
+// publish only after writing it. felix always does, so an attempt to disable this causes a warning.
 const ackOnCommitEnv = "FELIX_ACK_ON_COMMIT"
 
-// secret is PEM, also in base64, an API key or an invitation. random is what `openssl rand` prints.
+// These patterns detect a secret that was supplied in place of a file path.
 var (
-	secretPattern    = regexp.MustCompile(`-----BEGIN|^LS0tLS1CRUdJT|^fx[kj]_\S{32}`)
+	// secretPattern matches PEM data (plain or base64-encoded), API keys and invitation tokens.
+	secretPattern = regexp.MustCompile(`-----BEGIN|^LS0tLS1CRUdJT|^fx[kj]_\S{32}`)
+	// randomKeyPattern matches the hexadecimal or base64 output of `openssl rand`.
 	randomKeyPattern = regexp.MustCompile(`^([[:alnum:]]{32,}|[[:alnum:]+/]{32,}=+)\s*$`)
 )
 
-// Load puts a configuration together and checks it. The error names every problem: keys that do not exist, values out of
-// bounds, and what Config.Validate finds. Settled is filled in as far as possible in either case.
+// Load builds a configuration from in and validates it. The error joins all failures: unknown keys,
+// invalid values and the errors of Config.Validate. The Result is never nil, and is filled in as
+// far as possible even if there is an error.
 func Load(in Input) (*Result, error) {
 	var errs []error
 	environ := felixVariables(in.Environ)
 	in.File = cmp.Or(in.File, environ[FileEnv])
 	delete(environ, FileEnv)
 	result := &Result{input: in}
-	result.Config.InsecureOpen, result.Config.Cluster.Rejoin = in.InsecureOpen, in.Rejoin
+	result.Config.InsecureOpen = in.InsecureOpen
+	result.Config.Cluster.Rejoin = in.Rejoin
 	fromFile, err := result.readFile(in.File)
 	errs = append(errs, err)
 
@@ -137,12 +148,13 @@ func Load(in Input) (*Result, error) {
 		}
 		if given, ok := fromFile[s.Key]; ok && given.text != value.Text {
 			result.notes = append(result.notes,
-				fmt.Sprintf("%s in %s has no effect: %s wins over the file", s.Key, given.origin, value.Origin))
+				fmt.Sprintf("%s in %s has no effect: %s overrides it", s.Key, given.origin, value.Origin))
 		}
-		if secretPattern.MatchString(value.Text) || strings.HasSuffix(s.Key, "_file") && randomKeyPattern.MatchString(value.Text) {
-			// Every other complaint quotes the value, and goes to logs, other brokers and bundles.
-			errs = append(errs, fmt.Errorf("%s (%s) holds a key or a certificate itself; "+
-				"put that into a file, and give its path", s.Key, value.Origin))
+		isFileSetting := strings.HasSuffix(s.Key, "_file")
+		if secretPattern.MatchString(value.Text) || isFileSetting && randomKeyPattern.MatchString(value.Text) {
+			// Redact the value, because other errors quote it and reach logs, peers and support bundles.
+			errs = append(errs, fmt.Errorf("%s (%s) contains a key or certificate instead of a path; "+
+				"store it in a file and give its path", s.Key, value.Origin))
 			value.Text = "(not shown)"
 		}
 		result.Values = append(result.Values, value)
@@ -158,7 +170,8 @@ func Load(in Input) (*Result, error) {
 	return result, errors.Join(errs...)
 }
 
-// felixVariables picks the variables that are meant for felix. A blank one counts as not set.
+// felixVariables returns the environment variables whose names start with FELIX_. A blank variable
+// is treated as unset.
 func felixVariables(environ []string) map[string]string {
 	picked := map[string]string{}
 	for _, entry := range environ {
@@ -170,7 +183,8 @@ func felixVariables(environ []string) map[string]string {
 	return picked
 }
 
-// unusedEnvWarnings warns of the variables that are left over when every setting has taken its own.
+// unusedEnvWarnings returns sorted warnings about environ, which holds the FELIX_ variables that no
+// setting has used.
 func unusedEnvWarnings(environ map[string]string) []string {
 	var known []string
 	for _, s := range allSettings {
@@ -181,57 +195,66 @@ func unusedEnvWarnings(environ map[string]string) []string {
 		switch {
 		case slices.Contains(clientEnvNames, name):
 		case slices.Contains(known, name):
-			warnings = append(warnings, fmt.Sprintf("environment %s is not used: another name of the same setting is set too", name))
+			warnings = append(warnings, fmt.Sprintf(
+				"environment variable %s is ignored: another variable for the same setting takes precedence", name))
 		case name == ackOnCommitEnv:
 			if on, err := parseBool(environ[name]); err != nil || !on {
-				warnings = append(warnings, fmt.Sprintf("environment %s=%s is not offered: an ack is always given after the write, as the stream's fsync_mode promises; choose periodic or none there for weaker acks", name, environ[name]))
+				warnings = append(warnings, fmt.Sprintf("environment variable %s=%s is not supported: "+
+					"publishes are always acknowledged after the write; "+
+					"for weaker durability, set fsync_mode to periodic or none", name, environ[name]))
 			}
 		default:
-			warnings = append(warnings, fmt.Sprintf("environment %s is read by nothing%s", name, didYouMean(name, append(known, FileEnv))))
+			warnings = append(warnings,
+				"unknown environment variable "+name+didYouMean(name, append(known, FileEnv)))
 		}
 	}
 	slices.Sort(warnings)
 	return warnings
 }
 
-// fileValue is one value of a configuration file and its place.
+// A fileValue is a value from the configuration file. Its origin has the form "file:line".
 type fileValue struct{ text, origin string }
 
-// readFile reads flat YAML: keys of the table with a scalar or a list of scalars each. The values that could
-// be read are returned beside the problems of the others.
+// readFile reads and parses the configuration file, if there is one, and records its path in s. It
+// returns the valid entries even if other entries cause an error.
 func (s *Result) readFile(file string) (map[string]fileValue, error) {
 	if file == "" {
-		s.notes = append(s.notes, "this broker has no configuration file; restart it with --config FILE to give it one")
+		s.notes = append(s.notes, "this broker has no configuration file; restart it with --config FILE to use one")
 		return nil, nil
 	}
-	s.File, _ = filepath.Abs(file) // without a working directory the file cannot be read either
+	s.File, _ = filepath.Abs(file) // if the working directory is missing, ReadFile fails too
 	content, err := os.ReadFile(file)
 	if err != nil {
 		if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
-			err = pathErr.Err // the path is in the sentence
+			err = pathErr.Err // the message already names the path
 		}
-		return nil, fmt.Errorf("the configuration file %q cannot be read: %w; give the path of a file that this user can read", file, err)
+		return nil, fmt.Errorf("read configuration file %q: %w; give the path of a file that this user can read",
+			file, err)
 	}
 	s.fileIsBlank = len(bytes.TrimSpace(content)) == 0
 	return parseSettingsFile(file, content)
 }
 
-// parseSettingsFile parses the content of file.
+// parseSettingsFile parses a YAML mapping from setting keys to scalars or lists of scalars. It
+// returns the valid entries even if other entries cause an error. file is used only in origins and
+// errors.
 func parseSettingsFile(file string, content []byte) (map[string]fileValue, error) {
 	var document yaml.Node
 	documents := yaml.NewDecoder(bytes.NewReader(content))
 	if err := documents.Decode(&document); err != nil && err != io.EOF {
-		return nil, fmt.Errorf("%s is not valid YAML (%s); write one key: value on each line", file, strings.TrimPrefix(err.Error(), "yaml: "))
+		return nil, fmt.Errorf("%s is not valid YAML (%s); write one \"key: value\" per line",
+			file, strings.TrimPrefix(err.Error(), "yaml: "))
 	}
 	if documents.Decode(new(yaml.Node)) != io.EOF {
-		return nil, fmt.Errorf("%s goes on after a line of --- or ..., which ends the settings; remove that line", file)
+		return nil, fmt.Errorf("%s has content after a YAML document separator (--- or ...); remove that line", file)
 	}
 	if len(document.Content) == 0 {
 		return nil, nil // empty, or comments only
 	}
 	root := document.Content[0]
 	if root.Kind != yaml.MappingNode {
-		return nil, fmt.Errorf("%s:%d:%d: this is not a list of settings; write one key: value on each line", file, root.Line, root.Column)
+		return nil, fmt.Errorf("%s:%d:%d: expected a mapping of settings; write one \"key: value\" per line",
+			file, root.Line, root.Column)
 	}
 	var keys []string
 	for _, s := range allSettings {
@@ -245,7 +268,7 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 			errs = append(errs, fmt.Errorf("%s:%d:%d: "+format, append([]any{file, n.Line, n.Column}, args...)...))
 		}
 		if !slices.Contains(keys, key.Value) {
-			reject(key, "there is no setting %q%s", key.Value, didYouMean(key.Value, keys))
+			reject(key, "unknown setting %q%s", key.Value, didYouMean(key.Value, keys))
 			continue
 		}
 		if _, duplicate := values[key.Value]; duplicate {
@@ -254,7 +277,7 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 		}
 		text, ok := scalarText(node)
 		if !ok {
-			reject(node, "%s has no plain value; write %s: value", key.Value, key.Value)
+			reject(node, "%s must be a scalar or a list of scalars; write \"%s: value\"", key.Value, key.Value)
 			continue
 		}
 		values[key.Value] = fileValue{text, file + ":" + strconv.Itoa(node.Line)}
@@ -262,7 +285,8 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 	return values, errors.Join(errs...)
 }
 
-// scalarText returns the text of a scalar, or of a list of them with commas in between.
+// scalarText returns the text of a scalar node, or the comma-separated items of a non-empty list of
+// scalars. ok is false for null and for any other node.
 func scalarText(node *yaml.Node) (text string, ok bool) {
 	switch {
 	case node.Kind == yaml.ScalarNode && node.Tag != "!!null":
@@ -280,7 +304,8 @@ func scalarText(node *yaml.Node) (text string, ok bool) {
 	return "", false
 }
 
-// NearestFlag returns the flag of the setting nearest to a misspelt one, "" when none is near.
+// NearestFlag returns the setting flag that is most similar to a misspelled flag name, or "" if
+// none is similar.
 func NearestFlag(flag string) string {
 	var flags []string
 	for _, s := range allSettings {
@@ -289,7 +314,8 @@ func NearestFlag(flag string) string {
 	return Nearest(flag, flags)
 }
 
-// didYouMean is the end of a sentence that names the candidate nearest to word, or nothing when none is near.
+// didYouMean returns an error message suffix that suggests the candidate most similar to word, or
+// "" if none is similar.
 func didYouMean(word string, candidates []string) string {
 	if best := Nearest(word, candidates); best != "" {
 		return "; did you mean " + best + "?"
@@ -297,7 +323,8 @@ func didYouMean(word string, candidates []string) string {
 	return ""
 }
 
-// Nearest returns the candidate nearest to word, "" when more than a third of it would have to change.
+// Nearest returns the candidate with the smallest edit distance to word, or "" if that distance
+// exceeds a third of the length of word.
 func Nearest(word string, candidates []string) string {
 	best, distance := "", len(word)/3+1
 	for _, candidate := range candidates {
@@ -308,7 +335,7 @@ func Nearest(word string, candidates []string) string {
 	return best
 }
 
-// editDistance is the number of bytes to insert, delete or replace to make b from a.
+// editDistance returns the Levenshtein distance between a and b, in bytes.
 func editDistance(a, b string) int {
 	row := make([]int, len(b)+1)
 	for j := range row {

@@ -12,24 +12,31 @@ import (
 	"felix/broker"
 )
 
-// Setting is one row of the table that felixd's flags, environment, configuration file and documents come from.
+// A Setting describes one configuration option. felixd's flags, environment variables, file keys
+// and documentation are all derived from the table of Settings.
 type Setting struct {
-	Key           string   // in the file; the flag is the key with dashes
-	Env           []string // environment names, the first is the one to use
-	Default       string   // as one would write it, or in words; "none" where there is none
-	AllowedValues string   // of the value, for people
-	Help          string   // one line
-	IsBool        bool     // a switch: its flag needs no value
+	Key           string   // key in the configuration file
+	Env           []string // environment variable names, in order of precedence
+	Default       string   // a literal value, a description such as "one per core", or "none"
+	AllowedValues string   // describes the valid values in help texts
+	Help          string   // one-line description
+	IsBool        bool     // the flag may be used without a value
 
-	applyDefault bool                                      // Default is set where nothing is given: the zero value of the field means another
-	set          func(c *broker.Config, text string) error // an error says what to give instead
-	format       func(c *broker.Config) string             // of a number: its one spelling
+	// applyDefault makes Load set Default explicitly, because the zero value of the Config field has
+	// a different meaning.
+	applyDefault bool
+	// set parses text and stores it in c. Its error describes the valid values.
+	set func(c *broker.Config, text string) error
+	// format returns the value in c in canonical form. It is nil except for numeric settings.
+	format func(c *broker.Config) string
 }
 
-// FlagName is the name of the command line flag.
+// FlagName returns the name of the setting's command-line flag, which is Key with dashes for
+// underscores.
 func (s Setting) FlagName() string { return strings.ReplaceAll(s.Key, "_", "-") }
 
-// DefaultValue is Default where that can be given as a value, and else "".
+// DefaultValue returns Default if it is a valid value of the setting, or "" if it is "none" or a
+// description.
 func (s Setting) DefaultValue() string {
 	if s.Default == "none" || s.set(new(broker.Config), s.Default) != nil {
 		return ""
@@ -37,7 +44,8 @@ func (s Setting) DefaultValue() string {
 	return s.Default
 }
 
-// envOverrides are the environment names that do not follow from the key.
+// envOverrides lists, by setting key, the environment variable names that differ from the usual
+// FELIX_ followed by the upper-case key.
 var envOverrides = map[string][]string{
 	"listen":                      {"FELIX_QUIC_BIND"},
 	"listeners":                   {"FELIX_QUIC_LISTENERS"},
@@ -63,11 +71,13 @@ var envOverrides = map[string][]string{
 	"max_conn_window":             {"FELIX_BROKER_PUB_CONN_RECV_WINDOW"},
 }
 
-// All returns the table, in the order of the documents.
+// All returns a copy of the table of settings, in the order in which they are documented.
 func All() []Setting { return slices.Clone(allSettings) }
 
 var allSettings = buildSettings()
 
+// buildSettings returns the table of settings. Numeric settings come from broker.AllLimits, and are
+// appended at the end unless a call to number places them earlier.
 func buildSettings() []Setting {
 	numbers := map[string]Setting{}
 	var keys []string
@@ -85,123 +95,144 @@ func buildSettings() []Setting {
 		return s
 	}
 	slack := number("timer_slack_us")
-	slack.Default, slack.applyDefault = "200", true
+	slack.Default = "200"
+	slack.applyDefault = true
 	segment := number("segment_bytes")
-	segment.applyDefault = true // a broker without a data directory would take smaller ones
+	// otherwise a broker without a data directory would use smaller segments
+	segment.applyDefault = true
 
 	rows := []Setting{
-		stringSetting("listen", "127.0.0.1:5000", "IP:port", "address of the shared port, UDP and TCP; port 0 takes a free one",
+		stringSetting("listen", "127.0.0.1:5000", "IP:port",
+			"address on which clients connect over UDP and TCP; port 0 selects a free port",
 			func(c *broker.Config) *string { return &c.Listen }),
 		number("listeners"),
 		{Key: "listener_ports", Default: "listen + 1, + 2, ...", AllowedValues: "0 to 65535 each",
-			Help: "own ports of the listening cores, one for each",
+			Help: "dedicated port of each listening core",
 			set:  listSetter(0, 65535, func(c *broker.Config) *[]uint16 { return &c.ListenerPorts })},
 		stringSetting("advertise", "", "host or host:port",
-			"address that clients are told; needed to announce own ports on an unspecified listen address",
+			"address advertised to clients; required to advertise per-core ports if listen is a wildcard address",
 			func(c *broker.Config) *string { return &c.Advertise }),
 		number("core_shards"),
-		{Key: "core_cpus", Default: "every CPU allowed", AllowedValues: "0 to 4095 each", Help: "CPUs for pinned cores, in order",
-			set: listSetter(0, 4095, func(c *broker.Config) *[]int { return &c.CoreCPUs })},
+		{Key: "core_cpus", Default: "all allowed CPUs", AllowedValues: "0 to 4095 each",
+			Help: "CPUs to which the cores are pinned, in order",
+			set:  listSetter(0, 4095, func(c *broker.Config) *[]int { return &c.CoreCPUs })},
 		number("core_spin_us"),
 		slack,
 		boolSetting("flight_recorder", false,
-			"traces all the time, which costs CPU, to keep the 10 s before a stall instead of the 2 s after it",
+			"trace continuously, at some CPU cost, to capture the 10 s before a stall instead of the 2 s after it",
 			func(c *broker.Config, on bool) { c.FlightRecorder = on }),
-		stringSetting("admin", "127.0.0.1:8080", "IP:port, or off", "address of the HTTP listener for health, metrics, pprof and REST",
+		stringSetting("admin", "127.0.0.1:8080", "IP:port, or off",
+			"address of the HTTP listener for health checks, metrics, pprof and the REST API",
 			func(c *broker.Config) *string { return &c.Admin }),
 		stringSetting("admin_socket", "", "path",
-			"unix socket with the same API, for the owner of the process only; without it admin.sock in data",
+			"Unix socket that serves the admin API to the broker's user and root; admin.sock in the data directory if unset",
 			func(c *broker.Config) *string { return &c.AdminSocket }),
 		stringSetting("admin_key_file", "", "file",
-			"holds a key for the admin listener and for clients that may do everything, where nobody reaches the socket",
+			"file with a key that grants all permissions, for deployments where the admin socket is inaccessible",
 			func(c *broker.Config) *string { return &c.AdminKeyFile }),
-		stringSetting("data", "./felix-data", "directory", "node identity, development certificate, catalog and log",
+		stringSetting("data", "./felix-data", "directory",
+			"data directory for the log, the catalog, the node identity and the development certificate",
 			func(c *broker.Config) *string { return &c.DataDir }),
 		number("memory_budget"),
-		enumSetting("log_level", "info", "the lowest level that is logged",
+		enumSetting("log_level", "info", "minimum level of log messages",
 			func(c *broker.Config) *slog.Level { return &c.LogLevel },
-			enumValue[slog.Level]{"debug", slog.LevelDebug}, enumValue[slog.Level]{"info", slog.LevelInfo},
-			enumValue[slog.Level]{"warn", slog.LevelWarn}, enumValue[slog.Level]{"error", slog.LevelError}),
-		stringSetting("join", "", "file", "holds the token of `felix cluster invite`; not looked at once the broker has joined",
+			option("debug", slog.LevelDebug), option("info", slog.LevelInfo),
+			option("warn", slog.LevelWarn), option("error", slog.LevelError)),
+		stringSetting("join", "", "file",
+			"file with a token from `felix cluster invite`; ignored after the broker has joined",
 			func(c *broker.Config) *string { return &c.Cluster.Join }),
 		stringSetting("cluster_peers", "", "host:port, ...",
-			"peer ports of the brokers that form a cluster, this one's too; later where it looks for those that have moved",
+			"peer addresses of the brokers that bootstrap a cluster, including this broker; "+
+				"later used to find brokers whose address has changed",
 			func(c *broker.Config) *string { return &c.Cluster.Peers }),
-		stringSetting("cluster_secret_file", "", "file", "holds the secret that lets the brokers of cluster_peers in",
+		stringSetting("cluster_secret_file", "", "file",
+			"file with the shared secret that authenticates the brokers in cluster_peers",
 			func(c *broker.Config) *string { return &c.Cluster.SecretFile }),
-		boolSetting("must_join", false, "the broker neither runs alone nor founds a cluster; for one that has lost its disk",
+		boolSetting("must_join", false,
+			"never run standalone or bootstrap a cluster; use it for a broker that has lost its disk",
 			func(c *broker.Config, on bool) { c.Cluster.MustJoin = on }),
-		stringSetting("node_name", "", "as a host name", "of this broker in a cluster; without it felix- and eight digits",
+		stringSetting("node_name", "", "host name syntax",
+			"name of this broker in a cluster; felix-RANDOM if unset",
 			func(c *broker.Config) *string { return &c.Cluster.Name }),
-		stringSetting("zone", "", "text", "what can fail as a whole; the copies of a lane are in three where there are three",
+		stringSetting("zone", "", "text",
+			"failure domain of this broker; a lane's replicas are spread over three zones if available",
 			func(c *broker.Config) *string { return &c.Cluster.Zone }),
-		stringSetting("peer_listen", "", "IP:port", "TCP port for other brokers, opened in a cluster only; without it listen + 100",
+		stringSetting("peer_listen", "", "IP:port",
+			"TCP address for other brokers, opened only in a cluster; the listen port + 100 if unset",
 			func(c *broker.Config) *string { return &c.Cluster.Listen }),
 		stringSetting("peer_advertise", "", "host or host:port",
-			"address that other brokers are told; without it that of peer_listen, of advertise, or the host name",
+			"address advertised to other brokers; taken from peer_listen, advertise or the host name if unset",
 			func(c *broker.Config) *string { return &c.Cluster.Advertise }),
-		enumSetting("auth", "tokens, on loopback any until there is an identity",
-			"tokens = API keys, tokens and certificates have the rights that they were given; "+
-				"any = whoever comes may do everything",
+		enumSetting("auth", "tokens, or any on loopback until an identity exists",
+			"tokens = authenticate clients by API key, token or certificate, and enforce their permissions; "+
+				"any = grant every client all permissions",
 			func(c *broker.Config) *broker.AuthMode { return &c.Auth },
-			enumValue[broker.AuthMode]{"tokens", broker.AuthTokens}, enumValue[broker.AuthMode]{"any", broker.AuthAny}),
+			option("tokens", broker.AuthTokens), option("any", broker.AuthAny)),
 		number("session_max_age_seconds"),
 		number("exchange_token_ttl_seconds"),
-		stringSetting("oidc_algorithms", "RS256,ES256", "RS*, PS*, ES*, EdDSA", "what identity providers may sign their tokens with",
+		stringSetting("oidc_algorithms", "RS256,ES256", "RS*, PS*, ES*, EdDSA",
+			"signature algorithms accepted in identity provider tokens",
 			func(c *broker.Config) *string { return &c.OIDCAlgorithms }),
-		boolSetting("oidc_allow_private", false, "lets identity providers have private addresses, which tenants can then probe",
+		boolSetting("oidc_allow_private", false,
+			"allow identity providers at private addresses; tenants can then probe the private network",
 			func(c *broker.Config, on bool) { c.OIDCAllowPrivate = on }),
-		boolSetting("auto_create", true, "first use of a name creates tenant, namespace and stream, at most 1,024 streams; clients may create and delete streams",
+		boolSetting("auto_create", true,
+			"create tenants, namespaces and up to 1,024 streams on first use, and let clients create and delete streams",
 			func(c *broker.Config, on bool) {
-				if c.AutoCreate = broker.Off; on {
+				c.AutoCreate = broker.Off
+				if on {
 					c.AutoCreate = broker.On
 				}
 			}),
-		boolSetting("auto_create_memory", false, "makes streams of first use in memory instead of durable",
+		boolSetting("auto_create_memory", false, "make auto-created streams in-memory instead of durable",
 			func(c *broker.Config, on bool) { c.AutoCreateMemory = on }),
 		number("dev_shards"),
 		enumSetting("fsync_mode", "on_commit",
-			"what a durable record waits for where its stream names nothing: the disk, or the write with a sync later, or the write",
+			"default for durable streams: on_commit = ack after fsync; periodic = ack after the write, fsync later; "+
+				"none = ack after the write",
 			func(c *broker.Config) *broker.FsyncMode { return &c.Log.FsyncMode },
-			enumValue[broker.FsyncMode]{"on_commit", broker.OnCommit}, enumValue[broker.FsyncMode]{"periodic", broker.Periodic},
-			enumValue[broker.FsyncMode]{"none", broker.NoSync}),
+			option("on_commit", broker.OnCommit), option("periodic", broker.Periodic), option("none", broker.NoSync)),
 		number("fsync_interval_ms"),
 		segment,
 		number("retention_seconds"),
 		number("retention_bytes"),
-		enumSetting("storage_backend", "auto", "how groups of records are written; 1 and 0 stand for io_uring and sync",
+		enumSetting("storage_backend", "auto", "I/O backend of the log; 1 is an alias for io_uring, and 0 for sync",
 			func(c *broker.Config) *broker.StorageBackend { return &c.Log.Backend },
-			enumValue[broker.StorageBackend]{"auto", broker.StorageAuto}, enumValue[broker.StorageBackend]{"sync", broker.StorageSync},
-			enumValue[broker.StorageBackend]{"io_uring", broker.StorageURing}, enumValue[broker.StorageBackend]{"1", broker.StorageURing},
-			enumValue[broker.StorageBackend]{"0", broker.StorageSync}),
+			option("auto", broker.StorageAuto), option("sync", broker.StorageSync),
+			option("io_uring", broker.StorageURing), option("1", broker.StorageURing), option("0", broker.StorageSync)),
 		{Key: "accept_lost_lane", Default: "none", AllowedValues: "lane:log, ...",
-			Help: "names lanes that are lost, as the refused start has printed them, and goes on without their records; good for one loss each",
+			Help: "start without the records of these lost lanes; copy the value from the startup error, " +
+				"which is valid for that loss only",
 			set: func(c *broker.Config, value string) error {
 				if !lostLanesPattern.MatchString(value) {
-					return errors.New("give what the refused start has printed, such as 0:9f86d081884c7d65")
+					return errors.New("give the value from the startup error, such as 0:9f86d081884c7d65")
 				}
 				c.Log.AcceptLostLane = value
 				return nil
 			}},
-		stringSetting("tls_cert", "", "PEM file", "certificate chain; without it a development certificate is made and kept in data",
+		stringSetting("tls_cert", "", "PEM file",
+			"server certificate chain; if unset, a development certificate is generated in the data directory",
 			func(c *broker.Config) *string { return &c.TLSCert }),
-		stringSetting("tls_key", "", "PEM file", "key of tls_cert", func(c *broker.Config) *string { return &c.TLSKey }),
+		stringSetting("tls_key", "", "PEM file", "private key for tls_cert",
+			func(c *broker.Config) *string { return &c.TLSKey }),
 		stringSetting("tls_client_ca", "", "PEM file",
-			"who signs the certificates of clients; one that shows such a certificate needs no token",
+			"CAs that sign client certificates; a client with such a certificate needs no token",
 			func(c *broker.Config) *string { return &c.TLSClientCA }),
-		stringSetting("tls_cert_export", "", "file", "where to write the development certificate for clients",
+		stringSetting("tls_cert_export", "", "file", "path to which the development certificate is written for clients",
 			func(c *broker.Config) *string { return &c.TLSCertExport }),
-		boolSetting("tls_require_alpn", false, "refuses clients that offer no ALPN",
+		boolSetting("tls_require_alpn", false, "reject clients that do not offer ALPN",
 			func(c *broker.Config, on bool) { c.RequireALPN = on }),
-		enumSetting("sub_queue_policy", "drop_new", "rule for a full subscriber queue of in-memory streams that name none",
+		enumSetting("sub_queue_policy", "drop_new", "default policy of in-memory streams for a full subscriber queue",
 			func(c *broker.Config) *broker.OverflowPolicy { return &c.SubQueuePolicy },
-			enumValue[broker.OverflowPolicy]{"drop_new", broker.DropNew}, enumValue[broker.OverflowPolicy]{"drop_old", broker.DropOld}, enumValue[broker.OverflowPolicy]{"block", broker.Block}),
+			option("drop_new", broker.DropNew), option("drop_old", broker.DropOld), option("block", broker.Block)),
 		boolSetting("pub_ingress_wait", true,
-			"publishes without ack wait for a slot, for bytes and for quota; false drops them at once, counted by tenant and stream",
+			"make publishes that request no ack wait for a slot, memory and quota; "+
+				"if false, drop them immediately and count the drops by tenant and stream",
 			func(c *broker.Config, on bool) { c.Limits.ShedUnacked = !on }),
 		{Key: "tenant_publish_quotas", Default: "none", AllowedValues: "tenant=bytes/records, ...",
-			Help: "quotas of single tenants in place of the two for each; what PUT /v1/tenants/T/quota has set goes before them",
-			set:  setQuotas},
+			Help: "per-second quotas that override the default quota for individual tenants; " +
+				"a quota set with PUT /v1/tenants/T/quota takes precedence",
+			set: setQuotas},
 	}
 	for _, key := range keys {
 		if _, left := numbers[key]; left {
@@ -210,16 +241,20 @@ func buildSettings() []Setting {
 	}
 	for i := range rows {
 		s := &rows[i]
-		if s.Env = envOverrides[s.Key]; s.Env == nil {
+		s.Env = envOverrides[s.Key]
+		if s.Env == nil {
 			s.Env = []string{"FELIX_" + strings.ToUpper(s.Key)}
 		}
 	}
 	return rows
 }
 
+// lostLanesPattern matches the value of accept_lost_lane: comma-separated pairs of a lane number
+// and a hexadecimal log ID.
 var lostLanesPattern = regexp.MustCompile(`^([0-9]+:[0-9a-f]{16}(, *|$))+$`)
 
-// stringSetting is any string. Off stands for the empty one, which environment variables cannot say.
+// stringSetting returns a Setting that stores any string in field. For the admin setting, "off"
+// means the empty string, because an empty environment variable counts as unset.
 func stringSetting(key, defaultValue, allowed, help string, field func(*broker.Config) *string) Setting {
 	s := Setting{Key: key, Default: defaultValue, AllowedValues: allowed, Help: help, applyDefault: defaultValue != ""}
 	if defaultValue == "" {
@@ -235,17 +270,18 @@ func stringSetting(key, defaultValue, allowed, help string, field func(*broker.C
 	return s
 }
 
-// listSetter reads comma-separated numbers from low to high, each at most once.
+// listSetter returns a set function that parses comma-separated numbers from low to high inclusive.
+// Only 0 may appear more than once.
 func listSetter[T int | uint16](low, high int, field func(*broker.Config) *[]T) func(*broker.Config, string) error {
 	return func(c *broker.Config, value string) error {
 		var numbers []T
 		for word := range strings.SplitSeq(value, ",") {
 			n, err := strconv.Atoi(strings.TrimSpace(word))
 			if err != nil || n < low || n > high {
-				return fmt.Errorf("give numbers from %d to %d with commas between them", low, high)
+				return fmt.Errorf("give comma-separated numbers from %d to %d", low, high)
 			}
 			if n != 0 && slices.Contains(numbers, T(n)) {
-				return fmt.Errorf("%d is there twice; give each number once", n)
+				return fmt.Errorf("%d is listed twice; give each number once", n)
 			}
 			numbers = append(numbers, T(n))
 		}
@@ -254,7 +290,8 @@ func listSetter[T int | uint16](low, high int, field func(*broker.Config) *[]T) 
 	}
 }
 
-// boolSetting is true or false, in the spellings of YAML and of environment files.
+// boolSetting returns a Setting that accepts true/false, 1/0, yes/no or on/off, and passes the
+// result to apply.
 func boolSetting(key string, defaultValue bool, help string, apply func(c *broker.Config, on bool)) Setting {
 	return Setting{Key: key, Default: strconv.FormatBool(defaultValue), AllowedValues: "true, false", Help: help, IsBool: true,
 		set: func(c *broker.Config, value string) error {
@@ -276,21 +313,26 @@ func parseBool(value string) (bool, error) {
 	return false, errors.New("give true or false")
 }
 
-// enumValue is a text that stands for a value.
+// An enumValue pairs the name of an option with the value that it selects.
 type enumValue[T any] struct {
 	text  string
 	value T
 }
 
-// enumSetting is one of a few words.
-func enumSetting[T any](key, defaultValue, help string, field func(*broker.Config) *T, words ...enumValue[T]) Setting {
+func option[T any](text string, value T) enumValue[T] { return enumValue[T]{text, value} }
+
+// enumSetting returns a Setting that accepts one of the given options and stores its value in
+// field.
+func enumSetting[T any](
+	key, defaultValue, help string, field func(*broker.Config) *T, options ...enumValue[T],
+) Setting {
 	var texts []string
-	for _, w := range words {
+	for _, w := range options {
 		texts = append(texts, w.text)
 	}
 	return Setting{Key: key, Default: defaultValue, AllowedValues: strings.Join(texts, ", "), Help: help,
 		set: func(c *broker.Config, value string) error {
-			for _, w := range words {
+			for _, w := range options {
 				if w.text == value {
 					*field(c) = w.value
 					return nil
@@ -300,7 +342,8 @@ func enumSetting[T any](key, defaultValue, help string, field func(*broker.Confi
 		}}
 }
 
-// setQuotas reads a comma-separated list of tenant=bytes/records, per second.
+// setQuotas parses a comma-separated list of tenant=bytes/records quotas, each per second, and
+// replaces the per-tenant quotas in c.
 func setQuotas(c *broker.Config, value string) error {
 	c.Quotas.Tenants = nil
 	if value == "" {
@@ -313,11 +356,11 @@ func setQuotas(c *broker.Config, value string) error {
 		n, err := broker.ParseSize(size)
 		m, err2 := strconv.ParseInt(records, 10, 64)
 		if !ok || tenant == "" || err != nil || err2 != nil {
-			return fmt.Errorf("%q is not a quota; give tenant=bytes/records for each tenant with commas between them, "+
-				"for example orders=10MiB/5000,audit=0/100, where 0 bounds nothing", word)
+			return fmt.Errorf("invalid quota %q; give comma-separated tenant=bytes/records entries, "+
+				"for example orders=10MiB/5000,audit=0/100, where 0 means unlimited", word)
 		}
 		if _, duplicate := list[tenant]; duplicate {
-			return fmt.Errorf("tenant %s is there twice; give one quota for each", tenant)
+			return fmt.Errorf("tenant %s is listed twice; give one quota per tenant", tenant)
 		}
 		list[tenant] = broker.Quota{BytesPerSec: n, MsgsPerSec: m}
 	}

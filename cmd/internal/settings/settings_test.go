@@ -16,12 +16,12 @@ import (
 	"felix/broker"
 )
 
-// load is Load without a file.
+// load calls Load without a configuration file.
 func load(environ []string, flags map[string]string) (*Result, error) {
 	return Load(Input{Environ: environ, Flags: flags})
 }
 
-// findValue returns the setting key of s.
+// findValue returns the Value in s with the given key.
 func findValue(t *testing.T, s *Result, key string) Value {
 	t.Helper()
 	for _, v := range s.Values {
@@ -82,7 +82,8 @@ func TestSettingsPrecedence(t *testing.T) {
 	}
 }
 
-// TestSettingsNames checks what no reader of the table can see: names are unique and follow the rule.
+// Keys, flags and environment variable names are unique, and the established variable names still
+// work.
 func TestSettingsNames(t *testing.T) {
 	seen := map[string]bool{}
 	for _, s := range allSettings {
@@ -119,7 +120,7 @@ func TestSettingsNames(t *testing.T) {
 	}
 }
 
-// TestSettingsTakeEffect sets each setting to a value that is not its default and looks at the field.
+// Each setting, given a non-default value, changes its Config field.
 func TestSettingsTakeEffect(t *testing.T) {
 	tests := map[string]struct {
 		text string
@@ -242,7 +243,8 @@ func TestSettingsTakeEffect(t *testing.T) {
 	}
 }
 
-// isCrossSettingError reports whether err is about settings that need others beside them.
+// isCrossSettingError reports whether err is about a dependency between settings rather than an
+// invalid value.
 func isCrossSettingError(err error) bool {
 	text := err.Error()
 	return strings.Contains(text, "no core is pinned") || strings.Contains(text, "is not set") || strings.Contains(text, "exceeds")
@@ -256,12 +258,12 @@ func TestInvalidValuesAreRejected(t *testing.T) {
 		}
 		_, err := load([]string{s.Env[0] + "=no such value!"}, nil)
 		if err == nil {
-			t.Errorf("%s: a value without sense is accepted", s.Key)
+			t.Errorf("%s: an invalid value was accepted", s.Key)
 			continue
 		}
 		if text := err.Error(); !strings.Contains(text, s.Key) || !strings.Contains(text, "no such value!") ||
 			!strings.Contains(text, "give") && !strings.Contains(text, "choose from") {
-			t.Errorf("%s: the refusal %q lacks key, value or remedy", s.Key, text)
+			t.Errorf("%s: error %q is missing the key, value or remedy", s.Key, text)
 		}
 	}
 	tests := []struct {
@@ -274,7 +276,7 @@ func TestInvalidValuesAreRejected(t *testing.T) {
 		{"memory_budget", "1 KiB", []string{"give 128 MiB to"}},
 		{"memory_budget", "12 QiB", []string{"give 128 MiB to"}},
 		{"publish_window", "-1", []string{"1 to 65536, 0 = off"}},
-		{"listener_ports", "1,1", []string{"1 is there twice"}},
+		{"listener_ports", "1,1", []string{"1 is listed twice"}},
 		{"listener_ports", "70000", []string{"0 to 65535"}},
 		{"sub_queue_policy", "catch_up", []string{"give drop_new or drop_old or block"}},
 		{"auto_create", "maybe", []string{"give true or false"}},
@@ -290,7 +292,7 @@ func TestInvalidValuesAreRejected(t *testing.T) {
 	}
 }
 
-// TestLoadReportsAllErrors wants every problem in one error, from every source.
+// A single error reports the failures from all sources.
 func TestLoadReportsAllErrors(t *testing.T) {
 	file := writeFile(t, "dev_shards: 0\nlissten: x\ntls_cert: a.pem\n")
 	_, err := Load(Input{
@@ -300,7 +302,7 @@ func TestLoadReportsAllErrors(t *testing.T) {
 		t.Fatal("accepted")
 	}
 	for _, want := range []string{
-		file + `:2:1: there is no setting "lissten"; did you mean listen?`,
+		file + `:2:1: unknown setting "lissten"; did you mean listen?`,
 		`dev_shards is "0" (` + file + `:1)`,
 		`core_shards is "many" (environment FELIX_CORE_SHARDS)`,
 		"auth is any, and other machines can reach 0.0.0.0:5000",
@@ -319,13 +321,13 @@ func TestSettingsFile(t *testing.T) {
 	}{
 		{"empty", "", ""},
 		{"comments", "# nothing\n", ""},
-		{"null", "listen:\n", "1:8: listen has no plain value"},
-		{"nested", "listen:\n  host: x\n", "2:3: listen has no plain value"},
-		{"list of lists", "core_cpus: [[1]]\n", "core_cpus has no plain value"},
+		{"null", "listen:\n", "1:8: listen must be a scalar"},
+		{"nested", "listen:\n  host: x\n", "2:3: listen must be a scalar"},
+		{"list of lists", "core_cpus: [[1]]\n", "core_cpus must be a scalar"},
 		{"twice", "dev_shards: 1\ndev_shards: 2\n", "2:1: dev_shards is set twice"},
-		{"a list", "- listen\n", "1:1: this is not a list of settings"},
+		{"a list", "- listen\n", "1:1: expected a mapping of settings"},
 		{"no yaml", "listen: [\n", "is not valid YAML (line"},
-		{"a misspelt key far from all", "zzz: 1\n", `1:1: there is no setting "zzz"`},
+		{"a misspelt key far from all", "zzz: 1\n", `1:1: unknown setting "zzz"`},
 	}
 	for _, test := range tests {
 		_, err := parseSettingsFile("felix.yaml", []byte(test.content))
@@ -336,8 +338,9 @@ func TestSettingsFile(t *testing.T) {
 			t.Errorf("%s: %v, want %q in it", test.name, err, test.want)
 		}
 	}
-	if _, err := Load(Input{File: "/no/such/felix.yaml"}); err == nil || !strings.Contains(err.Error(), `"/no/such/felix.yaml" cannot be read: no such file`) {
-		t.Errorf("a file that is not there: %v", err)
+	_, err := Load(Input{File: "/no/such/felix.yaml"})
+	if err == nil || !strings.Contains(err.Error(), `read configuration file "/no/such/felix.yaml": no such file`) {
+		t.Errorf("missing file: %v", err)
 	}
 }
 
@@ -371,8 +374,8 @@ func TestSettingsWarnings(t *testing.T) {
 		t.Fatal(err)
 	}
 	want := []string{
-		"environment FELIX_QUIK_BIND is read by nothing; did you mean FELIX_QUIC_BIND?",
-		"environment FELIX_SUB_QUEUE_CAPACITY is not used: another name of the same setting is set too",
+		"environment variable FELIX_SUB_QUEUE_CAPACITY is ignored: another variable for the same setting takes precedence",
+		"unknown environment variable FELIX_QUIK_BIND; did you mean FELIX_QUIC_BIND?",
 	}
 	if !slices.Equal(result.Warnings, want) {
 		t.Errorf("warnings %q, want %q", result.Warnings, want)
@@ -400,34 +403,36 @@ func TestDisablingAckOnCommitWarns(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := len(result.Warnings) == 1 && strings.Contains(result.Warnings[0], "is not offered"); got != warned || !warned && len(result.Warnings) > 0 {
+		if got := len(result.Warnings) == 1 && strings.Contains(result.Warnings[0], "is not supported"); got != warned || !warned && len(result.Warnings) > 0 {
 			t.Errorf("%s: %q", value, result.Warnings)
 		}
 	}
 }
 
-var update = flag.Bool("update", false, "write docs/settings.md anew")
+var update = flag.Bool("update", false, "regenerate docs/settings.md")
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// TestSettingsDocumentIsCurrent holds docs/settings.md against the table.
+// docs/settings.md matches the table of settings.
 func TestSettingsDocumentIsCurrent(t *testing.T) {
 	var b strings.Builder
 	b.WriteString(`# Settings
 
-Felixd needs none of these. A flag wins over the environment, the environment over the file (` + "`--config`" + `, flat YAML keys).
-The flag is the key with dashes: ` + "`--max-frame-bytes`" + `. An unknown key is an error, an unread ` + "`FELIX_`" + ` variable a warning.
-` + "`felixd config show --effective`" + ` prints every value and where it came from, ` + "`felixd config check`" + ` every problem;
-` + "`felixd config example`" + ` is a file to start from.
-What happens at a limit: [limits.md](limits.md).
+All settings are optional. Flags override environment variables, which override the configuration file
+(` + "`--config`" + `, flat YAML keys). A flag is the key with dashes, such as ` + "`--max-frame-bytes`" + `. An unknown key is an error,
+and an unknown ` + "`FELIX_`" + ` variable causes a warning. [limits.md](limits.md) describes the behaviour at each limit.
 
-` + "`felixd reload`, SIGHUP and `POST /v1/reload`" + ` read the file again, and the certificates and keys that it
-names. Each broker reads its own. A change is in force at once where the table says reload; any other waits for a
-restart, and is the problem config-not-applied until then. If a file is broken, or has become empty, nothing changes.
-A lower limit ends nothing that exists, and subscriptions keep their queues. A shorter retention deletes records.
-Without flags ` + "`felixd config check`" + ` asks the running broker what a reload would do.
+    felixd config show --effective    print every value and its origin
+    felixd config check               validate the configuration
+    felixd config example             print a sample file
 
-| key | environment | default | bounds | changes by | what it is |
+` + "`felixd reload`, SIGHUP and `POST /v1/reload`" + ` make a broker reread its configuration file, certificates and keys.
+Each broker is reloaded separately. Settings marked "reload" take effect immediately. The others require a restart, and the
+broker reports the problem config-not-applied until then. If a file is invalid or has become empty, nothing changes.
+Lowering a limit does not close existing connections or subscriptions, and subscriptions keep their queue sizes. Shortening
+retention deletes records. Without flags, ` + "`felixd config check`" + ` asks the running broker to preview a reload.
+
+| key | environment | default | allowed values | applied by | description |
 |---|---|---|---|---|---|
 `)
 	for _, s := range allSettings {
@@ -445,7 +450,7 @@ Without flags ` + "`felixd config check`" + ` asks the running broker what a rel
 		}
 	}
 	if have, err := os.ReadFile(file); err != nil || string(have) != b.String() {
-		t.Errorf("docs/settings.md is not what the code says; go test ./cmd/internal/settings -update writes it (%v)", err)
+		t.Errorf("docs/settings.md is out of date; run go test ./cmd/internal/settings -update (%v)", err)
 	}
 }
 

@@ -142,7 +142,7 @@ func (b *box) start(program, args string) {
 	cmd.Env, cmd.Stderr = b.env, &log
 	check(b.t, cmd.Start())
 	b.t.Cleanup(func() {
-		if cmd.Wait(); b.t.Failed() || strings.Contains(log.String(), "is read by nothing") {
+		if cmd.Wait(); b.t.Failed() || strings.Contains(log.String(), "unknown environment variable") {
 			b.t.Error(&log)
 		}
 	})

@@ -11,8 +11,8 @@ import (
 	"felix/client"
 )
 
-// Adds, conditional puts and commits of one client go on while the broker is killed again and again: none fails, and
-// each counts once.
+// A client performs adds, conditional puts and commits while the broker is killed repeatedly. No
+// write fails, and each is applied exactly once.
 func TestWritesApplyExactlyOnceAcrossKills(t *testing.T) {
 	t.Parallel()
 	args := []string{"--core-shards", "1", "--dev-shards", "1"}
@@ -39,7 +39,7 @@ func TestWritesApplyExactlyOnceAcrossKills(t *testing.T) {
 				}
 				now, ok, err := k.PutIf(ctx, key, fmt.Append(nil, i), 0, version)
 				if err != nil || !ok {
-					t.Errorf("put %d of writer %d: refused=%v, %v", i, n, !ok, err)
+					t.Errorf("put %d of writer %d: rejected=%v, %v", i, n, !ok, err)
 					return
 				}
 				version = now
@@ -60,10 +60,11 @@ func TestWritesApplyExactlyOnceAcrossKills(t *testing.T) {
 			select {
 			case <-steps:
 			case <-ctx.Done():
-				t.Fatal("the writers do not go on")
+				t.Fatal("the writers made no progress")
 			}
 		}
-		d.signal(syscall.SIGKILL) // the others are anywhere between two answers
+		// the other writers are at arbitrary points of their requests
+		d.signal(syscall.SIGKILL)
 		d.waitExit()
 		d = startDaemon(t, nil, args...)
 	}

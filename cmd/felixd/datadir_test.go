@@ -22,7 +22,7 @@ import (
 	"felix/client"
 )
 
-// smallLog are arguments that make logs of many segments quickly.
+// smallLog holds flags that make a log reach several segments quickly.
 var smallLog = []string{"--segment-bytes", "1 MiB", "--core-shards", "1"}
 
 // makeLog makes a data directory with records in several segments.
@@ -42,8 +42,9 @@ func makeLog(t *testing.T, records int) (data string) {
 	return data
 }
 
-// listFiles names every file of a directory with its size, and the checksum of its content where a start has nothing to write: it
-// may prove the end of a log that is well before it finds what is wrong with another.
+// listFiles returns the path, size and checksum of every file below dir. It ignores the content of
+// the last segments, because a failing start may write to the tail of a healthy log before it
+// detects a fault elsewhere.
 func listFiles(t *testing.T, dir string) string {
 	t.Helper()
 	var list strings.Builder
@@ -64,7 +65,7 @@ func listFiles(t *testing.T, dir string) string {
 	return list.String()
 }
 
-// TestStartOnCorruptDataDirectory starts felixd on data directories that something was done to.
+// The test starts felixd on data directories that are corrupt or modified in various ways.
 func TestStartOnCorruptDataDirectory(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts felixd on many directories")
@@ -101,7 +102,7 @@ func TestStartOnCorruptDataDirectory(t *testing.T) {
 	tests := []struct {
 		name string
 		do   func(data string)
-		file string   // named in the sentence, below data
+		file string   // path that the error must name, relative to data
 		want []string // reason and remedy
 	}{
 		{"a newer format of a segment", func(data string) {
@@ -116,11 +117,11 @@ func TestStartOnCorruptDataDirectory(t *testing.T) {
 			"start the version of felix that wrote it"}},
 		{"a newer catalog", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func(c []byte) []byte {
-				line := []byte(`{"revision":99,"op":"fold_stream"}`)
+				line := []byte(`{"revision":99,"op":"future_op"}`)
 				return fmt.Appendf(c, "%08x %s\n", crc32.Checksum(line, crc32.MakeTable(crc32.Castagnoli)), line)
 			})
-		}, "meta/catalog.journal", []string{"fold_stream", "restore the journal from a backup, or start the version that wrote it"}},
-		{"a damaged catalog", func(data string) {
+		}, "meta/catalog.journal", []string{"future_op", "restore the journal from a backup, or start the version that wrote it"}},
+		{"a corrupt catalog", func(data string) {
 			change(filepath.Join(data, "meta", "catalog.journal"), func(c []byte) []byte { c[40] ^= 1; return c })
 		}, "meta/catalog.journal", []string{"corrupt in line 2", "restore it from a backup"}},
 		{"a catalog without a header", func(data string) {
@@ -154,7 +155,7 @@ func TestStartOnCorruptDataDirectory(t *testing.T) {
 				t.Fatal(err)
 			}
 		}, "lanes/lane-1", []string{"lane 1 in ", "is not in the catalog", "move it elsewhere"}},
-		{"a damaged identity", func(data string) {
+		{"a corrupt identity", func(data string) {
 			change(filepath.Join(data, "meta", "node-id"), func([]byte) []byte { return []byte("x\n") })
 		}, "meta/node-id", []string{"checksum", "restore it"}},
 	}
@@ -178,7 +179,7 @@ func TestStartOnCorruptDataDirectory(t *testing.T) {
 		})
 	}
 
-	// These start, and say what they found.
+	// In the remaining cases, the broker starts and logs its findings.
 	t.Run("foreign files", func(t *testing.T) {
 		data := filepath.Join(t.TempDir(), "data")
 		if err := os.CopyFS(data, os.DirFS(good)); err != nil {
@@ -225,7 +226,7 @@ func TestStartOnCorruptDataDirectory(t *testing.T) {
 					t.Errorf("record %d: %v", at, err)
 				}
 			case !bytes.Equal(page.Records[0].Data, record("orders", at)):
-				t.Errorf("record %d is another", at)
+				t.Errorf("record %d has the wrong content", at)
 			}
 		}
 		if lost < 3 || lost > 15 {
@@ -239,8 +240,8 @@ func TestStartOnCorruptDataDirectory(t *testing.T) {
 	})
 }
 
-// startFiller starts felixd on a directory with records and returns a client of it, and its log, of which what is written last may come
-// late.
+// startFiller starts felixd on a data directory that has records. It returns a filler, and a
+// function that returns the log so far. The most recent lines may appear with a delay.
 func startFiller(t *testing.T, data string, records client.Offset) (*filler, func() string) {
 	t.Helper()
 	d := startDaemon(t, nil, append(smallLog[:len(smallLog):len(smallLog)], "--data", data)...)
@@ -249,13 +250,13 @@ func startFiller(t *testing.T, data string, records client.Offset) (*filler, fun
 	return &filler{t: t, ctx: ctx, c: d.dial(ctx), next: map[string]client.Offset{"orders": records}}, d.stderr.String
 }
 
-// A join is killed fifty times, each a little later. The same command then finishes it, and the
-// cluster has one more node.
+// A joining broker is killed 50 times, each time a little later. The same command then completes
+// the join, and the cluster has exactly one new node.
 func TestInterruptedJoinCanBeResumed(t *testing.T) {
 	first, dir := startDaemon(t, nil, "--segment-bytes", "1 MiB"), t.TempDir()
 	var invitation struct{ Token string }
-	_, answer := first.adminRequest("POST", "/v1/cluster/invitations", `{"auto":true}`)
-	err := json.Unmarshal([]byte(answer), &invitation)
+	_, response := first.adminRequest("POST", "/v1/cluster/invitations", `{"auto":true}`)
+	err := json.Unmarshal([]byte(response), &invitation)
 	if err = errors.Join(err, os.WriteFile(dir+"/token", []byte(invitation.Token), 0o600)); err != nil {
 		t.Fatal(err)
 	}
@@ -265,16 +266,16 @@ func TestInterruptedJoinCanBeResumed(t *testing.T) {
 		cmd := exec.CommandContext(ctx, binary, append(args, "--listen", "127.0.0.1:0", "--admin", "off")...)
 		cmd.Env = testEnviron(dir)
 		if out, _ := cmd.CombinedOutput(); cmd.ProcessState.ExitCode() >= 0 {
-			t.Fatalf("start %d has ended by itself: %s", i, out)
+			t.Fatalf("start %d exited before it was killed: %s", i, out)
 		}
 		cancel()
 	}
 	joined := startDaemon(t, nil, args...)
 	var r broker.ClusterReport
 	for end := time.Now().Add(testTimeout); !r.Stable || len(r.Nodes) != 2; <-time.After(10 * time.Millisecond) {
-		if _, answer = joined.adminRequest("GET", "/v1/cluster", ""); json.Unmarshal([]byte(answer), &r) != nil ||
-			time.Now().After(end) {
-			t.Fatal(answer, joined.stderr.String())
+		_, response = joined.adminRequest("GET", "/v1/cluster", "")
+		if json.Unmarshal([]byte(response), &r) != nil || time.Now().After(end) {
+			t.Fatal(response, joined.stderr.String())
 		}
 	}
 }

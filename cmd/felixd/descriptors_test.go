@@ -18,12 +18,13 @@ import (
 	"felix/client"
 )
 
-// writeFileLimitWrapper writes a program that is felixd with at most n descriptors. The runtime raises a soft limit, so it is the hard one.
+// writeFileLimitWrapper writes a script that runs felixd with at most n file descriptors, and
+// returns its path. It sets the hard limit, because the Go runtime raises the soft limit.
 func writeFileLimitWrapper(t *testing.T, n int) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "felixd-limited")
 	script := fmt.Sprintf("#!/bin/sh\nulimit -n %d && exec '%s' \"$@\"\n", n, binary)
-	syscall.ForkLock.RLock() // a program that starts meanwhile would hold the file open, and it could not be run
+	syscall.ForkLock.RLock() // a concurrent fork would inherit the open file and cause ETXTBSY
 	err := os.WriteFile(file, []byte(script), 0o700)
 	syscall.ForkLock.RUnlock()
 	if err != nil {
@@ -32,14 +33,15 @@ func writeFileLimitWrapper(t *testing.T, n int) string {
 	return file
 }
 
-// cpuTicks is what a process has used so far, in ticks of a hundredth of a second.
+// cpuTicks returns the CPU time that a process has used, in units of 10 ms.
 func cpuTicks(t *testing.T, pid int) (ticks int) {
 	t.Helper()
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {
 		t.Fatal(err)
 	}
-	fields := strings.Fields(string(text[strings.LastIndexByte(string(text), ')')+2:])) // behind the name, from the state on
+	// the fields after the command name
+	fields := strings.Fields(string(text[strings.LastIndexByte(string(text), ')')+2:]))
 	for _, field := range fields[11:13] {
 		n, err := strconv.Atoi(field)
 		if err != nil {
@@ -50,8 +52,8 @@ func cpuTicks(t *testing.T, pid int) (ticks int) {
 	return ticks
 }
 
-// With few descriptors a broker of many streams starts, serves all of them, starts again, and does not burn a processor when peers take
-// every descriptor that is left.
+// With a low descriptor limit, a broker serves many streams and restarts. It does not spin when
+// clients exhaust the remaining descriptors.
 func TestFewDescriptors(t *testing.T) {
 	if testing.Short() {
 		t.Skip("makes 1,000 streams")
@@ -104,7 +106,8 @@ func TestFewDescriptors(t *testing.T) {
 	}
 }
 
-// exhaustDescriptors opens more TCP connections to the admin listener than the broker has descriptors for.
+// exhaustDescriptors opens more TCP connections to the admin listener than the broker has
+// descriptors, and checks that the broker keeps serving without spinning.
 func exhaustDescriptors(ctx context.Context, t *testing.T, d *daemon, descriptors int) {
 	t.Helper()
 	for range descriptors + 50 {
@@ -129,7 +132,7 @@ func exhaustDescriptors(ctx context.Context, t *testing.T, d *daemon, descriptor
 	}
 }
 
-// With too few it says so and ends.
+// With too few descriptors, felixd reports the cause and exits.
 func TestTooFewDescriptors(t *testing.T) {
 	t.Parallel()
 	for n := 8; n <= 24; n += 4 {
@@ -154,7 +157,7 @@ func TestTooFewDescriptors(t *testing.T) {
 					t.Errorf("with %d descriptors: %v: %s", n, err, out.String())
 				}
 			case <-tick.C:
-				if _, err := os.Stat(ready); err == nil { // it can live with so few
+				if _, err := os.Stat(ready); err == nil { // the limit is sufficient
 					waiting = false
 					cmd.Process.Signal(syscall.SIGTERM)
 					if err := <-ended; err != nil {
