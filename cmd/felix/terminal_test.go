@@ -10,14 +10,12 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
 	uv "github.com/charmbracelet/ultraviolet"
 	"github.com/charmbracelet/x/ansi"
 	"github.com/charmbracelet/x/vt"
-	"golang.org/x/sys/unix"
 )
 
 // felixArgv0 is the program name that makes the test binary act as the felix command.
@@ -42,20 +40,14 @@ func must(t testing.TB, err error) {
 
 func openTerminal(t testing.TB, width, height int, environ []string, args ...string) *terminal {
 	t.Helper()
-	master, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
-	must(t, err)
-	must(t, unix.IoctlSetPointerInt(int(master.Fd()), unix.TIOCSPTLCK, 0))
-	n, err := unix.IoctlGetUint32(int(master.Fd()), unix.TIOCGPTN)
-	must(t, err)
-	slave, err := os.OpenFile(fmt.Sprint("/dev/pts/", n), os.O_RDWR|unix.O_NOCTTY, 0)
-	must(t, err)
+	master, slave := openPTY(t)
 	defer slave.Close()
 	term := &terminal{t: t, master: master, screen: vt.NewSafeEmulator(width, height), changed: make(chan struct{}, 1)}
 	term.resize(width, height)
 	term.cmd = &exec.Cmd{
 		Path: "/proc/self/exe", Args: append([]string{felixArgv0}, args...), Stdin: slave, Stdout: slave, Stderr: slave,
 		Env:         append([]string{"TERM=xterm-256color", "LANG=C.UTF-8", "XDG_CONFIG_HOME=" + t.TempDir()}, environ...),
-		SysProcAttr: &syscall.SysProcAttr{Setsid: true, Setctty: true},
+		SysProcAttr: controllingTerminalAttr(),
 	}
 	must(t, term.cmd.Start())
 	var copying sync.WaitGroup
@@ -82,8 +74,7 @@ func (term *terminal) Write(p []byte) (int, error) {
 
 func (term *terminal) resize(width, height int) {
 	term.screen.Resize(width, height)
-	size := unix.Winsize{Col: uint16(width), Row: uint16(height)}
-	must(term.t, unix.IoctlSetWinsize(int(term.master.Fd()), unix.TIOCSWINSZ, &size))
+	must(term.t, resizePTY(term.master, width, height))
 }
 
 func (term *terminal) text() string {

@@ -84,7 +84,12 @@ func buildSettings() []Setting {
 	for _, l := range broker.AllLimits() {
 		if l.Key != "" {
 			numbers[l.Key] = Setting{
-				Key: l.Key, Default: l.DefaultText(), AllowedValues: l.RangeText(), Help: l.Description, set: l.Set, format: l.ValueText,
+				Key:           l.Key,
+				Default:       l.DefaultText(),
+				AllowedValues: l.RangeText(),
+				Help:          l.Description,
+				set:           l.Set,
+				format:        l.ValueText,
 			}
 			keys = append(keys, l.Key)
 		}
