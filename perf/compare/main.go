@@ -1,13 +1,17 @@
-// Compare measures the broker of another commit and that of this tree in turn, and has benchstat judge them.
+// Compare benchmarks the broker of another commit against the broker of the working tree, and
+// compares the results with benchstat.
 //
-//	go run ./perf/compare -old HEAD~1                          the commit before against this tree, about 12 minutes
-//	go run ./perf/compare -old v0.1.0 -only lone -runs 20
+//	go run ./perf/compare -old HEAD~1     # all workloads, about 12 minutes
+//	go run ./perf/compare -old v0.1.0 -only Lone -runs 20
 //
-// Both brokers are driven by the same generator, the one of this tree. Each run has a fresh felixd with empty data. The
-// runs go A B, B A, A B ... through all loads, so that each median is over all phases of a machine that changes its
-// speed; the first of each side does not count. A side that is void three times in a row ends the command: one that
-// loses records is neither slower nor faster. The files old.txt and new.txt are in Go's benchmark format and written
-// after each round, so that a session that is cut short is of use.
+// Both brokers are driven by the load generator of the working tree. Each run uses a new felixd
+// process with an empty data directory. Every round runs all workloads, and the order of the two
+// brokers alternates between rounds (A B, B A, ...), so that drift in machine speed affects both
+// equally. Round 0 is a warm-up and is discarded.
+//
+// The command fails if a run is void three times in a row, because the speed of a broker that loses
+// records is meaningless. The results are written to old.txt and new.txt in the Go benchmark format
+// after each round, so an interrupted comparison is still usable.
 package main
 
 import (
@@ -26,10 +30,11 @@ import (
 	"felix/perf/load"
 )
 
-// benchstat judges. It is fetched from the module proxy the first time.
+// benchstat is the pinned version of the comparison tool. The go command downloads it on first use.
 const benchstat = "golang.org/x/perf/cmd/benchstat@v0.0.0-20260908200009-22c9c6c9d4da"
 
-// A workload is a named load: what felix bench does unless told otherwise, with a change.
+// A workload is a named benchmark: the defaults of a scenario, modified by configure. The "Lone"
+// workloads have a single publisher with one record in flight.
 type workload struct {
 	name      string
 	scenario  load.Scenario
@@ -47,11 +52,11 @@ var workloads = []workload{
 }
 
 func main() {
-	old := flag.String("old", "HEAD", "revision whose broker this tree's is compared with")
-	only := flag.String("only", "", "loads to run, a regular expression on their names; empty means all")
-	runs := flag.Int("runs", 10, "runs of each side and load that count; fewer than six show nothing")
-	duration := flag.Duration("duration", 3*time.Second, "measured time of a run")
-	dir := flag.String("o", "perf-out", "directory that gets old.txt and new.txt")
+	old := flag.String("old", "HEAD", "git revision to compare the working tree against")
+	only := flag.String("only", "", "run only workloads whose name matches this regular expression")
+	runs := flag.Int("runs", 10, "measured runs per broker and workload; benchstat needs at least 6")
+	duration := flag.Duration("duration", 3*time.Second, "measured duration of each run")
+	dir := flag.String("o", "perf-out", "output directory for old.txt and new.txt")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
@@ -119,7 +124,7 @@ func compare(ctx context.Context, old, only string, runs int, duration time.Dura
 	return runCommand(ctx, "go", "run", benchstat, files[0], files[1])
 }
 
-// runCommand runs a program whose output is for people.
+// runCommand runs a program with this process's standard output and standard error.
 func runCommand(ctx context.Context, name string, args ...string) error {
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr

@@ -19,16 +19,17 @@ import (
 
 const adminTimeout = 10 * time.Second
 
-var errForbidden = errors.New("not allowed")
+var errForbidden = errors.New("permission denied")
 
-// AdminRequest asks the admin listener and returns the body of its answer. body is sent as JSON unless it is nil.
+// AdminRequest sends a request to the broker's REST API and returns the response body. A non-nil
+// body is sent as JSON. The error wraps ErrNoStream if the broker responds with the code not_found.
 func (f Felix) AdminRequest(ctx context.Context, method, path string, body any) (response []byte, err error) {
 	_, err = f.adminClient().Do(ctx, method, path, body, &response)
 	rejection, ok := errors.AsType[*api.Error](err)
 	if !ok {
 		return response, err
 	}
-	err = fmt.Errorf("the admin listener answered %d to %s %s: %w", rejection.Status, method, path, err)
+	err = fmt.Errorf("admin listener returned status %d for %s %s: %w", rejection.Status, method, path, err)
 	switch rejection.Code {
 	case api.CodeForbidden:
 		err = fmt.Errorf("%w: %w", errForbidden, err)
@@ -50,7 +51,8 @@ func (f Felix) adminClient() *api.Client {
 	return c
 }
 
-// CreateStream makes a stream, or a cache, as c describes it, with its tenant and namespace where they are not there.
+// CreateStream creates the stream or cache that c describes. It also creates the tenant and the
+// namespace if they do not exist.
 func (f Felix) CreateStream(ctx context.Context, name string, c Config) error {
 	f = f.withDefaultNames()
 	ctx, cancel := context.WithTimeout(ctx, adminTimeout)
@@ -63,7 +65,7 @@ func (f Felix) CreateStream(ctx context.Context, name string, c Config) error {
 	case kind == "cache":
 	case c.Slow > 0:
 		stream["on_slow"] = "drop_new"
-	default: // a full subscriber holds publishers back, so that nothing is lost
+	default: // Slow subscribers apply backpressure, so no record is lost.
 		stream["on_slow"] = "block"
 	}
 	tenant := api.TenantPath(f.Tenant)
@@ -75,7 +77,8 @@ func (f Felix) CreateStream(ctx context.Context, name string, c Config) error {
 		{tenant + "/namespaces", map[string]string{"namespace": f.Namespace}},
 		{f.collectionPath(kind), stream},
 	} {
-		// Who may not make a tenant or a namespace may have one.
+		// A caller without permission to create the tenant or namespace may still have access to an
+		// existing one, so that error is ignored.
 		_, err := f.AdminRequest(ctx, http.MethodPost, step.path, step.body)
 		if err != nil && (step.path == f.collectionPath(kind) || !errors.Is(err, errForbidden)) {
 			return err
@@ -89,7 +92,7 @@ func (f Felix) deleteResource(ctx context.Context, kind, name string) error {
 	return err
 }
 
-// resourceKind is what is made for a run.
+// resourceKind returns the type of resource that a run creates: "stream" or "cache".
 func (s Scenario) resourceKind() string {
 	if s.UsesCache() {
 		return "cache"
@@ -97,12 +100,13 @@ func (s Scenario) resourceKind() string {
 	return "stream"
 }
 
-// collectionPath is the path of all streams or caches.
+// collectionPath returns the REST path of the namespace's streams or caches.
 func (f Felix) collectionPath(kind string) string {
 	return api.NamespacePath(f.Tenant, f.Namespace) + "/" + kind + "s"
 }
 
-// metricNames are the broker's metrics by what they count here. Those of several cores and lanes are summed.
+// metricNames maps the broker's Prometheus metrics to Counters. Series that map to the same
+// Counter, such as those of different cores and lanes, are summed.
 var metricNames = map[string]Counter{
 	"process_start_time_seconds":             StartTime,
 	"process_cpu_seconds_total":              CPUSeconds,
@@ -120,7 +124,8 @@ var metricNames = map[string]Counter{
 	"felix_udp_read_buffer_bytes":            SocketBytes,
 }
 
-// parseMetrics reads Prometheus text. Lines that are not understood are left out.
+// parseMetrics extracts Counters from the Prometheus text format. It skips unknown metrics and
+// malformed lines.
 func parseMetrics(text []byte) Counters {
 	c := Counters{}
 	for lines := bufio.NewScanner(bytes.NewReader(text)); lines.Scan(); {
@@ -137,14 +142,15 @@ func parseMetrics(text []byte) Counters {
 		}
 	}
 	if bytes.Count(text, []byte("\nfelix_cluster_node_up{")) > 1 {
-		delete(c, AppendedRecords) // other brokers take some of them
+		delete(c, AppendedRecords) // In a cluster, other nodes append some of the records.
 	}
 	return c
 }
 
-// Profile takes CPU, allocation, mutex and block profiles of a broker over the same time and leaves them in dir as
-// cpu.pprof, allocs.pprof, mutex.pprof and block.pprof. Mutex and block profiles are empty unless the broker was
-// started to take them.
+// Profile collects the broker's CPU, allocation, mutex and block profiles concurrently, and blocks
+// for the given duration (at least one second). It writes them to dir as cpu.pprof, allocs.pprof,
+// mutex.pprof and block.pprof. The mutex and block profiles are empty unless they were enabled when
+// the broker started.
 func (f Felix) Profile(ctx context.Context, dir string, duration time.Duration) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err

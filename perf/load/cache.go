@@ -13,18 +13,22 @@ import (
 	"felix/client"
 )
 
-// A cacheClient sends the requests of one client of a cache, one after the other. It alone writes its keys, so the last put
-// of each that was answered is what must be there in the end; counters are shared by all.
+// A cacheClient is a Publisher that sends cache requests, one at a time. No other client writes its
+// keys, so each key must finally hold the value of its last acknowledged put. Counters are shared
+// by all clients.
 type cacheClient struct {
-	cache          *client.Cache
-	call           func(ctx context.Context, key int, value []byte) error
-	keys           []string
-	index          int
-	settle         Settle
-	lastPut        [][]byte // by key: the beginning of the last value that was put; nil without one, or when that is not known
-	mismatchedGets int      // gets that found another value
+	cache  *client.Cache
+	call   func(ctx context.Context, key int, value []byte) error
+	keys   []string
+	index  int
+	settle Settle
+	// by key index: prefix of the last acknowledged value; nil if none or unknown
+	lastPut        [][]byte
+	mismatchedGets int // number of gets that returned an unexpected value
 }
 
+// newCacheClient returns a client that puts values, gets values or adds to counters, depending on
+// the scenario. For gets, it first puts a value under each key.
 func (s *felixStream) newCacheClient(ctx context.Context, index int, keys []string, settle Settle) (*cacheClient, error) {
 	k := &cacheClient{cache: s.writer.Cache(s.name), keys: keys, index: index, settle: settle, lastPut: make([][]byte, len(keys))}
 	s.cacheClients = append(s.cacheClients, k)
@@ -51,7 +55,8 @@ func (s *felixStream) newCacheClient(ctx context.Context, index int, keys []stri
 
 func counterName(i int) string { return fmt.Sprintf("counter-%d", i) }
 
-// valuePrefix is as much of a value as is remembered: its stamps tell it from others.
+// valuePrefix returns the part of a value that is kept for verification. The timestamps in this
+// prefix distinguish the value from other values.
 func valuePrefix(value []byte) []byte { return value[:min(len(value), StampBytes)] }
 
 func (k *cacheClient) put(ctx context.Context, key int, value []byte) error {
@@ -79,22 +84,23 @@ func (k *cacheClient) Publish(ctx context.Context, token, key int, records [][]b
 	k.settle(token, outcome, time.Now())
 }
 
-// Flush has nothing to wait for.
+// Flush returns immediately, because Publish is synchronous.
 func (k *cacheClient) Flush(context.Context) error { return nil }
 
-// watch follows all changes of a cache.
+// watch starts a watch on all keys of the cache and returns a Receive for its changes.
 func (s *felixStream) watch(ctx context.Context, c *client.Client) (Receive, error) {
 	watching, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	// The cache is empty, and that it was told so says that the watch has begun.
+	// The cache is empty, so the first change must be the Synced marker, which confirms that the
+	// watch is established.
 	next, stop := iter.Pull2(c.Cache(s.name).Watch(watching, client.WatchOptions{Retained: true}))
 	s.stopWatches = append(s.stopWatches, func() {
 		cancel()
 		stop()
 	})
 	if change, err, _ := next(); err != nil || !change.Synced {
-		return nil, fmt.Errorf("the watch begins with %+v: %w", change, err)
+		return nil, fmt.Errorf("start watch: expected the sync marker, got %+v: %w", change, err)
 	}
-	nextOffset := make([]client.Offset, s.config.Shards) // by shard: behind the last change
+	nextOffset := make([]client.Offset, s.config.Shards) // indexed by shard
 	begun := false
 	return func(ctx context.Context, handle func(Record)) error {
 		if !begun {
@@ -104,11 +110,11 @@ func (s *felixStream) watch(ctx context.Context, c *client.Client) (Receive, err
 		change, err, ok := next()
 		switch {
 		case !ok:
-			return errors.New("the watch is over")
+			return errors.New("watch ended unexpectedly")
 		case err != nil:
 			return err
 		case change.Offset < nextOffset[change.Shard]:
-			return fmt.Errorf("change %d of shard %d came again, or late", change.Offset, change.Shard)
+			return fmt.Errorf("watch: change at offset %d of shard %d is a duplicate or out of order", change.Offset, change.Shard)
 		}
 		nextOffset[change.Shard] = change.Offset + 1
 		handle(Record{Payload: change.Value})
@@ -129,29 +135,31 @@ func (s *felixStream) Check(ctx context.Context, b *CheckCounts) error {
 	return nil
 }
 
-// checkCounters wants the sum of all counters to be the adds that were answered.
+// checkCounters verifies that the sum of all counters equals the number of acknowledged adds. Adds
+// with an unknown outcome may or may not be included.
 func (s *felixStream) checkCounters(ctx context.Context, b *CheckCounts) error {
 	sum := int64(0)
 	for i := range s.config.Keys {
 		n, _, err := s.cacheClients[0].cache.Counter(ctx, counterName(i))
 		if err != nil {
-			return fmt.Errorf("counter %d cannot be read: %w", i, err)
+			return fmt.Errorf("read counter %d: %w", i, err)
 		}
 		sum += n
 	}
 	if sum < b.Acked || sum > b.Acked+b.Unknown {
-		return fmt.Errorf("the counters have a sum of %d, and %d adds were answered, %d others may count",
+		return fmt.Errorf("counters sum to %d, but %d adds were acknowledged and %d have an unknown outcome",
 			sum, b.Acked, b.Unknown)
 	}
 	return nil
 }
 
-// checkValues wants the last value that was put under each key to be there.
+// checkValues verifies that every get returned the expected value and that each key holds the value
+// of its last acknowledged put.
 func (s *felixStream) checkValues(ctx context.Context) error {
 	missing := make(map[string][]byte)
 	for _, k := range s.cacheClients {
 		if k.mismatchedGets > 0 {
-			return fmt.Errorf("%d gets of a client did not find what was put", k.mismatchedGets)
+			return fmt.Errorf("%d gets did not return the value that the client had stored", k.mismatchedGets)
 		}
 		for i, value := range k.lastPut {
 			if value != nil {
@@ -162,7 +170,7 @@ func (s *felixStream) checkValues(ctx context.Context) error {
 	put := len(missing)
 	for change, err := range s.cacheClients[0].cache.Watch(ctx, client.WatchOptions{Retained: true}) {
 		if err != nil {
-			return fmt.Errorf("the values cannot be read back: %w", err)
+			return fmt.Errorf("read back cache values: %w", err)
 		}
 		if change.Synced {
 			break
@@ -172,7 +180,7 @@ func (s *felixStream) checkValues(ctx context.Context) error {
 		}
 	}
 	if len(missing) > 0 {
-		return fmt.Errorf("%d of %d keys do not have the value that was put last", len(missing), put)
+		return fmt.Errorf("%d of %d keys do not hold the last value written", len(missing), put)
 	}
 	return nil
 }

@@ -23,16 +23,18 @@ import (
 	"felix/client"
 )
 
-// A Cluster is brokers on this machine, each a process, named a, b, c and so on. Its methods belong to one goroutine.
+// A Cluster is a set of broker processes on this machine that form a felix cluster. The nodes are
+// named a, b, c and so on. It is not safe for concurrent use.
 type Cluster struct {
-	Configs     []ProcessConfig // may be changed before a start
-	Peers       []string        // their peer ports
-	Brokers     []*Process      // nil where one does not run
+	Configs     []ProcessConfig // by node; may be modified before the node starts
+	Peers       []string        // by node: the HOST:PORT of its peer listener
+	Brokers     []*Process      // by node; nil if the node is not running
 	listenAddrs []string
 	dir         string
 }
 
-// NewCluster prepares n brokers that form a cluster, with their data below c.DataDir or a temporary directory.
+// NewCluster configures a cluster of n brokers without starting them. Their data is stored in a new
+// directory under c.DataDir, or under the system's temporary directory if c.DataDir is empty.
 func NewCluster(c ProcessConfig, n int) (*Cluster, error) {
 	if err := platform.CheckBrokerSupport(); err != nil {
 		return nil, err
@@ -41,7 +43,8 @@ func NewCluster(c ProcessConfig, n int) (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	k, secret := &Cluster{Brokers: make([]*Process, n), listenAddrs: make([]string, n), dir: dir}, filepath.Join(dir, "secret")
+	k := &Cluster{Brokers: make([]*Process, n), listenAddrs: make([]string, n), dir: dir}
+	secret := filepath.Join(dir, "secret")
 	for range n {
 		l, err := ListenLowPort()
 		if err != nil {
@@ -52,18 +55,23 @@ func NewCluster(c ProcessConfig, n int) (*Cluster, error) {
 	}
 	for i, addr := range k.Peers {
 		nodeConfig := c
-		nodeConfig.DataDir, nodeConfig.Env = filepath.Join(dir, NodeName(i)), append(slices.Clip(c.Env), "FELIX_NODE_ID="+NodeName(i),
-			"FELIX_PEER_LISTEN="+addr, "FELIX_CLUSTER_PEERS="+strings.Join(k.Peers, ","), "FELIX_CLUSTER_SECRET_FILE="+secret)
+		nodeConfig.DataDir = filepath.Join(dir, NodeName(i))
+		nodeConfig.Env = append(slices.Clip(c.Env),
+			"FELIX_NODE_ID="+NodeName(i),
+			"FELIX_PEER_LISTEN="+addr,
+			"FELIX_CLUSTER_PEERS="+strings.Join(k.Peers, ","),
+			"FELIX_CLUSTER_SECRET_FILE="+secret)
 		k.Configs = append(k.Configs, nodeConfig)
 	}
 	return k, os.WriteFile(secret, []byte(rand.Text()+rand.Text()), 0o600)
 }
 
-// NodeName returns the name of a broker of a Cluster.
+// NodeName returns the name of node i of a Cluster: "a" for 0, "b" for 1, and so on.
 func NodeName(i int) string { return string(rune('a' + i)) }
 
-// ListenLowPort takes a free port of loopback below those that connections and brokers get by chance, so that it is still
-// free when somebody comes back to it.
+// ListenLowPort listens on a free loopback TCP port between 10000 and 19999. These ports are below
+// the kernel's ephemeral range, so the port is likely to be still free when the caller closes the
+// listener and binds it again later.
 func ListenLowPort() (l net.Listener, err error) {
 	for range 100 {
 		if l, err = net.Listen("tcp", fmt.Sprint("127.0.0.1:", 10000+mathrand.N(10000))); err == nil {
@@ -73,7 +81,7 @@ func ListenLowPort() (l net.Listener, err error) {
 	return l, err
 }
 
-// Start starts the brokers that do not run, and returns when the cluster is at rest.
+// Start starts all nodes that are not running and blocks until the cluster is stable.
 func (k *Cluster) Start(ctx context.Context) error {
 	errs := make([]error, len(k.Brokers))
 	var wait sync.WaitGroup
@@ -82,19 +90,22 @@ func (k *Cluster) Start(ctx context.Context) error {
 			wait.Go(func() { errs[i] = k.StartNode(ctx, i) })
 		}
 	}
-	if wait.Wait(); errors.Join(errs...) != nil {
-		return errors.Join(errs...)
+	wait.Wait()
+	if err := errors.Join(errs...); err != nil {
+		return err
 	}
 	return k.Await(ctx, func(r *broker.ClusterReport) bool { return r.Stable })
 }
 
-// StartNode starts a broker, on the ports that it had unless somebody has taken them.
+// StartNode starts node i and waits until it is ready. A restarted node reuses its previous client
+// address, unless that address is now in use.
 func (k *Cluster) StartNode(ctx context.Context, i int) (err error) {
 	c := k.Configs[i]
 	if previous := k.listenAddrs[i]; previous != "" {
 		c.Args = append([]string{"--listen", previous}, c.Args...)
 	}
-	if k.Brokers[i], err = StartProcess(ctx, c); err != nil && strings.Contains(err.Error(), "in use") {
+	k.Brokers[i], err = StartProcess(ctx, c)
+	if err != nil && strings.Contains(err.Error(), "in use") {
 		k.Brokers[i], err = StartProcess(ctx, k.Configs[i])
 	}
 	if err == nil {
@@ -103,10 +114,11 @@ func (k *Cluster) StartNode(ctx context.Context, i int) (err error) {
 	return err
 }
 
-// StopNode is Process.StopWithSignal for a broker.
+// StopNode stops node i with Process.StopWithSignal. It does nothing if the node is not running.
 func (k *Cluster) StopNode(i int, signal syscall.Signal) error {
 	p := k.Brokers[i]
-	if k.Brokers[i] = nil; p == nil {
+	k.Brokers[i] = nil
+	if p == nil {
 		return nil
 	}
 	return p.StopWithSignal(signal)
@@ -120,12 +132,13 @@ func (k *Cluster) Close() (err error) {
 	return errors.Join(err, os.RemoveAll(k.dir))
 }
 
-// Report asks a broker about its cluster.
+// Report fetches the cluster status from the broker's REST API.
 func (p *Process) Report(ctx context.Context) (*broker.ClusterReport, error) {
 	return Felix{Admin: p.Admin}.adminClient().Cluster(ctx)
 }
 
-// Await returns when every broker that runs says that something is so. It waits for two minutes at most.
+// Await blocks until condition holds for the cluster status of every running node. It returns an
+// error after two minutes, or if a status request fails.
 func (k *Cluster) Await(ctx context.Context, condition func(*broker.ClusterReport) bool) error {
 	end := time.Now().Add(2 * time.Minute)
 	for i := 0; i < len(k.Brokers); i++ {
@@ -138,7 +151,7 @@ func (k *Cluster) Await(ctx context.Context, condition func(*broker.ClusterRepor
 			return err
 		case condition(r):
 		case time.Now().After(end):
-			return fmt.Errorf("the cluster does not get there: %+v", r)
+			return fmt.Errorf("timed out waiting for the cluster to reach the expected state; last status: %+v", r)
 		default:
 			time.Sleep(20 * time.Millisecond)
 			i = -1
@@ -147,8 +160,9 @@ func (k *Cluster) Await(ctx context.Context, condition func(*broker.ClusterRepor
 	return nil
 }
 
-// A Verifier publishes numbered records to each shard of a new stream, one after the other, and follows it with a
-// subscription. So it knows what must be where, and how long a shard has kept it waiting.
+// A Verifier checks that a stream loses, duplicates and reorders no records, for example during a
+// failover. It publishes sequence-numbered records to each shard of a new stream, one at a time,
+// and reads them back with a subscription. It also measures the longest wait for an ack.
 type Verifier struct {
 	client  *client.Client
 	stream  string
@@ -159,12 +173,14 @@ type Verifier struct {
 	failure atomic.Pointer[error]
 }
 
+// shardProgress counts the acknowledged and received records of one shard.
 type shardProgress struct {
 	acked, received atomic.Uint64
-	maxAckWaitNanos atomic.Int64 // wait for an ack, since Gap
+	maxAckWaitNanos atomic.Int64 // longest wait for an ack since the last call of MaxAckWait
 }
 
-// StartVerifier creates the stream and begins.
+// StartVerifier creates the stream and starts publishing and reading in the background. Call Finish
+// to stop it.
 func StartVerifier(ctx context.Context, c *client.Client, stream string, shards int) (w *Verifier, err error) {
 	w = &Verifier{client: c, stream: stream, shards: make([]shardProgress, shards)}
 	if err := c.CreateStream(ctx, stream, client.StreamOptions{Shards: uint32(shards)}); err != nil {
@@ -173,7 +189,7 @@ func StartVerifier(ctx context.Context, c *client.Client, stream string, shards 
 	if w.sub, err = c.Subscribe(ctx, stream, client.FromEarliest()); err != nil {
 		return nil, err
 	}
-	go func() { w.fail(w.follow(ctx)) }() // ends with the subscription
+	go func() { w.fail(w.follow(ctx)) }() // exits when the subscription is closed
 	for i := range w.shards {
 		w.tasks.Go(func() { w.fail(w.publish(ctx, i)) })
 	}
@@ -195,7 +211,7 @@ func (w *Verifier) publish(ctx context.Context, shard int) error {
 		began, number := time.Now(), s.acked.Load()
 		ack, err := w.client.Publish(ctx, w.stream, verifierRecord(uint32(shard), number), client.ToShard(uint32(shard)))
 		if err == nil && uint64(ack.Offset) != number {
-			err = fmt.Errorf("record %d of shard %d is acknowledged at offset %d", number, shard, ack.Offset)
+			err = fmt.Errorf("record %d of shard %d was acknowledged at the wrong offset %d", number, shard, ack.Offset)
 		}
 		if err != nil {
 			return err
@@ -211,7 +227,9 @@ func (w *Verifier) follow(ctx context.Context) error {
 	for m, err := range w.sub.All(ctx) {
 		if errors.Is(err, client.ErrClosed) {
 			break
-		} else if err = cmp.Or(err, checkRecord(&m, w.shards[m.Shard].received.Load())); err != nil {
+		}
+		err = cmp.Or(err, checkRecord(&m, w.shards[m.Shard].received.Load()))
+		if err != nil {
 			return err
 		}
 		w.shards[m.Shard].received.Add(1)
@@ -219,14 +237,16 @@ func (w *Verifier) follow(ctx context.Context) error {
 	return nil
 }
 
+// checkRecord returns an error unless m is the record with the given sequence number.
 func checkRecord(m *client.Msg, number uint64) error {
 	if uint64(m.Offset) != number || !slices.Equal(m.Data, verifierRecord(m.Shard, number)) {
-		return fmt.Errorf("record %d of shard %d was due, and another one has come, at offset %d", number, m.Shard, m.Offset)
+		return fmt.Errorf("expected record %d of shard %d, got a different record at offset %d", number, m.Shard, m.Offset)
 	}
 	return nil
 }
 
-// await returns when something is so for every shard, or something has gone wrong.
+// await blocks until condition holds for every shard. It returns an error if ctx is done or a
+// background goroutine has failed.
 func (w *Verifier) await(ctx context.Context, condition func(i int) bool) error {
 	for i := 0; w.failure.Load() == nil; {
 		if i == len(w.shards) || ctx.Err() != nil {
@@ -240,8 +260,8 @@ func (w *Verifier) await(ctx context.Context, condition func(i int) bool) error 
 	return *w.failure.Load()
 }
 
-// MaxAckWait waits until every shard has acknowledged so many more records, and returns the longest that one was waited for
-// since the last call.
+// MaxAckWait blocks until every shard has acknowledged the given number of additional records. It
+// returns the longest wait for a single ack since the previous call.
 func (w *Verifier) MaxAckWait(ctx context.Context, records uint64) (longest time.Duration, err error) {
 	var targets []uint64
 	for i := range w.shards {
@@ -254,8 +274,9 @@ func (w *Verifier) MaxAckWait(ctx context.Context, records uint64) (longest time
 	return longest, err
 }
 
-// Finish ends the publishing and returns how many records were acknowledged. The error says that a publish has failed,
-// or that the subscriber, or a new one after it, has not got each of them once and in order.
+// Finish stops publishing and returns the number of acknowledged records. It returns an error if a
+// publish failed, or if the live subscription or a new subscription from the earliest offset did
+// not receive every record exactly once and in order.
 func (w *Verifier) Finish(ctx context.Context) (acked uint64, err error) {
 	w.stop.Store(true)
 	w.tasks.Wait()
@@ -274,7 +295,8 @@ func (w *Verifier) Finish(ctx context.Context) (acked uint64, err error) {
 	next := make([]uint64, len(w.shards))
 	for range acked {
 		m, err := again.Next(ctx)
-		if err = cmp.Or(err, checkRecord(&m, next[m.Shard])); err != nil {
+		err = cmp.Or(err, checkRecord(&m, next[m.Shard]))
+		if err != nil {
 			return acked, err
 		}
 		next[m.Shard]++

@@ -6,24 +6,26 @@ import (
 	"time"
 )
 
-// A Scenario is what is driven and what is waited for.
+// A Scenario selects the kind of workload to generate.
 type Scenario string
 
 const (
-	Pub    Scenario = "pub"    // publishers only
-	E2E    Scenario = "e2e"    // publishers and subscribers of every shard, end-to-end latency
+	Pub Scenario = "pub" // publishers only
+	// publishers and subscribers of all shards; measures end-to-end latency
+	E2E    Scenario = "e2e"
 	FanOut Scenario = "fanout" // few publishers, many subscribers
 
-	Queue Scenario = "queue"   // publishers, and consumers of one group that share the work
-	Cache Scenario = "cache"   // clients that put values, or get them
+	Queue Scenario = "queue"   // publishers and the consumers of one consumer group
+	Cache Scenario = "cache"   // clients that put or get cache values
 	Watch Scenario = "watch"   // clients that put values, and watchers of all changes
 	Count Scenario = "counter" // clients that add to counters
 )
 
-// UsesCache reports whether requests go to a cache: each client sends one after the other.
+// UsesCache reports whether the scenario sends requests to a cache instead of a stream. Each cache
+// client has one request in flight at a time.
 func (s Scenario) UsesCache() bool { return s == Cache || s == Watch || s == Count }
 
-// SenderNoun is what publishers are called here.
+// SenderNoun returns the plural noun for the scenario's senders, as used in flags and messages.
 func (s Scenario) SenderNoun() string {
 	if s.UsesCache() {
 		return "clients"
@@ -31,7 +33,7 @@ func (s Scenario) SenderNoun() string {
 	return "publishers"
 }
 
-// ReceiverNoun is what subscribers are called here.
+// ReceiverNoun returns the plural noun for the scenario's receivers, as used in flags and messages.
 func (s Scenario) ReceiverNoun() string {
 	switch s {
 	case Queue:
@@ -42,17 +44,18 @@ func (s Scenario) ReceiverNoun() string {
 	return "subscribers"
 }
 
-// Durability is the promise of the stream that a run makes for itself.
+// Durability is the storage mode of the stream or cache that a run creates.
 type Durability string
 
 const (
+	// Memory keeps records in memory only.
 	Memory   Durability = "memory"
-	OnCommit Durability = "on_commit" // an ack means on disk
-	Periodic Durability = "periodic"  // an ack means written; synced every 250 ms
-	NoSync   Durability = "none"      // an ack means written
+	OnCommit Durability = "on_commit" // acknowledged after fsync
+	Periodic Durability = "periodic"  // acknowledged after the write; fsync every 250 ms
+	NoSync   Durability = "none"      // acknowledged after the write; no fsync
 )
 
-// Bounds of a Config. Beyond them Validate refuses.
+// Limits of a Config. Validate rejects values outside them.
 const (
 	maxPublishers  = 4096
 	maxInFlight    = 4096
@@ -61,7 +64,7 @@ const (
 	maxBatchBytes  = 15 << 20
 	maxKeys        = 4096
 	maxShards      = 1024
-	maxWorkers     = 4096 // of all consumers
+	maxWorkers     = 4096 // total over all consumers
 	maxAckBatch    = 1000
 	maxBacklog     = 100_000_000
 	maxRuns        = 100
@@ -70,58 +73,68 @@ const (
 	maxRate        = 1e9
 )
 
-// Config is one measurement. Zero is a value like any other: begin with Defaults and change what is to differ.
+// Config describes a benchmark. Zero fields are not replaced by defaults, so start with the result
+// of Defaults and modify it.
 type Config struct {
 	Scenario Scenario `json:"scenario"`
 
-	// Rate is the number of records due per second, all publishers together: an open loop. Zero means a closed loop,
-	// in which each publisher sends as fast as its window allows.
+	// Rate is the target number of records per second over all publishers (open loop). Zero selects
+	// a closed loop, in which each publisher sends as fast as InFlight allows.
 	Rate float64 `json:"rate"`
-	// Publishers send side by side.
+	// Publishers is the number of concurrent publishers or cache clients.
 	Publishers int `json:"publishers"`
-	// InFlight is how many batches of a publisher are unanswered at most. With one the publisher waits in the call. Of a
-	// queue it is how many are not worked off.
+	// InFlight is the maximum number of unacknowledged batches per publisher. If InFlight and Batch
+	// are both 1, the publisher uses the synchronous publish call. In the Queue scenario, a batch
+	// stays in flight until consumers have finished as many jobs as it contains.
 	InFlight int `json:"in_flight"`
-	// Unacked publishers wait for no answer, and InFlight does not count.
+	// Unacked publishes without requesting acks. InFlight is then ignored.
 	Unacked bool `json:"unacked"`
-	// Size is the length of each payload in bytes. Below StampBytes there is no end-to-end latency.
+	// Size is the length of each payload in bytes. End-to-end latency is measured only if Size is
+	// at least StampBytes.
 	Size int `json:"size"`
 	// Batch is the number of records published together.
 	Batch int `json:"batch"`
-	// Keys is how many keys each publisher uses in turn. Zero means records without key, all on shard 0. Counters are
-	// shared by all.
+	// Keys is the number of keys that each publisher cycles through. Zero publishes records without
+	// a key, which all go to shard 0. In the Count scenario, it is the number of counters, which
+	// all clients share.
 	Keys int `json:"keys"`
 
-	// Stream is an existing stream to use as it is. Without it one is made for each run, of Shards and Durability.
+	// Stream names an existing stream to use. If it is empty, each run creates a temporary stream
+	// with the given Shards and Durability.
 	Stream     string     `json:"stream"`
 	Shards     int        `json:"shards"`
 	Durability Durability `json:"durability"`
 
-	// Subscribers read the whole stream, but for Slow of them, which do not read.
+	// Subscribers is the number of subscribers, consumers or watchers. Slow is how many of the
+	// subscribers never read; the others read the whole stream.
 	Subscribers int `json:"subscribers"`
 	Slow        int `json:"slow"`
-	// Workers is how many jobs a consumer works on at a time.
+	// Workers is the number of jobs that each consumer processes concurrently.
 	Workers int `json:"workers"`
-	// AckBatch is how many jobs a worker takes, and acks together.
+	// AckBatch is the maximum number of jobs that a worker acknowledges in one request.
 	AckBatch int `json:"ack_batch"`
-	// Backlog is how many jobs are there before the consumers begin; then none are published, and the measured time
-	// ends with the last job. Zero means that they are published meanwhile.
+	// Backlog is the number of jobs to publish before the consumers start. If it is positive,
+	// nothing is published during the measurement, which ends early once the last job is finished.
+	// If it is zero, publishers and consumers run concurrently.
 	Backlog int `json:"backlog"`
-	// Get has the clients of a cache get values, which are put before the run.
+	// Get makes cache clients get values instead of putting them. The values are stored before the
+	// run starts.
 	Get bool `json:"get"`
 
-	// Duration is the measured time. Warmup comes before it.
+	// Duration is the length of the measured period, which follows the Warmup period.
 	Duration time.Duration `json:"duration_ns"`
 	Warmup   time.Duration `json:"warmup_ns"`
-	// Runs is the number of runs that count. With more than one there is another before them that does not: the first
-	// on a fresh process is slower.
+	// Runs is the number of runs to report. If it is greater than one, an additional run is made
+	// first and discarded, because the first run on a fresh process is slower.
 	Runs int `json:"runs"`
 
-	// Progress is called after each sample, from one goroutine at a time, and holds up the samples. Nil means none.
+	// Progress, if not nil, is called after each sample. Calls are never concurrent, and sampling
+	// is blocked until the call returns.
 	Progress func(Progress) `json:"-"`
 }
 
-// receiverCount is how many readers there are, slow ones included.
+// receiverCount returns the number of subscribers, including slow ones, or the total number of
+// workers in the Queue scenario.
 func (c Config) receiverCount() int {
 	if c.Scenario == Queue {
 		return c.Subscribers * c.Workers
@@ -129,7 +142,7 @@ func (c Config) receiverCount() int {
 	return c.Subscribers
 }
 
-// Defaults returns what a scenario is measured with unless somebody wants something else.
+// Defaults returns the default Config for a scenario.
 func Defaults(scenario Scenario) Config {
 	c := Config{
 		Scenario: scenario, Publishers: 64, InFlight: 64, Size: 256, Batch: 1, Keys: 48, Shards: 48, Durability: Memory,
@@ -153,8 +166,9 @@ func Defaults(scenario Scenario) Config {
 	return c
 }
 
-// Validate reports every problem of c, each in a sentence with the name of the option, its value and what to do.
-// Options have the names of the flags of felix bench. The buffers of t say how much a run without acks must send.
+// Validate returns an error that lists every invalid option of c, with its value and the allowed
+// values. Options are named like the flags of felix bench. The buffer size of t determines the
+// minimum amount of data for a run without acks.
 func (c Config) Validate(t Target) error {
 	var problems []error
 	addProblem := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
@@ -176,7 +190,7 @@ func (c Config) Validate(t Target) error {
 		addProblem("batches of %d records of %d bytes do not fit into a frame; give at most %d bytes in all",
 			c.Batch, c.Size, maxBatchBytes)
 	}
-	// minimum is 1 for a scenario that is nothing without the option.
+	// minimum returns the lower limit of an option: 1 if the scenario requires it, and otherwise 0.
 	minimum := func(needed bool) int { return map[bool]int{true: 1}[needed] }
 	checkRange("keys", c.Keys, minimum(c.Scenario.UsesCache()), maxKeys)
 	if c.Stream == "" {
@@ -184,7 +198,7 @@ func (c Config) Validate(t Target) error {
 		switch c.Durability {
 		case Memory, OnCommit, Periodic, NoSync:
 		default:
-			addProblem("durability %q is none of memory, on_commit, periodic, none", c.Durability)
+			addProblem("durability is %q; give memory, on_commit, periodic or none", c.Durability)
 		}
 	}
 	checkRange(c.Scenario.ReceiverNoun(), c.Subscribers, minimum(c.Scenario == Queue || c.Scenario == Watch), maxSubscribers)
@@ -193,10 +207,10 @@ func (c Config) Validate(t Target) error {
 		checkRange("ack-batch", c.AckBatch, 1, maxAckBatch)
 		checkRange("backlog", c.Backlog, 0, maxBacklog)
 		if c.Backlog > 0 && c.Rate > 0 {
-			addProblem("rate is %v, and a backlog is published before the run; leave one of them out", c.Rate)
+			addProblem("rate is %v, but rate and backlog cannot be combined; remove one of them", c.Rate)
 		}
 		if c.Durability == Memory {
-			addProblem("durability is memory, and groups work on durable streams; give on_commit, periodic or none")
+			addProblem("durability is memory, but consumer groups need a durable stream; give on_commit, periodic or none")
 		}
 	}
 	if c.Slow < 0 || c.Slow > 0 && c.Slow >= c.Subscribers {
@@ -211,17 +225,18 @@ func (c Config) Validate(t Target) error {
 	checkRange("runs", c.Runs, 1, maxRuns)
 	sent, enough := c.wireBytes(c.Rate*(c.Duration+c.Warmup).Seconds()), minUnackedBytes(t)
 	if c.Unacked && c.Rate > 0 && sent < enough {
-		addProblem("without acks %.0f MB are sent at this rate, and buffers on the way hold %.0f MB: "+
-			"at least twice that says something; raise rate, duration or size", sent/1e6, enough/2e6)
+		addProblem("this rate sends %.0f MB without acks, but client and network buffers hold %.0f MB, "+
+			"and a valid run must send at least twice that; raise rate, duration or size", sent/1e6, enough/2e6)
 	}
 	return errors.Join(problems...)
 }
 
-// recordOverheadBytes is what a record takes besides its payload, about.
+// recordOverheadBytes is the approximate encoded size of a record, excluding its payload.
 const recordOverheadBytes = 4
 
-// wireBytes is what n records take on their way.
+// wireBytes returns the approximate encoded size of n records.
 func (c Config) wireBytes(n float64) float64 { return n * float64(c.Size+recordOverheadBytes) }
 
-// minUnackedBytes is how many bytes a run without acks must send.
+// minUnackedBytes returns the minimum number of bytes that a run without acks must send to be
+// valid. A smaller run would mostly measure how fast buffers fill.
 func minUnackedBytes(t Target) float64 { return 2 * float64(t.Info().BufferBytes) }

@@ -1,56 +1,79 @@
-// Package load is the instrument that felix is measured with: it drives a broker, checks every count, and reports
-// rates, latencies and what both sides spent. `felix bench` and the programs below perf use it.
+// Package load is felix's load generator. It drives a broker, verifies the
+// record counts, and reports throughput, latency and the resource usage of both
+// sides. The felix bench command and the programs under perf use it.
 //
 //	report, err := load.Run(ctx, target, load.Defaults(load.Pub))
 //
-// It owns the schedule, the windows, the clocks, the histograms and the rules by which a run is void. How records
-// travel is left to a Target: Felix drives a broker through the public Go client, perf/matrix brings one for NATS.
+// The package implements scheduling, in-flight windows, latency histograms and
+// validation. A [Target] implements the transport: [Felix] uses the public Go
+// client, and perf/harness/matrix has a Target for NATS.
 //
-//	schedule -> publisher i -> Target ... broker ... Target -> reader j -> offsets, stamps
-//	   |            |   ^ settle(token, outcome)                 |
-//	   |            v   |                                        v
-//	   due         sent  answered                     counts, latencies -> judge -> Report
-//	                     broker's counters, CPU, memory: sampled every second
+//	schedule -> publisher -> Target ... broker ... Target -> reader
+//	                ^          |          |                    |
+//	                +- Settle -+       Counters        offsets, timestamps
+//	                |                     |                    |
+//	                +------> samples, validation, Report <-----+
 //
-// # What is measured
+// # Measurements
 //
-//   - Rates are the median of one-second rates without the first and the last tenth of the time, counted at the broker
-//     when it can be asked, else from the answers.
-//   - Open loop (Rate > 0): each batch is due at a time that is fixed before the run starts. Latency from that time is
-//     corrected for coordinated omission, latency from the call of Publish is not. In a closed loop (Rate 0) both are
-//     from the call, and tell nothing about a load that does not wait.
-//   - A client of a cache sends one request after the other; its answer is the ack of a batch of one. A batch of jobs
-//     keeps its place in the window until as many are finished, so that publishers do not run ahead of the consumers.
-//   - A payload of 16 bytes or more begins with two stamps, due and sent, in nanoseconds of the run's monotonic clock.
-//     Gaps and duplicates are found by offset.
-//   - Counts hold for the whole run, warm-up and the wait at the end included; rates and latencies for the measured
-//     time.
+//   - Throughput is the median rate between samples, ignoring the first and last
+//     tenth of the measured period. Samples are taken about once per second, and
+//     at least ten times per run. Records are counted by the broker's metrics if
+//     these are available, and otherwise by acks.
+//   - In an open loop (Rate > 0), each batch has a fixed scheduled time. Latency
+//     from that time is corrected for coordinated omission; latency from the call
+//     of Publish is not. In a closed loop (Rate = 0), both start at the call, and
+//     they do not predict latency under a load that arrives at its own pace.
+//   - A cache client sends one request at a time. Each response counts as the
+//     ack of a batch of one record.
+//   - A batch of jobs stays in the publisher's window until consumers have
+//     finished as many jobs, so publishers cannot run ahead of consumers.
+//   - A payload of at least 16 bytes starts with its scheduled and actual send
+//     times, in nanoseconds on the run's monotonic clock. Gaps and duplicates are
+//     detected by offset.
+//   - Counts cover the whole run, including the warm-up and the final drain.
+//     Rates and latencies cover only the measured period.
 //
-// # When a run is void
+// # Validation
 //
-// What the broker counts must agree with what the generator knows, and every reading subscriber must have got every
-// acknowledged record once; of a queue, all consumers together. A Checker then asks the broker what it keeps: every job
-// is finished, a dead letter or left, every key has the value that was put last, the sum of the counters is the answered
-// adds. Without acks a record counts as acknowledged when the broker counted it; a run that sent
-// less than twice what all buffers hold says nothing. A run that breaks a rule, or whose broker was started again, is
-// void and says why. One that was cut short or met refusals reports that, and is void only if a rule broke.
+// A run is void, meaning that its results are invalid, unless all of the
+// following hold. The report lists each violation.
 //
-// # Threads
+//  1. The broker's count of appended records agrees with the generator's, and
+//     the broker did not restart.
+//  2. Every reading subscriber received every acknowledged record exactly once.
+//     The consumers of a queue count as a single subscriber.
+//  3. The broker's final state passes the [Checker]: every job is finished,
+//     dead-lettered or unprocessed, every key holds its last written value, and
+//     the counters sum to the number of acknowledged adds.
+//  4. A run without acks sent at least twice the capacity of all buffers, and
+//     the broker counted every record.
+//  5. At least one record was acknowledged or received in the measured period.
 //
-// Run starts a goroutine per publisher and reading subscriber; all have ended when it returns. Publishers share eight
-// histograms under a lock each, taken once per batch.
+// An interruption or a rejected record is reported as a note, and does not by
+// itself make a run void.
+//
+// # Threading
+//
+// Run starts one goroutine per publisher and per reading subscriber, and waits
+// for all of them before it returns. Publishers share eight histogram stripes,
+// each with a mutex that is taken once per batch.
 //
 // # Limits
 //
-// config.go has the bounds of a load. Latencies above ten minutes count as ten. At the end of a run answers and records
-// are awaited for ten seconds after the last one, and then missed.
+// The limits of a [Config] are in config.go. Latencies are clamped to ten
+// minutes. At the end of a run, outstanding acks and records count as missing
+// after ten seconds without activity.
 //
 // # Decisions
 //
-//   - With several batches under way the client calls a function for each answer where it reads it. By way of a future
-//     and a goroutine 64 publishers x 64 of 256 B made 1.26 against 1.41 M records/s (2 vCPU EPYC, 2026-11-30).
-//   - With one batch under way the publisher waits in the client's Publish, as a program does that has one record at a
-//     time. By way of a future a lone ack took 72 against 66 us (2 vCPU EPYC, 2026-11-30).
+//   - With several batches in flight, acks are handled by callbacks on the
+//     client's reading goroutine. With 64 publishers, 64 records in flight each
+//     and 256-byte payloads, callbacks reached 1.41 M records/s, and a future
+//     plus a goroutine reached 1.26 M (2 vCPU EPYC, 2026-11-30).
+//   - With one record in flight, the publisher uses the client's blocking
+//     Publish, as an application would. An ack took 66 us this way, and 72 us
+//     through a future (2 vCPU EPYC, 2026-11-30).
 //
-// Start reading at Run in run.go, then publish.go, subscribe.go and judge.go.
+// Start reading at Run in run.go, then publish.go, subscribe.go and validate.go.
 package load

@@ -8,24 +8,25 @@ import (
 	"time"
 )
 
-// A fakeTarget is the smallest target that works: a broker of one shard in memory, whose lies tests choose before a run.
+// A fakeTarget is a minimal in-memory broker with one shard. Tests select the faults that it
+// injects before a run. Records and batches are numbered from 1, and 0 disables a fault.
 type fakeTarget struct {
 	fault struct {
-		appended int64 // added to what it says that it took
-		lose     int   // record of this number is delivered to nobody; 0 for none
-		twice    int   // record of this number is delivered twice
-		silent   int   // the answer of batch number so is never given
-		double   int   // the answer of batch number so is given twice
-		refuse   int   // batch of this number is refused
-		unknown  int   // batch of this number is kept, and its outcome is not known
-		noCounts bool  // it counts nothing
-		gone     bool  // it cannot be asked after the first time
-		restart  bool  // its counts begin anew at every question
-		flush    error // of Flush
-		open     error // of Open
+		appended int64 // added to the reported count of appended records
+		lose     int   // this record is never delivered
+		twice    int   // this record is delivered twice
+		silent   int   // this batch is never settled
+		double   int   // this batch is settled twice
+		reject   int   // this batch is rejected
+		unknown  int   // this batch is stored, but its outcome is reported as unknown
+		noCounts bool  // Counters returns an empty map
+		gone     bool  // Counters fails after the first call
+		restart  bool  // the start time changes on every call of Counters
+		flush    error // returned by Flush
+		open     error // returned by Open
 	}
 	buffers int64
-	slow    func(batch int) // called before a batch is taken
+	slow    func(batch int) // called before a batch is stored
 
 	mu           sync.Mutex
 	config       Config
@@ -103,11 +104,11 @@ func (p *fakePublisher) Publish(_ context.Context, token, _ int, records [][]byt
 		outcome.Status = Sent
 	}
 	switch number {
-	case f.fault.refuse:
+	case f.fault.reject:
 		p.settle(token, Outcome{Rejected, errors.New("too many")}, time.Now())
 		return
 	case f.fault.unknown:
-		outcome = Outcome{Unknown, errors.New("the answer was lost")}
+		outcome = Outcome{Unknown, errors.New("the ack was lost")}
 	}
 	f.mu.Lock()
 	for _, record := range records {
@@ -133,7 +134,7 @@ func (p *fakePublisher) Publish(_ context.Context, token, _ int, records [][]byt
 
 func (f *fakeTarget) Subscribe(_ context.Context, _ int, slow bool) (Receive, error) {
 	if slow {
-		return nil, nil // nobody reads
+		return nil, nil // Receive is never called for a slow subscriber.
 	}
 	queue := make(chan Record, 10_000)
 	f.queues = append(f.queues, queue)

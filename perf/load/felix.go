@@ -18,44 +18,51 @@ import (
 	"felix/client"
 )
 
-// Felix is a felix broker that is driven through the public Go client.
+// Felix is a Target that drives a felix broker through the public Go client.
 type Felix struct {
 	// Addr is the HOST:PORT of the broker.
 	Addr string
-	// Admin is the HOST:PORT or http://HOST:PORT of its admin listener. Without it no stream can be made, so that one
-	// must exist, and nothing is compared with the broker's counts.
+	// Admin is the HOST:PORT or http://HOST:PORT of the broker's admin listener. If it is empty,
+	// Config.Stream must name an existing stream, and the results are not checked against the
+	// broker's metrics.
 	Admin string
 	// AdminTransport sends the requests to Admin. Nil means http.DefaultTransport.
 	AdminTransport http.RoundTripper
 	// AdminToken returns the bearer token for a request to Admin. Nil means Token.
 	AdminToken func(context.Context) (string, error)
-	// CAFile is a PEM file with the certificates to trust. Without it those of the system are trusted.
+	// CAFile is the path of a PEM file with the trusted CA certificates. If it is empty, the system
+	// roots are used.
 	CAFile string
-	// Tenant and Namespace of the stream; "default" without them.
+	// Tenant and Namespace locate the stream. Each defaults to "default".
 	Tenant, Namespace string
 	Token             string
-	// Transport is the only one to dial the broker over, unless it is client.Auto.
+	// Transport restricts the client to one transport. With client.Auto, the client chooses.
 	Transport client.Transport
-	// PublishOptions are those of all publishers.
+	// PublishOptions are applied to every publisher.
 	PublishOptions []client.PublishOption
-	// Cores is how many addresses the broker announces, one per listening core; each gets a connection.
+	// Cores is the number of addresses that the broker advertises, one per listening core. A client
+	// opens a connection to each of them.
 	Cores int
 }
 
 const (
-	// maxReaderClients bounds the clients of subscribers that read; beyond it they share them in turn.
+	// maxReaderClients limits the number of clients used by reading subscribers. Additional
+	// subscribers share these clients round-robin.
 	maxReaderClients = 64
-	// clientDeadline is how long the client tries again.
+	// clientDeadline is how long the client retries a request.
 	clientDeadline = 15 * time.Second
-	// connectionBytes is what a client and the kernel hold per connection at most: 4 publish streams of 4 MiB, a send
-	// window of 64 MiB, and 14 MiB in the buffers of both sockets.
+	// connectionBytes is the maximum that the client and the kernel buffer per connection: 4 client
+	// streams of 4 MiB for publishing, a send window of 64 MiB, and 14 MiB in the buffers of both
+	// sockets.
 	connectionBytes = (16 + 64 + 14) << 20
 )
 
+// Info implements Target.
 func (f Felix) Info() Info {
 	return Info{Broker: "felix", BufferBytes: int64(max(f.Cores, 1)) * connectionBytes}
 }
 
+// Counters implements Target by reading the broker's /metrics endpoint.
 func (f Felix) Counters(ctx context.Context) (Counters, error) {
 	if f.Admin == "" {
 		return Counters{}, nil
@@ -64,12 +71,13 @@ func (f Felix) Counters(ctx context.Context) (Counters, error) {
 	return parseMetrics(response), err
 }
 
-// withDefaultNames returns f with tenant and namespace.
+// withDefaultNames returns f with an empty Tenant or Namespace replaced by the default name.
 func (f Felix) withDefaultNames() Felix {
 	f.Tenant, f.Namespace = cmp.Or(f.Tenant, broker.DefaultName), cmp.Or(f.Namespace, broker.DefaultName)
 	return f
 }
 
+// Open implements Target.
 func (f Felix) Open(ctx context.Context, c Config) (Stream, error) {
 	f = f.withDefaultNames()
 	s := &felixStream{felix: f, config: c, name: c.Stream}
@@ -79,13 +87,13 @@ func (f Felix) Open(ctx context.Context, c Config) (Stream, error) {
 	}
 	switch {
 	case c.Stream == "" && f.Admin == "":
-		err = errors.New("a stream is needed, and only the admin listener makes one; name either")
+		err = errors.New("no stream to use: specify an existing stream, or an admin address to create one")
 	case c.Stream == "":
 		s.name = "bench-" + strings.ToLower(rand.Text())
 		err = f.CreateStream(ctx, s.name, c)
 	case f.Admin != "":
 		_, err = f.AdminRequest(ctx, http.MethodGet, f.collectionPath("stream")+"/"+url.PathEscape(c.Stream), nil)
-	default: // a broker that makes streams on first use makes it now
+	default: // If the broker creates streams on first use, this request creates the stream.
 		if _, err = s.writer.StreamInfo(ctx, c.Stream); errors.Is(err, client.ErrNotFound) {
 			err = fmt.Errorf("%w: %q in namespace %s of tenant %s", ErrNoStream, c.Stream, f.Namespace, f.Tenant)
 		}
@@ -96,23 +104,24 @@ func (f Felix) Open(ctx context.Context, c Config) (Stream, error) {
 	return s, nil
 }
 
-// A felixStream is a stream and the clients that use it.
+// A felixStream implements Stream for a felix stream or cache. It owns the clients of one run.
 type felixStream struct {
 	felix  Felix
 	config Config
 	name   string
-	writer *client.Client // of all publishers
+	writer *client.Client // shared by all publishers
 
 	mu          sync.Mutex
-	readers     []*client.Client // by place; guarded by mu
-	slowClients []*client.Client // of subscribers that do not read; guarded by mu
+	readers     []*client.Client // clients of reading subscribers; guarded by mu
+	slowClients []*client.Client // one client per slow subscriber; guarded by mu
 
-	cacheClients []*cacheClient  // of a cache, by index
-	groups       []*client.Group // of a queue, by consumer
-	stopWatches  []func()        // of watches
+	cacheClients []*cacheClient  // cache scenarios: one per publisher
+	groups       []*client.Group // Queue scenario: one per consumer
+	stopWatches  []func()        // Watch scenario: one per watcher
 }
 
-// Dial makes a client with one connection to each core of the broker.
+// Dial returns a new client for the broker. The client uses one connection per broker core, and the
+// caller must close it.
 func (f Felix) Dial(ctx context.Context) (*client.Client, error) {
 	f = f.withDefaultNames()
 	options := []client.Option{
@@ -142,8 +151,11 @@ func (s *felixStream) Publisher(ctx context.Context, index int, keys []string, s
 		return nil, err
 	}
 	window := s.config.window()
-	p := &felixPublisher{out: out, synchronous: !s.config.Unacked && window == 1 &&
-		s.config.Batch == 1, keyOptions: [][]client.PublishOption{nil}}
+	p := &felixPublisher{
+		out:         out,
+		synchronous: !s.config.Unacked && window == 1 && s.config.Batch == 1,
+		keyOptions:  [][]client.PublishOption{nil},
+	}
 	for _, key := range keys {
 		p.keyOptions = append(p.keyOptions, []client.PublishOption{client.Key(key)})
 	}
@@ -162,7 +174,7 @@ func (s *felixStream) Publisher(ctx context.Context, index int, keys []string, s
 	return p, nil
 }
 
-// outcomeFromError says what an error of the client means.
+// outcomeFromError classifies a client error as Rejected or Unknown.
 func outcomeFromError(err error) Outcome {
 	var rejection *client.Error
 	if errors.As(err, &rejection) && rejection.Retry != client.RetryOutcomeUnknown {
@@ -171,12 +183,13 @@ func outcomeFromError(err error) Outcome {
 	return Outcome{Unknown, err}
 }
 
-// A felixPublisher takes answers where the client reads them.
+// A felixPublisher implements Publisher with the client's completion callbacks, which run on the
+// goroutine that reads the acks.
 type felixPublisher struct {
 	out         *client.Publisher
-	synchronous bool                      // one at a time: Publish waits for the answer itself, as a program does
-	keyOptions  [][]client.PublishOption  // by number of the key + 1; the first is none
-	callbacks   []func(client.Ack, error) // by token
+	synchronous bool                      // use the blocking Publish call, with one record in flight
+	keyOptions  [][]client.PublishOption  // indexed by key index + 1; element 0 means no key
+	callbacks   []func(client.Ack, error) // indexed by token
 }
 
 func (p *felixPublisher) Publish(ctx context.Context, token, key int, records [][]byte) {
@@ -213,7 +226,7 @@ func (s *felixStream) Subscribe(ctx context.Context, index int, slow bool) (Rece
 		var gap *client.GapError
 		switch {
 		case errors.As(err, &gap):
-			return nil // the offsets behind it tell the same
+			return nil // The reader detects the gap from the following offsets.
 		case err != nil:
 			return err
 		}
@@ -225,7 +238,8 @@ func (s *felixStream) Subscribe(ctx context.Context, index int, slow bool) (Rece
 	}, nil
 }
 
-// subscriberClient is the client of a subscriber. A slow one has its own, whose flow control holds up nobody else.
+// subscriberClient returns the client for the subscriber with the given index. Each slow subscriber
+// gets its own client, so that its flow control does not stall other subscribers.
 func (s *felixStream) subscriberClient(ctx context.Context, index int, slow bool) (*client.Client, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -256,7 +270,7 @@ func (s *felixStream) Close(ctx context.Context) error {
 	}
 	closing.Wait()
 	for _, c := range append(append(s.readers, s.slowClients...), s.writer) {
-		closing.Go(func() { _ = c.Close() }) // every answer that counts was taken before
+		closing.Go(func() { _ = c.Close() }) // All relevant acks have already been received.
 	}
 	closing.Wait()
 	if s.config.Stream != "" {
@@ -264,7 +278,7 @@ func (s *felixStream) Close(ctx context.Context) error {
 	}
 	kind := s.config.Scenario.resourceKind()
 	if err := s.felix.deleteResource(ctx, kind, s.name); err != nil {
-		return fmt.Errorf("%s %s was left behind: %w", kind, s.name, err)
+		return fmt.Errorf("delete temporary %s %s: %w", kind, s.name, err)
 	}
 	return nil
 }

@@ -13,12 +13,13 @@ import (
 	"felix/client"
 )
 
-// bufferless is a target whose runs without acks may be short.
+// bufferless is a Target that reports no buffers, so that short runs without acks are valid.
 type bufferless struct{ Target }
 
 func (b bufferless) Info() Info { return Info{} }
 
-// TestScenariosAgainstRealBroker drives a broker through real sockets, in every scenario, for a moment.
+// TestScenariosAgainstRealBroker briefly runs every scenario against an embedded broker over real
+// sockets.
 func TestScenariosAgainstRealBroker(t *testing.T) {
 	server, err := broker.Start(t.Context(), broker.Config{Admin: "127.0.0.1:0", AutoCreate: broker.Off})
 	if err != nil {
@@ -43,8 +44,9 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 			c.Publishers, c.Batch, c.Shards, c.Warmup, c.Duration = 3, 5, 6, 0, 100*time.Millisecond
 			change(&c)
 			target := target
-			if target.Transport = client.TCP; c.Unacked {
-				target.Transport = client.QUIC // which the kernel's counts of packets are of
+			target.Transport = client.TCP
+			if c.Unacked {
+				target.Transport = client.QUIC // The packet metrics cover UDP only.
 			}
 			target.Tenant, _, _ = strings.Cut(name, " ")
 			if name == "quic" {
@@ -62,11 +64,11 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 	for name, tt := range map[string]struct {
 		scenario Scenario
 		change   func(c *Config)
-		disturb  func(ctx context.Context, s *felixStream) error // before the books are closed
+		disturb  func(ctx context.Context, s *felixStream) error // runs before the final check
 		void     string
 	}{
 		"queue": {scenario: Queue},
-		"queue, a job too many": {scenario: Queue, void: "jobs, and the group", disturb: func(ctx context.Context, s *felixStream) error {
+		"queue, a job too many": {scenario: Queue, void: "jobs, but the group", disturb: func(ctx context.Context, s *felixStream) error {
 			if _, err := s.writer.Publish(ctx, s.name, nil); err != nil {
 				return err
 			}
@@ -87,13 +89,13 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 			return <-got
 		}},
 		"puts": {scenario: Cache, change: func(c *Config) { c.Durability = OnCommit }},
-		"puts, another's value": {scenario: Cache, void: "1 of 144 keys do not have the value that was put last", disturb: func(ctx context.Context, s *felixStream) error {
+		"puts, another's value": {scenario: Cache, void: "1 of 144 keys do not hold the last value written", disturb: func(ctx context.Context, s *felixStream) error {
 			return s.cacheClients[0].cache.Put(ctx, s.cacheClients[0].keys[3], nil, 0)
 		}},
 		"gets":     {scenario: Cache, change: func(c *Config) { c.Get = true }},
 		"watches":  {scenario: Watch, change: func(c *Config) { c.Shards = 3 }},
 		"counters": {scenario: Count},
-		"counters, another add": {scenario: Count, void: "the counters have a sum of", disturb: func(ctx context.Context, s *felixStream) error {
+		"counters, another add": {scenario: Count, void: "counters sum to", disturb: func(ctx context.Context, s *felixStream) error {
 			_, err := s.cacheClients[0].cache.Add(ctx, counterName(0), 1)
 			return err
 		}},
@@ -119,7 +121,7 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 	if n := server.Catalog().Counts(); n.Streams+n.Caches != 0 {
 		t.Errorf("%d streams and %d caches were left", n.Streams, n.Caches)
 	}
-	t.Run("a stream that is there", func(t *testing.T) {
+	t.Run("existing stream", func(t *testing.T) {
 		if err := server.CreateStream(t.Context(), broker.StreamConfig{Name: "orders", Shards: 4, OnSlow: broker.Block}); err != nil {
 			t.Fatal(err)
 		}
@@ -127,7 +129,7 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 		target.Admin = ""
 		c := Defaults(E2E)
 		c.Stream, c.Warmup, c.Duration = "orders", 0, 100*time.Millisecond
-		if r := runUntilMeasured(t, target, c); r.Void || r.CountedAt != "generator" || !hasText(r.Notes, "the broker counts nothing") {
+		if r := runUntilMeasured(t, target, c); r.Void || r.CountedAt != "generator" || !hasText(r.Notes, "no broker metrics") {
 			t.Errorf("%q %+v", r.VoidReasons, r)
 		}
 		c.Stream = "nowhere"
@@ -135,7 +137,7 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 			t.Error(err)
 		}
 		c.Stream = ""
-		if _, err := Run(t.Context(), target, c); err == nil || !strings.Contains(err.Error(), "only the admin listener makes one") {
+		if _, err := Run(t.Context(), target, c); err == nil || !strings.Contains(err.Error(), "specify an existing stream") {
 			t.Error(err)
 		}
 	})
@@ -145,12 +147,13 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 	}
 	for name, counter := range metricNames {
 		if _, ok := counters[counter]; !ok {
-			t.Errorf("the broker does not tell %s", name)
+			t.Errorf("the broker does not export %s", name)
 		}
 	}
 }
 
-// A disturbed target is one that somebody else uses at the end of a run.
+// A disturbed target modifies the broker's state just before the final check, as another client
+// might.
 type disturbed struct {
 	Felix
 	disturb func(ctx context.Context, s *felixStream) error
@@ -180,8 +183,8 @@ func (s disturbedStream) Check(ctx context.Context, b *CheckCounts) error {
 	return s.felixStream.Check(ctx, b)
 }
 
-// runUntilMeasured makes runs, each twice as long as the one before, until one has measured something: on a machine that is busy
-// with something else a short one may have nothing to report.
+// runUntilMeasured repeats a run with twice the duration until it yields measurements. On a busy
+// machine, a short run may measure nothing.
 func runUntilMeasured(t *testing.T, target Target, c Config) RunReport {
 	t.Helper()
 	for ; ; c.Duration *= 2 {
@@ -204,18 +207,20 @@ func TestParseMetrics(t *testing.T) {
 	}
 }
 
-// shellBroker is a broker that is a shell script. The flags of a broker are its arguments.
+// shellBroker returns a ProcessConfig that runs a shell script in place of a broker. The script
+// receives the broker's flags as its arguments.
 func shellBroker(script string) ProcessConfig {
 	return ProcessConfig{Command: []string{"/bin/sh", "-c", script, "broker"}}
 }
 
-// readyScript writes the ready file, whose name is the 8th argument, and goes on.
+// readyScript writes the contents of the ready file to "$8.new". The 8th argument is the file's
+// path, and the caller renames the file to signal readiness.
 const readyScript = `echo '{"listen":"127.0.0.1:5","ports":[6,7],"admin":"127.0.0.1:8","ca_file":"ca.pem"}' > "$8.new"; `
 
 func TestProcessStartAndStop(t *testing.T) {
 	temporary := t.TempDir()
 	t.Setenv("TMPDIR", temporary)
-	t.Setenv("FELIX_LISTEN", "1.2.3.4:5") // stays here
+	t.Setenv("FELIX_LISTEN", "1.2.3.4:5") // must not be inherited
 	c := shellBroker(readyScript + `test "$FELIX_LISTEN $MINE $9" = " yes --more" || exit 3; trap 'exit 0' TERM; mv "$8.new" "$8"; while :; do sleep 0.01; done`)
 	c.Env, c.Args = []string{"MINE=yes"}, []string{"--more"}
 	p, err := StartProcess(t.Context(), c)
@@ -228,13 +233,13 @@ func TestProcessStartAndStop(t *testing.T) {
 	if err := p.Stop(); err != nil {
 		t.Error(err)
 	}
-	if _, err := StartProcess(t.Context(), shellBroker("echo the disk is bad >&2; exit 3")); err == nil || !strings.Contains(err.Error(), "had ended by itself: exit status 3: the disk is bad") {
+	if _, err := StartProcess(t.Context(), shellBroker("echo the disk is bad >&2; exit 3")); err == nil || !strings.Contains(err.Error(), "exited unexpectedly: exit status 3: the disk is bad") {
 		t.Errorf("ends at once: %v", err)
 	}
 	if _, err := StartProcess(t.Context(), ProcessConfig{Command: []string{"/nowhere/felixd"}}); err == nil {
-		t.Error("a program that is not there was started")
+		t.Error("starting a missing program succeeded")
 	}
-	for signal, want := range map[syscall.Signal]string{syscall.SIGKILL: "", syscall.SIGTERM: "ended with signal: terminated upon terminated"} {
+	for signal, want := range map[syscall.Signal]string{syscall.SIGKILL: "", syscall.SIGTERM: `exited with signal: terminated after signal "terminated"`} {
 		if p, err = StartProcess(t.Context(), shellBroker(readyScript+`mv "$8.new" "$8"; exec sleep 60`)); err != nil {
 			t.Fatal(err)
 		}

@@ -8,24 +8,27 @@ import (
 )
 
 const (
-	maxLatency     = int64(10 * time.Minute) // what is above counts as so long
+	maxLatency     = int64(10 * time.Minute) // larger latencies are clamped to this value
 	latencyDigits  = 3
 	latencyStripes = 8
 )
 
-// A recorder takes latencies from many goroutines: each uses the stripe of its number, so that few wait for each other.
-// Corrected ones are from when a batch was due, the others from when it was sent; in a closed loop both are the same,
-// and entered once.
+// A recorder collects latencies from many goroutines. It is striped by goroutine index to reduce
+// lock contention.
+//
+// It keeps two histograms. The corrected latency starts at a batch's scheduled time, which corrects
+// for coordinated omission. The uncorrected latency starts when the batch was actually sent. In a
+// closed loop they are equal, and only the uncorrected latency is recorded.
 type recorder struct {
 	openLoop bool
 	stripes  [latencyStripes]struct {
 		mu    sync.Mutex
-		since latencies // the last collect
+		since latencies // recorded since the last call of collect
 	}
 
-	// Owned by whoever collects.
+	// These fields are owned by the goroutine that calls collect.
 	total    latencies
-	interval latencies // of the last collect
+	interval latencies // gathered by the last call of collect
 }
 
 type latencies struct{ corrected, sent *hdrhistogram.Histogram }
@@ -42,12 +45,13 @@ func newRecorder(openLoop bool) *recorder {
 	return r
 }
 
-// recordLatency adds n equal values to h. Times below a nanosecond count as one.
+// recordLatency adds n occurrences of a latency to h, clamped to the range from 1 ns to maxLatency.
 func recordLatency(h *hdrhistogram.Histogram, nanos, n int64) {
-	_ = h.RecordValues(min(max(nanos, 1), maxLatency), n) // the bounds of h are those
+	// cannot fail: the value is within h's range
+	_ = h.RecordValues(min(max(nanos, 1), maxLatency), n)
 }
 
-// add enters n equal latencies.
+// add records n occurrences of a corrected and an uncorrected latency, both in nanoseconds.
 func (r *recorder) add(stripe int, corrected, sent, n int64) {
 	s := &r.stripes[stripe%latencyStripes]
 	s.mu.Lock()
@@ -58,7 +62,8 @@ func (r *recorder) add(stripe int, corrected, sent, n int64) {
 	s.mu.Unlock()
 }
 
-// addCorrected enters n equal corrected values alone: of what was due and never sent.
+// addCorrected records n occurrences of a corrected latency, in nanoseconds, for batches that were
+// scheduled but never sent.
 func (r *recorder) addCorrected(stripe int, corrected, n int64) {
 	s := &r.stripes[stripe%latencyStripes]
 	s.mu.Lock()
@@ -66,7 +71,7 @@ func (r *recorder) addCorrected(stripe int, corrected, n int64) {
 	s.mu.Unlock()
 }
 
-// collect moves what has come since the last call into interval and total.
+// collect drains the stripes into r.interval, replacing its contents, and adds them to r.total.
 func (r *recorder) collect() {
 	r.interval.reset()
 	for i := range r.stripes {
@@ -89,7 +94,8 @@ func (l latencies) reset() {
 	l.sent.Reset()
 }
 
-// correctedHistogram returns the corrected latencies, which are those since the sending in a closed loop.
+// correctedHistogram returns the histogram of corrected latencies in l. In a closed loop, this is
+// the uncorrected histogram.
 func (r *recorder) correctedHistogram(l latencies) *hdrhistogram.Histogram {
 	if r.openLoop {
 		return l.corrected
@@ -97,12 +103,14 @@ func (r *recorder) correctedHistogram(l latencies) *hdrhistogram.Histogram {
 	return l.sent
 }
 
-// p99 is that of the last interval, 0 when it was empty.
+// p99 returns the 99th percentile of the corrected latency in the last interval, or 0 if the
+// interval was empty.
 func (r *recorder) p99() time.Duration {
 	return time.Duration(r.correctedHistogram(r.interval).ValueAtPercentile(99))
 }
 
-// distributions are the total's, corrected and not; nil when nothing was recorded.
+// distributions returns the corrected and uncorrected latency distributions of the whole run. Each
+// is nil if nothing was recorded.
 func (r *recorder) distributions() (corrected, sent *Latency) {
 	return distribution(r.correctedHistogram(r.total)), distribution(r.total.sent)
 }
@@ -111,7 +119,8 @@ func distribution(h *hdrhistogram.Histogram) *Latency {
 	if h.TotalCount() == 0 {
 		return nil
 	}
-	// A bucket is a range of values: the extremes are brought back into the order that a reader expects.
+	// A histogram bucket covers a range of values, so a percentile can fall outside the minimum and
+	// maximum. Clamp it to that range.
 	at := func(percentile float64) float64 {
 		return float64(min(max(h.ValueAtPercentile(percentile), h.Min()), h.Max())) / 1e3
 	}

@@ -13,9 +13,10 @@ import (
 	"felix/affinity/platform"
 )
 
-// Machine is where the generator runs. What the system does not tell is empty.
+// Machine describes the host of the load generator. Fields that the operating system does not
+// provide are zero.
 type Machine struct {
-	Time        string `json:"time"` // of the start, RFC 3339, UTC
+	Time        string `json:"time"` // start of the benchmark, RFC 3339 in UTC
 	CPU         string `json:"cpu"`
 	CPUs        int    `json:"cpus"`
 	GOMAXPROCS  int    `json:"gomaxprocs"`
@@ -27,7 +28,7 @@ type Machine struct {
 	LoadAverage string `json:"load_average"`
 }
 
-// ThisMachine says what this process runs on.
+// ThisMachine returns a description of the current host.
 func ThisMachine() Machine {
 	m := Machine{
 		Time: time.Now().UTC().Format(time.RFC3339), Go: runtime.Version(),
@@ -44,7 +45,8 @@ func ThisMachine() Machine {
 	return m
 }
 
-// procField is the value of the first line "name : value" of a file, "" without one.
+// procField returns the value of the first "name : value" line in file, or "" if there is no such
+// line.
 func procField(file, name string) string {
 	content, _ := os.ReadFile(file)
 	for line := range strings.Lines(string(content)) {
@@ -61,8 +63,9 @@ func procInt(file string) int64 {
 	return n
 }
 
-// SyncTime is the median time of a write of size bytes with its fdatasync, on the disk under dir and into blocks that
-// were written before, as the log writes.
+// SyncTime returns the median duration of writing size bytes and calling fdatasync, over the given
+// number of rounds, on the file system of dir. Like the write-ahead log, it overwrites blocks that
+// are already allocated.
 func SyncTime(ctx context.Context, dir string, size, rounds int) (median time.Duration, err error) {
 	file, err := os.CreateTemp(dir, "felix-sync-*")
 	if err != nil {

@@ -8,30 +8,34 @@ import (
 	"felix/affinity/platform"
 )
 
-// A sample is everything that is counted, at one moment.
+// A sample is a snapshot of the generator's and the broker's counters. Times are on the run's
+// clock.
 type sample struct {
-	brokerNanos int64 // on the run's clock: of the broker's counts when it has any, else as counted
-	clientNanos int64 // of what the generator counts, which is before the broker is asked
-	acked       int64 // records, with those sent without ack
+	brokerNanos int64 // when the broker's counters arrived; clientNanos if it has none
+	clientNanos int64 // when the generator's counters were read, before querying the broker
+	acked       int64 // records acknowledged, or sent without requesting an ack
 	failed      int64
 	delivered   int64
-	broker      Counters // nil when it did not answer
+	broker      Counters // nil if the broker did not respond
 	clientCPU   time.Duration
 }
 
-// fetchCounters asks the broker for its counters. They are nil when it does not answer.
+// fetchCounters requests the broker's counters and updates r.lastCounters, r.countersErr and
+// r.peakRSSBytes. It returns nil if the request fails.
 func (r *run) fetchCounters(ctx context.Context) Counters {
 	ctx, cancel := context.WithTimeout(ctx, countersTimeout)
 	defer cancel()
-	var counters Counters
-	if counters, r.countersErr = r.target.Counters(ctx); r.countersErr != nil {
+	counters, err := r.target.Counters(ctx)
+	r.countersErr = err
+	if err != nil {
 		return nil
 	}
-	r.lastCounters, r.peakRSSBytes = counters, max(r.peakRSSBytes, counters[RSSBytes])
+	r.lastCounters = counters
+	r.peakRSSBytes = max(r.peakRSSBytes, counters[RSSBytes])
 	return counters
 }
 
-// sample takes a sample and tells about it.
+// sample appends a new sample to r.samples and calls Config.Progress.
 func (r *run) sample(ctx context.Context) {
 	s := sample{clientCPU: platform.ProcessCPUTime()}
 	for _, p := range r.publishers {
@@ -45,7 +49,8 @@ func (r *run) sample(ctx context.Context) {
 	}
 	s.clientNanos = r.now()
 	s.brokerNanos = s.clientNanos
-	if s.broker = r.fetchCounters(context.WithoutCancel(ctx)); len(s.broker) > 0 {
+	s.broker = r.fetchCounters(context.WithoutCancel(ctx))
+	if len(s.broker) > 0 {
 		s.brokerNanos = r.now()
 	}
 	r.acks.collect()
@@ -54,25 +59,28 @@ func (r *run) sample(ctx context.Context) {
 		r.config.Progress(r.progressFromSample(s))
 	}
 	if s.clientNanos < r.begin {
-		r.samples = r.samples[:0] // only the first rate that is told needs the one before
+		// Keep only the latest warm-up sample, for the next progress rate.
+		r.samples = r.samples[:0]
 	}
 	r.samples = append(r.samples, s)
 }
 
-// A Progress is what has happened until now.
+// A Progress is a periodic status update of a running benchmark.
 type Progress struct {
-	Run, TotalRuns    int           // from 1; the run that does not count is 0
-	Measuring         bool          // the warm-up is over
-	Elapsed           time.Duration // since the warm-up or the measured time began
-	Total             time.Duration // of it
-	AckedRate         float64       // records per second since the last call; at the broker where it can be asked
-	DeliveredRate     float64       // records per second received, all subscribers together
-	P99               time.Duration // of deliveries, or of answers where nobody subscribes; 0 when there were none
-	Failed            int64         // records refused or of unknown fate, until now
-	BrokerUnreachable bool          // it did not answer when it was asked for its counts
+	Run, TotalRuns int           // Run starts at 1; the discarded first run is 0
+	Measuring      bool          // the warm-up is over
+	Elapsed        time.Duration // time spent in the current phase (warm-up or measurement)
+	Total          time.Duration // length of the current phase
+	// records per second since the last update; from broker metrics if available
+	AckedRate     float64
+	DeliveredRate float64 // records received per second, summed over all subscribers
+	// end-to-end latency, or ack latency without subscribers; 0 if there is no data
+	P99               time.Duration
+	Failed            int64 // records so far that were rejected or have an unknown outcome
+	BrokerUnreachable bool  // the last request for the broker's counters failed
 }
 
-// progressFromSample makes a Progress of a sample.
+// progressFromSample computes a status update from s and the previous sample.
 func (r *run) progressFromSample(s sample) Progress {
 	p := Progress{
 		Run: r.number, TotalRuns: r.config.Runs,
@@ -95,7 +103,7 @@ func (r *run) progressFromSample(s sample) Progress {
 
 func seconds(nanos int64) float64 { return float64(nanos) / 1e9 }
 
-// report makes the report of the run.
+// report validates the finished run and builds its RunReport.
 func (r *run) report(f runTotals) RunReport {
 	first := slices.IndexFunc(r.samples, func(s sample) bool { return s.clientNanos >= r.begin })
 	measured := r.samples[max(first, 0):]
@@ -117,7 +125,7 @@ func (r *run) report(f runTotals) RunReport {
 	return result
 }
 
-// fillRates fills in what was done per second.
+// fillRates sets the throughput fields of result from the samples of the measured period.
 func (r *run) fillRates(result *RunReport, measured []sample) {
 	counted := func(s sample) int64 { return s.clientNanos }
 	rate, ok := medianRate(measured, func(s sample) int64 { return s.brokerNanos }, func(s sample) (float64, bool) {
@@ -137,13 +145,15 @@ func (r *run) fillRates(result *RunReport, measured []sample) {
 	result.PayloadMBPerSec = rate * float64(r.config.Size) / 1e6
 }
 
-// medianRate is the median of the rates between samples, without the first and the last tenth of the time. It is false
-// when a sample lacks the count or the count fell.
+// medianRate returns the median per-second increase of a counter between consecutive samples,
+// ignoring the first and last tenth of the period. ok is false if a sample lacks the counter or the
+// counter decreased.
 func medianRate(samples []sample, at func(sample) int64, value func(sample) (float64, bool)) (rate float64, ok bool) {
 	first, last := at(samples[0]), at(samples[len(samples)-1])
-	// A sampler that had to wait for a CPU takes two samples at once: nothing can be said about such a moment.
+	// A sampler that was starved of CPU takes two samples almost at once. Such an interval is too
+	// short to give a meaningful rate.
 	minInterval := (last - first) / int64(len(samples)) / 4
-	// A hundredth of the margin allows for samples that were taken a little late.
+	// The margin is reduced by 1% to tolerate samples that were taken slightly late.
 	margin := (last - first) / 10 * 99 / 100
 	var all, inner []float64
 	before := samples[0]
@@ -170,7 +180,8 @@ func medianRate(samples []sample, at func(sample) int64, value func(sample) (flo
 	return median(inner), len(inner) > 0
 }
 
-// fillUsage fills in what both sides spent between two samples.
+// fillUsage sets the resource usage fields of g, for both the generator and the broker, from the
+// difference between two samples.
 func (r *run) fillUsage(g *Metrics, from, to sample) {
 	took, acked := seconds(to.clientNanos-from.clientNanos), float64(to.acked-from.acked)
 	if r.config.Backlog > 0 {
@@ -182,7 +193,8 @@ func (r *run) fillUsage(g *Metrics, from, to sample) {
 		}
 		return new(cpu / acked * 1e6)
 	}
-	// ratio is a counter's growth in units of another's, or of what is given.
+	// ratio returns the increase of one counter divided by the increase of another, or nil if
+	// either is unknown or the divisor is zero.
 	ratio := func(name, of Counter) *float64 {
 		n, ok := to.broker.since(from.broker, name)
 		d, known := to.broker.since(from.broker, of)

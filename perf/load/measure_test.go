@@ -13,7 +13,8 @@ func TestMedianRate(t *testing.T) {
 		return samples
 	}
 	together := at(0, 10, 20, 30, 40, 50)
-	together[2].brokerNanos = together[1].brokerNanos + 1 // the sampler was late, and nothing can be said about that moment
+	// Two samples taken almost at once must not yield a rate.
+	together[2].brokerNanos = together[1].brokerNanos + 1
 	for name, tt := range map[string]struct {
 		samples []sample
 		want    float64
@@ -24,7 +25,7 @@ func TestMedianRate(t *testing.T) {
 		"one slow second":    {at(0, 10, 20, 30, 31, 41, 51, 61, 71, 81, 91), 10, true},
 		"even":               {at(0, 10, 30), 15, true},
 		"fell":               {at(0, 10, 5, 15), 0, false},
-		"not asked":          {append(at(0, 10), sample{brokerNanos: 2e9}), 0, false},
+		"counter missing":    {append(at(0, 10), sample{brokerNanos: 2e9}), 0, false},
 		"together":           {together, 10, true},
 	} {
 		got, ok := medianRate(tt.samples, func(s sample) int64 { return s.brokerNanos }, func(s sample) (float64, bool) {
@@ -64,7 +65,7 @@ func TestStamps(t *testing.T) {
 		"short": {s, payload[:15], 9}, "from the future": {s, payload, 6}, "of another run": {1 << 63, payload, 1 << 62}, "zeros": {1 << 63, make([]byte, 64), 1 << 50},
 	} {
 		if due, sent, ok := tt.s.get(tt.payload, tt.now); ok {
-			t.Errorf("%s: taken for ours: %d %d", name, due, sent)
+			t.Errorf("%s: accepted as a stamp of this run: %d %d", name, due, sent)
 		}
 	}
 }
@@ -72,7 +73,7 @@ func TestStamps(t *testing.T) {
 func TestRecorder(t *testing.T) {
 	r := newRecorder(true)
 	if distribution(r.total.sent) != nil || r.p99() != 0 {
-		t.Error("something was there before")
+		t.Error("a new recorder is not empty")
 	}
 	for i := range 1000 {
 		r.add(i, int64(i+1)*2000, int64(i+1)*1000, 1)
@@ -87,7 +88,7 @@ func TestRecorder(t *testing.T) {
 	assertNear(t, "p99 of the interval", float64(r.p99()), 1_998_000)
 	r.collect()
 	if r.p99() != 0 || distribution(r.total.sent).P50 != sent.P50 {
-		t.Error("a collect of nothing changed the total or left the interval")
+		t.Error("an empty collect changed the total or did not reset the interval")
 	}
 	r.add(0, 0, maxLatency*2, 1)
 	r.collect()

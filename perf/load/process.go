@@ -16,38 +16,40 @@ import (
 	"felix/broker"
 )
 
-// ProcessConfig is a broker to start as a process of its own, so that its CPU and memory can be told from the
-// generator's.
+// ProcessConfig describes how to start a broker as a child process. A separate process allows its
+// CPU and memory usage to be measured apart from the generator's.
 type ProcessConfig struct {
-	// Command is the program with its first arguments: felixd, or one that takes the same --listen, --admin, --data and
-	// --ready-file.
+	// Command is the program and its leading arguments. The program must accept felixd's flags
+	// --listen, --admin, --data and --ready-file.
 	Command []string
-	// Args come behind those, so that they may give one of them again.
+	// Args are appended after those four flags, so they can override them.
 	Args []string
-	// Env are entries NAME=VALUE besides the environment of this process, of which FELIX_ variables are left out.
+	// Env holds additional NAME=VALUE entries. The broker also inherits this process's environment,
+	// except for FELIX_ variables.
 	Env []string
 	// DataDir is where the broker keeps its data. Empty means a temporary directory that is removed with the process.
 	DataDir string
 }
 
-// Bounds of a process.
+// Limits for starting and stopping a broker process.
 const (
-	readyTimeout    = 60 * time.Second // a log of 20 GiB is read back in 10 s
-	stopTimeout     = 40 * time.Second // of the drain, 25 s by default, and what follows; then it is killed
-	maxLogTailBytes = 64 << 10         // of what the broker said that is told when something is wrong, from the end
+	readyTimeout = 60 * time.Second // recovering a 20 GiB log takes about 10 s
+	// covers the default 25 s drain and shutdown; then the process is killed
+	stopTimeout     = 40 * time.Second
+	maxLogTailBytes = 64 << 10 // how much of the end of the broker's log LogTail returns
 )
 
-// A Process is a broker in a process of its own. Its methods belong to one goroutine.
+// A Process is a broker running as a child process. It is not safe for concurrent use.
 type Process struct {
 	broker.ReadyInfo // set once it is ready
 	cmd              *exec.Cmd
-	dir              string        // removed at the end
-	exited           chan struct{} // closed when the process is gone
-	err              error         // of the process; set before ended is closed
+	dir              string        // temporary directory, removed when the process is stopped
+	exited           chan struct{} // closed when the process has exited
+	err              error         // result of cmd.Wait; set before exited is closed
 }
 
-// StartProcess starts a broker, on free ports of loopback unless Args say otherwise, and returns when clients can
-// connect.
+// StartProcess starts a broker and blocks until it accepts connections. The broker listens on free
+// loopback ports unless c.Args overrides them.
 func StartProcess(ctx context.Context, c ProcessConfig) (*Process, error) {
 	p, err := LaunchProcess(c)
 	if err != nil {
@@ -59,7 +61,7 @@ func StartProcess(ctx context.Context, c ProcessConfig) (*Process, error) {
 	return p, nil
 }
 
-// LaunchProcess starts a broker and does not wait for it.
+// LaunchProcess starts a broker without waiting for it to become ready.
 func LaunchProcess(c ProcessConfig) (*Process, error) {
 	if err := platform.CheckBrokerSupport(); err != nil {
 		return nil, err
@@ -72,7 +74,7 @@ func LaunchProcess(c ProcessConfig) (*Process, error) {
 	if c.DataDir == "" {
 		c.DataDir = filepath.Join(dir, "data")
 	}
-	logFile, err := os.Create(p.file("said"))
+	logFile, err := os.Create(p.file("stderr.log"))
 	if err != nil {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
@@ -85,10 +87,12 @@ func LaunchProcess(c ProcessConfig) (*Process, error) {
 			p.cmd.Env = append(p.cmd.Env, entry)
 		}
 	}
-	// The note that felixd leaves for the felix command goes where no person's tools look.
+	// felixd writes a discovery file for the felix CLI. Redirect it away from the user's real
+	// configuration directory.
 	p.cmd.Env = append(append(p.cmd.Env, "HOME="+dir, "XDG_CONFIG_HOME="+dir), c.Env...)
 	p.cmd.Stderr = logFile
-	// A process group of its own keeps Ctrl-C from it, so that the run can end first; it does not outlive this process.
+	// A separate process group shields the broker from Ctrl-C, so that an interrupted run can
+	// finish first. The parent-death signal stops the broker if this process exits.
 	platform.SetProcessGroup(p.cmd)
 	platform.SetParentDeathSignal(p.cmd, syscall.SIGTERM)
 	if err := p.cmd.Start(); err != nil {
@@ -103,7 +107,8 @@ func LaunchProcess(c ProcessConfig) (*Process, error) {
 
 func (p *Process) file(name string) string { return filepath.Join(p.dir, name) }
 
-// awaitReady waits for the ready file, which is written whole.
+// awaitReady waits for the broker's ready file and parses it. The broker writes the file
+// atomically.
 func (p *Process) awaitReady(ctx context.Context) error {
 	late := fmt.Errorf("the broker is not ready after %v", readyTimeout)
 	ctx, cancel := context.WithTimeoutCause(ctx, readyTimeout, late)
@@ -115,7 +120,7 @@ func (p *Process) awaitReady(ctx context.Context) error {
 		}
 		select {
 		case <-p.exited:
-			return errors.New("the broker ended before it was ready")
+			return errors.New("the broker exited before it was ready")
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		case <-time.After(pollInterval):
@@ -123,32 +128,37 @@ func (p *Process) awaitReady(ctx context.Context) error {
 	}
 }
 
-// LogTail returns the end of what the broker has logged.
+// LogTail returns the last 64 KiB of the broker's standard error.
 func (p *Process) LogTail() string {
-	output, _ := os.ReadFile(p.file("said"))
+	output, _ := os.ReadFile(p.file("stderr.log"))
 	return strings.TrimSpace(string(output[max(len(output)-maxLogTailBytes, 0):]))
 }
 
-// Felix is the way to a felix broker.
+// Felix returns a Target for the broker in this process.
 func (p *Process) Felix() Felix {
 	return Felix{Addr: p.Listen, Admin: p.Admin, CAFile: p.CAFile, Cores: len(p.Ports)}
 }
 
-// FelixTarget is the same as a Target.
+// FelixTarget returns p.Felix() as a Target, for use with RunIsolated.
 func FelixTarget(p *Process) Target { return p.Felix() }
 
-// Exited is closed when the process is gone. End must be called all the same.
+// Exited returns a channel that is closed when the process exits. The caller must still call Stop
+// or StopWithSignal to remove its temporary files.
 func (p *Process) Exited() <-chan struct{} { return p.exited }
 
-// Stop drains the broker, waits for its end and removes what was made for it.
+// Stop drains the broker with SIGTERM, waits for it to exit and removes its temporary files.
 func (p *Process) Stop() error { return p.StopWithSignal(syscall.SIGTERM) }
 
-// StopWithSignal sends the process a signal, waits for its end and removes what was made for it. A broker that had ended by
-// itself, or that does not end as such a signal ends it, is an error, which says what the broker said.
+// StopWithSignal sends a signal to the process, waits for it to exit and removes its temporary
+// files. The process is killed if it has not exited after 40 seconds.
+//
+// It returns an error, which includes the end of the broker's log, if the process had already
+// exited or exits in an unexpected way. The expected result is exit status 0 for SIGTERM, and
+// termination by the signal otherwise.
 func (p *Process) StopWithSignal(signal syscall.Signal) (err error) {
 	select {
 	case <-p.exited:
-		err = fmt.Errorf("the broker had ended by itself: %v", p.err)
+		err = fmt.Errorf("the broker exited unexpectedly: %v", p.err)
 	default:
 		_ = p.cmd.Process.Signal(signal)
 		select {
@@ -163,7 +173,7 @@ func (p *Process) StopWithSignal(signal syscall.Signal) (err error) {
 			expected = p.cmd.ProcessState.Success()
 		}
 		if !expected {
-			err = fmt.Errorf("the broker ended with %v upon %v", p.err, signal)
+			err = fmt.Errorf("the broker exited with %v after signal %q", p.err, signal)
 		}
 	}
 	if err != nil {
@@ -172,7 +182,8 @@ func (p *Process) StopWithSignal(signal syscall.Signal) (err error) {
 	return errors.Join(err, os.RemoveAll(p.dir))
 }
 
-// Build builds a package of the module at dir with the go tool into program. An error says what the tool said.
+// Build runs "go build" in dir to compile the package name into the executable file program. An
+// error includes the output of the go command.
 func Build(ctx context.Context, dir, program, name string) error {
 	cmd := exec.CommandContext(ctx, "go", "build", "-o", program, name)
 	cmd.Dir = dir

@@ -11,10 +11,11 @@ import (
 	"time"
 )
 
-// unackedWindow is how many batches without ack a target may hold between Publish and their outcome.
+// unackedWindow limits the batches per publisher that a target may hold without reporting an
+// outcome, in a run without acks.
 const unackedWindow = 64
 
-// window is how many batches of a publisher may be without an outcome.
+// window returns the maximum number of in-flight batches per publisher.
 func (c Config) window() int {
 	if c.Unacked {
 		return unackedWindow
@@ -22,10 +23,11 @@ func (c Config) window() int {
 	return c.InFlight
 }
 
-// A schedule is when batches are due, fixed before the run: all publishers together send one every interval, in turn,
-// so that they do not send at the same moment.
+// A schedule assigns each batch a fixed send time in an open-loop run. Batches are evenly spaced
+// and assigned to the publishers round-robin, so that publishers do not send in bursts.
 type schedule struct {
-	intervalNanos float64 // nanoseconds between two batches of all publishers; 0 means a closed loop
+	// time between consecutive batches over all publishers; 0 in a closed loop
+	intervalNanos float64
 	publishers    int
 }
 
@@ -38,44 +40,46 @@ func (c Config) schedule() schedule {
 
 func (s schedule) isOpenLoop() bool { return s.intervalNanos > 0 }
 
-// due is when batch k of publisher i is due, on the run's clock. It is computed from k, so that errors do not add up.
+// due returns the scheduled time of batch k of publisher i, on the run's clock. It is computed
+// directly from k, so rounding errors do not accumulate.
 func (s schedule) due(i, k int) int64 {
 	return int64(s.intervalNanos * (float64(k)*float64(s.publishers) + float64(i)))
 }
 
-// A publisher is one of the publishers of a run: it keeps the schedule and the window, and takes the outcomes.
+// A publisher sends batches to a Publisher according to the schedule and the in-flight window, and
+// counts their outcomes.
 type publisher struct {
 	run      *run
 	index    int
 	out      Publisher
 	payloads [][]byte
-	flushErr error // set when the goroutine has ended
+	flushErr error // valid after publishLoop has returned
 
-	// slots are the batches under way, by token. The token's holder writes to one: the publisher until Publish is
-	// called, settle after.
+	// slots holds the in-flight batches, indexed by token. A slot belongs to the publishing
+	// goroutine until it calls Publish, and to settle afterwards.
 	slots       []slot
-	localTokens []int // free tokens that the publisher took
+	localTokens []int // free tokens owned by the publishing goroutine
 
-	offered atomic.Int64 // records; written by the publisher
+	offered atomic.Int64 // records passed to Publish; written only by the publishing goroutine
 
 	mu          sync.Mutex
-	freedTokens []int // tokens that were settled; guarded by mu, like all below
-	waiting     bool  // for a token
+	freedTokens []int // tokens released by settle; guarded by mu, like the fields below
+	waiting     bool  // the publishing goroutine is waiting on wake
 	wake        chan struct{}
 	tally       publishCounts
 }
 
-// A slot is a batch under way.
+// A slot holds the timestamps of an in-flight batch.
 type slot struct {
-	due, sent int64       // on the run's clock
-	inFlight  atomic.Bool // Publish was called and settle was not
+	due, sent int64       // scheduled and actual send time, on the run's clock
+	inFlight  atomic.Bool // true between the calls of Publish and settle
 }
 
-// A publishCounts is what publishers know of their records.
+// publishCounts counts published records by outcome.
 type publishCounts struct {
 	offered, sent, acked, rejected, unknown int64
-	duplicateSettles                        int   // settled tokens that were not under way
-	err                                     error // the first
+	duplicateSettles                        int   // outcomes reported for batches that were not in flight
+	err                                     error // the first publish error
 }
 
 func (t *publishCounts) settled() int64 { return t.sent + t.acked + t.rejected + t.unknown }
@@ -92,7 +96,8 @@ func (t *publishCounts) add(o publishCounts) {
 	}
 }
 
-// newPublisher makes a publisher with its payloads and keys, which are the same in every run.
+// newPublisher creates the publisher with the given index. Its payloads and keys are pseudo-random,
+// but identical in every run.
 func newPublisher(ctx context.Context, r *run, stream Stream, index int) (*publisher, error) {
 	p := &publisher{run: r, index: index, wake: make(chan struct{}, 1), slots: make([]slot, r.config.window())}
 	for token := range p.slots {
@@ -115,8 +120,9 @@ func newPublisher(ctx context.Context, r *run, stream Stream, index int) (*publi
 	return p, err
 }
 
-// publishLoop publishes until the run's time is over, its part of a backlog is there, or stop is closed, and then waits for
-// what is under way. give ends every wait.
+// publishLoop publishes until the measured period ends, its share of the backlog is published, or
+// stop is closed. It then waits for the outcomes of all in-flight batches. Canceling drainCtx
+// aborts every wait.
 func (p *publisher) publishLoop(drainCtx context.Context, stop <-chan struct{}) {
 	r := p.run
 	for k := 0; !isClosed(stop) && (r.config.Backlog == 0 || k*r.config.Batch*r.config.Publishers < r.config.Backlog); k++ {
@@ -138,7 +144,7 @@ func (p *publisher) publishLoop(drainCtx context.Context, stop <-chan struct{}) 
 		p.send(drainCtx, token, k, due, now)
 	}
 	p.flushErr = p.out.Flush(drainCtx)
-	for { // a target's Flush may be wrong about what is under way
+	for { // Do not rely on the target's Flush to have settled every batch.
 		p.mu.Lock()
 		p.waiting = p.tally.settled() < p.offered.Load()
 		waiting := p.waiting
@@ -163,7 +169,7 @@ func isClosed(c <-chan struct{}) bool {
 	}
 }
 
-// sleep waits for d. It reports false when something ended it early.
+// sleep waits for d. It returns false if ctx is done or stop is closed first.
 func sleep(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
 	if d <= 0 {
 		return true
@@ -179,7 +185,8 @@ func sleep(ctx context.Context, stop <-chan struct{}, d time.Duration) bool {
 	return false
 }
 
-// acquireToken returns a free token, waiting for one. It is false when the run ended first.
+// acquireToken blocks until a slot in the window is free and returns its token. ok is false if the
+// run ends first.
 func (p *publisher) acquireToken(drainCtx context.Context, stop <-chan struct{}) (token int, ok bool) {
 	for len(p.localTokens) == 0 {
 		p.mu.Lock()
@@ -222,7 +229,8 @@ func (p *publisher) send(drainCtx context.Context, token, k int, due, now int64)
 	p.out.Publish(drainCtx, token, key, p.payloads)
 }
 
-// settle takes the outcome of a batch.
+// settle records the outcome of a batch and frees its slot, unless the Queue scenario must hold the
+// slot until the jobs are finished. It implements Settle.
 func (p *publisher) settle(token int, outcome Outcome, at time.Time) {
 	r := p.run
 	if !p.slots[token].inFlight.Swap(false) {
@@ -233,8 +241,8 @@ func (p *publisher) settle(token int, outcome Outcome, at time.Time) {
 	}
 	s := &p.slots[token]
 	if outcome.Status == Acked && r.inMeasuredPeriod(s.due) {
-		answered := int64(at.Sub(r.epoch))
-		r.acks.add(p.index, answered-s.due, answered-s.sent, 1)
+		ackNanos := int64(at.Sub(r.epoch))
+		r.acks.add(p.index, ackNanos-s.due, ackNanos-s.sent, 1)
 	}
 	records := int64(r.config.Batch)
 	p.mu.Lock()
@@ -268,27 +276,31 @@ func (p *publisher) unlockAndWake() {
 	if wake {
 		select {
 		case p.wake <- struct{}{}:
-		default: // a token is there: whoever takes it looks again
+		default: // A wake-up is already pending.
 		}
 	}
 }
 
-// Jobs hold publishers back: a batch keeps its place in the window until as many jobs are finished as it has.
+// A jobWindow applies backpressure from queue consumers to publishers. An acknowledged batch keeps
+// its slot in the publisher's window until consumers have finished as many jobs as the batch
+// contains.
 type jobWindow struct {
 	mu       sync.Mutex
-	finished int64      // jobs that no place was given back for
-	held     []heldSlot // of published batches, the oldest first
+	finished int64      // finished jobs that have not yet released a slot
+	held     []heldSlot // slots of acknowledged batches, oldest first
 
-	backlog     int64         // jobs that there are at least; 0 while they are published
-	backlogDone chan struct{} // closed once as many are finished; nil without a backlog
+	backlog     int64         // Config.Backlog; 0 if jobs are published during the run
+	backlogDone chan struct{} // closed when the backlog is finished; nil without a backlog
 }
 
-// A heldSlot is that of a batch in a window.
+// A heldSlot identifies an occupied slot in a publisher's window.
 type heldSlot struct {
 	publisher *publisher
 	token     int
 }
 
+// update adds newly finished jobs and newly acknowledged batches. It releases one held slot for
+// every batch finished jobs, where batch is the batch size.
 func (j *jobWindow) update(batch, finished int64, published ...heldSlot) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -309,10 +321,13 @@ func (j *jobWindow) update(batch, finished int64, published ...heldSlot) {
 	}
 }
 
-// maxMissedValues bounds the values that missed enters. When more batches were missed, one stands for several.
+// maxMissedValues limits the number of histogram updates in recordMissed. If more batches were
+// missed, each update represents several of them.
 const maxMissedValues = 100_000
 
-// recordMissed counts the records that were due before end and never sent, and enters how late they are at least.
+// recordMissed returns the number of records that were scheduled before end but never sent. For
+// each missed batch, it records the time from its scheduled time to end as a lower bound of its
+// latency.
 func (p *publisher) recordMissed(end int64) (records int64) {
 	r := p.run
 	if !r.schedule.isOpenLoop() {
@@ -322,7 +337,7 @@ func (p *publisher) recordMissed(end int64) (records int64) {
 	interval := r.schedule.intervalNanos * float64(r.schedule.publishers)
 	last := first + int(math.Ceil(float64(end-r.schedule.due(p.index, first))/interval))
 	for last > first && r.schedule.due(p.index, last-1) >= end {
-		last-- // times are whole nanoseconds
+		last-- // Compensate for rounding to whole nanoseconds.
 	}
 	step := max((last-first)/maxMissedValues, 1)
 	for k := first; k < last; k += step {
@@ -335,7 +350,8 @@ func (p *publisher) recordMissed(end int64) (records int64) {
 	return records
 }
 
-// snapshot returns what the publisher knows now. What is still under way is unknown.
+// snapshot returns the publisher's current counts. Records that are still in flight count as
+// unknown.
 func (p *publisher) snapshot() publishCounts {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -345,11 +361,12 @@ func (p *publisher) snapshot() publishCounts {
 	return t
 }
 
-// StampBytes is the size of the two times at the front of a payload.
+// StampBytes is the size of the two timestamps, scheduled and sent, at the start of a payload.
 const StampBytes = 16
 
-// A stamper writes and reads the two times at the front of a payload. They are masked with a number of the run's own,
-// so that records of somebody else do not look like ours.
+// A stamper writes and reads the two timestamps at the start of a payload. Its value is a random
+// per-run mask that is XORed with the timestamps, so that records from other sources are not
+// mistaken for records of this run.
 type stamper uint64
 
 func (s stamper) put(payload []byte, due, sent int64) {
@@ -357,7 +374,8 @@ func (s stamper) put(payload []byte, due, sent int64) {
 	binary.LittleEndian.PutUint64(payload[8:], uint64(sent)^uint64(s))
 }
 
-// get returns the times of a payload that arrived at now. It is false for one that is not ours.
+// get returns the timestamps of a payload that arrived at time now. ok is false if the payload is
+// too short or was not stamped by this run.
 func (s stamper) get(payload []byte, now int64) (due, sent int64, ok bool) {
 	if len(payload) < StampBytes {
 		return 0, 0, false

@@ -9,21 +9,23 @@ import (
 	"felix/client"
 )
 
-// benchGroup is the group of the consumers. It ends with its stream.
+// benchGroup is the name of the consumer group. The group is deleted with its stream.
 const benchGroup = "bench"
 
-// ackBatchWait is how long a worker waits for the jobs that it acks together.
+// ackBatchWait is the longest that a worker waits to fill a batch of jobs before it acknowledges
+// them.
 const ackBatchWait = 10 * time.Millisecond
 
-// newQueueWorker is one of the workers of a consumer: it takes a job or several, acks them, and counts them once that is
-// answered.
+// newQueueWorker returns the Receive of one worker of a consumer. The first worker of each consumer
+// also opens the consumer. A worker receives one or more jobs, acknowledges them, and reports them
+// once the broker has confirmed the ack.
 func (s *felixStream) newQueueWorker(ctx context.Context, index int) (Receive, error) {
 	if index%s.config.Workers == 0 {
 		c, err := s.subscriberClient(ctx, len(s.groups), false)
 		if err != nil {
 			return nil, err
 		}
-		// As many jobs wait at the consumer as are worked on.
+		// Prefetch enough that as many jobs are buffered as are being processed.
 		g, err := c.Group(s.name, benchGroup, client.Prefetch(min(2*s.config.Workers*s.config.AckBatch, 10_000)))
 		if err != nil {
 			return nil, err
@@ -41,7 +43,7 @@ func (s *felixStream) newQueueWorker(ctx context.Context, index int) (Receive, e
 			}
 			taken := time.Now()
 			if err := g.Ack(ctx, m); errors.Is(err, client.ErrStaleClaim) {
-				continue // it took too long, and another consumer has it
+				continue // The lease expired, and the job went to another consumer.
 			} else if err != nil {
 				return err
 			}
@@ -52,8 +54,8 @@ func (s *felixStream) newQueueWorker(ctx context.Context, index int) (Receive, e
 	}, nil
 }
 
-// newBatchWorker takes up to most jobs and acks them together. One that another consumer has by now ends the run: nobody is
-// told which.
+// newBatchWorker returns a Receive that collects up to maxJobs jobs and acknowledges them in one
+// request. A stale claim fails the run, because the error does not identify the affected job.
 func newBatchWorker(g *client.Group, maxJobs int) Receive {
 	var claims []client.Claim
 	return func(ctx context.Context, handle func(Record)) error {
@@ -67,7 +69,8 @@ func newBatchWorker(g *client.Group, maxJobs int) Receive {
 				}
 				break
 			}
-			if claims = append(claims, m); len(claims) == maxJobs {
+			claims = append(claims, m)
+			if len(claims) == maxJobs {
 				break
 			}
 		}
@@ -82,11 +85,11 @@ func newBatchWorker(g *client.Group, maxJobs int) Receive {
 	}
 }
 
-// checkQueue wants each published job to be finished, a dead letter, or left.
+// checkQueue verifies that every job in the stream is finished, dead-lettered or still unprocessed.
 func (s *felixStream) checkQueue(ctx context.Context, b *CheckCounts) error {
 	shards, err := s.groups[0].Describe(ctx)
 	if err != nil {
-		return fmt.Errorf("the group cannot be asked what is left: %w", err)
+		return fmt.Errorf("describe consumer group: %w", err)
 	}
 	source := int64(0)
 	for _, shard := range shards {
@@ -95,7 +98,7 @@ func (s *felixStream) checkQueue(ctx context.Context, b *CheckCounts) error {
 		b.Remaining += int64(shard.Tail - shard.Committed)
 	}
 	if source != b.Finished+b.DeadLetters+b.Remaining {
-		return fmt.Errorf("the stream has %d jobs, and the group %d: %d finished, %d dead letters, %d left",
+		return fmt.Errorf("the stream has %d jobs, but the group accounts for %d: %d finished, %d dead-lettered, %d remaining",
 			source, b.Finished+b.DeadLetters+b.Remaining, b.Finished, b.DeadLetters, b.Remaining)
 	}
 	return nil

@@ -7,8 +7,9 @@ import (
 	"slices"
 )
 
-// A Report is the outcome. Its JSON is stable: keys are never left out, and null is what was not measured. Counts are
-// sums over the runs that count, everything else medians of them.
+// A Report is the result of a benchmark. In its embedded Metrics, counts are sums over the runs
+// that were not discarded, and all other values are medians. Its JSON form is stable: keys are
+// never omitted, and null means not measured.
 type Report struct {
 	Broker  string  `json:"broker"`
 	Config  Config  `json:"config"`
@@ -17,54 +18,62 @@ type Report struct {
 	Runs []RunReport `json:"runs"`
 }
 
-// A RunReport is one run.
+// A RunReport is the result of a single run.
 type RunReport struct {
-	Discarded   bool     `json:"discarded"`    // the run on a fresh process, which does not count
-	Interrupted bool     `json:"interrupted"`  // it was cut short
-	Seconds     float64  `json:"seconds"`      // measured time
-	CountedAt   string   `json:"counted_at"`   // where acked_per_sec was counted: broker or generator
-	VoidReasons []string `json:"void_reasons"` // why the figures mean nothing; empty when they do
-	Notes       []string `json:"notes"`        // what a reader should know
+	Discarded   bool    `json:"discarded"`   // the extra first run, which is excluded from the totals
+	Interrupted bool    `json:"interrupted"` // the context was canceled before the run completed
+	Seconds     float64 `json:"seconds"`     // length of the measured period
+	CountedAt   string  `json:"counted_at"`  // source of acked_per_sec: "broker" or "generator"
+	// why the results are invalid; empty for a valid run
+	VoidReasons []string `json:"void_reasons"`
+	Notes       []string `json:"notes"` // warnings that do not invalidate the run
 	Metrics
 }
 
-// Metrics are the numbers of a run or of several.
+// Metrics are the measurements of one run, or the aggregate of several runs. Nil pointers mean not
+// measured.
 type Metrics struct {
-	Offered    int64 `json:"offered_msgs"`   // handed to Publish
-	Acked      int64 `json:"acked_msgs"`     // acknowledged; without acks counted by the broker
-	Rejected   int64 `json:"refused_msgs"`   // known not to be taken
-	Unknown    int64 `json:"unknown_msgs"`   // may have been taken
-	Expected   int64 `json:"expected_msgs"`  // to be received, all reading subscribers together
-	Delivered  int64 `json:"delivered_msgs"` // received, each once per subscriber
-	Duplicates int64 `json:"duplicate_msgs"` // received again
-	Gaps       int64 `json:"gap_msgs"`       // left out, by offset
+	Offered  int64 `json:"offered_msgs"`  // records passed to Publish
+	Acked    int64 `json:"acked_msgs"`    // acknowledged or, without acks, counted by the broker
+	Rejected int64 `json:"rejected_msgs"` // certainly not stored
+	Unknown  int64 `json:"unknown_msgs"`  // may or may not have been stored
+	// deliveries expected, summed over reading subscribers
+	Expected   int64 `json:"expected_msgs"`
+	Delivered  int64 `json:"delivered_msgs"` // deliveries received, excluding duplicates
+	Duplicates int64 `json:"duplicate_msgs"` // deliveries of an offset that was already passed
+	Gaps       int64 `json:"gap_msgs"`       // offsets that subscribers missed
 
-	DeadLetters int64 `json:"dead_letter_msgs"` // of a queue
-	Remaining   int64 `json:"left_msgs"`        // of a queue: not finished in the end
+	DeadLetters int64 `json:"dead_letter_msgs"` // Queue scenario: dead-lettered jobs
+	Remaining   int64 `json:"left_msgs"`        // Queue scenario: jobs unfinished after the run
 
+	// Void is true if a consistency check failed, which makes the results invalid.
 	Void bool `json:"void"`
 
 	AckedPerSec     float64  `json:"acked_per_sec"`
 	DeliveredPerSec *float64 `json:"delivered_per_sec"`
-	PayloadMBPerSec float64  `json:"payload_mb_per_sec"` // 10^6 bytes, of delivered records where somebody reads
+	// 10^6 bytes/s; delivered if there are readers, else acked
+	PayloadMBPerSec float64 `json:"payload_mb_per_sec"`
 
-	Ack            *Latency `json:"ack_us"`             // from when a batch was due to its answer
-	AckUncorrected *Latency `json:"ack_us_uncorrected"` // from the call of Publish
-	E2E            *Latency `json:"e2e_us"`             // from when a record was due to its arrival
+	Ack            *Latency `json:"ack_us"`             // from a batch's scheduled time to its ack
+	AckUncorrected *Latency `json:"ack_us_uncorrected"` // from the call of Publish to the ack
+	E2E            *Latency `json:"e2e_us"`             // from a record's scheduled time to its delivery
 	E2EUncorrected *Latency `json:"e2e_us_uncorrected"`
-	Finish         *Latency `json:"finish_us"` // of a queue: from when a worker got a job to the answer to its ack
+	// Queue scenario: from receiving a job to the confirmation of its ack
+	Finish *Latency `json:"finish_us"`
 
-	BrokerCPUCores         *float64 `json:"broker_cpu_cores"`
-	ClientCPUCores         *float64 `json:"client_cpu_cores"`
-	BrokerCPUSecPerMillion *float64 `json:"broker_cpu_sec_per_million"` // acked records
+	BrokerCPUCores *float64 `json:"broker_cpu_cores"`
+	ClientCPUCores *float64 `json:"client_cpu_cores"`
+	// per million acked records
+	BrokerCPUSecPerMillion *float64 `json:"broker_cpu_sec_per_million"`
 	ClientCPUSecPerMillion *float64 `json:"client_cpu_sec_per_million"`
-	BrokerRSSMB            *float64 `json:"broker_rss_mb"` // 10^6 bytes, the most seen
+	BrokerRSSMB            *float64 `json:"broker_rss_mb"` // peak resident memory, in 10^6 bytes
 	SyncsPerSec            *float64 `json:"syncs_per_sec"`
 	RecordsPerSync         *float64 `json:"records_per_sync"`
 	ZeroedGroupShare       *float64 `json:"zeroed_group_share"`
 	PacketBytes            *float64 `json:"packet_bytes"` // mean UDP payload at the broker, both directions
-	SocketMB               *float64 `json:"socket_mb"`    // receive buffer of the broker's sockets
-	KernelDrops            *float64 `json:"kernel_drops"` // datagrams that the broker's sockets had no room for
+	SocketMB               *float64 `json:"socket_mb"`    // receive buffer size of the broker's sockets
+	// datagrams dropped because a receive buffer was full
+	KernelDrops *float64 `json:"kernel_drops"`
 }
 
 // A Latency is a distribution in microseconds.
@@ -78,8 +87,8 @@ type Latency struct {
 	Max   float64 `json:"max"`
 }
 
-// Median joins the figures of several runs: counts are sums, everything else is the median of the runs that have it.
-// One void run makes all of it void.
+// Median aggregates the metrics of several runs. Counts are summed, and every other value is the
+// median over the runs that measured it. The result is void if any run is void.
 func Median(runs []Metrics) (all Metrics) {
 	var values []reflect.Value
 	for i := range runs {
@@ -89,7 +98,7 @@ func Median(runs []Metrics) (all Metrics) {
 	return all
 }
 
-// aggregate sets out, which may be a struct, to what Median says of values.
+// aggregate combines values into out by the rules of Median, recursing into structs and pointers.
 func aggregate(out reflect.Value, values []reflect.Value) {
 	switch out.Kind() {
 	case reflect.Struct:
@@ -140,8 +149,8 @@ func median(values []float64) float64 {
 	return (sorted[middle-1] + sorted[middle]) / 2
 }
 
-// Benchmark is a line of Go's benchmark format, which benchstat reads, with the rates, medians and costs that are
-// known.
+// Benchmark formats the measured throughput, latency and CPU cost as one line of the Go benchmark
+// format, which benchstat reads.
 func (f *Metrics) Benchmark(name string) string {
 	line := fmt.Sprintf("Benchmark%s 1 %.0f acked/s %.4g MB/s", name, f.AckedPerSec, f.PayloadMBPerSec)
 	add := func(value *float64, unit string) {
@@ -163,5 +172,6 @@ func (f *Metrics) Benchmark(name string) string {
 	return line + "\n"
 }
 
-// BenchmarkUnits tells benchstat which of the units are better when they are higher.
+// BenchmarkUnits is the header of a benchmark file. It declares to benchstat the units for which
+// higher values are better.
 const BenchmarkUnits = "Unit acked/s better=higher\nUnit delivered/s better=higher\nUnit MB/s better=higher\n"

@@ -11,24 +11,27 @@ import (
 	"time"
 )
 
-// Bounds of the waits around a run.
+// Timeouts and intervals of a run.
 const (
-	countersTimeout = 2 * time.Second  // for the broker's counters
-	closeTimeout    = 10 * time.Second // for taking down what a run made
-	// drainIdleTimeout is how long answers and records are waited for at the end while none come; interruptedIdleTimeout is that of
-	// a run that was cut short.
+	countersTimeout = 2 * time.Second  // for one request for the broker's counters
+	closeTimeout    = 10 * time.Second // for the final check, and again for cleanup
+	// drainIdleTimeout is how long the end of a run waits for outstanding acks and records while
+	// none arrive. interruptedIdleTimeout replaces it if the run was interrupted.
 	drainIdleTimeout       = 10 * time.Second
 	interruptedIdleTimeout = 2 * time.Second
 	pollInterval           = 5 * time.Millisecond
 )
 
-// ErrInvalid is what the error of Run is when the Config cannot be run; Validate says the same.
-var ErrInvalid = errors.New("the load cannot be run")
+// ErrInvalid is wrapped by the error of Run if Config.Validate fails.
+var ErrInvalid = errors.New("invalid benchmark configuration")
 
-// Run makes the runs that c asks for and reports. It returns an error when c is not valid (ErrInvalid), when its stream
-// is not there (ErrNoStream) or cannot be made, and when no publisher or subscriber can be opened. Whatever happens
-// once records are under way is in the report. When ctx ends, the run stops sending, waits for what is under way, and
-// the report holds what there is.
+// Run executes the benchmark that c describes against target and blocks until all runs are
+// complete.
+//
+// It returns an error if c is invalid (ErrInvalid), if the stream does not exist (ErrNoStream) or
+// cannot be created, or if a publisher, a subscriber or the backlog cannot be set up. Later
+// failures are recorded in the report instead. If ctx is canceled, Run stops sending, waits for
+// in-flight records and returns a partial report.
 func Run(ctx context.Context, target Target, c Config) (*Report, error) {
 	if err := c.Validate(target); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
@@ -57,11 +60,16 @@ func Run(ctx context.Context, target Target, c Config) (*Report, error) {
 	return report, nil
 }
 
-// RunIsolated makes one run on a broker of its own, which it starts and ends; way is the way to it. A run that fails, is void
-// or was cut short is logged and made again until it was tried so often, each time for twice as long.
-func RunIsolated(ctx context.Context, tries int, p ProcessConfig, newTarget func(*Process) Target, c Config) (f Metrics, err error) {
+// RunIsolated starts a new broker process, executes one run against it and stops
+// the process. newTarget returns the Target for the process. If the run fails or
+// is void, RunIsolated logs the error and retries with twice the duration, for
+// at most tries attempts in total.
+func RunIsolated(
+	ctx context.Context, tries int, p ProcessConfig, newTarget func(*Process) Target, c Config,
+) (f Metrics, err error) {
 	for range tries {
-		if f, err = runIsolatedOnce(ctx, p, newTarget, c); err == nil || ctx.Err() != nil {
+		f, err = runIsolatedOnce(ctx, p, newTarget, c)
+		if err == nil || ctx.Err() != nil {
 			break
 		}
 		log.Print(err)
@@ -81,12 +89,14 @@ func runIsolatedOnce(ctx context.Context, p ProcessConfig, newTarget func(*Proce
 		return f, err
 	}
 	if run := report.Runs[0]; run.Void || run.Interrupted {
-		return f, fmt.Errorf("the run does not count: %q", append(run.VoidReasons, run.Notes...))
+		return f, fmt.Errorf("the run is void or was interrupted: %q", append(run.VoidReasons, run.Notes...))
 	}
 	return report.Metrics, nil
 }
 
-// A run is one run of Run. Fields without a comment are fixed once the load begins.
+// A run is the state of a single benchmark run. Its configuration, publishers, readers and clock do
+// not change once publishing has started, except that begin and end are set after a backlog has
+// been published.
 type run struct {
 	config   Config
 	target   Target
@@ -97,31 +107,35 @@ type run struct {
 	publishers []*publisher
 	readers    []*reader
 
-	epoch time.Time // zero of the run's clock
-	begin int64     // of the measured time, on the run's clock
+	epoch time.Time // time zero of the run's clock
+	begin int64     // start of the measured period, on the run's clock
 	end   int64
 
 	acks, deliveries, finishes *recorder
 	jobs                       jobWindow
 
-	// Owned by the goroutine of do.
-	samples      []sample // the last one of the warm-up, then those of the measured time
-	lastCounters Counters // that the broker told
-	countersErr  error    // of the last question to the broker
+	// These fields are owned by the goroutine that calls execute.
+	samples      []sample // the last warm-up sample, then all samples of the measured period
+	lastCounters Counters // from the last successful fetchCounters
+	countersErr  error    // error of the last fetchCounters
 	peakRSSBytes float64
 }
 
-// now is the run's clock: nanoseconds since the epoch, which a step of the wall clock does not move.
+// now returns the time on the run's clock, in monotonic nanoseconds since r.epoch.
 func (r *run) now() int64 { return int64(time.Since(r.epoch)) }
 
-// inMeasuredPeriod reports whether what was due then belongs to the measured time.
+// inMeasuredPeriod reports whether a time on the run's clock lies in the measured period.
 func (r *run) inMeasuredPeriod(due int64) bool { return due >= r.begin && due < r.end }
 
-// execute makes the run, on a stream with connections of its own.
+// execute opens a stream with new connections, generates the load, waits for outstanding records
+// and returns the validated report.
 func (r *run) execute(ctx context.Context) (result RunReport, err error) {
 	c := &r.config
-	r.schedule, r.stamps = c.schedule(), stamper(rand.Uint64())
-	r.acks, r.deliveries, r.finishes = newRecorder(r.schedule.isOpenLoop()), newRecorder(r.schedule.isOpenLoop()), newRecorder(false)
+	r.schedule = c.schedule()
+	r.stamps = stamper(rand.Uint64())
+	r.acks = newRecorder(r.schedule.isOpenLoop())
+	r.deliveries = newRecorder(r.schedule.isOpenLoop())
+	r.finishes = newRecorder(false)
 	stream, err := r.target.Open(ctx, *c)
 	if err != nil {
 		return result, err
@@ -139,8 +153,8 @@ func (r *run) execute(ctx context.Context) (result RunReport, err error) {
 	if err := r.open(ctx, stream); err != nil {
 		return result, err
 	}
-	// drainCtx ends every wait of what is under way; it is not the caller's context, so that an interrupted run can take
-	// its answers.
+	// drainCtx governs the waits for in-flight batches. It is detached from ctx, so that an
+	// interrupted run can still collect its acks.
 	drainCtx, cancelDrain := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancelDrain()
 	f := runTotals{unacked: c.Unacked, before: r.fetchCounters(ctx), minUnackedBytes: minUnackedBytes(r.target)}
@@ -158,18 +172,20 @@ func (r *run) execute(ctx context.Context) (result RunReport, err error) {
 	}
 	r.epoch = time.Now()
 	if c.Backlog > 0 {
-		r.begin, r.end = math.MaxInt64, math.MaxInt64 // nothing counts yet
+		// Nothing is measured while the backlog is published.
+		r.begin, r.end = math.MaxInt64, math.MaxInt64
 		publish(ctx.Done())
 		if !r.await(ctx, func() bool { return isClosed(settled) }) {
 			cancelDrain()
 			<-settled
-			return result, fmt.Errorf("the backlog of %d jobs could not be published: answers are missing", c.Backlog)
+			return result, fmt.Errorf("publish backlog of %d jobs: timed out waiting for acks", c.Backlog)
 		}
 		r.jobs.backlog, r.jobs.backlogDone = int64(c.Backlog), make(chan struct{})
 	}
 	r.begin = r.now() + int64(c.Warmup)
 	r.end = r.begin + int64(c.Duration)
-	reading, stopReading := context.WithCancel(context.WithoutCancel(ctx)) // records come even if answers do not
+	// Readers outlive drainCtx.
+	reading, stopReading := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopReading()
 	for _, s := range r.readers {
 		receiving.Go(func() { s.receiveLoop(reading) })
@@ -193,7 +209,7 @@ func (r *run) execute(ctx context.Context) (result RunReport, err error) {
 		}
 	}
 	f.sentBytes = c.wireBytes(float64(f.tally.offered))
-	// Records without ack may still be on their way into the broker's logs.
+	// Records sent without acks may not have been appended by the broker yet.
 	r.await(ctx, func() bool {
 		f.after = r.fetchCounters(context.WithoutCancel(ctx))
 		appended, ok := f.after.since(f.before, AppendedRecords)
@@ -218,13 +234,13 @@ func (r *run) execute(ctx context.Context) (result RunReport, err error) {
 	return r.report(f), nil
 }
 
-// open opens subscribers, then publishers.
+// open opens the subscribers and then the publishers, so that no record is missed.
 func (r *run) open(ctx context.Context, stream Stream) error {
 	for i := range r.config.receiverCount() {
 		slow := i >= r.config.receiverCount()-r.config.Slow
 		receive, err := stream.Subscribe(ctx, i, slow)
 		if err != nil {
-			return fmt.Errorf("number %d of %d %s: %w", i+1, r.config.receiverCount(), r.config.Scenario.ReceiverNoun(), err)
+			return fmt.Errorf("open %s (%d of %d): %w", r.config.Scenario.ReceiverNoun(), i+1, r.config.receiverCount(), err)
 		}
 		if !slow {
 			r.readers = append(r.readers, &reader{run: r, index: i, receive: receive})
@@ -233,21 +249,21 @@ func (r *run) open(ctx context.Context, stream Stream) error {
 	for i := range r.config.Publishers {
 		p, err := newPublisher(ctx, r, stream, i)
 		if err != nil {
-			return fmt.Errorf("number %d of %d %s: %w", i+1, r.config.Publishers, r.config.Scenario.SenderNoun(), err)
+			return fmt.Errorf("open %s (%d of %d): %w", r.config.Scenario.SenderNoun(), i+1, r.config.Publishers, err)
 		}
 		r.publishers = append(r.publishers, p)
 	}
 	return nil
 }
 
-// measure waits for the end of the measured time, or of a backlog, and samples meanwhile. It reports false when ctx
-// ended before.
+// measure takes periodic samples until the measured period ends or the backlog is finished. It
+// returns false if ctx is canceled first.
 func (r *run) measure(ctx context.Context) (ended bool) {
 	interval := int64(r.config.Duration) / max(10, int64(r.config.Duration/time.Second))
 	for at := r.begin - int64(r.config.Warmup)/interval*interval; at <= r.end; at += interval {
-		// pause does not look at ctx when sampling has fallen behind its schedule.
+		// sleep does not check ctx when the next sample is already overdue.
 		if ctx.Err() != nil || !sleep(ctx, r.jobs.backlogDone, time.Duration(at-r.now())) {
-			r.sample(ctx) // the last part counts as well
+			r.sample(ctx) // Include the final partial interval.
 			return ctx.Err() == nil
 		}
 		r.sample(ctx)
@@ -255,8 +271,8 @@ func (r *run) measure(ctx context.Context) (ended bool) {
 	return true
 }
 
-// await waits until done. It gives up, and reports false, when nothing has come for as long as patience says; the end
-// of ctx shortens that.
+// await polls until done returns true. It returns false if there is no activity for
+// drainIdleTimeout, or for interruptedIdleTimeout once ctx is canceled.
 func (r *run) await(ctx context.Context, done func() bool) bool {
 	seen, since := r.activityCount(), time.Now()
 	for !done() {
@@ -275,7 +291,8 @@ func (r *run) await(ctx context.Context, done func() bool) bool {
 	return true
 }
 
-// activityCount grows with every answer, every record, and what the broker has counted.
+// activityCount returns a number that increases whenever a batch is settled, a record is received
+// or the broker reports more appended records.
 func (r *run) activityCount() int64 {
 	n := int64(r.lastCounters[AppendedRecords])
 	for _, p := range r.publishers {
@@ -289,13 +306,14 @@ func (r *run) activityCount() int64 {
 	return n
 }
 
-// receivedAll reports whether every reader has met as many records, or the place where they were; the workers of a queue
-// all together.
+// receivedAll reports whether every reader has received or skipped at least the given number of
+// records. In the Queue scenario, it compares the sum over all workers instead.
 func (r *run) receivedAll(records int64) bool {
 	finished := int64(0)
 	for _, s := range r.readers {
 		covered := s.delivered.Load() + s.gaps.Load()
-		if finished += covered; covered < records && r.config.Scenario != Queue {
+		finished += covered
+		if covered < records && r.config.Scenario != Queue {
 			return false
 		}
 	}

@@ -15,7 +15,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// shortConfig is a run of 200 batches of 4 records, for a clock that only moves when everybody waits.
+// shortConfig returns a run of 200 batches of 4 records, for use with the fake clock of synctest.
 func shortConfig() Config {
 	c := Defaults(E2E)
 	c.Rate, c.Batch, c.Publishers, c.InFlight, c.Size, c.Keys, c.Subscribers = 4000, 4, 2, 4, 64, 3, 2
@@ -23,7 +23,7 @@ func shortConfig() Config {
 	return c
 }
 
-// runWithFakeClock makes a run on such a clock and returns its last run.
+// runWithFakeClock calls Run in a synctest bubble and returns the report and its last run.
 func runWithFakeClock(t *testing.T, f *fakeTarget, c Config) (report *Report, r RunReport) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -67,14 +67,15 @@ func TestRunReportsCountsAndRates(t *testing.T) {
 		t.Errorf("%+v, keys %q", r, f.keys)
 	}
 	for name, l := range map[string]*Latency{"ack": r.Ack, "ack uncorrected": r.AckUncorrected, "e2e": r.E2E, "e2e uncorrected": r.E2EUncorrected} {
-		if l == nil || l.Max > 0.002 { // nothing took any time
+		if l == nil || l.Max > 0.002 { // No time passes on the fake clock.
 			t.Errorf("%s: %+v", name, l)
 		}
 	}
 }
 
-// TestCoordinatedOmissionIsCorrected stalls a broker for 40 ms at its 100th batch: who measures from the call sees one slow batch, who
-// measures from the time that batches were due sees everyone who had to wait.
+// TestCoordinatedOmissionIsCorrected stalls the broker for 40 ms at the 100th batch. The
+// uncorrected latency shows one slow batch, while the corrected latency also includes every batch
+// that the stall delayed.
 func TestCoordinatedOmissionIsCorrected(t *testing.T) {
 	f := &fakeTarget{slow: func(batch int) {
 		if batch == 100 {
@@ -87,7 +88,7 @@ func TestCoordinatedOmissionIsCorrected(t *testing.T) {
 	if r.Void {
 		t.Errorf("void: %q", r.VoidReasons)
 	}
-	// 150 batches count. One took 40 ms; the 39 behind it were late by 39, 38, ... 1 ms.
+	// 150 batches are measured. One took 40 ms, and the next 39 were late by 39, 38, ... 1 ms.
 	assertNear(t, "uncorrected max", r.AckUncorrected.Max, 40_000)
 	assertNear(t, "corrected max", r.Ack.Max, 40_000)
 	assertNear(t, "corrected p99", r.Ack.P99, 39_000)
@@ -97,14 +98,14 @@ func TestCoordinatedOmissionIsCorrected(t *testing.T) {
 	}
 }
 
-// TestRateNotReached gives a broker that takes a batch in 10 ms twice as many as it can take. What was due and never
-// sent counts.
+// TestRateNotReached schedules twice the rate that the broker can handle. Batches that were never
+// sent must be included in the corrected latency.
 func TestRateNotReached(t *testing.T) {
 	f := &fakeTarget{slow: func(int) { <-time.After(10 * time.Millisecond) }}
 	c := shortConfig()
 	c.Publishers, c.Batch, c.Rate, c.Warmup, c.Duration = 1, 1, 200, 0, time.Second
 	_, r := runWithFakeClock(t, f, c)
-	if r.Void || !hasText(r.Notes, "the rate was not reached: 100 records were due and not sent") {
+	if r.Void || !hasText(r.Notes, "target rate not reached: 100 scheduled records were not sent") {
 		t.Errorf("void %q, notes %q", r.VoidReasons, r.Notes)
 	}
 	if r.Offered != 100 || r.Ack.Max < 490_000 || r.Ack.P50 < 240_000 || r.AckUncorrected.Max > 10_100 {
@@ -112,43 +113,44 @@ func TestRateNotReached(t *testing.T) {
 	}
 }
 
-// TestFaultyTargetVoidsRun gives the run a target that lies, in one way at a time.
+// TestFaultyTargetVoidsRun injects one fault at a time and checks the resulting void reasons, notes
+// and counts.
 func TestFaultyTargetVoidsRun(t *testing.T) {
 	unacked := func(c *Config) { c.Unacked = true }
 	noSubscribers := func(c *Config) { c.Subscribers = 0 }
 	for name, tt := range map[string]struct {
-		lie    func(f *fakeTarget)
+		inject func(f *fakeTarget)
 		change []func(c *Config)
-		void   string // in the reasons; "" when the run is valid
+		void   string // expected substring of a void reason; "" if the run is valid
 		note   string
-		counts [4]int64 // acked, refused, unknown, delivered; zeros are not looked at
+		counts [4]int64 // acked, rejected, unknown, delivered; not checked if acked is 0
 	}{
-		"takes too few":     {lie: func(f *fakeTarget) { f.fault.appended = -1 }, void: "800 records were acknowledged, and the broker took only 799"},
-		"takes too many":    {lie: func(f *fakeTarget) { f.fault.appended = 1 }, void: "the broker took 801 records, and at most 800 of this run can be there"},
-		"loses a record":    {lie: func(f *fakeTarget) { f.fault.lose = 300 }, void: "subscribers got 0 records again, and 2 were left out by offset"},
-		"loses the last":    {lie: func(f *fakeTarget) { f.fault.lose = 800 }, void: "2 of 2 subscribers did not get every record once: 1598 delivered, 1600 expected"},
-		"delivers twice":    {lie: func(f *fakeTarget) { f.fault.twice = 300 }, void: "subscribers got 2 records again"},
-		"answers twice":     {lie: func(f *fakeTarget) { f.fault.double = 30 }, void: "settled 1 batches that were not under way"},
-		"does not answer":   {lie: func(f *fakeTarget) { f.fault.silent = 30 }, note: "0 records refused, 4 unknown", counts: [4]int64{796, 0, 4, 1600}},
-		"refuses":           {lie: func(f *fakeTarget) { f.fault.refuse = 30 }, note: "4 records refused, 0 unknown: too many", counts: [4]int64{796, 4, 0, 1592}},
-		"outcome unknown":   {lie: func(f *fakeTarget) { f.fault.unknown = 30 }, note: "0 records refused, 4 unknown: the answer was lost", counts: [4]int64{796, 0, 4, 1600}},
-		"counts nothing":    {lie: func(f *fakeTarget) { f.fault.noCounts = true }, note: "the broker counts nothing"},
-		"dies":              {lie: func(f *fakeTarget) { f.fault.gone = true }, void: "the broker could not be asked for its counts at the end: connection refused"},
-		"starts again":      {lie: func(f *fakeTarget) { f.fault.restart = true }, void: "the broker was started again during the run"},
-		"unacked":           {change: []func(*Config){unacked}, counts: [4]int64{800, 0, 0, 1600}},
-		"unacked, too few":  {lie: func(f *fakeTarget) { f.fault.appended = -5 }, change: []func(*Config){unacked}, void: "5 of 800 records were not seen by the broker"},
-		"unacked, no word":  {lie: func(f *fakeTarget) { f.fault.noCounts = true }, change: []func(*Config){unacked, noSubscribers}, void: "nobody can say whether the records arrived"},
-		"unacked, received": {lie: func(f *fakeTarget) { f.fault.noCounts = true }, change: []func(*Config){unacked}, counts: [4]int64{800, 0, 0, 1600}},
-		"unacked, refused":  {lie: func(f *fakeTarget) { f.fault.refuse = 30 }, change: []func(*Config){unacked}, void: "4 of 800 records were not seen"},
+		"appends too few":       {inject: func(f *fakeTarget) { f.fault.appended = -1 }, void: "800 records were acknowledged, but the broker appended only 799"},
+		"appends too many":      {inject: func(f *fakeTarget) { f.fault.appended = 1 }, void: "the broker appended 801 records, but this run accounts for at most 800"},
+		"loses a record":        {inject: func(f *fakeTarget) { f.fault.lose = 300 }, void: "received 0 duplicate records and missed 2 offsets"},
+		"loses the last":        {inject: func(f *fakeTarget) { f.fault.lose = 800 }, void: "2 of 2 subscribers did not receive every record exactly once: 1598 delivered, 1600 expected"},
+		"delivers twice":        {inject: func(f *fakeTarget) { f.fault.twice = 300 }, void: "received 2 duplicate records"},
+		"acks twice":            {inject: func(f *fakeTarget) { f.fault.double = 30 }, void: "1 batches that were not in flight"},
+		"does not ack":          {inject: func(f *fakeTarget) { f.fault.silent = 30 }, note: "0 records rejected, 4 with unknown outcome", counts: [4]int64{796, 0, 4, 1600}},
+		"rejects":               {inject: func(f *fakeTarget) { f.fault.reject = 30 }, note: "4 records rejected, 0 with unknown outcome: too many", counts: [4]int64{796, 4, 0, 1592}},
+		"outcome unknown":       {inject: func(f *fakeTarget) { f.fault.unknown = 30 }, note: "0 records rejected, 4 with unknown outcome: the ack was lost", counts: [4]int64{796, 0, 4, 1600}},
+		"no metrics":            {inject: func(f *fakeTarget) { f.fault.noCounts = true }, note: "no broker metrics"},
+		"dies":                  {inject: func(f *fakeTarget) { f.fault.gone = true }, void: "could not read the broker's metrics after the run: connection refused"},
+		"restarts":              {inject: func(f *fakeTarget) { f.fault.restart = true }, void: "the broker restarted during the run"},
+		"unacked":               {change: []func(*Config){unacked}, counts: [4]int64{800, 0, 0, 1600}},
+		"unacked, too few":      {inject: func(f *fakeTarget) { f.fault.appended = -5 }, change: []func(*Config){unacked}, void: "5 of 800 records did not reach the broker"},
+		"unacked, unverifiable": {inject: func(f *fakeTarget) { f.fault.noCounts = true }, change: []func(*Config){unacked, noSubscribers}, void: "cannot verify that the records arrived"},
+		"unacked, received":     {inject: func(f *fakeTarget) { f.fault.noCounts = true }, change: []func(*Config){unacked}, counts: [4]int64{800, 0, 0, 1600}},
+		"unacked, rejected":     {inject: func(f *fakeTarget) { f.fault.reject = 30 }, change: []func(*Config){unacked}, void: "4 of 800 records did not reach"},
 		"unacked, in buffers": {
-			lie:    func(f *fakeTarget) { f.buffers, f.slow = 1<<20, func(int) { <-time.After(time.Millisecond) } },
-			change: []func(*Config){unacked, func(c *Config) { c.Rate = 0 }}, void: "buffers on the way hold 1 MB: at least twice that says something",
+			inject: func(f *fakeTarget) { f.buffers, f.slow = 1<<20, func(int) { <-time.After(time.Millisecond) } },
+			change: []func(*Config){unacked, func(c *Config) { c.Rate = 0 }}, void: "buffers hold 1 MB; send at least twice that",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f, c := &fakeTarget{}, shortConfig()
-			if tt.lie != nil {
-				tt.lie(f)
+			if tt.inject != nil {
+				tt.inject(f)
 			}
 			for _, change := range tt.change {
 				change(&c)
@@ -161,13 +163,14 @@ func TestFaultyTargetVoidsRun(t *testing.T) {
 				t.Errorf("notes %q, want %q", r.Notes, tt.note)
 			}
 			if got := [4]int64{r.Acked, r.Rejected, r.Unknown, r.Delivered}; tt.counts[0] > 0 && got != tt.counts {
-				t.Errorf("acked, refused, unknown, delivered are %v, want %v", got, tt.counts)
+				t.Errorf("acked, rejected, unknown, delivered are %v, want %v", got, tt.counts)
 			}
 		})
 	}
 }
 
-// TestInterruptedRunReportsPartialResults cuts a run short: it reports what it has.
+// TestInterruptedRunReportsPartialResults cancels a run during the warm-up and during the measured
+// period.
 func TestInterruptedRunReportsPartialResults(t *testing.T) {
 	for _, at := range []time.Duration{20 * time.Millisecond, 120 * time.Millisecond} {
 		synctest.Test(t, func(t *testing.T) {
@@ -180,7 +183,7 @@ func TestInterruptedRunReportsPartialResults(t *testing.T) {
 				t.Fatal(err)
 			}
 			r := report.Runs[0]
-			if len(report.Runs) != 1 || !r.Interrupted || !hasText(r.Notes, "cut short") || r.Offered != r.Acked || r.Offered == 0 || r.Delivered != r.Expected {
+			if len(report.Runs) != 1 || !r.Interrupted || !hasText(r.Notes, "interrupted") || r.Offered != r.Acked || r.Offered == 0 || r.Delivered != r.Expected {
 				t.Errorf("%d runs, %+v", len(report.Runs), r)
 			}
 			if warming := at < c.Warmup; warming != r.Void || !warming && (r.AckedPerSec < 3500 || r.AckedPerSec > 4500) {
@@ -190,7 +193,6 @@ func TestInterruptedRunReportsPartialResults(t *testing.T) {
 	}
 }
 
-// TestFirstOfSeveralRunsIsDiscarded makes one run on the fresh process that does not count.
 func TestFirstOfSeveralRunsIsDiscarded(t *testing.T) {
 	c := shortConfig()
 	c.Runs, c.Slow, c.Subscribers = 3, 1, 3
@@ -222,10 +224,10 @@ func TestRunErrors(t *testing.T) {
 		"publishers is 5000; give a number from 1 to 4096":               func(c *Config) { c.Publishers = 5000 },
 		"in-flight is 0; give a number from 1 to 4096":                   func(c *Config) { c.InFlight = 0 },
 		"batches of 64 records of 1000000 bytes do not fit into a frame": func(c *Config) { c.Batch, c.Size = 64, 1_000_000 },
-		`durability "disk" is none of memory, on_commit, periodic, none`: func(c *Config) { c.Durability = "disk" },
+		`durability is "disk"; give memory, on_commit, periodic or none`: func(c *Config) { c.Durability = "disk" },
 		"slow is 2 of 2 subscribers; leave at least one that reads":      func(c *Config) { c.Slow = 2 },
 		"duration is -1s; give 10ms to 24h0m0s":                          func(c *Config) { c.Duration = -time.Second },
-		"buffers on the way hold 1074 MB":                                func(c *Config) { c.Unacked = true },
+		"buffers hold 1074 MB":                                           func(c *Config) { c.Unacked = true },
 	} {
 		c := shortConfig()
 		change(&c)
@@ -240,7 +242,7 @@ func TestRunErrors(t *testing.T) {
 	}
 }
 
-// TestReportJSONKeys holds the keys of the report, which scripts read.
+// TestReportJSONKeys pins the JSON keys of a Report, because scripts depend on them.
 func TestReportJSONKeys(t *testing.T) {
 	report, _ := runWithFakeClock(t, &fakeTarget{}, shortConfig())
 	text, err := json.Marshal(report)
@@ -251,7 +253,7 @@ func TestReportJSONKeys(t *testing.T) {
 	if err := json.Unmarshal(text, &object); err != nil {
 		t.Fatal(err)
 	}
-	want := strings.Fields(`broker config machine runs offered_msgs acked_msgs refused_msgs unknown_msgs expected_msgs delivered_msgs
+	want := strings.Fields(`broker config machine runs offered_msgs acked_msgs rejected_msgs unknown_msgs expected_msgs delivered_msgs
 		duplicate_msgs gap_msgs dead_letter_msgs left_msgs finish_us void acked_per_sec delivered_per_sec payload_mb_per_sec ack_us ack_us_uncorrected e2e_us e2e_us_uncorrected
 		broker_cpu_cores client_cpu_cores broker_cpu_sec_per_million client_cpu_sec_per_million broker_rss_mb syncs_per_sec records_per_sync
 		zeroed_group_share packet_bytes socket_mb kernel_drops`)

@@ -5,28 +5,33 @@ import (
 	"sync/atomic"
 )
 
-// maxTrackedShards bounds the offsets that a reader remembers. Records of shards beyond it are not checked for gaps.
+// maxTrackedShards limits the number of shards whose offsets a reader tracks. Records of higher
+// shards are not checked for gaps or duplicates.
 const maxTrackedShards = 65536
 
-// A reader is a subscriber that reads. It keeps the offsets of each shard and the times of records.
+// A reader drives one subscriber. It detects gaps and duplicates by offset and records end-to-end
+// latencies.
 type reader struct {
 	run     *run
 	index   int
 	receive Receive
 
-	delivered, duplicates, gaps atomic.Int64 // records; written by the reader
-	err                         error        // that ended it; set when the goroutine has ended
+	// in records; written only by the reader's goroutine
+	delivered, duplicates, gaps atomic.Int64
+	err                         error // why the subscription failed; valid after receiveLoop returns
 
 	// Owned by the reader's goroutine.
-	next []uint64 // by shard: the offset expected, 0 before the first record
+	next []uint64 // next expected offset by shard; 0 before the first record
 
-	// Of one call of receive: when it brought something, how much, and the run of equal stamps at its end.
+	// These fields describe the current call of receive: the arrival time of its records, their
+	// counts, and the timestamps and length of the latest sequence of records with identical
+	// timestamps.
 	now                                     int64
 	callDelivered, callDuplicates, callGaps int64
 	due, sent, sameStampCount               int64
 }
 
-// receiveLoop receives until ctx ends or the subscription does.
+// receiveLoop receives records until ctx is canceled or the subscription fails.
 func (s *reader) receiveLoop(ctx context.Context) {
 	handle := s.handleRecord
 	for {
@@ -49,17 +54,17 @@ func (s *reader) receiveLoop(ctx context.Context) {
 	}
 }
 
-// handleRecord is called for each record.
+// handleRecord counts a received record and tracks its latency.
 func (s *reader) handleRecord(r Record) {
 	if s.now < 0 {
-		s.now = s.run.now() // records of one call were there together
+		s.now = s.run.now() // All records of one call share an arrival time.
 	}
 	if r.HasOffset && !s.trackOffset(r.Shard, r.Offset) {
 		s.callDuplicates++
 		return
 	}
 	s.callDelivered++
-	if !r.ReceivedAt.IsZero() { // it is delivered then, and finished now
+	if !r.ReceivedAt.IsZero() { // A job was delivered at ReceivedAt and is finished now.
 		taken := int64(r.ReceivedAt.Sub(s.run.epoch))
 		if s.run.inMeasuredPeriod(taken) {
 			s.run.finishes.add(s.index, 0, s.now-taken, 1)
@@ -70,14 +75,15 @@ func (s *reader) handleRecord(r Record) {
 	switch {
 	case !ok:
 	case due == s.due && sent == s.sent:
-		s.sameStampCount++ // records of a batch have one stamp
+		s.sameStampCount++ // Records of one batch have identical timestamps.
 	default:
 		s.flushLatencies()
 		s.due, s.sent, s.sameStampCount = due, sent, 1
 	}
 }
 
-// flushLatencies enters the times of the records that had equal stamps.
+// flushLatencies records the latency of the pending records with identical timestamps in a single
+// histogram update.
 func (s *reader) flushLatencies() {
 	if s.sameStampCount > 0 && s.run.inMeasuredPeriod(s.due) {
 		s.run.deliveries.add(s.index, s.now-s.due, s.now-s.sent, s.sameStampCount)
@@ -85,7 +91,8 @@ func (s *reader) flushLatencies() {
 	s.due, s.sent, s.sameStampCount = -1, -1, 0
 }
 
-// trackOffset takes up an offset and reports false when it was there before.
+// trackOffset advances the shard's expected offset and counts any gap. It returns false if the
+// offset is a duplicate.
 func (s *reader) trackOffset(shard uint32, offset uint64) bool {
 	if shard >= maxTrackedShards {
 		return true

@@ -6,117 +6,131 @@ import (
 	"time"
 )
 
-// A Target is a broker and a way to it. Its methods may be called from any goroutine.
+// A Target adapts a message broker to the load generator. Its methods must be safe for concurrent
+// use.
 type Target interface {
-	// Info says what is driven. It does not change.
+	// Info describes the target. The result must not change.
 	Info() Info
-	// Open makes the stream that c asks for, or looks up the one that it names. An error is ErrNoStream when that is
-	// not there.
+	// Open creates the stream that c describes, or opens the existing stream c.Stream. The error
+	// wraps ErrNoStream if that stream does not exist.
 	Open(ctx context.Context, c Config) (Stream, error)
-	// Counters asks the broker. A counter that is not known is left out; a broker that counts nothing returns an empty
-	// map. An error means that it could not be asked now.
+	// Counters fetches the broker's current metrics. Unsupported counters are omitted, so the map
+	// may be empty. An error means that the broker could not be queried.
 	Counters(ctx context.Context) (Counters, error)
 }
 
-// Info says what a target is.
+// Info describes a Target.
 type Info struct {
-	Broker string // name and, where it is known, version
-	// BufferBytes bounds what is on its way between Publish and the broker's log when nothing answers: queues of the
-	// client, windows of the connections, buffers of the sockets. Runs without acks must send more than twice that.
+	Broker string // the broker's name and, if known, its version
+	// BufferBytes is the maximum amount of data that can be buffered between Publish and the
+	// broker's log: in client queues, flow-control windows and socket buffers. A run without acks
+	// must send at least twice this amount.
 	BufferBytes int64
 }
 
-// ErrNoStream is returned by Target.Open for an existing stream that is not there.
-var ErrNoStream = errors.New("there is no such stream")
+// ErrNoStream is returned by Target.Open if the stream named in Config.Stream does not exist.
+var ErrNoStream = errors.New("stream not found")
 
-// A Stream is where the records of one run go. Its methods may be called from any goroutine.
+// A Stream is the stream, queue or cache that one run uses. Its methods must be safe for concurrent
+// use.
 type Stream interface {
-	// Publisher makes a publisher that publishes with these keys and gives the outcome of each batch to settle.
+	// Publisher creates a publisher that uses the given keys and reports the outcome of each batch
+	// to settle.
 	Publisher(ctx context.Context, index int, keys []string, settle Settle) (Publisher, error)
-	// Subscribe returns when every record that is published afterwards will be delivered. Receive is never called for a
-	// slow subscriber.
+	// Subscribe creates a subscriber. It blocks until every record published afterwards is certain
+	// to be delivered. If slow is true, the returned Receive is never called.
 	Subscribe(ctx context.Context, index int, slow bool) (Receive, error)
-	// Close ends publishers, subscribers and connections, and removes the stream if Open made it.
+	// Close closes all publishers, subscribers and connections. It deletes the stream if Open
+	// created it.
 	Close(ctx context.Context) error
 }
 
-// A Publisher publishes for one goroutine.
+// A Publisher sends batches of records. It is used by a single goroutine.
 type Publisher interface {
-	// Publish starts to publish records with a key by its number, -1 for none. It blocks while there is no room. The
-	// records are the caller's again when it returns. The outcome may come before or after that.
+	// Publish starts publishing a batch, which token identifies in the call of Settle. key is an
+	// index into the publisher's keys, or -1 for no key. Publish blocks under backpressure and must
+	// not retain records. The outcome may be reported before or after it returns.
 	Publish(ctx context.Context, token, key int, records [][]byte)
-	// Flush comes last. It waits until every batch has its outcome and, without acks, until the broker has read all of
-	// them. An error says that some may be lost.
+	// Flush is called after the last Publish. It blocks until every batch has an outcome and, in a
+	// run without acks, until the broker has read all batches. An error means that records may have
+	// been lost.
 	Flush(ctx context.Context) error
 }
 
-// Settle takes the outcome of the batch with a token, once for each call of Publish and from any goroutine. at is when
-// the answer was there; it does not count where none is owed.
+// Settle reports the outcome of the batch identified by token. It must be called exactly once per
+// call of Publish, from any goroutine. at is the arrival time of the ack, and is ignored for other
+// outcomes.
 type Settle func(token int, o Outcome, at time.Time)
 
-// An Outcome is how a batch ended.
+// An Outcome is the result of publishing a batch.
 type Outcome struct {
 	Status Status
-	Err    error // why it was not acknowledged
+	Err    error // set if Status is Rejected or Unknown
 }
 
-// A Status is what is known of a batch.
+// A Status classifies the outcome of a batch.
 type Status uint8
 
 const (
-	Sent     Status = iota // it was handed to the transport, and no answer is owed
-	Acked                  // the broker said that it has it
-	Rejected               // it is certain that the broker does not have it
-	Unknown                // the broker may have it
+	Sent     Status = iota // passed to the transport without requesting an ack
+	Acked                  // acknowledged by the broker
+	Rejected               // certainly not stored by the broker
+	Unknown                // may or may not have been stored
 )
 
-// Receive waits for records and calls take for each that is there, in order per shard. It is called by one goroutine.
-// An error ends the subscription.
+// Receive blocks until records are available and calls handle for each of them, in offset order
+// within a shard. It is called by a single goroutine. An error ends the subscription.
 type Receive func(ctx context.Context, take func(Record)) error
 
-// A Record is one that was received. Payload is valid during the call only.
+// A Record is a received record. Payload is valid only until the callback of Receive returns.
 type Record struct {
 	Shard      uint32
 	Offset     uint64
-	HasOffset  bool // records of a shard have offsets without gaps
+	HasOffset  bool // Offset is set, and offsets are consecutive within a shard
 	Payload    []byte
-	ReceivedAt time.Time // of a job that is finished: when the consumer got it
+	ReceivedAt time.Time // Queue scenario: when the consumer received the finished job
 }
 
-// A Checker is a Stream that keeps something: at the end of a run it is held against what was answered.
+// A Checker is a Stream that can verify the broker's final state against the acknowledged
+// operations. Run calls it at the end of each run.
 type Checker interface {
-	// Check fills in what only the broker knows, and returns why its state cannot be right.
+	// Check fills in the DeadLetters and Remaining counts. It returns an error if the broker's
+	// state is inconsistent with the other counts.
 	Check(ctx context.Context, books *CheckCounts) error
 }
 
-// CheckCounts are what is known of a run's records, jobs or requests.
+// CheckCounts are the totals of a run that are exchanged with a Checker.
 type CheckCounts struct {
-	Acked, Unknown         int64 // published, or answered
-	Finished               int64 // jobs that consumers have acked
-	DeadLetters, Remaining int64 // jobs; the Checker's part
+	// records or requests that were acknowledged, or have an unknown outcome
+	Acked, Unknown         int64
+	Finished               int64 // jobs that consumers have acknowledged
+	DeadLetters, Remaining int64 // dead-lettered and unfinished jobs; set by the Checker
 }
 
-// A Counter is something that a broker counts since its start, unless said otherwise.
+// A Counter names a broker metric. Values are cumulative since the broker started, unless noted
+// otherwise.
 type Counter string
 
 const (
-	StartTime       Counter = "start_time"       // of the process, seconds since 1970: it changes with a restart
-	AppendedRecords Counter = "appended_records" // records taken into logs, and requests to caches that were answered
-	Syncs           Counter = "syncs"            // of the disk
-	Groups          Counter = "groups"           // writes of the log
-	ZeroedGroups    Counter = "zeroed_groups"    // of these into blocks that were written before
-	Packets         Counter = "packets"          // UDP datagrams in and out
-	PacketBytes     Counter = "packet_bytes"     // their bytes
-	KernelDrops     Counter = "kernel_drops"     // datagrams dropped for full receive buffers
-	CPUSeconds      Counter = "cpu_seconds"      // of the broker's process
-	RSSBytes        Counter = "rss_bytes"        // now
-	SocketBytes     Counter = "socket_bytes"     // receive buffer of a socket
+	StartTime Counter = "start_time" // process start in Unix seconds; used to detect a restart
+	// records appended, plus cache requests served
+	AppendedRecords Counter = "appended_records"
+	Syncs           Counter = "syncs"         // disk syncs
+	Groups          Counter = "groups"        // commit groups written to the log
+	ZeroedGroups    Counter = "zeroed_groups" // commit groups written to pre-zeroed blocks
+	Packets         Counter = "packets"       // UDP datagrams received and sent
+	PacketBytes     Counter = "packet_bytes"  // payload bytes of those datagrams
+	KernelDrops     Counter = "kernel_drops"  // datagrams dropped because a receive buffer was full
+	CPUSeconds      Counter = "cpu_seconds"   // CPU time of the broker process
+	RSSBytes        Counter = "rss_bytes"     // current resident memory (a gauge)
+	SocketBytes     Counter = "socket_bytes"  // receive buffer size of a socket (a gauge)
 )
 
-// Counters is a snapshot. An absent one is not known.
+// Counters is a snapshot of a broker's metrics. A missing key means that the value is unknown.
 type Counters map[Counter]float64
 
-// since returns c - before, and whether both are known and have not begun anew.
+// since returns the increase of a counter from before to c. The result is false if either snapshot
+// lacks the counter or the counter was reset.
 func (c Counters) since(before Counters, name Counter) (float64, bool) {
 	now, ok := c[name]
 	then, was := before[name]
