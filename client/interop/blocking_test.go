@@ -11,18 +11,20 @@ import (
 	"felix/client"
 )
 
-// Every call that blocks ends when its context ends, when the client is closed, and when the broker is gone. The bound on waiting is
-// generous: it tells an end from none.
+// Every blocking call must return when its context is canceled, when the client is closed, and when
+// the broker is gone. The timeout is generous, because these tests only need to detect a call that
+// hangs.
 
-// blockingCall is one blocking call of a client.
+// A blockingCall is a client call that blocks until the broker responds.
 type blockingCall struct {
 	name string
 	call func(ctx context.Context) error
-	// retriesForever is a call that waits for what the broker may send one day: it goes on waiting for another broker unless it is told not to.
+	// retriesForever marks a call that waits for future records. By default it keeps waiting for a
+	// broker to come back.
 	retriesForever bool
 }
 
-// A blockedClient client has a silent path to its broker: what is asked has no answer.
+// A blockedClient is a client behind a proxy that the test blocks, so its requests get no response.
 type blockedClient struct {
 	*faultyPath
 	client *client.Client
@@ -35,10 +37,10 @@ func newBlocked(t *testing.T) *blockedClient {
 	path.streams()
 	c, err := client.Dial(stepContext(t), path.Addr().String(), client.WithCAFile(path.broker.CAFile()), client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond, Backoff: 10 * time.Millisecond, Deadline: time.Second, SubscriptionDeadline: time.Second}))
 	check(t, err)
-	t.Cleanup(func() { c.Close() }) // it may say that publishes were lost
+	t.Cleanup(func() { c.Close() }) // Close may report lost publishes.
 	b := &blockedClient{faultyPath: path, client: c}
 
-	// Everything is connected, routed and authenticated, so that the calls wait for answers.
+	// Connect, route and authenticate first, so that the calls block only on responses.
 	ctx := stepContext(t)
 	publisher := func(opts ...client.PublishOption) *client.Publisher {
 		p, err := c.Publisher("memory", opts...)
@@ -47,7 +49,7 @@ func newBlocked(t *testing.T) *blockedClient {
 		check(t, err)
 		return p
 	}
-	// Subscriptions of a stream that nobody publishes to.
+	// Subscribe to a stream that has no publishers.
 	subscription := func() *client.Subscription {
 		sub, err := c.Subscribe(ctx, "quiet")
 		check(t, err)
@@ -110,7 +112,8 @@ func newBlocked(t *testing.T) *blockedClient {
 	return b
 }
 
-// run starts every call at once, lets end end them while they wait, and returns their errors once all have returned.
+// run starts all calls concurrently, calls end while they are blocked, and returns their errors
+// once all have returned.
 func (b *blockedClient) run(ctx context.Context, end func()) map[*blockingCall]error {
 	b.t.Helper()
 	before := b.Stats().Up.Blocked
@@ -130,10 +133,10 @@ func (b *blockedClient) run(ctx context.Context, end func()) map[*blockingCall]e
 		}()
 	}
 	started.Wait()
-	eventually(b.t, "something is asked", func() bool { return b.Stats().Up.Blocked > before })
+	eventually(b.t, "a request to be blocked", func() bool { return b.Stats().Up.Blocked > before })
 	select {
 	case <-returned:
-		b.t.Fatalf("a call ended by itself: %v", errs)
+		b.t.Fatalf("a call returned too early: %v", errs)
 	default:
 	}
 	end()
@@ -165,7 +168,7 @@ func TestCancelUnblocksCalls(t *testing.T) {
 			t.Errorf("%s: %v", call.name, err)
 		}
 	}
-	// Nothing was broken by it.
+	// The client must still work after the cancellation.
 	b.Unblock()
 	_, err := b.client.Publish(stepContext(t), "memory", []byte("after"))
 	check(t, err)
@@ -181,14 +184,15 @@ func TestClientCloseUnblocksCalls(t *testing.T) {
 		}
 	}
 	if err := <-closed; !errors.Is(err, client.ErrOutcomeUnknown) {
-		t.Errorf("publishes were not answered, but Close says %v", err)
+		t.Errorf("publishes were not acknowledged, but Close returned %v", err)
 	}
 }
 
-// A broker that is gone for good ends everything, whether it says so or not. Subscriptions are told to wait for 1 s only.
+// All calls fail once the broker is permanently gone, whether or not it notifies the client.
+// Subscriptions are configured to retry for only 1 s.
 func TestBrokerLossUnblocksCalls(t *testing.T) {
 	for _, notifies := range []bool{true, false} {
-		t.Run(fmt.Sprintf("says so=%v", notifies), func(t *testing.T) {
+		t.Run(fmt.Sprintf("notifies=%v", notifies), func(t *testing.T) {
 			if !notifies && testing.Short() {
 				t.Skip("waits for the idle timeout of 6 s")
 			}
@@ -205,7 +209,7 @@ func TestBrokerLossUnblocksCalls(t *testing.T) {
 			})
 			for call, err := range errs {
 				var e *client.Error
-				// With the path open again some answers may have come before the end.
+				// After the proxy is unblocked, some calls may complete before the broker stops.
 				if completed := err == nil && notifies && !call.retriesForever; !completed && !errors.As(err, &e) {
 					t.Errorf("%s: %v", call.name, err)
 				}
@@ -214,7 +218,8 @@ func TestBrokerLossUnblocksCalls(t *testing.T) {
 	}
 }
 
-// Dial ends with its context, while nobody answers, and a client whose broker is gone can be closed while it dials.
+// Dial returns when its context is canceled, even if the broker does not respond, and a client can
+// be closed while it is reconnecting.
 func TestDialCanBeInterrupted(t *testing.T) {
 	path := newFaultyPath(t)
 	c := path.dial()
@@ -233,7 +238,7 @@ func TestDialCanBeInterrupted(t *testing.T) {
 		t.Errorf("Dial: %v", err)
 	}
 
-	// The broker ends the connection, the client dials again and is closed meanwhile.
+	// The broker closes the connection, and the client is closed while it reconnects.
 	path.Unblock(Down)
 	check(t, path.broker.Close())
 	go func() {

@@ -20,7 +20,7 @@ import (
 	"felix/broker"
 )
 
-// tenant is that of every client of the tests; the namespace is always "default".
+// tenant is the tenant of all test clients. The namespace is always "default".
 const tenant = "t1"
 
 // A brokerProcess is a felixd process.
@@ -30,19 +30,20 @@ type brokerProcess struct {
 	token  string // for the admin listener
 	cmd    *exec.Cmd
 	stderr output
-	exited chan struct{} // closed when the process is gone
-	err    error         // of the process; set before ended is closed
+	exited chan struct{} // closed when the process has exited
+	err    error         // result of cmd.Wait; set before exited is closed
 }
 
-// startBroker starts felixd on free ports of loopback, with its data in a temporary directory, and drains it with SIGTERM
-// at the end of the test: everything accepted must then be finished, and the process must end with code 0.
+// startBroker starts felixd on free loopback ports with a temporary data directory. At the end of
+// the test, it drains the broker with SIGTERM and requires exit status 0.
 func startBroker(t *testing.T, args ...string) *brokerProcess {
 	t.Helper()
 	dir := t.TempDir()
 	b := &brokerProcess{t: t, exited: make(chan struct{})}
 	readyFile := filepath.Join(dir, "ready.json")
 	if os.Getenv("FELIX_TEST_PINNED") == "1" {
-		args = append([]string{"--core-shards", "2"}, args...) // a later flag of the test's own wins
+		// A later flag from the test overrides this one.
+		args = append([]string{"--core-shards", "2"}, args...)
 	}
 	args = append([]string{
 		"--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--data", filepath.Join(dir, "data"), "--ready-file", readyFile,
@@ -50,7 +51,7 @@ func startBroker(t *testing.T, args ...string) *brokerProcess {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*waitTimeout)
 	t.Cleanup(cancel)
 	b.cmd = exec.CommandContext(ctx, tools.felixd, args...)
-	// The note for the felix command goes where no person's tools look.
+	// Keep felixd's discovery file out of the user's real configuration directory.
 	b.cmd.Env = append(cleanEnviron(os.Environ()), "HOME="+dir, "XDG_CONFIG_HOME="+dir)
 	b.cmd.Stderr = &b.stderr
 	stdout, err := b.cmd.StdoutPipe()
@@ -65,7 +66,7 @@ func startBroker(t *testing.T, args ...string) *brokerProcess {
 		defer close(b.exited)
 		banner := bufio.NewReader(stdout)
 		if _, err := banner.ReadString('\n'); err == nil {
-			close(ready) // it is printed once clients can connect
+			close(ready) // felixd prints this once it accepts connections.
 		}
 		_, _ = io.Copy(io.Discard, banner)
 		b.err = b.cmd.Wait()
@@ -89,14 +90,15 @@ func startBroker(t *testing.T, args ...string) *brokerProcess {
 	return b
 }
 
-// drain ends the broker with SIGTERM.
+// drain stops the broker with SIGTERM.
 func (b *brokerProcess) drain() {
 	b.t.Helper()
-	_ = b.cmd.Process.Signal(syscall.SIGTERM) // if it is gone already, err says why
+	// If it has already exited, b.err holds the reason.
+	_ = b.cmd.Process.Signal(syscall.SIGTERM)
 	receiveWithTimeout(b.t, b.exited, "felixd to drain")
 }
 
-// streamConfig is a stream as the admin listener creates it.
+// streamConfig is the REST request body that creates a stream.
 type streamConfig struct {
 	Stream  string `json:"stream"`
 	Shards  int    `json:"shards"`
@@ -104,7 +106,7 @@ type streamConfig struct {
 	OnSlow  string `json:"on_slow,omitempty"`
 }
 
-// createStream makes a stream, with its tenant and namespace.
+// createStream creates a stream, along with its tenant and namespace.
 func (b *brokerProcess) createStream(s streamConfig) {
 	b.t.Helper()
 	for _, step := range []struct {
@@ -125,7 +127,8 @@ func (b *brokerProcess) deleteStream(name string) {
 	b.rest(http.MethodDelete, "/v1/tenants/"+tenant+"/namespaces/default/streams/"+name, nil, http.StatusNoContent)
 }
 
-// rest makes one request to the admin listener, which must be answered with one of the codes.
+// rest sends a request to the admin listener and returns the response body. It fails the test
+// unless the HTTP status is in codes.
 func (b *brokerProcess) rest(method, path string, body any, codes ...int) []byte {
 	b.t.Helper()
 	var text []byte
@@ -135,7 +138,8 @@ func (b *brokerProcess) rest(method, path string, body any, codes ...int) []byte
 			b.t.Fatal(err)
 		}
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout) // the test's own context has ended when its cleanup runs
+	// t.Context is already canceled during cleanup.
+	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, method, "http://"+b.Admin+path, bytes.NewReader(text))
 	if err != nil {
@@ -143,7 +147,7 @@ func (b *brokerProcess) rest(method, path string, body any, codes ...int) []byte
 	}
 	request.Header.Set("Content-Type", "application/json")
 	request.Header.Set("Authorization", "Bearer "+b.token)
-	request.Close = true // no connection is kept: its goroutines would outlive the test
+	request.Close = true // The goroutines of a kept-alive connection would outlive the test.
 	response, err := http.DefaultClient.Do(request)
 	if err != nil {
 		b.t.Fatal(err)
@@ -154,12 +158,13 @@ func (b *brokerProcess) rest(method, path string, body any, codes ...int) []byte
 		b.t.Fatal(err)
 	}
 	if !slices.Contains(codes, response.StatusCode) {
-		b.t.Fatalf("%s %s was answered with %s, want one of %v\n%s", method, path, response.Status, codes, content)
+		b.t.Fatalf("%s %s returned %s, want one of %v\n%s", method, path, response.Status, codes, content)
 	}
 	return content
 }
 
-// metric returns the values of a metric by their labels: "" for one without labels, else what stands in the braces.
+// metric returns the values of a metric, keyed by the label text between the braces, or by "" if
+// there are no labels.
 func (b *brokerProcess) metric(name string) map[string]float64 {
 	b.t.Helper()
 	values := map[string]float64{}
@@ -180,15 +185,16 @@ func (b *brokerProcess) metric(name string) map[string]float64 {
 	return values
 }
 
-// idleGauges are the gauges that are 0 when no client is there.
+// idleGauges are the gauges that must be 0 when no client is connected.
 var idleGauges = []string{
 	"felix_quic_connections", "felix_quic_streams", "felix_subscriptions", "felix_inflight_requests",
 	"felix_broker_ingress_queue_depth", "felix_broker_ingress_bytes",
 }
 
-// awaitIdle waits until everything that clients made the broker hold is given back. The published client says goodbye only when it has no
-// quiet subscription left; otherwise the broker notices after its idle timeout of 6 s. Give it to t.Cleanup before clients are made, so that it
-// runs when they are gone.
+// awaitIdle waits until the broker has released all resources of its clients. The published client
+// closes its connection explicitly only if it has no idle subscription; otherwise the broker
+// notices after its idle timeout of 6 s. Register awaitIdle with t.Cleanup before creating clients,
+// so that it runs after they are closed.
 func (b *brokerProcess) awaitIdle() {
 	b.t.Helper()
 	if b.t.Failed() {
@@ -204,7 +210,7 @@ func (b *brokerProcess) awaitIdle() {
 				held[name] = v
 			}
 		}
-		// Replay rings stay; frames that are held besides are queued for somebody.
+		// Replay rings keep their frames. Any other held frames are still queued for a subscriber.
 		if queued := sum(b.metric("felix_event_bytes_held")) - sum(b.metric("felix_replay_ring_bytes")); queued != 0 {
 			held["frames outside of rings"] = queued
 		}

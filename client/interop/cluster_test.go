@@ -12,7 +12,7 @@ import (
 	"felix/broker"
 )
 
-// startThreeNodeCluster starts three brokers whose own ports clients reach through links.
+// startThreeNodeCluster starts three brokers. Clients reach their per-core ports through proxies.
 func startThreeNodeCluster(t *testing.T) (brokers map[string]*brokerProcess, links map[string][]*Proxy) {
 	brokers, links = map[string]*brokerProcess{}, map[string][]*Proxy{}
 	for _, name := range []string{"a", "b", "c"} {
@@ -37,13 +37,13 @@ func startThreeNodeCluster(t *testing.T) (brokers map[string]*brokerProcess, lin
 }
 
 func (b *brokerProcess) awaitStable() (r broker.ClusterReport) {
-	eventually(b.t, "the cluster to rest", func() bool {
+	eventually(b.t, "the cluster to become stable", func() bool {
 		return json.Unmarshal(b.rest(http.MethodGet, "/v1/cluster", nil, http.StatusOK), &r) == nil && r.Stable
 	})
 	return r
 }
 
-// transferAllLeaders has a node lead every lane.
+// transferAllLeaders makes node the leader of every lane.
 func (b *brokerProcess) transferAllLeaders(node string) {
 	for lane := range len(b.awaitStable().Lanes) - 1 {
 		b.rest(http.MethodPost, "/v1/cluster/commands", command{"verb": "move", "lane": lane, "node": node}, http.StatusOK)
@@ -51,8 +51,9 @@ func (b *brokerProcess) transferAllLeaders(node string) {
 	b.awaitStable()
 }
 
-// The published client knows one broker. It is redirected, follows a move, sits out a partition each way, and outlives
-// the broker that it knew and that led.
+// The published client is given the address of a single broker. It must follow a redirect and a
+// leader transfer, survive a partition in each direction, and keep working after that broker fails
+// while it is the leader.
 func TestFailover(t *testing.T) {
 	requirePythonClient(t)
 	const stream, count = "orders", 20

@@ -1,47 +1,56 @@
-// Package interop tests clients against real brokers from outside: the published Python client of the protocol,
-// felix-client 0.6.2 as the package registry gives it, and both that and our own over a bad network. It holds tests only.
+// Package interop contains black-box tests of clients against real brokers. It
+// tests the published Python client of FLX1 (felix-client 0.6.2 from PyPI), and
+// runs both that client and the Go client over a faulty network.
 //
-// Our own client and our own broker could agree on a misreading of the protocol. The Python client was written by others
-// and sees nothing of our code but bytes on a socket, so it cannot.
+// The Go client and the broker could share a misreading of the protocol. The
+// Python client was written independently and sees only bytes on a socket, so
+// it exposes such mistakes.
 //
-// The bad network is a UDP proxy (faultnet_test.go). It loses, repeats, delays, reorders and changes datagrams, falls
-// silent, and gives clients new ports. path_test.go and blocking_test.go put our own client behind it.
+// The faulty network is a UDP proxy (faultnet_test.go) that drops, duplicates,
+// delays, reorders and corrupts datagrams, blocks traffic, and changes clients'
+// source ports. path_test.go and blocking_test.go use it with the Go client.
 //
-// # How a test of the Python client works
+// # Structure of a Python client test
 //
-//	go test ── starts ──> felixd            one per test: free ports, a data directory of its own, ended with SIGTERM
-//	   │                    ▲   ▲
-//	   │ JSON lines         │   └── UDP proxy in some tests: a link that falls silent, or whose address changes
-//	   └────────────> driver.py             the Python client in a virtual environment; either of its two surfaces
+//	go test ── starts ──> felixd     one per test, with its own ports and data
+//	   │                    ▲
+//	   │ JSON lines         │ directly, or through the UDP proxy
+//	   └────────────> driver.py      the Python client's sync or async API
 //
-// TestMain builds felixd and makes the virtual environment, once for all tests of a run, in a temporary directory that
-// is removed at the end. The driver carries out one command per line and answers with one line; it decides nothing. Every
-// expectation stands in Go. quickstart.py and quickstart_async.py show instead that the two programs of the client's
-// own README run as they stand there.
+// TestMain builds felixd and creates a Python virtual environment once, in a
+// temporary directory. The driver executes one command per input line and writes
+// one response line for each. It checks nothing; all assertions are in Go.
+// quickstart.py and quickstart_async.py are standalone programs that show the
+// client's documented basic usage.
 //
 // # Rules
 //
-//  1. The client is unmodified, and configured only by what its constructor takes. FELIX_ variables are removed from the
-//     environment of both processes.
-//  2. Records are compared byte for byte and offset for offset: what a test publishes is what it must see, once each.
-//  3. Nothing waits for a time. Tests wait for an answer, for a datagram, for a gauge to fall to 0, or for a process to end, and give up
-//     after 90 s.
+//  1. The client is unmodified and configured only through its constructor.
+//     FELIX_ variables are removed from the environment of both processes.
+//  2. Payloads and offsets are compared exactly, and each record must arrive once.
+//  3. Tests wait for events, not for fixed times: a response, a datagram, a gauge
+//     that reaches 0, or a process exit. Each wait times out after 90 s.
 //
-// # When it runs
+// # Running the tests
 //
-// Tests of our own client always run. Those of the published one run with FELIX_INTEROP=1, as .ci/run does: it is then
-// installed from the package registry, and the run fails where that or python3 with its venv module cannot be had.
-// FELIX_TEST_PINNED=1 starts the brokers with pinned cores.
+// Tests of the Go client always run. Tests of the published client require
+// FELIX_INTEROP=1, which CI sets. They install the client from PyPI, and fail if
+// PyPI or python3 with its venv module is unavailable. FELIX_TEST_PINNED=1
+// starts the brokers with pinned cores.
 //
 // # Decisions
 //
-//   - One driver with commands instead of a script per test: a story that has both clients, the broker and the link in
-//     it reads from top to bottom in one Go function.
-//   - The synchronous surface runs on threads of the driver's event loop. The same stories then run over both.
-//   - driver.py and quickstart_async.py end with os._exit. Threads of the asynchronous client call into the interpreter while
-//     it is torn down, which crashed 2 of 12 runs.
-//   - The silent link comes back when the client dials anew, and not after a time. That it dials shows that it gave the
-//     old connection up, after its idle timeout of 6 s.
+//   - A single command-driven driver replaces a script per test, so a scenario
+//     with both clients, the broker and the proxy reads as one Go function.
+//   - The driver runs the synchronous API on worker threads of its event loop, so
+//     the same scenarios run against both APIs.
+//   - driver.py and quickstart_async.py exit with os._exit. Threads of the
+//     asynchronous client call into the interpreter during its shutdown, which
+//     crashed 2 of 12 runs.
+//   - A blocked proxy is unblocked when the client dials again, not after a fixed
+//     time. The dial proves that the client abandoned the old connection after
+//     its idle timeout of 6 s.
 //
-// Start reading at main_test.go, then driver_test.go and scripts/driver.py; resume_test.go is the longest story.
+// Start reading at main_test.go, then driver_test.go and scripts/driver.py.
+// resume_test.go is a good example of a complete scenario.
 package interop

@@ -2,7 +2,8 @@ package interop
 
 import "testing"
 
-// A broker that drains under a published client ends cleanly, and no call of the client hangs.
+// A broker that drains while a published client is connected exits cleanly, and no client call
+// hangs.
 func TestDrainWithConnectedClient(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)

@@ -16,10 +16,12 @@ import (
 	"time"
 )
 
-// waitTimeout bounds every wait for something that should happen soon. It is generous: the machine may be busy with other tests.
+// waitTimeout limits every wait in these tests. It is generous because the machine may be busy with
+// other tests.
 const waitTimeout = 90 * time.Second
 
-// await waits for a channel, or for the end of the process that should fill it: then ok is false.
+// await receives from ch. ok is false if ended is closed first, which means that the sending
+// process has exited. It fails the test after waitTimeout.
 func await[T any](t *testing.T, ch <-chan T, ended <-chan struct{}, description string) (v T, ok bool) {
 	t.Helper()
 	timer := time.NewTimer(waitTimeout)
@@ -35,20 +37,20 @@ func await[T any](t *testing.T, ch <-chan T, ended <-chan struct{}, description 
 	}
 }
 
-// receiveWithTimeout waits for a channel.
+// receiveWithTimeout receives from ch, and fails the test after waitTimeout.
 func receiveWithTimeout[T any](t *testing.T, ch <-chan T, description string) T {
 	t.Helper()
 	v, _ := await(t, ch, nil, description)
 	return v
 }
 
-// The two surfaces of the published client.
+// The published client has a synchronous and an asynchronous API.
 const (
 	synchronous  = "sync"
 	asynchronous = "async"
 )
 
-// forEachAPI runs a story over both surfaces, side by side.
+// forEachAPI runs a scenario as parallel subtests, once for each API of the published client.
 func forEachAPI(t *testing.T, scenario func(t *testing.T, apiStyle string)) {
 	requirePythonClient(t)
 	for _, apiStyle := range []string{synchronous, asynchronous} {
@@ -59,10 +61,11 @@ func forEachAPI(t *testing.T, scenario func(t *testing.T, apiStyle string)) {
 	}
 }
 
-// A command is one line to the driver, without its id: "do" and the arguments of that method in scripts/driver.py.
+// A command holds the arguments of a method in scripts/driver.py. It is sent to the driver as one
+// JSON line, together with "id" and the method name "do".
 type command map[string]any
 
-// An response is one line from the driver. Which fields are set depends on the command.
+// A response is one JSON line from the driver. The command determines which fields are set.
 type response struct {
 	ID        int               `json:"id"`
 	Error     *failure          `json:"error"`
@@ -75,7 +78,8 @@ type response struct {
 	Result    json.RawMessage   `json:"result"`
 }
 
-// An event is what a subscription of the published client gave: a record, or news of a shard.
+// An event is an item from a subscription of the published client: a record or a shard
+// notification.
 type event struct {
 	Kind    string    `json:"kind"` // "record", or the client's type: ShardLost, StreamDeleted, ...
 	Shard   uint32    `json:"shard"`
@@ -89,7 +93,7 @@ type event struct {
 // A failure is an exception that the published client raised.
 type failure struct {
 	Type  string `json:"type"`
-	Felix bool   `json:"felix"` // it is one of the client's own
+	Felix bool   `json:"felix"` // the exception is a felix.FelixError
 	Code  any    `json:"code"`
 	Retry any    `json:"retry"`
 	Text  string `json:"text"`
@@ -99,24 +103,26 @@ func (f *failure) Error() string {
 	return fmt.Sprintf("%s: %s (code %v, retry %v)", f.Type, f.Text, f.Code, f.Retry)
 }
 
-// A driver is a Python process that carries out commands. Its methods belong to the test's goroutine.
+// A driver is a Python process that executes commands with the published client. Its methods must
+// be called from the test's goroutine.
 type driver struct {
 	t               *testing.T
 	stdin           io.WriteCloser
 	stderr          output
 	version, module string
 	process         *os.Process
-	exited          chan struct{} // closed when the process is gone
-	err             error         // of the process; set before ended is closed
+	exited          chan struct{} // closed when the process has exited
+	err             error         // result of cmd.Wait; set before exited is closed
 
 	connected bool
 	lastID    int // id of the last command
 
 	mu      sync.Mutex
-	waiting map[int]chan response // by id; buffered for the one answer
+	waiting map[int]chan response // pending commands by id; each channel has capacity 1
 }
 
-// startDriver starts a driver and ends it with the test. It must then end with code 0.
+// startDriver starts a driver. At the end of the test, it stops the driver and requires exit status
+// 0.
 func startDriver(t *testing.T, apiStyle string) *driver {
 	t.Helper()
 	d := &driver{t: t, exited: make(chan struct{}), waiting: map[int]chan response{}}
@@ -138,7 +144,8 @@ func startDriver(t *testing.T, apiStyle string) *driver {
 		}{&d.version, &d.module})
 		readErr := d.read(lines)
 		if readErr != nil {
-			cmd.Process.Kill() // nobody reads it any more, and whoever waits for an answer should not have to give up first
+			// Its output is no longer read, so fail pending commands promptly.
+			cmd.Process.Kill()
 		}
 		d.err = errors.Join(readErr, cmd.Wait())
 	}()
@@ -149,7 +156,8 @@ func startDriver(t *testing.T, apiStyle string) *driver {
 	return d
 }
 
-// stop ends the driver's client and the driver, which must have nothing to complain about. Once more does nothing.
+// stop closes the driver's client and stops the driver, which must exit cleanly. Further calls do
+// nothing.
 func (d *driver) stop() {
 	d.t.Helper()
 	if d.connected && !d.t.Failed() {
@@ -163,7 +171,8 @@ func (d *driver) stop() {
 	}
 }
 
-// pythonCommand is a script in the virtual environment, not started. It is killed when it lives much longer than a test may wait.
+// pythonCommand returns an unstarted command that runs a script in the virtual environment, and a
+// reader for its standard output. The process is killed if it runs much longer than waitTimeout.
 func pythonCommand(t *testing.T, stderr io.Writer, script string, args ...string) (*exec.Cmd, io.Reader) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 10*waitTimeout)
@@ -174,15 +183,16 @@ func pythonCommand(t *testing.T, stderr io.Writer, script string, args ...string
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(cancel) // runs after those that wait for the process
+	t.Cleanup(cancel) // runs after the cleanups that wait for the process
 	return cmd, stdout
 }
 
-// decodeLine reads a line of JSON. The error has the end of a line that is none, since that may be what somebody else printed.
+// decodeLine decodes one line of JSON. For an invalid line, the error quotes its end, which may be
+// stray output from the process.
 func decodeLine(lines *bufio.Reader, v any) error {
 	line, err := lines.ReadBytes('\n')
 	if err == io.EOF && len(line) > 0 {
-		return io.ErrUnexpectedEOF // the driver ends its lines
+		return io.ErrUnexpectedEOF // The driver terminates every line.
 	}
 	if err != nil {
 		return err
@@ -193,7 +203,7 @@ func decodeLine(lines *bufio.Reader, v any) error {
 	return nil
 }
 
-// read hands answers to whoever waits for them, until the driver has ended.
+// read dispatches responses to the pending commands until the driver exits.
 func (d *driver) read(lines *bufio.Reader) error {
 	for {
 		var a response
@@ -207,13 +217,14 @@ func (d *driver) read(lines *bufio.Reader) error {
 		delete(d.waiting, a.ID)
 		d.mu.Unlock()
 		if waiting == nil {
-			return fmt.Errorf("an answer to %d, which is not open", a.ID)
+			return fmt.Errorf("response to command %d, which is not pending", a.ID)
 		}
 		waiting <- a
 	}
 }
 
-// start sends a command and returns where its answer will be. Commands run side by side.
+// start sends a command and returns the channel for its response. The driver executes commands
+// concurrently.
 func (d *driver) start(do string, c command) <-chan response {
 	d.t.Helper()
 	d.lastID++
@@ -235,17 +246,17 @@ func (d *driver) start(do string, c command) <-chan response {
 	return waiting
 }
 
-// finish waits for the answer to a command.
+// finish waits for the response to a command.
 func (d *driver) finish(waiting <-chan response, description string) response {
 	d.t.Helper()
-	a, ok := await(d.t, waiting, d.exited, "the answer to "+description)
+	a, ok := await(d.t, waiting, d.exited, "the response to "+description)
 	if !ok {
 		d.t.Fatalf("driver ended during %s: %v\n%s", description, d.err, d.stderr.String())
 	}
 	return a
 }
 
-// do carries a command out; it must succeed.
+// do executes a command and fails the test if it raises an exception.
 func (d *driver) do(do string, c command) response {
 	d.t.Helper()
 	a := d.finish(d.start(do, c), do)
@@ -255,7 +266,7 @@ func (d *driver) do(do string, c command) response {
 	return a
 }
 
-// expectError carries a command out; it must fail, with an exception of the client's own of that type.
+// expectError executes a command and fails the test unless it raises a FelixError of type want.
 func (d *driver) expectError(want, do string, c command) *failure {
 	d.t.Helper()
 	a := d.finish(d.start(do, c), do)
@@ -268,7 +279,7 @@ func (d *driver) expectError(want, do string, c command) *failure {
 	return a.Error
 }
 
-// connect makes the driver's client, with addr as its only seed.
+// connect creates the driver's client, with addr as its only bootstrap address.
 func (d *driver) connect(b *brokerProcess, addr string) *driver {
 	d.t.Helper()
 	d.do("connect", command{"addrs": addr, "tenant": tenant, "token": "", "ca": b.CAFile})
@@ -282,7 +293,7 @@ func (d *driver) startNext(name string, count int) <-chan response {
 	return d.start("next", command{"name": name, "count": count, "timeout": waitTimeout.Seconds() / 2})
 }
 
-// finishNext returns what startNext has read.
+// finishNext waits for the events that startNext requested.
 func (d *driver) finishNext(reading <-chan response, name string, count int) []event {
 	d.t.Helper()
 	a := d.finish(reading, "next")
@@ -308,13 +319,13 @@ func formatOptional[T any](p *T) string {
 	return fmt.Sprint(*p)
 }
 
-// output keeps the end of what a process printed, for failures.
+// output keeps the end of a process's output for failure messages.
 type output struct {
 	mu   sync.Mutex
 	text []byte
 }
 
-// outputBytes bounds what output keeps; older text goes first.
+// outputBytes limits the size of an output. The oldest text is discarded first.
 const outputBytes = 64 << 10
 
 func (o *output) Write(p []byte) (int, error) {

@@ -10,7 +10,7 @@ import (
 	"felix/client"
 )
 
-// kill ends the broker with SIGKILL. It is then no fault that it has not drained.
+// kill stops the broker with SIGKILL and disables the check for a clean exit.
 func (b *brokerProcess) kill() {
 	b.t.Helper()
 	if err := b.cmd.Process.Kill(); err != nil {
@@ -20,8 +20,8 @@ func (b *brokerProcess) kill() {
 	b.err = nil
 }
 
-// startDurableBroker starts felixd on a data directory, whose streams are made durable and with so many shards by their first use.
-// After another broker it takes its ports.
+// startDurableBroker starts felixd on the data directory dir. Streams are created on first use,
+// durable and with the given shard count. If previous is not nil, the new broker reuses its ports.
 func startDurableBroker(t *testing.T, dir string, shards int, previous *brokerProcess) *brokerProcess {
 	t.Helper()
 	args := []string{"--data", dir, "--dev-shards", strconv.Itoa(shards), "--segment-bytes", "4 MiB"}
@@ -38,8 +38,8 @@ func startDurableBroker(t *testing.T, dir string, shards int, previous *brokerPr
 	return startBroker(t, args...)
 }
 
-// The published client is told offsets by acks that mean "on disk"; after an orderly restart it reads everything from the
-// earliest record on, and what it publishes then goes on where the log ended.
+// After a clean restart, the published client reads all acknowledged records of a durable stream
+// from the earliest offset, and new records continue at the previous end of the log.
 func TestDurableStreamAcrossARestart(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		const stream, merged, shards, count = "kept", "kept-merged", 4, 200
@@ -51,7 +51,7 @@ func TestDurableStreamAcrossARestart(t *testing.T) {
 		d.stop()
 		b.drain()
 
-		b = startDurableBroker(t, dir, shards, nil) // the number of shards of streams that are still to be made
+		b = startDurableBroker(t, dir, shards, nil) // The shard count applies only to new streams.
 		d = startDriver(t, apiStyle).connect(b, b.Listen)
 		d.do("subscribe", command{"name": "s", "stream": stream, "start": "earliest"})
 		assertRecords(t, stream, d.next("s", len(first)), 0, first)
@@ -84,9 +84,10 @@ func TestDurableStreamAcrossARestart(t *testing.T) {
 	})
 }
 
-// The broker is killed under load and started again on its data and its ports. The subscription of the published client goes
-// on by itself and has seen, in the end, exactly what is stored, without a gap and without a repetition; a publish of it that
-// may be repeated is stored; and every record that was acknowledged before the kill is where the ack said.
+// The broker is killed under load and restarted with the same data and ports. The published
+// client's subscription must resume automatically and deliver exactly the stored records, without
+// gaps or duplicates. Its at-least-once publishes must be stored, and every record acknowledged
+// before the kill must be at its acknowledged offset.
 func TestDurableSubscriptionAcrossAKill(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		const stream, own, enough = "survives", "own", 500
@@ -99,7 +100,8 @@ func TestDurableSubscriptionAcrossAKill(t *testing.T) {
 		d.do("subscribe", command{"name": "s", "stream": stream, "start": "earliest"})
 		assertRecords(t, stream, d.next("s", len(first)), 0, first)
 
-		// Our own client publishes until the broker is gone, with a window full of records whose outcome nobody knows.
+		// The Go client publishes until the broker dies, leaving a full window of records with
+		// unknown outcomes.
 		loaded, err := client.Dial(t.Context(), b.Listen, client.WithTenant(tenant), client.WithCAFile(b.CAFile))
 		if err != nil {
 			t.Fatal(err)
@@ -132,7 +134,7 @@ func TestDurableSubscriptionAcrossAKill(t *testing.T) {
 					close(reached)
 				}
 			}
-			_ = loaded.Close() // what has no answer by now gets none
+			_ = loaded.Close() // Publishes that are still pending will never be acknowledged.
 			ended <- nil
 		}()
 		publishing := d.start("publish", command{"stream": own, "records": labeledRecords("repeated", 50), "at_least_once": true})
@@ -162,20 +164,20 @@ func TestDurableSubscriptionAcrossAKill(t *testing.T) {
 		if len(acked) > 0 {
 			t.Fatalf("%d records were acknowledged at offsets beyond the end, %d", len(acked), len(stored))
 		}
-		assertRecords(t, stream, stored, 0, payloads) // offsets without a gap
+		assertRecords(t, stream, stored, 0, payloads) // Offsets must be consecutive.
 		assertRecords(t, stream, stored[:len(first)], 0, first)
 		assertRecords(t, stream, d.next("s", len(stored)-len(first)), uint64(len(first)), payloads[len(first):])
 
-		told := d.finish(publishing, "publish across the kill")
-		if told.Error != nil {
-			t.Fatalf("publish across the kill: %v", told.Error)
+		result := d.finish(publishing, "publish across the kill")
+		if result.Error != nil {
+			t.Fatalf("publish across the kill: %v", result.Error)
 		}
-		end := *told.Offsets[len(told.Offsets)-1]
+		end := *result.Offsets[len(result.Offsets)-1]
 		kept := collect(t, subscribe(t, c, own, client.FromEarliest()), int(end)+1)
 		for i, want := range labeledRecords("repeated", 50) {
-			offset := told.Offsets[i]
+			offset := result.Offsets[i]
 			if offset == nil || *offset > end || string(kept[*offset].Payload) != string(want) {
-				t.Fatalf("record %d is said to be at %s, and is not", i, formatOptional(offset))
+				t.Fatalf("record %d is not at its acknowledged offset %s", i, formatOptional(offset))
 			}
 		}
 	})

@@ -2,7 +2,8 @@ package interop
 
 import "testing"
 
-// What a broker refuses arrives as the client's own type for it, and the client stays usable.
+// A rejected request raises the matching exception type in the published client, and the client
+// remains usable.
 func TestRejectionsRaiseTypedErrors(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t, "--auto-create=false")
@@ -16,11 +17,11 @@ func TestRejectionsRaiseTypedErrors(t *testing.T) {
 		if n := d.do("stream_shards", command{"stream": "unknown"}).Shards; n != 0 {
 			t.Errorf("an unknown stream has %d shards, want 0", n)
 		}
-		// The refusal must have a code, or the client gives its connection up.
-		d.expectError("NotFoundError", "ask", methodCall("cache_get", "unknown", "k"))
+		// The rejection must carry an error code, or the client drops its connection.
+		d.expectError("NotFoundError", "call_method", methodCall("cache_get", "unknown", "k"))
 		assertOffsets(t, "known", d.do("publish", command{"stream": "known", "records": labeledRecords("r", 3)}).Offsets, 0, 3)
 		if n := sum(b.metric("felix_quic_connections_accepted_total")); n > 1+float64(len(b.Ports)) {
-			t.Errorf("%v connections were made; a refusal must not cost one", n)
+			t.Errorf("%v connections were made; a rejection must not cause a reconnect", n)
 		}
 	})
 }

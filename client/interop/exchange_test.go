@@ -9,8 +9,8 @@ import (
 // exchangeRecords is how many records each client sends to the other.
 const exchangeRecords = 10_000
 
-// What one client publishes the other reads, byte for byte and offset for offset, live, in both directions: over one shard, and merged from
-// eight.
+// The Go client and the published client each read the other's records live, with identical bytes
+// and offsets, both on a single shard and merged from eight shards.
 func TestExchangeWithTheGoClient(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		shards, how := 1, "subscribe"
@@ -38,7 +38,7 @@ func TestExchangeWithTheGoClient(t *testing.T) {
 		publishing := d.start("publish", command{"stream": toGo, "records": records, "keys": keys})
 		assertShardRecords(t, toGo, collect(t, sub, exchangeRecords), nil, byShard(records, keys, uint32(shards)))
 		if a := d.finish(publishing, "publish"); a.Error != nil || len(a.Offsets) != exchangeRecords {
-			t.Fatalf("%d publishes were answered, want %d: %v", len(a.Offsets), exchangeRecords, a.Error)
+			t.Fatalf("%d publishes were acknowledged, want %d: %v", len(a.Offsets), exchangeRecords, a.Error)
 		}
 
 		if got := b.metric("felix_publish_records_total")[""]; got != 2*exchangeRecords {

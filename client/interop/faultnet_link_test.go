@@ -8,33 +8,36 @@ import (
 )
 
 const (
-	// maxReorderDepth is the most datagrams that pass one that is set aside. QUIC takes a packet for lost when the third behind it has been
-	// acknowledged (RFC 9002, section 6.1.1), so both sides of that are met.
+	// maxReorderDepth is the maximum number of datagrams that overtake a held datagram. QUIC
+	// declares a packet lost once the third packet after it is acknowledged (RFC 9002, section
+	// 6.1.1), so this depth covers both sides of that threshold.
 	maxReorderDepth = 5
-	// reorderHold is the longest that a datagram is set aside.
+	// reorderHold is the maximum time that a datagram is held for reordering.
 	reorderHold = 20 * time.Millisecond
-	// maxCorruptBits is the most bits that change in a corrupted datagram. An odd number of them changes, so that they cannot undo each other.
+	// maxCorruptBits is the maximum number of bit flips in a corrupted datagram. The number is
+	// always odd, so the flips cannot cancel out.
 	maxCorruptBits = 3
 )
 
-// A link is one direction of one client. Its datagrams come from one socket reader at a time, but for the moment of a rebind, and leave from
-// there or from timers.
+// A link applies faults to one direction of one client's traffic. Its datagrams come from a single
+// socket reader, except briefly during a rebind. They are sent from that goroutine or from timers.
 type link struct {
 	proxy *Proxy
 	way   *directionState
-	send  func([]byte) error // must not keep the bytes; called with mu held, so that the order of decisions is that of the socket
+	send  func([]byte) error // must not retain the bytes; called with mu held to preserve order
 
 	mu      sync.Mutex
 	rand    *rand.Rand      // guarded by mu
-	held    []*heldDatagram // in the order they came; guarded by mu
+	held    []*heldDatagram // held for reordering, in arrival order; guarded by mu
 	delayed [][]byte        // delayed, oldest first; a timer runs for each; guarded by mu
 	closed  bool            // guarded by mu
 }
 
-// An heldDatagram is a datagram that others pass. It is in link.held until it is released.
+// A heldDatagram is a datagram that is held for reordering. It stays in link.held until it is
+// released.
 type heldDatagram struct {
 	datagram  []byte
-	remaining int // datagrams that still pass it
+	remaining int // number of datagrams that have yet to overtake it
 	stop      func() bool
 }
 
@@ -42,13 +45,13 @@ func newLink(p *Proxy, d Direction, send func([]byte) error) *link {
 	return &link{proxy: p, way: &p.directions[d], send: send, rand: rand.New(rand.NewPCG(p.config.Rand.Uint64(), p.config.Rand.Uint64()))}
 }
 
-// A randomDraw is everything that is drawn for a datagram: always the same number of values, so that the faults of the moment do not shift
-// what later datagrams meet.
+// A randomDraw holds all random values for one datagram. The same number of values is always drawn,
+// so changing the faults does not affect the values of later datagrams.
 type randomDraw struct {
 	loss, corrupt, duplicate, reorder float64
 	depth                             int // 1..maxReorderDepth
 	bits                              [maxCorruptBits]uint64
-	flips                             int // of bits, 1 or maxCorruptBits
+	flips                             int // number of bit flips: 1 or maxCorruptBits
 }
 
 func (l *link) draw() randomDraw {
@@ -76,7 +79,7 @@ func isInitial(b []byte) bool {
 	return len(b) >= 5 && b[0]&0xf0 == 0xc0 && b[1] == 0 && b[2] == 0 && b[3] == 0 && b[4] == 1
 }
 
-// receive takes a datagram from the socket and decides what becomes of it. The bytes are the caller's again when it returns.
+// receive applies the current faults to a datagram from the socket. It does not retain b.
 func (l *link) receive(b []byte) {
 	faults := l.way.faults.Load()
 	blocked := l.way.blocked.Load()
@@ -102,7 +105,8 @@ func (l *link) receive(b []byte) {
 	}
 	duplicate := fate.duplicate < faults.Duplicate
 	if duplicate {
-		c.duplicated.Add(1) // before the first is sent: the books do not balance while the second is to come
+		// Count it first, so that the counters cannot balance before the duplicate is sent.
+		c.duplicated.Add(1)
 	}
 	if fate.reorder < faults.Reorder {
 		l.holdForReorder(b, fate.depth)
@@ -114,7 +118,7 @@ func (l *link) receive(b []byte) {
 	}
 }
 
-// flip changes one bit for each of the numbers.
+// flip inverts one bit of b for each element of bits.
 func flip(b []byte, bits []uint64) {
 	for _, bit := range bits {
 		bit %= uint64(8 * len(b))
@@ -122,7 +126,7 @@ func flip(b []byte, bits []uint64) {
 	}
 }
 
-// pass sends a datagram on, then those that were set aside until it came.
+// pass forwards a datagram, followed by any held datagrams for which it was the last to overtake.
 func (l *link) pass(b []byte, delay time.Duration) {
 	l.forward(b, delay)
 	for _, a := range slices.Clone(l.held) {
@@ -133,7 +137,7 @@ func (l *link) pass(b []byte, delay time.Duration) {
 	}
 }
 
-// holdForReorder holds a datagram until others have passed it.
+// holdForReorder holds a datagram until depth others have overtaken it or reorderHold has passed.
 func (l *link) holdForReorder(b []byte, depth int) {
 	l.proxy.held.Add(1)
 	l.way.counts.reordered.Add(1)
@@ -146,7 +150,7 @@ func (l *link) holdForReorder(b []byte, depth int) {
 	})
 }
 
-// release sends on what was set aside, unless that has happened.
+// release forwards a held datagram, unless it was already released.
 func (l *link) release(a *heldDatagram, delay time.Duration) {
 	i := slices.Index(l.held, a)
 	if i < 0 {
@@ -157,7 +161,7 @@ func (l *link) release(a *heldDatagram, delay time.Duration) {
 	l.forward(a.datagram, delay)
 }
 
-// forward sends a datagram, or lets it wait. Nothing overtakes what waits.
+// forward sends a datagram after the given delay. It never overtakes an earlier delayed datagram.
 func (l *link) forward(b []byte, delay time.Duration) {
 	if delay == 0 && len(l.delayed) == 0 {
 		l.write(b)
@@ -169,7 +173,7 @@ func (l *link) forward(b []byte, delay time.Duration) {
 	l.proxy.config.AfterFunc(delay, l.releaseOldest)
 }
 
-// releaseOldest sends the datagram that has waited longest. It runs once for each that waits.
+// releaseOldest sends the oldest delayed datagram. It is called once per delayed datagram.
 func (l *link) releaseOldest() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -191,7 +195,7 @@ func (l *link) write(b []byte) {
 	l.way.counts.sentSize.Add(uint64(len(b)))
 }
 
-// close throws away what is held. Timers that still run find nothing to do.
+// close discards all held and delayed datagrams. Pending timers then have no effect.
 func (l *link) close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()

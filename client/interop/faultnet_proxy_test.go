@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// endpoint is a socket at one side of the proxy.
+// An endpoint is a UDP socket that plays the client or the broker.
 type endpoint struct {
 	t    *testing.T
 	conn *net.UDPConn
@@ -48,7 +48,7 @@ func (e endpoint) receive() (text string, from netip.AddrPort) {
 	return string(buf[:n]), from
 }
 
-// manualTimers are what a proxy asked its AfterFunc for. They go off by hand.
+// manualTimers implements ProxyConfig.AfterFunc with timers that the test fires explicitly.
 type manualTimers struct {
 	mu  sync.Mutex
 	due []*timer
@@ -74,7 +74,7 @@ func (c *manualTimers) afterFunc(d time.Duration, f func()) func() bool {
 	}
 }
 
-// fire lets the oldest timer go off, and returns what it was set to; -1 when there is none.
+// fire runs the oldest pending timer and returns its duration, or -1 if there is none.
 func (c *manualTimers) fire() time.Duration {
 	c.mu.Lock()
 	for len(c.due) > 0 && c.due[0].stopped {
@@ -91,13 +91,13 @@ func (c *manualTimers) fire() time.Duration {
 	return one.after
 }
 
-// proxyFixture is a proxy with a client before it and a broker behind it.
+// A proxyFixture is a proxy between a client endpoint and a broker endpoint.
 type proxyFixture struct {
 	*Proxy
 	t              *testing.T
 	client, broker endpoint
 	timers         *manualTimers
-	read           uint64 // datagrams that seen has read
+	read           uint64 // number of datagrams that readUpstream has read
 }
 
 func newProxyFixture(t *testing.T, seed uint64, change ...func(*ProxyConfig)) *proxyFixture {
@@ -124,14 +124,15 @@ func newProxyFixture(t *testing.T, seed uint64, change ...func(*ProxyConfig)) *p
 	return b
 }
 
-// port is where the broker sees the client, the only one.
+// port returns the source address from which the broker receives the only client's datagrams.
 func (b *proxyFixture) port() netip.AddrPort {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.flows[b.client.addr()].socket.Load().LocalAddr().(*net.UDPAddr).AddrPort()
 }
 
-// sendUp sends datagrams from the client and waits until the proxy is done with them. They are few enough for the sockets' buffers.
+// sendUp sends datagrams from the client and waits until the proxy has processed them. They must
+// fit in the socket buffers.
 func (b *proxyFixture) sendUp(texts ...string) {
 	b.t.Helper()
 	before := b.Stats().Up.Datagrams
@@ -142,7 +143,7 @@ func (b *proxyFixture) sendUp(texts ...string) {
 	b.awaitAccounted()
 }
 
-// readUpstream reads what the broker got since it was called last.
+// readUpstream returns the datagrams that the broker has received since the previous call.
 func (b *proxyFixture) readUpstream() []string {
 	b.t.Helper()
 	var texts []string
@@ -153,10 +154,10 @@ func (b *proxyFixture) readUpstream() []string {
 	return texts
 }
 
-// awaitAccounted waits until each datagram has been accounted for.
+// awaitAccounted waits until the proxy's counters account for every datagram.
 func (b *proxyFixture) awaitAccounted() {
 	b.t.Helper()
-	eventually(b.t, "the books to balance", func() bool { return b.missing() == 0 })
+	eventually(b.t, "the counters to balance", func() bool { return b.missing() == 0 })
 }
 
 func (b *proxyFixture) missing() int64 {
@@ -241,7 +242,7 @@ func TestProxyIsDeterministic(t *testing.T) {
 	if other := run(2, Faults{}); slices.Equal(one, other) {
 		t.Error("two seeds make the same faults")
 	}
-	// What was set before changes nothing for what comes after.
+	// Earlier fault settings must not affect later datagrams.
 	assertDatagrams(t, run(1, Faults{MaxBytes: 1}), one[100:]...)
 }
 
@@ -268,7 +269,7 @@ func TestEachFault(t *testing.T) {
 			if n := tt.count(b.Stats().Up); n != 3 {
 				t.Errorf("counted %d, want 3: %+v", n, b.Stats().Up)
 			}
-			// The other direction is left alone.
+			// The other direction is unaffected.
 			if len(tt.want) > 0 {
 				b.broker.send(b.port(), strings.Repeat("down", 400))
 				if text, _ := b.client.receive(); len(text) != 1600 {
@@ -317,7 +318,7 @@ func TestReorder(t *testing.T) {
 	}
 	assertDatagrams(t, slices.Delete(got, i, i+1), datagrams(maxReorderDepth)...)
 
-	// Where nothing follows, a timer lets it go, once.
+	// If no datagram follows, a timer releases the held datagram exactly once.
 	b.Set(Faults{Reorder: 1}, Up)
 	b.sendUp("last")
 	if d := b.timers.fire(); d != reorderHold {
@@ -334,7 +335,7 @@ func TestDelayKeepsOrder(t *testing.T) {
 	b.Set(Faults{Delay: time.Hour}, Up)
 	b.sendUp("a", "b")
 	b.Set(Faults{}, Up)
-	b.sendUp("c") // behind those that wait
+	b.sendUp("c") // queued after the delayed datagrams
 	if s := b.Stats(); s.Held != 3 || s.Up.Sent != 0 || s.Up.Delayed != 3 {
 		t.Fatalf("stats %+v", s)
 	}
@@ -410,12 +411,12 @@ func TestRebind(t *testing.T) {
 	}
 }
 
-// Faults change while datagrams pass both ways, and the books balance.
+// The counters balance even if the faults change while datagrams flow in both directions.
 func TestFaultsChangeUnderLoad(t *testing.T) {
 	b := newProxyFixture(t, 1, func(c *ProxyConfig) { c.AfterFunc = nil })
 	stop := make(chan struct{})
 	var wg sync.WaitGroup
-	wg.Go(func() { // an echo
+	wg.Go(func() { // echo server
 		buf := make([]byte, 1<<16)
 		for {
 			n, from, err := b.broker.conn.ReadFromUDPAddrPort(buf)
@@ -471,7 +472,7 @@ func TestProxyRejectsInvalidConfig(t *testing.T) {
 	} {
 		if p, err := newProxy(config); err == nil {
 			p.Close()
-			t.Errorf("%+v was taken", config)
+			t.Errorf("%+v was accepted", config)
 		}
 	}
 }

@@ -11,51 +11,51 @@ import (
 	"time"
 )
 
-// The bad network: a UDP proxy on loopback between clients and a broker.
+// This file implements a fault-injecting UDP proxy on loopback between clients and a broker.
 //
-// It owns one socket that clients send to, and one socket towards the broker for each client address. Datagrams are
-// bytes to it, and it knows of a packet no more than whether it is the first of a dialling client.
+// The proxy has one socket that all clients send to, and one upstream socket per client address. It
+// treats datagrams as opaque bytes, except that it counts QUIC Initial packets.
 //
 //	client A --\                         /-- socket of A --\
 //	client B ----- Addr   [ Faults ]  -----  socket of B ------ Upstream
 //	             <- Down      Up ->      \-- ...
 //
-// # The way of a datagram
+// # Fault pipeline
 //
-// In this order, each step with a counter:
+// Each datagram passes through these steps in order. Each step has a counter.
 //
-//	blocked?    vanishes                                Block
-//	too large?  vanishes, as on a path of that MTU      Faults.MaxBytes
-//	lost?       vanishes                                Faults.Loss
-//	corrupted?  one or three of its bits change         Faults.Corrupt
-//	duplicated? a second copy goes behind the first     Faults.Duplicate
-//	reordered?  waits until 1 to 5 others of its client and direction have passed, or 20 ms   Faults.Reorder
-//	delayed?    waits its time, in order                Faults.Delay
-//	sent
+//	Block             drops the datagram
+//	Faults.MaxBytes   drops it if it is too large, like a path with that MTU
+//	Faults.Loss       drops it
+//	Faults.Corrupt    flips one or three bits
+//	Faults.Duplicate  sends it twice
+//	Faults.Reorder    holds it until 1 to 5 others have passed, or for 20 ms
+//	Faults.Delay      delays it, preserving order
 //
 // # Determinism
 //
-// ProxyConfig.Rand seeds one generator for each client and direction, in the order in which clients appear, and a generator
-// yields the same number of values for every datagram, whatever the faults of the moment are. So the n-th datagram of a
-// client in one direction meets the same fate in each run with the same seed and the same faults.
+// ProxyConfig.Rand seeds one generator per client and direction, in the order in which clients
+// appear. A generator yields the same number of values for every datagram, regardless of the
+// current faults. With the same seed and faults, a client's n-th datagram in a direction is
+// therefore treated identically in every run.
 //
-// # Threads
+// # Threading
 //
-// Everything may be called from any goroutine. Faults are replaced as a whole: a datagram sees those before or those
-// after, never a mixture. Once Block has returned, what is received in that direction vanishes; one datagram of each
-// socket may be past that check already, and what is set aside or delayed still arrives. One goroutine reads each
-// socket. Close waits for the goroutines and leaves no timer that does anything.
+// All methods are safe for concurrent use. Faults are replaced atomically. After Block returns,
+// datagrams received in that direction are dropped, but one datagram per socket may already have
+// passed the check, and held or delayed datagrams are still delivered. One goroutine reads each
+// socket. Close waits for these goroutines and disables all timers.
 //
 // # Invariants
 //
-//  1. The books balance per direction: Datagrams + Duplicated = Blocked + TooLarge + Lost + Unsent + Sent + held now.
-//     Close makes what is held Unsent.
-//  2. Datagrams of one client and direction leave in the order they came in, but for those that Reorder set aside.
-//  3. A client has the same port towards the broker until Rebind, then another one.
+//  1. In each direction, Datagrams + Duplicated = Blocked + TooLarge + Lost + Unsent + Sent + the
+//     datagrams currently held. Close counts held datagrams as Unsent.
+//  2. Datagrams of one client and direction leave in arrival order, unless Reorder holds them.
+//  3. A client keeps its upstream port until Rebind assigns a different port.
 //
-// Nothing bounds the clients and what is held: a proxy lives for one test.
+// The numbers of clients and held datagrams are unlimited, because a proxy lives for only one test.
 
-// A Direction is one way through the proxy.
+// A Direction is a direction of traffic through the proxy.
 type Direction uint8
 
 const (
@@ -73,50 +73,53 @@ func (d Direction) String() string {
 	return fmt.Sprintf("Direction(%d)", uint8(d))
 }
 
-// Faults are what happens to the datagrams of one direction. The zero value lets everything pass. Loss, Duplicate, Reorder and Corrupt are
-// probabilities, 0..1, drawn for each datagram independently.
+// Faults configures the faults of one direction. The zero value injects none. Loss, Duplicate,
+// Reorder and Corrupt are probabilities from 0 to 1, applied to each datagram independently.
 type Faults struct {
-	// Loss makes a datagram vanish.
+	// Loss drops a datagram.
 	Loss float64
 	// Duplicate sends a datagram twice.
 	Duplicate float64
-	// Reorder sets a datagram aside until 1 to 5 later ones of its client and direction have passed, or 20 ms.
+	// Reorder holds a datagram until 1 to 5 later datagrams of its client and direction have
+	// passed, or for at most 20 ms.
 	Reorder float64
-	// Corrupt flips one or three bits of a datagram. Its UDP checksum is right again, so that the receiver sees it.
+	// Corrupt flips one or three bits of a datagram. The UDP checksum is recomputed, so the
+	// receiver's kernel accepts it.
 	Corrupt float64
-	// MaxBytes is the largest UDP payload that passes, as on a path with an MTU of 28 bytes more under IPv4. Zero means no cap.
+	// MaxBytes is the largest UDP payload that is forwarded. It simulates an IPv4 path MTU of
+	// MaxBytes+28. Zero means no limit.
 	MaxBytes int
-	// Delay is what each datagram waits, without changing their order. When it shrinks, the ones that wait still go first. Zero means none.
+	// Delay is added to every datagram. Order is preserved, even when Delay is reduced.
 	Delay time.Duration
 }
 
-// Counts are what happened to the datagrams of one direction. All of them rise only. See the first invariant above for how they add up.
+// Counts are the cumulative counters of one direction. Invariant 1 above relates them.
 type Counts struct {
 	Datagrams, Bytes uint64 // received by the proxy; bytes of UDP payload
-	Initials         uint64 // of them, those that begin with an Initial packet of QUIC version 1; up, that is a client that dials
+	Initials         uint64 // datagrams that start with a QUIC v1 Initial packet; upstream, a dial
 
-	Blocked  uint64 // vanished under Block
-	TooLarge uint64 // vanished because of Faults.MaxBytes
-	Lost     uint64 // vanished because of Faults.Loss
-	Unsent   uint64 // held when the proxy was closed, or not taken by the kernel
+	Blocked  uint64 // dropped by Block
+	TooLarge uint64 // dropped by Faults.MaxBytes
+	Lost     uint64 // dropped by Faults.Loss
+	Unsent   uint64 // still held at Close, or rejected by the kernel
 
 	Corrupted  uint64 // changed by Faults.Corrupt
-	Duplicated uint64 // copies made by Faults.Duplicate
-	Reordered  uint64 // set aside by Faults.Reorder
-	Delayed    uint64 // made to wait by Faults.Delay
+	Duplicated uint64 // duplicates added by Faults.Duplicate
+	Reordered  uint64 // held by Faults.Reorder
+	Delayed    uint64 // delayed by Faults.Delay
 
-	Sent, SentBytes uint64 // sent on, copies included
+	Sent, SentBytes uint64 // forwarded, including duplicates
 }
 
 // Stats is a snapshot of a proxy's counters. Held and Clients are gauges.
 type Stats struct {
 	Up, Down Counts
-	Held     int    // datagrams delayed or set aside now, both directions
-	Clients  int    // addresses with a socket towards the broker
-	Sockets  uint64 // sockets towards the broker, ever: one for each client and one for each of its rebinds
+	Held     int    // datagrams currently delayed or held, in both directions
+	Clients  int    // client addresses that have an upstream socket
+	Sockets  uint64 // upstream sockets ever opened: one per client, plus one per rebind
 }
 
-// counters are Counts while they are counted.
+// counters is the atomic form of Counts.
 type counters struct {
 	datagrams, bytes, initials                                atomic.Uint64
 	blocked, tooLarge, lost, unsent                           atomic.Uint64
@@ -132,12 +135,12 @@ func (c *counters) snapshot() Counts {
 	}
 }
 
-// ProxyConfig is what a Proxy is built from. It is copied by newProxy and fixed from then on.
+// ProxyConfig configures a Proxy. newProxy copies it.
 type ProxyConfig struct {
 	// Upstream is the broker's address. Required.
 	Upstream netip.AddrPort
-	// Rand seeds the faults: the same source and the same datagrams give the same faults. Required. newProxy and the first datagram of each client
-	// draw from it, one at a time.
+	// Rand seeds the faults, so the same source and datagrams produce the same faults. Required. It
+	// is used by newProxy and for each client's first datagram, never concurrently.
 	Rand rand.Source
 	// Listen is the address clients send to. The zero value means a free port of 127.0.0.1, or of ::1 for an IPv6 upstream.
 	Listen netip.AddrPort
@@ -146,7 +149,8 @@ type ProxyConfig struct {
 }
 
 const (
-	// socketBufferBytes is what each socket asks the kernel to hold, so that the proxy loses nothing by itself.
+	// socketBufferBytes is the requested receive buffer size. It is large so that the proxy itself
+	// drops nothing.
 	socketBufferBytes = 4 << 20
 	// maxDatagramBytes is the largest UDP payload.
 	maxDatagramBytes = 1<<16 - 1
@@ -168,14 +172,14 @@ type Proxy struct {
 	closed bool                     // guarded by mu
 }
 
-// A directionState is what all clients share in one direction.
+// A directionState holds the faults and counters that all clients share in one direction.
 type directionState struct {
 	faults  atomic.Pointer[Faults]
 	blocked atomic.Bool
 	counts  counters
 }
 
-// A flow is one client's way to the broker and back.
+// A flow is the proxy's state for one client: its upstream socket and a link per direction.
 type flow struct {
 	client   netip.AddrPort
 	up, down *link
@@ -185,10 +189,10 @@ type flow struct {
 // newProxy starts a proxy. It fails when the configuration is not usable or the address cannot be bound.
 func newProxy(config ProxyConfig) (*Proxy, error) {
 	if !config.Upstream.IsValid() || config.Upstream.Port() == 0 {
-		return nil, fmt.Errorf("bad network: upstream is %v; give the address and port of a broker", config.Upstream)
+		return nil, fmt.Errorf("proxy: upstream is %v; give the address and port of a broker", config.Upstream)
 	}
 	if config.Rand == nil {
-		return nil, errors.New("bad network: Rand is nil; give a seeded source, as rand.NewPCG(1, 2)")
+		return nil, errors.New("proxy: Rand is nil; give a seeded source, as rand.NewPCG(1, 2)")
 	}
 	if !config.Listen.IsValid() {
 		loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
@@ -202,7 +206,7 @@ func newProxy(config ProxyConfig) (*Proxy, error) {
 	}
 	front, err := listen(config.Listen)
 	if err != nil {
-		return nil, fmt.Errorf("bad network: %w", err)
+		return nil, fmt.Errorf("proxy: %w", err)
 	}
 	p := &Proxy{config: config, front: front, flows: make(map[netip.AddrPort]*flow)}
 	p.addr = front.LocalAddr().(*net.UDPAddr).AddrPort()
@@ -223,10 +227,10 @@ func listen(addr netip.AddrPort) (*net.UDPConn, error) {
 	return conn, nil
 }
 
-// Addr is where clients send to.
+// Addr returns the address that clients send to.
 func (p *Proxy) Addr() netip.AddrPort { return p.addr }
 
-// Set replaces the faults of the given directions, of both when none is given.
+// Set replaces the faults of the given directions, or of both if none is given.
 func (p *Proxy) Set(f Faults, directions ...Direction) {
 	for _, d := range orBoth(directions) {
 		p.directions[d].faults.Store(&f)
@@ -240,29 +244,32 @@ func orBoth(directions []Direction) []Direction {
 	return directions
 }
 
-// Block makes every datagram of the given directions vanish until Unblock, of both when none is given.
+// Block drops all datagrams in the given directions, or in both if none is given, until Unblock is
+// called.
 func (p *Proxy) Block(directions ...Direction) {
 	for _, d := range orBoth(directions) {
 		p.directions[d].blocked.Store(true)
 	}
 }
 
-// Unblock ends Block in the given directions, in both when none is given.
+// Unblock resumes forwarding in the given directions, or in both if none is given.
 func (p *Proxy) Unblock(directions ...Direction) {
 	for _, d := range orBoth(directions) {
 		p.directions[d].blocked.Store(false)
 	}
 }
 
-// Rebind gives every client a new socket towards the broker, with a port of its own, as a NAT that forgot does. The old ones are closed, and
-// what the broker sends there is lost. It returns how many were replaced; the error is that of the first one that could not be.
+// Rebind simulates a NAT rebinding by giving every client a new upstream socket with a different
+// port. The old sockets are closed, so datagrams sent to them are lost. It returns the number of
+// replaced sockets and the first error.
 func (p *Proxy) Rebind() (int, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	n := 0
 	for _, f := range p.flows {
 		old := f.socket.Load()
-		// The new one is opened before the old one is closed, so that the kernel cannot give the same port again.
+		// Open the new socket before closing the old socket, so that the kernel cannot reuse the
+		// port.
 		if err := p.open(f); err != nil {
 			return n, err
 		}
@@ -283,7 +290,8 @@ func (p *Proxy) Stats() Stats {
 	}
 }
 
-// Close ends the proxy and waits for its goroutines. What is held is thrown away. Calls after the first do nothing.
+// Close stops the proxy, discards held datagrams and waits for its goroutines. Further calls do
+// nothing.
 func (p *Proxy) Close() error {
 	p.mu.Lock()
 	if p.closed {
@@ -297,7 +305,7 @@ func (p *Proxy) Close() error {
 	}
 	p.mu.Unlock()
 	p.tasks.Wait()
-	for _, f := range p.flows { // nobody adds to it any more
+	for _, f := range p.flows { // No flows are added once the proxy is closed.
 		f.up.close()
 		f.down.close()
 	}
@@ -313,7 +321,7 @@ func (p *Proxy) readClients() {
 			return
 		}
 		if err != nil {
-			continue // an ICMP error for what was sent before
+			continue // an ICMP error for an earlier datagram
 		}
 		f, err := p.flow(netip.AddrPortFrom(client.Addr().Unmap(), client.Port()))
 		if err != nil {
@@ -340,7 +348,7 @@ func (p *Proxy) readBroker(f *flow, socket *net.UDPConn) {
 	}
 }
 
-// flow returns the way of a client, making it for the first datagram.
+// flow returns a client's flow, creating it on the client's first datagram.
 func (p *Proxy) flow(client netip.AddrPort) (*flow, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -370,7 +378,7 @@ func (p *Proxy) open(f *flow) error {
 	}
 	socket, err := listen(netip.AddrPortFrom(p.config.Listen.Addr(), 0))
 	if err != nil {
-		return fmt.Errorf("bad network: socket for %v: %w", f.client, err)
+		return fmt.Errorf("proxy: socket for %v: %w", f.client, err)
 	}
 	f.socket.Store(socket)
 	p.sockets.Add(1)

@@ -8,7 +8,7 @@ import (
 	"felix/client"
 )
 
-// stepContext is a context for one step of a test.
+// stepContext returns a context with the timeout for one step of a test.
 func stepContext(t testing.TB) context.Context {
 	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	t.Cleanup(cancel)
@@ -22,20 +22,20 @@ func check(t testing.TB, err error) {
 	}
 }
 
-// An outcome is how a publish has ended.
+// An outcome is the result of a publish.
 type outcome struct {
 	ack client.Ack
 	err error
 }
 
-// startPublish begins a publish and returns where its outcome comes.
+// startPublish publishes asynchronously and returns the channel for the outcome.
 func startPublish(ctx context.Context, p *client.Publisher, data []byte, opts ...client.PublishOption) <-chan outcome {
 	ended := make(chan outcome, 1)
 	p.PublishAsync(ctx, data, func(ack client.Ack, err error) { ended <- outcome{ack, err} }, opts...)
 	return ended
 }
 
-// dial connects our own client to the broker's shared port.
+// dial connects the Go client to the broker's shared port.
 func (b *brokerProcess) dial() *client.Client {
 	b.t.Helper()
 	c, err := client.Dial(stepContext(b.t), b.Listen, client.WithTenant(tenant), client.WithCAFile(b.CAFile))
@@ -50,10 +50,10 @@ func (b *brokerProcess) dial() *client.Client {
 	return c
 }
 
-// publishBatch is how many records our client publishes as one, where a test needs many of them stored and looks at nothing else.
+// publishBatch is the batch size with which the Go client fills a stream for a test.
 const publishBatch = 1000
 
-// publish publishes records with our own client, in large batches, and returns when all are acknowledged.
+// publish publishes records in large batches with the Go client, and waits for all acks.
 func (b *brokerProcess) publish(stream string, records [][]byte) {
 	b.t.Helper()
 	publishAll(b.t, b.dial(), stream, records)
@@ -69,7 +69,8 @@ func publishAll(t *testing.T, c *client.Client, stream string, records [][]byte)
 	}
 }
 
-// publishAsync publishes records one by one, with their keys if there are any, and returns when all are acknowledged.
+// publishAsync publishes records individually, with keys if keys is not nil, and waits for all
+// acks.
 func publishAsync(t *testing.T, c *client.Client, stream string, records, keys [][]byte) {
 	t.Helper()
 	ctx := stepContext(t)
@@ -89,7 +90,7 @@ func publishAsync(t *testing.T, c *client.Client, stream string, records, keys [
 	}
 }
 
-// subscribe subscribes with our own client, to all shards.
+// subscribe subscribes to all shards with the Go client.
 func subscribe(t *testing.T, c *client.Client, stream string, opts ...client.SubscribeOption) *client.Subscription {
 	t.Helper()
 	ctx := stepContext(t)
@@ -105,7 +106,7 @@ func subscribe(t *testing.T, c *client.Client, stream string, opts ...client.Sub
 	return sub
 }
 
-// collect reads n records with our own client, in the form in which the published one gives them.
+// collect reads n records with the Go client and converts them to the driver's event type.
 func collect(t *testing.T, sub *client.Subscription, n int) []event {
 	t.Helper()
 	ctx := stepContext(t)

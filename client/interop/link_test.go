@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-// anyPort is an address to listen on.
+// anyPort is a listen address that selects a free loopback port.
 const anyPort = "127.0.0.1:0"
 
-// startProxy starts a proxy that listens at one address and leads to another. It ends with the test.
+// startProxy starts a proxy from listen to target. It is closed at the end of the test.
 func startProxy(t *testing.T, listen, target string) *Proxy {
 	t.Helper()
 	from, err := netip.ParseAddrPort(listen)
@@ -23,7 +23,7 @@ func startProxy(t *testing.T, listen, target string) *Proxy {
 	return p
 }
 
-// eventually waits for a condition that somebody else brings about.
+// eventually polls until ok returns true, and fails the test after waitTimeout.
 func eventually(t *testing.T, description string, ok func() bool) {
 	t.Helper()
 	tick := time.NewTicker(time.Millisecond)

@@ -18,7 +18,7 @@ import (
 	"go.uber.org/goleak"
 )
 
-// published is the client under test, as the package registry names it.
+// The PyPI name and version of the published client.
 const (
 	published        = "felix-client"
 	publishedVersion = "0.6.2"
@@ -27,22 +27,22 @@ const (
 //go:embed scripts/*.py
 var scripts embed.FS
 
-// A testTools is what the tests of a run share. It does not change once they run.
+// testTools holds the programs that all tests share. It is read-only once the tests start.
 type testTools struct {
-	dir        string // everything below; removed at the end
-	felixd     string // the broker
+	dir        string // temporary directory that holds the files below
+	felixd     string // path of the broker executable
 	python     string // the interpreter of the virtual environment
 	scripts    string // directory with the scripts
-	skipReason string // why the published client is not run; empty when it is
+	skipReason string // why tests of the published client are skipped; empty if they run
 }
 
-// tools is made by TestMain, before the first test.
+// tools is initialized by TestMain.
 var tools testTools
 
 func TestMain(m *testing.M) {
 	flag.Parse()
 	if flag.Lookup("test.list").Value.String() != "" {
-		os.Exit(m.Run()) // names only: nothing is run
+		os.Exit(m.Run()) // Listing the tests needs no tools.
 	}
 	dir, err := os.MkdirTemp("", "felix-interop-")
 	if err != nil {
@@ -62,7 +62,7 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m, goleak.Cleanup(end))
 }
 
-// makeTools builds felixd and makes the virtual environment.
+// makeTools builds felixd and creates the Python virtual environment.
 func makeTools(dir string) (testTools, error) {
 	t := testTools{
 		dir:     dir,
@@ -86,7 +86,8 @@ func makeTools(dir string) (testTools, error) {
 	return t, nil
 }
 
-// installPublished makes a virtual environment with the published client. Its error is one line.
+// installPublished creates a virtual environment and installs the published client. An error
+// message is a single line.
 func installPublished(venv, python string) error {
 	python3, err := exec.LookPath("python3")
 	if err != nil {
@@ -104,7 +105,7 @@ func installPublished(venv, python string) error {
 	return nil
 }
 
-// requirePythonClient skips the test unless the published client is wanted.
+// requirePythonClient skips the test unless FELIX_INTEROP=1 is set.
 func requirePythonClient(t *testing.T) {
 	t.Helper()
 	if tools.skipReason != "" {
@@ -112,7 +113,7 @@ func requirePythonClient(t *testing.T) {
 	}
 }
 
-// run runs a program to its end, at most for bound, and returns what it printed.
+// run runs a program with a timeout and returns its combined output.
 func run(timeout time.Duration, environ []string, name string, args ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -136,7 +137,8 @@ func lastLine(text string) string {
 	return text[strings.LastIndexByte(text, '\n')+1:]
 }
 
-// The published client must not be changed, and a test that silently ran another version would prove nothing.
+// The installed client must be the pinned version, or the other tests would silently check a
+// different client.
 func TestPublishedClientVersion(t *testing.T) {
 	requirePythonClient(t)
 	d := startDriver(t, synchronous)

@@ -9,9 +9,9 @@ import (
 	"felix/wal/record"
 )
 
-// A cluster-aware client opens a connection to each core that owns shards it uses, and sends a shard's records to its owner alone: it
-// takes the broker's cores for the nodes of a cluster. The ports are announced under another loopback address, where a link
-// stands before each of them.
+// A cluster-aware client treats the broker's cores as cluster nodes: it connects to each core that
+// owns a shard in use, and sends a shard's records only to its owner. The broker advertises its
+// per-core ports on a second loopback address, where a proxy measures the traffic to each port.
 func TestClientDialsTheOwnerCores(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		const stream, shards, host = "owned", 8, "127.0.0.2"
@@ -42,7 +42,8 @@ func TestClientDialsTheOwnerCores(t *testing.T) {
 			}
 		}
 
-		// One core's shards after the other's. Each record has 10 KB, so that what belongs to a shard stands out from what keeps a connection.
+		// Publish to the shards of one core at a time. Records are 10 KB, so that their traffic is
+		// distinguishable from keep-alives.
 		const records, size = 100, 10_000
 		for _, addr := range announced {
 			var payloads, keys [][]byte
@@ -76,7 +77,7 @@ func TestClientDialsTheOwnerCores(t *testing.T) {
 				t.Errorf("%d addresses of clients came to %s, want 1", n, addr)
 			}
 		}
-		// The address dialled, and one for each owner.
+		// Expect one connection to the bootstrap address and one per owner.
 		if n := sum(b.metric("felix_quic_connections_accepted_total")) - accepted; n != 3 {
 			t.Errorf("the client made %v connections, want 3", n)
 		}

@@ -14,10 +14,11 @@ import (
 	"felix/client/clienttest"
 )
 
-// Tests of our own client over a bad network. What a dropped, reset or stalled link does is tested against a fake
-// broker, in package client.
+// These tests run the Go client over a faulty network. Package client tests dropped, reset and
+// stalled connections against a fake broker.
 
-// A faultyPath is a broker behind a proxy. The broker has a shared port only, so that nothing leads around the proxy.
+// A faultyPath is a broker behind a proxy. The broker has only a shared port, so clients cannot
+// bypass the proxy.
 type faultyPath struct {
 	*Proxy
 	t      *testing.T
@@ -44,7 +45,7 @@ func (p *faultyPath) dial(opts ...client.Option) *client.Client {
 	return c
 }
 
-// streams makes a stream of each kind and returns their names. Neither drops anything.
+// streams creates one stream of each kind and returns their names. Neither stream drops records.
 func (p *faultyPath) streams() []string {
 	p.t.Helper()
 	for _, s := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.Block}, {Name: "durable", Durable: true}} {
@@ -54,7 +55,7 @@ func (p *faultyPath) streams() []string {
 	return []string{"memory", "durable"}
 }
 
-// A ackLog holds what was acknowledged of a stream with one shard, by offset.
+// An ackLog holds the acknowledged records of a single-shard stream, by offset.
 type ackLog struct {
 	t        *testing.T
 	mu       sync.Mutex
@@ -63,7 +64,7 @@ type ackLog struct {
 
 func newAckLog(t *testing.T) *ackLog { return &ackLog{t: t, byOffset: make(map[client.Offset]string)} }
 
-// recordAck takes the outcome of a publish down, which must have succeeded.
+// recordAck stores the result of a publish, which must have succeeded.
 func (l *ackLog) recordAck(record string, ack client.Ack, err error) {
 	l.t.Helper()
 	l.mu.Lock()
@@ -78,7 +79,7 @@ func (l *ackLog) recordAck(record string, ack client.Ack, err error) {
 	}
 }
 
-// publish publishes n records named after who, pipelined, and keeps their outcomes.
+// publish pipelines n records whose payloads contain label, and records their acks.
 func (l *ackLog) publish(p *client.Publisher, label string, n int) {
 	l.t.Helper()
 	ctx := stepContext(l.t)
@@ -92,7 +93,7 @@ func (l *ackLog) publish(p *client.Publisher, label string, n int) {
 	}
 }
 
-// read reads the offsets from..to-1, which must hold what was acknowledged there.
+// read reads the offsets from..to-1 and compares them with the acknowledged records.
 func (l *ackLog) read(sub *client.Subscription, from, to client.Offset) {
 	l.t.Helper()
 	ctx := stepContext(l.t)
@@ -113,7 +114,8 @@ func (l *ackLog) read(sub *client.Subscription, from, to client.Offset) {
 	}
 }
 
-// Whatever a path does to single datagrams, each record is stored and delivered once, where its ack says.
+// Under every datagram fault, each record is stored and delivered exactly once, at its acknowledged
+// offset.
 func TestPathFaults(t *testing.T) {
 	const publishers, each = 3, 200
 	const p = 0.05
@@ -151,12 +153,14 @@ func TestPathFaults(t *testing.T) {
 				}
 				again, err := subscriber.Subscribe(stepContext(t), stream, client.FromEarliest())
 				check(t, err)
-				acks.read(again, 0, publishers*each) // now that every ack is known
+				// Read again, now that all acks are known.
+				acks.read(again, 0, publishers*each)
 				path.Set(Faults{})
 			}
 			path.Set(tt.faults)
 			ctx, c := stepContext(t), path.dial()
-			for s := path.Stats(); tt.struck(s.Up) == 0 || tt.struck(s.Down) == 0; s = path.Stats() { // by chance
+			// Faults are random and may not have occurred yet.
+			for s := path.Stats(); tt.struck(s.Up) == 0 || tt.struck(s.Down) == 0; s = path.Stats() {
 				_, err := c.Publish(ctx, "memory", []byte("one more"))
 				check(t, err)
 			}
@@ -164,7 +168,7 @@ func TestPathFaults(t *testing.T) {
 	}
 }
 
-// A path that is dead one way for 2 s costs no connection and no record.
+// Blocking one direction for 2 s loses neither connections nor records.
 func TestPathBlockedOneWay(t *testing.T) {
 	for _, tt := range []struct {
 		direction Direction
@@ -194,9 +198,9 @@ func TestPathBlockedOneWay(t *testing.T) {
 					path.Unblock()
 					close(over)
 				})
-				acks.publish(p, "during", 10) // ends when the path is back
+				acks.publish(p, "during", 10) // returns once the path is unblocked
 				if tt.blocked(path.Stats()) == before {
-					t.Error("the block struck nothing")
+					t.Error("no datagram was blocked")
 				}
 				<-over
 				acks.publish(p, "after", 10)
@@ -209,8 +213,8 @@ func TestPathBlockedOneWay(t *testing.T) {
 	}
 }
 
-// A path that is dead for longer than both sides wait for each other costs the connections, and nothing else: what was pending is
-// resolved, idempotent publishes are stored once, and the subscription goes on where it was.
+// An outage longer than the idle timeout loses only the connections. Pending publishes are
+// resolved, idempotent publishes are stored once, and the subscription resumes at its position.
 func TestPathDead(t *testing.T) {
 	if testing.Short() {
 		t.Skip("waits for the idle timeout of 6 s")
@@ -265,7 +269,8 @@ func TestPathDead(t *testing.T) {
 	}
 }
 
-// Paths that carry no more than QUIC demands, and packets of exactly the size that fits.
+// The client works on paths that carry only QUIC's minimum packet size, and with packets that
+// exactly fit the path.
 func TestPathSizeCaps(t *testing.T) {
 	for _, cap := range []int{1200, 1280, 1452} {
 		t.Run(fmt.Sprint(cap), func(t *testing.T) {
@@ -290,10 +295,11 @@ func TestPathSizeCaps(t *testing.T) {
 	}
 }
 
-// anyAddress makes a broker listen as one for other machines does: it names no ports of its cores, and finds out what the path carries.
+// anyAddress makes a broker listen on all interfaces. It then advertises no per-core ports and uses
+// path MTU discovery.
 func anyAddress(c *broker.Config) { c.Listen, c.InsecureOpen = "0.0.0.0:0", true }
 
-// The broker finds out by itself what the path carries: its probes are lost, and nothing else.
+// The broker discovers the path MTU, and only its probe packets are dropped.
 func TestPathSizeIsDiscovered(t *testing.T) {
 	path := newFaultyPath(t, anyAddress)
 	path.Set(Faults{MaxBytes: 1300})
@@ -310,14 +316,14 @@ func TestPathSizeIsDiscovered(t *testing.T) {
 		acks.read(sub, 0, 20)
 	}
 	if s := path.Stats(); s.Up.TooLarge > 0 || s.Down.TooLarge == 0 {
-		t.Errorf("too large were %d packets of the client and %d of the broker, want none and its probes", s.Up.TooLarge, s.Down.TooLarge)
+		t.Errorf("%d client and %d broker packets were too large, want only the broker's probes", s.Up.TooLarge, s.Down.TooLarge)
 	}
 }
 
-// A NAT that forgets gives clients new ports. Their connections go on, each on its core, for what the broker sends and for what it is sent.
+// After a NAT rebinding, each connection continues on its original core, in both directions.
 func TestPathRebinds(t *testing.T) {
 	path := newFaultyPath(t, anyAddress, func(c *broker.Config) { c.Cores = 2 })
-	const clients = 4 // of which some are hashed to the other core by their new port
+	const clients = 4 // enough that some new ports hash to the other core
 	for _, stream := range path.streams() {
 		var subs []*client.Subscription
 		var publishers []*client.Publisher
@@ -353,7 +359,7 @@ func TestPathRebinds(t *testing.T) {
 			round(fmt.Sprint("rebound ", i))
 		}
 		if now := fmt.Sprint(path.broker.Stats().ConnectionsPerCore); now != accepted {
-			t.Errorf("connections accepted per core: %s before the rebinds, %s behind them", accepted, now)
+			t.Errorf("connections accepted per core: %s before the rebinds, %s after them", accepted, now)
 		}
 	}
 }

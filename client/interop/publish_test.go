@@ -9,7 +9,8 @@ import (
 	"felix/wal/record"
 )
 
-// Every way to ask for an ack, with and without key: the records arrive byte for byte, and the offsets told are true.
+// With every ack mode, with and without a key, records arrive unchanged and the acknowledged
+// offsets are correct.
 func TestPublish(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
@@ -24,19 +25,20 @@ func TestPublish(t *testing.T) {
 					for i, key := range keys {
 						keys[i] = key[:min(len(key), 1000)]
 					}
-					publish["keys"] = keys // one shard: the key changes nothing but the frame
+					// With one shard, the key affects only the frame encoding.
+					publish["keys"] = keys
 				}
-				told := d.do("publish", publish).Offsets
+				offsets := d.do("publish", publish).Offsets
 				if ack == "none" {
-					for i, offset := range told {
+					for i, offset := range offsets {
 						if offset != nil {
-							t.Fatalf("%s: publish %d without ack is said to be at %d", stream, i, *offset)
+							t.Fatalf("%s: publish %d without ack returned offset %d", stream, i, *offset)
 						}
 					}
 				} else {
-					assertOffsets(t, stream, told, 0, len(records))
+					assertOffsets(t, stream, offsets, 0, len(records))
 				}
-				// Without an ack the records may still be on their way: the subscription waits for them.
+				// Unacknowledged records may still be in flight. The subscription waits for them.
 				d.do("subscribe", command{"name": stream, "stream": stream, "start": "earliest"})
 				assertRecords(t, stream, d.next(stream, len(records)), 0, records)
 			}
@@ -47,20 +49,20 @@ func TestPublish(t *testing.T) {
 	})
 }
 
-// Many calls on one client at the same time: each is answered with the offset at which its own record is.
+// Each of many concurrent publishes on one client returns the offset of its own record.
 func TestConcurrentPublishes(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
 		d := startDriver(t, apiStyle).connect(b, b.Listen)
 		records := labeledRecords("together", 500)
-		told := d.do("publish", command{"stream": "together", "records": records, "together": true}).Offsets
-		if len(told) != len(records) {
-			t.Fatalf("%d publishes were answered, want %d", len(told), len(records))
+		offsets := d.do("publish", command{"stream": "together", "records": records, "together": true}).Offsets
+		if len(offsets) != len(records) {
+			t.Fatalf("%d publishes were acknowledged, want %d", len(offsets), len(records))
 		}
 		placed := make([][]byte, len(records))
-		for i, offset := range told {
+		for i, offset := range offsets {
 			if offset == nil || *offset >= uint64(len(placed)) || placed[*offset] != nil {
-				t.Fatalf("publish %d is said to be at %s, which is taken or too large", i, formatOptional(offset))
+				t.Fatalf("publish %d returned offset %s, which is a duplicate or too large", i, formatOptional(offset))
 			}
 			placed[*offset] = records[i]
 		}
@@ -100,7 +102,7 @@ func TestKeysReachTheirShards(t *testing.T) {
 				seen[string(e.Payload)] = true
 			}
 		}
-		// From the protocol's own table: these two keys tell the mappings apart.
+		// These two reference keys map to different shards under the two mappings.
 		for key, want := range map[string][2]uint32{"k1": {6, 4}, "order-42": {7, 1}} {
 			got := [2]uint32{record.ShardOf(record.RoutingModulo, []byte(key), true, shards), record.ShardOf(record.RoutingJumpHash, []byte(key), true, shards)}
 			if got != want {

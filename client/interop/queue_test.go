@@ -10,12 +10,12 @@ import (
 	"felix/client"
 )
 
-// A blob is bytes on their way to the driver and back.
+// A blob is the JSON encoding of a bytes value in driver commands and responses.
 type blob struct {
 	Bytes []byte `json:"bytes"`
 }
 
-// show is the text of a blob, "none" for nil.
+// show returns the contents of a blob as a string, or "none" for nil.
 func (b *blob) show() string {
 	if b == nil {
 		return "none"
@@ -23,12 +23,13 @@ func (b *blob) show() string {
 	return string(b.Bytes)
 }
 
-// constructed is an object that the driver makes with a function of the published client's.
+// constructed returns an argument that the driver builds by calling felix.<of>.<name>(args...).
 func constructed(of, name string, args ...any) map[string]any {
 	return map[string]any{"of": of, "make": name, "args": args}
 }
 
-// methodCall is the command to call a method of the published client, behind tenant and namespace.
+// methodCall returns the command that calls a method of the published client. The driver prepends
+// the tenant and namespace to args.
 func methodCall(method string, args ...any) command {
 	return command{"method": method, "args": args, "named": map[string]any{}}
 }
@@ -36,7 +37,7 @@ func methodCall(method string, args ...any) command {
 // callMethod calls a method of the published client and returns its result as a T.
 func callMethod[T any](d *driver, c command) (result T) {
 	d.t.Helper()
-	return resultOf[T](d, d.do("ask", c))
+	return resultOf[T](d, d.do("call_method", c))
 }
 
 func resultOf[T any](d *driver, a response) (result T) {
@@ -53,7 +54,7 @@ func timeoutContext(t *testing.T) context.Context {
 	return ctx
 }
 
-// Values and counters are the same for the published client and ours.
+// The published client and the Go client see the same cache values and counters.
 func TestCaches(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
@@ -116,7 +117,7 @@ type groupRecord struct {
 	Payload  blob   `json:"payload"`
 }
 
-// The published client and ours work on one group.
+// The published client and the Go client consume from the same consumer group.
 func TestGroups(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
@@ -129,7 +130,7 @@ func TestGroups(t *testing.T) {
 			c["named"], c["keep"] = map[string]any{"max_records": most, "wait": 10}, "polled"
 			return callMethod[[]groupRecord](d, c)
 		}
-		about := func(method string, description any) { // one record
+		about := func(method string, description any) { // calls a method that takes a single record
 			t.Helper()
 			callMethod[any](d, methodCall(method, "jobs", 0, "workers", description))
 		}
@@ -142,7 +143,7 @@ func TestGroups(t *testing.T) {
 			}
 		}
 		about("group_nack", map[string]any{"kept": "polled", "index": 4})
-		for attempt := 2; attempt <= 5; attempt++ { // which is the last one
+		for attempt := 2; attempt <= 5; attempt++ { // Attempt 5 is the last.
 			if again := poll(1); len(again) != 1 || again[0].Offset != 4 || int(again[0].Attempts) != attempt {
 				t.Fatalf("after %d nacks: %+v", attempt-1, again)
 			}
@@ -201,7 +202,7 @@ type cacheChange struct {
 	Expires uint64 `json:"expires_at_millis"`
 }
 
-// A watch of the published client sees what ours writes.
+// A watch of the published client sees the Go client's writes.
 func TestWatches(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
@@ -243,7 +244,7 @@ func TestWatches(t *testing.T) {
 		next("key", "a/2=")
 		next("retained", "a/2=")
 		if next("retained", "a/3=brief").Expires == 0 {
-			t.Error("a value that expires does not say when")
+			t.Error("a value with a TTL has no expiry time")
 		}
 		last := next("retained", "a/3=none")
 		put("a/4", "later", 0)
@@ -258,7 +259,7 @@ func TestWatches(t *testing.T) {
 	})
 }
 
-// What the published client commits, ours reads, and the other way round.
+// The published client and the Go client each read the other's commits.
 func TestCommits(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)

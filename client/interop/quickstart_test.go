@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// The programs of the published client's README run as they are against a broker that was started without any configuration of streams.
+// The published client's quickstart programs work against a broker with no configured streams.
 func TestQuickstart(t *testing.T) {
 	requirePythonClient(t)
 	for _, script := range []string{"quickstart.py", "quickstart_async.py"} {

@@ -2,5 +2,5 @@
 
 package interop
 
-// raceEnabled says that the broker is built with the race detector, too.
+// raceEnabled reports whether the tests, and therefore felixd, are built with the race detector.
 const raceEnabled = true

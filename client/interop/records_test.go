@@ -8,8 +8,9 @@ import (
 	"testing"
 )
 
-// edgeCaseRecords are records that a careless codec breaks: empty, every byte, text that looks like the protocol, more than a packet, more than
-// the first window of a stream, and a large one.
+// edgeCaseRecords returns payloads that are likely to expose codec bugs: empty, all byte values,
+// text that resembles the protocol, larger than a packet, larger than a client stream's initial
+// window, and 1 MiB.
 func edgeCaseRecords() [][]byte {
 	every := make([]byte, 256)
 	for i := range every {
@@ -23,7 +24,7 @@ func edgeCaseRecords() [][]byte {
 	}
 }
 
-// randomRecords returns n records of 0 to 2,000 bytes that depend on the label only.
+// randomRecords returns n pseudo-random records of 0 to 2,000 bytes, seeded by label.
 func randomRecords(label string, n int) [][]byte {
 	source := rand.NewChaCha8(sha256.Sum256([]byte(label)))
 	sizes := rand.New(source)
@@ -35,7 +36,7 @@ func randomRecords(label string, n int) [][]byte {
 	return records
 }
 
-// labeledRecords returns n records that name themselves.
+// labeledRecords returns n records that contain label and their index.
 func labeledRecords(label string, n int) [][]byte {
 	records := make([][]byte, n)
 	for i := range records {
@@ -59,7 +60,7 @@ func assertRecords(t *testing.T, stream string, got []event, from uint64, want [
 			t.Fatalf("%s: event %d is at offset %s after %d skipped ones, want %d after none", stream, i, formatOptional(e.Offset), e.Skipped, offset)
 		}
 		if e.Scope != [3]string{tenant, "default", stream} {
-			t.Fatalf("%s: event %d says it is of %q", stream, i, e.Scope)
+			t.Fatalf("%s: event %d has the wrong scope %q", stream, i, e.Scope)
 		}
 		if !bytes.Equal(e.Payload, want[i]) {
 			t.Fatalf("%s: the record at %d is %s, want %s", stream, offset, abbreviate(e.Payload), abbreviate(want[i]))
@@ -67,20 +68,21 @@ func assertRecords(t *testing.T, stream string, got []event, from uint64, want [
 	}
 }
 
-// assertOffsets checks that the published client was told consecutive offsets for what it published.
+// assertOffsets checks that the published client's n publishes returned consecutive offsets,
+// starting at from.
 func assertOffsets(t *testing.T, stream string, got []*uint64, from uint64, n int) {
 	t.Helper()
 	if len(got) != n {
-		t.Fatalf("%s: %d publishes were answered, want %d", stream, len(got), n)
+		t.Fatalf("%s: %d publishes were acknowledged, want %d", stream, len(got), n)
 	}
 	for i, offset := range got {
 		if offset == nil || *offset != from+uint64(i) {
-			t.Fatalf("%s: publish %d is said to be at %s, want %d", stream, i, formatOptional(offset), from+uint64(i))
+			t.Fatalf("%s: publish %d returned offset %s, want %d", stream, i, formatOptional(offset), from+uint64(i))
 		}
 	}
 }
 
-// abbreviate shows a record in a failure.
+// abbreviate formats a record for a failure message.
 func abbreviate(record []byte) string {
 	if len(record) > 40 {
 		return fmt.Sprintf("%q... (%d bytes)", record[:40], len(record))

@@ -7,8 +7,8 @@ import (
 	"felix/client"
 )
 
-// startDriverViaProxy starts a driver that reaches a broker through a link only. The broker must have been started with one listener: then it has
-// a shared port and no others, and nothing leads around the link.
+// startDriverViaProxy starts a driver that reaches the broker only through a proxy. The broker must
+// have a single listener, so that it has no per-core ports that bypass the proxy.
 func startDriverViaProxy(t *testing.T, apiStyle string, b *brokerProcess) (*Proxy, *driver) {
 	t.Helper()
 	link := startProxy(t, anyPort, b.Listen)
@@ -20,15 +20,15 @@ func startDriverViaProxy(t *testing.T, apiStyle string, b *brokerProcess) (*Prox
 	return link, d
 }
 
-// The link falls silent until the client has given its connection up, as it does after 6 s without a datagram, and dials anew. The
-// subscription then goes on with the next offset, and a publish that may be repeated is repeated. What the lost connection held is given
-// back.
+// The proxy drops all traffic until the client times out, after 6 s, and reconnects. The
+// subscription must resume at the next offset, an at-least-once publish must be retried, and the
+// broker must release the resources of the lost connection.
 func TestSilentLinkIsResumed(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t, "--listeners", "1")
 		t.Cleanup(b.awaitIdle)
 		link, d := startDriverViaProxy(t, apiStyle, b)
-		c := b.dial() // not over the link
+		c := b.dial() // bypasses the proxy
 		const stream = "resumed"
 		before, during, after := labeledRecords("before", 10), labeledRecords("during", 20), labeledRecords("after", 10)
 
@@ -53,17 +53,18 @@ func TestSilentLinkIsResumed(t *testing.T) {
 			t.Errorf("%v connections were accepted by now, %v before the silence: nothing was resumed", now, connections)
 		}
 
-		// Every acknowledged record is where the client was told it is. There may be repetitions between.
-		told := d.finish(repeated, "publish during the silence")
-		if told.Error != nil {
-			t.Fatalf("publish during the silence: %v", told.Error)
+		// Every record must be at its acknowledged offset. Retries may have added duplicates in
+		// between.
+		result := d.finish(repeated, "publish during the silence")
+		if result.Error != nil {
+			t.Fatalf("publish during the silence: %v", result.Error)
 		}
 		next := uint64(3)
 		sub := subscribe(t, c, own, client.FromOffset(3))
-		for i, offset := range told.Offsets {
+		for i, offset := range result.Offsets {
 			want := labeledRecords("repeated", 7)[i]
 			if offset == nil || *offset < next {
-				t.Fatalf("record %d is said to be at %s, want an offset from %d on", i, formatOptional(offset), next)
+				t.Fatalf("record %d was acknowledged at %s, want an offset from %d on", i, formatOptional(offset), next)
 			}
 			for ; next <= *offset; next++ {
 				got := collect(t, sub, 1)[0]
@@ -75,7 +76,8 @@ func TestSilentLinkIsResumed(t *testing.T) {
 	})
 }
 
-// The client's address changes, as behind a NAT that forgets: the connection goes on, for what the broker sends and for what it is sent.
+// When the client's address changes, as in a NAT rebinding, the connection continues in both
+// directions.
 func TestNewSourcePortIsFollowed(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t, "--listeners", "1")
@@ -89,7 +91,8 @@ func TestNewSourcePortIsFollowed(t *testing.T) {
 		connections := sum(b.metric("felix_quic_connections_accepted_total"))
 		sockets := link.Stats().Sockets
 
-		// Only the broker has something to say: it must find the client's new address by itself, at the latest by the client's keep-alive.
+		// The broker sends first. It must learn the client's new address, at the latest from the
+		// client's keep-alive.
 		rebind := func() {
 			t.Helper()
 			if n, err := link.Rebind(); n == 0 || err != nil {
@@ -101,7 +104,7 @@ func TestNewSourcePortIsFollowed(t *testing.T) {
 		publishAsync(t, c, stream, second, nil)
 		assertRecords(t, stream, d.next("s", 100), 100, second)
 
-		// The client has something to say first.
+		// The client sends first.
 		rebind()
 		third := labeledRecords("third", 100)
 		assertOffsets(t, stream, d.do("publish", command{"stream": stream, "records": third}).Offsets, 200, 100)

@@ -18,7 +18,8 @@ func byShard(records, keys [][]byte, shards uint32) map[uint32][][]byte {
 	return sorted
 }
 
-// assertShardRecords checks that events are exactly these records of each shard, in order, from the offsets given on (0 where none is).
+// assertShardRecords checks that got holds exactly the wanted records of each shard, in order,
+// starting at the offsets in from (0 for a missing shard).
 func assertShardRecords(t *testing.T, stream string, got []event, from map[uint32]uint64, want map[uint32][][]byte) {
 	t.Helper()
 	events := map[uint32][]event{}
@@ -35,7 +36,8 @@ func assertShardRecords(t *testing.T, stream string, got []event, from map[uint3
 	}
 }
 
-// keyedRecords returns n records and the key of each, over about as many keys as a stream of a few shards needs to use all of them.
+// keyedRecords returns n records and their keys. There are enough distinct keys to use every shard
+// of a small stream.
 func keyedRecords(label string, n int) (records, keys [][]byte) {
 	records = labeledRecords(label, n)
 	for i := range records {
@@ -44,7 +46,8 @@ func keyedRecords(label string, n int) (records, keys [][]byte) {
 	return records, keys
 }
 
-// A merged subscription gives every shard's records in order, and goes on per shard from the positions it is given.
+// A merged subscription delivers each shard's records in order, and can resume from per-shard
+// positions.
 func TestSubscribeSharded(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		const stream, shards = "sharded", 8
@@ -52,7 +55,7 @@ func TestSubscribeSharded(t *testing.T) {
 		b.createStream(streamConfig{Stream: stream, Shards: shards})
 		d := startDriver(t, apiStyle).connect(b, b.Listen)
 		if n := d.do("stream_shards", command{"stream": stream}).Shards; n != shards {
-			t.Fatalf("stream_shards says %d, want %d", n, shards)
+			t.Fatalf("stream_shards returned %d, want %d", n, shards)
 		}
 		d.do("subscribe_sharded", command{"name": "live", "stream": stream})
 
@@ -62,7 +65,7 @@ func TestSubscribeSharded(t *testing.T) {
 		live := d.next("live", len(first))
 		history := d.next("history", len(first))
 		want := byShard(first, firstKeys, shards)
-		if apiStyle == synchronous { // published one after the other, so that the order is known
+		if apiStyle == synchronous { // Sequential publishes have a known order.
 			assertShardRecords(t, stream, live, nil, want)
 			assertShardRecords(t, stream, history, nil, want)
 		}
@@ -76,7 +79,7 @@ func TestSubscribeSharded(t *testing.T) {
 			}
 		}
 		d.do("unsubscribe", command{"name": "history"})
-		d.do("unsubscribe", command{"name": "history"}) // again is no error
+		d.do("unsubscribe", command{"name": "history"}) // Unsubscribing twice is not an error.
 
 		second, secondKeys := keyedRecords("second", 500)
 		d.do("publish", command{"stream": stream, "records": second, "keys": secondKeys})

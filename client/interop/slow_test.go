@@ -11,12 +11,12 @@ import (
 	"time"
 )
 
-// slowPhaseDuration is how long the publisher of TestSlowSubscriberOfADurableStream is faster than the subscriber; FELIX_INTEROP_SLOW changes it (30s
-// in the nightly run).
+// slowPhaseDuration is how long the publisher outpaces the subscriber in
+// TestSlowSubscriberOfADurableStream. FELIX_INTEROP_SLOW overrides it, for example with 30s.
 const slowPhaseDuration = 3 * time.Second
 
-// stutter stops the driver's process for most of the time until done is closed: the client then takes less from the network than comes,
-// and what it buffers by itself does not hide it.
+// stutter keeps the driver process suspended most of the time until done is closed. The client then
+// reads from the network more slowly than records arrive, which its own buffering cannot hide.
 func (d *driver) stutter(done <-chan struct{}) {
 	for running := true; running; {
 		d.process.Signal(syscall.SIGSTOP)
@@ -34,8 +34,8 @@ func (d *driver) stutter(done <-chan struct{}) {
 	}
 }
 
-// A published client that reads half as fast as others publish, and with a durable stream so falls far behind all buffers, receives every
-// offset in order.
+// A published client that reads a durable stream at half the publish rate lags far beyond all
+// buffers, and still receives every offset in order.
 func TestSlowSubscriberOfADurableStream(t *testing.T) {
 	duration := slowPhaseDuration
 	if text := os.Getenv("FELIX_INTEROP_SLOW"); text != "" {
@@ -62,7 +62,7 @@ func TestSlowSubscriberOfADurableStream(t *testing.T) {
 			defer close(steady)
 			d.stutter(publisherDone)
 		}()
-		defer func() { <-steady }() // before the driver is ended
+		defer func() { <-steady }() // Wait before the driver is stopped.
 		go func() {
 			defer close(publisherDone)
 			tick := time.NewTicker(40 * time.Millisecond)
@@ -92,7 +92,8 @@ func TestSlowSubscriberOfADurableStream(t *testing.T) {
 		}()
 		read, publishing, furthest, lag := int64(0), true, int64(0), 0.0
 		for publishing || read < published.Load() {
-			for publishing && published.Load() < 2*(read+perRead) { // never faster than half
+			// Read at most half as fast as the publisher.
+			for publishing && published.Load() < 2*(read+perRead) {
 				select {
 				case <-progress:
 				case err := <-ended:

@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// Each place to start from, on a stream that already holds records, with more that follow live.
+// Every start position works on a stream that has both existing and live records.
 func TestSubscribe(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
@@ -17,7 +17,7 @@ func TestSubscribe(t *testing.T) {
 
 		starts := []struct {
 			name  string
-			start any // nil: the client's own default, latest
+			start any // nil selects the client's default, which is latest
 			from  int
 		}{
 			{"default", nil, len(before)},
@@ -37,8 +37,8 @@ func TestSubscribe(t *testing.T) {
 	})
 }
 
-// An offset that the stream has not reached, and one that it has discarded, are refused as such; earliest then begins at the oldest record
-// that is kept.
+// Offsets beyond the end of the stream and offsets that were discarded are rejected with a cursor
+// error. Subscribing from earliest starts at the oldest retained record.
 func TestSubscribeOutOfRange(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t, "--memory-budget", "512MiB", "--auto-create-memory")
@@ -49,7 +49,7 @@ func TestSubscribeOutOfRange(t *testing.T) {
 		future := d.expectError("CursorError", "subscribe", command{"name": "future", "stream": stream, "start": 1000})
 		for _, number := range []string{"1000", "3"} {
 			if !strings.Contains(future.Text, number) {
-				t.Errorf("the refusal of a future offset does not name %s: %v", number, future)
+				t.Errorf("the rejection of a future offset does not name %s: %v", number, future)
 			}
 		}
 
@@ -67,7 +67,8 @@ func TestSubscribeOutOfRange(t *testing.T) {
 	})
 }
 
-// A subscriber that does not read is paced, not cut off: the client's own queue holds 256 events, and what follows waits for room.
+// A subscriber that does not read gets backpressure and is not disconnected. The client buffers 256
+// events, and further events wait at the broker.
 func TestSubscriberThatDoesNotReadLosesNothing(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
@@ -81,14 +82,15 @@ func TestSubscriberThatDoesNotReadLosesNothing(t *testing.T) {
 		if dropped := b.metric("felix_sub_records_dropped_total")[""]; dropped != 0 {
 			t.Errorf("the broker dropped %v records", dropped)
 		}
-		// A subscription that was cut off at 256 events would have been made again.
+		// If the subscription had been dropped at 256 events, the client would have subscribed
+		// again.
 		if n := b.metric("felix_subscribe_requests_total")[`result="ok"`]; n != 1 {
 			t.Errorf("there were %v subscriptions, want 1", n)
 		}
 	})
 }
 
-// First use of a name makes the stream, whichever request comes first.
+// A stream is created on first use, by any kind of request.
 func TestFirstUseCreates(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t, "--dev-shards", "4")
@@ -102,7 +104,7 @@ func TestFirstUseCreates(t *testing.T) {
 	})
 }
 
-// A deleted stream ends its subscriptions: the reader is told, and does not wait for ever.
+// Deleting a stream ends its subscriptions and notifies the readers.
 func TestDeletedStreamEndsItsSubscriptions(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
 		b := startBroker(t)
@@ -130,7 +132,7 @@ func TestDeletedStreamEndsItsSubscriptions(t *testing.T) {
 			deleted[e.Shard] = true
 		}
 		if a.Error != nil || len(deleted) != 2 {
-			t.Errorf("deletion was told for %d shards, want 2 (error: %v)", len(deleted), a.Error)
+			t.Errorf("deletion was reported for %d shards, want 2 (error: %v)", len(deleted), a.Error)
 		}
 	})
 }

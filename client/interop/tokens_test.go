@@ -10,8 +10,9 @@ import (
 	"testing"
 )
 
-// TestClientSurvivesTenTokenExpiries has the published client go on while its tokens expire. A broker that ends sessions with their
-// tokens takes a new connection each time, which needs an idle machine: FELIX_INTEROP_STRICT=1 runs that.
+// TestClientSurvivesTenTokenExpiries runs the published client while its tokens expire. With
+// FELIX_INTEROP_STRICT=1, the broker also ends each session when its token expires. That forces a
+// reconnect every time and needs an idle machine.
 func TestClientSurvivesTenTokenExpiries(t *testing.T) {
 	requirePythonClient(t)
 	t.Parallel()
@@ -32,11 +33,11 @@ func TestClientSurvivesTenTokenExpiries(t *testing.T) {
 	if err := json.Unmarshal(b.rest(http.MethodPost, "/v1/tenants/t1/keys", command{"name": "shop"}, http.StatusCreated), &made); err != nil {
 		t.Fatal(err)
 	}
-	said, err := run(2*waitTimeout, cleanEnviron(os.Environ()), tools.python, filepath.Join(tools.scripts, "token_lives.py"),
+	printed, err := run(2*waitTimeout, cleanEnviron(os.Environ()), tools.python, filepath.Join(tools.scripts, "token_expiry.py"),
 		b.Listen, b.CAFile, b.Admin, made.Key, "10", fmt.Sprint(strict))
 	var got struct{ Records, Tokens int }
-	if err != nil || json.Unmarshal([]byte(lastLine(said)), &got) != nil || got.Records == 0 || got.Tokens < 2 {
-		t.Fatalf("%v\n%s", err, said)
+	if err != nil || json.Unmarshal([]byte(lastLine(printed)), &got) != nil || got.Records == 0 || got.Tokens < 2 {
+		t.Fatalf("%v\n%s", err, printed)
 	}
 	t.Logf("%+v", got)
 }

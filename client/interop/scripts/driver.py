@@ -1,10 +1,13 @@
-"""Carries out commands on the published Felix client and says what came of them.
+"""Executes commands with the published Felix client and reports the results.
 
 Usage: driver.py sync|async
 
-Each line of standard input is one command, a JSON object: "id" for the answer, "do" for the method below, the rest
-for its arguments. Each line of standard output is one answer: the same "id", and either the results or "error". Commands run
-side by side; whoever wants an order waits for the answer. Bytes travel as base64. The end of standard input ends the driver.
+Each line of standard input is a command, encoded as a JSON object. "id"
+identifies the command, "do" names a method of Driver, and the other keys are its
+arguments. Each line of standard output is a response with the same "id" and
+either the results or "error". Commands run concurrently; to order two commands,
+wait for the first response. Bytes are encoded as base64. The driver exits at the
+end of standard input.
 """
 
 import asyncio
@@ -17,35 +20,39 @@ import sys
 
 import felix
 
-# Bounds the synchronous calls that wait at the same time.
+# Maximum number of concurrent calls of the synchronous API.
 THREADS = 32
 
 
-def say(line):
-    """Prints a line whole. With PYTHONUNBUFFERED print loses what a pipe does not take at once, as when the process is stopped meanwhile."""
+def write_line(line):
+    """Writes a complete JSON line to standard output.
+
+    With PYTHONUNBUFFERED, print loses the rest of a partial write to a pipe,
+    which happens if the process is suspended during the write.
+    """
     left = memoryview((json.dumps(line) + "\n").encode())
     while left:
         left = left[os.write(1, left):]
 
 
-def text(data):
+def to_base64(data):
     return base64.b64encode(data).decode()
 
 
-def data(text):
+def from_base64(text):
     return None if text is None else base64.b64decode(text)
 
 
-def plain(value):
-    """What a call returned, as JSON has it."""
+def to_json(value):
+    """Converts the result of a client call to a JSON-compatible value."""
     if value is None or isinstance(value, (int, str)):
         return value
     if isinstance(value, bytes):
-        return {"bytes": text(value)}
+        return {"bytes": to_base64(value)}
     if isinstance(value, list):
-        return [plain(item) for item in value]
+        return [to_json(item) for item in value]
     fields = ((name, getattr(value, name)) for name in dir(value) if not name.startswith("_"))
-    return {"kind": type(value).__name__, **{name: plain(field) for name, field in fields if not callable(field)}}
+    return {"kind": type(value).__name__, **{name: to_json(field) for name, field in fields if not callable(field)}}
 
 
 def describe_error(error):
@@ -59,14 +66,14 @@ def describe_error(error):
 
 
 def describe_event(item):
-    """An event of a subscription: a record, or for all shards also news of a shard."""
+    """Converts a subscription item, either a record or a shard notification, to JSON."""
     if isinstance(item, felix.Event):
         return {
             "kind": "record",
             "offset": item.offset,
             "skipped": item.skipped_before,
             "scope": [item.tenant_id, item.namespace, item.stream],
-            "payload": text(item.payload),
+            "payload": to_base64(item.payload),
         }
     if isinstance(item, felix.ShardRecord):
         return {**describe_event(item.event), "shard": item.shard}
@@ -74,14 +81,14 @@ def describe_event(item):
 
 
 class Driver:
-    def __init__(self, surface):
-        self.synchronous = surface == "sync"
+    def __init__(self, api_style):
+        self.synchronous = api_style == "sync"
         self.client = None
         self.subscriptions = {}
-        self.kept = {}
+        self.saved_results = {}
 
     async def call(self, function, *args, **named):
-        """Calls a method of the client: on a thread, or awaiting it."""
+        """Calls a client method: on a thread for the sync API, or by awaiting it."""
         if self.synchronous:
             return await asyncio.to_thread(function, *args, **named)
         return await function(*args, **named)
@@ -96,9 +103,9 @@ class Driver:
         return {"endpoints": await self.call(self.client.endpoints)}
 
     async def publish(self, stream, records, keys=None, ack="per_message", at_least_once=False, together=False):
-        """Publishes records, each with its key if there are keys; one after the other, or all of them together."""
+        """Publishes records, with keys if given: sequentially, or concurrently if together is set."""
         named = {"ack": ack, "at_least_once": at_least_once}
-        calls = [(data(record), {**named, **({"key": data(keys[i])} if keys else {})}) for i, record in enumerate(records)]
+        calls = [(from_base64(record), {**named, **({"key": from_base64(keys[i])} if keys else {})}) for i, record in enumerate(records)]
         scope = (self.tenant, "default", stream)
         if together:
             publishes = (self.call(self.client.publish, *scope, payload, **args) for payload, args in calls)
@@ -112,34 +119,34 @@ class Driver:
     async def stream_shards(self, stream):
         return {"shards": await self.call(self.client.stream_shards, self.tenant, "default", stream)}
 
-    async def ask(self, method, args, named, keep=None):
-        """Calls any other method. What it returns is kept under a name, for recv and for arguments of later calls."""
-        result = await self.call(getattr(self.client, method), self.tenant, "default", *map(self.given, args), **named)
-        self.kept[keep] = result
-        return {"result": plain(result)}
+    async def call_method(self, method, args, named, keep=None):
+        """Calls any client method and saves its result under the name keep, for recv and later arguments."""
+        result = await self.call(getattr(self.client, method), self.tenant, "default", *map(self.decode_argument, args), **named)
+        self.saved_results[keep] = result
+        return {"result": to_json(result)}
 
-    def given(self, value):
-        """An argument: bytes, a part of a commit, a filter of a watch, a record that was kept, or what JSON has."""
+    def decode_argument(self, value):
+        """Decodes an argument: bytes, a constructed client object, a saved record, a list or a plain value."""
         match value:
             case {"bytes": encoded}:
-                return data(encoded)
+                return from_base64(encoded)
             case {"of": of, "make": make, "args": args}:
-                return getattr(getattr(felix, of), make)(*map(self.given, args))
+                return getattr(getattr(felix, of), make)(*map(self.decode_argument, args))
             case {"kept": name, "index": index}:
-                return self.kept[name][index]
+                return self.saved_results[name][index]
             case [*values]:
-                return [self.given(value) for value in values]
+                return [self.decode_argument(value) for value in values]
         return value
 
     async def recv(self, name, timeout):
-        return {"result": plain(await self.call(self.kept[name].recv, timeout))}
+        return {"result": to_json(await self.call(self.saved_results[name].recv, timeout))}
 
     async def subscribe(self, name, stream, start=None):
         self.subscriptions[name] = await self.call(self.client.subscribe, self.tenant, "default", stream, start=start)
         return {}
 
     async def subscribe_sharded(self, name, stream, start=None, resume=None):
-        """Subscribes to every shard. resume has the last offset seen per shard."""
+        """Subscribes to every shard. resume maps each shard to its last received offset."""
         resume = None if resume is None else {int(shard): offset for shard, offset in resume.items()}
         subscription = await self.call(
             self.client.subscribe_sharded, self.tenant, "default", stream, start=start, resume=resume)
@@ -147,7 +154,7 @@ class Driver:
         return {"shards": subscription.shards}
 
     async def next(self, name, count, timeout):
-        """Up to count events, fewer when none comes within timeout seconds or the subscription has ended."""
+        """Reads up to count events. Stops early if the subscription ends or is idle for timeout seconds."""
         subscription = self.subscriptions[name]
         events = []
         if self.synchronous:
@@ -169,7 +176,7 @@ class Driver:
         return {}
 
     async def disconnect(self):
-        """Leaves the client's with block, twice, and lets go of everything of it: that is how a client closes."""
+        """Closes the client: exits its context manager twice, then drops all references to it."""
         for _ in range(2):
             if self.synchronous:
                 await asyncio.to_thread(self.client.__exit__, None, None, None)
@@ -177,28 +184,28 @@ class Driver:
                 await self.client.__aexit__(None, None, None)
         self.client = None
         self.subscriptions.clear()
-        self.kept.clear()
+        self.saved_results.clear()
         return {}
 
-    async def answer(self, line):
+    async def execute(self, line):
         command = json.loads(line)
-        answer = {"id": command.pop("id")}
+        response = {"id": command.pop("id")}
         try:
-            answer |= await getattr(self, command.pop("do"))(**command)
+            response |= await getattr(self, command.pop("do"))(**command)
         except Exception as error:
-            answer["error"] = describe_error(error)
-        say(answer)
+            response["error"] = describe_error(error)
+        write_line(response)
 
 
 async def main():
     loop = asyncio.get_running_loop()
     loop.set_default_executor(concurrent.futures.ThreadPoolExecutor(THREADS))
     driver = Driver(sys.argv[1])
-    say({"version": importlib.metadata.version("felix-client"), "module": felix.__version__})
+    write_line({"version": importlib.metadata.version("felix-client"), "module": felix.__version__})
     running = set()
     with concurrent.futures.ThreadPoolExecutor(1) as reader:
         while line := await loop.run_in_executor(reader, sys.stdin.readline):
-            task = asyncio.create_task(driver.answer(line))
+            task = asyncio.create_task(driver.execute(line))
             running.add(task)
             task.add_done_callback(running.discard)
     if running:
@@ -206,4 +213,4 @@ async def main():
 
 
 asyncio.run(main())
-os._exit(0)  # see quickstart_async.py
+os._exit(0)  # Skip interpreter shutdown; quickstart_async.py explains why.

@@ -1,4 +1,4 @@
-"""The synchronous program of the published client's README, with an end: three records, then it leaves its blocks.
+"""Basic usage of the published client's synchronous API: publishes and reads three records.
 
 Usage: quickstart.py ADDRESS CA_FILE STREAM; prints one JSON object per record.
 """

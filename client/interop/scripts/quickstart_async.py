@@ -1,4 +1,4 @@
-"""The asynchronous program of the published client's README, with an end: three records, then it leaves its blocks.
+"""Basic usage of the published client's asynchronous API: publishes and reads three records.
 
 Usage: quickstart_async.py ADDRESS CA_FILE STREAM; prints one JSON object per record.
 """
@@ -25,6 +25,7 @@ async def main(addr, ca, stream):
 
 asyncio.run(main(*sys.argv[1:]))
 
-# Threads of the client still call into the interpreter while it is torn down, which crashes it now and then (2 of 12 runs; client 0.6.2, CPython
-# 3.11, 2026-11). Everything is printed: end without tearing down.
+# The client's threads call into the interpreter during its shutdown, which
+# sometimes crashes it (2 of 12 runs; client 0.6.2, CPython 3.11, 2026-11).
+# All output is flushed, so exit without the shutdown.
 os._exit(0)
