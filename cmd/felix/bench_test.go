@@ -26,7 +26,7 @@ func benchJSON(t *testing.T, environ []string, enough func(*load.Report) bool, a
 			t.Fatalf("felix %s: exit code %d, %v\n%s%s", strings.Join(full, " "), code, err, stdout, stderr)
 		}
 		nothing := slices.ContainsFunc(r.Runs, func(one load.RunReport) bool {
-			return slices.Contains(one.VoidReasons, "nothing was acknowledged in the measured time")
+			return slices.Contains(one.VoidReasons, "nothing was acknowledged in the measured period")
 		})
 		if enough(&r) && !nothing || d > 10*time.Second {
 			if code != exitOK || stderr != "" || r.Void || r.Acked != r.Offered || r.Delivered != r.Expected {
@@ -191,7 +191,7 @@ func TestBenchInterrupted(t *testing.T) {
 		if code != exitFailure || !strings.HasPrefix(stderr, "felix: interrupted\n") || strings.Count(stderr, "\n") != 3 {
 			t.Errorf("exit code %d\n%s", code, stderr)
 		}
-		if format == "table" && (!strings.Contains(stdout, "\nnote: cut short") || !strings.Contains(stdout, " 0 unknown\n")) {
+		if format == "table" && (!strings.Contains(stdout, "\nnote: interrupted") || !strings.Contains(stdout, " 0 unknown\n")) {
 			t.Errorf("%s", stdout)
 		}
 		if format == "json" {
@@ -217,7 +217,7 @@ func TestBenchBrokerDies(t *testing.T) {
 	code, stdout, stderr := runCommand(t.Context(), f.environ, "", "bench", "pub", "--publishers", "4", "--duration", "3s", "--warmup", "0")
 	<-done
 	if code != exitFailure || !strings.HasPrefix(stderr, "felix: the run is invalid\n") || strings.Count(stderr, "\n") != 3 ||
-		!strings.Contains(stdout, ", over ") || !strings.Contains(stdout, "\nINVALID: the broker could not be asked for its counts at the end") || !strings.Contains(stdout, " unknown: ") {
+		!strings.Contains(stdout, ", over ") || !strings.Contains(stdout, "\nINVALID: could not read the broker's metrics after the run") || !strings.Contains(stdout, " unknown: ") {
 		t.Errorf("exit code %d\n%s%s", code, stdout, stderr)
 	}
 }
