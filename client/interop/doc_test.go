@@ -6,9 +6,10 @@
 // Python client was written independently and sees only bytes on a socket, so
 // it exposes such mistakes.
 //
-// The faulty network is a UDP proxy (faultnet_test.go) that drops, duplicates,
+// The faulty network is a UDP proxy (proxy_test.go) that drops, duplicates,
 // delays, reorders and corrupts datagrams, blocks traffic, and changes clients'
-// source ports. path_test.go and blocking_test.go use it with the Go client.
+// source ports. faulty_network_test.go and blocking_test.go use it with the Go
+// client.
 //
 // # Structure of a Python client test
 //

@@ -114,7 +114,8 @@ func (s *felixStream) watch(ctx context.Context, c *client.Client) (Receive, err
 		case err != nil:
 			return err
 		case change.Offset < nextOffset[change.Shard]:
-			return fmt.Errorf("watch: change at offset %d of shard %d is a duplicate or out of order", change.Offset, change.Shard)
+			return fmt.Errorf("watch: change at offset %d of shard %d is a duplicate or out of order",
+				change.Offset, change.Shard)
 		}
 		nextOffset[change.Shard] = change.Offset + 1
 		handle(Record{Payload: change.Value})

@@ -74,7 +74,8 @@ func NodeName(i int) string { return string(rune('a' + i)) }
 // listener and binds it again later.
 func ListenLowPort() (l net.Listener, err error) {
 	for range 100 {
-		if l, err = net.Listen("tcp", fmt.Sprint("127.0.0.1:", 10000+mathrand.N(10000))); err == nil {
+		l, err = net.Listen("tcp", fmt.Sprint("127.0.0.1:", 10000+mathrand.N(10000)))
+		if err == nil {
 			break
 		}
 	}
@@ -186,7 +187,8 @@ func StartVerifier(ctx context.Context, c *client.Client, stream string, shards 
 	if err := c.CreateStream(ctx, stream, client.StreamOptions{Shards: uint32(shards)}); err != nil {
 		return nil, err
 	}
-	if w.sub, err = c.Subscribe(ctx, stream, client.FromEarliest()); err != nil {
+	w.sub, err = c.Subscribe(ctx, stream, client.FromEarliest())
+	if err != nil {
 		return nil, err
 	}
 	go func() { w.fail(w.follow(ctx)) }() // exits when the subscription is closed

@@ -82,7 +82,8 @@ func (f Felix) Open(ctx context.Context, c Config) (Stream, error) {
 	f = f.withDefaultNames()
 	s := &felixStream{felix: f, config: c, name: c.Stream}
 	var err error
-	if s.writer, err = f.Dial(ctx); err != nil {
+	s.writer, err = f.Dial(ctx)
+	if err != nil {
 		return nil, err
 	}
 	switch {
@@ -94,7 +95,8 @@ func (f Felix) Open(ctx context.Context, c Config) (Stream, error) {
 	case f.Admin != "":
 		_, err = f.AdminRequest(ctx, http.MethodGet, f.collectionPath("stream")+"/"+url.PathEscape(c.Stream), nil)
 	default: // If the broker creates streams on first use, this request creates the stream.
-		if _, err = s.writer.StreamInfo(ctx, c.Stream); errors.Is(err, client.ErrNotFound) {
+		_, err = s.writer.StreamInfo(ctx, c.Stream)
+		if errors.Is(err, client.ErrNotFound) {
 			err = fmt.Errorf("%w: %q in namespace %s of tenant %s", ErrNoStream, c.Stream, f.Namespace, f.Tenant)
 		}
 	}

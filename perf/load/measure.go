@@ -84,8 +84,10 @@ type Progress struct {
 func (r *run) progressFromSample(s sample) Progress {
 	p := Progress{
 		Run: r.number, TotalRuns: r.config.Runs,
-		Measuring: s.clientNanos >= r.begin, Elapsed: time.Duration(s.clientNanos-r.begin) + r.config.Warmup, Total: r.config.Warmup,
-		P99: max(r.acks.p99(), r.deliveries.p99()), Failed: s.failed, BrokerUnreachable: s.broker == nil,
+		Measuring: s.clientNanos >= r.begin,
+		Elapsed:   time.Duration(s.clientNanos-r.begin) + r.config.Warmup,
+		Total:     r.config.Warmup,
+		P99:       max(r.acks.p99(), r.deliveries.p99()), Failed: s.failed, BrokerUnreachable: s.broker == nil,
 	}
 	if p.Measuring {
 		p.Elapsed, p.Total = p.Elapsed-p.Total, time.Duration(r.end-r.begin)
