@@ -227,7 +227,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		TokenKey:       b.identity.RetryTokenKey,
 		Now:            c.Now,
 		Limits:         b.currentLimits(),
-		Memory:         netio.MemoryConfig{BudgetBytes: b.memoryBudget, FrameBytes: b.slabs.Budgeted},
+		Memory:         netio.MemoryConfig{BudgetBytes: b.memoryBudget, FrameBytes: b.slabs.BudgetUsedBytes},
 		DrainLinger:    c.DrainLinger,
 		Rand:           rand.Reader,
 		Logger:         c.Logger,
@@ -363,12 +363,12 @@ func (b *Broker) createCores() (err error) {
 		cores = min(runtime.GOMAXPROCS(0), maxUnpinnedCores)
 	}
 	b.cores, err = core.NewGroup(core.Config{
-		Cores:  cores,
-		Pinned: pinned,
-		CPUs:   c.CoreCPUs,
-		Spin:   c.CoreSpin,
-		Now:    b.elapsed,
-		Logger: c.Logger,
+		Cores:        cores,
+		Pinned:       pinned,
+		CPUs:         c.CoreCPUs,
+		SpinDuration: c.CoreSpin,
+		Now:          b.elapsed,
+		Logger:       c.Logger,
 	})
 	if err != nil {
 		return fmt.Errorf("core_shards is %d, core_cpus is %v: %w", c.CoreShards, c.CoreCPUs, err)
@@ -435,7 +435,7 @@ func (b *Broker) openCatalog(state *catalog.State) {
 	}
 	for _, o := range b.catalog.Orphans {
 		b.log.Warn("log: found a shard whose stream is not in the catalog; its records are kept but not served",
-			"lane", o.Lane, "stream", o.Stream, "shard", o.Index, "start", o.Start, "end", o.End)
+			"lane", o.Lane, "stream", o.Stream, "shard", o.ShardIndex, "start", o.Start, "end", o.End)
 	}
 }
 

@@ -42,17 +42,17 @@ type (
 func (b *Broker) Stats() Stats {
 	s := Stats{
 		ServerStats: b.server.Stats(),
-		HeldBytes:   b.slabs.Held(),
-		RingBytes:   b.slabs.InRings(),
+		HeldBytes:   b.slabs.InUseBytes(),
+		RingBytes:   b.slabs.RingBytes(),
 		Lanes:       b.store.Stats(),
 	}
 	for _, host := range b.hosts {
-		c := host.Counters()
+		c := host.FanoutCounters()
 		s.FramesSealed += c.FramesSealed.Load()
-		s.Encodes += c.Encodes.Load()
+		s.Encodes += c.FramesEncoded.Load()
 		s.EventsQueued += c.EventsDelivered.Load()
 		s.EventsDropped += c.EventsDropped.Load()
-		s.Lagged += c.Lagged.Load()
+		s.Lagged += c.LaggedSubscriptions.Load()
 	}
 	return s
 }

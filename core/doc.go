@@ -10,7 +10,7 @@
 // State that a loop's tasks, timers and pollers access belongs to that loop and needs no locks or
 // atomics. A method without a suffix must be called on the loop. A method that ends in OffCore may
 // be called from any goroutine that is not running a loop, and so may [NewGroup], [Group.Start] and
-// [Group.Close]. With Config.CheckOwner, a call from the wrong goroutine panics.
+// [Group.Close]. With Config.CheckLoopOwnership, a call from the wrong goroutine panics.
 //
 //	other goroutines                    core 0                      core 1
 //	PostOffCore --- inbox (MPSC) -----> pass ---- ring 0 -> 1 ----> pass
@@ -26,7 +26,7 @@
 //	running -> parked    No work is left, and the wake-up timer is set for the next deadline.
 //
 // The goroutine that wins the compare-and-swap either transfers ownership to the loop's own
-// goroutine through a channel, or runs a few passes itself ([Loop.RunOffCore], [Loop.LendOffCore]).
+// goroutine through a channel, or runs a few passes itself ([Loop.RunOffCore], [Loop.WakeInlineOffCore]).
 // The owner checks for work once more after it has parked the loop. Producers therefore need to
 // signal only a parked loop, which costs one wake-up per batch.
 //
@@ -59,7 +59,7 @@
 //     than 65,536 self-sent tasks wait.
 //   - A pass runs at most 256 tasks per source and 256 timers. The next pass starts immediately if
 //     more are ready.
-//   - An idle loop spins for Config.Spin, at most 1 ms, and then parks.
+//   - An idle loop spins for Config.SpinDuration, at most 1 ms, and then parks.
 //   - A goroutine other than the loop's own runs at most 4 passes.
 //   - The number of slot waiters has no limit here, because each waiter holds reserved bytes.
 //   - Tenants are served by deficit round robin with a quantum of 64 KiB. While two tenants both
@@ -81,7 +81,7 @@
 //     free for batches, but costs a single task two more wake-ups (BenchmarkHop).
 //   - Spin is 0 by default, because a spinning loop occupies a CPU that the producer may need. A round
 //     trip to a pinned loop took 33 us without spinning and 101 us with it (BenchmarkWake).
-//   - A goroutine that is about to block runs an idle loop itself (RunOffCore, LendOffCore). When the
+//   - A goroutine that is about to block runs an idle loop itself (RunOffCore, WakeInlineOffCore). When the
 //     Go runtime wakes a goroutine, it also wakes a second thread to look for more work. On a small
 //     machine that thread competes with the client for a CPU, which adds 20 us to a single publish.
 //     The difference disappears with GOMAXPROCS=1 (measured on 2026-12-17).
@@ -89,5 +89,5 @@
 //     periodic ticks of a timer wheel.
 //   - A panic in a task is not recovered, because the task may have left its state half updated.
 //
-// Start reading at Loop.pass in pass.go, then read park.go, ring.go and slots.go.
+// Start reading at Loop.runPass in pass.go, then read park.go, ring.go and slots.go.
 package core

@@ -43,22 +43,22 @@ type Config struct {
 	// are assigned round robin and a warning is logged. An empty list selects every CPU that the
 	// process may use.
 	CPUs []int
-	// Spin is how long an idle loop busy-waits for work before it parks, from 0 (the default) to 1
+	// SpinDuration is how long an idle loop busy-waits for work before it parks, from 0 (the default) to 1
 	// ms. Spinning occupies a CPU, so it helps only if there are more CPUs than cores.
-	Spin time.Duration
+	SpinDuration time.Duration
 	// Now returns the time on a monotonic clock. It is required and must be safe for concurrent
 	// use.
 	Now func() time.Duration
-	// CheckOwner enables AssertOwner and the check that a loop never calls an OffCore method. It is
+	// CheckLoopOwnership enables AssertOwner and the check that a loop never calls an OffCore method. It is
 	// meant for tests, because each check costs about 1 us.
-	CheckOwner bool
+	CheckLoopOwnership bool
 	// Logger receives warnings about CPU pinning. If it is nil, they are discarded.
 	Logger *slog.Logger
 
 	// Tests override the following fields. They default to the functions of package affinity and to
 	// the default depths.
 	allowedCPUs           func() ([]int, error)
-	pin                   func(cpu int) error
+	pinThread             func(cpu int) error
 	inboxDepth, ringDepth int
 }
 
@@ -69,8 +69,8 @@ func (c *Config) validate() error {
 	if c.Cores < 1 || c.Cores > MaxCores {
 		bad("Cores is %d: use 1 to %d", c.Cores, MaxCores)
 	}
-	if c.Spin < 0 || c.Spin > time.Millisecond {
-		bad("Spin is %v: use 0 to 1ms", c.Spin)
+	if c.SpinDuration < 0 || c.SpinDuration > time.Millisecond {
+		bad("SpinDuration is %v: use 0 to 1ms", c.SpinDuration)
 	}
 	if c.Now == nil {
 		bad("Now is nil: set it to a monotonic clock")
@@ -84,12 +84,12 @@ type Group struct {
 	log   *slog.Logger
 	loops []*Loop
 
-	mu             sync.Mutex
-	started        bool
-	closing        bool
-	closed         chan struct{} // closed after every loop has exited
-	probeResponses chan bool     // receives each loop's response to an idle probe; true means idle
-	running        sync.WaitGroup
+	mu                 sync.Mutex
+	started            bool
+	closing            bool
+	closed             chan struct{} // closed after every loop has exited
+	idleProbeResponses chan bool     // receives each loop's response to an idle probe; true means idle
+	loopGoroutines     sync.WaitGroup
 }
 
 // NowOffCore reads the group's clock. Code that runs on a loop should use the cached [Loop.Now].
@@ -104,12 +104,12 @@ func NewGroup(cfg Config) (*Group, error) {
 	if cfg.allowedCPUs == nil {
 		cfg.allowedCPUs = affinity.Allowed
 	}
-	if cfg.pin == nil {
-		cfg.pin = affinity.Pin
+	if cfg.pinThread == nil {
+		cfg.pinThread = affinity.Pin
 	}
 	cfg.inboxDepth = cmp.Or(cfg.inboxDepth, defaultInboxDepth)
 	cfg.ringDepth = cmp.Or(cfg.ringDepth, max(128, min(defaultRingDepth, 8*defaultRingDepth/cfg.Cores)))
-	g := &Group{cfg: cfg, log: cfg.Logger, closed: make(chan struct{}), probeResponses: make(chan bool, cfg.Cores)}
+	g := &Group{cfg: cfg, log: cfg.Logger, closed: make(chan struct{}), idleProbeResponses: make(chan bool, cfg.Cores)}
 	if g.log == nil {
 		g.log = slog.New(slog.DiscardHandler)
 	}
@@ -124,9 +124,9 @@ func NewGroup(cfg Config) (*Group, error) {
 	for _, from := range g.loops {
 		for _, to := range g.loops {
 			if from != to {
-				r := &link{ring: NewRing[Task](cfg.ringDepth)}
-				from.out[to.id].link = r
-				to.in = append(to.in, inbound{link: r, from: from})
+				r := &coreLink{ring: NewRing[Task](cfg.ringDepth)}
+				from.outboundRings[to.id].coreLink = r
+				to.inboundRings = append(to.inboundRings, inboundRing{coreLink: r, from: from})
 			}
 		}
 	}
@@ -177,7 +177,7 @@ func (g *Group) Start() {
 	}
 	g.started = true
 	for _, l := range g.loops {
-		g.running.Add(1)
+		g.loopGoroutines.Add(1)
 		go l.run()
 	}
 }
@@ -207,33 +207,33 @@ func (g *Group) Close() {
 	for _, l := range g.loops {
 		l.inbox.close()
 	}
-	g.drain()
+	g.waitUntilIdle()
 	for _, l := range g.loops {
 		l.stopping.Store(true)
 		l.WakeOffCore()
 	}
-	g.running.Wait()
+	g.loopGoroutines.Wait()
 	for _, l := range g.loops {
 		l.wakeTimer.Stop()
 	}
 	close(g.closed)
 }
 
-// drain blocks until every loop is idle.
+// waitUntilIdle blocks until every loop is idle.
 //
 // It probes the loops in rounds. Each loop responds at the end of a pass that started after the
 // round did, and reports whether it has done any work since its previous response. If all loops
 // report idle in the same round, then all rings were empty when the round started, because the
 // responding pass would have drained them. The inboxes are closed, so no new work can arrive.
-func (g *Group) drain() {
+func (g *Group) waitUntilIdle() {
 	for allIdle := false; !allIdle; {
 		allIdle = true
 		for _, l := range g.loops {
-			l.probeRequested.Store(true)
+			l.idleProbeRequested.Store(true)
 			l.WakeOffCore()
 		}
 		for range g.loops {
-			if !<-g.probeResponses {
+			if !<-g.idleProbeResponses {
 				allIdle = false
 			}
 		}

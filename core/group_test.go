@@ -14,12 +14,12 @@ import (
 // The error lists every invalid field with its value.
 func TestInvalidConfig(t *testing.T) {
 	_, err := NewGroup(Config{
-		Cores: 65, Spin: time.Second, Pinned: true,
+		Cores: 65, SpinDuration: time.Second, Pinned: true,
 	})
 	if err == nil {
 		t.Fatal("accepted")
 	}
-	for _, want := range []string{"Cores is 65", "Spin is 1s", "Now is nil"} {
+	for _, want := range []string{"Cores is 65", "SpinDuration is 1s", "Now is nil"} {
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("%q is missing in: %v", want, err)
 		}
@@ -32,7 +32,7 @@ func TestDefaults(t *testing.T) {
 		if g.cfg.inboxDepth != defaultInboxDepth || g.cfg.ringDepth != depth {
 			t.Errorf("%d cores: inbox %d, ring %d, want ring %d", cores, g.cfg.inboxDepth, g.cfg.ringDepth, depth)
 		}
-		if len(g.Loops()) != cores || g.Loop(ID(cores-1)).ID() != ID(cores-1) || g.Loop(0).g != g {
+		if len(g.Loops()) != cores || g.Loop(ID(cores-1)).ID() != ID(cores-1) || g.Loop(0).group != g {
 			t.Errorf("%d cores: loops are not what was asked for", cores)
 		}
 	}
@@ -46,7 +46,7 @@ func TestPinning(t *testing.T) {
 	cfg := Config{
 		Cores: 5, Pinned: true, Now: clock(), Logger: slog.New(slog.NewTextHandler(&log, nil)),
 		allowedCPUs: func() ([]int, error) { return []int{2, 3, 6}, nil },
-		pin:         func(cpu int) error { pins <- cpu; return nil },
+		pinThread:   func(cpu int) error { pins <- cpu; return nil },
 	}
 	startGroup(t, cfg)
 	got := map[int]int{}
@@ -80,7 +80,7 @@ func TestPinFails(t *testing.T) {
 	cfg := Config{
 		Cores: 1, Pinned: true, Logger: slog.New(slog.NewTextHandler(lineWriter(logged), nil)),
 		allowedCPUs: func() ([]int, error) { return []int{0}, nil },
-		pin:         func(int) error { return errors.New("not permitted") },
+		pinThread:   func(int) error { return errors.New("not permitted") },
 	}
 	g := startGroup(t, cfg)
 	do(t, g.Loop(0), func(*Loop) {})

@@ -14,14 +14,14 @@ type inbox struct {
 	length atomic.Int64
 	_      cacheLinePad
 
-	mu      sync.Mutex
-	pending []Task // Invariant: len(pending) <= depth
-	depth   int
-	// first and last delimit the list of producers that are blocked on a full inbox, in arrival
+	mu       sync.Mutex
+	pending  []Task // Invariant: len(pending) <= depth
+	capacity int
+	// firstBlocked and last delimit the list of producers that are blocked on a full inbox, in arrival
 	// order. Invariant: if the list is not empty, len(pending) == depth.
-	first, last  *blockedProducer
-	closed       bool
-	producerPool sync.Pool // reusable *blockedProducer values
+	firstBlocked, lastBlocked *blockedProducer
+	closed                    bool
+	blockedProducerPool       sync.Pool // reusable *blockedProducer values
 }
 
 // A blockedProducer is a goroutine that waits for space in an inbox. The loop enqueues the task on
@@ -33,8 +33,8 @@ type blockedProducer struct {
 }
 
 func newInbox(depth int) *inbox {
-	b := &inbox{depth: depth, pending: make([]Task, 0, depth)}
-	b.producerPool.New = func() any { return &blockedProducer{done: make(chan error, 1)} }
+	b := &inbox{capacity: depth, pending: make([]Task, 0, depth)}
+	b.blockedProducerPool.New = func() any { return &blockedProducer{done: make(chan error, 1)} }
 	return b
 }
 
@@ -46,7 +46,7 @@ func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 		b.mu.Unlock()
 		return false, ErrClosed
 	}
-	if len(b.pending) < b.depth {
+	if len(b.pending) < b.capacity {
 		b.pending = append(b.pending, t)
 		b.length.Store(int64(len(b.pending)))
 		b.mu.Unlock()
@@ -56,34 +56,34 @@ func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 		b.mu.Unlock()
 		return false, nil
 	}
-	p := b.producerPool.Get().(*blockedProducer)
+	p := b.blockedProducerPool.Get().(*blockedProducer)
 	p.task = t
-	if b.last == nil {
-		b.first = p
+	if b.lastBlocked == nil {
+		b.firstBlocked = p
 	} else {
-		b.last.next = p
+		b.lastBlocked.next = p
 	}
-	b.last = p
+	b.lastBlocked = p
 	b.mu.Unlock()
 	err = <-p.done
-	b.producerPool.Put(p)
+	b.blockedProducerPool.Put(p)
 	return err == nil, err
 }
 
-// swap returns all pending tasks and reuses the drained slice empty for new tasks. It then enqueues
+// swapPending returns all pending tasks and reuses the drained slice empty for new tasks. It then enqueues
 // the tasks of as many blocked producers as fit, and wakes these producers.
-func (b *inbox) swap(empty []Task) []Task {
+func (b *inbox) swapPending(empty []Task) []Task {
 	b.mu.Lock()
 	full := b.pending
 	b.pending = empty[:0]
-	woken := b.first
-	for b.first != nil && len(b.pending) < b.depth {
-		b.pending = append(b.pending, b.first.task)
-		b.first = b.first.next
+	woken := b.firstBlocked
+	for b.firstBlocked != nil && len(b.pending) < b.capacity {
+		b.pending = append(b.pending, b.firstBlocked.task)
+		b.firstBlocked = b.firstBlocked.next
 	}
-	stillBlocked := b.first
+	stillBlocked := b.firstBlocked
 	if stillBlocked == nil {
-		b.last = nil
+		b.lastBlocked = nil
 	}
 	b.length.Store(int64(len(b.pending)))
 	b.mu.Unlock()
@@ -95,8 +95,8 @@ func (b *inbox) swap(empty []Task) []Task {
 func (b *inbox) close() {
 	b.mu.Lock()
 	b.closed = true
-	woken := b.first
-	b.first, b.last = nil, nil
+	woken := b.firstBlocked
+	b.firstBlocked, b.lastBlocked = nil, nil
 	b.mu.Unlock()
 	wakeProducers(woken, nil, ErrClosed)
 }

@@ -26,7 +26,7 @@ func (m *lockedMailbox) take(f func(Task)) int {
 	if m.length.Load() == 0 {
 		return 0
 	}
-	m.taken = m.swap(m.taken)
+	m.taken = m.swapPending(m.taken)
 	for i, t := range m.taken {
 		m.taken[i] = nil
 		f(t)

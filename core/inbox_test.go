@@ -11,7 +11,7 @@ func hasBlockedProducers(b *inbox, n int) func() bool {
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		count := 0
-		for p := b.first; p != nil; p = p.next {
+		for p := b.firstBlocked; p != nil; p = p.next {
 			count++
 		}
 		return count == n
@@ -38,7 +38,7 @@ func TestInboxFullIsFair(t *testing.T) {
 	}
 	spare := make([]Task, 0, 2)
 	for got := 0; got < 7; {
-		taken := b.swap(spare)
+		taken := b.swapPending(spare)
 		if got < 4 { // each freed position went to a blocked producer
 			if ok, _ := b.put(num(99), false); ok {
 				t.Fatal("a newcomer overtook those who wait")
@@ -82,7 +82,7 @@ func TestInboxClose(t *testing.T) {
 	if _, err := b.put(Func(nil), true); !errors.Is(err, ErrClosed) {
 		t.Errorf("post after close: %v", err)
 	}
-	if n := len(b.swap(nil)); n != 1 {
+	if n := len(b.swapPending(nil)); n != 1 {
 		t.Errorf("%d accepted posts left, want 1", n)
 	}
 }

@@ -9,7 +9,7 @@ import (
 
 // benchModes adds spinning pinned loops to the modes of the tests.
 var benchModes = append(modes[:2:2], mode{"pinned-spin", func(c *Config) {
-	c.Pinned, c.Spin = true, 50*time.Microsecond
+	c.Pinned, c.SpinDuration = true, 50*time.Microsecond
 }})
 
 // BenchmarkWake measures the round trip of a single task to a parked loop. A wakes/op value near 1
@@ -22,14 +22,14 @@ func BenchmarkWake(b *testing.B) {
 			l := startGroup(b, cfg).Loop(0)
 			ping := &tick{make(chan struct{}, 1)}
 			b.ReportAllocs()
-			before := l.StatsOffCore().Wakes
+			before := l.StatsOffCore().Wakeups
 			for b.Loop() {
 				if err := l.PostOffCore(ping); err != nil {
 					b.Fatal(err)
 				}
 				<-ping.ran
 			}
-			b.ReportMetric(float64(l.StatsOffCore().Wakes-before)/float64(b.N), "wakes/op")
+			b.ReportMetric(float64(l.StatsOffCore().Wakeups-before)/float64(b.N), "wakes/op")
 		})
 	}
 }
@@ -115,14 +115,14 @@ func BenchmarkSlots(b *testing.B) {
 			}
 			if queued {
 				for _, e := range entrants[1:] {
-					s.Acquire(l, &e.Waiter)
+					s.Acquire(l, &e.SlotWaiter)
 				}
 			}
 			b.ReportAllocs()
 			i := 0
 			for b.Loop() {
 				if e := entrants[i]; !e.Queued() {
-					s.Acquire(l, &e.Waiter)
+					s.Acquire(l, &e.SlotWaiter)
 				}
 				s.Release(l, 1)
 				if i++; i == len(entrants) {

@@ -10,7 +10,7 @@ import (
 func TestPostOrder(t *testing.T) {
 	eachMode(t, func(t *testing.T, cfg Config) {
 		cfg.inboxDepth = 16
-		cfg.CheckOwner = true
+		cfg.CheckLoopOwnership = true
 		g := startGroup(t, cfg)
 		const posters, each = 8, 200
 		next := make([][posters]int, cfg.Cores) // owned by the loops

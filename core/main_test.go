@@ -29,7 +29,7 @@ type mode struct {
 var modes = []mode{
 	{"unpinned", func(*Config) {}},
 	{"pinned", func(c *Config) { c.Pinned = true }},
-	{"spin", func(c *Config) { c.Spin = 5 * time.Microsecond }},
+	{"spin", func(c *Config) { c.SpinDuration = 5 * time.Microsecond }},
 }
 
 // eachMode runs f for every mode and for 1, 2 and 4 cores.

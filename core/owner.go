@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 )
 
-// owner records which goroutine is running a loop. It is used only with Config.CheckOwner.
-type owner struct{ goid atomic.Uint64 } // 0 while no pass is running
+// ownerGoroutine records which goroutine is running a loop. It is used only with Config.CheckLoopOwnership.
+type ownerGoroutine struct{ id atomic.Uint64 } // 0 while no pass is running
 
 // goroutineID parses the ID of the calling goroutine from its stack trace header, such as
 // "goroutine 18 [". The runtime has no API for the ID. A call takes about 1 us, so only tests use
@@ -25,26 +25,26 @@ func goroutineID() uint64 {
 	return id
 }
 
-// AssertOwner panics if Config.CheckOwner is set and the caller is not running a pass of this loop.
+// AssertOwner panics if Config.CheckLoopOwnership is set and the caller is not running a pass of this loop.
 func (l *Loop) AssertOwner() {
-	if !l.g.cfg.CheckOwner {
+	if !l.group.cfg.CheckLoopOwnership {
 		return
 	}
-	me, own := goroutineID(), l.owner.goid.Load()
+	me, own := goroutineID(), l.owner.id.Load()
 	if me != own {
 		panic(fmt.Sprintf("BUG: core: state of core %d used by goroutine %d; its owner is %d (0: none)", l.id, me, own))
 	}
 }
 
-// assertOffCore panics if Config.CheckOwner is set and the caller is running a pass of any loop in
+// assertOffCore panics if Config.CheckLoopOwnership is set and the caller is running a pass of any loop in
 // the group. A loop that blocks on another loop can deadlock.
 func (l *Loop) assertOffCore() {
-	if !l.g.cfg.CheckOwner {
+	if !l.group.cfg.CheckLoopOwnership {
 		return
 	}
 	me := goroutineID()
-	for _, other := range l.g.loops {
-		if other.owner.goid.Load() == me {
+	for _, other := range l.group.loops {
+		if other.owner.id.Load() == me {
 			panic(fmt.Sprintf("BUG: core: loop %d makes an off-core call to loop %d: loops use Send", other.id, l.id))
 		}
 	}

@@ -5,7 +5,7 @@ import (
 )
 
 func TestOwnerChecks(t *testing.T) {
-	g := startGroup(t, Config{Cores: 2, CheckOwner: true})
+	g := startGroup(t, Config{Cores: 2, CheckLoopOwnership: true})
 	l, other := g.Loop(0), g.Loop(1)
 	var tm Timer
 	for _, f := range []func(){
@@ -13,7 +13,7 @@ func TestOwnerChecks(t *testing.T) {
 		func() { l.Send(1, Func(func(*Loop) {})) },
 		func() { l.Arm(&tm, 0, func(*Loop) {}) },
 		func() { l.Disarm(&tm) },
-		func() { NewSlots(1).Acquire(l, &Waiter{}) },
+		func() { NewSlots(1).Acquire(l, &SlotWaiter{}) },
 	} {
 		mustPanic(t, f)
 	}

@@ -59,7 +59,7 @@ func TestIdleMakesNoPasses(t *testing.T) {
 				var before []uint64
 				for _, l := range g.Loops() {
 					s := l.StatsOffCore()
-					if s.Busy || s.Inbox != 0 || s.Rings != 0 {
+					if s.Busy || s.InboxTasks != 0 || s.RingTasks != 0 {
 						t.Errorf("not idle: %+v", s)
 					}
 					before = append(before, s.Passes)
@@ -79,7 +79,7 @@ func TestIdleMakesNoPasses(t *testing.T) {
 // RunOffCore runs an idle loop on the caller's goroutine. Other loops still run on their own
 // goroutines.
 func TestRunOffCoreUsesCallerGoroutine(t *testing.T) {
-	g := startGroup(t, Config{Cores: 2, CheckOwner: true})
+	g := startGroup(t, Config{Cores: 2, CheckLoopOwnership: true})
 	l := g.Loop(0)
 	idle(t, l)
 	idle(t, g.Loop(1))
@@ -144,9 +144,9 @@ func TestProducersDoNotStarveTimers(t *testing.T) {
 	posters.Wait()
 }
 
-// A task that is posted during LendOffCore runs on the loop's own goroutine.
+// A task that is posted during WakeInlineOffCore runs on the loop's own goroutine.
 func TestLentGoroutineTakesNoPosts(t *testing.T) {
-	g := newGroup(t, Config{Cores: 1, CheckOwner: true})
+	g := newGroup(t, Config{Cores: 1, CheckLoopOwnership: true})
 	l := g.Loop(0)
 	var lender atomic.Uint64
 	ran := make(chan uint64, 1)
@@ -168,7 +168,7 @@ func TestLentGoroutineTakesNoPosts(t *testing.T) {
 	defer g.Close()
 	idle(t, l)
 	lender.Store(goroutineID())
-	l.LendOffCore()
+	l.WakeInlineOffCore()
 	select {
 	case id := <-ran:
 		if id == lender.Load() {

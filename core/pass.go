@@ -1,10 +1,10 @@
 package core
 
-// pass runs one iteration of the loop. The caller must own the loop.
-func (l *Loop) pass() {
-	l.now = l.g.cfg.Now()
-	if !l.working {
-		l.setWorking(true, l.now)
+// runPass runs one iteration of the loop. The caller must own the loop.
+func (l *Loop) runPass() {
+	l.now = l.group.cfg.Now()
+	if !l.measuringBusyTime {
+		l.setBusy(true, l.now)
 	}
 	l.passCount++
 	l.stats.passes.Store(l.passCount)
@@ -17,57 +17,57 @@ func (l *Loop) pass() {
 		l.wakeTimerFired.Swap(false)
 		l.wakeDeadline = 0
 	}
-	l.lastTimerSeq = l.timers.seq
-	probed := l.probeRequested.Load()
+	l.timerSeqAtPassStart = l.timers.lastArmSequence
+	probed := l.idleProbeRequested.Load()
 
 	tasks := l.drainInbox()
-	for i := range l.in {
-		tasks += l.drainRing(&l.in[i])
+	for i := range l.inboundRings {
+		tasks += l.drainRing(&l.inboundRings[i])
 	}
-	tasks += l.drainSelf()
+	tasks += l.drainSelfSentTasks()
 	fired := l.fireTimers()
 	polled := 0
 	for _, p := range l.pollers {
 		polled += p.Poll(l)
 	}
-	tasks += l.drainSelf()
+	tasks += l.drainSelfSentTasks()
 	l.pollAgain = polled > 0
-	sent := l.flush()
+	sent := l.flushOutboundTasks()
 
 	if tasks > 0 {
 		l.taskCount += uint64(tasks)
 		l.stats.tasks.Store(l.taskCount)
 	}
 	if tasks > 0 || polled > 0 || sent > 0 || fired > 0 {
-		l.stats.lastProgress.Store(int64(l.now))
+		l.stats.lastProgressNanos.Store(int64(l.now))
 	}
 	// Timers do not count as work here, because a periodic timer would prevent the group from
 	// closing.
-	l.workedSinceProbe = l.workedSinceProbe || tasks > 0 || polled > 0 || sent > 0
+	l.workedSinceIdleProbe = l.workedSinceIdleProbe || tasks > 0 || polled > 0 || sent > 0
 	if probed {
-		l.probeRequested.Store(false)
-		l.g.probeResponses <- !l.workedSinceProbe && l.blocked == 0 && l.self.len() == 0 && l.next == len(l.batch)
-		l.workedSinceProbe = false
+		l.idleProbeRequested.Store(false)
+		l.group.idleProbeResponses <- !l.workedSinceIdleProbe && l.fullRingMask == 0 && l.selfSentTasks.len() == 0 && l.inboxBatchIndex == len(l.inboxBatch)
+		l.workedSinceIdleProbe = false
 	}
 }
 
 // drainInbox runs up to maxTasksPerPass tasks from the inbox and returns their number. It runs none
 // while an outbound ring is full, the backlog of self-sent tasks is too long, or skipInbox is set.
 func (l *Loop) drainInbox() int {
-	if l.blocked != 0 || l.skipInbox || l.self.len() > maxBacklog {
+	if l.fullRingMask != 0 || l.skipInbox || l.selfSentTasks.len() > maxSelfSentTasks {
 		return 0
 	}
-	if l.next == len(l.batch) {
+	if l.inboxBatchIndex == len(l.inboxBatch) {
 		if l.inbox.length.Load() == 0 {
 			return 0
 		}
-		l.batch, l.next = l.inbox.swap(l.batch), 0
+		l.inboxBatch, l.inboxBatchIndex = l.inbox.swapPending(l.inboxBatch), 0
 	}
-	n := min(maxTasksPerPass, len(l.batch)-l.next)
+	n := min(maxTasksPerPass, len(l.inboxBatch)-l.inboxBatchIndex)
 	for i := range n {
-		t := l.batch[l.next]
-		l.batch[l.next] = nil
-		l.next++
+		t := l.inboxBatch[l.inboxBatchIndex]
+		l.inboxBatch[l.inboxBatchIndex] = nil
+		l.inboxBatchIndex++
 		t.Run(l)
 		l.recordProgress(i)
 	}
@@ -76,30 +76,30 @@ func (l *Loop) drainInbox() int {
 
 // drainRing runs up to maxTasksPerPass tasks from another core and returns their number. It frees
 // their space in the ring before it runs them.
-func (l *Loop) drainRing(in *inbound) int {
-	n := in.ring.Drain(l.scratch)
+func (l *Loop) drainRing(in *inboundRing) int {
+	n := in.ring.Drain(l.ringDrainBuf)
 	if n == 0 {
 		return 0
 	}
-	if in.full.Load() && in.full.Swap(false) {
-		in.from.signal()
+	if in.producerWaiting.Load() && in.producerWaiting.Swap(false) {
+		in.from.wakeIfParked()
 	}
 	for i := range n {
-		t := l.scratch[i]
-		l.scratch[i] = nil
+		t := l.ringDrainBuf[i]
+		l.ringDrainBuf[i] = nil
 		t.Run(l)
 		l.recordProgress(i)
 	}
 	return n
 }
 
-// drainSelf runs up to maxTasksPerPass self-sent tasks, including tasks that are sent while it
+// drainSelfSentTasks runs up to maxTasksPerPass self-sent tasks, including tasks that are sent while it
 // runs.
-func (l *Loop) drainSelf() int {
+func (l *Loop) drainSelfSentTasks() int {
 	n := 0
-	for ; n < maxTasksPerPass && l.self.len() > 0; n++ {
-		t := l.self.items[l.self.head]
-		l.self.drop(1)
+	for ; n < maxTasksPerPass && l.selfSentTasks.len() > 0; n++ {
+		t := l.selfSentTasks.items[l.selfSentTasks.head]
+		l.selfSentTasks.removeFront(1)
 		t.Run(l)
 	}
 	return n
@@ -111,7 +111,7 @@ func (l *Loop) fireTimers() int {
 	n := 0
 	for ; n < maxTasksPerPass && len(l.timers.heap) > 0; n++ {
 		t := l.timers.heap[0]
-		if t.deadline > l.now || t.seq > l.lastTimerSeq {
+		if t.deadline > l.now || t.armSequence > l.timerSeqAtPassStart {
 			break
 		}
 		f := t.callback
@@ -121,27 +121,27 @@ func (l *Loop) fireTimers() int {
 	return n
 }
 
-// flush pushes the tasks for other cores into their rings, with one batch and at most one wake-up
+// flushOutboundTasks pushes the tasks for other cores into their rings, with one batch and at most one wake-up
 // per destination. It returns the number of tasks pushed.
-func (l *Loop) flush() (sent int) {
-	for j := range l.out {
-		q := &l.out[j]
+func (l *Loop) flushOutboundTasks() (sent int) {
+	for j := range l.outboundRings {
+		q := &l.outboundRings[j]
 		if q.len() == 0 {
 			continue
 		}
 		n := q.ring.Push(q.items[q.head:])
 		if n > 0 {
-			q.drop(n)
+			q.removeFront(n)
 			sent += n
-			l.g.loops[j].signal()
+			l.group.loops[j].wakeIfParked()
 		}
 		if q.len() > 0 {
-			l.blocked |= 1 << j
+			l.fullRingMask |= 1 << j
 			// The flag must be set before park checks the ring again. The consumer clears it after
 			// draining.
-			q.full.Store(true)
+			q.producerWaiting.Store(true)
 		} else {
-			l.blocked &^= 1 << j
+			l.fullRingMask &^= 1 << j
 		}
 	}
 	return sent

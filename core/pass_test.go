@@ -58,7 +58,7 @@ func (m *message) Run(l *Loop) {
 func TestAllToAllThroughFullRings(t *testing.T) {
 	eachMode(t, func(t *testing.T, cfg Config) {
 		cfg.inboxDepth, cfg.ringDepth = 4, 2
-		cfg.CheckOwner = true
+		cfg.CheckLoopOwnership = true
 		g := startGroup(t, cfg)
 		const posts, burst, hops = 20, 10, 3
 		book := newMessageChecker(t, cfg.Cores, cfg.Cores*cfg.Cores*posts*burst*(hops+1))
@@ -82,9 +82,9 @@ func TestAllToAllThroughFullRings(t *testing.T) {
 		wait(t, book.done, "the last letter")
 		for _, l := range g.Loops() {
 			do(t, l, func(l *Loop) {
-				for j := range l.out {
-					if l.blocked != 0 || l.out[j].len() != 0 {
-						t.Errorf("core %d still holds %d tasks for core %d, blocked %b", l.id, l.out[j].len(), j, l.blocked)
+				for j := range l.outboundRings {
+					if l.fullRingMask != 0 || l.outboundRings[j].len() != 0 {
+						t.Errorf("core %d still holds %d tasks for core %d, blocked %b", l.id, l.outboundRings[j].len(), j, l.fullRingMask)
 					}
 				}
 			})
@@ -123,7 +123,7 @@ func TestFullRingStopsInbox(t *testing.T) {
 	through := make(chan struct{})
 	post(t, third, func(l *Loop) {
 		l.Send(sender.id, Func(func(l *Loop) {
-			if l.blocked == 0 {
+			if l.fullRingMask == 0 {
 				t.Error("not backlogged")
 			}
 			l.Send(third.id, Func(func(*Loop) { close(through) }))
@@ -140,7 +140,7 @@ func TestFullRingStopsInbox(t *testing.T) {
 	wait(t, ran, "the inbox")
 	do(t, busy, func(*Loop) {})
 	do(t, sender, func(l *Loop) {
-		if l.blocked != 0 {
+		if l.fullRingMask != 0 {
 			t.Error("still backlogged")
 		}
 	})
@@ -172,9 +172,9 @@ func TestPassOrder(t *testing.T) {
 	var tm Timer
 	l.Arm(&tm, 0, func(*Loop) { note("timer") })
 	post(t, l, func(l *Loop) { note("inbox"); l.Send(0, task("self")) })
-	l.in[0].ring.Push([]Task{task("ring")})
-	l.lastTimerSeq = l.timers.seq
-	l.pass() // the test owns a loop that has not started
+	l.inboundRings[0].ring.Push([]Task{task("ring")})
+	l.timerSeqAtPassStart = l.timers.lastArmSequence
+	l.runPass() // the test owns a loop that has not started
 	want := []string{"inbox", "ring", "self", "timer", "agent a", "agent b", "from agent"}
 	for i, s := range steps {
 		if len(steps) != len(want) || s.name != want[i] || s.pass != 1 {
@@ -191,13 +191,13 @@ func TestPassIsBounded(t *testing.T) {
 	inbox, ring, self := 0, 0, 0
 	for range 1000 {
 		post(t, l, func(*Loop) { inbox++ })
-		l.in[0].ring.Push([]Task{Func(func(*Loop) { ring++ })})
+		l.inboundRings[0].ring.Push([]Task{Func(func(*Loop) { ring++ })})
 	}
 	var again Func
 	again = func(l *Loop) { self++; l.Send(0, again) }
 	l.Send(0, again)
 	for pass := 1; pass <= 3; pass++ {
-		l.pass()
+		l.runPass()
 		if inbox != pass*maxTasksPerPass || ring != pass*maxTasksPerPass || self != 2*pass*maxTasksPerPass {
 			t.Fatalf("after pass %d: %d from the inbox, %d from the ring, %d own", pass, inbox, ring, self)
 		}
@@ -218,12 +218,12 @@ func TestBacklogStopsInbox(t *testing.T) {
 	}
 	post(t, l, func(*Loop) { ranBeforePost = ran })
 	for l.hasWork() {
-		l.pass()
+		l.runPass()
 	}
-	if ran != burst || ranBeforePost < burst-maxBacklog {
+	if ran != burst || ranBeforePost < burst-maxSelfSentTasks {
 		t.Errorf("%d of %d tasks ran, %d of them before the posted one", ran, burst, ranBeforePost)
 	}
-	if kept := cap(l.self.items); kept > maxBacklog {
+	if kept := cap(l.selfSentTasks.items); kept > maxSelfSentTasks {
 		t.Errorf("the queue keeps memory for %d tasks", kept)
 	}
 }

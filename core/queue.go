@@ -23,13 +23,13 @@ func (q *taskQueue) push(t Task) {
 	q.items = append(q.items, t)
 }
 
-// drop removes the first n items.
-func (q *taskQueue) drop(n int) {
+// removeFront removes the first n items.
+func (q *taskQueue) removeFront(n int) {
 	clear(q.items[q.head : q.head+n])
 	q.head += n
 	if q.head == len(q.items) {
 		q.items, q.head = q.items[:0], 0
-		if cap(q.items) > maxBacklog {
+		if cap(q.items) > maxSelfSentTasks {
 			q.items = nil // release the memory after a burst
 		}
 	}

@@ -20,7 +20,7 @@ func TestQueue(t *testing.T) {
 			if got != popped {
 				t.Fatalf("popped %d, want %d", got, popped)
 			}
-			q.drop(1)
+			q.removeFront(1)
 			popped++
 		}
 		for _, task := range q.items[:q.head] {

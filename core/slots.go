@@ -2,9 +2,9 @@ package core
 
 import "fmt"
 
-// quantumBytes is the credit that a tenant receives in each round of deficit round robin (Shreedhar
+// roundRobinQuantumBytes is the credit that a tenant receives in each round of deficit round robin (Shreedhar
 // and Varghese, SIGCOMM 1995).
-const quantumBytes = 64 << 10
+const roundRobinQuantumBytes = 64 << 10
 
 // An AdmitHandler is notified when its Waiter has been given a slot.
 type AdmitHandler interface {
@@ -13,29 +13,29 @@ type AdmitHandler interface {
 	OnAdmit(l *Loop)
 }
 
-// A Waiter is the queue entry of a publish that waits for a slot. It is embedded in the publish, so
+// A SlotWaiter is the queue entry of a publish that waits for a slot. It is embedded in the publish, so
 // waiting needs neither a goroutine nor an allocation. The exported fields must be set before
 // Acquire and must not change until OnAdmit or Cancel.
-type Waiter struct {
+type SlotWaiter struct {
 	Tenant  uint64       // the tenant whose queue the waiter joins
 	Bytes   int          // the cost for fair scheduling; 0 counts as 1
 	Handler AdmitHandler // notified when the waiter is admitted
 
 	queue      *tenantQueue // nil while the waiter is not queued
-	prev, next *Waiter
+	prev, next *SlotWaiter
 }
 
 // Queued reports whether w is waiting for a slot.
-func (w *Waiter) Queued() bool { return w.queue != nil }
+func (w *SlotWaiter) Queued() bool { return w.queue != nil }
 
 // A tenantQueue holds one tenant's waiters in arrival order. The queues of all tenants with waiters
 // form a circular list.
 type tenantQueue struct {
-	tenant      uint64
-	first, last *Waiter
-	deficit     int  // bytes that the tenant may still admit in this round
-	hasQuantum  bool // the tenant has received its quantum for this round
-	prev, next  *tenantQueue
+	tenant            uint64
+	first, last       *SlotWaiter
+	deficitBytes      int  // bytes that the tenant may still admit in this round
+	creditedThisRound bool // the tenant has received its quantum for this round
+	prev, next        *tenantQueue
 }
 
 // Slots is a counting semaphore that limits the publishes in flight on one loop. Waiters are
@@ -46,20 +46,20 @@ type tenantQueue struct {
 // reserved is 0 and waiters exist only while inUse == size.
 type Slots struct {
 	size, inUse int
-	waiting     int
-	// reserved counts free slots that are about to be given to waiters. It is nonzero only during
+	waiterCount int
+	// reservedForWaiters counts free slots that are about to be given to waiters. It is nonzero only during
 	// Release.
-	reserved  int
-	admitting bool // an outer call to Release is admitting waiters
+	reservedForWaiters int
+	admittingWaiters   bool // an outer call to Release is admitting waiters
 
-	queues     map[uint64]*tenantQueue // the queues in the circular list, by tenant
-	current    *tenantQueue            // the queue that the round robin is visiting
-	serving    *tenantQueue            // stays in the list while its waiter's OnAdmit runs
-	freeQueues *tenantQueue            // unused queues, linked by next
+	queues           map[uint64]*tenantQueue // the queues in the circular list, by tenant
+	roundRobinCursor *tenantQueue            // the queue that the round robin is visiting
+	admittingQueue   *tenantQueue            // stays in the list while its waiter's OnAdmit runs
+	freeQueues       *tenantQueue            // unused queues, linked by next
 
-	admitted          uint64
-	freedWhileWaiting uint64
-	freed             uint64
+	totalAdmitted     uint64
+	releasedToWaiters uint64
+	totalReleased     uint64
 }
 
 // SlotStats is a snapshot of Slots.
@@ -67,11 +67,11 @@ type SlotStats struct {
 	Size    int // total number of slots
 	InUse   int // slots currently held
 	Waiting int // waiters currently queued
-	// Admitted counts waiters that received a slot. FreedWhileWaiting counts slots that were
+	// AdmittedWaiters counts waiters that received a slot. ReleasedToWaiters counts slots that were
 	// released while a waiter was queued for them. The two counters are equal unless a wake-up was
 	// lost or wasted.
-	Admitted, FreedWhileWaiting uint64
-	Freed                       uint64 // total number of slots released
+	AdmittedWaiters, ReleasedToWaiters uint64
+	TotalReleased                      uint64 // total number of slots released
 }
 
 // NewSlots returns a semaphore with n free slots. It panics if n is less than 1.
@@ -85,13 +85,13 @@ func NewSlots(n int) *Slots {
 // Acquire takes a slot for w and returns true, or queues w and returns false. It never blocks. A
 // queued waiter is notified through w.Handler when it has a slot. The waiter is queued if its
 // tenant already has waiters or if every free slot is reserved for other waiters.
-func (s *Slots) Acquire(l *Loop, w *Waiter) bool {
+func (s *Slots) Acquire(l *Loop, w *SlotWaiter) bool {
 	l.AssertOwner()
 	if w.queue != nil {
 		panic(fmt.Sprintf("BUG: core: waiter of tenant %d acquires while it is queued", w.Tenant))
 	}
 	q := s.queues[w.Tenant]
-	spareSlots := s.size - s.inUse - s.reserved
+	spareSlots := s.size - s.inUse - s.reservedForWaiters
 	if spareSlots > 0 && (q == nil || q.first == nil) {
 		s.inUse++
 		return true
@@ -109,7 +109,7 @@ func (s *Slots) Acquire(l *Loop, w *Waiter) bool {
 		q.last.next = w
 	}
 	q.last = w
-	s.waiting++
+	s.waiterCount++
 	if spareSlots > 0 {
 		s.reserve(1)
 	}
@@ -121,7 +121,7 @@ func (s *Slots) Acquire(l *Loop, w *Waiter) bool {
 func (s *Slots) TryAcquire(l *Loop, tenant uint64) bool {
 	l.AssertOwner()
 	q := s.queues[tenant]
-	if s.size-s.inUse-s.reserved <= 0 || q != nil && q.first != nil {
+	if s.size-s.inUse-s.reservedForWaiters <= 0 || q != nil && q.first != nil {
 		return false
 	}
 	s.inUse++
@@ -137,37 +137,37 @@ func (s *Slots) Release(l *Loop, k int) {
 		panic(fmt.Sprintf("BUG: core: release of %d slots with %d in use", k, s.inUse))
 	}
 	s.inUse -= k
-	s.freed += uint64(k)
-	s.reserve(min(k, s.waiting-s.reserved))
-	if s.admitting {
+	s.totalReleased += uint64(k)
+	s.reserve(min(k, s.waiterCount-s.reservedForWaiters))
+	if s.admittingWaiters {
 		return
 	}
-	s.admitting = true
-	for s.reserved > 0 {
+	s.admittingWaiters = true
+	for s.reservedForWaiters > 0 {
 		w := s.dequeue()
-		s.reserved--
+		s.reservedForWaiters--
 		s.inUse++
-		s.admitted++
+		s.totalAdmitted++
 		w.Handler.OnAdmit(l)
 		// A tenant that queued another waiter during OnAdmit keeps its position and its deficit.
-		if q := s.serving; q.first == nil {
+		if q := s.admittingQueue; q.first == nil {
 			s.removeTenant(q)
 		}
-		s.serving = nil
+		s.admittingQueue = nil
 	}
-	s.admitting = false
+	s.admittingWaiters = false
 }
 
 // Cancel removes w from the queue and reports whether it was queued. A slot that was reserved for w
 // goes to the next waiter.
-func (s *Slots) Cancel(w *Waiter) bool {
+func (s *Slots) Cancel(w *SlotWaiter) bool {
 	if w.queue == nil {
 		return false
 	}
 	s.remove(w)
-	if s.reserved > s.waiting {
-		s.reserved--
-		s.freedWhileWaiting--
+	if s.reservedForWaiters > s.waiterCount {
+		s.reservedForWaiters--
+		s.releasedToWaiters--
 	}
 	return true
 }
@@ -175,47 +175,47 @@ func (s *Slots) Cancel(w *Waiter) bool {
 // Stats returns a snapshot of the counters.
 func (s *Slots) Stats() SlotStats {
 	return SlotStats{
-		Size: s.size, InUse: s.inUse, Waiting: s.waiting,
-		Admitted: s.admitted, FreedWhileWaiting: s.freedWhileWaiting, Freed: s.freed,
+		Size: s.size, InUse: s.inUse, Waiting: s.waiterCount,
+		AdmittedWaiters: s.totalAdmitted, ReleasedToWaiters: s.releasedToWaiters, TotalReleased: s.totalReleased,
 	}
 }
 
 // reserve sets k free slots aside for waiters.
 func (s *Slots) reserve(k int) {
-	s.reserved += k
-	s.freedWhileWaiting += uint64(k)
+	s.reservedForWaiters += k
+	s.releasedToWaiters += uint64(k)
 }
 
 // dequeue removes and returns the next waiter in deficit round robin order. At least one waiter
 // must be queued.
-func (s *Slots) dequeue() *Waiter {
+func (s *Slots) dequeue() *SlotWaiter {
 	for {
-		q := s.current
+		q := s.roundRobinCursor
 		w := q.first
 		if q.next == q {
 			// A single tenant needs no deficit accounting.
-			s.serving = q
+			s.admittingQueue = q
 			s.remove(w)
 			return w
 		}
-		if !q.hasQuantum {
-			q.hasQuantum = true
-			q.deficit += quantumBytes
+		if !q.creditedThisRound {
+			q.creditedThisRound = true
+			q.deficitBytes += roundRobinQuantumBytes
 		}
-		if cost := max(w.Bytes, 1); cost <= q.deficit {
-			q.deficit -= cost
-			s.serving = q
+		if cost := max(w.Bytes, 1); cost <= q.deficitBytes {
+			q.deficitBytes -= cost
+			s.admittingQueue = q
 			s.remove(w)
 			return w
 		}
-		q.hasQuantum = false
-		s.current = q.next
+		q.creditedThisRound = false
+		s.roundRobinCursor = q.next
 	}
 }
 
 // remove unlinks w. If its tenant has no other waiters, the tenant leaves the round robin and
 // forfeits its deficit, unless the tenant is currently being served.
-func (s *Slots) remove(w *Waiter) {
+func (s *Slots) remove(w *SlotWaiter) {
 	q := w.queue
 	if w.prev == nil {
 		q.first = w.next
@@ -228,8 +228,8 @@ func (s *Slots) remove(w *Waiter) {
 		w.next.prev = w.prev
 	}
 	w.queue, w.prev, w.next = nil, nil, nil
-	s.waiting--
-	if q.first == nil && q != s.serving {
+	s.waiterCount--
+	if q.first == nil && q != s.admittingQueue {
 		s.removeTenant(q)
 	}
 }
@@ -243,16 +243,16 @@ func (s *Slots) addTenant(tenant uint64) *tenantQueue {
 		s.freeQueues = q.next
 	}
 	*q = tenantQueue{tenant: tenant}
-	if s.current == nil {
+	if s.roundRobinCursor == nil {
 		q.prev, q.next = q, q
-		s.current = q
+		s.roundRobinCursor = q
 	} else {
-		if s.current.next == s.current {
+		if s.roundRobinCursor.next == s.roundRobinCursor {
 			// Reset the tenant that had no competition, so that both tenants start without a
 			// deficit.
-			s.current.deficit, s.current.hasQuantum = 0, false
+			s.roundRobinCursor.deficitBytes, s.roundRobinCursor.creditedThisRound = 0, false
 		}
-		q.prev, q.next = s.current.prev, s.current
+		q.prev, q.next = s.roundRobinCursor.prev, s.roundRobinCursor
 		q.prev.next, q.next.prev = q, q
 	}
 	s.queues[tenant] = q
@@ -263,11 +263,11 @@ func (s *Slots) addTenant(tenant uint64) *tenantQueue {
 func (s *Slots) removeTenant(q *tenantQueue) {
 	delete(s.queues, q.tenant)
 	if q.next == q {
-		s.current = nil
+		s.roundRobinCursor = nil
 	} else {
 		q.prev.next, q.next.prev = q.next, q.prev
-		if s.current == q {
-			s.current = q.next
+		if s.roundRobinCursor == q {
+			s.roundRobinCursor = q.next
 		}
 	}
 	*q = tenantQueue{next: s.freeQueues}

@@ -8,7 +8,7 @@ import (
 
 // A testWaiter embeds a Waiter as a publish does.
 type testWaiter struct {
-	Waiter
+	SlotWaiter
 	onAdmit func(l *Loop, e *testWaiter)
 	number  int
 }
@@ -16,7 +16,7 @@ type testWaiter struct {
 func (e *testWaiter) OnAdmit(l *Loop) { e.onAdmit(l, e) }
 
 func newTestWaiter(tenant uint64, bytes, number int, f func(l *Loop, e *testWaiter)) *testWaiter {
-	e := &testWaiter{Waiter: Waiter{Tenant: tenant, Bytes: bytes}, onAdmit: f, number: number}
+	e := &testWaiter{SlotWaiter: SlotWaiter{Tenant: tenant, Bytes: bytes}, onAdmit: f, number: number}
 	e.Handler = e
 	return e
 }
@@ -29,7 +29,7 @@ func bareLoop(t testing.TB) *Loop {
 func checkStats(t *testing.T, s *Slots, want SlotStats) {
 	t.Helper()
 	got := s.Stats()
-	got.Freed = want.Freed // TestFreed
+	got.TotalReleased = want.TotalReleased // TestFreed
 	if got != want {
 		t.Fatalf("stats %+v, want %+v", got, want)
 	}
@@ -41,7 +41,7 @@ func TestReleaseAdmitsExactly(t *testing.T) {
 	var admitted []int
 	note := func(_ *Loop, e *testWaiter) { admitted = append(admitted, e.number) }
 	for i := range 30 {
-		if got := s.Acquire(l, &newTestWaiter(7, 100, i, note).Waiter); got != (i < 10) {
+		if got := s.Acquire(l, &newTestWaiter(7, 100, i, note).SlotWaiter); got != (i < 10) {
 			t.Fatalf("arrival %d: slot %v", i, got)
 		}
 	}
@@ -65,8 +65,8 @@ func TestReleaseAdmitsExactly(t *testing.T) {
 	if len(admitted) != 2 {
 		t.Fatalf("%d admitted, want 2", len(admitted))
 	}
-	checkStats(t, s, SlotStats{Size: 10, InUse: 2, Admitted: 20, FreedWhileWaiting: 20})
-	if !s.Acquire(l, &newTestWaiter(7, 1, 0, note).Waiter) {
+	checkStats(t, s, SlotStats{Size: 10, InUse: 2, AdmittedWaiters: 20, ReleasedToWaiters: 20})
+	if !s.Acquire(l, &newTestWaiter(7, 1, 0, note).SlotWaiter) {
 		t.Error("no slot although eight are free")
 	}
 }
@@ -96,7 +96,7 @@ func TestTenantsShareByBytes(t *testing.T) {
 			admit := func(l *Loop, e *testWaiter) {
 				if counting {
 					bytes[e.Tenant-1] += e.Bytes
-					if d := bytes[0] - bytes[1]; max(d, -d) > quantumBytes+largest {
+					if d := bytes[0] - bytes[1]; max(d, -d) > roundRobinQuantumBytes+largest {
 						t.Fatalf("admitted %d and %d bytes: %d apart", bytes[0], bytes[1], d)
 					}
 				}
@@ -104,12 +104,12 @@ func TestTenantsShareByBytes(t *testing.T) {
 				arrive(e.Tenant)
 			}
 			arrive = func(tenant uint64) {
-				if s.Acquire(l, &newTestWaiter(tenant, sizeOf(tenant), 0, admit).Waiter) {
+				if s.Acquire(l, &newTestWaiter(tenant, sizeOf(tenant), 0, admit).SlotWaiter) {
 					t.Fatal("a slot although others wait")
 				}
 			}
 			for range 8 {
-				s.Acquire(l, &newTestWaiter(9, 1, 0, nil).Waiter)
+				s.Acquire(l, &newTestWaiter(9, 1, 0, nil).SlotWaiter)
 			}
 			for range c.publishers[0] {
 				arrive(1)
@@ -121,10 +121,10 @@ func TestTenantsShareByBytes(t *testing.T) {
 				arrive(2)
 			}
 			counting = true
-			for bytes[0] < 50*quantumBytes || bytes[1] < 50*quantumBytes {
+			for bytes[0] < 50*roundRobinQuantumBytes || bytes[1] < 50*roundRobinQuantumBytes {
 				s.Release(l, 1+rnd.IntN(8))
 			}
-			if st := s.Stats(); st.Admitted != st.FreedWhileWaiting || st.InUse != 8 {
+			if st := s.Stats(); st.AdmittedWaiters != st.ReleasedToWaiters || st.InUse != 8 {
 				t.Errorf("stats %+v", st)
 			}
 		})
@@ -143,18 +143,18 @@ func TestReturningTenantStartsWithoutDeficit(t *testing.T) {
 	admit := func(l *Loop, e *testWaiter) {
 		delete(queued[e.Tenant], e)
 		bytes[e.Tenant] += e.Bytes
-		if d := bytes[0] - bytes[1]; len(queued[1]) > 0 && max(d, -d) > quantumBytes+largest {
+		if d := bytes[0] - bytes[1]; len(queued[1]) > 0 && max(d, -d) > roundRobinQuantumBytes+largest {
 			t.Fatalf("admitted %d and %d bytes: %d apart", bytes[0], bytes[1], d)
 		}
 		arrive(e.Tenant)
 	}
 	arrive = func(tenant uint64) {
 		e := newTestWaiter(tenant, largest/2+rnd.IntN(largest/2), 0, admit)
-		s.Acquire(l, &e.Waiter)
+		s.Acquire(l, &e.SlotWaiter)
 		queued[tenant][e] = true
 	}
 	queued[0], queued[1] = map[*testWaiter]bool{}, map[*testWaiter]bool{}
-	s.Acquire(l, &newTestWaiter(9, 1, 0, nil).Waiter)
+	s.Acquire(l, &newTestWaiter(9, 1, 0, nil).SlotWaiter)
 	arrive(0)
 	arrive(0)
 	for range 500 {
@@ -168,7 +168,7 @@ func TestReturningTenantStartsWithoutDeficit(t *testing.T) {
 			s.Release(l, 1)
 		}
 		for e := range queued[1] {
-			s.Cancel(&e.Waiter)
+			s.Cancel(&e.SlotWaiter)
 			delete(queued[1], e)
 		}
 	}
@@ -185,7 +185,7 @@ func TestArrivalsDoNotOvertake(t *testing.T) {
 		admitted = append(admitted, e.number)
 		// While the first waiter is being admitted, the slot is taken and the second waiter is
 		// queued, so new waiters must queue too.
-		if s.Acquire(l, &newTestWaiter(1, 10, 3, note).Waiter) || s.Acquire(l, &newTestWaiter(2, 10, 4, note).Waiter) {
+		if s.Acquire(l, &newTestWaiter(1, 10, 3, note).SlotWaiter) || s.Acquire(l, &newTestWaiter(2, 10, 4, note).SlotWaiter) {
 			t.Error("a newcomer overtook a waiter")
 		}
 		if !second.Queued() {
@@ -193,9 +193,9 @@ func TestArrivalsDoNotOvertake(t *testing.T) {
 		}
 	})
 	second = newTestWaiter(1, 10, 2, note)
-	s.Acquire(l, &newTestWaiter(1, 1, 0, nil).Waiter)
-	s.Acquire(l, &first.Waiter)
-	s.Acquire(l, &second.Waiter)
+	s.Acquire(l, &newTestWaiter(1, 1, 0, nil).SlotWaiter)
+	s.Acquire(l, &first.SlotWaiter)
+	s.Acquire(l, &second.SlotWaiter)
 	for range 4 {
 		s.Release(l, 1)
 	}
@@ -212,30 +212,38 @@ func TestCancelKeepsSlots(t *testing.T) {
 	admitted := 0
 	count := func(*Loop, *testWaiter) { admitted++ }
 	for range 4 {
-		s.Acquire(l, &newTestWaiter(1, 1, 0, nil).Waiter)
+		s.Acquire(l, &newTestWaiter(1, 1, 0, nil).SlotWaiter)
 	}
 	waiters := make([]*testWaiter, 6)
 	for i := range waiters {
 		waiters[i] = newTestWaiter(uint64(i%2), 10, i, count)
-		s.Acquire(l, &waiters[i].Waiter)
+		s.Acquire(l, &waiters[i].SlotWaiter)
 	}
-	if !s.Cancel(&waiters[0].Waiter) || !s.Cancel(&waiters[3].Waiter) || s.Cancel(&waiters[3].Waiter) {
+	if !s.Cancel(&waiters[0].SlotWaiter) || !s.Cancel(&waiters[3].SlotWaiter) || s.Cancel(&waiters[3].SlotWaiter) {
 		t.Fatal("a queued waiter cancels once")
 	}
 	// An admitted waiter cancels the waiter for which the next slot is reserved. The slot goes to
 	// the last waiter.
-	waiters[1].onAdmit = func(*Loop, *testWaiter) { admitted++; s.Cancel(&waiters[2].Waiter); s.Cancel(&waiters[4].Waiter) }
-	waiters[2].onAdmit = func(*Loop, *testWaiter) { admitted++; s.Cancel(&waiters[1].Waiter); s.Cancel(&waiters[4].Waiter) }
+	waiters[1].onAdmit = func(*Loop, *testWaiter) {
+		admitted++
+		s.Cancel(&waiters[2].SlotWaiter)
+		s.Cancel(&waiters[4].SlotWaiter)
+	}
+	waiters[2].onAdmit = func(*Loop, *testWaiter) {
+		admitted++
+		s.Cancel(&waiters[1].SlotWaiter)
+		s.Cancel(&waiters[4].SlotWaiter)
+	}
 	s.Release(l, 3)
 	if admitted != 2 {
 		t.Fatalf("%d admitted, want 2", admitted)
 	}
-	checkStats(t, s, SlotStats{Size: 4, InUse: 3, Admitted: 2, FreedWhileWaiting: 2})
-	if s.Cancel(&waiters[5].Waiter) {
+	checkStats(t, s, SlotStats{Size: 4, InUse: 3, AdmittedWaiters: 2, ReleasedToWaiters: 2})
+	if s.Cancel(&waiters[5].SlotWaiter) {
 		t.Error("an admitted waiter cancelled")
 	}
 	s.Release(l, 3)
-	checkStats(t, s, SlotStats{Size: 4, Admitted: 2, FreedWhileWaiting: 2})
+	checkStats(t, s, SlotStats{Size: 4, AdmittedWaiters: 2, ReleasedToWaiters: 2})
 }
 
 // 100,000 waiters that release their slot during OnAdmit are admitted iteratively, not recursively.
@@ -243,7 +251,7 @@ func TestImmediateCompletionsDoNotRecurse(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(3)
 	const total = 100_000
 	for range 3 {
-		s.Acquire(l, &newTestWaiter(1, 1, 0, nil).Waiter)
+		s.Acquire(l, &newTestWaiter(1, 1, 0, nil).SlotWaiter)
 	}
 	admitted, deepest := 0, 0
 	pcs := make([]uintptr, 64)
@@ -253,35 +261,35 @@ func TestImmediateCompletionsDoNotRecurse(t *testing.T) {
 		s.Release(l, 1)
 	}
 	for i := range total {
-		s.Acquire(l, &newTestWaiter(uint64(i%10), i%1000, i, finish).Waiter)
+		s.Acquire(l, &newTestWaiter(uint64(i%10), i%1000, i, finish).SlotWaiter)
 	}
 	s.Release(l, 1)
 	if admitted != total || deepest >= 40 {
 		t.Errorf("%d of %d admitted, %d frames deep", admitted, total, deepest)
 	}
-	checkStats(t, s, SlotStats{Size: 3, InUse: 2, Admitted: total, FreedWhileWaiting: total})
+	checkStats(t, s, SlotStats{Size: 3, InUse: 2, AdmittedWaiters: total, ReleasedToWaiters: total})
 }
 
 // A free slot that is not reserved can be acquired while other waiters are being admitted.
 func TestFreeSlotWhileAdmitting(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(3)
 	for range 3 {
-		s.Acquire(l, &newTestWaiter(1, 1, 0, nil).Waiter)
+		s.Acquire(l, &newTestWaiter(1, 1, 0, nil).SlotWaiter)
 	}
 	admitted := 0
 	last := newTestWaiter(1, 1, 2, func(*Loop, *testWaiter) { admitted++ })
 	sameTenant := newTestWaiter(1, 1, 3, func(*Loop, *testWaiter) { admitted++ })
 	first := newTestWaiter(1, 1, 1, func(l *Loop, _ *testWaiter) {
 		admitted++
-		if !s.Acquire(l, &newTestWaiter(2, 1, 4, nil).Waiter) {
+		if !s.Acquire(l, &newTestWaiter(2, 1, 4, nil).SlotWaiter) {
 			t.Error("the third slot is free")
 		}
-		if s.Acquire(l, &sameTenant.Waiter) {
+		if s.Acquire(l, &sameTenant.SlotWaiter) {
 			t.Error("overtook its own tenant")
 		}
 	})
-	s.Acquire(l, &first.Waiter)
-	s.Acquire(l, &last.Waiter)
+	s.Acquire(l, &first.SlotWaiter)
+	s.Acquire(l, &last.SlotWaiter)
 	s.Release(l, 3)
 	if admitted != 2 {
 		t.Errorf("%d admitted, want 2: the third slot was taken", admitted)
@@ -290,7 +298,7 @@ func TestFreeSlotWhileAdmitting(t *testing.T) {
 	if admitted != 3 {
 		t.Errorf("%d admitted, want 3", admitted)
 	}
-	checkStats(t, s, SlotStats{Size: 3, InUse: 3, Admitted: 3, FreedWhileWaiting: 3})
+	checkStats(t, s, SlotStats{Size: 3, InUse: 3, AdmittedWaiters: 3, ReleasedToWaiters: 3})
 }
 
 // The counters stay consistent under random arrivals, releases, cancellations and re-entrant calls.
@@ -316,7 +324,7 @@ func TestSlotCountersStayConsistent(t *testing.T) {
 			case 0, 1:
 				arrived++
 				e := newTestWaiter(uint64(rnd.IntN(4)), rnd.IntN(100<<10), arrived, admit)
-				if s.Acquire(l, &e.Waiter) {
+				if s.Acquire(l, &e.SlotWaiter) {
 					direct++
 					held++
 					if e.number < lastOf[e.Tenant] {
@@ -334,7 +342,7 @@ func TestSlotCountersStayConsistent(t *testing.T) {
 				}
 			case 3:
 				if len(queued) > 0 {
-					if s.Cancel(&queued[rnd.IntN(len(queued))].Waiter) {
+					if s.Cancel(&queued[rnd.IntN(len(queued))].SlotWaiter) {
 						canceled++
 					}
 				}
@@ -347,7 +355,7 @@ func TestSlotCountersStayConsistent(t *testing.T) {
 				if st.Waiting > 0 && st.InUse < st.Size {
 					t.Fatalf("waiters beside free slots: %+v", st)
 				}
-				if st.Admitted != st.FreedWhileWaiting || int(st.Admitted) != admissions {
+				if st.AdmittedWaiters != st.ReleasedToWaiters || int(st.AdmittedWaiters) != admissions {
 					t.Fatalf("admissions per freed slot: %+v, %d admitted", st, admissions)
 				}
 			}
@@ -374,13 +382,13 @@ func TestTryAcquire(t *testing.T) {
 			t.Error("a slot that the waiter got")
 		}
 	})
-	s.Acquire(l, &w.Waiter)
+	s.Acquire(l, &w.SlotWaiter)
 	s.Release(l, 1)
 	if !admitted {
 		t.Fatal("the waiter was not admitted")
 	}
 	s.Release(l, 2)
-	checkStats(t, s, SlotStats{Size: 2, Admitted: 1, FreedWhileWaiting: 1})
+	checkStats(t, s, SlotStats{Size: 2, AdmittedWaiters: 1, ReleasedToWaiters: 1})
 }
 
 // Freed counts every released slot, which shows the watchdog that the queue makes progress.
@@ -389,11 +397,11 @@ func TestFreed(t *testing.T) {
 	w := newTestWaiter(1, 1, 0, func(l *Loop, _ *testWaiter) { s.Release(l, 1) })
 	s.TryAcquire(l, 1)
 	s.TryAcquire(l, 1)
-	s.Acquire(l, &w.Waiter)
+	s.Acquire(l, &w.SlotWaiter)
 	// the first release admits the waiter, which releases its slot immediately
 	for i, want := range []uint64{2, 3} {
-		if s.Release(l, 1); s.Stats().Freed != want {
-			t.Errorf("after %d: %d freed, want %d", i+1, s.Stats().Freed, want)
+		if s.Release(l, 1); s.Stats().TotalReleased != want {
+			t.Errorf("after %d: %d freed, want %d", i+1, s.Stats().TotalReleased, want)
 		}
 	}
 }
@@ -402,12 +410,12 @@ func TestSlotsPanicOnMisuse(t *testing.T) {
 	l, s := bareLoop(t), NewSlots(1)
 	mustPanic(t, func() { NewSlots(0) })
 	mustPanic(t, func() { s.Release(l, 1) })
-	s.Acquire(l, &Waiter{})
-	mustPanic(t, func() { s.Acquire(l, &Waiter{}) }) // must queue, but has no handler
+	s.Acquire(l, &SlotWaiter{})
+	mustPanic(t, func() { s.Acquire(l, &SlotWaiter{}) }) // must queue, but has no handler
 	mustPanic(t, func() { s.Release(l, -1) })
 	e := newTestWaiter(1, 1, 1, nil)
-	s.Acquire(l, &e.Waiter)
-	mustPanic(t, func() { s.Acquire(l, &e.Waiter) })
+	s.Acquire(l, &e.SlotWaiter)
+	mustPanic(t, func() { s.Acquire(l, &e.SlotWaiter) })
 }
 
 func TestSlotsAllocs(t *testing.T) {
@@ -422,7 +430,7 @@ func TestSlotsAllocs(t *testing.T) {
 	}
 	if n := testing.AllocsPerRun(1000, func() {
 		for _, e := range es {
-			s.Acquire(l, &e.Waiter)
+			s.Acquire(l, &e.SlotWaiter)
 		}
 		s.Release(l, 2)
 		s.Release(l, 2)

@@ -5,20 +5,20 @@ import (
 	"time"
 )
 
-// counters holds a loop's statistics, which any goroutine may read. The loop's owner writes them,
+// loopCounters holds a loop's statistics, which any goroutine may read. The loop's owner writes them,
 // except for wakes, which the signalling goroutine increments.
-type counters struct {
-	passes, tasks, steps atomic.Uint64
-	lastProgress         atomic.Int64 // start time of the last pass that did any work
-	busyTime             atomic.Int64
-	wakes                atomic.Uint64
+type loopCounters struct {
+	passes, tasks, progressTicks atomic.Uint64
+	lastProgressNanos            atomic.Int64 // start time of the last pass that did any work
+	busyTime                     atomic.Int64
+	wakeups                      atomic.Uint64
 }
 
-// setWorking starts or stops measuring busy time. The lowest bit of stats.busyTime is set during a
+// setBusy starts or stops measuring busy time. The lowest bit of stats.busyTime is set during a
 // measurement. The other bits then hold the accumulated time minus the start time, so a reader adds
 // the current time. Consecutive passes do not update the counter.
-func (l *Loop) setWorking(working bool, now time.Duration) {
-	l.working = working
+func (l *Loop) setBusy(working bool, now time.Duration) {
+	l.measuringBusyTime = working
 	if working {
 		l.stats.busyTime.Add(1 - int64(now)<<1)
 	} else {
@@ -30,22 +30,22 @@ func (l *Loop) setWorking(working bool, now time.Duration) {
 // from a stuck pass.
 func (l *Loop) recordProgress(i int) {
 	if i%8 == 7 {
-		l.stats.steps.Add(1)
+		l.stats.progressTicks.Add(1)
 	}
 }
 
 // LoopStats is a snapshot of a loop's counters for metrics and for the watchdog.
 type LoopStats struct {
-	ID       ID
-	Passes   uint64        // passes started
-	Tasks    uint64        // tasks run; updated at the end of each pass
-	Steps    uint64        // increases during a pass that runs many tasks
-	Wakes    uint64        // wake-ups of the loop's goroutine
-	BusyTime time.Duration // time spent in passes, excluding spinning
+	ID            ID
+	Passes        uint64        // passes started
+	Tasks         uint64        // tasks run; updated at the end of each pass
+	ProgressTicks uint64        // increases during a pass that runs many tasks
+	Wakeups       uint64        // wake-ups of the loop's goroutine
+	BusyTime      time.Duration // time spent in passes, excluding spinning
 	// LastProgress is the start time, on the group's clock, of the last pass that did any work.
 	LastProgress time.Duration
-	Inbox        int  // tasks waiting in the inbox
-	Rings        int  // tasks waiting in the inbound rings
+	InboxTasks   int  // tasks waiting in the inbox
+	RingTasks    int  // tasks waiting in the inbound rings
 	Busy         bool // a pass is running or about to start
 }
 
@@ -53,22 +53,22 @@ type LoopStats struct {
 // inconsistent with each other.
 func (l *Loop) StatsOffCore() LoopStats {
 	s := LoopStats{
-		ID:           l.id,
-		Passes:       l.stats.passes.Load(),
-		Tasks:        l.stats.tasks.Load(),
-		Wakes:        l.stats.wakes.Load(),
-		Steps:        l.stats.steps.Load(),
-		LastProgress: time.Duration(l.stats.lastProgress.Load()),
-		Inbox:        int(l.inbox.length.Load()),
-		Busy:         l.state.Load() != parked,
+		ID:            l.id,
+		Passes:        l.stats.passes.Load(),
+		Tasks:         l.stats.tasks.Load(),
+		Wakeups:       l.stats.wakeups.Load(),
+		ProgressTicks: l.stats.progressTicks.Load(),
+		LastProgress:  time.Duration(l.stats.lastProgressNanos.Load()),
+		InboxTasks:    int(l.inbox.length.Load()),
+		Busy:          l.state.Load() != stateParked,
 	}
 	worked := l.stats.busyTime.Load()
 	s.BusyTime = time.Duration(worked >> 1)
 	if worked&1 != 0 {
-		s.BusyTime += l.g.cfg.Now()
+		s.BusyTime += l.group.cfg.Now()
 	}
-	for i := range l.in {
-		s.Rings += l.in[i].ring.Len()
+	for i := range l.inboundRings {
+		s.RingTasks += l.inboundRings[i].ring.Len()
 	}
 	return s
 }
@@ -77,13 +77,13 @@ func (l *Loop) StatsOffCore() LoopStats {
 // and s. This detects a pass that never ends, a goroutine that is not scheduled, and queued tasks
 // that never run. The broker's watchdog takes snapshots 2 s apart.
 func (s LoopStats) StalledSince(prev LoopStats) bool {
-	if s.Steps != prev.Steps {
+	if s.ProgressTicks != prev.ProgressTicks {
 		return false // overloaded, but making progress
 	}
 	if s.Busy && prev.Busy && s.Passes == prev.Passes {
 		return true
 	}
-	waits := s.Inbox+s.Rings > 0 && prev.Inbox+prev.Rings > 0
+	waits := s.InboxTasks+s.RingTasks > 0 && prev.InboxTasks+prev.RingTasks > 0
 	return waits && s.Tasks == prev.Tasks
 }
 
@@ -91,7 +91,7 @@ func (s LoopStats) StalledSince(prev LoopStats) bool {
 func (s LoopStats) Metrics(emit func(name string, value float64)) {
 	emit("felix_core_passes_total", float64(s.Passes))
 	emit("felix_core_tasks_total", float64(s.Tasks))
-	emit("felix_core_wakes_total", float64(s.Wakes))
-	emit("felix_core_inbox", float64(s.Inbox))
-	emit("felix_core_rings", float64(s.Rings))
+	emit("felix_core_wakes_total", float64(s.Wakeups))
+	emit("felix_core_inbox", float64(s.InboxTasks))
+	emit("felix_core_rings", float64(s.RingTasks))
 }

@@ -26,7 +26,7 @@ func TestStalledSince(t *testing.T) {
 	wait(t, entered, "the task")
 	post(t, l, func(*Loop) {})
 	third := l.StatsOffCore()
-	if !l.StatsOffCore().StalledSince(third) || third.Inbox != 1 || !third.Busy {
+	if !l.StatsOffCore().StalledSince(third) || third.InboxTasks != 1 || !third.Busy {
 		t.Errorf("a task that does not end is not seen: %+v", third)
 	}
 	close(release)
@@ -35,7 +35,7 @@ func TestStalledSince(t *testing.T) {
 		t.Error("still stalled")
 	}
 	// Queued tasks that never run count as a stall, even though passes continue.
-	waiting := LoopStats{Passes: 5, Tasks: 7, Inbox: 1}
+	waiting := LoopStats{Passes: 5, Tasks: 7, InboxTasks: 1}
 	later := waiting
 	later.Passes = 9
 	if !later.StalledSince(waiting) {

@@ -5,73 +5,73 @@ import "time"
 // A Timer is a scheduled callback on a loop. Embed it in the struct that uses it, and access it
 // only on that struct's loop. The zero value is a timer that is not armed.
 type Timer struct {
-	deadline time.Duration // deadline on the group's clock
-	seq      uint64        // arming order; breaks ties between equal deadlines
-	position int           // index in the heap plus one; 0 while not armed
-	callback func(l *Loop)
+	deadline     time.Duration // deadline on the group's clock
+	armSequence  uint64        // arming order; breaks ties between equal deadlines
+	heapPosition int           // index in the heap plus one; 0 while not armed
+	callback     func(l *Loop)
 }
 
 // Armed reports whether the timer is waiting for its deadline.
-func (t *Timer) Armed() bool { return t.position != 0 }
+func (t *Timer) Armed() bool { return t.heapPosition != 0 }
 
 // A timerHeap is a binary min-heap that is ordered by deadline and then by arming order. It stores
 // pointers to embedded timers, so arming does not allocate once the heap has grown.
 type timerHeap struct {
-	heap []*Timer
-	seq  uint64
+	heap            []*Timer
+	lastArmSequence uint64
 }
 
 func (h *timerHeap) arm(t *Timer, deadline time.Duration, f func(l *Loop)) {
 	t.callback = f
-	h.seq++
-	t.deadline, t.seq = deadline, h.seq
-	if t.position == 0 {
+	h.lastArmSequence++
+	t.deadline, t.armSequence = deadline, h.lastArmSequence
+	if t.heapPosition == 0 {
 		h.heap = append(h.heap, t)
-		t.position = len(h.heap)
+		t.heapPosition = len(h.heap)
 	}
 	h.fix(t)
 }
 
 func (h *timerHeap) disarm(t *Timer) {
-	if t.position == 0 {
+	if t.heapPosition == 0 {
 		return
 	}
-	i, last := t.position-1, len(h.heap)-1
+	i, last := t.heapPosition-1, len(h.heap)-1
 	moved := h.heap[last]
 	h.heap[last] = nil
 	h.heap = h.heap[:last]
-	t.position, t.callback = 0, nil
+	t.heapPosition, t.callback = 0, nil
 	if i < last {
 		h.heap[i] = moved
-		moved.position = i + 1
+		moved.heapPosition = i + 1
 		h.fix(moved)
 	}
 }
 
-// next returns the earliest deadline.
-func (h *timerHeap) next() (deadline time.Duration, ok bool) {
+// nextDeadline returns the earliest deadline.
+func (h *timerHeap) nextDeadline() (deadline time.Duration, ok bool) {
 	if len(h.heap) == 0 {
 		return 0, false
 	}
 	return h.heap[0].deadline, true
 }
 
-func (h *timerHeap) before(a, b *Timer) bool {
+func (h *timerHeap) firesBefore(a, b *Timer) bool {
 	if a.deadline != b.deadline {
 		return a.deadline < b.deadline
 	}
-	return a.seq < b.seq
+	return a.armSequence < b.armSequence
 }
 
 // fix restores the heap order after t's deadline has changed.
 func (h *timerHeap) fix(t *Timer) {
-	i := t.position - 1
+	i := t.heapPosition - 1
 	for i > 0 {
 		parent := (i - 1) / 2
-		if !h.before(t, h.heap[parent]) {
+		if !h.firesBefore(t, h.heap[parent]) {
 			break
 		}
-		h.put(i, h.heap[parent])
+		h.setAt(i, h.heap[parent])
 		i = parent
 	}
 	for {
@@ -79,19 +79,19 @@ func (h *timerHeap) fix(t *Timer) {
 		if child >= len(h.heap) {
 			break
 		}
-		if right := child + 1; right < len(h.heap) && h.before(h.heap[right], h.heap[child]) {
+		if right := child + 1; right < len(h.heap) && h.firesBefore(h.heap[right], h.heap[child]) {
 			child = right
 		}
-		if h.heap[child] == t || !h.before(h.heap[child], t) {
+		if h.heap[child] == t || !h.firesBefore(h.heap[child], t) {
 			break
 		}
-		h.put(i, h.heap[child])
+		h.setAt(i, h.heap[child])
 		i = child
 	}
-	h.put(i, t)
+	h.setAt(i, t)
 }
 
-func (h *timerHeap) put(i int, t *Timer) {
+func (h *timerHeap) setAt(i int, t *Timer) {
 	h.heap[i] = t
-	t.position = i + 1
+	t.heapPosition = i + 1
 }

@@ -28,14 +28,16 @@ func TestTimerHeap(t *testing.T) {
 			h.arm(tm, time.Duration(rnd.IntN(50)), nil)
 		}
 		if len(h.heap) > 0 {
-			first := slices.MinFunc(h.heap, func(a, b *Timer) int { return cmp.Or(cmp.Compare(a.deadline, b.deadline), cmp.Compare(a.seq, b.seq)) })
+			first := slices.MinFunc(h.heap, func(a, b *Timer) int {
+				return cmp.Or(cmp.Compare(a.deadline, b.deadline), cmp.Compare(a.armSequence, b.armSequence))
+			})
 			if h.heap[0] != first {
 				t.Fatal("the earliest timer is not on top")
 			}
 		}
 		for i, tm := range h.heap {
-			if tm.position != i+1 {
-				t.Fatalf("timer at %d believes it is at %d", i, tm.position-1)
+			if tm.heapPosition != i+1 {
+				t.Fatalf("timer at %d believes it is at %d", i, tm.heapPosition-1)
 			}
 		}
 	}
@@ -51,7 +53,7 @@ func TestTimerHeap(t *testing.T) {
 	var last *Timer
 	for len(h.heap) > 0 {
 		tm := h.heap[0]
-		if last != nil && h.before(tm, last) {
+		if last != nil && h.firesBefore(tm, last) {
 			t.Fatal("timers leave out of order")
 		}
 		last = tm
@@ -66,7 +68,7 @@ func TestTimersFireOnTime(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				cfg := Config{Cores: 1, Now: clock()}
 				m.change(&cfg)
-				if cfg.Spin > 0 {
+				if cfg.SpinDuration > 0 {
 					t.Skip("fake time does not pass for a loop that spins")
 				}
 				g := newGroup(t, cfg)

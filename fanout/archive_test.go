@@ -62,18 +62,18 @@ func (g *archiveLog) completeRead(rng *rand.Rand) {
 		r.done(g.l, nil, &CursorError{Reason: record.CursorTooOld, Requested: r.from, Available: g.start})
 		return
 	}
-	p := NewPacker(g.slabs, g.local.limits)
+	p := NewFrameBuilder(g.slabs, g.local.limits)
 	for at, size := r.from, 0; at < r.to && size < r.maxBytes; {
 		n := record.Offset(1 + rng.IntN(20))
 		n = min(n, r.to-at)
 		b := batch(at, int(n))
-		if p.Frames() >= r.maxFrames && !p.CanExtend(at, len(b), uint32(n), false) {
+		if p.FrameCount() >= r.maxFrames && !p.CanExtendFrame(at, len(b), uint32(n), false) {
 			break
 		}
 		p.Add(at, b, uint32(n), 0, "", false, rng.IntN(10000))
 		at, size = at+n, size+len(b)
 	}
-	frames := p.Take()
+	frames := p.TakeFrames()
 	for _, f := range frames {
 		checkFrame(g.t, f)
 	}
@@ -84,7 +84,7 @@ func (g *archiveLog) completeRead(rng *rand.Rand) {
 func (g *archiveLog) deliver(committed record.Offset) {
 	g.Seal()
 	g.committed = max(g.committed, committed)
-	to := g.FrameEnd(g.committed)
+	to := g.RoundDownToFrame(g.committed)
 	for g.delivered < to {
 		frames := g.ReadFramesTo(nil, g.delivered, to, 3, 1<<30)
 		g.delivered = frames[len(frames)-1].End()
@@ -112,7 +112,7 @@ func TestArchiveInterleavings(t *testing.T) {
 	}
 	for seed := range seeds {
 		rng := rand.New(rand.NewPCG(seed, 3))
-		g := newArchiveLog(t, Limits{RingRecords: 5 + rng.IntN(200), MinRecords: 1, RingBytes: 1 << (12 + rng.IntN(6)),
+		g := newArchiveLog(t, Limits{RingRecords: 5 + rng.IntN(200), MinRingRecords: 1, RingBytes: 1 << (12 + rng.IntN(6)),
 			FrameRecords: 1 + rng.IntN(30), FrameBytes: 100 + rng.IntN(2000)})
 		retention := seed%4 == 0
 		type reader struct {
@@ -122,12 +122,12 @@ func TestArchiveInterleavings(t *testing.T) {
 		}
 		var readers, gone []*reader
 		read := func(r *reader, max int) {
-			for _, f := range r.Take(nil, max) {
+			for _, f := range r.TakeFrames(nil, max) {
 				checkFrame(t, f)
-				if f.Base < r.next {
-					t.Fatalf("seed %d: %d again, after %d", seed, f.Base, r.next)
+				if f.BaseOffset < r.next {
+					t.Fatalf("seed %d: %d again, after %d", seed, f.BaseOffset, r.next)
 				}
-				r.gaps += uint64(f.Base - r.next)
+				r.gaps += uint64(f.BaseOffset - r.next)
 				r.next = f.End()
 				f.Release()
 			}
@@ -143,7 +143,7 @@ func TestArchiveInterleavings(t *testing.T) {
 				g.deliver(g.delivered + record.Offset(rng.Uint64N(uint64(g.Tail()-g.delivered)+1)))
 			case k < 13 && len(readers) < 8:
 				start := []record.Start{latest, earliest, at(g.start + record.Offset(rng.Uint64N(uint64(g.committed-g.start)+1)))}[rng.IntN(3)]
-				r := &reader{Subscription: &Subscription{Policy: []Policy{CatchUp, CatchUp, Block, DropNew, DropOld}[rng.IntN(5)], Capacity: 1 + rng.IntN(40), QueueBytes: 1 << (8 + rng.IntN(10))}}
+				r := &reader{Subscription: &Subscription{Policy: []Policy{CatchUp, CatchUp, Block, DropNew, DropOld}[rng.IntN(5)], QueueFrames: 1 + rng.IntN(40), QueueBytes: 1 << (8 + rng.IntN(10))}}
 				from, _, err := g.topic.Subscribe(g.l, r.Subscription, start)
 				if err != nil {
 					t.Fatal(err)
@@ -163,8 +163,8 @@ func TestArchiveInterleavings(t *testing.T) {
 					lives++
 				}
 			case k < 20:
-				if s := readers[rng.IntN(len(readers))]; s.blocking {
-					g.l.Disarm(&s.timer)
+				if s := readers[rng.IntN(len(readers))]; s.blocksAppends {
+					g.l.Disarm(&s.blockTimer)
 					s.onBlockTimeout(g.l)
 				}
 			case k < 21:
@@ -184,7 +184,7 @@ func TestArchiveInterleavings(t *testing.T) {
 		}
 		g.deliver(g.Tail())
 		for _, r := range readers {
-			for n := 0; !r.isLive() || r.Stats().Depth > 0; n++ {
+			for n := 0; !r.isLive() || r.Stats().QueuedFrames > 0; n++ {
 				if len(g.pendingReads) > 0 {
 					g.completeRead(rng)
 				}
@@ -194,16 +194,16 @@ func TestArchiveInterleavings(t *testing.T) {
 				}
 			}
 			st := r.Stats()
-			if st.Next != g.Tail() || r.gaps+uint64(st.Next-r.next) != st.Dropped {
-				t.Fatalf("seed %d: read up to %d of %d with gaps of %d, %d counted as dropped (%v)", seed, r.next, st.Next, r.gaps, st.Dropped, r.Policy)
+			if st.Next != g.Tail() || r.gaps+uint64(st.Next-r.next) != st.DroppedRecords {
+				t.Fatalf("seed %d: read up to %d of %d with gaps of %d, %d counted as dropped (%v)", seed, r.next, st.Next, r.gaps, st.DroppedRecords, r.Policy)
 			}
-			if r.Policy == CatchUp && !retention && st.Dropped != 0 {
-				t.Fatalf("seed %d: %d dropped", seed, st.Dropped)
+			if r.Policy == CatchUp && !retention && st.DroppedRecords != 0 {
+				t.Fatalf("seed %d: %d dropped", seed, st.DroppedRecords)
 			}
 		}
 		for _, r := range gone {
-			if st := r.Stats(); r.gaps > st.Dropped {
-				t.Fatalf("seed %d: gaps of %d, %d counted as dropped", seed, r.gaps, st.Dropped)
+			if st := r.Stats(); r.gaps > st.DroppedRecords {
+				t.Fatalf("seed %d: gaps of %d, %d counted as dropped", seed, r.gaps, st.DroppedRecords)
 			}
 		}
 		check(t, "holding", g.topic.BlocksAppends(), false)
@@ -224,7 +224,7 @@ func TestArchiveInterleavings(t *testing.T) {
 }
 
 func TestFailedArchive(t *testing.T) {
-	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1})
+	g := newArchiveLog(t, Limits{RingRecords: 4, MinRingRecords: 1})
 	for range 20 {
 		g.add(2)
 		g.deliver(g.Tail())
@@ -238,8 +238,8 @@ func TestFailedArchive(t *testing.T) {
 	g.fail = errors.New("corrupt")
 	g.completeRead(rng)
 	check(t, "holding", g.topic.BlocksAppends(), false)
-	check(t, "timer armed", s.timer.Armed(), false)
-	if reason, ended := s.End(); reason != Failed || !ended || reason.String() != "failed" {
+	check(t, "timer armed", s.blockTimer.Armed(), false)
+	if reason, ended := s.Finished(); reason != Failed || !ended || reason.String() != "failed" {
 		t.Fatal(reason, ended)
 	}
 	check(t, "error", s.Err(), g.fail)
@@ -248,10 +248,10 @@ func TestFailedArchive(t *testing.T) {
 	g.deliver(g.Tail())
 	g.topic.BlockAppends(g.l)
 	check(t, "reads", len(g.pendingReads), 0)
-	check(t, "depth", s.Stats().Depth, 0)
+	check(t, "depth", s.Stats().QueuedFrames, 0)
 	g.checkTotals()
 	g.topic.Unsubscribe(g.l, s)
-	if reason, _ := s.End(); reason != Failed {
+	if reason, _ := s.Finished(); reason != Failed {
 		t.Fatal(reason)
 	}
 	g.checkTotals()
@@ -260,17 +260,17 @@ func TestFailedArchive(t *testing.T) {
 
 // Records that are missing before the first frame of an archive read are counted as dropped.
 func TestArchiveGapIsCountedAsDropped(t *testing.T) {
-	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1})
+	g := newArchiveLog(t, Limits{RingRecords: 4, MinRingRecords: 1})
 	for range 20 {
 		g.add(2)
 		g.deliver(g.Tail())
 	}
 	s := g.subscribe(&Subscription{Policy: CatchUp}, earliest)
-	p := NewPacker(g.slabs, Limits{})
+	p := NewFrameBuilder(g.slabs, Limits{})
 	p.Add(7, batch(7, 3), 3, 0, "", false, 0)
-	g.pendingReads[0].done(g.l, p.Take(), nil)
+	g.pendingReads[0].done(g.l, p.TakeFrames(), nil)
 	check(t, "frames", g.take(s, 99), "7-10")
-	check(t, "dropped", s.Stats().Dropped, 7)
+	check(t, "dropped", s.Stats().DroppedRecords, 7)
 	check(t, "counter", g.local.Counters.EventsDropped.Load(), 7)
 	check(t, "asked next", g.pendingReads[1].from, 10)
 	g.checkTotals()
@@ -280,29 +280,29 @@ func TestArchiveGapIsCountedAsDropped(t *testing.T) {
 
 // A slow subscriber that reads from the archive holds a limited amount of memory.
 func TestArchiveQueueIsBounded(t *testing.T) {
-	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1, RingBytes: 1 << 12})
+	g := newArchiveLog(t, Limits{RingRecords: 4, MinRingRecords: 1, RingBytes: 1 << 12})
 	for range 3000 {
 		g.add(50)
 		g.deliver(g.Tail())
 	}
-	s := g.subscribe(&Subscription{Policy: CatchUp, Capacity: MaxCapacity}, earliest)
+	s := g.subscribe(&Subscription{Policy: CatchUp, QueueFrames: MaxQueueFrames}, earliest)
 	rng := rand.New(rand.NewPCG(1, 1))
 	for len(g.pendingReads) > 0 {
 		g.completeRead(rng)
 	}
-	if held := g.slabs.Held() - g.slabs.InRings(); held > 2*archiveQueueBytes || held < archiveQueueBytes/2 {
+	if held := g.slabs.InUseBytes() - g.slabs.RingBytes(); held > 2*archiveQueueBytes || held < archiveQueueBytes/2 {
 		t.Fatalf("%d bytes are held", held)
 	}
 	for next := record.Offset(0); next < g.Tail(); {
 		for len(g.pendingReads) > 0 {
 			g.completeRead(rng)
 		}
-		frames := s.Take(nil, 10000)
+		frames := s.TakeFrames(nil, 10000)
 		if len(frames) == 0 {
 			t.Fatalf("stuck at %d: %+v", next, s.Stats())
 		}
 		for _, f := range frames {
-			check(t, "frame", f.Base, next)
+			check(t, "frame", f.BaseOffset, next)
 			next = f.End()
 			f.Release()
 		}
@@ -317,14 +317,14 @@ func TestArchiveQueueIsBounded(t *testing.T) {
 
 func TestRingFrameEnd(t *testing.T) {
 	g := newTestLog(t, Limits{FrameRecords: 5})
-	check(t, "of an empty ring", g.FrameEnd(7), 0)
+	check(t, "of an empty ring", g.RoundDownToFrame(7), 0)
 	for _, n := range []int{3, 2, 4, 5, 1} { // frames [0, 5) [5, 9) [9, 14) [14, 15)
 		g.add(n)
 	}
-	check(t, "open frame", g.FrameEnd(99), 14)
+	check(t, "open frame", g.RoundDownToFrame(99), 14)
 	g.Seal()
 	for upTo, want := range []record.Offset{0, 0, 0, 0, 0, 5, 5, 5, 5, 9, 9, 9, 9, 9, 14, 15, 15} {
-		check(t, "end", g.FrameEnd(record.Offset(upTo)), want)
+		check(t, "end", g.RoundDownToFrame(record.Offset(upTo)), want)
 		frames := g.ReadFramesTo(nil, 0, record.Offset(upTo), 99, 1<<20)
 		end := record.Offset(0)
 		for _, f := range frames {
@@ -339,24 +339,24 @@ func TestRingFrameEnd(t *testing.T) {
 
 func TestPacker(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
-	p := NewPacker(slabs, Limits{FrameRecords: 4, FrameBytes: 300})
+	p := NewFrameBuilder(slabs, Limits{FrameRecords: 4, FrameBytes: 300})
 	for _, b := range [][2]int{{0, 2}, {2, 2}, {4, 1}, {5, 9}, {14, 1}, {20, 1}, {21, 1}} {
 		p.Add(record.Offset(b[0]), batch(record.Offset(b[0]), b[1]), uint32(b[1]), int64(b[0]), "", false, 0)
 	}
-	check(t, "frames", p.Frames(), 5)
-	frames := p.Take()
+	check(t, "frames", p.FrameCount(), 5)
+	frames := p.TakeFrames()
 	for i, want := range [][2]record.Offset{{0, 4}, {4, 5}, {5, 14}, {14, 15}, {20, 22}} {
 		checkFrame(t, frames[i])
-		check(t, "base", frames[i].Base, want[0])
+		check(t, "base", frames[i].BaseOffset, want[0])
 		check(t, "end", frames[i].End(), want[1])
 		check(t, "time", frames[i].AppendMicros, int64(want[0]))
 	}
-	check(t, "frames after", p.Frames(), 0)
+	check(t, "frames after", p.FrameCount(), 0)
 	ReleaseAll(frames)
 	for i := range record.Offset(200) { // beyond the table of a slab
 		p.Add(7*i, batchOf(1, 3000), 1, 0, "", false, 100)
 	}
-	ReleaseAll(p.Take())
-	check(t, "held", slabs.Held(), 0)
-	check(t, "of nothing", len(p.Take()), 0)
+	ReleaseAll(p.TakeFrames())
+	check(t, "held", slabs.InUseBytes(), 0)
+	check(t, "of nothing", len(p.TakeFrames()), 0)
 }

@@ -6,8 +6,8 @@ import "felix/wal/record"
 // which subscriptions receive each frame. The offsets that a subscription sees therefore have gaps,
 // which Stats does not count as drops.
 
-// Open prepares s for Deliver and sets its position to the offset next.
-func (c *Local) Open(s *Subscription, next record.Offset) {
+// OpenSubscription prepares s for Deliver and sets its position to the offset next.
+func (c *CoreState) OpenSubscription(s *Subscription, next record.Offset) {
 	s.open(next)
 	s.state.Store(uint32(Live))
 }
@@ -15,45 +15,45 @@ func (c *Local) Open(s *Subscription, next record.Offset) {
 // Deliver queues f for each of the open subscriptions in subs. The caller keeps its own reference
 // to f. A subscription whose queue is full ends as Lagged after its queued frames, with its
 // position at f. Call Wake afterwards to wake the writers.
-func (c *Local) Deliver(f *Frame, subs []*Subscription) {
+func (c *CoreState) Deliver(f *Frame, subs []*Subscription) {
 	f.Retain(int32(len(subs)))
 	unused, size := int32(0), f.Size()
 	for _, s := range subs {
 		switch {
 		case s.hasEnded():
 			unused++
-		case s.fits(size):
+		case s.hasSpaceFor(size):
 			s.push(f)
 		default:
 			unused++
-			s.next.Store(uint64(f.Base))
-			c.Counters.Lagged.Add(1)
-			c.End(s, Lagged)
+			s.nextOffset.Store(uint64(f.BaseOffset))
+			c.Counters.LaggedSubscriptions.Add(1)
+			c.EndSubscription(s, Lagged)
 		}
 		c.wakeups.add(s)
 	}
 	pushed := uint64(len(subs)) - uint64(unused)
 	c.Counters.FramesDelivered.Add(pushed)
-	c.Counters.EventsDelivered.Add(pushed * uint64(f.Count))
+	c.Counters.EventsDelivered.Add(pushed * uint64(f.RecordCount))
 	if unused > 0 {
 		f.slab.release(unused)
 	}
 }
 
-// Wake wakes the writers of the subscriptions that Deliver or End has changed.
-func (c *Local) Wake() { c.wakeups.wake() }
+// WakeWriters wakes the writers of the subscriptions that Deliver or End has changed.
+func (c *CoreState) WakeWriters() { c.wakeups.wake() }
 
-// End ends s after its queued frames. If s has already ended, it keeps its original reason.
-func (c *Local) End(s *Subscription, reason EndReason) {
+// EndSubscription ends s after its queued frames. If s has already ended, it keeps its original reason.
+func (c *CoreState) EndSubscription(s *Subscription, reason EndReason) {
 	s.state.Store(uint32(Ended))
-	s.ended.CompareAndSwap(uint32(NotEnded), uint32(reason))
+	s.endReason.CompareAndSwap(uint32(NotEnded), uint32(reason))
 	c.wakeups.add(s)
 }
 
 // Unsubscribe ends s immediately and discards its queued frames. It is called after the writer has
 // stopped.
-func (c *Local) Unsubscribe(s *Subscription) {
-	c.End(s, Unsubscribed)
-	s.discard()
+func (c *CoreState) Unsubscribe(s *Subscription) {
+	c.EndSubscription(s, Unsubscribed)
+	s.discardQueuedFrames()
 	c.wakeups.wake()
 }

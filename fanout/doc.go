@@ -1,14 +1,14 @@
 // Package fanout keeps a shard's recent records in memory and delivers them to subscribers. Each
 // record is encoded once and stored once, and all subscribers share that memory.
 //
-// The package provides encoded frames and their memory ([Frame], [SlabPool], [Packer]), a shard's
+// The package provides encoded frames and their memory ([Frame], [SlabPool], [FrameBuilder]), a shard's
 // replay buffer ([Ring]), its subscriptions ([Topic], [Subscription]), and the policies for slow
-// subscribers ([Policy]). It accesses a shard only through the interfaces [Log], [Archive] and [Gate].
+// subscribers ([Policy]). It accesses a shard only through the interfaces [Log], [Archive] and [BackpressureListener].
 // It does not write to sockets or disks.
 //
 // # Threading
 //
-// A Ring, a Topic and a [Local] belong to one core's loop. A SlabPool is safe for concurrent use, and
+// A Ring, a Topic and a [CoreState] belong to one core's loop. A SlabPool is safe for concurrent use, and
 // any goroutine may release a Frame. Each subscription has one writer goroutine, which sends its
 // frames to the client and is the only caller of Take, NeedsRefill, Wait, End and Err. Any goroutine
 // may call Stats. The loop never blocks on a writer or on an Archive.
@@ -64,8 +64,8 @@
 //  4. A push into the queue of a parked writer causes exactly one wake-up (wake.go). Each pause for
 //     lack of queue space causes NeedsRefill to return true exactly once.
 //  5. In a Ring, start <= offered <= sealed <= tail. The ring does not evict records that a
-//     subscription with the policy Block has not read until Limits.MaxBlock has passed.
-//  6. SlabPool.Held counts each slab in use once, regardless of how many references it has.
+//     subscription with the policy Block has not read until Limits.MaxBlockDuration has passed.
+//  6. SlabPool.InUseBytes counts each slab in use once, regardless of how many references it has.
 //
 // # Limits
 //
@@ -88,7 +88,7 @@
 // concurrently with the writer under the policy DropOld. A queue starts with 16 slots, and an idle
 // subscription uses 1 KiB.
 //
-// If a subscription with the policy Block is still lagging after MaxBlock, it skips the records that
+// If a subscription with the policy Block is still lagging after MaxBlockDuration, it skips the records that
 // it missed and becomes live. Otherwise it would lag for as long as publishers are faster, and it
 // would never apply backpressure again. A subscription that is still reading its initial history
 // continues to read.

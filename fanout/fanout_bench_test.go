@@ -28,14 +28,14 @@ func TestAllocations(t *testing.T) {
 		g.pass()
 	})
 	for _, policy := range []Policy{DropNew, DropOld, Block, CatchUp} {
-		s := g.subscribe(&Subscription{Capacity: 8, Policy: policy}, latest)
+		s := g.subscribe(&Subscription{QueueFrames: 8, Policy: policy}, latest)
 		for range 100 {
 			g.Append(records, 1, 0, "", false)
 			g.pass()
 		}
 		var dst []*Frame
 		take := func() {
-			dst = s.Take(dst[:0], 1<<20)
+			dst = s.TakeFrames(dst[:0], 1<<20)
 			ReleaseAll(dst)
 			if s.NeedsRefill() {
 				g.topic.Refill(g.l, s)
@@ -65,8 +65,8 @@ func TestAllocations(t *testing.T) {
 // pass is like flush, but does not allocate.
 func (g *testLog) pass() {
 	g.Seal()
-	for g.offered < g.Sealed() {
-		g.frames = g.Ring.ReadFrames(g.frames[:0], g.offered, 64, 1<<30)
+	for g.offeredEnd < g.SealedEnd() {
+		g.frames = g.Ring.ReadFrames(g.frames[:0], g.offeredEnd, 64, 1<<30)
 		g.topic.OfferAll(g.l, g.frames)
 		g.MarkOffered(g.frames[len(g.frames)-1].End())
 		ReleaseAll(g.frames)
@@ -110,7 +110,7 @@ func BenchmarkOffer(b *testing.B) {
 					g.Append(batch, uint32(records), 0, "", false)
 					g.pass()
 					for _, s := range subs {
-						dst = s.Take(dst[:0], 1<<20)
+						dst = s.TakeFrames(dst[:0], 1<<20)
 						ReleaseAll(dst)
 					}
 				}
@@ -133,7 +133,7 @@ func BenchmarkDeliver(b *testing.B) {
 				wg.Go(func() {
 					var dst []*Frame
 					for {
-						dst = s.Take(dst[:0], 64<<10)
+						dst = s.TakeFrames(dst[:0], 64<<10)
 						ReleaseAll(dst)
 						if s.NeedsRefill() {
 							feed <- s
@@ -141,7 +141,7 @@ func BenchmarkDeliver(b *testing.B) {
 						if len(dst) > 0 {
 							continue
 						}
-						if _, ended := s.End(); ended {
+						if _, ended := s.Finished(); ended {
 							return
 						}
 						s.Wait(b.Context())

@@ -45,18 +45,18 @@ func checkFrame(t testing.TB, f *Frame) {
 	t.Helper()
 	h, body, rest, ok, err := wire.SplitFrame(f.Bytes(), 1<<30)
 	if err != nil || !ok || len(rest) != 0 {
-		t.Fatalf("frame [%d, %d): ok %v, %d bytes left, %v", f.Base, f.End(), ok, len(rest), err)
+		t.Fatalf("frame [%d, %d): ok %v, %d bytes left, %v", f.BaseOffset, f.End(), ok, len(rest), err)
 	}
 	var e wire.Events
 	if err := e.Parse(h.Flags, body); err != nil {
-		t.Fatalf("frame [%d, %d): %v", f.Base, f.End(), err)
+		t.Fatalf("frame [%d, %d): %v", f.BaseOffset, f.End(), err)
 	}
-	if h.Flags&^wire.FlagEventAttributes != wire.EventsHeadFlags || e.Base != f.Base || e.Count != f.Count || f.Count == 0 {
-		t.Fatalf("frame [%d, %d) says base %d, count %d, flags %v", f.Base, f.End(), e.Base, e.Count, h.Flags)
+	if h.Flags&^wire.FlagEventAttributes != wire.EventsHeadFlags || e.Base != f.BaseOffset || e.Count != f.RecordCount || f.RecordCount == 0 {
+		t.Fatalf("frame [%d, %d) says base %d, count %d, flags %v", f.BaseOffset, f.End(), e.Base, e.Count, h.Flags)
 	}
 	offset := e.Base
 	for payload := range record.All(e.Records) {
-		if f.Attributed() {
+		if f.HasAttributes() {
 			_, _, payload = record.Split(payload)
 		}
 		if want := payloadAt(offset); string(payload) != string(want) {
@@ -84,7 +84,7 @@ type testLog struct {
 	t       testing.TB
 	l       *core.Loop
 	slabs   *SlabPool
-	local   *Local
+	local   *CoreState
 	topic   Topic
 	micros  int64
 	resumed int
@@ -93,7 +93,7 @@ type testLog struct {
 
 func newTestLog(t testing.TB, limits Limits) *testLog {
 	g := &testLog{t: t, l: testLoop(t), slabs: NewSlabPool(SlabPoolConfig{})}
-	g.local = NewLocal(g.l, g.slabs, limits)
+	g.local = NewCoreState(g.l, g.slabs, limits)
 	g.Init(g.local, &g.topic, 0)
 	g.topic.Init(g.local, g, g)
 	return g
@@ -102,17 +102,17 @@ func newTestLog(t testing.TB, limits Limits) *testLog {
 func (g *testLog) Bounds() (start, end record.Offset) { return g.Start(), g.Tail() }
 
 func (g *testLog) ReadFrames(dst []*Frame, from record.Offset, maxFrames, maxBytes int) []*Frame {
-	if from >= g.Sealed() {
+	if from >= g.SealedEnd() {
 		g.Seal()
 	}
 	return g.Ring.ReadFrames(dst, from, maxFrames, maxBytes)
 }
 
-func (g *testLog) OnResume(*core.Loop) { g.resumed++ }
+func (g *testLog) OnBackpressureEnded(*core.Loop) { g.resumed++ }
 
 // add appends one batch of count records.
 func (g *testLog) add(count int) {
-	if b := batch(g.Tail(), count); g.NeedsSlab(b, uint32(count), "", false) {
+	if b := batch(g.Tail(), count); g.NeedsNewSlab(b, uint32(count), "", false) {
 		g.flush()
 	}
 	g.Append(batch(g.Tail(), count), uint32(count), g.micros, "", false)
@@ -121,10 +121,10 @@ func (g *testLog) add(count int) {
 // flush ends a pass.
 func (g *testLog) flush() {
 	g.Seal()
-	frames := g.Ring.ReadFrames(nil, g.offered, 1<<30, 1<<30)
+	frames := g.Ring.ReadFrames(nil, g.offeredEnd, 1<<30, 1<<30)
 	g.topic.OfferAll(g.l, frames)
 	ReleaseAll(frames)
-	g.MarkOffered(g.Sealed())
+	g.MarkOffered(g.SealedEnd())
 	if g.Trim(g.micros) {
 		g.topic.BlockAppends(g.l)
 	}
@@ -142,7 +142,7 @@ func (g *testLog) publish(frames, count int) {
 func (g *testLog) close() {
 	g.t.Helper()
 	g.Free()
-	if held, rings := g.slabs.Held(), g.slabs.InRings(); held != 0 || rings != 0 {
+	if held, rings := g.slabs.InUseBytes(), g.slabs.RingBytes(); held != 0 || rings != 0 {
 		g.t.Fatalf("%d bytes of slabs held at the end, %d of them in rings", held, rings)
 	}
 }
@@ -172,12 +172,12 @@ func (g *testLog) take(s *Subscription, n int) string {
 	g.t.Helper()
 	var got []string
 	for range n {
-		frames := s.Take(nil, 1)
+		frames := s.TakeFrames(nil, 1)
 		if len(frames) == 0 {
 			break
 		}
 		checkFrame(g.t, frames[0])
-		got = append(got, fmt.Sprintf("%d-%d", frames[0].Base, frames[0].End()))
+		got = append(got, fmt.Sprintf("%d-%d", frames[0].BaseOffset, frames[0].End()))
 		ReleaseAll(frames)
 		if s.NeedsRefill() {
 			g.topic.Refill(g.l, s)
@@ -189,12 +189,12 @@ func (g *testLog) take(s *Subscription, n int) string {
 func (g *testLog) checkTotals() {
 	g.t.Helper()
 	b := g.topic.Totals()
-	if b.Offered != b.Taken+b.Dropped+b.Discarded+b.Queued {
+	if b.Offered != b.TakenByWriters+b.Dropped+b.DiscardedAtUnsubscribe+b.Queued {
 		g.t.Fatalf("books do not balance: %+v", b)
 	}
 	for _, s := range g.topic.Subscriptions() {
 		st := s.Stats()
-		if queued := s.pushedRecords - s.removedRecords - st.Taken; uint64(st.Next-st.From) != st.Taken+st.Dropped+queued {
+		if queued := s.pushedRecords - s.unsentRecords - st.TakenRecords; uint64(st.Next-st.StartOffset) != st.TakenRecords+st.DroppedRecords+queued {
 			g.t.Fatalf("books of %d do not balance: %+v, queued %d", s.ID, st, queued)
 		}
 	}

@@ -20,19 +20,19 @@ type Limits struct {
 	// newest batch is always kept.
 	RingRecords int
 	RingBytes   int64
-	// MinRecords is the number of records that a shard keeps while memory is over budget. The
+	// MinRingRecords is the number of records that a shard keeps while memory is over budget. The
 	// default is 1,024.
-	MinRecords int
-	// BudgetBytes limits SlabPool.Budgeted across all cores. Above it, the oldest slabs are evicted
-	// until each shard has MinRecords left, and even further if the rings alone exceed the budget.
+	MinRingRecords int
+	// BudgetBytes limits SlabPool.BudgetUsedBytes across all cores. Above it, the oldest slabs are evicted
+	// until each shard has MinRingRecords left, and even further if the rings alone exceed the budget.
 	// The default is 512 MiB.
 	BudgetBytes int64
 	// Subscriptions is the largest number of subscriptions on one shard. Beyond it, Subscribe fails
 	// with ErrTooManySubscriptions. The default is 65,536.
 	Subscriptions int
-	// MaxBlock is the longest time for which a lagging subscription with the policy Block may block
+	// MaxBlockDuration is the longest time for which a lagging subscription with the policy Block may block
 	// appends. The default is 5 s.
-	MaxBlock time.Duration
+	MaxBlockDuration time.Duration
 }
 
 // WithDefaults returns l with each zero field set to its default.
@@ -41,41 +41,41 @@ func (l Limits) WithDefaults() Limits {
 	l.FrameBytes = cmp.Or(l.FrameBytes, 64<<10)
 	l.RingRecords = cmp.Or(l.RingRecords, 65536)
 	l.RingBytes = cmp.Or(l.RingBytes, 16<<20)
-	l.MinRecords = cmp.Or(l.MinRecords, 1024)
+	l.MinRingRecords = cmp.Or(l.MinRingRecords, 1024)
 	l.BudgetBytes = cmp.Or(l.BudgetBytes, 512<<20)
 	l.Subscriptions = cmp.Or(l.Subscriptions, 65536)
-	l.MaxBlock = cmp.Or(l.MaxBlock, 5*time.Second)
+	l.MaxBlockDuration = cmp.Or(l.MaxBlockDuration, 5*time.Second)
 	return l
 }
 
 // Counters are written by one core's loop and may be read from any goroutine.
 type Counters struct {
-	FramesSealed    atomic.Uint64 // frames built from appended batches
-	Encodes         atomic.Uint64 // sealed frames, partial frames and frames read from disk
-	FramesDelivered atomic.Uint64 // frames queued, counted once per subscription
-	EventsDelivered atomic.Uint64 // records in the delivered frames
-	FramesDropped   atomic.Uint64 // frames skipped or removed from a full queue
-	EventsDropped   atomic.Uint64 // records dropped, or evicted before they were read
-	Stalls          atomic.Uint64 // times that a subscription started to block appends
-	StallsExpired   atomic.Uint64 // times that such blocking lasted for MaxBlock
-	Lagged          atomic.Uint64 // subscriptions ended by EndOnDrop
+	FramesSealed         atomic.Uint64 // frames built from appended batches
+	FramesEncoded        atomic.Uint64 // sealed frames, partial frames and frames read from disk
+	FramesDelivered      atomic.Uint64 // frames queued, counted once per subscription
+	EventsDelivered      atomic.Uint64 // records in the delivered frames
+	FramesDropped        atomic.Uint64 // frames skipped or removed from a full queue
+	EventsDropped        atomic.Uint64 // records dropped, or evicted before they were read
+	BackpressureStalls   atomic.Uint64 // times that a subscription started to block appends
+	BackpressureTimeouts atomic.Uint64 // times that such blocking lasted for MaxBlockDuration
+	LaggedSubscriptions  atomic.Uint64 // subscriptions ended by EndOnDrop
 }
 
 // Metrics calls emit with the exported name and the value of each metric.
 func (c *Counters) Metrics(emit func(name string, value float64)) {
 	emit("felix_event_frames_sealed_total", float64(c.FramesSealed.Load()))
-	emit("felix_event_encodes_total", float64(c.Encodes.Load()))
+	emit("felix_event_encodes_total", float64(c.FramesEncoded.Load()))
 	emit("felix_sub_queue_enqueued_total", float64(c.FramesDelivered.Load()))
 	emit("felix_sub_queue_dropped_total", float64(c.FramesDropped.Load()))
 	emit("felix_sub_records_dropped_total", float64(c.EventsDropped.Load()))
-	emit("felix_sub_stalls_total", float64(c.Stalls.Load()))
-	emit("felix_sub_stalls_expired_total", float64(c.StallsExpired.Load()))
-	emit("felix_sub_lagged_total", float64(c.Lagged.Load()))
+	emit("felix_sub_stalls_total", float64(c.BackpressureStalls.Load()))
+	emit("felix_sub_stalls_expired_total", float64(c.BackpressureTimeouts.Load()))
+	emit("felix_sub_lagged_total", float64(c.LaggedSubscriptions.Load()))
 }
 
-// A Local holds the state that the rings and topics of one core share: limits, counters and the
+// A CoreState holds the state that the rings and topics of one core share: limits, counters and the
 // eviction order of slabs. It belongs to the core's loop.
-type Local struct {
+type CoreState struct {
 	Counters Counters
 
 	loop   *core.Loop
@@ -85,85 +85,85 @@ type Local struct {
 	// Each slab in this core's rings is in one of these two lists, oldest first. A slab moves from
 	// candidates to skipped if its ring could not shrink when the slab was due for eviction. It is
 	// evicted when a younger slab of the same ring becomes due.
-	candidates, skipped slabList
+	evictionCandidates, deferredEvictions slabList
 
-	// oldest is the creation time of the first candidate in Unix microseconds, or noSlab. Other
+	// oldestSlabMicros is the creation time of the first candidate in Unix microseconds, or noEvictableSlab. Other
 	// cores read it.
-	oldest atomic.Int64
+	oldestSlabMicros atomic.Int64
 
-	scratch []*Frame // buffer for the frames that a Topic reads from its log
-	wakeups wakeList
+	frameBuf []*Frame // buffer for the frames that a Topic reads from its log
+	wakeups  wakeList
 }
 
-// noSlab is the value of Local.oldest when a core has no slab to evict.
-const noSlab = math.MaxInt64
+// noEvictableSlab is the value of Local.oldestSlabMicros when a core has no slab to evict.
+const noEvictableSlab = math.MaxInt64
 
-// NewLocal returns the Local for a loop. All cores share the same slab pool. The caller must have
+// NewCoreState returns the Local for a loop. All cores share the same slab pool. The caller must have
 // validated limits.
-func NewLocal(loop *core.Loop, slabs *SlabPool, limits Limits) *Local {
-	c := &Local{loop: loop, slabs: slabs, limits: limits.WithDefaults()}
-	c.oldest.Store(noSlab)
+func NewCoreState(loop *core.Loop, slabs *SlabPool, limits Limits) *CoreState {
+	c := &CoreState{loop: loop, slabs: slabs, limits: limits.WithDefaults()}
+	c.oldestSlabMicros.Store(noEvictableSlab)
 	slabs.register(c)
 	return c
 }
 
 // SlabPool returns the pool that allocates this core's slabs.
-func (c *Local) SlabPool() *SlabPool { return c.slabs }
+func (c *CoreState) SlabPool() *SlabPool { return c.slabs }
 
 // Limits returns the limits with defaults applied.
-func (c *Local) Limits() Limits { return c.limits }
+func (c *CoreState) Limits() Limits { return c.limits }
 
 // OverBudget reports whether memory use exceeds Limits.BudgetBytes.
-func (c *Local) OverBudget() bool { return c.slabs.Budgeted() > c.limits.BudgetBytes }
+func (c *CoreState) OverBudget() bool { return c.slabs.BudgetUsedBytes() > c.limits.BudgetBytes }
 
-// Trim evicts this core's oldest slabs while memory use exceeds the budget. If another core has an
+// EvictToBudget evicts this core's oldest slabs while memory use exceeds the budget. If another core has an
 // older slab and the excess is at most a sixteenth of the budget, Trim wakes that core to evict
 // instead.
-func (c *Local) Trim() {
+func (c *CoreState) EvictToBudget() {
 	budget := c.limits.BudgetBytes
 	for {
-		over := c.slabs.Budgeted() - budget
+		over := c.slabs.BudgetUsedBytes() - budget
 		if over <= 0 {
 			return
 		}
-		if peer := c.slabs.oldest(); peer != nil && peer != c && over <= budget/16 {
+		if peer := c.slabs.coreWithOldestSlab(); peer != nil && peer != c && over <= budget/16 {
 			peer.loop.WakeOffCore()
 			return
 		}
-		if !c.evictAboveMinimum() {
+		if !c.evictSlabKeepingMinRecords() {
 			break
 		}
 	}
-	// Go below MinRecords only if the rings alone exceed the budget, because only then does
+	// Go below MinRingRecords only if the rings alone exceed the budget, because only then does
 	// eviction help.
-	for c.slabs.rings.Load() > budget {
-		if !c.evictAny() {
+	for c.slabs.ringBytes.Load() > budget {
+		if !c.evictAnySlab() {
 			return
 		}
 	}
 }
 
-// evictAboveMinimum evicts the oldest slab whose ring keeps MinRecords without it. It reports
+// evictSlabKeepingMinRecords evicts the oldest slab whose ring keeps MinRingRecords without it. It reports
 // whether it found such a slab.
-func (c *Local) evictAboveMinimum() bool {
-	for s := c.candidates.first; s != nil; s = c.candidates.first {
+func (c *CoreState) evictSlabKeepingMinRecords() bool {
+	for s := c.evictionCandidates.first; s != nil; s = c.evictionCandidates.first {
 		// A ring always evicts its oldest slab, which may be in the skipped list.
-		if s.ring.canShrink() {
-			s.ring.dropOldest()
+		if s.ring.canEvictKeepingMinRecords() {
+			s.ring.evictOldestSlab()
 			return true
 		}
-		c.moveToSkipped(s)
+		c.deferEviction(s)
 	}
 	return false
 }
 
-// evictAny evicts the oldest slab whose frames have all been offered. It reports whether it found
+// evictAnySlab evicts the oldest slab whose frames have all been offered. It reports whether it found
 // such a slab.
-func (c *Local) evictAny() bool {
-	for _, list := range []*slabList{&c.skipped, &c.candidates} {
+func (c *CoreState) evictAnySlab() bool {
+	for _, list := range []*slabList{&c.deferredEvictions, &c.evictionCandidates} {
 		for s := list.first; s != nil; s = s.next {
-			if s.ring.canDrop() {
-				s.ring.dropOldest()
+			if s.ring.canEvictOldestSlab() {
+				s.ring.evictOldestSlab()
 				return true
 			}
 		}
@@ -171,20 +171,20 @@ func (c *Local) evictAny() bool {
 	return false
 }
 
-func (c *Local) moveToSkipped(s *slab) {
-	c.candidates.remove(s)
-	c.skipped.pushBack(s)
-	c.publishOldest()
+func (c *CoreState) deferEviction(s *slab) {
+	c.evictionCandidates.remove(s)
+	c.deferredEvictions.pushBack(s)
+	c.updateOldestSlabTime()
 }
 
-// publishOldest updates c.oldest after the candidates have changed.
-func (c *Local) publishOldest() {
-	createdMicros := int64(noSlab)
-	if s := c.candidates.first; s != nil {
+// updateOldestSlabTime updates c.oldest after the candidates have changed.
+func (c *CoreState) updateOldestSlabTime() {
+	createdMicros := int64(noEvictableSlab)
+	if s := c.evictionCandidates.first; s != nil {
 		createdMicros = s.createdMicros
 	}
-	if createdMicros != c.oldest.Load() {
-		c.oldest.Store(createdMicros)
+	if createdMicros != c.oldestSlabMicros.Load() {
+		c.oldestSlabMicros.Store(createdMicros)
 	}
 }
 
@@ -192,7 +192,7 @@ func (c *Local) publishOldest() {
 type slabList struct{ first, last *slab }
 
 func (a *slabList) pushBack(s *slab) {
-	s.list, s.prev, s.next = a, a.last, nil
+	s.evictionList, s.prev, s.next = a, a.last, nil
 	if a.last == nil {
 		a.first = s
 	} else {
@@ -212,5 +212,5 @@ func (a *slabList) remove(s *slab) {
 	} else {
 		s.next.prev = s.prev
 	}
-	s.list, s.prev, s.next = nil, nil, nil
+	s.evictionList, s.prev, s.next = nil, nil, nil
 }

@@ -6,7 +6,7 @@ import "sync/atomic"
 // bytes.
 const initialQueueSlots = 16
 
-// A queue passes the frames of one subscription from the loop to the writer. Only the loop pushes.
+// A frameQueue passes the frames of one subscription from the loop to the writer. Only the loop pushes.
 // The writer pops frames, and so does the loop when it drops the oldest frame or ends the
 // subscription.
 //
@@ -19,35 +19,35 @@ const initialQueueSlots = 16
 // A consumer reads slot h and then advances head from h to h+1 with a compare-and-swap. head never
 // decreases, so success proves that no other consumer took index h and that the slot was not
 // reused. The consumer must not dereference the frame before the swap succeeds.
-type queue struct {
-	tail  atomic.Uint64         // next index to fill; written by the loop
-	slots atomic.Pointer[slots] // replaced on growth; the old array is not modified
-	_     [56]byte
-	head  atomic.Uint64 // next index to take
+type frameQueue struct {
+	tail   atomic.Uint64               // next index to fill; written by the loop
+	buffer atomic.Pointer[queueBuffer] // replaced on growth; the old array is not modified
+	_      [56]byte
+	head   atomic.Uint64 // next index to take
 }
 
-// slots is the circular array of a queue.
-type slots struct {
+// queueBuffer is the circular array of a queue.
+type queueBuffer struct {
 	mask   uint64 // the number of slots is a power of two
 	frames []atomic.Pointer[Frame]
 }
 
-func newSlots(n int) *slots {
-	return &slots{mask: uint64(n - 1), frames: make([]atomic.Pointer[Frame], n)}
+func newQueueBuffer(n int) *queueBuffer {
+	return &queueBuffer{mask: uint64(n - 1), frames: make([]atomic.Pointer[Frame], n)}
 }
 
-func (q *queue) init() { q.slots.Store(newSlots(initialQueueSlots)) }
+func (q *frameQueue) init() { q.buffer.Store(newQueueBuffer(initialQueueSlots)) }
 
 // depth returns the number of queued frames. Off the loop, the result may be slightly stale.
-func (q *queue) depth() int {
+func (q *frameQueue) depth() int {
 	head := q.head.Load() // Load head first, so that the difference cannot be negative.
 	return int(q.tail.Load() - head)
 }
 
 // push appends f and takes over its reference. It runs on the loop, and the caller has checked the
 // capacity.
-func (q *queue) push(f *Frame) {
-	tail, s := q.tail.Load(), q.slots.Load()
+func (q *frameQueue) push(f *Frame) {
+	tail, s := q.tail.Load(), q.buffer.Load()
 	if head := q.head.Load(); tail-head > s.mask {
 		s = q.grow(s, head, tail)
 	}
@@ -57,25 +57,25 @@ func (q *queue) push(f *Frame) {
 
 // grow doubles the array. A consumer that still uses the old array finds its frame there, because
 // it loaded tail before the array was replaced.
-func (q *queue) grow(old *slots, head, tail uint64) *slots {
-	s := newSlots(2 * len(old.frames))
+func (q *frameQueue) grow(old *queueBuffer, head, tail uint64) *queueBuffer {
+	s := newQueueBuffer(2 * len(old.frames))
 	for i := head; i != tail; i++ {
 		s.frames[i&s.mask].Store(old.frames[i&old.mask].Load())
 	}
-	q.slots.Store(s)
+	q.buffer.Store(s)
 	return s
 }
 
 // pop removes and returns the oldest frame, or nil if the queue is empty. It may be called from any
 // goroutine.
-func (q *queue) pop() *Frame {
+func (q *frameQueue) pop() *Frame {
 	for {
 		head := q.head.Load()
 		if head == q.tail.Load() {
 			return nil
 		}
 		// Load the array after tail, so that it contains every index below that tail.
-		s := q.slots.Load()
+		s := q.buffer.Load()
 		f := s.frames[head&s.mask].Load()
 		if q.head.CompareAndSwap(head, head+1) {
 			return f

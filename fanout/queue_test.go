@@ -9,12 +9,12 @@ import (
 )
 
 func TestQueueOrderAndGrowth(t *testing.T) {
-	var q queue
+	var q frameQueue
 	q.init()
 	frames := make([]Frame, 1000)
 	for i := range frames {
-		frames[i].Base = 10
-		frames[i].Count = uint32(i)
+		frames[i].BaseOffset = 10
+		frames[i].RecordCount = uint32(i)
 	}
 	next, taken := 0, 0
 	// A sliding window whose size goes up and down, so that growth copies from every place in the slots.
@@ -28,13 +28,13 @@ func TestQueueOrderAndGrowth(t *testing.T) {
 			if f == nil {
 				break
 			}
-			check(t, "frame", int(f.Count), taken)
+			check(t, "frame", int(f.RecordCount), taken)
 			taken++
 		}
 		check(t, "depth", q.depth(), next-taken)
 	}
 	for f := q.pop(); f != nil; f = q.pop() {
-		check(t, "frame", int(f.Count), taken)
+		check(t, "frame", int(f.RecordCount), taken)
 		taken++
 	}
 	check(t, "taken", taken, next)
@@ -45,7 +45,7 @@ func TestQueueOrderAndGrowth(t *testing.T) {
 func TestQueueConsumersNeverShareAFrame(t *testing.T) {
 	const total, capacity = 100_000, 20
 	p := NewSlabPool(SlabPoolConfig{PoolBytes: 1 << 20})
-	var q queue
+	var q frameQueue
 	q.init()
 	done := make(chan struct{})
 	var wg sync.WaitGroup
@@ -64,10 +64,10 @@ func TestQueueConsumersNeverShareAFrame(t *testing.T) {
 				}
 				continue
 			}
-			if int(f.Base) <= last {
-				t.Errorf("frame %d after %d", f.Base, last)
+			if int(f.BaseOffset) <= last {
+				t.Errorf("frame %d after %d", f.BaseOffset, last)
 			}
-			last = int(f.Base)
+			last = int(f.BaseOffset)
 			taken++
 			f.Release()
 		}
@@ -75,14 +75,14 @@ func TestQueueConsumersNeverShareAFrame(t *testing.T) {
 	dropped, lastDropped := 0, -1
 	for i := range total {
 		s := p.get(0, 0) // a slab each: a frame used after its release shows as a race
-		f := s.begin(0, 0, "", false)
-		f.Base = record.Offset(i)
+		f := s.beginFrame(0, 0, "", false)
+		f.BaseOffset = record.Offset(i)
 		for q.depth() >= capacity {
 			if f := q.pop(); f != nil {
-				if int(f.Base) <= lastDropped {
-					t.Errorf("dropped %d after %d", f.Base, lastDropped)
+				if int(f.BaseOffset) <= lastDropped {
+					t.Errorf("dropped %d after %d", f.BaseOffset, lastDropped)
 				}
-				lastDropped = int(f.Base)
+				lastDropped = int(f.BaseOffset)
 				dropped++
 				f.Release()
 			}
@@ -92,7 +92,7 @@ func TestQueueConsumersNeverShareAFrame(t *testing.T) {
 	close(done)
 	wg.Wait()
 	check(t, "taken + dropped", taken+dropped, total)
-	check(t, "held", p.Held(), 0)
+	check(t, "held", p.InUseBytes(), 0)
 	if taken == 0 {
 		t.Error("the writer got nothing")
 	}

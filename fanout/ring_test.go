@@ -13,11 +13,11 @@ import (
 
 func TestRingMergesThePassIntoOneFrame(t *testing.T) {
 	g := newTestLog(t, Limits{FrameRecords: 10, FrameBytes: 1000})
-	check(t, "memory before the first record", g.Memory(), 0)
+	check(t, "memory before the first record", g.MemoryBytes(), 0)
 	for range 4 { // 4+4 fit, the third does not
 		g.Append(batch(g.Tail(), 4), 4, 7, "", false)
 	}
-	check(t, "readable before the frame is sealed", g.Sealed(), 8)
+	check(t, "readable before the frame is sealed", g.SealedEnd(), 8)
 	g.Seal()
 	// exceeds the merge limit, so it gets its own frame
 	g.Append(batch(g.Tail(), 25), 25, 7, "", false)
@@ -31,7 +31,7 @@ func TestRingMergesThePassIntoOneFrame(t *testing.T) {
 	var got []int
 	frames := g.Ring.ReadFrames(nil, 0, 1<<30, 1<<30)
 	for _, f := range frames {
-		got = append(got, int(f.Count))
+		got = append(got, int(f.RecordCount))
 	}
 	check(t, "append time", frames[0].AppendMicros, 7)
 	ReleaseAll(frames)
@@ -47,7 +47,7 @@ func TestRingSlabsGrowAndLargeBatchesGetTheirOwn(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	var sizes []int
 	for len(g.Ring.slabs) < 6 {
-		if g.NeedsSlab(batchOf(1, 200), 1, "", false) {
+		if g.NeedsNewSlab(batchOf(1, 200), 1, "", false) {
 			g.flush()
 			n := len(g.Ring.slabs)
 			g.Append(batchOf(1, 200), 1, 0, "", false)
@@ -68,9 +68,9 @@ func TestRingSlabsGrowAndLargeBatchesGetTheirOwn(t *testing.T) {
 	check(t, "bytes for a large batch", len(last.buf), len(huge)+wire.EventsHeadBytes)
 	g.Append(batchOf(1, 1), 1, 0, "", false)
 	g.flush()
-	check(t, "bytes after it", len(g.Ring.slabs[len(g.Ring.slabs)-1].buf), classBytes(busyClass))
-	check(t, "held", g.slabs.Held(), g.Memory())
-	check(t, "in rings", g.slabs.InRings(), g.Memory())
+	check(t, "bytes after it", len(g.Ring.slabs[len(g.Ring.slabs)-1].buf), sizeClassBufferBytes(maxGrowthSizeClass))
+	check(t, "held", g.slabs.InUseBytes(), g.MemoryBytes())
+	check(t, "in rings", g.slabs.RingBytes(), g.MemoryBytes())
 	g.close()
 }
 
@@ -89,12 +89,12 @@ func TestRingTableRunsOutBeforeTheBytes(t *testing.T) {
 		g.flush()
 	}
 	check(t, "slabs", len(g.Ring.slabs), 2)
-	check(t, "frames of the first", g.Ring.slabs[0].n, minFrames)
+	check(t, "frames of the first", g.Ring.slabs[0].frameCount, minFramesPerSlab)
 	g.close()
 }
 
 func TestRingReadsFromEveryOffset(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 700, MinRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 700, MinRingRecords: 1})
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 400 {
 		for range 1 + rng.IntN(3) {
@@ -109,29 +109,29 @@ func TestRingReadsFromEveryOffset(t *testing.T) {
 	if got := g.Ring.ReadFrames(nil, g.Start()-1, 10, 1<<20); len(got) != 0 {
 		t.Fatal("read below the start")
 	}
-	if got := g.Ring.ReadFrames(nil, g.Sealed(), 10, 1<<20); len(got) != 0 {
+	if got := g.Ring.ReadFrames(nil, g.SealedEnd(), 10, 1<<20); len(got) != 0 {
 		t.Fatal("read the open frame")
 	}
-	for from := g.Start(); from < g.Sealed(); from++ {
+	for from := g.Start(); from < g.SealedEnd(); from++ {
 		maxFrames, maxBytes := 1+rng.IntN(50), rng.IntN(30000)
 		frames := g.Ring.ReadFrames(nil, from, maxFrames, maxBytes)
 		if len(frames) == 0 || len(frames) > maxFrames {
 			t.Fatalf("%d frames from %d, at most %d asked", len(frames), from, maxFrames)
 		}
-		next, size := frames[0].Base, 0
+		next, size := frames[0].BaseOffset, 0
 		for _, f := range frames {
-			check(t, "base", f.Base, next)
+			check(t, "base", f.BaseOffset, next)
 			checkFrame(t, f)
 			next = f.End()
 			size += f.Size()
 		}
-		if frames[0].Base > from || frames[0].End() <= from {
-			t.Fatalf("first frame is [%d, %d), asked from %d", frames[0].Base, frames[0].End(), from)
+		if frames[0].BaseOffset > from || frames[0].End() <= from {
+			t.Fatalf("first frame is [%d, %d), asked from %d", frames[0].BaseOffset, frames[0].End(), from)
 		}
 		if len(frames) > 1 && size > maxBytes {
 			t.Fatalf("%d bytes, at most %d asked", size, maxBytes)
 		}
-		if next < g.Sealed() && len(frames) < maxFrames {
+		if next < g.SealedEnd() && len(frames) < maxFrames {
 			more := g.Ring.ReadFrames(nil, next, 1, 1)
 			if size+more[0].Size() <= maxBytes {
 				t.Fatalf("stopped at %d with room for the next frame", next)
@@ -145,7 +145,7 @@ func TestRingReadsFromEveryOffset(t *testing.T) {
 
 func TestRingBounds(t *testing.T) {
 	t.Run("records", func(t *testing.T) {
-		g := newTestLog(t, Limits{RingRecords: 100, MinRecords: 10})
+		g := newTestLog(t, Limits{RingRecords: 100, MinRingRecords: 10})
 		for range 300 {
 			g.publish(1, 7)
 			if kept := g.Tail() - g.Start(); kept > 100 || kept < 94 && g.Tail() > 100 {
@@ -155,7 +155,7 @@ func TestRingBounds(t *testing.T) {
 		g.close()
 	})
 	t.Run("one batch beyond the bound stays", func(t *testing.T) {
-		g := newTestLog(t, Limits{RingRecords: 100, MinRecords: 10})
+		g := newTestLog(t, Limits{RingRecords: 100, MinRingRecords: 10})
 		g.publish(3, 7)
 		g.publish(1, 500)
 		check(t, "start", g.Start(), 21)
@@ -169,8 +169,8 @@ func TestRingBounds(t *testing.T) {
 		for range 3000 {
 			g.Append(batchOf(1, 2000), 1, 0, "", false)
 			g.flush()
-			if g.Memory() > bound {
-				t.Fatalf("%d bytes held", g.Memory())
+			if g.MemoryBytes() > bound {
+				t.Fatalf("%d bytes held", g.MemoryBytes())
 			}
 		}
 		if kept := g.Tail() - g.Start(); kept < 300 {
@@ -187,7 +187,7 @@ func TestRingBounds(t *testing.T) {
 		}
 		g.Trim(1 << 40)
 		check(t, "kept at the end", g.Tail()-g.Start(), 0)
-		check(t, "memory at the end", g.Memory(), 0)
+		check(t, "memory at the end", g.MemoryBytes(), 0)
 		g.publish(1, 1)
 		check(t, "bytes of the next slab", len(g.Ring.slabs[0].buf), minSlabBytes)
 		g.close()
@@ -198,8 +198,8 @@ func TestRingBounds(t *testing.T) {
 		for range 100 {
 			g.Append(batchOf(1, 972), 1, 0, "", false)
 			g.flush()
-			if g.encoded > 10_000 {
-				t.Fatalf("%d bytes kept", g.encoded)
+			if g.encodedBytes > 10_000 {
+				t.Fatalf("%d bytes kept", g.encodedBytes)
 			}
 		}
 		check(t, "kept", g.Tail()-g.Start(), 10)
@@ -211,14 +211,14 @@ func TestRingBounds(t *testing.T) {
 }
 
 func TestRingKeepsUnofferedFrames(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 10, RingBytes: 1, MinRecords: 1, BudgetBytes: 1})
+	g := newTestLog(t, Limits{RingRecords: 10, RingBytes: 1, MinRingRecords: 1, BudgetBytes: 1})
 	for range 50 {
 		g.Append(batchOf(2, 100), 2, 0, "", false)
 		g.Seal()
 		g.Trim(0)
 	}
 	check(t, "start", g.Start(), 0)
-	g.local.Trim()
+	g.local.EvictToBudget()
 	check(t, "start under pressure", g.Start(), 0)
 	g.MarkOffered(60)
 	g.Trim(0)
@@ -240,16 +240,16 @@ func TestRingMemoryStaysUntilTheLastReader(t *testing.T) {
 		t.Fatal("the ring kept everything")
 	}
 	checkFrame(t, f[0])
-	if g.slabs.Held() <= g.slabs.InRings() {
+	if g.slabs.InUseBytes() <= g.slabs.RingBytes() {
 		t.Fatal("the slab of a held frame is not accounted")
 	}
 	ReleaseAll(f)
-	check(t, "held", g.slabs.Held(), g.slabs.InRings())
+	check(t, "held", g.slabs.InUseBytes(), g.slabs.RingBytes())
 	g.close()
 }
 
 // rings makes n rings on one core.
-func rings(local *Local, n int) []*Ring {
+func rings(local *CoreState, n int) []*Ring {
 	list := make([]*Ring, n)
 	for i := range list {
 		list[i] = new(Ring)
@@ -262,17 +262,17 @@ func rings(local *Local, n int) []*Ring {
 func (r *Ring) put(size int, micros int64) {
 	r.Append(batchOf(1, size), 1, micros, "", false)
 	r.Seal()
-	r.MarkOffered(r.Sealed())
+	r.MarkOffered(r.SealedEnd())
 }
 
 func TestBudgetEvictsOldestAndKeepsMinRecords(t *testing.T) {
 	const budget = 2 << 20
 	slabs := NewSlabPool(SlabPoolConfig{})
-	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: budget, MinRecords: 64})
+	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: budget, MinRingRecords: 64})
 	all := rings(local, 5)
 	quiet, busy := all[:4], all[4]
 	for i, r := range quiet {
-		for range 30 + 40*i { // the first two rings stay below MinRecords
+		for range 30 + 40*i { // the first two rings stay below MinRingRecords
 			r.put(1000, 1)
 		}
 	}
@@ -280,9 +280,9 @@ func TestBudgetEvictsOldestAndKeepsMinRecords(t *testing.T) {
 	for range 5000 {
 		busy.put(1000, micros)
 		micros++
-		local.Trim()
-		if slabs.Held() > budget {
-			t.Fatalf("%d bytes held", slabs.Held())
+		local.EvictToBudget()
+		if slabs.InUseBytes() > budget {
+			t.Fatalf("%d bytes held", slabs.InUseBytes())
 		}
 	}
 	for i, r := range all {
@@ -302,16 +302,16 @@ func TestBudgetEvictsOldestAndKeepsMinRecords(t *testing.T) {
 	for _, r := range all {
 		r.Free()
 	}
-	check(t, "held at the end", slabs.Held(), 0)
-	check(t, "first of aged", local.candidates.first, nil)
-	check(t, "first of spared", local.skipped.first, nil)
-	check(t, "oldest", local.oldest.Load(), noSlab)
+	check(t, "held at the end", slabs.InUseBytes(), 0)
+	check(t, "first of aged", local.evictionCandidates.first, nil)
+	check(t, "first of spared", local.deferredEvictions.first, nil)
+	check(t, "oldest", local.oldestSlabMicros.Load(), noEvictableSlab)
 }
 
 // A ring that eviction skipped is evicted from once it has grown.
 func TestBudgetRevisitsSkippedRings(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
-	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRecords: 100})
+	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRingRecords: 100})
 	all := rings(local, 2)
 	small, big := all[0], all[1]
 	for range 90 {
@@ -319,37 +319,37 @@ func TestBudgetRevisitsSkippedRings(t *testing.T) {
 	}
 	for range 2000 {
 		big.put(1000, 2)
-		local.Trim()
+		local.EvictToBudget()
 	}
 	check(t, "start of the small ring", small.Start(), 0)
-	if local.skipped.first == nil {
+	if local.deferredEvictions.first == nil {
 		t.Fatal("nothing was spared")
 	}
 	for range 900 {
 		small.put(1000, 3)
-		local.Trim()
+		local.EvictToBudget()
 	}
 	if small.Start() == 0 {
 		t.Fatal("the ring that has grown is spared still")
 	}
-	if slabs.Held() > 1<<20 {
-		t.Fatalf("%d bytes held", slabs.Held())
+	if slabs.InUseBytes() > 1<<20 {
+		t.Fatalf("%d bytes held", slabs.InUseBytes())
 	}
 	small.Free()
 	big.Free()
 }
 
-// If the rings alone exceed the budget, they shrink below MinRecords.
+// If the rings alone exceed the budget, they shrink below MinRingRecords.
 func TestBudgetOverridesMinRecords(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
-	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20})
+	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20})
 	all := rings(local, 20)
 	for range 300 {
 		for _, r := range all {
 			r.put(1000, 1)
-			local.Trim()
-			if slabs.Held() > 1<<20 {
-				t.Fatalf("%d bytes held", slabs.Held())
+			local.EvictToBudget()
+			if slabs.InUseBytes() > 1<<20 {
+				t.Fatalf("%d bytes held", slabs.InUseBytes())
 			}
 		}
 	}
@@ -358,29 +358,29 @@ func TestBudgetOverridesMinRecords(t *testing.T) {
 	}
 }
 
-// Memory that subscribers hold shrinks the rings only to MinRecords, because further eviction would
+// Memory that subscribers hold shrinks the rings only to MinRingRecords, because further eviction would
 // free nothing.
 func TestMemoryHeldByReadersKeepsMinRecords(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
-	local := NewLocal(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRecords: 100})
+	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRingRecords: 100})
 	r := rings(local, 1)[0]
 	var held []*Frame
 	for i := range 4000 {
 		r.put(1000, 1)
 		if i%100 == 0 {
-			held = r.ReadFrames(held, r.Sealed()-1, 1, 1)
+			held = r.ReadFrames(held, r.SealedEnd()-1, 1, 1)
 		}
-		local.Trim()
+		local.EvictToBudget()
 		if kept := r.Tail() - r.Start(); i > 100 && kept < 100 {
 			t.Fatalf("%d records kept", kept)
 		}
 	}
-	if slabs.Held() < 2<<20 {
-		t.Fatalf("the readers hold only %d bytes: the test shows nothing", slabs.Held())
+	if slabs.InUseBytes() < 2<<20 {
+		t.Fatalf("the readers hold only %d bytes: the test shows nothing", slabs.InUseBytes())
 	}
 	ReleaseAll(held)
 	r.Free()
-	check(t, "held", slabs.Held(), 0)
+	check(t, "held", slabs.InUseBytes(), 0)
 }
 
 // The core with the oldest slab evicts it, regardless of which core needs the memory.
@@ -392,21 +392,21 @@ func TestBudgetIsSharedByCores(t *testing.T) {
 	t.Cleanup(g.Close)
 	const budget = 4 << 20
 	slabs := NewSlabPool(SlabPoolConfig{})
-	limits := Limits{BudgetBytes: budget, MinRecords: 10}
-	old, young := NewLocal(g.Loop(0), slabs, limits), NewLocal(g.Loop(1), slabs, limits)
+	limits := Limits{BudgetBytes: budget, MinRingRecords: 10}
+	old, young := NewCoreState(g.Loop(0), slabs, limits), NewCoreState(g.Loop(1), slabs, limits)
 	a, b := rings(old, 1)[0], rings(young, 1)[0]
-	for slabs.Held() <= budget*7/8 {
+	for slabs.InUseBytes() <= budget*7/8 {
 		a.put(1000, 1)
 	}
 	for !young.OverBudget() {
 		b.put(1000, 2)
 	}
-	young.Trim()
+	young.EvictToBudget()
 	check(t, "start of the young ring", b.Start(), 0)
 	if !young.OverBudget() {
 		t.Fatal("the young core gave memory back at once")
 	}
-	old.Trim() // its loop was woken to do this
+	old.EvictToBudget() // its loop was woken to do this
 	if old.OverBudget() || a.Start() == 0 {
 		t.Fatal("the old core gave nothing back")
 	}
@@ -414,9 +414,9 @@ func TestBudgetIsSharedByCores(t *testing.T) {
 	// sixteenth.
 	for range 4000 {
 		b.put(1000, 2)
-		young.Trim()
-		if slabs.Held() > budget+budget/16 {
-			t.Fatalf("%d bytes held", slabs.Held())
+		young.EvictToBudget()
+		if slabs.InUseBytes() > budget+budget/16 {
+			t.Fatalf("%d bytes held", slabs.InUseBytes())
 		}
 	}
 	if b.Start() == 0 {
@@ -447,7 +447,7 @@ func TestRingNamesPublishers(t *testing.T) {
 			}
 			count++
 		}
-		slabs, due := len(g.Ring.slabs), g.NeedsSlab(records, count, name, attributed)
+		slabs, due := len(g.Ring.slabs), g.NeedsNewSlab(records, count, name, attributed)
 		g.Append(records, count, 0, name, attributed)
 		if (len(g.Ring.slabs) > slabs) != due {
 			t.Fatalf("a new slab was due: %v", due)
@@ -463,14 +463,14 @@ func TestRingNamesPublishers(t *testing.T) {
 	frames := g.Ring.ReadFrames(nil, 0, 1<<30, 1<<30)
 	for _, f := range frames {
 		checkFrame(t, f)
-		for o := f.Base; o < f.End(); o++ {
-			if got := (label{string(f.Publisher()), f.Attributed()}); got != want[o] {
+		for o := f.BaseOffset; o < f.End(); o++ {
+			if got := (label{string(f.Publisher()), f.HasAttributes()}); got != want[o] {
 				t.Fatalf("record %d is %v, want %v", o, got, want[o])
 			}
 		}
-		if f.Count > 1 {
-			c := g.slabs.copySuffix(f, f.Base+1)
-			check(t, "label of a part", label{string(c.Publisher()), c.Attributed()}, want[f.Base])
+		if f.RecordCount > 1 {
+			c := g.slabs.copyFrameSuffix(f, f.BaseOffset+1)
+			check(t, "label of a part", label{string(c.Publisher()), c.HasAttributes()}, want[f.BaseOffset])
 			c.Release()
 		}
 	}

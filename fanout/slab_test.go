@@ -10,38 +10,38 @@ import (
 
 func TestSlabClassesGrowFourfold(t *testing.T) {
 	for class, want := range []int{1 << 10, 4 << 10, 16 << 10, 64 << 10, 256 << 10} {
-		check(t, "bytes", classBytes(class), want)
-		check(t, "frames", classFrames(class), want/256)
+		check(t, "bytes", sizeClassBufferBytes(class), want)
+		check(t, "frames", sizeClassMaxFrames(class), want/256)
 	}
 	check(t, "largest", maxSlabBytes, 1<<20)
-	check(t, "after which a busy ring stays", classBytes(busyClass), 256<<10)
-	if classMemory(0) > 2<<10 {
-		t.Errorf("a quiet stream's slab takes %d bytes", classMemory(0))
+	check(t, "after which a busy ring stays", sizeClassBufferBytes(maxGrowthSizeClass), 256<<10)
+	if sizeClassTotalBytes(0) > 2<<10 {
+		t.Errorf("a quiet stream's slab takes %d bytes", sizeClassTotalBytes(0))
 	}
 }
 
 func TestSlabsAreReusedAndCountedOnce(t *testing.T) {
 	p := NewSlabPool(SlabPoolConfig{})
 	a := p.get(0, 100)
-	check(t, "held", p.Held(), classMemory(0))
-	f := a.begin(5, 1, "", false)
-	a.extend(f, batch(5, 2), 2)
+	check(t, "held", p.InUseBytes(), sizeClassTotalBytes(0))
+	f := a.beginFrame(5, 1, "", false)
+	a.extendFrame(f, batch(5, 2), 2)
 	f.seal()
 	f.Retain(3)
-	check(t, "held with 4 references", p.Held(), classMemory(0))
+	check(t, "held with 4 references", p.InUseBytes(), sizeClassTotalBytes(0))
 	f.Release()
 	f.Release()
 	f.Release()
 	check(t, "pooled", p.Pooled(), 0)
 	f.Release()
-	check(t, "held", p.Held(), 0)
-	check(t, "pooled", p.Pooled(), classMemory(0))
-	if b := p.get(0, 100); b != a || b.n != 0 || b.used != 0 {
+	check(t, "held", p.InUseBytes(), 0)
+	check(t, "pooled", p.Pooled(), sizeClassTotalBytes(0))
+	if b := p.get(0, 100); b != a || b.frameCount != 0 || b.usedBytes != 0 {
 		t.Fatal("the pooled slab was not reused empty")
 	}
 	big := p.get(0, 1200<<10)
 	check(t, "size of a slab for one batch", len(big.buf), 1200<<10)
-	check(t, "held", p.Held(), classMemory(0)+1200<<10+frameEntryBytes)
+	check(t, "held", p.InUseBytes(), sizeClassTotalBytes(0)+1200<<10+frameStructBytes)
 	big.release(1)
 	check(t, "pooled", p.Pooled(), 0)
 	if big.buf != nil {
@@ -50,7 +50,7 @@ func TestSlabsAreReusedAndCountedOnce(t *testing.T) {
 }
 
 func TestSlabsPoolIsBounded(t *testing.T) {
-	p := NewSlabPool(SlabPoolConfig{PoolBytes: slabClasses * 3 * classMemory(3)})
+	p := NewSlabPool(SlabPoolConfig{PoolBytes: numSizeClasses * 3 * sizeClassTotalBytes(3)})
 	var all []*slab
 	for range 8 {
 		all = append(all, p.get(3, 0))
@@ -58,7 +58,7 @@ func TestSlabsPoolIsBounded(t *testing.T) {
 	for _, s := range all {
 		s.release(1)
 	}
-	check(t, "pooled", p.Pooled(), 3*classMemory(3))
+	check(t, "pooled", p.Pooled(), 3*sizeClassTotalBytes(3))
 	none := NewSlabPool(SlabPoolConfig{PoolBytes: -1})
 	none.get(0, 0).release(1)
 	check(t, "pooled", none.Pooled(), 0)
@@ -66,7 +66,7 @@ func TestSlabsPoolIsBounded(t *testing.T) {
 
 func TestFrameReleasedTooOftenPanics(t *testing.T) {
 	s := NewSlabPool(SlabPoolConfig{PoolBytes: -1}).get(0, 0)
-	f := s.begin(0, 0, "", false)
+	f := s.beginFrame(0, 0, "", false)
 	f.Release()
 	for _, misuse := range []func(){f.Release, func() { f.Retain(1) }} {
 		func() {
@@ -95,7 +95,7 @@ func TestFramesAreContiguous(t *testing.T) {
 	for left := frames; len(left) > 0; {
 		b, n := Coalesce(left)
 		for i := 1; i < n; i++ {
-			if !Adjacent(left[i-1], left[i]) {
+			if !AdjacentInMemory(left[i-1], left[i]) {
 				t.Fatalf("frame %d of a run is not joinable", i)
 			}
 		}
@@ -125,9 +125,9 @@ func TestCopySuffix(t *testing.T) {
 	g.publish(1, 10)
 	f := g.ReadFrames(nil, 0, 1, 1)[0]
 	for from := record.Offset(1); from < 10; from++ {
-		c := g.slabs.copySuffix(f, from)
+		c := g.slabs.copyFrameSuffix(f, from)
 		checkFrame(t, c)
-		check(t, "base", c.Base, from)
+		check(t, "base", c.BaseOffset, from)
 		check(t, "end", c.End(), 10)
 		c.Release()
 	}
@@ -157,7 +157,7 @@ func TestFramesAreReleasedFromAnyGoroutine(t *testing.T) {
 func (p *SlabPool) Pooled() int64 {
 	var sum int64
 	for c := range p.free {
-		sum += int64(len(p.free[c])) * classMemory(c)
+		sum += int64(len(p.free[c])) * sizeClassTotalBytes(c)
 	}
 	return sum
 }

@@ -10,10 +10,10 @@ import (
 
 // Limits and defaults of a subscription's queue.
 const (
-	DefaultCapacity   = 512      // frames
-	MaxCapacity       = 4096     // frames
-	DefaultQueueBytes = 32 << 20 // 512 frames of 64 KiB
-	BlockQueueBytes   = 2 << 20  // for the policy Block, where a longer queue only adds latency
+	DefaultQueueFrames    = 512      // frames
+	MaxQueueFrames        = 4096     // frames
+	DefaultQueueBytes     = 32 << 20 // 512 frames of 64 KiB
+	BlockPolicyQueueBytes = 2 << 20  // for the policy Block, where a longer queue only adds latency
 )
 
 // A Policy determines how a subscription handles a frame when its queue is full.
@@ -25,7 +25,7 @@ const (
 	// DropOld drops the oldest queued frame.
 	DropOld Policy = 1
 	// Block makes the subscription catch up from the log, and blocks appends to its shard until it
-	// is live again. After Limits.MaxBlock, appends resume and frames are skipped until a frame
+	// is live again. After Limits.MaxBlockDuration, appends resume and frames are skipped until a frame
 	// fits.
 	Block Policy = 2
 	// CatchUp makes the subscription catch up from the log at its own pace, without affecting
@@ -66,7 +66,7 @@ const (
 	Unsubscribed           // the client left; queued frames were discarded
 	Failed                 // reading the log failed; see Subscription.Err
 	Lagged                 // the queue overflowed with EndOnDrop; resume at Stats.Next
-	Moved                  // the shard has another leader; resume there at Stats.Next
+	LeaderMoved            // the shard has another leader; resume there at Stats.Next
 )
 
 var reasonNames = []string{"not_ended", "deleted", "unsubscribed", "failed", "lagged", "moved"}
@@ -80,11 +80,11 @@ func (r EndReason) String() string { return record.NameOf(reasonNames, r) }
 type Subscription struct {
 	// ID is an identifier that the caller chooses.
 	ID uint64
-	// Capacity limits the number of queued frames. Zero means DefaultCapacity, and larger values
-	// than MaxCapacity are clamped. Policy applies when the queue is full.
-	Capacity int
+	// QueueFrames limits the number of queued frames. Zero means DefaultQueueFrames, and larger values
+	// than MaxQueueFrames are clamped. Policy applies when the queue is full.
+	QueueFrames int
 	// QueueBytes limits the queued bytes, except that an empty queue accepts a frame of any size.
-	// Zero means DefaultQueueBytes, or BlockQueueBytes for the policy Block.
+	// Zero means DefaultQueueBytes, or BlockPolicyQueueBytes for the policy Block.
 	QueueBytes int
 	// Policy is the stream's policy for slow subscribers.
 	Policy Policy
@@ -92,96 +92,96 @@ type Subscription struct {
 	// otherwise drop a record. It suits clients that can resubscribe and read the record from the
 	// log. Records that retention has removed do not end the subscription.
 	EndOnDrop bool
-	// WholeBatches prevents batches that are read from an archive from being merged into one frame,
+	// OneBatchPerFrame prevents batches that are read from an archive from being merged into one frame,
 	// so that Frame.AppendMicros and Frame.Publisher are correct for every record.
-	WholeBatches bool
+	OneBatchPerFrame bool
 
 	// Owned by the loop.
-	topic *Topic        // nil when not registered
-	index int           // index in topic.subs
-	from  record.Offset // start offset, set by Subscribe
+	topic        *Topic        // nil when not registered
+	indexInTopic int           // index in topic.subs
+	startOffset  record.Offset // start offset, set by Subscribe
 	// Totals that were pushed into the queue, and totals that the loop removed again.
-	pushedBytes, pushedRecords   uint64
-	removedBytes, removedRecords uint64
-	started                      bool
-	blocking                     bool // the subscription is blocking appends; implies that it is not Live
-	wasLive                      bool // it was live before and then lagged
-	blockTimedOut                bool // MaxBlock expired; no blocking until a frame fits or it is live again
-	timer                        core.Timer
-	onBlockTimeout               func(*core.Loop)
-	reading                      bool                              // an archive read is in flight
-	onArchiveRead                func(*core.Loop, []*Frame, error) // the callback for archive reads; allocated once
-	failure                      error                             // written before ended becomes Failed
+	pushedBytes, pushedRecords uint64
+	unsentBytes, unsentRecords uint64
+	started                    bool
+	blocksAppends              bool // the subscription is blocking appends; implies that it is not Live
+	wasLive                    bool // it was live before and then lagged
+	blockTimedOut              bool // MaxBlockDuration expired; no blocking until a frame fits or it is live again
+	blockTimer                 core.Timer
+	onBlockTimeout             func(*core.Loop)
+	archiveReadInFlight        bool                              // an archive read is in flight
+	onArchiveRead              func(*core.Loop, []*Frame, error) // the callback for archive reads; allocated once
+	failure                    error                             // written before ended becomes Failed
 
 	// Written by the loop, read from anywhere.
 	// Invariant, in records: next - from = taken + dropped + discarded + queued.
-	next      atomic.Uint64 // next offset to offer
-	dropped   atomic.Uint64
-	discarded atomic.Uint64
-	state     atomic.Uint32
-	ended     atomic.Uint32 // EndReason; set after the last push
+	nextOffset             atomic.Uint64 // next offset to offer
+	droppedRecords         atomic.Uint64
+	discardedAtUnsubscribe atomic.Uint64
+	state                  atomic.Uint32
+	endReason              atomic.Uint32 // EndReason; set after the last push
 	// wantsRefill is set when the loop has paused because the queue is full. The writer requests a
-	// refill once q.head reaches refillHead and takenBytes reaches refillBytes.
-	wantsRefill atomic.Bool
-	refillHead  atomic.Uint64
-	refillBytes atomic.Uint64
-	token       chan struct{}    // children the writer; capacity 1; see wakeRoots
-	children    [2]*Subscription // the writers that this writer wakes in turn
+	// refill once q.head reaches refillAtQueueHead and takenBytes reaches refillAtTakenBytes.
+	wantsRefill        atomic.Bool
+	refillAtQueueHead  atomic.Uint64
+	refillAtTakenBytes atomic.Uint64
+	wakeSignal         chan struct{}    // wakeTreeChildren the writer; capacity 1; see wakeTreeRoots
+	wakeTreeChildren   [2]*Subscription // the writers that this writer wakes in turn
 
-	q queue
+	queue frameQueue
 
 	// Written by the writer and read from anywhere. These fields share a cache line with q.head,
 	// which the writer also updates, so that the loop has only one cache miss.
-	taken      atomic.Uint64 // records
-	takenBytes atomic.Uint64
-	position   atomic.Uint64 // offset after the last record taken
-	parked     atomic.Bool   // the writer is waiting for a token
-	_          [28]byte
+	takenRecords   atomic.Uint64 // records
+	takenBytes     atomic.Uint64
+	takenEndOffset atomic.Uint64 // offset after the last record taken
+	writerParked   atomic.Bool   // the writer is waiting for a token
+	_              [28]byte
 }
 
 // open applies the defaults, creates the queue and sets the start offset.
 func (s *Subscription) open(from record.Offset) {
-	if s.token != nil {
+	if s.wakeSignal != nil {
 		panic(fmt.Sprintf("BUG: fanout: subscription %d used twice", s.ID))
 	}
-	if s.Capacity <= 0 {
-		s.Capacity = DefaultCapacity
+	if s.QueueFrames <= 0 {
+		s.QueueFrames = DefaultQueueFrames
 	}
-	s.Capacity = min(s.Capacity, MaxCapacity)
+	s.QueueFrames = min(s.QueueFrames, MaxQueueFrames)
 	switch {
 	case s.QueueBytes > 0:
 	case s.Policy == Block:
-		s.QueueBytes = BlockQueueBytes
+		s.QueueBytes = BlockPolicyQueueBytes
 	default:
 		s.QueueBytes = DefaultQueueBytes
 	}
-	s.from = from
-	s.token = make(chan struct{}, 1)
-	s.q.init()
-	s.next.Store(uint64(from))
-	s.position.Store(uint64(from))
+	s.startOffset = from
+	s.wakeSignal = make(chan struct{}, 1)
+	s.queue.init()
+	s.nextOffset.Store(uint64(from))
+	s.takenEndOffset.Store(uint64(from))
 }
 
 // Stats is a snapshot of a subscription. The fields are read separately, so they are exactly
 // consistent only while the subscription is idle.
 type Stats struct {
-	State     State
-	Depth     int           // frames queued
-	From      record.Offset // start offset
-	Next      record.Offset // next offset to offer
-	Position  record.Offset // offset after the last record that the writer took; initially From
-	Taken     uint64        // records that the writer took
-	Dropped   uint64        // records lost because the subscriber lagged
-	Discarded uint64        // records that were still queued at Unsubscribe
+	State                  State
+	QueuedFrames           int           // frames queued
+	StartOffset            record.Offset // start offset
+	Next                   record.Offset // next offset to offer
+	Position               record.Offset // offset after the last record that the writer took; initially From
+	TakenRecords           uint64        // records that the writer took
+	DroppedRecords         uint64        // records lost because the subscriber lagged
+	DiscardedAtUnsubscribe uint64        // records that were still queued at Unsubscribe
 }
 
 // Stats returns a snapshot of s. It may be called from any goroutine after Topic.Subscribe has
 // returned.
 func (s *Subscription) Stats() Stats {
 	return Stats{
-		State: State(s.state.Load()), Depth: s.q.depth(),
-		From: s.from, Next: record.Offset(s.next.Load()), Position: record.Offset(s.position.Load()),
-		Taken: s.taken.Load(), Dropped: s.dropped.Load(), Discarded: s.discarded.Load(),
+		State: State(s.state.Load()), QueuedFrames: s.queue.depth(),
+		StartOffset: s.startOffset, Next: record.Offset(s.nextOffset.Load()), Position: record.Offset(s.takenEndOffset.Load()),
+		TakenRecords: s.takenRecords.Load(), DroppedRecords: s.droppedRecords.Load(), DiscardedAtUnsubscribe: s.discardedAtUnsubscribe.Load(),
 	}
 }
 
@@ -189,27 +189,27 @@ func (s *Subscription) Stats() Stats {
 // the loop.
 func (s *Subscription) QueuedBytes() int { return s.queuedBytes() }
 
-// Take moves queued frames to dst, oldest first, until the queue is empty or the frames total at
+// TakeFrames moves queued frames to dst, oldest first, until the queue is empty or the frames total at
 // least maxBytes. The caller must release each frame. Take never blocks, and only the writer may
 // call it.
-func (s *Subscription) Take(dst []*Frame, maxBytes int) []*Frame {
+func (s *Subscription) TakeFrames(dst []*Frame, maxBytes int) []*Frame {
 	var size int
 	var records uint64
 	var end record.Offset
 	for size < maxBytes {
-		f := s.q.pop()
+		f := s.queue.pop()
 		if f == nil {
 			break
 		}
 		size += f.Size()
-		records += uint64(f.Count)
+		records += uint64(f.RecordCount)
 		end = f.End()
 		dst = append(dst, f)
 	}
 	if size > 0 {
-		s.taken.Add(records)
+		s.takenRecords.Add(records)
 		s.takenBytes.Add(uint64(size))
-		s.position.Store(uint64(end))
+		s.takenEndOffset.Store(uint64(end))
 	}
 	return dst
 }
@@ -218,30 +218,30 @@ func (s *Subscription) Take(dst []*Frame, maxBytes int) []*Frame {
 // now free. It returns true once per pause, and the writer must then arrange for Topic.Refill to
 // run on the loop. Call it after each Take and before Wait.
 func (s *Subscription) NeedsRefill() bool {
-	return s.wantsRefill.Load() && s.q.head.Load() >= s.refillHead.Load() && s.takenBytes.Load() >= s.refillBytes.Load() &&
+	return s.wantsRefill.Load() && s.queue.head.Load() >= s.refillAtQueueHead.Load() && s.takenBytes.Load() >= s.refillAtTakenBytes.Load() &&
 		s.wantsRefill.CompareAndSwap(true, false)
 }
 
-// End returns the reason why the subscription ended. The boolean is true once it has ended and its
+// Finished returns the reason why the subscription ended. The boolean is true once it has ended and its
 // queue is empty.
-func (s *Subscription) End() (EndReason, bool) {
+func (s *Subscription) Finished() (EndReason, bool) {
 	// Load the reason first: nothing is pushed after it is set.
-	reason := EndReason(s.ended.Load())
-	return reason, reason != NotEnded && s.q.depth() == 0
+	reason := EndReason(s.endReason.Load())
+	return reason, reason != NotEnded && s.queue.depth() == 0
 }
 
 // Err returns the read error of a subscription that ended as Failed, and nil otherwise.
 func (s *Subscription) Err() error {
-	if EndReason(s.ended.Load()) != Failed {
+	if EndReason(s.endReason.Load()) != Failed {
 		return nil
 	}
 	return s.failure
 }
 
 // Ready reports whether a frame is queued or the subscription has ended.
-func (s *Subscription) Ready() bool { return s.q.depth() > 0 || s.ended.Load() != 0 }
+func (s *Subscription) Ready() bool { return s.queue.depth() > 0 || s.endReason.Load() != 0 }
 
-func (s *Subscription) offset() record.Offset { return record.Offset(s.next.Load()) }
+func (s *Subscription) loadNextOffset() record.Offset { return record.Offset(s.nextOffset.Load()) }
 
 func (s *Subscription) hasEnded() bool { return State(s.state.Load()) == Ended }
 
@@ -250,64 +250,64 @@ func (s *Subscription) isLive() bool { return State(s.state.Load()) == Live }
 // queuedBytes returns the bytes in the queue. It may overestimate, because the writer updates its
 // counter after it has popped the frames.
 func (s *Subscription) queuedBytes() int {
-	return int(s.pushedBytes - s.removedBytes - s.takenBytes.Load())
+	return int(s.pushedBytes - s.unsentBytes - s.takenBytes.Load())
 }
 
-// fits reports whether the queue has space for a frame of size bytes.
-func (s *Subscription) fits(size int) bool {
-	depth := s.q.depth()
-	return depth == 0 || depth < s.Capacity && s.queuedBytes()+size <= s.QueueBytes
+// hasSpaceFor reports whether the queue has space for a frame of size bytes.
+func (s *Subscription) hasSpaceFor(size int) bool {
+	depth := s.queue.depth()
+	return depth == 0 || depth < s.QueueFrames && s.queuedBytes()+size <= s.QueueBytes
 }
 
 // push queues f, takes over its reference and advances the cursor.
 func (s *Subscription) push(f *Frame) {
 	s.pushedBytes += uint64(f.Size())
-	s.pushedRecords += uint64(f.Count)
-	s.next.Store(uint64(f.End()))
-	s.q.push(f)
+	s.pushedRecords += uint64(f.RecordCount)
+	s.nextOffset.Store(uint64(f.End()))
+	s.queue.push(f)
 }
 
-// skip advances the cursor to the offset to, and counts and returns the skipped records as dropped.
-func (s *Subscription) skip(to record.Offset) (records uint64) {
-	records = uint64(to - s.offset())
-	s.dropped.Add(records)
-	s.next.Store(uint64(to))
+// skipTo advances the cursor to the offset to, and counts and returns the skipped records as dropped.
+func (s *Subscription) skipTo(to record.Offset) (records uint64) {
+	records = uint64(to - s.loadNextOffset())
+	s.droppedRecords.Add(records)
+	s.nextOffset.Store(uint64(to))
 	return records
 }
 
 // pauseRefill records that a frame of size bytes does not fit, so that the writer requests a refill
 // later. It returns true if the writer has already freed enough space; the caller must then
 // continue immediately.
-func (s *Subscription) pauseRefill(size int) bool { return s.pauseRefillAt(size, s.QueueBytes) }
+func (s *Subscription) pauseRefill(size int) bool { return s.pauseRefillWithLimit(size, s.QueueBytes) }
 
-// pauseRefillAt is like pauseRefill, but with the given limit on queued bytes.
-func (s *Subscription) pauseRefillAt(size, queueBytes int) bool {
-	head, out := s.q.tail.Load(), s.pushedBytes-s.removedBytes
+// pauseRefillWithLimit is like pauseRefill, but with the given limit on queued bytes.
+func (s *Subscription) pauseRefillWithLimit(size, queueBytes int) bool {
+	head, out := s.queue.tail.Load(), s.pushedBytes-s.unsentBytes
 	// Resume when the queue is half empty, or completely empty if the frame is larger than half of
 	// the queue.
 	if size <= queueBytes/2 {
-		head = max(head, uint64(s.Capacity/2)) - uint64(s.Capacity/2)
+		head = max(head, uint64(s.QueueFrames/2)) - uint64(s.QueueFrames/2)
 		out = max(out, uint64(queueBytes/2)) - uint64(queueBytes/2)
 	}
-	s.refillHead.Store(head)
-	s.refillBytes.Store(out)
+	s.refillAtQueueHead.Store(head)
+	s.refillAtTakenBytes.Store(out)
 	s.wantsRefill.Store(true)
 	// The flag is set before this check, and the writer advances before it reads the flag, so at
 	// least one side sees the other side's write.
 	return s.NeedsRefill()
 }
 
-// countRemoved records that the loop removed f from the queue.
-func (s *Subscription) countRemoved(f *Frame) {
-	s.removedBytes += uint64(f.Size())
-	s.removedRecords += uint64(f.Count)
+// countUnsent records that the loop removed f from the queue.
+func (s *Subscription) countUnsent(f *Frame) {
+	s.unsentBytes += uint64(f.Size())
+	s.unsentRecords += uint64(f.RecordCount)
 }
 
-// discard empties the queue after the writer has stopped.
-func (s *Subscription) discard() {
-	for f := s.q.pop(); f != nil; f = s.q.pop() {
-		s.countRemoved(f)
-		s.discarded.Add(uint64(f.Count))
+// discardQueuedFrames empties the queue after the writer has stopped.
+func (s *Subscription) discardQueuedFrames() {
+	for f := s.queue.pop(); f != nil; f = s.queue.pop() {
+		s.countUnsent(f)
+		s.discardedAtUnsubscribe.Add(uint64(f.RecordCount))
 		f.Release()
 	}
 }

@@ -24,12 +24,12 @@ func TestTakeStopsAtTheBytes(t *testing.T) {
 		g.flush()
 	}
 	for _, c := range []struct{ maxBytes, frames int }{{0, 0}, {1, 1}, {1000, 1}, {1001, 2}, {2500, 3}, {1 << 20, 3}, {1 << 20, 0}} {
-		frames := s.Take(nil, c.maxBytes)
+		frames := s.TakeFrames(nil, c.maxBytes)
 		check(t, "frames", len(frames), c.frames)
 		ReleaseAll(frames)
 	}
 	check(t, "position", s.Stats().Position, 10)
-	check(t, "taken", s.Stats().Taken, 10)
+	check(t, "taken", s.Stats().TakenRecords, 10)
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
 }
@@ -54,7 +54,7 @@ func TestWaitReturnsWithTheContext(t *testing.T) {
 	if err := <-done; err != nil {
 		t.Fatal(err)
 	}
-	if reason, ended := s.End(); reason != Deleted || !ended {
+	if reason, ended := s.Finished(); reason != Deleted || !ended {
 		t.Fatalf("%v %v", reason, ended)
 	}
 	g.close()
@@ -65,16 +65,16 @@ func TestWakeUpsAreNeverLost(t *testing.T) {
 	for _, policy := range []Policy{DropNew, DropOld, Block, CatchUp} {
 		t.Run(policy.String(), func(t *testing.T) {
 			g := newTestLog(t, Limits{RingRecords: 1 << 20})
-			s := g.subscribe(&Subscription{Policy: policy, Capacity: 8}, latest)
+			s := g.subscribe(&Subscription{Policy: policy, QueueFrames: 8}, latest)
 			var wg sync.WaitGroup
 			feed := make(chan struct{}, 1)
 			var sum uint64
 			wg.Go(func() {
 				defer close(feed)
 				for {
-					frames := s.Take(nil, 1<<20)
+					frames := s.TakeFrames(nil, 1<<20)
 					for _, f := range frames {
-						sum += uint64(f.Count)
+						sum += uint64(f.RecordCount)
 						f.Release()
 					}
 					if s.NeedsRefill() {
@@ -83,7 +83,7 @@ func TestWakeUpsAreNeverLost(t *testing.T) {
 					if len(frames) > 0 {
 						continue
 					}
-					if _, ended := s.End(); ended {
+					if _, ended := s.Finished(); ended {
 						return
 					}
 					if err := s.Wait(t.Context()); err != nil {
@@ -118,10 +118,10 @@ func TestWakeUpsAreNeverLost(t *testing.T) {
 			}
 			wg.Wait()
 			st := s.Stats()
-			check(t, "taken", st.Taken, sum)
-			check(t, "taken + dropped", st.Taken+st.Dropped, total)
+			check(t, "taken", st.TakenRecords, sum)
+			check(t, "taken + dropped", st.TakenRecords+st.DroppedRecords, total)
 			if policy == Block || policy == CatchUp {
-				check(t, "dropped", st.Dropped, 0)
+				check(t, "dropped", st.DroppedRecords, 0)
 			}
 			g.close()
 		})
@@ -132,7 +132,7 @@ func TestWakeUpsAreNeverLost(t *testing.T) {
 // notices the free space itself.
 func TestRefillIsNotLostInARace(t *testing.T) {
 	g := newTestLog(t, Limits{})
-	s := g.subscribe(&Subscription{Capacity: 4, Policy: CatchUp}, latest)
+	s := g.subscribe(&Subscription{QueueFrames: 4, Policy: CatchUp}, latest)
 	g.publish(4, 1)
 	check(t, "asked while full", s.NeedsRefill(), false)
 	check(t, "stopped while full", s.pauseRefill(100), false)

@@ -40,11 +40,11 @@ type Archive interface {
 	)
 }
 
-// A Gate is notified when a topic stops blocking appends.
-type Gate interface {
-	// OnResume is called on the loop when the last subscription stops blocking appends. It must not
+// A BackpressureListener is notified when a topic stops blocking appends.
+type BackpressureListener interface {
+	// OnBackpressureEnded is called on the loop when the last subscription stops blocking appends. It must not
 	// call the topic and should only schedule work.
-	OnResume(l *core.Loop)
+	OnBackpressureEnded(l *core.Loop)
 }
 
 // Errors that Subscribe returns, in addition to *CursorError.
@@ -73,30 +73,30 @@ func (e *CursorError) Error() string {
 
 // A Topic manages the subscriptions of one shard. All methods must be called on the shard's loop.
 type Topic struct {
-	local   *Local
-	log     Log
-	archive Archive // log as an Archive, or nil
-	gate    Gate
-	subs    []*Subscription // at most Limits.Subscriptions
+	coreState            *CoreState
+	log                  Log
+	archive              Archive // log as an Archive, or nil
+	backpressureListener BackpressureListener
+	subs                 []*Subscription // at most Limits.Subscriptions
 
-	notLive  int // number of subscriptions that are not live
-	blocking int // number of subscriptions that block appends; at most notLive
-	closed   bool
+	notLiveCount  int // number of subscriptions that are not live
+	blockingCount int // number of subscriptions that block appends; at most notLiveCount
+	closed        bool
 
 	// subscriptions that lagged during this offer and already have space again
-	needRefill []*Subscription
-	removed    Totals // totals of the subscriptions that have been removed
+	needRefill         []*Subscription
+	unsubscribedTotals RecordTotals // totals of the subscriptions that have been removed
 }
 
-// Totals counts the records of all past and present subscriptions of a topic. Invariant: Offered =
+// RecordTotals counts the records of all past and present subscriptions of a topic. Invariant: Offered =
 // Taken + Dropped + Discarded + Queued.
-type Totals struct {
-	Offered, Taken, Dropped, Discarded, Queued uint64
+type RecordTotals struct {
+	Offered, TakenByWriters, Dropped, DiscardedAtUnsubscribe, Queued uint64
 }
 
 // Init prepares a zero Topic for use. gate may be nil if no subscription uses the policy Block.
-func (t *Topic) Init(local *Local, log Log, gate Gate) {
-	t.local, t.log, t.gate = local, log, gate
+func (t *Topic) Init(local *CoreState, log Log, listener BackpressureListener) {
+	t.coreState, t.log, t.backpressureListener = local, log, listener
 	t.archive, _ = log.(Archive)
 }
 
@@ -105,7 +105,7 @@ func (t *Topic) Init(local *Local, log Log, gate Gate) {
 func (t *Topic) Subscriptions() []*Subscription { return t.subs }
 
 // BlocksAppends reports whether any subscription is blocking appends.
-func (t *Topic) BlocksAppends() bool { return t.blocking > 0 }
+func (t *Topic) BlocksAppends() bool { return t.blockingCount > 0 }
 
 // Subscribe registers s and returns its start offset and the high watermark. No frames are queued
 // until Start is called; records that are appended in between are then read from the log. It fails
@@ -115,7 +115,7 @@ func (t *Topic) Subscribe(l *core.Loop, s *Subscription, start record.Start) (fr
 	if t.closed {
 		return 0, 0, ErrDeleted
 	}
-	if len(t.subs) >= t.local.limits.Subscriptions {
+	if len(t.subs) >= t.coreState.limits.Subscriptions {
 		return 0, 0, ErrTooManySubscriptions
 	}
 	first, tail := t.log.Bounds()
@@ -137,9 +137,9 @@ func (t *Topic) Subscribe(l *core.Loop, s *Subscription, start record.Start) (fr
 		from = tail
 	}
 	s.open(from)
-	s.topic, s.index = t, len(t.subs)
+	s.topic, s.indexInTopic = t, len(t.subs)
 	t.subs = append(t.subs, s)
-	t.notLive++
+	t.notLiveCount++
 	return from, tail, nil
 }
 
@@ -151,7 +151,7 @@ func (t *Topic) Start(l *core.Loop, s *Subscription) {
 		return
 	}
 	s.started = true
-	if !s.blocking {
+	if !s.blocksAppends {
 		s.state.Store(uint32(CatchingUp))
 	}
 	t.refill(l, s)
@@ -171,36 +171,36 @@ func (t *Topic) Refill(l *core.Loop, s *Subscription) {
 // it becomes live, and the next offered frame contains its next offset. If an archive read is in
 // flight, the read's callback continues instead.
 func (t *Topic) refill(l *core.Loop, s *Subscription) {
-	if s.reading || s.hasEnded() {
+	if s.archiveReadInFlight || s.hasEnded() {
 		return
 	}
 	for {
 		start, end := t.log.Bounds()
-		if s.offset() < start {
-			t.local.Counters.EventsDropped.Add(s.skip(start))
+		if s.loadNextOffset() < start {
+			t.coreState.Counters.EventsDropped.Add(s.skipTo(start))
 		}
-		if s.offset() >= end {
-			t.goLive(l, s)
+		if s.loadNextOffset() >= end {
+			t.switchToLive(l, s)
 			break
 		}
-		maxFrames := min(max(s.Capacity-s.q.depth(), 1), refillBatchFrames)
-		frames := t.log.ReadFrames(t.local.scratch[:0], s.offset(), maxFrames, max(s.QueueBytes-s.queuedBytes(), 0))
+		maxFrames := min(max(s.QueueFrames-s.queue.depth(), 1), refillBatchFrames)
+		frames := t.log.ReadFrames(t.coreState.frameBuf[:0], s.loadNextOffset(), maxFrames, max(s.QueueBytes-s.queuedBytes(), 0))
 		if len(frames) == 0 {
 			if t.archive == nil {
-				panic(fmt.Sprintf("BUG: fanout: log with [%d, %d) has no frame for %d", start, end, s.offset()))
+				panic(fmt.Sprintf("BUG: fanout: log with [%d, %d) has no frame for %d", start, end, s.loadNextOffset()))
 			}
 			if t.readArchive(l, s) {
 				break
 			}
 			continue
 		}
-		t.local.scratch = frames
+		t.coreState.frameBuf = frames
 		size := t.pushFrames(s, frames)
 		if size > 0 && !s.pauseRefill(size) {
 			break
 		}
 	}
-	t.wake(s)
+	t.wakeWriter(s)
 }
 
 // refillBatchFrames is the largest number of frames that refill reads at a time.
@@ -218,15 +218,15 @@ const (
 // if the writer freed space concurrently and the caller should retry.
 func (t *Topic) readArchive(l *core.Loop, s *Subscription) bool {
 	limit := min(s.QueueBytes, archiveQueueBytes)
-	frames, bytes := s.Capacity-s.q.depth(), limit-s.queuedBytes()
-	if s.q.depth() > 0 && (frames <= 0 || bytes <= 0) {
-		return !s.pauseRefillAt(1, limit)
+	frames, bytes := s.QueueFrames-s.queue.depth(), limit-s.queuedBytes()
+	if s.queue.depth() > 0 && (frames <= 0 || bytes <= 0) {
+		return !s.pauseRefillWithLimit(1, limit)
 	}
 	if s.onArchiveRead == nil {
 		s.onArchiveRead = func(l *core.Loop, frames []*Frame, err error) { t.onArchiveRead(l, s, frames, err) }
 	}
-	s.reading = true
-	t.archive.ReadArchive(l, s.offset(), s.WholeBatches, max(frames, 1), min(max(bytes, 1), archiveReadBytes), s.onArchiveRead)
+	s.archiveReadInFlight = true
+	t.archive.ReadArchive(l, s.loadNextOffset(), s.OneBatchPerFrame, max(frames, 1), min(max(bytes, 1), archiveReadBytes), s.onArchiveRead)
 	return true
 }
 
@@ -234,54 +234,54 @@ func (t *Topic) readArchive(l *core.Loop, s *Subscription) bool {
 // live in the meantime.
 func (t *Topic) onArchiveRead(l *core.Loop, s *Subscription, frames []*Frame, err error) {
 	l.AssertOwner()
-	s.reading = false
+	s.archiveReadInFlight = false
 	if s.topic != t || s.isLive() || s.hasEnded() {
 		ReleaseAll(frames)
 		return
 	}
-	t.local.Counters.Encodes.Add(uint64(len(frames)))
-	if len(frames) > 0 && frames[0].Base > s.offset() {
-		t.local.Counters.EventsDropped.Add(s.skip(frames[0].Base))
+	t.coreState.Counters.FramesEncoded.Add(uint64(len(frames)))
+	if len(frames) > 0 && frames[0].BaseOffset > s.loadNextOffset() {
+		t.coreState.Counters.EventsDropped.Add(s.skipTo(frames[0].BaseOffset))
 	}
 	size := t.pushFrames(s, frames)
 	if cursorErr := (*CursorError)(nil); errors.As(err, &cursorErr) {
-		if cursorErr.Available > s.offset() {
-			t.local.Counters.EventsDropped.Add(s.skip(cursorErr.Available))
+		if cursorErr.Available > s.loadNextOffset() {
+			t.coreState.Counters.EventsDropped.Add(s.skipTo(cursorErr.Available))
 		}
 		err = nil
 	}
 	if err != nil {
-		t.fail(l, s, err)
+		t.failSubscription(l, s, err)
 		return
 	}
 	if size > 0 && !s.pauseRefill(size) {
-		t.wake(s)
+		t.wakeWriter(s)
 		return
 	}
 	t.refill(l, s)
 }
 
-// fail ends s because its log cannot be read.
-func (t *Topic) fail(l *core.Loop, s *Subscription, err error) {
+// failSubscription ends s because its log cannot be read.
+func (t *Topic) failSubscription(l *core.Loop, s *Subscription, err error) {
 	s.failure = err
-	t.end(l, s, Failed)
-	t.local.wakeups.wake()
+	t.endSubscription(l, s, Failed)
+	t.coreState.wakeups.wake()
 }
 
 // endLagged ends s because its queue is full. The caller must wake the writers.
 func (t *Topic) endLagged(l *core.Loop, s *Subscription) {
-	t.local.Counters.Lagged.Add(1)
-	t.end(l, s, Lagged)
+	t.coreState.Counters.LaggedSubscriptions.Add(1)
+	t.endSubscription(l, s, Lagged)
 }
 
-// end ends s after its queued frames. It remains registered, and counts as not live, until
+// endSubscription ends s after its queued frames. It remains registered, and counts as not live, until
 // Unsubscribe.
-func (t *Topic) end(l *core.Loop, s *Subscription, reason EndReason) {
+func (t *Topic) endSubscription(l *core.Loop, s *Subscription, reason EndReason) {
 	t.stopBlocking(l, s)
 	s.blockTimedOut = true
 	s.state.Store(uint32(Ended))
-	s.ended.Store(uint32(reason))
-	t.local.wakeups.add(s)
+	s.endReason.Store(uint32(reason))
+	t.coreState.wakeups.add(s)
 }
 
 // pushFrames queues frames that were read from the log and releases the frames that it does not
@@ -289,9 +289,9 @@ func (t *Topic) end(l *core.Loop, s *Subscription, reason EndReason) {
 func (t *Topic) pushFrames(s *Subscription, frames []*Frame) (size int) {
 	for i, f := range frames {
 		frames[i] = nil
-		if size == 0 && f.End() > s.offset() {
-			f = t.frameFrom(f, s.offset())
-			if s.fits(f.Size()) {
+		if size == 0 && f.End() > s.loadNextOffset() {
+			f = t.sliceFrameFrom(f, s.loadNextOffset())
+			if s.hasSpaceFor(f.Size()) {
 				t.push(s, f)
 				continue
 			}
@@ -302,33 +302,33 @@ func (t *Topic) pushFrames(s *Subscription, frames []*Frame) (size int) {
 	return size
 }
 
-// frameFrom returns a frame with the records of f from the offset next onward. It consumes the
+// sliceFrameFrom returns a frame with the records of f from the offset next onward. It consumes the
 // reference to f and returns a reference to the result.
-func (t *Topic) frameFrom(f *Frame, next record.Offset) *Frame {
-	if f.Base == next {
+func (t *Topic) sliceFrameFrom(f *Frame, next record.Offset) *Frame {
+	if f.BaseOffset == next {
 		return f
 	}
-	if f.Base > next {
-		panic(fmt.Sprintf("BUG: fanout: frame [%d, %d) follows %d", f.Base, f.End(), next))
+	if f.BaseOffset > next {
+		panic(fmt.Sprintf("BUG: fanout: frame [%d, %d) follows %d", f.BaseOffset, f.End(), next))
 	}
-	part := t.local.slabs.copySuffix(f, next)
-	t.local.Counters.Encodes.Add(1)
+	part := t.coreState.slabs.copyFrameSuffix(f, next)
+	t.coreState.Counters.FramesEncoded.Add(1)
 	f.Release()
 	return part
 }
 
 func (t *Topic) push(s *Subscription, f *Frame) {
-	t.local.Counters.FramesDelivered.Add(1)
-	t.local.Counters.EventsDelivered.Add(uint64(f.Count))
+	t.coreState.Counters.FramesDelivered.Add(1)
+	t.coreState.Counters.EventsDelivered.Add(uint64(f.RecordCount))
 	s.push(f)
 }
 
-// goLive switches s from reading the log to live delivery.
-func (t *Topic) goLive(l *core.Loop, s *Subscription) {
+// switchToLive switches s from reading the log to live delivery.
+func (t *Topic) switchToLive(l *core.Loop, s *Subscription) {
 	s.state.Store(uint32(Live))
 	s.wasLive, s.blockTimedOut = false, false
 	s.wantsRefill.Store(false)
-	t.notLive--
+	t.notLiveCount--
 	t.stopBlocking(l, s)
 }
 
@@ -341,22 +341,22 @@ func (t *Topic) OfferAll(l *core.Loop, frames []*Frame) {
 	}
 	if len(frames) > 1 {
 		for _, s := range t.subs {
-			t.local.wakeups.add(s)
+			t.coreState.wakeups.add(s)
 		}
 	}
-	t.local.wakeups.wake()
+	t.coreState.wakeups.wake()
 }
 
-// wake wakes the writer of s if it is parked.
-func (t *Topic) wake(s *Subscription) {
-	t.local.wakeups.add(s)
-	t.local.wakeups.wake()
+// wakeWriter wakes the writer of s if it is parked.
+func (t *Topic) wakeWriter(s *Subscription) {
+	t.coreState.wakeups.add(s)
+	t.coreState.wakeups.wake()
 }
 
 // offer offers f to every live subscription. If collectWriters is set, it also adds parked writers
 // to the wake list, which saves a second iteration.
 func (t *Topic) offer(l *core.Loop, f *Frame, collectWriters bool) {
-	live := int32(len(t.subs) - t.notLive)
+	live := int32(len(t.subs) - t.notLiveCount)
 	if live == 0 {
 		return
 	}
@@ -367,18 +367,18 @@ func (t *Topic) offer(l *core.Loop, f *Frame, collectWriters bool) {
 		if !s.isLive() {
 			continue
 		}
-		if s.offset() == f.Base && !s.blockTimedOut && s.fits(size) {
+		if s.loadNextOffset() == f.BaseOffset && !s.blockTimedOut && s.hasSpaceFor(size) {
 			s.push(f)
 			pushed++
-		} else if t.offerSlow(l, s, f) {
+		} else if t.offerSlowPath(l, s, f) {
 			pushed++
 		}
 		if collectWriters {
-			t.local.wakeups.add(s)
+			t.coreState.wakeups.add(s)
 		}
 	}
-	t.local.Counters.FramesDelivered.Add(uint64(pushed))
-	t.local.Counters.EventsDelivered.Add(uint64(pushed) * uint64(f.Count))
+	t.coreState.Counters.FramesDelivered.Add(uint64(pushed))
+	t.coreState.Counters.EventsDelivered.Add(uint64(pushed) * uint64(f.RecordCount))
 	if pushed < live {
 		f.slab.release(live - pushed)
 	}
@@ -389,33 +389,33 @@ func (t *Topic) offer(l *core.Loop, f *Frame, collectWriters bool) {
 	t.needRefill = t.needRefill[:0]
 }
 
-// offerSlow handles a frame that does not fit or does not start at the subscription's next offset.
+// offerSlowPath handles a frame that does not fit or does not start at the subscription's next offset.
 // It reports whether it used a reference to f.
-func (t *Topic) offerSlow(l *core.Loop, s *Subscription, f *Frame) (used bool) {
-	next := s.offset()
+func (t *Topic) offerSlowPath(l *core.Loop, s *Subscription, f *Frame) (used bool) {
+	next := s.loadNextOffset()
 	if f.End() <= next {
 		return false // s already read these records from the log
 	}
 	part, queued := f, true
-	if f.Base != next {
+	if f.BaseOffset != next {
 		f.Retain(1)
-		part = t.frameFrom(f, next)
+		part = t.sliceFrameFrom(f, next)
 	}
 	switch {
-	case s.fits(part.Size()):
+	case s.hasSpaceFor(part.Size()):
 		s.blockTimedOut = false
 	case s.Policy == CatchUp, s.Policy == Block && !s.blockTimedOut:
-		t.fallBehind(l, s, part.Size())
+		t.startCatchUp(l, s, part.Size())
 		queued = false
 	case s.EndOnDrop:
-		t.notLive++
+		t.notLiveCount++
 		t.endLagged(l, s)
 		queued = false
 	case s.Policy == DropOld:
-		t.dropOld(s, part.Size())
+		t.dropOldestFrames(s, part.Size())
 	default:
-		t.local.Counters.FramesDropped.Add(1)
-		t.local.Counters.EventsDropped.Add(s.skip(f.End()))
+		t.coreState.Counters.FramesDropped.Add(1)
+		t.coreState.Counters.EventsDropped.Add(s.skipTo(f.End()))
 		queued = false
 	}
 	if !queued {
@@ -426,34 +426,34 @@ func (t *Topic) offerSlow(l *core.Loop, s *Subscription, f *Frame) (used bool) {
 	}
 	s.push(part)
 	if part != f {
-		t.local.Counters.FramesDelivered.Add(1)
-		t.local.Counters.EventsDelivered.Add(uint64(part.Count))
+		t.coreState.Counters.FramesDelivered.Add(1)
+		t.coreState.Counters.EventsDelivered.Add(uint64(part.RecordCount))
 		return false
 	}
 	return true
 }
 
-// dropOld removes the oldest queued frames until a frame of size bytes fits.
-func (t *Topic) dropOld(s *Subscription, size int) {
-	for !s.fits(size) {
-		f := s.q.pop()
+// dropOldestFrames removes the oldest queued frames until a frame of size bytes fits.
+func (t *Topic) dropOldestFrames(s *Subscription, size int) {
+	for !s.hasSpaceFor(size) {
+		f := s.queue.pop()
 		if f == nil {
 			return // the writer emptied the queue concurrently
 		}
-		s.countRemoved(f)
-		s.dropped.Add(uint64(f.Count))
-		t.local.Counters.FramesDropped.Add(1)
-		t.local.Counters.EventsDropped.Add(uint64(f.Count))
+		s.countUnsent(f)
+		s.droppedRecords.Add(uint64(f.RecordCount))
+		t.coreState.Counters.FramesDropped.Add(1)
+		t.coreState.Counters.EventsDropped.Add(uint64(f.RecordCount))
 		f.Release()
 	}
 }
 
-// fallBehind switches a live subscription to reading the log, because a frame of size bytes did not
+// startCatchUp switches a live subscription to reading the log, because a frame of size bytes did not
 // fit.
-func (t *Topic) fallBehind(l *core.Loop, s *Subscription, size int) {
+func (t *Topic) startCatchUp(l *core.Loop, s *Subscription, size int) {
 	s.state.Store(uint32(CatchingUp))
 	s.wasLive = true
-	t.notLive++
+	t.notLiveCount++
 	if s.Policy == Block {
 		t.startBlocking(l, s)
 	}
@@ -462,27 +462,27 @@ func (t *Topic) fallBehind(l *core.Loop, s *Subscription, size int) {
 	}
 }
 
-// startBlocking makes s block appends until it is live again or MaxBlock expires.
+// startBlocking makes s block appends until it is live again or MaxBlockDuration expires.
 func (t *Topic) startBlocking(l *core.Loop, s *Subscription) {
-	s.blocking = true
+	s.blocksAppends = true
 	s.state.Store(uint32(Blocked))
-	t.blocking++
-	t.local.Counters.Stalls.Add(1)
+	t.blockingCount++
+	t.coreState.Counters.BackpressureStalls.Add(1)
 	if s.onBlockTimeout == nil {
 		s.onBlockTimeout = func(l *core.Loop) { t.onBlockTimeout(l, s) }
 	}
-	l.Arm(&s.timer, t.local.limits.MaxBlock, s.onBlockTimeout)
+	l.Arm(&s.blockTimer, t.coreState.limits.MaxBlockDuration, s.onBlockTimeout)
 }
 
 func (t *Topic) stopBlocking(l *core.Loop, s *Subscription) {
-	if !s.blocking {
+	if !s.blocksAppends {
 		return
 	}
-	s.blocking = false
-	l.Disarm(&s.timer)
-	t.blocking--
-	if t.blocking == 0 && t.gate != nil {
-		t.gate.OnResume(l)
+	s.blocksAppends = false
+	l.Disarm(&s.blockTimer)
+	t.blockingCount--
+	if t.blockingCount == 0 && t.backpressureListener != nil {
+		t.backpressureListener.OnBackpressureEnded(l)
 	}
 }
 
@@ -491,17 +491,17 @@ func (t *Topic) stopBlocking(l *core.Loop, s *Subscription) {
 // that is still reading its initial history continues, but the ring may now evict records that it
 // has not read.
 func (t *Topic) onBlockTimeout(l *core.Loop, s *Subscription) {
-	t.local.Counters.StallsExpired.Add(1)
+	t.coreState.Counters.BackpressureTimeouts.Add(1)
 	_, end := t.log.Bounds()
 	switch {
-	case s.wasLive && s.EndOnDrop && s.offset() < end:
+	case s.wasLive && s.EndOnDrop && s.loadNextOffset() < end:
 		t.endLagged(l, s)
-		t.local.wakeups.wake()
+		t.coreState.wakeups.wake()
 	case s.wasLive:
-		if s.offset() < end {
-			t.local.Counters.EventsDropped.Add(s.skip(end))
+		if s.loadNextOffset() < end {
+			t.coreState.Counters.EventsDropped.Add(s.skipTo(end))
 		}
-		t.goLive(l, s)
+		t.switchToLive(l, s)
 	default:
 		s.state.Store(uint32(Joining))
 		if s.started {
@@ -516,29 +516,31 @@ func (t *Topic) onBlockTimeout(l *core.Loop, s *Subscription) {
 // the ring from evicting, or the largest offset if there is none.
 func (t *Topic) lowestPinnedOffset() record.Offset {
 	lowest := record.Offset(math.MaxUint64)
-	if t.notLive == 0 {
+	if t.notLiveCount == 0 {
 		return lowest
 	}
 	for _, s := range t.subs {
-		if s.pinsRing() {
-			lowest = min(lowest, s.offset())
+		if s.preventsEviction() {
+			lowest = min(lowest, s.loadNextOffset())
 		}
 	}
 	return lowest
 }
 
 // BlockAppends is called when Ring.Trim could not get below its limits. It makes the subscriptions
-// that prevent eviction block appends for up to MaxBlock, so that the ring stops growing.
+// that prevent eviction block appends for up to MaxBlockDuration, so that the ring stops growing.
 func (t *Topic) BlockAppends(l *core.Loop) {
 	for _, s := range t.subs {
-		if s.pinsRing() && !s.blocking {
+		if s.preventsEviction() && !s.blocksAppends {
 			t.startBlocking(l, s)
 		}
 	}
 }
 
-// pinsRing reports whether the ring must retain the records that s has not read.
-func (s *Subscription) pinsRing() bool { return s.Policy == Block && !s.blockTimedOut && !s.isLive() }
+// preventsEviction reports whether the ring must retain the records that s has not read.
+func (s *Subscription) preventsEviction() bool {
+	return s.Policy == Block && !s.blockTimedOut && !s.isLive()
+}
 
 // Unsubscribe removes s and counts its queued frames as discarded. It may be called repeatedly and
 // after Close. The totals are exact only if the writer has already stopped.
@@ -547,62 +549,62 @@ func (t *Topic) Unsubscribe(l *core.Loop, s *Subscription) {
 	registered := s.topic == t
 	if registered {
 		last := len(t.subs) - 1
-		t.subs[s.index] = t.subs[last]
-		t.subs[s.index].index = s.index
+		t.subs[s.indexInTopic] = t.subs[last]
+		t.subs[s.indexInTopic].indexInTopic = s.indexInTopic
 		t.subs[last] = nil
 		t.subs = t.subs[:last]
 		if !s.isLive() {
-			t.notLive--
+			t.notLiveCount--
 		}
 		s.topic = nil
 		t.stopBlocking(l, s)
 	}
-	s.ended.CompareAndSwap(uint32(NotEnded), uint32(Unsubscribed))
+	s.endReason.CompareAndSwap(uint32(NotEnded), uint32(Unsubscribed))
 	s.state.Store(uint32(Ended))
-	s.discard()
+	s.discardQueuedFrames()
 	if registered {
-		t.removed.add(s.Stats())
+		t.unsubscribedTotals.add(s.Stats())
 	}
-	t.wake(s)
+	t.wakeWriter(s)
 }
 
 // Close ends every subscription as Deleted after its queued frames. The topic stops blocking
 // appends without notifying the gate.
-func (t *Topic) Close(l *core.Loop) { t.End(l, Deleted) }
+func (t *Topic) Close(l *core.Loop) { t.EndAll(l, Deleted) }
 
-// End ends every subscription after its queued frames. New subscriptions are accepted afterwards
+// EndAll ends every subscription after its queued frames. New subscriptions are accepted afterwards
 // unless the reason is Deleted.
-func (t *Topic) End(l *core.Loop, reason EndReason) {
+func (t *Topic) EndAll(l *core.Loop, reason EndReason) {
 	l.AssertOwner()
 	for i, s := range t.subs {
 		t.subs[i] = nil
-		s.topic, s.blocking = nil, false
-		l.Disarm(&s.timer)
-		s.ended.Store(uint32(reason))
+		s.topic, s.blocksAppends = nil, false
+		l.Disarm(&s.blockTimer)
+		s.endReason.Store(uint32(reason))
 		s.state.Store(uint32(Ended))
-		t.local.wakeups.add(s)
+		t.coreState.wakeups.add(s)
 	}
-	t.local.wakeups.wake()
+	t.coreState.wakeups.wake()
 	t.subs = nil
-	t.notLive, t.blocking = 0, 0
+	t.notLiveCount, t.blockingCount = 0, 0
 	t.closed = reason == Deleted
 }
 
 // Totals returns the record counts of all past and present subscriptions. They are exactly
 // consistent only while no writer is taking frames.
-func (t *Topic) Totals() Totals {
-	sum := t.removed
+func (t *Topic) Totals() RecordTotals {
+	sum := t.unsubscribedTotals
 	for _, s := range t.subs {
 		st := s.Stats()
 		sum.add(st)
-		sum.Queued += s.pushedRecords - s.removedRecords - st.Taken
+		sum.Queued += s.pushedRecords - s.unsentRecords - st.TakenRecords
 	}
 	return sum
 }
 
-func (b *Totals) add(s Stats) {
-	b.Offered += uint64(s.Next - s.From)
-	b.Taken += s.Taken
-	b.Dropped += s.Dropped
-	b.Discarded += s.Discarded
+func (b *RecordTotals) add(s Stats) {
+	b.Offered += uint64(s.Next - s.StartOffset)
+	b.TakenByWriters += s.TakenRecords
+	b.Dropped += s.DroppedRecords
+	b.DiscardedAtUnsubscribe += s.DiscardedAtUnsubscribe
 }

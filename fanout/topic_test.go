@@ -10,7 +10,7 @@ import (
 )
 
 func TestStartPositions(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 50, MinRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 50, MinRingRecords: 1})
 	g.publish(10, 10) // [0, 100), [50, 100) kept
 	g.add(5)          // and five in the open frame
 	for _, c := range []struct {
@@ -47,15 +47,15 @@ func TestStartPositions(t *testing.T) {
 			}
 			check(t, "from", from, c.from)
 			check(t, "tail", tail, 105)
-			check(t, "capacity", s.Capacity, DefaultCapacity)
+			check(t, "capacity", s.QueueFrames, DefaultQueueFrames)
 			check(t, "state", s.Stats().State, Joining)
-			check(t, "depth before Start", s.Stats().Depth, 0)
+			check(t, "depth before Start", s.Stats().QueuedFrames, 0)
 			g.topic.Start(g.l, s)
 			check(t, "state", s.Stats().State, Live)
 			next := c.from
-			for _, f := range s.Take(nil, 1<<20) {
+			for _, f := range s.TakeFrames(nil, 1<<20) {
 				checkFrame(t, f)
-				check(t, "base", f.Base, next)
+				check(t, "base", f.BaseOffset, next)
 				next = f.End()
 				f.Release()
 			}
@@ -79,7 +79,7 @@ func TestJoiningLeavesNoGapAndNoDuplicate(t *testing.T) {
 	}
 	g.add(1) // joins the open frame, which s has not seen
 	g.flush()
-	check(t, "queued before Start", s.Stats().Depth, 0)
+	check(t, "queued before Start", s.Stats().QueuedFrames, 0)
 	g.add(2)
 	g.topic.Start(g.l, s) // seals and reads the open frame
 	g.add(1)
@@ -88,7 +88,7 @@ func TestJoiningLeavesNoGapAndNoDuplicate(t *testing.T) {
 	check(t, "frames", g.take(s, 99), "3-4 4-6 6-8 8-10 10-11")
 	g.publish(1, 2)
 	check(t, "frames", g.take(s, 99), "11-13")
-	check(t, "encodes above frames", g.local.Counters.Encodes.Load()-g.local.Counters.FramesSealed.Load(), 1)
+	check(t, "encodes above frames", g.local.Counters.FramesEncoded.Load()-g.local.Counters.FramesSealed.Load(), 1)
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
 }
@@ -107,15 +107,15 @@ func TestJoinInTheMiddleOfTheOpenFrame(t *testing.T) {
 
 func TestDropNewSkipsFrames(t *testing.T) {
 	g := newTestLog(t, Limits{})
-	s := g.subscribe(&Subscription{Capacity: 3, Policy: DropNew}, latest)
+	s := g.subscribe(&Subscription{QueueFrames: 3, Policy: DropNew}, latest)
 	g.publish(5, 2)
-	check(t, "dropped", s.Stats().Dropped, 4)
+	check(t, "dropped", s.Stats().DroppedRecords, 4)
 	check(t, "frames", g.take(s, 1), "0-2")
 	g.publish(2, 2)
 	check(t, "frames", g.take(s, 99), "2-4 4-6 10-12")
 	st := s.Stats()
-	check(t, "dropped", st.Dropped, 6)
-	check(t, "taken", st.Taken, 8)
+	check(t, "dropped", st.DroppedRecords, 6)
+	check(t, "taken", st.TakenRecords, 8)
 	check(t, "position", st.Position, 12)
 	check(t, "counter", g.local.Counters.EventsDropped.Load(), 6)
 	check(t, "counter", g.local.Counters.FramesDropped.Load(), 3)
@@ -127,12 +127,12 @@ func TestDropNewSkipsFrames(t *testing.T) {
 
 func TestDropOldDropsQueuedFrames(t *testing.T) {
 	g := newTestLog(t, Limits{})
-	s := g.subscribe(&Subscription{Capacity: 3, Policy: DropOld}, latest)
+	s := g.subscribe(&Subscription{QueueFrames: 3, Policy: DropOld}, latest)
 	g.publish(5, 2)
-	check(t, "dropped", s.Stats().Dropped, 4)
+	check(t, "dropped", s.Stats().DroppedRecords, 4)
 	g.checkTotals()
 	check(t, "frames", g.take(s, 99), "4-6 6-8 8-10")
-	check(t, "taken", s.Stats().Taken, 6)
+	check(t, "taken", s.Stats().TakenRecords, 6)
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
 }
@@ -141,7 +141,7 @@ func TestDropOldDropsQueuedFrames(t *testing.T) {
 func TestEndOnDrop(t *testing.T) {
 	for _, tt := range []struct {
 		policy Policy
-		expire bool // MaxBlock passes
+		expire bool // MaxBlockDuration passes
 		resume record.Offset
 		frames string
 	}{
@@ -150,27 +150,27 @@ func TestEndOnDrop(t *testing.T) {
 		{Block, true, 6, "0-2 2-4 4-6"},
 	} {
 		g := newTestLog(t, Limits{})
-		s := g.subscribe(&Subscription{Capacity: 3, Policy: tt.policy, EndOnDrop: true}, latest)
+		s := g.subscribe(&Subscription{QueueFrames: 3, Policy: tt.policy, EndOnDrop: true}, latest)
 		other := g.subscribe(&Subscription{}, latest)
 		g.publish(5, 2)
 		if tt.expire {
 			check(t, "state", s.Stats().State, Blocked)
-			g.l.Disarm(&s.timer)
+			g.l.Disarm(&s.blockTimer)
 			s.onBlockTimeout(g.l)
 		}
 		check(t, "holding", g.topic.BlocksAppends(), false)
 		check(t, "state", s.Stats().State, Ended)
 		g.publish(2, 2) // s receives nothing further
 		g.checkTotals()
-		_, ended := s.End()
+		_, ended := s.Finished()
 		check(t, "ended before it is read", ended, false)
 		check(t, "frames", g.take(s, 99), tt.frames)
-		reason, ended := s.End()
+		reason, ended := s.Finished()
 		check(t, "reason", reason, Lagged)
 		check(t, "ended", ended, true)
 		check(t, "resume", s.Stats().Next, tt.resume)
-		check(t, "dropped", s.Stats().Dropped, 0)
-		check(t, "lagged", g.local.Counters.Lagged.Load(), 1)
+		check(t, "dropped", s.Stats().DroppedRecords, 0)
+		check(t, "lagged", g.local.Counters.LaggedSubscriptions.Load(), 1)
 		check(t, "dropped in all", g.local.Counters.EventsDropped.Load(), 0)
 		g.topic.Unsubscribe(g.l, s)
 		check(t, "frames of the other", g.take(other, 99), "0-2 2-4 4-6 6-8 8-10 10-12 12-14")
@@ -183,7 +183,7 @@ func TestEndOnDrop(t *testing.T) {
 // Records removed by retention cause a gap even with EndOnDrop, because resubscribing could not
 // recover them.
 func TestEndOnDropIsNotForRetention(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 4, MinRecords: 1, FrameRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 4, MinRingRecords: 1, FrameRecords: 1})
 	s := &Subscription{EndOnDrop: true}
 	if _, _, err := g.topic.Subscribe(g.l, s, latest); err != nil {
 		t.Fatal(err)
@@ -197,7 +197,7 @@ func TestEndOnDropIsNotForRetention(t *testing.T) {
 	}
 	g.topic.Start(g.l, s)
 	check(t, "state", s.Stats().State, Live)
-	check(t, "dropped", s.Stats().Dropped, uint64(start))
+	check(t, "dropped", s.Stats().DroppedRecords, uint64(start))
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
 }
@@ -211,16 +211,16 @@ func TestQueueIsBoundedInBytesToo(t *testing.T) {
 			g.flush()
 		}
 		var got string
-		for _, f := range s.Take(nil, 1<<20) {
-			got += fmt.Sprintf("%d-%d ", f.Base, f.End())
+		for _, f := range s.TakeFrames(nil, 1<<20) {
+			got += fmt.Sprintf("%d-%d ", f.BaseOffset, f.End())
 			f.Release()
 		}
 		check(t, policy.String(), got, want+" ")
 		g.Append(batchOf(1, 100_000), 1, 0, "", false) // alone in the queue any frame fits
 		g.flush()
-		check(t, "depth with a large frame", s.Stats().Depth, 1)
+		check(t, "depth with a large frame", s.Stats().QueuedFrames, 1)
 		g.topic.Unsubscribe(g.l, s)
-		check(t, "discarded", s.Stats().Discarded, 1)
+		check(t, "discarded", s.Stats().DiscardedAtUnsubscribe, 1)
 		g.checkTotals()
 		g.close()
 	}
@@ -228,12 +228,12 @@ func TestQueueIsBoundedInBytesToo(t *testing.T) {
 
 func TestCatchUpReadsTheLogAndComesBack(t *testing.T) {
 	g := newTestLog(t, Limits{})
-	s := g.subscribe(&Subscription{Capacity: 4, Policy: CatchUp}, latest)
+	s := g.subscribe(&Subscription{QueueFrames: 4, Policy: CatchUp}, latest)
 	g.publish(20, 2)
 	st := s.Stats()
 	check(t, "state", st.State, CatchingUp)
-	check(t, "dropped", st.Dropped, 0)
-	check(t, "depth", st.Depth, 4)
+	check(t, "dropped", st.DroppedRecords, 0)
+	check(t, "depth", st.QueuedFrames, 4)
 	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "wants to be fed while full", s.NeedsRefill(), false)
 	check(t, "frames", g.take(s, 19), "0-2 2-4 4-6 6-8 8-10 10-12 12-14 14-16 16-18 18-20 20-22 22-24 24-26 26-28 28-30 30-32 32-34 34-36 36-38")
@@ -254,7 +254,7 @@ func TestRefillWithLargeFrames(t *testing.T) {
 	}
 	var ends []record.Offset
 	for range 7 {
-		for _, f := range s.Take(nil, 1) {
+		for _, f := range s.TakeFrames(nil, 1) {
 			ends = append(ends, f.End())
 			f.Release()
 		}
@@ -270,7 +270,7 @@ func TestRefillWithLargeFrames(t *testing.T) {
 
 func TestBlockHoldsUntilLiveAgain(t *testing.T) {
 	g := newTestLog(t, Limits{})
-	s := g.subscribe(&Subscription{Capacity: 4, Policy: Block}, latest)
+	s := g.subscribe(&Subscription{QueueFrames: 4, Policy: Block}, latest)
 	other := g.subscribe(&Subscription{Policy: Block}, latest)
 	g.publish(4, 2)
 	check(t, "holding", g.topic.BlocksAppends(), false)
@@ -278,18 +278,18 @@ func TestBlockHoldsUntilLiveAgain(t *testing.T) {
 	check(t, "holding", g.topic.BlocksAppends(), true)
 	check(t, "state", s.Stats().State, Blocked)
 	check(t, "state of the other", other.Stats().State, Live)
-	check(t, "timer armed", s.timer.Armed(), true)
+	check(t, "timer armed", s.blockTimer.Armed(), true)
 	// half of the queue is free and is refilled with 8-10 and 10-12
 	check(t, "frames", g.take(s, 2), "0-2 2-4")
 	check(t, "holding", g.topic.BlocksAppends(), true)
 	check(t, "frames", g.take(s, 2), "4-6 6-8")
 	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "resumed", g.resumed, 1)
-	check(t, "timer armed", s.timer.Armed(), false)
+	check(t, "timer armed", s.blockTimer.Armed(), false)
 	check(t, "state", s.Stats().State, Live)
-	check(t, "stalls", g.local.Counters.Stalls.Load(), 1)
+	check(t, "stalls", g.local.Counters.BackpressureStalls.Load(), 1)
 	check(t, "frames", g.take(s, 99), "8-10 10-12 12-14")
-	check(t, "dropped", s.Stats().Dropped, 0)
+	check(t, "dropped", s.Stats().DroppedRecords, 0)
 	g.checkTotals()
 	g.topic.Close(g.l)
 	g.take(other, 99)
@@ -298,24 +298,24 @@ func TestBlockHoldsUntilLiveAgain(t *testing.T) {
 
 func TestBlockGivesUpAfterMaxBlock(t *testing.T) {
 	g := newTestLog(t, Limits{})
-	s := g.subscribe(&Subscription{Capacity: 4, Policy: Block}, latest)
+	s := g.subscribe(&Subscription{QueueFrames: 4, Policy: Block}, latest)
 	g.publish(6, 2)
 	check(t, "holding", g.topic.BlocksAppends(), true)
-	g.l.Disarm(&s.timer) // it fires
+	g.l.Disarm(&s.blockTimer) // it fires
 	s.onBlockTimeout(g.l)
 	check(t, "holding", g.topic.BlocksAppends(), false)
 	check(t, "resumed", g.resumed, 1)
 	check(t, "state", s.Stats().State, Live)
-	check(t, "dropped", s.Stats().Dropped, 4)
+	check(t, "dropped", s.Stats().DroppedRecords, 4)
 	g.publish(3, 2) // as drop_new
 	check(t, "holding", g.topic.BlocksAppends(), false)
-	check(t, "dropped", s.Stats().Dropped, 10)
+	check(t, "dropped", s.Stats().DroppedRecords, 10)
 	check(t, "frames", g.take(s, 1), "0-2")
 	g.publish(1, 2) // fits: the stall is over
 	g.publish(1, 2)
 	check(t, "holding", g.topic.BlocksAppends(), true)
-	check(t, "stalls", g.local.Counters.Stalls.Load(), 2)
-	check(t, "expired", g.local.Counters.StallsExpired.Load(), 1)
+	check(t, "stalls", g.local.Counters.BackpressureStalls.Load(), 2)
+	check(t, "expired", g.local.Counters.BackpressureTimeouts.Load(), 1)
 	check(t, "frames", g.take(s, 99), "2-4 4-6 6-8 18-20 20-22")
 	check(t, "holding", g.topic.BlocksAppends(), false)
 	g.checkTotals()
@@ -327,37 +327,37 @@ func TestBlockGivesUpAfterMaxBlock(t *testing.T) {
 // evict its records.
 func TestBlockWhileReadingHistory(t *testing.T) {
 	for _, budget := range []int64{0, 1} {
-		g := newTestLog(t, Limits{RingRecords: 100, MinRecords: 1, BudgetBytes: budget})
+		g := newTestLog(t, Limits{RingRecords: 100, MinRingRecords: 1, BudgetBytes: budget})
 		g.publish(40, 1)
-		s := g.subscribe(&Subscription{Capacity: 4, Policy: Block}, earliest)
+		s := g.subscribe(&Subscription{QueueFrames: 4, Policy: Block}, earliest)
 		check(t, "state", s.Stats().State, CatchingUp)
 		g.publish(64, 1) // four are queued, so that many may go
-		g.local.Trim()
+		g.local.EvictToBudget()
 		check(t, "start", g.Start(), 4)
 		check(t, "holding", g.topic.BlocksAppends(), false)
 		g.publish(1, 1)
 		check(t, "holding", g.topic.BlocksAppends(), true)
 		check(t, "state", s.Stats().State, Blocked)
 		g.publish(20, 1)
-		g.local.Trim()
+		g.local.EvictToBudget()
 		check(t, "start", g.Start(), 4)
-		g.l.Disarm(&s.timer) // it fires
+		g.l.Disarm(&s.blockTimer) // it fires
 		s.onBlockTimeout(g.l)
 		check(t, "holding", g.topic.BlocksAppends(), false)
 		check(t, "state", s.Stats().State, CatchingUp)
-		check(t, "dropped", s.Stats().Dropped, 0)
+		check(t, "dropped", s.Stats().DroppedRecords, 0)
 		g.publish(55, 1) // overtakes it
 		check(t, "start", g.Start(), 80)
 		check(t, "holding in the same stall", g.topic.BlocksAppends(), false)
 		for s.Stats().State != Live {
 			g.take(s, 1)
 		}
-		check(t, "dropped", s.Stats().Dropped, 76)
-		check(t, "depth", s.Stats().Depth, 4)
+		check(t, "dropped", s.Stats().DroppedRecords, 76)
+		check(t, "depth", s.Stats().QueuedFrames, 4)
 		g.publish(1, 1)
 		check(t, "holding in the next stall", g.topic.BlocksAppends(), true)
 		g.take(s, 99)
-		check(t, "taken", s.Stats().Taken, 105)
+		check(t, "taken", s.Stats().TakenRecords, 105)
 		check(t, "holding", g.topic.BlocksAppends(), false)
 		g.checkTotals()
 		g.topic.Unsubscribe(g.l, s)
@@ -366,13 +366,13 @@ func TestBlockWhileReadingHistory(t *testing.T) {
 }
 
 func TestRingOvertakesASlowReader(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 20, MinRecords: 1})
-	s := g.subscribe(&Subscription{Capacity: 4, Policy: CatchUp}, latest)
+	g := newTestLog(t, Limits{RingRecords: 20, MinRingRecords: 1})
+	s := g.subscribe(&Subscription{QueueFrames: 4, Policy: CatchUp}, latest)
 	g.publish(50, 2)
 	// The last two of the first four are still queued when half of the queue is free.
 	check(t, "frames", g.take(s, 99), "0-2 2-4 4-6 6-8 80-82 82-84 84-86 86-88 88-90 90-92 92-94 94-96 96-98 98-100")
-	check(t, "taken + dropped", s.Stats().Taken+s.Stats().Dropped, 100)
-	check(t, "counter", g.local.Counters.EventsDropped.Load(), s.Stats().Dropped)
+	check(t, "taken + dropped", s.Stats().TakenRecords+s.Stats().DroppedRecords, 100)
+	check(t, "counter", g.local.Counters.EventsDropped.Load(), s.Stats().DroppedRecords)
 	g.checkTotals()
 	g.topic.Unsubscribe(g.l, s)
 	g.close()
@@ -380,7 +380,7 @@ func TestRingOvertakesASlowReader(t *testing.T) {
 
 func TestClosedTopic(t *testing.T) {
 	g := newTestLog(t, Limits{})
-	live := g.subscribe(&Subscription{Capacity: 2, Policy: Block}, latest)
+	live := g.subscribe(&Subscription{QueueFrames: 2, Policy: Block}, latest)
 	joining := &Subscription{}
 	if _, _, err := g.topic.Subscribe(g.l, joining, earliest); err != nil {
 		t.Fatal(err)
@@ -389,22 +389,22 @@ func TestClosedTopic(t *testing.T) {
 	check(t, "holding", g.topic.BlocksAppends(), true)
 	g.topic.Close(g.l)
 	check(t, "holding", g.topic.BlocksAppends(), false)
-	check(t, "timer armed", live.timer.Armed(), false)
-	if reason, ended := live.End(); reason != Deleted || ended {
+	check(t, "timer armed", live.blockTimer.Armed(), false)
+	if reason, ended := live.Finished(); reason != Deleted || ended {
 		t.Fatalf("%v %v with frames queued", reason, ended)
 	}
 	check(t, "frames", g.take(live, 99), "0-1 1-2")
-	if reason, ended := live.End(); reason != Deleted || !ended {
+	if reason, ended := live.Finished(); reason != Deleted || !ended {
 		t.Fatalf("%v %v", reason, ended)
 	}
-	if reason, ended := joining.End(); reason != Deleted || !ended {
+	if reason, ended := joining.Finished(); reason != Deleted || !ended {
 		t.Fatalf("%v %v", reason, ended)
 	}
 	check(t, "state", live.Stats().State, Ended)
 	g.topic.Start(g.l, joining)
 	g.topic.Refill(g.l, live)
 	g.topic.Unsubscribe(g.l, live)
-	if reason, _ := live.End(); reason != Deleted {
+	if reason, _ := live.Finished(); reason != Deleted {
 		t.Fatal(reason)
 	}
 	if _, _, err := g.topic.Subscribe(g.l, &Subscription{}, latest); !errors.Is(err, ErrDeleted) {
@@ -418,7 +418,7 @@ func TestUnsubscribe(t *testing.T) {
 	g := newTestLog(t, Limits{Subscriptions: 3})
 	var subs []*Subscription
 	for i := range 3 {
-		subs = append(subs, g.subscribe(&Subscription{ID: uint64(i), Capacity: 2, Policy: Block}, latest))
+		subs = append(subs, g.subscribe(&Subscription{ID: uint64(i), QueueFrames: 2, Policy: Block}, latest))
 	}
 	if _, _, err := g.topic.Subscribe(g.l, &Subscription{}, latest); !errors.Is(err, ErrTooManySubscriptions) {
 		t.Fatal(err)
@@ -426,8 +426,8 @@ func TestUnsubscribe(t *testing.T) {
 	g.publish(2, 5)
 	g.take(subs[1], 1)
 	g.topic.Unsubscribe(g.l, subs[0])
-	check(t, "discarded", subs[0].Stats().Discarded, 10)
-	if reason, ended := subs[0].End(); reason != Unsubscribed || !ended {
+	check(t, "discarded", subs[0].Stats().DiscardedAtUnsubscribe, 10)
+	if reason, ended := subs[0].Finished(); reason != Unsubscribed || !ended {
 		t.Fatalf("%v %v", reason, ended)
 	}
 	g.publish(2, 5)
@@ -439,7 +439,7 @@ func TestUnsubscribe(t *testing.T) {
 	check(t, "resumed", g.resumed, 1)
 	g.topic.Unsubscribe(g.l, subs[1])
 	g.checkTotals()
-	check(t, "books", g.topic.Totals().Discarded, uint64(10+10+10))
+	check(t, "books", g.topic.Totals().DiscardedAtUnsubscribe, uint64(10+10+10))
 	check(t, "subscriptions", len(g.topic.Subscriptions()), 0)
 	g.topic.Unsubscribe(g.l, &Subscription{}) // never registered
 	g.publish(1, 1)
@@ -455,7 +455,7 @@ func TestRandomInterleavings(t *testing.T) {
 	}
 	for seed := range seeds {
 		rng := rand.New(rand.NewPCG(seed, 7))
-		g := newTestLog(t, Limits{RingRecords: 20 + rng.IntN(500), MinRecords: 1 + rng.IntN(50), RingBytes: 1 << (14 + rng.IntN(6)),
+		g := newTestLog(t, Limits{RingRecords: 20 + rng.IntN(500), MinRingRecords: 1 + rng.IntN(50), RingBytes: 1 << (14 + rng.IntN(6)),
 			BudgetBytes: 1 << (15 + rng.IntN(6)), FrameRecords: 1 + rng.IntN(30), FrameBytes: 100 + rng.IntN(2000)})
 		type reader struct {
 			*Subscription
@@ -466,10 +466,10 @@ func TestRandomInterleavings(t *testing.T) {
 		read := func(r *reader, frames []*Frame) {
 			for _, f := range frames {
 				checkFrame(t, f)
-				if f.Base < r.next {
-					t.Fatalf("seed %d: %d again, after %d", seed, f.Base, r.next)
+				if f.BaseOffset < r.next {
+					t.Fatalf("seed %d: %d again, after %d", seed, f.BaseOffset, r.next)
 				}
-				r.gaps += uint64(f.Base - r.next)
+				r.gaps += uint64(f.BaseOffset - r.next)
 				r.next = f.End()
 				f.Release()
 			}
@@ -480,10 +480,10 @@ func TestRandomInterleavings(t *testing.T) {
 				g.add(1 + rng.IntN(10)*rng.IntN(4))
 			case k < 12:
 				g.flush()
-				g.local.Trim()
+				g.local.EvictToBudget()
 			case k < 13 && len(readers) < 8:
 				start := []record.Start{latest, earliest, at(g.Start() + record.Offset(rng.Uint64N(uint64(g.Tail()-g.Start())+1)))}[rng.IntN(3)]
-				r := &reader{Subscription: &Subscription{Policy: Policy(rng.IntN(4)), EndOnDrop: rng.IntN(4) == 0, Capacity: 1 + rng.IntN(40), QueueBytes: 1 << (8 + rng.IntN(10))}}
+				r := &reader{Subscription: &Subscription{Policy: Policy(rng.IntN(4)), EndOnDrop: rng.IntN(4) == 0, QueueFrames: 1 + rng.IntN(40), QueueBytes: 1 << (8 + rng.IntN(10))}}
 				from, _, err := g.topic.Subscribe(g.l, r.Subscription, start)
 				if err != nil {
 					t.Fatal(err)
@@ -495,13 +495,13 @@ func TestRandomInterleavings(t *testing.T) {
 				g.topic.Start(g.l, readers[rng.IntN(len(readers))].Subscription)
 			case k < 18:
 				r := readers[rng.IntN(len(readers))]
-				read(r, r.Take(nil, 1<<rng.IntN(14)))
+				read(r, r.TakeFrames(nil, 1<<rng.IntN(14)))
 				if r.NeedsRefill() {
 					g.topic.Refill(g.l, r.Subscription)
 				}
 			case k < 19:
-				if s := readers[rng.IntN(len(readers))]; s.blocking && rng.IntN(3) == 0 {
-					g.l.Disarm(&s.timer)
+				if s := readers[rng.IntN(len(readers))]; s.blocksAppends && rng.IntN(3) == 0 {
+					g.l.Disarm(&s.blockTimer)
 					s.onBlockTimeout(g.l)
 				}
 			case rng.IntN(10) == 0:
@@ -517,27 +517,27 @@ func TestRandomInterleavings(t *testing.T) {
 		}
 		g.flush()
 		for _, r := range readers {
-			for !r.isLive() && !r.hasEnded() || r.Stats().Depth > 0 {
-				read(r, r.Take(nil, 1000))
+			for !r.isLive() && !r.hasEnded() || r.Stats().QueuedFrames > 0 {
+				read(r, r.TakeFrames(nil, 1000))
 				if r.NeedsRefill() {
 					g.topic.Refill(g.l, r.Subscription)
 				}
 			}
 			st := r.Stats()
-			if reason, _ := r.End(); reason == Lagged {
+			if reason, _ := r.Finished(); reason == Lagged {
 				lagged++
-				if r.next != st.Next || r.gaps != st.Dropped {
-					t.Fatalf("seed %d: ended at %d with gaps of %d, read up to %d, %d counted as dropped (%v)", seed, st.Next, r.gaps, r.next, st.Dropped, r.Policy)
+				if r.next != st.Next || r.gaps != st.DroppedRecords {
+					t.Fatalf("seed %d: ended at %d with gaps of %d, read up to %d, %d counted as dropped (%v)", seed, st.Next, r.gaps, r.next, st.DroppedRecords, r.Policy)
 				}
 				continue
 			}
-			if st.Next != g.Tail() || r.gaps+uint64(st.Next-r.next) != st.Dropped {
-				t.Fatalf("seed %d: read up to %d of %d with gaps of %d, %d counted as dropped (%v)", seed, r.next, st.Next, r.gaps, st.Dropped, r.Policy)
+			if st.Next != g.Tail() || r.gaps+uint64(st.Next-r.next) != st.DroppedRecords {
+				t.Fatalf("seed %d: read up to %d of %d with gaps of %d, %d counted as dropped (%v)", seed, r.next, st.Next, r.gaps, st.DroppedRecords, r.Policy)
 			}
 		}
 		for _, r := range gone {
-			if st := r.Stats(); r.gaps > st.Dropped {
-				t.Fatalf("seed %d: gaps of %d, %d counted as dropped", seed, r.gaps, st.Dropped)
+			if st := r.Stats(); r.gaps > st.DroppedRecords {
+				t.Fatalf("seed %d: gaps of %d, %d counted as dropped", seed, r.gaps, st.DroppedRecords)
 			}
 		}
 		check(t, "holding", g.topic.BlocksAppends(), false)

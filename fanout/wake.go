@@ -2,7 +2,7 @@ package fanout
 
 import "context"
 
-// wakeRoots is the number of writers that the loop wakes directly. Each woken writer wakes two more
+// wakeTreeRoots is the number of writers that the loop wakes directly. Each woken writer wakes two more
 // writers, forming a tree. With 500 subscribers the loop pays for 8 wake-ups, and the last writer
 // is seven steps away.
 //
@@ -18,7 +18,7 @@ import "context"
 //
 // Each park is claimed at most once, and its token is received before the next park, so the token
 // channel never overflows.
-const wakeRoots = 8
+const wakeTreeRoots = 8
 
 // Wait blocks until a frame is queued or the subscription has ended. If ctx is done first, it
 // returns ctx.Err(). Only the writer may call it.
@@ -26,13 +26,13 @@ func (s *Subscription) Wait(ctx context.Context) error {
 	for !s.Ready() {
 		// Set the flag before the final check. The loop pushes before it reads the flag, so at
 		// least one side sees the other side's write.
-		s.parked.Store(true)
+		s.writerParked.Store(true)
 		if s.Ready() {
 			s.unpark()
 			return nil
 		}
 		select {
-		case <-s.token:
+		case <-s.wakeSignal:
 			s.wakeChildren()
 		case <-ctx.Done():
 			s.unpark()
@@ -45,26 +45,26 @@ func (s *Subscription) Wait(ctx context.Context) error {
 // unpark ends a wait that received no token. If the writer was claimed concurrently, it consumes
 // the token.
 func (s *Subscription) unpark() {
-	if !s.parked.Swap(false) {
-		<-s.token
+	if !s.writerParked.Swap(false) {
+		<-s.wakeSignal
 		s.wakeChildren()
 	}
 }
 
 // wakeChildren wakes the writers below s in the wake-up tree.
 func (s *Subscription) wakeChildren() {
-	for i, next := range s.children {
+	for i, next := range s.wakeTreeChildren {
 		if next != nil {
-			s.children[i] = nil
-			next.sendToken()
+			s.wakeTreeChildren[i] = nil
+			next.signalWriter()
 		}
 	}
 }
 
-// sendToken wakes a writer that has been claimed.
-func (s *Subscription) sendToken() {
+// signalWriter wakes a writer that has been claimed.
+func (s *Subscription) signalWriter() {
 	select {
-	case s.token <- struct{}{}:
+	case s.wakeSignal <- struct{}{}:
 	default:
 		panic("BUG: fanout: a writer was woken twice")
 	}
@@ -72,33 +72,33 @@ func (s *Subscription) sendToken() {
 
 // claimWakeup reports whether the writer was parked. If so, the caller is responsible for waking
 // it.
-func (s *Subscription) claimWakeup() bool { return s.parked.Load() && s.parked.Swap(false) }
+func (s *Subscription) claimWakeup() bool { return s.writerParked.Load() && s.writerParked.Swap(false) }
 
 // A wakeList collects the writers to wake after frames have been pushed. It belongs to the loop and
 // is empty between uses.
-type wakeList struct{ claimed []*Subscription }
+type wakeList struct{ toWake []*Subscription }
 
 // add adds s to the list if its writer is parked.
 func (b *wakeList) add(s *Subscription) {
 	if s.claimWakeup() {
-		b.claimed = append(b.claimed, s)
+		b.toWake = append(b.toWake, s)
 	}
 }
 
 // wake wakes all collected writers and empties the list.
 func (b *wakeList) wake() {
-	list := b.claimed
+	list := b.toWake
 	if len(list) == 0 {
 		return
 	}
 	// Build the entire tree before the first writer starts to run.
-	for i := wakeRoots; i < len(list); i++ {
-		k := i - wakeRoots
-		list[k/2].children[k%2] = list[i]
+	for i := wakeTreeRoots; i < len(list); i++ {
+		k := i - wakeTreeRoots
+		list[k/2].wakeTreeChildren[k%2] = list[i]
 	}
-	for _, s := range list[:min(len(list), wakeRoots)] {
-		s.sendToken()
+	for _, s := range list[:min(len(list), wakeTreeRoots)] {
+		s.signalWriter()
 	}
 	clear(list)
-	b.claimed = list[:0]
+	b.toWake = list[:0]
 }

@@ -14,8 +14,8 @@ func TestWakeListLinksEveryWriterOnce(t *testing.T) {
 		var b wakeList
 		subs := make([]Subscription, n)
 		for i := range subs {
-			subs[i].token = make(chan struct{}, 1)
-			subs[i].parked.Store(i%7 != 6) // some do not wait
+			subs[i].wakeSignal = make(chan struct{}, 1)
+			subs[i].writerParked.Store(i%7 != 6) // some do not wait
 			b.add(&subs[i])
 			b.add(&subs[i]) // claimed already
 		}
@@ -24,8 +24,8 @@ func TestWakeListLinksEveryWriterOnce(t *testing.T) {
 		for more := true; more; {
 			more = false
 			for i := range subs {
-				if len(subs[i].token) == 1 {
-					<-subs[i].token
+				if len(subs[i].wakeSignal) == 1 {
+					<-subs[i].wakeSignal
 					subs[i].wakeChildren()
 					given++
 					more = true
@@ -34,21 +34,21 @@ func TestWakeListLinksEveryWriterOnce(t *testing.T) {
 		}
 		check(t, "woken", given, n-n/7)
 		for i := range subs {
-			check(t, "links left", subs[i].children, [2]*Subscription{})
-			check(t, "parked", subs[i].parked.Load(), false)
+			check(t, "links left", subs[i].wakeTreeChildren, [2]*Subscription{})
+			check(t, "parked", subs[i].writerParked.Load(), false)
 		}
-		check(t, "claimed", len(b.claimed), 0)
+		check(t, "claimed", len(b.toWake), 0)
 	}
 }
 
 // A claimed writer that stops waiting for another reason still consumes its token and wakes its
 // children.
 func TestUnparkWakesChildren(t *testing.T) {
-	subs := make([]Subscription, wakeRoots+1)
+	subs := make([]Subscription, wakeTreeRoots+1)
 	var b wakeList
 	for i := range subs {
-		subs[i].token = make(chan struct{}, 1)
-		subs[i].parked.Store(true)
+		subs[i].wakeSignal = make(chan struct{}, 1)
+		subs[i].writerParked.Store(true)
 		b.add(&subs[i])
 	}
 	left := make(chan struct{})
@@ -58,11 +58,11 @@ func TestUnparkWakesChildren(t *testing.T) {
 	}()
 	b.wake()
 	<-left
-	check(t, "tokens left", len(subs[0].token), 0)
-	check(t, "tokens of the last", len(subs[wakeRoots].token), 1)
-	subs[0].parked.Store(true)
+	check(t, "tokens left", len(subs[0].wakeSignal), 0)
+	check(t, "tokens of the last", len(subs[wakeTreeRoots].wakeSignal), 1)
+	subs[0].writerParked.Store(true)
 	subs[0].unpark() // not claimed: does not wait
-	check(t, "parked", subs[0].parked.Load(), false)
+	check(t, "parked", subs[0].writerParked.Load(), false)
 }
 
 // Many writers wait, are cancelled and wait again while the loop pushes. No wake-up is lost, so
@@ -73,12 +73,12 @@ func TestWakeUpsOfManyWriters(t *testing.T) {
 	var wg sync.WaitGroup
 	var cancels atomic.Int64
 	for i := range writers {
-		s := g.subscribe(&Subscription{Capacity: MaxCapacity}, latest)
+		s := g.subscribe(&Subscription{QueueFrames: MaxQueueFrames}, latest)
 		rng := rand.New(rand.NewPCG(uint64(i), 3))
 		wg.Go(func() {
 			for {
-				ReleaseAll(s.Take(nil, 1<<20))
-				if _, ended := s.End(); ended {
+				ReleaseAll(s.TakeFrames(nil, 1<<20))
+				if _, ended := s.Finished(); ended {
 					break
 				}
 				ctx, cancel := context.WithCancel(t.Context())
@@ -90,8 +90,8 @@ func TestWakeUpsOfManyWriters(t *testing.T) {
 				}
 				cancel()
 			}
-			if st := s.Stats(); st.Taken != frames || st.Dropped != 0 {
-				t.Errorf("took %d, dropped %d", st.Taken, st.Dropped)
+			if st := s.Stats(); st.TakenRecords != frames || st.DroppedRecords != 0 {
+				t.Errorf("took %d, dropped %d", st.TakenRecords, st.DroppedRecords)
 			}
 		})
 	}

@@ -47,7 +47,7 @@ type CacheWatchStarted struct {
 	// the requested history was compacted, so the current values are sent instead
 	Resnapshot       bool
 	RetainedCount    uint64 // number of current values that precede the changes
-	HasRetainedCount bool   // set if and only if CacheWatch.Retained was set
+	HasRetainedCount bool   // set if and only if CacheWatch.SendCurrentValues was set
 	Shards           uint32 // the cache's shard count; 0 without FeatureIncarnations
 }
 

@@ -271,7 +271,7 @@ func (s *Server) registerRoutes() {
 	s.handle("POST"+group+"/seek", s.audited("seek_group", s.withGroups((*groupHandler).seekGroup)))
 	s.handle("GET"+group+"/dead-letters", s.withGroups((*groupHandler).listDeadLetters))
 	s.handle("POST"+group+"/dead-letters/redrive", s.audited("redrive", s.withGroups(removeDeadLetters(shard.GroupRedrive))))
-	s.handle("POST"+group+"/dead-letters/discard", s.audited("discard", s.withGroups(removeDeadLetters(shard.GroupDiscard))))
+	s.handle("POST"+group+"/dead-letters/discard", s.audited("discard", s.withGroups(removeDeadLetters(shard.GroupDiscardDeadLetter))))
 	s.handle("GET"+namespace+"/caches", s.listCaches)
 	s.handle("POST"+namespace+"/caches", s.createCache)
 	const cache = namespace + "/caches/{cache}"

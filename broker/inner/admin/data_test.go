@@ -45,7 +45,7 @@ func TestLagCountsShardsThatWereNeverPolled(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if groups := readings[0].Groups; len(groups) != 1 || groups[0].Tail-groups[0].Next != 3 {
+	if groups := readings[0].Groups; len(groups) != 1 || groups[0].Tail-groups[0].NextOffset != 3 {
 		t.Errorf("health monitoring sees %+v in shard 0, want a lag of 3", groups)
 	}
 }

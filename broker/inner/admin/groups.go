@@ -130,11 +130,11 @@ func (c *groupHandler) countProgress(requests []*shard.GroupRequest) {
 
 // groupChangeNames completes the phrase "N of M ..." in the progress message of each operation.
 var groupChangeNames = map[shard.GroupOp]string{
-	shard.GroupSeek:      "shards have the new position",
-	shard.GroupConfigure: "shards have the new settings",
-	shard.GroupDelete:    "shards have deleted the group",
-	shard.GroupRedrive:   "dead letters were redriven",
-	shard.GroupDiscard:   "dead letters were discarded",
+	shard.GroupSeek:              "shards have the new position",
+	shard.GroupConfigure:         "shards have the new settings",
+	shard.GroupDelete:            "shards have deleted the group",
+	shard.GroupRedrive:           "dead letters were redriven",
+	shard.GroupDiscardDeadLetter: "dead letters were discarded",
 }
 
 func (c *groupHandler) addProgress(text string) {
@@ -194,8 +194,8 @@ func (c *groupHandler) readPage(selection shard.GroupSelection) (groups []api.Gr
 // addGroupShard appends the group's state in one shard to g.Shards and adds it to the totals of g.
 func addGroupShard(g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
 	records := api.GroupCounts{
-		Lag: uint64(i.Tail - i.Next), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
-		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, Lost: i.Lost,
+		Lag: uint64(i.Tail - i.NextOffset), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
+		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, Lost: i.LostRecords,
 	}
 	if page, _, err := shard.ReadOffCore(i.Position, i.Tail, 1, 1); err == nil && len(page) > 0 {
 		records.OldestTime = time.UnixMicro(page[0].AppendMicros).UTC()
@@ -329,7 +329,7 @@ func (c *groupHandler) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool)
 		}
 	}
 	responses, ok := c.sendToShards(shards, func(i int) shard.GroupRequest {
-		return shard.GroupRequest{Op: shard.GroupSeek, Start: starts[i], IfNew: ifNew}
+		return shard.GroupRequest{Op: shard.GroupSeek, Start: starts[i], OnlyIfNewGroup: ifNew}
 	})
 	return slices.ContainsFunc(responses, func(r *shard.GroupRequest) bool { return r.Applied }), ok
 }
@@ -433,7 +433,7 @@ func (c *groupHandler) listDeadLetters() {
 				if d.DeadLetteredMicros != 0 {
 					item.Time = time.UnixMicro(d.DeadLetteredMicros).UTC()
 				}
-				stored := shard.Record{Payload: d.Payload, Attributed: d.Attributed, Key: d.Key}
+				stored := shard.Record{Payload: d.Payload, HasAttributes: d.HasAttributes, Key: d.Key}
 				key, headers, payload := splitRecord(&stored)
 				item.RecordContent = api.NewRecordContent(key, headers.All(), payload)
 				remainingBytes -= len(d.Payload) + len(d.Key)

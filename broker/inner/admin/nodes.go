@@ -104,7 +104,7 @@ func (s *Server) assignmentLookup() func(*shard.Shard) api.Assignment {
 		if report.Cluster == "" {
 			return a
 		}
-		lane := lanes[shard.Lane()]
+		lane := lanes[shard.LaneID()]
 		a.Lane = &lane.ID
 		a.Leader = lane.Leader
 		a.Generation = service.LeaderGeneration(shard, lane.Term)
@@ -152,14 +152,14 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	v := n.View()
-	command := api.ClusterCommand{Verb: "move", Lane: shard.Lane(), Node: m.Destination, DryRun: m.DryRun}
+	command := api.ClusterCommand{Verb: "move", Lane: shard.LaneID(), Node: m.Destination, DryRun: m.DryRun}
 	done, err := s.runCommand(r.Context(), &command)
 	move := api.MoveResult{
 		Assignment: s.assignmentLookup()(shard),
 		Step:       "the shard is already on that node",
 		DryRun:     m.DryRun,
 	}
-	if lane := v.Lane(shard.Lane()); err == nil && len(done.Lanes) > 0 {
+	if lane := v.Lane(shard.LaneID()); err == nil && len(done.Lanes) > 0 {
 		move.LaneShards = done.Lanes[0].HostedShards
 		move.Step = fmt.Sprintf("%s; all its %d shards move", done.Step, len(move.LaneShards))
 		if to, _ := v.NodeByName(m.Destination); to.Zone != "" && lane.ReplicaOn(to.ID) == nil {
@@ -175,7 +175,7 @@ func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard
 	err := errStandalone
 	if n := s.clusterNode(); n != nil {
 		step, err = n.Execute(r.Context(), false, func(v *placement.View) (*placement.Step, error) {
-			return v.CancelMove(shard.Lane())
+			return v.CancelMove(shard.LaneID())
 		})
 	}
 	if errors.Is(err, placement.ErrRejected) {

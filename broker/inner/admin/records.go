@@ -192,7 +192,7 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest, err.Error())
 		return
 	}
-	a.Publisher, a.Caller = callerOf(r).Principal, callerOf(r).forwardedIdentity
+	a.Publisher, a.CallerIdentity = callerOf(r).Principal, callerOf(r).forwardedIdentity
 	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
 	defer cancel()
 	offset, err := s.config.Service.Publish(ctx, a)
@@ -235,8 +235,8 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 	if shardID >= stream.Config.Shards {
 		return nil, fmt.Errorf("shard is %d; give a number from 0 to %d", shardID, stream.Config.Shards-1)
 	}
-	a = &shard.Append{Shard: stream.Shards[shardID], Count: 1, Key: key, Attributed: key != nil || headers != nil}
-	if a.Attributed {
+	a = &shard.Append{Shard: stream.Shards[shardID], RecordCount: 1, Key: key, HasAttributes: key != nil || headers != nil}
+	if a.HasAttributes {
 		a.Records = record.AppendWithAttributes(nil, string(key), key != nil, headers, payload)
 	} else {
 		a.Records = record.Append(nil, payload)

@@ -351,7 +351,7 @@ func streamJSON(s *shard.Stream) api.Stream {
 	if c.Routing != record.RoutingModulo {
 		response.Routing = c.Routing.String()
 	}
-	response.ShedFrames, response.ShedRecords = s.Shed()
+	response.ShedFrames, response.ShedRecords = s.ShedTotals()
 	if c.Durable {
 		response.FsyncMode = settings.FsyncMode.String()
 	}

@@ -15,12 +15,12 @@ import "felix/wal/record"
 // The seconds of the expiry are in the key's slot. A ref identifies an entry: its upper 16 bits are
 // the block number, and its lower 16 bits are the position in units of 4 bytes.
 type arena struct {
-	blocks []block
-	free   []uint32 // numbers of released blocks
-	last   uint32   // the block that is being filled
-	bytes  int64    // allocated bytes of all blocks
-	used   int64    // bytes of live and removed entries
-	live   int64    // bytes of live entries
+	blocks         []block
+	freeBlocks     []uint32 // numbers of released blocks
+	currentBlock   uint32   // the block that is being filled
+	allocatedBytes int64    // allocated bytes of all blocks
+	usedBytes      int64    // bytes of live and removed entries
+	liveBytes      int64    // bytes of live entries
 
 	// Defragmentation moves the live entries out of defragBlock, a few at a time. defragPosition is
 	// the next position in that block, or 0 if no block is being defragmented.
@@ -28,33 +28,33 @@ type arena struct {
 }
 
 type block struct {
-	buf  []byte
-	live uint32 // bytes of live entries
+	buf       []byte
+	liveBytes uint32 // bytes of live entries
 }
 
 const (
 	blockBytes       = 256 << 10 // the range of a ref's 16-bit position
-	blockStart       = 4         // the first 4 bytes are unused, so that no ref is 0
+	firstEntryOffset = 4         // the first 4 bytes are unused, so that no ref is 0
 	entryHeaderBytes = 26
 )
 
 // Flags of an entry. Snapshots store them, so the values must not change.
 const (
-	isCounter       = 0x01
-	isDeleted       = 0x02 // a tombstone; kept until it is committed, or while its partition is possibly stale
-	isRewritten     = 0x04 // the last change was written by compaction
-	isPossiblyStale = 0x08 // a later change to the key may have been lost
-	isFree          = 0x10 // the entry was removed and no slot refers to it
-	isAbsent        = 0x20 // used only in undos: the key did not exist before the change
+	flagCounter       = 0x01
+	flagDeleted       = 0x02 // a tombstone; kept until it is committed, or while its partition is possibly stale
+	flagRewritten     = 0x04 // the last change was written by compaction
+	flagPossiblyStale = 0x08 // a later change to the key may have been lost
+	flagFree          = 0x10 // the entry was removed and no slot refers to it
+	flagAbsent        = 0x20 // used only in undos: the key did not exist before the change
 )
 
-// A metadata is the decoded form of an arena entry, without the key.
-type metadata struct {
-	offset, version record.Offset
-	expires         int64
-	sum             int64  // the value of a counter
-	size, valueRef  uint32 // a value's size, and its reference in the ValueCache or 0
-	flags           uint8
+// A entryMetadata is the decoded form of an arena entry, without the key.
+type entryMetadata struct {
+	offset, version      record.Offset
+	expiresMillis        int64
+	counter              int64  // the value of a counter
+	valueBytes, valueRef uint32 // a value's size, and its reference in the ValueCache or 0
+	flags                uint8
 }
 
 func entryBytes(keyBytes int) int { return (entryHeaderBytes + keyBytes + 3) &^ 3 }
@@ -63,71 +63,71 @@ func entryBytes(keyBytes int) int { return (entryHeaderBytes + keyBytes + 3) &^ 
 func (a *arena) entryAt(ref uint32) []byte { return a.blocks[ref>>16].buf[ref&0xFFFF<<2:] }
 
 func keyOf(entry []byte) []byte {
-	return entry[entryHeaderBytes : entryHeaderBytes+int(le.Uint16(entry))]
+	return entry[entryHeaderBytes : entryHeaderBytes+int(littleEndian.Uint16(entry))]
 }
 
 // add allocates an entry for key and returns its ref. The caller must write the metadata.
 func (a *arena) add(key []byte) uint32 {
 	n := entryBytes(len(key))
-	if len(a.blocks) == 0 || len(a.blocks[a.last].buf)+n > blockBytes {
+	if len(a.blocks) == 0 || len(a.blocks[a.currentBlock].buf)+n > blockBytes {
 		a.newBlock()
 	}
-	b := &a.blocks[a.last]
+	b := &a.blocks[a.currentBlock]
 	// only the first block starts small and grows
 	if need := len(b.buf) + n; need > cap(b.buf) {
 		grown := make([]byte, len(b.buf), min(max(2*cap(b.buf), need, 1<<10), blockBytes))
 		copy(grown, b.buf)
-		a.bytes += int64(cap(grown) - cap(b.buf))
+		a.allocatedBytes += int64(cap(grown) - cap(b.buf))
 		b.buf = grown
 	}
 	from := len(b.buf)
 	b.buf = b.buf[:from+n]
 	entry := b.buf[from:]
-	le.PutUint16(entry, uint16(len(key)))
+	littleEndian.PutUint16(entry, uint16(len(key)))
 	copy(entry[entryHeaderBytes:], key)
-	b.live += uint32(n)
-	a.used += int64(n)
-	a.live += int64(n)
-	return a.last<<16 | uint32(from>>2)
+	b.liveBytes += uint32(n)
+	a.usedBytes += int64(n)
+	a.liveBytes += int64(n)
+	return a.currentBlock<<16 | uint32(from>>2)
 }
 
 // newBlock starts a new block, reusing the number of a released block if possible.
 func (a *arena) newBlock() {
-	if n := len(a.free); n > 0 {
-		a.last = a.free[n-1]
-		a.free = a.free[:n-1]
+	if n := len(a.freeBlocks); n > 0 {
+		a.currentBlock = a.freeBlocks[n-1]
+		a.freeBlocks = a.freeBlocks[:n-1]
 	} else {
-		a.last = uint32(len(a.blocks))
+		a.currentBlock = uint32(len(a.blocks))
 		a.blocks = append(a.blocks, block{})
 	}
-	size := blockStart
+	size := firstEntryOffset
 	if len(a.blocks) > 1 {
 		size = blockBytes
 	}
-	a.blocks[a.last] = block{buf: make([]byte, blockStart, size)}
-	a.bytes += int64(size)
+	a.blocks[a.currentBlock] = block{buf: make([]byte, firstEntryOffset, size)}
+	a.allocatedBytes += int64(size)
 }
 
 // remove marks an entry as removed. Its bytes are reclaimed when the block has no live entries.
 func (a *arena) remove(ref uint32) {
 	entry := a.entryAt(ref)
-	entry[2] |= isFree
-	n := entryBytes(int(le.Uint16(entry)))
+	entry[2] |= flagFree
+	n := entryBytes(int(littleEndian.Uint16(entry)))
 	b := &a.blocks[ref>>16]
-	b.live -= uint32(n)
-	a.live -= int64(n)
-	if b.live == 0 && ref>>16 != a.last {
-		a.release(ref >> 16)
+	b.liveBytes -= uint32(n)
+	a.liveBytes -= int64(n)
+	if b.liveBytes == 0 && ref>>16 != a.currentBlock {
+		a.releaseBlock(ref >> 16)
 	}
 }
 
-// release frees a block that has no live entries.
-func (a *arena) release(number uint32) {
+// releaseBlock frees a block that has no live entries.
+func (a *arena) releaseBlock(number uint32) {
 	b := &a.blocks[number]
-	a.bytes -= int64(cap(b.buf))
-	a.used -= int64(len(b.buf) - blockStart)
+	a.allocatedBytes -= int64(cap(b.buf))
+	a.usedBytes -= int64(len(b.buf) - firstEntryOffset)
 	*b = block{}
-	a.free = append(a.free, number)
+	a.freeBlocks = append(a.freeBlocks, number)
 	if number == a.defragBlock {
 		a.defragPosition = 0
 	}
@@ -136,41 +136,41 @@ func (a *arena) release(number uint32) {
 // defragCandidate returns the block with the fewest live bytes. ok is false unless removed entries
 // occupy at least a quarter of the arena and at least one block's worth of bytes.
 func (a *arena) defragCandidate() (found uint32, ok bool) {
-	if dead := a.used - a.live; dead < a.used/4 || dead < blockBytes {
+	if dead := a.usedBytes - a.liveBytes; dead < a.usedBytes/4 || dead < blockBytes {
 		return 0, false
 	}
 	least := uint32(blockBytes)
 	for i := range a.blocks {
-		if b := &a.blocks[i]; uint32(i) != a.last && b.buf != nil && b.live < least {
-			found, least, ok = uint32(i), b.live, true
+		if b := &a.blocks[i]; uint32(i) != a.currentBlock && b.buf != nil && b.liveBytes < least {
+			found, least, ok = uint32(i), b.liveBytes, true
 		}
 	}
 	return found, ok
 }
 
-// loadMetadata decodes an entry. due is the expiry second from the entry's slot.
-func loadMetadata(entry []byte, due uint32) metadata {
-	first, second, third := le.Uint64(entry[2:]), le.Uint64(entry[10:]), le.Uint64(entry[18:])
-	s := metadata{offset: record.Offset(first >> 8), version: record.Offset(second >> 10), flags: uint8(first)}
-	if s.flags&isCounter != 0 {
-		s.sum = int64(third)
+// decodeMetadata decodes an entry. due is the expiry second from the entry's slot.
+func decodeMetadata(entry []byte, expiresSeconds uint32) entryMetadata {
+	first, second, third := littleEndian.Uint64(entry[2:]), littleEndian.Uint64(entry[10:]), littleEndian.Uint64(entry[18:])
+	s := entryMetadata{offset: record.Offset(first >> 8), version: record.Offset(second >> 10), flags: uint8(first)}
+	if s.flags&flagCounter != 0 {
+		s.counter = int64(third)
 		return s
 	}
-	s.size, s.valueRef = uint32(third), uint32(third>>32)
-	if due != 0 {
-		s.expires = int64(due)*1000 + int64(second&(1<<10-1))
+	s.valueBytes, s.valueRef = uint32(third), uint32(third>>32)
+	if expiresSeconds != 0 {
+		s.expiresMillis = int64(expiresSeconds)*1000 + int64(second&(1<<10-1))
 	}
 	return s
 }
 
-// save encodes s into an entry and returns the expiry second, which belongs in the slot.
-func (s *metadata) save(entry []byte) (due uint32) {
-	third := uint64(s.size) | uint64(s.valueRef)<<32
-	if s.flags&isCounter != 0 {
-		third = uint64(s.sum)
+// encode encodes s into an entry and returns the expiry second, which belongs in the slot.
+func (s *entryMetadata) encode(entry []byte) (expiresSeconds uint32) {
+	third := uint64(s.valueBytes) | uint64(s.valueRef)<<32
+	if s.flags&flagCounter != 0 {
+		third = uint64(s.counter)
 	}
-	le.PutUint64(entry[2:], uint64(s.offset)<<8|uint64(s.flags))
-	le.PutUint64(entry[10:], uint64(s.version)<<10|uint64(s.expires%1000))
-	le.PutUint64(entry[18:], third)
-	return uint32(s.expires / 1000)
+	littleEndian.PutUint64(entry[2:], uint64(s.offset)<<8|uint64(s.flags))
+	littleEndian.PutUint64(entry[10:], uint64(s.version)<<10|uint64(s.expiresMillis%1000))
+	littleEndian.PutUint64(entry[18:], third)
+	return uint32(s.expiresMillis / 1000)
 }

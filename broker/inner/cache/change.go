@@ -6,16 +6,16 @@ import (
 	"felix/wal/record"
 )
 
-var le = binary.LittleEndian
+var littleEndian = binary.LittleEndian
 
 // An Op is the type of a Change.
 type Op uint8
 
 // The values are stored on disk and must not change.
 const (
-	Put    Op = 1 // sets the key's value
-	Delete Op = 2 // removes the key's value
-	SetSum Op = 3 // sets the key's counter
+	Put        Op = 1 // sets the key's value
+	Delete     Op = 2 // removes the key's value
+	SetCounter Op = 3 // sets the key's counter
 )
 
 // A Change is one record of a store's changelog. It holds the key's new value instead of an
@@ -29,13 +29,13 @@ type Change struct {
 	// Value is the value of a Put. After Parse, Key and Value alias the parsed bytes.
 	Value         []byte
 	ExpiresMillis int64 // expiry of a Put in Unix milliseconds; 0 means never
-	Sum           int64 // the counter's new value, for SetSum
+	Counter       int64 // the counter's new value, for SetCounter
 	// Version is the version of the value. It equals Offset unless HasVersion is set.
 	Version    record.Offset
 	HasVersion bool
-	// Rewritten means that compaction wrote an existing value again. Readers observe no change.
-	Rewritten bool
-	// PossiblyStale means that a later change to the key may have been lost (see Store.Lose). It is
+	// FromCompaction means that compaction wrote an existing value again. Readers observe no change.
+	FromCompaction bool
+	// PossiblyStale means that a later change to the key may have been lost (see Store.MarkPartitionStale). It is
 	// set only together with Rewritten.
 	PossiblyStale bool
 }
@@ -45,11 +45,11 @@ const MaxKeyBytes = 1<<16 - 1
 
 // Bits in the first byte of an encoded change.
 const (
-	changeOpMask        = 0x07
-	changeExpires       = 0x10
-	changeVersion       = 0x20
-	changeRewritten     = 0x40
-	changePossiblyStale = 0x80
+	changeOpMask            = 0x07
+	changeFlagExpires       = 0x10
+	changeFlagVersion       = 0x20
+	changeFlagRewritten     = 0x40
+	changeFlagPossiblyStale = 0x80
 )
 
 // Append appends the encoding of c to dst.
@@ -59,24 +59,24 @@ func (c *Change) Append(dst []byte) []byte {
 		set bool
 		bit byte
 	}{
-		{c.ExpiresMillis != 0, changeExpires}, {c.HasVersion, changeVersion}, {c.Rewritten, changeRewritten},
-		{c.PossiblyStale, changePossiblyStale},
+		{c.ExpiresMillis != 0, changeFlagExpires}, {c.HasVersion, changeFlagVersion}, {c.FromCompaction, changeFlagRewritten},
+		{c.PossiblyStale, changeFlagPossiblyStale},
 	} {
 		if f.set {
 			head |= f.bit
 		}
 	}
 	dst = append(dst, head)
-	dst = le.AppendUint16(dst, uint16(len(c.Key)))
+	dst = littleEndian.AppendUint16(dst, uint16(len(c.Key)))
 	dst = append(dst, c.Key...)
 	if c.HasVersion {
-		dst = le.AppendUint64(dst, uint64(c.Version))
+		dst = littleEndian.AppendUint64(dst, uint64(c.Version))
 	}
 	if c.ExpiresMillis != 0 {
-		dst = le.AppendUint64(dst, uint64(c.ExpiresMillis))
+		dst = littleEndian.AppendUint64(dst, uint64(c.ExpiresMillis))
 	}
-	if c.Op == SetSum {
-		return le.AppendUint64(dst, uint64(c.Sum))
+	if c.Op == SetCounter {
+		return littleEndian.AppendUint64(dst, uint64(c.Counter))
 	}
 	return append(dst, c.Value...)
 }
@@ -84,13 +84,13 @@ func (c *Change) Append(dst []byte) []byte {
 // Parse decodes into c the change at the given changelog offset. It returns false if b is
 // malformed.
 func (c *Change) Parse(offset record.Offset, b []byte) bool {
-	if len(b) < 3 || len(b) < 3+int(le.Uint16(b[1:])) {
+	if len(b) < 3 || len(b) < 3+int(littleEndian.Uint16(b[1:])) {
 		return false
 	}
-	head, end := b[0], 3+int(le.Uint16(b[1:]))
+	head, end := b[0], 3+int(littleEndian.Uint16(b[1:]))
 	*c = Change{
-		Offset: offset, Op: Op(head & changeOpMask), Key: b[3:end:end], Version: offset, HasVersion: head&changeVersion != 0,
-		Rewritten: head&changeRewritten != 0, PossiblyStale: head&changePossiblyStale != 0,
+		Offset: offset, Op: Op(head & changeOpMask), Key: b[3:end:end], Version: offset, HasVersion: head&changeFlagVersion != 0,
+		FromCompaction: head&changeFlagRewritten != 0, PossiblyStale: head&changeFlagPossiblyStale != 0,
 	}
 	b = b[end:]
 	word := func() (v uint64) {
@@ -98,20 +98,20 @@ func (c *Change) Parse(offset record.Offset, b []byte) bool {
 			c.Op = 0
 			return 0
 		}
-		v, b = le.Uint64(b), b[8:]
+		v, b = littleEndian.Uint64(b), b[8:]
 		return v
 	}
 	if c.HasVersion {
 		c.Version = record.Offset(word())
 	}
-	if head&changeExpires != 0 {
+	if head&changeFlagExpires != 0 {
 		c.ExpiresMillis = int64(word())
 	}
 	switch c.Op {
 	case Put:
 		c.Value = b
-	case SetSum:
-		c.Sum = int64(word())
+	case SetCounter:
+		c.Counter = int64(word())
 	}
-	return c.Op >= Put && c.Op <= SetSum
+	return c.Op >= Put && c.Op <= SetCounter
 }

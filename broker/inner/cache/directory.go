@@ -5,16 +5,16 @@ import (
 	"math/bits"
 )
 
-// A directory is an extendible hash index over the arena. The leading bits of a key's tag (its
+// A hashIndex is an extendible hash index over the arena. The leading bits of a key's tag (its
 // hash) select a table, and a full table splits without affecting other tables. A put therefore
 // copies at most one 6 KiB table, and occasionally the list of tables, which has 8 bytes per 300
 // keys.
-type directory struct {
+type hashIndex struct {
 	arena
-	seeds  [2]uint64
-	depth  uint8    // number of leading tag bits that index tables
-	tables []*table // each table appears 1<<(depth-table.depth) times
-	slots  int64    // total number of slots
+	hashSeeds   [2]uint64
+	globalDepth uint8    // number of leading tag bits that index tables
+	tables      []*table // each table appears 1<<(depth-table.localDepth) times
+	slotCount   int64    // total number of slots
 
 	prefetchSink byte // keeps the compiler from removing the loads in prefetch
 }
@@ -22,16 +22,16 @@ type directory struct {
 // A table is a hash table with linear probing. It is at most 7/8 full.
 type table struct {
 	slots          []slot
-	n              int
-	depth          uint8  // number of leading tag bits that all keys in the table share
+	keyCount       int
+	localDepth     uint8  // number of leading tag bits that all keys in the table share
 	earliestExpiry uint32 // lower bound on the keys' expiry, in Unix seconds
 }
 
 // A slot refers to one arena entry.
 type slot struct {
-	tag uint32 // hash of the key
-	ref uint32 // the arena entry, or 0 if the slot is empty
-	due uint32 // expiry in Unix seconds; 0 means never
+	keyHash        uint32 // hash of the key
+	arenaRef       uint32 // the arena entry, or 0 if the slot is empty
+	expiresSeconds uint32 // expiry in Unix seconds; 0 means never
 }
 
 // tableSizes lists the slot counts through which a table grows. They match the size classes of the
@@ -43,7 +43,7 @@ const (
 	neverExpires = math.MaxUint32 // the earliest expiry of a table without expiring keys
 )
 
-func (t *table) full() bool { return 8*(t.n+1) > 7*len(t.slots) }
+func (t *table) full() bool { return 8*(t.keyCount+1) > 7*len(t.slots) }
 
 func newTable(depth uint8, keys int) *table {
 	size := tableSizes[len(tableSizes)-1]
@@ -53,13 +53,15 @@ func newTable(depth uint8, keys int) *table {
 			break
 		}
 	}
-	return &table{slots: make([]slot, size), depth: depth, earliestExpiry: neverExpires}
+	return &table{slots: make([]slot, size), localDepth: depth, earliestExpiry: neverExpires}
 }
 
-// home returns the index at which probing for a tag starts.
-func (t *table) home(tag uint32) int { return int(uint64(tag<<t.depth) * uint64(len(t.slots)) >> 32) }
+// probeStart returns the index at which probing for a tag starts.
+func (t *table) probeStart(keyHash uint32) int {
+	return int(uint64(keyHash<<t.localDepth) * uint64(len(t.slots)) >> 32)
+}
 
-func (t *table) next(i int) int {
+func (t *table) nextProbe(i int) int {
 	i++
 	if i == len(t.slots) {
 		return 0
@@ -68,20 +70,20 @@ func (t *table) next(i int) int {
 }
 
 func (t *table) put(s slot) int {
-	i := t.home(s.tag)
-	for t.slots[i].ref != 0 {
-		i = t.next(i)
+	i := t.probeStart(s.keyHash)
+	for t.slots[i].arenaRef != 0 {
+		i = t.nextProbe(i)
 	}
 	t.slots[i] = s
-	t.n++
-	t.trackExpiry(s.due)
+	t.keyCount++
+	t.trackExpiry(s.expiresSeconds)
 	return i
 }
 
 // trackExpiry lowers the table's earliest expiry to due, unless due is 0.
-func (t *table) trackExpiry(due uint32) {
-	if due != 0 {
-		t.earliestExpiry = min(t.earliestExpiry, due)
+func (t *table) trackExpiry(expiresSeconds uint32) {
+	if expiresSeconds != 0 {
+		t.earliestExpiry = min(t.earliestExpiry, expiresSeconds)
 	}
 }
 
@@ -98,38 +100,38 @@ func expandSeed(seed uint64) (seeds [2]uint64) {
 
 // hash returns the tag of a key. Counters and values with the same key have different tags. A
 // client that does not know the seed cannot construct collisions.
-func (d *directory) hash(counter bool, key []byte) uint32 {
+func (d *hashIndex) hash(counter bool, key []byte) uint32 {
 	mix := func(a, b uint64) uint64 {
-		hi, lo := bits.Mul64(a^d.seeds[1], b)
+		hi, lo := bits.Mul64(a^d.hashSeeds[1], b)
 		return hi ^ lo
 	}
-	h := d.seeds[0] ^ uint64(len(key))<<1
+	h := d.hashSeeds[0] ^ uint64(len(key))<<1
 	if counter {
 		h ^= 1
 	}
 	for ; len(key) > 16; key = key[16:] {
-		h = mix(le.Uint64(key), le.Uint64(key[8:])^h)
+		h = mix(littleEndian.Uint64(key), littleEndian.Uint64(key[8:])^h)
 	}
 	var tail [16]byte
 	copy(tail[:], key)
-	h = mix(le.Uint64(tail[:]), le.Uint64(tail[8:])^h)
-	return uint32(mix(h, d.seeds[0]) >> 32)
+	h = mix(littleEndian.Uint64(tail[:]), littleEndian.Uint64(tail[8:])^h)
+	return uint32(mix(h, d.hashSeeds[0]) >> 32)
 }
 
-func (d *directory) table(tag uint32) *table { return d.tables[tag>>(32-d.depth)] }
+func (d *hashIndex) tableFor(keyHash uint32) *table { return d.tables[keyHash>>(32-d.globalDepth)] }
 
 // find returns the table and the slot index of a key. The table is nil if the directory is empty.
-func (d *directory) find(tag uint32, counter bool, key []byte) (t *table, i int, found bool) {
+func (d *hashIndex) find(keyHash uint32, counter bool, key []byte) (t *table, i int, found bool) {
 	if len(d.tables) == 0 {
 		return nil, 0, false
 	}
-	t = d.table(tag)
-	for i = t.home(tag); t.slots[i].ref != 0; i = t.next(i) {
-		if t.slots[i].tag != tag {
+	t = d.tableFor(keyHash)
+	for i = t.probeStart(keyHash); t.slots[i].arenaRef != 0; i = t.nextProbe(i) {
+		if t.slots[i].keyHash != keyHash {
 			continue
 		}
-		entry := d.entryAt(t.slots[i].ref)
-		if (entry[2]&isCounter != 0) == counter && string(keyOf(entry)) == string(key) {
+		entry := d.entryAt(t.slots[i].arenaRef)
+		if (entry[2]&flagCounter != 0) == counter && string(keyOf(entry)) == string(key) {
 			return t, i, true
 		}
 	}
@@ -137,10 +139,10 @@ func (d *directory) find(tag uint32, counter bool, key []byte) (t *table, i int,
 }
 
 // slotOf returns the table and the slot index that refer to an existing entry.
-func (d *directory) slotOf(tag, ref uint32) (t *table, i int) {
-	t = d.table(tag)
-	for i = t.home(tag); t.slots[i].ref != ref; i = t.next(i) {
-		if t.slots[i].ref == 0 {
+func (d *hashIndex) slotOf(keyHash, ref uint32) (t *table, i int) {
+	t = d.tableFor(keyHash)
+	for i = t.probeStart(keyHash); t.slots[i].arenaRef != ref; i = t.nextProbe(i) {
+		if t.slots[i].arenaRef == 0 {
 			panic("BUG: cache: an entry has no slot")
 		}
 	}
@@ -148,87 +150,87 @@ func (d *directory) slotOf(tag, ref uint32) (t *table, i int) {
 }
 
 // insert adds a key that does not exist yet. The caller must write its metadata.
-func (d *directory) insert(tag uint32, key []byte) (t *table, i int) {
+func (d *hashIndex) insert(keyHash uint32, key []byte) (t *table, i int) {
 	if len(d.tables) == 0 {
 		d.tables = []*table{newTable(0, 0)}
-		d.slots = int64(tableSizes[0])
+		d.slotCount = int64(tableSizes[0])
 	}
-	for t = d.table(tag); t.full(); t = d.table(tag) {
-		d.grow(t, tag)
+	for t = d.tableFor(keyHash); t.full(); t = d.tableFor(keyHash) {
+		d.grow(t, keyHash)
 	}
-	return t, t.put(slot{tag: tag, ref: d.add(key)})
+	return t, t.put(slot{keyHash: keyHash, arenaRef: d.add(key)})
 }
 
 // grow enlarges or splits t, which is the full table for tag.
-func (d *directory) grow(t *table, tag uint32) {
+func (d *hashIndex) grow(t *table, keyHash uint32) {
 	if len(t.slots) < tableSizes[len(tableSizes)-1] {
 		d.resize(t)
 		return
 	}
-	if t.depth == d.depth {
+	if t.localDepth == d.globalDepth {
 		doubled := make([]*table, 2*len(d.tables))
 		for i, t := range d.tables {
 			doubled[2*i], doubled[2*i+1] = t, t
 		}
 		d.tables = doubled
-		d.depth++
+		d.globalDepth++
 	}
-	bit, ones := uint32(1)<<(31-t.depth), 0
+	bit, ones := uint32(1)<<(31-t.localDepth), 0
 	for _, s := range t.slots {
-		if s.ref != 0 && s.tag&bit != 0 {
+		if s.arenaRef != 0 && s.keyHash&bit != 0 {
 			ones++
 		}
 	}
-	halves := [2]*table{newTable(t.depth+1, t.n-ones), newTable(t.depth+1, ones)}
+	halves := [2]*table{newTable(t.localDepth+1, t.keyCount-ones), newTable(t.localDepth+1, ones)}
 	for _, s := range t.slots {
-		if s.ref != 0 {
-			halves[min(s.tag&bit, 1)].put(s)
+		if s.arenaRef != 0 {
+			halves[min(s.keyHash&bit, 1)].put(s)
 		}
 	}
-	span := 1 << (d.depth - t.depth)
-	first := int(tag>>(32-d.depth)) &^ (span - 1)
+	span := 1 << (d.globalDepth - t.localDepth)
+	first := int(keyHash>>(32-d.globalDepth)) &^ (span - 1)
 	for i := range span {
 		d.tables[first+i] = halves[2*i/span]
 	}
-	d.slots += int64(len(halves[0].slots) + len(halves[1].slots) - len(t.slots))
+	d.slotCount += int64(len(halves[0].slots) + len(halves[1].slots) - len(t.slots))
 }
 
 // resize rebuilds t with the smallest size that fits its keys and one additional key.
-func (d *directory) resize(t *table) {
-	r := newTable(t.depth, t.n+1)
+func (d *hashIndex) resize(t *table) {
+	r := newTable(t.localDepth, t.keyCount+1)
 	for _, s := range t.slots {
-		if s.ref != 0 {
+		if s.arenaRef != 0 {
 			r.put(s)
 		}
 	}
-	d.slots += int64(len(r.slots) - len(t.slots))
+	d.slotCount += int64(len(r.slots) - len(t.slots))
 	*t = *r
 }
 
 // remove deletes the key in slot i of t. It shifts later keys back instead of leaving a tombstone.
-func (d *directory) remove(t *table, i int) {
-	d.arena.remove(t.slots[i].ref)
+func (d *hashIndex) remove(t *table, i int) {
+	d.arena.remove(t.slots[i].arenaRef)
 	n := len(t.slots)
-	for j := t.next(i); t.slots[j].ref != 0; j = t.next(j) {
+	for j := t.nextProbe(i); t.slots[j].arenaRef != 0; j = t.nextProbe(j) {
 		// The key at j may move to the gap at i unless its home position is after i.
-		if (j-t.home(t.slots[j].tag)+n)%n >= (j-i+n)%n {
+		if (j-t.probeStart(t.slots[j].keyHash)+n)%n >= (j-i+n)%n {
 			t.slots[i] = t.slots[j]
 			i = j
 		}
 	}
 	t.slots[i] = slot{}
-	t.n--
-	if 4*t.n < n && n > tableSizes[0] {
+	t.keyCount--
+	if 4*t.keyCount < n && n > tableSizes[0] {
 		d.resize(t)
 	}
 }
 
 // prefetch loads the entries of a table into the CPU cache. These loads are independent, so their
 // cache misses overlap, which is faster than missing on each entry during a scan.
-func (d *directory) prefetch(t *table) {
+func (d *hashIndex) prefetch(t *table) {
 	for _, slot := range t.slots {
 		// an empty slot reads the start of the arena, which is harmless
-		entry := d.entryAt(slot.ref)
+		entry := d.entryAt(slot.arenaRef)
 		d.prefetchSink += entry[2] + entry[entryHeaderBytes]
 	}
 }
@@ -236,11 +238,11 @@ func (d *directory) prefetch(t *table) {
 // tablesFrom iterates over the tables in tag order, starting with the table that contains the tag
 // cursor. It yields each table once, with the first tag of the following table, which is 1<<32
 // after the last table.
-func (d *directory) tablesFrom(cursor uint64) func(yield func(next uint64, t *table) bool) {
+func (d *hashIndex) tablesFrom(cursor uint64) func(yield func(next uint64, t *table) bool) {
 	return func(yield func(uint64, *table) bool) {
 		for cursor < 1<<32 && len(d.tables) > 0 {
-			t := d.table(uint32(cursor))
-			size := uint64(1) << (32 - t.depth)
+			t := d.tableFor(uint32(cursor))
+			size := uint64(1) << (32 - t.localDepth)
 			// the initial cursor may point into the middle of a table
 			cursor = cursor&^(size-1) + size
 			if !yield(cursor, t) {
@@ -250,5 +252,7 @@ func (d *directory) tablesFrom(cursor uint64) func(yield func(next uint64, t *ta
 	}
 }
 
-// memory returns the allocated bytes of the directory and its arena.
-func (d *directory) memory() int64 { return d.arena.bytes + d.slots*slotBytes + 8*int64(len(d.tables)) }
+// memoryBytes returns the allocated bytes of the directory and its arena.
+func (d *hashIndex) memoryBytes() int64 {
+	return d.arena.allocatedBytes + d.slotCount*slotBytes + 8*int64(len(d.tables))
+}

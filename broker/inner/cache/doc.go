@@ -24,7 +24,7 @@
 //
 //  1. A change stores the resulting value instead of an increment, so replaying a suffix of the
 //     changelog onto any later state is idempotent.
-//  2. A client must not see an entry until the change that wrote it is committed (Entry.WaitOffset).
+//  2. A client must not see an entry until the change that wrote it is committed (Entry.RequiredCommitOffset).
 //     Reads do not wait for changes to other keys or for compaction.
 //  3. A snapshot contains only committed changes. It consists of 120 partitions, each of which may be
 //     taken at a different offset.

@@ -20,11 +20,11 @@ func TestStoredFormat(t *testing.T) {
 	changes := []Change{
 		{Offset: 1, Version: 1, Op: Put, Key: []byte("plain"), Value: []byte("value")},
 		{Offset: 2, Version: 2, Op: Put, Key: []byte("expiring"), Value: []byte("v"), ExpiresMillis: 5123},
-		{Offset: 3, Version: 3, Op: SetSum, Key: []byte("counter"), Sum: -7},
+		{Offset: 3, Version: 3, Op: SetCounter, Key: []byte("counter"), Counter: -7},
 		{Offset: 4, Version: 4, Op: Delete, Key: []byte("deleted")},
 		{
 			Offset: 5, Version: 1, HasVersion: true, Op: Put, Key: []byte("a key of more than 16 bytes"),
-			Value: []byte("v"), Rewritten: true, PossiblyStale: true,
+			Value: []byte("v"), FromCompaction: true, PossiblyStale: true,
 		},
 	}
 	store := New(seed, NewValueCache(1<<20), false)

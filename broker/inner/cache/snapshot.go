@@ -14,10 +14,10 @@ const Partitions = 120
 
 const snapshotVersion = 1
 
-func partitionOfTag(tag uint32) int { return int(uint64(tag) * Partitions >> 32) }
+func partitionOfHash(keyHash uint32) int { return int(uint64(keyHash) * Partitions >> 32) }
 
 // PartitionOf returns the snapshot partition of the key that c changes.
-func (s *Store) PartitionOf(c *Change) int { return partitionOfTag(s.hash(c.Op == SetSum, c.Key)) }
+func (s *Store) PartitionOf(c *Change) int { return partitionOfHash(s.hash(c.Op == SetCounter, c.Key)) }
 
 // AppendPartition appends the committed state of a partition to dst. It appends nothing for an
 // empty partition.
@@ -26,42 +26,42 @@ func (s *Store) PartitionOf(c *Change) int { return partitionOfTag(s.hash(c.Op =
 //	entry   uvarint key length, key, u8 flags, uvarint offset, uvarint version,
 //	        and either a varint sum, or a uvarint expiry and a uvarint size
 func (s *Store) AppendPartition(dst []byte, number int) []byte {
-	first := make(map[uint32]*undo) // the oldest uncommitted change of each key, by ref
-	for i := len(s.pending) - 1; i >= s.head; i-- {
-		if u := &s.pending[i]; partitionOfTag(u.tag) == number {
-			first[u.ref] = u
+	first := make(map[uint32]*undoRecord) // the oldest uncommitted change of each key, by ref
+	for i := len(s.undoLog) - 1; i >= s.firstUncommitted; i-- {
+		if u := &s.undoLog[i]; partitionOfHash(u.keyHash) == number {
+			first[u.arenaRef] = u
 		}
 	}
 	begin, stale := len(dst), s.stalePartitions[number]
 	dst = append(dst, snapshotVersion, flagIf(stale, 1))
 	head := len(dst)
-	for next, t := range s.tablesFrom(firstTagOf(number)) {
+	for next, t := range s.tablesFrom(firstHashOfPartition(number)) {
 		for _, slot := range t.slots {
-			if slot.ref == 0 || partitionOfTag(slot.tag) != number {
+			if slot.arenaRef == 0 || partitionOfHash(slot.keyHash) != number {
 				continue
 			}
-			entry := s.entryAt(slot.ref)
-			e := loadMetadata(entry, slot.due)
-			if u := first[slot.ref]; u != nil {
+			entry := s.entryAt(slot.arenaRef)
+			e := decodeMetadata(entry, slot.expiresSeconds)
+			if u := first[slot.arenaRef]; u != nil {
 				e = u.old
 			}
-			if e.flags&isAbsent != 0 || e.flags&isDeleted != 0 && !stale {
+			if e.flags&flagAbsent != 0 || e.flags&flagDeleted != 0 && !stale {
 				continue
 			}
 			key := keyOf(entry)
 			dst = binary.AppendUvarint(dst, uint64(len(key)))
 			dst = append(dst, key...)
-			dst = append(dst, e.flags&^isRewritten)
+			dst = append(dst, e.flags&^flagRewritten)
 			dst = binary.AppendUvarint(dst, uint64(e.offset))
 			dst = binary.AppendUvarint(dst, uint64(e.version))
-			if e.flags&isCounter != 0 {
-				dst = binary.AppendVarint(dst, e.sum)
+			if e.flags&flagCounter != 0 {
+				dst = binary.AppendVarint(dst, e.counter)
 				continue
 			}
-			dst = binary.AppendUvarint(dst, uint64(e.expires))
-			dst = binary.AppendUvarint(dst, uint64(e.size))
+			dst = binary.AppendUvarint(dst, uint64(e.expiresMillis))
+			dst = binary.AppendUvarint(dst, uint64(e.valueBytes))
 		}
-		if next >= firstTagOf(number+1) {
+		if next >= firstHashOfPartition(number+1) {
 			break
 		}
 	}
@@ -71,8 +71,10 @@ func (s *Store) AppendPartition(dst []byte, number int) []byte {
 	return dst
 }
 
-// firstTagOf returns the lowest tag of a partition.
-func firstTagOf(number int) uint64 { return (uint64(number)<<32 + Partitions - 1) / Partitions }
+// firstHashOfPartition returns the lowest tag of a partition.
+func firstHashOfPartition(number int) uint64 {
+	return (uint64(number)<<32 + Partitions - 1) / Partitions
+}
 
 var errMalformedSnapshot = errors.New("malformed cache snapshot")
 
@@ -87,20 +89,20 @@ func (s *Store) RestorePartition(number int, snapshot []byte) error {
 		return errMalformedSnapshot
 	}
 	entries := snapshot[2:]
-	if !s.parseEntries(entries, number, func(uint32, []byte, metadata) {}) {
+	if !s.parseEntries(entries, number, func(uint32, []byte, entryMetadata) {}) {
 		return errMalformedSnapshot
 	}
 	s.stalePartitions[number] = snapshot[1] != 0
-	s.parseEntries(entries, number, func(tag uint32, key []byte, e metadata) {
-		t, i := s.insert(tag, key)
-		s.set(t, i, metadata{flags: isAbsent}, e)
+	s.parseEntries(entries, number, func(keyHash uint32, key []byte, e entryMetadata) {
+		t, i := s.insert(keyHash, key)
+		s.setMetadata(t, i, entryMetadata{flags: flagAbsent}, e)
 	})
 	return nil
 }
 
 // parseEntries calls visit for each entry of a snapshot. It returns false when it reaches a
 // malformed entry.
-func (s *Store) parseEntries(b []byte, number int, visit func(tag uint32, key []byte, e metadata)) bool {
+func (s *Store) parseEntries(b []byte, number int, visit func(keyHash uint32, key []byte, e entryMetadata)) bool {
 	bad := false
 	uvarint := func() uint64 {
 		v, n := binary.Uvarint(b)
@@ -117,41 +119,41 @@ func (s *Store) parseEntries(b []byte, number int, visit func(tag uint32, key []
 			return false
 		}
 		key := b[:n]
-		e := metadata{flags: b[n]}
+		e := entryMetadata{flags: b[n]}
 		b = b[n+1:]
 		e.offset, e.version = record.Offset(uvarint()), record.Offset(uvarint())
-		if e.flags&isCounter != 0 {
+		if e.flags&flagCounter != 0 {
 			sum, n := binary.Varint(b)
 			if n <= 0 {
 				return false
 			}
-			e.sum, b = sum, b[n:]
+			e.counter, b = sum, b[n:]
 		} else {
-			e.expires, e.size = int64(uvarint()), uint32(uvarint())
+			e.expiresMillis, e.valueBytes = int64(uvarint()), uint32(uvarint())
 			// The expiry second must be nonzero and fit into a slot.
-			bad = bad || e.expires != 0 && (e.expires < 1000 || e.expires/1000 > math.MaxUint32)
+			bad = bad || e.expiresMillis != 0 && (e.expiresMillis < 1000 || e.expiresMillis/1000 > math.MaxUint32)
 		}
-		tag := s.hash(e.flags&isCounter != 0, key)
-		if bad || e.flags&^(isCounter|isDeleted|isPossiblyStale) != 0 || partitionOfTag(tag) != number {
+		keyHash := s.hash(e.flags&flagCounter != 0, key)
+		if bad || e.flags&^(flagCounter|flagDeleted|flagPossiblyStale) != 0 || partitionOfHash(keyHash) != number {
 			return false
 		}
-		visit(tag, key, e)
+		visit(keyHash, key, e)
 	}
 	return true
 }
 
-// Lose records that some changes of a partition are unreadable. Every key of the partition,
+// MarkPartitionStale records that some changes of a partition are unreadable. Every key of the partition,
 // including absent keys, is then reported as possibly stale until it is written again. During
 // replay, it must be called at the position of the lost changes.
-func (s *Store) Lose(number int, _ record.Offset) {
+func (s *Store) MarkPartitionStale(number int, _ record.Offset) {
 	s.stalePartitions[number] = true
-	for next, t := range s.tablesFrom(firstTagOf(number)) {
+	for next, t := range s.tablesFrom(firstHashOfPartition(number)) {
 		for _, slot := range t.slots {
-			if slot.ref != 0 && partitionOfTag(slot.tag) == number {
-				s.entryAt(slot.ref)[2] |= isPossiblyStale
+			if slot.arenaRef != 0 && partitionOfHash(slot.keyHash) == number {
+				s.entryAt(slot.arenaRef)[2] |= flagPossiblyStale
 			}
 		}
-		if next >= firstTagOf(number+1) {
+		if next >= firstHashOfPartition(number+1) {
 			break
 		}
 	}

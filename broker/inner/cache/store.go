@@ -18,50 +18,50 @@ type Store struct {
 	// value expire.
 	OnEvicted func()
 
-	directory
-	values   *ValueCache
-	number   uint32 // index of the store in values.stores
-	volatile bool   // values are not on disk, so an evicted value expires
+	hashIndex
+	values            *ValueCache
+	indexInValueCache uint32 // index of the store in values.stores
+	memoryOnly        bool   // values are not on disk, so an evicted value expires
 
-	committed record.Offset
-	pending   []undo // pending[head:] are the uncommitted changes, oldest first
-	head      int
+	committedOffset  record.Offset
+	undoLog          []undoRecord // pending[firstUncommitted:] are the uncommitted changes, oldest first
+	firstUncommitted int
 
 	counts Counts
 
 	stalePartitions [Partitions]bool // set for partitions that have lost changes
 }
 
-// An undo records an uncommitted change and the metadata that it replaced.
-type undo struct {
-	offset   record.Offset
-	tag, ref uint32
-	valueRef uint32 // the new value, which is pinned in memory until the commit
-	updated  metadata
-	old      metadata
+// An undoRecord records an uncommitted change and the metadata that it replaced.
+type undoRecord struct {
+	offset            record.Offset
+	keyHash, arenaRef uint32
+	valueRef          uint32 // the new value, which is pinned in memory until the commit
+	updated           entryMetadata
+	old               entryMetadata
 }
 
 // Counts summarizes the contents of a store.
 type Counts struct {
-	Values   int   `json:"values"`
-	Counters int   `json:"counters"`
-	Expiring int   `json:"expiring"` // values that have an expiry
-	Bytes    int64 `json:"bytes"`    // approximate size of a fully compacted changelog
+	Values         int   `json:"values"`
+	Counters       int   `json:"counters"`
+	ExpiringValues int   `json:"expiring"` // values that have an expiry
+	Bytes          int64 `json:"bytes"`    // approximate size of a fully compacted changelog
 }
 
 // New returns an empty store. seed must be random and must stay the same for the life of the
 // changelog. The stores of one core share values. A volatile store has no changelog on disk, so it
 // loses the values that are evicted from memory.
-func New(seed uint64, values *ValueCache, volatile bool) *Store {
-	s := &Store{directory: directory{seeds: expandSeed(seed)}, values: values, volatile: volatile}
+func New(seed uint64, values *ValueCache, memoryOnly bool) *Store {
+	s := &Store{hashIndex: hashIndex{hashSeeds: expandSeed(seed)}, values: values, memoryOnly: memoryOnly}
 	values.register(s)
 	return s
 }
 
 // Close releases the store's memory. The store must not be used afterwards.
 func (s *Store) Close() {
-	for _, u := range s.pending[s.head:] {
-		s.unpin(u.valueRef)
+	for _, u := range s.undoLog[s.firstUncommitted:] {
+		s.unpinValue(u.valueRef)
 	}
 	s.values.unregister(s)
 	*s = Store{}
@@ -70,12 +70,14 @@ func (s *Store) Close() {
 // Counts returns the store's totals, including uncommitted changes.
 func (s *Store) Counts() Counts { return s.counts }
 
-// Memory returns the bytes that the keys and their metadata use. Unlike values, keys are never
+// KeyMemoryBytes returns the bytes that the keys and their metadata use. Unlike values, keys are never
 // evicted.
-func (s *Store) Memory() int64 { return s.memory() + int64(cap(s.pending))*undoBytes }
+func (s *Store) KeyMemoryBytes() int64 {
+	return s.memoryBytes() + int64(cap(s.undoLog))*undoRecordBytes
+}
 
-// undoBytes is the approximate size of an undo.
-const undoBytes = 128
+// undoRecordBytes is the approximate size of an undo.
+const undoRecordBytes = 128
 
 // MaxKeyMemoryBytes (14 GiB) is the largest Memory that a store supports. It follows from the
 // 32-bit arena references.
@@ -87,39 +89,39 @@ func (s *Store) Apply(offset record.Offset, b []byte) {
 	var c Change
 	if !c.Parse(offset, b) {
 		for i := range Partitions { // the affected key is unknown
-			s.Lose(i, offset)
+			s.MarkPartitionStale(i, offset)
 		}
 		return
 	}
-	counter := c.Op == SetSum
-	tag := s.hash(counter, c.Key)
-	updated := metadata{offset: offset, version: c.Version, flags: flagIf(counter, isCounter) | flagIf(c.Rewritten, isRewritten) |
-		flagIf(c.PossiblyStale, isPossiblyStale) | flagIf(c.Op == Delete, isDeleted)}
-	u := undo{offset: offset, tag: tag, old: metadata{flags: isAbsent}}
+	counter := c.Op == SetCounter
+	keyHash := s.hash(counter, c.Key)
+	updated := entryMetadata{offset: offset, version: c.Version, flags: flagIf(counter, flagCounter) | flagIf(c.FromCompaction, flagRewritten) |
+		flagIf(c.PossiblyStale, flagPossiblyStale) | flagIf(c.Op == Delete, flagDeleted)}
+	u := undoRecord{offset: offset, keyHash: keyHash, old: entryMetadata{flags: flagAbsent}}
 	switch {
 	case counter:
-		updated.sum = c.Sum
+		updated.counter = c.Counter
 	case c.Op == Put:
-		updated.size, updated.expires = uint32(len(c.Value)), c.ExpiresMillis
-		if !c.Rewritten && len(c.Value) > 0 {
+		updated.valueBytes, updated.expiresMillis = uint32(len(c.Value)), c.ExpiresMillis
+		if !c.FromCompaction && len(c.Value) > 0 {
 			// Add the value before looking up the key, because eviction may modify other entries.
-			u.valueRef = s.values.add(s.number, tag, c.Value)
-			s.values.blocks[u.valueRef>>16].pins++
+			u.valueRef = s.values.add(s.indexInValueCache, keyHash, c.Value)
+			s.values.blocks[u.valueRef>>16].pinCount++
 			updated.valueRef = u.valueRef
 		}
 	}
-	t, i, found := s.find(tag, counter, c.Key)
+	t, i, found := s.find(keyHash, counter, c.Key)
 	if found {
-		u.old = loadMetadata(s.entryAt(t.slots[i].ref), t.slots[i].due)
-		if c.Rewritten {
+		u.old = decodeMetadata(s.entryAt(t.slots[i].arenaRef), t.slots[i].expiresSeconds)
+		if c.FromCompaction {
 			updated.valueRef = u.old.valueRef
 		}
 	} else {
-		t, i = s.insert(tag, c.Key)
+		t, i = s.insert(keyHash, c.Key)
 	}
-	u.ref, u.updated = t.slots[i].ref, updated
-	s.set(t, i, u.old, updated)
-	s.pending = append(s.pending, u)
+	u.arenaRef, u.updated = t.slots[i].arenaRef, updated
+	s.setMetadata(t, i, u.old, updated)
+	s.undoLog = append(s.undoLog, u)
 	s.defragment()
 }
 
@@ -130,85 +132,85 @@ func flagIf(set bool, bit uint8) uint8 {
 	return 0
 }
 
-// set replaces the metadata of the key in slot i of t and updates the counts.
-func (s *Store) set(t *table, i int, old, updated metadata) {
+// setMetadata replaces the metadata of the key in slot i of t and updates the counts.
+func (s *Store) setMetadata(t *table, i int, old, updated entryMetadata) {
 	slot := &t.slots[i]
-	entry := s.entryAt(slot.ref)
-	slot.due = updated.save(entry)
-	t.trackExpiry(slot.due)
-	s.count(old, len(keyOf(entry)), -1)
-	s.count(updated, len(keyOf(entry)), 1)
+	entry := s.entryAt(slot.arenaRef)
+	slot.expiresSeconds = updated.encode(entry)
+	t.trackExpiry(slot.expiresSeconds)
+	s.adjustCounts(old, len(keyOf(entry)), -1)
+	s.adjustCounts(updated, len(keyOf(entry)), 1)
 }
 
 // logOverheadBytes is the approximate size of a change in the log, excluding its key and value.
 const logOverheadBytes = 24
 
-// count adjusts the totals for adding (n is 1) or removing (n is -1) an entry.
-func (s *Store) count(e metadata, keyBytes, n int) {
+// adjustCounts adjusts the totals for adding (n is 1) or removing (n is -1) an entry.
+func (s *Store) adjustCounts(e entryMetadata, keyBytes, n int) {
 	switch {
-	case e.flags&(isAbsent|isDeleted) != 0:
-	case e.flags&isCounter != 0:
+	case e.flags&(flagAbsent|flagDeleted) != 0:
+	case e.flags&flagCounter != 0:
 		s.counts.Counters += n
 	default:
 		s.counts.Values += n
-		s.counts.Bytes += int64(n) * (int64(keyBytes) + int64(e.size) + logOverheadBytes)
-		if e.expires != 0 {
-			s.counts.Expiring += n
+		s.counts.Bytes += int64(n) * (int64(keyBytes) + int64(e.valueBytes) + logOverheadBytes)
+		if e.expiresMillis != 0 {
+			s.counts.ExpiringValues += n
 		}
 	}
 }
 
-// drop removes the key in slot i of t and updates the counts.
-func (s *Store) drop(t *table, i int, old metadata) {
-	s.count(old, len(keyOf(s.entryAt(t.slots[i].ref))), -1)
+// removeKey removes the key in slot i of t and updates the counts.
+func (s *Store) removeKey(t *table, i int, old entryMetadata) {
+	s.adjustCounts(old, len(keyOf(s.entryAt(t.slots[i].arenaRef))), -1)
 	s.remove(t, i)
 }
 
-func (s *Store) unpin(valueRef uint32) {
+func (s *Store) unpinValue(valueRef uint32) {
 	if valueRef != 0 {
-		s.values.blocks[valueRef>>16].pins--
+		s.values.blocks[valueRef>>16].pinCount--
 	}
 }
 
 // Commit marks the changes below the changelog offset upTo as durable. It calls OnCommitted for
 // them and removes the keys that they deleted.
 func (s *Store) Commit(upTo record.Offset) {
-	s.committed = max(s.committed, upTo)
-	for ; s.head < len(s.pending) && s.pending[s.head].offset < upTo; s.head++ {
-		u := &s.pending[s.head]
-		if s.OnCommitted != nil && u.updated.flags&isRewritten == 0 {
+	s.committedOffset = max(s.committedOffset, upTo)
+	for ; s.firstUncommitted < len(s.undoLog) && s.undoLog[s.firstUncommitted].offset < upTo; s.firstUncommitted++ {
+		u := &s.undoLog[s.firstUncommitted]
+		if s.OnCommitted != nil && u.updated.flags&flagRewritten == 0 {
 			s.OnCommitted(s.changeOf(u))
 		}
-		s.unpin(u.valueRef)
-		if u.updated.flags&isDeleted == 0 || s.stalePartitions[partitionOfTag(u.tag)] {
+		s.unpinValue(u.valueRef)
+		if u.updated.flags&flagDeleted == 0 || s.stalePartitions[partitionOfHash(u.keyHash)] {
 			continue
 		}
-		t, i := s.slotOf(u.tag, u.ref)
+		t, i := s.slotOf(u.keyHash, u.arenaRef)
 		// otherwise a later change has written the key again
-		if e := loadMetadata(s.entryAt(u.ref), 0); e.offset == u.offset {
-			s.drop(t, i, e)
+		if e := decodeMetadata(s.entryAt(u.arenaRef), 0); e.offset == u.offset {
+			s.removeKey(t, i, e)
 		}
 	}
-	if s.head == len(s.pending) {
-		s.pending = s.pending[:0]
-		s.head = 0
-	} else if s.head > len(s.pending)/2 {
-		n := copy(s.pending, s.pending[s.head:])
-		s.pending = s.pending[:n]
-		s.head = 0
+	if s.firstUncommitted == len(s.undoLog) {
+		s.undoLog = s.undoLog[:0]
+		s.firstUncommitted = 0
+	} else if s.firstUncommitted > len(s.undoLog)/2 {
+		n := copy(s.undoLog, s.undoLog[s.firstUncommitted:])
+		s.undoLog = s.undoLog[:n]
+		s.firstUncommitted = 0
 	}
 }
 
 // changeOf reconstructs the change that an undo belongs to.
-func (s *Store) changeOf(u *undo) *Change {
+func (s *Store) changeOf(u *undoRecord) *Change {
 	c := &Change{
-		Offset: u.offset, Op: Put, Key: keyOf(s.entryAt(u.ref)),
-		Version: u.updated.version, ExpiresMillis: u.updated.expires, Sum: u.updated.sum,
+		Offset: u.offset, Op: Put, Key: keyOf(s.entryAt(u.arenaRef)),
+		Version: u.updated.version, ExpiresMillis: u.updated.expiresMillis, Counter: u.updated.counter,
 	}
 	switch {
-	case u.updated.flags&isCounter != 0:
-		c.Op = SetSum
-	case u.updated.flags&isDeleted != 0:
+	case u.updated.flags&flagCounter != 0:
+		c.Op = SetCounter
+	case u.updated.flags&flagDeleted != 0:
 		c.Op = Delete
 	case u.valueRef != 0:
 		c.Value = s.values.get(u.valueRef)
@@ -218,19 +220,19 @@ func (s *Store) changeOf(u *undo) *Change {
 
 // Rollback undoes the uncommitted changes at and above the changelog offset from, newest first.
 func (s *Store) Rollback(from record.Offset) {
-	for n := len(s.pending); n > s.head && s.pending[n-1].offset >= from; n-- {
-		u := &s.pending[n-1]
-		s.unpin(u.valueRef)
-		t, i := s.slotOf(u.tag, u.ref)
-		if u.old.flags&isAbsent != 0 {
-			s.drop(t, i, u.updated)
+	for n := len(s.undoLog); n > s.firstUncommitted && s.undoLog[n-1].offset >= from; n-- {
+		u := &s.undoLog[n-1]
+		s.unpinValue(u.valueRef)
+		t, i := s.slotOf(u.keyHash, u.arenaRef)
+		if u.old.flags&flagAbsent != 0 {
+			s.removeKey(t, i, u.updated)
 		} else {
-			if u.old.offset < s.committed || u.old.flags&isRewritten != 0 {
+			if u.old.offset < s.committedOffset || u.old.flags&flagRewritten != 0 {
 				u.old.valueRef = 0 // the old value was not pinned and may have been evicted
 			}
-			s.set(t, i, u.updated, u.old)
+			s.setMetadata(t, i, u.updated, u.old)
 		}
-		s.pending = s.pending[:n-1]
+		s.undoLog = s.undoLog[:n-1]
 	}
 }
 
@@ -241,40 +243,40 @@ type Entry struct {
 	Offset        record.Offset // changelog offset of the value, or of an uncommitted delete
 	Version       record.Offset
 	ExpiresMillis int64 // Unix milliseconds; 0 means never
-	Size          int
-	Sum           int64 // the value of a counter
+	ValueBytes    int
+	Counter       int64 // the value of a counter
 
-	// WaitOffset is the offset up to which the changelog must be committed before a client may see
+	// RequiredCommitOffset is the offset up to which the changelog must be committed before a client may see
 	// this entry. It is 0 if the entry is committed.
-	WaitOffset record.Offset
+	RequiredCommitOffset record.Offset
 
 	valueRef uint32
 }
 
-// Committed reports whether the change at the given offset is committed.
-func (s *Store) Committed(offset record.Offset) bool { return offset < s.committed }
+// IsCommitted reports whether the change at the given offset is committed.
+func (s *Store) IsCommitted(offset record.Offset) bool { return offset < s.committedOffset }
 
 // Lookup returns the counter or the value entry of a key. now is the current time in Unix
 // milliseconds.
 func (s *Store) Lookup(counter bool, key []byte, now int64) Entry {
-	tag := s.hash(counter, key)
-	t, i, found := s.find(tag, counter, key)
+	keyHash := s.hash(counter, key)
+	t, i, found := s.find(keyHash, counter, key)
 	if !found {
-		return Entry{PossiblyStale: s.stalePartitions[partitionOfTag(tag)]}
+		return Entry{PossiblyStale: s.stalePartitions[partitionOfHash(keyHash)]}
 	}
-	return s.entry(t.slots[i], now)
+	return s.entryForSlot(t.slots[i], now)
 }
 
-func (s *Store) entry(slot slot, now int64) Entry {
-	e := loadMetadata(s.entryAt(slot.ref), slot.due)
+func (s *Store) entryForSlot(slot slot, now int64) Entry {
+	e := decodeMetadata(s.entryAt(slot.arenaRef), slot.expiresSeconds)
 	found := Entry{
-		Found:         e.flags&isDeleted == 0 && (e.expires == 0 || e.expires > now),
-		PossiblyStale: e.flags&isPossiblyStale != 0,
-		Offset:        e.offset, Version: e.version, ExpiresMillis: e.expires, Size: int(e.size), Sum: e.sum, valueRef: e.valueRef,
+		Found:         e.flags&flagDeleted == 0 && (e.expiresMillis == 0 || e.expiresMillis > now),
+		PossiblyStale: e.flags&flagPossiblyStale != 0,
+		Offset:        e.offset, Version: e.version, ExpiresMillis: e.expiresMillis, ValueBytes: int(e.valueBytes), Counter: e.counter, valueRef: e.valueRef,
 	}
 	// compaction rewrites only committed values
-	if e.offset >= s.committed && e.flags&isRewritten == 0 {
-		found.WaitOffset = e.offset + 1
+	if e.offset >= s.committedOffset && e.flags&flagRewritten == 0 {
+		found.RequiredCommitOffset = e.offset + 1
 	}
 	return found
 }
@@ -283,7 +285,7 @@ func (s *Store) entry(slot slot, now int64) Entry {
 // memory and must be read from the changelog. The slice is valid until the store changes.
 func (s *Store) Value(e *Entry) (value []byte, ok bool) {
 	if e.valueRef == 0 {
-		return nil, e.Size == 0
+		return nil, e.ValueBytes == 0
 	}
 	return s.values.get(e.valueRef), true
 }
@@ -291,48 +293,48 @@ func (s *Store) Value(e *Entry) (value []byte, ok bool) {
 // CacheValue keeps in memory a value that the caller has read from the given changelog offset. It
 // does nothing if the key has changed since.
 func (s *Store) CacheValue(key []byte, offset record.Offset, value []byte) {
-	tag := s.hash(false, key)
-	t, i, found := s.find(tag, false, key)
+	keyHash := s.hash(false, key)
+	t, i, found := s.find(keyHash, false, key)
 	if !found || len(value) == 0 {
 		return
 	}
-	if e := s.entry(t.slots[i], 0); e.Offset == offset && e.valueRef == 0 && e.Size == len(value) {
-		valueRef := s.values.add(s.number, tag, value)
-		le.PutUint32(s.entryAt(t.slots[i].ref)[22:], valueRef)
+	if e := s.entryForSlot(t.slots[i], 0); e.Offset == offset && e.valueRef == 0 && e.ValueBytes == len(value) {
+		valueRef := s.values.add(s.indexInValueCache, keyHash, value)
+		littleEndian.PutUint32(s.entryAt(t.slots[i].arenaRef)[22:], valueRef)
 	}
 }
 
 // evict is called when the ValueCache frees the block of a value. A value that has been read gets a
 // second chance: it moves to the newest block if that block is less than half full.
-func (s *Store) evict(tag, valueRef uint32, value []byte, read bool) {
+func (s *Store) evict(keyHash, valueRef uint32, value []byte, read bool) {
 	if len(s.tables) == 0 {
 		return
 	}
-	t := s.table(tag)
-	for i := t.home(tag); t.slots[i].ref != 0; i = t.next(i) {
+	t := s.tableFor(keyHash)
+	for i := t.probeStart(keyHash); t.slots[i].arenaRef != 0; i = t.nextProbe(i) {
 		slot := &t.slots[i]
-		entry := s.entryAt(slot.ref)
-		if slot.tag != tag || entry[2]&isCounter != 0 || le.Uint32(entry[22:]) != valueRef {
+		entry := s.entryAt(slot.arenaRef)
+		if slot.keyHash != keyHash || entry[2]&flagCounter != 0 || littleEndian.Uint32(entry[22:]) != valueRef {
 			continue
 		}
 		moved := uint32(0)
-		if read && s.values.fits(valueHeaderBytes+len(value)+3, 2) {
-			moved = s.values.add(s.number, tag, value)
-		} else if s.volatile {
-			e := loadMetadata(entry, slot.due)
+		if read && s.values.fitsInCurrentBlock(valueHeaderBytes+len(value)+3, 2) {
+			moved = s.values.add(s.indexInValueCache, keyHash, value)
+		} else if s.memoryOnly {
+			e := decodeMetadata(entry, slot.expiresSeconds)
 			expired := e
-			expired.expires = 1000 // one second after the epoch
-			s.set(t, i, e, expired)
+			expired.expiresMillis = 1000 // one second after the epoch
+			s.setMetadata(t, i, e, expired)
 			s.OnEvicted()
 		}
-		le.PutUint32(entry[22:], moved)
+		littleEndian.PutUint32(entry[22:], moved)
 		return
 	}
 }
 
-// Rewrite is called by compaction for a change that it is about to trim. If c still holds the key's
+// RewriteIfLive is called by compaction for a change that it is about to trim. If c still holds the key's
 // current value, Rewrite returns a change that writes the value again. Otherwise live is false.
-func (s *Store) Rewrite(c *Change) (rewrite Change, live bool) {
+func (s *Store) RewriteIfLive(c *Change) (rewrite Change, live bool) {
 	if c.Op != Put {
 		return Change{}, false
 	}
@@ -340,21 +342,21 @@ func (s *Store) Rewrite(c *Change) (rewrite Change, live bool) {
 	if !found {
 		return Change{}, false
 	}
-	e := s.entry(t.slots[i], 0)
-	if e.Offset != c.Offset || loadMetadata(s.entryAt(t.slots[i].ref), 0).flags&isDeleted != 0 {
+	e := s.entryForSlot(t.slots[i], 0)
+	if e.Offset != c.Offset || decodeMetadata(s.entryAt(t.slots[i].arenaRef), 0).flags&flagDeleted != 0 {
 		return Change{}, false
 	}
 	return Change{
-		Op: Put, Key: c.Key, Value: c.Value, ExpiresMillis: e.ExpiresMillis, Version: e.Version, HasVersion: true, Rewritten: true,
+		Op: Put, Key: c.Key, Value: c.Value, ExpiresMillis: e.ExpiresMillis, Version: e.Version, HasVersion: true, FromCompaction: true,
 		PossiblyStale: e.PossiblyStale,
 	}, true
 }
 
-// Expired appends to dst, encoded as records, the keys of values that have expired at now (Unix
+// AppendExpiredKeys appends to dst, encoded as records, the keys of values that have expired at now (Unix
 // milliseconds). It stops after the table in which it reaches limit keys. cursor is 0 for the first
 // call, and next is the cursor for the following call, or 1<<32 at the end. earliest is a lower
 // bound, in Unix seconds, on the next expiry in the tables that were examined.
-func (s *Store) Expired(dst []byte, cursor uint64, now int64, limit int) (keys []byte, next uint64, earliest int64) {
+func (s *Store) AppendExpiredKeys(dst []byte, cursor uint64, now int64, limit int) (keys []byte, next uint64, earliest int64) {
 	next, earliest = 1<<32, neverExpires
 	for after, t := range s.tablesFrom(cursor) {
 		next = after
@@ -364,12 +366,12 @@ func (s *Store) Expired(dst []byte, cursor uint64, now int64, limit int) (keys [
 		}
 		t.earliestExpiry = neverExpires
 		for _, slot := range t.slots {
-			if slot.due == 0 || s.entryAt(slot.ref)[2]&isPossiblyStale != 0 {
+			if slot.expiresSeconds == 0 || s.entryAt(slot.arenaRef)[2]&flagPossiblyStale != 0 {
 				continue
 			}
-			t.trackExpiry(slot.due)
-			if !s.entry(slot, now).Found {
-				dst = record.Append(dst, keyOf(s.entryAt(slot.ref)))
+			t.trackExpiry(slot.expiresSeconds)
+			if !s.entryForSlot(slot, now).Found {
+				dst = record.Append(dst, keyOf(s.entryAt(slot.arenaRef)))
 				limit--
 			}
 		}
@@ -389,18 +391,18 @@ func (s *Store) Scan(cursor uint64, prefix []byte, now int64, maxKeys int, visit
 	for next, t := range s.tablesFrom(cursor) {
 		s.prefetch(t)
 		for _, slot := range t.slots {
-			if slot.ref == 0 {
+			if slot.arenaRef == 0 {
 				continue
 			}
-			entry := s.entryAt(slot.ref)
-			if entry[2]&isCounter != 0 || !bytes.HasPrefix(keyOf(entry), prefix) {
+			entry := s.entryAt(slot.arenaRef)
+			if entry[2]&flagCounter != 0 || !bytes.HasPrefix(keyOf(entry), prefix) {
 				continue
 			}
-			if e := s.entry(slot, now); e.Found {
+			if e := s.entryForSlot(slot, now); e.Found {
 				visit(keyOf(entry), e)
 			}
 		}
-		maxKeys -= t.n
+		maxKeys -= t.keyCount
 		if maxKeys <= 0 {
 			return next
 		}
@@ -408,8 +410,8 @@ func (s *Store) Scan(cursor uint64, prefix []byte, now int64, maxKeys int, visit
 	return 1 << 32
 }
 
-// defragSteps is the number of arena entries that defragmentation examines per change.
-const defragSteps = 4
+// defragEntriesPerChange is the number of arena entries that defragmentation examines per change.
+const defragEntriesPerChange = 4
 
 // defragment moves a few live entries out of a sparsely used arena block, so that the block can be
 // released.
@@ -419,9 +421,9 @@ func (s *Store) defragment() {
 		if !ok {
 			return
 		}
-		s.defragBlock, s.defragPosition = number, blockStart
+		s.defragBlock, s.defragPosition = number, firstEntryOffset
 	}
-	for range defragSteps {
+	for range defragEntriesPerChange {
 		buf := s.blocks[s.defragBlock].buf
 		if s.defragPosition == 0 || int(s.defragPosition) >= len(buf) {
 			s.defragPosition = 0 // entries with uncommitted changes remain and keep the block alive
@@ -431,19 +433,19 @@ func (s *Store) defragment() {
 		ref := s.defragBlock<<16 | s.defragPosition>>2
 		key := keyOf(entry)
 		s.defragPosition += uint32(entryBytes(len(key)))
-		e := loadMetadata(entry, 0)
-		if e.flags&isFree != 0 || e.offset >= s.committed {
+		e := decodeMetadata(entry, 0)
+		if e.flags&flagFree != 0 || e.offset >= s.committedOffset {
 			continue
 		}
-		t, i := s.slotOf(s.hash(e.flags&isCounter != 0, key), ref)
+		t, i := s.slotOf(s.hash(e.flags&flagCounter != 0, key), ref)
 		moved := s.add(key)
 		copy(s.entryAt(moved)[2:entryHeaderBytes], entry[2:entryHeaderBytes])
-		t.slots[i].ref = moved
+		t.slots[i].arenaRef = moved
 		s.arena.remove(ref)
 	}
 }
 
 // String summarizes the store's size for debugging.
 func (s *Store) String() string {
-	return fmt.Sprintf("%d values, %d counters, %d bytes", s.counts.Values, s.counts.Counters, s.memory())
+	return fmt.Sprintf("%d values, %d counters, %d bytes", s.counts.Values, s.counts.Counters, s.memoryBytes())
 }

@@ -53,8 +53,8 @@ func applyToModel(m map[string]modelValue, c *Change) {
 		m[string(c.Key)] = modelValue{c.Version, c.ExpiresMillis, string(c.Value)}
 	case Delete:
 		delete(m, string(c.Key))
-	case SetSum:
-		m["+"+string(c.Key)] = modelValue{version: c.Version, value: fmt.Sprint(c.Sum)}
+	case SetCounter:
+		m["+"+string(c.Key)] = modelValue{version: c.Version, value: fmt.Sprint(c.Counter)}
 	}
 }
 
@@ -78,7 +78,7 @@ func (h *history) compact(below record.Offset) {
 		if !c.Parse(offset, h.log[offset]) {
 			h.t.Fatalf("the change at %d does not parse", offset)
 		}
-		if rewrite, live := h.store.Rewrite(&c); live {
+		if rewrite, live := h.store.RewriteIfLive(&c); live {
 			h.append(rewrite)
 		}
 	}
@@ -148,7 +148,7 @@ func (h *history) check(log [][]byte) {
 	for offset, b := range log {
 		var c Change
 		c.Parse(record.Offset(offset), b)
-		if !c.Rewritten {
+		if !c.FromCompaction {
 			applyToModel(want, &c)
 		}
 	}
@@ -160,12 +160,12 @@ func (h *history) check(log [][]byte) {
 		if !counter {
 			counts.Values++
 			if k.expires != 0 {
-				counts.Expiring++
+				counts.ExpiringValues++
 			}
 			counts.Bytes += int64(len(name)+len(k.value)) + logOverheadBytes
 		} else {
 			counts.Counters++
-			got[name] = modelValue{version: e.Version, value: fmt.Sprint(e.Sum)}
+			got[name] = modelValue{version: e.Version, value: fmt.Sprint(e.Counter)}
 		}
 		if !e.Found || e.PossiblyStale || e.Version != k.version {
 			h.t.Fatalf("%q is %+v, want %+v", name, e, k)
@@ -192,7 +192,7 @@ func TestStoreMatchesModel(t *testing.T) {
 			case 0, 1, 2:
 				h.append(Change{Op: Put, Key: key(), Value: make([]byte, r.IntN(3)*20), ExpiresMillis: int64(r.IntN(2)) * 123456})
 			case 3:
-				h.append(Change{Op: SetSum, Key: key(), Sum: r.Int64() - 1<<62})
+				h.append(Change{Op: SetCounter, Key: key(), Counter: r.Int64() - 1<<62})
 			case 4, 5:
 				h.append(Change{Op: Delete, Key: key()})
 			case 6, 7:
@@ -271,7 +271,7 @@ func TestManyKeys(t *testing.T) {
 	if got := s.Counts().Values; got != keys/10 {
 		t.Errorf("%d keys, want %d", got, keys/10)
 	}
-	if per := s.Memory() / (keys / 10); per > 120 {
+	if per := s.KeyMemoryBytes() / (keys / 10); per > 120 {
 		t.Errorf("%d bytes a key are left after most were deleted", per)
 	}
 	if values.Bytes() > 2<<20 {
@@ -296,7 +296,7 @@ func TestExpired(t *testing.T) {
 	now := int64(second+20)*1000 + 50
 	gone := 0
 	for {
-		keys, _, earliest := s.Expired(nil, 0, now, 100)
+		keys, _, earliest := s.AppendExpiredKeys(nil, 0, now, 100)
 		if len(keys) == 0 {
 			if earliest != second+20 {
 				t.Errorf("the next one expires in second %d, want %d", earliest, second+20)
@@ -311,7 +311,7 @@ func TestExpired(t *testing.T) {
 			gone++
 		}
 	}
-	if gone != 2051 || s.Counts().Expiring != 5000-2051 || s.Counts().Values != 5001-2051 {
+	if gone != 2051 || s.Counts().ExpiringValues != 5000-2051 || s.Counts().Values != 5001-2051 {
 		t.Errorf("%d expired, %+v are left", gone, s.Counts())
 	}
 }
@@ -330,7 +330,7 @@ func TestVolatile(t *testing.T) {
 			t.Fatal("it is there without its value")
 		}
 	}
-	keys, _, _ := s.Expired(nil, 0, 1_900_000_000_000, 10000)
+	keys, _, _ := s.AppendExpiredKeys(nil, 0, 1_900_000_000_000, 10000)
 	if n := len(slices.Collect(record.All(keys))); n < 1900 || n > 2500 || n != evicted {
 		t.Errorf("%d of 3000 values were given up, %d of them told, with room for about 1000", n, evicted)
 	}
@@ -350,7 +350,7 @@ func TestLose(t *testing.T) {
 			t.Fatal(err)
 		}
 		if i%2 == 1 {
-			restored.Lose(i, 1060)
+			restored.MarkPartitionStale(i, 1060)
 		}
 	}
 	restored.Apply(1100, (&Change{Op: Put, Key: []byte("1"), Value: []byte("new")}).Append(nil))
@@ -363,7 +363,7 @@ func TestLose(t *testing.T) {
 		for i := range 2000 {
 			key := fmt.Append(nil, i)
 			e := s.Lookup(false, key, 0)
-			covered := partitionOfTag(s.hash(false, key))%2 == 0
+			covered := partitionOfHash(s.hash(false, key))%2 == 0
 			if want := !covered && i != 1 && i != 2; e.PossiblyStale != want || e.Found != (i < 1000 && i != 2) {
 				t.Fatalf("key %d: %+v, want PossiblyStale %v", i, e, want)
 			}
@@ -394,8 +394,8 @@ func TestWaitOffset(t *testing.T) {
 	apply := func(offset record.Offset, c Change) { s.Apply(offset, c.Append(nil)) }
 	wait := func(key string, want record.Offset) {
 		t.Helper()
-		if e := s.Lookup(false, []byte(key), 0); e.WaitOffset != want {
-			t.Errorf("%s waits for %d, want %d", key, e.WaitOffset, want)
+		if e := s.Lookup(false, []byte(key), 0); e.RequiredCommitOffset != want {
+			t.Errorf("%s waits for %d, want %d", key, e.RequiredCommitOffset, want)
 		}
 	}
 	apply(0, Change{Op: Put, Key: []byte("a"), Value: []byte("1")})
@@ -403,7 +403,7 @@ func TestWaitOffset(t *testing.T) {
 	wait("b", 0)
 	s.Commit(1)
 	wait("a", 0)
-	apply(1, Change{Op: Put, Key: []byte("a"), Value: []byte("1"), HasVersion: true, Rewritten: true})
+	apply(1, Change{Op: Put, Key: []byte("a"), Value: []byte("1"), HasVersion: true, FromCompaction: true})
 	wait("a", 0)
 	apply(2, Change{Op: Delete, Key: []byte("a")})
 	wait("a", 3) // a delete must not be visible before it is committed
@@ -415,9 +415,9 @@ func TestChange(t *testing.T) {
 	for _, c := range []Change{
 		{Op: Put, Key: []byte("k"), Value: []byte("v")},
 		{Op: Put, Key: []byte{}, Value: []byte{}, ExpiresMillis: 1 << 41},
-		{Op: Put, Key: []byte("k"), Value: []byte("v"), ExpiresMillis: 5, Version: 7, HasVersion: true, Rewritten: true, PossiblyStale: true},
+		{Op: Put, Key: []byte("k"), Value: []byte("v"), ExpiresMillis: 5, Version: 7, HasVersion: true, FromCompaction: true, PossiblyStale: true},
 		{Op: Delete, Key: []byte("k")},
-		{Op: SetSum, Key: []byte("k"), Sum: -1},
+		{Op: SetCounter, Key: []byte("k"), Counter: -1},
 	} {
 		b := c.Append(nil)
 		var got Change
@@ -489,7 +489,7 @@ func BenchmarkKeys(b *testing.B) {
 	b.Run("put", func(b *testing.B) {
 		for b.Loop() {
 			s := fill()
-			b.ReportMetric(float64(s.Memory())/keys, "B/key")
+			b.ReportMetric(float64(s.KeyMemoryBytes())/keys, "B/key")
 		}
 		b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/keys, "ns/key")
 	})

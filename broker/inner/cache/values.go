@@ -9,20 +9,20 @@ package cache
 //
 //	u32 store number, u32 tag of the key, u32 length, u32 1 if it has been read, value
 type ValueCache struct {
-	budget           int64
-	bytes            int64
+	budgetBytes      int64
+	allocatedBytes   int64
 	blocks           []valueBlock
-	free             []uint32 // numbers of released blocks
-	order            []uint32 // numbers of the blocks in use, oldest first
-	last             uint32   // the block that is being filled
-	spare            []byte   // the buffer of the last released block, for reuse
+	freeBlocks       []uint32 // numbers of released blocks
+	evictionOrder    []uint32 // numbers of the blocks in use, oldest first
+	currentBlock     uint32   // the block that is being filled
+	spareBuf         []byte   // the buffer of the last released block, for reuse
 	stores           []*Store // indexed by store number; nil for closed stores
 	freeStoreNumbers []uint32 // numbers of closed stores
 }
 
 type valueBlock struct {
-	buf  []byte
-	pins int // number of uncommitted values, which prevent eviction
+	buf      []byte
+	pinCount int // number of uncommitted values, which prevent eviction
 }
 
 const (
@@ -36,27 +36,27 @@ const (
 // NewValueCache returns a cache that grows up to budgetBytes. Only uncommitted values, which cannot
 // be evicted, make it exceed the budget.
 func NewValueCache(budgetBytes int64) *ValueCache {
-	return &ValueCache{budget: min(budgetBytes, MaxValueCacheBytes-1<<30)}
+	return &ValueCache{budgetBytes: min(budgetBytes, MaxValueCacheBytes-1<<30)}
 }
 
 // Bytes returns the memory in use.
-func (v *ValueCache) Bytes() int64 { return v.bytes }
+func (v *ValueCache) Bytes() int64 { return v.allocatedBytes }
 
 // register assigns a number to a store.
 func (v *ValueCache) register(s *Store) {
 	if n := len(v.freeStoreNumbers); n > 0 {
-		s.number = v.freeStoreNumbers[n-1]
+		s.indexInValueCache = v.freeStoreNumbers[n-1]
 		v.freeStoreNumbers = v.freeStoreNumbers[:n-1]
-		v.stores[s.number] = s
+		v.stores[s.indexInValueCache] = s
 		return
 	}
-	s.number = uint32(len(v.stores))
+	s.indexInValueCache = uint32(len(v.stores))
 	v.stores = append(v.stores, s)
 }
 
 func (v *ValueCache) unregister(s *Store) {
-	v.stores[s.number] = nil
-	v.freeStoreNumbers = append(v.freeStoreNumbers, s.number)
+	v.stores[s.indexInValueCache] = nil
+	v.freeStoreNumbers = append(v.freeStoreNumbers, s.indexInValueCache)
 }
 
 func (v *ValueCache) headerAt(valueRef uint32) []byte {
@@ -67,91 +67,91 @@ func (v *ValueCache) headerAt(valueRef uint32) []byte {
 func (v *ValueCache) get(valueRef uint32) []byte {
 	head := v.headerAt(valueRef)
 	head[12] = 1
-	return head[valueHeaderBytes : valueHeaderBytes+int(le.Uint32(head[8:]))]
+	return head[valueHeaderBytes : valueHeaderBytes+int(littleEndian.Uint32(head[8:]))]
 }
 
 // add copies a value into the cache and returns its reference, which the caller stores in the key's
 // entry. It may evict other values.
-func (v *ValueCache) add(store, tag uint32, value []byte) (valueRef uint32) {
+func (v *ValueCache) add(store, keyHash uint32, value []byte) (valueRef uint32) {
 	n := (valueHeaderBytes + len(value) + 3) &^ 3
-	number := v.last
+	number := v.currentBlock
 	if n > largeValueBytes {
-		number = v.newBlock(blockStart + n)
-		v.trim(number)
-	} else if !v.fits(n, 1) {
+		number = v.newBlock(firstEntryOffset + n)
+		v.evictToBudget(number)
+	} else if !v.fitsInCurrentBlock(n, 1) {
 		number = v.newBlock(blockBytes)
-		v.last = number
-		v.trim(number)
+		v.currentBlock = number
+		v.evictToBudget(number)
 	}
 	b := &v.blocks[number]
 	from := len(b.buf)
 	b.buf = b.buf[:from+n]
 	head := b.buf[from:]
-	le.PutUint32(head, store)
-	le.PutUint32(head[4:], tag)
-	le.PutUint32(head[8:], uint32(len(value)))
-	le.PutUint32(head[12:], 0)
+	littleEndian.PutUint32(head, store)
+	littleEndian.PutUint32(head[4:], keyHash)
+	littleEndian.PutUint32(head[8:], uint32(len(value)))
+	littleEndian.PutUint32(head[12:], 0)
 	copy(head[valueHeaderBytes:], value)
 	return number<<16 | uint32(from>>2)
 }
 
 // newBlock allocates a block of size bytes and returns its number.
 func (v *ValueCache) newBlock(size int) (number uint32) {
-	if n := len(v.free); n > 0 {
-		number = v.free[n-1]
-		v.free = v.free[:n-1]
+	if n := len(v.freeBlocks); n > 0 {
+		number = v.freeBlocks[n-1]
+		v.freeBlocks = v.freeBlocks[:n-1]
 	} else {
 		number = uint32(len(v.blocks))
 		v.blocks = append(v.blocks, valueBlock{})
 	}
-	buf := v.spare
+	buf := v.spareBuf
 	if size != blockBytes || buf == nil {
 		buf = make([]byte, size)
 	} else {
-		v.spare = nil
+		v.spareBuf = nil
 	}
-	v.blocks[number] = valueBlock{buf: buf[:blockStart]}
-	v.bytes += int64(size)
-	v.order = append(v.order, number)
+	v.blocks[number] = valueBlock{buf: buf[:firstEntryOffset]}
+	v.allocatedBytes += int64(size)
+	v.evictionOrder = append(v.evictionOrder, number)
 	return number
 }
 
-// trim evicts the oldest blocks while the cache is over budget. It stops at the newest block and at
+// evictToBudget evicts the oldest blocks while the cache is over budget. It stops at the newest block and at
 // a block with uncommitted values.
-func (v *ValueCache) trim(newest uint32) {
-	for v.bytes > v.budget {
-		number := v.order[0]
+func (v *ValueCache) evictToBudget(newest uint32) {
+	for v.allocatedBytes > v.budgetBytes {
+		number := v.evictionOrder[0]
 		b := v.blocks[number]
-		if number == newest || b.pins > 0 {
+		if number == newest || b.pinCount > 0 {
 			return
 		}
-		v.order = v.order[1:]
-		if number == v.last { // still being filled, although it is older than a large value
-			v.order = append(v.order, number)
+		v.evictionOrder = v.evictionOrder[1:]
+		if number == v.currentBlock { // still being filled, although it is older than a large value
+			v.evictionOrder = append(v.evictionOrder, number)
 			continue
 		}
-		for offset := blockStart; offset < len(b.buf); {
+		for offset := firstEntryOffset; offset < len(b.buf); {
 			head := b.buf[offset:]
-			size := int(le.Uint32(head[8:]))
-			if s := v.stores[le.Uint32(head)]; s != nil {
-				s.evict(le.Uint32(head[4:]), number<<16|uint32(offset>>2), head[valueHeaderBytes:valueHeaderBytes+size], head[12] != 0)
+			size := int(littleEndian.Uint32(head[8:]))
+			if s := v.stores[littleEndian.Uint32(head)]; s != nil {
+				s.evict(littleEndian.Uint32(head[4:]), number<<16|uint32(offset>>2), head[valueHeaderBytes:valueHeaderBytes+size], head[12] != 0)
 			}
 			offset += (valueHeaderBytes + size + 3) &^ 3
 		}
-		v.bytes -= int64(cap(b.buf))
+		v.allocatedBytes -= int64(cap(b.buf))
 		if cap(b.buf) == blockBytes {
-			v.spare = b.buf[:blockBytes]
+			v.spareBuf = b.buf[:blockBytes]
 		}
 		v.blocks[number] = valueBlock{}
-		v.free = append(v.free, number)
+		v.freeBlocks = append(v.freeBlocks, number)
 	}
 }
 
-// fits reports whether n more bytes fit into the first 1/divisor of the block that is being filled.
-func (v *ValueCache) fits(n, divisor int) bool {
+// fitsInCurrentBlock reports whether n more bytes fit into the first 1/divisor of the block that is being filled.
+func (v *ValueCache) fitsInCurrentBlock(n, divisor int) bool {
 	if len(v.blocks) == 0 || n > largeValueBytes {
 		return false
 	}
-	b := v.blocks[v.last].buf
+	b := v.blocks[v.currentBlock].buf
 	return len(b)+n <= cap(b)/divisor
 }

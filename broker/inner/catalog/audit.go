@@ -357,7 +357,7 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 			}
 			// Every node has the journaled events, so only the node that serves the shard flushes them.
 			a := t.nextBatch(shard.ServedLocally())
-			if a.Count == 0 {
+			if a.RecordCount == 0 {
 				return c.replicateAuditedRevision(ctx)
 			}
 			done, err := shard.AppendOffCore(a)
@@ -410,7 +410,7 @@ func (t *auditBuffer) nextBatch(includeJournaled bool) *shard.Append {
 	for _, v := range t.pending {
 		if len(a.Records) < auditBatchBytes && (includeJournaled || !v.journaled) {
 			a.Records = record.Append(a.Records, encode(v))
-			a.Count++
+			a.RecordCount++
 			last = v.seq
 		}
 	}

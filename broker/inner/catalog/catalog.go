@@ -74,7 +74,7 @@ func (c *Catalog) Caches() *Catalog { return &Catalog{c.sharedState, shard.KindC
 type sharedState struct {
 	// Orphans lists the shards that New found in the lanes but that belong to no known stream.
 	// Notices holds messages for the operator from the recovery of the lanes.
-	Orphans []shard.Orphan
+	Orphans []shard.OrphanShard
 	Notices []string
 
 	cfg           Config
@@ -282,7 +282,7 @@ func (c *Catalog) storeDescription(target *shard.Stream) {
 	}
 	c.mu.Unlock()
 	if text != nil {
-		target.Describe(text)
+		target.StoreDescription(text)
 	}
 }
 

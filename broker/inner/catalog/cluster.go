@@ -57,7 +57,7 @@ func (c *Catalog) IsChangelog(shardID uint64) bool {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
 	s := c.state.streams[shardID/shard.MaxShards]
-	return shardID&shard.SideLog != 0 || s != nil && s.Config.Kind == shard.KindCache
+	return shardID&shard.ChangelogIDBit != 0 || s != nil && s.Config.Kind == shard.KindCache
 }
 
 // Layout returns the cluster's current layout, or nil for a standalone broker. It never blocks. The
@@ -330,8 +330,8 @@ func (c *Catalog) executeInCluster(
 // revision. It returns LeaderLost if ctx ends before the outcome is known.
 func (c *Catalog) propose(ctx context.Context, revision uint64, entry []byte) shard.Outcome {
 	done, err := c.StreamByID(0).Shards[0].AppendOffCore(&shard.Append{
-		Records: record.Append(nil, entry), Count: 1,
-		Commit: &shard.Commit{Expected: record.Offset(revision), HasExpected: true},
+		Records: record.Append(nil, entry), RecordCount: 1,
+		Commit: &shard.Commit{ExpectedOffset: record.Offset(revision), HasExpectedOffset: true},
 	})
 	if err != nil {
 		return shard.NoLeader

@@ -147,12 +147,12 @@ func (c *Catalog) newCreateStreamEntry(cfg *shard.StreamConfig) *entry {
 }
 
 // assignStandaloneLanes chooses a lane for each shard of a new durable stream. It distributes the
-// shards with shard.Assign over the hosts that have lanes, and picks the lane with the fewest
+// shards with shard.AssignRoundRobin over the hosts that have lanes, and picks the lane with the fewest
 // shards on each host.
 func (c *Catalog) assignStandaloneLanes(shards uint32) []uint64 {
 	lanes, added := make([]uint64, shards), make(map[uint64]int)
 	for i := range lanes {
-		ids := c.laneIDsByHost[shard.Assign(c.state.revision+1, i, len(c.laneIDsByHost))]
+		ids := c.laneIDsByHost[shard.AssignRoundRobin(c.state.revision+1, i, len(c.laneIDsByHost))]
 		best := ids[0]
 		for _, id := range ids[1:] {
 			if c.state.shardCountByLane[id]+added[id] < c.state.shardCountByLane[best]+added[best] {

@@ -54,7 +54,7 @@ type fixture struct {
 func (f *fixture) start(cfg Config) *fixture {
 	f.t.Helper()
 	started := time.Now()
-	group, err := core.NewGroup(core.Config{Cores: max(f.cores, 1), CheckOwner: true, Now: func() time.Duration { return time.Since(started) }})
+	group, err := core.NewGroup(core.Config{Cores: max(f.cores, 1), CheckLoopOwnership: true, Now: func() time.Duration { return time.Since(started) }})
 	if err != nil {
 		f.t.Fatal(err)
 	}
@@ -148,7 +148,7 @@ func (c completion) OnAppended(_ *core.Loop, a *shard.Append) { c <- a }
 func (f *fixture) publish(s *shard.Shard, n int) shard.Outcome {
 	f.t.Helper()
 	done := make(completion, 1)
-	a := &shard.Append{Shard: s, Count: uint32(n), Done: done}
+	a := &shard.Append{Shard: s, RecordCount: uint32(n), Done: done}
 	for range n {
 		a.Records = record.Append(a.Records, []byte("x"))
 	}

@@ -68,7 +68,7 @@ func goldenEntries() []entry {
 		{Op: opSetLanes, LaneSet: []Lane{{ID: 1, LogID: 2, LostLogIDs: []uint64{3}, RestoredHashSeed: 4}}},
 		{Op: opCreateTenant, Tenant: "t", DisplayName: "T"},
 		{Op: opCreateNamespace, Tenant: "t", Namespace: "n", DisplayName: "N"},
-		{Op: opCreateStream, Config: durable, ShardLanes: []uint64{1, 1}, Origin: shard.Origin{Incarnation: 6, Base: 7}},
+		{Op: opCreateStream, Config: durable, ShardLanes: []uint64{1, 1}, Origin: shard.Origin{Incarnation: 6, BaseOffset: 7}},
 		{Op: opPatchStream, StreamID: 4, Audit: event, Settings: &shard.Settings{
 			OnSlow: fanout.Block, FsyncMode: wal.None, MaxLag: time.Second, Consistency: "Leader", Delivery: "AtLeastOnce",
 		}},

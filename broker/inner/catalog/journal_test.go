@@ -267,7 +267,7 @@ func TestOrphansAreReported(t *testing.T) {
 	f.journal.entries = f.journal.entries[:1] // as if restored from an old backup
 	for range 2 {
 		f.start(Config{})
-		check(t, "orphans", fmt.Sprint(f.Orphans), fmt.Sprint([]shard.Orphan{{Stream: s.ID, End: 3}, {Stream: s.ID, Index: 1, End: 3}}))
+		check(t, "orphans", fmt.Sprint(f.Orphans), fmt.Sprint([]shard.OrphanShard{{Stream: s.ID, End: 3}, {Stream: s.ID, ShardIndex: 1, End: 3}}))
 		if fresh := f.createStream(shard.StreamConfig{Name: "s", Durable: true}); fresh.ID <= s.ID {
 			t.Fatalf("id %d again", fresh.ID)
 		}

@@ -12,7 +12,7 @@ import (
 // each kind of discontinuity:
 //
 //	multiples of 2^48   a lane was lost (record.GenerationOffsets)
-//	multiples of 2^40   an in-memory stream lost its records (shard.MemoryEpochOffsets)
+//	multiples of 2^40   an in-memory stream lost its records (shard.InMemoryOffsetsPerTerm)
 //	multiples of 2^32   a stream was deleted and created again (recreateStep)
 
 const (
@@ -62,21 +62,21 @@ func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
 	next := c.state.tombstones.nextBase(tombstoneKey(cfg.Kind, streamPath(cfg)))
 	switch {
 	case cfg.Kind != shard.KindCache:
-		o.Base = next
+		o.BaseOffset = next
 	// An in-memory cache derives its versions from the clock and needs no base.
 	case cfg.Durable:
-		o.Base = c.cfg.Entropy.cacheBase(next)
+		o.BaseOffset = c.cfg.Entropy.cacheBase(next)
 	}
 	return o
 }
 
 // successorBase returns the base for the next stream or cache with the name of s.
 func (s *stream) successorBase() record.Offset {
-	next := s.Origin().Base + recreateStep
+	next := s.Origin().BaseOffset + recreateStep
 	if s.Config.Kind == shard.KindCache {
 		return next
 	}
-	return next % shard.MemoryEpochOffsets
+	return next % shard.InMemoryOffsetsPerTerm
 }
 
 // renewInMemoryOrigins gives the in-memory streams of a standalone broker a new origin at startup,
@@ -90,9 +90,9 @@ func (st *State) renewInMemoryOrigins(e Entropy) {
 		if s.Config.Durable || s.Config.Kind == shard.KindCache {
 			continue
 		}
-		epoch := record.Offset(1 + e.Random()%(shard.MemoryEpochs-1))
-		base := epoch*shard.MemoryEpochOffsets + s.Origin().Base%shard.MemoryEpochOffsets
-		s.SetOrigin(shard.Origin{Incarnation: e.incarnation(), Base: base})
+		epoch := record.Offset(1 + e.Random()%(shard.InMemoryTermsBeforeWrap-1))
+		base := epoch*shard.InMemoryOffsetsPerTerm + s.Origin().BaseOffset%shard.InMemoryOffsetsPerTerm
+		s.SetOrigin(shard.Origin{Incarnation: e.incarnation(), BaseOffset: base})
 	}
 }
 
@@ -100,9 +100,9 @@ func (st *State) renewInMemoryOrigins(e Entropy) {
 // because clients may have seen offsets and versions that were assigned after the backup was made.
 func (st *State) renewRestoredOrigins(e Entropy) {
 	for _, s := range st.streams {
-		o := shard.Origin{Incarnation: e.incarnation(), Base: s.Origin().Base}
+		o := shard.Origin{Incarnation: e.incarnation(), BaseOffset: s.Origin().BaseOffset}
 		if s.Config.Kind == shard.KindCache && s.Config.Durable {
-			o.Base = e.cacheBase(o.Base + recreateStep)
+			o.BaseOffset = e.cacheBase(o.BaseOffset + recreateStep)
 		}
 		s.SetOrigin(o)
 	}
@@ -128,7 +128,7 @@ func (st *State) renewRolledBackOrigins(step *placement.Step) {
 			o := s.Origin()
 			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.BootstrapRevision)) & incarnationMask
 			if s.Config.Kind == shard.KindCache {
-				o.Base += rollbackStep
+				o.BaseOffset += rollbackStep
 			}
 			s.SetOrigin(o)
 		}

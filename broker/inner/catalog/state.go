@@ -458,7 +458,7 @@ type tombstones struct {
 	seqByName map[string]uint64 // sequence number of each name's latest add
 	order     []tombstone       // oldest first; an element is stale if its seq differs from seqByName
 	lastSeq   uint64
-	// bases maps the key of a deleted stream or cache to the Origin.Base of its successor.
+	// bases maps the key of a deleted stream or cache to the Origin.BaseOffset of its successor.
 	bases map[string]record.Offset
 }
 

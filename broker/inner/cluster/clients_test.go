@@ -107,7 +107,7 @@ func (p *process) publish(s *shard.Shard, batches ...*shard.Append) []shard.Outc
 }
 
 func singleRecord(payload string) *shard.Append {
-	return &shard.Append{Records: record.Append(nil, []byte(payload)), Count: 1}
+	return &shard.Append{Records: record.Append(nil, []byte(payload)), RecordCount: 1}
 }
 
 // producer publishes idempotent batches, and retries each until it is acknowledged.
@@ -123,7 +123,7 @@ func (b *history) producer(shardID int) {
 		for i, o := range p.publish(p.shard("long", shardID), batches...) {
 			switch o {
 			case shard.Appended, shard.Duplicate:
-				b.expectRecord(position{"long", shardID, batches[i].Base}, payload(next))
+				b.expectRecord(position{"long", shardID, batches[i].BaseOffset}, payload(next))
 				next++
 			case shard.SequenceGap, shard.UnknownProducer, shard.SequenceExpired, shard.SequenceReused:
 				// for later batches, the previous ack may stem from an earlier attempt
@@ -153,10 +153,10 @@ func (b *history) publisher(stream string, shardID int) {
 		for i, o := range p.publish(p.shard(stream, shardID), batches...) {
 			switch payload := string(batches[i].Records[record.LengthPrefixBytes:]); o {
 			case shard.Appended:
-				if batches[i].Base < end {
+				if batches[i].BaseOffset < end {
 					b.w.t.Errorf("%.20q has overtaken the record before it", payload)
 				}
-				end = batches[i].Base + 1
+				end = batches[i].BaseOffset + 1
 				b.expectRecord(position{stream, shardID, end - 1}, payload)
 			case shard.Pending, shard.LeaderLost, shard.OutcomeUnknown:
 			default:
@@ -195,9 +195,9 @@ func (b *history) subscriber(shard int) {
 		}
 		ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
 		defer cancel()
-		for ended := false; !ended && sub.Wait(ctx) == nil && p.ctx.Err() == nil; _, ended = sub.End() {
-			for _, f := range sub.Take(nil, 1<<20) {
-				at := position{"long", shard, f.Base}
+		for ended := false; !ended && sub.Wait(ctx) == nil && p.ctx.Err() == nil; _, ended = sub.Finished() {
+			for _, f := range sub.TakeFrames(nil, 1<<20) {
+				at := position{"long", shard, f.BaseOffset}
 				for payload := range record.All(f.Records()) {
 					b.expectRecord(at, string(payload))
 					at.offset++
@@ -279,14 +279,14 @@ func (b *history) worker(shardID int) {
 		if b.finished[at] {
 			b.w.t.Errorf("record %d was acknowledged, but is redelivered", at)
 		}
-		b.finished[at] = ask(p, &shard.GroupRequest{Op: shard.GroupAck, Offset: at, Delivery: poll.Delivery})
+		b.finished[at] = ask(p, &shard.GroupRequest{Op: shard.GroupAck, Offset: at, DeliveryID: poll.DeliveryID})
 		return true
 	})
 }
 
 // contents reads a shard from the disk of a process. ok is false if any part is unreadable.
 func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []string, ok bool) {
-	log := p.catalog.Lane(p.catalog.Layout().Lane(s.Lane())).Log()
+	log := p.catalog.Lane(p.catalog.Layout().Lane(s.LaneID())).Log()
 	id := s.Stream().ID*shard.MaxShards + uint64(s.Index())
 	start, end, _ := log.RangeOffCore(id)
 	r := log.NewReaderOffCore(id, start)
@@ -312,7 +312,7 @@ func (b *history) verifyShard(stream string, shard int) {
 	b.w.eventually(fmt.Sprintf("shard %d of %s is identical on all replicas", shard, stream), func() bool {
 		replicas := 0
 		for _, p := range b.w.running() {
-			if s := p.shard(stream, shard); p.catalog.Layout().Lane(s.Lane()).ReplicaOn(p.m.id) != nil {
+			if s := p.shard(stream, shard); p.catalog.Layout().Lane(s.LaneID()).ReplicaOn(p.m.id) != nil {
 				from, have, ok := p.contents(s)
 				if replicas++; !ok || replicas > 1 && (from != start || !slices.Equal(have, payloads)) {
 					return false

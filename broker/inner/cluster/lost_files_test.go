@@ -49,7 +49,7 @@ func TestLostFilesLoseNoAcknowledgedRecord(t *testing.T) {
 		for when, roll := range map[string]bool{"first segment": false, "after a roll": true} {
 			t.Run(name+"/"+when, func(t *testing.T) {
 				runScenario(t, 3, func(w *world, b *history) {
-					lane := w.machines[0].process.shard("long", 0).Lane()
+					lane := w.machines[0].process.shard("long", 0).LaneID()
 					intact, corrupt, lagging := w.laneRoles(lane)
 					w.kill(lagging)
 					sleep(3 * time.Second)
@@ -79,7 +79,7 @@ func TestLostFilesLoseNoAcknowledgedRecord(t *testing.T) {
 // Without the END file, the replica does not know the term of the entries that it has lost.
 func TestZeroedTermAndEndFileLoseNoAcknowledgedRecord(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
-		lane := w.machines[0].process.shard("long", 0).Lane()
+		lane := w.machines[0].process.shard("long", 0).LaneID()
 		leader, corrupt, _ := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 1)
 		sleep(time.Second)
@@ -116,7 +116,7 @@ func TestZeroedTermAndEndFileLoseNoAcknowledgedRecord(t *testing.T) {
 // must not pass for intact afterwards, even if the node crashed before it marked it as lost.
 func TestTruncatedReplicaIsRebuiltWithoutLostMarker(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
-		lane := w.machines[0].process.shard("long", 0).Lane()
+		lane := w.machines[0].process.shard("long", 0).LaneID()
 		leader, corrupt, other := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 3)
 		sleep(time.Second)
@@ -138,10 +138,10 @@ func TestTruncatedReplicaIsRebuiltWithoutLostMarker(t *testing.T) {
 		w.awaitStable()
 		a := singleRecord("next")
 		w.expectPublish(corrupt, "long", a, shard.Appended)
-		if a.Base != 3 {
-			w.t.Errorf("the next record has offset %d, want 3", a.Base)
+		if a.BaseOffset != 3 {
+			w.t.Errorf("the next record has offset %d, want 3", a.BaseOffset)
 		}
-		b.expectRecord(position{"long", 0, a.Base}, "next")
+		b.expectRecord(position{"long", 0, a.BaseOffset}, "next")
 		b.verifyShard("long", 0)
 	})
 }
@@ -150,7 +150,7 @@ func TestTruncatedReplicaIsRebuiltWithoutLostMarker(t *testing.T) {
 func TestOnlyVoterReportsLostTail(t *testing.T) {
 	runScenario(t, 1, func(w *world, _ *history) {
 		m := w.machines[0]
-		lane := m.process.shard("long", 0).Lane()
+		lane := m.process.shard("long", 0).LaneID()
 		w.expectPublish(m, "long", singleRecord("lost"), shard.Appended)
 		w.killTogether(m)
 		zeroLast(1)(m, lane)

@@ -16,14 +16,14 @@ func (w *world) publishOne(m *machine) record.Offset {
 	w.t.Helper()
 	a := singleRecord("record")
 	w.expectPublish(m, "long", a, shard.Appended)
-	return a.Base
+	return a.BaseOffset
 }
 
 // readLong reads the stream "long" at an offset from the replica on m.
 func readLong(m *machine, at record.Offset) ([]wal.Batch, error) {
 	p := m.process
 	shard := p.shard("long", 0)
-	reader := p.catalog.Lane(p.catalog.Layout().Lane(shard.Lane())).Log().NewReaderOffCore(shard.ID(), at)
+	reader := p.catalog.Lane(p.catalog.Layout().Lane(shard.LaneID())).Log().NewReaderOffCore(shard.ID(), at)
 	defer reader.Close()
 	return reader.Read(wal.ReadLimits{})
 }
@@ -35,7 +35,7 @@ func TestOnlyVoterDoesNotReuseOffsetsOfLostTail(t *testing.T) {
 			t.Run(fmt.Sprintf("%s after %d records", name, kept), func(t *testing.T) {
 				runScenario(t, 1, func(w *world, b *history) {
 					m := w.machines[0]
-					lane := m.process.shard("long", 0).Lane()
+					lane := m.process.shard("long", 0).LaneID()
 					w.publishAcknowledged(b, m, kept)
 					lost := w.publishOne(m)
 					w.killTogether(m)
@@ -71,7 +71,7 @@ func TestOnlyVoterDoesNotReuseOffsetsOfLostTail(t *testing.T) {
 func TestClusterGrowsAfterOnlyVoterSkippedOffsets(t *testing.T) {
 	runScenario(t, 2, func(w *world, b *history) {
 		voter, learner := w.machines[0], w.machines[1]
-		lane := voter.process.shard("long", 0).Lane()
+		lane := voter.process.shard("long", 0).LaneID()
 		w.publishAcknowledged(b, voter, 3)
 		sleep(time.Second)
 		w.killTogether(learner)
@@ -99,7 +99,7 @@ func TestClusterGrowsAfterOnlyVoterSkippedOffsets(t *testing.T) {
 func TestLearnerKeepsRecordsThatOnlyVoterLost(t *testing.T) {
 	runScenario(t, 2, func(w *world, b *history) {
 		voter, learner := w.machines[0], w.machines[1]
-		lane := voter.process.shard("long", 0).Lane()
+		lane := voter.process.shard("long", 0).LaneID()
 		before := len(groupsOf(voter, lane))
 		w.publishAcknowledged(b, voter, 3)
 		sleep(time.Second)
@@ -132,7 +132,7 @@ func TestCachesAndGroupsWorkAfterOnlyVoterSkippedOffsets(t *testing.T) {
 			w.must(shard.DoGroupsOffCore(m.process.ctx, shards, []*shard.GroupRequest{r}))
 			return r
 		}
-		lane := m.process.shard("cache", 0).Lane()
+		lane := m.process.shard("cache", 0).LaneID()
 		w.publishAcknowledged(b, m, 1)
 		poll()
 		put()

@@ -151,7 +151,7 @@ func (n *Node) closeReplica(lane *placement.Lane) error {
 		return nil
 	}
 	n.updateReplica(lane.ID, func(c *localReplica) { c.open = false })
-	return n.Catalog.Lane(lane).DetachOffCore()
+	return n.Catalog.Lane(lane).DetachReplicaOffCore()
 }
 
 // dropReplica closes a replica that the layout no longer assigns to this node. It deletes the files
@@ -185,7 +185,7 @@ func (n *Node) laneFiles(lane *placement.Lane) (dir string, opts wal.Options) {
 func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placement.Replica) error {
 	hostLane := n.Catalog.Lane(lane)
 	if hostLane.Log().IsStandaloneOffCore() {
-		return hostLane.AdoptOffCore(lane.Members())
+		return hostLane.BootstrapRaftOffCore(lane.Members())
 	}
 	dir, opts := n.laneFiles(lane)
 	bootstrapping := lane.AppliedRevision < lane.BootstrapRevision && want.Role == placement.Voter
@@ -278,7 +278,7 @@ func (n *Node) attach(lane *placement.Lane, log *wal.Lane, recovered *wal.Recove
 			}
 		}
 	}
-	if err := n.Catalog.Lane(lane).AttachOffCore(log, recovered); err != nil {
+	if err := n.Catalog.Lane(lane).AttachReplicaOffCore(log, recovered); err != nil {
 		return errors.Join(err, log.Close())
 	}
 	return nil

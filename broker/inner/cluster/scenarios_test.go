@@ -36,7 +36,7 @@ func (w *world) roles(stream string) (leader *machine, followers, others []*mach
 		switch s := p.shard(stream, 0); {
 		case s.ServedLocally():
 			leader = p.m
-		case p.catalog.Layout().Lane(s.Lane()).ReplicaOn(p.m.id) != nil:
+		case p.catalog.Layout().Lane(s.LaneID()).ReplicaOn(p.m.id) != nil:
 			followers = append(followers, p.m)
 		default:
 			others = append(others, p.m)
@@ -69,7 +69,7 @@ func (w *world) recreate(name string) {
 }
 
 func (w *world) moveTo(stream string, m *machine) {
-	lane := m.process.shard(stream, 0).Lane()
+	lane := m.process.shard(stream, 0).LaneID()
 	w.command(func(v *placement.View) (*placement.Step, error) { return v.Move(lane, m.name) })
 }
 
@@ -89,7 +89,7 @@ func TestSlowLaneDoesNotBlockOtherForwardedPublishes(t *testing.T) {
 		w.awaitStable()
 		via := followers[0].process
 		leader.disk.InjectFaults(func(op faultfs.Op) error {
-			if op.Kind == faultfs.OpSync && strings.HasPrefix(op.Name, cluster.LaneDir("lanes", via.shard("long", 0).Lane())) {
+			if op.Kind == faultfs.OpSync && strings.HasPrefix(op.Name, cluster.LaneDir("lanes", via.shard("long", 0).LaneID())) {
 				sleep(500 * time.Millisecond)
 			}
 			return nil
@@ -139,7 +139,7 @@ func TestMoveToDeadNodeIsCancelledWhilePaused(t *testing.T) {
 	runScenario(t, 4, func(w *world, _ *history) {
 		leader, _, others := w.roles("long")
 		w.command(func(v *placement.View) (*placement.Step, error) { return v.SetPaused(true) })
-		lane := leader.process.shard("long", 0).Lane()
+		lane := leader.process.shard("long", 0).LaneID()
 		others[0].syncDelay.Store(int64(300 * time.Millisecond))
 		w.moveTo("long", others[0])
 		w.eventually("the move begins", func() bool { return w.layout().Lane(lane).IsMoving() })
@@ -163,8 +163,8 @@ func TestMovedStreamCanBeDeletedAndRecreated(t *testing.T) {
 			w.moveTo("short", p.m)
 			w.awaitStable()
 			old, a := p.shard("short", 0), singleRecord("first")
-			if w.expectPublish(p.m, "short", a, shard.Appended); a.Base != old.Stream().FirstOffset() || a.Forwarded {
-				w.t.Errorf("offset %d, forwarded %v", a.Base, a.Forwarded)
+			if w.expectPublish(p.m, "short", a, shard.Appended); a.BaseOffset != old.Stream().FirstOffset() || a.Forwarded {
+				w.t.Errorf("offset %d, forwarded %v", a.BaseOffset, a.Forwarded)
 			}
 			w.recreate("short")
 			if o := p.publish(old, singleRecord("late"))[0]; o != shard.StreamDeleted {
@@ -235,7 +235,7 @@ func TestLeaderAuthorizesForwardedPublish(t *testing.T) {
 		_, followers, _ := w.roles("long")
 		for caller, want := range map[string]shard.Outcome{"ann": shard.Appended, "mallory": shard.Forbidden} {
 			a := singleRecord("record")
-			a.Caller = []byte(caller)
+			a.CallerIdentity = []byte(caller)
 			w.expectPublish(followers[0], "long", a, want)
 		}
 	})
@@ -375,7 +375,7 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 		p, next := others[0].process, map[int]record.Offset{}
 		for i, s := range p.shard("wide", 0).Stream().Shards {
 			p.publish(s, singleRecord("before"))
-			if lane := w.layout().Lane(s.Lane()); lane.ReplicaOn(others[0].id) == nil && lane.ReplicaOn(others[1].id) == nil {
+			if lane := w.layout().Lane(s.LaneID()); lane.ReplicaOn(others[0].id) == nil && lane.ReplicaOn(others[1].id) == nil {
 				next[i] = record.GenerationOffsets
 			} else {
 				next[i] = 1
@@ -398,8 +398,8 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 		w.join(w.newMachine("f"))
 		w.awaitStable()
 		for i := range len(next) {
-			if a := singleRecord("after"); p.publish(p.shard("wide", i), a)[0] != shard.Appended || a.Base != next[i] {
-				w.t.Errorf("shard %d goes on at %d with %v, want %d", i, a.Base, a.Outcome, next[i])
+			if a := singleRecord("after"); p.publish(p.shard("wide", i), a)[0] != shard.Appended || a.BaseOffset != next[i] {
+				w.t.Errorf("shard %d goes on at %d with %v, want %d", i, a.BaseOffset, a.Outcome, next[i])
 			}
 		}
 	})
@@ -418,7 +418,7 @@ func TestRecoverCombinesRecordsOfSurvivors(t *testing.T) {
 		for at := range record.Offset(300) {
 			publish(at)
 		}
-		fresh, lane := others[0], leader.process.shard("short", 0).Lane()
+		fresh, lane := others[0], leader.process.shard("short", 0).LaneID()
 		fresh.repairBytesPerSec.Store(1)
 		w.plannedStop(fresh)()
 		w.awaitStable()

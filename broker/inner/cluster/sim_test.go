@@ -246,7 +246,7 @@ func (w *world) stepClock(m *machine) func() {
 
 func (w *world) move(m *machine) func() {
 	if p := w.randomProcess(w.rng); p != nil {
-		lane := p.shard([]string{"long", "short", "cache"}[w.rng.IntN(3)], 0).Lane()
+		lane := p.shard([]string{"long", "short", "cache"}[w.rng.IntN(3)], 0).LaneID()
 		_, err := p.node.Execute(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Move(lane, m.name) })
 		w.logf("lane %d is to move to %s: %v", lane, m.name, err)
 		if w.waitUpTo(20 * time.Millisecond); w.rng.IntN(2) == 0 {
@@ -295,7 +295,7 @@ func (w *world) restoreOldImage(_ *history, m *machine) {
 // them.
 func (w *world) corruptSegments(_ *history, m *machine) {
 	w.logf("the disk of %s is corrupted", m.name)
-	lane := cluster.LaneDir("lanes", m.process.shard("long", 0).Lane()) + "/"
+	lane := cluster.LaneDir("lanes", m.process.shard("long", 0).LaneID()) + "/"
 	for _, name := range m.disk.Names() {
 		if strings.HasPrefix(name, lane) && strings.HasSuffix(name, ".seg") && w.rng.IntN(2) == 0 && w.corrupted == nil {
 			// corruption that is never read stays unrepaired

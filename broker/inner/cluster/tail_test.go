@@ -96,7 +96,7 @@ func (w *world) killTogether(machines ...*machine) {
 // corruptTail is a fault of the simulation. It crashes a machine and usually a second one, often
 // while a third lags, and corrupts the tail of one lane on the first.
 func (w *world) corruptTail(_ *history, victim *machine) {
-	lane := victim.process.shard([]string{"long", "short", "cache"}[w.rng.IntN(3)], 0).Lane()
+	lane := victim.process.shard([]string{"long", "short", "cache"}[w.rng.IntN(3)], 0).LaneID()
 	if w.rng.IntN(4) == 0 {
 		lane = replicate.CatalogLane
 	}
@@ -156,7 +156,7 @@ func (w *world) publishAcknowledged(b *history, via *machine, n int) {
 		payload := fmt.Sprint("record ", i, " at ", time.Since(w.startedAt))
 		a := singleRecord(payload)
 		w.expectPublish(via, "long", a, shard.Appended)
-		b.expectRecord(position{"long", 0, a.Base}, payload)
+		b.expectRecord(position{"long", 0, a.BaseOffset}, payload)
 	}
 }
 
@@ -183,7 +183,7 @@ func TestCorruptTailLosesNoAcknowledgedRecord(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			runScenario(t, 3, func(w *world, b *history) {
-				lane := w.machines[0].process.shard("long", 0).Lane()
+				lane := w.machines[0].process.shard("long", 0).LaneID()
 				intact, corrupt, lagging := w.laneRoles(lane)
 				w.kill(lagging)
 				sleep(3 * time.Second)
@@ -227,7 +227,7 @@ func TestCorruptionBeforeLastGroupLosesNoAcknowledgedRecord(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			runScenario(t, 3, func(w *world, b *history) {
-				lane := w.machines[0].process.shard("long", 0).Lane()
+				lane := w.machines[0].process.shard("long", 0).LaneID()
 				intact, corrupt, lagging := w.laneRoles(lane)
 				w.kill(lagging)
 				sleep(3 * time.Second)
@@ -277,7 +277,7 @@ func TestCorruptCatalogTailLosesNoAcknowledgedChange(t *testing.T) {
 // If the discarded group shows where the log ended, a candidate with that entry gets the vote.
 func TestUncertainReplicaVotesForCompleteLog(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
-		lane := w.machines[0].process.shard("long", 0).Lane()
+		lane := w.machines[0].process.shard("long", 0).LaneID()
 		leader, corrupt, intact := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 1)
 		sleep(10 * time.Millisecond)
@@ -293,7 +293,7 @@ func TestUncertainReplicaVotesForCompleteLog(t *testing.T) {
 // All three replicas are uncertain, and each has another end of the log.
 func TestClusterRecoversFromPowerCutWithThreeTornTails(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
-		lane := w.machines[0].process.shard("long", 0).Lane()
+		lane := w.machines[0].process.shard("long", 0).LaneID()
 		leader, _, _ := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 3)
 		for i := range 3 { // not in the history, so they stand for writes in flight
@@ -318,7 +318,7 @@ func TestClusterRecoversFromPowerCutWithThreeTornTails(t *testing.T) {
 // A replica that is marked as lost never responds, so an uncertain replica must not wait for it.
 func TestUncertainReplicaDoesNotWaitForLostReplica(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
-		lane := w.machines[0].process.shard("long", 0).Lane()
+		lane := w.machines[0].process.shard("long", 0).LaneID()
 		leader, corrupt, lost := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 1)
 		sleep(10 * time.Millisecond)
@@ -336,7 +336,7 @@ func TestUncertainReplicaDoesNotWaitForLostReplica(t *testing.T) {
 // An operator can go on without the only intact replica.
 func TestRecoverCommandOverridesUncertainty(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
-		lane := w.machines[0].process.shard("long", 0).Lane()
+		lane := w.machines[0].process.shard("long", 0).LaneID()
 		leader, corrupt, other := w.laneRoles(lane)
 		w.publishAcknowledged(b, leader, 1)
 		sleep(time.Second)
@@ -370,7 +370,7 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			runScenario(t, test.nodes, func(w *world, _ *history) {
-				lane := w.machines[0].process.shard("long", 0).Lane()
+				lane := w.machines[0].process.shard("long", 0).LaneID()
 				dir := cluster.LaneDir("lanes", lane) + "/"
 				holder, followers, _ := w.roles("long")
 				restored, lagging := followers[0], followers[1]

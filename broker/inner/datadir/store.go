@@ -231,7 +231,7 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 			l := &opened[i]
 			l.startStats = LaneStats{ID: lane.ID, Losses: len(lane.LostLogIDs)}
 			l.unsyncedBytes = new(atomic.Int64)
-			options := s.laneOptions(lane, loop.WakeOffCore, loop.LendOffCore, l.unsyncedBytes)
+			options := s.laneOptions(lane, loop.WakeOffCore, loop.WakeInlineOffCore, l.unsyncedBytes)
 			start := s.config.Elapsed()
 			l.Lane, recovered[i], errs[i] = wal.Open(LanePath(root, lane.ID), options)
 			l.startStats.RecoveryDuration = s.config.Elapsed() - start
@@ -346,7 +346,7 @@ func (s *Store) laneOptions(lane catalog.Lane, notify, lend func(), unsynced *at
 // ReplicaOptions returns the log options for a cluster's replica of lane id that runs on host.
 func (s *Store) ReplicaOptions(id uint64, host *shard.Host) wal.Options {
 	loop := host.Loop()
-	o := s.laneOptions(catalog.Lane{ID: id}, loop.WakeOffCore, loop.LendOffCore, new(atomic.Int64))
+	o := s.laneOptions(catalog.Lane{ID: id}, loop.WakeOffCore, loop.WakeInlineOffCore, new(atomic.Int64))
 	o.FS = wal.OSFS{}
 	if id == replicate.CatalogLane {
 		o.SegmentBytes = catalogSegmentBytes
@@ -407,7 +407,7 @@ func (s *Store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State
 // shard's index. isState is true if the number refers to the shard's consumer group and key-value
 // state rather than to its records.
 func SplitLogShard(number uint64) (stream uint64, index uint32, isState bool) {
-	id := number &^ shard.SideLog
+	id := number &^ shard.ChangelogIDBit
 	return id / shard.MaxShards, uint32(id % shard.MaxShards), id != number
 }
 

@@ -58,7 +58,7 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 		req = new(cacheRequest)
 	}
 	req.stream, req.request, req.hasID = st, m, true
-	req.MaxResultBytes, req.Caller = smallValueBytes, st.session.EncodedIdentity()
+	req.MaxResultBytes, req.CallerIdentity = smallValueBytes, st.session.EncodedIdentity()
 	var key *wire.CacheKey
 	var ttl uint64
 	var expires bool

@@ -15,7 +15,7 @@ import (
 // This file serves watches of caches. A watch is a subscription whose queue the shard's watches fill.
 
 // watchQueueFrames is how many changes wait for a watcher. Each is a frame of its own, and there are as many as keys change.
-const watchQueueFrames = fanout.MaxCapacity
+const watchQueueFrames = fanout.MaxQueueFrames
 
 // handleWatch serves a cache_watch request: register, open the event stream, answer, deliver.
 func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
@@ -34,11 +34,11 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 		return st.outbox.rejectWith(rejected)
 	}
 	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, authorizedEpoch: st.session.ResolvedEpoch()}
-	sub.ID, sub.Capacity = id, watchQueueFrames
-	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, From: m.FromOffset, HasFrom: m.HasFromOffset,
-		Retained: m.Retained, Encoder: cacheEventEncoder{binary: st.features.Has(wire.FeatureBinaryCacheEvents)}}
+	sub.ID, sub.QueueFrames = id, watchQueueFrames
+	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
+		SendCurrentValues: m.Retained, Encoder: cacheEventEncoder{binary: st.features.Has(wire.FeatureBinaryCacheEvents)}}
 	if m.HasPrefix {
-		sub.watch.Key, sub.watch.Prefix = m.Prefix, true
+		sub.watch.Key, sub.watch.IsPrefix = m.Prefix, true
 	}
 	err := sub.startWatch()
 	if err == nil {
@@ -50,12 +50,12 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 		return h.replyFailure(err, sh.Stream())
 	}
 	server.counters.subscribes.Add(1)
-	response := &wire.CacheWatchStarted{SubscriptionID: id, ResumeOffset: sub.watch.Base + sub.watch.Resume,
-		Resnapshot: sub.watch.Resnapshot, RetainedCount: sub.watch.InitialValues, HasRetainedCount: m.Retained}
+	response := &wire.CacheWatchStarted{SubscriptionID: id, ResumeOffset: sub.watch.VersionBase + sub.watch.FirstLiveOffset,
+		Resnapshot: sub.watch.HistoryTrimmed, RetainedCount: sub.watch.InitialValueCount, HasRetainedCount: m.Retained}
 	if st.features.Has(wire.FeatureIncarnations) {
 		response.Shards = sh.Stream().Config.Shards
 	}
-	if sub.watch.HasFrom {
+	if sub.watch.HasFromVersion {
 		response.ResumeOffset = m.FromOffset // a client that has no change yet goes on there
 	}
 	err = st.outbox.reply(response) // first, as that to a subscribe
@@ -125,7 +125,7 @@ func (sub *subscription) startWatch() error {
 
 // writeInitialEvents writes what comes before the changes in the queue. finished says that the watch has ended there.
 func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool, err error) {
-	failed := sub.watch.InitialEventsOffCore(func(events []byte) error {
+	failed := sub.watch.WriteInitialEventsOffCore(func(events []byte) error {
 		if err = ctx.Err(); err != nil {
 			return err
 		}
@@ -144,7 +144,7 @@ func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool,
 	}
 	if cursor := (*fanout.CursorError)(nil); errors.As(failed, &cursor) {
 		// A watch from there begins with the live values.
-		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.Base + cursor.Requested})
+		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.VersionBase + cursor.Requested})
 	} else {
 		sub.close(sub.client.errorFor(logReadRejection(failed)))
 	}
@@ -155,7 +155,7 @@ func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool,
 func (sub *subscription) finishWatch(reason fanout.EndReason) {
 	switch c := &sub.shard.Stream().Config; reason {
 	case fanout.Lagged:
-		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.Base + sub.Stats().Next})
+		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.VersionBase + sub.Stats().Next})
 	case fanout.Deleted:
 		sub.close(sub.client.errorFor(notFound("cache", c.Tenant, c.Namespace, c.Name)))
 	default:

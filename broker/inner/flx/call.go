@@ -249,7 +249,7 @@ func (r *responder) post(f core.Func) { _ = r.stream.conn.postTo(r.shard.Owner()
 // join makes the responder known to its service.
 func (r *responder) join(l *core.Loop) {
 	config := &r.shard.Stream().Config
-	pool, _ := r.shard.Attached.(*responderPool)
+	pool, _ := r.shard.Attachment.(*responderPool)
 	switch {
 	case r.shard.Stream().Deleted() || !r.shard.ServedLocally():
 		r.evict(l)
@@ -257,7 +257,7 @@ func (r *responder) join(l *core.Loop) {
 	case pool == nil:
 		pool = new(responderPool)
 		pool.onTimerFunc = pool.onTimer
-		r.shard.Attached = pool
+		r.shard.Attachment = pool
 	case len(pool.responders) >= maxResponders:
 		r.leave(l, &rejection{
 			code:    wire.CodeLimitExceeded,
@@ -289,14 +289,14 @@ func (r *responder) disconnect(l *core.Loop) {
 		call.failOutcomeUnknown(l, "the client that had the request has gone without a reply")
 	}
 	clear(r.inFlight)
-	pool, _ := r.shard.Attached.(*responderPool)
+	pool, _ := r.shard.Attachment.(*responderPool)
 	if pool == nil {
 		return // it was refused
 	}
 	pool.responders = slices.DeleteFunc(pool.responders, func(other *responder) bool { return other == r })
 	if len(pool.responders) == 0 {
 		l.Disarm(&pool.timer)
-		r.shard.Attached = nil
+		r.shard.Attachment = nil
 	}
 }
 
@@ -336,7 +336,7 @@ func (f *callFrame) Run(l *core.Loop) {
 
 // dispatchCall gives a request to a responder.
 func dispatchCall(l *core.Loop, f *callFrame) {
-	pool, _ := f.shard.Attached.(*responderPool)
+	pool, _ := f.shard.Attachment.(*responderPool)
 	r, result := pool.pickResponder()
 	f.server.cores[l.ID()].countCall(result)
 	if r == nil {

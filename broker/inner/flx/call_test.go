@@ -79,7 +79,7 @@ func (f *fixture) startResponder(places uint32) *testStream {
 func (f *fixture) responders() (n int) {
 	shard := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("prices")).Shards[0]
 	f.onLoop(shard.Owner(), func(*core.Loop) {
-		if s, ok := shard.Attached.(*responderPool); ok {
+		if s, ok := shard.Attachment.(*responderPool); ok {
 			n = len(s.responders)
 		}
 	})

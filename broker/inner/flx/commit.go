@@ -18,12 +18,12 @@ const maxCommitChanges = 10_000
 
 // handlePublishIf takes a batch that is appended only where the client expects it to be.
 func (h *publishHandler) handlePublishIf(c *flow.Chunk, m *wire.PublishIf) error {
-	condition := &shard.Commit{Expected: m.ExpectedOffset, HasExpected: true}
+	condition := &shard.Commit{ExpectedOffset: m.ExpectedOffset, HasExpectedOffset: true}
 	p, err := h.newCommit(c, m.RequestID, &m.IdempotencyKey, condition)
 	if err != nil {
 		return err
 	}
-	p.Records, p.Count, p.Attributed = m.Records, m.Count, m.HasAttributes
+	p.Records, p.RecordCount, p.HasAttributes = m.Records, m.Count, m.HasAttributes
 	h.admitCommit(p, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }
@@ -32,7 +32,7 @@ func (h *publishHandler) handlePublishIf(c *flow.Chunk, m *wire.PublishIf) error
 // Nothing is built from the request before it is authorized and within its limits.
 func (h *publishHandler) handleCommit(c *flow.Chunk, m *wire.Commit) error {
 	commit := &shard.Commit{
-		Expected: m.ExpectedOffset, HasExpected: m.HasExpectedOffset, Changes: []shard.StateChange{},
+		ExpectedOffset: m.ExpectedOffset, HasExpectedOffset: m.HasExpectedOffset, Changes: []shard.StateChange{},
 	}
 	p, err := h.newCommit(c, m.RequestID, &m.IdempotencyKey, commit)
 	if err != nil {
@@ -56,7 +56,7 @@ func (h *publishHandler) handleCommit(c *flow.Chunk, m *wire.Commit) error {
 		}
 	}
 	p.Records = record.AppendWithAttributes(nil, string(m.EntityKey), true, nil, m.Event)
-	p.Count, p.Attributed = 1, true
+	p.RecordCount, p.HasAttributes = 1, true
 	h.admitCommit(p, to, len(p.Records)+bytes)
 	return nil
 }
@@ -122,10 +122,10 @@ func requireDurableForCommit(s *shard.Shard) *rejection {
 
 // validateCommit says what no shard can do; nil when one can.
 func validateCommit(p *publish) *rejection {
-	if p.Count == 0 {
+	if p.RecordCount == 0 {
 		return invalidRequest("a conditional publish without records; give at least one")
 	}
-	if p.Attributed {
+	if p.HasAttributes {
 		if err := record.CheckAttributes(p.Records, 0); err != nil {
 			return invalidRequest("%v", err)
 		}

@@ -156,7 +156,7 @@ func checkDelay(s *shard.Shard, group string, d, minDelay time.Duration) *reject
 func (w *shardWait) submit(l *core.Loop, skipsSolo bool) {
 	c := w.consumer
 	w.GroupRequest = shard.GroupRequest{
-		Op: shard.GroupPoll, Group: c.group, Member: c.member, Wait: true, Busy: skipsSolo, Relay: true,
+		Op: shard.GroupPoll, Group: c.group, MemberID: c.member, Wait: true, HoldsOtherRecords: skipsSolo, ForwardToLeader: true,
 		MustExist: true,
 	}
 	w.skipsSolo, w.offerDeclined = skipsSolo, false
@@ -209,12 +209,12 @@ func (c *consumer) claimNext(l *core.Loop) {
 		claim := &c.claim
 		claim.wait, claim.Shard, claim.inFlight = w, w.Shard, true
 		claim.GroupRequest = shard.GroupRequest{
-			Op: shard.GroupPoll, Group: c.group, Member: c.member, Busy: heldRecords > 0, Delay: c.visibility,
-			MaxRecords: min(c.maxRecords-heldRecords, max(w.Offered, 1)), MaxBytes: claimBytes, Claims: claim.Claims[:0],
-			Relay: true, Prefetch: true, MustExist: true,
+			Op: shard.GroupPoll, Group: c.group, MemberID: c.member, HoldsOtherRecords: heldRecords > 0, Delay: c.visibility,
+			MaxRecords: min(c.maxRecords-heldRecords, max(w.OfferedRecords, 1)), MaxBytes: claimBytes, Claims: claim.Claims[:0],
+			ForwardToLeader: true, Prefetch: true, MustExist: true,
 		}
 		if !w.offerDeclined {
-			claim.Offered = w.Offered
+			claim.OfferedRecords = w.OfferedRecords
 		}
 		c.dispatcher().SubmitGroupDeferred(l, &claim.GroupOperation, claim)
 	}
@@ -239,16 +239,16 @@ func (claim *groupClaim) OnComplete(l *core.Loop) {
 		c.fail(groupRejection(claim.Shard, &claim.GroupRequest))
 	case len(claim.Claims) == 0:
 	case c.stopped || out.closed || out.broken:
-		claim.Return(l)
+		claim.ReturnClaims(l)
 	default:
 		size := 0
-		if !claim.NeedsRead {
+		if !claim.NeedsDiskRead {
 			claim.records = claim.RecordsInMemory(claim.records[:0])
 			for i := range claim.records {
 				size += len(claim.records[i].Payload)
 			}
 		}
-		if claim.NeedsRead || size > 2*claimBytes {
+		if claim.NeedsDiskRead || size > 2*claimBytes {
 			c.stream.conn.goroutines.Go(claim.fetchRecords) // the stream's reader is there, or waits for the consumer to leave
 			return
 		}
@@ -268,7 +268,7 @@ func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
 	c.sentBytes += claim.encodedBytes
 	claim.encodedBytes = 0
 	maxAttempts := c.shards[0].GroupLimits().MaxAttempts
-	c.soloMode = c.soloMode || claim.SoloReserved || n == 1 && claim.Claims[0].Attempts > 1 && int(claim.Claims[0].Attempts) >= maxAttempts
+	c.soloMode = c.soloMode || claim.SoloDeliveryReserved || n == 1 && claim.Claims[0].Attempts > 1 && int(claim.Claims[0].Attempts) >= maxAttempts
 	if n > 0 {
 		c.stream.conn.coreState.queueResponses(c.stream)
 		if len(c.stream.writer.encoded) > claimBytes {
@@ -279,7 +279,7 @@ func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
 		c.leaveIfIdle(l)
 		return
 	}
-	claim.wait.submit(l, claim.SoloPending)
+	claim.wait.submit(l, claim.SoloDeliveryPending)
 	c.claimNext(l)
 }
 
@@ -290,8 +290,8 @@ func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) [
 		claim.scratch = claim.scratch[:0]
 		for ; n < len(records) && len(claim.scratch) < eventWriteBytes; n++ {
 			r := &records[n]
-			if r.Attempts != first.Attempts || r.Publisher != first.Publisher || r.Attributed != first.Attributed ||
-				r.Offset != first.Offset+record.Offset(n) || n > 0 && r.Offset == claim.FirstNew {
+			if r.Attempts != first.Attempts || r.Publisher != first.Publisher || r.HasAttributes != first.HasAttributes ||
+				r.Offset != first.Offset+record.Offset(n) || n > 0 && r.Offset == claim.FirstNewOffset {
 				break
 			}
 			claim.scratch = wire.AppendTimedRecord(claim.scratch, uint64(max(r.AppendMicros, 0)), r.Payload)
@@ -300,12 +300,12 @@ func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) [
 			Flags: wire.EventsHeadFlags | wire.FlagEventTimestamps | wire.FlagEventPublisher,
 			Base:  first.Offset, Count: uint32(n), Records: claim.scratch, Publisher: []byte(first.Publisher),
 		}
-		if first.Attributed {
+		if first.HasAttributes {
 			e.Flags |= wire.FlagEventAttributes
 		}
 		dst = wire.AppendConsumerHeader(dst, wire.ConsumerHeader{
-			Delivery: claim.Delivery, Shard: claim.Shard.Index(), Attempts: first.Attempts,
-			Redelivered: first.Offset < claim.FirstNew, Sequence: claim.Sequence,
+			Delivery: claim.DeliveryID, Shard: claim.Shard.Index(), Attempts: first.Attempts,
+			Redelivered: first.Offset < claim.FirstNewOffset, Sequence: claim.DeliverySequence,
 		})
 		claim.encodedBytes += uint64(len(claim.scratch))
 		dst = wire.AppendEvents(dst, &e)
@@ -388,7 +388,7 @@ func (c *consumer) leaveIfIdle(l *core.Loop) {
 // a redelivery.
 func (c *consumer) sendToAllShards(l *core.Loop, op shard.GroupOp, member uint32, done service.Completer) {
 	for _, sh := range c.shards {
-		request := shard.GroupRequest{Op: op, Group: c.group, Member: member, Relay: true}
+		request := shard.GroupRequest{Op: op, Group: c.group, MemberID: member, ForwardToLeader: true}
 		c.dispatcher().SubmitGroupDeferred(l, &service.GroupOperation{GroupRequest: request, Shard: sh}, done)
 	}
 }
@@ -431,8 +431,8 @@ type shardSettle struct {
 
 var settleOps = [...]shard.GroupOp{
 	wire.SettleAck: shard.GroupAck, wire.SettleNack: shard.GroupNack, wire.SettleDeadLetter: shard.GroupDeadLetter,
-	wire.SettleExtend: shard.GroupExtend, wire.SettleStart: shard.GroupStart,
-	wire.SettleRelease: shard.GroupRelease,
+	wire.SettleExtend: shard.GroupExtend, wire.SettleStart: shard.GroupStartAttempt,
+	wire.SettleRelease: shard.GroupReleasePrefetched,
 }
 
 // settleControls holds the latest control operation of each kind in a settleBatch.
@@ -470,7 +470,7 @@ func (c *consumer) applyControls(l *core.Loop, s *settleControls) {
 	}
 	if s.previousMember != 0 && !c.previousReleased {
 		c.previousReleased = true
-		c.sendToAllShards(l, shard.GroupReturnUnstarted, s.previousMember, nil)
+		c.sendToAllShards(l, shard.GroupReleaseAllPrefetched, s.previousMember, nil)
 	}
 	c.releaseOnClose = c.releaseOnClose || s.releaseOnClose
 }
@@ -552,14 +552,14 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 	part := func(o shard.GroupOp) *shardSettle {
 		p := &shardSettle{batch: s}
 		p.Shard = sh
-		p.GroupRequest = shard.GroupRequest{Op: o, Group: c.group, Member: c.member, Relay: true}
+		p.GroupRequest = shard.GroupRequest{Op: o, Group: c.group, MemberID: c.member, ForwardToLeader: true}
 		s.parts = append(s.parts, p)
 		return p
 	}
 	to := m.From + record.Offset(m.Records)
 	if op == shard.GroupDeadLetter {
 		p := part(op)
-		p.Offset, p.Delivery, p.frameIndexes = m.From, m.Delivery, []int{frame}
+		p.Offset, p.DeliveryID, p.frameIndexes = m.From, m.Delivery, []int{frame}
 		p.Resent = m.Resent
 		return
 	}
@@ -574,7 +574,7 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 	}
 	p.frameIndexes = append(p.frameIndexes, frame)
 	p.Settlements = append(p.Settlements, shard.GroupSettlement{
-		Op: op, Member: c.member, Delivery: m.Delivery, From: m.From, To: to, Delay: durationFromMillis(uint64(m.DelayMillis)),
+		Op: op, MemberID: c.member, DeliveryID: m.Delivery, From: m.From, To: to, Delay: durationFromMillis(uint64(m.DelayMillis)),
 		Resent: m.Resent,
 	})
 }

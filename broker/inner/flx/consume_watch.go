@@ -20,7 +20,7 @@ type shardRequest struct {
 
 func (r *shardRequest) send(l *core.Loop) {
 	r.Group = r.consumer.group
-	r.Relay = true
+	r.ForwardToLeader = true
 	r.consumer.dispatcher().SubmitGroupDeferred(l, &r.GroupOperation, r)
 }
 
@@ -52,7 +52,7 @@ func (c *consumer) createGroup(l *core.Loop) {
 		r := &shardRequest{consumer: c, onSuccess: created}
 		r.Shard = sh
 		r.Op = shard.GroupSeek
-		r.IfNew = true
+		r.OnlyIfNewGroup = true
 		r.Start = record.Start{Kind: record.StartEarliest}
 		r.send(l)
 	}
@@ -72,13 +72,13 @@ func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, known uint64) {
 	r := &shardRequest{consumer: c}
 	r.Shard = sh
 	r.GroupRequest = shard.GroupRequest{
-		Op: shard.GroupWatch, Wait: true, MustExist: true, RevokedBelow: known,
+		Op: shard.GroupWatch, Wait: true, MustExist: true, RevokedBelowSequence: known,
 	}
 	r.onSuccess = func(l *core.Loop) {
-		if r.RevokedBelow > known {
-			c.sendNotice(sh.Index(), r.RevokedBelow)
+		if r.RevokedBelowSequence > known {
+			c.sendNotice(sh.Index(), r.RevokedBelowSequence)
 		}
-		c.watchGroup(l, sh, r.RevokedBelow)
+		c.watchGroup(l, sh, r.RevokedBelowSequence)
 	}
 	c.watches[sh.Index()] = r
 	r.send(l)

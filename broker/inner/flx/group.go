@@ -57,7 +57,7 @@ var groupOps = map[string]shard.GroupOp{
 	wire.TypeGroupAck:         shard.GroupAck,
 	wire.TypeGroupNack:        shard.GroupNack,
 	wire.TypeGroupDeadLetter:  shard.GroupDeadLetter,
-	wire.TypeGroupDiscard:     shard.GroupDiscard,
+	wire.TypeGroupDiscard:     shard.GroupDiscardDeadLetter,
 	wire.TypeGroupRedrive:     shard.GroupRedrive,
 	wire.TypeGroupDeadLetters: shard.GroupListDeadLetters,
 	wire.TypeGroupDescribe:    shard.GroupDescribe,
@@ -84,8 +84,8 @@ func (h *groupHandler) handle(m wire.Message) {
 		if n := len(m.Consumer); m.HasConsumer && (n == 0 || n > wire.MaxNameBytes) {
 			req.rejected = invalidRequest("consumer has %d bytes; give a name of 1 to %d, or leave it out", n, wire.MaxNameBytes)
 		} else if m.HasConsumer {
-			req.Member, req.Reclaim = shard.GroupMember(st.session.Principal, m.Consumer), m.Reclaim
-			req.Connection = st.conn.clientID()
+			req.MemberID, req.ReclaimLeases = shard.GroupMemberID(st.session.Principal, m.Consumer), m.Reclaim
+			req.ConnectionID = st.conn.clientID()
 		}
 	case *wire.GroupSettle:
 		g, req.Offset, req.Delay, req.Attempts = &m.GroupScope, m.Offset, durationFromMillis(m.DelayMillis), m.Attempts
@@ -97,7 +97,7 @@ func (h *groupHandler) handle(m wire.Message) {
 			req.rejected = invalidRequest("extend_ms is 0; say for how long the claim is to stand, or give the record back with nack")
 		}
 	case *wire.GroupSeek:
-		g, req.Op, req.Start, req.IfNew = &m.GroupScope, shard.GroupSeek, m.Start, m.IfNew
+		g, req.Op, req.Start, req.OnlyIfNewGroup = &m.GroupScope, shard.GroupSeek, m.Start, m.IfNew
 	case *wire.GroupRequest:
 		g, req.Op = &m.GroupScope, groupOps[m.Type]
 	}
@@ -226,7 +226,7 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 		req.Release()
 		out.encoded = wire.AppendMessage(out.encoded, req.buildResponse())
 	case out.closed || out.broken:
-		req.Return(l)
+		req.ReturnClaims(l)
 	case !req.isSmall():
 		st.conn.goroutines.Go(req.fetchRecords) // the stream's reader is there, or waits for the answer
 		return
@@ -257,7 +257,7 @@ func (req *groupRequest) buildResponse() wire.Message {
 	case shard.GroupSeek:
 		position := &wire.GroupPosition{Offset: req.Position, Moved: req.Applied, RequestID: req.id}
 		if req.stream.features.Has(wire.FeatureConsumers) {
-			position.RevokedBelow = req.RevokedBelow
+			position.RevokedBelow = req.RevokedBelowSequence
 		}
 		return position
 	case shard.GroupDelete:
@@ -290,7 +290,7 @@ func (req *groupRequest) buildPollResponse(records []shard.GroupRecord) *wire.Gr
 		to.Offset, to.Attempts = r.Offset, uint32(r.Attempts)
 		_, _, to.Payload = r.Split()
 		if features.Has(wire.FeatureGroupSkipped) {
-			to.SkippedBefore = r.Skipped
+			to.SkippedBefore = r.LostBefore
 		}
 		if features.Has(wire.FeatureGroupPublisher) {
 			to.Publisher = r.Publisher
@@ -308,14 +308,14 @@ func (req *groupRequest) isSmall() bool {
 	for _, run := range req.Claims {
 		bytes += int(run.To-run.From) * recordOverheadBytes
 	}
-	return !req.NeedsRead && bytes <= min(smallPollBytes, req.stream.conn.server.limits.Load().FrameBytes/2)
+	return !req.NeedsDiskRead && bytes <= min(smallPollBytes, req.stream.conn.server.limits.Load().FrameBytes/2)
 }
 
 // fetch answers a poll whose records are many, large or in the log.
 func (req *groupRequest) fetchRecords() {
 	st, server := req.stream, req.stream.conn.server
 	reservedBytes, maxFrameBytes := int64(0), server.limits.Load().FrameBytes
-	if req.NeedsRead {
+	if req.NeedsDiskRead {
 		reservedBytes = server.beginFetch(st.send.Context(), pageBuildBytes/2)
 	}
 	records, err := req.RecordsOffCore(nil, min(shard.MaxReadBytes, maxFrameBytes/4*3), recordOverheadBytes)
@@ -323,7 +323,7 @@ func (req *groupRequest) fetchRecords() {
 	for i := range records {
 		size += int64(base64.StdEncoding.EncodedLen(len(records[i].Payload)) + recordOverheadBytes)
 	}
-	if req.NeedsRead {
+	if req.NeedsDiskRead {
 		server.endFetch(reservedBytes, 2*size) // as read and as encoded
 		reservedBytes = 2 * size
 	}
@@ -343,7 +343,7 @@ func (req *groupRequest) fetchRecords() {
 		err = wire.WriteGroupRecords(st.send, response)
 		timeout.Stop()
 		if err != nil {
-			req.ReturnOffCore()
+			req.ReturnClaimsOffCore()
 		}
 		req.Release()
 		server.pageBytes.Release(reservedBytes)
@@ -355,12 +355,12 @@ func (req *groupRequest) fetchRecords() {
 		req.rejected = logReadRejection(err)
 		message = req.buildResponse()
 	}
-	if !req.NeedsRead { // until here the records were shared with the ring
+	if !req.NeedsDiskRead { // until here the records were shared with the ring
 		reservedBytes = server.beginFetch(st.send.Context(), size)
 	}
 	frame := wire.AppendMessage(nil, message)
 	req.Release()
-	if req.NeedsRead {
+	if req.NeedsDiskRead {
 		server.pageBytes.ForceReserve(int64(len(frame)))
 		server.pageBytes.Release(reservedBytes)
 	} else {
@@ -368,7 +368,7 @@ func (req *groupRequest) fetchRecords() {
 	}
 	_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if st.writer.closed || st.writer.broken {
-			req.Return(l)
+			req.ReturnClaims(l)
 		}
 		st.writer.encoded = append(st.writer.encoded, frame...)
 		st.writer.responseQueued(int64(len(frame)))

@@ -235,7 +235,7 @@ func TestGroupPollWaits(t *testing.T) {
 		t.Helper()
 		waitFor(t, fmt.Sprint(n, " polls to wait"), func() bool {
 			waiting := make(chan int)
-			if err := f.group.Loop(shard.Owner()).PostOffCore(core.Func(func(*core.Loop) { waiting <- shard.Stats().Polls })); err != nil {
+			if err := f.group.Loop(shard.Owner()).PostOffCore(core.Func(func(*core.Loop) { waiting <- shard.Stats().WaitingPolls })); err != nil {
 				t.Fatal(err)
 			}
 			return <-waiting == n
@@ -332,7 +332,7 @@ func TestTrimmedClaims(t *testing.T) {
 // TestPollResponsesFitAFrame polls records that are in memory and in the log, larger together than an answer, and one that no answer
 // can have.
 func TestPollResponsesFitAFrame(t *testing.T) {
-	f, p := startGroups(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 10, RingRecords: 100, MinRecords: 1},
+	f, p := startGroups(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 10, RingRecords: 100, MinRingRecords: 1},
 		change: func(c *testConfig) {
 			c.Limits.FrameBytes = 1 << 20
 			c.Sessions = tokenSessions("me")

@@ -112,7 +112,7 @@ func (sub *subscription) matches(q *service.SubscriptionQuery) bool {
 	switch {
 	case q.TenantID != "" && q.TenantID != c.Tenant, q.Namespace != "" && q.Namespace != c.Namespace,
 		q.Stream != "" && q.Stream != c.Name,
-		q.HasShard && q.Shard != sub.shard.Index(), q.Dropping && sub.Stats().Dropped == 0,
+		q.HasShard && q.Shard != sub.shard.Index(), q.Dropping && sub.Stats().DroppedRecords == 0,
 		q.Principal != "" && q.Principal != sub.client.session.Principal:
 		return false
 	}
@@ -153,8 +153,8 @@ func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) servi
 	return service.SubscriptionInfo{
 		SubscriptionCursor: sub.cursor(),
 		SubscriptionID:     sub.ID, Connection: sub.conn.id, Peer: sub.conn.transport.RemoteAddr().String(),
-		Principal: sub.client.session.Principal, Name: sub.client.session.ClientName, Taken: v.Taken, Micros: v.OldestLagMicros,
-		Policy: sub.Policy, State: sub.stateName(v.State), Depth: v.Depth, Capacity: sub.Capacity, Dropped: v.Dropped,
+		Principal: sub.client.session.Principal, Name: sub.client.session.ClientName, Taken: v.TakenRecords, Micros: v.OldestUnreadMicros,
+		Policy: sub.Policy, State: sub.stateName(v.State), Depth: v.QueuedFrames, Capacity: sub.QueueFrames, Dropped: v.DroppedRecords,
 		Position: v.Position, Tail: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.registeredAt,
 	}
 }
@@ -174,7 +174,7 @@ func (s *Server) inspectSubscriptions(ctx context.Context, subs []*subscription,
 		for part := range slices.Chunk(indexes, subscriptionsPerInspectTask) {
 			err := s.postWithContext(ctx, core.ID(owner), core.Func(func(l *core.Loop) {
 				for _, i := range part {
-					visit(i, l.Now(), subs[i].shard.Inspect(&subs[i].Subscription))
+					visit(i, l.Now(), subs[i].shard.InspectSubscription(&subs[i].Subscription))
 				}
 				done <- struct{}{}
 			}))

@@ -34,7 +34,7 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 		return err
 	}
 	p.requestID = f.RequestID
-	p.Records, p.Count, p.Attributed = f.Records, f.Count, f.HasAttributes
+	p.Records, p.RecordCount, p.HasAttributes = f.Records, f.Count, f.HasAttributes
 	p.Idempotent, p.ProducerID, p.Sequence = f.Idempotent(), f.ProducerID, f.Sequence
 	to := routeTarget{
 		tenant: f.Tenant, namespace: f.Namespace, stream: f.Stream, key: f.Key, hasKey: f.HasKey(),
@@ -125,7 +125,7 @@ func (h *publishHandler) handleBatch(c *flow.Chunk, m *wire.PublishBatch) error 
 		return err
 	}
 	p.respondInJSON, p.requestID = true, m.RequestID
-	p.Records, p.Count = m.Records, m.Count
+	p.Records, p.RecordCount = m.Records, m.Count
 	h.admit(p, &st.request.required, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil
 }
@@ -136,7 +136,7 @@ func (h *publishHandler) handleIdempotent(c *flow.Chunk, m *wire.PublishIdempote
 		return err
 	}
 	p.respondInJSON, p.requestID = true, m.RequestID
-	p.Records, p.Count = m.Records, m.Count
+	p.Records, p.RecordCount = m.Records, m.Count
 	p.Idempotent, p.ProducerID, p.Sequence = true, m.ProducerID, m.Sequence
 	h.admit(p, &h.stream.request.required, newRouteTarget(m.Scope, m.Key, m.HasKey, m.Shard, m.HasShard), len(m.Records))
 	return nil

@@ -180,7 +180,7 @@ func TestQuotaSheds(t *testing.T) {
 	// The dropped ones are counted by the reader, the other one by its loop.
 	waitFor(t, "two to be dropped and one to be published", func() bool { s := f.server.Stats(); return s.PublishShed == 2 && s.PublishRecords == 3 })
 	s := f.server.Stats()
-	if frames, records := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shed(); frames != 2 || records != 6 || s.PublishRecords != 3 || s.Tenants[0].QuotaShed != 2 {
+	if frames, records := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShedTotals(); frames != 2 || records != 6 || s.PublishRecords != 3 || s.Tenants[0].QuotaShed != 2 {
 		t.Errorf("%d frames with %d records dropped; stats %+v", frames, records, s)
 	}
 }

@@ -102,7 +102,7 @@ func (sub *subscription) reauthorize() {
 	}
 	request, object := wire.TypeSubscribe, service.ObjectOf(sub.shard.Stream())
 	if w := sub.watch; w != nil {
-		request, object = wire.TypeCacheWatch, service.KeySubresource(w.Key, w.Prefix)(object)
+		request, object = wire.TypeCacheWatch, service.KeySubresource(w.Key, w.IsPrefix)(object)
 	}
 	if cause := st.reauthorizer.checkOperation(&sub.authorizedEpoch, request, object); cause != nil {
 		(*stop)(cause)

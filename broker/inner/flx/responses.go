@@ -18,21 +18,21 @@ func (p *publish) appendResponse(dst []byte) []byte {
 	if rejected == nil {
 		if isCommit {
 			return wire.AppendMessage(dst, &wire.CommitOK{
-				RequestID: p.requestID, Offset: p.Base,
+				RequestID: p.requestID, Offset: p.BaseOffset,
 				Shard: p.Shard.Index(), HasShard: st.features.Has(wire.FeatureExactResults),
 			})
 		}
 		hasOffset := st.flags.Has(wire.FlagAckOffset) && p.Outcome != shard.SequenceReused || p.Commit != nil
 		if asJSON {
 			return wire.AppendMessage(dst,
-				&wire.PublishOK{RequestID: p.requestID, Offset: p.Base, HasOffset: hasOffset})
+				&wire.PublishOK{RequestID: p.requestID, Offset: p.BaseOffset, HasOffset: hasOffset})
 		}
 		if p.Forwarded && st.flags.Has(wire.FlagAckOwner) {
 			if owner := st.conn.coreState.cachedLeaderOf(p.Shard); owner.NodeID != "" {
-				return wire.AppendAck(dst, &wire.Ack{RequestID: p.requestID, Owner: &owner, Offset: p.Base, HasOffset: hasOffset})
+				return wire.AppendAck(dst, &wire.Ack{RequestID: p.requestID, Owner: &owner, Offset: p.BaseOffset, HasOffset: hasOffset})
 			}
 		}
-		return wire.AppendAckOK(dst, p.requestID, p.Base, hasOffset)
+		return wire.AppendAckOK(dst, p.requestID, p.BaseOffset, hasOffset)
 	}
 	if rejected.producerReason.Kind != 0 {
 		return wire.AppendMessage(dst,
@@ -72,8 +72,8 @@ func (p *publish) outcomeRejection(client wire.Features) *rejection {
 		}
 		return sequenceRejection(p.Outcome, p.ProducerID, p.Sequence, p.ExpectedSequence)
 	case shard.OffsetMismatch:
-		return producerRejection(wire.RefusalReason{Kind: wire.RefusalOffsetMismatch, Tail: p.Base},
-			"the shard's next offset is %d, not %d; nothing was appended", p.Base, p.Commit.Expected)
+		return producerRejection(wire.RefusalReason{Kind: wire.RefusalOffsetMismatch, Tail: p.BaseOffset},
+			"the shard's next offset is %d, not %d; nothing was appended", p.BaseOffset, p.Commit.ExpectedOffset)
 	}
 	return rejectionFor(service.AppendError(&p.Append))
 }

@@ -48,7 +48,7 @@ func TestFreedSlotsWakeNoExtraWaiters(t *testing.T) {
 			before := slots().Stats()
 			slots().Release(l, k)
 			after := slots().Stats()
-			if after.Admitted-before.Admitted != uint64(k) || before.Waiting-after.Waiting != k || after.InUse != n {
+			if after.AdmittedWaiters-before.AdmittedWaiters != uint64(k) || before.Waiting-after.Waiting != k || after.InUse != n {
 				t.Errorf("%d slots freed: %+v, then %+v", k, before, after)
 			}
 		})
@@ -64,7 +64,7 @@ func TestFreedSlotsWakeNoExtraWaiters(t *testing.T) {
 		}
 		f.runOnCore(0, func(l *core.Loop) {
 			for range k {
-				slots().Acquire(l, &core.Waiter{}) // free gives back as many as fill took
+				slots().Acquire(l, &core.SlotWaiter{}) // free gives back as many as fill took
 			}
 		})
 		free()

@@ -33,7 +33,7 @@ func TestShedWithoutASlot(t *testing.T) {
 	if a := k.readAck(); a.Failed || a.RequestID != 1 || a.Offset != 1 {
 		t.Fatalf("ack %+v", a)
 	}
-	frames, records := stream.Shed()
+	frames, records := stream.ShedTotals()
 	s := f.server.Stats()
 	if frames != 2 || records != 3 || s.PublishDropped != 2 || s.PublishRecords != 2 || s.SlotsInUse != 0 {
 		t.Errorf("%d frames with %d records dropped, stats %+v", frames, records, s)
@@ -68,7 +68,7 @@ func TestShedWithoutBytes(t *testing.T) {
 	if a := k.readAck(); a.Failed || a.Offset != 2 {
 		t.Fatalf("ack %+v", a)
 	}
-	if frames, records := stream.Shed(); frames != 5 || records != 5 {
+	if frames, records := stream.ShedTotals(); frames != 5 || records != 5 {
 		t.Errorf("%d frames with %d records dropped from the stream, want 5", frames, records)
 	}
 }

@@ -34,8 +34,8 @@ type eventCounters struct {
 func (s *Server) countDelivered(session core.ID, f *fanout.Frame) {
 	c := &s.counters.events[session]
 	c.frames.Add(1)
-	c.records.Add(uint64(f.Count))
-	c.bytes.Add(uint64(len(f.Records()) - 4*int(f.Count)))
+	c.records.Add(uint64(f.RecordCount))
+	c.bytes.Add(uint64(len(f.Records()) - 4*int(f.RecordCount)))
 }
 
 // Stats counts what a server has seen. Gauges: Connections, Unauthenticated, Streams, Subscriptions, IngressBytes,

@@ -93,9 +93,9 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	}
 	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], client: st, authorizedEpoch: st.session.ResolvedEpoch()}
 	sub.ID = id
-	sub.Capacity = server.limits.Load().SubscriberQueue
+	sub.QueueFrames = server.limits.Load().SubscriberQueue
 	if m.HasQueueCapacity {
-		sub.Capacity = int(min(max(m.QueueCapacity, 1), uint64(server.limits.Load().SubscriberQueueMax)))
+		sub.QueueFrames = int(min(max(m.QueueCapacity, 1), uint64(server.limits.Load().SubscriberQueueMax)))
 	}
 	sub.Policy = s.Settings().OnSlow
 	sub.EndOnDrop = s.Config.Durable && offsets && st.features.Has(wire.FeatureSubscriptionLagged)
@@ -103,7 +103,7 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
 	sub.layout = wire.FlagEventBatchShared | st.flags&(wire.FlagEventOffsets|exact)
 	sub.readsAttributes = st.features.Has(wire.FeatureAttributes)
-	sub.WholeBatches = sub.layout&exact != 0
+	sub.OneBatchPerFrame = sub.layout&exact != 0
 
 	from, tail, err := sub.register(start)
 	if err == nil {
@@ -125,7 +125,7 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 		response.Shards = s.Config.Shards
 	}
 	if m.HasQueueCapacity {
-		response.QueueCapacity, response.HasQueueCapacity = uint64(sub.Capacity), true
+		response.QueueCapacity, response.HasQueueCapacity = uint64(sub.QueueFrames), true
 	}
 	// The answer first: over TCP events share its connection. The subscription lives on whatever becomes of the stream
 	// that asked for it.
@@ -258,14 +258,14 @@ func (sub *subscription) writeLoop() {
 		if sub.Wait(ctx) != nil || ctx.Err() != nil {
 			break
 		}
-		sub.frames = sub.Take(sub.frames[:0], eventWriteBytes)
+		sub.frames = sub.TakeFrames(sub.frames[:0], eventWriteBytes)
 		if sub.NeedsRefill() && sub.conn.postTo(sub.shard.Owner(), &sub.refill) != nil {
 			break
 		}
 		if err = sub.writeFrames(); err != nil {
 			break
 		}
-		if reason, ended := sub.End(); ended {
+		if reason, ended := sub.Finished(); ended {
 			sub.phase.Store(writerClosing) // it may wait for the next leader, which is no stall
 			sub.finish(reason)
 			finished = true
@@ -331,7 +331,7 @@ func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
 	case sub.readsAttributes:
 		return len(frames)
 	}
-	if i := slices.IndexFunc(frames, (*fanout.Frame).Attributed); i >= 0 {
+	if i := slices.IndexFunc(frames, (*fanout.Frame).HasAttributes); i >= 0 {
 		return i
 	}
 	return len(frames)
@@ -341,13 +341,13 @@ func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
 func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 	var payloads []byte
 	for _, f := range frames {
-		e := wire.Events{Flags: sub.layout, Base: f.Base, Count: f.Count, Records: f.Records(),
+		e := wire.Events{Flags: sub.layout, Base: f.BaseOffset, Count: f.RecordCount, Records: f.Records(),
 			Publisher: f.Publisher()}
 		if len(e.Publisher) == 0 {
 			e.Flags &^= wire.FlagEventPublisher
 		}
 		switch {
-		case !f.Attributed():
+		case !f.HasAttributes():
 		case sub.readsAttributes:
 			e.Flags |= wire.FlagEventAttributes
 		default:
@@ -388,7 +388,7 @@ func appendTimestampedEvents(b []byte, e wire.Events, micros uint64) []byte {
 // finish ends the event stream the way the client can read.
 func (sub *subscription) finish(reason fanout.EndReason) {
 	switch {
-	case reason == fanout.Moved:
+	case reason == fanout.LeaderMoved:
 		sub.finishMoved()
 	case sub.watch != nil:
 		sub.finishWatch(reason)

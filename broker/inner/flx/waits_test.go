@@ -137,7 +137,7 @@ func (f *fixture) occupyCoreSlots(id int) (free func()) {
 	n := f.server.limits.Load().Slots
 	f.runOnCore(loop, func(l *core.Loop) {
 		for range n {
-			if !slots().Acquire(l, &core.Waiter{}) {
+			if !slots().Acquire(l, &core.SlotWaiter{}) {
 				f.t.Error("a slot was taken already")
 			}
 		}

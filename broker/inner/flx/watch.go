@@ -75,7 +75,7 @@ func (s *Server) CheckSubscribers() (stalled []StalledSubscriber) {
 		st := sub.Stats()
 		now := subscriberSnapshot{
 			valid: true, phase: sub.phase.Load(), writes: sub.writes.Load(),
-			state: st.State, next: st.Next, taken: st.Taken, hasQueuedFrames: st.Depth > 0,
+			state: st.State, next: st.Next, taken: st.TakenRecords, hasQueuedFrames: st.QueuedFrames > 0,
 		}
 		before := sub.lastSnapshot
 		same := before.valid && now.phase == before.phase && now.writes == before.writes
@@ -90,7 +90,7 @@ func (s *Server) CheckSubscribers() (stalled []StalledSubscriber) {
 			}
 			stalled = append(stalled, StalledSubscriber{
 				SubscriptionCursor: sub.cursor(), Peer: sub.conn.transport.RemoteAddr().String(), State: st.State.String(),
-				QueuedFrames: st.Depth, NextOffset: st.Next, DequeuedRecords: st.Taken, NewlyStalled: !before.stalled,
+				QueuedFrames: st.QueuedFrames, NextOffset: st.Next, DequeuedRecords: st.TakenRecords, NewlyStalled: !before.stalled,
 			})
 		}
 		sub.lastSnapshot = now

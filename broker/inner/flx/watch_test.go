@@ -55,16 +55,16 @@ func TestStalledSubscriber(t *testing.T) {
 	check(0, false) // nothing to do
 	k.publish(batch(1, "orders", "", "a"))
 	k.readAck()
-	waitFor(t, "the record to be queued", func() bool { return sub.Stats().Depth > 0 })
+	waitFor(t, "the record to be queued", func() bool { return sub.Stats().QueuedFrames > 0 })
 	check(0, false) // the first that sees it
 	check(1, true)
 	check(1, false)
-	fanout.ReleaseAll(sub.Take(nil, 1<<20))
+	fanout.ReleaseAll(sub.TakeFrames(nil, 1<<20))
 	check(0, false)
 	check(0, false)
 	k.publish(batch(2, "orders", "", "b"))
 	k.readAck()
-	waitFor(t, "the record to be queued", func() bool { return sub.Stats().Depth > 0 })
+	waitFor(t, "the record to be queued", func() bool { return sub.Stats().QueuedFrames > 0 })
 	check(0, false)
 	check(1, true)
 	if n := f.server.Stats().SubscriberStalls; n != 2 {

@@ -101,7 +101,7 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.
 	stats := h.src.Server.Stats()
 	var eventsDropped uint64
 	for _, host := range h.src.Hosts {
-		eventsDropped += host.Counters().EventsDropped.Load()
+		eventsDropped += host.FanoutCounters().EventsDropped.Load()
 	}
 	m := health.Metrics{
 		"in":           t.total.InRecordsPerSec,

@@ -97,7 +97,7 @@ func (m *Monitor) Collect() SampleSet {
 	src.Slabs.Metrics(emit)
 	src.Catalog.Counts().Metrics(emit)
 	for _, host := range src.Hosts {
-		host.Counters().Metrics(emit)
+		host.FanoutCounters().Metrics(emit)
 		host.GroupCounters().Metrics(emit)
 		host.CacheCounters().Metrics(emit)
 	}

@@ -145,7 +145,7 @@ func emitGroupMetrics(
 			emitted++
 			labels := fmt.Sprintf(`{%s,group=%q,shard="%d"}`, streamLabels, name, g.Shard)
 			oldestMicros := s.Shards[g.Shard].AppendMicrosOffCore(g.Position)
-			emit("felix_group_depth"+labels, float64(uint64(g.Tail-g.Next)+g.InFlight+g.AwaitingRedelivery))
+			emit("felix_group_depth"+labels, float64(uint64(g.Tail-g.NextOffset)+g.InFlight+g.AwaitingRedelivery))
 			emit("felix_group_in_flight"+labels, float64(g.InFlight))
 			emit("felix_group_dead_letters"+labels, float64(g.DeadLetters))
 			emit("felix_group_oldest_timestamp_seconds"+labels, float64(oldestMicros)/1e6)

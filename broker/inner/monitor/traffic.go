@@ -143,7 +143,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 		t.streams[i] = s.describeStream(stream, samples, intervalSeconds)
 		s.addDiskUsage(t, stream, samples, prevStoredBytes[stream.ID])
 		for j, shard := range stream.Shards {
-			if samples[j].Subscribed || samples[j].Groups != nil {
+			if samples[j].HasSubscribers || samples[j].Groups != nil {
 				subscribed[shard] = &sampledShard{shard, &samples[j], &t.streams[i]}
 			}
 		}
@@ -182,7 +182,7 @@ func (s *trafficSampler) describeStream(
 			entry.StoredBytes = sample.Contents.Bytes
 		}
 		if _, clustered := shard.Route(); clustered {
-			entry.Lane = shard.Lane()
+			entry.Lane = shard.LaneID()
 		}
 		for _, k := range sample.HotKeys {
 			entry.Keys = append(entry.Keys, health.HotKey{Key: health.Sanitize(k.Key), Share: k.Share})
@@ -239,7 +239,7 @@ func (s *trafficSampler) addDiskUsage(
 func (s *trafficSampler) addOldestAges(usages []health.StreamUsage) {
 	for i, u := range usages {
 		if stream, err := s.src.Catalog.Stream(u.Tenant, u.Namespace, u.Stream); err == nil {
-			usages[i].OldestAge = s.ageOf(stream.OldestMicrosOffCore())
+			usages[i].OldestAge = s.ageOf(stream.OldestAppendMicrosOffCore())
 		}
 	}
 }
@@ -275,8 +275,8 @@ func (s *trafficSampler) sampleSubscribers(
 	for shard, sampled := range shards {
 		for _, g := range sampled.sample.Groups {
 			sample := s.recordProgress(subscriberKey{shard, g.Name, 0}, sampled, subscriberProgress{
-				delivered: uint64(g.Next) - g.Lost, lost: g.Lost,
-				firstUnsent: g.OldestWaiting, tail: g.Tail, firstUnsentMicros: g.OldestWaitingMicros,
+				delivered: uint64(g.NextOffset) - g.LostRecords, lost: g.LostRecords,
+				firstUnsent: g.OldestWaitingOffset, tail: g.Tail, firstUnsentMicros: g.OldestWaitingMicros,
 			})
 			s.addGroupDetails(&sample, &g)
 			samples = append(samples, sample)
@@ -336,8 +336,8 @@ func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *shard.Grou
 	sample.deadLetterCounts = append(sample.deadLetterCounts[expired:], g.DeadLetters)
 	sample.DeadLetters = g.DeadLetters
 	sample.RecentDeadLetters = g.DeadLetters - slices.Min(sample.deadLetterCounts)
-	if g.Delivery != sample.oldestDelivery || g.LeaseRemaining <= 0 {
-		sample.oldestDelivery = g.Delivery
+	if g.DeliveryID != sample.oldestDelivery || g.LeaseRemaining <= 0 {
+		sample.oldestDelivery = g.DeliveryID
 		sample.claimSeenAt = s.now
 		sample.leaseDuration = time.Second
 	}

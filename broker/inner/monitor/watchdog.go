@@ -141,7 +141,7 @@ func (w *watchdog) updateStalls(previous, current progress) {
 		text := fmt.Sprintf("core %d is stalled: it has work but is making no progress", s.ID)
 		w.track(fmt.Sprintf("core %d", s.ID), s.StalledSince(previous.loops[i]), &w.loopStalls,
 			stall{code: health.CoreStalled, text: text},
-			"see", "/debug/pprof/goroutine?debug=2", "inbox", s.Inbox, "rings", s.Rings)
+			"see", "/debug/pprof/goroutine?debug=2", "inbox", s.InboxTasks, "rings", s.RingTasks)
 	}
 	var pendingBytes int64
 	for _, s := range current.lanes {

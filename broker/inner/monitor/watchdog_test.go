@@ -30,7 +30,7 @@ func TestWatchdog(t *testing.T) {
 		stalls          func(w *watchdog) uint64
 	}{
 		{"core", "core 1 is stalled", "core 1 has recovered", true,
-			func(s *progress) { s.loops[1].Inbox, s.loops[1].Busy = 5, true }, func(w *watchdog) uint64 { return w.loopStalls.Load() }},
+			func(s *progress) { s.loops[1].InboxTasks, s.loops[1].Busy = 5, true }, func(w *watchdog) uint64 { return w.loopStalls.Load() }},
 		{"queue", "3 publishes are queued on core 0, and none of the 7 in flight", "queue 0 has recovered", false,
 			func(s *progress) { s.queues[0].Freed, s.queues[0].InUse = 2, 7 }, func(w *watchdog) uint64 { return w.queueStalls.Load() }},
 		{"lane", "lane 5 has records to write, but its disk is not responding", "lane 5 has recovered", true,

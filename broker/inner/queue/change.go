@@ -32,18 +32,18 @@ type op uint8
 
 // The values are stored on disk and must not change.
 const (
-	opClaim      op = 1  // leases records to a consumer
-	opRelease    op = 2  // ends leases; the records are available from the due time on
-	opSettle     op = 3  // acknowledges records
-	opDeadLetter op = 4  // makes a record a dead letter
-	opRelocate   op = 5  // rewrites a dead letter's copy, so that the changelog can be trimmed
-	opRedrive    op = 6  // makes a dead letter available for delivery again
-	opDiscard    op = 7  // deletes a dead letter
-	opSeek       op = 8  // drops all records in flight and sets the next offset
-	opLose       op = 9  // gives up records that the shard no longer has
-	opDelete     op = 10 // deletes the group
-	opConfig     op = 11 // replaces the group's configuration
-	opLease      op = 12 // like opClaim, with a Mode
+	opClaim              op = 1  // leases records to a consumer
+	opRelease            op = 2  // ends leases; the records are available from the due time on
+	opSettle             op = 3  // acknowledges records
+	opDeadLetter         op = 4  // makes a record a dead letter
+	opRelocateDeadLetter op = 5  // rewrites a dead letter's copy, so that the changelog can be trimmed
+	opRedrive            op = 6  // makes a dead letter available for delivery again
+	opDiscardDeadLetter  op = 7  // deletes a dead letter
+	opSeek               op = 8  // drops all records in flight and sets the next offset
+	opMarkLost           op = 9  // gives up records that the shard no longer has
+	opDelete             op = 10 // deletes the group
+	opConfig             op = 11 // replaces the group's configuration
+	opClaimWithMode      op = 12 // like opClaim, with a Mode
 )
 
 // appendUvarints appends each number to dst as an unsigned varint.
@@ -63,37 +63,37 @@ func (g *Group) appendChange(dst []byte, o op, numbers ...uint64) []byte {
 // AppendClaim appends to dst a change that leases the runs to a member until due, in Unix
 // microseconds. The same change also extends an existing lease. runs must not be empty. delivery is
 // a unique ID for this delivery.
-func (g *Group) AppendClaim(dst []byte, runs []Run, member uint32, due int64, delivery uint64) []byte {
-	return g.AppendLease(dst, runs, Claim{Member: member, Due: due, Delivery: delivery})
+func (g *Group) AppendClaim(dst []byte, runs []RecordRange, member uint32, deadlineMicros int64, delivery uint64) []byte {
+	return g.AppendLease(dst, runs, Claim{MemberID: member, DeadlineMicros: deadlineMicros, DeliveryID: delivery})
 }
 
 // AppendLease is like AppendClaim, but takes the member, deadline, delivery ID and mode from c.
-func (g *Group) AppendLease(dst []byte, runs []Run, c Claim) []byte {
+func (g *Group) AppendLease(dst []byte, runs []RecordRange, c Claim) []byte {
 	if c.Mode == 0 {
 		dst = g.appendChange(dst, opClaim)
 	} else {
-		dst = g.appendChange(dst, opLease, uint64(c.Mode))
+		dst = g.appendChange(dst, opClaimWithMode, uint64(c.Mode))
 	}
-	next := max(g.Next, runs[len(runs)-1].To)
-	dst = appendUvarints(dst, uint64(next), uint64(c.Member), uint64(c.Due), c.Delivery)
+	next := max(g.NextOffset, runs[len(runs)-1].To)
+	dst = appendUvarints(dst, uint64(next), uint64(c.MemberID), uint64(c.DeadlineMicros), c.DeliveryID)
 	for _, r := range runs {
-		dst = appendUvarints(dst, uint64(r.From), uint64(r.To-r.From), uint64(r.Attempts), uint64(r.CopyOffset))
+		dst = appendUvarints(dst, uint64(r.From), uint64(r.To-r.From), uint64(r.Attempts), uint64(r.ChangelogCopyOffset))
 	}
 	return dst
 }
 
 // AppendRelease appends a change that ends the lease on r and sets its attempt count to r.Attempts.
 // The records become available at due, or immediately if due is 0.
-func (g *Group) AppendRelease(dst []byte, r Run, due int64) []byte {
+func (g *Group) AppendRelease(dst []byte, r RecordRange, deadlineMicros int64) []byte {
 	return g.appendChange(dst, opRelease, uint64(r.From), uint64(r.To-r.From),
-		uint64(r.Attempts), uint64(r.CopyOffset), r.Delivery, uint64(due))
+		uint64(r.Attempts), uint64(r.ChangelogCopyOffset), r.DeliveryID, uint64(deadlineMicros))
 }
 
-// AppendReturn is like AppendRelease for a single record, but its last delivery does not count as
+// AppendReleaseWithoutAttempt is like AppendRelease for a single record, but its last delivery does not count as
 // an attempt.
-func (g *Group) AppendReturn(dst []byte, o record.Offset, due int64) []byte {
+func (g *Group) AppendReleaseWithoutAttempt(dst []byte, o record.Offset, deadlineMicros int64) []byte {
 	e := g.inFlight.get(o)
-	return g.AppendRelease(dst, Run{From: o, To: o + 1, Attempts: max(e.attempts, 1) - 1, CopyOffset: e.copyOffset}, due)
+	return g.AppendRelease(dst, RecordRange{From: o, To: o + 1, Attempts: max(e.attempts, 1) - 1, ChangelogCopyOffset: e.changelogCopyOffset}, deadlineMicros)
 }
 
 // AppendSettle appends a change that acknowledges the records in [from, to).
@@ -104,17 +104,17 @@ func (g *Group) AppendSettle(dst []byte, from, to record.Offset) []byte {
 // AppendRedrive appends a change that makes a dead letter available again with an attempt count of
 // 0.
 func (g *Group) AppendRedrive(dst []byte, o record.Offset) []byte {
-	copyOffset := g.dead.get(o).copyOffset
+	copyOffset := g.deadLetters.get(o).changelogCopyOffset
 	// A record at or above Next will be delivered from the stream anyway, so it needs no entry.
-	if o >= g.Next {
+	if o >= g.NextOffset {
 		copyOffset = 0
 	}
 	return g.appendChange(dst, opRedrive, uint64(o), uint64(copyOffset))
 }
 
-// AppendDiscard appends a change that deletes a dead letter.
-func (g *Group) AppendDiscard(dst []byte, o record.Offset) []byte {
-	return g.appendChange(dst, opDiscard, uint64(o))
+// AppendDiscardDeadLetter appends a change that deletes a dead letter.
+func (g *Group) AppendDiscardDeadLetter(dst []byte, o record.Offset) []byte {
+	return g.appendChange(dst, opDiscardDeadLetter, uint64(o))
 }
 
 // AppendSeek appends a change that drops all records in flight and makes the group continue at
@@ -126,44 +126,44 @@ func (g *Group) AppendSeek(dst []byte, next record.Offset) []byte {
 // CountLost returns how many unsettled records the group would lose if the offsets in [from, to)
 // were removed. Records that have a copy in the changelog count only if includeCopied is set.
 func (g *Group) CountLost(from, to record.Offset, includeCopied bool) (lost uint64) {
-	if from <= g.Next {
-		lost = recordsBetween(g.Next, to)
+	if from <= g.NextOffset {
+		lost = recordsBetween(g.NextOffset, to)
 	}
 	i, _ := g.inFlight.find(from)
 	for ; i < len(g.inFlight.entries) && g.inFlight.entries[i].offset < to; i++ {
-		if e := g.inFlight.entries[i]; e.state != removed && (includeCopied || e.copyOffset == 0) {
+		if e := g.inFlight.entries[i]; e.state != stateRemoved && (includeCopied || e.changelogCopyOffset == 0) {
 			lost++
 		}
 	}
 	return lost
 }
 
-// AppendLose appends a change that gives up the records that CountLost counts.
-func (g *Group) AppendLose(dst []byte, from, to record.Offset, includeCopied bool) []byte {
-	next, copies := g.Next, uint64(0)
+// AppendMarkLost appends a change that gives up the records that CountLost counts.
+func (g *Group) AppendMarkLost(dst []byte, from, to record.Offset, includeCopied bool) []byte {
+	next, copies := g.NextOffset, uint64(0)
 	if includeCopied {
 		copies = 1
 	}
 	if from <= next {
 		next = max(next, to)
 	}
-	lost := g.Lost + g.CountLost(from, to, includeCopied)
-	skipped := g.Skipped + recordsBetween(g.Next, next)
-	return g.appendChange(dst, opLose, uint64(from), uint64(to), copies, uint64(next), lost, skipped)
+	lost := g.LostRecords + g.CountLost(from, to, includeCopied)
+	skipped := g.LostBeforeNext + recordsBetween(g.NextOffset, next)
+	return g.appendChange(dst, opMarkLost, uint64(from), uint64(to), copies, uint64(next), lost, skipped)
 }
 
 // recordsBetween returns the number of records in [from, to). It returns 0 if the range spans an
 // offset jump after data loss, because the real number is then unknown.
 func recordsBetween(from, to record.Offset) uint64 {
-	if to <= from || to-from >= offsetJump {
+	if to <= from || to-from >= offsetGapAfterDataLoss {
 		return 0
 	}
 	return uint64(to - from)
 }
 
-// offsetJump is the distance by which a shard's offsets skip ahead after it has lost the end of its
+// offsetGapAfterDataLoss is the distance by which a shard's offsets skip ahead after it has lost the end of its
 // log.
-const offsetJump = 1 << 40
+const offsetGapAfterDataLoss = 1 << 40
 
 // AppendDelete appends a change that deletes the group and its dead letters.
 func (g *Group) AppendDelete(dst []byte) []byte { return g.appendChange(dst, opDelete) }
@@ -190,7 +190,7 @@ type DeadRecord struct {
 	AppendedMicros     int64         `json:"append_micros"`      // Unix microseconds
 	Key                []byte        `json:"key"`                // nil if the record has no key
 	Publisher          string        `json:"publisher"`          // empty if the publisher is unknown
-	Attributed         bool          `json:"attributed"`         // the payload starts with attributes; see record.Split
+	HasAttributes      bool          `json:"attributed"`         // the payload starts with attributes; see record.Split
 	Payload            []byte        `json:"payload"`
 }
 
@@ -209,19 +209,19 @@ const (
 // bookkeeping.
 const minDeadLetterBytes = 4 << 10
 
-// ChargedBytes returns how many bytes a dead letter with the given payload size counts against the
+// DeadLetterQuotaBytes returns how many bytes a dead letter with the given payload size counts against the
 // limit.
-func ChargedBytes(payload int) uint32 { return uint32(max(payload, minDeadLetterBytes)) }
+func DeadLetterQuotaBytes(payload int) uint32 { return uint32(max(payload, minDeadLetterBytes)) }
 
 // AppendDeadLetter appends a change that makes d a dead letter.
 func (g *Group) AppendDeadLetter(dst []byte, d *DeadRecord) []byte {
 	return g.appendDeadRecord(dst, opDeadLetter, d)
 }
 
-// AppendRelocate appends a change that stores a new copy of an existing dead letter, so that the
+// AppendRelocateDeadLetter appends a change that stores a new copy of an existing dead letter, so that the
 // old copy can be trimmed from the changelog.
-func (g *Group) AppendRelocate(dst []byte, d *DeadRecord) []byte {
-	return g.appendDeadRecord(dst, opRelocate, d)
+func (g *Group) AppendRelocateDeadLetter(dst []byte, d *DeadRecord) []byte {
+	return g.appendDeadRecord(dst, opRelocateDeadLetter, d)
 }
 
 func (g *Group) appendDeadRecord(dst []byte, o op, d *DeadRecord) []byte {
@@ -233,7 +233,7 @@ func (g *Group) appendDeadRecord(dst []byte, o op, d *DeadRecord) []byte {
 		uint64(d.DeadLetteredMicros), uint64(d.AppendedMicros), uint64(key))
 	dst = appendUvarints(append(dst, d.Key...), uint64(len(d.Publisher)))
 	dst = append(append(dst, d.Publisher...), 0)
-	if d.Attributed {
+	if d.HasAttributes {
 		dst[len(dst)-1] = 1
 	}
 	return append(dst, d.Payload...)
@@ -242,14 +242,14 @@ func (g *Group) appendDeadRecord(dst []byte, o op, d *DeadRecord) []byte {
 // errMalformed reports a change or checkpoint that cannot be decoded.
 var errMalformed = errors.New("malformed consumer group data")
 
-// ParseDeadRecord decodes a change that AppendDeadLetter or AppendRelocate encoded. The key and the
+// ParseDeadRecord decodes a change that AppendDeadLetter or AppendRelocateDeadLetter encoded. The key and the
 // payload of the result alias change.
 func ParseDeadRecord(change []byte) (group string, d *DeadRecord, err error) {
 	r := reader{rest: change}
 	o := op(r.byte())
 	group = string(r.bytes(uint64(r.byte())))
 	d = r.deadRecord()
-	if r.truncated || o != opDeadLetter && o != opRelocate {
+	if r.truncated || o != opDeadLetter && o != opRelocateDeadLetter {
 		return "", nil, errMalformed
 	}
 	return group, d, nil
@@ -258,9 +258,9 @@ func ParseDeadRecord(change []byte) (group string, d *DeadRecord, err error) {
 // A reader decodes fields from the front of a byte slice. After the input is exhausted, it sets
 // truncated and returns zero values.
 type reader struct {
-	rest      []byte
-	truncated bool
-	modes     uint64 // the union of the lease modes that readEntries has read
+	rest           []byte
+	truncated      bool
+	seenLeaseModes uint64 // the union of the lease modes that readEntries has read
 }
 
 func (r *reader) bytes(n uint64) []byte {
@@ -309,7 +309,7 @@ func (r *reader) deadRecord() *DeadRecord {
 		d.Key = r.bytes(n - 1)
 	}
 	d.Publisher = string(r.bytes(r.uvarint()))
-	d.Attributed = r.byte() != 0
+	d.HasAttributes = r.byte() != 0
 	d.Payload, r.rest = r.rest, nil
 	return d
 }
@@ -332,9 +332,9 @@ func CheckChange(change []byte) error {
 	o := op(r.byte())
 	r.bytes(uint64(r.byte()))
 	switch o {
-	case opClaim, opLease:
-		if o == opLease {
-			err := checkMode(r.uvarint())
+	case opClaim, opClaimWithMode:
+		if o == opClaimWithMode {
+			err := checkLeaseMode(r.uvarint())
 			if err != nil {
 				return err
 			}
@@ -343,13 +343,13 @@ func CheckChange(change []byte) error {
 		for len(r.rest) > 0 {
 			r.skipUvarints(4)
 		}
-	case opRelease, opLose:
+	case opRelease, opMarkLost:
 		r.skipUvarints(6)
 	case opSettle, opRedrive:
 		r.skipUvarints(2)
-	case opDiscard, opSeek:
+	case opDiscardDeadLetter, opSeek:
 		r.skipUvarints(1)
-	case opDeadLetter, opRelocate:
+	case opDeadLetter, opRelocateDeadLetter:
 		r.deadRecord()
 	case opConfig:
 		r.config()
@@ -363,9 +363,9 @@ func CheckChange(change []byte) error {
 	return nil
 }
 
-// checkMode rejects a stored Mode that has unknown bits.
-func checkMode(mode uint64) error {
-	if mode&^uint64(Unstarted|Backoff) != 0 {
+// checkLeaseMode rejects a stored Mode that has unknown bits.
+func checkLeaseMode(mode uint64) error {
+	if mode&^uint64(LeaseUnstarted|LeaseDefaultBackoff) != 0 {
 		return fmt.Errorf("%w: lease mode %#x", ErrUnknownFormat, mode)
 	}
 	return nil
@@ -385,92 +385,92 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) {
 	r := reader{rest: change}
 	o := op(r.byte())
 	name := r.bytes(uint64(r.byte()))
-	g := s.recent
+	g := s.lastUsedGroup
 	if g == nil || g.Name != string(name) {
 		g = s.groups[string(name)]
 	}
 	if g == nil {
 		g = s.NewGroup(string(name), 0)
 		s.add(g)
-		s.undos = append(s.undos, undo{changeOffset: changeOffset, group: g, kind: undoCreate})
+		s.undoLog = append(s.undoLog, undoRecord{changeOffset: changeOffset, group: g, kind: undoCreate})
 	}
-	s.recent, g.lastChange = g, changeOffset
+	s.lastUsedGroup, g.lastChangeOffset = g, changeOffset
 	switch o {
-	case opClaim, opLease:
-		var mode Mode
-		if o == opLease {
-			mode = Mode(r.uvarint())
+	case opClaim, opClaimWithMode:
+		var mode LeaseMode
+		if o == opClaimWithMode {
+			mode = LeaseMode(r.uvarint())
 		}
 		next := r.offset()
-		e := entry{member: uint32(r.uvarint()), due: int64(r.uvarint()), delivery: r.uvarint(), state: leased, mode: mode}
+		e := entry{member: uint32(r.uvarint()), deadlineMicros: int64(r.uvarint()), deliveryID: r.uvarint(), state: stateLeased, mode: mode}
 		for len(r.rest) > 0 {
 			from, n := r.offset(), r.offset()
-			e.attempts, e.copyOffset = uint16(r.uvarint()), r.offset()
+			e.attempts, e.changelogCopyOffset = uint16(r.uvarint()), r.offset()
 			for e.offset = from; e.offset < from+n; e.offset++ {
-				if e.offset >= g.Next {
+				if e.offset >= g.NextOffset {
 					g.inFlight.put(e) // undoing the update of Next also removes this entry
 				} else {
-					s.put(changeOffset, g, undoInFlight, e)
+					s.putEntry(changeOffset, g, undoInFlight, e)
 				}
 			}
 		}
-		if next != g.Next {
-			s.setCounters(changeOffset, g, next, g.Lost, 0)
+		if next != g.NextOffset {
+			s.setCounters(changeOffset, g, next, g.LostRecords, 0)
 		}
 	case opRelease:
-		e := entry{offset: r.offset(), state: delayed}
+		e := entry{offset: r.offset(), state: stateRetryDelay}
 		to := e.offset + r.offset()
-		e.attempts, e.copyOffset, e.delivery, e.due = uint16(r.uvarint()), r.offset(), r.uvarint(), int64(r.uvarint())
-		if e.due == 0 {
-			e.state = s.availableState(e.attempts)
+		e.attempts, e.changelogCopyOffset, e.deliveryID, e.deadlineMicros = uint16(r.uvarint()), r.offset(), r.uvarint(), int64(r.uvarint())
+		if e.deadlineMicros == 0 {
+			e.state = s.stateAfterLease(e.attempts)
 		}
 		for ; e.offset < to; e.offset++ {
-			s.put(changeOffset, g, undoInFlight, e)
+			s.putEntry(changeOffset, g, undoInFlight, e)
 		}
 	case opSettle:
 		e := entry{offset: r.offset()}
 		for to := e.offset + r.offset(); e.offset < to; e.offset++ {
-			s.put(changeOffset, g, undoInFlight, e)
+			s.putEntry(changeOffset, g, undoInFlight, e)
 		}
 	case opDeadLetter:
 		d := r.deadRecord()
-		s.put(changeOffset, g, undoInFlight, entry{offset: d.Offset})
-		s.put(changeOffset, g, undoDeadLetter, entry{
-			offset: d.Offset, copyOffset: changeOffset, member: ChargedBytes(len(d.Payload)), attempts: d.Attempts, state: dead,
+		s.putEntry(changeOffset, g, undoInFlight, entry{offset: d.Offset})
+		s.putEntry(changeOffset, g, undoDeadLetter, entry{
+			offset: d.Offset, changelogCopyOffset: changeOffset, member: DeadLetterQuotaBytes(len(d.Payload)), attempts: d.Attempts, state: stateDeadLetter,
 		})
-		if s.oldestCopy != 0 {
-			s.oldestCopy = min(s.oldestCopy, changeOffset)
+		if s.oldestNeededOffset != 0 {
+			s.oldestNeededOffset = min(s.oldestNeededOffset, changeOffset)
 		}
-	case opRelocate:
+	case opRelocateDeadLetter:
 		d := r.deadRecord()
-		if e := g.dead.get(d.Offset); e.state != removed {
-			e.copyOffset = changeOffset
-			s.put(changeOffset, g, undoDeadLetter, e)
+		if e := g.deadLetters.get(d.Offset); e.state != stateRemoved {
+			e.changelogCopyOffset = changeOffset
+			s.putEntry(changeOffset, g, undoDeadLetter, e)
 		}
-		if e := g.inFlight.get(d.Offset); e.copyOffset != 0 && e.state != removed {
-			e.copyOffset = changeOffset
-			s.put(changeOffset, g, undoInFlight, e)
+		if e := g.inFlight.get(d.Offset); e.changelogCopyOffset != 0 && e.state != stateRemoved {
+			e.changelogCopyOffset = changeOffset
+			s.putEntry(changeOffset, g, undoInFlight, e)
 		}
 	case opRedrive:
-		e := entry{offset: r.offset(), copyOffset: r.offset(), state: s.availableState(0)}
-		s.put(changeOffset, g, undoDeadLetter, entry{offset: e.offset})
-		if e.copyOffset != 0 {
-			s.put(changeOffset, g, undoInFlight, e)
+		e := entry{offset: r.offset(), changelogCopyOffset: r.offset(), state: s.stateAfterLease(0)}
+		s.putEntry(changeOffset, g, undoDeadLetter, entry{offset: e.offset})
+		if e.changelogCopyOffset != 0 {
+			s.putEntry(changeOffset, g, undoInFlight, e)
 		}
-	case opDiscard:
-		s.put(changeOffset, g, undoDeadLetter, entry{offset: r.offset()})
+	case opDiscardDeadLetter:
+		s.putEntry(changeOffset, g, undoDeadLetter, entry{offset: r.offset()})
 	case opSeek:
-		s.dropRange(changeOffset, g, 0, ^record.Offset(0), true)
-		s.setCounters(changeOffset, g, r.offset(), g.Lost, 0)
-	case opLose:
-		s.dropRange(changeOffset, g, r.offset(), r.offset(), r.uvarint() != 0)
+		s.removeInFlightRange(changeOffset, g, 0, ^record.Offset(0), true)
+		s.setCounters(changeOffset, g, r.offset(), g.LostRecords, 0)
+	case opMarkLost:
+		s.removeInFlightRange(changeOffset, g, r.offset(), r.offset(), r.uvarint() != 0)
 		s.setCounters(changeOffset, g, r.offset(), r.uvarint(), r.uvarint())
 	case opDelete:
-		s.recent = nil
-		s.undos = append(s.undos, undo{changeOffset: changeOffset, group: g, kind: undoDelete})
+		s.lastUsedGroup = nil
+		s.undoLog = append(s.undoLog, undoRecord{changeOffset: changeOffset, group: g, kind: undoDelete})
 		s.remove(g.Name)
 	case opConfig:
-		s.undos = append(s.undos, undo{changeOffset: changeOffset, group: g, kind: undoConfig, config: g.Config})
+		s.undoLog = append(s.undoLog, undoRecord{changeOffset: changeOffset, group: g, kind: undoConfig, config: g.Config})
 		g.Config = r.config()
 	default:
 		r.truncated = true
@@ -480,28 +480,28 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) {
 	}
 }
 
-// put stores e in g's in-flight list or dead-letter list, and records the previous entry for undo.
-func (s *State) put(changeOffset record.Offset, g *Group, kind undoKind, e entry) {
+// putEntry stores e in g's in-flight list or dead-letter list, and records the previous entry for undo.
+func (s *State) putEntry(changeOffset record.Offset, g *Group, kind undoKind, e entry) {
 	l := &g.inFlight
 	if kind == undoDeadLetter {
-		l = &g.dead
+		l = &g.deadLetters
 	}
-	s.undos = append(s.undos, undo{changeOffset: changeOffset, group: g, kind: kind, entry: l.put(e)})
+	s.undoLog = append(s.undoLog, undoRecord{changeOffset: changeOffset, group: g, kind: kind, entry: l.put(e)})
 }
 
 // setCounters sets a group's Next, Lost and Skipped, and records the previous values for undo.
 func (s *State) setCounters(changeOffset record.Offset, g *Group, next record.Offset, lost, skipped uint64) {
-	s.undos = append(s.undos, undo{changeOffset: changeOffset, group: g, kind: undoCounters, entry: g.counters()})
-	g.Next, g.Lost, g.Skipped = next, lost, skipped
+	s.undoLog = append(s.undoLog, undoRecord{changeOffset: changeOffset, group: g, kind: undoCounters, entry: g.packCounters()})
+	g.NextOffset, g.LostRecords, g.LostBeforeNext = next, lost, skipped
 }
 
-// dropRange removes the records in flight in [from, to). It keeps records that have a copy in the
+// removeInFlightRange removes the records in flight in [from, to). It keeps records that have a copy in the
 // changelog unless includeCopied is set.
-func (s *State) dropRange(changeOffset record.Offset, g *Group, from, to record.Offset, includeCopied bool) {
+func (s *State) removeInFlightRange(changeOffset record.Offset, g *Group, from, to record.Offset, includeCopied bool) {
 	i, _ := g.inFlight.find(from)
 	for ; i < len(g.inFlight.entries) && g.inFlight.entries[i].offset < to; i++ {
-		if e := g.inFlight.entries[i]; e.state != removed && (includeCopied || e.copyOffset == 0) {
-			s.put(changeOffset, g, undoInFlight, entry{offset: e.offset})
+		if e := g.inFlight.entries[i]; e.state != stateRemoved && (includeCopied || e.changelogCopyOffset == 0) {
+			s.putEntry(changeOffset, g, undoInFlight, entry{offset: e.offset})
 		}
 	}
 }

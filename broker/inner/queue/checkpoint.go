@@ -25,23 +25,23 @@ func (s *State) AppendPartition(dst []byte, partition int) []byte {
 		if g.Partition != partition {
 			return
 		}
-		g = s.committed(g)
+		g = s.committedView(g)
 		if g == nil {
 			return
 		}
 		dst = append(appendUvarints(dst, uint64(len(g.Name))), g.Name...)
-		dst = appendUvarints(dst, uint64(g.Next), g.Lost, g.Skipped)
+		dst = appendUvarints(dst, uint64(g.NextOffset), g.LostRecords, g.LostBeforeNext)
 		dst = appendUvarints(dst, uint64(g.Config.MaxInFlight), uint64(len(g.Config.RetryDelays)))
 		for _, d := range g.Config.RetryDelays {
 			dst = appendUvarints(dst, uint64(d.Microseconds()))
 		}
-		dst = g.inFlight.append(dst)
-		dst = g.dead.append(dst)
+		dst = g.inFlight.appendEncoded(dst)
+		dst = g.deadLetters.appendEncoded(dst)
 	}
 	for _, g := range s.groups {
 		add(g)
 	}
-	for _, u := range s.pending() {
+	for _, u := range s.uncommittedUndos() {
 		if u.kind == undoDelete {
 			add(u.group)
 		}
@@ -49,19 +49,19 @@ func (s *State) AppendPartition(dst []byte, partition int) []byte {
 	return dst
 }
 
-func (l *list) append(dst []byte) []byte {
+func (l *entryList) appendEncoded(dst []byte) []byte {
 	dst = appendUvarints(dst, uint64(l.len()))
 	previous := record.Offset(0)
 	for _, e := range l.entries {
-		if e.state == removed {
+		if e.state == stateRemoved {
 			continue
 		}
 		leaseFlags := uint64(0)
-		if e.state == leased {
+		if e.state == stateLeased {
 			leaseFlags = 1 | uint64(e.mode)<<1
 		}
-		dst = appendUvarints(dst, uint64(e.offset-previous), uint64(e.due), uint64(e.copyOffset),
-			uint64(e.member), uint64(e.attempts), e.delivery, leaseFlags)
+		dst = appendUvarints(dst, uint64(e.offset-previous), uint64(e.deadlineMicros), uint64(e.changelogCopyOffset),
+			uint64(e.member), uint64(e.attempts), e.deliveryID, leaseFlags)
 		previous = e.offset
 	}
 	return dst
@@ -74,17 +74,17 @@ func (s *State) RestorePartition(partition int, snapshot []byte) error {
 	var all []*Group
 	for len(r.rest) > 0 {
 		g := s.NewGroup(string(r.bytes(r.uvarint())), r.offset())
-		g.Lost, g.Skipped = r.uvarint(), r.uvarint()
+		g.LostRecords, g.LostBeforeNext = r.uvarint(), r.uvarint()
 		g.Config = &Config{MaxInFlight: uint32(r.uvarint())}
 		for n := r.uvarint(); n > 0 && !r.truncated; n-- {
 			g.Config.RetryDelays = append(g.Config.RetryDelays, time.Duration(r.uvarint())*time.Microsecond)
 		}
 		s.readEntries(&r, &g.inFlight, false)
-		s.readEntries(&r, &g.dead, true)
+		s.readEntries(&r, &g.deadLetters, true)
 		if r.truncated || g.Partition != partition {
 			return errMalformed
 		}
-		err := checkMode(r.modes)
+		err := checkLeaseMode(r.seenLeaseModes)
 		if err != nil {
 			return err
 		}
@@ -93,34 +93,34 @@ func (s *State) RestorePartition(partition int, snapshot []byte) error {
 	for _, g := range all {
 		s.add(g)
 	}
-	s.oldestCopy = 0
+	s.oldestNeededOffset = 0
 	return nil
 }
 
-// readEntries decodes into l the entries that list.append encoded.
-func (s *State) readEntries(r *reader, l *list, deadLetters bool) {
+// readEntries decodes into l the entries that list.appendEncoded encoded.
+func (s *State) readEntries(r *reader, l *entryList, deadLetters bool) {
 	offset := record.Offset(0)
 	for n := r.uvarint(); n > 0 && !r.truncated; n-- {
 		offset += r.offset()
 		e := entry{
-			offset:     offset,
-			due:        int64(r.uvarint()),
-			copyOffset: r.offset(),
-			member:     uint32(r.uvarint()),
-			attempts:   uint16(r.uvarint()),
-			delivery:   r.uvarint(),
+			offset:              offset,
+			deadlineMicros:      int64(r.uvarint()),
+			changelogCopyOffset: r.offset(),
+			member:              uint32(r.uvarint()),
+			attempts:            uint16(r.uvarint()),
+			deliveryID:          r.uvarint(),
 		}
 		switch leaseFlags := r.uvarint(); {
 		case deadLetters:
-			e.state = dead
+			e.state = stateDeadLetter
 		case leaseFlags != 0:
-			e.state = leased
-			e.mode = Mode(leaseFlags >> 1)
-			r.modes |= leaseFlags >> 1
-		case e.due != 0:
-			e.state = delayed
+			e.state = stateLeased
+			e.mode = LeaseMode(leaseFlags >> 1)
+			r.seenLeaseModes |= leaseFlags >> 1
+		case e.deadlineMicros != 0:
+			e.state = stateRetryDelay
 		default:
-			e.state = s.availableState(e.attempts)
+			e.state = s.stateAfterLease(e.attempts)
 		}
 		l.put(e)
 	}

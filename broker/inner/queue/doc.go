@@ -2,7 +2,7 @@
 // which leases are active, and which records are dead letters. It does no I/O and reads no clock.
 //
 // A [State] holds the groups of one shard and is derived entirely from the shard's changelog. To
-// serve a poll, the caller asks the group which records to deliver ([Group.Plan]), encodes that
+// serve a poll, the caller asks the group which records to deliver ([Group.SelectRecords]), encodes that
 // decision as a change ([Group.AppendClaim]), writes the change to the changelog, and applies it
 // ([State.Apply]). It later calls [State.Commit] when the change is durable, or [State.Rollback] if
 // the change was lost. Record payloads, waiting polls and responses are the caller's responsibility.
@@ -25,7 +25,7 @@
 //	exhausted  -> dead        The caller writes a copy of the record to the changelog.
 //	dead       -> ready       The dead letter is redriven. It can also be discarded.
 //
-// A lease with the mode [Unstarted] covers a record that no program has received. If such a lease
+// A lease with the mode [LeaseUnstarted] covers a record that no program has received. If such a lease
 // expires, the record is ready immediately and the delivery does not count as an attempt.
 //
 // # Threading
@@ -39,7 +39,7 @@
 //     increments. Replaying a suffix of the changelog onto any later state is therefore idempotent.
 //  3. Apply keeps an undo record for each change until Commit. A checkpoint contains only committed
 //     changes.
-//  4. Only [Group.Expire] depends on the time. Two states with the same changes differ at most in
+//  4. Only [Group.ExpireLeases] depends on the time. Two states with the same changes differ at most in
 //     which deadlines they have processed.
 //  5. A dead letter has a copy of its record in the changelog, and a redriven record keeps that copy.
 //
@@ -68,5 +68,5 @@
 // Delivering and settling a record takes 0.1 us, with polls of 64 records and one change per
 // acknowledgement (BenchmarkRecord, loaded 2-vCPU EPYC, 2026-12-17).
 //
-// Start reading at Group.Plan, then read State.Apply in change.go. Leases expire in Group.Expire.
+// Start reading at Group.SelectRecords, then read State.Apply in change.go. Leases expire in Group.ExpireLeases.
 package queue

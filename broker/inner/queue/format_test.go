@@ -34,18 +34,18 @@ func TestStoredFormat(t *testing.T) {
 	}
 	dead := &DeadRecord{
 		Offset: 2, Attempts: 3, Reason: ReasonRejected, DeadLetteredMicros: 900, AppendedMicros: 800,
-		Key: []byte("key"), Publisher: "shop", Attributed: true, Payload: []byte("payload"),
+		Key: []byte("key"), Publisher: "shop", HasAttributes: true, Payload: []byte("payload"),
 	}
-	lease := Claim{Member: 8, Due: 2000, Delivery: 12, Mode: Unstarted | Backoff}
+	lease := Claim{MemberID: 8, DeadlineMicros: 2000, DeliveryID: 12, Mode: LeaseUnstarted | LeaseDefaultBackoff}
 
 	apply("config", g.AppendConfig(nil, &Config{MaxInFlight: 64, RetryDelays: []time.Duration{time.Second}}))
-	apply("claim", g.AppendClaim(nil, []Run{{From: 0, To: 4, Attempts: 1}}, 7, 1000, 11))
-	apply("lease", g.AppendLease(nil, []Run{{From: 4, To: 6, Attempts: 1}}, lease))
-	apply("release", g.AppendRelease(nil, Run{From: 0, To: 1, Attempts: 1, Delivery: 11}, 3000))
+	apply("claim", g.AppendClaim(nil, []RecordRange{{From: 0, To: 4, Attempts: 1}}, 7, 1000, 11))
+	apply("lease", g.AppendLease(nil, []RecordRange{{From: 4, To: 6, Attempts: 1}}, lease))
+	apply("release", g.AppendRelease(nil, RecordRange{From: 0, To: 1, Attempts: 1, DeliveryID: 11}, 3000))
 	apply("settle", g.AppendSettle(nil, 1, 2))
 	apply("dead letter", g.AppendDeadLetter(nil, dead))
-	apply("relocate", g.AppendRelocate(nil, dead))
-	apply("lose", g.AppendLose(nil, 5, 9, true))
+	apply("relocate", g.AppendRelocateDeadLetter(nil, dead))
+	apply("lose", g.AppendMarkLost(nil, 5, 9, true))
 
 	state.Commit(math.MaxUint64)
 	checkpoint := state.AppendPartition(nil, g.Partition)
@@ -59,7 +59,7 @@ func TestStoredFormat(t *testing.T) {
 	}
 
 	apply("redrive", g.AppendRedrive(nil, 2))
-	apply("discard", g.AppendDiscard(nil, 2))
+	apply("discard", g.AppendDiscardDeadLetter(nil, 2))
 	apply("seek", g.AppendSeek(nil, 300))
 	apply("delete", g.AppendDelete(nil))
 

@@ -83,20 +83,20 @@ func show(groups map[string]*modelGroup, now int64) string {
 func view(f *State, now int64) map[string]*modelGroup {
 	groups := map[string]*modelGroup{}
 	for name, g := range f.Groups() {
-		g.Expire(now)
-		s := &modelGroup{g.Next, g.Lost, g.Skipped, map[record.Offset]modelClaim{}, map[record.Offset]record.Offset{}, g.Config.MaxInFlight}
+		g.ExpireLeases(now)
+		s := &modelGroup{g.NextOffset, g.LostRecords, g.LostBeforeNext, map[record.Offset]modelClaim{}, map[record.Offset]record.Offset{}, g.Config.MaxInFlight}
 		for _, e := range g.inFlight.entries {
-			if e.state == removed {
+			if e.state == stateRemoved {
 				continue
 			}
-			c := modelClaim{attempts: e.attempts, copy: e.copyOffset, delivery: e.delivery}
-			if e.state == leased || e.state == delayed {
-				c.due, c.member, c.held = e.due, e.member, e.state == leased
+			c := modelClaim{attempts: e.attempts, copy: e.changelogCopyOffset, delivery: e.deliveryID}
+			if e.state == stateLeased || e.state == stateRetryDelay {
+				c.due, c.member, c.held = e.deadlineMicros, e.member, e.state == stateLeased
 			}
 			s.open[e.offset] = c
 		}
 		for _, letter := range g.DeadLetters() {
-			s.dead[letter.Offset] = letter.CopyOffset
+			s.dead[letter.Offset] = letter.ChangelogCopyOffset
 		}
 		groups[name] = s
 	}
@@ -123,7 +123,7 @@ func byOffset(a, b record.Offset) int { return int(a) - int(b) }
 func (s *scenario) plan(g *modelGroup, p Poll) (want []string) {
 	add := func(o record.Offset, c modelClaim) (more bool) {
 		last := c.attempts > 0 && c.attempts+1 >= maxAttempts
-		if last && p.Busy && c.due <= s.now {
+		if last && p.HoldsOtherRecords && c.due <= s.now {
 			return true
 		}
 		if last && len(want) > 0 {
@@ -138,7 +138,7 @@ func (s *scenario) plan(g *modelGroup, p Poll) (want []string) {
 		case c.attempts >= maxAttempts:
 		case c.due <= s.now:
 			owed = append(owed, o)
-		case c.held && p.Reclaim != 0 && c.member == p.Reclaim:
+		case c.held && p.ReclaimMemberID != 0 && c.member == p.ReclaimMemberID:
 			mine = append(mine, o)
 		}
 	}
@@ -147,7 +147,7 @@ func (s *scenario) plan(g *modelGroup, p Poll) (want []string) {
 			return want
 		}
 	}
-	for o, room := g.next, p.MaxInFlight-len(g.open); o < p.End && room > 0; o, room = o+1, room-1 {
+	for o, room := g.next, p.MaxInFlight-len(g.open); o < p.EndOffset && room > 0; o, room = o+1, room-1 {
 		if !add(o, modelClaim{}) {
 			return want
 		}
@@ -169,7 +169,7 @@ func (s *scenario) step() {
 		g = s.state.NewGroup(name, 0)
 		m = &modelGroup{open: map[record.Offset]modelClaim{}, dead: map[record.Offset]record.Offset{}}
 	}
-	g.Expire(s.now)
+	g.ExpireLeases(s.now)
 	at := record.Offset(len(s.log))
 	o, claimed := pick(rng, m.open, byOffset)
 	letter, hasDeadLetter := pick(rng, m.dead, byOffset)
@@ -177,12 +177,12 @@ func (s *scenario) step() {
 	var change []byte
 	switch rng.IntN(16) {
 	case 0, 1, 2, 3, 4:
-		p := Poll{MaxRecords: 1 + rng.IntN(8), End: m.next + record.Offset(rng.IntN(10)), MaxInFlight: 5 + rng.IntN(20), Reclaim: uint32(rng.IntN(4)), Busy: rng.IntN(3) == 0}
-		runs := g.Plan(nil, p)
+		p := Poll{MaxRecords: 1 + rng.IntN(8), EndOffset: m.next + record.Offset(rng.IntN(10)), MaxInFlight: 5 + rng.IntN(20), ReclaimMemberID: uint32(rng.IntN(4)), HoldsOtherRecords: rng.IntN(3) == 0}
+		runs := g.SelectRecords(nil, p)
 		var got []string
 		for _, r := range runs {
 			for o := r.From; o < r.To; o++ {
-				got = append(got, fmt.Sprint(o, r.Attempts, r.CopyOffset))
+				got = append(got, fmt.Sprint(o, r.Attempts, r.ChangelogCopyOffset))
 			}
 		}
 		if want := s.plan(m, p); !slices.Equal(got, want) {
@@ -191,11 +191,11 @@ func (s *scenario) step() {
 		if len(runs) == 0 {
 			return
 		}
-		member, due := uint32(rng.IntN(4)), s.now+1+rng.Int64N(100)
-		change = g.AppendClaim(nil, runs, member, due, uint64(at+1))
+		member, deadlineMicros := uint32(rng.IntN(4)), s.now+1+rng.Int64N(100)
+		change = g.AppendClaim(nil, runs, member, deadlineMicros, uint64(at+1))
 		for _, r := range runs {
 			for o := r.From; o < r.To; o++ {
-				m.open[o] = modelClaim{r.Attempts, due, true, member, r.CopyOffset, uint64(at + 1)}
+				m.open[o] = modelClaim{r.Attempts, deadlineMicros, true, member, r.ChangelogCopyOffset, uint64(at + 1)}
 			}
 			if r.To > m.next {
 				m.next, m.skipped = r.To, 0
@@ -215,28 +215,28 @@ func (s *scenario) step() {
 		if !claimed {
 			return
 		}
-		due := int64(0)
+		deadlineMicros := int64(0)
 		if rng.IntN(2) == 0 {
-			due = s.now + rng.Int64N(100)
+			deadlineMicros = s.now + rng.Int64N(100)
 		}
 		runs := g.LeasedBy(nil, c.member, false, 1+rng.IntN(5))
 		if !c.held || c.due <= s.now {
-			runs = []Run{{From: o, To: o + 1, Attempts: c.attempts, CopyOffset: c.copy, Delivery: c.delivery}}
+			runs = []RecordRange{{From: o, To: o + 1, Attempts: c.attempts, ChangelogCopyOffset: c.copy, DeliveryID: c.delivery}}
 		}
 		r := runs[rng.IntN(len(runs))]
-		change = g.AppendRelease(nil, r, due)
+		change = g.AppendRelease(nil, r, deadlineMicros)
 		for o := r.From; o < r.To; o++ {
 			if was := m.open[o]; was.member != c.member || was.held != c.held {
 				s.t.Fatalf("%d of %v is %+v", o, runs, was)
 			}
-			m.open[o] = modelClaim{attempts: r.Attempts, due: due, copy: r.CopyOffset, delivery: r.Delivery}
+			m.open[o] = modelClaim{attempts: r.Attempts, due: deadlineMicros, copy: r.ChangelogCopyOffset, delivery: r.DeliveryID}
 		}
 	case 9:
 		if !claimed || !c.held {
 			return
 		}
 		c.due = s.now + rng.Int64N(200)
-		change = g.AppendClaim(nil, []Run{{From: o, To: o + 1, Attempts: c.attempts, CopyOffset: c.copy}}, c.member, c.due, c.delivery)
+		change = g.AppendClaim(nil, []RecordRange{{From: o, To: o + 1, Attempts: c.attempts, ChangelogCopyOffset: c.copy}}, c.member, c.due, c.delivery)
 		m.open[o] = c
 	case 10:
 		if !claimed {
@@ -252,7 +252,7 @@ func (s *scenario) step() {
 		includeCopied := m.dead[letter]
 		delete(m.dead, letter)
 		if rng.IntN(2) == 0 {
-			change = g.AppendDiscard(nil, letter)
+			change = g.AppendDiscardDeadLetter(nil, letter)
 			break
 		}
 		change = g.AppendRedrive(nil, letter)
@@ -262,13 +262,13 @@ func (s *scenario) step() {
 	case 12:
 		switch {
 		case claimed && c.copy != 0:
-			change, c.copy = g.AppendRelocate(nil, &DeadRecord{Offset: o}), at
+			change, c.copy = g.AppendRelocateDeadLetter(nil, &DeadRecord{Offset: o}), at
 			m.open[o] = c
 			if _, both := m.dead[o]; both {
 				m.dead[o] = at
 			}
 		case hasDeadLetter:
-			change = g.AppendRelocate(nil, &DeadRecord{Offset: letter})
+			change = g.AppendRelocateDeadLetter(nil, &DeadRecord{Offset: letter})
 			m.dead[letter] = at
 			if c := m.open[letter]; c.copy != 0 {
 				c.copy = at
@@ -291,7 +291,7 @@ func (s *scenario) step() {
 			to = from + record.Offset(rng.IntN(5))
 		}
 		includeCopied := rng.IntN(2) == 0
-		change = g.AppendLose(nil, from, to, includeCopied)
+		change = g.AppendMarkLost(nil, from, to, includeCopied)
 		for o, c := range m.open {
 			if from <= o && o < to && (includeCopied || c.copy == 0) {
 				delete(m.open, o)
@@ -419,12 +419,12 @@ func (s *scenario) checkBounds(committed record.Offset) {
 			}
 		}
 	}
-	if got := s.state.OldestCopy(); got > oldest {
+	if got := s.state.OldestNeededOffset(); got > oldest {
 		s.t.Fatalf("the oldest copy is %d, the state reports %d", oldest, got)
 	}
-	if len(s.state.pending()) == 0 {
-		s.state.oldestCopy = 0
-		if got := s.state.OldestCopy(); got != oldest {
+	if len(s.state.uncommittedUndos()) == 0 {
+		s.state.oldestNeededOffset = 0
+		if got := s.state.OldestNeededOffset(); got != oldest {
 			s.t.Fatalf("the oldest copy is %d, recomputing finds %d", oldest, got)
 		}
 	}
@@ -519,7 +519,7 @@ func BenchmarkRecord(b *testing.B) {
 			b.Run(fmt.Sprintf("inflight=%d/poll=%d", inFlight, most), func(b *testing.B) {
 				f := New(5)
 				g := f.NewGroup("workers", 0)
-				var runs []Run
+				var runs []RecordRange
 				var change []byte
 				at, settled := record.Offset(0), record.Offset(0)
 				apply := func() {
@@ -530,12 +530,12 @@ func BenchmarkRecord(b *testing.B) {
 				}
 				b.ReportAllocs()
 				for n := 0; n < b.N; n += most {
-					g.Expire(1)
-					runs = g.Plan(runs[:0], Poll{MaxRecords: most, End: math.MaxUint64, MaxInFlight: inFlight})
+					g.ExpireLeases(1)
+					runs = g.SelectRecords(runs[:0], Poll{MaxRecords: most, EndOffset: math.MaxUint64, MaxInFlight: inFlight})
 					change = g.AppendClaim(change[:0], runs, 0, 1<<40, 1<<20)
 					apply()
 					g = f.Group("workers")
-					for settled+record.Offset(inFlight-most) < g.Next {
+					for settled+record.Offset(inFlight-most) < g.NextOffset {
 						change = g.AppendSettle(change[:0], settled, settled+1)
 						settled++
 						apply()
@@ -558,12 +558,12 @@ func TestMemoryInFlight(t *testing.T) {
 	before, f := heap(), New(5)
 	g := f.NewGroup("workers", 0)
 	for at := range record.Offset(inFlight) {
-		f.Apply(at, g.AppendClaim(nil, g.Plan(nil, Poll{MaxRecords: 1, End: math.MaxUint64, MaxInFlight: inFlight}), 0, 1<<40, 1<<20))
+		f.Apply(at, g.AppendClaim(nil, g.SelectRecords(nil, Poll{MaxRecords: 1, EndOffset: math.MaxUint64, MaxInFlight: inFlight}), 0, 1<<40, 1<<20))
 		f.Commit(at + 1)
 		g = f.Group("workers")
 	}
 	used := heap() - before
-	if t.Logf("%d bytes", used); used > 8<<20 || f.Group("workers").Next != inFlight {
-		t.Errorf("%d records take %d bytes", g.Next, used)
+	if t.Logf("%d bytes", used); used > 8<<20 || f.Group("workers").NextOffset != inFlight {
+		t.Errorf("%d records take %d bytes", g.NextOffset, used)
 	}
 }

@@ -7,8 +7,8 @@ import (
 
 func TestCheckpointKeepsLeaseModesAndRetryDelays(t *testing.T) {
 	f := New(5)
-	lease := Claim{Attempts: 1, Leased: true, Due: 100, Member: 3, Delivery: 9, Mode: Unstarted | Backoff}
-	f.Apply(1, f.NewGroup("g", 0).AppendLease(nil, []Run{{From: 0, To: 1, Attempts: 1}}, lease))
+	lease := Claim{Attempts: 1, Leased: true, DeadlineMicros: 100, MemberID: 3, DeliveryID: 9, Mode: LeaseUnstarted | LeaseDefaultBackoff}
+	f.Apply(1, f.NewGroup("g", 0).AppendLease(nil, []RecordRange{{From: 0, To: 1, Attempts: 1}}, lease))
 	f.Apply(2, f.Group("g").AppendConfig(nil, &Config{RetryDelays: []time.Duration{time.Second, time.Hour}}))
 	f.Commit(3)
 	restored := New(5)

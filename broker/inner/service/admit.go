@@ -12,7 +12,7 @@ import (
 // p is acknowledged, it charges requestBytes to the tenant's quota; for an unacknowledged publish
 // the caller uses ChargeUnacked. It never blocks. The error is an *Error.
 func (s *Session) AdmitPublish(p *Publish, requestBytes int) error {
-	p.Publisher, p.Caller = s.Principal, s.encodedIdentity
+	p.Publisher, p.CallerIdentity = s.Principal, s.encodedIdentity
 	return s.service.admitPublish(s.Account, p, requestBytes)
 }
 
@@ -26,15 +26,15 @@ func (s *Service) admitPublish(account *Account, p *Publish, requestBytes int) e
 	if err := account.checkStorage(p.Shard.Stream()); err != nil {
 		return err
 	}
-	keyBytes := p.KeyCopyBytes()
-	if keyBytes > shard.MaxKeyCopyBytes {
+	keyBytes := p.KeyExpansionBytes()
+	if keyBytes > shard.MaxKeyExpansionBytes {
 		return errorf(KindInvalid, "a key of %d bytes for each of %d records exceeds %d bytes; "+
-			"publish smaller batches", len(p.Key), p.Count, shard.MaxKeyCopyBytes)
+			"publish smaller batches", len(p.Key), p.RecordCount, shard.MaxKeyExpansionBytes)
 	}
 	if !p.Acked {
 		return nil
 	}
-	return account.ChargePublish(requestBytes+int(keyBytes), p.Count)
+	return account.ChargePublish(requestBytes+int(keyBytes), p.RecordCount)
 }
 
 // AdmitWrite checks the tenant's storage quota for a write to a cache, and charges the write to the
@@ -76,7 +76,7 @@ func (s *Session) CountShedForMemory(target *shard.Stream, records uint32) {
 
 func (s *Session) countShed(target *shard.Stream, records uint32) {
 	if target != nil {
-		target.CountShed(records)
+		target.CountShedPublish(records)
 	}
 	s.service.shedEarly.Add(1)
 }

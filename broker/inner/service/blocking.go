@@ -83,7 +83,7 @@ func (s *Service) Publish(ctx context.Context, a *shard.Append) (record.Offset, 
 	if p.err != nil {
 		return 0, p.err
 	}
-	return p.Base, nil
+	return p.BaseOffset, nil
 }
 
 // ChargeRead charges bytes that are about to be sent to the tenant's delivery rate. It does not

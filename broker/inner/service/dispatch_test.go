@@ -66,8 +66,8 @@ func TestPublishesCrossCoresInOneTaskAndCompleteInOrder(t *testing.T) {
 		}
 		for i := range publishes {
 			wantCompletion(t, calls, i)
-			if p := &publishes[i]; p.Outcome != shard.Appended || p.Base != publishes[0].Base+record.Offset(i) {
-				t.Errorf("owner %d: publish %d has outcome %v and offset %d", owner, i, p.Outcome, p.Base)
+			if p := &publishes[i]; p.Outcome != shard.Appended || p.BaseOffset != publishes[0].BaseOffset+record.Offset(i) {
+				t.Errorf("owner %d: publish %d has outcome %v and offset %d", owner, i, p.Outcome, p.BaseOffset)
 			}
 		}
 		if stats := f.stats(); stats.Acked != 10 || stats.Records != 10 || stats.SlotsInUse != 0 {

@@ -153,24 +153,24 @@ func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
 			offset = r.Start.Offset
 		}
 		return fail(KindInvalid, "offset %d is outside of the log, which has offsets from %d to below %d",
-			offset, r.Oldest, r.Tail)
+			offset, r.OldestOffset, r.Tail)
 	case shard.NotDelivered:
 		return fail(KindNotDelivered, "offset %d has not been delivered; the next delivery starts at %d, "+
 			"so poll first", r.Offset, r.Position)
 	case shard.StaleClaim:
 		return fail(KindStaleDelivery,
 			"delivery %d of offset %d is no longer current: the record was finished, returned or redelivered",
-			cmp.Or(r.Delivery, uint64(r.Attempts)), r.Offset)
+			cmp.Or(r.DeliveryID, uint64(r.Attempts)), r.Offset)
 	case shard.GroupNotFound:
 		return fail(KindGroupDeleted,
 			"the group was deleted; create it again, or start a new consumer to read from the oldest record")
 	case shard.DeadLetterNotFound:
 		return fail(KindInvalid, "offset %d is not a dead letter; list the dead letters first", r.Offset)
 	case shard.TooManyGroups:
-		if r.CoreLimit > 0 {
+		if r.GroupsPerCoreLimit > 0 {
 			return fail(KindLimitExceeded,
 				"the shards on this shard's core have reached their limit of %d groups in total; "+
-					"delete unused groups of any stream, or raise group_max_per_core", r.CoreLimit)
+					"delete unused groups of any stream, or raise group_max_per_core", r.GroupsPerCoreLimit)
 		}
 		return fail(KindLimitExceeded, "the shard has reached its limit of %d groups; delete unused groups",
 			s.GroupLimits().MaxPerShard)

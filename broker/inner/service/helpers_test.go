@@ -63,7 +63,7 @@ func newFixture(t *testing.T, limits Limits) *fixture {
 	limits.QueueWait = cmp.Or(limits.QueueWait, time.Hour)
 	limits.AckWait = cmp.Or(limits.AckWait, time.Hour)
 	start := time.Now()
-	group, err := core.NewGroup(core.Config{Cores: 2, CheckOwner: true, Now: func() time.Duration { return time.Since(start) }})
+	group, err := core.NewGroup(core.Config{Cores: 2, CheckLoopOwnership: true, Now: func() time.Duration { return time.Since(start) }})
 	must(t, err)
 	f := &fixture{t: t, group: group}
 	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
@@ -155,5 +155,5 @@ func wantKind(t *testing.T, err error, want Kind) {
 }
 
 func oneRecord(s *shard.Shard) shard.Append {
-	return shard.Append{Shard: s, Count: 1, Records: record.Append(nil, []byte("x"))}
+	return shard.Append{Shard: s, RecordCount: 1, Records: record.Append(nil, []byte("x"))}
 }

@@ -20,7 +20,7 @@ type Publish struct {
 	Err error
 
 	trip        roundTrip
-	waiter      core.Waiter
+	waiter      core.SlotWaiter
 	handler     Handler
 	batch       *Batch
 	nextInBatch *Publish
@@ -135,7 +135,7 @@ func (p *Publish) shed(l *core.Loop) {
 	p.Err = errShed
 	p.batch.dispatcher.counters.shed++
 	p.batch.account.counters.queueShed.Add(1)
-	p.Shard.Stream().CountShed(p.Count)
+	p.Shard.Stream().CountShedPublish(p.RecordCount)
 	p.complete(l)
 }
 
@@ -181,10 +181,10 @@ func (c *publishCallbacks) execute(l *core.Loop) {
 	c.Shard.Append(l, &c.Append)
 }
 
-// OnAppended implements shard.Completer. It is called on the owner core.
+// OnAppended implements shard.AppendCompleter. It is called on the owner core.
 func (c *publishCallbacks) OnAppended(l *core.Loop, _ *shard.Append) {
 	if c.Outcome == shard.Appended {
-		c.Shard.Observe(&c.Append, l.Now()-c.batch.arrivedAt)
+		c.Shard.RecordPublishMetrics(&c.Append, l.Now()-c.batch.arrivedAt)
 	}
 	c.trip.respond(l)
 }
@@ -246,8 +246,8 @@ func (c *publishCounters) countResult(p *Publish) {
 	}
 	if p.Outcome == shard.Appended {
 		c.batches++
-		c.records += uint64(p.Count)
-		c.payloadBytes += uint64(len(p.Records) - record.LengthPrefixBytes*int(p.Count))
+		c.records += uint64(p.RecordCount)
+		c.payloadBytes += uint64(len(p.Records) - record.LengthPrefixBytes*int(p.RecordCount))
 	}
 	if p.Acked {
 		c.acked++

@@ -31,9 +31,9 @@ func (s *sharedCounters) update(c *publishCounters, slots core.SlotStats) {
 	s.shed.Store(c.shed)
 	s.slotsInUse.Store(int64(slots.InUse))
 	s.slotsWaiting.Store(int64(slots.Waiting))
-	s.admitted.Store(slots.Admitted)
-	s.freedWhileWaiting.Store(slots.FreedWhileWaiting)
-	s.freed.Store(slots.Freed)
+	s.admitted.Store(slots.AdmittedWaiters)
+	s.freedWhileWaiting.Store(slots.ReleasedToWaiters)
+	s.freed.Store(slots.TotalReleased)
 }
 
 // Stats is a snapshot of the gauges (int64) and counters (uint64) of the publish path, summed over

@@ -12,25 +12,25 @@ import (
 // the log can store with a batch.
 const MaxKeyBytes = record.MaxKeyBytes
 
-// MaxKeyCopyBytes limits how much a batch grows when its key is copied into each record. Without
+// MaxKeyExpansionBytes limits how much a batch grows when its key is copied into each record. Without
 // a limit, a long key and many empty records would turn a small frame into gigabytes.
-const MaxKeyCopyBytes = 4 << 20
+const MaxKeyExpansionBytes = 4 << 20
 
-// KeyCopyBytes returns how much the batch grows when the shard copies its key into each record.
-func (a *Append) KeyCopyBytes() int64 {
-	if a.Key == nil || a.Attributed {
+// KeyExpansionBytes returns how much the batch grows when the shard copies its key into each record.
+func (a *Append) KeyExpansionBytes() int64 {
+	if a.Key == nil || a.HasAttributes {
 		return 0
 	}
-	return int64(a.Count) * int64(len(a.Key)+record.AttributesBytes("", true, nil))
+	return int64(a.RecordCount) * int64(len(a.Key)+record.AttributesBytes("", true, nil))
 }
 
-// storedRecords returns the records of a in the form that the shard stores, and whether they have
+// recordsToStore returns the records of a in the form that the shard stores, and whether they have
 // attributes. Published clients send one key per batch. It becomes an attribute of each record, so
 // that it reaches every reader. The result is valid until the next call.
-func (h *Host) storedRecords(a *Append) (records []byte, attributed bool) {
-	growth := int(a.KeyCopyBytes())
+func (h *Host) recordsToStore(a *Append) (records []byte, attributed bool) {
+	growth := int(a.KeyExpansionBytes())
 	if growth == 0 {
-		return a.Records, a.Attributed
+		return a.Records, a.HasAttributes
 	}
 	records = slices.Grow(h.keyedRecordsBuf[:0], len(a.Records)+growth)
 	key := string(a.Key)
@@ -43,11 +43,11 @@ func (h *Host) storedRecords(a *Append) (records []byte, attributed bool) {
 	return records, true
 }
 
-// maxKeyedRecordsBufferBytes limits the buffer that storedRecords reuses. Larger batches allocate.
+// maxKeyedRecordsBufferBytes limits the buffer that recordsToStore reuses. Larger batches allocate.
 const maxKeyedRecordsBufferBytes = 1 << 20
 
-// Completer receives the outcome of an Append.
-type Completer interface {
+// AppendCompleter receives the outcome of an Append.
+type AppendCompleter interface {
 	// OnAppended is called exactly once per Append, on the shard's loop, possibly before
 	// Shard.Append returns. Ownership of a and its Records returns to the caller. OnAppended may
 	// call Shard.Append.
@@ -57,17 +57,17 @@ type Completer interface {
 // An Append is a request to append one batch of records to a shard. The caller sets the request
 // fields, passes it to Shard.Append, and must not access it again until Done is called.
 type Append struct {
-	Shard   *Shard // the target shard; lets the caller route the request to the owning core
-	Records []byte // Count validated records of (u32 length, payload); the shard copies them
-	Count   uint32 // number of records; 0 appends nothing and returns the end offset in Base
-	// Attributed reports whether each record starts with validated attributes. See record.Split.
-	Attributed bool
+	Shard       *Shard // the target shard; lets the caller route the request to the owning core
+	Records     []byte // RecordCount validated records of (u32 length, payload); the shard copies them
+	RecordCount uint32 // number of records; 0 appends nothing and returns the end offset in Base
+	// HasAttributes reports whether each record starts with validated attributes. See record.Split.
+	HasAttributes bool
 	// Idempotent makes the shard append the batch at most once per ProducerID and Sequence.
 	Idempotent           bool
 	ProducerID, Sequence uint64
 	// Key is the routing key of the batch, or nil. It has at most MaxKeyBytes. Unless the batch is
-	// Attributed, the shard stores the key with each record, and KeyCopyBytes must not exceed
-	// MaxKeyCopyBytes.
+	// Attributed, the shard stores the key with each record, and KeyExpansionBytes must not exceed
+	// MaxKeyExpansionBytes.
 	Key []byte
 	// Publisher is the name of the publishing principal, or empty. It has at most
 	// record.MaxPublisherBytes.
@@ -75,7 +75,7 @@ type Append struct {
 	// Commit optionally adds a condition or state changes to the batch. It requires a durable
 	// stream.
 	Commit *Commit
-	Done   Completer
+	Done   AppendCompleter
 	// Deadline is the loop time at which the batch fails with Overloaded if backpressure from a
 	// subscriber or a busy log still blocks it. Zero means no deadline.
 	Deadline time.Duration
@@ -84,11 +84,11 @@ type Append struct {
 	// Response fields.
 	Outcome Outcome
 	// first offset; set with Appended, Duplicate, SequenceReused and OffsetMismatch
-	Base             record.Offset
+	BaseOffset       record.Offset
 	ExpectedSequence uint64 // the producer's next sequence number; set with SequenceGap
 
-	heldBy *Shard  // the shard that is delaying the response
-	next   *Append // link in an appendQueue
+	waitingShard *Shard  // the shard that is delaying the response
+	next         *Append // link in an appendQueue
 	// the outcome to report once the state that it depends on is committed
 	deferredOutcome Outcome
 }
@@ -97,9 +97,9 @@ type Append struct {
 // end of its records or, after an offset mismatch, the offset that the response reports.
 func (a *Append) endOffset() record.Offset {
 	if a.deferredOutcome == OffsetMismatch {
-		return a.Base
+		return a.BaseOffset
 	}
-	return a.Base + record.Offset(a.Count)
+	return a.BaseOffset + record.Offset(a.RecordCount)
 }
 
 // finish sets the outcome and calls Done. The shard must not access a afterwards.
@@ -108,12 +108,12 @@ func (a *Append) finish(l *core.Loop, o Outcome) {
 	a.Done.OnAppended(l, a)
 }
 
-// An appendQueue is an intrusive FIFO list of appends. Shard.held lists appends blocked by
-// backpressure, and shardLog.pending lists appends that wait for the disk. Each append holds a
-// publish slot, which limits the length. HostConfig.MaxHeld also limits Shard.held.
+// An appendQueue is an intrusive FIFO list of appends. Shard.blockedAppends lists appends blocked by
+// backpressure, and shardLog.awaitingDisk lists appends that wait for the disk. Each append holds a
+// publish slot, which limits the length. HostConfig.MaxBlockedRequests also limits Shard.blockedAppends.
 type appendQueue struct {
 	first, last *Append
-	n           int
+	length      int
 }
 
 func (h *appendQueue) push(a *Append) {
@@ -123,7 +123,7 @@ func (h *appendQueue) push(a *Append) {
 		h.last.next = a
 	}
 	h.last = a
-	h.n++
+	h.length++
 }
 
 // pushFront inserts a at the head of the queue, which undoes a pop.
@@ -133,7 +133,7 @@ func (h *appendQueue) pushFront(a *Append) {
 	if h.last == nil {
 		h.last = a
 	}
-	h.n++
+	h.length++
 }
 
 func (h *appendQueue) pop() *Append {
@@ -142,6 +142,6 @@ func (h *appendQueue) pop() *Append {
 	if h.first == nil {
 		h.last = nil
 	}
-	h.n--
+	h.length--
 	return a
 }

@@ -51,8 +51,8 @@ func TestInMemoryAppendDoesNotAllocate(t *testing.T) {
 	}
 	h, s := idleStream(t, HostConfig{Limits: fanout.Limits{RingBytes: 2 << 20}}, 1)
 	shard, done := s.Shards[0], &counter{}
-	a := &Append{Records: recordsOf(1, 256), Count: 1, Done: done}
-	idem := &Append{Records: recordsOf(1, 256), Count: 1, Done: done, Idempotent: true, ProducerID: 1}
+	a := &Append{Records: recordsOf(1, 256), RecordCount: 1, Done: done}
+	idem := &Append{Records: recordsOf(1, 256), RecordCount: 1, Done: done, Idempotent: true, ProducerID: 1}
 	pass := func() {
 		for range 8 {
 			shard.Append(h.loop, a)
@@ -75,7 +75,7 @@ func TestInMemoryAppendDoesNotAllocate(t *testing.T) {
 	var frames []*fanout.Frame
 	deliver := func() {
 		pass()
-		frames = sub.Take(frames[:0], 1<<20)
+		frames = sub.TakeFrames(frames[:0], 1<<20)
 		fanout.ReleaseAll(frames)
 	}
 	deliver()
@@ -93,7 +93,7 @@ func BenchmarkAppend(b *testing.B) {
 				appends := make([]Append, 64)
 				done := &counter{}
 				for i := range appends {
-					appends[i] = Append{Shard: s.Shards[i%48], Records: recordsOf(n, 256), Count: uint32(n), Done: done,
+					appends[i] = Append{Shard: s.Shards[i%48], Records: recordsOf(n, 256), RecordCount: uint32(n), Done: done,
 						Idempotent: idempotent, ProducerID: uint64(i)}
 				}
 				b.SetBytes(int64(n) * 256)
@@ -123,7 +123,7 @@ func BenchmarkFanOut(b *testing.B) {
 			for i := range subs {
 				subscribe(b, h.loop, shard, &subs[i], record.StartLatest)
 			}
-			a := &Append{Records: recordsOf(1, 256), Count: 1, Done: done}
+			a := &Append{Records: recordsOf(1, 256), RecordCount: 1, Done: done}
 			var frames []*fanout.Frame
 			b.ReportAllocs()
 			for i := 0; b.Loop(); i++ {
@@ -131,7 +131,7 @@ func BenchmarkFanOut(b *testing.B) {
 				if i%16 == 15 {
 					h.Poll(h.loop)
 					for k := range subs {
-						frames = subs[k].Take(frames[:0], 1<<20)
+						frames = subs[k].TakeFrames(frames[:0], 1<<20)
 						fanout.ReleaseAll(frames)
 					}
 				}

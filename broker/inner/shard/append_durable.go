@@ -19,20 +19,20 @@ type shardLog struct {
 	lane *Lane
 	id   uint64 // the shard's ID in the lane; see walShardID
 
-	start   record.Offset // oldest retained offset
-	durable record.Offset // end of the records that the lane has completed
-	pending appendQueue   // appends that wait for the lane, in response order
+	startOffset   record.Offset // oldest retained offset
+	durableOffset record.Offset // end of the records that the lane has completed
+	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
 
 	archiveReads []*archiveRead // reads in flight; at most one per subscription
 
-	failed         bool   // a write failed; no further record becomes durable before a restart
-	blocked        bool   // the shard is in lane.blocked
-	hasCompletions bool   // the shard is in lane.completedShards
-	hasSlot        bool   // slot is valid
-	slot           uint32 // index in lane.shardsBySlot
+	failed            bool   // a write failed; no further record becomes durable before a restart
+	blockedByBusyLane bool   // the shard is in lane.blocked
+	hasCompletions    bool   // the shard is in lane.completedShards
+	hasTokenIndex     bool   // tokenIndex is valid
+	tokenIndex        uint32 // index in lane.shardsByTokenIndex
 
-	// producers persists the shard's table of idempotent producers.
-	producers snapshotter
+	// producerSnapshotter persists the shard's table of idempotent producers.
+	producerSnapshotter snapshotter
 
 	readAhead    readAhead
 	oldestRecord atomic.Pointer[Record] // offset and time of the oldest record, for logContents
@@ -40,8 +40,8 @@ type shardLog struct {
 
 // markBlocked records that the lane rejected an append to s as busy, and schedules a retry.
 func (log *shardLog) markBlocked(l *core.Loop, s *Shard) {
-	log.blocked = true
-	log.lane.blocked = append(log.lane.blocked, s)
+	log.blockedByBusyLane = true
+	log.lane.blockedShards = append(log.lane.blockedShards, s)
 	s.host.scheduleRetry(l)
 }
 
@@ -51,10 +51,10 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	log := s.log
 	ln := log.lane
 	a.deferredOutcome = Appended
-	if err := s.startLog(); err != nil {
+	if err := s.writeFirstOffset(); err != nil {
 		return s.rejectAppend(l, a, err)
 	}
-	records, attributed := s.host.storedRecords(a)
+	records, attributed := s.host.recordsToStore(a)
 	// Sequence numbers of plain batches are tracked in the producer table. Sequence numbers of
 	// commits are tracked in the changelog.
 	fromProducer := a.Idempotent && a.Commit == nil
@@ -71,51 +71,51 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 				return true
 			}
 			a.deferredOutcome = Duplicate
-			log.pending.push(a)
+			log.awaitingDisk.push(a)
 			return true
 		}
 		if o != Appended {
 			s.finishWithoutAppend(l, a, o)
 			return true
 		}
-		if err := log.producers.writeReplayMark(); err != nil {
+		if err := log.producerSnapshotter.writeReplayOffset(); err != nil {
 			return s.rejectAppend(l, a, err)
 		}
 	}
 	if a.Commit.offsetMismatch(s.appended) {
-		a.Base, a.deferredOutcome = s.appended, OffsetMismatch
+		a.BaseOffset, a.deferredOutcome = s.appended, OffsetMismatch
 		switch {
 		case s.appended <= s.committed:
 			s.finishWithoutAppend(l, a, OffsetMismatch)
 		case log.failed:
 			a.finish(l, StorageFailed)
 		default:
-			log.pending.push(a)
+			log.awaitingDisk.push(a)
 		}
 		return true
 	}
-	if a.Count == 0 {
+	if a.RecordCount == 0 {
 		if log.failed {
 			a.finish(l, StorageFailed)
 			return true
 		}
-		a.Base = s.appended
+		a.BaseOffset = s.appended
 		if fromProducer {
 			s.producers.rememberAppend(a, records)
 		}
-		if log.pending.n > 0 {
-			log.pending.push(a) // keep responses in request order
+		if log.awaitingDisk.length > 0 {
+			log.awaitingDisk.push(a) // keep responses in request order
 			return true
 		}
 		a.finish(l, Appended)
 		return true
 	}
-	if s.ring.NeedsSlab(records, a.Count, a.Publisher, attributed) {
+	if s.ring.NeedsNewSlab(records, a.RecordCount, a.Publisher, attributed) {
 		s.flush(l)
 	}
 	b := &ln.batch
 	*b = wal.Batch{
-		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: a.Count,
+		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: a.RecordCount,
 		Time: s.host.appendMicros(l), Records: records,
 	}
 	if fromProducer {
@@ -126,21 +126,21 @@ func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent) {
 		err = s.appendCommit(l, a, b)
 	} else {
-		_, err = ln.Log().Append(b, s.stream.settings.Load().FsyncMode, ln.token(s, tokenAppend))
+		_, err = ln.Log().Append(b, s.stream.settings.Load().FsyncMode, ln.completionToken(s, tokenAppend))
 	}
 	b.Records = nil
 	if err != nil {
 		return s.rejectAppend(l, a, err)
 	}
-	a.Base = s.ring.Append(records, a.Count, b.Time, a.Publisher, attributed)
+	a.BaseOffset = s.ring.Append(records, a.RecordCount, b.Time, a.Publisher, attributed)
 	s.appended = s.ring.Tail()
 	ln.appendedBytes += uint64(len(records)+len(b.Extensions)) + batchOverheadBytes
 	s.markDirty(l)
 	if fromProducer {
 		s.producers.rememberAppend(a, records)
-		log.producers.saveIfDue()
+		log.producerSnapshotter.saveIfDue()
 	}
-	log.pending.push(a)
+	log.awaitingDisk.push(a)
 	return true
 }
 
@@ -151,7 +151,7 @@ func (s *Shard) finishWithoutAppend(l *core.Loop, a *Append, o Outcome) {
 		a.finish(l, o)
 		return
 	}
-	a.heldBy, a.deferredOutcome = s, o
+	a.waitingShard, a.deferredOutcome = s, o
 	s.checkLeadership(l, s.term(), a)
 }
 
@@ -161,7 +161,7 @@ func (a *Append) OnLeadershipChecked(l *core.Loop, ok bool) {
 	if ok {
 		a.finish(l, a.deferredOutcome)
 	} else {
-		a.heldBy.log.lane.queueOutbound(l, outboundRequest{shard: a.heldBy, append: a})
+		a.waitingShard.log.lane.queueOutbound(l, outboundRequest{shard: a.waitingShard, append: a})
 	}
 }
 
@@ -218,8 +218,8 @@ func (s *Shard) processCompletions(l *core.Loop) {
 		return
 	}
 	s.markDirty(l)
-	for a := log.pending.first; a != nil && (s.mayAck(a.endOffset()) || log.failed); a = log.pending.first {
-		log.pending.pop()
+	for a := log.awaitingDisk.first; a != nil && (s.mayAck(a.endOffset()) || log.failed); a = log.awaitingDisk.first {
+		log.awaitingDisk.pop()
 		switch {
 		case !s.mayAck(a.endOffset()):
 			a.finish(l, OutcomeUnknown)
@@ -232,14 +232,14 @@ func (s *Shard) processCompletions(l *core.Loop) {
 // close deletes the log of a deleted stream. Appends that wait for the disk fail with
 // StreamDeleted.
 func (log *shardLog) close(l *core.Loop, s *Shard) {
-	for log.pending.n > 0 {
-		log.pending.pop().finish(l, StreamDeleted)
+	for log.awaitingDisk.length > 0 {
+		log.awaitingDisk.pop().finish(l, StreamDeleted)
 	}
-	log.producers.markCurrent()
+	log.producerSnapshotter.markCurrent()
 	if log.lane.role > leading {
 		return // only the leader writes the deletion
 	}
-	log.lane.deletes = append(log.lane.deletes, s)
+	log.lane.pendingDeletes = append(log.lane.pendingDeletes, s)
 	log.lane.deleteShards(l)
 	s.host.scheduleCommit(l)
 }
@@ -248,24 +248,24 @@ func (log *shardLog) close(l *core.Loop, s *Shard) {
 // outside a shard's regular work.
 func (h *Host) scheduleCommit(l *core.Loop) { l.WakeOffCore() }
 
-// setStart advances the oldest retained offset to start, but not beyond the delivered offset. If it
+// advanceStartOffset advances the oldest retained offset to start, but not beyond the delivered offset. If it
 // returns an error, such as wal.ErrBusy, nothing has changed.
-func (s *Shard) setStart(l *core.Loop, start record.Offset, mode wal.Mode) error {
+func (s *Shard) advanceStartOffset(l *core.Loop, start record.Offset, mode wal.Mode) error {
 	log := s.log
 	start = min(start, s.delivered)
-	if s.deleted || start <= log.start {
+	if s.deleted || start <= log.startOffset {
 		return nil
 	}
 	if !s.ServedLocally() {
 		return ErrNotLeader
 	}
-	if !log.producers.saveBeforeTrim(start) {
+	if !log.producerSnapshotter.saveBeforeTrim(start) {
 		return wal.ErrBusy
 	}
-	if err := log.lane.Log().SetStart(log.id, start, mode, log.lane.token(s, tokenOther)); err != nil {
+	if err := log.lane.Log().SetStart(log.id, start, mode, log.lane.completionToken(s, tokenNoWaiter)); err != nil {
 		return err
 	}
-	log.start = start
+	log.startOffset = start
 	if s.groups != nil {
 		s.groups.skipTrimmed(l)
 	}

@@ -60,7 +60,7 @@ func TestDurableAppendDoesNotAllocate(t *testing.T) {
 	shard, done := s.Shards[0], &counter{}
 	a := make([]Append, 16)
 	for i := range a {
-		a[i] = Append{Records: recordsOf(1, 256), Count: 1, Done: done, Idempotent: i%2 == 1, ProducerID: 1}
+		a[i] = Append{Records: recordsOf(1, 256), RecordCount: 1, Done: done, Idempotent: i%2 == 1, ProducerID: 1}
 	}
 	sequence := uint64(0)
 	sub := &fanout.Subscription{}
@@ -79,7 +79,7 @@ func TestDurableAppendDoesNotAllocate(t *testing.T) {
 		for done.n < want {
 			pass(true)
 		}
-		frames = sub.Take(frames[:0], 1<<20)
+		frames = sub.TakeFrames(frames[:0], 1<<20)
 		fanout.ReleaseAll(frames)
 	}
 	for range 2000 { // fill the ring beyond its limits
@@ -104,7 +104,7 @@ func BenchmarkDurableAppend(b *testing.B) {
 					appends := make([]Append, 64)
 					done := &counter{}
 					for i := range appends {
-						appends[i] = Append{Shard: s.Shards[i%48], Records: recordsOf(n, 256), Count: uint32(n), Done: done,
+						appends[i] = Append{Shard: s.Shards[i%48], Records: recordsOf(n, 256), RecordCount: uint32(n), Done: done,
 							Idempotent: idempotent, ProducerID: uint64(i) + 1}
 					}
 					b.SetBytes(int64(n) * 256)
@@ -159,7 +159,7 @@ func BenchmarkCatchUp(b *testing.B) {
 	for range batches / 64 {
 		br.on(shard, func(l *core.Loop) {
 			for range 64 {
-				shard.Append(l, &Append{Records: recordsOf(64, 256), Count: 64, Done: done})
+				shard.Append(l, &Append{Records: recordsOf(64, 256), RecordCount: 64, Done: done})
 			}
 		})
 		for range 64 {

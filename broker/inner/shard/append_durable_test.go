@@ -21,9 +21,9 @@ func TestDurableRecordsSurviveRestart(t *testing.T) {
 				fill := func(s *Shard, base record.Offset, producer uint64, first uint64) {
 					for i := range 40 {
 						n := 1 + i%7
-						a := b.publish(s, &Append{Records: records(base, n), Count: uint32(n), Idempotent: i%2 == 0, ProducerID: producer, Sequence: first + uint64(i/2)})
+						a := b.publish(s, &Append{Records: records(base, n), RecordCount: uint32(n), Idempotent: i%2 == 0, ProducerID: producer, Sequence: first + uint64(i/2)})
 						check(t, "outcome", a.Outcome, Appended)
-						check(t, "base", a.Base, base)
+						check(t, "base", a.BaseOffset, base)
 						base += record.Offset(n)
 					}
 				}
@@ -60,16 +60,16 @@ func TestDurableRecordsSurviveRestart(t *testing.T) {
 						check(t, "end", end, each)
 						check(t, "producers", s.Stats().Producers, 1)
 						// a clean shutdown writes a snapshot
-						check(t, "producers were read from batches", s.log.producers.staleIndex > 0, kill)
+						check(t, "producers were read from batches", s.log.producerSnapshotter.staleListPosition > 0, kill)
 					})
 					checkReads(t, s, 0, each)
 					// The producer's sequence 19 was batch 38, with 4 records at offset 146.
-					a := b.publish(s, &Append{Records: records(146, 4), Count: 4, Idempotent: true, ProducerID: uint64(100 + i), Sequence: 19})
+					a := b.publish(s, &Append{Records: records(146, 4), RecordCount: 4, Idempotent: true, ProducerID: uint64(100 + i), Sequence: 19})
 					check(t, "outcome of the last batch again", a.Outcome, Duplicate)
-					check(t, "base", a.Base, 146)
-					a = b.publish(s, &Append{Records: records(0, 1), Count: 1, Idempotent: true, ProducerID: uint64(100 + i), Sequence: 0})
+					check(t, "base", a.BaseOffset, 146)
+					a = b.publish(s, &Append{Records: records(0, 1), RecordCount: 1, Idempotent: true, ProducerID: uint64(100 + i), Sequence: 0})
 					check(t, "outcome of the first batch again", a.Outcome, Duplicate)
-					a = b.publish(s, &Append{Records: records(0, 1), Count: 1, Idempotent: true, ProducerID: uint64(100 + i), Sequence: 21})
+					a = b.publish(s, &Append{Records: records(0, 1), RecordCount: 1, Idempotent: true, ProducerID: uint64(100 + i), Sequence: 21})
 					check(t, "outcome of a gap", a.Outcome, SequenceGap)
 					fill(s, each, uint64(100+i), 20)
 					sub := &reader{shard: s}
@@ -80,7 +80,7 @@ func TestDurableRecordsSurviveRestart(t *testing.T) {
 					got := record.Offset(0)
 					for got < 2*each {
 						for _, f := range takeWait(t, b, sub) {
-							check(t, "frame", f.Base, got)
+							check(t, "frame", f.BaseOffset, got)
 							got = f.End()
 							f.Release()
 						}
@@ -93,8 +93,8 @@ func TestDurableRecordsSurviveRestart(t *testing.T) {
 				if fresh.ID <= stream.ID || fresh.ID == gone.ID {
 					t.Fatalf("id %d after %d and %d", fresh.ID, stream.ID, gone.ID)
 				}
-				a := b.publish(fresh.Shards[0], &Append{Records: records(0, 1), Count: 1})
-				check(t, "base", a.Base, 0)
+				a := b.publish(fresh.Shards[0], &Append{Records: records(0, 1), RecordCount: 1})
+				check(t, "base", a.BaseOffset, 0)
 				if err := b.close(); err != nil {
 					t.Fatal(err)
 				}
@@ -107,12 +107,12 @@ func TestDurableRecordsSurviveRestart(t *testing.T) {
 func TestOversizedBatchIsRejected(t *testing.T) {
 	b := openBroker(t, options{}, durable{dir: t.TempDir(), wal: wal.Options{MaxBatchBytes: 1000}})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-	a := &Append{Records: record.Append(nil, make([]byte, 1000)), Count: 1, Idempotent: true, ProducerID: 1}
+	a := &Append{Records: record.Append(nil, make([]byte, 1000)), RecordCount: 1, Idempotent: true, ProducerID: 1}
 	check(t, "outcome", b.publish(s, a).Outcome, TooLarge)
 	a.Records = a.Records[:0]
 	a.Records = record.Append(a.Records, make([]byte, 10))
 	check(t, "outcome", b.publish(s, a).Outcome, Appended)
-	check(t, "base", a.Base, 0)
+	check(t, "base", a.BaseOffset, 0)
 }
 
 func TestDuplicateWaitsForOriginalCommit(t *testing.T) {
@@ -125,26 +125,26 @@ func TestDuplicateWaitsForOriginalCommit(t *testing.T) {
 	b.on(s, func(l *core.Loop) {
 		subscribe(t, l, s, sub, record.StartLatest)
 		for range 3 {
-			s.Append(l, &Append{Records: records(0, 2), Count: 2, Idempotent: true, ProducerID: 1, Done: done})
+			s.Append(l, &Append{Records: records(0, 2), RecordCount: 2, Idempotent: true, ProducerID: 1, Done: done})
 		}
-		s.Append(l, &Append{Records: records(2, 1), Count: 1, Done: done})
+		s.Append(l, &Append{Records: records(2, 1), RecordCount: 1, Done: done})
 		// an empty batch returns the end offset, in request order
 		s.Append(l, &Append{Done: done})
 	})
 	b.on(s, func(*core.Loop) {
 		check(t, "responses", len(done), 0)
-		check(t, "pending", s.Stats().Pending, 5)
+		check(t, "pending", s.Stats().AppendsAwaitingDisk, 5)
 		_, end := s.Bounds()
 		check(t, "end before it is durable", end, 0)
-		check(t, "depth before it is durable", sub.Stats().Depth, 0)
+		check(t, "depth before it is durable", sub.Stats().QueuedFrames, 0)
 	})
 	close(gate)
 	for i, want := range []Outcome{Appended, Duplicate, Duplicate, Appended, Appended} {
 		a := b.wait(done)
 		check(t, fmt.Sprint("outcome of ", i), a.Outcome, want)
-		check(t, "base", a.Base, []record.Offset{0, 0, 0, 2, 3}[i])
+		check(t, "base", a.BaseOffset, []record.Offset{0, 0, 0, 2, 3}[i])
 	}
-	check(t, "base of an empty batch", b.publish(s, &Append{}).Base, 3)
+	check(t, "base of an empty batch", b.publish(s, &Append{}).BaseOffset, 3)
 	b.eventually(s, "all delivered", func(*core.Loop) bool { return sub.Stats().Next == 3 })
 	check(t, "records", drain(sub), 3)
 }
@@ -156,7 +156,7 @@ func TestFsyncModeOfAStream(t *testing.T) {
 	syncs := func() uint64 {
 		before := s.log.lane.Log().StatsOffCore().Syncs
 		for range 10 {
-			a := b.publish(s, &Append{Records: records(base, 1), Count: 1})
+			a := b.publish(s, &Append{Records: records(base, 1), RecordCount: 1})
 			check(t, "outcome", a.Outcome, Appended)
 			base++
 		}

@@ -6,7 +6,7 @@ import (
 	"felix/core"
 )
 
-// This file enforces the deadlines of held appends. A shard holds appends in Shard.held while a
+// This file enforces the deadlines of held appends. A shard holds appends in Shard.blockedAppends while a
 // slow subscriber or a busy lane applies backpressure.
 
 // trackDeadline arranges for a, which s holds, to be rejected at its deadline.
@@ -16,10 +16,10 @@ func (h *Host) trackDeadline(l *core.Loop, s *Shard, a *Append) {
 	}
 	if !s.hasDeadlines {
 		s.hasDeadlines = true
-		h.deadlineShards = append(h.deadlineShards, s)
+		h.shardsWithDeadlines = append(h.shardsWithDeadlines, s)
 	}
 	if !h.deadlineTimer.Armed() {
-		l.Arm(&h.deadlineTimer, a.Deadline-l.Now(), h.expireHeldFn)
+		l.Arm(&h.deadlineTimer, a.Deadline-l.Now(), h.expireBlockedAppendsFn)
 	}
 }
 
@@ -27,15 +27,15 @@ func (h *Host) trackDeadline(l *core.Loop, s *Shard, a *Append) {
 // appends.
 const deadlineCheckInterval = 10 * time.Millisecond
 
-// expireHeld rejects the held appends of all shards whose deadline has passed, and rearms the
+// expireBlockedAppends rejects the held appends of all shards whose deadline has passed, and rearms the
 // timer.
-func (h *Host) expireHeld(l *core.Loop) {
-	shards := h.deadlineShards
-	h.deadlineShards = nil
+func (h *Host) expireBlockedAppends(l *core.Loop) {
+	shards := h.shardsWithDeadlines
+	h.shardsWithDeadlines = nil
 	var next time.Duration
 	for _, s := range shards {
 		s.hasDeadlines = false
-		earliest := s.expireHeld(l)
+		earliest := s.expireBlockedAppends(l)
 		if earliest == 0 {
 			continue
 		}
@@ -44,21 +44,21 @@ func (h *Host) expireHeld(l *core.Loop) {
 		}
 		if !s.hasDeadlines {
 			s.hasDeadlines = true
-			h.deadlineShards = append(h.deadlineShards, s)
+			h.shardsWithDeadlines = append(h.shardsWithDeadlines, s)
 		}
 	}
 	if next != 0 {
-		l.Arm(&h.deadlineTimer, max(next-l.Now(), deadlineCheckInterval), h.expireHeldFn)
+		l.Arm(&h.deadlineTimer, max(next-l.Now(), deadlineCheckInterval), h.expireBlockedAppendsFn)
 	}
 }
 
-// expireHeld rejects, in order, the held appends whose deadline has passed. It returns the earliest
+// expireBlockedAppends rejects, in order, the held appends whose deadline has passed. It returns the earliest
 // remaining deadline, or 0 if there is none.
-func (s *Shard) expireHeld(l *core.Loop) (earliest time.Duration) {
+func (s *Shard) expireBlockedAppends(l *core.Loop) (earliest time.Duration) {
 	var expired appendQueue
-	held := s.held
-	s.held = appendQueue{}
-	for held.n > 0 {
+	held := s.blockedAppends
+	s.blockedAppends = appendQueue{}
+	for held.length > 0 {
 		a := held.pop()
 		if a.Deadline != 0 && a.Deadline <= l.Now() {
 			expired.push(a)
@@ -67,9 +67,9 @@ func (s *Shard) expireHeld(l *core.Loop) (earliest time.Duration) {
 		if a.Deadline != 0 && (earliest == 0 || a.Deadline < earliest) {
 			earliest = a.Deadline
 		}
-		s.held.push(a)
+		s.blockedAppends.push(a)
 	}
-	for expired.n > 0 {
+	for expired.length > 0 {
 		// the callback may append again, after the held appends
 		expired.pop().finish(l, Overloaded)
 	}

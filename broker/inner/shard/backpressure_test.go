@@ -13,10 +13,10 @@ import (
 func blockedShard(t *testing.T, b *broker) (*Shard, *fanout.Subscription) {
 	t.Helper()
 	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards[0]
-	sub := &fanout.Subscription{Capacity: 1, Policy: fanout.Block}
+	sub := &fanout.Subscription{QueueFrames: 1, Policy: fanout.Block}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
 	for i := range 2 {
-		b.append(s, &Append{Records: records(record.Offset(i), 1), Count: 1})
+		b.append(s, &Append{Records: records(record.Offset(i), 1), RecordCount: 1})
 	}
 	return s, sub
 }
@@ -29,7 +29,7 @@ func TestHeldAppendsHaveADeadline(t *testing.T) {
 	s, sub := blockedShard(t, b)
 	done := make(completion, 20)
 	held := func(number, producer, sequence uint64, deadline time.Duration) {
-		a := &Append{Records: records(record.Offset(number), 1), Count: 1, Done: done, Deadline: deadline}
+		a := &Append{Records: records(record.Offset(number), 1), RecordCount: 1, Done: done, Deadline: deadline}
 		a.Idempotent, a.ProducerID, a.Sequence = producer != 0, producer, sequence
 		b.on(s, func(l *core.Loop) { s.Append(l, a) })
 	}
@@ -47,7 +47,7 @@ func TestHeldAppendsHaveADeadline(t *testing.T) {
 	check(t, "sequence", a.Sequence, 0)
 	check(t, "outcome", a.Outcome, Overloaded)
 	held(6, 7, 2, now+2*time.Second)
-	b.on(s, func(*core.Loop) { check(t, "held", s.Stats().Held, 4) })
+	b.on(s, func(*core.Loop) { check(t, "held", s.Stats().BlockedAppends, 4) })
 	feed := func() {
 		drain(sub)
 		b.on(s, func(l *core.Loop) { s.Topic().Refill(l, sub) })

@@ -79,9 +79,9 @@ func BenchmarkCompaction(b *testing.B) {
 			const keys, clients = 4096, 16
 			broker.on(s, func(*core.Loop) {
 				if s.ensureChangelog(); !compacts {
-					s.store.compactSlackBytes = math.MaxInt64 / 2
+					s.cacheStore.compactionThresholdBytes = math.MaxInt64 / 2
 				} else {
-					s.store.compactSlackBytes = 0
+					s.cacheStore.compactionThresholdBytes = 0
 				}
 			})
 			value := make([]byte, 4096)
@@ -107,7 +107,7 @@ func BenchmarkCompaction(b *testing.B) {
 			}
 			work(8*keys, 0) // create some garbage in the log
 			took = [2][]time.Duration{}
-			before := s.host.CacheCounters().Compacted.Load()
+			before := s.host.CacheCounters().ValuesCompacted.Load()
 			b.ResetTimer()
 			var wg sync.WaitGroup
 			for i := range uint64(clients) {
@@ -119,7 +119,7 @@ func BenchmarkCompaction(b *testing.B) {
 				slices.Sort(took[op])
 				b.ReportMetric(float64(took[op][len(took[op])*99/100].Microseconds()), name+"-p99-us")
 			}
-			b.ReportMetric(float64(s.host.CacheCounters().Compacted.Load()-before), "copies")
+			b.ReportMetric(float64(s.host.CacheCounters().ValuesCompacted.Load()-before), "copies")
 		})
 	}
 }

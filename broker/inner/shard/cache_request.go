@@ -77,13 +77,13 @@ type CacheRequest struct {
 	// ExpectedSequence is the producer's next sequence number. It is set with SequenceGap.
 	ExpectedSequence uint64
 
-	store       *cacheStore
-	servedTerm  wal.Term      // the term in which the request was served
-	wroteChange bool          // the request appended a change, or repeats a request that did
-	onDisk      bool          // the value is not in memory and must be read from the log
-	valueOffset record.Offset // if onDisk: the offset of the value in the log
-	readIndex   int           // if onDisk: the index in store.diskReads
-	readErr     error         // if onDisk: the error of the read
+	store         *cacheStore
+	servedTerm    wal.Term      // the term in which the request was served
+	wroteChange   bool          // the request appended a change, or repeats a request that did
+	needsDiskRead bool          // the value is not in memory and must be read from the log
+	valueOffset   record.Offset // if needsDiskRead: the offset of the value in the log
+	diskReadIndex int           // if needsDiskRead: the index in store.diskReads
+	readErr       error         // if needsDiskRead: the error of the read
 }
 
 // CacheCompleter receives the response to a CacheRequest.

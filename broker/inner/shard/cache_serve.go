@@ -36,8 +36,8 @@ func (s *Shard) submitCacheLocal(l *core.Loop, r *CacheRequest) {
 	r.CurrentVersion, r.Counter, r.ValueBytes = 0, 0, 0
 	r.Result = r.Result[:0]
 	cl := s.ensureChangelog()
-	r.store = s.store
-	r.wroteChange, r.onDisk = false, false
+	r.store = s.cacheStore
+	r.wroteChange, r.needsDiskRead = false, false
 	r.readErr = nil
 	cl.submit(l, (*cacheCall)(r))
 }
@@ -65,18 +65,18 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	digest := uint64(0)
 	if r.Idempotent {
 		digest = r.digest()
-		if w, expected, o := c.writers.checkSequence(r.ProducerID, r.Sequence, digest); o != Appended {
+		if w, expected, o := c.idempotentWriters.checkSequence(r.ProducerID, r.Sequence, digest); o != Appended {
 			r.respondOutOfSequence(l, &w, expected, o)
 			return
 		}
 	}
-	now := c.shard.host.steadyMicros(l) / 1000
+	now := c.shard.host.monotonicUnixMicros(l) / 1000
 	e := c.Lookup(r.Op == GetCounter || r.Op == AddCounter, r.Key, now)
 	r.Outcome = Succeeded
 	if e.Found && !e.PossiblyStale {
-		r.Found, r.CurrentVersion, r.ValueBytes = true, e.Version+c.shard.versionBase, e.Size
+		r.Found, r.CurrentVersion, r.ValueBytes = true, e.Version+c.shard.versionBase, e.ValueBytes
 	}
-	wait := e.WaitOffset
+	wait := e.RequiredCommitOffset
 	change := cache.Change{Key: r.Key}
 	switch {
 	case e.PossiblyStale && (r.Condition != Always || r.Op != PutValue && r.Op != DeleteValue):
@@ -85,13 +85,13 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 		// The condition failed. The response reports the current state.
 	case !e.Found && (r.Op == PutValue || r.Op == AddCounter) && c.keyMemoryFull():
 		r.Outcome = KeyMemoryFull
-	case r.returnsValue() && r.Found && r.MaxResultBytes > 0 && e.Size > r.MaxResultBytes:
+	case r.returnsValue() && r.Found && r.MaxResultBytes > 0 && e.ValueBytes > r.MaxResultBytes:
 		r.finish(l, TooLarge)
 		return
 	case r.Op == GetValue && e.Found:
 		r.fetchValue(&e)
 	case r.Op == GetCounter, r.Op == GetValue:
-		r.Counter = e.Sum
+		r.Counter = e.Counter
 	case r.Op == PutValue:
 		change.Op, change.Value = cache.Put, r.Value
 		if r.TTL > 0 {
@@ -107,8 +107,8 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 			change.Op = cache.Delete
 		}
 	case r.Op == AddCounter:
-		change.Op, change.Sum = cache.SetSum, e.Sum+r.Delta
-		if (change.Sum > e.Sum) != (r.Delta > 0) && r.Delta != 0 {
+		change.Op, change.Counter = cache.SetCounter, e.Counter+r.Delta
+		if (change.Counter > e.Counter) != (r.Delta > 0) && r.Delta != 0 {
 			change.Op = 0
 			r.Outcome = CounterOverflow
 		}
@@ -116,7 +116,7 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	if change.Op != 0 {
 		at := c.appendChange(l, &change)
 		r.wroteChange, r.Applied = true, true
-		r.Counter = change.Sum
+		r.Counter = change.Counter
 		wait = at + 1
 		if change.Op != cache.Delete {
 			r.CurrentVersion = at + c.shard.versionBase
@@ -129,14 +129,14 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 		if r.Op == AddCounter {
 			w.value = uint64(r.Counter)
 		}
-		wait = c.writers.appendResult(l, c.changelog, r.ProducerID, r.Sequence, w) + 1
+		wait = c.idempotentWriters.appendResult(l, c.changelog, r.ProducerID, r.Sequence, w) + 1
 		r.wroteChange = true
 	}
-	if r.onDisk && !c.Committed(r.valueOffset) {
+	if r.needsDiskRead && !c.IsCommitted(r.valueOffset) {
 		// a copy made by compaction is readable only after its commit
 		wait = max(wait, r.valueOffset+1)
 	}
-	if wait == 0 && !r.onDisk {
+	if wait == 0 && !r.needsDiskRead {
 		r.finish(l, r.Outcome)
 		return
 	}
@@ -186,9 +186,9 @@ func (r *cacheCall) fetchValue(e *cache.Entry) {
 		r.Result = append(r.Result, value...)
 		return
 	}
-	r.onDisk = true
+	r.needsDiskRead = true
 	r.valueOffset = e.Offset
-	r.readIndex = len(r.store.diskReads)
+	r.diskReadIndex = len(r.store.diskReads)
 	r.store.diskReads = append(r.store.diskReads, r)
 }
 
@@ -201,7 +201,7 @@ func (r *cacheCall) OnCommitted(l *core.Loop, ok bool) {
 		r.Outcome = NotLeader
 	case !ok:
 		r.Outcome = StorageFailed
-	case r.onDisk:
+	case r.needsDiskRead:
 		r.store.shard.host.readers.submit(r.readValueOffCore)
 		return
 	}
@@ -237,12 +237,12 @@ func (r *cacheCall) Run(l *core.Loop) {
 
 // unpinValue allows the log to be trimmed past the value that fetchValue pinned.
 func (r *cacheCall) unpinValue() {
-	if !r.onDisk {
+	if !r.needsDiskRead {
 		return
 	}
 	reads := r.store.diskReads
 	last := len(reads) - 1
-	reads[r.readIndex], reads[last].readIndex = reads[last], r.readIndex
+	reads[r.diskReadIndex], reads[last].diskReadIndex = reads[last], r.diskReadIndex
 	reads[last] = nil
 	r.store.diskReads = reads[:last]
 }
@@ -282,7 +282,7 @@ func (r *cacheCall) OnLeadershipChecked(l *core.Loop, ok bool) {
 		} else if r.Op == GetValue {
 			counters.Hits.Add(1)
 		}
-		if r.onDisk {
+		if r.needsDiskRead {
 			counters.DiskReads.Add(1)
 		}
 	}

@@ -19,14 +19,14 @@ const (
 	// keyExpiryBatch is the approximate number of expired keys that one loop pass deletes.
 	keyExpiryBatch = 1024
 
-	// compactSlackBytes is the threshold for compaction. A log is compacted while its size exceeds
+	// compactionThresholdBytes is the threshold for compaction. A log is compacted while its size exceeds
 	// twice its live data by this much.
-	compactSlackBytes = 16 << 20
+	compactionThresholdBytes = 16 << 20
 	// compactReadBytes and compactReadKeys limit one read of compaction.
 	compactReadBytes = 128 << 10
 	compactReadKeys  = 512
-	// compactCheckBytes is the amount of changes written between two checks of the log's size.
-	compactCheckBytes = 1 << 20
+	// compactionCheckIntervalBytes is the amount of changes written between two checks of the log's size.
+	compactionCheckIntervalBytes = 1 << 20
 )
 
 // A cacheStore is the key-value state machine of a changelog. It adds memory accounting, key expiry
@@ -34,11 +34,11 @@ const (
 // for the state that commits write.
 type cacheStore struct {
 	*cache.Store
-	shard        *Shard
-	changelog    *changelog
-	writers      *writerTable
-	chargedBytes int64 // key memory currently charged to the memory budget
-	reportedKeys int   // keys currently included in CacheCounters.Keys
+	shard             *Shard
+	changelog         *changelog
+	idempotentWriters *idempotentWriteTable
+	budgetedKeyBytes  int64 // key memory currently charged to the memory budget
+	keyCountInMetrics int   // keys currently included in CacheCounters.Keys
 
 	expiryTimer       core.Timer
 	expiryDue         time.Duration // loop time at which expiryTimer fires
@@ -46,12 +46,12 @@ type cacheStore struct {
 	nextExpirySeconds int64         // earliest future expiry seen by the current scan, in Unix seconds
 	expireFn          func(*core.Loop)
 
-	compactSlackBytes int64         // the constant of the same name; tests lower it
-	oldestLive        record.Offset // no live value is stored below this offset
-	// becomes oldestLive once the copies made by compaction are committed
-	copiedUpTo             record.Offset
+	compactionThresholdBytes int64         // the constant of the same name; tests lower it
+	oldestLiveOffset         record.Offset // no live value is stored below this offset
+	// becomes oldestLiveOffset once the copies made by compaction are committed
+	compactedUpTo          record.Offset
 	compacting             bool         // a compaction read is in flight, or its copies are uncommitted
-	bytesSinceCompactCheck int          // see compactCheckBytes
+	bytesSinceCompactCheck int          // see compactionCheckIntervalBytes
 	diskReads              []*cacheCall // requests that pin a value in the log until they have read it
 	encodeBuf              []byte       // reused by encode
 }
@@ -59,14 +59,14 @@ type cacheStore struct {
 // CacheCounters holds the cache metrics of one core. Only that core's loop writes them, and any
 // goroutine may read them.
 type CacheCounters struct {
-	Requests     [AddCounter + 1]atomic.Uint64 // successful requests, indexed by CacheOp
-	Hits         atomic.Uint64                 // GetValue requests that found a value
-	Misses       atomic.Uint64                 // GetValue requests that found no value
-	DiskReads    atomic.Uint64                 // values read from the log
-	Expired      atomic.Uint64                 // values deleted after their time to live
-	KeysRejected atomic.Uint64                 // new keys rejected with KeyMemoryFull
-	Compacted    atomic.Uint64                 // live values rewritten by compaction
-	Keys         atomic.Int64                  // current number of values and counters
+	Requests        [AddCounter + 1]atomic.Uint64 // successful requests, indexed by CacheOp
+	Hits            atomic.Uint64                 // GetValue requests that found a value
+	Misses          atomic.Uint64                 // GetValue requests that found no value
+	DiskReads       atomic.Uint64                 // values read from the log
+	Expired         atomic.Uint64                 // values deleted after their time to live
+	KeysRejected    atomic.Uint64                 // new keys rejected with KeyMemoryFull
+	ValuesCompacted atomic.Uint64                 // live values rewritten by compaction
+	Keys            atomic.Int64                  // current number of values and counters
 }
 
 var cacheOpNames = [...]string{"get", "put", "delete", "counter_get", "counter_add"}
@@ -81,7 +81,7 @@ func (c *CacheCounters) Metrics(emit func(name string, value float64)) {
 	emit("felix_cache_disk_reads_total", float64(c.DiskReads.Load()))
 	emit("felix_cache_expired_total", float64(c.Expired.Load()))
 	emit("felix_cache_keys_rejected_total", float64(c.KeysRejected.Load()))
-	emit("felix_cache_compacted_total", float64(c.Compacted.Load()))
+	emit("felix_cache_compacted_total", float64(c.ValuesCompacted.Load()))
 	emit("felix_cache_keys", float64(c.Keys.Load()))
 }
 
@@ -92,19 +92,19 @@ const cacheChangeOverheadBytes = changeHeaderBytes + 27
 // newCacheStore returns an empty key-value state machine for cl.
 func newCacheStore(cl *changelog) *cacheStore {
 	h := cl.host
-	if h.values == nil {
+	if h.valueCache == nil {
 		// Values may use a quarter of the budget that caches and event frames share, divided evenly
 		// among the cores.
-		h.values = cache.NewValueCache(h.local.Limits().BudgetBytes / 4 / int64(h.local.SlabPool().Cores()))
+		h.valueCache = cache.NewValueCache(h.fanoutState.Limits().BudgetBytes / 4 / int64(h.fanoutState.SlabPool().Cores()))
 	}
-	writers := &writerTable{producerTable: producerTable{host: h, sharedList: cl.shard.producers.sharedList}}
+	writers := &idempotentWriteTable{producerTable: producerTable{host: h, sharedLRU: cl.shard.producers.sharedLRU}}
 	c := &cacheStore{
-		Store:             cache.New(cl.hashSeed, h.values, cl.lane == nil),
-		shard:             cl.shard,
-		changelog:         cl,
-		writers:           writers,
-		nextExpirySeconds: math.MaxInt64,
-		compactSlackBytes: compactSlackBytes,
+		Store:                    cache.New(cl.hashSeed, h.valueCache, cl.lane == nil),
+		shard:                    cl.shard,
+		changelog:                cl,
+		idempotentWriters:        writers,
+		nextExpirySeconds:        math.MaxInt64,
+		compactionThresholdBytes: compactionThresholdBytes,
 	}
 	c.expireFn = c.expireKeys
 	c.OnEvicted = func() { c.scheduleExpiry(h.loop, keyExpiryInterval) }
@@ -114,7 +114,7 @@ func newCacheStore(cl *changelog) *cacheStore {
 // resume starts memory accounting and key expiry after a restart or a leader change.
 func (c *cacheStore) resume(l *core.Loop) {
 	c.updateMemoryUsage()
-	if c.Counts().Expiring > 0 {
+	if c.Counts().ExpiringValues > 0 {
 		c.scheduleExpiry(l, 0)
 	}
 }
@@ -122,7 +122,7 @@ func (c *cacheStore) resume(l *core.Loop) {
 // close stops key expiry and releases the store's memory.
 func (c *cacheStore) close(l *core.Loop) {
 	l.Disarm(&c.expiryTimer)
-	c.writers.reset()
+	c.idempotentWriters.reset()
 	c.Close()
 	c.updateMemoryUsage()
 }
@@ -148,7 +148,7 @@ func (c *cacheStore) Apply(at record.Offset, change []byte) {
 	c.updateMemoryUsage()
 	c.bytesSinceCompactCheck += len(change)
 	// A change below the commit offset is being replayed, and the loop may not be running yet.
-	if c.bytesSinceCompactCheck >= compactCheckBytes && at >= c.changelog.committed {
+	if c.bytesSinceCompactCheck >= compactionCheckIntervalBytes && at >= c.changelog.committedOffset {
 		c.bytesSinceCompactCheck = 0
 		c.compact()
 	}
@@ -158,18 +158,18 @@ func (c *cacheStore) Apply(at record.Offset, change []byte) {
 // the key count metric. Event frames are evicted when the budget is exceeded.
 func (c *cacheStore) updateMemoryUsage() {
 	h := c.shard.host
-	if counts := c.Counts(); counts.Values+counts.Counters != c.reportedKeys {
-		h.cacheCounters.Keys.Add(int64(counts.Values + counts.Counters - c.reportedKeys))
-		c.reportedKeys = counts.Values + counts.Counters
+	if counts := c.Counts(); counts.Values+counts.Counters != c.keyCountInMetrics {
+		h.cacheCounters.Keys.Add(int64(counts.Values + counts.Counters - c.keyCountInMetrics))
+		c.keyCountInMetrics = counts.Values + counts.Counters
 	}
-	delta := c.Memory() - c.chargedBytes
-	c.chargedBytes += delta
-	if values := h.values.Bytes(); values != h.valueBytes {
-		delta += values - h.valueBytes
-		h.valueBytes = values
+	delta := c.KeyMemoryBytes() - c.budgetedKeyBytes
+	c.budgetedKeyBytes += delta
+	if values := h.valueCache.Bytes(); values != h.budgetedValueBytes {
+		delta += values - h.budgetedValueBytes
+		h.budgetedValueBytes = values
 	}
 	if delta != 0 {
-		h.local.SlabPool().Charge(delta)
+		h.fanoutState.SlabPool().ChargeExternalBytes(delta)
 	}
 }
 
@@ -177,7 +177,7 @@ func (c *cacheStore) updateMemoryUsage() {
 // event frames share is reserved for frames.
 func (c *cacheStore) keyMemoryFull() bool {
 	h := c.shard.host
-	return h.local.SlabPool().Charged() > h.local.Limits().BudgetBytes/4*3 || c.Memory() > cache.MaxKeyMemoryBytes
+	return h.fanoutState.SlabPool().ExternalBytes() > h.fanoutState.Limits().BudgetBytes/4*3 || c.KeyMemoryBytes() > cache.MaxKeyMemoryBytes
 }
 
 // scheduleExpiry ensures that an expiry scan starts after the given delay or earlier. The delay is
@@ -195,16 +195,16 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 	if !c.shard.ServedLocally() {
 		return // only the leader deletes keys
 	}
-	if c.shard.host.clockSuspect {
+	if c.shard.host.clockUnreliable {
 		c.scheduleExpiry(l, keyExpiryInterval)
 		return
 	}
-	now := c.shard.host.steadyMicros(l) / 1000
+	now := c.shard.host.monotonicUnixMicros(l) / 1000
 	var soonest int64
 	h := c.shard.host
-	h.expiredKeysBuf, c.expiryCursor, soonest = c.Expired(h.expiredKeysBuf[:0], c.expiryCursor, now, keyExpiryBatch)
+	h.expiredKeysBuf, c.expiryCursor, soonest = c.AppendExpiredKeys(h.expiredKeysBuf[:0], c.expiryCursor, now, keyExpiryBatch)
 	maxBytes := len(h.expiredKeysBuf) + 2*keyExpiryBatch*cacheChangeOverheadBytes
-	if len(h.expiredKeysBuf) > 0 && c.changelog.reserveInternal(l, maxBytes, true) != Pending {
+	if len(h.expiredKeysBuf) > 0 && c.changelog.reserveForBackgroundWork(l, maxBytes, true) != Pending {
 		c.expiryCursor = 0
 		c.scheduleExpiry(l, keyExpiryInterval)
 		return
@@ -218,24 +218,24 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 		l.Arm(&c.expiryTimer, 0, c.expireFn) // continue the scan in the next loop pass
 		return
 	}
-	if c.Counts().Expiring > 0 {
+	if c.Counts().ExpiringValues > 0 {
 		c.scheduleExpiry(l, time.Duration(c.nextExpirySeconds*1000-now)*time.Millisecond)
 	}
 	c.expiryCursor, c.nextExpirySeconds = 0, math.MaxInt64
 }
 
-// OldestCopy implements stateMachine. It covers live values and the values that requests and watches
+// OldestNeededOffset implements stateMachine. It covers live values and the values that requests and watches
 // have pinned.
-func (c *cacheStore) OldestCopy() record.Offset {
-	if cl := c.changelog; c.Counts().Values == 0 && cl.committed == cl.appended {
-		c.oldestLive = cl.committed
+func (c *cacheStore) OldestNeededOffset() record.Offset {
+	if cl := c.changelog; c.Counts().Values == 0 && cl.committedOffset == cl.appendedOffset {
+		c.oldestLiveOffset = cl.committedOffset
 	}
-	oldest := c.oldestLive
+	oldest := c.oldestLiveOffset
 	for _, a := range c.diskReads {
 		oldest = min(oldest, a.valueOffset)
 	}
 	if ws := c.shard.watches; ws != nil {
-		oldest = min(oldest, ws.oldestPinned(c.shard.host.loop.Now()))
+		oldest = min(oldest, ws.oldestNeededOffset(c.shard.host.loop.Now()))
 	}
 	return oldest
 }
@@ -245,15 +245,15 @@ func (c *cacheStore) OldestCopy() record.Offset {
 // Once the copies are committed, the start of the log is trimmed.
 func (c *cacheStore) compact() {
 	cl, h := c.changelog, c.shard.host
-	c.oldestLive = max(c.oldestLive, cl.start)
+	c.oldestLiveOffset = max(c.oldestLiveOffset, cl.startOffset)
 	// recovery needs all changes after the checkpoint
-	to := min(cl.checkpoint.completeUpTo, cl.committed)
-	if cl.lane == nil || c.compacting || cl.failed || cl.closed || !c.shard.ServedLocally() || c.oldestLive >= to ||
-		cl.lane.Log().ContentsOffCore(cl.id).Bytes < 2*c.Counts().Bytes+c.compactSlackBytes {
+	to := min(cl.checkpoint.completeUpTo, cl.committedOffset)
+	if cl.lane == nil || c.compacting || cl.failed || cl.closed || !c.shard.ServedLocally() || c.oldestLiveOffset >= to ||
+		cl.lane.Log().ContentsOffCore(cl.id).Bytes < 2*c.Counts().Bytes+c.compactionThresholdBytes {
 		return
 	}
 	c.compacting = true
-	from, lane := c.oldestLive, cl.lane.Log()
+	from, lane := c.oldestLiveOffset, cl.lane.Log()
 	h.readers.submit(func() {
 		reader := h.readers.acquireReader(lane, cl.id, from)
 		batches, err := reader.Read(wal.ReadLimits{Bytes: compactReadBytes, Records: compactReadKeys, To: to})
@@ -276,7 +276,7 @@ func (c *cacheStore) copyLiveValues(l *core.Loop, reader *wal.Reader, batches []
 	for i := range batches {
 		bytes += len(batches[i].Records) + int(batches[i].Count)*cacheChangeOverheadBytes
 	}
-	if err != nil || cl.closed || cl.reserveInternal(l, bytes, true) != Pending {
+	if err != nil || cl.closed || cl.reserveForBackgroundWork(l, bytes, true) != Pending {
 		reader.Close()
 		c.compacting = false // the next size check retries
 		return
@@ -286,28 +286,28 @@ func (c *cacheStore) copyLiveValues(l *core.Loop, reader *wal.Reader, batches []
 		at := batches[i].Base
 		for b := range record.All(batches[i].Records) {
 			if len(b) > 0 && b[0] >= slotFirstPartition && kindOf(b[0]) == changeCache && change.Parse(at, b[1:]) {
-				if copied, live := c.Rewrite(&change); live {
-					cl.appendLazy(l, changeCache, c.PartitionOf(&copied), c.encode(&copied))
-					cl.host.cacheCounters.Compacted.Add(1)
+				if copied, live := c.RewriteIfLive(&change); live {
+					cl.appendWithoutSync(l, changeCache, c.PartitionOf(&copied), c.encode(&copied))
+					cl.host.cacheCounters.ValuesCompacted.Add(1)
 				}
 			}
 			at++
 		}
 	}
-	c.copiedUpTo = reader.Offset()
+	c.compactedUpTo = reader.Offset()
 	c.shard.host.readers.releaseReader(cl.lane.Log(), cl.id, reader)
 	// Also wait for uncommitted changes that replaced values in this range. They could be rolled back.
-	cl.waitForCommit(l, cl.nextOffset(), (*compaction)(c))
+	cl.waitForCommit(l, cl.nextOffset(), (*compactionCommitWaiter)(c))
 }
 
-// A compaction is the commitWaiter with which a cacheStore waits for the commit of copied values.
-type compaction cacheStore
+// A compactionCommitWaiter is the commitWaiter with which a cacheStore waits for the commit of copied values.
+type compactionCommitWaiter cacheStore
 
 // OnCommitted implements commitWaiter. It trims the log and starts the next compaction step.
-func (c *compaction) OnCommitted(l *core.Loop, ok bool) {
+func (c *compactionCommitWaiter) OnCommitted(l *core.Loop, ok bool) {
 	c.compacting = false
 	if ok {
-		c.oldestLive = c.copiedUpTo
+		c.oldestLiveOffset = c.compactedUpTo
 		c.changelog.trim()
 		(*cacheStore)(c).compact()
 	}

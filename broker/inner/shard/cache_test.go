@@ -98,7 +98,7 @@ func TestCacheRequests(t *testing.T) {
 			}
 			b.delete("c")
 			check(t, "outcome after the deletion", b.get(s, "k").Outcome, StreamDeleted)
-			check(t, "memory of caches after the deletion", b.slabs.Charged() < 1<<20, true)
+			check(t, "memory of caches after the deletion", b.slabs.ExternalBytes() < 1<<20, true)
 		})
 	}
 }
@@ -165,7 +165,7 @@ func TestCacheSurvivesCompactionAndRestart(t *testing.T) {
 	write(15000) // 45 MB in total, of which 6 MB are live
 	checkAll("at once", 15000)
 	b.eventually(s, "the log is compacted", func(*core.Loop) bool {
-		return s.changelog.start > 0 && s.changelog.lane.Log().ContentsOffCore(s.changelog.id).Bytes < 40<<20
+		return s.changelog.startOffset > 0 && s.changelog.lane.Log().ContentsOffCore(s.changelog.id).Bytes < 40<<20
 	})
 	checkAll("after compaction", 15000)
 	killed := copyDir(t, d.dir) // simulates a crash after the writes have reached the files
@@ -200,10 +200,10 @@ func TestDeletedKeyStaysDeletedAfterCrash(t *testing.T) {
 	}
 	big := make([]byte, 64<<10)
 	// enough to checkpoint all parts and then compact
-	for range 2 * (compactSlackBytes + 2*snapshotIntervalBytes) / len(big) {
+	for range 2 * (compactionThresholdBytes + 2*snapshotIntervalBytes) / len(big) {
 		b.put(s, "churn", string(big), 0)
 	}
-	b.eventually(s, "what was deleted has left the log", func(*core.Loop) bool { return s.changelog.start > 300 })
+	b.eventually(s, "what was deleted has left the log", func(*core.Loop) bool { return s.changelog.startOffset > 300 })
 	for restart := range 3 {
 		d.dir = copyDir(t, d.dir) // simulates a crash
 		b.close()
@@ -288,8 +288,8 @@ func TestKeyExpiryIgnoresClockJumps(t *testing.T) {
 		pass(time.Second)
 	}
 	b.eventually(s, "the expired values are deleted", func(*core.Loop) bool {
-		return s.store.Counts() == cache.Counts{
-			Values: 2, Expiring: 1, Bytes: s.store.Counts().Bytes}
+		return s.cacheStore.Counts() == cache.Counts{
+			Values: 2, ExpiringValues: 1, Bytes: s.cacheStore.Counts().Bytes}
 	})
 	if err := b.close(); err != nil {
 		t.Fatal(err)
@@ -428,9 +428,9 @@ func TestCacheIsLinearizable(t *testing.T) {
 			work.Go(func() {
 				for cut.Load() == nil && !t.Failed() {
 					b.on(s, func(*core.Loop) {
-						s.ensureChangelog().checkpoint.dueLaneBytes = 0
-						s.store.compactSlackBytes = 0
-						s.store.compact()
+						s.ensureChangelog().checkpoint.nextWriteAtLaneBytes = 0
+						s.cacheStore.compactionThresholdBytes = 0
+						s.cacheStore.compact()
 					})
 				}
 			})
@@ -438,9 +438,9 @@ func TestCacheIsLinearizable(t *testing.T) {
 			if t.Failed() {
 				return
 			}
-			compacted += s.host.CacheCounters().Compacted.Load()
+			compacted += s.host.CacheCounters().ValuesCompacted.Load()
 			b.close()
-			trimmed += s.changelog.start
+			trimmed += s.changelog.startOffset
 			disk = cut.Load()
 			d.wal.FS = disk
 			for k := range histories {

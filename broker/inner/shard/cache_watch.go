@@ -19,13 +19,13 @@ import (
 )
 
 const (
-	// watchPinTimeout is how long a starting watch may keep its unread initial values from being
+	// initialValuesReadTimeout is how long a starting watch may keep its unread initial values from being
 	// trimmed.
-	watchPinTimeout = time.Minute
-	// maxWatchCopyBytes limits the initial values that one watch copies from memory. All watches of
+	initialValuesReadTimeout = time.Minute
+	// maxInitialValueCopyBytes limits the initial values that one watch copies from memory. All watches of
 	// a core may copy at most an eighth of the event frame budget. Further values are read from the
 	// log; for an in-memory cache, the watch fails with ErrTooManyKeys.
-	maxWatchCopyBytes = 16 << 20
+	maxInitialValueCopyBytes = 16 << 20
 	// maxPendingEvents limits the events buffered in a loop pass, counted once per receiving watch.
 	// At the limit they are delivered early.
 	maxPendingEvents = 1 << 16
@@ -34,9 +34,9 @@ const (
 	// watchWriteBytes is the approximate size of one write of initial events. It is small so that
 	// the client can process one chunk while the next is encoded.
 	watchWriteBytes = 32 << 10
-	// maxWatchReads limits the watches of a core that read the log at a time. Each read can bring a
+	// maxConcurrentWatchReads limits the watches of a core that read the log at a time. Each read can bring a
 	// value of many megabytes, which is only accounted for once it is written. Further watches wait.
-	maxWatchReads = 2
+	maxConcurrentWatchReads = 2
 
 	// A scan for initial values serves up to maxWatchesPerScan prefix watches. Every
 	// scanStepInterval it visits scanKeysPerStep keys, divided by the number of watches.
@@ -59,31 +59,31 @@ var (
 //
 //	Shard.Watch                 changes from Resume on are sent to Queue
 //	OnWatching                  the initial events are determined and committed
-//	Watch.InitialEventsOffCore  returns the initial events
+//	Watch.WriteInitialEventsOffCore  returns the initial events
 //	Queue                       delivers live changes; ends with Lagged on overflow
 //
 // The caller sets the fields Queue to Done, and must not access the Watch again until OnWatching is
 // called.
 type Watch struct {
-	Queue    *fanout.Subscription
-	Key      string
-	Prefix   bool          // Key is a prefix
-	Retained bool          // start with the current values
-	Encoder  EventEncoder  // encodes the events for the client's protocol; required
-	HasFrom  bool          // start with the changes since From
-	From     record.Offset // a version; 0 stands for the first change of the cache
-	Done     interface {
+	Queue             *fanout.Subscription
+	Key               string
+	IsPrefix          bool          // Key is a prefix
+	SendCurrentValues bool          // start with the current values
+	Encoder           EventEncoder  // encodes the events for the client's protocol; required
+	HasFromVersion    bool          // start with the changes since From
+	FromVersion       record.Offset // a version; 0 stands for the first change of the cache
+	Done              interface {
 		// OnWatching reports whether the watch has started. It is called once, on the shard's loop,
 		// unless Unwatch was called first.
 		OnWatching(l *core.Loop, err error)
 	}
 
-	// Base is the difference between a version and its offset in the log. Resume, the offsets of
-	// Queue and the offsets in errors of InitialEventsOffCore are log offsets.
-	Base          record.Offset
-	Resume        record.Offset // offset of the first change that is sent to Queue
-	Resnapshot    bool          // changes since From were trimmed, so the current values are sent instead
-	InitialValues uint64        // number of current values among the initial events
+	// VersionBase is the difference between a version and its offset in the log. Resume, the offsets of
+	// Queue and the offsets in errors of WriteInitialEventsOffCore are log offsets.
+	VersionBase       record.Offset
+	FirstLiveOffset   record.Offset // offset of the first change that is sent to Queue
+	HistoryTrimmed    bool          // changes since From were trimmed, so the current values are sent instead
+	InitialValueCount uint64        // number of current values among the initial events
 
 	set       *watchSet
 	node      *watchNode // the tree node that lists the watch; nil if it is not registered
@@ -91,14 +91,14 @@ type Watch struct {
 	started   bool       // OnWatching was called
 
 	// The initial values.
-	copiedValues [][]byte        // values copied from memory, as length-prefixed changes
-	copiedBytes  int             // capacity of copiedValues
-	valueOffsets []record.Offset // log offsets of the values that were not copied
-	seenUpTo     record.Offset   // the log must be committed up to here before the watch starts
+	copiedValues         [][]byte        // values copied from memory, as length-prefixed changes
+	copiedBytes          int             // capacity of copiedValues
+	valueOffsets         []record.Offset // log offsets of the values that were not copied
+	requiredCommitOffset record.Offset   // the log must be committed up to here before the watch starts
 	// lowest unread offset in valueOffsets; MaxUint64 if there is none
-	oldestNeeded atomic.Uint64
-	pinDeadline  time.Duration // loop time after which trimming ignores oldestNeeded
-	err          error         // why the watch cannot start
+	oldestNeededOffset     atomic.Uint64
+	trimProtectionDeadline time.Duration // loop time after which trimming ignores oldestNeededOffset
+	err                    error         // why the watch cannot start
 }
 
 // A watchSet holds the watches of a cache shard. It is owned by the shard's loop.
@@ -111,22 +111,22 @@ type watchSet struct {
 	encoders []EventEncoder // the distinct encoders of all watches registered so far
 
 	// Events of the changes committed in this loop pass. Event i goes to
-	// recipients[recipientEnds[i-1]:recipientEnds[i]].
-	packer        *fanout.Packer
-	packedBytes   int // size of the events in packer
-	recipients    []*fanout.Subscription
-	recipientEnds []int
-	matchBuf      []*Watch // reused by onCommitted
-	encodeBuf     []byte
+	// recipients[recipientEndByEvent[i-1]:recipientEndByEvent[i]].
+	frameBuilder        *fanout.FrameBuilder
+	bufferedEventBytes  int // size of the events in packer
+	recipients          []*fanout.Subscription
+	recipientEndByEvent []int
+	matchBuf            []*Watch // reused by onCommitted
+	encodeBuf           []byte
 
 	// Prefix watches that need current values share one scan of the store. Watches that arrive
 	// during a scan wait for the next scan.
-	scanning   []*Watch
-	waiting    []*Watch
-	scanCursor uint64 // position of the current scan
-	scanTimer  core.Timer
+	inCurrentScan []*Watch
+	awaitingScan  []*Watch
+	scanCursor    uint64 // position of the current scan
+	scanTimer     core.Timer
 
-	pinning map[*Watch]struct{} // watches that may still read initial values from the log
+	readingInitialValues map[*Watch]struct{} // watches that may still read initial values from the log
 }
 
 // Watch registers w and reports the result to w.Done. If there is no error, w stays registered
@@ -142,57 +142,57 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	}
 	if s.watches == nil {
 		s.watches = &watchSet{
-			shard:     s,
-			changelog: s.ensureChangelog(),
-			packer:    fanout.NewPacker(s.host.local.SlabPool(), fanout.Limits{}),
-			pinning:   make(map[*Watch]struct{}),
+			shard:                s,
+			changelog:            s.ensureChangelog(),
+			frameBuilder:         fanout.NewFrameBuilder(s.host.fanoutState.SlabPool(), fanout.Limits{}),
+			readingInitialValues: make(map[*Watch]struct{}),
 		}
 	}
 	ws := s.watches
-	start, end := ws.changelog.start, ws.changelog.committed
+	start, end := ws.changelog.startOffset, ws.changelog.committedOffset
 	if s.log == nil {
 		start = end // an in-memory cache keeps no history
 	}
-	w.Base = s.versionBase
+	w.VersionBase = s.versionBase
 	switch {
-	case ws.count >= s.host.local.Limits().Subscriptions:
+	case ws.count >= s.host.fanoutState.Limits().Subscriptions:
 		w.Done.OnWatching(l, fanout.ErrTooManySubscriptions)
 		return
-	case w.HasFrom && w.From > w.Base+end:
-		w.Done.OnWatching(l, &fanout.CursorError{Reason: record.CursorInFuture, Requested: w.From,
-			Available: w.Base + end})
+	case w.HasFromVersion && w.FromVersion > w.VersionBase+end:
+		w.Done.OnWatching(l, &fanout.CursorError{Reason: record.CursorInFuture, Requested: w.FromVersion,
+			Available: w.VersionBase + end})
 		return
 	}
-	w.set, w.Resume = ws, end
-	w.oldestNeeded.Store(math.MaxUint64)
-	s.host.local.Open(w.Queue, end)
+	w.set, w.FirstLiveOffset = ws, end
+	w.oldestNeededOffset.Store(math.MaxUint64)
+	s.host.fanoutState.OpenSubscription(w.Queue, end)
 	ws.tree.add(w)
 	ws.count++
 	if !slices.Contains(ws.encoders, w.Encoder) {
 		ws.encoders = append(ws.encoders, w.Encoder)
 	}
-	s.store.OnCommitted = ws.onCommitted
-	w.From = cmp.Or(w.From, w.Base)
-	w.Resnapshot = w.HasFrom && w.From < w.Base+start // also if From is of an earlier incarnation
-	w.From -= min(w.From, w.Base)
-	if !w.Retained && !w.Resnapshot {
+	s.cacheStore.OnCommitted = ws.onCommitted
+	w.FromVersion = cmp.Or(w.FromVersion, w.VersionBase)
+	w.HistoryTrimmed = w.HasFromVersion && w.FromVersion < w.VersionBase+start // also if From is of an earlier incarnation
+	w.FromVersion -= min(w.FromVersion, w.VersionBase)
+	if !w.SendCurrentValues && !w.HistoryTrimmed {
 		w.finishStart(l, nil)
 		return
 	}
-	w.HasFrom = false
-	w.pinDeadline = l.Now() + watchPinTimeout
-	ws.pinning[w] = struct{}{}
-	if w.Prefix {
-		ws.waiting = append(ws.waiting, w)
-		if len(ws.scanning)+len(ws.waiting) == 1 {
+	w.HasFromVersion = false
+	w.trimProtectionDeadline = l.Now() + initialValuesReadTimeout
+	ws.readingInitialValues[w] = struct{}{}
+	if w.IsPrefix {
+		ws.awaitingScan = append(ws.awaitingScan, w)
+		if len(ws.inCurrentScan)+len(ws.awaitingScan) == 1 {
 			ws.continueScan(l)
 		}
 		return
 	}
-	if e := s.store.Lookup(false, []byte(w.Key), s.host.steadyMicros(l)/1000); e.Found || e.PossiblyStale {
+	if e := s.cacheStore.Lookup(false, []byte(w.Key), s.host.monotonicUnixMicros(l)/1000); e.Found || e.PossiblyStale {
 		w.addInitialValue([]byte(w.Key), &e)
 	}
-	ws.changelog.waitForCommit(l, w.seenUpTo, w)
+	ws.changelog.waitForCommit(l, w.requiredCommitOffset, w)
 }
 
 // finishStart calls OnWatching. If err is not nil, it first unregisters the watch.
@@ -222,59 +222,59 @@ func (s *Shard) Unwatch(l *core.Loop, w *Watch) {
 	if w.node != nil {
 		w.removeFromTree()
 		w.releaseInitialValues()
-		delete(w.set.pinning, w)
+		delete(w.set.readingInitialValues, w)
 		w.set.count--
 		if w.set.count == 0 && s.watches == w.set {
-			s.store.OnCommitted = nil
+			s.cacheStore.OnCommitted = nil
 		}
 	}
-	s.host.local.Unsubscribe(w.Queue)
+	s.host.fanoutState.Unsubscribe(w.Queue)
 }
 
 // releaseInitialValues frees the copied values. It must not run concurrently with
-// InitialEventsOffCore on another goroutine.
+// WriteInitialEventsOffCore on another goroutine.
 func (w *Watch) releaseInitialValues() {
-	w.set.shard.host.chargeWatchCopy(-w.copiedBytes)
+	w.set.shard.host.accountInitialValueBytes(-w.copiedBytes)
 	w.copiedValues, w.copiedBytes, w.valueOffsets = nil, 0, nil
 }
 
-// chargeWatchCopy adds bytes, which may be negative, to the memory charged for copied initial
+// accountInitialValueBytes adds bytes, which may be negative, to the memory charged for copied initial
 // values.
-func (h *Host) chargeWatchCopy(bytes int) {
-	h.watchCopyBytes.Add(int64(bytes))
-	h.local.SlabPool().Charge(int64(bytes))
+func (h *Host) accountInitialValueBytes(bytes int) {
+	h.watchInitialValueBytes.Add(int64(bytes))
+	h.fanoutState.SlabPool().ChargeExternalBytes(int64(bytes))
 }
 
 // continueScan runs one step of the scan for initial values, starting a new scan if none is in
 // progress.
 func (ws *watchSet) continueScan(l *core.Loop) {
-	if len(ws.scanning) == 0 {
-		n := min(len(ws.waiting), maxWatchesPerScan)
-		ws.scanning = append(ws.scanning, ws.waiting[:n]...)
-		ws.waiting = slices.Delete(ws.waiting, 0, n)
+	if len(ws.inCurrentScan) == 0 {
+		n := min(len(ws.awaitingScan), maxWatchesPerScan)
+		ws.inCurrentScan = append(ws.inCurrentScan, ws.awaitingScan[:n]...)
+		ws.awaitingScan = slices.Delete(ws.awaitingScan, 0, n)
 	}
-	s, prefix := ws.shard, ws.scanning[0].Key
-	for _, w := range ws.scanning {
+	s, prefix := ws.shard, ws.inCurrentScan[0].Key
+	for _, w := range ws.inCurrentScan {
 		for !strings.HasPrefix(w.Key, prefix) {
 			prefix = prefix[:len(prefix)-1]
 		}
 	}
-	now, keys := s.host.steadyMicros(l)/1000, scanKeysPerStep/len(ws.scanning)
-	ws.scanCursor = s.store.Scan(ws.scanCursor, []byte(prefix), now, keys, func(key []byte, e cache.Entry) {
-		for _, w := range ws.scanning {
+	now, keys := s.host.monotonicUnixMicros(l)/1000, scanKeysPerStep/len(ws.inCurrentScan)
+	ws.scanCursor = s.cacheStore.Scan(ws.scanCursor, []byte(prefix), now, keys, func(key []byte, e cache.Entry) {
+		for _, w := range ws.inCurrentScan {
 			if hasPrefix(key, w.Key) {
 				w.addInitialValue(key, &e)
 			}
 		}
 	})
 	if ws.scanCursor == 1<<32 {
-		finished := ws.scanning
-		ws.scanning, ws.scanCursor = nil, 0
+		finished := ws.inCurrentScan
+		ws.inCurrentScan, ws.scanCursor = nil, 0
 		for _, w := range finished {
-			ws.changelog.waitForCommit(l, w.seenUpTo, w)
+			ws.changelog.waitForCommit(l, w.requiredCommitOffset, w)
 		}
 	}
-	if len(ws.scanning)+len(ws.waiting) > 0 {
+	if len(ws.inCurrentScan)+len(ws.awaitingScan) > 0 {
 		l.Arm(&ws.scanTimer, scanStepInterval, ws.continueScan)
 	}
 }
@@ -286,9 +286,9 @@ func (w *Watch) addInitialValue(key []byte, e *cache.Entry) {
 		return
 	}
 	s := w.set.shard
-	value, inMemory := s.store.Value(e)
-	withinBudget := w.copiedBytes < maxWatchCopyBytes &&
-		s.host.watchCopyBytes.Load() < s.host.local.Limits().BudgetBytes/8
+	value, inMemory := s.cacheStore.Value(e)
+	withinBudget := w.copiedBytes < maxInitialValueCopyBytes &&
+		s.host.watchInitialValueBytes.Load() < s.host.fanoutState.Limits().BudgetBytes/8
 	switch {
 	case e.PossiblyStale:
 		w.err = ErrPossiblyStale
@@ -300,12 +300,12 @@ func (w *Watch) addInitialValue(key []byte, e *cache.Entry) {
 		w.err = ErrTooManyKeys
 	default:
 		w.valueOffsets = append(w.valueOffsets, e.Offset)
-		w.oldestNeeded.Store(min(w.oldestNeeded.Load(), uint64(e.Offset)))
+		w.oldestNeededOffset.Store(min(w.oldestNeededOffset.Load(), uint64(e.Offset)))
 		// a copy made by compaction is readable only after its commit
-		w.seenUpTo = max(w.seenUpTo, e.Offset+1)
+		w.requiredCommitOffset = max(w.requiredCommitOffset, e.Offset+1)
 	}
-	w.InitialValues++
-	w.seenUpTo = max(w.seenUpTo, e.WaitOffset)
+	w.InitialValueCount++
+	w.requiredCommitOffset = max(w.requiredCommitOffset, e.RequiredCommitOffset)
 }
 
 // copyValue appends c to copiedValues. Each new chunk is sized by the amount copied so far, so
@@ -317,7 +317,7 @@ func (w *Watch) copyValue(c *cache.Change) {
 		size := max(need, min(1<<10+w.copiedBytes, watchReadBytes))
 		w.copiedValues = append(w.copiedValues, make([]byte, 0, size))
 		w.copiedBytes += size
-		w.set.shard.host.chargeWatchCopy(size)
+		w.set.shard.host.accountInitialValueBytes(size)
 		last++
 	}
 	b := w.copiedValues[last]
@@ -327,15 +327,15 @@ func (w *Watch) copyValue(c *cache.Change) {
 	w.copiedValues[last] = b
 }
 
-// oldestPinned returns the lowest offset that a starting watch has yet to read, or MaxUint64 if
-// there is none. The log must not be trimmed past it. A pin expires after watchPinTimeout.
-func (ws *watchSet) oldestPinned(now time.Duration) record.Offset {
+// oldestNeededOffset returns the lowest offset that a starting watch has yet to read, or MaxUint64 if
+// there is none. The log must not be trimmed past it. A pin expires after initialValuesReadTimeout.
+func (ws *watchSet) oldestNeededOffset(now time.Duration) record.Offset {
 	least := uint64(math.MaxUint64)
-	for w := range ws.pinning {
-		if at := w.oldestNeeded.Load(); now < w.pinDeadline && (at != math.MaxUint64 || !w.started) {
+	for w := range ws.readingInitialValues {
+		if at := w.oldestNeededOffset.Load(); now < w.trimProtectionDeadline && (at != math.MaxUint64 || !w.started) {
 			least = min(least, at)
 		} else {
-			delete(ws.pinning, w)
+			delete(ws.readingInitialValues, w)
 		}
 	}
 	return record.Offset(least)
@@ -343,7 +343,7 @@ func (ws *watchSet) oldestPinned(now time.Duration) record.Offset {
 
 // onCommitted encodes a committed change, once per encoder, for the watches that match its key.
 func (ws *watchSet) onCommitted(c *cache.Change) {
-	if c.Op == cache.SetSum {
+	if c.Op == cache.SetCounter {
 		return
 	}
 	ws.matchBuf = ws.tree.find(ws.matchBuf[:0], c.Key)
@@ -358,10 +358,10 @@ func (ws *watchSet) onCommitted(c *cache.Change) {
 			continue
 		}
 		ws.encodeBuf = encoder.AppendEvent(ws.encodeBuf[:0], newCacheEvent(c, ws.shard.versionBase))
-		ws.packer.AddEncoded(c.Offset, ws.encodeBuf, ws.packedBytes)
-		ws.packedBytes += len(ws.encodeBuf)
-		ws.recipientEnds = append(ws.recipientEnds, len(ws.recipients))
-		if len(ws.recipientEnds) == 1 {
+		ws.frameBuilder.AddEncoded(c.Offset, ws.encodeBuf, ws.bufferedEventBytes)
+		ws.bufferedEventBytes += len(ws.encodeBuf)
+		ws.recipientEndByEvent = append(ws.recipientEndByEvent, len(ws.recipients))
+		if len(ws.recipientEndByEvent) == 1 {
 			ws.shard.host.scheduleWatchDelivery(ws)
 		}
 	}
@@ -397,25 +397,25 @@ func newCacheEvent(c *cache.Change, base record.Offset) CacheEvent {
 // scheduleWatchDelivery makes Host.Poll deliver the buffered events of ws.
 func (h *Host) scheduleWatchDelivery(ws *watchSet) {
 	h.pendingWatches = append(h.pendingWatches, ws)
-	if h.lastWorkPass == h.loop.Now() {
+	if h.lastPollTime == h.loop.Now() {
 		h.loop.WakeOffCore() // Host.Poll has already run in this pass
 	}
 }
 
 // deliver sends the buffered events to the queues of their watches.
 func (ws *watchSet) deliver() {
-	if len(ws.recipientEnds) == 0 {
+	if len(ws.recipientEndByEvent) == 0 {
 		return
 	}
-	local, frames, from := ws.shard.host.local, ws.packer.Take(), 0
+	local, frames, from := ws.shard.host.fanoutState, ws.frameBuilder.TakeFrames(), 0
 	for i, f := range frames {
-		local.Deliver(f, ws.recipients[from:ws.recipientEnds[i]])
-		from = ws.recipientEnds[i]
+		local.Deliver(f, ws.recipients[from:ws.recipientEndByEvent[i]])
+		from = ws.recipientEndByEvent[i]
 	}
-	local.Wake()
+	local.WakeWriters()
 	fanout.ReleaseAll(frames)
 	clear(ws.recipients)
-	ws.recipients, ws.recipientEnds, ws.packedBytes = ws.recipients[:0], ws.recipientEnds[:0], 0
+	ws.recipients, ws.recipientEndByEvent, ws.bufferedEventBytes = ws.recipients[:0], ws.recipientEndByEvent[:0], 0
 	if cap(ws.encodeBuf) > watchReadBytes {
 		ws.encodeBuf = nil
 	}
@@ -425,27 +425,27 @@ func (ws *watchSet) deliver() {
 func (ws *watchSet) close(l *core.Loop, reason fanout.EndReason) {
 	ws.deliver()
 	l.Disarm(&ws.scanTimer)
-	ws.scanning, ws.waiting = nil, nil
+	ws.inCurrentScan, ws.awaitingScan = nil, nil
 	var all []*Watch
 	ws.tree.each(func(w *Watch) { all = append(all, w) })
 	for _, w := range all {
 		if w.started {
-			ws.shard.host.local.End(w.Queue, reason)
+			ws.shard.host.fanoutState.EndSubscription(w.Queue, reason)
 		} else {
 			w.finishStart(l, ws.shard.unavailableErr())
 		}
 	}
-	ws.shard.host.local.Wake()
+	ws.shard.host.fanoutState.WakeWriters()
 }
 
-// InitialEventsOffCore passes the encoded initial events to write, in chunks of about
+// WriteInitialEventsOffCore passes the encoded initial events to write, in chunks of about
 // watchWriteBytes. It blocks on disk reads, must be called at most once, and must not be called on
 // an event loop.
 //
 // It returns the first error of write, a *wal.CorruptionError, or a read error. If compaction has
 // trimmed changes since From, it returns a *fanout.CursorError; all changes below the error's
 // Requested offset have been written.
-func (w *Watch) InitialEventsOffCore(write func(events []byte) error) error {
+func (w *Watch) WriteInitialEventsOffCore(write func(events []byte) error) error {
 	var events []byte
 	var failed error
 	for c, err := range w.initialChanges {
@@ -453,7 +453,7 @@ func (w *Watch) InitialEventsOffCore(write func(events []byte) error) error {
 			failed = err
 			break
 		}
-		events = w.Encoder.AppendEvent(events, newCacheEvent(c, w.Base))
+		events = w.Encoder.AppendEvent(events, newCacheEvent(c, w.VersionBase))
 		if len(events) >= watchWriteBytes {
 			if err := write(events); err != nil {
 				return err
@@ -483,7 +483,7 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 	}
 	slices.Sort(w.valueOffsets)
 	for left := w.valueOffsets; len(left) > 0; {
-		w.oldestNeeded.Store(uint64(left[0]))
+		w.oldestNeededOffset.Store(uint64(left[0]))
 		page, err := w.readValues(left)
 		if err == nil && (len(page) == 0 || page[0].Offset != left[0]) {
 			err = fmt.Errorf("read initial watch value: %s has no change at offset %d", w.set.changelog.displayName(), left[0])
@@ -507,22 +507,22 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 		}
 	}
 	w.releaseInitialValues()
-	w.oldestNeeded.Store(math.MaxUint64)
-	for w.HasFrom && w.From < w.Resume {
-		s.host.watchReads <- struct{}{}
-		page, next, err := s.readLocal(w.From, w.Resume, 0, watchReadBytes)
-		<-s.host.watchReads
+	w.oldestNeededOffset.Store(math.MaxUint64)
+	for w.HasFromVersion && w.FromVersion < w.FirstLiveOffset {
+		s.host.watchReadSemaphore <- struct{}{}
+		page, next, err := s.readLocal(w.FromVersion, w.FirstLiveOffset, 0, watchReadBytes)
+		<-s.host.watchReadSemaphore
 		if err != nil {
 			yield(nil, err)
 			return
 		}
 		for _, r := range page {
-			isValue := kindOf(r.Payload[0]) == changeCache && c.Parse(r.Offset, r.Payload[1:]) && c.Op != cache.SetSum
-			if isValue && !c.Rewritten && w.matches(c.Key) && !yield(&c, nil) {
+			isValue := kindOf(r.Payload[0]) == changeCache && c.Parse(r.Offset, r.Payload[1:]) && c.Op != cache.SetCounter
+			if isValue && !c.FromCompaction && w.matches(c.Key) && !yield(&c, nil) {
 				return
 			}
 		}
-		w.From = next
+		w.FromVersion = next
 	}
 }
 
@@ -530,7 +530,7 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 // close together, it reads a whole page of consecutive changes instead.
 func (w *Watch) readValues(at []record.Offset) (page []Record, err error) {
 	const near = 64
-	semaphore := w.set.shard.host.watchReads
+	semaphore := w.set.shard.host.watchReadSemaphore
 	semaphore <- struct{}{}
 	defer func() { <-semaphore }()
 	if len(at) > near && at[near]-at[0] < 4*near {
@@ -543,11 +543,11 @@ func (w *Watch) readValues(at []record.Offset) (page []Record, err error) {
 		page[0].Payload, err = w.set.changelog.ReadOffCore(at[0])
 	}
 	if errors.As(err, new(*wal.TrimmedError)) || errors.As(err, new(*fanout.CursorError)) {
-		err = fmt.Errorf("initial values were not read within %s and have been compacted; start the watch again", watchPinTimeout)
+		err = fmt.Errorf("initial values were not read within %s and have been compacted; start the watch again", initialValuesReadTimeout)
 	}
 	return page, err
 }
 
 func (w *Watch) matches(key []byte) bool {
-	return hasPrefix(key, w.Key) && (w.Prefix || len(key) == len(w.Key))
+	return hasPrefix(key, w.Key) && (w.IsPrefix || len(key) == len(w.Key))
 }

@@ -19,10 +19,10 @@ func BenchmarkWatchEvent(b *testing.B) {
 			var matching []*watcher
 			br.on(s, func(l *core.Loop) {
 				for i := range 1000 {
-					s.watchFor(l, &Watch{Key: fmt.Sprint("user/", i*7919), Prefix: i%2 == 0})
+					s.watchFor(l, &Watch{Key: fmt.Sprint("user/", i*7919), IsPrefix: i%2 == 0})
 				}
 				for range n {
-					matching = append(matching, s.watchFor(l, &Watch{Key: "order/", Prefix: true}))
+					matching = append(matching, s.watchFor(l, &Watch{Key: "order/", IsPrefix: true}))
 				}
 			})
 			value := make([]byte, 256)
@@ -35,7 +35,7 @@ func BenchmarkWatchEvent(b *testing.B) {
 					s.watches.onCommitted(&c)
 					s.watches.deliver()
 					for _, w := range matching {
-						frames = w.queue.Take(frames[:0], 1<<20)
+						frames = w.queue.TakeFrames(frames[:0], 1<<20)
 						fanout.ReleaseAll(frames)
 					}
 				}

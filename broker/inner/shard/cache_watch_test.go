@@ -77,7 +77,7 @@ func events(t testing.TB, frames []byte) (list []string) {
 // initial returns the watch's initial events.
 func (w *watcher) initial(t testing.TB) (list []string, err error) {
 	t.Helper()
-	err = w.InitialEventsOffCore(func(b []byte) error {
+	err = w.WriteInitialEventsOffCore(func(b []byte) error {
 		list = append(list, events(t, b)...)
 		return nil
 	})
@@ -88,7 +88,7 @@ func (w *watcher) initial(t testing.TB) (list []string, err error) {
 func (w *watcher) queued(t testing.TB) string {
 	t.Helper()
 	var list []string
-	frames := w.queue.Take(nil, 1<<30)
+	frames := w.queue.TakeFrames(nil, 1<<30)
 	for _, f := range frames {
 		list = append(list, events(t, f.Bytes())...)
 	}
@@ -114,9 +114,9 @@ func TestWatchInitialValuesAreASnapshot(t *testing.T) {
 				want = append(want, strings.TrimRight(fmt.Sprintf("k%d=%-8d", i, i), ""))
 			}
 			b.put(s, "other", "", 0)
-			w := b.watch(s, &Watch{Key: "k", Prefix: true, Retained: true})
-			other := b.watch(s, &Watch{Key: "k", Prefix: true, Retained: true, Encoder: cacheEventEncoder{binary: true}})
-			check(t, "values", w.InitialValues, keys)
+			w := b.watch(s, &Watch{Key: "k", IsPrefix: true, SendCurrentValues: true})
+			other := b.watch(s, &Watch{Key: "k", IsPrefix: true, SendCurrentValues: true, Encoder: cacheEventEncoder{binary: true}})
+			check(t, "values", w.InitialValueCount, keys)
 			check(t, "values that the log is needed for", len(w.valueOffsets) > 0, durableCache)
 			for i := range 100 {
 				b.doCache(s, &CacheRequest{Op: DeleteValue, Key: fmt.Append(nil, "k", i)})
@@ -156,10 +156,10 @@ func TestWatchWaitsForCommitOfInitialValues(t *testing.T) {
 	var live, key, other, all *watcher
 	b.on(s, func(l *core.Loop) {
 		s.SubmitCache(l, &CacheRequest{Op: PutValue, Key: []byte("a"), Value: []byte("v"), Done: done})
-		live = s.watchFor(l, &Watch{Prefix: true})
-		key = s.watchFor(l, &Watch{Key: "a", Retained: true})
-		other = s.watchFor(l, &Watch{Key: "b", Retained: true})
-		all = s.watchFor(l, &Watch{Prefix: true, Retained: true})
+		live = s.watchFor(l, &Watch{IsPrefix: true})
+		key = s.watchFor(l, &Watch{Key: "a", SendCurrentValues: true})
+		other = s.watchFor(l, &Watch{Key: "b", SendCurrentValues: true})
+		all = s.watchFor(l, &Watch{IsPrefix: true, SendCurrentValues: true})
 	})
 	check(t, "a watch of changes has begun", len(live.begun), 1)
 	check(t, "one that found nothing has begun", len(other.begun), 1)
@@ -194,7 +194,7 @@ func TestWatchesShareScans(t *testing.T) {
 	begin := func() (all []*watcher) {
 		b.on(s, func(l *core.Loop) {
 			for i := range 3 * maxWatchesPerScan {
-				all = append(all, s.watchFor(l, &Watch{Key: fmt.Sprint(i%10, "/"), Prefix: true, Retained: true}))
+				all = append(all, s.watchFor(l, &Watch{Key: fmt.Sprint(i%10, "/"), IsPrefix: true, SendCurrentValues: true}))
 			}
 			for i := 0; i < len(all); i += 5 {
 				s.Unwatch(l, all[i].Watch)
@@ -205,19 +205,19 @@ func TestWatchesShareScans(t *testing.T) {
 	all := begin()
 	b.eventually(s, "all have begun", func(*core.Loop) bool {
 		b.clock.Add(int64(scanStepInterval))
-		return len(s.watches.scanning)+len(s.watches.waiting) == 0
+		return len(s.watches.inCurrentScan)+len(s.watches.awaitingScan) == 0
 	})
 	for i, w := range all {
 		check(t, fmt.Sprint("begun: ", i), len(w.begun), min(i%5, 1))
 		if i%5 != 0 {
 			check(t, "outcome", <-w.begun, nil)
-			check(t, "live values", w.InitialValues, keys/10)
+			check(t, "live values", w.InitialValueCount, keys/10)
 		}
 	}
 	all = append(all, begin()...)
 	b.delete("c")
 	for i, w := range all {
-		switch reason, ended := w.queue.End(); {
+		switch reason, ended := w.queue.Finished(); {
 		case i%5 == 0 && i < 3*maxWatchesPerScan || (i-3*maxWatchesPerScan)%5 == 0:
 			check(t, "what one that left has heard", len(w.begun), 0)
 		case i < 3*maxWatchesPerScan:
@@ -240,28 +240,28 @@ func TestCompactionWaitsForWatches(t *testing.T) {
 	for i := range 100 {
 		b.put(s, fmt.Sprint("k", i), big, 0)
 	}
-	slow, quick := b.watch(s, &Watch{Prefix: true, Retained: true}), b.watch(s, &Watch{Prefix: true, Retained: true})
-	history := b.watch(s, &Watch{HasFrom: true, Prefix: true})
-	check(t, "live values of a start from the first change", history.InitialValues, 0)
+	slow, quick := b.watch(s, &Watch{IsPrefix: true, SendCurrentValues: true}), b.watch(s, &Watch{IsPrefix: true, SendCurrentValues: true})
+	history := b.watch(s, &Watch{HasFromVersion: true, IsPrefix: true})
+	check(t, "live values of a start from the first change", history.InitialValueCount, 0)
 	oldest := slow.valueOffsets[0]
 	for _, at := range slow.valueOffsets {
 		oldest = min(oldest, at)
 	}
 	overwrite := func() {
-		for i := range 2 * (compactSlackBytes + 2*snapshotIntervalBytes) / len(big) {
+		for i := range 2 * (compactionThresholdBytes + 2*snapshotIntervalBytes) / len(big) {
 			b.put(s, fmt.Sprint("k", i%100), big, 0)
 		}
 	}
 	overwrite()
 	var start record.Offset
-	b.on(s, func(*core.Loop) { start = s.changelog.start })
+	b.on(s, func(*core.Loop) { start = s.changelog.startOffset })
 	check(t, "the log begins at or below what the watches need", start <= oldest, true)
 	got, err := quick.initial(t)
 	check(t, "live values", fmt.Sprint(len(got), err), "100 <nil>")
 
-	b.advance(watchPinTimeout)
+	b.advance(initialValuesReadTimeout)
 	overwrite()
-	b.eventually(s, "compaction goes on", func(*core.Loop) bool { return s.changelog.start > oldest })
+	b.eventually(s, "compaction goes on", func(*core.Loop) bool { return s.changelog.startOffset > oldest })
 	if got, err := slow.initial(t); err == nil || !strings.Contains(err.Error(), "watch again") || len(got) == 100 {
 		t.Errorf("%d live values, and %v", len(got), err)
 	}
@@ -269,8 +269,8 @@ func TestCompactionWaitsForWatches(t *testing.T) {
 	if _, err := history.initial(t); !errors.As(err, &gone) || gone.Requested != 0 {
 		t.Errorf("history that is gone: %v", err)
 	}
-	again := b.watch(s, &Watch{HasFrom: true, Prefix: true})
-	check(t, "resnapshot", again.Resnapshot, true)
+	again := b.watch(s, &Watch{HasFromVersion: true, IsPrefix: true})
+	check(t, "resnapshot", again.HistoryTrimmed, true)
 	got, err = again.initial(t)
 	check(t, "live values in place of history", fmt.Sprint(len(got), err), "100 <nil>")
 }

@@ -6,19 +6,19 @@ import "slices"
 // the labels from the root. One walk down the tree finds the watches on a key and on all its
 // prefixes. Every node except the root has at least one watch or two children.
 type watchNode struct {
-	label    string // empty only at the root; siblings differ in the first byte
-	parent   *watchNode
-	children []*watchNode // sorted by label
-	keys     []*Watch     // watches on the key that equals the path
-	prefixes []*Watch     // watches on all keys that start with the path
+	label         string // empty only at the root; siblings differ in the first byte
+	parent        *watchNode
+	children      []*watchNode // sorted by label
+	exactWatches  []*Watch     // watches on the key that equals the path
+	prefixWatches []*Watch     // watches on all keys that start with the path
 }
 
 // find appends the watches that match key to dst.
 func (n *watchNode) find(dst []*Watch, key []byte) []*Watch {
 	for {
-		dst = append(dst, n.prefixes...)
+		dst = append(dst, n.prefixWatches...)
 		if len(key) == 0 {
-			return append(dst, n.keys...)
+			return append(dst, n.exactWatches...)
 		}
 		i, ok := n.child(key[0])
 		if !ok || !hasPrefix(key, n.children[i].label) {
@@ -43,10 +43,10 @@ func (n *watchNode) child(first byte) (i int, ok bool) {
 
 // listFor returns the list of n that holds w: prefixes or keys.
 func (n *watchNode) listFor(w *Watch) *[]*Watch {
-	if w.Prefix {
-		return &n.prefixes
+	if w.IsPrefix {
+		return &n.prefixWatches
 	}
-	return &n.keys
+	return &n.exactWatches
 }
 
 // add inserts w into the tree with the root n.
@@ -85,7 +85,7 @@ func (w *Watch) removeFromTree() {
 	(*list)[last] = nil
 	*list = (*list)[:last]
 	w.node = nil
-	for n.parent != nil && len(n.keys)+len(n.prefixes) == 0 && len(n.children) < 2 {
+	for n.parent != nil && len(n.exactWatches)+len(n.prefixWatches) == 0 && len(n.children) < 2 {
 		up := n.parent
 		i, _ := up.child(n.label[0])
 		if len(n.children) == 1 {
@@ -101,10 +101,10 @@ func (w *Watch) removeFromTree() {
 
 // each calls f for every watch in the subtree of n.
 func (n *watchNode) each(f func(*Watch)) {
-	for _, w := range n.keys {
+	for _, w := range n.exactWatches {
 		f(w)
 	}
-	for _, w := range n.prefixes {
+	for _, w := range n.prefixWatches {
 		f(w)
 	}
 	for _, c := range n.children {

@@ -14,7 +14,7 @@ func checkNode(t *testing.T, n *watchNode) {
 		if c.label == "" || c.parent != n || i > 0 && n.children[i-1].label[0] >= c.label[0] {
 			t.Fatalf("child %d of %q is %q", i, n.label, c.label)
 		}
-		if len(c.keys)+len(c.prefixes) == 0 && len(c.children) < 2 {
+		if len(c.exactWatches)+len(c.prefixWatches) == 0 && len(c.children) < 2 {
 			t.Fatalf("node %q has no watch and %d children", c.label, len(c.children))
 		}
 		checkNode(t, c)
@@ -39,7 +39,7 @@ func TestWatchTree(t *testing.T) {
 			all[i].removeFromTree()
 			all = slices.Delete(all, i, i+1)
 		} else {
-			w := &Watch{Key: text(), Prefix: r.IntN(2) == 0}
+			w := &Watch{Key: text(), IsPrefix: r.IntN(2) == 0}
 			root.add(w)
 			all = append(all, w)
 		}
@@ -47,10 +47,10 @@ func TestWatchTree(t *testing.T) {
 		found = root.find(found[:0], []byte(key))
 		want := 0
 		for _, w := range all {
-			if w.Key == key || w.Prefix && strings.HasPrefix(key, w.Key) {
+			if w.Key == key || w.IsPrefix && strings.HasPrefix(key, w.Key) {
 				want++
 				if !slices.Contains(found, w) {
-					t.Fatalf("key %q: the watch of %q, prefix %v, is missing", key, w.Key, w.Prefix)
+					t.Fatalf("key %q: the watch of %q, prefix %v, is missing", key, w.Key, w.IsPrefix)
 				}
 			}
 		}

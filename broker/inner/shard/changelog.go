@@ -37,14 +37,14 @@ type stateMachine interface {
 	// RestorePartition loads a snapshot into an empty partition. After an error the partition is still
 	// empty.
 	RestorePartition(partition int, snapshot []byte) error
-	// Lose reports that corruption has destroyed changes of a partition below the given offset. Entries
+	// MarkPartitionStale reports that corruption has destroyed changes of a partition below the given offset. Entries
 	// that have not changed since then are possibly stale, and AppendPartition must preserve that mark.
 	// Lose is called in log order with Apply.
-	Lose(partition int, below record.Offset)
-	// OldestCopy returns the lowest offset that the state machine may still read from the log,
+	MarkPartitionStale(partition int, below record.Offset)
+	// OldestNeededOffset returns the lowest offset that the state machine may still read from the log,
 	// including after a Rollback. It may underestimate. math.MaxUint64 means that no change is
 	// needed.
-	OldestCopy() record.Offset
+	OldestNeededOffset() record.Offset
 }
 
 // partitionsPerMachine is the number of partitions into which a checkpoint divides a state machine.
@@ -56,10 +56,10 @@ const partitionsPerMachine = 120
 type changeKind uint8
 
 const (
-	changeGroup    changeKind = 0 // consumer groups and their dead letters; only in side logs
-	changeCache    changeKind = 1 // cache values, counters, and state written by commits
-	changeWriter   changeKind = 2 // results of idempotent writes; uses only partition 0
-	numChangeKinds changeKind = 3
+	changeGroup           changeKind = 0 // consumer groups and their dead letters; only in side logs
+	changeCache           changeKind = 1 // cache values, counters, and state written by commits
+	changeIdempotentWrite changeKind = 2 // results of idempotent writes; uses only partition 0
+	numChangeKinds        changeKind = 3
 )
 
 // changeHeaderBytes is the overhead of each change in a changelog: a length prefix and the slot
@@ -104,38 +104,38 @@ type changelogRequest interface {
 // Each change is stored as one record, (u8 slot, change). The slot identifies the snapshot slot
 // that holds the checkpoint of the change's partition. The shard's loop owns the changelog.
 type changelog struct {
-	shard    *Shard
-	host     *Host
-	lane     *Lane  // nil for an in-memory cache
-	id       uint64 // shard ID in the lane; includes the SideLog bit for a side log
-	machines [numChangeKinds]stateMachine
+	shard         *Shard
+	host          *Host
+	lane          *Lane  // nil for an in-memory cache
+	id            uint64 // shard ID in the lane; includes the ChangelogIDBit bit for a side log
+	stateMachines [numChangeKinds]stateMachine
 	// hashSeed seeds the hash that maps a key to its partition. It is random, hidden from clients, and
 	// constant for the lifetime of the log.
 	hashSeed uint64
 
 	// Invariant, unless failed is set: start <= committed <= committingUpTo <= appended.
-	start     record.Offset // oldest retained change
-	committed record.Offset // the commit offset known to the state machines
+	startOffset     record.Offset // oldest retained change
+	committedOffset record.Offset // the commit offset known to the state machines
 	// end of the last non-lazy batch; its completion commits up to here
 	committingUpTo record.Offset
-	appended       record.Offset // offset of the next change
+	appendedOffset record.Offset // offset of the next change
 
 	buffer          []byte        // appended changes that have not been passed to the lane
-	bufferCount     uint32        // number of changes in buffer
+	bufferedChanges uint32        // number of changes in buffer
 	reservedBytes   int64         // space reserved in the lane for buffer
 	needsSync       bool          // buffer contains a change that is not lazy
 	batchesInFlight int           // batches passed to the lane and not yet completed
-	durable         record.Offset // end of the last completed non-lazy batch
-	completed       record.Offset // end of the last completed batch, lazy or not
+	durableOffset   record.Offset // end of the last completed non-lazy batch
+	completedOffset record.Offset // end of the last completed batch, lazy or not
 
-	waiters        []pendingCommit // sorted by upTo; entries before firstWaiter are done
-	firstWaiter    int
-	held           []changelogRequest // blocked by a busy lane; at most HostConfig.MaxHeld
-	scheduled      bool               // listed in host.dirtyChangelogs
-	hasCompletions bool               // listed in lane.completedChangelogs
-	writeFailed    bool               // a completion reported an error
-	failed         bool               // read-only after a failure; the state is that of the last commit
-	closed         bool               // the stream was deleted or the shard was unloaded
+	waiters         []pendingCommit // sorted by upTo; entries before firstWaiter are done
+	firstWaiter     int
+	blockedRequests []changelogRequest // blocked by a busy lane; at most HostConfig.MaxBlockedRequests
+	scheduled       bool               // listed in host.dirtyChangelogs
+	hasCompletions  bool               // listed in lane.completedChangelogs
+	writeFailed     bool               // a completion reported an error
+	failed          bool               // read-only after a failure; the state is that of the last commit
+	closed          bool               // the stream was deleted or the shard was unloaded
 
 	// formatErr is set if restore found data in an unknown format. The state is then incomplete, so
 	// the changelog rejects all requests and writes nothing.
@@ -157,13 +157,13 @@ const (
 	// maxBufferedBytes limits the changes buffered while the lane is busy. Further requests are
 	// held.
 	maxBufferedBytes = 4 << 20
-	// maxLazyChanges limits the uncommitted lazy changes, for which the state machines keep undo
+	// maxUnsyncedChanges limits the uncommitted lazy changes, for which the state machines keep undo
 	// information. At the limit, the next batch is synced.
-	maxLazyChanges = 4096
+	maxUnsyncedChanges = 4096
 )
 
-// SideLog is the bit that turns a shard's ID in a lane into the ID of the shard's side log.
-const SideLog = 1 << 63
+// ChangelogIDBit is the bit that turns a shard's ID in a lane into the ID of the shard's side log.
+const ChangelogIDBit = 1 << 63
 
 // ensureChangelog returns the changelog of a cache shard or the side log of a durable stream shard,
 // creating it on first use.
@@ -181,14 +181,14 @@ func (s *Shard) ensureChangelog() *changelog {
 	} else {
 		cl.lane, cl.id = s.log.lane, s.log.id
 		if s.stream.Config.Kind != KindCache {
-			cl.id |= SideLog
+			cl.id |= ChangelogIDBit
 			// After the loss of a lane, start at the new generation's first offset so that no
 			// offset is reused.
-			first := s.log.start - s.log.start%record.GenerationOffsets
+			first := s.log.startOffset - s.log.startOffset%record.GenerationOffsets
 			cl.resetOffsets(first, first)
 		}
 		cl.hashSeed = mix64(cl.lane.logID ^ mix64(cl.id))
-		cl.failed = slices.Contains(cl.lane.unknownEndShards, cl.id)
+		cl.failed = slices.Contains(cl.lane.shardsWithUnknownEnd, cl.id)
 		cl.lane.changelogs[cl] = struct{}{}
 	}
 	s.host.newStateMachines(cl)
@@ -197,42 +197,42 @@ func (s *Shard) ensureChangelog() *changelog {
 
 // newStateMachines creates the state machines of a new changelog.
 func newStateMachines(cl *changelog) {
-	cl.shard.store = newCacheStore(cl)
-	cl.machines[changeCache], cl.machines[changeWriter] = cl.shard.store, cl.shard.store.writers
-	if cl.id&SideLog != 0 {
+	cl.shard.cacheStore = newCacheStore(cl)
+	cl.stateMachines[changeCache], cl.stateMachines[changeIdempotentWrite] = cl.shard.cacheStore, cl.shard.cacheStore.idempotentWriters
+	if cl.id&ChangelogIDBit != 0 {
 		cl.shard.releaseGroupCount()
 		cl.shard.groups = newConsumerGroups(cl.shard)
-		cl.machines[changeGroup] = cl.shard.groups
+		cl.stateMachines[changeGroup] = cl.shard.groups
 	}
 }
 
 // resetOffsets sets the changelog's range to [start, end), all of it committed.
 func (cl *changelog) resetOffsets(start, end record.Offset) {
-	cl.start = start
-	cl.committed, cl.committingUpTo, cl.durable, cl.appended = end, end, end, end
+	cl.startOffset = start
+	cl.committedOffset, cl.committingUpTo, cl.durableOffset, cl.appendedOffset = end, end, end, end
 }
 
 // submit reserves space for r and serves it. While the lane is busy, r is held after the earlier
 // requests.
 func (cl *changelog) submit(l *core.Loop, r changelogRequest) {
-	if len(cl.held) == 0 {
+	if len(cl.blockedRequests) == 0 {
 		if o, busy := cl.reserveFor(l, r); !busy {
 			r.Serve(l, o)
 			return
 		}
 	}
-	if len(cl.held) >= cl.host.cfg.MaxHeld {
+	if len(cl.blockedRequests) >= cl.host.cfg.MaxBlockedRequests {
 		r.Serve(l, Overloaded)
 		return
 	}
-	cl.held = append(cl.held, r)
+	cl.blockedRequests = append(cl.blockedRequests, r)
 	cl.schedule(l)
 }
 
-// reserveInternal reserves space for changes that the broker makes on its own, such as deleting
+// reserveForBackgroundWork reserves space for changes that the broker makes on its own, such as deleting
 // expired keys. It returns Pending on success. Unlike submit it never queues, so the caller must
 // retry later after any other outcome.
-func (cl *changelog) reserveInternal(l *core.Loop, bytes int, mayUseReserve bool) Outcome {
+func (cl *changelog) reserveForBackgroundWork(l *core.Loop, bytes int, mayUseReserve bool) Outcome {
 	o, _ := cl.reserve(l, bytes, mayUseReserve)
 	return o
 }
@@ -275,19 +275,19 @@ func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o Out
 }
 
 // append applies a change, buffers it for the write at the end of the loop pass, and returns its
-// offset. The caller must have reserved space with submit or reserveInternal.
+// offset. The caller must have reserved space with submit or reserveForBackgroundWork.
 func (cl *changelog) append(l *core.Loop, kind changeKind, partition int, change []byte) record.Offset {
 	cl.needsSync = true
-	return cl.appendLazy(l, kind, partition, change)
+	return cl.appendWithoutSync(l, kind, partition, change)
 }
 
-// appendLazy is like append, but does not request a sync. It suits changes that normally have no
+// appendWithoutSync is like append, but does not request a sync. It suits changes that normally have no
 // waiter, such as deliveries and compaction copies. The change is synced with the next non-lazy
 // change, or when a caller waits for it.
-func (cl *changelog) appendLazy(l *core.Loop, kind changeKind, partition int, change []byte) record.Offset {
-	at := cl.appended
+func (cl *changelog) appendWithoutSync(l *core.Loop, kind changeKind, partition int, change []byte) record.Offset {
+	at := cl.appendedOffset
 	cl.bufferChange(slotOf(kind, partition), change)
-	cl.machines[kind].Apply(at, change)
+	cl.stateMachines[kind].Apply(at, change)
 	cl.schedule(l)
 	return at
 }
@@ -295,26 +295,26 @@ func (cl *changelog) appendLazy(l *core.Loop, kind changeKind, partition int, ch
 // bufferChange assigns the next offset to a change and adds it to the write buffer, without
 // applying it.
 func (cl *changelog) bufferChange(slot uint8, change []byte) {
-	cl.appended++
+	cl.appendedOffset++
 	if cl.lane != nil {
 		cl.buffer = binary.BigEndian.AppendUint32(cl.buffer, uint32(1+len(change)))
 		cl.buffer = append(append(cl.buffer, slot), change...)
-		cl.bufferCount++
-		cl.checkpoint.markChanged(slot, cl.appended)
+		cl.bufferedChanges++
+		cl.checkpoint.markChanged(slot, cl.appendedOffset)
 	}
 }
 
 // nextOffset returns the offset that the next change will get.
-func (cl *changelog) nextOffset() record.Offset { return cl.appended }
+func (cl *changelog) nextOffset() record.Offset { return cl.appendedOffset }
 
 // waitForCommit calls w once the changes below upTo are committed, which may be immediately.
 // Waiters are called in the order of upTo, and in call order for equal values.
 func (cl *changelog) waitForCommit(l *core.Loop, upTo record.Offset, w commitWaiter) {
-	if cl.lane == nil && upTo > cl.committed {
-		cl.commit(l, cl.appended)
+	if cl.lane == nil && upTo > cl.committedOffset {
+		cl.commit(l, cl.appendedOffset)
 	}
-	if upTo <= cl.committed || cl.closed || cl.failed {
-		w.OnCommitted(l, upTo <= cl.committed)
+	if upTo <= cl.committedOffset || cl.closed || cl.failed {
+		w.OnCommitted(l, upTo <= cl.committedOffset)
 		return
 	}
 	if cl.firstWaiter > len(cl.waiters)/2 {
@@ -333,10 +333,10 @@ func (cl *changelog) waitForCommit(l *core.Loop, upTo record.Offset, w commitWai
 
 // commit advances the commit offset, and notifies first the state machines and then the waiters.
 func (cl *changelog) commit(l *core.Loop, upTo record.Offset) {
-	cl.committed = upTo
+	cl.committedOffset = upTo
 	cl.committingUpTo = max(cl.committingUpTo, upTo)
-	cl.commitMachines(upTo)
-	for cl.firstWaiter < len(cl.waiters) && cl.waiters[cl.firstWaiter].upTo <= cl.committed {
+	cl.commitStateMachines(upTo)
+	for cl.firstWaiter < len(cl.waiters) && cl.waiters[cl.firstWaiter].upTo <= cl.committedOffset {
 		cl.popWaiter().OnCommitted(l, true)
 	}
 }
@@ -355,26 +355,26 @@ func (cl *changelog) schedule(l *core.Loop) {
 	}
 	cl.scheduled = true
 	cl.host.dirtyChangelogs = append(cl.host.dirtyChangelogs, cl)
-	if cl.host.lastWorkPass == l.Now() {
+	if cl.host.lastPollTime == l.Now() {
 		l.WakeOffCore() // Host.Poll has already run in this pass
 	}
 }
 
-// work flushes the buffered changes, serves the held requests, and writes a checkpoint partition if one
+// processPending flushes the buffered changes, serves the held requests, and writes a checkpoint partition if one
 // is due. Host.Poll calls it.
-func (cl *changelog) work(l *core.Loop) {
+func (cl *changelog) processPending(l *core.Loop) {
 	if cl.lane == nil {
 		cl.scheduled = false
-		cl.commit(l, cl.appended)
+		cl.commit(l, cl.appendedOffset)
 		return
 	}
 	busy := !cl.flush(l)
-	for !busy && len(cl.held) > 0 {
+	for !busy && len(cl.blockedRequests) > 0 {
 		var o Outcome
-		r := cl.held[0]
+		r := cl.blockedRequests[0]
 		o, busy = cl.reserveFor(l, r)
 		if !busy {
-			cl.held = cl.held[1:]
+			cl.blockedRequests = cl.blockedRequests[1:]
 			r.Serve(l, o)
 		}
 	}
@@ -396,7 +396,7 @@ func (cl *changelog) flush(l *core.Loop) bool {
 		return true
 	}
 	if n := len(cl.waiters); n > cl.firstWaiter && cl.waiters[n-1].upTo > cl.committingUpTo {
-		if cl.bufferCount == 0 {
+		if cl.bufferedChanges == 0 {
 			// A waiter needs lazy changes that are already written. Sync a no-op to commit them.
 			if err := cl.lane.Log().Reserve(wal.BatchCost+changeHeaderBytes, true); err != nil {
 				return cl.handleWriteError(l, err)
@@ -406,7 +406,7 @@ func (cl *changelog) flush(l *core.Loop) bool {
 		}
 		cl.needsSync = true
 	}
-	if cl.bufferCount == 0 {
+	if cl.bufferedChanges == 0 {
 		if cl.reservedBytes > 0 {
 			cl.lane.Log().Unreserve(cl.reservedBytes)
 			cl.reservedBytes = 0
@@ -414,12 +414,12 @@ func (cl *changelog) flush(l *core.Loop) bool {
 		return true
 	}
 	mode, token := cl.shard.stream.settings.Load().FsyncMode, tokenChangelog
-	if !cl.needsSync && cl.appended-cl.committingUpTo < maxLazyChanges {
-		mode, token = max(mode, wal.Periodic), tokenLazy
+	if !cl.needsSync && cl.appendedOffset-cl.committingUpTo < maxUnsyncedChanges {
+		mode, token = max(mode, wal.Periodic), tokenUnsyncedChangelog
 	}
 	b, err := cl.buildBatch(l)
 	if err == nil {
-		_, err = cl.lane.Log().Append(b, mode, cl.lane.token(cl.shard, token))
+		_, err = cl.lane.Log().Append(b, mode, cl.lane.completionToken(cl.shard, token))
 	}
 	if err != nil {
 		return cl.handleWriteError(l, err)
@@ -441,15 +441,15 @@ func (cl *changelog) handleWriteError(l *core.Loop, err error) bool {
 // buildBatch returns the buffered changes as a batch for the lane. The result is valid until the
 // next call for any changelog of the lane.
 func (cl *changelog) buildBatch(l *core.Loop) (*wal.Batch, error) {
-	ln, base := cl.lane, cl.appended-record.Offset(cl.bufferCount)
+	ln, base := cl.lane, cl.appendedOffset-record.Offset(cl.bufferedChanges)
 	// the first batch of a log that does not start at 0
 	if end, _ := ln.Log().End(cl.id); end == 0 && base > 0 {
-		if err := ln.Log().SetStart(cl.id, base, wal.None, ln.token(cl.shard, tokenOther)); err != nil {
+		if err := ln.Log().SetStart(cl.id, base, wal.None, ln.completionToken(cl.shard, tokenNoWaiter)); err != nil {
 			return nil, err
 		}
 	}
 	ln.changelogBatch = wal.Batch{
-		Kind: wal.KindRecords, Shard: cl.id, Base: base, Count: cl.bufferCount,
+		Kind: wal.KindRecords, Shard: cl.id, Base: base, Count: cl.bufferedChanges,
 		Time: cl.host.appendMicros(l), Records: cl.buffer, ReservedBytes: cl.reservedBytes,
 	}
 	return &ln.changelogBatch, nil
@@ -460,11 +460,11 @@ func (cl *changelog) buildBatch(l *core.Loop) (*wal.Batch, error) {
 func (cl *changelog) onBatchWritten(commits bool) {
 	cl.lane.appendedBytes += uint64(len(cl.buffer)) + batchOverheadBytes
 	if commits {
-		cl.committingUpTo = cl.appended
+		cl.committingUpTo = cl.appendedOffset
 	}
 	cl.batchesInFlight++
 	cl.buffer = cl.buffer[:0]
-	cl.bufferCount, cl.reservedBytes = 0, 0
+	cl.bufferedChanges, cl.reservedBytes = 0, 0
 	cl.needsSync = false
 	if cap(cl.buffer) > 2*changelogBatchBytes {
 		cl.buffer = nil
@@ -479,9 +479,9 @@ func (cl *changelog) onDurable(upTo record.Offset, commits bool, err error) {
 	case err != nil:
 		cl.writeFailed = true
 	case commits:
-		cl.durable, cl.completed = upTo, upTo
+		cl.durableOffset, cl.completedOffset = upTo, upTo
 	default:
-		cl.completed = upTo
+		cl.completedOffset = upTo
 	}
 }
 
@@ -492,8 +492,8 @@ func (cl *changelog) processCompletions(l *core.Loop) {
 	if cl.closed || cl.failed {
 		return
 	}
-	if cl.durable > cl.committed {
-		cl.commit(l, cl.durable)
+	if cl.durableOffset > cl.committedOffset {
+		cl.commit(l, cl.durableOffset)
 	}
 	if cl.writeFailed {
 		cl.fail(l)
@@ -513,19 +513,19 @@ func (cl *changelog) fail(l *core.Loop) {
 
 // rollback undoes all uncommitted changes.
 func (cl *changelog) rollback() {
-	for _, f := range cl.machines {
+	for _, f := range cl.stateMachines {
 		if f != nil {
-			f.Rollback(cl.committed)
+			f.Rollback(cl.committedOffset)
 		}
 	}
-	cl.appended, cl.committingUpTo = cl.committed, cl.committed
+	cl.appendedOffset, cl.committingUpTo = cl.committedOffset, cl.committedOffset
 }
 
 // resume restarts the background work of the state machines. It needs a running loop because it
 // arms timers.
 func (cl *changelog) resume(l *core.Loop) {
-	if cl.shard.store != nil {
-		cl.shard.store.resume(l)
+	if cl.shard.cacheStore != nil {
+		cl.shard.cacheStore.resume(l)
 	}
 }
 
@@ -538,21 +538,21 @@ func (cl *changelog) close(l *core.Loop) {
 		cl.lane.Log().Unreserve(cl.reservedBytes)
 	}
 	cl.abortPending(l, StreamDeleted)
-	if cl.shard.store != nil {
-		cl.shard.store.close(l)
+	if cl.shard.cacheStore != nil {
+		cl.shard.cacheStore.close(l)
 	}
 }
 
 // abortPending discards the buffered changes, fails all commit waiters, and rejects the held
 // requests with o.
 func (cl *changelog) abortPending(l *core.Loop, o Outcome) {
-	cl.buffer, cl.bufferCount, cl.reservedBytes = nil, 0, 0
+	cl.buffer, cl.bufferedChanges, cl.reservedBytes = nil, 0, 0
 	for cl.firstWaiter < len(cl.waiters) {
 		cl.popWaiter().OnCommitted(l, false)
 	}
-	for len(cl.held) > 0 {
-		r := cl.held[0]
-		cl.held = cl.held[1:]
+	for len(cl.blockedRequests) > 0 {
+		r := cl.blockedRequests[0]
+		cl.blockedRequests = cl.blockedRequests[1:]
 		r.Serve(l, o)
 	}
 }
@@ -580,19 +580,19 @@ func (cl *changelog) readError(err error) error {
 // displayName returns the changelog's name for error messages.
 func (cl *changelog) displayName() string {
 	name := cl.shard.stream.ShardName(cl.shard.index)
-	if cl.id&SideLog != 0 {
+	if cl.id&ChangelogIDBit != 0 {
 		return "groups and keys of " + name
 	}
 	return name
 }
 
-// steadyMicros returns the Unix time in microseconds that lease deadlines and key expiry use. It
+// monotonicUnixMicros returns the Unix time in microseconds that lease deadlines and key expiry use. It
 // starts at the later of the wall clock and the last write to the host's lanes, and then advances
 // with the monotonic clock. A wall clock jump therefore expires nothing early while the broker
 // runs.
-func (h *Host) steadyMicros(l *core.Loop) int64 {
-	if h.steadyBaseMicros == 0 {
-		h.steadyBaseMicros = max(h.appendMicros(l), h.lastWriteMicros) - l.Now().Microseconds()
+func (h *Host) monotonicUnixMicros(l *core.Loop) int64 {
+	if h.monotonicClockBaseMicros == 0 {
+		h.monotonicClockBaseMicros = max(h.appendMicros(l), h.lastWriteMicros) - l.Now().Microseconds()
 	}
-	return h.steadyBaseMicros + l.Now().Microseconds()
+	return h.monotonicClockBaseMicros + l.Now().Microseconds()
 }

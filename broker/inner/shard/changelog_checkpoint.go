@@ -18,11 +18,11 @@ import (
 //	slotFirstPartition+n  the state of partition n at the slot's offset
 //	slotCheckpoint   no partition with an older slot has changed between that slot's offset and this one
 type checkpoint struct {
-	partitions    []checkpointPartition // the partitions of all state machines; nil before the first change
-	completeUpTo  record.Offset         // the offset stored in slotCheckpoint
-	nextPartition int                   // the next partition to consider in the current round
-	roundStart    record.Offset         // the commit offset when the current round started
-	dueLaneBytes  uint64                // the value of lane.appendedBytes at which the next partition is written
+	partitions           []checkpointPartition // the partitions of all state machines; nil before the first change
+	completeUpTo         record.Offset         // the offset stored in slotCheckpoint
+	nextPartition        int                   // the next partition to consider in the current round
+	roundStartOffset     record.Offset         // the commit offset when the current round started
+	nextWriteAtLaneBytes uint64                // the value of lane.appendedBytes at which the next partition is written
 }
 
 // A checkpointPartition tracks whether one partition has changed since it was saved.
@@ -38,7 +38,7 @@ const (
 	slotCheckpoint     = 4
 	slotFirstPartition = 10 // the first of checkpointPartitions consecutive slots
 
-	checkpointPartitions = int(changeWriter)*partitionsPerMachine + 1
+	checkpointPartitions = int(changeIdempotentWrite)*partitionsPerMachine + 1
 )
 
 // kindOf returns the kind of a change from its slot byte.
@@ -73,11 +73,11 @@ func (c *checkpoint) allocatePartitions() {
 // checkpointIfDue writes the next checkpoint partition if the lane has grown enough.
 func (cl *changelog) checkpointIfDue() {
 	c := &cl.checkpoint
-	if cl.lane.appendedBytes < c.dueLaneBytes || cl.lane.Log().CompactionPaused() {
+	if cl.lane.appendedBytes < c.nextWriteAtLaneBytes || cl.lane.Log().CompactionPaused() {
 		return
 	}
 	if err := cl.writeNextPartition(); err != nil {
-		c.dueLaneBytes = cl.lane.appendedBytes + 1 // retry once the lane accepts writes again
+		c.nextWriteAtLaneBytes = cl.lane.appendedBytes + 1 // retry once the lane accepts writes again
 	}
 }
 
@@ -85,34 +85,34 @@ func (cl *changelog) checkpointIfDue() {
 // trims the log.
 func (cl *changelog) writeNextPartition() error {
 	c, h := &cl.checkpoint, cl.host
-	if !cl.shard.ServedLocally() || cl.committed == c.completeUpTo || cl.failed || cl.closed {
+	if !cl.shard.ServedLocally() || cl.committedOffset == c.completeUpTo || cl.failed || cl.closed {
 		return nil
 	}
 	if c.nextPartition == 0 {
-		c.roundStart = cl.committed
+		c.roundStartOffset = cl.committedOffset
 	}
 	for c.nextPartition < len(c.partitions) &&
 		c.partitions[c.nextPartition].changedUpTo <= c.partitions[c.nextPartition].savedUpTo {
 		c.nextPartition++
 	}
 	if c.nextPartition == len(c.partitions) {
-		err := cl.writeSlot(slotCheckpoint, c.roundStart, nil)
+		err := cl.writeSlot(slotCheckpoint, c.roundStartOffset, nil)
 		if err == nil {
-			c.completeUpTo = c.roundStart
+			c.completeUpTo = c.roundStartOffset
 			c.nextPartition = 0
-			c.dueLaneBytes = cl.lane.appendedBytes + snapshotIntervalBytes
+			c.nextWriteAtLaneBytes = cl.lane.appendedBytes + snapshotIntervalBytes
 			cl.trim()
 		}
 		return err
 	}
-	machine := cl.machines[c.nextPartition/partitionsPerMachine]
+	machine := cl.stateMachines[c.nextPartition/partitionsPerMachine]
 	h.snapshotBuf = machine.AppendPartition(h.snapshotBuf[:0], c.nextPartition%partitionsPerMachine)
-	err := cl.writeSlot(uint8(slotFirstPartition+c.nextPartition), cl.committed, h.snapshotBuf)
+	err := cl.writeSlot(uint8(slotFirstPartition+c.nextPartition), cl.committedOffset, h.snapshotBuf)
 	if err == nil {
-		c.partitions[c.nextPartition].savedUpTo = cl.committed
+		c.partitions[c.nextPartition].savedUpTo = cl.committedOffset
 		c.nextPartition++
 		cl.lane.appendedBytes += uint64(len(h.snapshotBuf))
-		c.dueLaneBytes = cl.lane.appendedBytes + checkpointSpacingFactor*uint64(len(h.snapshotBuf))
+		c.nextWriteAtLaneBytes = cl.lane.appendedBytes + checkpointSpacingFactor*uint64(len(h.snapshotBuf))
 	}
 	if cap(h.snapshotBuf) > maxScratchBytes {
 		h.snapshotBuf = nil
@@ -124,7 +124,7 @@ func (cl *changelog) writeNextPartition() error {
 func (cl *changelog) writeSlot(slot uint8, upTo record.Offset, value []byte) error {
 	ln := cl.lane
 	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slot, Shard: cl.id, Base: upTo, Records: value}
-	_, err := ln.Log().Append(&ln.batch, wal.None, ln.token(cl.shard, tokenOther))
+	_, err := ln.Log().Append(&ln.batch, wal.None, ln.completionToken(cl.shard, tokenNoWaiter))
 	ln.batch.Records = nil
 	return err
 }
@@ -135,24 +135,24 @@ func (cl *changelog) trim() {
 	if cl.lane == nil || cl.failed || cl.closed || !cl.shard.ServedLocally() || cl.lane.Log().CompactionPaused() {
 		return
 	}
-	start := min(cl.checkpoint.completeUpTo, cl.committed)
-	for _, f := range cl.machines {
+	start := min(cl.checkpoint.completeUpTo, cl.committedOffset)
+	for _, f := range cl.stateMachines {
 		if f != nil {
-			start = min(start, f.OldestCopy())
+			start = min(start, f.OldestNeededOffset())
 		}
 	}
-	if start <= cl.start {
+	if start <= cl.startOffset {
 		return
 	}
-	if err := cl.lane.Log().SetStart(cl.id, start, wal.None, cl.lane.token(cl.shard, tokenOther)); err == nil {
-		cl.start = start
+	if err := cl.lane.Log().SetStart(cl.id, start, wal.None, cl.lane.completionToken(cl.shard, tokenNoWaiter)); err == nil {
+		cl.startOffset = start
 	}
 }
 
 // writeFullCheckpoint saves all changed partitions before the lane is closed. It stops early if the
 // lane rejects a write.
 func (cl *changelog) writeFullCheckpoint() {
-	for !cl.failed && cl.committed != cl.checkpoint.completeUpTo {
+	for !cl.failed && cl.committedOffset != cl.checkpoint.completeUpTo {
 		if cl.writeNextPartition() != nil {
 			return
 		}
@@ -180,12 +180,12 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 		return value, upTo, ok
 	}
 	c := &cl.checkpoint
-	r.mutate(func() { cl.resetOffsets(state.Start, state.End) })
+	r.applyChange(func() { cl.resetOffsets(state.Start, state.End) })
 	_, c.completeUpTo, _ = read(slotCheckpoint)
 	c.partitions = make([]checkpointPartition, checkpointPartitions)
 	first := state.End
 	for i := range c.partitions {
-		p, machine, partition := &c.partitions[i], cl.machines[i/partitionsPerMachine], i%partitionsPerMachine
+		p, machine, partition := &c.partitions[i], cl.stateMachines[i/partitionsPerMachine], i%partitionsPerMachine
 		if machine == nil {
 			continue
 		}
@@ -194,9 +194,9 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 			value, upTo, ok := read(slot)
 			if ok {
 				var err error
-				r.mutate(func() { err = machine.RestorePartition(partition, value) })
+				r.applyChange(func() { err = machine.RestorePartition(partition, value) })
 				if errors.Is(err, queue.ErrUnknownFormat) {
-					r.mutate(func() { cl.stopUnreadable(fmt.Errorf("checkpoint partition %d: %w", partition, err)) })
+					r.applyChange(func() { cl.failOnUnknownFormat(fmt.Errorf("checkpoint partition %d: %w", partition, err)) })
 				} else if err != nil {
 					warn(err)
 					ok = false
@@ -208,7 +208,7 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 			}
 		}
 		if p.savedUpTo < state.Start {
-			r.mutate(func() { machine.Lose(partition, state.Start) })
+			r.applyChange(func() { machine.MarkPartitionStale(partition, state.Start) })
 			// marked as changed, so the next round saves the loss
 			p.savedUpTo, p.changedUpTo = state.Start, state.Start+1
 		}
@@ -220,8 +220,8 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 		}
 	}
 	var unreadable error
-	r.mutate(func() {
-		cl.commitMachines(state.End)
+	r.applyChange(func() {
+		cl.commitStateMachines(state.End)
 		unreadable = cl.formatErr
 	})
 	if unreadable != nil {
@@ -230,9 +230,9 @@ func (cl *changelog) restore(state wal.ShardState, r restorer) {
 	}
 }
 
-// stopUnreadable fails the changelog, so that no checkpoint or trim overwrites data in an unknown
+// failOnUnknownFormat fails the changelog, so that no checkpoint or trim overwrites data in an unknown
 // format.
-func (cl *changelog) stopUnreadable(err error) {
+func (cl *changelog) failOnUnknownFormat(err error) {
 	cl.failed = true
 	if cl.formatErr == nil {
 		cl.formatErr = err
@@ -246,17 +246,17 @@ func (cl *changelog) replayChange(at record.Offset, change []byte) {
 	if kind == changeGroup {
 		err := queue.CheckChange(change[1:])
 		if err != nil {
-			cl.stopUnreadable(fmt.Errorf("change %d: %w", at, err))
+			cl.failOnUnknownFormat(fmt.Errorf("change %d: %w", at, err))
 		}
 	}
 	if cl.formatErr == nil {
-		cl.machines[kind].Apply(at, change[1:])
+		cl.stateMachines[kind].Apply(at, change[1:])
 	}
 }
 
-// commitMachines passes the commit offset to all state machines.
-func (cl *changelog) commitMachines(upTo record.Offset) {
-	for _, machine := range cl.machines {
+// commitStateMachines passes the commit offset to all state machines.
+func (cl *changelog) commitStateMachines(upTo record.Offset) {
+	for _, machine := range cl.stateMachines {
 		if machine != nil {
 			machine.Commit(upTo)
 		}
@@ -270,7 +270,7 @@ func (cl *changelog) replayBatch(b *wal.Batch) {
 		if len(change) > 0 && change[0] >= slotFirstPartition &&
 			int(change[0])-slotFirstPartition < len(cl.checkpoint.partitions) {
 			i := int(change[0]) - slotFirstPartition
-			p, machine := &cl.checkpoint.partitions[i], cl.machines[i/partitionsPerMachine]
+			p, machine := &cl.checkpoint.partitions[i], cl.stateMachines[i/partitionsPerMachine]
 			if at >= p.savedUpTo && machine != nil {
 				cl.replayChange(at, change)
 				p.changedUpTo = at + 1
@@ -278,15 +278,15 @@ func (cl *changelog) replayBatch(b *wal.Batch) {
 		}
 		at++
 	}
-	cl.commitMachines(at)
+	cl.commitStateMachines(at)
 }
 
 // markLost reports the loss of changes below upTo for every partition whose snapshot is older.
 func (cl *changelog) markLost(upTo record.Offset) {
 	for i := range cl.checkpoint.partitions {
-		p, machine := &cl.checkpoint.partitions[i], cl.machines[i/partitionsPerMachine]
+		p, machine := &cl.checkpoint.partitions[i], cl.stateMachines[i/partitionsPerMachine]
 		if machine != nil && p.savedUpTo < upTo {
-			machine.Lose(i%partitionsPerMachine, upTo)
+			machine.MarkPartitionStale(i%partitionsPerMachine, upTo)
 			p.changedUpTo = upTo
 		}
 	}
@@ -310,17 +310,17 @@ func (rs restorer) replay(
 			continue
 		case errors.As(err, &corrupt) && corrupt.To > r.Offset():
 			failed = err
-			rs.mutate(func() { lost(corrupt.To) })
+			rs.applyChange(func() { lost(corrupt.To) })
 			r.Seek(corrupt.To)
 			continue
 		case err != nil:
-			rs.mutate(func() { lost(to) })
+			rs.applyChange(func() { lost(to) })
 			return err
 		}
 		if len(batches) == 0 {
 			return failed
 		}
-		rs.mutate(func() {
+		rs.applyChange(func() {
 			for i := range batches {
 				apply(&batches[i])
 			}

@@ -106,9 +106,9 @@ func (f *tally) RestorePartition(partition int, b []byte) error {
 	return nil
 }
 
-func (f *tally) Lose(partition int, below record.Offset) { f.lost[partition] = below }
+func (f *tally) MarkPartitionStale(partition int, below record.Offset) { f.lost[partition] = below }
 
-func (f *tally) OldestCopy() record.Offset {
+func (f *tally) OldestNeededOffset() record.Offset {
 	oldest := record.Offset(math.MaxUint64)
 	for _, e := range f.entries {
 		oldest = min(oldest, e.at)
@@ -122,7 +122,7 @@ func (f *tally) OldestCopy() record.Offset {
 }
 
 // useTally makes a tally the key-value state machine of a changelog.
-func useTally(g *changelog) { g.machines[changeCache] = newTally() }
+func useTally(g *changelog) { g.stateMachines[changeCache] = newTally() }
 
 // A commitChan is a commitWaiter that sends the result to a channel.
 type commitChan chan bool
@@ -163,7 +163,9 @@ type changelogScenario struct {
 
 func (s *changelogScenario) changelog() *changelog { return s.shard.ensureChangelog() }
 
-func (s *changelogScenario) machine() *tally { return s.changelog().machines[changeCache].(*tally) }
+func (s *changelogScenario) machine() *tally {
+	return s.changelog().stateMachines[changeCache].(*tally)
+}
 
 // A randomWrite is a request that appends random changes and records how far they are committed.
 type randomWrite struct {
@@ -214,7 +216,7 @@ func (c *randomWrite) Serve(l *core.Loop, o Outcome) {
 func (s *changelogScenario) appendChange(l *core.Loop, g *changelog, change []byte, lazily bool) {
 	var at record.Offset
 	if lazily {
-		at = g.appendLazy(l, changeCache, tallyPart(change[0]), change)
+		at = g.appendWithoutSync(l, changeCache, tallyPart(change[0]), change)
 	} else {
 		at = g.append(l, changeCache, tallyPart(change[0]), change)
 	}
@@ -230,13 +232,13 @@ func (s *changelogScenario) step() {
 		g := s.changelog()
 		switch s.rng.IntN(10) {
 		case 0:
-			g.checkpoint.dueLaneBytes = 0
+			g.checkpoint.nextWriteAtLaneBytes = 0
 		case 1: // compaction: rewrite the oldest entries
-			if g.reserveInternal(l, 40*(9+changeHeaderBytes), true) != Pending {
+			if g.reserveForBackgroundWork(l, 40*(9+changeHeaderBytes), true) != Pending {
 				return
 			}
 			for key, e := range maps.Clone(s.machine().committedEntries()) {
-				if now := s.machine().entries[key]; now == e && e.at < g.start+50 {
+				if now := s.machine().entries[key]; now == e && e.at < g.startOffset+50 {
 					change := binary.BigEndian.AppendUint32([]byte{key}, uint32(e.version))
 					s.appendChange(l, g, binary.BigEndian.AppendUint32(change, e.number), true)
 				}
@@ -257,7 +259,7 @@ func (s *changelogScenario) check(when string) {
 	var start, end record.Offset
 	s.b.on(s.shard, func(*core.Loop) {
 		g := s.changelog()
-		got, start, end = maps.Clone(s.machine().committedEntries()), g.start, g.committed
+		got, start, end = maps.Clone(s.machine().committedEntries()), g.startOffset, g.committedOffset
 		if len(s.machine().lost) > 0 {
 			s.t.Errorf("%s: lost %v", when, s.machine().lost)
 		}
@@ -334,11 +336,11 @@ func TestChangelogRandomHistories(t *testing.T) {
 			open()
 			s.b.on(s.shard, func(*core.Loop) {
 				g := s.changelog()
-				if uint64(g.committed) < s.acked.Load() {
-					t.Errorf("seed %d: %d changes are left, %d were acknowledged", seed, g.committed, s.acked.Load())
+				if uint64(g.committedOffset) < s.acked.Load() {
+					t.Errorf("seed %d: %d changes are left, %d were acknowledged", seed, g.committedOffset, s.acked.Load())
 				}
-				s.log = s.log[:min(len(s.log), int(g.committed))]
-				trimmed += g.start
+				s.log = s.log[:min(len(s.log), int(g.committedOffset))]
+				trimmed += g.startOffset
 			})
 			s.check(fmt.Sprintf("seed %d, after", seed))
 		}
@@ -384,7 +386,7 @@ func TestChangelogSurvivesPowerCuts(t *testing.T) {
 		s.shard = s.b.stream(cfg).Shards[0]
 		check(t, "warnings", fmt.Sprint(s.b.warnings), "[]")
 		s.b.on(s.shard, func(*core.Loop) {
-			if end := s.changelog().committed; uint64(end) < acked {
+			if end := s.changelog().committedOffset; uint64(end) < acked {
 				t.Errorf("seed %d: %d changes are left, %d were acknowledged", seed, end, acked)
 			}
 		})
@@ -422,11 +424,11 @@ func (p *put) OnCommitted(_ *core.Loop, ok bool) {
 }
 
 // While the disk is stalled, requests beyond the lane's capacity are held, and requests beyond
-// MaxHeld are rejected. Afterwards the held requests are served in order.
+// MaxBlockedRequests are rejected. Afterwards the held requests are served in order.
 func TestChangelogHoldsRequestsWhileLaneIsBusy(t *testing.T) {
 	d := durable{dir: t.TempDir(), newMachines: useTally, wal: wal.Options{SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 	gate := stuck(&d.wal)
-	b := openBroker(t, options{host: HostConfig{MaxHeld: 50}}, d)
+	b := openBroker(t, options{host: HostConfig{MaxBlockedRequests: 50}}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	var served []int
 	refused, all := 0, 0
@@ -443,12 +445,12 @@ func TestChangelogHoldsRequestsWhileLaneIsBusy(t *testing.T) {
 				}
 			}})
 		}
-		check(t, "held", len(s.ensureChangelog().held), 50)
+		check(t, "held", len(s.ensureChangelog().blockedRequests), 50)
 		check(t, "served while the disk is stuck", len(served), 0)
 	})
 	close(gate)
 	b.eventually(s, "all are served", func(*core.Loop) bool { return len(served) == all-1 })
-	b.on(s, func(*core.Loop) { check(t, "in the log", int(s.ensureChangelog().committed), all-1) })
+	b.on(s, func(*core.Loop) { check(t, "in the log", int(s.ensureChangelog().committedOffset), all-1) })
 }
 
 // On a full disk, puts are rejected and requests that free space continue. Puts succeed again once
@@ -462,7 +464,7 @@ func TestChangelogOnFullDisk(t *testing.T) {
 	submit := func(mayUseReserve bool) Outcome {
 		done := make(chan Outcome, 1)
 		b.on(s, func(l *core.Loop) {
-			s.ensureChangelog().checkpoint.dueLaneBytes = math.MaxUint64
+			s.ensureChangelog().checkpoint.nextWriteAtLaneBytes = math.MaxUint64
 			bytes := 20000
 			if mayUseReserve {
 				bytes = 100
@@ -513,7 +515,7 @@ func TestSideLogsAreDeleted(t *testing.T) {
 		killed := durable{dir: copyDir(t, d.dir), streams: d.streams, newMachines: useTally}
 		b.delete(s.Config.Name)
 		b.eventually(s.Shards[0], "the lane has nothing of it", func(*core.Loop) bool { return s.Purged() })
-		if _, _, known := lane.RangeOffCore(id | SideLog); known {
+		if _, _, known := lane.RangeOffCore(id | ChangelogIDBit); known {
 			t.Errorf("the side log of stream %q is still there", s.Config.Name)
 		}
 		// the catalog has the deletion, but the lane does not
@@ -537,7 +539,7 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 		done := make(commitChan, 1)
 		b.on(s, func(l *core.Loop) {
 			g := s.ensureChangelog()
-			check(t, "admitted", g.reserveInternal(l, 100, false), Pending)
+			check(t, "admitted", g.reserveForBackgroundWork(l, 100, false), Pending)
 			at := g.append(l, changeCache, tallyPart(key), append([]byte{key, 0, 0, 0, 0, 0, 0, 0, 1}, fmt.Sprint("change of ", key)...))
 			g.waitForCommit(l, at+1, done)
 		})
@@ -559,7 +561,7 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 	b = openBroker(t, options{}, d)
 	s = b.stream(StreamConfig{Name: "s"}).Shards[0]
 	b.on(s, func(*core.Loop) {
-		f := s.ensureChangelog().machines[changeCache].(*tally)
+		f := s.ensureChangelog().stateMachines[changeCache].(*tally)
 		check(t, "keys", len(f.entries), 3)
 		check(t, "parts that lack changes", len(f.lost), partitionsPerMachine)
 		check(t, "lost below", f.lost[tallyPart(1)], 3)
@@ -577,7 +579,7 @@ func TestSideLogStartsInShardGeneration(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.on(s, func(*core.Loop) { // as at a startup that accepts the loss
 		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.GenerationOffsets, wal.OnCommit,
-			s.log.lane.token(s, tokenOther)); err != nil {
+			s.log.lane.completionToken(s, tokenNoWaiter)); err != nil {
 			t.Error(err)
 		}
 	})

@@ -73,7 +73,7 @@ func (h *Host) JoinOffCore(peers Peers) {
 		}
 		tick(l)
 	})
-	h.sharedPeers.Store(&peers)
+	h.peersOffCore.Store(&peers)
 }
 
 // enqueueTask queues f to run on the loop, which need not have started. It never blocks, so callers must
@@ -119,7 +119,7 @@ func (h *Host) runOnLoop(f func(*core.Loop)) error {
 // send queues a frame for another node until flushPeers. It returns false if the node is
 // unreachable.
 func (h *Host) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
-	h.unflushed = true
+	h.hasUnflushedFrames = true
 	return h.peers.Send(to, channel, head, parts...)
 }
 
@@ -128,8 +128,8 @@ func (h *Host) flushPeers() {
 	if len(h.responses) > 0 {
 		h.sendResponses()
 	}
-	if h.unflushed {
-		h.unflushed = false
+	if h.hasUnflushedFrames {
+		h.hasUnflushedFrames = false
 		h.peers.Flush()
 	}
 }
@@ -157,27 +157,27 @@ func (h *Host) Loop() *core.Loop { return h.loop }
 // Route returns the lane's current leader. Any goroutine may call it.
 func (ln *Lane) Route() Route { return *ln.route.Load() }
 
-// AdoptOffCore turns a standalone lane into the first replica of a Raft group, without interrupting
+// BootstrapRaftOffCore turns a standalone lane into the first replica of a Raft group, without interrupting
 // service. It returns the errors of wal.Lane.Store.
-func (ln *Lane) AdoptOffCore(members replicate.Members) (err error) {
+func (ln *Lane) BootstrapRaftOffCore(members replicate.Members) (err error) {
 	failed := ln.host.runOnLoop(func(*core.Loop) {
 		id := members.Voters[0]
 		err = ln.Log().Store(&wal.Write{Term: ln.term, ReplicaID: id, Members: members.Encode()})
 		if err == nil {
-			ln.role = adopting
-			ln.adoptedReplicaID = id
+			ln.role = bootstrapping
+			ln.bootstrapReplicaID = id
 			ln.inSync = true
 		}
 	})
 	return errors.Join(failed, err)
 }
 
-// AttachOffCore makes log the local replica of a lane that has none. log and found are the results
+// AttachReplicaOffCore makes log the local replica of a lane that has none. log and found are the results
 // of wal.Open.
-func (ln *Lane) AttachOffCore(log *wal.Lane, found *wal.Recovered) (err error) {
+func (ln *Lane) AttachReplicaOffCore(log *wal.Lane, found *wal.Recovered) (err error) {
 	failed := ln.host.runOnLoop(func(*core.Loop) {
 		var replica *replicate.Replica
-		replica, err = replicate.New(log, found, (*raftMachine)(ln))
+		replica, err = replicate.New(log, found, (*raftStateMachine)(ln))
 		if err == nil {
 			ln.replica = replica
 			ln.currentLog.Store(log)
@@ -186,8 +186,8 @@ func (ln *Lane) AttachOffCore(log *wal.Lane, found *wal.Recovered) (err error) {
 	return errors.Join(failed, err)
 }
 
-// DetachOffCore removes the local replica from the lane and closes its log. It blocks on the disk.
-func (ln *Lane) DetachOffCore() error {
+// DetachReplicaOffCore removes the local replica from the lane and closes its log. It blocks on the disk.
+func (ln *Lane) DetachReplicaOffCore() error {
 	log := ln.Log()
 	if err := ln.host.runOnLoop(func(l *core.Loop) {
 		ln.unloadShards(l)
@@ -217,13 +217,13 @@ type LaneDirective struct {
 }
 
 // ReconcileOffCore applies directives[i] to lanes[i] and returns the status of each lane's replica.
-// clockSuspect reports that this node's clock may be wrong, which suspends key expiry and retention
+// clockUnreliable reports that this node's clock may be wrong, which suspends key expiry and retention
 // by age. It waits for the loop, and the only error is core.ErrClosed.
 func (h *Host) ReconcileOffCore(
 	lanes []*Lane, directives []LaneDirective, clockSuspect bool,
 ) (statuses []replicate.ReplicaStatus, err error) {
 	err = h.runOnLoop(func(l *core.Loop) {
-		h.clockSuspect = clockSuspect
+		h.clockUnreliable = clockSuspect
 		for i, ln := range lanes {
 			statuses = append(statuses, ln.reconcile(l, &directives[i]))
 		}
@@ -236,12 +236,12 @@ func (h *Host) ReconcileOffCore(
 func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatus {
 	if ln.role >= steppingDown {
 		route := o.Route
-		if route.Term <= ln.endedTerm {
-			route = Route{Term: ln.endedTerm}
+		if route.Term <= ln.lastEndedTerm {
+			route = Route{Term: ln.lastEndedTerm}
 		}
 		ln.route.Store(&route)
 	}
-	if slices.Contains(o.Unreachable, ln.sentTo.Node) {
+	if slices.Contains(o.Unreachable, ln.forwardTarget.Node) {
 		ln.abandonInFlight()
 	}
 	if ln.replica == nil {
@@ -249,8 +249,8 @@ func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatu
 	}
 	log := ln.Log()
 	ln.mustNotServe = o.MustNotServe
-	ln.unrecoverable.Store(o.Unrecoverable && o.Generation == ln.generation)
-	if (!ln.inSync || log.HasCorruptionOffCore()) && !ln.loading {
+	ln.unrecoverable.Store(o.Unrecoverable && o.Generation == ln.loadGeneration)
+	if (!ln.inSync || log.HasCorruptionOffCore()) && !ln.loadingShards {
 		ln.inSync = ln.replica.Initialized() && (len(log.MissingRangesOffCore()) == 0 || ln.unrecoverable.Load())
 	}
 	log.SetQuorumLowOnDisk(o.LowOnDisk)
@@ -259,8 +259,8 @@ func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatu
 		Status:      ln.replica.Status(),
 		Core:        l.ID(),
 		Serving:     ln.role == leading && ln.replica.LeaderTerm() == ln.term,
-		Generation:  ln.generation,
-		InSync:      ln.inSync && (len(ln.unloaded) == 0 || ln.role == leading),
+		Generation:  ln.loadGeneration,
+		InSync:      ln.inSync && (len(ln.unloadedShards) == 0 || ln.role == leading),
 		Initialized: ln.replica.Initialized(),
 		Err:         ln.replica.Err(),
 	}
@@ -278,7 +278,7 @@ const (
 func (h *Host) PeerLostOffCore(node NodeID, dead bool) {
 	h.enqueueTask(func(l *core.Loop) {
 		for _, ln := range h.lanes {
-			if ln.sentTo.Node == node {
+			if ln.forwardTarget.Node == node {
 				ln.abandonInFlight()
 			}
 			if dead && ln.replica != nil && replicate.NodeOf(ln.replica.Leader()) == node {

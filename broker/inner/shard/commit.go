@@ -14,10 +14,10 @@ import (
 // key-value state, or both. The records and changes are applied atomically. The FLX1 request
 // publish_if is a Commit with only a condition.
 type Commit struct {
-	// If HasExpected is set, the shard's next offset must equal Expected. Otherwise the Append
+	// If HasExpectedOffset is set, the shard's next offset must equal Expected. Otherwise the Append
 	// fails with OffsetMismatch, and Base has the actual next offset.
-	Expected    record.Offset
-	HasExpected bool
+	ExpectedOffset    record.Offset
+	HasExpectedOffset bool
 	// Changes are applied together with the records, and are visible to every reader that has seen
 	// the records. Their version is the offset of the first record. Shard.SubmitCache reads them.
 	// If Changes is non-nil, even if it is empty, the Append waits for an fsync regardless of the
@@ -36,7 +36,7 @@ type StateChange struct {
 
 // offsetMismatch reports whether c has a condition that fails at the next offset. c may be nil.
 func (c *Commit) offsetMismatch(next record.Offset) bool {
-	return c != nil && c.HasExpected && c.Expected != next
+	return c != nil && c.HasExpectedOffset && c.ExpectedOffset != next
 }
 
 var errKeyMemoryFull = errors.New("key memory limit reached")
@@ -47,7 +47,7 @@ var errKeyMemoryFull = errors.New("key memory limit reached")
 // fails still consumes its sequence number.
 func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bool) {
 	cl, digest := s.ensureChangelog(), a.digest()
-	w, expected, o := s.store.writers.checkSequence(a.ProducerID, a.Sequence, digest)
+	w, expected, o := s.cacheStore.idempotentWriters.checkSequence(a.ProducerID, a.Sequence, digest)
 	switch {
 	case o == Duplicate:
 	case o != Appended:
@@ -66,13 +66,13 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 			return false, true
 		}
 		w = writeResult{digest: digest, value: uint64(s.appended)}
-		w.offset = s.store.writers.appendResult(l, cl, a.ProducerID, a.Sequence, w)
+		w.offset = s.cacheStore.idempotentWriters.appendResult(l, cl, a.ProducerID, a.Sequence, w)
 	}
-	a.Base, a.deferredOutcome = record.Offset(w.value), OffsetMismatch
+	a.BaseOffset, a.deferredOutcome = record.Offset(w.value), OffsetMismatch
 	if w.flags&writeApplied != 0 {
 		a.deferredOutcome = Duplicate
 	}
-	a.heldBy = s
+	a.waitingShard = s
 	cl.waitForCommit(l, w.offset+1, a)
 	return false, true
 }
@@ -81,7 +81,7 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 // failed its condition.
 func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 	if !ok {
-		a.deferredOutcome = a.heldBy.abandonedOutcome()
+		a.deferredOutcome = a.waitingShard.abandonedOutcome()
 	}
 	a.finish(l, a.deferredOutcome)
 }
@@ -91,16 +91,16 @@ func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	ln, c := s.log.lane, a.Commit
 	if len(c.Changes) == 0 && !a.Idempotent {
-		_, err := ln.Log().Append(b, wal.OnCommit, ln.token(s, tokenAppend))
+		_, err := ln.Log().Append(b, wal.OnCommit, ln.completionToken(s, tokenAppend))
 		return err
 	}
 	cl := s.ensureChangelog()
 	if cl.failed {
 		return wal.ErrPoisoned
 	}
-	full := s.store.keyMemoryFull()
+	full := s.cacheStore.keyMemoryFull()
 	// Remember the buffer's state, to undo the buffered changes after an error.
-	bytes, count, first := len(cl.buffer), cl.bufferCount, cl.appended
+	bytes, count, first := len(cl.buffer), cl.bufferedChanges, cl.appendedOffset
 	key := slices.Clip(c.KeyPrefix)
 	for i := range c.Changes {
 		from := &c.Changes[i]
@@ -108,28 +108,28 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 		change := cache.Change{Op: cache.Put, Key: key, Value: from.Value, Version: b.Base, HasVersion: true}
 		if from.Delete {
 			change.Op, change.Value = cache.Delete, nil
-		} else if full && !s.store.Lookup(false, key, 0).Found {
-			cl.buffer, cl.bufferCount, cl.appended = cl.buffer[:bytes], count, first
+		} else if full && !s.cacheStore.Lookup(false, key, 0).Found {
+			cl.buffer, cl.bufferedChanges, cl.appendedOffset = cl.buffer[:bytes], count, first
 			return errKeyMemoryFull
 		}
 		s.host.changeBuf = change.Append(s.host.changeBuf[:0])
-		cl.bufferChange(slotOf(changeCache, s.store.PartitionOf(&change)), s.host.changeBuf)
+		cl.bufferChange(slotOf(changeCache, s.cacheStore.PartitionOf(&change)), s.host.changeBuf)
 	}
 	if a.Idempotent {
 		w := writeResult{digest: a.digest(), flags: writeApplied, value: uint64(b.Base)}
 		s.host.changeBuf = appendWriteResult(s.host.changeBuf[:0], a.ProducerID, a.Sequence, &w)
-		cl.bufferChange(slotOf(changeWriter, 0), s.host.changeBuf)
+		cl.bufferChange(slotOf(changeIdempotentWrite, 0), s.host.changeBuf)
 	}
 	changes, err := cl.buildBatch(l)
 	if err == nil {
-		err = ln.Log().AppendPair(changes, b, wal.OnCommit, ln.token(s, tokenChangelog), ln.token(s, tokenAppend))
+		err = ln.Log().AppendPair(changes, b, wal.OnCommit, ln.completionToken(s, tokenChangelog), ln.completionToken(s, tokenAppend))
 	}
 	if err != nil {
-		cl.buffer, cl.bufferCount, cl.appended = cl.buffer[:bytes], count, first
+		cl.buffer, cl.bufferedChanges, cl.appendedOffset = cl.buffer[:bytes], count, first
 		return err
 	}
 	for change := range record.All(cl.buffer[bytes:]) {
-		cl.machines[kindOf(change[0])].Apply(first, change[1:])
+		cl.stateMachines[kindOf(change[0])].Apply(first, change[1:])
 		first++
 	}
 	cl.onBatchWritten(true)

@@ -42,7 +42,7 @@ func checkCommits(t *testing.T, b *broker, s *Shard, when string) (events int) {
 		at = next
 	}
 	b.on(s, func(*core.Loop) {
-		store := s.ensureChangelog().shard.store
+		store := s.ensureChangelog().shard.cacheStore
 		for key := range 20 {
 			e := store.Lookup(false, fmt.Append(nil, key), 0)
 			r, ok := last[key]
@@ -120,7 +120,7 @@ func TestExpectedOffsetAdmitsOneWriter(t *testing.T) {
 	b.on(s, func(l *core.Loop) {
 		for i := range 3 {
 			a := commitOf(1, 1+i)
-			a.Commit.HasExpected, a.Done = true, done
+			a.Commit.HasExpectedOffset, a.Done = true, done
 			s.Append(l, a)
 		}
 	})
@@ -129,12 +129,12 @@ func TestExpectedOffsetAdmitsOneWriter(t *testing.T) {
 	for i, want := range []Outcome{Appended, OffsetMismatch, OffsetMismatch} {
 		a := b.wait(done)
 		check(t, fmt.Sprint("outcome of ", i), a.Outcome, want)
-		check(t, "offset", a.Base, record.Offset(min(i, 1)))
+		check(t, "offset", a.BaseOffset, record.Offset(min(i, 1)))
 	}
 	a := payloads("x", "y")
-	a.Commit = &Commit{HasExpected: true, Expected: 1}
+	a.Commit = &Commit{HasExpectedOffset: true, ExpectedOffset: 1}
 	check(t, "outcome", b.publish(s, a).Outcome, Appended)
 	check(t, "outcome of the same again", b.publish(s, a).Outcome, OffsetMismatch)
-	check(t, "next offset", a.Base, 3)
+	check(t, "next offset", a.BaseOffset, 3)
 	check(t, "events", checkCommits(t, b, s, "after"), 1)
 }

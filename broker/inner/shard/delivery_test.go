@@ -37,7 +37,7 @@ func (p *publisher) run(t *testing.T, batches, inFlight int, size func() int) {
 			a.Records = record.Append(a.Records, payload)
 			p.sent++
 		}
-		a.Count, a.Done = uint32(n), p.done
+		a.RecordCount, a.Done = uint32(n), p.done
 		if err := p.shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { p.shard.Append(l, a) })); err != nil {
 			t.Error(err)
 		}
@@ -51,10 +51,10 @@ func (p *publisher) run(t *testing.T, batches, inFlight int, size func() int) {
 	for open > 0 {
 		a := <-p.done
 		open--
-		if a.Outcome != Appended || a.Base < p.base {
-			t.Errorf("publisher %d: %v at %d, after %d", p.id, a.Outcome, a.Base, p.base)
+		if a.Outcome != Appended || a.BaseOffset < p.base {
+			t.Errorf("publisher %d: %v at %d, after %d", p.id, a.Outcome, a.BaseOffset, p.base)
 		}
-		p.base = a.Base + record.Offset(a.Count)
+		p.base = a.BaseOffset + record.Offset(a.RecordCount)
 		if batches > 0 {
 			post(a)
 			batches--
@@ -99,7 +99,7 @@ func (r *reader) join(t *testing.T, start func() record.Start) bool {
 
 // read takes the queued frames once and checks them. It returns false if the queue was empty.
 func (r *reader) read(t *testing.T, maxBytes int) bool {
-	r.dst = r.Take(r.dst[:0], maxBytes)
+	r.dst = r.TakeFrames(r.dst[:0], maxBytes)
 	if r.NeedsRefill() {
 		if err := r.shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) { r.shard.Topic().Refill(l, &r.Subscription) })); err != nil {
 			t.Error(err)
@@ -143,11 +143,11 @@ func (r *reader) read(t *testing.T, maxBytes int) bool {
 func (r *reader) leave(b *broker) {
 	b.on(r.shard, func(l *core.Loop) { r.shard.Topic().Unsubscribe(l, &r.Subscription) })
 	st := r.Stats()
-	if offered := uint64(st.Next - st.From); offered != st.Taken+st.Dropped+st.Discarded {
-		b.t.Errorf("offered %d, taken %d, dropped %d, discarded %d", offered, st.Taken, st.Dropped, st.Discarded)
+	if offered := uint64(st.Next - st.StartOffset); offered != st.TakenRecords+st.DroppedRecords+st.DiscardedAtUnsubscribe {
+		b.t.Errorf("offered %d, taken %d, dropped %d, discarded %d", offered, st.TakenRecords, st.DroppedRecords, st.DiscardedAtUnsubscribe)
 	}
-	if r.gaps > st.Dropped {
-		b.t.Errorf("gaps of %d records, %d counted as dropped", r.gaps, st.Dropped)
+	if r.gaps > st.DroppedRecords {
+		b.t.Errorf("gaps of %d records, %d counted as dropped", r.gaps, st.DroppedRecords)
 	}
 }
 
@@ -158,7 +158,7 @@ func TestDeliveryWithEveryPolicy(t *testing.T) {
 	for _, cores := range []int{1, 2, 4} {
 		for _, policy := range []fanout.Policy{fanout.DropNew, fanout.DropOld, fanout.Block, fanout.CatchUp} {
 			t.Run(fmt.Sprintf("cores=%d/%v", cores, policy), func(t *testing.T) {
-				b := newBroker(t, options{cores: cores, host: HostConfig{Limits: fanout.Limits{RingRecords: 4000, MinRecords: 100, RingBytes: 1 << 20}}})
+				b := newBroker(t, options{cores: cores, host: HostConfig{Limits: fanout.Limits{RingRecords: 4000, MinRingRecords: 100, RingBytes: 1 << 20}}})
 				stream := b.stream(StreamConfig{Name: "s", Shards: 4})
 				var publishers, readers sync.WaitGroup
 				totals := make([]atomic.Uint64, len(stream.Shards))
@@ -179,7 +179,7 @@ func TestDeliveryWithEveryPolicy(t *testing.T) {
 					readers.Go(func() {
 						for round := 0; ; round++ {
 							r := &reader{shard: stream.Shards[i%len(stream.Shards)]}
-							r.Policy, r.Capacity, r.QueueBytes = policy, 1+rng.IntN(60), 1<<(10+rng.IntN(10))
+							r.Policy, r.QueueFrames, r.QueueBytes = policy, 1+rng.IntN(60), 1<<(10+rng.IntN(10))
 							ok := r.join(t, func() record.Start {
 								start, end := r.shard.Bounds()
 								return []record.Start{{}, {Kind: record.StartEarliest},
@@ -210,7 +210,7 @@ func TestDeliveryWithEveryPolicy(t *testing.T) {
 									b.on(r.shard, func(l *core.Loop) {
 										live <- r.Stats().State == fanout.Live
 									})
-									if <-live && r.Stats().Depth == 0 {
+									if <-live && r.Stats().QueuedFrames == 0 {
 										break
 									}
 								}
@@ -218,11 +218,11 @@ func TestDeliveryWithEveryPolicy(t *testing.T) {
 								if st.Next != record.Offset(totals[i%len(stream.Shards)].Load()) {
 									t.Errorf("offered up to %d of %d", st.Next, totals[i%len(stream.Shards)].Load())
 								}
-								if r.gaps+uint64(st.Next-r.next) != st.Dropped {
-									t.Errorf("%v: gaps of %d and %d at the end, %d counted as dropped", policy, r.gaps, st.Next-r.next, st.Dropped)
+								if r.gaps+uint64(st.Next-r.next) != st.DroppedRecords {
+									t.Errorf("%v: gaps of %d and %d at the end, %d counted as dropped", policy, r.gaps, st.Next-r.next, st.DroppedRecords)
 								}
-								if policy == fanout.Block && st.Dropped != 0 {
-									t.Errorf("block dropped %d", st.Dropped)
+								if policy == fanout.Block && st.DroppedRecords != 0 {
+									t.Errorf("block dropped %d", st.DroppedRecords)
 								}
 							}
 							r.leave(b)
@@ -240,14 +240,14 @@ func TestDeliveryWithEveryPolicy(t *testing.T) {
 						st := s.Stats()
 						check(t, "appended", st.Appended, record.Offset(totals[i].Load()))
 						check(t, "delivered", st.Delivered, st.Appended)
-						check(t, "held", st.Held, 0)
+						check(t, "held", st.BlockedAppends, 0)
 						check(t, "subscriptions", st.Subscriptions, 0)
 						books := s.Topic().Totals()
-						check(t, "books", books.Offered, books.Taken+books.Dropped+books.Discarded)
+						check(t, "books", books.Offered, books.TakenByWriters+books.Dropped+books.DiscardedAtUnsubscribe)
 					})
 				}
 				b.delete(stream.Config.Name)
-				check(t, "bytes held at the end", b.slabs.Held(), 0)
+				check(t, "bytes held at the end", b.slabs.InUseBytes(), 0)
 			})
 		}
 	}
@@ -281,7 +281,7 @@ func TestJoinsUnderFullRate(t *testing.T) {
 				joiners.Go(func() {
 					for range joins / goroutines {
 						r := &reader{shard: stream.Shards[i%cores]}
-						r.Policy, r.Capacity = fanout.Block, 64
+						r.Policy, r.QueueFrames = fanout.Block, 64
 						if !r.join(t, func() record.Start {
 							start, end := r.shard.Bounds()
 							back := min(record.Offset(rng.IntN(2000)), end-start)
@@ -298,8 +298,8 @@ func TestJoinsUnderFullRate(t *testing.T) {
 							}
 						}
 						r.leave(b)
-						if st := r.Stats(); r.gaps != 0 || st.Dropped != 0 || r.from != st.From {
-							t.Errorf("from %d to %d: gaps of %d, dropped %d", r.from, r.next, r.gaps, st.Dropped)
+						if st := r.Stats(); r.gaps != 0 || st.DroppedRecords != 0 || r.from != st.StartOffset {
+							t.Errorf("from %d to %d: gaps of %d, dropped %d", r.from, r.next, r.gaps, st.DroppedRecords)
 						}
 					}
 				})

@@ -10,15 +10,15 @@ import (
 
 // A pendingDescription is a stream description that has not been written to the lane yet.
 type pendingDescription struct {
-	shard *Shard
-	text  []byte
+	shard       *Shard
+	description []byte
 }
 
-// Describe stores text in the lane of a durable stream's first shard, so that the stream can be
+// StoreDescription stores text in the lane of a durable stream's first shard, so that the stream can be
 // recreated if the catalog is lost. It does not wait for the disk, because RestoreDescription
 // rewrites a missing description at the next start. Calls for the same stream must not be
 // concurrent.
-func (s *Stream) Describe(text []byte) {
+func (s *Stream) StoreDescription(text []byte) {
 	shard := s.Shards[0]
 	// on error, the lanes are already closed
 	_ = shard.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
@@ -26,7 +26,7 @@ func (s *Stream) Describe(text []byte) {
 		if ln.role != standalone {
 			return // in a cluster, every node has a replica of the catalog
 		}
-		ln.descriptions = append(ln.descriptions, pendingDescription{shard, text})
+		ln.pendingDescriptions = append(ln.pendingDescriptions, pendingDescription{shard, text})
 		ln.writeDescriptions(l)
 		shard.host.scheduleCommit(l)
 	}))
@@ -38,20 +38,20 @@ func (s *Stream) RestoreDescription(text []byte) {
 	log := s.Shards[0].log
 	have, _, _, err := log.lane.Log().ReadSnapshotSlotOffCore(log.id, SlotDescription)
 	if err != nil || !bytes.Equal(have, text) {
-		log.lane.descriptions = append(log.lane.descriptions, pendingDescription{s.Shards[0], text})
+		log.lane.pendingDescriptions = append(log.lane.pendingDescriptions, pendingDescription{s.Shards[0], text})
 	}
 }
 
 // writeDescriptions appends the pending descriptions in order and returns how many it has handled.
 func (ln *Lane) writeDescriptions(l *core.Loop) (progress int) {
-	for len(ln.descriptions) > 0 {
-		d := &ln.descriptions[0]
+	for len(ln.pendingDescriptions) > 0 {
+		d := &ln.pendingDescriptions[0]
 		if !d.shard.deleted { // a slot written after the deletion would recreate the shard
-			err := d.shard.startLog()
+			err := d.shard.writeFirstOffset()
 			if err == nil {
 				ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: SlotDescription, Shard: d.shard.log.id,
-					Base: d.shard.appended, Records: d.text}
-				_, err = ln.Log().Append(&ln.batch, wal.Periodic, ln.token(d.shard, tokenOther))
+					Base: d.shard.appended, Records: d.description}
+				_, err = ln.Log().Append(&ln.batch, wal.Periodic, ln.completionToken(d.shard, tokenNoWaiter))
 				ln.batch.Records = nil
 			}
 			if errors.Is(err, wal.ErrBusy) || errors.Is(err, wal.ErrDiskFull) {
@@ -60,7 +60,7 @@ func (ln *Lane) writeDescriptions(l *core.Loop) (progress int) {
 			}
 		}
 		*d = pendingDescription{}
-		ln.descriptions = ln.descriptions[1:]
+		ln.pendingDescriptions = ln.pendingDescriptions[1:]
 		progress++
 	}
 	return progress

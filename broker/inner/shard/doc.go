@@ -46,7 +46,7 @@
 // here, so digests cover them. Only code that presents records separates them, with Record.Split.
 //
 // While a subscriber with the Block policy or a busy lane applies backpressure, appends wait in
-// order in Shard.held and keep the slots and bytes that their sessions reserved. They resume in the
+// order in Shard.blockedAppends and keep the slots and bytes that their sessions reserved. They resume in the
 // loop pass in which the backpressure ends. An append whose deadline passes first is rejected.
 //
 // The ring of a durable shard is an in-memory copy of the log's tail. It drops delivered records, and
@@ -79,7 +79,7 @@
 //	              compaction continue in the rest of the segment
 //	disk failure  the state is rolled back to the last commit and stays readable; waiting writes
 //	              fail with OutcomeUnknown
-//	corruption    stateMachine.Lose reports the partitions that lost changes after their checkpoint
+//	corruption    stateMachine.MarkPartitionStale reports the partitions that lost changes after their checkpoint
 //	deletion      the side log is deleted with its shard
 //
 // Cache entries and the state written by commits are held in a cache.Store. A commit is a pair of
@@ -126,7 +126,7 @@
 //
 //  1. The offsets of a shard start at 0 and have no gaps, and a batch is never split. A shard whose
 //     log was lost continues at the next multiple of record.GenerationOffsets. A stream that replaces
-//     a deleted stream adds Origin.Base to both.
+//     a deleted stream adds Origin.BaseOffset to both.
 //  2. ring start <= delivered <= committed <= appended. For an in-memory shard, the last three are
 //     equal at the end of each loop pass.
 //  3. Append.Done is called exactly once, on the owning loop. Accepted appends complete in order. A

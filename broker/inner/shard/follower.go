@@ -12,17 +12,17 @@ import (
 // This file applies committed Raft entries to the shards of a follower, so that it can take over as
 // leader immediately.
 
-// raftMachine adapts a Lane to the state machine interface of package replicate.
-type raftMachine Lane
+// raftStateMachine adapts a Lane to the state machine interface of package replicate.
+type raftStateMachine Lane
 
 // OnEntry handles a committed Raft entry. On the leader that proposed it, it completes the entry's
 // batches. Otherwise it applies the batches to the shards.
-func (m *raftMachine) OnEntry(term wal.Term, data []byte) {
+func (m *raftStateMachine) OnEntry(term wal.Term, data []byte) {
 	ln, l := (*Lane)(m), m.host.loop
 	if ln.id == replicate.CatalogLane {
 		ln.host.peers.NotifyChanged()
 	}
-	if ln.role == adopting || ln.role != following && term == ln.term {
+	if ln.role == bootstrapping || ln.role != following && term == ln.term {
 		if len(data) > 0 {
 			ln.Log().Complete(ln)
 		}
@@ -30,7 +30,7 @@ func (m *raftMachine) OnEntry(term wal.Term, data []byte) {
 	}
 	ln.becomeFollower(l, NotLeader) // after this entry, no entry of an older term can commit
 	for b := range wal.Batches(data) {
-		if s := ln.shards[b.Shard&^SideLog]; s != nil && s.loaded && s.log != nil {
+		if s := ln.shards[b.Shard&^ChangelogIDBit]; s != nil && s.loaded && s.log != nil {
 			s.applyReplicated(l, b)
 		}
 	}
@@ -38,33 +38,33 @@ func (m *raftMachine) OnEntry(term wal.Term, data []byte) {
 
 // applyReplicated applies a committed batch that another replica appended.
 func (s *Shard) applyReplicated(l *core.Loop, b *wal.Batch) {
-	isChangelog := b.Shard&SideLog != 0 || s.stream.Config.Kind == KindCache
+	isChangelog := b.Shard&ChangelogIDBit != 0 || s.stream.Config.Kind == KindCache
 	switch {
 	case b.IsDelete():
 		s.unload(l) // the catalog's deletion will arrive shortly
 	case b.IsSetStart() && !isChangelog:
-		s.log.start = max(s.log.start, b.Base)
+		s.log.startOffset = max(s.log.startOffset, b.Base)
 	case b.Kind != wal.KindRecords:
 	case isChangelog:
 		cl := s.ensureChangelog()
 		cl.checkpoint.allocatePartitions()
-		cl.resetOffsets(cl.start, b.End())
+		cl.resetOffsets(cl.startOffset, b.End())
 		cl.replayBatch(b)
 	default:
-		s.resetEnd(b.End())
+		s.resetWatermarks(b.End())
 		s.producers.apply(b)
 	}
 }
 
 // OnSnapshot discards the shard state after a Raft snapshot has replaced the log.
-func (m *raftMachine) OnSnapshot() { (*Lane)(m).unloadShards(m.host.loop) }
+func (m *raftStateMachine) OnSnapshot() { (*Lane)(m).unloadShards(m.host.loop) }
 
 // Paused reports whether Raft must stop applying entries because shard state is being loaded from
 // the log.
-func (m *raftMachine) Paused() bool { return m.inSync && len(m.unloaded) > 0 }
+func (m *raftStateMachine) Paused() bool { return m.inSync && len(m.unloadedShards) > 0 }
 
 // Send queues a Raft message for another node. It returns false if the node is unreachable.
-func (m *raftMachine) Send(message *replicate.Message) bool {
+func (m *raftStateMachine) Send(message *replicate.Message) bool {
 	h := m.host
 	h.frameHeaderBuf = record.AppendNumbers(h.frameHeaderBuf[:0], frameConsensus, m.id)
 	h.frameHeaderBuf, h.framePartsBuf = message.Append(h.frameHeaderBuf, h.framePartsBuf[:0])
@@ -76,13 +76,13 @@ func (m *raftMachine) Send(message *replicate.Message) bool {
 // replica is in sync again.
 func (ln *Lane) unloadShards(l *core.Loop) {
 	ln.becomeFollower(l, LeaderLost)
-	ln.unloaded = nil
-	ln.loading, ln.inSync = false, false
-	ln.generation++
+	ln.unloadedShards = nil
+	ln.loadingShards, ln.inSync = false, false
+	ln.loadGeneration++
 	for _, s := range ln.sortedShards() {
 		if s.log != nil {
 			s.unload(l)
-			ln.unloaded = append(ln.unloaded, s)
+			ln.unloadedShards = append(ln.unloadedShards, s)
 		}
 	}
 	ln.host.peers.NotifyChanged()
@@ -94,7 +94,7 @@ func (s *Shard) unload(l *core.Loop) {
 		s.changelog.close(l)
 	}
 	s.releaseGroupCount()
-	s.changelog, s.groups, s.store = nil, nil, nil
+	s.changelog, s.groups, s.cacheStore = nil, nil, nil
 	s.loaded = false
 	s.producers.reset()
 }
@@ -107,7 +107,7 @@ func (ln *Lane) addShard(l *core.Loop, s *Shard) {
 	ln.shards[s.ID()] = s
 	s.loaded = s.ServedLocally() || s.log == nil
 	if !s.loaded {
-		ln.unloaded = append(ln.unloaded, s)
+		ln.unloadedShards = append(ln.unloadedShards, s)
 	}
 	s.startServing(l)
 }
@@ -115,20 +115,20 @@ func (ln *Lane) addShard(l *core.Loop, s *Shard) {
 // loadShards starts restoring the unloaded shards, if the replica is in sync. A separate goroutine
 // reads the disk and applies each piece of state on the loop.
 func (ln *Lane) loadShards() {
-	if ln.loading || !ln.inSync || len(ln.unloaded) == 0 || !ln.replica.Settled() {
+	if ln.loadingShards || !ln.inSync || len(ln.unloadedShards) == 0 || !ln.replica.Settled() {
 		return
 	}
-	ln.loading = true
-	h, log, generation, shards := ln.host, ln.Log(), ln.generation, slices.Clone(ln.unloaded)
+	ln.loadingShards = true
+	h, log, generation, shards := ln.host, ln.Log(), ln.loadGeneration, slices.Clone(ln.unloadedShards)
 	peers, logged := h.peers, ln.loadWarnings
 	h.readers.spawn(func() {
 		var warnings []string
 		for _, s := range shards {
 			s.restoreFrom(restorer{
 				log: log, warn: func(line string) { warnings = append(warnings, line) },
-				mutate: func(f func()) {
+				applyChange: func(f func()) {
 					_ = h.runOnLoop(func(*core.Loop) {
-						if ln.generation == generation && !s.deleted {
+						if ln.loadGeneration == generation && !s.deleted {
 							f()
 						}
 					})
@@ -143,7 +143,7 @@ func (ln *Lane) loadShards() {
 		}
 		_ = h.runOnLoop(func(l *core.Loop) {
 			ln.loadWarnings = warnings
-			if ln.generation == generation {
+			if ln.loadGeneration == generation {
 				ln.onLoaded(l, shards, len(warnings) == 0 || ln.unrecoverable.Load())
 			}
 		})
@@ -152,7 +152,7 @@ func (ln *Lane) loadShards() {
 
 // restoreFrom restores the shard and its side log from the lane while the loops are running.
 func (s *Shard) restoreFrom(r restorer) {
-	for _, id := range []uint64{s.log.id, s.log.id | SideLog} {
+	for _, id := range []uint64{s.log.id, s.log.id | ChangelogIDBit} {
 		t, known := r.log.ShardOffCore(id)
 		if !known {
 			continue
@@ -162,12 +162,12 @@ func (s *Shard) restoreFrom(r restorer) {
 			state.Slots = append(state.Slots, slot.Slot)
 		}
 		if id == s.log.id && s.stream.Config.Kind != KindCache {
-			r.mutate(func() { s.setBounds(t.Start, t.End) })
-			s.log.producers.load(state, r)
+			r.applyChange(func() { s.setBounds(t.Start, t.End) })
+			s.log.producerSnapshotter.load(state, r)
 			continue
 		}
 		var cl *changelog
-		r.mutate(func() { cl = s.ensureChangelog() })
+		r.applyChange(func() { cl = s.ensureChangelog() })
 		if cl != nil {
 			cl.restore(state, r)
 		}
@@ -177,9 +177,9 @@ func (s *Shard) restoreFrom(r restorer) {
 // onLoaded finishes a load. ok is false if the load found corruption, which must be repaired before
 // the next attempt.
 func (ln *Lane) onLoaded(l *core.Loop, shards []*Shard, ok bool) {
-	ln.loading, ln.inSync = false, ok
+	ln.loadingShards, ln.inSync = false, ok
 	if ok {
-		ln.unloaded = ln.unloaded[len(shards):]
+		ln.unloadedShards = ln.unloadedShards[len(shards):]
 	}
 	for _, s := range shards {
 		s.loaded = ok && !s.deleted

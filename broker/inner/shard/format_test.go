@@ -62,19 +62,19 @@ func TestEnumNumbersAreStable(t *testing.T) {
 		OffsetMismatch, Succeeded, KeyMemoryFull, PossiblyStale, CounterOverflow, OffsetOutOfRange,
 		NotDelivered, StaleClaim, DeadLetterNotFound, TooManyGroups, DeadLettersFull, NotLeader, NoLeader,
 		LeaderLost, Forbidden, GroupNotFound)
-	checkNumbered(t, GroupPoll, GroupAck, GroupNack, GroupExtend, GroupDeadLetter, GroupReturn, GroupSettle,
-		GroupLeave, GroupListDeadLetters, GroupDiscard, GroupRedrive, GroupSeek, GroupDescribe, GroupConfigure,
-		GroupDelete, groupSkipLost, groupMoveDeadLetter, GroupStart, GroupRelease, GroupReturnUnstarted,
+	checkNumbered(t, GroupPoll, GroupAck, GroupNack, GroupExtend, GroupDeadLetter, GroupReturnClaims, GroupSettle,
+		GroupLeave, GroupListDeadLetters, GroupDiscardDeadLetter, GroupRedrive, GroupSeek, GroupDescribe, GroupConfigure,
+		GroupDelete, groupSkipLost, groupMoveDeadLetter, GroupStartAttempt, GroupReleasePrefetched, GroupReleaseAllPrefetched,
 		GroupDisconnect, GroupWatch)
 	checkNumbered(t, GetValue, PutValue, DeleteValue, GetCounter, AddCounter)
 	checkNumbered(t, Always, IfAbsent, IfVersion)
 	checkNumbered(t, KindStream, KindQueue, KindCache)
 	checkNumbered(t, ConsistencyLeader, ConsistencyQuorum)
 	checkNumbered(t, AtLeastOnce, AtMostOnce)
-	checkNumbered(t, changeGroup, changeCache, changeWriter)
+	checkNumbered(t, changeGroup, changeCache, changeIdempotentWrite)
 	checkNumbered[uint8](t, frameConsensus, frameForward, frameResponses, NumLaneFrameKinds)
 
-	methods := []string{rpcEnd, rpcRead, rpcOffsetForTime, rpcTrim, rpcDeadLetter, rpcGroup, rpcRelay, rpcInspect}
+	methods := []string{rpcEndOffset, rpcRead, rpcOffsetForTime, rpcTrim, rpcDeadLetter, rpcGroup, rpcRetryableGroup, rpcInspect}
 	checkGolden(t, "rpc_methods.txt", strings.Join(methods, "\n")+"\n")
 }
 
@@ -160,9 +160,9 @@ func TestJSONFormats(t *testing.T) {
 func TestProducerSnapshotFormat(t *testing.T) {
 	_, stream := idleStream(t, HostConfig{}, 2)
 	saved, restored := &stream.Shards[0].producers, &stream.Shards[1].producers
-	saved.recordBatch(7, 0, rememberedBatch{digest: digest([]byte("first")), base: 100})
-	saved.recordBatch(7, 1, rememberedBatch{digest: digest([]byte("second")), base: 103})
-	saved.recordBatch(9, 500, rememberedBatch{digest: digest([]byte("third")), base: 104})
+	saved.recordBatch(7, 0, dedupEntry{digest: digest([]byte("first")), baseOffset: 100})
+	saved.recordBatch(7, 1, dedupEntry{digest: digest([]byte("second")), baseOffset: 103})
+	saved.recordBatch(9, 500, dedupEntry{digest: digest([]byte("third")), baseOffset: 104})
 
 	golden := checkGoldenBytes(t, "producer_snapshot.hex", saved.appendSnapshot(nil))
 	if err := restored.restore(golden); err != nil {
@@ -170,7 +170,7 @@ func TestProducerSnapshotFormat(t *testing.T) {
 	}
 	retry := &Append{ProducerID: 7, Sequence: 1}
 	check(t, "outcome of a retry", restored.checkSequence(retry, []byte("second")), Duplicate)
-	check(t, "base of a retry", retry.Base, 103)
+	check(t, "base of a retry", retry.BaseOffset, 103)
 	check(t, "outcome of the next batch", restored.checkSequence(&Append{ProducerID: 9, Sequence: 501}, nil), Appended)
 }
 
@@ -188,7 +188,7 @@ func TestChangelogFormat(t *testing.T) {
 	put := &cacheCall{Op: PutValue, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: IfVersion, Version: 3}
 	commit := payloads("event")
 	commit.Commit = &Commit{
-		Expected: 5, HasExpected: true, KeyPrefix: []byte("p/"),
+		ExpectedOffset: 5, HasExpectedOffset: true, KeyPrefix: []byte("p/"),
 		Changes: []StateChange{{Key: []byte("a"), Value: []byte("1")}, {Key: []byte("b"), Delete: true}},
 	}
 	results := []writeResult{
@@ -199,11 +199,11 @@ func TestChangelogFormat(t *testing.T) {
 	committed := make(commitChan, 1)
 	b.on(s, func(l *core.Loop) {
 		cl := s.ensureChangelog()
-		check(t, "reservation", cl.reserveInternal(l, 1000, false), Pending)
+		check(t, "reservation", cl.reserveForBackgroundWork(l, 1000, false), Pending)
 		cl.append(l, changeCache, tallyPart(key), []byte{key, 0, 0, 0, 0, 0, 0, 0, 42})
 		cl.bufferChange(slotNoOp, nil)
 		for writer, result := range results {
-			s.store.writers.appendResult(l, cl, uint64(writer+1), 6, result)
+			s.cacheStore.idempotentWriters.appendResult(l, cl, uint64(writer+1), 6, result)
 		}
 		cl.waitForCommit(l, cl.nextOffset(), committed)
 	})
@@ -225,9 +225,9 @@ func TestChangelogFormat(t *testing.T) {
 		b := openBroker(t, options{}, d)
 		s := b.stream(config).Shards[0]
 		b.on(s, func(*core.Loop) {
-			check(t, "number", s.changelog.machines[changeCache].(*tally).entries[key].number, 42)
+			check(t, "number", s.changelog.stateMachines[changeCache].(*tally).entries[key].number, 42)
 			for writer, want := range results {
-				got, _, outcome := s.store.writers.checkSequence(uint64(writer+1), 6, want.digest)
+				got, _, outcome := s.cacheStore.idempotentWriters.checkSequence(uint64(writer+1), 6, want.digest)
 				got.offset = 0
 				check(t, "outcome of a retry", outcome, Duplicate)
 				check(t, "saved result", got, want)
@@ -285,8 +285,8 @@ func TestForwardFrameFormats(t *testing.T) {
 	s.notServing.Store(true)
 
 	wantAppend := Append{
-		Records: record.Append(nil, []byte("payload")), Count: 1, Idempotent: true, ProducerID: 11, Sequence: 12,
-		Key: []byte("key"), Publisher: "ann", Commit: &Commit{Expected: 13, HasExpected: true}, Deadline: leaderWait,
+		Records: record.Append(nil, []byte("payload")), RecordCount: 1, Idempotent: true, ProducerID: 11, Sequence: 12,
+		Key: []byte("key"), Publisher: "ann", Commit: &Commit{ExpectedOffset: 13, HasExpectedOffset: true}, Deadline: leaderWaitTimeout,
 	}
 	wantCache := CacheRequest{
 		Op: AddCounter, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: IfVersion, Version: 21,
@@ -294,8 +294,8 @@ func TestForwardFrameFormats(t *testing.T) {
 	}
 	a, r := wantAppend, wantCache
 	a.Done, r.Done = make(completion, 1), make(cacheResponses, 1)
-	a.Caller, r.Caller = []byte("caller"), []byte("caller")
-	ln.outbound = []outboundRequest{{shard: s, append: &a}, {shard: s, cache: &r}}
+	a.CallerIdentity, r.CallerIdentity = []byte("caller"), []byte("caller")
+	ln.outboundRequests = []outboundRequest{{shard: s, append: &a}, {shard: s, cache: &r}}
 	ln.dispatchOutbound(h.loop)
 
 	fields := record.NewFields(checkGoldenBytes(t, "forward_frame.hex", peers.frame))
@@ -316,7 +316,7 @@ func TestForwardFrameFormats(t *testing.T) {
 		t.Errorf("decoded cache request %+v, want %+v", *second.cache, wantCache)
 	}
 
-	first.OnAppended(h.loop, &Append{Outcome: SequenceGap, Base: 31, ExpectedSequence: 32})
+	first.OnAppended(h.loop, &Append{Outcome: SequenceGap, BaseOffset: 31, ExpectedSequence: 32})
 	second.OnCacheResponse(h.loop, &CacheRequest{
 		Outcome: Succeeded, CurrentVersion: 41, ValueBytes: 42, Counter: -43, Found: true, Result: []byte("result"),
 	})
@@ -326,7 +326,7 @@ func TestForwardFrameFormats(t *testing.T) {
 	check(t, "frame kind", fields.Number(), frameResponses)
 	check(t, "lane", fields.Number(), laneID)
 	ln.onResponses(h.loop, leader, fields.Rest())
-	check(t, "append response", fmt.Sprint(a.Outcome, a.Base, a.ExpectedSequence), "sequence_gap 31 32")
+	check(t, "append response", fmt.Sprint(a.Outcome, a.BaseOffset, a.ExpectedSequence), "sequence_gap 31 32")
 	got := fmt.Sprintln(r.Outcome, r.CurrentVersion, r.ValueBytes, r.Counter, r.Applied, r.Found, string(r.Result))
 	check(t, "cache response", got, "succeeded 41 42 -43 false true result\n")
 }

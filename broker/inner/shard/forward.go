@@ -36,8 +36,8 @@ import (
 // A request without a caller has the caller of the previous request in the frame.
 
 const (
-	// leaderWait is how long a request waits for its lane to have a leader.
-	leaderWait = 2500 * time.Millisecond
+	// leaderWaitTimeout is how long a request waits for its lane to have a leader.
+	leaderWaitTimeout = 2500 * time.Millisecond
 	// forwardTimeout is how long a request waits for the leader's response, counted from its queueing.
 	forwardTimeout = 5500 * time.Millisecond
 	// forwardFrameBytes is the approximate size limit of a frame.
@@ -58,9 +58,9 @@ type outboundRequest struct {
 
 // ForwardState holds the forwarding state of a request.
 type ForwardState struct {
-	// Caller identifies the client in the encoding that Directory.Authorize expects. It is nil for
+	// CallerIdentity identifies the client in the encoding that Directory.Authorize expects. It is nil for
 	// the broker's own requests.
-	Caller []byte
+	CallerIdentity []byte
 	// Forwarded is set in the response if another node served the request.
 	Forwarded bool
 
@@ -113,7 +113,7 @@ func (req *outboundRequest) finish(l *core.Loop, o Outcome) {
 // if they can be served directly. A leader also uses the queue while it holds older requests, to
 // preserve their order.
 func (s *Shard) forwardingLane() *Lane {
-	if ln := s.raftLane.Load(); ln != nil && (len(ln.outbound) > 0 || !s.ServedLocally()) && !s.deleted {
+	if ln := s.raftLane.Load(); ln != nil && (len(ln.outboundRequests) > 0 || !s.ServedLocally()) && !s.deleted {
 		return ln
 	}
 	return nil
@@ -122,15 +122,15 @@ func (s *Shard) forwardingLane() *Lane {
 // queueOutbound adds req to the requests that dispatchOutbound handles at the end of the loop pass.
 func (ln *Lane) queueOutbound(l *core.Loop, req outboundRequest) {
 	req.queuedAt = l.Now()
-	ln.outbound = append(ln.outbound, req)
-	ln.host.requestPass(l)
+	ln.outboundRequests = append(ln.outboundRequests, req)
+	ln.host.requestPoll(l)
 }
 
 // abandonInFlight stops waiting for responses to the forwarded requests. They are marked as
 // possibly applied, and are retried if that is safe.
 func (ln *Lane) abandonInFlight() {
-	for i := range ln.outbound[:ln.dispatched] {
-		if req := &ln.outbound[i]; req.id != 0 {
+	for i := range ln.outboundRequests[:ln.dispatchedCount] {
+		if req := &ln.outboundRequests[i]; req.id != 0 {
 			req.id = 0
 			req.maybeApplied = true
 			ln.needsResend = true
@@ -141,24 +141,24 @@ func (ln *Lane) abandonInFlight() {
 // dispatchOutbound forwards, serves or rejects the queued requests, oldest first. It returns the
 // number of requests that it served or rejected.
 func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
-	if len(ln.outbound) == 0 {
+	if len(ln.outboundRequests) == 0 {
 		return 0
 	}
-	inFlight := slices.IndexFunc(ln.outbound[:ln.dispatched], func(req outboundRequest) bool { return req.id != 0 })
-	if inFlight >= 0 && l.Now()-ln.outbound[inFlight].queuedAt > forwardTimeout {
+	inFlight := slices.IndexFunc(ln.outboundRequests[:ln.dispatchedCount], func(req outboundRequest) bool { return req.id != 0 })
+	if inFlight >= 0 && l.Now()-ln.outboundRequests[inFlight].queuedAt > forwardTimeout {
 		ln.abandonInFlight()
 		inFlight = -1
 	}
 	if inFlight < 0 {
 		// With nothing in flight, it is safe to start over with the current leader.
-		ln.dispatched = 0
+		ln.dispatchedCount = 0
 		ln.needsResend = false
-		ln.sentTo = ln.Route()
+		ln.forwardTarget = ln.Route()
 	}
-	canSend := !ln.needsResend && ln.sentTo == ln.Route() && ln.role != steppingDown
+	canSend := !ln.needsResend && ln.forwardTarget == ln.Route() && ln.role != steppingDown
 	var frame forwardFrame
-	for ; ln.dispatched < len(ln.outbound); ln.dispatched++ {
-		req := &ln.outbound[ln.dispatched]
+	for ; ln.dispatchedCount < len(ln.outboundRequests); ln.dispatchedCount++ {
+		req := &ln.outboundRequests[ln.dispatchedCount]
 		if req.shard == nil {
 			continue
 		}
@@ -168,18 +168,18 @@ func (ln *Lane) dispatchOutbound(l *core.Loop) (progress int) {
 		} else if canSend && req.shard.ServedLocally() {
 			req.serveLocally(l)
 			progress++
-		} else if !canSend || ln.role != following || ln.sentTo.Node == 0 || !frame.add(ln, req) {
+		} else if !canSend || ln.role != following || ln.forwardTarget.Node == 0 || !frame.add(ln, req) {
 			break
 		}
 	}
 	frame.send(ln)
 
 	done := 0
-	for done < ln.dispatched && ln.outbound[done].shard == nil {
+	for done < ln.dispatchedCount && ln.outboundRequests[done].shard == nil {
 		done++
 	}
-	ln.outbound = slices.Delete(ln.outbound, 0, done)
-	ln.dispatched -= done
+	ln.outboundRequests = slices.Delete(ln.outboundRequests, 0, done)
+	ln.dispatchedCount -= done
 	return progress
 }
 
@@ -196,7 +196,7 @@ func (ln *Lane) checkOutbound(l *core.Loop, req *outboundRequest) Outcome {
 		return NotLeader
 	case req.append != nil && req.append.Commit != nil && req.append.Commit.Changes != nil && ln.role == following:
 		return NotLeader
-	case l.Now()-req.queuedAt > leaderWait:
+	case l.Now()-req.queuedAt > leaderWaitTimeout:
 		return NoLeader
 	}
 	return Pending
@@ -216,9 +216,9 @@ func (req *outboundRequest) serveLocally(l *core.Loop) {
 // A forwardFrame collects the requests that one loop pass forwards. It borrows the host's frame
 // buffer.
 type forwardFrame struct {
-	bytes  []byte
-	first  int    // index of the frame's first request in Lane.outbound
-	caller []byte // the caller of the frame's last request
+	bytes             []byte
+	firstRequestIndex int    // index of the frame's first request in Lane.outbound
+	caller            []byte // the caller of the frame's last request
 }
 
 // add encodes req, the lane's next outbound request, and first sends the frame if it is full. It
@@ -228,12 +228,12 @@ func (f *forwardFrame) add(ln *Lane, req *outboundRequest) bool {
 		return false
 	}
 	if f.bytes == nil {
-		f.bytes = record.AppendNumbers(ln.host.frameHeaderBuf[:0], frameForward, ln.id, uint64(ln.sentTo.Term))
-		f.first = ln.dispatched
+		f.bytes = record.AppendNumbers(ln.host.frameHeaderBuf[:0], frameForward, ln.id, uint64(ln.forwardTarget.Term))
+		f.firstRequestIndex = ln.dispatchedCount
 	}
 	ln.lastRequestID++
 	req.id = ln.lastRequestID
-	caller := req.forwardState().Caller
+	caller := req.forwardState().CallerIdentity
 	newCaller := !slices.Equal(caller, f.caller)
 	f.bytes = record.AppendNumbers(f.bytes, req.id, req.shard.ID(), record.Flags(req.append != nil, newCaller))
 	f.caller = caller
@@ -241,9 +241,9 @@ func (f *forwardFrame) add(ln *Lane, req *outboundRequest) bool {
 		f.bytes = record.AppendBytes(f.bytes, caller)
 	}
 	if req.append != nil {
-		f.bytes = req.append.appendRequest(f.bytes)
+		f.bytes = req.append.appendEncoded(f.bytes)
 	} else {
-		f.bytes = req.cache.appendRequest(f.bytes)
+		f.bytes = req.cache.appendEncoded(f.bytes)
 	}
 	return true
 }
@@ -251,9 +251,9 @@ func (f *forwardFrame) add(ln *Lane, req *outboundRequest) bool {
 // send transmits and resets the frame. If the leader is unreachable, it requeues the frame's
 // requests and returns false.
 func (f *forwardFrame) send(ln *Lane) bool {
-	sent := f.bytes == nil || ln.host.send(ln.sentTo.Node, replicate.ChannelForward, f.bytes)
-	for ; !sent && ln.dispatched > f.first; ln.dispatched-- {
-		ln.outbound[ln.dispatched-1].id = 0
+	sent := f.bytes == nil || ln.host.send(ln.forwardTarget.Node, replicate.ChannelForward, f.bytes)
+	for ; !sent && ln.dispatchedCount > f.firstRequestIndex; ln.dispatchedCount-- {
+		ln.outboundRequests[ln.dispatchedCount-1].id = 0
 	}
 	if f.bytes != nil && cap(f.bytes) <= maxScratchBytes {
 		ln.host.frameHeaderBuf = f.bytes
@@ -262,13 +262,13 @@ func (f *forwardFrame) send(ln *Lane) bool {
 	return sent
 }
 
-// appendRequest appends the forwarded encoding of a to dst.
-func (a *Append) appendRequest(dst []byte) []byte {
+// appendEncoded appends the forwarded encoding of a to dst.
+func (a *Append) appendEncoded(dst []byte) []byte {
 	dst = record.AppendNumbers(dst,
-		record.Flags(a.Attributed, a.Idempotent, a.Key != nil, a.Deadline != 0, a.Commit != nil),
-		uint64(a.Count), a.ProducerID, a.Sequence)
+		record.Flags(a.HasAttributes, a.Idempotent, a.Key != nil, a.Deadline != 0, a.Commit != nil),
+		uint64(a.RecordCount), a.ProducerID, a.Sequence)
 	if a.Commit != nil {
-		dst = record.AppendNumbers(dst, uint64(a.Commit.Expected))
+		dst = record.AppendNumbers(dst, uint64(a.Commit.ExpectedOffset))
 	}
 	return record.AppendBytes(record.AppendBytes(record.AppendBytes(dst, a.Key), a.Publisher), a.Records)
 }
@@ -278,10 +278,10 @@ func (a *Append) appendRequest(dst []byte) []byte {
 // string is reused.
 func (a *Append) parseRequest(f *record.Fields) {
 	var keyed, timed, conditional bool
-	f.Flags(&a.Attributed, &a.Idempotent, &keyed, &timed, &conditional)
-	a.Count, a.ProducerID, a.Sequence = uint32(f.Number()), f.Number(), f.Number()
+	f.Flags(&a.HasAttributes, &a.Idempotent, &keyed, &timed, &conditional)
+	a.RecordCount, a.ProducerID, a.Sequence = uint32(f.Number()), f.Number(), f.Number()
 	if conditional {
-		a.Commit = &Commit{Expected: f.Offset(), HasExpected: true}
+		a.Commit = &Commit{ExpectedOffset: f.Offset(), HasExpectedOffset: true}
 	}
 	if key := f.Bytes(); keyed {
 		a.Key = key
@@ -291,12 +291,12 @@ func (a *Append) parseRequest(f *record.Fields) {
 	}
 	a.Records = f.Bytes()
 	if timed {
-		a.Deadline = leaderWait
+		a.Deadline = leaderWaitTimeout
 	}
 }
 
-// appendRequest appends the forwarded encoding of r to dst.
-func (r *CacheRequest) appendRequest(dst []byte) []byte {
+// appendEncoded appends the forwarded encoding of r to dst.
+func (r *CacheRequest) appendEncoded(dst []byte) []byte {
 	dst = record.AppendNumbers(dst, record.Flags(r.Idempotent),
 		uint64(r.Op), uint64(r.Condition), uint64(r.TTL), uint64(r.Version),
 		uint64(r.Delta), r.ProducerID, r.Sequence, uint64(r.MaxResultBytes))
@@ -399,7 +399,7 @@ func (in *inboundRequest) Run(l *core.Loop) {
 
 // OnAppended implements Completer.
 func (in *inboundRequest) OnAppended(l *core.Loop, a *Append) {
-	in.respond(l, &CacheRequest{Outcome: a.Outcome, CurrentVersion: a.Base, ExpectedSequence: a.ExpectedSequence})
+	in.respond(l, &CacheRequest{Outcome: a.Outcome, CurrentVersion: a.BaseOffset, ExpectedSequence: a.ExpectedSequence})
 }
 
 // OnCacheResponse implements CacheCompleter.
@@ -423,7 +423,7 @@ func (in *inboundRequest) respond(l *core.Loop, r *CacheRequest) {
 		i = len(h.responses)
 		head := record.AppendNumbers(make([]byte, 0, 512), frameResponses, in.lane.id)
 		h.responses = append(h.responses, responseFrame{in.from, in.lane, head})
-		h.requestPass(l)
+		h.requestPoll(l)
 	}
 	f := &h.responses[i]
 	f.bytes = record.AppendNumbers(f.bytes, in.id, uint64(r.Outcome), uint64(r.CurrentVersion),
@@ -443,7 +443,7 @@ func (h *Host) sendResponses() {
 // onResponses completes the forwarded requests for which frame has a response.
 func (ln *Lane) onResponses(l *core.Loop, from NodeID, frame []byte) {
 	at := 0 // search position; responses arrive almost in request order
-	for f := record.NewFields(frame); len(f.Rest()) > 0 && from == ln.sentTo.Node && ln.dispatched > 0; {
+	for f := record.NewFields(frame); len(f.Rest()) > 0 && from == ln.forwardTarget.Node && ln.dispatchedCount > 0; {
 		number, o, current, expected := f.Number(), Outcome(f.Number()), f.Offset(), f.Number()
 		size, sum := int(f.Number()), int64(f.Number())
 		var applied, found bool
@@ -452,21 +452,21 @@ func (ln *Lane) onResponses(l *core.Loop, from NodeID, frame []byte) {
 		if f.Failed() || int(o) >= len(outcomeNames) {
 			return // a malformed response is ignored, and its request times out
 		}
-		for looked := 0; looked < ln.dispatched && ln.outbound[at].id != number; looked++ {
-			at = (at + 1) % ln.dispatched
+		for looked := 0; looked < ln.dispatchedCount && ln.outboundRequests[at].id != number; looked++ {
+			at = (at + 1) % ln.dispatchedCount
 		}
-		switch req := &ln.outbound[at]; {
+		switch req := &ln.outboundRequests[at]; {
 		case req.id != number || number == 0: // the request was abandoned
 		case o == NotLeader || o == LeaderLost:
 			req.id = 0
 			req.maybeApplied = req.maybeApplied || o == LeaderLost
 			ln.needsResend = true
-			ln.endedTerm = max(ln.endedTerm, ln.sentTo.Term)
-			if ln.Route() == ln.sentTo {
-				ln.route.Store(&Route{Term: ln.endedTerm})
+			ln.lastEndedTerm = max(ln.lastEndedTerm, ln.forwardTarget.Term)
+			if ln.Route() == ln.forwardTarget {
+				ln.route.Store(&Route{Term: ln.lastEndedTerm})
 			}
 		case req.append != nil:
-			req.append.Base, req.append.ExpectedSequence = current, expected
+			req.append.BaseOffset, req.append.ExpectedSequence = current, expected
 			req.append.Forwarded = true
 			req.finish(l, o)
 		default:

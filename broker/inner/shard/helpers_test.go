@@ -24,7 +24,7 @@ type broker struct {
 	hosts    []*Host
 	catalog  *fakeCatalog
 	streams  map[uint64]*Stream
-	orphans  []Orphan // the result of Recover
+	orphans  []OrphanShard // the result of Recover
 	warnings []string
 	clock    atomic.Int64 // nanoseconds; advanced by the test
 	closed   bool         // only for brokers with lanes
@@ -55,7 +55,7 @@ func newBroker(t testing.TB, o options) *broker {
 	b := &broker{t: t, slabs: fanout.NewSlabPool(fanout.SlabPoolConfig{})}
 	b.clock.Store(int64(time.Second))
 	group, err := core.NewGroup(core.Config{
-		Cores: max(o.cores, 1), CheckOwner: !o.skipOwnerChecks,
+		Cores: max(o.cores, 1), CheckLoopOwnership: !o.skipOwnerChecks,
 		Now: func() time.Duration { return time.Duration(b.clock.Load()) },
 	})
 	if err != nil {
@@ -184,7 +184,7 @@ func records(base record.Offset, count int) []byte {
 
 // payloads returns a batch of the given payloads.
 func payloads(list ...string) *Append {
-	a := &Append{Count: uint32(len(list))}
+	a := &Append{RecordCount: uint32(len(list))}
 	for _, p := range list {
 		a.Records = record.Append(a.Records, []byte(p))
 	}

@@ -22,9 +22,9 @@ type HostConfig struct {
 	// NowMicros returns the Unix time in microseconds, for record timestamps. It is called on the
 	// loop, about once per pass that appends. If it is nil, the loop's clock is used.
 	NowMicros func() int64
-	// MaxHeld limits the requests that wait at one shard under backpressure. Further requests fail
+	// MaxBlockedRequests limits the requests that wait at one shard under backpressure. Further requests fail
 	// with Overloaded. Zero means 32,768, the number of publish slots of 64 cores.
-	MaxHeld int
+	MaxBlockedRequests int
 	// MaxProducersPerShard limits the idempotent producers tracked per shard, and MaxProducers
 	// the producers per lane (per core for in-memory shards). A producer takes about 1.3 KiB after 64
 	// batches. At either limit, the least recently active producer is evicted. Zero means 4,096 and
@@ -46,68 +46,68 @@ type hostLimits struct {
 
 // A Host owns the shards and lanes of one core. It runs as a poller of that core's event loop.
 type Host struct {
-	loop   *core.Loop
-	cfg    HostConfig
-	limits atomic.Pointer[hostLimits]
-	local  *fanout.Local
+	loop        *core.Loop
+	cfg         HostConfig
+	limits      atomic.Pointer[hostLimits]
+	fanoutState *fanout.CoreState
 
-	watchCopyBytes  atomic.Int64    // memory of initial values that watches have copied and not yet sent
-	pendingWatches  []*watchSet     // watch sets with events to deliver at the end of the pass
-	dirty           []*Shard        // shards with work to do at the end of the pass
-	spareDirty      []*Shard        // the previous dirty list, kept for reuse
-	producers       producerList    // idempotent producers of all in-memory shards
-	frameBuf        []*fanout.Frame // reused for ring reads
-	keyedRecordsBuf []byte          // reused by storedRecords
+	watchInitialValueBytes atomic.Int64    // memory of initial values that watches have copied and not yet sent
+	pendingWatches         []*watchSet     // watch sets with events to deliver at the end of the pass
+	dirtyShards            []*Shard        // shards with work to do at the end of the pass
+	spareDirtyShards       []*Shard        // the previous dirty list, kept for reuse
+	producers              producerList    // idempotent producers of all in-memory shards
+	frameBuf               []*fanout.Frame // reused for ring reads
+	keyedRecordsBuf        []byte          // reused by recordsToStore
 
-	// passMicros caches the record timestamp for the loop pass that started at passMicrosAt.
-	passMicros       int64
-	passMicrosAt     time.Duration
-	lastWorkPass     time.Duration // start time of the last loop pass in which Poll ran
-	retentionShards  []*Shard      // shards for which needsRetentionCheck was true
-	retentionTimer   core.Timer
-	checkRetentionFn func(*core.Loop)
+	// cachedAppendMicros caches the record timestamp for the loop pass that started at appendMicrosCachedAt.
+	cachedAppendMicros   int64
+	appendMicrosCachedAt time.Duration
+	lastPollTime         time.Duration // start time of the last loop pass in which Poll ran
+	retentionShards      []*Shard      // shards for which needsRetentionCheck was true
+	retentionTimer       core.Timer
+	checkRetentionFn     func(*core.Loop)
 
-	deadlineShards []*Shard // shards that hold appends with a deadline
-	deadlineTimer  core.Timer
-	expireHeldFn   func(*core.Loop)
+	shardsWithDeadlines    []*Shard // shards that hold appends with a deadline
+	deadlineTimer          core.Timer
+	expireBlockedAppendsFn func(*core.Loop)
 
-	dirtyChangelogs  []*changelog     // changelogs with work to do at the end of the pass
-	spareChangelogs  []*changelog     // the previous dirtyChangelogs, kept for reuse
-	newStateMachines func(*changelog) // replaced in tests
-	groupCounters    GroupCounters
-	groupCount       atomic.Int64 // consumer groups in all shards; see GroupLimits.MaxPerCore
-	lastWriteMicros  int64        // Unix time of the last write found in the lanes at startup
-	steadyBaseMicros int64        // see steadyMicros
+	dirtyChangelogs          []*changelog     // changelogs with work to do at the end of the pass
+	spareChangelogs          []*changelog     // the previous dirtyChangelogs, kept for reuse
+	newStateMachines         func(*changelog) // replaced in tests
+	groupCounters            GroupCounters
+	groupCount               atomic.Int64 // consumer groups in all shards; see GroupLimits.MaxPerCore
+	lastWriteMicros          int64        // Unix time of the last write found in the lanes at startup
+	monotonicClockBaseMicros int64        // see monotonicUnixMicros
 
-	cacheCounters  CacheCounters
-	values         *cache.ValueCache // in-memory values of all caches; nil until first use
-	valueBytes     int64             // size of values currently charged to the memory budget
-	expiredKeysBuf []byte            // reused by expireKeys
+	cacheCounters      CacheCounters
+	valueCache         *cache.ValueCache // in-memory values of all caches; nil until first use
+	budgetedValueBytes int64             // size of values currently charged to the memory budget
+	expiredKeysBuf     []byte            // reused by expireKeys
 
-	lanes             []*Lane
-	readers           readPool
-	watchReads        chan struct{} // semaphore with capacity maxWatchReads
-	relayedPolls      chan struct{} // semaphore with capacity maxRelayedPolls
-	readerTimer       core.Timer
-	expireReadersFn   func(*core.Loop)
-	retryTimer        core.Timer
-	checkingRetention bool   // applyLogRetention is in progress
-	needsResume       bool   // recovery has left timers to arm in the first loop pass
-	snapshotBuf       []byte // reused to encode snapshots and checkpoint parts
-	changeBuf         []byte // reused to encode the changes of a commit
+	lanes                    []*Lane
+	readers                  readPool
+	watchReadSemaphore       chan struct{} // semaphore with capacity maxConcurrentWatchReads
+	forwardedPollSemaphore   chan struct{} // semaphore with capacity maxForwardedPolls
+	readerTimer              core.Timer
+	expireReadersFn          func(*core.Loop)
+	retryTimer               core.Timer
+	checkingRetention        bool   // applyLogRetention is in progress
+	needsTimersAfterRecovery bool   // recovery has left timers to arm in the first loop pass
+	snapshotBuf              []byte // reused to encode snapshots and checkpoint parts
+	changeBuf                []byte // reused to encode the changes of a commit
 
 	// Cluster state; see cluster.go.
-	peers          Peers                 // nil on a standalone broker
-	sharedPeers    atomic.Pointer[Peers] // peers, for use by other goroutines
-	lanesByID      *xsync.MapOf[uint64, *Lane]
-	clockSuspect   bool // see ReconcileOffCore
-	unflushed      bool // frames were sent since the last Peers.Flush
-	responses      []responseFrame
-	frameHeaderBuf []byte   // reused to encode frames for other nodes
-	framePartsBuf  [][]byte // reused for the payload slices of Raft messages
-	mu             sync.Mutex
-	tasks          []func(*core.Loop) // queued by enqueueTask; guarded by mu
-	hasTasks       atomic.Bool        // lets the loop check for tasks without locking mu
+	peers              Peers                 // nil on a standalone broker
+	peersOffCore       atomic.Pointer[Peers] // peers, for use by other goroutines
+	lanesByID          *xsync.MapOf[uint64, *Lane]
+	clockUnreliable    bool // see ReconcileOffCore
+	hasUnflushedFrames bool // frames were sent since the last Peers.Flush
+	responses          []responseFrame
+	frameHeaderBuf     []byte   // reused to encode frames for other nodes
+	framePartsBuf      [][]byte // reused for the payload slices of Raft messages
+	mu                 sync.Mutex
+	tasks              []func(*core.Loop) // queued by enqueueTask; guarded by mu
+	hasTasks           atomic.Bool        // lets the loop check for tasks without locking mu
 }
 
 // NewHost returns the host for the core of l. It panics if cfg.Slabs is nil.
@@ -119,16 +119,16 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	if cfg.Slabs == nil {
 		panic("BUG: shard: HostConfig.Slabs is nil")
 	}
-	cfg.MaxHeld = cmp.Or(cfg.MaxHeld, 32768)
+	cfg.MaxBlockedRequests = cmp.Or(cfg.MaxBlockedRequests, 32768)
 	cfg.MaxProducersPerShard = cmp.Or(cfg.MaxProducersPerShard, 4096)
 	cfg.MaxProducers = cmp.Or(cfg.MaxProducers, 65536)
-	h := &Host{loop: l, cfg: cfg, local: fanout.NewLocal(l, cfg.Slabs, cfg.Limits), passMicrosAt: -1, lastWorkPass: -1}
+	h := &Host{loop: l, cfg: cfg, fanoutState: fanout.NewCoreState(l, cfg.Slabs, cfg.Limits), appendMicrosCachedAt: -1, lastPollTime: -1}
 	h.SetLimitsOffCore(cfg.LogRetention, cfg.Groups)
-	h.watchReads = make(chan struct{}, maxWatchReads)
-	h.relayedPolls = make(chan struct{}, maxRelayedPolls)
+	h.watchReadSemaphore = make(chan struct{}, maxConcurrentWatchReads)
+	h.forwardedPollSemaphore = make(chan struct{}, maxForwardedPolls)
 	h.checkRetentionFn = h.checkRetention
 	h.expireReadersFn = h.expireReaders
-	h.expireHeldFn = h.expireHeld
+	h.expireBlockedAppendsFn = h.expireBlockedAppends
 	h.newStateMachines = newStateMachines
 	h.lanesByID = xsync.NewMapOf[uint64, *Lane]()
 	return h
@@ -144,8 +144,8 @@ func (h *Host) SetLimitsOffCore(retention Retention, groups GroupLimits) {
 // Core returns the core the host belongs to.
 func (h *Host) Core() core.ID { return h.loop.ID() }
 
-// Counters returns the host's fan-out metrics. Any goroutine may call it and read the result.
-func (h *Host) Counters() *fanout.Counters { return &h.local.Counters }
+// FanoutCounters returns the host's fan-out metrics. Any goroutine may call it and read the result.
+func (h *Host) FanoutCounters() *fanout.Counters { return &h.fanoutState.Counters }
 
 // CacheCounters returns the host's cache metrics. Any goroutine may call it and read the result.
 func (h *Host) CacheCounters() *CacheCounters { return &h.cacheCounters }
@@ -154,56 +154,56 @@ func (h *Host) CacheCounters() *CacheCounters { return &h.cacheCounters }
 // records and watch events, flushes changelogs, evicts frames if the memory budget is exceeded, and
 // commits the lanes.
 func (h *Host) Poll(l *core.Loop) (progress int) {
-	h.lastWorkPass = l.Now()
-	work := h.dirty
-	h.dirty, h.spareDirty = h.spareDirty[:0], work
+	h.lastPollTime = l.Now()
+	work := h.dirtyShards
+	h.dirtyShards, h.spareDirtyShards = h.spareDirtyShards[:0], work
 	for i, s := range work {
 		work[i] = nil
-		s.work(l)
+		s.processPending(l)
 	}
 	changelogs := h.dirtyChangelogs
 	h.dirtyChangelogs, h.spareChangelogs = h.spareChangelogs[:0], changelogs
 	for i, cl := range changelogs {
 		changelogs[i] = nil
-		cl.work(l)
+		cl.processPending(l)
 	}
 	for i, ws := range h.pendingWatches {
 		h.pendingWatches[i] = nil
 		ws.deliver()
 	}
 	h.pendingWatches = h.pendingWatches[:0]
-	if h.local.OverBudget() {
-		h.local.Trim()
+	if h.fanoutState.OverBudget() {
+		h.fanoutState.EvictToBudget()
 	}
 	return len(work) + h.commitLanes(l)
 }
 
-// requestPass ensures that Poll runs again, by waking the loop if Poll has already run in this
+// requestPoll ensures that Poll runs again, by waking the loop if Poll has already run in this
 // pass.
-func (h *Host) requestPass(l *core.Loop) {
-	if h.lastWorkPass == l.Now() {
+func (h *Host) requestPoll(l *core.Loop) {
+	if h.lastPollTime == l.Now() {
 		l.WakeOffCore()
 	}
 }
 
-// addDirty schedules s for the next Poll.
-func (h *Host) addDirty(l *core.Loop, s *Shard) {
-	if len(h.dirty) == 0 && h.lastWorkPass == l.Now() {
+// addDirtyShard schedules s for the next Poll.
+func (h *Host) addDirtyShard(l *core.Loop, s *Shard) {
+	if len(h.dirtyShards) == 0 && h.lastPollTime == l.Now() {
 		// Poll has already run in this pass, and the loop could park before the next one.
 		l.WakeOffCore()
 	}
-	h.dirty = append(h.dirty, s)
+	h.dirtyShards = append(h.dirtyShards, s)
 	h.trackRetention(l, s)
 }
 
 // appendMicros returns the timestamp for records appended in this loop pass, in Unix microseconds.
 func (h *Host) appendMicros(l *core.Loop) int64 {
-	if at := l.Now(); at != h.passMicrosAt {
-		h.passMicrosAt = at
-		h.passMicros = at.Microseconds()
+	if at := l.Now(); at != h.appendMicrosCachedAt {
+		h.appendMicrosCachedAt = at
+		h.cachedAppendMicros = at.Microseconds()
 		if h.cfg.NowMicros != nil {
-			h.passMicros = h.cfg.NowMicros()
+			h.cachedAppendMicros = h.cfg.NowMicros()
 		}
 	}
-	return h.passMicros
+	return h.cachedAppendMicros
 }

@@ -35,18 +35,18 @@ const (
 	writeOverflowed = 0x04
 )
 
-// A writerTable is the state machine that tracks each writer's last idempotent write. It has the
+// A idempotentWriteTable is the state machine that tracks each writer's last idempotent write. It has the
 // same size limits as the producer table.
-type writerTable struct {
+type idempotentWriteTable struct {
 	producerTable
-	committed record.Offset
+	committedOffset record.Offset
 }
 
-var _ stateMachine = (*writerTable)(nil)
+var _ stateMachine = (*idempotentWriteTable)(nil)
 
 // checkSequence returns Appended if sequence is the writer's next sequence number. For a retry of
 // the last write it returns Duplicate and the saved result. Any other outcome is a rejection.
-func (ws *writerTable) checkSequence(id, sequence, digest uint64) (w writeResult, expected uint64, o Outcome) {
+func (ws *idempotentWriteTable) checkSequence(id, sequence, digest uint64) (w writeResult, expected uint64, o Outcome) {
 	p := ws.byID[id]
 	switch {
 	case p == nil && sequence == 0, p != nil && sequence == p.nextSequence:
@@ -78,15 +78,15 @@ func appendWriteResult(dst []byte, id, sequence uint64, w *writeResult) []byte {
 
 // appendResult appends w to the changelog and returns its offset. The response must wait until that
 // offset is committed.
-func (ws *writerTable) appendResult(l *core.Loop, cl *changelog, id, sequence uint64, w writeResult) record.Offset {
+func (ws *idempotentWriteTable) appendResult(l *core.Loop, cl *changelog, id, sequence uint64, w writeResult) record.Offset {
 	var b [writeResultBytes]byte
-	return cl.append(l, changeWriter, 0, appendWriteResult(b[:0], id, sequence, &w))
+	return cl.append(l, changeIdempotentWrite, 0, appendWriteResult(b[:0], id, sequence, &w))
 }
 
 // Apply implements stateMachine.
-func (ws *writerTable) Apply(at record.Offset, b []byte) {
+func (ws *idempotentWriteTable) Apply(at record.Offset, b []byte) {
 	if len(b) != writeResultBytes {
-		ws.Lose(0, at)
+		ws.MarkPartitionStale(0, at)
 		return
 	}
 	le := binary.LittleEndian
@@ -96,13 +96,13 @@ func (ws *writerTable) Apply(at record.Offset, b []byte) {
 }
 
 // Commit implements stateMachine.
-func (ws *writerTable) Commit(upTo record.Offset) { ws.committed = upTo }
+func (ws *idempotentWriteTable) Commit(upTo record.Offset) { ws.committedOffset = upTo }
 
 // Rollback implements stateMachine. It need not restore a writer's previous result, because the
 // writer had received that response before it sent the write that is undone.
-func (ws *writerTable) Rollback(from record.Offset) {
-	for p := ws.list.newest; p != nil && p.lastWrite.offset >= from; {
-		older := p.links[shardLinks].older
+func (ws *idempotentWriteTable) Rollback(from record.Offset) {
+	for p := ws.shardLRU.newest; p != nil && p.lastWrite.offset >= from; {
+		older := p.lruLinks[shardLRULink].older
 		p.nextSequence--
 		if p.nextSequence == 0 {
 			p.remove()
@@ -114,10 +114,10 @@ func (ws *writerTable) Rollback(from record.Offset) {
 }
 
 // AppendPartition implements stateMachine. An uncommitted write is saved as if it had been rolled back.
-func (ws *writerTable) AppendPartition(dst []byte, _ int) []byte {
-	for p := ws.list.oldest; p != nil; p = p.links[shardLinks].newer {
+func (ws *idempotentWriteTable) AppendPartition(dst []byte, _ int) []byte {
+	for p := ws.shardLRU.oldest; p != nil; p = p.lruLinks[shardLRULink].newer {
 		sequence, w := p.nextSequence-1, p.lastWrite
-		if w.offset >= ws.committed {
+		if w.offset >= ws.committedOffset {
 			if sequence == 0 {
 				continue
 			}
@@ -129,7 +129,7 @@ func (ws *writerTable) AppendPartition(dst []byte, _ int) []byte {
 }
 
 // RestorePartition implements stateMachine.
-func (ws *writerTable) RestorePartition(_ int, b []byte) error {
+func (ws *idempotentWriteTable) RestorePartition(_ int, b []byte) error {
 	if len(b)%writeResultBytes != 0 {
 		return errors.New("restore idempotent writers: malformed snapshot")
 	}
@@ -139,12 +139,12 @@ func (ws *writerTable) RestorePartition(_ int, b []byte) error {
 	return nil
 }
 
-// Lose implements stateMachine. It drops all writers, which then get UnknownProducer and restart
+// MarkPartitionStale implements stateMachine. It drops all writers, which then get UnknownProducer and restart
 // their sequences.
-func (ws *writerTable) Lose(int, record.Offset) { ws.reset() }
+func (ws *idempotentWriteTable) MarkPartitionStale(int, record.Offset) { ws.reset() }
 
-// OldestCopy implements stateMachine. The table never reads from the log.
-func (ws *writerTable) OldestCopy() record.Offset { return math.MaxUint64 }
+// OldestNeededOffset implements stateMachine. The table never reads from the log.
+func (ws *idempotentWriteTable) OldestNeededOffset() record.Offset { return math.MaxUint64 }
 
 // digestOf extends the digest sum, which may be 0, with the fields of a request.
 func digestOf(sum uint64, numbers [4]uint64, key, value []byte) uint64 {
@@ -166,7 +166,7 @@ func (r *cacheCall) digest() uint64 {
 // digest returns a checksum of a commit's condition, records and state changes.
 func (a *Append) digest() uint64 {
 	c := a.Commit
-	sum := digestOf(0, [4]uint64{uint64(c.Expected), uint64(bitIf(c.HasExpected, 1))}, nil, a.Records)
+	sum := digestOf(0, [4]uint64{uint64(c.ExpectedOffset), uint64(bitIf(c.HasExpectedOffset, 1))}, nil, a.Records)
 	key := slices.Clip(c.KeyPrefix)
 	for i := range c.Changes {
 		change := &c.Changes[i]

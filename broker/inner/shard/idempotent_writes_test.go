@@ -40,9 +40,9 @@ func TestIdempotentWritesApplyOnce(t *testing.T) {
 	}
 	commits := []Commit{
 		{Changes: []StateChange{{Key: []byte("k"), Value: []byte("v")}}},
-		{HasExpected: true, Expected: 1},
-		{HasExpected: true, Expected: 1},
-		{HasExpected: true, Changes: []StateChange{{Key: []byte("k"), Delete: true}}},
+		{HasExpectedOffset: true, ExpectedOffset: 1},
+		{HasExpectedOffset: true, ExpectedOffset: 1},
+		{HasExpectedOffset: true, Changes: []StateChange{{Key: []byte("k"), Delete: true}}},
 	}
 	commit := func(i int) string {
 		a := payloads(fmt.Sprint("event ", i))
@@ -51,7 +51,7 @@ func TestIdempotentWritesApplyOnce(t *testing.T) {
 		if a.Outcome == Duplicate {
 			a.Outcome = Appended
 		}
-		return fmt.Sprintln(a.Outcome, a.Base)
+		return fmt.Sprintln(a.Outcome, a.BaseOffset)
 	}
 	want := make(map[string]string)
 	submit := func(when string) {
@@ -112,7 +112,7 @@ func TestIdempotentWritesApplyOnce(t *testing.T) {
 	for _, s := range []*Shard{cache, events} {
 		b.eventually(s, "a checkpoint has all", func(*core.Loop) bool {
 			s.ensureChangelog().writeFullCheckpoint()
-			return s.ensureChangelog().checkpoint.completeUpTo == s.ensureChangelog().committed
+			return s.ensureChangelog().checkpoint.completeUpTo == s.ensureChangelog().committedOffset
 		})
 	}
 	submit("after a checkpoint")

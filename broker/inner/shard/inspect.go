@@ -15,18 +15,18 @@ import (
 // A SubscriptionView describes the position and lag of a subscription.
 type SubscriptionView struct {
 	fanout.Stats
-	Tail            record.Offset // end of the records that readers may see
-	LagRecords      uint64        // records between Position and Tail
-	LagBytes        uint64        // queued bytes, plus an estimate for the records not yet queued
-	OldestLagMicros int64         // append time of the record at Position; 0 if it is not in memory
+	Tail               record.Offset // end of the records that readers may see
+	LagRecords         uint64        // records between Position and Tail
+	LagBytes           uint64        // queued bytes, plus an estimate for the records not yet queued
+	OldestUnreadMicros int64         // append time of the record at Position; 0 if it is not in memory
 }
 
-// Inspect returns the position and lag of sub. It runs on the shard's loop and takes well under a
+// InspectSubscription returns the position and lag of sub. It runs on the shard's loop and takes well under a
 // microsecond. For a record that is not in memory, AppendMicrosOffCore returns the append time.
-func (s *Shard) Inspect(sub *fanout.Subscription) SubscriptionView {
+func (s *Shard) InspectSubscription(sub *fanout.Subscription) SubscriptionView {
 	v := SubscriptionView{Stats: sub.Stats(), Tail: s.visibleEnd()}
 	if v.Position < v.Tail {
-		v.LagRecords, v.OldestLagMicros = uint64(v.Tail-v.Position), s.ringAppendMicros(v.Position)
+		v.LagRecords, v.OldestUnreadMicros = uint64(v.Tail-v.Position), s.ringAppendMicros(v.Position)
 	}
 	v.LagBytes = uint64(max(sub.QueuedBytes(), 0))
 	if v.Next < v.Tail {
@@ -78,7 +78,7 @@ func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
 
 // ringContents summarizes the records in the shard's ring.
 func (s *Shard) ringContents() (c wal.Contents) {
-	c.Bytes, c.FirstTimeMicros, c.LastTimeMicros = s.ring.Contents()
+	c.Bytes, c.FirstTimeMicros, c.LastTimeMicros = s.ring.SizeAndTimeRange()
 	c.Start, c.End = s.Bounds()
 	c.Records = uint64(c.End - c.Start)
 	return c
@@ -136,7 +136,7 @@ func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []G
 	err = s.onEachHost(ctx, func(_ *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
 			all[shard.index] = shard.groupViews(selection)
-			unused[shard.index] = shard.defaultGroupInfo()
+			unused[shard.index] = shard.newGroupInfo()
 		}
 	})
 	if err != nil {
@@ -144,7 +144,7 @@ func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []G
 	}
 	err = s.inspectRemote(ctx, selection, func(i uint32, resp *RPCResponse) {
 		all[i] = resp.Groups
-		unused[i] = resp.DefaultGroup
+		unused[i] = resp.NewGroupInfo
 	})
 	found := make(map[string]bool)
 	for _, views := range all {
@@ -171,14 +171,14 @@ func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []G
 	return page, next, err
 }
 
-// defaultGroupInfo returns the state of a group that has never polled the shard, or nil if the shard
+// newGroupInfo returns the state of a group that has never polled the shard, or nil if the shard
 // cannot have groups.
-func (s *Shard) defaultGroupInfo() *GroupInfo {
+func (s *Shard) newGroupInfo() *GroupInfo {
 	if s.log == nil {
 		return nil
 	}
-	start := s.log.start
-	return &GroupInfo{Position: start, Next: start, Tail: max(s.committed, start)}
+	start := s.log.startOffset
+	return &GroupInfo{Position: start, NextOffset: start, Tail: max(s.committed, start)}
 }
 
 // groupViews returns the selected groups of the shard, sorted by name.
@@ -201,8 +201,8 @@ func (s *Shard) groupViews(selection GroupSelection) (views []GroupView) {
 
 // keyCounts returns the key statistics of the shard's key-value state.
 func (s *Shard) keyCounts() (c CacheContents) {
-	if s.store != nil {
-		c = s.store.Counts()
+	if s.cacheStore != nil {
+		c = s.cacheStore.Counts()
 	}
 	return c
 }

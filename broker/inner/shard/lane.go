@@ -25,41 +25,41 @@ type Lane struct {
 	// producers of all its shards; per lane, so eviction depends on no other log
 	producers producerList
 
-	recovered map[uint64]wal.ShardState // the shards found by wal.Open; cleared by Recover
+	recoveredShards map[uint64]wal.ShardState // the shards found by wal.Open; cleared by Recover
 
-	// shardsBySlot maps the slot in a completion token to its shard. A shard gets a slot with its
+	// shardsByTokenIndex maps the slot in a completion token to its shard. A shard gets a slot with its
 	// first append and keeps it until its deletion completes.
-	shardsBySlot []*Shard
-	freeSlots    []uint32
+	shardsByTokenIndex []*Shard
+	freeTokenIndexes   []uint32
 
-	completedShards     []*Shard // shards with completions in the current Drain
-	blocked             []*Shard // shards whose append got wal.ErrBusy, oldest first, without duplicates
-	spareBlocked        []*Shard // the previous blocked list, kept for reuse
-	deletes             []*Shard // shards whose deletion has not been written yet
-	descriptions        []pendingDescription
-	staleSnapshots      []*snapshotter          // snapshotters whose state is newer than their last snapshot
-	changelogs          map[*changelog]struct{} // all changelogs stored in the lane
-	completedChangelogs []*changelog            // changelogs with completions in the current Drain
-	unknownEndShards    []uint64                // shards that reject appends because corruption hides their end
-	logID               uint64                  // random, and constant for the lifetime of the log
-	term                wal.Term                // the term in which the lane was opened or last became leader
-	batch               wal.Batch               // reused for record batches and snapshot slots
-	changelogBatch      wal.Batch               // reused by changelog.buildBatch
-	extensionsBuf       []byte                  // reused by encodeExtensions
-	appendedBytes       uint64                  // bytes appended since the process started; paces snapshots
-	closed              bool
+	completedShards      []*Shard // shards with completions in the current Drain
+	blockedShards        []*Shard // shards whose append got wal.ErrBusy, oldest first, without duplicates
+	spareBlockedShards   []*Shard // the previous blocked list, kept for reuse
+	pendingDeletes       []*Shard // shards whose deletion has not been written yet
+	pendingDescriptions  []pendingDescription
+	staleSnapshots       []*snapshotter          // snapshotters whose state is newer than their last snapshot
+	changelogs           map[*changelog]struct{} // all changelogs stored in the lane
+	completedChangelogs  []*changelog            // changelogs with completions in the current Drain
+	shardsWithUnknownEnd []uint64                // shards that reject appends because corruption hides their end
+	logID                uint64                  // random, and constant for the lifetime of the log
+	term                 wal.Term                // the term in which the lane was opened or last became leader
+	batch                wal.Batch               // reused for record batches and snapshot slots
+	changelogBatch       wal.Batch               // reused by changelog.buildBatch
+	extensionsBuf        []byte                  // reused by encodeExtensions
+	appendedBytes        uint64                  // bytes appended since the process started; paces snapshots
+	closed               bool
 }
 
-// Token kinds. The low tokenBits bits of a completion token hold its kind, and the other bits index
-// Lane.shardsBySlot.
+// Token kinds. The low tokenKindBits bits of a completion token hold its kind, and the other bits index
+// Lane.shardsByTokenIndex.
 const (
 	tokenAppend uint64 = iota
 	tokenDelete
-	tokenOther     // snapshot slots and start offsets, which have no waiter
-	tokenChangelog // changelog changes whose completion commits them
-	tokenLazy      // changelog changes that may not be synced yet
+	tokenNoWaiter          // snapshot slots and start offsets, which have no waiter
+	tokenChangelog         // changelog changes whose completion commits them
+	tokenUnsyncedChangelog // changelog changes that may not be synced yet
 
-	tokenBits = 3
+	tokenKindBits = 3
 )
 
 // AddLane gives the host a lane for durable shards. lane and recovered are the results of wal.Open,
@@ -68,12 +68,12 @@ const (
 // host takes ownership of the lane and closes it.
 func (h *Host) AddLane(id uint64, lane *wal.Lane, recovered *wal.Recovered) {
 	ln := h.newLane(id, recovered.LogID, lane)
-	ln.recovered = make(map[uint64]wal.ShardState)
-	ln.unknownEndShards = recovered.UnknownEndShards
+	ln.recoveredShards = make(map[uint64]wal.ShardState)
+	ln.shardsWithUnknownEnd = recovered.UnknownEndShards
 	ln.term = recovered.Term
 	h.lastWriteMicros = max(h.lastWriteMicros, recovered.LastWriteMicros)
 	for _, s := range recovered.Shards {
-		ln.recovered[s.Shard] = s
+		ln.recoveredShards[s.Shard] = s
 	}
 	h.lanes = append(h.lanes, ln)
 	h.lanesByID.Store(id, ln)
@@ -117,12 +117,12 @@ func (h *Host) LanePoller() *LanePoller { return &LanePoller{h} }
 func (a *LanePoller) Poll(l *core.Loop) (progress int) {
 	a.host.runTasks(l)
 	for _, ln := range a.host.lanes {
-		progress += ln.work(l)
+		progress += ln.processPending(l)
 	}
 	a.host.flushPeers()
-	if a.host.needsResume {
+	if a.host.needsTimersAfterRecovery {
 		// Timers cannot be armed before the loop runs.
-		a.host.needsResume = false
+		a.host.needsTimersAfterRecovery = false
 		if len(a.host.retentionShards) > 0 && !a.host.retentionTimer.Armed() {
 			l.Arm(&a.host.retentionTimer, retentionInterval, a.host.checkRetentionFn)
 		}
@@ -135,22 +135,22 @@ func (a *LanePoller) Poll(l *core.Loop) (progress int) {
 	return progress
 }
 
-// work processes completions, drives Raft, and retries the writes that the lane rejected as busy.
-func (ln *Lane) work(l *core.Loop) (progress int) {
-	progress = ln.drain(l)
+// processPending processes completions, drives Raft, and retries the writes that the lane rejected as busy.
+func (ln *Lane) processPending(l *core.Loop) (progress int) {
+	progress = ln.drainCompletions(l)
 	if ln.role != standalone {
 		progress += ln.stepRaft(l)
 		if ln.role > leading {
 			return progress
 		}
 	}
-	if len(ln.blocked) > 0 {
+	if len(ln.blockedShards) > 0 {
 		progress += ln.retryBlocked(l)
 	}
-	if len(ln.deletes) > 0 {
+	if len(ln.pendingDeletes) > 0 {
 		progress += ln.deleteShards(l)
 	}
-	if len(ln.descriptions) > 0 {
+	if len(ln.pendingDescriptions) > 0 {
 		progress += ln.writeDescriptions(l)
 	}
 	if progress > 0 {
@@ -176,8 +176,8 @@ func (ln *Lane) commit() {
 	}
 }
 
-// drain processes the log's pending completions and returns their number.
-func (ln *Lane) drain(l *core.Loop) int {
+// drainCompletions processes the log's pending completions and returns their number.
+func (ln *Lane) drainCompletions(l *core.Loop) int {
 	n := ln.Log().Drain(ln)
 	ln.processCompletions(l)
 	return n
@@ -202,13 +202,13 @@ func (ln *Lane) processCompletions(l *core.Loop) {
 // OnDurable implements wal.CompletionSink. It only records the completion, because a response
 // callback may append again and the log does not allow that during Drain.
 func (ln *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error) {
-	slot := token >> tokenBits
-	s := ln.shardsBySlot[slot]
-	if s == nil || s.log.id != id&^SideLog {
+	slot := token >> tokenKindBits
+	s := ln.shardsByTokenIndex[slot]
+	if s == nil || s.log.id != id&^ChangelogIDBit {
 		panic(fmt.Sprintf("BUG: shard: completion for shard %d in lane %d does not match slot %d", id, ln.id, slot))
 	}
-	switch kind := token & (1<<tokenBits - 1); kind {
-	case tokenChangelog, tokenLazy:
+	switch kind := token & (1<<tokenKindBits - 1); kind {
+	case tokenChangelog, tokenUnsyncedChangelog:
 		cl := s.changelog
 		cl.onDurable(upTo, kind == tokenChangelog, err)
 		if !cl.hasCompletions {
@@ -219,7 +219,7 @@ func (ln *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error
 		if err != nil {
 			s.log.failed = true
 		} else {
-			s.log.durable = upTo
+			s.log.durableOffset = upTo
 		}
 		if !s.log.hasCompletions {
 			s.log.hasCompletions = true
@@ -227,74 +227,74 @@ func (ln *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error
 		}
 	case tokenDelete:
 		if err == nil {
-			s.stream.unpurged.Add(-1)
+			s.stream.unpurgedShards.Add(-1)
 		}
-		ln.shardsBySlot[slot] = nil
-		ln.freeSlots = append(ln.freeSlots, uint32(slot))
+		ln.shardsByTokenIndex[slot] = nil
+		ln.freeTokenIndexes = append(ln.freeTokenIndexes, uint32(slot))
 	}
 }
 
-// token returns the completion token for a batch of s, and assigns a slot to s if it has none.
-func (ln *Lane) token(s *Shard, kind uint64) uint64 {
+// completionToken returns the completion token for a batch of s, and assigns a slot to s if it has none.
+func (ln *Lane) completionToken(s *Shard, kind uint64) uint64 {
 	log := s.log
-	if !log.hasSlot {
-		log.hasSlot = true
-		if n := len(ln.freeSlots); n > 0 {
-			log.slot = ln.freeSlots[n-1]
-			ln.freeSlots = ln.freeSlots[:n-1]
-			ln.shardsBySlot[log.slot] = s
+	if !log.hasTokenIndex {
+		log.hasTokenIndex = true
+		if n := len(ln.freeTokenIndexes); n > 0 {
+			log.tokenIndex = ln.freeTokenIndexes[n-1]
+			ln.freeTokenIndexes = ln.freeTokenIndexes[:n-1]
+			ln.shardsByTokenIndex[log.tokenIndex] = s
 		} else {
-			log.slot = uint32(len(ln.shardsBySlot))
-			ln.shardsBySlot = append(ln.shardsBySlot, s)
+			log.tokenIndex = uint32(len(ln.shardsByTokenIndex))
+			ln.shardsByTokenIndex = append(ln.shardsByTokenIndex, s)
 		}
 	}
-	return uint64(log.slot)<<tokenBits | kind
+	return uint64(log.tokenIndex)<<tokenKindBits | kind
 }
 
 // retryBlocked retries the appends that were rejected as busy, in order, until the lane is busy
 // again.
 func (ln *Lane) retryBlocked(l *core.Loop) (progress int) {
-	list := ln.blocked
-	ln.blocked, ln.spareBlocked = ln.spareBlocked[:0], list
+	list := ln.blockedShards
+	ln.blockedShards, ln.spareBlockedShards = ln.spareBlockedShards[:0], list
 	for i, s := range list {
 		list[i] = nil
-		if len(ln.blocked) > 0 {
-			ln.blocked = append(ln.blocked, s)
+		if len(ln.blockedShards) > 0 {
+			ln.blockedShards = append(ln.blockedShards, s)
 			continue
 		}
 		if s.deleted {
 			continue
 		}
-		s.log.blocked = false
-		before := s.held.n
-		s.appendHeld(l)
-		progress += max(before-s.held.n, 0)
+		s.log.blockedByBusyLane = false
+		before := s.blockedAppends.length
+		s.retryBlockedAppends(l)
+		progress += max(before-s.blockedAppends.length, 0)
 	}
 	return progress
 }
 
 // deleteShards writes the pending shard deletions to the lane, including the shards' side logs.
 func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
-	for len(ln.deletes) > 0 && ln.role <= leading {
-		s := ln.deletes[0]
+	for len(ln.pendingDeletes) > 0 && ln.role <= leading {
+		s := ln.pendingDeletes[0]
 		err := error(nil)
 		_, known := ln.Log().End(s.log.id)
-		_, side := ln.Log().End(s.log.id | SideLog)
+		_, side := ln.Log().End(s.log.id | ChangelogIDBit)
 		if side {
 			kind := tokenDelete
 			if known {
-				kind = tokenOther // the shard's own deletion follows and completes the purge
+				kind = tokenNoWaiter // the shard's own deletion follows and completes the purge
 			}
-			err = ln.Log().Delete(s.log.id|SideLog, wal.OnCommit, ln.token(s, kind))
+			err = ln.Log().Delete(s.log.id|ChangelogIDBit, wal.OnCommit, ln.completionToken(s, kind))
 		}
 		if known && err == nil {
-			err = ln.Log().Delete(s.log.id, wal.OnCommit, ln.token(s, tokenDelete))
+			err = ln.Log().Delete(s.log.id, wal.OnCommit, ln.completionToken(s, tokenDelete))
 		}
 		if !known && !side {
-			s.stream.unpurged.Add(-1)
-			if s.log.hasSlot {
-				ln.shardsBySlot[s.log.slot] = nil
-				ln.freeSlots = append(ln.freeSlots, s.log.slot)
+			s.stream.unpurgedShards.Add(-1)
+			if s.log.hasTokenIndex {
+				ln.shardsByTokenIndex[s.log.tokenIndex] = nil
+				ln.freeTokenIndexes = append(ln.freeTokenIndexes, s.log.tokenIndex)
 			}
 		}
 		if errors.Is(err, wal.ErrBusy) || errors.Is(err, wal.ErrDiskFull) {
@@ -303,8 +303,8 @@ func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
 		}
 		// Any other error means that the lane has stopped. The next start deletes the shards of all
 		// streams that the catalog lists as deleted.
-		ln.deletes[0] = nil
-		ln.deletes = ln.deletes[1:]
+		ln.pendingDeletes[0] = nil
+		ln.pendingDeletes = ln.pendingDeletes[1:]
 		progress++
 	}
 	return progress
@@ -336,11 +336,11 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 	h.readers.close()
 	var errs []error
 	for _, ln := range h.lanes {
-		if ln.closed || ln.role != standalone { // DetachOffCore closes replicas
+		if ln.closed || ln.role != standalone { // DetachReplicaOffCore closes replicas
 			continue
 		}
 		ln.closed = true
-		ln.work(l)
+		ln.processPending(l)
 		for _, f := range slices.Clone(ln.staleSnapshots) {
 			_ = f.save(wal.OnCommit) // on failure, recovery replays the batches instead
 		}
@@ -352,7 +352,7 @@ func (h *Host) CloseLanes(l *core.Loop) error {
 		if err := ln.Log().Close(); err != nil {
 			errs = append(errs, fmt.Errorf("lane %d: %w", ln.id, err))
 		}
-		ln.drain(l)
+		ln.drainCompletions(l)
 		ln.retryBlocked(l) // the closed log now rejects these appends permanently
 	}
 	return errors.Join(errs...)

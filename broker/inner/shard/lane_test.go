@@ -31,7 +31,7 @@ func openBroker(t testing.TB, o options, d durable) *broker {
 	b := &broker{t: t, slabs: fanout.NewSlabPool(fanout.SlabPoolConfig{}), catalog: d.streams}
 	b.clock.Store(int64(time.Second))
 	group, err := core.NewGroup(core.Config{
-		Cores: max(o.cores, 1), CheckOwner: !o.skipOwnerChecks,
+		Cores: max(o.cores, 1), CheckLoopOwnership: !o.skipOwnerChecks,
 		Now: func() time.Duration { return time.Duration(b.clock.Load()) },
 	})
 	if err != nil {
@@ -149,7 +149,7 @@ func checkNoSlabs(t testing.TB, b *broker) {
 			shard.ring.Free()
 		}
 	}
-	if held := b.slabs.Held(); held != 0 {
+	if held := b.slabs.InUseBytes(); held != 0 {
 		t.Errorf("%d bytes of slabs are held", held)
 	}
 }
@@ -161,24 +161,24 @@ func TestLaneFailure(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	sub := &fanout.Subscription{Policy: fanout.CatchUp}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
-	check(t, "outcome", b.publish(s, &Append{Records: records(0, 2), Count: 2}).Outcome, Appended)
+	check(t, "outcome", b.publish(s, &Append{Records: records(0, 2), RecordCount: 2}).Outcome, Appended)
 	disk.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind == faultfs.OpSync {
 			return syscall.EIO
 		}
 		return nil
 	})
-	idem := &Append{Records: records(2, 1), Count: 1, Idempotent: true, ProducerID: 3}
+	idem := &Append{Records: records(2, 1), RecordCount: 1, Idempotent: true, ProducerID: 3}
 	check(t, "outcome", b.publish(s, idem).Outcome, OutcomeUnknown)
 	check(t, "outcome of the same again", b.publish(s, idem).Outcome, OutcomeUnknown)
-	check(t, "outcome after", b.publish(s, &Append{Records: records(3, 1), Count: 1}).Outcome, StorageFailed)
-	idem2 := &Append{Records: records(3, 1), Count: 1, Idempotent: true, ProducerID: 3, Sequence: 1}
+	check(t, "outcome after", b.publish(s, &Append{Records: records(3, 1), RecordCount: 1}).Outcome, StorageFailed)
+	idem2 := &Append{Records: records(3, 1), RecordCount: 1, Idempotent: true, ProducerID: 3, Sequence: 1}
 	check(t, "outcome after", b.publish(s, idem2).Outcome, StorageFailed)
 	check(t, "outcome after, not remembered", b.publish(s, idem2).Outcome, StorageFailed)
 	b.on(s, func(*core.Loop) {
 		_, end := s.Bounds()
 		check(t, "end", end, 2)
-		check(t, "pending", s.Stats().Pending, 0)
+		check(t, "pending", s.Stats().AppendsAwaitingDisk, 0)
 	})
 	check(t, "records delivered", drain(sub), 2)
 	b.on(s, func(l *core.Loop) { s.Topic().Unsubscribe(l, sub) })
@@ -189,10 +189,10 @@ func TestLaneFailure(t *testing.T) {
 	d.wal.FS = disk.Kill()
 	b = openBroker(t, options{}, d)
 	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-	a := b.publish(s, &Append{Records: records(0, 1), Count: 1})
+	a := b.publish(s, &Append{Records: records(0, 1), RecordCount: 1})
 	check(t, "outcome after the restart", a.Outcome, Appended)
-	if a.Base < 2 {
-		t.Fatalf("offset %d again", a.Base)
+	if a.BaseOffset < 2 {
+		t.Fatalf("offset %d again", a.BaseOffset)
 	}
 }
 
@@ -201,7 +201,7 @@ func TestFullDisk(t *testing.T) {
 	d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 1 << 20, ReserveBytes: 1 << 20}}
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
-	payload := func() *Append { return &Append{Records: record.Append(nil, make([]byte, 100<<10)), Count: 1} }
+	payload := func() *Append { return &Append{Records: record.Append(nil, make([]byte, 100<<10)), RecordCount: 1} }
 	check(t, "outcome", b.publish(s, payload()).Outcome, Appended)
 	free, _ := disk.FreeBytes("d")
 	disk.ConsumeSpace(free)
@@ -210,7 +210,7 @@ func TestFullDisk(t *testing.T) {
 		a := payload()
 		a.Idempotent, a.ProducerID, a.Sequence = true, 1, uint64(n-1)
 		if outcome = b.publish(s, a).Outcome; outcome == Appended {
-			check(t, "base", a.Base, n)
+			check(t, "base", a.BaseOffset, n)
 			n++
 		}
 	}
@@ -220,8 +220,8 @@ func TestFullDisk(t *testing.T) {
 	check(t, "outcome on a full disk", b.publish(s, a).Outcome, DiskFull)
 	check(t, "full", s.log.lane.Log().StatsOffCore().Full, true)
 	b.eventually(s, "retention makes room, also without a snapshot of the producers", func(l *core.Loop) bool {
-		_ = s.setStart(l, n-1, wal.Periodic)
-		return s.log.start == n-1
+		_ = s.advanceStartOffset(l, n-1, wal.Periodic)
+		return s.log.startOffset == n-1
 	})
 	disk.ConsumeSpace(-free)
 	deadline := time.Now().Add(30 * time.Second)
@@ -233,7 +233,7 @@ func TestFullDisk(t *testing.T) {
 			t.Fatal("not resumed within 30 s")
 		}
 		if outcome == Appended {
-			check(t, "base", a.Base, n)
+			check(t, "base", a.BaseOffset, n)
 		}
 	}
 	check(t, "outcome with room again", outcome, Appended)
@@ -261,18 +261,18 @@ func stuck(o *wal.Options) (gate chan struct{}) {
 func TestBusyLaneHoldsAppendsInOrder(t *testing.T) {
 	d := durable{dir: t.TempDir(), wal: wal.Options{MaxGroupBytes: 4 << 10, GroupBuffers: 2}}
 	gate := stuck(&d.wal)
-	b := openBroker(t, options{host: HostConfig{MaxHeld: 20}}, d)
+	b := openBroker(t, options{host: HostConfig{MaxBlockedRequests: 20}}, d)
 	stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: 2})
 	one, two := stream.Shards[0], stream.Shards[1]
 	done := make(completion, 100)
 	refused := 0
 	b.on(one, func(l *core.Loop) {
 		for i := range 40 {
-			one.Append(l, &Append{Records: record.Append(nil, make([]byte, 1000)), Count: 1, Done: done, Shard: one, Sequence: uint64(i)})
-			two.Append(l, &Append{Records: record.Append(nil, make([]byte, 1000)), Count: 1, Done: done, Shard: two, Sequence: uint64(i)})
+			one.Append(l, &Append{Records: record.Append(nil, make([]byte, 1000)), RecordCount: 1, Done: done, Shard: one, Sequence: uint64(i)})
+			two.Append(l, &Append{Records: record.Append(nil, make([]byte, 1000)), RecordCount: 1, Done: done, Shard: two, Sequence: uint64(i)})
 		}
-		check(t, "held", one.Stats().Held, 20)
-		check(t, "held", two.Stats().Held, 20)
+		check(t, "held", one.Stats().BlockedAppends, 20)
+		check(t, "held", two.Stats().BlockedAppends, 20)
 	})
 	for len(done) > 0 {
 		check(t, "outcome before anything is written", (<-done).Outcome, Overloaded)
@@ -283,7 +283,7 @@ func TestBusyLaneHoldsAppendsInOrder(t *testing.T) {
 	for range 80 - refused {
 		a := b.wait(done)
 		check(t, "outcome", a.Outcome, Appended)
-		check(t, "base", a.Base, next[a.Shard])
+		check(t, "base", a.BaseOffset, next[a.Shard])
 		next[a.Shard]++
 	}
 	check(t, "records", next[one]+next[two], record.Offset(80-refused))
@@ -301,7 +301,7 @@ func TestDeletedDurableStream(t *testing.T) {
 	done := make(completion, 100)
 	b.on(s, func(l *core.Loop) {
 		for range 40 {
-			s.Append(l, &Append{Records: record.Append(nil, make([]byte, 1000)), Count: 1, Done: done})
+			s.Append(l, &Append{Records: record.Append(nil, make([]byte, 1000)), RecordCount: 1, Done: done})
 		}
 	})
 	b.delete("s")
@@ -310,10 +310,10 @@ func TestDeletedDurableStream(t *testing.T) {
 		check(t, "outcome", (<-done).Outcome, StreamDeleted)
 	}
 	close(gate)
-	b.eventually(s, "deleted in the lane", func(*core.Loop) bool { return s.stream.unpurged.Load() == 0 })
+	b.eventually(s, "deleted in the lane", func(*core.Loop) bool { return s.stream.unpurgedShards.Load() == 0 })
 	b.on(s, func(*core.Loop) {
 		_, known := s.log.lane.Log().End(s.log.id)
 		check(t, "known to the lane", known, false)
-		check(t, "places free", len(s.log.lane.freeSlots), 1)
+		check(t, "places free", len(s.log.lane.freeTokenIndexes), 1)
 	})
 }

@@ -25,56 +25,56 @@ import (
 type role uint8
 
 const (
-	standalone   role = iota // serving; the broker is not in a cluster
-	adopting                 // serving while the log becomes the first replica
-	leading                  // serving as the Raft leader
-	steppingDown             // no longer leader; waiting to learn whether its last entries commit
-	following                // applying committed entries, if there is a local replica
+	standalone    role = iota // serving; the broker is not in a cluster
+	bootstrapping             // serving while the log becomes the first replica
+	leading                   // serving as the Raft leader
+	steppingDown              // no longer leader; waiting to learn whether its last entries commit
+	following                 // applying committed entries, if there is a local replica
 )
 
 // stepDownTimeout is how long a former leader waits to learn whether its last entries commit. Their
 // requests then fail with LeaderLost or are retried.
 const stepDownTimeout = 2 * time.Second
 
-// MemoryEpochOffsets is the offset range that an in-memory shard gets for each term. Offsets wrap
-// after MemoryEpochs terms, which keeps them below the values that FLX1 reserves.
-const MemoryEpochOffsets, MemoryEpochs = 1 << 40, 1<<12 - 1
+// InMemoryOffsetsPerTerm is the offset range that an in-memory shard gets for each term. Offsets wrap
+// after InMemoryTermsBeforeWrap terms, which keeps them below the values that FLX1 reserves.
+const InMemoryOffsetsPerTerm, InMemoryTermsBeforeWrap = 1 << 40, 1<<12 - 1
 
 // clusterState holds the fields of a Lane that are used only in a cluster.
 type clusterState struct {
-	role             role
-	replica          *replicate.Replica // nil if this node has no replica
-	adoptedReplicaID uint64             // the replica ID that the log gets by adoption
-	shards           map[uint64]*Shard
-	route            atomic.Pointer[Route]
-	endedTerm        wal.Term      // the newest term whose leader is known to have stopped serving
-	steppedDownAt    time.Duration // loop time of the last stepDown
+	role               role
+	replica            *replicate.Replica // nil if this node has no replica
+	bootstrapReplicaID uint64             // the replica ID that the log gets by adoption
+	shards             map[uint64]*Shard
+	route              atomic.Pointer[Route]
+	lastEndedTerm      wal.Term      // the newest term whose leader is known to have stopped serving
+	steppedDownAt      time.Duration // loop time of the last stepDown
 	// the outcome for requests that were uncommitted at the last step-down
 	uncommittedOutcome Outcome
 
-	unloaded      []*Shard // durable shards whose state has yet to be loaded from the log
-	loadWarnings  []string // warnings of the previous load, which are already logged
-	loading       bool
-	inSync        bool              // the replica has every committed record that any replica still has
-	unrecoverable atomic.Bool       // no other replica has the records that this replica is missing
-	generation    uint64            // incremented whenever the state derived from the log is discarded
-	mustNotServe  bool              // see LaneDirective.MustNotServe
-	lastReported  replicate.Summary // the replica's state at the last Peers.NotifyChanged
+	unloadedShards     []*Shard // durable shards whose state has yet to be loaded from the log
+	loadWarnings       []string // warnings of the previous load, which are already logged
+	loadingShards      bool
+	inSync             bool              // the replica has every committed record that any replica still has
+	unrecoverable      atomic.Bool       // no other replica has the records that this replica is missing
+	loadGeneration     uint64            // incremented whenever the state derived from the log is discarded
+	mustNotServe       bool              // see LaneDirective.MustNotServe
+	lastReportedStatus replicate.Summary // the replica's state at the last Peers.NotifyChanged
 
-	outbound      []outboundRequest // requests queued for the leader; see forward.go
-	dispatched    int               // length of the prefix of outbound that has been dispatched
-	sentTo        Route             // the leader to which they were sent
-	needsResend   bool              // a dispatched request was rejected or abandoned and must be sent again
-	lastRequestID uint64
-	pendingReads  []pendingRead
-	electionTimer core.Timer
+	outboundRequests []outboundRequest // requests queued for the leader; see forward.go
+	dispatchedCount  int               // length of the prefix of outbound that has been dispatched
+	forwardTarget    Route             // the leader to which they were sent
+	needsResend      bool              // a dispatched request was rejected or abandoned and must be sent again
+	lastRequestID    uint64
+	pendingReads     []pendingRead
+	electionTimer    core.Timer
 }
 
 // stepRaft drives the Raft replica for one loop pass and performs the resulting role changes.
 func (ln *Lane) stepRaft(l *core.Loop) (progress int) {
-	if ln.role == adopting && ln.replica == nil && ln.Log().TakeStoredCount() > 0 {
-		recovered := &wal.Recovered{ReplicaID: ln.adoptedReplicaID, Term: ln.term}
-		first, err := replicate.New(ln.Log(), recovered, (*raftMachine)(ln))
+	if ln.role == bootstrapping && ln.replica == nil && ln.Log().TakeStoredCount() > 0 {
+		recovered := &wal.Recovered{ReplicaID: ln.bootstrapReplicaID, Term: ln.term}
+		first, err := replicate.New(ln.Log(), recovered, (*raftStateMachine)(ln))
 		ln.replica = first
 		if err != nil {
 			panic(fmt.Sprintf("BUG: shard: create first replica of lane %d: %v", ln.id, err))
@@ -87,23 +87,23 @@ func (ln *Lane) stepRaft(l *core.Loop) (progress int) {
 	ln.processCompletions(l)
 	term, ended := ln.replica.LeaderTerm(), ln.replica.Err() != nil
 	switch {
-	case ln.role == adopting && term != 0:
+	case ln.role == bootstrapping && term != 0:
 		ln.becomeLeader(l, term)
-	case ln.role == leading && term != ln.term, ln.role == adopting && ended:
+	case ln.role == leading && term != ln.term, ln.role == bootstrapping && ended:
 		ln.stepDown(l)
 	}
 	if ln.role == steppingDown && (ended || l.Now()-ln.steppedDownAt > stepDownTimeout) {
 		ln.becomeFollower(l, LeaderLost)
 	}
 	ln.loadShards()
-	ready := ln.inSync && !ln.mustNotServe && len(ln.unloaded) == 0
-	if ln.role == following && term > ln.endedTerm && ready && ln.replica.Settled() {
+	ready := ln.inSync && !ln.mustNotServe && len(ln.unloadedShards) == 0
+	if ln.role == following && term > ln.lastEndedTerm && ready && ln.replica.Settled() {
 		ln.Log().BecomeLeader()
 		ln.becomeLeader(l, term)
 		progress++
 	}
-	if now := ln.replica.Summary(); now != ln.lastReported {
-		ln.lastReported = now
+	if now := ln.replica.Summary(); now != ln.lastReportedStatus {
+		ln.lastReportedStatus = now
 		ln.host.peers.NotifyChanged()
 	}
 	return progress + ln.processPendingReads(l)
@@ -125,10 +125,10 @@ func (ln *Lane) becomeLeader(l *core.Loop, term wal.Term) {
 	}
 	// The previous leader may have failed before it deleted the shards of a deleted stream.
 	for _, t := range ln.Log().SnapshotOffCore().Shards {
-		id := t.ID &^ SideLog
+		id := t.ID &^ ChangelogIDBit
 		if stream := ln.host.peers.DeletedStream(id / MaxShards); stream != nil {
 			log := &shardLog{lane: ln, id: id}
-			ln.deletes = append(ln.deletes, &Shard{stream: stream, host: ln.host, deleted: true, log: log})
+			ln.pendingDeletes = append(ln.pendingDeletes, &Shard{stream: stream, host: ln.host, deleted: true, log: log})
 		}
 	}
 	ln.host.peers.NotifyChanged()
@@ -143,17 +143,17 @@ func (s *Shard) startServing(l *core.Loop) {
 	s.notServing.Store(false)
 	s.versionBase = s.stream.versionBase()
 	if s.log == nil {
-		epoch := record.Offset((ln.term - min(s.creationTerm, ln.term)) % MemoryEpochs)
-		first := (s.stream.FirstOffset() + epoch*MemoryEpochOffsets) % (MemoryEpochs * MemoryEpochOffsets)
+		epoch := record.Offset((ln.term - min(s.creationTerm, ln.term)) % InMemoryTermsBeforeWrap)
+		first := (s.stream.FirstOffset() + epoch*InMemoryOffsetsPerTerm) % (InMemoryTermsBeforeWrap * InMemoryOffsetsPerTerm)
 		s.watermarks = watermarks{first, first, first}
-		s.ring.Init(s.host.local, &s.topic, first)
+		s.ring.Init(s.host.fanoutState, &s.topic, first)
 	} else {
 		if t, _ := ln.Log().ShardOffCore(s.log.id); s.stream.Config.Kind != KindCache {
 			s.setBounds(t.Start, t.End)
-			s.ring.Init(s.host.local, nil, s.appended)
+			s.ring.Init(s.host.fanoutState, nil, s.appended)
 		}
-		s.log.producers.markCurrent()
-		s.log.producers.inherited = s.producers.list.n > 0
+		s.log.producerSnapshotter.markCurrent()
+		s.log.producerSnapshotter.fromPreviousLeader = s.producers.shardLRU.length > 0
 	}
 	if s.changelog != nil {
 		s.changelog.resumeAsLeader(l)
@@ -171,7 +171,7 @@ func (cl *changelog) resumeAsLeader(l *core.Loop) {
 	c := &cl.checkpoint
 	c.completeUpTo = saved[slotCheckpoint]
 	c.nextPartition = 0
-	cl.start = t.Start
+	cl.startOffset = t.Start
 	for i := range c.partitions {
 		c.partitions[i].savedUpTo = max(c.completeUpTo, saved[slotFirstPartition+i])
 	}
@@ -183,7 +183,7 @@ func (cl *changelog) resumeAsLeader(l *core.Loop) {
 func (ln *Lane) stepDown(l *core.Loop) {
 	ln.role = steppingDown
 	ln.steppedDownAt = l.Now()
-	ln.endedTerm = ln.term
+	ln.lastEndedTerm = ln.term
 	ln.route.Store(&Route{Term: ln.term})
 	for _, s := range ln.shards {
 		s.notServing.Store(true)
@@ -205,13 +205,13 @@ func (ln *Lane) becomeFollower(l *core.Loop, outcome Outcome) {
 	ln.role, ln.uncommittedOutcome = following, outcome
 	ln.Log().DiscardUncommitted()
 	// The requests that the shards give back are older than the queued requests and must precede them.
-	later := slices.Clone(ln.outbound[ln.dispatched:])
-	ln.outbound = ln.outbound[:ln.dispatched]
+	later := slices.Clone(ln.outboundRequests[ln.dispatchedCount:])
+	ln.outboundRequests = ln.outboundRequests[:ln.dispatchedCount]
 	for _, s := range ln.sortedShards() {
 		s.stopServing(l, outcome)
 	}
-	ln.outbound = append(ln.outbound, later...)
-	ln.shardsBySlot, ln.freeSlots, ln.blocked, ln.deletes, ln.descriptions = nil, nil, nil, nil, nil
+	ln.outboundRequests = append(ln.outboundRequests, later...)
+	ln.shardsByTokenIndex, ln.freeTokenIndexes, ln.blockedShards, ln.pendingDeletes, ln.pendingDescriptions = nil, nil, nil, nil, nil
 	ln.processPendingReads(l)
 }
 
@@ -223,42 +223,42 @@ func (s *Shard) stopServing(l *core.Loop, outcome Outcome) {
 		cl.discardUncommitted(l)
 	}
 	s.flush(l)
-	s.disconnectClients(l, fanout.Moved)
+	s.disconnectClients(l, fanout.LeaderMoved)
 	s.ring.Free()
 	if log := s.log; log == nil {
 		s.unload(l)
 		s.loaded = true // an in-memory shard has no state to load
 	} else {
-		for log.pending.n > 0 {
-			a := log.pending.pop()
+		for log.awaitingDisk.length > 0 {
+			a := log.awaitingDisk.pop()
 			if a.deferredOutcome == Appended && a.Idempotent && a.Commit == nil {
 				s.producers.rollbackBatch(a)
 			}
 			ln.queueOutbound(l, outboundRequest{shard: s, append: a, maybeApplied: outcome != NotLeader})
 		}
-		log.blocked, log.hasSlot = false, false
-		s.resetEnd(s.committed)
-		s.ring.Init(s.host.local, nil, s.committed)
+		log.blockedByBusyLane, log.hasTokenIndex = false, false
+		s.resetWatermarks(s.committed)
+		s.ring.Init(s.host.fanoutState, nil, s.committed)
 	}
-	for s.held.n > 0 {
-		ln.queueOutbound(l, outboundRequest{shard: s, append: s.held.pop()})
+	for s.blockedAppends.length > 0 {
+		ln.queueOutbound(l, outboundRequest{shard: s, append: s.blockedAppends.pop()})
 	}
 }
 
-// resetEnd sets all watermarks of a durable shard to end, which must be committed.
-func (s *Shard) resetEnd(end record.Offset) {
-	s.watermarks, s.log.durable = watermarks{end, end, end}, end
+// resetWatermarks sets all watermarks of a durable shard to end, which must be committed.
+func (s *Shard) resetWatermarks(end record.Offset) {
+	s.watermarks, s.log.durableOffset = watermarks{end, end, end}, end
 }
 
 // discardUncommitted rolls back the uncommitted changes after a loss of leadership, and fails the
 // pending requests.
 func (cl *changelog) discardUncommitted(l *core.Loop) {
-	if cl.completed > cl.committed { // Raft has committed these lazy changes
-		cl.commit(l, cl.completed)
+	if cl.completedOffset > cl.committedOffset { // Raft has committed these lazy changes
+		cl.commit(l, cl.completedOffset)
 	}
 	cl.lane.Log().Unreserve(cl.reservedBytes)
 	cl.rollback()
-	cl.durable = cl.committed
+	cl.durableOffset = cl.committedOffset
 	cl.batchesInFlight = 0
 	cl.needsSync = false
 	cl.abortPending(l, NotLeader)
@@ -274,7 +274,7 @@ func (ps *producerTable) rollbackBatch(a *Append) {
 		p.remove()
 	default:
 		p.firstSequence, p.nextSequence = min(p.oldestSequence(), a.Sequence-1), a.Sequence
-		if len(p.batches) < rememberedBatches {
+		if len(p.batches) < dedupWindowBatches {
 			p.batches = p.batches[:a.Sequence]
 		}
 	}
@@ -306,12 +306,12 @@ type leadershipWaiter interface {
 // checkLeadership verifies by ReadIndex that this node still leads the shard's lane in term, and
 // reports the result to c. For in-memory shards and unreplicated lanes it succeeds immediately.
 func (s *Shard) checkLeadership(l *core.Loop, term wal.Term, c leadershipWaiter) {
-	if s.log == nil || s.log.lane.role <= adopting {
+	if s.log == nil || s.log.lane.role <= bootstrapping {
 		c.OnLeadershipChecked(l, true)
 		return
 	}
 	s.log.lane.pendingReads = append(s.log.lane.pendingReads, pendingRead{term: term, waiter: c})
-	s.host.requestPass(l)
+	s.host.requestPoll(l)
 }
 
 // term returns the term in which a durable shard is served, or 0 for a shard in memory.

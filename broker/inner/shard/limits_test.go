@@ -26,17 +26,17 @@ func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 		return err
 	}
 	one := record.Append(nil, []byte("payload"))
-	if err := parse(true, (&Append{Records: one, Count: 1}).appendRequest(nil)); err != nil {
+	if err := parse(true, (&Append{Records: one, RecordCount: 1}).appendEncoded(nil)); err != nil {
 		t.Fatalf("a valid append: %v", err)
 	}
 	for name, a := range map[string]*Append{
-		"too few records":  {Records: one, Count: 2},
+		"too few records":  {Records: one, RecordCount: 2},
 		"too many records": {Records: one},
-		"bad attributes":   {Records: one, Count: 1, Attributed: true},
-		"long key":         {Records: one, Count: 1, Key: make([]byte, 1<<16)},
-		"long publisher":   {Records: one, Count: 1, Publisher: strings.Repeat("p", 256)},
+		"bad attributes":   {Records: one, RecordCount: 1, HasAttributes: true},
+		"long key":         {Records: one, RecordCount: 1, Key: make([]byte, 1<<16)},
+		"long publisher":   {Records: one, RecordCount: 1, Publisher: strings.Repeat("p", 256)},
 	} {
-		if parse(true, a.appendRequest(nil)) == nil {
+		if parse(true, a.appendEncoded(nil)) == nil {
 			t.Errorf("an append with %s is accepted", name)
 		}
 	}
@@ -44,7 +44,7 @@ func TestInvalidForwardedRequestsAreRejected(t *testing.T) {
 		"an unknown operation": {Op: 200},
 		"a long key":           {Key: make([]byte, 1<<16)},
 	} {
-		if parse(false, r.appendRequest(nil)) == nil {
+		if parse(false, r.appendEncoded(nil)) == nil {
 			t.Errorf("a request with %s is accepted", name)
 		}
 	}
@@ -62,7 +62,7 @@ func TestInvalidRemoteCallsAreRejected(t *testing.T) {
 		{stored, RPCRequest{Method: rpcGroup}},
 		{stored, RPCRequest{Method: rpcGroup, Group: &GroupRequest{Op: GroupSeek, Group: strings.Repeat("g", 300)}}},
 		{stored, RPCRequest{Method: rpcGroup, Group: &GroupRequest{Op: groupMoveDeadLetter, Group: "g"}}},
-		{stored, RPCRequest{Method: rpcRelay, Group: &GroupRequest{Op: GroupSettle, Group: "g", Settlements: endless}}},
+		{stored, RPCRequest{Method: rpcRetryableGroup, Group: &GroupRequest{Op: GroupSettle, Group: "g", Settlements: endless}}},
 		{inMemory, RPCRequest{Method: rpcGroup, Group: &GroupRequest{Group: "g"}}},
 		{inMemory, RPCRequest{Method: rpcDeadLetter, To: 1}},
 	} {
@@ -78,8 +78,8 @@ func TestPageCountsTheBatchKeyForEachRecord(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	const count = 1000
 	b.publish(s, &Append{
-		Records: bytes.Repeat(record.AppendWithAttributes(nil, "", false, nil, nil), count), Count: count,
-		Attributed: true, Key: make([]byte, MaxKeyBytes),
+		Records: bytes.Repeat(record.AppendWithAttributes(nil, "", false, nil, nil), count), RecordCount: count,
+		HasAttributes: true, Key: make([]byte, MaxKeyBytes),
 	})
 	for at := record.Offset(0); at < count; {
 		page, next, err := s.ReadOffCore(at, 0, 0, 0)
@@ -115,9 +115,9 @@ func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 	r.deadRecord = &DeadRecord{Payload: make([]byte, 1<<20)}
 	b.on(s, func(l *core.Loop) {
 		side := s.ensureChangelog()
-		side.held = make([]changelogRequest, maxHeldDeadLetterBytes>>20+1)
+		side.blockedRequests = make([]changelogRequest, maxBlockedDeadLetterBytes>>20+1)
 		s.groups.submitDeadLetter(l, r)
-		side.held = nil
+		side.blockedRequests = nil
 	})
 	if len(done) == 0 || r.Outcome != Overloaded || r.deadRecord != nil {
 		t.Errorf("the outcome is %v, want overloaded", r.Outcome)

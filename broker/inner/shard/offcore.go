@@ -21,22 +21,22 @@ import (
 func (s *Shard) AppendOffCore(a *Append) (<-chan Outcome, error) {
 	done := make(outcomeChan, 1)
 	return done, s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
-		a.Done = observingCompleter{s, l.Now(), done}
+		a.Done = metricsCompleter{s, l.Now(), done}
 		s.Append(l, a)
 	}))
 }
 
-// An observingCompleter adds a batch to its shard's traffic metrics and sends the outcome to a
+// An metricsCompleter adds a batch to its shard's traffic metrics and sends the outcome to a
 // channel.
-type observingCompleter struct {
-	shard   *Shard
-	arrived time.Duration
-	done    outcomeChan
+type metricsCompleter struct {
+	shard       *Shard
+	submittedAt time.Duration
+	done        outcomeChan
 }
 
-func (o observingCompleter) OnAppended(l *core.Loop, a *Append) {
+func (o metricsCompleter) OnAppended(l *core.Loop, a *Append) {
 	if a.Outcome == Appended {
-		o.shard.Observe(a, l.Now()-o.arrived)
+		o.shard.RecordPublishMetrics(a, l.Now()-o.submittedAt)
 	}
 	o.done <- a.Outcome
 }
@@ -91,7 +91,7 @@ func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]R
 	end = min(cmp.Or(end, contents.End), contents.End, from+record.Offset(maxRecords))
 	var page []Record
 	for _, f := range frames {
-		r := Record{Offset: f.Base, Attributed: f.Attributed(), AppendMicros: f.AppendMicros, Publisher: string(f.Publisher())}
+		r := Record{Offset: f.BaseOffset, HasAttributes: f.HasAttributes(), AppendMicros: f.AppendMicros, Publisher: string(f.Publisher())}
 		for rest := f.Records(); r.Offset < min(f.End(), end); r.Offset++ {
 			r.Payload, rest = record.Next(rest)
 			if r.Offset >= from {
@@ -103,8 +103,8 @@ func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]R
 	return page, from + record.Offset(len(page)), nil
 }
 
-// searchRing implements OffsetForTimeOffCore for an in-memory shard.
-func (s *Shard) searchRing(micros int64) (offset record.Offset, ok bool, err error) {
+// ringOffsetForTime implements OffsetForTimeOffCore for an in-memory shard.
+func (s *Shard) ringOffsetForTime(micros int64) (offset record.Offset, ok bool, err error) {
 	err = s.host.runOnLoop(func(*core.Loop) {
 		contents := s.ringContents()
 		offset = contents.Start + record.Offset(sort.Search(int(contents.Records), func(i int) bool {

@@ -13,22 +13,22 @@ type Origin struct {
 	// Incarnation is a random number that changes whenever offsets may be used for a second time.
 	// Clients send it with a position, and the broker rejects the request if it differs.
 	Incarnation record.Incarnation `json:"incarnation,omitempty"`
-	// Base keeps positions of different incarnations apart for clients that cannot send an
+	// BaseOffset keeps positions of different incarnations apart for clients that cannot send an
 	// incarnation. For a stream it is the offset of the first record of each shard. For a durable
 	// cache it is added to the offset of a change to form the version that clients see.
-	Base record.Offset `json:"base,omitempty"`
+	BaseOffset record.Offset `json:"base,omitempty"`
 }
 
 // Origin returns the origin that SetOrigin stored. Any goroutine may call it.
 func (s *Stream) Origin() Origin {
-	return Origin{record.Incarnation(s.incarnation.Load()), record.Offset(s.base.Load())}
+	return Origin{record.Incarnation(s.incarnation.Load()), record.Offset(s.baseOffset.Load())}
 }
 
 // SetOrigin stores the origin. The Base of a stream must not change once its shards are open. A
 // shard of a cache adopts a new Base when it is next opened or gets a new leader.
 func (s *Stream) SetOrigin(o Origin) {
 	s.incarnation.Store(uint64(o.Incarnation))
-	s.base.Store(uint64(o.Base))
+	s.baseOffset.Store(uint64(o.BaseOffset))
 }
 
 // Incarnation returns the current incarnation, which is never 0 for a stream that clients can
@@ -42,7 +42,7 @@ func (s *Stream) FirstOffset() record.Offset {
 	if s.Config.Kind == KindCache {
 		return 0
 	}
-	return record.Offset(s.base.Load())
+	return record.Offset(s.baseOffset.Load())
 }
 
 // versionBase returns the difference between the version of a cache entry and its offset.
@@ -50,11 +50,11 @@ func (s *Stream) versionBase() record.Offset {
 	if s.Config.Kind != KindCache {
 		return 0
 	}
-	return record.Offset(s.base.Load())
+	return record.Offset(s.baseOffset.Load())
 }
 
-// deliveryTagShift is the position of the bits of a delivery ID that depend only on the incarnation.
-const deliveryTagShift = 48
+// deliveryIncarnationShift is the position of the bits of a delivery ID that depend only on the incarnation.
+const deliveryIncarnationShift = 48
 
 // deliveryID returns the ID of the delivery recorded at an offset of the side log in a term. It is
 // never 0. All of its bits depend on the incarnation, so an ID from another incarnation does not
@@ -64,16 +64,16 @@ func (s *Stream) deliveryID(at record.Offset, term wal.Term) uint64 {
 	return unique ^ (mix64(uint64(s.Incarnation())) | 1<<63)
 }
 
-// ownsDelivery reports whether id has the tag of the current incarnation. The tag rejects a resent
+// isDeliveryOfIncarnation reports whether id has the tag of the current incarnation. The tag rejects a resent
 // ack for a record that is already finished, where no claim is left to compare the ID with.
-func (s *Stream) ownsDelivery(id uint64) bool {
-	return id>>deliveryTagShift == s.deliveryID(0, 0)>>deliveryTagShift
+func (s *Stream) isDeliveryOfIncarnation(id uint64) bool {
+	return id>>deliveryIncarnationShift == s.deliveryID(0, 0)>>deliveryIncarnationShift
 }
 
-// startLog writes the shard's first offset to the lane. It must precede the shard's first write,
+// writeFirstOffset writes the shard's first offset to the lane. It must precede the shard's first write,
 // because a lane assumes that an unknown shard starts at 0. It returns the errors of
 // wal.Lane.SetStart.
-func (s *Shard) startLog() error {
+func (s *Shard) writeFirstOffset() error {
 	first := s.stream.FirstOffset()
 	if first == 0 || s.appended != first {
 		return nil
@@ -83,7 +83,7 @@ func (s *Shard) startLog() error {
 	if end >= first {
 		return nil
 	}
-	return ln.Log().SetStart(s.log.id, first, wal.None, ln.token(s, tokenOther))
+	return ln.Log().SetStart(s.log.id, first, wal.None, ln.completionToken(s, tokenNoWaiter))
 }
 
 // storedContents returns the lane's summary of a durable shard. A shard that has not been written
@@ -99,6 +99,6 @@ func (s *Shard) storedContents() wal.Contents {
 // setBounds sets the offset range of a durable shard to [start, end), as reported by its lane.
 func (s *Shard) setBounds(start, end record.Offset) {
 	first := s.stream.FirstOffset()
-	s.log.start = max(start, first)
-	s.resetEnd(max(end, first))
+	s.log.startOffset = max(start, first)
+	s.resetWatermarks(max(end, first))
 }

@@ -42,7 +42,7 @@ const (
 	// the next start determines whether the write survived.
 	OutcomeUnknown Outcome = 12
 	// OffsetMismatch means that the shard's next offset, returned in Base, differs from
-	// Commit.Expected.
+	// Commit.ExpectedOffset.
 	OffsetMismatch Outcome = 13
 	// Succeeded means that a CacheRequest or GroupRequest was executed and its response fields are
 	// set.

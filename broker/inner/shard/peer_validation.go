@@ -25,21 +25,21 @@ func (a *Append) validate(s *Shard) error {
 		return fmt.Errorf("conditional append to in-memory stream %s is not supported", config.Name)
 	case len(a.Key) > MaxKeyBytes:
 		return fmt.Errorf("key of %d bytes is too long", len(a.Key))
-	case a.KeyCopyBytes() > MaxKeyCopyBytes:
-		return fmt.Errorf("key of %d bytes is too long to copy into %d records", len(a.Key), a.Count)
+	case a.KeyExpansionBytes() > MaxKeyExpansionBytes:
+		return fmt.Errorf("key of %d bytes is too long to copy into %d records", len(a.Key), a.RecordCount)
 	case len(a.Publisher) > record.MaxPublisherBytes:
 		return fmt.Errorf("publisher name of %d bytes is too long", len(a.Publisher))
 	case len(a.Records) > maxForwardedPayloadBytes:
 		return fmt.Errorf("batch of %d bytes is too large", len(a.Records))
 	}
-	size, err := record.Check(a.Records, a.Count)
+	size, err := record.Check(a.Records, a.RecordCount)
 	if err != nil {
 		return err
 	}
 	if size != len(a.Records) {
 		return fmt.Errorf("%d unexpected bytes after the last record", len(a.Records)-size)
 	}
-	if a.Attributed {
+	if a.HasAttributes {
 		return record.CheckAttributes(a.Records, 0)
 	}
 	return nil
@@ -72,11 +72,11 @@ func (in *inboundRequest) validate() error {
 }
 
 // settleOps lists the operations that a GroupSettlement may have.
-var settleOps = []GroupOp{GroupAck, GroupNack, GroupExtend, GroupStart, GroupRelease}
+var settleOps = []GroupOp{GroupAck, GroupNack, GroupExtend, GroupStartAttempt, GroupReleasePrefetched}
 
 // validate checks a remote call to shard s.
 func (q *RPCRequest) validate(s *Shard) error {
-	aboutGroup := q.Method == rpcGroup || q.Method == rpcRelay
+	aboutGroup := q.Method == rpcGroup || q.Method == rpcRetryableGroup
 	if !aboutGroup && q.Method != rpcDeadLetter {
 		return nil
 	}

@@ -29,7 +29,7 @@ func TestPowerCuts(t *testing.T) {
 		mode := []wal.Mode{wal.OnCommit, wal.OnCommit, wal.Periodic}[seed%3]
 		disk := faultfs.New(256 << 20)
 		d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
-		o := options{cores: 1 + int(seed%2), skipOwnerChecks: true, host: HostConfig{Limits: fanout.Limits{RingRecords: 200, MinRecords: 1}}}
+		o := options{cores: 1 + int(seed%2), skipOwnerChecks: true, host: HostConfig{Limits: fanout.Limits{RingRecords: 200, MinRingRecords: 1}}}
 		b := openBroker(t, o, d)
 		const shards, perShard = 4, 2
 		stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: shards, FsyncMode: mode})
@@ -56,7 +56,7 @@ func TestPowerCuts(t *testing.T) {
 		})
 		content := func(publisher int, sequence uint64) *Append {
 			n := 1 + int(sequence%5)
-			a := &Append{Count: uint32(n), Idempotent: true, ProducerID: uint64(publisher) + 1, Sequence: sequence}
+			a := &Append{RecordCount: uint32(n), Idempotent: true, ProducerID: uint64(publisher) + 1, Sequence: sequence}
 			for i := range n {
 				payload := binary.BigEndian.AppendUint64(nil, uint64(publisher)<<32|sequence)
 				payload = append(payload, byte(i))
@@ -98,7 +98,7 @@ func TestPowerCuts(t *testing.T) {
 				sub := &fanout.Subscription{Policy: fanout.CatchUp}
 				b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartEarliest) })
 				for sub.Wait(ctx) == nil {
-					for _, f := range sub.Take(nil, 64<<10) {
+					for _, f := range sub.TakeFrames(nil, 64<<10) {
 						seen[i].Store(uint64(f.End()))
 						f.Release()
 					}
@@ -197,9 +197,9 @@ func TestRestartWithDifferentCoreCount(t *testing.T) {
 			check(t, "lane", shard.log.lane.id, lanes[i])
 			check(t, "owner", int(shard.Owner()), int(lanes[i])/d.lanes)
 			used[shard.Owner()] = true
-			a := b.publish(shard, &Append{Records: records(base, 10), Count: 10, Idempotent: true, ProducerID: 1, Sequence: uint64(round)})
+			a := b.publish(shard, &Append{Records: records(base, 10), RecordCount: 10, Idempotent: true, ProducerID: 1, Sequence: uint64(round)})
 			check(t, "outcome", a.Outcome, Appended)
-			check(t, "base", a.Base, base)
+			check(t, "base", a.BaseOffset, base)
 			checkReads(t, shard, 0, base+10)
 		}
 		check(t, "cores used", len(used), cores)

@@ -6,9 +6,9 @@ import (
 	"felix/wal/record"
 )
 
-// rememberedBatches is the number of recent batches per producer for which a shard detects
+// dedupWindowBatches is the number of recent batches per producer for which a shard detects
 // duplicates. FLX1 guarantees this window to clients.
-const rememberedBatches = 64
+const dedupWindowBatches = 64
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
@@ -30,58 +30,58 @@ type producer struct {
 	nextSequence uint64 // sequence number of the next batch
 	// batches below this sequence are unknown; nonzero after a gap in the log
 	firstSequence uint64
-	// batches is a ring of the newest batches, with sequence n at index n mod rememberedBatches.
+	// batches is a ring of the newest batches, with sequence n at index n mod dedupWindowBatches.
 	// Sequences start at 0, so it grows by appending until it is full.
-	batches []rememberedBatch
-	// lastWrite replaces batches for a producer in a writerTable.
+	batches []dedupEntry
+	// lastWrite replaces batches for a producer in a idempotentWriteTable.
 	lastWrite writeResult
 
-	table *producerTable
-	links [2]struct{ older, newer *producer } // indexed by shardLinks and sharedLinks
+	table    *producerTable
+	lruLinks [2]struct{ older, newer *producer } // indexed by shardLRULink and sharedLRULink
 }
 
-// A rememberedBatch holds the data needed to respond to a duplicate of a batch.
-type rememberedBatch struct {
-	digest uint64
-	base   record.Offset
+// A dedupEntry holds the data needed to respond to a duplicate of a batch.
+type dedupEntry struct {
+	digest     uint64
+	baseOffset record.Offset
 }
 
-// Indexes into producer.links, for producerTable.list and producerTable.sharedList.
+// Indexes into producer.lruLinks, for producerTable.shardLRU and producerTable.sharedLRU.
 const (
-	shardLinks = iota
-	sharedLinks
+	shardLRULink = iota
+	sharedLRULink
 )
 
 // A producerList is an intrusive list of producers, from the least to the most recently active.
 type producerList struct {
 	oldest, newest *producer
-	n              int
+	length         int
 }
 
 func (list *producerList) push(p *producer, link int) {
-	p.links[link].older, p.links[link].newer = list.newest, nil
+	p.lruLinks[link].older, p.lruLinks[link].newer = list.newest, nil
 	if list.newest == nil {
 		list.oldest = p
 	} else {
-		list.newest.links[link].newer = p
+		list.newest.lruLinks[link].newer = p
 	}
 	list.newest = p
-	list.n++
+	list.length++
 }
 
 func (list *producerList) remove(p *producer, link int) {
-	older, newer := p.links[link].older, p.links[link].newer
+	older, newer := p.lruLinks[link].older, p.lruLinks[link].newer
 	if older == nil {
 		list.oldest = newer
 	} else {
-		older.links[link].newer = newer
+		older.lruLinks[link].newer = newer
 	}
 	if newer == nil {
 		list.newest = older
 	} else {
-		newer.links[link].older = older
+		newer.lruLinks[link].older = older
 	}
-	list.n--
+	list.length--
 }
 
 // A producerTable tracks the sequence numbers of a shard's idempotent producers, to detect
@@ -89,9 +89,9 @@ func (list *producerList) remove(p *producer, link int) {
 type producerTable struct {
 	host *Host
 	// producers of the whole lane, or of the host for in-memory shards
-	sharedList *producerList
-	byID       map[uint64]*producer // nil until the first producer is added
-	list       producerList
+	sharedLRU *producerList
+	byID      map[uint64]*producer // nil until the first producer is added
+	shardLRU  producerList
 }
 
 // checkSequence returns Appended if a is its producer's next batch. Otherwise it returns the
@@ -107,11 +107,11 @@ func (ps *producerTable) checkSequence(a *Append, stored []byte) Outcome {
 	case a.Sequence > p.nextSequence:
 		a.ExpectedSequence = p.nextSequence
 		return SequenceGap
-	case p.nextSequence-a.Sequence > rememberedBatches || a.Sequence < p.firstSequence:
+	case p.nextSequence-a.Sequence > dedupWindowBatches || a.Sequence < p.firstSequence:
 		return SequenceExpired
 	}
-	b := p.batches[a.Sequence%rememberedBatches]
-	a.Base = b.base
+	b := p.batches[a.Sequence%dedupWindowBatches]
+	a.BaseOffset = b.baseOffset
 	if b.digest != digest(stored) {
 		return SequenceReused
 	}
@@ -120,24 +120,24 @@ func (ps *producerTable) checkSequence(a *Append, stored []byte) Outcome {
 
 // rememberAppend records a batch that checkSequence has accepted.
 func (ps *producerTable) rememberAppend(a *Append, stored []byte) {
-	ps.recordBatch(a.ProducerID, a.Sequence, rememberedBatch{digest: digest(stored), base: a.Base})
+	ps.recordBatch(a.ProducerID, a.Sequence, dedupEntry{digest: digest(stored), baseOffset: a.BaseOffset})
 }
 
 // recordBatch adds a batch to its producer's history. During replay, it ignores repeated batches,
 // and it drops the older history if batches are missing.
-func (ps *producerTable) recordBatch(id, sequence uint64, b rememberedBatch) {
+func (ps *producerTable) recordBatch(id, sequence uint64, b dedupEntry) {
 	if p := ps.byID[id]; p != nil && sequence < p.nextSequence {
 		return
 	}
 	p := ps.touch(id)
 	if sequence > p.nextSequence {
 		p.firstSequence = sequence
-		p.batches = append(p.batches, make([]rememberedBatch, rememberedBatches-len(p.batches))...)
+		p.batches = append(p.batches, make([]dedupEntry, dedupWindowBatches-len(p.batches))...)
 	}
-	if len(p.batches) < rememberedBatches {
+	if len(p.batches) < dedupWindowBatches {
 		p.batches = append(p.batches, b)
 	} else {
-		p.batches[sequence%rememberedBatches] = b
+		p.batches[sequence%dedupWindowBatches] = b
 	}
 	p.nextSequence = sequence + 1
 }
@@ -147,11 +147,11 @@ func (ps *producerTable) recordBatch(id, sequence uint64, b rememberedBatch) {
 func (ps *producerTable) touch(id uint64) *producer {
 	h, p := ps.host, ps.byID[id]
 	if p == nil {
-		if ps.list.n >= h.cfg.MaxProducersPerShard {
-			ps.list.oldest.remove()
+		if ps.shardLRU.length >= h.cfg.MaxProducersPerShard {
+			ps.shardLRU.oldest.remove()
 		}
-		if ps.sharedList.n >= h.cfg.MaxProducers {
-			ps.sharedList.oldest.remove()
+		if ps.sharedLRU.length >= h.cfg.MaxProducers {
+			ps.sharedLRU.oldest.remove()
 		}
 		if ps.byID == nil {
 			ps.byID = make(map[uint64]*producer)
@@ -159,29 +159,29 @@ func (ps *producerTable) touch(id uint64) *producer {
 		p = &producer{id: id, table: ps}
 		ps.byID[p.id] = p
 	} else {
-		ps.list.remove(p, shardLinks)
-		ps.sharedList.remove(p, sharedLinks)
+		ps.shardLRU.remove(p, shardLRULink)
+		ps.sharedLRU.remove(p, sharedLRULink)
 	}
-	ps.list.push(p, shardLinks)
-	ps.sharedList.push(p, sharedLinks)
+	ps.shardLRU.push(p, shardLRULink)
+	ps.sharedLRU.push(p, sharedLRULink)
 	return p
 }
 
 // oldestSequence returns the lowest sequence number that is still remembered.
 func (p *producer) oldestSequence() uint64 {
-	return max(p.firstSequence, p.nextSequence-min(p.nextSequence, rememberedBatches))
+	return max(p.firstSequence, p.nextSequence-min(p.nextSequence, dedupWindowBatches))
 }
 
 // remove deletes p from its table and from both lists.
 func (p *producer) remove() {
 	delete(p.table.byID, p.id)
-	p.table.list.remove(p, shardLinks)
-	p.table.sharedList.remove(p, sharedLinks)
+	p.table.shardLRU.remove(p, shardLRULink)
+	p.table.sharedLRU.remove(p, sharedLRULink)
 }
 
 // reset removes all producers from the table.
 func (ps *producerTable) reset() {
-	for p := ps.list.oldest; p != nil; p = ps.list.oldest {
+	for p := ps.shardLRU.oldest; p != nil; p = ps.shardLRU.oldest {
 		p.remove()
 	}
 	ps.byID = nil

@@ -17,12 +17,12 @@ func (ps *producerTable) apply(b *wal.Batch) {
 		return
 	}
 	if p := ps.byID[b.Producer]; p != nil && p.nextSequence == b.Sequence+1 {
-		if last := &p.batches[b.Sequence%rememberedBatches]; last.base < b.Base {
+		if last := &p.batches[b.Sequence%dedupWindowBatches]; last.baseOffset < b.Base {
 			last.digest = extendDigest(last.digest, b.Records)
 		}
 		return
 	}
-	ps.recordBatch(b.Producer, b.Sequence, rememberedBatch{digest: digest(b.Records), base: b.Base})
+	ps.recordBatch(b.Producer, b.Sequence, dedupEntry{digest: digest(b.Records), baseOffset: b.Base})
 }
 
 // A producer snapshot is a version byte followed by one little-endian entry per producer, least
@@ -38,22 +38,22 @@ const (
 )
 
 func (ps *producerTable) snapshotBytes() int {
-	return 1 + ps.list.n*(producerEntryBytes+rememberedBatches*batchEntryBytes)
+	return 1 + ps.shardLRU.length*(producerEntryBytes+dedupWindowBatches*batchEntryBytes)
 }
 
 // appendSnapshot appends the encoded table to dst.
 func (ps *producerTable) appendSnapshot(dst []byte) []byte {
 	le := binary.LittleEndian
 	dst = append(dst, producerSnapshotVersion)
-	for p := ps.list.oldest; p != nil; p = p.links[shardLinks].newer {
+	for p := ps.shardLRU.oldest; p != nil; p = p.lruLinks[shardLRULink].newer {
 		from := p.oldestSequence()
 		dst = le.AppendUint64(dst, p.id)
 		dst = le.AppendUint64(dst, p.nextSequence)
 		dst = le.AppendUint32(dst, uint32(p.nextSequence-from))
 		for seq := from; seq < p.nextSequence; seq++ {
-			b := p.batches[seq%rememberedBatches]
+			b := p.batches[seq%dedupWindowBatches]
 			dst = le.AppendUint64(dst, b.digest)
-			dst = le.AppendUint64(dst, uint64(b.base))
+			dst = le.AppendUint64(dst, uint64(b.baseOffset))
 		}
 	}
 	return dst
@@ -81,11 +81,11 @@ func (ps *producerTable) parseSnapshot(b []byte) bool {
 		}
 		id, next, n := le.Uint64(b), le.Uint64(b[8:]), uint64(le.Uint32(b[16:]))
 		b = b[producerEntryBytes:]
-		if n == 0 || n > rememberedBatches || n > next || uint64(len(b)) < n*batchEntryBytes {
+		if n == 0 || n > dedupWindowBatches || n > next || uint64(len(b)) < n*batchEntryBytes {
 			return false
 		}
 		for seq := next - n; seq < next; seq++ {
-			ps.recordBatch(id, seq, rememberedBatch{digest: le.Uint64(b), base: record.Offset(le.Uint64(b[8:]))})
+			ps.recordBatch(id, seq, dedupEntry{digest: le.Uint64(b), baseOffset: record.Offset(le.Uint64(b[8:]))})
 			b = b[batchEntryBytes:]
 		}
 	}

@@ -20,26 +20,26 @@ func TestProducersSurviveCrashes(t *testing.T) {
 			// The batch is larger than one replay read.
 			payload := make([]byte, 40<<10)
 			payload[0] = byte(i)
-			a := &Append{Records: record.Append(nil, payload), Count: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + i)}
+			a := &Append{Records: record.Append(nil, payload), RecordCount: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + i)}
 			if i == 3 {
 				for range 40 {
 					a.Records = record.Append(a.Records, payload)
 				}
-				a.Count = 41
+				a.RecordCount = 41
 			}
 			check(t, "outcome", b.publish(s, a).Outcome, Appended)
-			check(t, "base", a.Base, base)
+			check(t, "base", a.BaseOffset, base)
 			base = a.endOffset()
 			check(t, "outcome of a copy", b.publish(s, a).Outcome, Duplicate)
 			if run == 2 && i == 10 {
 				b.on(s, func(*core.Loop) {
-					if err := s.log.producers.save(wal.OnCommit); err != nil {
+					if err := s.log.producerSnapshotter.save(wal.OnCommit); err != nil {
 						t.Error(err)
 					}
 				})
 			}
 			if i >= 28 || i == 10 { // also a producer that is new in the last run
-				check(t, "outcome", b.publish(s, &Append{Records: records(base, 1), Count: 1}).Outcome, Appended)
+				check(t, "outcome", b.publish(s, &Append{Records: records(base, 1), RecordCount: 1}).Outcome, Appended)
 				base++
 			}
 		}
@@ -49,12 +49,12 @@ func TestProducersSurviveCrashes(t *testing.T) {
 		s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 		payload := make([]byte, 40<<10)
 		payload[0] = 3
-		big := &Append{Count: 41, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + 3)}
+		big := &Append{RecordCount: 41, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + 3)}
 		for range 41 {
 			big.Records = record.Append(big.Records, payload)
 		}
 		check(t, "outcome of the large batch again", b.publish(s, big).Outcome, Duplicate)
-		check(t, "outcome of a reused sequence", b.publish(s, &Append{Records: records(0, 1), Count: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + 4)}).Outcome, SequenceReused)
+		check(t, "outcome of a reused sequence", b.publish(s, &Append{Records: records(0, 1), RecordCount: 1, Idempotent: true, ProducerID: 7, Sequence: uint64(30*run + 4)}).Outcome, SequenceReused)
 		b.close()
 	}
 }
@@ -66,17 +66,17 @@ func TestReplayOfProducersWithGaps(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.on(s, func(*core.Loop) {
 		// as if retention had deleted the earlier batches
-		s.producers.recordBatch(1, 10, rememberedBatch{digest: 1, base: 5})
-		s.producers.recordBatch(1, 11, rememberedBatch{digest: 2, base: 6})
+		s.producers.recordBatch(1, 10, dedupEntry{digest: 1, baseOffset: 5})
+		s.producers.recordBatch(1, 11, dedupEntry{digest: 2, baseOffset: 6})
 		// repeated in the log
-		s.producers.recordBatch(1, 11, rememberedBatch{digest: 9, base: 9})
+		s.producers.recordBatch(1, 11, dedupEntry{digest: 9, baseOffset: 9})
 		// the batches in between were corrupt
-		s.producers.recordBatch(1, 90, rememberedBatch{digest: 3, base: 7})
-		s.producers.recordBatch(2, 0, rememberedBatch{digest: 1})
+		s.producers.recordBatch(1, 90, dedupEntry{digest: 3, baseOffset: 7})
+		s.producers.recordBatch(2, 0, dedupEntry{digest: 1})
 		for seq, want := range map[uint64]Outcome{9: SequenceExpired, 11: SequenceExpired, 89: SequenceExpired, 90: SequenceReused, 91: Appended, 92: SequenceGap} {
 			check(t, fmt.Sprint("outcome of ", seq), s.producers.checkSequence(&Append{ProducerID: 1, Sequence: seq}, nil), want)
 		}
-		again := &producerTable{host: s.host, sharedList: new(producerList)}
+		again := &producerTable{host: s.host, sharedLRU: new(producerList)}
 		if err := again.restore(s.producers.appendSnapshot(nil)); err != nil {
 			t.Error(err)
 		}
@@ -88,21 +88,21 @@ func TestReplayOfProducersWithGaps(t *testing.T) {
 
 func FuzzParseTable(f *testing.F) {
 	f.Add((&producerTable{}).appendSnapshot(nil))
-	ps := &producerTable{sharedList: new(producerList), host: &Host{cfg: HostConfig{MaxProducersPerShard: 10, MaxProducers: 10}}}
+	ps := &producerTable{sharedLRU: new(producerList), host: &Host{cfg: HostConfig{MaxProducersPerShard: 10, MaxProducers: 10}}}
 	for i := range uint64(3) {
 		for seq := range 30 * i {
-			ps.recordBatch(i, seq, rememberedBatch{digest: seq, base: record.Offset(seq)})
+			ps.recordBatch(i, seq, dedupEntry{digest: seq, baseOffset: record.Offset(seq)})
 		}
 	}
 	f.Add(ps.appendSnapshot(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		ps := &producerTable{sharedList: new(producerList), host: &Host{cfg: HostConfig{MaxProducersPerShard: 1 << 20, MaxProducers: 1 << 20}}}
+		ps := &producerTable{sharedLRU: new(producerList), host: &Host{cfg: HostConfig{MaxProducersPerShard: 1 << 20, MaxProducers: 1 << 20}}}
 		if ps.restore(b) != nil {
 			return
 		}
 		// A restored snapshot encodes to the same bytes again.
 		once := ps.appendSnapshot(nil)
-		again := &producerTable{sharedList: new(producerList), host: &Host{cfg: ps.host.cfg}}
+		again := &producerTable{sharedLRU: new(producerList), host: &Host{cfg: ps.host.cfg}}
 		if err := again.restore(once); err != nil {
 			t.Fatal(err)
 		}

@@ -26,15 +26,15 @@ func TestIdempotentProducer(t *testing.T) {
 	for i := range uint64(100) {
 		a := b.appendIdempotent(s, 1, i, name(i))
 		check(t, "next", a.Outcome, Appended)
-		check(t, "base", a.Base, record.Offset(i))
+		check(t, "base", a.BaseOffset, record.Offset(i))
 	}
 	for i := uint64(36); i < 100; i++ { // the last 64
 		a := b.appendIdempotent(s, 1, i, name(i))
 		check(t, "remembered, same payloads", a.Outcome, Duplicate)
-		check(t, "original offset", a.Base, record.Offset(i))
+		check(t, "original offset", a.BaseOffset, record.Offset(i))
 		a = b.appendIdempotent(s, 1, i, "other")
 		check(t, "remembered, other payloads", a.Outcome, SequenceReused)
-		check(t, "original offset", a.Base, record.Offset(i))
+		check(t, "original offset", a.BaseOffset, record.Offset(i))
 	}
 	check(t, "older than remembered", b.appendIdempotent(s, 1, 35, name(35)).Outcome, SequenceExpired)
 	check(t, "older than remembered", b.appendIdempotent(s, 1, 0, name(0)).Outcome, SequenceExpired)
@@ -48,8 +48,8 @@ func TestIdempotentProducer(t *testing.T) {
 	// An empty batch consumes a sequence number but no offset.
 	empty := &Append{Idempotent: true, ProducerID: 1, Sequence: 100}
 	check(t, "empty", b.append(s, empty).Outcome, Appended)
-	check(t, "base", empty.Base, 100)
-	check(t, "next after empty", b.appendIdempotent(s, 1, 101, "x").Base, 100)
+	check(t, "base", empty.BaseOffset, 100)
+	check(t, "next after empty", b.appendIdempotent(s, 1, 101, "x").BaseOffset, 100)
 	check(t, "empty again", b.append(s, &Append{Idempotent: true, ProducerID: 1, Sequence: 100}).Outcome, Duplicate)
 
 	// Sequences count per producer and shard.
@@ -79,7 +79,7 @@ func TestLeastRecentProducerIsEvicted(t *testing.T) {
 		b.appendIdempotent(other, id, 0, "x")
 	}
 	b.on(s, func(*core.Loop) {
-		check(t, "of the core", b.hosts[0].producers.n, 15)
+		check(t, "of the core", b.hosts[0].producers.length, 15)
 		check(t, "of the first shard", s.Stats().Producers, 5)
 		check(t, "of the second", other.Stats().Producers, 10)
 		check(t, "entries", len(s.producers.byID), 5)

@@ -33,7 +33,7 @@ func BenchmarkGroup(b *testing.B) {
 				b.ReportAllocs()
 				b.ResetTimer()
 				for n := 0; n < b.N; n += inFlight {
-					s.Append(l, &Append{Records: payload, Count: uint32(inFlight), Done: appended})
+					s.Append(l, &Append{Records: payload, RecordCount: uint32(inFlight), Done: appended})
 					pass(false)
 					for s.delivered < next+record.Offset(inFlight) {
 						pass(true)

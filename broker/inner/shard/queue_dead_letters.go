@@ -22,10 +22,10 @@ const (
 	deadLettersFullDelay = time.Minute
 	// maxConcurrentDeadLetters limits the exhausted records that a shard dead-letters at a time.
 	maxConcurrentDeadLetters = 16
-	// maxHeldDeadLetterBytes limits the memory of dead-letter requests that wait for a busy log. A
+	// maxBlockedDeadLetterBytes limits the memory of dead-letter requests that wait for a busy log. A
 	// request is rejected with Overloaded if its record size times the number of held requests
 	// exceeds it.
-	maxHeldDeadLetterBytes = 8 << 20
+	maxBlockedDeadLetterBytes = 8 << 20
 	// deadLetterCompactBytes is the amount of side log after the oldest dead letter at which that
 	// dead letter is copied to the end, so that the log can be trimmed. If the dead letters
 	// themselves are larger, their total size is the threshold.
@@ -37,15 +37,15 @@ const (
 // DeadLetterOffCore reads the record of a dead letter. It blocks on the disk or the shard's leader,
 // and must not be called on an event loop.
 func (s *Shard) DeadLetterOffCore(letter DeadLetter) (*DeadRecord, error) {
-	request := RPCRequest{Method: rpcDeadLetter, From: letter.Offset, To: letter.CopyOffset}
+	request := RPCRequest{Method: rpcDeadLetter, From: letter.Offset, To: letter.ChangelogCopyOffset}
 	resp, err := s.callLeader(context.Background(), request)
 	return resp.DeadRecord, err
 }
 
-// readSideLogOffCore reads the change at an offset of the side log. It blocks on the disk.
-func (s *Shard) readSideLogOffCore(at record.Offset) ([]byte, error) {
+// readChangeOffCore reads the change at an offset of the side log. It blocks on the disk.
+func (s *Shard) readChangeOffCore(at record.Offset) ([]byte, error) {
 	// Use a temporary changelog, because only the loop may access s.changelog.
-	side := changelog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | SideLog}
+	side := changelog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | ChangelogIDBit}
 	return side.ReadOffCore(at)
 }
 
@@ -53,7 +53,7 @@ func (s *Shard) readSideLogOffCore(at record.Offset) ([]byte, error) {
 // at that offset of the side log.
 func (s *Shard) readDeadRecordOffCore(o, copied record.Offset) (*DeadRecord, error) {
 	if copied != 0 {
-		change, err := s.readSideLogOffCore(copied)
+		change, err := s.readChangeOffCore(copied)
 		if err == nil {
 			_, letter, err := queue.ParseDeadRecord(change)
 			return letter, err
@@ -77,7 +77,7 @@ func (s *Shard) readDeadRecordOffCore(o, copied record.Offset) (*DeadRecord, err
 func (r *Record) toDeadRecord() *DeadRecord {
 	return &DeadRecord{
 		Offset: r.Offset, AppendedMicros: r.AppendMicros, Key: r.Key, Publisher: r.Publisher,
-		Attributed: r.Attributed, Payload: r.Payload,
+		HasAttributes: r.HasAttributes, Payload: r.Payload,
 	}
 }
 
@@ -107,7 +107,7 @@ func (gs *consumerGroups) readForDeadLetter(r *GroupRequest, copied record.Offse
 // submitDeadLetter submits a GroupDeadLetter request whose record has been read.
 func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *GroupRequest) {
 	side := gs.shard.ensureChangelog()
-	if r.deadRecord != nil && len(side.held)*len(r.deadRecord.Payload) > maxHeldDeadLetterBytes {
+	if r.deadRecord != nil && len(side.blockedRequests)*len(r.deadRecord.Payload) > maxBlockedDeadLetterBytes {
 		r.finish(l, Overloaded)
 		return
 	}
@@ -122,7 +122,7 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 	switch {
 	case d == nil && isRecordLost(r.readErr):
 		gs.counters.Lost.Add(1)
-		return g.AppendLose(buf, r.Offset, r.Offset+1, true)
+		return g.AppendMarkLost(buf, r.Offset, r.Offset+1, true)
 	// the record was delivered after r was submitted, so it was not read
 	case d == nil && r.readErr == nil:
 		r.Outcome = Overloaded
@@ -133,7 +133,7 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 	}
 	d.Attempts, d.DeadLetteredMicros = attempts, now
 	_, bytes := g.DeadLetterTotals()
-	if bytes+int64(queue.ChargedBytes(len(d.Payload))) > gs.shard.GroupLimits().DeadLetterBytes {
+	if bytes+int64(queue.DeadLetterQuotaBytes(len(d.Payload))) > gs.shard.GroupLimits().DeadLetterBytes {
 		r.Outcome = DeadLettersFull
 		if r.Done != gs {
 			return nil
@@ -144,21 +144,21 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Grou
 		}
 		due := now + delay.Microseconds()
 		gs.scheduleExpiry(l, due)
-		return g.AppendReturn(buf, r.Offset, due) // repeat the last attempt later
+		return g.AppendReleaseWithoutAttempt(buf, r.Offset, due) // repeat the last attempt later
 	}
 	gs.counters.DeadLettered.Add(1)
 	return g.AppendDeadLetter(buf, d)
 }
 
-// deadLetterExhausted starts dead-lettering the records that have used all their attempts, unless
+// deadLetterExhaustedRecords starts dead-lettering the records that have used all their attempts, unless
 // an earlier round is still in progress.
-func (gs *consumerGroups) deadLetterExhausted(l *core.Loop) {
+func (gs *consumerGroups) deadLetterExhaustedRecords(l *core.Loop) {
 	if gs.deadLettersInProgress > 0 {
 		return
 	}
 	var requests []*GroupRequest
 	for name, g := range gs.Groups() {
-		for _, o := range g.Exhausted(nil, maxConcurrentDeadLetters-len(requests)) {
+		for _, o := range g.AppendExhaustedOffsets(nil, maxConcurrentDeadLetters-len(requests)) {
 			requests = append(requests, &GroupRequest{Op: GroupDeadLetter, Group: name, Offset: o, Done: gs})
 		}
 	}
@@ -188,7 +188,7 @@ func (gs *consumerGroups) OnGroupResponse(l *core.Loop, r *GroupRequest) {
 // of the log from being trimmed. An unreadable dead letter blocks trimming until the broker
 // restarts.
 func (gs *consumerGroups) compactDeadLetters(l *core.Loop) {
-	s, oldest, deadLetters := gs.shard, gs.OldestCopy(), int64(0)
+	s, oldest, deadLetters := gs.shard, gs.OldestNeededOffset(), int64(0)
 	if gs.compacting || oldest == math.MaxUint64 {
 		return
 	}
@@ -201,7 +201,7 @@ func (gs *consumerGroups) compactDeadLetters(l *core.Loop) {
 	}
 	gs.compacting = true
 	s.host.readers.submit(func() {
-		change, err := s.readSideLogOffCore(oldest)
+		change, err := s.readChangeOffCore(oldest)
 		if err != nil {
 			return
 		}

@@ -16,11 +16,11 @@ func TestLateNackByOffsetDoesNotEndNewerLease(t *testing.T) {
 	b.fill(s, 0, 1)
 	check(t, "first delivery", b.poll(s, 1), "0/1")
 	b.advanceGroups(s, time.Minute)
-	b.must(s, GroupRequest{MaxRecords: 1, Member: 7, Prefetch: true}).Release()
+	b.must(s, GroupRequest{MaxRecords: 1, MemberID: 7, Prefetch: true}).Release()
 
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 0})
 	check(t, "while the record is prefetched", b.poll(s, 1), "")
-	b.must(s, GroupRequest{Op: GroupLeave, Member: 7})
+	b.must(s, GroupRequest{Op: GroupLeave, MemberID: 7})
 	check(t, "after it was returned", b.poll(s, 1), "0/2")
 }
 
@@ -34,10 +34,10 @@ func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 	poll.Release()
 	done := make(groupDone, 1)
 	b.on(s, func(l *core.Loop) {
-		s.groups.Group("g").Expire(s.groups.nowMicros(l) + time.Hour.Microseconds())
-		s.groups.deadLetterExhausted(l)
+		s.groups.Group("g").ExpireLeases(s.groups.nowMicros(l) + time.Hour.Microseconds())
+		s.groups.deadLetterExhaustedRecords(l)
 		s.SubmitGroup(l, &GroupRequest{
-			Op: GroupExtend, Group: "g", Delivery: poll.Delivery, Delay: time.Minute, Done: done,
+			Op: GroupExtend, Group: "g", DeliveryID: poll.DeliveryID, Delay: time.Minute, Done: done,
 		})
 	})
 	check(t, "extend", b.waitGroup(done).Outcome, Succeeded)
@@ -47,8 +47,8 @@ func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 
 func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 	unknownMode := func(s *Shard) []byte {
-		runs := []queue.Run{{From: 0, To: 1, Attempts: 1}}
-		return s.groups.NewGroup("g", 0).AppendLease(nil, runs, queue.Claim{Mode: 0x40, Due: 1 << 60})
+		runs := []queue.RecordRange{{From: 0, To: 1, Attempts: 1}}
+		return s.groups.NewGroup("g", 0).AppendLease(nil, runs, queue.Claim{Mode: 0x40, DeadlineMicros: 1 << 60})
 	}
 	for name, write := range map[string]func(*core.Loop, *Shard){
 		"operation": func(l *core.Loop, s *Shard) {
@@ -69,9 +69,9 @@ func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 			b.on(s, func(l *core.Loop) {
 				side := s.ensureChangelog()
 				if name != "mode in a checkpoint" {
-					side.checkpoint.dueLaneBytes = 1 << 62
+					side.checkpoint.nextWriteAtLaneBytes = 1 << 62
 				}
-				side.reserveInternal(l, 1000, true)
+				side.reserveForBackgroundWork(l, 1000, true)
 				write(l, s)
 			})
 			b.info(s) // waits for the commit

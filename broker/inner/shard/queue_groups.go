@@ -18,7 +18,7 @@ const (
 	// groupRetryInterval is the delay before the shard retries a change of its own that the side
 	// log rejected.
 	groupRetryInterval = 500 * time.Millisecond
-	// maxTrackedReclaims limits the entries in consumerGroups.reclaimedOn. At the limit the map is
+	// maxTrackedReclaims limits the entries in consumerGroups.lastReclaimConnection. At the limit the map is
 	// cleared, and a member that asks to reclaim receives its own records again.
 	maxTrackedReclaims = 4096
 	// groupChangeBytes is the maximum size of a group change, excluding the group name and any
@@ -37,22 +37,22 @@ type consumerGroups struct {
 	*queue.State
 	shard *Shard
 
-	waitingPolls map[string][]*GroupRequest // by group, oldest first
-	reclaimedOn  map[groupMember]uint64     // the connection on which each member last reclaimed its leases
-	// soloReservations maps a group to the member that is finishing its current records in order to
-	// receive a solo delivery. See GroupRequest.SoloPending.
-	soloReservations map[string]uint32
-	// offered counts, per group, the records that were offered to notification polls and have not
-	// been claimed yet. See GroupRequest.Offered.
-	offered map[string]int
-	watches groupWatches
+	waitingPolls          map[string][]*GroupRequest // by group, oldest first
+	lastReclaimConnection map[groupMember]uint64     // the connection on which each member last reclaimed its leases
+	// soloDeliveryMembers maps a group to the member that is finishing its current records in order to
+	// receive a solo delivery. See GroupRequest.SoloDeliveryPending.
+	soloDeliveryMembers map[string]uint32
+	// offeredRecordCounts counts, per group, the records that were offered to notification polls and have not
+	// been claimed yet. See GroupRequest.OfferedRecords.
+	offeredRecordCounts map[string]int
+	watches             groupWatches
 
 	expiryTimer    core.Timer
-	timerDueMicros int64            // when expiryTimer fires, on the clock of Host.steadyMicros
+	timerDueMicros int64            // when expiryTimer fires, on the clock of Host.monotonicUnixMicros
 	onTimer        func(*core.Loop) // expireLeases, stored to avoid an allocation
 
-	started               bool          // expireLeases has run since this broker began serving the shard
-	deadLettersInProgress int           // unfinished requests of deadLetterExhausted
+	initialExpiryDone     bool          // expireLeases has run since this broker began serving the shard
+	deadLettersInProgress int           // unfinished requests of deadLetterExhaustedRecords
 	compacting            bool          // compactDeadLetters is copying a dead letter
 	trimmedUpTo           record.Offset // all groups have skipped the trimmed records below this offset
 	changeBuf             []byte        // reused to encode changes
@@ -62,12 +62,12 @@ type consumerGroups struct {
 // GroupCounters holds the consumer group metrics of one core. Only that core's loop writes them,
 // and any goroutine may read them.
 type GroupCounters struct {
-	Delivered    atomic.Uint64 // record deliveries, including redeliveries
-	Redelivered  atomic.Uint64 // deliveries after the first attempt
-	Settled      atomic.Uint64 // records acknowledged by consumers
-	DeadLettered atomic.Uint64 // records that became dead letters
-	Lost         atomic.Uint64 // unsettled records lost to retention or corruption
-	PollsCapped  atomic.Uint64 // polls that got no records because of the in-flight limit
+	Delivered            atomic.Uint64 // record deliveries, including redeliveries
+	Redelivered          atomic.Uint64 // deliveries after the first attempt
+	Settled              atomic.Uint64 // records acknowledged by consumers
+	DeadLettered         atomic.Uint64 // records that became dead letters
+	Lost                 atomic.Uint64 // unsettled records lost to retention or corruption
+	PollsAtInFlightLimit atomic.Uint64 // polls that got no records because of the in-flight limit
 }
 
 // Metrics calls emit with the metric name and current value of each counter.
@@ -77,7 +77,7 @@ func (c *GroupCounters) Metrics(emit func(name string, value float64)) {
 	emit("felix_group_settled_total", float64(c.Settled.Load()))
 	emit("felix_group_dead_letters_total", float64(c.DeadLettered.Load()))
 	emit("felix_group_lost_total", float64(c.Lost.Load()))
-	emit("felix_group_polls_capped_total", float64(c.PollsCapped.Load()))
+	emit("felix_group_polls_capped_total", float64(c.PollsAtInFlightLimit.Load()))
 }
 
 // GroupCounters returns the host's consumer group metrics. Any goroutine may call it and read the
@@ -93,14 +93,14 @@ type groupMember struct {
 func newConsumerGroups(s *Shard) *consumerGroups {
 	gs := &consumerGroups{
 		State: queue.New(uint16(min(s.GroupLimits().MaxAttempts, math.MaxUint16))), shard: s,
-		waitingPolls:     make(map[string][]*GroupRequest),
-		reclaimedOn:      make(map[groupMember]uint64),
-		soloReservations: make(map[string]uint32),
-		offered:          make(map[string]int),
-		counters:         &s.host.groupCounters,
+		waitingPolls:          make(map[string][]*GroupRequest),
+		lastReclaimConnection: make(map[groupMember]uint64),
+		soloDeliveryMembers:   make(map[string]uint32),
+		offeredRecordCounts:   make(map[string]int),
+		counters:              &s.host.groupCounters,
 	}
 	gs.onTimer = gs.expireLeases
-	gs.CountIn(&s.host.groupCount)
+	gs.SetGroupCounter(&s.host.groupCount)
 	return gs
 }
 
@@ -108,7 +108,7 @@ func newConsumerGroups(s *Shard) *consumerGroups {
 // the groups are discarded.
 func (s *Shard) releaseGroupCount() {
 	if s.groups != nil {
-		s.groups.CountIn(nil)
+		s.groups.SetGroupCounter(nil)
 	}
 }
 
@@ -122,14 +122,14 @@ func (gs *consumerGroups) atGroupLimit() bool {
 func (gs *consumerGroups) rejectNewGroup(l *core.Loop, r *GroupRequest) {
 	limits := gs.shard.GroupLimits()
 	if len(gs.Groups()) < limits.MaxPerShard {
-		r.CoreLimit = limits.MaxPerCore
+		r.GroupsPerCoreLimit = limits.MaxPerCore
 	}
 	r.finish(l, TooManyGroups)
 }
 
-// Lose implements stateMachine. It does nothing, because the only effect of lost deliveries and
+// MarkPartitionStale implements stateMachine. It does nothing, because the only effect of lost deliveries and
 // acks is that records are delivered again.
-func (gs *consumerGroups) Lose(int, record.Offset) {}
+func (gs *consumerGroups) MarkPartitionStale(int, record.Offset) {}
 
 // GroupLimits returns the current limits for the shard's consumer groups. Any goroutine may call
 // it.
@@ -152,7 +152,7 @@ func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 	if r.Op == GroupDeadLetter && r.deadRecord == nil {
 		if g := s.groups.Group(r.Group); g != nil {
 			if c, o := s.groups.validateClaim(l, g, r, r.Offset); o == Pending {
-				s.groups.readForDeadLetter(r, c.CopyOffset)
+				s.groups.readForDeadLetter(r, c.ChangelogCopyOffset)
 				return
 			}
 		}
@@ -164,11 +164,11 @@ func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 // leader instead.
 func (r *GroupRequest) finish(l *core.Loop, o Outcome) {
 	r.deadRecord = nil
-	if r.Relay && (o == NotLeader || o == LeaderLost) {
+	if r.ForwardToLeader && (o == NotLeader || o == LeaderLost) {
 		if o == LeaderLost {
 			r.markResent()
 		}
-		r.shard.relay(r)
+		r.shard.forwardGroupRequest(r)
 		return
 	}
 	r.Outcome = o
@@ -186,10 +186,10 @@ func (r *GroupRequest) markResent() {
 	}
 }
 
-// onlyStarts reports whether r consists only of GroupStart settlements. Like a delivery, a start
+// hasOnlyStartSettlements reports whether r consists only of GroupStartAttempt settlements. Like a delivery, a start
 // does not wait for a commit. If a crash loses it, one attempt goes uncounted.
-func (r *GroupRequest) onlyStarts() bool {
-	isOther := func(s GroupSettlement) bool { return s.Op != GroupStart }
+func (r *GroupRequest) hasOnlyStartSettlements() bool {
+	isOther := func(s GroupSettlement) bool { return s.Op != GroupStartAttempt }
 	return r.Op == GroupSettle && !slices.ContainsFunc(r.Settlements, isOther)
 }
 
@@ -209,9 +209,9 @@ func (c *groupCall) SpaceNeeded() (bytes int, mayUseReserve bool) {
 		for _, s := range c.Settlements { // a delivery has at most MaxPollRecords records
 			bytes += int(min(s.To-s.From, MaxPollRecords)) * (groupChangeBytes + len(c.Group))
 		}
-	case GroupLeave, GroupReturnUnstarted:
+	case GroupLeave, GroupReleaseAllPrefetched:
 		bytes *= MaxPollRecords
-	case GroupReturn, groupSkipLost:
+	case GroupReturnClaims, groupSkipLost:
 		for _, run := range c.Claims {
 			if c.Op == groupSkipLost {
 				run.To = run.From + 1
@@ -236,7 +236,7 @@ func (c *groupCall) OnCommitted(l *core.Loop, ok bool) {
 		o = StreamDeleted
 	case !ok:
 		o = c.shard.abandonedOutcome()
-	case c.Applied && c.shard.groups != nil && c.shard.groups.active():
+	case c.Applied && c.shard.groups != nil && c.shard.groups.isActive():
 		c.shard.groups.watches.onCommitted(l, (*GroupRequest)(c))
 	}
 	(*GroupRequest)(c).finish(l, o)
@@ -250,8 +250,8 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 		return
 	}
 	gs := r.shard.groups
-	if !gs.started {
-		gs.started = true
+	if !gs.initialExpiryDone {
+		gs.initialExpiryDone = true
 		gs.expireLeases(l) // leases may have expired during a restart or leader change
 	}
 	g := gs.Group(r.Group)
@@ -267,7 +267,7 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 		return
 	}
 	if g == nil {
-		g = gs.NewGroup(r.Group, r.shard.log.start)
+		g = gs.NewGroup(r.Group, r.shard.log.startOffset)
 		if gs.atGroupLimit() && (r.Op == GroupPoll || r.Op == GroupSeek || r.Op == GroupConfigure) {
 			gs.rejectNewGroup(l, r)
 			return
@@ -288,7 +288,7 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	if r.Outcome == Pending {
 		r.Outcome = Succeeded
 	}
-	if r.onlyStarts() || r.Op == GroupDisconnect {
+	if r.hasOnlyStartSettlements() || r.Op == GroupDisconnect {
 		c.OnCommitted(l, true)
 		return
 	}
@@ -302,14 +302,14 @@ func (c *groupCall) Serve(l *core.Loop, o Outcome) {
 	}
 }
 
-// active reports whether this broker serves the shard and gs is still its current state. Only then
+// isActive reports whether this broker serves the shard and gs is still its current state. Only then
 // may timers and waiting polls change the groups.
-func (gs *consumerGroups) active() bool {
+func (gs *consumerGroups) isActive() bool {
 	return gs.shard.unavailableErr() == nil && gs.shard.groups == gs
 }
 
 // nowMicros returns the current time on the clock of lease deadlines.
-func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.shard.host.steadyMicros(l) }
+func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.shard.host.monotonicUnixMicros(l) }
 
 // appendChange appends a change of g to the side log, applies it, and returns its offset. It keeps
 // the memory of change for reuse.
@@ -339,16 +339,16 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 	case GroupSettle:
 		gs.settleAll(l, g, r)
 		gs.servePolls(l, r.Group)
-	case GroupLeave, GroupReturnUnstarted:
+	case GroupLeave, GroupReleaseAllPrefetched:
 		gs.endMemberLeases(l, g, r)
 	case GroupDisconnect:
-		gs.disconnect(r)
-	case GroupReturn:
+		gs.cancelSoloReservation(r)
+	case GroupReturnClaims:
 		for _, run := range r.Claims {
 			for o := run.From; o < run.To; o++ {
 				c, ok := g.Claim(o)
-				if ok && c.Leased && c.Attempts == run.Attempts && (r.Delivery == 0 || c.Delivery == r.Delivery) {
-					gs.appendChange(l, g, g.AppendReturn(gs.changeBuf[:0], o, 0))
+				if ok && c.Leased && c.Attempts == run.Attempts && (r.DeliveryID == 0 || c.DeliveryID == r.DeliveryID) {
+					gs.appendChange(l, g, g.AppendReleaseWithoutAttempt(gs.changeBuf[:0], o, 0))
 				}
 			}
 		}
@@ -358,16 +358,16 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 			return nil // a change would recreate the deleted group
 		}
 		for _, run := range r.Claims {
-			gs.skipLost(l, g, run.From, run.To, run.CopyOffset != 0)
+			gs.skipLost(l, g, run.From, run.To, run.ChangelogCopyOffset != 0)
 		}
 	case GroupListDeadLetters:
 		r.DeadLetters = g.DeadLetters()
-	case GroupDiscard, GroupRedrive:
+	case GroupDiscardDeadLetter, GroupRedrive:
 		_, ok := g.DeadLetter(r.Offset)
 		r.Applied = ok || r.Resent
 		switch {
-		case ok && r.Op == GroupDiscard:
-			return g.AppendDiscard(buf, r.Offset)
+		case ok && r.Op == GroupDiscardDeadLetter:
+			return g.AppendDiscardDeadLetter(buf, r.Offset)
 		case ok:
 			return g.AppendRedrive(buf, r.Offset)
 		case r.Op == GroupRedrive:
@@ -375,31 +375,31 @@ func (gs *consumerGroups) execute(l *core.Loop, g *queue.Group, r *GroupRequest)
 		}
 	case GroupSeek:
 		r.Position = g.Position()
-		if r.IfNew && known {
+		if r.OnlyIfNewGroup && known {
 			return nil
 		}
 		to := r.Start.Offset
 		switch r.Start.Kind {
 		case record.StartEarliest:
-			to = s.log.start
+			to = s.log.startOffset
 		case record.StartLatest:
 			to = s.committed
 		}
-		if to < s.log.start || to > s.committed {
-			r.Oldest, r.Tail = s.log.start, s.committed
+		if to < s.log.startOffset || to > s.committed {
+			r.OldestOffset, r.Tail = s.log.startOffset, s.committed
 			r.Outcome = OffsetOutOfRange
 			return nil
 		}
 		r.Position, r.Applied = to, true
-		r.RevokedBelow = uint64(s.ensureChangelog().nextOffset())
+		r.RevokedBelowSequence = uint64(s.ensureChangelog().nextOffset())
 		return g.AppendSeek(buf, to)
 	case GroupDescribe:
 		r.Info = gs.info(g)
 		r.Info.Exists = known
 	case groupMoveDeadLetter:
 		letter, _ := g.DeadLetter(r.Offset)
-		if c, _ := g.Claim(r.Offset); letter.CopyOffset == r.Position || c.CopyOffset == r.Position {
-			return g.AppendRelocate(buf, r.deadRecord)
+		if c, _ := g.Claim(r.Offset); letter.ChangelogCopyOffset == r.Position || c.ChangelogCopyOffset == r.Position {
+			return g.AppendRelocateDeadLetter(buf, r.deadRecord)
 		}
 	case GroupConfigure:
 		return g.AppendConfig(buf, &r.Config)
@@ -417,10 +417,10 @@ func (gs *consumerGroups) info(g *queue.Group) GroupInfo {
 	all, pending := g.InFlight()
 	deadLetters, bytes := g.DeadLetterTotals()
 	return GroupInfo{
-		Exists: true, Position: g.Position(), Next: g.Next, Tail: gs.shard.committed,
+		Exists: true, Position: g.Position(), NextOffset: g.NextOffset, Tail: gs.shard.committed,
 		InFlight:           uint64(all - pending),
 		AwaitingRedelivery: uint64(pending),
-		DeadLetters:        uint64(deadLetters), DeadLetterBytes: uint64(bytes), Lost: g.Lost, Config: *g.Config,
+		DeadLetters:        uint64(deadLetters), DeadLetterBytes: uint64(bytes), LostRecords: g.LostRecords, Config: *g.Config,
 	}
 }
 
@@ -431,8 +431,8 @@ func (gs *consumerGroups) close(l *core.Loop) {
 	if !gs.shard.deleted {
 		outcome = NotLeader
 	}
-	gs.started, gs.trimmedUpTo = false, 0
-	clear(gs.soloReservations)
+	gs.initialExpiryDone, gs.trimmedUpTo = false, 0
+	clear(gs.soloDeliveryMembers)
 	gs.watches.close(l, outcome)
 	l.Disarm(&gs.expiryTimer)
 	for name := range gs.waitingPolls {

@@ -14,19 +14,19 @@ import (
 // no attempts left, and gives the other records to waiting polls. It is the callback of
 // expiryTimer, and also retries the groups' background work.
 func (gs *consumerGroups) expireLeases(l *core.Loop) {
-	if !gs.active() {
+	if !gs.isActive() {
 		return
 	}
 	gs.skipTrimmed(l)
 	now, next := gs.nowMicros(l), int64(0)
 	for _, g := range gs.Groups() {
-		if at := g.Expire(now); at != 0 && (next == 0 || at < next) {
+		if at := g.ExpireLeases(now); at != 0 && (next == 0 || at < next) {
 			next = at
 		}
 	}
-	gs.deadLetterExhausted(l)
+	gs.deadLetterExhaustedRecords(l)
 	gs.compactDeadLetters(l)
-	clear(gs.offered) // a consumer that has not claimed its offer by now may have left
+	clear(gs.offeredRecordCounts) // a consumer that has not claimed its offer by now may have left
 	gs.serveAllPolls(l)
 	if next != 0 {
 		gs.scheduleExpiry(l, max(next, now+leaseCheckInterval.Microseconds()))
@@ -34,7 +34,7 @@ func (gs *consumerGroups) expireLeases(l *core.Loop) {
 }
 
 // scheduleExpiry ensures that expireLeases runs no later than at, a time on the clock of
-// Host.steadyMicros. It does nothing if at is 0.
+// Host.monotonicUnixMicros. It does nothing if at is 0.
 func (gs *consumerGroups) scheduleExpiry(l *core.Loop, at int64) {
 	if at == 0 || gs.expiryTimer.Armed() && gs.timerDueMicros <= at {
 		return

@@ -8,7 +8,7 @@ import (
 // settleOne applies one settlement to the first record of a poll and returns its outcome.
 func (b *broker) settleOne(s *Shard, poll *GroupRequest, one GroupSettlement) Outcome {
 	b.t.Helper()
-	one.Delivery = poll.Delivery
+	one.DeliveryID = poll.DeliveryID
 	one.From = poll.Claims[0].From
 	one.To = one.From + 1
 	r := b.must(s, GroupRequest{Op: GroupSettle, Settlements: []GroupSettlement{one}})
@@ -23,7 +23,7 @@ func TestRetryDelaysApplyToEveryFailure(t *testing.T) {
 	failures := map[string]func(*broker, *Shard, *GroupRequest){
 		"nack":    func(b *broker, s *Shard, r *GroupRequest) { b.settleOne(s, r, GroupSettlement{Op: GroupNack}) },
 		"timeout": func(b *broker, s *Shard, _ *GroupRequest) { b.advanceGroups(s, 30*time.Second) },
-		"close":   func(b *broker, s *Shard, _ *GroupRequest) { b.must(s, GroupRequest{Op: GroupLeave, Member: member}) },
+		"close":   func(b *broker, s *Shard, _ *GroupRequest) { b.must(s, GroupRequest{Op: GroupLeave, MemberID: member}) },
 	}
 	for name, fail := range failures {
 		for _, test := range []struct {
@@ -39,12 +39,12 @@ func TestRetryDelaysApplyToEveryFailure(t *testing.T) {
 				b.fill(s, 0, 1)
 				b.must(s, GroupRequest{Op: GroupConfigure, Config: GroupConfig{RetryDelays: test.configured}})
 				for i, delay := range test.want {
-					r := b.must(s, GroupRequest{MaxRecords: 1, Member: member, Prefetch: true})
+					r := b.must(s, GroupRequest{MaxRecords: 1, MemberID: member, Prefetch: true})
 					r.Release()
 					if len(r.Claims) != 1 || int(r.Claims[0].Attempts) != i+1 {
 						t.Fatalf("attempt %d: got %+v", i+1, r.Claims)
 					}
-					b.settleOne(s, r, GroupSettlement{Op: GroupStart})
+					b.settleOne(s, r, GroupSettlement{Op: GroupStartAttempt})
 					fail(b, s, r)
 					b.advanceGroups(s, delay-100*time.Millisecond)
 					check(t, "before the delay has passed", b.poll(s, 1), "")
@@ -62,7 +62,7 @@ func TestUnstartedLeasesSurviveARestart(t *testing.T) {
 	b.fill(s, 0, 3)
 	r := b.must(s, GroupRequest{MaxRecords: 3, Prefetch: true})
 	r.Release()
-	b.settleOne(s, r, GroupSettlement{Op: GroupStart})
+	b.settleOne(s, r, GroupSettlement{Op: GroupStartAttempt})
 	if err := b.close(); err != nil {
 		t.Fatal(err)
 	}

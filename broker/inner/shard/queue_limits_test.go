@@ -26,7 +26,7 @@ func TestGroupsOfACoreAreLimited(t *testing.T) {
 	b.createGroup(first, "a", Succeeded)
 	b.createGroup(second, "a", Succeeded)
 	rejected := b.createGroup(second, "b", TooManyGroups)
-	check(t, "reported limit", rejected.CoreLimit, 2)
+	check(t, "reported limit", rejected.GroupsPerCoreLimit, 2)
 	b.createGroup(second, "a", Succeeded)
 
 	b.must(second, GroupRequest{Op: GroupDelete, Group: "a"})
@@ -120,14 +120,14 @@ func TestRelayedPollHasAByteLimit(t *testing.T) {
 	const size = MaxReadBytes / 8
 	large := append(binary.BigEndian.AppendUint32(nil, size), make([]byte, size)...)
 	for range 12 {
-		b.publish(s, &Append{Records: large, Count: 1})
+		b.publish(s, &Append{Records: large, RecordCount: 1})
 	}
 	poll := &GroupRequest{Group: "g", MaxRecords: 1 << 30, MaxBytes: 1 << 30}
-	a, err := s.HandleRPCOffCore(t.Context(), &RPCRequest{Method: rpcRelay, Group: poll})
+	a, err := s.HandleRPCOffCore(t.Context(), &RPCRequest{Method: rpcRetryableGroup, Group: poll})
 	if err != nil {
 		t.Fatal(err)
 	}
-	check(t, "records", len(a.Claimed), 8)
+	check(t, "records", len(a.ClaimedRecords), 8)
 }
 
 func TestRelayedPollsThatHoldRecordsAreLimited(t *testing.T) {
@@ -135,19 +135,19 @@ func TestRelayedPollsThatHoldRecordsAreLimited(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	relay := func() *GroupRequest {
 		done := make(groupDone, 1)
-		r := &GroupRequest{Group: "g", MaxRecords: 1, Relay: true, Done: done, shard: s}
-		b.on(s, func(*core.Loop) { s.relay(r) })
+		r := &GroupRequest{Group: "g", MaxRecords: 1, ForwardToLeader: true, Done: done, shard: s}
+		b.on(s, func(*core.Loop) { s.forwardGroupRequest(r) })
 		return b.waitGroup(done)
 	}
 	check(t, "records of an empty shard", b.polled(relay()), "")
-	b.fill(s, 0, 2*maxRelayedPolls)
+	b.fill(s, 0, 2*maxForwardedPolls)
 	var held *GroupRequest
-	for range maxRelayedPolls {
+	for range maxForwardedPolls {
 		held = relay()
-		check(t, "records within the limit", len(held.relayed), 1)
+		check(t, "records within the limit", len(held.forwardedRecords), 1)
 	}
 	check(t, "records beyond the limit", b.polled(relay()), "")
 	held.Release()
-	check(t, "records kept after Release", len(held.relayed), 0)
-	check(t, "records after Release", b.polled(relay()), fmt.Sprint(maxRelayedPolls, "/1"))
+	check(t, "records kept after Release", len(held.forwardedRecords), 0)
+	check(t, "records after Release", b.polled(relay()), fmt.Sprint(maxForwardedPolls, "/1"))
 }

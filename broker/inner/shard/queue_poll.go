@@ -13,42 +13,42 @@ import (
 // responding.
 func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest, limit int) bool {
 	s, limits := gs.shard, &gs.shard.host.limits.Load().groups
-	if r.MaxRecords == 0 && g.Available(s.delivered, gs.maxInFlight(g), r.Busy) > 0 {
-		r.Offered = limit
-		gs.offered[r.Group] += limit
+	if r.MaxRecords == 0 && g.AvailableCount(s.delivered, gs.maxInFlight(g), r.HoldsOtherRecords) > 0 {
+		r.OfferedRecords = limit
+		gs.offeredRecordCounts[r.Group] += limit
 		r.finish(l, Succeeded)
 		return true
 	}
 	gs.releaseOffer(r)
-	r.SoloPending = r.Busy && g.Isolated() > 0
-	if r.SoloPending && gs.soloReservations[r.Group] == 0 {
-		r.SoloReserved = true
-		gs.soloReservations[r.Group] = r.Member
+	r.SoloDeliveryPending = r.HoldsOtherRecords && g.SoloDeliveryCount() > 0
+	if r.SoloDeliveryPending && gs.soloDeliveryMembers[r.Group] == 0 {
+		r.SoloDeliveryReserved = true
+		gs.soloDeliveryMembers[r.Group] = r.MemberID
 		return false
 	}
-	if !r.Busy && gs.soloReservations[r.Group] == r.Member {
-		delete(gs.soloReservations, r.Group)
+	if !r.HoldsOtherRecords && gs.soloDeliveryMembers[r.Group] == r.MemberID {
+		delete(gs.soloDeliveryMembers, r.Group)
 	}
 	if mean := int(s.ring.MeanRecordBytes()); mean > 0 {
 		limit = min(limit, r.byteLimit()/mean+1)
 	}
-	p := queue.Poll{MaxRecords: min(limit, r.MaxRecords, MaxPollRecords), End: s.delivered,
-		MaxInFlight: gs.maxInFlight(g), Busy: r.Busy}
-	if r.Reclaim && r.Member != 0 {
-		r.Reclaim = false
-		m := groupMember{r.Group, r.Member}
-		if gs.reclaimedOn[m] != r.Connection {
-			if len(gs.reclaimedOn) >= maxTrackedReclaims {
-				clear(gs.reclaimedOn)
+	p := queue.Poll{MaxRecords: min(limit, r.MaxRecords, MaxPollRecords), EndOffset: s.delivered,
+		MaxInFlight: gs.maxInFlight(g), HoldsOtherRecords: r.HoldsOtherRecords}
+	if r.ReclaimLeases && r.MemberID != 0 {
+		r.ReclaimLeases = false
+		m := groupMember{r.Group, r.MemberID}
+		if gs.lastReclaimConnection[m] != r.ConnectionID {
+			if len(gs.lastReclaimConnection) >= maxTrackedReclaims {
+				clear(gs.lastReclaimConnection)
 			}
-			gs.reclaimedOn[m] = r.Connection
-			p.Reclaim = r.Member
+			gs.lastReclaimConnection[m] = r.ConnectionID
+			p.ReclaimMemberID = r.MemberID
 		}
 	}
-	r.Claims = g.Plan(r.Claims[:0], p)
+	r.Claims = g.SelectRecords(r.Claims[:0], p)
 	if len(r.Claims) == 0 {
-		if g.Next < s.delivered && p.MaxRecords > 0 {
-			gs.counters.PollsCapped.Add(1)
+		if g.NextOffset < s.delivered && p.MaxRecords > 0 {
+			gs.counters.PollsAtInFlightLimit.Add(1)
 		}
 		return false
 	}
@@ -60,15 +60,15 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest
 		}
 	}
 	due := gs.nowMicros(l) + min(cmp.Or(r.Delay, limits.Visibility), limits.MaxVisibility).Microseconds()
-	r.Delivery = s.stream.deliveryID(s.ensureChangelog().nextOffset(), s.log.lane.term)
-	r.Sequence = uint64(s.ensureChangelog().nextOffset())
-	r.FirstNew = g.Next
-	lease := queue.Claim{Member: r.Member, Due: due, Delivery: r.Delivery}
+	r.DeliveryID = s.stream.deliveryID(s.ensureChangelog().nextOffset(), s.log.lane.term)
+	r.DeliverySequence = uint64(s.ensureChangelog().nextOffset())
+	r.FirstNewOffset = g.NextOffset
+	lease := queue.Claim{MemberID: r.MemberID, DeadlineMicros: due, DeliveryID: r.DeliveryID}
 	if r.Prefetch {
-		lease.Mode = queue.Unstarted | queue.Backoff
+		lease.Mode = queue.LeaseUnstarted | queue.LeaseDefaultBackoff
 	}
 	gs.changeBuf = g.AppendLease(gs.changeBuf[:0], r.Claims, lease)
-	at := s.ensureChangelog().appendLazy(l, changeGroup, g.Partition, gs.changeBuf)
+	at := s.ensureChangelog().appendWithoutSync(l, changeGroup, g.Partition, gs.changeBuf)
 	gs.scheduleExpiry(l, due)
 	if p.MaxInFlight == 1 {
 		// Strict ordering requires a committed delivery. After a crash, the group could otherwise
@@ -90,24 +90,24 @@ func (gs *consumerGroups) maxInFlight(g *queue.Group) int {
 	return limit
 }
 
-// retainFrames adds the ring's frames for run to r.frames. It sets r.NeedsRead if any record of the
+// retainFrames adds the ring's frames for run to r.frames. It sets r.NeedsDiskRead if any record of the
 // run is not in the ring.
-func (gs *consumerGroups) retainFrames(r *GroupRequest, run queue.Run) {
+func (gs *consumerGroups) retainFrames(r *GroupRequest, run queue.RecordRange) {
 	ring, to := &gs.shard.ring, gs.shard.delivered
-	r.NeedsRead = r.NeedsRead || run.CopyOffset != 0
-	for at := run.From; at < run.To && run.CopyOffset == 0; {
-		if n := len(r.frames); n > 0 && r.frames[n-1].Base <= at && at < r.frames[n-1].End() {
+	r.NeedsDiskRead = r.NeedsDiskRead || run.ChangelogCopyOffset != 0
+	for at := run.From; at < run.To && run.ChangelogCopyOffset == 0; {
+		if n := len(r.frames); n > 0 && r.frames[n-1].BaseOffset <= at && at < r.frames[n-1].End() {
 			at = r.frames[n-1].End()
 			continue
 		}
 		n := len(r.frames)
 		r.frames = ring.ReadFramesTo(r.frames, at, to, 8, math.MaxInt)
 		if len(r.frames) == n {
-			r.NeedsRead = true
+			r.NeedsDiskRead = true
 			return
 		}
 		last := len(r.frames) - 1
-		for ; r.frames[last].Base >= run.To; last-- {
+		for ; r.frames[last].BaseOffset >= run.To; last-- {
 			r.frames[last].Release()
 			r.frames[last] = nil
 		}
@@ -133,7 +133,7 @@ func (gs *consumerGroups) waitOrRespond(l *core.Loop, r *GroupRequest) {
 // with at least one record per poll. Records offered to a notification poll are withheld from later
 // polls until the offer is released or expires.
 func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
-	for len(gs.waitingPolls[name]) > 0 && gs.active() {
+	for len(gs.waitingPolls[name]) > 0 && gs.isActive() {
 		g := gs.Group(name)
 		if g == nil && gs.atGroupLimit() { // The limit was reached while the poll waited.
 			r := gs.waitingPolls[name][0]
@@ -142,20 +142,20 @@ func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 			continue
 		}
 		if g == nil {
-			g = gs.NewGroup(name, gs.shard.log.start)
+			g = gs.NewGroup(name, gs.shard.log.startOffset)
 		}
 		polls := gs.waitingPolls[name]
-		r, available := polls[0], g.Available(gs.shard.delivered, gs.maxInFlight(g), polls[0].Busy)
+		r, available := polls[0], g.AvailableCount(gs.shard.delivered, gs.maxInFlight(g), polls[0].HoldsOtherRecords)
 		if available == 0 {
 			return
 		}
-		left := available - gs.offered[name]
+		left := available - gs.offeredRecordCounts[name]
 		if left <= 0 {
 			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
 			return
 		}
 		bytes, mayUseReserve := (*groupCall)(r).SpaceNeeded()
-		if gs.shard.ensureChangelog().reserveInternal(l, bytes, mayUseReserve) != Pending {
+		if gs.shard.ensureChangelog().reserveForBackgroundWork(l, bytes, mayUseReserve) != Pending {
 			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
 			return
 		}
@@ -178,8 +178,8 @@ func (gs *consumerGroups) serveAllPolls(l *core.Loop) {
 // completed with an offer, the offer is released to other polls. It runs on the shard's loop.
 func (s *Shard) CancelPoll(l *core.Loop, r *GroupRequest) {
 	r.Wait = false // r may still be held by the changelog, and must not wait afterwards
-	if r.cancelRelay != nil {
-		r.cancelRelay()
+	if r.cancelForward != nil {
+		r.cancelForward()
 	}
 	if s.groups == nil {
 		return
@@ -201,8 +201,8 @@ func (s *Shard) CancelPoll(l *core.Loop, r *GroupRequest) {
 
 // releaseOffer stops withholding the records that were offered to r.
 func (gs *consumerGroups) releaseOffer(r *GroupRequest) {
-	if r.Offered > 0 {
-		gs.offered[r.Group] = max(gs.offered[r.Group]-r.Offered, 0)
+	if r.OfferedRecords > 0 {
+		gs.offeredRecordCounts[r.Group] = max(gs.offeredRecordCounts[r.Group]-r.OfferedRecords, 0)
 	}
 }
 

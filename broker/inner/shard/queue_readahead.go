@@ -20,9 +20,9 @@ const (
 // weak pointers, so an idle backlog uses no memory. It is safe for concurrent use, but must not be
 // used on an event loop.
 type readAhead struct {
-	mu    sync.Mutex // held during a disk read, whose result the waiters probably need too
-	pages [readAheadPages]weak.Pointer[[]Record]
-	next  int
+	mu            sync.Mutex // held during a disk read, whose result the waiters probably need too
+	pages         [readAheadPages]weak.Pointer[[]Record]
+	nextPageIndex int
 }
 
 // readAheadOffCore reads records in [from, to) for their first delivery, through the read-ahead
@@ -40,8 +40,8 @@ func (s *Shard) readAheadOffCore(from, to record.Offset) ([]Record, error) {
 	if err != nil { // the error may concern only records beyond the requested range
 		page, _, err = s.readLocal(from, to, 0, readAheadBytes)
 	}
-	a.pages[a.next] = weak.Make(&page)
-	a.next = (a.next + 1) % readAheadPages
+	a.pages[a.nextPageIndex] = weak.Make(&page)
+	a.nextPageIndex = (a.nextPageIndex + 1) % readAheadPages
 	return slicePage(page, from, to), err
 }
 

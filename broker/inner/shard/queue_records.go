@@ -19,7 +19,7 @@ type GroupRecord struct {
 	Record
 	Attempts uint16 `json:"attempts,omitzero"` // number of deliveries, including this delivery
 	// number of lost, unsettled records just before this record
-	Skipped uint64 `json:"skipped,omitzero"`
+	LostBefore uint64 `json:"skipped,omitzero"`
 }
 
 // RecordsOffCore appends the poll's records to dst, from shared frames or from the log. It may
@@ -30,18 +30,18 @@ type GroupRecord struct {
 // read error is reported only if dst is empty. Records lost to retention or corruption are skipped
 // and settled.
 func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes int) (records []GroupRecord, err error) {
-	if r.relayed != nil {
-		return append(dst, r.relayed...), nil
+	if r.forwardedRecords != nil {
+		return append(dst, r.forwardedRecords...), nil
 	}
 	var page []Record
 	var unsent, lost []GroupClaim
 	left, frames := maxBytes, r.frames
 	for _, run := range r.Claims {
-		at, skipped := run.From, run.Skipped
+		at, skipped := run.From, run.LostBefore
 		for at < run.To && left > 0 && err == nil {
 			page, frames = recordsFromFrames(page[:0], frames, at, run)
 			if len(page) == 0 {
-				page, err = r.shard.readRunOffCore(page, at, run, left)
+				page, err = r.shard.readClaimOffCore(page, at, run, left)
 			}
 			for i := range page {
 				if n := len(page[i].Payload) + len(page[i].Key) + recordBytes; len(dst) == 0 || n <= left {
@@ -58,10 +58,10 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 				at, err = cursor.Available, nil // skipTrimmed settles trimmed records
 			} else if isRecordLost(err) {
 				to := run.To
-				if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && run.CopyOffset == 0 {
+				if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && run.ChangelogCopyOffset == 0 {
 					to = max(corrupt.To, at+1)
 				}
-				lost = append(lost, GroupClaim{From: at, To: to, CopyOffset: run.CopyOffset})
+				lost = append(lost, GroupClaim{From: at, To: to, ChangelogCopyOffset: run.ChangelogCopyOffset})
 				skipped += uint64(to - at)
 				at, err = to, nil
 			}
@@ -73,7 +73,7 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 	if len(lost) > 0 {
 		r.submitFollowUp(&GroupRequest{Op: groupSkipLost, Group: r.Group, Claims: lost})
 	}
-	r.returnClaimsOffCore(unsent)
+	r.submitReturnOffCore(unsent)
 	if len(dst) > 0 {
 		err = nil
 	}
@@ -86,16 +86,16 @@ func recordsFromFrames(
 	page []Record, frames []*fanout.Frame, at record.Offset, run GroupClaim,
 ) ([]Record, []*fanout.Frame) {
 	for i, f := range frames {
-		if run.CopyOffset != 0 || at < f.Base || at >= f.End() {
+		if run.ChangelogCopyOffset != 0 || at < f.BaseOffset || at >= f.End() {
 			continue
 		}
 		publisher, left := string(f.Publisher()), f.Records()
-		for o := f.Base; o < min(f.End(), run.To); o++ {
+		for o := f.BaseOffset; o < min(f.End(), run.To); o++ {
 			var payload []byte
 			payload, left = record.Next(left)
 			if o >= at {
 				page = append(page, Record{
-					Offset: o, Payload: payload, Attributed: f.Attributed(),
+					Offset: o, Payload: payload, HasAttributes: f.HasAttributes(),
 					AppendMicros: f.AppendMicros, Publisher: publisher,
 				})
 			}
@@ -105,10 +105,10 @@ func recordsFromFrames(
 	return page, frames
 }
 
-// readRunOffCore reads records of run from the log, starting at offset at, and appends them to
+// readClaimOffCore reads records of run from the log, starting at offset at, and appends them to
 // page. It appends at least one record or returns an error.
-func (s *Shard) readRunOffCore(page []Record, at record.Offset, run GroupClaim, maxBytes int) ([]Record, error) {
-	if run.CopyOffset == 0 {
+func (s *Shard) readClaimOffCore(page []Record, at record.Offset, run GroupClaim, maxBytes int) ([]Record, error) {
+	if run.ChangelogCopyOffset == 0 {
 		var read []Record
 		var err error
 		if run.Attempts == 1 {
@@ -121,18 +121,18 @@ func (s *Shard) readRunOffCore(page []Record, at record.Offset, run GroupClaim, 
 		}
 		return append(page, read...), err
 	}
-	d, err := s.readDeadRecordOffCore(at, run.CopyOffset)
+	d, err := s.readDeadRecordOffCore(at, run.ChangelogCopyOffset)
 	if err != nil {
 		return page, err
 	}
 	return append(page, Record{
-		Offset: at, Payload: d.Payload, Attributed: d.Attributed, AppendMicros: d.AppendedMicros,
+		Offset: at, Payload: d.Payload, HasAttributes: d.HasAttributes, AppendMicros: d.AppendedMicros,
 		Key: d.Key, Publisher: d.Publisher,
 	}), nil
 }
 
 // RecordsInMemory appends the poll's records to records, without a size limit. It requires that
-// NeedsRead is false, and does not block. The records are valid until Release. Any goroutine may
+// NeedsDiskRead is false, and does not block. The records are valid until Release. Any goroutine may
 // call it.
 func (r *GroupRequest) RecordsInMemory(records []GroupRecord) []GroupRecord {
 	n := 0
@@ -142,7 +142,7 @@ func (r *GroupRequest) RecordsInMemory(records []GroupRecord) []GroupRecord {
 	records = slices.Grow(records, n)
 	page, frames := make([]Record, 0, n), r.frames
 	for _, run := range r.Claims {
-		skipped := run.Skipped
+		skipped := run.LostBefore
 		for at := run.From; at < run.To; at = page[len(page)-1].Offset + 1 {
 			page, frames = recordsFromFrames(page[:0], frames, at, run)
 			for i := range page {
@@ -158,31 +158,31 @@ func (r *GroupRequest) RecordsInMemory(records []GroupRecord) []GroupRecord {
 func (r *GroupRequest) Release() {
 	fanout.ReleaseAll(r.frames)
 	r.frames = nil
-	r.relayed = nil
-	if r.hasRelaySlot {
-		r.hasRelaySlot = false
-		<-r.shard.host.relayedPolls
+	r.forwardedRecords = nil
+	if r.holdsForwardPermit {
+		r.holdsForwardPermit = false
+		<-r.shard.host.forwardedPollSemaphore
 	}
 }
 
-// ReturnOffCore returns the poll's records to the group because the response did not reach the
+// ReturnClaimsOffCore returns the poll's records to the group because the response did not reach the
 // consumer. The delivery does not count as an attempt.
-func (r *GroupRequest) ReturnOffCore() { r.returnClaimsOffCore(r.Claims) }
+func (r *GroupRequest) ReturnClaimsOffCore() { r.submitReturnOffCore(r.Claims) }
 
-// Return releases the poll's records and returns them to the group, like ReturnOffCore. It runs on
+// ReturnClaims releases the poll's records and returns them to the group, like ReturnClaimsOffCore. It runs on
 // any event loop.
-func (r *GroupRequest) Return(l *core.Loop) {
+func (r *GroupRequest) ReturnClaims(l *core.Loop) {
 	r.Release()
 	next := &GroupRequest{
-		Op: GroupReturn, Group: r.Group, Claims: r.Claims, Delivery: r.Delivery,
-		Done: discardResponse{}, Relay: r.Relay,
+		Op: GroupReturnClaims, Group: r.Group, Claims: r.Claims, DeliveryID: r.DeliveryID,
+		Done: discardResponse{}, ForwardToLeader: r.ForwardToLeader,
 	}
 	l.Send(r.shard.Owner(), core.Func(func(l *core.Loop) { r.shard.SubmitGroup(l, next) }))
 }
 
-func (r *GroupRequest) returnClaimsOffCore(claims []GroupClaim) {
+func (r *GroupRequest) submitReturnOffCore(claims []GroupClaim) {
 	if len(claims) > 0 {
-		r.submitFollowUp(&GroupRequest{Op: GroupReturn, Group: r.Group, Claims: claims, Delivery: r.Delivery})
+		r.submitFollowUp(&GroupRequest{Op: GroupReturnClaims, Group: r.Group, Claims: claims, DeliveryID: r.DeliveryID})
 	}
 }
 

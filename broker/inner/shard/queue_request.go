@@ -22,28 +22,28 @@ const (
 	GroupExtend     GroupOp = 3 // renew the record's lease for Delay from now
 	GroupDeadLetter GroupOp = 4 // move the record to the dead letters
 	// take back Claims that never reached the consumer; no attempt is counted
-	GroupReturn GroupOp = 5
-	GroupSettle GroupOp = 6 // apply Settlements
+	GroupReturnClaims GroupOp = 5
+	GroupSettle       GroupOp = 6 // apply Settlements
 	// Member has closed: return its unstarted records and fail its started attempts
-	GroupLeave           GroupOp = 7
-	GroupListDeadLetters GroupOp = 8  // list the group's dead letters
-	GroupDiscard         GroupOp = 9  // delete the dead letter at Offset
-	GroupRedrive         GroupOp = 10 // redeliver the dead letter at Offset, with its attempts reset
-	GroupSeek            GroupOp = 11 // move the group's position to Start
-	GroupDescribe        GroupOp = 12 // return the group's state in Info
-	GroupConfigure       GroupOp = 13 // set the group's configuration to Config
-	GroupDelete          GroupOp = 14 // delete the group and its dead letters
-	groupSkipLost        GroupOp = 15 // settle Claims whose records cannot be read
+	GroupLeave             GroupOp = 7
+	GroupListDeadLetters   GroupOp = 8  // list the group's dead letters
+	GroupDiscardDeadLetter GroupOp = 9  // delete the dead letter at Offset
+	GroupRedrive           GroupOp = 10 // redeliver the dead letter at Offset, with its attempts reset
+	GroupSeek              GroupOp = 11 // move the group's position to Start
+	GroupDescribe          GroupOp = 12 // return the group's state in Info
+	GroupConfigure         GroupOp = 13 // set the group's configuration to Config
+	GroupDelete            GroupOp = 14 // delete the group and its dead letters
+	groupSkipLost          GroupOp = 15 // settle Claims whose records cannot be read
 	// copy the dead letter stored at Position to the end of the side log
 	groupMoveDeadLetter GroupOp = 16
 	// settlement only: the application received a prefetched record; counts an attempt
-	GroupStart GroupOp = 17
+	GroupStartAttempt GroupOp = 17
 	// settlement only: return a prefetched record without counting an attempt
-	GroupRelease GroupOp = 18
+	GroupReleasePrefetched GroupOp = 18
 	// return the unstarted records of Member without counting an attempt
-	GroupReturnUnstarted GroupOp = 19
-	GroupDisconnect      GroupOp = 20 // Member has lost its connection but keeps its leases
-	GroupWatch           GroupOp = 21 // wait until a seek raises RevokedBelow or the group is deleted
+	GroupReleaseAllPrefetched GroupOp = 19
+	GroupDisconnect           GroupOp = 20 // Member has lost its connection but keeps its leases
+	GroupWatch                GroupOp = 21 // wait until a seek raises RevokedBelowSequence or the group is deleted
 )
 
 // MaxPollRecords is the maximum number of records in a poll's response. The response is also
@@ -63,9 +63,9 @@ type GroupRequest struct {
 	Op    GroupOp        `json:"op,omitzero"`
 	Group string         `json:"group,omitzero"` // must pass record.CheckName
 	Done  GroupCompleter `json:"-"`
-	// Relay sends the request on to the leader if this node does not serve the shard. It may be set
-	// only for requests that are safe to repeat. A relayed poll with records has NeedsRead set.
-	Relay bool `json:"relay,omitzero"`
+	// ForwardToLeader sends the request on to the leader if this node does not serve the shard. It may be set
+	// only for requests that are safe to repeat. A relayed poll with records has NeedsDiskRead set.
+	ForwardToLeader bool `json:"relay,omitzero"`
 
 	// Offset is the record to which a single-record operation applies.
 	Offset record.Offset `json:"offset,omitzero"`
@@ -73,10 +73,10 @@ type GroupRequest struct {
 	// StaleClaim unless it is the record's latest attempt. Nack and Extend also require an unexpired
 	// lease. Zero matches any delivery, except for Extend.
 	Attempts uint32 `json:"attempts,omitzero"`
-	// Delivery identifies a delivery by the unique ID that its poll returned in this field. Ack, Nack,
+	// DeliveryID identifies a delivery by the unique ID that its poll returned in this field. Ack, Nack,
 	// Extend and DeadLetter succeed until the record is redelivered, and then fail with StaleClaim.
 	// If it is zero, Attempts applies instead.
-	Delivery uint64 `json:"delivery,omitzero"`
+	DeliveryID uint64 `json:"delivery,omitzero"`
 	// Resent lets an Ack or DeadLetter with a Delivery succeed if the record is already settled or
 	// dead-lettered, because an earlier attempt may have done that. Otherwise it fails with StaleClaim.
 	Resent bool `json:"resent,omitzero"`
@@ -93,28 +93,28 @@ type GroupRequest struct {
 	// MaxBytes is the approximate size limit of a Poll's records. MaxReadBytes is the default and
 	// the maximum. A single larger record is still delivered.
 	MaxBytes int `json:"max_bytes,omitzero"`
-	// Busy reports that the polling member holds other records, so it gets no solo delivery.
-	Busy bool `json:"busy,omitzero"`
-	// Member is the consumer's ID from GroupMember, or 0 for an anonymous consumer. For Extend it is
+	// HoldsOtherRecords reports that the polling member holds other records, so it gets no solo delivery.
+	HoldsOtherRecords bool `json:"busy,omitzero"`
+	// MemberID is the consumer's ID from GroupMemberID, or 0 for an anonymous consumer. For Extend it is
 	// the new lease holder, and 0 keeps the current holder.
-	Member uint32 `json:"member,omitzero"`
-	// Reclaim makes the member's first Poll on Connection receive the records that it leased on
+	MemberID uint32 `json:"member,omitzero"`
+	// ReclaimLeases makes the member's first Poll on Connection receive the records that it leased on
 	// earlier connections.
-	Reclaim    bool   `json:"reclaim,omitzero"`
-	Connection uint64 `json:"connection,omitzero"`
-	// Prefetch makes the deliveries of a Poll count as attempts only after GroupStart. Their retries
+	ReclaimLeases bool   `json:"reclaim,omitzero"`
+	ConnectionID  uint64 `json:"connection,omitzero"`
+	// Prefetch makes the deliveries of a Poll count as attempts only after GroupStartAttempt. Their retries
 	// use the default backoff.
 	Prefetch bool `json:"prefetch,omitzero"`
 
 	// MustExist makes a Poll or Watch fail with GroupNotFound instead of creating a missing group.
 	MustExist bool `json:"must_exist,omitzero"`
-	// RevokedBelow reports that a committed seek has revoked all deliveries with a lower Sequence. A
+	// RevokedBelowSequence reports that a committed seek has revoked all deliveries with a lower Sequence. A
 	// Watch passes the value that its caller knows and returns the current value. With Wait, it
 	// waits for a higher value.
-	RevokedBelow uint64 `json:"revoked_below,omitzero"`
+	RevokedBelowSequence uint64 `json:"revoked_below,omitzero"`
 
-	Start record.Start `json:"start,omitzero"`  // for Seek: the new position
-	IfNew bool         `json:"if_new,omitzero"` // for Seek: leave an existing group unchanged
+	Start          record.Start `json:"start,omitzero"`  // for Seek: the new position
+	OnlyIfNewGroup bool         `json:"if_new,omitzero"` // for Seek: leave an existing group unchanged
 
 	Config GroupConfig `json:"config,omitzero"` // for Configure
 
@@ -126,18 +126,18 @@ type GroupRequest struct {
 	Outcome Outcome `json:"outcome,omitzero"`
 	// Claims lists the offsets that a Poll leased. RecordsInMemory and RecordsOffCore return the records.
 	Claims []GroupClaim `json:"claims,omitzero"`
-	// Sequence is the side log offset of a Poll's delivery, which orders the delivery relative to seeks.
-	Sequence uint64 `json:"sequence,omitzero"`
-	// FirstNew separates a Poll's records: the records below this offset were delivered before.
-	FirstNew record.Offset `json:"first_new,omitzero"`
-	// Offered is the number of records that a notification poll's member should claim. The Poll that
+	// DeliverySequence is the side log offset of a Poll's delivery, which orders the delivery relative to seeks.
+	DeliverySequence uint64 `json:"sequence,omitzero"`
+	// FirstNewOffset separates a Poll's records: the records below this offset were delivered before.
+	FirstNewOffset record.Offset `json:"first_new,omitzero"`
+	// OfferedRecords is the number of records that a notification poll's member should claim. The Poll that
 	// claims them passes the number back, which releases the offer.
-	Offered int `json:"offered,omitzero"`
-	// SoloPending reports to a Busy member that a solo delivery is waiting. A record's last attempt is
+	OfferedRecords int `json:"offered,omitzero"`
+	// SoloDeliveryPending reports to a Busy member that a solo delivery is waiting. A record's last attempt is
 	// delivered solo, to a member with no other records, because it may crash the consumer.
-	SoloPending bool `json:"solo_pending,omitzero"`
-	// SoloReserved asks the member to finish its records and then poll for the solo delivery.
-	SoloReserved bool `json:"solo_reserved,omitzero"`
+	SoloDeliveryPending bool `json:"solo_pending,omitzero"`
+	// SoloDeliveryReserved asks the member to finish its records and then poll for the solo delivery.
+	SoloDeliveryReserved bool `json:"solo_reserved,omitzero"`
 	// DeadLetters is the result of GroupListDeadLetters, in offset order.
 	DeadLetters []DeadLetter `json:"dead_letters,omitzero"`
 	// Applied reports that a Seek moved the group, that a Delete found the group, or that a Discard
@@ -149,25 +149,25 @@ type GroupRequest struct {
 	GrantedDelay time.Duration `json:"granted_delay_ns,omitzero"`
 	// Info is the result of Describe.
 	Info GroupInfo `json:"info,omitzero"`
-	// Oldest and Tail are set with OffsetOutOfRange. The shard has the offsets [Oldest, Tail).
-	Oldest record.Offset `json:"oldest,omitzero"`
-	Tail   record.Offset `json:"tail,omitzero"`
+	// OldestOffset and Tail are set with OffsetOutOfRange. The shard has the offsets [OldestOffset, Tail).
+	OldestOffset record.Offset `json:"oldest,omitzero"`
+	Tail         record.Offset `json:"tail,omitzero"`
 
-	// CoreLimit is set with TooManyGroups: GroupLimits.MaxPerCore if the core is full, 0 if the shard is.
-	CoreLimit int `json:"core_limit,omitzero"`
+	// GroupsPerCoreLimit is set with TooManyGroups: GroupLimits.MaxPerCore if the core is full, 0 if the shard is.
+	GroupsPerCoreLimit int `json:"core_limit,omitzero"`
 
-	// NeedsRead reports that a Poll's records must be fetched with RecordsOffCore, because some are
+	// NeedsDiskRead reports that a Poll's records must be fetched with RecordsOffCore, because some are
 	// not in memory. MemoryBytes is an upper bound on the size of the records that are in memory.
-	NeedsRead   bool `json:"needs_read,omitzero"`
-	MemoryBytes int  `json:"memory_bytes,omitzero"`
+	NeedsDiskRead bool `json:"needs_read,omitzero"`
+	MemoryBytes   int  `json:"memory_bytes,omitzero"`
 
-	shard        *Shard
-	relayed      []GroupRecord     // the records of a relayed poll, as read by the leader
-	hasRelaySlot bool              // relayed occupies a slot of Host.relayedPolls until Release
-	cancelRelay  func()            // cancels a relayed poll that is waiting at the leader
-	frames       []*fanout.Frame   // hold the records of Claims until Release
-	deadRecord   *queue.DeadRecord // the record to dead-letter or move, once it has been read
-	readErr      error             // the error of reading deadRecord
+	shard              *Shard
+	forwardedRecords   []GroupRecord     // the records of a relayed poll, as read by the leader
+	holdsForwardPermit bool              // relayed occupies a slot of Host.forwardedPollSemaphore until Release
+	cancelForward      func()            // cancels a relayed poll that is waiting at the leader
+	frames             []*fanout.Frame   // hold the records of Claims until Release
+	deadRecord         *queue.DeadRecord // the record to dead-letter or move, once it has been read
+	readErr            error             // the error of reading deadRecord
 }
 
 // byteLimit returns the effective size limit for a poll's records.
@@ -177,13 +177,13 @@ func (r *GroupRequest) byteLimit() int { return min(cmp.Or(r.MaxBytes, MaxReadBy
 // delivery. Records for which the operation is invalid are skipped. The request fields have the
 // same meaning as in GroupRequest.
 type GroupSettlement struct {
-	Op       GroupOp       `json:"op,omitzero"`
-	Member   uint32        `json:"member,omitzero"`
-	Delivery uint64        `json:"delivery,omitzero"`
-	From     record.Offset `json:"from,omitzero"`
-	To       record.Offset `json:"to,omitzero"`
-	Delay    time.Duration `json:"delay_ns,omitzero"`
-	Resent   bool          `json:"resent,omitzero"`
+	Op         GroupOp       `json:"op,omitzero"`
+	MemberID   uint32        `json:"member,omitzero"`
+	DeliveryID uint64        `json:"delivery,omitzero"`
+	From       record.Offset `json:"from,omitzero"`
+	To         record.Offset `json:"to,omitzero"`
+	Delay      time.Duration `json:"delay_ns,omitzero"`
+	Resent     bool          `json:"resent,omitzero"`
 
 	// Rejected is the response. It holds the Offset and Outcome of the first skipped record, or is nil.
 	Rejected *GroupRequest `json:"rejected,omitzero"`
@@ -191,7 +191,7 @@ type GroupSettlement struct {
 
 // A GroupClaim is a range of consecutive records, all with the same attempt count, that a poll has
 // leased.
-type GroupClaim = queue.Run
+type GroupClaim = queue.RecordRange
 
 type (
 	// A DeadLetter identifies a record that a group has stopped retrying. Shard.DeadLetterOffCore
@@ -205,15 +205,15 @@ type (
 type GroupInfo struct {
 	Exists bool `json:"exists,omitzero"` // the group has a position in this shard
 	// all records below this offset are settled
-	Position record.Offset `json:"position,omitzero"`
-	Next     record.Offset `json:"next,omitzero"`      // the first offset that was never delivered
-	Tail     record.Offset `json:"tail,omitzero"`      // the shard's commit offset
-	InFlight uint64        `json:"in_flight,omitzero"` // records that are leased or in a retry delay
+	Position   record.Offset `json:"position,omitzero"`
+	NextOffset record.Offset `json:"next,omitzero"`      // the first offset that was never delivered
+	Tail       record.Offset `json:"tail,omitzero"`      // the shard's commit offset
+	InFlight   uint64        `json:"in_flight,omitzero"` // records that are leased or in a retry delay
 	// records ready for redelivery or dead-lettering
 	AwaitingRedelivery uint64      `json:"awaiting_redelivery,omitzero"`
 	DeadLetters        uint64      `json:"dead_letters,omitzero"`
 	DeadLetterBytes    uint64      `json:"dead_letter_bytes,omitzero"`
-	Lost               uint64      `json:"lost,omitzero"` // unsettled records lost to retention or corruption
+	LostRecords        uint64      `json:"lost,omitzero"` // unsettled records lost to retention or corruption
 	Config             GroupConfig `json:"config,omitzero"`
 }
 
@@ -225,10 +225,10 @@ type GroupCompleter interface {
 	OnGroupResponse(l *core.Loop, r *GroupRequest)
 }
 
-// GroupMember returns the nonzero member ID for a principal's named consumer. Two consumers collide
+// GroupMemberID returns the nonzero member ID for a principal's named consumer. Two consumers collide
 // with a probability of 2^-32. Each can then reclaim the other's records, which are processed
 // twice.
-func GroupMember(principal, consumer string) uint32 {
+func GroupMemberID(principal, consumer string) uint32 {
 	h := record.KeyHash([]byte(principal + "\x00" + consumer))
 	return max(uint32(h^h>>32), 1)
 }

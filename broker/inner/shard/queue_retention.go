@@ -11,15 +11,15 @@ import (
 
 // skipTrimmed marks the unsettled records that retention has trimmed as lost, in all groups.
 func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
-	start := gs.shard.log.start
+	start := gs.shard.log.startOffset
 	if start == gs.trimmedUpTo {
 		return
 	}
 	for _, g := range gs.Groups() {
-		if g.Next >= start && g.CountLost(0, start, false) == 0 {
+		if g.NextOffset >= start && g.CountLost(0, start, false) == 0 {
 			continue
 		}
-		if gs.shard.ensureChangelog().reserveInternal(l, groupChangeBytes+len(g.Name), true) != Pending {
+		if gs.shard.ensureChangelog().reserveForBackgroundWork(l, groupChangeBytes+len(g.Name), true) != Pending {
 			gs.scheduleExpiry(l, gs.nowMicros(l)+groupRetryInterval.Microseconds())
 			return
 		}
@@ -32,7 +32,7 @@ func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
 // have a copy in the side log are included only if copied is true.
 func (gs *consumerGroups) skipLost(l *core.Loop, g *queue.Group, from, to record.Offset, copied bool) {
 	gs.counters.Lost.Add(g.CountLost(from, to, copied))
-	gs.appendChange(l, g, g.AppendLose(gs.changeBuf[:0], from, to, copied))
+	gs.appendChange(l, g, g.AppendMarkLost(gs.changeBuf[:0], from, to, copied))
 }
 
 // settledOffset returns the offset below which all groups in Retention.SettledGroups have settled

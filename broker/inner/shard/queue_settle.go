@@ -19,18 +19,18 @@ func (gs *consumerGroups) validateClaim(
 	c, ok := g.Claim(o)
 	named := r.Attempts != 0 || r.Op == GroupExtend // r refers to a specific delivery
 	current := uint32(c.Attempts) == r.Attempts &&
-		(c.Leased && gs.nowMicros(l) < c.Due || r.Op == GroupAck || r.Op == GroupDeadLetter)
-	if r.Delivery != 0 {
-		named, current = o < g.Next, ok && c.Delivery == r.Delivery
+		(c.Leased && gs.nowMicros(l) < c.DeadlineMicros || r.Op == GroupAck || r.Op == GroupDeadLetter)
+	if r.DeliveryID != 0 {
+		named, current = o < g.NextOffset, ok && c.DeliveryID == r.DeliveryID
 	}
 	_, dead := g.DeadLetter(o)
 	switch {
-	case o < s.stream.FirstOffset(), r.Delivery != 0 && !s.stream.ownsDelivery(r.Delivery):
+	case o < s.stream.FirstOffset(), r.DeliveryID != 0 && !s.stream.isDeliveryOfIncarnation(r.DeliveryID):
 		return c, StaleClaim // The record belongs to an earlier incarnation of the stream.
 	case o >= s.committed:
-		r.Oldest, r.Tail = s.log.start, s.committed
+		r.OldestOffset, r.Tail = s.log.startOffset, s.committed
 		return c, OffsetOutOfRange
-	case !ok && o < g.Next && (r.Delivery == 0 || r.Resent) &&
+	case !ok && o < g.NextOffset && (r.DeliveryID == 0 || r.Resent) &&
 		(r.Op == GroupAck && !dead || r.Op == GroupDeadLetter && dead):
 		return c, Succeeded // already done, probably by an attempt whose response was lost
 	case named && !current:
@@ -43,8 +43,8 @@ func (gs *consumerGroups) validateClaim(
 		return c, Succeeded // extended, released or moved by a seek while the shard was reading the record
 	case ok:
 		return c, Pending
-	case o >= g.Next:
-		r.Position = g.Next
+	case o >= g.NextOffset:
+		r.Position = g.NextOffset
 		return c, NotDelivered
 	}
 	return c, Succeeded
@@ -56,7 +56,7 @@ func (gs *consumerGroups) settle(
 	l *core.Loop, g *queue.Group, r *GroupRequest, from, to record.Offset,
 ) (outcome Outcome) {
 	outcome = Succeeded
-	var run queue.Run // records with the same claim, which share one change
+	var run queue.RecordRange // records with the same claim, which share one change
 	var held queue.Claim
 	flushRun := func() {
 		if run.From != run.To {
@@ -71,10 +71,10 @@ func (gs *consumerGroups) settle(
 			}
 			continue
 		}
-		if o != run.To || c.CopyOffset != 0 || c.Attempts != run.Attempts || c.Delivery != run.Delivery ||
+		if o != run.To || c.ChangelogCopyOffset != 0 || c.Attempts != run.Attempts || c.DeliveryID != run.DeliveryID ||
 			r.Op != GroupAck && c != held {
 			flushRun()
-			run = queue.Run{From: o, Attempts: c.Attempts, CopyOffset: c.CopyOffset, Delivery: c.Delivery}
+			run = queue.RecordRange{From: o, Attempts: c.Attempts, ChangelogCopyOffset: c.ChangelogCopyOffset, DeliveryID: c.DeliveryID}
 			held = c
 		}
 		run.To = o + 1
@@ -84,11 +84,11 @@ func (gs *consumerGroups) settle(
 }
 
 // settleRun applies r to a run of records whose claim is c.
-func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupRequest, run queue.Run, c queue.Claim) {
+func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupRequest, run queue.RecordRange, c queue.Claim) {
 	buf := gs.changeBuf[:0]
 	r.GrantedDelay = min(r.Delay, gs.shard.GroupLimits().MaxVisibility)
-	if r.Delivery != 0 {
-		c.Mode |= queue.Backoff // an expired lease has no mode
+	if r.DeliveryID != 0 {
+		c.Mode |= queue.LeaseDefaultBackoff // an expired lease has no mode
 	}
 	switch r.Op {
 	case GroupAck:
@@ -96,29 +96,29 @@ func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupReques
 		gs.appendChange(l, g, g.AppendSettle(buf, run.From, run.To))
 	case GroupNack:
 		r.GrantedDelay = gs.failAttempt(l, g, run, cmp.Or(r.GrantedDelay, g.RetryDelay(run.Attempts, c.Mode)))
-	case GroupRelease:
-		gs.releaseUnstarted(l, g, run)
-	case GroupStart:
-		if c.Mode&queue.Unstarted != 0 {
-			c.Mode &^= queue.Unstarted
-			gs.changeBuf = g.AppendLease(buf, []queue.Run{run}, c)
-			gs.shard.ensureChangelog().appendLazy(l, changeGroup, g.Partition, gs.changeBuf)
+	case GroupReleasePrefetched:
+		gs.releasePrefetched(l, g, run)
+	case GroupStartAttempt:
+		if c.Mode&queue.LeaseUnstarted != 0 {
+			c.Mode &^= queue.LeaseUnstarted
+			gs.changeBuf = g.AppendLease(buf, []queue.RecordRange{run}, c)
+			gs.shard.ensureChangelog().appendWithoutSync(l, changeGroup, g.Partition, gs.changeBuf)
 		}
 	case GroupExtend:
 		due := gs.nowMicros(l) + r.GrantedDelay.Microseconds()
-		if r.Delivery != 0 && c.Leased {
-			due = max(due, c.Due) // a periodic renewal must not shorten a longer lease
+		if r.DeliveryID != 0 && c.Leased {
+			due = max(due, c.DeadlineMicros) // a periodic renewal must not shorten a longer lease
 		}
-		c.Due = due
-		c.Member = cmp.Or(r.Member, c.Member)
+		c.DeadlineMicros = due
+		c.MemberID = cmp.Or(r.MemberID, c.MemberID)
 		gs.scheduleExpiry(l, due)
-		gs.appendChange(l, g, g.AppendLease(buf, []queue.Run{run}, c))
+		gs.appendChange(l, g, g.AppendLease(buf, []queue.RecordRange{run}, c))
 	}
 }
 
 // failAttempt ends an attempt as failed. The records are redelivered after delay, or dead-lettered
 // immediately if it was their last attempt. It returns the delay that applies.
-func (gs *consumerGroups) failAttempt(l *core.Loop, g *queue.Group, run queue.Run, delay time.Duration) time.Duration {
+func (gs *consumerGroups) failAttempt(l *core.Loop, g *queue.Group, run queue.RecordRange, delay time.Duration) time.Duration {
 	due := int64(0)
 	switch {
 	case run.Attempts >= gs.MaxAttempts:
@@ -132,11 +132,11 @@ func (gs *consumerGroups) failAttempt(l *core.Loop, g *queue.Group, run queue.Ru
 	return delay
 }
 
-// releaseUnstarted makes prefetched records that the application never received available
+// releasePrefetched makes prefetched records that the application never received available
 // immediately. Their delivery does not count as an attempt.
-func (gs *consumerGroups) releaseUnstarted(l *core.Loop, g *queue.Group, run queue.Run) {
+func (gs *consumerGroups) releasePrefetched(l *core.Loop, g *queue.Group, run queue.RecordRange) {
 	run.Attempts = max(run.Attempts, 1) - 1
-	run.Delivery = 0
+	run.DeliveryID = 0
 	gs.appendChange(l, g, g.AppendRelease(gs.changeBuf[:0], run, 0))
 }
 
@@ -144,7 +144,7 @@ func (gs *consumerGroups) releaseUnstarted(l *core.Loop, g *queue.Group, run que
 func (gs *consumerGroups) settleAll(l *core.Loop, g *queue.Group, r *GroupRequest) {
 	for all := r.Settlements; len(all) > 0; {
 		n := countAdjacentAcks(all)
-		if n > 1 && isCurrentDelivery(g, all[0].Delivery, all[0].From, all[n-1].To) {
+		if n > 1 && isCurrentDelivery(g, all[0].DeliveryID, all[0].From, all[n-1].To) {
 			gs.settle(l, g, all[0].request(r.Group), all[0].From, all[n-1].To)
 			all = all[n:]
 			continue
@@ -167,7 +167,7 @@ func (gs *consumerGroups) settleAll(l *core.Loop, g *queue.Group, r *GroupReques
 func isCurrentDelivery(g *queue.Group, delivery uint64, from, to record.Offset) bool {
 	for o := from; o < to; o++ {
 		c, ok := g.Claim(o)
-		if !ok || c.Delivery != delivery {
+		if !ok || c.DeliveryID != delivery {
 			return false
 		}
 	}
@@ -176,7 +176,7 @@ func isCurrentDelivery(g *queue.Group, delivery uint64, from, to record.Offset) 
 
 // request returns the equivalent GroupRequest for the named group, without the offsets.
 func (s *GroupSettlement) request(name string) *GroupRequest {
-	return &GroupRequest{Op: s.Op, Group: name, Member: s.Member, Delivery: s.Delivery, Delay: s.Delay, Resent: s.Resent}
+	return &GroupRequest{Op: s.Op, Group: name, MemberID: s.MemberID, DeliveryID: s.DeliveryID, Delay: s.Delay, Resent: s.Resent}
 }
 
 // countAdjacentAcks returns the number of leading settlements that acknowledge adjacent ranges of
@@ -184,7 +184,7 @@ func (s *GroupSettlement) request(name string) *GroupRequest {
 func countAdjacentAcks(all []GroupSettlement) int {
 	n := 1
 	for ; n < len(all) && all[0].Op == GroupAck; n++ {
-		if s := &all[n]; s.Op != GroupAck || s.Delivery != all[0].Delivery || s.From != all[n-1].To {
+		if s := &all[n]; s.Op != GroupAck || s.DeliveryID != all[0].DeliveryID || s.From != all[n-1].To {
 			break
 		}
 	}
@@ -194,31 +194,31 @@ func countAdjacentAcks(all []GroupSettlement) int {
 // endMemberLeases ends the unstarted leases of r.Member, and for GroupLeave also its started
 // leases. It handles MaxPollRecords records and submits a follow-up request for the rest.
 func (gs *consumerGroups) endMemberLeases(l *core.Loop, g *queue.Group, r *GroupRequest) {
-	held := g.LeasedBy(nil, r.Member, true, MaxPollRecords)
+	held := g.LeasedBy(nil, r.MemberID, true, MaxPollRecords)
 	left := MaxPollRecords
 	for _, run := range held {
-		gs.releaseUnstarted(l, g, run)
+		gs.releasePrefetched(l, g, run)
 		left -= int(run.To - run.From)
 	}
 	if r.Op == GroupLeave {
-		held = g.LeasedBy(held[:0], r.Member, false, left)
+		held = g.LeasedBy(held[:0], r.MemberID, false, left)
 		for _, run := range held {
-			gs.failAttempt(l, g, run, g.RetryDelay(run.Attempts, queue.Backoff))
+			gs.failAttempt(l, g, run, g.RetryDelay(run.Attempts, queue.LeaseDefaultBackoff))
 			left -= int(run.To - run.From)
 		}
 	}
-	gs.disconnect(r)
+	gs.cancelSoloReservation(r)
 	if left == 0 {
-		more := &GroupRequest{Op: r.Op, Group: r.Group, Member: r.Member, Done: discardResponse{}}
+		more := &GroupRequest{Op: r.Op, Group: r.Group, MemberID: r.MemberID, Done: discardResponse{}}
 		l.Send(l.ID(), core.Func(func(l *core.Loop) { gs.shard.SubmitGroup(l, more) }))
 	}
 	gs.servePolls(l, r.Group)
 }
 
-// disconnect cancels the reservation of a solo delivery if r.Member holds it, so that another
+// cancelSoloReservation cancels the reservation of a solo delivery if r.Member holds it, so that another
 // member can reserve the delivery.
-func (gs *consumerGroups) disconnect(r *GroupRequest) {
-	if gs.soloReservations[r.Group] == r.Member {
-		delete(gs.soloReservations, r.Group)
+func (gs *consumerGroups) cancelSoloReservation(r *GroupRequest) {
+	if gs.soloDeliveryMembers[r.Group] == r.MemberID {
+		delete(gs.soloDeliveryMembers, r.Group)
 	}
 }

@@ -76,8 +76,8 @@ func (b *broker) polled(r *GroupRequest) string {
 			b.t.Errorf("offset %d has the payload %q, want %q", rec.Offset, rec.Payload, want)
 		}
 		text := fmt.Sprintf("%d/%d", rec.Offset, rec.Attempts)
-		if rec.Skipped > 0 {
-			text += fmt.Sprintf("(%d)", rec.Skipped)
+		if rec.LostBefore > 0 {
+			text += fmt.Sprintf("(%d)", rec.LostBefore)
 		}
 		all = append(all, text)
 	}
@@ -99,8 +99,8 @@ func (b *broker) info(s *Shard) GroupInfo {
 func (b *broker) trim(s *Shard, start record.Offset) {
 	b.t.Helper()
 	b.eventually(s, "the start of the log moves", func(l *core.Loop) bool {
-		_ = s.setStart(l, start, wal.Periodic)
-		return s.log.start == start
+		_ = s.advanceStartOffset(l, start, wal.Periodic)
+		return s.log.startOffset == start
 	})
 }
 
@@ -132,8 +132,8 @@ func (b *broker) fill(s *Shard, from, to record.Offset) {
 	b.t.Helper()
 	for from < to {
 		n := min(int(to-from), 1000)
-		if a := b.publish(s, &Append{Records: records(from, n), Count: uint32(n)}); a.Outcome != Appended || a.Base != from {
-			b.t.Fatalf("publish: %v at %d", a.Outcome, a.Base)
+		if a := b.publish(s, &Append{Records: records(from, n), RecordCount: uint32(n)}); a.Outcome != Appended || a.BaseOffset != from {
+			b.t.Fatalf("publish: %v at %d", a.Outcome, a.BaseOffset)
 		}
 		from += record.Offset(n)
 	}
@@ -169,7 +169,7 @@ func TestGroupPollAckNackAndExpiry(t *testing.T) {
 	check(t, "owed before new", b.poll(s, 2), "4/2 5/1")
 	i := b.info(s)
 	check(t, "position", i.Position, 0)
-	check(t, "next", i.Next, 6)
+	check(t, "next", i.NextOffset, 6)
 	check(t, "tail", i.Tail, 10)
 	check(t, "in flight", i.InFlight, 5) // 0 2 3 4 5
 	b.advanceGroups(s, time.Second)
@@ -178,7 +178,7 @@ func TestGroupPollAckNackAndExpiry(t *testing.T) {
 	check(t, "after the visibility timeout", b.poll(s, 100), "0/3 3/2 4/3 5/2 6/1 7/1 8/1 9/1") // 2 is extended
 
 	refused(OffsetOutOfRange, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartOffset, Offset: 11}})
-	a := b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}, IfNew: true})
+	a := b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartLatest}, OnlyIfNewGroup: true})
 	check(t, "moved", a.Applied, false)
 	check(t, "at", a.Position, 0)
 	a = b.must(s, GroupRequest{Op: GroupSeek, Start: record.Start{Kind: record.StartOffset, Offset: 8}})
@@ -211,7 +211,7 @@ func TestWaitingPollsShareRecords(t *testing.T) {
 	check(t, "half of what may be in flight", b.polled(b.waitGroup(polls[3])), "2/1 3/1 4/1 5/1 6/1")
 	check(t, "the other half", b.polled(b.waitGroup(polls[4])), "7/1 8/1 9/1 10/1 11/1")
 	check(t, "at the cap", b.poll(s, 1), "")
-	check(t, "polls at the cap", s.host.GroupCounters().PollsCapped.Load(), 1)
+	check(t, "polls at the cap", s.host.GroupCounters().PollsAtInFlightLimit.Load(), 1)
 	waiting := b.submitGroup(s, &GroupRequest{MaxRecords: 100, Wait: true})
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 3})
 	check(t, "below the in-flight limit", b.polled(b.waitGroup(waiting)), "12/1")
@@ -295,14 +295,14 @@ func TestDeadLetters(t *testing.T) {
 	b = openBroker(t, limits, d)
 	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	check(t, "after a restart, without their records", fmt.Sprint(deadLetters()), "[1 2 3]")
-	b.must(s, GroupRequest{Op: GroupDiscard, Offset: 2})
-	b.must(s, GroupRequest{Op: GroupDiscard, Offset: 2}) // again
+	b.must(s, GroupRequest{Op: GroupDiscardDeadLetter, Offset: 2})
+	b.must(s, GroupRequest{Op: GroupDiscardDeadLetter, Offset: 2}) // again
 	check(t, "no dead letter", b.doGroup(s, GroupRequest{Op: GroupRedrive, Offset: 2}).Outcome, DeadLetterNotFound)
 	b.must(s, GroupRequest{Op: GroupRedrive, Offset: 1})
 	check(t, "a letter that is owed again", b.poll(s, 2), "1/1 5/1(1)")
 	i := b.info(s)
 	// record 0 was in flight, and record 4 was never delivered
-	check(t, "lost to retention", i.Lost, 2)
+	check(t, "lost to retention", i.LostRecords, 2)
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 1})
 	check(t, "its last attempt", b.poll(s, 2), "1/2")
 	b.must(s, GroupRequest{Op: GroupNack, Offset: 1})
@@ -330,7 +330,7 @@ func TestDeadLetterSizeIsLimited(t *testing.T) {
 	left := b.poll(s, 5)
 	check(t, "the last attempt again", strings.Count(left, "/1"), 2)
 	for _, letter := range b.must(s, GroupRequest{Op: GroupListDeadLetters}).DeadLetters[:2] {
-		b.must(s, GroupRequest{Op: GroupDiscard, Offset: letter.Offset})
+		b.must(s, GroupRequest{Op: GroupDiscardDeadLetter, Offset: letter.Offset})
 	}
 	b.advanceGroups(s, 30*time.Second)
 	b.waitDeadLetters(s, 3)
@@ -400,7 +400,7 @@ func TestReconnectedMemberReclaimsLeases(t *testing.T) {
 	b.fill(s, 0, 6)
 	poll := func(name string, connection uint64, limit int) string {
 		t.Helper()
-		return b.polled(b.doGroup(s, GroupRequest{MaxRecords: limit, Member: GroupMember("me", name), Reclaim: true, Connection: connection}))
+		return b.polled(b.doGroup(s, GroupRequest{MaxRecords: limit, MemberID: GroupMemberID("me", name), ReclaimLeases: true, ConnectionID: connection}))
 	}
 	check(t, "a", poll("a", 1, 2), "0/1 1/1")
 	check(t, "b", poll("b", 2, 1), "2/1")
@@ -445,7 +445,7 @@ func TestGroupsAndRetention(t *testing.T) {
 	b.advanceGroups(s, time.Minute)
 	check(t, "behind what is gone", b.poll(s, 2), "7/1(4) 8/1")
 	i := b.info(s)
-	check(t, "lost", i.Lost, 7)
+	check(t, "lost", i.LostRecords, 7)
 	check(t, "position", i.Position, 7)
 
 	stream.SetSettings(Settings{Retention: Retention{SettledGroups: "g,other"}})
@@ -454,7 +454,7 @@ func TestGroupsAndRetention(t *testing.T) {
 		b.eventually(s, what, func(l *core.Loop) bool {
 			b.clock.Add(int64(retentionInterval))
 			s.host.trackRetention(l, s)
-			return s.log.start == want
+			return s.log.startOffset == want
 		})
 	}
 	b.must(s, GroupRequest{Op: GroupAck, Offset: 7})
@@ -462,7 +462,7 @@ func TestGroupsAndRetention(t *testing.T) {
 		b.on(s, func(l *core.Loop) { s.host.trackRetention(l, s) })
 		b.advanceGroups(s, retentionInterval)
 	}
-	b.on(s, func(*core.Loop) { check(t, "start while a group is missing", s.log.start, 7) })
+	b.on(s, func(*core.Loop) { check(t, "start while a group is missing", s.log.startOffset, 7) })
 	b.must(s, GroupRequest{Op: GroupSeek, Group: "other", Start: record.Start{Kind: record.StartLatest}})
 	sweep("the start behind what both have finished", 8)
 }
@@ -575,7 +575,7 @@ func TestGroupRandomHistories(t *testing.T) {
 			}
 			disk = d.wal.FS.(*faultfs.Disk)
 			open()
-			if after := b.info(s); before.Exists && (after.Position != before.Position || after.Next != before.Next) {
+			if after := b.info(s); before.Exists && (after.Position != before.Position || after.NextOffset != before.NextOffset) {
 				t.Fatalf("seed %d: the group is %+v, was %+v", seed, after, before)
 			}
 		}
@@ -607,7 +607,7 @@ func TestGroupsSkipCorruptRecords(t *testing.T) {
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	for n := range byte(total) {
-		b.publish(s, &Append{Records: record.Append(nil, bytes.Repeat([]byte{n}, 10<<10)), Count: 1})
+		b.publish(s, &Append{Records: record.Append(nil, bytes.Repeat([]byte{n}, 10<<10)), RecordCount: 1})
 	}
 	b.close()
 	for _, name := range disk.Names() {
@@ -632,5 +632,5 @@ func TestGroupsSkipCorruptRecords(t *testing.T) {
 	}
 	check(t, "records", len(seen["g"]), total-1)
 	check(t, "of the other group", string(seen["slow"]), string(seen["g"]))
-	check(t, "lost", b.info(s).Lost, 1)
+	check(t, "lost", b.info(s).LostRecords, 1)
 }

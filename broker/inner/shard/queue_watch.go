@@ -12,14 +12,14 @@ import (
 // The state is not replicated. If a leader fails between a seek and its notification, the consumer
 // learns of the seek when the next leader rejects the renewal of its leases.
 type groupWatches struct {
-	waiting map[string][]*GroupRequest // by group; at most one request per consumer
-	revoked map[string]uint64          // by group: RevokedBelow of the last committed seek
+	waiting              map[string][]*GroupRequest // by group; at most one request per consumer
+	revokedBelowSequence map[string]uint64          // by group: RevokedBelowSequence of the last committed seek
 }
 
 // add responds to a GroupWatch for an existing group, or queues it if there is nothing to report.
 func (w *groupWatches) add(l *core.Loop, r *GroupRequest) {
-	if revoked := w.revoked[r.Group]; revoked > r.RevokedBelow || !r.Wait {
-		r.RevokedBelow = max(r.RevokedBelow, revoked)
+	if revoked := w.revokedBelowSequence[r.Group]; revoked > r.RevokedBelowSequence || !r.Wait {
+		r.RevokedBelowSequence = max(r.RevokedBelowSequence, revoked)
 		r.finish(l, Succeeded)
 		return
 	}
@@ -48,17 +48,17 @@ func (w *groupWatches) cancel(l *core.Loop, r *GroupRequest) {
 // ignores other changes.
 func (w *groupWatches) onCommitted(l *core.Loop, change *GroupRequest) {
 	if change.Op == GroupDelete {
-		delete(w.revoked, change.Group)
+		delete(w.revokedBelowSequence, change.Group)
 		w.finishAll(l, change.Group, GroupNotFound)
 		return
 	}
 	if change.Op != GroupSeek {
 		return
 	}
-	if w.revoked == nil {
-		w.revoked = make(map[string]uint64)
+	if w.revokedBelowSequence == nil {
+		w.revokedBelowSequence = make(map[string]uint64)
 	}
-	w.revoked[change.Group] = change.RevokedBelow
+	w.revokedBelowSequence[change.Group] = change.RevokedBelowSequence
 	w.finishAll(l, change.Group, Succeeded)
 }
 
@@ -67,14 +67,14 @@ func (w *groupWatches) finishAll(l *core.Loop, group string, o Outcome) {
 	waiting := w.waiting[group]
 	delete(w.waiting, group)
 	for _, r := range waiting {
-		r.RevokedBelow = max(r.RevokedBelow, w.revoked[group])
+		r.RevokedBelowSequence = max(r.RevokedBelowSequence, w.revokedBelowSequence[group])
 		r.finish(l, o)
 	}
 }
 
 // close ends all watches when this broker stops serving the shard.
 func (w *groupWatches) close(l *core.Loop, outcome Outcome) {
-	w.revoked = nil
+	w.revokedBelowSequence = nil
 	for group := range w.waiting {
 		w.finishAll(l, group, outcome)
 	}

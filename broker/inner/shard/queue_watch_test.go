@@ -11,12 +11,12 @@ func TestDiscardDoesNotHideAnEarlierSeek(t *testing.T) {
 	poll.Release()
 	b.must(s, GroupRequest{Op: GroupDeadLetter})
 	seek := b.must(s, GroupRequest{Op: GroupSeek})
-	if seek.RevokedBelow == 0 {
+	if seek.RevokedBelowSequence == 0 {
 		t.Fatal("the seek revoked no deliveries")
 	}
-	if discard := b.must(s, GroupRequest{Op: GroupDiscard}); !discard.Applied {
+	if discard := b.must(s, GroupRequest{Op: GroupDiscardDeadLetter}); !discard.Applied {
 		t.Fatal("there was no dead letter to discard")
 	}
 	watch := b.must(s, GroupRequest{Op: GroupWatch})
-	check(t, "revoked deliveries", watch.RevokedBelow, seek.RevokedBelow)
+	check(t, "revoked deliveries", watch.RevokedBelowSequence, seek.RevokedBelowSequence)
 }

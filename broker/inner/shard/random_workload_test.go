@@ -49,7 +49,7 @@ type workResult struct {
 
 	polled   bool
 	claims   []GroupClaim
-	settled  GroupOp // of [offset, to): GroupAck, GroupNack, GroupDeadLetter, GroupRedrive or GroupDiscard
+	settled  GroupOp // of [offset, to): GroupAck, GroupNack, GroupDeadLetter, GroupRedrive or GroupDiscardDeadLetter
 	to       record.Offset
 	attempts uint16
 	skipped  bool // some of the records were skipped
@@ -153,8 +153,8 @@ func (m *workload) publish(commits bool) worker {
 			a.Commit = &Commit{Changes: []StateChange{change}}
 		}
 		m.b.publish(m.jobs, a)
-		e.published, e.unknown, e.offset = a.Outcome == Appended, a.Outcome != Appended, a.Base
-		if e.value += fmt.Sprint("@", a.Base); !commits || n%5 == 0 {
+		e.published, e.unknown, e.offset = a.Outcome == Appended, a.Outcome != Appended, a.BaseOffset
+		if e.value += fmt.Sprint("@", a.BaseOffset); !commits || n%5 == 0 {
 			e.value = ""
 		}
 		return e
@@ -184,7 +184,7 @@ func (m *workload) consume() worker {
 		case k < 8:
 			r.Op = GroupDeadLetter
 		case k < 10 && len(deadLetters) > 0:
-			r.Op, r.Offset, r.Attempts = []GroupOp{GroupRedrive, GroupDiscard}[k-8], deadLetters[0], 0
+			r.Op, r.Offset, r.Attempts = []GroupOp{GroupRedrive, GroupDiscardDeadLetter}[k-8], deadLetters[0], 0
 			deadLetters = deadLetters[1:]
 		}
 		if r.Attempts > 0 {
@@ -212,17 +212,17 @@ func (m *workload) consumeRuns(member uint32) worker {
 	delivery := uint64(0)
 	return func(rng *rand.Rand) workResult {
 		if len(held) == 0 {
-			r := m.b.doGroup(m.jobs, GroupRequest{MaxRecords: 1 + rng.IntN(20), Member: member})
+			r := m.b.doGroup(m.jobs, GroupRequest{MaxRecords: 1 + rng.IntN(20), MemberID: member})
 			r.Release()
-			held, delivery = slices.Clone(r.Claims), r.Delivery
+			held, delivery = slices.Clone(r.Claims), r.DeliveryID
 			return workResult{polled: true, claims: r.Claims, unknown: r.Outcome != Succeeded}
 		}
 		if rng.IntN(20) == 0 {
 			held = nil
-			return workResult{unknown: m.b.doGroup(m.jobs, GroupRequest{Op: GroupLeave, Member: member}).Outcome != Succeeded}
+			return workResult{unknown: m.b.doGroup(m.jobs, GroupRequest{Op: GroupLeave, MemberID: member}).Outcome != Succeeded}
 		}
 		run := &held[0]
-		s := []GroupSettlement{{Op: GroupAck, Member: member, Delivery: delivery, From: run.From,
+		s := []GroupSettlement{{Op: GroupAck, MemberID: member, DeliveryID: delivery, From: run.From,
 			To: run.From + 1 + record.Offset(rng.IntN(int(run.To-run.From)))}}
 		if rng.IntN(4) == 0 {
 			s[0].Op = GroupNack
@@ -251,17 +251,17 @@ func (m *workload) maintain() worker {
 		case 2:
 			var to record.Offset
 			m.b.on(m.jobs, func(l *core.Loop) {
-				to = min(m.jobs.log.start+record.Offset(rng.IntN(3)), m.jobs.delivered)
+				to = min(m.jobs.log.startOffset+record.Offset(rng.IntN(3)), m.jobs.delivered)
 				// if the lane is busy, a later round retries
-				_ = m.jobs.setStart(l, to, wal.Periodic)
+				_ = m.jobs.advanceStartOffset(l, to, wal.Periodic)
 			})
 			return workResult{trimmed: to}
 		default:
 			for _, s := range []*Shard{m.jobs, m.cache} {
 				m.b.on(s, func(*core.Loop) {
 					g := s.ensureChangelog()
-					g.checkpoint.dueLaneBytes, s.store.compactSlackBytes = 0, 0
-					s.store.compact()
+					g.checkpoint.nextWriteAtLaneBytes, s.cacheStore.compactionThresholdBytes = 0, 0
+					s.cacheStore.compact()
 				})
 			}
 		}
@@ -387,7 +387,7 @@ func (m *workload) checkWrites(n int) {
 // checkRecords reads and verifies the whole log.
 func (m *workload) checkRecords(n int) (start, tail record.Offset) {
 	m.t.Helper()
-	m.b.on(m.jobs, func(*core.Loop) { start, tail = m.jobs.log.start, m.jobs.committed })
+	m.b.on(m.jobs, func(*core.Loop) { start, tail = m.jobs.log.startOffset, m.jobs.committed })
 	found := map[record.Offset]string{}
 	for at := start; at < tail; {
 		page, next, err := m.jobs.ReadOffCore(at, tail, 0, 0)
@@ -433,7 +433,7 @@ func (m *workload) checkGroup(n int, start, tail record.Offset) {
 			default:
 				f.dead = e.settled == GroupDeadLetter
 			}
-			f.done = f.done || e.settled == GroupDiscard && !f.doubt
+			f.done = f.done || e.settled == GroupDiscardDeadLetter && !f.doubt
 		}
 		for _, run := range e.claims {
 			for o := run.From; o < min(run.To, tail); o++ {
@@ -549,9 +549,9 @@ func TestPowerCutsUnderMixedWorkload(t *testing.T) {
 			all := m.run(disk, seed<<8|run, cuts)
 			m.checkValues(len(m.log))
 			info := m.b.info(m.jobs)
-			deadLetters, lost = deadLetters+info.DeadLetters, lost+info.Lost
-			m.b.on(m.cache, func(*core.Loop) { cutOff += uint64(m.cache.ensureChangelog().start) })
-			compacted += m.cache.host.CacheCounters().Compacted.Load()
+			deadLetters, lost = deadLetters+info.DeadLetters, lost+info.LostRecords
+			m.b.on(m.cache, func(*core.Loop) { cutOff += uint64(m.cache.ensureChangelog().startOffset) })
+			compacted += m.cache.host.CacheCounters().ValuesCompacted.Load()
 			fails := run%3 == 1
 			if fails {
 				disk.InjectFaults(func(op faultfs.Op) error {

@@ -30,14 +30,14 @@ const (
 // Its lock is taken per read and never on the publish path. Goroutines start on demand and exit
 // when the queue is empty.
 type readPool struct {
-	mu          sync.Mutex
-	queue       []func() // limited by its users, which have one job per subscription or request
-	running     int      // at most readerGoroutines
-	closed      bool
-	idle        []idleReader // at most maxIdleReaders
-	round       uint64       // number of calls of closeIdleReaders
-	corruptions []corruption // corrupt ranges found by reads; at most maxTrackedCorruptions
-	goroutines  sync.WaitGroup
+	mu             sync.Mutex
+	queue          []func() // limited by its users, which have one job per subscription or request
+	runningWorkers int      // at most readerGoroutines
+	closed         bool
+	idleReaders    []idleReader // at most maxIdleReaders
+	idleSweepCount uint64       // number of calls of closeIdleReaders
+	corruptions    []corruption // corrupt ranges found by reads; at most maxTrackedCorruptions
+	goroutines     sync.WaitGroup
 }
 
 // maxTrackedCorruptions limits the corrupt ranges that a host tracks. Reads still report ranges
@@ -52,10 +52,10 @@ type corruption struct {
 
 // An idleReader is a cached log reader.
 type idleReader struct {
-	lane   *wal.Lane
-	shard  uint64
-	round  uint64 // readPool.round when the reader was cached
-	reader *wal.Reader
+	lane          *wal.Lane
+	shard         uint64
+	cachedAtSweep uint64 // readPool.idleSweepCount when the reader was cached
+	reader        *wal.Reader
 }
 
 // submit queues job for a pool goroutine. Jobs start in submission order. After close, submit does
@@ -67,9 +67,9 @@ func (r *readPool) submit(job func()) {
 		return
 	}
 	r.queue = append(r.queue, job)
-	if r.running < readerGoroutines {
-		r.running++
-		r.goroutines.Go(r.work)
+	if r.runningWorkers < readerGoroutines {
+		r.runningWorkers++
+		r.goroutines.Go(r.runJobs)
 	}
 }
 
@@ -82,12 +82,12 @@ func (r *readPool) spawn(job func()) {
 	}
 }
 
-// work runs queued jobs until the queue is empty.
-func (r *readPool) work() {
+// runJobs runs queued jobs until the queue is empty.
+func (r *readPool) runJobs() {
 	for {
 		r.mu.Lock()
 		if len(r.queue) == 0 || r.closed {
-			r.running--
+			r.runningWorkers--
 			r.mu.Unlock()
 			return
 		}
@@ -103,8 +103,8 @@ func (r *readPool) work() {
 func (r *readPool) close() {
 	r.mu.Lock()
 	r.closed, r.queue = true, nil
-	idle := r.idle
-	r.idle = nil
+	idle := r.idleReaders
+	r.idleReaders = nil
 	r.mu.Unlock()
 	for _, i := range idle {
 		i.reader.Close()
@@ -116,9 +116,9 @@ func (r *readPool) close() {
 func (r *readPool) acquireReader(lane *wal.Lane, shard uint64, from record.Offset) *wal.Reader {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for i, have := range r.idle {
+	for i, have := range r.idleReaders {
 		if have.lane == lane && have.shard == shard && have.reader.Offset() == from {
-			r.idle = slices.Delete(r.idle, i, i+1)
+			r.idleReaders = slices.Delete(r.idleReaders, i, i+1)
 			return have.reader
 		}
 	}
@@ -133,12 +133,12 @@ func (r *readPool) releaseReader(lane *wal.Lane, shard uint64, reader *wal.Reade
 	switch {
 	case r.closed:
 		out = reader
-	case len(r.idle) == maxIdleReaders:
-		out = r.idle[0].reader
-		r.idle = slices.Delete(r.idle, 0, 1)
+	case len(r.idleReaders) == maxIdleReaders:
+		out = r.idleReaders[0].reader
+		r.idleReaders = slices.Delete(r.idleReaders, 0, 1)
 		fallthrough
 	default:
-		r.idle = append(r.idle, idleReader{lane, shard, r.round, reader})
+		r.idleReaders = append(r.idleReaders, idleReader{lane, shard, r.idleSweepCount, reader})
 	}
 	r.mu.Unlock()
 	if out != nil {
@@ -151,13 +151,13 @@ func (r *readPool) releaseReader(lane *wal.Lane, shard uint64, reader *wal.Reade
 func (r *readPool) closeIdleReaders() bool {
 	r.mu.Lock()
 	n := 0
-	for n < len(r.idle) && r.idle[n].round < r.round {
+	for n < len(r.idleReaders) && r.idleReaders[n].cachedAtSweep < r.idleSweepCount {
 		n++
 	}
-	out := slices.Clone(r.idle[:n])
-	r.idle = slices.Delete(r.idle, 0, n)
-	r.round++
-	left := len(r.idle) > 0
+	out := slices.Clone(r.idleReaders[:n])
+	r.idleReaders = slices.Delete(r.idleReaders, 0, n)
+	r.idleSweepCount++
+	left := len(r.idleReaders) > 0
 	r.mu.Unlock()
 	for _, i := range out {
 		i.reader.Close()
@@ -231,7 +231,7 @@ func (s *Shard) readFrames(
 	from, to record.Offset, wholeBatches bool, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {
 	h, log := s.host, s.log
-	lane, limits := log.lane.Log(), h.local.Limits()
+	lane, limits := log.lane.Log(), h.fanoutState.Limits()
 	reader := h.readers.acquireReader(lane, log.id, from)
 	batches, err := reader.Read(wal.ReadLimits{Bytes: maxBytes, Records: maxFrames * limits.FrameRecords, To: to})
 	if err == nil && len(batches) == 0 {
@@ -252,11 +252,11 @@ func (s *Shard) readFrames(
 	if wholeBatches {
 		limits.FrameRecords = 1 // gives each batch its own frame
 	}
-	p := fanout.NewPacker(h.local.SlabPool(), limits)
+	p := fanout.NewFrameBuilder(h.fanoutState.SlabPool(), limits)
 	for i := range batches {
 		b := &batches[i]
 		_, attributed := b.Extension(wal.ExtAttributes)
-		if p.Frames() >= maxFrames && !p.CanExtend(b.Base, len(b.Records), b.Count, attributed) {
+		if p.FrameCount() >= maxFrames && !p.CanExtendFrame(b.Base, len(b.Records), b.Count, attributed) {
 			reader.Seek(b.Base)
 			break
 		}
@@ -269,7 +269,7 @@ func (s *Shard) readFrames(
 		left -= len(b.Records)
 	}
 	h.readers.releaseReader(lane, log.id, reader)
-	return p.Take(), nil
+	return p.TakeFrames(), nil
 }
 
 // readError converts the lane's error for a read at offset from into the error for the caller. It
@@ -288,7 +288,7 @@ func (s *Shard) readError(from record.Offset, err error) error {
 // treat a *wal.CorruptionError as permanent loss, so while another replica may still have the
 // records, it triggers a repair and returns a retryable error instead.
 func (ln *Lane) corruptionError(found *wal.CorruptionError, name string) error {
-	if peers := ln.host.sharedPeers.Load(); peers != nil && !ln.unrecoverable.Load() {
+	if peers := ln.host.peersOffCore.Load(); peers != nil && !ln.unrecoverable.Load() {
 		(*peers).NotifyChanged()
 		return fmt.Errorf("%s: offsets [%d, %d) are corrupt on this broker and are being repaired from another replica; retry",
 			name, found.From, found.To)
@@ -337,10 +337,10 @@ const (
 type Record struct {
 	Offset  record.Offset `json:"offset,omitzero"`
 	Payload []byte        `json:"payload,omitzero"` // owned by the caller, like Key
-	// Attributed reports whether Payload starts with attributes. Split separates them from the
+	// HasAttributes reports whether Payload starts with attributes. Split separates them from the
 	// published payload.
-	Attributed   bool  `json:"attributed,omitzero"`
-	AppendMicros int64 `json:"append_micros,omitzero"` // append time in Unix microseconds
+	HasAttributes bool  `json:"attributed,omitzero"`
+	AppendMicros  int64 `json:"append_micros,omitzero"` // append time in Unix microseconds
 	// the batch's routing key; nil if it had none or was read from memory
 	Key []byte `json:"key,omitzero"`
 	// the batch's publisher; empty if it was not recorded
@@ -349,7 +349,7 @@ type Record struct {
 
 // Split returns the record's own key and headers, and its payload as it was published.
 func (r *Record) Split() (key []byte, headers record.Headers, payload []byte) {
-	if r.Attributed {
+	if r.HasAttributes {
 		return record.Split(r.Payload)
 	}
 	return nil, nil, r.Payload
@@ -426,7 +426,7 @@ func (s *Shard) readLocal(
 			var payload []byte
 			payload, rest = record.Next(rest)
 			page = append(page, Record{
-				Offset: o, Payload: payload, Attributed: attributed, AppendMicros: b.Time,
+				Offset: o, Payload: payload, HasAttributes: attributed, AppendMicros: b.Time,
 				Key: key, Publisher: string(publisher),
 			})
 		}
@@ -439,11 +439,11 @@ func (s *Shard) readLocal(
 // disk or the shard's leader, and must not be called on an event loop.
 func (s *Shard) OffsetForTimeOffCore(micros int64) (offset record.Offset, ok bool, err error) {
 	if !s.ServedLocally() {
-		resp, err := s.callLeader(context.Background(), RPCRequest{Method: rpcOffsetForTime, Micros: micros})
+		resp, err := s.callLeader(context.Background(), RPCRequest{Method: rpcOffsetForTime, TimeMicros: micros})
 		return resp.Offset, resp.Found, err
 	}
 	if s.log == nil {
-		return s.searchRing(micros)
+		return s.ringOffsetForTime(micros)
 	}
 	lane := s.log.lane.Log()
 	offset, err = lane.OffsetForTimeOffCore(s.log.id, micros)

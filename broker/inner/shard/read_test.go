@@ -50,7 +50,7 @@ func takeWait(t testing.TB, b *broker, r *reader) []*fanout.Frame {
 	if err := r.Wait(ctx); err != nil {
 		t.Fatalf("nothing to read at %d: %v", r.Stats().Next, err)
 	}
-	frames := r.Take(nil, 256<<10)
+	frames := r.TakeFrames(nil, 256<<10)
 	if r.NeedsRefill() {
 		b.on(r.shard, func(l *core.Loop) { r.shard.Topic().Refill(l, &r.Subscription) })
 	}
@@ -67,7 +67,7 @@ func TestSubscriptionsJoinFromLog(t *testing.T) {
 	for _, cores := range []int{1, 2, 4} {
 		t.Run(fmt.Sprint("cores=", cores), func(t *testing.T) {
 			// The subscriptions start before the ring's oldest record.
-			limits := fanout.Limits{RingRecords: 300, MinRecords: 1, RingBytes: 64 << 10}
+			limits := fanout.Limits{RingRecords: 300, MinRingRecords: 1, RingBytes: 64 << 10}
 			d := durable{dir: t.TempDir(), wal: wal.Options{SegmentBytes: 8 << 20}}
 			b := openBroker(t, options{cores: cores, skipOwnerChecks: true, host: HostConfig{Limits: limits}}, d)
 			stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: uint32(cores)})
@@ -88,7 +88,7 @@ func TestSubscriptionsJoinFromLog(t *testing.T) {
 				joiners.Go(func() {
 					for k := range joins / 3 / goroutines {
 						r := &reader{shard: stream.Shards[i%cores]}
-						r.Policy, r.Capacity = fanout.CatchUp, 16+48*(k%2)
+						r.Policy, r.QueueFrames = fanout.CatchUp, 16+48*(k%2)
 						if !r.join(t, func() record.Start {
 							_, end := r.shard.Bounds()
 							back := min(record.Offset(k*317%2500), end)
@@ -106,14 +106,14 @@ func TestSubscriptionsJoinFromLog(t *testing.T) {
 									return
 								}
 							}
-							if reason, ended := r.End(); ended {
+							if reason, ended := r.Finished(); ended {
 								t.Errorf("ended: %v %v", reason, r.Err())
 								return
 							}
 						}
 						r.leave(b)
-						if st := r.Stats(); r.gaps != 0 || st.Dropped != 0 || r.from != st.From {
-							t.Errorf("from %d to %d: gaps of %d, dropped %d", r.from, r.next, r.gaps, st.Dropped)
+						if st := r.Stats(); r.gaps != 0 || st.DroppedRecords != 0 || r.from != st.StartOffset {
+							t.Errorf("from %d to %d: gaps of %d, dropped %d", r.from, r.next, r.gaps, st.DroppedRecords)
 						}
 					}
 				})
@@ -133,11 +133,11 @@ func TestSubscriptionsJoinFromLog(t *testing.T) {
 // A stalled live subscription drops out of the ring, catches up from the log, and loses no records.
 func TestStalledSubscriberCatchesUp(t *testing.T) {
 	for _, policy := range []fanout.Policy{fanout.CatchUp, fanout.Block} {
-		limits := fanout.Limits{RingRecords: 100, MinRecords: 1, RingBytes: 32 << 10}
+		limits := fanout.Limits{RingRecords: 100, MinRingRecords: 1, RingBytes: 32 << 10}
 		b := openBroker(t, options{host: HostConfig{Limits: limits}}, durable{dir: t.TempDir()})
 		s := b.stream(StreamConfig{Name: "s", Durable: true, OnSlow: policy}).Shards[0]
 		r := &reader{shard: s}
-		r.Policy, r.Capacity = policy, 8
+		r.Policy, r.QueueFrames = policy, 8
 		if !r.join(t, func() record.Start { return record.Start{Kind: record.StartLatest} }) {
 			return
 		}
@@ -145,7 +145,7 @@ func TestStalledSubscriberCatchesUp(t *testing.T) {
 		go func() {
 			n := record.Offset(0)
 			for range 400 {
-				if a := b.publish(s, &Append{Records: records(n, 5), Count: 5}); a.Outcome != Appended {
+				if a := b.publish(s, &Append{Records: records(n, 5), RecordCount: 5}); a.Outcome != Appended {
 					t.Errorf("%v", a.Outcome)
 				}
 				n += 5
@@ -166,14 +166,14 @@ func TestStalledSubscriberCatchesUp(t *testing.T) {
 		}
 		for got := record.Offset(0); got < 2000; {
 			for _, f := range takeWait(t, b, r) {
-				check(t, "frame", f.Base, got)
+				check(t, "frame", f.BaseOffset, got)
 				got = f.End()
 				f.Release()
 			}
 		}
 		<-appended
 		b.eventually(s, "live", func(*core.Loop) bool { return r.Stats().State == fanout.Live })
-		check(t, "dropped", r.Stats().Dropped, 0)
+		check(t, "dropped", r.Stats().DroppedRecords, 0)
 		r.next = 2000
 		r.leave(b)
 		b.close()
@@ -184,10 +184,10 @@ func TestStalledSubscriberCatchesUp(t *testing.T) {
 // If a subscription leaves or its stream is deleted during a log read, the frames of that read are
 // released.
 func TestLeavingWhileReading(t *testing.T) {
-	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
+	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRingRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	for n := record.Offset(0); n < 3000; n += 30 {
-		b.publish(s, &Append{Records: records(n, 30), Count: 30})
+		b.publish(s, &Append{Records: records(n, 30), RecordCount: 30})
 	}
 	for i := range 300 {
 		sub := &fanout.Subscription{Policy: fanout.CatchUp}
@@ -201,7 +201,7 @@ func TestLeavingWhileReading(t *testing.T) {
 			b.on(s, func(l *core.Loop) { s.Topic().Unsubscribe(l, sub) })
 		}
 		st := sub.Stats()
-		check(t, "books", uint64(st.Next-st.From), st.Taken+st.Dropped+st.Discarded)
+		check(t, "books", uint64(st.Next-st.StartOffset), st.TakenRecords+st.DroppedRecords+st.DiscardedAtUnsubscribe)
 	}
 	var subs []*fanout.Subscription
 	b.on(s, func(l *core.Loop) {
@@ -215,7 +215,7 @@ func TestLeavingWhileReading(t *testing.T) {
 	b.close()
 	for _, sub := range subs {
 		drain(sub)
-		if reason, ended := sub.End(); reason != fanout.Deleted || !ended {
+		if reason, ended := sub.Finished(); reason != fanout.Deleted || !ended {
 			t.Fatalf("%v %v", reason, ended)
 		}
 	}
@@ -235,15 +235,15 @@ func TestLogRetention(t *testing.T) {
 			if c.name == "default" {
 				defaults = Retention{MaxAge: time.Second, MaxSizeBytes: 1 << 20}
 			}
-			o := options{host: HostConfig{NowMicros: now.Load, LogRetention: defaults, Limits: fanout.Limits{RingRecords: 50, MinRecords: 1, RingBytes: 4096}}}
+			o := options{host: HostConfig{NowMicros: now.Load, LogRetention: defaults, Limits: fanout.Limits{RingRecords: 50, MinRingRecords: 1, RingBytes: 4096}}}
 			b := openBroker(t, o, d)
 			s := b.stream(StreamConfig{Name: "s", Durable: true, Retention: c.r}).Shards[0]
-			slow := &fanout.Subscription{Policy: fanout.CatchUp, Capacity: 1}
+			slow := &fanout.Subscription{Policy: fanout.CatchUp, QueueFrames: 1}
 			b.on(s, func(l *core.Loop) { subscribe(t, l, s, slow, record.StartEarliest) })
 			batch := func(n record.Offset) {
 				payload := binary.BigEndian.AppendUint64(nil, uint64(n))
 				payload = append(payload, make([]byte, 32<<10)...)
-				check(t, "outcome", b.publish(s, &Append{Records: record.Append(nil, payload), Count: 1}).Outcome, Appended)
+				check(t, "outcome", b.publish(s, &Append{Records: record.Append(nil, payload), RecordCount: 1}).Outcome, Appended)
 			}
 			for n := range record.Offset(120) { // 3.8 MiB
 				batch(n)
@@ -277,8 +277,8 @@ func TestLogRetention(t *testing.T) {
 					t.Fatal(err)
 				}
 				cancel()
-				for _, f := range slow.Take(nil, 1) {
-					gaps += uint64(f.Base - next)
+				for _, f := range slow.TakeFrames(nil, 1) {
+					gaps += uint64(f.BaseOffset - next)
 					next = f.End()
 					f.Release()
 				}
@@ -286,7 +286,7 @@ func TestLogRetention(t *testing.T) {
 					b.on(s, func(l *core.Loop) { s.Topic().Refill(l, slow) })
 				}
 			}
-			check(t, "dropped", slow.Stats().Dropped, gaps)
+			check(t, "dropped", slow.Stats().DroppedRecords, gaps)
 			if gaps == 0 {
 				t.Fatal("no gap")
 			}
@@ -319,9 +319,9 @@ func TestCorruptionEndsTheSubscription(t *testing.T) {
 	stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: 2})
 	s, other := stream.Shards[0], stream.Shards[1]
 	for n := record.Offset(0); n < 200; n++ {
-		b.publish(s, &Append{Records: record.Append(nil, append(binary.BigEndian.AppendUint64(nil, uint64(n)), make([]byte, 10<<10)...)), Count: 1})
+		b.publish(s, &Append{Records: record.Append(nil, append(binary.BigEndian.AppendUint64(nil, uint64(n)), make([]byte, 10<<10)...)), RecordCount: 1})
 	}
-	b.publish(other, &Append{Records: records(0, 5), Count: 5})
+	b.publish(other, &Append{Records: records(0, 5), RecordCount: 5})
 	b.close()
 	for _, name := range disk.Names() {
 		if content := disk.ReadFile(name); filepath.Ext(name) == ".seg" && len(content) > 300<<10 {
@@ -338,11 +338,11 @@ func TestCorruptionEndsTheSubscription(t *testing.T) {
 	got := record.Offset(0)
 	for {
 		for _, f := range takeWait(t, b, r) {
-			check(t, "frame", f.Base, got)
+			check(t, "frame", f.BaseOffset, got)
 			got = f.End()
 			f.Release()
 		}
-		if reason, ended := r.End(); ended {
+		if reason, ended := r.Finished(); ended {
 			check(t, "reason", reason, fanout.Failed)
 			break
 		}
@@ -356,8 +356,8 @@ func TestCorruptionEndsTheSubscription(t *testing.T) {
 	b.on(s, func(l *core.Loop) { s.Topic().Refill(l, &r.Subscription) }) // does nothing
 	r.next = got
 	r.leave(b)
-	check(t, "reason", fmt.Sprint(r.End()), "failed true")
-	check(t, "outcome", b.publish(s, &Append{Records: records(200, 1), Count: 1}).Base, 200)
+	check(t, "reason", fmt.Sprint(r.Finished()), "failed true")
+	check(t, "outcome", b.publish(s, &Append{Records: records(200, 1), RecordCount: 1}).BaseOffset, 200)
 	checkReads(t, other, 0, 5)
 	b.close()
 	checkNoSlabs(t, b)
@@ -376,7 +376,7 @@ func TestOffsetForTime(t *testing.T) {
 	}
 	for i := range record.Offset(10) {
 		now.Store(1000 + int64(i)*10)
-		b.publish(s, &Append{Records: records(2*i, 2), Count: 2})
+		b.publish(s, &Append{Records: records(2*i, 2), RecordCount: 2})
 		b.advance(1) // records get the timestamp of their loop pass
 	}
 	for micros, want := range map[int64]record.Offset{0: 0, 1000: 0, 1001: 2, 1010: 2, 1085: 18} {
@@ -408,15 +408,15 @@ func TestOffsetForTime(t *testing.T) {
 
 // Subscriptions at the same offset share a read and its frames.
 func TestReadersShareReads(t *testing.T) {
-	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
+	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRingRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	for n := record.Offset(0); n < 300; n += 30 {
-		b.publish(s, &Append{Records: records(n, 30), Count: 30})
+		b.publish(s, &Append{Records: records(n, 30), RecordCount: 30})
 	}
 	subs := make([]*fanout.Subscription, 20)
 	b.on(s, func(l *core.Loop) {
 		for i := range subs {
-			subs[i] = &fanout.Subscription{Policy: fanout.CatchUp, Capacity: 2 + i}
+			subs[i] = &fanout.Subscription{Policy: fanout.CatchUp, QueueFrames: 2 + i}
 			subscribe(t, l, s, subs[i], record.StartEarliest)
 		}
 		check(t, "reads", len(s.log.archiveReads), 1)
@@ -426,13 +426,13 @@ func TestReadersShareReads(t *testing.T) {
 		if err := sub.Wait(t.Context()); err != nil {
 			t.Fatal(err)
 		}
-		first[i] = sub.Take(nil, 1)[0]
+		first[i] = sub.TakeFrames(nil, 1)[0]
 		check(t, "frame", first[i], first[0])
 	}
 	fanout.ReleaseAll(first)
 	for _, sub := range subs {
 		for got := record.Offset(0); got < 300; {
-			for _, f := range sub.Take(nil, 1<<20) {
+			for _, f := range sub.TakeFrames(nil, 1<<20) {
 				got = f.End()
 				f.Release()
 			}
@@ -446,7 +446,7 @@ func TestReadersShareReads(t *testing.T) {
 			}
 		}
 		st := sub.Stats()
-		check(t, "taken", st.Taken, 300)
+		check(t, "taken", st.TakenRecords, 300)
 	}
 	b.close()
 	checkNoSlabs(t, b)

@@ -10,11 +10,11 @@ import (
 	"felix/wal/record"
 )
 
-// An Orphan is a shard found in a lane whose stream is not in the catalog. Its data is kept but not
+// An OrphanShard is a shard found in a lane whose stream is not in the catalog. Its data is kept but not
 // served.
-type Orphan struct {
+type OrphanShard struct {
 	Lane, Stream uint64
-	Index        uint32
+	ShardIndex   uint32
 	Start, End   record.Offset
 }
 
@@ -24,7 +24,7 @@ type Orphan struct {
 // stream returns the stream with the given ID, or nil, and must be safe for concurrent use. Shards
 // of deleted streams are scheduled for deletion. Shards of unknown streams are returned as orphans,
 // sorted by lane, stream and index. warnings has one line per problem for the operator.
-func Recover(hosts []*Host, stream func(id uint64) *Stream) (orphans []Orphan, warnings []string) {
+func Recover(hosts []*Host, stream func(id uint64) *Stream) (orphans []OrphanShard, warnings []string) {
 	var wait sync.WaitGroup
 	var mu sync.Mutex
 	for _, h := range hosts { // one goroutine per host, because a host's shards share state
@@ -36,46 +36,46 @@ func Recover(hosts []*Host, stream func(id uint64) *Stream) (orphans []Orphan, w
 		})
 	}
 	wait.Wait()
-	slices.SortFunc(orphans, func(a, b Orphan) int {
+	slices.SortFunc(orphans, func(a, b OrphanShard) int {
 		return cmp.Or(
 			cmp.Compare(a.Lane, b.Lane),
-			cmp.Compare(walShardID(a.Stream, a.Index), walShardID(b.Stream, b.Index)),
+			cmp.Compare(walShardID(a.Stream, a.ShardIndex), walShardID(b.Stream, b.ShardIndex)),
 		)
 	})
 	return orphans, warnings
 }
 
 // recover implements Recover for the lanes of one host.
-func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, warnings []string) {
+func (h *Host) recover(stream func(id uint64) *Stream) (orphans []OrphanShard, warnings []string) {
 	warn := func(line string) { warnings = append(warnings, line) }
 	from := func(ln *Lane) restorer { return restorer{ln.Log(), warn, func(f func()) { f() }} }
 	for _, ln := range h.lanes {
-		for _, number := range slices.Sorted(maps.Keys(ln.recovered)) { // side logs come last
-			state, id := ln.recovered[number], number&^SideLog
+		for _, number := range slices.Sorted(maps.Keys(ln.recoveredShards)) { // side logs come last
+			state, id := ln.recoveredShards[number], number&^ChangelogIDBit
 			s, index := stream(id/MaxShards), uint32(id%MaxShards)
-			if _, both := ln.recovered[id]; both && number != id && (s == nil || s.Deleted()) {
+			if _, both := ln.recoveredShards[id]; both && number != id && (s == nil || s.Deleted()) {
 				continue // a side log is deleted or reported together with its shard
 			}
 			switch {
 			case s != nil && s.Deleted():
-				s.unpurged.Add(1)
-				ln.deletes = append(ln.deletes, &Shard{stream: s, host: h, index: index, deleted: true,
+				s.unpurgedShards.Add(1)
+				ln.pendingDeletes = append(ln.pendingDeletes, &Shard{stream: s, host: h, index: index, deleted: true,
 					log: &shardLog{lane: ln, id: id}})
 			case s != nil && int(index) < len(s.Shards) && s.Shards[index].log != nil && s.Shards[index].log.lane == ln:
 				shard := s.Shards[index]
 				if number != id || s.Config.Kind == KindCache {
 					shard.ensureChangelog().restore(state, from(ln))
-					h.needsResume = true
+					h.needsTimersAfterRecovery = true
 				} else {
 					shard.recover(state)
-					shard.log.producers.load(state, from(ln))
+					shard.log.producerSnapshotter.load(state, from(ln))
 				}
 			default:
-				orphans = append(orphans, Orphan{Lane: ln.id, Stream: id / MaxShards, Index: index, Start: state.Start,
+				orphans = append(orphans, OrphanShard{Lane: ln.id, Stream: id / MaxShards, ShardIndex: index, Start: state.Start,
 					End: state.End})
 			}
 		}
-		ln.recovered = nil
+		ln.recoveredShards = nil
 	}
 	return orphans, warnings
 }
@@ -83,10 +83,10 @@ func (h *Host) recover(stream func(id uint64) *Stream) (orphans []Orphan, warnin
 // recover sets the shard's offsets to the state found in its lane. It runs before the loops start.
 func (s *Shard) recover(state wal.ShardState) {
 	s.setBounds(state.Start, state.End)
-	s.ring.Init(s.host.local, nil, s.appended)
+	s.ring.Init(s.host.fanoutState, nil, s.appended)
 	if s.needsRetentionCheck() {
 		s.retentionTracked = true
 		s.host.retentionShards = append(s.host.retentionShards, s)
-		s.host.needsResume = true
+		s.host.needsTimersAfterRecovery = true
 	}
 }

@@ -18,14 +18,14 @@ import (
 
 // The methods of an RPCRequest. The names are part of the peer protocol.
 const (
-	rpcEnd           = "end"             // returns the confirmed commit offset in Offset
-	rpcRead          = "read"            // reads a Page of [From, To) up to MaxRecords and MaxBytes
-	rpcOffsetForTime = "offset_for_time" // looks up Micros; returns Offset and Found
-	rpcTrim          = "trim"            // trims the records below To that are older than Micros
-	rpcDeadLetter    = "dead_letter"     // reads the dead letter at From, whose copy is at To
-	rpcGroup         = "group"           // executes Group, which must not be repeated
-	rpcRelay         = "relay"           // executes Group, which is safe to repeat
-	rpcInspect       = "inspect"         // returns Contents, Cache and the selected Groups
+	rpcEndOffset      = "end"             // returns the confirmed commit offset in Offset
+	rpcRead           = "read"            // reads a Page of [From, To) up to MaxRecords and MaxBytes
+	rpcOffsetForTime  = "offset_for_time" // looks up Micros; returns Offset and Found
+	rpcTrim           = "trim"            // trims the records below To that are older than Micros
+	rpcDeadLetter     = "dead_letter"     // reads the dead letter at From, whose copy is at To
+	rpcGroup          = "group"           // executes Group, which must not be repeated
+	rpcRetryableGroup = "relay"           // executes Group, which is safe to repeat
+	rpcInspect        = "inspect"         // returns Contents, Cache and the selected Groups
 )
 
 // An RPCRequest is a call to a shard on another node. Method determines which of the other fields
@@ -37,7 +37,7 @@ type RPCRequest struct {
 
 	From       record.Offset  `json:"from,omitzero"`
 	To         record.Offset  `json:"to,omitzero"`
-	Micros     int64          `json:"micros,omitzero"`
+	TimeMicros int64          `json:"micros,omitzero"`
 	MaxRecords int            `json:"max_records,omitzero"`
 	MaxBytes   int            `json:"max_bytes,omitzero"`
 	Group      *GroupRequest  `json:"group,omitempty"`
@@ -50,19 +50,19 @@ func (q *RPCRequest) Retryable() bool { return q.Method != rpcGroup }
 // An RPCResponse is the result of an RPCRequest. The request's method determines which fields are
 // set.
 type RPCResponse struct {
-	NotLeader  bool                `json:"not_leader,omitzero"` // the node does not serve the shard; retry
-	Offset     record.Offset       `json:"offset,omitzero"`
-	Found      bool                `json:"found,omitzero"`
-	Page       []Record            `json:"page,omitzero"`
-	Contents   wal.Contents        `json:"contents,omitzero"`
-	Groups     []GroupView         `json:"groups,omitzero"`
-	Cache      CacheContents       `json:"cache,omitzero"`
-	DeadRecord *DeadRecord         `json:"dead_record,omitzero"`
-	Group      *GroupRequest       `json:"group,omitzero"`
-	Claimed    []GroupRecord       `json:"claimed,omitzero"`
-	Cursor     *fanout.CursorError `json:"cursor,omitzero"`
+	NotLeader      bool                `json:"not_leader,omitzero"` // the node does not serve the shard; retry
+	Offset         record.Offset       `json:"offset,omitzero"`
+	Found          bool                `json:"found,omitzero"`
+	Page           []Record            `json:"page,omitzero"`
+	Contents       wal.Contents        `json:"contents,omitzero"`
+	Groups         []GroupView         `json:"groups,omitzero"`
+	Cache          CacheContents       `json:"cache,omitzero"`
+	DeadRecord     *DeadRecord         `json:"dead_record,omitzero"`
+	Group          *GroupRequest       `json:"group,omitzero"`
+	ClaimedRecords []GroupRecord       `json:"claimed,omitzero"`
+	CursorErr      *fanout.CursorError `json:"cursor,omitzero"`
 
-	DefaultGroup *GroupInfo `json:"default_group,omitzero"` // see Shard.defaultGroupInfo
+	NewGroupInfo *GroupInfo `json:"default_group,omitzero"` // see Shard.newGroupInfo
 }
 
 // ErrNoLeader reports that a request timed out while its shard had no leader.
@@ -84,18 +84,18 @@ func (s *Shard) Route() (r Route, ok bool) {
 	return r, false
 }
 
-// Lane returns the ID of the shard's lane. It must be called only in a cluster.
-func (s *Shard) Lane() uint64 { return s.raftLane.Load().id }
+// LaneID returns the ID of the shard's lane. It must be called only in a cluster.
+func (s *Shard) LaneID() uint64 { return s.raftLane.Load().id }
 
 // AwaitLeaderOffCore waits for the shard to have a leader, for at most as long as a publish does.
 // It returns the leader's node ID, or 0 if this node is the leader or the stream was deleted. The
 // error wraps ErrNoLeader.
 func (s *Shard) AwaitLeaderOffCore(ctx context.Context) (NodeID, error) {
 	for waited := time.Duration(0); !s.ServedLocally() && !s.stream.Deleted(); waited += routePollInterval {
-		if r, _ := s.Route(); r.Node != 0 && r.Node != (*s.host.sharedPeers.Load()).Self() {
+		if r, _ := s.Route(); r.Node != 0 && r.Node != (*s.host.peersOffCore.Load()).Self() {
 			return r.Node, nil
 		}
-		if waited >= leaderWait || ctx.Err() != nil {
+		if waited >= leaderWaitTimeout || ctx.Err() != nil {
 			return 0, fmt.Errorf("%s: %w", s.stream.ShardName(s.index), ErrNoLeader)
 		}
 		time.Sleep(routePollInterval)
@@ -107,23 +107,23 @@ func (s *Shard) AwaitLeaderOffCore(ctx context.Context) (NodeID, error) {
 // backoff while leadership changes. The response is never nil.
 func (s *Shard) callLeader(ctx context.Context, q RPCRequest) (resp *RPCResponse, err error) {
 	q.Stream, q.Shard = s.stream.ID, s.index
-	for pause := routePollInterval; pause < leaderWait; pause *= 2 {
+	for pause := routePollInterval; pause < leaderWaitTimeout; pause *= 2 {
 		var node NodeID
 		node, err = s.AwaitLeaderOffCore(ctx)
 		if node != 0 {
-			resp, err = (*s.host.sharedPeers.Load()).Call(ctx, node, &q)
+			resp, err = (*s.host.peersOffCore.Load()).Call(ctx, node, &q)
 		} else if err == nil {
 			resp, err = s.HandleRPCOffCore(ctx, &q)
 		}
 		switch {
 		case err != nil:
 			return new(RPCResponse), err
-		case resp.Cursor != nil:
-			return resp, resp.Cursor
+		case resp.CursorErr != nil:
+			return resp, resp.CursorErr
 		case !resp.NotLeader:
 			return resp, nil
 		}
-		if q.Method == rpcRelay {
+		if q.Method == rpcRetryableGroup {
 			q.Group.markResent()
 		}
 		time.Sleep(pause)
@@ -141,19 +141,19 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 		return resp, fmt.Errorf("invalid request for %s: %w", s.stream.ShardName(s.index), err)
 	}
 	switch q.Method {
-	case rpcEnd:
-		resp.Offset, err = s.confirmedEnd(ctx)
+	case rpcEndOffset:
+		resp.Offset, err = s.linearizableEndOffset(ctx)
 	case rpcRead:
 		resp.Page, resp.Offset, err = s.readLocal(q.From, q.To, q.MaxRecords, q.MaxBytes)
 	case rpcOffsetForTime:
-		resp.Offset, resp.Found, err = s.OffsetForTimeOffCore(q.Micros)
+		resp.Offset, resp.Found, err = s.OffsetForTimeOffCore(q.TimeMicros)
 	case rpcTrim:
-		err = s.TrimOffCore(ctx, q.To, q.Micros)
+		err = s.TrimOffCore(ctx, q.To, q.TimeMicros)
 	case rpcDeadLetter:
 		resp.DeadRecord, err = s.readDeadRecordOffCore(q.From, q.To)
-	case rpcGroup, rpcRelay:
+	case rpcGroup, rpcRetryableGroup:
 		r := *q.Group
-		resp.Claimed, err = s.handleGroupRPC(ctx, &r)
+		resp.ClaimedRecords, err = s.handleGroupRPC(ctx, &r)
 		if err == nil {
 			resp.Group = &r
 			resp.NotLeader = r.Outcome == NotLeader || r.Outcome == LeaderLost && q.Retryable()
@@ -163,7 +163,7 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 			resp.Contents = s.ringContents()
 			resp.Groups = s.groupViews(q.Groups)
 			resp.Cache = s.keyCounts()
-			resp.DefaultGroup = s.defaultGroupInfo()
+			resp.NewGroupInfo = s.newGroupInfo()
 		})
 		if s.log != nil {
 			resp.Contents = s.logContents()
@@ -173,7 +173,7 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 	}
 	// These two errors travel in the response, so that they keep their type on the calling node.
 	resp.NotLeader = resp.NotLeader || errors.Is(err, ErrNotLeader)
-	if resp.NotLeader || errors.As(err, &resp.Cursor) {
+	if resp.NotLeader || errors.As(err, &resp.CursorErr) {
 		err = nil
 	}
 	return resp, err
@@ -181,12 +181,12 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 
 // EndOffCore returns an offset past every record that any node acknowledged before the call.
 func (s *Shard) EndOffCore(ctx context.Context) (record.Offset, error) {
-	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcEnd})
+	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcEndOffset})
 	return resp.Offset, err
 }
 
-// confirmedEnd returns the commit offset after confirming that this node is still the leader.
-func (s *Shard) confirmedEnd(ctx context.Context) (end record.Offset, err error) {
+// linearizableEndOffset returns the commit offset after confirming that this node is still the leader.
+func (s *Shard) linearizableEndOffset(ctx context.Context) (end record.Offset, err error) {
 	done := make(leadershipChan, 1)
 	if err := s.host.runOnLoop(func(l *core.Loop) {
 		end = s.committed
@@ -235,22 +235,22 @@ func (s *Stream) inspectRemote(
 	return err
 }
 
-// relayWait is the longest time that a relayed poll waits at the leader. It then completes without
+// forwardedPollTimeout is the longest time that a relayed poll waits at the leader. It then completes without
 // records.
-const relayWait = 5 * time.Second
+const forwardedPollTimeout = 5 * time.Second
 
 const (
-	// maxRelayedPolls limits the relayed polls of a core that fetch or hold records. Each has at most
+	// maxForwardedPolls limits the relayed polls of a core that fetch or hold records. Each has at most
 	// MaxPollRecords records and MaxReadBytes bytes, or one larger record.
-	maxRelayedPolls = 16
-	// relaySlotWait is how long a poll waits for a free slot. It then completes without records.
-	relaySlotWait = time.Second
+	maxForwardedPolls = 16
+	// forwardPermitTimeout is how long a poll waits for a free slot. It then completes without records.
+	forwardPermitTimeout = time.Second
 )
 
-// relayOffCore sends r to the shard's leader. If the response has records, they occupy a slot of
-// Host.relayedPolls, which the caller must free.
-func (s *Shard) relayOffCore(ctx context.Context, r *GroupRequest) (resp *RPCResponse, hasSlot bool, err error) {
-	q := RPCRequest{Method: rpcRelay, Group: r}
+// forwardGroupRequestOffCore sends r to the shard's leader. If the response has records, they occupy a slot of
+// Host.forwardedPollSemaphore, which the caller must free.
+func (s *Shard) forwardGroupRequestOffCore(ctx context.Context, r *GroupRequest) (resp *RPCResponse, hasSlot bool, err error) {
+	q := RPCRequest{Method: rpcRetryableGroup, Group: r}
 	if r.Op != GroupPoll || r.MaxRecords == 0 {
 		resp, err = s.callLeader(ctx, q)
 		return resp, false, err
@@ -261,33 +261,33 @@ func (s *Shard) relayOffCore(ctx context.Context, r *GroupRequest) (resp *RPCRes
 		return nil, false, err
 	}
 	select {
-	case s.host.relayedPolls <- struct{}{}:
-	case <-time.After(relaySlotWait):
+	case s.host.forwardedPollSemaphore <- struct{}{}:
+	case <-time.After(forwardPermitTimeout):
 		r.Outcome = Succeeded
 		return &RPCResponse{Group: r}, false, nil
 	}
 	resp, err = s.callLeader(ctx, q)
-	hasSlot = err == nil && len(resp.Claimed) > 0 && len(resp.Group.Claims) > 0 && resp.Group.Outcome == Succeeded
+	hasSlot = err == nil && len(resp.ClaimedRecords) > 0 && len(resp.Group.Claims) > 0 && resp.Group.Outcome == Succeeded
 	if !hasSlot {
-		<-s.host.relayedPolls
+		<-s.host.forwardedPollSemaphore
 	}
 	return resp, hasSlot, err
 }
 
-// relay sends r to the shard's leader on a new goroutine, and completes r on the loop with the
+// forwardGroupRequest sends r to the shard's leader on a new goroutine, and completes r on the loop with the
 // response.
-func (s *Shard) relay(r *GroupRequest) {
+func (s *Shard) forwardGroupRequest(r *GroupRequest) {
 	ctx, cancel := context.WithCancel(context.Background())
 	r.Release()
 	request := *r
-	request.Claims, request.Relay = nil, false
+	request.Claims, request.ForwardToLeader = nil, false
 	r.Claims = nil
 	if r.Wait {
-		r.cancelRelay = cancel
+		r.cancelForward = cancel
 	}
 	s.host.readers.spawn(func() {
 		defer cancel()
-		resp, hasSlot, err := s.relayOffCore(ctx, &request)
+		resp, hasSlot, err := s.forwardGroupRequestOffCore(ctx, &request)
 		ended := ctx.Err() != nil
 		_ = s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			r.Outcome = NoLeader
@@ -295,15 +295,15 @@ func (s *Shard) relay(r *GroupRequest) {
 			case err == nil:
 				resp.Group.Done = r.Done
 				*r = *resp.Group
-				r.relayed = append([]GroupRecord{}, resp.Claimed...)
-				r.NeedsRead = len(r.Claims) > 0
+				r.forwardedRecords = append([]GroupRecord{}, resp.ClaimedRecords...)
+				r.NeedsDiskRead = len(r.Claims) > 0
 			case ended:
 				r.Outcome = Succeeded
 			}
 			r.shard = s
-			r.Relay = true
-			r.cancelRelay = nil
-			r.hasRelaySlot = hasSlot
+			r.ForwardToLeader = true
+			r.cancelForward = nil
+			r.holdsForwardPermit = hasSlot
 			r.Done.OnGroupResponse(l, r)
 		}))
 	})
@@ -323,7 +323,7 @@ func (s *Shard) handleGroupRPC(ctx context.Context, r *GroupRequest) (claimed []
 		case <-done:
 			done <- struct{}{}
 		case <-ctx.Done():
-		case <-time.After(relayWait):
+		case <-time.After(forwardedPollTimeout):
 		}
 		if len(done) == 0 {
 			_ = s.host.runOnLoop(func(l *core.Loop) { s.CancelPoll(l, r) })

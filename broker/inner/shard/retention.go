@@ -18,10 +18,10 @@ const retentionInterval = time.Second
 func (s *Shard) needsRetentionCheck() bool {
 	// false for a cache, whose start and appended stay 0; compaction trims it
 	if s.log != nil {
-		return !s.deleted && s.ServedLocally() && s.log.start < s.appended &&
+		return !s.deleted && s.ServedLocally() && s.log.startOffset < s.appended &&
 			(s.logRetention() != (wal.Retention{}) || s.settledGroups() != "")
 	}
-	return s.stream.settings.Load().Retention.MaxAge > 0 && s.ring.Memory() > 0
+	return s.stream.settings.Load().Retention.MaxAge > 0 && s.ring.MemoryBytes() > 0
 }
 
 // settledGroups returns the stream's current Retention.SettledGroups.
@@ -63,7 +63,7 @@ func (h *Host) checkRetention(l *core.Loop) {
 		kept = append(kept, s)
 		if s.log != nil && !h.checkingRetention {
 			logs = append(logs, retentionCheck{shard: s, retention: s.logRetention()})
-			if h.clockSuspect {
+			if h.clockUnreliable {
 				logs[len(logs)-1].retention.MaxAge = 0
 			}
 		}
@@ -101,7 +101,7 @@ func (h *Host) applyLogRetention(list []retentionCheck, nowMicros int64) {
 			h.checkingRetention = false
 			for _, r := range list {
 				start := max(r.start, r.shard.settledOffset())
-				_ = r.shard.setStart(l, start, wal.Periodic) // the next check retries
+				_ = r.shard.advanceStartOffset(l, start, wal.Periodic) // the next check retries
 			}
 		}))
 	})

@@ -19,24 +19,24 @@ type Shard struct {
 	index  uint32
 
 	watermarks
-	ring      fanout.Ring  // the records in memory; ring.Tail() == appended. Empty for a cache
-	topic     fanout.Topic // the subscriptions. Empty for a cache
-	producers producerTable
-	held      appendQueue     // appends blocked by backpressure
-	log       *shardLog       // nil for an in-memory shard
-	changelog *changelog      // nil until ensureChangelog creates it
-	groups    *consumerGroups // state machine of changelog; only for a durable stream
+	ring           fanout.Ring  // the records in memory; ring.Tail() == appended. Empty for a cache
+	topic          fanout.Topic // the subscriptions. Empty for a cache
+	producers      producerTable
+	blockedAppends appendQueue     // appends blocked by backpressure
+	log            *shardLog       // nil for an in-memory shard
+	changelog      *changelog      // nil until ensureChangelog creates it
+	groups         *consumerGroups // state machine of changelog; only for a durable stream
 
-	store *cacheStore // key-value state machine of changelog
+	cacheStore *cacheStore // key-value state machine of changelog
 	// versionBase is added to the offset of a cache change to form its version; see Origin.
 	versionBase record.Offset
 
 	traffic *trafficMeter // nil before the first publish
 	watches *watchSet     // only for a cache; nil before the first watch
 
-	// Attached is optional state that another package keeps with the shard. It may be accessed only
+	// Attachment is optional state that another package keeps with the shard. It may be accessed only
 	// on the shard's loop.
-	Attached Attachment
+	Attachment Attachment
 
 	// Cluster state.
 	// the lane whose leader serves the shard, even in memory; nil if standalone
@@ -46,11 +46,11 @@ type Shard struct {
 	// in memory: the term of raftLane in which offsets start at FirstOffset
 	creationTerm wal.Term
 
-	dirty            bool // listed in host.dirty
-	resumeHeld       bool // subscriber backpressure has ended, so held appends can proceed
-	hasDeadlines     bool // listed in host.deadlineShards
-	retentionTracked bool // listed in host.retentionShards
-	deleted          bool // the stream was deleted
+	dirty             bool // listed in host.dirty
+	backpressureEnded bool // subscriber backpressure has ended, so held appends can proceed
+	hasDeadlines      bool // listed in host.shardsWithDeadlines
+	retentionTracked  bool // listed in host.retentionShards
+	deleted           bool // the stream was deleted
 }
 
 // An Attachment is state that another package keeps with a shard. OnDetached is called when the
@@ -86,25 +86,25 @@ func (s *Shard) Topic() *fanout.Topic { return &s.topic }
 // ShardStats is a snapshot of a shard's watermarks and queue lengths.
 type ShardStats struct {
 	Appended, Committed, Delivered record.Offset
-	Held                           int // appends blocked by backpressure
-	Pending                        int // appends that wait for the disk
+	BlockedAppends                 int // appends blocked by backpressure
+	AppendsAwaitingDisk            int // appends that wait for the disk
 	Producers                      int // tracked idempotent producers
 	Subscriptions                  int
-	Polls                          int // waiting consumer group polls
+	WaitingPolls                   int // waiting consumer group polls
 }
 
 // Stats returns the shard's current statistics. It runs on the shard's loop.
 func (s *Shard) Stats() ShardStats {
 	st := ShardStats{
 		Appended: s.appended, Committed: s.committed, Delivered: s.delivered,
-		Held: s.held.n, Producers: s.producers.list.n, Subscriptions: len(s.topic.Subscriptions()),
+		BlockedAppends: s.blockedAppends.length, Producers: s.producers.shardLRU.length, Subscriptions: len(s.topic.Subscriptions()),
 	}
 	if s.log != nil {
-		st.Pending = s.log.pending.n
+		st.AppendsAwaitingDisk = s.log.awaitingDisk.length
 	}
 	if s.groups != nil {
 		for _, polls := range s.groups.waitingPolls {
-			st.Polls += len(polls)
+			st.WaitingPolls += len(polls)
 		}
 	}
 	return st
@@ -129,10 +129,10 @@ func (s *Shard) appendLocal(l *core.Loop, a *Append) {
 	switch {
 	case s.deleted:
 		a.finish(l, StreamDeleted)
-	case s.held.n == 0 && !s.topic.BlocksAppends():
+	case s.blockedAppends.length == 0 && !s.topic.BlocksAppends():
 		s.tryAppend(l, a)
-	case s.held.n < s.host.cfg.MaxHeld:
-		s.held.push(a)
+	case s.blockedAppends.length < s.host.cfg.MaxBlockedRequests:
+		s.blockedAppends.push(a)
 		s.host.trackDeadline(l, s, a)
 	default:
 		a.finish(l, Overloaded)
@@ -145,7 +145,7 @@ func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 	if s.log == nil {
 		s.appendInMemory(l, a)
 	} else if !s.appendDurable(l, a) {
-		s.held.pushFront(a)
+		s.blockedAppends.pushFront(a)
 		s.host.trackDeadline(l, s, a)
 		s.log.markBlocked(l, s)
 	}
@@ -153,20 +153,20 @@ func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 
 // appendInMemory appends a to an in-memory shard and completes it immediately.
 func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
-	records, attributed := s.host.storedRecords(a)
+	records, attributed := s.host.recordsToStore(a)
 	if a.Idempotent {
 		if o := s.producers.checkSequence(a, records); o != Appended {
 			a.finish(l, o)
 			return
 		}
 	}
-	a.Base = s.appended
-	if a.Count > 0 {
-		if s.ring.NeedsSlab(records, a.Count, a.Publisher, attributed) {
+	a.BaseOffset = s.appended
+	if a.RecordCount > 0 {
+		if s.ring.NeedsNewSlab(records, a.RecordCount, a.Publisher, attributed) {
 			// Deliver first, so that the ring can release its oldest slab.
 			s.flush(l)
 		}
-		s.ring.Append(records, a.Count, s.host.appendMicros(l), a.Publisher, attributed)
+		s.ring.Append(records, a.RecordCount, s.host.appendMicros(l), a.Publisher, attributed)
 		s.appended = s.ring.Tail()
 		s.markDirty(l)
 	}
@@ -185,7 +185,7 @@ func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
 // requires a quorum. This method, mayAck and visibleEnd are the only places that define commitment.
 func (s *Shard) commitOffset() record.Offset {
 	if s.log != nil {
-		return s.log.durable
+		return s.log.durableOffset
 	}
 	return s.appended
 }
@@ -201,7 +201,7 @@ func (s *Shard) visibleEnd() record.Offset { return s.committed }
 // records, so its end is the delivered offset, which is a frame boundary.
 func (s *Shard) Bounds() (start, end record.Offset) {
 	if s.log != nil {
-		return s.log.start, s.delivered
+		return s.log.startOffset, s.delivered
 	}
 	return s.ring.Start(), s.visibleEnd()
 }
@@ -212,15 +212,15 @@ func (s *Shard) ReadFrames(dst []*fanout.Frame, from record.Offset, maxFrames, m
 	if s.log != nil {
 		return s.ring.ReadFramesTo(dst, from, s.delivered, maxFrames, maxBytes)
 	}
-	if from >= s.ring.Sealed() {
+	if from >= s.ring.SealedEnd() {
 		s.ring.Seal()
 	}
 	return s.ring.ReadFrames(dst, from, maxFrames, maxBytes)
 }
 
-// OnResume implements fanout.Gate. It resumes the held appends when subscriber backpressure ends.
-func (s *Shard) OnResume(l *core.Loop) {
-	s.resumeHeld = true
+// OnBackpressureEnded implements fanout.BackpressureListener. It resumes the held appends when subscriber backpressure ends.
+func (s *Shard) OnBackpressureEnded(l *core.Loop) {
+	s.backpressureEnded = true
 	s.markDirty(l)
 }
 
@@ -228,19 +228,19 @@ func (s *Shard) OnResume(l *core.Loop) {
 func (s *Shard) markDirty(l *core.Loop) {
 	if !s.dirty {
 		s.dirty = true
-		s.host.addDirty(l, s)
+		s.host.addDirtyShard(l, s)
 	}
 }
 
-// work resumes the held appends and delivers new records to subscriptions and waiting polls.
+// processPending resumes the held appends and delivers new records to subscriptions and waiting polls.
 // Host.Poll calls it.
-func (s *Shard) work(l *core.Loop) {
+func (s *Shard) processPending(l *core.Loop) {
 	s.dirty = false // new work from here on schedules another pass
-	if s.resumeHeld {
-		s.resumeHeld = false
+	if s.backpressureEnded {
+		s.backpressureEnded = false
 		// A batch that starts a new slab delivers the previous slab, which may cause backpressure
 		// again.
-		s.appendHeld(l)
+		s.retryBlockedAppends(l)
 	}
 	s.flush(l)
 	if s.groups != nil {
@@ -248,10 +248,10 @@ func (s *Shard) work(l *core.Loop) {
 	}
 }
 
-// appendHeld retries the held appends in order until backpressure applies again.
-func (s *Shard) appendHeld(l *core.Loop) {
-	for s.held.n > 0 && s.ServedLocally() && !s.topic.BlocksAppends() && (s.log == nil || !s.log.blocked) {
-		s.tryAppend(l, s.held.pop())
+// retryBlockedAppends retries the held appends in order until backpressure applies again.
+func (s *Shard) retryBlockedAppends(l *core.Loop) {
+	for s.blockedAppends.length > 0 && s.ServedLocally() && !s.topic.BlocksAppends() && (s.log == nil || !s.log.blockedByBusyLane) {
+		s.tryAppend(l, s.blockedAppends.pop())
 	}
 }
 
@@ -262,12 +262,12 @@ func (s *Shard) flush(l *core.Loop) {
 		return // on a follower the watermarks advance, but the ring does not
 	}
 	s.ring.Seal()
-	to := s.ring.FrameEnd(s.visibleEnd())
+	to := s.ring.RoundDownToFrame(s.visibleEnd())
 	if len(s.topic.Subscriptions()) == 0 {
 		s.delivered = max(s.delivered, to)
 	}
 	for s.delivered < to {
-		frames := s.ring.ReadFramesTo(s.host.frameBuf[:0], s.delivered, to, flushFrames, math.MaxInt)
+		frames := s.ring.ReadFramesTo(s.host.frameBuf[:0], s.delivered, to, maxFramesPerFlush, math.MaxInt)
 		s.host.frameBuf = frames
 		// Advance before offering, because a subscription that starts to lag during the offer
 		// catches up to this offset.
@@ -282,8 +282,8 @@ func (s *Shard) flush(l *core.Loop) {
 	}
 }
 
-// flushFrames is the maximum number of frames in one offer to the subscriptions.
-const flushFrames = 256
+// maxFramesPerFlush is the maximum number of frames in one offer to the subscriptions.
+const maxFramesPerFlush = 256
 
 // applyRetention applies r to an in-memory shard immediately, and schedules the periodic check for
 // any shard.
@@ -293,7 +293,7 @@ func (s *Shard) applyRetention(l *core.Loop, r Retention) {
 		return
 	}
 	s.ring.SetRetention(r.MaxSizeBytes, r.MaxAge.Microseconds())
-	if s.ring.Memory() > 0 {
+	if s.ring.MemoryBytes() > 0 {
 		s.ring.Trim(s.host.appendMicros(l))
 		s.host.trackRetention(l, s)
 	}
@@ -308,8 +308,8 @@ func (s *Shard) close(l *core.Loop) {
 	if ln := s.raftLane.Load(); ln != nil {
 		delete(ln.shards, s.ID())
 	}
-	for s.held.n > 0 {
-		s.held.pop().finish(l, StreamDeleted)
+	for s.blockedAppends.length > 0 {
+		s.blockedAppends.pop().finish(l, StreamDeleted)
 	}
 	if s.changelog != nil {
 		s.changelog.close(l)
@@ -324,13 +324,13 @@ func (s *Shard) close(l *core.Loop) {
 
 // disconnectClients ends the shard's subscriptions, watches and polls, and notifies its Attachment.
 func (s *Shard) disconnectClients(l *core.Loop, reason fanout.EndReason) {
-	s.topic.End(l, reason)
+	s.topic.EndAll(l, reason)
 	if s.watches != nil {
 		s.watches.close(l, reason)
-		s.watches, s.store.OnCommitted = nil, nil
+		s.watches, s.cacheStore.OnCommitted = nil, nil
 	}
-	if s.Attached != nil {
-		s.Attached.OnDetached(l)
+	if s.Attachment != nil {
+		s.Attachment.OnDetached(l)
 	}
 	if s.groups != nil {
 		s.groups.close(l)

@@ -15,9 +15,9 @@ func TestAppendGivesOffsetsWithoutGaps(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s"}).Shards[0]
 	next := record.Offset(0)
 	for _, n := range []int{1, 3, 0, 200, 0, 1} {
-		a := b.append(s, &Append{Records: records(next, n), Count: uint32(n)})
+		a := b.append(s, &Append{Records: records(next, n), RecordCount: uint32(n)})
 		check(t, "outcome", a.Outcome, Appended)
-		check(t, "base", a.Base, next)
+		check(t, "base", a.BaseOffset, next)
 		next += record.Offset(n)
 	}
 	b.on(s, func(*core.Loop) {
@@ -37,7 +37,7 @@ func TestAppendsOfOnePassShareATimestamp(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s"}).Shards[0]
 	b.on(s, func(l *core.Loop) {
 		for range 100 {
-			s.Append(l, &Append{Records: records(0, 1), Count: 1, Done: make(completion, 1)})
+			s.Append(l, &Append{Records: records(0, 1), RecordCount: 1, Done: make(completion, 1)})
 		}
 		check(t, "clock readings", asked, 1)
 	})
@@ -79,7 +79,7 @@ type latePoller struct{ shard *Shard }
 func (a *latePoller) Poll(l *core.Loop) int {
 	if s := a.shard; s != nil {
 		a.shard = nil
-		s.Append(l, &Append{Records: records(0, 1), Count: 1, Done: make(completion, 1)})
+		s.Append(l, &Append{Records: records(0, 1), RecordCount: 1, Done: make(completion, 1)})
 	}
 	return 0
 }
@@ -94,28 +94,28 @@ func subscribe(t testing.TB, l *core.Loop, s *Shard, sub *fanout.Subscription, k
 
 // drain takes and releases the queued frames and returns the number of records.
 func drain(sub *fanout.Subscription) (records int) {
-	frames := sub.Take(nil, 1<<30)
+	frames := sub.TakeFrames(nil, 1<<30)
 	for _, f := range frames {
-		records += int(f.Count)
+		records += int(f.RecordCount)
 	}
 	fanout.ReleaseAll(frames)
 	return records
 }
 
 func TestHeldAppendsResumeInOrder(t *testing.T) {
-	b := newBroker(t, options{host: HostConfig{MaxHeld: 50}})
+	b := newBroker(t, options{host: HostConfig{MaxBlockedRequests: 50}})
 	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards[0]
-	sub := &fanout.Subscription{Capacity: 4, Policy: fanout.Block}
+	sub := &fanout.Subscription{QueueFrames: 4, Policy: fanout.Block}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
 	for i := range 5 { // one frame each; the fifth does not fit
-		check(t, "outcome", b.append(s, &Append{Records: records(record.Offset(i), 1), Count: 1}).Outcome, Appended)
+		check(t, "outcome", b.append(s, &Append{Records: records(record.Offset(i), 1), RecordCount: 1}).Outcome, Appended)
 	}
 	done := make(completion, 100)
 	b.on(s, func(l *core.Loop) {
 		for i := range 51 {
-			s.Append(l, &Append{Records: records(record.Offset(5+i), 1), Count: 1, Done: done})
+			s.Append(l, &Append{Records: records(record.Offset(5+i), 1), RecordCount: 1, Done: done})
 		}
-		check(t, "held", s.Stats().Held, 50)
+		check(t, "held", s.Stats().BlockedAppends, 50)
 	})
 	check(t, "outcome of the one too many", (<-done).Outcome, Overloaded)
 	check(t, "responses while held", len(done), 0)
@@ -126,22 +126,22 @@ func TestHeldAppendsResumeInOrder(t *testing.T) {
 	for i := range 50 {
 		a := <-done
 		check(t, "outcome", a.Outcome, Appended)
-		check(t, "base", a.Base, record.Offset(5+i))
+		check(t, "base", a.BaseOffset, record.Offset(5+i))
 	}
 	// All 50 were appended in one pass: one frame.
-	b.on(s, func(*core.Loop) { check(t, "held", s.Stats().Held, 0) })
+	b.on(s, func(*core.Loop) { check(t, "held", s.Stats().BlockedAppends, 0) })
 	check(t, "records", drain(sub), 51)
 }
 
 func TestHeldAppendsResumeAfterMaxBlock(t *testing.T) {
 	b := newBroker(t, options{})
 	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards[0]
-	sub := &fanout.Subscription{Capacity: 1, Policy: fanout.Block}
+	sub := &fanout.Subscription{QueueFrames: 1, Policy: fanout.Block}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
 	for i := range 2 {
-		b.append(s, &Append{Records: records(record.Offset(i), 1), Count: 1})
+		b.append(s, &Append{Records: records(record.Offset(i), 1), RecordCount: 1})
 	}
-	a := b.append(s, &Append{Records: records(2, 1), Count: 1})
+	a := b.append(s, &Append{Records: records(2, 1), RecordCount: 1})
 	check(t, "outcome", a.Outcome, Pending)
 	b.advance(5*time.Second - 1)
 	b.on(s, func(*core.Loop) {})
@@ -150,21 +150,21 @@ func TestHeldAppendsResumeAfterMaxBlock(t *testing.T) {
 	b.on(s, func(*core.Loop) {})
 	b.on(s, func(*core.Loop) { check(t, "outcome", a.Outcome, Appended) })
 	st := sub.Stats()
-	check(t, "dropped", st.Dropped, 2)
+	check(t, "dropped", st.DroppedRecords, 2)
 	check(t, "records", drain(sub), 1)
-	check(t, "expired", b.hosts[0].Counters().StallsExpired.Load(), 1)
+	check(t, "expired", b.hosts[0].FanoutCounters().BackpressureTimeouts.Load(), 1)
 }
 
 // Backpressure ends when the slow subscription is unsubscribed or deleted.
 func TestHeldAppendsResumeWhenSubscriberLeaves(t *testing.T) {
 	b := newBroker(t, options{})
 	s := b.stream(StreamConfig{Name: "s", OnSlow: fanout.Block}).Shards[0]
-	sub := &fanout.Subscription{Capacity: 1, Policy: fanout.Block}
+	sub := &fanout.Subscription{QueueFrames: 1, Policy: fanout.Block}
 	b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
 	for i := range 2 {
-		b.append(s, &Append{Records: records(record.Offset(i), 1), Count: 1})
+		b.append(s, &Append{Records: records(record.Offset(i), 1), RecordCount: 1})
 	}
-	a := b.append(s, &Append{Records: records(2, 1), Count: 1})
+	a := b.append(s, &Append{Records: records(2, 1), RecordCount: 1})
 	check(t, "outcome", a.Outcome, Pending)
 	b.on(s, func(l *core.Loop) { s.Topic().Unsubscribe(l, sub) })
 	b.on(s, func(*core.Loop) {})
@@ -178,12 +178,12 @@ func TestDeletedStream(t *testing.T) {
 		var subs []*fanout.Subscription
 		held := make(completion, 8)
 		for _, s := range stream.Shards {
-			sub := &fanout.Subscription{Capacity: 1, Policy: fanout.Block}
+			sub := &fanout.Subscription{QueueFrames: 1, Policy: fanout.Block}
 			subs = append(subs, sub)
 			b.on(s, func(l *core.Loop) { subscribe(t, l, s, sub, record.StartLatest) })
-			b.append(s, &Append{Records: records(0, 1), Count: 1, Idempotent: true, ProducerID: 7})
-			b.append(s, &Append{Records: records(1, 1), Count: 1})
-			b.on(s, func(l *core.Loop) { s.Append(l, &Append{Records: records(2, 1), Count: 1, Done: held}) })
+			b.append(s, &Append{Records: records(0, 1), RecordCount: 1, Idempotent: true, ProducerID: 7})
+			b.append(s, &Append{Records: records(1, 1), RecordCount: 1})
+			b.on(s, func(l *core.Loop) { s.Append(l, &Append{Records: records(2, 1), RecordCount: 1, Done: held}) })
 		}
 		check(t, "responses while held", len(held), 0)
 		b.delete("s")
@@ -193,20 +193,20 @@ func TestDeletedStream(t *testing.T) {
 		}
 		check(t, "gone", stream.Deleted(), true)
 		for i, s := range stream.Shards {
-			if reason, ended := subs[i].End(); reason != fanout.Deleted || ended {
+			if reason, ended := subs[i].Finished(); reason != fanout.Deleted || ended {
 				t.Fatalf("%v %v with a frame queued", reason, ended)
 			}
 			check(t, "records queued before", drain(subs[i]), 1)
-			if _, ended := subs[i].End(); !ended {
+			if _, ended := subs[i].Finished(); !ended {
 				t.Fatal("not ended")
 			}
-			check(t, "outcome", b.append(s, &Append{Records: records(0, 1), Count: 1}).Outcome, StreamDeleted)
+			check(t, "outcome", b.append(s, &Append{Records: records(0, 1), RecordCount: 1}).Outcome, StreamDeleted)
 			b.on(s, func(l *core.Loop) { s.Topic().Unsubscribe(l, subs[i]) })
 			check(t, "producers", s.Stats().Producers, 0)
 		}
-		check(t, "bytes held", b.slabs.Held(), 0)
+		check(t, "bytes held", b.slabs.InUseBytes(), 0)
 		for _, h := range b.hosts {
-			check(t, "producers of the core", h.producers.n, 0)
+			check(t, "producers of the core", h.producers.length, 0)
 		}
 	}
 }
@@ -218,11 +218,11 @@ func TestDeletedStreamDeliversAcknowledgedRecords(t *testing.T) {
 	sub := &fanout.Subscription{}
 	b.on(s, func(l *core.Loop) {
 		subscribe(t, l, s, sub, record.StartLatest)
-		s.Append(l, &Append{Records: records(0, 3), Count: 3, Done: make(completion, 1)})
+		s.Append(l, &Append{Records: records(0, 3), RecordCount: 3, Done: make(completion, 1)})
 		s.close(l)
 	})
 	check(t, "records", drain(sub), 3)
-	if reason, ended := sub.End(); reason != fanout.Deleted || !ended {
+	if reason, ended := sub.Finished(); reason != fanout.Deleted || !ended {
 		t.Fatal(reason, ended)
 	}
 }
@@ -234,8 +234,8 @@ func TestMemoryIsBoundedWithinAPass(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s"}).Shards[0]
 	b.on(s, func(l *core.Loop) {
 		for range 1000 {
-			s.Append(l, &Append{Records: record.Append(nil, make([]byte, 20_000)), Count: 1, Done: make(completion, 1)})
-			if held := b.slabs.Held(); held > bound+320<<10 {
+			s.Append(l, &Append{Records: record.Append(nil, make([]byte, 20_000)), RecordCount: 1, Done: make(completion, 1)})
+			if held := b.slabs.InUseBytes(); held > bound+320<<10 {
 				t.Errorf("%d bytes held", held)
 				return
 			}
@@ -253,7 +253,7 @@ func TestRetentionByAge(t *testing.T) {
 		return n
 	}
 	for i := range 20 {
-		b.append(s, &Append{Records: records(record.Offset(i), 1), Count: 1})
+		b.append(s, &Append{Records: records(record.Offset(i), 1), RecordCount: 1})
 		b.advance(time.Second)
 	}
 	check(t, "kept", kept(), 10)
@@ -262,13 +262,13 @@ func TestRetentionByAge(t *testing.T) {
 		b.on(s, func(*core.Loop) {})
 	}
 	check(t, "kept at the end", kept(), 0)
-	check(t, "bytes held", b.slabs.Held(), 0)
+	check(t, "bytes held", b.slabs.InUseBytes(), 0)
 	check(t, "shards to look at", len(b.hosts[0].retentionShards), 0)
 
 	// A limit that is added later also applies to existing records.
 	other := b.stream(StreamConfig{Name: "other"})
 	s = other.Shards[0]
-	b.append(s, &Append{Records: records(0, 1), Count: 1})
+	b.append(s, &Append{Records: records(0, 1), RecordCount: 1})
 	b.advance(time.Hour)
 	check(t, "kept without a bound", kept(), 1)
 	other.SetSettings(Settings{Retention: Retention{MaxAge: 2 * time.Hour}})
@@ -284,7 +284,7 @@ func TestRetentionBySize(t *testing.T) {
 	b := newBroker(t, options{})
 	s := b.stream(StreamConfig{Name: "s", Retention: Retention{MaxSizeBytes: 5000}}).Shards[0]
 	for range 50 {
-		b.append(s, &Append{Records: record.Append(nil, make([]byte, 972)), Count: 1})
+		b.append(s, &Append{Records: record.Append(nil, make([]byte, 972)), RecordCount: 1})
 	}
 	b.on(s, func(*core.Loop) { check(t, "kept", s.committed-s.ring.Start(), 5) })
 }

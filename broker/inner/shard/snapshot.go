@@ -39,19 +39,19 @@ type snapshotter struct {
 	shard *Shard
 	slot  uint8 // the snapshot's slot; the replay mark uses slot+1
 
-	// staleIndex is the 1-based index in lane.staleSnapshots, or 0 if the snapshot is current.
-	staleIndex int
+	// staleListPosition is the 1-based index in lane.staleSnapshots, or 0 if the snapshot is current.
+	staleListPosition int
 	// the value of lane.appendedBytes at which the next snapshot is written
-	dueLaneBytes uint64
-	replayFrom   record.Offset // offset of the first batch that the snapshot does not include
-	inherited    bool          // taken over from another leader, so the snapshot's age is unknown
+	nextSaveAtLaneBytes uint64
+	replayFrom          record.Offset // offset of the first batch that the snapshot does not include
+	fromPreviousLeader  bool          // taken over from another leader, so the snapshot's age is unknown
 }
 
 // The snapshot slots of a shard. The numbers are part of the on-disk format. The slots of
 // changelogs are in changelog_checkpoint.go.
 const (
 	slotProducers   = 1 // and slot 2 for its replay mark
-	SlotDescription = 3 // only in a stream's first shard; see Stream.Describe
+	SlotDescription = 3 // only in a stream's first shard; see Stream.StoreDescription
 )
 
 const (
@@ -65,13 +65,13 @@ const (
 	maxScratchBytes = 1 << 20
 )
 
-// writeReplayMark records in the lane that the snapshot is stale from the current offset on, unless
+// writeReplayOffset records in the lane that the snapshot is stale from the current offset on, unless
 // it is already stale. It must be called before appending a batch that changes the state.
-func (sn *snapshotter) writeReplayMark() error {
-	if sn.staleIndex > 0 {
+func (sn *snapshotter) writeReplayOffset() error {
+	if sn.staleListPosition > 0 {
 		return nil
 	}
-	if sn.inherited {
+	if sn.fromPreviousLeader {
 		if err := sn.save(wal.None); err != nil {
 			return err
 		}
@@ -81,7 +81,7 @@ func (sn *snapshotter) writeReplayMark() error {
 	}
 	sn.replayFrom = sn.shard.appended
 	interval := max(snapshotIntervalBytes, snapshotSpacingFactor*uint64(sn.snapshotBytes()))
-	sn.dueLaneBytes = sn.shard.log.lane.appendedBytes + interval
+	sn.nextSaveAtLaneBytes = sn.shard.log.lane.appendedBytes + interval
 	sn.markStale()
 	return nil
 }
@@ -90,19 +90,19 @@ func (sn *snapshotter) writeReplayMark() error {
 func (sn *snapshotter) markStale() {
 	ln := sn.shard.log.lane
 	ln.staleSnapshots = append(ln.staleSnapshots, sn)
-	sn.staleIndex = len(ln.staleSnapshots)
+	sn.staleListPosition = len(ln.staleSnapshots)
 }
 
 // markCurrent removes sn from the lane's list of stale snapshots, because its snapshot is current
 // or no longer needed.
 func (sn *snapshotter) markCurrent() {
-	if sn.staleIndex == 0 {
+	if sn.staleListPosition == 0 {
 		return
 	}
 	ln := sn.shard.log.lane
 	last := len(ln.staleSnapshots) - 1
-	ln.staleSnapshots[sn.staleIndex-1], ln.staleSnapshots[last].staleIndex = ln.staleSnapshots[last], sn.staleIndex
-	ln.staleSnapshots[last], sn.staleIndex = nil, 0
+	ln.staleSnapshots[sn.staleListPosition-1], ln.staleSnapshots[last].staleListPosition = ln.staleSnapshots[last], sn.staleListPosition
+	ln.staleSnapshots[last], sn.staleListPosition = nil, 0
 	ln.staleSnapshots = ln.staleSnapshots[:last]
 }
 
@@ -111,7 +111,7 @@ func (sn *snapshotter) markCurrent() {
 // returns false if the lane is busy. On a full disk the trim proceeds without a snapshot, because
 // it frees space.
 func (sn *snapshotter) saveBeforeTrim(start record.Offset) bool {
-	if !sn.inherited && (sn.staleIndex == 0 || start <= sn.replayFrom) {
+	if !sn.fromPreviousLeader && (sn.staleListPosition == 0 || start <= sn.replayFrom) {
 		return true
 	}
 	return !errors.Is(sn.save(wal.None), wal.ErrBusy)
@@ -119,7 +119,7 @@ func (sn *snapshotter) saveBeforeTrim(start record.Offset) bool {
 
 // saveIfDue writes a snapshot if the lane has grown enough since the replay mark.
 func (sn *snapshotter) saveIfDue() {
-	if sn.shard.log.lane.appendedBytes >= sn.dueLaneBytes {
+	if sn.shard.log.lane.appendedBytes >= sn.nextSaveAtLaneBytes {
 		_ = sn.save(wal.None) // if the lane is busy, the next batch retries
 	}
 }
@@ -131,7 +131,7 @@ func (sn *snapshotter) save(mode wal.Mode) error {
 	err := sn.writeSlot(sn.slot, h.snapshotBuf, mode)
 	if err == nil {
 		sn.markCurrent()
-		sn.inherited = false
+		sn.fromPreviousLeader = false
 		sn.shard.log.lane.appendedBytes += uint64(len(h.snapshotBuf))
 	}
 	if cap(h.snapshotBuf) > maxScratchBytes {
@@ -145,7 +145,7 @@ func (sn *snapshotter) writeSlot(slot uint8, value []byte, mode wal.Mode) error 
 	s := sn.shard
 	ln := s.log.lane
 	ln.batch = wal.Batch{Kind: wal.KindSnapshotSlot, Slot: slot, Shard: s.log.id, Base: s.appended, Records: value}
-	_, err := ln.Log().Append(&ln.batch, mode, ln.token(s, tokenOther))
+	_, err := ln.Log().Append(&ln.batch, mode, ln.completionToken(s, tokenNoWaiter))
 	ln.batch.Records = nil
 	return err
 }
@@ -156,7 +156,7 @@ type restorer struct {
 	log  *wal.Lane
 	warn func(string) // reports unreadable data to the operator
 	// runs a state change: directly at startup, otherwise on the shard's loop
-	mutate func(func())
+	applyChange func(func())
 }
 
 // load restores the snapshot and replays the batches after it. Unreadable data is skipped with a
@@ -171,7 +171,7 @@ func (sn *snapshotter) load(state wal.ShardState, r restorer) {
 	}
 	value, end, saved, failed := r.log.ReadSnapshotSlotOffCore(s.log.id, sn.slot)
 	if failed == nil && saved {
-		r.mutate(func() { failed = sn.restore(value) })
+		r.applyChange(func() { failed = sn.restore(value) })
 	}
 	saved = saved && failed == nil
 	_, mark, marked, err := r.log.ReadSnapshotSlotOffCore(s.log.id, sn.slot+1)
@@ -183,7 +183,7 @@ func (sn *snapshotter) load(state wal.ShardState, r restorer) {
 		return
 	}
 	from := max(mark, state.Start)
-	r.mutate(func() {
+	r.applyChange(func() {
 		sn.markCurrent()
 		sn.replayFrom = from
 		sn.markStale() // the next change writes a snapshot immediately

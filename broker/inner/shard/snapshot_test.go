@@ -46,12 +46,12 @@ func TestSnapshotsSurviveCrashes(t *testing.T) {
 		batch := wal.Batch{Count: uint32(n), Records: records(record.Offset(one.records), n)}
 		b.on(s, func(*core.Loop) {
 			for _, f := range kept {
-				if err := f.writeReplayMark(); err != nil {
+				if err := f.writeReplayOffset(); err != nil {
 					t.Error(err)
 				}
 			}
 		})
-		check(t, "outcome", b.publish(s, &Append{Records: batch.Records, Count: batch.Count}).Outcome, Appended)
+		check(t, "outcome", b.publish(s, &Append{Records: batch.Records, RecordCount: batch.Count}).Outcome, Appended)
 		b.on(s, func(*core.Loop) {
 			for k, f := range kept {
 				f.apply(&batch)
@@ -94,13 +94,13 @@ func TestProducerStateOutlivesRetention(t *testing.T) {
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	for run := range 2 { // the second run starts with a restored table
 		check(t, "outcome", b.publish(s, idempotentBatch(uint64(run))).Outcome, Appended)
-		check(t, "outcome", b.publish(s, &Append{Records: records(0, 9), Count: 9}).Outcome, Appended)
+		check(t, "outcome", b.publish(s, &Append{Records: records(0, 9), RecordCount: 9}).Outcome, Appended)
 		b.eventually(s, "all but the last batch is trimmed", func(l *core.Loop) bool {
-			_ = s.setStart(l, s.appended-9, wal.Periodic)
-			return s.log.start == s.appended-9
+			_ = s.advanceStartOffset(l, s.appended-9, wal.Periodic)
+			return s.log.startOffset == s.appended-9
 		})
 		// syncs the earlier writes
-		check(t, "outcome", b.publish(s, &Append{Records: records(0, 1), Count: 1}).Outcome, Appended)
+		check(t, "outcome", b.publish(s, &Append{Records: records(0, 1), RecordCount: 1}).Outcome, Appended)
 		d.dir = copyDir(t, d.dir)
 		b.close()
 		b = openBroker(t, options{}, d)

@@ -22,24 +22,26 @@ type Stream struct {
 	// Shards lists the shards by index. Open creates them.
 	Shards []*Shard
 
-	settings atomic.Pointer[Settings]
-	deleted  atomic.Bool
-	unpurged atomic.Int32 // shards of a deleted stream that are still in their lanes
+	settings       atomic.Pointer[Settings]
+	deleted        atomic.Bool
+	unpurgedShards atomic.Int32 // shards of a deleted stream that are still in their lanes
 
 	shedFrames, shedRecords atomic.Uint64
-	incarnation, base       atomic.Uint64 // see Origin
+	incarnation, baseOffset atomic.Uint64 // see Origin
 }
 
-// CountShed counts an unacknowledged publish of the given number of records that was dropped before
+// CountShedPublish counts an unacknowledged publish of the given number of records that was dropped before
 // it reached its shard. Any goroutine may call it.
-func (s *Stream) CountShed(records uint32) {
+func (s *Stream) CountShedPublish(records uint32) {
 	s.shedFrames.Add(1)
 	s.shedRecords.Add(uint64(records))
 }
 
-// Shed returns the number of publishes and records that CountShed has counted since the broker
+// ShedTotals returns the number of publishes and records that CountShedPublish has counted since the broker
 // started.
-func (s *Stream) Shed() (frames, records uint64) { return s.shedFrames.Load(), s.shedRecords.Load() }
+func (s *Stream) ShedTotals() (frames, records uint64) {
+	return s.shedFrames.Load(), s.shedRecords.Load()
+}
 
 // NewStream returns a stream that has no shards until it is opened. cfg must have all defaults
 // filled in.
@@ -60,30 +62,30 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 			ln := findLane(hosts, lanes[i])
 			s.openShard(i, ln.host, ln)
 		} else {
-			s.openShard(i, hosts[Assign(s.ID, i, len(hosts))], nil)
+			s.openShard(i, hosts[AssignRoundRobin(s.ID, i, len(hosts))], nil)
 		}
 	}
 }
 
 // openShard creates shard i on host h. ln is the lane that stores it, if the stream is durable.
 func (s *Stream) openShard(i int, h *Host, ln *Lane) *Shard {
-	shard := &Shard{stream: s, host: h, index: uint32(i), producers: producerTable{host: h, sharedList: &h.producers}}
+	shard := &Shard{stream: s, host: h, index: uint32(i), producers: producerTable{host: h, sharedLRU: &h.producers}}
 	first := s.FirstOffset()
 	shard.watermarks = watermarks{first, first, first}
 	shard.versionBase = s.versionBase()
 	if s.Config.Durable {
 		shard.log = &shardLog{lane: ln, id: shard.ID()}
-		shard.producers.sharedList = &ln.producers
-		shard.log.producers = snapshotter{batchStateMachine: &shard.producers, shard: shard, slot: slotProducers}
+		shard.producers.sharedLRU = &ln.producers
+		shard.log.producerSnapshotter = snapshotter{batchStateMachine: &shard.producers, shard: shard, slot: slotProducers}
 		shard.setBounds(first, first)
 		// no topic: lagging subscriptions read from the log
-		shard.ring.Init(h.local, nil, first)
+		shard.ring.Init(h.fanoutState, nil, first)
 	} else {
-		shard.ring.Init(h.local, &shard.topic, first)
+		shard.ring.Init(h.fanoutState, &shard.topic, first)
 		retention := s.settings.Load().Retention
 		shard.ring.SetRetention(retention.MaxSizeBytes, retention.MaxAge.Microseconds())
 	}
-	shard.topic.Init(h.local, shard, shard)
+	shard.topic.Init(h.fanoutState, shard, shard)
 	s.Shards[i] = shard
 	return shard
 }
@@ -117,10 +119,12 @@ func findLane(hosts []*Host, id uint64) *Lane {
 	panic(fmt.Sprintf("BUG: shard: open shard: no host has lane %d", id))
 }
 
-// Assign maps shard index of a stream to a number in [0, n), such as a host or lane. It assigns
+// AssignRoundRobin maps shard index of a stream to a number in [0, n), such as a host or lane. It assigns
 // round-robin from a start that depends on the stream ID, which spreads both the shards of one
 // stream and the first shards of many streams evenly.
-func Assign(stream uint64, index, n int) int { return int((mix64(stream) + uint64(index)) % uint64(n)) }
+func AssignRoundRobin(stream uint64, index, n int) int {
+	return int((mix64(stream) + uint64(index)) % uint64(n))
+}
 
 // mix64 hashes consecutive IDs to well-distributed 63-bit values, with the finalizer of splitmix64.
 func mix64(x uint64) uint64 {
@@ -176,13 +180,13 @@ func (s *Stream) ScheduleRetention() {
 // MarkDeleted marks the stream as deleted. The caller must then call Close to shut down its shards.
 func (s *Stream) MarkDeleted() {
 	if s.Config.Durable {
-		s.unpurged.Store(int32(len(s.Shards)))
+		s.unpurgedShards.Store(int32(len(s.Shards)))
 	}
 	s.deleted.Store(true)
 }
 
 // Purged reports whether all shards of the deleted stream have been removed from their lanes.
-func (s *Stream) Purged() bool { return s.unpurged.Load() <= 0 }
+func (s *Stream) Purged() bool { return s.unpurgedShards.Load() <= 0 }
 
 // Close shuts down the shards of a deleted stream. When it returns nil, all subscriptions have
 // ended with fanout.Deleted, appends fail with StreamDeleted, and the memory is released. If ctx

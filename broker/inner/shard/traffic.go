@@ -21,11 +21,11 @@ import (
 // A LatencyHistogram counts durations from 4 us to about 30 s, in four buckets per power of two.
 type LatencyHistogram [88]uint32
 
-const latencyShift = 12 // the histogram's unit is 2^12 ns
+const latencyUnitShift = 12 // the histogram's unit is 2^12 ns
 
 // Add records the duration d.
 func (h *LatencyHistogram) Add(d time.Duration) {
-	n := uint64(max(d, 0)) >> latencyShift
+	n := uint64(max(d, 0)) >> latencyUnitShift
 	octave := max(bits.Len64(n)-3, 0)
 	h[min(4*octave+int(n>>octave), len(h)-1)]++
 }
@@ -48,7 +48,7 @@ func (h *LatencyHistogram) Quantile(q float64) time.Duration {
 		seen += float64(n)
 		if n > 0 && seen >= q*all {
 			octave := max(i/4-1, 0)
-			return time.Duration(2*(i-4*octave)+1) << (octave + latencyShift - 1)
+			return time.Duration(2*(i-4*octave)+1) << (octave + latencyUnitShift - 1)
 		}
 	}
 	return 0
@@ -58,7 +58,7 @@ func (h *LatencyHistogram) Quantile(q float64) time.Duration {
 type trafficMeter struct {
 	records, bytes uint64
 	ackLatency     LatencyHistogram
-	keys           *keySampler // nil unless the previous interval had keySamplingMinRecords records
+	hotKeySampler  *keySampler // nil unless the previous interval had keySamplingMinRecords records
 }
 
 const (
@@ -69,18 +69,18 @@ const (
 	targetKeySamples = 256
 )
 
-// Observe adds an appended batch and its acknowledgement latency to the shard's traffic metrics.
+// RecordPublishMetrics adds an appended batch and its acknowledgement latency to the shard's traffic metrics.
 // The batch may have been forwarded to another node. Observe runs on the shard's loop.
-func (s *Shard) Observe(a *Append, took time.Duration) {
+func (s *Shard) RecordPublishMetrics(a *Append, took time.Duration) {
 	if s.traffic == nil {
 		s.traffic = new(trafficMeter) // allocated lazily to keep idle shards small
 	}
 	m := s.traffic
-	m.records += uint64(a.Count)
-	m.bytes += uint64(len(a.Records)) - 4*uint64(a.Count)
+	m.records += uint64(a.RecordCount)
+	m.bytes += uint64(len(a.Records)) - 4*uint64(a.RecordCount)
 	m.ackLatency.Add(took)
-	if m.keys != nil && m.records > m.keys.next {
-		m.keys.sample(a, m.records)
+	if m.hotKeySampler != nil && m.records > m.hotKeySampler.nextSampleIndex {
+		m.hotKeySampler.sample(a, m.records)
 	}
 }
 
@@ -88,26 +88,26 @@ func (s *Shard) Observe(a *Append, took time.Duration) {
 // algorithm.
 type keySampler struct {
 	// index of the next record to sample, and the mean distance between samples
-	next, gap uint64
-	samples   int
-	slots     [8]keySlot
+	nextSampleIndex, meanSampleInterval uint64
+	samples                             int
+	counters                            [8]keyCounter
 }
 
-// A keySlot counts the samples of one key, which is truncated to 64 bytes.
-type keySlot struct {
-	key                [64]byte
-	size               int
-	maxCount, minCount int // upper and lower bound of the key's true sample count
+// A keyCounter counts the samples of one key, which is truncated to 64 bytes.
+type keyCounter struct {
+	key                                  [64]byte
+	keyLength                            int
+	samplesUpperBound, samplesLowerBound int // upper and lower bound of the key's true sample count
 }
 
 // sample samples the keys of a batch. end is the meter's record count including the batch.
 func (k *keySampler) sample(a *Append, end uint64) {
-	at, rest := end-uint64(a.Count), a.Records
-	for ; k.next < end; k.next += 1 + rand.Uint64N(2*k.gap) {
+	at, rest := end-uint64(a.RecordCount), a.Records
+	for ; k.nextSampleIndex < end; k.nextSampleIndex += 1 + rand.Uint64N(2*k.meanSampleInterval) {
 		key := a.Key
-		if a.Attributed {
+		if a.HasAttributes {
 			var sampled []byte
-			for ; at <= k.next; at++ {
+			for ; at <= k.nextSampleIndex; at++ {
 				sampled, rest = record.Next(rest)
 			}
 			if recordKey, _, _ := record.Split(sampled); recordKey != nil {
@@ -116,31 +116,31 @@ func (k *keySampler) sample(a *Append, end uint64) {
 		}
 		k.samples++
 		if k.samples%(2*targetKeySamples) == 0 {
-			k.gap *= 2 // the traffic has increased
+			k.meanSampleInterval *= 2 // the traffic has increased
 		}
 		if key != nil {
-			k.count(key[:min(len(key), len(keySlot{}.key))])
+			k.countKey(key[:min(len(key), len(keyCounter{}.key))])
 		}
 	}
 }
 
-// count counts one sample of key. A new key replaces the key with the lowest count.
-func (k *keySampler) count(key []byte) {
-	least := &k.slots[0]
-	for i := range k.slots {
-		slot := &k.slots[i]
-		if bytes.Equal(slot.key[:slot.size], key) {
-			slot.maxCount++
-			slot.minCount++
+// countKey counts one sample of key. A new key replaces the key with the lowest count.
+func (k *keySampler) countKey(key []byte) {
+	least := &k.counters[0]
+	for i := range k.counters {
+		slot := &k.counters[i]
+		if bytes.Equal(slot.key[:slot.keyLength], key) {
+			slot.samplesUpperBound++
+			slot.samplesLowerBound++
 			return
 		}
-		if slot.maxCount < least.maxCount {
+		if slot.samplesUpperBound < least.samplesUpperBound {
 			least = slot
 		}
 	}
-	least.size = copy(least.key[:], key)
-	least.maxCount++
-	least.minCount = 1
+	least.keyLength = copy(least.key[:], key)
+	least.samplesUpperBound++
+	least.samplesLowerBound = 1
 }
 
 // A HotKey is a key that accounts for at least a tenth of a shard's records. Key is truncated to 64
@@ -152,9 +152,9 @@ type HotKey struct {
 
 // hotKeys returns the hot keys of the sample, most frequent first.
 func (k *keySampler) hotKeys() (keys []HotKey) {
-	for _, slot := range k.slots {
-		if slot.minCount >= max(k.samples/10, 5) {
-			keys = append(keys, HotKey{string(slot.key[:slot.size]), float64(slot.minCount) / float64(k.samples)})
+	for _, slot := range k.counters {
+		if slot.samplesLowerBound >= max(k.samples/10, 5) {
+			keys = append(keys, HotKey{string(slot.key[:slot.keyLength]), float64(slot.samplesLowerBound) / float64(k.samples)})
 		}
 	}
 	slices.SortFunc(keys, func(a, b HotKey) int { return cmp.Compare(b.Share, a.Share) })
@@ -167,24 +167,24 @@ type TrafficSample struct {
 	AckP99         time.Duration
 	HotKeys        []HotKey
 
-	Contents   wal.Contents  // of the local replica; FirstTimeMicros may be 0
-	Retention  wal.Retention // the effective limits
-	Groups     []GroupSample
-	Subscribed bool
+	Contents       wal.Contents  // of the local replica; FirstTimeMicros may be 0
+	Retention      wal.Retention // the effective limits
+	Groups         []GroupSample
+	HasSubscribers bool
 
-	defaultGroup *GroupInfo // see Shard.defaultGroupInfo; nil if this broker does not serve the shard
+	newGroupInfo *GroupInfo // see Shard.newGroupInfo; nil if this broker does not serve the shard
 }
 
 // A GroupSample is the state of a consumer group in a TrafficSample.
 type GroupSample struct {
 	Name string
 	GroupInfo
-	OldestWaiting       record.Offset // the first record that is waiting for a consumer
+	OldestWaitingOffset record.Offset // the first record that is waiting for a consumer
 	OldestWaitingMicros int64         // its append time; 0 if the record is not in memory
 	// LeaseRemaining and Delivery describe the lease on the record at Position. They are 0 if that
 	// record is not leased.
 	LeaseRemaining time.Duration
-	Delivery       uint64
+	DeliveryID     uint64
 }
 
 // shardsPerSampleTask is the number of shards that a loop samples in one task, so that publishes
@@ -214,13 +214,13 @@ func SampleTrafficOffCore(shards []*Shard, acks *LatencyHistogram) ([]TrafficSam
 			}
 		}
 	}
-	addUnusedGroups(shards, all)
+	addGroupsOfOtherShards(shards, all)
 	return all, nil
 }
 
-// addUnusedGroups adds to each sample the groups that exist only in other shards of its stream, so
+// addGroupsOfOtherShards adds to each sample the groups that exist only in other shards of its stream, so
 // that a group's lag includes the shards that it has never polled.
-func addUnusedGroups(shards []*Shard, readings []TrafficSample) {
+func addGroupsOfOtherShards(shards []*Shard, readings []TrafficSample) {
 	names := make(map[*Stream]map[string]bool)
 	for i, s := range shards {
 		for _, g := range readings[i].Groups {
@@ -232,7 +232,7 @@ func addUnusedGroups(shards []*Shard, readings []TrafficSample) {
 	}
 	for i, s := range shards {
 		r := &readings[i]
-		if r.defaultGroup == nil || len(r.Groups) == len(names[s.stream]) {
+		if r.newGroupInfo == nil || len(r.Groups) == len(names[s.stream]) {
 			continue
 		}
 		missing := maps.Clone(names[s.stream])
@@ -241,7 +241,7 @@ func addUnusedGroups(shards []*Shard, readings []TrafficSample) {
 		}
 		for name := range missing {
 			r.Groups = append(r.Groups, GroupSample{
-				Name: name, GroupInfo: *r.defaultGroup, OldestWaiting: r.defaultGroup.Next,
+				Name: name, GroupInfo: *r.newGroupInfo, OldestWaitingOffset: r.newGroupInfo.NextOffset,
 			})
 		}
 	}
@@ -253,15 +253,15 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHisto
 		r.Records, r.Bytes = m.records, m.bytes
 		r.AckP99 = m.ackLatency.Quantile(0.99)
 		acks.Merge(&m.ackLatency)
-		if m.keys != nil {
-			r.HotKeys = m.keys.hotKeys()
+		if m.hotKeySampler != nil {
+			r.HotKeys = m.hotKeySampler.hotKeys()
 		}
 		*m = trafficMeter{}
 		if r.Records >= keySamplingMinRecords {
-			m.keys = &keySampler{gap: r.Records/targetKeySamples + 1}
+			m.hotKeySampler = &keySampler{meanSampleInterval: r.Records/targetKeySamples + 1}
 		}
 	}
-	r.Subscribed = len(s.topic.Subscriptions()) > 0
+	r.HasSubscribers = len(s.topic.Subscriptions()) > 0
 	if s.log == nil {
 		retention := s.stream.settings.Load().Retention
 		r.Contents = s.ringContents()
@@ -272,20 +272,20 @@ func (s *Shard) sampleTraffic(l *core.Loop, r *TrafficSample, acks *LatencyHisto
 	if s.unavailableErr() != nil {
 		return
 	}
-	r.defaultGroup = s.defaultGroupInfo()
+	r.newGroupInfo = s.newGroupInfo()
 	if s.groups == nil {
 		return
 	}
 	for name, g := range s.groups.Groups() {
-		sample := GroupSample{Name: name, GroupInfo: s.groups.info(g), OldestWaiting: g.Next}
+		sample := GroupSample{Name: name, GroupInfo: s.groups.info(g), OldestWaitingOffset: g.NextOffset}
 		if sample.AwaitingRedelivery > 0 && sample.InFlight == 0 {
-			sample.OldestWaiting = sample.Position
+			sample.OldestWaitingOffset = sample.Position
 		}
 		if claim, _ := g.Claim(sample.Position); claim.Leased {
-			sample.LeaseRemaining = time.Duration(claim.Due-s.groups.nowMicros(l)) * time.Microsecond
-			sample.Delivery = claim.Delivery
+			sample.LeaseRemaining = time.Duration(claim.DeadlineMicros-s.groups.nowMicros(l)) * time.Microsecond
+			sample.DeliveryID = claim.DeliveryID
 		}
-		sample.OldestWaitingMicros = s.ringAppendMicros(sample.OldestWaiting)
+		sample.OldestWaitingMicros = s.ringAppendMicros(sample.OldestWaitingOffset)
 		r.Groups = append(r.Groups, sample)
 	}
 }
@@ -319,9 +319,9 @@ func (s *Shard) AppendMicrosOffCore(o record.Offset) int64 {
 	return 0
 }
 
-// OldestMicrosOffCore returns the append time, in Unix microseconds, of the stream's oldest record
+// OldestAppendMicrosOffCore returns the append time, in Unix microseconds, of the stream's oldest record
 // in the local logs, or 0 if there is none. It may block on the disk.
-func (s *Stream) OldestMicrosOffCore() (micros int64) {
+func (s *Stream) OldestAppendMicrosOffCore() (micros int64) {
 	for _, shard := range s.Shards {
 		if shard.log == nil {
 			break

@@ -25,7 +25,7 @@ func TestLatencyHistogramQuantiles(t *testing.T) {
 // keyedBatch returns n records. Every second record has the key "guest", and the others have
 // distinct keys.
 func keyedBatch(n uint32) *Append {
-	a := &Append{Count: n, Attributed: true}
+	a := &Append{RecordCount: n, HasAttributes: true}
 	for i := range n {
 		a.Records = record.AppendWithAttributes(a.Records, []string{fmt.Sprint(i), "guest"}[i%2], true, nil, nil)
 	}
@@ -33,11 +33,11 @@ func keyedBatch(n uint32) *Append {
 }
 
 func TestHotKeysAreDetected(t *testing.T) {
-	s, a := &Shard{traffic: &trafficMeter{keys: &keySampler{gap: 1}}}, keyedBatch(100)
-	if n := testing.AllocsPerRun(1000, func() { s.Observe(a, time.Millisecond) }); n != 0 {
+	s, a := &Shard{traffic: &trafficMeter{hotKeySampler: &keySampler{meanSampleInterval: 1}}}, keyedBatch(100)
+	if n := testing.AllocsPerRun(1000, func() { s.RecordPublishMetrics(a, time.Millisecond) }); n != 0 {
 		t.Errorf("%v allocations", n)
 	}
-	k := s.traffic.keys
+	k := s.traffic.hotKeySampler
 	if keys := k.hotKeys(); len(keys) != 1 || keys[0].Key != "guest" || keys[0].Share < 0.4 || keys[0].Share > 0.6 ||
 		k.samples > 5000 {
 		t.Errorf("%v of %d samples", keys, k.samples)
@@ -45,9 +45,9 @@ func TestHotKeysAreDetected(t *testing.T) {
 }
 
 func BenchmarkObserve(b *testing.B) {
-	s, a := &Shard{traffic: &trafficMeter{keys: &keySampler{gap: 4000}}}, keyedBatch(1)
+	s, a := &Shard{traffic: &trafficMeter{hotKeySampler: &keySampler{meanSampleInterval: 4000}}}, keyedBatch(1)
 	b.ReportAllocs()
 	for b.Loop() {
-		s.Observe(a, time.Millisecond)
+		s.RecordPublishMetrics(a, time.Millisecond)
 	}
 }

@@ -23,7 +23,7 @@ const AnyTime = math.MaxInt64
 // durable and visible to readers. It must not be called on an event loop.
 func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int64) error {
 	if !s.ServedLocally() {
-		_, err := s.callLeader(ctx, RPCRequest{Method: rpcTrim, To: below, Micros: micros})
+		_, err := s.callLeader(ctx, RPCRequest{Method: rpcTrim, To: below, TimeMicros: micros})
 		return err
 	}
 	if s.log != nil && micros != AnyTime {
@@ -39,13 +39,13 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 	try = func(l *core.Loop) {
 		if s.log == nil {
 			s.flush(l)
-			s.ring.DropBefore(below, micros)
+			s.ring.EvictBefore(below, micros)
 			done <- nil
 			return
 		}
 		// fixed at the first attempt, so that later records are kept
 		below = min(below, s.delivered)
-		err := s.setStart(l, below, wal.OnCommit)
+		err := s.advanceStartOffset(l, below, wal.OnCommit)
 		lane := s.log.lane.Log()
 		if err == nil {
 			err = lane.Err()
