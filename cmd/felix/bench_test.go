@@ -132,7 +132,7 @@ func TestBenchErrors(t *testing.T) {
 		{nil, "bench pub --acks each --in-flight 8", exitUsage, "--in-flight 8 cannot be used here, because --acks each sends one record at a time"},
 		{nil, "bench pub --acks each --batch 8", exitUsage, "--batch 8 cannot be used here, because --acks each sends one record at a time"},
 		{nil, "bench pub --acks none --in-flight 8", exitUsage, "--acks none does not wait for acks"},
-		{nil, "bench pub --acks none --rate 1000", exitUsage, "buffers on the way hold"},
+		{nil, "bench pub --acks none --rate 1000", exitUsage, "client and network buffers hold"},
 		{nil, "bench pub --acks sometimes", exitUsage, `invalid --acks "sometimes"; use none, each or batch`},
 		{nil, "bench pub --transport pigeon", exitUsage, `transport "pigeon" is not one of auto, tcp, quic`},
 		{nil, "bench pub --subscribers 3", exitUsage, "unknown flag: --subscribers"},
@@ -217,7 +217,7 @@ func TestBenchBrokerDies(t *testing.T) {
 	code, stdout, stderr := runCommand(t.Context(), f.environ, "", "bench", "pub", "--publishers", "4", "--duration", "3s", "--warmup", "0")
 	<-done
 	if code != exitFailure || !strings.HasPrefix(stderr, "felix: the run is invalid\n") || strings.Count(stderr, "\n") != 3 ||
-		!strings.Contains(stdout, ", over ") || !strings.Contains(stdout, "\nINVALID: could not read the broker's metrics after the run") || !strings.Contains(stdout, " unknown: ") {
+		!strings.Contains(stdout, ", over ") || !strings.Contains(stdout, "\nINVALID: could not read the broker's metrics after the run") || !strings.Contains(stdout, " with unknown outcome: ") {
 		t.Errorf("exit code %d\n%s%s", code, stdout, stderr)
 	}
 }
