@@ -141,8 +141,8 @@ func (c *Client) connectViaParent(ctx context.Context, addr string) (*conn, erro
 	return conn, nil
 }
 
-// A borrowedSession opens streams on the parent client's session. Closing it aborts only the
-// streams of owner.
+// A borrowedSession opens streams on the session of the parent client (see Client.As). Closing it
+// aborts only the streams of conn and leaves the parent's session open.
 type borrowedSession struct {
 	session
 	owner *conn
@@ -242,9 +242,9 @@ func (s *sharedStream) renewToken(token string) {
 	}
 }
 
-// renewInterval is how often the token source is polled. A renewal is repeated every
-// renewRepeatInterval, because it is not acknowledged and the broker may not have had the identity
-// provider's newest signing key.
+// tokenPollInterval is how often the client calls its token function. tokenResendInterval is how
+// often a renewed token is sent again. Resending is needed because the broker does not acknowledge
+// a renewal, and may have ignored it for lack of the identity provider's newest signing key.
 const renewInterval, renewRepeatInterval = time.Second, 30 * time.Second
 
 // renewTokenLoop sends the newest token on every open stream until the client closes. Each renewal

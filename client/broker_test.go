@@ -48,8 +48,6 @@ func cores(n int) func(*broker.Config) { return func(c *broker.Config) { c.Cores
 
 // Every acknowledged record is delivered once, in order per key, at the offset in its ack. The
 // client connects to the port of each shard owner.
-// Conformance: pubsub.roundtrip, pubsub.order, sharded.delivers_every_shard,
-// client.concurrent_calls.
 func TestBrokerDeliversEverythingOnce(t *testing.T) {
 	forEachTransport(t, testBrokerDeliversEverythingOnce)
 }
@@ -244,7 +242,7 @@ func TestBatchedRecordsKeepOrder(t *testing.T) {
 	}
 }
 
-// Conformance: ack.none_does_not_wait_for_the_broker.
+// After Flush has returned, the broker has read all earlier NoAck publishes.
 func TestBrokerHasReadUnackedAfterFlush(t *testing.T) {
 	b := clienttest.Run(t, cores(2))
 	b.Stream("orders", 4)
@@ -274,7 +272,6 @@ func TestBrokerRejectsInvalidRequests(t *testing.T) {
 	b.Stream("orders", 3)
 	c := b.Client()
 	ctx := within(t)
-	// Conformance: error.unknown_stream_is_typed, sharded.reports_the_shard_count.
 	if _, err := c.Publish(ctx, "nowhere", nil); !errors.Is(err, client.ErrNotFound) {
 		t.Errorf("publish: %v", err)
 	}
@@ -290,7 +287,6 @@ func TestBrokerRejectsInvalidRequests(t *testing.T) {
 	if info, err := c.StreamInfo(ctx, "orders"); info.Shards != 3 || len(info.Owners) != 3 || err != nil {
 		t.Errorf("%+v, %v", info, err)
 	}
-	// Conformance: error.bad_offset_is_typed.
 	var cursor *client.CursorError
 	if _, err := c.Subscribe(ctx, "orders", client.Shard(1), client.FromOffset(7)); !errors.As(err, &cursor) || !cursor.InFuture || cursor.Available != 0 {
 		t.Errorf("future offset: %v", err)
@@ -310,7 +306,7 @@ func TestBrokerRejectsInvalidRequests(t *testing.T) {
 	}
 }
 
-// Clients create and delete streams by name. Conformance: client.subscription_ends_cleanly.
+// Clients create and delete streams by name.
 func TestCreateAndDeleteStream(t *testing.T) { forEachTransport(t, testCreateAndDeleteStream) }
 
 func testCreateAndDeleteStream(t *testing.T, transport client.Option) {
@@ -435,7 +431,6 @@ func testBrokerGap(t *testing.T, transport client.Option) {
 
 // The client reconnects to a restarted broker. Subscriptions to durable streams resume, and
 // subscriptions to in-memory streams report the loss.
-// Conformance: reconnect.subscription_resumes_at_the_next_offset.
 func TestBrokerRestarts(t *testing.T) { forEachTransport(t, testBrokerRestarts) }
 
 func testBrokerRestarts(t *testing.T, transport client.Option) {

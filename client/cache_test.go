@@ -15,7 +15,8 @@ import (
 	"felix/client/clienttest"
 )
 
-// Conformance: cache.put_get, cache.miss_is_absent, cache.delete_returns_previous, cache.ttl_expires.
+// Get returns the value of the last Put, Delete returns the previous value, and a key that is missing
+// or has expired is absent.
 func TestCache(t *testing.T) { forEachTransport(t, testCache) }
 
 func testCache(t *testing.T, transport client.Option) {
@@ -118,7 +119,7 @@ func testCacheConditions(t *testing.T, transport client.Option) {
 	}
 }
 
-// Conformance: counter.add_returns_sum, counter.get_absent_is_none.
+// Add returns the new sum, and a counter that was never added to is absent.
 func TestCounter(t *testing.T) { forEachTransport(t, testCounter) }
 
 func testCounter(t *testing.T, transport client.Option) {
@@ -195,8 +196,8 @@ func follow(t *testing.T, ctx context.Context, k *client.Cache, o client.WatchOp
 	}, func() client.Change { return now }
 }
 
-// Conformance: watch.delivers_changes_for_the_filter, watch.deletes_arrive_as_changes_without_values,
-// watch.retained_delivers_state_before_changes, watch.resumes_from_an_offset.
+// A watch delivers the writes and deletes that match its filter, can start with the current values,
+// and can resume at an offset.
 func TestWatch(t *testing.T) { forEachTransport(t, testWatch) }
 
 func testWatch(t *testing.T, transport client.Option) {

@@ -19,7 +19,8 @@ const (
 	// maxQueuedRequests is how many requests a server accepts in addition to those that it is
 	// handling. At the limit, the broker sends requests to another server.
 	maxQueuedRequests = 256
-	// stopGrace is how long a Serve that is stopping waits for the broker while no handler runs.
+	// serveStopTimeout is how long Serve waits for an unresponsive broker after its context has
+	// ended and all handlers have returned.
 	stopGrace = time.Second
 )
 
@@ -172,8 +173,8 @@ func (srv *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
 	return err
 }
 
-// abortWhenStuck limits the orderly end of a stream, which needs a responsive broker. After ctx has
-// ended it aborts the stream once no handler has run for stopGrace. It returns when the stream has
+// abortWhenStuck keeps an unresponsive broker from blocking the shutdown of Serve. After ctx has
+// ended, it aborts s as soon as no handler has run for serveStopTimeout. It returns when s has
 // ended.
 func (srv *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 	select {

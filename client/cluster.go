@@ -11,7 +11,8 @@ import (
 	"felix/netio/wire"
 )
 
-// This file detects an unresponsive broker of a cluster and fails over, seconds before its connections would time out.
+// This file detects an unresponsive broker of a cluster and fails over several seconds before the
+// connections to that broker would time out.
 
 // A node counts as stalled if it has pending requests but sends no response during stalledChecks
 // consecutive checks, stallCheckInterval apart. The client then asks another node whether it can
@@ -90,8 +91,8 @@ func (c *Client) detectStalledNodes() {
 	}
 }
 
-// progress returns a value that changes whenever the broker responds, and whether any request is
-// waiting for a response.
+// responseProgress returns a counter that changes whenever the broker responds, and reports whether
+// any request is waiting for a response.
 func (b *remoteBroker) progress(c *conn) (responses uint64, waiting bool) {
 	responses, waiting = uint64(c.roundTripNanos.Load()), len(c.querySlots) > 0
 	for _, slot := range b.publishSlots {

@@ -53,9 +53,9 @@ type groupDelivery struct {
 	bytes      int64         // size of the records; counts against PrefetchBytes while queued
 	arrivedAt  time.Duration // on the client clock
 	renewing   bool          // a renewal has no response yet
-	// redelivered is set if the records were delivered before. A crash may have lost the start of that delivery, so
-	// the broker has to confirm this start before the program sees a record. Otherwise a record that crashes its
-	// consumer might never use an attempt.
+	// redelivered is set if the records were delivered before. The consumer then waits until the
+	// broker has counted the new attempt before it passes a record to the application. Otherwise a
+	// record that crashes its consumer might never reach the attempt limit.
 	redelivered bool
 }
 
@@ -87,8 +87,9 @@ type settleRequest struct {
 	response     chan error    // capacity 1; nil when no caller waits
 	sentAt       time.Duration // time of the last send, on the client clock
 	isStartBatch bool          // the frame was sent by sendStarts and counts in Group.startsInFlight
-	// outcomeUnknown is set if an earlier attempt may have finished a record whose lease has
-	// expired since. The broker then cannot determine which consumer finished the record.
+	// outcomeUnknown is set if the request was resent after the lease of a record had expired. The
+	// earlier send may have finished that record, but the broker can no longer determine which
+	// consumer finished it.
 	outcomeUnknown bool
 }
 
@@ -141,8 +142,9 @@ const (
 	maxInlineSettles = 100
 )
 
-// settle applies the operation kind to claims and waits for the response. Every operation except an
-// extension also cancels the contexts of the claims.
+// settle sends a settle operation, such as an ack, for the given claims and waits for the response.
+// Every operation except a lease extension also cancels the contexts of the claims. op is the
+// operation name for errors.
 func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay time.Duration, claims []Claim) error {
 	if len(claims) == 0 {
 		return nil
@@ -183,9 +185,9 @@ func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay
 	return err
 }
 
-// possiblyPartial marks the failure of a settle over several shards as having an unknown outcome,
-// because each shard applies its part independently. ErrStaleClaim is left unchanged, because it
-// implies that the other records were settled.
+// markOutcomeUnknown returns a copy of err that matches ErrOutcomeUnknown. It is used when a settle
+// that spans several shards fails, because some of the shards may have applied it. ErrClosed is
+// returned unchanged, and so is ErrStaleClaim, which implies that the other records were settled.
 func possiblyPartial(err error) error {
 	e, ok := errors.AsType[*Error](err)
 	if !ok || errors.Is(e, ErrStaleClaim) || errors.Is(e, ErrClosed) {
@@ -430,8 +432,8 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 	cs.io = st
 	g.mu.Lock()
 	g.activeStream = cs
-	// Operations on the consumer and renewals belonged to the previous stream. An extension of a
-	// lease that was lost in the meantime fails.
+	// Drop automatic renewals and requests without leases, which applied only to the previous
+	// stream. Fail the extensions of leases that were lost in the meantime.
 	g.pendingSettles = slices.DeleteFunc(g.pendingSettles, func(s *settleRequest) bool {
 		err := g.checkExtend(s)
 		if err != nil {

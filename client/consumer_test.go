@@ -12,7 +12,6 @@ import (
 
 // A consumer keeps its leases when its connection is lost or its broker stops. It resends settles
 // whose responses were lost, and no other consumer receives its records while it is alive.
-// Conformance: fault.queue_through_a_reset_link.
 func TestConsumerKeepsLeasesAcrossReconnect(t *testing.T) {
 	t.Parallel()
 	for _, transport := range []Transport{TCP, QUIC} {

@@ -15,7 +15,8 @@ import (
 	"felix/netio/wire"
 )
 
-// Conformance: retry.ambiguous_outcomes_are_not_silently_retried, ack.at_least_once_may_duplicate_and_says_so.
+// After a lost connection, an AtMostOnce publish fails with an unknown outcome, and an AtLeastOnce
+// publish is resent and may be stored twice.
 func TestLostConnection(t *testing.T) { forEachTransport(t, testLostConnection) }
 
 func testLostConnection(t *testing.T, b *fakeBroker) {
@@ -166,7 +167,7 @@ func TestOwnerUnreachable(t *testing.T) {
 	}
 }
 
-// Conformance: error.unauthorized_is_typed.
+// A rejected token is reported as ErrUnauthenticated.
 func TestTokenRejected(t *testing.T) { forEachTransport(t, testTokenRejected) }
 
 func testTokenRejected(t *testing.T, b *fakeBroker) {
@@ -281,7 +282,7 @@ func TestDialClosedPort(t *testing.T) {
 	}
 }
 
-// Close unblocks waiting calls. Conformance: client.close_is_idempotent.
+// Close unblocks waiting calls.
 func TestCloseEndsCalls(t *testing.T) { forEachTransport(t, testCloseEndsCalls) }
 
 func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
@@ -380,7 +381,7 @@ func testShutdownWaits(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// Conformance: reconnect.survives_broker_loss, reconnect.discovers_brokers_from_one_seed.
+// The client discovers other brokers from one seed address and continues there when its broker stops.
 func TestFailoverToAnotherBroker(t *testing.T) { forEachTransport(t, testFailoverToAnotherBroker) }
 
 func testFailoverToAnotherBroker(t *testing.T, b *fakeBroker) {

@@ -54,12 +54,13 @@ type Group struct {
 	activeStream      *consumerStream             // nil while disconnected
 	stopped           bool                        // consumeLoop has ended, so settles fail
 
-	queuedBytes      int64    // total size of the deliveries in queue
-	paused           bool     // the program has stopped taking records, so prefetching is suspended
-	unreportedStarts []*lease // yielded and not yet reported to the broker
-	startsInFlight   int      // frames from sendStarts that have no response yet
-	attached         bool     // the broker has confirmed that the group exists, so a reconnection does not create it
-	previousMember   uint32   // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
+	queuedBytes int64 // total size of the deliveries in queue
+	paused      bool  // the application has stopped taking records
+	// leases whose records the application has received, until the broker is notified
+	unreportedStarts []*lease
+	startsInFlight   int    // frames from reportStartedAttempts that have no response yet
+	attached         bool   // the broker has confirmed that the group exists, so a reconnection does not create it
+	previousMember   uint32 // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
 }
 
 // A Claim is a record that is leased to this consumer. Settle it with [Group.Ack], [Group.Nack] or
@@ -125,9 +126,9 @@ func PrefetchBytes(n int64) GroupOption {
 }
 
 // Visibility sets the duration of a lease, also known as the visibility timeout. The default is 30
-// s and the minimum is 1 s. If a consumer crashes or cannot reach the broker, its records are
-// redelivered to other consumers after at most this time. It does not limit processing time,
-// because the consumer renews its leases.
+// seconds and the minimum is 1 second. If a consumer crashes or cannot reach the broker, its
+// records are redelivered to other consumers after at most this time. It does not limit processing
+// time, because the consumer renews its leases.
 func Visibility(d time.Duration) GroupOption {
 	return func(g *Group) error {
 		g.visibility = d
@@ -330,9 +331,10 @@ func (g *Group) DeadLetter(ctx context.Context, m Claim) error {
 	return g.settle(ctx, "group dead letter", wire.SettleDeadLetter, 0, []Claim{m})
 }
 
-// Extend makes the lease on a record last for at least d from now, even if this consumer crashes or loses its
-// connection. A live consumer renews it for an hour after that. The error is ErrStaleClaim if the
-// record was already settled or its lease was lost.
+// Extend makes the lease on a record last for at least d from now, even if this consumer crashes or
+// loses its connection. If the consumer is still running when d has passed, it renews the lease
+// automatically for up to one more hour. The error is ErrStaleClaim if the record was already
+// settled or its lease was lost.
 func (g *Group) Extend(ctx context.Context, m Claim, d time.Duration) error {
 	if d < time.Millisecond {
 		return invalidf("group extend", g.stream, "invalid extension %v; use at least 1ms", d)

@@ -216,8 +216,9 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	})
 }
 
-// applyToEach applies change to each item independently and in parallel; noun names the items in
-// errors. It returns an error that means "nothing was applied" only if that is true of every item.
+// applyToEach calls change for all items in parallel. If some calls succeed and others fail, it
+// returns ErrPartial, with noun as the name for the items in the message. If no call succeeds and
+// any outcome is unknown, it returns ErrOutcomeUnknown.
 func applyToEach[T any](noun string, items []T, change func(T) error) error {
 	var applied atomic.Int64
 	var unknown atomic.Pointer[error]

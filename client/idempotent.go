@@ -22,7 +22,8 @@ type idempotentMessage interface {
 	Idempotency() *wire.IdempotencyKey
 }
 
-// sendRequest finds these messages with a type assertion, which would fail silently on a mismatch.
+// This assertion checks the interface at compile time. sendRequest detects idempotent messages with
+// a type assertion, which would fail silently if the method changed.
 var _ idempotentMessage = (*wire.CachePut)(nil)
 
 // sendIdempotent sends an idempotent write and retries it until the broker responds or the retry

@@ -10,7 +10,6 @@ import (
 
 // A write whose response is lost with the connection or in a broker restart is applied once, and
 // returns its original result.
-// Conformance: fault.cache_through_a_reset_link.
 func TestResentWritesApplyOnce(t *testing.T) {
 	for _, transport := range []Transport{TCP, QUIC} {
 		t.Run(transport.String(), func(t *testing.T) {

@@ -24,10 +24,11 @@ type lease struct {
 	renewUntil time.Duration // the lease is not renewed after this time
 	member     uint32        // member ID of the stream on which the broker last confirmed the lease
 	open       bool          // neither settled nor lost
-	startSent  bool          // the start of a redelivery was sent, so the broker may have counted the attempt
-	yielded    bool          // the program has received the record
-	finishSent bool          // an ack or a dead letter was sent
-	finished   bool          // an ack or a dead letter has succeeded
+	// the attempt of a redelivery was reported, so the broker may have counted it
+	startSent  bool
+	yielded    bool // the program has received the record
+	finishSent bool // an ack or a dead letter was sent
+	finished   bool // an ack or a dead letter has succeeded
 
 	ctx         context.Context // nil until Claim.Context is called
 	cancel      context.CancelCauseFunc
@@ -97,9 +98,9 @@ func (g *Group) loseLease(l *lease, reason string) {
 	}
 }
 
-// revokeDeliveries gives up the leases of the shard's deliveries whose sequence is less than below,
-// because a seek has revoked them. The current stream remembers the limit for deliveries that are
-// still in flight.
+// revokeDeliveries drops the leases that a seek has revoked: those of the shard's deliveries with a
+// sequence number below sequenceLimit. It also stores the limit in the current stream, so that
+// revoked deliveries that arrive later are dropped too.
 func (g *Group) revokeDeliveries(shard uint32, below uint64) {
 	if cs := g.activeStream; cs != nil {
 		if cs.revokedBelow == nil {
@@ -134,9 +135,9 @@ func (g *Group) expireIfDue(l *lease, now time.Duration) {
 	}
 }
 
-// checkExtend returns an error if s comes from a call of Extend for a lease that was settled or
-// lost. Otherwise the broker would lease a failed record again, although no program is working on
-// it.
+// checkLeaseExtendable returns ErrStaleClaim if s is a request from Group.Extend whose lease was
+// already settled or lost. Sending such a request would make the broker lease the record again,
+// although no application is processing it.
 func (g *Group) checkExtend(s *settleRequest) error {
 	if s.op != wire.SettleExtend || s.response == nil || s.leases[0].open {
 		return nil
@@ -199,7 +200,8 @@ func (g *Group) maintainLeases(now time.Duration) {
 	}
 }
 
-// renewLeases extends the leases of h that have used a third of their time or belong to an earlier stream.
+// renewLeases extends the leases of a delivery. It renews a lease if a third of the visibility
+// timeout has passed, or if the lease still belongs to an earlier stream.
 func (g *Group) renewLeases(h *groupDelivery, now time.Duration) {
 	var due []*lease
 	for i := range h.leases {
@@ -214,10 +216,10 @@ func (g *Group) renewLeases(h *groupDelivery, now time.Duration) {
 	}
 }
 
-// leavePreviousMember releases the records that the broker sent on the previous stream but that
-// never arrived. It does nothing until the resent settles have their responses and every known
-// lease has moved to the current stream, because the broker cannot distinguish the records that
-// arrived from the others.
+// releasePreviousMemberLeases asks the broker to release the records that were lost in transit when
+// the previous stream ended. The broker cannot distinguish them from the records that arrived.
+// Therefore this method does nothing until all resent settles have a response and all known leases
+// have moved to the current stream.
 func (g *Group) leavePreviousMember() {
 	if g.previousMember == 0 || g.activeStream == nil || g.activeStream.responses < g.activeStream.openingFrames {
 		return
@@ -234,8 +236,8 @@ func (g *Group) leavePreviousMember() {
 	g.previousMember = 0
 }
 
-// releaseLeases returns records to the group that the program has not received. They use no
-// attempt.
+// releaseLeases returns records that the application has not received to the group. Their
+// deliveries do not count as attempts.
 func (g *Group) releaseLeases(leases ...*lease) {
 	for _, l := range leases {
 		g.closeLease(l)
@@ -263,8 +265,9 @@ func (g *Group) releaseUnyielded() {
 	g.queue = nil
 }
 
-// sendStarts reports the still-open leases in g.unreportedStarts to the broker, so that their
-// deliveries count as attempts.
+// reportStartedAttempts notifies the broker of the records that the application has received since
+// the last call, so that their deliveries count as attempts. It skips leases that are no longer
+// open.
 func (g *Group) sendStarts() {
 	open := slices.DeleteFunc(g.unreportedStarts, func(l *lease) bool { return !l.open })
 	g.unreportedStarts = nil
@@ -274,14 +277,16 @@ func (g *Group) sendStarts() {
 	}
 }
 
-// freeQueuedBytes frees the bytes of a delivery that has left the queue.
+// freeQueuedBytes stops counting a delivery towards PrefetchBytes after it has left the queue, and
+// drops its records.
 func (g *Group) freeQueuedBytes(h *groupDelivery) {
 	g.queuedBytes -= h.bytes
 	h.events = wire.Events{}
 }
 
-// updateWindow sends the byte limit of the stream (wire.SettleWindow) if the limit has shrunk, or has
-// grown by half of PrefetchBytes.
+// updatePrefetchWindow sends the broker a new limit on the bytes that it may deliver
+// (wire.SettleWindow). To save frames, it sends the limit only if it has shrunk, or has grown by at
+// least half of PrefetchBytes.
 func (g *Group) updateWindow() {
 	cs := g.activeStream
 	if cs == nil {

@@ -237,7 +237,7 @@ func eachFault(t *testing.T, f func(t *testing.T, name string, l faultyLink, b *
 	}
 }
 
-// Conformance: fault.publish_through_a_dropped_link, fault.publish_through_a_reset_link, fault.publish_through_a_stalled_link.
+// Publishing continues after the network link was dropped, reset or stalled.
 func TestFaultPublish(t *testing.T) {
 	t.Parallel()
 	eachFault(t, func(t *testing.T, name string, l faultyLink, b *fakeBroker, strike func()) {
@@ -272,7 +272,7 @@ func TestFaultPublish(t *testing.T) {
 	})
 }
 
-// Conformance: fault.subscription_through_a_dropped_link, fault.subscription_through_a_reset_link, fault.subscription_through_a_stalled_link.
+// A subscription continues after the network link was dropped, reset or stalled.
 func TestFaultSubscription(t *testing.T) {
 	t.Parallel()
 	eachFault(t, func(t *testing.T, name string, l faultyLink, b *fakeBroker, strike func()) {

@@ -144,6 +144,7 @@ func WithTuning(t Tuning) Option {
 	}
 }
 
+// forever is the longest possible duration. It is the upper bound of settings that have no maximum.
 const forever time.Duration = math.MaxInt64
 
 // overrideIfSet stores value in *field unless value is zero. If value is out of range, it appends
@@ -160,7 +161,8 @@ func overrideIfSet[T int | time.Duration](problems *[]error, name string, field 
 	}
 }
 
-// requiredOption returns an option that calls set, or that fails if its argument is not present.
+// requiredOption returns an Option that applies the function set to the config. If present is
+// false, the Option fails instead with an error that reports the named argument as missing.
 func requiredOption(present bool, name string, set func(*config)) Option {
 	return func(c *config) error {
 		if !present {
@@ -248,8 +250,13 @@ const (
 
 var transportNames = []string{"auto", "tcp", "quic"}
 
-// String returns "auto", "tcp" or "quic".
-func (t Transport) String() string { return transportNames[t] }
+// String returns "auto", "tcp" or "quic", or "Transport(N)" for an unknown value N.
+func (t Transport) String() string {
+	if int(t) >= len(transportNames) {
+		return fmt.Sprintf("Transport(%d)", uint8(t))
+	}
+	return transportNames[t]
+}
 
 // ParseTransport returns the transport with the given name: "auto", "tcp" or "quic". Any other name
 // is an error.

@@ -27,8 +27,9 @@ import (
 
 var errWrongBroker = errors.New("the address leads to a different broker")
 
-// A clusterPin identifies the cluster that a client works with. Clients created by As share their
-// parent's pin. It is safe for concurrent use.
+// A clusterPin remembers the identity of the cluster that a client first connected to, so that the
+// client can reject addresses that lead to another cluster. Clients created by As share their
+// parent's clusterPin. It is safe for concurrent use.
 type clusterPin struct {
 	mu        sync.Mutex
 	identity  wire.BrokerIdentity // last reported at an address given to Dial; guarded by mu
@@ -95,8 +96,9 @@ func (c *Client) verifyIdentity(addr string, reported wire.BrokerIdentity) error
 	return nil
 }
 
-// refreshPin sends a request through the entry broker, which makes the client notice a restart of
-// that broker, and returns the pinned identity. After a failure the pin is unchanged.
+// refreshPin updates the pinned identity by sending a request to the entry broker, which reveals
+// whether that broker has restarted. It returns the pinned identity, which is unchanged if the
+// request fails.
 func (c *Client) refreshPin() wire.BrokerIdentity {
 	ctx, cancel := c.withDialTimeout(c.callCtx)
 	defer cancel()
@@ -111,7 +113,8 @@ func (c *Client) refreshPin() wire.BrokerIdentity {
 	return identity
 }
 
-// disconnectCluster closes the connections to a cluster that the pin no longer names.
+// disconnectCluster closes all connections to the cluster with the given ID. It is called after the
+// client has switched to another cluster.
 func (c *Client) disconnectCluster(clusterID string) {
 	for _, b := range c.brokers() {
 		conn := b.conn.Load()

@@ -14,7 +14,7 @@ import (
 	"felix/wal/record"
 )
 
-// Conformance: ack.per_message_means_the_broker_accepted_it, ack.carries_the_offset.
+// Publish returns after the broker has accepted the record, and the ack carries its offset.
 func TestPublish(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
@@ -38,7 +38,7 @@ func TestPublish(t *testing.T) {
 	}
 }
 
-// Conformance: client.concurrent_calls.
+// Many goroutines can publish keyed records through one client at the same time.
 func TestPublishKeyedFromManyGoroutines(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 8)
@@ -103,7 +103,7 @@ func TestPublishToShard(t *testing.T) {
 	}
 }
 
-// Conformance: error.unknown_stream_is_typed.
+// A publish to an unknown stream fails with ErrNotFound.
 func TestPublishUnknownStream(t *testing.T) {
 	b := newFakeBroker(t)
 	c := b.dial()
@@ -121,12 +121,9 @@ func TestPublishRejected(t *testing.T) {
 		tries   int64
 		opts    []PublishOption
 	}{
-		// Conformance: retry.terminal_failures_are_not_retried, error.unauthorized_is_typed.
 		{fakeVerdict{code: wire.CodeForbidden, retry: wire.RetryFatal}, ErrForbidden, 1, nil},
 		{fakeVerdict{code: wire.CodeOverloaded, retry: wire.RetryAfter, reason: wire.ReasonPublishQueueFull}, ErrOverloaded, 3, nil},
-		// Conformance: error.shard_unavailable_is_retryable.
 		{fakeVerdict{code: wire.CodeShardUnavailable, retry: wire.RetryRetry, reason: wire.ReasonFenced}, ErrUnavailable, 3, nil},
-		// Conformance: error.quorum_timeout_is_outcome_unknown, retry.ambiguous_outcomes_are_not_silently_retried.
 		{fakeVerdict{code: wire.CodeQuorumTimeout, retry: wire.RetryOutcomeUnknown}, ErrOutcomeUnknown, 3, nil},
 		{
 			fakeVerdict{code: wire.CodeLeadershipLost, retry: wire.RetryOutcomeUnknown}, ErrOutcomeUnknown, 1,

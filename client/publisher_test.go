@@ -222,7 +222,7 @@ func TestPublishBlocksOnFullBuffer(t *testing.T) {
 	eventually(t, "nothing is held", func() bool { return p.topic.budget.Held() == 0 })
 }
 
-// Conformance: ack.none_does_not_wait_for_the_broker.
+// A NoAck publish returns without waiting for the broker.
 func TestNoAck(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 4)

@@ -54,11 +54,12 @@ type frame struct {
 
 	producerID, sequence uint64 // as last sent; 0 if unsent or not idempotent
 	inFlight             bool   // written and not yet acknowledged
-	noAckBefore          uint32 // shardQueue.noAckQueued when the frame was created
-	solo                 bool   // holds one blocking Publish, and is the queue's only frame
-	retries              retryState
-	storedAtLastFailure  uint32 // shardQueue.storedFrames at the last failure
-	lastErr              *Error // error of the last failed attempt, or nil
+	// number of NoAck frames that the queue had created up to and including this frame
+	noAckBefore         uint32
+	solo                bool // the frame holds a single blocking Publish and is the queue's only frame
+	retries             retryState
+	storedAtLastFailure uint32 // shardQueue.storedFrames at the last failure
+	lastErr             *Error // error of the last failed attempt, or nil
 
 	// The result, which is valid once the frame has completed.
 	base      Offset
@@ -462,7 +463,8 @@ type publishResult struct {
 	hasOffset bool
 	forwarded bool
 	err       *Error
-	// Kind is not 0 if the broker rejected the producer ID or sequence
+	// sequenceError has a non-zero Kind if the broker rejected the producer ID or the sequence
+	// number.
 	sequenceError wire.RefusalReason
 	lost          bool // the stream ended without a response
 }

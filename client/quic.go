@@ -130,8 +130,9 @@ func (s *quicSession) openStream(ctx context.Context) (transportStream, error) {
 
 const (
 	quicCheckInterval = 400 * time.Millisecond
-	// silentChecksBeforeProbe checks take slightly longer than the 2 s within which a live broker
-	// responds to a keep-alive.
+	// silentChecksBeforeProbe is the number of consecutive checks without a received packet after
+	// which the client probes the broker. These checks take slightly longer than the 2 s within
+	// which a live broker responds to a keep-alive.
 	silentChecksBeforeProbe = 6
 )
 

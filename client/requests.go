@@ -244,10 +244,10 @@ func (s *requestStream) sendOneWay(f *wire.Call) {
 	s.unlockAndFlush()
 }
 
-// unlockAndFlush releases s.mu and writes the buffered frames. A server writes on its own
-// goroutine. A caller does so only if its request is small and no other request is pending, because
-// the transport then has buffer space. Otherwise a write could block the caller after its context
-// has ended.
+// unlockAndFlush releases s.mu and writes the buffered frames. The write normally runs in the
+// background, so that it cannot block a caller whose context has ended. It runs on the calling
+// goroutine in two cases: on a stream of Serve, and for a small request while no other request is
+// pending, because the transport then has buffer space.
 func (s *requestStream) unlockAndFlush() {
 	smallAndSolo := len(s.pending) == 1 && !s.concurrentCallers && len(s.buf) <= maxInlineBytes
 	s.unlockAndWrite(s.conn.client, s.server != nil || smallAndSolo)

@@ -85,7 +85,6 @@ func serveRequests(b *fakeBroker) (count func(kind string) int, lose func(kind s
 }
 
 // A request whose response is lost is resent only if it is idempotent.
-// Conformance: retry.ambiguous_outcomes_are_not_silently_retried.
 func TestLostResponses(t *testing.T) { forEachTransport(t, testLostResponses) }
 
 func testLostResponses(t *testing.T, b *fakeBroker) {
@@ -162,7 +161,6 @@ func testSharedStream(t *testing.T, b *fakeBroker) {
 }
 
 // The client sends no request for a feature that the broker did not announce.
-// Conformance: commit.negotiated.
 func TestUnsupportedRequestsAreNotSent(t *testing.T) {
 	b := newFakeBroker(t)
 	count, _ := serveRequests(b)

@@ -79,9 +79,9 @@ func (t *topic) shardQueues(n uint32) []*shardQueue {
 	return queues
 }
 
-// add appends a publish to the newest frame, or to a new frame if it does not fit. bytes is the
-// encoded size of m. If joinOnly is true, add succeeds only if the newest frame can take m and the
-// queue is active. It reports whether m was added.
+// addPublish appends m to the newest frame, or to a new frame if it does not fit, and reports
+// whether m was added. bytes is the encoded size of m. If existingFrameOnly is true, m is added
+// only if it fits into the newest frame and the queue is active.
 func (q *shardQueue) add(
 	ctx context.Context, m *message, p *pendingPublish, r *route, bytes int, reservedBytes int64, joinOnly bool,
 ) bool {
@@ -215,8 +215,9 @@ func (q *shardQueue) activate(s *publishStream) bool {
 	return true
 }
 
-// recordNoAckLoss saves an error for Flush if a stream failed with cause before the broker was
-// known to have read all written NoAck frames. A nil cause is ignored. The caller must hold q.mu.
+// recordNoAckLoss saves an error for the next Flush if NoAck frames may have been lost, that is, if
+// the stream has failed while written NoAck frames were unconfirmed. cause is the stream's error;
+// if it is nil, nothing is saved. The caller must hold q.mu.
 func (q *shardQueue) recordNoAckLoss(cause *Error) {
 	if cause != nil && q.noAckWritten != q.noAckRead {
 		q.noAckErr = outcomeUnknownError("flush", q.topic.scope.Stream, cause)
@@ -351,8 +352,8 @@ func (q *shardQueue) handleResult(f *frame, a *publishResult) {
 	q.advance()
 }
 
-// retryOrFailAll counts a failure to get a stream against every queued frame. The caller must hold
-// q.mu.
+// retryOrFailAll calls retryOrFail for every queued frame after the queue has failed to get a
+// stream. The caller must hold q.mu.
 func (q *shardQueue) retryOrFailAll(e *Error) {
 	q.lastFrameOpen = false // later publishes get a new frame with its own retry deadline
 	for _, f := range slices.Clone(q.frames) {

@@ -18,8 +18,6 @@ import (
 
 // Despite failures of connections, streams and frames, every publish is stored once and in order,
 // and its ack has the right offset.
-// Conformance: retry.idempotent_producers_re_send_ambiguous_outcomes,
-// ack.duplicate_reports_the_original_offset.
 func TestPublishThroughFailures(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 2)
@@ -192,7 +190,6 @@ func TestKeylessRecordsSpread(t *testing.T) {
 
 // Each delivery guarantee determines the effect of a lost connection on the in-flight frame and on
 // later frames.
-// Conformance: ack.at_least_once_may_duplicate_and_says_so.
 func TestLostFrames(t *testing.T) {
 	for name, tt := range map[string]struct {
 		opts    []PublishOption

@@ -161,7 +161,8 @@ func (c *Client) freshRoute(ctx context.Context, t *topic, op string) (*route, e
 	})
 }
 
-// checkPositions rejects saved positions that name a shard which the route does not have.
+// checkPositions returns ErrIncarnationChanged if the saved positions include a shard that the
+// stream or cache does not have.
 func (r *route) checkPositions(op, name string, positions map[uint32]Offset) error {
 	for shard := range positions {
 		if shard >= r.shardCount {

@@ -33,7 +33,7 @@ func take(t testing.TB, sub *Subscription, first Offset, n int) {
 	}
 }
 
-// Conformance: pubsub.roundtrip, pubsub.order, pubsub.offsets_are_contiguous, pubsub.start_earliest, pubsub.resume_from_offset.
+// A subscription starts at the requested position and delivers records in order, at consecutive offsets.
 func TestSubscribeStarts(t *testing.T) { forEachTransport(t, testSubscribeStarts) }
 
 func testSubscribeStarts(t *testing.T, b *fakeBroker) {
@@ -91,7 +91,7 @@ func TestMessageDetails(t *testing.T) {
 	}
 }
 
-// Conformance: error.bad_offset_is_typed.
+// Subscribing at an unavailable offset fails with a CursorError.
 func TestSubscribeBadOffset(t *testing.T) {
 	b := newFakeBroker(t)
 	b.stream("orders", 1)
@@ -146,7 +146,7 @@ func testSubscribeRejected(t *testing.T, b *fakeBroker) {
 	}
 }
 
-// Conformance: sharded.delivers_every_shard, sharded.reports_the_shard_count, sharded.resumes_per_shard.
+// A subscription delivers the records of every shard and can be resumed at a position per shard.
 func TestSubscribeAllShards(t *testing.T) { forEachTransport(t, testSubscribeAllShards) }
 
 func testSubscribeAllShards(t *testing.T, b *fakeBroker) {
@@ -308,7 +308,7 @@ func testGap(t *testing.T, b *fakeBroker) {
 	take(t, sub, 10, 1)
 }
 
-// Conformance: client.subscription_ends_cleanly.
+// Deleting a stream ends its subscriptions with ErrStreamDeleted.
 func TestStreamDeleted(t *testing.T) { forEachTransport(t, testStreamDeleted) }
 
 func testStreamDeleted(t *testing.T, b *fakeBroker) {
@@ -353,7 +353,7 @@ func TestAll(t *testing.T) {
 	}
 }
 
-// Conformance: reconnect.subscription_resumes_at_the_next_offset.
+// An interrupted subscription resumes at the next offset.
 func TestSubscriptionResumes(t *testing.T) { forEachTransport(t, testSubscriptionResumes) }
 
 func testSubscriptionResumes(t *testing.T, b *fakeBroker) {
@@ -412,7 +412,7 @@ func testSubscriptionResumesAfterAGap(t *testing.T, b *fakeBroker) {
 	take(t, sub, 14, 1)
 }
 
-// Conformance: client.close_is_idempotent.
+// Closing a subscription ends it with ErrClosed, and closing it again is harmless.
 func TestSubscriptionClose(t *testing.T) { forEachTransport(t, testSubscriptionClose) }
 
 func testSubscriptionClose(t *testing.T, b *fakeBroker) {

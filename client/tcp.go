@@ -110,10 +110,10 @@ func (s *tcpStream) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// retireSilentConns makes new requests use new connections after a heartbeat timeout. The same
-// proxy or network probably carries the client's other TCP connections. Their idle streams are not
-// read, so each would otherwise cost a further timeout when it is next used. Streams in use
-// continue.
+// retireSilentConns is called after a heartbeat timeout and makes new requests use new TCP
+// connections. The client's other connections probably pass through the same failed proxy or
+// network. Because idle streams are not read, each of them would otherwise cause another timeout
+// when it is next used. Streams that are in use continue.
 func (c *Client) retireSilentConns() {
 	silentSince := c.elapsed() - c.config.HeartbeatTimeout
 	for _, b := range c.brokers() {

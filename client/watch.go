@@ -185,7 +185,9 @@ type watchedShard struct {
 
 	shardCount uint32 // shard count of the cache when the watch started
 	allStarted <-chan struct{}
-	// snapshotVersions holds the versions of initial values that are newer than changes still to come.
+	// snapshotVersions holds, by key, the versions of initial values that were written after the
+	// watch's resume offset. Later changes up to that version are skipped, because the initial
+	// value already includes them.
 	snapshotVersions map[string]Offset
 }
 

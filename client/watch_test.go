@@ -12,7 +12,6 @@ import (
 
 // A lagging watch resumes at its position. Changes that the broker no longer has are reported as a
 // gap, followed by all values, also if the shard's offsets have restarted.
-// Conformance: watch.lag_is_reported_rather_than_silent.
 func TestWatchResumes(t *testing.T) { forEachTransport(t, testWatchResumes) }
 
 func testWatchResumes(t *testing.T, b *fakeBroker) {

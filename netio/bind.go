@@ -46,7 +46,7 @@ func CheckPorts(config Config) error {
 	return nil
 }
 
-// sharedPortError adds the option that selects another shared port to err.
+// sharedPortError adds a hint to err that names --listen, the flag that sets the shared port.
 func sharedPortError(err error) error { return fmt.Errorf("%w (--listen)", err) }
 
 // bind opens the sockets of the shared port and, if several cores listen, their dedicated ports.
@@ -91,8 +91,9 @@ func (s *Server) bind(listeners int) error {
 	return nil
 }
 
-// listenDedicated binds the dedicated port of listening core i, given the address of the shared
-// port. If the configuration names no port at all and the default is in use, any free port will do.
+// listenDedicated binds the UDP and TCP sockets for the dedicated port of listening core i. shared
+// is the address of the shared port. If the configuration specifies no ports and the default port
+// is in use, it binds any free port instead.
 func (c *Config) listenDedicated(
 	i int, shared netip.AddrPort, options udp.Options,
 ) (*udp.Conn, *net.TCPListener, error) {

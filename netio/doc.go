@@ -34,8 +34,8 @@
 //
 // A new transport must keep these invariants.
 //
-//  1. A connection acquires a slot from the limiter before its handshake uses any CPU time, and
-//     releases the slot exactly once, after it has ended.
+//  1. A connection acquires a reservation from the limiter before its handshake uses any CPU time, and
+//     releases it exactly once, after it has ended.
 //  2. The connection's context ends when either side closes it. All blocked calls then return.
 //  3. Data that the client has sent and the handler has not read is limited by a receive window.
 //     The window is charged to the memory budget and grows only if the budget allows it.

@@ -7,9 +7,10 @@ import (
 )
 
 const (
-	// largeWriteBytes is the size from which a write in progress is attributed to its connection.
+	// largeWriteBytes is the minimum size of a write that BeginWrite counts for its connection.
 	largeWriteBytes = 32 << 10
-	// minUnreadBytes is how much a connection must have in large writes to be evicted for them.
+	// minPendingBytesToEvict is the minimum number of bytes in blocked writes at which a connection
+	// can be closed as a slow reader.
 	minUnreadBytes = 1 << 20
 	// evictionPause is how long the evictor waits for memory to be released before it checks again.
 	evictionPause = 100 * time.Millisecond

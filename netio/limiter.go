@@ -42,7 +42,7 @@ type connLimiter struct {
 // ipCount holds the counts for one source address.
 type ipCount struct{ clients, unauthenticated int }
 
-// A connSlot records what one connection has reserved from the connLimiter and the memory budget.
+// A connReservation records the connection counts and the memory that one connection has reserved.
 // The transport releases it when the connection has ended.
 type connSlot struct {
 	limiter *connLimiter
@@ -67,8 +67,9 @@ func newConnLimiter(limits *atomic.Pointer[Limits], memory *Memory) *connLimiter
 	}
 }
 
-// admit returns the slot for a connection whose handshake is about to begin, or the reason for
-// rejecting it. clients is 1 if the connection counts as a client immediately, and otherwise 0.
+// admit reserves capacity for a connection whose handshake is about to begin, or returns the reason
+// for rejecting it. clients is 1 if the connection counts as a client immediately (QUIC), and
+// otherwise 0.
 func (c *connLimiter) admit(remote net.Addr, clients int) (*connSlot, error) {
 	if c.memory.overBudget() {
 		c.memory.connsRejected.Add(1)
@@ -158,7 +159,8 @@ func (s *connSlot) markAuthenticated() {
 	}
 }
 
-// release returns all reservations of the slot. It is called once, after the connection has ended.
+// release returns all reserved counts and memory. It is called once, after the connection has
+// ended.
 func (s *connSlot) release() {
 	s.releaseWindow()
 	s.markAuthenticated()
@@ -195,18 +197,18 @@ func (c *connLimiter) forCore(now func() time.Duration) *coreLimiter {
 	return limiter
 }
 
-// admitQUIC counts a QUIC handshake and returns the slot for its connection.
+// admitQUIC counts a QUIC handshake and returns the reservation for its connection.
 func (c *coreLimiter) admitQUIC(remote net.Addr) (*connSlot, error) {
 	c.quicHandshakes.record(c.now())
 	return c.admit(remote, 1)
 }
 
 // requireRetry reports whether a new QUIC client must prove its address with a Retry packet before
-// it gets a slot, and counts the Retry. A Retry costs an honest client one round trip.
+// it is admitted, and counts the Retry. A Retry costs an honest client one round trip.
 //
-// It is required once half of the slots for unauthenticated connections are taken, so that spoofed
-// packets cannot take the rest. It is also required above the handshake rate, so that spoofed
-// packets cannot exhaust the CPU: sending a Retry needs no state and no signature.
+// A Retry is required once half of Limits.Unauthenticated is in use, so that spoofed packets cannot
+// use up the rest. It is also required above the handshake rate, so that spoofed packets cannot
+// exhaust the CPU: sending a Retry needs no state and no signature.
 func (c *coreLimiter) requireRetry() bool {
 	halfFull := c.unauthenticated.Load() >= int64(c.limits.Load().Unauthenticated+1)/2
 	required := halfFull || c.quicHandshakes.exceeded(c.now())

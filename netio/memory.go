@@ -50,14 +50,14 @@ type MemoryConfig struct {
 type MemoryUsage struct {
 	Publishes *flow.Budget // buffers that publishes are read into
 	Pages     *flow.Budget // pages of records that clients have not read yet
-	Calls     *flow.Budget // relayed requests and replies that clients have not read yet
+	Calls     *flow.Budget // request-reply payloads that clients have not read yet
 }
 
 // MemoryStats is a snapshot of a Memory. The int64 fields are in bytes.
 type MemoryStats struct {
 	Budget    int64 // 0 means no limit
 	Publishes int64 // buffers that publishes are read into
-	Pages     int64 // pending responses: pages of records, and relayed requests and replies
+	Pages     int64 // pending responses: pages of records and request-reply payloads
 	Frames    int64 // event frames in subscriber queues, replay rings and writes
 	Windows   int64 // granted receive windows, whether filled or not
 
@@ -70,7 +70,8 @@ type MemoryStats struct {
 func (m MemoryStats) Held() int64 { return m.Publishes + m.Pages + m.Frames + m.Windows }
 
 const (
-	// windowShares limits the window of one connection to this fraction of the room for all windows.
+	// connWindowDivisor limits the receive window of one connection to 1/8 of the budget for all
+	// windows and responses.
 	windowShares = 8
 	// windowReleased is the value of connSlot.windowBytes after the window has been released.
 	windowReleased = math.MinInt64

@@ -37,7 +37,7 @@ type Budgets struct {
 	Conn  *Budget // the connection's budget
 	Huge  *Budget // for chunks above MaxPooledBytes
 	Large *Budget // for other chunks above MaxReadChunkBytes
-	// for all chunks of the process
+	// AllChunks limits all chunks of the process.
 	All *Budget
 }
 

@@ -13,8 +13,8 @@ type Volume struct {
 	Records int64
 }
 
-// maxOverdraft limits the debt that a batch larger than the burst can create, expressed as refill
-// time.
+// maxOverdraft limits how far a large batch can overdraw a token bucket. It is expressed as the
+// time that the bucket needs to refill the overdrawn tokens.
 const maxOverdraft = 5 * time.Second
 
 // A rate is a token bucket that refills at perSecond. A batch of any size passes while tokens

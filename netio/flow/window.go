@@ -46,8 +46,8 @@ func (w *Window) Wait(ctx context.Context) error {
 	}
 }
 
-// Release is called on the loop after n publishes have been responded to, or have completed without
-// needing a response.
+// Release frees the credits of n publishes that have completed, and wakes the reader once at most
+// half of the window is in use. It is called on the event loop.
 func (w *Window) Release(n int32) {
 	if w.used.Add(-n) <= w.limit/2 && w.waiting.Load() && w.waiting.CompareAndSwap(true, false) {
 		select {

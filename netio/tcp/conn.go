@@ -164,8 +164,11 @@ func (c *Conn) Read(b []byte) (n int, err error) {
 	if len(c.peeked) > 0 {
 		n = copy(b, c.peeked)
 		c.peeked = c.peeked[:copy(c.peeked, c.peeked[n:])]
-	} else if n, err = c.tls.Read(b); err != nil {
-		return n, c.readError(err)
+	} else {
+		n, err = c.tls.Read(b)
+		if err != nil {
+			return n, c.readError(err)
+		}
 	}
 	c.socket.nonBlocking = true
 	for err == nil && n < len(b) {
@@ -189,7 +192,8 @@ func (c *Conn) readError(err error) error {
 	if c.readCancelled.Load() {
 		return errCancelled
 	}
-	// a kernel timeout, in contrast, means that the peer is lost
+	// An expired read deadline is not permanent. A kernel timeout, in contrast, means that the peer
+	// is lost.
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		return err
 	}

@@ -10,12 +10,13 @@ import (
 // ErrHeartbeatTimeout is wrapped by the error of a connection whose peer stopped sending heartbeats.
 var ErrHeartbeatTimeout = errors.New("tcp: heartbeat timeout")
 
-// ExpectHeartbeats closes the connection with ErrHeartbeatTimeout after a Read or Peek has waited
-// for missed intervals without receiving a byte. Time during which the caller does not read is not
-// counted, so backpressure never causes a timeout. Call it at most once.
+// ExpectHeartbeats closes the connection with ErrHeartbeatTimeout if a Read or Peek waits for
+// maxMissed consecutive intervals without receiving a byte. Time during which the caller does not
+// read is not counted, so backpressure never causes a timeout. Call it at most once.
 //
 // It counts timer ticks and does not read the clock, so a pause of this process counts as one
-// interval only. The timeout occurs between missed and missed+1 intervals after the last byte.
+// interval only. The timeout occurs between maxMissed and maxMissed+1 intervals after the last
+// byte.
 func (c *Conn) ExpectHeartbeats(interval time.Duration, missed int) {
 	reads := c.socket.reads.Load()
 	silent := 0

@@ -49,7 +49,8 @@ type reader struct {
 	bufferBytes int                     // size of one message's buffer
 	ctrl        []byte                  // controlBytes for each message
 
-	// messages returned by the last call; index of the next unprocessed message
+	// msgCount is the number of messages that the last recvmmsg call returned, and nextMsg is the
+	// index of the first unprocessed message.
 	msgCount, nextMsg int
 	remaining         []byte // undelivered datagrams of the current message
 	segmentBytes      int    // size of each datagram in remaining; the last may be shorter
@@ -57,7 +58,7 @@ type reader struct {
 	oobLen            int
 	from              *net.UDPAddr // sender of the current message
 
-	// callback for RawConn.Read; created once to avoid allocations
+	// receiveCallback is passed to RawConn.Read. It is created once to avoid allocations.
 	receive   func(fd uintptr) bool
 	errno     syscall.Errno
 	addrs     addrCache
@@ -65,7 +66,8 @@ type reader struct {
 	singleBuf [1][]byte
 }
 
-// init allocates the buffers for batch messages of bufferBytes each.
+// init allocates the buffers for reading batch messages at a time, with bufferBytes bytes per
+// message.
 func (r *reader) init(c *Conn, batch, bufferBytes int) {
 	r.bufferBytes = bufferBytes
 	r.msgs = make([]mmsghdr, batch)

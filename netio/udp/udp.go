@@ -91,10 +91,12 @@ type Stats struct {
 	ForwardedOut      uint64 // datagrams forwarded to the socket that owns their connection
 	ForwardDropped    uint64 // datagrams dropped because the owning socket's inbox was full
 	ForwardedIn       uint64 // datagrams returned to the caller after another socket forwarded them
-	// datagrams dropped for exceeding MaxDatagramBytes or truncated by the kernel
+	// Truncated counts datagrams that were dropped because they exceeded MaxDatagramBytes or the
+	// kernel truncated them.
 	Truncated  uint64
 	ReadErrors uint64 // transient read errors that were retried
-	// datagrams dropped by the kernel, mostly because the receive buffer was full
+	// KernelDrops counts datagrams that the kernel dropped, mostly because the receive buffer was
+	// full.
 	KernelDrops uint64
 
 	PacketsSent uint64 // datagrams passed to the kernel; each GSO segment counts separately
@@ -107,7 +109,8 @@ type Stats struct {
 
 	GRO bool // generic receive offload is enabled: one message may hold several datagrams
 	GSO bool // the kernel supports segmentation offload, which quic-go uses by default
-	// size reported by the kernel; twice the requested size if fully granted
+	// ReadBufferBytes is the size that the kernel reports, which is twice the requested size if the
+	// request was granted in full.
 	ReadBufferBytes  int
 	WriteBufferBytes int // size reported by the kernel, like ReadBufferBytes
 }

@@ -13,7 +13,7 @@ const MaxCallBytes = 1 << 20
 type CallKind uint8
 
 const (
-	// a request, which the broker forwards to a client that serves the stream
+	// CallRequest is a request, which the broker forwards to a client that serves the stream.
 	CallRequest CallKind = 1
 	CallReply   CallKind = 2 // a successful response
 	CallFailure CallKind = 3 // an error response

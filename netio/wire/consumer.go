@@ -36,7 +36,7 @@ type GroupConsume struct {
 	Scope
 	Group      string
 	MaxRecords uint64 // maximum number of records that the consumer holds at a time
-	// number of records that the consumer still holds from an earlier stream
+	// HeldRecords is the number of records that the consumer still holds from an earlier stream.
 	HeldRecords      uint64
 	VisibilityMillis uint64 // duration of a lease that is not extended
 	Member           uint32 // identifies the leases of this stream (see SettleLeave); 0 lets the broker choose
@@ -92,8 +92,9 @@ type Settle struct {
 	From        record.Offset // offset of the first record
 	Records     uint32        // number of records
 	DelayMillis uint32        // argument of SettleNack and SettleExtend
-	// Resent marks an ack or a dead letter that may have been applied before. It succeeds if the record is already
-	// finished; without the mark, that is a stale claim.
+	// Resent is set on an ack or a dead-letter request that may have been applied before. Such a
+	// request succeeds if the record is already finished, whereas a first request would fail with a
+	// stale claim.
 	Resent bool
 }
 
@@ -103,11 +104,11 @@ const settleBytes = 1 + 4 + 8 + 8 + 4 + 4
 // SettlesBytes returns the body size of a settle frame that holds n settles.
 func SettlesBytes(n int) int { return 8 + n*settleBytes }
 
-// AppendSettles appends a complete settle frame to dst. done is the total number of records that
-// the consumer has finished with since its stream began, including the records in settles; the
-// broker uses it for flow control. The body is:
+// AppendSettles appends a complete settle frame to dst. finishedRecords is the total number of
+// records that the consumer has finished with since its stream began, including the records in this
+// frame; the broker uses it for flow control. The body is:
 //
-//	u64 done, (u8 op, u32 shard, u64 delivery, u64 from, u32 records, u32 delay_ms)*
+//	u64 finished_records, (u8 op, u32 shard, u64 delivery, u64 from, u32 records, u32 delay_ms)*
 func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
 	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: uint32(SettlesBytes(len(settles)))})
 	dst = binary.BigEndian.AppendUint64(dst, done)
@@ -127,8 +128,8 @@ func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
 	return dst
 }
 
-// ParseSettles decodes the body of a settle frame and appends its settles to dst. See AppendSettles
-// for the meaning of done. Errors wrap ErrMalformed.
+// ParseSettles decodes the body of a settle frame and appends its settles to dst. AppendSettles
+// describes finishedRecords. Errors wrap ErrMalformed.
 func ParseSettles(dst []Settle, body []byte) (settles []Settle, done uint64, err error) {
 	r := reader{rest: body}
 	done = r.uint64("done")

@@ -17,7 +17,8 @@ type Events struct {
 	Flags          Flags
 	SubscriptionID uint64        // present with the legacy FlagEventBatch, which is only decoded
 	Base           record.Offset // offset of the first event; present with FlagEventOffsets
-	// number of offsets just below Base without an event; present with FlagEventSkipped
+	// SkippedOffsets is the number of offsets just below BaseOffset that hold no event. It is
+	// present with FlagEventSkipped.
 	Skipped   uint64
 	Publisher []byte // publisher of all events, in UTF-8; present with FlagEventPublisher
 

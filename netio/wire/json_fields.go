@@ -11,16 +11,18 @@ import (
 	"felix/wal/record"
 )
 
-// A fieldCodec encodes or decodes the fields of a JSON object. Each message has a single fields
-// method that serves both directions: it calls a codec method for every field, in wire order, with
-// a pointer to the value. The codec decodes if in is non-nil and encodes otherwise.
+// A fieldCodec encodes or decodes the fields of a JSON object. Each message has a single
+// encodeOrDecode method that serves both directions: it calls a codec method for every field, in
+// wire order, with a pointer to the value. The codec decodes if its input field is non-nil, and
+// encodes otherwise.
 //
 // Absent optional fields are omitted when encoding, and null is treated as absent when decoding.
 type fieldCodec struct {
 	out []byte // encoding: the output so far
-	// encoding: the current nested object has no field yet, so no comma is needed
+	// objectIsEmpty is set while the nested object that is being encoded has no field yet, so that
+	// no comma is written.
 	objectIsEmpty bool
-	requireUTF8   bool // encoding: a string that is not valid UTF-8 sets problem
+	requireUTF8   bool // if set, encoding a string that is not valid UTF-8 is an error
 
 	in      *objectIndex // the object being decoded; nil when encoding
 	problem string       // description of the first error; decoding stops once it is set

@@ -58,11 +58,14 @@ type GroupRecord struct {
 	Offset   record.Offset
 	Payload  []byte
 	Attempts uint32 // number of delivery attempts, including the current attempt
-	// number of preceding offsets finished without delivery; needs FeatureGroupSkipped
+	// SkippedBefore is the number of preceding offsets that were finished without a delivery. It
+	// needs FeatureGroupSkipped.
 	SkippedBefore uint64
-	// principal that published the record; empty without FeatureGroupPublisher
+	// Publisher is the principal that published the record. It is empty without
+	// FeatureGroupPublisher.
 	Publisher string
-	// append time in Unix microseconds; 0 without FeatureRecordTimestamps
+	// TimestampMicros is the append time in Unix microseconds. It is 0 without
+	// FeatureRecordTimestamps.
 	TimestampMicros uint64
 }
 
@@ -141,9 +144,8 @@ type GroupSettle struct {
 	RequestID   uint64
 	DelayMillis uint64 // for TypeGroupNack: the delay before redelivery
 	// Attempts, if nonzero, identifies the delivery by its attempt number, and the request fails
-	// unless that delivery is still current. Published clients send it only with TypeGroupNack. The
-	// Go client sends it with every request that ends a claim, so that a late request cannot settle
-	// another consumer's delivery.
+	// unless that delivery is still current. This keeps a late request from settling another
+	// consumer's delivery. Published clients send it only with TypeGroupNack.
 	Attempts uint32
 	// MustExist makes TypeGroupDiscard fail if there is no such dead letter, as TypeGroupRedrive
 	// always does. It needs FeatureExactResults.
