@@ -73,7 +73,7 @@ func publishAndRead(ctx context.Context, c *client.Client, stream string, data [
 func TestNames(t *testing.T) {
 	defer http.DefaultTransport.(*http.Transport).CloseIdleConnections()
 	b := mustStart(t, Config{Admin: "127.0.0.1:0"})
-	c := mustDial(t, b, client.WithTuning(client.Tuning{NotFoundRetry: 1}))
+	c := mustDial(t, b, client.WithTuning(client.Tuning{NotFoundRetryTimeout: 1}))
 	long := strings.Repeat("a", wire.MaxNameBytes)
 	names := map[string]bool{ // true if the name is valid
 		"orders": true, "Orders": true, "ORDERS": true, "0": true, "a.b": true, "a..b": true, "a-_.": true, long: true,

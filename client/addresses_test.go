@@ -20,7 +20,7 @@ func TestBadCertificateAtOneAddressIsNotFatalWhileAnotherMayRecover(t *testing.T
 	unrelated.TLSCert, unrelated.TLSKey = writeCertificate(t, "unrelated")
 	bad := newProxy(t, "127.0.0.3:"+port, startBroker(t, unrelated).Addr().String())
 	lookup := func(c *config) error {
-		c.lookup = func(context.Context, string) ([]netip.Addr, error) {
+		c.lookupHost = func(context.Context, string) ([]netip.Addr, error) {
 			return []netip.Addr{netip.MustParseAddr("127.0.0.1"), netip.MustParseAddr("127.0.0.3")}, nil
 		}
 		return nil
@@ -31,7 +31,7 @@ func TestBadCertificateAtOneAddressIsNotFatalWhileAnotherMayRecover(t *testing.T
 	}
 	good.close()
 	for name, c := range clients {
-		_, err := c.entry.connect(nil)
+		_, err := c.entryBroker.connect(nil)
 		if err == nil || asError("connect", "", err).Retry == RetryFatal {
 			t.Errorf("%s: got %v, want an error that is retried", name, err)
 		}
@@ -39,7 +39,7 @@ func TestBadCertificateAtOneAddressIsNotFatalWhileAnotherMayRecover(t *testing.T
 
 	newProxy(t, good.addr, *bad.target.Load())
 	for name, c := range clients {
-		_, err := c.entry.connect(nil)
+		_, err := c.entryBroker.connect(nil)
 		if err == nil || asError("connect", "", err).Retry != RetryFatal {
 			t.Errorf("%s: got %v, want a fatal error when every address is rejected", name, err)
 		}

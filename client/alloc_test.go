@@ -140,12 +140,12 @@ func offlineSubscription(c *Client, perFrame int) *Subscription {
 		e.Records = record.Append(e.Records, make([]byte, 256))
 	}
 	frame := wire.AppendEvents(nil, &e)
-	s := &Subscription{client: c, topic: c.streamTopic("default", "orders"), stream: "orders", queue: make(chan *eventBatch, subscriptionQueueLen), positions: make([]Offset, 1)}
+	s := &Subscription{client: c, topic: c.streamTopic("default", "orders"), stream: "orders", batches: make(chan *eventBatch, maxBufferedEventBatches), positions: make([]Offset, 1)}
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 	x := &shardSubscription{sub: s}
 	s.shards = []*shardSubscription{x}
 	f := feedFrom(s, &frameIO{b: bytes.Repeat(frame, 1+(64<<10)/len(frame))})
-	f.current = x
+	f.currentShard = x
 	s.wg.Go(func() { f.readLoop() })
 	return s
 }

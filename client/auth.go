@@ -23,7 +23,7 @@ import (
 // an identity provider. By default the client sends an empty token.
 func WithToken(token string) Option {
 	return func(c *config) error {
-		c.token, c.renewsToken = func(context.Context) (string, error) { return token, nil }, false
+		c.getToken, c.renewsToken = func(context.Context) (string, error) { return token, nil }, false
 		return nil
 	}
 }
@@ -35,7 +35,7 @@ func WithToken(token string) Option {
 // The function may be called concurrently. Publishes may wait for it, so it should return a cached
 // token, as an oauth2.ReuseTokenSource does.
 func WithTokenFunc(token func(ctx context.Context) (string, error)) Option {
-	return requiredOption(token != nil, "token function", func(c *config) { c.token, c.renewsToken = token, true })
+	return requiredOption(token != nil, "token function", func(c *config) { c.getToken, c.renewsToken = token, true })
 }
 
 // WithKeyFile authenticates with an API key or another token that is read from a file. The file is
@@ -69,14 +69,14 @@ func WithKeyFile(path string) Option {
 func WithCertificate(certFile, keyFile string) Option {
 	return func(c *config) error {
 		c.certificateFile = certFile
-		c.certificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		c.getCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			pair, err := tls.LoadX509KeyPair(certFile, keyFile)
 			if err != nil {
 				return nil, fmt.Errorf("certificate %s with key %s: %w", certFile, keyFile, err)
 			}
 			return &pair, nil
 		}
-		_, err := c.certificate(nil)
+		_, err := c.getCertificate(nil)
 		return err
 	}
 }
@@ -89,20 +89,20 @@ func WithCertificate(certFile, keyFile string) Option {
 // As blocks like Dial until the new client has authenticated. Close the new client before c.
 func (c *Client) As(ctx context.Context, opts ...Option) (*Client, error) {
 	config := c.config
-	config.token, config.certificate, config.parent = defaultConfig().token, nil, c
+	config.getToken, config.getCertificate, config.parent = defaultConfig().getToken, nil, c
 	config.certificateFile = ""
-	return dial(ctx, strings.Join(c.addrs, ","), config, opts)
+	return dial(ctx, strings.Join(c.dialAddrs, ","), config, opts)
 }
 
-// errNoOwnToken prevents a client created by As from being authenticated by the certificate of its
+// errAsRequiresToken prevents a client created by As from being authenticated by the certificate of its
 // parent's connection.
-var errNoOwnToken = errors.New("a client created by As requires its own token")
+var errAsRequiresToken = errors.New("a client created by As requires its own token")
 
 // token returns the current token.
 func (c *Client) token(ctx context.Context) (string, error) {
-	token, err := c.config.token(ctx)
+	token, err := c.config.getToken(ctx)
 	if err == nil && token == "" && c.config.parent != nil {
-		err = errNoOwnToken
+		err = errAsRequiresToken
 	}
 	return token, err
 }
@@ -111,7 +111,7 @@ func (c *Client) token(ctx context.Context) (string, error) {
 // connection, or dials the same peer over TCP. An empty addr selects the parent's entry broker.
 func (c *Client) connectViaParent(ctx context.Context, addr string) (*conn, error) {
 	parent := c.config.parent
-	b := parent.entry
+	b := parent.entryBroker
 	if addr != "" {
 		b = cmp.Or(parent.brokerAt(addr), b)
 	}
@@ -119,9 +119,9 @@ func (c *Client) connectViaParent(ctx context.Context, addr string) (*conn, erro
 	if err != nil {
 		return nil, err
 	}
-	conn := c.newConn(parentConn.transport, parentConn.addr, parentConn.remote)
+	conn := c.newConn(parentConn.transport, parentConn.addr, parentConn.remoteAddr)
 	if parentConn.transport == TCP {
-		conn.dialTCP()
+		conn.initTCPSession()
 	} else {
 		conn.session = borrowedSession{parentConn.session, conn}
 	}
@@ -132,7 +132,7 @@ func (c *Client) connectViaParent(ctx context.Context, addr string) (*conn, erro
 	c.spawn(func() {
 		select {
 		case <-parentConn.closed:
-			conn.closeAsLost(fmt.Errorf("shared connection closed: %v", parentConn.cause))
+			conn.closeAsLost(fmt.Errorf("shared connection closed: %v", parentConn.closeCause))
 		case <-conn.closed:
 		case <-c.ctx.Done():
 			conn.close(ErrClosed)
@@ -144,24 +144,24 @@ func (c *Client) connectViaParent(ctx context.Context, addr string) (*conn, erro
 // A borrowedSession opens streams on the session of the parent client (see Client.As). Closing it
 // aborts only the streams of conn and leaves the parent's session open.
 type borrowedSession struct {
-	session
-	owner *conn
+	transportSession
+	conn *conn
 }
 
-func (borrowedSession) connections() int { return 0 }
+func (borrowedSession) connectionCount() int { return 0 }
 
 func (s borrowedSession) close() {
-	for _, st := range s.owner.client.sharedStreams() {
-		if st.conn == s.owner {
+	for _, st := range s.conn.client.trackedStreams() {
+		if st.conn == s.conn {
 			st.abort()
 		}
 	}
 }
 
-// A sharedStream wraps a transport stream so that the client can access it concurrently with the
+// A trackedStream wraps a transport stream so that the client can access it concurrently with the
 // stream's owner, either to renew its token or to abort it when a borrowedSession closes. The owner
 // must write only complete frames, so that a renewal cannot split a frame.
-type sharedStream struct {
+type trackedStream struct {
 	transportStream
 	conn           *conn
 	writeMu        sync.Mutex
@@ -171,16 +171,16 @@ type sharedStream struct {
 	renewalPending atomic.Bool // a renewToken call is running
 }
 
-// trackStream wraps an authenticated stream in a sharedStream and registers it, if the client
+// trackStream wraps an authenticated stream in a trackedStream and registers it, if the client
 // renews tokens or was created by As. Otherwise it returns raw.
 func (c *conn) trackStream(raw transportStream, token string) transportStream {
 	client := c.client
 	if !client.config.renewsToken && client.config.parent == nil {
 		return raw
 	}
-	s := &sharedStream{transportStream: raw, conn: c, token: token}
+	s := &trackedStream{transportStream: raw, conn: c, token: token}
 	client.mu.Lock()
-	client.sharedStreamSet[s] = struct{}{}
+	client.trackedStreamSet[s] = struct{}{}
 	client.mu.Unlock()
 	select {
 	case <-c.closed: // the conn was closed before the stream was registered
@@ -190,13 +190,13 @@ func (c *conn) trackStream(raw transportStream, token string) transportStream {
 	return s
 }
 
-func (c *Client) sharedStreams() []*sharedStream {
+func (c *Client) trackedStreams() []*trackedStream {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.Collect(maps.Keys(c.sharedStreamSet))
+	return slices.Collect(maps.Keys(c.trackedStreamSet))
 }
 
-func (s *sharedStream) Read(b []byte) (int, error) {
+func (s *trackedStream) Read(b []byte) (int, error) {
 	n, err := s.transportStream.Read(b)
 	if err != nil && !errors.Is(err, os.ErrDeadlineExceeded) {
 		s.unregister()
@@ -204,39 +204,39 @@ func (s *sharedStream) Read(b []byte) (int, error) {
 	return n, err
 }
 
-func (s *sharedStream) Write(b []byte) (int, error) {
+func (s *trackedStream) Write(b []byte) (int, error) {
 	s.writeMu.Lock()
 	defer s.writeMu.Unlock()
 	return s.transportStream.Write(b)
 }
 
-func (s *sharedStream) Close() error {
+func (s *trackedStream) Close() error {
 	s.writeMu.Lock()
 	defer s.writeMu.Unlock()
 	s.closed = true
 	return s.transportStream.Close()
 }
 
-func (s *sharedStream) abort() {
+func (s *trackedStream) abort() {
 	s.unregister()
 	s.transportStream.abort()
 }
 
-func (s *sharedStream) unregister() {
+func (s *trackedStream) unregister() {
 	c := s.conn.client
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	delete(c.sharedStreamSet, s)
+	delete(c.trackedStreamSet, s)
 }
 
 // renewToken sends token if it differs from the stream's current token, or if the last renewal is
-// older than renewRepeatInterval. Write errors are ignored, because the stream's owner detects the
+// older than tokenResendInterval. Write errors are ignored, because the stream's owner detects the
 // failure.
-func (s *sharedStream) renewToken(token string) {
+func (s *trackedStream) renewToken(token string) {
 	defer s.renewalPending.Store(false)
 	s.writeMu.Lock()
 	defer s.writeMu.Unlock()
-	if !s.closed && (s.token != token || !s.renewedAt.IsZero() && time.Since(s.renewedAt) > renewRepeatInterval) {
+	if !s.closed && (s.token != token || !s.renewedAt.IsZero() && time.Since(s.renewedAt) > tokenResendInterval) {
 		s.token, s.renewedAt = token, time.Now()
 		s.transportStream.Write(wire.AppendMessage(nil, &wire.Auth{TenantID: s.conn.client.config.tenant, Token: token}))
 	}
@@ -245,14 +245,14 @@ func (s *sharedStream) renewToken(token string) {
 // tokenPollInterval is how often the client calls its token function. tokenResendInterval is how
 // often a renewed token is sent again. Resending is needed because the broker does not acknowledge
 // a renewal, and may have ignored it for lack of the identity provider's newest signing key.
-const renewInterval, renewRepeatInterval = time.Second, 30 * time.Second
+const tokenPollInterval, tokenResendInterval = time.Second, 30 * time.Second
 
 // renewTokenLoop sends the newest token on every open stream until the client closes. Each renewal
 // runs in its own goroutine, so that a blocked stream does not delay the others.
 func (c *Client) renewTokenLoop() {
-	for failed := false; c.sleep(c.ctx, "", "", renewInterval) == nil; {
+	for failed := false; c.sleep(c.ctx, "", "", tokenPollInterval) == nil; {
 		// List first, so that no stream has a newer token than the one fetched.
-		streams := c.sharedStreams()
+		streams := c.trackedStreams()
 		token, err := c.token(c.callCtx)
 		if err != nil && !failed {
 			c.config.logger.Warn("client: token refresh failed; open streams keep the previous token", "err", err)

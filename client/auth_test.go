@@ -94,11 +94,11 @@ func TestOpenStreamsUseRotatedKey(t *testing.T) {
 			}
 			check(t, c.Cache("values").Put(ctx, "k", nil, 0))
 			key := rotate()
-			for _, s := range c.sharedStreams() {
+			for _, s := range c.trackedStreams() {
 				eventually(t, "the stream has shown the new key", func() bool {
 					s.writeMu.Lock()
 					defer s.writeMu.Unlock()
-					return s.token == key || !slices.Contains(c.sharedStreams(), s)
+					return s.token == key || !slices.Contains(c.trackedStreams(), s)
 				})
 			}
 		}

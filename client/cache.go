@@ -44,7 +44,7 @@ func (c *Client) Cache(name string) *Cache { return &Cache{client: c, name: name
 // name.
 func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offset, err error) {
 	m := &wire.CacheGet{CacheKey: k.wireKey(key), HasRequestID: true}
-	v, err := sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m, id: &m.RequestID, retryMode: retryIdempotent})
+	v, err := sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m, requestID: &m.RequestID, retryMode: retryIdempotent})
 	if err != nil || !v.HasValue {
 		return nil, Absent, err
 	}
@@ -59,7 +59,7 @@ func (k *Cache) Put(ctx context.Context, key string, value []byte, ttl time.Dura
 		return err
 	}
 	m := &wire.CachePut{CacheKey: k.wireKey(key), Value: value, HasRequestID: true, TTLMillis: millis, HasTTL: ttl > 0}
-	_, err = sendCacheRequest[*wire.CacheOK](k, ctx, key, request{message: m, id: &m.RequestID})
+	_, err = sendCacheRequest[*wire.CacheOK](k, ctx, key, request{message: m, requestID: &m.RequestID})
 	return err
 }
 
@@ -76,7 +76,7 @@ func (k *Cache) PutIf(ctx context.Context, key string, value []byte, ttl time.Du
 	}
 	m := &wire.CachePutIf{CacheKey: k.wireKey(key), Value: value, TTLMillis: millis, HasTTL: ttl > 0, Version: version}
 	m.IfAbsent = version == Absent
-	return k.writeIf(ctx, key, request{message: m, id: &m.RequestID})
+	return k.writeIf(ctx, key, request{message: m, requestID: &m.RequestID})
 }
 
 // Delete removes a key and returns its previous value. old is nil if the key had no value or the
@@ -90,7 +90,7 @@ func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) 
 		if errors.Is(err, ErrStorage) || errors.Is(err, ErrForbidden) {
 			m := &wire.CacheDelete{CacheKey: k.wireKey(key), HasRequestID: true}
 			_, err = sendCacheRequest[*wire.CacheValue](k, ctx, key, request{
-				message: m, id: &m.RequestID, requiredFeatures: wire.FeatureCacheDelete,
+				message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCacheDelete,
 			})
 			return nil, err
 		}
@@ -109,7 +109,7 @@ func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) 
 // removed, and current is the key's version after the call. A version mismatch is not an error.
 func (k *Cache) DeleteIf(ctx context.Context, key string, version Offset) (current Offset, ok bool, err error) {
 	m := &wire.CacheDeleteIf{CacheKey: k.wireKey(key), Version: version}
-	return k.writeIf(ctx, key, request{message: m, id: &m.RequestID})
+	return k.writeIf(ctx, key, request{message: m, requestID: &m.RequestID})
 }
 
 // writeIf sends a conditional write and returns the key's resulting version and whether the write
@@ -132,7 +132,7 @@ func (k *Cache) writeIf(ctx context.Context, key string, q request) (current Off
 func (k *Cache) Add(ctx context.Context, key string, delta int64) (sum int64, err error) {
 	m := &wire.CounterAdd{CacheKey: k.wireKey(key), Delta: delta}
 	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
-		message: m, id: &m.RequestID, requiredFeatures: wire.FeatureCounters,
+		message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCounters,
 	})
 	if err != nil {
 		return 0, err
@@ -144,7 +144,7 @@ func (k *Cache) Add(ctx context.Context, key string, delta int64) (sum int64, er
 func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, err error) {
 	m := &wire.CounterGet{CacheKey: k.wireKey(key)}
 	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
-		message: m, id: &m.RequestID, requiredFeatures: wire.FeatureCounters, retryMode: retryIdempotent,
+		message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCounters, retryMode: retryIdempotent,
 	})
 	if err != nil {
 		return 0, false, err
@@ -181,16 +181,16 @@ func (k *Cache) ttlMillis(ttl time.Duration) (uint64, error) {
 	return uint64(ttl.Milliseconds()), nil
 }
 
-func (k *Cache) scope() wire.CacheScope {
+func (k *Cache) wireScope() wire.CacheScope {
 	return wire.CacheScope{TenantID: k.client.config.tenant, Namespace: k.client.config.namespace, Cache: k.name}
 }
 
 func (k *Cache) wireKey(key string) wire.CacheKey {
-	return wire.CacheKey{CacheScope: k.scope(), Key: key}
+	return wire.CacheKey{CacheScope: k.wireScope(), Key: key}
 }
 
-// topic validates the name of the cache and returns its routing state.
-func (k *Cache) topic() (*topic, error) {
+// getTopic validates the name of the cache and returns its routing state.
+func (k *Cache) getTopic() (*topic, error) {
 	if err := record.CheckName("cache", k.name); err != nil {
 		return nil, invalidf("cache", k.name, "%v", err)
 	}
@@ -200,10 +200,10 @@ func (k *Cache) topic() (*topic, error) {
 // sendCacheRequest sends q to the owner of key's shard, with retries, and returns a response of
 // type T.
 func sendCacheRequest[T wire.Message](k *Cache, ctx context.Context, key string, q request) (response T, err error) {
-	q.topic, err = k.topic()
+	q.topic, err = k.getTopic()
 	if err != nil {
 		return response, err
 	}
-	q.key, q.keyed = key, true
+	q.key, q.hasKey = key, true
 	return sendRequest[T](k.client, ctx, &q)
 }

@@ -15,13 +15,13 @@ import (
 // This file implements request-reply: Client.Request and Client.Serve.
 
 const (
-	defaultConcurrency, maxConcurrency = 64, 1 << 16
+	defaultServeConcurrency, maxServeConcurrency = 64, 1 << 16
 	// maxQueuedRequests is how many requests a server accepts in addition to those that it is
 	// handling. At the limit, the broker sends requests to another server.
 	maxQueuedRequests = 256
 	// serveStopTimeout is how long Serve waits for an unresponsive broker after its context has
 	// ended and all handlers have returned.
-	stopGrace = time.Second
+	serveStopTimeout = time.Second
 )
 
 // A HandlerError is returned by Request when the server's handler returned an error instead of a
@@ -58,7 +58,7 @@ func (c *Client) Request(ctx context.Context, stream string, data []byte) ([]byt
 		case err == nil:
 			return reply, nil
 		case !errors.Is(err, ErrNoServer):
-		case int64(c.elapsed()) > c.noServerGraceUntil.Load():
+		case int64(c.elapsed()) > c.retryNoServerUntil.Load():
 			return nil, err
 		default:
 			// Servers may be reconnecting: retry without growing backoff.
@@ -92,15 +92,15 @@ func Concurrency(n int) ServeOption { return ServeOption{concurrency: n} }
 func (c *Client) Serve(ctx context.Context, stream string, handler func(context.Context, []byte) ([]byte, error),
 	options ...ServeOption) error {
 	const op = "serve"
-	v := &server{handler: handler, concurrency: defaultConcurrency}
+	v := &callServer{handler: handler, concurrency: defaultServeConcurrency}
 	for _, o := range options {
 		v.concurrency = o.concurrency
 	}
-	if v.concurrency < 1 || v.concurrency > maxConcurrency {
-		return invalidf(op, stream, "invalid concurrency %d; use 1 to %d", v.concurrency, maxConcurrency)
+	if v.concurrency < 1 || v.concurrency > maxServeConcurrency {
+		return invalidf(op, stream, "invalid concurrency %d; use 1 to %d", v.concurrency, maxServeConcurrency)
 	}
 	v.handlerSlots = make(chan struct{}, v.concurrency)
-	defer v.streams.Wait()
+	defer v.streamClosers.Wait()
 	t := c.streamTopic(c.config.namespace, stream)
 	var retries retryState
 	for {
@@ -120,23 +120,23 @@ func (c *Client) Serve(ctx context.Context, stream string, handler func(context.
 	}
 }
 
-// A server holds the state of one call to Serve.
-type server struct {
-	handler      func(context.Context, []byte) ([]byte, error)
-	concurrency  int
-	handlerSlots chan struct{}  // semaphore that limits concurrent handlers
-	streams      sync.WaitGroup // goroutines that shut down the server's request streams
-	running      atomic.Int64   // calls of handler that are in progress
-	handled      atomic.Uint64  // calls of handler that have returned
+// A callServer holds the state of one call to Serve.
+type callServer struct {
+	handler         func(context.Context, []byte) ([]byte, error)
+	concurrency     int
+	handlerSlots    chan struct{}  // semaphore that limits concurrent handlers
+	streamClosers   sync.WaitGroup // goroutines that shut down the server's request streams
+	runningHandlers atomic.Int64   // calls of handler that are in progress
+	handledRequests atomic.Uint64  // calls of handler that have returned
 }
 
 // serveOnce registers the server with the broker and handles requests over one connection. It
 // returns the reason why requests stopped arriving. Requests that were already received are still
 // completed in the background.
-func (srv *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
+func (srv *callServer) serveOnce(ctx context.Context, c *Client, t *topic) error {
 	ctx, cancel := c.withCloseCancel(ctx)
 	defer cancel()
-	b, err := t.callBroker(ctx)
+	b, err := t.brokerForCalls(ctx)
 	if err != nil {
 		return err
 	}
@@ -144,12 +144,12 @@ func (srv *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
 	if err != nil {
 		return err
 	}
-	srv.streams.Go(func() { srv.abortWhenStuck(ctx, s) })
+	srv.streamClosers.Go(func() { srv.abortWhenStuck(ctx, s) })
 	f := wire.Call{
 		Kind: wire.CallServe, Limit: uint32(srv.concurrency + maxQueuedRequests),
 		Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream,
 	}
-	finalReply, err := s.startRequest(ctx, callEncoder(&f))
+	finalReply, err := s.startRequest(ctx, newCallEncoder(&f))
 	if err != nil {
 		return err
 	}
@@ -161,12 +161,12 @@ func (srv *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
 		s.sendOneWay(&f)
 		final = <-finalReply
 	}
-	srv.streams.Go(func() {
+	srv.streamClosers.Go(func() {
 		s.handlers.Wait()
-		s.io.Close()
+		s.transport.Close()
 		<-s.ctx.Done()
 	})
-	_, err = callResult(s, final, "serve", t)
+	_, err = decodeCallResult(s, final, "serve", t)
 	if err == nil {
 		err = unavailableError("serve", t.scope.Stream, errNoResponse)
 	}
@@ -176,16 +176,16 @@ func (srv *server) serveOnce(ctx context.Context, c *Client, t *topic) error {
 // abortWhenStuck keeps an unresponsive broker from blocking the shutdown of Serve. After ctx has
 // ended, it aborts s as soon as no handler has run for serveStopTimeout. It returns when s has
 // ended.
-func (srv *server) abortWhenStuck(ctx context.Context, s *requestStream) {
+func (srv *callServer) abortWhenStuck(ctx context.Context, s *requestStream) {
 	select {
 	case <-ctx.Done():
 	case <-s.ctx.Done():
 		return
 	}
-	const interval = stopGrace / 10
+	const interval = serveStopTimeout / 10
 	ticker := time.NewTicker(interval)
 	defer ticker.Stop()
-	handled := srv.handled.Load()
+	handled := srv.handledRequests.Load()
 	var idle time.Duration
 	for {
 		select {
@@ -194,12 +194,12 @@ func (srv *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 			return
 		}
 		previous := handled
-		handled = srv.handled.Load()
+		handled = srv.handledRequests.Load()
 		idle += interval
-		if srv.running.Load() > 0 || handled != previous {
+		if srv.runningHandlers.Load() > 0 || handled != previous {
 			idle = 0
 		}
-		limit := stopGrace
+		limit := serveStopTimeout
 		s.mu.Lock()
 		if s.writing {
 			limit = max(limit, s.conn.client.config.CloseTimeout)
@@ -207,15 +207,15 @@ func (srv *server) abortWhenStuck(ctx context.Context, s *requestStream) {
 		s.mu.Unlock()
 		if idle >= limit {
 			s.cancel(outcomeUnknownError("serve", "", context.Cause(ctx)))
-			s.io.abort()
+			s.transport.abort()
 			return
 		}
 	}
 }
 
-// handle runs the handler for request f and sends the reply or the error on s. It blocks until a
+// handleRequest runs the handler for request f and sends the reply or the error on s. It blocks until a
 // handler slot is free.
-func (srv *server) handle(s *requestStream, f *wire.Call) {
+func (srv *callServer) handleRequest(s *requestStream, f *wire.Call) {
 	ctx := s.ctx
 	if f.Limit > 0 {
 		until, cancel := context.WithTimeout(ctx, time.Duration(f.Limit)*time.Millisecond)
@@ -227,10 +227,10 @@ func (srv *server) handle(s *requestStream, f *wire.Call) {
 	response := wire.Call{Kind: wire.CallReply, ID: f.ID}
 	err := ctx.Err()
 	if err == nil {
-		srv.running.Add(1)
+		srv.runningHandlers.Add(1)
 		response.Payload, err = srv.handler(ctx, f.Payload)
-		srv.handled.Add(1)
-		srv.running.Add(-1)
+		srv.handledRequests.Add(1)
+		srv.runningHandlers.Add(-1)
 	}
 	if err != nil {
 		response.Kind, response.Payload = wire.CallFailure, []byte(err.Error())
@@ -238,14 +238,14 @@ func (srv *server) handle(s *requestStream, f *wire.Call) {
 	s.sendOneWay(&response)
 }
 
-// callBroker returns the owner of the topic's shard 0, which routes the topic's request-reply
+// brokerForCalls returns the owner of the topic's shard 0, which routes the topic's request-reply
 // calls.
-func (t *topic) callBroker(ctx context.Context) (*remoteBroker, error) {
+func (t *topic) brokerForCalls(ctx context.Context) (*remoteBroker, error) {
 	r, err := t.getRoute(ctx, "route")
 	if err != nil {
 		return nil, err
 	}
-	return r.slotFor(t.client, 0).broker, nil
+	return r.holderForShard(t.client, 0).broker, nil
 }
 
 // callOnce sends a request without retrying and waits for the reply.
@@ -253,7 +253,7 @@ func (t *topic) callOnce(ctx context.Context, data []byte) ([]byte, error) {
 	const op = "request"
 	ctx, cancel := t.client.withCloseCancel(ctx)
 	defer cancel()
-	b, err := t.callBroker(ctx)
+	b, err := t.brokerForCalls(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -267,13 +267,13 @@ func (t *topic) callOnce(ctx context.Context, data []byte) ([]byte, error) {
 		// rather than the broker's timeout.
 		f.Limit = uint32(min(max(time.Until(deadline).Milliseconds(), 0)+50, math.MaxUint32))
 	}
-	response, err := s.startRequest(ctx, callEncoder(&f))
+	response, err := s.startRequest(ctx, newCallEncoder(&f))
 	if err != nil {
 		return nil, err
 	}
 	select {
 	case a := <-response:
-		reply, err := callResult(s, a, op, t)
+		reply, err := decodeCallResult(s, a, op, t)
 		if err != nil && ctx.Err() != nil { // report the ended context as the cause
 			err = outcomeUnknownError(op, t.scope.Stream, context.Cause(ctx))
 		}
@@ -283,16 +283,16 @@ func (t *topic) callOnce(ctx context.Context, data []byte) ([]byte, error) {
 	}
 }
 
-// callEncoder returns an encoder that assigns the request ID to f and appends its frame.
-func callEncoder(f *wire.Call) requestEncoder {
+// newCallEncoder returns an encoder that assigns the request ID to f and appends its frame.
+func newCallEncoder(f *wire.Call) requestEncoder {
 	return func(b []byte, id uint64) ([]byte, error) {
 		f.ID = id
 		return wire.AppendCall(b, f), nil
 	}
 }
 
-// callResult converts the reply to a call into a payload or an error.
-func callResult(s *requestStream, a reply, op string, t *topic) ([]byte, error) {
+// decodeCallResult converts the reply to a call into a payload or an error.
+func decodeCallResult(s *requestStream, a reply, op string, t *topic) ([]byte, error) {
 	name := t.scope.Stream
 	switch f := a.call; {
 	case f == nil:
@@ -308,7 +308,7 @@ func callResult(s *requestStream, a reply, op string, t *topic) ([]byte, error) 
 		}
 		if e.Code == wire.CodeNotLeader { // the servers must also move to the new leader
 			t.route.Store(nil)
-			t.client.noServerGraceUntil.Store(int64(t.client.elapsed() + noServerGrace))
+			t.client.retryNoServerUntil.Store(int64(t.client.elapsed() + noServerRetryPeriod))
 		}
 		s.conn.observeError(e)
 		return nil, e

@@ -20,10 +20,10 @@ import (
 // [Client.Close]. It is safe for concurrent use. It connects to the dialed address and to the owner
 // of each shard in use, and reconnects automatically.
 type Client struct {
-	config  config
-	addrs   []string // addresses given to Dial
-	pin     *clusterPin
-	started time.Time
+	config    config
+	dialAddrs []string // addresses given to Dial
+	pin       *clusterPin
+	createdAt time.Time
 
 	ctx         context.Context // for background work; canceled at the end of shutdown
 	cancel      context.CancelFunc
@@ -32,28 +32,28 @@ type Client struct {
 	cancelCalls context.CancelFunc
 	closed      chan struct{} // closed when shutdown has finished
 
-	entry  *remoteBroker // resolves routes, and serves shards whose owner is unreachable
-	topics atomic.Pointer[map[topicKey]*topic]
+	entryBroker *remoteBroker // resolves routes, and serves shards whose owner is unreachable
+	topics      atomic.Pointer[map[topicKey]*topic]
 
-	// noServerGraceUntil is the time on the client clock until which ErrNoServer is retried,
+	// retryNoServerUntil is the time on the client clock until which ErrNoServer is retried,
 	// because servers may be reconnecting.
-	noServerGraceUntil atomic.Int64
+	retryNoServerUntil atomic.Int64
 
 	closeCalled atomic.Bool // set by Close and Shutdown; new operations are rejected
 
 	// mu guards the fields of this block, except wg.
 	mu                 sync.Mutex
-	spawnDisabled      bool                       // shutdown has begun, so spawn fails
-	wg                 sync.WaitGroup             // all goroutines; add under mu or from a counted goroutine
-	cluster            []wire.Broker              // last topology with several nodes; nil if standalone
-	knownAddrs         []string                   // seed addresses, starting with addrs
-	preferredTransport map[string]Transport       // transport to try first, by address; TCP if absent
-	sessionSecret      string                     // conn.sessionSecret of the most recent TCP connection
-	owners             map[string]*remoteBroker   // shard owners by address
-	subs               map[*Subscription]struct{} // open subscriptions
-	sharedStreamSet    map[*sharedStream]struct{} // streams to renew tokens on, or to abort on close
+	spawnDisabled      bool                        // shutdown has begun, so spawn fails
+	wg                 sync.WaitGroup              // all goroutines; add under mu or from a counted goroutine
+	clusterTopology    []wire.Broker               // last topology with several nodes; nil if standalone
+	knownAddrs         []string                    // seed addresses, starting with addrs
+	preferredTransport map[string]Transport        // transport to try first, by address; TCP if absent
+	sessionSecret      string                      // conn.sessionSecret of the most recent TCP connection
+	shardOwners        map[string]*remoteBroker    // shard owners by address
+	subscriptions      map[*Subscription]struct{}  // open subscriptions
+	trackedStreamSet   map[*trackedStream]struct{} // streams to renew tokens on, or to abort on close
 
-	pendingPool               sync.Pool // of *pendingPublish
+	pendingPublishPool        sync.Pool // of *pendingPublish
 	framePool, largeFramePool sync.Pool // of *frame
 	chunkPool                 flow.ChunkPool
 }
@@ -87,16 +87,16 @@ func dial(ctx context.Context, addr string, config config, opts []Option) (*Clie
 		return nil, &Error{Op: "dial", Retry: RetryFatal, Err: err}
 	}
 	c := newClient(config)
-	c.addrs = addrs
+	c.dialAddrs = addrs
 	c.knownAddrs = addrs
 	if config.parent != nil {
 		c.pin = config.parent.pin
 	}
-	if _, err := c.entry.getConn(ctx); err != nil {
+	if _, err := c.entryBroker.getConn(ctx); err != nil {
 		c.Close()
 		return nil, asError("dial", "", err)
 	}
-	c.spawn(c.maintain)
+	c.spawn(c.maintenanceLoop)
 	if config.renewsToken {
 		c.spawn(c.renewTokenLoop)
 	}
@@ -105,16 +105,16 @@ func dial(ctx context.Context, addr string, config config, opts []Option) (*Clie
 
 func newClient(config config) *Client {
 	c := &Client{
-		config: config, started: time.Now(), closed: make(chan struct{}), sharedStreamSet: make(map[*sharedStream]struct{}),
+		config: config, createdAt: time.Now(), closed: make(chan struct{}), trackedStreamSet: make(map[*trackedStream]struct{}),
 		preferredTransport: make(map[string]Transport),
-		owners:             make(map[string]*remoteBroker), subs: make(map[*Subscription]struct{}),
+		shardOwners:        make(map[string]*remoteBroker), subscriptions: make(map[*Subscription]struct{}),
 	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.callCtx, c.cancelCalls = context.WithCancel(c.ctx)
 	c.closing = c.callCtx.Done()
 	c.pin = new(clusterPin)
 	c.topics.Store(&map[topicKey]*topic{})
-	c.entry = newRemoteBroker(c, "")
+	c.entryBroker = newRemoteBroker(c, "")
 	return c
 }
 
@@ -130,26 +130,26 @@ func (c *Client) spawn(f func()) bool {
 	return true
 }
 
-// maintain runs until the client closes. Every refreshInterval it redials unreachable owners, fails
+// maintenanceLoop runs until the client closes. Every routeRefreshInterval it redials unreachable owners, fails
 // publish streams that have timed out, and refreshes the topology and the routes in use.
-func (c *Client) maintain() {
-	for c.sleep(c.ctx, "", "", refreshInterval+rand.N(refreshInterval/5)) == nil {
+func (c *Client) maintenanceLoop() {
+	for c.sleep(c.ctx, "", "", routeRefreshInterval+rand.N(routeRefreshInterval/5)) == nil {
 		now := time.Now()
 		for _, b := range c.brokers() {
-			b.maintain(now)
+			b.runMaintenance(now)
 		}
-		if conn := c.entry.liveConn(); conn != nil {
+		if conn := c.entryBroker.liveConn(); conn != nil {
 			// Detecting a dead node takes 8 s.
-			ctx, cancel := context.WithTimeout(c.ctx, 2*refreshInterval)
+			ctx, cancel := context.WithTimeout(c.ctx, 2*routeRefreshInterval)
 			m, _ := conn.query(ctx, "topology", "", &wire.Topology{})
 			c.updateTopology(m)
 			cancel()
 		}
 		for _, t := range *c.topics.Load() {
-			if t.used.Swap(false) {
-				ctx, cancel := context.WithTimeout(c.ctx, refreshInterval)
+			if t.recentlyUsed.Swap(false) {
+				ctx, cancel := context.WithTimeout(c.ctx, routeRefreshInterval)
 				// On failure, keep the old route.
-				t.fetching.join(c, t.fetchRoute).wait(ctx, c, "", "")
+				t.routeFetch.startOrJoin(c, t.fetchRoute).wait(ctx, c, "", "")
 				cancel()
 			}
 		}
@@ -160,11 +160,11 @@ func (c *Client) maintain() {
 func (c *Client) brokers() []*remoteBroker {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.AppendSeq([]*remoteBroker{c.entry}, maps.Values(c.owners))
+	return slices.AppendSeq([]*remoteBroker{c.entryBroker}, maps.Values(c.shardOwners))
 }
 
 // elapsed returns the time since the client was created. Comments call this the client clock.
-func (c *Client) elapsed() time.Duration { return time.Since(c.started) }
+func (c *Client) elapsed() time.Duration { return time.Since(c.createdAt) }
 
 // withCloseCancel returns a child of ctx that is also canceled, with cause ErrClosed, when the
 // client closes.
@@ -174,9 +174,9 @@ func (c *Client) withCloseCancel(ctx context.Context) (context.Context, context.
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-// A flightCall is one execution of a singleFlight function. result and err are valid once done is
+// A singleFlightCall is one execution of a singleFlight function. result and err are valid once done is
 // closed.
-type flightCall[T any] struct {
+type singleFlightCall[T any] struct {
 	done   chan struct{}
 	result T
 	err    error
@@ -185,19 +185,19 @@ type flightCall[T any] struct {
 // A singleFlight lets concurrent callers share one execution of a function.
 type singleFlight[T any] struct {
 	mu      sync.Mutex
-	running *flightCall[T] // guarded by mu
+	running *singleFlightCall[T] // guarded by mu
 }
 
-// join returns the running call, or starts do in a new goroutine if no call is running.
-func (f *singleFlight[T]) join(c *Client, do func() (T, error)) *flightCall[T] {
+// startOrJoin returns the running call, or starts do in a new goroutine if no call is running.
+func (f *singleFlight[T]) startOrJoin(c *Client, fn func() (T, error)) *singleFlightCall[T] {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.running != nil {
 		return f.running
 	}
-	a := &flightCall[T]{done: make(chan struct{})}
+	a := &singleFlightCall[T]{done: make(chan struct{})}
 	if c.spawn(func() {
-		a.result, a.err = do()
+		a.result, a.err = fn()
 		f.mu.Lock()
 		f.running = nil
 		f.mu.Unlock()
@@ -213,7 +213,7 @@ func (f *singleFlight[T]) join(c *Client, do func() (T, error)) *flightCall[T] {
 
 // wait blocks until the call has finished and returns its result. It fails early if ctx ends or the
 // client closes.
-func (a *flightCall[T]) wait(ctx context.Context, c *Client, op, stream string) (result T, err error) {
+func (a *singleFlightCall[T]) wait(ctx context.Context, c *Client, op, stream string) (result T, err error) {
 	select {
 	case <-a.done:
 		if a.err != nil {
@@ -235,9 +235,9 @@ func (c *Client) canceledError(ctx context.Context, op, stream string) *Error {
 	return closedError(op, stream)
 }
 
-// closeAckGrace is how long Close waits for the acknowledgements of in-flight publishes before it
+// closeAckTimeout is how long Close waits for the acknowledgements of in-flight publishes before it
 // fails them with ErrOutcomeUnknown.
-const closeAckGrace = 60 * time.Millisecond
+const closeAckTimeout = 60 * time.Millisecond
 
 // Close closes the client and all its connections. Within 100 ms, subscriptions and blocked calls
 // end with ErrClosed, and publishes that are still unacknowledged end with ErrOutcomeUnknown. To
@@ -250,7 +250,7 @@ func (c *Client) Close() error {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), c.config.CloseTimeout,
 		fmt.Errorf("the broker did not accept all buffered records within %v", c.config.CloseTimeout))
 	defer cancel()
-	ackCtx, cancel := context.WithTimeout(ctx, closeAckGrace)
+	ackCtx, cancel := context.WithTimeout(ctx, closeAckTimeout)
 	defer cancel()
 	return c.shutdown(ctx, ackCtx)
 }
@@ -273,7 +273,7 @@ func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 	waitForPublishes(ackCtx, topics)
 	c.mu.Lock()
 	c.spawnDisabled = true
-	subs := slices.Collect(maps.Keys(c.subs))
+	subs := slices.Collect(maps.Keys(c.subscriptions))
 	c.mu.Unlock()
 	c.cancelCalls()
 	for _, s := range subs {
@@ -287,10 +287,10 @@ func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 	waitForPublishes(ctx, topics)
 	var streams []*publishStream
 	for _, b := range c.brokers() {
-		for _, s := range b.publishSlots {
-			if p := s.current.Load(); p != nil {
+		for _, s := range b.publishHolders {
+			if p := s.stream.Load(); p != nil {
 				streams = append(streams, p)
-				p.finish()
+				p.beginShutdown()
 			}
 		}
 	}
@@ -318,8 +318,8 @@ func waitForPublishes(ctx context.Context, topics []*topic) {
 	for _, t := range topics {
 		// This amount exceeds the budget, so it is granted only when the budget is unused.
 		const all = math.MaxInt32
-		if t.budget.Reserve(ctx, all) == nil {
-			t.budget.Release(all)
+		if t.bufferBudget.Reserve(ctx, all) == nil {
+			t.bufferBudget.Release(all)
 		}
 	}
 }
@@ -350,57 +350,57 @@ const (
 //	outcome unknown    unless the mode is retryIfNotApplied
 //	not applied        always
 //
-// Retries stop when Tuning.Deadline has passed since the first failure. The limit is
-// SubscriptionDeadline in mode retryResume, and NotFoundRetry for an unknown stream.
+// Retries stop when Tuning.RetryTimeout has passed since the first failure. The limit is
+// ResumeTimeout in mode retryResume, and NotFoundRetryTimeout for an unknown stream.
 // Tuning.Attempts also limits the number of rejections, and the backoff doubles with each
 // rejection. A lost connection, a draining broker, a leader change and an exceeded connection limit
 // do not count as rejections, and are retried at a constant rate.
-func (c *Client) shouldRetry(t *retryState, e *Error, r retryMode) (wait time.Duration, ok bool) {
+func (c *Client) shouldRetry(state *retryState, e *Error, mode retryMode) (wait time.Duration, ok bool) {
 	now := c.elapsed()
-	if t.failures == 0 {
-		t.firstFailureAt = now
+	if state.failures == 0 {
+		state.firstFailureAt = now
 	}
-	t.failures++
+	state.failures++
 	switch e.Code {
 	case 0, wire.CodeNotLeader, wire.CodeDraining, wire.CodeLimitExceeded:
 	default:
-		t.rejections++
+		state.rejections++
 	}
-	t.maybeApplied = t.maybeApplied || e.Retry == RetryOutcomeUnknown
+	state.maybeApplied = state.maybeApplied || e.Retry == RetryOutcomeUnknown
 	policy := &c.config.Tuning
-	timeLimit := policy.Deadline
+	timeLimit := policy.RetryTimeout
 	switch {
-	case e.Retry == RetryFatal, e.Retry == RetryOutcomeUnknown && r == retryIfNotApplied:
+	case e.Retry == RetryFatal, e.Retry == RetryOutcomeUnknown && mode == retryIfNotApplied:
 		return 0, false
-	case e.Code == wire.CodeNotFound && r == retryResume:
-		timeLimit = maxNotFoundRetry
+	case e.Code == wire.CodeNotFound && mode == retryResume:
+		timeLimit = maxNotFoundRetryTimeout
 	case e.Code == wire.CodeNotFound:
-		timeLimit = c.config.NotFoundRetry
-	case r == retryResume:
-		timeLimit = policy.SubscriptionDeadline
+		timeLimit = c.config.NotFoundRetryTimeout
+	case mode == retryResume:
+		timeLimit = policy.ResumeTimeout
 		if timeLimit == 0 {
 			timeLimit = math.MaxInt64
 		}
-	case r != retryAtLeastOnce && t.rejections >= policy.Attempts:
+	case mode != retryAtLeastOnce && state.rejections >= policy.Attempts:
 		return 0, false
 	}
 	// In a cluster, failover is usually quick, so the first retries come early.
-	if t.rejections == 0 && t.failures <= fastRetries && c.inCluster() {
-		wait = time.Millisecond << t.failures >> 2
-	} else if t.failures > 1 || t.rejections > 0 { // the first lost connection is retried immediately
-		wait = c.backoff(max(1, t.rejections), e.RetryAfter)
+	if state.rejections == 0 && state.failures <= maxFastRetries && c.inCluster() {
+		wait = time.Millisecond << state.failures >> 2
+	} else if state.failures > 1 || state.rejections > 0 { // the first lost connection is retried immediately
+		wait = c.backoff(max(1, state.rejections), e.RetryAfter)
 	}
-	return wait, now-t.firstFailureAt < timeLimit
+	return wait, now-state.firstFailureAt < timeLimit
 }
 
 // backoff returns the wait after the given number of rejections (at least 1). The wait grows
 // exponentially up to Tuning.MaxBackoff, has a jitter of up to half its length, and is at least
 // minWait.
-func (c *Client) backoff(try int, minWait time.Duration) time.Duration {
+func (c *Client) backoff(rejections int, minWait time.Duration) time.Duration {
 	r := &c.config.Tuning
 	wait := r.MaxBackoff
-	if try < 16 {
-		wait = min(r.Backoff<<(try-1), r.MaxBackoff)
+	if rejections < 16 {
+		wait = min(r.Backoff<<(rejections-1), r.MaxBackoff)
 	}
 	if wait > 1 {
 		wait = wait/2 + rand.N(wait/2)
@@ -423,13 +423,13 @@ func (c *Client) sleep(ctx context.Context, op, stream string, d time.Duration) 
 
 // waitForRetry applies the retry policy to failure. It returns nil after the backoff if the caller
 // should retry, and otherwise the request's final error.
-func (c *Client) waitForRetry(ctx context.Context, t *retryState, r retryMode, op, stream string, failure error) error {
+func (c *Client) waitForRetry(ctx context.Context, state *retryState, mode retryMode, op, stream string, failure error) error {
 	switch failure.(type) {
 	case *CursorError, *HandlerError: // valid responses, which a retry would not change
 		return failure
 	}
 	e := asError(op, stream, failure)
-	wait, ok := c.shouldRetry(t, e, r)
+	wait, ok := c.shouldRetry(state, e, mode)
 	if !ok {
 		return e
 	}
@@ -445,25 +445,25 @@ func (c *Client) waitForRetry(ctx context.Context, t *retryState, r retryMode, o
 // retry calls do until it succeeds or the retry policy gives up. The context passed to do also ends
 // when the client closes.
 func retry[T any](
-	c *Client, ctx context.Context, r retryMode, op, stream string, do func(context.Context) (T, error),
+	c *Client, ctx context.Context, mode retryMode, op, stream string, attempt func(context.Context) (T, error),
 ) (T, error) {
 	ctx, cancel := c.withCloseCancel(ctx)
 	defer cancel()
-	return retryLoop(c, ctx, r, op, stream, do)
+	return retryLoop(c, ctx, mode, op, stream, attempt)
 }
 
 // retryLoop is like retry but passes ctx unchanged, which saves an allocation. do must return on
 // its own when the client closes.
 func retryLoop[T any](
-	c *Client, ctx context.Context, r retryMode, op, stream string, do func(context.Context) (T, error),
+	c *Client, ctx context.Context, mode retryMode, op, stream string, attempt func(context.Context) (T, error),
 ) (T, error) {
 	var retries retryState
 	for {
-		result, err := do(ctx)
+		result, err := attempt(ctx)
 		if err == nil {
 			return result, nil
 		}
-		if err := c.waitForRetry(ctx, &retries, r, op, stream, err); err != nil {
+		if err := c.waitForRetry(ctx, &retries, mode, op, stream, err); err != nil {
 			return result, err
 		}
 	}

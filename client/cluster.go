@@ -14,15 +14,15 @@ import (
 // This file detects an unresponsive broker of a cluster and fails over several seconds before the
 // connections to that broker would time out.
 
-// A node counts as stalled if it has pending requests but sends no response during stalledChecks
+// A node counts as stalled if it has pending requests but sends no response during stallCheckThreshold
 // consecutive checks, stallCheckInterval apart. The client then asks another node whether it can
 // reach the stalled node.
-const stalledChecks, stallCheckInterval = 4, 200 * time.Millisecond
+const stallCheckThreshold, stallCheckInterval = 4, 200 * time.Millisecond
 
 var errNodeUnreachable = errors.New("broker is not responding and is unreachable from another node of its cluster")
 
-// nodeOf returns the node name of a topology entry, whose ID has the form "node.core".
-func nodeOf(b wire.Broker) string { return b.NodeID[:max(strings.LastIndexByte(b.NodeID, '.'), 0)] }
+// nodeNameOf returns the node name of a topology entry, whose ID has the form "node.core".
+func nodeNameOf(b wire.Broker) string { return b.NodeID[:max(strings.LastIndexByte(b.NodeID, '.'), 0)] }
 
 // updateTopology records a topology response, and ignores other messages. The advertised addresses
 // become seeds, ordered after the addresses given to Dial and before older seeds.
@@ -35,7 +35,7 @@ func (c *Client) updateTopology(m wire.Message) {
 	defer c.mu.Unlock()
 	var first, others []string // the first address of each node is preferred
 	for i, b := range view.Brokers {
-		if i > 0 && nodeOf(b) == nodeOf(view.Brokers[i-1]) {
+		if i > 0 && nodeNameOf(b) == nodeNameOf(view.Brokers[i-1]) {
 			others = append(others, b.Addr)
 		} else {
 			first = append(first, b.Addr)
@@ -43,17 +43,17 @@ func (c *Client) updateTopology(m wire.Message) {
 	}
 	before := c.knownAddrs
 	c.knownAddrs = nil
-	for _, addr := range slices.Concat(c.addrs, first, others, before) {
-		if len(c.knownAddrs) < len(c.addrs)+maxSeeds && isHostPort(addr) && !slices.Contains(c.knownAddrs, addr) {
+	for _, addr := range slices.Concat(c.dialAddrs, first, others, before) {
+		if len(c.knownAddrs) < len(c.dialAddrs)+maxAdvertisedSeeds && isHostPort(addr) && !slices.Contains(c.knownAddrs, addr) {
 			c.knownAddrs = append(c.knownAddrs, addr)
 		}
 	}
 	if len(first) > 1 {
 		c.pin.makePermanent()
-		if c.cluster == nil && !c.spawnDisabled {
+		if c.clusterTopology == nil && !c.spawnDisabled {
 			c.wg.Go(c.detectStalledNodes)
 		}
-		c.cluster = view.Brokers
+		c.clusterTopology = view.Brokers
 	}
 }
 
@@ -72,14 +72,14 @@ func (c *Client) detectStalledNodes() {
 			if conn == nil || conn.abortCtx.Err() != nil {
 				continue
 			}
-			responses, waiting := b.progress(conn)
+			responses, waiting := b.responseProgress(conn)
 			now := observation{responses: responses}
 			if (waiting || !c.inTopology(conn.node)) && observations[b].responses == responses {
 				now.same = observations[b].same + 1
 			}
 			// Ask less often once the stall has lasted a while, because the cause is then probably
 			// a slow request.
-			if conn.suspected.Swap(false) || now.same >= stalledChecks && (now.same < 3*stalledChecks || now.same%25 == 0) {
+			if conn.failureSuspected.Swap(false) || now.same >= stallCheckThreshold && (now.same < 3*stallCheckThreshold || now.same%25 == 0) {
 				stalled = append(stalled, conn.node)
 			}
 			observations[b] = now
@@ -93,18 +93,18 @@ func (c *Client) detectStalledNodes() {
 
 // responseProgress returns a counter that changes whenever the broker responds, and reports whether
 // any request is waiting for a response.
-func (b *remoteBroker) progress(c *conn) (responses uint64, waiting bool) {
+func (b *remoteBroker) responseProgress(c *conn) (responses uint64, waiting bool) {
 	responses, waiting = uint64(c.roundTripNanos.Load()), len(c.querySlots) > 0
-	for _, slot := range b.publishSlots {
-		if s := slot.current.Load(); s != nil {
+	for _, slot := range b.publishHolders {
+		if s := slot.stream.Load(); s != nil {
 			s.mu.Lock()
-			responses, waiting = responses+s.responses, waiting || s.oldestID != s.nextID
+			responses, waiting = responses+s.responseCount, waiting || s.oldestUnackedRequestID != s.nextRequestID
 			s.mu.Unlock()
 		}
 	}
 	if s := b.requests.current.Load(); s != nil {
 		s.mu.Lock()
-		responses, waiting = responses+s.responses, waiting || len(s.pending) > 0
+		responses, waiting = responses+s.responseCount, waiting || len(s.pendingReplies) > 0
 		s.mu.Unlock()
 	}
 	return responses, waiting
@@ -114,14 +114,14 @@ func (b *remoteBroker) progress(c *conn) (responses uint64, waiting bool) {
 func (c *Client) failOverIfUnreachable(node string) {
 	var others []string
 	c.mu.Lock()
-	for _, b := range c.cluster {
-		if nodeOf(b) != node {
+	for _, b := range c.clusterTopology {
+		if nodeNameOf(b) != node {
 			others = append(others, b.Addr)
 		}
 	}
 	c.mu.Unlock()
 	rand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
-	ctx, cancel := context.WithTimeout(c.callCtx, ownerDialWait)
+	ctx, cancel := context.WithTimeout(c.callCtx, shardOwnerDialWait)
 	defer cancel()
 	witness, _ := raceDials(ctx, c, others, c.connect)
 	if witness == nil {
@@ -146,7 +146,7 @@ func (c *Client) failOverIfUnreachable(node string) {
 func (c *conn) recordTopology(m wire.Message) {
 	if view, ok := m.(*wire.TopologyView); ok && len(view.Brokers) > 0 {
 		for _, b := range view.Brokers {
-			c.reachableNodes = append(c.reachableNodes, nodeOf(b))
+			c.reachableNodes = append(c.reachableNodes, nodeNameOf(b))
 		}
 		c.node = c.reachableNodes[0]
 		c.reachableNodes = slices.Compact(c.reachableNodes)
@@ -154,30 +154,30 @@ func (c *conn) recordTopology(m wire.Message) {
 	c.client.updateTopology(m)
 }
 
-// refreshAfterForward refreshes the route, at a limited rate, after a broker has reported that it
+// refreshRouteAfterForward refreshes the route, at a limited rate, after a broker has reported that it
 // forwarded a publish to another broker.
-func (t *topic) refreshAfterForward() {
-	now, last := int64(t.client.elapsed()), t.lastForwardRefresh.Load()
-	if (last == 0 || now-last > int64(stallCheckInterval)) && t.lastForwardRefresh.CompareAndSwap(last, now) {
-		t.fetching.join(t.client, t.fetchRoute)
+func (t *topic) refreshRouteAfterForward() {
+	now, last := int64(t.client.elapsed()), t.lastRouteRefreshAfterForward.Load()
+	if (last == 0 || now-last > int64(stallCheckInterval)) && t.lastRouteRefreshAfterForward.CompareAndSwap(last, now) {
+		t.routeFetch.startOrJoin(t.client, t.fetchRoute)
 	}
 }
 
-// fastRetries is how many times a request in a cluster is retried within milliseconds before the
+// maxFastRetries is how many times a request in a cluster is retried within milliseconds before the
 // normal backoff applies.
-const fastRetries = 8
+const maxFastRetries = 8
 
 // inTopology reports whether node is in the most recent topology. This detects a failed node for
 // subscribers, which have no pending requests that could stall.
 func (c *Client) inTopology(node string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return slices.ContainsFunc(c.cluster, func(b wire.Broker) bool { return nodeOf(b) == node })
+	return slices.ContainsFunc(c.clusterTopology, func(b wire.Broker) bool { return nodeNameOf(b) == node })
 }
 
 // inCluster reports whether the client has seen a topology with more than one node.
 func (c *Client) inCluster() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.cluster != nil
+	return c.clusterTopology != nil
 }

@@ -51,13 +51,13 @@ func (c *Client) CommitIfIncarnation(
 }
 
 func (c *Client) commit(ctx context.Context, stream string, m *wire.Commit) (Ack, bool, error) {
-	m.Scope = c.scopeWithIncarnation(stream, m.Incarnation)
+	m.Scope = c.wireScopeWithIncarnation(stream, m.Incarnation)
 	required := wire.FeatureAtomicCommit
 	if m.HasExpectedOffset {
 		required |= wire.FeaturePublishConditional
 	}
 	return c.writeToShard(ctx, m.Scope, &request{
-		message: m, id: &m.RequestID, key: string(m.EntityKey), keyed: true, requiredFeatures: required,
+		message: m, requestID: &m.RequestID, key: string(m.EntityKey), hasKey: true, requiredFeatures: required,
 	})
 }
 
@@ -77,20 +77,20 @@ func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batc
 		return 0, false, err
 	}
 	m := &wire.PublishIf{
-		Scope: c.scopeWithIncarnation(stream, o.incarnation), Count: uint32(len(batch)), Key: []byte(o.key),
-		HasKey: o.keyed, Shard: o.shard, HasShard: o.hasShard, ExpectedOffset: next,
+		Scope: c.wireScopeWithIncarnation(stream, o.incarnation), Count: uint32(len(batch)), Key: []byte(o.key),
+		HasKey: o.hasKey, Shard: o.shard, HasShard: o.hasShard, ExpectedOffset: next,
 	}
 	m.Namespace = o.namespace
 	for _, data := range batch {
 		m.HasAttributes = o.hasAttributes()
 		if m.HasAttributes {
-			m.Records = record.AppendWithAttributes(m.Records, o.key, o.keyed, o.headers, data)
+			m.Records = record.AppendWithAttributes(m.Records, o.key, o.hasKey, o.headers, data)
 		} else {
 			m.Records = record.Append(m.Records, data)
 		}
 	}
 	ack, ok, err := c.writeToShard(ctx, m.Scope, &request{
-		message: m, id: &m.RequestID, shard: o.shard, key: o.key, keyed: o.keyed && !o.hasShard,
+		message: m, requestID: &m.RequestID, shard: o.shard, key: o.key, hasKey: o.hasKey && !o.hasShard,
 		requiredFeatures: wire.FeaturePublishConditional,
 	})
 	return ack.Offset, ok, err
@@ -144,9 +144,9 @@ func (c *Client) StateGet(ctx context.Context, stream, entity, key string) (Stat
 	if err := record.CheckName("stream", stream); err != nil {
 		return State{}, invalidf("state get", stream, "%v", err)
 	}
-	m := &wire.StateGet{Scope: c.scope(stream), EntityKey: []byte(entity), Key: key}
+	m := &wire.StateGet{Scope: c.wireScope(stream), EntityKey: []byte(entity), Key: key}
 	v, err := sendRequest[*wire.StateValue](c, ctx, &request{
-		message: m, id: &m.RequestID, topic: c.streamTopic(m.Namespace, stream), key: entity, keyed: true,
+		message: m, requestID: &m.RequestID, topic: c.streamTopic(m.Namespace, stream), key: entity, hasKey: true,
 		requiredFeatures: wire.FeatureAtomicCommit, retryMode: retryIdempotent,
 	})
 	if err != nil {

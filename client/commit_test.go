@@ -11,10 +11,8 @@ import (
 	"felix/client/clienttest"
 )
 
-// Conformance: commit.returns_the_offset, commit.state_get_returns_the_version,
-// commit.expected_offset_refuses_a_stale_write.
-// The signature of Commit, with one stream and one event, guarantees
-// commit.another_stream_is_refused and commit.exactly_one_event.
+// Commit returns the offset of its event, StateGet returns that offset as the version, and CommitIf
+// rejects a write with an outdated offset.
 func TestCommit(t *testing.T) { forEachTransport(t, testCommit) }
 
 func testCommit(t *testing.T, transport client.Option) {
@@ -55,7 +53,7 @@ func testCommit(t *testing.T, transport client.Option) {
 	}
 }
 
-// Conformance: publish_if.lands_at_the_expected_offset, publish_if.refused_with_the_tail.
+// PublishIf appends at the expected offset. After a mismatch it returns the next offset of the shard.
 func TestPublishIf(t *testing.T) { forEachTransport(t, testPublishIf) }
 
 func testPublishIf(t *testing.T, transport client.Option) {

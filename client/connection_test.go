@@ -170,7 +170,7 @@ func TestDialTriesEveryIPAddressOfAName(t *testing.T) {
 	_, port, _ := net.SplitHostPort(first.addr)
 	newProxy(t, "127.0.0.3:"+port, b.Addr().String())
 	lookup := func(c *config) error {
-		c.lookup = func(context.Context, string) ([]netip.Addr, error) {
+		c.lookupHost = func(context.Context, string) ([]netip.Addr, error) {
 			return []netip.Addr{
 				netip.MustParseAddr("127.0.0.2"), netip.MustParseAddr("127.0.0.1"), netip.MustParseAddr("127.0.0.3"),
 			}, nil
@@ -188,7 +188,7 @@ func TestListedAddressOfAnotherClusterIsNotUsed(t *testing.T) {
 	config := broker.Config{TLSCert: cert, TLSKey: key}
 	first, other := startBroker(t, config), startBroker(t, config)
 	c := dialTCP(t, first.Addr().String(), cert)
-	c.addrs = append(c.addrs, other.Addr().String()) // after Dial, so that the first broker is pinned
+	c.dialAddrs = append(c.dialAddrs, other.Addr().String()) // after Dial, so that the first broker is pinned
 	if _, err := c.connect(within(t), other.Addr().String()); !errors.Is(err, errWrongBroker) {
 		t.Errorf("connect to the other broker: %v", err)
 	}
@@ -247,7 +247,7 @@ func TestTunnelNeverReachesTheBrokerAtAnAdvertisedAddress(t *testing.T) {
 func TestOwnerAddressMustLeadToTheAdvertisedNode(t *testing.T) {
 	b, tunnel := startProxiedBroker(t)
 	c := dialTCP(t, tunnel.addr, b.CAFile())
-	owner := c.assignSlots(c.entry.liveConn(), []ShardOwner{{NodeID: "another-node.0", Addr: b.Addr().String()}})[0].broker
+	owner := c.assignPublishHolders(c.entryBroker.liveConn(), []ShardOwner{{NodeID: "another-node.0", Addr: b.Addr().String()}})[0].broker
 	if _, err := owner.dial(); !errors.Is(err, errWrongBroker) {
 		t.Errorf("dial: %v", err)
 	}
@@ -362,7 +362,7 @@ func TestBackpressureIsNotSilence(t *testing.T) {
 		check(t, err)
 	}
 	check(t, <-published)
-	if stats := c.Stats()[0]; stats.Reconnects != 0 || c.entry.liveConn() == nil {
+	if stats := c.Stats()[0]; stats.Reconnects != 0 || c.entryBroker.liveConn() == nil {
 		t.Errorf("a connection was lost: %+v", stats)
 	}
 }
@@ -394,7 +394,7 @@ func TestReplacedClientCertificateIsUsedForTheNextConnection(t *testing.T) {
 	b := newFakeBroker(t)
 	c := b.dial(WithTransport(TCP), WithCertificate(cert, key))
 	resumed := func() bool {
-		st, err := c.entry.liveConn().openControl(within(t), 0)
+		st, err := c.entryBroker.liveConn().openControlStream(within(t), 0)
 		check(t, err)
 		defer st.abort()
 		return st.transportStream.(*tcpStream).State().DidResume
@@ -413,7 +413,7 @@ func TestReplacedClientCertificateIsUsedForTheNextConnection(t *testing.T) {
 func TestBlockingCallsObeyCancellationWhileTheBrokerIsFrozen(t *testing.T) {
 	t.Parallel()
 	b, p := startProxiedBroker(t)
-	c := dialTCP(t, p.addr, b.CAFile(), WithTuning(Tuning{HeartbeatTimeout: time.Hour, Deadline: time.Hour}))
+	c := dialTCP(t, p.addr, b.CAFile(), WithTuning(Tuning{HeartbeatTimeout: time.Hour, RetryTimeout: time.Hour}))
 	c.config.dialTimeout = time.Hour
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -436,7 +436,7 @@ func TestBlockingCallsObeyCancellationWhileTheBrokerIsFrozen(t *testing.T) {
 		})
 	}
 	cache := c.Cache("settings")
-	for range 2 * parkAfterResponses { // so that callers read their own responses
+	for range 2 * responsesBeforeParking { // so that callers read their own responses
 		publishOne(t, c, "orders")
 		check(t, cache.Put(within(t), "key", nil, 0))
 	}

@@ -22,37 +22,37 @@ import (
 // A consumerStream is the transport stream on which a Group receives records and sends settles.
 type consumerStream struct {
 	outbox
-	releasedAtOpen uint64 // Group.releasedRecords when the stream was opened
-	member         uint32 // identifies the leases of this stream at the broker
+	releasedRecordsAtOpen uint64 // Group.releasedRecords when the stream was opened
+	memberID              uint32 // identifies the leases of this stream at the broker
 
 	// Group.mu guards the following fields.
-	receivedBytes int64 // total size of the records received
-	windowBytes   int64 // most recent limit sent with wire.SettleWindow
-	hasWindow     bool
-	needsFlush    bool              // frames were added since the last flush
-	closed        bool              // wire.SettleClose was sent, and nothing may follow it
-	responses     uint64            // settle frames that have a response
-	openingFrames uint64            // frames that were sent when the stream was opened
-	scratch       []wire.Settle     // for encoding
-	revokedBelow  map[uint32]uint64 // by shard: a seek revoked deliveries with lower sequences
+	receivedBytes        int64 // total size of the records received
+	windowBytes          int64 // most recent limit sent with wire.SettleWindow
+	hasWindow            bool
+	needsFlush           bool              // frames were added since the last flush
+	closed               bool              // wire.SettleClose was sent, and nothing may follow it
+	settleResponses      uint64            // settle frames that have a response
+	initialSettleFrames  uint64            // frames that were sent when the stream was opened
+	settleScratch        []wire.Settle     // for encoding
+	revokedBelowSequence map[uint32]uint64 // by shard: a seek revoked deliveries with lower sequences
 }
 
 // A groupDelivery is a run of consecutive records of one shard that the broker delivered together.
 // Group.mu guards it.
 type groupDelivery struct {
-	shard      uint32
-	id         uint64
-	sequence   uint64 // orders the delivery relative to seeks; see revokeDeliveries
-	attempts   int
-	base       Offset
-	events     wire.Events // records not yet dequeued; each has a timestamp
-	publisher  string      // principal that published the records
-	group      *Group
-	leases     []lease       // one for each record
-	openLeases int           // number of leases that are neither settled nor lost
-	bytes      int64         // size of the records; counts against PrefetchBytes while queued
-	arrivedAt  time.Duration // on the client clock
-	renewing   bool          // a renewal has no response yet
+	shard           uint32
+	id              uint64
+	sequence        uint64 // orders the delivery relative to seeks; see revokeDeliveries
+	attempts        int
+	baseOffset      Offset
+	unreadEvents    wire.Events // records not yet dequeued; each has a timestamp
+	publisher       string      // principal that published the records
+	group           *Group
+	leases          []lease       // one for each record
+	openLeases      int           // number of leases that are neither settled nor lost
+	recordBytes     int64         // size of the records; counts against PrefetchBytes while queued
+	arrivedAt       time.Duration // on the client clock
+	renewalInFlight bool          // a renewal has no response yet
 	// redelivered is set if the records were delivered before. The consumer then waits until the
 	// broker has counted the new attempt before it passes a record to the application. Otherwise a
 	// record that crashes its consumer might never reach the attempt limit.
@@ -62,40 +62,40 @@ type groupDelivery struct {
 // nextClaim removes the next record from the delivery and returns it. Its lease may already have
 // been lost.
 func (h *groupDelivery) nextClaim(stream string) Claim {
-	e := &h.events
+	e := &h.unreadEvents
 	m := Claim{Attempts: h.attempts, Msg: Msg{
-		Stream: stream, Shard: h.shard, Offset: e.Base, Publisher: h.publisher,
+		Stream: stream, Shard: h.shard, Offset: e.BaseOffset, Publisher: h.publisher,
 		Time: time.UnixMicro(int64(binary.BigEndian.Uint64(e.Records))),
 	}}
 	m.Data, e.Records = record.Next(e.Records[8:])
 	if e.Flags.Has(wire.FlagEventAttributes) {
 		m.Key, m.Headers, m.Data = record.Split(m.Data)
 	}
-	e.Base++
+	e.BaseOffset++
 	e.Count--
-	m.lease = &h.leases[m.Offset-h.base]
+	m.lease = &h.leases[m.Offset-h.baseOffset]
 	return m
 }
 
 // A settleRequest is one frame of settles. If its response is lost, it is resent on the next
 // stream.
 type settleRequest struct {
-	op           wire.SettleOp // 0 for an empty frame, which only reports released records
-	delay        time.Duration
-	leases       []*lease
-	argument     uint64        // argument of an operation that has no leases
-	response     chan error    // capacity 1; nil when no caller waits
-	sentAt       time.Duration // time of the last send, on the client clock
-	isStartBatch bool          // the frame was sent by sendStarts and counts in Group.startsInFlight
+	op              wire.SettleOp // 0 for an empty frame, which only reports released records
+	delay           time.Duration
+	leases          []*lease
+	opArgument      uint64        // argument of an operation that has no leases
+	response        chan error    // capacity 1; nil when no caller waits
+	sentAt          time.Duration // time of the last send, on the client clock
+	isAttemptReport bool          // the frame was sent by reportStartedAttempts and counts in Group.attemptReportsInFlight
 	// outcomeUnknown is set if the request was resent after the lease of a record had expired. The
 	// earlier send may have finished that record, but the broker can no longer determine which
 	// consumer finished it.
 	outcomeUnknown bool
 }
 
-// isFinal reports whether s finishes its records, that is, whether it is an ack or a dead-letter
+// finishesRecords reports whether s finishes its records, that is, whether it is an ack or a dead-letter
 // request.
-func (s *settleRequest) isFinal() bool {
+func (s *settleRequest) finishesRecords() bool {
 	return s.op == wire.SettleAck || s.op == wire.SettleDeadLetter
 }
 
@@ -104,28 +104,28 @@ func (s *settleRequest) isFinal() bool {
 func (s *settleRequest) encode(dst []wire.Settle, now time.Duration) []wire.Settle {
 	s.sentAt = now
 	if s.op != 0 && len(s.leases) == 0 {
-		return append(dst, wire.Settle{Op: s.op, From: Offset(s.argument)})
+		return append(dst, wire.Settle{Op: s.op, From: Offset(s.opArgument)})
 	}
 	millis := uint32(min(s.delay.Milliseconds(), maxDelayMillis))
 	for _, l := range s.leases {
 		resent := false
-		if s.isFinal() {
+		if s.finishesRecords() {
 			// While the lease lasts, only this consumer can have finished the record.
-			resent = l.finished || l.finishSent && now < l.expiresAt
-			s.outcomeUnknown = s.outcomeUnknown || l.finishSent && !resent
-			l.finishSent = true
+			resent = l.finalSettleConfirmed || l.finalSettleSent && now < l.expiresAt
+			s.outcomeUnknown = s.outcomeUnknown || l.finalSettleSent && !resent
+			l.finalSettleSent = true
 		}
 		h := l.delivery
 		if len(dst) > 0 && s.op != wire.SettleDeadLetter {
 			last := &dst[len(dst)-1]
-			if last.Delivery == h.id && last.Shard == h.shard && last.From+Offset(last.Records) == l.offset &&
-				last.Records < maxRecordsPerSettle && last.Resent == resent {
-				last.Records++
+			if last.DeliveryID == h.id && last.Shard == h.shard && last.From+Offset(last.RecordCount) == l.offset &&
+				last.RecordCount < maxRecordsPerSettle && last.Resent == resent {
+				last.RecordCount++
 				continue
 			}
 		}
 		dst = append(dst, wire.Settle{
-			Op: s.op, Shard: h.shard, Delivery: h.id, From: l.offset, Records: 1, DelayMillis: millis, Resent: resent,
+			Op: s.op, Shard: h.shard, DeliveryID: h.id, From: l.offset, RecordCount: 1, DelayMillis: millis, Resent: resent,
 		})
 	}
 	return dst
@@ -162,7 +162,7 @@ func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay
 	}
 	g.mu.Lock()
 	if kind == wire.SettleExtend {
-		g.sendStarts()
+		g.reportStartedAttempts()
 	} else {
 		for _, l := range leases {
 			g.closeLease(l)
@@ -180,7 +180,7 @@ func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay
 		}
 	}
 	if err != nil && slices.ContainsFunc(claims, func(m Claim) bool { return m.Shard != claims[0].Shard }) {
-		return possiblyPartial(err)
+		return markOutcomeUnknown(err)
 	}
 	return err
 }
@@ -188,7 +188,7 @@ func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay
 // markOutcomeUnknown returns a copy of err that matches ErrOutcomeUnknown. It is used when a settle
 // that spans several shards fails, because some of the shards may have applied it. ErrClosed is
 // returned unchanged, and so is ErrStaleClaim, which implies that the other records were settled.
-func possiblyPartial(err error) error {
+func markOutcomeUnknown(err error) error {
 	e, ok := errors.AsType[*Error](err)
 	if !ok || errors.Is(e, ErrStaleClaim) || errors.Is(e, ErrClosed) {
 		return err
@@ -204,13 +204,13 @@ func (g *Group) sendAndWait(ctx context.Context, op string, s *settleRequest) er
 	s.response = make(chan error, 1)
 	var retries retryState
 	for {
-		err := g.checkExtend(s)
+		err := g.checkLeaseExtendable(s)
 		if err != nil {
 			g.unlockAndFlush(false)
 			return err
 		}
 		g.enqueueSettle(s)
-		g.unlockAndFlush(len(g.pendingSettles) == 1+g.startsInFlight && !g.concurrentCallers && len(s.leases) <= maxInlineSettles)
+		g.unlockAndFlush(len(g.pendingSettles) == 1+g.attemptReportsInFlight && !g.hasConcurrentCallers && len(s.leases) <= maxInlineSettles)
 		select {
 		case err = <-s.response:
 		case <-ctx.Done():
@@ -254,15 +254,15 @@ func (g *Group) bufferSettle(s *settleRequest) {
 		return
 	}
 	cs.needsFlush = true
-	cs.scratch = s.encode(cs.scratch[:0], g.client.elapsed())
+	cs.settleScratch = s.encode(cs.settleScratch[:0], g.client.elapsed())
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
-	cs.buf = wire.AppendSettles(cs.buf, g.releasedRecords-cs.releasedAtOpen, cs.scratch)
+	cs.buf = wire.AppendSettles(cs.buf, g.releasedRecords-cs.releasedRecordsAtOpen, cs.settleScratch)
 }
 
 // unlockAndFlush releases g.mu and writes the buffered settles. If mayWait is true, the calling
 // goroutine performs the write itself and may block, unless a write is already in progress.
-func (g *Group) unlockAndFlush(mayWait bool) {
+func (g *Group) unlockAndFlush(mayBlock bool) {
 	cs := g.activeStream
 	if cs == nil || !cs.needsFlush {
 		g.mu.Unlock()
@@ -271,7 +271,7 @@ func (g *Group) unlockAndFlush(mayWait bool) {
 	cs.needsFlush = false
 	g.mu.Unlock()
 	cs.mu.Lock()
-	cs.unlockAndWrite(g.client, mayWait)
+	cs.unlockAndWrite(g.client, mayBlock)
 }
 
 // completeSettles completes the n oldest pending settle requests with the result err. It fails if
@@ -284,7 +284,7 @@ func (g *Group) completeSettles(cs *consumerStream, n int, err error) error {
 	}
 	done := g.pendingSettles[:n]
 	g.pendingSettles = g.pendingSettles[n:]
-	cs.responses += uint64(n)
+	cs.settleResponses += uint64(n)
 	callers := 0
 	for _, s := range done {
 		g.applySettleResponse(s, err)
@@ -293,12 +293,12 @@ func (g *Group) completeSettles(cs *consumerStream, n int, err error) error {
 		}
 	}
 	if callers > 0 {
-		g.concurrentCallers = callers > 1
+		g.hasConcurrentCallers = callers > 1
 	}
-	if g.startsInFlight == 0 {
-		g.sendStarts()
+	if g.attemptReportsInFlight == 0 {
+		g.reportStartedAttempts()
 	}
-	g.leavePreviousMember()
+	g.releasePreviousMemberLeases()
 	g.unlockAndFlush(false)
 	for i, s := range done { // outside g.mu, which the woken callers lock next
 		done[i] = nil
@@ -312,28 +312,28 @@ func (g *Group) completeSettles(cs *consumerStream, n int, err error) error {
 // applySettleResponse updates the leases of s according to its result err. The caller must hold
 // g.mu.
 func (g *Group) applySettleResponse(s *settleRequest, err error) {
-	if s.isStartBatch {
-		g.startsInFlight--
+	if s.isAttemptReport {
+		g.attemptReportsInFlight--
 	}
 	if s.op == wire.SettleExtend && s.response == nil {
-		s.leases[0].delivery.renewing = false
+		s.leases[0].delivery.renewalInFlight = false
 	}
 	switch {
 	case err == nil:
 		for _, l := range s.leases {
-			l.finished = l.finished || s.isFinal()
+			l.finalSettleConfirmed = l.finalSettleConfirmed || s.finishesRecords()
 			if s.op == wire.SettleExtend && l.open {
 				l.expiresAt = max(l.expiresAt, s.sentAt+s.delay)
-				l.member = g.activeStream.member
+				l.memberID = g.activeStream.memberID
 			}
 		}
 	case !errors.Is(err, ErrStaleClaim):
 	case len(s.leases) == 1:
-		if s.isFinal() && !s.outcomeUnknown {
-			s.leases[0].finishSent = false // no earlier request has finished the record
+		if s.finishesRecords() && !s.outcomeUnknown {
+			s.leases[0].finalSettleSent = false // no earlier request has finished the record
 		}
 		wasOpen := s.leases[0].open
-		g.loseLease(s.leases[0], "the broker reports that it is no longer valid")
+		g.markLeaseLost(s.leases[0], "the broker reports that it is no longer valid")
 		if wasOpen {
 			g.enqueueSettle(&settleRequest{}) // lets the broker send another record
 		}
@@ -358,8 +358,8 @@ func (g *Group) handleBrokerError(cs *consumerStream, op string, m *wire.Error) 
 		}
 		return e, nil
 	}
-	if m.RequestID != cs.responses+1 { // only the reader writes responses
-		return nil, fmt.Errorf("%w: error for settle frame %d, expected %d", errUnexpectedResponse, m.RequestID, cs.responses+1)
+	if m.RequestID != cs.settleResponses+1 { // only the reader writes responses
+		return nil, fmt.Errorf("%w: error for settle frame %d, expected %d", errUnexpectedResponse, m.RequestID, cs.settleResponses+1)
 	}
 	return nil, g.completeSettles(cs, 1, e)
 }
@@ -399,7 +399,7 @@ func (g *Group) consumeLoop() {
 // openStream opens a consumer stream and resends the settles that have no response. It also renews
 // all open leases, which transfers them to the new stream.
 func (g *Group) openStream(op string) (*consumerStream, error) {
-	t := g.topic()
+	t := g.getTopic()
 	r, err := t.getRoute(g.ctx, op)
 	if err != nil {
 		return nil, err
@@ -410,32 +410,32 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 		return nil, err
 	}
 	g.mu.Lock()
-	cs := &consumerStream{releasedAtOpen: g.releasedRecords}
+	cs := &consumerStream{releasedRecordsAtOpen: g.releasedRecords}
 	held := g.receivedRecords - g.releasedRecords
-	existing := g.attached
+	existing := g.groupExists
 	g.mu.Unlock()
-	cs.member = max(rand.Uint32(), 1)
-	st, err := conn.authenticate(g.ctx, clientFlags, clientFeatures, &wire.GroupConsume{
-		Scope: t.scope, Group: g.name, MaxRecords: uint64(g.prefetch), HeldRecords: held,
-		VisibilityMillis: uint64(g.visibility.Milliseconds()), Member: cs.member, Existing: existing,
+	cs.memberID = max(rand.Uint32(), 1)
+	st, err := conn.openAuthenticatedStream(g.ctx, clientFlags, clientFeatures, &wire.GroupConsume{
+		Scope: t.scope, Group: g.name, MaxRecords: uint64(g.prefetchRecords), HeldRecords: held,
+		VisibilityMillis: uint64(g.visibilityTimeout.Milliseconds()), MemberID: cs.memberID, MustExist: existing,
 	})
 	if err != nil {
 		return nil, err
 	}
-	m, err := conn.exchange(g.ctx, st, nil)
+	m, err := conn.roundTrip(g.ctx, st, nil)
 	m, err = conn.checkResponse(g.ctx, op, g.stream, m, err)
 	_, err = expectResponse[*wire.OK](op, g.stream, m, err)
 	if err != nil {
 		st.abort()
 		return nil, err
 	}
-	cs.io = st
+	cs.transport = st
 	g.mu.Lock()
 	g.activeStream = cs
 	// Drop automatic renewals and requests without leases, which applied only to the previous
 	// stream. Fail the extensions of leases that were lost in the meantime.
 	g.pendingSettles = slices.DeleteFunc(g.pendingSettles, func(s *settleRequest) bool {
-		err := g.checkExtend(s)
+		err := g.checkLeaseExtendable(s)
 		if err != nil {
 			s.response <- err
 			return true
@@ -445,13 +445,13 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 	for _, s := range g.pendingSettles {
 		g.bufferSettle(s)
 	}
-	g.sendStarts()
-	for h := range g.held {
+	g.reportStartedAttempts()
+	for h := range g.heldDeliveries {
 		g.renewLeases(h, g.client.elapsed())
 	}
-	g.updateWindow()
+	g.updatePrefetchWindow()
 	g.enqueueSettle(&settleRequest{}) // lets the broker start to deliver new records
-	cs.openingFrames = uint64(len(g.pendingSettles))
+	cs.initialSettleFrames = uint64(len(g.pendingSettles))
 	g.unlockAndFlush(false)
 	return cs, nil
 }
@@ -461,10 +461,10 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 func (g *Group) closeStream(cs *consumerStream) {
 	g.mu.Lock()
 	if g.activeStream == cs {
-		g.paused = true
-		g.updateWindow()
-		g.releaseUnyielded()
-		g.sendStarts()
+		g.prefetchPaused = true
+		g.updatePrefetchWindow()
+		g.releasePrefetched()
+		g.reportStartedAttempts()
 		g.enqueueSettle(&settleRequest{op: wire.SettleClose})
 		cs.closed = true
 	}
@@ -474,20 +474,20 @@ func (g *Group) closeStream(cs *consumerStream) {
 
 // readLoop processes deliveries and settle responses until the stream ends, and returns the reason.
 func (g *Group) readLoop(cs *consumerStream, op string) error {
-	defer cs.io.releaseBuffer()
+	defer cs.transport.releaseBuffer()
 	defer context.AfterFunc(g.ctx, func() { g.closeStream(cs) })()
 	var brokerErr error
 	var h wire.ConsumerHeader
 	var publisher string
 	for {
-		head, body, err := cs.io.readFrame()
+		head, body, err := cs.transport.readFrame()
 		switch {
 		case err != nil:
 		case head.Flags == wire.FlagConsumer:
 			err = h.Parse(body)
 			if err == nil && h.IsNotice {
 				g.handleNotice(&h)
-			} else if err == nil && h.Delivery == 0 {
+			} else if err == nil && h.DeliveryID == 0 {
 				err = g.completeSettles(cs, int(h.SettledFrames), nil)
 			}
 		case head.Flags == 0:
@@ -510,15 +510,15 @@ func (g *Group) readLoop(cs *consumerStream, op string) error {
 				if publisher != string(e.Publisher) {
 					publisher = string(e.Publisher)
 				}
-				cs.io.chunk.Retain()
+				cs.transport.chunk.Retain()
 				g.addDelivery(cs, &h, &e, publisher)
 			}
 		}
 		if err != nil {
-			cs.io.abort()
+			cs.transport.abort()
 			g.mu.Lock()
 			g.activeStream = nil
-			g.previousMember = cmp.Or(g.previousMember, cs.member)
+			g.previousMemberID = cmp.Or(g.previousMemberID, cs.memberID)
 			g.mu.Unlock()
 			if brokerErr != nil {
 				return brokerErr
@@ -535,24 +535,24 @@ func (g *Group) readLoop(cs *consumerStream, op string) error {
 func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.Events, publisher string) {
 	now, n := g.client.elapsed(), int(e.Count)
 	out := &groupDelivery{
-		shard: h.Shard, id: h.Delivery, attempts: int(h.Attempts), base: e.Base, events: *e, publisher: publisher, openLeases: n,
-		group: g, leases: make([]lease, n), bytes: int64(len(e.Records)), arrivedAt: now, redelivered: h.Redelivered,
+		shard: h.Shard, id: h.DeliveryID, attempts: int(h.Attempts), baseOffset: e.BaseOffset, unreadEvents: *e, publisher: publisher, openLeases: n,
+		group: g, leases: make([]lease, n), recordBytes: int64(len(e.Records)), arrivedAt: now, redelivered: h.Redelivered,
 		sequence: h.Sequence,
 	}
 	for i := range out.leases {
 		out.leases[i] = lease{
-			delivery: out, offset: e.Base + Offset(i), expiresAt: now + g.visibility, renewUntil: now + maxExtension,
-			member: cs.member, open: true,
+			delivery: out, offset: e.BaseOffset + Offset(i), expiresAt: now + g.visibilityTimeout, renewUntil: now + maxAutoRenewDuration,
+			memberID: cs.memberID, open: true,
 		}
 	}
 	g.mu.Lock()
 	g.receivedRecords += uint64(n)
-	g.queuedBytes += out.bytes
-	cs.receivedBytes += out.bytes
-	g.held[out] = struct{}{}
-	g.queue = append(g.queue, out)
-	if h.Sequence < cs.revokedBelow[h.Shard] {
-		g.revokeDeliveries(h.Shard, cs.revokedBelow[h.Shard])
+	g.queuedBytes += out.recordBytes
+	cs.receivedBytes += out.recordBytes
+	g.heldDeliveries[out] = struct{}{}
+	g.deliveryQueue = append(g.deliveryQueue, out)
+	if h.Sequence < cs.revokedBelowSequence[h.Shard] {
+		g.revokeDeliveries(h.Shard, cs.revokedBelowSequence[h.Shard])
 	}
 	g.unlockAndFlush(false)
 	g.wakeReader()
@@ -562,7 +562,7 @@ func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.
 // revoke deliveries after a seek.
 func (g *Group) handleNotice(h *wire.ConsumerHeader) {
 	g.mu.Lock()
-	g.attached = true
-	g.revokeDeliveries(h.Shard, h.RevokedBelow)
+	g.groupExists = true
+	g.revokeDeliveries(h.Shard, h.RevokedBelowSequence)
 	g.unlockAndFlush(false)
 }

@@ -378,7 +378,7 @@ func ExampleOption() {
 		{client.WithCAFile(broker.CAFile()), client.WithToken("secret"), client.WithName("till"),
 			client.WithTenant("cafe"), client.WithNamespace("bar")},
 		{client.WithRootCAs(roots), client.WithTokenFunc(token), client.WithServerName("localhost"),
-			client.WithLogger(slog.Default()), client.WithTuning(client.Tuning{Deadline: time.Minute})},
+			client.WithLogger(slog.Default()), client.WithTuning(client.Tuning{RetryTimeout: time.Minute})},
 	} {
 		c, err := client.Dial(context.Background(), broker.Addr().String(), options...)
 		if err != nil {

@@ -49,17 +49,17 @@ func TestQueryReplacesEndedIdleStream(t *testing.T) {
 func testQueryReplacesEndedIdleStream(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 3)
 	c := b.dial()
-	conn := c.entry.liveConn()
+	conn := c.entryBroker.liveConn()
 	conn.mu.Lock()
-	kept := conn.idle[0]
+	kept := conn.idleControlStreams[0]
 	conn.mu.Unlock()
 	kept.abort()
 	info, err := c.StreamInfo(within(t), "orders")
 	if err != nil || info.Shards != 3 {
 		t.Fatalf("%+v, %v", info, err)
 	}
-	if len(conn.idle) != 1 || conn.idle[0] == kept || c.entry.liveConn() != conn {
-		t.Errorf("%d streams are kept", len(conn.idle))
+	if len(conn.idleControlStreams) != 1 || conn.idleControlStreams[0] == kept || c.entryBroker.liveConn() != conn {
+		t.Errorf("%d streams are kept", len(conn.idleControlStreams))
 	}
 }
 
@@ -103,7 +103,7 @@ func testClientConnectsToShardOwners(t *testing.T, b *fakeBroker) {
 	ctx := within(t)
 	sub, err := c.Subscribe(ctx, "orders", FromEarliest())
 	check(t, err)
-	// An owner that does not connect within ownerDialWait is bypassed until it has connected.
+	// An owner that does not connect within shardOwnerDialWait is bypassed until it has connected.
 	eventually(t, "the owners are connected", func() bool {
 		brokers := c.brokers()
 		for _, b := range brokers {
@@ -193,7 +193,7 @@ func testTokenRejected(t *testing.T, b *fakeBroker) {
 	_, err = c.Publish(within(t), "orders", nil)
 	check(t, err)
 	asked.Store(0) // the same applies to the request stream
-	_, err = c.entry.openRequestStream(within(t), nil)
+	_, err = c.entryBroker.openRequestStream(within(t), nil)
 	check(t, err)
 	// If the token of a publish stream is rejected, its publishes fail.
 	var token atomic.Value
@@ -222,7 +222,7 @@ func TestDialErrors(t *testing.T) {
 	for _, opts := range [][]Option{
 		{WithTenant("")}, {WithNamespace("")}, {WithTokenFunc(nil)}, {WithCAFile("/nonexistent")}, {WithRootCAs(nil)}, {WithServerName("")},
 		{WithLogger(nil)}, {WithTuning(Tuning{PublishStreams: 65})}, {WithTuning(Tuning{Attempts: -1})},
-		{WithTuning(Tuning{NotFoundRetry: time.Minute})}, {WithTuning(Tuning{CloseTimeout: -1})}, {WithTuning(Tuning{MaxPacketBytes: 1199})}, {WithTuning(Tuning{MaxPacketBytes: 1453})},
+		{WithTuning(Tuning{NotFoundRetryTimeout: time.Minute})}, {WithTuning(Tuning{CloseTimeout: -1})}, {WithTuning(Tuning{MaxPacketBytes: 1199})}, {WithTuning(Tuning{MaxPacketBytes: 1453})},
 	} {
 		if c, err := Dial(ctx, b.addr(), opts...); err == nil {
 			c.Close()
@@ -325,7 +325,7 @@ func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
 	go func() { _, err := c.StreamInfo(ctx, "orders"); question <- err }()
 	<-asked
 	eventually(t, "two publishes wait", func() bool {
-		return p.topic.budget.Waiting() == 2
+		return p.topic.bufferBudget.WaiterCount() == 2
 	})
 	closed := make(chan error, 1)
 	go func() { closed <- c.Close() }()
@@ -394,7 +394,7 @@ func testFailoverToAnotherBroker(t *testing.T, b *fakeBroker) {
 	b.listeners[0].close()
 	_, err := c.Publish(ctx, "orders", []byte("x"))
 	check(t, err)
-	if got := c.entry.liveConn().addr; got != other.addr {
+	if got := c.entryBroker.liveConn().addr; got != other.addr {
 		t.Fatalf("connected to %s", got)
 	}
 }
@@ -427,7 +427,7 @@ func testCanceledSubscribeClosesFeed(t *testing.T, b *fakeBroker) {
 	eventually(t, "the broker has subscribed it", func() bool { return b.subscribed.Load() == 1 })
 }
 
-// With NotFoundRetry, a request waits for a stream that is created later.
+// With NotFoundRetryTimeout, a request waits for a stream that is created later.
 func TestNotFoundRetry(t *testing.T) {
 	b := newFakeBroker(t)
 	var asked atomic.Int64
@@ -439,7 +439,7 @@ func TestNotFoundRetry(t *testing.T) {
 			return nil
 		}
 	})
-	c := b.dial(WithTuning(Tuning{NotFoundRetry: 5 * time.Second, Backoff: 1e6, MaxBackoff: 1e6}))
+	c := b.dial(WithTuning(Tuning{NotFoundRetryTimeout: 5 * time.Second, Backoff: 1e6, MaxBackoff: 1e6}))
 	_, err := c.Publish(within(t), "orders", []byte("x"))
 	check(t, err)
 	asked.Store(0)
@@ -457,13 +457,13 @@ func TestCloseEndsRetiredConnections(t *testing.T) {
 func testCloseEndsRetiredConnections(t *testing.T, b *fakeBroker) {
 	b.stream("prices", 1)
 	c := b.dial()
-	_, err := c.entry.getRequestStream(within(t))
+	_, err := c.entryBroker.getRequestStream(within(t))
 	check(t, err)
-	left := c.entry.liveConn()
+	left := c.entryBroker.liveConn()
 	left.retire()
 	_, err = c.StreamInfo(within(t), "prices")
 	check(t, err)
-	if c.entry.liveConn() == left {
+	if c.entryBroker.liveConn() == left {
 		t.Fatal("it was not left")
 	}
 	closed := make(chan error, 1)
@@ -507,6 +507,6 @@ func TestDialClearsUnreachableMark(t *testing.T) {
 	_, err := owner.getConn(within(t))
 	check(t, err)
 	owner.unreachable.Store(true)
-	owner.maintain(time.Now())
+	owner.runMaintenance(time.Now())
 	eventually(t, "the owner is used", func() bool { return !owner.unreachable.Load() })
 }

@@ -230,7 +230,7 @@ func (b *fakeBroker) listenOn(addr string) *fakeListener {
 	l.transport = &quic.Transport{Conn: l.socket}
 	var err error
 	l.listener, err = l.transport.Listen(config, &quic.Config{
-		MaxIdleTimeout: idleTimeout, MaxIncomingStreams: 1024, MaxIncomingUniStreams: 64, InitialPacketSize: 1452,
+		MaxIdleTimeout: quicIdleTimeout, MaxIncomingStreams: 1024, MaxIncomingUniStreams: 64, InitialPacketSize: 1452,
 		DisablePathMTUDiscovery: true, MaxStreamReceiveWindow: 16 << 20, MaxConnectionReceiveWindow: 64 << 20,
 	})
 	check(b.t, err)
@@ -463,8 +463,8 @@ func (l *fakeListener) serveStream(peer *fakePeer, st transportStream) {
 		response.PublishWindow, response.HasPublishWindow = b.window, true
 	}
 	if peer.tcp {
-		response.Session = "secret"
-		if auth.Session != response.Session {
+		response.SessionSecret = "secret"
+		if auth.SessionSecret != response.SessionSecret {
 			b.connsWithoutSecret++
 		}
 	}
@@ -635,7 +635,7 @@ func (s *fakeShard) idempotent(f *fakePublish) (record.Offset, *wire.RefusalReas
 	case f.Sequence < p.next:
 		return p.offsets[f.Sequence], nil
 	case f.Sequence > p.next:
-		return 0, &wire.RefusalReason{Kind: wire.RefusalSequenceGap, Expected: p.next}
+		return 0, &wire.RefusalReason{Kind: wire.RefusalSequenceGap, ExpectedSequence: p.next}
 	}
 	p.next++
 	p.offsets[f.Sequence] = s.append(f.Records)
@@ -733,10 +733,10 @@ func (l *fakeListener) subscribe(f *fakeFeed, m *wire.Subscribe) wire.Message {
 	case record.StartOffset:
 		start = m.Start.Offset
 		if start < sh.base {
-			return &wire.SubscribeCursorError{Reason: record.CursorTooOld, Requested: start, Available: sh.base}
+			return &wire.SubscribeCursorError{Reason: record.CursorTooOld, RequestedOffset: start, AvailableOffset: sh.base}
 		}
 		if start > tail {
-			return &wire.SubscribeCursorError{Reason: record.CursorInFuture, Requested: start, Available: tail}
+			return &wire.SubscribeCursorError{Reason: record.CursorInFuture, RequestedOffset: start, AvailableOffset: tail}
 		}
 	}
 	b.lastID++
@@ -775,7 +775,7 @@ func (b *fakeBroker) deliver(f *fakeFeed, id uint64, s *fakeStream, sh *fakeShar
 			changed := sh.changed
 			next = max(next, sh.base) // trimmed records become a gap
 			e := wire.Events{
-				Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets | b.flags&wire.FlagEventPublisher, Base: next,
+				Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets | b.flags&wire.FlagEventPublisher, BaseOffset: next,
 				Publisher: []byte(fakePublisherName),
 			}
 			for i := int(next - sh.base); i < len(sh.records) && e.Count < 64; i++ {

@@ -117,12 +117,12 @@ func offline() (*Client, []*fakeIO) {
 	t := c.streamTopic("default", "orders")
 	t.route.Store(&route{shardCount: 4})
 	var ios []*fakeIO
-	for _, s := range c.entry.publishSlots {
+	for _, s := range c.entryBroker.publishHolders {
 		io := newFakeIO()
 		ios = append(ios, io)
 		p := newPublishStream(&conn{client: c, publishWindow: 256}, newFrameStream(io, &c.chunkPool))
 		c.spawn(p.run)
-		s.current.Store(p)
+		s.stream.Store(p)
 	}
 	return c, ios
 }

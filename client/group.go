@@ -30,37 +30,37 @@ import (
 // record is delivered to a consumer that holds no other record, because the record may crash that
 // consumer.
 type Group struct {
-	client        *Client
-	stream        string
-	name          string
-	prefetch      int
-	prefetchBytes int64
-	visibility    time.Duration
+	client            *Client
+	stream            string
+	name              string
+	prefetchRecords   int
+	prefetchBytes     int64
+	visibilityTimeout time.Duration
 
-	ctx       context.Context // canceled by Close or by a fatal error; the cause is an *Error
-	cancel    context.CancelCauseFunc
-	startOnce sync.Once // starts the goroutines in the first Messages; Close disables it
-	wg        sync.WaitGroup
-	ready     chan struct{} // capacity 1; signals that queue may have records
+	ctx          context.Context // canceled by Close or by a fatal error; the cause is an *Error
+	cancel       context.CancelCauseFunc
+	startOnce    sync.Once // starts the goroutines in the first Messages; Close disables it
+	wg           sync.WaitGroup
+	recordsReady chan struct{} // capacity 1; signals that queue may have records
 
 	// mu guards all following fields.
-	mu                sync.Mutex
-	queue             []*groupDelivery            // deliveries with records to yield, oldest first
-	held              map[*groupDelivery]struct{} // deliveries with open leases
-	receivedRecords   uint64                      // total number of records received
-	releasedRecords   uint64                      // total number of records settled, released or lost
-	pendingSettles    []*settleRequest            // requests without a response, oldest first
-	concurrentCallers bool                        // the last response woke several callers, so writes are batched
-	activeStream      *consumerStream             // nil while disconnected
-	stopped           bool                        // consumeLoop has ended, so settles fail
+	mu                   sync.Mutex
+	deliveryQueue        []*groupDelivery            // deliveries with records to yield, oldest first
+	heldDeliveries       map[*groupDelivery]struct{} // deliveries with open leases
+	receivedRecords      uint64                      // total number of records received
+	releasedRecords      uint64                      // total number of records settled, released or lost
+	pendingSettles       []*settleRequest            // requests without a response, oldest first
+	hasConcurrentCallers bool                        // the last response woke several callers, so writes are batched
+	activeStream         *consumerStream             // nil while disconnected
+	stopped              bool                        // consumeLoop has ended, so settles fail
 
-	queuedBytes int64 // total size of the deliveries in queue
-	paused      bool  // the application has stopped taking records
+	queuedBytes    int64 // total size of the deliveries in queue
+	prefetchPaused bool  // the application has stopped taking records
 	// leases whose records the application has received, until the broker is notified
-	unreportedStarts []*lease
-	startsInFlight   int    // frames from reportStartedAttempts that have no response yet
-	attached         bool   // the broker has confirmed that the group exists, so a reconnection does not create it
-	previousMember   uint32 // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
+	unreportedAttempts     []*lease
+	attemptReportsInFlight int    // frames from reportStartedAttempts that have no response yet
+	groupExists            bool   // the broker has confirmed that the group exists, so a reconnection does not create it
+	previousMemberID       uint32 // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
 }
 
 // A Claim is a record that is leased to this consumer. Settle it with [Group.Ack], [Group.Nack] or
@@ -86,12 +86,12 @@ type DeadLetter struct {
 type GroupOption func(*Group) error
 
 const (
-	defaultPrefetch, maxPrefetch           = 64, 10_000
-	defaultVisibility, minVisibility       = 30 * time.Second, time.Second
-	defaultPrefetchBytes, maxPrefetchBytes = 16 << 20, 1 << 40
-	// maxExtension is how long a lease is renewed automatically if the program neither settles nor
+	defaultPrefetch, maxPrefetch                   = 64, 10_000
+	defaultVisibilityTimeout, minVisibilityTimeout = 30 * time.Second, time.Second
+	defaultPrefetchBytes, maxPrefetchBytes         = 16 << 20, 1 << 40
+	// maxAutoRenewDuration is how long a lease is renewed automatically if the program neither settles nor
 	// extends it.
-	maxExtension = time.Hour
+	maxAutoRenewDuration = time.Hour
 	// maxParallelRequests limits the concurrent requests of one forEachParallel call.
 	maxParallelRequests = 64
 )
@@ -104,7 +104,7 @@ const (
 // group, and no more arrive until the program requests the next record from Messages.
 func Prefetch(n int) GroupOption {
 	return func(g *Group) error {
-		g.prefetch = n
+		g.prefetchRecords = n
 		if n < 1 || n > maxPrefetch {
 			return fmt.Errorf("invalid prefetch %d; use 1 to %d", n, maxPrefetch)
 		}
@@ -131,9 +131,9 @@ func PrefetchBytes(n int64) GroupOption {
 // time, because the consumer renews its leases.
 func Visibility(d time.Duration) GroupOption {
 	return func(g *Group) error {
-		g.visibility = d
-		if d < minVisibility {
-			return fmt.Errorf("invalid visibility timeout %v; use at least %v", d, minVisibility)
+		g.visibilityTimeout = d
+		if d < minVisibilityTimeout {
+			return fmt.Errorf("invalid visibility timeout %v; use at least %v", d, minVisibilityTimeout)
 		}
 		return nil
 	}
@@ -145,9 +145,9 @@ func Visibility(d time.Duration) GroupOption {
 // close the consumer before closing the client.
 func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error) {
 	g := &Group{
-		client: c, stream: stream, name: name, prefetch: defaultPrefetch, visibility: defaultVisibility,
+		client: c, stream: stream, name: name, prefetchRecords: defaultPrefetch, visibilityTimeout: defaultVisibilityTimeout,
 		prefetchBytes: defaultPrefetchBytes,
-		ready:         make(chan struct{}, 1), held: make(map[*groupDelivery]struct{}),
+		recordsReady:  make(chan struct{}, 1), heldDeliveries: make(map[*groupDelivery]struct{}),
 	}
 	problems := []error{record.CheckName("stream", stream), record.CheckName("group", name)}
 	for _, option := range opts {
@@ -197,9 +197,9 @@ func (g *Group) nextClaim(ctx context.Context) (Claim, error) {
 			return Claim{}, closedError("group", g.stream)
 		}
 		g.mu.Lock()
-		g.paused = false
+		g.prefetchPaused = false
 		m, more := g.dequeueClaim()
-		g.updateWindow()
+		g.updatePrefetchWindow()
 		if more {
 			g.wakeReader()
 		}
@@ -211,7 +211,7 @@ func (g *Group) nextClaim(ctx context.Context) (Claim, error) {
 		}
 		g.unlockAndFlush(false)
 		select {
-		case <-g.ready:
+		case <-g.recordsReady:
 		case <-ctx.Done():
 		case <-g.ctx.Done():
 		}
@@ -221,7 +221,7 @@ func (g *Group) nextClaim(ctx context.Context) (Claim, error) {
 // wakeReader wakes one goroutine that is waiting in nextClaim. It does not block.
 func (g *Group) wakeReader() {
 	select {
-	case g.ready <- struct{}{}:
+	case g.recordsReady <- struct{}{}:
 	default:
 	}
 }
@@ -231,23 +231,23 @@ func (g *Group) wakeReader() {
 // hold g.mu.
 func (g *Group) dequeueClaim() (m Claim, more bool) {
 	done := g.releasedRecords
-	for m.lease == nil && len(g.queue) > 0 {
-		h := g.queue[0]
+	for m.lease == nil && len(g.deliveryQueue) > 0 {
+		h := g.deliveryQueue[0]
 		m = h.nextClaim(g.stream)
 		g.expireIfDue(m.lease, g.client.elapsed())
 		if !m.lease.open {
 			m = Claim{}
 		}
-		if h.openLeases == 0 || h.events.Count == 0 {
+		if h.openLeases == 0 || h.unreadEvents.Count == 0 {
 			g.freeQueuedBytes(h)
-			g.queue[0] = nil
-			g.queue = g.queue[1:]
+			g.deliveryQueue[0] = nil
+			g.deliveryQueue = g.deliveryQueue[1:]
 		}
 	}
 	if g.releasedRecords != done {
 		g.enqueueSettle(&settleRequest{}) // lets the broker replace the expired records
 	}
-	return m, len(g.queue) > 0
+	return m, len(g.deliveryQueue) > 0
 }
 
 // startAttempt reports to the broker that the program is about to receive a record, and returns
@@ -255,7 +255,7 @@ func (g *Group) dequeueClaim() (m Claim, more bool) {
 // caller must hold g.mu, which startAttempt releases.
 func (g *Group) startAttempt(ctx context.Context, l *lease) bool {
 	if l.delivery.redelivered {
-		l.startSent = true
+		l.attemptReported = true
 		err := g.sendAndWait(ctx, "group consume", &settleRequest{op: wire.SettleStart, leases: []*lease{l}})
 		g.mu.Lock()
 		g.expireIfDue(l, g.client.elapsed())
@@ -263,15 +263,15 @@ func (g *Group) startAttempt(ctx context.Context, l *lease) bool {
 			g.releaseLeases(l)
 		}
 	}
-	l.yielded = l.open
-	yielded := l.yielded
+	l.passedToApplication = l.open
+	yielded := l.passedToApplication
 	if yielded {
-		l.renewUntil = g.client.elapsed() + maxExtension
+		l.renewUntil = g.client.elapsed() + maxAutoRenewDuration
 	}
 	if yielded && !l.delivery.redelivered {
-		g.unreportedStarts = append(g.unreportedStarts, l)
-		if g.startsInFlight == 0 {
-			g.sendStarts()
+		g.unreportedAttempts = append(g.unreportedAttempts, l)
+		if g.attemptReportsInFlight == 0 {
+			g.reportStartedAttempts()
 		}
 	}
 	// Write now, since the program may crash as soon as it has the record.
@@ -290,15 +290,15 @@ func (g *Group) spawn(f func()) {
 	}
 }
 
-func (g *Group) topic() *topic { return g.client.streamTopic(g.client.config.namespace, g.stream) }
+func (g *Group) getTopic() *topic { return g.client.streamTopic(g.client.config.namespace, g.stream) }
 
-func (g *Group) scope(shard uint32) wire.GroupScope {
-	return wire.GroupScope{Scope: g.client.scope(g.stream), Shard: shard, Group: g.name}
+func (g *Group) wireScope(shard uint32) wire.GroupScope {
+	return wire.GroupScope{Scope: g.client.wireScope(g.stream), Shard: shard, Group: g.name}
 }
 
 func (g *Group) newRequest(m wire.Message, id *uint64, shard uint32, required wire.Features, mode retryMode) *request {
 	return &request{
-		message: m, id: id, topic: g.topic(), shard: shard,
+		message: m, requestID: id, topic: g.getTopic(), shard: shard,
 		requiredFeatures: wire.FeatureConsumerGroup | required, retryMode: mode,
 	}
 }
@@ -343,7 +343,7 @@ func (g *Group) Extend(ctx context.Context, m Claim, d time.Duration) error {
 	if err == nil {
 		g.mu.Lock()
 		defer g.mu.Unlock()
-		m.lease.renewUntil = max(m.lease.renewUntil, g.client.elapsed()+d+maxExtension)
+		m.lease.renewUntil = max(m.lease.renewUntil, g.client.elapsed()+d+maxAutoRenewDuration)
 	}
 	return err
 }
@@ -361,7 +361,7 @@ func (g *Group) Close() error {
 		g.mu.Lock()
 		defer g.mu.Unlock()
 		if g.activeStream != nil {
-			g.activeStream.io.abort()
+			g.activeStream.transport.abort()
 		}
 	})
 	defer late.Stop()
@@ -371,17 +371,17 @@ func (g *Group) Close() error {
 
 // forEachParallel calls do for each element of all, with up to maxParallelRequests calls at a time.
 // It waits for all calls and returns the first error in slice order.
-func forEachParallel[T any](all []T, do func(T) error) error {
-	if len(all) == 1 {
-		return do(all[0])
+func forEachParallel[T any](items []T, fn func(T) error) error {
+	if len(items) == 1 {
+		return fn(items[0])
 	}
-	errs := make([]error, len(all))
+	errs := make([]error, len(items))
 	var last atomic.Int64
 	var wg sync.WaitGroup
-	for range min(len(all), maxParallelRequests) {
+	for range min(len(items), maxParallelRequests) {
 		wg.Go(func() {
-			for i := last.Add(1) - 1; i < int64(len(all)); i = last.Add(1) - 1 {
-				errs[i] = do(all[i])
+			for i := last.Add(1) - 1; i < int64(len(items)); i = last.Add(1) - 1 {
+				errs[i] = fn(items[i])
 			}
 		})
 	}

@@ -65,7 +65,6 @@ func groupTotals(t *testing.T, ctx context.Context, g *client.Group) (sum client
 
 // Each record goes to one consumer, even if some are nacked, and acknowledged records are not
 // redelivered.
-// Conformance: queue.poll_returns_claimed_records, queue.acknowledged_records_are_not_redelivered.
 func TestGroupSharesRecords(t *testing.T) { forEachTransport(t, testGroupSharesRecords) }
 
 func testGroupSharesRecords(t *testing.T, transport client.Option) {
@@ -128,7 +127,6 @@ func testGroupSharesRecords(t *testing.T, transport client.Option) {
 }
 
 // A nacked record is redelivered after its delay, with its attempt count increased.
-// Conformance: queue.unacknowledged_records_are_redelivered.
 func TestGroupRedelivers(t *testing.T) { forEachTransport(t, testGroupRedelivers) }
 
 func testGroupRedelivers(t *testing.T, transport client.Option) {
@@ -163,7 +161,7 @@ func testGroupRedelivers(t *testing.T, transport client.Option) {
 	}
 }
 
-// Conformance: queue.dead_letters_are_listable_and_redrivable.
+// Dead letters can be listed and redriven.
 func TestGroupDeadLetters(t *testing.T) { forEachTransport(t, testGroupDeadLetters) }
 
 func testGroupDeadLetters(t *testing.T, transport client.Option) {

@@ -84,7 +84,7 @@ func (g *Group) discard(ctx context.Context, d DeadLetter) error {
 
 // deadLetterRequest addresses m to a dead letter and returns the request that sends it.
 func (g *Group) deadLetterRequest(m *wire.GroupSettle, d DeadLetter, mode retryMode) *request {
-	m.GroupScope = g.scope(d.Shard)
+	m.GroupScope = g.wireScope(d.Shard)
 	m.Incarnation = d.Incarnation
 	m.Offset = d.Offset
 	required := wire.FeatureGroupDeadLetters
@@ -113,7 +113,7 @@ func (g *Group) Delete(ctx context.Context) error {
 func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string, required wire.Features, mode retryMode) (
 	[]T, error,
 ) {
-	r, err := g.client.freshRoute(ctx, g.topic(), "group")
+	r, err := g.client.freshRoute(ctx, g.getTopic(), "group")
 	if err != nil {
 		return nil, err
 	}
@@ -122,7 +122,7 @@ func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string
 		shards[i] = uint32(i)
 	}
 	sendToShard := func(shard uint32) (err error) {
-		m := &wire.GroupRequest{Type: kind, GroupScope: g.scope(shard)}
+		m := &wire.GroupRequest{Type: kind, GroupScope: g.wireScope(shard)}
 		responses[shard], err = sendRequest[T](g.client, ctx, g.newRequest(m, &m.RequestID, shard, required, mode))
 		return err
 	}
@@ -163,7 +163,7 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	if err := errors.Join(problems...); err != nil {
 		return invalidf(op, g.stream, "%v", err)
 	}
-	r, err := g.client.freshRoute(ctx, g.topic(), op)
+	r, err := g.client.freshRoute(ctx, g.getTopic(), op)
 	if err != nil {
 		return err
 	}
@@ -174,12 +174,12 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 	}
 	var seeks []*wire.GroupSeek
 	for shard := range r.shardCount {
-		m := &wire.GroupSeek{GroupScope: g.scope(shard), Start: o.start, IfNew: ifNew}
+		m := &wire.GroupSeek{GroupScope: g.wireScope(shard), Start: o.start, OnlyIfNewGroup: ifNew}
 		m.Incarnation = o.incarnation
 		if offset, ok := o.offsets[shard]; ok {
 			m.Start = record.Start{Kind: record.StartOffset, Offset: offset}
 		}
-		if m.Start.Kind != record.StartDefault && (!o.oneShard || shard == o.shard) {
+		if m.Start.Kind != record.StartDefault && (!o.singleShard || shard == o.shard) {
 			seeks = append(seeks, m)
 		}
 	}
@@ -209,7 +209,7 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption)
 		if err == nil {
 			// The broker's notice travels over another stream and may arrive after Seek has returned.
 			g.mu.Lock()
-			g.revokeDeliveries(m.Shard, position.RevokedBelow)
+			g.revokeDeliveries(m.Shard, position.RevokedBelowSequence)
 			g.unlockAndFlush(false)
 		}
 		return err

@@ -36,7 +36,7 @@ func (f *leaseFixture) awaitLoss(m Claim, want error) {
 }
 
 // A long visibility keeps lease renewals from revealing a change within a test's deadline.
-var rareRenewals = Visibility(maxExtension)
+var rareRenewals = Visibility(maxAutoRenewDuration)
 
 func TestDeleteEndsAnIdleConsumer(t *testing.T) {
 	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 1))

@@ -31,8 +31,8 @@ var _ idempotentMessage = (*wire.CachePut)(nil)
 func (q *request) sendIdempotent(c *Client, ctx context.Context) (wire.Message, error) {
 	t := q.topic
 	select {
-	case t.writeSlots <- struct{}{}:
-		defer func() { <-t.writeSlots }()
+	case t.idempotentWriteSlots <- struct{}{}:
+		defer func() { <-t.idempotentWriteSlots }()
 	case <-ctx.Done():
 		return nil, contextError(q.op, t.scope.Stream, ctx)
 	case <-c.closing:

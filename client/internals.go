@@ -5,7 +5,7 @@ package client
 // This package implements connections, routing, retries and the ordering of in-flight publishes.
 // The protocol codec is in netio/wire, and the sockets are in netio/tcp and netio/udp. To follow a
 // publish, read Client.Publish in publish.go, then shardqueue.go and publishstream.go. To follow a
-// subscription, read Client.Subscribe in subscribe.go, then feed.go and subscription.go.
+// subscription, read Client.Subscribe in subscribe.go, then subscriptionstream.go and subscription.go.
 //
 // # Terms
 //
@@ -49,11 +49,11 @@ package client
 //	       -> session          one TCP connection per stream (tcp.go) or one QUIC connection (quic.go)
 //	       -> transportStream  carries publishes (publishstream.go), one query at a time (conn.go),
 //	                           multiplexed requests (requests.go), the events of a subscription
-//	                           (feed.go) or the records of a consumer (consumer.go)
+//	                           (subscriptionstream.go) or the records of a consumer (consumer.go)
 //
-// A feed is the transport stream for all shards of a subscription that one broker serves.
-// Subscriptions never share a feed, because backpressure from a slow subscriber would stall the
-// other subscriber. When a feed ends, its shards resubscribe at their current offsets.
+// A subscription stream is the transport stream for all shards of a subscription that one broker serves.
+// Subscriptions never share a subscription stream, because backpressure from a slow subscriber would stall the
+// other subscriber. When a subscription stream ends, its shards resubscribe at their current offsets.
 //
 // Both sides send heartbeats on every TCP connection. A stream that receives nothing for 8 s
 // (Tuning.HeartbeatTimeout) counts as lost, and its subscriptions, watches, consumers and requests
@@ -93,7 +93,7 @@ package client
 //
 // # Goroutines
 //
-// Each publish stream has a writer and a reader goroutine. Each request stream, feed, watched shard
+// Each publish stream has a writer and a reader goroutine. Each request stream, subscription stream, watched shard
 // and QUIC connection has one goroutine, and each consumer has two. A shard queue has a goroutine
 // only while it looks for a publish stream. Client.spawn starts background goroutines so that Close
 // can wait for them.
@@ -134,7 +134,7 @@ package client
 //   - The client connects to every shard owner. A broker advertises each core as an owner with its
 //     own port, so a record does not cross cores there. A connection has only four publish streams,
 //     because fewer streams result in larger writes.
-//   - The broker sends events only after the client has received all subscribe responses (feed.go).
+//   - The broker sends events only after the client has received all subscribe responses (subscriptionstream.go).
 //     The program cannot read events before Subscribe returns, so without this rule 5 of 5
 //     subscriptions to 48 non-empty shards deadlocked (TestSubscribeToBacklog).
 //   - A Publish call that is the only user of its stream bypasses the writer and reader goroutines

@@ -22,13 +22,13 @@ type lease struct {
 	offset     Offset
 	expiresAt  time.Duration // the broker has confirmed the lease up to this time
 	renewUntil time.Duration // the lease is not renewed after this time
-	member     uint32        // member ID of the stream on which the broker last confirmed the lease
+	memberID   uint32        // member ID of the stream on which the broker last confirmed the lease
 	open       bool          // neither settled nor lost
 	// the attempt of a redelivery was reported, so the broker may have counted it
-	startSent  bool
-	yielded    bool // the program has received the record
-	finishSent bool // an ack or a dead letter was sent
-	finished   bool // an ack or a dead letter has succeeded
+	attemptReported      bool
+	passedToApplication  bool // the program has received the record
+	finalSettleSent      bool // an ack or a dead letter was sent
+	finalSettleConfirmed bool // an ack or a dead letter has succeeded
 
 	ctx         context.Context // nil until Claim.Context is called
 	cancel      context.CancelCauseFunc
@@ -81,16 +81,16 @@ func (g *Group) closeLease(l *lease) {
 	g.releasedRecords++
 	l.delivery.openLeases--
 	if l.delivery.openLeases == 0 {
-		delete(g.held, l.delivery)
+		delete(g.heldDeliveries, l.delivery)
 	}
 }
 
-// loseLease closes a lease that the consumer no longer holds, and cancels its context with
+// markLeaseLost closes a lease that the consumer no longer holds, and cancels its context with
 // ErrStaleClaim.
-func (g *Group) loseLease(l *lease, reason string) {
+func (g *Group) markLeaseLost(l *lease, reason string) {
 	g.closeLease(l)
 	l.expiresAt = 0
-	if l.yielded {
+	if l.passedToApplication {
 		l.cancelContext(&Error{
 			Op: "group consume", Stream: g.stream, Code: wire.CodeStaleClaim, Retry: RetryFatal,
 			Message: fmt.Sprintf("lost the lease on offset %d of shard %d: %s", l.offset, l.delivery.shard, reason),
@@ -101,21 +101,21 @@ func (g *Group) loseLease(l *lease, reason string) {
 // revokeDeliveries drops the leases that a seek has revoked: those of the shard's deliveries with a
 // sequence number below sequenceLimit. It also stores the limit in the current stream, so that
 // revoked deliveries that arrive later are dropped too.
-func (g *Group) revokeDeliveries(shard uint32, below uint64) {
+func (g *Group) revokeDeliveries(shard uint32, sequenceLimit uint64) {
 	if cs := g.activeStream; cs != nil {
-		if cs.revokedBelow == nil {
-			cs.revokedBelow = make(map[uint32]uint64)
+		if cs.revokedBelowSequence == nil {
+			cs.revokedBelowSequence = make(map[uint32]uint64)
 		}
-		cs.revokedBelow[shard] = max(cs.revokedBelow[shard], below)
+		cs.revokedBelowSequence[shard] = max(cs.revokedBelowSequence[shard], sequenceLimit)
 	}
 	done := g.releasedRecords
-	for h := range g.held {
-		if h.shard != shard || h.sequence >= below {
+	for h := range g.heldDeliveries {
+		if h.shard != shard || h.sequence >= sequenceLimit {
 			continue
 		}
 		for i := range h.leases {
 			if h.leases[i].open {
-				g.loseLease(&h.leases[i], "the group was moved by a seek")
+				g.markLeaseLost(&h.leases[i], "the group was moved by a seek")
 			}
 		}
 	}
@@ -127,9 +127,9 @@ func (g *Group) revokeDeliveries(shard uint32, below uint64) {
 
 // expireIfDue treats an open lease as lost if it would expire before the next check.
 func (g *Group) expireIfDue(l *lease, now time.Duration) {
-	if l.open && l.expiresAt-now <= g.visibility/leaseChecksPerTimeout {
-		g.loseLease(l, "the broker did not confirm a renewal in time")
-		if l.startSent && !l.yielded {
+	if l.open && l.expiresAt-now <= g.visibilityTimeout/leaseChecksPerTimeout {
+		g.markLeaseLost(l, "the broker did not confirm a renewal in time")
+		if l.attemptReported && !l.passedToApplication {
 			g.releaseLeases(l) // refunds the attempt, unless the record has been redelivered by then
 		}
 	}
@@ -138,7 +138,7 @@ func (g *Group) expireIfDue(l *lease, now time.Duration) {
 // checkLeaseExtendable returns ErrStaleClaim if s is a request from Group.Extend whose lease was
 // already settled or lost. Sending such a request would make the broker lease the record again,
 // although no application is processing it.
-func (g *Group) checkExtend(s *settleRequest) error {
+func (g *Group) checkLeaseExtendable(s *settleRequest) error {
 	if s.op != wire.SettleExtend || s.response == nil || s.leases[0].open {
 		return nil
 	}
@@ -151,7 +151,7 @@ func (g *Group) checkExtend(s *settleRequest) error {
 
 // leaseLoop calls maintainLeases periodically until the consumer stops.
 func (g *Group) leaseLoop() {
-	ticker := time.NewTicker(g.visibility / leaseChecksPerTimeout)
+	ticker := time.NewTicker(g.visibilityTimeout / leaseChecksPerTimeout)
 	defer ticker.Stop()
 	for {
 		select {
@@ -169,32 +169,32 @@ func (g *Group) leaseLoop() {
 // renews the remaining leases.
 func (g *Group) maintainLeases(now time.Duration) {
 	done := g.releasedRecords
-	for h := range g.held {
+	for h := range g.heldDeliveries {
 		for i := range h.leases {
 			g.expireIfDue(&h.leases[i], now)
 		}
 	}
-	g.queue = slices.DeleteFunc(g.queue, func(h *groupDelivery) bool {
+	g.deliveryQueue = slices.DeleteFunc(g.deliveryQueue, func(h *groupDelivery) bool {
 		if h.openLeases == 0 {
 			g.freeQueuedBytes(h)
 		}
 		return h.openLeases == 0
 	})
-	if len(g.queue) > 0 && (g.paused || now-g.queue[0].arrivedAt >= g.visibility) {
-		g.paused = true
-		g.updateWindow() // first, or the broker would send the same records back
-		g.releaseUnyielded()
+	if len(g.deliveryQueue) > 0 && (g.prefetchPaused || now-g.deliveryQueue[0].arrivedAt >= g.visibilityTimeout) {
+		g.prefetchPaused = true
+		g.updatePrefetchWindow() // first, or the broker would send the same records back
+		g.releasePrefetched()
 	}
-	g.updateWindow()
+	g.updatePrefetchWindow()
 	if g.activeStream == nil {
 		return
 	}
-	for h := range g.held {
-		if !h.renewing {
+	for h := range g.heldDeliveries {
+		if !h.renewalInFlight {
 			g.renewLeases(h, now)
 		}
 	}
-	g.leavePreviousMember()
+	g.releasePreviousMemberLeases()
 	if g.releasedRecords != done {
 		g.enqueueSettle(&settleRequest{}) // lets the broker send more records
 	}
@@ -206,13 +206,13 @@ func (g *Group) renewLeases(h *groupDelivery, now time.Duration) {
 	var due []*lease
 	for i := range h.leases {
 		l := &h.leases[i]
-		if l.open && now < l.renewUntil && (l.expiresAt-now < g.visibility*2/3 || l.member != g.activeStream.member) {
+		if l.open && now < l.renewUntil && (l.expiresAt-now < g.visibilityTimeout*2/3 || l.memberID != g.activeStream.memberID) {
 			due = append(due, l)
 		}
 	}
-	h.renewing = len(due) > 0
-	if h.renewing {
-		g.enqueueSettle(&settleRequest{op: wire.SettleExtend, delay: g.visibility, leases: due})
+	h.renewalInFlight = len(due) > 0
+	if h.renewalInFlight {
+		g.enqueueSettle(&settleRequest{op: wire.SettleExtend, delay: g.visibilityTimeout, leases: due})
 	}
 }
 
@@ -220,20 +220,20 @@ func (g *Group) renewLeases(h *groupDelivery, now time.Duration) {
 // the previous stream ended. The broker cannot distinguish them from the records that arrived.
 // Therefore this method does nothing until all resent settles have a response and all known leases
 // have moved to the current stream.
-func (g *Group) leavePreviousMember() {
-	if g.previousMember == 0 || g.activeStream == nil || g.activeStream.responses < g.activeStream.openingFrames {
+func (g *Group) releasePreviousMemberLeases() {
+	if g.previousMemberID == 0 || g.activeStream == nil || g.activeStream.settleResponses < g.activeStream.initialSettleFrames {
 		return
 	}
-	for h := range g.held {
+	for h := range g.heldDeliveries {
 		for i := range h.leases {
 			l := &h.leases[i]
-			if l.open && l.member != g.activeStream.member {
+			if l.open && l.memberID != g.activeStream.memberID {
 				return
 			}
 		}
 	}
-	g.enqueueSettle(&settleRequest{op: wire.SettleLeave, argument: uint64(g.previousMember)})
-	g.previousMember = 0
+	g.enqueueSettle(&settleRequest{op: wire.SettleLeave, opArgument: uint64(g.previousMemberID)})
+	g.previousMemberID = 0
 }
 
 // releaseLeases returns records that the application has not received to the group. Their
@@ -247,53 +247,53 @@ func (g *Group) releaseLeases(leases ...*lease) {
 	}
 }
 
-// releaseUnyielded returns all prefetched records to the group and empties the queue.
-func (g *Group) releaseUnyielded() {
+// releasePrefetched returns all prefetched records to the group and empties the queue.
+func (g *Group) releasePrefetched() {
 	var waiting []*lease
-	for h := range g.held {
+	for h := range g.heldDeliveries {
 		for i := range h.leases {
 			l := &h.leases[i]
-			if l.open && !l.yielded {
+			if l.open && !l.passedToApplication {
 				waiting = append(waiting, l)
 			}
 		}
 	}
 	g.releaseLeases(waiting...)
-	for _, h := range g.queue {
+	for _, h := range g.deliveryQueue {
 		g.freeQueuedBytes(h)
 	}
-	g.queue = nil
+	g.deliveryQueue = nil
 }
 
 // reportStartedAttempts notifies the broker of the records that the application has received since
 // the last call, so that their deliveries count as attempts. It skips leases that are no longer
 // open.
-func (g *Group) sendStarts() {
-	open := slices.DeleteFunc(g.unreportedStarts, func(l *lease) bool { return !l.open })
-	g.unreportedStarts = nil
+func (g *Group) reportStartedAttempts() {
+	open := slices.DeleteFunc(g.unreportedAttempts, func(l *lease) bool { return !l.open })
+	g.unreportedAttempts = nil
 	for part := range slices.Chunk(open, maxRecordsPerSettle) {
-		g.startsInFlight++
-		g.enqueueSettle(&settleRequest{op: wire.SettleStart, leases: part, isStartBatch: true})
+		g.attemptReportsInFlight++
+		g.enqueueSettle(&settleRequest{op: wire.SettleStart, leases: part, isAttemptReport: true})
 	}
 }
 
 // freeQueuedBytes stops counting a delivery towards PrefetchBytes after it has left the queue, and
 // drops its records.
 func (g *Group) freeQueuedBytes(h *groupDelivery) {
-	g.queuedBytes -= h.bytes
-	h.events = wire.Events{}
+	g.queuedBytes -= h.recordBytes
+	h.unreadEvents = wire.Events{}
 }
 
 // updatePrefetchWindow sends the broker a new limit on the bytes that it may deliver
 // (wire.SettleWindow). To save frames, it sends the limit only if it has shrunk, or has grown by at
 // least half of PrefetchBytes.
-func (g *Group) updateWindow() {
+func (g *Group) updatePrefetchWindow() {
 	cs := g.activeStream
 	if cs == nil {
 		return
 	}
 	window := max(cs.receivedBytes+g.prefetchBytes-g.queuedBytes, 0)
-	if g.paused {
+	if g.prefetchPaused {
 		window = 0
 	}
 	if cs.hasWindow && window >= cs.windowBytes && window-cs.windowBytes <= (g.prefetchBytes-1)/2 {
@@ -301,5 +301,5 @@ func (g *Group) updateWindow() {
 	}
 	cs.hasWindow = true
 	cs.windowBytes = window
-	g.enqueueSettle(&settleRequest{op: wire.SettleWindow, argument: uint64(window)})
+	g.enqueueSettle(&settleRequest{op: wire.SettleWindow, opArgument: uint64(window)})
 }

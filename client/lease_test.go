@@ -256,7 +256,7 @@ func TestStreamErrorIsNotAResponseToAnAck(t *testing.T) {
 	check(t, err)
 	near, far := net.Pipe()
 	cs := &consumerStream{}
-	cs.io = newFrameStream(pipeStream{near}, &c.chunkPool)
+	cs.transport = newFrameStream(pipeStream{near}, &c.chunkPool)
 	g.activeStream = cs
 	var acks []*settleRequest
 	for range 3 {

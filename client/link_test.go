@@ -174,7 +174,7 @@ func TestKilledBrokerIsNoticed(t *testing.T) {
 			c, err := Dial(within(t), l.addr, WithCAFile(server.CAFile()))
 			check(t, err)
 			defer c.Close()
-			conn := c.entry.liveConn()
+			conn := c.entryBroker.liveConn()
 
 			l.set(faultDrop) // so that the client does not receive the broker's close
 			check(t, server.Close())
@@ -189,9 +189,9 @@ func TestKilledBrokerIsNoticed(t *testing.T) {
 			}
 			<-conn.closed
 			if took := time.Since(killed); took > 4*time.Second {
-				t.Errorf("noticed after %v: %v", took, conn.cause)
+				t.Errorf("noticed after %v: %v", took, conn.closeCause)
 			} else {
-				t.Logf("noticed after %v: %v", took, conn.cause)
+				t.Logf("noticed after %v: %v", took, conn.closeCause)
 			}
 		})
 	}
@@ -215,7 +215,7 @@ func eachFault(t *testing.T, f func(t *testing.T, name string, l faultyLink, b *
 		})
 	}
 	for name, strike := range map[string]func(l *link){
-		"dropped": func(l *link) { l.fail(faultDrop, idleTimeout+2*time.Second) },
+		"dropped": func(l *link) { l.fail(faultDrop, quicIdleTimeout+2*time.Second) },
 		"reset":   (*link).reset,
 		"stalled": func(l *link) { l.fail(faultStall, 2*time.Second) },
 	} {

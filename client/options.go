@@ -28,10 +28,10 @@ type Option func(*config) error
 // A config holds the result of applying the options of Dial. It is read-only afterwards.
 type config struct {
 	tenant, namespace string
-	name              string
-	token             func(context.Context) (string, error)
+	clientName        string
+	getToken          func(context.Context) (string, error)
 	renewsToken       bool // token may return different tokens over time
-	certificate       func(*tls.CertificateRequestInfo) (*tls.Certificate, error)
+	getCertificate    func(*tls.CertificateRequestInfo) (*tls.Certificate, error)
 	parent            *Client        // the client on which As was called, or nil
 	rootCAs           *x509.CertPool // nil means the system roots; unused with caFile
 	caFile            *caFile        // nil without WithCAFile
@@ -44,7 +44,7 @@ type config struct {
 	// Tests change these.
 	dialTimeout      time.Duration
 	maxBufferedBytes int64
-	lookup           func(ctx context.Context, host string) ([]netip.Addr, error)
+	lookupHost       func(ctx context.Context, host string) ([]netip.Addr, error)
 }
 
 // Tuning holds advanced settings for [WithTuning]. A zero field keeps its default.
@@ -55,20 +55,20 @@ type Tuning struct {
 	Backoff, MaxBackoff time.Duration
 	// Attempts is the number of rejections by the broker after which a request fails (default 5).
 	// It does not apply to publishes with AtLeastOnce, and the count restarts while other publishes
-	// to the same shard succeed. Lost connections and broker shutdowns do not count; only Deadline
+	// to the same shard succeed. Lost connections and broker shutdowns do not count; only RetryTimeout
 	// limits them.
 	Attempts int
-	// Deadline limits the time from a request's first failure to its last retry (default 30 s). The
+	// RetryTimeout limits the time from a request's first failure to its last retry (default 30 s). The
 	// request's context can end it earlier. If the broker recovers within this time, no request
 	// fails, except for publishes with AtMostOnce or NoAck.
-	Deadline time.Duration
-	// SubscriptionDeadline is how long an interrupted subscription, watch, consumer or server tries
+	RetryTimeout time.Duration
+	// ResumeTimeout is how long an interrupted subscription, watch, consumer or server tries
 	// to resume before it fails. By default it tries until its context ends or it is closed.
-	SubscriptionDeadline time.Duration
-	// NotFoundRetry is how long requests for an unknown stream are retried, at most 5 s. By default
+	ResumeTimeout time.Duration
+	// NotFoundRetryTimeout is how long requests for an unknown stream are retried, at most 5 s. By default
 	// they fail immediately. Set it if the program starts at the same time as the program that
 	// creates its streams.
-	NotFoundRetry time.Duration
+	NotFoundRetryTimeout time.Duration
 	// CloseTimeout limits how long Close waits for the broker to receive buffered records (default
 	// 5 s).
 	CloseTimeout time.Duration
@@ -92,32 +92,32 @@ type Tuning struct {
 }
 
 const (
-	maxNotFoundRetry = 5 * time.Second // the protocol's limit for retrying not_found
+	maxNotFoundRetryTimeout = 5 * time.Second // the protocol's limit for retrying not_found
 
 	// maxBufferedBytes limits the unacknowledged publishes per stream. At the limit, further
 	// publishes block. A publish that exceeds the limit on its own is admitted when the buffer is
 	// empty.
 	maxBufferedBytes = 16 << 20
-	// subscriptionQueueLen limits the buffered event batches of a subscription, over all its
-	// shards. At the limit the feeds stop reading, and flow control applies backpressure to the
+	// maxBufferedEventBatches limits the buffered event batches of a subscription, over all its
+	// shards. At the limit the subscription streams stop reading, and flow control applies backpressure to the
 	// broker.
-	subscriptionQueueLen = 16
+	maxBufferedEventBatches = 16
 )
 
 func defaultConfig() config {
 	return config{
-		tenant:    "default",
-		namespace: "default",
-		name:      defaultName(),
-		token:     func(context.Context) (string, error) { return "", nil },
-		logger:    slog.New(slog.DiscardHandler),
+		tenant:     "default",
+		namespace:  "default",
+		clientName: defaultName(),
+		getToken:   func(context.Context) (string, error) { return "", nil },
+		logger:     slog.New(slog.DiscardHandler),
 		Tuning: Tuning{
-			Backoff: 200 * time.Millisecond, MaxBackoff: 2 * time.Second, Attempts: 5, Deadline: 30 * time.Second,
+			Backoff: 200 * time.Millisecond, MaxBackoff: 2 * time.Second, Attempts: 5, RetryTimeout: 30 * time.Second,
 			CloseTimeout: 5 * time.Second, PublishStreams: 4, HeartbeatTimeout: 8 * time.Second,
 		},
 		dialTimeout:      dialTimeout,
 		maxBufferedBytes: maxBufferedBytes,
-		lookup: func(ctx context.Context, host string) ([]netip.Addr, error) {
+		lookupHost: func(ctx context.Context, host string) ([]netip.Addr, error) {
 			return net.DefaultResolver.LookupNetIP(ctx, "ip", host)
 		},
 	}
@@ -132,9 +132,9 @@ func WithTuning(t Tuning) Option {
 		to.MaxBackoff = max(to.MaxBackoff, to.Backoff)
 		overrideIfSet(&problems, "MaxBackoff", &to.MaxBackoff, t.MaxBackoff, to.Backoff, forever)
 		overrideIfSet(&problems, "Attempts", &to.Attempts, t.Attempts, 1, math.MaxInt)
-		overrideIfSet(&problems, "Deadline", &to.Deadline, t.Deadline, 1, forever)
-		overrideIfSet(&problems, "SubscriptionDeadline", &to.SubscriptionDeadline, t.SubscriptionDeadline, 1, forever)
-		overrideIfSet(&problems, "NotFoundRetry", &to.NotFoundRetry, t.NotFoundRetry, 1, maxNotFoundRetry)
+		overrideIfSet(&problems, "RetryTimeout", &to.RetryTimeout, t.RetryTimeout, 1, forever)
+		overrideIfSet(&problems, "ResumeTimeout", &to.ResumeTimeout, t.ResumeTimeout, 1, forever)
+		overrideIfSet(&problems, "NotFoundRetryTimeout", &to.NotFoundRetryTimeout, t.NotFoundRetryTimeout, 1, maxNotFoundRetryTimeout)
 		overrideIfSet(&problems, "CloseTimeout", &to.CloseTimeout, t.CloseTimeout, 1, forever)
 		overrideIfSet(&problems, "HeartbeatTimeout", &to.HeartbeatTimeout, t.HeartbeatTimeout,
 			wire.MaxMissedHeartbeats*wire.MinHeartbeatInterval, wire.MaxMissedHeartbeats*wire.MaxHeartbeatInterval)
@@ -178,7 +178,7 @@ func requiredOption(present bool, name string, set func(*config)) Option {
 // which the broker shows 128 characters. It has no effect on permissions.
 func WithName(name string) Option {
 	return func(c *config) error {
-		c.name = name
+		c.clientName = name
 		if name == "" || len(name) > 1024 || !utf8.ValidString(name) {
 			return fmt.Errorf("invalid client name %.40q; use 1 to 1,024 bytes of UTF-8", name)
 		}

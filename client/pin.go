@@ -33,7 +33,7 @@ var errWrongBroker = errors.New("the address leads to a different broker")
 type clusterPin struct {
 	mu        sync.Mutex
 	identity  wire.BrokerIdentity // last reported at an address given to Dial; guarded by mu
-	origin    string              // address of the first connection; guarded by mu
+	firstAddr string              // address of the first connection; guarded by mu
 	permanent bool                // the cluster has several nodes and is never replaced; guarded by mu
 }
 
@@ -49,7 +49,7 @@ func (p *clusterPin) makePermanent() {
 func (p *clusterPin) get() (identity wire.BrokerIdentity, origin string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.identity, p.origin
+	return p.identity, p.firstAddr
 }
 
 // expectedIdentity returns the cluster ID and instance ID that the broker at addr must report. An
@@ -63,9 +63,9 @@ func (c *Client) expectedIdentity(addr string) (clusterID, instanceID string) {
 // expectedIdentityLocked is like expectedIdentity, but the caller must hold c.pin.mu.
 func (c *Client) expectedIdentityLocked(addr string) (clusterID, instanceID string) {
 	switch pinned := c.pin.identity; {
-	case addr == c.pin.origin && !c.pin.permanent:
+	case addr == c.pin.firstAddr && !c.pin.permanent:
 		return "", ""
-	case slices.Contains(c.addrs, addr):
+	case slices.Contains(c.dialAddrs, addr):
 		return pinned.ClusterID, ""
 	default:
 		return pinned.ClusterID, pinned.InstanceID
@@ -78,10 +78,10 @@ func (c *Client) verifyIdentity(addr string, reported wire.BrokerIdentity) error
 	p.mu.Lock()
 	before := p.identity.ClusterID
 	matches := reported.Matches(c.expectedIdentityLocked(addr))
-	if matches && slices.Contains(c.addrs, addr) {
+	if matches && slices.Contains(c.dialAddrs, addr) {
 		p.identity = reported
-		if p.origin == "" {
-			p.origin = addr
+		if p.firstAddr == "" {
+			p.firstAddr = addr
 		}
 	}
 	p.mu.Unlock()
@@ -103,7 +103,7 @@ func (c *Client) refreshPin() wire.BrokerIdentity {
 	ctx, cancel := c.withDialTimeout(c.callCtx)
 	defer cancel()
 	_, _ = retryLoop(c, ctx, retryIdempotent, "topology", "", func(ctx context.Context) (wire.Message, error) {
-		conn, err := c.entry.getConn(ctx)
+		conn, err := c.entryBroker.getConn(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -136,7 +136,7 @@ func (c *Client) wrongBrokerError(addr string) *Error {
 
 // verifyNode checks that an owner's address has led to the node that was advertised for it.
 func (b *remoteBroker) verifyNode(reported wire.BrokerIdentity, addr string) error {
-	want := b.node.Load()
+	want := b.advertisedNode.Load()
 	if want == nil || *want == "" || reported.NodeID == "" || reported.NodeID == *want {
 		return nil
 	}

@@ -41,19 +41,19 @@ type Ack struct {
 // followed by the options of each call. If several of AtLeastOnce, AtMostOnce and NoAck are given,
 // the last takes effect.
 type PublishOption struct {
-	kind      optionKind
+	kind      publishOptionKind
 	text      string // key, header name or namespace
 	value     string
 	shard     uint32
-	guarantee guarantee
+	guarantee deliveryGuarantee
 
 	incarnation Incarnation
 }
 
-type optionKind uint8
+type publishOptionKind uint8
 
 const (
-	optionKey optionKind = iota + 1
+	optionKey publishOptionKind = iota + 1
 	optionHeader
 	optionOrdered
 	optionShard
@@ -120,32 +120,32 @@ func AtMostOnce() PublishOption { return PublishOption{kind: optionGuarantee, gu
 // the broker has read the records.
 func NoAck() PublishOption { return PublishOption{kind: optionGuarantee, guarantee: noAck} }
 
-// A guarantee is the delivery guarantee of a publish.
-type guarantee uint8
+// A deliveryGuarantee is the delivery guarantee of a publish.
+type deliveryGuarantee uint8
 
 const (
-	exactlyOnce guarantee = iota // resent with a sequence number and deduplicated by the broker
-	atLeastOnce                  // resent even if it may have been stored
-	atMostOnce                   // resent only if it was certainly not stored
-	noAck                        // sent once and not acknowledged
+	exactlyOnce deliveryGuarantee = iota // resent with a sequence number and deduplicated by the broker
+	atLeastOnce                          // resent even if it may have been stored
+	atMostOnce                           // resent only if it was certainly not stored
+	noAck                                // sent once and not acknowledged
 )
 
 // publishOptions holds the result of applying PublishOption values.
 type publishOptions struct {
-	guarantee      guarantee
-	keyed, ordered bool
-	hasShard       bool // shard was set explicitly
-	shard          uint32
-	key            string
-	headers        Headers
-	namespace      string
-	conditional    bool // set by PublishIf before apply
-	incarnation    Incarnation
+	guarantee       deliveryGuarantee
+	hasKey, ordered bool
+	hasShard        bool // shard was set explicitly
+	shard           uint32
+	key             string
+	headers         Headers
+	namespace       string
+	conditional     bool // set by PublishIf before apply
+	incarnation     Incarnation
 }
 
 // hasAttributes reports whether the records have a key or headers, which are encoded before the
 // payload.
-func (o *publishOptions) hasAttributes() bool { return o.keyed || len(o.headers) > 0 }
+func (o *publishOptions) hasAttributes() bool { return o.hasKey || len(o.headers) > 0 }
 
 // apply validates opts and applies them to o. stream is used only in errors.
 func (o *publishOptions) apply(stream string, opts []PublishOption) error {
@@ -155,7 +155,7 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 			if len(p.text) > record.MaxKeyBytes {
 				return invalidf("publish", stream, "the key has %d bytes; the maximum is %d", len(p.text), record.MaxKeyBytes)
 			}
-			o.key, o.keyed = p.text, true
+			o.key, o.hasKey = p.text, true
 		case optionHeader:
 			var err error
 			o.headers, err = record.AddHeader(o.headers, p.text, p.value)
@@ -185,18 +185,18 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 	return nil
 }
 
-// A message holds the arguments of one publish call. It lives on the caller's stack and refers to
+// A publishInput holds the arguments of one publish call. It lives on the caller's stack and refers to
 // the caller's memory.
-type message struct {
+type publishInput struct {
 	records       [][]byte
 	isFlushMarker bool // has no records; its ack proves that the broker read all earlier frames
 	publishOptions
 }
 
 // encodedBytes returns the size of the message's records in a frame.
-func (m *message) encodedBytes() (n int) {
+func (m *publishInput) encodedBytes() (n int) {
 	if m.hasAttributes() {
-		n = len(m.records) * record.AttributesBytes(m.key, m.keyed, m.headers)
+		n = len(m.records) * record.AttributesBytes(m.key, m.hasKey, m.headers)
 	}
 	for _, data := range m.records {
 		n += record.LengthPrefixBytes + len(data)
@@ -226,7 +226,7 @@ func (c *Client) PublishBatch(ctx context.Context, stream string, batch [][]byte
 	if err != nil {
 		return Ack{}, err
 	}
-	return c.publishAndWait(ctx, t, &message{records: batch, publishOptions: o})
+	return c.publishAndWait(ctx, t, &publishInput{records: batch, publishOptions: o})
 }
 
 // resolvePublishTopic applies opts to o, validates the stream name and returns the stream's topic.
@@ -243,17 +243,17 @@ func (c *Client) resolvePublishTopic(stream string, o *publishOptions, opts []Pu
 
 // publishAndWait enqueues m and blocks until it completes or ctx ends. It reroutes m if the
 // stream's shard count has changed.
-func (c *Client) publishAndWait(ctx context.Context, t *topic, m *message) (Ack, error) {
+func (c *Client) publishAndWait(ctx context.Context, t *topic, m *publishInput) (Ack, error) {
 	var retries retryState
 	for {
-		p := c.newPending()
+		p := c.newPendingPublish()
 		q, err := t.enqueuePublish(ctx, m, p)
 		if err != nil {
-			c.pendingPool.Put(p)
+			c.pendingPublishPool.Put(p)
 			return Ack{}, err
 		}
 		if m.guarantee == noAck {
-			c.pendingPool.Put(p)
+			c.pendingPublishPool.Put(p)
 			return Ack{Shard: q.shard}, nil
 		}
 		if s := p.inlineStream; s != nil {
@@ -261,13 +261,13 @@ func (c *Client) publishAndWait(ctx context.Context, t *topic, m *message) (Ack,
 			s.roundTripInline()
 		}
 		select {
-		case <-p.wake:
+		case <-p.completed:
 		case <-ctx.Done():
 			if err := q.cancelPublish(ctx, p); err != nil {
 				return Ack{}, err
 			}
 			select {
-			case <-p.wake: // the publish completed at the same time
+			case <-p.completed: // the publish completed at the same time
 			default:
 				// The frame still refers to p, so p must not return to the pool.
 				return Ack{}, outcomeUnknownError("publish", t.scope.Stream, context.Cause(ctx))
@@ -275,7 +275,7 @@ func (c *Client) publishAndWait(ctx context.Context, t *topic, m *message) (Ack,
 		}
 		ack, err := p.ack, p.err
 		p.err = nil
-		c.pendingPool.Put(p)
+		c.pendingPublishPool.Put(p)
 		if e, ok := err.(*Error); ok && e.Code == wire.CodeStaleWidth {
 			if err := c.waitForRetry(ctx, &retries, retryIfNotApplied, "publish", t.scope.Stream, err); err != nil {
 				return Ack{}, err
@@ -289,10 +289,10 @@ func (c *Client) publishAndWait(ctx context.Context, t *topic, m *message) (Ack,
 // enqueuePublish selects the shard for m, adds m to that shard's queue and returns the queue. It
 // blocks until the route is known and the topic's buffer has space. After an error, m is never
 // sent.
-func (t *topic) enqueuePublish(ctx context.Context, m *message, p *pendingPublish) (*shardQueue, error) {
+func (t *topic) enqueuePublish(ctx context.Context, m *publishInput, p *pendingPublish) (*shardQueue, error) {
 	c, stream := t.client, t.scope.Stream
 	bytes := m.encodedBytes()
-	switch maxBytes := wire.MaxFrameBytes - frameHeadBytes - len(t.names); {
+	switch maxBytes := wire.MaxFrameBytes - maxPublishHeaderBytes - len(t.concatenatedNames); {
 	case c.closeCalled.Load() && !m.isFlushMarker:
 		return nil, closedError("publish", stream)
 	case len(m.records) == 0 && !m.isFlushMarker:
@@ -311,7 +311,7 @@ func (t *topic) enqueuePublish(ctx context.Context, m *message, p *pendingPublis
 		return nil, invalidf("publish", stream, "shard %d of a stream with %d shards", m.shard, r.shardCount)
 	}
 	reservedBytes := int64(bytes + publishOverheadBytes)
-	if !t.budget.ReserveUntil(ctx, c.closing, reservedBytes) {
+	if !t.bufferBudget.ReserveUntil(ctx, c.closing, reservedBytes) {
 		return nil, c.canceledError(ctx, "publish", stream)
 	}
 	queues := t.shardQueues(r.shardCount)
@@ -319,27 +319,27 @@ func (t *topic) enqueuePublish(ctx context.Context, m *message, p *pendingPublis
 	switch {
 	case m.hasShard:
 		q = queues[m.shard]
-	case m.keyed || m.ordered || r.shardCount == 1:
-		q = queues[r.shardOf(m.key, m.keyed)]
+	case m.hasKey || m.ordered || r.shardCount == 1:
+		q = queues[r.shardOf(m.key, m.hasKey)]
 	default:
 		// Keep using one shard until its open frame is written, then move to the next shard.
-		cursor := t.roundRobin.Load()
+		cursor := t.roundRobinCounter.Load()
 		q = queues[cursor%r.shardCount]
-		if q.add(ctx, m, p, r, bytes, reservedBytes, true) {
+		if q.addPublish(ctx, m, p, r, bytes, reservedBytes, true) {
 			return q, nil
 		}
-		t.roundRobin.CompareAndSwap(cursor, cursor+1)
-		q = queues[t.roundRobin.Load()%r.shardCount]
+		t.roundRobinCounter.CompareAndSwap(cursor, cursor+1)
+		q = queues[t.roundRobinCounter.Load()%r.shardCount]
 	}
 	if m.guarantee == noAck && !q.isActive() {
 		// Open the stream now, because a NoAck publish cannot report a later failure to connect or
 		// a closed client.
 		if _, err := retry(c, ctx, retryIdempotent, "publish", stream, q.findStream); err != nil {
-			t.budget.Release(reservedBytes)
+			t.bufferBudget.Release(reservedBytes)
 			return nil, err
 		}
 	}
-	q.add(ctx, m, p, r, bytes, reservedBytes, false)
+	q.addPublish(ctx, m, p, r, bytes, reservedBytes, false)
 	return q, nil
 }
 
@@ -348,20 +348,20 @@ func (t *topic) enqueuePublish(ctx context.Context, m *message, p *pendingPublis
 type pendingPublish struct {
 	ack          Ack
 	err          error
-	wake         chan struct{}  // capacity 1; signals completion to a blocked Publish
+	completed    chan struct{}  // capacity 1; signals completion to a blocked Publish
 	inlineStream *publishStream // if not nil, Publish writes and reads on this stream itself
 
 	// These fields are used by PublishAsync.
 	publisher  *Publisher // nil for Publish
-	done       func(Ack, error)
+	callback   func(Ack, error)
 	flushEpoch uint32
 }
 
-func (c *Client) newPending() *pendingPublish {
-	if p, _ := c.pendingPool.Get().(*pendingPublish); p != nil {
+func (c *Client) newPendingPublish() *pendingPublish {
+	if p, _ := c.pendingPublishPool.Get().(*pendingPublish); p != nil {
 		return p
 	}
-	return &pendingPublish{wake: make(chan struct{}, 1)}
+	return &pendingPublish{completed: make(chan struct{}, 1)}
 }
 
 // completePublish wakes the blocked caller of p or runs its callback. p may be reused immediately
@@ -370,14 +370,14 @@ func (c *Client) completePublish(p *pendingPublish, ack Ack, err error) {
 	if err != nil {
 		ack = Ack{}
 	}
-	publisher, done, epoch := p.publisher, p.done, p.flushEpoch
+	publisher, done, epoch := p.publisher, p.callback, p.flushEpoch
 	if publisher == nil {
 		p.ack, p.err = ack, err
-		p.wake <- struct{}{}
+		p.completed <- struct{}{}
 		return
 	}
-	p.publisher, p.done = nil, nil
-	c.pendingPool.Put(p)
+	p.publisher, p.callback = nil, nil
+	c.pendingPublishPool.Put(p)
 	publisher.finishPublish(epoch, done, ack, err)
 }
 
@@ -392,13 +392,13 @@ type Publisher struct {
 
 	// Flush starts a new epoch, and in-flight publishes are counted separately for even and odd
 	// epochs. Therefore Flush does not wait for publishes that start after it.
-	flushEpoch atomic.Uint32
-	inFlight   [2]atomic.Int64
-	drained    chan struct{} // capacity 1; signals that an inFlight counter reached 0
-	flushLock  chan struct{} // capacity 1; serializes Flush calls
+	flushEpoch   atomic.Uint32
+	inFlight     [2]atomic.Int64
+	epochDrained chan struct{} // capacity 1; signals that an framesInFlight counter reached 0
+	flushLock    chan struct{} // capacity 1; serializes Flush calls
 
-	mu  sync.Mutex
-	err error // first failure without a callback since the last Flush; guarded by mu
+	mu       sync.Mutex
+	firstErr error // first failure without a callback since the last Flush; guarded by mu
 }
 
 // Publisher returns a publisher for a stream, with opts applied to all its publishes. It does not
@@ -411,12 +411,12 @@ func (c *Client) Publisher(stream string, opts ...PublishOption) (*Publisher, er
 		return nil, err
 	}
 	return &Publisher{
-		client: c, topic: t, options: o, drained: make(chan struct{}, 1), flushLock: make(chan struct{}, 1),
+		client: c, topic: t, options: o, epochDrained: make(chan struct{}, 1), flushLock: make(chan struct{}, 1),
 	}, nil
 }
 
-// prepare applies the publisher's options and then opts to m. It fails if the publisher is closed.
-func (p *Publisher) prepare(m *message, opts []PublishOption) error {
+// applyOptions applies the publisher's options and then opts to m. It fails if the publisher is closed.
+func (p *Publisher) applyOptions(m *publishInput, opts []PublishOption) error {
 	stream := p.topic.scope.Stream
 	m.publishOptions = p.options
 	if err := m.apply(stream, opts); err != nil {
@@ -438,8 +438,8 @@ func (p *Publisher) Publish(ctx context.Context, data []byte, opts ...PublishOpt
 
 // PublishBatch is like [Client.PublishBatch], with the publisher's stream and options.
 func (p *Publisher) PublishBatch(ctx context.Context, batch [][]byte, opts ...PublishOption) (Ack, error) {
-	m := message{records: batch}
-	if err := p.prepare(&m, opts); err != nil {
+	m := publishInput{records: batch}
+	if err := p.applyOptions(&m, opts); err != nil {
 		return Ack{}, err
 	}
 	return p.client.publishAndWait(ctx, p.topic, &m)
@@ -466,8 +466,8 @@ func (p *Publisher) PublishAsync(ctx context.Context, data []byte, done func(Ack
 func (p *Publisher) PublishBatchAsync(
 	ctx context.Context, batch [][]byte, done func(Ack, error), opts ...PublishOption,
 ) {
-	m := message{records: batch}
-	if err := p.prepare(&m, opts); err != nil {
+	m := publishInput{records: batch}
+	if err := p.applyOptions(&m, opts); err != nil {
 		p.reportResult(done, Ack{}, err)
 		return
 	}
@@ -475,10 +475,10 @@ func (p *Publisher) PublishBatchAsync(
 }
 
 // startPublish enqueues m and counts it as in flight, so that the next Flush waits for it.
-func (p *Publisher) startPublish(ctx context.Context, m *message, done func(Ack, error)) {
-	pending := p.client.newPending()
+func (p *Publisher) startPublish(ctx context.Context, m *publishInput, done func(Ack, error)) {
+	pending := p.client.newPendingPublish()
 	pending.publisher = p
-	pending.done = done
+	pending.callback = done
 	pending.flushEpoch = p.flushEpoch.Load()
 	p.inFlight[pending.flushEpoch&1].Add(1)
 	q, err := p.topic.enqueuePublish(ctx, m, pending)
@@ -496,7 +496,7 @@ func (p *Publisher) finishPublish(epoch uint32, done func(Ack, error), ack Ack, 
 	p.reportResult(done, ack, err)
 	if p.inFlight[epoch&1].Add(-1) == 0 {
 		select {
-		case p.drained <- struct{}{}:
+		case p.epochDrained <- struct{}{}:
 		default:
 		}
 	}
@@ -518,8 +518,8 @@ func (p *Publisher) saveFirstError(err error) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.err == nil {
-		p.err = err
+	if p.firstErr == nil {
+		p.firstErr = err
 	}
 }
 
@@ -539,7 +539,7 @@ func (p *Publisher) Flush(ctx context.Context) error {
 	}
 	for _, q := range p.topic.shardQueues(0) {
 		if q.hasUnconfirmedNoAck() {
-			m := message{
+			m := publishInput{
 				isFlushMarker:  true,
 				publishOptions: publishOptions{guarantee: atMostOnce, hasShard: true, shard: q.shard},
 			}
@@ -564,7 +564,7 @@ func (p *Publisher) Flush(ctx context.Context) error {
 		}
 		for p.inFlight[n&1].Load() > 0 {
 			select {
-			case <-p.drained:
+			case <-p.epochDrained:
 			case <-ctx.Done():
 				return outcomeUnknownError("flush", stream, context.Cause(ctx))
 			}
@@ -572,8 +572,8 @@ func (p *Publisher) Flush(ctx context.Context) error {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	err := p.err
-	p.err = nil
+	err := p.firstErr
+	p.firstErr = nil
 	return err
 }
 

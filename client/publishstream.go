@@ -26,27 +26,27 @@ const (
 	// publishOverheadBytes is charged to the topic's budget for each publish, in addition to its
 	// records. It is an upper bound for the bookkeeping in a frame.
 	publishOverheadBytes = 64
-	// frameHeadBytes is the maximum size of a publish frame before its records, excluding the
+	// maxPublishHeaderBytes is the maximum size of a publish frame before its records, excluding the
 	// names: header, request ID, ack mode, producer ID, sequence, shard, shard count, routing,
 	// three name lengths and record count.
-	frameHeadBytes = wire.HeaderBytes + 8 + 1 + 8 + 8 + 4 + 4 + 1 + 3*2 + 4
+	maxPublishHeaderBytes = wire.HeaderBytes + 8 + 1 + 8 + 8 + 4 + 4 + 1 + 3*2 + 4
 )
 
-// A frame is a batch of records for one shard that is sent and acknowledged as a unit. The shard
+// A publishFrame is a batch of records for one shard that is sent and acknowledged as a unit. The shard
 // queue's mutex guards it, except while it is in flight and belongs to its publish stream.
 //
 //	buf   [ unused | head | records ]
 //
 // The head is encoded again each time the frame is sent.
-type frame struct {
+type publishFrame struct {
 	queue      *shardQueue
-	guarantee  guarantee
+	guarantee  deliveryGuarantee
 	shardCount uint32 // shard count that was used to route the records
 	routing    record.Routing
 	// hasAttributes is set if every record is encoded with a key and headers. A record that has
 	// neither can join such a frame at a cost of one byte.
 	hasAttributes bool
-	count         uint32
+	recordCount   uint32
 	publishes     []framedPublish // in record order; empty for NoAck frames
 	buf           []byte
 	recordsPos    int   // index in buf of the first record
@@ -55,37 +55,37 @@ type frame struct {
 	producerID, sequence uint64 // as last sent; 0 if unsent or not idempotent
 	inFlight             bool   // written and not yet acknowledged
 	// number of NoAck frames that the queue had created up to and including this frame
-	noAckBefore         uint32
-	solo                bool // the frame holds a single blocking Publish and is the queue's only frame
-	retries             retryState
-	storedAtLastFailure uint32 // shardQueue.storedFrames at the last failure
-	lastErr             *Error // error of the last failed attempt, or nil
+	precedingNoAckFrames      uint32
+	isOnlyPublish             bool // the frame holds a single blocking Publish and is the queue's only frame
+	retries                   retryState
+	storedFramesAtLastFailure uint32 // shardQueue.storedFrames at the last failure
+	lastErr                   *Error // error of the last failed attempt, or nil
 
 	// The result, which is valid once the frame has completed.
-	base      Offset
-	hasOffset bool
-	err       error
+	baseOffset Offset
+	hasOffset  bool
+	err        error
 
 	refs atomic.Int32 // held by the queue, and by a stream that writes directly from buf
 }
 
 // A framedPublish describes one publish within a frame.
 type framedPublish struct {
-	pending      *pendingPublish
-	count, bytes uint32 // number and encoded size of its records
+	pending                  *pendingPublish
+	recordCount, recordBytes uint32 // number and encoded size of its records
 }
 
 // newFrame returns an empty, pooled frame that is configured for m and has space for bytes of
 // records.
-func (c *Client) newFrame(q *shardQueue, m *message, r *route, bytes int) *frame {
-	head := frameHeadBytes + len(q.topic.names)
+func (c *Client) newFrame(q *shardQueue, m *publishInput, r *route, bytes int) *publishFrame {
+	head := maxPublishHeaderBytes + len(q.topic.concatenatedNames)
 	pool := &c.framePool
 	if bytes > maxFrameBytes {
 		pool = &c.largeFramePool
 	}
-	f, _ := pool.Get().(*frame)
+	f, _ := pool.Get().(*publishFrame)
 	if f == nil {
-		f = new(frame)
+		f = new(publishFrame)
 	}
 	f.queue = q
 	f.guarantee = m.guarantee
@@ -99,7 +99,7 @@ func (c *Client) newFrame(q *shardQueue, m *message, r *route, bytes int) *frame
 }
 
 // release drops a reference to f. The last reference returns f to the pool.
-func (f *frame) release() {
+func (f *publishFrame) release() {
 	c := f.queue.topic.client
 	if f.refs.Add(-1) > 0 || cap(f.buf) > maxPooledFrameBytes {
 		return
@@ -109,24 +109,24 @@ func (f *frame) release() {
 		pool = &c.largeFramePool
 	}
 	clear(f.publishes)
-	*f = frame{publishes: f.publishes[:0], buf: f.buf[:0]}
+	*f = publishFrame{publishes: f.publishes[:0], buf: f.buf[:0]}
 	pool.Put(f)
 }
 
 // canAppend reports whether m, whose encoded size is bytes, is compatible with the frame and fits
 // into it.
-func (f *frame) canAppend(m *message, r *route, bytes int) bool {
+func (f *publishFrame) canAppend(m *publishInput, r *route, bytes int) bool {
 	return f.guarantee == m.guarantee && (f.hasAttributes || !m.hasAttributes()) &&
 		f.shardCount == r.shardCount && f.routing == r.routing &&
-		int(f.count)+len(m.records) <= maxFrameRecords && len(f.buf)-f.recordsPos+bytes <= maxFrameBytes
+		int(f.recordCount)+len(m.records) <= maxFrameRecords && len(f.buf)-f.recordsPos+bytes <= maxFrameBytes
 }
 
-// add copies the records of m into the frame, which takes over their budget reservation.
-func (f *frame) add(m *message, p *pendingPublish, reservedBytes int64) {
+// addPublish copies the records of m into the frame, which takes over their budget reservation.
+func (f *publishFrame) addPublish(m *publishInput, p *pendingPublish, reservedBytes int64) {
 	before := len(f.buf)
 	for _, data := range m.records {
 		if f.hasAttributes {
-			f.buf = record.AppendWithAttributes(f.buf, m.key, m.keyed, m.headers, data)
+			f.buf = record.AppendWithAttributes(f.buf, m.key, m.hasKey, m.headers, data)
 		} else {
 			f.buf = record.Append(f.buf, data)
 		}
@@ -135,28 +135,28 @@ func (f *frame) add(m *message, p *pendingPublish, reservedBytes int64) {
 	if m.guarantee != noAck {
 		f.publishes = append(f.publishes, framedPublish{p, count, uint32(len(f.buf) - before)})
 	}
-	f.count += count
+	f.recordCount += count
 	f.reservedBytes += reservedBytes
 }
 
-// remove deletes publish i and its records from the frame.
-func (f *frame) remove(i int) {
+// removePublish deletes publish i and its records from the frame.
+func (f *publishFrame) removePublish(i int) {
 	u, pos := f.publishes[i], f.recordsPos
 	for _, before := range f.publishes[:i] {
-		pos += int(before.bytes)
+		pos += int(before.recordBytes)
 	}
-	f.buf = slices.Delete(f.buf, pos, pos+int(u.bytes))
+	f.buf = slices.Delete(f.buf, pos, pos+int(u.recordBytes))
 	f.publishes = slices.Delete(f.publishes, i, i+1)
-	f.count -= u.count
+	f.recordCount -= u.recordCount
 }
 
 // encode writes the head with the given request ID and returns the encoded frame, which points into
 // f.buf.
-func (f *frame) encode(requestID uint64) []byte {
+func (f *publishFrame) encode(requestID uint64) []byte {
 	t := f.queue.topic
 	w := wire.Publish{
 		Flags:  wire.FlagPublishBatch | wire.FlagPublishShard,
-		Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream, Count: f.count,
+		Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream, Count: f.recordCount,
 		Shard: f.queue.shard, Shards: f.shardCount, Routing: f.routing, HasAttributes: f.hasAttributes,
 	}
 	if f.guarantee != noAck {
@@ -175,20 +175,20 @@ func (f *frame) encode(requestID uint64) []byte {
 
 // complete reports the frame's result to each of its publishes, and releases its budget reservation
 // and the queue's reference.
-func (f *frame) complete() {
+func (f *publishFrame) complete() {
 	topic := f.queue.topic
-	ack := Ack{Offset: f.base, HasOffset: f.hasOffset, Shard: f.queue.shard}
+	ack := Ack{Offset: f.baseOffset, HasOffset: f.hasOffset, Shard: f.queue.shard}
 	for _, u := range f.publishes {
 		topic.client.completePublish(u.pending, ack, f.err)
-		ack.Offset += Offset(u.count)
+		ack.Offset += Offset(u.recordCount)
 	}
-	topic.budget.Release(f.reservedBytes)
+	topic.bufferBudget.Release(f.reservedBytes)
 	f.release()
 }
 
 // A publishStream is a transport stream that carries the frames of several shard queues to a
 // broker. One goroutine writes frames and another reads acknowledgements. After the stream has
-// ended, its publishSlot replaces it.
+// ended, its publishStreamHolder replaces it.
 //
 //	open --finish--> finishing --all frames acknowledged, FIN in both directions--> ended
 //	open or finishing --error, or no response for 30 s--> failed -----------------> ended
@@ -196,28 +196,28 @@ func (f *frame) complete() {
 // Invariant: unacknowledged frames return to their shard queues only after both goroutines have
 // exited, so that the stream no longer accesses them.
 type publishStream struct {
-	conn   *conn
-	io     *frameStream
-	window uint64 // maximum number of unacknowledged frames
+	conn              *conn
+	transport         *frameStream
+	maxFramesInFlight uint64 // maximum number of unacknowledged frames
 
-	mu          sync.Mutex
-	writerCond  sync.Cond     // wakes the writer; see unlock
-	ready       []*shardQueue // queues with frames to write, in round-robin order
-	sent        []*frame      // in-flight frames, indexed by request ID modulo window
-	oldestID    uint64        // request ID of the oldest unacknowledged frame
-	nextID      uint64        // request ID of the next frame
-	finishing   bool          // the stream accepts no more queues
-	finSent     bool
-	err         *Error // not nil if the stream has failed; implies finishing
-	writing     bool   // the writer or an inline caller owns writeBuf
-	readHandoff        // selects the goroutine that reads
+	mu                     sync.Mutex
+	writerCond             sync.Cond       // wakes the writer; see unlock
+	readyQueues            []*shardQueue   // queues with frames to write, in round-robin order
+	inFlightFrames         []*publishFrame // in-flight frames, indexed by request ID modulo window
+	oldestUnackedRequestID uint64          // request ID of the oldest unacknowledged frame
+	nextRequestID          uint64          // request ID of the next frame
+	shuttingDown           bool            // the stream accepts no more queues
+	finSent                bool
+	err                    *Error // not nil if the stream has failed; implies finishing
+	writing                bool   // the writer or an inline caller owns writeBuf
+	readHandoff                   // selects the goroutine that reads
 
 	// done is closed when both goroutines have exited and all frames are back in their queues.
 	done chan struct{}
 
 	writeBuf []byte // frames collected for the next write; see writing
 
-	parsed []publishResult // results of the current read; owned by the goroutine that reads
+	parsedResults []publishResult // results of the current read; owned by the goroutine that reads
 
 	responsesAtLastCheck uint64    // owned by checkResponseTimeout
 	lastProgressAt       time.Time // when the stream was last seen idle or making progress
@@ -228,16 +228,16 @@ const (
 	// it fails.
 	responseTimeout = 30 * time.Second
 	// maxWriteBytes limits the bytes that are collected for one write. A frame larger than
-	// directWriteBytes is written from its own buffer, without copying.
-	maxWriteBytes    = 64 << 10
-	directWriteBytes = 24 << 10
+	// zeroCopyThresholdBytes is written from its own buffer, without copying.
+	maxWriteBytes          = 64 << 10
+	zeroCopyThresholdBytes = 24 << 10
 )
 
 var errStreamClosed = errors.New("the broker closed the publish stream")
 
 func newPublishStream(conn *conn, io *frameStream) *publishStream {
 	s := &publishStream{
-		conn: conn, io: io, window: uint64(conn.publishWindow), sent: make([]*frame, conn.publishWindow), oldestID: 1, nextID: 1,
+		conn: conn, transport: io, maxFramesInFlight: uint64(conn.publishWindow), inFlightFrames: make([]*publishFrame, conn.publishWindow), oldestUnackedRequestID: 1, nextRequestID: 1,
 		done: make(chan struct{}), lastProgressAt: time.Now(),
 	}
 	s.writerCond.L = &s.mu
@@ -252,13 +252,13 @@ func (s *publishStream) run() {
 	reader.Go(s.readLoop)
 	s.writeLoop()
 	reader.Wait()
-	s.finish()
+	s.beginShutdown()
 	s.mu.Lock()
-	lostResult := publishResult{err: s.err, lost: true}
-	queues := s.ready
-	var inFlight []*frame
-	for ; s.oldestID < s.nextID; s.oldestID++ {
-		if f := s.sent[s.oldestID%s.window]; f != nil {
+	lostResult := publishResult{err: s.err, streamLost: true}
+	queues := s.readyQueues
+	var inFlight []*publishFrame
+	for ; s.oldestUnackedRequestID < s.nextRequestID; s.oldestUnackedRequestID++ {
+		if f := s.inFlightFrames[s.oldestUnackedRequestID%s.maxFramesInFlight]; f != nil {
 			inFlight = append(inFlight, f)
 		}
 	}
@@ -276,27 +276,27 @@ func (s *publishStream) run() {
 // finishing.
 func (s *publishStream) schedule(q *shardQueue) bool {
 	s.mu.Lock()
-	defer s.unlock()
-	if s.finishing {
+	defer s.unlockAndWake()
+	if s.shuttingDown {
 		return false
 	}
-	s.ready = append(s.ready, q)
+	s.readyQueues = append(s.readyQueues, q)
 	return true
 }
 
-// unlock releases s.mu. If the writer has work to do, unlock wakes it and unparks the reader.
-func (s *publishStream) unlock() {
-	wake := (len(s.ready) > 0 || s.finishing) && !s.writing
-	read := wake && s.parked
+// unlockAndWake releases s.mu. If the writer has work to do, unlock wakes it and unparks the reader.
+func (s *publishStream) unlockAndWake() {
+	wake := (len(s.readyQueues) > 0 || s.shuttingDown) && !s.writing
+	read := wake && s.readerParked
 	if read {
-		s.parked = false
+		s.readerParked = false
 	}
 	s.mu.Unlock()
 	if wake {
 		s.writerCond.Signal()
 	}
 	if read {
-		s.resume <- nil
+		s.resumeReader <- nil
 	}
 }
 
@@ -311,16 +311,16 @@ func (s *publishStream) nextQueue(wait bool) *shardQueue {
 		s.writing = false
 	}
 	for s.err == nil || s.writing && wait {
-		if !(s.writing && wait) && len(s.ready) > 0 && s.nextID-s.oldestID < s.window {
-			q := s.ready[0]
-			s.ready = slices.Delete(s.ready, 0, 1)
+		if !(s.writing && wait) && len(s.readyQueues) > 0 && s.nextRequestID-s.oldestUnackedRequestID < s.maxFramesInFlight {
+			q := s.readyQueues[0]
+			s.readyQueues = slices.Delete(s.readyQueues, 0, 1)
 			s.writing = true
 			return q
 		}
 		if !wait {
 			return nil
 		}
-		if s.finishing && len(s.ready) == 0 && !s.writing {
+		if s.shuttingDown && len(s.readyQueues) == 0 && !s.writing {
 			s.finSent = true
 			return nil
 		}
@@ -335,27 +335,27 @@ func (s *publishStream) nextQueue(wait bool) *shardQueue {
 // writeLoop writes the frames of scheduled queues until the stream ends, and then closes the
 // sending side.
 func (s *publishStream) writeLoop() {
-	defer s.io.Close()
+	defer s.transport.Close()
 	for ok := true; ok; {
 		q := s.nextQueue(true)
 		if q == nil {
 			return
 		}
-		ok = s.writeFrom(q)
+		ok = s.writeReadyFrames(q)
 	}
 }
 
-// writeFrom writes the frames of q and of all other ready queues, in as few writes as possible. It
+// writeReadyFrames writes the frames of q and of all other ready queues, in as few writes as possible. It
 // returns false if a write failed.
-func (s *publishStream) writeFrom(q *shardQueue) (ok bool) {
+func (s *publishStream) writeReadyFrames(q *shardQueue) (ok bool) {
 	ok = true
 	for ; q != nil; q = s.nextQueue(false) {
 		f, more := q.nextFrame(s)
 		if f == nil {
 			continue
 		}
-		b := f.encode(s.nextID)
-		direct, needsAck := len(b) > directWriteBytes, f.guarantee != noAck
+		b := f.encode(s.nextRequestID)
+		direct, needsAck := len(b) > zeroCopyThresholdBytes, f.guarantee != noAck
 		if direct || len(s.writeBuf)+len(b) > maxWriteBytes {
 			ok = s.write(s.writeBuf)
 			s.writeBuf = s.writeBuf[:0]
@@ -384,15 +384,15 @@ func (s *publishStream) writeFrom(q *shardQueue) (ok bool) {
 
 // recordSent registers f as in flight unless it is a NoAck frame. If more is true, it schedules q
 // again.
-func (s *publishStream) recordSent(q *shardQueue, f *frame, more bool) {
+func (s *publishStream) recordSent(q *shardQueue, f *publishFrame, more bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if more {
-		s.ready = append(s.ready, q)
+		s.readyQueues = append(s.readyQueues, q)
 	}
 	if f.guarantee != noAck {
-		s.sent[s.nextID%s.window] = f
-		s.nextID++
+		s.inFlightFrames[s.nextRequestID%s.maxFramesInFlight] = f
+		s.nextRequestID++
 	}
 }
 
@@ -403,19 +403,19 @@ func (s *publishStream) write(b []byte) bool {
 	if len(b) == 0 {
 		return true
 	}
-	_, err := s.io.Write(b)
+	_, err := s.transport.Write(b)
 	if err != nil {
-		s.finish()
+		s.beginShutdown()
 	}
 	return err == nil
 }
 
-// finish starts a graceful shutdown: the stream accepts no more queues, writes the scheduled
+// beginShutdown starts a graceful shutdown: the stream accepts no more queues, writes the scheduled
 // frames, and ends once they are acknowledged. It does not block; wait for s.done.
-func (s *publishStream) finish() {
+func (s *publishStream) beginShutdown() {
 	s.mu.Lock()
-	defer s.unlock()
-	s.finishing = true
+	defer s.unlockAndWake()
+	s.shuttingDown = true
 }
 
 // fail aborts the stream. Its unacknowledged frames are retried or failed with cause. Later calls
@@ -427,25 +427,25 @@ func (s *publishStream) fail(cause *Error) {
 		return
 	}
 	s.err = cause
-	s.finishing = true
-	s.unlock()
+	s.shuttingDown = true
+	s.unlockAndWake()
 	s.conn.observeError(cause)
-	s.io.abort()
+	s.transport.abort()
 }
 
 // state reports whether the stream accepts frames, and its error if it has failed.
 func (s *publishStream) state() (open bool, failure *Error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return !s.finishing, s.err
+	return !s.shuttingDown, s.err
 }
 
 // checkResponseTimeout fails the stream if it has been waiting for the broker for longer than
-// responseTimeout. Client.maintain calls it every few seconds.
+// responseTimeout. Client.maintenanceLoop calls it every few seconds.
 func (s *publishStream) checkResponseTimeout(now time.Time) {
 	s.mu.Lock()
-	if s.oldestID == s.nextID && !s.finishing || s.responsesAtLastCheck != s.responses {
-		s.responsesAtLastCheck, s.lastProgressAt = s.responses, now
+	if s.oldestUnackedRequestID == s.nextRequestID && !s.shuttingDown || s.responsesAtLastCheck != s.responseCount {
+		s.responsesAtLastCheck, s.lastProgressAt = s.responseCount, now
 	}
 	late := now.Sub(s.lastProgressAt) > responseTimeout
 	s.mu.Unlock()
@@ -458,7 +458,7 @@ func (s *publishStream) checkResponseTimeout(now time.Time) {
 // stream.
 type publishResult struct {
 	requestID uint64
-	frame     *frame
+	frame     *publishFrame
 	offset    Offset
 	hasOffset bool
 	forwarded bool
@@ -466,7 +466,7 @@ type publishResult struct {
 	// sequenceError has a non-zero Kind if the broker rejected the producer ID or the sequence
 	// number.
 	sequenceError wire.RefusalReason
-	lost          bool // the stream ended without a response
+	streamLost    bool // the stream ended without a response
 }
 
 // readLoop processes acknowledgements, one read at a time, until the stream ends. It fails the
@@ -474,16 +474,16 @@ type publishResult struct {
 func (s *publishStream) readLoop() {
 	var err error
 	for err == nil {
-		err = s.processBuffered()
+		err = s.processBufferedResponses()
 		if err == nil {
 			err = s.parkIfIdle()
 		}
 		if err == nil {
-			err = s.io.fillBuffer()
+			err = s.transport.fillBuffer()
 		}
 	}
 	s.mu.Lock()
-	cleanEOF := err == io.EOF && s.finSent && s.oldestID == s.nextID
+	cleanEOF := err == io.EOF && s.finSent && s.oldestUnackedRequestID == s.nextRequestID
 	s.mu.Unlock()
 	var rejected *Error
 	switch {
@@ -500,7 +500,7 @@ func (s *publishStream) readLoop() {
 // isIdle reports whether the stream is open and has no frame in flight or about to be written. The
 // caller must hold s.mu.
 func (s *publishStream) isIdle() bool {
-	return s.oldestID == s.nextID && len(s.ready) == 0 && !s.writing && !s.finishing
+	return s.oldestUnackedRequestID == s.nextRequestID && len(s.readyQueues) == 0 && !s.writing && !s.shuttingDown
 }
 
 // tryAcquireInline gives the caller exclusive use of the stream if its reader is parked. If it
@@ -517,31 +517,31 @@ func (s *publishStream) tryAcquireInline(ctx context.Context) bool {
 // arrives or the context given to tryAcquireInline ends.
 func (s *publishStream) roundTripInline() {
 	if q := s.nextQueue(false); q != nil {
-		s.writeFrom(q)
+		s.writeReadyFrames(q)
 	}
 	s.mu.Lock()
 	s.writing = false
-	responded := s.oldestID == s.nextID // the queue may have moved to another stream
-	s.unlock()
+	responded := s.oldestUnackedRequestID == s.nextRequestID // the queue may have moved to another stream
+	s.unlockAndWake()
 	var err error
 	for err == nil && !responded {
-		err = s.io.fillBuffer()
+		err = s.transport.fillBuffer()
 		if err == nil {
-			err = s.processBuffered()
+			err = s.processBufferedResponses()
 		}
-		responded = len(s.parsed) > 0
+		responded = len(s.parsedResults) > 0
 	}
 	s.releaseRead(err)
 }
 
-// processBuffered parses all complete responses in the read buffer and passes them to their shard
+// processBufferedResponses parses all complete responses in the read buffer and passes them to their shard
 // queues.
-func (s *publishStream) processBuffered() error {
-	s.parsed = s.parsed[:0]
+func (s *publishStream) processBufferedResponses() error {
+	s.parsedResults = s.parsedResults[:0]
 	for {
-		h, body, ok, err := s.io.bufferedFrame()
+		h, body, ok, err := s.transport.bufferedFrame()
 		if ok {
-			err = s.parse(h.Flags, body)
+			err = s.parseResponse(h.Flags, body)
 		}
 		if !ok || err != nil {
 			return cmp.Or(s.dispatchResults(), err)
@@ -549,8 +549,8 @@ func (s *publishStream) processBuffered() error {
 	}
 }
 
-// parse decodes one response frame and appends its result to s.parsed.
-func (s *publishStream) parse(flags wire.Flags, body []byte) error {
+// parseResponse decodes one response frame and appends its result to s.parsed.
+func (s *publishStream) parseResponse(flags wire.Flags, body []byte) error {
 	if flags.Kind() == wire.FrameAck {
 		var a wire.Ack
 		if err := a.Parse(flags, body); err != nil {
@@ -563,7 +563,7 @@ func (s *publishStream) parse(flags wire.Flags, body []byte) error {
 				Reason: a.Reason, RetryAfterMillis: a.RetryAfterMillis, HasDetail: a.HasDetail,
 			})
 		}
-		s.parsed = append(s.parsed, p)
+		s.parsedResults = append(s.parsedResults, p)
 		return nil
 	}
 	if flags != 0 {
@@ -582,7 +582,7 @@ func (s *publishStream) parse(flags wire.Flags, body []byte) error {
 			a.err.Retry = RetryRedirect
 			a.sequenceError = wire.RefusalReason{}
 		}
-		s.parsed = append(s.parsed, a)
+		s.parsedResults = append(s.parsedResults, a)
 	case *wire.Goodbye:
 		s.conn.retire() // the broker closes the stream next
 	case *wire.Error:
@@ -596,34 +596,34 @@ func (s *publishStream) parse(flags wire.Flags, body []byte) error {
 // dispatchResults matches the parsed results to their in-flight frames and passes them to the shard
 // queues. It fails if a result has an unknown request ID.
 func (s *publishStream) dispatchResults() (err error) {
-	if len(s.parsed) == 0 {
+	if len(s.parsedResults) == 0 {
 		return nil
 	}
 	s.mu.Lock()
-	for i := range s.parsed {
-		a := &s.parsed[i]
-		entry := &s.sent[a.requestID%s.window]
-		if a.requestID < s.oldestID || a.requestID >= s.nextID || *entry == nil {
+	for i := range s.parsedResults {
+		a := &s.parsedResults[i]
+		entry := &s.inFlightFrames[a.requestID%s.maxFramesInFlight]
+		if a.requestID < s.oldestUnackedRequestID || a.requestID >= s.nextRequestID || *entry == nil {
 			err = fmt.Errorf("received a response for publish request %d, which is not in flight", a.requestID)
-			s.parsed = s.parsed[:i]
+			s.parsedResults = s.parsedResults[:i]
 			break
 		}
 		a.frame = *entry
 		*entry = nil
 	}
-	for s.oldestID < s.nextID && s.sent[s.oldestID%s.window] == nil {
-		s.oldestID++
+	for s.oldestUnackedRequestID < s.nextRequestID && s.inFlightFrames[s.oldestUnackedRequestID%s.maxFramesInFlight] == nil {
+		s.oldestUnackedRequestID++
 	}
-	s.responses += uint64(len(s.parsed))
-	s.unlock()
-	s.soloResponses++
-	if len(s.parsed) != 1 || !s.parsed[0].frame.solo {
-		s.soloResponses = 0
+	s.responseCount += uint64(len(s.parsedResults))
+	s.unlockAndWake()
+	s.sequentialResponses++
+	if len(s.parsedResults) != 1 || !s.parsedResults[0].frame.isOnlyPublish {
+		s.sequentialResponses = 0
 	}
-	for i := range s.parsed {
-		a := &s.parsed[i]
+	for i := range s.parsedResults {
+		a := &s.parsedResults[i]
 		if a.forwarded {
-			a.frame.queue.topic.refreshAfterForward()
+			a.frame.queue.topic.refreshRouteAfterForward()
 		}
 		a.frame.queue.handleResult(a.frame, a)
 		a.frame = nil

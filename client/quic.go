@@ -16,12 +16,12 @@ import (
 // This file implements the QUIC transport. It is the only file of the package that uses quic-go.
 
 const (
-	// idleTimeout closes a connection that has received nothing for this long. Keep-alives are sent
+	// quicIdleTimeout closes a connection that has received nothing for this long. Keep-alives are sent
 	// after a third of this time.
-	idleTimeout = 6 * time.Second
+	quicIdleTimeout = 6 * time.Second
 
 	// Flow-control receive windows. A stream's window grows with use. The connection's window is so
-	// large that it is never exhausted; otherwise feeds that are not being read would block the
+	// large that it is never exhausted; otherwise subscription streams that are not being read would block the
 	// responses on all other streams.
 	initialStreamWindowBytes = 512 << 10
 	maxStreamWindowBytes     = 16 << 20
@@ -30,7 +30,7 @@ const (
 
 // A quicSession is one QUIC connection with its socket.
 type quicSession struct {
-	owner          *conn
+	conn           *conn
 	quic           *quic.Conn
 	closeTransport func() // closes the quic.Transport and its socket
 }
@@ -75,7 +75,7 @@ func (c *conn) dialQUIC(ctx context.Context, peer netip.AddrPort) error {
 		free()
 		return err
 	}
-	s := &quicSession{owner: c, quic: q, closeTransport: free}
+	s := &quicSession{conn: c, quic: q, closeTransport: free}
 	c.session = s
 	if !c.client.spawn(s.monitor) {
 		s.close()
@@ -87,8 +87,8 @@ func (c *conn) dialQUIC(ctx context.Context, peer netip.AddrPort) error {
 func (c *Client) quicConfig(loopback bool) *quic.Config {
 	q := &quic.Config{
 		HandshakeIdleTimeout:           c.config.dialTimeout,
-		MaxIdleTimeout:                 idleTimeout,
-		KeepAlivePeriod:                idleTimeout / 3,
+		MaxIdleTimeout:                 quicIdleTimeout,
+		KeepAlivePeriod:                quicIdleTimeout / 3,
 		InitialStreamReceiveWindow:     initialStreamWindowBytes,
 		MaxStreamReceiveWindow:         maxStreamWindowBytes,
 		InitialConnectionReceiveWindow: connWindowBytes,
@@ -113,7 +113,7 @@ func (s *quicSession) close() {
 	s.closeTransport()
 }
 
-func (s *quicSession) connections() int {
+func (s *quicSession) connectionCount() int {
 	if s.quic.Context().Err() != nil {
 		return 0
 	}
@@ -141,20 +141,20 @@ const (
 //
 // A restarted broker resets unknown connections, but not in response to a packet as small as a
 // keep-alive (RFC 9000, section 10.3.3), so monitor sends a larger probe. Silence alone does not
-// close the connection before idleTimeout, because the network may be slow.
+// close the connection before quicIdleTimeout, because the network may be slow.
 func (s *quicSession) monitor() {
 	ticker := time.NewTicker(quicCheckInterval)
 	defer ticker.Stop()
 	lastPackets, silent := uint64(0), 0
 	for {
 		select {
-		case <-s.owner.closed:
+		case <-s.conn.closed:
 			return
 		case <-s.quic.Context().Done():
-			s.owner.closeAsLost(context.Cause(s.quic.Context()))
+			s.conn.closeAsLost(context.Cause(s.quic.Context()))
 			return
-		case <-s.owner.client.ctx.Done():
-			s.owner.close(ErrClosed)
+		case <-s.conn.client.ctx.Done():
+			s.conn.close(ErrClosed)
 			return
 		case <-ticker.C:
 		}
@@ -170,13 +170,13 @@ func (s *quicSession) monitor() {
 }
 
 // probe sends packets that provoke a stateless reset or an ICMP error if the broker has restarted
-// or stopped. It returns when the broker responds, the connection fails or idleTimeout expires.
+// or stopped. It returns when the broker responds, the connection fails or quicIdleTimeout expires.
 func (s *quicSession) probe() {
-	c := s.owner
-	ctx, cancel := context.WithTimeout(c.client.callCtx, idleTimeout)
+	c := s.conn
+	ctx, cancel := context.WithTimeout(c.client.callCtx, quicIdleTimeout)
 	defer cancel()
 	c.watchPortUnreachable(ctx, c.close)
-	if st, err := c.openControl(ctx, 0); err == nil {
+	if st, err := c.openControlStream(ctx, 0); err == nil {
 		st.abort()
 	}
 }
@@ -187,7 +187,7 @@ func (s *quicSession) probe() {
 // socket is not connected.
 func (c *conn) watchPortUnreachable(ctx context.Context, onUnreachable func(error)) {
 	c.client.spawn(func() {
-		socket, err := net.Dial("udp", c.remote)
+		socket, err := net.Dial("udp", c.remoteAddr)
 		if err != nil {
 			return
 		}

@@ -15,9 +15,9 @@ import (
 // when requests arrive one at a time, and a caller that finds the stream idle writes its request
 // and reads the response itself.
 const (
-	// parkAfterResponses is the number of consecutive responses to sequential callers after which
+	// responsesBeforeParking is the number of consecutive responses to sequential callers after which
 	// the reader parks.
-	parkAfterResponses = 8
+	responsesBeforeParking = 8
 	// parkedPollInterval is how often a parked reader wakes up. It resumes reading if the stream is
 	// unused, to receive unsolicited messages, and it interrupts a reading caller whose context has
 	// ended.
@@ -28,33 +28,33 @@ const (
 // a single caller while the reader is parked.
 type readHandoff struct {
 	client   *Client
-	source   transportStream
+	stream   transportStream
 	streamMu *sync.Mutex // the stream's mutex; guards the fields of the next block
 	isIdle   func() bool // reports that nothing is in flight or about to be written
 
-	responses   uint64          // number of responses received
-	parked      bool            // the reader is parked and no caller is reading
-	callerCtx   context.Context // context of the caller that is reading; nil if none
-	interrupted bool            // the caller's read was interrupted with a past deadline
-	resume      chan error      // capacity 1; unparks the reader, with the caller's read error
+	responseCount uint64          // number of responses received
+	readerParked  bool            // the reader is parked and no caller is reading
+	callerCtx     context.Context // context of the caller that is reading; nil if none
+	interrupted   bool            // the caller's read was interrupted with a past deadline
+	resumeReader  chan error      // capacity 1; unparks the reader, with the caller's read error
 
-	soloResponses int // consecutive responses to sequential callers; owned by the current reader
+	sequentialResponses int // consecutive responses to sequential callers; owned by the current reader
 }
 
-func newReadHandoff(c *Client, source transportStream, streamMu *sync.Mutex, isIdle func() bool) readHandoff {
-	return readHandoff{client: c, source: source, streamMu: streamMu, isIdle: isIdle, resume: make(chan error, 1)}
+func newReadHandoff(c *Client, stream transportStream, streamMu *sync.Mutex, isIdle func() bool) readHandoff {
+	return readHandoff{client: c, stream: stream, streamMu: streamMu, isIdle: isIdle, resumeReader: make(chan error, 1)}
 }
 
 // parkIfIdle parks the reader goroutine if the stream is idle and its recent callers were
 // sequential. It returns nil when the reader must read again, or the error with which a caller's
 // read failed.
 func (b *readHandoff) parkIfIdle() error {
-	if b.soloResponses < parkAfterResponses {
+	if b.sequentialResponses < responsesBeforeParking {
 		return nil
 	}
 	b.streamMu.Lock()
-	b.parked = b.isIdle()
-	parked, responses := b.parked, b.responses
+	b.readerParked = b.isIdle()
+	parked, responses := b.readerParked, b.responseCount
 	b.streamMu.Unlock()
 	if !parked {
 		return nil
@@ -63,20 +63,20 @@ func (b *readHandoff) parkIfIdle() error {
 	defer check.Stop()
 	for {
 		select {
-		case err := <-b.resume:
+		case err := <-b.resumeReader:
 			return err
 		case <-check.C:
 		}
 		b.streamMu.Lock()
 		if b.callerCtx != nil && cmp.Or(b.callerCtx.Err(), b.client.callCtx.Err()) != nil && !b.interrupted {
 			b.interrupted = true
-			b.source.SetReadDeadline(time.Unix(1, 0))
+			b.stream.SetReadDeadline(time.Unix(1, 0))
 		}
-		idle := b.parked && b.responses == responses
+		idle := b.readerParked && b.responseCount == responses
 		if idle {
-			b.parked = false
+			b.readerParked = false
 		}
-		responses = b.responses
+		responses = b.responseCount
 		b.streamMu.Unlock()
 		if idle {
 			return nil
@@ -88,10 +88,10 @@ func (b *readHandoff) parkIfIdle() error {
 // the caller must read until a response arrives and then call releaseRead. The caller must hold
 // streamMu.
 func (b *readHandoff) tryAcquireRead(ctx context.Context) bool {
-	if !b.parked {
+	if !b.readerParked {
 		return false
 	}
-	b.parked = false
+	b.readerParked = false
 	b.callerCtx = ctx
 	return true
 }
@@ -102,15 +102,15 @@ func (b *readHandoff) releaseRead(err error) {
 	b.streamMu.Lock()
 	defer b.streamMu.Unlock()
 	if b.interrupted {
-		b.source.SetReadDeadline(time.Time{})
+		b.stream.SetReadDeadline(time.Time{})
 		if errors.Is(err, os.ErrDeadlineExceeded) {
 			err = nil
 		}
 	}
 	b.callerCtx = nil
 	b.interrupted = false
-	b.parked = err == nil && b.isIdle()
-	if !b.parked {
-		b.resume <- err
+	b.readerParked = err == nil && b.isIdle()
+	if !b.readerParked {
+		b.resumeReader <- err
 	}
 }

@@ -16,7 +16,7 @@ func untilParked(t *testing.T, b *readHandoff, do func()) {
 	rests := func() bool {
 		b.streamMu.Lock()
 		defer b.streamMu.Unlock()
-		return b.parked
+		return b.readerParked
 	}
 	for i := 0; !rests(); i++ {
 		if i > 10_000 {
@@ -30,7 +30,7 @@ func untilParked(t *testing.T, b *readHandoff, do func()) {
 func TestSequentialPublishReadsInline(t *testing.T) {
 	c, ios := offline()
 	defer c.Close()
-	s := c.entry.publishSlots[0].current.Load()
+	s := c.entryBroker.publishHolders[0].stream.Load()
 	ctx, data := within(t), make([]byte, 100)
 	publish := func(n int) {
 		t.Helper()
@@ -56,7 +56,7 @@ func TestSequentialPublishReadsInline(t *testing.T) {
 	// An inline read ends with its context, and later publishes still receive their acks.
 	waitUntilParked()
 	ios[0].mute(true)
-	short := contextUntilSent(t, &s.mu, func() bool { return s.oldestID < s.nextID })
+	short := contextUntilSent(t, &s.mu, func() bool { return s.oldestUnackedRequestID < s.nextRequestID })
 	start := time.Now()
 	if _, err := c.Publish(short, "orders", data, Ordered()); !errors.Is(err, ErrOutcomeUnknown) {
 		t.Errorf("without a response: %v", err)
@@ -88,7 +88,7 @@ func testSequentialRequestReadsInline(t *testing.T, b *fakeBroker) {
 		}
 	})
 	c, ctx := b.dial(), within(t)
-	s, err := c.entry.getRequestStream(ctx)
+	s, err := c.entryBroker.getRequestStream(ctx)
 	check(t, err)
 	get := func(ctx context.Context, key string) error {
 		value, _, err := c.Cache("values").Get(ctx, key)
@@ -119,7 +119,7 @@ func testSequentialRequestReadsInline(t *testing.T, b *fakeBroker) {
 
 	// An inline read ends with its context, and when the client is closed.
 	untilParked(t, &s.readHandoff, alone)
-	short := contextUntilSent(t, &s.mu, func() bool { return len(s.pending) > 0 })
+	short := contextUntilSent(t, &s.mu, func() bool { return len(s.pendingReplies) > 0 })
 	if err := get(short, "held"); !errors.Is(err, context.Canceled) || ctx.Err() != nil {
 		t.Errorf("without a response: %v", err)
 	}
@@ -130,7 +130,7 @@ func testSequentialRequestReadsInline(t *testing.T, b *fakeBroker) {
 	eventually(t, "it is out", func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return len(s.pending) > 0
+		return len(s.pendingReplies) > 0
 	})
 	check(t, c.Close())
 	if err := <-ended; !errors.Is(err, ErrClosed) {

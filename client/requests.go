@@ -19,11 +19,11 @@ import (
 // A request is a message for the owner of a shard, with its routing and retry state.
 type request struct {
 	message          wire.Message
-	id               *uint64 // points to the request ID field of message
+	requestID        *uint64 // points to the request ID field of message
 	topic            *topic  // target stream or cache
 	shard            uint32
 	key              string // selects the shard if keyed is set
-	keyed            bool
+	hasKey           bool
 	requiredFeatures wire.Features // features that the broker must support
 	retryMode        retryMode
 
@@ -58,13 +58,13 @@ func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 	if err != nil {
 		return nil, err
 	}
-	if q.keyed {
+	if q.hasKey {
 		q.shard = r.shardOf(q.key, true)
 	}
 	if q.shard >= r.shardCount {
 		return nil, invalidf(q.op, t.scope.Stream, "shard %d does not exist; the shard count is %d", q.shard, r.shardCount)
 	}
-	s, err := r.slotFor(t.client, q.shard).broker.getRequestStream(ctx)
+	s, err := r.holderForShard(t.client, q.shard).broker.getRequestStream(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -85,7 +85,7 @@ func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 func (q *request) roundTrip(ctx context.Context, s *requestStream) (wire.Message, error) {
 	name := q.topic.scope.Stream
 	response, err := s.startRequest(ctx, func(b []byte, id uint64) ([]byte, error) {
-		*q.id = id
+		*q.requestID = id
 		return wire.AppendRequest(b, q.message)
 	})
 	if err != nil {
@@ -116,25 +116,25 @@ type requestStream struct {
 	outbox
 	readHandoff
 	conn     *conn
-	server   *server         // nil unless the stream belongs to Serve
+	server   *callServer     // nil unless the stream belongs to Serve
 	handlers sync.WaitGroup  // running request handlers
 	ctx      context.Context // canceled when the stream ends; the cause is an *Error
 	cancel   context.CancelCauseFunc
 
-	concurrentCallers bool   // several callers were active recently, so writes are batched; guarded by mu
-	lastID            uint64 // guarded by mu
-	// pending holds the waiting callers by request ID. It is nil once the stream has ended, and is
+	hasConcurrentCallers bool   // several callers were active recently, so writes are batched; guarded by mu
+	lastRequestID        uint64 // guarded by mu
+	// pendingReplies holds the waiting callers by request ID. It is nil once the stream has ended, and is
 	// guarded by mu.
-	pending map[uint64]chan<- reply
+	pendingReplies map[uint64]chan<- reply
 }
 
 // An outbox buffers outgoing frames for a stream. At most one goroutine writes at a time, and it
 // also writes the frames that other goroutines add meanwhile.
 type outbox struct {
-	io              *frameStream
+	transport       *frameStream
 	mu              sync.Mutex
 	buf             []byte // frames to write; guarded by mu
-	spare           []byte // previous buffer, kept for reuse; guarded by mu
+	spareBuf        []byte // previous buffer, kept for reuse; guarded by mu
 	writing         bool   // a goroutine is writing; guarded by mu
 	closeAfterFlush bool   // close the sending side once buf is written; guarded by mu
 }
@@ -147,13 +147,13 @@ type reply struct {
 }
 
 const (
-	// maxSpareBytes is the largest buffer that an outbox keeps for reuse.
-	maxSpareBytes = 64 << 10
-	// maxInlineBytes is the largest request that a caller writes on its own goroutine.
-	maxInlineBytes = 4 << 10
-	// noServerGrace is how long ErrNoServer is retried after a request stream has ended or the
+	// maxSpareBufferBytes is the largest buffer that an outbox keeps for reuse.
+	maxSpareBufferBytes = 64 << 10
+	// maxInlineWriteBytes is the largest request that a caller writes on its own goroutine.
+	maxInlineWriteBytes = 4 << 10
+	// noServerRetryPeriod is how long ErrNoServer is retried after a request stream has ended or the
 	// leader has changed, because the servers may be reconnecting too.
-	noServerGrace = 5 * time.Second
+	noServerRetryPeriod = 5 * time.Second
 )
 
 // getRequestStream returns the broker's shared request stream, opening a new stream if necessary.
@@ -162,7 +162,7 @@ func (b *remoteBroker) getRequestStream(ctx context.Context) (*requestStream, er
 	if s := slot.current.Load(); s.isUsable() {
 		return s, nil
 	}
-	return slot.opening.join(b.client, func() (*requestStream, error) {
+	return slot.opening.startOrJoin(b.client, func() (*requestStream, error) {
 		if s := slot.current.Load(); s.isUsable() {
 			return s, nil
 		}
@@ -183,7 +183,7 @@ func (s *requestStream) isUsable() bool {
 
 // openRequestStream opens a new request stream. If v is not nil, incoming requests are passed to
 // it.
-func (b *remoteBroker) openRequestStream(ctx context.Context, v *server) (*requestStream, error) {
+func (b *remoteBroker) openRequestStream(ctx context.Context, v *callServer) (*requestStream, error) {
 	conn, err := b.getConn(ctx)
 	if err != nil {
 		return nil, err
@@ -192,8 +192,8 @@ func (b *remoteBroker) openRequestStream(ctx context.Context, v *server) (*reque
 	if err != nil {
 		return nil, err
 	}
-	s := &requestStream{outbox: outbox{io: st}, conn: conn, server: v, pending: make(map[uint64]chan<- reply)}
-	s.readHandoff = newReadHandoff(b.client, st, &s.mu, func() bool { return s.pending != nil && len(s.pending) == 0 })
+	s := &requestStream{outbox: outbox{transport: st}, conn: conn, server: v, pendingReplies: make(map[uint64]chan<- reply)}
+	s.readHandoff = newReadHandoff(b.client, st, &s.mu, func() bool { return s.pendingReplies != nil && len(s.pendingReplies) == 0 })
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 	if !b.client.spawn(s.readLoop) || v != nil && v.concurrency == 1 && !b.client.spawn(s.abortOnConnClose) {
 		st.abort()
@@ -211,13 +211,13 @@ type requestEncoder func(b []byte, id uint64) ([]byte, error)
 func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder) (<-chan reply, error) {
 	response := make(chan reply, 1)
 	s.mu.Lock()
-	if s.pending == nil {
+	if s.pendingReplies == nil {
 		s.mu.Unlock()
 		return nil, unavailableError("request", "", errNoResponse)
 	}
-	s.lastID++
+	s.lastRequestID++
 	before := len(s.buf)
-	out, err := encode(s.buf, s.lastID)
+	out, err := encode(s.buf, s.lastRequestID)
 	if err != nil {
 		s.mu.Unlock()
 		return nil, invalidf("request", "", "%v", err)
@@ -228,7 +228,7 @@ func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder)
 		s.mu.Unlock()
 		return nil, invalidf("request", "", "encoded request has %d bytes; the maximum is %d", size, wire.MaxFrameBytes)
 	}
-	s.pending[s.lastID] = response
+	s.pendingReplies[s.lastRequestID] = response
 	inline := s.tryAcquireRead(ctx)
 	s.unlockAndFlush()
 	if inline {
@@ -249,21 +249,21 @@ func (s *requestStream) sendOneWay(f *wire.Call) {
 // goroutine in two cases: on a stream of Serve, and for a small request while no other request is
 // pending, because the transport then has buffer space.
 func (s *requestStream) unlockAndFlush() {
-	smallAndSolo := len(s.pending) == 1 && !s.concurrentCallers && len(s.buf) <= maxInlineBytes
+	smallAndSolo := len(s.pendingReplies) == 1 && !s.hasConcurrentCallers && len(s.buf) <= maxInlineWriteBytes
 	s.unlockAndWrite(s.conn.client, s.server != nil || smallAndSolo)
 }
 
 // unlockAndWrite releases s.mu and starts writing the buffered frames, unless a write is already in
 // progress. If mayWait is true, it writes on the calling goroutine and may block. Otherwise it
 // writes in the background.
-func (s *outbox) unlockAndWrite(c *Client, mayWait bool) {
+func (s *outbox) unlockAndWrite(c *Client, mayBlock bool) {
 	idle := !s.writing
 	s.writing = true
 	s.mu.Unlock()
 	if !idle {
 		return
 	}
-	if !mayWait {
+	if !mayBlock {
 		started := c.spawn(func() {
 			runtime.Gosched() // let callers that were woken by the same read add their requests
 			s.writeBuffered()
@@ -282,20 +282,20 @@ func (s *outbox) writeBuffered() {
 	defer s.mu.Unlock()
 	for len(s.buf) > 0 {
 		b := s.buf
-		s.buf = s.spare[:0]
+		s.buf = s.spareBuf[:0]
 		s.mu.Unlock()
-		if _, err := s.io.Write(b); err != nil {
-			s.io.abort()
+		if _, err := s.transport.Write(b); err != nil {
+			s.transport.abort()
 		}
 		s.mu.Lock()
-		s.spare = b
-		if cap(b) > maxSpareBytes {
-			s.spare = nil
+		s.spareBuf = b
+		if cap(b) > maxSpareBufferBytes {
+			s.spareBuf = nil
 		}
 	}
 	s.writing = false
 	if s.closeAfterFlush {
-		s.io.Close()
+		s.transport.Close()
 	}
 }
 
@@ -313,7 +313,7 @@ func (s *outbox) flushAndClose() {
 
 // readLoop dispatches incoming frames until the stream ends.
 func (s *requestStream) readLoop() {
-	defer s.io.releaseBuffer()
+	defer s.transport.releaseBuffer()
 	var err error
 	for err == nil {
 		err = s.dispatchNext()
@@ -333,14 +333,14 @@ func (s *requestStream) dispatchNext() error {
 		return err
 	case a.call == nil || a.call.Kind != wire.CallRequest || s.server == nil:
 		s.mu.Lock()
-		s.soloResponses++
-		if len(s.pending) > 1 {
-			s.soloResponses = 0
+		s.sequentialResponses++
+		if len(s.pendingReplies) > 1 {
+			s.sequentialResponses = 0
 		}
-		s.responses++
-		s.concurrentCallers = s.soloResponses < 2
-		response := s.pending[id]
-		delete(s.pending, id)
+		s.responseCount++
+		s.hasConcurrentCallers = s.sequentialResponses < 2
+		response := s.pendingReplies[id]
+		delete(s.pendingReplies, id)
 		s.mu.Unlock()
 		if response != nil {
 			response <- a
@@ -349,9 +349,9 @@ func (s *requestStream) dispatchNext() error {
 			s.retire()
 		}
 	case s.server.concurrency == 1:
-		s.server.handle(s, a.call)
+		s.server.handleRequest(s, a.call)
 	default:
-		s.handlers.Go(func() { s.server.handle(s, a.call) })
+		s.handlers.Go(func() { s.server.handleRequest(s, a.call) })
 	}
 	return nil
 }
@@ -359,7 +359,7 @@ func (s *requestStream) dispatchNext() error {
 // readReply reads the next reply or incoming call and returns it with its request ID. Any other
 // message is converted to an error, which ends the stream.
 func (s *requestStream) readReply() (a reply, id uint64, err error) {
-	h, body, err := s.io.readFrame()
+	h, body, err := s.transport.readFrame()
 	if err != nil {
 		return a, 0, err
 	}
@@ -381,9 +381,9 @@ func (s *requestStream) readReply() (a reply, id uint64, err error) {
 // dispatchNext calls it again after each reply.
 func (s *requestStream) retire() {
 	s.mu.Lock()
-	idle := s.pending != nil && len(s.pending) == 0
+	idle := s.pendingReplies != nil && len(s.pendingReplies) == 0
 	if idle {
-		s.pending = nil // late callers fail without sending and retry on the new stream
+		s.pendingReplies = nil // late callers fail without sending and retry on the new stream
 	}
 	s.mu.Unlock()
 	if idle {
@@ -397,13 +397,13 @@ func (s *requestStream) abortOnConnClose() {
 	cause := ErrClosed
 	select {
 	case <-s.conn.closed:
-		cause = s.conn.cause
+		cause = s.conn.closeCause
 	case <-s.conn.client.ctx.Done():
 	case <-s.ctx.Done():
 		return
 	}
 	s.cancel(outcomeUnknownError("request", "", cause))
-	s.io.abort()
+	s.transport.abort()
 }
 
 // fail ends the stream and wakes all waiting callers. If err is io.EOF, their requests can be
@@ -415,12 +415,12 @@ func (s *requestStream) fail(err error) {
 		cause = unavailableError("request", "", errNoResponse)
 	}
 	s.cancel(cause)
-	s.io.abort()
-	s.conn.client.noServerGraceUntil.Store(int64(s.conn.client.elapsed() + noServerGrace))
+	s.transport.abort()
+	s.conn.client.retryNoServerUntil.Store(int64(s.conn.client.elapsed() + noServerRetryPeriod))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, response := range s.pending {
+	for _, response := range s.pendingReplies {
 		close(response)
 	}
-	s.pending = nil
+	s.pendingReplies = nil
 }

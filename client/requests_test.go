@@ -172,7 +172,7 @@ func TestUnsupportedRequestsAreNotSent(t *testing.T) {
 	if _, err := c.Cache("values").Add(ctx, "k", 1); !errors.Is(err, ErrUnsupported) || count(wire.TypeCounterAdd) > 0 {
 		t.Errorf("an add: %v", err)
 	}
-	b.set(func() { b.features &^= wire.FeatureNamedShard })
+	b.set(func() { b.features &^= wire.FeatureBinaryPublishShard })
 	if _, err := Dial(ctx, b.addr(), WithRootCAs(b.pool)); !errors.Is(err, ErrUnsupported) {
 		t.Errorf("an older broker: %v", err)
 	}

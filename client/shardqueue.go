@@ -33,12 +33,12 @@ type shardQueue struct {
 
 	// mu guards all following fields. Unlock it with the unlock method if frames may have
 	// completed.
-	mu            sync.Mutex
-	frames        []*frame // frames that have not completed, oldest first
-	nextToWrite   int      // index into frames
-	lastFrameOpen bool     // the last frame accepts more records
-	inFlight      int      // number of frames that are written but not acknowledged
-	completed     []*frame // frames whose publishers are notified by unlock
+	mu               sync.Mutex
+	frames           []*publishFrame // frames that have not completed, oldest first
+	nextFrameToWrite int             // index into frames
+	lastFrameOpen    bool            // the last frame accepts more records
+	framesInFlight   int             // number of frames that are written but not acknowledged
+	completedFrames  []*publishFrame // frames whose publishers are notified by unlock
 
 	stream     *publishStream // current or most recent stream
 	active     bool           // frames are being sent on stream
@@ -52,8 +52,8 @@ type shardQueue struct {
 
 	// NoAck frames get no response, but a response to a later frame proves that the broker has read
 	// them. These counters track that for Flush.
-	noAckQueued, noAckWritten, noAckRead uint32 // frames created, written, and known to be read
-	noAckErr                             error  // reason why NoAck frames may have been lost
+	noAckFramesQueued, noAckFramesWritten, noAckFramesConfirmed uint32 // frames created, written, and known to be read
+	noAckErr                                                    error  // reason why NoAck frames may have been lost
 }
 
 // maxFramesInFlight limits the unacknowledged frames of a shard queue. It equals the number of
@@ -82,43 +82,43 @@ func (t *topic) shardQueues(n uint32) []*shardQueue {
 // addPublish appends m to the newest frame, or to a new frame if it does not fit, and reports
 // whether m was added. bytes is the encoded size of m. If existingFrameOnly is true, m is added
 // only if it fits into the newest frame and the queue is active.
-func (q *shardQueue) add(
-	ctx context.Context, m *message, p *pendingPublish, r *route, bytes int, reservedBytes int64, joinOnly bool,
+func (q *shardQueue) addPublish(
+	ctx context.Context, m *publishInput, p *pendingPublish, r *route, bytes int, reservedBytes int64, existingFrameOnly bool,
 ) bool {
 	q.mu.Lock()
-	defer q.unlock()
-	var f *frame
+	defer q.unlockAndNotify()
+	var f *publishFrame
 	if q.lastFrameOpen {
 		f = q.frames[len(q.frames)-1]
 	}
-	if f == nil || !f.canAppend(m, r, bytes) || joinOnly && !q.active {
-		if joinOnly {
+	if f == nil || !f.canAppend(m, r, bytes) || existingFrameOnly && !q.active {
+		if existingFrameOnly {
 			return false
 		}
 		f = q.topic.client.newFrame(q, m, r, bytes)
 		if m.guarantee == noAck {
-			q.noAckQueued++
+			q.noAckFramesQueued++
 		}
-		f.noAckBefore = q.noAckQueued
+		f.precedingNoAckFrames = q.noAckFramesQueued
 		q.frames = append(q.frames, f)
 		q.lastFrameOpen = true
 	}
-	f.add(m, p, reservedBytes)
-	f.solo = m.guarantee != noAck && p.publisher == nil &&
-		len(q.frames) == 1 && len(f.publishes) == 1 && bytes <= maxInlineBytes
-	if f.solo && q.active && !q.scheduled && q.stream.tryAcquireInline(ctx) {
+	f.addPublish(m, p, reservedBytes)
+	f.isOnlyPublish = m.guarantee != noAck && p.publisher == nil &&
+		len(q.frames) == 1 && len(f.publishes) == 1 && bytes <= maxInlineWriteBytes
+	if f.isOnlyPublish && q.active && !q.scheduled && q.stream.tryAcquireInline(ctx) {
 		p.inlineStream = q.stream
 	}
-	q.advance()
+	q.scheduleWrite()
 	return true
 }
 
-// remove removes f from the queue. The caller must hold q.mu.
-func (q *shardQueue) remove(f *frame) {
+// removeFrame removes f from the queue. The caller must hold q.mu.
+func (q *shardQueue) removeFrame(f *publishFrame) {
 	i := slices.Index(q.frames, f)
 	q.frames = slices.Delete(q.frames, i, i+1)
-	if i < q.nextToWrite {
-		q.nextToWrite--
+	if i < q.nextFrameToWrite {
+		q.nextFrameToWrite--
 	}
 	if i == len(q.frames) {
 		q.lastFrameOpen = false
@@ -127,35 +127,35 @@ func (q *shardQueue) remove(f *frame) {
 
 // completeFrame removes f from the queue. Its publishers are notified when the caller, which must
 // hold q.mu, calls unlock.
-func (q *shardQueue) completeFrame(f *frame) {
-	q.remove(f)
-	q.completed = append(q.completed, f)
+func (q *shardQueue) completeFrame(f *publishFrame) {
+	q.removeFrame(f)
+	q.completedFrames = append(q.completedFrames, f)
 }
 
-// unlock releases q.mu and then notifies the publishers of completed frames, so that callbacks do
+// unlockAndNotify releases q.mu and then notifies the publishers of completed frames, so that callbacks do
 // not run under the lock.
-func (q *shardQueue) unlock() {
-	var one [1]*frame // avoids an allocation in the common case of one frame
-	completed := append(one[:0], q.completed...)
-	clear(q.completed)
-	q.completed = q.completed[:0]
+func (q *shardQueue) unlockAndNotify() {
+	var one [1]*publishFrame // avoids an allocation in the common case of one frame
+	completed := append(one[:0], q.completedFrames...)
+	clear(q.completedFrames)
+	q.completedFrames = q.completedFrames[:0]
 	q.mu.Unlock()
 	for _, f := range completed {
 		f.complete()
 	}
 }
 
-// advance schedules the next frame for writing. If the queue is inactive and has no frame in
+// scheduleWrite schedules the next frame for writing. If the queue is inactive and has no frame in
 // flight, advance restarts it from its oldest frame, on the stream that now serves the shard. The
 // caller must hold q.mu.
-func (q *shardQueue) advance() {
-	if q.active && !q.scheduled && q.nextToWrite < len(q.frames) && q.inFlight < maxFramesInFlight {
+func (q *shardQueue) scheduleWrite() {
+	if q.active && !q.scheduled && q.nextFrameToWrite < len(q.frames) && q.framesInFlight < maxFramesInFlight {
 		q.scheduled = q.stream.schedule(q)
 		if !q.scheduled {
 			q.deactivate()
 		}
 	}
-	if q.active || q.connecting || q.inFlight > 0 || len(q.frames) == 0 {
+	if q.active || q.connecting || q.framesInFlight > 0 || len(q.frames) == 0 {
 		return
 	}
 	c := q.topic.client
@@ -183,7 +183,7 @@ func (q *shardQueue) currentStream() (s *publishStream, known bool) {
 	if r == nil {
 		return nil, false
 	}
-	return r.slotFor(q.topic.client, q.shard).current.Load(), true
+	return r.holderForShard(q.topic.client, q.shard).stream.Load(), true
 }
 
 // activate starts sending on s from the oldest frame, with a new producer ID if necessary. It
@@ -208,7 +208,7 @@ func (q *shardQueue) activate(s *publishStream) bool {
 		q.nextSequence = 0
 		q.needsNewProducer = false
 	}
-	q.nextToWrite = 0
+	q.nextFrameToWrite = 0
 	q.stream = s
 	q.active = true
 	q.scheduled = true
@@ -219,9 +219,9 @@ func (q *shardQueue) activate(s *publishStream) bool {
 // the stream has failed while written NoAck frames were unconfirmed. cause is the stream's error;
 // if it is nil, nothing is saved. The caller must hold q.mu.
 func (q *shardQueue) recordNoAckLoss(cause *Error) {
-	if cause != nil && q.noAckWritten != q.noAckRead {
+	if cause != nil && q.noAckFramesWritten != q.noAckFramesConfirmed {
 		q.noAckErr = outcomeUnknownError("flush", q.topic.scope.Stream, cause)
-		q.noAckRead = q.noAckWritten
+		q.noAckFramesConfirmed = q.noAckFramesWritten
 	}
 }
 
@@ -233,10 +233,10 @@ var errProducerStateLost = errors.New(
 func (q *shardQueue) connectLoop() {
 	c, stream := q.topic.client, q.topic.scope.Stream
 	q.mu.Lock()
-	defer q.unlock()
+	defer q.unlockAndNotify()
 	for q.connecting {
 		wait := q.retryAt - c.elapsed()
-		q.unlock()
+		q.unlockAndNotify()
 		var s *publishStream
 		err := c.sleep(c.ctx, "publish", stream, wait)
 		if err == nil {
@@ -265,63 +265,63 @@ func (q *shardQueue) findStream(ctx context.Context) (*publishStream, error) {
 			Message: fmt.Sprintf("the shard count of the stream has changed to %d", r.shardCount),
 		}
 	}
-	return r.slotFor(q.topic.client, q.shard).getStream(ctx)
+	return r.holderForShard(q.topic.client, q.shard).getStream(ctx)
 }
 
 // nextFrame returns the next frame to write on s, or nil if no frame can be written now. It assigns
 // the sequence number if necessary. more reports whether another frame is ready.
-func (q *shardQueue) nextFrame(s *publishStream) (f *frame, more bool) {
+func (q *shardQueue) nextFrame(s *publishStream) (f *publishFrame, more bool) {
 	q.mu.Lock()
-	defer q.unlock()
+	defer q.unlockAndNotify()
 	if q.stream != s || !q.active {
 		return nil, false
 	}
 	if current, known := q.currentStream(); known && current != s { // the shard has moved
 		q.deactivate()
-		q.advance()
+		q.scheduleWrite()
 		return nil, false
 	}
-	if q.nextToWrite == len(q.frames) || q.inFlight == maxFramesInFlight {
+	if q.nextFrameToWrite == len(q.frames) || q.framesInFlight == maxFramesInFlight {
 		q.scheduled = false
 		return nil, false
 	}
-	f = q.frames[q.nextToWrite]
-	q.nextToWrite++
-	if q.nextToWrite == len(q.frames) {
+	f = q.frames[q.nextFrameToWrite]
+	q.nextFrameToWrite++
+	if q.nextFrameToWrite == len(q.frames) {
 		q.lastFrameOpen = false
 	}
 	if f.guarantee == noAck {
-		q.noAckWritten = f.noAckBefore
-		q.remove(f)
+		q.noAckFramesWritten = f.precedingNoAckFrames
+		q.removeFrame(f)
 	} else {
-		q.inFlight++
+		q.framesInFlight++
 		f.inFlight = true
 		if f.guarantee == exactlyOnce && f.producerID != q.producerID {
 			f.producerID, f.sequence = q.producerID, q.nextSequence
 			q.nextSequence++
 		}
 	}
-	q.scheduled = q.nextToWrite < len(q.frames) && q.inFlight < maxFramesInFlight
+	q.scheduled = q.nextFrameToWrite < len(q.frames) && q.framesInFlight < maxFramesInFlight
 	return f, q.scheduled
 }
 
 // handleResult processes the result of an in-flight frame: an acknowledgement, a rejection, or the
 // loss of its stream.
-func (q *shardQueue) handleResult(f *frame, a *publishResult) {
+func (q *shardQueue) handleResult(f *publishFrame, a *publishResult) {
 	q.mu.Lock()
-	defer q.unlock()
-	q.inFlight--
+	defer q.unlockAndNotify()
+	q.framesInFlight--
 	f.inFlight = false
-	if a.lost {
+	if a.streamLost {
 		q.recordNoAckLoss(a.err)
 	} else {
-		q.noAckRead = f.noAckBefore
+		q.noAckFramesConfirmed = f.precedingNoAckFrames
 	}
 	if a.err == nil {
-		f.base, f.hasOffset = a.offset, a.hasOffset
+		f.baseOffset, f.hasOffset = a.offset, a.hasOffset
 		q.storedFrames++
 		q.completeFrame(f)
-		q.advance()
+		q.scheduleWrite()
 		return
 	}
 	q.deactivate()
@@ -330,15 +330,15 @@ func (q *shardQueue) handleResult(f *frame, a *publishResult) {
 	case wire.RefusalSequenceGap:
 		q.needsNewProducer = true
 		for _, g := range q.frames {
-			if g.producerID == f.producerID && g.sequence >= a.sequenceError.Expected { // g was not stored
+			if g.producerID == f.producerID && g.sequence >= a.sequenceError.ExpectedSequence { // g was not stored
 				g.retries.maybeApplied = false
 				// If the expected frame is still queued, resending it closes the gap.
-				q.needsNewProducer = q.needsNewProducer && g.sequence > a.sequenceError.Expected
+				q.needsNewProducer = q.needsNewProducer && g.sequence > a.sequenceError.ExpectedSequence
 			}
 		}
 	// This rejection is expected while the producer's first frame awaits a resend.
 	case wire.RefusalUnknownProducer:
-		first := func(g *frame) bool { return g != f && g.producerID == f.producerID && g.sequence == 0 }
+		first := func(g *publishFrame) bool { return g != f && g.producerID == f.producerID && g.sequence == 0 }
 		q.needsNewProducer = q.needsNewProducer || !slices.ContainsFunc(q.frames, first)
 	default:
 		q.needsNewProducer = true
@@ -349,7 +349,7 @@ func (q *shardQueue) handleResult(f *frame, a *publishResult) {
 	} else {
 		q.retryOrFail(f, a.err)
 	}
-	q.advance()
+	q.scheduleWrite()
 }
 
 // retryOrFailAll calls retryOrFail for every queued frame after the queue has failed to get a
@@ -363,18 +363,18 @@ func (q *shardQueue) retryOrFailAll(e *Error) {
 
 // retryOrFail keeps f for another attempt after failure e, or fails f if the retry policy gives up.
 // The caller must hold q.mu, and the queue must be inactive.
-func (q *shardQueue) retryOrFail(f *frame, e *Error) {
+func (q *shardQueue) retryOrFail(f *publishFrame, e *Error) {
 	c := q.topic.client
 	if e.Retry != RetryAfter {
 		q.topic.route.Store(nil)
 	}
-	if f.storedAtLastFailure != q.storedFrames {
+	if f.storedFramesAtLastFailure != q.storedFrames {
 		// The shard is making progress, so earlier rejections do not count towards the limit.
-		f.storedAtLastFailure = q.storedFrames
+		f.storedFramesAtLastFailure = q.storedFrames
 		f.retries.rejections = 0
 	}
 	f.lastErr = e
-	wait, again := c.shouldRetry(&f.retries, e, retryModes[f.guarantee])
+	wait, again := c.shouldRetry(&f.retries, e, retryModeByGuarantee[f.guarantee])
 	if !again || e.Code == wire.CodeStaleWidth {
 		q.failFrame(f, e)
 		return
@@ -382,15 +382,15 @@ func (q *shardQueue) retryOrFail(f *frame, e *Error) {
 	q.retryAt = max(q.retryAt, c.elapsed()+wait)
 }
 
-// retryModes maps each delivery guarantee to the retry mode of its frames.
-var retryModes = [...]retryMode{
+// retryModeByGuarantee maps each delivery guarantee to the retry mode of its frames.
+var retryModeByGuarantee = [...]retryMode{
 	exactlyOnce: retryIdempotent, atLeastOnce: retryAtLeastOnce, atMostOnce: retryIfNotApplied, noAck: retryIfNotApplied,
 }
 
 // failFrame completes f with error e, which becomes ErrOutcomeUnknown if an earlier attempt may
 // have been stored. It reclaims the frame's sequence number if possible, and otherwise requests a
 // new producer ID. The caller must hold q.mu.
-func (q *shardQueue) failFrame(f *frame, e *Error) {
+func (q *shardQueue) failFrame(f *publishFrame, e *Error) {
 	e = e.withOp("publish", q.topic.scope.Stream)
 	if f.retries.maybeApplied && e.Retry != RetryOutcomeUnknown {
 		unknown := *e
@@ -414,10 +414,10 @@ func (q *shardQueue) failFrame(f *frame, e *Error) {
 // detachStream makes the queue look for a new stream if it was using s, which has ended.
 func (q *shardQueue) detachStream(s *publishStream) {
 	q.mu.Lock()
-	defer q.unlock()
+	defer q.unlockAndNotify()
 	if q.stream == s {
 		q.deactivate()
-		q.advance()
+		q.scheduleWrite()
 	}
 }
 
@@ -426,13 +426,13 @@ func (q *shardQueue) detachStream(s *publishStream) {
 // or has completed.
 func (q *shardQueue) cancelPublish(ctx context.Context, p *pendingPublish) error {
 	q.mu.Lock()
-	defer q.unlock()
+	defer q.unlockAndNotify()
 	for _, f := range q.frames {
 		if f.inFlight || f.retries.maybeApplied {
 			continue
 		}
 		if i := slices.IndexFunc(f.publishes, func(u framedPublish) bool { return u.pending == p }); i >= 0 {
-			f.remove(i)
+			f.removePublish(i)
 			e := contextError("publish", q.topic.scope.Stream, ctx)
 			if f.lastErr != nil {
 				e.Message += "; last attempt: " + f.lastErr.Error()
@@ -464,7 +464,7 @@ func (q *shardQueue) failWaiters(err error) {
 func (q *shardQueue) hasUnconfirmedNoAck() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return q.noAckQueued != q.noAckRead || q.noAckErr != nil
+	return q.noAckFramesQueued != q.noAckFramesConfirmed || q.noAckErr != nil
 }
 
 // takeNoAckError returns and clears the reason why NoAck frames may have been lost. It returns nil

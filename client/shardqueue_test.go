@@ -269,9 +269,9 @@ func TestScheduledQueueSurvivesFailedWrite(t *testing.T) {
 	b.stream("orders", 2)
 	c := b.dial(WithTuning(Tuning{Backoff: 1e6, PublishStreams: 1}))
 	fail := make(chan struct{})
-	s := newPublishStream(c.entry.liveConn(), newFrameStream(failingIO{newFakeIO(), fail}, &c.chunkPool))
+	s := newPublishStream(c.entryBroker.liveConn(), newFrameStream(failingIO{newFakeIO(), fail}, &c.chunkPool))
 	c.spawn(s.run)
-	c.entry.publishSlots[0].current.Store(s)
+	c.entryBroker.publishHolders[0].stream.Store(s)
 	ctx := within(t)
 	p := newPublisher(t, c)
 	// This record is large enough for a direct write.
@@ -431,7 +431,7 @@ func TestCloseSendsBufferedRecords(t *testing.T) {
 			t.Errorf("publish %d at Close: %v", i, o.err)
 		}
 	}
-	if took := time.Since(start); took < closeAckGrace {
+	if took := time.Since(start); took < closeAckTimeout {
 		t.Errorf("publishes were given up after %v", took)
 	}
 	open()
@@ -468,7 +468,7 @@ func TestRejectedPublishesApplyBackpressure(t *testing.T) {
 		}
 	})
 	eventually(t, "publishes to wait for room", func() bool {
-		return p.topic.budget.Waiting() > 0
+		return p.topic.bufferBudget.WaiterCount() > 0
 	})
 	if got := begun.Load(); got > reservedBytes/size {
 		t.Errorf("%d publishes were taken, %d have room", got, reservedBytes/size)

@@ -19,11 +19,11 @@ import (
 const maxTopics = 4096
 
 const (
-	// refreshInterval is how often the shard count and shard owners of topics in use are refreshed.
-	refreshInterval = 5 * time.Second
-	// ownersTimeout limits the wait for the shard_owners response. Without that response, the entry
+	// routeRefreshInterval is how often the shard count and shard owners of topics in use are refreshed.
+	routeRefreshInterval = 5 * time.Second
+	// shardOwnersTimeout limits the wait for the shard_owners response. Without that response, the entry
 	// broker serves all shards.
-	ownersTimeout = time.Second
+	shardOwnersTimeout = time.Second
 )
 
 // A topicKey identifies a stream or cache within the client's tenant.
@@ -34,28 +34,28 @@ type topicKey struct {
 
 // A topic is the client's state for one stream or cache. It is safe for concurrent use.
 type topic struct {
-	lastForwardRefresh atomic.Int64 // on the client clock; see refreshAfterForward
+	lastRouteRefreshAfterForward atomic.Int64 // on the client clock; see refreshRouteAfterForward
 
 	client                    *Client
 	isCache                   bool
 	scope                     wire.Scope
 	tenant, namespace, stream []byte // the scope as bytes, for the codec
-	names                     string // the three names concatenated; only the length is used
+	concatenatedNames         string // the three names concatenated; only the length is used
 
 	// route is nil until it has been fetched, and after a failure that may have made it stale.
-	route      atomic.Pointer[route]
-	queues     atomic.Pointer[[]*shardQueue] // indexed by shard; replaced under mu
-	roundRobin atomic.Uint32                 // modulo the shard count, the shard for records without a key
-	budget     *flow.Budget                  // limits the bytes of unacknowledged publishes
-	used       atomic.Bool                   // set if the topic was used since the last refresh
+	route             atomic.Pointer[route]
+	queues            atomic.Pointer[[]*shardQueue] // indexed by shard; replaced under mu
+	roundRobinCounter atomic.Uint32                 // modulo the shard count, the shard for records without a key
+	bufferBudget      *flow.Budget                  // limits the bytes of unacknowledged publishes
+	recentlyUsed      atomic.Bool                   // set if the topic was used since the last refresh
 
-	writeSlots chan struct{} // semaphore that limits in-flight idempotent writes
+	idempotentWriteSlots chan struct{} // semaphore that limits in-flight idempotent writes
 
 	mu sync.Mutex
 	// idleProducers holds, by shard, the producers that have no write in flight, each with its next
 	// sequence number. It is guarded by mu.
 	idleProducers map[uint32][]wire.IdempotencyKey
-	fetching      singleFlight[*route]
+	routeFetch    singleFlight[*route]
 }
 
 // A route maps the shards of a stream or cache to brokers. It is immutable.
@@ -63,9 +63,9 @@ type route struct {
 	shardCount uint32 // at least 1
 	routing    record.Routing
 	owners     []ShardOwner // empty if the broker did not report the owners
-	// slots holds the publish slot of each shard. The shards of one owner are spread over its
-	// slots. A nil or missing element means that the entry broker serves the shard.
-	slots []*publishSlot
+	// holderByShard holds the publishStreamHolder of each shard. The shards of one owner are spread over its
+	// publish streams. A nil or missing element means that the entry broker serves the shard.
+	holderByShard []*publishStreamHolder
 }
 
 // streamTopic returns the topic of a stream, creating it if necessary.
@@ -87,19 +87,19 @@ func (c *Client) getTopic(key topicKey) *topic {
 	}
 	scope := wire.Scope{TenantID: c.config.tenant, Namespace: key.namespace, Stream: key.stream}
 	t := &topic{
-		client: c, isCache: key.isCache, scope: scope, budget: flow.NewBudget(c.config.maxBufferedBytes),
+		client: c, isCache: key.isCache, scope: scope, bufferBudget: flow.NewBudget(c.config.maxBufferedBytes),
 		tenant: []byte(scope.TenantID), namespace: []byte(key.namespace), stream: []byte(key.stream),
-		writeSlots: make(chan struct{}, maxIdempotentWrites), idleProducers: make(map[uint32][]wire.IdempotencyKey),
+		idempotentWriteSlots: make(chan struct{}, maxIdempotentWrites), idleProducers: make(map[uint32][]wire.IdempotencyKey),
 	}
-	t.names = scope.TenantID + key.namespace + key.stream
+	t.concatenatedNames = scope.TenantID + key.namespace + key.stream
 	grown := make(map[topicKey]*topic, len(known)+1)
 	for k, v := range known {
-		if len(known) < maxTopics || v.used.Load() || v.budget.Held() > 0 {
+		if len(known) < maxTopics || v.recentlyUsed.Load() || v.bufferBudget.Held() > 0 {
 			grown[k] = v
 		}
 	}
 	if len(grown) >= maxTopics {
-		maps.DeleteFunc(grown, func(_ topicKey, t *topic) bool { return t.budget.Held() == 0 })
+		maps.DeleteFunc(grown, func(_ topicKey, t *topic) bool { return t.bufferBudget.Held() == 0 })
 	}
 	grown[key] = t
 	c.topics.Store(&grown)
@@ -107,8 +107,8 @@ func (c *Client) getTopic(key topicKey) *topic {
 }
 
 func (t *topic) markUsed() {
-	if !t.used.Load() {
-		t.used.Store(true)
+	if !t.recentlyUsed.Load() {
+		t.recentlyUsed.Store(true)
 	}
 }
 
@@ -126,7 +126,7 @@ func (t *topic) getRoute(ctx context.Context, op string) (*route, error) {
 	if r := t.route.Load(); r != nil {
 		return r, nil
 	}
-	return t.fetching.join(t.client, t.fetchRoute).wait(ctx, t.client, op, t.scope.Stream)
+	return t.routeFetch.startOrJoin(t.client, t.fetchRoute).wait(ctx, t.client, op, t.scope.Stream)
 }
 
 // connForShard returns a connection to the broker that serves the shard.
@@ -138,7 +138,7 @@ func (t *topic) connForShard(ctx context.Context, op string, shard uint32) (*con
 	if shard >= r.shardCount {
 		return nil, invalidf(op, t.scope.Stream, "shard %d does not exist; the shard count is %d", shard, r.shardCount)
 	}
-	return r.slotFor(t.client, shard).broker.getConn(ctx)
+	return r.holderForShard(t.client, shard).broker.getConn(ctx)
 }
 
 // routeWithRetry is like topic.getRoute, but retries according to the retry policy.
@@ -157,7 +157,7 @@ func (c *Client) routeWithRetry(ctx context.Context, t *topic, op string) (*rout
 func (c *Client) freshRoute(ctx context.Context, t *topic, op string) (*route, error) {
 	t.markUsed()
 	return retry(c, ctx, retryIdempotent, op, t.scope.Stream, func(ctx context.Context) (*route, error) {
-		return t.fetching.join(c, t.fetchRoute).wait(ctx, c, op, t.scope.Stream)
+		return t.routeFetch.startOrJoin(c, t.fetchRoute).wait(ctx, c, op, t.scope.Stream)
 	})
 }
 
@@ -178,15 +178,15 @@ func (r *route) checkPositions(op, name string, positions map[uint32]Offset) err
 func (t *topic) fetchRoute() (*route, error) {
 	const op = "route"
 	c, name := t.client, t.scope.Stream
-	ctx, cancel := context.WithTimeout(c.ctx, c.config.Deadline)
+	ctx, cancel := context.WithTimeout(c.ctx, c.config.RetryTimeout)
 	defer cancel()
-	conn, err := c.entry.getConn(ctx)
+	conn, err := c.entryBroker.getConn(ctx)
 	if err != nil {
 		return nil, err
 	}
 	kind, shardsRequest := wire.ShardKindStream, wire.Message(&wire.StreamShards{Scope: t.scope})
 	if t.isCache {
-		kind, shardsRequest = wire.ShardKindCache, &wire.CacheShards{CacheScope: c.Cache(name).scope()}
+		kind, shardsRequest = wire.ShardKindCache, &wire.CacheShards{CacheScope: c.Cache(name).wireScope()}
 	}
 	m, err := conn.query(ctx, op, name, shardsRequest)
 	r := new(route)
@@ -207,35 +207,35 @@ func (t *topic) fetchRoute() (*route, error) {
 			Message: "the " + kind.String() + " does not exist",
 		}
 	}
-	short, cancel := context.WithTimeout(ctx, ownersTimeout)
+	short, cancel := context.WithTimeout(ctx, shardOwnersTimeout)
 	defer cancel()
 	m, _ = conn.query(short, op, name, &wire.ShardOwners{
 		TenantID: t.scope.TenantID, Namespace: t.scope.Namespace, Name: name, Kind: kind,
 	})
 	if view, ok := m.(*wire.ShardOwnersView); ok && len(view.Owners) == int(r.shardCount) {
-		r.owners, r.slots = view.Owners, c.assignSlots(conn, view.Owners)
+		r.owners, r.holderByShard = view.Owners, c.assignPublishHolders(conn, view.Owners)
 	}
 	t.route.Store(r)
 	return r, nil
 }
 
-// assignSlots returns the publish slot for each shard. The slot is nil if the owner is the entry
+// assignPublishHolders returns the publishStreamHolder for each shard. An element is nil if the owner is the entry
 // broker or has no valid address.
-func (c *Client) assignSlots(entry *conn, owners []ShardOwner) []*publishSlot {
-	slots := make([]*publishSlot, len(owners))
+func (c *Client) assignPublishHolders(entry *conn, owners []ShardOwner) []*publishStreamHolder {
+	slots := make([]*publishStreamHolder, len(owners))
 	seen := make(map[string]int)
 	for _, o := range owners {
-		if int(o.Shard) >= len(slots) || o.Addr == entry.remote || !isHostPort(o.Addr) {
+		if int(o.Shard) >= len(slots) || o.Addr == entry.remoteAddr || !isHostPort(o.Addr) {
 			continue
 		}
 		n := seen[o.Addr]
 		seen[o.Addr]++
 		if b := c.brokerAt(o.Addr); b != nil {
-			b.node.Store(new(nodeOf(wire.Broker{NodeID: o.NodeID})))
-			slots[o.Shard] = b.publishSlots[n%len(b.publishSlots)]
+			b.advertisedNode.Store(new(nodeNameOf(wire.Broker{NodeID: o.NodeID})))
+			slots[o.Shard] = b.publishHolders[n%len(b.publishHolders)]
 			// The route lists the unreachable owner again, so it may have recovered.
 			if n == 0 && b.unreachable.Load() && c.inCluster() {
-				b.dialing.join(c, b.dial)
+				b.dialing.startOrJoin(c, b.dial)
 			}
 		}
 	}
@@ -248,15 +248,15 @@ func (r *route) shardOf(key string, keyed bool) uint32 {
 	return record.ShardOf(r.routing, unsafe.Slice(unsafe.StringData(key), len(key)), keyed, r.shardCount)
 }
 
-// slotFor returns the publish slot, and thereby the broker, that serves a shard. That is the
+// holderForShard returns the publishStreamHolder, and thereby the broker, that serves a shard. That is the
 // shard's owner, or the entry broker while the owner is unknown or unreachable.
-func (r *route) slotFor(c *Client, shard uint32) *publishSlot {
-	if int(shard) < len(r.slots) {
-		if s := r.slots[shard]; s != nil && !s.broker.unreachable.Load() {
+func (r *route) holderForShard(c *Client, shard uint32) *publishStreamHolder {
+	if int(shard) < len(r.holderByShard) {
+		if s := r.holderByShard[shard]; s != nil && !s.broker.unreachable.Load() {
 			return s
 		}
 	}
-	return c.entry.publishSlots[int(shard)%len(c.entry.publishSlots)]
+	return c.entryBroker.publishHolders[int(shard)%len(c.entryBroker.publishHolders)]
 }
 
 // StreamInfo describes the shards of a stream.
@@ -278,7 +278,7 @@ func (c *Client) StreamInfo(ctx context.Context, stream string) (StreamInfo, err
 	const op = "stream info"
 	t := c.streamTopic(c.config.namespace, stream)
 	return retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (StreamInfo, error) {
-		r, err := t.fetching.join(c, t.fetchRoute).wait(ctx, c, op, stream)
+		r, err := t.routeFetch.startOrJoin(c, t.fetchRoute).wait(ctx, c, op, stream)
 		if err != nil {
 			return StreamInfo{}, err
 		}
@@ -300,8 +300,8 @@ type StreamOptions struct {
 // create streams (it then does not create them on first use either), and ErrUnsupported if the
 // broker does not support the request.
 func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOptions) error {
-	return c.sendStreamChange(ctx, "create", stream, &wire.StreamCreate{
-		Scope: c.scope(stream), Shards: o.Shards, InMemory: o.InMemory,
+	return c.sendCreateOrDelete(ctx, "create", stream, &wire.StreamCreate{
+		Scope: c.wireScope(stream), Shards: o.Shards, InMemory: o.InMemory,
 		MaxAgeNanos: uint64(o.MaxAge), MaxBytes: uint64(o.MaxBytes),
 	})
 }
@@ -313,14 +313,14 @@ func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOption
 // The error is ErrNotFound if the stream does not exist, which can also happen if this call deleted
 // it and was retried after a lost connection. Other errors and blocking are as for CreateStream.
 func (c *Client) DeleteStream(ctx context.Context, stream string) error {
-	return c.sendStreamChange(ctx, "delete", stream, &wire.StreamDelete{Scope: c.scope(stream)})
+	return c.sendCreateOrDelete(ctx, "delete", stream, &wire.StreamDelete{Scope: c.wireScope(stream)})
 }
 
-// sendStreamChange sends a create or delete request to the entry broker, with retries. The request
+// sendCreateOrDelete sends a create or delete request to the entry broker, with retries. The request
 // must be safe to apply twice.
-func (c *Client) sendStreamChange(ctx context.Context, op, stream string, request wire.Message) error {
+func (c *Client) sendCreateOrDelete(ctx context.Context, op, stream string, request wire.Message) error {
 	_, err := retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (*wire.OK, error) {
-		conn, err := c.entry.getConn(ctx)
+		conn, err := c.entryBroker.getConn(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -330,14 +330,14 @@ func (c *Client) sendStreamChange(ctx context.Context, op, stream string, reques
 	return err
 }
 
-func (c *Client) scope(stream string) wire.Scope {
+func (c *Client) wireScope(stream string) wire.Scope {
 	return wire.Scope{TenantID: c.config.tenant, Namespace: c.config.namespace, Stream: stream}
 }
 
-// scopeWithIncarnation returns the scope for a request whose offsets belong to the given
+// wireScopeWithIncarnation returns the scope for a request whose offsets belong to the given
 // incarnation.
-func (c *Client) scopeWithIncarnation(stream string, incarnation Incarnation) wire.Scope {
-	scope := c.scope(stream)
+func (c *Client) wireScopeWithIncarnation(stream string, incarnation Incarnation) wire.Scope {
+	scope := c.wireScope(stream)
 	scope.Incarnation = incarnation
 	return scope
 }
@@ -384,8 +384,8 @@ type ReadOptions struct {
 // with ErrInvalid for an in-memory stream, and with ErrStorage if the broker cannot read its disk.
 func (c *Client) ReadPage(ctx context.Context, stream string, shard uint32, from Offset, o ReadOptions) (Page, error) {
 	const op = "read"
-	m, err := c.queryOwner(ctx, op, stream, shard, &wire.StreamRead{
-		Scope: c.scopeWithIncarnation(stream, o.Incarnation), Shard: shard, From: from, End: o.To, HasEnd: o.To > 0,
+	m, err := c.queryShardOwner(ctx, op, stream, shard, &wire.StreamRead{
+		Scope: c.wireScopeWithIncarnation(stream, o.Incarnation), Shard: shard, From: from, End: o.To, HasEnd: o.To > 0,
 		MaxRecords: uint64(max(o.MaxRecords, 0)), MaxBytes: uint64(max(o.MaxBytes, 0)),
 	})
 	if err != nil {
@@ -414,7 +414,7 @@ func (c *Client) OffsetForTime(ctx context.Context, stream string, shard uint32,
 	offset Offset, ok bool, err error,
 ) {
 	const op = "offset for time"
-	m, err := c.queryOwner(ctx, op, stream, shard, newOffsetForTimeRequest(c.scope(stream), shard, at))
+	m, err := c.queryShardOwner(ctx, op, stream, shard, newOffsetForTimeRequest(c.wireScope(stream), shard, at))
 	v, err := expectResponse[*wire.OffsetValue](op, stream, m, err)
 	if err != nil {
 		return 0, false, err
@@ -426,8 +426,8 @@ func newOffsetForTimeRequest(scope wire.Scope, shard uint32, at time.Time) *wire
 	return &wire.OffsetForTime{Scope: scope, Shard: shard, AtMicros: uint64(max(at.UnixMicro(), 0))}
 }
 
-// queryOwner sends a read-only request to the owner of a shard, with retries.
-func (c *Client) queryOwner(ctx context.Context, op, stream string, shard uint32, request wire.Message) (
+// queryShardOwner sends a read-only request to the owner of a shard, with retries.
+func (c *Client) queryShardOwner(ctx context.Context, op, stream string, shard uint32, request wire.Message) (
 	wire.Message, error,
 ) {
 	if err := record.CheckName("stream", stream); err != nil {
@@ -449,14 +449,14 @@ func (c *Client) queryOwner(ctx context.Context, op, stream string, shard uint32
 
 func cursorError(op, stream string, shard uint32, m *wire.SubscribeCursorError) *CursorError {
 	return &CursorError{
-		Op: op, Stream: stream, Shard: shard, Requested: m.Requested, Available: m.Available,
+		Op: op, Stream: stream, Shard: shard, Requested: m.RequestedOffset, Available: m.AvailableOffset,
 		InFuture: m.Reason == record.CursorInFuture,
 	}
 }
 
-// isTooOld reports whether err is a CursorError for an offset that is no longer retained, and
+// isOffsetTooOld reports whether err is a CursorError for an offset that is no longer retained, and
 // returns the oldest available offset.
-func isTooOld(err error) (available Offset, ok bool) {
+func isOffsetTooOld(err error) (available Offset, ok bool) {
 	var cursor *CursorError
 	if errors.As(err, &cursor) && !cursor.InFuture {
 		return cursor.Available, true

@@ -22,26 +22,26 @@ import (
 // connection fails, the conn counts as lost, but the remaining connections stay open until their
 // users close them.
 type tcpSession struct {
-	owner     *conn
-	tickets   ticketCache
+	conn      *conn
+	tickets   tlsTicketCache
 	openConns atomic.Int32
 }
 
-// dialTCP sets c.session to a TCP session. Connections are dialed later, when streams are opened.
-func (c *conn) dialTCP() { c.session = &tcpSession{owner: c} }
+// initTCPSession sets c.session to a TCP session. Connections are dialed later, when streams are opened.
+func (c *conn) initTCPSession() { c.session = &tcpSession{conn: c} }
 
 // dial makes one connection, with the current content of the CA and certificate files.
 func (t *tcpSession) dial(ctx context.Context) (*tcp.Conn, error) {
-	client := t.owner.client
-	config, err := client.tlsConfig(t.owner.addr)
+	client := t.conn.client
+	config, err := client.tlsConfig(t.conn.addr)
 	if err != nil {
 		return nil, err
 	}
-	config.ClientSessionCache, err = t.tickets.current(config.RootCAs, client.config.certificateFile)
+	config.ClientSessionCache, err = t.tickets.validTickets(config.RootCAs, client.config.certificateFile)
 	if err != nil {
 		return nil, err
 	}
-	return tcp.Dial(ctx, t.owner.remote, config)
+	return tcp.Dial(ctx, t.conn.remoteAddr, config)
 }
 
 // isFatalTLS reports whether a TLS handshake failed for a reason that a retry cannot fix, such as
@@ -54,19 +54,19 @@ func isFatalTLS(err error) bool {
 		errors.As(err, &remote) && remote.Op == "remote error"
 }
 
-func (t *tcpSession) close()           {}
-func (t *tcpSession) connections() int { return int(t.openConns.Load()) }
+func (t *tcpSession) close()               {}
+func (t *tcpSession) connectionCount() int { return int(t.openConns.Load()) }
 
 func (t *tcpSession) openStream(ctx context.Context) (transportStream, error) {
 	select {
-	case <-t.owner.closed:
-		return nil, t.owner.cause
+	case <-t.conn.closed:
+		return nil, t.conn.closeCause
 	default:
 	}
-	start, timeout := time.Now(), t.owner.client.config.dialTimeout
+	start, timeout := time.Now(), t.conn.client.config.dialTimeout
 	dialCtx, cancel := context.WithTimeout(ctx, timeout) // the kernel would try for minutes
 	defer cancel()
-	defer context.AfterFunc(t.owner.abortCtx, cancel)()
+	defer context.AfterFunc(t.conn.abortCtx, cancel)()
 	c, err := t.dial(dialCtx)
 	if err != nil {
 		if errors.Is(err, syscall.ECONNREFUSED) {
@@ -74,26 +74,26 @@ func (t *tcpSession) openStream(ctx context.Context) (transportStream, error) {
 		}
 		// A long wait counts as a failure even if ctx ended first.
 		if ctx.Err() == nil || time.Since(start) > timeout/2 {
-			t.owner.closeAsLost(err)
+			t.conn.closeAsLost(err)
 		}
-		return nil, dialError(t.owner.addr, err)
+		return nil, dialError(t.conn.addr, err)
 	}
 	t.openConns.Add(1)
 	s := &tcpStream{Conn: c, session: t}
 	// Close the connection with the client, because shutdown does not see the streams of a conn
 	// that has been replaced.
-	s.stopClientHook = context.AfterFunc(t.owner.client.ctx, func() { c.Close() })
-	s.stopAbortHook = context.AfterFunc(t.owner.abortCtx, func() { c.Close() })
+	s.stopCloseOnShutdown = context.AfterFunc(t.conn.client.ctx, func() { c.Close() })
+	s.stopCloseOnAbort = context.AfterFunc(t.conn.abortCtx, func() { c.Close() })
 	return s, nil
 }
 
 // A tcpStream is a transportStream that has its own TCP connection.
 type tcpStream struct {
 	*tcp.Conn
-	session        *tcpSession
-	stopClientHook func() bool // unregisters the close on Client.ctx; returns true at most once
-	stopAbortHook  func() bool // unregisters the close on conn.abortCtx
-	writeClosed    atomic.Bool // Close was called
+	session             *tcpSession
+	stopCloseOnShutdown func() bool // unregisters the close on Client.ctx; returns true at most once
+	stopCloseOnAbort    func() bool // unregisters the close on conn.abortCtx
+	writeClosed         atomic.Bool // Close was called
 }
 
 func (s *tcpStream) Read(b []byte) (int, error) {
@@ -103,9 +103,9 @@ func (s *tcpStream) Read(b []byte) (int, error) {
 		s.abort()
 	case err != nil && err != io.EOF && !errors.Is(err, os.ErrDeadlineExceeded) && s.closeOnce():
 		if errors.Is(err, tcp.ErrHeartbeatTimeout) {
-			s.session.owner.client.retireSilentConns()
+			s.session.conn.client.retireSilentConns()
 		}
-		s.session.owner.closeAsLost(err)
+		s.session.conn.closeAsLost(err)
 	}
 	return n, err
 }
@@ -130,11 +130,11 @@ func (c *config) heartbeatInterval() time.Duration {
 }
 
 func (s *tcpStream) sendHeartbeats() {
-	s.SendHeartbeats(s.session.owner.client.config.heartbeatInterval(), wire.AppendHeartbeat(nil))
+	s.SendHeartbeats(s.session.conn.client.config.heartbeatInterval(), wire.AppendHeartbeat(nil))
 }
 
 func (s *tcpStream) expectHeartbeats() {
-	s.ExpectHeartbeats(s.session.owner.client.config.heartbeatInterval(), wire.MaxMissedHeartbeats)
+	s.ExpectHeartbeats(s.session.conn.client.config.heartbeatInterval(), wire.MaxMissedHeartbeats)
 }
 
 func (s *tcpStream) Close() error {
@@ -147,9 +147,9 @@ func (s *tcpStream) abort() { s.closeOnce() }
 
 // closeOnce closes the connection and reports whether this call was the first to do so.
 func (s *tcpStream) closeOnce() bool {
-	first := s.stopClientHook()
+	first := s.stopCloseOnShutdown()
 	if first {
-		s.stopAbortHook()
+		s.stopCloseOnAbort()
 		s.Conn.Close()
 		s.session.openConns.Add(-1)
 	}

@@ -284,7 +284,7 @@ func TestFailoverFromSilentBroker(t *testing.T) {
 	defer l.stalled.Done()
 	_, err = c.Publish(within(t), "orders", []byte("x"))
 	check(t, err)
-	if got := c.entry.liveConn().addr; got != other.addr {
+	if got := c.entryBroker.liveConn().addr; got != other.addr {
 		t.Errorf("connected to %s", got)
 	}
 }
@@ -322,14 +322,14 @@ func TestRequestOutlivesOtherConnections(t *testing.T) {
 	slow := make(chan error, 1)
 	go func() { slow <- ask("slow") }()
 	<-arrived
-	first := []*conn{c.entry.liveConn(), server.entry.liveConn()}
+	first := []*conn{c.entryBroker.liveConn(), server.entryBroker.liveConn()}
 	for _, conn := range first {
 		conn.closeAsLost(errors.New("one of its connections was"))
 	}
 	check(t, ask("")) // on a new stream
 	close(release)
 	check(t, <-slow)
-	eventually(t, "the first connection to end", func() bool { return first[0].session.connections() == 0 })
+	eventually(t, "the first connection to end", func() bool { return first[0].session.connectionCount() == 0 })
 	stop()
 	check(t, <-served)
 }

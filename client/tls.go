@@ -54,7 +54,7 @@ func (c *Client) tlsConfig(addr string) (*tls.Config, error) {
 	}
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13, RootCAs: roots, ServerName: c.serverName(addr),
-		NextProtos: []string{"felix/1"}, GetClientCertificate: c.config.certificate,
+		NextProtos: []string{"felix/1"}, GetClientCertificate: c.config.getCertificate,
 	}, nil
 }
 
@@ -73,7 +73,7 @@ func (c *Client) serverName(addr string) string {
 		return host
 	}
 	originHost, _, _ := net.SplitHostPort(origin)
-	if isIP(originHost) || slices.Contains(c.addrs, addr) {
+	if isIP(originHost) || slices.Contains(c.dialAddrs, addr) {
 		return host
 	}
 	return originHost
@@ -84,19 +84,19 @@ func isIP(host string) bool {
 	return err == nil
 }
 
-// A ticketCache holds the TLS session ticket for one broker. A resumed session keeps the
+// A tlsTicketCache holds the TLS session ticket for one broker. A resumed session keeps the
 // certificates of its first handshake, so the ticket is discarded when the CA file or the client
 // certificate has changed. It is safe for concurrent use.
-type ticketCache struct {
+type tlsTicketCache struct {
 	mu          sync.Mutex
 	tickets     tls.ClientSessionCache // guarded by mu
 	roots       *x509.CertPool         // the CA pool that the tickets were obtained with; guarded by mu
 	certificate []byte                 // the certificate file's content at that time; guarded by mu
 }
 
-// current returns the tickets that are valid for roots and for the content of certificateFile,
+// validTickets returns the tickets that are valid for roots and for the content of certificateFile,
 // which is empty for a client without a certificate.
-func (t *ticketCache) current(roots *x509.CertPool, certificateFile string) (tls.ClientSessionCache, error) {
+func (t *tlsTicketCache) validTickets(roots *x509.CertPool, certificateFile string) (tls.ClientSessionCache, error) {
 	var certificate []byte
 	if certificateFile != "" {
 		var err error

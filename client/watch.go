@@ -67,7 +67,7 @@ const watchOp = "cache watch"
 // watch implements Watch. It returns nil if yield returns false, and otherwise the error that ended
 // the watch.
 func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, error) bool) error {
-	t, err := k.topic()
+	t, err := k.getTopic()
 	switch {
 	case err != nil:
 		return err
@@ -95,15 +95,15 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer cancel()
-	arrived := make(chan watchEvent, watchQueueLen)
+	arrived := make(chan watchEvent, maxBufferedChanges)
 	starting := int(end - first)      // shards that the broker has not accepted yet
 	allStarted := make(chan struct{}) // closed when starting reaches 0
 	syncing := make(map[uint32]bool)  // shards whose values are being delivered
 	for shard := first; shard < end; shard++ {
 		x := &watchedShard{cache: k, topic: t, options: o, shard: shard, inSnapshot: o.Retained, events: arrived,
-			shardCount: r.shardCount, allStarted: allStarted}
-		x.next, x.hasPosition = o.From[shard]
-		if o.From != nil && !x.hasPosition {
+			shardCount: r.shardCount, allShardsStarted: allStarted}
+		x.nextOffset, x.hasNextOffset = o.From[shard]
+		if o.From != nil && !x.hasNextOffset {
 			x.inSnapshot = true
 			x.gapPending = true
 		}
@@ -122,12 +122,12 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 			}
 			return closedError(watchOp, k.name)
 		}
-		if n.hasPosition && o.Positions != nil {
-			o.Positions[n.Shard] = n.position
+		if n.hasResumeOffset && o.Positions != nil {
+			o.Positions[n.Shard] = n.resumeOffset
 		}
 		switch {
-		case n.started:
-			if !n.hasPosition {
+		case n.shardStarted:
+			if !n.hasResumeOffset {
 				delete(o.Positions, n.Shard)
 			}
 			starting--
@@ -152,10 +152,10 @@ func (k *Cache) watch(ctx context.Context, o WatchOptions, yield func(Change, er
 	}
 }
 
-// watchQueueLen limits the buffered changes of a watch, over all its shards. At the limit, flow
+// maxBufferedChanges limits the buffered changes of a watch, over all its shards. At the limit, flow
 // control applies backpressure to the broker. If the broker then ends the watch because it lags,
 // the client resumes it from the cache's log.
-const watchQueueLen = 64
+const maxBufferedChanges = 64
 
 // A watchEvent is a change, an error or a start notification that a shard's goroutine sends to the
 // iterator.
@@ -163,40 +163,40 @@ type watchEvent struct {
 	Change
 	err error
 
-	started     bool   // the broker has accepted the shard for the first time; there is no Change
-	position    Offset // offset at which the shard resumes after this event
-	hasPosition bool
+	shardStarted    bool   // the broker has accepted the shard for the first time; there is no Change
+	resumeOffset    Offset // offset at which the shard resumes after this event
+	hasResumeOffset bool
 }
 
 // A watchedShard is the state of one shard of a watch. Its goroutine owns it.
 type watchedShard struct {
-	cache           *Cache
-	topic           *topic
-	options         WatchOptions
-	shard           uint32
-	events          chan<- watchEvent
-	hasPosition     bool   // next is valid
-	next            Offset // offset of the first unseen change
-	inSnapshot      bool   // the initial values have not all been delivered yet
-	gapPending      bool   // changes from next onward were lost, and the gap is not reported yet
-	accepted        bool   // the broker has accepted the watch before
-	madeProgress    bool   // a change has arrived since the last failure
-	snapshotPartial bool   // some but not all initial values were delivered; next is their position
+	cache            *Cache
+	topic            *topic
+	options          WatchOptions
+	shard            uint32
+	events           chan<- watchEvent
+	hasNextOffset    bool   // nextOffset is valid
+	nextOffset       Offset // offset of the first unseen change
+	inSnapshot       bool   // the initial values have not all been delivered yet
+	gapPending       bool   // changes from next onward were lost, and the gap is not reported yet
+	acceptedByBroker bool   // the broker has accepted the watch before
+	madeProgress     bool   // a change has arrived since the last failure
+	snapshotPartial  bool   // some but not all initial values were delivered; next is their position
 
-	shardCount uint32 // shard count of the cache when the watch started
-	allStarted <-chan struct{}
+	shardCount       uint32 // shard count of the cache when the watch started
+	allShardsStarted <-chan struct{}
 	// snapshotVersions holds, by key, the versions of initial values that were written after the
 	// watch's resume offset. Later changes up to that version are skipped, because the initial
 	// value already includes them.
 	snapshotVersions map[string]Offset
 }
 
-// push sends n, with the shard's current position, to the iterator. It blocks while the queue is
+// pushEvent sends n, with the shard's current position, to the iterator. It blocks while the queue is
 // full, until ctx ends.
-func (w *watchedShard) push(ctx context.Context, n watchEvent) {
+func (w *watchedShard) pushEvent(ctx context.Context, n watchEvent) {
 	n.Shard = w.shard
-	n.position = w.next
-	n.hasPosition = w.hasPosition && !w.inSnapshot
+	n.resumeOffset = w.nextOffset
+	n.hasResumeOffset = w.hasNextOffset && !w.inSnapshot
 	select {
 	case w.events <- n: // fast path: a single-case select costs a third as much
 		return
@@ -214,7 +214,7 @@ func (w *watchedShard) run(ctx context.Context) {
 	for {
 		err := w.watchOnce(ctx)
 		mode := retryIdempotent
-		if w.accepted {
+		if w.acceptedByBroker {
 			mode = retryResume
 		}
 		if w.madeProgress {
@@ -226,7 +226,7 @@ func (w *watchedShard) run(ctx context.Context) {
 			return
 		}
 		if err != nil {
-			w.push(ctx, watchEvent{err: err})
+			w.pushEvent(ctx, watchEvent{err: err})
 			return
 		}
 	}
@@ -239,7 +239,7 @@ var errHistoryGone = errors.New("the broker no longer has the changes needed to 
 func (w *watchedShard) watchOnce(ctx context.Context) error {
 	t, name := w.topic, w.cache.name
 	conn, err := t.connForShard(ctx, watchOp, w.shard)
-	if w.accepted && errors.Is(err, ErrInvalid) {
+	if w.acceptedByBroker && errors.Is(err, ErrInvalid) {
 		return recreatedError(watchOp, name, "the cache was recreated without shard %d; watch again", w.shard)
 	}
 	if err != nil {
@@ -247,9 +247,9 @@ func (w *watchedShard) watchOnce(ctx context.Context) error {
 	}
 	o := &w.options
 	events, m, err := conn.sendControlRequest(ctx, &wire.CacheWatch{
-		CacheScope: w.cache.scope(), Key: o.Key, HasKey: o.Key != "", Prefix: o.Prefix, HasPrefix: o.Key == "",
+		CacheScope: w.cache.wireScope(), Key: o.Key, HasKey: o.Key != "", Prefix: o.Prefix, HasPrefix: o.Key == "",
 		Shard: w.shard, HasShard: o.Key == "",
-		Retained: w.inSnapshot, FromOffset: w.next, HasFromOffset: w.hasPosition && !w.inSnapshot,
+		Retained: w.inSnapshot, FromOffset: w.nextOffset, HasFromOffset: w.hasNextOffset && !w.inSnapshot,
 	})
 	if err == nil {
 		defer events.releaseBuffer()
@@ -272,7 +272,7 @@ func (w *watchedShard) watchOnce(ctx context.Context) error {
 			return w.readChanges(ctx, m, events)
 		}
 	case *wire.SubscribeCursorError:
-		if !w.accepted {
+		if !w.acceptedByBroker {
 			return cursorError(watchOp, name, w.shard, m)
 		}
 	default:
@@ -285,39 +285,39 @@ func (w *watchedShard) watchOnce(ctx context.Context) error {
 // readChanges delivers the initial values, if any, and then live changes until the stream ends. It
 // returns the reason.
 func (w *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatchStarted, events *frameStream) error {
-	if !w.hasPosition && !w.inSnapshot {
-		w.hasPosition, w.next = true, started.ResumeOffset
+	if !w.hasNextOffset && !w.inSnapshot {
+		w.hasNextOffset, w.nextOffset = true, started.ResumeOffset
 	}
-	if !w.accepted {
-		w.accepted = true
-		w.push(ctx, watchEvent{started: true})
+	if !w.acceptedByBroker {
+		w.acceptedByBroker = true
+		w.pushEvent(ctx, watchEvent{shardStarted: true})
 		select {
-		case <-w.allStarted:
+		case <-w.allShardsStarted:
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
 	}
 	// A key that an interrupted attempt delivered may have been deleted since.
-	if w.gapPending || w.snapshotPartial && started.ResumeOffset != w.next {
+	if w.gapPending || w.snapshotPartial && started.ResumeOffset != w.nextOffset {
 		gap := &GapError{
-			op: watchOp, Stream: w.cache.name, Shard: w.shard, From: w.next, To: started.ResumeOffset,
+			op: watchOp, Stream: w.cache.name, Shard: w.shard, From: w.nextOffset, To: started.ResumeOffset,
 		}
 		if gap.From >= gap.To { // the shard's offsets have restarted
 			gap.From = 0
 		}
 		w.gapPending = false
 		w.snapshotPartial = false
-		w.push(ctx, watchEvent{err: gap})
+		w.pushEvent(ctx, watchEvent{err: gap})
 	}
 	if w.inSnapshot {
-		w.hasPosition, w.next = true, started.ResumeOffset
+		w.hasNextOffset, w.nextOffset = true, started.ResumeOffset
 		w.snapshotVersions = make(map[string]Offset)
 	}
 	for remaining := started.RetainedCount; ; {
 		if w.inSnapshot && remaining == 0 {
 			w.inSnapshot = false
 			w.snapshotPartial = false
-			w.push(ctx, watchEvent{Change: Change{Synced: true}})
+			w.pushEvent(ctx, watchEvent{Change: Change{Synced: true}})
 		}
 		m, err := events.readMessage()
 		if err != nil {
@@ -337,15 +337,15 @@ func (w *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatch
 					w.snapshotVersions[m.Key] = m.Offset
 				}
 			} else {
-				w.next = m.Offset + 1
+				w.nextOffset = m.Offset + 1
 				if version, ok := w.snapshotVersions[m.Key]; ok && m.Offset <= version {
 					continue
 				}
 			}
-			w.push(ctx, watchEvent{Change: change})
+			w.pushEvent(ctx, watchEvent{Change: change})
 		case *wire.CacheWatchLagged:
 			if !w.inSnapshot {
-				w.next = m.ResumeFrom
+				w.nextOffset = m.ResumeFrom
 			}
 			return errLagged
 		case *wire.ShardMoved:

@@ -36,7 +36,7 @@ func testWatchResumes(t *testing.T, b *fakeBroker) {
 					[]wire.Message{put("b", 15), lag(51)}},
 				{0, true, &wire.CacheWatchStarted{ResumeOffset: 53, RetainedCount: 1, HasRetainedCount: true},
 					[]wire.Message{put("b", 15), put("c", 53), lag(54)}},
-				{54, false, &wire.SubscribeCursorError{Reason: record.CursorInFuture, Requested: 54, Available: 2}, nil},
+				{54, false, &wire.SubscribeCursorError{Reason: record.CursorInFuture, RequestedOffset: 54, AvailableOffset: 2}, nil},
 				{0, true, &wire.CacheWatchStarted{ResumeOffset: 2, HasRetainedCount: true}, []wire.Message{put("d", 2)}},
 			}
 			step := script[watches]

@@ -51,10 +51,10 @@ func checkFrame(t testing.TB, f *Frame) {
 	if err := e.Parse(h.Flags, body); err != nil {
 		t.Fatalf("frame [%d, %d): %v", f.BaseOffset, f.End(), err)
 	}
-	if h.Flags&^wire.FlagEventAttributes != wire.EventsHeadFlags || e.Base != f.BaseOffset || e.Count != f.RecordCount || f.RecordCount == 0 {
-		t.Fatalf("frame [%d, %d) says base %d, count %d, flags %v", f.BaseOffset, f.End(), e.Base, e.Count, h.Flags)
+	if h.Flags&^wire.FlagEventAttributes != wire.EventsHeadFlags || e.BaseOffset != f.BaseOffset || e.Count != f.RecordCount || f.RecordCount == 0 {
+		t.Fatalf("frame [%d, %d) says base %d, count %d, flags %v", f.BaseOffset, f.End(), e.BaseOffset, e.Count, h.Flags)
 	}
-	offset := e.Base
+	offset := e.BaseOffset
 	for payload := range record.All(e.Records) {
 		if f.HasAttributes() {
 			_, _, payload = record.Split(payload)

@@ -29,7 +29,7 @@ func CheckPorts(config Config) error {
 	if err != nil {
 		return err
 	}
-	udpConn, tcpListener, err := listenPair(config.Listen, udp.Options{})
+	udpConn, tcpListener, err := listenOnPortPair(config.Listen, udp.Options{})
 	if err != nil {
 		return sharedPortError(err)
 	}
@@ -54,7 +54,7 @@ func (s *Server) bind(listeners int) error {
 	options := udp.Options{Logger: s.log}
 	var shared []*udp.Conn
 	tcpListener, err := listenTCPAndUDP(s.config.Listen, func(addr netip.AddrPort) (err error) {
-		shared, s.steered, err = udp.ListenShared(addr, listeners, options)
+		shared, s.kernelRoutesByConnID, err = udp.ListenShared(addr, listeners, options)
 		return err
 	})
 	if err != nil {
@@ -83,7 +83,7 @@ func (s *Server) bind(listeners int) error {
 			return err
 		}
 		s.tcpPorts = append(s.tcpPorts, tcpPort{tcpListener, cores[i : i+1]})
-		s.ports = append(s.ports, udpConn.AddrPort().Port())
+		s.dedicatedPorts = append(s.dedicatedPorts, udpConn.AddrPort().Port())
 		if err := s.listenQUIC(udpConn, core.ID(i), dedicatedSocketLabel); err != nil {
 			return err
 		}
@@ -101,9 +101,9 @@ func (c *Config) listenDedicated(
 	if err != nil {
 		return nil, nil, err
 	}
-	udpConn, tcpListener, err := listenPair(netip.AddrPortFrom(shared.Addr(), port), options)
+	udpConn, tcpListener, err := listenOnPortPair(netip.AddrPortFrom(shared.Addr(), port), options)
 	if c.Listen.Port() == 0 && len(c.ListenerPorts) == 0 && errors.Is(err, syscall.EADDRINUSE) {
-		udpConn, tcpListener, err = listenPair(netip.AddrPortFrom(shared.Addr(), 0), options)
+		udpConn, tcpListener, err = listenOnPortPair(netip.AddrPortFrom(shared.Addr(), 0), options)
 	}
 	if err != nil {
 		return nil, nil, fmt.Errorf("dedicated port of core %d: %w (--listener-ports)", i, err)
@@ -129,8 +129,8 @@ func (c *Config) dedicatedPort(i int, boundPort uint16) (uint16, error) {
 	return uint16(port), nil
 }
 
-// listenPair binds one UDP socket and one TCP listener with the same port number.
-func listenPair(addr netip.AddrPort, options udp.Options) (*udp.Conn, *net.TCPListener, error) {
+// listenOnPortPair binds one UDP socket and one TCP listener with the same port number.
+func listenOnPortPair(addr netip.AddrPort, options udp.Options) (*udp.Conn, *net.TCPListener, error) {
 	var udpConn *udp.Conn
 	tcpListener, err := listenTCPAndUDP(addr, func(addr netip.AddrPort) (err error) {
 		udpConn, err = udp.Listen(addr, options)

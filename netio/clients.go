@@ -44,17 +44,17 @@ type tcpClient struct {
 // none, or it is full, the connection becomes a new client with a secret from newSecret. The
 // handler sends the returned secret to the client. It may authenticate a TCP connection only once.
 func (c *Conn) Authenticate(id Identity, newSecret func() string) (secret string, err error) {
-	slot, limiter := c.slot, c.slot.limiter
+	reservation, limiter := c.reservation, c.reservation.limiter
 	limiter.mu.Lock()
 	defer limiter.mu.Unlock()
-	if slot.clients > 0 {
-		if slot.quota == nil && !slot.released {
+	if reservation.clientCount > 0 {
+		if reservation.quota == nil && !reservation.released {
 			if err := id.Quota.AcquireConnection(); err != nil {
 				return "", err
 			}
-			slot.quota = id.Quota
+			reservation.quota = id.Quota
 		}
-		slot.markAuthenticated()
+		reservation.markAuthenticated()
 		return "", nil
 	}
 	client := limiter.tcpClients[id.Secret]
@@ -64,36 +64,36 @@ func (c *Conn) Authenticate(id Identity, newSecret func() string) (secret string
 		if err := id.Quota.AcquireConnection(); err != nil {
 			return "", err
 		}
-		if err := limiter.reserve(slot.ip, 1, 0); err != nil {
+		if err := limiter.reserve(reservation.ip, 1, 0); err != nil {
 			id.Quota.ReleaseConnection()
 			return "", err
 		}
 		id.Secret = newSecret()
-		client = &tcpClient{Identity: id, ip: slot.ip}
+		client = &tcpClient{Identity: id, ip: reservation.ip}
 		limiter.tcpClients[client.Secret] = client
 	}
 	client.conns++
-	slot.tcpClient = client
-	slot.markAuthenticated()
+	reservation.tcpClient = client
+	reservation.markAuthenticated()
 	return client.Secret, nil
 }
 
 // Authenticated reports whether Authenticate has succeeded. It is also true after the connection
 // has been released.
-func (c *Conn) Authenticated() bool { return c.slot.authenticated.Load() }
+func (c *Conn) Authenticated() bool { return c.reservation.authenticated.Load() }
 
 // ClientSecret returns the secret that the TCP connections of one client share. It is empty for
 // QUIC. It must not be called concurrently with Authenticate on a TCP connection.
 func (c *Conn) ClientSecret() string {
-	if c.slot.tcpClient == nil {
+	if c.reservation.tcpClient == nil {
 		return ""
 	}
-	return c.slot.tcpClient.Secret
+	return c.reservation.tcpClient.Secret
 }
 
-// leaveClient removes a TCP connection from its client, and releases the client with its last
+// leaveTCPClient removes a TCP connection from its client, and releases the client with its last
 // connection.
-func (s *connSlot) leaveClient() {
+func (s *connReservation) leaveTCPClient() {
 	limiter, client := s.limiter, s.tcpClient
 	limiter.mu.Lock()
 	defer limiter.mu.Unlock()

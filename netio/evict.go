@@ -11,7 +11,7 @@ const (
 	largeWriteBytes = 32 << 10
 	// minPendingBytesToEvict is the minimum number of bytes in blocked writes at which a connection
 	// can be closed as a slow reader.
-	minUnreadBytes = 1 << 20
+	minPendingBytesToEvict = 1 << 20
 	// evictionPause is how long the evictor waits for memory to be released before it checks again.
 	evictionPause = 100 * time.Millisecond
 )
@@ -23,8 +23,8 @@ func (c *Conn) BeginWrite(n int) {
 	if n < largeWriteBytes {
 		return
 	}
-	unread := c.unreadBytes.Add(int64(n))
-	if unread >= minUnreadBytes {
+	unread := c.pendingWriteBytes.Add(int64(n))
+	if unread >= minPendingBytesToEvict {
 		c.server.memory.CheckBudget()
 	}
 }
@@ -32,7 +32,7 @@ func (c *Conn) BeginWrite(n int) {
 // EndWrite reverses BeginWrite(n).
 func (c *Conn) EndWrite(n int) {
 	if n >= largeWriteBytes {
-		c.unreadBytes.Add(-int64(n))
+		c.pendingWriteBytes.Add(-int64(n))
 	}
 }
 
@@ -43,7 +43,7 @@ func (s *Server) runEvictor() {
 		select {
 		case <-s.ctx.Done():
 			return
-		case <-s.memory.evict:
+		case <-s.memory.wakeEvictor:
 		}
 		for s.memory.overBudget() {
 			if s.evictSlowReaders() || !s.evictLargestWindow() {
@@ -69,11 +69,11 @@ func (s *Server) evictSlowReaders() bool {
 	stats := s.memory.Stats()
 	excess := stats.Held() - stats.Budget
 	for _, c := range s.connections() {
-		unread := c.unreadBytes.Load()
+		unread := c.pendingWriteBytes.Load()
 		switch {
 		case c.Context().Err() != nil:
 			excess -= unread // about to be released
-		case unread >= minUnreadBytes:
+		case unread >= minPendingBytesToEvict:
 			candidates = append(candidates, candidate{c, unread})
 		}
 	}
@@ -97,7 +97,7 @@ func (s *Server) evictLargestWindow() bool {
 	var victim *Conn
 	largest := int64(s.limits.Load().InitialConnWindowBytes)
 	for _, c := range s.connections() {
-		if window := c.slot.windowBytes.Load(); window > largest {
+		if window := c.reservation.windowBytes.Load(); window > largest {
 			victim, largest = c, window
 		}
 	}
@@ -109,6 +109,6 @@ func (s *Server) evictLargestWindow() bool {
 	s.log.Warn("memory budget exceeded; closing the connection with the largest receive window",
 		"remote", victim.RemoteAddr().String(), "window", largest, "held", stats.Held(), "budget", stats.Budget)
 	victim.Close(CloseOverloaded, "overloaded")
-	victim.slot.releaseWindow()
+	victim.reservation.releaseWindow()
 	return true
 }

@@ -25,7 +25,7 @@ var (
 type connLimiter struct {
 	limits *atomic.Pointer[Limits] // the server's current limits
 	memory *Memory
-	perIP  *xsync.MapOf[netip.Addr, ipCount] // has no entries whose counts are all zero
+	perIP  *xsync.MapOf[netip.Addr, perIPCounts] // has no entries whose counts are all zero
 
 	clients         atomic.Int64 // counted towards Limits.Clients
 	unauthenticated atomic.Int64 // counted towards Limits.Unauthenticated
@@ -36,18 +36,18 @@ type connLimiter struct {
 	// onReject, if not nil, is called when a connection exceeds a count. Calls may be concurrent.
 	onReject func(ip netip.Addr, err error)
 
-	rejectedTotal, rejectedPerIP, rejectedUnauthenticated, retries atomic.Uint64
+	rejectedByClientLimit, rejectedPerIP, rejectedUnauthenticated, retryPacketsSent atomic.Uint64
 }
 
-// ipCount holds the counts for one source address.
-type ipCount struct{ clients, unauthenticated int }
+// perIPCounts holds the counts for one source address.
+type perIPCounts struct{ clients, unauthenticated int }
 
 // A connReservation records the connection counts and the memory that one connection has reserved.
 // The transport releases it when the connection has ended.
-type connSlot struct {
-	limiter *connLimiter
-	ip      netip.Addr // result of sourceAddr
-	clients int        // 1 for QUIC, where each connection is a client, and 0 for TCP
+type connReservation struct {
+	limiter     *connLimiter
+	ip          netip.Addr // result of perIPLimitKey
+	clientCount int        // 1 for QUIC, where each connection is a client, and 0 for TCP
 
 	tcpClient *tcpClient  // the client of a TCP connection; nil until it authenticates
 	quota     ClientQuota // the quota that counts a QUIC connection; guarded by limiter.mu
@@ -55,14 +55,14 @@ type connSlot struct {
 
 	handshakeTime time.Duration // the part of Limits.AuthTimeout that the handshake has used
 	authenticated atomic.Bool
-	windowBytes   atomic.Int64 // granted receive window, or windowReleased
+	windowBytes   atomic.Int64 // granted receive window, or windowReleasedSentinel
 }
 
 func newConnLimiter(limits *atomic.Pointer[Limits], memory *Memory) *connLimiter {
 	return &connLimiter{
 		limits:     limits,
 		memory:     memory,
-		perIP:      xsync.NewMapOf[netip.Addr, ipCount](),
+		perIP:      xsync.NewMapOf[netip.Addr, perIPCounts](),
 		tcpClients: make(map[string]*tcpClient),
 	}
 }
@@ -70,25 +70,25 @@ func newConnLimiter(limits *atomic.Pointer[Limits], memory *Memory) *connLimiter
 // admit reserves capacity for a connection whose handshake is about to begin, or returns the reason
 // for rejecting it. clients is 1 if the connection counts as a client immediately (QUIC), and
 // otherwise 0.
-func (c *connLimiter) admit(remote net.Addr, clients int) (*connSlot, error) {
+func (c *connLimiter) admit(remote net.Addr, clients int) (*connReservation, error) {
 	if c.memory.overBudget() {
 		c.memory.connsRejected.Add(1)
 		return nil, errMemoryExhausted
 	}
-	slot := &connSlot{limiter: c, clients: clients}
+	reservation := &connReservation{limiter: c, clientCount: clients}
 	if addr, ok := remote.(interface{ AddrPort() netip.AddrPort }); ok {
-		slot.ip = sourceAddr(addr.AddrPort().Addr().Unmap())
+		reservation.ip = perIPLimitKey(addr.AddrPort().Addr().Unmap())
 	}
-	if err := c.reserve(slot.ip, clients, 1); err != nil {
+	if err := c.reserve(reservation.ip, clients, 1); err != nil {
 		return nil, err
 	}
-	slot.growWindow(int64(c.limits.Load().InitialConnWindowBytes))
-	return slot, nil
+	reservation.growWindow(int64(c.limits.Load().InitialConnWindowBytes))
+	return reservation, nil
 }
 
-// sourceAddr returns the key for the per-address limits: an IPv4 address, or the /64 network of an
+// perIPLimitKey returns the key for the per-address limits: an IPv4 address, or the /64 network of an
 // IPv6 address, because a single customer usually controls a whole /64.
-func sourceAddr(ip netip.Addr) netip.Addr {
+func perIPLimitKey(ip netip.Addr) netip.Addr {
 	if ip.Is4() || ip.IsLoopback() {
 		return ip
 	}
@@ -108,7 +108,7 @@ func (c *connLimiter) reserve(ip netip.Addr, clients, unauthenticated int) error
 	case unauthenticated > 0 && totalUnauthenticated > int64(limits.Unauthenticated):
 		err = errTooManyUnauthenticated
 	default:
-		c.perIP.Compute(ip, func(count ipCount, _ bool) (ipCount, bool) {
+		c.perIP.Compute(ip, func(count perIPCounts, _ bool) (perIPCounts, bool) {
 			err = nil
 			switch {
 			case clients > 0 && limits.ClientsPerIP >= 0 && count.clients >= limits.ClientsPerIP:
@@ -119,7 +119,7 @@ func (c *connLimiter) reserve(ip netip.Addr, clients, unauthenticated int) error
 				count.clients += clients
 				count.unauthenticated += unauthenticated
 			}
-			return count, count == ipCount{}
+			return count, count == perIPCounts{}
 		})
 	}
 	if err == nil {
@@ -129,7 +129,7 @@ func (c *connLimiter) reserve(ip netip.Addr, clients, unauthenticated int) error
 	c.clients.Add(int64(-clients))
 	switch err {
 	case errTooManyClients:
-		c.rejectedTotal.Add(1)
+		c.rejectedByClientLimit.Add(1)
 	case errTooManyClientsPerIP:
 		c.rejectedPerIP.Add(1)
 	default:
@@ -145,15 +145,15 @@ func (c *connLimiter) reserve(ip netip.Addr, clients, unauthenticated int) error
 func (c *connLimiter) unreserve(ip netip.Addr, clients, unauthenticated int) {
 	c.clients.Add(int64(-clients))
 	c.unauthenticated.Add(int64(-unauthenticated))
-	c.perIP.Compute(ip, func(count ipCount, _ bool) (ipCount, bool) {
+	c.perIP.Compute(ip, func(count perIPCounts, _ bool) (perIPCounts, bool) {
 		count.clients -= clients
 		count.unauthenticated -= unauthenticated
-		return count, count == ipCount{}
+		return count, count == perIPCounts{}
 	})
 }
 
 // markAuthenticated stops counting the connection as unauthenticated. It is idempotent.
-func (s *connSlot) markAuthenticated() {
+func (s *connReservation) markAuthenticated() {
 	if s.authenticated.CompareAndSwap(false, true) {
 		s.limiter.unreserve(s.ip, 0, 1)
 	}
@@ -161,11 +161,11 @@ func (s *connSlot) markAuthenticated() {
 
 // release returns all reserved counts and memory. It is called once, after the connection has
 // ended.
-func (s *connSlot) release() {
+func (s *connReservation) release() {
 	s.releaseWindow()
 	s.markAuthenticated()
 	if s.tcpClient != nil {
-		s.leaveClient()
+		s.leaveTCPClient()
 	}
 	s.limiter.mu.Lock()
 	s.released = true
@@ -173,7 +173,7 @@ func (s *connSlot) release() {
 		s.quota.ReleaseConnection()
 	}
 	s.limiter.mu.Unlock()
-	s.limiter.unreserve(s.ip, s.clients, 0)
+	s.limiter.unreserve(s.ip, s.clientCount, 0)
 }
 
 // A coreLimiter adds the handshake limits of one listening core to the shared connLimiter.
@@ -198,7 +198,7 @@ func (c *connLimiter) forCore(now func() time.Duration) *coreLimiter {
 }
 
 // admitQUIC counts a QUIC handshake and returns the reservation for its connection.
-func (c *coreLimiter) admitQUIC(remote net.Addr) (*connSlot, error) {
+func (c *coreLimiter) admitQUIC(remote net.Addr) (*connReservation, error) {
 	c.quicHandshakes.record(c.now())
 	return c.admit(remote, 1)
 }
@@ -213,7 +213,7 @@ func (c *coreLimiter) requireRetry() bool {
 	halfFull := c.unauthenticated.Load() >= int64(c.limits.Load().Unauthenticated+1)/2
 	required := halfFull || c.quicHandshakes.exceeded(c.now())
 	if required {
-		c.retries.Add(1)
+		c.retryPacketsSent.Add(1)
 	}
 	return required
 }
@@ -222,7 +222,7 @@ func (c *coreLimiter) requireRetry() bool {
 // is safe for concurrent use.
 type handshakeRate struct {
 	interval time.Duration // time per handshake; 0 means no limit
-	bucket   flow.Bucket
+	bucket   flow.TokenBucket
 }
 
 // record counts a handshake. The bucket's deficit is capped at one second, so that clients that

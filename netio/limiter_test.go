@@ -33,7 +33,7 @@ func TestHandshakeRate(t *testing.T) {
 	spend(2)
 	now += time.Hour
 	spend(10)
-	if n := core.retries.Load(); n != 3 {
+	if n := core.retryPacketsSent.Load(); n != 3 {
 		t.Errorf("%d retries counted, want 3", n)
 	}
 	off := newTestLimiter(Limits{HandshakesPerSecond: -1}).forCore(func() time.Duration { return now })
@@ -50,7 +50,7 @@ func TestHandshakeRate(t *testing.T) {
 func TestUnauthenticatedPerIP(t *testing.T) {
 	limiter := newTestLimiter(Limits{UnauthenticatedPerIP: 2, ClientsPerIP: 3})
 	core := limiter.forCore(func() time.Duration { return 0 })
-	var slots []*connSlot
+	var slots []*connReservation
 	for _, tt := range []struct {
 		addr string
 		auth bool // the connection authenticates
@@ -69,23 +69,23 @@ func TestUnauthenticatedPerIP(t *testing.T) {
 		{"[2001:db8:1:2:ffff::]:1", false, errTooManyUnauthenticated},
 		{"[2001:db8:1:3::1]:1", false, nil},
 	} {
-		slot, err := core.admitQUIC(net.UDPAddrFromAddrPort(netip.MustParseAddrPort(tt.addr)))
+		reservation, err := core.admitQUIC(net.UDPAddrFromAddrPort(netip.MustParseAddrPort(tt.addr)))
 		if err != tt.want {
 			t.Errorf("%s: %v, want %v", tt.addr, err, tt.want)
 		}
-		if slot == nil {
+		if reservation == nil {
 			continue
 		}
-		slots = append(slots, slot)
+		slots = append(slots, reservation)
 		if tt.auth {
-			slot.markAuthenticated()
+			reservation.markAuthenticated()
 		}
 	}
 	if c, u := limiter.clients.Load(), limiter.unauthenticated.Load(); c != 9 || u != 6 {
 		t.Errorf("%d connections, %d of them unauthenticated; want 9 and 6", c, u)
 	}
-	for _, slot := range slots {
-		slot.release()
+	for _, reservation := range slots {
+		reservation.release()
 	}
 	if c, u, n := limiter.clients.Load(), limiter.unauthenticated.Load(), limiter.perIP.Size(); c != 0 || u != 0 || n != 0 {
 		t.Errorf("%d connections, %d unauthenticated and %d addresses are left", c, u, n)

@@ -24,16 +24,16 @@ import (
 // rings have evicted. The Server then rejects new connections, and closes the connections with the
 // most unread data or the largest windows.
 type Memory struct {
-	config    MemoryConfig
-	usage     MemoryUsage
-	roomBytes atomic.Int64 // part of the budget for windows and pending responses
+	config                  MemoryConfig
+	usage                   MemoryUsage
+	windowAndResponseBudget atomic.Int64 // part of the budget for windows and pending responses
 
-	encodedBytes atomic.Int64 // see AddEncodedEvents
-	windowBytes  atomic.Int64 // sum of the granted receive windows
+	encodedEventBytes atomic.Int64 // see AddEncodedEvents
+	windowBytes       atomic.Int64 // sum of the granted receive windows
 
-	growthDenied, connsClosed, connsRejected atomic.Uint64
+	windowGrowthDenied, connsClosed, connsRejected atomic.Uint64
 
-	evict chan struct{} // wakes the evictor; capacity 1
+	wakeEvictor chan struct{} // wakes the evictor; capacity 1
 }
 
 // MemoryConfig configures the memory budget.
@@ -72,14 +72,14 @@ func (m MemoryStats) Held() int64 { return m.Publishes + m.Pages + m.Frames + m.
 const (
 	// connWindowDivisor limits the receive window of one connection to 1/8 of the budget for all
 	// windows and responses.
-	windowShares = 8
-	// windowReleased is the value of connSlot.windowBytes after the window has been released.
-	windowReleased = math.MinInt64
+	connWindowDivisor = 8
+	// windowReleasedSentinel is the value of connReservation.windowBytes after the window has been released.
+	windowReleasedSentinel = math.MinInt64
 )
 
 // NewMemory returns a Memory that sets publishBytes of the budget aside for publishes.
 func NewMemory(config MemoryConfig, usage MemoryUsage, publishBytes int64) *Memory {
-	m := &Memory{config: config, usage: usage, evict: make(chan struct{}, 1)}
+	m := &Memory{config: config, usage: usage, wakeEvictor: make(chan struct{}, 1)}
 	m.SetPublishBytes(publishBytes)
 	return m
 }
@@ -87,12 +87,12 @@ func NewMemory(config MemoryConfig, usage MemoryUsage, publishBytes int64) *Memo
 // SetPublishBytes changes the part of the budget that is set aside for publishes.
 func (m *Memory) SetPublishBytes(publishBytes int64) {
 	budget := m.config.BudgetBytes
-	m.roomBytes.Store(max(budget-budget/2-budget/8-publishBytes, 0))
+	m.windowAndResponseBudget.Store(max(budget-budget/2-budget/8-publishBytes, 0))
 }
 
 // AddEncodedEvents adjusts the size of the events that the handler has encoded for writes in
 // progress. The handler adds the size before a write and subtracts it afterwards.
-func (m *Memory) AddEncodedEvents(deltaBytes int64) { m.encodedBytes.Add(deltaBytes) }
+func (m *Memory) AddEncodedEvents(deltaBytes int64) { m.encodedEventBytes.Add(deltaBytes) }
 
 // CheckBudget makes the Server close connections in the background if the budget is exceeded. It
 // never blocks.
@@ -101,7 +101,7 @@ func (m *Memory) CheckBudget() {
 		return
 	}
 	select {
-	case m.evict <- struct{}{}:
+	case m.wakeEvictor <- struct{}{}:
 	default:
 	}
 }
@@ -114,7 +114,7 @@ func (m *Memory) Stats() MemoryStats {
 		Pages:               m.responseBytes(),
 		Frames:              m.frameBytes(),
 		Windows:             m.windowBytes.Load(),
-		GrowthDenied:        m.growthDenied.Load(),
+		GrowthDenied:        m.windowGrowthDenied.Load(),
 		ConnectionsClosed:   m.connsClosed.Load(),
 		ConnectionsRejected: m.connsRejected.Load(),
 	}
@@ -124,9 +124,9 @@ func (m *Memory) responseBytes() int64 { return m.usage.Pages.Held() + m.usage.C
 
 func (m *Memory) frameBytes() int64 {
 	if m.config.FrameBytes == nil {
-		return m.encodedBytes.Load()
+		return m.encodedEventBytes.Load()
 	}
-	return m.config.FrameBytes() + m.encodedBytes.Load()
+	return m.config.FrameBytes() + m.encodedEventBytes.Load()
 }
 
 func (m *Memory) overBudget() bool {
@@ -137,28 +137,28 @@ func (m *Memory) overBudget() bool {
 // tryGrowWindow adds deltaBytes to the receive window of an authenticated connection if the budget
 // allows it, and reports whether it did. It takes no locks, so a transport may call it with its own
 // locks held.
-func (m *Memory) tryGrowWindow(slot *connSlot, deltaBytes uint64) bool {
-	if !slot.authenticated.Load() {
+func (m *Memory) tryGrowWindow(reservation *connReservation, deltaBytes uint64) bool {
+	if !reservation.authenticated.Load() {
 		return false
 	}
 	delta := int64(deltaBytes)
 	if budget := m.config.BudgetBytes; budget > 0 {
-		room := m.roomBytes.Load()
+		room := m.windowAndResponseBudget.Load()
 		available := room - m.responseBytes() - max(m.frameBytes()-budget/2, 0)
-		if m.windowBytes.Load()+delta > available || slot.windowBytes.Load()+delta > room/windowShares {
-			m.growthDenied.Add(1)
+		if m.windowBytes.Load()+delta > available || reservation.windowBytes.Load()+delta > room/connWindowDivisor {
+			m.windowGrowthDenied.Add(1)
 			return false
 		}
 	}
-	return slot.growWindow(delta)
+	return reservation.growWindow(delta)
 }
 
 // growWindow charges n more bytes of receive window to the connection. It returns false if the
 // window has been released.
-func (s *connSlot) growWindow(n int64) bool {
+func (s *connReservation) growWindow(n int64) bool {
 	for {
 		old := s.windowBytes.Load()
-		if old == windowReleased {
+		if old == windowReleasedSentinel {
 			return false
 		}
 		if s.windowBytes.CompareAndSwap(old, old+n) {
@@ -169,9 +169,9 @@ func (s *connSlot) growWindow(n int64) bool {
 }
 
 // releaseWindow returns the connection's receive window to the budget. It is idempotent.
-func (s *connSlot) releaseWindow() {
-	n := s.windowBytes.Swap(windowReleased)
-	if n != windowReleased {
+func (s *connReservation) releaseWindow() {
+	n := s.windowBytes.Swap(windowReleasedSentinel)
+	if n != windowReleasedSentinel {
 		s.limiter.memory.windowBytes.Add(-n)
 	}
 }

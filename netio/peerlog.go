@@ -48,20 +48,20 @@ const (
 // A PeerLog is a rate-limited log for problems that clients cause. Lines beyond the limit are
 // counted, and their number is logged after the interval has ended. It is safe for concurrent use.
 type PeerLog struct {
-	log        *slog.Logger
-	now        func() time.Duration
-	maxLines   int // per cause and logInterval
-	windows    [numLogCauses]logWindow
-	suppressed atomic.Uint64 // total number of omitted lines
+	log             *slog.Logger
+	now             func() time.Duration
+	maxLines        int // per cause and logInterval
+	windows         [numLogCauses]logWindow
+	suppressedLines atomic.Uint64 // total number of omitted lines
 }
 
 // A logWindow counts the lines of one cause in the current interval.
 type logWindow struct {
-	mu         sync.Mutex // guards all fields
-	active     bool       // an interval has begun
-	start      time.Duration
-	written    int
-	suppressed uint64
+	mu              sync.Mutex // guards all fields
+	active          bool       // an interval has begun
+	start           time.Duration
+	writtenLines    int
+	suppressedLines uint64
 }
 
 // Warn logs a problem with the client at peer, unless the limit for cause has been reached. It
@@ -75,16 +75,16 @@ func (p *PeerLog) Warn(cause LogCause, peer fmt.Stringer, format string, args ..
 		w.active = true
 		w.start = now
 	}
-	allowed := w.written < p.maxLines
+	allowed := w.writtenLines < p.maxLines
 	if allowed {
-		w.written++
+		w.writtenLines++
 	} else {
-		w.suppressed++
+		w.suppressedLines++
 	}
 	w.mu.Unlock()
 	p.logSuppressed(cause, previouslySuppressed)
 	if !allowed {
-		p.suppressed.Add(1)
+		p.suppressedLines.Add(1)
 		return
 	}
 	detail := fmt.Sprintf(format, args...)
@@ -113,10 +113,10 @@ func (w *logWindow) expire(now time.Duration) (suppressed uint64) {
 	if !w.active || now-w.start < logInterval {
 		return 0
 	}
-	suppressed = w.suppressed
+	suppressed = w.suppressedLines
 	w.active = false
-	w.written = 0
-	w.suppressed = 0
+	w.writtenLines = 0
+	w.suppressedLines = 0
 	return suppressed
 }
 

@@ -78,7 +78,7 @@ func TestPeerLogLimitsLinesPerCause(t *testing.T) {
 	if lines := out.lines(); len(lines) != 2 || !strings.Contains(lines[0], "lines=1") || !strings.Contains(lines[1], "again") {
 		t.Errorf("without flush: %q", lines)
 	}
-	if n := p.suppressed.Load(); n != 992 {
+	if n := p.suppressedLines.Load(); n != 992 {
 		t.Errorf("%d lines suppressed", n)
 	}
 }

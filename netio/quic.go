@@ -30,8 +30,8 @@ const (
 	sharedSocketLabel    = "shared"
 	dedicatedSocketLabel = "own"
 
-	// cancelCode is the error code for a canceled direction of a stream. Clients ignore its value.
-	cancelCode quic.StreamErrorCode = 1
+	// streamCancelErrorCode is the error code for a canceled direction of a stream. Clients ignore its value.
+	streamCancelErrorCode quic.StreamErrorCode = 1
 
 	// maxQueuedBytes limits the bytes that TryWriteAll accepts before the caller must use a blocking
 	// Write, which waits until all queued data is in packets. quic-go v0.65.0 queues as much as the
@@ -48,27 +48,27 @@ type quicSocket struct {
 	listener  *quic.Listener
 }
 
-// slotKey is the context key of a QUIC connection's *connSlot.
-type slotKey struct{}
+// reservationKey is the context key of a QUIC connection's *connReservation.
+type reservationKey struct{}
 
 // listenQUIC starts a QUIC listener on conn. The server owns conn afterwards, even on error.
 func (s *Server) listenQUIC(conn *udp.Conn, owner core.ID, label string) error {
-	resetKey := s.resetKey(label, owner)
+	resetKey := s.deriveStatelessResetKey(label, owner)
 	tokenKey := quic.TokenGeneratorKey(s.config.TokenKey)
 	limiter := s.coreLimiters[owner]
 	sock := &quicSocket{core: owner, conn: conn}
 	sock.transport = &quic.Transport{
 		Conn:                  conn,
-		ConnectionIDGenerator: udp.ConnectionIDs(uint8(owner)),
+		ConnectionIDGenerator: udp.NewConnectionIDGenerator(uint8(owner)),
 		StatelessResetKey:     &resetKey,
 		TokenGeneratorKey:     &tokenKey,
 		ConnContext: func(ctx context.Context, info *quic.ClientInfo) (context.Context, error) {
-			slot, err := limiter.admitQUIC(info.RemoteAddr)
+			reservation, err := limiter.admitQUIC(info.RemoteAddr)
 			if err != nil {
 				return nil, err // the client receives CONNECTION_REFUSED
 			}
-			context.AfterFunc(ctx, slot.release)
-			return context.WithValue(ctx, slotKey{}, slot), nil
+			context.AfterFunc(ctx, reservation.release)
+			return context.WithValue(ctx, reservationKey{}, reservation), nil
 		},
 		// quic-go calls this function for Initial packets that carry no token.
 		VerifySourceAddress: func(net.Addr) bool { return limiter.requireRetry() },
@@ -82,9 +82,9 @@ func (s *Server) listenQUIC(conn *udp.Conn, owner core.ID, label string) error {
 	return nil
 }
 
-// resetKey derives the stateless reset key of one socket. If sockets shared a key, a datagram that
+// deriveStatelessResetKey derives the stateless reset key of one socket. If sockets shared a key, a datagram that
 // reached the wrong socket would trigger a valid reset and end a healthy connection.
-func (s *Server) resetKey(label string, owner core.ID) (key quic.StatelessResetKey) {
+func (s *Server) deriveStatelessResetKey(label string, owner core.ID) (key quic.StatelessResetKey) {
 	mac := hmac.New(sha256.New, s.config.ResetSecret[:])
 	fmt.Fprintf(mac, "reset %s %d", label, owner)
 	mac.Sum(key[:0])
@@ -104,8 +104,8 @@ func (s *Server) quicConfig() *quic.Config {
 		MaxConnectionReceiveWindow:     uint64(limits.MaxConnWindowBytes),
 		// quic-go calls this function while it holds the lock of its flow controller.
 		AllowConnectionWindowIncrease: func(q *quic.Conn, delta uint64) bool {
-			slot, ok := q.Context().Value(slotKey{}).(*connSlot)
-			return ok && s.memory.tryGrowWindow(slot, delta)
+			reservation, ok := q.Context().Value(reservationKey{}).(*connReservation)
+			return ok && s.memory.tryGrowWindow(reservation, delta)
 		},
 	}
 	config.InitialPacketSize, config.DisablePathMTUDiscovery =
@@ -124,12 +124,12 @@ func (s *Server) acceptQUIC(sock *quicSocket) {
 			}
 			return
 		}
-		slot, ok := q.Context().Value(slotKey{}).(*connSlot)
+		reservation, ok := q.Context().Value(reservationKey{}).(*connReservation)
 		if !ok {
 			panic("BUG: netio: accepted a QUIC connection that has no limiter slot")
 		}
-		s.accepted[sock.core].Add(1)
-		s.goroutines.Go(func() { s.serve(quicTransport{q}, slot, sock.core) })
+		s.acceptedPerCore[sock.core].Add(1)
+		s.goroutines.Go(func() { s.serve(quicTransport{q}, reservation, sock.core) })
 	}
 }
 
@@ -189,8 +189,8 @@ type quicStream struct {
 }
 
 func (s *quicStream) Peek(b []byte) (int, error) { return peekQUIC(s.Stream, b) }
-func (s *quicStream) CancelRead()                { s.Stream.CancelRead(cancelCode) }
-func (s *quicStream) CancelWrite()               { s.Stream.CancelWrite(cancelCode) }
+func (s *quicStream) CancelRead()                { s.Stream.CancelRead(streamCancelErrorCode) }
+func (s *quicStream) CancelWrite()               { s.Stream.CancelWrite(streamCancelErrorCode) }
 
 func (s *quicStream) Write(b []byte) (int, error) {
 	n, err := s.Stream.Write(b)
@@ -214,7 +214,7 @@ func (s *quicStream) TryWriteAll(b []byte) error {
 type quicReceiveStream struct{ *quic.ReceiveStream }
 
 func (s quicReceiveStream) Peek(b []byte) (int, error) { return peekQUIC(s.ReceiveStream, b) }
-func (s quicReceiveStream) CancelRead()                { s.ReceiveStream.CancelRead(cancelCode) }
+func (s quicReceiveStream) CancelRead()                { s.ReceiveStream.CancelRead(streamCancelErrorCode) }
 
 // peekQUIC calls Peek, and also Read if Peek reports the end of the stream. quic-go v0.65.0 returns
 // the stream's credit to the client only after Read has returned io.EOF.
@@ -232,4 +232,4 @@ func peekQUIC(s interface {
 // quicPushStream implements PushStream for a unidirectional stream that the server opened.
 type quicPushStream struct{ *quic.SendStream }
 
-func (s quicPushStream) CancelWrite() { s.SendStream.CancelWrite(cancelCode) }
+func (s quicPushStream) CancelWrite() { s.SendStream.CancelWrite(streamCancelErrorCode) }

@@ -27,22 +27,22 @@ func (s *Server) Stats() Stats {
 		Clients:                 s.limiter.clients.Load(),
 		Unauthenticated:         s.limiter.unauthenticated.Load(),
 		TCPConnections:          s.tcpConns.Load(),
-		RejectedTotalLimit:      s.limiter.rejectedTotal.Load(),
+		RejectedTotalLimit:      s.limiter.rejectedByClientLimit.Load(),
 		RejectedPerIPLimit:      s.limiter.rejectedPerIP.Load(),
 		RejectedUnauthenticated: s.limiter.rejectedUnauthenticated.Load(),
-		RetriesSent:             s.limiter.retries.Load(),
+		RetriesSent:             s.limiter.retryPacketsSent.Load(),
 		AuthTimeouts:            s.authTimeouts.Load(),
-		SuppressedLogLines:      s.peerLog.suppressed.Load(),
-		Steered:                 s.steered,
+		SuppressedLogLines:      s.peerLog.suppressedLines.Load(),
+		Steered:                 s.kernelRoutesByConnID,
 	}
-	for i := range s.accepted {
-		stats.AcceptedPerCore = append(stats.AcceptedPerCore, s.accepted[i].Load())
+	for i := range s.acceptedPerCore {
+		stats.AcceptedPerCore = append(stats.AcceptedPerCore, s.acceptedPerCore[i].Load())
 	}
 	return stats
 }
 
-// BusiestIPClients returns the highest number of clients that any one source address has.
-func (s *Server) BusiestIPClients() int64 {
+// MaxClientsFromOneIP returns the highest number of clients that any one source address has.
+func (s *Server) MaxClientsFromOneIP() int64 {
 	var highest int64
 	for _, count := range s.limiter.perIP.Range {
 		highest = max(highest, int64(count.clients))

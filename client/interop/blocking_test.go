@@ -35,7 +35,7 @@ func newBlocked(t *testing.T) *blockedClient {
 	t.Helper()
 	path := newFaultyPath(t)
 	path.streams()
-	c, err := client.Dial(stepContext(t), path.Addr().String(), client.WithCAFile(path.broker.CAFile()), client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond, Backoff: 10 * time.Millisecond, Deadline: time.Second, SubscriptionDeadline: time.Second}))
+	c, err := client.Dial(stepContext(t), path.Addr().String(), client.WithCAFile(path.broker.CAFile()), client.WithTuning(client.Tuning{CloseTimeout: 100 * time.Millisecond, Backoff: 10 * time.Millisecond, RetryTimeout: time.Second, ResumeTimeout: time.Second}))
 	check(t, err)
 	t.Cleanup(func() { c.Close() }) // Close may report lost publishes.
 	b := &blockedClient{faultyPath: path, client: c}

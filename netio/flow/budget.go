@@ -8,9 +8,9 @@ import (
 // A Budget is a weighted semaphore that limits the bytes in use. A reader reserves bytes before it
 // reads data and releases them after the data's last use.
 type Budget struct {
-	limit atomic.Int64
-	held  atomic.Int64
-	queue waitQueue
+	limit         atomic.Int64
+	reservedBytes atomic.Int64
+	queue         waitQueue
 }
 
 // NewBudget returns a budget of limit bytes.
@@ -28,29 +28,31 @@ func (b *Budget) SetLimit(limit int64) {
 }
 
 // Held returns the number of reserved bytes.
-func (b *Budget) Held() int64 { return b.held.Load() }
+func (b *Budget) Held() int64 { return b.reservedBytes.Load() }
 
-// Waiting returns the number of goroutines that are blocked in Reserve.
-func (b *Budget) Waiting() int { return int(b.queue.waiting.Load()) }
+// WaiterCount returns the number of goroutines that are blocked in Reserve.
+func (b *Budget) WaiterCount() int { return int(b.queue.waiterCount.Load()) }
 
-// Try reserves n bytes without blocking. It fails if they do not fit or if other goroutines are
+// TryReserve reserves n bytes without blocking. It fails if they do not fit or if other goroutines are
 // waiting. A request that exceeds the limit succeeds when nothing else is reserved, so that a large
 // frame cannot starve.
-func (b *Budget) Try(n int64) bool { return b.queue.waiting.Load() == 0 && b.add(n) }
+func (b *Budget) TryReserve(n int64) bool {
+	return b.queue.waiterCount.Load() == 0 && b.reserveIfFits(n)
+}
 
-func (b *Budget) add(n int64) bool {
+func (b *Budget) reserveIfFits(n int64) bool {
 	for {
-		held := b.held.Load()
+		held := b.reservedBytes.Load()
 		if held+n > b.limit.Load() && held > 0 {
 			return false
 		}
-		if b.held.CompareAndSwap(held, held+n) {
+		if b.reservedBytes.CompareAndSwap(held, held+n) {
 			return true
 		}
 	}
 }
 
-func (b *Budget) tryAcquire(w *waiter) bool { return b.add(w.amount.Bytes) }
+func (b *Budget) tryAcquire(w *waiter) bool { return b.reserveIfFits(w.amount.Bytes) }
 
 // Reserve blocks until it has reserved n bytes. Waiters are served in arrival order. If ctx is done
 // first, it reserves nothing and returns ctx.Err().
@@ -64,17 +66,17 @@ func (b *Budget) Reserve(ctx context.Context, n int64) error {
 // ReserveUntil is like Reserve, but also gives up when stop is closed. It reports whether the bytes
 // were reserved.
 func (b *Budget) ReserveUntil(ctx context.Context, stop <-chan struct{}, n int64) bool {
-	return b.Try(n) || b.queue.wait(ctx, stop, b, Volume{Bytes: n})
+	return b.TryReserve(n) || b.queue.wait(ctx, stop, b, Volume{Bytes: n})
 }
 
 // ForceReserve reserves n bytes even if they exceed the limit. It accounts for memory that is
 // already allocated.
-func (b *Budget) ForceReserve(n int64) { b.held.Add(n) }
+func (b *Budget) ForceReserve(n int64) { b.reservedBytes.Add(n) }
 
 // Release releases n bytes and admits the waiters that now fit.
 func (b *Budget) Release(n int64) {
-	b.held.Add(-n)
-	if b.queue.waiting.Load() > 0 {
+	b.reservedBytes.Add(-n)
+	if b.queue.waiterCount.Load() > 0 {
 		b.queue.admit(b)
 	}
 }

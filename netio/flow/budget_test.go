@@ -11,7 +11,7 @@ import (
 func TestBudgetIsKeptInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := NewBudget(100)
-		if !b.Try(60) || b.Try(50) || !b.Try(40) {
+		if !b.TryReserve(60) || b.TryReserve(50) || !b.TryReserve(40) {
 			t.Fatal("100 bytes are 60 and 40, not 60 and 50")
 		}
 		order := make(chan int, 2)
@@ -25,7 +25,7 @@ func TestBudgetIsKeptInOrder(t *testing.T) {
 			order <- 2
 		}()
 		synctest.Wait()
-		if b.Try(1) {
+		if b.TryReserve(1) {
 			t.Error("a latecomer overtook those who wait")
 		}
 		b.Release(40) // 60 are reserved; the second waiter would fit but must not overtake
@@ -38,8 +38,8 @@ func TestBudgetIsKeptInOrder(t *testing.T) {
 			t.Errorf("admitted %d and %d", first, second)
 		}
 		b.Release(100)
-		if b.Held() != 0 || b.Waiting() != 0 {
-			t.Errorf("%d bytes held, %d wait", b.Held(), b.Waiting())
+		if b.Held() != 0 || b.WaiterCount() != 0 {
+			t.Errorf("%d bytes held, %d wait", b.Held(), b.WaiterCount())
 		}
 	})
 }
@@ -49,19 +49,19 @@ func TestBudgetUncountsAdmittedWaiters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const n = 1000
 		b := NewBudget(n)
-		b.Try(n)
+		b.TryReserve(n)
 		var wait sync.WaitGroup
 		for range n {
 			wait.Go(func() {
 				b.Reserve(t.Context(), 1)
-				if waiting := b.Waiting(); waiting >= n {
+				if waiting := b.WaiterCount(); waiting >= n {
 					t.Errorf("one of %d goes on, and %d wait", n, waiting)
 				}
 			})
 		}
 		synctest.Wait()
-		if b.Waiting() != n {
-			t.Fatalf("%d wait, want %d", b.Waiting(), n)
+		if b.WaiterCount() != n {
+			t.Fatalf("%d wait, want %d", b.WaiterCount(), n)
 		}
 		b.Release(n)
 		wait.Wait()
@@ -70,10 +70,10 @@ func TestBudgetUncountsAdmittedWaiters(t *testing.T) {
 
 func TestBudgetLargestRequestPassesAlone(t *testing.T) {
 	b := NewBudget(100)
-	if !b.Try(150) {
+	if !b.TryReserve(150) {
 		t.Fatal("a request above the budget does not pass an empty one")
 	}
-	if b.Try(1) {
+	if b.TryReserve(1) {
 		t.Error("another one fits beside it")
 	}
 	b.Release(150)
@@ -82,18 +82,18 @@ func TestBudgetLargestRequestPassesAlone(t *testing.T) {
 func TestBudgetCanceledWaiterHoldsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := NewBudget(10)
-		b.Try(10)
+		b.TryReserve(10)
 		ctx, cancel := context.WithCancel(t.Context())
 		failed, granted := make(chan error), make(chan error)
 		go func() { failed <- b.Reserve(ctx, 10) }()
 		synctest.Wait()
-		if b.Waiting() != 1 {
-			t.Fatalf("%d wait, want %d", b.Waiting(), 1)
+		if b.WaiterCount() != 1 {
+			t.Fatalf("%d wait, want %d", b.WaiterCount(), 1)
 		}
 		go func() { granted <- b.Reserve(t.Context(), 4) }()
 		synctest.Wait()
-		if b.Waiting() != 2 {
-			t.Fatalf("%d wait, want %d", b.Waiting(), 2)
+		if b.WaiterCount() != 2 {
+			t.Fatalf("%d wait, want %d", b.WaiterCount(), 2)
 		}
 		b.Release(5) // not enough for the first; when it leaves, enough for the second
 		cancel()
@@ -132,7 +132,7 @@ func TestBudgetBalances(t *testing.T) {
 		})
 	}
 	wait.Wait()
-	if b.Held() != 0 || b.Waiting() != 0 {
-		t.Errorf("%d bytes held, %d wait", b.Held(), b.Waiting())
+	if b.Held() != 0 || b.WaiterCount() != 0 {
+		t.Errorf("%d bytes held, %d wait", b.Held(), b.WaiterCount())
 	}
 }

@@ -24,27 +24,27 @@ const (
 // each batch of unfinished publishes that points into the buffer. Any goroutine may release a
 // reference.
 type Chunk struct {
-	Buf     []byte
-	refs    atomic.Int32
-	charged Budgets
-	pool    *ChunkPool
+	Buf            []byte
+	refs           atomic.Int32
+	chargedBudgets Budgets
+	pool           *ChunkPool
 }
 
 // Budgets lists the budgets that a chunk is charged to. A frame that arrives slowly holds its chunk
 // for a long time, so large chunks have separate, lower limits that leave capacity for small
 // chunks.
 type Budgets struct {
-	Conn  *Budget // the connection's budget
-	Huge  *Budget // for chunks above MaxPooledBytes
-	Large *Budget // for other chunks above MaxReadChunkBytes
+	Conn           *Budget // the connection's budget
+	UnpooledChunks *Budget // for chunks above MaxPooledBytes
+	LargeChunks    *Budget // for other chunks above MaxReadChunkBytes
 	// AllChunks limits all chunks of the process.
-	All *Budget
+	AllChunks *Budget
 }
 
 // forSize returns the budgets for a chunk of n bytes, with the most specific budget first. Budgets
 // that do not apply are nil.
 func (b *Budgets) forSize(n int64) [4]*Budget {
-	charged := [4]*Budget{b.Conn, b.Huge, b.Large, b.All}
+	charged := [4]*Budget{b.Conn, b.UnpooledChunks, b.LargeChunks, b.AllChunks}
 	if n <= MaxPooledBytes {
 		charged[1] = nil
 	}
@@ -70,11 +70,11 @@ func (b *Budgets) reserve(ctx context.Context, n int64) error {
 	return nil
 }
 
-// try reserves n bytes in each applicable budget, or in none of them, without blocking.
-func (b *Budgets) try(n int64) bool {
+// tryReserve reserves n bytes in each applicable budget, or in none of them, without blocking.
+func (b *Budgets) tryReserve(n int64) bool {
 	charged := b.forSize(n)
 	for i, budget := range charged {
-		if budget != nil && !budget.Try(n) {
+		if budget != nil && !budget.TryReserve(n) {
 			releaseAll(charged[:i], n)
 			return false
 		}
@@ -86,7 +86,7 @@ func (b *Budgets) try(n int64) bool {
 // charged to.
 func (b *Budgets) HasWaiters(n int64) bool {
 	charged := b.forSize(n)
-	return slices.ContainsFunc(charged[:], func(budget *Budget) bool { return budget != nil && budget.Waiting() > 0 })
+	return slices.ContainsFunc(charged[:], func(budget *Budget) bool { return budget != nil && budget.WaiterCount() > 0 })
 }
 
 func (b *Budgets) release(n int64) {
@@ -104,7 +104,7 @@ func releaseAll(charged []*Budget, n int64) {
 
 // A ChunkPool recycles chunks by size. The zero value is ready for use.
 type ChunkPool struct {
-	classes [bits.UintSize]sync.Pool // indexed by log2 of the size
+	poolsBySizeClass [bits.UintSize]sync.Pool // indexed by log2 of the size
 }
 
 // Borrow returns a chunk of at least size bytes with one reference. It blocks until the chunk fits
@@ -120,7 +120,7 @@ func (p *ChunkPool) Borrow(ctx context.Context, b Budgets, size int) (*Chunk, er
 // TryBorrow is like Borrow, but returns nil instead of blocking.
 func (p *ChunkPool) TryBorrow(b Budgets, size int) *Chunk {
 	size, class := chunkSize(size)
-	if !b.try(int64(size)) {
+	if !b.tryReserve(int64(size)) {
 		return nil
 	}
 	return p.get(b, size, class)
@@ -140,12 +140,12 @@ func chunkSize(size int) (rounded, class int) {
 func (p *ChunkPool) get(b Budgets, size, class int) *Chunk {
 	var c *Chunk
 	if size <= MaxPooledBytes {
-		c, _ = p.classes[class].Get().(*Chunk)
+		c, _ = p.poolsBySizeClass[class].Get().(*Chunk)
 	}
 	if c == nil {
 		c = &Chunk{Buf: make([]byte, size), pool: p}
 	}
-	c.charged = b
+	c.chargedBudgets = b
 	c.refs.Store(1)
 	return c
 }
@@ -160,14 +160,14 @@ func (c *Chunk) Release() {
 		return
 	}
 	size := int64(len(c.Buf))
-	charged := c.charged
-	c.charged = Budgets{}
+	charged := c.chargedBudgets
+	c.chargedBudgets = Budgets{}
 	if size <= MaxPooledBytes {
-		c.pool.classes[bits.Len(uint(size-1))].Put(c)
+		c.pool.poolsBySizeClass[bits.Len(uint(size-1))].Put(c)
 	}
 	charged.release(size)
 }
 
-// Exclusive reports whether the caller holds the only reference and may therefore overwrite the
+// HasSingleReference reports whether the caller holds the only reference and may therefore overwrite the
 // buffer.
-func (c *Chunk) Exclusive() bool { return c.refs.Load() == 1 }
+func (c *Chunk) HasSingleReference() bool { return c.refs.Load() == 1 }

@@ -5,7 +5,7 @@
 //	ChunkPool    recycles read buffers and charges them while they are in use
 //	Window       limits the publishes in flight on one client stream
 //	Quota        limits a tenant's publish rate across all cores
-//	RequestRate  limits a connection's other requests
+//	RequestRateLimiter  limits a connection's other requests
 //	Bucket       implements the token bucket for both rates
 //
 // While capacity is available, acquiring it costs one or two atomic operations. Otherwise
@@ -20,7 +20,7 @@
 //
 //  1. A cancelled wait holds no reservation.
 //  2. A non-blocking attempt fails while other goroutines are waiting, so it cannot overtake them.
-//     Quota.Try is the exception.
+//     Quota.ChargeOrDelay is the exception.
 //  3. A waiter stops being counted before it is woken, so its next non-blocking attempt can
 //     succeed.
 package flow

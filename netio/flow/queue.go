@@ -9,7 +9,7 @@ import (
 
 // A waitQueue holds the goroutines that are blocked on a resource and admits them in arrival order.
 type waitQueue struct {
-	waiting atomic.Int32 // len(waiters), readable without the mutex
+	waiterCount atomic.Int32 // len(waiters), readable without the mutex
 
 	mu      sync.Mutex
 	waiters []*waiter // guarded by mu; oldest first
@@ -29,12 +29,12 @@ type resource interface {
 
 // wait blocks until the amount has been acquired from the resource and returns true. If ctx is done
 // or stop is closed first, it acquires nothing and returns false.
-func (q *waitQueue) wait(ctx context.Context, stop <-chan struct{}, from resource, amount Volume) bool {
+func (q *waitQueue) wait(ctx context.Context, stop <-chan struct{}, res resource, amount Volume) bool {
 	w := &waiter{amount: amount, admitted: make(chan struct{})}
 	q.mu.Lock()
 	q.waiters = append(q.waiters, w)
-	q.waiting.Store(int32(len(q.waiters)))
-	q.admitLocked(from) // capacity may have been released since the caller's attempt
+	q.waiterCount.Store(int32(len(q.waiters)))
+	q.admitLocked(res) // capacity may have been released since the caller's attempt
 	q.mu.Unlock()
 	select {
 	case <-w.admitted:
@@ -49,25 +49,25 @@ func (q *waitQueue) wait(ctx context.Context, stop <-chan struct{}, from resourc
 		return true // admitted concurrently with the cancellation
 	}
 	q.waiters = slices.Delete(q.waiters, i, i+1)
-	q.waiting.Store(int32(len(q.waiters)))
-	q.admitLocked(from) // the next waiter may fit even though w did not
+	q.waiterCount.Store(int32(len(q.waiters)))
+	q.admitLocked(res) // the next waiter may fit even though w did not
 	return false
 }
 
 // admit admits waiters, oldest first, until the resource is exhausted.
-func (q *waitQueue) admit(from resource) {
+func (q *waitQueue) admit(res resource) {
 	q.mu.Lock()
-	q.admitLocked(from)
+	q.admitLocked(res)
 	q.mu.Unlock()
 }
 
 // admitLocked is like admit, but the caller holds mu.
-func (q *waitQueue) admitLocked(from resource) {
-	for len(q.waiters) > 0 && from.tryAcquire(q.waiters[0]) {
+func (q *waitQueue) admitLocked(res resource) {
+	for len(q.waiters) > 0 && res.tryAcquire(q.waiters[0]) {
 		w := q.waiters[0]
 		q.waiters[0] = nil
 		q.waiters = q.waiters[1:]
-		q.waiting.Store(int32(len(q.waiters))) // before the wake-up; see invariant 3
+		q.waiterCount.Store(int32(len(q.waiters))) // before the wake-up; see invariant 3
 		close(w.admitted)
 	}
 	if len(q.waiters) == 0 {

@@ -17,19 +17,19 @@ type Volume struct {
 // time that the bucket needs to refill the overdrawn tokens.
 const maxOverdraft = 5 * time.Second
 
-// A rate is a token bucket that refills at perSecond. A batch of any size passes while tokens
+// A rateLimiter is a token bucket that refills at perSecond. A batch of any size passes while tokens
 // remain, and it may leave a debt of up to maxOverdraft.
-type rate struct {
-	perSecond   int64 // 0 means unlimited
-	bucket      Bucket
-	used        atomic.Int64 // tokens taken since the last Quota.Sample
-	lastSecond  atomic.Int64
-	remoteShare atomic.Uint64 // float64 bits; the fraction of the rate that other brokers use
+type rateLimiter struct {
+	perSecond         int64 // 0 means unlimited
+	bucket            TokenBucket
+	usedSinceSample   atomic.Int64 // tokens taken since the last Quota.SampleUsage
+	usedLastSecond    atomic.Int64
+	otherBrokersShare atomic.Uint64 // float64 bits; the fraction of the rate that other brokers use
 }
 
-// delay returns the time until the bucket has tokens again. A result of 0 or less means that it has
+// timeUntilAvailable returns the time until the bucket has tokens again. A result of 0 or less means that it has
 // tokens now.
-func (r *rate) delay(now, burst time.Duration) time.Duration {
+func (r *rateLimiter) timeUntilAvailable(now, burst time.Duration) time.Duration {
 	if r.perSecond == 0 {
 		return 0
 	}
@@ -38,12 +38,12 @@ func (r *rate) delay(now, burst time.Duration) time.Duration {
 
 // take removes n tokens and returns 0. If the bucket is empty and force is not set, it removes
 // nothing and returns the time until tokens are available.
-func (r *rate) take(now, burst time.Duration, n int64, force bool) (delay time.Duration) {
+func (r *rateLimiter) take(now, burst time.Duration, n int64, force bool) (delay time.Duration) {
 	if r.perSecond == 0 {
 		return 0
 	}
 	cost := burst + maxOverdraft
-	localShare := 1 - math.Float64frombits(r.remoteShare.Load())
+	localShare := 1 - math.Float64frombits(r.otherBrokersShare.Load())
 	if seconds := float64(n) / float64(r.perSecond) / localShare; seconds < cost.Seconds() {
 		cost = time.Duration(seconds * float64(time.Second))
 	}
@@ -53,7 +53,7 @@ func (r *rate) take(now, burst time.Duration, n int64, force bool) (delay time.D
 	}
 	delay = r.bucket.Take(now, cost, limit, burst+maxOverdraft)
 	if delay <= 0 {
-		r.used.Add(n)
+		r.usedSinceSample.Add(n)
 	}
 	return delay
 }
@@ -63,7 +63,7 @@ type Quota struct {
 	perSecond      Volume
 	burst          time.Duration
 	now            func() time.Duration // a monotonic clock that is safe for concurrent use
-	bytes, records rate
+	bytes, records rateLimiter
 	retired        atomic.Bool // the quota was replaced and no longer blocks
 
 	queue waitQueue
@@ -84,24 +84,24 @@ func (q *Quota) Burst() time.Duration { return q.burst }
 // PerSecond returns the rates as given to NewQuota.
 func (q *Quota) PerSecond() Volume { return q.perSecond }
 
-// Sample ends the current measuring interval for Used and Share. Call it once per second.
-func (q *Quota) Sample() {
-	for _, r := range []*rate{&q.bytes, &q.records} {
-		r.lastSecond.Store(r.used.Swap(0))
+// SampleUsage ends the current measuring interval for Used and Share. Call it once per second.
+func (q *Quota) SampleUsage() {
+	for _, r := range []*rateLimiter{&q.bytes, &q.records} {
+		r.usedLastSecond.Store(r.usedSinceSample.Swap(0))
 	}
 }
 
-// Share sets this broker's share of the cluster-wide rates, given the usage of the other brokers.
+// UpdateLocalShare sets this broker's share of the cluster-wide rates, given the usage of the other brokers.
 // The share is this broker's usage in the last second plus an equal part of the unused rate, so all
 // shares add up to the whole rate.
-func (q *Quota) Share(others Volume, brokers int) {
-	share := func(r *rate, others int64) {
-		total, own := float64(r.perSecond), float64(r.lastSecond.Load())
+func (q *Quota) UpdateLocalShare(others Volume, brokers int) {
+	share := func(r *rateLimiter, others int64) {
+		total, own := float64(r.perSecond), float64(r.usedLastSecond.Load())
 		// A broker that is paying off a debt is not idle, so it keeps its share.
-		inDebt := own == 0 && r.delay(q.now(), q.burst) > 0
+		inDebt := own == 0 && r.timeUntilAvailable(q.now(), q.burst) > 0
 		if total > 0 && !inDebt {
 			unused := max(total-own-float64(others), total*minSharedFraction)
-			r.remoteShare.Store(math.Float64bits(1 - (own+unused/float64(brokers))/(own+float64(others)+unused)))
+			r.otherBrokersShare.Store(math.Float64bits(1 - (own+unused/float64(brokers))/(own+float64(others)+unused)))
 		}
 	}
 	share(&q.bytes, others.Bytes)
@@ -112,15 +112,17 @@ func (q *Quota) Share(others Volume, brokers int) {
 // that an idle broker can start to accept publishes.
 const minSharedFraction = 0.1
 
-// Used returns the volume that was charged between the last two calls to Sample. Unlimited rates
+// UsedLastSecond returns the volume that was charged between the last two calls to Sample. Unlimited rates
 // are not counted.
-func (q *Quota) Used() Volume { return Volume{q.bytes.lastSecond.Load(), q.records.lastSecond.Load()} }
+func (q *Quota) UsedLastSecond() Volume {
+	return Volume{q.bytes.usedLastSecond.Load(), q.records.usedLastSecond.Load()}
+}
 
-// Try charges v and returns 0. If the quota is exhausted, it charges nothing and returns the time
+// ChargeOrDelay charges v and returns 0. If the quota is exhausted, it charges nothing and returns the time
 // until the quota is available again. It ignores blocked goroutines.
-func (q *Quota) Try(v Volume) (delay time.Duration) {
+func (q *Quota) ChargeOrDelay(v Volume) (delay time.Duration) {
 	now := q.now()
-	if delay := q.records.delay(now, q.burst); delay > 0 {
+	if delay := q.records.timeUntilAvailable(now, q.burst); delay > 0 {
 		return delay
 	}
 	if delay := q.bytes.take(now, q.burst, v.Bytes, false); delay > 0 {
@@ -131,13 +133,15 @@ func (q *Quota) Try(v Volume) (delay time.Duration) {
 	return 0
 }
 
-// TryPay charges v and returns true if the quota is available and no goroutine is waiting for it.
-func (q *Quota) TryPay(v Volume) bool { return q.queue.waiting.Load() == 0 && q.Try(v) <= 0 }
+// TryCharge charges v and returns true if the quota is available and no goroutine is waiting for it.
+func (q *Quota) TryCharge(v Volume) bool {
+	return q.queue.waiterCount.Load() == 0 && q.ChargeOrDelay(v) <= 0
+}
 
-// Pay charges v for publishes that were already accepted. While the quota is exhausted, it blocks
+// Charge charges v for publishes that were already accepted. While the quota is exhausted, it blocks
 // in arrival order. If ctx is done or stop is closed, it charges v anyway and returns.
-func (q *Quota) Pay(ctx context.Context, stop <-chan struct{}, v Volume) {
-	if q.TryPay(v) || q.queue.wait(ctx, stop, q, v) {
+func (q *Quota) Charge(ctx context.Context, stop <-chan struct{}, v Volume) {
+	if q.TryCharge(v) || q.queue.wait(ctx, stop, q, v) {
 		return
 	}
 	now := q.now()
@@ -151,7 +155,7 @@ func (q *Quota) tryAcquire(w *waiter) bool {
 	if q.retired.Load() {
 		return true
 	}
-	delay := q.Try(w.amount)
+	delay := q.ChargeOrDelay(w.amount)
 	if delay <= 0 {
 		return true
 	}

@@ -18,7 +18,7 @@ func TestQuotaRates(t *testing.T) {
 	q := NewQuota(Volume{Records: 10}, time.Second, c.now)
 	got := 0
 	for range 100 {
-		if q.Try(Volume{Records: 1}) <= 0 {
+		if q.ChargeOrDelay(Volume{Records: 1}) <= 0 {
 			got++
 		}
 	}
@@ -27,7 +27,7 @@ func TestQuotaRates(t *testing.T) {
 	}
 	for range 100 {
 		c.at += 50 * time.Millisecond
-		if q.Try(Volume{Records: 1}) <= 0 {
+		if q.ChargeOrDelay(Volume{Records: 1}) <= 0 {
 			got++
 		}
 	}
@@ -35,14 +35,14 @@ func TestQuotaRates(t *testing.T) {
 		t.Errorf("%d records in 5 s, want 10 and 50", got)
 	}
 	c.at += time.Minute
-	if delay := q.Try(Volume{Records: 1_000_000}); delay > 0 {
+	if delay := q.ChargeOrDelay(Volume{Records: 1_000_000}); delay > 0 {
 		t.Errorf("a large batch waits for %v", delay)
 	}
-	if delay := q.Try(Volume{Records: 1}); (delay - maxOverdraft).Abs() > time.Millisecond {
+	if delay := q.ChargeOrDelay(Volume{Records: 1}); (delay - maxOverdraft).Abs() > time.Millisecond {
 		t.Errorf("after a large batch nothing goes through for %v, want %v", delay, maxOverdraft)
 	}
 	c.at += maxOverdraft + time.Millisecond
-	if delay := q.Try(Volume{Records: 1}); delay > 0 {
+	if delay := q.ChargeOrDelay(Volume{Records: 1}); delay > 0 {
 		t.Errorf("after the overdraft it waits for %v", delay)
 	}
 }
@@ -53,20 +53,20 @@ func TestQuotaWaitsInOrder(t *testing.T) {
 		began := time.Now()
 		q := NewQuota(Volume{Bytes: 1000}, time.Millisecond, func() time.Duration { return time.Since(began) })
 		owed := Volume{Bytes: 20} // 20 ms
-		if !q.TryPay(owed) {
+		if !q.TryCharge(owed) {
 			t.Error("a full bucket rejected a payment")
 		}
 		waiting := func(want int32) {
 			t.Helper()
 			synctest.Wait()
-			if n := q.queue.waiting.Load(); n != want {
+			if n := q.queue.waiterCount.Load(); n != want {
 				t.Fatalf("%d wait, want %d", n, want)
 			}
 		}
 		order := make(chan int, 3)
 		pay := func(i int, ctx context.Context, stop chan struct{}) {
 			go func() {
-				q.Pay(ctx, stop, owed)
+				q.Charge(ctx, stop, owed)
 				order <- i
 			}()
 			synctest.Wait()
@@ -81,7 +81,7 @@ func TestQuotaWaitsInOrder(t *testing.T) {
 			pay(i, t.Context(), nil)
 		}
 		waiting(3)
-		if q.TryPay(Volume{}) {
+		if q.TryCharge(Volume{}) {
 			t.Error("a latecomer overtook those who wait")
 		}
 		for i := range 3 {
@@ -102,13 +102,13 @@ func TestQuotaWaitsInOrder(t *testing.T) {
 		close(stop)
 		next(1)
 		waiting(1)
-		if delay := q.Try(Volume{}); delay <= 50*time.Millisecond {
+		if delay := q.ChargeOrDelay(Volume{}); delay <= 50*time.Millisecond {
 			t.Errorf("empty for %v: those who left did not pay", delay)
 		}
 		q.Retire()
 		next(2)
 		waiting(0)
-		q.Pay(t.Context(), nil, owed) // would block forever if the quota were not retired
+		q.Charge(t.Context(), nil, owed) // would block forever if the quota were not retired
 	})
 }
 
@@ -117,17 +117,17 @@ func TestQuotaUncountsAdmittedWaiters(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const n = 1000
 		q := NewQuota(Volume{Records: 1}, time.Millisecond, func() time.Duration { return 0 })
-		q.Try(Volume{Records: 1})
+		q.ChargeOrDelay(Volume{Records: 1})
 		for range n {
 			go func() {
-				q.Pay(t.Context(), nil, Volume{Records: 1})
-				if waiting := q.queue.waiting.Load(); waiting >= n {
+				q.Charge(t.Context(), nil, Volume{Records: 1})
+				if waiting := q.queue.waiterCount.Load(); waiting >= n {
 					t.Errorf("one of %d goes on, and %d wait", n, waiting)
 				}
 			}()
 		}
 		synctest.Wait()
-		if waiting := q.queue.waiting.Load(); waiting != n {
+		if waiting := q.queue.waiterCount.Load(); waiting != n {
 			t.Errorf("%d of %d wait", waiting, n)
 		}
 		q.Retire()
@@ -147,16 +147,16 @@ func TestSharesAddUp(t *testing.T) {
 			for range 1000 {
 				now += time.Millisecond
 				for _, q := range quotas[:busy] {
-					q.Try(Volume{Records: 1})
+					q.ChargeOrDelay(Volume{Records: 1})
 				}
 			}
 			all = 0
 			for _, q := range quotas {
-				q.Sample()
-				all += q.Used().Records
+				q.SampleUsage()
+				all += q.UsedLastSecond().Records
 			}
 			for _, q := range quotas {
-				q.Share(Volume{Records: all - q.Used().Records}, 3)
+				q.UpdateLocalShare(Volume{Records: all - q.UsedLastSecond().Records}, 3)
 			}
 		}
 		if all < 270 || all > 306 {

@@ -6,21 +6,21 @@ import (
 	"time"
 )
 
-// A Bucket is a lock-free token bucket that stores only the time at which it will be full again, as
+// A TokenBucket is a lock-free token bucket that stores only the time at which it will be full again, as
 // in the generic cell rate algorithm (GCRA). Costs and limits are therefore durations. It tolerates
 // slightly out-of-order times from concurrent callers. The zero value is a full bucket.
-type Bucket struct {
+type TokenBucket struct {
 	fullAt atomic.Int64 // nanoseconds on the caller's monotonic clock
 }
 
 // Deficit returns the time until the bucket is full.
-func (b *Bucket) Deficit(now time.Duration) time.Duration {
+func (b *TokenBucket) Deficit(now time.Duration) time.Duration {
 	return max(time.Duration(b.fullAt.Load())-now, 0)
 }
 
 // Take adds cost to the deficit, which it caps at maxDeficit, and returns 0. If the deficit already
 // exceeds limit, it changes nothing and returns the time until the deficit falls to limit.
-func (b *Bucket) Take(now, cost, limit, maxDeficit time.Duration) (wait time.Duration) {
+func (b *TokenBucket) Take(now, cost, limit, maxDeficit time.Duration) (wait time.Duration) {
 	for {
 		full := b.fullAt.Load()
 		deficit := max(time.Duration(full)-now, 0)
@@ -36,17 +36,17 @@ func (b *Bucket) Take(now, cost, limit, maxDeficit time.Duration) (wait time.Dur
 // NoLimit is a limit for Bucket.Take that makes it always succeed.
 const NoLimit = time.Duration(math.MaxInt64)
 
-// A RequestRate limits a connection's requests other than publishes, such as lookups, subscriptions
+// A RequestRateLimiter limits a connection's requests other than publishes, such as lookups, subscriptions
 // and reads.
-type RequestRate struct{ bucket Bucket }
+type RequestRateLimiter struct{ bucket TokenBucket }
 
-// requestBurst is the burst of a RequestRate: an idle connection may send two seconds' worth of
+// requestBurst is the burst of a RequestRateLimiter: an idle connection may send two seconds' worth of
 // requests at once.
 const requestBurst = 2 * time.Second
 
 // Take admits one request and returns 0. If the rate is exceeded, it returns the time until the
 // next request is allowed.
-func (r *RequestRate) Take(now time.Duration, perSecond int) (wait time.Duration) {
+func (r *RequestRateLimiter) Take(now time.Duration, perSecond int) (wait time.Duration) {
 	step := time.Second / time.Duration(perSecond)
 	return r.bucket.Take(now, step, requestBurst-step, requestBurst)
 }

@@ -8,7 +8,7 @@ import (
 )
 
 func TestRequestRate(t *testing.T) {
-	var r RequestRate
+	var r RequestRateLimiter
 	const perSecond, burst = 100, 200
 	now := time.Hour
 	taken := func() (n int) {

@@ -9,10 +9,10 @@ import (
 // credit for each publish, and the loop releases it. While the window is full, the reader stops
 // reading, and the transport's flow control slows the publisher.
 type Window struct {
-	limit   int32
-	used    atomic.Int32
-	waiting atomic.Bool   // the reader is blocked in Wait
-	wake    chan struct{} // wakes the reader; capacity 1
+	limit    int32
+	inFlight atomic.Int32
+	waiting  atomic.Bool   // the reader is blocked in Wait
+	wake     chan struct{} // wakes the reader; capacity 1
 }
 
 // NewWindow returns a window that allows limit publishes in flight.
@@ -21,20 +21,20 @@ func NewWindow(limit int) Window {
 }
 
 // Acquire counts one publish. Only the reader may call it, and only after Full has returned false.
-func (w *Window) Acquire() { w.used.Add(1) }
+func (w *Window) Acquire() { w.inFlight.Add(1) }
 
 // Full reports whether the window has reached its limit.
-func (w *Window) Full() bool { return w.used.Load() >= w.limit }
+func (w *Window) Full() bool { return w.inFlight.Load() >= w.limit }
 
-// Used returns the number of publishes in flight.
-func (w *Window) Used() int { return int(w.used.Load()) }
+// InFlight returns the number of publishes in flight.
+func (w *Window) InFlight() int { return int(w.inFlight.Load()) }
 
 // Wait blocks until at most half of the window is used, so that one wake-up serves many publishes.
 // If ctx is done first, it returns the context's cause.
 func (w *Window) Wait(ctx context.Context) error {
 	for {
 		w.waiting.Store(true)
-		if w.used.Load() <= w.limit/2 {
+		if w.inFlight.Load() <= w.limit/2 {
 			w.waiting.Store(false)
 			return nil
 		}
@@ -49,7 +49,7 @@ func (w *Window) Wait(ctx context.Context) error {
 // Release frees the credits of n publishes that have completed, and wakes the reader once at most
 // half of the window is in use. It is called on the event loop.
 func (w *Window) Release(n int32) {
-	if w.used.Add(-n) <= w.limit/2 && w.waiting.Load() && w.waiting.CompareAndSwap(true, false) {
+	if w.inFlight.Add(-n) <= w.limit/2 && w.waiting.Load() && w.waiting.CompareAndSwap(true, false) {
 		select {
 		case w.wake <- struct{}{}:
 		default: // a token from an earlier wait is still pending and wakes the reader

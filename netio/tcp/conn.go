@@ -34,7 +34,7 @@ var (
 	ErrLost             = errors.New("tcp: the connection was lost: the peer closed it unexpectedly")
 	errPeerUnresponsive = errors.New("tcp: the connection was lost: the peer has not responded for 6 s")
 	errClosed           = errors.New("tcp: the connection was closed")
-	errCancelled        = errors.New("tcp: reading was cancelled")
+	errReadCancelled    = errors.New("tcp: reading was cancelled")
 	errWriteClosed      = errors.New("tcp: the connection is closed for writing")
 )
 
@@ -45,7 +45,7 @@ type Conn struct {
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 
-	peerCheckTimer *time.Timer // runs checkPeer
+	peerCheckTimer *time.Timer // runs closeIfPeerDead
 	peerCheckArmed atomic.Bool // peerCheckTimer is armed
 
 	peeked        []byte // bytes that Peek has read; owned by the reader
@@ -90,35 +90,35 @@ func Dial(ctx context.Context, addr string, config *tls.Config) (*Conn, error) {
 
 func handshake(ctx context.Context, s *socket, t *tls.Conn) (*Conn, error) {
 	err := t.HandshakeContext(ctx)
-	s.releaseSlot()
+	s.releaseHandshakeSlot()
 	if err != nil {
 		return nil, err
 	}
 	s.handshakeDone = true
 	c := &Conn{tls: t, socket: s}
 	c.ctx, c.cancel = context.WithCancelCause(context.Background())
-	c.peerCheckTimer = time.AfterFunc(deadPeerTimeout, c.checkPeer)
+	c.peerCheckTimer = time.AfterFunc(deadPeerTimeout, c.closeIfPeerDead)
 	c.peerCheckTimer.Stop()
 	return c, nil
 }
 
-// watchPeer arms the check for a dead peer. It is called after each write.
-func (c *Conn) watchPeer() {
+// schedulePeerCheck arms the check for a dead peer. It is called after each write.
+func (c *Conn) schedulePeerCheck() {
 	if !c.peerCheckArmed.Load() && !c.peerCheckArmed.Swap(true) {
 		c.peerCheckTimer.Reset(keepAliveInterval)
 	}
 }
 
-// checkPeer closes the connection if the peer is dead, and schedules another check while data is
+// closeIfPeerDead closes the connection if the peer is dead, and schedules another check while data is
 // unacknowledged.
-func (c *Conn) checkPeer() {
+func (c *Conn) closeIfPeerDead() {
 	// Clear the flag first, so that a concurrent write arms the timer again.
 	c.peerCheckArmed.Store(false)
-	switch pending, lost := c.socket.unacknowledged(); {
+	switch pending, lost := c.socket.checkUnackedData(); {
 	case lost:
 		c.close(errPeerUnresponsive)
 	case pending:
-		c.watchPeer()
+		c.schedulePeerCheck()
 	}
 }
 
@@ -138,7 +138,7 @@ func (c *Conn) State() tls.ConnectionState { return c.tls.ConnectionState() }
 // SetBuffers sets the sizes of the kernel's receive and send buffers in bytes, which disables
 // autotuning. The kernel may grant less.
 func (c *Conn) SetBuffers(read, write int) error {
-	return errors.Join(c.socket.SetReadBuffer(read), c.socket.SetWriteBuffer(write), c.socket.openWindow(read))
+	return errors.Join(c.socket.SetReadBuffer(read), c.socket.SetWriteBuffer(write), c.socket.raiseReceiveWindowClamp(read))
 }
 
 // Peek blocks until len(b) bytes are available and copies them to b without consuming them.
@@ -149,7 +149,7 @@ func (c *Conn) Peek(b []byte) (int, error) {
 		n, err := c.tls.Read(c.peeked[have:len(b)])
 		c.peeked = c.peeked[:have+n]
 		if err != nil && have+n < len(b) {
-			return copy(b, c.peeked), c.readError(err)
+			return copy(b, c.peeked), c.handleReadError(err)
 		}
 	}
 	return copy(b, c.peeked), nil
@@ -159,7 +159,7 @@ func (c *Conn) Peek(b []byte) (int, error) {
 // received and fits into b, even across TLS records.
 func (c *Conn) Read(b []byte) (n int, err error) {
 	if c.readCancelled.Load() {
-		return 0, errCancelled
+		return 0, errReadCancelled
 	}
 	if len(c.peeked) > 0 {
 		n = copy(b, c.peeked)
@@ -167,7 +167,7 @@ func (c *Conn) Read(b []byte) (n int, err error) {
 	} else {
 		n, err = c.tls.Read(b)
 		if err != nil {
-			return n, c.readError(err)
+			return n, c.handleReadError(err)
 		}
 	}
 	c.socket.nonBlocking = true
@@ -180,17 +180,17 @@ func (c *Conn) Read(b []byte) (n int, err error) {
 	if err == errNoData {
 		return n, nil
 	}
-	return n, c.readError(err)
+	return n, c.handleReadError(err)
 }
 
-// readError translates a read error for the caller. It closes the connection if the error is
+// handleReadError translates a read error for the caller. It closes the connection if the error is
 // permanent.
-func (c *Conn) readError(err error) error {
+func (c *Conn) handleReadError(err error) error {
 	if err == nil || err == io.EOF {
 		return err
 	}
 	if c.readCancelled.Load() {
-		return errCancelled
+		return errReadCancelled
 	}
 	// An expired read deadline is not permanent. A kernel timeout, in contrast, means that the peer
 	// is lost.
@@ -224,8 +224,8 @@ func (c *Conn) CancelRead() {
 // Discard reads and drops up to max bytes, until the peer closes the connection. Call it after
 // CancelRead and before Close: closing a socket with unread data sends a reset, which can make the
 // peer lose responses that it has not read yet. Only Close interrupts it.
-func (c *Conn) Discard(max int64) {
-	rest := io.LimitReader(c.socket.TCPConn, max)
+func (c *Conn) Discard(maxBytes int64) {
+	rest := io.LimitReader(c.socket.TCPConn, maxBytes)
 	for err := os.ErrDeadlineExceeded; errors.Is(err, os.ErrDeadlineExceeded); {
 		c.socket.SetReadDeadline(time.Time{})
 		_, err = io.Copy(io.Discard, rest)
@@ -243,11 +243,11 @@ func (c *Conn) Write(b []byte) (n int, err error) {
 		m, err := c.tls.Write(b[n:min(len(b), n+maxWriteBytes)])
 		n += m
 		if err == nil {
-			c.watchPeer()
+			c.schedulePeerCheck()
 			_, err = c.socket.send(true)
 		}
 		if err != nil {
-			return n, c.writeError(err)
+			return n, c.closeOnWriteError(err)
 		}
 	}
 	return n, nil
@@ -265,7 +265,7 @@ func (c *Conn) TryWriteAll(b []byte) error {
 	}
 	if _, err := c.tls.Write(b); err != nil {
 		c.writeMu.Unlock()
-		return c.writeError(err)
+		return c.closeOnWriteError(err)
 	}
 	return c.sendAndUnlock()
 }
@@ -273,22 +273,22 @@ func (c *Conn) TryWriteAll(b []byte) error {
 // sendAndUnlock sends the encrypted records without blocking and releases writeMu. If the send
 // buffer is full, a new goroutine finishes the send and releases the mutex.
 func (c *Conn) sendAndUnlock() error {
-	c.watchPeer()
+	c.schedulePeerCheck()
 	all, err := c.socket.send(false)
 	if all || err != nil {
 		c.writeMu.Unlock()
-		return c.writeError(err)
+		return c.closeOnWriteError(err)
 	}
 	go func() {
 		defer c.writeMu.Unlock()
 		_, err := c.socket.send(true)
-		c.writeError(err)
+		c.closeOnWriteError(err)
 	}()
 	return nil
 }
 
-// writeError closes the connection if err is not nil, and returns err.
-func (c *Conn) writeError(err error) error {
+// closeOnWriteError closes the connection if err is not nil, and returns err.
+func (c *Conn) closeOnWriteError(err error) error {
 	if err != nil {
 		c.close(err)
 	}

@@ -154,7 +154,7 @@ func TestResponsesSurviveDiscard(t *testing.T) {
 	read(t, server, 10)
 	server.CancelRead()
 	check(t, server.SetReadDeadline(time.Time{})) // must not undo CancelRead
-	if _, err := server.Read(make([]byte, 8)); !errors.Is(err, errCancelled) {
+	if _, err := server.Read(make([]byte, 8)); !errors.Is(err, errReadCancelled) {
 		t.Fatalf("Read behind CancelRead: %v", err)
 	}
 	check(t, server.TryWriteAll([]byte("no")))
@@ -215,7 +215,7 @@ func TestKeyUpdateFloodIsRejected(t *testing.T) {
 	server, _ := pair(t)
 	var err error
 	for n := 0; err == nil; n++ {
-		if n > outBytes {
+		if n > sendBufferBytes {
 			t.Fatal("there is no bound")
 		}
 		_, err = server.socket.Write([]byte("key update"))

@@ -4,7 +4,7 @@
 // It adds non-blocking writes, write coalescing and dead-peer detection to crypto/tls. Callers are
 // responsible for listeners, certificates, framing and all other timeouts.
 //
-//	Write, TryWriteAll --> crypto/tls --> socket.out --(one system call)--> kernel
+//	Write, TryWriteAll --> crypto/tls --> socket.sendBuf --(one system call)--> kernel
 //	Read, Peek         <-- crypto/tls <------------------------------------ kernel
 //
 // # Threading

@@ -17,22 +17,22 @@ var ErrHeartbeatTimeout = errors.New("tcp: heartbeat timeout")
 // It counts timer ticks and does not read the clock, so a pause of this process counts as one
 // interval only. The timeout occurs between maxMissed and maxMissed+1 intervals after the last
 // byte.
-func (c *Conn) ExpectHeartbeats(interval time.Duration, missed int) {
-	reads := c.socket.reads.Load()
+func (c *Conn) ExpectHeartbeats(interval time.Duration, maxMissed int) {
+	reads := c.socket.readCount.Load()
 	silent := 0
-	c.every(interval, func() bool {
+	c.runPeriodically(interval, func() bool {
 		previous := reads
-		reads = c.socket.reads.Load()
+		reads = c.socket.readCount.Load()
 		if reads != previous {
 			silent = 0
 		} else if c.socket.reading.Load() {
 			silent++
 		}
-		if silent < missed {
+		if silent < maxMissed {
 			return true
 		}
 		c.close(fmt.Errorf("%w: nothing was received from %s for %v",
-			ErrHeartbeatTimeout, c.RemoteAddr(), time.Duration(missed)*interval))
+			ErrHeartbeatTimeout, c.RemoteAddr(), time.Duration(maxMissed)*interval))
 		return false
 	})
 }
@@ -41,7 +41,7 @@ func (c *Conn) ExpectHeartbeats(interval time.Duration, missed int) {
 // closed. It skips a heartbeat while another write is in progress, because the peer then either
 // receives that data or is not reading. Call it at most once, and do not modify frame afterwards.
 func (c *Conn) SendHeartbeats(interval time.Duration, frame []byte) {
-	c.every(interval, func() bool {
+	c.runPeriodically(interval, func() bool {
 		if !c.writeMu.TryLock() {
 			return true
 		}
@@ -59,9 +59,9 @@ func (c *Conn) SendHeartbeats(interval time.Duration, frame []byte) {
 	})
 }
 
-// every calls tick once per interval until it returns false or the connection ends. The calls do
+// runPeriodically calls tick once per interval until it returns false or the connection ends. The calls do
 // not overlap, and no goroutine exists between them.
-func (c *Conn) every(interval time.Duration, tick func() bool) {
+func (c *Conn) runPeriodically(interval time.Duration, tick func() bool) {
 	created := make(chan struct{})
 	defer close(created)
 	var timer *time.Timer

@@ -17,28 +17,28 @@ type socket struct {
 	handshakeDone bool // set once, before the socket is shared
 
 	// The semaphore for server handshakes; see Server.
-	handshakeSlots chan struct{}
-	holdsSlot      bool // this handshake holds a slot
+	handshakeSlots     chan struct{}
+	holdsHandshakeSlot bool // this handshake holds a slot
 
 	nonBlocking bool // Read returns errNoData instead of blocking; owned by the reader
 
 	// For ExpectHeartbeats.
-	reads   atomic.Uint64 // reads that returned data
-	reading atomic.Bool   // a read is in progress
+	readCount atomic.Uint64 // reads that returned data
+	reading   atomic.Bool   // a read is in progress
 
-	mu     sync.Mutex
-	out    *[]byte // encrypted records that are not sent yet, or nil; guarded by mu
-	sent   int     // bytes of out that are sent; guarded by mu
-	err    error   // the error of the last system call; guarded by mu
-	sender sender
+	mu        sync.Mutex
+	sendBuf   *[]byte // encrypted records that are not sent yet, or nil; guarded by mu
+	sentBytes int     // bytes of out that are sent; guarded by mu
+	err       error   // the error of the last system call; guarded by mu
+	sender    sender
 }
 
-// outBytes is the size of the send buffer. It fits the records of one write and the control
+// sendBufferBytes is the size of the send buffer. It fits the records of one write and the control
 // messages of crypto/tls.
-const outBytes = maxWriteBytes + 4<<10
+const sendBufferBytes = maxWriteBytes + 4<<10
 
-var outBuffers = sync.Pool{New: func() any {
-	b := make([]byte, 0, outBytes)
+var sendBufferPool = sync.Pool{New: func() any {
+	b := make([]byte, 0, sendBufferBytes)
 	return &b
 }}
 
@@ -75,11 +75,11 @@ func (s *socket) Read(b []byte) (int, error) {
 	case s.nonBlocking:
 		return 0, errNoData
 	case !s.handshakeDone:
-		s.releaseSlot()
+		s.releaseHandshakeSlot()
 		n, err := s.TCPConn.Read(b)
 		if s.handshakeSlots != nil {
 			s.handshakeSlots <- struct{}{}
-			s.holdsSlot = true
+			s.holdsHandshakeSlot = true
 		}
 		return n, err
 	}
@@ -87,7 +87,7 @@ func (s *socket) Read(b []byte) (int, error) {
 	n, err := s.TCPConn.Read(b)
 	s.reading.Store(false)
 	if n > 0 {
-		s.reads.Add(1)
+		s.readCount.Add(1)
 	}
 	if err == io.EOF {
 		err = ErrLost // an orderly shutdown is signalled by TLS close_notify
@@ -95,10 +95,10 @@ func (s *socket) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// releaseSlot releases the handshake slot, if the socket holds it.
-func (s *socket) releaseSlot() {
-	if s.holdsSlot {
-		s.holdsSlot = false
+// releaseHandshakeSlot releases the handshake slot, if the socket holds it.
+func (s *socket) releaseHandshakeSlot() {
+	if s.holdsHandshakeSlot {
+		s.holdsHandshakeSlot = false
 		<-s.handshakeSlots
 	}
 }
@@ -109,19 +109,19 @@ func (s *socket) Write(b []byte) (int, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.out == nil {
-		s.out, s.sent = outBuffers.Get().(*[]byte), 0
+	if s.sendBuf == nil {
+		s.sendBuf, s.sentBytes = sendBufferPool.Get().(*[]byte), 0
 	}
-	if len(*s.out)+len(b) > cap(*s.out) {
+	if len(*s.sendBuf)+len(b) > cap(*s.sendBuf) {
 		return 0, errSendBufferFull
 	}
-	*s.out = append(*s.out, b...)
+	*s.sendBuf = append(*s.sendBuf, b...)
 	return len(b), nil
 }
 
 // releaseBuffer returns the send buffer to the pool. The caller must hold mu.
 func (s *socket) releaseBuffer() {
-	*s.out = (*s.out)[:0]
-	outBuffers.Put(s.out)
-	s.out = nil
+	*s.sendBuf = (*s.sendBuf)[:0]
+	sendBufferPool.Put(s.sendBuf)
+	s.sendBuf = nil
 }

@@ -10,26 +10,26 @@ import (
 )
 
 // A sender caches the callbacks for syscall.RawConn, so that sending does not allocate.
-type sender struct{ once, all func(fd uintptr) bool }
+type sender struct{ tryOnce, untilSent func(fd uintptr) bool }
 
 func (c *sender) init(s *socket) {
-	c.once = func(fd uintptr) bool { s.trySend(fd); return true }
-	c.all = s.trySend
+	c.tryOnce = func(fd uintptr) bool { s.trySend(fd); return true }
+	c.untilSent = s.trySend
 }
 
 // send writes the buffered records to the kernel and reports whether it accepted all of them. If
 // wait is set, it blocks while the send buffer is full.
 func (s *socket) send(wait bool) (all bool, err error) {
-	call := s.sender.once
+	call := s.sender.tryOnce
 	if wait {
-		call = s.sender.all
+		call = s.sender.untilSent
 	}
 	if err := s.raw.Write(call); err != nil {
 		return false, err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.out == nil, s.err
+	return s.sendBuf == nil, s.err
 }
 
 // trySend makes one attempt to write the buffered records. It returns false if the send buffer is
@@ -37,12 +37,12 @@ func (s *socket) send(wait bool) (all bool, err error) {
 func (s *socket) trySend(fd uintptr) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.out == nil || s.err != nil {
+	if s.sendBuf == nil || s.err != nil {
 		return true
 	}
-	n, err := syscall.Write(int(fd), (*s.out)[s.sent:])
+	n, err := syscall.Write(int(fd), (*s.sendBuf)[s.sentBytes:])
 	for err == syscall.EINTR {
-		n, err = syscall.Write(int(fd), (*s.out)[s.sent:])
+		n, err = syscall.Write(int(fd), (*s.sendBuf)[s.sentBytes:])
 	}
 	if err == syscall.EAGAIN {
 		return false
@@ -51,19 +51,19 @@ func (s *socket) trySend(fd uintptr) bool {
 		s.err = os.NewSyscallError("write", err)
 		return true
 	}
-	s.sent += n
-	if s.sent < len(*s.out) {
+	s.sentBytes += n
+	if s.sentBytes < len(*s.sendBuf) {
 		return false
 	}
 	s.releaseBuffer()
 	return true
 }
 
-// unacknowledged reports whether any data is unsent or unacknowledged, and whether the peer is
+// checkUnackedData reports whether any data is unsent or unacknowledged, and whether the peer is
 // considered lost.
-func (s *socket) unacknowledged() (pending, isLost bool) {
+func (s *socket) checkUnackedData() (pending, isLost bool) {
 	s.mu.Lock()
-	unsent := s.out != nil // read before TCP_INFO, because data moves from here to the kernel
+	unsent := s.sendBuf != nil // read before TCP_INFO, because data moves from here to the kernel
 	s.mu.Unlock()
 	var info *unix.TCPInfo
 	s.raw.Control(func(fd uintptr) { info, _ = unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO) })
@@ -73,21 +73,21 @@ func (s *socket) unacknowledged() (pending, isLost bool) {
 	return unsent || info.Unacked > 0 || info.Notsent_bytes > 0, peerIsLost(info)
 }
 
-// openWindow raises the receive window clamp to the given number of bytes. Otherwise the kernel may
+// raiseReceiveWindowClamp raises the receive window clamp to the given number of bytes. Otherwise the kernel may
 // keep the window of the initial buffer: it stayed at 64 KiB, which delayed 256 KiB frames.
-func (s *socket) openWindow(bytes int) (err error) {
+func (s *socket) raiseReceiveWindowClamp(bytes int) (err error) {
 	failed := s.raw.Control(func(fd uintptr) {
 		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_WINDOW_CLAMP, bytes)
 	})
 	return errors.Join(failed, os.NewSyscallError("setsockopt", err))
 }
 
-// maxProbes is the number of zero-window probes that a peer may ignore. They take at least 6 s.
-const maxProbes = 5
+// maxZeroWindowProbes is the number of zero-window probes that a peer may ignore. They take at least 6 s.
+const maxZeroWindowProbes = 5
 
 // peerIsLost decides from TCP_INFO whether the peer is dead. A peer whose receive window is zero
 // acknowledges no data, so the number of ignored zero-window probes decides in that case.
 func peerIsLost(info *unix.TCPInfo) bool {
 	quiet := time.Duration(info.Last_ack_recv)*time.Millisecond > deadPeerTimeout
-	return quiet && (info.Unacked > 0 && info.Snd_wnd > 0 || info.Probes > maxProbes)
+	return quiet && (info.Unacked > 0 && info.Snd_wnd > 0 || info.Probes > maxZeroWindowProbes)
 }

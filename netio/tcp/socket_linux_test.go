@@ -48,8 +48,8 @@ func TestTryWriteAllNeverWaits(t *testing.T) {
 func TestOneCallPerWrite(t *testing.T) {
 	server, client := pair(t)
 	check(t, server.SetBuffers(1<<20, 1<<20))
-	calls, once := 0, server.socket.sender.once
-	server.socket.sender.once = func(fd uintptr) bool { calls++; return once(fd) }
+	calls, once := 0, server.socket.sender.tryOnce
+	server.socket.sender.tryOnce = func(fd uintptr) bool { calls++; return once(fd) }
 	check(t, server.TryWriteAll(make([]byte, maxWriteBytes)))
 	read(t, client, maxWriteBytes)
 	if calls != 1 {
@@ -67,7 +67,7 @@ func TestPeerIsLost(t *testing.T) {
 		"just sent":                   {unix.TCPInfo{Last_ack_recv: 2000, Snd_wnd: 1, Unacked: 1}, false},
 		"sent and never acknowledged": {unix.TCPInfo{Last_ack_recv: long, Snd_wnd: 1, Unacked: 1}, true},
 		"does not read":               {unix.TCPInfo{Last_ack_recv: long, Probes: 1}, false},
-		"gone while it did not read":  {unix.TCPInfo{Last_ack_recv: long, Probes: maxProbes + 1}, true},
+		"gone while it did not read":  {unix.TCPInfo{Last_ack_recv: long, Probes: maxZeroWindowProbes + 1}, true},
 	} {
 		if got := peerIsLost(&c.info); got != c.lost {
 			t.Errorf("%s: lost is %v", what, got)
@@ -79,11 +79,11 @@ func TestPeerIsLost(t *testing.T) {
 // call.
 func TestBufferedWriteIsWatched(t *testing.T) {
 	server, _ := pair(t)
-	for server.checkPeer(); server.peerCheckArmed.Load(); server.checkPeer() { // until the peer has acknowledged the handshake
+	for server.closeIfPeerDead(); server.peerCheckArmed.Load(); server.closeIfPeerDead() { // until the peer has acknowledged the handshake
 	}
 	_, err := server.tls.Write([]byte("sealed"))
 	check(t, err)
-	server.checkPeer()
+	server.closeIfPeerDead()
 	if !server.peerCheckArmed.Load() {
 		t.Error("what leaves now is not watched")
 	}

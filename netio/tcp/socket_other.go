@@ -10,14 +10,14 @@ func (sender) init(*socket) {}
 func (s *socket) send(bool) (all bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.out == nil {
+	if s.sendBuf == nil {
 		return true, nil
 	}
-	_, err = s.TCPConn.Write(*s.out)
+	_, err = s.TCPConn.Write(*s.sendBuf)
 	s.releaseBuffer()
 	return true, err
 }
 
-func (s *socket) unacknowledged() (pending, lost bool) { return false, false }
+func (s *socket) checkUnackedData() (pending, lost bool) { return false, false }
 
-func (s *socket) openWindow(int) error { return nil }
+func (s *socket) raiseReceiveWindowClamp(int) error { return nil }

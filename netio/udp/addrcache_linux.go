@@ -19,8 +19,8 @@ const maxAddrsPerGeneration = 4096
 // is discarded. An active sender returns to the young generation with its next packet, so a flood
 // of spoofed senders costs real peers only an occasional extra map lookup.
 type addrCache struct {
-	last       addrCacheEntry // result of the most recent lookup
-	young, old map[addrKey]*net.UDPAddr
+	lastLookup                   addrCacheEntry // result of the most recent lookup
+	newGeneration, oldGeneration map[addrKey]*net.UDPAddr
 }
 
 type addrCacheEntry struct {
@@ -39,21 +39,21 @@ func (p *addrCache) lookup(sa *unix.RawSockaddrInet6) *net.UDPAddr {
 	if !ok {
 		return nil
 	}
-	if key == p.last.key {
-		return p.last.addr
+	if key == p.lastLookup.key {
+		return p.lastLookup.addr
 	}
-	addr, ok := p.young[key]
+	addr, ok := p.newGeneration[key]
 	if !ok {
-		addr, ok = p.old[key]
+		addr, ok = p.oldGeneration[key]
 		if !ok {
-			addr = key.addr()
+			addr = key.toUDPAddr()
 		}
-		if p.young == nil || len(p.young) >= maxAddrsPerGeneration {
-			p.old, p.young = p.young, make(map[addrKey]*net.UDPAddr)
+		if p.newGeneration == nil || len(p.newGeneration) >= maxAddrsPerGeneration {
+			p.oldGeneration, p.newGeneration = p.newGeneration, make(map[addrKey]*net.UDPAddr)
 		}
-		p.young[key] = addr
+		p.newGeneration[key] = addr
 	}
-	p.last = addrCacheEntry{key, addr}
+	p.lastLookup = addrCacheEntry{key, addr}
 	return addr
 }
 
@@ -88,8 +88,8 @@ func isIPv4Mapped(a [16]byte) bool {
 	return [12]byte(a[:12]) == [12]byte{10: 0xff, 11: 0xff}
 }
 
-// addr returns a newly allocated address for k.
-func (k addrKey) addr() *net.UDPAddr {
+// toUDPAddr returns a newly allocated address for k.
+func (k addrKey) toUDPAddr() *net.UDPAddr {
 	a := &net.UDPAddr{Port: int(binary.BigEndian.Uint16(k[20:22]))}
 	if k[23] == 4 {
 		a.IP = net.IP(append([]byte(nil), k[:4]...))

@@ -63,7 +63,7 @@ func TestAddrCacheIsBounded(t *testing.T) {
 				t.Fatalf("after %d forged senders a regular one has a new address", i)
 			}
 		}
-		if n := len(p.young) + len(p.old); n > 2*maxAddrsPerGeneration {
+		if n := len(p.newGeneration) + len(p.oldGeneration); n > 2*maxAddrsPerGeneration {
 			t.Fatalf("%d addresses are kept, the bound is %d", n, 2*maxAddrsPerGeneration)
 		}
 	}

@@ -27,13 +27,13 @@ var sockets = []struct {
 		b.Cleanup(func() { u.Close() })
 		return u
 	}},
-	{"gro-off", variant(func(s *settings) { s.DisableGRO = true })},
-	{"gro-on", variant(func(*settings) {})},
-	{"gro-on-batch-1", variant(func(s *settings) { s.batchSize = 1 })},
-	{"gro-on-batch-8", variant(func(s *settings) { s.batchSize = 8 })},
+	{"gro-off", variant(func(s *listenSettings) { s.DisableGRO = true })},
+	{"gro-on", variant(func(*listenSettings) {})},
+	{"gro-on-batch-1", variant(func(s *listenSettings) { s.batchSize = 1 })},
+	{"gro-on-batch-8", variant(func(s *listenSettings) { s.batchSize = 8 })},
 }
 
-func variant(change func(*settings)) func(b *testing.B) net.PacketConn {
+func variant(change func(*listenSettings)) func(b *testing.B) net.PacketConn {
 	return func(b *testing.B) net.PacketConn {
 		s := newSettings(Options{})
 		change(&s)

@@ -24,19 +24,19 @@ type Conn struct {
 	gro, gso bool     // generic receive offload is enabled; segmentation offload is supported
 	syscalls syscalls // tests may replace it before the first use
 
-	group  *portGroup // nil unless several sockets share the port
-	index  int        // position in group.members
-	closed atomic.Bool
+	portGroup      *portGroup // nil unless several sockets share the port
+	portGroupIndex int        // position in group.members
+	closed         atomic.Bool
 
 	reader     reader
 	inbox      inbox
 	sendPool   sync.Pool // holds *sendOp
 	cachedZone atomic.Pointer[zoneCacheEntry]
 
-	received receiveCounts
-	_        [64]byte // avoids false sharing between the reader and the senders
-	sent     sendCounts
-	socket   socketCounts
+	receiveCounts receiveCounts
+	_             [64]byte // avoids false sharing between the reader and the senders
+	sendCounts    sendCounts
+	socketCounts  socketCounts
 }
 
 var _ quic.OOBCapablePacketConn = (*Conn)(nil)
@@ -50,17 +50,17 @@ type portGroup struct {
 
 // receiveCounts holds the receive counters of Stats. The reading goroutine updates them.
 type receiveCounts struct {
-	packets, bytes, calls, coalesced, forwardedOut, forwardDropped, forwardedIn, truncated, errs atomic.Uint64
+	packets, bytes, readCalls, coalescedMessages, forwardedOut, forwardDropped, forwardedIn, truncated, errs atomic.Uint64
 }
 
 // sendCounts holds the send counters of Stats. Senders update them concurrently, once per send.
 type sendCounts struct {
-	packets, bytes, calls, waits, noBuffers, dropped, gsoErrors atomic.Uint64
+	packets, bytes, sendCalls, bufferFullWaits, enobufsRetries, dropped, gsoErrors atomic.Uint64
 }
 
 // socketCounts caches the values last read from the kernel, so that Stats still works after Close.
 type socketCounts struct {
-	drops, readBuffer, writeBuffer atomic.Uint64
+	kernelDrops, readBufferBytes, writeBufferBytes atomic.Uint64
 }
 
 // Stats returns the socket's counters. It queries the kernel for the drop count and the buffer
@@ -68,27 +68,27 @@ type socketCounts struct {
 func (c *Conn) Stats() Stats {
 	c.refreshSocketStats()
 	return Stats{
-		PacketsReceived:   c.received.packets.Load(),
-		BytesReceived:     c.received.bytes.Load(),
-		ReadCalls:         c.received.calls.Load(),
-		CoalescedMessages: c.received.coalesced.Load(),
-		ForwardedOut:      c.received.forwardedOut.Load(),
-		ForwardDropped:    c.received.forwardDropped.Load(),
-		ForwardedIn:       c.received.forwardedIn.Load(),
-		Truncated:         c.received.truncated.Load(),
-		ReadErrors:        c.received.errs.Load(),
-		KernelDrops:       c.socket.drops.Load(),
-		PacketsSent:       c.sent.packets.Load(),
-		BytesSent:         c.sent.bytes.Load(),
-		SendCalls:         c.sent.calls.Load(),
-		SendWaits:         c.sent.waits.Load(),
-		NoBuffers:         c.sent.noBuffers.Load(),
-		SendDropped:       c.sent.dropped.Load(),
-		GSOErrors:         c.sent.gsoErrors.Load(),
+		PacketsReceived:   c.receiveCounts.packets.Load(),
+		BytesReceived:     c.receiveCounts.bytes.Load(),
+		ReadCalls:         c.receiveCounts.readCalls.Load(),
+		CoalescedMessages: c.receiveCounts.coalescedMessages.Load(),
+		ForwardedOut:      c.receiveCounts.forwardedOut.Load(),
+		ForwardDropped:    c.receiveCounts.forwardDropped.Load(),
+		ForwardedIn:       c.receiveCounts.forwardedIn.Load(),
+		Truncated:         c.receiveCounts.truncated.Load(),
+		ReadErrors:        c.receiveCounts.errs.Load(),
+		KernelDrops:       c.socketCounts.kernelDrops.Load(),
+		PacketsSent:       c.sendCounts.packets.Load(),
+		BytesSent:         c.sendCounts.bytes.Load(),
+		SendCalls:         c.sendCounts.sendCalls.Load(),
+		SendWaits:         c.sendCounts.bufferFullWaits.Load(),
+		NoBuffers:         c.sendCounts.enobufsRetries.Load(),
+		SendDropped:       c.sendCounts.dropped.Load(),
+		GSOErrors:         c.sendCounts.gsoErrors.Load(),
 		GRO:               c.gro,
 		GSO:               c.gso,
-		ReadBufferBytes:   int(c.socket.readBuffer.Load()),
-		WriteBufferBytes:  int(c.socket.writeBuffer.Load()),
+		ReadBufferBytes:   int(c.socketCounts.readBufferBytes.Load()),
+		WriteBufferBytes:  int(c.socketCounts.writeBufferBytes.Load()),
 	}
 }
 

@@ -46,7 +46,7 @@ type inboxSlot struct {
 	data   []byte
 	oob    [maxOOBBytes]byte
 	oobLen int
-	from   *net.UDPAddr // immutable, so it can be shared with the forwarding member
+	sender *net.UDPAddr // immutable, so it can be shared with the forwarding member
 }
 
 // ownerOf returns the member that should process the datagram p, which arrived at c. It returns c
@@ -54,7 +54,7 @@ type inboxSlot struct {
 // routing is unavailable.
 func (g *portGroup) ownerOf(c *Conn, p []byte) *Conn {
 	i, established, ok := routePacket(p, len(g.members))
-	if !ok || i == c.index || !established && !g.kernelRouting {
+	if !ok || i == c.portGroupIndex || !established && !g.kernelRouting {
 		return c
 	}
 	if o := g.members[i]; !o.closed.Load() {
@@ -81,7 +81,7 @@ func (in *inbox) push(udp *net.UDPConn, p, oob []byte, from *net.UDPAddr) bool {
 	}
 	s.data = append(s.data[:0], p...)
 	s.oobLen = copy(s.oob[:], oob)
-	s.from = from
+	s.sender = from
 	in.count.Store(int32(n + 1))
 	if n == 0 {
 		// This fails only if the socket is closed, and then there is no reader to wake.
@@ -102,9 +102,9 @@ func (c *Conn) drainInbox(ms []ipv4.Message) int {
 	n, bytes := min(queued, len(ms)), 0
 	for i := range n {
 		s := &in.slots[in.head]
-		fillMessage(&ms[i], s.data, s.oob[:s.oobLen], s.from)
+		fillMessage(&ms[i], s.data, s.oob[:s.oobLen], s.sender)
 		bytes += len(s.data)
-		s.from = nil
+		s.sender = nil
 		if cap(s.data) > inboxSlotBytes {
 			s.data = nil
 		}
@@ -114,9 +114,9 @@ func (c *Conn) drainInbox(ms []ipv4.Message) int {
 	if queued == n {
 		_ = c.udp.SetReadDeadline(in.deadline) // fails only if the socket is closed
 	}
-	c.received.forwardedIn.Add(uint64(n))
-	c.received.packets.Add(uint64(n))
-	c.received.bytes.Add(uint64(bytes))
+	c.receiveCounts.forwardedIn.Add(uint64(n))
+	c.receiveCounts.packets.Add(uint64(n))
+	c.receiveCounts.bytes.Add(uint64(bytes))
 	return n
 }
 

@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// settings extends Options with parameters that only tests and benchmarks change.
-type settings struct {
+// listenSettings extends Options with parameters that only tests and benchmarks change.
+type listenSettings struct {
 	Options
 	batchSize int // messages per recvmmsg call; 0 selects the default
 
@@ -22,8 +22,8 @@ type settings struct {
 	noReusePort bool // simulate a kernel without SO_REUSEPORT
 }
 
-func newSettings(o Options) settings {
-	return settings{Options: o.withDefaults()}
+func newSettings(o Options) listenSettings {
+	return listenSettings{Options: o.withDefaults()}
 }
 
 // Listen opens a UDP socket on addr. Port 0 selects a free port, which is how clients and probes
@@ -37,7 +37,7 @@ func Listen(addr netip.AddrPort, o Options) (*Conn, error) {
 
 // ListenShared opens n sockets on the same port, where n is 1 to MaxSharedSockets. The kernel
 // delivers each packet to the socket that owns its connection, so the transport of socket i must
-// use ConnectionIDs(i). New connections are spread evenly over the sockets.
+// use NewConnectionIDGenerator(i). New connections are spread evenly over the sockets.
 //
 // The boolean result reports whether the kernel routes by connection ID. If it cannot, ListenShared
 // logs a warning, and the kernel distributes packets by a hash of addresses and ports. A new
@@ -53,7 +53,7 @@ func ListenShared(addr netip.AddrPort, n int, o Options) ([]*Conn, bool, error) 
 	return listenShared(addr, n, newSettings(o))
 }
 
-func listenShared(addr netip.AddrPort, n int, s settings) ([]*Conn, bool, error) {
+func listenShared(addr netip.AddrPort, n int, s listenSettings) ([]*Conn, bool, error) {
 	if n < 1 || n > MaxSharedSockets {
 		return nil, false, fmt.Errorf("udp: invalid socket count %d: use 1 to %d", n, MaxSharedSockets)
 	}
@@ -113,13 +113,13 @@ func listenShared(addr netip.AddrPort, n int, s settings) ([]*Conn, bool, error)
 	}
 	g.kernelRouting = err == nil
 	for i, c := range members {
-		c.group, c.index = g, i
+		c.portGroup, c.portGroupIndex = g, i
 	}
 	return members, g.kernelRouting, nil
 }
 
 // listen opens one socket. If reusePort is set, the socket joins an existing shared port.
-func listen(addr netip.AddrPort, reusePort bool, s settings) (*Conn, error) {
+func listen(addr netip.AddrPort, reusePort bool, s listenSettings) (*Conn, error) {
 	if !addr.IsValid() {
 		return nil, errNoAddress
 	}
@@ -150,7 +150,7 @@ func listen(addr netip.AddrPort, reusePort bool, s settings) (*Conn, error) {
 
 // newConn wraps u in a Conn, sizes its socket buffers, and enables the offloads that the kernel
 // supports.
-func newConn(u *net.UDPConn, s settings) (*Conn, error) {
+func newConn(u *net.UDPConn, s listenSettings) (*Conn, error) {
 	raw, err := u.SyscallConn()
 	if err != nil {
 		return nil, err
@@ -186,7 +186,7 @@ func newConn(u *net.UDPConn, s settings) (*Conn, error) {
 	}) == nil
 	batch, bufferBytes := groBatchSize, groBufferBytes
 	if !c.gro {
-		batch, bufferBytes = plainBatchSize, plainBufferBytes
+		batch, bufferBytes = nonGROBatchSize, nonGROBufferBytes
 	}
 	if s.batchSize > 0 {
 		batch = s.batchSize
@@ -252,13 +252,13 @@ func (c *Conn) refreshSocketStats() {
 		_, _, errno := unix.Syscall6(unix.SYS_GETSOCKOPT, fd, unix.SOL_SOCKET, unix.SO_MEMINFO,
 			uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&size)), 0)
 		if errno == 0 && size == uint32(unsafe.Sizeof(info)) {
-			c.socket.drops.Store(uint64(info[dropsField]))
+			c.socketCounts.kernelDrops.Store(uint64(info[dropsField]))
 		}
 		if n, err := unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_RCVBUF); err == nil {
-			c.socket.readBuffer.Store(uint64(n))
+			c.socketCounts.readBufferBytes.Store(uint64(n))
 		}
 		if n, err := unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_SNDBUF); err == nil {
-			c.socket.writeBuffer.Store(uint64(n))
+			c.socketCounts.writeBufferBytes.Store(uint64(n))
 		}
 		return nil
 	})

@@ -67,7 +67,7 @@ func quicConfig() *quic.Config {
 // transport runs quic-go on a socket until the test ends.
 func transport(t testing.TB, pc net.PacketConn, core uint8) *quic.Transport {
 	t.Helper()
-	tr := &quic.Transport{Conn: pc, ConnectionIDGenerator: ConnectionIDs(core)}
+	tr := &quic.Transport{Conn: pc, ConnectionIDGenerator: NewConnectionIDGenerator(core)}
 	t.Cleanup(func() { tr.Close() })
 	return tr
 }

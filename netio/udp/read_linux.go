@@ -21,8 +21,8 @@ const (
 	groBufferBytes = 64 << 10
 
 	// Without GRO, each message is a single datagram, so a call reads more and smaller messages.
-	plainBatchSize   = 8
-	plainBufferBytes = MaxDatagramBytes
+	nonGROBatchSize   = 8
+	nonGROBufferBytes = MaxDatagramBytes
 
 	// controlBytes is the buffer size for the control messages of one message. They need at most 72
 	// bytes for IPv4 and IPv6 packet info, 48 for the traffic classes, and 24 for the segment size.
@@ -44,26 +44,26 @@ type reader struct {
 
 	msgs        []mmsghdr // argument of recvmmsg; points into the slices below
 	iovs        []unix.Iovec
-	names       []unix.RawSockaddrInet6 // large enough for IPv4 and IPv6
+	senderAddrs []unix.RawSockaddrInet6 // large enough for IPv4 and IPv6
 	data        []byte                  // bufferBytes for each message
 	bufferBytes int                     // size of one message's buffer
-	ctrl        []byte                  // controlBytes for each message
+	controlBufs []byte                  // controlBytes for each message
 
 	// msgCount is the number of messages that the last recvmmsg call returned, and nextMsg is the
 	// index of the first unprocessed message.
 	msgCount, nextMsg int
-	remaining         []byte // undelivered datagrams of the current message
+	unreadDatagrams   []byte // undelivered datagrams of the current message
 	segmentBytes      int    // size of each datagram in remaining; the last may be shorter
 	oob               [maxOOBBytes]byte
 	oobLen            int
-	from              *net.UDPAddr // sender of the current message
+	sender            *net.UDPAddr // sender of the current message
 
 	// receiveCallback is passed to RawConn.Read. It is created once to avoid allocations.
-	receive   func(fd uintptr) bool
-	errno     syscall.Errno
-	addrs     addrCache
-	singleMsg [1]ipv4.Message // scratch space for ReadMsgUDP
-	singleBuf [1][]byte
+	receiveCallback func(fd uintptr) bool
+	errno           syscall.Errno
+	addrs           addrCache
+	singleMsg       [1]ipv4.Message // scratch space for ReadMsgUDP
+	singleBuf       [1][]byte
 }
 
 // init allocates the buffers for reading batch messages at a time, with bufferBytes bytes per
@@ -72,19 +72,19 @@ func (r *reader) init(c *Conn, batch, bufferBytes int) {
 	r.bufferBytes = bufferBytes
 	r.msgs = make([]mmsghdr, batch)
 	r.iovs = make([]unix.Iovec, batch)
-	r.names = make([]unix.RawSockaddrInet6, batch)
+	r.senderAddrs = make([]unix.RawSockaddrInet6, batch)
 	r.data = make([]byte, batch*bufferBytes)
-	r.ctrl = make([]byte, batch*controlBytes)
+	r.controlBufs = make([]byte, batch*controlBytes)
 	for i := range r.msgs {
 		r.iovs[i].Base = &r.data[i*bufferBytes]
 		r.iovs[i].SetLen(bufferBytes)
 		h := &r.msgs[i].hdr
-		h.Name = (*byte)(unsafe.Pointer(&r.names[i]))
+		h.Name = (*byte)(unsafe.Pointer(&r.senderAddrs[i]))
 		h.Iov = &r.iovs[i]
 		h.SetIovlen(1)
-		h.Control = &r.ctrl[i*controlBytes]
+		h.Control = &r.controlBufs[i*controlBytes]
 	}
-	r.receive = func(fd uintptr) bool {
+	r.receiveCallback = func(fd uintptr) bool {
 		for i := range r.msgs {
 			h := &r.msgs[i].hdr
 			h.Namelen = unix.SizeofSockaddrInet6
@@ -114,7 +114,7 @@ func (c *Conn) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 // readBatch implements ReadBatch. The caller holds c.reader.mu.
 func (c *Conn) readBatch(ms []ipv4.Message) (int, error) {
 	for {
-		if n := c.deliver(ms); n > 0 {
+		if n := c.copyBufferedDatagrams(ms); n > 0 {
 			return n, nil
 		}
 		if n := c.drainInbox(ms); n > 0 {
@@ -126,38 +126,38 @@ func (c *Conn) readBatch(ms []ipv4.Message) (int, error) {
 	}
 }
 
-// deliver moves buffered datagrams into ms and returns their number. It forwards datagrams that
+// copyBufferedDatagrams moves buffered datagrams into ms and returns their number. It forwards datagrams that
 // belong to another member of the shared port to that member's inbox.
-func (c *Conn) deliver(ms []ipv4.Message) int {
+func (c *Conn) copyBufferedDatagrams(ms []ipv4.Message) int {
 	r := &c.reader
 	n, bytes := 0, 0
 	for n < len(ms) {
-		if len(r.remaining) == 0 && !c.advanceMessage() {
+		if len(r.unreadDatagrams) == 0 && !c.advanceMessage() {
 			break
 		}
-		p := r.remaining[:min(r.segmentBytes, len(r.remaining))]
-		r.remaining = r.remaining[len(p):]
+		p := r.unreadDatagrams[:min(r.segmentBytes, len(r.unreadDatagrams))]
+		r.unreadDatagrams = r.unreadDatagrams[len(p):]
 		if len(p) > MaxDatagramBytes {
-			c.received.truncated.Add(1)
+			c.receiveCounts.truncated.Add(1)
 			continue
 		}
-		if c.group != nil {
-			if owner := c.group.ownerOf(c, p); owner != c {
-				if owner.inbox.push(owner.udp, p, r.oob[:r.oobLen], r.from) {
-					c.received.forwardedOut.Add(1)
+		if c.portGroup != nil {
+			if owner := c.portGroup.ownerOf(c, p); owner != c {
+				if owner.inbox.push(owner.udp, p, r.oob[:r.oobLen], r.sender) {
+					c.receiveCounts.forwardedOut.Add(1)
 				} else {
-					c.received.forwardDropped.Add(1)
+					c.receiveCounts.forwardDropped.Add(1)
 				}
 				continue
 			}
 		}
-		fillMessage(&ms[n], p, r.oob[:r.oobLen], r.from)
+		fillMessage(&ms[n], p, r.oob[:r.oobLen], r.sender)
 		n++
 		bytes += len(p)
 	}
 	if n > 0 {
-		c.received.packets.Add(uint64(n))
-		c.received.bytes.Add(uint64(bytes))
+		c.receiveCounts.packets.Add(uint64(n))
+		c.receiveCounts.bytes.Add(uint64(bytes))
 	}
 	return n
 }
@@ -192,24 +192,24 @@ func (c *Conn) advanceMessage() bool {
 		if m.hdr.Flags&(unix.MSG_TRUNC|unix.MSG_CTRUNC) != 0 {
 			// Drop the message. Without its control messages, a coalesced message would look like a
 			// single datagram.
-			c.received.truncated.Add(1)
+			c.receiveCounts.truncated.Add(1)
 			continue
 		}
 		if n == 0 {
 			continue // Empty datagrams are valid UDP but meaningless to QUIC.
 		}
-		from := r.addrs.lookup(&r.names[i])
+		from := r.addrs.lookup(&r.senderAddrs[i])
 		if from == nil {
 			continue // The sender is neither IPv4 nor IPv6.
 		}
-		size, oob := parseReceivedControl(r.oob[:0], r.ctrl[i*controlBytes:][:m.hdr.Controllen])
+		size, oob := parseReceivedControl(r.oob[:0], r.controlBufs[i*controlBytes:][:m.hdr.Controllen])
 		r.oobLen = len(oob)
-		r.from = from
-		r.remaining = r.data[i*r.bufferBytes:][:n]
+		r.sender = from
+		r.unreadDatagrams = r.data[i*r.bufferBytes:][:n]
 		r.segmentBytes = n
 		if size > 0 && size < n {
 			r.segmentBytes = size
-			c.received.coalesced.Add(1)
+			c.receiveCounts.coalescedMessages.Add(1)
 		}
 		return true
 	}
@@ -222,23 +222,23 @@ func (c *Conn) receiveBatch() error {
 	r := &c.reader
 	for {
 		r.msgCount, r.nextMsg = 0, 0
-		if err := c.raw.Read(r.receive); err != nil {
+		if err := c.raw.Read(r.receiveCallback); err != nil {
 			if errors.Is(err, os.ErrDeadlineExceeded) && c.inbox.hasDatagrams() {
 				return nil
 			}
-			return c.readError(err)
+			return c.wrapReadError(err)
 		}
 		switch {
 		case r.errno == 0:
-			c.received.calls.Add(1)
+			c.receiveCounts.readCalls.Add(1)
 			return nil
 		case isTransientReadError(r.errno):
-			c.received.errs.Add(1)
+			c.receiveCounts.errs.Add(1)
 			if r.errno == unix.ENOBUFS || r.errno == unix.ENOMEM {
 				c.syscalls.sleep(lowMemoryBackoff)
 			}
 		default:
-			return c.readError(os.NewSyscallError("recvmmsg", r.errno))
+			return c.wrapReadError(os.NewSyscallError("recvmmsg", r.errno))
 		}
 	}
 }
@@ -256,8 +256,8 @@ func isTransientReadError(errno syscall.Errno) bool {
 	return false
 }
 
-// readError wraps err in a *net.OpError, as package net does.
-func (c *Conn) readError(err error) error {
+// wrapReadError wraps err in a *net.OpError, as package net does.
+func (c *Conn) wrapReadError(err error) error {
 	if op, ok := err.(*net.OpError); ok {
 		err = op.Err // Replace the poller's less specific OpError.
 	}

@@ -19,7 +19,7 @@ func routingProgram(n int) []bpf.Instruction {
 
 		bpf.LoadAbsolute{Off: 5, Size: 1}, // long header: length of the destination ID
 		bpf.JumpIf{Cond: bpf.JumpEqual, Val: ConnectionIDBytes, SkipFalse: 2},
-		bpf.LoadAbsolute{Off: 6, Size: 1}, // ID from ConnectionIDs: its first byte
+		bpf.LoadAbsolute{Off: 6, Size: 1}, // ID from NewConnectionIDGenerator: its first byte
 		bpf.RetA{},
 
 		// random ID chosen by the client: four bytes modulo n

@@ -448,16 +448,16 @@ func TestCloseEndsReadsOfAGroup(t *testing.T) {
 
 func TestListenSharedLogsOneWarningOnFallback(t *testing.T) {
 	for name, c := range map[string]struct {
-		change        func(*settings)
+		change        func(*listenSettings)
 		n             int
 		members       int
 		kernelRouting bool
 		lines         string
 	}{
-		"kernel routing":  {func(*settings) {}, 4, 4, true, ""},
-		"one member":      {func(s *settings) { s.noBPF = true }, 1, 1, true, ""},
-		"no BPF":          {func(s *settings) { s.noBPF = true }, 4, 4, false, "forwarded between sockets"},
-		"no shared ports": {func(s *settings) { s.noReusePort = true }, 4, 1, false, "a separate port for each core"},
+		"kernel routing":  {func(*listenSettings) {}, 4, 4, true, ""},
+		"one member":      {func(s *listenSettings) { s.noBPF = true }, 1, 1, true, ""},
+		"no BPF":          {func(s *listenSettings) { s.noBPF = true }, 4, 4, false, "forwarded between sockets"},
+		"no shared ports": {func(s *listenSettings) { s.noReusePort = true }, 4, 1, false, "a separate port for each core"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var log bytes.Buffer

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// ConnectionIDBytes is the length of the connection IDs that ConnectionIDs generates. A client
+	// ConnectionIDBytes is the length of the connection IDs that NewConnectionIDGenerator generates. A client
 	// must choose an ID of at least 8 bytes for its first packet (RFC 9000, section 7.2), so the
 	// length alone distinguishes server-chosen IDs from client-chosen IDs.
 	ConnectionIDBytes = 7
@@ -115,15 +115,17 @@ type Stats struct {
 	WriteBufferBytes int // size reported by the kernel, like ReadBufferBytes
 }
 
-// ConnectionIDs returns the connection ID generator for the transport of one core. Each ID has
+// NewConnectionIDGenerator returns the connection ID generator for the transport of one core. Each ID has
 // ConnectionIDBytes bytes: the first is core, and the rest are random. On a shared port, packets
 // are routed by the first byte, so core must be the index of the transport's socket in the slice
 // from ListenShared.
-func ConnectionIDs(core uint8) quic.ConnectionIDGenerator { return connectionIDs(core) }
+func NewConnectionIDGenerator(core uint8) quic.ConnectionIDGenerator {
+	return connectionIDGenerator(core)
+}
 
-type connectionIDs uint8
+type connectionIDGenerator uint8
 
-func (c connectionIDs) GenerateConnectionID() (quic.ConnectionID, error) {
+func (c connectionIDGenerator) GenerateConnectionID() (quic.ConnectionID, error) {
 	var id [ConnectionIDBytes]byte
 	// Use a cryptographic source, because an attacker who can guess an ID can send packets to its
 	// connection.
@@ -134,7 +136,7 @@ func (c connectionIDs) GenerateConnectionID() (quic.ConnectionID, error) {
 	return quic.ConnectionIDFromBytes(id[:]), nil
 }
 
-func (c connectionIDs) ConnectionIDLen() int { return ConnectionIDBytes }
+func (c connectionIDGenerator) ConnectionIDLen() int { return ConnectionIDBytes }
 
 var errNoAddress = errors.New("udp: listen: no address given; use 127.0.0.1:0 for a free local port")
 

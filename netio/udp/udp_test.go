@@ -10,7 +10,7 @@ import (
 func TestConnectionIDs(t *testing.T) {
 	seen := map[string]bool{}
 	for core := range 256 {
-		g := ConnectionIDs(uint8(core))
+		g := NewConnectionIDGenerator(uint8(core))
 		if g.ConnectionIDLen() != ConnectionIDBytes {
 			t.Fatalf("core %d: IDs of %d bytes", core, g.ConnectionIDLen())
 		}

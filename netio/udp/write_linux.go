@@ -26,22 +26,22 @@ const (
 // A sendOp holds the state of one WriteMsgUDP call. It is pooled, so that the kernel structures and
 // the poller callbacks are not allocated for each send.
 type sendOp struct {
-	hdr  unix.Msghdr
-	iov  unix.Iovec
-	name unix.RawSockaddrInet6 // large enough for IPv4 and IPv6
+	hdr         unix.Msghdr
+	iov         unix.Iovec
+	destination unix.RawSockaddrInet6 // large enough for IPv4 and IPv6
 
-	n        int
-	errno    syscall.Errno
-	trySend  func(fd uintptr)      // calls sendmsg once and sets n and errno
-	pollSend func(fd uintptr) bool // trySend for RawConn.Write; returns false on EAGAIN
+	sentBytes int
+	errno     syscall.Errno
+	trySend   func(fd uintptr)      // calls sendmsg once and sets n and errno
+	pollSend  func(fd uintptr) bool // trySend for RawConn.Write; returns false on EAGAIN
 }
 
 func newSendOp(c *Conn) *sendOp {
 	s := &sendOp{}
-	s.hdr.Name = (*byte)(unsafe.Pointer(&s.name))
+	s.hdr.Name = (*byte)(unsafe.Pointer(&s.destination))
 	s.hdr.Iov = &s.iov
 	s.hdr.SetIovlen(1)
-	s.trySend = func(fd uintptr) { s.n, s.errno = c.syscalls.sendmsg(fd, &s.hdr) }
+	s.trySend = func(fd uintptr) { s.sentBytes, s.errno = c.syscalls.sendmsg(fd, &s.hdr) }
 	s.pollSend = func(fd uintptr) bool {
 		s.trySend(fd)
 		return s.errno != unix.EAGAIN
@@ -55,12 +55,12 @@ func newSendOp(c *Conn) *sendOp {
 // device rejects a GSO send (EIO). It does not retain b or oob.
 func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err error) {
 	if addr == nil {
-		return 0, 0, c.writeError(nil, errors.New("no address given"))
+		return 0, 0, c.wrapWriteError(nil, errors.New("no address given"))
 	}
 	s := c.sendPool.Get().(*sendOp)
 	defer c.releaseSendOp(s)
 	if err := c.setDestination(s, addr); err != nil {
-		return 0, 0, c.writeError(addr, err)
+		return 0, 0, c.wrapWriteError(addr, err)
 	}
 	s.iov.Base = unsafe.SliceData(b)
 	s.iov.SetLen(len(b))
@@ -72,22 +72,22 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 
 	// Control keeps the descriptor open without taking its write lock, so sends run in parallel.
 	if err := c.raw.Control(s.trySend); err != nil {
-		return 0, 0, c.writeError(addr, err)
+		return 0, 0, c.wrapWriteError(addr, err)
 	}
 	sawConnRefused := false
 	for retries := 0; s.errno != 0; {
 		switch {
 		case s.errno == unix.EAGAIN:
-			c.sent.waits.Add(1)
+			c.sendCounts.bufferFullWaits.Add(1)
 			if err := c.raw.Write(s.pollSend); err != nil {
-				return 0, 0, c.writeError(addr, err)
+				return 0, 0, c.wrapWriteError(addr, err)
 			}
 			continue
 		case s.errno == unix.ENOBUFS && retries == maxSendRetries:
-			c.sent.dropped.Add(1)
+			c.sendCounts.dropped.Add(1)
 			return len(b), len(oob), nil
 		case s.errno == unix.ENOBUFS:
-			c.sent.noBuffers.Add(1)
+			c.sendCounts.enobufsRetries.Add(1)
 			c.syscalls.sleep(initialSendBackoff << retries)
 			retries++
 		case s.errno == unix.ECONNREFUSED && !sawConnRefused:
@@ -95,19 +95,19 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 			sawConnRefused = true
 		default:
 			if s.errno == unix.EIO {
-				c.sent.gsoErrors.Add(1)
+				c.sendCounts.gsoErrors.Add(1)
 			}
 			// quic-go checks the error's type, system call name and errno.
-			return 0, 0, c.writeError(addr, os.NewSyscallError("sendmsg", s.errno))
+			return 0, 0, c.wrapWriteError(addr, os.NewSyscallError("sendmsg", s.errno))
 		}
 		if err := c.raw.Control(s.trySend); err != nil {
-			return 0, 0, c.writeError(addr, err)
+			return 0, 0, c.wrapWriteError(addr, err)
 		}
 	}
-	c.sent.calls.Add(1)
-	c.sent.packets.Add(uint64(countSegments(len(b), oob)))
-	c.sent.bytes.Add(uint64(s.n))
-	return s.n, len(oob), nil
+	c.sendCounts.sendCalls.Add(1)
+	c.sendCounts.packets.Add(uint64(countSegments(len(b), oob)))
+	c.sendCounts.bytes.Add(uint64(s.sentBytes))
+	return s.sentBytes, len(oob), nil
 }
 
 // releaseSendOp clears the references to the caller's buffers and returns s to the pool.
@@ -121,7 +121,7 @@ func (c *Conn) releaseSendOp(s *sendOp) {
 func (c *Conn) WriteTo(b []byte, addr net.Addr) (int, error) {
 	a, ok := addr.(*net.UDPAddr)
 	if !ok {
-		return 0, c.writeError(addr, fmt.Errorf("the address is a %T, not a *net.UDPAddr", addr))
+		return 0, c.wrapWriteError(addr, fmt.Errorf("the address is a %T, not a *net.UDPAddr", addr))
 	}
 	n, _, err := c.WriteMsgUDP(b, nil, a)
 	return n, err
@@ -133,28 +133,28 @@ func (c *Conn) setDestination(s *sendOp, addr *net.UDPAddr) error {
 		return fmt.Errorf("port %d is out of range", addr.Port)
 	}
 	port := [2]byte{byte(addr.Port >> 8), byte(addr.Port)}
-	s.name = unix.RawSockaddrInet6{Port: binary.NativeEndian.Uint16(port[:])}
+	s.destination = unix.RawSockaddrInet6{Port: binary.NativeEndian.Uint16(port[:])}
 	v4 := addr.IP.To4()
 	switch {
 	case !c.isIPv6 && v4 != nil:
 		// sockaddr_in stores the address at the offset of sockaddr_in6's flow label.
-		s.name.Family = unix.AF_INET
-		s.name.Flowinfo = binary.NativeEndian.Uint32(v4)
+		s.destination.Family = unix.AF_INET
+		s.destination.Flowinfo = binary.NativeEndian.Uint32(v4)
 		s.hdr.Namelen = unix.SizeofSockaddrInet4
 	case c.isIPv6 && (v4 != nil || len(addr.IP) == net.IPv6len):
-		s.name.Family = unix.AF_INET6
+		s.destination.Family = unix.AF_INET6
 		if v4 != nil {
-			s.name.Addr = [16]byte{10: 0xff, 11: 0xff}
-			copy(s.name.Addr[12:], v4)
+			s.destination.Addr = [16]byte{10: 0xff, 11: 0xff}
+			copy(s.destination.Addr[12:], v4)
 		} else {
-			copy(s.name.Addr[:], addr.IP)
+			copy(s.destination.Addr[:], addr.IP)
 		}
 		if addr.Zone != "" {
 			index, err := c.zoneIndex(addr.Zone)
 			if err != nil {
 				return err
 			}
-			s.name.Scope_id = index
+			s.destination.Scope_id = index
 		}
 		s.hdr.Namelen = unix.SizeofSockaddrInet6
 	default:
@@ -187,8 +187,8 @@ func (c *Conn) zoneIndex(name string) (uint32, error) {
 	return uint32(ifi.Index), nil
 }
 
-// writeError wraps err in a *net.OpError, as package net does.
-func (c *Conn) writeError(addr net.Addr, err error) error {
+// wrapWriteError wraps err in a *net.OpError, as package net does.
+func (c *Conn) wrapWriteError(addr net.Addr, err error) error {
 	if op, ok := err.(*net.OpError); ok {
 		err = op.Err // Replace the poller's less specific OpError.
 	}

@@ -164,8 +164,8 @@ func TestWriteToAZone(t *testing.T) {
 		for _, zone := range []string{ifi.Name, fmt.Sprint(ifi.Index), ifi.Name} {
 			var s sendOp
 			check(t, c.setDestination(&s, &net.UDPAddr{IP: net.ParseIP("fe80::1"), Port: 1, Zone: zone}))
-			if s.name.Scope_id != uint32(ifi.Index) {
-				t.Errorf("zone %s is scope %d, want %d", zone, s.name.Scope_id, ifi.Index)
+			if s.destination.Scope_id != uint32(ifi.Index) {
+				t.Errorf("zone %s is scope %d, want %d", zone, s.destination.Scope_id, ifi.Index)
 			}
 		}
 	}

@@ -84,7 +84,7 @@ func AppendAck(dst []byte, a *Ack) []byte {
 	dst = appendString16(dst, a.Message)
 	if flags&FlagAckCode != 0 {
 		dst = binary.BigEndian.AppendUint16(dst, uint16(a.Code))
-		dst = append(dst, byte(a.Retry.orFatal()))
+		dst = append(dst, byte(a.Retry.fatalIfUnknown()))
 	}
 	if flags&FlagAckDetail != 0 {
 		dst = appendString16(dst, a.Reason)
@@ -125,12 +125,12 @@ func AppendAckOK(dst []byte, requestID uint64, offset record.Offset, hasOffset b
 func (a *Ack) Parse(flags Flags, body []byte) error {
 	*a = Ack{}
 	if flags.Kind() != FrameAck {
-		return kindError(flags, FrameAck)
+		return frameKindError(flags, FrameAck)
 	}
-	r := reader{rest: body}
-	status := r.uint8("status")
-	a.RequestID = r.uint64("request_id")
-	message := r.bytes16("message")
+	r := binaryReader{unread: body}
+	status := r.readUint8("status")
+	a.RequestID = r.readUint64("request_id")
+	message := r.readBytes16("message")
 	if r.truncatedField != "" {
 		return r.err()
 	}
@@ -146,23 +146,23 @@ func (a *Ack) Parse(flags Flags, body []byte) error {
 	var reason, nodeID, addr []byte
 	if flags&FlagAckCode != 0 {
 		a.HasCode = true
-		a.Code = Code(r.uint16("code"))
-		a.Retry = Retry(r.uint8("retry")).orFatal()
+		a.Code = Code(r.readUint16("code"))
+		a.Retry = Retry(r.readUint8("retry")).fatalIfUnknown()
 	}
 	if flags&FlagAckDetail != 0 {
 		a.HasDetail = true
-		reason = r.bytes16("reason")
-		a.RetryAfterMillis = r.uint64("retry_after_ms")
+		reason = r.readBytes16("reason")
+		a.RetryAfterMillis = r.readUint64("retry_after_ms")
 	}
 	var generation uint64
 	if flags&FlagAckOwner != 0 {
-		nodeID = r.bytes16("node_id")
-		addr = r.bytes16("addr")
-		generation = r.uint64("generation")
+		nodeID = r.readBytes16("node_id")
+		addr = r.readBytes16("addr")
+		generation = r.readUint64("generation")
 	}
 	if flags&FlagAckOffset != 0 {
 		a.HasOffset = true
-		a.Offset = record.Offset(r.uint64("offset"))
+		a.Offset = record.Offset(r.readUint64("offset"))
 	}
 	if r.truncatedField != "" {
 		return r.err()

@@ -7,68 +7,78 @@ import (
 	"unicode/utf8"
 )
 
-// A reader decodes consecutive fields of a binary body. After the first truncated field, all reads
+// A binaryReader decodes consecutive fields of a binary body. After the first truncated field, all reads
 // return zero values, so a parser needs to check for an error only once, at the end.
-type reader struct {
-	rest           []byte // unread input
+type binaryReader struct {
+	unread         []byte // unread input
 	truncatedField string // name of the first field that did not fit in the input; empty if none
 }
 
-func (r *reader) uint8(field string) uint8   { return r.fixed(field, 1)[0] }
-func (r *reader) uint16(field string) uint16 { return binary.BigEndian.Uint16(r.fixed(field, 2)) }
-func (r *reader) uint32(field string) uint32 { return binary.BigEndian.Uint32(r.fixed(field, 4)) }
-func (r *reader) uint64(field string) uint64 { return binary.BigEndian.Uint64(r.fixed(field, 8)) }
+func (r *binaryReader) readUint8(field string) uint8 { return r.readFixedWidth(field, 1)[0] }
+func (r *binaryReader) readUint16(field string) uint16 {
+	return binary.BigEndian.Uint16(r.readFixedWidth(field, 2))
+}
+func (r *binaryReader) readUint32(field string) uint32 {
+	return binary.BigEndian.Uint32(r.readFixedWidth(field, 4))
+}
+func (r *binaryReader) readUint64(field string) uint64 {
+	return binary.BigEndian.Uint64(r.readFixedWidth(field, 8))
+}
 
-// zeros supplies the value of a truncated integer field. It is never modified.
-var zeros [8]byte
+// zeroBytes supplies the value of a truncated integer field. It is never modified.
+var zeroBytes [8]byte
 
-// fixed returns the next n bytes, or n zero bytes if the input is too short. n must be at most 8.
-func (r *reader) fixed(field string, n int) []byte {
-	if len(r.rest) < n {
-		r.fail(field)
-		return zeros[:n]
+// readFixedWidth returns the next n bytes, or n zero bytes if the input is too short. n must be at most 8.
+func (r *binaryReader) readFixedWidth(field string, n int) []byte {
+	if len(r.unread) < n {
+		r.markTruncated(field)
+		return zeroBytes[:n]
 	}
-	v := r.rest[:n]
-	r.rest = r.rest[n:]
+	v := r.unread[:n]
+	r.unread = r.unread[n:]
 	return v
 }
 
-// bytes16 reads a byte string with a u16 length prefix. The result aliases the input.
-func (r *reader) bytes16(field string) []byte { return r.bytes(field, int(r.uint16(field))) }
+// readBytes16 reads a byte string with a u16 length prefix. The result aliases the input.
+func (r *binaryReader) readBytes16(field string) []byte {
+	return r.readBytes(field, int(r.readUint16(field)))
+}
 
-// bytes8 reads a byte string with a u8 length prefix. The result aliases the input.
-func (r *reader) bytes8(field string) []byte { return r.bytes(field, int(r.uint8(field))) }
+// readBytes8 reads a byte string with a u8 length prefix. The result aliases the input.
+func (r *binaryReader) readBytes8(field string) []byte {
+	return r.readBytes(field, int(r.readUint8(field)))
+}
 
-// bytes returns the next n bytes without spare capacity, or nil if the input is too short.
-func (r *reader) bytes(field string, n int) []byte {
-	if len(r.rest) < n {
-		r.fail(field)
+// readBytes returns the next n bytes without spare capacity, or nil if the input is too short.
+func (r *binaryReader) readBytes(field string, n int) []byte {
+	if len(r.unread) < n {
+		r.markTruncated(field)
 		return nil
 	}
-	v := r.rest[:n:n]
-	r.rest = r.rest[n:]
+	v := r.unread[:n:n]
+	r.unread = r.unread[n:]
 	return v
 }
 
-// fail records that field is truncated. It discards the remaining input, so that later reads do not
+// markTruncated records that field is truncated. It discards the remaining input, so that later reads do not
 // decode part of the truncated field.
-func (r *reader) fail(field string) {
+func (r *binaryReader) markTruncated(field string) {
 	if r.truncatedField == "" {
 		r.truncatedField = field
 	}
-	r.rest = nil
+	r.unread = nil
 }
 
 // err returns an error that wraps ErrMalformed if a field was truncated, and nil otherwise.
-func (r *reader) err() error {
+func (r *binaryReader) err() error {
 	if r.truncatedField == "" {
 		return nil
 	}
 	return fmt.Errorf("%w: truncated field %s", ErrMalformed, r.truncatedField)
 }
 
-// kindError returns the error for a frame whose flags are invalid or select a kind other than want.
-func kindError(flags Flags, want FrameKind) error {
+// frameKindError returns the error for a frame whose flags are invalid or select a kind other than want.
+func frameKindError(flags Flags, want FrameKind) error {
 	if err := flags.Err(); err != nil {
 		return err
 	}

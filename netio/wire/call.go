@@ -56,26 +56,26 @@ type Call struct {
 // Parse decodes the body of a call frame into c without allocating. Errors wrap ErrMalformed and
 // leave the contents of c unspecified.
 func (c *Call) Parse(body []byte) error {
-	r := reader{rest: body}
-	*c = Call{Kind: CallKind(r.uint8("kind")), ID: r.uint64("id")}
+	r := binaryReader{unread: body}
+	*c = Call{Kind: CallKind(r.readUint8("kind")), ID: r.readUint64("id")}
 	switch c.Kind {
 	case CallRequest, CallServe:
-		c.Limit = r.uint32("limit")
-		c.Tenant = r.bytes16("tenant_id")
-		c.Namespace = r.bytes16("namespace")
-		c.Stream = r.bytes16("stream")
+		c.Limit = r.readUint32("limit")
+		c.Tenant = r.readBytes16("tenant_id")
+		c.Namespace = r.readBytes16("namespace")
+		c.Stream = r.readBytes16("stream")
 	case CallReply:
 	case CallFailure:
-		c.Code = Code(r.uint16("code"))
-		c.Retry = Retry(r.uint8("retry")).orFatal()
-		c.RetryAfterMillis = r.uint32("retry_after_ms")
-		c.Reason = r.bytes16("reason")
+		c.Code = Code(r.readUint16("code"))
+		c.Retry = Retry(r.readUint8("retry")).fatalIfUnknown()
+		c.RetryAfterMillis = r.readUint32("retry_after_ms")
+		c.Reason = r.readBytes16("reason")
 	default:
 		if r.truncatedField == "" {
 			return fmt.Errorf("%w: unknown call kind %d", ErrMalformed, c.Kind)
 		}
 	}
-	c.Payload = r.rest
+	c.Payload = r.unread
 	switch {
 	case r.truncatedField != "":
 		return r.err()
@@ -100,7 +100,7 @@ func AppendCall(dst []byte, c *Call) []byte {
 		dst = appendBytes16(dst, "stream", c.Stream)
 	case CallFailure:
 		dst = binary.BigEndian.AppendUint16(dst, uint16(c.Code))
-		dst = append(dst, byte(c.Retry.orFatal()))
+		dst = append(dst, byte(c.Retry.fatalIfUnknown()))
 		dst = binary.BigEndian.AppendUint32(dst, c.RetryAfterMillis)
 		dst = appendBytes16(dst, "reason", c.Reason)
 	}

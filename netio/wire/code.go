@@ -123,7 +123,7 @@ func (c Code) DefaultRetry() Retry {
 }
 
 // String returns the class's name in JSON messages, or "fatal" for an unknown class.
-func (r Retry) String() string { return retryNames[r.orFatal()] }
+func (r Retry) String() string { return retryNames[r.fatalIfUnknown()] }
 
 // ParseRetry returns the retry class with the given JSON name, or RetryFatal if the name is
 // unknown.
@@ -136,8 +136,8 @@ func ParseRetry(name string) Retry {
 	return RetryFatal
 }
 
-// orFatal returns r if it is a known retry class, and RetryFatal otherwise.
-func (r Retry) orFatal() Retry {
+// fatalIfUnknown returns r if it is a known retry class, and RetryFatal otherwise.
+func (r Retry) fatalIfUnknown() Retry {
 	if r < RetryRetry || r > RetryFatal {
 		return RetryFatal
 	}

@@ -7,7 +7,7 @@ import (
 	"felix/wal/record"
 )
 
-// This file defines the consumer protocol, a felix extension (FeatureConsumers). Each consumer has
+// This file defines the consumer protocol, a felix extension (FeaturePushConsumers). Each consumer has
 // a dedicated client stream, which covers all shards:
 //
 //	consumer                        broker
@@ -23,7 +23,7 @@ import (
 // settles them over its next stream.
 //
 // The broker creates the group in every shard and sends a notice (ConsumerHeader.IsNotice) before
-// the first record. After that the consumer sets GroupConsume.Existing, so that it never recreates
+// the first record. After that the consumer sets GroupConsume.MustExist, so that it never recreates
 // a deleted group. Further notices report seeks. A deletion ends the stream with
 // ReasonGroupDeleted.
 //
@@ -31,7 +31,7 @@ import (
 // as its request_id. Any other error concerns the whole stream and is not a response to a frame.
 
 // GroupConsume dedicates a client stream to a consumer of a group. The broker then pushes records
-// from all shards on that stream. It is a felix extension (FeatureConsumers).
+// from all shards on that stream. It is a felix extension (FeaturePushConsumers).
 type GroupConsume struct {
 	Scope
 	Group      string
@@ -39,22 +39,22 @@ type GroupConsume struct {
 	// HeldRecords is the number of records that the consumer still holds from an earlier stream.
 	HeldRecords      uint64
 	VisibilityMillis uint64 // duration of a lease that is not extended
-	Member           uint32 // identifies the leases of this stream (see SettleLeave); 0 lets the broker choose
-	Existing         bool   // the consumer has been attached to the group; do not create it
+	MemberID         uint32 // identifies the leases of this stream (see SettleLeave); 0 lets the broker choose
+	MustExist        bool   // the consumer has been attached to the group; do not create it
 	RequestID        uint64
 }
 
 func (m *GroupConsume) MessageType() string { return TypeGroupConsume }
 
-func (m *GroupConsume) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	f.str("group", &m.Group)
-	num(f, "max_records", &m.MaxRecords)
-	num(f, "held", &m.HeldRecords)
-	num(f, "visibility_ms", &m.VisibilityMillis)
-	num(f, "member", &m.Member)
-	f.optBool("existing", &m.Existing)
-	num(f, "request_id", &m.RequestID)
+func (m *GroupConsume) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	f.stringField("group", &m.Group)
+	uintField(f, "max_records", &m.MaxRecords)
+	uintField(f, "held", &m.HeldRecords)
+	uintField(f, "visibility_ms", &m.VisibilityMillis)
+	uintField(f, "member", &m.MemberID)
+	f.optionalBoolField("existing", &m.MustExist)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // SettleOp is the operation that a Settle performs, such as acknowledging records.
@@ -88,9 +88,9 @@ const settleResentBit = 0x80
 type Settle struct {
 	Op          SettleOp
 	Shard       uint32
-	Delivery    uint64        // ConsumerHeader.Delivery of the records
+	DeliveryID  uint64        // ConsumerHeader.DeliveryID of the records
 	From        record.Offset // offset of the first record
-	Records     uint32        // number of records
+	RecordCount uint32        // number of records
 	DelayMillis uint32        // argument of SettleNack and SettleExtend
 	// Resent is set on an ack or a dead-letter request that may have been applied before. Such a
 	// request succeeds if the record is already finished, whereas a first request would fail with a
@@ -101,17 +101,17 @@ type Settle struct {
 // settleBytes is the encoded size of a Settle.
 const settleBytes = 1 + 4 + 8 + 8 + 4 + 4
 
-// SettlesBytes returns the body size of a settle frame that holds n settles.
-func SettlesBytes(n int) int { return 8 + n*settleBytes }
+// SettleFrameBodyBytes returns the body size of a settle frame that holds n settles.
+func SettleFrameBodyBytes(n int) int { return 8 + n*settleBytes }
 
 // AppendSettles appends a complete settle frame to dst. finishedRecords is the total number of
 // records that the consumer has finished with since its stream began, including the records in this
 // frame; the broker uses it for flow control. The body is:
 //
 //	u64 finished_records, (u8 op, u32 shard, u64 delivery, u64 from, u32 records, u32 delay_ms)*
-func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
-	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: uint32(SettlesBytes(len(settles)))})
-	dst = binary.BigEndian.AppendUint64(dst, done)
+func AppendSettles(dst []byte, finishedRecords uint64, settles []Settle) []byte {
+	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: uint32(SettleFrameBodyBytes(len(settles)))})
+	dst = binary.BigEndian.AppendUint64(dst, finishedRecords)
 	for i := range settles {
 		s := &settles[i]
 		op := byte(s.Op)
@@ -120,9 +120,9 @@ func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
 		}
 		dst = append(dst, op)
 		dst = binary.BigEndian.AppendUint32(dst, s.Shard)
-		dst = binary.BigEndian.AppendUint64(dst, s.Delivery)
+		dst = binary.BigEndian.AppendUint64(dst, s.DeliveryID)
 		dst = binary.BigEndian.AppendUint64(dst, uint64(s.From))
-		dst = binary.BigEndian.AppendUint32(dst, s.Records)
+		dst = binary.BigEndian.AppendUint32(dst, s.RecordCount)
 		dst = binary.BigEndian.AppendUint32(dst, s.DelayMillis)
 	}
 	return dst
@@ -130,26 +130,26 @@ func AppendSettles(dst []byte, done uint64, settles []Settle) []byte {
 
 // ParseSettles decodes the body of a settle frame and appends its settles to dst. AppendSettles
 // describes finishedRecords. Errors wrap ErrMalformed.
-func ParseSettles(dst []Settle, body []byte) (settles []Settle, done uint64, err error) {
-	r := reader{rest: body}
-	done = r.uint64("done")
-	for len(r.rest) > 0 {
+func ParseSettles(dst []Settle, body []byte) (settles []Settle, finishedRecords uint64, err error) {
+	r := binaryReader{unread: body}
+	finishedRecords = r.readUint64("done")
+	for len(r.unread) > 0 {
 		s := Settle{
-			Op:          SettleOp(r.uint8("op")),
-			Shard:       r.uint32("shard"),
-			Delivery:    r.uint64("delivery"),
-			From:        record.Offset(r.uint64("from")),
-			Records:     r.uint32("records"),
-			DelayMillis: r.uint32("delay_ms"),
+			Op:          SettleOp(r.readUint8("op")),
+			Shard:       r.readUint32("shard"),
+			DeliveryID:  r.readUint64("delivery"),
+			From:        record.Offset(r.readUint64("from")),
+			RecordCount: r.readUint32("records"),
+			DelayMillis: r.readUint32("delay_ms"),
 		}
 		s.Resent = s.Op&settleResentBit != 0
 		s.Op &^= settleResentBit
 		if r.truncatedField == "" && (s.Op < SettleAck || s.Op > SettleClose) {
-			return dst, done, fmt.Errorf("%w: unknown settle operation %d", ErrMalformed, s.Op)
+			return dst, finishedRecords, fmt.Errorf("%w: unknown settle operation %d", ErrMalformed, s.Op)
 		}
 		dst = append(dst, s)
 	}
-	return dst, done, r.err()
+	return dst, finishedRecords, r.err()
 }
 
 // A ConsumerHeader is the body of a frame that the broker sends to a consumer. It has three forms:
@@ -159,7 +159,7 @@ func ParseSettles(dst []Settle, body []byte) (settles []Settle, done uint64, err
 //     frame that has no response yet.
 //   - If IsNotice is set, it reports the state of the group.
 type ConsumerHeader struct {
-	Delivery      uint64 // ID of the delivery, unique within its shard
+	DeliveryID    uint64 // ID of the delivery, unique within its shard
 	Sequence      uint64 // orders the delivery relative to seeks in its shard; see RevokedBelow
 	Shard         uint32
 	Attempts      uint16 // number of delivery attempts, including the current attempt
@@ -171,8 +171,8 @@ type ConsumerHeader struct {
 	// IsNotice is set if the frame carries neither a delivery nor a response. A notice confirms
 	// that the group exists, and reports that a seek has revoked the deliveries of Shard whose
 	// Sequence is below RevokedBelow. Such a delivery may still arrive after the notice.
-	IsNotice     bool
-	RevokedBelow uint64
+	IsNotice             bool
+	RevokedBelowSequence uint64
 }
 
 // AppendConsumerHeader appends h to dst as a complete frame. The body depends on the form of h:
@@ -186,15 +186,15 @@ func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
 		dst = binary.BigEndian.AppendUint64(dst, 0)
 		dst = binary.BigEndian.AppendUint32(dst, 0)
 		dst = binary.BigEndian.AppendUint32(dst, h.Shard)
-		return binary.BigEndian.AppendUint64(dst, h.RevokedBelow)
+		return binary.BigEndian.AppendUint64(dst, h.RevokedBelowSequence)
 	}
-	if h.Delivery == 0 {
+	if h.DeliveryID == 0 {
 		dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 12})
 		dst = binary.BigEndian.AppendUint64(dst, 0)
 		return binary.BigEndian.AppendUint32(dst, h.SettledFrames)
 	}
 	dst = AppendHeader(dst, Header{Flags: FlagConsumer, Length: 23})
-	dst = binary.BigEndian.AppendUint64(dst, h.Delivery)
+	dst = binary.BigEndian.AppendUint64(dst, h.DeliveryID)
 	dst = binary.BigEndian.AppendUint64(dst, h.Sequence)
 	dst = binary.BigEndian.AppendUint32(dst, h.Shard)
 	dst = binary.BigEndian.AppendUint16(dst, h.Attempts)
@@ -206,20 +206,20 @@ func AppendConsumerHeader(dst []byte, h ConsumerHeader) []byte {
 
 // Parse decodes the body of a consumer frame from the broker into h. Errors wrap ErrMalformed.
 func (h *ConsumerHeader) Parse(body []byte) error {
-	r := reader{rest: body}
-	*h = ConsumerHeader{Delivery: r.uint64("delivery")}
-	if h.Delivery == 0 {
-		h.SettledFrames = r.uint32("settled")
+	r := binaryReader{unread: body}
+	*h = ConsumerHeader{DeliveryID: r.readUint64("delivery")}
+	if h.DeliveryID == 0 {
+		h.SettledFrames = r.readUint32("settled")
 		if h.SettledFrames == 0 {
 			h.IsNotice = true
-			h.Shard = r.uint32("shard")
-			h.RevokedBelow = r.uint64("revoked_below")
+			h.Shard = r.readUint32("shard")
+			h.RevokedBelowSequence = r.readUint64("revoked_below")
 		}
 	} else {
-		h.Sequence = r.uint64("sequence")
-		h.Shard = r.uint32("shard")
-		h.Attempts = r.uint16("attempts")
-		redelivered := r.uint8("redelivered")
+		h.Sequence = r.readUint64("sequence")
+		h.Shard = r.readUint32("shard")
+		h.Attempts = r.readUint16("attempts")
+		redelivered := r.readUint8("redelivered")
 		if redelivered > 1 {
 			return fmt.Errorf("%w: redelivered flag is %d, want 0 or 1", ErrMalformed, redelivered)
 		}

@@ -8,9 +8,9 @@ import (
 
 func TestConsumerFrames(t *testing.T) {
 	settles := []Settle{
-		{Op: SettleAck, Shard: 3, Delivery: 1 << 60, From: 1 << 50, Records: 64, Resent: true},
+		{Op: SettleAck, Shard: 3, DeliveryID: 1 << 60, From: 1 << 50, RecordCount: 64, Resent: true},
 		{Op: SettleWindow, From: 1 << 24},
-		{Op: SettleNack, Delivery: 1, Records: 1, DelayMillis: 1<<32 - 1},
+		{Op: SettleNack, DeliveryID: 1, RecordCount: 1, DelayMillis: 1<<32 - 1},
 	}
 	frame := AppendSettles(nil, 9, settles)
 	h, body, rest, ok, err := SplitFrame(frame, MaxFrameBytes)
@@ -30,8 +30,8 @@ func TestConsumerFrames(t *testing.T) {
 }
 
 func FuzzConsumerHeader(f *testing.F) {
-	f.Add(AppendConsumerHeader(nil, ConsumerHeader{Delivery: 7, Shard: 1, Attempts: 2, Redelivered: true})[HeaderBytes:])
-	f.Add(AppendConsumerHeader(nil, ConsumerHeader{IsNotice: true, Shard: 1, RevokedBelow: 9})[HeaderBytes:])
+	f.Add(AppendConsumerHeader(nil, ConsumerHeader{DeliveryID: 7, Shard: 1, Attempts: 2, Redelivered: true})[HeaderBytes:])
+	f.Add(AppendConsumerHeader(nil, ConsumerHeader{IsNotice: true, Shard: 1, RevokedBelowSequence: 9})[HeaderBytes:])
 	f.Add(AppendConsumerHeader(nil, ConsumerHeader{SettledFrames: 5})[HeaderBytes:])
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var h ConsumerHeader

@@ -101,7 +101,7 @@
 //
 // A record without attributes therefore has no overhead, unless it shares a batch with records that
 // have them. An 8-byte key adds 11 bytes, and a batch repeats its key in every record. For a client
-// that did not offer FeatureAttributes, the broker re-encodes frames with only the payloads.
+// that did not offer FeatureRecordAttributes, the broker re-encodes frames with only the payloads.
 //
 // The routing key of a publish frame (Publish.Key), which published clients also send, is separate
 // from the attributes. Before storing a batch that has no attributes, the broker copies the routing

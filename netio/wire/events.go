@@ -16,11 +16,11 @@ type Events struct {
 	// Flags are the frame's flags, which determine the fields that are present.
 	Flags          Flags
 	SubscriptionID uint64        // present with the legacy FlagEventBatch, which is only decoded
-	Base           record.Offset // offset of the first event; present with FlagEventOffsets
+	BaseOffset     record.Offset // offset of the first event; present with FlagEventOffsets
 	// SkippedOffsets is the number of offsets just below BaseOffset that hold no event. It is
 	// present with FlagEventSkipped.
-	Skipped   uint64
-	Publisher []byte // publisher of all events, in UTF-8; present with FlagEventPublisher
+	SkippedOffsets uint64
+	Publisher      []byte // publisher of all events, in UTF-8; present with FlagEventPublisher
 
 	// Records holds Count events, each encoded as a u32 length and a payload. With
 	// FlagEventTimestamps, a u64 append time in Unix microseconds precedes each event. After Parse,
@@ -55,7 +55,7 @@ func PutEventsHead(b []byte, flags Flags, base record.Offset, count uint32, reco
 
 // FrameBytes returns the size of the frame that AppendEvents writes, header included.
 func (e *Events) FrameBytes() int {
-	flags := e.writtenFlags()
+	flags := e.flagsToEncode()
 	n := HeaderBytes + 4 + len(e.Records)
 	if flags&FlagEventOffsets != 0 {
 		n += 8
@@ -69,9 +69,9 @@ func (e *Events) FrameBytes() int {
 	return n
 }
 
-// writtenFlags returns the flags to encode: e.Flags, without FlagEventSkipped if Skipped is 0.
-func (e *Events) writtenFlags() Flags {
-	if e.Skipped == 0 {
+// flagsToEncode returns the flags to encode: e.Flags, without FlagEventSkipped if Skipped is 0.
+func (e *Events) flagsToEncode() Flags {
+	if e.SkippedOffsets == 0 {
 		return e.Flags &^ FlagEventSkipped
 	}
 	return e.Flags
@@ -84,16 +84,16 @@ func (e *Events) writtenFlags() Flags {
 // omitted if Skipped is 0. AppendEvents panics if the flags are invalid or the publisher is longer
 // than MaxPublisherBytes.
 func AppendEvents(dst []byte, e *Events) []byte {
-	flags := e.writtenFlags()
+	flags := e.flagsToEncode()
 	if flags.Kind() != FrameEvents || flags.Has(FlagEventBatch) {
 		panic(fmt.Sprintf("BUG: wire: AppendEvents with invalid flags %#04x (%s)", uint16(flags), flags))
 	}
 	dst = AppendHeader(dst, Header{Flags: flags, Length: frameLength(e.FrameBytes())})
 	if flags&FlagEventOffsets != 0 {
-		dst = binary.BigEndian.AppendUint64(dst, uint64(e.Base))
+		dst = binary.BigEndian.AppendUint64(dst, uint64(e.BaseOffset))
 	}
 	if flags&FlagEventSkipped != 0 {
-		dst = binary.BigEndian.AppendUint64(dst, e.Skipped)
+		dst = binary.BigEndian.AppendUint64(dst, e.SkippedOffsets)
 	}
 	if flags&FlagEventPublisher != 0 {
 		if len(e.Publisher) > MaxPublisherBytes {
@@ -119,36 +119,36 @@ func AppendTimedRecord(dst []byte, micros uint64, payload []byte) []byte {
 func (e *Events) Parse(flags Flags, body []byte) error {
 	*e = Events{Flags: flags}
 	if flags.Kind() != FrameEvents {
-		return kindError(flags, FrameEvents)
+		return frameKindError(flags, FrameEvents)
 	}
-	r := reader{rest: body}
+	r := binaryReader{unread: body}
 	if flags&FlagEventBatch != 0 {
-		e.SubscriptionID = r.uint64("subscription_id")
+		e.SubscriptionID = r.readUint64("subscription_id")
 	}
 	if flags&FlagEventOffsets != 0 {
-		e.Base = record.Offset(r.uint64("base_offset"))
+		e.BaseOffset = record.Offset(r.readUint64("base_offset"))
 	}
 	if flags&FlagEventSkipped != 0 {
-		e.Skipped = r.uint64("skipped_before")
+		e.SkippedOffsets = r.readUint64("skipped_before")
 	}
 	if flags&FlagEventPublisher != 0 {
-		e.Publisher = r.bytes8("publisher")
+		e.Publisher = r.readBytes8("publisher")
 	}
-	e.Count = r.uint32("count")
+	e.Count = r.readUint32("count")
 	if r.truncatedField != "" {
 		return r.err()
 	}
 	if !utf8.Valid(e.Publisher) {
 		return fmt.Errorf("%w: publisher %q is not valid UTF-8", ErrMalformed, truncateForError(e.Publisher))
 	}
-	if uint64(e.Base) > math.MaxUint64-uint64(e.Count) {
-		return fmt.Errorf("%w: %d events at base offset %d overflow the 64-bit offset", ErrMalformed, e.Count, e.Base)
+	if uint64(e.BaseOffset) > math.MaxUint64-uint64(e.Count) {
+		return fmt.Errorf("%w: %d events at base offset %d overflow the 64-bit offset", ErrMalformed, e.Count, e.BaseOffset)
 	}
-	n, err := record.CheckWithPrefix(r.rest, e.Count, e.recordPrefixBytes())
+	n, err := record.CheckWithPrefix(r.unread, e.Count, e.recordPrefixBytes())
 	if err != nil {
 		return err
 	}
-	e.Records = r.rest[:n:n]
+	e.Records = r.unread[:n:n]
 	if flags&FlagEventAttributes != 0 {
 		return record.CheckAttributes(e.Records, e.recordPrefixBytes())
 	}

@@ -13,7 +13,7 @@ import (
 
 // sampleEvents returns events with every optional part that can be encoded, except attributes.
 func sampleEvents() *Events {
-	e := &Events{Flags: EventFlags &^ (FlagEventBatch | FlagEventAttributes), Base: 100, Skipped: 2,
+	e := &Events{Flags: EventFlags &^ (FlagEventBatch | FlagEventAttributes), BaseOffset: 100, SkippedOffsets: 2,
 		Publisher: []byte("user:ann"), Count: 2}
 	e.Records = AppendTimedRecord(e.Records, 1700000000000001, []byte("hello"))
 	e.Records = AppendTimedRecord(e.Records, 1700000000000002, nil)
@@ -22,7 +22,7 @@ func sampleEvents() *Events {
 
 // eventsWithAttributes returns events that have timestamps and attributes.
 func eventsWithAttributes() *Events {
-	e := &Events{Flags: EventsHeadFlags | FlagEventTimestamps | FlagEventAttributes, Base: 7, Count: 2}
+	e := &Events{Flags: EventsHeadFlags | FlagEventTimestamps | FlagEventAttributes, BaseOffset: 7, Count: 2}
 	for r := range record.All(recordsWithAttributes()) {
 		e.Records = AppendTimedRecord(e.Records, 1700000000000001, r)
 	}
@@ -63,7 +63,7 @@ func TestEventsErrors(t *testing.T) {
 			t.Errorf("flags %#04x: %v", uint16(flags), err)
 		}
 	}
-	last := &Events{Flags: EventsHeadFlags, Base: math.MaxUint64 - 1, Count: 1, Records: recordsOf("x")}
+	last := &Events{Flags: EventsHeadFlags, BaseOffset: math.MaxUint64 - 1, Count: 1, Records: recordsOf("x")}
 	if err := new(Events).Parse(last.Flags, AppendEvents(nil, last)[HeaderBytes:]); err != nil {
 		t.Errorf("the last event: %v", err)
 	}
@@ -84,7 +84,7 @@ func TestEventsErrors(t *testing.T) {
 }
 
 func TestAppendEventsOmitsZeroSkipped(t *testing.T) {
-	e := &Events{Flags: EventsHeadFlags | FlagEventSkipped, Base: 1, Count: 1, Records: recordsOf("x")}
+	e := &Events{Flags: EventsHeadFlags | FlagEventSkipped, BaseOffset: 1, Count: 1, Records: recordsOf("x")}
 	frame := AppendEvents(nil, e)
 	h, err := ParseHeader(frame)
 	if err != nil || h.Flags != EventsHeadFlags || len(frame) != e.FrameBytes() {
@@ -130,7 +130,7 @@ type EventRecord struct {
 func (e *Events) All() iter.Seq[EventRecord] {
 	return func(yield func(EventRecord) bool) {
 		records, timed := e.Records, e.Flags&FlagEventTimestamps != 0
-		for offset := e.Base; len(records) > 0; offset++ {
+		for offset := e.BaseOffset; len(records) > 0; offset++ {
 			event := EventRecord{Offset: offset}
 			if timed && len(records) >= timestampBytes {
 				event.TimestampMicros = binary.BigEndian.Uint64(records)

@@ -28,13 +28,13 @@ func TestExtensionFramesMatchGolden(t *testing.T) {
 			Tenant: tenant, Namespace: namespace, Stream: stream, Payload: []byte{},
 		},
 		"settles": &settleFrame{done: 9, settles: []Settle{
-			{Op: SettleAck, Resent: true, Shard: 2, Delivery: 3, From: 4, Records: 5, DelayMillis: 6},
+			{Op: SettleAck, Resent: true, Shard: 2, DeliveryID: 3, From: 4, RecordCount: 5, DelayMillis: 6},
 			{Op: SettleNack}, {Op: SettleDeadLetter}, {Op: SettleExtend}, {Op: SettleStart},
 			{Op: SettleRelease}, {Op: SettleWindow}, {Op: SettleLeave}, {Op: SettleClose},
 		}},
-		"consumer_delivery": &ConsumerHeader{Delivery: 1, Sequence: 2, Shard: 3, Attempts: 4, Redelivered: true},
+		"consumer_delivery": &ConsumerHeader{DeliveryID: 1, Sequence: 2, Shard: 3, Attempts: 4, Redelivered: true},
 		"consumer_response": &ConsumerHeader{SettledFrames: 5},
-		"consumer_notice":   &ConsumerHeader{IsNotice: true, Shard: 3, RevokedBelow: 9},
+		"consumer_notice":   &ConsumerHeader{IsNotice: true, Shard: 3, RevokedBelowSequence: 9},
 		"publish_shard": &Publish{
 			Flags: FlagPublishBatch | FlagPublishShard, Shard: 2, Shards: 8, HasAttributes: true,
 			Tenant: tenant, Namespace: namespace, Stream: stream,

@@ -32,20 +32,20 @@ const (
 
 	// FlagPublishShard marks a publish that specifies its shard, along with the shard count and
 	// routing that the client used to choose it. It is a felix extension and requires
-	// FeatureNamedShard.
+	// FeatureBinaryPublishShard.
 	FlagPublishShard Flags = 0x8000
 
 	// FlagEventAttributes marks an event frame in which every record starts with its key and headers
 	// (see record.Split). It is a felix extension, sent only to clients that offered
-	// FeatureAttributes. It shares its bit with FlagPublishShard.
+	// FeatureRecordAttributes. It shares its bit with FlagPublishShard.
 	FlagEventAttributes Flags = 0x8000
 
 	// FlagCall, with no other flag set, marks a request-reply frame (see Call). It is a felix
-	// extension and requires FeatureCalls. It shares its bit with FlagPublishShard.
+	// extension and requires FeatureRequestReply. It shares its bit with FlagPublishShard.
 	FlagCall Flags = 0x8000
 
 	// FlagConsumer, with no other flag set, marks a frame of the consumer protocol (see
-	// GroupConsume). It is a felix extension and requires FeatureConsumers. It combines the bits of
+	// GroupConsume). It is a felix extension and requires FeaturePushConsumers. It combines the bits of
 	// FlagPublishShard and FlagPublishAck, which never occur together otherwise.
 	FlagConsumer Flags = 0x8010
 )

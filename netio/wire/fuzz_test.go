@@ -161,8 +161,8 @@ func FuzzParseEvents(f *testing.F) {
 		}
 		n := uint32(0)
 		for event := range e.All() {
-			if event.Offset != e.Base+record.Offset(n) {
-				t.Fatalf("event %d of base %d has offset %d", n, e.Base, event.Offset)
+			if event.Offset != e.BaseOffset+record.Offset(n) {
+				t.Fatalf("event %d of base %d has offset %d", n, e.BaseOffset, event.Offset)
 			}
 			n++
 		}
@@ -176,7 +176,7 @@ func FuzzParseEvents(f *testing.F) {
 			flags ^= uint16(FlagEventBatch | FlagEventBatchShared)
 			body = body[8:]
 		}
-		if e.Flags.Has(FlagEventSkipped) && e.Skipped == 0 {
+		if e.Flags.Has(FlagEventSkipped) && e.SkippedOffsets == 0 {
 			// The skipped count is encoded only if it is nonzero.
 			flags &^= uint16(FlagEventSkipped)
 			body = append(bytes.Clone(body[:8]), body[16:]...)

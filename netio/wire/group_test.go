@@ -8,8 +8,8 @@ import (
 
 // For any payload sizes, the written chunks add up to the frame that AppendMessage produces.
 func TestWriteGroupRecords(t *testing.T) {
-	for _, sizes := range [][]int{nil, {0}, {1, 0, 2}, {groupChunkBytes},
-		{3 * groupChunkBytes, 1, 2*groupChunkBytes + 1}, {10, 20_000, 20_000, 20_000, 20_000}} {
+	for _, sizes := range [][]int{nil, {0}, {1, 0, 2}, {groupRecordsChunkBytes},
+		{3 * groupRecordsChunkBytes, 1, 2*groupRecordsChunkBytes + 1}, {10, 20_000, 20_000, 20_000, 20_000}} {
 		m := &GroupRecords{RequestID: 7}
 		for i, size := range sizes {
 			payload := make([]byte, size)

@@ -19,7 +19,7 @@ const (
 	// include the header.
 	MaxFrameBytes = 16 << 20
 	// MaxStreamRecordsBytes is the payload size limit of a stream_records response to a client that
-	// offered FeatureFullResponses. It exceeds MaxFrameBytes because base64 makes a record of the
+	// offered FeatureExtendedResponses. It exceeds MaxFrameBytes because base64 makes a record of the
 	// maximum size a third larger.
 	MaxStreamRecordsBytes = 2 * MaxFrameBytes
 	// MaxPreAuthFrameBytes is the default size limit of a frame's payload on a stream that has not

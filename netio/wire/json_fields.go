@@ -18,23 +18,23 @@ import (
 //
 // Absent optional fields are omitted when encoding, and null is treated as absent when decoding.
 type fieldCodec struct {
-	out []byte // encoding: the output so far
+	output []byte // encoding: the output so far
 	// objectIsEmpty is set while the nested object that is being encoded has no field yet, so that
 	// no comma is written.
 	objectIsEmpty bool
 	requireUTF8   bool // if set, encoding a string that is not valid UTF-8 is an error
 
-	in      *objectIndex // the object being decoded; nil when encoding
-	problem string       // description of the first error; decoding stops once it is set
+	input     *jsonObjectIndex // the object being decoded; nil when encoding
+	errorText string           // description of the first error; decoding stops once it is set
 }
 
 // rawValue returns the JSON text of the named field, or nil if the field is absent or decoding has
 // already failed. It records an error if the field is duplicated, or is required and absent.
 func (f *fieldCodec) rawValue(name string, required bool) []byte {
-	if f.problem != "" {
+	if f.errorText != "" {
 		return nil
 	}
-	value, ok := f.in.find(name)
+	value, ok := f.input.find(name)
 	switch {
 	case !ok:
 		f.fail(name, "appears more than once")
@@ -46,20 +46,20 @@ func (f *fieldCodec) rawValue(name string, required bool) []byte {
 
 // fail records an error for the named field, unless an earlier error is already recorded.
 func (f *fieldCodec) fail(name, problem string) {
-	if f.problem == "" {
-		f.problem = fmt.Sprintf("field %q %s", name, problem)
+	if f.errorText == "" {
+		f.errorText = fmt.Sprintf("field %q %s", name, problem)
 	}
 }
 
 // writeKey writes a field's name and colon, after a comma if needed. name must not need escaping.
 func (f *fieldCodec) writeKey(name string) {
 	if !f.objectIsEmpty {
-		f.out = append(f.out, ',')
+		f.output = append(f.output, ',')
 	}
 	f.objectIsEmpty = false
-	f.out = append(f.out, '"')
-	f.out = append(f.out, name...)
-	f.out = append(f.out, '"', ':')
+	f.output = append(f.output, '"')
+	f.output = append(f.output, name...)
+	f.output = append(f.output, '"', ':')
 }
 
 // readType decodes the required "type" field of a message.
@@ -82,42 +82,42 @@ func (f *fieldCodec) readString(name string, required bool) (text []byte, ok boo
 	return unescape(value[1 : len(value)-1]), true
 }
 
-// str encodes or decodes a required string field.
-func (f *fieldCodec) str(name string, v *string) {
-	if f.in == nil {
+// stringField encodes or decodes a required string field.
+func (f *fieldCodec) stringField(name string, v *string) {
+	if f.input == nil {
 		if f.requireUTF8 && !utf8.ValidString(*v) {
 			f.fail(name, fmt.Sprintf("is %q, which is not valid UTF-8", truncateForError(*v)))
 		}
 		f.writeKey(name)
-		f.out = appendJSONString(f.out, *v)
+		f.output = appendJSONString(f.output, *v)
 		return
 	}
 	text, _ := f.readString(name, true)
 	*v = string(text)
 }
 
-// present reports whether an optional field is present. When encoding, it returns *has. When
+// isPresent reports whether an optional field is present. When encoding, it returns *has. When
 // decoding, it looks up the field and also stores the result in *has.
-func (f *fieldCodec) present(name string, has *bool) bool {
-	if f.in != nil {
+func (f *fieldCodec) isPresent(name string, has *bool) bool {
+	if f.input != nil {
 		*has = f.rawValue(name, false) != nil
 	}
 	return *has
 }
 
-// optStr encodes or decodes a string field that is omitted when empty.
-func (f *fieldCodec) optStr(name string, v *string) {
+// optionalStringField encodes or decodes a string field that is omitted when empty.
+func (f *fieldCodec) optionalStringField(name string, v *string) {
 	has := *v != ""
-	if f.present(name, &has) {
-		f.str(name, v)
+	if f.isPresent(name, &has) {
+		f.stringField(name, v)
 	}
 }
 
-// num encodes or decodes a required unsigned integer field. A value that overflows T is an error.
-func num[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T) {
-	if f.in == nil {
+// uintField encodes or decodes a required unsigned integer field. A value that overflows T is an error.
+func uintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T) {
+	if f.input == nil {
 		f.writeKey(name)
-		f.out = strconv.AppendUint(f.out, uint64(*v), 10)
+		f.output = strconv.AppendUint(f.output, uint64(*v), 10)
 		return
 	}
 	if value := f.rawValue(name, true); value != nil {
@@ -125,24 +125,24 @@ func num[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *
 	}
 }
 
-// optNum encodes or decodes an optional unsigned integer field, whose presence is held in *has.
-func optNum[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T, has *bool) {
-	if f.present(name, has) {
-		num(f, name, v)
+// optionalUintField encodes or decodes an optional unsigned integer field, whose presence is held in *has.
+func optionalUintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T, has *bool) {
+	if f.isPresent(name, has) {
+		uintField(f, name, v)
 	}
 }
 
-// optNonzero encodes or decodes an unsigned integer field that is omitted when zero.
-func optNonzero[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T) {
+// omitZeroUintField encodes or decodes an unsigned integer field that is omitted when zero.
+func omitZeroUintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T) {
 	has := *v != 0
-	optNum(f, name, v, &has)
+	optionalUintField(f, name, v, &has)
 }
 
-// signedNum encodes or decodes a required signed 64-bit integer field.
-func (f *fieldCodec) signedNum(name string, v *int64) {
-	if f.in == nil {
+// int64Field encodes or decodes a required signed 64-bit integer field.
+func (f *fieldCodec) int64Field(name string, v *int64) {
+	if f.input == nil {
 		f.writeKey(name)
-		f.out = strconv.AppendInt(f.out, *v, 10)
+		f.output = strconv.AppendInt(f.output, *v, 10)
 		return
 	}
 	if value := f.rawValue(name, true); value != nil {
@@ -177,66 +177,66 @@ func parseUint(value []byte, maxValue uint64) (v uint64, ok bool) {
 	return v, len(value) > 0
 }
 
-// lenientRequestID encodes or decodes an optional request_id, and treats an invalid value as absent
+// lenientRequestIDField encodes or decodes an optional request_id, and treats an invalid value as absent
 // instead of failing. It is used for messages that will be rejected anyway.
-func (f *fieldCodec) lenientRequestID(v *uint64, has *bool) {
-	if f.in == nil {
-		optNum(f, "request_id", v, has)
+func (f *fieldCodec) lenientRequestIDField(v *uint64, has *bool) {
+	if f.input == nil {
+		optionalUintField(f, "request_id", v, has)
 		return
 	}
-	if f.problem != "" {
+	if f.errorText != "" {
 		return
 	}
-	if value, _ := f.in.find("request_id"); value != nil {
+	if value, _ := f.input.find("request_id"); value != nil {
 		*v, *has = parseUint(value, 1<<64-1)
 	}
 }
 
-// features encodes or decodes an optional feature set as two 32-bit fields. The second field is
+// featuresField encodes or decodes an optional feature set as two 32-bit fields. The second field is
 // used only if the first has FeatureSecondWord set.
-func (f *fieldCodec) features(lowName, hiName string, v *Features, has *bool) {
+func (f *fieldCodec) featuresField(lowName, hiName string, v *Features, has *bool) {
 	low, hi := v.LowWord(), v.HighWord()
-	optNum(f, lowName, &low, has)
+	optionalUintField(f, lowName, &low, has)
 	hasHi := *has && hi != 0
-	if f.in != nil {
+	if f.input != nil {
 		if !*has || !Features(low).Has(FeatureSecondWord) {
 			*v = Features(low)
 			return
 		}
 		hi = 0
 	}
-	optNum(f, hiName, &hi, &hasHi)
+	optionalUintField(f, hiName, &hi, &hasHi)
 	*v = JoinFeatureWords(low, hi)
 }
 
-// bytes encodes or decodes a required byte string as base64. The decoded value is a new slice.
-func (f *fieldCodec) bytes(name string, v *[]byte) {
-	if f.in == nil {
+// base64Field encodes or decodes a required byte string as base64. The decoded value is a new slice.
+func (f *fieldCodec) base64Field(name string, v *[]byte) {
+	if f.input == nil {
 		f.writeKey(name)
-		f.out = appendBase64(f.out, *v)
+		f.output = appendBase64(f.output, *v)
 		return
 	}
 	if text, ok := f.readString(name, true); ok {
 		*v = make([]byte, 0, base64.StdEncoding.DecodedLen(len(text)))
 		*v, ok = decodeBase64(*v, text)
 		if !ok {
-			f.fail(name, notBase64)
+			f.fail(name, invalidBase64Message)
 		}
 	}
 }
 
-// optBytes encodes or decodes an optional byte string. An empty value is distinct from an absent
+// optionalBase64Field encodes or decodes an optional byte string. An empty value is distinct from an absent
 // field.
-func (f *fieldCodec) optBytes(name string, v *[]byte, has *bool) {
-	if f.present(name, has) {
-		f.bytes(name, v)
+func (f *fieldCodec) optionalBase64Field(name string, v *[]byte, has *bool) {
+	if f.isPresent(name, has) {
+		f.base64Field(name, v)
 	}
 }
 
-// headers encodes or decodes a record's "headers" field, which is omitted when empty.
-func (f *fieldCodec) headers(v *[]byte) {
+// headersField encodes or decodes a record's "headers" field, which is omitted when empty.
+func (f *fieldCodec) headersField(v *[]byte) {
 	has := len(*v) > 0
-	f.optBytes("headers", v, &has)
+	f.optionalBase64Field("headers", v, &has)
 	if len(*v) == 0 {
 		*v = nil
 	}
@@ -245,18 +245,18 @@ func (f *fieldCodec) headers(v *[]byte) {
 // writeNullIfAbsent writes the named field as null if has is false, for the fields that published
 // clients require to be present. It does nothing when decoding.
 func (f *fieldCodec) writeNullIfAbsent(name string, has bool) {
-	if f.in == nil && !has {
+	if f.input == nil && !has {
 		f.writeKey(name)
-		f.out = append(f.out, "null"...)
+		f.output = append(f.output, "null"...)
 	}
 }
 
-// optRaw encodes or decodes an optional field as uninterpreted JSON text. nil means absent.
-func (f *fieldCodec) optRaw(name string, v *[]byte) {
-	if f.in == nil {
+// optionalRawJSONField encodes or decodes an optional field as uninterpreted JSON text. nil means absent.
+func (f *fieldCodec) optionalRawJSONField(name string, v *[]byte) {
+	if f.input == nil {
 		if *v != nil {
 			f.writeKey(name)
-			f.out = append(f.out, *v...)
+			f.output = append(f.output, *v...)
 		}
 		return
 	}
@@ -273,23 +273,23 @@ func (f *fieldCodec) readArray(name string) []byte {
 	return value
 }
 
-// records encodes or decodes a required array of base64 strings. In memory, *v holds the *count
+// recordArrayField encodes or decodes a required array of base64 strings. In memory, *v holds the *count
 // elements as records, each a u32 length and a payload. The decoded records take at most 4/3 of the
 // size of the JSON text: in the worst case, an empty string and its comma (3 bytes) become a 4-byte
 // record.
-func (f *fieldCodec) records(name string, count *uint32, v *[]byte) {
-	if f.in == nil {
+func (f *fieldCodec) recordArrayField(name string, count *uint32, v *[]byte) {
+	if f.input == nil {
 		f.writeKey(name)
-		f.out = append(f.out, '[')
+		f.output = append(f.output, '[')
 		first := true
 		for payload := range record.All(*v) {
 			if !first {
-				f.out = append(f.out, ',')
+				f.output = append(f.output, ',')
 			}
 			first = false
-			f.out = appendBase64(f.out, payload)
+			f.output = appendBase64(f.output, payload)
 		}
-		f.out = append(f.out, ']')
+		f.output = append(f.output, ']')
 		return
 	}
 	value := f.readArray(name)
@@ -305,7 +305,7 @@ func (f *fieldCodec) records(name string, count *uint32, v *[]byte) {
 		size += record.LengthPrefixBytes + base64.StdEncoding.DecodedLen(len(raw)-2)
 		return true
 	})
-	if f.problem != "" || n == 0 {
+	if f.errorText != "" || n == 0 {
 		return
 	}
 	records := make([]byte, 0, size)
@@ -314,31 +314,31 @@ func (f *fieldCodec) records(name string, count *uint32, v *[]byte) {
 		var ok bool
 		records, ok = decodeBase64(records[:pos+record.LengthPrefixBytes], unescape(raw[1:len(raw)-1]))
 		if !ok {
-			f.fail(name, "element "+itoa(uint64(i))+" "+notBase64)
+			f.fail(name, "element "+itoa(uint64(i))+" "+invalidBase64Message)
 			return false
 		}
 		binary.BigEndian.PutUint32(records[pos:], uint32(len(records)-pos-record.LengthPrefixBytes))
 		return true
 	})
-	if f.problem == "" {
+	if f.errorText == "" {
 		*count, *v = uint32(n), records[:len(records):len(records)]
 	}
 }
 
-// objectList encodes or decodes a required array of objects, calling elem for each element.
+// objectArrayField encodes or decodes a required array of objects, calling elem for each element.
 // minElemBytes is the size of the shortest valid element in JSON; it limits the memory allocated
 // for an array of invalid elements.
-func objectList[T any](f *fieldCodec, name string, v *[]T, minElemBytes int, elem func(*T, *fieldCodec)) {
-	if f.in == nil {
+func objectArrayField[T any](f *fieldCodec, name string, v *[]T, minElemBytes int, elem func(*T, *fieldCodec)) {
+	if f.input == nil {
 		f.writeKey(name)
-		f.out = append(f.out, '[')
+		f.output = append(f.output, '[')
 		for i := range *v {
 			if i > 0 {
-				f.out = append(f.out, ',')
+				f.output = append(f.output, ',')
 			}
 			f.writeObject(func(f *fieldCodec) { elem(&(*v)[i], f) })
 		}
-		f.out = append(f.out, ']')
+		f.output = append(f.output, ']')
 		return
 	}
 	value := f.readArray(name)
@@ -352,16 +352,16 @@ func objectList[T any](f *fieldCodec, name string, v *[]T, minElemBytes int, ele
 	// If the array has more elements than this capacity, at least one is too short to be valid, and
 	// decoding stops there.
 	items := make([]T, 0, min(n, len(value)/minElemBytes+1))
-	sub := fieldCodec{in: new(objectIndex)}
+	sub := fieldCodec{input: new(jsonObjectIndex)}
 	forEachElement(value, func(i int, raw []byte) bool {
 		var empty T
 		items = append(items, empty)
-		sub.problem = sub.in.parse(raw)
-		if sub.problem == "" {
+		sub.errorText = sub.input.parse(raw)
+		if sub.errorText == "" {
 			elem(&items[i], &sub)
 		}
-		if sub.problem != "" {
-			f.fail(name, "element "+itoa(uint64(i))+": "+sub.problem)
+		if sub.errorText != "" {
+			f.fail(name, "element "+itoa(uint64(i))+": "+sub.errorText)
 			return false
 		}
 		return true
@@ -371,38 +371,38 @@ func objectList[T any](f *fieldCodec, name string, v *[]T, minElemBytes int, ele
 
 // writeObject writes a nested object, calling members to write its fields.
 func (f *fieldCodec) writeObject(members func(f *fieldCodec)) {
-	f.out = append(f.out, '{')
+	f.output = append(f.output, '{')
 	f.objectIsEmpty = true
 	members(f)
 	f.objectIsEmpty = false
-	f.out = append(f.out, '}')
+	f.output = append(f.output, '}')
 }
 
 // readObject decodes value, the JSON text of the named field, as a nested object, calling members
 // to decode its fields.
 func (f *fieldCodec) readObject(name string, value []byte, members func(f *fieldCodec)) {
-	sub := fieldCodec{in: new(objectIndex)}
-	sub.problem = sub.in.parse(value)
-	if sub.problem == "" {
+	sub := fieldCodec{input: new(jsonObjectIndex)}
+	sub.errorText = sub.input.parse(value)
+	if sub.errorText == "" {
 		members(&sub)
 	}
-	if sub.problem != "" {
-		f.fail(name, "is invalid: "+sub.problem)
+	if sub.errorText != "" {
+		f.fail(name, "is invalid: "+sub.errorText)
 	}
 }
 
-// numbers encodes or decodes a required array of unsigned integers.
-func numbers[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
-	if f.in == nil {
+// uintArrayField encodes or decodes a required array of unsigned integers.
+func uintArrayField[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
+	if f.input == nil {
 		f.writeKey(name)
-		f.out = append(f.out, '[')
+		f.output = append(f.output, '[')
 		for i, n := range *v {
 			if i > 0 {
-				f.out = append(f.out, ',')
+				f.output = append(f.output, ',')
 			}
-			f.out = strconv.AppendUint(f.out, uint64(n), 10)
+			f.output = strconv.AppendUint(f.output, uint64(n), 10)
 		}
-		f.out = append(f.out, ']')
+		f.output = append(f.output, ']')
 		return
 	}
 	value := f.readArray(name)
@@ -416,24 +416,24 @@ func numbers[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
 	all := make([]T, 0, n)
 	forEachElement(value, func(_ int, raw []byte) bool {
 		all = append(all, T(f.readUint(name, raw, uint64(^T(0)))))
-		return f.problem == ""
+		return f.errorText == ""
 	})
 	*v = all
 }
 
-// optNumbers encodes or decodes an array of unsigned integers that is omitted when empty.
-func optNumbers[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
+// optionalUintArrayField encodes or decodes an array of unsigned integers that is omitted when empty.
+func optionalUintArrayField[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
 	has := len(*v) > 0
-	if f.present(name, &has) {
-		numbers(f, name, v)
+	if f.isPresent(name, &has) {
+		uintArrayField(f, name, v)
 	}
 }
 
-// boolean encodes or decodes a required boolean field.
-func (f *fieldCodec) boolean(name string, v *bool) {
-	if f.in == nil {
+// boolField encodes or decodes a required boolean field.
+func (f *fieldCodec) boolField(name string, v *bool) {
+	if f.input == nil {
 		f.writeKey(name)
-		f.out = strconv.AppendBool(f.out, *v)
+		f.output = strconv.AppendBool(f.output, *v)
 		return
 	}
 	switch string(f.rawValue(name, true)) {
@@ -447,17 +447,17 @@ func (f *fieldCodec) boolean(name string, v *bool) {
 	}
 }
 
-// optBool encodes or decodes a boolean field that is omitted when false.
-func (f *fieldCodec) optBool(name string, v *bool) {
+// optionalBoolField encodes or decodes a boolean field that is omitted when false.
+func (f *fieldCodec) optionalBoolField(name string, v *bool) {
 	has := *v
-	if f.present(name, &has) {
-		f.boolean(name, v)
+	if f.isPresent(name, &has) {
+		f.boolField(name, v)
 	}
 }
 
-// requiredObject encodes or decodes a required nested object, calling members for its fields.
-func (f *fieldCodec) requiredObject(name string, members func(*fieldCodec)) {
-	if f.in == nil {
+// objectField encodes or decodes a required nested object, calling members for its fields.
+func (f *fieldCodec) objectField(name string, members func(*fieldCodec)) {
+	if f.input == nil {
 		f.writeKey(name)
 		f.writeObject(members)
 		return
@@ -467,10 +467,10 @@ func (f *fieldCodec) requiredObject(name string, members func(*fieldCodec)) {
 	}
 }
 
-// optObject encodes or decodes an optional nested object, whose presence is held in *has.
-func (f *fieldCodec) optObject(name string, has *bool, members func(*fieldCodec)) {
-	if f.present(name, has) {
-		f.requiredObject(name, members)
+// optionalObjectField encodes or decodes an optional nested object, whose presence is held in *has.
+func (f *fieldCodec) optionalObjectField(name string, has *bool, members func(*fieldCodec)) {
+	if f.isPresent(name, has) {
+		f.objectField(name, members)
 	}
 }
 func itoa(v uint64) string { return strconv.FormatUint(v, 10) }

@@ -13,38 +13,38 @@ import (
 const (
 	// maxObjectFields is the maximum number of fields in a decoded JSON object. More are an error.
 	maxObjectFields = 64
-	// maxNesting is the maximum nesting depth of JSON arrays and objects. It limits the scanner's
+	// maxJSONDepth is the maximum nesting depth of JSON arrays and objects. It limits the scanner's
 	// recursion. Deeper nesting is an error.
-	maxNesting = 32
+	maxJSONDepth = 32
 )
 
-// An objectIndex lists the fields of a JSON object for lookup by name. It aliases the parsed text.
+// A jsonObjectIndex lists the fields of a JSON object for lookup by name. It aliases the parsed text.
 // The values are checked for JSON syntax but are not decoded.
-type objectIndex struct {
-	members [maxObjectFields]member
-	n       int // number of members in use
+type jsonObjectIndex struct {
+	members     [maxObjectFields]jsonMember
+	memberCount int // number of members in use
 }
 
-// A member is a field of a JSON object.
-type member struct {
+// A jsonMember is a field of a JSON object.
+type jsonMember struct {
 	name  []byte // unescaped, without quotes
 	value []byte // JSON text
 }
 
 // objectIndexPool holds unused indexes, which take 3 KiB each.
-var objectIndexPool = sync.Pool{New: func() any { return new(objectIndex) }}
+var objectIndexPool = sync.Pool{New: func() any { return new(jsonObjectIndex) }}
 
 // release drops the index's references to the parsed text and returns it to the pool.
-func (o *objectIndex) release() {
-	clear(o.members[:o.n])
+func (o *jsonObjectIndex) release() {
+	clear(o.members[:o.memberCount])
 	objectIndexPool.Put(o)
 }
 
 // parse replaces the contents of o with the fields of the JSON object in text. It returns a
 // description of the first syntax error, or "" on success.
-func (o *objectIndex) parse(text []byte) string {
-	o.n = 0
-	s := scanner{text: text}
+func (o *jsonObjectIndex) parse(text []byte) string {
+	o.memberCount = 0
+	s := jsonScanner{text: text}
 	s.skipSpace()
 	if s.peek() != '{' {
 		return "not a JSON object"
@@ -57,15 +57,15 @@ func (o *objectIndex) parse(text []byte) string {
 		o.parseMembers(&s)
 	}
 	s.skipSpace()
-	if s.problem == "" && s.pos < len(text) {
+	if s.errorText == "" && s.pos < len(text) {
 		s.fail("unexpected data after the object")
 	}
-	return s.problem
+	return s.errorText
 }
 
 // parseMembers indexes the fields of a non-empty object and consumes its closing brace.
-func (o *objectIndex) parseMembers(s *scanner) {
-	for s.problem == "" {
+func (o *jsonObjectIndex) parseMembers(s *jsonScanner) {
+	for s.errorText == "" {
 		s.skipSpace()
 		name := s.scanString()
 		s.skipSpace()
@@ -73,15 +73,15 @@ func (o *objectIndex) parseMembers(s *scanner) {
 		s.skipSpace()
 		from := s.pos
 		s.skipValue(1)
-		if s.problem != "" {
+		if s.errorText != "" {
 			return
 		}
-		if o.n == maxObjectFields {
+		if o.memberCount == maxObjectFields {
 			s.fail(fmt.Sprintf("object has more than %d fields", maxObjectFields))
 			return
 		}
-		o.members[o.n] = member{name: unescape(name), value: s.text[from:s.pos]}
-		o.n++
+		o.members[o.memberCount] = jsonMember{name: unescape(name), value: s.text[from:s.pos]}
+		o.memberCount++
 		s.skipSpace()
 		if s.peek() == '}' {
 			s.pos++
@@ -93,9 +93,9 @@ func (o *objectIndex) parseMembers(s *scanner) {
 
 // find returns the JSON text of the named field, or nil if the field is absent or null. ok is false
 // if the field appears more than once.
-func (o *objectIndex) find(name string) (value []byte, ok bool) {
+func (o *jsonObjectIndex) find(name string) (value []byte, ok bool) {
 	found := false
-	for i := range o.members[:o.n] {
+	for i := range o.members[:o.memberCount] {
 		if m := &o.members[i]; string(m.name) == name {
 			if found {
 				return nil, false
@@ -109,31 +109,31 @@ func (o *objectIndex) find(name string) (value []byte, ok bool) {
 	return value, true
 }
 
-// A scanner validates and skips over JSON text. It stops at the first syntax error and keeps its
+// A jsonScanner validates and skips over JSON text. It stops at the first syntax error and keeps its
 // description in problem.
-type scanner struct {
-	text    []byte
-	pos     int
-	problem string
+type jsonScanner struct {
+	text      []byte
+	pos       int
+	errorText string
 }
 
 // fail records a syntax error at the current position, unless an error is already recorded.
-func (s *scanner) fail(problem string) {
-	if s.problem == "" {
-		s.problem = fmt.Sprintf("at byte %d: %s", s.pos, problem)
+func (s *jsonScanner) fail(problem string) {
+	if s.errorText == "" {
+		s.errorText = fmt.Sprintf("at byte %d: %s", s.pos, problem)
 	}
 }
 
 // peek returns the next byte, or 0 at the end of the input. A NUL byte is never valid JSON, so
 // callers need not distinguish the two.
-func (s *scanner) peek() byte {
+func (s *jsonScanner) peek() byte {
 	if s.pos >= len(s.text) {
 		return 0
 	}
 	return s.text[s.pos]
 }
 
-func (s *scanner) skipSpace() {
+func (s *jsonScanner) skipSpace() {
 	for s.pos < len(s.text) {
 		switch s.text[s.pos] {
 		case ' ', '\t', '\n', '\r':
@@ -145,7 +145,7 @@ func (s *scanner) skipSpace() {
 }
 
 // expect consumes the next byte if it is c, and records an error otherwise.
-func (s *scanner) expect(c byte) {
+func (s *jsonScanner) expect(c byte) {
 	if s.peek() != c {
 		s.fail("want " + string(rune(c)))
 		return
@@ -154,16 +154,16 @@ func (s *scanner) expect(c byte) {
 }
 
 // skipValue validates and skips a JSON value. depth is the number of enclosing arrays and objects.
-func (s *scanner) skipValue(depth int) {
-	if s.problem != "" {
+func (s *jsonScanner) skipValue(depth int) {
+	if s.errorText != "" {
 		return
 	}
 	switch c := s.peek(); {
 	case c == '"':
 		s.scanString()
 	case c == '{' || c == '[':
-		if depth >= maxNesting {
-			s.fail(fmt.Sprintf("arrays and objects are nested more than %d levels deep", maxNesting))
+		if depth >= maxJSONDepth {
+			s.fail(fmt.Sprintf("arrays and objects are nested more than %d levels deep", maxJSONDepth))
 			return
 		}
 		s.pos++
@@ -182,7 +182,7 @@ func (s *scanner) skipValue(depth int) {
 }
 
 // skipComposite validates and skips the rest of an object or array, after its opening bracket.
-func (s *scanner) skipComposite(isObject bool, depth int) {
+func (s *jsonScanner) skipComposite(isObject bool, depth int) {
 	end := byte(']')
 	if isObject {
 		end = '}'
@@ -192,7 +192,7 @@ func (s *scanner) skipComposite(isObject bool, depth int) {
 		s.pos++
 		return
 	}
-	for s.problem == "" {
+	for s.errorText == "" {
 		s.skipSpace()
 		if isObject {
 			s.scanString()
@@ -202,7 +202,7 @@ func (s *scanner) skipComposite(isObject bool, depth int) {
 		}
 		s.skipValue(depth)
 		s.skipSpace()
-		if s.problem == "" && s.peek() == end {
+		if s.errorText == "" && s.peek() == end {
 			s.pos++
 			return
 		}
@@ -210,7 +210,7 @@ func (s *scanner) skipComposite(isObject bool, depth int) {
 	}
 }
 
-func (s *scanner) skipLiteral(want string) {
+func (s *jsonScanner) skipLiteral(want string) {
 	end := s.pos + len(want)
 	if end > len(s.text) || string(s.text[s.pos:end]) != want {
 		s.fail("want a value")
@@ -219,7 +219,7 @@ func (s *scanner) skipLiteral(want string) {
 	s.pos = end
 }
 
-func (s *scanner) skipNumber() {
+func (s *jsonScanner) skipNumber() {
 	if s.peek() == '-' {
 		s.pos++
 	}
@@ -245,7 +245,7 @@ func (s *scanner) skipNumber() {
 
 // skipDigits skips a run of decimal digits. If there is no digit, it records an error and returns
 // false.
-func (s *scanner) skipDigits() bool {
+func (s *jsonScanner) skipDigits() bool {
 	from := s.pos
 	for c := s.peek(); c >= '0' && c <= '9'; c = s.peek() {
 		s.pos++
@@ -258,8 +258,8 @@ func (s *scanner) skipDigits() bool {
 
 // scanString consumes a JSON string and returns its contents, without the quotes and still escaped.
 // It validates every escape, so the result is safe to pass to unescape.
-func (s *scanner) scanString() []byte {
-	if s.problem != "" {
+func (s *jsonScanner) scanString() []byte {
+	if s.errorText != "" {
 		return nil
 	}
 	if s.peek() != '"' {
@@ -269,7 +269,7 @@ func (s *scanner) scanString() []byte {
 	s.pos++
 	from := s.pos
 	for {
-		pos := skipPlain(s.text, s.pos)
+		pos := skipUnescapedChars(s.text, s.pos)
 		s.pos = pos
 		if pos == len(s.text) {
 			break
@@ -294,13 +294,13 @@ func (s *scanner) scanString() []byte {
 	return nil
 }
 
-// skipPlain returns the index of the first quote, backslash or control character at or after pos,
+// skipUnescapedChars returns the index of the first quote, backslash or control character at or after pos,
 // or len(text) if there is none.
 //
 // Payloads are long strings without escapes, so it tests 8 bytes at a time. In the mask found, the
 // top bit of every matching byte is set. False positives occur only above a true match, so the
 // lowest set bit is exact.
-func skipPlain(text []byte, pos int) int {
+func skipUnescapedChars(text []byte, pos int) int {
 	const ones, tops = 0x0101010101010101, 0x8080808080808080
 	for ; pos+8 <= len(text); pos += 8 {
 		v := binary.LittleEndian.Uint64(text[pos:])
@@ -404,7 +404,7 @@ func appendUnescaped(dst, raw []byte) []byte {
 // forEachElement calls visit with the JSON text of each element of the array in text, until visit
 // returns false. text must already be validated. It returns the number of elements visited.
 func forEachElement(text []byte, visit func(i int, raw []byte) bool) int {
-	s := scanner{text: text, pos: 1}
+	s := jsonScanner{text: text, pos: 1}
 	s.skipSpace()
 	if s.peek() == ']' {
 		return 0

@@ -6,7 +6,7 @@ import (
 	"unicode/utf8"
 )
 
-const notBase64 = "is not base64 with padding"
+const invalidBase64Message = "is not base64 with padding"
 
 // base64Strict rejects nonzero padding bits, so that every byte string has exactly one encoding.
 var base64Strict = base64.StdEncoding.Strict()

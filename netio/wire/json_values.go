@@ -20,15 +20,15 @@ type errorFieldRefs struct {
 	hasDetail        *bool
 }
 
-// errorFields encodes or decodes the optional "code", "retry" and "detail" fields. The last two are
+// encodeOrDecodeErrorFields encodes or decodes the optional "code", "retry" and "detail" fields. The last two are
 // ignored if there is no code.
 func (f *fieldCodec) errorFields(p errorFieldRefs) {
-	if f.in == nil {
+	if f.input == nil {
 		f.writeErrorFields(p)
 		return
 	}
 	var name, retry string
-	f.optStr("code", &name)
+	f.optionalStringField("code", &name)
 	if name == "" {
 		return
 	}
@@ -39,20 +39,20 @@ func (f *fieldCodec) errorFields(p errorFieldRefs) {
 	if !known {
 		*p.codeName = name
 	}
-	f.optStr("retry", &retry)
+	f.optionalStringField("retry", &retry)
 	if retry != "" {
 		*p.retry = ParseRetry(retry)
 	}
 	if value := f.rawValue("detail", false); value != nil {
 		*p.hasDetail = true
-		f.readObject("detail", value, p.detailFields)
+		f.readObject("detail", value, p.encodeOrDecodeDetail)
 	}
 }
 
-// detailFields encodes or decodes the fields of the nested "detail" object.
-func (p errorFieldRefs) detailFields(f *fieldCodec) {
-	f.optStr("reason", p.reason)
-	optNonzero(f, "retry_after_ms", p.retryAfterMillis)
+// encodeOrDecodeDetail encodes or decodes the fields of the nested "detail" object.
+func (p errorFieldRefs) encodeOrDecodeDetail(f *fieldCodec) {
+	f.optionalStringField("reason", p.reason)
+	omitZeroUintField(f, "retry_after_ms", p.retryAfterMillis)
 }
 
 func (f *fieldCodec) writeErrorFields(p errorFieldRefs) {
@@ -63,21 +63,21 @@ func (f *fieldCodec) writeErrorFields(p errorFieldRefs) {
 	if !*p.hasCode || name == "" {
 		return
 	}
-	f.str("code", &name)
+	f.stringField("code", &name)
 	retry := p.retry.String()
-	f.str("retry", &retry)
+	f.stringField("retry", &retry)
 	if *p.hasDetail {
 		f.writeKey("detail")
-		f.writeObject(p.detailFields)
+		f.writeObject(p.encodeOrDecodeDetail)
 	}
 }
 
-// ackMode encodes or decodes an AckMode by name. The field is omitted for AckNone.
-func (f *fieldCodec) ackMode(name string, v *AckMode) {
-	if f.in == nil {
+// ackModeField encodes or decodes an AckMode by name. The field is omitted for AckNone.
+func (f *fieldCodec) ackModeField(name string, v *AckMode) {
+	if f.input == nil {
 		if *v != AckNone {
 			text := v.String()
-			f.str(name, &text)
+			f.stringField(name, &text)
 		}
 		return
 	}
@@ -89,12 +89,12 @@ func (f *fieldCodec) ackMode(name string, v *AckMode) {
 	}
 }
 
-// routing encodes or decodes a routing algorithm by name. The field is omitted for RoutingModulo.
-func (f *fieldCodec) routing(name string, v *record.Routing) {
-	if f.in == nil {
+// routingField encodes or decodes a routing algorithm by name. The field is omitted for RoutingModulo.
+func (f *fieldCodec) routingField(name string, v *record.Routing) {
+	if f.input == nil {
 		if *v != record.RoutingModulo {
 			text := v.String()
-			f.str(name, &text)
+			f.stringField(name, &text)
 		}
 		return
 	}
@@ -106,12 +106,12 @@ func (f *fieldCodec) routing(name string, v *record.Routing) {
 	}
 }
 
-// twoValueEnum encodes or decodes, by name, a required enum field whose only values are first and
+// twoValueEnumField encodes or decodes, by name, a required enum field whose only values are first and
 // second.
-func twoValueEnum[T fmt.Stringer](f *fieldCodec, name string, v *T, first, second T) {
-	if f.in == nil {
+func twoValueEnumField[T fmt.Stringer](f *fieldCodec, name string, v *T, first, second T) {
+	if f.input == nil {
 		text := (*v).String()
-		f.str(name, &text)
+		f.stringField(name, &text)
 		return
 	}
 	if text, ok := f.readString(name, true); ok {
@@ -126,21 +126,21 @@ func twoValueEnum[T fmt.Stringer](f *fieldCodec, name string, v *T, first, secon
 	}
 }
 
-// start encodes or decodes a start position: "latest", "earliest" or {"offset":n}. The field is
+// startPositionField encodes or decodes a start position: "latest", "earliest" or {"offset":n}. The field is
 // omitted for StartDefault.
-func (f *fieldCodec) start(name string, v *record.Start) {
+func (f *fieldCodec) startPositionField(name string, v *record.Start) {
 	const want = `must be "latest", "earliest" or {"offset":n}`
-	if f.in == nil {
+	if f.input == nil {
 		switch v.Kind {
 		case record.StartLatest, record.StartEarliest:
 			text := "latest"
 			if v.Kind == record.StartEarliest {
 				text = "earliest"
 			}
-			f.str(name, &text)
+			f.stringField(name, &text)
 		case record.StartOffset:
 			f.writeKey(name)
-			f.writeObject(func(f *fieldCodec) { num(f, "offset", &v.Offset) })
+			f.writeObject(func(f *fieldCodec) { uintField(f, "offset", &v.Offset) })
 		}
 		return
 	}
@@ -149,7 +149,7 @@ func (f *fieldCodec) start(name string, v *record.Start) {
 	case value == nil:
 	case value[0] == '{':
 		v.Kind = record.StartOffset
-		f.readObject(name, value, func(f *fieldCodec) { num(f, "offset", &v.Offset) })
+		f.readObject(name, value, func(f *fieldCodec) { uintField(f, "offset", &v.Offset) })
 	case string(value) == `"latest"`:
 		v.Kind = record.StartLatest
 	case string(value) == `"earliest"`:
@@ -159,22 +159,22 @@ func (f *fieldCodec) start(name string, v *record.Start) {
 	}
 }
 
-// condition encodes or decodes the required condition of a cache write: "absent" or {"version":n}.
-func (f *fieldCodec) condition(name string, absent *bool, version *record.Offset) {
-	if f.in == nil {
+// cacheConditionField encodes or decodes the required condition of a cache write: "absent" or {"version":n}.
+func (f *fieldCodec) cacheConditionField(name string, absent *bool, version *record.Offset) {
+	if f.input == nil {
 		if *absent {
 			text := "absent"
-			f.str(name, &text)
+			f.stringField(name, &text)
 			return
 		}
 		f.writeKey(name)
-		f.writeObject(func(f *fieldCodec) { num(f, "version", version) })
+		f.writeObject(func(f *fieldCodec) { uintField(f, "version", version) })
 		return
 	}
 	switch value := f.rawValue(name, true); {
 	case value == nil:
 	case value[0] == '{':
-		f.readObject(name, value, func(f *fieldCodec) { num(f, "version", version) })
+		f.readObject(name, value, func(f *fieldCodec) { uintField(f, "version", version) })
 	case string(value) == `"absent"`:
 		*absent = true
 	default:
@@ -182,13 +182,13 @@ func (f *fieldCodec) condition(name string, absent *bool, version *record.Offset
 	}
 }
 
-// refusal encodes or decodes a required RefusalReason. A kind without data is a string, such as
+// refusalReasonField encodes or decodes a required RefusalReason. A kind without data is a string, such as
 // "unknown_producer". A kind with data is an object, such as {"sequence_gap":{"expected":4}}.
-func (f *fieldCodec) refusal(name string, v *RefusalReason) {
-	if f.in == nil {
+func (f *fieldCodec) refusalReasonField(name string, v *RefusalReason) {
+	if f.input == nil {
 		f.writeKey(name)
 		kind := v.Kind.String()
-		if data := v.dataFields(); data != nil {
+		if data := v.dataCodec(); data != nil {
 			f.writeObject(func(f *fieldCodec) {
 				f.writeKey(kind)
 				f.writeObject(data)
@@ -198,7 +198,7 @@ func (f *fieldCodec) refusal(name string, v *RefusalReason) {
 		if v.Kind == 0 || int(v.Kind) >= len(refusalNames) {
 			panic(fmt.Sprintf("BUG: wire: PublishRefused with unknown reason %d", v.Kind))
 		}
-		f.out = appendJSONString(f.out, kind)
+		f.output = appendJSONString(f.output, kind)
 		return
 	}
 	value := f.rawValue(name, true)
@@ -211,39 +211,39 @@ func (f *fieldCodec) refusal(name string, v *RefusalReason) {
 			return
 		}
 		v.Kind = parseRefusalKind(text)
-		if v.Kind == 0 || v.dataFields() != nil {
+		if v.Kind == 0 || v.dataCodec() != nil {
 			f.fail(name, "is not a known reason")
 		}
 		return
 	}
 	f.readObject(name, value, func(f *fieldCodec) {
-		if f.in.n != 1 {
-			f.problem = "must have exactly one field, named after the reason"
+		if f.input.memberCount != 1 {
+			f.errorText = "must have exactly one field, named after the reason"
 			return
 		}
-		m := f.in.members[0]
+		m := f.input.members[0]
 		v.Kind = parseRefusalKind(m.name)
-		data := v.dataFields()
+		data := v.dataCodec()
 		if data == nil || m.value[0] != '{' {
-			f.problem = "not a known reason"
+			f.errorText = "not a known reason"
 			return
 		}
 		f.readObject(string(m.name), m.value, data)
 	})
 }
 
-// dataFields returns a function that encodes or decodes the data of v.Kind, or nil if that kind has
+// dataCodec returns a function that encodes or decodes the data of v.Kind, or nil if that kind has
 // no data.
-func (v *RefusalReason) dataFields() func(*fieldCodec) {
+func (v *RefusalReason) dataCodec() func(*fieldCodec) {
 	switch v.Kind {
 	case RefusalSequenceGap:
-		return func(f *fieldCodec) { num(f, "expected", &v.Expected) }
+		return func(f *fieldCodec) { uintField(f, "expected", &v.ExpectedSequence) }
 	case RefusalOffsetMismatch:
-		return func(f *fieldCodec) { num(f, "tail", &v.Tail) }
+		return func(f *fieldCodec) { uintField(f, "tail", &v.Tail) }
 	case RefusalNotLeader:
 		return func(f *fieldCodec) {
-			f.str("node_id", &v.NodeID)
-			f.optStr("addr", &v.Addr)
+			f.stringField("node_id", &v.NodeID)
+			f.optionalStringField("addr", &v.Addr)
 		}
 	}
 	return nil

@@ -12,8 +12,8 @@ import (
 type Message interface {
 	// MessageType returns the value of the message's "type" field.
 	MessageType() string
-	// fields encodes or decodes every field except "type", in wire order.
-	fields(f *fieldCodec)
+	// encodeOrDecode encodes or decodes every field except "type", in wire order.
+	encodeOrDecode(f *fieldCodec)
 }
 
 // The values of the "type" field of a JSON message.
@@ -122,11 +122,11 @@ type Scope struct {
 // messages that embed a Scope would inherit that method.
 func (s Scope) Path() string { return s.TenantID + "/" + s.Namespace + "/" + s.Stream }
 
-func (s *Scope) fields(f *fieldCodec) {
-	f.str("tenant_id", &s.TenantID)
-	f.str("namespace", &s.Namespace)
-	f.str("stream", &s.Stream)
-	optNonzero(f, "incarnation", &s.Incarnation)
+func (s *Scope) encodeOrDecode(f *fieldCodec) {
+	f.stringField("tenant_id", &s.TenantID)
+	f.stringField("namespace", &s.Namespace)
+	f.stringField("stream", &s.Stream)
+	omitZeroUintField(f, "incarnation", &s.Incarnation)
 }
 
 // Unknown is a message whose type this package does not recognize. It keeps the fields needed for
@@ -139,7 +139,9 @@ type Unknown struct {
 
 func (m *Unknown) MessageType() string { return m.Type }
 
-func (m *Unknown) fields(f *fieldCodec) { f.lenientRequestID(&m.RequestID, &m.HasRequestID) }
+func (m *Unknown) encodeOrDecode(f *fieldCodec) {
+	f.lenientRequestIDField(&m.RequestID, &m.HasRequestID)
+}
 
 // Unsupported returns the response to m for a peer that offered FeatureUnsupported.
 func (m *Unknown) Unsupported() *Unsupported {
@@ -168,37 +170,37 @@ func (e *MessageError) Unwrap() error { return ErrMalformed }
 // messageConstructors maps each known message type to a function that returns an empty message of
 // that type.
 var messageConstructors = indexByType(
-	newOf[Auth], newOf[AuthOK], newOf[OK], newOf[Error], newOf[Unsupported], newOf[Extension],
-	newOf[Topology], newOf[TopologyView], newOf[NotLeader], newOf[Goodbye],
+	newMessageOf[Auth], newMessageOf[AuthOK], newMessageOf[OK], newMessageOf[Error], newMessageOf[Unsupported], newMessageOf[Extension],
+	newMessageOf[Topology], newMessageOf[TopologyView], newMessageOf[NotLeader], newMessageOf[Goodbye],
 
-	newOf[PublishMessage], newOf[PublishBatch], newOf[PublishWidth], newOf[PublishIdempotent],
-	newOf[PublishOK], newOf[PublishError], newOf[PublishRefused],
-	newOf[ProducerInit], newOf[ProducerInitOK],
+	newMessageOf[PublishMessage], newMessageOf[PublishBatch], newMessageOf[PublishWidth], newMessageOf[PublishIdempotent],
+	newMessageOf[PublishOK], newMessageOf[PublishError], newMessageOf[PublishRefused],
+	newMessageOf[ProducerInit], newMessageOf[ProducerInitOK],
 
-	newOf[Subscribe], newOf[Subscribed], newOf[SubscribeCursorError], newOf[EventStreamHello],
-	newOf[Event], newOf[EventBatch], newOf[SubscriptionLagged], newOf[ShardMoved],
-	newOf[StreamDeleted], newOf[Deliver], newOf[SubscriptionEnded],
+	newMessageOf[Subscribe], newMessageOf[Subscribed], newMessageOf[SubscribeCursorError], newMessageOf[EventStreamHello],
+	newMessageOf[Event], newMessageOf[EventBatch], newMessageOf[SubscriptionLagged], newMessageOf[ShardMoved],
+	newMessageOf[StreamDeleted], newMessageOf[Deliver], newMessageOf[SubscriptionEnded],
 
-	newOf[StreamCreate], newOf[StreamDelete], newOf[StreamShards], newOf[StreamShardsView],
-	newOf[ShardOwners], newOf[ShardOwnersView],
-	newOf[StreamRead], newOf[StreamRecords], newOf[OffsetForTime], newOf[OffsetValue],
-	newOf[ShardInspect], newOf[ShardInspectInfo], newOf[SubscriptionsList], newOf[SubscriptionsListInfo],
+	newMessageOf[StreamCreate], newMessageOf[StreamDelete], newMessageOf[StreamShards], newMessageOf[StreamShardsView],
+	newMessageOf[ShardOwners], newMessageOf[ShardOwnersView],
+	newMessageOf[StreamRead], newMessageOf[StreamRecords], newMessageOf[OffsetForTime], newMessageOf[OffsetValue],
+	newMessageOf[ShardInspect], newMessageOf[ShardInspectInfo], newMessageOf[SubscriptionsList], newMessageOf[SubscriptionsListInfo],
 
-	newOf[CachePut], newOf[CacheOK], newOf[CacheGet], newOf[CacheDelete], newOf[CacheValue],
-	newOf[CachePutIf], newOf[CacheDeleteIf], newOf[CacheConditionResult],
-	newOf[CounterAdd], newOf[CounterGet], newOf[CounterValue],
-	newOf[CacheShards], newOf[CacheShardsView],
-	newOf[CacheWatch], newOf[CacheWatchStarted], newOf[CacheEvent], newOf[CacheWatchLagged],
+	newMessageOf[CachePut], newMessageOf[CacheOK], newMessageOf[CacheGet], newMessageOf[CacheDelete], newMessageOf[CacheValue],
+	newMessageOf[CachePutIf], newMessageOf[CacheDeleteIf], newMessageOf[CacheConditionResult],
+	newMessageOf[CounterAdd], newMessageOf[CounterGet], newMessageOf[CounterValue],
+	newMessageOf[CacheShards], newMessageOf[CacheShardsView],
+	newMessageOf[CacheWatch], newMessageOf[CacheWatchStarted], newMessageOf[CacheEvent], newMessageOf[CacheWatchLagged],
 
-	newOf[PublishIf], newOf[Commit], newOf[CommitOK], newOf[StateGet], newOf[StateValue],
+	newMessageOf[PublishIf], newMessageOf[Commit], newMessageOf[CommitOK], newMessageOf[StateGet], newMessageOf[StateValue],
 
-	newOf[GroupPoll], newOf[GroupRecords], newOf[GroupExtend], newOf[GroupExtended],
+	newMessageOf[GroupPoll], newMessageOf[GroupRecords], newMessageOf[GroupExtend], newMessageOf[GroupExtended],
 	newGroupSettle(TypeGroupAck), newGroupSettle(TypeGroupNack), newGroupSettle(TypeGroupDeadLetter),
 	newGroupSettle(TypeGroupDiscard), newGroupSettle(TypeGroupRedrive),
-	newGroupRequest(TypeGroupDeadLetters), newOf[GroupDeadLetterList],
-	newGroupRequest(TypeGroupDescribe), newOf[GroupInfo],
-	newGroupRequest(TypeGroupDelete), newOf[GroupDeleted],
-	newOf[GroupSeek], newOf[GroupPosition], newOf[GroupConsume],
+	newGroupRequest(TypeGroupDeadLetters), newMessageOf[GroupDeadLetterList],
+	newGroupRequest(TypeGroupDescribe), newMessageOf[GroupInfo],
+	newGroupRequest(TypeGroupDelete), newMessageOf[GroupDeleted],
+	newMessageOf[GroupSeek], newMessageOf[GroupPosition], newMessageOf[GroupConsume],
 )
 
 // indexByType returns a map from message type to the constructor of that type.
@@ -210,8 +212,8 @@ func indexByType(constructors ...func() Message) map[string]func() Message {
 	return m
 }
 
-// newOf returns a pointer to a new zero T as a Message.
-func newOf[T any, P interface {
+// newMessageOf returns a pointer to a new zero T as a Message.
+func newMessageOf[T any, P interface {
 	*T
 	Message
 }]() Message {
@@ -231,24 +233,24 @@ func ParseMessageWithID(body []byte) (m Message, requestID uint64, err error) {
 	if !utf8.Valid(body) {
 		return nil, 0, &MessageError{Problem: "body is not valid UTF-8"}
 	}
-	f := fieldCodec{in: objectIndexPool.Get().(*objectIndex)}
-	defer f.in.release()
-	if problem := f.in.parse(body); problem != "" {
+	f := fieldCodec{input: objectIndexPool.Get().(*jsonObjectIndex)}
+	defer f.input.release()
+	if problem := f.input.parse(body); problem != "" {
 		return nil, 0, &MessageError{Problem: problem}
 	}
 	messageType := f.readType()
-	if f.problem != "" {
-		return nil, 0, &MessageError{Problem: f.problem}
+	if f.errorText != "" {
+		return nil, 0, &MessageError{Problem: f.errorText}
 	}
 	m = &Unknown{Type: messageType}
 	if newMessage := messageConstructors[messageType]; newMessage != nil {
 		m = newMessage()
 	}
-	m.fields(&f)
-	problem := f.problem
-	f.problem = ""
+	m.encodeOrDecode(&f)
+	problem := f.errorText
+	f.errorText = ""
 	var hasID bool
-	f.lenientRequestID(&requestID, &hasID)
+	f.lenientRequestIDField(&requestID, &hasID)
 	if problem != "" {
 		return nil, requestID, &MessageError{Type: messageType, Problem: problem, RequestID: requestID, HasRequestID: hasID}
 	}
@@ -270,8 +272,8 @@ func AppendMessage(dst []byte, m Message) []byte {
 func AppendRequest(dst []byte, m Message) ([]byte, error) {
 	f := fieldCodec{requireUTF8: true}
 	out := f.appendMessage(dst, m)
-	if f.problem != "" {
-		return dst, fmt.Errorf("%s; encode binary data as hex or base64", f.problem)
+	if f.errorText != "" {
+		return dst, fmt.Errorf("%s; encode binary data as hex or base64", f.errorText)
 	}
 	return out, nil
 }
@@ -280,10 +282,10 @@ func AppendRequest(dst []byte, m Message) ([]byte, error) {
 func (f *fieldCodec) appendMessage(dst []byte, m Message) []byte {
 	start := len(dst)
 	dst = AppendHeader(dst, Header{})
-	f.out = append(dst, `{"type":`...)
-	f.out = appendJSONString(f.out, m.MessageType())
-	m.fields(f)
-	f.out = append(f.out, '}')
-	PutHeader(f.out[start:], Header{Length: frameLength(len(f.out) - start)})
-	return f.out
+	f.output = append(dst, `{"type":`...)
+	f.output = appendJSONString(f.output, m.MessageType())
+	m.encodeOrDecode(f)
+	f.output = append(f.output, '}')
+	PutHeader(f.output[start:], Header{Length: frameLength(len(f.output) - start)})
+	return f.output
 }

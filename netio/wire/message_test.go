@@ -165,8 +165,8 @@ func TestParseMessageErrors(t *testing.T) {
 		{`{"type":"ok","x":[1,]}`, "want a value"},
 		{`{"type":"ok","x":{"a"}}`, "want :"},
 		{`{"type":"ok","x":[1}`, "want ,"},
-		{deep(maxNesting - 1), ""},
-		{deep(maxNesting), "deep"},
+		{deep(maxJSONDepth - 1), ""},
+		{deep(maxJSONDepth), "deep"},
 		{deep(100000), "deep"},
 		{many(maxObjectFields - 1), ""},
 		{many(maxObjectFields), "more than 64 fields"},
@@ -275,7 +275,7 @@ func TestSkipPlain(t *testing.T) {
 		for want < len(text) && text[want] >= ' ' && text[want] != '"' && text[want] != '\\' {
 			want++
 		}
-		if got := skipPlain(text, pos); got != want {
+		if got := skipUnescapedChars(text, pos); got != want {
 			t.Fatalf("%q from %d: %d, want %d", text, pos, got, want)
 		}
 	}

@@ -7,10 +7,10 @@ type CacheScope struct {
 	TenantID, Namespace, Cache string
 }
 
-func (s *CacheScope) fields(f *fieldCodec) {
-	f.str("tenant_id", &s.TenantID)
-	f.str("namespace", &s.Namespace)
-	f.str("cache", &s.Cache)
+func (s *CacheScope) encodeOrDecode(f *fieldCodec) {
+	f.stringField("tenant_id", &s.TenantID)
+	f.stringField("namespace", &s.Namespace)
+	f.stringField("cache", &s.Cache)
 }
 
 // CacheKey identifies an entry or a counter in a cache.
@@ -19,9 +19,9 @@ type CacheKey struct {
 	Key string
 }
 
-func (k *CacheKey) fields(f *fieldCodec) {
-	k.CacheScope.fields(f)
-	f.str("key", &k.Key)
+func (k *CacheKey) encodeOrDecode(f *fieldCodec) {
+	k.CacheScope.encodeOrDecode(f)
+	f.stringField("key", &k.Key)
 }
 
 // An IdempotencyKey makes a write safe to retry: the broker applies the write once and returns the
@@ -35,10 +35,10 @@ type IdempotencyKey struct {
 	ProducerID, Sequence uint64
 }
 
-func (n *IdempotencyKey) fields(f *fieldCodec) {
-	optNum(f, "producer_id", &n.ProducerID, &n.HasSequence)
+func (n *IdempotencyKey) encodeOrDecode(f *fieldCodec) {
+	optionalUintField(f, "producer_id", &n.ProducerID, &n.HasSequence)
 	if n.HasSequence {
-		num(f, "sequence", &n.Sequence)
+		uintField(f, "sequence", &n.Sequence)
 	}
 }
 
@@ -60,13 +60,13 @@ type CachePut struct {
 
 func (m *CachePut) MessageType() string { return TypeCachePut }
 
-func (m *CachePut) fields(f *fieldCodec) {
-	m.CacheKey.fields(f)
-	f.bytes("value", &m.Value)
-	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
-	optNum(f, "ttl_ms", &m.TTLMillis, &m.HasTTL)
+func (m *CachePut) encodeOrDecode(f *fieldCodec) {
+	m.CacheKey.encodeOrDecode(f)
+	f.base64Field("value", &m.Value)
+	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	optionalUintField(f, "ttl_ms", &m.TTLMillis, &m.HasTTL)
 	f.writeNullIfAbsent("ttl_ms", m.HasTTL)
-	m.IdempotencyKey.fields(f)
+	m.IdempotencyKey.encodeOrDecode(f)
 }
 
 // CacheOK is the success response to a request that returns no data: CachePut and GroupSettle.
@@ -74,8 +74,8 @@ type CacheOK struct {
 	RequestID uint64
 }
 
-func (m *CacheOK) MessageType() string  { return TypeCacheOK }
-func (m *CacheOK) fields(f *fieldCodec) { num(f, "request_id", &m.RequestID) }
+func (m *CacheOK) MessageType() string          { return TypeCacheOK }
+func (m *CacheOK) encodeOrDecode(f *fieldCodec) { uintField(f, "request_id", &m.RequestID) }
 
 // CacheGet requests the value of a key. The response is CacheValue.
 type CacheGet struct {
@@ -86,9 +86,9 @@ type CacheGet struct {
 
 func (m *CacheGet) MessageType() string { return TypeCacheGet }
 
-func (m *CacheGet) fields(f *fieldCodec) {
-	m.CacheKey.fields(f)
-	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
+func (m *CacheGet) encodeOrDecode(f *fieldCodec) {
+	m.CacheKey.encodeOrDecode(f)
+	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
 }
 
 // CacheDelete removes a key. The CacheValue response contains the removed value, unless the request
@@ -102,10 +102,10 @@ type CacheDelete struct {
 
 func (m *CacheDelete) MessageType() string { return TypeCacheDelete }
 
-func (m *CacheDelete) fields(f *fieldCodec) {
-	m.CacheKey.fields(f)
-	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
-	m.IdempotencyKey.fields(f)
+func (m *CacheDelete) encodeOrDecode(f *fieldCodec) {
+	m.CacheKey.encodeOrDecode(f)
+	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	m.IdempotencyKey.encodeOrDecode(f)
 }
 
 // CacheValue is the response to CacheGet and CacheDelete.
@@ -122,12 +122,12 @@ type CacheValue struct {
 
 func (m *CacheValue) MessageType() string { return TypeCacheValue }
 
-func (m *CacheValue) fields(f *fieldCodec) {
-	m.CacheKey.fields(f)
-	f.optBytes("value", &m.Value, &m.HasValue)
+func (m *CacheValue) encodeOrDecode(f *fieldCodec) {
+	m.CacheKey.encodeOrDecode(f)
+	f.optionalBase64Field("value", &m.Value, &m.HasValue)
 	f.writeNullIfAbsent("value", m.HasValue)
-	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
-	optNum(f, "version", &m.Version, &m.HasVersion)
+	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	optionalUintField(f, "version", &m.Version, &m.HasVersion)
 }
 
 // CachePutIf stores a value only if the key's current version equals Version or, with IfAbsent,
@@ -145,13 +145,13 @@ type CachePutIf struct {
 
 func (m *CachePutIf) MessageType() string { return TypeCachePutIf }
 
-func (m *CachePutIf) fields(f *fieldCodec) {
-	m.CacheKey.fields(f)
-	f.bytes("value", &m.Value)
-	optNum(f, "ttl_ms", &m.TTLMillis, &m.HasTTL)
-	f.condition("condition", &m.IfAbsent, &m.Version)
-	num(f, "request_id", &m.RequestID)
-	m.IdempotencyKey.fields(f)
+func (m *CachePutIf) encodeOrDecode(f *fieldCodec) {
+	m.CacheKey.encodeOrDecode(f)
+	f.base64Field("value", &m.Value)
+	optionalUintField(f, "ttl_ms", &m.TTLMillis, &m.HasTTL)
+	f.cacheConditionField("condition", &m.IfAbsent, &m.Version)
+	uintField(f, "request_id", &m.RequestID)
+	m.IdempotencyKey.encodeOrDecode(f)
 }
 
 // CacheDeleteIf removes a key only if its current version equals Version.
@@ -164,11 +164,11 @@ type CacheDeleteIf struct {
 
 func (m *CacheDeleteIf) MessageType() string { return TypeCacheDeleteIf }
 
-func (m *CacheDeleteIf) fields(f *fieldCodec) {
-	m.CacheKey.fields(f)
-	num(f, "version", &m.Version)
-	num(f, "request_id", &m.RequestID)
-	m.IdempotencyKey.fields(f)
+func (m *CacheDeleteIf) encodeOrDecode(f *fieldCodec) {
+	m.CacheKey.encodeOrDecode(f)
+	uintField(f, "version", &m.Version)
+	uintField(f, "request_id", &m.RequestID)
+	m.IdempotencyKey.encodeOrDecode(f)
 }
 
 // CacheConditionResult is the response to CachePutIf and CacheDeleteIf.
@@ -181,10 +181,10 @@ type CacheConditionResult struct {
 
 func (m *CacheConditionResult) MessageType() string { return TypeCacheConditionResult }
 
-func (m *CacheConditionResult) fields(f *fieldCodec) {
-	f.boolean("applied", &m.Applied)
-	optNum(f, "version", &m.Version, &m.HasVersion)
-	num(f, "request_id", &m.RequestID)
+func (m *CacheConditionResult) encodeOrDecode(f *fieldCodec) {
+	f.boolField("applied", &m.Applied)
+	optionalUintField(f, "version", &m.Version, &m.HasVersion)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // CounterAdd adds Delta, which may be negative, to a counter.
@@ -197,11 +197,11 @@ type CounterAdd struct {
 
 func (m *CounterAdd) MessageType() string { return TypeCounterAdd }
 
-func (m *CounterAdd) fields(f *fieldCodec) {
-	m.CacheKey.fields(f)
-	f.signedNum("delta", &m.Delta)
-	num(f, "request_id", &m.RequestID)
-	m.IdempotencyKey.fields(f)
+func (m *CounterAdd) encodeOrDecode(f *fieldCodec) {
+	m.CacheKey.encodeOrDecode(f)
+	f.int64Field("delta", &m.Delta)
+	uintField(f, "request_id", &m.RequestID)
+	m.IdempotencyKey.encodeOrDecode(f)
 }
 
 // CounterGet requests the value of a counter.
@@ -212,9 +212,9 @@ type CounterGet struct {
 
 func (m *CounterGet) MessageType() string { return TypeCounterGet }
 
-func (m *CounterGet) fields(f *fieldCodec) {
-	m.CacheKey.fields(f)
-	num(f, "request_id", &m.RequestID)
+func (m *CounterGet) encodeOrDecode(f *fieldCodec) {
+	m.CacheKey.encodeOrDecode(f)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // CounterValue is the response to CounterAdd and CounterGet.
@@ -226,11 +226,11 @@ type CounterValue struct {
 
 func (m *CounterValue) MessageType() string { return TypeCounterValue }
 
-func (m *CounterValue) fields(f *fieldCodec) {
-	if f.present("value", &m.HasValue) {
-		f.signedNum("value", &m.Value)
+func (m *CounterValue) encodeOrDecode(f *fieldCodec) {
+	if f.isPresent("value", &m.HasValue) {
+		f.int64Field("value", &m.Value)
 	}
-	num(f, "request_id", &m.RequestID)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // CacheShards requests the shard count of a cache.
@@ -241,9 +241,9 @@ type CacheShards struct {
 
 func (m *CacheShards) MessageType() string { return TypeCacheShards }
 
-func (m *CacheShards) fields(f *fieldCodec) {
-	m.CacheScope.fields(f)
-	num(f, "request_id", &m.RequestID)
+func (m *CacheShards) encodeOrDecode(f *fieldCodec) {
+	m.CacheScope.encodeOrDecode(f)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // CacheShardsView is the response to CacheShards.
@@ -254,7 +254,7 @@ type CacheShardsView struct {
 
 func (m *CacheShardsView) MessageType() string { return TypeCacheShardsView }
 
-func (m *CacheShardsView) fields(f *fieldCodec) {
-	num(f, "shards", &m.Shards)
-	num(f, "request_id", &m.RequestID)
+func (m *CacheShardsView) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "shards", &m.Shards)
+	uintField(f, "request_id", &m.RequestID)
 }

@@ -14,22 +14,22 @@ type PublishIf struct {
 	HasShard       bool // if set, Shard overrides routing by key
 	ExpectedOffset record.Offset
 	RequestID      uint64
-	// every record starts with its key and headers (see record.Split); needs FeatureAttributes
+	// every record starts with its key and headers (see record.Split); needs FeatureRecordAttributes
 	HasAttributes bool
 	IdempotencyKey
 }
 
 func (m *PublishIf) MessageType() string { return TypePublishIf }
 
-func (m *PublishIf) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	f.records("payloads", &m.Count, &m.Records)
-	f.optBytes("key", &m.Key, &m.HasKey)
-	optNum(f, "shard", &m.Shard, &m.HasShard)
-	num(f, "expected_offset", &m.ExpectedOffset)
-	num(f, "request_id", &m.RequestID)
-	f.optBool("attributed", &m.HasAttributes)
-	m.IdempotencyKey.fields(f)
+func (m *PublishIf) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	f.recordArrayField("payloads", &m.Count, &m.Records)
+	f.optionalBase64Field("key", &m.Key, &m.HasKey)
+	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
+	uintField(f, "expected_offset", &m.ExpectedOffset)
+	uintField(f, "request_id", &m.RequestID)
+	f.optionalBoolField("attributed", &m.HasAttributes)
+	m.IdempotencyKey.encodeOrDecode(f)
 }
 
 // Commit atomically publishes an event and updates the key-value state of the event's shard.
@@ -55,30 +55,30 @@ type StateChange struct {
 
 func (m *Commit) MessageType() string { return TypeCommit }
 
-func (m *Commit) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	f.bytes("entity_key", &m.EntityKey)
-	f.bytes("event", &m.Event)
-	objectList(f, "changes", &m.Changes, len(`{"op":"delete","key":""}`), (*StateChange).fields)
-	num(f, "request_id", &m.RequestID)
-	optNum(f, "expected_offset", &m.ExpectedOffset, &m.HasExpectedOffset)
-	optNum(f, "shard", &m.Shard, &m.HasShard)
-	m.IdempotencyKey.fields(f)
+func (m *Commit) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	f.base64Field("entity_key", &m.EntityKey)
+	f.base64Field("event", &m.Event)
+	objectArrayField(f, "changes", &m.Changes, len(`{"op":"delete","key":""}`), (*StateChange).encodeOrDecode)
+	uintField(f, "request_id", &m.RequestID)
+	optionalUintField(f, "expected_offset", &m.ExpectedOffset, &m.HasExpectedOffset)
+	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
+	m.IdempotencyKey.encodeOrDecode(f)
 }
 
-func (c *StateChange) fields(f *fieldCodec) {
+func (c *StateChange) encodeOrDecode(f *fieldCodec) {
 	op := "put"
 	if c.Delete {
 		op = "delete"
 	}
-	f.str("op", &op)
+	f.stringField("op", &op)
 	c.Delete = op == "delete"
 	if !c.Delete && op != "put" {
 		f.fail("op", `must be "put" or "delete"`)
 	}
-	f.str("key", &c.Key)
+	f.stringField("key", &c.Key)
 	if !c.Delete {
-		f.bytes("value", &c.Value)
+		f.base64Field("value", &c.Value)
 	}
 }
 
@@ -92,10 +92,10 @@ type CommitOK struct {
 
 func (m *CommitOK) MessageType() string { return TypeCommitOK }
 
-func (m *CommitOK) fields(f *fieldCodec) {
-	num(f, "request_id", &m.RequestID)
-	num(f, "offset", &m.Offset)
-	optNum(f, "shard", &m.Shard, &m.HasShard)
+func (m *CommitOK) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "request_id", &m.RequestID)
+	uintField(f, "offset", &m.Offset)
+	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
 }
 
 // StateGet requests the value of a state key written by Commit.
@@ -110,12 +110,12 @@ type StateGet struct {
 
 func (m *StateGet) MessageType() string { return TypeStateGet }
 
-func (m *StateGet) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	f.bytes("entity_key", &m.EntityKey)
-	f.str("key", &m.Key)
-	num(f, "request_id", &m.RequestID)
-	optNum(f, "shard", &m.Shard, &m.HasShard)
+func (m *StateGet) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	f.base64Field("entity_key", &m.EntityKey)
+	f.stringField("key", &m.Key)
+	uintField(f, "request_id", &m.RequestID)
+	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
 }
 
 // StateValue is the response to StateGet.
@@ -131,10 +131,10 @@ type StateValue struct {
 
 func (m *StateValue) MessageType() string { return TypeStateValue }
 
-func (m *StateValue) fields(f *fieldCodec) {
-	f.optBytes("value", &m.Value, &m.HasValue)
+func (m *StateValue) encodeOrDecode(f *fieldCodec) {
+	f.optionalBase64Field("value", &m.Value, &m.HasValue)
 	f.writeNullIfAbsent("value", m.HasValue)
-	optNum(f, "version", &m.Version, &m.HasVersion)
-	optNum(f, "as_of", &m.AsOf, &m.HasAsOf)
-	num(f, "request_id", &m.RequestID)
+	optionalUintField(f, "version", &m.Version, &m.HasVersion)
+	optionalUintField(f, "as_of", &m.AsOf, &m.HasAsOf)
+	uintField(f, "request_id", &m.RequestID)
 }

@@ -15,10 +15,10 @@ type GroupScope struct {
 	Group string
 }
 
-func (g *GroupScope) fields(f *fieldCodec) {
-	g.Scope.fields(f)
-	num(f, "shard", &g.Shard)
-	f.str("group", &g.Group)
+func (g *GroupScope) encodeOrDecode(f *fieldCodec) {
+	g.Scope.encodeOrDecode(f)
+	uintField(f, "shard", &g.Shard)
+	f.stringField("group", &g.Group)
 }
 
 // GroupPoll claims up to MaxRecords records from a consumer group. The response is GroupRecords.
@@ -35,16 +35,16 @@ type GroupPoll struct {
 
 func (m *GroupPoll) MessageType() string { return TypeGroupPoll }
 
-func (m *GroupPoll) fields(f *fieldCodec) {
-	m.GroupScope.fields(f)
-	num(f, "max_records", &m.MaxRecords)
-	num(f, "wait_ms", &m.WaitMillis)
-	num(f, "request_id", &m.RequestID)
-	if f.present("consumer", &m.HasConsumer) {
-		f.str("consumer", &m.Consumer)
+func (m *GroupPoll) encodeOrDecode(f *fieldCodec) {
+	m.GroupScope.encodeOrDecode(f)
+	uintField(f, "max_records", &m.MaxRecords)
+	uintField(f, "wait_ms", &m.WaitMillis)
+	uintField(f, "request_id", &m.RequestID)
+	if f.isPresent("consumer", &m.HasConsumer) {
+		f.stringField("consumer", &m.Consumer)
 	}
-	f.optBool("reclaim", &m.Reclaim)
-	optNonzero(f, "visibility_ms", &m.VisibilityMillis)
+	f.optionalBoolField("reclaim", &m.Reclaim)
+	omitZeroUintField(f, "visibility_ms", &m.VisibilityMillis)
 }
 
 // GroupRecords is the response to GroupPoll.
@@ -71,15 +71,15 @@ type GroupRecord struct {
 
 func (m *GroupRecords) MessageType() string { return TypeGroupRecords }
 
-func (m *GroupRecords) fields(f *fieldCodec) {
-	objectList(f, "records", &m.Records, len(`{"offset":0,"payload":"","attempts":0}`), (*GroupRecord).fields)
-	num(f, "request_id", &m.RequestID)
+func (m *GroupRecords) encodeOrDecode(f *fieldCodec) {
+	objectArrayField(f, "records", &m.Records, len(`{"offset":0,"payload":"","attempts":0}`), (*GroupRecord).encodeOrDecode)
+	uintField(f, "request_id", &m.RequestID)
 }
 
-// groupChunkBytes is the number of payload bytes that WriteGroupRecords encodes at a time, and the
+// groupRecordsChunkBytes is the number of payload bytes that WriteGroupRecords encodes at a time, and the
 // amount of output that triggers a write. It is a multiple of 3, so that chunks can be
 // base64-encoded separately without padding between them.
-const groupChunkBytes = 48 << 10
+const groupRecordsChunkBytes = 48 << 10
 
 // WriteGroupRecords writes m to w as a complete frame, with the same bytes as AppendMessage. It
 // encodes the payloads in chunks, so that transmission overlaps with encoding.
@@ -96,17 +96,17 @@ func WriteGroupRecords(w io.Writer, m *GroupRecords) error {
 	}
 	rest := AppendMessage(nil, &skeleton)
 	PutHeader(rest, Header{Length: uint32(len(rest) - HeaderBytes + base64Bytes)})
-	chunk := make([]byte, 0, min(base64Bytes+len(rest), 2*groupChunkBytes))
+	chunk := make([]byte, 0, min(base64Bytes+len(rest), 2*groupRecordsChunkBytes))
 	for _, r := range m.Records {
 		// A publisher name cannot match payloadKey, because its quotes are escaped.
 		pos := bytes.Index(rest, []byte(payloadKey)) + len(payloadKey)
 		chunk = append(chunk, rest[:pos]...)
 		rest = rest[pos:]
 		for left := r.Payload; len(left) > 0; {
-			n := min(len(left), groupChunkBytes)
+			n := min(len(left), groupRecordsChunkBytes)
 			chunk = base64.StdEncoding.AppendEncode(chunk, left[:n])
 			left = left[n:]
-			if len(chunk) < groupChunkBytes {
+			if len(chunk) < groupRecordsChunkBytes {
 				break
 			}
 			if _, err := w.Write(chunk); err != nil {
@@ -125,13 +125,13 @@ func WriteGroupRecords(w io.Writer, m *GroupRecords) error {
 	return nil
 }
 
-func (r *GroupRecord) fields(f *fieldCodec) {
-	num(f, "offset", &r.Offset)
-	f.bytes("payload", &r.Payload)
-	num(f, "attempts", &r.Attempts)
-	optNonzero(f, "skipped_before", &r.SkippedBefore)
-	f.optStr("publisher", &r.Publisher)
-	optNonzero(f, "timestamp_micros", &r.TimestampMicros)
+func (r *GroupRecord) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "offset", &r.Offset)
+	f.base64Field("payload", &r.Payload)
+	uintField(f, "attempts", &r.Attempts)
+	omitZeroUintField(f, "skipped_before", &r.SkippedBefore)
+	f.optionalStringField("publisher", &r.Publisher)
+	omitZeroUintField(f, "timestamp_micros", &r.TimestampMicros)
 }
 
 // GroupSettle is a consumer group request for a single record. Type selects the operation:
@@ -159,16 +159,16 @@ func newGroupSettle(messageType string) func() Message {
 
 func (m *GroupSettle) MessageType() string { return m.Type }
 
-func (m *GroupSettle) fields(f *fieldCodec) {
-	m.GroupScope.fields(f)
-	num(f, "offset", &m.Offset)
-	num(f, "request_id", &m.RequestID)
+func (m *GroupSettle) encodeOrDecode(f *fieldCodec) {
+	m.GroupScope.encodeOrDecode(f)
+	uintField(f, "offset", &m.Offset)
+	uintField(f, "request_id", &m.RequestID)
 	if m.Type == TypeGroupNack {
-		optNonzero(f, "delay_ms", &m.DelayMillis)
+		omitZeroUintField(f, "delay_ms", &m.DelayMillis)
 	}
-	optNonzero(f, "attempts", &m.Attempts)
+	omitZeroUintField(f, "attempts", &m.Attempts)
 	if m.Type == TypeGroupDiscard {
-		f.optBool("must_exist", &m.MustExist)
+		f.optionalBoolField("must_exist", &m.MustExist)
 	}
 }
 
@@ -183,12 +183,12 @@ type GroupExtend struct {
 
 func (m *GroupExtend) MessageType() string { return TypeGroupExtend }
 
-func (m *GroupExtend) fields(f *fieldCodec) {
-	m.GroupScope.fields(f)
-	num(f, "offset", &m.Offset)
-	num(f, "attempts", &m.Attempts)
-	num(f, "extend_ms", &m.ExtendMillis)
-	num(f, "request_id", &m.RequestID)
+func (m *GroupExtend) encodeOrDecode(f *fieldCodec) {
+	m.GroupScope.encodeOrDecode(f)
+	uintField(f, "offset", &m.Offset)
+	uintField(f, "attempts", &m.Attempts)
+	uintField(f, "extend_ms", &m.ExtendMillis)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // GroupExtended is the response to GroupExtend.
@@ -199,9 +199,9 @@ type GroupExtended struct {
 
 func (m *GroupExtended) MessageType() string { return TypeGroupExtended }
 
-func (m *GroupExtended) fields(f *fieldCodec) {
-	num(f, "visible_ms", &m.VisibleMillis)
-	num(f, "request_id", &m.RequestID)
+func (m *GroupExtended) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "visible_ms", &m.VisibleMillis)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // GroupRequest is a request that applies to a whole consumer group. Type selects the operation:
@@ -219,9 +219,9 @@ func newGroupRequest(messageType string) func() Message {
 
 func (m *GroupRequest) MessageType() string { return m.Type }
 
-func (m *GroupRequest) fields(f *fieldCodec) {
-	m.GroupScope.fields(f)
-	num(f, "request_id", &m.RequestID)
+func (m *GroupRequest) encodeOrDecode(f *fieldCodec) {
+	m.GroupScope.encodeOrDecode(f)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // GroupDeadLetterList is the response to a group_dead_letters request.
@@ -233,10 +233,10 @@ type GroupDeadLetterList struct {
 
 func (m *GroupDeadLetterList) MessageType() string { return TypeGroupDeadLetterList }
 
-func (m *GroupDeadLetterList) fields(f *fieldCodec) {
-	numbers(f, "offsets", &m.Offsets)
-	num(f, "request_id", &m.RequestID)
-	optNonzero(f, "incarnation", &m.Incarnation)
+func (m *GroupDeadLetterList) encodeOrDecode(f *fieldCodec) {
+	uintArrayField(f, "offsets", &m.Offsets)
+	uintField(f, "request_id", &m.RequestID)
+	omitZeroUintField(f, "incarnation", &m.Incarnation)
 }
 
 // GroupInfo is the response to a group_describe request.
@@ -252,13 +252,13 @@ type GroupInfo struct {
 
 func (m *GroupInfo) MessageType() string { return TypeGroupInfo }
 
-func (m *GroupInfo) fields(f *fieldCodec) {
-	optNum(f, "committed", &m.Committed, &m.HasCommitted)
-	num(f, "tail", &m.Tail)
-	num(f, "in_flight", &m.InFlight)
-	num(f, "owed", &m.AwaitingRedelivery)
-	num(f, "dead_letters", &m.DeadLetters)
-	num(f, "request_id", &m.RequestID)
+func (m *GroupInfo) encodeOrDecode(f *fieldCodec) {
+	optionalUintField(f, "committed", &m.Committed, &m.HasCommitted)
+	uintField(f, "tail", &m.Tail)
+	uintField(f, "in_flight", &m.InFlight)
+	uintField(f, "owed", &m.AwaitingRedelivery)
+	uintField(f, "dead_letters", &m.DeadLetters)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // GroupDeleted is the response to a group_delete request.
@@ -269,30 +269,30 @@ type GroupDeleted struct {
 
 func (m *GroupDeleted) MessageType() string { return TypeGroupDeleted }
 
-func (m *GroupDeleted) fields(f *fieldCodec) {
-	f.boolean("existed", &m.Existed)
-	num(f, "request_id", &m.RequestID)
+func (m *GroupDeleted) encodeOrDecode(f *fieldCodec) {
+	f.boolField("existed", &m.Existed)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // GroupSeek moves a consumer group to a new position. It revokes all claims and keeps the dead
 // letters.
 type GroupSeek struct {
 	GroupScope
-	Start     record.Start // required; must not be StartDefault
-	IfNew     bool         // seek only if the group has no position and has delivered no records
-	RequestID uint64
+	Start          record.Start // required; must not be StartDefault
+	OnlyIfNewGroup bool         // seek only if the group has no position and has delivered no records
+	RequestID      uint64
 }
 
 func (m *GroupSeek) MessageType() string { return TypeGroupSeek }
 
-func (m *GroupSeek) fields(f *fieldCodec) {
-	m.GroupScope.fields(f)
-	f.start("start", &m.Start)
+func (m *GroupSeek) encodeOrDecode(f *fieldCodec) {
+	m.GroupScope.encodeOrDecode(f)
+	f.startPositionField("start", &m.Start)
 	if m.Start.Kind == record.StartDefault {
 		f.fail("start", "is missing")
 	}
-	f.optBool("if_new", &m.IfNew)
-	num(f, "request_id", &m.RequestID)
+	f.optionalBoolField("if_new", &m.OnlyIfNewGroup)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // GroupPosition is the response to GroupSeek.
@@ -300,16 +300,16 @@ type GroupPosition struct {
 	Offset    record.Offset // the group's position after the request
 	Moved     bool
 	RequestID uint64
-	// RevokedBelow reports that the seek revoked all deliveries with a lower
-	// ConsumerHeader.Sequence. It is sent only to clients that offered FeatureConsumers.
-	RevokedBelow uint64
+	// RevokedBelowSequence reports that the seek revoked all deliveries with a lower
+	// ConsumerHeader.Sequence. It is sent only to clients that offered FeaturePushConsumers.
+	RevokedBelowSequence uint64
 }
 
 func (m *GroupPosition) MessageType() string { return TypeGroupPosition }
 
-func (m *GroupPosition) fields(f *fieldCodec) {
-	num(f, "offset", &m.Offset)
-	f.boolean("moved", &m.Moved)
-	optNonzero(f, "revoked_below", &m.RevokedBelow)
-	num(f, "request_id", &m.RequestID)
+func (m *GroupPosition) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "offset", &m.Offset)
+	f.boolField("moved", &m.Moved)
+	omitZeroUintField(f, "revoked_below", &m.RevokedBelowSequence)
+	uintField(f, "request_id", &m.RequestID)
 }

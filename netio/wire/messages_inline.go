@@ -22,17 +22,17 @@ type Goodbye struct {
 
 func (m *Goodbye) MessageType() string { return TypeGoodbye }
 
-func (m *Goodbye) fields(f *fieldCodec) {
-	num(f, "close_code", &m.CloseCode)
-	f.str("message", &m.Message)
+func (m *Goodbye) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "close_code", &m.CloseCode)
+	f.stringField("message", &m.Message)
 }
 
 // Deliver asks the broker to start sending events for all current and future subscriptions on the
 // client stream. It has no response.
 type Deliver struct{}
 
-func (m *Deliver) MessageType() string { return TypeDeliver }
-func (m *Deliver) fields(*fieldCodec)  {}
+func (m *Deliver) MessageType() string        { return TypeDeliver }
+func (m *Deliver) encodeOrDecode(*fieldCodec) {}
 
 // SubscriptionEnded reports that a subscription with inline events will deliver no more events. It
 // takes the place of closing a dedicated event stream, so it follows any final message such as
@@ -41,5 +41,7 @@ type SubscriptionEnded struct {
 	SubscriptionID uint64
 }
 
-func (m *SubscriptionEnded) MessageType() string  { return TypeSubscriptionEnded }
-func (m *SubscriptionEnded) fields(f *fieldCodec) { num(f, "subscription_id", &m.SubscriptionID) }
+func (m *SubscriptionEnded) MessageType() string { return TypeSubscriptionEnded }
+func (m *SubscriptionEnded) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "subscription_id", &m.SubscriptionID)
+}

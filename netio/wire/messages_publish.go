@@ -18,13 +18,13 @@ type PublishMessage struct {
 
 func (m *PublishMessage) MessageType() string { return TypePublish }
 
-func (m *PublishMessage) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	f.bytes("payload", &m.Payload)
-	f.optBytes("key", &m.Key, &m.HasKey)
-	optNum(f, "shard", &m.Shard, &m.HasShard)
-	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
-	f.ackMode("ack", &m.Ack)
+func (m *PublishMessage) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	f.base64Field("payload", &m.Payload)
+	f.optionalBase64Field("key", &m.Key, &m.HasKey)
+	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
+	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	f.ackModeField("ack", &m.Ack)
 }
 
 // PublishBatch publishes a batch of records to a single shard in JSON.
@@ -43,13 +43,13 @@ type PublishBatch struct {
 
 func (m *PublishBatch) MessageType() string { return TypePublishBatch }
 
-func (m *PublishBatch) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	f.records("payloads", &m.Count, &m.Records)
-	f.optBytes("key", &m.Key, &m.HasKey)
-	optNum(f, "shard", &m.Shard, &m.HasShard)
-	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
-	f.ackMode("ack", &m.Ack)
+func (m *PublishBatch) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	f.recordArrayField("payloads", &m.Count, &m.Records)
+	f.optionalBase64Field("key", &m.Key, &m.HasKey)
+	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
+	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	f.ackModeField("ack", &m.Ack)
 }
 
 // PublishIdempotent publishes a batch with a producer ID and a sequence number, which let the
@@ -69,14 +69,14 @@ type PublishIdempotent struct {
 
 func (m *PublishIdempotent) MessageType() string { return TypePublishIdempotent }
 
-func (m *PublishIdempotent) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	f.records("payloads", &m.Count, &m.Records)
-	f.optBytes("key", &m.Key, &m.HasKey)
-	optNum(f, "shard", &m.Shard, &m.HasShard)
-	num(f, "request_id", &m.RequestID)
-	num(f, "producer_id", &m.ProducerID)
-	num(f, "sequence", &m.Sequence)
+func (m *PublishIdempotent) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	f.recordArrayField("payloads", &m.Count, &m.Records)
+	f.optionalBase64Field("key", &m.Key, &m.HasKey)
+	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
+	uintField(f, "request_id", &m.RequestID)
+	uintField(f, "producer_id", &m.ProducerID)
+	uintField(f, "sequence", &m.Sequence)
 }
 
 // PublishWidth declares the shard count ("width" in the protocol) and the routing algorithm that
@@ -90,10 +90,10 @@ type PublishWidth struct {
 
 func (m *PublishWidth) MessageType() string { return TypePublishWidth }
 
-func (m *PublishWidth) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	num(f, "shards", &m.Shards)
-	f.routing("routing", &m.Routing)
+func (m *PublishWidth) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	uintField(f, "shards", &m.Shards)
+	f.routingField("routing", &m.Routing)
 }
 
 // ProducerInit requests a new producer ID for idempotent publishing.
@@ -101,8 +101,8 @@ type ProducerInit struct {
 	RequestID uint64
 }
 
-func (m *ProducerInit) MessageType() string  { return TypeProducerInit }
-func (m *ProducerInit) fields(f *fieldCodec) { num(f, "request_id", &m.RequestID) }
+func (m *ProducerInit) MessageType() string          { return TypeProducerInit }
+func (m *ProducerInit) encodeOrDecode(f *fieldCodec) { uintField(f, "request_id", &m.RequestID) }
 
 // ProducerInitOK is the response to ProducerInit.
 type ProducerInitOK struct {
@@ -112,12 +112,12 @@ type ProducerInitOK struct {
 
 func (m *ProducerInitOK) MessageType() string { return TypeProducerInitOK }
 
-func (m *ProducerInitOK) fields(f *fieldCodec) {
-	num(f, "request_id", &m.RequestID)
-	num(f, "producer_id", &m.ProducerID)
+func (m *ProducerInitOK) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "request_id", &m.RequestID)
+	uintField(f, "producer_id", &m.ProducerID)
 }
 
-// PublishOK is the success response to a JSON publish. Without FeatureNamedShard, it is also the
+// PublishOK is the success response to a JSON publish. Without FeatureBinaryPublishShard, it is also the
 // response to a binary idempotent publish.
 type PublishOK struct {
 	RequestID uint64
@@ -128,12 +128,12 @@ type PublishOK struct {
 
 func (m *PublishOK) MessageType() string { return TypePublishOK }
 
-func (m *PublishOK) fields(f *fieldCodec) {
-	num(f, "request_id", &m.RequestID)
-	optNum(f, "offset", &m.Offset, &m.HasOffset)
+func (m *PublishOK) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "request_id", &m.RequestID)
+	optionalUintField(f, "offset", &m.Offset, &m.HasOffset)
 }
 
-// PublishError is the error response to a JSON publish. Without FeatureNamedShard, it is also the
+// PublishError is the error response to a JSON publish. Without FeatureBinaryPublishShard, it is also the
 // error response to a binary idempotent publish.
 type PublishError struct {
 	RequestID uint64
@@ -142,10 +142,10 @@ type PublishError struct {
 
 func (m *PublishError) MessageType() string { return TypePublishError }
 
-func (m *PublishError) fields(f *fieldCodec) {
-	num(f, "request_id", &m.RequestID)
-	f.str("message", &m.Message)
-	m.errorFields(f)
+func (m *PublishError) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "request_id", &m.RequestID)
+	f.stringField("message", &m.Message)
+	m.encodeOrDecodeErrorFields(f)
 }
 
 // PublishRefused reports that an idempotent or conditional write was not applied, because of its
@@ -161,7 +161,7 @@ type RefusalKind uint8
 
 // The causes of a PublishRefused response. JSON carries their names, not these numbers.
 const (
-	RefusalSequenceGap     RefusalKind = 1 // the sequence is ahead of RefusalReason.Expected
+	RefusalSequenceGap     RefusalKind = 1 // the sequence is ahead of RefusalReason.ExpectedSequence
 	RefusalUnknownProducer RefusalKind = 2 // the producer is unknown and the sequence is not 0
 	RefusalSequenceExpired RefusalKind = 3 // the sequence is older than the deduplication window
 	RefusalSequenceReused  RefusalKind = 4 // the sequence was used for other payloads; needs FeatureSequenceReused
@@ -188,17 +188,17 @@ func (k RefusalKind) String() string {
 
 // RefusalReason is the cause of a PublishRefused response, with the data that belongs to its Kind.
 type RefusalReason struct {
-	Kind     RefusalKind
-	Expected uint64        // for RefusalSequenceGap: the next valid sequence number
-	Tail     record.Offset // for RefusalOffsetMismatch: the shard's next offset
-	NodeID   string        // for RefusalNotLeader: the shard's owner
-	Addr     string        // for RefusalNotLeader: the owner's IP:port; empty if unknown
+	Kind             RefusalKind
+	ExpectedSequence uint64        // for RefusalSequenceGap: the next valid sequence number
+	Tail             record.Offset // for RefusalOffsetMismatch: the shard's next offset
+	NodeID           string        // for RefusalNotLeader: the shard's owner
+	Addr             string        // for RefusalNotLeader: the owner's IP:port; empty if unknown
 }
 
 func (m *PublishRefused) MessageType() string { return TypePublishRefused }
 
-func (m *PublishRefused) fields(f *fieldCodec) {
-	num(f, "request_id", &m.RequestID)
-	f.refusal("reason", &m.Reason)
-	f.str("message", &m.Message)
+func (m *PublishRefused) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "request_id", &m.RequestID)
+	f.refusalReasonField("reason", &m.Reason)
+	f.stringField("message", &m.Message)
 }

@@ -18,14 +18,14 @@ type StreamRead struct {
 
 func (m *StreamRead) MessageType() string { return TypeStreamRead }
 
-func (m *StreamRead) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	num(f, "shard", &m.Shard)
-	num(f, "from", &m.From)
-	optNum(f, "end", &m.End, &m.HasEnd)
-	optNonzero(f, "max_records", &m.MaxRecords)
-	optNonzero(f, "max_bytes", &m.MaxBytes)
-	num(f, "request_id", &m.RequestID)
+func (m *StreamRead) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	uintField(f, "shard", &m.Shard)
+	uintField(f, "from", &m.From)
+	optionalUintField(f, "end", &m.End, &m.HasEnd)
+	omitZeroUintField(f, "max_records", &m.MaxRecords)
+	omitZeroUintField(f, "max_bytes", &m.MaxBytes)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // StreamRecords is the response to StreamRead.
@@ -46,25 +46,25 @@ type StreamRecord struct {
 	TimestampMicros uint64 // append time in Unix microseconds
 	Key             []byte // routing key; sent only if the client offered FeatureRecordKey
 	HasKey          bool
-	Headers         []byte // encoded record.Headers; sent only if the client offered FeatureAttributes
+	Headers         []byte // encoded record.Headers; sent only if the client offered FeatureRecordAttributes
 }
 
 func (m *StreamRecords) MessageType() string { return TypeStreamRecords }
 
-func (m *StreamRecords) fields(f *fieldCodec) {
-	objectList(f, "records", &m.Records, len(`{"offset":0,"payload":"","timestamp_micros":0}`), (*StreamRecord).fields)
-	num(f, "next_offset", &m.NextOffset)
-	num(f, "request_id", &m.RequestID)
-	optNonzero(f, "incarnation", &m.Incarnation)
+func (m *StreamRecords) encodeOrDecode(f *fieldCodec) {
+	objectArrayField(f, "records", &m.Records, len(`{"offset":0,"payload":"","timestamp_micros":0}`), (*StreamRecord).encodeOrDecode)
+	uintField(f, "next_offset", &m.NextOffset)
+	uintField(f, "request_id", &m.RequestID)
+	omitZeroUintField(f, "incarnation", &m.Incarnation)
 }
 
-func (r *StreamRecord) fields(f *fieldCodec) {
-	num(f, "offset", &r.Offset)
-	f.bytes("payload", &r.Payload)
-	f.optStr("publisher", &r.Publisher)
-	num(f, "timestamp_micros", &r.TimestampMicros)
-	f.optBytes("key", &r.Key, &r.HasKey)
-	f.headers(&r.Headers)
+func (r *StreamRecord) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "offset", &r.Offset)
+	f.base64Field("payload", &r.Payload)
+	f.optionalStringField("publisher", &r.Publisher)
+	uintField(f, "timestamp_micros", &r.TimestampMicros)
+	f.optionalBase64Field("key", &r.Key, &r.HasKey)
+	f.headersField(&r.Headers)
 }
 
 // OffsetForTime requests the offset of the first record that was appended to a shard of a durable
@@ -78,11 +78,11 @@ type OffsetForTime struct {
 
 func (m *OffsetForTime) MessageType() string { return TypeOffsetForTime }
 
-func (m *OffsetForTime) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	num(f, "shard", &m.Shard)
-	num(f, "at_micros", &m.AtMicros)
-	num(f, "request_id", &m.RequestID)
+func (m *OffsetForTime) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	uintField(f, "shard", &m.Shard)
+	uintField(f, "at_micros", &m.AtMicros)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // OffsetValue is the response to OffsetForTime.
@@ -94,7 +94,7 @@ type OffsetValue struct {
 
 func (m *OffsetValue) MessageType() string { return TypeOffsetValue }
 
-func (m *OffsetValue) fields(f *fieldCodec) {
-	optNum(f, "offset", &m.Offset, &m.HasOffset)
-	num(f, "request_id", &m.RequestID)
+func (m *OffsetValue) encodeOrDecode(f *fieldCodec) {
+	optionalUintField(f, "offset", &m.Offset, &m.HasOffset)
+	uintField(f, "request_id", &m.RequestID)
 }

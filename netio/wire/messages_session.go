@@ -10,9 +10,9 @@ type Auth struct {
 	HasClientFlags    bool   // if false, the broker responds with OK instead of AuthOK
 	ClientFeatures    Features
 	HasClientFeatures bool
-	// Session optionally holds the AuthOK.Session of another TCP connection of the same client. The
+	// SessionSecret optionally holds the AuthOK.SessionSecret of another TCP connection of the same client. The
 	// broker then treats both connections as a single client.
-	Session string
+	SessionSecret string
 	// ClientName is an optional label that is shown to operators. It does not affect behaviour.
 	ClientName string
 
@@ -27,16 +27,16 @@ type Auth struct {
 
 func (m *Auth) MessageType() string { return TypeAuth }
 
-func (m *Auth) fields(f *fieldCodec) {
-	f.str("tenant_id", &m.TenantID)
-	f.str("token", &m.Token)
-	optNum(f, "client_flags", &m.ClientFlags, &m.HasClientFlags)
-	f.features("client_features", "client_features_hi", &m.ClientFeatures, &m.HasClientFeatures)
-	f.optStr("client_name", &m.ClientName)
-	f.optStr("session", &m.Session)
-	optNum(f, "heartbeat_ms", &m.HeartbeatMillis, &m.HasHeartbeatMillis)
-	f.optStr("cluster_id", &m.ClusterID)
-	f.optStr("instance_id", &m.InstanceID)
+func (m *Auth) encodeOrDecode(f *fieldCodec) {
+	f.stringField("tenant_id", &m.TenantID)
+	f.stringField("token", &m.Token)
+	optionalUintField(f, "client_flags", &m.ClientFlags, &m.HasClientFlags)
+	f.featuresField("client_features", "client_features_hi", &m.ClientFeatures, &m.HasClientFeatures)
+	f.optionalStringField("client_name", &m.ClientName)
+	f.optionalStringField("session", &m.SessionSecret)
+	optionalUintField(f, "heartbeat_ms", &m.HeartbeatMillis, &m.HasHeartbeatMillis)
+	f.optionalStringField("cluster_id", &m.ClusterID)
+	f.optionalStringField("instance_id", &m.InstanceID)
 }
 
 // OfferedFlags returns the frame layouts that the client understands, which are OriginalV1Flags if
@@ -56,7 +56,7 @@ type AuthOK struct {
 	ListenerPorts     []uint16 // additional ports on the same host; omitted if empty
 	PublishWindow     uint32   // maximum publishes in flight per stream or connection
 	HasPublishWindow  bool     // set only if the client offered FeaturePublishPipeline
-	Session           string   // secret for Auth.Session of the client's other connections; TCP only
+	SessionSecret     string   // secret for Auth.SessionSecret of the client's other connections; TCP only
 
 	Identity BrokerIdentity // set only if the client offered FeatureBrokerIdentity
 }
@@ -86,23 +86,23 @@ func (id BrokerIdentity) Matches(clusterID, instanceID string) bool {
 
 func (m *AuthOK) MessageType() string { return TypeAuthOK }
 
-func (m *AuthOK) fields(f *fieldCodec) {
-	num(f, "server_flags", &m.ServerFlags)
-	f.features("server_features", "server_features_hi", &m.ServerFeatures, &m.HasServerFeatures)
-	optNumbers(f, "listener_ports", &m.ListenerPorts)
-	optNum(f, "publish_window", &m.PublishWindow, &m.HasPublishWindow)
-	f.optStr("session", &m.Session)
-	f.optStr("cluster_id", &m.Identity.ClusterID)
-	f.optStr("node_id", &m.Identity.NodeID)
-	f.optStr("instance_id", &m.Identity.InstanceID)
+func (m *AuthOK) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "server_flags", &m.ServerFlags)
+	f.featuresField("server_features", "server_features_hi", &m.ServerFeatures, &m.HasServerFeatures)
+	optionalUintArrayField(f, "listener_ports", &m.ListenerPorts)
+	optionalUintField(f, "publish_window", &m.PublishWindow, &m.HasPublishWindow)
+	f.optionalStringField("session", &m.SessionSecret)
+	f.optionalStringField("cluster_id", &m.Identity.ClusterID)
+	f.optionalStringField("node_id", &m.Identity.NodeID)
+	f.optionalStringField("instance_id", &m.Identity.InstanceID)
 }
 
 // OK is a success response without data. The broker sends it for StreamCreate, StreamDelete,
 // GroupConsume, an Auth without client flags, and a CachePut without a request ID.
 type OK struct{}
 
-func (m *OK) MessageType() string { return TypeOK }
-func (m *OK) fields(*fieldCodec)  {}
+func (m *OK) MessageType() string        { return TypeOK }
+func (m *OK) encodeOrDecode(*fieldCodec) {}
 
 // Error is the response to a failed request. Without a request ID, it refers to the only
 // outstanding request on its stream, or to the stream as a whole.
@@ -121,19 +121,19 @@ type Error struct {
 	HasDetail        bool
 
 	RequestID    uint64
-	HasRequestID bool // set only with FeatureSharedStream and on consumer streams
+	HasRequestID bool // set only with FeatureMultiplexedRequests and on consumer streams
 }
 
 func (m *Error) MessageType() string { return TypeError }
 
-func (m *Error) fields(f *fieldCodec) {
-	f.str("message", &m.Message)
-	m.errorFields(f)
-	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
+func (m *Error) encodeOrDecode(f *fieldCodec) {
+	f.stringField("message", &m.Message)
+	m.encodeOrDecodeErrorFields(f)
+	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
 }
 
-// errorFields encodes or decodes the code, retry class and detail of m.
-func (m *Error) errorFields(f *fieldCodec) {
+// encodeOrDecodeErrorFields encodes or decodes the code, retry class and detail of m.
+func (m *Error) encodeOrDecodeErrorFields(f *fieldCodec) {
 	f.errorFields(errorFieldRefs{
 		code:             &m.Code,
 		codeName:         &m.CodeName,
@@ -156,10 +156,10 @@ type Unsupported struct {
 
 func (m *Unsupported) MessageType() string { return TypeUnsupported }
 
-func (m *Unsupported) fields(f *fieldCodec) {
-	f.str("request_type", &m.RequestType)
-	f.optStr("extension", &m.Extension)
-	optNum(f, "request_id", &m.RequestID, &m.HasRequestID)
+func (m *Unsupported) encodeOrDecode(f *fieldCodec) {
+	f.stringField("request_type", &m.RequestType)
+	f.optionalStringField("extension", &m.Extension)
+	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
 }
 
 // Extension is a generic request that the protocol reserves for named extensions. A broker that
@@ -173,10 +173,10 @@ type Extension struct {
 
 func (m *Extension) MessageType() string { return TypeExtension }
 
-func (m *Extension) fields(f *fieldCodec) {
-	f.str("name", &m.Name)
-	f.lenientRequestID(&m.RequestID, &m.HasRequestID)
-	f.optRaw("body", &m.Body)
+func (m *Extension) encodeOrDecode(f *fieldCodec) {
+	f.stringField("name", &m.Name)
+	f.lenientRequestIDField(&m.RequestID, &m.HasRequestID)
+	f.optionalRawJSONField("body", &m.Body)
 }
 
 // Unsupported returns the response to m for a peer that offered FeatureUnsupported.
@@ -192,8 +192,8 @@ func (m *Extension) Unsupported() *Unsupported {
 // Topology requests the addresses of the brokers that a client can connect to.
 type Topology struct{}
 
-func (m *Topology) MessageType() string { return TypeTopology }
-func (m *Topology) fields(*fieldCodec)  {}
+func (m *Topology) MessageType() string        { return TypeTopology }
+func (m *Topology) encodeOrDecode(*fieldCodec) {}
 
 // TopologyView is the response to Topology.
 type TopologyView struct {
@@ -208,13 +208,13 @@ type Broker struct {
 
 func (m *TopologyView) MessageType() string { return TypeTopologyView }
 
-func (m *TopologyView) fields(f *fieldCodec) {
-	objectList(f, "brokers", &m.Brokers, len(`{"node_id":"","addr":""}`), (*Broker).fields)
+func (m *TopologyView) encodeOrDecode(f *fieldCodec) {
+	objectArrayField(f, "brokers", &m.Brokers, len(`{"node_id":"","addr":""}`), (*Broker).encodeOrDecode)
 }
 
-func (b *Broker) fields(f *fieldCodec) {
-	f.str("node_id", &b.NodeID)
-	f.str("addr", &b.Addr)
+func (b *Broker) encodeOrDecode(f *fieldCodec) {
+	f.stringField("node_id", &b.NodeID)
+	f.stringField("addr", &b.Addr)
 }
 
 // NotLeader redirects a request to the broker that owns the shard. It is sent only to clients that
@@ -227,8 +227,8 @@ type NotLeader struct {
 
 func (m *NotLeader) MessageType() string { return TypeNotLeader }
 
-func (m *NotLeader) fields(f *fieldCodec) {
-	f.str("node_id", &m.NodeID)
-	f.optStr("addr", &m.Addr)
-	num(f, "generation", &m.Generation)
+func (m *NotLeader) encodeOrDecode(f *fieldCodec) {
+	f.stringField("node_id", &m.NodeID)
+	f.optionalStringField("addr", &m.Addr)
+	uintField(f, "generation", &m.Generation)
 }

@@ -14,12 +14,12 @@ type StreamCreate struct {
 
 func (m *StreamCreate) MessageType() string { return TypeStreamCreate }
 
-func (m *StreamCreate) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	optNonzero(f, "shards", &m.Shards)
-	f.optBool("in_memory", &m.InMemory)
-	optNonzero(f, "max_age_nanos", &m.MaxAgeNanos)
-	optNonzero(f, "max_bytes", &m.MaxBytes)
+func (m *StreamCreate) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	omitZeroUintField(f, "shards", &m.Shards)
+	f.optionalBoolField("in_memory", &m.InMemory)
+	omitZeroUintField(f, "max_age_nanos", &m.MaxAgeNanos)
+	omitZeroUintField(f, "max_bytes", &m.MaxBytes)
 }
 
 // StreamDelete deletes a stream and all its records. It is a felix extension.
@@ -27,8 +27,8 @@ type StreamDelete struct {
 	Scope
 }
 
-func (m *StreamDelete) MessageType() string  { return TypeStreamDelete }
-func (m *StreamDelete) fields(f *fieldCodec) { m.Scope.fields(f) }
+func (m *StreamDelete) MessageType() string          { return TypeStreamDelete }
+func (m *StreamDelete) encodeOrDecode(f *fieldCodec) { m.Scope.encodeOrDecode(f) }
 
 // StreamShards requests the shard count of a stream.
 type StreamShards struct {
@@ -38,9 +38,9 @@ type StreamShards struct {
 
 func (m *StreamShards) MessageType() string { return TypeStreamShards }
 
-func (m *StreamShards) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	num(f, "request_id", &m.RequestID)
+func (m *StreamShards) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // StreamShardsView is the response to StreamShards.
@@ -48,18 +48,18 @@ type StreamShardsView struct {
 	Shards    uint32 // 0 if the broker does not know the stream
 	RequestID uint64
 	Routing   record.Routing // omitted for RoutingModulo
-	// explains a shard count of 0, if its HasCode is set; needs FeatureFullResponses
+	// explains a shard count of 0, if its HasCode is set; needs FeatureExtendedResponses
 	Rejection Error
 }
 
 func (m *StreamShardsView) MessageType() string { return TypeStreamShardsView }
 
-func (m *StreamShardsView) fields(f *fieldCodec) {
-	num(f, "shards", &m.Shards)
-	num(f, "request_id", &m.RequestID)
-	f.routing("routing", &m.Routing)
-	f.optStr("message", &m.Rejection.Message)
-	m.Rejection.errorFields(f)
+func (m *StreamShardsView) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "shards", &m.Shards)
+	uintField(f, "request_id", &m.RequestID)
+	f.routingField("routing", &m.Routing)
+	f.optionalStringField("message", &m.Rejection.Message)
+	m.Rejection.encodeOrDecodeErrorFields(f)
 }
 
 // ShardKind specifies whether a request refers to the shards of a stream or of a cache.
@@ -88,12 +88,12 @@ type ShardOwners struct {
 
 func (m *ShardOwners) MessageType() string { return TypeShardOwners }
 
-func (m *ShardOwners) fields(f *fieldCodec) {
-	f.str("tenant_id", &m.TenantID)
-	f.str("namespace", &m.Namespace)
-	f.str("name", &m.Name)
-	twoValueEnum(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
-	num(f, "request_id", &m.RequestID)
+func (m *ShardOwners) encodeOrDecode(f *fieldCodec) {
+	f.stringField("tenant_id", &m.TenantID)
+	f.stringField("namespace", &m.Namespace)
+	f.stringField("name", &m.Name)
+	twoValueEnumField(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
+	uintField(f, "request_id", &m.RequestID)
 }
 
 // ShardOwnersView is the response to ShardOwners.
@@ -115,15 +115,15 @@ type ShardOwner struct {
 
 func (m *ShardOwnersView) MessageType() string { return TypeShardOwnersView }
 
-func (m *ShardOwnersView) fields(f *fieldCodec) {
-	objectList(f, "owners", &m.Owners, len(`{"shard":0,"generation":0}`), (*ShardOwner).fields)
-	num(f, "request_id", &m.RequestID)
+func (m *ShardOwnersView) encodeOrDecode(f *fieldCodec) {
+	objectArrayField(f, "owners", &m.Owners, len(`{"shard":0,"generation":0}`), (*ShardOwner).encodeOrDecode)
+	uintField(f, "request_id", &m.RequestID)
 }
 
-func (o *ShardOwner) fields(f *fieldCodec) {
-	num(f, "shard", &o.Shard)
-	f.optStr("node_id", &o.NodeID)
-	f.optStr("addr", &o.Addr)
-	num(f, "generation", &o.Generation)
-	f.optStr("unavailable", &o.Unavailable)
+func (o *ShardOwner) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "shard", &o.Shard)
+	f.optionalStringField("node_id", &o.NodeID)
+	f.optionalStringField("addr", &o.Addr)
+	uintField(f, "generation", &o.Generation)
+	f.optionalStringField("unavailable", &o.Unavailable)
 }

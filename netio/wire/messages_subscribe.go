@@ -26,12 +26,12 @@ type Subscribe struct {
 
 func (m *Subscribe) MessageType() string { return TypeSubscribe }
 
-func (m *Subscribe) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	optNum(f, "subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
-	f.start("start", &m.Start)
-	optNum(f, "shard", &m.Shard, &m.HasShard)
-	optNum(f, "queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
+func (m *Subscribe) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	optionalUintField(f, "subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
+	f.startPositionField("start", &m.Start)
+	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
+	optionalUintField(f, "queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
 }
 
 // Subscribed is the success response to Subscribe. It includes offsets only if the client
@@ -54,29 +54,29 @@ type Subscribed struct {
 
 func (m *Subscribed) MessageType() string { return TypeSubscribed }
 
-func (m *Subscribed) fields(f *fieldCodec) {
-	num(f, "subscription_id", &m.SubscriptionID)
-	optNum(f, "start_offset", &m.StartOffset, &m.HasStartOffset)
-	optNum(f, "live_offset", &m.LiveOffset, &m.HasLiveOffset)
-	optNum(f, "queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
-	optNonzero(f, "incarnation", &m.Incarnation)
-	optNonzero(f, "shards", &m.Shards)
+func (m *Subscribed) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "subscription_id", &m.SubscriptionID)
+	optionalUintField(f, "start_offset", &m.StartOffset, &m.HasStartOffset)
+	optionalUintField(f, "live_offset", &m.LiveOffset, &m.HasLiveOffset)
+	optionalUintField(f, "queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
+	omitZeroUintField(f, "incarnation", &m.Incarnation)
+	omitZeroUintField(f, "shards", &m.Shards)
 }
 
 // SubscribeCursorError rejects a start offset that is no longer retained or is beyond the tail.
 // Available is then the oldest retained offset or the tail, respectively.
 type SubscribeCursorError struct {
-	Reason    record.CursorReason
-	Requested record.Offset
-	Available record.Offset
+	Reason          record.CursorReason
+	RequestedOffset record.Offset
+	AvailableOffset record.Offset
 }
 
 func (m *SubscribeCursorError) MessageType() string { return TypeSubscribeCursorError }
 
-func (m *SubscribeCursorError) fields(f *fieldCodec) {
-	twoValueEnum(f, "reason", &m.Reason, record.CursorTooOld, record.CursorInFuture)
-	num(f, "requested", &m.Requested)
-	num(f, "available", &m.Available)
+func (m *SubscribeCursorError) encodeOrDecode(f *fieldCodec) {
+	twoValueEnumField(f, "reason", &m.Reason, record.CursorTooOld, record.CursorInFuture)
+	uintField(f, "requested", &m.RequestedOffset)
+	uintField(f, "available", &m.AvailableOffset)
 }
 
 // EventStreamHello is the first frame of every event stream. It identifies the subscription to
@@ -85,8 +85,10 @@ type EventStreamHello struct {
 	SubscriptionID uint64
 }
 
-func (m *EventStreamHello) MessageType() string  { return TypeEventStreamHello }
-func (m *EventStreamHello) fields(f *fieldCodec) { num(f, "subscription_id", &m.SubscriptionID) }
+func (m *EventStreamHello) MessageType() string { return TypeEventStreamHello }
+func (m *EventStreamHello) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "subscription_id", &m.SubscriptionID)
+}
 
 // Event delivers a single record to a subscriber in JSON.
 type Event struct {
@@ -98,10 +100,10 @@ type Event struct {
 
 func (m *Event) MessageType() string { return TypeEvent }
 
-func (m *Event) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	f.bytes("payload", &m.Payload)
-	optNum(f, "offset", &m.Offset, &m.HasOffset)
+func (m *Event) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	f.base64Field("payload", &m.Payload)
+	optionalUintField(f, "offset", &m.Offset, &m.HasOffset)
 }
 
 // EventBatch delivers a batch of records to a subscriber in JSON.
@@ -115,10 +117,10 @@ type EventBatch struct {
 
 func (m *EventBatch) MessageType() string { return TypeEventBatch }
 
-func (m *EventBatch) fields(f *fieldCodec) {
-	m.Scope.fields(f)
-	f.records("payloads", &m.Count, &m.Records)
-	optNum(f, "base_offset", &m.BaseOffset, &m.HasBaseOffset)
+func (m *EventBatch) encodeOrDecode(f *fieldCodec) {
+	m.Scope.encodeOrDecode(f)
+	f.recordArrayField("payloads", &m.Count, &m.Records)
+	optionalUintField(f, "base_offset", &m.BaseOffset, &m.HasBaseOffset)
 }
 
 // SubscriptionLagged ends an event stream because the subscriber read too slowly. It is sent only
@@ -130,9 +132,9 @@ type SubscriptionLagged struct {
 
 func (m *SubscriptionLagged) MessageType() string { return TypeSubscriptionLagged }
 
-func (m *SubscriptionLagged) fields(f *fieldCodec) {
-	num(f, "subscription_id", &m.SubscriptionID)
-	num(f, "resume_from", &m.ResumeFrom)
+func (m *SubscriptionLagged) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "subscription_id", &m.SubscriptionID)
+	uintField(f, "resume_from", &m.ResumeFrom)
 }
 
 // ShardMoved ends an event stream because the shard has a new owner. It is sent only to clients
@@ -148,12 +150,12 @@ type ShardMoved struct {
 
 func (m *ShardMoved) MessageType() string { return TypeShardMoved }
 
-func (m *ShardMoved) fields(f *fieldCodec) {
-	num(f, "subscription_id", &m.SubscriptionID)
-	optNum(f, "resume_from", &m.ResumeFrom, &m.HasResumeFrom)
-	f.optStr("node_id", &m.NodeID)
-	f.optStr("addr", &m.Addr)
-	num(f, "generation", &m.Generation)
+func (m *ShardMoved) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "subscription_id", &m.SubscriptionID)
+	optionalUintField(f, "resume_from", &m.ResumeFrom, &m.HasResumeFrom)
+	f.optionalStringField("node_id", &m.NodeID)
+	f.optionalStringField("addr", &m.Addr)
+	uintField(f, "generation", &m.Generation)
 }
 
 // StreamDeleted ends an event stream because the subscribed stream was deleted. It is sent only to
@@ -162,5 +164,7 @@ type StreamDeleted struct {
 	SubscriptionID uint64
 }
 
-func (m *StreamDeleted) MessageType() string  { return TypeStreamDeleted }
-func (m *StreamDeleted) fields(f *fieldCodec) { num(f, "subscription_id", &m.SubscriptionID) }
+func (m *StreamDeleted) MessageType() string { return TypeStreamDeleted }
+func (m *StreamDeleted) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "subscription_id", &m.SubscriptionID)
+}

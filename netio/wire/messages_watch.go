@@ -26,18 +26,18 @@ type CacheWatch struct {
 
 func (m *CacheWatch) MessageType() string { return TypeCacheWatch }
 
-func (m *CacheWatch) fields(f *fieldCodec) {
-	m.CacheScope.fields(f)
-	if f.present("key", &m.HasKey) {
-		f.str("key", &m.Key)
+func (m *CacheWatch) encodeOrDecode(f *fieldCodec) {
+	m.CacheScope.encodeOrDecode(f)
+	if f.isPresent("key", &m.HasKey) {
+		f.stringField("key", &m.Key)
 	}
-	if f.present("prefix", &m.HasPrefix) {
-		f.str("prefix", &m.Prefix)
+	if f.isPresent("prefix", &m.HasPrefix) {
+		f.stringField("prefix", &m.Prefix)
 	}
-	optNum(f, "shard", &m.Shard, &m.HasShard)
-	optNum(f, "from_offset", &m.FromOffset, &m.HasFromOffset)
-	f.optBool("retained", &m.Retained)
-	optNum(f, "subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
+	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
+	optionalUintField(f, "from_offset", &m.FromOffset, &m.HasFromOffset)
+	f.optionalBoolField("retained", &m.Retained)
+	optionalUintField(f, "subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
 }
 
 // CacheWatchStarted is the success response to CacheWatch.
@@ -53,12 +53,12 @@ type CacheWatchStarted struct {
 
 func (m *CacheWatchStarted) MessageType() string { return TypeCacheWatchStarted }
 
-func (m *CacheWatchStarted) fields(f *fieldCodec) {
-	num(f, "subscription_id", &m.SubscriptionID)
-	num(f, "resume_offset", &m.ResumeOffset)
-	f.boolean("resnapshot", &m.Resnapshot)
-	optNum(f, "retained_count", &m.RetainedCount, &m.HasRetainedCount)
-	optNonzero(f, "shards", &m.Shards)
+func (m *CacheWatchStarted) encodeOrDecode(f *fieldCodec) {
+	uintField(f, "subscription_id", &m.SubscriptionID)
+	uintField(f, "resume_offset", &m.ResumeOffset)
+	f.boolField("resnapshot", &m.Resnapshot)
+	optionalUintField(f, "retained_count", &m.RetainedCount, &m.HasRetainedCount)
+	omitZeroUintField(f, "shards", &m.Shards)
 }
 
 // CacheEvent delivers a change to a watched key, or the key's current value at the start of a
@@ -73,11 +73,11 @@ type CacheEvent struct {
 
 func (m *CacheEvent) MessageType() string { return TypeCacheEvent }
 
-func (m *CacheEvent) fields(f *fieldCodec) {
-	f.str("key", &m.Key)
-	f.optBytes("value", &m.Value, &m.HasValue)
-	num(f, "offset", &m.Offset)
-	num(f, "expires_at_millis", &m.ExpiresAtMillis)
+func (m *CacheEvent) encodeOrDecode(f *fieldCodec) {
+	f.stringField("key", &m.Key)
+	f.optionalBase64Field("value", &m.Value, &m.HasValue)
+	uintField(f, "offset", &m.Offset)
+	uintField(f, "expires_at_millis", &m.ExpiresAtMillis)
 }
 
 // Bits of the flags byte of a binary cache event.
@@ -121,15 +121,15 @@ func (m *CacheEvent) ParseFrame(flags Flags, body []byte) error {
 			ErrMalformed, e.Count, flags, EventsHeadFlags)
 	}
 	payload, _ := record.Next(e.Records)
-	r := reader{rest: payload}
-	bits := r.uint8("flags")
-	*m = CacheEvent{Offset: e.Base, HasValue: bits&cacheEventHasValue != 0}
+	r := binaryReader{unread: payload}
+	bits := r.readUint8("flags")
+	*m = CacheEvent{Offset: e.BaseOffset, HasValue: bits&cacheEventHasValue != 0}
 	if bits&cacheEventHasExpiry != 0 {
-		m.ExpiresAtMillis = r.uint64("expires_at_millis")
+		m.ExpiresAtMillis = r.readUint64("expires_at_millis")
 	}
-	m.Key = string(r.bytes16("key"))
+	m.Key = string(r.readBytes16("key"))
 	if m.HasValue {
-		m.Value = append([]byte{}, r.rest...)
+		m.Value = append([]byte{}, r.unread...)
 	}
 	return r.err()
 }
@@ -139,5 +139,5 @@ type CacheWatchLagged struct {
 	ResumeFrom record.Offset // a new watch from this offset misses no change
 }
 
-func (m *CacheWatchLagged) MessageType() string  { return TypeCacheWatchLagged }
-func (m *CacheWatchLagged) fields(f *fieldCodec) { num(f, "resume_from", &m.ResumeFrom) }
+func (m *CacheWatchLagged) MessageType() string          { return TypeCacheWatchLagged }
+func (m *CacheWatchLagged) encodeOrDecode(f *fieldCodec) { uintField(f, "resume_from", &m.ResumeFrom) }

@@ -87,9 +87,9 @@ func PublishRequestID(body []byte) (uint64, bool) {
 func (p *Publish) Parse(flags Flags, body []byte) error {
 	*p = Publish{Flags: flags}
 	if flags.Kind() != FramePublish {
-		return kindError(flags, FramePublish)
+		return frameKindError(flags, FramePublish)
 	}
-	r := reader{rest: body}
+	r := binaryReader{unread: body}
 	r.readPublishPrefix(p)
 	validAckMode := p.AckMode == AckPerMessage || p.AckMode == AckPerBatch
 	if flags&FlagPublishAcked != 0 && r.truncatedField == "" && !validAckMode {
@@ -102,11 +102,11 @@ func (p *Publish) Parse(flags Flags, body []byte) error {
 		return fmt.Errorf("%w: stream name %q/%q/%q is not valid UTF-8", ErrMalformed,
 			truncateForError(p.Tenant), truncateForError(p.Namespace), truncateForError(p.Stream))
 	}
-	n, err := record.CheckWithPrefix(r.rest, p.Count, 0)
+	n, err := record.CheckWithPrefix(r.unread, p.Count, 0)
 	if err != nil {
 		return err
 	}
-	p.Records = r.rest[:n:n]
+	p.Records = r.unread[:n:n]
 	if p.HasAttributes {
 		return record.CheckAttributes(p.Records, 0)
 	}
@@ -118,35 +118,35 @@ func (p *Publish) Parse(flags Flags, body []byte) error {
 // names and Key alias body, and Records is nil.
 func ParsePublishPrefix(flags Flags, body []byte) (p Publish, ok bool) {
 	p = Publish{Flags: flags}
-	r := reader{rest: body}
+	r := binaryReader{unread: body}
 	r.readPublishPrefix(&p)
 	return p, r.truncatedField == "" && flags.Kind() == FramePublish
 }
 
 // readPublishPrefix decodes the fields that precede the records into p, according to p.Flags.
-func (r *reader) readPublishPrefix(p *Publish) {
+func (r *binaryReader) readPublishPrefix(p *Publish) {
 	if p.Flags&FlagPublishAcked != 0 {
-		p.RequestID = r.uint64("request_id")
-		p.AckMode = AckMode(r.uint8("ack_mode"))
+		p.RequestID = r.readUint64("request_id")
+		p.AckMode = AckMode(r.readUint8("ack_mode"))
 	}
 	if p.Flags&FlagPublishIdempotent != 0 {
-		p.ProducerID = r.uint64("producer_id")
-		p.Sequence = r.uint64("sequence")
+		p.ProducerID = r.readUint64("producer_id")
+		p.Sequence = r.readUint64("sequence")
 	}
 	if p.Flags&FlagPublishKeyed != 0 {
-		p.Key = r.bytes16("key")
+		p.Key = r.readBytes16("key")
 	}
 	if p.Flags&FlagPublishShard != 0 {
-		p.Shard = r.uint32("shard")
-		p.Shards = r.uint32("shards")
-		routing := r.uint8("routing")
+		p.Shard = r.readUint32("shard")
+		p.Shards = r.readUint32("shards")
+		routing := r.readUint8("routing")
 		p.Routing = record.Routing(routing &^ hasAttributesBit)
 		p.HasAttributes = routing&hasAttributesBit != 0
 	}
-	p.Tenant = r.bytes16("tenant_id")
-	p.Namespace = r.bytes16("namespace")
-	p.Stream = r.bytes16("stream")
-	p.Count = r.uint32("count")
+	p.Tenant = r.readBytes16("tenant_id")
+	p.Namespace = r.readBytes16("namespace")
+	p.Stream = r.readBytes16("stream")
+	p.Count = r.readUint32("count")
 }
 
 // FrameBytes returns the size of the frame that AppendPublish writes, header included.

@@ -221,8 +221,8 @@ func (v *vector) checkAck(t *testing.T) {
 }
 
 func (v *vector) checkEvents(t *testing.T) {
-	want := Events{Flags: v.Flags, SubscriptionID: v.SubscriptionID, Base: v.BaseOffset,
-		Skipped: v.SkippedBefore, Count: uint32(len(v.Payloads))}
+	want := Events{Flags: v.Flags, SubscriptionID: v.SubscriptionID, BaseOffset: v.BaseOffset,
+		SkippedOffsets: v.SkippedBefore, Count: uint32(len(v.Payloads))}
 	if v.Publisher != "" {
 		want.Publisher = []byte(v.Publisher)
 	}
@@ -260,7 +260,7 @@ func (v *vector) checkEvents(t *testing.T) {
 	}
 	if v.Flags == EventsHeadFlags {
 		frame := append(make([]byte, EventsHeadBytes), want.Records...)
-		PutEventsHead(frame, EventsHeadFlags, want.Base, want.Count, len(want.Records))
+		PutEventsHead(frame, EventsHeadFlags, want.BaseOffset, want.Count, len(want.Records))
 		checkBytes(t, frame, v.frame)
 	}
 }
@@ -320,7 +320,7 @@ var messageVectors = map[string]Message{
 		Key: []byte("k1"), HasKey: true,
 		RequestID: 2, ProducerID: 1<<64 - 1},
 	"publish_refused_gap": &PublishRefused{RequestID: 2,
-		Reason: RefusalReason{Kind: RefusalSequenceGap, Expected: 4}, Message: "gap"},
+		Reason: RefusalReason{Kind: RefusalSequenceGap, ExpectedSequence: 4}, Message: "gap"},
 	"publish_refused_unknown": &PublishRefused{RequestID: 2,
 		Reason: RefusalReason{Kind: RefusalUnknownProducer}, Message: "unknown"},
 	"publish_refused_expired": &PublishRefused{RequestID: 2, Reason: RefusalReason{Kind: RefusalSequenceExpired}, Message: "old"},
@@ -340,8 +340,8 @@ var messageVectors = map[string]Message{
 	"subscribed_offsets": &Subscribed{SubscriptionID: 5, StartOffset: 42, HasStartOffset: true,
 		LiveOffset: 50, HasLiveOffset: true,
 		QueueCapacity: 64, HasQueueCapacity: true},
-	"subscribe_cursor_error":        &SubscribeCursorError{Reason: record.CursorTooOld, Requested: 1, Available: 9},
-	"subscribe_cursor_error_future": &SubscribeCursorError{Reason: record.CursorInFuture, Requested: 99, Available: 9},
+	"subscribe_cursor_error":        &SubscribeCursorError{Reason: record.CursorTooOld, RequestedOffset: 1, AvailableOffset: 9},
+	"subscribe_cursor_error_future": &SubscribeCursorError{Reason: record.CursorInFuture, RequestedOffset: 99, AvailableOffset: 9},
 	"event_stream_hello":            &EventStreamHello{SubscriptionID: 5},
 	"event":                         &Event{Scope: demo, Payload: []byte("world")},
 	"event_batch_json": &EventBatch{Scope: updates, Count: 1, Records: recordsOf("hello"),
@@ -373,21 +373,21 @@ var messageVectors = map[string]Message{
 	"shard_inspect_info": &ShardInspectInfo{RequestID: 1,
 		View: ShardView{Shards: 1, Role: "leader", Phase: "active", Serving: true, Tail: 9, HasTail: true}},
 	"shard_inspect_info_full": &ShardInspectInfo{RequestID: 1, View: ShardView{
-		NodeID: "b1", Shards: 2, Role: "leader", Phase: "fencing", Reason: "fencing", Detail: "waiting",
+		NodeID: "b1", Shards: 2, Role: "leader", Phase: "fencing", NotServingReason: "fencing", NotServingDetail: "waiting",
 		Generation: 3, HasGeneration: true,
-		Assignment: []byte(`{"generation":3,"leader":"b1","replicas":["b2"],"draining":true,"successor":"b3"}`),
-		Fence:      []byte(`{"took":["b1"],"pending":["b2"],"attempts":2,"retry_in_ms":100}`),
-		Lease:      []byte(`{"held":true,"remaining_ms":900}`),
-		Tail:       9, HasTail: true, Committed: 8, HasCommitted: true, AcceptedGeneration: 3, HasAcceptedGeneration: true,
-		Replicas: []byte(`[{"node_id":"b2","role":"follower","next_offset":8,"lag":1,"fence":false,"state":"fencing"}]`)}},
+		AssignmentJSON: []byte(`{"generation":3,"leader":"b1","replicas":["b2"],"draining":true,"successor":"b3"}`),
+		FenceJSON:      []byte(`{"took":["b1"],"pending":["b2"],"attempts":2,"retry_in_ms":100}`),
+		LeaseJSON:      []byte(`{"held":true,"remaining_ms":900}`),
+		Tail:           9, HasTail: true, Committed: 8, HasCommitted: true, AcceptedGeneration: 3, HasAcceptedGeneration: true,
+		ReplicasJSON: []byte(`[{"node_id":"b2","role":"follower","next_offset":8,"lag":1,"fence":false,"state":"fencing"}]`)}},
 	"subscriptions_list": &SubscriptionsList{RequestID: 1},
 	"subscriptions_list_filtered": &SubscriptionsList{RequestID: 1, Limit: 10, HasLimit: true,
 		Filter: SubscriptionFilter{TenantID: "t1", Namespace: "default", Stream: "updates",
 			HasShard: true, Principal: "user:ann", Dropping: true},
 		Cursor: SubscriptionCursor{Scope: updates, SubscriberID: 4}, HasCursor: true},
 	"subscriptions_list_info": &SubscriptionsListInfo{RequestID: 1, Subscriptions: []SubscriptionEntry{{
-		Scope: updates, SubscriberID: 4, SubscriptionID: 5, HasSubscriptionID: true, Connection: 2, Peer: "127.0.0.1:4000",
-		Principal: "user:ann", Policy: "drop_new", Capacity: 512, Position: 9, HasPosition: true, Tail: 9, AgeMillis: 100}}},
+		Scope: updates, SubscriberID: 4, SubscriptionID: 5, HasSubscriptionID: true, ConnectionID: 2, ClientAddr: "127.0.0.1:4000",
+		Principal: "user:ann", OverflowPolicy: "drop_new", QueueCapacity: 512, Position: 9, HasPosition: true, Tail: 9, AgeMillis: 100}}},
 
 	"cache_put":        &CachePut{CacheKey: demoKey, Value: []byte("cached"), TTLMillis: 1000, HasTTL: true},
 	"cache_get":        &CacheGet{CacheKey: demoKey},
@@ -445,7 +445,7 @@ var messageVectors = map[string]Message{
 	"group_dead_letters":     &GroupRequest{Type: TypeGroupDeadLetters, GroupScope: workers, RequestID: 2},
 	"group_dead_letter_list": &GroupDeadLetterList{Offsets: []record.Offset{3}, RequestID: 2},
 	"group_seek": &GroupSeek{GroupScope: workers,
-		Start: record.Start{Kind: record.StartEarliest}, IfNew: true, RequestID: 2},
+		Start: record.Start{Kind: record.StartEarliest}, OnlyIfNewGroup: true, RequestID: 2},
 	"group_position": &GroupPosition{Offset: 3, Moved: true, RequestID: 2},
 	"group_describe": &GroupRequest{Type: TypeGroupDescribe, GroupScope: workers, RequestID: 2},
 	"group_info":     &GroupInfo{Committed: 3, HasCommitted: true, Tail: 9, InFlight: 1, RequestID: 2},
@@ -529,10 +529,10 @@ func TestExtensionMessages(t *testing.T) {
 		`{"type":"stream_delete","tenant_id":"t1","namespace":"default","stream":"updates"}`: &StreamDelete{Scope: updates},
 		`{"type":"group_consume","tenant_id":"t1","namespace":"default","stream":"updates","group":"g","max_records":64,"held":2,` +
 			`"visibility_ms":5,"member":7,"request_id":1}`: &GroupConsume{
-			Scope: updates, Group: "g", MaxRecords: 64, HeldRecords: 2, VisibilityMillis: 5, Member: 7, RequestID: 1,
+			Scope: updates, Group: "g", MaxRecords: 64, HeldRecords: 2, VisibilityMillis: 5, MemberID: 7, RequestID: 1,
 		},
-		`{"type":"auth","tenant_id":"t1","token":"","session":"ab"}`: &Auth{TenantID: "t1", Session: "ab"},
-		`{"type":"auth_ok","server_flags":25,"session":"ab"}`:        &AuthOK{ServerFlags: 25, Session: "ab"},
+		`{"type":"auth","tenant_id":"t1","token":"","session":"ab"}`: &Auth{TenantID: "t1", SessionSecret: "ab"},
+		`{"type":"auth_ok","server_flags":25,"session":"ab"}`:        &AuthOK{ServerFlags: 25, SessionSecret: "ab"},
 	} {
 		got, err := ParseMessage([]byte(text))
 		if err != nil {

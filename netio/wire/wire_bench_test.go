@@ -71,7 +71,7 @@ func BenchmarkAckParse(b *testing.B) {
 
 func BenchmarkEventsParseAll(b *testing.B) {
 	src := batch256(64)
-	e := Events{Flags: EventsHeadFlags, Base: 100, Count: 64, Records: src.Records}
+	e := Events{Flags: EventsHeadFlags, BaseOffset: 100, Count: 64, Records: src.Records}
 	body := AppendEvents(nil, &e)[HeaderBytes:]
 	b.ReportAllocs()
 	b.SetBytes(int64(len(body)))

@@ -128,7 +128,7 @@ func (f Felix) Dial(ctx context.Context) (*client.Client, error) {
 	f = f.withDefaultNames()
 	options := []client.Option{
 		client.WithTenant(f.Tenant), client.WithNamespace(f.Namespace), client.WithToken(f.Token),
-		client.WithTuning(client.Tuning{Deadline: clientDeadline, CloseTimeout: clientDeadline}),
+		client.WithTuning(client.Tuning{RetryTimeout: clientDeadline, CloseTimeout: clientDeadline}),
 		client.WithTransport(f.Transport),
 	}
 	if f.CAFile != "" {

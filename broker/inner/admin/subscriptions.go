@@ -16,7 +16,7 @@ import (
 // listSubscriptions lists the subscriptions of a namespace or a stream, sorted by stream, shard and
 // subscriber ID.
 func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
-	q := service.SubscriptionQuery{Limit: wire.MaxSubscriptionsPage}
+	q := service.SubscriptionQuery{Limit: wire.MaxSubscriptionsPageSize}
 	q.TenantID, q.Namespace, q.Stream = r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
 	var err error
 	if q.Stream != "" {
@@ -30,8 +30,8 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 	}
 	if text := r.FormValue("limit"); text != "" {
 		q.Limit, err = strconv.Atoi(text)
-		if err != nil || q.Limit < 1 || q.Limit > wire.MaxSubscriptionsPage {
-			writeInvalid(w, "limit is %q; give a number from 1 to %d", text, wire.MaxSubscriptionsPage)
+		if err != nil || q.Limit < 1 || q.Limit > wire.MaxSubscriptionsPageSize {
+			writeInvalid(w, "limit is %q; give a number from 1 to %d", text, wire.MaxSubscriptionsPageSize)
 			return
 		}
 	}

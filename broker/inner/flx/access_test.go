@@ -91,7 +91,7 @@ func TestEveryRequestIsAuthorized(t *testing.T) {
 			for _, who := range []string{"ann", "boss"} {
 				f.token = issueToken(t, who, wall(), time.Hour)
 				for name := range requestsByType("t1") {
-					old[who+name] = p.openWithFeatures(wire.FeatureConsumers)
+					old[who+name] = p.openWithFeatures(wire.FeaturePushConsumers)
 				}
 				old[who] = p.openCaller()
 			}
@@ -205,7 +205,7 @@ func TestRevokedPermissionEndsRunningOperations(t *testing.T) {
 			f.createPeopleCache(1)
 			f.createStream("prices", 1, 0)
 			p := f.connect()
-			publisher, poller, consumer := p.openAuthenticated(), p.openAuthenticated(), p.openWithFeatures(wire.FeatureConsumers)
+			publisher, poller, consumer := p.openAuthenticated(), p.openAuthenticated(), p.openWithFeatures(wire.FeaturePushConsumers)
 			publisher.publish(batch(1, "prices", "", "a"))
 			if a := publisher.readAck(); a.Failed {
 				t.Fatalf("%+v", a)

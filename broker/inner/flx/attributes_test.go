@@ -18,9 +18,9 @@ func TestAttributesAreHiddenFromOlderClients(t *testing.T) {
 	p := f.connect()
 	own := p.open()
 	hello := authMessage()
-	hello.ClientFeatures |= wire.FeatureNamedShard | wire.FeatureAttributes
+	hello.ClientFeatures |= wire.FeatureBinaryPublishShard | wire.FeatureRecordAttributes
 	own.send(hello)
-	if m, ok := own.readMessage().(*wire.AuthOK); !ok || !m.ServerFeatures.Has(wire.FeatureAttributes) {
+	if m, ok := own.readMessage().(*wire.AuthOK); !ok || !m.ServerFeatures.Has(wire.FeatureRecordAttributes) {
 		t.Fatalf("answer to auth: %+v", m)
 	}
 	headers, err := record.AddHeader(nil, "trace", "7")
@@ -33,7 +33,7 @@ func TestAttributesAreHiddenFromOlderClients(t *testing.T) {
 		hello.ClientFlags |= flags
 		k := p.open()
 		k.send(hello)
-		if m, ok := k.readMessage().(*wire.AuthOK); !ok || m.ServerFeatures.Has(wire.FeatureAttributes) {
+		if m, ok := k.readMessage().(*wire.AuthOK); !ok || m.ServerFeatures.Has(wire.FeatureRecordAttributes) {
 			t.Fatalf("answer to auth: %+v", m)
 		}
 		k.send(subscribeTo(stream, 0, record.Start{Kind: record.StartEarliest}))
@@ -100,8 +100,8 @@ func TestAttributesAreHiddenFromOlderClients(t *testing.T) {
 			for i, e := range []*events{both.plain, both.attributed} {
 				for n := 0; n < 3*batches; {
 					ev := e.next()
-					if int(ev.Base) != n || ev.Flags&^exact != wire.EventsHeadFlags {
-						t.Fatalf("%s, %s: %d records from %d on, flags %s, where %d comes next", name, from, ev.Count, ev.Base, ev.Flags, n)
+					if int(ev.BaseOffset) != n || ev.Flags&^exact != wire.EventsHeadFlags {
+						t.Fatalf("%s, %s: %d records from %d on, flags %s, where %d comes next", name, from, ev.Count, ev.BaseOffset, ev.Flags, n)
 					}
 					for records := ev.Records; len(records) > 0; n++ {
 						if ev.Flags.Has(wire.FlagEventTimestamps) {

@@ -30,8 +30,8 @@ const (
 		wire.FeatureRedirect | wire.FeatureShardMoved | extensionFeatures
 
 	// extensionFeatures are felix's, and announced only to clients that offer them.
-	extensionFeatures = wire.FeatureGracefulPublishClose | wire.FeatureNamedShard | wire.FeatureCalls | wire.FeatureSharedStream |
-		wire.FeatureIdempotentWrites | wire.FeatureConsumers | wire.FeatureAttributes | wire.FeatureInlineEvents | wire.FeatureTokenRenewal |
+	extensionFeatures = wire.FeatureGracefulPublishClose | wire.FeatureBinaryPublishShard | wire.FeatureRequestReply | wire.FeatureMultiplexedRequests |
+		wire.FeatureIdempotentWrites | wire.FeaturePushConsumers | wire.FeatureRecordAttributes | wire.FeatureInlineEvents | wire.FeatureTokenRenewal |
 		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations |
 		wire.FeatureExactResults
 
@@ -77,7 +77,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 		return errEndStream
 	}
 	secret, err := st.conn.transport.Authenticate(netio.Identity{
-		Tenant: st.session.Tenant, Principal: st.session.Principal, Secret: auth.Session, Quota: st.session.Account,
+		Tenant: st.session.Tenant, Principal: st.session.Principal, Secret: auth.SessionSecret, Quota: st.session.Account,
 	}, server.newClientSecret)
 	if err != nil {
 		st.outbox.reject(wire.CodeOverloaded, err.Error())
@@ -91,7 +91,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 		return st.outbox.reply(&wire.OK{})
 	}
 	response := a.newAuthOK(auth)
-	response.Session = secret
+	response.SessionSecret = secret
 	if err := st.outbox.reply(response); err != nil {
 		return err
 	}
@@ -202,7 +202,7 @@ func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
 	server := a.stream.conn.server
 	m := &wire.AuthOK{ServerFlags: serverFlags & auth.ClientFlags}
 	if server.advertisesCorePorts() {
-		m.ListenerPorts = server.listener.Ports()
+		m.ListenerPorts = server.listener.DedicatedPorts()
 	}
 	if !auth.HasClientFeatures {
 		return m

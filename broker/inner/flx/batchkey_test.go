@@ -16,7 +16,7 @@ func TestBatchKeyReachesSubscribers(t *testing.T) {
 	f.createDurable("durable", 1)
 	p := f.connect()
 	subscribe := func(stream string) *events {
-		k := p.openWithFeatures(wire.FeatureAttributes)
+		k := p.openWithFeatures(wire.FeatureRecordAttributes)
 		k.send(subscribeTo(stream, 0, record.Start{Kind: record.StartEarliest}))
 		if m, ok := k.readMessage().(*wire.Subscribed); !ok {
 			t.Fatalf("response to subscribe: %+v", m)

@@ -16,7 +16,7 @@ func TestConsumersTimesShardsAreLimited(t *testing.T) {
 	f.createDurable("updates", 4)
 	f.server.shardWaits.SetLimit(5)
 	p := f.connect()
-	first, second := p.openWithFeatures(wire.FeatureConsumers), p.openWithFeatures(wire.FeatureConsumers)
+	first, second := p.openWithFeatures(wire.FeaturePushConsumers), p.openWithFeatures(wire.FeaturePushConsumers)
 	first.send(consumeRequest(nil))
 	if m, ok := first.readMessage().(*wire.OK); !ok {
 		t.Fatalf("%#v", m)
@@ -45,7 +45,7 @@ func TestUnreadPollResponsesWaitForMemory(t *testing.T) {
 		k.send(&wire.GroupPoll{GroupScope: scope, MaxRecords: 1})
 	}
 	tooMuch := func() bool { return f.server.pageBytes.Held() > 12*recordBytes }
-	waitFor(t, "a response to wait", func() bool { return f.server.pageBytes.Waiting() > 0 || tooMuch() })
+	waitFor(t, "a response to wait", func() bool { return f.server.pageBytes.WaiterCount() > 0 || tooMuch() })
 	if tooMuch() {
 		t.Fatalf("unread responses hold %d bytes", f.server.pageBytes.Held())
 	}
@@ -111,7 +111,7 @@ func TestLargeAuthFramesShareABudget(t *testing.T) {
 	for range 2 {
 		p.open().writeRaw(wire.AppendHeader(nil, wire.Header{Length: frameBytes}))
 	}
-	waitFor(t, "the second frame to wait", func() bool { return f.server.authFrameBytes.Waiting() == 1 })
+	waitFor(t, "the second frame to wait", func() bool { return f.server.authFrameBytes.WaiterCount() == 1 })
 	p.openAuthenticated() // a small frame does not wait
 	p.close()
 	waitFor(t, "the memory to be released", func() bool { return f.server.authFrameBytes.Held() == 0 })

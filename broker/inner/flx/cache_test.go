@@ -109,7 +109,7 @@ func TestCacheRequestsSharedStream(t *testing.T) {
 	f.createCache()
 	k := f.connect().open()
 	hello := authMessage()
-	hello.ClientFeatures |= wire.FeatureSharedStream
+	hello.ClientFeatures |= wire.FeatureMultiplexedRequests
 	k.send(hello)
 	k.readMessage()
 	const requests = 2000

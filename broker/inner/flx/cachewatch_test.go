@@ -323,7 +323,7 @@ func TestInvalidWatchesAreRejected(t *testing.T) {
 		}
 	}
 	k.send(&wire.CacheWatch{CacheScope: people, HasKey: true, FromOffset: 1, HasFromOffset: true})
-	if e, ok := k.readMessage().(*wire.SubscribeCursorError); !ok || *e != (wire.SubscribeCursorError{Reason: record.CursorInFuture, Requested: 1}) {
+	if e, ok := k.readMessage().(*wire.SubscribeCursorError); !ok || *e != (wire.SubscribeCursorError{Reason: record.CursorInFuture, RequestedOffset: 1}) {
 		t.Errorf("a watch from the future: %+v", e)
 	}
 	if n := f.server.Stats().Subscriptions; n != 0 {

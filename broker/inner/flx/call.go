@@ -455,7 +455,7 @@ func deliverCallFrame(l *core.Loop, f *callFrame) {
 	if f.chunk != nil {
 		n := int64(len(f.Payload))
 		switch {
-		case int64(len(w.encoded))+n <= maxCallBytesPerStream && f.server.callBytes.Try(n):
+		case int64(len(w.encoded))+n <= maxCallBytesPerStream && f.server.callBytes.TryReserve(n):
 			w.reserved.callBytes += n
 		case isRequest: // back to the service, as if it were the answer
 			f.setFailure(&rejection{code: wire.CodeOverloaded, message: "the client that serves the stream does not read"})

@@ -25,9 +25,9 @@ func (f *fixture) callsInFlight() (n int64) {
 func (p *peer) openCaller() *testStream {
 	p.f.t.Helper()
 	k, a := p.open(), authMessage()
-	a.ClientFeatures |= wire.FeatureCalls
+	a.ClientFeatures |= wire.FeatureRequestReply
 	k.send(a)
-	if ok, _ := k.readMessage().(*wire.AuthOK); ok == nil || !ok.ServerFeatures.Has(wire.FeatureCalls) {
+	if ok, _ := k.readMessage().(*wire.AuthOK); ok == nil || !ok.ServerFeatures.Has(wire.FeatureRequestReply) {
 		p.f.t.Fatalf("the broker announces %+v", ok)
 	}
 	return k
@@ -248,7 +248,7 @@ func TestTooManyCalls(t *testing.T) {
 	}
 	caller.writeRaw(all)
 	waitFor(t, "the caller's reader to wait", func() bool {
-		waits := func(c *conn) bool { return c.pendingResponses.Waiting() == 1 }
+		waits := func(c *conn) bool { return c.pendingResponses.WaiterCount() == 1 }
 		return slices.ContainsFunc(f.server.connections(), waits) && f.server.Stats().IngressBytes == 0
 	})
 	caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: 3})
@@ -274,7 +274,7 @@ func TestRejectedResponderGetsBackpressure(t *testing.T) {
 			}
 		}
 	}()
-	waitFor(t, "its reader to wait", func() bool { return f.server.connections()[0].pendingResponses.Waiting() == 1 })
+	waitFor(t, "its reader to wait", func() bool { return f.server.connections()[0].pendingResponses.WaiterCount() == 1 })
 	p.close()
 	<-stopped
 }

@@ -22,7 +22,7 @@ func TestPartialLargeFramesDoNotBlockSmallFrames(t *testing.T) {
 	}
 	waitFor(t, "a chunk for one", func() bool { return f.server.ingressBytes.Held() >= most })
 	waitFor(t, "the other to wait for one", func() bool {
-		return f.server.hugeFrameBytes.Waiting()+f.server.largeFrameBytes.Waiting()+f.server.ingressBytes.Waiting() == 1
+		return f.server.hugeFrameBytes.WaiterCount()+f.server.largeFrameBytes.WaiterCount()+f.server.ingressBytes.WaiterCount() == 1
 	})
 	k := f.connect().openAuthenticated()
 	for i, size := range []int{100, 100 << 10, 900 << 10} {

@@ -37,7 +37,7 @@ func (s *Server) Addrs(host string) []string {
 		host, port = h, p
 	}
 	addrs := []string{net.JoinHostPort(host, port)}
-	for _, own := range s.listener.Ports() {
+	for _, own := range s.listener.DedicatedPorts() {
 		addrs = append(addrs, net.JoinHostPort(host, strconv.Itoa(int(own))))
 	}
 	return addrs

@@ -25,10 +25,10 @@ type conn struct {
 	loop      *core.Loop // of core
 	coreState *coreState // of core
 
-	requestRate        flow.RequestRate // of what is no publish
-	reconnectScheduled atomic.Bool      // see renew
-	authMu             sync.Mutex       // held while what its client shows is verified
-	authFailures       int              // tokens that were refused; guarded by identifying
+	requestRate        flow.RequestRateLimiter // of what is no publish
+	reconnectScheduled atomic.Bool             // see renew
+	authMu             sync.Mutex              // held while what its client shows is verified
+	authFailures       int                     // tokens that were refused; guarded by identifying
 
 	ingressBytes     *flow.Budget  // publish bytes in chunks of this connection
 	pendingResponses *flow.Budget  // its requests to clients that serve, until their answers are written
@@ -91,10 +91,10 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 
 // tryReserveBoth reserves n from a connection's budget and from the broker's, or from neither.
 func tryReserveBoth(conn, broker *flow.Budget, n int64) bool {
-	if !conn.Try(n) {
+	if !conn.TryReserve(n) {
 		return false
 	}
-	if !broker.Try(n) {
+	if !broker.TryReserve(n) {
 		conn.Release(n)
 		return false
 	}
@@ -243,7 +243,7 @@ func (c *conn) hasPendingWork(ctx context.Context) bool {
 		result <- slices.ContainsFunc(streams, func(st *clientStream) bool {
 			w := &st.writer
 			// A client that confirms the end is waited for, unless answers are held up because it does not read.
-			return w.oldest != nil || st.outbox.unackedWindow.Used() > 0 || st.pending.keepsStreamOpen() || st.confirmsClose() && w.readerDone == w.closed
+			return w.oldest != nil || st.outbox.unackedWindow.InFlight() > 0 || st.pending.keepsStreamOpen() || st.confirmsClose() && w.readerDone == w.closed
 		})
 	}))
 	if err != nil {

@@ -81,10 +81,10 @@ type shardWait struct {
 func (h *groupHandler) handleConsume(m *wire.GroupConsume) error {
 	st := h.stream
 	c := &consumer{
-		stream: st, group: m.Group, member: cmp.Or(m.Member, uint32(st.conn.server.randomUint64()), 1),
+		stream: st, group: m.Group, member: cmp.Or(m.MemberID, uint32(st.conn.server.randomUint64()), 1),
 		windowBytes: math.MaxUint64, deliveredRecords: min(m.HeldRecords, maxConsumerRecords),
 		maxRecords: int(min(m.MaxRecords, maxConsumerRecords+1)), visibility: durationFromMillis(m.VisibilityMillis),
-		groupExists: m.Existing,
+		groupExists: m.MustExist,
 	}
 	rejected := c.route(m)
 	if rejected != nil {
@@ -297,14 +297,14 @@ func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) [
 			claim.scratch = wire.AppendTimedRecord(claim.scratch, uint64(max(r.AppendMicros, 0)), r.Payload)
 		}
 		e := wire.Events{
-			Flags: wire.EventsHeadFlags | wire.FlagEventTimestamps | wire.FlagEventPublisher,
-			Base:  first.Offset, Count: uint32(n), Records: claim.scratch, Publisher: []byte(first.Publisher),
+			Flags:      wire.EventsHeadFlags | wire.FlagEventTimestamps | wire.FlagEventPublisher,
+			BaseOffset: first.Offset, Count: uint32(n), Records: claim.scratch, Publisher: []byte(first.Publisher),
 		}
 		if first.HasAttributes {
 			e.Flags |= wire.FlagEventAttributes
 		}
 		dst = wire.AppendConsumerHeader(dst, wire.ConsumerHeader{
-			Delivery: claim.DeliveryID, Shard: claim.Shard.Index(), Attempts: first.Attempts,
+			DeliveryID: claim.DeliveryID, Shard: claim.Shard.Index(), Attempts: first.Attempts,
 			Redelivered: first.Offset < claim.FirstNewOffset, Sequence: claim.DeliverySequence,
 		})
 		claim.encodedBytes += uint64(len(claim.scratch))
@@ -484,7 +484,7 @@ func (h *groupHandler) handleSettle(body []byte) error {
 	}
 	rejected := c.checkSettleBytes(len(body))
 	if rejected != nil {
-		body = body[:wire.SettlesBytes(1)] // the count of finished records is still valid
+		body = body[:wire.SettleFrameBodyBytes(1)] // the count of finished records is still valid
 	}
 	var few [4]wire.Settle
 	settles, done, err := wire.ParseSettles(few[:0], body)
@@ -526,13 +526,13 @@ func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 		switch {
 		case int(s.Shard) >= len(c.shards):
 			return invalidRequest("group %s: shard %d is out of range: there are %d", c.group, s.Shard, len(c.shards))
-		case s.Records == 0 || s.Records > shard.MaxPollRecords:
-			return invalidRequest("group %s: a settle of %d records; no delivery has more than %d", c.group, s.Records,
+		case s.RecordCount == 0 || s.RecordCount > shard.MaxPollRecords:
+			return invalidRequest("group %s: a settle of %d records; no delivery has more than %d", c.group, s.RecordCount,
 				shard.MaxPollRecords)
-		case s.From > math.MaxUint64-record.Offset(s.Records):
+		case s.From > math.MaxUint64-record.Offset(s.RecordCount):
 			return invalidRequest("group %s: a settle of %d records from offset %d ends beyond the largest offset",
-				c.group, s.Records, s.From)
-		case s.Delivery == 0:
+				c.group, s.RecordCount, s.From)
+		case s.DeliveryID == 0:
 			return invalidRequest("group %s: a settle of offset %d without its delivery", c.group, s.From)
 		}
 		minDelay := time.Duration(0)
@@ -556,10 +556,10 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 		s.parts = append(s.parts, p)
 		return p
 	}
-	to := m.From + record.Offset(m.Records)
+	to := m.From + record.Offset(m.RecordCount)
 	if op == shard.GroupDeadLetter {
 		p := part(op)
-		p.Offset, p.DeliveryID, p.frameIndexes = m.From, m.Delivery, []int{frame}
+		p.Offset, p.DeliveryID, p.frameIndexes = m.From, m.DeliveryID, []int{frame}
 		p.Resent = m.Resent
 		return
 	}
@@ -574,7 +574,7 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 	}
 	p.frameIndexes = append(p.frameIndexes, frame)
 	p.Settlements = append(p.Settlements, shard.GroupSettlement{
-		Op: op, MemberID: c.member, DeliveryID: m.Delivery, From: m.From, To: to, Delay: durationFromMillis(uint64(m.DelayMillis)),
+		Op: op, MemberID: c.member, DeliveryID: m.DeliveryID, From: m.From, To: to, Delay: durationFromMillis(uint64(m.DelayMillis)),
 		Resent: m.Resent,
 	})
 }

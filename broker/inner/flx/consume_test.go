@@ -25,7 +25,7 @@ func (k *testStream) readDelivery() (h wire.ConsumerHeader, e wire.Events) {
 	if err == nil && head.Flags != wire.FlagConsumer {
 		k.t.Fatalf("%s where a hand-out was due", body)
 	}
-	if err = errors.Join(err, h.Parse(body)); err == nil && h.Delivery != 0 {
+	if err = errors.Join(err, h.Parse(body)); err == nil && h.DeliveryID != 0 {
 		if head, body, err = readFrame(k.s); err == nil {
 			err = e.Parse(head.Flags, body)
 		}
@@ -50,7 +50,7 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 			t.Errorf("%#v, want %v and %q", e, code, text)
 		}
 	}
-	k := p.openWithFeatures(wire.FeatureConsumers)
+	k := p.openWithFeatures(wire.FeaturePushConsumers)
 	for _, test := range []struct {
 		change func(*wire.GroupConsume)
 		text   string
@@ -77,10 +77,10 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 	if h.SettledFrames == 1 {
 		h, e = k.readDelivery()
 	}
-	if h.Attempts != 1 || e.Base != 0 || e.Count != 2 {
+	if h.Attempts != 1 || e.BaseOffset != 0 || e.Count != 2 {
 		t.Fatalf("%+v, %+v", h, e)
 	}
-	good := wire.Settle{Op: wire.SettleAck, Delivery: h.Delivery, Records: 1}
+	good := wire.Settle{Op: wire.SettleAck, DeliveryID: h.DeliveryID, RecordCount: 1}
 	for _, test := range []struct {
 		change func(*wire.Settle)
 		code   wire.Code
@@ -88,10 +88,10 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 	}{
 		{func(s *wire.Settle) { s.From = 1 << 50 }, wire.CodeInvalidRequest, "offset 1125899906842624 is outside of the log"},
 		{func(s *wire.Settle) { s.From = 3 }, wire.CodeStaleClaim, "offset 3 has not been delivered; the next delivery starts at 2"},
-		{func(s *wire.Settle) { s.Delivery++ }, wire.CodeStaleClaim, "of offset 0 is no longer current"},
-		{func(s *wire.Settle) { s.Delivery = 0 }, wire.CodeInvalidRequest, "without its delivery"},
+		{func(s *wire.Settle) { s.DeliveryID++ }, wire.CodeStaleClaim, "of offset 0 is no longer current"},
+		{func(s *wire.Settle) { s.DeliveryID = 0 }, wire.CodeInvalidRequest, "without its delivery"},
 		{func(s *wire.Settle) { s.Shard = 1 }, wire.CodeInvalidRequest, "shard 1 is out of range"},
-		{func(s *wire.Settle) { s.Records = 1 << 31 }, wire.CodeInvalidRequest, "no delivery has more than 1000"},
+		{func(s *wire.Settle) { s.RecordCount = 1 << 31 }, wire.CodeInvalidRequest, "no delivery has more than 1000"},
 		{func(s *wire.Settle) { s.Op, s.DelayMillis = wire.SettleExtend, 1<<32-1 }, wire.CodeInvalidRequest, "up to 12h"},
 		{func(s *wire.Settle) { s.Op = wire.SettleExtend }, wire.CodeInvalidRequest, "not for 0s"},
 	} {
@@ -108,7 +108,7 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 
 	// Answers come in the order of what was asked, and room is there at once.
 	k.writeRaw(wire.AppendSettles(wire.AppendSettles(wire.AppendSettles(nil, 0, []wire.Settle{good}), 0,
-		[]wire.Settle{{Op: wire.SettleAck, Delivery: h.Delivery + 1, From: 1, Records: 1}}), 1, nil))
+		[]wire.Settle{{Op: wire.SettleAck, DeliveryID: h.DeliveryID + 1, From: 1, RecordCount: 1}}), 1, nil))
 	settled := uint32(0)
 	for rejected, came := false, false; settled < 2 || !rejected || !came; {
 		head, body, err := readFrame(k.s)
@@ -132,7 +132,7 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 			settled += h.SettledFrames
 		default:
 			came = true
-			if err := e.Parse(head.Flags, body); err != nil || e.Base != 2 || e.Count != 1 {
+			if err := e.Parse(head.Flags, body); err != nil || e.BaseOffset != 2 || e.Count != 1 {
 				t.Errorf("%+v, %v", e, err)
 			}
 		}
@@ -153,20 +153,20 @@ func TestConsumerReadsTheLog(t *testing.T) {
 	for i := range records {
 		p.publish(strings.Repeat(string(rune('a'+i%26)), 1<<20))
 	}
-	k := p.openWithFeatures(wire.FeatureConsumers)
+	k := p.openWithFeatures(wire.FeaturePushConsumers)
 	k.send(consumeRequest(func(m *wire.GroupConsume) { m.MaxRecords = 3 }))
 	k.readMessage()
 	k.writeRaw(wire.AppendSettles(nil, 0, nil))
 	for next := record.Offset(0); next < records; {
 		h, e := k.readDelivery()
-		if h.Delivery == 0 {
+		if h.DeliveryID == 0 {
 			continue
 		}
-		if e.Base != next || e.Records[12] != byte('a'+next%26) {
-			t.Fatalf("%+v with offset %d, want %d", h, e.Base, next)
+		if e.BaseOffset != next || e.Records[12] != byte('a'+next%26) {
+			t.Fatalf("%+v with offset %d, want %d", h, e.BaseOffset, next)
 		}
 		next += record.Offset(e.Count)
-		k.writeRaw(wire.AppendSettles(nil, uint64(next), []wire.Settle{{Op: wire.SettleAck, Delivery: h.Delivery, From: e.Base, Records: e.Count}}))
+		k.writeRaw(wire.AppendSettles(nil, uint64(next), []wire.Settle{{Op: wire.SettleAck, DeliveryID: h.DeliveryID, From: e.BaseOffset, RecordCount: e.Count}}))
 	}
 	k.s.Close()
 	if _, err := io.Copy(io.Discard, k.s); err != nil {
@@ -180,7 +180,7 @@ func TestConsumerReadsTheLog(t *testing.T) {
 func TestStaleClaimDoesNotHideAnotherFailure(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{})
 	p.publish("a")
-	k := p.openWithFeatures(wire.FeatureConsumers)
+	k := p.openWithFeatures(wire.FeaturePushConsumers)
 	k.send(consumeRequest(nil))
 	if m, ok := k.readMessage().(*wire.OK); !ok {
 		t.Fatalf("%#v", m)
@@ -191,8 +191,8 @@ func TestStaleClaimDoesNotHideAnotherFailure(t *testing.T) {
 		h, _ = k.readDelivery()
 	}
 	k.writeRaw(wire.AppendSettles(nil, 0, []wire.Settle{
-		{Op: wire.SettleAck, Delivery: h.Delivery + 1, From: 0, Records: 1},
-		{Op: wire.SettleAck, Delivery: h.Delivery, From: 1 << 50, Records: 1},
+		{Op: wire.SettleAck, DeliveryID: h.DeliveryID + 1, From: 0, RecordCount: 1},
+		{Op: wire.SettleAck, DeliveryID: h.DeliveryID, From: 1 << 50, RecordCount: 1},
 	}))
 	if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
 		t.Errorf("got %#v, want the error of the second settle", e)

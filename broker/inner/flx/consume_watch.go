@@ -89,7 +89,7 @@ func (c *consumer) sendNotice(shard uint32, revokedBelow uint64) {
 	if out.closed || out.broken {
 		return
 	}
-	notice := wire.ConsumerHeader{IsNotice: true, Shard: shard, RevokedBelow: revokedBelow}
+	notice := wire.ConsumerHeader{IsNotice: true, Shard: shard, RevokedBelowSequence: revokedBelow}
 	out.encoded = wire.AppendConsumerHeader(out.encoded, notice)
 	c.stream.conn.coreState.queueResponses(c.stream)
 	c.stream.conn.loop.WakeOffCore() // the responses of this pass may have been written already

@@ -133,7 +133,7 @@ func catalogRejection(err error) *rejection {
 // rejectionMessage is the answer that refuses a request with an id: a redirect where the client
 // follows one, else an error.
 func (st *clientStream) rejectionMessage(r *rejection, id uint64) wire.Message {
-	shared := st.features.Has(wire.FeatureSharedStream)
+	shared := st.features.Has(wire.FeatureMultiplexedRequests)
 	if r.movedShard != nil {
 		if owner, _ := st.conn.server.leaderOf(r.movedShard); owner.NodeID != "" {
 			if st.features.Has(wire.FeatureRedirect) && !shared {

@@ -363,7 +363,7 @@ func (k *testStream) send(m wire.Message) {
 		if k.p.f.token != "" && m.Token == authMessage().Token {
 			m.Token = k.p.f.token
 		}
-		m.Session = k.p.secret
+		m.SessionSecret = k.p.secret
 	}
 	k.writeRaw(wire.AppendMessage(nil, m))
 }
@@ -425,7 +425,7 @@ func (k *testStream) readMessage() wire.Message {
 	}
 	switch m := m.(type) {
 	case *wire.AuthOK:
-		k.p.secret = m.Session
+		k.p.secret = m.SessionSecret
 	case *wire.Subscribed:
 		k.p.lastSubscriber, k.id = k, m.SubscriptionID
 	case *wire.CacheWatchStarted:

@@ -97,7 +97,7 @@ func (h *groupHandler) handle(m wire.Message) {
 			req.rejected = invalidRequest("extend_ms is 0; say for how long the claim is to stand, or give the record back with nack")
 		}
 	case *wire.GroupSeek:
-		g, req.Op, req.Start, req.OnlyIfNewGroup = &m.GroupScope, shard.GroupSeek, m.Start, m.IfNew
+		g, req.Op, req.Start, req.OnlyIfNewGroup = &m.GroupScope, shard.GroupSeek, m.Start, m.OnlyIfNewGroup
 	case *wire.GroupRequest:
 		g, req.Op = &m.GroupScope, groupOps[m.Type]
 	}
@@ -215,7 +215,7 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 	reservedBytes := int64(0)
 	if len(req.DeadLetters) > smallDeadLetterList {
 		reservedBytes = int64(len(req.DeadLetters) * deadLetterEntryBytes)
-		if !st.conn.server.pageBytes.Try(reservedBytes) {
+		if !st.conn.server.pageBytes.TryReserve(reservedBytes) {
 			reservedBytes = 0
 			req.rejected = rejectf(wire.CodeOverloaded,
 				"group %s: no memory to list %d dead letters now; try again", req.Group, len(req.DeadLetters))
@@ -256,8 +256,8 @@ func (req *groupRequest) buildResponse() wire.Message {
 		return &wire.GroupExtended{VisibleMillis: uint64(req.GrantedDelay.Milliseconds()), RequestID: req.id}
 	case shard.GroupSeek:
 		position := &wire.GroupPosition{Offset: req.Position, Moved: req.Applied, RequestID: req.id}
-		if req.stream.features.Has(wire.FeatureConsumers) {
-			position.RevokedBelow = req.RevokedBelowSequence
+		if req.stream.features.Has(wire.FeaturePushConsumers) {
+			position.RevokedBelowSequence = req.RevokedBelowSequence
 		}
 		return position
 	case shard.GroupDelete:
@@ -327,7 +327,7 @@ func (req *groupRequest) fetchRecords() {
 		server.endFetch(reservedBytes, 2*size) // as read and as encoded
 		reservedBytes = 2 * size
 	}
-	if st.features.Has(wire.FeatureFullResponses) {
+	if st.features.Has(wire.FeatureExtendedResponses) {
 		maxFrameBytes = wire.MaxStreamRecordsBytes
 	}
 	records = slices.DeleteFunc(records, func(r shard.GroupRecord) bool {

@@ -138,7 +138,7 @@ func TestGroupRequests(t *testing.T) {
 
 	seek := func(start record.Start, ifNew bool) string {
 		t.Helper()
-		a, ok := p.request(&wire.GroupSeek{GroupScope: groupScope(), Start: start, IfNew: ifNew, RequestID: 3}).(*wire.GroupPosition)
+		a, ok := p.request(&wire.GroupSeek{GroupScope: groupScope(), Start: start, OnlyIfNewGroup: ifNew, RequestID: 3}).(*wire.GroupPosition)
 		if !ok || a.RequestID != 3 {
 			t.Fatalf("group_seek: %#v", a)
 		}
@@ -387,9 +387,9 @@ func TestSharedStream(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{})
 	k := p.open()
 	hello := authMessage()
-	hello.ClientFeatures |= wire.FeatureSharedStream
+	hello.ClientFeatures |= wire.FeatureMultiplexedRequests
 	k.send(hello)
-	if a, ok := k.readMessage().(*wire.AuthOK); !ok || !a.ServerFeatures.Has(wire.FeatureSharedStream) {
+	if a, ok := k.readMessage().(*wire.AuthOK); !ok || !a.ServerFeatures.Has(wire.FeatureMultiplexedRequests) {
 		t.Fatalf("%#v", a)
 	}
 	scope := groupScope()

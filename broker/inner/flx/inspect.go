@@ -57,9 +57,9 @@ func (r *subscriptionRegistry) list(match func(*subscription) bool) []*subscript
 func (s *Server) Subscriptions(ctx context.Context, q service.SubscriptionQuery) (page []service.SubscriptionInfo, more bool, err error) {
 	limit := q.Limit
 	if limit <= 0 {
-		limit = wire.DefaultSubscriptionsPage
+		limit = wire.DefaultSubscriptionsPageSize
 	}
-	limit = min(limit, wire.MaxSubscriptionsPage)
+	limit = min(limit, wire.MaxSubscriptionsPageSize)
 	// One at a time: a list of very many takes memory and a processor.
 	select {
 	case s.listSemaphore <- struct{}{}:
@@ -251,9 +251,9 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	if rejected := st.outbox.requireOwnStream(m.MessageType()); rejected != nil {
 		return st.outbox.rejectWith(rejected)
 	}
-	if m.HasLimit && (m.Limit < 1 || m.Limit > wire.MaxSubscriptionsPage) {
+	if m.HasLimit && (m.Limit < 1 || m.Limit > wire.MaxSubscriptionsPageSize) {
 		return st.outbox.reject(wire.CodeInvalidRequest,
-			fmt.Sprintf("limit is %d; give a number from 1 to %d", m.Limit, wire.MaxSubscriptionsPage))
+			fmt.Sprintf("limit is %d; give a number from 1 to %d", m.Limit, wire.MaxSubscriptionsPageSize))
 	}
 	server := st.conn.server
 	q := service.SubscriptionQuery{
@@ -263,7 +263,7 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 			Shard: m.Cursor.Shard, SubscriberID: m.Cursor.SubscriberID,
 		},
 		HasAfter: m.HasCursor,
-		Limit:    wire.DefaultSubscriptionsPage,
+		Limit:    wire.DefaultSubscriptionsPageSize,
 	}
 	if m.HasLimit {
 		q.Limit = int(m.Limit)
@@ -304,9 +304,9 @@ func subscriptionEntry(i *service.SubscriptionInfo) wire.SubscriptionEntry {
 	return wire.SubscriptionEntry{
 		Scope: wire.Scope{TenantID: i.TenantID, Namespace: i.Namespace, Stream: i.Stream},
 		Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID,
-		HasSubscriptionID: true, Connection: i.Connection, Peer: i.Peer, Principal: i.Principal,
-		Policy: policy.String(), Depth: uint64(i.Depth), Capacity: uint64(i.Capacity),
-		Dropped: i.Dropped, Position: i.Position, HasPosition: true, Tail: i.Tail,
+		HasSubscriptionID: true, ConnectionID: i.Connection, ClientAddr: i.Peer, Principal: i.Principal,
+		OverflowPolicy: policy.String(), QueueDepth: uint64(i.Depth), QueueCapacity: uint64(i.Capacity),
+		DroppedRecords: i.Dropped, Position: i.Position, HasPosition: true, Tail: i.Tail,
 		AgeMillis: uint64(max(i.Age, 0) / time.Millisecond),
 	}
 }
@@ -342,11 +342,11 @@ func (h *metadataHandler) inspectShard(m *wire.ShardInspect) error {
 		Phase: "active", Serving: true, Tail: tail, HasTail: true}
 	switch err := shard.LogErr(); {
 	case found.Deleted():
-		view.Phase, view.Serving, view.Reason = "closed", false, "deleted"
+		view.Phase, view.Serving, view.NotServingReason = "closed", false, "deleted"
 	case !shard.ServedLocally():
-		view.Role, view.Serving, view.Reason = "follower", false, "not_leader"
+		view.Role, view.Serving, view.NotServingReason = "follower", false, "not_leader"
 	case err != nil:
-		view.Phase, view.Serving, view.Reason, view.Detail = "failed", false, "storage", err.Error()
+		view.Phase, view.Serving, view.NotServingReason, view.NotServingDetail = "failed", false, "storage", err.Error()
 	}
 	return st.outbox.reply(&wire.ShardInspectInfo{View: view, RequestID: m.RequestID})
 }

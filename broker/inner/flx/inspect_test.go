@@ -49,7 +49,7 @@ func TestSubscriptionsList(t *testing.T) {
 	}
 	texts := func(entries []wire.SubscriptionEntry) (list []string) {
 		for _, e := range entries {
-			list = append(list, fmt.Sprintf("%s/%d %s depth %d/%d dropped %d at %d of %d", e.Stream, e.Shard, e.Policy, e.Depth, e.Capacity, e.Dropped, e.Position, e.Tail))
+			list = append(list, fmt.Sprintf("%s/%d %s depth %d/%d dropped %d at %d of %d", e.Stream, e.Shard, e.OverflowPolicy, e.QueueDepth, e.QueueCapacity, e.DroppedRecords, e.Position, e.Tail))
 		}
 		return list
 	}
@@ -64,8 +64,8 @@ func TestSubscriptionsList(t *testing.T) {
 		t.Fatalf("got %q", got)
 	}
 	first := all.Subscriptions[0]
-	if first.SubscriptionID != e.id || first.Peer != p.conn.LocalAddr().String() || first.Connection != all.Subscriptions[1].Connection ||
-		first.Connection == all.Subscriptions[2].Connection || first.TenantID != "t1" || first.Namespace != "default" {
+	if first.SubscriptionID != e.id || first.ClientAddr != p.conn.LocalAddr().String() || first.ConnectionID != all.Subscriptions[1].ConnectionID ||
+		first.ConnectionID == all.Subscriptions[2].ConnectionID || first.TenantID != "t1" || first.Namespace != "default" {
 		t.Errorf("%+v", all.Subscriptions)
 	}
 

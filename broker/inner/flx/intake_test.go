@@ -236,7 +236,7 @@ func TestBadInput(t *testing.T) {
 			k.login()
 			k.send(subscribeTo("updates", 3, record.Start{Kind: record.StartOffset, Offset: 77}))
 			e, ok := k.readMessage().(*wire.SubscribeCursorError)
-			if !ok || e.Reason != record.CursorInFuture || e.Requested != 77 || e.Available != 0 {
+			if !ok || e.Reason != record.CursorInFuture || e.RequestedOffset != 77 || e.AvailableOffset != 0 {
 				t.Errorf("answer %+v", e)
 			}
 		}, false},
@@ -617,9 +617,9 @@ func TestNamedShard(t *testing.T) {
 	f.createStream("updates", 4, fanout.DropNew)
 	k := f.connect().open()
 	a := authMessage()
-	a.ClientFeatures |= wire.FeatureNamedShard
+	a.ClientFeatures |= wire.FeatureBinaryPublishShard
 	k.send(a)
-	if m, ok := k.readMessage().(*wire.AuthOK); !ok || !m.ServerFeatures.Has(wire.FeatureNamedShard) {
+	if m, ok := k.readMessage().(*wire.AuthOK); !ok || !m.ServerFeatures.Has(wire.FeatureBinaryPublishShard) {
 		t.Fatalf("answer to auth: %+v", m)
 	}
 	id := uint64(0)

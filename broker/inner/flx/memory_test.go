@@ -75,7 +75,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	for _, s := range ends {
 		wait.Go(func() { s.Write(all) })
 	}
-	waitFor(t, "publishes to fill their part", func() bool { look(); return f.server.ingressBytes.Waiting() > 0 })
+	waitFor(t, "publishes to fill their part", func() bool { look(); return f.server.ingressBytes.WaiterCount() > 0 })
 	look()
 	for _, f := range free {
 		f()

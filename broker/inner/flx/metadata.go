@@ -38,7 +38,7 @@ func (h *metadataHandler) streamShards(m *wire.StreamShards) error {
 		view.Shards, view.Routing = uint32(len(s.Shards)), s.Config.Routing
 	case rejected.isAccessDenied():
 		return st.outbox.reject(rejected.code, rejected.message)
-	case st.features.Has(wire.FeatureFullResponses):
+	case st.features.Has(wire.FeatureExtendedResponses):
 		view.Rejection = *st.errorFor(rejected)
 	}
 	return st.outbox.reply(view) // 0 shards: not known here

@@ -110,7 +110,7 @@ func TestMutatedFrames(t *testing.T) {
 		for onConnection := 0; onConnection < perConnection && sent < total; {
 			k := p.open()
 			hello := authMessage()
-			hello.ClientFeatures |= wire.FeatureCalls | wire.FeatureNamedShard
+			hello.ClientFeatures |= wire.FeatureRequestReply | wire.FeatureBinaryPublishShard
 			b := wire.AppendMessage(nil, hello)
 			for range perStream {
 				b = append(b, mutate(r, seeds[r.IntN(len(seeds))])...)

@@ -120,7 +120,7 @@ func (o *outbox) flush() {
 	if t := o.lastTask; t != nil {
 		o.lastTask = nil
 		post := st.conn.loop.PostOffCore
-		if o.ackedWindow.Used()+o.unackedWindow.Used()+int(st.pending.count.Load()) <= 1 {
+		if o.ackedWindow.InFlight()+o.unackedWindow.InFlight()+int(st.pending.count.Load()) <= 1 {
 			post = st.conn.loop.RunOffCore
 		}
 		o.checkPosted(post(t))

@@ -25,12 +25,12 @@ func (s *Server) Pressure() Pressure {
 	p := Pressure{
 		Memory: health.Memory{
 			Bytes: memory.Held(), BudgetBytes: memory.Budget, LimitBytes: limits.IngressBytes,
-			WaitingPublishers: s.ingressBytes.Waiting() + s.largeFrameBytes.Waiting() + s.hugeFrameBytes.Waiting(),
+			WaitingPublishers: s.ingressBytes.WaiterCount() + s.largeFrameBytes.WaiterCount() + s.hugeFrameBytes.WaiterCount(),
 		},
 		Limits: []health.Limit{
 			{Resource: "clients", Setting: "max_client_connections", Used: conns.Clients,
 				Max: int64(limits.Connections)},
-			{Resource: "clients of one address", Setting: "max_connections_per_ip", Used: s.listener.BusiestIPClients(),
+			{Resource: "clients of one address", Setting: "max_connections_per_ip", Used: s.listener.MaxClientsFromOneIP(),
 				Max: int64(limits.ConnectionsPerIP)},
 			{Resource: "TCP connections", Setting: health.OpenFiles, Used: conns.TCPConnections, Max: netio.MaxTCPConnections()},
 		},

@@ -91,7 +91,7 @@ func (h *publishHandler) rejectFrame(flags wire.Flags, body []byte, reason strin
 		return errEndStream
 	}
 	cause := &rejection{code: wire.CodeInvalidRequest, message: reason}
-	return h.rejectPublish(id, flags.Has(wire.FlagPublishIdempotent) && !h.stream.features.Has(wire.FeatureNamedShard), cause)
+	return h.rejectPublish(id, flags.Has(wire.FlagPublishIdempotent) && !h.stream.features.Has(wire.FeatureBinaryPublishShard), cause)
 }
 
 // rejectPublish puts a failed answer in the place of a publish that could not be read.

@@ -51,8 +51,8 @@ func TestPublishAndSubscribe(t *testing.T) {
 					}
 					for at := record.Offset(0); at < next[shard]; {
 						ev := e.next()
-						if ev.Base != at {
-							t.Fatalf("shard %d: frame at %d, want %d", shard, ev.Base, at)
+						if ev.BaseOffset != at {
+							t.Fatalf("shard %d: frame at %d, want %d", shard, ev.BaseOffset, at)
 						}
 						at += record.Offset(ev.Count)
 						total += int(ev.Count)

@@ -143,7 +143,7 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 				continue // the acked one, where there was room
 			}
 			if i == len(payloads) || string(payload) != payloads[i] {
-				t.Fatalf("a record of the frame at %d has %d bytes, want payload %d", ev.Base, len(payload), i)
+				t.Fatalf("a record of the frame at %d has %d bytes, want payload %d", ev.BaseOffset, len(payload), i)
 			}
 			i++
 		}

@@ -78,7 +78,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		}
 	}
 	n, ok := fitPage(page, server.limits.Load().FrameBytes)
-	if !ok && st.features.Has(wire.FeatureFullResponses) {
+	if !ok && st.features.Has(wire.FeatureExtendedResponses) {
 		n, ok = 1, true
 	}
 	if !ok {
@@ -94,7 +94,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	response.Records = make([]wire.StreamRecord, n)
 	for i, r := range page[:n] {
 		key, headers, payload := r.Split()
-		if !st.features.Has(wire.FeatureAttributes) {
+		if !st.features.Has(wire.FeatureRecordAttributes) {
 			key, headers = nil, nil
 		}
 		if key == nil {
@@ -167,8 +167,8 @@ func (h *readHandler) replyFailure(shard *shard.Shard, err error) error {
 	}
 	var cursor *fanout.CursorError
 	if errors.As(err, &cursor) {
-		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, Requested: cursor.Requested,
-			Available: cursor.Available})
+		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, RequestedOffset: cursor.Requested,
+			AvailableOffset: cursor.Available})
 	}
 	return st.outbox.rejectWith(logReadRejection(err))
 }

@@ -118,7 +118,7 @@ func TestStreamRead(t *testing.T) {
 	}
 
 	cursor, ok := p.request(&wire.StreamRead{Scope: scopeOf("updates"), From: 16}).(*wire.SubscribeCursorError)
-	if !ok || cursor.Reason != record.CursorInFuture || cursor.Requested != 16 || cursor.Available != 15 {
+	if !ok || cursor.Reason != record.CursorInFuture || cursor.RequestedOffset != 16 || cursor.AvailableOffset != 15 {
 		t.Errorf("in the future: %+v", cursor)
 	}
 	p.wantError(&wire.StreamRead{Scope: scopeOf("updates"), Shard: 2}, wire.CodeInvalidRequest, wire.RetryFatal, "shard 2 is out of range")
@@ -162,7 +162,7 @@ func TestStreamReadFitsTheFrame(t *testing.T) {
 	}
 	p.wantError(&wire.StreamRead{Scope: scopeOf("updates"), From: 4}, wire.CodeInvalidRequest, wire.RetryFatal, "offset 4", "61440 bytes", "subscribe")
 	a := authMessage()
-	a.ClientFeatures |= wire.FeatureFullResponses
+	a.ClientFeatures |= wire.FeatureExtendedResponses
 	whole := p.open()
 	whole.send(a)
 	whole.readMessage()

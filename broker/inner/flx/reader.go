@@ -90,7 +90,7 @@ func (fr *frameReader) readFrames() error {
 		}
 		size = nextChunkSize(size, filled, need)
 		throttled := st.session.NeedsThrottle() || st.pending.atLimit()
-		fits := len(rest) > 0 && need <= len(c.Buf) && c.Exclusive()
+		fits := len(rest) > 0 && need <= len(c.Buf) && c.HasSingleReference()
 		switch {
 		case len(rest) <= maxCarryBytes && (throttled || !fits && need <= flow.MaxReadChunkBytes):
 			timer.stop()
@@ -174,7 +174,7 @@ func (fr *frameReader) tryBorrowChunk(size int) *flow.Chunk {
 
 // chunkBudgets returns what the connection's chunks are charged to.
 func (c *conn) chunkBudgets() flow.Budgets {
-	return flow.Budgets{Conn: c.ingressBytes, Huge: c.server.hugeFrameBytes, Large: c.server.largeFrameBytes, All: c.server.ingressBytes}
+	return flow.Budgets{Conn: c.ingressBytes, UnpooledChunks: c.server.hugeFrameBytes, LargeChunks: c.server.largeFrameBytes, AllChunks: c.server.ingressBytes}
 }
 
 // A frameTimer ends a stream that keeps part of a frame in a chunk for too long, which is memory that others wait for.
@@ -295,9 +295,9 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 			continue
 		}
 		kind := h.Flags.Kind()
-		if kind == wire.FrameCall && !st.features.Has(wire.FeatureCalls) ||
-			kind == wire.FrameConsumer && !st.features.Has(wire.FeatureConsumers) ||
-			kind == wire.FramePublish && h.Flags.Has(wire.FlagPublishShard) && !st.features.Has(wire.FeatureNamedShard) {
+		if kind == wire.FrameCall && !st.features.Has(wire.FeatureRequestReply) ||
+			kind == wire.FrameConsumer && !st.features.Has(wire.FeaturePushConsumers) ||
+			kind == wire.FramePublish && h.Flags.Has(wire.FlagPublishShard) && !st.features.Has(wire.FeatureBinaryPublishShard) {
 			kind = wire.FrameInvalid
 		}
 		switch kind {

@@ -174,7 +174,7 @@ func (h *messageHandler) rejectMalformed(err error) error {
 		}
 	}
 	e := st.errorFor(&rejection{code: wire.CodeInvalidRequest, message: err.Error()})
-	if bad != nil && st.features.Has(wire.FeatureSharedStream) {
+	if bad != nil && st.features.Has(wire.FeatureMultiplexedRequests) {
 		e.RequestID, e.HasRequestID = bad.RequestID, bad.HasRequestID
 	}
 	return st.outbox.reply(e)

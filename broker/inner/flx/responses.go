@@ -13,7 +13,7 @@ func (p *publish) appendResponse(dst []byte) []byte {
 	}
 	st := p.run.stream
 	rejected := p.finalRejection(st.features)
-	asJSON := p.respondInJSON || p.Idempotent && !st.features.Has(wire.FeatureNamedShard)
+	asJSON := p.respondInJSON || p.Idempotent && !st.features.Has(wire.FeatureBinaryPublishShard)
 	isCommit := p.Commit != nil && p.Commit.Changes != nil
 	if rejected == nil {
 		if isCommit {
@@ -82,7 +82,7 @@ func (p *publish) outcomeRejection(client wire.Features) *rejection {
 func sequenceRejection(o shard.Outcome, producer, sequence, expected uint64) *rejection {
 	switch o {
 	case shard.SequenceGap:
-		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceGap, Expected: expected},
+		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceGap, ExpectedSequence: expected},
 			"sequence %d is ahead: %d comes next", sequence, expected)
 	case shard.UnknownProducer:
 		return producerRejection(wire.RefusalReason{Kind: wire.RefusalUnknownProducer},

@@ -107,8 +107,8 @@ func TestStalledStreamDoesNotBlockItsConnection(t *testing.T) {
 	<-sent
 	for next := record.Offset(0); next < n+1; {
 		ev := e.next()
-		if ev.Base != next {
-			t.Fatalf("frame at %d, want %d", ev.Base, next)
+		if ev.BaseOffset != next {
+			t.Fatalf("frame at %d, want %d", ev.BaseOffset, next)
 		}
 		next += record.Offset(ev.Count)
 	}

@@ -147,7 +147,7 @@ func (s *Server) Poller(c core.ID) core.Poller { return s.cores[c] }
 // initCoreEndpoints decides what clients are told about the cores' own ports. An address that a client cannot reach costs it six
 // seconds, so nothing is said unless the bind address, or advertise, names a host.
 func (s *Server) initCoreEndpoints() {
-	if len(s.listener.Ports()) == 0 {
+	if len(s.listener.DedicatedPorts()) == 0 {
 		return
 	}
 	host := s.config.Advertise
@@ -166,7 +166,7 @@ func (s *Server) initCoreEndpoints() {
 	if node == "" {
 		node = "felix"
 	}
-	for i, port := range s.listener.Ports() {
+	for i, port := range s.listener.DedicatedPorts() {
 		s.coreEndpoints = append(s.coreEndpoints, wire.Broker{
 			NodeID: node + "." + strconv.Itoa(i),
 			Addr:   net.JoinHostPort(host, strconv.Itoa(int(port))),
@@ -235,7 +235,7 @@ func (s *Server) Close() error {
 func (s *Server) Addr() netip.AddrPort { return s.listener.Addr() }
 
 // Ports are the own ports of the listening cores, in order; empty when there is only the shared port.
-func (s *Server) Ports() []uint16 { return s.listener.Ports() }
+func (s *Server) Ports() []uint16 { return s.listener.DedicatedPorts() }
 
 // publishWindow is the bound on unanswered publishes of a stream, whether it is granted or not.
 func (s *Server) publishWindow() int {

@@ -19,7 +19,7 @@ const (
 
 // checkSettleBytes rejects a frame with too many ranges before it is parsed.
 func (c *consumer) checkSettleBytes(bodyBytes int) *rejection {
-	if bodyBytes > wire.SettlesBytes(maxSettleRecords) {
+	if bodyBytes > wire.SettleFrameBodyBytes(maxSettleRecords) {
 		return c.tooManySettles()
 	}
 	return nil
@@ -36,11 +36,11 @@ func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 	records := 0
 	for i := range settles {
 		m := &settles[i]
-		if m.Op == wire.SettleDeadLetter && m.Records != 1 {
+		if m.Op == wire.SettleDeadLetter && m.RecordCount != 1 {
 			return invalidRequest("group %s: a dead letter of %d records; send one range per record",
-				c.group, m.Records)
+				c.group, m.RecordCount)
 		}
-		records += int(m.Records)
+		records += int(m.RecordCount)
 	}
 	if records > maxSettleRecords {
 		return c.tooManySettles()

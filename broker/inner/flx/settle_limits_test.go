@@ -21,11 +21,11 @@ func (k *testStream) mustReject(code wire.Code, text string) {
 
 func TestOversizedSettleFramesAreRejected(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
-	k := p.openWithFeatures(wire.FeatureConsumers)
+	k := p.openWithFeatures(wire.FeaturePushConsumers)
 	k.send(consumeRequest(nil))
 	k.readMessage()
 	send := func(op wire.SettleOp, ranges int, records uint32) {
-		one := []wire.Settle{{Op: op, Delivery: 1, Records: records}}
+		one := []wire.Settle{{Op: op, DeliveryID: 1, RecordCount: records}}
 		k.writeRaw(wire.AppendSettles(nil, 0, slices.Repeat(one, ranges)))
 	}
 
@@ -54,10 +54,10 @@ func TestOversizedSettleFramesAreRejected(t *testing.T) {
 // The end of such a range wraps to 0, so the shard would see an empty range and report success.
 func TestSettleBeyondTheLargestOffsetIsRejected(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{})
-	k := p.openWithFeatures(wire.FeatureConsumers)
+	k := p.openWithFeatures(wire.FeaturePushConsumers)
 	k.send(consumeRequest(nil))
 	k.readMessage()
-	ack := wire.Settle{Op: wire.SettleAck, Delivery: 1, From: math.MaxUint64, Records: 1}
+	ack := wire.Settle{Op: wire.SettleAck, DeliveryID: 1, From: math.MaxUint64, RecordCount: 1}
 	k.writeRaw(wire.AppendSettles(nil, 0, []wire.Settle{ack}))
 	k.mustReject(wire.CodeInvalidRequest, "largest offset")
 }

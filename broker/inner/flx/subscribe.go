@@ -102,7 +102,7 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	sub.refill.sub = sub
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
 	sub.layout = wire.FlagEventBatchShared | st.flags&(wire.FlagEventOffsets|exact)
-	sub.readsAttributes = st.features.Has(wire.FeatureAttributes)
+	sub.readsAttributes = st.features.Has(wire.FeatureRecordAttributes)
 	sub.OneBatchPerFrame = sub.layout&exact != 0
 
 	from, tail, err := sub.register(start)
@@ -221,8 +221,8 @@ func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
 	var cursor *fanout.CursorError
 	switch {
 	case errors.As(err, &cursor):
-		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, Requested: cursor.Requested,
-			Available: cursor.Available})
+		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, RequestedOffset: cursor.Requested,
+			AvailableOffset: cursor.Available})
 	case errors.Is(err, fanout.ErrDeleted):
 		rejected := notFound(s.Config.Kind.Noun(), s.Config.Tenant, s.Config.Namespace, s.Config.Name)
 		return st.outbox.reject(rejected.code, rejected.message)
@@ -341,7 +341,7 @@ func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
 func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 	var payloads []byte
 	for _, f := range frames {
-		e := wire.Events{Flags: sub.layout, Base: f.BaseOffset, Count: f.RecordCount, Records: f.Records(),
+		e := wire.Events{Flags: sub.layout, BaseOffset: f.BaseOffset, Count: f.RecordCount, Records: f.Records(),
 			Publisher: f.Publisher()}
 		if len(e.Publisher) == 0 {
 			e.Flags &^= wire.FlagEventPublisher
@@ -371,7 +371,7 @@ func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 // publish can hold would be larger than a client takes.
 func appendTimestampedEvents(b []byte, e wire.Events, micros uint64) []byte {
 	var timed []byte
-	for left := e.Records; len(left) > 0; e.Base += record.Offset(e.Count) {
+	for left := e.Records; len(left) > 0; e.BaseOffset += record.Offset(e.Count) {
 		timed, e.Count = timed[:0], 0
 		for len(left) > 0 && len(timed) < eventWriteBytes {
 			var payload []byte

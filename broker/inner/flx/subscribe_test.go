@@ -51,11 +51,11 @@ func (e *events) readToEnd(next record.Offset) (end record.Offset, missed uint64
 		if err := ev.Parse(h.Flags, body); err != nil {
 			e.t.Fatal(err)
 		}
-		if ev.Base < next {
-			e.t.Fatalf("offset %d behind %d", ev.Base, next)
+		if ev.BaseOffset < next {
+			e.t.Fatalf("offset %d behind %d", ev.BaseOffset, next)
 		}
-		missed += uint64(ev.Base - next)
-		next = ev.Base + record.Offset(ev.Count)
+		missed += uint64(ev.BaseOffset - next)
+		next = ev.BaseOffset + record.Offset(ev.Count)
 	}
 }
 
@@ -120,8 +120,8 @@ func TestSubscriptionLagged(t *testing.T) {
 			e = p.acceptEvents()
 			for next := lagged.ResumeFrom; next < records; {
 				ev := e.next()
-				if ev.Base != next {
-					t.Fatalf("offset %d where %d comes next", ev.Base, next)
+				if ev.BaseOffset != next {
+					t.Fatalf("offset %d where %d comes next", ev.BaseOffset, next)
 				}
 				next += record.Offset(ev.Count)
 			}
@@ -152,7 +152,7 @@ func TestDeletedStreamWhileCatchingUp(t *testing.T) {
 	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "orders"); err != nil {
 		t.Fatal(err)
 	}
-	end, missed, m := e.readToEnd(first.Base + record.Offset(first.Count))
+	end, missed, m := e.readToEnd(first.BaseOffset + record.Offset(first.Count))
 	if deleted, ok := m.(*wire.StreamDeleted); !ok || deleted.SubscriptionID != e.id || missed != 0 || end >= records {
 		t.Fatalf("read up to %d, missed %d, ended by %#v", end, missed, m)
 	}
@@ -246,7 +246,7 @@ func TestPublisherTimeAndKeyAreDelivered(t *testing.T) {
 		for n := 0; n < 2*len(publishes); {
 			ev := e.next()
 			for i, timed := 0, ev.Records; len(timed) > 0; i++ {
-				at, offset := binary.BigEndian.Uint64(timed), int(ev.Base)+i
+				at, offset := binary.BigEndian.Uint64(timed), int(ev.BaseOffset)+i
 				if tt := publishes[n/2]; string(ev.Publisher) != tt.publisher || offset != n || at == 0 ||
 					name != "live" && at != read.Records[n].TimestampMicros {
 					t.Errorf("%s: record %d came as %d by %q at %d", name, n, offset, ev.Publisher, at)

@@ -434,8 +434,8 @@ func TestResponsesInterleaveWithEvents(t *testing.T) {
 			from = shards[hello.SubscriptionID]
 		default:
 			var ev wire.Events
-			if err := ev.Parse(h.Flags, body); err != nil || ev.Base != next[from] {
-				t.Fatalf("events at %d of shard %d, want %d: %v", ev.Base, from, next[from], err)
+			if err := ev.Parse(h.Flags, body); err != nil || ev.BaseOffset != next[from] {
+				t.Fatalf("events at %d of shard %d, want %d: %v", ev.BaseOffset, from, next[from], err)
 			}
 			next[from] += record.Offset(ev.Count)
 			events += int(ev.Count)

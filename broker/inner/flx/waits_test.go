@@ -48,8 +48,8 @@ func TestBlockedPublishTimesOutAsUnacknowledged(t *testing.T) {
 	}
 	for next := record.Offset(0); next < record.Offset(sent); {
 		ev := e.next()
-		if ev.Base != next {
-			t.Fatalf("frame at %d, want %d", ev.Base, next)
+		if ev.BaseOffset != next {
+			t.Fatalf("frame at %d, want %d", ev.BaseOffset, next)
 		}
 		next += record.Offset(ev.Count)
 	}
@@ -324,7 +324,7 @@ func TestQueueWaitAtTheShard(t *testing.T) {
 			for at < record.Offset(sent) {
 				h, body, err := readFrame(e.s)
 				var ev wire.Events
-				if err != nil || ev.Parse(h.Flags, body) != nil || ev.Base != at {
+				if err != nil || ev.Parse(h.Flags, body) != nil || ev.BaseOffset != at {
 					break
 				}
 				at += record.Offset(ev.Count)
@@ -369,12 +369,12 @@ func TestRaisedLimitEndsTheWait(t *testing.T) {
 	f.createStream("updates", 1, fanout.DropNew)
 	k, limits := f.connect().openAuthenticated(), *f.server.limits.Load()
 	budgets := f.server.connections()[0].chunkBudgets()
-	for i, budget := range []*flow.Budget{budgets.Conn, budgets.All, budgets.Large, budgets.Huge} {
+	for i, budget := range []*flow.Budget{budgets.Conn, budgets.AllChunks, budgets.LargeChunks, budgets.UnpooledChunks} {
 		taken := limits.IngressBytes
 		budget.ForceReserve(taken)
 		var sender sync.WaitGroup
 		sender.Go(func() { k.publish(batch(1, "updates", "", strings.Repeat("x", []int{1, 1, 1 << 17, 1 << 21}[i]))) })
-		waitFor(t, "the publish to wait", func() bool { return budget.Waiting() == 1 })
+		waitFor(t, "the publish to wait", func() bool { return budget.WaiterCount() == 1 })
 		limits.IngressBytes, limits.ConnectionBytes = 8*taken, 8*taken
 		f.server.SetLimits(limits)
 		if a := k.readAck(); a.Failed {

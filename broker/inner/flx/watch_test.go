@@ -123,7 +123,7 @@ func TestPeerThatDoesNotReadIsNoStall(t *testing.T) {
 	}
 	for next := record.Offset(0); next < 64; {
 		ev := e.next()
-		next = ev.Base + record.Offset(ev.Count)
+		next = ev.BaseOffset + record.Offset(ev.Count)
 	}
 	waitFor(t, "the subscription to be live", func() bool { return state() == "live" })
 }

@@ -46,7 +46,7 @@ func (w *responseWriter) enqueuePublish(p *publish) {
 // what owes no answer, and every answer has been written.
 func (w *responseWriter) canClose() bool {
 	return w.readerDone && w.oldest == nil && len(w.encoded) == 0 && !w.writeBlocked && !w.closed &&
-		w.stream.outbox.unackedWindow.Used() == 0 &&
+		w.stream.outbox.unackedWindow.InFlight() == 0 &&
 		(w.stream.pending.count.Load() == 0 || w.broken)
 }
 
@@ -122,7 +122,7 @@ func (w *responseWriter) respondTimeout(id uint64, hasID, isRead bool, err error
 		cause.retryOverride = wire.RetryRetry
 	}
 	e := w.stream.errorFor(cause)
-	e.RequestID, e.HasRequestID = id, hasID && w.stream.features.Has(wire.FeatureSharedStream)
+	e.RequestID, e.HasRequestID = id, hasID && w.stream.features.Has(wire.FeatureMultiplexedRequests)
 	w.encoded = wire.AppendMessage(w.encoded, e)
 	w.responseQueued(0)
 }

@@ -53,7 +53,7 @@ func (s *Session) ChargeUnacked(bytes int, records uint32) (accepted bool) {
 	volume := flow.Volume{Bytes: int64(bytes), Records: int64(records)}
 	if s.service.limits.Load().ShedUnacked {
 		rate := s.Account.publishRate.Load()
-		return rate == nil || rate.TryPay(volume)
+		return rate == nil || rate.TryCharge(volume)
 	}
 	s.unpaidPublishes.Bytes += volume.Bytes
 	s.unpaidPublishes.Records += volume.Records
@@ -99,7 +99,7 @@ func (s *Session) tryPayPublishes() bool {
 	if s.unpaidPublishes == (flow.Volume{}) {
 		return true
 	}
-	if rate := s.Account.publishRate.Load(); rate != nil && !rate.TryPay(s.unpaidPublishes) {
+	if rate := s.Account.publishRate.Load(); rate != nil && !rate.TryCharge(s.unpaidPublishes) {
 		return false
 	}
 	s.unpaidPublishes = flow.Volume{}
@@ -119,7 +119,7 @@ func (s *Session) Throttle(stop <-chan struct{}) {
 	}
 	if rate := s.Account.publishRate.Load(); rate != nil {
 		s.Account.counters.quotaWaits.Add(1)
-		rate.Pay(s.conn.Context(), stop, s.unpaidPublishes)
+		rate.Charge(s.conn.Context(), stop, s.unpaidPublishes)
 	}
 	s.unpaidPublishes = flow.Volume{}
 }
@@ -131,7 +131,7 @@ func (a *Account) ChargePublish(bytes int, records uint32) error {
 	if rate == nil {
 		return nil
 	}
-	wait := rate.Try(flow.Volume{Bytes: int64(bytes), Records: int64(records)})
+	wait := rate.ChargeOrDelay(flow.Volume{Bytes: int64(bytes), Records: int64(records)})
 	if wait <= 0 {
 		return nil
 	}
@@ -160,8 +160,8 @@ func (a *Account) AwaitDelivery(ctx context.Context, bytes int) {
 
 func (a *Account) payDelivery(ctx context.Context, stop <-chan struct{}, bytes int64) {
 	rate, volume := a.deliveryRate.Load(), flow.Volume{Bytes: bytes}
-	if rate != nil && !rate.TryPay(volume) {
+	if rate != nil && !rate.TryCharge(volume) {
 		a.counters.otherQuotaHits.Add(1)
-		rate.Pay(ctx, stop, volume)
+		rate.Charge(ctx, stop, volume)
 	}
 }

@@ -92,7 +92,7 @@ func (s *Service) ChargeRead(tenant string, bytes int) error {
 	account := s.acquireAccount(tenant)
 	defer s.accounts.release(account)
 	rate := account.deliveryRate.Load()
-	if rate == nil || bytes <= 0 || rate.Try(flow.Volume{Bytes: int64(bytes)}) <= 0 {
+	if rate == nil || bytes <= 0 || rate.ChargeOrDelay(flow.Volume{Bytes: int64(bytes)}) <= 0 {
 		return nil
 	}
 	account.counters.otherQuotaHits.Add(1)

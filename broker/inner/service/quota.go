@@ -109,10 +109,10 @@ func (u Usage) plus(other Usage) Usage {
 func (a *Account) localUsage() Usage {
 	used := Usage{Connections: a.connections.Load(), Subscriptions: a.subscriptions.Load()}
 	if rate := a.publishRate.Load(); rate != nil {
-		used.PublishBytes, used.PublishRecords = rate.Used().Bytes, rate.Used().Records
+		used.PublishBytes, used.PublishRecords = rate.UsedLastSecond().Bytes, rate.UsedLastSecond().Records
 	}
 	if rate := a.deliveryRate.Load(); rate != nil {
-		used.DeliverBytes = rate.Used().Bytes
+		used.DeliverBytes = rate.UsedLastSecond().Bytes
 	}
 	return used
 }
@@ -195,7 +195,7 @@ func (s *Service) MeasureUsage() {
 	for _, a := range t.byTenant {
 		for _, rate := range []*flow.Quota{a.publishRate.Load(), a.deliveryRate.Load()} {
 			if rate != nil {
-				rate.Sample()
+				rate.SampleUsage()
 			}
 		}
 		if a.quota.Load().StoredBytes > 0 {
@@ -273,10 +273,10 @@ func (s *Service) ShareUsage(exchange func(report []byte) [][]byte) {
 		used := remote[tenant]
 		a.remote.Store(&used)
 		if rate := a.publishRate.Load(); rate != nil {
-			rate.Share(flow.Volume{Bytes: used.PublishBytes, Records: used.PublishRecords}, brokers)
+			rate.UpdateLocalShare(flow.Volume{Bytes: used.PublishBytes, Records: used.PublishRecords}, brokers)
 		}
 		if rate := a.deliveryRate.Load(); rate != nil {
-			rate.Share(flow.Volume{Bytes: used.DeliverBytes}, brokers)
+			rate.UpdateLocalShare(flow.Volume{Bytes: used.DeliverBytes}, brokers)
 		}
 	}
 }

@@ -119,10 +119,10 @@ func (r *reader) read(t *testing.T, maxBytes int) bool {
 				return false
 			}
 			b = rest
-			if e.Base < r.next {
-				t.Errorf("offset %d again, after %d", e.Base, r.next)
+			if e.BaseOffset < r.next {
+				t.Errorf("offset %d again, after %d", e.BaseOffset, r.next)
 			}
-			gap := uint64(e.Base - r.next)
+			gap := uint64(e.BaseOffset - r.next)
 			r.gaps += gap
 			for payload := range record.All(e.Records) {
 				id, number := binary.BigEndian.Uint32(payload), binary.BigEndian.Uint64(payload[4:])
@@ -131,7 +131,7 @@ func (r *reader) read(t *testing.T, maxBytes int) bool {
 				}
 				r.seen[id] = number + 1
 			}
-			r.next = e.Base + record.Offset(e.Count)
+			r.next = e.BaseOffset + record.Offset(e.Count)
 		}
 	}
 	n := len(r.dst)

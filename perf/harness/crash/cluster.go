@@ -91,7 +91,7 @@ func runOnCluster(sc *scenario.Run, prepare, inject func(*cluster)) {
 // dial connects a client to broker i. The client retries for longer than any outage lasts.
 func (k *cluster) dial(i int) *client.Client {
 	c, err := client.Dial(k.ctx, k.Brokers[i].Listen, client.WithCAFile(k.Brokers[i].CAFile), client.WithTransport(transport),
-		client.WithTuning(client.Tuning{Deadline: *outage + time.Minute, Attempts: 1000}))
+		client.WithTuning(client.Tuning{RetryTimeout: *outage + time.Minute, Attempts: 1000}))
 	k.must(err)
 	k.sc.Cleanup(func() { c.Close() })
 	return c

@@ -349,7 +349,7 @@ func killConsumers(sc *scenario.Run) {
 	defer func() { r.broker.Stop() }()
 	sc.Must(r.broker.Felix().CreateStream(ctx, "jobs", load.Config{Shards: jobShards, Durability: load.OnCommit}))
 	r.client, err = client.Dial(ctx, r.host.ready.Listen, client.WithCAFile(r.host.ready.CAFile),
-		client.WithTuning(client.Tuning{Deadline: settleTimeout}))
+		client.WithTuning(client.Tuning{RetryTimeout: settleTimeout}))
 	sc.Must(err)
 	defer r.client.Close()
 	r.group, err = r.client.Group("jobs", "workers")

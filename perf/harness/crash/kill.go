@@ -106,7 +106,7 @@ func (r *killRun) dial(ctx context.Context, opts ...client.Option) (*client.Clie
 
 // startSurvivors starts the client, publishers and subscriptions that outlive the kills.
 func (r *killRun) startSurvivors(ctx context.Context) (err error) {
-	r.survivor, err = r.dial(ctx, client.WithTuning(client.Tuning{Deadline: settleTimeout}))
+	r.survivor, err = r.dial(ctx, client.WithTuning(client.Tuning{RetryTimeout: settleTimeout}))
 	if err != nil {
 		return err
 	}

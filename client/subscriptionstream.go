@@ -12,23 +12,23 @@ import (
 	"felix/netio/wire"
 )
 
-// An eventBatch holds the event frames from one read of a feed, in order per shard. Ownership
-// passes from the feed to the reader through Subscription.queue.
+// An eventBatch holds the event frames from one read of a subscription stream, in order per shard. Ownership
+// passes from the subscription stream to the reader through Subscription.batches.
 type eventBatch struct {
-	frames   []eventFrame
-	err      error       // if not nil, the subscription ends with this error
-	chunk    *flow.Chunk // backing memory of the records; nil if there are none
-	retained bool        // a Msg points into chunk, so it must not return to the pool
+	frames     []eventFrame
+	err        error       // if not nil, the subscription ends with this error
+	chunk      *flow.Chunk // backing memory of the records; nil if there are none
+	chunkInUse bool        // a Msg points into chunk, so it must not return to the pool
 }
 
 // An eventFrame holds consecutive records of one shard that the program has not read yet, and the
 // gap that precedes them, if any.
 type eventFrame struct {
 	shardIndex    int // index into Subscription.shards
-	base          Offset
+	baseOffset    Offset
 	hasTimestamps bool
 	hasAttributes bool // each record starts with its key and headers
-	count         uint32
+	recordCount   uint32
 	records       []byte
 	publisher     string // principal that published the records
 	gapFrom       Offset // the records [gapFrom, gapTo) were missed just before base
@@ -45,52 +45,52 @@ func (ss *shardSubscription) appendEvents(d *eventBatch, flags wire.Flags, body 
 		ss.publisher = string(e.Publisher)
 	}
 	f := eventFrame{
-		shardIndex: ss.index, base: e.Base, hasTimestamps: flags.Has(wire.FlagEventTimestamps),
-		count: e.Count, records: e.Records,
+		shardIndex: ss.index, baseOffset: e.BaseOffset, hasTimestamps: flags.Has(wire.FlagEventTimestamps),
+		recordCount: e.Count, records: e.Records,
 		publisher: ss.publisher, hasAttributes: flags.Has(wire.FlagEventAttributes),
 	}
 	// The offsets in [first, base) hold no events, so they are not a gap.
-	if first := f.base - min(f.base, Offset(e.Skipped)); first > ss.next {
-		f.gapFrom, f.gapTo = ss.next, first
+	if first := f.baseOffset - min(f.baseOffset, Offset(e.SkippedOffsets)); first > ss.nextOffset {
+		f.gapFrom, f.gapTo = ss.nextOffset, first
 	}
-	ss.next = f.base + Offset(f.count)
+	ss.nextOffset = f.baseOffset + Offset(f.recordCount)
 	ss.idleSinceResume = false
-	if f.count > 0 || f.gapTo > 0 {
+	if f.recordCount > 0 || f.gapTo > 0 {
 		d.frames = append(d.frames, f)
 	}
 	return nil
 }
 
-// A feed is the transport stream on which one broker serves its shards of a subscription.
+// A subscriptionStream is the transport stream on which one broker serves its shards of a subscription.
 //
-// The client subscribes to each shard on the feed, and the broker withholds events until the client
+// The client subscribes to each shard on the subscription stream, and the broker withholds events until the client
 // sends a deliver message. Otherwise the events of the first shards, which the program cannot read
 // yet, would fill the stream and block the remaining responses. An event_stream_hello message
 // identifies the shard of the events that follow, and subscription_ended marks the end of a shard's
 // events.
 //
-// The feed's goroutine owns all fields that mu does not guard.
-type feed struct {
+// The subscription stream's goroutine owns all fields that mu does not guard.
+type subscriptionStream struct {
 	*frameStream // nil until the stream is authenticated; set under mu
 	conn         *conn
 	sub          *Subscription
 
-	shards      map[uint64]*shardSubscription // subscribed shards by subscription ID
-	current     *shardSubscription            // shard of the events that follow
-	endReason   error                         // reason that the broker gave for the next subscription_ended
-	endedShards []*shardSubscription          // shards whose subscriptions ended in the current read
+	shards       map[uint64]*shardSubscription // subscribed shards by subscription ID
+	currentShard *shardSubscription            // shard of the events that follow
+	endReason    error                         // reason that the broker gave for the next subscription_ended
+	endedShards  []*shardSubscription          // shards whose subscriptions ended in the current read
 
-	mu         sync.Mutex
-	unsent     []byte              // messages queued before authentication; guarded by mu
-	pending    []*pendingSubscribe // subscribes without a response, oldest first; guarded by mu
-	delivering bool                // the broker may send events; guarded by mu
-	err        error               // reason why the feed ended; guarded by mu
+	mu                sync.Mutex
+	unsentMessages    []byte              // messages queued before authentication; guarded by mu
+	pendingSubscribes []*pendingSubscribe // subscribes without a response, oldest first; guarded by mu
+	deliveryStarted   bool                // the broker may send events; guarded by mu
+	err               error               // reason why the subscription stream ended; guarded by mu
 }
 
 // A pendingSubscribe is a subscribe request that is waiting for its response.
 type pendingSubscribe struct {
 	shard    *shardSubscription
-	response chan wire.Message // capacity 1; closed if the feed ends first
+	response chan wire.Message // capacity 1; closed if the subscription stream ends first
 }
 
 var (
@@ -99,24 +99,24 @@ var (
 	errShardMoved          = errors.New("another broker serves the shard")
 )
 
-// getFeed returns the feed of s on this connection, starting the feed if necessary.
-func (c *conn) getFeed(s *Subscription) (*feed, error) {
+// getSubscriptionStream returns the subscription stream of s on this connection, starting the subscription stream if necessary.
+func (c *conn) getSubscriptionStream(s *Subscription) (*subscriptionStream, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	f := c.feeds[s]
+	f := c.subscriptionStreams[s]
 	if f == nil {
-		f = &feed{conn: c, sub: s, shards: make(map[uint64]*shardSubscription)}
+		f = &subscriptionStream{conn: c, sub: s, shards: make(map[uint64]*shardSubscription)}
 		if !s.spawn(f.run) {
 			return nil, closedError("subscribe", s.stream)
 		}
-		c.feeds[s] = f
+		c.subscriptionStreams[s] = f
 	}
 	return f, nil
 }
 
-// subscribe sends a subscribe request for shard x on its feed and waits for the response.
+// subscribe sends a subscribe request for shard x on its subscription stream and waits for the response.
 func (c *conn) subscribe(ctx context.Context, x *shardSubscription, request *wire.Subscribe) (wire.Message, error) {
-	f, err := c.getFeed(x.sub)
+	f, err := c.getSubscriptionStream(x.sub)
 	if err != nil {
 		return nil, err
 	}
@@ -126,7 +126,7 @@ func (c *conn) subscribe(ctx context.Context, x *shardSubscription, request *wir
 		f.mu.Unlock()
 		return nil, f.err
 	}
-	f.pending = append(f.pending, waiter)
+	f.pendingSubscribes = append(f.pendingSubscribes, waiter)
 	f.send(request)
 	f.mu.Unlock()
 	select {
@@ -140,39 +140,39 @@ func (c *conn) subscribe(ctx context.Context, x *shardSubscription, request *wir
 	}
 }
 
-// send writes m, or queues it until the feed is authenticated. Write errors are ignored, because
+// send writes m, or queues it until the subscription stream is authenticated. Write errors are ignored, because
 // the reader detects the failure. The caller must hold f.mu.
-func (f *feed) send(m wire.Message) {
-	f.unsent = wire.AppendMessage(f.unsent, m)
+func (f *subscriptionStream) send(m wire.Message) {
+	f.unsentMessages = wire.AppendMessage(f.unsentMessages, m)
 	if f.frameStream != nil {
-		f.Write(f.unsent)
-		f.unsent = f.unsent[:0]
+		f.Write(f.unsentMessages)
+		f.unsentMessages = f.unsentMessages[:0]
 	}
 }
 
-// run opens the feed's stream, sends the queued requests in one write, and reads until the stream
-// ends. It then fails the pending subscribes and resumes the feed's shards.
-func (f *feed) run() {
+// run opens the stream, sends the queued requests in one write, and reads until the stream
+// ends. It then fails the pending subscribes and resumes the subscription stream's shards.
+func (f *subscriptionStream) run() {
 	s := f.sub
-	st, err := f.conn.openControl(s.ctx, s.extraFlags)
+	st, err := f.conn.openControlStream(s.ctx, s.extraFlags)
 	if err == nil {
 		f.mu.Lock()
 		f.frameStream = st
-		f.Write(f.unsent)
-		f.unsent = f.unsent[:0]
+		f.Write(f.unsentMessages)
+		f.unsentMessages = f.unsentMessages[:0]
 		f.mu.Unlock()
-		stop := context.AfterFunc(s.subscribed, f.startDeliveryIfReady)
+		stop := context.AfterFunc(s.setupDone, f.startDeliveryIfReady)
 		err = f.readLoop()
 		stop()
 		f.abort()
 		f.releaseBuffer()
 	}
 	f.conn.mu.Lock()
-	delete(f.conn.feeds, s)
+	delete(f.conn.subscriptionStreams, s)
 	f.conn.mu.Unlock()
 	f.mu.Lock()
 	f.err = err
-	pending := f.pending
+	pending := f.pendingSubscribes
 	f.mu.Unlock()
 	for _, waiter := range pending {
 		close(waiter.response)
@@ -186,32 +186,32 @@ func (f *feed) run() {
 }
 
 // startDeliveryIfReady lets the broker send events once the subscription's initial subscribes have
-// finished and this feed has no pending subscribe.
-func (f *feed) startDeliveryIfReady() {
+// finished and this subscription stream has no pending subscribe.
+func (f *subscriptionStream) startDeliveryIfReady() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !f.delivering && len(f.pending) == 0 && f.sub.subscribed.Err() != nil {
-		f.delivering = true
+	if !f.deliveryStarted && len(f.pendingSubscribes) == 0 && f.sub.setupDone.Err() != nil {
+		f.deliveryStarted = true
 		f.send(&wire.Deliver{})
 	}
 }
 
 // completeSubscribe passes m to the oldest pending subscribe. It returns false if none is pending.
-func (f *feed) completeSubscribe(m wire.Message) bool {
+func (f *subscriptionStream) completeSubscribe(m wire.Message) bool {
 	f.mu.Lock()
-	if len(f.pending) == 0 {
+	if len(f.pendingSubscribes) == 0 {
 		f.mu.Unlock()
 		return false
 	}
-	waiter := f.pending[0]
-	f.pending = f.pending[1:]
+	waiter := f.pendingSubscribes[0]
+	f.pendingSubscribes = f.pendingSubscribes[1:]
 	f.mu.Unlock()
 	if m, ok := m.(*wire.Subscribed); ok {
 		x := waiter.shard
 		f.shards[m.SubscriptionID] = x
 		if !x.subscribed {
 			x.subscribed = true
-			x.next = m.StartOffset
+			x.nextOffset = m.StartOffset
 			x.incarnation = m.Incarnation
 			x.shardCount = m.Shards
 			f.sub.positions[x.index] = m.StartOffset
@@ -224,7 +224,7 @@ func (f *feed) completeSubscribe(m wire.Message) bool {
 
 // readLoop pushes the events of each read to the subscription as one batch, until the stream or the
 // subscription ends.
-func (f *feed) readLoop() error {
+func (f *subscriptionStream) readLoop() error {
 	s := f.sub
 	stop := context.AfterFunc(s.ctx, f.abort)
 	defer stop()
@@ -234,7 +234,7 @@ func (f *feed) readLoop() error {
 		if len(d.frames) > 0 {
 			d.chunk = f.chunk
 			d.chunk.Retain()
-			if !s.push(d) {
+			if !s.pushBatch(d) {
 				return s.ctx.Err()
 			}
 			d = s.newEventBatch()
@@ -253,7 +253,7 @@ func (f *feed) readLoop() error {
 }
 
 // parseBuffered processes all complete frames in the read buffer and appends their events to d.
-func (f *feed) parseBuffered(d *eventBatch) error {
+func (f *subscriptionStream) parseBuffered(d *eventBatch) error {
 	for {
 		h, body, ok, err := f.bufferedFrame()
 		if err != nil || !ok {
@@ -262,10 +262,10 @@ func (f *feed) parseBuffered(d *eventBatch) error {
 		switch {
 		case h.Flags == 0:
 			err = f.handleMessage(body)
-		case f.current == nil:
+		case f.currentShard == nil:
 			err = errUnknownSubscription
 		default:
-			err = f.current.appendEvents(d, h.Flags, body)
+			err = f.currentShard.appendEvents(d, h.Flags, body)
 		}
 		if err != nil {
 			return err
@@ -274,14 +274,14 @@ func (f *feed) parseBuffered(d *eventBatch) error {
 }
 
 // handleMessage processes a frame that holds a control message rather than events.
-func (f *feed) handleMessage(body []byte) error {
+func (f *subscriptionStream) handleMessage(body []byte) error {
 	m, err := wire.ParseMessage(body)
 	if err != nil {
 		return err
 	}
 	switch m := m.(type) {
 	case *wire.EventStreamHello:
-		f.current = f.shards[m.SubscriptionID]
+		f.currentShard = f.shards[m.SubscriptionID]
 	case *wire.SubscriptionEnded:
 		if x := f.shards[m.SubscriptionID]; x != nil {
 			delete(f.shards, m.SubscriptionID)
@@ -293,7 +293,7 @@ func (f *feed) handleMessage(body []byte) error {
 		f.endReason = errLagged
 	case *wire.ShardMoved:
 		if x := f.shards[m.SubscriptionID]; x != nil && m.HasResumeFrom {
-			x.next = max(x.next, m.ResumeFrom)
+			x.nextOffset = max(x.nextOffset, m.ResumeFrom)
 		}
 		f.endReason = errShardMoved
 	case *wire.StreamDeleted:

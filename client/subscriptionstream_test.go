@@ -14,9 +14,9 @@ import (
 )
 
 // feedFrom returns a feed that reads its frames from r.
-func feedFrom(s *Subscription, r io.Reader) *feed {
+func feedFrom(s *Subscription, r io.Reader) *subscriptionStream {
 	io := newFrameStream(eventIO{r}, &s.client.chunkPool)
-	return &feed{frameStream: io, sub: s, shards: make(map[uint64]*shardSubscription)}
+	return &subscriptionStream{frameStream: io, sub: s, shards: make(map[uint64]*shardSubscription)}
 }
 
 // An eventIO is a transport stream that discards writes.
@@ -31,7 +31,7 @@ func (eventIO) abort()                          {}
 func readAll(r io.Reader) ([]eventFrame, error) {
 	s := &Subscription{client: new(Client), stream: "orders"}
 	f := feedFrom(s, r)
-	f.current = &shardSubscription{sub: s}
+	f.currentShard = &shardSubscription{sub: s}
 	var d eventBatch
 	for {
 		if err := f.parseBuffered(&d); err != nil {
@@ -54,7 +54,7 @@ func TestEventReader(t *testing.T) {
 		var sent [][]byte
 		offset := Offset(0)
 		for range 300 {
-			e := wire.Events{Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets, Base: offset}
+			e := wire.Events{Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets, BaseOffset: offset}
 			for range rnd.IntN(5) {
 				size := rnd.IntN(500)
 				if rnd.IntN(40) == 0 {
@@ -81,8 +81,8 @@ func TestEventReader(t *testing.T) {
 		}
 		var got [][]byte
 		for _, f := range frames {
-			if f.gapTo != 0 || int(f.base) != len(got) {
-				t.Fatalf("frame at %d with gap %d to %d, want %d", f.base, f.gapFrom, f.gapTo, len(got))
+			if f.gapTo != 0 || int(f.baseOffset) != len(got) {
+				t.Fatalf("frame at %d with gap %d to %d, want %d", f.baseOffset, f.gapFrom, f.gapTo, len(got))
 			}
 			for record := range record.All(f.records) {
 				got = append(got, record)
@@ -134,23 +134,23 @@ func TestEventGaps(t *testing.T) {
 		"more than exists": {next: 0, base: 1, skipped: 50, flags: wire.FlagEventSkipped, expected: 2},
 	} {
 		e := wire.Events{
-			Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets | tt.flags, Base: tt.base, Skipped: tt.skipped,
+			Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets | tt.flags, BaseOffset: tt.base, SkippedOffsets: tt.skipped,
 			Count: 1, Records: record.Append(nil, nil),
 		}
 		h, body, _, _, err := wire.SplitFrame(wire.AppendEvents(nil, &e), wire.MaxFrameBytes)
 		check(t, err)
 		var d eventBatch
-		x := &shardSubscription{next: tt.next}
+		x := &shardSubscription{nextOffset: tt.next}
 		check(t, x.appendEvents(&d, h.Flags, body))
-		if f := d.frames[0]; f.gapFrom != tt.gapFrom || f.gapTo != tt.gapTo || x.next != tt.expected {
-			t.Errorf("%s: gap %d to %d, next %d", name, f.gapFrom, f.gapTo, x.next)
+		if f := d.frames[0]; f.gapFrom != tt.gapFrom || f.gapTo != tt.gapTo || x.nextOffset != tt.expected {
+			t.Errorf("%s: gap %d to %d, next %d", name, f.gapFrom, f.gapTo, x.nextOffset)
 		}
 	}
 }
 
 // Arbitrary input ends in an error, and memory use is proportional to the bytes received.
 func FuzzEventReader(f *testing.F) {
-	e := wire.Events{Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets, Base: 3, Count: 1, Records: record.Append(nil, []byte("hello"))}
+	e := wire.Events{Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets, BaseOffset: 3, Count: 1, Records: record.Append(nil, []byte("hello"))}
 	f.Add(wire.AppendEvents(nil, &e))
 	f.Add(wire.AppendMessage(nil, &wire.SubscriptionLagged{SubscriptionID: 1, ResumeFrom: 9}))
 	f.Add(wire.AppendMessage(nil, &wire.Event{Payload: []byte("x"), Offset: 4, HasOffset: true}))
@@ -177,8 +177,8 @@ func FuzzEventReader(f *testing.F) {
 			for range record.All(f.records) {
 				n++
 			}
-			if !f.hasTimestamps && n != f.count {
-				t.Fatalf("%d records in a frame of %d", n, f.count)
+			if !f.hasTimestamps && n != f.recordCount {
+				t.Fatalf("%d records in a frame of %d", n, f.recordCount)
 			}
 		}
 	})
