@@ -94,8 +94,8 @@ func (c *Client) As(ctx context.Context, opts ...Option) (*Client, error) {
 	return dial(ctx, strings.Join(c.dialAddrs, ","), config, opts)
 }
 
-// errAsRequiresToken prevents a client created by As from being authenticated by the certificate of its
-// parent's connection.
+// errAsRequiresToken prevents a client created by As from being authenticated by the certificate of
+// its parent's connection.
 var errAsRequiresToken = errors.New("a client created by As requires its own token")
 
 // token returns the current token.

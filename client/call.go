@@ -213,8 +213,8 @@ func (srv *callServer) abortWhenStuck(ctx context.Context, s *requestStream) {
 	}
 }
 
-// handleRequest runs the handler for request f and sends the reply or the error on s. It blocks until a
-// handler slot is free.
+// handleRequest runs the handler for request f and sends the reply or the error on s. It blocks
+// until a handler slot is free.
 func (srv *callServer) handleRequest(s *requestStream, f *wire.Call) {
 	ctx := s.ctx
 	if f.Limit > 0 {

@@ -130,8 +130,9 @@ func (c *Client) spawn(f func()) bool {
 	return true
 }
 
-// maintenanceLoop runs until the client closes. Every routeRefreshInterval it redials unreachable owners, fails
-// publish streams that have timed out, and refreshes the topology and the routes in use.
+// maintenanceLoop runs until the client closes. Every routeRefreshInterval it redials unreachable
+// owners, fails publish streams that have timed out, and refreshes the topology and the routes in
+// use.
 func (c *Client) maintenanceLoop() {
 	for c.sleep(c.ctx, "", "", routeRefreshInterval+rand.N(routeRefreshInterval/5)) == nil {
 		now := time.Now()
@@ -174,8 +175,8 @@ func (c *Client) withCloseCancel(ctx context.Context) (context.Context, context.
 	return ctx, func() { stop(); cancel(nil) }
 }
 
-// A singleFlightCall is one execution of a singleFlight function. result and err are valid once done is
-// closed.
+// A singleFlightCall is one execution of a singleFlight function. result and err are valid once
+// done is closed.
 type singleFlightCall[T any] struct {
 	done   chan struct{}
 	result T
@@ -188,7 +189,7 @@ type singleFlight[T any] struct {
 	running *singleFlightCall[T] // guarded by mu
 }
 
-// startOrJoin returns the running call, or starts do in a new goroutine if no call is running.
+// startOrJoin returns the running call, or starts fn in a new goroutine if no call is running.
 func (f *singleFlight[T]) startOrJoin(c *Client, fn func() (T, error)) *singleFlightCall[T] {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -342,8 +343,8 @@ const (
 	retryResume                        // an interrupted subscription, watch, consumer or server
 )
 
-// shouldRetry is the retry policy for all requests. It records failure e in t, and reports whether
-// to retry and how long to wait first:
+// shouldRetry is the retry policy for all requests. It records failure e in state, and reports
+// whether to retry and how long to wait first:
 //
 //	retry class        retried
 //	fatal              never
@@ -442,8 +443,8 @@ func (c *Client) waitForRetry(ctx context.Context, state *retryState, mode retry
 	return nil
 }
 
-// retry calls do until it succeeds or the retry policy gives up. The context passed to do also ends
-// when the client closes.
+// retry calls attempt until it succeeds or the retry policy gives up. The context passed to attempt
+// also ends when the client closes.
 func retry[T any](
 	c *Client, ctx context.Context, mode retryMode, op, stream string, attempt func(context.Context) (T, error),
 ) (T, error) {
@@ -452,7 +453,7 @@ func retry[T any](
 	return retryLoop(c, ctx, mode, op, stream, attempt)
 }
 
-// retryLoop is like retry but passes ctx unchanged, which saves an allocation. do must return on
+// retryLoop is like retry but passes ctx unchanged, which saves an allocation. attempt must return on
 // its own when the client closes.
 func retryLoop[T any](
 	c *Client, ctx context.Context, mode retryMode, op, stream string, attempt func(context.Context) (T, error),

@@ -14,9 +14,9 @@ import (
 // This file detects an unresponsive broker of a cluster and fails over several seconds before the
 // connections to that broker would time out.
 
-// A node counts as stalled if it has pending requests but sends no response during stallCheckThreshold
-// consecutive checks, stallCheckInterval apart. The client then asks another node whether it can
-// reach the stalled node.
+// A node counts as stalled if it has pending requests but sends no response during
+// stallCheckThreshold consecutive checks, stallCheckInterval apart. The client then asks another
+// node whether it can reach the stalled node.
 const stallCheckThreshold, stallCheckInterval = 4, 200 * time.Millisecond
 
 var errNodeUnreachable = errors.New("broker is not responding and is unreachable from another node of its cluster")
@@ -154,8 +154,8 @@ func (c *conn) recordTopology(m wire.Message) {
 	c.client.updateTopology(m)
 }
 
-// refreshRouteAfterForward refreshes the route, at a limited rate, after a broker has reported that it
-// forwarded a publish to another broker.
+// refreshRouteAfterForward refreshes the route, at a limited rate, after a broker has reported that
+// it forwarded a publish to another broker.
 func (t *topic) refreshRouteAfterForward() {
 	now, last := int64(t.client.elapsed()), t.lastRouteRefreshAfterForward.Load()
 	if (last == 0 || now-last > int64(stallCheckInterval)) && t.lastRouteRefreshAfterForward.CompareAndSwap(last, now) {

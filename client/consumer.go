@@ -93,8 +93,8 @@ type settleRequest struct {
 	outcomeUnknown bool
 }
 
-// finishesRecords reports whether s finishes its records, that is, whether it is an ack or a dead-letter
-// request.
+// finishesRecords reports whether s finishes its records, that is, whether it is an ack or a
+// dead-letter request.
 func (s *settleRequest) finishesRecords() bool {
 	return s.op == wire.SettleAck || s.op == wire.SettleDeadLetter
 }
@@ -260,7 +260,7 @@ func (g *Group) bufferSettle(s *settleRequest) {
 	cs.buf = wire.AppendSettles(cs.buf, g.releasedRecords-cs.releasedRecordsAtOpen, cs.settleScratch)
 }
 
-// unlockAndFlush releases g.mu and writes the buffered settles. If mayWait is true, the calling
+// unlockAndFlush releases g.mu and writes the buffered settles. If mayBlock is true, the calling
 // goroutine performs the write itself and may block, unless a write is already in progress.
 func (g *Group) unlockAndFlush(mayBlock bool) {
 	cs := g.activeStream
@@ -456,8 +456,8 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 	return cs, nil
 }
 
-// closeStream ends the stream after the last settle. The broker responds to all settles, releases the remaining
-// leases and then ends its side.
+// closeStream ends the stream after the last settle. The broker responds to all settles, releases
+// the remaining leases and then ends its side.
 func (g *Group) closeStream(cs *consumerStream) {
 	g.mu.Lock()
 	if g.activeStream == cs {

@@ -89,8 +89,8 @@ const (
 	defaultPrefetch, maxPrefetch                   = 64, 10_000
 	defaultVisibilityTimeout, minVisibilityTimeout = 30 * time.Second, time.Second
 	defaultPrefetchBytes, maxPrefetchBytes         = 16 << 20, 1 << 40
-	// maxAutoRenewDuration is how long a lease is renewed automatically if the program neither settles nor
-	// extends it.
+	// maxAutoRenewDuration is how long a lease is renewed automatically if the program neither
+	// settles nor extends it.
 	maxAutoRenewDuration = time.Hour
 	// maxParallelRequests limits the concurrent requests of one forEachParallel call.
 	maxParallelRequests = 64
@@ -112,9 +112,9 @@ func Prefetch(n int) GroupOption {
 	}
 }
 
-// PrefetchBytes limits the bytes of the records that have arrived and that Messages has not yielded yet. The default
-// is 16 MiB. At the limit the broker stops sending. The last delivery may exceed the limit by up to 512 KiB or by one
-// record, so a record of any size still arrives.
+// PrefetchBytes limits the bytes of the records that have arrived and that Messages has not yielded
+// yet. The default is 16 MiB. At the limit the broker stops sending. The last delivery may exceed
+// the limit by up to 512 KiB or by one record, so a record of any size still arrives.
 func PrefetchBytes(n int64) GroupOption {
 	return func(g *Group) error {
 		if n < 1 || n > maxPrefetchBytes {
@@ -369,7 +369,7 @@ func (g *Group) Close() error {
 	return nil
 }
 
-// forEachParallel calls do for each element of all, with up to maxParallelRequests calls at a time.
+// forEachParallel calls fn for each of the items, with up to maxParallelRequests calls at a time.
 // It waits for all calls and returns the first error in slice order.
 func forEachParallel[T any](items []T, fn func(T) error) error {
 	if len(items) == 1 {

@@ -95,7 +95,8 @@ func (g *Group) deadLetterRequest(m *wire.GroupSettle, d DeadLetter, mode retryM
 }
 
 // Delete deletes the group with its position and its dead letters. Its current consumers end with
-// ErrGroupDeleted; a new Group creates it again. The error is ErrNotFound when there is no such group.
+// ErrGroupDeleted; a new Group creates it again. The error is ErrNotFound when there is no such
+// group.
 func (g *Group) Delete(ctx context.Context) error {
 	responses, err := requestAllShards[*wire.GroupDeleted](
 		g, ctx, wire.TypeGroupDelete, wire.FeatureGroupAdmin, retryIfNotApplied)

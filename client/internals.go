@@ -5,7 +5,8 @@ package client
 // This package implements connections, routing, retries and the ordering of in-flight publishes.
 // The protocol codec is in netio/wire, and the sockets are in netio/tcp and netio/udp. To follow a
 // publish, read Client.Publish in publish.go, then shardqueue.go and publishstream.go. To follow a
-// subscription, read Client.Subscribe in subscribe.go, then subscriptionstream.go and subscription.go.
+// subscription, read Client.Subscribe in subscribe.go, then subscriptionstream.go and
+// subscription.go.
 //
 // # Terms
 //
@@ -51,9 +52,10 @@ package client
 //	                           multiplexed requests (requests.go), the events of a subscription
 //	                           (subscriptionstream.go) or the records of a consumer (consumer.go)
 //
-// A subscription stream is the transport stream for all shards of a subscription that one broker serves.
-// Subscriptions never share a subscription stream, because backpressure from a slow subscriber would stall the
-// other subscriber. When a subscription stream ends, its shards resubscribe at their current offsets.
+// A subscription stream is the transport stream for all shards of a subscription that one broker
+// serves. Subscriptions never share a subscription stream, because backpressure from a slow
+// subscriber would stall the other subscriber. When a subscription stream ends, its shards
+// resubscribe at their current offsets.
 //
 // Both sides send heartbeats on every TCP connection. A stream that receives nothing for 8 s
 // (Tuning.HeartbeatTimeout) counts as lost, and its subscriptions, watches, consumers and requests
@@ -93,10 +95,10 @@ package client
 //
 // # Goroutines
 //
-// Each publish stream has a writer and a reader goroutine. Each request stream, subscription stream, watched shard
-// and QUIC connection has one goroutine, and each consumer has two. A shard queue has a goroutine
-// only while it looks for a publish stream. Client.spawn starts background goroutines so that Close
-// can wait for them.
+// Each publish stream has a writer and a reader goroutine. Each request stream, subscription
+// stream, watched shard and QUIC connection has one goroutine, and each consumer has two. A shard
+// queue has a goroutine only while it looks for a publish stream. Client.spawn starts background
+// goroutines so that Close can wait for them.
 //
 // # Invariants
 //

@@ -35,13 +35,14 @@ type lease struct {
 	cancelCause error // the cause of ctx; nil while the context is live
 }
 
-// Context returns a context that ends when this consumer no longer holds the record. Work that must not overlap with
-// a redelivery should run under it.
+// Context returns a context that ends when this consumer no longer holds the record. Work that must
+// not overlap with a redelivery should run under it.
 //
-// If the lease is lost, context.Cause returns an error that matches ErrStaleClaim. That happens when the broker
-// rejects a renewal, or shortly before the lease expires if no renewal is confirmed in time. The context also ends
-// when Ack, Nack or DeadLetter returns and when the Group is closed. A lost connection alone does not end it.
-// For a Claim that did not come from Messages, the context has already ended.
+// If the lease is lost, context.Cause returns an error that matches ErrStaleClaim. That happens
+// when the broker rejects a renewal, or shortly before the lease expires if no renewal is confirmed
+// in time. The context also ends when Ack, Nack or DeadLetter returns and when the Group is closed.
+// A lost connection alone does not end it. For a Claim that did not come from Messages, the context
+// has already ended.
 func (m Claim) Context() context.Context {
 	l := m.lease
 	if l == nil {
@@ -165,8 +166,8 @@ func (g *Group) leaseLoop() {
 	}
 }
 
-// maintainLeases drops expired leases, returns prefetched records that have waited for a whole visibility timeout, and
-// renews the remaining leases.
+// maintainLeases drops expired leases, returns prefetched records that have waited for a whole
+// visibility timeout, and renews the remaining leases.
 func (g *Group) maintainLeases(now time.Duration) {
 	done := g.releasedRecords
 	for h := range g.heldDeliveries {

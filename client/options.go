@@ -55,19 +55,19 @@ type Tuning struct {
 	Backoff, MaxBackoff time.Duration
 	// Attempts is the number of rejections by the broker after which a request fails (default 5).
 	// It does not apply to publishes with AtLeastOnce, and the count restarts while other publishes
-	// to the same shard succeed. Lost connections and broker shutdowns do not count; only RetryTimeout
-	// limits them.
+	// to the same shard succeed. Lost connections and broker shutdowns do not count; only
+	// RetryTimeout limits them.
 	Attempts int
-	// RetryTimeout limits the time from a request's first failure to its last retry (default 30 s). The
-	// request's context can end it earlier. If the broker recovers within this time, no request
+	// RetryTimeout limits the time from a request's first failure to its last retry (default 30 s).
+	// The request's context can end it earlier. If the broker recovers within this time, no request
 	// fails, except for publishes with AtMostOnce or NoAck.
 	RetryTimeout time.Duration
 	// ResumeTimeout is how long an interrupted subscription, watch, consumer or server tries
 	// to resume before it fails. By default it tries until its context ends or it is closed.
 	ResumeTimeout time.Duration
-	// NotFoundRetryTimeout is how long requests for an unknown stream are retried, at most 5 s. By default
-	// they fail immediately. Set it if the program starts at the same time as the program that
-	// creates its streams.
+	// NotFoundRetryTimeout is how long requests for an unknown stream are retried, at most 5 s. By
+	// default they fail immediately. Set it if the program starts at the same time as the program
+	// that creates its streams.
 	NotFoundRetryTimeout time.Duration
 	// CloseTimeout limits how long Close waits for the broker to receive buffered records (default
 	// 5 s).
@@ -99,8 +99,8 @@ const (
 	// empty.
 	maxBufferedBytes = 16 << 20
 	// maxBufferedEventBatches limits the buffered event batches of a subscription, over all its
-	// shards. At the limit the subscription streams stop reading, and flow control applies backpressure to the
-	// broker.
+	// shards. At the limit the subscription streams stop reading, and flow control applies
+	// backpressure to the broker.
 	maxBufferedEventBatches = 16
 )
 

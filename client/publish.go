@@ -185,8 +185,8 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 	return nil
 }
 
-// A publishInput holds the arguments of one publish call. It lives on the caller's stack and refers to
-// the caller's memory.
+// A publishInput holds the arguments of one publish call. It lives on the caller's stack and refers
+// to the caller's memory.
 type publishInput struct {
 	records       [][]byte
 	isFlushMarker bool // has no records; its ack proves that the broker read all earlier frames
@@ -415,7 +415,8 @@ func (c *Client) Publisher(stream string, opts ...PublishOption) (*Publisher, er
 	}, nil
 }
 
-// applyOptions applies the publisher's options and then opts to m. It fails if the publisher is closed.
+// applyOptions applies the publisher's options and then opts to m. It fails if the publisher is
+// closed.
 func (p *Publisher) applyOptions(m *publishInput, opts []PublishOption) error {
 	stream := p.topic.scope.Stream
 	m.publishOptions = p.options

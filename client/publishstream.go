@@ -32,8 +32,8 @@ const (
 	maxPublishHeaderBytes = wire.HeaderBytes + 8 + 1 + 8 + 8 + 4 + 4 + 1 + 3*2 + 4
 )
 
-// A publishFrame is a batch of records for one shard that is sent and acknowledged as a unit. The shard
-// queue's mutex guards it, except while it is in flight and belongs to its publish stream.
+// A publishFrame is a batch of records for one shard that is sent and acknowledged as a unit. The
+// shard queue's mutex guards it, except while it is in flight and belongs to its publish stream.
 //
 //	buf   [ unused | head | records ]
 //
@@ -190,8 +190,8 @@ func (f *publishFrame) complete() {
 // broker. One goroutine writes frames and another reads acknowledgements. After the stream has
 // ended, its publishStreamHolder replaces it.
 //
-//	open --finish--> finishing --all frames acknowledged, FIN in both directions--> ended
-//	open or finishing --error, or no response for 30 s--> failed -----------------> ended
+//	open --beginShutdown--> shutting down --all frames acknowledged, both FINs--> ended
+//	open or shutting down --error, or no response for 30 s--> failed -----------> ended
 //
 // Invariant: unacknowledged frames return to their shard queues only after both goroutines have
 // exited, so that the stream no longer accesses them.
@@ -201,14 +201,14 @@ type publishStream struct {
 	maxFramesInFlight uint64 // maximum number of unacknowledged frames
 
 	mu                     sync.Mutex
-	writerCond             sync.Cond       // wakes the writer; see unlock
+	writerCond             sync.Cond       // wakes the writer; see unlockAndWake
 	readyQueues            []*shardQueue   // queues with frames to write, in round-robin order
 	inFlightFrames         []*publishFrame // in-flight frames, indexed by request ID modulo window
 	oldestUnackedRequestID uint64          // request ID of the oldest unacknowledged frame
 	nextRequestID          uint64          // request ID of the next frame
 	shuttingDown           bool            // the stream accepts no more queues
 	finSent                bool
-	err                    *Error // not nil if the stream has failed; implies finishing
+	err                    *Error // not nil if the stream has failed; implies shuttingDown
 	writing                bool   // the writer or an inline caller owns writeBuf
 	readHandoff                   // selects the goroutine that reads
 
@@ -273,7 +273,7 @@ func (s *publishStream) run() {
 }
 
 // schedule appends q to the queues that the writer serves. It returns false if the stream is
-// finishing.
+// shutting down.
 func (s *publishStream) schedule(q *shardQueue) bool {
 	s.mu.Lock()
 	defer s.unlockAndWake()
@@ -284,7 +284,8 @@ func (s *publishStream) schedule(q *shardQueue) bool {
 	return true
 }
 
-// unlockAndWake releases s.mu. If the writer has work to do, unlock wakes it and unparks the reader.
+// unlockAndWake releases s.mu. If the writer has work to do, it wakes the writer and unparks the
+// reader.
 func (s *publishStream) unlockAndWake() {
 	wake := (len(s.readyQueues) > 0 || s.shuttingDown) && !s.writing
 	read := wake && s.readerParked
@@ -345,8 +346,8 @@ func (s *publishStream) writeLoop() {
 	}
 }
 
-// writeReadyFrames writes the frames of q and of all other ready queues, in as few writes as possible. It
-// returns false if a write failed.
+// writeReadyFrames writes the frames of q and of all other ready queues, in as few writes as
+// possible. It returns false if a write failed.
 func (s *publishStream) writeReadyFrames(q *shardQueue) (ok bool) {
 	ok = true
 	for ; q != nil; q = s.nextQueue(false) {
@@ -374,7 +375,7 @@ func (s *publishStream) writeReadyFrames(q *shardQueue) (ok bool) {
 			f.complete()
 		}
 		if !ok {
-			break // the remaining queues stay in s.ready, where run finds them
+			break // the remaining queues stay in s.readyQueues, where run finds them
 		}
 	}
 	ok = ok && s.write(s.writeBuf)
@@ -396,7 +397,7 @@ func (s *publishStream) recordSent(q *shardQueue, f *publishFrame, more bool) {
 	}
 }
 
-// write writes b and reports whether it succeeded. After a failure the stream is finishing rather
+// write writes b and reports whether it succeeded. After a failure the stream is shutting down rather
 // than failed, because acknowledgements may still be readable. The reader then ends the stream, or
 // checkResponseTimeout does if nothing arrives.
 func (s *publishStream) write(b []byte) bool {
@@ -534,8 +535,8 @@ func (s *publishStream) roundTripInline() {
 	s.releaseRead(err)
 }
 
-// processBufferedResponses parses all complete responses in the read buffer and passes them to their shard
-// queues.
+// processBufferedResponses parses all complete responses in the read buffer and passes them to
+// their shard queues.
 func (s *publishStream) processBufferedResponses() error {
 	s.parsedResults = s.parsedResults[:0]
 	for {
@@ -549,7 +550,7 @@ func (s *publishStream) processBufferedResponses() error {
 	}
 }
 
-// parseResponse decodes one response frame and appends its result to s.parsed.
+// parseResponse decodes one response frame and appends its result to s.parsedResults.
 func (s *publishStream) parseResponse(flags wire.Flags, body []byte) error {
 	if flags.Kind() == wire.FrameAck {
 		var a wire.Ack

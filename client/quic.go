@@ -16,13 +16,13 @@ import (
 // This file implements the QUIC transport. It is the only file of the package that uses quic-go.
 
 const (
-	// quicIdleTimeout closes a connection that has received nothing for this long. Keep-alives are sent
-	// after a third of this time.
+	// quicIdleTimeout closes a connection that has received nothing for this long. Keep-alives are
+	// sent after a third of this time.
 	quicIdleTimeout = 6 * time.Second
 
 	// Flow-control receive windows. A stream's window grows with use. The connection's window is so
-	// large that it is never exhausted; otherwise subscription streams that are not being read would block the
-	// responses on all other streams.
+	// large that it is never exhausted; otherwise subscription streams that are not being read
+	// would block the responses on all other streams.
 	initialStreamWindowBytes = 512 << 10
 	maxStreamWindowBytes     = 16 << 20
 	connWindowBytes          = 8192 * maxStreamWindowBytes

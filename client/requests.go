@@ -123,8 +123,8 @@ type requestStream struct {
 
 	hasConcurrentCallers bool   // several callers were active recently, so writes are batched; guarded by mu
 	lastRequestID        uint64 // guarded by mu
-	// pendingReplies holds the waiting callers by request ID. It is nil once the stream has ended, and is
-	// guarded by mu.
+	// pendingReplies holds the waiting callers by request ID. It is nil once the stream has ended,
+	// and is guarded by mu.
 	pendingReplies map[uint64]chan<- reply
 }
 
@@ -254,7 +254,7 @@ func (s *requestStream) unlockAndFlush() {
 }
 
 // unlockAndWrite releases s.mu and starts writing the buffered frames, unless a write is already in
-// progress. If mayWait is true, it writes on the calling goroutine and may block. Otherwise it
+// progress. If mayBlock is true, it writes on the calling goroutine and may block. Otherwise it
 // writes in the background.
 func (s *outbox) unlockAndWrite(c *Client, mayBlock bool) {
 	idle := !s.writing

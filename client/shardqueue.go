@@ -18,9 +18,9 @@ import (
 // assigns sequence numbers, and keeps each frame until it is acknowledged. It is the only component
 // that resends frames, always unchanged and in order.
 //
-//	add -> [ waiting ] -> nextFrame -> [ in flight ] -> handleResult -> complete
-//	            ^                            |
-//	            +----- rejected or lost -----+
+//	addPublish -> [ waiting ] -> nextFrame -> [ in flight ] -> handleResult -> complete
+//	                   ^                            |
+//	                   +----- rejected or lost -----+
 //
 // Invariants:
 //  1. frames is in the order of the publish calls.
@@ -31,14 +31,14 @@ type shardQueue struct {
 	topic *topic
 	shard uint32
 
-	// mu guards all following fields. Unlock it with the unlock method if frames may have
+	// mu guards all following fields. Unlock it with unlockAndNotify if frames may have
 	// completed.
 	mu               sync.Mutex
 	frames           []*publishFrame // frames that have not completed, oldest first
 	nextFrameToWrite int             // index into frames
 	lastFrameOpen    bool            // the last frame accepts more records
 	framesInFlight   int             // number of frames that are written but not acknowledged
-	completedFrames  []*publishFrame // frames whose publishers are notified by unlock
+	completedFrames  []*publishFrame // frames whose publishers are notified by unlockAndNotify
 
 	stream     *publishStream // current or most recent stream
 	active     bool           // frames are being sent on stream
@@ -126,14 +126,14 @@ func (q *shardQueue) removeFrame(f *publishFrame) {
 }
 
 // completeFrame removes f from the queue. Its publishers are notified when the caller, which must
-// hold q.mu, calls unlock.
+// hold q.mu, calls unlockAndNotify.
 func (q *shardQueue) completeFrame(f *publishFrame) {
 	q.removeFrame(f)
 	q.completedFrames = append(q.completedFrames, f)
 }
 
-// unlockAndNotify releases q.mu and then notifies the publishers of completed frames, so that callbacks do
-// not run under the lock.
+// unlockAndNotify releases q.mu and then notifies the publishers of completed frames, so that
+// callbacks do not run under the lock.
 func (q *shardQueue) unlockAndNotify() {
 	var one [1]*publishFrame // avoids an allocation in the common case of one frame
 	completed := append(one[:0], q.completedFrames...)
@@ -146,7 +146,7 @@ func (q *shardQueue) unlockAndNotify() {
 }
 
 // scheduleWrite schedules the next frame for writing. If the queue is inactive and has no frame in
-// flight, advance restarts it from its oldest frame, on the stream that now serves the shard. The
+// flight, it restarts the queue from its oldest frame, on the stream that now serves the shard. The
 // caller must hold q.mu.
 func (q *shardQueue) scheduleWrite() {
 	if q.active && !q.scheduled && q.nextFrameToWrite < len(q.frames) && q.framesInFlight < maxFramesInFlight {

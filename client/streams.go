@@ -19,10 +19,11 @@ import (
 const maxTopics = 4096
 
 const (
-	// routeRefreshInterval is how often the shard count and shard owners of topics in use are refreshed.
+	// routeRefreshInterval is how often the shard count and shard owners of topics in use are
+	// refreshed.
 	routeRefreshInterval = 5 * time.Second
-	// shardOwnersTimeout limits the wait for the shard_owners response. Without that response, the entry
-	// broker serves all shards.
+	// shardOwnersTimeout limits the wait for the shard_owners response. Without that response, the
+	// entry broker serves all shards.
 	shardOwnersTimeout = time.Second
 )
 
@@ -63,8 +64,9 @@ type route struct {
 	shardCount uint32 // at least 1
 	routing    record.Routing
 	owners     []ShardOwner // empty if the broker did not report the owners
-	// holderByShard holds the publishStreamHolder of each shard. The shards of one owner are spread over its
-	// publish streams. A nil or missing element means that the entry broker serves the shard.
+	// holderByShard holds the publishStreamHolder of each shard. The shards of one owner are spread
+	// over its publish streams. A nil or missing element means that the entry broker serves the
+	// shard.
 	holderByShard []*publishStreamHolder
 }
 
@@ -174,7 +176,7 @@ func (r *route) checkPositions(op, name string, positions map[uint32]Offset) err
 }
 
 // fetchRoute requests the shard count and the shard owners from the entry broker and caches the
-// route. It must run through t.fetching.
+// route. It must run through t.routeFetch.
 func (t *topic) fetchRoute() (*route, error) {
 	const op = "route"
 	c, name := t.client, t.scope.Stream
@@ -219,8 +221,8 @@ func (t *topic) fetchRoute() (*route, error) {
 	return r, nil
 }
 
-// assignPublishHolders returns the publishStreamHolder for each shard. An element is nil if the owner is the entry
-// broker or has no valid address.
+// assignPublishHolders returns the publishStreamHolder for each shard. An element is nil if the
+// owner is the entry broker or has no valid address.
 func (c *Client) assignPublishHolders(entry *conn, owners []ShardOwner) []*publishStreamHolder {
 	slots := make([]*publishStreamHolder, len(owners))
 	seen := make(map[string]int)
@@ -248,8 +250,8 @@ func (r *route) shardOf(key string, keyed bool) uint32 {
 	return record.ShardOf(r.routing, unsafe.Slice(unsafe.StringData(key), len(key)), keyed, r.shardCount)
 }
 
-// holderForShard returns the publishStreamHolder, and thereby the broker, that serves a shard. That is the
-// shard's owner, or the entry broker while the owner is unknown or unreachable.
+// holderForShard returns the publishStreamHolder, and thereby the broker, that serves a shard. That
+// is the shard's owner, or the entry broker while the owner is unknown or unreachable.
 func (r *route) holderForShard(c *Client, shard uint32) *publishStreamHolder {
 	if int(shard) < len(r.holderByShard) {
 		if s := r.holderByShard[shard]; s != nil && !s.broker.unreachable.Load() {

@@ -12,8 +12,8 @@ import (
 	"felix/netio/wire"
 )
 
-// An eventBatch holds the event frames from one read of a subscription stream, in order per shard. Ownership
-// passes from the subscription stream to the reader through Subscription.batches.
+// An eventBatch holds the event frames from one read of a subscription stream, in order per shard.
+// Ownership passes from the subscription stream to the reader through Subscription.batches.
 type eventBatch struct {
 	frames     []eventFrame
 	err        error       // if not nil, the subscription ends with this error
@@ -31,7 +31,7 @@ type eventFrame struct {
 	recordCount   uint32
 	records       []byte
 	publisher     string // principal that published the records
-	gapFrom       Offset // the records [gapFrom, gapTo) were missed just before base
+	gapFrom       Offset // the records [gapFrom, gapTo) were missed just before baseOffset
 	gapTo         Offset
 }
 
@@ -61,13 +61,14 @@ func (ss *shardSubscription) appendEvents(d *eventBatch, flags wire.Flags, body 
 	return nil
 }
 
-// A subscriptionStream is the transport stream on which one broker serves its shards of a subscription.
+// A subscriptionStream is the transport stream on which one broker serves its shards of a
+// subscription.
 //
-// The client subscribes to each shard on the subscription stream, and the broker withholds events until the client
-// sends a deliver message. Otherwise the events of the first shards, which the program cannot read
-// yet, would fill the stream and block the remaining responses. An event_stream_hello message
-// identifies the shard of the events that follow, and subscription_ended marks the end of a shard's
-// events.
+// The client subscribes to each shard on the subscription stream, and the broker withholds events
+// until the client sends a deliver message. Otherwise the events of the first shards, which the
+// program cannot read yet, would fill the stream and block the remaining responses. An
+// event_stream_hello message identifies the shard of the events that follow, and subscription_ended
+// marks the end of a shard's events.
 //
 // The subscription stream's goroutine owns all fields that mu does not guard.
 type subscriptionStream struct {
@@ -99,7 +100,8 @@ var (
 	errShardMoved          = errors.New("another broker serves the shard")
 )
 
-// getSubscriptionStream returns the subscription stream of s on this connection, starting the subscription stream if necessary.
+// getSubscriptionStream returns the subscription stream of s on this connection, starting the
+// subscription stream if necessary.
 func (c *conn) getSubscriptionStream(s *Subscription) (*subscriptionStream, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -114,7 +116,8 @@ func (c *conn) getSubscriptionStream(s *Subscription) (*subscriptionStream, erro
 	return f, nil
 }
 
-// subscribe sends a subscribe request for shard x on its subscription stream and waits for the response.
+// subscribe sends a subscribe request for shard x on its subscription stream and waits for the
+// response.
 func (c *conn) subscribe(ctx context.Context, x *shardSubscription, request *wire.Subscribe) (wire.Message, error) {
 	f, err := c.getSubscriptionStream(x.sub)
 	if err != nil {
@@ -140,8 +143,8 @@ func (c *conn) subscribe(ctx context.Context, x *shardSubscription, request *wir
 	}
 }
 
-// send writes m, or queues it until the subscription stream is authenticated. Write errors are ignored, because
-// the reader detects the failure. The caller must hold f.mu.
+// send writes m, or queues it until the subscription stream is authenticated. Write errors are
+// ignored, because the reader detects the failure. The caller must hold f.mu.
 func (f *subscriptionStream) send(m wire.Message) {
 	f.unsentMessages = wire.AppendMessage(f.unsentMessages, m)
 	if f.frameStream != nil {

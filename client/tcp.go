@@ -27,7 +27,8 @@ type tcpSession struct {
 	openConns atomic.Int32
 }
 
-// initTCPSession sets c.session to a TCP session. Connections are dialed later, when streams are opened.
+// initTCPSession sets c.session to a TCP session. Connections are dialed later, when streams are
+// opened.
 func (c *conn) initTCPSession() { c.session = &tcpSession{conn: c} }
 
 // dial makes one connection, with the current content of the CA and certificate files.

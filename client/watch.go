@@ -27,8 +27,8 @@ type WatchOptions struct {
 	From map[uint32]Offset
 	// Positions, if not nil, is kept up to date with the position of every watched shard, including
 	// idle ones. It is written by the goroutine that ranges over the watch, before each Change is
-	// yielded, and covers that Change. A shard is absent until its initial values are complete. It may
-	// be the same map as From.
+	// yielded, and covers that Change. A shard is absent until its initial values are complete. It
+	// may be the same map as From.
 	Positions map[uint32]Offset
 }
 
@@ -178,10 +178,10 @@ type watchedShard struct {
 	hasNextOffset    bool   // nextOffset is valid
 	nextOffset       Offset // offset of the first unseen change
 	inSnapshot       bool   // the initial values have not all been delivered yet
-	gapPending       bool   // changes from next onward were lost, and the gap is not reported yet
+	gapPending       bool   // changes from nextOffset onward were lost, and the gap is not reported yet
 	acceptedByBroker bool   // the broker has accepted the watch before
 	madeProgress     bool   // a change has arrived since the last failure
-	snapshotPartial  bool   // some but not all initial values were delivered; next is their position
+	snapshotPartial  bool   // some but not all initial values were delivered; nextOffset is their position
 
 	shardCount       uint32 // shard count of the cache when the watch started
 	allShardsStarted <-chan struct{}

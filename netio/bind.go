@@ -23,7 +23,8 @@ const (
 )
 
 // CheckPorts binds and releases every port that config names, so that a broker can report a port
-// that is in use before it creates any files. It reads only Group, Listen, Listeners and ListenerPorts.
+// that is in use before it creates any files. It reads only Group, Listen, Listeners and
+// ListenerPorts.
 func CheckPorts(config Config) error {
 	listeners, err := config.listenerCount()
 	if err != nil {

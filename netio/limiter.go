@@ -184,7 +184,8 @@ type coreLimiter struct {
 	now            func() time.Duration
 }
 
-// forCore returns a limiter for the sockets of one listening core. now must be safe for concurrent use.
+// forCore returns a limiter for the sockets of one listening core. now must be safe for concurrent
+// use.
 func (c *connLimiter) forCore(now func() time.Duration) *coreLimiter {
 	limiter := &coreLimiter{
 		connLimiter:    c,

@@ -73,7 +73,8 @@ const (
 	// connWindowDivisor limits the receive window of one connection to 1/8 of the budget for all
 	// windows and responses.
 	connWindowDivisor = 8
-	// windowReleasedSentinel is the value of connReservation.windowBytes after the window has been released.
+	// windowReleasedSentinel is the value of connReservation.windowBytes after the window has been
+	// released.
 	windowReleasedSentinel = math.MinInt64
 )
 

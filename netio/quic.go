@@ -30,7 +30,8 @@ const (
 	sharedSocketLabel    = "shared"
 	dedicatedSocketLabel = "own"
 
-	// streamCancelErrorCode is the error code for a canceled direction of a stream. Clients ignore its value.
+	// streamCancelErrorCode is the error code for a canceled direction of a stream. Clients ignore
+	// its value.
 	streamCancelErrorCode quic.StreamErrorCode = 1
 
 	// maxQueuedBytes limits the bytes that TryWriteAll accepts before the caller must use a blocking
@@ -82,8 +83,8 @@ func (s *Server) listenQUIC(conn *udp.Conn, owner core.ID, label string) error {
 	return nil
 }
 
-// deriveStatelessResetKey derives the stateless reset key of one socket. If sockets shared a key, a datagram that
-// reached the wrong socket would trigger a valid reset and end a healthy connection.
+// deriveStatelessResetKey derives the stateless reset key of one socket. If sockets shared a key, a
+// datagram that reached the wrong socket would trigger a valid reset and end a healthy connection.
 func (s *Server) deriveStatelessResetKey(label string, owner core.ID) (key quic.StatelessResetKey) {
 	mac := hmac.New(sha256.New, s.config.ResetSecret[:])
 	fmt.Fprintf(mac, "reset %s %d", label, owner)

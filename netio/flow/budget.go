@@ -33,9 +33,9 @@ func (b *Budget) Held() int64 { return b.reservedBytes.Load() }
 // WaiterCount returns the number of goroutines that are blocked in Reserve.
 func (b *Budget) WaiterCount() int { return int(b.queue.waiterCount.Load()) }
 
-// TryReserve reserves n bytes without blocking. It fails if they do not fit or if other goroutines are
-// waiting. A request that exceeds the limit succeeds when nothing else is reserved, so that a large
-// frame cannot starve.
+// TryReserve reserves n bytes without blocking. It fails if they do not fit or if other goroutines
+// are waiting. A request that exceeds the limit succeeds when nothing else is reserved, so that a
+// large frame cannot starve.
 func (b *Budget) TryReserve(n int64) bool {
 	return b.queue.waiterCount.Load() == 0 && b.reserveIfFits(n)
 }

@@ -168,6 +168,6 @@ func (c *Chunk) Release() {
 	charged.release(size)
 }
 
-// HasSingleReference reports whether the caller holds the only reference and may therefore overwrite the
-// buffer.
+// HasSingleReference reports whether the caller holds the only reference and may therefore
+// overwrite the buffer.
 func (c *Chunk) HasSingleReference() bool { return c.refs.Load() == 1 }

@@ -1,12 +1,12 @@
 // Package flow provides the primitives for backpressure and rate limiting.
 //
-//	Budget       limits the bytes in use
-//	Budgets      lists the budgets that a read buffer is charged to
-//	ChunkPool    recycles read buffers and charges them while they are in use
-//	Window       limits the publishes in flight on one client stream
-//	Quota        limits a tenant's publish rate across all cores
+//	Budget              limits the bytes in use
+//	Budgets             lists the budgets that a read buffer is charged to
+//	ChunkPool           recycles read buffers and charges them while they are in use
+//	Window              limits the publishes in flight on one client stream
+//	Quota               limits a tenant's publish rate across all cores
 //	RequestRateLimiter  limits a connection's other requests
-//	Bucket       implements the token bucket for both rates
+//	TokenBucket         implements the token bucket for both rates
 //
 // While capacity is available, acquiring it costs one or two atomic operations. Otherwise
 // goroutines block and are admitted in arrival order.

@@ -27,8 +27,8 @@ type rateLimiter struct {
 	otherBrokersShare atomic.Uint64 // float64 bits; the fraction of the rate that other brokers use
 }
 
-// timeUntilAvailable returns the time until the bucket has tokens again. A result of 0 or less means that it has
-// tokens now.
+// timeUntilAvailable returns the time until the bucket has tokens again. A result of 0 or less
+// means that it has tokens now.
 func (r *rateLimiter) timeUntilAvailable(now, burst time.Duration) time.Duration {
 	if r.perSecond == 0 {
 		return 0
@@ -84,16 +84,17 @@ func (q *Quota) Burst() time.Duration { return q.burst }
 // PerSecond returns the rates as given to NewQuota.
 func (q *Quota) PerSecond() Volume { return q.perSecond }
 
-// SampleUsage ends the current measuring interval for Used and Share. Call it once per second.
+// SampleUsage ends the current measuring interval for UsedLastSecond and UpdateLocalShare. Call it
+// once per second.
 func (q *Quota) SampleUsage() {
 	for _, r := range []*rateLimiter{&q.bytes, &q.records} {
 		r.usedLastSecond.Store(r.usedSinceSample.Swap(0))
 	}
 }
 
-// UpdateLocalShare sets this broker's share of the cluster-wide rates, given the usage of the other brokers.
-// The share is this broker's usage in the last second plus an equal part of the unused rate, so all
-// shares add up to the whole rate.
+// UpdateLocalShare sets this broker's share of the cluster-wide rates, given the usage of the other
+// brokers. The share is this broker's usage in the last second plus an equal part of the unused
+// rate, so all shares add up to the whole rate.
 func (q *Quota) UpdateLocalShare(others Volume, brokers int) {
 	share := func(r *rateLimiter, others int64) {
 		total, own := float64(r.perSecond), float64(r.usedLastSecond.Load())
@@ -112,14 +113,14 @@ func (q *Quota) UpdateLocalShare(others Volume, brokers int) {
 // that an idle broker can start to accept publishes.
 const minSharedFraction = 0.1
 
-// UsedLastSecond returns the volume that was charged between the last two calls to Sample. Unlimited rates
-// are not counted.
+// UsedLastSecond returns the volume that was charged between the last two calls to SampleUsage.
+// Unlimited rates are not counted.
 func (q *Quota) UsedLastSecond() Volume {
 	return Volume{q.bytes.usedLastSecond.Load(), q.records.usedLastSecond.Load()}
 }
 
-// ChargeOrDelay charges v and returns 0. If the quota is exhausted, it charges nothing and returns the time
-// until the quota is available again. It ignores blocked goroutines.
+// ChargeOrDelay charges v and returns 0. If the quota is exhausted, it charges nothing and returns
+// the time until the quota is available again. It ignores blocked goroutines.
 func (q *Quota) ChargeOrDelay(v Volume) (delay time.Duration) {
 	now := q.now()
 	if delay := q.records.timeUntilAvailable(now, q.burst); delay > 0 {

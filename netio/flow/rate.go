@@ -6,9 +6,9 @@ import (
 	"time"
 )
 
-// A TokenBucket is a lock-free token bucket that stores only the time at which it will be full again, as
-// in the generic cell rate algorithm (GCRA). Costs and limits are therefore durations. It tolerates
-// slightly out-of-order times from concurrent callers. The zero value is a full bucket.
+// A TokenBucket is a lock-free token bucket that stores only the time at which it will be full
+// again, as in the generic cell rate algorithm (GCRA). Costs and limits are therefore durations. It
+// tolerates slightly out-of-order times from concurrent callers. The zero value is a full bucket.
 type TokenBucket struct {
 	fullAt atomic.Int64 // nanoseconds on the caller's monotonic clock
 }
@@ -33,15 +33,15 @@ func (b *TokenBucket) Take(now, cost, limit, maxDeficit time.Duration) (wait tim
 	}
 }
 
-// NoLimit is a limit for Bucket.Take that makes it always succeed.
+// NoLimit is a limit for TokenBucket.Take that makes it always succeed.
 const NoLimit = time.Duration(math.MaxInt64)
 
-// A RequestRateLimiter limits a connection's requests other than publishes, such as lookups, subscriptions
-// and reads.
+// A RequestRateLimiter limits a connection's requests other than publishes, such as lookups,
+// subscriptions and reads.
 type RequestRateLimiter struct{ bucket TokenBucket }
 
-// requestBurst is the burst of a RequestRateLimiter: an idle connection may send two seconds' worth of
-// requests at once.
+// requestBurst is the burst of a RequestRateLimiter: an idle connection may send two seconds' worth
+// of requests at once.
 const requestBurst = 2 * time.Second
 
 // Take admits one request and returns 0. If the rate is exceeded, it returns the time until the

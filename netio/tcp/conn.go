@@ -109,8 +109,8 @@ func (c *Conn) schedulePeerCheck() {
 	}
 }
 
-// closeIfPeerDead closes the connection if the peer is dead, and schedules another check while data is
-// unacknowledged.
+// closeIfPeerDead closes the connection if the peer is dead, and schedules another check while data
+// is unacknowledged.
 func (c *Conn) closeIfPeerDead() {
 	// Clear the flag first, so that a concurrent write arms the timer again.
 	c.peerCheckArmed.Store(false)

@@ -59,8 +59,8 @@ func (c *Conn) SendHeartbeats(interval time.Duration, frame []byte) {
 	})
 }
 
-// runPeriodically calls tick once per interval until it returns false or the connection ends. The calls do
-// not overlap, and no goroutine exists between them.
+// runPeriodically calls tick once per interval until it returns false or the connection ends. The
+// calls do not overlap, and no goroutine exists between them.
 func (c *Conn) runPeriodically(interval time.Duration, tick func() bool) {
 	created := make(chan struct{})
 	defer close(created)

@@ -28,7 +28,7 @@ type socket struct {
 
 	mu        sync.Mutex
 	sendBuf   *[]byte // encrypted records that are not sent yet, or nil; guarded by mu
-	sentBytes int     // bytes of out that are sent; guarded by mu
+	sentBytes int     // bytes of sendBuf that are sent; guarded by mu
 	err       error   // the error of the last system call; guarded by mu
 	sender    sender
 }

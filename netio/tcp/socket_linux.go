@@ -73,8 +73,9 @@ func (s *socket) checkUnackedData() (pending, isLost bool) {
 	return unsent || info.Unacked > 0 || info.Notsent_bytes > 0, peerIsLost(info)
 }
 
-// raiseReceiveWindowClamp raises the receive window clamp to the given number of bytes. Otherwise the kernel may
-// keep the window of the initial buffer: it stayed at 64 KiB, which delayed 256 KiB frames.
+// raiseReceiveWindowClamp raises the receive window clamp to the given number of bytes. Otherwise
+// the kernel may keep the window of the initial buffer: it stayed at 64 KiB, which delayed 256 KiB
+// frames.
 func (s *socket) raiseReceiveWindowClamp(bytes int) (err error) {
 	failed := s.raw.Control(func(fd uintptr) {
 		err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_WINDOW_CLAMP, bytes)
@@ -82,7 +83,8 @@ func (s *socket) raiseReceiveWindowClamp(bytes int) (err error) {
 	return errors.Join(failed, os.NewSyscallError("setsockopt", err))
 }
 
-// maxZeroWindowProbes is the number of zero-window probes that a peer may ignore. They take at least 6 s.
+// maxZeroWindowProbes is the number of zero-window probes that a peer may ignore. They take at
+// least 6 s.
 const maxZeroWindowProbes = 5
 
 // peerIsLost decides from TCP_INFO whether the peer is dead. A peer whose receive window is zero

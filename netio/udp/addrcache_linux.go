@@ -15,8 +15,8 @@ const maxAddrsPerGeneration = 4096
 // An addrCache keeps one *net.UDPAddr per sender, so that receiving a packet does not allocate. A
 // cached address is never modified, because quic-go retains it for the lifetime of a connection.
 //
-// New addresses enter the young generation. When it is full, it replaces the old generation, which
-// is discarded. An active sender returns to the young generation with its next packet, so a flood
+// New addresses enter the new generation. When it is full, it replaces the old generation, which
+// is discarded. An active sender returns to the new generation with its next packet, so a flood
 // of spoofed senders costs real peers only an occasional extra map lookup.
 type addrCache struct {
 	lastLookup                   addrCacheEntry // result of the most recent lookup

@@ -25,7 +25,7 @@ type Conn struct {
 	syscalls syscalls // tests may replace it before the first use
 
 	portGroup      *portGroup // nil unless several sockets share the port
-	portGroupIndex int        // position in group.members
+	portGroupIndex int        // position in portGroup.members
 	closed         atomic.Bool
 
 	reader     reader

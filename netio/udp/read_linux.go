@@ -53,7 +53,7 @@ type reader struct {
 	// index of the first unprocessed message.
 	msgCount, nextMsg int
 	unreadDatagrams   []byte // undelivered datagrams of the current message
-	segmentBytes      int    // size of each datagram in remaining; the last may be shorter
+	segmentBytes      int    // size of each datagram in unreadDatagrams; the last may be shorter
 	oob               [maxOOBBytes]byte
 	oobLen            int
 	sender            *net.UDPAddr // sender of the current message
@@ -126,8 +126,8 @@ func (c *Conn) readBatch(ms []ipv4.Message) (int, error) {
 	}
 }
 
-// copyBufferedDatagrams moves buffered datagrams into ms and returns their number. It forwards datagrams that
-// belong to another member of the shared port to that member's inbox.
+// copyBufferedDatagrams moves buffered datagrams into ms and returns their number. It forwards
+// datagrams that belong to another member of the shared port to that member's inbox.
 func (c *Conn) copyBufferedDatagrams(ms []ipv4.Message) int {
 	r := &c.reader
 	n, bytes := 0, 0

@@ -5,10 +5,11 @@ import "encoding/binary"
 // routePacket returns which of the n members of a shared port owns the packet p, using only the
 // packet's bytes.
 //
-// established is true if p carries a connection ID from NewConnectionIDGenerator, so that only that member has
-// the connection. Otherwise p starts a new connection, which any member could accept; the choice is
-// deterministic so that all packets of the client's first flight reach the same member. ok is false
-// if p identifies no member, and such a packet stays on the socket that received it.
+// established is true if p carries a connection ID from NewConnectionIDGenerator, so that only that
+// member has the connection. Otherwise p starts a new connection, which any member could accept;
+// the choice is deterministic so that all packets of the client's first flight reach the same
+// member. ok is false if p identifies no member, and such a packet stays on the socket that
+// received it.
 //
 // routingProgram computes the same member in the kernel for every packet of at least
 // routePrefixBytes.

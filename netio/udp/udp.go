@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// ConnectionIDBytes is the length of the connection IDs that NewConnectionIDGenerator generates. A client
-	// must choose an ID of at least 8 bytes for its first packet (RFC 9000, section 7.2), so the
-	// length alone distinguishes server-chosen IDs from client-chosen IDs.
+	// ConnectionIDBytes is the length of the connection IDs that NewConnectionIDGenerator
+	// generates. A client must choose an ID of at least 8 bytes for its first packet (RFC 9000,
+	// section 7.2), so the length alone distinguishes server-chosen IDs from client-chosen IDs.
 	ConnectionIDBytes = 7
 
 	// MaxDatagramBytes is the size of the largest datagram that a Conn delivers. Longer datagrams
@@ -115,10 +115,10 @@ type Stats struct {
 	WriteBufferBytes int // size reported by the kernel, like ReadBufferBytes
 }
 
-// NewConnectionIDGenerator returns the connection ID generator for the transport of one core. Each ID has
-// ConnectionIDBytes bytes: the first is core, and the rest are random. On a shared port, packets
-// are routed by the first byte, so core must be the index of the transport's socket in the slice
-// from ListenShared.
+// NewConnectionIDGenerator returns the connection ID generator for the transport of one core. Each
+// ID has ConnectionIDBytes bytes: the first is core, and the rest are random. On a shared port,
+// packets are routed by the first byte, so core must be the index of the transport's socket in the
+// slice from ListenShared.
 func NewConnectionIDGenerator(core uint8) quic.ConnectionIDGenerator {
 	return connectionIDGenerator(core)
 }

@@ -32,7 +32,7 @@ type sendOp struct {
 
 	sentBytes int
 	errno     syscall.Errno
-	trySend   func(fd uintptr)      // calls sendmsg once and sets n and errno
+	trySend   func(fd uintptr)      // calls sendmsg once and sets sentBytes and errno
 	pollSend  func(fd uintptr) bool // trySend for RawConn.Write; returns false on EAGAIN
 }
 

@@ -7,8 +7,8 @@ import (
 	"unicode/utf8"
 )
 
-// A binaryReader decodes consecutive fields of a binary body. After the first truncated field, all reads
-// return zero values, so a parser needs to check for an error only once, at the end.
+// A binaryReader decodes consecutive fields of a binary body. After the first truncated field, all
+// reads return zero values, so a parser needs to check for an error only once, at the end.
 type binaryReader struct {
 	unread         []byte // unread input
 	truncatedField string // name of the first field that did not fit in the input; empty if none
@@ -28,7 +28,8 @@ func (r *binaryReader) readUint64(field string) uint64 {
 // zeroBytes supplies the value of a truncated integer field. It is never modified.
 var zeroBytes [8]byte
 
-// readFixedWidth returns the next n bytes, or n zero bytes if the input is too short. n must be at most 8.
+// readFixedWidth returns the next n bytes, or n zero bytes if the input is too short. n must be at
+// most 8.
 func (r *binaryReader) readFixedWidth(field string, n int) []byte {
 	if len(r.unread) < n {
 		r.markTruncated(field)
@@ -60,8 +61,8 @@ func (r *binaryReader) readBytes(field string, n int) []byte {
 	return v
 }
 
-// markTruncated records that field is truncated. It discards the remaining input, so that later reads do not
-// decode part of the truncated field.
+// markTruncated records that field is truncated. It discards the remaining input, so that later
+// reads do not decode part of the truncated field.
 func (r *binaryReader) markTruncated(field string) {
 	if r.truncatedField == "" {
 		r.truncatedField = field
@@ -77,7 +78,8 @@ func (r *binaryReader) err() error {
 	return fmt.Errorf("%w: truncated field %s", ErrMalformed, r.truncatedField)
 }
 
-// frameKindError returns the error for a frame whose flags are invalid or select a kind other than want.
+// frameKindError returns the error for a frame whose flags are invalid or select a kind other than
+// want.
 func frameKindError(flags Flags, want FrameKind) error {
 	if err := flags.Err(); err != nil {
 		return err

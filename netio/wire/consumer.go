@@ -7,8 +7,8 @@ import (
 	"felix/wal/record"
 )
 
-// This file defines the consumer protocol, a felix extension (FeaturePushConsumers). Each consumer has
-// a dedicated client stream, which covers all shards:
+// This file defines the consumer protocol, a felix extension (FeaturePushConsumers). Each consumer
+// has a dedicated client stream, which covers all shards:
 //
 //	consumer                        broker
 //	Auth, GroupConsume          ->
@@ -70,11 +70,13 @@ const (
 
 	// The following operations concern the consumer, not records. Their only argument is Settle.From.
 
-	// SettleWindow limits prefetching: the broker starts a delivery only while the event frames of this stream have
-	// carried fewer than From bytes of records (Events.Records). Before the first window there is no limit.
+	// SettleWindow limits prefetching: the broker starts a delivery only while the event frames of
+	// this stream have carried fewer than From bytes of records (Events.Records). Before the first
+	// window there is no limit.
 	SettleWindow SettleOp = 7
-	// SettleLeave returns the unstarted records that are still leased to member From, an earlier stream of this
-	// consumer. The consumer sends it after it has extended every lease that it knows of, at most once per stream.
+	// SettleLeave returns the unstarted records that are still leased to member From, an earlier
+	// stream of this consumer. The consumer sends it after it has extended every lease that it
+	// knows of, at most once per stream.
 	SettleLeave SettleOp = 8
 	// SettleClose makes the broker release all leases of this stream when the stream ends.
 	SettleClose SettleOp = 9
@@ -154,13 +156,13 @@ func ParseSettles(dst []Settle, body []byte) (settles []Settle, finishedRecords 
 
 // A ConsumerHeader is the body of a frame that the broker sends to a consumer. It has three forms:
 //
-//   - If Delivery is nonzero, it describes the delivery of the records in the next event frame.
+//   - If DeliveryID is nonzero, it describes the delivery of the records in the next event frame.
 //   - If SettledFrames is nonzero, it confirms that many settle frames, starting with the oldest
 //     frame that has no response yet.
 //   - If IsNotice is set, it reports the state of the group.
 type ConsumerHeader struct {
 	DeliveryID    uint64 // ID of the delivery, unique within its shard
-	Sequence      uint64 // orders the delivery relative to seeks in its shard; see RevokedBelow
+	Sequence      uint64 // orders the delivery relative to seeks in its shard; see RevokedBelowSequence
 	Shard         uint32
 	Attempts      uint16 // number of delivery attempts, including the current attempt
 	SettledFrames uint32
@@ -170,7 +172,7 @@ type ConsumerHeader struct {
 	Redelivered bool
 	// IsNotice is set if the frame carries neither a delivery nor a response. A notice confirms
 	// that the group exists, and reports that a seek has revoked the deliveries of Shard whose
-	// Sequence is below RevokedBelow. Such a delivery may still arrive after the notice.
+	// Sequence is below RevokedBelowSequence. Such a delivery may still arrive after the notice.
 	IsNotice             bool
 	RevokedBelowSequence uint64
 }

@@ -83,7 +83,7 @@
 //     them.
 //   - Call frames, consumer frames, heartbeat frames and binary cache events.
 //   - The messages StreamCreate, StreamDelete, GroupConsume, Deliver, SubscriptionEnded and Goodbye.
-//   - The TCP transport, and the Session and ClientName fields of the handshake.
+//   - The TCP transport, and the SessionSecret and ClientName fields of the handshake.
 //   - ReasonNoServer, ReasonWrongBroker, ReasonGroupDeleted and ReasonIncarnationMismatch.
 //   - Record attributes.
 //

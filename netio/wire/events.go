@@ -69,7 +69,8 @@ func (e *Events) FrameBytes() int {
 	return n
 }
 
-// flagsToEncode returns the flags to encode: e.Flags, without FlagEventSkipped if Skipped is 0.
+// flagsToEncode returns the flags to encode: e.Flags, without FlagEventSkipped if SkippedOffsets is
+// 0.
 func (e *Events) flagsToEncode() Flags {
 	if e.SkippedOffsets == 0 {
 		return e.Flags &^ FlagEventSkipped
@@ -81,8 +82,8 @@ func (e *Events) flagsToEncode() Flags {
 // e.FrameBytes() of spare capacity.
 //
 // e.Flags must include FlagEventBatchShared, and Count must match Records. FlagEventSkipped is
-// omitted if Skipped is 0. AppendEvents panics if the flags are invalid or the publisher is longer
-// than MaxPublisherBytes.
+// omitted if SkippedOffsets is 0. AppendEvents panics if the flags are invalid or the publisher is
+// longer than MaxPublisherBytes.
 func AppendEvents(dst []byte, e *Events) []byte {
 	flags := e.flagsToEncode()
 	if flags.Kind() != FrameEvents || flags.Has(FlagEventBatch) {

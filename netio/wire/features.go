@@ -59,23 +59,23 @@ const (
 	// stream after reading the responses.
 	FeatureGracefulPublishClose Features = 0x4000_0000 << 32
 
-	// FeatureExtendedResponses lets the broker send two responses that published clients cannot read: a
-	// StreamShardsView with the error that explains a shard count of 0, and a StreamRecords of up
-	// to MaxStreamRecordsBytes, which fits any published record. Clients offer it; the broker does
-	// not advertise it.
+	// FeatureExtendedResponses lets the broker send two responses that published clients cannot
+	// read: a StreamShardsView with the error that explains a shard count of 0, and a StreamRecords
+	// of up to MaxStreamRecordsBytes, which fits any published record. Clients offer it; the broker
+	// does not advertise it.
 	FeatureExtendedResponses Features = 0x2000_0000 << 32
 
-	// FeatureBinaryPublishShard lets a binary publish specify its shard (FlagPublishShard). It also makes
-	// the broker respond to idempotent publishes with binary acks instead of JSON, except for
+	// FeatureBinaryPublishShard lets a binary publish specify its shard (FlagPublishShard). It also
+	// makes the broker respond to idempotent publishes with binary acks instead of JSON, except for
 	// PublishRefused.
 	FeatureBinaryPublishShard Features = 0x1000_0000 << 32
 
 	// FeatureRequestReply enables request-reply frames (see Call).
 	FeatureRequestReply Features = 0x0800_0000 << 32
 
-	// FeatureMultiplexedRequests lets cache, counter, group, commit, state_get and publish_if requests
-	// share a client stream. The broker starts each request on arrival and may respond out of
-	// order, so errors carry Error.RequestID.
+	// FeatureMultiplexedRequests lets cache, counter, group, commit, state_get and publish_if
+	// requests share a client stream. The broker starts each request on arrival and may respond out
+	// of order, so errors carry Error.RequestID.
 	FeatureMultiplexedRequests Features = 0x0400_0000 << 32
 
 	// FeatureBinaryCacheEvents makes the broker send the events of a cache watch as binary frames
@@ -86,15 +86,15 @@ const (
 	// IdempotencyKey.
 	FeatureIdempotentWrites Features = 0x0100_0000 << 32
 
-	// FeaturePushConsumers enables the consumer protocol, in which the broker pushes a group's records
-	// over a dedicated client stream (see GroupConsume). The bit 0x0080_0000 << 32 belonged to an
-	// earlier, incompatible layout of the consumer frames and must not be reused.
+	// FeaturePushConsumers enables the consumer protocol, in which the broker pushes a group's
+	// records over a dedicated client stream (see GroupConsume). The bit 0x0080_0000 << 32 belonged
+	// to an earlier, incompatible layout of the consumer frames and must not be reused.
 	FeaturePushConsumers Features = 0x0000_0100 << 32
 
-	// FeatureRecordAttributes lets records have a key and headers. Clients send them in PublishIf or in a
-	// binary publish that specifies its shard (Publish.HasAttributes), and receive them in event
-	// frames (FlagEventAttributes) and StreamRecords. Clients without the feature receive only the
-	// payloads.
+	// FeatureRecordAttributes lets records have a key and headers. Clients send them in PublishIf
+	// or in a binary publish that specifies its shard (Publish.HasAttributes), and receive them in
+	// event frames (FlagEventAttributes) and StreamRecords. Clients without the feature receive
+	// only the payloads.
 	FeatureRecordAttributes Features = 0x0040_0000 << 32
 
 	// FeatureInlineEvents makes the broker send a subscription's events on the QUIC stream that

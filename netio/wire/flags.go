@@ -45,8 +45,8 @@ const (
 	FlagCall Flags = 0x8000
 
 	// FlagConsumer, with no other flag set, marks a frame of the consumer protocol (see
-	// GroupConsume). It is a felix extension and requires FeaturePushConsumers. It combines the bits of
-	// FlagPublishShard and FlagPublishAck, which never occur together otherwise.
+	// GroupConsume). It is a felix extension and requires FeaturePushConsumers. It combines the
+	// bits of FlagPublishShard and FlagPublishAck, which never occur together otherwise.
 	FlagConsumer Flags = 0x8010
 )
 

@@ -113,7 +113,8 @@ func (f *fieldCodec) optionalStringField(name string, v *string) {
 	}
 }
 
-// uintField encodes or decodes a required unsigned integer field. A value that overflows T is an error.
+// uintField encodes or decodes a required unsigned integer field. A value that overflows T is an
+// error.
 func uintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T) {
 	if f.input == nil {
 		f.writeKey(name)
@@ -125,7 +126,8 @@ func uintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name strin
 	}
 }
 
-// optionalUintField encodes or decodes an optional unsigned integer field, whose presence is held in *has.
+// optionalUintField encodes or decodes an optional unsigned integer field, whose presence is held
+// in *has.
 func optionalUintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T, has *bool) {
 	if f.isPresent(name, has) {
 		uintField(f, name, v)
@@ -177,8 +179,8 @@ func parseUint(value []byte, maxValue uint64) (v uint64, ok bool) {
 	return v, len(value) > 0
 }
 
-// lenientRequestIDField encodes or decodes an optional request_id, and treats an invalid value as absent
-// instead of failing. It is used for messages that will be rejected anyway.
+// lenientRequestIDField encodes or decodes an optional request_id, and treats an invalid value as
+// absent instead of failing. It is used for messages that will be rejected anyway.
 func (f *fieldCodec) lenientRequestIDField(v *uint64, has *bool) {
 	if f.input == nil {
 		optionalUintField(f, "request_id", v, has)
@@ -225,8 +227,8 @@ func (f *fieldCodec) base64Field(name string, v *[]byte) {
 	}
 }
 
-// optionalBase64Field encodes or decodes an optional byte string. An empty value is distinct from an absent
-// field.
+// optionalBase64Field encodes or decodes an optional byte string. An empty value is distinct from
+// an absent field.
 func (f *fieldCodec) optionalBase64Field(name string, v *[]byte, has *bool) {
 	if f.isPresent(name, has) {
 		f.base64Field(name, v)
@@ -251,7 +253,8 @@ func (f *fieldCodec) writeNullIfAbsent(name string, has bool) {
 	}
 }
 
-// optionalRawJSONField encodes or decodes an optional field as uninterpreted JSON text. nil means absent.
+// optionalRawJSONField encodes or decodes an optional field as uninterpreted JSON text. nil means
+// absent.
 func (f *fieldCodec) optionalRawJSONField(name string, v *[]byte) {
 	if f.input == nil {
 		if *v != nil {
@@ -273,10 +276,10 @@ func (f *fieldCodec) readArray(name string) []byte {
 	return value
 }
 
-// recordArrayField encodes or decodes a required array of base64 strings. In memory, *v holds the *count
-// elements as records, each a u32 length and a payload. The decoded records take at most 4/3 of the
-// size of the JSON text: in the worst case, an empty string and its comma (3 bytes) become a 4-byte
-// record.
+// recordArrayField encodes or decodes a required array of base64 strings. In memory, *v holds the
+// *count elements as records, each a u32 length and a payload. The decoded records take at most 4/3
+// of the size of the JSON text: in the worst case, an empty string and its comma (3 bytes) become a
+// 4-byte record.
 func (f *fieldCodec) recordArrayField(name string, count *uint32, v *[]byte) {
 	if f.input == nil {
 		f.writeKey(name)

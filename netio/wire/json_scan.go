@@ -294,8 +294,8 @@ func (s *jsonScanner) scanString() []byte {
 	return nil
 }
 
-// skipUnescapedChars returns the index of the first quote, backslash or control character at or after pos,
-// or len(text) if there is none.
+// skipUnescapedChars returns the index of the first quote, backslash or control character at or
+// after pos, or len(text) if there is none.
 //
 // Payloads are long strings without escapes, so it tests 8 bytes at a time. In the mask found, the
 // top bit of every matching byte is set. False positives occur only above a true match, so the

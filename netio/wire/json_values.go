@@ -20,8 +20,8 @@ type errorFieldRefs struct {
 	hasDetail        *bool
 }
 
-// encodeOrDecodeErrorFields encodes or decodes the optional "code", "retry" and "detail" fields. The last two are
-// ignored if there is no code.
+// encodeOrDecodeErrorFields encodes or decodes the optional "code", "retry" and "detail" fields.
+// The last two are ignored if there is no code.
 func (f *fieldCodec) errorFields(p errorFieldRefs) {
 	if f.input == nil {
 		f.writeErrorFields(p)
@@ -89,7 +89,8 @@ func (f *fieldCodec) ackModeField(name string, v *AckMode) {
 	}
 }
 
-// routingField encodes or decodes a routing algorithm by name. The field is omitted for RoutingModulo.
+// routingField encodes or decodes a routing algorithm by name. The field is omitted for
+// RoutingModulo.
 func (f *fieldCodec) routingField(name string, v *record.Routing) {
 	if f.input == nil {
 		if *v != record.RoutingModulo {
@@ -106,8 +107,8 @@ func (f *fieldCodec) routingField(name string, v *record.Routing) {
 	}
 }
 
-// twoValueEnumField encodes or decodes, by name, a required enum field whose only values are first and
-// second.
+// twoValueEnumField encodes or decodes, by name, a required enum field whose only values are first
+// and second.
 func twoValueEnumField[T fmt.Stringer](f *fieldCodec, name string, v *T, first, second T) {
 	if f.input == nil {
 		text := (*v).String()
@@ -126,8 +127,8 @@ func twoValueEnumField[T fmt.Stringer](f *fieldCodec, name string, v *T, first, 
 	}
 }
 
-// startPositionField encodes or decodes a start position: "latest", "earliest" or {"offset":n}. The field is
-// omitted for StartDefault.
+// startPositionField encodes or decodes a start position: "latest", "earliest" or {"offset":n}. The
+// field is omitted for StartDefault.
 func (f *fieldCodec) startPositionField(name string, v *record.Start) {
 	const want = `must be "latest", "earliest" or {"offset":n}`
 	if f.input == nil {
@@ -159,7 +160,8 @@ func (f *fieldCodec) startPositionField(name string, v *record.Start) {
 	}
 }
 
-// cacheConditionField encodes or decodes the required condition of a cache write: "absent" or {"version":n}.
+// cacheConditionField encodes or decodes the required condition of a cache write: "absent" or
+// {"version":n}.
 func (f *fieldCodec) cacheConditionField(name string, absent *bool, version *record.Offset) {
 	if f.input == nil {
 		if *absent {
@@ -182,8 +184,9 @@ func (f *fieldCodec) cacheConditionField(name string, absent *bool, version *rec
 	}
 }
 
-// refusalReasonField encodes or decodes a required RefusalReason. A kind without data is a string, such as
-// "unknown_producer". A kind with data is an object, such as {"sequence_gap":{"expected":4}}.
+// refusalReasonField encodes or decodes a required RefusalReason. A kind without data is a string,
+// such as "unknown_producer". A kind with data is an object, such as
+// {"sequence_gap":{"expected":4}}.
 func (f *fieldCodec) refusalReasonField(name string, v *RefusalReason) {
 	if f.input == nil {
 		f.writeKey(name)

@@ -76,8 +76,8 @@ func (m *GroupRecords) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "request_id", &m.RequestID)
 }
 
-// groupRecordsChunkBytes is the number of payload bytes that WriteGroupRecords encodes at a time, and the
-// amount of output that triggers a write. It is a multiple of 3, so that chunks can be
+// groupRecordsChunkBytes is the number of payload bytes that WriteGroupRecords encodes at a time,
+// and the amount of output that triggers a write. It is a multiple of 3, so that chunks can be
 // base64-encoded separately without padding between them.
 const groupRecordsChunkBytes = 48 << 10
 

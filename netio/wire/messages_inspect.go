@@ -36,11 +36,11 @@ type ShardView struct {
 	Phase            string // unassigned, opening, fencing, active, draining, closed, failed
 	Serving          bool
 	NotServingReason string // machine-readable cause if Serving is false; may be empty
-	NotServingDetail string // human-readable form of Reason; may be empty
+	NotServingDetail string // human-readable form of NotServingReason; may be empty
 
 	Generation    uint64
 	HasGeneration bool
-	// AssignmentJSON, Fence, Lease and Replicas hold uninterpreted JSON values, or nil if absent.
+	// The fields whose names end in JSON hold uninterpreted JSON values, or nil if absent.
 	AssignmentJSON        []byte
 	FenceJSON             []byte
 	LeaseJSON             []byte

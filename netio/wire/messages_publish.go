@@ -117,8 +117,8 @@ func (m *ProducerInitOK) encodeOrDecode(f *fieldCodec) {
 	uintField(f, "producer_id", &m.ProducerID)
 }
 
-// PublishOK is the success response to a JSON publish. Without FeatureBinaryPublishShard, it is also the
-// response to a binary idempotent publish.
+// PublishOK is the success response to a JSON publish. Without FeatureBinaryPublishShard, it is
+// also the response to a binary idempotent publish.
 type PublishOK struct {
 	RequestID uint64
 	Offset    record.Offset // offset of the first record
@@ -133,8 +133,8 @@ func (m *PublishOK) encodeOrDecode(f *fieldCodec) {
 	optionalUintField(f, "offset", &m.Offset, &m.HasOffset)
 }
 
-// PublishError is the error response to a JSON publish. Without FeatureBinaryPublishShard, it is also the
-// error response to a binary idempotent publish.
+// PublishError is the error response to a JSON publish. Without FeatureBinaryPublishShard, it is
+// also the error response to a binary idempotent publish.
 type PublishError struct {
 	RequestID uint64
 	Error

@@ -10,8 +10,8 @@ type Auth struct {
 	HasClientFlags    bool   // if false, the broker responds with OK instead of AuthOK
 	ClientFeatures    Features
 	HasClientFeatures bool
-	// SessionSecret optionally holds the AuthOK.SessionSecret of another TCP connection of the same client. The
-	// broker then treats both connections as a single client.
+	// SessionSecret optionally holds the AuthOK.SessionSecret of another TCP connection of the same
+	// client. The broker then treats both connections as a single client.
 	SessionSecret string
 	// ClientName is an optional label that is shown to operators. It does not affect behaviour.
 	ClientName string

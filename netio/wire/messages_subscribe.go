@@ -64,7 +64,7 @@ func (m *Subscribed) encodeOrDecode(f *fieldCodec) {
 }
 
 // SubscribeCursorError rejects a start offset that is no longer retained or is beyond the tail.
-// Available is then the oldest retained offset or the tail, respectively.
+// AvailableOffset is then the oldest retained offset or the tail, respectively.
 type SubscribeCursorError struct {
 	Reason          record.CursorReason
 	RequestedOffset record.Offset

@@ -45,8 +45,9 @@ type Publish struct {
 	Sequence   uint64  // present with FlagPublishIdempotent
 	Key        []byte  // routing key of the whole batch, possibly empty; present with FlagPublishKeyed
 
-	// The following fields are present with FlagPublishShard. Shard is the target shard and overrides
-	// Key. Shards and Routing are the shard count and the algorithm that the client used to choose it.
+	// The following fields are present with FlagPublishShard. Shard is the target shard and
+	// overrides Key. Shards and Routing are the shard count and the algorithm that the client used
+	// to choose it.
 	Shard, Shards uint32
 	Routing       record.Routing
 	HasAttributes bool // every record starts with its key and headers (see record.Split)
