@@ -29,11 +29,11 @@ const (
 	authWarningInterval = 10 * time.Minute
 )
 
-// openSessions decides whether clients must authenticate, and creates the session registry.
+// initAuthentication decides whether clients must authenticate, and creates the session registry.
 // Authentication cannot be disabled for a data directory that has ever had an identity.
-func (b *Broker) openSessions(state *catalog.State) error {
+func (b *Broker) initAuthentication(state *catalog.State) error {
 	c := &b.config
-	b.retireSecrets()
+	b.retireExpiredSigningSecrets()
 	secured := state.Secured() || len(b.keyring.Secrets()) > 0
 	switch {
 	case secured && (c.Auth == AuthAny || c.InsecureOpen):
@@ -45,35 +45,35 @@ func (b *Broker) openSessions(state *catalog.State) error {
 			return err
 		}
 	default:
-		b.authDisabled.Store(c.Auth == AuthAny || c.InsecureOpen || c.Auth == "" && !c.public)
+		b.authDisabled.Store(c.Auth == AuthAny || c.InsecureOpen || c.Auth == "" && !c.reachableRemotely)
 	}
-	b.providers = jwks.New(jwks.Config{
+	b.oidcKeys = jwks.New(jwks.Config{
 		Now:           c.Now,
 		OnKeysChanged: func() { b.sessions.Invalidate("") },
-		AllowLoopback: !c.public,
+		AllowLoopback: !c.reachableRemotely,
 		AllowPrivate:  c.OIDCAllowPrivate,
 	})
 	b.sessions = auth.NewSessions(auth.Config{
 		AllowAll:          b.authDisabled.Load,
-		LocalCheck:        b.member.checkCredential,
+		LocalCheck:        b.membership.checkCredential,
 		Secrets:           b.keyring.Secrets,
 		AdminKeyHash:      func() []byte { return *cmp.Or(b.credentials.adminKeyHash.Load(), new([]byte)) },
 		ClientCAs:         b.credentials.clientCAs.Load,
-		ProviderKeys:      b.providers.Keys,
-		Algorithms:        c.algorithms,
+		ProviderKeys:      b.oidcKeys.Keys,
+		Algorithms:        c.oidcAlgorithms,
 		ExpiryGrace:       max(c.SessionMaxAge, 0),
-		AcquireVerifySlot: newVerifyLimiter(runtime.GOMAXPROCS(0)),
+		AcquireVerifySlot: newTokenVerifyLimiter(runtime.GOMAXPROCS(0)),
 	}, func(tenant string, view func(*rbac.Tenant)) { b.catalog.ViewAccess(tenant, view) })
 	return nil
 }
 
-// newVerifyLimiter returns an auth.Config.AcquireVerifySlot function that allows slotCount concurrent
+// newTokenVerifyLimiter returns an auth.Config.AcquireVerifySlot function that allows slotCount concurrent
 // token verifications. That function returns nil if 1024 callers are already waiting.
 //
 // After a failed verification, the slot stays occupied for 49 times as long as the verification
 // took, so forged tokens can use at most 2 % of the CPUs. A share of 1 % would disturb publish
 // latency even less, but waiting connections would then exceed their authentication timeout.
-func newVerifyLimiter(slotCount int) func() func(error) {
+func newTokenVerifyLimiter(slotCount int) func() func(error) {
 	const maxWaiting, maxPenalty = 1024, 500 * time.Millisecond
 	slots := make(chan struct{}, slotCount)
 	var waiting atomic.Int32
@@ -100,7 +100,7 @@ func newVerifyLimiter(slotCount int) func() func(error) {
 // again.
 func (b *Broker) onAccessChanged(tenant string) {
 	if layout := b.catalog.Layout(); layout != nil && tenant == "" {
-		if err := b.keyring.AdoptSealed(b.member.identity.Secret, layout.Secrets); err != nil {
+		if err := b.keyring.ImportEncryptedSecrets(b.membership.identity.Secret, layout.Secrets); err != nil {
 			b.log.Error("cannot store the new signing secret", "error", err)
 		}
 	}
@@ -125,7 +125,7 @@ func (b *Broker) onAccessChanged(tenant string) {
 func (b *Broker) maintenanceLoop() {
 	ticker := time.NewTicker(maintenanceInterval)
 	defer ticker.Stop()
-	lastRefresh, lastLogged := b.elapsed(), b.elapsed()
+	lastRefresh, lastLogged := b.uptime(), b.uptime()
 	for {
 		select {
 		case <-b.quit:
@@ -134,14 +134,14 @@ func (b *Broker) maintenanceLoop() {
 		}
 		b.sessions.Sweep(b.config.Now())
 		b.service.MeasureUsage()
-		b.member.maintain()
-		b.providers.Refresh(b.catalog.Issuers())
-		if b.elapsed()-lastRefresh >= credentialRefreshInterval {
-			lastRefresh = b.elapsed()
+		b.membership.runMaintenance()
+		b.oidcKeys.Refresh(b.catalog.Issuers())
+		if b.uptime()-lastRefresh >= credentialRefreshInterval {
+			lastRefresh = b.uptime()
 			b.refreshCredentials()
 		}
-		if b.elapsed()-lastLogged >= authWarningInterval {
-			lastLogged = b.elapsed()
+		if b.uptime()-lastLogged >= authWarningInterval {
+			lastLogged = b.uptime()
 			for _, warning := range b.authWarnings() {
 				b.log.Warn(warning)
 			}
@@ -174,7 +174,7 @@ func (b *Broker) auditLoop() {
 
 // refreshCredentials retires expired signing secrets, and rereads the certificate and key files.
 func (b *Broker) refreshCredentials() {
-	b.retireSecrets()
+	b.retireExpiredSigningSecrets()
 	// If the lock is held, a reload is reading the same files. Waiting would delay session expiry.
 	if b.reloads.mu.TryLock() {
 		defer b.reloads.mu.Unlock()
@@ -187,8 +187,8 @@ func (b *Broker) refreshCredentials() {
 func (b *Broker) applyCredentials(files credentialFiles, err error) {
 	before := b.credentials.cert.Load()
 	revokes := b.credentials.update(files)
-	if cert := b.credentials.cert.Load(); string(cert.pem) != string(before.pem) {
-		b.log.Info("using a new TLS certificate", "file", cert.file, "until", cert.pair.Leaf.NotAfter)
+	if cert := b.credentials.cert.Load(); string(cert.trustPEM) != string(before.trustPEM) {
+		b.log.Info("using a new TLS certificate", "file", cert.file, "until", cert.keyPair.Leaf.NotAfter)
 	}
 	if revokes {
 		b.log.Info("the client CAs or the admin key have changed")
@@ -198,13 +198,13 @@ func (b *Broker) applyCredentials(files credentialFiles, err error) {
 	if err != nil {
 		problem = new(err.Error())
 	}
-	previous := b.credentials.lastError.Swap(problem)
+	previous := b.credentials.lastRefreshError.Swap(problem)
 	if problem != nil && (previous == nil || *previous != *problem) {
 		b.log.Error("cannot load a certificate or key file; the previous version is still in use", "error", err)
 	}
 }
 
-func (b *Broker) retireSecrets() {
+func (b *Broker) retireExpiredSigningSecrets() {
 	if err := b.keyring.RetireExpired(b.config.Now()); err != nil {
 		b.log.Error("cannot remove a retired signing secret from disk", "error", err)
 	}
@@ -213,9 +213,9 @@ func (b *Broker) retireSecrets() {
 // RequiresAuth reports whether clients must authenticate.
 func (b *Broker) RequiresAuth() bool { return !b.authDisabled.Load() }
 
-// rotateSecret creates a new secret for signing tokens. If leaked is true, tokens signed with the
+// rotateSigningSecret creates a new secret for signing tokens. If leaked is true, tokens signed with the
 // older secrets become invalid immediately.
-func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
+func (b *Broker) rotateSigningSecret(ctx context.Context, leaked bool) error {
 	if len(b.keyring.Secrets()) == 0 {
 		return fmt.Errorf("%w: no signing secret exists yet; it is created with the first identity", rbac.ErrConflict)
 	}
@@ -225,9 +225,9 @@ func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 			Hint: "wait until the older secrets expire, or rotate them as leaked, which drops them",
 		}
 	}
-	if n := b.member.Node(); n != nil {
+	if n := b.membership.Node(); n != nil {
 		_, err := n.Execute(ctx, false, func(*placement.View) (*placement.Step, error) {
-			sealed := b.keyring.SealRotation(b.member.identity.Secret, b.config.Now(), leaked)
+			sealed := b.keyring.EncryptRotatedSecrets(b.membership.identity.Secret, b.config.Now(), leaked)
 			layout := placement.Layout{Secrets: sealed}
 			return &placement.Step{Layout: layout, Reason: "rotate the token signing secret"}, nil
 		})
@@ -243,7 +243,7 @@ func (b *Broker) rotateSecret(ctx context.Context, leaked bool) error {
 func (b *Broker) authWarnings() []string {
 	disabled := b.authDisabled.Load()
 	switch {
-	case disabled && b.config.public:
+	case disabled && b.config.reachableRemotely:
 		return []string{fmt.Sprintf("authentication is disabled (--insecure-open): anyone who can reach %s "+
 			"has full access", b.Addr())}
 	case !disabled && (b.config.Auth == AuthAny || b.config.InsecureOpen):
@@ -264,9 +264,9 @@ func (b *Broker) AuthSummary() string {
 	return "needed"
 }
 
-// adminSocket returns the path of the admin API's Unix socket, or "" if the broker has no socket.
-// If the path is too long to be used, problem explains that.
-func (b *Broker) adminSocket() (path, problem string) {
+// adminSocketPath returns the path of the admin API's Unix socket, or "" if the broker has no socket.
+// If the socket is disabled because its path is too long, problem holds a warning for the operator.
+func (b *Broker) adminSocketPath() (path, problem string) {
 	path = cmp.Or(b.config.AdminSocket, filepath.Join(b.dir.Path(), "admin.sock"))
 	switch {
 	case b.config.AdminSocket == "" && b.config.Admin == "" && b.authDisabled.Load():

@@ -184,14 +184,14 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 		return err == nil
 	}
 	first := token()
-	if err := b.rotateSecret(t.Context(), false); err != nil {
+	if err := b.rotateSigningSecret(t.Context(), false); err != nil {
 		t.Fatal(err)
 	}
 	second := token()
 	if !good(first) || !good(second) {
 		t.Error("a new secret has ended tokens")
 	}
-	if err := b.rotateSecret(t.Context(), true); err != nil {
+	if err := b.rotateSigningSecret(t.Context(), true); err != nil {
 		t.Fatal(err)
 	}
 	if good(first) || good(second) || !good(token()) {
@@ -290,7 +290,7 @@ func TestCredentialFilesAreRefreshed(t *testing.T) {
 // Invalid tokens get a fiftieth of the verification time, and valid tokens get the rest.
 func TestForgedTokensAreThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		turn, start := newVerifyLimiter(1), time.Now()
+		turn, start := newTokenVerifyLimiter(1), time.Now()
 		for _, err := range []error{errors.New("forged"), errors.New("forged"), nil, nil} {
 			done := turn()
 			<-time.After(10 * time.Millisecond)

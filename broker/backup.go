@@ -28,22 +28,22 @@ import (
 // A backup is a directory with a file for each lane, a file for the catalog, and a manifest, which
 // is written last. A broker sends a backup as a sequence of frames. Each frame is a kind byte, the
 // length of the body as a little-endian uint32, and the body. The backup's files store the same
-// frames, except for frameFile and frameFailure.
+// frames, except for backupFrameFileStart and backupFrameFailure.
 const (
-	frameFile     = 1 // starts the named file, and discards any earlier frames of that file
-	frameData     = 2 // records or snapshot slots, as wal.Lane.FetchOffCore returns them
-	frameSnapshot = 3 // the lane's wal.Snapshot at a committed entry; ends the lane's file
-	frameCatalog  = 4 // a snapshot of the catalog; ends the backup
-	frameFailure  = 5 // an error message; aborts the backup
+	backupFrameFileStart = 1 // starts the named file, and discards any earlier frames of that file
+	backupFrameData      = 2 // records or snapshot slots, as wal.Lane.FetchOffCore returns them
+	backupFrameSnapshot  = 3 // the lane's wal.Snapshot at a committed entry; ends the lane's file
+	backupFrameCatalog   = 4 // a snapshot of the catalog; ends the backup
+	backupFrameFailure   = 5 // an error message; aborts the backup
 
-	frameHeaderBytes = 5
+	backupFrameHeaderBytes = 5
 )
 
 const (
-	manifestName = "manifest.json"
-	catalogName  = "catalog"
-	// backupFormat is the version of the backup format. Restore rejects all other versions.
-	backupFormat = 2
+	backupManifestFile = "manifest.json"
+	backupCatalogFile  = "catalog"
+	// backupFormatVersion is the version of the backup format. Restore rejects all other versions.
+	backupFormatVersion = 2
 	// maxBackupAttempts limits how often the backup of a lane is restarted; then the backup fails.
 	maxBackupAttempts = 10
 )
@@ -60,12 +60,13 @@ type BackupFile struct {
 	Name   string `json:"name"`
 	Bytes  int64  `json:"bytes"`
 	SHA256 string `json:"sha256"`
-	Commit uint64 `json:"commit,omitempty"` // for a lane: index of the last log entry included
-	// for a lane: records, including cache and consumer group changes
+	// for a lane's file: index of the last log entry in the backup
+	CommitIndex uint64 `json:"commit,omitempty"`
+	// Records is the number of records in a lane's file, including changelog records.
 	Records uint64 `json:"records,omitempty"`
 }
 
-func writeFrame(w io.Writer, kind byte, body []byte) error {
+func writeBackupFrame(w io.Writer, kind byte, body []byte) error {
 	_, err := w.Write(binary.LittleEndian.AppendUint32([]byte{kind}, uint32(len(body))))
 	if err == nil {
 		_, err = w.Write(body)
@@ -73,11 +74,11 @@ func writeFrame(w io.Writer, kind byte, body []byte) error {
 	return err
 }
 
-// forEachFrame calls handle for each frame in r until EOF. body is valid only during the call.
-func forEachFrame(r io.Reader, handle func(kind byte, body []byte) error) error {
+// forEachBackupFrame calls handle for each frame in r until EOF. body is valid only during the call.
+func forEachBackupFrame(r io.Reader, handle func(kind byte, body []byte) error) error {
 	var body bytes.Buffer
 	for r := bufio.NewReader(r); ; body.Reset() {
-		var head [frameHeaderBytes]byte
+		var head [backupFrameHeaderBytes]byte
 		if _, err := io.ReadFull(r, head[:]); err == io.EOF {
 			return nil
 		} else if err != nil {
@@ -98,10 +99,10 @@ func forEachFrame(r io.Reader, handle func(kind byte, body []byte) error) error 
 func (b *Broker) Backup(ctx context.Context, w io.Writer) error {
 	snapshot, err := b.backUpLanes(ctx, w)
 	if err != nil {
-		_ = writeFrame(w, frameFailure, []byte(err.Error())) // without a catalog the backup is rejected anyway
+		_ = writeBackupFrame(w, backupFrameFailure, []byte(err.Error())) // without a catalog the backup is rejected anyway
 		return err
 	}
-	return cmp.Or(writeFrame(w, frameFile, []byte(catalogName)), writeFrame(w, frameCatalog, snapshot))
+	return cmp.Or(writeBackupFrame(w, backupFrameFileStart, []byte(backupCatalogFile)), writeBackupFrame(w, backupFrameCatalog, snapshot))
 }
 
 // backUpLanes writes every data lane, including lanes that the cluster adds meanwhile. It returns a
@@ -138,12 +139,13 @@ func (b *Broker) dataLaneIDs() (ids []uint64) {
 	return b.store.StandaloneLaneIDs()
 }
 
-// backUpLaneWithRetries restarts the backup of a lane that has no leader or discards unread data.
-// The pauses between the attempts add up to more than an election takes.
+// backUpLaneWithRetries calls backUpLane, and retries if the lane has no leader or has deleted data
+// before the backup could read it. The pauses between the attempts add up to more than the duration
+// of an election.
 func (b *Broker) backUpLaneWithRetries(ctx context.Context, w io.Writer, id uint64) error {
 	for attempt := 1; ; attempt++ {
 		err := b.backUpLane(ctx, w, id)
-		retryable := errors.Is(err, errBackupOvertaken) || errors.Is(err, shard.ErrNoLeader)
+		retryable := errors.Is(err, errBackupDataUnavailable) || errors.Is(err, shard.ErrNoLeader)
 		if !retryable || attempt == maxBackupAttempts {
 			return err
 		}
@@ -154,13 +156,13 @@ func (b *Broker) backUpLaneWithRetries(ctx context.Context, w io.Writer, id uint
 	}
 }
 
-// errBackupOvertaken reports that data of a shard became unavailable before the backup had read it.
-var errBackupOvertaken = errors.New("is corrupt, or is compacted faster than the backup can read it; " +
+// errBackupDataUnavailable reports that data of a shard became unavailable before the backup had read it.
+var errBackupDataUnavailable = errors.New("is corrupt, or is compacted faster than the backup can read it; " +
 	"check /ready and try again")
 
 // snapshotLane returns a snapshot of a local or remote lane, and a function that fetches its data.
 func (b *Broker) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cluster.Fetcher, error) {
-	if n := b.member.Node(); n != nil {
+	if n := b.membership.Node(); n != nil {
 		return n.Snapshot(ctx, id)
 	}
 	lane := b.store.StandaloneLane(id)
@@ -176,11 +178,11 @@ func (b *Broker) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cl
 // slots, then the changelogs of caches and consumer groups, and then the records of streams.
 func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
 	snapshot, fetch, err := b.snapshotLane(ctx, id)
-	if err := cmp.Or(err, writeFrame(w, frameFile, []byte(datadir.LaneName(id)))); err != nil {
+	if err := cmp.Or(err, writeBackupFrame(w, backupFrameFileStart, []byte(datadir.LaneName(id)))); err != nil {
 		return err
 	}
-	overtaken := func(s *wal.SnapshotShard) error {
-		return fmt.Errorf("lane %d: shard %d %w", id, s.ID, errBackupOvertaken)
+	unavailable := func(s *wal.SnapshotShard) error {
+		return fmt.Errorf("lane %d: shard %d %w", id, s.ID, errBackupDataUnavailable)
 	}
 	var changelogs, streams []*wal.SnapshotShard
 	for i := range snapshot.Shards {
@@ -195,9 +197,9 @@ func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
 		for _, slot := range s.Slots {
 			data, err := fetch(wal.MissingRange{Shard: s.ID, From: slot.Offset, Slot: slot.Slot}, true)
 			if len(data) == 0 {
-				return cmp.Or(err, overtaken(s))
+				return cmp.Or(err, unavailable(s))
 			}
-			if err := writeFrame(w, frameData, data); err != nil {
+			if err := writeBackupFrame(w, backupFrameData, data); err != nil {
 				return err
 			}
 		}
@@ -206,7 +208,7 @@ func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
 		isChangelog := i < len(changelogs)
 		for next := s.Start; next < s.End; {
 			data, err := fetch(wal.MissingRange{Shard: s.ID, From: next, To: s.End}, isChangelog)
-			err = cmp.Or(err, ctx.Err(), wal.CheckBatches(data), writeFrame(w, frameData, data))
+			err = cmp.Or(err, ctx.Err(), wal.CheckBatches(data), writeBackupFrame(w, backupFrameData, data))
 			if err != nil {
 				return err
 			}
@@ -217,19 +219,19 @@ func (b *Broker) backUpLane(ctx context.Context, w io.Writer, id uint64) error {
 			if from > next {
 				// A gap is acceptable only if retention has deleted those records of a stream.
 				s.Start = from
-				if isChangelog || !b.isTrimmedTo(ctx, id, s) {
-					return overtaken(s)
+				if isChangelog || !b.isShardTrimmed(ctx, id, s) {
+					return unavailable(s)
 				}
 			}
 			next = to
 		}
 	}
 	snapshot.Members = nil
-	return writeFrame(w, frameSnapshot, snapshot.Append(nil))
+	return writeBackupFrame(w, backupFrameSnapshot, snapshot.Append(nil))
 }
 
-// isTrimmedTo reports whether the lane has deleted all records of shard s before s.Start.
-func (b *Broker) isTrimmedTo(ctx context.Context, lane uint64, s *wal.SnapshotShard) bool {
+// isShardTrimmed reports whether the lane has deleted all records of shard s before s.Start.
+func (b *Broker) isShardTrimmed(ctx context.Context, lane uint64, s *wal.SnapshotShard) bool {
 	current, _, err := b.snapshotLane(ctx, lane)
 	return err == nil && !slices.ContainsFunc(current.Shards, func(other wal.SnapshotShard) bool {
 		return other.ID == s.ID && other.Start < s.Start
@@ -240,7 +242,7 @@ func (b *Broker) isTrimmedTo(ctx context.Context, lane uint64, s *wal.SnapshotSh
 // lost+found.
 func ensureEmptyDir(dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return fmt.Errorf("create %s: %w; use a directory that this user can write", dir, datadir.Cause(err))
+		return fmt.Errorf("create %s: %w; use a directory that this user can write", dir, datadir.UnwrapPathError(err))
 	}
 	names, err := wal.OSFS{}.ReadDir(dir)
 	names = slices.DeleteFunc(names, func(name string) bool { return name == "lost+found" })
@@ -260,7 +262,7 @@ func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 	if err := ensureEmptyDir(dir); err != nil {
 		return nil, err
 	}
-	m := &BackupManifest{Format: backupFormat, CreatedAt: time.Now().UTC()}
+	m := &BackupManifest{Format: backupFormatVersion, CreatedAt: time.Now().UTC()}
 	sum := sha256.New()
 	var file *os.File // the file that is being written
 	defer func() {
@@ -272,11 +274,11 @@ func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 		}
 	}()
 	complete := false
-	err = forEachFrame(r, func(kind byte, body []byte) (err error) {
+	err = forEachBackupFrame(r, func(kind byte, body []byte) (err error) {
 		switch {
-		case kind == frameFailure:
+		case kind == backupFrameFailure:
 			return errors.New(string(body))
-		case kind == frameFile:
+		case kind == backupFrameFileStart:
 			name := filepath.Base(string(body))
 			m.Files = append(slices.DeleteFunc(m.Files, func(f BackupFile) bool { return f.Name == name }),
 				BackupFile{Name: name})
@@ -288,14 +290,14 @@ func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 			return errors.New("invalid backup stream: it does not start with a file frame")
 		}
 		f := &m.Files[len(m.Files)-1]
-		f.Bytes += int64(frameHeaderBytes + len(body))
-		if err := writeFrame(io.MultiWriter(file, sum), kind, body); err != nil || kind == frameData {
+		f.Bytes += int64(backupFrameHeaderBytes + len(body))
+		if err := writeBackupFrame(io.MultiWriter(file, sum), kind, body); err != nil || kind == backupFrameData {
 			return err
 		}
 		f.SHA256 = hex.EncodeToString(sum.Sum(nil))
-		complete = kind == frameCatalog
+		complete = kind == backupFrameCatalog
 		if !complete {
-			err = f.setCounts(body)
+			err = f.setCountsFromSnapshot(body)
 		}
 		return cmp.Or(err, file.Sync())
 	})
@@ -303,115 +305,117 @@ func SaveBackup(dir string, r io.Reader) (_ *BackupManifest, err error) {
 		return nil, cmp.Or(err, io.ErrUnexpectedEOF)
 	}
 	text, _ := json.MarshalIndent(m, "", "  ") // strings and numbers always encode
-	return m, datadir.WriteFileAtomic(filepath.Join(dir, manifestName), append(text, '\n'), 0o600)
+	return m, datadir.WriteFileAtomic(filepath.Join(dir, backupManifestFile), append(text, '\n'), 0o600)
 }
 
-// setCounts sets Commit and Records from a lane's encoded snapshot.
-func (f *BackupFile) setCounts(snapshot []byte) error {
+// setCountsFromSnapshot sets Commit and Records from a lane's encoded snapshot.
+func (f *BackupFile) setCountsFromSnapshot(snapshot []byte) error {
 	all, err := wal.ParseSnapshot(snapshot)
 	if err != nil {
 		return err
 	}
-	f.Commit = all.LastEntry().Index
+	f.CommitIndex = all.LastEntry().Index
 	for _, t := range all.Shards {
 		f.Records += uint64(t.End - t.Start)
 	}
 	return nil
 }
 
-// checkBackup verifies a backup's files against its manifest. last maps each file name to the body
-// of its last frame.
-func checkBackup(dir string) (m *BackupManifest, last map[string][]byte, err error) {
-	m, last = new(BackupManifest), map[string][]byte{}
-	text, err := os.ReadFile(filepath.Join(dir, manifestName))
-	if err := cmp.Or(datadir.Cause(err), json.Unmarshal(text, m)); err != nil {
+// checkBackup verifies a backup's files against its manifest. lastFrames maps each file name to the
+// body of the file's last frame.
+func checkBackup(dir string) (m *BackupManifest, lastFrames map[string][]byte, err error) {
+	m, lastFrames = new(BackupManifest), map[string][]byte{}
+	text, err := os.ReadFile(filepath.Join(dir, backupManifestFile))
+	if err := cmp.Or(datadir.UnwrapPathError(err), json.Unmarshal(text, m)); err != nil {
 		return nil, nil, fmt.Errorf("read %s in %s: %w; use a directory that `felix backup` has completed",
-			manifestName, dir, err)
+			backupManifestFile, dir, err)
 	}
-	if m.Format != backupFormat {
+	if m.Format != backupFormatVersion {
 		return nil, nil, fmt.Errorf("backup %s has format %d, but this felix reads only format %d; "+
-			"restore it with the felix version that created it", dir, m.Format, backupFormat)
+			"restore it with the felix version that created it", dir, m.Format, backupFormatVersion)
 	}
 	for _, f := range m.Files {
 		sum := sha256.New()
-		err := readFrames(filepath.Join(dir, filepath.Base(f.Name)), func(kind byte, body []byte) error {
-			last[f.Name] = append(last[f.Name][:0], body...)
-			return writeFrame(sum, kind, body)
+		err := readBackupFile(filepath.Join(dir, filepath.Base(f.Name)), func(kind byte, body []byte) error {
+			lastFrames[f.Name] = append(lastFrames[f.Name][:0], body...)
+			return writeBackupFrame(sum, kind, body)
 		})
 		if err != nil || hex.EncodeToString(sum.Sum(nil)) != f.SHA256 {
 			return nil, nil, fmt.Errorf("%s in %s does not match the manifest (%w); copy it again, or take another backup",
-				f.Name, dir, cmp.Or(datadir.Cause(err), errors.New("wrong checksum")))
+				f.Name, dir, cmp.Or(datadir.UnwrapPathError(err), errors.New("wrong checksum")))
 		}
 	}
-	return m, last, nil
+	return m, lastFrames, nil
 }
 
-// checkRestorable checks that a backup has a readable catalog and every lane that has shards in it.
-// last holds the last frame of each file.
-func checkRestorable(dir string, last map[string][]byte) error {
-	if last[catalogName] == nil {
-		return fmt.Errorf("the manifest of %s lacks %s; take another backup", dir, catalogName)
+// checkRestorable checks that a backup contains a readable catalog, and a file for every lane to
+// which that catalog assigns shards. lastFrames maps each file name to the body of the file's last
+// frame.
+func checkRestorable(dir string, lastFrames map[string][]byte) error {
+	if lastFrames[backupCatalogFile] == nil {
+		return fmt.Errorf("the manifest of %s lacks %s; take another backup", dir, backupCatalogFile)
 	}
 	checkLane := func(id uint64, used bool) (uint64, error) {
-		if name := datadir.LaneName(id); used && last[name] == nil {
+		if name := datadir.LaneName(id); used && lastFrames[name] == nil {
 			return 0, fmt.Errorf("the manifest of %s lacks %s, which has shards; take another backup", dir, name)
 		}
 		return 0, nil
 	}
-	_, err := catalog.RestoreStandalone(last[catalogName], catalog.Entropy{}, checkLane)
+	_, err := catalog.RestoreStandalone(lastFrames[backupCatalogFile], catalog.Entropy{}, checkLane)
 	return err
 }
 
-func readFrames(path string, handle func(kind byte, body []byte) error) error {
+func readBackupFile(path string, handle func(kind byte, body []byte) error) error {
 	file, err := os.Open(path)
 	if err != nil {
 		return err
 	}
 	defer file.Close()
-	return forEachFrame(file, handle)
+	return forEachBackupFrame(file, handle)
 }
 
-// Restore verifies the backup in the directory backup and restores it into the data directory data,
-// which must be empty or not exist. The result is a standalone broker that other brokers can then
-// join. If data is "", Restore only verifies the backup.
-func Restore(backup, data string) (*BackupManifest, error) {
+// Restore verifies the backup in backupDir and restores it into dataDir, which must be empty or not
+// exist. The result is the data directory of a standalone broker, which other brokers can then
+// join. If dataDir is "", Restore only verifies the backup.
+func Restore(backupDir, dataDir string) (*BackupManifest, error) {
 	if err := platform.CheckBrokerSupport(); err != nil {
 		return nil, err
 	}
-	m, last, err := checkBackup(backup)
+	m, lastFrames, err := checkBackup(backupDir)
 	if err == nil {
-		err = checkRestorable(backup, last)
+		err = checkRestorable(backupDir, lastFrames)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if data == "" {
+	if dataDir == "" {
 		return m, nil
 	}
-	if err := ensureEmptyDir(data); err != nil {
+	if err := ensureEmptyDir(dataDir); err != nil {
 		return nil, err
 	}
-	dir, err := datadir.Open(data)
+	dir, err := datadir.Open(dataDir)
 	if err != nil {
 		return nil, err
 	}
-	standalone, err := catalog.RestoreStandalone(last[catalogName], catalogEntropy(time.Now), func(id uint64, _ bool) (uint64, error) {
+	restoreLog := func(id uint64, _ bool) (uint64, error) {
 		name := datadir.LaneName(id)
-		return restoreLane(filepath.Join(backup, name), last[name], datadir.LanePath(dir.LanesPath(), id), id)
-	})
+		return restoreLane(filepath.Join(backupDir, name), lastFrames[name], datadir.LanePath(dir.LanesPath(), id), id)
+	}
+	standalone, err := catalog.RestoreStandalone(lastFrames[backupCatalogFile], catalogEntropy(time.Now), restoreLog)
 	// the catalog is written last, so that no broker can start on partly restored lanes
 	if err == nil {
 		err = dir.CreateCatalog(standalone)
 	}
 	if err := errors.Join(err, dir.Close()); err != nil {
-		return nil, errors.Join(err, os.RemoveAll(filepath.Join(data, "lanes")), os.RemoveAll(dir.MetaPath("")))
+		return nil, errors.Join(err, os.RemoveAll(filepath.Join(dataDir, "lanes")), os.RemoveAll(dir.MetaPath("")))
 	}
 	return m, nil
 }
 
 // restoreLane creates a lane in dir from a backup file that ends with snapshot, and returns the ID
 // of its log. If snapshot is nil, the lane is empty.
-func restoreLane(file string, snapshot []byte, dir string, id uint64) (log uint64, err error) {
+func restoreLane(file string, snapshot []byte, dir string, id uint64) (logID uint64, err error) {
 	opts := wal.Options{Lane: id, Now: time.Now, ZeroAheadBytes: -1}
 	if snapshot != nil {
 		all, err := wal.ParseSnapshot(snapshot)
@@ -427,9 +431,9 @@ func restoreLane(file string, snapshot []byte, dir string, id uint64) (log uint6
 		return 0, err
 	}
 	if snapshot != nil {
-		err = readFrames(file, func(kind byte, data []byte) error {
+		err = readBackupFile(file, func(kind byte, data []byte) error {
 			// ErrBusy means that the next segment is not ready yet
-			for ; kind == frameData; time.Sleep(time.Millisecond) {
+			for ; kind == backupFrameData; time.Sleep(time.Millisecond) {
 				if err := lane.BackfillOffCore(data); !errors.Is(err, wal.ErrBusy) {
 					return err
 				}

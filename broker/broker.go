@@ -51,14 +51,15 @@ const maxUnpinnedCores = 8
 // ErrClosed is returned by methods of a Broker that is closed.
 var ErrClosed = errors.New("the broker is closed")
 
-// A lifecycle is the state of a Broker. It only moves forward through the values below.
-type lifecycle int32
+// A lifecycleState is a stage in the life of a Broker. A broker passes through the stages in the
+// order below and never goes back.
+type lifecycleState int32
 
 const (
-	starting lifecycle = iota
-	serving
-	draining
-	closed
+	stateStarting lifecycleState = iota
+	stateServing
+	stateDraining
+	stateClosed
 )
 
 // A Broker is a running broker. Its methods may be called from any goroutine.
@@ -74,11 +75,11 @@ type Broker struct {
 	identity     datadir.NodeIdentity
 	credentials  credentials
 	keyring      *datadir.Keyring
-	member       membership
+	membership   membership
 	cores        *core.Group
 	coresStarted bool // cores.Start has been called
 	slabs        *fanout.SlabPool
-	hosts        []*shard.Host
+	shardHosts   []*shard.Host
 	store        *datadir.Store
 	catalog      *catalog.Catalog
 	service      *service.Service
@@ -87,17 +88,17 @@ type Broker struct {
 	metrics      *metrics.Set
 	monitor      *monitor.Monitor
 
-	authDisabled atomic.Bool // any token is accepted until the first identity is created
-	sessions     *auth.Sessions
-	providers    *jwks.Cache
-	auditError   atomic.Pointer[string] // why the last audit write failed; nil after a success
-	background   sync.WaitGroup         // goroutines that end when quit is closed
-	quit         chan struct{}
+	authDisabled    atomic.Bool // any token is accepted until the first identity is created
+	sessions        *auth.Sessions
+	oidcKeys        *jwks.Cache
+	auditError      atomic.Pointer[string] // why the last audit write failed; nil after a success
+	backgroundTasks sync.WaitGroup         // goroutines that end when quit is closed
+	quit            chan struct{}
 
-	memoryBudget int64
-	drainMillis  atomic.Int64 // duration of Drain; 0 until it has finished
-	closeOnce    sync.Once
-	closeErr     error
+	memoryBudget        int64
+	drainDurationMillis atomic.Int64 // duration of Drain; 0 until it has finished
+	closeOnce           sync.Once
+	closeErr            error
 }
 
 // Start starts a broker and returns once clients can connect. The caller must close the broker.
@@ -118,21 +119,21 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 		b.log = slog.New(slog.DiscardHandler)
 	}
 	b.startTime = time.Now()
-	b.member.b = b
-	b.member.invitations = map[string]*invitation{}
-	b.member.removed, b.member.markRemoved = context.WithCancel(context.Background())
+	b.membership.broker = b
+	b.membership.invitations = map[string]*invitation{}
+	b.membership.removedCtx, b.membership.markRemoved = context.WithCancel(context.Background())
 	b.systemNow = b.config.Now
 	if b.systemNow == nil {
 		b.systemNow = time.Now
 	}
-	b.config.Now = newBrokerClock(b.systemNow, b.elapsed, b.log).now
-	b.reloads.current.Store(new(b.config.Config))
-	b.reloads.unapplied.Store(new(unappliedConfig))
+	b.config.Now = newBrokerClock(b.systemNow, b.uptime, b.log).now
+	b.reloads.currentConfig.Store(new(b.config.Config))
+	b.reloads.unappliedChanges.Store(new(unappliedConfig))
 	if err := b.start(ctx); err != nil {
 		b.Close()
 		return nil, err
 	}
-	b.state.Store(int32(serving))
+	b.state.Store(int32(stateServing))
 	return b, nil
 }
 
@@ -164,18 +165,18 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		return err
 	}
 	b.credentials.update(files)
-	outcome, err := b.member.joinIfNeeded(ctx)
+	outcome, err := b.membership.joinIfNeeded(ctx)
 	if err != nil {
 		return err
 	}
 	b.store = datadir.NewStore(b.dir, datadir.StoreConfig{
-		Hosts:          b.hosts,
+		Hosts:          b.shardHosts,
 		Backend:        c.Log.Backend,
 		SegmentBytes:   c.Log.SegmentBytes,
 		SyncInterval:   c.Log.SyncInterval,
 		AcceptLostLane: c.Log.AcceptLostLane,
 		Now:            c.Now,
-		Elapsed:        b.elapsed,
+		Elapsed:        b.uptime,
 		Logger:         b.log,
 		Metrics:        b.metrics,
 	})
@@ -187,13 +188,13 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := b.member.resume(state.Layout()); err != nil {
+	if err := b.membership.resumeAfterRestart(state.Layout()); err != nil {
 		return err
 	}
 	if err := b.loadDevCertificate(); err != nil {
 		return err
 	}
-	if err := b.openSessions(state); err != nil {
+	if err := b.initAuthentication(state); err != nil {
 		return err
 	}
 	b.openCatalog(state)
@@ -214,12 +215,12 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.server, err = flx.Listen(flx.Config{
 		Group:          b.cores,
 		Service:        b.service,
-		Listen:         c.listen,
+		Listen:         c.listenAddr,
 		Listeners:      c.Listeners,
 		ListenerPorts:  c.ListenerPorts,
 		Advertise:      c.Advertise,
 		NodeID:         b.identity.Name,
-		ClusterID:      cmp.Or(b.member.identity.ClusterID, b.identity.ClusterID),
+		ClusterID:      cmp.Or(b.membership.identity.ClusterID, b.identity.ClusterID),
 		TLS:            b.credentials.tlsConfig(),
 		RequireALPN:    c.RequireALPN,
 		MaxPacketBytes: c.MaxPacketBytes,
@@ -236,23 +237,23 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		return err
 	}
 	b.monitor = b.newMonitor()
-	socket, problem := b.adminSocket()
+	socket, problem := b.adminSocketPath()
 	if problem != "" {
 		b.log.Warn(problem)
 	}
-	if c.admin.IsValid() || socket != "" {
+	if c.adminAddr.IsValid() || socket != "" {
 		var secure *tls.Config
-		if !c.admin.Addr().IsLoopback() {
+		if !c.adminAddr.Addr().IsLoopback() {
 			secure = b.credentials.tlsConfig()
 		}
 		b.admin, err = admin.Listen(admin.Config{
-			Listen:        c.admin,
+			Listen:        c.adminAddr,
 			TLS:           secure,
 			SocketPath:    socket,
 			Catalog:       b.catalog,
 			Sessions:      b.sessions,
 			Now:           c.Now,
-			Providers:     b.providers,
+			Providers:     b.oidcKeys,
 			TokenTTL:      c.TokenLifetime,
 			Subscriptions: b.monitor.Subscriptions,
 			Health:        b.monitor,
@@ -261,13 +262,13 @@ func (b *Broker) start(ctx context.Context) (err error) {
 			OnRejected:    b.service.RecordRejection,
 			Readiness:     b.readiness,
 			WriteMetrics:  b.WriteMetrics,
-			RotateSecret:  b.rotateSecret,
+			RotateSecret:  b.rotateSigningSecret,
 			Quota:         b.service.Quota,
-			Cluster:       &b.member,
+			Cluster:       &b.membership,
 			Configuration: b,
 			Backup:        b.Backup,
 			Node:          b.describeNode,
-			Doctor:        b.newDoctor(),
+			Doctor:        b.newDoctorConfig(),
 			Logger:        c.Logger,
 		})
 		if err != nil {
@@ -277,7 +278,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 
 	var node *cluster.Node
 	if state.Layout() != nil {
-		node = b.member.newNode()
+		node = b.membership.newNode()
 	}
 	b.addPollers()
 	b.cores.Start()
@@ -285,12 +286,12 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	if err := b.createDefaultNamespace(ctx); err != nil {
 		return err
 	}
-	if err := b.member.start(ctx, node, outcome); err != nil {
+	if err := b.membership.start(ctx, node, outcome); err != nil {
 		return err
 	}
-	b.providers.Refresh(b.catalog.Issuers())
-	b.background.Go(b.maintenanceLoop)
-	b.background.Go(b.auditLoop)
+	b.oidcKeys.Refresh(b.catalog.Issuers())
+	b.backgroundTasks.Go(b.maintenanceLoop)
+	b.backgroundTasks.Go(b.auditLoop)
 	b.monitor.Start()
 	b.server.Start()
 	if b.admin != nil {
@@ -308,7 +309,7 @@ func (b *Broker) describeNode() (n api.Node) {
 	n.NodeID = b.identity.Name
 	n.Spec.ClientAddr = addr
 	n.Status.Lifecycle = "active"
-	if lifecycle(b.state.Load()) >= draining {
+	if lifecycleState(b.state.Load()) >= stateDraining {
 		n.Status.Lifecycle = "draining"
 	}
 	return n
@@ -318,8 +319,8 @@ func (b *Broker) describeNode() (n api.Node) {
 // most recent stall.
 const StallDir = "stall"
 
-// newDoctor returns the data sources of `felix doctor` for the admin API.
-func (b *Broker) newDoctor() admin.Doctor {
+// newDoctorConfig returns the data sources of `felix doctor` for the admin API.
+func (b *Broker) newDoctorConfig() admin.Doctor {
 	inspector := machine.NewInspector("", b.dir.Path(), time.Now)
 	inspect := func() *machine.Report {
 		backend := ""
@@ -340,12 +341,12 @@ func (b *Broker) newDoctor() admin.Doctor {
 func (b *Broker) checkPortsAvailable() error {
 	c := b.config
 	err := netio.CheckPorts(netio.Config{
-		Group: b.cores, Listen: c.listen, Listeners: c.Listeners, ListenerPorts: c.ListenerPorts,
+		Group: b.cores, Listen: c.listenAddr, Listeners: c.Listeners, ListenerPorts: c.ListenerPorts,
 	})
-	if err != nil || !c.admin.IsValid() {
+	if err != nil || !c.adminAddr.IsValid() {
 		return err
 	}
-	trial, err := admin.Listen(admin.Config{Listen: c.admin})
+	trial, err := admin.Listen(admin.Config{Listen: c.adminAddr})
 	if err != nil {
 		return err
 	}
@@ -367,7 +368,7 @@ func (b *Broker) createCores() (err error) {
 		Pinned:       pinned,
 		CPUs:         c.CoreCPUs,
 		SpinDuration: c.CoreSpin,
-		Now:          b.elapsed,
+		Now:          b.uptime,
 		Logger:       c.Logger,
 	})
 	if err != nil {
@@ -378,7 +379,7 @@ func (b *Broker) createCores() (err error) {
 	delivery.BudgetBytes = b.memoryBudget / 2
 	b.slabs = fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	for _, loop := range b.cores.Loops() {
-		b.hosts = append(b.hosts, shard.NewHost(loop, shard.HostConfig{
+		b.shardHosts = append(b.shardHosts, shard.NewHost(loop, shard.HostConfig{
 			Slabs:        b.slabs,
 			Limits:       delivery,
 			NowMicros:    func() int64 { return c.Now().UnixMicro() },
@@ -389,15 +390,15 @@ func (b *Broker) createCores() (err error) {
 	return nil
 }
 
-// addPollers registers each core's pollers in the order in which they run. With this order, a write
-// that has become durable is acknowledged in the same loop iteration, and acknowledgements are sent
-// before records are offered to subscribers.
+// addPollers registers each core's pollers in the order in which they run. The order ensures that a
+// write is acknowledged in the loop iteration in which it becomes durable, and before its records
+// are offered to subscribers.
 func (b *Broker) addPollers() {
 	for i, loop := range b.cores.Loops() {
-		loop.AddPoller(b.hosts[i].LanePoller())
+		loop.AddPoller(b.shardHosts[i].LanePoller())
 		loop.AddPoller(b.service.Dispatcher(loop.ID()))
 		loop.AddPoller(b.server.Poller(loop.ID()))
-		loop.AddPoller(b.hosts[i])
+		loop.AddPoller(b.shardHosts[i])
 	}
 }
 
@@ -413,14 +414,14 @@ func catalogEntropy(now func() time.Time) catalog.Entropy {
 	}
 }
 
-// openCatalog creates the catalog from the replayed state, and logs the inconsistencies that it
-// found in the log.
+// openCatalog creates the catalog from the replayed state, and logs a warning for each mismatch
+// between the catalog and the write-ahead log.
 func (b *Broker) openCatalog(state *catalog.State) {
 	c := b.config
 	b.catalog = catalog.New(catalog.Config{
 		OnAccessChange:    b.onAccessChanged,
 		AuditEnabled:      func() bool { return !b.authDisabled.Load() },
-		Hosts:             b.hosts,
+		Hosts:             b.shardHosts,
 		Entropy:           catalogEntropy(c.Now),
 		State:             state,
 		Journal:           b.store.Journal(),
@@ -439,8 +440,8 @@ func (b *Broker) openCatalog(state *catalog.State) {
 	}
 }
 
-// elapsed returns the monotonic time since the broker started. It is the clock of the event loops.
-func (b *Broker) elapsed() time.Duration { return time.Since(b.startTime) }
+// uptime returns the monotonic time since the broker started. It is the clock of the event loops.
+func (b *Broker) uptime() time.Duration { return time.Since(b.startTime) }
 
 // createDefaultNamespace creates the tenant and namespace that clients use by default.
 func (b *Broker) createDefaultNamespace(ctx context.Context) error {
@@ -465,13 +466,13 @@ func (b *Broker) loadDevCertificate() error {
 	if err != nil {
 		b.log.Warn("cannot determine the host name; the development certificate will not include it", "error", err)
 	}
-	names := certNamesFor(hostName, advertiseHost(c.Advertise))
+	names := certNamesFor(hostName, stripPort(c.Advertise))
 	cert, err := loadOrCreateDevCertificate(filepath.Join(b.dir.Path(), "tls"), names, b.startTime)
 	b.credentials.cert.Store(cert)
 	if err != nil || c.TLSCertExport == "" {
 		return err
 	}
-	return exportCertificate(c.TLSCertExport, cert.pem)
+	return exportCertificate(c.TLSCertExport, cert.trustPEM)
 }
 
 // livenessStallLimit is how long a core may be stalled before Live returns false.
@@ -486,16 +487,16 @@ func (b *Broker) Live() bool { return b.monitor.LongestCoreStall() < livenessSta
 // another broker.
 func (b *Broker) readiness() api.Readiness {
 	r := api.Readiness{Problems: b.monitor.LatestStatus().Problems}
-	switch lifecycle(b.state.Load()) {
-	case starting:
+	switch lifecycleState(b.state.Load()) {
+	case stateStarting:
 		r.Reasons = append(r.Reasons, "starting")
-	case draining:
+	case stateDraining:
 		r.Reasons = append(r.Reasons, "draining: new streams are rejected")
-	case closed:
+	case stateClosed:
 		r.Reasons = append(r.Reasons, "closed")
 	}
-	r.Reasons = slices.Concat(r.Reasons, b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.member.unreadyReasons())
-	if b.config.Now().After(b.credentials.cert.Load().pair.Leaf.NotAfter) {
+	r.Reasons = slices.Concat(r.Reasons, b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.membership.unreadyReasons())
+	if b.config.Now().After(b.credentials.cert.Load().keyPair.Leaf.NotAfter) {
 		r.Reasons = append(r.Reasons, "the TLS certificate has expired")
 	}
 	r.Ready = len(r.Reasons) == 0
@@ -507,16 +508,16 @@ func (b *Broker) readiness() api.Readiness {
 // closes all client connections. It returns an error if ctx ends or Config.DrainTimeout expires
 // first. The admin listener keeps running, and the caller must still call Close.
 func (b *Broker) Drain(ctx context.Context) error {
-	if !b.advanceState(draining) {
+	if !b.advanceState(stateDraining) {
 		return ErrClosed
 	}
 	limit := b.currentConfig().DrainTimeout
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	start := b.elapsed()
-	b.member.transferLeadership(ctx)
+	start := b.uptime()
+	b.membership.transferLeadership(ctx)
 	err := b.server.Drain(ctx)
-	b.drainMillis.Store(max(1, (b.elapsed() - start).Milliseconds()))
+	b.drainDurationMillis.Store(max(1, (b.uptime() - start).Milliseconds()))
 	if errors.Is(err, context.DeadlineExceeded) {
 		return fmt.Errorf("draining did not finish within %v (shutdown_drain_timeout_ms); "+
 			"the remaining connections are closed", limit)
@@ -526,10 +527,10 @@ func (b *Broker) Drain(ctx context.Context) error {
 
 // advanceState moves the lifecycle forward to s, unless it is already there or further. It returns
 // false if the broker is closed.
-func (b *Broker) advanceState(s lifecycle) bool {
+func (b *Broker) advanceState(s lifecycleState) bool {
 	for {
 		old := b.state.Load()
-		if lifecycle(old) == closed {
+		if lifecycleState(old) == stateClosed {
 			return false
 		}
 		if old >= int32(s) || b.state.CompareAndSwap(old, int32(s)) {
@@ -543,7 +544,7 @@ func (b *Broker) advanceState(s lifecycle) bool {
 // first call and return the same error.
 func (b *Broker) Close() error {
 	b.closeOnce.Do(func() {
-		b.state.Store(int32(closed))
+		b.state.Store(int32(stateClosed))
 		// Stop in reverse order of start, so that nothing posts to an event loop that has stopped.
 		if b.admin != nil {
 			b.closeErr = errors.Join(b.closeErr, b.admin.Close())
@@ -555,10 +556,10 @@ func (b *Broker) Close() error {
 			b.monitor.Close()
 		}
 		close(b.quit)
-		b.background.Wait()
-		b.closeErr = errors.Join(b.closeErr, b.member.close())
-		if b.providers != nil {
-			b.providers.Close()
+		b.backgroundTasks.Wait()
+		b.closeErr = errors.Join(b.closeErr, b.membership.close())
+		if b.oidcKeys != nil {
+			b.oidcKeys.Close()
 		}
 		if b.cores != nil {
 			if !b.coresStarted {
@@ -595,7 +596,7 @@ func (b *Broker) AdminAddr() netip.AddrPort {
 // CertificatePEM returns a copy of the broker's certificate chain in PEM form. For a development
 // certificate or a cluster's own CA, a client can use it as its trusted root.
 func (b *Broker) CertificatePEM() []byte {
-	return append([]byte(nil), b.credentials.cert.Load().pem...)
+	return append([]byte(nil), b.credentials.cert.Load().trustPEM...)
 }
 
 // CAFile returns the path of a file that contains CertificatePEM.
@@ -608,13 +609,13 @@ func (b *Broker) DataDir() string { return b.dir.Path() }
 func (b *Broker) MemoryBudget() int64 { return b.memoryBudget }
 
 // Cores returns the number of cores, and whether they are pinned to CPUs.
-func (b *Broker) Cores() (n int, pinned bool) { return len(b.hosts), b.config.CoreShards > 0 }
+func (b *Broker) Cores() (n int, pinned bool) { return len(b.shardHosts), b.config.CoreShards > 0 }
 
 // DurabilitySummary returns a short, human-readable statement of what an acknowledgement guarantees
 // for durable streams with the default fsync mode. It also mentions if auto-created streams are in
 // memory.
 func (b *Broker) DurabilitySummary() string {
-	if b.member.Node() != nil && len(b.catalog.Layout().CurrentNodes()) >= placement.ReplicationFactor {
+	if b.membership.Node() != nil && len(b.catalog.Layout().CurrentNodes()) >= placement.ReplicationFactor {
 		return "an ack means on disk on a quorum of replicas"
 	}
 	text := ""
@@ -658,6 +659,6 @@ func (b *Broker) ReadyInfo() ReadyInfo {
 	if addr := b.AdminAddr(); addr.IsValid() {
 		r.Admin = addr.String()
 	}
-	r.AdminSocket, _ = b.adminSocket()
+	r.AdminSocket, _ = b.adminSocketPath()
 	return r
 }

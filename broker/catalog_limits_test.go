@@ -22,10 +22,10 @@ func TestSigningSecretsAreLimited(t *testing.T) {
 	for len(b.keyring.Secrets()) < datadir.MaxSigningSecrets {
 		f.must(b.keyring.Rotate(time.Now(), false))
 	}
-	if err := b.rotateSecret(f.ctx, false); !errors.As(err, new(*catalog.LimitError)) {
+	if err := b.rotateSigningSecret(f.ctx, false); !errors.As(err, new(*catalog.LimitError)) {
 		t.Errorf("got %v, want a LimitError", err)
 	}
-	f.must(b.rotateSecret(f.ctx, true)) // leaked secrets can always be replaced
+	f.must(b.rotateSigningSecret(f.ctx, true)) // leaked secrets can always be replaced
 }
 
 func TestJoinRejectsOversizedNodeFields(t *testing.T) {
@@ -38,8 +38,8 @@ func TestJoinRejectsOversizedNodeFields(t *testing.T) {
 	} {
 		body, err := json.Marshal(joinRequest{Node: &node, Version: cluster.Version})
 		f.must(err)
-		response := (*joinHandler)(&f.brokers["a"].member).HandleJoin(f.ctx, "", name, "127.0.0.1:2", body)
-		if response.(*joinResponse).Rejection == "" {
+		response := (*joinHandler)(&f.brokers["a"].membership).HandleJoin(f.ctx, "", name, "127.0.0.1:2", body)
+		if response.(*joinResponse).RejectionReason == "" {
 			t.Errorf("a node with an oversized %s was not rejected", name)
 		}
 	}

@@ -12,8 +12,8 @@ import (
 const clockSlewDivisor = 10
 
 const (
-	clockCompareInterval  = time.Second // how often the two clocks are compared
-	clockWarningThreshold = time.Minute // smallest difference that is logged
+	clockCompareInterval      = time.Second // how often the two clocks are compared
+	clockSkewWarningThreshold = time.Minute // smallest difference that is logged
 )
 
 // A brokerClock provides record timestamps and the time from which their age is measured. It starts
@@ -22,22 +22,22 @@ const (
 // records nor keeps old records. It is safe for concurrent use.
 type brokerClock struct {
 	systemNow func() time.Time
-	elapsed   func() time.Duration // monotonic time since the broker started
+	uptime    func() time.Duration // monotonic time since the broker started
 	log       *slog.Logger
 	startTime time.Time // system time at startup, without a monotonic reading
 
 	offsetNanos      atomic.Int64 // total correction so far
 	lastCompareNanos atomic.Int64 // value of elapsed at the last comparison
-	warned           atomic.Bool  // the current difference has been logged
+	skewLogged       atomic.Bool  // the current difference has been logged
 }
 
 func newBrokerClock(wall func() time.Time, elapsed func() time.Duration, log *slog.Logger) *brokerClock {
-	return &brokerClock{systemNow: wall, elapsed: elapsed, log: log, startTime: wall().Round(0)}
+	return &brokerClock{systemNow: wall, uptime: elapsed, log: log, startTime: wall().Round(0)}
 }
 
 // now returns the broker's current time.
 func (c *brokerClock) now() time.Time {
-	elapsed := c.elapsed()
+	elapsed := c.uptime()
 	last := c.lastCompareNanos.Load()
 	due := int64(elapsed)-last >= int64(clockCompareInterval)
 	if due && c.lastCompareNanos.CompareAndSwap(last, int64(elapsed)) {
@@ -46,14 +46,14 @@ func (c *brokerClock) now() time.Time {
 	return c.startTime.Add(elapsed + time.Duration(c.offsetNanos.Load()))
 }
 
-// slew moves the broker's clock toward the system clock. passed is the time since the previous
-// call.
-func (c *brokerClock) slew(elapsed, passed time.Duration) {
-	limit := passed / clockSlewDivisor
+// slew moves the broker's clock gradually toward the system clock. elapsed is the time since the
+// broker started, and sinceLastCall is the time since the previous call of slew.
+func (c *brokerClock) slew(elapsed, sinceLastCall time.Duration) {
+	limit := sinceLastCall / clockSlewDivisor
 	difference := c.systemNow().Round(0).Sub(c.startTime.Add(elapsed + time.Duration(c.offsetNanos.Load())))
 	c.offsetNanos.Add(int64(min(max(difference, -limit), limit)))
-	diverged := difference.Abs() >= clockWarningThreshold
-	alreadyWarned := c.warned.Swap(diverged)
+	diverged := difference.Abs() >= clockSkewWarningThreshold
+	alreadyWarned := c.skewLogged.Swap(diverged)
 	if diverged && !alreadyWarned {
 		direction := "ahead of"
 		if difference < 0 {

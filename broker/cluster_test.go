@@ -175,7 +175,7 @@ func (f *testCluster) dial(name string, options ...client.Option) *client.Client
 
 // runCommand executes a placement command for a node on broker a.
 func (f *testCluster) runCommand(command func(*placement.View, string) (*placement.Step, error), node string) error {
-	return errorOf(f.brokers["a"].member.Node().Execute(f.ctx, false, func(v *placement.View) (*placement.Step, error) {
+	return errorOf(f.brokers["a"].membership.Node().Execute(f.ctx, false, func(v *placement.View) (*placement.Step, error) {
 		return command(v, node)
 	}))
 }
@@ -340,7 +340,7 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 	f := newTestCluster(t, "a")
 	token := f.invite()
 	f.wantError(f.runCommand((*placement.View).Remove, "a"), "a holds the last replica", "add a node first")
-	m := &f.brokers["a"].member
+	m := &f.brokers["a"].membership
 	m.mu.Lock()
 	for _, v := range m.invitations {
 		v.Expires = v.Expires.Add(-time.Hour)
@@ -360,7 +360,7 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 
 	hidden := (*joinHandler)(m).HandleJoin(f.ctx, "", "key", "192.0.2.7:40000",
 		[]byte(`{"Node":{"name":"far","addr":"127.0.0.1:5100","cores":1}}`))
-	f.wantError(errors.New(hidden.(*joinResponse).Rejection), "127.0.0.1:5100", "--listen")
+	f.wantError(errors.New(hidden.(*joinResponse).RejectionReason), "127.0.0.1:5100", "--listen")
 	f.config("twin").Cluster.Name = "b"
 	f.wantError(f.join("twin", f.invite()), "node b is already running at", "--node-name")
 	f.config("late").Now = func() time.Time { return time.Now().AddDate(11, 0, 0) }
@@ -368,25 +368,25 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 	f.must(f.start("used"))
 	roundTrip(t, f.brokers["used"], "own", "record")
 	f.stop("used")
-	f.wantError(f.join("used", f.invite()), "has streams or identities of its own", "empty data directory")
+	f.wantError(f.join("used", f.invite()), "already contains streams or identities", "empty data directory")
 
 	other := newTestCluster(t)
-	other.config("a").Cluster.Advertise = f.brokers["a"].member.addr
+	other.config("a").Cluster.Advertise = f.brokers["a"].membership.advertisedPeerAddr
 	other.addNodes("a")
 	f.wantError(f.join("x", other.invite()), "does not belong to the cluster that issued the token")
 	other.stop("a")
 	f.configs["foreign"] = other.config("a")
 	f.wantError(f.join("foreign", f.invite()), "belongs to node a of cluster", "empty data directory")
 
-	_, err := client.Dial(f.ctx, f.brokers["b"].member.addr, client.WithTransport(client.TCP))
-	f.wantError(err, f.brokers["b"].member.addr)
+	_, err := client.Dial(f.ctx, f.brokers["b"].membership.advertisedPeerAddr, client.WithTransport(client.TCP))
+	f.wantError(err, f.brokers["b"].membership.advertisedPeerAddr)
 	f.awaitLog("this port is only for brokers")
 	f.awaitStable() // only a and b are members
 }
 
 func TestJoinWaitsForOperatorApproval(t *testing.T) {
 	f := newTestCluster(t, "a")
-	m := &f.brokers["a"].member
+	m := &f.brokers["a"].membership
 	for _, decision := range []api.InvitationState{api.InvitationDeclined, api.InvitationAccepted} {
 		v, err := m.Invite(false)
 		f.must(err)
@@ -412,7 +412,7 @@ func TestEmptyNodesDoNotBootstrapASecondCluster(t *testing.T) {
 	f := newTestCluster(t)
 	secret, port := f.writeTempFile(strings.Repeat("s", 32)), 10000+rand.N(10000)
 	addr := func(name string) string { return fmt.Sprintf("127.0.7.%d:%d", name[0], port) }
-	form := func(names ...string) (wait func()) {
+	form := func(names ...string) (waitReason func()) {
 		started, errs := make([]*Broker, len(names)), make([]error, len(names))
 		var starts sync.WaitGroup
 		for i, name := range names {
@@ -441,7 +441,7 @@ func TestEmptyNodesDoNotBootstrapASecondCluster(t *testing.T) {
 	if status, r := readReady(t, f.brokers["a"]); status == 200 {
 		t.Errorf("a is ready without a majority: %+v", r)
 	}
-	_, _, err := f.brokers["a"].member.Node().Recover(f.ctx, []string{"b", "c"}, false)
+	_, _, err := f.brokers["a"].membership.Node().Recover(f.ctx, []string{"b", "c"}, false)
 	f.must(err)
 	formed()
 	f.moveLeadersTo("c")
@@ -478,7 +478,7 @@ func (f *testCluster) restart(names ...string) {
 
 func (f *testCluster) recover(at string, lost ...string) {
 	f.t.Helper()
-	_, _, err := f.brokers[at].member.Node().Recover(f.ctx, lost, false)
+	_, _, err := f.brokers[at].membership.Node().Recover(f.ctx, lost, false)
 	f.must(err)
 	f.awaitStable()
 }
@@ -489,7 +489,7 @@ func TestBrokersRemovedByRecoveryStop(t *testing.T) {
 	f.recover("a", "b", "c")
 	f.restart("b", "c")
 	for _, name := range []string{"b", "c"} {
-		f.await(name+" knows", func() bool { return f.brokers[name].member.removed.Err() != nil })
+		f.await(name+" knows", func() bool { return f.brokers[name].membership.removedCtx.Err() != nil })
 		if status, r := readReady(t, f.brokers[name]); status == 200 {
 			t.Errorf("%s is ready: %+v", name, r)
 		}
@@ -509,7 +509,7 @@ func TestRecoveryKeepsTheLongestLog(t *testing.T) {
 		f.restart("a")
 		f.publishRange(f.dial("a"), 20, 30)
 		f.await("b has it all", func() bool {
-			v := f.brokers["b"].member.Node().View()
+			v := f.brokers["b"].membership.Node().View()
 			return v.Statuses[2].Replicas[0].Applied >= f.brokers["a"].catalog.Lane(v.Lane(0)).Log().CommitOffCore()
 		})
 		f.stop(names...)
@@ -632,7 +632,7 @@ func TestAccessInACluster(t *testing.T) {
 
 	f.stop("a", "b")
 	for _, denied := range []bool{true, false} {
-		f.must(f.brokers["c"].member.SetDenied(DefaultName, "key:ann", denied))
+		f.must(f.brokers["c"].membership.SetDenied(DefaultName, "key:ann", denied))
 		if letsIn("c") == denied {
 			t.Errorf("denied = %v, but c behaves differently", denied)
 		}
@@ -681,7 +681,7 @@ func TestBackupAndRestore(t *testing.T) {
 		f.wantError(errorOf(Restore(dir, "")), m.Files[0].Name, "does not match the manifest")
 		m.Files = slices.Delete(m.Files, 0, 1)
 		text, _ := json.Marshal(m)
-		f.must(os.WriteFile(filepath.Join(dir, manifestName), text, 0o600))
+		f.must(os.WriteFile(filepath.Join(dir, backupManifestFile), text, 0o600))
 		f.wantError(errorOf(Restore(dir, t.TempDir())), "lacks lane-0")
 	}
 }

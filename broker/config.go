@@ -62,13 +62,13 @@ type (
 	Catalog = catalog.Catalog
 	// StreamConfig is the configuration with which Broker.CreateStream creates a stream or a cache.
 	StreamConfig = shard.StreamConfig
-	// StreamKind is the type of StreamConfig.Kind.
+	// StreamKind distinguishes streams, work queues and caches.
 	StreamKind = shard.Kind
 	// Routing selects how a record's key is mapped to a shard.
 	Routing = record.Routing
-	// Consistency is the type of StreamConfig.Consistency.
+	// Consistency is the consistency level of a stream: leader or quorum.
 	Consistency = shard.Consistency
-	// DeliveryGuarantee is the type of StreamConfig.Delivery.
+	// DeliveryGuarantee is the delivery guarantee of a stream: at least once or at most once.
 	DeliveryGuarantee = shard.Delivery
 	// StreamPatch lists the settings that Catalog.PatchStream changes.
 	StreamPatch = catalog.Patch
@@ -200,7 +200,7 @@ type Config struct {
 	RecentLog func() []byte
 
 	// Admin is the IP:port of the HTTP listener for health checks, metrics, pprof and the REST API
-	// [admin]. Empty disables it. It uses TLS unless the address is a loopback address.
+	// [adminAddr]. Empty disables it. It uses TLS unless the address is a loopback address.
 	Admin string
 	// AdminSocket is the path of a Unix socket that serves the same API and gives the owner of the
 	// process full access [admin_socket]. The default is admin.sock in DataDir, or no socket if
@@ -309,11 +309,11 @@ type Config struct {
 // A checkedConfig is a validated Config with defaults filled in and text fields parsed.
 type checkedConfig struct {
 	Config
-	listen     netip.AddrPort
-	admin      netip.AddrPort // the zero value if the admin listener is disabled
-	autoCreate bool
-	algorithms []jose.SignatureAlgorithm
-	public     bool // other machines can connect
+	listenAddr        netip.AddrPort
+	adminAddr         netip.AddrPort // the zero value if the admin listener is disabled
+	autoCreate        bool
+	oidcAlgorithms    []jose.SignatureAlgorithm
+	reachableRemotely bool // other machines can connect
 }
 
 // Validate reports all problems of c that can be found without accessing files or ports. Each
@@ -330,7 +330,7 @@ func (c Config) check() (checkedConfig, error) {
 	addProblem := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
 	for _, l := range allLimits {
 		if l.Field != "" {
-			problems = append(problems, l.checkOrDefault(&checked.Config))
+			problems = append(problems, l.validateOrSetDefault(&checked.Config))
 		}
 	}
 
@@ -339,12 +339,12 @@ func (c Config) check() (checkedConfig, error) {
 		addProblem("listen is %q, %w; give IP:port, for example 127.0.0.1:5000 for this machine or "+
 			"0.0.0.0:5000 for every interface", c.Listen, err)
 	}
-	checked.listen = listen
+	checked.listenAddr = listen
 	if len(c.ListenerPorts) > 0 && c.Listeners > 0 && len(c.ListenerPorts) != c.Listeners {
 		addProblem("listener_ports names %d ports for %d listeners; give one port for each",
 			len(c.ListenerPorts), c.Listeners)
 	}
-	if c.Advertise != "" && !validAdvertise(c.Advertise) {
+	if c.Advertise != "" && !isValidAdvertiseAddr(c.Advertise) {
 		addProblem("advertise is %q; give the host or host:port that clients should connect to", c.Advertise)
 	}
 	if c.Cores > 0 && c.CoreShards > 0 {
@@ -355,7 +355,7 @@ func (c Config) check() (checkedConfig, error) {
 			"or leave core_cpus out", c.CoreCPUs)
 	}
 	if c.Admin != "" {
-		checked.admin, err = parseAddr(c.Admin)
+		checked.adminAddr, err = parseAddr(c.Admin)
 		if err != nil {
 			addProblem("admin is %q, %w; give IP:port, for example 127.0.0.1:8080, or off", c.Admin, err)
 		}
@@ -364,11 +364,11 @@ func (c Config) check() (checkedConfig, error) {
 	if algorithms, err := auth.ParseAlgorithms(c.OIDCAlgorithms); err != nil {
 		addProblem("oidc_algorithms is %q: %v", c.OIDCAlgorithms, err)
 	} else {
-		checked.algorithms = algorithms
+		checked.oidcAlgorithms = algorithms
 	}
-	checked.public = listen.IsValid() && !listen.Addr().IsLoopback()
-	if !checked.public {
-		checked.public = checked.admin.IsValid() && !checked.admin.Addr().IsLoopback()
+	checked.reachableRemotely = listen.IsValid() && !listen.Addr().IsLoopback()
+	if !checked.reachableRemotely {
+		checked.reachableRemotely = checked.adminAddr.IsValid() && !checked.adminAddr.Addr().IsLoopback()
 		publicAddr = c.Admin
 	}
 	switch {
@@ -376,7 +376,7 @@ func (c Config) check() (checkedConfig, error) {
 		addProblem("auth is %q; give tokens or any, or leave it out", c.Auth)
 	case c.Auth == AuthTokens && c.InsecureOpen:
 		addProblem("auth is tokens, but --insecure-open disables authentication; remove one of them")
-	case c.Auth == AuthAny && checked.public && !c.InsecureOpen:
+	case c.Auth == AuthAny && checked.reachableRemotely && !c.InsecureOpen:
 		addProblem("auth is any, and other machines can reach %s: they could read, write and delete every stream; "+
 			"remove auth to require tokens, or allow this with `--insecure-open`", publicAddr)
 	}
@@ -397,12 +397,12 @@ func (c Config) check() (checkedConfig, error) {
 		addProblem("sub_queue_policy is %s, which in-memory streams cannot have; "+
 			"give drop_new, drop_old or block", c.SubQueuePolicy)
 	}
-	problems = append(problems, c.Quotas.Validate(), c.Cluster.check(), checked.checkRelations())
+	problems = append(problems, c.Quotas.Validate(), c.Cluster.check(), checked.checkConflictingLimits())
 	return checked, errors.Join(problems...)
 }
 
-// checkRelations reports limits that contradict each other. The defaults must already be filled in.
-func (c Config) checkRelations() error {
+// checkConflictingLimits reports limits that contradict each other. The defaults must already be filled in.
+func (c Config) checkConflictingLimits() error {
 	var problems []error
 	ordered := func(low, high string, a, b int64) {
 		if a > b {
@@ -414,7 +414,7 @@ func (c Config) checkRelations() error {
 	ordered("event_batch_max_bytes", "max_frame_bytes", int64(c.Delivery.FrameBytes), int64(l.FrameBytes))
 	ordered("max_frame_bytes", "publish_conn_inflight_bytes", int64(l.FrameBytes), l.ConnectionBytes)
 	ordered("publish_conn_inflight_bytes", "publish_inflight_bytes",
-		l.ConnectionBytes, cmp.Or(l.IngressBytes, defaults.Limits.IngressBytes))
+		l.ConnectionBytes, cmp.Or(l.IngressBytes, defaultConfig.Limits.IngressBytes))
 	ordered("subscriber_queue_capacity", "subscriber_queue_capacity_max",
 		int64(l.SubscriberQueue), int64(l.SubscriberQueueMax))
 	ordered("group_visibility_timeout_ms", "group_max_visibility_ms",
@@ -436,9 +436,9 @@ func (c Config) checkRelations() error {
 	return errors.Join(problems...)
 }
 
-// parseAddr parses IP:port. It accepts localhost for 127.0.0.1, but no other host names, which
-// could resolve to several addresses. Its errors are clauses that follow the quoted address in a
-// message.
+// parseAddr parses IP:port. It accepts localhost for 127.0.0.1, but no other host names, because
+// they could resolve to several addresses. Its errors, such as "which has no port", are written to
+// follow the quoted address in the caller's message.
 func parseAddr(text string) (netip.AddrPort, error) {
 	host, port, err := net.SplitHostPort(text)
 	if err != nil {
@@ -458,9 +458,9 @@ func parseAddr(text string) (netip.AddrPort, error) {
 	return netip.AddrPortFrom(addr.Unmap(), uint16(number)), nil
 }
 
-// validAdvertise reports whether text is a host or host:port.
-func validAdvertise(text string) bool {
-	host := advertiseHost(text)
+// isValidAdvertiseAddr reports whether text is a host or host:port.
+func isValidAdvertiseAddr(text string) bool {
+	host := stripPort(text)
 	if host != text && host != "" {
 		if _, port, err := net.SplitHostPort(text); err == nil {
 			if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 {
@@ -472,8 +472,8 @@ func validAdvertise(text string) bool {
 	return err == nil || validDNSName(host)
 }
 
-// advertiseHost returns text without its port.
-func advertiseHost(text string) string {
+// stripPort returns text without its port.
+func stripPort(text string) string {
 	if host, _, err := net.SplitHostPort(text); err == nil {
 		return host
 	}

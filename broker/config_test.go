@@ -11,7 +11,7 @@ func TestZeroConfigIsValid(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if !checked.listen.Addr().IsLoopback() || checked.listen.Port() != 0 || checked.admin.IsValid() || !checked.autoCreate {
+	if !checked.listenAddr.Addr().IsLoopback() || checked.listenAddr.Port() != 0 || checked.adminAddr.IsValid() || !checked.autoCreate {
 		t.Errorf("derived %+v", checked)
 	}
 }

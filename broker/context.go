@@ -40,9 +40,9 @@ func (r ReadyInfo) WriteFile(file string) error {
 	return datadir.WriteFileAtomic(file, append(content, '\n'), 0o644)
 }
 
-// contextDir returns the directory of this user's context files. A context file holds the ReadyInfo
+// contextFilesDir returns the directory of this user's context files. A context file holds the ReadyInfo
 // of a running felixd, so that the CLI can find that broker.
-func contextDir() (string, error) {
+func contextFilesDir() (string, error) {
 	base, err := os.UserConfigDir()
 	if err != nil {
 		return "", err
@@ -53,7 +53,7 @@ func contextDir() (string, error) {
 // WriteContext writes r to a context file that FindContexts will find, and returns a function that
 // deletes the file. felixd calls it. Start does not, so the CLI does not discover embedded brokers.
 func WriteContext(r ReadyInfo) (remove func(), err error) {
-	dir, err := contextDir()
+	dir, err := contextFilesDir()
 	if err != nil {
 		return nil, err
 	}
@@ -67,7 +67,9 @@ func WriteContext(r ReadyInfo) (remove func(), err error) {
 	return func() { os.Remove(file) }, nil
 }
 
-func pathError(path string, err error) error { return fmt.Errorf("%s: %w", path, datadir.Cause(err)) }
+func pathError(path string, err error) error {
+	return fmt.Errorf("%s: %w", path, datadir.UnwrapPathError(err))
+}
 
 // FindContexts returns this user's running felixd processes, the most recently started first. It
 // deletes the context files of processes that have exited.
@@ -76,12 +78,12 @@ func pathError(path string, err error) error { return fmt.Errorf("%s: %w", path,
 // XDG_CONFIG_HOME is set. Tests and scripts set that variable to avoid brokers that they did not
 // start.
 func FindContexts() (found []ReadyInfo, err error) {
-	dir, err := contextDir()
+	dir, err := contextFilesDir()
 	if err == nil {
-		found, err = findContexts(dir, platform.IsProcessAlive)
+		found, err = readContextFiles(dir, platform.IsProcessAlive)
 	}
 	if len(found) == 0 && os.Getenv("XDG_CONFIG_HOME") == "" {
-		if service := findService(); len(service) > 0 {
+		if service := findSystemService(); len(service) > 0 {
 			return service, nil
 		}
 	}
@@ -91,12 +93,12 @@ func FindContexts() (found []ReadyInfo, err error) {
 // serviceRuntimeDir is the RuntimeDirectory of felixd.service. Tests change it.
 var serviceRuntimeDir = "/run/felix"
 
-// findService returns the context of the machine's felixd service, adapted to this user's
-// permissions. A user who cannot access the service's data directory gets the exported certificate
-// and no admin socket.
-func findService() []ReadyInfo {
+// findSystemService returns the ReadyInfo of the system-wide felixd service, without the paths that this
+// user cannot access. A user who cannot read the service's data directory gets the exported
+// certificate and no admin socket.
+func findSystemService() []ReadyInfo {
 	// An unreadable context means that this user may not use the service.
-	found, _ := findContexts(filepath.Join(serviceRuntimeDir, "contexts"), platform.IsProcessAlive)
+	found, _ := readContextFiles(filepath.Join(serviceRuntimeDir, "contexts"), platform.IsProcessAlive)
 	exported := filepath.Join(serviceRuntimeDir, "cert.pem")
 	for i, r := range found {
 		if platform.CheckReadable(r.CAFile) != nil && platform.CheckReadable(exported) == nil {
@@ -109,9 +111,9 @@ func findService() []ReadyInfo {
 	return found
 }
 
-// findContexts returns the contexts in dir whose process is alive, newest first, and deletes the
-// others.
-func findContexts(dir string, alive func(pid int) bool) ([]ReadyInfo, error) {
+// readContextFiles reads the context files in dir, newest first. It deletes the files of processes that
+// have exited.
+func readContextFiles(dir string, alive func(pid int) bool) ([]ReadyInfo, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, pathError(dir, err)
@@ -122,7 +124,7 @@ func findContexts(dir string, alive func(pid int) bool) ([]ReadyInfo, error) {
 	}
 	var files []contextFile
 	for _, entry := range entries {
-		pid, ok := contextPID(entry.Name())
+		pid, ok := parseContextFilePID(entry.Name())
 		if !ok {
 			continue
 		}
@@ -152,8 +154,8 @@ func findContexts(dir string, alive func(pid int) bool) ([]ReadyInfo, error) {
 	return found, nil
 }
 
-// contextPID extracts the process ID from the name of a context file.
-func contextPID(name string) (pid int, ok bool) {
+// parseContextFilePID extracts the process ID from the name of a context file.
+func parseContextFilePID(name string) (pid int, ok bool) {
 	text, ok := strings.CutPrefix(name, "local-")
 	if !ok {
 		return 0, false

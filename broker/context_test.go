@@ -24,7 +24,7 @@ func TestWriteAndFindContext(t *testing.T) {
 	if got, err := FindContexts(); err != nil || !reflect.DeepEqual(got, []ReadyInfo{want}) {
 		t.Errorf("found %+v, %v, want %+v", got, err, want)
 	}
-	dir, _ := contextDir()
+	dir, _ := contextFilesDir()
 	content, err := os.ReadFile(filepath.Join(dir, fmt.Sprintf("local-%d.json", os.Getpid())))
 	const golden = `{"listen":"127.0.0.1:5000","ports":[5001,5002],"admin":"127.0.0.1:8080","ca_file":"/ca.pem","pid":%d}` + "\n"
 	if err != nil || string(content) != fmt.Sprintf(golden, os.Getpid()) {
@@ -99,7 +99,7 @@ func TestFindContextsNewestFirst(t *testing.T) {
 	write("local-x.json", `{"listen":"a:5"}`, 0)                   // not a context file
 	write("remote.json", `{"listen":"a:6"}`, 0)
 	alive := func(pid int) bool { return pid != 3 }
-	got, err := findContexts(dir, alive)
+	got, err := readContextFiles(dir, alive)
 	if want := []ReadyInfo{{Listen: "a:2", PID: 2}, {Listen: "a:1", PID: 1}}; err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("found %+v, %v, want %+v", got, err, want)
 	}
@@ -111,7 +111,7 @@ func TestFindContextsNewestFirst(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if got, err := findContexts(dir, func(int) bool { return false }); err != nil || len(got) != 0 {
+	if got, err := readContextFiles(dir, func(int) bool { return false }); err != nil || len(got) != 0 {
 		t.Errorf("with no live process: %v, %v", got, err)
 	}
 }

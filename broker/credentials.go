@@ -25,9 +25,9 @@ const credentialRefreshInterval = 30 * time.Second
 type credentials struct {
 	cert atomic.Pointer[certificate]
 	// clientCAs and adminKeyHash are nil unless their files are configured.
-	clientCAs    atomic.Pointer[x509.CertPool]
-	adminKeyHash atomic.Pointer[[]byte]
-	lastError    atomic.Pointer[string] // error of the last refresh; nil after a success
+	clientCAs        atomic.Pointer[x509.CertPool]
+	adminKeyHash     atomic.Pointer[[]byte]
+	lastRefreshError atomic.Pointer[string] // error of the last refresh; nil after a success
 }
 
 // credentialFiles holds the result of reading the credential files once. A field is nil if its file
@@ -52,7 +52,7 @@ func readCredentials(c *Config, now time.Time) (files credentialFiles, err error
 		switch {
 		case err != nil:
 			err = fmt.Errorf("tls_client_ca is %q, which cannot be read: %w; give a PEM file that this user can read",
-				c.TLSClientCA, datadir.Cause(err))
+				c.TLSClientCA, datadir.UnwrapPathError(err))
 		case !pool.AppendCertsFromPEM(text):
 			err = fmt.Errorf("tls_client_ca is %q, which holds no certificate; "+
 				"give a PEM file with the CAs that sign client certificates", c.TLSClientCA)
@@ -62,7 +62,7 @@ func readCredentials(c *Config, now time.Time) (files credentialFiles, err error
 		problems = append(problems, err)
 	}
 	if c.AdminKeyFile != "" {
-		key, err := readSecret("admin_key_file", c.AdminKeyFile)
+		key, err := readSecretFile("admin_key_file", c.AdminKeyFile)
 		if hash := sha256.Sum256(key); err == nil {
 			files.adminKeyHash = hash[:]
 		}
@@ -73,11 +73,11 @@ func readCredentials(c *Config, now time.Time) (files credentialFiles, err error
 
 // update starts to use the non-nil credentials in files. It reports whether the client CAs or the
 // admin key changed, which can revoke existing sessions.
-func (k *credentials) update(files credentialFiles) (revokes bool) {
+func (k *credentials) update(files credentialFiles) (mayRevokeSessions bool) {
 	if files.cert != nil {
 		k.cert.Store(files.cert)
 	}
-	clientCAs, adminKey := k.differs(files)
+	clientCAs, adminKey := k.detectAuthChanges(files)
 	if clientCAs {
 		k.clientCAs.Store(files.clientCAs)
 	}
@@ -87,21 +87,21 @@ func (k *credentials) update(files credentialFiles) (revokes bool) {
 	return clientCAs || adminKey
 }
 
-// differs reports whether files has new client CAs and whether it has a new admin key.
-func (k *credentials) differs(files credentialFiles) (clientCAs, adminKey bool) {
+// detectAuthChanges reports whether files has new client CAs and whether it has a new admin key.
+func (k *credentials) detectAuthChanges(files credentialFiles) (clientCAs, adminKey bool) {
 	key := k.adminKeyHash.Load()
 	return files.clientCAs != nil && !files.clientCAs.Equal(k.clientCAs.Load()),
 		files.adminKeyHash != nil && (key == nil || !bytes.Equal(*key, files.adminKeyHash))
 }
 
-// changes lists the changes that update would make, for the result of a reload.
-func (k *credentials) changes(files credentialFiles) []api.SettingChange {
+// listChanges lists the changes that update would make, for the result of a reload.
+func (k *credentials) listChanges(files credentialFiles) []api.SettingChange {
 	list := []api.SettingChange{}
-	if have := k.cert.Load(); files.cert != nil && !bytes.Equal(have.pem, files.cert.pem) {
-		until := func(c *certificate) string { return "valid until " + c.pair.Leaf.NotAfter.Format(time.DateTime) }
+	if have := k.cert.Load(); files.cert != nil && !bytes.Equal(have.trustPEM, files.cert.trustPEM) {
+		until := func(c *certificate) string { return "valid until " + c.keyPair.Leaf.NotAfter.Format(time.DateTime) }
 		list = append(list, api.SettingChange{Key: "tls_cert", From: until(have), To: until(files.cert)})
 	}
-	clientCAs, adminKey := k.differs(files)
+	clientCAs, adminKey := k.detectAuthChanges(files)
 	if clientCAs {
 		list = append(list, api.SettingChange{Key: "tls_client_ca", From: "old CAs", To: "new CAs"})
 	}
@@ -114,25 +114,25 @@ func (k *credentials) changes(files credentialFiles) []api.SettingChange {
 // minSecretBytes is the minimum length of the admin key and of the cluster secret.
 const minSecretBytes = 32
 
-// readSecret returns the secret in file without surrounding white space, and checks its length and
+// readSecretFile returns the secret in file without surrounding white space, and checks its length and
 // the file's permissions. key is the setting's name, for errors.
-func readSecret(key, file string) ([]byte, error) {
+func readSecretFile(key, file string) ([]byte, error) {
 	secret, err := os.ReadFile(file)
 	secret = bytes.TrimSpace(secret)
 	switch {
 	case err != nil:
 		return nil, fmt.Errorf("%s is %q, which cannot be read: %w; give a file that this user can read",
-			key, file, datadir.Cause(err))
+			key, file, datadir.UnwrapPathError(err))
 	case len(secret) < minSecretBytes:
 		return nil, fmt.Errorf("%s is %q, which holds %d characters; "+
 			"give at least %d random characters, for example from openssl rand -hex 32",
 			key, file, len(secret), minSecretBytes)
 	}
-	return secret, checkPrivate(key, file)
+	return secret, checkFileIsPrivate(key, file)
 }
 
-// checkPrivate returns an error if users other than the file's owner and group can access it.
-func checkPrivate(key, file string) error {
+// checkFileIsPrivate returns an error if users other than the file's owner and group can access it.
+func checkFileIsPrivate(key, file string) error {
 	if info, err := os.Stat(file); err == nil && info.Mode()&0o007 != 0 {
 		return fmt.Errorf("%s is %q, which every user of this machine can read or change (mode %#o); "+
 			"run `chmod o= '%s'`, or in Kubernetes set defaultMode: 0440", key, file, info.Mode().Perm(), file)
@@ -145,19 +145,19 @@ func loadConfiguredCertificate(certFile, keyFile string, now time.Time) (*certif
 	certPEM, err := os.ReadFile(certFile)
 	if err != nil {
 		return nil, fmt.Errorf("tls_cert is %q, which cannot be read: %w; give a PEM file that this user can read",
-			certFile, datadir.Cause(err))
+			certFile, datadir.UnwrapPathError(err))
 	}
 	keyPEM, err := os.ReadFile(keyFile)
 	if err != nil {
 		return nil, fmt.Errorf("tls_key is %q, which cannot be read: %w; give a PEM file that this user can read",
-			keyFile, datadir.Cause(err))
+			keyFile, datadir.UnwrapPathError(err))
 	}
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil {
 		return nil, fmt.Errorf("tls_cert %q and tls_key %q do not form a key pair (%s); give the certificate's own key",
 			certFile, keyFile, strings.TrimPrefix(err.Error(), "tls: "))
 	}
-	if err := checkPrivate("tls_key", keyFile); err != nil {
+	if err := checkFileIsPrivate("tls_key", keyFile); err != nil {
 		return nil, err
 	}
 	if !now.Before(pair.Leaf.NotAfter) {
@@ -166,13 +166,13 @@ func loadConfiguredCertificate(certFile, keyFile string, now time.Time) (*certif
 	}
 	absolute, err := filepath.Abs(certFile)
 	if err != nil {
-		return nil, fmt.Errorf("tls_cert is %q: %w; give an absolute path", certFile, datadir.Cause(err))
+		return nil, fmt.Errorf("tls_cert is %q: %w; give an absolute path", certFile, datadir.UnwrapPathError(err))
 	}
 	return &certificate{
-		pair:    pair,
-		pem:     chainPEM(pair),
-		file:    absolute,
-		summary: absolute + ", valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
+		keyPair:  pair,
+		trustPEM: chainPEM(pair),
+		file:     absolute,
+		summary:  absolute + ", valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
 	}, nil
 }
 
@@ -182,7 +182,7 @@ func (k *credentials) tlsConfig() *tls.Config {
 	config := &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-			return k.cert.Load().selectFor(hello), nil
+			return k.cert.Load().selectForHandshake(hello), nil
 		},
 	}
 	if k.clientCAs.Load() != nil {

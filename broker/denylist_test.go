@@ -19,7 +19,7 @@ func TestLocalDenylistIsLimited(t *testing.T) {
 	}
 	request(DefaultName, strings.Repeat("s", 1025), true, 400, "1025 bytes")
 	for i := range 999 {
-		f.must(b.member.SetDenied("deleted", fmt.Sprint("cert:", i), true))
+		f.must(b.membership.SetDenied("deleted", fmt.Sprint("cert:", i), true))
 	}
 	request(DefaultName, "cert:last", true, 200, "")
 	request(DefaultName, "cert:extra", true, 409, "limit of 1000")

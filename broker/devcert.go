@@ -34,21 +34,23 @@ const (
 // A certificate is the broker's TLS certificate, together with the PEM data that clients must
 // trust.
 type certificate struct {
-	pair       tls.Certificate
-	pem        []byte           // the chain in PEM, without the key
-	file       string           // absolute path of a file that contains pem
-	summary    string           // see Broker.CertificateSummary
-	standalone *tls.Certificate // see datadir.ClusterIdentity.StandalonePEM
+	keyPair  tls.Certificate
+	trustPEM []byte // the chain in PEM, without the key
+	file     string // absolute path of a file that contains pem
+	summary  string // see Broker.CertificateSummary
+	// certificate that the cluster's first node used while standalone, or nil
+	preClusterCert *tls.Certificate
 }
 
-// selectFor returns the certificate for a handshake: the cluster's original standalone certificate
-// if it covers the requested name, and the broker's own certificate otherwise.
-func (c *certificate) selectFor(hello *tls.ClientHelloInfo) *tls.Certificate {
-	if c.standalone != nil &&
-		c.standalone.Leaf.VerifyHostname(cmp.Or(hello.ServerName, advertiseHost(hello.Conn.LocalAddr().String()))) == nil {
-		return c.standalone
+// selectForHandshake returns the certificate to present in a handshake. That is the certificate that the
+// cluster's first node used while it was standalone, if it covers the requested host name.
+// Otherwise it is this broker's own certificate.
+func (c *certificate) selectForHandshake(hello *tls.ClientHelloInfo) *tls.Certificate {
+	if c.preClusterCert != nil &&
+		c.preClusterCert.Leaf.VerifyHostname(cmp.Or(hello.ServerName, stripPort(hello.Conn.LocalAddr().String()))) == nil {
+		return c.preClusterCert
 	}
-	return &c.pair
+	return &c.keyPair
 }
 
 // devCertNames holds the subject alternative names of a generated certificate.
@@ -112,7 +114,7 @@ func loadOrCreateDevCertificate(dir string, names devCertNames, now time.Time) (
 	if errors.Is(err, fs.ErrPermission) {
 		return nil, certStoreError(dir, err)
 	}
-	if err != nil || !isReusable(pair.Leaf, names, now) {
+	if err != nil || !isDevCertReusable(pair.Leaf, names, now) {
 		if err := generateCertificate(certFile, keyFile, names, now); err != nil {
 			return nil, certStoreError(dir, err)
 		}
@@ -122,21 +124,21 @@ func loadOrCreateDevCertificate(dir string, names devCertNames, now time.Time) (
 		}
 	}
 	return &certificate{
-		pair:    pair,
-		pem:     chainPEM(pair),
-		file:    certFile,
-		summary: "development, valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
+		keyPair:  pair,
+		trustPEM: chainPEM(pair),
+		file:     certFile,
+		summary:  "development, valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
 	}, nil
 }
 
 func certStoreError(dir string, err error) error {
 	return fmt.Errorf("store the development certificate in %s: %w; make that directory writable for this "+
-		"user, or set tls_cert and tls_key", dir, datadir.Cause(err))
+		"user, or set tls_cert and tls_key", dir, datadir.UnwrapPathError(err))
 }
 
-// isReusable reports whether a stored certificate has exactly the given names and stays valid for
+// isDevCertReusable reports whether a stored certificate has exactly the given names and stays valid for
 // at least devCertRenewalMargin.
-func isReusable(leaf *x509.Certificate, names devCertNames, now time.Time) bool {
+func isDevCertReusable(leaf *x509.Certificate, names devCertNames, now time.Time) bool {
 	if leaf == nil || leaf.IsCA || now.Before(leaf.NotBefore) || now.After(leaf.NotAfter.Add(-devCertRenewalMargin)) {
 		return false
 	}
@@ -205,7 +207,7 @@ func exportCertificate(file string, content []byte) error {
 	}
 	if err := datadir.WriteFileAtomic(file, content, 0o644); err != nil {
 		return fmt.Errorf("tls_cert_export is %q, which cannot be written: %w; give a path in a directory "+
-			"that this user can write", file, datadir.Cause(err))
+			"that this user can write", file, datadir.UnwrapPathError(err))
 	}
 	return nil
 }

@@ -26,13 +26,13 @@ func TestDevelopmentCertificate(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "tls")
 	names := certNamesFor("Box.example", "10.1.2.3")
 	c := mustCertificate(t, dir, names, certTime)
-	leaf := c.pair.Leaf
+	leaf := c.keyPair.Leaf
 	if leaf.IsCA || !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageServerAuth) || leaf.PublicKeyAlgorithm != x509.ECDSA {
 		t.Errorf("CA %v, usage %v, key %v", leaf.IsCA, leaf.ExtKeyUsage, leaf.PublicKeyAlgorithm)
 	}
 	// Verify the certificate as a client would, using the exported file.
 	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM(c.pem) {
+	if !roots.AppendCertsFromPEM(c.trustPEM) {
 		t.Fatal("the PEM holds no certificate")
 	}
 	for _, name := range []string{"localhost", "127.0.0.1", "::1", "box.example", "10.1.2.3"} {
@@ -47,7 +47,7 @@ func TestDevelopmentCertificate(t *testing.T) {
 	if err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("key: mode %v, %v", info.Mode(), err)
 	}
-	if content, err := os.ReadFile(c.file); err != nil || string(content) != string(c.pem) {
+	if content, err := os.ReadFile(c.file); err != nil || string(content) != string(c.trustPEM) {
 		t.Errorf("%s does not hold the PEM: %v", c.file, err)
 	}
 }
@@ -89,10 +89,10 @@ func TestDevelopmentCertificateLifecycle(t *testing.T) {
 			test.do(dir)
 		}
 		second := mustCertificate(t, dir, test.names, test.now)
-		if kept := first.pair.Leaf.Equal(second.pair.Leaf); kept != test.kept {
+		if kept := first.keyPair.Leaf.Equal(second.keyPair.Leaf); kept != test.kept {
 			t.Errorf("%s: kept %v, want %v", test.name, kept, test.kept)
 		}
-		if !isReusable(second.pair.Leaf, test.names, test.now) {
+		if !isDevCertReusable(second.keyPair.Leaf, test.names, test.now) {
 			t.Errorf("%s: the current certificate is not valid", test.name)
 		}
 	}

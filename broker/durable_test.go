@@ -382,7 +382,7 @@ func TestDeletedStreamFreesDiskSpace(t *testing.T) {
 		s := b.Stats().Lanes[0]
 		return s.Segments <= 3 && s.DiskBytes <= 8<<20
 	}
-	wait := func(what string) {
+	waitReason := func(what string) {
 		t.Helper()
 		for again := time.NewTicker(20 * time.Millisecond); !settled(); <-again.C {
 			if ctx.Err() != nil {
@@ -444,7 +444,7 @@ func TestDeletedStreamFreesDiskSpace(t *testing.T) {
 		if generation == 1 {
 			restart() // the restart completes any deletion that was still pending
 		}
-		wait(fmt.Sprintf("generation %d is deleted", generation))
+		waitReason(fmt.Sprintf("generation %d is deleted", generation))
 	}
 	page, err := c.ReadPage(ctx, "beside", 0, 0, client.ReadOptions{})
 	if err != nil || len(page.Records) != 1 || string(page.Records[0].Data) != "kept" {

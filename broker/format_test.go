@@ -100,14 +100,14 @@ func TestJSONFormatsMatchGoldenFiles(t *testing.T) {
 	for name, value := range map[string]any{
 		"join_request.json": &joinRequest{Version: 4, Node: &placement.Node{Name: "b", Addr: "b:5100", Cores: 2}},
 		"join_response.json": &joinResponse{
-			IsMember: true, HasData: true, RetryReason: "retry", Rejection: "rejection", Catalog: snapshot,
+			IsMember: true, HasData: true, RetryReason: "retry", RejectionReason: "rejection", Catalog: snapshot,
 			Identity: &datadir.ClusterIdentity{ClusterID: "id", NodeID: 2, Secret: []byte("secret")},
 		},
-		"catalog_request.json":  &catalogRequest{Member: 2, Version: 4, MinRevision: 7},
-		"catalog_response.json": &catalogResponse{Catalog: snapshot, Error: "error", Final: true},
+		"catalog_request.json":  &catalogRequest{NodeID: 2, Version: 4, MinRevision: 7},
+		"catalog_response.json": &catalogResponse{Catalog: snapshot, Error: "error", ErrorIsPermanent: true},
 		"backup_manifest.json": &BackupManifest{
-			Format: backupFormat, CreatedAt: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC),
-			Files: []BackupFile{{Name: "lane-0", Bytes: 10, SHA256: "00ff", Commit: 3, Records: 4}},
+			Format: backupFormatVersion, CreatedAt: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC),
+			Files: []BackupFile{{Name: "lane-0", Bytes: 10, SHA256: "00ff", CommitIndex: 3, Records: 4}},
 		},
 		"ready.json": &ReadyInfo{
 			Listen: "127.0.0.1:5000", Ports: []uint16{5001}, Admin: "127.0.0.1:8080", AdminSocket: "/d/admin.sock",
@@ -136,15 +136,15 @@ func TestJoinTokenMatchesGoldenFile(t *testing.T) {
 
 func TestBackupFramesMatchGoldenFile(t *testing.T) {
 	want := map[byte]string{
-		frameFile: "file", frameData: "data", frameSnapshot: "snapshot", frameCatalog: "catalog", frameFailure: "failure",
+		backupFrameFileStart: "file", backupFrameData: "data", backupFrameSnapshot: "snapshot", backupFrameCatalog: "catalog", backupFrameFailure: "failure",
 	}
 	var encoded bytes.Buffer
 	for _, kind := range slices.Sorted(maps.Keys(want)) {
-		writeFrame(&encoded, kind, []byte(want[kind]))
+		writeBackupFrame(&encoded, kind, []byte(want[kind]))
 	}
 	got := map[byte]string{}
 	golden := checkGolden(t, "backup_frames.bin", encoded.Bytes())
-	err := forEachFrame(bytes.NewReader(golden), func(kind byte, body []byte) error {
+	err := forEachBackupFrame(bytes.NewReader(golden), func(kind byte, body []byte) error {
 		got[kind] = string(body)
 		return nil
 	})
@@ -155,7 +155,7 @@ func TestBackupFramesMatchGoldenFile(t *testing.T) {
 
 func TestOlderBackupIsRejected(t *testing.T) {
 	backup := t.TempDir()
-	if err := os.WriteFile(filepath.Join(backup, manifestName), []byte(`{"format":1}`), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(backup, backupManifestFile), []byte(`{"format":1}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := Restore(backup, ""); err == nil || !strings.Contains(err.Error(), "has format 1") {

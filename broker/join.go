@@ -38,20 +38,20 @@ import (
 // replicas to a node only after it has been reachable once.
 
 const (
-	// tokenPrefix begins a join token. The rest is a peer.JoinToken as JSON, in unpadded base64url.
-	tokenPrefix        = "fxj_"
+	// joinTokenPrefix begins a join token. The rest is a peer.JoinToken as JSON, in unpadded base64url.
+	joinTokenPrefix    = "fxj_"
 	invitationLifetime = time.Hour
 	maxInvitations     = 1024
 	// maxPeerAddrBytes is more than the longest DNS name with a port.
 	maxPeerAddrBytes  = 512
 	joinRetryInterval = 100 * time.Millisecond
-	// waitLogInterval is how often a broker that is waiting for its cluster logs the reason.
-	waitLogInterval = 10 * time.Second
+	// joinWaitLogInterval is how often a broker that is waiting for its cluster logs the reason.
+	joinWaitLogInterval = 10 * time.Second
 	// initialReplicationTimeout limits how long the brokers of a new cluster delay serving clients
 	// while their lanes are being replicated.
 	initialReplicationTimeout = 30 * time.Second
 
-	mustJoinText = "must_join is set (after a lost disk, in /etc/felix/disk-lost)"
+	mustJoinMessage = "must_join is set (after a lost disk, in /etc/felix/disk-lost)"
 )
 
 // A joinRequest asks a member to add a node to its cluster. Without a Node, it only queries the
@@ -64,12 +64,12 @@ type joinRequest struct {
 // A joinResponse is the response to a joinRequest. Identity and Catalog are set if the node was
 // admitted.
 type joinResponse struct {
-	IsMember    bool                     `json:"is_member"`              // the responder belongs to a cluster
-	HasData     bool                     `json:"has_data"`               // the responder has streams or identities
-	RetryReason string                   `json:"retry_reason,omitempty"` // why the request must be repeated later
-	Rejection   string                   `json:"rejection,omitempty"`    // why the request has failed permanently
-	Identity    *datadir.ClusterIdentity `json:"identity,omitempty"`
-	Catalog     json.RawMessage          `json:"catalog,omitempty"`
+	IsMember        bool                     `json:"is_member"`              // the responder belongs to a cluster
+	HasData         bool                     `json:"has_data"`               // the responder has streams or identities
+	RetryReason     string                   `json:"retry_reason,omitempty"` // why the request must be repeated later
+	RejectionReason string                   `json:"rejection,omitempty"`    // why the request has failed permanently
+	Identity        *datadir.ClusterIdentity `json:"identity,omitempty"`
+	Catalog         json.RawMessage          `json:"catalog,omitempty"`
 }
 
 // An invitation is the state of a join token that this broker has issued. It is kept only in
@@ -84,7 +84,7 @@ type invitation struct {
 // If this broker is standalone, it becomes the first node of a new cluster. The token is invalid
 // after this broker restarts.
 func (b *Broker) Invite() (token string, err error) {
-	created, err := b.member.Invite(true)
+	created, err := b.membership.Invite(true)
 	return created.Token, err
 }
 
@@ -93,8 +93,8 @@ func (b *Broker) Invite() (token string, err error) {
 func (m *membership) Invite(autoAccept bool) (created api.Invitation, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	now := m.b.config.Now()
-	if lifecycle(m.b.state.Load()) > serving {
+	now := m.broker.config.Now()
+	if lifecycleState(m.broker.state.Load()) > stateServing {
 		return created, ErrClosed
 	}
 	maps.DeleteFunc(m.invitations, func(_ string, v *invitation) bool {
@@ -114,7 +114,7 @@ func (m *membership) Invite(autoAccept bool) (created api.Invitation, err error)
 		ID:            rand.Text(),
 		State:         api.InvitationOpen,
 		Expires:       now.Add(invitationLifetime).UTC(),
-		Addr:          m.addr,
+		Addr:          m.advertisedPeerAddr,
 		CAFingerprint: peer.Fingerprint(m.identity.CACert),
 	}
 	v := &invitation{created, []byte(rand.Text()), autoAccept}
@@ -128,7 +128,7 @@ func (m *membership) Invite(autoAccept bool) (created api.Invitation, err error)
 // encodeJoinToken returns the text of a join token file.
 func encodeJoinToken(token peer.JoinToken) string {
 	text, _ := json.Marshal(token) // strings and bytes always encode
-	return tokenPrefix + base64.RawURLEncoding.EncodeToString(text)
+	return joinTokenPrefix + base64.RawURLEncoding.EncodeToString(text)
 }
 
 // Invitation applies an operator's decision to an invitation, if the invitation's state allows that,
@@ -151,14 +151,14 @@ func (m *membership) Invitation(id string, decision api.InvitationState) (api.In
 // joinHandler adapts a membership to peer.JoinHandler, which serves join requests.
 type joinHandler membership
 
-// Secret returns the secret that the sender of a ticket must prove. The empty ticket stands for
-// cluster_secret_file. It implements peer.JoinHandler.
+// Secret returns the secret that a joining node must prove it knows. ticket is an invitation ID,
+// catalogRefetchTicket, or "" for the secret in cluster_secret_file. It implements peer.JoinHandler.
 func (h *joinHandler) Secret(ticket string) ([]byte, error) {
-	if ticket == refetchTicket {
+	if ticket == catalogRefetchTicket {
 		if h.node.Load() == nil {
 			return nil, errors.New("this peer is starting, or does not belong to a cluster")
 		}
-		return h.identity.RefetchSecret(), nil
+		return h.identity.CatalogRefetchSecret(), nil
 	}
 	if ticket == "" && h.joinSecret == nil {
 		return nil, errors.New("this peer has no cluster_secret_file; give all brokers the same file, " +
@@ -168,7 +168,7 @@ func (h *joinHandler) Secret(ticket string) ([]byte, error) {
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if v := h.invitations[ticket]; v != nil && h.b.config.Now().Before(v.Expires) {
+	if v := h.invitations[ticket]; v != nil && h.broker.config.Now().Before(v.Expires) {
 		return v.secret, nil
 	}
 	return nil, errors.New("the token has expired (tokens last an hour, or until their broker restarts); " +
@@ -176,13 +176,13 @@ func (h *joinHandler) Secret(ticket string) ([]byte, error) {
 }
 
 // HandleJoin serves an authenticated join or catalog request. key is the fingerprint of the
-// sender's node key, and from is its address. It implements peer.JoinHandler.
-func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, from string, body []byte) any {
-	if ticket == refetchTicket {
+// sender's node key, and remoteAddr is the sender's address. It implements peer.JoinHandler.
+func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, remoteAddr string, body []byte) any {
+	if ticket == catalogRefetchTicket {
 		return (*membership)(h).serveCatalog(ctx, key, body)
 	}
 	n := h.node.Load()
-	response := &joinResponse{IsMember: n != nil || h.isMember.Load(), HasData: h.hasData}
+	response := &joinResponse{IsMember: n != nil || h.isMember.Load(), HasData: h.hasStandaloneData}
 	var request joinRequest
 	if json.Unmarshal(body, &request) != nil || request.Node == nil {
 		return response
@@ -191,36 +191,36 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, from string, 
 	switch {
 	case n == nil:
 		response.RetryReason = "still starting"
-	case !validDNSName(request.Node.Name) || !validAdvertise(request.Node.Addr) ||
+	case !validDNSName(request.Node.Name) || !isValidAdvertiseAddr(request.Node.Addr) ||
 		request.Node.Cores < 1 || request.Node.Cores > core.MaxCores:
-		response.Rejection = "the new broker's name, address or core count is not valid"
+		response.RejectionReason = "the new broker's name, address or core count is not valid"
 	case request.Node.Zone != "" && !validDNSName(request.Node.Zone) || len(request.Node.Addr) > maxPeerAddrBytes:
-		response.Rejection = "the zone or the address of the new broker is too long or not valid"
-	case isLoopback(request.Node.Addr) && !isLoopback(from):
-		response.Rejection = fmt.Sprintf("no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT",
+		response.RejectionReason = "the zone or the address of the new broker is too long or not valid"
+	case isLoopback(request.Node.Addr) && !isLoopback(remoteAddr):
+		response.RejectionReason = fmt.Sprintf("no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT",
 			request.Node.Addr)
 	case ticket != "":
-		response.RetryReason, response.Rejection = h.claimInvitation(ticket, request.Node, from)
+		response.RetryReason, response.RejectionReason = h.claimInvitation(ticket, request.Node, remoteAddr)
 	}
-	if response.Rejection != "" {
-		h.OnAuthFailure(from, body)
+	if response.RejectionReason != "" {
+		h.OnAuthFailure(remoteAddr, body)
 	}
-	if response.RetryReason != "" || response.Rejection != "" {
+	if response.RetryReason != "" || response.RejectionReason != "" {
 		return response
 	}
 
-	err := h.admit(ctx, n, &request, from, response)
+	err := h.admitNode(ctx, n, &request, remoteAddr, response)
 	rejectedPrefix := placement.ErrRejected.Error() + ": "
 	switch {
 	case errors.Is(err, placement.ErrRejected) && (ticket != "" || !errors.Is(err, placement.ErrRetryLater)):
-		response.Rejection = strings.TrimPrefix(err.Error(), rejectedPrefix)
+		response.RejectionReason = strings.TrimPrefix(err.Error(), rejectedPrefix)
 	case err != nil:
 		response.RetryReason = strings.TrimPrefix(err.Error(), rejectedPrefix)
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if v := h.invitations[ticket]; v != nil {
-		v.Error = response.Rejection + response.RetryReason
+		v.Error = response.RejectionReason + response.RetryReason
 		if err == nil {
 			v.State = api.InvitationJoined
 		}
@@ -228,12 +228,13 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, from string, 
 	return response
 }
 
-func isLoopback(addr string) bool { return net.ParseIP(advertiseHost(addr)).IsLoopback() }
+func isLoopback(addr string) bool { return net.ParseIP(stripPort(addr)).IsLoopback() }
 
-// OnAuthFailure detects a member that has restarted with an empty disk and presents its old join
-// token. The request is not authenticated, so it counts only if it comes from that member's own
-// host while the member is unreachable. It implements peer.JoinHandler.
-func (h *joinHandler) OnAuthFailure(from string, body []byte) {
+// OnAuthFailure is called for a join request that was rejected. It detects a member that has
+// restarted with an empty disk and presents its old join token, and reports that member's data as
+// lost. Because the request is not authenticated, it is believed only if it comes from the host of
+// a member that is currently unreachable. It implements peer.JoinHandler.
+func (h *joinHandler) OnAuthFailure(remoteAddr string, body []byte) {
 	var request joinRequest
 	n := h.node.Load()
 	if n == nil || json.Unmarshal(body, &request) != nil || request.Node == nil {
@@ -245,9 +246,9 @@ func (h *joinHandler) OnAuthFailure(from string, body []byte) {
 	for id := range v.Unreachable {
 		if old := v.Node(id); old.Name == request.Node.Name || old.Addr == request.Node.Addr {
 			// If the lookup fails, the member is only reported as unreachable.
-			hosts, _ := net.DefaultResolver.LookupHost(ctx, advertiseHost(old.Addr))
-			if slices.Contains(hosts, advertiseHost(from)) {
-				h.b.monitor.MarkDataLost(old.Name)
+			hosts, _ := net.DefaultResolver.LookupHost(ctx, stripPort(old.Addr))
+			if slices.Contains(hosts, stripPort(remoteAddr)) {
+				h.broker.monitor.MarkDataLost(old.Name)
 			}
 		}
 	}
@@ -255,7 +256,7 @@ func (h *joinHandler) OnAuthFailure(from string, body []byte) {
 
 // claimInvitation binds an invitation to the first node key that presents it. It returns why the
 // joiner must wait or is rejected, or two empty strings if it may join.
-func (h *joinHandler) claimInvitation(ticket string, joiner *placement.Node, from string) (wait, rejection string) {
+func (h *joinHandler) claimInvitation(ticket string, joiner *placement.Node, remoteAddr string) (waitReason, rejection string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	v := h.invitations[ticket]
@@ -264,7 +265,7 @@ func (h *joinHandler) claimInvitation(ticket string, joiner *placement.Node, fro
 		v.State = api.InvitationPending
 		v.Name = joiner.Name
 		v.Key = joiner.KeyFingerprint
-		v.From = from
+		v.From = remoteAddr
 		if v.autoAccept {
 			v.State = api.InvitationAccepted
 		}
@@ -276,20 +277,20 @@ func (h *joinHandler) claimInvitation(ticket string, joiner *placement.Node, fro
 		rejection = fmt.Sprintf("the token was used already, by %s from %s; get a new token with `felix cluster invite`",
 			v.Name, v.From)
 	case v.State == api.InvitationPending:
-		wait = "`felix cluster invite` is waiting for the operator to approve the key " + joiner.KeyFingerprint
+		waitReason = "`felix cluster invite` is waiting for the operator to approve the key " + joiner.KeyFingerprint
 	}
-	return wait, rejection
+	return waitReason, rejection
 }
 
-// admit adds a node to the catalog, and puts the cluster identity and a catalog snapshot into the
+// admitNode adds a node to the catalog, and puts the cluster identity and a catalog snapshot into the
 // response.
-func (h *joinHandler) admit(
-	ctx context.Context, n *cluster.Node, request *joinRequest, from string, response *joinResponse,
+func (h *joinHandler) admitNode(
+	ctx context.Context, n *cluster.Node, request *joinRequest, remoteAddr string, response *joinResponse,
 ) error {
-	if err := cluster.CheckVersion(h.b.catalog.Layout(), request.Version); err != nil {
+	if err := cluster.CheckVersion(h.broker.catalog.Layout(), request.Version); err != nil {
 		return fmt.Errorf("%w: the new broker: %w", placement.ErrRejected, err)
 	}
-	ctx = catalog.WithActor(ctx, catalog.Actor{Time: h.b.config.Now().UTC(), RemoteAddr: from})
+	ctx = catalog.WithActor(ctx, catalog.Actor{Time: h.broker.config.Now().UTC(), RemoteAddr: remoteAddr})
 	if _, err := n.Execute(ctx, false, func(v *placement.View) (*placement.Step, error) {
 		return v.Admit(*request.Node)
 	}); err != nil {
@@ -297,8 +298,8 @@ func (h *joinHandler) admit(
 	}
 	(*membership)(h).savePeers()
 	response.Identity = new(h.identity)
-	response.Catalog = h.b.catalog.Snapshot()
-	nodes := h.b.catalog.Layout().Nodes
+	response.Catalog = h.broker.catalog.Snapshot()
+	nodes := h.broker.catalog.Layout().Nodes
 	i := slices.IndexFunc(nodes, func(node placement.Node) bool {
 		return node.KeyFingerprint == request.Node.KeyFingerprint
 	})
@@ -319,9 +320,9 @@ const (
 // cluster yet. It waits for the other brokers until ctx ends. An existing member with a corrupt
 // catalog refetches the catalog instead (see refetch.go).
 func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err error) {
-	c := &m.b.config.Cluster
+	c := &m.broker.config.Cluster
 	if c.SecretFile != "" {
-		m.joinSecret, err = readSecret("cluster_secret_file", c.SecretFile)
+		m.joinSecret, err = readSecretFile("cluster_secret_file", c.SecretFile)
 		if err != nil {
 			return membershipUnchanged, err
 		}
@@ -330,7 +331,7 @@ func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err
 	if err != nil || member || c.Join == "" && c.Peers == "" {
 		return membershipUnchanged, err
 	}
-	j, state, err := m.b.dir.LoadJournal()
+	j, state, err := m.broker.dir.LoadJournal()
 	if err != nil {
 		return membershipUnchanged, err
 	}
@@ -338,18 +339,18 @@ func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err
 	if state.Layout() != nil {
 		return membershipUnchanged, nil
 	}
-	m.hasData = state.HasUserData() || state.Revision() == 0 && m.b.dir.MayHaveRecords()
-	if err := m.listen(""); err != nil {
+	m.hasStandaloneData = state.HasUserData() || state.Revision() == 0 && m.broker.dir.MayHaveRecords()
+	if err := m.openPeerPort(""); err != nil {
 		return membershipUnchanged, err
 	}
 
 	var response *joinResponse
-	err = m.retryWhileWaiting(ctx, func() (wait string, err error) {
-		token, wait, err := m.findJoinTarget(ctx)
+	err = m.retryWhileWaiting(ctx, func() (waitReason string, err error) {
+		token, waitReason, err := m.findJoinTarget(ctx)
 		if token != nil {
-			response, wait, err = m.requestJoin(ctx, *token)
+			response, waitReason, err = m.requestJoin(ctx, *token)
 		}
-		return wait, err
+		return waitReason, err
 	})
 	if err != nil || response == nil {
 		return mustBootstrap, err
@@ -359,38 +360,40 @@ func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err
 		return membershipUnchanged, fmt.Errorf("read the catalog of the cluster: %w", err)
 	}
 	m.identity = *response.Identity
-	if err := m.b.dir.WriteClusterIdentity(m.identity); err != nil {
+	if err := m.broker.dir.WriteClusterIdentity(m.identity); err != nil {
 		return membershipUnchanged, err
 	}
-	m.b.log.Info("cluster: this broker has joined", "cluster", m.identity.ClusterID)
+	m.broker.log.Info("cluster: this broker has joined", "cluster", m.identity.ClusterID)
 	return joinedCluster, j.Reset(state)
 }
 
-// retryWhileWaiting calls try until it returns an error or no reason to wait, or until ctx ends. It
-// logs the reason after a short delay, and then every waitLogInterval.
-func (m *membership) retryWhileWaiting(ctx context.Context, try func() (wait string, err error)) error {
-	for lastLogged := m.b.elapsed() - waitLogInterval + 2*joinRetryInterval; ; {
-		wait, err := try()
-		if wait == "" || err != nil {
+// retryWhileWaiting calls try repeatedly for as long as try returns a reason to wait. It stops
+// early if try fails or ctx ends. It logs the reason after a short delay, and then every
+// joinWaitLogInterval.
+func (m *membership) retryWhileWaiting(ctx context.Context, try func() (waitReason string, err error)) error {
+	for lastLogged := m.broker.uptime() - joinWaitLogInterval + 2*joinRetryInterval; ; {
+		waitReason, err := try()
+		if waitReason == "" || err != nil {
 			return err
 		}
-		if m.b.elapsed()-lastLogged >= waitLogInterval {
-			lastLogged = m.b.elapsed()
-			m.b.log.Warn("cluster: waiting: " + wait)
+		if m.broker.uptime()-lastLogged >= joinWaitLogInterval {
+			lastLogged = m.broker.uptime()
+			m.broker.log.Warn("cluster: waiting: " + waitReason)
 		}
 		select {
 		case <-time.After(joinRetryInterval):
 		case <-ctx.Done():
-			return fmt.Errorf("the broker has not joined (%w): %s", context.Cause(ctx), wait)
+			return fmt.Errorf("the broker has not joined (%w): %s", context.Cause(ctx), waitReason)
 		}
 	}
 }
 
-// findJoinTarget returns where to send the join request. If it returns neither a token nor a reason
-// to wait, this broker must bootstrap the cluster. That is the case if every peer has responded, no
-// peer is in a cluster, and this broker either has data or has the lowest key fingerprint.
-func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, wait string, err error) {
-	c := &m.b.config.Cluster
+// findJoinTarget returns a token that names the broker to send the join request to, or else a
+// reason to wait. If it returns neither, this broker must bootstrap the cluster. That happens when
+// all peers have responded, none is in a cluster, and this broker either has data or has the lowest
+// key fingerprint.
+func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, waitReason string, err error) {
+	c := &m.broker.config.Cluster
 	if c.Join != "" {
 		token, err := readJoinToken(c.Join)
 		return token, "", err
@@ -401,7 +404,7 @@ func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, wai
 	}
 	ownKey := m.mesh.Fingerprint()
 	listed := false // this broker is among the peers
-	for _, addr := range c.peers() {
+	for _, addr := range c.peerAddrs() {
 		var response joinResponse
 		token := peer.JoinToken{Addr: addr, Secret: m.joinSecret}
 		key, err := m.mesh.Join(ctx, token, joinRequest{}, &response)
@@ -409,26 +412,26 @@ func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, wai
 		case errors.Is(err, peer.ErrJoinRejected):
 			return nil, "", fmt.Errorf("contact peer %s: %w", addr, err)
 		case err != nil:
-			wait = fmt.Sprintf("peer %s does not respond (%v), and a new cluster needs all peers", addr, err)
+			waitReason = fmt.Sprintf("peer %s does not respond (%v), and a new cluster needs all peers", addr, err)
 		case response.IsMember:
 			return &token, "", nil
 		case key == ownKey:
 			listed = true
-		case response.HasData && m.hasData:
+		case response.HasData && m.hasStandaloneData:
 			return nil, "", fmt.Errorf("peer %s and this broker (%s) both have data; a cluster can grow from "+
-				"only one broker, so start the others with empty data directories", addr, m.b.dir.Path())
-		case response.HasData || !m.hasData && key < ownKey:
-			wait = cmp.Or(wait, "peer "+addr+" has to bootstrap the cluster")
+				"only one broker, so start the others with empty data directories", addr, m.broker.dir.Path())
+		case response.HasData || !m.hasStandaloneData && key < ownKey:
+			waitReason = cmp.Or(waitReason, "peer "+addr+" has to bootstrap the cluster")
 		}
 	}
 	if c.MustJoin {
-		return nil, "no broker in cluster_peers belongs to a cluster, and " + mustJoinText +
+		return nil, "no broker in cluster_peers belongs to a cluster, and " + mustJoinMessage +
 			"; start a broker that has the data, or remove must_join to bootstrap a new cluster", nil
 	}
 	if !listed {
-		wait = cmp.Or(wait, "this broker is not listed in cluster_peers, and those brokers have no cluster yet")
+		waitReason = cmp.Or(waitReason, "this broker is not listed in cluster_peers, and those brokers have no cluster yet")
 	}
-	return nil, wait, nil
+	return nil, waitReason, nil
 }
 
 // readJoinToken reads and decodes a file that contains the output of encodeJoinToken.
@@ -436,9 +439,9 @@ func readJoinToken(file string) (token *peer.JoinToken, err error) {
 	text, err := os.ReadFile(file)
 	if err != nil {
 		return nil, fmt.Errorf("join is %q, which cannot be read: %w; give the file that `felix cluster invite` has written",
-			file, datadir.Cause(err))
+			file, datadir.UnwrapPathError(err))
 	}
-	text, ok := bytes.CutPrefix(bytes.TrimSpace(text), []byte(tokenPrefix))
+	text, ok := bytes.CutPrefix(bytes.TrimSpace(text), []byte(joinTokenPrefix))
 	text, err = base64.RawURLEncoding.AppendDecode(nil, text)
 	if !ok || err != nil || json.Unmarshal(text, &token) != nil || token == nil || token.Ticket == "" ||
 		token.AuthorityFingerprint == "" {
@@ -450,10 +453,11 @@ func readJoinToken(file string) (token *peer.JoinToken, err error) {
 
 // requestJoin sends a join request. It returns the response if this broker was admitted, or else a
 // reason to retry or a permanent error.
-func (m *membership) requestJoin(ctx context.Context, token peer.JoinToken) (response *joinResponse, wait string, err error) {
-	if m.hasData {
-		return nil, "", fmt.Errorf("%s has streams or identities of its own, which the cluster at %s would not have; join "+
-			"with an empty data directory, or invite the others from this broker", m.b.dir.Path(), token.Addr)
+func (m *membership) requestJoin(ctx context.Context, token peer.JoinToken) (response *joinResponse, waitReason string, err error) {
+	if m.hasStandaloneData {
+		return nil, "", fmt.Errorf("join the cluster at %s: data directory %s already contains streams or identities, "+
+			"which joining would discard; use an empty data directory, or run `felix cluster invite` on this broker "+
+			"to start a cluster with its data", token.Addr, m.broker.dir.Path())
 	}
 	response = new(joinResponse)
 	_, err = m.mesh.Join(ctx, token, joinRequest{new(m.nodeRecord()), cluster.Version}, response)
@@ -463,18 +467,20 @@ func (m *membership) requestJoin(ctx context.Context, token peer.JoinToken) (res
 	case err != nil:
 		return nil, fmt.Sprintf("the broker at %s does not respond (%v); check its peer_advertise and the firewall",
 			token.Addr, err), nil
-	case response.Rejection != "":
-		return nil, "", fmt.Errorf("join the cluster at %s: rejected: %s", token.Addr, response.Rejection)
+	case response.RejectionReason != "":
+		return nil, "", fmt.Errorf("join the cluster at %s: rejected: %s", token.Addr, response.RejectionReason)
 	case response.Identity == nil:
 		return nil, fmt.Sprintf("the broker at %s is not ready to admit this node: %s", token.Addr, response.RetryReason), nil
 	}
 	return response, "", nil
 }
 
-// start starts node n or, if outcome requires it, bootstraps a cluster. When several brokers form a
-// new cluster, it waits until the lanes are replicated, so that no record is acknowledged from a
-// single disk. It does not wait if shards exist, because a broker that was standalone has already
-// acknowledged such records.
+// start starts the cluster node n. If n is nil and outcome is mustBootstrap, it bootstraps a
+// cluster instead.
+//
+// When several brokers form a new cluster, start waits until the lanes are replicated, so that no
+// record is acknowledged while it is on only one disk. It does not wait if shards already exist,
+// because their records were acknowledged that way by the standalone broker.
 func (m *membership) start(ctx context.Context, n *cluster.Node, outcome joinOutcome) (err error) {
 	m.mu.Lock()
 	if n != nil {
@@ -483,15 +489,15 @@ func (m *membership) start(ctx context.Context, n *cluster.Node, outcome joinOut
 		err = m.bootstrap()
 	}
 	m.mu.Unlock()
-	peers := len(m.b.config.Cluster.peers())
-	if err != nil || outcome == membershipUnchanged || peers == 0 || m.b.catalog.Counts().Shards > 0 {
+	peers := len(m.broker.config.Cluster.peerAddrs())
+	if err != nil || outcome == membershipUnchanged || peers == 0 || m.broker.catalog.Counts().Shards > 0 {
 		return err
 	}
-	start := m.b.elapsed()
-	return m.retryWhileWaiting(ctx, func() (wait string, _ error) {
-		if r := m.Node().Report(); (!r.Stable || len(r.Nodes) < peers) && m.b.elapsed()-start < initialReplicationTimeout {
-			wait = "the lanes of the new cluster are being replicated"
+	start := m.broker.uptime()
+	return m.retryWhileWaiting(ctx, func() (waitReason string, _ error) {
+		if r := m.Node().Report(); (!r.Stable || len(r.Nodes) < peers) && m.broker.uptime()-start < initialReplicationTimeout {
+			waitReason = "the lanes of the new cluster are being replicated"
 		}
-		return wait, nil
+		return waitReason, nil
 	})
 }

@@ -406,8 +406,8 @@ var allLimits = []Limit{
 // AllLimits returns a copy of the table of limits, in the order in which a client encounters them.
 func AllLimits() []Limit { return slices.Clone(allLimits) }
 
-// defaults holds the default values of the numeric Config fields.
-var defaults = Config{
+// defaultConfig holds the default values of the numeric Config fields.
+var defaultConfig = Config{
 	DevShards:     1,
 	Cluster:       ClusterConfig{MaxStaleness: 12 * time.Hour, RepairBytesPerSec: 256 << 20},
 	DrainTimeout:  25 * time.Second,
@@ -424,11 +424,11 @@ var defaults = Config{
 // durationUnits maps the Unit of a time.Duration field to its length.
 var durationUnits = map[string]time.Duration{"us": time.Microsecond, "ms": time.Millisecond, "s": time.Second}
 
-// fieldOf returns the field of c that l describes.
-func (l Limit) fieldOf(c *Config) reflect.Value { return c.field(l.Field) }
+// configField returns the field of c that l describes.
+func (l Limit) configField(c *Config) reflect.Value { return c.fieldByPath(l.Field) }
 
-// field returns the field at a path such as Limits.QueueWait.
-func (c *Config) field(path string) reflect.Value {
+// fieldByPath returns the field at a path such as Limits.QueueWait.
+func (c *Config) fieldByPath(path string) reflect.Value {
 	v := reflect.ValueOf(c).Elem()
 	for name := range strings.SplitSeq(path, ".") {
 		v = v.FieldByName(name)
@@ -436,20 +436,20 @@ func (c *Config) field(path string) reflect.Value {
 	return v
 }
 
-// scale returns the factor that converts a value in l.Unit to the value of the Config field.
-func (l Limit) scale() int64 { return max(int64(durationUnits[l.Unit]), 1) }
+// unitMultiplier returns the factor that converts a value in l.Unit to the value of the Config field.
+func (l Limit) unitMultiplier() int64 { return max(int64(durationUnits[l.Unit]), 1) }
 
-// checkOrDefault returns an error if l's field in c is out of range. It sets a zero field to its
+// validateOrSetDefault returns an error if l's field in c is out of range. It sets a zero field to its
 // default, unless that default is computed elsewhere.
-func (l Limit) checkOrDefault(c *Config) error {
-	v := l.fieldOf(c)
+func (l Limit) validateOrSetDefault(c *Config) error {
+	v := l.configField(c)
 	switch n := v.Int(); {
 	case n == 0:
 		if l.Default == "" {
-			v.Set(l.fieldOf(&defaults))
+			v.Set(l.configField(&defaultConfig))
 		}
 	case l.CanDisable && n == -1:
-	case n < l.Min*l.scale() || n > l.Max*l.scale():
+	case n < l.Min*l.unitMultiplier() || n > l.Max*l.unitMultiplier():
 		name, given := l.Field, fmt.Sprint(v) // prints a time.Duration with its unit
 		if l.Key != "" {
 			name += " [" + l.Key + "]"
@@ -472,11 +472,11 @@ func (l Limit) Set(c *Config, text string) error {
 	n, err := parse(text)
 	switch {
 	case err == nil && n == 0 && l.CanDisable:
-		l.fieldOf(c).SetInt(-1)
+		l.configField(c).SetInt(-1)
 	case err != nil || n < l.Min || n > l.Max:
 		return fmt.Errorf("give %s", l.RangeText())
 	default:
-		l.fieldOf(c).SetInt(n * l.scale())
+		l.configField(c).SetInt(n * l.unitMultiplier())
 	}
 	return nil
 }
@@ -505,12 +505,12 @@ func (l Limit) DefaultText() string {
 	if l.Default != "" {
 		return l.Default
 	}
-	return l.ValueText(&defaults)
+	return l.ValueText(&defaultConfig)
 }
 
 // ValueText returns the value in c in the setting's syntax. l must not be a fixed limit.
 func (l Limit) ValueText(c *Config) string {
-	n := max(l.fieldOf(c).Int(), 0) / l.scale()
+	n := max(l.configField(c).Int(), 0) / l.unitMultiplier()
 	if l.Unit == unitBytes {
 		return formatSize(n)
 	}

@@ -54,11 +54,11 @@ func TestLimitRangesAreEnforced(t *testing.T) {
 			value int64
 			good  bool
 		}{
-			{0, true}, {l.Min * l.scale(), true}, {l.Max * l.scale(), true}, {l.Max*l.scale() + 1, false}, {-1, l.CanDisable}, {-2, false},
+			{0, true}, {l.Min * l.unitMultiplier(), true}, {l.Max * l.unitMultiplier(), true}, {l.Max*l.unitMultiplier() + 1, false}, {-1, l.CanDisable}, {-2, false},
 		} {
 			var c Config
-			l.fieldOf(&c).SetInt(test.value)
-			if err := l.checkOrDefault(&c); (err == nil) != test.good {
+			l.configField(&c).SetInt(test.value)
+			if err := l.validateOrSetDefault(&c); (err == nil) != test.good {
 				t.Errorf("%s of %d: %v", l.Field, test.value, err)
 			}
 		}
@@ -72,7 +72,7 @@ func TestLimitRangesAreEnforced(t *testing.T) {
 		if l.Field == "" || l.Default != "" || l.Min == 0 {
 			continue
 		}
-		if value := l.fieldOf(&checked.Config).Int(); value < l.Min*l.scale() || value > l.Max*l.scale() {
+		if value := l.configField(&checked.Config).Int(); value < l.Min*l.unitMultiplier() || value > l.Max*l.unitMultiplier() {
 			t.Errorf("%s has the default %d, outside of its bounds: its WithDefaults lacks it", l.Field, value)
 		}
 	}

@@ -188,7 +188,7 @@ func TestLostLane(t *testing.T) {
 	if warnings := faultTexts(b); len(warnings) > 0 {
 		t.Errorf("/ready warns of %q", warnings)
 	}
-	if lost := b.Stats().Lanes[0].Losses; lost != 1 {
+	if lost := b.Stats().Lanes[0].TimesLost; lost != 1 {
 		t.Errorf("lane 0 was lost %d times", lost)
 	}
 	publish(b)
@@ -224,5 +224,5 @@ func TestLostLane(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	rejected(datadir.LossName(0, log.LogID), "lane 0 is not lost")
+	rejected(datadir.LostLaneID(0, log.LogID), "lane 0 is not lost")
 }

@@ -85,12 +85,12 @@ const (
 	// leadershipTransferTimeout limits how long Drain waits for other brokers to take over the
 	// lanes.
 	leadershipTransferTimeout = 5 * time.Second
-	// forwardingLinger is how long Drain keeps forwarding requests after that. The published
-	// clients learn the new leaders from the responses.
-	forwardingLinger = 250 * time.Millisecond
+	// drainForwardingPeriod is how long Drain keeps forwarding requests after it has transferred
+	// leadership. Clients learn the new leaders from the responses.
+	drainForwardingPeriod = 250 * time.Millisecond
 )
 
-func (c *ClusterConfig) peers() []string {
+func (c *ClusterConfig) peerAddrs() []string {
 	return strings.Fields(strings.ReplaceAll(c.Peers, ",", " "))
 }
 
@@ -106,11 +106,11 @@ func (c *ClusterConfig) check() error {
 	if _, err := parseAddr(c.Listen); c.Listen != "" && err != nil {
 		addProblem("peer_listen is %q, %w; give IP:port, for example 10.0.0.1:5100", c.Listen, err)
 	}
-	if c.Advertise != "" && !validAdvertise(c.Advertise) {
+	if c.Advertise != "" && !isValidAdvertiseAddr(c.Advertise) {
 		addProblem("peer_advertise is %q; give the host or host:port that other brokers should connect to", c.Advertise)
 	}
-	for _, addr := range c.peers() {
-		if !validAdvertise(addr) || advertiseHost(addr) == addr {
+	for _, addr := range c.peerAddrs() {
+		if !isValidAdvertiseAddr(addr) || stripPort(addr) == addr {
 			addProblem("cluster_peers is %q; give host:port of each broker's peer port, with commas between them", c.Peers)
 			break
 		}
@@ -121,48 +121,48 @@ func (c *ClusterConfig) check() error {
 // A membership manages a broker's participation in a cluster, including joining and inviting. A
 // standalone broker has a membership without a node. Its methods may be called from any goroutine.
 type membership struct {
-	b        *Broker
+	broker   *Broker
 	node     atomic.Pointer[cluster.Node] // nil while the broker is standalone
 	isMember atomic.Bool                  // set during startup, before node, if the broker belongs to a cluster
 
-	mu          sync.Mutex
-	mesh        *peer.Mesh              // nil until the peer port is needed
-	addr        string                  // advertised peer address
-	identity    datadir.ClusterIdentity // immutable once node is set
-	joinSecret  []byte                  // content of SecretFile; immutable once mesh is set
-	hasData     bool                    // the broker had its own streams or identities; immutable once mesh is set
-	invitations map[string]*invitation
+	mu                 sync.Mutex
+	mesh               *peer.Mesh              // nil until the peer port is needed
+	advertisedPeerAddr string                  // advertised peer address
+	identity           datadir.ClusterIdentity // immutable once node is set
+	joinSecret         []byte                  // content of SecretFile; immutable once mesh is set
+	hasStandaloneData  bool                    // the broker had its own streams or identities; immutable once mesh is set
+	invitations        map[string]*invitation
 
 	peersMu           sync.Mutex // guards the next two fields; see savePeers
-	savedPeers        map[cluster.NodeID]string
+	savedPeerAddrs    map[cluster.NodeID]string
 	savingPeersFailed bool
 
-	removed     context.Context // see Broker.Removed
+	removedCtx  context.Context // cancelled when this node is removed from the cluster
 	markRemoved context.CancelFunc
 
 	denylistMu  sync.Mutex // serializes changes of denylist and guards denylistLen
 	denylistLen int
 
 	// set of [2]string{tenant, subject} that this broker rejects until it restarts
-	denylist sync.Map
-	stale    atomic.Bool // the catalog is older than ClusterConfig.MaxStaleness
+	denylist       sync.Map
+	catalogIsStale atomic.Bool // the catalog is older than ClusterConfig.MaxStaleness
 }
 
 // Node returns the broker's cluster node, or nil while the broker is standalone.
 func (m *membership) Node() *cluster.Node { return m.node.Load() }
 
-// listen opens the peer port, unless it is already open. previousAddr is this node's last known peer
+// openPeerPort opens the peer port, unless it is already open. previousAddr is this node's last known peer
 // address. If it is empty, the node is new, and a missing node key is generated.
-func (m *membership) listen(previousAddr string) error {
-	c := &m.b.config
+func (m *membership) openPeerPort(previousAddr string) error {
+	c := &m.broker.config
 	if m.mesh != nil {
 		return nil
 	}
-	key, err := m.b.dir.ReadNodeKey()
+	key, err := m.broker.dir.ReadNodeKey()
 	if errors.Is(err, fs.ErrNotExist) && previousAddr == "" {
 		key, err = peer.NewKey()
 		if err == nil {
-			err = m.b.dir.WriteNodeKey(key)
+			err = m.broker.dir.WriteNodeKey(key)
 		}
 	}
 	if err != nil {
@@ -170,13 +170,13 @@ func (m *membership) listen(previousAddr string) error {
 	}
 	addr, _ := parseAddr(c.Cluster.Listen)
 	if !addr.IsValid() {
-		port := c.listen.Port()
+		port := c.listenAddr.Port()
 		if port != 0 {
 			port += peerPortOffset
 		}
-		addr = netip.AddrPortFrom(c.listen.Addr(), port)
+		addr = netip.AddrPortFrom(c.listenAddr.Addr(), port)
 	}
-	config := peer.Config{Key: key, JoinHandler: (*joinHandler)(m), Now: c.Now, Log: m.b.log}
+	config := peer.Config{Key: key, JoinHandler: (*joinHandler)(m), Now: c.Now, Log: m.broker.log}
 	if addr.Port() == 0 {
 		// Prefer the previous port, because the other brokers try it first.
 		previous, _ := netip.ParseAddrPort(previousAddr)
@@ -192,11 +192,11 @@ func (m *membership) listen(previousAddr string) error {
 	host := addr.Addr().String()
 	if addr.Addr().IsUnspecified() {
 		hostName, _ := os.Hostname()
-		host = cmp.Or(advertiseHost(c.Advertise), hostName)
+		host = cmp.Or(stripPort(c.Advertise), hostName)
 	}
-	m.addr = cmp.Or(c.Cluster.Advertise, host)
-	if advertiseHost(m.addr) == m.addr {
-		m.addr = net.JoinHostPort(m.addr, strconv.Itoa(int(m.mesh.Port())))
+	m.advertisedPeerAddr = cmp.Or(c.Cluster.Advertise, host)
+	if stripPort(m.advertisedPeerAddr) == m.advertisedPeerAddr {
+		m.advertisedPeerAddr = net.JoinHostPort(m.advertisedPeerAddr, strconv.Itoa(int(m.mesh.Port())))
 	}
 	return nil
 }
@@ -204,43 +204,43 @@ func (m *membership) listen(previousAddr string) error {
 // metaFileError wraps an error about the named cluster file under meta/ with its path and a remedy.
 func (m *membership) metaFileError(name string, err error) error {
 	return fmt.Errorf("%s cannot be used: %w; restore it, or rejoin with an empty data directory",
-		m.b.dir.MetaPath(name), datadir.Cause(err))
+		m.broker.dir.MetaPath(name), datadir.UnwrapPathError(err))
 }
 
 // nodeRecord returns the catalog's description of this broker.
 func (m *membership) nodeRecord() placement.Node {
-	c := &m.b.config.Cluster
+	c := &m.broker.config.Cluster
 	return placement.Node{
-		Name:           m.b.identity.Name,
+		Name:           m.broker.identity.Name,
 		KeyFingerprint: m.mesh.Fingerprint(),
-		Addr:           m.addr,
+		Addr:           m.advertisedPeerAddr,
 		Zone:           c.Zone,
-		Cores:          len(m.b.hosts),
+		Cores:          len(m.broker.shardHosts),
 	}
 }
 
-// authority returns the cluster's certificate authority.
-func (m *membership) authority() peer.Authority {
+// certificateAuthority returns the cluster's certificate authority.
+func (m *membership) certificateAuthority() peer.Authority {
 	return peer.Authority{Cert: m.identity.CACert, Key: m.identity.CAKey}
 }
 
 func (m *membership) loadIdentity() (err error) {
-	m.identity, err = m.b.dir.ReadClusterIdentity()
+	m.identity, err = m.broker.dir.ReadClusterIdentity()
 	return err
 }
 
-// resume prepares a restarted member to take part in its cluster. It checks the identity files
+// resumeAfterRestart prepares a restarted member to take part in its cluster. It checks the identity files
 // against the catalog's layout, opens the peer port and issues the client-facing certificate.
 // layout is nil for a standalone broker.
-func (m *membership) resume(layout *placement.Layout) error {
-	b := m.b
+func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
+	b := m.broker
 	switch {
 	case layout == nil && b.config.Cluster.Rejoin:
 		return fmt.Errorf("--rejoin is set, but %s does not belong to a cluster; remove the flag, or join "+
 			"with an empty data directory", b.dir.Path())
 	case layout == nil && b.config.Cluster.MustJoin:
 		return fmt.Errorf("%s does not belong to a cluster, and %s; set join or cluster_peers, or remove "+
-			"must_join to run standalone", b.dir.Path(), mustJoinText)
+			"must_join to run standalone", b.dir.Path(), mustJoinMessage)
 	case layout == nil:
 		return nil
 	}
@@ -250,10 +250,10 @@ func (m *membership) resume(layout *placement.Layout) error {
 	}
 	self := layout.Node(m.identity.NodeID)
 	if err != nil || self == nil {
-		return m.metaFileError(datadir.ClusterFile, cmp.Or(err, placement.ErrNotFound))
+		return m.metaFileError(datadir.ClusterIdentityFile, cmp.Or(err, placement.ErrNotFound))
 	}
-	if b.dir.IsRemoved() {
-		return fmt.Errorf("%s records that node %s %w", b.dir.MetaPath(datadir.RemovedFile), self.Name, peer.ErrRemoved)
+	if b.dir.IsNodeRemoved() {
+		return fmt.Errorf("%s records that node %s %w", b.dir.MetaPath(datadir.RemovedMarkerFile), self.Name, peer.ErrRemoved)
 	}
 	if err := cluster.CheckVersion(layout, cluster.Version); err != nil {
 		return fmt.Errorf("this felix cannot use %s: %w", b.dir.Path(), err)
@@ -270,7 +270,7 @@ func (m *membership) resume(layout *placement.Layout) error {
 	}
 	b.identity.Name = self.Name
 	m.isMember.Store(true)
-	if err := m.listen(self.Addr); err != nil {
+	if err := m.openPeerPort(self.Addr); err != nil {
 		return err
 	}
 	// Peers would report a node with another key as removed. A recovery clears the key on purpose.
@@ -278,12 +278,12 @@ func (m *membership) resume(layout *placement.Layout) error {
 		return m.metaFileError(datadir.NodeKeyFile, fmt.Errorf("its fingerprint is %s, but the catalog lists node %s with %s",
 			key, self.Name, self.KeyFingerprint))
 	}
-	return errors.Join(m.issueCertificate(), b.keyring.AdoptSealed(m.identity.Secret, layout.Secrets))
+	return errors.Join(m.issueCertificate(), b.keyring.ImportEncryptedSecrets(m.identity.Secret, layout.Secrets))
 }
 
 // bootstrap creates a new cluster with this running broker as its first node. The caller holds mu.
 func (m *membership) bootstrap() (err error) {
-	b := m.b
+	b := m.broker
 	ca, err := peer.NewAuthority(b.identity.ClusterID, b.config.Now())
 	if err != nil {
 		return err
@@ -296,34 +296,34 @@ func (m *membership) bootstrap() (err error) {
 		Secret:    []byte(rand.Text() + rand.Text()),
 	}
 	if key, err := os.ReadFile(filepath.Join(b.dir.Path(), "tls", "key.pem")); err == nil && b.config.TLSCert == "" {
-		m.identity.StandalonePEM = append(b.CertificatePEM(), key...)
+		m.identity.PreClusterCertPEM = append(b.CertificatePEM(), key...)
 	}
-	if err := errors.Join(m.listen(""), m.b.dir.WriteClusterIdentity(m.identity)); err != nil {
+	if err := errors.Join(m.openPeerPort(""), m.broker.dir.WriteClusterIdentity(m.identity)); err != nil {
 		return err
 	}
 	n := m.newNode()
-	if err := b.keyring.Bootstrap(m.identity.Secret, func(sealed []byte) error {
+	if err := b.keyring.BootstrapCluster(m.identity.Secret, func(sealed []byte) error {
 		return b.catalog.BootstrapCluster(m.identity.ClusterID, cluster.Version, m.nodeRecord(), sealed)
 	}); err != nil {
 		return err
 	}
-	b.log.Info("cluster: bootstrapped a new cluster", "cluster", m.identity.ClusterID, "peer_addr", m.addr)
+	b.log.Info("cluster: bootstrapped a new cluster", "cluster", m.identity.ClusterID, "peer_addr", m.advertisedPeerAddr)
 	return errors.Join(m.startNode(n), m.issueCertificate())
 }
 
 // newNode creates this broker's cluster node without starting it.
 func (m *membership) newNode() *cluster.Node {
-	b, c := m.b, &m.b.config
+	b, c := m.broker, &m.broker.config
 	var process [8]byte
 	rand.Read(process[:])
 	return cluster.New(cluster.Config{
 		Self:               m.identity.NodeID,
 		ProcessID:          binary.LittleEndian.Uint64(process[:]),
 		Version:            cluster.Version,
-		Addr:               m.addr,
-		Seeds:              c.Cluster.peers(),
+		Addr:               m.advertisedPeerAddr,
+		Seeds:              c.Cluster.peerAddrs(),
 		Zone:               c.Cluster.Zone,
-		Hosts:              b.hosts,
+		Hosts:              b.shardHosts,
 		Catalog:            b.catalog,
 		Network:            m.mesh,
 		Dir:                b.dir.LanesPath(),
@@ -332,7 +332,7 @@ func (m *membership) newNode() *cluster.Node {
 		Rejoin:             c.Cluster.Rejoin,
 		AuthorizeForwarded: b.service.AuthorizeForwarded,
 		Now:                c.Now,
-		Elapsed:            b.elapsed,
+		Elapsed:            b.uptime,
 		Log:                b.log,
 		HandleQuery:        b.monitor.HandleQuery,
 		LowOnDisk: func() bool { // more than 80 % full
@@ -347,22 +347,22 @@ func (m *membership) newNode() *cluster.Node {
 func (m *membership) startNode(n *cluster.Node) error {
 	m.savePeers()
 	n.Start()
-	m.b.server.SetCluster(n)
+	m.broker.server.SetCluster(n)
 	m.node.Store(n)
-	n.SetClientAddrs(m.b.server.Addrs(advertiseHost(m.addr)))
-	return m.mesh.SetHost(n, m.authority())
+	n.SetClientAddrs(m.broker.server.Addrs(stripPort(m.advertisedPeerAddr)))
+	return m.mesh.SetHost(n, m.certificateAuthority())
 }
 
 // issueCertificate issues the client-facing certificate from the cluster's CA, unless certificate
 // files are configured. It replaces tls/cert.pem with the roots that clients must trust, which are
 // the same on all nodes.
 func (m *membership) issueCertificate() error {
-	b, c := m.b, &m.b.config
+	b, c := m.broker, &m.broker.config
 	if c.TLSCert != "" {
 		return nil
 	}
 	hostName, _ := os.Hostname()
-	names := certNamesFor(hostName, advertiseHost(c.Advertise), advertiseHost(m.addr), c.listen.Addr().String())
+	names := certNamesFor(hostName, stripPort(c.Advertise), stripPort(m.advertisedPeerAddr), c.listenAddr.Addr().String())
 	leaf := &x509.Certificate{
 		Subject: pkix.Name{CommonName: "felix"}, DNSNames: names.dns,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
@@ -374,25 +374,25 @@ func (m *membership) issueCertificate() error {
 	if err != nil {
 		return err
 	}
-	pair, err := m.authority().Issue(key, c.Now(), leaf)
+	pair, err := m.certificateAuthority().Issue(key, c.Now(), leaf)
 	if err != nil {
-		return m.metaFileError(datadir.ClusterFile, err)
+		return m.metaFileError(datadir.ClusterIdentityFile, err)
 	}
 	cert := &certificate{
-		pair:    *pair,
-		pem:     pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: m.identity.CACert}),
-		file:    filepath.Join(b.dir.Path(), "tls", "cert.pem"),
-		summary: "issued by cluster " + m.identity.ClusterID,
+		keyPair:  *pair,
+		trustPEM: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: m.identity.CACert}),
+		file:     filepath.Join(b.dir.Path(), "tls", "cert.pem"),
+		summary:  "issued by cluster " + m.identity.ClusterID,
 	}
-	standalone, err := tls.X509KeyPair(m.identity.StandalonePEM, m.identity.StandalonePEM)
+	standalone, err := tls.X509KeyPair(m.identity.PreClusterCertPEM, m.identity.PreClusterCertPEM)
 	if err == nil && standalone.Leaf.NotAfter.Sub(c.Now()) > devCertRenewalMargin {
-		cert.standalone = &standalone
-		cert.pem = append(chainPEM(standalone), cert.pem...)
+		cert.preClusterCert = &standalone
+		cert.trustPEM = append(chainPEM(standalone), cert.trustPEM...)
 	}
 	b.credentials.cert.Store(cert)
 	err = os.MkdirAll(filepath.Dir(cert.file), 0o755)
-	if err == nil && !fileHasContent(cert.file, cert.pem) {
-		err = datadir.WriteFileAtomic(cert.file, cert.pem, 0o644)
+	if err == nil && !fileHasContent(cert.file, cert.trustPEM) {
+		err = datadir.WriteFileAtomic(cert.file, cert.trustPEM, 0o644)
 	}
 	if err != nil {
 		return certStoreError(filepath.Dir(cert.file), err)
@@ -400,36 +400,37 @@ func (m *membership) issueCertificate() error {
 	if c.TLSCertExport == "" {
 		return nil
 	}
-	return exportCertificate(c.TLSCertExport, cert.pem)
+	return exportCertificate(c.TLSCertExport, cert.trustPEM)
 }
 
-// maintain runs every second. It detects this node's removal, saves the peer addresses, exchanges
+// runMaintenance runs every second. It detects this node's removal, saves the peer addresses, exchanges
 // quota usage with the peers, and checks whether the catalog is stale.
-func (m *membership) maintain() {
-	n, limit := m.Node(), m.b.currentConfig().Cluster.MaxStaleness
+func (m *membership) runMaintenance() {
+	n, limit := m.Node(), m.broker.currentConfig().Cluster.MaxStaleness
 	if n == nil {
 		return
 	}
-	if n.Removed() && m.removed.Err() == nil {
-		m.b.log.Warn("cluster: this broker " + peer.ErrRemoved.Error())
+	if n.Removed() && m.removedCtx.Err() == nil {
+		m.broker.log.Warn("cluster: this broker " + peer.ErrRemoved.Error())
 		// if this fails, the peers report the removal again after a restart
-		_ = m.b.dir.MarkRemoved()
+		_ = m.broker.dir.MarkNodeRemoved()
 		m.markRemoved()
 	}
 	m.savePeers()
-	m.b.service.ShareUsage(n.ExchangeGossip)
+	m.broker.service.ShareUsage(n.ExchangeGossip)
 	stale := limit > 0 && m.catalogStaleness(n) > limit
-	if m.stale.Swap(stale) != stale {
-		m.b.sessions.Invalidate("")
+	if m.catalogIsStale.Swap(stale) != stale {
+		m.broker.sessions.Invalidate("")
 	}
 }
 
-// catalogStaleness returns the time since the catalog was last known to be current, even across
-// restarts. The modification time of meta/cluster persists that moment to within a minute.
+// catalogStaleness returns how long ago this node last confirmed that its catalog was current. The
+// time of that confirmation survives restarts: it is stored, accurate to a minute, as the
+// modification time of meta/cluster.
 func (m *membership) catalogStaleness(n *cluster.Node) time.Duration {
 	staleness, confirmedSinceStart := n.CatalogStaleness()
-	file := m.b.dir.MetaPath(datadir.ClusterFile)
-	now := m.b.config.Now()
+	file := m.broker.dir.MetaPath(datadir.ClusterIdentityFile)
+	now := m.broker.config.Now()
 	info, err := os.Stat(file)
 	switch {
 	case err != nil:
@@ -442,14 +443,15 @@ func (m *membership) catalogStaleness(n *cluster.Node) time.Duration {
 	return staleness
 }
 
-const staleCatalogText = "this broker has not reached its cluster's quorum for longer than " +
+const staleCatalogMessage = "this broker has not reached its cluster's quorum for longer than " +
 	"access_stale_max, so it rejects clients whose permissions may have been revoked"
 
-// checkCredential rejects a credential that is on this broker's denylist, and all but root
-// credentials while the catalog is stale. It implements auth.Config.LocalCheck.
+// checkCredential rejects a credential that is on this broker's denylist. While the catalog is
+// stale, it also rejects every credential except root credentials. It implements
+// auth.Config.LocalCheck.
 func (m *membership) checkCredential(c *auth.Credential) error {
-	if m.stale.Load() && !c.Root {
-		return fmt.Errorf("%w: %s; %w", auth.ErrSessionExpired, staleCatalogText, auth.ErrBusy)
+	if m.catalogIsStale.Load() && !c.Root {
+		return fmt.Errorf("%w: %s; %w", auth.ErrSessionExpired, staleCatalogMessage, auth.ErrBusy)
 	}
 	for _, subject := range append([]string{c.Principal}, c.Groups...) {
 		if m.IsDenied(c.Tenant, subject) {
@@ -459,9 +461,9 @@ func (m *membership) checkCredential(c *auth.Credential) error {
 	return nil
 }
 
-// maxLocalDenials limits the entries of the broker-local denylist, over all tenants. A subject has
+// maxLocalDenylistEntries limits the entries of the broker-local denylist, over all tenants. A subject has
 // at most rbac.MaxSubjectBytes, so the list uses about 1 MiB at most.
-const maxLocalDenials = 1000
+const maxLocalDenylistEntries = 1000
 
 // SetDenied adds a subject to this broker's in-memory denylist, or removes it. It needs no quorum.
 // It implements admin.Cluster.
@@ -469,7 +471,7 @@ func (m *membership) SetDenied(tenant, subject string, denied bool) error {
 	if err := m.updateDenylist(tenant, subject, denied); err != nil {
 		return err
 	}
-	m.b.sessions.Invalidate(tenant)
+	m.broker.sessions.Invalidate(tenant)
 	return nil
 }
 
@@ -486,10 +488,10 @@ func (m *membership) updateDenylist(tenant, subject string, denied bool) error {
 		m.denylist.Delete(key)
 		m.denylistLen--
 	case exists:
-	case m.denylistLen >= maxLocalDenials:
+	case m.denylistLen >= maxLocalDenylistEntries:
 		return &rbac.LimitError{
 			Resource: "local denylist entries of a broker",
-			Limit:    maxLocalDenials,
+			Limit:    maxLocalDenylistEntries,
 			Hint:     "remove an entry with `felix cluster deny --remove SUBJECT`, or use `felix access deny`",
 		}
 	default:
@@ -518,14 +520,14 @@ func (m *membership) unreadyReasons() (reasons []string) {
 	if !slices.ContainsFunc(r.Lanes, func(l api.LaneReport) bool { return l.Leader != "" }) {
 		reasons = append(reasons, "no lane has a leader that this broker can reach")
 	}
-	if m.stale.Load() {
-		reasons = append(reasons, staleCatalogText)
+	if m.catalogIsStale.Load() {
+		reasons = append(reasons, staleCatalogMessage)
 	}
 	return reasons
 }
 
 // transferLeadership moves the leadership of this node's lanes to other brokers, and then waits for
-// forwardingLinger.
+// drainForwardingPeriod.
 func (m *membership) transferLeadership(ctx context.Context) {
 	if n := m.Node(); n != nil {
 		ctx, cancel := context.WithTimeout(ctx, leadershipTransferTimeout)
@@ -533,7 +535,7 @@ func (m *membership) transferLeadership(ctx context.Context) {
 		n.TransferLeadership(ctx)
 		if len(n.Brokers()) > 0 {
 			select {
-			case <-time.After(forwardingLinger):
+			case <-time.After(drainForwardingPeriod):
 			case <-ctx.Done():
 			}
 		}
@@ -556,14 +558,14 @@ func (m *membership) close() error {
 
 // Removed returns a channel that is closed when the broker has been removed from its cluster. The
 // broker then serves no more requests, and the caller should close it.
-func (b *Broker) Removed() <-chan struct{} { return b.member.removed.Done() }
+func (b *Broker) Removed() <-chan struct{} { return b.membership.removedCtx.Done() }
 
 // A ClusterReport is the state of a cluster as seen by a single broker.
 type ClusterReport = api.ClusterReport
 
 // ClusterReport returns the state of the broker's cluster, or nil if the broker is standalone.
 func (b *Broker) ClusterReport() *ClusterReport {
-	if n := b.member.Node(); n != nil {
+	if n := b.membership.Node(); n != nil {
 		return n.Report()
 	}
 	return nil

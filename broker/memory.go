@@ -13,9 +13,9 @@ const defaultMemoryPercent = 25
 // quarter for publishes, an eighth for receive windows, and an eighth is a reserve.
 const minMemoryBudget = 128 << 20
 
-// defaultIngressBytes returns the default of publish_inflight_bytes. It is 64 MiB, or a quarter of
-// a small budget so that receive windows can still grow. The quarter is raised to connectionBytes
-// if necessary, so that a single connection can use its full limit.
+// defaultIngressBytes returns the default of publish_inflight_bytes. It is a quarter of the memory
+// budget, which leaves room for receive windows. It is raised to connectionBytes if necessary, so
+// that a single connection can use its full limit, but it never exceeds 64 MiB.
 func defaultIngressBytes(budget, connectionBytes int64) int64 {
 	return min(64<<20, max(budget/4, connectionBytes))
 }

@@ -28,5 +28,5 @@ func RebuildCatalog(dataDir string, dryRun bool) (*RebuildResult, error) {
 // and the shard's index. isState is true if the number refers to the shard's consumer group and
 // key-value state rather than to its records.
 func LogShard(number uint64) (stream uint64, index uint32, isState bool) {
-	return datadir.SplitLogShard(number)
+	return datadir.DecodeLogShardID(number)
 }

@@ -102,22 +102,22 @@ func TestRebuildCatalog(t *testing.T) {
 			}
 			var names []string
 			for _, s := range r.Streams {
-				name := fmt.Sprintf("%s %d/%d", s.Path, s.Shards, s.Records)
-				if s.Cache {
+				name := fmt.Sprintf("%s %d/%d", s.Path, s.ShardCount, s.RecordCount)
+				if s.IsCache {
 					// the number of changes is an internal detail of the cache
 					name = "cache " + name[:strings.Index(name, "/")+1]
 				}
 				names = append(names, name)
 			}
 			want := fmt.Sprintf("shop/default/orders 3/0, default/default/empty 1/0, cache default/, default/default/first-use 1/%d, default/default/committed 1/1", round+1)
-			if got := strings.Join(names, ", "); !strings.HasPrefix(got, want) || len(names) != 5+round || r.Unnamed != nil {
-				t.Errorf("round %d: %s, want %s; %+v", round, got, want, r.Unnamed)
+			if got := strings.Join(names, ", "); !strings.HasPrefix(got, want) || len(names) != 5+round || r.UnnamedStreams != nil {
+				t.Errorf("round %d: %s, want %s; %+v", round, got, want, r.UnnamedStreams)
 			}
 			if now, _ := os.ReadFile(path); dryRun != (string(now) == string(lost)) {
 				t.Errorf("round %d: with dryRun %v the journal is %d bytes, was %d", round, dryRun, len(now), len(lost))
 			}
-			if old, _ := os.ReadFile(r.Replaced); !dryRun && string(old) != string(lost) {
-				t.Errorf("round %d: %q has not what was there", round, r.Replaced)
+			if old, _ := os.ReadFile(r.OldJournalPath); !dryRun && string(old) != string(lost) {
+				t.Errorf("round %d: %q has not what was there", round, r.OldJournalPath)
 			}
 		}
 

@@ -28,26 +28,28 @@ import (
 // confirm with a quorum that its catalog is current.
 
 const (
-	// refetchTicket is the ticket of a catalog request. The tickets of invitations are upper case.
-	refetchTicket = "catalog"
-	// refetchTimeout limits how long a start waits for a peer with a suitable catalog; then it fails.
-	refetchTimeout = time.Minute
-	// revisionTimeout limits how long a peer waits for the required revision before it responds.
-	revisionTimeout = time.Second
+	// catalogRefetchTicket is sent in place of an invitation ID to request the catalog from a peer. It
+	// cannot collide with an invitation ID, because those are upper case.
+	catalogRefetchTicket = "catalog"
+	// catalogRefetchTimeout is how long a starting broker tries to fetch the catalog from its peers before
+	// the start fails.
+	catalogRefetchTimeout = time.Minute
+	// catalogRevisionWaitTimeout limits how long a peer waits for the required revision before it responds.
+	catalogRevisionWaitTimeout = time.Second
 )
 
 // A catalogRequest asks a peer for a snapshot of its catalog.
 type catalogRequest struct {
-	Member      cluster.NodeID `json:"member"`
+	NodeID      cluster.NodeID `json:"member"`
 	Version     int            `json:"version"`      // the member's cluster.Version
 	MinRevision uint64         `json:"min_revision"` // 0 if the member does not know its last revision
 }
 
 // A catalogResponse holds either a snapshot or the reason why there is none.
 type catalogResponse struct {
-	Catalog json.RawMessage `json:"catalog,omitempty"`
-	Error   string          `json:"error,omitempty"`
-	Final   bool            `json:"final,omitempty"` // a retry cannot succeed
+	Catalog          json.RawMessage `json:"catalog,omitempty"`
+	Error            string          `json:"error,omitempty"`
+	ErrorIsPermanent bool            `json:"final,omitempty"` // a retry cannot succeed
 }
 
 // serveCatalog handles a catalogRequest. key is the fingerprint of the sender's node key, which
@@ -56,15 +58,15 @@ type catalogResponse struct {
 func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) catalogResponse {
 	var request catalogRequest
 	if err := json.Unmarshal(body, &request); err != nil {
-		return catalogResponse{Error: "parse catalog request: " + err.Error(), Final: true}
+		return catalogResponse{Error: "parse catalog request: " + err.Error(), ErrorIsPermanent: true}
 	}
-	c := m.b.catalog
+	c := m.broker.catalog
 	if request.MinRevision == 0 {
 		if c.CatchUp(ctx) != nil {
 			return catalogResponse{Error: "no quorum confirms that its catalog is current"}
 		}
 	} else {
-		ctx, cancel := context.WithTimeout(ctx, revisionTimeout)
+		ctx, cancel := context.WithTimeout(ctx, catalogRevisionWaitTimeout)
 		defer cancel()
 		if c.WaitForRevision(ctx, request.MinRevision) != nil {
 			return catalogResponse{Error: fmt.Sprintf("its catalog is at revision %d, and revision %d is needed",
@@ -72,12 +74,12 @@ func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) 
 		}
 	}
 	layout := c.Layout()
-	node := layout.Node(request.Member)
+	node := layout.Node(request.NodeID)
 	if node == nil || node.State == placement.Removed || node.KeyFingerprint != key {
-		return catalogResponse{Error: "this node is unknown or " + peer.ErrRemoved.Error(), Final: true}
+		return catalogResponse{Error: "this node is unknown or " + peer.ErrRemoved.Error(), ErrorIsPermanent: true}
 	}
 	if err := cluster.CheckVersion(layout, request.Version); err != nil {
-		return catalogResponse{Error: "incompatible felix version: " + err.Error(), Final: true}
+		return catalogResponse{Error: "incompatible felix version: " + err.Error(), ErrorIsPermanent: true}
 	}
 	return catalogResponse{Catalog: c.Snapshot()}
 }
@@ -88,51 +90,52 @@ func (m *membership) savePeers() {
 	m.peersMu.Lock()
 	defer m.peersMu.Unlock()
 	addrs := map[cluster.NodeID]string{}
-	for _, node := range m.b.catalog.Layout().CurrentNodes() {
+	for _, node := range m.broker.catalog.Layout().CurrentNodes() {
 		addrs[node.ID] = node.Addr
 	}
-	if maps.Equal(addrs, m.savedPeers) {
+	if maps.Equal(addrs, m.savedPeerAddrs) {
 		return
 	}
-	err := m.b.dir.WritePeers(addrs)
+	err := m.broker.dir.WritePeers(addrs)
 	if err == nil {
-		m.savedPeers = addrs
+		m.savedPeerAddrs = addrs
 	} else if !m.savingPeersFailed {
-		m.b.log.Warn("cluster: the peer addresses were not saved", "file", m.b.dir.MetaPath(datadir.PeersFile),
+		m.broker.log.Warn("cluster: the peer addresses were not saved", "file", m.broker.dir.MetaPath(datadir.PeersFile),
 			"error", err)
 	}
 	m.savingPeersFailed = err != nil
 }
 
-// knownAddrs returns this member's last peer address, if it is known, and all addresses at which
+// knownPeerAddrs returns this member's last peer address, if it is known, and all addresses at which
 // other members may be listening.
-func (m *membership) knownAddrs() (own string, others []string) {
-	saved, err := m.b.dir.ReadPeers()
+func (m *membership) knownPeerAddrs() (own string, others []string) {
+	saved, err := m.broker.dir.ReadPeers()
 	if err != nil {
-		m.b.log.Warn("cluster: the saved peer addresses cannot be read", "error", err)
+		m.broker.log.Warn("cluster: the saved peer addresses cannot be read", "error", err)
 	}
 	own = saved[m.identity.NodeID]
-	others = m.b.config.Cluster.peers()
+	others = m.broker.config.Cluster.peerAddrs()
 	for _, addr := range saved {
 		others = append(others, addr)
 	}
-	if token, err := readJoinToken(m.b.config.Cluster.Join); err == nil {
+	if token, err := readJoinToken(m.broker.config.Cluster.Join); err == nil {
 		others = append(others, token.Addr)
 	}
 	slices.Sort(others)
 	return own, slices.DeleteFunc(slices.Compact(others), func(addr string) bool { return addr == own })
 }
 
-// recoverCatalog reports whether the data directory belongs to a cluster member. If that member's
-// catalog is corrupt, it first fetches the catalog from a peer, which blocks for up to refetchTimeout.
-func (m *membership) recoverCatalog(ctx context.Context) (member bool, err error) {
-	dir := m.b.dir
-	if _, err := os.Stat(dir.MetaPath(datadir.ClusterFile)); errors.Is(err, fs.ErrNotExist) {
+// recoverCatalog checks the catalog of a cluster member and, if it is corrupt, fetches a new copy
+// from a peer, which blocks for up to catalogRefetchTimeout. It reports whether the data directory belongs
+// to a cluster member.
+func (m *membership) recoverCatalog(ctx context.Context) (isMember bool, err error) {
+	dir := m.broker.dir
+	if _, err := os.Stat(dir.MetaPath(datadir.ClusterIdentityFile)); errors.Is(err, fs.ErrNotExist) {
 		return false, nil
 	}
-	member, corruption := dir.CheckMemberCatalog()
+	isMember, corruption := dir.CheckMemberCatalog()
 	if !errors.As(corruption, new(datadir.CorruptCatalogError)) {
-		return member, corruption
+		return isMember, corruption
 	}
 	if err := m.refetchCatalog(ctx, corruption); err != nil {
 		return false, fmt.Errorf("fetch the catalog from a peer: %w; it is needed because %w", err, corruption)
@@ -142,35 +145,35 @@ func (m *membership) recoverCatalog(ctx context.Context) (member bool, err error
 
 // refetchCatalog replaces the corrupt journal with a peer's snapshot, and keeps the corrupt file.
 func (m *membership) refetchCatalog(ctx context.Context, corruption error) error {
-	dir := m.b.dir
+	dir := m.broker.dir
 	if err := m.loadIdentity(); err != nil {
-		return m.metaFileError(datadir.ClusterFile, err)
+		return m.metaFileError(datadir.ClusterIdentityFile, err)
 	}
 	if _, err := os.Stat(dir.MetaPath(datadir.NodeKeyFile)); err != nil {
 		return m.metaFileError(datadir.NodeKeyFile, err) // listen must not generate another key
 	}
-	own, addrs := m.knownAddrs()
+	own, addrs := m.knownPeerAddrs()
 	if len(addrs) == 0 {
 		return errors.New("no peer is known; if there is one, give its address in cluster_peers")
 	}
 	m.isMember.Store(true) // keeps empty peers from bootstrapping a second cluster meanwhile
-	if err := m.listen(own); err != nil {
+	if err := m.openPeerPort(own); err != nil {
 		return err
 	}
-	minRevision := dir.LastRevision() // 0 if catalog.end is lost too
-	m.b.log.Warn("cluster: the catalog is corrupt; fetching it from a peer", "cause", corruption)
+	minRevision := dir.LastCatalogRevision() // 0 if catalog.end is lost too
+	m.broker.log.Warn("cluster: the catalog is corrupt; fetching it from a peer", "cause", corruption)
 
-	ctx, cancel := context.WithTimeout(ctx, refetchTimeout)
+	ctx, cancel := context.WithTimeout(ctx, catalogRefetchTimeout)
 	defer cancel()
 	var state *catalog.State
 	var lastWait string
-	err := m.retryWhileWaiting(ctx, func() (wait string, err error) {
-		state, wait, err = m.fetchFromAny(ctx, addrs, minRevision)
-		if wait != "" && ctx.Err() != nil && lastWait != "" {
+	err := m.retryWhileWaiting(ctx, func() (waitReason string, err error) {
+		state, waitReason, err = m.fetchCatalogFromAnyPeer(ctx, addrs, minRevision)
+		if waitReason != "" && ctx.Err() != nil && lastWait != "" {
 			return lastWait, nil // more useful than the errors of an interrupted round
 		}
-		lastWait = wait
-		return wait, err
+		lastWait = waitReason
+		return waitReason, err
 	})
 	if err != nil {
 		return err
@@ -180,20 +183,20 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 	if err != nil {
 		return err
 	}
-	m.b.log.Warn("cluster: the catalog was fetched from a peer",
+	m.broker.log.Warn("cluster: the catalog was fetched from a peer",
 		"revision", state.Revision(), "corrupt_journal", kept)
 	return nil
 }
 
-// fetchFromAny tries each address once. It returns a catalog, a reason to retry, or a permanent
+// fetchCatalogFromAnyPeer tries each address once. It returns a catalog, a reason to retry, or a permanent
 // error.
-func (m *membership) fetchFromAny(
+func (m *membership) fetchCatalogFromAnyPeer(
 	ctx context.Context, addrs []string, minRevision uint64,
-) (state *catalog.State, wait string, err error) {
-	request := catalogRequest{Member: m.identity.NodeID, Version: cluster.Version, MinRevision: minRevision}
+) (state *catalog.State, waitReason string, err error) {
+	request := catalogRequest{NodeID: m.identity.NodeID, Version: cluster.Version, MinRevision: minRevision}
 	token := peer.JoinToken{
-		Ticket:               refetchTicket,
-		Secret:               m.identity.RefetchSecret(),
+		Ticket:               catalogRefetchTicket,
+		Secret:               m.identity.CatalogRefetchSecret(),
 		AuthorityFingerprint: peer.Fingerprint(m.identity.CACert),
 	}
 	var reasons []string
@@ -206,7 +209,7 @@ func (m *membership) fetchFromAny(
 			reasons = append(reasons, addr+": it is starting, or is not a member of this cluster")
 		case err != nil:
 			reasons = append(reasons, addr+": "+err.Error())
-		case response.Final:
+		case response.ErrorIsPermanent:
 			return nil, "", fmt.Errorf("the peer %s rejects the request: %s", addr, response.Error)
 		case response.Error != "":
 			reasons = append(reasons, addr+": "+response.Error)

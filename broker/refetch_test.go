@@ -96,7 +96,7 @@ func TestMemberDoesNotRefetchAnOlderCatalog(t *testing.T) {
 
 func TestRemovedMemberCannotRefetchTheCatalog(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c", "d")
-	id := f.brokers["d"].member.identity.NodeID
+	id := f.brokers["d"].membership.identity.NodeID
 	f.stop("d")
 	f.must(f.runCommand((*placement.View).Remove, "d"))
 	f.await("every broker knows that d is removed", func() bool {

@@ -31,7 +31,8 @@ type ConfigSource struct {
 	// Settings describes the Config in text form. A reload detects changes by comparing these
 	// texts, so equal values must have equal texts. The broker fills in Reloadable and Pending.
 	Settings []Setting
-	// Notes explains why an edit may have no effect. It is copied to the ReloadResult.
+	// Notes holds warnings that explain why an edited setting may have no effect. They are copied
+	// to the ReloadResult.
 	Notes []string
 	// Read returns the latest configuration, whose Source must list the same settings in the same
 	// order. It receives the settings that are currently in effect.
@@ -41,9 +42,9 @@ type ConfigSource struct {
 	Applied func(Config)
 }
 
-// reloadableFields maps the key of each reloadable setting to the path of its Config field. The
-// other settings determine the size of existing structures, or have been announced to connected
-// clients.
+// reloadableFields maps the key of each reloadable setting to the path of its Config field. All
+// other settings need a restart, because they determine the size of existing structures or have
+// been announced to connected clients.
 var reloadableFields = func() map[string]string {
 	fields := map[string]string{
 		"log_level": "LogLevel", "pub_ingress_wait": "Limits.ShedUnacked", "tenant_publish_quotas": "Quotas.Tenants",
@@ -62,17 +63,17 @@ func Reloadable(key string) bool { return reloadableFields[key] != "" }
 // reloadState holds the results of reloads. Broker.config always keeps the configuration from
 // startup.
 type reloadState struct {
-	mu        sync.Mutex             // held while the configuration or the credential files are read
-	current   atomic.Pointer[Config] // validated, with defaults filled in
-	unapplied atomic.Pointer[unappliedConfig]
+	mu               sync.Mutex             // held while the configuration or the credential files are read
+	currentConfig    atomic.Pointer[Config] // validated, with defaults filled in
+	unappliedChanges atomic.Pointer[unappliedConfig]
 }
 
 // unappliedConfig describes the changes that the last reload did not apply: its errors, and the
 // settings that need a restart.
-type unappliedConfig struct{ failures, pending []string }
+type unappliedConfig struct{ reloadErrors, pendingRestart []string }
 
 // currentConfig returns the configuration with all reloads applied. The caller must not modify it.
-func (b *Broker) currentConfig() *Config { return b.reloads.current.Load() }
+func (b *Broker) currentConfig() *Config { return b.reloads.currentConfig.Load() }
 
 // Reload rereads the configuration (see ConfigSource), the certificates and the keys, and applies
 // all changes that do not need a restart. If anything is invalid, nothing changes and the error
@@ -80,23 +81,23 @@ func (b *Broker) currentConfig() *Config { return b.reloads.current.Load() }
 func (b *Broker) Reload() (ReloadResult, error) {
 	b.reloads.mu.Lock()
 	defer b.reloads.mu.Unlock()
-	if lifecycle(b.state.Load()) == closed {
+	if lifecycleState(b.state.Load()) == stateClosed {
 		return ReloadResult{}, ErrClosed
 	}
 	var u unappliedConfig
 	plan, err := b.planReload()
 	if err != nil {
 		b.log.Error("configuration rejected; nothing has changed", "error", err)
-		u.failures = strings.Split("a reload has failed: "+err.Error(), "\n")
+		u.reloadErrors = strings.Split("a reload has failed: "+err.Error(), "\n")
 	} else {
 		b.applyReload(&plan)
 		b.log.Info("the configuration is reloaded", "changed", plan.Changed,
 			"pending_restart", plan.PendingRestart, "notes", plan.Notes)
 	}
 	for _, c := range plan.PendingRestart {
-		u.pending = append(u.pending, fmt.Sprintf("%s needs a restart to change from %s to %s", c.Key, c.From, c.To))
+		u.pendingRestart = append(u.pendingRestart, fmt.Sprintf("%s needs a restart to change from %s to %s", c.Key, c.From, c.To))
 	}
-	b.reloads.unapplied.Store(&u)
+	b.reloads.unappliedChanges.Store(&u)
 	return plan.ReloadResult, err
 }
 
@@ -120,8 +121,8 @@ func (b *Broker) Settings() []Setting {
 // A reloadPlan is a validated reload. Applying it cannot fail.
 type reloadPlan struct {
 	ReloadResult
-	config Config
-	files  credentialFiles
+	config          Config
+	credentialFiles credentialFiles
 }
 
 // planReload reads and validates the configuration and the credentials. The caller holds
@@ -137,12 +138,12 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 		if err != nil {
 			return reloadPlan{}, err
 		}
-		plan.merge(&wanted)
+		plan.mergeSettings(&wanted)
 	}
 	checked, invalid := plan.config.check()
 	_, tooLarge := resolveMemoryBudget(b.memoryBudget, checked.Limits.IngressBytes)
 	plan.config = checked.Config
-	plan.files, err = readCredentials(&plan.config, now)
+	plan.credentialFiles, err = readCredentials(&plan.config, now)
 	err = errors.Join(invalid, tooLarge, err)
 	if err != nil {
 		for _, change := range plan.PendingRestart {
@@ -151,7 +152,7 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 		}
 		return reloadPlan{}, err
 	}
-	plan.Changed = append(b.credentials.changes(plan.files), plan.Changed...)
+	plan.Changed = append(b.credentials.listChanges(plan.credentialFiles), plan.Changed...)
 	return plan, nil
 }
 
@@ -173,17 +174,17 @@ func (b *Broker) checkStartable(c *Config, now time.Time) error {
 		problems = append(problems, fmt.Errorf("core_cpus is %v; choose among the CPUs of this process, %v",
 			c.CoreCPUs, allowed))
 	}
-	if c.Cluster.MustJoin && c.Cluster.Join == "" && c.Cluster.Peers == "" && b.member.Node() == nil {
+	if c.Cluster.MustJoin && c.Cluster.Join == "" && c.Cluster.Peers == "" && b.membership.Node() == nil {
 		problems = append(problems, errors.New("must_join is set, but this broker does not belong to a cluster; remove it"))
 	}
 	return errors.Join(problems...)
 }
 
-// checkWritable returns an error if a setting has changed to a path that the next start could not
-// create. A path directly in the data directory is always accepted, because the start creates that
-// directory.
-func (c *Config) checkWritable(key, path, current string) error {
-	if path == "" || path == current || filepath.Dir(path) == filepath.Clean(c.DataDir) {
+// checkWritable returns an error if the setting named key has changed from currentPath to a path
+// that the next start could not create. A path directly in the data directory is always accepted,
+// because the start creates that directory.
+func (c *Config) checkWritable(key, path, currentPath string) error {
+	if path == "" || path == currentPath || filepath.Dir(path) == filepath.Clean(c.DataDir) {
 		return nil
 	}
 	if err := platform.CheckWritable(filepath.Dir(path)); err != nil {
@@ -193,16 +194,16 @@ func (c *Config) checkWritable(key, path, current string) error {
 	return nil
 }
 
-// merge copies the changed reloadable settings from wanted into the plan, and marks all other
-// changed settings as pending a restart.
-func (p *reloadPlan) merge(wanted *Config) {
-	settings := slices.Clone(wanted.Source.Settings)
+// mergeSettings compares the plan's configuration with newConfig. It copies the changed settings that are
+// reloadable into the plan, and marks the other changed settings as pending a restart.
+func (p *reloadPlan) mergeSettings(newConfig *Config) {
+	settings := slices.Clone(newConfig.Source.Settings)
 	for i, have := range p.config.Source.Settings {
 		change := api.SettingChange{Key: have.Key, From: have.Value, To: settings[i].Value}
 		switch path := reloadableFields[have.Key]; {
 		case change.From == change.To:
 		case path != "":
-			p.config.field(path).Set(wanted.field(path))
+			p.config.fieldByPath(path).Set(newConfig.fieldByPath(path))
 			p.Changed = append(p.Changed, change)
 		default:
 			have.Pending = change.To
@@ -211,18 +212,18 @@ func (p *reloadPlan) merge(wanted *Config) {
 		}
 	}
 	p.config.Source.Settings = settings
-	p.Notes = wanted.Source.Notes
+	p.Notes = newConfig.Source.Notes
 }
 
 // applyReload passes the new configuration to the components. It does not wait for any core, so it
 // also works on an overloaded or stalled broker.
 func (b *Broker) applyReload(plan *reloadPlan) {
 	c := &plan.config
-	before := b.reloads.current.Swap(c)
+	before := b.reloads.currentConfig.Swap(c)
 	b.service.SetLimits(flx.ServiceLimits(b.currentLimits()))
 	b.server.SetLimits(b.currentLimits())
 	b.service.SetQuotas(c.Quotas)
-	for _, host := range b.hosts {
+	for _, host := range b.shardHosts {
 		host.SetLimitsOffCore(c.Log.Retention, c.Groups)
 	}
 	if c.Log.Retention != before.Log.Retention {
@@ -231,7 +232,7 @@ func (b *Broker) applyReload(plan *reloadPlan) {
 			return true
 		})
 	}
-	b.applyCredentials(plan.files, nil)
+	b.applyCredentials(plan.credentialFiles, nil)
 	if c.Source.Applied != nil {
 		c.Source.Applied(*c)
 	}

@@ -37,7 +37,7 @@ func mustReload(t *testing.T, b *Broker, keys ...string) {
 
 func TestReloadableFieldsExist(t *testing.T) {
 	for key, path := range reloadableFields {
-		if !new(Config).field(path).IsValid() {
+		if !new(Config).fieldByPath(path).IsValid() {
 			t.Errorf("%s is %s, which Config lacks", key, path)
 		}
 	}
@@ -134,8 +134,8 @@ func TestReloadIsAtomic(t *testing.T) {
 	rejected("pub_queue_depth needs a restart")
 
 	config.Limits.Slots = 0
-	if mustReload(t, b); len(b.faults()) > 0 {
-		t.Errorf("everything was applied, but faults remain: %+v", b.faults())
+	if mustReload(t, b); len(b.currentFaults()) > 0 {
+		t.Errorf("everything was applied, but faults remain: %+v", b.currentFaults())
 	}
 }
 

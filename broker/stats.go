@@ -46,7 +46,7 @@ func (b *Broker) Stats() Stats {
 		RingBytes:   b.slabs.RingBytes(),
 		Lanes:       b.store.Stats(),
 	}
-	for _, host := range b.hosts {
+	for _, host := range b.shardHosts {
 		c := host.FanoutCounters()
 		s.FramesSealed += c.FramesSealed.Load()
 		s.Encodes += c.FramesEncoded.Load()
@@ -79,34 +79,35 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		Dir:               b.dir,
 		Store:             b.store,
 		Loops:             b.cores.Loops(),
-		Hosts:             b.hosts,
+		Hosts:             b.shardHosts,
 		Slabs:             b.slabs,
 		Catalog:           b.catalog,
 		Service:           b.service,
 		Server:            b.server,
 		Metrics:           b.metrics,
 		Logger:            b.log,
-		Node:              b.member.Node,
+		Node:              b.membership.Node,
 		State:             b.monitorState,
-		Faults:            b.faults,
+		Faults:            b.currentFaults,
 		OnStall:           b.config.OnStall,
 		Now:               b.config.Now,
 		SystemNow:         b.systemNow,
-		Elapsed:           b.elapsed,
+		Elapsed:           b.uptime,
 	})
 }
 
-// monitorState implements monitor.Sources.State.
+// monitorState returns the broker's lifecycle, authentication and certificate state for the
+// monitor.
 func (b *Broker) monitorState() monitor.BrokerState {
-	current := lifecycle(b.state.Load())
+	current := lifecycleState(b.state.Load())
 	cert := b.credentials.cert.Load()
-	leaf := cert.pair.Leaf
+	leaf := cert.keyPair.Leaf
 	return monitor.BrokerState{
-		Serving:         current == serving,
-		Stopping:        current > serving,
+		Serving:         current == stateServing,
+		Stopping:        current > stateServing,
 		AuthDisabled:    b.authDisabled.Load(),
-		DrainMillis:     b.drainMillis.Load(),
-		PendingSettings: b.reloads.unapplied.Load().pending,
+		DrainMillis:     b.drainDurationMillis.Load(),
+		PendingSettings: b.reloads.unappliedChanges.Load().pendingRestart,
 		Certificate: health.Certificate{
 			File:       cert.file,
 			Name:       append(slices.Clip(leaf.DNSNames), leaf.Subject.CommonName)[0],
@@ -116,8 +117,8 @@ func (b *Broker) monitorState() monitor.BrokerState {
 	}
 }
 
-// faults returns the broker's current faults in authentication, auditing and configuration.
-func (b *Broker) faults() (faults []health.Fault) {
+// currentFaults returns the broker's current faults in authentication, auditing and configuration.
+func (b *Broker) currentFaults() (faults []health.Fault) {
 	add := func(code health.Code, texts ...string) {
 		for _, text := range texts {
 			if text != "" {
@@ -125,14 +126,14 @@ func (b *Broker) faults() (faults []health.Fault) {
 			}
 		}
 	}
-	add(health.IssuerDown, b.providers.FetchErrors(b.catalog.Issuers())...)
+	add(health.IssuerDown, b.oidcKeys.FetchErrors(b.catalog.Issuers())...)
 	if text := b.auditError.Load(); text != nil {
 		add(health.AuditBacklog, *text)
 	}
-	if text := b.credentials.lastError.Load(); text != nil {
+	if text := b.credentials.lastRefreshError.Load(); text != nil {
 		add(health.ConfigNotApplied, *text+"; the previous version is still in use")
 	}
-	add(health.ConfigNotApplied, b.reloads.unapplied.Load().failures...)
+	add(health.ConfigNotApplied, b.reloads.unappliedChanges.Load().reloadErrors...)
 	if b.authDisabled.Load() {
 		add(health.AuthDisabled, b.authWarnings()...)
 	} else {

@@ -40,17 +40,17 @@ catalog. No broker may be using the directory.`,
 				return a.printData(r)
 			}
 			var rows [][]string
-			for _, s := range append(r.Streams, r.Unnamed...) {
+			for _, s := range append(r.Streams, r.UnnamedStreams...) {
 				name := s.Path
 				switch {
 				case name == "":
 					name = "(unnamed; data is kept but not served)"
-				case s.Cache:
+				case s.IsCache:
 					name += " (cache)"
 				}
 				rows = append(rows, []string{
-					name, strconv.FormatUint(s.ID, 10), strconv.Itoa(int(s.Shards)),
-					strconv.FormatUint(uint64(s.Records), 10),
+					name, strconv.FormatUint(s.ID, 10), strconv.Itoa(int(s.ShardCount)),
+					strconv.FormatUint(uint64(s.RecordCount), 10),
 				})
 			}
 			if len(rows) > 0 {
@@ -58,13 +58,13 @@ catalog. No broker may be using the directory.`,
 					return err
 				}
 			}
-			messages := []string{fmt.Sprintf("wrote %s with %s", r.Journal, pluralize(len(r.Streams), "stream"))}
+			messages := []string{fmt.Sprintf("wrote %s with %s", r.JournalPath, pluralize(len(r.Streams), "stream"))}
 			if dryRun {
 				messages[0] = fmt.Sprintf("nothing was changed; without --dry-run, %s would contain %s",
-					r.Journal, pluralize(len(r.Streams), "stream"))
+					r.JournalPath, pluralize(len(r.Streams), "stream"))
 			}
-			if r.Replaced != "" {
-				messages = append(messages, "the previous catalog is "+r.Replaced)
+			if r.OldJournalPath != "" {
+				messages = append(messages, "the previous catalog is "+r.OldJournalPath)
 			}
 			fmt.Fprintln(a.stdout, strings.Join(messages, "; "))
 			return nil

@@ -20,18 +20,18 @@ const FormatVersion = 4
 
 // Names of the files under meta/. The package comment describes their contents.
 const (
-	ClusterFile = "cluster"
-	HistoryFile = "history"
-	JournalFile = "catalog.journal"
-	NodeKeyFile = "node-key"
-	PeersFile   = "peers"
-	RemovedFile = "removed"
+	ClusterIdentityFile = "cluster"
+	HealthHistoryFile   = "history"
+	JournalFile         = "catalog.journal"
+	NodeKeyFile         = "node-key"
+	PeersFile           = "peers"
+	RemovedMarkerFile   = "removed"
 
-	journalEndFile = "catalog.end"
-	lockFile       = "lock"
-	nodeIDFile     = "node-id"
-	secretFile     = "secret"
-	signingFile    = "signing"
+	lastRevisionFile   = "catalog.end"
+	lockFile           = "lock"
+	nodeIDFile         = "node-id"
+	secretFile         = "secret"
+	signingSecretsFile = "signing"
 )
 
 // A Dir is an open data directory. It is locked against other brokers until Close.
@@ -50,14 +50,14 @@ func Open(path string) (*Dir, error) {
 		tempPath, err := os.MkdirTemp("", "felix-")
 		if err != nil {
 			return nil, fmt.Errorf("create temporary data directory: %w; "+
-				"set data to a directory that this user can write", Cause(err))
+				"set data to a directory that this user can write", UnwrapPathError(err))
 		}
 		d.path = tempPath
 		d.temporary = true
 	}
 	absolute, err := filepath.Abs(d.path)
 	if err != nil {
-		return nil, fmt.Errorf("resolve data directory %q: %w; use an absolute path", path, Cause(err))
+		return nil, fmt.Errorf("resolve data directory %q: %w; use an absolute path", path, UnwrapPathError(err))
 	}
 	d.path = absolute
 	// The check comes first, because taking the lock writes to the lock file.
@@ -89,7 +89,7 @@ func (d *Dir) checkFormat() error {
 	if version, ok := journalVersion(d.MetaPath(JournalFile)); ok && version != FormatVersion {
 		return mismatch(JournalFile, fmt.Sprintf("format %d", version))
 	}
-	for _, name := range []string{ClusterFile, signingFile} {
+	for _, name := range []string{ClusterIdentityFile, signingSecretsFile} {
 		var header struct {
 			Format int `json:"format"`
 		}
@@ -132,7 +132,7 @@ func (d *Dir) LanesPath() string { return filepath.Join(d.path, "lanes") }
 // accessError wraps a file system error with the directory's path and a remedy.
 func (d *Dir) accessError(err error) error {
 	return fmt.Errorf("access data directory %q: %w; make it readable and writable for this user, "+
-		"or use a different directory", d.path, Cause(err))
+		"or use a different directory", d.path, UnwrapPathError(err))
 }
 
 // Close unlocks the directory, and removes it if it is temporary.

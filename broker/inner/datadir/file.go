@@ -90,7 +90,7 @@ func WriteFileAtomic(path string, content []byte, perm fs.FileMode) error {
 // replaceFile is like WriteFileAtomic, but it streams the content from write.
 func replaceFile(path string, perm fs.FileMode, write func(io.Writer) error) (err error) {
 	dir := filepath.Dir(path)
-	temporary, err := os.CreateTemp(dir, temporaryPrefix(path)+"*")
+	temporary, err := os.CreateTemp(dir, temporaryFilePrefix(path)+"*")
 	if err != nil {
 		return err
 	}
@@ -118,23 +118,23 @@ func replaceFile(path string, perm fs.FileMode, write func(io.Writer) error) (er
 	return wal.OSFS{}.SyncDir(dir)
 }
 
-// temporaryPrefix returns the name prefix of the temporary files that replaceFile renames to path.
-func temporaryPrefix(path string) string { return "." + filepath.Base(path) + "-" }
+// temporaryFilePrefix returns the name prefix of the temporary files that replaceFile renames to path.
+func temporaryFilePrefix(path string) string { return "." + filepath.Base(path) + "-" }
 
 // removeTemporaryFiles deletes the temporary files that a crash in replaceFile left next to path.
 func removeTemporaryFiles(path string) {
 	dir := filepath.Dir(path)
 	files, _ := os.ReadDir(dir) // leftovers only waste space, so errors are ignored
 	for _, file := range files {
-		if strings.HasPrefix(file.Name(), temporaryPrefix(path)) {
+		if strings.HasPrefix(file.Name(), temporaryFilePrefix(path)) {
 			os.Remove(filepath.Join(dir, file.Name()))
 		}
 	}
 }
 
-// linkAsOld hard-links a file to the first unused name of the form path.old-N, so that its content
+// linkBackupCopy hard-links a file to the first unused name of the form path.old-N, so that its content
 // survives a replacement. It returns that name, or "" if the file does not exist.
-func linkAsOld(path string) (oldPath string, err error) {
+func linkBackupCopy(path string) (oldPath string, err error) {
 	for n := 1; ; n++ {
 		oldPath = fmt.Sprintf("%s.old-%d", path, n)
 		err := os.Link(path, oldPath)
@@ -147,9 +147,9 @@ func linkAsOld(path string) (oldPath string, err error) {
 	}
 }
 
-// Cause strips the operation and the path from a file system error. It is for messages that
+// UnwrapPathError strips the operation and the path from a file system error. It is for messages that
 // already name both.
-func Cause(err error) error {
+func UnwrapPathError(err error) error {
 	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
 		return pathErr.Err
 	}

@@ -26,7 +26,7 @@ func must(t *testing.T, err error) {
 func TestGoldenFiles(t *testing.T) {
 	cluster := ClusterIdentity{
 		ClusterID: "abcdefghijkl", NodeID: 2, CACert: []byte("cert"), CAKey: []byte("key"),
-		Secret: []byte("secret"), StandalonePEM: []byte("pem"),
+		Secret: []byte("secret"), PreClusterCertPEM: []byte("pem"),
 	}
 	peers := map[uint16]string{1: "10.0.0.1:5100", 2: "10.0.0.2:5100"}
 	secrets := &secretSet{
@@ -50,7 +50,7 @@ func TestGoldenFiles(t *testing.T) {
 		read  func(*Dir) (any, error)
 		want  any
 	}{{
-		ClusterFile,
+		ClusterIdentityFile,
 		func(d *Dir) error { return d.WriteClusterIdentity(cluster) },
 		func(d *Dir) (any, error) { return d.ReadClusterIdentity() },
 		cluster,
@@ -65,8 +65,8 @@ func TestGoldenFiles(t *testing.T) {
 		func(d *Dir) (any, error) { return d.ReadNodeKey() },
 		nodeKey,
 	}, {
-		signingFile,
-		func(d *Dir) error { return (&Keyring{path: d.MetaPath(signingFile)}).write(secrets) },
+		signingSecretsFile,
+		func(d *Dir) error { return (&Keyring{path: d.MetaPath(signingSecretsFile)}).write(secrets) },
 		func(d *Dir) (any, error) {
 			k, err := d.OpenKeyring(0, 0)
 			must(t, err)
@@ -99,9 +99,9 @@ func TestGoldenFiles(t *testing.T) {
 		},
 		entries,
 	}, {
-		journalEndFile,
+		lastRevisionFile,
 		appendEntries,
-		func(d *Dir) (any, error) { return d.LastRevision(), nil },
+		func(d *Dir) (any, error) { return d.LastCatalogRevision(), nil },
 		uint64(2),
 	}} {
 		t.Run(test.file, func(t *testing.T) {

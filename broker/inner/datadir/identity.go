@@ -30,11 +30,11 @@ type NodeIdentity struct {
 // NodeIdentity reads the node's identity, and generates it if the directory is new. A corrupt file
 // causes an error and is never replaced, because clients may already depend on its content.
 func (d *Dir) NodeIdentity() (NodeIdentity, error) {
-	secret, err := d.loadOrCreateRandom(secretFile, 0o600, 64)
+	secret, err := d.loadOrCreateRandomHex(secretFile, 0o600, 64)
 	if err != nil {
 		return NodeIdentity{}, err
 	}
-	nodeID, err := d.loadOrCreateRandom(nodeIDFile, 0o644, 8)
+	nodeID, err := d.loadOrCreateRandomHex(nodeIDFile, 0o644, 8)
 	if err != nil {
 		return NodeIdentity{}, err
 	}
@@ -47,9 +47,9 @@ func (d *Dir) NodeIdentity() (NodeIdentity, error) {
 	}, nil
 }
 
-// loadOrCreateRandom returns the random hexadecimal digits in a file under meta/. If the file does
+// loadOrCreateRandomHex returns the random hexadecimal digits in a file under meta/. If the file does
 // not exist, it generates and stores them first.
-func (d *Dir) loadOrCreateRandom(name string, perm fs.FileMode, digits int) ([]byte, error) {
+func (d *Dir) loadOrCreateRandomHex(name string, perm fs.FileMode, digits int) ([]byte, error) {
 	path := d.MetaPath(name)
 	content, err := readChecksummed(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -87,16 +87,18 @@ type ClusterIdentity struct {
 	// CACert and CAKey are the certificate and the private key of the cluster's CA, in DER form.
 	CACert []byte `json:"ca_cert"`
 	CAKey  []byte `json:"ca_key"`
-	// Secret is the source of the key that encrypts the signing secrets in the catalog.
+	// Secret is the cluster's shared secret. The key that encrypts the signing secrets in the
+	// catalog is derived from it.
 	Secret []byte `json:"secret"`
-	// StandalonePEM holds the development certificate and key that the first node used before it
+	// PreClusterCertPEM holds the development certificate and key that the first node used before it
 	// bootstrapped the cluster. Every node presents it for the host names that it covers, so
 	// clients that trust only this certificate keep working.
-	StandalonePEM []byte `json:"standalone_pem,omitempty"`
+	PreClusterCertPEM []byte `json:"standalone_pem,omitempty"`
 }
 
-// RefetchSecret returns the secret with which two members authenticate a catalog refetch.
-func (c *ClusterIdentity) RefetchSecret() []byte {
+// CatalogRefetchSecret returns the secret that authenticates a member when it fetches the catalog from a
+// peer to replace its own corrupt copy.
+func (c *ClusterIdentity) CatalogRefetchSecret() []byte {
 	secret := deriveKey(c.Secret, "refetch catalog")
 	return secret[:]
 }
@@ -110,7 +112,7 @@ type storedClusterIdentity struct {
 // WriteClusterIdentity atomically replaces meta/cluster.
 func (d *Dir) WriteClusterIdentity(identity ClusterIdentity) error {
 	stored := storedClusterIdentity{Format: FormatVersion, ClusterIdentity: identity}
-	if err := writeChecksummedJSON(d.MetaPath(ClusterFile), stored); err != nil {
+	if err := writeChecksummedJSON(d.MetaPath(ClusterIdentityFile), stored); err != nil {
 		return d.accessError(err)
 	}
 	return nil
@@ -119,7 +121,7 @@ func (d *Dir) WriteClusterIdentity(identity ClusterIdentity) error {
 // ReadClusterIdentity returns the content of meta/cluster.
 func (d *Dir) ReadClusterIdentity() (ClusterIdentity, error) {
 	var stored storedClusterIdentity
-	err := readChecksummedJSON(d.MetaPath(ClusterFile), &stored)
+	err := readChecksummedJSON(d.MetaPath(ClusterIdentityFile), &stored)
 	return stored.ClusterIdentity, err
 }
 
@@ -159,11 +161,13 @@ func (d *Dir) ReadPeers() (map[uint16]string, error) {
 	return list.Addrs, err
 }
 
-// MarkRemoved records that this node was removed from its cluster.
-func (d *Dir) MarkRemoved() error { return WriteFileAtomic(d.MetaPath(RemovedFile), nil, 0o600) }
+// MarkNodeRemoved records that this node was removed from its cluster.
+func (d *Dir) MarkNodeRemoved() error {
+	return WriteFileAtomic(d.MetaPath(RemovedMarkerFile), nil, 0o600)
+}
 
-// IsRemoved reports whether MarkRemoved was called for this directory, by any process.
-func (d *Dir) IsRemoved() bool {
-	_, err := os.Stat(d.MetaPath(RemovedFile))
+// IsNodeRemoved reports whether MarkNodeRemoved was called for this directory, by any process.
+func (d *Dir) IsNodeRemoved() bool {
+	_, err := os.Stat(d.MetaPath(RemovedMarkerFile))
 	return err == nil
 }

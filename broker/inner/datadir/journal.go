@@ -50,10 +50,11 @@ const (
 // three times the size of the catalog.
 type Journal struct {
 	path string
-	// file is nil until the first entry of a new directory, so a failed start leaves no journal.
+	// file is the open journal. In a new directory it is nil until the first entry is appended, so
+	// that a failed start leaves no journal.
 	file           *os.File
-	endFile        *os.File // catalog.end; nil until it is needed
-	size           int64    // bytes of the intact lines
+	revisionFile   *os.File // catalog.end; nil until it is needed
+	sizeBytes      int64    // bytes of the intact lines
 	hasTornTail    bool     // an invalid line follows the intact lines
 	allocatedBytes int64    // end of the preallocated space
 	lastRevision   uint64
@@ -82,14 +83,14 @@ func openJournal(path string, apply func(entry []byte) error) (*Journal, error) 
 		return nil, journalReadError(path, err)
 	}
 	defer file.Close()
-	j.size, j.hasTornTail, err = readJournal(path, file, apply)
+	j.sizeBytes, j.hasTornTail, err = readJournal(path, file, apply)
 	if err != nil {
 		return nil, err
 	}
 	j.file, err = os.OpenFile(path, os.O_RDWR, 0)
 	if err != nil {
 		return nil, fmt.Errorf("open catalog %s for writing: %w; make it writable for this user",
-			path, Cause(err))
+			path, UnwrapPathError(err))
 	}
 	j.preallocate()
 	return j, nil
@@ -124,7 +125,7 @@ func (d *Dir) CheckMemberCatalog() (isMember bool, err error) {
 		return false, err
 	}
 	defer j.Close()
-	if err := j.checkEnd(state.Revision()); err != nil {
+	if err := j.checkNotTruncated(state.Revision()); err != nil {
 		return false, err
 	}
 	// An interrupted first join leaves no journal either, but it has created no lanes.
@@ -136,9 +137,9 @@ func (d *Dir) CheckMemberCatalog() (isMember bool, err error) {
 	return state.Layout() != nil, nil
 }
 
-// LastRevision returns the catalog revision in catalog.end, or 0 if that file is missing or corrupt.
-func (d *Dir) LastRevision() uint64 {
-	revision, _ := (&Journal{path: d.MetaPath(JournalFile)}).readEnd()
+// LastCatalogRevision returns the catalog revision in catalog.end, or 0 if that file is missing or corrupt.
+func (d *Dir) LastCatalogRevision() uint64 {
+	revision, _ := (&Journal{path: d.MetaPath(JournalFile)}).readRevisionFile()
 	return revision
 }
 
@@ -151,7 +152,7 @@ func (d *Dir) CreateCatalog(state *catalog.State) error {
 // ReplaceCatalog writes state as the new journal, which must not be open. The previous journal is
 // kept under the returned path, which is empty if there was no journal.
 func (d *Dir) ReplaceCatalog(state *catalog.State) (oldPath string, err error) {
-	oldPath, err = linkAsOld(d.MetaPath(JournalFile))
+	oldPath, err = linkBackupCopy(d.MetaPath(JournalFile))
 	if err != nil {
 		return "", d.accessError(err)
 	}
@@ -160,7 +161,7 @@ func (d *Dir) ReplaceCatalog(state *catalog.State) (oldPath string, err error) {
 	if err := d.CreateCatalog(state); err != nil {
 		return "", d.accessError(err)
 	}
-	if err := WriteFileAtomic(d.MetaPath(journalEndFile), endLine(state.Revision()), 0o600); err != nil {
+	if err := WriteFileAtomic(d.MetaPath(lastRevisionFile), encodeRevisionFile(state.Revision()), 0o600); err != nil {
 		return "", d.accessError(err)
 	}
 	return oldPath, nil
@@ -169,14 +170,14 @@ func (d *Dir) ReplaceCatalog(state *catalog.State) (oldPath string, err error) {
 // Reset discards the journal's entries and catalog.end, and stores state instead. A broker calls it
 // with the catalog of the cluster that it has joined.
 func (j *Journal) Reset(state *catalog.State) error {
-	if err := os.RemoveAll(j.endPath()); err != nil {
-		return fmt.Errorf("remove %s: %w; make its directory writable for this user", j.endPath(), Cause(err))
+	if err := os.RemoveAll(j.revisionFilePath()); err != nil {
+		return fmt.Errorf("remove %s: %w; make its directory writable for this user", j.revisionFilePath(), UnwrapPathError(err))
 	}
-	return j.replace(state.SnapshotEntries())
+	return j.replaceEntries(state.SnapshotEntries())
 }
 
 func journalReadError(path string, err error) error {
-	return fmt.Errorf("read catalog %s: %w; make it readable and writable for this user", path, Cause(err))
+	return fmt.Errorf("read catalog %s: %w; make it readable and writable for this user", path, UnwrapPathError(err))
 }
 
 func withRebuildAdvice(path string, err error) error {
@@ -191,11 +192,11 @@ func rebuildCommand(journalPath string) string {
 // preallocate reserves disk space for the next lines. A failure is harmless, because a write then
 // allocates its own space.
 func (j *Journal) preallocate() {
-	if j.allocatedBytes-j.size >= journalReserveBytes/2 {
+	if j.allocatedBytes-j.sizeBytes >= journalReserveBytes/2 {
 		return
 	}
-	if platform.Reserve(j.file, j.size, journalReserveBytes) == nil {
-		j.allocatedBytes = j.size + journalReserveBytes
+	if platform.Reserve(j.file, j.sizeBytes, journalReserveBytes) == nil {
+		j.allocatedBytes = j.sizeBytes + journalReserveBytes
 	}
 }
 
@@ -269,29 +270,29 @@ func journalLineBytes(entry []byte) (int64, error) {
 	return int64(n), nil
 }
 
-// checkEnd returns an error if the journal ends before the revision in catalog.end. lastRevision is
+// checkNotTruncated returns an error if the journal ends before the revision in catalog.end. lastRevision is
 // the revision of the journal's last entry.
-func (j *Journal) checkEnd(lastRevision uint64) error {
+func (j *Journal) checkNotTruncated(lastRevision uint64) error {
 	j.lastRevision = lastRevision
-	committed, err := j.readEnd()
+	committed, err := j.readRevisionFile()
 	if err == nil && lastRevision < committed {
 		err = fmt.Errorf("catalog %s is truncated: it ends at revision %d, but revision %d was committed; "+
 			"restore it from a backup, rebuild it (%s), or run `rm '%s'` to continue without the lost "+
-			"streams and changes", j.path, lastRevision, committed, rebuildCommand(j.path), j.endPath())
+			"streams and changes", j.path, lastRevision, committed, rebuildCommand(j.path), j.revisionFilePath())
 		return CorruptCatalogError{err}
 	}
 	return err
 }
 
-// readEnd returns the revision in catalog.end, or 0 if that file does not exist.
-func (j *Journal) readEnd() (revision uint64, err error) {
-	path := j.endPath()
+// readRevisionFile returns the revision in catalog.end, or 0 if that file does not exist.
+func (j *Journal) readRevisionFile() (revision uint64, err error) {
+	path := j.revisionFilePath()
 	content, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return 0, nil
 	}
 	if err != nil {
-		return 0, fmt.Errorf("read %s: %w; make it readable and writable for this user", path, Cause(err))
+		return 0, fmt.Errorf("read %s: %w; make it readable and writable for this user", path, UnwrapPathError(err))
 	}
 	line, terminated := bytes.CutSuffix(content, []byte{'\n'})
 	digits, ok := parseChecksummedLine(line)
@@ -304,43 +305,45 @@ func (j *Journal) readEnd() (revision uint64, err error) {
 	return revision, nil
 }
 
-func (j *Journal) endPath() string { return filepath.Join(filepath.Dir(j.path), journalEndFile) }
+func (j *Journal) revisionFilePath() string {
+	return filepath.Join(filepath.Dir(j.path), lastRevisionFile)
+}
 
-// endLine returns the content of catalog.end. Its length is the same for every revision, so it can
+// encodeRevisionFile returns the content of catalog.end. Its length is the same for every revision, so it can
 // be overwritten in place on a full disk.
-func endLine(revision uint64) []byte {
+func encodeRevisionFile(revision uint64) []byte {
 	return appendChecksummedLine(nil, fmt.Appendf(nil, "%020d", revision))
 }
 
-// openEnd opens catalog.end, creating it if necessary.
-func (j *Journal) openEnd() error {
-	if j.endFile != nil {
+// openRevisionFile opens catalog.end, creating it if necessary.
+func (j *Journal) openRevisionFile() error {
+	if j.revisionFile != nil {
 		return nil
 	}
-	path := j.endPath()
+	path := j.revisionFilePath()
 	file, err := os.OpenFile(path, os.O_RDWR, 0)
 	if errors.Is(err, fs.ErrNotExist) {
-		err = WriteFileAtomic(path, endLine(j.lastRevision), 0o600)
+		err = WriteFileAtomic(path, encodeRevisionFile(j.lastRevision), 0o600)
 		if err == nil {
 			file, err = os.OpenFile(path, os.O_RDWR, 0)
 		}
 	}
 	if err != nil {
-		return fmt.Errorf("write %s: %w", path, Cause(err))
+		return fmt.Errorf("write %s: %w", path, UnwrapPathError(err))
 	}
-	j.endFile = file
+	j.revisionFile = file
 	return nil
 }
 
-// syncEnd writes the last revision to catalog.end at startup, because a crash may have left the
+// syncRevisionFile writes the last revision to catalog.end at startup, because a crash may have left the
 // journal ahead of that file.
-func (j *Journal) syncEnd() error {
-	err := j.openEnd()
+func (j *Journal) syncRevisionFile() error {
+	err := j.openRevisionFile()
 	if err == nil {
-		_, err = j.endFile.WriteAt(endLine(j.lastRevision), 0)
+		_, err = j.revisionFile.WriteAt(encodeRevisionFile(j.lastRevision), 0)
 	}
 	if err == nil {
-		err = j.endFile.Sync()
+		err = j.revisionFile.Sync()
 	}
 	if isOutOfSpace(err) {
 		return nil // the next append updates the file
@@ -357,65 +360,65 @@ func (j *Journal) Append(revision uint64, entry []byte) error {
 	if _, err := journalLineBytes(entry); err != nil {
 		return err
 	}
-	if err := j.openEnd(); err != nil {
+	if err := j.openRevisionFile(); err != nil {
 		return err
 	}
 	if j.file == nil {
-		if err := j.replace(slices.Values([][]byte{})); err != nil {
+		if err := j.replaceEntries(slices.Values([][]byte{})); err != nil {
 			return err
 		}
 	}
 	if j.hasTornTail {
 		// The tail is removed only now, so that a failed start changes nothing. The truncation must
 		// be durable before a new line takes the tail's place.
-		if err := errors.Join(j.file.Truncate(j.size), j.file.Sync()); err != nil {
-			return j.fail(err)
+		if err := errors.Join(j.file.Truncate(j.sizeBytes), j.file.Sync()); err != nil {
+			return j.failPermanently(err)
 		}
 		j.hasTornTail = false
 	}
 	line := appendChecksummedLine(nil, entry)
-	if _, err := j.file.WriteAt(line, j.size); err != nil {
-		return j.rollBack(err)
+	if _, err := j.file.WriteAt(line, j.sizeBytes); err != nil {
+		return j.rollBackAppend(err)
 	}
 	if err := j.file.Sync(); err != nil {
-		return j.fail(err)
+		return j.failPermanently(err)
 	}
-	if _, err := j.endFile.WriteAt(endLine(revision), 0); err != nil {
-		return j.rollBack(err)
+	if _, err := j.revisionFile.WriteAt(encodeRevisionFile(revision), 0); err != nil {
+		return j.rollBackAppend(err)
 	}
-	if err := j.endFile.Sync(); err != nil {
-		return j.fail(err)
+	if err := j.revisionFile.Sync(); err != nil {
+		return j.failPermanently(err)
 	}
-	j.size += int64(len(line))
+	j.sizeBytes += int64(len(line))
 	j.lastRevision = revision
 	j.preallocate()
 	return nil
 }
 
-// rollBack handles a failed write in Append. If the disk is full, it removes the new line so that
+// rollBackAppend handles a failed write in Append. If the disk is full, it removes the new line so that
 // later appends can succeed. Otherwise it fails the journal.
-func (j *Journal) rollBack(err error) error {
-	if isOutOfSpace(err) && j.file.Truncate(j.size) == nil {
+func (j *Journal) rollBackAppend(err error) error {
+	if isOutOfSpace(err) && j.file.Truncate(j.sizeBytes) == nil {
 		// A crash can still leave a torn tail, which the next start discards.
-		j.allocatedBytes = j.size
-		return fmt.Errorf("%s: %w; free space on the disk and try again", j.path, Cause(err))
+		j.allocatedBytes = j.sizeBytes
+		return fmt.Errorf("%s: %w; free space on the disk and try again", j.path, UnwrapPathError(err))
 	}
-	return j.fail(err)
+	return j.failPermanently(err)
 }
 
 func isOutOfSpace(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
-// fail makes all later appends return an error that wraps the cause of err, and returns that error.
-func (j *Journal) fail(err error) error {
-	j.err = fmt.Errorf("%s: %w; streams cannot be changed until the broker is restarted", j.path, Cause(err))
+// failPermanently makes all later appends return an error that wraps the cause of err, and returns that error.
+func (j *Journal) failPermanently(err error) error {
+	j.err = fmt.Errorf("%s: %w; streams cannot be changed until the broker is restarted", j.path, UnwrapPathError(err))
 	return j.err
 }
 
 // CompactionDue implements catalog.Compactor. It reports whether the journal has grown enough for
 // another call of Compact.
-func (j *Journal) CompactionDue() bool { return j.err == nil && j.size >= j.compactAtBytes }
+func (j *Journal) CompactionDue() bool { return j.err == nil && j.sizeBytes >= j.compactAtBytes }
 
 // Compact implements catalog.Compactor. It replaces the journal if the snapshot is much shorter.
 // After a failure, for example on a full disk, it tries again when the journal has grown further.
@@ -424,13 +427,13 @@ func (j *Journal) Compact(snapshot iter.Seq[[]byte]) {
 	for entry := range snapshot {
 		snapshotBytes += int64(len(entry))
 	}
-	if j.size >= 2*snapshotBytes+journalReserveBytes {
+	if j.sizeBytes >= 2*snapshotBytes+journalReserveBytes {
 		removeTemporaryFiles(j.path)
-		if err := j.replace(snapshot); err != nil {
+		if err := j.replaceEntries(snapshot); err != nil {
 			j.log.Warn("catalog: journal compaction failed", "error", err)
 		}
 	}
-	j.compactAtBytes = j.size + max(snapshotBytes, journalReserveBytes)
+	j.compactAtBytes = j.sizeBytes + max(snapshotBytes, journalReserveBytes)
 }
 
 // writeJournal atomically replaces the file at path with a journal of entries, and returns its size.
@@ -452,33 +455,33 @@ func writeJournal(path string, entries iter.Seq[[]byte]) (size int64, err error)
 	return size, err
 }
 
-// replace atomically replaces the journal's content with entries, and reopens the file.
-func (j *Journal) replace(entries iter.Seq[[]byte]) error {
+// replaceEntries atomically replaces the journal's content with entries, and reopens the file.
+func (j *Journal) replaceEntries(entries iter.Seq[[]byte]) error {
 	size, err := writeJournal(j.path, entries)
-	if err != nil && (j.file == nil || isFileAt(j.file, j.path)) {
-		return fmt.Errorf("write catalog %s: %w", j.path, Cause(err))
+	if err != nil && (j.file == nil || isSameFile(j.file, j.path)) {
+		return fmt.Errorf("write catalog %s: %w", j.path, UnwrapPathError(err))
 	}
 	if err != nil {
 		// The open file is already unlinked, so an entry that was appended to it would be lost.
-		return j.fail(err)
+		return j.failPermanently(err)
 	}
 	file, err := os.OpenFile(j.path, os.O_RDWR, 0)
 	if err != nil {
-		return j.fail(err)
+		return j.failPermanently(err)
 	}
 	if j.file != nil {
 		j.file.Close()
 	}
 	j.file = file
-	j.size = size
+	j.sizeBytes = size
 	j.hasTornTail = false
 	j.allocatedBytes = 0
 	j.preallocate()
 	return nil
 }
 
-// isFileAt reports whether path still refers to the open file.
-func isFileAt(file *os.File, path string) bool {
+// isSameFile reports whether path still refers to the open file.
+func isSameFile(file *os.File, path string) bool {
 	open, err := file.Stat()
 	if err != nil {
 		return false
@@ -490,7 +493,7 @@ func isFileAt(file *os.File, path string) bool {
 // Close closes the journal and catalog.end.
 func (j *Journal) Close() error {
 	var errs []error
-	for _, file := range []*os.File{j.file, j.endFile} {
+	for _, file := range []*os.File{j.file, j.revisionFile} {
 		if file != nil {
 			errs = append(errs, file.Close())
 		}

@@ -177,10 +177,10 @@ func TestJournalAheadOfEndFileIsAccepted(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := j.checkEnd(step.last); (err == nil) != step.intact {
+		if err := j.checkNotTruncated(step.last); (err == nil) != step.intact {
 			t.Errorf("a journal that ends at %d: %v", step.last, err)
 		} else if err == nil {
-			if err := j.syncEnd(); err != nil {
+			if err := j.syncRevisionFile(); err != nil {
 				t.Fatal(err)
 			}
 		}

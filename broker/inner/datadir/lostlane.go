@@ -20,22 +20,23 @@ import (
 // at the first offset of their next generation (record.GenerationOffsets). The catalog counts the
 // generations, so offsets are never reused even though the last offsets are unknown.
 
-// maxLosses is how often a lane can be lost. Further generations would reach the offsets that the
-// wire protocol reserves.
-const maxLosses = 15
+// maxLossesPerLane limits how many times a lane can be lost and recreated. Each loss moves the lane's
+// shards to a higher range of offsets, and further ranges would reach the offsets that the wire
+// protocol reserves.
+const maxLossesPerLane = 15
 
-// LossName returns the value of accept_lost_lane that accepts the loss of a lane. It includes the
+// LostLaneID returns the value of accept_lost_lane that accepts the loss of a lane. It includes the
 // log's ID, so that a setting left in place does not accept a later loss too.
-func LossName(laneID, logID uint64) string { return fmt.Sprintf("%d:%016x", laneID, logID) }
+func LostLaneID(laneID, logID uint64) string { return fmt.Sprintf("%d:%016x", laneID, logID) }
 
-// acceptLossAdvice returns the last clause of an error message about a lost lane.
-func acceptLossAdvice(lane catalog.Lane) string {
-	return "or continue without its records by passing `--accept-lost-lane " + LossName(lane.ID, lane.LogID) + "`"
+// lostLaneAdvice returns the last clause of an error message about a lost lane.
+func lostLaneAdvice(lane catalog.Lane) string {
+	return "or continue without its records by passing `--accept-lost-lane " + LostLaneID(lane.ID, lane.LogID) + "`"
 }
 
-// acceptedLosses returns the IDs of the lanes that are lost and named in AcceptLostLane. It does
+// acceptedLostLanes returns the IDs of the lanes that are lost and named in AcceptLostLane. It does
 // not modify any file.
-func (s *Store) acceptedLosses(root string, lanes []catalog.Lane) (lost []uint64, err error) {
+func (s *Store) acceptedLostLanes(root string, lanes []catalog.Lane) (lost []uint64, err error) {
 	if s.config.AcceptLostLane == "" {
 		return nil, nil
 	}
@@ -46,7 +47,7 @@ func (s *Store) acceptedLosses(root string, lanes []catalog.Lane) (lost []uint64
 		}
 		i := slices.IndexFunc(lanes, func(l catalog.Lane) bool {
 			return slices.ContainsFunc(append([]uint64{l.LogID}, l.LostLogIDs...), func(logID uint64) bool {
-				return name == LossName(l.ID, logID)
+				return name == LostLaneID(l.ID, logID)
 			})
 		})
 		if i < 0 {
@@ -54,7 +55,7 @@ func (s *Store) acceptedLosses(root string, lanes []catalog.Lane) (lost []uint64
 				"lane is lost and which value to use")
 		}
 		lane := lanes[i]
-		if name != LossName(lane.ID, lane.LogID) {
+		if name != LostLaneID(lane.ID, lane.LogID) {
 			continue // an earlier start has already recreated the lane
 		}
 		log, records, err := inspectLane(root, lane.ID)
@@ -67,23 +68,24 @@ func (s *Store) acceptedLosses(root string, lanes []catalog.Lane) (lost []uint64
 		case records > 0 || len(log.Corruption) > 0 || log.LogID == lane.LogID:
 			return reject("%s is not empty; move its contents elsewhere first", log.Dir)
 		}
-		if len(lane.LostLogIDs) == maxLosses {
+		if len(lane.LostLogIDs) == maxLossesPerLane {
 			return reject("lane %d was already lost %d times, which is the limit; start with an empty "+
-				"data directory", lane.ID, maxLosses)
+				"data directory", lane.ID, maxLossesPerLane)
 		}
 		lost = append(lost, lane.ID)
 	}
 	return lost, nil
 }
 
-// discardCompletions ignores a lane's durability notifications.
-type discardCompletions struct{}
+// noopDurabilityHandler ignores a lane's durability notifications.
+type noopDurabilityHandler struct{}
 
-func (discardCompletions) OnDurable(uint64, record.Offset, uint64, error) {}
+func (noopDurabilityHandler) OnDurable(uint64, record.Offset, uint64, error) {}
 
-// recreateLostLane creates a new log for a lost lane, in which every shard starts at its next
-// generation of offsets. AttachCatalog records the loss before any publish is accepted. If the
-// broker crashes before that, the next start repeats this step with the same offsets.
+// recreateLostLane creates a new log for a lost lane. Every shard in it starts at a new range of
+// offsets, above all offsets that the lost log can have used. AttachCatalog records the loss before
+// any publish is accepted. If the broker crashes before that, the next start repeats this step with
+// the same offsets.
 func (s *Store) recreateLostLane(root string, lane *catalog.Lane, state *catalog.State) error {
 	lane.LostLogIDs = append(slices.Clone(lane.LostLogIDs), lane.LogID)
 	lane.LogID = 0
@@ -109,7 +111,7 @@ func (s *Store) recreateLostLane(root string, lane *catalog.Lane, state *catalog
 			}
 			log.Commit()
 			<-woken
-			log.Drain(discardCompletions{})
+			log.Drain(noopDurabilityHandler{})
 		}
 		if err != nil {
 			break
@@ -124,13 +126,13 @@ func (s *Store) recreateLostLane(root string, lane *catalog.Lane, state *catalog
 	return nil
 }
 
-// reportLoss adds a fault that names the shards of a lane that have lost their records. The
+// reportLostLane adds a fault that names the shards of a lane that have lost their records. The
 // operator acknowledges the fault by removing accept_lost_lane from the settings.
-func (s *Store) reportLoss(id uint64, shards []wal.ShardState, state *catalog.State) {
+func (s *Store) reportLostLane(id uint64, shards []wal.ShardState, state *catalog.State) {
 	const maxNames = 3
 	var names []string
 	for _, shard := range shards {
-		stream, index, isState := SplitLogShard(shard.Shard)
+		stream, index, isState := DecodeLogShardID(shard.Shard)
 		if shard.Start >= record.GenerationOffsets && !isState {
 			names = append(names, state.ShardName(stream, index))
 		}
@@ -143,5 +145,5 @@ func (s *Store) reportLoss(id uint64, shards []wal.ShardState, state *catalog.St
 	}
 	text := fmt.Sprintf("lane %d was lost, with all earlier records of %s; restart without "+
 		"accept_lost_lane to clear this warning", id, strings.Join(names, ", "))
-	s.lossFaults = append(s.lossFaults, health.Fault{Code: health.DiskLost, Text: text})
+	s.lostLaneFaults = append(s.lostLaneFaults, health.Fault{Code: health.DiskLost, Text: text})
 }

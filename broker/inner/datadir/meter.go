@@ -21,41 +21,41 @@ var latencyBuckets = []float64{
 // A diskMeter measures the write and sync latency of all lanes. It runs on the lanes' writer
 // goroutines, which block on the disk anyway, so its mutex never delays an event loop.
 type diskMeter struct {
-	appends *metrics.PrometheusHistogram // writes without a sync
-	syncs   *metrics.PrometheusHistogram // writes with a sync, and separate syncs
-	now     func() time.Duration         // monotonic clock
+	appendLatency *metrics.PrometheusHistogram // writes without a sync
+	syncLatency   *metrics.PrometheusHistogram // writes with a sync, and separate syncs
+	now           func() time.Duration         // monotonic clock
 
-	mu          sync.Mutex
-	recentSyncs shard.LatencyHistogram // since the last takeSyncLatencies; guarded by mu
+	mu                  sync.Mutex
+	recentSyncLatencies shard.LatencyHistogram // since the last takeSyncLatencies; guarded by mu
 }
 
 func newDiskMeter(set *metrics.Set, now func() time.Duration) *diskMeter {
 	return &diskMeter{
-		appends: set.NewPrometheusHistogramExt("felix_storage_append_duration_seconds", latencyBuckets),
-		syncs:   set.NewPrometheusHistogramExt("felix_storage_sync_duration_seconds", latencyBuckets),
-		now:     now,
+		appendLatency: set.NewPrometheusHistogramExt("felix_storage_append_duration_seconds", latencyBuckets),
+		syncLatency:   set.NewPrometheusHistogramExt("felix_storage_sync_duration_seconds", latencyBuckets),
+		now:           now,
 	}
 }
 
 func (m *diskMeter) observeSync(latency time.Duration) {
-	m.syncs.Update(latency.Seconds())
+	m.syncLatency.Update(latency.Seconds())
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.recentSyncs.Add(latency)
+	m.recentSyncLatencies.Add(latency)
 }
 
 // takeSyncLatencies returns the durations of the syncs since the previous call.
 func (m *diskMeter) takeSyncLatencies() shard.LatencyHistogram {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	latencies := m.recentSyncs
-	m.recentSyncs = shard.LatencyHistogram{}
+	latencies := m.recentSyncLatencies
+	m.recentSyncLatencies = shard.LatencyHistogram{}
 	return latencies
 }
 
-// wrap returns a wal.Options.WrapBackend function that meters a lane. The backend keeps the number
+// backendWrapper returns a wal.Options.WrapBackend function that meters a lane. The backend keeps the number
 // of bytes written since the last sync in unsyncedBytes.
-func (m *diskMeter) wrap(unsyncedBytes *atomic.Int64) func(wal.Backend) wal.Backend {
+func (m *diskMeter) backendWrapper(unsyncedBytes *atomic.Int64) func(wal.Backend) wal.Backend {
 	return func(b wal.Backend) wal.Backend { return &meteredBackend{b, m, unsyncedBytes} }
 }
 
@@ -75,7 +75,7 @@ func (b *meteredBackend) Write(f wal.File, bufs [][]byte, off int64, sync bool) 
 	if sync {
 		b.meter.observeSync(latency)
 	} else {
-		b.meter.appends.Update(latency.Seconds())
+		b.meter.appendLatency.Update(latency.Seconds())
 	}
 	if sync && err == nil {
 		b.unsyncedBytes.Store(0)

@@ -23,7 +23,7 @@ func (b *scriptedBackend) Sync(wal.File) error                         { return 
 func TestUnsyncedBytes(t *testing.T) {
 	var unsynced atomic.Int64
 	inner := &scriptedBackend{}
-	b := newDiskMeter(metrics.NewSet(), func() time.Duration { return 0 }).wrap(&unsynced)(inner)
+	b := newDiskMeter(metrics.NewSet(), func() time.Duration { return 0 }).backendWrapper(&unsynced)(inner)
 	group := [][]byte{make([]byte, 96), make([]byte, 4000)}
 	write := func(sync bool) { _ = b.Write(nil, group, 0, sync) }
 	sync := func() { _ = b.Sync(nil) }

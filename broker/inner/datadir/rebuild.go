@@ -18,22 +18,22 @@ import (
 type RebuildResult struct {
 	// Streams lists the recovered streams and caches, ordered by ID.
 	Streams []RebuiltStream `json:"streams"`
-	// Unnamed lists the streams that have shards in the log but whose description is missing or
+	// UnnamedStreams lists the streams that have shards in the log but whose description is missing or
 	// corrupt. Their records are kept but not served.
-	Unnamed []RebuiltStream `json:"unnamed,omitempty"`
-	// Journal is the path of the catalog journal.
-	Journal string `json:"journal"`
-	// Replaced is the path under which the previous journal was kept, if there was a journal.
-	Replaced string `json:"replaced,omitempty"`
+	UnnamedStreams []RebuiltStream `json:"unnamed,omitempty"`
+	// JournalPath is the path of the catalog journal.
+	JournalPath string `json:"journal"`
+	// OldJournalPath is the path under which the previous journal was kept, if there was a journal.
+	OldJournalPath string `json:"replaced,omitempty"`
 }
 
 // A RebuiltStream describes a stream or cache that RebuildCatalog found in the log.
 type RebuiltStream struct {
-	ID      uint64 `json:"id"`
-	Path    string `json:"path,omitempty"` // tenant/namespace/stream
-	Cache   bool   `json:"cache,omitempty"`
-	Shards  uint32 `json:"shards"` // for an unnamed stream, the number of shards found
-	Records uint64 `json:"records"`
+	ID          uint64 `json:"id"`
+	Path        string `json:"path,omitempty"` // tenant/namespace/stream
+	IsCache     bool   `json:"cache,omitempty"`
+	ShardCount  uint32 `json:"shards"` // for an unnamed stream, the number of shards found
+	RecordCount uint64 `json:"records"`
 }
 
 // RebuildCatalog reconstructs the catalog of a standalone broker from the lanes in the data
@@ -78,23 +78,23 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 		lanes = append(lanes, catalog.Lane{ID: id, LogID: log.LogID, LostLogIDs: make([]uint64, losses)})
 		descriptions = slices.AppendSeq(descriptions, maps.Values(slots))
 		for _, shard := range log.Shards {
-			stream, _, isState := SplitLogShard(shard.Shard)
+			stream, _, isState := DecodeLogShardID(shard.Shard)
 			if found[stream] == nil {
 				found[stream] = &RebuiltStream{ID: stream}
 			}
 			if !isState {
-				found[stream].Shards++
-				found[stream].Records += shard.Records
+				found[stream].ShardCount++
+				found[stream].RecordCount += shard.Records
 			}
 		}
 	}
 
-	result := &RebuildResult{Journal: dir.MetaPath(JournalFile), Streams: []RebuiltStream{}}
-	if dir.catalogCovers(maps.Keys(found)) {
+	result := &RebuildResult{JournalPath: dir.MetaPath(JournalFile), Streams: []RebuiltStream{}}
+	if dir.catalogHasAllStreams(maps.Keys(found)) {
 		return nil, fmt.Errorf("catalog %s is intact and lists every stream in the log; nothing was changed",
-			result.Journal)
+			result.JournalPath)
 	}
-	revision := dir.LastRevision()
+	revision := dir.LastCatalogRevision()
 	for id := range found {
 		revision = max(revision, id)
 	}
@@ -109,36 +109,36 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 	for _, s := range streams {
 		c := &s.Config
 		result.Streams = append(result.Streams, RebuiltStream{
-			ID:      s.ID,
-			Path:    c.Tenant + "/" + c.Namespace + "/" + c.Name,
-			Cache:   c.Kind == shard.KindCache,
-			Shards:  c.Shards,
-			Records: found[s.ID].Records,
+			ID:          s.ID,
+			Path:        c.Tenant + "/" + c.Namespace + "/" + c.Name,
+			IsCache:     c.Kind == shard.KindCache,
+			ShardCount:  c.Shards,
+			RecordCount: found[s.ID].RecordCount,
 		})
 	}
 	for _, id := range slices.Sorted(maps.Keys(found)) {
 		if !state.HasStreamID(id) {
-			result.Unnamed = append(result.Unnamed, *found[id])
+			result.UnnamedStreams = append(result.UnnamedStreams, *found[id])
 		}
 	}
 	if dryRun {
 		return result, nil
 	}
-	result.Replaced, err = dir.ReplaceCatalog(state)
+	result.OldJournalPath, err = dir.ReplaceCatalog(state)
 	if err != nil {
 		return nil, err
 	}
 	return result, nil
 }
 
-// catalogCovers reports whether the journal is intact and knows all of the given stream IDs.
-func (d *Dir) catalogCovers(streamIDs iter.Seq[uint64]) bool {
+// catalogHasAllStreams reports whether the journal is intact and knows all of the given stream IDs.
+func (d *Dir) catalogHasAllStreams(streamIDs iter.Seq[uint64]) bool {
 	j, state, err := d.LoadJournal()
 	if err != nil {
 		return false
 	}
 	defer j.Close()
-	if len(state.Lanes()) == 0 || j.checkEnd(state.Revision()) != nil {
+	if len(state.Lanes()) == 0 || j.checkNotTruncated(state.Revision()) != nil {
 		return false
 	}
 	for id := range streamIDs {

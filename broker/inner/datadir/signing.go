@@ -25,9 +25,9 @@ const MaxSigningSecrets = 1024
 // proves that the broker was secured even if the catalog is lost. A Keyring is safe for concurrent
 // use.
 type Keyring struct {
-	path         string
-	tokenTTL     time.Duration // longest lifetime of a token
-	sessionGrace time.Duration // how long a session can outlive its token
+	path               string
+	tokenTTL           time.Duration // longest lifetime of a token
+	sessionGracePeriod time.Duration // how long a session can outlive its token
 
 	current atomic.Pointer[secretSet] // immutable; replaced while mu is held
 
@@ -46,16 +46,16 @@ type secretSet struct {
 }
 
 // OpenKeyring reads meta/signing. The keyring is empty if that file does not exist. tokenTTL is the
-// longest lifetime of a token, and sessionGrace is how long a session can outlive its token.
+// longest lifetime of a token, and sessionGracePeriod is how long a session can outlive its token.
 func (d *Dir) OpenKeyring(tokenTTL, sessionGrace time.Duration) (*Keyring, error) {
-	k := &Keyring{path: d.MetaPath(signingFile), tokenTTL: tokenTTL, sessionGrace: sessionGrace}
+	k := &Keyring{path: d.MetaPath(signingSecretsFile), tokenTTL: tokenTTL, sessionGracePeriod: sessionGrace}
 	set := &secretSet{Format: FormatVersion}
 	payload, err := readChecksummed(k.path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 	case err != nil && !errors.Is(err, errChecksum):
 		return nil, fmt.Errorf("read %s: %w; make it readable and writable for this user",
-			k.path, Cause(err))
+			k.path, UnwrapPathError(err))
 	case err != nil || json.Unmarshal(payload, set) != nil || len(set.Secrets) == 0:
 		return nil, fmt.Errorf("%s is corrupt; restore it from a backup, or run `rm '%s'` to generate a "+
 			"new signing secret (clients then need new tokens; API keys stay valid)", k.path, k.path)
@@ -81,7 +81,7 @@ func (k *Keyring) EnsureSecret() error {
 		secret := deriveKey(k.clusterSecret, "first signing secret")
 		first.Secrets[1] = secret[:]
 	}
-	return k.writeThenUse(first)
+	return k.persistAndActivate(first)
 }
 
 // Rotate adds a new signing secret on a standalone broker. Older secrets are retired once their
@@ -89,19 +89,19 @@ func (k *Keyring) EnsureSecret() error {
 func (k *Keyring) Rotate(now time.Time, leaked bool) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.writeThenUse(k.withNewSecret(now, leaked))
+	return k.persistAndActivate(k.withNewSecret(now, leaked))
 }
 
-// SealRotation returns the encrypted secrets that Rotate would produce, for a cluster's catalog.
-// The keyring changes only when the committed result is passed to AdoptSealed.
-func (k *Keyring) SealRotation(clusterSecret []byte, now time.Time, leaked bool) []byte {
-	return k.withNewSecret(now, leaked).seal(clusterSecret)
+// EncryptRotatedSecrets returns the encrypted secrets that Rotate would produce, for a cluster's catalog.
+// The keyring changes only when the committed result is passed to ImportEncryptedSecrets.
+func (k *Keyring) EncryptRotatedSecrets(clusterSecret []byte, now time.Time, leaked bool) []byte {
+	return k.withNewSecret(now, leaked).encrypt(clusterSecret)
 }
 
 // withNewSecret returns the current secrets with a new random secret that supersedes them.
 func (k *Keyring) withNewSecret(now time.Time, leaked bool) *secretSet {
 	next := k.current.Load().clone()
-	number := next.newestNumber() + 1
+	number := next.newestKeyNumber() + 1
 	for old := range next.Secrets {
 		if _, superseded := next.RetireAt[old]; !superseded {
 			next.RetireAt[old] = now.Add(k.tokenTTL).Unix()
@@ -116,36 +116,37 @@ func (k *Keyring) withNewSecret(now time.Time, leaked bool) *secretSet {
 	return next
 }
 
-// Bootstrap passes the encrypted secrets to commit, which stores them in the catalog of a new
+// BootstrapCluster passes the encrypted secrets to commit, which stores them in the catalog of a new
 // cluster. The secrets cannot change until commit returns.
-func (k *Keyring) Bootstrap(clusterSecret []byte, commit func(sealed []byte) error) error {
+func (k *Keyring) BootstrapCluster(clusterSecret []byte, commit func(encrypted []byte) error) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.clusterSecret = clusterSecret
-	return commit(k.current.Load().seal(clusterSecret))
+	return commit(k.current.Load().encrypt(clusterSecret))
 }
 
-// AdoptSealed decrypts the secrets from a cluster's catalog, and uses and stores them if they are
-// newer than the current secrets.
-func (k *Keyring) AdoptSealed(clusterSecret, sealed []byte) error {
+// ImportEncryptedSecrets decrypts the signing secrets that a cluster's catalog contains. If they are newer
+// than the current secrets, it starts to use them and writes them to disk.
+func (k *Keyring) ImportEncryptedSecrets(clusterSecret, encrypted []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.clusterSecret = clusterSecret
 	next := new(secretSet)
-	payload, err := newSealer(clusterSecret).Open(nil, nil, sealed, nil)
+	payload, err := newSecretsCipher(clusterSecret).Open(nil, nil, encrypted, nil)
 	if err := cmp.Or(err, json.Unmarshal(payload, next)); err != nil {
 		return fmt.Errorf("decrypt the catalog's signing secrets with the key in meta/cluster: %w; "+
 			"rejoin with an empty data directory", err)
 	}
-	if next.newestNumber() <= k.current.Load().newestNumber() {
+	if next.newestKeyNumber() <= k.current.Load().newestKeyNumber() {
 		return nil
 	}
 	k.current.Store(next) // safe even if the write fails, because the catalog has the secrets
 	return k.write(next)
 }
 
-// RetireExpired retires superseded secrets whose tokens have all expired, and deletes them once
-// none of their sessions can remain. The broker calls it periodically.
+// RetireExpired stops accepting tokens signed with a superseded secret once all such tokens have
+// expired. It deletes the secret's entry later, when no session that was opened with such a token
+// can remain. The broker calls it periodically.
 func (k *Keyring) RetireExpired(now time.Time) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -154,7 +155,7 @@ func (k *Keyring) RetireExpired(now time.Time) error {
 	for number, retireAt := range next.RetireAt {
 		overdue := now.Sub(time.Unix(retireAt, 0))
 		switch {
-		case overdue >= k.sessionGrace:
+		case overdue >= k.sessionGracePeriod:
 			delete(next.Secrets, number)
 			delete(next.RetireAt, number)
 			changed = true
@@ -170,8 +171,9 @@ func (k *Keyring) RetireExpired(now time.Time) error {
 	return k.write(next)
 }
 
-// writeThenUse makes next the current secrets once they are durable. The caller holds mu.
-func (k *Keyring) writeThenUse(next *secretSet) error {
+// persistAndActivate writes next to disk and, if that succeeds, makes it the current set of secrets. The
+// caller holds mu.
+func (k *Keyring) persistAndActivate(next *secretSet) error {
 	if err := k.write(next); err != nil {
 		return err
 	}
@@ -182,27 +184,27 @@ func (k *Keyring) writeThenUse(next *secretSet) error {
 func (k *Keyring) write(set *secretSet) error {
 	if err := writeChecksummedJSON(k.path, set); err != nil {
 		return fmt.Errorf("write %s: %w; free disk space, and make the directory writable for this user",
-			k.path, Cause(err))
+			k.path, UnwrapPathError(err))
 	}
 	return nil
 }
 
-// newSealer returns the AES-GCM cipher that protects the signing secrets in a cluster's catalog.
-func newSealer(clusterSecret []byte) cipher.AEAD {
+// newSecretsCipher returns the AES-GCM cipher that protects the signing secrets in a cluster's catalog.
+func newSecretsCipher(clusterSecret []byte) cipher.AEAD {
 	key := deriveKey(clusterSecret, "seal")
 	block, _ := aes.NewCipher(key[:]) // neither call fails with a 32-byte key
 	aead, _ := cipher.NewGCMWithRandomNonce(block)
 	return aead
 }
 
-// seal returns the set as encrypted JSON.
-func (s *secretSet) seal(clusterSecret []byte) []byte {
+// encrypt returns the set as encrypted JSON.
+func (s *secretSet) encrypt(clusterSecret []byte) []byte {
 	payload, _ := json.Marshal(s) // numbers and bytes always encode
-	return newSealer(clusterSecret).Seal(nil, nil, payload, nil)
+	return newSecretsCipher(clusterSecret).Seal(nil, nil, payload, nil)
 }
 
-// newestNumber returns the highest key number, or 0 if the set is empty.
-func (s *secretSet) newestNumber() uint32 {
+// newestKeyNumber returns the highest key number, or 0 if the set is empty.
+func (s *secretSet) newestKeyNumber() uint32 {
 	return slices.Max(slices.AppendSeq([]uint32{0}, maps.Keys(s.Secrets)))
 }
 

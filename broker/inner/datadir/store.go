@@ -26,13 +26,13 @@ import (
 )
 
 const (
-	// lanePrefix begins the directory name of each lane: lane-0, lane-1 and so on.
-	lanePrefix = "lane-"
+	// laneDirPrefix begins the directory name of each lane: lane-0, lane-1 and so on.
+	laneDirPrefix = "lane-"
 
 	// A temporary data directory uses small segments and zeroes little space in advance, so that
 	// brokers in tests start quickly.
-	temporarySegmentBytes   = 8 << 20
-	temporaryZeroAheadBytes = 1 << 20
+	tempDirSegmentBytes   = 8 << 20
+	tempDirZeroAheadBytes = 1 << 20
 
 	// catalogSegmentBytes is the segment size of the lane that holds a cluster's catalog.
 	catalogSegmentBytes = 4 << 20
@@ -65,26 +65,27 @@ type Store struct {
 	log    *slog.Logger
 	meter  *diskMeter
 
-	journal *Journal
-	catalog *catalog.Catalog // set by AttachCatalog
-	lanes   []openLane       // standalone only; in the order of their assignment to cores
-	// unsavedLanes lists all lanes if this start created a lane that the catalog does not have yet.
-	unsavedLanes []catalog.Lane
-	lossFaults   []health.Fault // lost lanes that the operator has accepted
-	corruptions  []corruption   // found during recovery
+	journal         *Journal
+	catalog         *catalog.Catalog // set by AttachCatalog
+	standaloneLanes []openLane       // standalone only; in the order of their assignment to cores
+	// unsavedLanes is the list of lanes that AttachCatalog must store in the catalog. It is nil
+	// unless this start has created a lane.
+	unsavedLanes   []catalog.Lane
+	lostLaneFaults []health.Fault // lost lanes that the operator has accepted
+	corruptions    []corruption   // found during recovery
 }
 
 // An openLane is an open write-ahead log with the broker's own statistics about it.
 type openLane struct {
 	*wal.Lane
-	startStats    LaneStats     // the statistics that are fixed once the lane is open
+	startupStats  LaneStats     // the statistics that are fixed once the lane is open
 	unsyncedBytes *atomic.Int64 // written since the last sync
 }
 
 // LaneStats holds a lane's statistics since the broker started.
 type LaneStats struct {
 	ID               uint64
-	Losses           int           // times that the lane was lost and recreated, across restarts
+	TimesLost        int           // times that the lane was lost and recreated, across restarts
 	RecoveryDuration time.Duration // time taken to recover the lane at startup
 	TruncatedBytes   int64         // size of the torn tail that recovery discarded
 	UnsyncedBytes    int64         // bytes written since the last sync
@@ -93,8 +94,8 @@ type LaneStats struct {
 
 // A corruption is an unreadable part of the log, with the affected records if they are known.
 type corruption struct {
-	text   string
-	shards []wal.ShardRange
+	description    string
+	affectedRanges []wal.ShardRange
 }
 
 // NewStore returns a store for dir. It does not access the disk.
@@ -117,7 +118,7 @@ func (s *Store) Open() (state *catalog.State, err error) {
 		return nil, s.dir.accessError(err)
 	}
 	if state.Layout() != nil { // the cluster node opens its own replicas
-		return state, s.journal.checkEnd(state.Revision())
+		return state, s.journal.checkNotTruncated(state.Revision())
 	}
 	onDisk, err := listLaneIDs(root)
 	if err != nil {
@@ -129,13 +130,13 @@ func (s *Store) Open() (state *catalog.State, err error) {
 		lanes, err = s.initialLanes(root, onDisk)
 		s.unsavedLanes = lanes
 	} else {
-		lost, err = s.acceptedLosses(root, lanes)
+		lost, err = s.acceptedLostLanes(root, lanes)
 		if err == nil {
 			err = checkLaneDirs(root, lanes, append(onDisk, lost...))
 		}
 	}
 	if err == nil {
-		err = s.journal.checkEnd(state.Revision())
+		err = s.journal.checkNotTruncated(state.Revision())
 	}
 	if err != nil {
 		return nil, err
@@ -161,7 +162,7 @@ func (s *Store) AttachCatalog(c *catalog.Catalog) error {
 	if s.unsavedLanes != nil {
 		return c.SetLanes(context.Background(), s.unsavedLanes)
 	}
-	if err := s.journal.syncEnd(); err != nil {
+	if err := s.journal.syncRevisionFile(); err != nil {
 		return err
 	}
 	c.CompactJournal()
@@ -175,7 +176,7 @@ func checkLaneDirs(root string, lanes []catalog.Lane, onDisk []uint64) error {
 		if !slices.Contains(onDisk, lane.ID) {
 			errs = append(errs, fmt.Errorf("lane %d is missing: it is in the catalog, but directory %s does "+
 				"not exist; move it back or restore it from a backup, %s",
-				lane.ID, LanePath(root, lane.ID), acceptLossAdvice(lane)))
+				lane.ID, LanePath(root, lane.ID), lostLaneAdvice(lane)))
 		}
 	}
 	for _, id := range onDisk {
@@ -207,7 +208,7 @@ func (s *Store) initialLanes(root string, onDisk []uint64) (lanes []catalog.Lane
 		return nil, fmt.Errorf("catalog %s is missing or empty, but the log contains data: %s; restore the "+
 			"catalog from a backup, rebuild it (%s), or move %s and %s elsewhere to start over",
 			s.journal.path, strings.Join(nonEmpty, ", "), rebuildCommand(s.journal.path), root,
-			s.journal.endPath())
+			s.journal.revisionFilePath())
 	}
 	for id := uint64(0); len(lanes) < len(s.config.Hosts); id++ {
 		if !slices.Contains(onDisk, id) {
@@ -229,12 +230,12 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 		loop := host(i).Loop()
 		wg.Go(func() {
 			l := &opened[i]
-			l.startStats = LaneStats{ID: lane.ID, Losses: len(lane.LostLogIDs)}
+			l.startupStats = LaneStats{ID: lane.ID, TimesLost: len(lane.LostLogIDs)}
 			l.unsyncedBytes = new(atomic.Int64)
 			options := s.laneOptions(lane, loop.WakeOffCore, loop.WakeInlineOffCore, l.unsyncedBytes)
 			start := s.config.Elapsed()
 			l.Lane, recovered[i], errs[i] = wal.Open(LanePath(root, lane.ID), options)
-			l.startStats.RecoveryDuration = s.config.Elapsed() - start
+			l.startupStats.RecoveryDuration = s.config.Elapsed() - start
 		})
 	}
 	wg.Wait()
@@ -249,7 +250,7 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 			errs[i] = withPermissionAdvice(errs[i])
 			if errors.Is(errs[i], wal.ErrLostLog) {
 				errs[i] = fmt.Errorf("%w (catalog %s refers to that log), %s",
-					errs[i], s.journal.path, acceptLossAdvice(lanes[i]))
+					errs[i], s.journal.path, lostLaneAdvice(lanes[i]))
 			}
 			continue
 		}
@@ -258,9 +259,9 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 		r.LogID = lanes[i].HashSeed()
 		host(i).AddLane(id, lane.Lane, r)
 		if r.DiscardedTail != nil {
-			lane.startStats.TruncatedBytes = r.DiscardedTail.Bytes
+			lane.startupStats.TruncatedBytes = r.DiscardedTail.Bytes
 		}
-		s.lanes = append(s.lanes, lane)
+		s.standaloneLanes = append(s.standaloneLanes, lane)
 		s.reportRecovery(id, r, state)
 	}
 	return errors.Join(errs...)
@@ -278,7 +279,7 @@ func withPermissionAdvice(err error) error {
 }
 
 // LaneName returns the name of a lane's directory, such as "lane-0".
-func LaneName(id uint64) string { return lanePrefix + strconv.FormatUint(id, 10) }
+func LaneName(id uint64) string { return laneDirPrefix + strconv.FormatUint(id, 10) }
 
 // LanePath returns the path of a lane's directory under root.
 func LanePath(root string, id uint64) string { return filepath.Join(root, LaneName(id)) }
@@ -288,11 +289,11 @@ func listLaneIDs(root string) ([]uint64, error) {
 	entries, err := os.ReadDir(root)
 	if err != nil {
 		return nil, fmt.Errorf("list lanes in %s: %w; make the directory readable for this user",
-			root, Cause(err))
+			root, UnwrapPathError(err))
 	}
 	var ids []uint64
 	for _, e := range entries {
-		digits, ok := strings.CutPrefix(e.Name(), lanePrefix)
+		digits, ok := strings.CutPrefix(e.Name(), laneDirPrefix)
 		id, err := strconv.ParseUint(digits, 10, 32)
 		if ok && err == nil && strconv.FormatUint(id, 10) == digits && e.IsDir() {
 			ids = append(ids, id)
@@ -323,22 +324,22 @@ func (d *Dir) MayHaveRecords() bool {
 	})
 }
 
-func (s *Store) laneOptions(lane catalog.Lane, notify, lend func(), unsynced *atomic.Int64) wal.Options {
+func (s *Store) laneOptions(lane catalog.Lane, notify, runOwner func(), unsynced *atomic.Int64) wal.Options {
 	o := wal.Options{
 		Lane:         lane.ID,
 		LogID:        lane.LogID,
 		Now:          s.config.Now,
 		Notify:       notify,
-		RunOwner:     lend,
+		RunOwner:     runOwner,
 		Backend:      s.config.Backend,
-		WrapBackend:  s.meter.wrap(unsynced),
+		WrapBackend:  s.meter.backendWrapper(unsynced),
 		SegmentBytes: s.config.SegmentBytes,
 		SyncInterval: s.config.SyncInterval,
 		Log:          func(line string) { s.log.Warn(line) },
 	}
 	if s.dir.temporary && o.SegmentBytes == 0 {
-		o.SegmentBytes = temporarySegmentBytes
-		o.ZeroAheadBytes = temporaryZeroAheadBytes
+		o.SegmentBytes = tempDirSegmentBytes
+		o.ZeroAheadBytes = tempDirZeroAheadBytes
 	}
 	return o
 }
@@ -359,27 +360,27 @@ func (s *Store) ReplicaOptions(id uint64, host *shard.Host) wal.Options {
 // StandaloneLaneIDs returns the IDs of the lanes that Open has opened. It is empty if the broker
 // started as a cluster member.
 func (s *Store) StandaloneLaneIDs() (ids []uint64) {
-	for _, lane := range s.lanes {
-		ids = append(ids, lane.startStats.ID)
+	for _, lane := range s.standaloneLanes {
+		ids = append(ids, lane.startupStats.ID)
 	}
 	return ids
 }
 
 // StandaloneLane returns the log of a lane. id must be among StandaloneLaneIDs.
 func (s *Store) StandaloneLane(id uint64) *wal.Lane {
-	return s.lanes[slices.Index(s.StandaloneLaneIDs(), id)].Lane
+	return s.standaloneLanes[slices.Index(s.StandaloneLaneIDs(), id)].Lane
 }
 
 // localLanes returns the data lanes that currently have a log on this broker.
 func (s *Store) localLanes() (lanes []openLane) {
 	layout := s.catalog.Layout()
 	if layout == nil {
-		return s.lanes
+		return s.standaloneLanes
 	}
 	for _, lane := range layout.DataLanes() {
 		log := s.catalog.Lane(&lane).Log()
 		if !log.IsPlaceholderOffCore() {
-			lanes = append(lanes, openLane{log, LaneStats{ID: lane.ID, Losses: lane.OffsetGeneration}, new(atomic.Int64)})
+			lanes = append(lanes, openLane{log, LaneStats{ID: lane.ID, TimesLost: lane.OffsetGeneration}, new(atomic.Int64)})
 		}
 	}
 	return lanes
@@ -400,20 +401,20 @@ func (s *Store) reportRecovery(id uint64, r *wal.Recovered, state *catalog.State
 			"corruption", text)
 		s.corruptions = append(s.corruptions, corruption{text, d.Shards})
 	}
-	s.reportLoss(id, r.Shards, state)
+	s.reportLostLane(id, r.Shards, state)
 }
 
-// SplitLogShard decodes the number under which the log stores a shard into the stream's ID and the
+// DecodeLogShardID decodes the number under which the log stores a shard into the stream's ID and the
 // shard's index. isState is true if the number refers to the shard's consumer group and key-value
 // state rather than to its records.
-func SplitLogShard(number uint64) (stream uint64, index uint32, isState bool) {
+func DecodeLogShardID(number uint64) (stream uint64, index uint32, isState bool) {
 	id := number &^ shard.ChangelogIDBit
 	return id / shard.MaxShards, uint32(id % shard.MaxShards), id != number
 }
 
 // describeLogShard returns a human-readable name for a shard number of the log.
 func describeLogShard(state *catalog.State, number uint64) string {
-	stream, index, isState := SplitLogShard(number)
+	stream, index, isState := DecodeLogShardID(number)
 	if isState {
 		return "groups and keys of " + state.ShardName(stream, index)
 	}
@@ -442,15 +443,15 @@ func (s *Store) Close() error {
 func (s *Store) LaneErrors() (texts []string) {
 	for _, lane := range s.localLanes() {
 		if err := lane.Err(); err != nil {
-			texts = append(texts, fmt.Sprintf("lane %d: %v", lane.startStats.ID, err))
+			texts = append(texts, fmt.Sprintf("lane %d: %v", lane.startupStats.ID, err))
 		}
 	}
 	return texts
 }
 
-// LossFaults returns a fault for each lane that was lost, for as long as AcceptLostLane is set. The
+// LostLaneFaults returns a fault for each lane that was lost, for as long as AcceptLostLane is set. The
 // caller must not modify the result.
-func (s *Store) LossFaults() []health.Fault { return s.lossFaults }
+func (s *Store) LostLaneFaults() []health.Fault { return s.lostLaneFaults }
 
 // Corruptions describes the corruption that recovery and reads have found. An item disappears once
 // its records have been trimmed.
@@ -471,8 +472,8 @@ func (s *Store) Corruptions() (texts []string) {
 		streams[stream.ID] = stream
 	}
 	for _, c := range found {
-		retained := len(c.shards) == 0
-		for _, r := range c.shards {
+		retained := len(c.affectedRanges) == 0
+		for _, r := range c.affectedRanges {
 			if !slices.ContainsFunc(lanes, func(lane openLane) bool {
 				start, _, known := lane.RangeOffCore(r.Shard)
 				return known && start < r.To
@@ -480,16 +481,16 @@ func (s *Store) Corruptions() (texts []string) {
 				continue
 			}
 			retained = true
-			id, index, isState := SplitLogShard(r.Shard)
+			id, index, isState := DecodeLogShardID(r.Shard)
 			if streams[id] != nil && !isState {
 				name := StreamName(streams[id])
 				flags := fmt.Sprintf(" --shard %d --before %d", index, r.To)
-				c.text += "; to delete these and all earlier records, run `" +
+				c.description += "; to delete these and all earlier records, run `" +
 					name.Command("stream trim", flags, name.Stream) + "`"
 			}
 		}
 		if retained {
-			texts = append(texts, c.text)
+			texts = append(texts, c.description)
 		}
 	}
 	return texts
@@ -498,7 +499,7 @@ func (s *Store) Corruptions() (texts []string) {
 // Stats returns the statistics of the data lanes on this broker.
 func (s *Store) Stats() (list []LaneStats) {
 	for _, lane := range s.localLanes() {
-		stats := lane.startStats
+		stats := lane.startupStats
 		stats.UnsyncedBytes = lane.unsyncedBytes.Load()
 		stats.Stats = lane.StatsOffCore()
 		list = append(list, stats)

@@ -236,7 +236,7 @@ func (m *Monitor) History() *health.History { return m.history }
 // opened; historyLoop then logs a warning.
 func (m *Monitor) openHistory() {
 	var content []byte
-	file, err := os.OpenFile(m.src.Dir.MetaPath(datadir.HistoryFile), os.O_RDWR|os.O_CREATE, 0o600)
+	file, err := os.OpenFile(m.src.Dir.MetaPath(datadir.HealthHistoryFile), os.O_RDWR|os.O_CREATE, 0o600)
 	m.historyFile, m.historyOpenErr = file, err
 	if err == nil {
 		// Both errors are harmless: unreadable data is a gap in the history, and a file that was
@@ -255,7 +255,7 @@ func (m *Monitor) historyLoop(statuses <-chan *health.Status) {
 		if err := m.history.Record(s); err != nil {
 			warnOnce.Do(func() {
 				m.src.Logger.Warn("cannot write the history file; it will have gaps after a restart",
-					"file", m.src.Dir.MetaPath(datadir.HistoryFile), "error", cmp.Or(m.historyOpenErr, err))
+					"file", m.src.Dir.MetaPath(datadir.HealthHistoryFile), "error", cmp.Or(m.historyOpenErr, err))
 			})
 		}
 	}
@@ -280,7 +280,7 @@ func (m *Monitor) RecordUDPProbe(clientAddr string, reachable bool) {
 // Faults returns the current faults of all components of this broker.
 func (m *Monitor) Faults() []health.Fault {
 	store, node := m.src.Store, m.src.Node()
-	faults := slices.Concat(m.watchdog.faults(), store.LossFaults())
+	faults := slices.Concat(m.watchdog.faults(), store.LostLaneFaults())
 	for _, text := range m.subscribers.warnings() {
 		faults = append(faults, health.Fault{Code: health.CoreStalled, Text: text})
 	}
