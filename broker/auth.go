@@ -117,7 +117,7 @@ func (b *Broker) onAccessChanged(tenant string) {
 		}
 	}
 	b.sessions.Invalidate(tenant)
-	b.service.QuotaChanged(tenant)
+	b.service.ReloadQuota(tenant)
 }
 
 // maintenanceLoop runs the broker's periodic tasks until Close: it expires sessions, measures quota

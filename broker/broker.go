@@ -202,7 +202,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		return err
 	}
 	b.service, err = service.New(service.Config{
-		Group:    b.cores,
+		Cores:    b.cores,
 		Catalog:  b.catalog,
 		Sessions: b.sessions,
 		Now:      c.Now,

@@ -175,12 +175,12 @@ var allLimits = []Limit{
 		AtLimit: "as for a connection; a quarter is set aside for frames above 64 KiB, and another quarter for " +
 			"frames above 1 MiB"},
 	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Reloadable: true,
-		Unit: unitBytes, Max: service.MaxQuota,
+		Unit: unitBytes, Max: service.MaxQuotaRate,
 		Description: "bytes per second that each tenant may publish; 0 = unlimited",
 		AtLimit: "acked publishes are rejected (overloaded, tenant_quota) with a retry delay; unacked " +
 			"publishes pause their stream or are dropped"},
 	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_publish_msgs_per_sec", Reloadable: true,
-		Unit: "records", Max: service.MaxQuota,
+		Unit: "records", Max: service.MaxQuotaRate,
 		Description: "records per second that each tenant may publish; 0 = unlimited",
 		AtLimit:     "as for bytes"},
 	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", Reloadable: true,

@@ -417,7 +417,7 @@ func (m *membership) runMaintenance() {
 		m.markRemoved()
 	}
 	m.savePeers()
-	m.broker.service.ShareUsage(n.ExchangeGossip)
+	m.broker.service.ExchangeUsageWithPeers(n.ExchangeGossip)
 	stale := limit > 0 && m.catalogStaleness(n) > limit
 	if m.catalogIsStale.Swap(stale) != stale {
 		m.broker.sessions.Invalidate("")

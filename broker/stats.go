@@ -72,7 +72,7 @@ func (b *Broker) Problems() []Problem { return slices.Clone(b.monitor.LatestStat
 
 // newMonitor returns a monitor for the broker's components, which must all exist.
 func (b *Broker) newMonitor() *monitor.Monitor {
-	return monitor.New(monitor.Sources{
+	return monitor.New(monitor.Config{
 		NodeName:          b.identity.Name,
 		Version:           Version(),
 		MemoryBudgetBytes: b.memoryBudget,
@@ -103,11 +103,11 @@ func (b *Broker) monitorState() monitor.BrokerState {
 	cert := b.credentials.cert.Load()
 	leaf := cert.keyPair.Leaf
 	return monitor.BrokerState{
-		Serving:         current == stateServing,
-		Stopping:        current > stateServing,
-		AuthDisabled:    b.authDisabled.Load(),
-		DrainMillis:     b.drainDurationMillis.Load(),
-		PendingSettings: b.reloads.unappliedChanges.Load().pendingRestart,
+		Serving:                current == stateServing,
+		Stopping:               current > stateServing,
+		AuthDisabled:           b.authDisabled.Load(),
+		DrainDurationMillis:    b.drainDurationMillis.Load(),
+		SettingsPendingRestart: b.reloads.unappliedChanges.Load().pendingRestart,
 		Certificate: health.Certificate{
 			File:       cert.file,
 			Name:       append(slices.Clip(leaf.DNSNames), leaf.Subject.CommonName)[0],

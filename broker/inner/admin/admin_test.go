@@ -85,8 +85,8 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	providers := jwks.New(jwks.Config{Now: time.Now, AllowLoopback: true})
 	t.Cleanup(providers.Close)
 	requests, err := service.New(service.Config{
-		Group: group, Catalog: f.catalog, Sessions: sessions, Now: time.Now,
-		Limits: service.Limits{Slots: 8, MaxBatchBytes: 1 << 20, QueueWait: time.Minute, AckWait: time.Minute},
+		Cores: group, Catalog: f.catalog, Sessions: sessions, Now: time.Now,
+		Limits: service.Limits{PublishSlotsPerCore: 8, MaxBatchBytes: 1 << 20, QueueWait: time.Minute, AckWait: time.Minute},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -103,7 +103,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		TokenTTL:  time.Hour,
 		Quota: func(tenant string) (q rbac.Quota, from string, used service.Usage) {
 			f.catalog.ViewAccess(tenant, func(t *rbac.Tenant) { q = t.Quota })
-			return q, service.QuotaSet, service.Usage{Streams: 3}
+			return q, service.QuotaFromCatalog, service.Usage{Streams: 3}
 		},
 		Node: func() (n api.Node) {
 			n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = "b1", "127.0.0.1:5000", "active"

@@ -36,7 +36,7 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	if text := r.FormValue("dropping"); text != "" {
-		q.Dropping, err = strconv.ParseBool(text)
+		q.OnlyWithDrops, err = strconv.ParseBool(text)
 		if err != nil {
 			writeInvalid(w, "dropping is %q; give true or false", text)
 			return
@@ -68,11 +68,11 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 func subscriptionJSON(i *service.SubscriptionInfo) api.Subscription {
 	return api.Subscription{
 		Stream: i.Stream, Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID,
-		Connection: i.Connection, Peer: i.Peer, State: i.State, Policy: i.Policy.String(),
-		Depth: i.Depth, Capacity: i.Capacity, Dropped: i.Dropped,
-		Position: uint64(i.Position), Tail: uint64(i.Tail), LagRecords: i.LagRecords, LagBytes: i.LagBytes,
+		Connection: i.ConnectionID, Peer: i.RemoteAddr, State: i.State, Policy: i.OverflowPolicy.String(),
+		Depth: i.QueueDepth, Capacity: i.QueueCapacity, Dropped: i.DroppedRecords,
+		Position: uint64(i.NextOffset), Tail: uint64(i.TailOffset), LagRecords: i.LagRecords, LagBytes: i.LagBytes,
 		AgeMillis: uint64(max(i.Age, 0) / time.Millisecond),
-		Name:      i.Name, Lag: health.SecondsOf(i.Behind),
+		Name:      i.ClientName, Lag: health.SecondsOf(i.LagDuration),
 	}
 }
 

@@ -37,15 +37,15 @@ func TestSubscriptions(t *testing.T) {
 
 	cursor := service.SubscriptionCursor{TenantID: "t1", Namespace: "n1", Stream: "s", Shard: 2, SubscriberID: 7}
 	page = []service.SubscriptionInfo{{
-		SubscriptionCursor: cursor, SubscriptionID: 1, Connection: 3, Peer: "127.0.0.1:4000", Policy: fanout.CatchUp, State: "catching_up",
-		Depth: 5, Capacity: 512, Dropped: 6, Position: 10, Tail: 30, LagRecords: 20, LagBytes: 400, Age: 1500 * time.Millisecond,
+		SubscriptionCursor: cursor, SubscriptionID: 1, ConnectionID: 3, RemoteAddr: "127.0.0.1:4000", OverflowPolicy: fanout.CatchUp, State: "catching_up",
+		QueueDepth: 5, QueueCapacity: 512, DroppedRecords: 6, NextOffset: 10, TailOffset: 30, LagRecords: 20, LagBytes: 400, Age: 1500 * time.Millisecond,
 	}}
 	more = true
 	f.want("GET", streams+"/s/subscriptions?limit=1&dropping=true", "", 200,
 		`{"items":[{"stream":"s","shard":2,"subscriber_id":7,"subscription_id":1,"connection":3,"peer":"127.0.0.1:4000","state":"catching_up","policy":"catch_up",`+
 			`"depth":5,"capacity":512,"dropped":6,"position":10,"tail":30,"lag_records":20,"lag_bytes":400,"age_ms":1500,`+
 			`"name":"","lag_seconds":0}],"next_cursor":"s/2/7"}`)
-	want(service.SubscriptionQuery{SubscriptionFilter: service.SubscriptionFilter{Stream: "s", Dropping: true}, Limit: 1})
+	want(service.SubscriptionQuery{SubscriptionFilter: service.SubscriptionFilter{Stream: "s", OnlyWithDrops: true}, Limit: 1})
 	f.do("GET", all+"?cursor=s/2/7", "")
 	want(service.SubscriptionQuery{Limit: 1000, After: cursor, HasAfter: true})
 

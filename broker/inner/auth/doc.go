@@ -20,7 +20,7 @@
 // advances whenever its permissions may have changed. A client stream caches its last
 // authorization result together with the epoch:
 //
-//	publish      compares the cached epoch with Session.Epoch, and stops there if they match
+//	publish      compares the cached epoch with Session.PermissionEpoch, and stops there if they match
 //	on mismatch  calls Session.Grants, which compiles the rules once per epoch for all streams
 //	rule change  the catalog calls Tenant.Apply and then Sessions.Invalidate
 //	expiry       Sessions.Sweep runs every second

@@ -43,7 +43,7 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 	s.ingressBytes, s.largeFrameBytes, s.hugeFrameBytes = flow.NewBudget(1<<30), flow.NewBudget(1<<30), flow.NewBudget(1<<30)
 	s.memory = netio.NewMemory(netio.MemoryConfig{}, netio.MemoryUsage{}, 0)
 	s.service, err = service.New(service.Config{
-		Group: group, Catalog: streams, Sessions: anonymousSessions(), Now: time.Now, Limits: ServiceLimits(Limits{}),
+		Cores: group, Catalog: streams, Sessions: anonymousSessions(), Now: time.Now, Limits: ServiceLimits(Limits{}),
 	})
 	if err != nil {
 		t.Fatal(err)

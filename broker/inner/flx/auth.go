@@ -61,7 +61,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 	auth, ok := m.(*wire.Auth)
 	if !ok {
 		return a.failStream(wire.CodeUnauthenticated,
-			fmt.Sprintf("a stream begins with auth, not with %s", service.Abbreviate(m.MessageType())))
+			fmt.Sprintf("a stream begins with auth, not with %s", service.TruncateName(m.MessageType())))
 	}
 	// Read the offer before anything is refused: it says which errors the client can read.
 	st.flags = auth.OfferedFlags()

@@ -135,14 +135,14 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 	s, rejected := st.router.resolve(&st.request.required, service.KeySubresource(key.Key, false), tenant, namespace, name)
 	writes := req.Op == shard.PutValue || req.Op == shard.AddCounter
 	if rejected == nil && writes {
-		rejected = rejectionFor(st.session.AdmitWrite(s, len(req.Value)))
+		rejected = rejectionFor(st.session.AdmitCacheWrite(s, len(req.Value)))
 	}
 	if rejected != nil {
 		return rejected
 	}
 	req.Shard = s.ShardFor(req.Key, true)
 	if req.Op == shard.DeleteValue {
-		req.hideValue = !st.session.Allows(cacheReadRequirement, service.ObjectOf(s).Key(key.Key))
+		req.hideValue = !st.session.Allows(cacheReadRequirement, service.PermissionObject(s).Key(key.Key))
 	}
 	return nil
 }
@@ -270,7 +270,7 @@ func (req *cacheRequest) buildResponse() wire.Message {
 		}
 	case *wire.StateGet:
 		return &wire.StateValue{
-			Value: req.Result, HasValue: req.Found, Version: req.CurrentVersion, HasVersion: req.Found, AsOf: req.Committed - 1, HasAsOf: req.Committed > 0,
+			Value: req.Result, HasValue: req.Found, Version: req.CurrentVersion, HasVersion: req.Found, AsOf: req.CommittedOffset - 1, HasAsOf: req.CommittedOffset > 0,
 			RequestID: req.id,
 		}
 	case *wire.CounterGet, *wire.CounterAdd:

@@ -33,7 +33,7 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 		server.counters.subscribesRejected.Add(1)
 		return st.outbox.rejectWith(rejected)
 	}
-	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, authorizedEpoch: st.session.ResolvedEpoch()}
+	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, authorizedEpoch: st.session.LastAuthorizedEpoch()}
 	sub.ID, sub.QueueFrames = id, watchQueueFrames
 	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
 		SendCurrentValues: m.Retained, Encoder: cacheEventEncoder{binary: st.features.Has(wire.FeatureBinaryCacheEvents)}}

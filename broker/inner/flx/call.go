@@ -236,7 +236,7 @@ func (h *callHandler) handleServe(f *callFrame) *rejection {
 	}
 	maxInFlight := int(min(int64(f.Limit), int64(st.conn.server.limits.Load().PendingRequests)))
 	r = &responder{
-		shard: s.Shards[0], stream: st, serveID: f.ID, maxInFlight: maxInFlight, authorizedEpoch: st.session.ResolvedEpoch(), inFlight: make(map[uint64]pendingCall),
+		shard: s.Shards[0], stream: st, serveID: f.ID, maxInFlight: maxInFlight, authorizedEpoch: st.session.LastAuthorizedEpoch(), inFlight: make(map[uint64]pendingCall),
 	}
 	h.responder.Store(r) // before the post: a broker that drains from now on tells it
 	r.post(r.join)

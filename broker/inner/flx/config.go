@@ -176,10 +176,10 @@ func (l *Limits) listenerLimits() netio.Limits {
 func ServiceLimits(l Limits) service.Limits {
 	l = l.WithDefaults()
 	return service.Limits{
-		Slots:         l.Slots,
-		MaxBatchBytes: l.FrameBytes,
-		QueueWait:     l.QueueWait,
-		AckWait:       l.AckWait,
-		ShedUnacked:   l.ShedUnacked,
+		PublishSlotsPerCore: l.Slots,
+		MaxBatchBytes:       l.FrameBytes,
+		QueueWait:           l.QueueWait,
+		AckWait:             l.AckWait,
+		ShedUnacked:         l.ShedUnacked,
 	}
 }

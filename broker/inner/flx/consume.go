@@ -137,7 +137,7 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	if rejected := st.conn.reserveShardWaits(len(s.Shards)); rejected != nil {
 		return rejected // after a successful reservation, stream.read releases the waits
 	}
-	c.shards, c.waits, c.authorizedEpoch = s.Shards, make([]shardWait, len(s.Shards)), st.session.ResolvedEpoch()
+	c.shards, c.waits, c.authorizedEpoch = s.Shards, make([]shardWait, len(s.Shards)), st.session.LastAuthorizedEpoch()
 	for i, shard := range s.Shards {
 		c.waits[i].consumer, c.waits[i].Shard = c, shard
 	}

@@ -56,7 +56,7 @@ func invalidRequest(format string, args ...any) *rejection {
 }
 
 // rejectionByKind maps each kind of service error to its FLX1 code, retry class and reason.
-var rejectionByKind = [service.NumKinds]rejection{
+var rejectionByKind = [service.NumErrorKinds]rejection{
 	service.KindInvalid:         {code: wire.CodeInvalidRequest},
 	service.KindUnauthenticated: {code: wire.CodeUnauthenticated},
 	service.KindForbidden:       {code: wire.CodeForbidden},

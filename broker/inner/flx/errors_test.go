@@ -7,7 +7,7 @@ import (
 )
 
 func TestEveryServiceErrorKindHasACode(t *testing.T) {
-	for kind := range service.NumKinds {
+	for kind := range service.NumErrorKinds {
 		if rejectionFor(&service.Error{Kind: kind}).code == 0 {
 			t.Errorf("kind %d has no FLX1 code", kind)
 		}

@@ -110,7 +110,7 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 		o.change(&config)
 	}
 	f.service, err = service.New(service.Config{
-		Group: group, Catalog: f.catalog, Sessions: config.Sessions, Now: config.Now,
+		Cores: group, Catalog: f.catalog, Sessions: config.Sessions, Now: config.Now,
 		Limits: ServiceLimits(config.Limits), Quotas: config.Quotas,
 	})
 	if err != nil {

@@ -107,7 +107,7 @@ func (h *groupHandler) handle(m wire.Message) {
 	}
 	if req.rejected == nil && st.request.required.Actions == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
 		st.session.Audit(catalog.AuditEvent{
-			Tenant: st.session.Tenant, Action: "ask_" + m.MessageType(), Object: service.ObjectOf(req.Shard.Stream(), req.Group).String(),
+			Tenant: st.session.Tenant, Action: "ask_" + m.MessageType(), Object: service.PermissionObject(req.Shard.Stream(), req.Group).String(),
 			After: wire.AppendMessage(nil, m)[wire.HeaderBytes:],
 		})
 	}
@@ -140,7 +140,7 @@ func (req *groupRequest) route(g *wire.GroupScope) *rejection {
 	}
 	if rejected == nil {
 		req.Shard, req.maxWait = sh, min(req.maxWait, sh.GroupLimits().MaxWait)
-		req.Wait, req.authorizedEpoch = req.maxWait > 0, st.session.ResolvedEpoch()
+		req.Wait, req.authorizedEpoch = req.maxWait > 0, st.session.LastAuthorizedEpoch()
 		req.incarnation = sh.Stream().Incarnation()
 	}
 	return rejected
@@ -178,7 +178,7 @@ func (req *groupRequest) Run(l *core.Loop) {
 		st.groups.polls[req] = struct{}{}
 		l.Arm(&req.timer, req.maxWait, req.cancelPoll)
 		// The stream may have drained or lost the permission before the poll was registered.
-		req.Wait = !st.draining.Load() && req.authorizedEpoch == st.session.Epoch()
+		req.Wait = !st.draining.Load() && req.authorizedEpoch == st.session.PermissionEpoch()
 	}
 	st.conn.coreState.dispatcher.SubmitGroup(l, &req.GroupOperation, req)
 }

@@ -78,11 +78,11 @@ func (s *Server) Subscriptions(ctx context.Context, q service.SubscriptionQuery)
 	}
 	for i := range page {
 		sub := &page[i]
-		if sub.LagRecords > 0 && sub.Micros == 0 && ctx.Err() == nil {
-			sub.Micros = subs[i].shard.AppendMicrosOffCore(sub.Position)
+		if sub.LagRecords > 0 && sub.NextRecordAppendMicros == 0 && ctx.Err() == nil {
+			sub.NextRecordAppendMicros = subs[i].shard.AppendMicrosOffCore(sub.NextOffset)
 		}
-		if sub.Micros != 0 {
-			sub.Behind = max(s.config.Now().Sub(time.UnixMicro(sub.Micros)), 0)
+		if sub.NextRecordAppendMicros != 0 {
+			sub.LagDuration = max(s.config.Now().Sub(time.UnixMicro(sub.NextRecordAppendMicros)), 0)
 		}
 	}
 	return page, more, nil
@@ -112,7 +112,7 @@ func (sub *subscription) matches(q *service.SubscriptionQuery) bool {
 	switch {
 	case q.TenantID != "" && q.TenantID != c.Tenant, q.Namespace != "" && q.Namespace != c.Namespace,
 		q.Stream != "" && q.Stream != c.Name,
-		q.HasShard && q.Shard != sub.shard.Index(), q.Dropping && sub.Stats().DroppedRecords == 0,
+		q.HasShard && q.Shard != sub.shard.Index(), q.OnlyWithDrops && sub.Stats().DroppedRecords == 0,
 		q.Principal != "" && q.Principal != sub.client.session.Principal:
 		return false
 	}
@@ -152,10 +152,10 @@ func (sub *subscription) cursor() service.SubscriptionCursor {
 func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) service.SubscriptionInfo {
 	return service.SubscriptionInfo{
 		SubscriptionCursor: sub.cursor(),
-		SubscriptionID:     sub.ID, Connection: sub.conn.id, Peer: sub.conn.transport.RemoteAddr().String(),
-		Principal: sub.client.session.Principal, Name: sub.client.session.ClientName, Taken: v.TakenRecords, Micros: v.OldestUnreadMicros,
-		Policy: sub.Policy, State: sub.stateName(v.State), Depth: v.QueuedFrames, Capacity: sub.QueueFrames, Dropped: v.DroppedRecords,
-		Position: v.Position, Tail: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.registeredAt,
+		SubscriptionID:     sub.ID, ConnectionID: sub.conn.id, RemoteAddr: sub.conn.transport.RemoteAddr().String(),
+		Principal: sub.client.session.Principal, ClientName: sub.client.session.ClientName, DequeuedRecords: v.TakenRecords, NextRecordAppendMicros: v.OldestUnreadMicros,
+		OverflowPolicy: sub.Policy, State: sub.stateName(v.State), QueueDepth: v.QueuedFrames, QueueCapacity: sub.QueueFrames, DroppedRecords: v.DroppedRecords,
+		NextOffset: v.Position, TailOffset: v.Tail, LagRecords: v.LagRecords, LagBytes: v.LagBytes, Age: now - sub.registeredAt,
 	}
 }
 
@@ -297,16 +297,16 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 
 // subscriptionEntry converts i to FLX1, which has no catch_up policy.
 func subscriptionEntry(i *service.SubscriptionInfo) wire.SubscriptionEntry {
-	policy := i.Policy
+	policy := i.OverflowPolicy
 	if policy == fanout.CatchUp {
 		policy = fanout.Block
 	}
 	return wire.SubscriptionEntry{
 		Scope: wire.Scope{TenantID: i.TenantID, Namespace: i.Namespace, Stream: i.Stream},
 		Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID,
-		HasSubscriptionID: true, ConnectionID: i.Connection, ClientAddr: i.Peer, Principal: i.Principal,
-		OverflowPolicy: policy.String(), QueueDepth: uint64(i.Depth), QueueCapacity: uint64(i.Capacity),
-		DroppedRecords: i.Dropped, Position: i.Position, HasPosition: true, Tail: i.Tail,
+		HasSubscriptionID: true, ConnectionID: i.ConnectionID, ClientAddr: i.RemoteAddr, Principal: i.Principal,
+		OverflowPolicy: policy.String(), QueueDepth: uint64(i.QueueDepth), QueueCapacity: uint64(i.QueueCapacity),
+		DroppedRecords: i.DroppedRecords, Position: i.NextOffset, HasPosition: true, Tail: i.TailOffset,
 		AgeMillis: uint64(max(i.Age, 0) / time.Millisecond),
 	}
 }
@@ -314,7 +314,7 @@ func subscriptionEntry(i *service.SubscriptionInfo) wire.SubscriptionEntry {
 // inspectShard answers where a shard of this broker, which is alone, stands. It creates nothing.
 func (h *metadataHandler) inspectShard(m *wire.ShardInspect) error {
 	st := h.stream
-	found, err := st.session.Inspect(&st.request.required, m.Kind == wire.ShardKindCache, m.TenantID, m.Namespace, m.Name)
+	found, err := st.session.LookupAnyTenant(&st.request.required, m.Kind == wire.ShardKindCache, m.TenantID, m.Namespace, m.Name)
 	if err != nil {
 		return st.outbox.rejectWith(rejectionFor(err))
 	}

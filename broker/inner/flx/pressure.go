@@ -34,7 +34,7 @@ func (s *Server) Pressure() Pressure {
 				Max: int64(limits.ConnectionsPerIP)},
 			{Resource: "TCP connections", Setting: health.OpenFiles, Used: conns.TCPConnections, Max: netio.MaxTCPConnections()},
 		},
-		Rejections: s.service.Rejections(), QuotaHits: s.service.QuotaHits(),
+		Rejections: s.service.Rejections(), QuotaHits: s.service.TakeQuotaHits(),
 	}
 	if p.Memory.WaitingPublishers > 0 {
 		p.Memory.TopClient, p.Memory.TopClientBytes = s.topIngressClient()

@@ -74,7 +74,7 @@ func (r *publishRun) Run(l *core.Loop) {
 	for i := range r.publishes {
 		p := &r.publishes[i]
 		p.run = r
-		if p.Acked || p.encodedResponse != nil {
+		if p.WantsAck || p.encodedResponse != nil {
 			st.writer.enqueuePublish(p)
 		}
 		if p.respondInJSON {
@@ -84,7 +84,7 @@ func (r *publishRun) Run(l *core.Loop) {
 		case p.encodedResponse != nil:
 			p.OnComplete(l)
 		case p.rejected != nil:
-			r.batch.CountRejected(p.Acked)
+			r.batch.CountRejected(p.WantsAck)
 			p.OnComplete(l)
 		default:
 			r.batch.Add(l, &p.Publish, p)
@@ -99,7 +99,7 @@ func (p *publish) OnComplete(l *core.Loop) {
 	st := p.run.stream
 	cs := st.conn.coreState
 	cs.active = true
-	if p.Err != nil && (p.Acked || p.Idempotent) {
+	if p.Err != nil && (p.WantsAck || p.Idempotent) {
 		p.rejected = rejectionFor(p.Err)
 	}
 	if p.Idempotent && p.Commit == nil && p.Outcome != shard.Appended {
@@ -111,7 +111,7 @@ func (p *publish) OnComplete(l *core.Loop) {
 		return
 	}
 	p.responseReady = true
-	if p.Acked || p.encodedResponse != nil {
+	if p.WantsAck || p.encodedResponse != nil {
 		cs.queueResponses(st)
 		return
 	}

@@ -76,7 +76,7 @@ func (h *publishHandler) newPublish(c *flow.Chunk, acked bool) (*publish, error)
 	}
 	w.Acquire()
 	p := r.add()
-	p.Acked = acked
+	p.WantsAck = acked
 	return p, nil
 }
 
@@ -105,7 +105,7 @@ func (h *publishHandler) rejectPublish(requestID uint64, asJSON bool, cause *rej
 	}
 	st.outbox.ackedWindow.Acquire()
 	p := st.outbox.openRun().add()
-	p.Acked, p.requestID, p.respondInJSON, p.rejected = true, requestID, asJSON, cause
+	p.WantsAck, p.requestID, p.respondInJSON, p.rejected = true, requestID, asJSON, cause
 	return nil
 }
 

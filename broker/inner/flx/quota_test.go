@@ -32,7 +32,7 @@ func (f *fixture) setQuota(q rbac.Quota) {
 	if _, err := f.catalog.ChangeAccess(f.t.Context(), rbac.Identity{Root: true}, "t1", rbac.Change{Quota: &q}); err != nil {
 		f.t.Fatal(err)
 	}
-	f.service.QuotaChanged("t1")
+	f.service.ReloadQuota("t1")
 }
 
 func TestQuotaRejectsAckedPublishes(t *testing.T) {
@@ -55,7 +55,7 @@ func TestQuotaRejectsAckedPublishes(t *testing.T) {
 			t.Fatalf("%+v", e)
 		}
 	}
-	f.setQuota(rbac.Quota{PublishRecordsPerSec: service.MaxQuota})
+	f.setQuota(rbac.Quota{PublishRecordsPerSec: service.MaxQuotaRate})
 	k.publish(idempotent(6, 7, 2))
 	if e, ok := k.readMessage().(*wire.PublishError); !ok || e.RequestID != 6 || e.Reason != wire.ReasonTenantQuota {
 		t.Fatalf("%+v, want the refusal of the batch before", e)
@@ -75,11 +75,11 @@ func TestQuotaRejectsAckedPublishes(t *testing.T) {
 	if s := f.server.Stats(); len(s.Tenants) != 1 || s.Tenants[0].QuotaRejected != 4 || s.PublishRejected != 6 {
 		t.Errorf("stats %+v", s)
 	}
-	if q, from, _ := f.service.Quota("t1"); q != (rbac.Quota{PublishRecordsPerSec: service.MaxQuota}) || from != service.QuotaSet {
+	if q, from, _ := f.service.Quota("t1"); q != (rbac.Quota{PublishRecordsPerSec: service.MaxQuotaRate}) || from != service.QuotaFromCatalog {
 		t.Errorf("quota %+v from %s", q, from)
 	}
 	f.setQuota(rbac.Quota{})
-	if q, from, _ := f.service.Quota("t1"); q.PublishRecordsPerSec != 1 || from != service.QuotaConfigured {
+	if q, from, _ := f.service.Quota("t1"); q.PublishRecordsPerSec != 1 || from != service.QuotaFromConfig {
 		t.Errorf("quota %+v from %s", q, from)
 	}
 }
@@ -242,7 +242,7 @@ func TestDeliveryQuota(t *testing.T) {
 		t.Errorf("4 records came within %v, want %v", took, least)
 	}
 	f.service.MeasureUsage()
-	if _, _, used := f.service.Quota("t1"); used.DeliverBytes/size != 4 {
+	if _, _, used := f.service.Quota("t1"); used.DeliverBytesPerSec/size != 4 {
 		t.Errorf("used: %+v", used)
 	}
 }

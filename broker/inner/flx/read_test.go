@@ -288,7 +288,7 @@ func TestLogFailureEncodings(t *testing.T) {
 	} {
 		st := &clientStream{flags: wire.DefaultClientFlags, features: allFeatures}
 		p := &publish{run: &publishRun{stream: st}, requestID: 3}
-		p.Acked = true
+		p.WantsAck = true
 		p.Outcome = outcome
 		frame := p.appendResponse(nil)
 		h, body, _, _, err := wire.SplitFrame(frame, wire.MaxFrameBytes)

@@ -46,7 +46,7 @@ func (c *conn) streamsToReauthorize() (list []*clientStream) {
 		if !st.authenticated.Load() {
 			continue
 		}
-		epoch, r, g := st.session.Epoch(), st.calls.responder.Load(), st.groups.consumer.Load()
+		epoch, r, g := st.session.PermissionEpoch(), st.calls.responder.Load(), st.groups.consumer.Load()
 		if st.reauthorizer.checkedEpoch != epoch || r != nil && r.authorizedEpoch != epoch || g != nil && g.authorizedEpoch != epoch {
 			list = append(list, st)
 		}
@@ -74,19 +74,19 @@ func (z *reauthorizer) checkStream() {
 	}
 	z.checkedEpoch = epoch
 	if r := st.calls.responder.Load(); r != nil {
-		if cause := z.checkOperation(&r.authorizedEpoch, "serve", service.ObjectOf(r.shard.Stream())); cause != nil {
+		if cause := z.checkOperation(&r.authorizedEpoch, "serve", service.PermissionObject(r.shard.Stream())); cause != nil {
 			r.post(func(l *core.Loop) { r.leave(l, cause) })
 		}
 	}
 	if c := st.groups.consumer.Load(); c != nil {
-		if cause := z.checkOperation(&c.authorizedEpoch, wire.TypeGroupConsume, service.ObjectOf(c.shards[0].Stream(), c.group)); cause != nil {
+		if cause := z.checkOperation(&c.authorizedEpoch, wire.TypeGroupConsume, service.PermissionObject(c.shards[0].Stream(), c.group)); cause != nil {
 			_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) { c.fail(cause) }))
 		}
 	}
 	if st.pending.count.Load() > 0 {
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			for poll := range st.groups.polls {
-				if grants.Authorize(requestRequirements[wire.TypeGroupPoll], service.ObjectOf(poll.Shard.Stream(), poll.Group)) != nil {
+				if grants.Authorize(requestRequirements[wire.TypeGroupPoll], service.PermissionObject(poll.Shard.Stream(), poll.Group)) != nil {
 					poll.cancelPoll(l) // the next one is refused
 				}
 			}
@@ -97,10 +97,10 @@ func (z *reauthorizer) checkStream() {
 // reauthorize ends the subscription when its client may not read any more what it brings.
 func (sub *subscription) reauthorize() {
 	stop, st := sub.cancel.Load(), sub.client
-	if stop == nil || sub.authorizedEpoch == st.session.Epoch() {
+	if stop == nil || sub.authorizedEpoch == st.session.PermissionEpoch() {
 		return // or it is about to begin, and will be judged then
 	}
-	request, object := wire.TypeSubscribe, service.ObjectOf(sub.shard.Stream())
+	request, object := wire.TypeSubscribe, service.PermissionObject(sub.shard.Stream())
 	if w := sub.watch; w != nil {
 		request, object = wire.TypeCacheWatch, service.KeySubresource(w.Key, w.IsPrefix)(object)
 	}

@@ -28,7 +28,7 @@ func TestRejectedBatchesExpire(t *testing.T) {
 			t.Fatalf("producer %d: %+v", id, e)
 		}
 	}
-	f.setQuota(rbac.Quota{PublishRecordsPerSec: service.MaxQuota})
+	f.setQuota(rbac.Quota{PublishRecordsPerSec: service.MaxQuotaRate})
 	behind := func(producer uint64, remembered bool) {
 		t.Helper()
 		k.publish(idempotent(0, producer, 1))

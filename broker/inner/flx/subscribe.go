@@ -91,7 +91,7 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 		server.counters.subscribesRejected.Add(1)
 		return st.outbox.rejectWith(rejected)
 	}
-	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], client: st, authorizedEpoch: st.session.ResolvedEpoch()}
+	sub := &subscription{conn: st.conn, shard: s.Shards[m.Shard], client: st, authorizedEpoch: st.session.LastAuthorizedEpoch()}
 	sub.ID = id
 	sub.QueueFrames = server.limits.Load().SubscriberQueue
 	if m.HasQueueCapacity {
@@ -302,7 +302,7 @@ func (sub *subscription) writeFrames() error {
 		}
 		sub.beginWrite()
 		sub.conn.transport.BeginWrite(len(b))
-		sub.client.session.Account.AwaitDelivery(sub.events.Context(), len(b)) // while it waits, the peer counts as one that does not read
+		sub.client.session.Account.AwaitDeliveryQuota(sub.events.Context(), len(b)) // while it waits, the peer counts as one that does not read
 		_, err := sub.events.Write(b)
 		sub.endWrite()
 		sub.conn.transport.EndWrite(len(b))

@@ -210,17 +210,17 @@ func TestQueueStalled(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1})
 	f.createStream("updates", 1, fanout.DropNew)
 	free := f.occupySlots()
-	before := f.service.Queues()[0]
+	before := f.service.QueueStats()[0]
 	k := f.connect().openAuthenticated()
 	k.publish(batch(1, "updates", "", "x"))
 	f.awaitSlotWaiters(1)
-	first := f.service.Queues()[0]
-	if first.Waiting != 1 || first.InUse != 512 || first.StalledSince(before) || !f.service.Queues()[0].StalledSince(first) {
+	first := f.service.QueueStats()[0]
+	if first.WaitingPublishes != 1 || first.SlotsInUse != 512 || first.StalledSince(before) || !f.service.QueueStats()[0].StalledSince(first) {
 		t.Errorf("%+v, then %+v", before, first)
 	}
 	free()
 	k.readAck()
-	if now := f.service.Queues()[0]; now.StalledSince(first) || now.Waiting != 0 || now.InUse != 0 {
+	if now := f.service.QueueStats()[0]; now.StalledSince(first) || now.WaitingPublishes != 0 || now.SlotsInUse != 0 {
 		t.Errorf("%+v", now)
 	}
 }

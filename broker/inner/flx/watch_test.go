@@ -105,11 +105,11 @@ func TestPeerThatDoesNotReadIsNoStall(t *testing.T) {
 		})
 		var err error
 		page, _, err = f.server.Subscriptions(t.Context(), service.SubscriptionQuery{})
-		if err != nil || len(page) != 1 || page[0].Tail != 64 || page[0].LagRecords != uint64(64-page[0].Position) {
+		if err != nil || len(page) != 1 || page[0].TailOffset != 64 || page[0].LagRecords != uint64(64-page[0].NextOffset) {
 			t.Fatalf("%+v, %v", page, err)
 		}
-		if same++; page[0].Position != at {
-			at, same = page[0].Position, 0
+		if same++; page[0].NextOffset != at {
+			at, same = page[0].NextOffset, 0
 		}
 	}
 	if stalled := f.server.CheckSubscribers(); len(stalled) > 0 || page[0].State != statePeerBlocked {

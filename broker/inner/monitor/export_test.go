@@ -9,25 +9,25 @@ import (
 
 // ExhaustLogReadSlots simulates scrapes that are blocked on a hung disk.
 func (m *Monitor) ExhaustLogReadSlots() {
-	for range cap(m.logReadSlots) {
-		m.logReadSlots <- struct{}{}
+	for range cap(m.logReadSemaphore) {
+		m.logReadSemaphore <- struct{}{}
 	}
 }
 
 // StartExtraWatchdog starts a second watchdog that calls check.
 func (m *Monitor) StartExtraWatchdog(check func()) (stop func()) {
-	return startWatchdog(m.takeProgress, m.src.Logger, nil, check).stop
+	return startWatchdog(m.snapshotProgress, m.config.Logger, nil, check).stop
 }
 
 // NewTrafficSampler returns a function that takes a traffic sample.
 func (m *Monitor) NewTrafficSampler() func() {
-	s := newTrafficSampler(m.src)
+	s := newTrafficSampler(m.config)
 	return func() { s.sample() }
 }
 
 // CheckIdleProgress checks two progress snapshots of an idle broker that has a lane for each core.
 func (m *Monitor) CheckIdleProgress(t *testing.T, cores int) {
-	first, second := m.takeProgress(), m.takeProgress()
+	first, second := m.snapshotProgress(), m.snapshotProgress()
 	if len(first.loops) != cores || len(first.queues) != cores || len(first.lanes) != cores {
 		t.Fatalf("%+v", first)
 	}
@@ -36,10 +36,10 @@ func (m *Monitor) CheckIdleProgress(t *testing.T, cores int) {
 			t.Errorf("%+v, then %+v", first, second)
 		}
 	}
-	w := &watchdog{logger: slog.New(slog.DiscardHandler), stalled: map[string]stall{}}
+	w := &watchdog{logger: slog.New(slog.DiscardHandler), stallsByComponent: map[string]stall{}}
 	first.loops, second.loops = nil, nil // loops that are starting look stalled over so short a time
-	w.compare(first, second)
-	if stalls := w.stalls(); len(stalls) != 0 {
+	w.detectStalls(first, second)
+	if stalls := w.currentStalls(); len(stalls) != 0 {
 		t.Errorf("an idle broker has stalls: %v", stalls)
 	}
 }
@@ -47,15 +47,15 @@ func (m *Monitor) CheckIdleProgress(t *testing.T, cores int) {
 // WatchCorruptions returns a function that passes the current corruptions to a separate watchdog. It
 // returns that watchdog's current reports and its total count.
 func (m *Monitor) WatchCorruptions(log *slog.Logger) func() (texts []string, total uint64) {
-	w := &watchdog{logger: log, stalled: map[string]stall{}}
-	var previous progress
+	w := &watchdog{logger: log, stallsByComponent: map[string]stall{}}
+	var previous progressSnapshot
 	return func() (texts []string, total uint64) {
-		current := progress{corruptions: m.takeProgress().corruptions}
-		w.compare(previous, current)
+		current := progressSnapshot{corruptions: m.snapshotProgress().corruptions}
+		w.detectStalls(previous, current)
 		previous = current
-		for _, s := range w.stalls() {
-			texts = append(texts, s.text)
+		for _, s := range w.currentStalls() {
+			texts = append(texts, s.description)
 		}
-		return texts, w.corruptions.Load()
+		return texts, w.corruptionCount.Load()
 	}
 }

@@ -17,9 +17,9 @@ func TestPeerMessagesMatchGoldenFile(t *testing.T) {
 		Page   subscriptionPage `json:"page"`
 	}
 	want := messages{
-		peerQuery{Full: true},
-		peerReport{SystemTime: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC), DataLost: []string{"b"}},
-		subscriptionPage{More: true},
+		peerQuery{FullReport: true},
+		peerReport{SystemTime: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC), NodesWithDataLoss: []string{"b"}},
+		subscriptionPage{HasMore: true},
 	}
 	golden, err := os.ReadFile("testdata/peer_messages.json")
 	if err != nil {

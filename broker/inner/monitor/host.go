@@ -22,71 +22,72 @@ import (
 // A hostSampler measures the broker's process and machine from counters and kernel statistics. It
 // never waits for an event loop or for disk I/O.
 type hostSampler struct {
-	monitor  *Monitor
-	src      *Sources
-	now      time.Duration     // time of the current sample
-	counters map[string]*trend // see rate
+	monitor       *Monitor
+	config        *Config
+	sampleTime    time.Duration     // time of the current sample
+	counterTrends map[string]*trend // recent samples of each counter, by name
 
-	longestPause recentMax // of the whole process
-	stolenShare  float64   // CPU time taken by the hypervisor; a moving average over a minute
+	longestProcessPause recentMax // longest recent time for which the whole process did not run
+	cpuStealFraction    float64   // CPU time taken by the hypervisor; a moving average over a minute
 
-	slowestSync  recentMax
-	initialSyncs []health.Seconds // the first p99 values, whose median becomes baselineSync
-	baselineSync health.Seconds   // the normal p99 sync latency of this disk
-	lastSync     health.Disk      // latencies from the last sample that saw a sync
-	lastSyncAt   time.Duration
+	maxSyncLatency recentMax
+	// the first five p99 latencies; their median is the initial baseline
+	initialSyncLatencies []health.Seconds
+	baselineSyncLatency  health.Seconds // the normal p99 sync latency of this disk
+	lastSyncStats        health.Disk    // latencies from the last sample that saw a sync
+	lastSyncAt           time.Duration
 
-	foreignBytes trend // disk usage outside the log, sampled every 2 minutes
+	nonLogDiskBytes trend // disk usage outside the log, sampled every 2 minutes
 
-	schedLatency    [1]metrics.Sample // histogram of the time that goroutines wait for a CPU
-	prevSchedCounts []uint64          // its bucket counts at the previous sample
+	schedLatency            [1]metrics.Sample // histogram of the time that goroutines wait for a CPU
+	prevSchedLatencyBuckets []uint64          // its bucket counts at the previous sample
 }
 
 func (h *hostSampler) init(m *Monitor, baselineSync health.Seconds) {
-	*h = hostSampler{monitor: m, src: m.src, counters: map[string]*trend{}, baselineSync: baselineSync}
+	*h = hostSampler{monitor: m, config: m.config, counterTrends: map[string]*trend{}, baselineSyncLatency: baselineSync}
 	h.schedLatency[0].Name = "/sched/latencies:seconds"
 }
 
-// rate records the value of the named counter and returns its increase per second since the
+// updateCounterRate records the value of the named counter and returns its increase per second since the
 // previous sample.
-func (h *hostSampler) rate(name string, value float64) float64 {
-	if h.counters[name] == nil {
-		h.counters[name] = new(trend)
+func (h *hostSampler) updateCounterRate(name string, value float64) float64 {
+	if h.counterTrends[name] == nil {
+		h.counterTrends[name] = new(trend)
 	}
-	return h.counters[name].addCounter(h.now, value)
+	return h.counterTrends[name].addCounter(h.sampleTime, value)
 }
 
 // sample measures the broker, and combines the result with the latest traffic snapshot.
 func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
-	src, previous := h.src, h.now
-	h.now = src.Elapsed()
-	lanes := src.Store.Stats()
-	pressure := src.Server.Pressure()
-	state := src.State()
+	config, previous := h.config, h.sampleTime
+	h.sampleTime = config.Elapsed()
+	lanes := config.Store.Stats()
+	pressure := config.Server.Pressure()
+	state := config.State()
 	b := health.Broker{
-		Name:            src.NodeName,
+		Name:            config.NodeName,
 		State:           "active",
 		LedLanes:        len(lanes),
-		Version:         src.Version,
+		Version:         config.Version,
 		PID:             os.Getpid(),
-		Uptime:          health.SecondsOf(h.now),
+		Uptime:          health.SecondsOf(h.sampleTime),
 		Metrics:         h.brokerMetrics(t, &pressure),
 		Memory:          pressure.Memory,
 		CPU:             h.sampleCPU(),
-		ClockStep:       health.SecondsOf(src.SystemNow().Round(0).Sub(src.Now())),
+		ClockStep:       health.SecondsOf(config.SystemNow().Round(0).Sub(config.Now())),
 		Rejections:      pressure.Rejections,
 		Faults:          h.monitor.Faults(),
 		Limits:          slices.Concat(pressure.Limits, t.catalogLimits, openFilesLimit()),
-		PendingSettings: state.PendingSettings,
+		PendingSettings: state.SettingsPendingRestart,
 		Certificate:     state.Certificate,
 	}
-	for i, loop := range src.Loops {
-		load := h.rate("core "+strconv.Itoa(i), loop.StatsOffCore().BusyTime.Seconds())
+	for i, loop := range config.Loops {
+		load := h.updateCounterRate("core "+strconv.Itoa(i), loop.StatsOffCore().BusyTime.Seconds())
 		b.CoreLoads = append(b.CoreLoads, min(load, 1))
 	}
 	for tenant, times := range pressure.QuotaHits {
 		b.ThrottledTenants = append(b.ThrottledTenants, health.ThrottledTenant{
-			Tenant: tenant, ThrottledPerSec: float64(times) / (h.now - previous).Seconds(),
+			Tenant: tenant, ThrottledPerSec: float64(times) / (h.sampleTime - previous).Seconds(),
 		})
 	}
 	b.Disk = h.sampleDisk(t, lanes, b.Metrics)
@@ -98,30 +99,30 @@ func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
 
 // brokerMetrics returns the broker's traffic, memory and CPU metrics.
 func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.Metrics {
-	stats := h.src.Server.Stats()
+	stats := h.config.Server.Stats()
 	var eventsDropped uint64
-	for _, host := range h.src.Hosts {
+	for _, host := range h.config.Hosts {
 		eventsDropped += host.FanoutCounters().EventsDropped.Load()
 	}
 	m := health.Metrics{
-		"in":           t.total.InRecordsPerSec,
-		"in_bytes":     t.total.InBytesPerSec,
-		"out":          t.total.OutRecordsPerSec,
-		"lag":          float64(t.total.Lag),
+		"in":           t.totalTraffic.InRecordsPerSec,
+		"in_bytes":     t.totalTraffic.InBytesPerSec,
+		"out":          t.totalTraffic.OutRecordsPerSec,
+		"lag":          float64(t.totalTraffic.Lag),
 		"ack_p50":      t.ackLatencies.Quantile(0.5).Seconds(),
 		"ack_p99":      t.ackLatencies.Quantile(0.99).Seconds(),
-		"stored":       float64(t.total.StoredBytes),
+		"stored":       float64(t.totalTraffic.StoredBytes),
 		"subscribers":  float64(len(t.subscribers)),
 		"clients":      float64(stats.Connections),
 		"waiting":      float64(stats.SlotsWaiting),
 		"memory":       float64(p.Memory.Bytes),
 		"lag_records":  0,
 		"dead_letters": 0,
-		"out_bytes":    h.rate("sent", float64(p.SentBytes)),
-		"rejected":     h.rate("rejected", float64(stats.PublishRejected+stats.PublishDropped)),
-		"dropped":      h.rate("dropped", float64(eventsDropped)),
-		"cpus":         h.rate("cpu", platform.ProcessCPUTime().Seconds()),
-		"resident":     readProcFields("/proc/self/statm").number(1) * float64(os.Getpagesize()),
+		"out_bytes":    h.updateCounterRate("sent", float64(p.SentBytes)),
+		"rejected":     h.updateCounterRate("rejected", float64(stats.PublishRejected+stats.PublishDropped)),
+		"dropped":      h.updateCounterRate("dropped", float64(eventsDropped)),
+		"cpus":         h.updateCounterRate("cpu", platform.ProcessCPUTime().Seconds()),
+		"resident":     readProcFields("/proc/self/statm").numberAt(1) * float64(os.Getpagesize()),
 	}
 	for i := range t.subscribers {
 		m["lag_records"] += float64(t.subscribers[i].LagRecords)
@@ -133,9 +134,9 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.
 // sampleDisk measures the data directory's disk, and adds the disk metrics to m.
 func (h *hostSampler) sampleDisk(t *trafficSnapshot, lanes []datadir.LaneStats, m health.Metrics) health.Disk {
 	d := health.Disk{
-		Path:    h.src.Dir.Path(),
-		Largest: t.largest,
-		Hung:    h.monitor.watchdog.longestStall(health.DiskSlow) > watchInterval,
+		Path:    h.config.Dir.Path(),
+		Largest: t.largestStreams,
+		Hung:    h.monitor.watchdog.longestStall(health.DiskSlow) > watchdogInterval,
 	}
 	var writtenBytes, syncs, logBytes float64
 	for _, lane := range lanes {
@@ -144,8 +145,8 @@ func (h *hostSampler) sampleDisk(t *trafficSnapshot, lanes []datadir.LaneStats, 
 		logBytes += float64(lane.DiskBytes)
 		d.Full = d.Full || lane.Full
 	}
-	m["disk_written"] = h.rate("written", writtenBytes)
-	m["syncs"] = h.rate("syncs", syncs)
+	m["disk_written"] = h.updateCounterRate("written", writtenBytes)
+	m["syncs"] = h.updateCounterRate("syncs", syncs)
 	h.sampleSyncLatency(&d, m["disk_written"])
 	m["sync_p99"] = float64(d.SyncP99)
 
@@ -154,18 +155,18 @@ func (h *hostSampler) sampleDisk(t *trafficSnapshot, lanes []datadir.LaneStats, 
 		d.FreeBytes = disk.FreeBytes
 		d.Bytes = disk.TotalBytes()
 		m["disk_free"] = float64(d.FreeBytes)
-		d.Forecast(slices.Clone(t.growing), h.foreignGrowth(float64(disk.UsedBytes)-logBytes))
+		d.Forecast(slices.Clone(t.growingStreams), h.nonLogDiskGrowthRate(float64(disk.UsedBytes)-logBytes))
 	}
 	return d
 }
 
-// foreignGrowth returns how fast files outside the log are filling the disk, in bytes per second.
+// nonLogDiskGrowthRate returns how fast files outside the log are filling the disk, in bytes per second.
 // It takes the lowest rate among the last five 2-minute periods, so that copying a single large
 // file does not count as growth.
-func (h *hostSampler) foreignGrowth(foreignBytes float64) float64 {
-	samples := &h.foreignBytes
-	if samples.count == 0 || h.now-samples.times[0] >= 2*time.Minute {
-		samples.add(h.now, foreignBytes)
+func (h *hostSampler) nonLogDiskGrowthRate(nonLogBytes float64) float64 {
+	samples := &h.nonLogDiskBytes
+	if samples.sampleCount == 0 || h.sampleTime-samples.times[0] >= 2*time.Minute {
+		samples.add(h.sampleTime, nonLogBytes)
 	}
 	if !samples.isFull() {
 		return 0
@@ -181,42 +182,43 @@ func (h *hostSampler) foreignGrowth(foreignBytes float64) float64 {
 func (h *hostSampler) sampleSyncLatency(d *health.Disk, writtenBytesPerSec float64) {
 	// A sync queues after the broker's other writes, so 1 ms is allowed for each 2 MB/s written.
 	const secondsPerWriteRate = 1e-3 / 2e6
-	syncs := h.src.Store.TakeSyncLatencies()
+	syncs := h.config.Store.TakeSyncLatencies()
 	schedSeconds := h.schedLatencyP99()
-	h.slowestSync.add(h.now, syncs.Quantile(1))
+	h.maxSyncLatency.add(h.sampleTime, syncs.Quantile(1))
 	if p99 := health.SecondsOf(syncs.Quantile(0.99)); p99 > 0 {
-		h.lastSync = health.Disk{
+		h.lastSyncStats = health.Disk{
 			SyncP99:         p99,
-			BaselineSync:    h.baselineSync,
+			BaselineSync:    h.baselineSyncLatency,
 			LoadInducedSync: health.Seconds(writtenBytesPerSec*secondsPerWriteRate + schedSeconds),
 		}
-		h.lastSyncAt = h.now
-		h.updateBaselineSync()
+		h.lastSyncAt = h.sampleTime
+		h.updateBaselineSyncLatency()
 	}
-	if h.now-h.lastSyncAt <= 2*health.Interval { // a very slow disk completes no sync in some intervals
-		d.SyncP99 = h.lastSync.SyncP99
-		d.LoadInducedSync = h.lastSync.LoadInducedSync
+	if h.sampleTime-h.lastSyncAt <= 2*health.Interval { // a very slow disk completes no sync in some intervals
+		d.SyncP99 = h.lastSyncStats.SyncP99
+		d.LoadInducedSync = h.lastSyncStats.LoadInducedSync
 	}
-	d.BaselineSync = h.baselineSync
-	d.SlowestSync = health.SecondsOf(h.slowestSync.value)
+	d.BaselineSync = h.baselineSyncLatency
+	d.SlowestSync = health.SecondsOf(h.maxSyncLatency.value)
 }
 
-// updateBaselineSync moves the baseline sync latency toward the median of all samples. If a disk
-// stays five times slower, its new latency becomes the baseline after nine hours.
-func (h *hostSampler) updateBaselineSync() {
-	p99 := h.lastSync.SyncP99
+// updateBaselineSyncLatency adjusts the disk's normal sync latency by a small step toward the latest
+// sample, so that it tracks the median over time. If a disk becomes five times slower and stays so,
+// the baseline reaches the new latency after nine hours.
+func (h *hostSampler) updateBaselineSyncLatency() {
+	p99 := h.lastSyncStats.SyncP99
 	switch {
-	case h.baselineSync == 0:
-		h.initialSyncs = append(h.initialSyncs, p99)
-		if len(h.initialSyncs) == 5 {
-			h.baselineSync = health.Median(h.initialSyncs)
+	case h.baselineSyncLatency == 0:
+		h.initialSyncLatencies = append(h.initialSyncLatencies, p99)
+		if len(h.initialSyncLatencies) == 5 {
+			h.baselineSyncLatency = health.Median(h.initialSyncLatencies)
 		}
-	case h.lastSync.IsSlow():
-		h.baselineSync *= 1.0001
-	case p99 > h.baselineSync:
-		h.baselineSync *= 1.01
+	case h.lastSyncStats.IsSlow():
+		h.baselineSyncLatency *= 1.0001
+	case p99 > h.baselineSyncLatency:
+		h.baselineSyncLatency *= 1.01
 	default:
-		h.baselineSync /= 1.01
+		h.baselineSyncLatency /= 1.01
 	}
 }
 
@@ -225,8 +227,8 @@ func (h *hostSampler) updateBaselineSync() {
 func (h *hostSampler) schedLatencyP99() float64 {
 	metrics.Read(h.schedLatency[:])
 	histogram := h.schedLatency[0].Value.Float64Histogram()
-	previous := h.prevSchedCounts
-	h.prevSchedCounts = slices.Clone(histogram.Counts)
+	previous := h.prevSchedLatencyBuckets
+	h.prevSchedLatencyBuckets = slices.Clone(histogram.Counts)
 	var total, above uint64
 	for i := range previous {
 		total += histogram.Counts[i] - previous[i]
@@ -243,14 +245,14 @@ func (h *hostSampler) schedLatencyP99() float64 {
 // sampleUDP measures datagram loss and adds it to m. If datagrams were dropped while the receive
 // buffers are smaller than requested, it tries to enlarge them.
 func (h *hostSampler) sampleUDP(p *flx.Pressure, m health.Metrics) health.UDP {
-	server := h.src.Server
+	server := h.config.Server
 	u := p.UDP
 	u.Ports = strconv.Itoa(int(server.Addr().Port()))
 	for _, port := range server.Ports() {
 		u.Ports += fmt.Sprintf(",%d", port)
 	}
-	dropped := h.rate("udp dropped", float64(p.DroppedDatagrams))
-	received := h.rate("udp received", float64(p.Datagrams))
+	dropped := h.updateCounterRate("udp dropped", float64(p.DroppedDatagrams))
+	received := h.updateCounterRate("udp received", float64(p.Datagrams))
 	m["udp_drops"] = dropped
 	if dropped > 0 {
 		u.Dropped = dropped / (dropped + received)
@@ -268,21 +270,21 @@ func (h *hostSampler) sampleCPU() health.CPU {
 	stat := readProcFields("/proc/stat")
 	totalTicks := 0.0
 	for i := 1; i <= stealField; i++ {
-		totalTicks += stat.number(i)
+		totalTicks += stat.numberAt(i)
 	}
-	stolen := h.rate("stolen", stat.number(stealField)) / max(h.rate("ticks", totalTicks), 1)
-	h.stolenShare += (stolen - h.stolenShare) * health.Interval.Minutes()
-	cpu := health.CPU{LongestPause: health.SecondsOf(h.longestPause.value), Stolen: h.stolenShare}
+	stolen := h.updateCounterRate("stolen", stat.numberAt(stealField)) / max(h.updateCounterRate("ticks", totalTicks), 1)
+	h.cpuStealFraction += (stolen - h.cpuStealFraction) * health.Interval.Minutes()
+	cpu := health.CPU{LongestPause: health.SecondsOf(h.longestProcessPause.value), Stolen: h.cpuStealFraction}
 
 	cgroups, _ := os.ReadFile("/proc/self/cgroup") // missing in some sandboxes
 	for _, dir := range machine.CgroupDirs("/sys/fs/cgroup", string(cgroups), "cpu") {
 		stat := readProcFields(filepath.Join(dir, "cpu.stat"))
-		if stat.valueOf("nr_throttled") == 0 {
+		if stat.numberAfterKey("nr_throttled") == 0 {
 			continue
 		}
 		// cgroup v2 counts microseconds and v1 counts nanoseconds. Both sum over all CPUs.
-		throttledSeconds := stat.valueOf("throttled_usec")/1e6 + stat.valueOf("throttled_time")/1e9
-		share := min(h.rate(dir, throttledSeconds), 1)
+		throttledSeconds := stat.numberAfterKey("throttled_usec")/1e6 + stat.numberAfterKey("throttled_time")/1e9
+		share := min(h.updateCounterRate(dir, throttledSeconds), 1)
 		if share <= cpu.Throttled {
 			continue
 		}
@@ -294,7 +296,7 @@ func (h *hostSampler) sampleCPU() health.CPU {
 			period := readProcFields(filepath.Join(dir, "cpu.cfs_period_us"))
 			limit = append(readProcFields(cpu.LimitFile), period...)
 		}
-		cpu.Limit = max(limit.number(0), 0) / cmp.Or(limit.number(1), 1)
+		cpu.Limit = max(limit.numberAt(0), 0) / cmp.Or(limit.numberAt(1), 1)
 	}
 	return cpu
 }
@@ -331,13 +333,13 @@ func readProcFields(path string) procFields {
 	return strings.Fields(string(text[:n]))
 }
 
-// number returns field i as a number, or 0 if it is missing or not numeric.
-func (f procFields) number(i int) (n float64) {
+// numberAt returns field i as a number, or 0 if it is missing or not numeric.
+func (f procFields) numberAt(i int) (n float64) {
 	if i < len(f) {
 		n, _ = strconv.ParseFloat(f[i], 64)
 	}
 	return n
 }
 
-// valueOf returns the number that follows key in a file of key-value lines, or 0 if key is missing.
-func (f procFields) valueOf(key string) float64 { return f.number(slices.Index(f, key) + 1) }
+// numberAfterKey returns the number that follows key in a file of key-value lines, or 0 if key is missing.
+func (f procFields) numberAfterKey(key string) float64 { return f.numberAt(slices.Index(f, key) + 1) }

@@ -18,12 +18,12 @@ import (
 )
 
 const (
-	// scrapeLoopTimeout limits how long a scrape waits for the event loops.
-	scrapeLoopTimeout = time.Second
-	// scrapeLogTimeout limits how long a scrape waits for the series that need a read of the log.
-	scrapeLogTimeout = 2 * scrapeLoopTimeout
-	// maxLogReadingScrapes limits the goroutines that scrapes can leave blocked on a hung disk.
-	// Further scrapes omit the series that need the log.
+	// scrapeEventLoopTimeout limits how long a scrape waits for the event loops.
+	scrapeEventLoopTimeout = time.Second
+	// scrapeLogReadTimeout limits how long a scrape waits for the series that need a read of the log.
+	scrapeLogReadTimeout = 2 * scrapeEventLoopTimeout
+	// maxLogReadingScrapes limits how many scrapes may read the log at once, so that a hung disk
+	// cannot accumulate blocked goroutines. Further scrapes omit the series that need the log.
 	maxLogReadingScrapes = 4
 )
 
@@ -68,8 +68,8 @@ func (set SampleSet) Remove(f MetricFamily) (list []Sample) {
 	return list
 }
 
-// An emitter receives the value of a series. Values that are emitted for the same series are summed.
-type emitter = func(series string, value float64)
+// An emitFunc receives the value of a series. Values that are emitted for the same series are summed.
+type emitFunc = func(series string, value float64)
 
 // Collect gathers the samples of all components, including any that MetricSections does not list.
 func (m *Monitor) Collect() SampleSet {
@@ -85,27 +85,27 @@ func (m *Monitor) Collect() SampleSet {
 		set[name] = append(set[name], Sample{series, value})
 	}
 
-	src := m.src
-	m.emitLibraryMetrics(emit)
+	config := m.config
+	m.emitHistogramAndProcessMetrics(emit)
 	m.emitHealthMetrics(emit)
 	m.emitBrokerMetrics(emit)
 	m.watchdog.emitMetrics(emit)
-	if n := src.Node(); n != nil {
+	if n := config.Node(); n != nil {
 		n.Metrics(emit)
 	}
-	src.Server.Metrics(emit)
-	src.Slabs.Metrics(emit)
-	src.Catalog.Counts().Metrics(emit)
-	for _, host := range src.Hosts {
+	config.Server.Metrics(emit)
+	config.Slabs.Metrics(emit)
+	config.Catalog.Counts().Metrics(emit)
+	for _, host := range config.Hosts {
 		host.FanoutCounters().Metrics(emit)
 		host.GroupCounters().Metrics(emit)
 		host.CacheCounters().Metrics(emit)
 	}
-	for _, loop := range src.Loops {
+	for _, loop := range config.Loops {
 		stats := loop.StatsOffCore()
 		stats.Metrics(withLabel(emit, "core", uint64(stats.ID)))
 	}
-	for _, lane := range src.Store.Stats() {
+	for _, lane := range config.Store.Stats() {
 		emit := withLabel(emit, "lane", lane.ID)
 		lane.Metrics(emit)
 		emit("felix_storage_lost_total", float64(lane.TimesLost))
@@ -117,7 +117,7 @@ func (m *Monitor) Collect() SampleSet {
 }
 
 // withLabel returns an emitter that prepends label="id" to the labels of each series.
-func withLabel(emit emitter, label string, id uint64) emitter {
+func withLabel(emit emitFunc, label string, id uint64) emitFunc {
 	return func(series string, value float64) {
 		name, rest, hasLabels := strings.Cut(series, "{")
 		if hasLabels {
@@ -129,8 +129,8 @@ func withLabel(emit emitter, label string, id uint64) emitter {
 	}
 }
 
-// flagValue returns 1 for true and 0 for false.
-func flagValue(b bool) float64 {
+// boolToFloat returns 1 for true and 0 for false.
+func boolToFloat(b bool) float64 {
 	if b {
 		return 1
 	}
@@ -138,34 +138,34 @@ func flagValue(b bool) float64 {
 }
 
 // emitBrokerMetrics emits the metrics that do not belong to a single component.
-func (m *Monitor) emitBrokerMetrics(emit emitter) {
-	state := m.src.State()
-	emit("felix_ready_state", flagValue(state.Serving))
-	emit("felix_auth_disabled", flagValue(state.AuthDisabled))
-	pending, lost := m.src.Catalog.AuditBacklog()
+func (m *Monitor) emitBrokerMetrics(emit emitFunc) {
+	state := m.config.State()
+	emit("felix_ready_state", boolToFloat(state.Serving))
+	emit("felix_auth_disabled", boolToFloat(state.AuthDisabled))
+	pending, lost := m.config.Catalog.AuditBacklog()
 	emit("felix_audit_pending", float64(pending))
 	emit("felix_audit_lost_total", float64(lost))
 	emit("felix_certificate_expires_timestamp_seconds", float64(state.Certificate.Expires.Unix()))
-	emit(fmt.Sprintf("felix_build_info{version=%q}", m.src.Version), 1)
-	if state.DrainMillis > 0 {
-		emit("felix_drain_duration_ms", float64(state.DrainMillis))
+	emit(fmt.Sprintf("felix_build_info{version=%q}", m.config.Version), 1)
+	if state.DrainDurationMillis > 0 {
+		emit("felix_drain_duration_ms", float64(state.DrainDurationMillis))
 	}
-	emit("felix_memory_budget_bytes", float64(m.src.MemoryBudgetBytes))
-	ctx, cancel := context.WithTimeout(context.Background(), scrapeLoopTimeout)
+	emit("felix_memory_budget_bytes", float64(m.config.MemoryBudgetBytes))
+	ctx, cancel := context.WithTimeout(context.Background(), scrapeEventLoopTimeout)
 	defer cancel()
-	if records, err := m.src.Server.MaxLag(ctx); err == nil {
+	if records, err := m.config.Server.MaxLag(ctx); err == nil {
 		emit("felix_sub_lag_records_max", float64(records))
 	}
-	collectWithTimeout(m.logReadSlots, func(emit emitter) { m.emitContentMetrics(shard.LocalOnly(ctx), emit) }, emit)
+	collectWithTimeout(m.logReadSemaphore, func(emit emitFunc) { m.emitStoredDataMetrics(shard.LocalOnly(ctx), emit) }, emit)
 }
 
-// collectWithTimeout runs collect in a goroutine and passes its samples to emit, or drops them if
-// collect takes longer than scrapeLogTimeout. collect reads the log, and a hung disk must not block
-// the scrape that reports it. The semaphore slots limits the goroutines that stay blocked.
-func collectWithTimeout(slots chan struct{}, collect func(emitter), emit emitter) {
-	timeout := time.After(scrapeLogTimeout)
+// collectWithTimeout runs collect in a goroutine and passes its samples to emit. If collect takes
+// longer than scrapeLogReadTimeout, its samples are dropped, so that a hung disk cannot block the
+// scrape. semaphore limits how many such goroutines can be blocked at once.
+func collectWithTimeout(semaphore chan struct{}, collect func(emitFunc), emit emitFunc) {
+	timeout := time.After(scrapeLogReadTimeout)
 	select {
-	case slots <- struct{}{}:
+	case semaphore <- struct{}{}:
 	case <-timeout:
 		return
 	}
@@ -173,7 +173,7 @@ func collectWithTimeout(slots chan struct{}, collect func(emitter), emit emitter
 	done := make(chan struct{})
 	go func() {
 		collect(func(series string, value float64) { samples = append(samples, Sample{series, value}) })
-		<-slots
+		<-semaphore
 		close(done)
 	}()
 	select {
@@ -186,7 +186,7 @@ func collectWithTimeout(slots chan struct{}, collect func(emitter), emit emitter
 }
 
 // emitHealthMetrics emits the current problems and the monitor's latest measurements.
-func (m *Monitor) emitHealthMetrics(emit emitter) {
+func (m *Monitor) emitHealthMetrics(emit emitFunc) {
 	emitProblem := func(code health.Code, severity health.Severity, count float64) {
 		emit(fmt.Sprintf("felix_problem{code=%q,severity=%q}", code, severity), count)
 	}
@@ -213,11 +213,11 @@ func (m *Monitor) emitHealthMetrics(emit emitter) {
 	emitTrafficMetrics(report.Streams, emit)
 }
 
-// emitLibraryMetrics emits the histograms and process metrics of the metrics library. It has to
+// emitHistogramAndProcessMetrics emits the histograms and process metrics of the metrics library. It has to
 // parse them, because the library exposes them only as text.
-func (m *Monitor) emitLibraryMetrics(emit emitter) {
+func (m *Monitor) emitHistogramAndProcessMetrics(emit emitFunc) {
 	var text strings.Builder
-	m.src.Metrics.WritePrometheus(&text)
+	m.config.Metrics.WritePrometheus(&text)
 	metrics.WriteProcessMetrics(&text)
 	metrics.WriteFDMetrics(&text)
 	for line := range strings.SplitSeq(text.String(), "\n") {

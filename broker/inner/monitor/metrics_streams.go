@@ -30,7 +30,7 @@ func streamLabels(tenant, namespace, stream string) string {
 
 // emitTrafficMetrics emits the rates of the first health.MaxBusiestStreams streams, and combines
 // all other streams under the overflow label.
-func emitTrafficMetrics(streams []health.Stream, emit emitter) {
+func emitTrafficMetrics(streams []health.Stream, emit emitFunc) {
 	emitTraffic := func(labels string, t health.Traffic) {
 		labels = "{" + labels + "}"
 		emit("felix_stream_in_records_per_second"+labels, t.InRecordsPerSec)
@@ -53,9 +53,9 @@ func emitTrafficMetrics(streams []health.Stream, emit emitter) {
 	}
 }
 
-// emitContentMetrics emits the sizes and positions of shards, consumer groups and caches. It omits
+// emitStoredDataMetrics emits the sizes and positions of shards, consumer groups and caches. It omits
 // the series that the event loops do not provide before ctx ends.
-func (m *Monitor) emitContentMetrics(ctx context.Context, emit emitter) {
+func (m *Monitor) emitStoredDataMetrics(ctx context.Context, emit emitFunc) {
 	shardsLeft, groupShardsLeft := MaxLabeledShards, MaxLabeledGroupShards
 	for _, s := range m.labeledStreams() {
 		if ctx.Err() != nil {
@@ -65,7 +65,7 @@ func (m *Monitor) emitContentMetrics(ctx context.Context, emit emitter) {
 		shardsLeft -= emitShardMetrics(ctx, s, labels, shardsLeft, emit)
 		groupShardsLeft -= emitGroupMetrics(ctx, s, labels, groupShardsLeft, emit)
 	}
-	for _, s := range oldestStreams(m.src.Catalog.Caches(), MaxLabeledCaches) {
+	for _, s := range oldestStreams(m.config.Catalog.Caches(), MaxLabeledCaches) {
 		c, err := s.CacheContents(ctx)
 		if err != nil {
 			return
@@ -78,15 +78,16 @@ func (m *Monitor) emitContentMetrics(ctx context.Context, emit emitter) {
 	}
 }
 
-// labeledStreams returns the busiest streams. If all streams fit, they are ordered by age instead,
-// so that the set of series stays stable.
+// labeledStreams returns the streams that get their own metric series. If there are too many
+// streams, it selects the busiest. Otherwise it returns all streams, oldest first, so that the set
+// of series stays stable.
 func (m *Monitor) labeledStreams() (streams []*shard.Stream) {
 	byTraffic := m.LocalReport().Streams
 	if len(byTraffic) <= health.MaxBusiestStreams {
-		return oldestStreams(m.src.Catalog, health.MaxBusiestStreams)
+		return oldestStreams(m.config.Catalog, health.MaxBusiestStreams)
 	}
 	for _, busy := range byTraffic[:health.MaxBusiestStreams] {
-		s, err := m.src.Catalog.Stream(busy.Tenant, busy.Namespace, busy.Stream)
+		s, err := m.config.Catalog.Stream(busy.Tenant, busy.Namespace, busy.Stream)
 		if err == nil { // the stream may have been deleted since it was measured
 			streams = append(streams, s)
 		}
@@ -102,7 +103,7 @@ func oldestStreams(c *catalog.Catalog, n int) []*shard.Stream {
 
 // emitShardMetrics emits the series of the shards of s that this broker leads, unless there are
 // more than limit. It returns the number of shards emitted.
-func emitShardMetrics(ctx context.Context, s *shard.Stream, streamLabels string, limit int, emit emitter) int {
+func emitShardMetrics(ctx context.Context, s *shard.Stream, streamLabels string, limit int, emit emitFunc) int {
 	local := slices.DeleteFunc(slices.Clone(s.Shards), func(sh *shard.Shard) bool { return !sh.ServedLocally() })
 	if len(local) == 0 || len(local) > limit {
 		return 0
@@ -127,7 +128,7 @@ func emitShardMetrics(ctx context.Context, s *shard.Stream, streamLabels string,
 // emitGroupMetrics emits the series of the consumer groups of s, for at most limit pairs of group
 // and shard. It returns the number of pairs emitted.
 func emitGroupMetrics(
-	ctx context.Context, s *shard.Stream, streamLabels string, limit int, emit emitter,
+	ctx context.Context, s *shard.Stream, streamLabels string, limit int, emit emitFunc,
 ) (emitted int) {
 	if limit == 0 {
 		return 0

@@ -13,7 +13,7 @@ func TestScrapeTimesOutOnHungDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var reads atomic.Int32
 		slots, disk, emitted := make(chan struct{}, 1), make(chan struct{}), 0
-		read := func(emit emitter) { reads.Add(1); <-disk; emit("x", 1) }
+		read := func(emit emitFunc) { reads.Add(1); <-disk; emit("x", 1) }
 		scrape := func() { collectWithTimeout(slots, read, func(string, float64) { emitted++ }) }
 		scrape()
 		scrape()

@@ -26,18 +26,19 @@ import (
 )
 
 const (
-	// trafficTimeout limits how long an evaluation waits for the event loops, and peerTimeout how
-	// long it waits for other brokers. After that it uses their previous results.
-	trafficTimeout = 500 * time.Millisecond
-	peerTimeout    = time.Second
+	// trafficSampleTimeout and peerQueryTimeout limit how long a health evaluation waits for the
+	// event loops and for other brokers, respectively. After a timeout, the evaluation uses their
+	// previous results.
+	trafficSampleTimeout = 500 * time.Millisecond
+	peerQueryTimeout     = time.Second
 
 	// maxFaultsPerCode limits the faults with the same code that a broker describes individually.
 	maxFaultsPerCode = 20
 )
 
-// Sources gives a Monitor access to the broker that it observes. All fields except OnStall are
+// Config gives a Monitor access to the broker that it observes. All fields except OnStall are
 // required, and the functions must be safe for concurrent use.
-type Sources struct {
+type Config struct {
 	NodeName          string
 	Version           string
 	MemoryBudgetBytes int64
@@ -67,69 +68,70 @@ type Sources struct {
 	Elapsed   func() time.Duration // monotonic time since the broker started
 }
 
-// BrokerState is the part of a broker's state that none of its components holds.
+// BrokerState describes the broker's lifecycle and configuration, which the monitor cannot read
+// from any single component.
 type BrokerState struct {
-	Serving      bool  // startup has finished, and shutdown has not begun
-	Stopping     bool  // draining or closed
-	AuthDisabled bool  // any token is accepted
-	DrainMillis  int64 // duration of the drain, or 0 if no drain has finished
+	Serving             bool  // startup has finished, and shutdown has not begun
+	Stopping            bool  // draining or closed
+	AuthDisabled        bool  // any token is accepted
+	DrainDurationMillis int64 // duration of the drain, or 0 if no drain has finished
 	// Certificate describes the certificate that the broker presents to clients.
 	Certificate health.Certificate
-	// PendingSettings describes the changed settings that take effect only after a restart.
-	PendingSettings []string
+	// SettingsPendingRestart describes the changed settings that take effect only after a restart.
+	SettingsPendingRestart []string
 }
 
 // A Monitor measures a broker and evaluates the health of its cluster every health.Interval.
 type Monitor struct {
-	src         *Sources
-	watchdog    *watchdog
-	subscribers subscriberWatch
-	quit        chan struct{}
-	goroutines  sync.WaitGroup
+	config             *Config
+	watchdog           *watchdog
+	subscriberWatchdog subscriberWatchdog
+	quit               chan struct{}
+	goroutines         sync.WaitGroup
 
 	history        *health.History
 	historyFile    *os.File // nil if it could not be opened
 	historyOpenErr error
 
-	traffic     atomic.Pointer[trafficSnapshot]
-	localReport atomic.Pointer[health.Report]
-	status      atomic.Pointer[health.Status] // includes only the summaries of other brokers
+	latestTraffic atomic.Pointer[trafficSnapshot]
+	localReport   atomic.Pointer[health.Report]
+	latestStatus  atomic.Pointer[health.Status] // includes only the summaries of other brokers
 
 	// These fields belong to evaluateLoop.
-	evaluator      health.Evaluator
-	host           hostSampler
-	peerReports    map[string]peerReport // by broker name
-	missingRecords trend                 // records that replicas still have to fetch
+	evaluator       health.Evaluator
+	hostSampler     hostSampler
+	peerReports     map[string]peerReport // by broker name
+	replicaLagTrend trend                 // records that replicas still have to fetch
 
-	blockedUDP atomic.Pointer[blockedUDP]
-	dataLost   sync.Map // set of member names; see health.Broker.DataLost
+	lastUDPProbeFailure atomic.Pointer[udpProbeFailure]
+	nodesWithDataLoss   sync.Map // set of member names; see health.Broker.NodesWithDataLoss
 
-	fullStatusMu   sync.Mutex     // guards the next two fields, and is held while peers are queried
-	fullStatus     *health.Status // includes all streams and subscribers of the cluster
-	fullStatusBase *health.Status // the status from which fullStatus was made
+	fullStatusMu          sync.Mutex     // guards the next two fields, and is held while peers are queried
+	cachedFullStatus      *health.Status // includes all streams and subscribers of the cluster
+	statusAtLastFullFetch *health.Status // the status from which cachedFullStatus was made
 
-	logReadSlots chan struct{} // semaphore for scrapes that read the log; see collectWithTimeout
+	logReadSemaphore chan struct{} // semaphore for scrapes that read the log; see collectWithTimeout
 }
 
 // New returns a monitor that is not running yet. Before Start, only HandleQuery, MarkDataLost and
 // Close may be called.
-func New(src Sources) *Monitor {
+func New(config Config) *Monitor {
 	return &Monitor{
-		src:          &src,
-		subscribers:  subscriberWatch{server: src.Server, log: src.Logger},
-		quit:         make(chan struct{}),
-		peerReports:  map[string]peerReport{},
-		logReadSlots: make(chan struct{}, maxLogReadingScrapes),
+		config:             &config,
+		subscriberWatchdog: subscriberWatchdog{server: config.Server, log: config.Logger},
+		quit:               make(chan struct{}),
+		peerReports:        map[string]peerReport{},
+		logReadSemaphore:   make(chan struct{}, maxLogReadingScrapes),
 	}
 }
 
 // Start computes a first status and starts the monitor's goroutines.
 func (m *Monitor) Start() {
-	m.watchdog = startWatchdog(m.takeProgress, m.src.Logger, m.src.OnStall, m.subscribers.check)
+	m.watchdog = startWatchdog(m.snapshotProgress, m.config.Logger, m.config.OnStall, m.subscriberWatchdog.checkForStalls)
 	m.openHistory()
-	m.host.init(m, health.Seconds(m.history.Baseline(m.src.Now())["baseline_sync"]))
-	m.traffic.Store(new(trafficSnapshot))
-	m.evaluate()
+	m.hostSampler.init(m, health.Seconds(m.history.Baseline(m.config.Now())["baseline_sync"]))
+	m.latestTraffic.Store(new(trafficSnapshot))
+	m.evaluateHealth()
 	sampleRequests := make(chan chan struct{})
 	statuses := make(chan *health.Status, 1)
 	m.goroutines.Go(func() { m.trafficLoop(sampleRequests) })
@@ -153,54 +155,54 @@ func (m *Monitor) evaluateLoop(sampleRequests chan<- chan struct{}, statuses cha
 	defer close(statuses)
 	for {
 		// Align with the ticks of the event loops, so that an idle broker rarely wakes up.
-		due := (m.src.Elapsed() + health.Interval*5/4).Truncate(health.Interval)
+		due := (m.config.Elapsed() + health.Interval*5/4).Truncate(health.Interval)
 		select {
 		case <-m.quit:
 			return
-		case <-time.After(due - m.src.Elapsed()):
+		case <-time.After(due - m.config.Elapsed()):
 		}
 		sampled := make(chan struct{})
 		select {
 		case sampleRequests <- sampled:
 			select {
 			case <-sampled:
-			case <-time.After(trafficTimeout):
+			case <-time.After(trafficSampleTimeout):
 			}
 		default: // the previous sample is still in progress
 		}
-		delay := m.src.Elapsed() - due
-		m.host.longestPause.add(m.src.Elapsed(), delay-trafficTimeout)
+		delay := m.config.Elapsed() - due
+		m.hostSampler.longestProcessPause.add(m.config.Elapsed(), delay-trafficSampleTimeout)
 		// Skip evaluations that would raise false alarms: after a pause of this process all peers
 		// look unreachable, and a stopping broker has already released its lanes.
-		if delay > health.Interval || m.src.State().Stopping {
+		if delay > health.Interval || m.config.State().Stopping {
 			continue
 		}
 		m.pollPeers()
 		select {
-		case statuses <- m.evaluate():
+		case statuses <- m.evaluateHealth():
 		default: // the previous status is still being written to the history
 		}
 	}
 }
 
-// evaluate publishes this broker's report and the cluster's status, and logs the problems that have
+// evaluateHealth publishes this broker's report and the cluster's status, and logs the problems that have
 // begun or ended.
-func (m *Monitor) evaluate() *health.Status {
-	traffic := m.traffic.Load()
+func (m *Monitor) evaluateHealth() *health.Status {
+	traffic := m.latestTraffic.Load()
 	local := &health.Report{
-		Broker:      m.host.sample(traffic),
+		Broker:      m.hostSampler.sample(traffic),
 		Streams:     traffic.streams,
 		Subscribers: traffic.subscribers,
 	}
-	if blocked := m.blockedUDP.Load(); blocked != nil && m.src.Elapsed() < blocked.expiresAt {
+	if blocked := m.lastUDPProbeFailure.Load(); blocked != nil && m.config.Elapsed() < blocked.expiresAt {
 		local.Broker.UDP.BlockedFrom = blocked.clientAddr
 	}
 	m.localReport.Store(local)
 
 	s := m.mergeReports(local)
 	s.Self = local.Broker.Name
-	s.Time = m.src.Now().UTC()
-	begun, ended := m.evaluator.Evaluate(s, m.src.Elapsed())
+	s.Time = m.config.Now().UTC()
+	begun, ended := m.evaluator.Evaluate(s, m.config.Elapsed())
 	m.history.RestoreStartTimes(s.Problems)
 	s.Metrics["problems"] = float64(len(s.Problems))
 	s.Metrics["baseline_sync"] = float64(local.Broker.Disk.BaselineSync)
@@ -210,20 +212,20 @@ func (m *Monitor) evaluate() *health.Status {
 		if p.Severity == health.ActNow {
 			level = slog.LevelError
 		}
-		m.src.Logger.Log(context.Background(), level, "problem begins: "+p.Text, "code", p.Code,
+		m.config.Logger.Log(context.Background(), level, "problem begins: "+p.Text, "code", p.Code,
 			"severity", p.Severity, "impact", p.Impact, "advice", p.Advice, "command", p.Command)
 	}
 	for _, p := range ended {
 		duration := p.Until.Sub(p.Since).Round(time.Second)
-		m.src.Logger.Info("problem ends: "+p.Text, "code", p.Code, "lasted", duration.String())
+		m.config.Logger.Info("problem ends: "+p.Text, "code", p.Code, "lasted", duration.String())
 	}
-	m.status.Store(s)
+	m.latestStatus.Store(s)
 	return s
 }
 
 // LatestStatus returns the most recent cluster status without blocking. Unlike Status, it omits the
 // less active streams and subscribers of other brokers. The caller must not modify the result.
-func (m *Monitor) LatestStatus() *health.Status { return m.status.Load() }
+func (m *Monitor) LatestStatus() *health.Status { return m.latestStatus.Load() }
 
 // LocalReport returns this broker's most recent measurements, with the streams sorted by
 // health.ByTraffic. The caller must not modify the result.
@@ -236,7 +238,7 @@ func (m *Monitor) History() *health.History { return m.history }
 // opened; historyLoop then logs a warning.
 func (m *Monitor) openHistory() {
 	var content []byte
-	file, err := os.OpenFile(m.src.Dir.MetaPath(datadir.HealthHistoryFile), os.O_RDWR|os.O_CREATE, 0o600)
+	file, err := os.OpenFile(m.config.Dir.MetaPath(datadir.HealthHistoryFile), os.O_RDWR|os.O_CREATE, 0o600)
 	m.historyFile, m.historyOpenErr = file, err
 	if err == nil {
 		// Both errors are harmless: unreadable data is a gap in the history, and a file that was
@@ -254,15 +256,15 @@ func (m *Monitor) historyLoop(statuses <-chan *health.Status) {
 	for s := range statuses {
 		if err := m.history.Record(s); err != nil {
 			warnOnce.Do(func() {
-				m.src.Logger.Warn("cannot write the history file; it will have gaps after a restart",
-					"file", m.src.Dir.MetaPath(datadir.HealthHistoryFile), "error", cmp.Or(m.historyOpenErr, err))
+				m.config.Logger.Warn("cannot write the history file; it will have gaps after a restart",
+					"file", m.config.Dir.MetaPath(datadir.HealthHistoryFile), "error", cmp.Or(m.historyOpenErr, err))
 			})
 		}
 	}
 }
 
-// A blockedUDP is a client's report that its UDP datagrams to this broker get no response.
-type blockedUDP struct {
+// A udpProbeFailure is a client's report that its UDP datagrams to this broker get no response.
+type udpProbeFailure struct {
 	clientAddr string
 	expiresAt  time.Duration // on the Sources.Elapsed clock
 }
@@ -271,23 +273,23 @@ type blockedUDP struct {
 // hour, or until the same client succeeds. It implements admin.Health.
 func (m *Monitor) RecordUDPProbe(clientAddr string, reachable bool) {
 	if !reachable {
-		m.blockedUDP.Store(&blockedUDP{clientAddr, m.src.Elapsed() + time.Hour})
-	} else if blocked := m.blockedUDP.Load(); blocked != nil && blocked.clientAddr == clientAddr {
-		m.blockedUDP.Store(nil)
+		m.lastUDPProbeFailure.Store(&udpProbeFailure{clientAddr, m.config.Elapsed() + time.Hour})
+	} else if blocked := m.lastUDPProbeFailure.Load(); blocked != nil && blocked.clientAddr == clientAddr {
+		m.lastUDPProbeFailure.Store(nil)
 	}
 }
 
 // Faults returns the current faults of all components of this broker.
 func (m *Monitor) Faults() []health.Fault {
-	store, node := m.src.Store, m.src.Node()
+	store, node := m.config.Store, m.config.Node()
 	faults := slices.Concat(m.watchdog.faults(), store.LostLaneFaults())
-	for _, text := range m.subscribers.warnings() {
+	for _, text := range m.subscriberWatchdog.warnings() {
 		faults = append(faults, health.Fault{Code: health.CoreStalled, Text: text})
 	}
 	for _, text := range slices.Concat(store.LaneErrors(), store.Corruptions()) {
 		faults = append(faults, health.Fault{Code: health.DiskCorrupt, Text: text})
 	}
-	faults = append(faults, m.src.Faults()...)
+	faults = append(faults, m.config.Faults()...)
 	for i := range faults {
 		faults[i].Critical = node == nil // a standalone broker has no replica to fail over to
 	}

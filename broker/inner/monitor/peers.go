@@ -28,8 +28,8 @@ const peerReportTTL = 3 * health.Interval
 // A peerQuery requests a peerReport from another broker, or a subscriptionPage if Subscriptions is
 // set.
 type peerQuery struct {
-	// Full requests all streams and subscribers instead of a summary.
-	Full          bool                       `json:"full,omitempty"`
+	// FullReport requests all streams and subscribers instead of a summary.
+	FullReport    bool                       `json:"full,omitempty"`
 	Subscriptions *service.SubscriptionQuery `json:"subscriptions,omitempty"`
 }
 
@@ -37,8 +37,8 @@ type peerQuery struct {
 type peerReport struct {
 	Report     *health.Report `json:"report"`
 	SystemTime time.Time      `json:"system_time"` // the responder's wall clock
-	// DataLost names the members that the responder knows to have lost their data directory.
-	DataLost []string `json:"data_lost,omitempty"`
+	// NodesWithDataLoss names the members that the responder knows to have lost their data directory.
+	NodesWithDataLoss []string `json:"data_lost,omitempty"`
 
 	receivedAt time.Duration
 	// clockOffset is a conservative estimate of the responder's clock minus the local clock.
@@ -48,7 +48,7 @@ type peerReport struct {
 // A subscriptionPage is a broker's response to a query for its subscriptions.
 type subscriptionPage struct {
 	Subscriptions []service.SubscriptionInfo `json:"subscriptions"`
-	More          bool                       `json:"more"`
+	HasMore       bool                       `json:"more"`
 }
 
 // HandleQuery responds to a query from another broker's monitor. It implements
@@ -59,20 +59,20 @@ func (m *Monitor) HandleQuery(ctx context.Context, body json.RawMessage) (any, e
 		return nil, err
 	}
 	if query.Subscriptions != nil {
-		page, more, err := m.src.Server.Subscriptions(ctx, *query.Subscriptions)
+		page, more, err := m.config.Server.Subscriptions(ctx, *query.Subscriptions)
 		return subscriptionPage{page, more}, err
 	}
-	response := peerReport{Report: m.LocalReport(), SystemTime: m.src.SystemNow()}
+	response := peerReport{Report: m.LocalReport(), SystemTime: m.config.SystemNow()}
 	if response.Report == nil {
 		return nil, errors.New("broker is still starting")
 	}
-	if query.Full {
+	if query.FullReport {
 		response.Report = response.Report.WithoutRemoteStreams()
 	} else {
 		response.Report = response.Report.Summary()
 	}
-	for name := range m.dataLost.Range {
-		response.DataLost = append(response.DataLost, name.(string))
+	for name := range m.nodesWithDataLoss.Range {
+		response.NodesWithDataLoss = append(response.NodesWithDataLoss, name.(string))
 	}
 	return response, nil
 }
@@ -107,39 +107,40 @@ func queryPeers[R any](
 // pollPeers fetches the peers' report summaries, and checks whether unreachable members have
 // restarted without their data.
 func (m *Monitor) pollPeers() {
-	n := m.src.Node()
+	n := m.config.Node()
 	if n == nil {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), peerTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), peerQueryTimeout)
 	defer cancel()
-	sentAt := m.src.SystemNow()
+	sentAt := m.config.SystemNow()
 	// The error is ignored, because the health rules report peers that do not respond.
 	_ = queryPeers(ctx, n, peerQuery{}, func(nodeName string, r peerReport) {
-		r.receivedAt = m.src.Elapsed()
+		r.receivedAt = m.config.Elapsed()
 		// The peer read its clock between sentAt and now. Only the distance from that interval
 		// counts, so network latency never looks like clock skew.
-		r.clockOffset = max(r.SystemTime.Sub(m.src.SystemNow()), 0) + min(r.SystemTime.Sub(sentAt), 0)
+		r.clockOffset = max(r.SystemTime.Sub(m.config.SystemNow()), 0) + min(r.SystemTime.Sub(sentAt), 0)
 		m.peerReports[nodeName] = r
 	})
 	maps.DeleteFunc(m.peerReports, func(_ string, r peerReport) bool {
-		return m.src.Elapsed()-r.receivedAt > peerReportTTL
+		return m.config.Elapsed()-r.receivedAt > peerReportTTL
 	})
 	view := n.View()
 	for _, node := range view.NodesIn(placement.Active, placement.Draining) {
 		unreachableFor := view.Unreachable[node.ID]
 		if unreachableFor == 0 {
-			m.dataLost.Delete(node.Name)
+			m.nodesWithDataLoss.Delete(node.Name)
 		} else if unreachableFor > health.Interval && !m.hasLostData(node.Name) &&
-			runsStandalone(ctx, node, n.ClientAddr(node.ID)) {
+			restartedAsStandalone(ctx, node, n.ClientAddr(node.ID)) {
 			m.MarkDataLost(node.Name)
 		}
 	}
 }
 
-// runsStandalone reports whether a broker serves clients at a member's address while its peer port
-// is closed. A member opens its peer port first, so such a broker has lost its data directory.
-func runsStandalone(ctx context.Context, node placement.Node, clientAddr string) bool {
+// restartedAsStandalone reports whether a member has restarted as a standalone broker: its client port
+// accepts connections but its peer port is closed. A cluster member always opens its peer port
+// first, so such a broker must have lost its data directory.
+func restartedAsStandalone(ctx context.Context, node placement.Node, clientAddr string) bool {
 	// No data is sent, so the certificate need not be verified.
 	dialer := tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true, NextProtos: []string{flx.ALPN}}}
 	conn, err := dialer.DialContext(ctx, "tcp", clientAddr)
@@ -156,19 +157,19 @@ func runsStandalone(ctx context.Context, node placement.Node, clientAddr string)
 
 // MarkDataLost records that the named member has restarted with an empty data directory. The mark
 // is cleared when the member is reachable again.
-func (m *Monitor) MarkDataLost(nodeName string) { m.dataLost.Store(nodeName, true) }
+func (m *Monitor) MarkDataLost(nodeName string) { m.nodesWithDataLoss.Store(nodeName, true) }
 
 // hasLostData reports whether this broker or a peer has marked the member with MarkDataLost.
 func (m *Monitor) hasLostData(nodeName string) bool {
-	_, lost := m.dataLost.Load(nodeName)
+	_, lost := m.nodesWithDataLoss.Load(nodeName)
 	for _, r := range m.peerReports {
-		lost = lost || slices.Contains(r.DataLost, nodeName)
+		lost = lost || slices.Contains(r.NodesWithDataLoss, nodeName)
 	}
 	return lost
 }
 
-// mergeReports combines the local report, the peers' summaries and the cluster node's view into a
-// status that has no problems yet.
+// mergeReports builds the cluster's status from the local report, the peers' summaries and the
+// cluster node's state. The caller then evaluates the health rules to fill in the problems.
 func (m *Monitor) mergeReports(local *health.Report) *health.Status {
 	reports := []*health.Report{local}
 	clockOffsets := []time.Duration{0}
@@ -181,7 +182,7 @@ func (m *Monitor) mergeReports(local *health.Report) *health.Status {
 	for i := range s.Brokers {
 		s.Brokers[i].ClockSkew = health.SecondsOf(m.peerReports[s.Brokers[i].Name].clockOffset - medianOffset)
 	}
-	if n := m.src.Node(); n != nil {
+	if n := m.config.Node(); n != nil {
 		n.FillStatus(s)
 	}
 	var reachable, leaderless, missingRecords float64
@@ -199,35 +200,35 @@ func (m *Monitor) mergeReports(local *health.Report) *health.Status {
 	}
 	s.Metrics["brokers"] = reachable
 	s.Metrics["leaderless"] = leaderless
-	s.Metrics["fetched"] = max(-m.missingRecords.add(m.src.Elapsed(), missingRecords), 0)
+	s.Metrics["fetched"] = max(-m.replicaLagTrend.add(m.config.Elapsed(), missingRecords), 0)
 	return s
 }
 
 // Status returns the cluster's status with all streams and subscribers. It fetches the peers' full
-// reports on demand, at most once per evaluation, which can take up to peerTimeout. The caller must
+// reports on demand, at most once per evaluation, which can take up to peerQueryTimeout. The caller must
 // not modify the result. It implements admin.Health.
 func (m *Monitor) Status(ctx context.Context) *health.Status {
-	n := m.src.Node()
+	n := m.config.Node()
 	if n == nil {
 		return m.LatestStatus()
 	}
 	m.fullStatusMu.Lock()
 	defer m.fullStatusMu.Unlock()
-	if latest := m.LatestStatus(); m.fullStatusBase != latest {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), peerTimeout)
+	if latest := m.LatestStatus(); m.statusAtLastFullFetch != latest {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), peerQueryTimeout)
 		defer cancel()
 		reports := []*health.Report{m.LocalReport()}
 		// If a peer does not respond, health.Shard.Broker stays empty for the shards that it leads.
-		_ = queryPeers(ctx, n, peerQuery{Full: true}, func(_ string, r peerReport) {
+		_ = queryPeers(ctx, n, peerQuery{FullReport: true}, func(_ string, r peerReport) {
 			reports = append(reports, r.Report)
 		})
 		merged := health.Merge(reports...)
-		m.fullStatusBase = latest
-		m.fullStatus = new(*latest)
-		m.fullStatus.Streams = merged.Streams
-		m.fullStatus.Subscribers = merged.Subscribers
+		m.statusAtLastFullFetch = latest
+		m.cachedFullStatus = new(*latest)
+		m.cachedFullStatus.Streams = merged.Streams
+		m.cachedFullStatus.Subscribers = merged.Subscribers
 	}
-	return m.fullStatus
+	return m.cachedFullStatus
 }
 
 // Subscriptions returns a page of the subscriptions on all reachable brokers of the cluster, and
@@ -235,14 +236,14 @@ func (m *Monitor) Status(ctx context.Context) *health.Status {
 func (m *Monitor) Subscriptions(
 	ctx context.Context, query service.SubscriptionQuery,
 ) (page []service.SubscriptionInfo, more bool, err error) {
-	page, more, err = m.src.Server.Subscriptions(ctx, query)
-	n := m.src.Node()
+	page, more, err = m.config.Server.Subscriptions(ctx, query)
+	n := m.config.Node()
 	if n == nil || err != nil {
 		return page, more, err
 	}
 	err = queryPeers(ctx, n, peerQuery{Subscriptions: &query}, func(_ string, p subscriptionPage) {
 		page = append(page, p.Subscriptions...)
-		more = more || p.More
+		more = more || p.HasMore
 	})
 	if err != nil {
 		return nil, false, fmt.Errorf("list the subscriptions of other brokers: %w", err)

@@ -8,13 +8,13 @@ import (
 	"felix/broker/inner/flx"
 )
 
-// maxNamedSubscribers limits the stalled subscriptions that a check logs and /ready names
+// maxReportedStalledSubscribers limits the stalled subscriptions that a check logs and /ready names
 // individually. Any others are only counted.
-const maxNamedSubscribers = 10
+const maxReportedStalledSubscribers = 10
 
-// A subscriberWatch detects stalled subscriptions. A subscription is stalled if it has queued
+// A subscriberWatchdog detects stalled subscriptions. A subscription is stalled if it has queued
 // records and its client is reading, but nothing was sent since the previous check.
-type subscriberWatch struct {
+type subscriberWatchdog struct {
 	server *flx.Server
 	log    *slog.Logger
 
@@ -22,16 +22,16 @@ type subscriberWatch struct {
 	stalled []flx.StalledSubscriber // result of the last check; guarded by mu
 }
 
-// check finds the stalled subscriptions and logs the new ones. The watchdog calls it every
-// watchInterval.
-func (w *subscriberWatch) check() {
+// checkForStalls finds the stalled subscriptions and logs the new ones. The watchdog calls it every
+// watchdogInterval.
+func (w *subscriberWatchdog) checkForStalls() {
 	w.server.FlushLog()
 	stalled := w.server.CheckSubscribers()
 	logged, omitted := 0, 0
 	for _, s := range stalled {
 		switch {
 		case !s.NewlyStalled:
-		case logged < maxNamedSubscribers:
+		case logged < maxReportedStalledSubscribers:
 			logged++
 			w.log.Error("a subscriber is stalled; `felix subscription ls` shows it",
 				"subscriber", s.SubscriberID, "stream", s.Path(), "shard", s.Shard, "client", s.Peer,
@@ -51,11 +51,11 @@ func (w *subscriberWatch) check() {
 
 // warnings describes the subscriptions that the last check found stalled. They are reported as
 // faults, but the broker stays ready because it still serves other clients.
-func (w *subscriberWatch) warnings() (list []string) {
+func (w *subscriberWatchdog) warnings() (list []string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for i, s := range w.stalled {
-		if i == maxNamedSubscribers {
+		if i == maxReportedStalledSubscribers {
 			return append(list, fmt.Sprintf("%d further subscribers are stalled", len(w.stalled)-i))
 		}
 		list = append(list, s.String())

@@ -15,9 +15,9 @@ import (
 )
 
 const (
-	// maxSampledPerInterval is how many shards and subscribers are sampled per health.Interval. A
+	// maxSamplesPerInterval is how many shards and subscribers are sampled per health.Interval. A
 	// broker that has more samples them less often, but at least every maxSampleInterval.
-	maxSampledPerInterval = 5000
+	maxSamplesPerInterval = 5000
 	maxSampleInterval     = 3 * health.Interval
 
 	// timestampReadBudget limits the time that a sample spends reading record timestamps from disk.
@@ -30,21 +30,21 @@ const (
 // A trafficSnapshot is a sample of a broker's streams and subscribers. It is immutable once it is
 // published.
 type trafficSnapshot struct {
-	streams       []health.Stream
-	subscribers   []health.Subscriber
-	total         health.Traffic
-	ackLatencies  shard.LatencyHistogram
-	growing       []health.StreamUsage // durable streams that will take more disk space
-	largest       []health.StreamUsage // in descending order of size
-	catalogLimits []health.Limit
+	streams        []health.Stream
+	subscribers    []health.Subscriber
+	totalTraffic   health.Traffic
+	ackLatencies   shard.LatencyHistogram
+	growingStreams []health.StreamUsage // durable streams that will take more disk space
+	largestStreams []health.StreamUsage // in descending order of size
+	catalogLimits  []health.Limit
 }
 
 // A trafficSampler produces trafficSnapshots. It keeps the earlier samples that rates need.
 type trafficSampler struct {
-	src         *Sources
-	now         time.Duration     // time of the current sample
-	storedBytes map[uint64]*trend // of non-empty durable streams, by stream ID
-	histories   map[subscriberKey]*subscriberHistory
+	config              *Config
+	sampleTime          time.Duration     // time of the current sample
+	streamSizeTrends    map[uint64]*trend // of non-empty durable streams, by stream ID
+	subscriberHistories map[subscriberKey]*subscriberHistory
 }
 
 // A subscriberKey identifies a consumer group or a subscription on a shard.
@@ -56,21 +56,21 @@ type subscriberKey struct {
 
 // A subscriberHistory holds the recent samples of a subscription or a consumer group on a shard.
 type subscriberHistory struct {
-	lastSeen   time.Duration
-	delivered  trend // records
-	tail       trend // the shard's next offset
-	lost       trend // records
-	lagSeconds trend
+	lastSeen         time.Duration
+	deliveredRecords trend // records
+	tailOffset       trend // the shard's next offset
+	lostRecords      trend // records
+	lagSeconds       trend
 
-	firstUnsent       record.Offset
-	firstUnsentMicros int64         // append time of that record, or 0 if unknown
-	timestampReadAt   time.Duration // when that time was last read from the log
+	firstUnsentOffset       record.Offset
+	firstUnsentAppendMicros int64         // append time of that record, or 0 if unknown
+	timestampReadAt         time.Duration // when that time was last read from the log
 
 	// The remaining fields apply only to consumer groups.
-	deadLetterCounts []uint64      // at each sample of the last minute
-	oldestDelivery   uint64        // identifies the delivery of the oldest claim
-	claimSeenAt      time.Duration // when that claim was first sampled
-	leaseDuration    time.Duration // estimated length of its lease
+	deadLetterCounts       []uint64      // at each sample of the last minute
+	oldestClaimDeliveryID  uint64        // identifies the delivery of the oldest claim
+	oldestClaimFirstSeenAt time.Duration // when that claim was first sampled
+	leaseDuration          time.Duration // estimated length of its lease
 }
 
 // A subscriberSample is the current sample of a subscriber, together with its history.
@@ -89,54 +89,54 @@ type sampledShard struct {
 
 // A subscriberProgress is the position of a subscription or a consumer group in a shard.
 type subscriberProgress struct {
-	delivered, lost   uint64 // records since the subscriber was created
-	firstUnsent, tail record.Offset
-	firstUnsentMicros int64 // 0 if unknown
+	deliveredRecords, lostRecords uint64 // records since the subscriber was created
+	firstUnsentOffset, tailOffset record.Offset
+	firstUnsentAppendMicros       int64 // 0 if unknown
 }
 
 // trafficLoop takes a new snapshot for each request if one is due, and then closes the request's
 // channel.
 func (m *Monitor) trafficLoop(requests <-chan chan struct{}) {
-	s := newTrafficSampler(m.src)
+	s := newTrafficSampler(m.config)
 	for done := range requests {
-		items := time.Duration(m.src.Catalog.Counts().Shards + len(s.histories))
-		interval := min(items*health.Interval/maxSampledPerInterval, maxSampleInterval)
-		if m.src.Elapsed()-s.now > interval-health.Interval/2 {
+		items := time.Duration(m.config.Catalog.Counts().Shards + len(s.subscriberHistories))
+		interval := min(items*health.Interval/maxSamplesPerInterval, maxSampleInterval)
+		if m.config.Elapsed()-s.sampleTime > interval-health.Interval/2 {
 			if snapshot, err := s.sample(); err == nil { // it fails only during shutdown
-				m.traffic.Store(snapshot)
+				m.latestTraffic.Store(snapshot)
 			}
 		}
 		close(done)
 	}
 }
 
-func newTrafficSampler(src *Sources) *trafficSampler {
-	return &trafficSampler{src: src, histories: map[subscriberKey]*subscriberHistory{}}
+func newTrafficSampler(config *Config) *trafficSampler {
+	return &trafficSampler{config: config, subscriberHistories: map[subscriberKey]*subscriberHistory{}}
 }
 
 // sample measures all streams and subscribers. It waits for every event loop.
 func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 	var streams []*shard.Stream
 	var shards []*shard.Shard
-	for stream := range s.src.Catalog.EachStream {
+	for stream := range s.config.Catalog.EachStream {
 		streams = append(streams, stream)
 		shards = append(shards, stream.Shards...)
 	}
 	t := &trafficSnapshot{
 		streams:       make([]health.Stream, len(streams)),
-		catalogLimits: s.src.Catalog.Limits(),
+		catalogLimits: s.config.Catalog.Limits(),
 	}
 	remaining, err := shard.SampleTrafficOffCore(shards, &t.ackLatencies)
 	if err != nil {
 		return nil, err
 	}
-	now := s.src.Elapsed()
-	intervalSeconds := (now - s.now).Seconds()
-	s.now = now
+	now := s.config.Elapsed()
+	intervalSeconds := (now - s.sampleTime).Seconds()
+	s.sampleTime = now
 
 	subscribed := map[*shard.Shard]*sampledShard{}
-	prevStoredBytes := s.storedBytes
-	s.storedBytes = map[uint64]*trend{}
+	prevStoredBytes := s.streamSizeTrends
+	s.streamSizeTrends = map[uint64]*trend{}
 	for i, stream := range streams {
 		samples := remaining[:len(stream.Shards)]
 		remaining = remaining[len(samples):]
@@ -153,10 +153,10 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 		return nil, err
 	}
 	for i := range t.streams {
-		t.total.Add(t.streams[i].Traffic)
+		t.totalTraffic.Add(t.streams[i].Traffic)
 	}
 	slices.SortFunc(t.streams, health.ByTraffic)
-	s.addOldestAges(t.largest)
+	s.setOldestRecordAges(t.largestStreams)
 	return t, nil
 }
 
@@ -177,7 +177,7 @@ func (s *trafficSampler) describeStream(
 		entry.InBytesPerSec = float64(sample.Bytes) / intervalSeconds
 		entry.AckP99 = health.SecondsOf(sample.AckP99)
 		if shard.ServedLocally() {
-			entry.Broker = s.src.NodeName
+			entry.Broker = s.config.NodeName
 			entry.Core = int(shard.Owner())
 			entry.StoredBytes = sample.Contents.Bytes
 		}
@@ -192,9 +192,9 @@ func (s *trafficSampler) describeStream(
 	return result
 }
 
-// addDiskUsage computes a durable stream's size on this broker and how much more its retention
-// allows, and adds the stream to t.growing and t.largest if it qualifies. sizes holds the stream's
-// earlier sizes and may be nil.
+// addDiskUsage computes a durable stream's size on this broker and how much further its retention
+// lets it grow. It adds the stream to the snapshot's lists of growing and of largest streams if it
+// qualifies. sizes holds the stream's earlier sizes and may be nil.
 func (s *trafficSampler) addDiskUsage(
 	t *trafficSnapshot, stream *shard.Stream, samples []shard.TrafficSample, sizes *trend,
 ) {
@@ -215,8 +215,8 @@ func (s *trafficSampler) addDiskUsage(
 	if sizes == nil {
 		sizes = new(trend)
 	}
-	s.storedBytes[stream.ID] = sizes
-	u.GrowthBytesPerSec = sizes.add(s.now, float64(u.Bytes))
+	s.streamSizeTrends[stream.ID] = sizes
+	u.GrowthBytesPerSec = sizes.add(s.sampleTime, float64(u.Bytes))
 	u.NewestAge = s.ageOf(newestMicros)
 	retention := samples[0].Retention
 	if retention.MaxAge > 0 {
@@ -227,18 +227,18 @@ func (s *trafficSampler) addDiskUsage(
 		u.HeadroomBytes = min(u.HeadroomBytes, maxBytes-float64(u.Bytes))
 	}
 	if u.GrowthBytesPerSec > 0 && u.HeadroomBytes > 0 {
-		t.growing = append(t.growing, u)
+		t.growingStreams = append(t.growingStreams, u)
 	}
-	rank, _ := slices.BinarySearchFunc(t.largest, u, func(a, b health.StreamUsage) int {
+	rank, _ := slices.BinarySearchFunc(t.largestStreams, u, func(a, b health.StreamUsage) int {
 		return cmp.Compare(b.Bytes, a.Bytes)
 	})
-	t.largest = slices.Insert(t.largest, rank, u)[:min(len(t.largest)+1, maxLargestStreams)]
+	t.largestStreams = slices.Insert(t.largestStreams, rank, u)[:min(len(t.largestStreams)+1, maxLargestStreams)]
 }
 
-// addOldestAges sets the age of each stream's oldest record.
-func (s *trafficSampler) addOldestAges(usages []health.StreamUsage) {
+// setOldestRecordAges sets the age of each stream's oldest record.
+func (s *trafficSampler) setOldestRecordAges(usages []health.StreamUsage) {
 	for i, u := range usages {
-		if stream, err := s.src.Catalog.Stream(u.Tenant, u.Namespace, u.Stream); err == nil {
+		if stream, err := s.config.Catalog.Stream(u.Tenant, u.Namespace, u.Stream); err == nil {
 			usages[i].OldestAge = s.ageOf(stream.OldestAppendMicrosOffCore())
 		}
 	}
@@ -249,7 +249,7 @@ func (s *trafficSampler) ageOf(micros int64) health.Seconds {
 	if micros == 0 {
 		return 0
 	}
-	return max(health.SecondsOf(s.src.Now().Sub(time.UnixMicro(micros))), 0)
+	return max(health.SecondsOf(s.config.Now().Sub(time.UnixMicro(micros))), 0)
 }
 
 // sampleSubscribers measures the subscriptions and consumer groups of shards, and adds their
@@ -257,34 +257,34 @@ func (s *trafficSampler) ageOf(micros int64) health.Seconds {
 func (s *trafficSampler) sampleSubscribers(
 	shards map[*shard.Shard]*sampledShard,
 ) ([]health.Subscriber, error) {
-	samples := make([]subscriberSample, 0, len(s.histories))
-	err := s.src.Server.EachSubscription(context.Background(), func(shard *shard.Shard, sub service.SubscriptionInfo) {
+	samples := make([]subscriberSample, 0, len(s.subscriberHistories))
+	err := s.config.Server.EachSubscription(context.Background(), func(shard *shard.Shard, sub service.SubscriptionInfo) {
 		sampled := shards[shard]
 		if sampled == nil {
 			return
 		}
 		sample := s.recordProgress(subscriberKey{shard, "", sub.SubscriberID}, sampled, subscriberProgress{
-			delivered: sub.Taken, lost: sub.Dropped,
-			firstUnsent: sub.Position, tail: sub.Tail, firstUnsentMicros: sub.Micros,
+			deliveredRecords: sub.DequeuedRecords, lostRecords: sub.DroppedRecords,
+			firstUnsentOffset: sub.NextOffset, tailOffset: sub.TailOffset, firstUnsentAppendMicros: sub.NextRecordAppendMicros,
 		})
-		sample.DisplayName = sub.Name
-		sample.Peer = sub.Peer
+		sample.DisplayName = sub.ClientName
+		sample.Peer = sub.RemoteAddr
 		sample.State = sub.State
 		samples = append(samples, sample)
 	})
 	for shard, sampled := range shards {
 		for _, g := range sampled.sample.Groups {
 			sample := s.recordProgress(subscriberKey{shard, g.Name, 0}, sampled, subscriberProgress{
-				delivered: uint64(g.NextOffset) - g.LostRecords, lost: g.LostRecords,
-				firstUnsent: g.OldestWaitingOffset, tail: g.Tail, firstUnsentMicros: g.OldestWaitingMicros,
+				deliveredRecords: uint64(g.NextOffset) - g.LostRecords, lostRecords: g.LostRecords,
+				firstUnsentOffset: g.OldestWaitingOffset, tailOffset: g.Tail, firstUnsentAppendMicros: g.OldestWaitingMicros,
 			})
 			s.addGroupDetails(&sample, &g)
 			samples = append(samples, sample)
 		}
 	}
-	for key, history := range s.histories {
-		if history.lastSeen != s.now {
-			delete(s.histories, key)
+	for key, history := range s.subscriberHistories {
+		if history.lastSeen != s.sampleTime {
+			delete(s.subscriberHistories, key)
 		}
 	}
 	s.readMissingTimestamps(samples)
@@ -300,26 +300,26 @@ func (s *trafficSampler) sampleSubscribers(
 func (s *trafficSampler) recordProgress(
 	key subscriberKey, shard *sampledShard, p subscriberProgress,
 ) subscriberSample {
-	h := s.histories[key]
+	h := s.subscriberHistories[key]
 	if h == nil {
 		h = new(subscriberHistory)
-		s.histories[key] = h
+		s.subscriberHistories[key] = h
 	}
-	h.lastSeen = s.now
-	if p.firstUnsent != h.firstUnsent || h.firstUnsentMicros == 0 {
-		h.firstUnsent, h.firstUnsentMicros = p.firstUnsent, p.firstUnsentMicros
+	h.lastSeen = s.sampleTime
+	if p.firstUnsentOffset != h.firstUnsentOffset || h.firstUnsentAppendMicros == 0 {
+		h.firstUnsentOffset, h.firstUnsentAppendMicros = p.firstUnsentOffset, p.firstUnsentAppendMicros
 	}
-	out := health.Traffic{OutRecordsPerSec: h.delivered.addCounter(s.now, float64(p.delivered))}
+	out := health.Traffic{OutRecordsPerSec: h.deliveredRecords.addCounter(s.sampleTime, float64(p.deliveredRecords))}
 	shard.stream.Add(out)
 	shard.stream.Shards[shard.Index()].Add(out)
 	return subscriberSample{subscriberHistory: h, shard: shard, Subscriber: health.Subscriber{
 		StreamName:    shard.stream.StreamName,
 		Shard:         shard.Index(),
-		Broker:        s.src.NodeName,
-		LagRecords:    uint64(max(p.tail, p.firstUnsent) - p.firstUnsent),
-		ReadRate:      max(h.delivered.slope(0, h.delivered.count-1), 0),
-		ArrivalRate:   max(h.tail.add(s.now, float64(p.tail)), 0),
-		LosingRecords: h.lost.add(s.now, float64(p.lost)) > 0,
+		Broker:        s.config.NodeName,
+		LagRecords:    uint64(max(p.tailOffset, p.firstUnsentOffset) - p.firstUnsentOffset),
+		ReadRate:      max(h.deliveredRecords.slope(0, h.deliveredRecords.sampleCount-1), 0),
+		ArrivalRate:   max(h.tailOffset.add(s.sampleTime, float64(p.tailOffset)), 0),
+		LosingRecords: h.lostRecords.add(s.sampleTime, float64(p.lostRecords)) > 0,
 		MaxLag:        cmp.Or(health.SecondsOf(shard.Stream().Settings().MaxLag), health.DefaultMaxLag),
 	}}
 }
@@ -336,36 +336,37 @@ func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *shard.Grou
 	sample.deadLetterCounts = append(sample.deadLetterCounts[expired:], g.DeadLetters)
 	sample.DeadLetters = g.DeadLetters
 	sample.RecentDeadLetters = g.DeadLetters - slices.Min(sample.deadLetterCounts)
-	if g.DeliveryID != sample.oldestDelivery || g.LeaseRemaining <= 0 {
-		sample.oldestDelivery = g.DeliveryID
-		sample.claimSeenAt = s.now
+	if g.DeliveryID != sample.oldestClaimDeliveryID || g.LeaseRemaining <= 0 {
+		sample.oldestClaimDeliveryID = g.DeliveryID
+		sample.oldestClaimFirstSeenAt = s.sampleTime
 		sample.leaseDuration = time.Second
 	}
 	// The log does not store a lease's duration. The longest remaining time seen approximates it.
 	sample.leaseDuration = max(sample.leaseDuration, g.LeaseRemaining)
-	if s.now > sample.claimSeenAt {
-		sample.ClaimAge = health.SecondsOf(s.now - sample.claimSeenAt)
+	if s.sampleTime > sample.oldestClaimFirstSeenAt {
+		sample.ClaimAge = health.SecondsOf(s.sampleTime - sample.oldestClaimFirstSeenAt)
 		sample.LeaseDuration = health.SecondsOf(sample.leaseDuration)
 	}
 }
 
-// readMissingTimestamps reads from the log the append times that were not in memory, until
-// timestampReadBudget is spent. It begins with the subscribers whose last read is the oldest.
+// readMissingTimestamps finds the lagging subscribers for which the append time of the first unsent
+// record is unknown, and reads that time from the log. It stops after timestampReadBudget, and
+// starts with the subscribers that have waited longest for such a read.
 func (s *trafficSampler) readMissingTimestamps(samples []subscriberSample) {
 	var missing []*subscriberSample
 	for i := range samples {
-		if sample := &samples[i]; sample.LagRecords > 0 && sample.firstUnsentMicros == 0 {
+		if sample := &samples[i]; sample.LagRecords > 0 && sample.firstUnsentAppendMicros == 0 {
 			missing = append(missing, sample)
 		}
 	}
 	slices.SortFunc(missing, func(a, b *subscriberSample) int {
 		return cmp.Compare(a.timestampReadAt, b.timestampReadAt)
 	})
-	start := s.src.Elapsed()
+	start := s.config.Elapsed()
 	for _, sample := range missing {
-		sample.firstUnsentMicros = sample.shard.AppendMicrosOffCore(sample.firstUnsent)
-		sample.timestampReadAt = s.now
-		if s.src.Elapsed()-start > timestampReadBudget {
+		sample.firstUnsentAppendMicros = sample.shard.AppendMicrosOffCore(sample.firstUnsentOffset)
+		sample.timestampReadAt = s.sampleTime
+		if s.config.Elapsed()-start > timestampReadBudget {
 			return
 		}
 	}
@@ -376,13 +377,13 @@ func (s *trafficSampler) addLag(sample *subscriberSample) {
 	lags := &sample.lagSeconds
 	switch {
 	case sample.LagRecords == 0:
-		lags.add(s.now, 0)
-	case sample.firstUnsentMicros != 0: // without a timestamp, the previous lag is kept
-		lags.add(s.now, float64(s.ageOf(sample.firstUnsentMicros)))
+		lags.add(s.sampleTime, 0)
+	case sample.firstUnsentAppendMicros != 0: // without a timestamp, the previous lag is kept
+		lags.add(s.sampleTime, float64(s.ageOf(sample.firstUnsentAppendMicros)))
 	}
 	sample.Lag = health.Seconds(lags.values[0])
 	// A subscriber with fewer than three samples is assumed to be catching up.
-	sample.CatchingUp = sample.LagRecords > 0 && (lags.count < 3 || sample.ReadRate > 1.05*sample.ArrivalRate)
+	sample.CatchingUp = sample.LagRecords > 0 && (lags.sampleCount < 3 || sample.ReadRate > 1.05*sample.ArrivalRate)
 
 	stream := sample.shard.stream
 	if sample.Lag > stream.Lag {
@@ -391,15 +392,15 @@ func (s *trafficSampler) addLag(sample *subscriberSample) {
 	}
 	stream.Shards[sample.Shard].Add(health.Traffic{Lag: sample.Lag})
 	if stream.Durable && lags.isFull() {
-		sample.forecastLoss(lags.slope(0, lags.count-1))
+		sample.forecastRetentionLoss(lags.slope(0, lags.sampleCount-1))
 	}
 }
 
-// forecastLoss estimates when retention will delete records that the subscriber has not read.
+// forecastRetentionLoss estimates when retention will delete records that the subscriber has not read.
 // lagGrowth is the increase of its lag over the last 10 s, in seconds per second.
-func (s *subscriberSample) forecastLoss(lagGrowth float64) {
+func (s *subscriberSample) forecastRetentionLoss(lagGrowth float64) {
 	contents, retention := s.shard.sample.Contents, s.shard.sample.Retention
-	overtaken := s.IsGroup && s.LosingRecords || !s.IsGroup && s.firstUnsent < contents.Start && s.Lag >= 10
+	overtaken := s.IsGroup && s.LosingRecords || !s.IsGroup && s.firstUnsentOffset < contents.Start && s.Lag >= 10
 	caughtUpSoon := s.CatchingUp && float64(s.LagRecords) < 60*(s.ReadRate-s.ArrivalRate)
 	if !overtaken && (s.Lag < 10 || caughtUpSoon) {
 		return

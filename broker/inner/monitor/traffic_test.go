@@ -16,7 +16,7 @@ func TestLossForecastUsesTheEarlierRetentionLimit(t *testing.T) {
 		sample := shard.TrafficSample{Contents: wal.Contents{Records: 500, Bytes: 50_000}, Retention: retention}
 		stuck := health.Subscriber{LagRecords: 100, Lag: 20, ArrivalRate: 10}
 		s := subscriberSample{stuck, new(subscriberHistory), &sampledShard{sample: &sample}}
-		if s.forecastLoss(1); s.TimeToLoss != want || (s.RequiredRetentionBytes > 0) != (want == 90) {
+		if s.forecastRetentionLoss(1); s.TimeToLoss != want || (s.RequiredRetentionBytes > 0) != (want == 90) {
 			t.Errorf("%+v: loses in %v, and needs %d bytes", retention, s.TimeToLoss, s.RequiredRetentionBytes)
 		}
 	}

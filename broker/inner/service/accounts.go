@@ -26,21 +26,21 @@ const (
 // An Account enforces the quotas of one tenant. All sessions of the tenant share it, and it is safe
 // for concurrent use.
 type Account struct {
-	tenant       string
-	quota        atomic.Pointer[rbac.Quota] // the effective limits; never nil
-	publishRate  atomic.Pointer[flow.Quota] // nil if unlimited
-	deliveryRate atomic.Pointer[flow.Quota] // nil if unlimited
-	storageFull  atomic.Bool                // the tenant had reached its storage quota at the last check
-	firstCheck   sync.Once                  // of the storage quota; see Service.acquireAccount
-	counters     tenantCounters
+	tenant              string
+	quota               atomic.Pointer[rbac.Quota] // the effective limits; never nil
+	publishLimiter      atomic.Pointer[flow.Quota] // nil if unlimited
+	deliveryLimiter     atomic.Pointer[flow.Quota] // nil if unlimited
+	storageQuotaReached atomic.Bool                // the tenant had reached its storage quota at the last check
+	initialStorageCheck sync.Once                  // runs the first check of the storage quota
+	counters            tenantCounters
 
 	connections, subscriptions atomic.Int64          // open on this broker
-	remote                     atomic.Pointer[Usage] // usage on the other brokers; see remoteUsage
+	peerUsage                  atomic.Pointer[Usage] // usage on the other brokers; see remoteUsage
 
 	// The following fields are guarded by accountTable.mu.
-	refs         int    // sessions and blocking requests that use the account
-	labeled      bool   // Stats reports the tenant by name
-	reportedHits uint64 // quota hits that QuotaHits has already returned
+	refs              int    // sessions and blocking requests that use the account
+	hasMetricsLabel   bool   // Stats reports the tenant by name
+	reportedQuotaHits uint64 // quota hits that TakeQuotaHits has already returned
 }
 
 // tenantCounters are the live counters behind TenantStats.
@@ -100,7 +100,8 @@ func (a *Account) AcquireSubscription() error {
 // ReleaseSubscription reverses a successful AcquireSubscription.
 func (a *Account) ReleaseSubscription() { a.subscriptions.Add(-1) }
 
-// tryAcquire increments local unless local plus remote would then exceed limit; 0 means no limit.
+// tryAcquire increments the local count and returns true, unless the sum of the local and remote
+// counts would then exceed limit. A limit of 0 means unlimited.
 func (a *Account) tryAcquire(local *atomic.Int64, remote, limit int64) bool {
 	total := local.Add(1) + remote
 	if limit > 0 && total > limit {
@@ -114,23 +115,23 @@ func (a *Account) tryAcquire(local *atomic.Int64, remote, limit int64) bool {
 // An accountTable holds the accounts by tenant name. Its lock is taken when a session opens or
 // closes, but never for a session's publish.
 type accountTable struct {
-	now        func() time.Duration
-	viewTenant func(tenant string, view func(*rbac.Tenant)) // reads the tenant from the catalog
-	overflow   *Account                                     // shared by tenants without their own account
+	now             func() time.Duration
+	viewTenant      func(tenant string, view func(*rbac.Tenant)) // reads the tenant from the catalog
+	overflowAccount *Account                                     // shared by tenants without their own account
 
-	mu       sync.Mutex // guards the fields below
-	config   QuotaConfig
-	byTenant map[string]*Account
-	labels   int         // number of labeled accounts
-	evicted  TenantStats // sum of the counters of evicted accounts
+	mu                  sync.Mutex // guards the fields below
+	config              QuotaConfig
+	byTenant            map[string]*Account
+	labeledAccountCount int         // number of labeled accounts
+	evictedAccountStats TenantStats // sum of the counters of evicted accounts
 }
 
 func (t *accountTable) init(c QuotaConfig, now func() time.Duration, viewTenant func(string, func(*rbac.Tenant))) {
 	t.now = now
 	t.viewTenant = viewTenant
-	t.overflow = &Account{tenant: OverflowTenant}
+	t.overflowAccount = &Account{tenant: OverflowTenant}
 	t.byTenant = make(map[string]*Account)
-	t.evicted.Tenant = OverflowTenant
+	t.evictedAccountStats.Tenant = OverflowTenant
 	t.configure(c)
 }
 
@@ -141,7 +142,7 @@ func (t *accountTable) configure(c QuotaConfig) {
 	c.Burst = cmp.Or(c.Burst, time.Second)
 	c.Tenants = maps.Clone(c.Tenants)
 	t.config = c
-	t.applyQuota(t.overflow)
+	t.applyQuota(t.overflowAccount)
 	for _, a := range t.byTenant {
 		t.applyQuota(a)
 	}
@@ -151,17 +152,17 @@ func (t *accountTable) configure(c QuotaConfig) {
 // result and its source. The caller holds t.mu.
 func (t *accountTable) effectiveQuota(tenant string) (quota rbac.Quota, source string) {
 	configured, listed := t.config.Tenants[tenant]
-	source = QuotaConfigured
+	source = QuotaFromConfig
 	if !listed {
-		configured, source = t.config.Default, QuotaDefault
+		configured, source = t.config.Default, QuotaFromDefault
 	}
 	t.viewTenant(tenant, func(stored *rbac.Tenant) { quota = stored.Quota })
 	if quota != (rbac.Quota{}) {
-		source = QuotaSet
+		source = QuotaFromCatalog
 	}
-	quota.PublishBytesPerSec = min(cmp.Or(quota.PublishBytesPerSec, configured.BytesPerSec), MaxQuota)
-	quota.PublishRecordsPerSec = min(cmp.Or(quota.PublishRecordsPerSec, configured.MsgsPerSec), MaxQuota)
-	quota.DeliverBytesPerSec = min(quota.DeliverBytesPerSec, MaxQuota)
+	quota.PublishBytesPerSec = min(cmp.Or(quota.PublishBytesPerSec, configured.BytesPerSec), MaxQuotaRate)
+	quota.PublishRecordsPerSec = min(cmp.Or(quota.PublishRecordsPerSec, configured.MsgsPerSec), MaxQuotaRate)
+	quota.DeliverBytesPerSec = min(quota.DeliverBytesPerSec, MaxQuotaRate)
 	return quota, source
 }
 
@@ -169,16 +170,16 @@ func (t *accountTable) effectiveQuota(tenant string) (quota rbac.Quota, source s
 func (t *accountTable) applyQuota(a *Account) {
 	quota, _ := t.effectiveQuota(a.tenant)
 	a.quota.Store(&quota)
-	t.setRate(&a.publishRate, flow.Volume{Bytes: quota.PublishBytesPerSec, Records: quota.PublishRecordsPerSec})
-	t.setRate(&a.deliveryRate, flow.Volume{Bytes: quota.DeliverBytesPerSec})
+	t.setRateLimit(&a.publishLimiter, flow.Volume{Bytes: quota.PublishBytesPerSec, Records: quota.PublishRecordsPerSec})
+	t.setRateLimit(&a.deliveryLimiter, flow.Volume{Bytes: quota.DeliverBytesPerSec})
 	if quota.StoredBytes == 0 {
-		a.storageFull.Store(false)
+		a.storageQuotaReached.Store(false)
 	}
 }
 
-// setRate installs a full token bucket for a new rate and wakes the waiters of the old one. It keeps
+// setRateLimit installs a full token bucket for a new rate and wakes the waiters of the old one. It keeps
 // the bucket if the rate is unchanged, so that a tenant cannot refill it by changing another limit.
-func (t *accountTable) setRate(rate *atomic.Pointer[flow.Quota], perSecond flow.Volume) {
+func (t *accountTable) setRateLimit(rate *atomic.Pointer[flow.Quota], perSecond flow.Volume) {
 	old := rate.Load()
 	if old != nil && old.PerSecond() == perSecond && old.Burst() == t.config.Burst {
 		return
@@ -200,10 +201,10 @@ func (t *accountTable) acquire(tenant string) *Account {
 	a := t.byTenant[tenant]
 	if a == nil {
 		if record.CheckName("tenant", tenant) != nil {
-			return t.overflow // such a tenant can have no streams, and its name must not become a label
+			return t.overflowAccount // such a tenant can have no streams, and its name must not become a label
 		}
 		if len(t.byTenant) >= maxAccounts && !t.evictUnused() {
-			return t.overflow
+			return t.overflowAccount
 		}
 		a = &Account{tenant: tenant}
 		t.applyQuota(a)
@@ -216,7 +217,7 @@ func (t *accountTable) acquire(tenant string) *Account {
 func (t *accountTable) release(a *Account) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if a != t.overflow {
+	if a != t.overflowAccount {
 		a.refs--
 	}
 }
@@ -225,8 +226,8 @@ func (t *accountTable) release(a *Account) {
 // holds t.mu.
 func (t *accountTable) evictUnused() bool {
 	for tenant, a := range t.byTenant {
-		if a.refs == 0 && !a.labeled && a.connections.Load()+a.subscriptions.Load() == 0 {
-			t.evicted.add(&a.counters)
+		if a.refs == 0 && !a.hasMetricsLabel && a.connections.Load()+a.subscriptions.Load() == 0 {
+			t.evictedAccountStats.add(&a.counters)
 			delete(t.byTenant, tenant)
 			return true
 		}
@@ -234,24 +235,25 @@ func (t *accountTable) evictUnused() bool {
 	return false
 }
 
-// stats returns the tenants with nonzero counters, sorted by name and followed by OverflowTenant. A
-// tenant gets its label when it first counts something, or never, so that no series decreases.
+// stats returns the counters of the tenants whose counters are not all zero, sorted by name and
+// followed by OverflowTenant. Whether a tenant is reported by name or as part of OverflowTenant is
+// decided once, when its counters first become nonzero, so that no metric series ever decreases.
 func (t *accountTable) stats() []TenantStats {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var list []TenantStats
-	others := t.evicted
-	others.add(&t.overflow.counters)
+	others := t.evictedAccountStats
+	others.add(&t.overflowAccount.counters)
 	for _, a := range t.byTenant {
 		stats := TenantStats{Tenant: a.tenant}
 		stats.add(&a.counters)
 		switch {
 		case stats.isZero():
 			continue
-		case !a.labeled && t.labels < maxTenantLabels:
-			a.labeled = true
-			t.labels++
-		case !a.labeled:
+		case !a.hasMetricsLabel && t.labeledAccountCount < maxTenantLabels:
+			a.hasMetricsLabel = true
+			t.labeledAccountCount++
+		case !a.hasMetricsLabel:
 			others.add(&a.counters)
 			continue
 		}

@@ -39,7 +39,7 @@ func TestAccountsAreLimited(t *testing.T) {
 		t.Error("two accounts of one tenant")
 	}
 	for _, bad := range []string{"", "a\"b", "line\nbreak", strings.Repeat("x", 200)} {
-		if a.acquire(bad) != a.overflow {
+		if a.acquire(bad) != a.overflowAccount {
 			t.Errorf("%q has an account of its own", bad)
 		}
 	}
@@ -48,7 +48,7 @@ func TestAccountsAreLimited(t *testing.T) {
 func TestQuotaConfigValidateNamesEveryProblem(t *testing.T) {
 	err := QuotaConfig{
 		Default: Quota{BytesPerSec: -1}, Burst: time.Microsecond,
-		Tenants: map[string]Quota{"a": {MsgsPerSec: MaxQuota + 1}, "b c": {}},
+		Tenants: map[string]Quota{"a": {MsgsPerSec: MaxQuotaRate + 1}, "b c": {}},
 	}.Validate()
 	for _, part := range []string{"burst", "per_sec are -1", `tenant "a"`, `"b c"`} {
 		if err == nil || !strings.Contains(err.Error(), part) {

@@ -8,9 +8,9 @@ import (
 	"felix/wal/record"
 )
 
-// AdmitPublish validates a publish whose Shard is set, and records the client as its publisher. If
-// p is acknowledged, it charges requestBytes to the tenant's quota; for an unacknowledged publish
-// the caller uses ChargeUnacked. It never blocks. The error is an *Error.
+// AdmitPublish validates a publish and records the client as its publisher. p.Shard must be set. If
+// the client expects an acknowledgement, requestBytes is charged to the tenant's quota; otherwise
+// the caller must use ChargeUnacked. AdmitPublish never blocks. The error is an *Error.
 func (s *Session) AdmitPublish(p *Publish, requestBytes int) error {
 	p.Publisher, p.CallerIdentity = s.Principal, s.encodedIdentity
 	return s.service.admitPublish(s.Account, p, requestBytes)
@@ -23,7 +23,7 @@ func (s *Service) admitPublish(account *Account, p *Publish, requestBytes int) e
 		return errorf(KindInvalid, "the batch has %d bytes, with %d for the length of each record, and "+
 			"max_frame_bytes is %d; publish smaller batches", len(p.Records), record.LengthPrefixBytes, limit)
 	}
-	if err := account.checkStorage(p.Shard.Stream()); err != nil {
+	if err := account.checkStorageQuota(p.Shard.Stream()); err != nil {
 		return err
 	}
 	keyBytes := p.KeyExpansionBytes()
@@ -31,32 +31,34 @@ func (s *Service) admitPublish(account *Account, p *Publish, requestBytes int) e
 		return errorf(KindInvalid, "a key of %d bytes for each of %d records exceeds %d bytes; "+
 			"publish smaller batches", len(p.Key), p.RecordCount, shard.MaxKeyExpansionBytes)
 	}
-	if !p.Acked {
+	if !p.WantsAck {
 		return nil
 	}
 	return account.ChargePublish(requestBytes+int(keyBytes), p.RecordCount)
 }
 
-// AdmitWrite checks the tenant's storage quota for a write to a cache, and charges the write to the
+// AdmitCacheWrite checks the tenant's storage quota for a write to a cache, and charges the write to the
 // publish quota as one record. It never blocks. The error has KindQuotaExceeded.
-func (s *Session) AdmitWrite(cache *shard.Stream, valueBytes int) error {
-	if err := s.Account.checkStorage(cache); err != nil {
+func (s *Session) AdmitCacheWrite(cache *shard.Stream, valueBytes int) error {
+	if err := s.Account.checkStorageQuota(cache); err != nil {
 		return err
 	}
 	return s.Account.ChargePublish(valueBytes, 1)
 }
 
-// ChargeUnacked accounts for an unacknowledged publish, which the next Throttle then waits for. With
-// Limits.ShedUnacked it charges the quota immediately instead, and returns false if the quota is
-// exhausted; the caller then drops the publish and calls CountShedForQuota.
+// ChargeUnacked records an unacknowledged publish against the tenant's quota. Normally it returns
+// true, and the next call of Throttle waits until the quota covers the publish.
+//
+// If Limits.ShedUnacked is set, it charges the quota immediately and returns false if the quota is
+// exhausted. The caller then drops the publish and calls CountShedForQuota.
 func (s *Session) ChargeUnacked(bytes int, records uint32) (accepted bool) {
 	volume := flow.Volume{Bytes: int64(bytes), Records: int64(records)}
 	if s.service.limits.Load().ShedUnacked {
-		rate := s.Account.publishRate.Load()
+		rate := s.Account.publishLimiter.Load()
 		return rate == nil || rate.TryCharge(volume)
 	}
-	s.unpaidPublishes.Bytes += volume.Bytes
-	s.unpaidPublishes.Records += volume.Records
+	s.unchargedPublishes.Bytes += volume.Bytes
+	s.unchargedPublishes.Records += volume.Records
 	return true
 }
 
@@ -78,31 +80,34 @@ func (s *Session) countShed(target *shard.Stream, records uint32) {
 	if target != nil {
 		target.CountShedPublish(records)
 	}
-	s.service.shedEarly.Add(1)
+	s.service.shedBeforeDispatch.Add(1)
 }
 
-// ChargeResponse accounts for response bytes that were sent to the client, which the next Throttle
-// then waits for. It is safe for concurrent use and never blocks.
+// ChargeResponse records response bytes that were sent to the client. The next call of Throttle
+// waits until the tenant's delivery quota covers them. ChargeResponse is safe for concurrent use
+// and never blocks.
 func (s *Session) ChargeResponse(bytes int) {
-	if s.Account.deliveryRate.Load() != nil {
-		s.unpaidReadBytes.Add(int64(bytes))
+	if s.Account.deliveryLimiter.Load() != nil {
+		s.unchargedResponseBytes.Add(int64(bytes))
 	}
 }
 
 // NeedsThrottle reports whether Throttle may block. The handler should then stop reading at the end
 // of the current request.
-func (s *Session) NeedsThrottle() bool { return s.unpaidReadBytes.Load() > 0 || !s.tryPayPublishes() }
+func (s *Session) NeedsThrottle() bool {
+	return s.unchargedResponseBytes.Load() > 0 || !s.tryChargePendingPublishes()
+}
 
-// tryPayPublishes charges the session's unacknowledged publishes to the quota if that is possible
-// without waiting, and reports whether all are paid for.
-func (s *Session) tryPayPublishes() bool {
-	if s.unpaidPublishes == (flow.Volume{}) {
+// tryChargePendingPublishes charges the session's outstanding unacknowledged publishes to the quota
+// if that is possible without waiting. It reports whether none remain outstanding.
+func (s *Session) tryChargePendingPublishes() bool {
+	if s.unchargedPublishes == (flow.Volume{}) {
 		return true
 	}
-	if rate := s.Account.publishRate.Load(); rate != nil && !rate.TryCharge(s.unpaidPublishes) {
+	if rate := s.Account.publishLimiter.Load(); rate != nil && !rate.TryCharge(s.unchargedPublishes) {
 		return false
 	}
-	s.unpaidPublishes = flow.Volume{}
+	s.unchargedPublishes = flow.Volume{}
 	return true
 }
 
@@ -110,24 +115,24 @@ func (s *Session) tryPayPublishes() bool {
 // its responses. It returns early when stop is closed or the connection ends. The caller must not
 // hold memory that other clients may be waiting for.
 func (s *Session) Throttle(stop <-chan struct{}) {
-	readBytes := s.unpaidReadBytes.Swap(0)
+	readBytes := s.unchargedResponseBytes.Swap(0)
 	if readBytes > 0 {
-		s.Account.payDelivery(s.conn.Context(), stop, readBytes)
+		s.Account.waitForDeliveryQuota(s.conn.Context(), stop, readBytes)
 	}
-	if s.tryPayPublishes() {
+	if s.tryChargePendingPublishes() {
 		return
 	}
-	if rate := s.Account.publishRate.Load(); rate != nil {
+	if rate := s.Account.publishLimiter.Load(); rate != nil {
 		s.Account.counters.quotaWaits.Add(1)
-		rate.Charge(s.conn.Context(), stop, s.unpaidPublishes)
+		rate.Charge(s.conn.Context(), stop, s.unchargedPublishes)
 	}
-	s.unpaidPublishes = flow.Volume{}
+	s.unchargedPublishes = flow.Volume{}
 }
 
 // ChargePublish charges a request to the tenant's publish rate. If the quota is exhausted, it
 // charges nothing and returns an error with KindQuotaExceeded and the time to wait.
 func (a *Account) ChargePublish(bytes int, records uint32) error {
-	rate := a.publishRate.Load()
+	rate := a.publishLimiter.Load()
 	if rate == nil {
 		return nil
 	}
@@ -141,9 +146,9 @@ func (a *Account) ChargePublish(bytes int, records uint32) error {
 		"unlimited) exceeded; nothing was stored, try again later", limit.Bytes, limit.Records).retryAfter(wait)
 }
 
-// checkStorage returns an error if target is durable and the tenant has reached its storage quota.
-func (a *Account) checkStorage(target *shard.Stream) error {
-	if !a.storageFull.Load() || !target.Config.Durable {
+// checkStorageQuota returns an error if target is durable and the tenant has reached its storage quota.
+func (a *Account) checkStorageQuota(target *shard.Stream) error {
+	if !a.storageQuotaReached.Load() || !target.Config.Durable {
 		return nil
 	}
 	a.counters.otherQuotaHits.Add(1)
@@ -152,14 +157,14 @@ func (a *Account) checkStorage(target *shard.Stream) error {
 	).retryAfter(StorageRetryDelay)
 }
 
-// AwaitDelivery blocks until the tenant's delivery rate allows sending bytes to a subscriber, or
+// AwaitDeliveryQuota blocks until the tenant's delivery rate allows sending bytes to a subscriber, or
 // until ctx ends.
-func (a *Account) AwaitDelivery(ctx context.Context, bytes int) {
-	a.payDelivery(ctx, nil, int64(bytes))
+func (a *Account) AwaitDeliveryQuota(ctx context.Context, bytes int) {
+	a.waitForDeliveryQuota(ctx, nil, int64(bytes))
 }
 
-func (a *Account) payDelivery(ctx context.Context, stop <-chan struct{}, bytes int64) {
-	rate, volume := a.deliveryRate.Load(), flow.Volume{Bytes: bytes}
+func (a *Account) waitForDeliveryQuota(ctx context.Context, stop <-chan struct{}, bytes int64) {
+	rate, volume := a.deliveryLimiter.Load(), flow.Volume{Bytes: bytes}
 	if rate != nil && !rate.TryCharge(volume) {
 		a.counters.otherQuotaHits.Add(1)
 		rate.Charge(ctx, stop, volume)

@@ -12,13 +12,13 @@ import (
 	"felix/broker/rbac"
 )
 
-// Epoch returns the session's epoch. It changes whenever the client's permissions may have changed.
-// It is safe for concurrent use and never blocks.
-func (s *Session) Epoch() uint64 { return s.identity.Load().Epoch() }
+// PermissionEpoch returns a counter that changes whenever the client's permissions may have
+// changed. It is safe for concurrent use and never blocks.
+func (s *Session) PermissionEpoch() uint64 { return s.identity.Load().Epoch() }
 
-// Grants returns the client's current permissions and the epoch for which they are valid. The error
-// is ErrSessionExpired or has KindRevoked. Grants is safe for concurrent use, but it may wait for a
-// change of the catalog and must not be called on an event loop.
+// Grants returns the client's current permissions and the PermissionEpoch for which they are valid.
+// The error is ErrSessionExpired or has KindRevoked. Grants is safe for concurrent use, but it may
+// wait for a change of the catalog and must not be called on an event loop.
 func (s *Session) Grants() (*rbac.Grants, uint64, error) {
 	grants, epoch, err := s.identity.Load().Grants()
 	switch {
@@ -39,7 +39,7 @@ func (s *Session) Authorize(required *rbac.Requirement, object rbac.Object) erro
 		return err
 	}
 	if err := grants.Authorize(*required, object); err != nil {
-		return s.forbid(err.Error(), required, object)
+		return s.rejectForbidden(err.Error(), required, object)
 	}
 	return nil
 }
@@ -69,19 +69,20 @@ func (s *Session) Reauthorize(required rbac.Requirement, object rbac.Object) (ep
 	return epoch, nil
 }
 
-// checkTenant rejects a request for another tenant than the session's, whatever its permissions.
+// checkTenant rejects a request that names a tenant other than the session's, regardless of the
+// client's permissions.
 func (s *Session) checkTenant(tenant []byte) error {
 	if string(tenant) == s.Tenant {
 		return nil
 	}
 	message := fmt.Sprintf("the request names tenant %q, but the client authenticated for tenant %q",
-		Abbreviate(tenant), s.Tenant)
-	return s.forbid(message, nil, "")
+		TruncateName(tenant), s.Tenant)
+	return s.rejectForbidden(message, nil, "")
 }
 
-// forbid audits and counts a forbidden request, and returns its error. required is nil if no
+// rejectForbidden audits and counts a forbidden request, and returns its error. required is nil if no
 // permission would have allowed the request.
-func (s *Session) forbid(message string, required *rbac.Requirement, object rbac.Object) error {
+func (s *Session) rejectForbidden(message string, required *rbac.Requirement, object rbac.Object) error {
 	s.Audit(catalog.AuditEvent{Tenant: s.Tenant, Action: auditForbidden, Reason: message})
 	rejection := health.Rejection{Client: s.ClientName, Tenant: s.Tenant, Principal: s.Principal, Reason: message}
 	if required != nil {
@@ -110,40 +111,40 @@ func KeySubresource(key string, isPrefix bool) Subresource {
 	}
 }
 
-// ObjectOf returns the permission object of a stream or cache, or of a consumer group of the stream.
-func ObjectOf(s *shard.Stream, group ...string) rbac.Object {
+// PermissionObject returns the permission object of a stream or cache, or of a consumer group of the stream.
+func PermissionObject(s *shard.Stream, group ...string) rbac.Object {
 	c := &s.Config
 	return rbac.ObjectAt(append([]string{c.Tenant, c.Namespace, c.Name}, group...)...)
 }
 
-// A resolvedName caches the stream or cache that a session used last, so that a series of publishes
+// A lookupCache caches the stream or cache that a session used last, so that a series of publishes
 // to one stream needs only one lookup and one permission check.
-type resolvedName struct {
+type lookupCache struct {
 	tenant, namespace, name []byte
 	stream                  *shard.Stream
 	isCache                 bool
-	allowed                 rbac.Action // actions that the client may perform on the whole object
-	epoch                   uint64      // for which allowed is valid; 0 if it is not known yet
+	allowedActions          rbac.Action // actions that the client may perform on the whole object
+	permissionEpoch         uint64      // permission epoch in which allowedActions was computed; 0 if not yet
 }
 
-func (r *resolvedName) matches(tenant, namespace, name []byte) bool {
+func (r *lookupCache) matches(tenant, namespace, name []byte) bool {
 	return r.stream != nil && !r.stream.Deleted() &&
 		bytes.Equal(name, r.name) && bytes.Equal(namespace, r.namespace) && bytes.Equal(tenant, r.tenant)
 }
 
 // set replaces the cached object and invalidates the cached permissions. It copies the names.
-func (r *resolvedName) set(stream *shard.Stream, isCache bool, tenant, namespace, name []byte) {
+func (r *lookupCache) set(stream *shard.Stream, isCache bool, tenant, namespace, name []byte) {
 	r.tenant = append(r.tenant[:0], tenant...)
 	r.namespace = append(r.namespace[:0], namespace...)
 	r.name = append(r.name[:0], name...)
 	r.stream = stream
 	r.isCache = isCache
-	r.epoch = 0
+	r.permissionEpoch = 0
 }
 
-// ResolvedEpoch returns the epoch for which the last successful Lookup or Resolve was authorized. A
-// long-running operation needs Reauthorize once Epoch differs from it.
-func (s *Session) ResolvedEpoch() uint64 { return s.lastResolved.epoch }
+// LastAuthorizedEpoch returns the value that PermissionEpoch had at the last successful Lookup or
+// Resolve. A long-running operation must call Reauthorize once PermissionEpoch differs from it.
+func (s *Session) LastAuthorizedEpoch() uint64 { return s.lookupCache.permissionEpoch }
 
 // Lookup authorizes a request and returns the stream or cache that it names, or nil if there is
 // none. required.ObjectKind selects between streams and caches. Lookup does not retain the names,
@@ -151,9 +152,9 @@ func (s *Session) ResolvedEpoch() uint64 { return s.lastResolved.epoch }
 func (s *Session) Lookup(
 	required *rbac.Requirement, part Subresource, tenant, namespace, name []byte,
 ) (*shard.Stream, error) {
-	last := &s.lastResolved
+	last := &s.lookupCache
 	cached := last.matches(tenant, namespace, name)
-	if cached && last.allowed&required.Actions == required.Actions && last.epoch == s.Epoch() {
+	if cached && last.allowedActions&required.Actions == required.Actions && last.permissionEpoch == s.PermissionEpoch() {
 		return last.stream, nil
 	}
 	grants, epoch, err := s.Grants()
@@ -170,9 +171,9 @@ func (s *Session) Lookup(
 	}
 	if err := grants.Authorize(*required, object); err != nil {
 		if whole == "" {
-			return nil, errorf(KindInvalid, "invalid name %s/%s", Abbreviate(namespace), Abbreviate(name))
+			return nil, errorf(KindInvalid, "invalid name %s/%s", TruncateName(namespace), TruncateName(name))
 		}
-		return nil, s.forbid(err.Error(), required, object)
+		return nil, s.rejectForbidden(err.Error(), required, object)
 	}
 	isCache := required.ObjectKind == "cache"
 	if !cached || last.isCache != isCache {
@@ -184,11 +185,11 @@ func (s *Session) Lookup(
 	}
 	// A stream and a cache can have the same name. Keeping only the actions of this kind makes a
 	// request for the other kind miss the fast path above.
-	last.allowed, last.epoch = grants.Allowed(whole), epoch
+	last.allowedActions, last.permissionEpoch = grants.Allowed(whole), epoch
 	if isCache {
-		last.allowed &= rbac.AllCacheActions
+		last.allowedActions &= rbac.AllCacheActions
 	} else {
-		last.allowed &^= rbac.AllCacheActions
+		last.allowedActions &^= rbac.AllCacheActions
 	}
 	return last.stream, nil
 }
@@ -216,7 +217,7 @@ func (s *Session) Resolve(
 	if err != nil {
 		return nil, err
 	}
-	s.lastResolved.set(created, isCache, tenant, namespace, name)
+	s.lookupCache.set(created, isCache, tenant, namespace, name)
 	found, err = s.Lookup(required, part, tenant, namespace, name)
 	if found != nil || err != nil {
 		return found, err
@@ -224,9 +225,9 @@ func (s *Session) Resolve(
 	return created, nil // it was deleted in the meantime, which its shards will report
 }
 
-// Inspect returns a stream or cache of any tenant, or nil if there is none. The client must meet the
-// requirement for the whole cluster.
-func (s *Session) Inspect(
+// LookupAnyTenant returns a stream or cache of any tenant, or nil if it does not exist. The client
+// must have the required permission for the whole cluster.
+func (s *Session) LookupAnyTenant(
 	required *rbac.Requirement, isCache bool, tenant, namespace, name string,
 ) (*shard.Stream, error) {
 	if err := s.Authorize(required, rbac.Cluster); err != nil {
@@ -241,7 +242,7 @@ func (s *Session) CreateStream(required *rbac.Requirement, config shard.StreamCo
 	if err := s.authorizeStreamChange(required, config.Tenant, config.Namespace, config.Name); err != nil {
 		return err
 	}
-	return s.service.streams.CreateStreamWithParents(s.catalogContext(), config)
+	return s.service.streamCatalog.CreateStreamWithParents(s.catalogContext(), config)
 }
 
 // DeleteStream authorizes and deletes a stream. It blocks until the catalog has stored the change.
@@ -249,7 +250,7 @@ func (s *Session) DeleteStream(required *rbac.Requirement, tenant, namespace, na
 	if err := s.authorizeStreamChange(required, tenant, namespace, name); err != nil {
 		return err
 	}
-	return s.service.streams.DeleteStream(s.catalogContext(), tenant, namespace, name)
+	return s.service.streamCatalog.DeleteStream(s.catalogContext(), tenant, namespace, name)
 }
 
 func (s *Session) authorizeStreamChange(required *rbac.Requirement, tenant, namespace, name string) error {
@@ -259,7 +260,7 @@ func (s *Session) authorizeStreamChange(required *rbac.Requirement, tenant, name
 	if err := s.checkTenant([]byte(tenant)); err != nil {
 		return err
 	}
-	if !s.service.streams.AutoCreates() {
+	if !s.service.streamCatalog.AutoCreates() {
 		return errorf(KindForbidden,
 			"clients may not create or delete streams because auto_create is off; use the admin listener")
 	}
@@ -286,10 +287,10 @@ func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, r *s
 	case err != nil || grants.Tenant != target.Config.Tenant:
 		return false
 	case r == nil:
-		return allows(rbac.StreamPublish, "stream", ObjectOf(target))
+		return allows(rbac.StreamPublish, "stream", PermissionObject(target))
 	case target.Config.Kind != shard.KindCache: // a read of a stream's keyed state
-		return r.Op == shard.GetValue && allows(rbac.StreamSubscribe, "stream", ObjectOf(target))
+		return r.Op == shard.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
 	}
 	return int(r.Op) < len(forwardedCacheActions) &&
-		allows(forwardedCacheActions[r.Op], "cache", ObjectOf(target).Key(string(r.Key)))
+		allows(forwardedCacheActions[r.Op], "cache", PermissionObject(target).Key(string(r.Key)))
 }

@@ -13,14 +13,14 @@ import (
 // already authorized the request. If a method returns the error of its context or core.ErrClosed,
 // the shard may still apply the request, and the caller must not modify or reuse it.
 
-// A waiter is a Completer that wakes a goroutine. Its capacity covers all its requests, so that it
-// never blocks a loop.
-type waiter chan struct{}
+// A completionChan is a Completer that wakes a waiting goroutine. It needs a buffer slot for every
+// outstanding request, so that OnComplete never blocks an event loop.
+type completionChan chan struct{}
 
-func (w waiter) OnComplete(*core.Loop) { w <- struct{}{} }
+func (w completionChan) OnComplete(*core.Loop) { w <- struct{}{} }
 
 // wait blocks until one request has completed or ctx ends.
-func (w waiter) wait(ctx context.Context) error {
+func (w completionChan) wait(ctx context.Context) error {
 	select {
 	case <-w:
 		return nil
@@ -33,7 +33,7 @@ func (w waiter) wait(ctx context.Context) error {
 type blockingPublish struct {
 	Publish
 	batch Batch
-	done  waiter
+	done  completionChan
 	err   error // written once, before done is signaled
 }
 
@@ -53,18 +53,19 @@ func (p *blockingPublish) OnComplete(l *core.Loop) {
 	p.done.OnComplete(l)
 }
 
-// Publish validates a, charges it to its tenant's quota, appends it to a.Shard on the shard's leader,
-// and returns the offset of its first record. It is subject to the same slots and timeouts as the
-// publishes of a Session. The error is an *Error, the error of ctx, or core.ErrClosed.
+// Publish validates the append request, charges it to its tenant's quota, executes it on the
+// shard's leader, and returns the offset of its first record. It is subject to the same slots and
+// timeouts as the publishes of a Session. The error is an *Error, the error of ctx, or
+// core.ErrClosed.
 func (s *Service) Publish(ctx context.Context, a *shard.Append) (record.Offset, error) {
 	if len(a.Publisher) > record.MaxPublisherBytes {
 		return 0, errorf(KindInvalid, "principal %q is too long to publish; the limit is %d bytes",
-			Abbreviate(a.Publisher), record.MaxPublisherBytes)
+			TruncateName(a.Publisher), record.MaxPublisherBytes)
 	}
 	tenant := a.Shard.Stream().Config.Tenant
 	account := s.acquireAccount(tenant)
 	defer s.accounts.release(account)
-	p := &blockingPublish{Publish: Publish{Append: *a, Acked: true}, done: make(waiter, 1)}
+	p := &blockingPublish{Publish: Publish{Append: *a, WantsAck: true}, done: make(completionChan, 1)}
 	if err := s.admitPublish(account, &p.Publish, len(p.Records)); err != nil {
 		return 0, err
 	}
@@ -91,7 +92,7 @@ func (s *Service) Publish(ctx context.Context, a *shard.Append) (record.Offset, 
 func (s *Service) ChargeRead(tenant string, bytes int) error {
 	account := s.acquireAccount(tenant)
 	defer s.accounts.release(account)
-	rate := account.deliveryRate.Load()
+	rate := account.deliveryLimiter.Load()
 	if rate == nil || bytes <= 0 || rate.ChargeOrDelay(flow.Volume{Bytes: int64(bytes)}) <= 0 {
 		return nil
 	}
@@ -110,11 +111,12 @@ func (s *Service) DoCache(ctx context.Context, r *shard.CacheRequest) error {
 	return nil
 }
 
-// DoCacheOffCore submits c from the core of d and blocks until c has its Outcome or ctx ends.
+// DoCacheOffCore submits a cache operation through the dispatcher's core, and blocks until the
+// operation has completed or ctx ends.
 func (d *Dispatcher) DoCacheOffCore(ctx context.Context, c *CacheOperation) error {
-	done := make(waiter, 1)
+	done := make(completionChan, 1)
 	err := d.loop.PostOffCore(core.Func(func(l *core.Loop) {
-		d.dispatch(l, &c.op.trip, c.Shard.Owner(), sendDirect, c, done)
+		d.dispatch(l, &c.op.roundTrip, c.Shard.Owner(), sendDirect, c, done)
 	}))
 	if err != nil {
 		return err
@@ -122,11 +124,11 @@ func (d *Dispatcher) DoCacheOffCore(ctx context.Context, c *CacheOperation) erro
 	return done.wait(ctx)
 }
 
-// DoGroups executes requests[i] on shards[i] and blocks until each has its Outcome or ctx ends.
-// Requests for local shards run concurrently. The others are sent to their leaders one by one, and
-// an error from a leader's connection is returned as it is.
+// DoGroups executes requests[i] on shards[i] and blocks until all have completed or ctx ends.
+// Requests for local shards run concurrently. The other requests are forwarded to their leaders one
+// at a time, and an error from forwarding is returned unchanged.
 func (s *Service) DoGroups(ctx context.Context, shards []*shard.Shard, requests []*shard.GroupRequest) error {
-	done := make(waiter, len(requests))
+	done := make(completionChan, len(requests))
 	local := make(map[*shard.GroupRequest]*GroupOperation)
 	for i, r := range requests {
 		if !shards[i].ServedLocally() {

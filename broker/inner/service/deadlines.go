@@ -61,9 +61,9 @@ func (d *deadlineList[T]) popExpired(l *core.Loop, timeout time.Duration) (item 
 	return item
 }
 
-// arm sets the timer for the expiry of the first item. If the timer is already armed, it was set for
-// an item that is at least as old, and fires early enough.
-func (d *deadlineList[T]) arm(l *core.Loop, timeout time.Duration) {
+// armTimer sets the timer to fire when the first item expires. A timer that is already running is
+// left alone, because it was set for an item that expires no later.
+func (d *deadlineList[T]) armTimer(l *core.Loop, timeout time.Duration) {
 	if d.first != nil && !d.timer.Armed() {
 		l.Arm(&d.timer, d.first.addedAt+timeout-l.Now(), d.onTimer)
 	}

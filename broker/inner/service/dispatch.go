@@ -6,7 +6,7 @@ import (
 	"felix/core"
 )
 
-// A Completer receives the end of a request.
+// A Completer is notified when a request has completed.
 type Completer interface {
 	// OnComplete is called exactly once, on the core that submitted the request, when the service
 	// and the shard have finished with it. The request then belongs to the caller again.
@@ -37,33 +37,33 @@ type Dispatcher struct {
 	core    core.ID
 	slots   *core.Slots
 
-	// toOwner and toOrigin collect the publishes of the current pass, indexed by destination core.
-	// Poll sends them.
-	toOwner, toOrigin []*coreBatch
-	openBatches       int // number of non-nil entries in both
+	// outgoingRequests and outgoingResponses collect the publishes that must move to another core,
+	// indexed by that core. Poll sends them at the end of the loop iteration.
+	outgoingRequests, outgoingResponses []*crossCoreBatch
+	unsentBatchCount                    int // number of non-nil entries in both
 
-	inFlight   deadlineList[*Batch]     // batches with incomplete publishes; Limits.AckWait
-	queued     deadlineList[*Batch]     // batches with acknowledged publishes that wait for a slot; Limits.QueueWait
-	operations deadlineList[*operation] // cache and group operations that can time out; Limits.AckWait
+	inFlightBatches    deadlineList[*Batch]     // batches with incomplete publishes; Limits.AckWait
+	queuedBatches      deadlineList[*Batch]     // batches with acknowledged publishes that wait for a slot; Limits.QueueWait
+	inFlightOperations deadlineList[*operation] // cache and group operations that can time out; Limits.AckWait
 
-	counters      publishCounters
-	countersDirty bool // counters or slots have changed since shared was updated
-	shared        sharedCounters
+	counters       publishCounters
+	countersDirty  bool // the counters or slots have changed since the last Poll
+	sharedCounters sharedCounters
 }
 
 func newDispatcher(s *Service, loop *core.Loop) *Dispatcher {
-	cores := len(s.config.Group.Loops())
+	cores := len(s.config.Cores.Loops())
 	d := &Dispatcher{
-		service:  s,
-		loop:     loop,
-		core:     loop.ID(),
-		slots:    core.NewSlots(s.limits.Load().Slots),
-		toOwner:  make([]*coreBatch, cores),
-		toOrigin: make([]*coreBatch, cores),
+		service:           s,
+		loop:              loop,
+		core:              loop.ID(),
+		slots:             core.NewSlots(s.limits.Load().PublishSlotsPerCore),
+		outgoingRequests:  make([]*crossCoreBatch, cores),
+		outgoingResponses: make([]*crossCoreBatch, cores),
 	}
-	d.inFlight.onTimer = d.expirePublishes
-	d.queued.onTimer = d.rejectQueuedPublishes
-	d.operations.onTimer = d.expireOperations
+	d.inFlightBatches.onTimer = d.expirePublishes
+	d.queuedBatches.onTimer = d.rejectQueuedPublishes
+	d.inFlightOperations.onTimer = d.expireOperations
 	return d
 }
 
@@ -74,18 +74,18 @@ func (d *Dispatcher) Slots() *core.Slots {
 	return d.slots
 }
 
-// Poll implements core.Poller. It sends the publishes that this pass has collected for other cores,
-// and makes the counters visible to Stats.
+// Poll implements core.Poller. It sends the publishes that this loop iteration has collected for
+// other cores, and makes the counters visible to Stats.
 func (d *Dispatcher) Poll(l *core.Loop) (work int) {
-	if d.openBatches > 0 {
-		work = d.openBatches
-		d.openBatches = 0
-		sendBatches(l, d.toOwner)
-		sendBatches(l, d.toOrigin)
+	if d.unsentBatchCount > 0 {
+		work = d.unsentBatchCount
+		d.unsentBatchCount = 0
+		sendBatches(l, d.outgoingRequests)
+		sendBatches(l, d.outgoingResponses)
 	}
 	if d.countersDirty {
 		d.countersDirty = false
-		d.shared.update(&d.counters, d.slots.Stats())
+		d.sharedCounters.update(&d.counters, d.slots.Stats())
 	}
 	return work
 }
@@ -100,44 +100,48 @@ type executor interface {
 type sendMode uint8
 
 const (
-	// sendDirect makes a plain function call if origin and owner are the same core, and otherwise
-	// sends one task in each direction.
+	// sendDirect uses a plain function call if the client and the shard are on the same core.
+	// Otherwise it sends one task for the request and another for the response.
 	sendDirect sendMode = iota
-	// sendBatched is like sendDirect, but shares the task with the other requests of the same pass.
+	// sendBatched is like sendDirect, but all requests of a loop iteration for the same core share
+	// one task.
 	sendBatched
 	// sendDeferred sends a task in each direction even within one core.
 	sendDeferred
 )
 
-// A roundTrip carries a request from its origin core to the core that owns its shard, and back. It
-// is embedded in the request, and belongs to whichever core it is currently on.
+// A roundTrip carries a request from the client's core (the origin) to the core that owns its
+// shard, and carries the response back. It is embedded in the request, and only the core that
+// currently has it may access it.
 type roundTrip struct {
-	request   executor
-	done      Completer // nil if the response is not needed
-	origin    *Dispatcher
-	next      *roundTrip // in a coreBatch
-	mode      sendMode
-	returning bool // the shard has responded
+	request    executor
+	done       Completer // nil if the response is not needed
+	origin     *Dispatcher
+	next       *roundTrip // in a crossCoreBatch
+	mode       sendMode
+	isResponse bool // the shard has responded
 }
 
-// dispatch starts the round trip of a request to the owner core.
+// dispatch sends a request to the core that owns its shard, using t to track it. done is called on
+// this core when the shard has responded.
 func (d *Dispatcher) dispatch(
 	l *core.Loop, t *roundTrip, owner core.ID, mode sendMode, request executor, done Completer,
 ) {
 	*t = roundTrip{request: request, done: done, origin: d, mode: mode}
-	t.moveTo(l, owner)
+	t.sendToCore(l, owner)
 }
 
-// respond returns the request to its origin. It is called on the owner core.
+// respond sends the completed request back to the core that submitted it. It is called on the
+// shard's core.
 func (t *roundTrip) respond(l *core.Loop) {
 	if t.done != nil {
-		t.returning = true
-		t.moveTo(l, t.origin.core)
+		t.isResponse = true
+		t.sendToCore(l, t.origin.core)
 	}
 }
 
-// moveTo makes the destination core run t.
-func (t *roundTrip) moveTo(l *core.Loop, destination core.ID) {
+// sendToCore makes the destination core run t.
+func (t *roundTrip) sendToCore(l *core.Loop, destination core.ID) {
 	switch {
 	case destination == l.ID() && t.mode != sendDeferred:
 		t.Run(l)
@@ -148,39 +152,40 @@ func (t *roundTrip) moveTo(l *core.Loop, destination core.ID) {
 	}
 }
 
-// Run implements core.Task. It executes the request on the owner core, or completes it on the origin.
+// Run implements core.Task. On the shard's core it executes the request. Back on the core that
+// submitted the request, it calls the Completer.
 func (t *roundTrip) Run(l *core.Loop) {
-	if t.returning {
+	if t.isResponse {
 		t.done.OnComplete(l)
 	} else {
 		t.request.execute(l)
 	}
 }
 
-// A coreBatch is a list of requests that cross from one core to another as a single task.
-type coreBatch struct{ first, last *roundTrip }
+// A crossCoreBatch is a list of requests that cross from one core to another as a single task.
+type crossCoreBatch struct{ first, last *roundTrip }
 
-var coreBatchPool = sync.Pool{New: func() any { return new(coreBatch) }}
+var crossCoreBatchPool = sync.Pool{New: func() any { return new(crossCoreBatch) }}
 
 // addToBatch appends t to the batch that the next Poll sends to the destination core.
 func (d *Dispatcher) addToBatch(t *roundTrip, destination core.ID) {
-	batches := d.toOwner
-	if t.returning {
-		batches = d.toOrigin
+	batches := d.outgoingRequests
+	if t.isResponse {
+		batches = d.outgoingResponses
 	}
 	b := batches[destination]
 	if b == nil {
-		b = coreBatchPool.Get().(*coreBatch)
+		b = crossCoreBatchPool.Get().(*crossCoreBatch)
 		b.first = t
 		batches[destination] = b
-		d.openBatches++
+		d.unsentBatchCount++
 	} else {
 		b.last.next = t
 	}
 	b.last = t
 }
 
-func sendBatches(l *core.Loop, batches []*coreBatch) {
+func sendBatches(l *core.Loop, batches []*crossCoreBatch) {
 	for destination, b := range batches {
 		if b != nil {
 			batches[destination] = nil
@@ -190,10 +195,10 @@ func sendBatches(l *core.Loop, batches []*coreBatch) {
 }
 
 // Run implements core.Task. It runs the requests of the batch in order.
-func (b *coreBatch) Run(l *core.Loop) {
+func (b *crossCoreBatch) Run(l *core.Loop) {
 	t := b.first
-	*b = coreBatch{}
-	coreBatchPool.Put(b)
+	*b = crossCoreBatch{}
+	crossCoreBatchPool.Put(b)
 	for t != nil {
 		next := t.next // t may be reused as soon as it has run
 		t.next = nil

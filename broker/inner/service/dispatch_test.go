@@ -42,11 +42,11 @@ func (f *fixture) submit(s *shard.Shard, n int, acked bool) (publishes []Publish
 		b := new(Batch)
 		b.Begin(l, d, f.session)
 		for i := range publishes {
-			publishes[i].Append, publishes[i].Acked = oneRecord(s), acked
+			publishes[i].Append, publishes[i].WantsAck = oneRecord(s), acked
 			b.Add(l, &publishes[i], recorder{i, calls})
 		}
 		b.End(l)
-		tasks = d.openBatches
+		tasks = d.unsentBatchCount
 	})
 	return publishes, calls, tasks
 }
@@ -77,7 +77,7 @@ func TestPublishesCrossCoresInOneTaskAndCompleteInOrder(t *testing.T) {
 }
 
 func TestWaitingPublishesReceiveReleasedSlots(t *testing.T) {
-	f := newFixture(t, Limits{Slots: 1})
+	f := newFixture(t, Limits{PublishSlotsPerCore: 1})
 	_, calls, _ := f.submit(f.shards[1], 3, true)
 	for i := range 3 {
 		wantCompletion(t, calls, i)
@@ -89,7 +89,7 @@ func TestWaitingPublishesReceiveReleasedSlots(t *testing.T) {
 
 func TestPublishWithoutASlotIsRejectedOrShed(t *testing.T) {
 	for _, acked := range []bool{true, false} {
-		f := newFixture(t, Limits{Slots: 1, QueueWait: time.Millisecond, ShedUnacked: true})
+		f := newFixture(t, Limits{PublishSlotsPerCore: 1, QueueWait: time.Millisecond, ShedUnacked: true})
 		resume := f.stallRemoteCore()
 		publishes, calls, _ := f.submit(f.shards[1], 3, acked)
 		for i := 1; i < 3; i++ {
@@ -157,7 +157,7 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 		poll := &GroupOperation{GroupRequest: request, Shard: s}
 		f.onOrigin(func(l *core.Loop, d *Dispatcher) {
 			d.SubmitGroup(l, poll, recorder{0, calls})
-			if d.operations.first != nil {
+			if d.inFlightOperations.first != nil {
 				t.Error("the poll has a timeout")
 			}
 			d.CancelPoll(l, poll)

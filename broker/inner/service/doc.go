@@ -8,7 +8,7 @@
 //	authenticate   client's goroutine       Service.Authenticate returns a Session (session.go)
 //	authorize      client's goroutine       Session.Resolve, Session.Authorize (authorize.go)
 //	validate       client's goroutine       Session.AdmitPublish (admit.go)
-//	reserve quota  client's goroutine       Session.AdmitPublish, Session.AdmitWrite (admit.go)
+//	reserve quota  client's goroutine       Session.AdmitPublish, Session.AdmitCacheWrite (admit.go)
 //	reserve slot   origin core              Batch.Add (publish.go)
 //	dispatch       origin to owner core     Dispatcher.SubmitCache, SubmitGroup (dispatch.go)
 //	execute        owner core               the shard
@@ -23,7 +23,7 @@
 // handler authenticates and authorizes each request by itself, against the same auth.Sessions.
 //
 // A result is the shard.Outcome in the request, or an error. [AppendError], [CacheError] and
-// [GroupError] convert an outcome to an [*Error], and each protocol maps its [Kind] to its own codes.
+// [GroupError] convert an outcome to an [*Error], and each protocol maps its [ErrorKind] to its own codes.
 // Errors of the catalog are returned unchanged.
 //
 // # Threading

@@ -10,41 +10,41 @@ import (
 	"felix/wal/record"
 )
 
-// A Kind classifies an Error, so that a protocol can map it to one of its codes. Unless its comment
+// A ErrorKind classifies an Error, so that a protocol can map it to one of its codes. Unless its comment
 // states otherwise, a kind means that the request had no effect.
-type Kind uint8
+type ErrorKind uint8
 
 // The kinds of Error.
 const (
-	KindInvalid         Kind = iota // the request is malformed or can never succeed
-	KindUnauthenticated             // the credentials are invalid
-	KindForbidden                   // the client lacks a permission
-	KindRevoked                     // the session's credentials were revoked
-	KindSessionExpired              // the session has expired; the client must authenticate again
-	KindNotFound                    // the stream or cache does not exist
-	KindGroupDeleted                // the consumer group was deleted
-	KindLimitExceeded               // a limit on the number or size of objects was reached
-	KindOverloaded                  // the broker lacks a resource for now
-	KindQueueFull                   // the request waited too long for a slot or for its shard
-	KindQuotaExceeded               // the tenant has exhausted a rate or storage quota
-	KindStorageFailed               // the shard's log has stopped after a disk error
-	KindOutcomeUnknown              // the disk failed during the write, which may have been stored
-	KindDataLost                    // corruption has destroyed data that the request needs
-	KindNotLeader                   // another broker leads the shard
-	KindNoLeader                    // the shard has no leader at the moment
-	KindLeaderLost                  // the leader changed; the request may have been applied
-	KindTimeout                     // the shard did not respond in time and may still apply the request
-	KindNotDelivered                // the record has not been delivered to the consumer group yet
-	KindStaleDelivery               // the delivery that the request names is no longer current
-	KindInternal                    // the shard reported an unexpected outcome; the effect is unknown
+	KindInvalid         ErrorKind = iota // the request is malformed or can never succeed
+	KindUnauthenticated                  // the credentials are invalid
+	KindForbidden                        // the client lacks a permission
+	KindRevoked                          // the session's credentials were revoked
+	KindSessionExpired                   // the session has expired; the client must authenticate again
+	KindNotFound                         // the stream or cache does not exist
+	KindGroupDeleted                     // the consumer group was deleted
+	KindLimitExceeded                    // a limit on the number or size of objects was reached
+	KindOverloaded                       // the broker lacks a resource for now
+	KindQueueFull                        // the request waited too long for a slot or for its shard
+	KindQuotaExceeded                    // the tenant has exhausted a rate or storage quota
+	KindStorageFailed                    // the shard's log has stopped after a disk error
+	KindOutcomeUnknown                   // the disk failed during the write, which may have been stored
+	KindDataLost                         // corruption has destroyed data that the request needs
+	KindNotLeader                        // another broker leads the shard
+	KindNoLeader                         // the shard has no leader at the moment
+	KindLeaderLost                       // the leader changed; the request may have been applied
+	KindTimeout                          // the shard did not respond in time and may still apply the request
+	KindNotDelivered                     // the record has not been delivered to the consumer group yet
+	KindStaleDelivery                    // the delivery that the request names is no longer current
+	KindInternal                         // the shard reported an unexpected outcome; the effect is unknown
 
-	// NumKinds is the number of kinds.
-	NumKinds
+	// NumErrorKinds is the number of kinds.
+	NumErrorKinds
 )
 
 // An Error is the reason why a request was rejected or failed.
 type Error struct {
-	Kind Kind
+	Kind ErrorKind
 	// Message is meant for the client and includes the remedy, if there is one.
 	Message string
 	// RetryAfter is the least time that the client should wait before it retries, or zero.
@@ -69,7 +69,7 @@ var ErrSessionExpired = &Error{
 	Kind: KindSessionExpired, Message: "the session has expired; authenticate again on a new stream",
 }
 
-func errorf(kind Kind, format string, args ...any) *Error {
+func errorf(kind ErrorKind, format string, args ...any) *Error {
 	return &Error{Kind: kind, Message: fmt.Sprintf(format, args...)}
 }
 
@@ -83,12 +83,12 @@ func (e *Error) retryAfter(d time.Duration) *Error {
 // match the first three words of the message.
 func NotFound(noun, tenant, namespace, name string) error {
 	return errorf(KindNotFound, "%s not found: %s/%s/%s; create it first",
-		noun, Abbreviate(tenant), Abbreviate(namespace), Abbreviate(name))
+		noun, TruncateName(tenant), TruncateName(namespace), TruncateName(name))
 }
 
-// Abbreviate cuts text from a client to the length of the longest valid name, so that an error
+// TruncateName cuts text from a client to the length of the longest valid name, so that an error
 // message that quotes it stays small.
-func Abbreviate[S ~string | ~[]byte](text S) string {
+func TruncateName[S ~string | ~[]byte](text S) string {
 	if len(text) <= record.MaxNameBytes {
 		return string(text)
 	}
@@ -97,10 +97,10 @@ func Abbreviate[S ~string | ~[]byte](text S) string {
 
 func shardName(s *shard.Shard) string { return s.Stream().ShardName(s.Index()) }
 
-// TimeoutError returns the error for a request to which s has not responded after waited.
-func TimeoutError(s *shard.Shard, waited time.Duration) error {
+// TimeoutError returns the error for a request to which the shard has not responded within timeout.
+func TimeoutError(s *shard.Shard, timeout time.Duration) error {
 	return errorf(KindTimeout, "%s did not respond within %s; the request may still be applied",
-		shardName(s), waited)
+		shardName(s), timeout)
 }
 
 // AppendError returns the *Error for the outcome of a completed append, or nil if its records are
@@ -141,7 +141,7 @@ func CacheError(r *shard.CacheRequest) error {
 // GroupError returns the *Error for the outcome of a group request that s has completed, or nil if
 // it succeeded.
 func GroupError(s *shard.Shard, r *shard.GroupRequest) error {
-	fail := func(kind Kind, format string, args ...any) error {
+	fail := func(kind ErrorKind, format string, args ...any) error {
 		return errorf(kind, "group %s, %s: %s", r.Group, shardName(s), fmt.Sprintf(format, args...))
 	}
 	switch r.Outcome {

@@ -58,7 +58,7 @@ func must(t *testing.T, err error) {
 // newFixture starts a fixture. Zero limits get values that a test does not reach.
 func newFixture(t *testing.T, limits Limits) *fixture {
 	t.Helper()
-	limits.Slots = cmp.Or(limits.Slots, 64)
+	limits.PublishSlotsPerCore = cmp.Or(limits.PublishSlotsPerCore, 64)
 	limits.MaxBatchBytes = cmp.Or(limits.MaxBatchBytes, 1<<20)
 	limits.QueueWait = cmp.Or(limits.QueueWait, time.Hour)
 	limits.AckWait = cmp.Or(limits.AckWait, time.Hour)
@@ -81,7 +81,7 @@ func newFixture(t *testing.T, limits Limits) *fixture {
 	}
 	f.catalog = catalog.New(catalog.Config{Hosts: hosts, AutoCreate: true})
 	sessions := auth.NewSessions(auth.Config{AllowAll: func() bool { return true }}, f.catalog.ViewAccess)
-	f.service, err = New(Config{Group: group, Catalog: f.catalog, Sessions: sessions, Now: time.Now, Limits: limits})
+	f.service, err = New(Config{Cores: group, Catalog: f.catalog, Sessions: sessions, Now: time.Now, Limits: limits})
 	must(t, err)
 	for i, loop := range group.Loops() {
 		loop.AddPoller(f.service.Dispatcher(loop.ID()))
@@ -147,7 +147,7 @@ func receive[T any](t *testing.T, c <-chan T) T {
 	}
 }
 
-func wantKind(t *testing.T, err error, want Kind) {
+func wantKind(t *testing.T, err error, want ErrorKind) {
 	t.Helper()
 	if e, ok := errors.AsType[*Error](err); !ok || e.Kind != want {
 		t.Errorf("got error %#v, want kind %d", err, want)

@@ -9,11 +9,11 @@ import (
 // An operation is the dispatch state of a cache or group request. Unlike a publish, it needs no slot
 // and has a timeout of its own.
 type operation struct {
-	trip     roundTrip
-	shard    *shard.Shard // set only while the operation can time out, as is handler
-	handler  Handler
-	deadline deadlineLink[*operation]
-	timedOut bool
+	roundTrip roundTrip
+	shard     *shard.Shard // set only if the operation has a timeout, like handler
+	handler   Handler
+	deadline  deadlineLink[*operation]
+	timedOut  bool
 }
 
 // submitWithTimeout dispatches an operation that times out after Limits.AckWait.
@@ -21,34 +21,34 @@ func (d *Dispatcher) submitWithTimeout(l *core.Loop, op *operation, s *shard.Sha
 	op.shard = s
 	op.handler = h
 	op.timedOut = false
-	d.operations.push(l, &op.deadline, op)
-	d.operations.arm(l, d.service.limits.Load().AckWait)
-	d.dispatch(l, &op.trip, s.Owner(), sendDirect, request, op)
+	d.inFlightOperations.push(l, &op.deadline, op)
+	d.inFlightOperations.armTimer(l, d.service.limits.Load().AckWait)
+	d.dispatch(l, &op.roundTrip, s.Owner(), sendDirect, request, op)
 }
 
 // OnComplete implements Completer. It cancels the timeout and notifies the handler.
 func (op *operation) OnComplete(l *core.Loop) {
-	op.trip.origin.operations.remove(&op.deadline)
+	op.roundTrip.origin.inFlightOperations.remove(&op.deadline)
 	op.handler.OnComplete(l)
 }
 
 // expireOperations times out the operations that have waited for Limits.AckWait.
 func (d *Dispatcher) expireOperations(l *core.Loop) {
 	timeout := d.service.limits.Load().AckWait
-	for op := d.operations.popExpired(l, timeout); op != nil; op = d.operations.popExpired(l, timeout) {
+	for op := d.inFlightOperations.popExpired(l, timeout); op != nil; op = d.inFlightOperations.popExpired(l, timeout) {
 		op.timedOut = true
 		op.handler.OnTimeout(l, TimeoutError(op.shard, timeout))
 	}
-	d.operations.arm(l, timeout)
+	d.inFlightOperations.armTimer(l, timeout)
 }
 
 // A CacheOperation is a request for a cache, a counter or the keyed state of a stream. The caller
 // fills in the CacheRequest, except for Done. It may be submitted again after it has completed.
 type CacheOperation struct {
 	shard.CacheRequest
-	// Committed is the shard's next offset at the time of the response. It is set only for reads
+	// CommittedOffset is the shard's next offset at the time of the response. It is set only for reads
 	// of a stream's keyed state.
-	Committed record.Offset
+	CommittedOffset record.Offset
 
 	op operation
 }
@@ -69,9 +69,9 @@ func (c *CacheOperation) execute(l *core.Loop) {
 // OnCacheResponse implements shard.CacheCompleter. Only the shard calls it.
 func (c *CacheOperation) OnCacheResponse(l *core.Loop, _ *shard.CacheRequest) {
 	if c.Shard.Stream().Config.Kind != shard.KindCache {
-		c.Committed = c.Shard.Stats().Committed
+		c.CommittedOffset = c.Shard.Stats().Committed
 	}
-	c.op.trip.respond(l)
+	c.op.roundTrip.respond(l)
 }
 
 // A GroupOperation is a request for a consumer group on one shard. The caller fills in Shard and the
@@ -87,21 +87,21 @@ type GroupOperation struct {
 // times out, because it may be waiting for records; the caller ends it with CancelPoll.
 func (d *Dispatcher) SubmitGroup(l *core.Loop, g *GroupOperation, h Handler) {
 	if g.Op == shard.GroupPoll {
-		d.dispatch(l, &g.op.trip, g.Shard.Owner(), sendDirect, g, h)
+		d.dispatch(l, &g.op.roundTrip, g.Shard.Owner(), sendDirect, g, h)
 		return
 	}
 	d.submitWithTimeout(l, &g.op, g.Shard, g, h)
 }
 
-// SubmitGroupDeferred dispatches a group operation that has no timeout. The shard and done each run
-// in a task of their own, even on the same core, so done can submit the next operation without
-// recursion. If done is nil, the response is discarded.
+// SubmitGroupDeferred dispatches a group operation that has no timeout. The operation and its
+// completion always run as separate tasks, even on the same core, so done can submit the next
+// operation without recursion. If done is nil, the response is discarded.
 func (d *Dispatcher) SubmitGroupDeferred(l *core.Loop, g *GroupOperation, done Completer) {
-	d.dispatch(l, &g.op.trip, g.Shard.Owner(), sendDeferred, g, done)
+	d.dispatch(l, &g.op.roundTrip, g.Shard.Owner(), sendDeferred, g, done)
 }
 
-// CancelPoll makes a waiting poll or watch complete. If g is a completed poll to which the shard has
-// offered records, the offer passes to other consumers.
+// CancelPoll makes a waiting poll or watch complete. If the poll has already completed and the
+// shard has offered it records, those records are offered to other consumers instead.
 func (d *Dispatcher) CancelPoll(l *core.Loop, g *GroupOperation) {
 	s := g.Shard
 	l.Send(s.Owner(), core.Func(func(l *core.Loop) { s.CancelPoll(l, &g.GroupRequest) }))
@@ -116,4 +116,6 @@ func (g *GroupOperation) execute(l *core.Loop) {
 }
 
 // OnGroupResponse implements shard.GroupCompleter. Only the shard calls it.
-func (g *GroupOperation) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) { g.op.trip.respond(l) }
+func (g *GroupOperation) OnGroupResponse(l *core.Loop, _ *shard.GroupRequest) {
+	g.op.roundTrip.respond(l)
+}

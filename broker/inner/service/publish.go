@@ -13,14 +13,14 @@ import (
 // in Acked and the Append, except for Done and Deadline.
 type Publish struct {
 	shard.Append
-	// Acked is true if the client waits for a response. An unacknowledged publish never times out.
-	Acked bool
+	// WantsAck is true if the client waits for a response. An unacknowledged publish never times out.
+	WantsAck bool
 	// Err is set before OnComplete if the publish was rejected or shed while it waited for a slot.
 	// Otherwise the result is in Append.Outcome.
 	Err error
 
-	trip        roundTrip
-	waiter      core.SlotWaiter
+	roundTrip   roundTrip
+	slotWaiter  core.SlotWaiter
 	handler     Handler
 	batch       *Batch
 	nextInBatch *Publish
@@ -34,28 +34,30 @@ type Publish struct {
 // TimedOut reports whether OnTimeout has been called. Call it on the core that submitted p.
 func (p *Publish) TimedOut() bool { return p.timedOut }
 
-// errShed is the Err of an unacknowledged publish that found no slot under Limits.ShedUnacked.
+// errShed is the error of an unacknowledged publish that was dropped because no slot was free and
+// Limits.ShedUnacked is set.
 var errShed = &Error{Kind: KindQueueFull, Message: "publish queue full"}
 
 // A Batch is a series of publishes of one session that are submitted in one task, so that they can
 // share their deadlines. The caller calls Begin, Add for each publish, and End. The Batch and all
 // its publishes must stay in place until End has returned and every publish has completed.
 type Batch struct {
-	dispatcher  *Dispatcher
-	account     *Account
-	tenantHash  uint64
-	arrivedAt   time.Duration
-	deadline    time.Duration // when Limits.QueueWait ends
-	shedUnacked bool
+	dispatcher    *Dispatcher
+	account       *Account
+	tenantHash    uint64
+	arrivedAt     time.Duration
+	queueDeadline time.Duration // when Limits.QueueWait ends
+	shedUnacked   bool
 
-	first, last *Publish // the acknowledged publishes, in order
-	incomplete  int      // publishes that have not completed
-	queued      int      // acknowledged publishes that wait for a slot
+	first, last       *Publish // the acknowledged publishes, in order
+	incompleteCount   int      // publishes that have not completed
+	awaitingSlotCount int      // acknowledged publishes that wait for a slot
 
 	inFlightLink, queuedLink deadlineLink[*Batch] // in the lists of the dispatcher
 }
 
-// Begin resets b for publishes of session s on the core of d.
+// Begin resets the batch so that it can collect the session's publishes. It must be called on the
+// dispatcher's core.
 func (b *Batch) Begin(l *core.Loop, d *Dispatcher, s *Session) {
 	b.begin(l, d, s.Account, s.tenantHash)
 }
@@ -63,12 +65,12 @@ func (b *Batch) Begin(l *core.Loop, d *Dispatcher, s *Session) {
 func (b *Batch) begin(l *core.Loop, d *Dispatcher, account *Account, tenantHash uint64) {
 	limits := d.service.limits.Load()
 	*b = Batch{
-		dispatcher:  d,
-		account:     account,
-		tenantHash:  tenantHash,
-		arrivedAt:   l.Now(),
-		deadline:    l.Now() + limits.QueueWait,
-		shedUnacked: limits.ShedUnacked,
+		dispatcher:    d,
+		account:       account,
+		tenantHash:    tenantHash,
+		arrivedAt:     l.Now(),
+		queueDeadline: l.Now() + limits.QueueWait,
+		shedUnacked:   limits.ShedUnacked,
 	}
 	d.countersDirty = true // so that Stats shows publishes that only wait
 }
@@ -78,12 +80,12 @@ func (b *Batch) begin(l *core.Loop, d *Dispatcher, account *Account, tenantHash 
 func (b *Batch) Add(l *core.Loop, p *Publish, h Handler) {
 	d := b.dispatcher
 	p.batch, p.handler = b, h
-	p.waiter.Tenant = b.tenantHash
-	p.waiter.Bytes = len(p.Records)
-	p.waiter.Handler = (*publishCallbacks)(p)
-	b.incomplete++
-	if p.Acked {
-		p.Deadline = b.deadline
+	p.slotWaiter.Tenant = b.tenantHash
+	p.slotWaiter.Bytes = len(p.Records)
+	p.slotWaiter.Handler = (*publishCallbacks)(p)
+	b.incompleteCount++
+	if p.WantsAck {
+		p.Deadline = b.queueDeadline
 		if b.last == nil {
 			b.first = p
 		} else {
@@ -92,16 +94,16 @@ func (b *Batch) Add(l *core.Loop, p *Publish, h Handler) {
 		b.last = p
 	}
 	switch {
-	case !p.Acked && b.shedUnacked:
+	case !p.WantsAck && b.shedUnacked:
 		if d.slots.TryAcquire(l, b.tenantHash) {
 			p.dispatch(l)
 		} else {
 			p.shed(l)
 		}
-	case d.slots.Acquire(l, &p.waiter):
+	case d.slots.Acquire(l, &p.slotWaiter):
 		p.dispatch(l)
-	case p.Acked:
-		b.queued++
+	case p.WantsAck:
+		b.awaitingSlotCount++
 	}
 }
 
@@ -110,16 +112,16 @@ func (b *Batch) CountRejected(acked bool) { b.dispatcher.counters.countFailure(a
 
 // End starts the timeouts of the publishes that have not completed yet.
 func (b *Batch) End(l *core.Loop) {
-	if b.incomplete == 0 {
+	if b.incompleteCount == 0 {
 		return
 	}
 	d := b.dispatcher
 	limits := d.service.limits.Load()
-	d.inFlight.push(l, &b.inFlightLink, b)
-	d.inFlight.arm(l, limits.AckWait)
-	if b.queued > 0 {
-		d.queued.push(l, &b.queuedLink, b)
-		d.queued.arm(l, limits.QueueWait)
+	d.inFlightBatches.push(l, &b.inFlightLink, b)
+	d.inFlightBatches.armTimer(l, limits.AckWait)
+	if b.awaitingSlotCount > 0 {
+		d.queuedBatches.push(l, &b.queuedLink, b)
+		d.queuedBatches.armTimer(l, limits.QueueWait)
 	}
 }
 
@@ -127,7 +129,7 @@ func (b *Batch) End(l *core.Loop) {
 func (p *Publish) dispatch(l *core.Loop) {
 	p.hasSlot = true
 	callbacks := (*publishCallbacks)(p)
-	p.batch.dispatcher.dispatch(l, &p.trip, p.Shard.Owner(), sendBatched, callbacks, callbacks)
+	p.batch.dispatcher.dispatch(l, &p.roundTrip, p.Shard.Owner(), sendBatched, callbacks, callbacks)
 }
 
 // shed drops an unacknowledged publish that found no free slot.
@@ -151,9 +153,9 @@ func (p *Publish) complete(l *core.Loop) {
 	if !p.timedOut {
 		d.counters.countResult(p)
 	}
-	b.incomplete--
-	if b.incomplete == 0 {
-		d.inFlight.remove(&b.inFlightLink)
+	b.incompleteCount--
+	if b.incompleteCount == 0 {
+		d.inFlightBatches.remove(&b.inFlightLink)
 	}
 	p.handler.OnComplete(l) // the handler may reuse p and b from here on
 	if hadSlot {
@@ -167,10 +169,10 @@ type publishCallbacks Publish
 
 // OnAdmit implements core.AdmitHandler. It is called when a waiting publish receives its slot.
 func (c *publishCallbacks) OnAdmit(l *core.Loop) {
-	if b := c.batch; c.Acked {
-		b.queued--
-		if b.queued == 0 {
-			b.dispatcher.queued.remove(&b.queuedLink)
+	if b := c.batch; c.WantsAck {
+		b.awaitingSlotCount--
+		if b.awaitingSlotCount == 0 {
+			b.dispatcher.queuedBatches.remove(&b.queuedLink)
 		}
 	}
 	(*Publish)(c).dispatch(l)
@@ -186,7 +188,7 @@ func (c *publishCallbacks) OnAppended(l *core.Loop, _ *shard.Append) {
 	if c.Outcome == shard.Appended {
 		c.Shard.RecordPublishMetrics(&c.Append, l.Now()-c.batch.arrivedAt)
 	}
-	c.trip.respond(l)
+	c.roundTrip.respond(l)
 }
 
 // OnComplete implements Completer. It is called when the publish has returned to the origin core.
@@ -196,9 +198,9 @@ func (c *publishCallbacks) OnComplete(l *core.Loop) { (*Publish)(c).complete(l) 
 // Limits.AckWait. They keep their slots, because the shard may still append them.
 func (d *Dispatcher) expirePublishes(l *core.Loop) {
 	timeout := d.service.limits.Load().AckWait
-	for b := d.inFlight.popExpired(l, timeout); b != nil; b = d.inFlight.popExpired(l, timeout) {
-		if b.queued > 0 {
-			d.inFlight.push(l, &b.inFlightLink, b) // for the publishes that have no slot yet
+	for b := d.inFlightBatches.popExpired(l, timeout); b != nil; b = d.inFlightBatches.popExpired(l, timeout) {
+		if b.awaitingSlotCount > 0 {
+			d.inFlightBatches.push(l, &b.inFlightLink, b) // for the publishes that have no slot yet
 		}
 		for p := b.first; p != nil; p = p.nextInBatch {
 			if p.hasSlot && !p.completed && !p.timedOut {
@@ -209,25 +211,25 @@ func (d *Dispatcher) expirePublishes(l *core.Loop) {
 			}
 		}
 	}
-	d.inFlight.arm(l, timeout)
+	d.inFlightBatches.armTimer(l, timeout)
 }
 
 // rejectQueuedPublishes rejects the acknowledged publishes that have waited Limits.QueueWait for a slot.
 func (d *Dispatcher) rejectQueuedPublishes(l *core.Loop) {
 	timeout := d.service.limits.Load().QueueWait
-	for b := d.queued.popExpired(l, timeout); b != nil; b = d.queued.popExpired(l, timeout) {
+	for b := d.queuedBatches.popExpired(l, timeout); b != nil; b = d.queuedBatches.popExpired(l, timeout) {
 		err := errorf(KindQueueFull, "publish queue full: no slot became free within %s; "+
 			"nothing was stored, try again", timeout)
 		// The handler may reuse the batch once the last publish has completed, so the loop must
 		// not read b or p after that.
-		for p, remaining := b.first, b.queued; remaining > 0; {
+		for p, remaining := b.first, b.awaitingSlotCount; remaining > 0; {
 			if p == nil {
 				panic(fmt.Sprintf("BUG: service: %d waiting publishes of a batch are not in the slot queue", remaining))
 			}
 			next := p.nextInBatch
-			if d.slots.Cancel(&p.waiter) {
+			if d.slots.Cancel(&p.slotWaiter) {
 				remaining--
-				b.queued--
+				b.awaitingSlotCount--
 				b.account.counters.queueRejected.Add(1)
 				p.Err = err
 				p.complete(l)
@@ -235,13 +237,13 @@ func (d *Dispatcher) rejectQueuedPublishes(l *core.Loop) {
 			p = next
 		}
 	}
-	d.queued.arm(l, timeout)
+	d.queuedBatches.armTimer(l, timeout)
 }
 
 // countResult counts a publish that has completed without timing out.
 func (c *publishCounters) countResult(p *Publish) {
 	if p.Err != nil || p.Outcome != shard.Appended && p.Outcome != shard.Duplicate {
-		c.countFailure(p.Acked)
+		c.countFailure(p.WantsAck)
 		return
 	}
 	if p.Outcome == shard.Appended {
@@ -249,7 +251,7 @@ func (c *publishCounters) countResult(p *Publish) {
 		c.records += uint64(p.RecordCount)
 		c.payloadBytes += uint64(len(p.Records) - record.LengthPrefixBytes*int(p.RecordCount))
 	}
-	if p.Acked {
+	if p.WantsAck {
 		c.acked++
 	}
 }

@@ -14,17 +14,17 @@ import (
 )
 
 const (
-	// MaxQuota is the highest rate that a quota can have.
-	MaxQuota = 1 << 40
+	// MaxQuotaRate is the highest rate that a quota can have.
+	MaxQuotaRate = 1 << 40
 	// maxConfiguredQuotas limits the size of QuotaConfig.Tenants.
 	maxConfiguredQuotas = 10_000
 )
 
 // The sources of a tenant's quota, as Service.Quota reports them.
 const (
-	QuotaDefault    = "default"    // QuotaConfig.Default
-	QuotaConfigured = "configured" // QuotaConfig.Tenants
-	QuotaSet        = "set"        // the catalog; publish rates that are 0 there come from QuotaConfig
+	QuotaFromDefault = "default"    // QuotaConfig.Default
+	QuotaFromConfig  = "configured" // QuotaConfig.Tenants
+	QuotaFromCatalog = "set"        // the catalog; publish rates that are 0 there come from QuotaConfig
 )
 
 // A Quota limits a tenant's publish rate, for acknowledged and unacknowledged publishes together. It
@@ -35,9 +35,9 @@ type Quota struct {
 }
 
 func (q Quota) validate() error {
-	if q.BytesPerSec < 0 || q.BytesPerSec > MaxQuota || q.MsgsPerSec < 0 || q.MsgsPerSec > MaxQuota {
+	if q.BytesPerSec < 0 || q.BytesPerSec > MaxQuotaRate || q.MsgsPerSec < 0 || q.MsgsPerSec > MaxQuotaRate {
 		return fmt.Errorf("%d bytes and %d records per second; each must be from 0 (unlimited) to %d",
-			q.BytesPerSec, q.MsgsPerSec, int64(MaxQuota))
+			q.BytesPerSec, q.MsgsPerSec, int64(MaxQuotaRate))
 	}
 	return nil
 }
@@ -82,9 +82,9 @@ func (c QuotaConfig) Validate() error {
 // Usage is a tenant's current use of the resources that quotas limit. Brokers exchange it as JSON.
 type Usage struct {
 	// The rates are per second and cover the last second. A rate is measured only if it has a limit.
-	PublishBytes   int64 `json:"bytes_per_sec,omitempty"`
-	PublishRecords int64 `json:"msgs_per_sec,omitempty"`
-	DeliverBytes   int64 `json:"delivered_bytes_per_sec,omitempty"`
+	PublishBytesPerSec   int64 `json:"bytes_per_sec,omitempty"`
+	PublishRecordsPerSec int64 `json:"msgs_per_sec,omitempty"`
+	DeliverBytesPerSec   int64 `json:"delivered_bytes_per_sec,omitempty"`
 
 	Connections   int64 `json:"connections"`
 	Subscriptions int64 `json:"subscriptions"`
@@ -96,9 +96,9 @@ type Usage struct {
 // plus returns u with the usage on another broker added. It does not add streams and shards,
 // because every broker counts all of them.
 func (u Usage) plus(other Usage) Usage {
-	u.PublishBytes += other.PublishBytes
-	u.PublishRecords += other.PublishRecords
-	u.DeliverBytes += other.DeliverBytes
+	u.PublishBytesPerSec += other.PublishBytesPerSec
+	u.PublishRecordsPerSec += other.PublishRecordsPerSec
+	u.DeliverBytesPerSec += other.DeliverBytesPerSec
 	u.Connections += other.Connections
 	u.Subscriptions += other.Subscriptions
 	u.StoredBytes += other.StoredBytes
@@ -108,18 +108,18 @@ func (u Usage) plus(other Usage) Usage {
 // localUsage returns the tenant's rates, connections and subscriptions on this broker.
 func (a *Account) localUsage() Usage {
 	used := Usage{Connections: a.connections.Load(), Subscriptions: a.subscriptions.Load()}
-	if rate := a.publishRate.Load(); rate != nil {
-		used.PublishBytes, used.PublishRecords = rate.UsedLastSecond().Bytes, rate.UsedLastSecond().Records
+	if rate := a.publishLimiter.Load(); rate != nil {
+		used.PublishBytesPerSec, used.PublishRecordsPerSec = rate.UsedLastSecond().Bytes, rate.UsedLastSecond().Records
 	}
-	if rate := a.deliveryRate.Load(); rate != nil {
-		used.DeliverBytes = rate.UsedLastSecond().Bytes
+	if rate := a.deliveryLimiter.Load(); rate != nil {
+		used.DeliverBytesPerSec = rate.UsedLastSecond().Bytes
 	}
 	return used
 }
 
-// remoteUsage returns the tenant's usage on the other brokers, as of the last ShareUsage.
+// remoteUsage returns the tenant's usage on the other brokers, as of the last ExchangeUsageWithPeers.
 func (a *Account) remoteUsage() Usage {
-	if used := a.remote.Load(); used != nil {
+	if used := a.peerUsage.Load(); used != nil {
 		return *used
 	}
 	return Usage{}
@@ -128,9 +128,9 @@ func (a *Account) remoteUsage() Usage {
 // SetQuotas replaces the configured quotas. c must be valid.
 func (s *Service) SetQuotas(c QuotaConfig) { s.accounts.configure(c) }
 
-// QuotaChanged reloads a tenant's quota from the catalog. Sessions that were waiting for a rate that
+// ReloadQuota reloads a tenant's quota from the catalog. Sessions that were waiting for a rate that
 // has changed continue immediately.
-func (s *Service) QuotaChanged(tenant string) {
+func (s *Service) ReloadQuota(tenant string) {
 	t := &s.accounts
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -152,9 +152,9 @@ func (s *Service) Quota(tenant string) (quota rbac.Quota, source string, used Us
 	return quota, source, used
 }
 
-// QuotaHits returns, by tenant, how often a quota has delayed or rejected a request since the
+// TakeQuotaHits returns, by tenant, how often a quota has delayed or rejected a request since the
 // previous call.
-func (s *Service) QuotaHits() map[string]uint64 {
+func (s *Service) TakeQuotaHits() map[string]uint64 {
 	t := &s.accounts
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -162,9 +162,9 @@ func (s *Service) QuotaHits() map[string]uint64 {
 	for tenant, a := range t.byTenant {
 		c := &a.counters
 		total := c.quotaRejected.Load() + c.quotaWaits.Load() + c.quotaShed.Load() + c.otherQuotaHits.Load()
-		if total > a.reportedHits {
-			hits[tenant] = total - a.reportedHits
-			a.reportedHits = total
+		if total > a.reportedQuotaHits {
+			hits[tenant] = total - a.reportedQuotaHits
+			a.reportedQuotaHits = total
 		}
 	}
 	return hits
@@ -172,7 +172,7 @@ func (s *Service) QuotaHits() map[string]uint64 {
 
 // addStorageUsage adds the streams, shards and stored bytes of each tenant in usage to its entry.
 func (s *Service) addStorageUsage(usage map[string]*Usage) {
-	for _, c := range []*catalog.Catalog{s.streams, s.caches} {
+	for _, c := range []*catalog.Catalog{s.streamCatalog, s.cacheCatalog} {
 		c.EachStream(func(stream *shard.Stream) bool {
 			if used := usage[stream.Config.Tenant]; used != nil {
 				used.Streams++
@@ -193,7 +193,7 @@ func (s *Service) MeasureUsage() {
 	var limited []*Account
 	t.mu.Lock()
 	for _, a := range t.byTenant {
-		for _, rate := range []*flow.Quota{a.publishRate.Load(), a.deliveryRate.Load()} {
+		for _, rate := range []*flow.Quota{a.publishLimiter.Load(), a.deliveryLimiter.Load()} {
 			if rate != nil {
 				rate.SampleUsage()
 			}
@@ -203,7 +203,7 @@ func (s *Service) MeasureUsage() {
 		}
 	}
 	t.mu.Unlock()
-	s.updateStorageFull(limited...)
+	s.updateStorageQuotaState(limited...)
 }
 
 // acquireAccount returns the account of a tenant, which the caller must release. It checks the
@@ -211,13 +211,13 @@ func (s *Service) MeasureUsage() {
 func (s *Service) acquireAccount(tenant string) *Account {
 	a := s.accounts.acquire(tenant)
 	if a.quota.Load().StoredBytes > 0 {
-		a.firstCheck.Do(func() { s.updateStorageFull(a) })
+		a.initialStorageCheck.Do(func() { s.updateStorageQuotaState(a) })
 	}
 	return a
 }
 
-// updateStorageFull compares the stored bytes of each account with its quota.
-func (s *Service) updateStorageFull(accounts ...*Account) {
+// updateStorageQuotaState compares the stored bytes of each account with its quota.
+func (s *Service) updateStorageQuotaState(accounts ...*Account) {
 	if len(accounts) == 0 {
 		return
 	}
@@ -231,13 +231,13 @@ func (s *Service) updateStorageFull(accounts ...*Account) {
 	defer s.accounts.mu.Unlock()
 	for _, a := range accounts {
 		limit := a.quota.Load().StoredBytes
-		a.storageFull.Store(limit > 0 && usage[a.tenant].StoredBytes >= limit)
+		a.storageQuotaReached.Store(limit > 0 && usage[a.tenant].StoredBytes >= limit)
 	}
 }
 
-// ShareUsage makes quotas apply to the cluster as a whole. exchange sends this broker's usage report
+// ExchangeUsageWithPeers makes quotas apply to the cluster as a whole. exchange sends this broker's usage report
 // to the other brokers and returns their reports. Call it after MeasureUsage.
-func (s *Service) ShareUsage(exchange func(report []byte) [][]byte) {
+func (s *Service) ExchangeUsageWithPeers(exchange func(report []byte) [][]byte) {
 	t := &s.accounts
 	local := map[string]*Usage{}
 	t.mu.Lock()
@@ -271,12 +271,12 @@ func (s *Service) ShareUsage(exchange func(report []byte) [][]byte) {
 	brokers := 1 + len(reports)
 	for tenant, a := range t.byTenant {
 		used := remote[tenant]
-		a.remote.Store(&used)
-		if rate := a.publishRate.Load(); rate != nil {
-			rate.UpdateLocalShare(flow.Volume{Bytes: used.PublishBytes, Records: used.PublishRecords}, brokers)
+		a.peerUsage.Store(&used)
+		if rate := a.publishLimiter.Load(); rate != nil {
+			rate.UpdateLocalShare(flow.Volume{Bytes: used.PublishBytesPerSec, Records: used.PublishRecordsPerSec}, brokers)
 		}
-		if rate := a.deliveryRate.Load(); rate != nil {
-			rate.UpdateLocalShare(flow.Volume{Bytes: used.DeliverBytes}, brokers)
+		if rate := a.deliveryLimiter.Load(); rate != nil {
+			rate.UpdateLocalShare(flow.Volume{Bytes: used.DeliverBytesPerSec}, brokers)
 		}
 	}
 }

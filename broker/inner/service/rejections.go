@@ -12,11 +12,12 @@ const (
 	// maxRejectedClients limits the clients whose rejections are tracked separately. Further clients
 	// share one entry.
 	maxRejectedClients = 256
-	// maxReasonRunes limits the stored reason of a rejection, which may quote a client's text.
-	maxReasonRunes = 256
-	// rejectionBuckets buckets of rejectionBucketTime each make up the window of one minute.
-	rejectionBuckets    = 12
-	rejectionBucketTime = time.Minute / rejectionBuckets
+	// maxRejectionReasonRunes limits the stored reason of a rejection, which may quote a client's text.
+	maxRejectionReasonRunes = 256
+	// Rejections are counted over a sliding window of one minute, which is divided into
+	// rejectionBucketCount buckets of equal length.
+	rejectionBucketCount    = 12
+	rejectionBucketDuration = time.Minute / rejectionBucketCount
 )
 
 // A rejectionTable counts each client's authentication and authorization failures in the last minute.
@@ -29,19 +30,19 @@ type clientKey struct{ tenant, name string }
 
 // A rejectionHistory is a sliding window over the rejections of one client.
 type rejectionHistory struct {
-	latest     health.Rejection
-	latestTime time.Duration
-	counts     [rejectionBuckets]int // a ring, indexed by bucket number
-	bucket     int64                 // number of the current bucket
+	latest        health.Rejection
+	latestTime    time.Duration
+	bucketCounts  [rejectionBucketCount]int // a ring, indexed by bucket number
+	currentBucket int64                     // number of the current bucket
 }
 
-// advance moves the window to now and clears the buckets that have left it.
-func (h *rejectionHistory) advance(now time.Duration) {
-	current := int64(now / rejectionBucketTime)
-	h.bucket = max(h.bucket, current-rejectionBuckets)
-	for h.bucket < current {
-		h.bucket++
-		h.counts[h.bucket%rejectionBuckets] = 0
+// advanceWindow moves the window to now and clears the buckets that have left it.
+func (h *rejectionHistory) advanceWindow(now time.Duration) {
+	current := int64(now / rejectionBucketDuration)
+	h.currentBucket = max(h.currentBucket, current-rejectionBucketCount)
+	for h.currentBucket < current {
+		h.currentBucket++
+		h.bucketCounts[h.currentBucket%rejectionBucketCount] = 0
 	}
 }
 
@@ -50,7 +51,7 @@ func (s *Service) RecordRejection(r health.Rejection) {
 	t := &s.rejections
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	r.Reason = health.Sanitize(fmt.Sprintf("%.*s", maxReasonRunes, r.Reason))
+	r.Reason = health.Sanitize(fmt.Sprintf("%.*s", maxRejectionReasonRunes, r.Reason))
 	key := clientKey{r.Tenant, r.Client}
 	if t.byClient[key] == nil && len(t.byClient) >= maxRejectedClients {
 		key, r = clientKey{}, health.Rejection{Client: "other clients", Reason: r.Reason}
@@ -64,23 +65,24 @@ func (s *Service) RecordRejection(r health.Rejection) {
 		t.byClient[key] = h
 	}
 	h.latest = r
-	h.latestTime = s.config.Group.NowOffCore()
-	h.advance(h.latestTime)
-	h.counts[h.bucket%rejectionBuckets]++
+	h.latestTime = s.config.Cores.NowOffCore()
+	h.advanceWindow(h.latestTime)
+	h.bucketCounts[h.currentBucket%rejectionBucketCount]++
 }
 
 // Rejections returns the latest rejection of each client that was rejected more than once in the
-// last minute, with the number of its rejections. It forgets clients that had none.
+// last minute, with the number of its rejections. It also removes the entries of clients that were
+// not rejected in that minute.
 func (s *Service) Rejections() []health.Rejection {
-	t, now := &s.rejections, s.config.Group.NowOffCore()
+	t, now := &s.rejections, s.config.Cores.NowOffCore()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var list []health.Rejection
 	for key, h := range t.byClient {
-		h.advance(now)
+		h.advanceWindow(now)
 		r := h.latest
 		r.SinceLast = health.SecondsOf(now - h.latestTime)
-		for _, n := range h.counts {
+		for _, n := range h.bucketCounts {
 			r.Count += n
 		}
 		switch {

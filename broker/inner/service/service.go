@@ -11,9 +11,9 @@ import (
 
 // Config configures a Service.
 type Config struct {
-	// Group provides the cores. The caller adds each core's Dispatcher to its loop before it starts
+	// Cores provides the cores. The caller adds each core's Dispatcher to its loop before it starts
 	// the group.
-	Group *core.Group
+	Cores *core.Group
 	// Catalog resolves names, stores the quotas that are set at run time, and keeps the audit trail.
 	Catalog *catalog.Catalog
 	// Sessions verifies credentials and provides permissions.
@@ -28,9 +28,9 @@ type Config struct {
 
 // Limits restricts the requests in flight. There are no defaults: the caller sets every field.
 type Limits struct {
-	// Slots is the number of publishes that one core may have in flight. Further publishes wait in a
+	// PublishSlotsPerCore is the number of publishes that one core may have in flight. Further publishes wait in a
 	// queue that is fair between tenants. SetLimits does not change it.
-	Slots int
+	PublishSlotsPerCore int
 	// MaxBatchBytes limits the size of the records of one publish. A larger publish is rejected.
 	MaxBatchBytes int
 	// QueueWait is how long an acknowledged publish may wait, in total, for a slot and for its shard
@@ -45,14 +45,14 @@ type Limits struct {
 // A Service admits the requests of all client protocols and dispatches them to their shards. It is
 // safe for concurrent use.
 type Service struct {
-	config      Config
-	limits      atomic.Pointer[Limits]
-	streams     *catalog.Catalog
-	caches      *catalog.Catalog
-	dispatchers []*Dispatcher // indexed by core
-	accounts    accountTable
-	rejections  rejectionTable
-	shedEarly   atomic.Uint64 // unacknowledged publishes dropped before they reached a core
+	config             Config
+	limits             atomic.Pointer[Limits]
+	streamCatalog      *catalog.Catalog
+	cacheCatalog       *catalog.Catalog
+	dispatchers        []*Dispatcher // indexed by core
+	accounts           accountTable
+	rejections         rejectionTable
+	shedBeforeDispatch atomic.Uint64 // unacknowledged publishes dropped before they reached a core
 }
 
 // New returns a Service. It returns an error if config.Quotas is invalid.
@@ -60,10 +60,10 @@ func New(config Config) (*Service, error) {
 	if err := config.Quotas.Validate(); err != nil {
 		return nil, err
 	}
-	s := &Service{config: config, streams: config.Catalog, caches: config.Catalog.Caches()}
+	s := &Service{config: config, streamCatalog: config.Catalog, cacheCatalog: config.Catalog.Caches()}
 	s.SetLimits(config.Limits)
-	s.accounts.init(config.Quotas, config.Group.NowOffCore, config.Catalog.ViewAccess)
-	for _, loop := range config.Group.Loops() {
+	s.accounts.init(config.Quotas, config.Cores.NowOffCore, config.Catalog.ViewAccess)
+	for _, loop := range config.Cores.Loops() {
 		s.dispatchers = append(s.dispatchers, newDispatcher(s, loop))
 	}
 	return s, nil
@@ -72,14 +72,14 @@ func New(config Config) (*Service, error) {
 // SetLimits replaces the limits, also for existing sessions.
 func (s *Service) SetLimits(l Limits) { s.limits.Store(&l) }
 
-// Dispatcher returns the dispatcher of a core. It must be added to the core's loop before the
-// pollers that write responses, so that a client that has a response finds it counted in Stats.
+// Dispatcher returns the dispatcher of a core. Add it to the core's loop before the pollers that
+// write responses, so that Stats counts a request before the client receives its response.
 func (s *Service) Dispatcher(id core.ID) *Dispatcher { return s.dispatchers[id] }
 
 // catalogOf returns the catalog of caches or the catalog of streams.
 func (s *Service) catalogOf(isCache bool) *catalog.Catalog {
 	if isCache {
-		return s.caches
+		return s.cacheCatalog
 	}
-	return s.streams
+	return s.streamCatalog
 }

@@ -60,10 +60,10 @@ type Session struct {
 	identity        atomic.Pointer[auth.Session] // replaced by Renew
 	encodedIdentity []byte                       // identity as it is sent with forwarded requests
 	refs            atomic.Int32                 // see Retain
-	lastResolved    resolvedName
+	lookupCache     lookupCache
 
-	unpaidPublishes flow.Volume  // unacknowledged publishes not yet charged to the quota
-	unpaidReadBytes atomic.Int64 // response bytes not yet charged to the quota
+	unchargedPublishes     flow.Volume  // unacknowledged publishes not yet charged to the quota
+	unchargedResponseBytes atomic.Int64 // response bytes not yet charged to the quota
 }
 
 // Authenticate verifies the credentials and returns a session, which the caller must Release. It may
@@ -71,7 +71,7 @@ type Session struct {
 // trail. The error is an *Error.
 func (s *Service) Authenticate(conn Conn, credentials Credentials) (*Session, error) {
 	session := &Session{service: s, conn: conn}
-	identity, err := session.verify(credentials)
+	identity, err := session.verifyCredentials(credentials)
 	if err != nil {
 		return nil, err
 	}
@@ -89,10 +89,10 @@ func (s *Service) Authenticate(conn Conn, credentials Credentials) (*Session, er
 // ErrDifferentPrincipal is returned by Renew for valid credentials of another tenant or principal.
 var ErrDifferentPrincipal = errors.New("the new token belongs to a different tenant or principal")
 
-// Renew replaces the session's credentials, which starts a new epoch. After an error the session
-// keeps its old credentials. The error is an *Error or wraps ErrDifferentPrincipal.
+// Renew replaces the session's credentials and changes its PermissionEpoch. After an error the
+// session keeps its old credentials. The error is an *Error or wraps ErrDifferentPrincipal.
 func (s *Session) Renew(credentials Credentials) error {
-	identity, err := s.verify(credentials)
+	identity, err := s.verifyCredentials(credentials)
 	if err != nil {
 		return err
 	}
@@ -106,8 +106,8 @@ func (s *Session) Renew(credentials Credentials) error {
 	return nil
 }
 
-// verify returns the identity that the credentials prove. The caller must close it.
-func (s *Session) verify(credentials Credentials) (*auth.Session, error) {
+// verifyCredentials returns the identity that the credentials prove. The caller must close it.
+func (s *Session) verifyCredentials(credentials Credentials) (*auth.Session, error) {
 	if n := len(credentials.Tenant); n > record.MaxNameBytes {
 		return nil, errorf(KindInvalid, "tenant_id has %d bytes; the limit is %d", n, record.MaxNameBytes)
 	}
@@ -125,7 +125,7 @@ func (s *Session) verify(credentials Credentials) (*auth.Session, error) {
 	case len(identity.Principal) > record.MaxPublisherBytes || !utf8.ValidString(identity.Principal):
 		config.Sessions.Close(identity)
 		return nil, errorf(KindInvalid, "the token's principal %q is not valid UTF-8 of at most %d bytes",
-			Abbreviate(identity.Principal), record.MaxPublisherBytes)
+			TruncateName(identity.Principal), record.MaxPublisherBytes)
 	}
 	return identity, nil
 }
@@ -136,9 +136,9 @@ func (s *Session) recordAuthFailure(tenant string, cause error) error {
 	if errors.Is(cause, rbac.ErrForbidden) {
 		kind, action = KindForbidden, auditForbidden
 	}
-	event := catalog.AuditEvent{Actor: s.auditCause(), Tenant: tenant, Action: action, Reason: cause.Error()}
+	event := catalog.AuditEvent{Actor: s.auditActor(), Tenant: tenant, Action: action, Reason: cause.Error()}
 	event.Principal = auth.PrincipalOf(cause)
-	s.service.streams.AuditRateLimited(event)
+	s.service.streamCatalog.AuditRateLimited(event)
 
 	// An unauthenticated client must not choose the name that operators see, or blame a tenant.
 	rejection := health.Rejection{Client: s.ClientName, Principal: event.Principal, Reason: event.Reason}
@@ -152,8 +152,8 @@ func (s *Session) recordAuthFailure(tenant string, cause error) error {
 	return &Error{Kind: kind, Message: cause.Error()}
 }
 
-// clientName returns the printable name of a client: chosen if it is not empty, and otherwise the
-// principal and the host.
+// clientName returns a printable name for a client. It is the name that the client has chosen or,
+// if that is empty, the client's principal and host.
 func clientName(conn Conn, chosen, principal string) string {
 	if chosen == "" {
 		host, _, _ := net.SplitHostPort(conn.RemoteAddr().String())
@@ -184,14 +184,14 @@ const (
 	auditForbidden       = "forbidden"
 )
 
-// Audit adds an event to the audit trail, with the session's client as its cause. Repetitions of an
-// event are merged.
+// Audit adds an event to the audit trail and attributes it to the session's client. Repetitions of
+// an event are merged.
 func (s *Session) Audit(event catalog.AuditEvent) {
-	event.Actor = s.auditCause()
-	s.service.streams.AuditRateLimited(event)
+	event.Actor = s.auditActor()
+	s.service.streamCatalog.AuditRateLimited(event)
 }
 
-func (s *Session) auditCause() catalog.Actor {
+func (s *Session) auditActor() catalog.Actor {
 	return catalog.Actor{
 		Time: s.service.config.Now().UTC(), Principal: s.Principal, PrincipalTenant: s.Tenant,
 		RemoteAddr: s.conn.RemoteAddr().String(),
@@ -200,5 +200,5 @@ func (s *Session) auditCause() catalog.Actor {
 
 // catalogContext returns a context that attributes catalog changes to the session's client.
 func (s *Session) catalogContext() context.Context {
-	return catalog.WithActor(s.conn.Context(), s.auditCause())
+	return catalog.WithActor(s.conn.Context(), s.auditActor())
 }

@@ -25,8 +25,8 @@ func TestResolveRejectsAnotherTenantBeforeCreatingAnything(t *testing.T) {
 func TestQuotaChecksDoNotAllocate(t *testing.T) {
 	s := &Session{service: new(Service), Account: new(Account)}
 	s.service.SetLimits(Limits{})
-	rate := flow.Volume{Bytes: MaxQuota, Records: MaxQuota}
-	s.Account.publishRate.Store(flow.NewQuota(rate, time.Second, func() time.Duration { return time.Hour }))
+	rate := flow.Volume{Bytes: MaxQuotaRate, Records: MaxQuotaRate}
+	s.Account.publishLimiter.Store(flow.NewQuota(rate, time.Second, func() time.Duration { return time.Hour }))
 	allocations := testing.AllocsPerRun(1000, func() {
 		s.Account.ChargePublish(100, 1)
 		s.ChargeUnacked(100, 1)

@@ -13,12 +13,12 @@ type publishCounters struct {
 }
 
 // sharedCounters is a copy of a dispatcher's counters that other goroutines may read. It is updated
-// once per pass, so that a publish needs no atomic operation.
+// once per loop iteration, so that a publish needs no atomic operation.
 type sharedCounters struct {
-	batches, records, payloadBytes     atomic.Uint64
-	acked, rejected, dropped, shed     atomic.Uint64
-	slotsInUse, slotsWaiting           atomic.Int64
-	admitted, freedWhileWaiting, freed atomic.Uint64
+	batches, records, payloadBytes                      atomic.Uint64
+	acked, rejected, dropped, shed                      atomic.Uint64
+	slotsInUse, slotsWaiting                            atomic.Int64
+	waitersAdmitted, slotsFreedWhileWaiting, slotsFreed atomic.Uint64
 }
 
 func (s *sharedCounters) update(c *publishCounters, slots core.SlotStats) {
@@ -31,9 +31,9 @@ func (s *sharedCounters) update(c *publishCounters, slots core.SlotStats) {
 	s.shed.Store(c.shed)
 	s.slotsInUse.Store(int64(slots.InUse))
 	s.slotsWaiting.Store(int64(slots.Waiting))
-	s.admitted.Store(slots.AdmittedWaiters)
-	s.freedWhileWaiting.Store(slots.ReleasedToWaiters)
-	s.freed.Store(slots.TotalReleased)
+	s.waitersAdmitted.Store(slots.AdmittedWaiters)
+	s.slotsFreedWhileWaiting.Store(slots.ReleasedToWaiters)
+	s.slotsFreed.Store(slots.TotalReleased)
 }
 
 // Stats is a snapshot of the gauges (int64) and counters (uint64) of the publish path, summed over
@@ -56,12 +56,13 @@ type Stats struct {
 	Tenants []TenantStats // tenants with nonzero counters, sorted by name, then OverflowTenant
 }
 
-// Stats returns the statistics as of each core's last pass. It does not wait for the cores.
+// Stats returns the statistics as of each core's last loop iteration. It does not wait for the
+// cores.
 func (s *Service) Stats() Stats {
-	shedEarly := s.shedEarly.Load()
+	shedEarly := s.shedBeforeDispatch.Load()
 	stats := Stats{Dropped: shedEarly, Shed: shedEarly}
 	for _, d := range s.dispatchers {
-		c := &d.shared
+		c := &d.sharedCounters
 		stats.Batches += c.batches.Load()
 		stats.Records += c.records.Load()
 		stats.PayloadBytes += c.payloadBytes.Load()
@@ -71,8 +72,8 @@ func (s *Service) Stats() Stats {
 		stats.Shed += c.shed.Load()
 		stats.SlotsInUse += c.slotsInUse.Load()
 		stats.SlotsWaiting += c.slotsWaiting.Load()
-		stats.WaitersAdmitted += c.admitted.Load()
-		stats.SlotsFreedWhileWaiting += c.freedWhileWaiting.Load()
+		stats.WaitersAdmitted += c.waitersAdmitted.Load()
+		stats.SlotsFreedWhileWaiting += c.slotsFreedWhileWaiting.Load()
 	}
 	stats.Tenants = s.accounts.stats()
 	return stats
@@ -80,25 +81,25 @@ func (s *Service) Stats() Stats {
 
 // QueueStats is a snapshot of one core's publish slots, for the broker's watchdog.
 type QueueStats struct {
-	Core    core.ID
-	InUse   int64  // publishes that hold a slot
-	Waiting int64  // publishes that wait for a slot
-	Freed   uint64 // slots released since the start
+	Core             core.ID
+	SlotsInUse       int64  // publishes that hold a slot
+	WaitingPublishes int64  // publishes that wait for a slot
+	SlotsFreed       uint64 // slots released since the start
 }
 
-// StalledSince reports whether publishes were waiting in both prev and s, an earlier and a later
-// snapshot of the same core, and no slot was released in between.
+// StalledSince reports whether the core's publish queue has made no progress since the earlier
+// snapshot prev: publishes were waiting in both snapshots, and no slot was released in between.
 func (s QueueStats) StalledSince(prev QueueStats) bool {
-	return s.Waiting > 0 && prev.Waiting > 0 && s.Freed == prev.Freed
+	return s.WaitingPublishes > 0 && prev.WaitingPublishes > 0 && s.SlotsFreed == prev.SlotsFreed
 }
 
-// Queues returns a snapshot of each core's publish slots. It does not wait for the cores.
-func (s *Service) Queues() []QueueStats {
+// QueueStats returns a snapshot of each core's publish slots. It does not wait for the cores.
+func (s *Service) QueueStats() []QueueStats {
 	queues := make([]QueueStats, len(s.dispatchers))
 	for i, d := range s.dispatchers {
-		c := &d.shared
+		c := &d.sharedCounters
 		queues[i] = QueueStats{
-			Core: d.core, InUse: c.slotsInUse.Load(), Waiting: c.slotsWaiting.Load(), Freed: c.freed.Load(),
+			Core: d.core, SlotsInUse: c.slotsInUse.Load(), WaitingPublishes: c.slotsWaiting.Load(), SlotsFreed: c.slotsFreed.Load(),
 		}
 	}
 	return queues

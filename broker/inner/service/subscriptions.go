@@ -13,13 +13,13 @@ import (
 
 // A SubscriptionFilter selects subscriptions. A zero field matches all.
 type SubscriptionFilter struct {
-	TenantID  string `json:"tenant_id,omitempty"`
-	Namespace string `json:"namespace,omitempty"`
-	Stream    string `json:"stream,omitempty"`
-	Shard     uint32 `json:"shard,omitempty"` // applies only with HasShard
-	HasShard  bool   `json:"has_shard,omitempty"`
-	Principal string `json:"principal,omitempty"`
-	Dropping  bool   `json:"dropping,omitempty"` // only subscriptions that have dropped records
+	TenantID      string `json:"tenant_id,omitempty"`
+	Namespace     string `json:"namespace,omitempty"`
+	Stream        string `json:"stream,omitempty"`
+	Shard         uint32 `json:"shard,omitempty"` // applies only with HasShard
+	HasShard      bool   `json:"has_shard,omitempty"`
+	Principal     string `json:"principal,omitempty"`
+	OnlyWithDrops bool   `json:"dropping,omitempty"` // only subscriptions that have dropped records
 }
 
 // A SubscriptionCursor identifies a subscription and its position in a sorted list.
@@ -58,29 +58,29 @@ type SubscriptionInfo struct {
 	SubscriptionCursor `json:"cursor"`
 
 	SubscriptionID uint64        `json:"subscription_id"` // unique within the connection
-	Connection     uint64        `json:"connection"`      // the broker's number for the connection
-	Name           string        `json:"name"`            // Session.ClientName
-	Peer           string        `json:"peer"`            // the client's address
+	ConnectionID   uint64        `json:"connection"`      // the broker's number for the connection
+	ClientName     string        `json:"name"`            // Session.ClientName
+	RemoteAddr     string        `json:"peer"`            // the client's address
 	Principal      string        `json:"principal"`       // empty for an anonymous client
-	Policy         fanout.Policy `json:"policy"`          // the action when the queue is full
+	OverflowPolicy fanout.Policy `json:"policy"`          // the action when the queue is full
 	// State is joining, live, catching_up, blocked (it applies backpressure to publishers),
 	// blocked_by_peer (the client does not read) or ended.
 	State string `json:"state"`
 
-	Depth    int    `json:"depth"`    // frames in the queue
-	Capacity int    `json:"capacity"` // frames that the queue can hold
-	Dropped  uint64 `json:"dropped"`  // records dropped because the queue was full
-	Taken    uint64 `json:"taken"`    // records removed from the queue for sending
+	QueueDepth      int    `json:"depth"`    // frames in the queue
+	QueueCapacity   int    `json:"capacity"` // frames that the queue can hold
+	DroppedRecords  uint64 `json:"dropped"`  // records dropped because the queue was full
+	DequeuedRecords uint64 `json:"taken"`    // records removed from the queue for sending
 
-	Position   record.Offset `json:"position"`    // offset of the next record to send
-	Tail       record.Offset `json:"tail"`        // the shard's next offset
+	NextOffset record.Offset `json:"position"`    // offset of the next record to send
+	TailOffset record.Offset `json:"tail"`        // the shard's next offset
 	LagRecords uint64        `json:"lag_records"` // records from Position to Tail
 	LagBytes   uint64        `json:"lag_bytes"`   // their size, estimated for records that are not queued
 	Age        time.Duration `json:"age_nanos"`   // time since the subscription began
-	// Micros is the append time of the record at Position in Unix microseconds, or 0 if unknown.
-	Micros int64 `json:"append_micros"`
-	// Behind is the age of the record at Position. It is set only in the pages of a query.
-	Behind time.Duration `json:"lag_nanos"`
+	// NextRecordAppendMicros is the append time of the record at Position in Unix microseconds, or 0 if unknown.
+	NextRecordAppendMicros int64 `json:"append_micros"`
+	// LagDuration is the age of the record at Position. It is set only in the pages of a query.
+	LagDuration time.Duration `json:"lag_nanos"`
 }
 
 // Compare orders subscriptions by their cursors.
