@@ -34,7 +34,7 @@ const (
 func (b *Broker) initAuthentication(state *catalog.State) error {
 	c := &b.config
 	b.retireExpiredSigningSecrets()
-	secured := state.Secured() || len(b.keyring.Secrets()) > 0
+	secured := state.HasAccessControl() || len(b.keyring.Secrets()) > 0
 	switch {
 	case secured && (c.Auth == AuthAny || c.InsecureOpen):
 		return fmt.Errorf("cannot disable authentication: data directory %q already has identities; "+
@@ -104,7 +104,7 @@ func (b *Broker) onAccessChanged(tenant string) {
 			b.log.Error("cannot store the new signing secret", "error", err)
 		}
 	}
-	if b.catalog.Secured() {
+	if b.catalog.HasAccessControl() {
 		if err := b.keyring.EnsureSecret(); err != nil {
 			b.log.Error("cannot issue tokens without a signing secret; API keys still work", "error", err)
 		}
@@ -258,7 +258,7 @@ func (b *Broker) AuthSummary() string {
 	switch {
 	case b.authDisabled.Load():
 		return "any token is accepted"
-	case !b.catalog.Secured():
+	case !b.catalog.HasAccessControl():
 		return "needed; for the first administrator: felix key create NAME --role admin"
 	}
 	return "needed"

@@ -419,22 +419,22 @@ func catalogEntropy(now func() time.Time) catalog.Entropy {
 func (b *Broker) openCatalog(state *catalog.State) {
 	c := b.config
 	b.catalog = catalog.New(catalog.Config{
-		OnAccessChange:    b.onAccessChanged,
-		AuditEnabled:      func() bool { return !b.authDisabled.Load() },
-		Hosts:             b.shardHosts,
-		Entropy:           catalogEntropy(c.Now),
-		State:             state,
-		Journal:           b.store.Journal(),
-		AutoCreate:        c.autoCreate,
-		AutoCreateShards:  uint32(c.DevShards),
-		MemoryOnSlow:      c.SubQueuePolicy,
-		AutoCreateDurable: !c.AutoCreateMemory,
-		DefaultFsync:      c.Log.FsyncMode,
+		OnAccessChange:         b.onAccessChanged,
+		AuditEnabled:           func() bool { return !b.authDisabled.Load() },
+		Hosts:                  b.shardHosts,
+		Entropy:                catalogEntropy(c.Now),
+		State:                  state,
+		Journal:                b.store.Journal(),
+		AutoCreate:             c.autoCreate,
+		AutoCreateShards:       uint32(c.DevShards),
+		InMemoryOverflowPolicy: c.SubQueuePolicy,
+		AutoCreateDurable:      !c.AutoCreateMemory,
+		DefaultFsync:           c.Log.FsyncMode,
 	})
-	for _, notice := range b.catalog.Notices {
+	for _, notice := range b.catalog.RecoveryWarnings {
 		b.log.Warn(notice)
 	}
-	for _, o := range b.catalog.Orphans {
+	for _, o := range b.catalog.OrphanShards {
 		b.log.Warn("log: found a shard whose stream is not in the catalog; its records are kept but not served",
 			"lane", o.Lane, "stream", o.Stream, "shard", o.ShardIndex, "start", o.Start, "end", o.End)
 	}

@@ -154,8 +154,8 @@ func TestRebuildCatalog(t *testing.T) {
 			t.Errorf("round %d: id %d after %d, %v", round, made.ID, newest, err)
 		}
 		newest = made.ID
-		if len(b.Catalog().Orphans) > 0 {
-			t.Errorf("round %d: %+v", round, b.Catalog().Orphans)
+		if len(b.Catalog().OrphanShards) > 0 {
+			t.Errorf("round %d: %+v", round, b.Catalog().OrphanShards)
 		}
 		c.Close()
 		if err := b.Close(); err != nil {

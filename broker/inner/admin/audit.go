@@ -111,6 +111,6 @@ func auditEventJSON(e catalog.AuditEvent) api.AuditEvent {
 	return api.AuditEvent{
 		Time: e.Time, Principal: e.Principal, PrincipalTenant: e.PrincipalTenant, From: e.RemoteAddr,
 		Tenant: e.Tenant, Action: e.Action, Object: e.Object, Before: e.Before, After: e.After,
-		Reason: e.Reason, Count: e.Count, Revision: e.Revision,
+		Reason: e.Reason, Count: e.SuppressedCount, Revision: e.Revision,
 	}
 }

@@ -12,7 +12,17 @@ func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 	response := api.Quota{TenantID: t.Name}
 	if err == nil {
 		quota, source, used := s.config.Quota(t.Name)
-		response.Quota, response.Source, response.Used = quota, source, api.Usage(used)
+		response.Quota, response.Source = quota, source
+		response.Used = api.Usage{
+			PublishBytes:   used.PublishBytesPerSec,
+			PublishRecords: used.PublishRecordsPerSec,
+			DeliverBytes:   used.DeliverBytesPerSec,
+			Connections:    used.Connections,
+			Subscriptions:  used.Subscriptions,
+			Streams:        used.Streams,
+			Shards:         used.Shards,
+			StoredBytes:    used.StoredBytes,
+		}
 	}
 	writeResult(w, response, err)
 }

@@ -262,7 +262,7 @@ func checkUnchanged[T comparable](field string, given *T, current T) error {
 	if given == nil || *given == current {
 		return nil
 	}
-	return &catalog.ConflictError{Object: "the stream", Field: field, Have: fmt.Sprint(current), Want: fmt.Sprint(*given)}
+	return &catalog.ConflictError{Object: "the stream", Field: field, Existing: fmt.Sprint(current), Requested: fmt.Sprint(*given)}
 }
 
 // parseEnum parses an optional string from a request into field. It calls reject if the string is

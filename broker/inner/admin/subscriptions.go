@@ -36,7 +36,7 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	if text := r.FormValue("dropping"); text != "" {
-		q.OnlyWithDrops, err = strconv.ParseBool(text)
+		q.Dropping, err = strconv.ParseBool(text)
 		if err != nil {
 			writeInvalid(w, "dropping is %q; give true or false", text)
 			return

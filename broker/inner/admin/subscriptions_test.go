@@ -45,7 +45,7 @@ func TestSubscriptions(t *testing.T) {
 		`{"items":[{"stream":"s","shard":2,"subscriber_id":7,"subscription_id":1,"connection":3,"peer":"127.0.0.1:4000","state":"catching_up","policy":"catch_up",`+
 			`"depth":5,"capacity":512,"dropped":6,"position":10,"tail":30,"lag_records":20,"lag_bytes":400,"age_ms":1500,`+
 			`"name":"","lag_seconds":0}],"next_cursor":"s/2/7"}`)
-	want(service.SubscriptionQuery{SubscriptionFilter: service.SubscriptionFilter{Stream: "s", OnlyWithDrops: true}, Limit: 1})
+	want(service.SubscriptionQuery{SubscriptionFilter: service.SubscriptionFilter{Stream: "s", Dropping: true}, Limit: 1})
 	f.do("GET", all+"?cursor=s/2/7", "")
 	want(service.SubscriptionQuery{Limit: 1000, After: cursor, HasAfter: true})
 

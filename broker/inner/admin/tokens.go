@@ -165,7 +165,7 @@ func (s *Server) issueToken(t *rbac.Tenant, id rbac.Identity, audience string, n
 // revokes the whole chain.
 func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.Tokens, error) {
 	token, err := auth.ParseRefreshToken(body.RefreshToken)
-	if err != nil || !s.config.Catalog.Secured() {
+	if err != nil || !s.config.Catalog.HasAccessControl() {
 		return nil, auth.ErrInvalidRefreshToken
 	}
 	// Retry until the request times out. A retry means that a concurrent request has used the token.

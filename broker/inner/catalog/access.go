@@ -27,17 +27,17 @@ func (c *Catalog) ChangeAccess(
 		if done || err != nil {
 			return nil, err
 		}
-		return &entry{Op: opAccess, Tenant: tenant, AccessChange: &change}, nil
+		return &entry{Op: opChangeAccess, Tenant: tenant, AccessChange: &change}, nil
 	}, nil)
 }
 
-// ViewAccess calls observe with a tenant's access state, which is empty if the tenant does not
-// exist. observe must not block, and must not modify or retain its argument. ViewAccess may wait
+// ViewAccess calls view with a tenant's access state, which is empty if the tenant does not
+// exist. view must not block, and must not modify or retain its argument. ViewAccess may wait
 // while an entry is applied in memory, but never waits for the disk.
-func (c *Catalog) ViewAccess(tenant string, observe func(*rbac.Tenant)) {
+func (c *Catalog) ViewAccess(tenant string, view func(*rbac.Tenant)) {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
-	observe(c.state.tenantAccess(tenant))
+	view(c.state.tenantAccess(tenant))
 }
 
 // Issuers returns the token issuers (identity providers) of all tenants, in no particular order.
@@ -52,11 +52,11 @@ func (c *Catalog) Issuers() (all []rbac.Issuer) {
 	return all
 }
 
-// Secured reports whether access control was ever configured; see State.Secured.
-func (c *Catalog) Secured() bool {
+// HasAccessControl reports whether access control was ever configured; see State.HasAccessControl.
+func (c *Catalog) HasAccessControl() bool {
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
-	return c.state.Secured()
+	return c.state.HasAccessControl()
 }
 
 // tenantAccess returns the access state of the named tenant, or an empty state if the tenant does

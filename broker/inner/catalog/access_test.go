@@ -55,9 +55,9 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	_, _, err = f.CreateTenant(ctx, "u", "")
 	must(err)
 	must(change(root, "u", rbac.Change{Quota: &rbac.Quota{Streams: 1, Shards: 3}}))
-	check(t, "secured by a quota", f.state.Secured(), false)
+	check(t, "secured by a quota", f.state.HasAccessControl(), false)
 	must(change(root, "t", key("a")))
-	check(t, "secured", f.state.Secured(), true)
+	check(t, "secured", f.state.HasAccessControl(), true)
 	must(change(root, "t", rbac.Change{Grouping: &rbac.Grouping{User: "key:a", Role: "role:admin"}}))
 	rule := rbac.Change{Rule: &rbac.Rule{Subject: "key:b", Object: "stream:t/n/s", Action: "stream.publish"}}
 	must(change(admin, "t", rule))
@@ -73,7 +73,7 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	f.journal.fail = errors.New("full")
 	want := accessJSON(f.Catalog, "t")
 	rule.Remove = true
-	if err := change(admin, "t", rule); !errors.Is(err, ErrJournal) || accessJSON(f.Catalog, "t") != want {
+	if err := change(admin, "t", rule); !errors.Is(err, ErrJournalWrite) || accessJSON(f.Catalog, "t") != want {
 		t.Errorf("a change that was not written: %v", err)
 	}
 	f.journal.fail = nil
@@ -89,7 +89,7 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	check(t, "streams of a tenant with a quota", f.state.tenants.byName["u"].streams, 1)
+	check(t, "streams of a tenant with a quota", f.state.tenants.byName["u"].streamCount, 1)
 
 	quota := accessJSON(f.Catalog, "u")
 	f.stop()
@@ -111,7 +111,7 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	f.journal.entries = [][]byte{f.Snapshot()}
 	f.stop()
 	f.start(cfg)
-	check(t, "still secured", f.state.Secured(), true)
+	check(t, "still secured", f.state.HasAccessControl(), true)
 }
 
 // TestAccessFormat pins the stored format of access changes and access state.

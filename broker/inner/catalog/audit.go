@@ -33,21 +33,22 @@ const (
 	// auditMaxAge and auditMaxBytes are the retention limits of the audit stream.
 	auditMaxAge   = 30 * 24 * time.Hour
 	auditMaxBytes = 16 << 30
-	// maxPendingEvents limits the number of events that have not been flushed. At the limit, a
+	// maxPendingAuditEvents limits the number of events that have not been flushed. At the limit, a
 	// journaled event evicts the oldest pending event. Other events are already dropped at half the
 	// limit. Both cases count as dropped events.
-	maxPendingEvents = 32_768
-	// maxPendingBytes limits the text of pending events, with the same rules as maxPendingEvents.
-	maxPendingBytes = 16 << 20
+	maxPendingAuditEvents = 32_768
+	// maxPendingAuditBytes limits the text of pending events, with the same rules as maxPendingAuditEvents.
+	maxPendingAuditBytes = 16 << 20
 	// auditBatchBytes is the approximate size of one append to the audit stream.
 	auditBatchBytes = 128 << 10
-	// maxEventsPerMinute is how many events AuditRateLimited records per rateLimitKey and minute.
-	maxEventsPerMinute = 10
-	// maxRateLimitKeys limits the number of rate windows. Beyond it, new keys share one window per
-	// action.
-	maxRateLimitKeys = 1024
-	// maxEventTextRunes is the length at which client-controlled text in an event is truncated.
-	maxEventTextRunes = 512
+	// maxAuditEventsPerKeyPerMinute is how many events with the same rateLimitKey are recorded in a minute.
+	// AuditRateLimited only counts further events.
+	maxAuditEventsPerKeyPerMinute = 10
+	// maxAuditRateLimitKeys limits how many keys AuditRateLimited counts separately. Beyond it, events
+	// with new keys are counted together, by action.
+	maxAuditRateLimitKeys = 1024
+	// maxAuditTextRunes is the length at which client-controlled text in an event is truncated.
+	maxAuditTextRunes = 512
 )
 
 var auditStreamConfig = shard.StreamConfig{
@@ -73,14 +74,14 @@ type AuditEvent struct {
 	Before json.RawMessage `json:"before,omitempty"` // the object's settings before the change
 	After  json.RawMessage `json:"after,omitempty"`  // the object's settings after the change
 	Reason string          `json:"reason,omitempty"` // why the request was rejected
-	// Count is the number of rate-limited events that this event summarizes, or zero.
-	Count int `json:"count,omitempty"`
+	// SuppressedCount is the number of rate-limited events that this event summarizes, or zero.
+	SuppressedCount int `json:"count,omitempty"`
 	// Revision is the revision of the entry that contains the event. An event outside the journal
 	// gets the revision of the latest journaled event.
 	Revision uint64 `json:"revision"`
 
 	journaled bool   // the event is stored in the journal
-	seq       uint64 // position in this process's auditBuffer
+	bufferSeq uint64 // position in this process's auditBuffer
 }
 
 // textBytes returns the total size of the event's variable-length fields.
@@ -88,17 +89,17 @@ func (v *AuditEvent) textBytes() int {
 	return len(v.Principal) + len(v.Object) + len(v.Before) + len(v.After) + len(v.Reason)
 }
 
-type actorKey struct{}
+type actorContextKey struct{}
 
 // WithActor returns a context that causes catalog changes made with it to be audited and attributed
 // to actor.
 func WithActor(ctx context.Context, actor Actor) context.Context {
-	return context.WithValue(ctx, actorKey{}, actor)
+	return context.WithValue(ctx, actorContextKey{}, actor)
 }
 
 // withoutActor returns a context whose changes are not audited, for the broker's own changes.
 func withoutActor(ctx context.Context) context.Context {
-	return context.WithValue(ctx, actorKey{}, nil)
+	return context.WithValue(ctx, actorContextKey{}, nil)
 }
 
 func (c *Catalog) auditEnabled() bool { return c.cfg.AuditEnabled != nil && c.cfg.AuditEnabled() }
@@ -110,9 +111,9 @@ func (st *State) newAuditEvent(e *entry, actor Actor) *AuditEvent {
 	var before, after any
 	cfg := e.Config
 	switch e.Op {
-	case opAccess:
+	case opChangeAccess:
 		v.Action, v.Object, before, after = st.tenantAccess(e.Tenant).Describe(e.AccessChange)
-	case opLayout:
+	case opChangeLayout:
 		v.Action, v.Object = "change_cluster", e.LayoutStep.Reason
 	case opCreateStream:
 		after = auditSettings(cfg, cfg.Settings())
@@ -133,7 +134,7 @@ func (st *State) newAuditEvent(e *entry, actor Actor) *AuditEvent {
 		v.Object = streamPath(cfg)
 		v.Action = strings.Replace(e.Op, "stream", cfg.Kind.Noun(), 1)
 	}
-	v.Before, v.After = encode(before), encode(after)
+	v.Before, v.After = mustMarshalJSON(before), mustMarshalJSON(after)
 	return v
 }
 
@@ -160,17 +161,17 @@ type auditBuffer struct {
 	pending []*AuditEvent // oldest first
 	// pendingBytes is an upper bound on the text in pending. addLocked recomputes the exact value
 	// when the bound reaches a limit.
-	pendingBytes int
-	lastSeq      uint64 // seq of the most recently added event
-	dropped      uint64 // events dropped because the buffer was full
-	revision     uint64 // revision given to events that are not journaled
-	rateWindows  map[rateLimitKey]*rateWindow
+	pendingBytes          int
+	lastSeq               uint64 // seq of the most recently added event
+	droppedEvents         uint64 // events dropped because the buffer was full
+	lastJournaledRevision uint64 // revision of the latest journaled event; other events get this revision
+	rateWindows           map[rateLimitKey]*rateWindow
 
 	// flushLock is a mutex whose acquisition can be canceled (capacity 1). It guards the fields below.
-	flushLock       chan struct{}
-	appendDone      <-chan shard.Outcome   // receives the result of the append in flight; nil if none
-	inBatch         func(*AuditEvent) bool // reports whether an event is part of that append
-	flushedRevision uint64                 // revision of the newest journaled event flushed by this node
+	flushLock        chan struct{}
+	appendDone       <-chan shard.Outcome   // receives the result of the append in flight; nil if none
+	isInCurrentBatch func(*AuditEvent) bool // reports whether an event is part of that append
+	flushedRevision  uint64                 // revision of the newest journaled event flushed by this node
 }
 
 // A rateLimitKey identifies the events that AuditRateLimited counts together.
@@ -178,15 +179,15 @@ type rateLimitKey struct{ tenant, principal, principalTenant, action, object str
 
 // A rateWindow counts the events with one rateLimitKey during one minute.
 type rateWindow struct {
-	start time.Time
-	count int
-	last  AuditEvent
+	start      time.Time
+	eventCount int
+	lastEvent  AuditEvent
 }
 
 // addLocked appends v to the pending events, and drops v or older events if the buffer is full. The
 // caller holds t.mu.
 func (t *auditBuffer) addLocked(v AuditEvent) {
-	limit, limitBytes := maxPendingEvents, maxPendingBytes
+	limit, limitBytes := maxPendingAuditEvents, maxPendingAuditBytes
 	if !v.journaled {
 		limit /= 2
 		limitBytes /= 2
@@ -199,7 +200,7 @@ func (t *auditBuffer) addLocked(v AuditEvent) {
 		}
 	}
 	for len(t.pending) >= limit || len(t.pending) > 0 && t.pendingBytes+size > limitBytes {
-		t.dropped++
+		t.droppedEvents++
 		if !v.journaled {
 			return
 		}
@@ -209,16 +210,16 @@ func (t *auditBuffer) addLocked(v AuditEvent) {
 	}
 	t.pendingBytes += size
 	if v.journaled {
-		t.revision = v.Revision
+		t.lastJournaledRevision = v.Revision
 	}
 	t.lastSeq++
-	v.Revision, v.seq = t.revision, t.lastSeq
+	v.Revision, v.bufferSeq = t.lastJournaledRevision, t.lastSeq
 	t.pending = append(t.pending, &v)
 }
 
-// discardThrough removes the journaled events up to and including revision, because a node of the
+// discardThroughRevision removes the journaled events up to and including revision, because a node of the
 // cluster has flushed them.
-func (t *auditBuffer) discardThrough(revision uint64) {
+func (t *auditBuffer) discardThroughRevision(revision uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.pending = slices.DeleteFunc(t.pending, func(v *AuditEvent) bool { return v.journaled && v.Revision <= revision })
@@ -245,17 +246,17 @@ func (t *auditBuffer) pendingEntries() (entries []entry) {
 	return entries
 }
 
-// discardFlushed runs at startup and removes the replayed events that the audit stream s already
-// contains. If the stream's last event has expired or is unreadable, nothing is removed, and the
-// events are flushed a second time.
-func (t *auditBuffer) discardFlushed(s *stream, revision uint64) {
-	t.revision = revision
-	t.dropped = 0
-	if s == nil || s.Shards[0].Committed() == 0 {
+// discardFlushed runs at startup and removes the replayed events that auditStream already contains.
+// If the stream's last event has expired or is unreadable, nothing is removed, and the events are
+// flushed a second time.
+func (t *auditBuffer) discardFlushed(auditStream *stream, revision uint64) {
+	t.lastJournaledRevision = revision
+	t.droppedEvents = 0
+	if auditStream == nil || auditStream.Shards[0].Committed() == 0 {
 		return
 	}
 	var last AuditEvent
-	page, _, err := s.Shards[0].ReadOffCore(s.Shards[0].Committed()-1, 0, 1, 0)
+	page, _, err := auditStream.Shards[0].ReadOffCore(auditStream.Shards[0].Committed()-1, 0, 1, 0)
 	if err == nil && len(page) == 1 && json.Unmarshal(page[0].Payload, &last) == nil {
 		flushed := func(v *AuditEvent) bool { return v.Revision <= last.Revision }
 		t.pending = slices.Clone(slices.DeleteFunc(t.pending, flushed))
@@ -284,8 +285,8 @@ func (c *Catalog) AuditRateLimited(v AuditEvent) {
 		v.Tenant = ""
 	}
 	c.stateMu.RUnlock()
-	v.Object = fmt.Sprintf("%.*s", maxEventTextRunes, v.Object)
-	v.Reason = fmt.Sprintf("%.*s", maxEventTextRunes, v.Reason)
+	v.Object = fmt.Sprintf("%.*s", maxAuditTextRunes, v.Object)
+	v.Reason = fmt.Sprintf("%.*s", maxAuditTextRunes, v.Reason)
 	t := c.state.audit
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -293,7 +294,7 @@ func (c *Catalog) AuditRateLimited(v AuditEvent) {
 	if v.Reason != "" {
 		key.object = ""
 	}
-	if t.rateWindows[key] == nil && len(t.rateWindows) >= maxRateLimitKeys {
+	if t.rateWindows[key] == nil && len(t.rateWindows) >= maxAuditRateLimitKeys {
 		key = rateLimitKey{action: v.Action}
 	}
 	r := t.rateWindows[key]
@@ -301,9 +302,9 @@ func (c *Catalog) AuditRateLimited(v AuditEvent) {
 		r = &rateWindow{start: v.Time}
 		t.rateWindows[key] = r
 	}
-	r.count++
-	r.last = v
-	if r.count <= maxEventsPerMinute {
+	r.eventCount++
+	r.lastEvent = v
+	if r.eventCount <= maxAuditEventsPerKeyPerMinute {
 		t.addLocked(v)
 	}
 }
@@ -319,9 +320,9 @@ func (c *Catalog) SummarizeSuppressedEvents(now time.Time) {
 			continue
 		}
 		delete(t.rateWindows, key)
-		if v := r.last; r.count > maxEventsPerMinute {
+		if v := r.lastEvent; r.eventCount > maxAuditEventsPerKeyPerMinute {
 			v.Tenant, v.Principal = key.tenant, key.principal
-			v.Count = r.count - maxEventsPerMinute
+			v.SuppressedCount = r.eventCount - maxAuditEventsPerKeyPerMinute
 			t.addLocked(v)
 		}
 	}
@@ -333,7 +334,7 @@ func (c *Catalog) AuditBacklog() (pending int, dropped uint64) {
 	t := c.state.audit
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return len(t.pending), t.dropped
+	return len(t.pending), t.droppedEvents
 }
 
 // FlushAudit appends the pending audit events to the audit stream and blocks until they are
@@ -349,7 +350,7 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 	for {
 		if t.appendDone == nil {
 			if pending, _ := c.AuditBacklog(); pending == 0 {
-				return c.replicateAuditedRevision(ctx)
+				return c.replicateAuditFlushProgress(ctx)
 			}
 			shard, err := c.InternalShard(ctx, auditStreamConfig)
 			if err != nil {
@@ -358,7 +359,7 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 			// Every node has the journaled events, so only the node that serves the shard flushes them.
 			a := t.nextBatch(shard.ServedLocally())
 			if a.RecordCount == 0 {
-				return c.replicateAuditedRevision(ctx)
+				return c.replicateAuditFlushProgress(ctx)
 			}
 			done, err := shard.AppendOffCore(a)
 			if err != nil {
@@ -377,19 +378,19 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 		}
 		t.mu.Lock()
 		for _, v := range t.pending {
-			if v.journaled && t.inBatch(v) {
+			if v.journaled && t.isInCurrentBatch(v) {
 				t.flushedRevision = v.Revision
 			}
 		}
-		t.pending = slices.DeleteFunc(t.pending, t.inBatch)
+		t.pending = slices.DeleteFunc(t.pending, t.isInCurrentBatch)
 		t.mu.Unlock()
 	}
 }
 
-// replicateAuditedRevision records in the cluster layout how far this node has flushed the
+// replicateAuditFlushProgress records in the cluster layout how far this node has flushed the
 // journaled events, so that the other nodes can discard them. It does nothing on a standalone
 // broker.
-func (c *Catalog) replicateAuditedRevision(ctx context.Context) error {
+func (c *Catalog) replicateAuditFlushProgress(ctx context.Context) error {
 	step := &placement.Step{Layout: placement.Layout{AuditedRevision: c.state.audit.flushedRevision}}
 	if l := c.Layout(); l == nil || l.AuditedRevision >= step.AuditedRevision {
 		return nil
@@ -401,7 +402,7 @@ func (c *Catalog) replicateAuditedRevision(ctx context.Context) error {
 }
 
 // nextBatch encodes the oldest pending events, about auditBatchBytes in total, as one append, and
-// sets t.inBatch to match them. It skips journaled events unless includeJournaled is set.
+// sets t.isInCurrentBatch to match them. It skips journaled events unless includeJournaled is set.
 func (t *auditBuffer) nextBatch(includeJournaled bool) *shard.Append {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -409,20 +410,22 @@ func (t *auditBuffer) nextBatch(includeJournaled bool) *shard.Append {
 	var last uint64
 	for _, v := range t.pending {
 		if len(a.Records) < auditBatchBytes && (includeJournaled || !v.journaled) {
-			a.Records = record.Append(a.Records, encode(v))
+			a.Records = record.Append(a.Records, mustMarshalJSON(v))
 			a.RecordCount++
-			last = v.seq
+			last = v.bufferSeq
 		}
 	}
-	t.inBatch = func(v *AuditEvent) bool { return v.seq <= last && (includeJournaled || !v.journaled) }
+	t.isInCurrentBatch = func(v *AuditEvent) bool { return v.bufferSeq <= last && (includeJournaled || !v.journaled) }
 	return a
 }
 
-// ReadAudit returns one page of the audit events at or after since, oldest first. If tenant is not
-// empty, it returns only that tenant's events, without those of a deleted tenant of the same name.
-// next is the cursor of the following page, or "" at the end; a page may be empty and still have a
-// successor. ReadAudit blocks on the disk.
-func (c *Catalog) ReadAudit(tenant string, since time.Time, p Page) (events []AuditEvent, next string, err error) {
+// ReadAudit returns one page of the audit events whose time is not earlier than startTime, oldest
+// first. If tenant is not empty, it returns only that tenant's events, and omits the events of a
+// deleted tenant of the same name.
+//
+// next is the cursor of the following page, or "" at the end. An empty page does not mean the end.
+// ReadAudit blocks on the disk.
+func (c *Catalog) ReadAudit(tenant string, startTime time.Time, p Page) (events []AuditEvent, next string, err error) {
 	var current Tenant
 	if tenant != "" {
 		current, err = c.Tenant(tenant)
@@ -435,12 +438,12 @@ func (c *Catalog) ReadAudit(tenant string, since time.Time, p Page) (events []Au
 		return nil, "", fmt.Errorf("%w cursor %q: use the next_cursor of the previous page", ErrInvalid, p.After)
 	}
 	c.mu.Lock()
-	s := c.state.internal[auditStreamConfig.Name]
+	s := c.state.internalStreams[auditStreamConfig.Name]
 	c.mu.Unlock()
 	if s == nil {
 		return nil, "", nil
 	}
-	first, _, err := s.Shards[0].OffsetForTimeOffCore(max(since.UnixMicro(), 0))
+	first, _, err := s.Shards[0].OffsetForTimeOffCore(max(startTime.UnixMicro(), 0))
 	if err != nil {
 		return nil, "", err
 	}
@@ -456,7 +459,7 @@ func (c *Catalog) ReadAudit(tenant string, since time.Time, p Page) (events []Au
 		if err := json.Unmarshal(r.Payload, &v); err != nil {
 			return nil, "", fmt.Errorf("decode audit event at offset %d: %w", r.Offset, err)
 		}
-		if !v.Time.Before(since) && (tenant == "" || v.Tenant == tenant && v.Revision >= current.Revision) {
+		if !v.Time.Before(startTime) && (tenant == "" || v.Tenant == tenant && v.Revision >= current.Revision) {
 			events = append(events, v)
 		}
 	}

@@ -23,7 +23,7 @@ func (f *fixture) auditActions(tenant string) string {
 		events, next, err := f.ReadAudit(tenant, time.Time{}, p)
 		check(f.t, "read", err, nil)
 		for _, v := range events {
-			actions = append(actions, strings.TrimSuffix(fmt.Sprintf("%s*%d", v.Action, v.Count), "*0"))
+			actions = append(actions, strings.TrimSuffix(fmt.Sprintf("%s*%d", v.Action, v.SuppressedCount), "*0"))
 		}
 		p.After = next
 	}
@@ -71,10 +71,10 @@ func TestSuppressedEventsAreCounted(t *testing.T) {
 	f.SummarizeSuppressedEvents(now.Add(time.Minute))
 	check(t, "trail", f.auditActions(""), strings.Repeat("a ", 10)+"b a*15")
 
-	for range maxPendingEvents {
+	for range maxPendingAuditEvents {
 		f.Audit(AuditEvent{})
 	}
 	f.CreateTenant(WithActor(t.Context(), Actor{}), "t", "")
 	waiting, lost := f.AuditBacklog()
-	check(t, "backlog after a flood and a change", [2]int{waiting, int(lost)}, [2]int{maxPendingEvents/2 + 1, maxPendingEvents / 2})
+	check(t, "backlog after a flood and a change", [2]int{waiting, int(lost)}, [2]int{maxPendingAuditEvents/2 + 1, maxPendingAuditEvents / 2})
 }

@@ -38,8 +38,8 @@ type Config struct {
 	// AutoCreateDurable makes auto-created streams durable, with the slow-subscriber policy
 	// catch_up. It has no effect if the broker has no lanes.
 	AutoCreateDurable bool
-	// MemoryOnSlow is the default slow-subscriber policy of in-memory streams.
-	MemoryOnSlow fanout.Policy
+	// InMemoryOverflowPolicy is the default slow-subscriber policy of in-memory streams.
+	InMemoryOverflowPolicy fanout.Policy
 	// DefaultFsync is the default fsync mode of durable streams.
 	DefaultFsync wal.Mode
 	// OnAccessChange, if not nil, is called after a tenant's access state has changed or the tenant
@@ -49,9 +49,9 @@ type Config struct {
 	// AuditEnabled reports whether events are recorded in the audit trail. The broker disables
 	// auditing while it runs without access control. Nil disables auditing.
 	AuditEnabled func() bool
-	// MaxAutoStreams limits the number of auto-created streams that have not been created
+	// MaxAutoCreatedStreams limits the number of auto-created streams that have not been created
 	// explicitly since. At the limit, EnsureStream returns a *LimitError. Zero means 1,024.
-	MaxAutoStreams int
+	MaxAutoCreatedStreams int
 	// MaxTenants, MaxNamespaces, MaxStreams and MaxTotalShards limit the size of the whole catalog.
 	// A command that would exceed a limit returns a *LimitError. Zero means 4,096, 16,384, 65,536
 	// and 131,072, respectively.
@@ -72,18 +72,19 @@ func (c *Catalog) Caches() *Catalog { return &Catalog{c.sharedState, shard.KindC
 
 // sharedState holds the data that a Catalog shares with its Caches view.
 type sharedState struct {
-	// Orphans lists the shards that New found in the lanes but that belong to no known stream.
+	// OrphanShards lists the shards that New found in the lanes but that belong to no known stream.
 	// Notices holds messages for the operator from the recovery of the lanes.
-	Orphans []shard.OrphanShard
-	Notices []string
+	OrphanShards     []shard.OrphanShard
+	RecoveryWarnings []string
 
 	cfg           Config
 	laneIDsByHost [][]uint64 // omits hosts without lanes
-	seed          maphash.Seed
+	nameHashSeed  maphash.Seed
 
-	// directory is the lock-free index for Resolve. It maps the hash of a stream's full name to all
-	// streams with that hash. A stored slice is never modified, only replaced. Writers hold mu.
-	directory *xsync.MapOf[uint64, []*shard.Stream]
+	// streamsByNameHash is the lock-free index for Resolve. It maps the hash of a stream's full
+	// name to all streams with that hash. A stored slice is never modified, only replaced. Writers
+	// hold mu.
+	streamsByNameHash *xsync.MapOf[uint64, []*shard.Stream]
 
 	// mu guards state and serializes commands. It is held while the journal writes to disk.
 	mu    sync.Mutex
@@ -91,18 +92,19 @@ type sharedState struct {
 	// stateMu is locked, after mu, while an entry is applied to state. Readers that must not wait for
 	// the disk, such as ViewAccess, lock only stateMu.
 	stateMu sync.RWMutex
-	// pruneThreshold is the size of state.deleted above which pruneDeleted runs next.
-	pruneThreshold int
+	// deletedStreamsPruneThreshold is the size of state.deleted above which pruneDeletedStreams runs next.
+	deletedStreamsPruneThreshold int
 
-	// descriptionMu is locked before mu. It ensures that a stream's newest description is stored last.
+	// descriptionMu serializes storeStreamDescription, so that an older description of a stream cannot
+	// overwrite a newer one. It is locked before mu.
 	descriptionMu sync.Mutex
 
 	// The remaining fields are used only in a cluster; see cluster.go.
-	layout       atomic.Pointer[placement.Layout]
-	applied      atomic.Pointer[appliedRevision]
-	byID         *xsync.MapOf[uint64, *shard.Stream]
-	proposalLock chan struct{} // capacity 1; held by the command that owns proposal
-	proposal     *proposal     // guarded by mu
+	layout          atomic.Pointer[placement.Layout]
+	appliedRevision atomic.Pointer[appliedRevision]
+	streamsByID     *xsync.MapOf[uint64, *shard.Stream]
+	proposalLock    chan struct{} // capacity 1; held by the command that owns proposal
+	pendingProposal *proposal     // guarded by mu
 }
 
 // New returns a Catalog for cfg.State and opens its streams. It must be called before the event
@@ -113,16 +115,16 @@ func New(cfg Config) *Catalog {
 		panic(fmt.Sprintf("BUG: catalog: invalid Config: %d hosts, AutoCreateShards %d", len(cfg.Hosts), cfg.AutoCreateShards))
 	}
 	setDefault(&cfg.AutoCreateShards, 1)
-	setDefault(&cfg.MaxAutoStreams, 1024)
+	setDefault(&cfg.MaxAutoCreatedStreams, 1024)
 	setDefault(&cfg.MaxTenants, 4096)
 	setDefault(&cfg.MaxNamespaces, 16384)
 	setDefault(&cfg.MaxStreams, 65536)
 	setDefault(&cfg.MaxTotalShards, 131072)
-	// The random seed affects only the in-memory directory, so it does not make the state
+	// The random seed affects only the in-memory name index, so it does not make the state
 	// nondeterministic.
-	c := &Catalog{sharedState: &sharedState{cfg: cfg, state: cfg.State, seed: maphash.MakeSeed()}}
-	c.directory = xsync.NewMapOf[uint64, []*shard.Stream]()
-	c.byID = xsync.NewMapOf[uint64, *shard.Stream]()
+	c := &Catalog{sharedState: &sharedState{cfg: cfg, state: cfg.State, nameHashSeed: maphash.MakeSeed()}}
+	c.streamsByNameHash = xsync.NewMapOf[uint64, []*shard.Stream]()
+	c.streamsByID = xsync.NewMapOf[uint64, *shard.Stream]()
 	c.proposalLock = make(chan struct{}, 1)
 	if c.state == nil {
 		c.state = newState()
@@ -142,20 +144,20 @@ func New(cfg Config) *Catalog {
 		c.startClusterMode() // A cluster opens its lanes later, while the event loops run.
 		return c
 	}
-	c.Orphans, c.Notices = shard.Recover(cfg.Hosts, func(id uint64) *shard.Stream {
+	c.OrphanShards, c.RecoveryWarnings = shard.Recover(cfg.Hosts, func(id uint64) *shard.Stream {
 		if s := c.state.streams[id]; s != nil {
 			return s.Stream
 		}
-		return c.state.deleted[id]
+		return c.state.deletedStreams[id]
 	})
-	c.state.audit.discardFlushed(c.state.internal[auditStreamConfig.Name], c.state.revision)
-	for _, o := range c.Orphans {
+	c.state.audit.discardFlushed(c.state.internalStreams[auditStreamConfig.Name], c.state.revision)
+	for _, o := range c.OrphanShards {
 		// Never reuse an orphan's stream ID.
 		c.state.revision = max(c.state.revision, o.Stream)
 	}
 	for _, s := range c.state.streams {
 		if s.Config.Durable {
-			s.RestoreDescription(s.createEntry().encode())
+			s.RestoreDescription(s.toCreateEntry().encode())
 		}
 	}
 	return c
@@ -177,22 +179,22 @@ func setDefault[T int | uint32](field *T, value T) {
 //
 // execute returns the entry's revision, or 0 if there was no entry. It blocks until the shards of
 // any deleted streams are closed.
-func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), observe func()) (revision uint64, err error) {
+func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), onApplied func()) (revision uint64, err error) {
 	if err := ctx.Err(); err != nil {
 		return 0, err
 	}
 	c.mu.Lock()
 	if c.state.layout != nil {
 		c.mu.Unlock()
-		return c.executeInCluster(ctx, plan, observe)
+		return c.executeInCluster(ctx, plan, onApplied)
 	}
 	var deleted []*shard.Stream
 	e, err := c.prepareEntry(ctx, plan)
 	if e != nil {
 		deleted, err = c.writeAndApply(e)
 	}
-	if err == nil && observe != nil {
-		observe()
+	if err == nil && onApplied != nil {
+		onApplied()
 	}
 	c.mu.Unlock()
 	if e == nil || err != nil {
@@ -209,24 +211,24 @@ func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error))
 	if e == nil || err != nil {
 		return nil, err
 	}
-	if layout, feature := c.state.layout, e.version2Feature(); layout != nil && layout.Version < 2 && feature != "" {
+	if layout, feature := c.state.layout, e.featureRequiringVersion2(); layout != nil && layout.Version < 2 && feature != "" {
 		return nil, fmt.Errorf("%w: not all brokers support %s yet; finish upgrading the cluster first",
 			placement.ErrRejected, feature)
 	}
-	if err := c.state.checkSize(e); err != nil {
+	if err := c.state.checkSizeLimits(e); err != nil {
 		return nil, err
 	}
 	e.Revision = c.state.revision + 1
 	// Access changes other than quotas are always audited. This covers the change that enables
 	// access control, which is made while auditing is still disabled.
-	if actor, ok := ctx.Value(actorKey{}).(Actor); ok && (c.auditEnabled() || e.Op == opAccess && e.AccessChange.Quota == nil) {
+	if actor, ok := ctx.Value(actorContextKey{}).(Actor); ok && (c.auditEnabled() || e.Op == opChangeAccess && e.AccessChange.Quota == nil) {
 		e.Audit = c.state.newAuditEvent(e, actor)
 	}
 	return e, nil
 }
 
-// writeAndApply writes e to the journal, applies it, updates the directory, and returns the streams
-// that e deleted. The caller holds c.mu.
+// writeAndApply writes e to the journal, applies it, updates the name index, and returns the
+// streams that e deleted. The caller holds c.mu.
 func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	if err := c.appendToJournal(e); err != nil {
 		if c.state.layout == nil {
@@ -255,7 +257,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 // streams. It runs without c.mu, because posting to a busy event loop can block.
 func (c *Catalog) afterApply(ctx context.Context, e *entry, deleted []*shard.Stream) (err error) {
 	secretsChanged := e.LayoutStep != nil && e.LayoutStep.Secrets != nil
-	if (e.Op == opAccess || e.Op == opDeleteTenant || secretsChanged) && c.cfg.OnAccessChange != nil {
+	if (e.Op == opChangeAccess || e.Op == opDeleteTenant || secretsChanged) && c.cfg.OnAccessChange != nil {
 		c.cfg.OnAccessChange(e.Tenant)
 	}
 	for _, s := range deleted {
@@ -266,10 +268,10 @@ func (c *Catalog) afterApply(ctx context.Context, e *entry, deleted []*shard.Str
 	return err
 }
 
-// storeDescription stores the current definition of a durable stream in the lane of its first
+// storeStreamDescription stores the current definition of a durable stream in the lane of its first
 // shard, so that Rebuild can recreate the stream if the journal is lost. It does nothing for an
 // in-memory stream.
-func (c *Catalog) storeDescription(target *shard.Stream) {
+func (c *Catalog) storeStreamDescription(target *shard.Stream) {
 	if !target.Config.Durable {
 		return
 	}
@@ -278,7 +280,7 @@ func (c *Catalog) storeDescription(target *shard.Stream) {
 	c.mu.Lock()
 	var text []byte
 	if s := c.state.streams[target.ID]; s != nil {
-		text = s.createEntry().encode()
+		text = s.toCreateEntry().encode()
 	}
 	c.mu.Unlock()
 	if text != nil {
@@ -286,57 +288,57 @@ func (c *Catalog) storeDescription(target *shard.Stream) {
 	}
 }
 
-// openStream creates the shards of s and, unless s is internal, adds s to the directory for
+// openStream creates the shards of s and, unless s is internal, adds s to the name index for
 // Resolve.
 func (c *Catalog) openStream(s *stream) {
 	if c.state.layout != nil {
-		c.openInCluster(s)
+		c.openStreamInCluster(s)
 	} else {
-		s.Open(c.cfg.Hosts, s.lanes)
+		s.Open(c.cfg.Hosts, s.shardLaneIDs)
 	}
 	if isInternal(&s.Config) {
 		return
 	}
 	h := c.hashName(&s.Config)
-	list, _ := c.directory.Load(h)
-	c.directory.Store(h, append(slices.Clone(list), s.Stream))
+	list, _ := c.streamsByNameHash.Load(h)
+	c.streamsByNameHash.Store(h, append(slices.Clone(list), s.Stream))
 }
 
-// unregisterStream removes a deleted stream from the directory. The caller must still close its
+// unregisterStream removes a deleted stream from the name index. The caller must still close its
 // shards.
 func (c *Catalog) unregisterStream(s *shard.Stream) {
 	if !s.Config.Durable {
-		c.byID.Delete(s.ID)
+		c.streamsByID.Delete(s.ID)
 	}
 	h := c.hashName(&s.Config)
-	list, _ := c.directory.Load(h)
+	list, _ := c.streamsByNameHash.Load(h)
 	list = slices.DeleteFunc(slices.Clone(list), func(other *shard.Stream) bool { return other == s })
 	if len(list) == 0 {
-		c.directory.Delete(h)
+		c.streamsByNameHash.Delete(h)
 	} else {
-		c.directory.Store(h, list)
+		c.streamsByNameHash.Store(h, list)
 	}
-	if len(c.state.deleted) > c.pruneThreshold {
-		c.pruneDeleted()
-		c.pruneThreshold = 2*len(c.state.deleted) + 64
+	if len(c.state.deletedStreams) > c.deletedStreamsPruneThreshold {
+		c.pruneDeletedStreams()
+		c.deletedStreamsPruneThreshold = 2*len(c.state.deletedStreams) + 64
 	}
 }
 
-// pruneDeleted removes from state.deleted the streams whose data every lane has purged. In a
-// cluster it removes only the oldest streams; see pruneOldestDeleted.
-func (c *Catalog) pruneDeleted() {
+// pruneDeletedStreams removes from state.deleted the streams whose data every lane has purged. In a
+// cluster it removes only the oldest streams; see pruneOldestDeletedStreams.
+func (c *Catalog) pruneDeletedStreams() {
 	if c.state.layout != nil {
-		c.pruneOldestDeleted()
+		c.pruneOldestDeletedStreams()
 		return
 	}
-	maps.DeleteFunc(c.state.deleted, func(_ uint64, s *shard.Stream) bool { return s.Purged() })
+	maps.DeleteFunc(c.state.deletedStreams, func(_ uint64, s *shard.Stream) bool { return s.Purged() })
 }
 
 // Resolve returns the stream with the given name, or nil if there is none. It does not lock,
 // allocate or retain its arguments, and may be called on an event loop.
 func (c *Catalog) Resolve(tenant, namespace, stream []byte) *shard.Stream {
-	h := combineHashes(maphash.Bytes(c.seed, tenant), maphash.Bytes(c.seed, namespace), maphash.Bytes(c.seed, stream))
-	list, _ := c.directory.Load(h)
+	h := combineHashes(maphash.Bytes(c.nameHashSeed, tenant), maphash.Bytes(c.nameHashSeed, namespace), maphash.Bytes(c.nameHashSeed, stream))
+	list, _ := c.streamsByNameHash.Load(h)
 	for _, s := range list {
 		cfg := &s.Config
 		if cfg.Name == string(stream) && cfg.Namespace == string(namespace) &&
@@ -347,16 +349,17 @@ func (c *Catalog) Resolve(tenant, namespace, stream []byte) *shard.Stream {
 	return nil
 }
 
-// combineHashes mixes the hashes of the three parts of a stream's name into a directory key.
+// combineHashes mixes the hashes of the three parts of a stream's name into a key of the name
+// index.
 func combineHashes(tenant, namespace, stream uint64) uint64 {
 	h := bits.RotateLeft64(tenant*0x9e3779b97f4a7c15, 29) ^ namespace
 	return bits.RotateLeft64(h*0x9e3779b97f4a7c15, 29) ^ stream
 }
 
-// hashName returns the directory key of a stream. It must match the key that Resolve computes.
+// hashName returns a stream's key in the name index. It must match the key that Resolve computes.
 func (c *Catalog) hashName(cfg *shard.StreamConfig) uint64 {
-	return combineHashes(maphash.String(c.seed, cfg.Tenant), maphash.String(c.seed, cfg.Namespace),
-		maphash.String(c.seed, cfg.Name))
+	return combineHashes(maphash.String(c.nameHashSeed, cfg.Tenant), maphash.String(c.nameHashSeed, cfg.Namespace),
+		maphash.String(c.nameHashSeed, cfg.Name))
 }
 
 // matchesKind reports whether s belongs to this view of the catalog: a cache for the Caches view,
@@ -369,7 +372,7 @@ func (c *Catalog) matchesKind(s *shard.Stream) bool {
 // lock, so it may miss streams that are created or deleted concurrently. It may be called on an
 // event loop.
 func (c *Catalog) EachStream(f func(*shard.Stream) bool) {
-	c.directory.Range(func(_ uint64, list []*shard.Stream) bool {
+	c.streamsByNameHash.Range(func(_ uint64, list []*shard.Stream) bool {
 		for _, s := range list {
 			if c.matchesKind(s) && !f(s) {
 				return false
@@ -380,11 +383,11 @@ func (c *Catalog) EachStream(f func(*shard.Stream) bool) {
 }
 
 // Counts holds the number of objects of each type in a catalog. Streams excludes caches and
-// internal streams. AutoStreams counts auto-created streams and caches.
-type Counts struct{ Tenants, Namespaces, Streams, Caches, AutoStreams, Shards int }
+// internal streams. AutoCreatedStreams counts auto-created streams and caches.
+type Counts struct{ Tenants, Namespaces, Streams, Caches, AutoCreatedStreams, Shards int }
 
-// Metrics calls emit with the name and value of each metric derived from c.
-func (c Counts) Metrics(emit func(name string, value float64)) {
+// EmitMetrics calls emit with the name and value of each metric derived from c.
+func (c Counts) EmitMetrics(emit func(name string, value float64)) {
 	emit("felix_tenants", float64(c.Tenants))
 	emit("felix_namespaces", float64(c.Namespaces))
 	emit("felix_streams", float64(c.Streams))
@@ -397,8 +400,8 @@ func (c *Catalog) Counts() Counts {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.state
-	streams := len(st.streams) - st.caches - len(st.internal)
-	return Counts{len(st.tenants.names), st.namespaces, streams, st.caches, st.autoCreated, st.shards}
+	streams := len(st.streams) - st.cacheCount - len(st.internalStreams)
+	return Counts{len(st.tenants.names), st.namespaceCount, streams, st.cacheCount, st.autoCreatedCount, st.shardCount}
 }
 
 // Tenant returns the named tenant, or an error that wraps ErrNotFound or ErrInvalid.

@@ -155,7 +155,7 @@ func TestEnsureStreamAutoCreates(t *testing.T) {
 		check(t, "revision", c.state.revision, 0)
 	})
 	t.Run("on", func(t *testing.T) {
-		c := (&fixture{t: t}).start(Config{AutoCreate: true, AutoCreateShards: 3, MaxAutoStreams: 2})
+		c := (&fixture{t: t}).start(Config{AutoCreate: true, AutoCreateShards: 3, MaxAutoCreatedStreams: 2})
 		s, err := c.EnsureStream(ctx, "t1", "default", "s")
 		if err != nil {
 			t.Fatal(err)
@@ -199,7 +199,7 @@ func TestEnsureStreamAutoCreates(t *testing.T) {
 		if got, err := c.EnsureStream(ctx, "t1", "default", "s"); got != back || err != nil {
 			t.Fatal(err)
 		}
-		check(t, "auto", c.Counts().AutoStreams, 2)
+		check(t, "auto", c.Counts().AutoCreatedStreams, 2)
 	})
 	t.Run("a deleted tenant and its contents are not auto-created again", func(t *testing.T) {
 		c := (&fixture{t: t}).start(Config{AutoCreate: true})
@@ -280,7 +280,7 @@ func TestCacheAndStreamMayShareAName(t *testing.T) {
 		check(t, "caches "+when, names(f.Caches()), fmt.Sprintf("%d used 1 ;%d x 3 Y;", used.ID, named.ID))
 		check(t, "stream "+when, f.Resolve([]byte("t"), []byte("n"), []byte("x")).ID, stream.ID)
 		check(t, "cache "+when, f.Caches().Resolve([]byte("t"), []byte("n"), []byte("x")).ID, named.ID)
-		check(t, "counts "+when, f.Counts(), Counts{Tenants: 1, Namespaces: 1, Streams: 1, Caches: 2, AutoStreams: 1, Shards: 5})
+		check(t, "counts "+when, f.Counts(), Counts{Tenants: 1, Namespaces: 1, Streams: 1, Caches: 2, AutoCreatedStreams: 1, Shards: 5})
 		if when == "after" {
 			f.journal.entries = [][]byte{f.Snapshot()}
 		}
@@ -315,8 +315,8 @@ func TestTombstonesAreBounded(t *testing.T) {
 		g.remove("again")
 	}
 	check(t, "has", g.has("again"), false)
-	if len(g.order) > 2*maxTombstones || len(g.seqByName) > maxTombstones {
-		t.Fatalf("%d and %d entries", len(g.order), len(g.seqByName))
+	if len(g.oldestFirst) > 2*maxTombstones || len(g.seqByName) > maxTombstones {
+		t.Fatalf("%d and %d entries", len(g.oldestFirst), len(g.seqByName))
 	}
 }
 
@@ -565,7 +565,7 @@ func TestResolveAllocatesNothing(t *testing.T) {
 func BenchmarkResolve(b *testing.B) {
 	for _, streams := range []int{1, 10_000} {
 		b.Run(fmt.Sprintf("streams=%d", streams), func(b *testing.B) {
-			f := (&fixture{t: b}).start(Config{AutoCreate: true, MaxAutoStreams: streams})
+			f := (&fixture{t: b}).start(Config{AutoCreate: true, MaxAutoCreatedStreams: streams})
 			for i := range streams {
 				if _, err := f.EnsureStream(b.Context(), "default", "default", fmt.Sprint("stream-", i)); err != nil {
 					b.Fatal(err)

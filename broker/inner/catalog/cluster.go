@@ -39,9 +39,9 @@ const (
 // A proposal is an entry that this node has submitted to the catalog's lane and is waiting to see
 // applied.
 type proposal struct {
-	entry   []byte
-	observe func()
-	applied bool
+	entry     []byte
+	onApplied func()
+	applied   bool
 }
 
 // Layout returns the cluster's layout, or nil for a standalone broker.
@@ -49,7 +49,7 @@ func (st *State) Layout() *placement.Layout { return st.layout }
 
 // HasUserData reports whether the catalog contains any stream or has ever had access control
 // configured.
-func (st *State) HasUserData() bool { return st.secured || len(st.streams) > 0 }
+func (st *State) HasUserData() bool { return st.hasAccessControl || len(st.streams) > 0 }
 
 // IsChangelog reports whether the log shard with the given ID is the changelog of a cache or of
 // consumer groups, as opposed to the records of a stream.
@@ -66,7 +66,7 @@ func (c *Catalog) Layout() *placement.Layout { return c.layout.Load() }
 
 // Revision returns the revision of the last entry that this node has applied. It never blocks, and
 // may be called only in a cluster.
-func (c *Catalog) Revision() uint64 { return c.applied.Load().revision }
+func (c *Catalog) Revision() uint64 { return c.appliedRevision.Load().revision }
 
 // An appliedRevision is the latest revision that this node has applied. superseded is closed when a
 // later revision is applied.
@@ -77,7 +77,7 @@ type appliedRevision struct {
 
 // setAppliedRevision publishes revision and wakes the callers of WaitForRevision.
 func (c *Catalog) setAppliedRevision(revision uint64) {
-	before := c.applied.Swap(&appliedRevision{revision, make(chan struct{})})
+	before := c.appliedRevision.Swap(&appliedRevision{revision, make(chan struct{})})
 	if before != nil {
 		close(before.superseded)
 	}
@@ -86,7 +86,7 @@ func (c *Catalog) setAppliedRevision(revision uint64) {
 // WaitForRevision blocks until this node has applied the entry with the given revision, or returns
 // the error of ctx. It may be called only in a cluster.
 func (c *Catalog) WaitForRevision(ctx context.Context, revision uint64) error {
-	for applied := c.applied.Load(); applied.revision < revision; applied = c.applied.Load() {
+	for applied := c.appliedRevision.Load(); applied.revision < revision; applied = c.appliedRevision.Load() {
 		select {
 		case <-applied.superseded:
 		case <-ctx.Done():
@@ -100,7 +100,7 @@ func (c *Catalog) WaitForRevision(ctx context.Context, revision uint64) error {
 // standalone. It also returns recently deleted durable streams. ID 0 is the stream that replicates
 // the catalog itself. StreamByID may be called on an event loop.
 func (c *Catalog) StreamByID(id uint64) *shard.Stream {
-	s, _ := c.byID.Load(id)
+	s, _ := c.streamsByID.Load(id)
 	return s
 }
 
@@ -116,14 +116,14 @@ func (c *Catalog) ShardsIn(lane uint64) (shards []*shard.Shard) {
 	defer c.mu.Unlock()
 	var ids []uint64
 	for id, s := range c.state.streams {
-		if slices.Contains(s.lanes, lane) {
+		if slices.Contains(s.shardLaneIDs, lane) {
 			ids = append(ids, id)
 		}
 	}
 	slices.Sort(ids)
 	for _, id := range ids {
 		s := c.state.streams[id]
-		for i, shardLane := range s.lanes {
+		for i, shardLane := range s.shardLaneIDs {
 			if shardLane == lane {
 				shards = append(shards, s.Shards[i])
 			}
@@ -139,38 +139,38 @@ func (c *Catalog) ShardCountByLane() map[uint64]int {
 	return maps.Clone(c.state.shardCountByLane)
 }
 
-// openInCluster attaches each shard of s to its cluster lane and registers s for StreamByID.
-func (c *Catalog) openInCluster(s *stream) {
-	lanes := make([]*shard.Lane, len(s.lanes))
-	for i, id := range s.lanes {
+// openStreamInCluster attaches each shard of s to its cluster lane and registers s for StreamByID.
+func (c *Catalog) openStreamInCluster(s *stream) {
+	lanes := make([]*shard.Lane, len(s.shardLaneIDs))
+	for i, id := range s.shardLaneIDs {
 		lanes[i] = c.Lane(c.state.layout.Lane(id))
 	}
-	s.OpenInCluster(lanes, s.creationTerms)
-	c.byID.Store(s.ID, s.Stream)
+	s.OpenInCluster(lanes, s.laneTermsAtCreation)
+	c.streamsByID.Store(s.ID, s.Stream)
 }
 
 // startClusterMode opens the stream that replicates the catalog and publishes the layout and the
-// revision. The caller must already have called openInCluster for all other streams.
+// revision. The caller must already have called openStreamInCluster for all other streams.
 func (c *Catalog) startClusterMode() {
-	c.openInCluster(&stream{lanes: []uint64{replicate.CatalogLane}, Stream: shard.NewStream(0, shard.StreamConfig{
+	c.openStreamInCluster(&stream{shardLaneIDs: []uint64{replicate.CatalogLane}, Stream: shard.NewStream(0, shard.StreamConfig{
 		Tenant: internalTenant, Namespace: internalTenant, Name: "catalog", Shards: 1, Durable: true,
 		// unlimited; zero would select the default
 		Retention: shard.Retention{MaxAge: math.MaxInt64, MaxSizeBytes: math.MaxInt64},
 	})})
-	for id, s := range c.state.deleted {
-		c.byID.Store(id, s)
+	for id, s := range c.state.deletedStreams {
+		c.streamsByID.Store(id, s)
 	}
 	c.state.audit.mu.Lock()
-	c.state.audit.revision = c.state.revision
+	c.state.audit.lastJournaledRevision = c.state.revision
 	c.state.audit.mu.Unlock()
 	c.setAppliedRevision(c.state.revision)
 	c.layout.Store(c.state.layout)
 }
 
 // BootstrapCluster turns the catalog of a running standalone broker into the catalog of a new
-// cluster, with first as its only node. version is the peer protocol version, and secrets holds the
-// sealed signing secrets. The hosts must already have joined the cluster.
-func (c *Catalog) BootstrapCluster(clusterID string, version int, first placement.Node, secrets []byte) error {
+// cluster, with firstNode as its only node. version is the peer protocol version, and secrets holds
+// the encrypted signing secrets. The hosts must already have joined the cluster.
+func (c *Catalog) BootstrapCluster(clusterID string, version int, firstNode placement.Node, secrets []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	st := c.state
@@ -186,8 +186,8 @@ func (c *Catalog) BootstrapCluster(clusterID string, version int, first placemen
 	for ; len(lanes) < len(c.cfg.Hosts); next++ {
 		lanes = append(lanes, placement.Lane{ID: next, HashSeed: lanes[0].HashSeed + next, BootstrapEmpty: true})
 	}
-	e := &entry{Revision: st.revision + 1, Op: opLayout}
-	e.LayoutStep = placement.Bootstrap(clusterID, e.Revision, version, first, lanes)
+	e := &entry{Revision: st.revision + 1, Op: opChangeLayout}
+	e.LayoutStep = placement.Bootstrap(clusterID, e.Revision, version, firstNode, lanes)
 	e.LayoutStep.Secrets = secrets
 	e.LayoutStep.AuditedRevision = st.revision
 	if pending := st.audit.pendingEntries(); len(pending) > 0 {
@@ -196,7 +196,7 @@ func (c *Catalog) BootstrapCluster(clusterID string, version int, first placemen
 	ids := slices.Sorted(maps.Keys(st.streams))
 	for _, id := range ids {
 		if s := st.streams[id]; !s.Config.Durable {
-			inMemory := s.createEntry()
+			inMemory := s.toCreateEntry()
 			for _, shard := range s.Shards {
 				inMemory.ShardLanes = append(inMemory.ShardLanes, lanes[shard.Owner()].ID)
 			}
@@ -207,7 +207,7 @@ func (c *Catalog) BootstrapCluster(clusterID string, version int, first placemen
 		return err
 	}
 	for _, id := range ids {
-		c.openInCluster(st.streams[id])
+		c.openStreamInCluster(st.streams[id])
 	}
 	c.startClusterMode()
 	return nil
@@ -223,10 +223,10 @@ func (c *Catalog) Apply(encoded []byte) error {
 	}
 	c.mu.Lock()
 	deleted, err := c.writeAndApply(e)
-	if p := c.proposal; err == nil && p != nil && bytes.Equal(p.entry, encoded) {
+	if p := c.pendingProposal; err == nil && p != nil && bytes.Equal(p.entry, encoded) {
 		p.applied = true
-		if p.observe != nil {
-			p.observe()
+		if p.onApplied != nil {
+			p.onApplied()
 		}
 	}
 	c.layout.Store(c.state.layout)
@@ -257,9 +257,9 @@ func (c *Catalog) CatchUp(ctx context.Context) error {
 	return c.WaitForRevision(ctx, uint64(end)-1)
 }
 
-// RequireQuorum is CatchUp for a caller that is about to validate a command against the local
-// state. It blocks for up to 8 s, and its error wraps ErrNoQuorum. On a standalone broker it
-// returns nil immediately.
+// RequireQuorum confirms with a quorum that this node's catalog is current, so that the caller can
+// validate a command against it. It blocks for up to 8 s, and its error wraps ErrNoQuorum. On a
+// standalone broker it returns nil immediately.
 func (c *Catalog) RequireQuorum(ctx context.Context) error {
 	if c.CatchUp(ctx) != nil {
 		return noQuorumError(false)
@@ -267,11 +267,11 @@ func (c *Catalog) RequireQuorum(ctx context.Context) error {
 	return nil
 }
 
-// executeInCluster implements execute for a cluster. It calls plan only on a state that a quorum has
-// confirmed as current, because "nothing to do", "not found" and "already exists" can all be false
-// otherwise. If another entry takes the revision first, it calls plan again.
+// executeInCluster implements execute for a cluster. It first confirms with a quorum that the local
+// state is current, because plan could otherwise wrongly conclude that an object exists, is missing
+// or needs no change. If another node commits an entry first, it calls plan again.
 func (c *Catalog) executeInCluster(
-	ctx context.Context, plan func() (*entry, error), observe func(),
+	ctx context.Context, plan func() (*entry, error), onApplied func(),
 ) (revision uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
@@ -283,22 +283,22 @@ func (c *Catalog) executeInCluster(
 	case <-ctx.Done():
 		return 0, noQuorumError(false)
 	}
-	p := &proposal{observe: observe}
+	p := &proposal{onApplied: onApplied}
 	mayBeCommitted := false // an earlier attempt may have been committed
 	var catchUpErr error    // why the state could not be brought up to date after an attempt
 	c.mu.Lock()
 	defer func() {
-		c.proposal = nil
+		c.pendingProposal = nil
 		c.mu.Unlock()
 		<-c.proposalLock
 	}()
-	for c.proposal = p; !p.applied; c.mu.Lock() {
+	for c.pendingProposal = p; !p.applied; c.mu.Lock() {
 		if catchUpErr != nil {
 			return 0, noQuorumError(mayBeCommitted)
 		}
 		e, err := c.prepareEntry(ctx, plan)
-		if e == nil && err == nil && observe != nil {
-			observe()
+		if e == nil && err == nil && onApplied != nil {
+			onApplied()
 		}
 		if e == nil {
 			return 0, err
@@ -320,7 +320,7 @@ func (c *Catalog) executeInCluster(
 			catchUpErr = ErrNoQuorum
 		default:
 			c.mu.Lock()
-			return 0, fmt.Errorf("%w: %s: append to the catalog lane: %v", ErrJournal, e.Op, o)
+			return 0, fmt.Errorf("%w: %s: append to the catalog lane: %v", ErrJournalWrite, e.Op, o)
 		}
 	}
 	return revision, nil
@@ -363,7 +363,7 @@ func (c *Catalog) ChangeLayout(
 	_, err = c.executeInCluster(ctx, func() (e *entry, err error) {
 		step, err = plan(c.state.layout, c.state.revision+1)
 		if step != nil {
-			e = &entry{Op: opLayout, LayoutStep: step}
+			e = &entry{Op: opChangeLayout, LayoutStep: step}
 		}
 		return e, err
 	}, nil)
@@ -373,7 +373,7 @@ func (c *Catalog) ChangeLayout(
 // EncodeLayoutEntry encodes step as the entry with the given revision. Forced recovery passes the
 // result directly to Apply when the catalog's lane has lost its quorum.
 func EncodeLayoutEntry(step *placement.Step, revision uint64) []byte {
-	return (&entry{Revision: revision, Op: opLayout, LayoutStep: step}).encode()
+	return (&entry{Revision: revision, Op: opChangeLayout, LayoutStep: step}).encode()
 }
 
 // assignClusterLanes chooses a lane for each shard of the stream that e creates. For an in-memory
@@ -388,20 +388,20 @@ func (c *Catalog) assignClusterLanes(e *entry) {
 	}
 }
 
-// pruneOldestDeleted keeps only the maxDeletedStreams deleted streams with the highest IDs. A
+// pruneOldestDeletedStreams keeps only the maxDeletedStreams deleted streams with the highest IDs. A
 // cluster needs this fixed limit, because no node knows when every lane has purged a stream.
-func (c *Catalog) pruneOldestDeleted() {
-	ids := slices.Sorted(maps.Keys(c.state.deleted))
+func (c *Catalog) pruneOldestDeletedStreams() {
+	ids := slices.Sorted(maps.Keys(c.state.deletedStreams))
 	for _, id := range ids[:max(len(ids)-maxDeletedStreams, 0)] {
-		delete(c.state.deleted, id)
-		c.byID.Delete(id)
+		delete(c.state.deletedStreams, id)
+		c.streamsByID.Delete(id)
 	}
 }
 
-// RestoreStandalone converts a snapshot from a backup, of a standalone broker or of a cluster, into
-// the State of a standalone broker. It calls restoreLog for each lane to create the lane's log and
-// obtain its log ID; used is true if any shard is assigned to the lane. Every stream and cache gets
-// a new origin.
+// RestoreStandalone converts a catalog snapshot from a backup into the State of a standalone
+// broker. The backup may come from a standalone broker or a cluster. It calls restoreLog for each
+// lane to create the lane's log and obtain its log ID; used is true if any shard is assigned to the
+// lane. Every stream and cache gets a new shard.Origin, so that clients can detect the restore.
 func RestoreStandalone(
 	snapshot []byte, entropy Entropy, restoreLog func(lane uint64, used bool) (uint64, error),
 ) (*State, error) {
@@ -427,7 +427,7 @@ func RestoreStandalone(
 	}
 	for _, s := range st.streams {
 		if !s.Config.Durable {
-			s.lanes, s.creationTerms = nil, nil
+			s.shardLaneIDs, s.laneTermsAtCreation = nil, nil
 		}
 	}
 	st.layout = nil

@@ -31,7 +31,7 @@ func (c *Catalog) CreateTenant(ctx context.Context, name, displayName string) (t
 		e := &entry{Op: opCreateTenant, Tenant: name, DisplayName: displayName}
 		if existing := c.state.tenants.byName[name]; existing != nil {
 			err := checkSameDisplayName("tenant", name, existing.DisplayName, displayName)
-			return e.ifAutoCreated(existing.autoCreated), err
+			return e.keepIfAutoCreated(existing.autoCreated), err
 		}
 		if err := checkName("tenant", name); err != nil {
 			return nil, err
@@ -58,7 +58,7 @@ func (c *Catalog) CreateNamespace(
 		e := &entry{Op: opCreateNamespace, Tenant: tenant, Namespace: name, DisplayName: displayName}
 		if existing := t.namespaces.byName[name]; existing != nil {
 			err := checkSameDisplayName("namespace", joinPath(tenant, name), existing.DisplayName, displayName)
-			return e.ifAutoCreated(existing.autoCreated), err
+			return e.keepIfAutoCreated(existing.autoCreated), err
 		}
 		if err := checkName("namespace", name); err != nil {
 			return nil, err
@@ -68,25 +68,25 @@ func (c *Catalog) CreateNamespace(
 	return n, revision > 0 && n.Revision == revision, err
 }
 
-// ifAutoCreated returns the entry for an explicit create of an object that already exists. If the
+// keepIfAutoCreated returns the entry for an explicit create of an object that already exists. If the
 // object was auto-created, it returns e, which makes the object permanent. Otherwise nothing needs
 // to change, and it returns nil.
-func (e *entry) ifAutoCreated(auto bool) *entry {
+func (e *entry) keepIfAutoCreated(auto bool) *entry {
 	if auto {
 		return e
 	}
 	return nil
 }
 
-// checkSameDisplayName returns a *ConflictError if a repeated create requests a different,
-// non-empty display name.
+// checkSameDisplayName returns a *ConflictError if a request to create an existing object specifies
+// a display name that is neither empty nor equal to the existing display name.
 func checkSameDisplayName(noun, name, have, want string) error {
 	if want == "" || want == have {
 		return nil
 	}
 	return &ConflictError{
 		Object: fmt.Sprintf("%s %q", noun, name), Field: "display name",
-		Have: fmt.Sprintf("%q", have), Want: fmt.Sprintf("%q", want),
+		Existing: fmt.Sprintf("%q", have), Requested: fmt.Sprintf("%q", want),
 	}
 }
 
@@ -98,7 +98,7 @@ func (c *Catalog) CreateStream(
 	ctx context.Context, cfg shard.StreamConfig,
 ) (s *shard.Stream, created bool, err error) {
 	revision, err := c.execute(ctx, func() (*entry, error) {
-		if err := c.normalize(&cfg); err != nil {
+		if err := c.normalizeStreamConfig(&cfg); err != nil {
 			return nil, err
 		}
 		n, err := c.state.findNamespace(cfg.Tenant, cfg.Namespace)
@@ -106,9 +106,9 @@ func (c *Catalog) CreateStream(
 			return nil, err
 		}
 		if existing := n.tableFor(cfg.Kind).byName[cfg.Name]; existing != nil {
-			e := &entry{Op: opCreateStream, StreamID: existing.ID, Config: &cfg, ShardLanes: existing.lanes}
+			e := &entry{Op: opCreateStream, StreamID: existing.ID, Config: &cfg, ShardLanes: existing.shardLaneIDs}
 			err := checkConfigConflict(quotedName(&cfg), existing.currentConfig(), cfg)
-			return e.ifAutoCreated(existing.autoCreated), err
+			return e.keepIfAutoCreated(existing.autoCreated), err
 		}
 		return c.newCreateStreamEntry(&cfg), c.checkStreamLimits(&cfg)
 	}, func() {
@@ -116,7 +116,7 @@ func (c *Catalog) CreateStream(
 		s = n.tableFor(cfg.Kind).byName[cfg.Name].Stream
 	})
 	if revision > 0 {
-		c.storeDescription(s)
+		c.storeStreamDescription(s)
 	}
 	return s, revision > 0 && s.ID == revision, err
 }
@@ -165,11 +165,11 @@ func (c *Catalog) assignStandaloneLanes(shards uint32) []uint64 {
 	return lanes
 }
 
-// hasLog reports whether the broker has a write-ahead log, which durable streams require.
-func (c *Catalog) hasLog() bool { return len(c.laneIDsByHost) > 0 || c.state.layout != nil }
+// hasWAL reports whether the broker has a write-ahead log, which durable streams require.
+func (c *Catalog) hasWAL() bool { return len(c.laneIDsByHost) > 0 || c.state.layout != nil }
 
-// AutoCreates reports whether EnsureStream creates missing streams.
-func (c *Catalog) AutoCreates() bool { return c.cfg.AutoCreate }
+// AutoCreateEnabled reports whether EnsureStream creates missing streams.
+func (c *Catalog) AutoCreateEnabled() bool { return c.cfg.AutoCreate }
 
 // EnsureStream returns the named stream. If the stream does not exist and Config.AutoCreate is set,
 // it creates the stream, along with a missing tenant or namespace, as Config.AutoCreateShards and
@@ -182,8 +182,8 @@ func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name stri
 			return nil, err
 		}
 		cfg := shard.StreamConfig{Tenant: tenant, Namespace: namespace, Name: name, Shards: c.cfg.AutoCreateShards,
-			Kind: c.kind, Durable: c.cfg.AutoCreateDurable && c.hasLog()}
-		if err := c.normalize(&cfg); err != nil {
+			Kind: c.kind, Durable: c.cfg.AutoCreateDurable && c.hasWAL()}
+		if err := c.normalizeStreamConfig(&cfg); err != nil {
 			return nil, err
 		}
 		streamKey := tombstoneKey(c.kind, joinPath(tenant, namespace, name))
@@ -192,7 +192,7 @@ func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name stri
 				return nil, fmt.Errorf("%s %w: %q was deleted; create it again to use it", c.kind.Noun(), ErrNotFound, p)
 			}
 		}
-		err = checkBelowLimit("streams created on first use", c.state.autoCreated, c.cfg.MaxAutoStreams,
+		err = checkBelowLimit("streams created on first use", c.state.autoCreatedCount, c.cfg.MaxAutoCreatedStreams,
 			"create this stream explicitly, or delete an auto-created stream")
 		if err != nil {
 			return nil, err
@@ -209,13 +209,13 @@ func (c *Catalog) EnsureStream(ctx context.Context, tenant, namespace, name stri
 		}
 		e := c.newCreateStreamEntry(&cfg)
 		e.AutoCreated = true
-		e.volatile = !cfg.Durable
+		e.skipJournal = !cfg.Durable
 		return e, c.checkStreamLimits(&cfg)
 	}, func() {
 		s = c.state.tenants.byName[tenant].namespaces.byName[namespace].tableFor(c.kind).byName[name].Stream
 	})
 	if revision > 0 {
-		c.storeDescription(s)
+		c.storeStreamDescription(s)
 	}
 	return s, err
 }
@@ -225,7 +225,7 @@ func (c *Catalog) checkTenantLimit() error {
 }
 
 func (c *Catalog) checkNamespaceLimit() error {
-	return checkBelowLimit("namespaces", c.state.namespaces, c.cfg.MaxNamespaces, "delete a namespace")
+	return checkBelowLimit("namespaces", c.state.namespaceCount, c.cfg.MaxNamespaces, "delete a namespace")
 }
 
 // checkStreamLimits returns a *LimitError if a new stream with cfg would exceed its tenant's quota
@@ -235,10 +235,10 @@ func (c *Catalog) checkStreamLimits(cfg *shard.StreamConfig) error {
 	if t := c.state.tenants.byName[cfg.Tenant]; t != nil && t.access != nil {
 		q := &t.access.Quota
 		const hint = "delete a stream or cache, or ask the operator for a larger quota"
-		if err := checkQuota("streams and caches of the tenant", t.streams+1, q.Streams, hint); err != nil {
+		if err := checkQuota("streams and caches of the tenant", t.streamCount+1, q.Streams, hint); err != nil {
 			return err
 		}
-		if err := checkQuota("shards of the tenant", t.shards+shards, q.Shards, hint); err != nil {
+		if err := checkQuota("shards of the tenant", t.shardCount+shards, q.Shards, hint); err != nil {
 			return err
 		}
 	}
@@ -246,7 +246,7 @@ func (c *Catalog) checkStreamLimits(cfg *shard.StreamConfig) error {
 	if err != nil {
 		return err
 	}
-	return checkBelowLimit("shards of all streams", c.state.shards+shards-1, c.cfg.MaxTotalShards,
+	return checkBelowLimit("shards of all streams", c.state.shardCount+shards-1, c.cfg.MaxTotalShards,
 		"delete a stream or cache, or request fewer shards")
 }
 
@@ -256,14 +256,14 @@ func (c *Catalog) Limits() []health.Limit {
 	n := c.Counts()
 	return []health.Limit{
 		{Resource: "streams and caches", Used: int64(n.Streams + n.Caches), Max: int64(c.cfg.MaxStreams)},
-		{Resource: "auto-created streams", Used: int64(n.AutoStreams), Max: int64(c.cfg.MaxAutoStreams)},
+		{Resource: "auto-created streams", Used: int64(n.AutoCreatedStreams), Max: int64(c.cfg.MaxAutoCreatedStreams)},
 		{Resource: "shards", Used: int64(n.Shards), Max: int64(c.cfg.MaxTotalShards)},
 	}
 }
 
-// checkQuota returns a *LimitError if want exceeds quota. A quota of 0 is unlimited.
-func checkQuota(resource string, want int, quota int64, hint string) error {
-	if quota == 0 || int64(want) <= quota {
+// checkQuota returns a *LimitError if newTotal exceeds quota. A quota of 0 is unlimited.
+func checkQuota(resource string, newTotal int, quota int64, hint string) error {
+	if quota == 0 || int64(newTotal) <= quota {
 		return nil
 	}
 	return &LimitError{Resource: resource, Limit: int(quota), Hint: hint}
@@ -327,7 +327,7 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		if settings == s.Settings() {
 			return nil, nil
 		}
-		e = &entry{Op: opPatchStream, StreamID: s.ID, Settings: &settings, volatile: s.isVolatile()}
+		e = &entry{Op: opPatchStream, StreamID: s.ID, Settings: &settings, skipJournal: s.isVolatile()}
 		return e, checkSettings(&s.Config, settings)
 	}, nil)
 	switch {
@@ -336,7 +336,7 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 	case revision == 0:
 		return s.Stream, nil
 	}
-	c.storeDescription(s.Stream)
+	c.storeStreamDescription(s.Stream)
 	return s.Stream, s.ApplyRetention(ctx)
 }
 
@@ -350,7 +350,7 @@ func (c *Catalog) DeleteStream(ctx context.Context, tenant, namespace, name stri
 		if err != nil {
 			return nil, err
 		}
-		return &entry{Op: opDeleteStream, StreamID: s.ID, volatile: s.isVolatile()}, nil
+		return &entry{Op: opDeleteStream, StreamID: s.ID, skipJournal: s.isVolatile()}, nil
 	}, nil)
 	return err
 }

@@ -9,7 +9,7 @@
 //
 // A Catalog is safe for concurrent use. Commands hold its mutex while the journal writes to disk,
 // which can take a long time. The data path avoids that mutex: Resolve and EachStream read a
-// lock-free directory, and ViewAccess takes a second lock that is never held during I/O.
+// lock-free name index, and ViewAccess takes a second lock that is never held during I/O.
 //
 // # Life of a change
 //
@@ -77,7 +77,7 @@
 // The shards of a durable stream are distributed over the cores that have lanes, starting at a core
 // derived from the stream's ID. On each core, a shard goes to the lane with the fewest shards.
 //
-// The directory is a single concurrent map, keyed by a hash of the tenant, namespace and stream
+// The name index is a single concurrent map, keyed by a hash of the tenant, namespace and stream
 // names. A lookup compares the names of the candidates and does not build a key. It takes 21 ns with
 // either 1 or 10,000 streams (BenchmarkResolve, 2 vCPU EPYC).
 //

@@ -61,7 +61,7 @@ func goldenEntries() []entry {
 		Actor: Actor{
 			Time: time.Unix(7, 0).UTC(), Principal: "key:a", PrincipalTenant: "u", RemoteAddr: "192.0.2.1:9",
 		},
-		Tenant: "t", Action: opPatchStream, Object: "t/n/s", Reason: "reason", Count: 2, Revision: 5,
+		Tenant: "t", Action: opPatchStream, Object: "t/n/s", Reason: "reason", SuppressedCount: 2, Revision: 5,
 		Before: json.RawMessage(`{"max_lag_seconds":60}`), After: json.RawMessage(`{"max_lag_seconds":1}`),
 	}
 	entries := []entry{
@@ -76,8 +76,8 @@ func goldenEntries() []entry {
 		{Op: opDeleteStream, StreamID: 6},
 		{Op: opDeleteNamespace, Tenant: "t", Namespace: "m"},
 		{Op: opDeleteTenant, Tenant: "u"},
-		{Op: opAccess, Tenant: "t", AccessChange: &rbac.Change{Deny: "key:b"}},
-		{Op: opLayout, LayoutStep: &placement.Step{Reason: "bootstrap", Layout: placement.Layout{
+		{Op: opChangeAccess, Tenant: "t", AccessChange: &rbac.Change{Deny: "key:b"}},
+		{Op: opChangeLayout, LayoutStep: &placement.Step{Reason: "bootstrap", Layout: placement.Layout{
 			ID: "cluster", Version: 4, Secrets: []byte("sealed"), AuditedRevision: 4,
 			Nodes: []placement.Node{{ID: 1, Name: "a", Addr: "192.0.2.2:5100", Cores: 1, State: placement.Active}},
 			Lanes: []placement.Lane{{ID: 1, HashSeed: 4, Leader: 1, Ready: true, Revision: 11}},
@@ -120,7 +120,7 @@ func TestJournalAndSnapshotsMatchGoldenFiles(t *testing.T) {
 		check(t, "state after replaying "+name, string(replayed.snapshot().encode()), string(snapshot))
 	}
 
-	description := st.streams[4].createEntry().encode()
+	description := st.streams[4].toCreateEntry().encode()
 	_, streams, err := Rebuild(st.Lanes(), checkGolden(t, "description.jsonl", [][]byte{description}), 0)
 	if err != nil || len(streams) != 1 {
 		t.Fatalf("Rebuild returned %d streams, %v", len(streams), err)

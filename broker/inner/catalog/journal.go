@@ -26,21 +26,22 @@ type Journal interface {
 }
 
 // A Compactor is a Journal that can replace its entries with a snapshot. The catalog calls its
-// methods as it calls Append, after each entry has taken effect.
+// methods after each entry has taken effect, never concurrently and never on an event loop.
 type Compactor interface {
 	// CompactionDue reports whether the journal has grown enough to be worth a snapshot.
 	CompactionDue() bool
 	// Compact may replace the journal with snapshot, which it may iterate several times before it
-	// returns. The command has succeeded already, so the journal reports a failure itself.
+	// returns. It returns no error, because the command that triggered it has already succeeded;
+	// the journal must log a failure itself.
 	Compact(snapshot iter.Seq[[]byte])
 }
 
-// namesPerEntry is the maximum number of deleted names in one entry of State.SnapshotEntries.
-const namesPerEntry = 1024
+// maxDeletedNamesPerEntry is the maximum number of deleted names in one entry of State.SnapshotEntries.
+const maxDeletedNamesPerEntry = 1024
 
-// ErrJournal is wrapped by the error of a command whose entry could not be written. The running
+// ErrJournalWrite is wrapped by the error of a command whose entry could not be written. The running
 // catalog is unchanged, but the change may appear after a restart.
-var ErrJournal = errors.New("catalog journal write failed")
+var ErrJournalWrite = errors.New("catalog journal write failed")
 
 // Values of entry.Op. They are part of the stored format. The three stream ops also apply to
 // caches.
@@ -53,9 +54,10 @@ const (
 	opCreateStream    = "create_stream"
 	opPatchStream     = "patch_stream"
 	opDeleteStream    = "delete_stream"
-	opAccess          = "access" // changes a tenant's permissions, credentials or quota
-	// changes the cluster layout; the first also lists the in-memory streams
-	opLayout       = "layout"
+	opChangeAccess    = "access" // changes a tenant's permissions, credentials or quota
+	// opChangeLayout changes the cluster layout. A cluster's first such entry also lists the in-memory
+	// streams.
+	opChangeLayout = "layout"
 	opSnapshot     = "snapshot"      // replaces all entries up to its revision
 	opSnapshotPart = "snapshot_part" // holds part of the next snapshot entry; has no revision
 	opDeletedNames = "deleted_names" // only in snapshots: tombstones
@@ -77,32 +79,33 @@ type entry struct {
 
 	Config      *shard.StreamConfig `json:"config,omitempty"`       // create_stream
 	AutoCreated bool                `json:"auto_created,omitempty"` // create_stream
-	ShardLanes  []uint64            `json:"shard_lanes,omitempty"`  // create_stream: see stream.lanes
+	ShardLanes  []uint64            `json:"shard_lanes,omitempty"`  // create_stream: see stream.shardLaneIDs
 	Origin      shard.Origin        `json:"origin,omitzero"`        // create_stream
-	// create_stream: see stream.creationTerms
+	// create_stream: see stream.laneTermsAtCreation
 	CreationTerms []wal.Term `json:"creation_terms,omitempty"`
 
-	Settings     *shard.Settings `json:"settings,omitempty"`      // patch_stream
-	LaneSet      []Lane          `json:"lane_set,omitempty"`      // set_lanes
-	AccessChange *rbac.Change    `json:"access_change,omitempty"` // access
-	AccessState  *rbac.Tenant    `json:"access_state,omitempty"`  // access_state
-	LayoutStep   *placement.Step `json:"layout_step,omitempty"`   // layout
-	Entries      []entry         `json:"entries,omitempty"`       // snapshot, snapshot_part, layout
-	Secured      bool            `json:"secured,omitempty"`       // snapshot
+	Settings         *shard.Settings `json:"settings,omitempty"`      // patch_stream
+	LaneSet          []Lane          `json:"lane_set,omitempty"`      // set_lanes
+	AccessChange     *rbac.Change    `json:"access_change,omitempty"` // access
+	AccessState      *rbac.Tenant    `json:"access_state,omitempty"`  // access_state
+	LayoutStep       *placement.Step `json:"layout_step,omitempty"`   // layout
+	Entries          []entry         `json:"entries,omitempty"`       // snapshot, snapshot_part, layout
+	HasAccessControl bool            `json:"secured,omitempty"`       // snapshot
 
-	// deleted_names: tombstone keys, oldest first, and their values in tombstones.bases
-	DeletedNames []string                 `json:"deleted_names,omitempty"`
-	NextBases    map[string]record.Offset `json:"next_bases,omitempty"`
+	// DeletedNames lists deleted names, oldest first, and NextBaseOffsets holds the base offset for the
+	// next object with each name. Only deleted_names entries use them.
+	DeletedNames    []string                 `json:"deleted_names,omitempty"`
+	NextBaseOffsets map[string]record.Offset `json:"next_bases,omitempty"`
 
 	// Audit is the audit event for this change, or nil if the change is not audited.
 	Audit *AuditEvent `json:"audit,omitempty"`
 
-	volatile bool // the entry concerns a volatile stream and is not written to the journal
+	skipJournal bool // the entry concerns a volatile stream and is not written to the journal
 }
 
-// version2Feature returns the name of a feature in e that requires cluster version 2, or "" if e
+// featureRequiringVersion2 returns the name of a feature in e that requires cluster version 2, or "" if e
 // uses no such feature.
-func (e *entry) version2Feature() string {
+func (e *entry) featureRequiringVersion2() string {
 	switch {
 	case e.Config != nil && e.Config.MaxLag != 0, e.Settings != nil && e.Settings.MaxLag != 0:
 		return "max_lag"
@@ -112,10 +115,10 @@ func (e *entry) version2Feature() string {
 	return ""
 }
 
-func (e *entry) encode() []byte { return encode(e) }
+func (e *entry) encode() []byte { return mustMarshalJSON(e) }
 
-// encode returns v as JSON, or nil if v is nil. It panics if v cannot be encoded.
-func encode(v any) []byte {
+// mustMarshalJSON returns v as JSON, or nil if v is nil. It panics if v cannot be encoded.
+func mustMarshalJSON(v any) []byte {
 	if v == nil {
 		return nil
 	}
@@ -137,11 +140,11 @@ func parseEntry(b []byte) (*entry, error) {
 
 // appendToJournal writes e to the journal, unless e is volatile or the catalog has no journal.
 func (c *Catalog) appendToJournal(e *entry) error {
-	if c.cfg.Journal == nil || e.volatile {
+	if c.cfg.Journal == nil || e.skipJournal {
 		return nil
 	}
 	if err := c.cfg.Journal.Append(e.Revision, e.encode()); err != nil {
-		return fmt.Errorf("%w: %s: %w", ErrJournal, e.Op, err)
+		return fmt.Errorf("%w: %s: %w", ErrJournalWrite, e.Op, err)
 	}
 	return nil
 }
@@ -161,7 +164,7 @@ func Replay(entries [][]byte) (*State, error) {
 // A Replayer rebuilds a State like Replay, but accepts the journal's entries one at a time.
 type Replayer struct {
 	state      *State
-	entries    int
+	entryCount int
 	inSnapshot bool // the last entry was a snapshot_part, so more entries must follow
 }
 
@@ -170,10 +173,10 @@ func NewReplayer() *Replayer { return &Replayer{state: newState()} }
 
 // Apply applies the next entry and does not keep encoded. After an error the Replayer is unusable.
 func (r *Replayer) Apply(encoded []byte) error {
-	r.entries++
+	r.entryCount++
 	if err := r.apply(encoded); err != nil {
 		return fmt.Errorf("catalog entry %d (%.200s): %w: restore the journal from a backup, or start "+
-			"the version that wrote it", r.entries, encoded, err)
+			"the version that wrote it", r.entryCount, encoded, err)
 	}
 	return nil
 }
@@ -192,22 +195,22 @@ func (r *Replayer) apply(encoded []byte) error {
 	return err
 }
 
-// ErrIncomplete is wrapped by the error for a journal that ends in the middle of a snapshot.
-var ErrIncomplete = errors.New("catalog journal is truncated")
+// ErrIncompleteSnapshot is wrapped by the error for a journal that ends in the middle of a snapshot.
+var ErrIncompleteSnapshot = errors.New("catalog journal is truncated")
 
 // State returns the state after the last entry, or an error if that state is not consistent.
 func (r *Replayer) State() (*State, error) {
 	if r.inSnapshot {
 		return nil, fmt.Errorf("%w after entry %d, inside a snapshot: restore the journal from a backup",
-			ErrIncomplete, r.entries)
+			ErrIncompleteSnapshot, r.entryCount)
 	}
 	st := r.state
 	for _, s := range st.streams {
-		if s.Config.Durable && len(s.lanes) != int(s.Config.Shards) {
+		if s.Config.Durable && len(s.shardLaneIDs) != int(s.Config.Shards) {
 			return nil, fmt.Errorf("%s has %d shards and %d lanes: restore the journal from a backup", quotedName(&s.Config),
-				s.Config.Shards, len(s.lanes))
+				s.Config.Shards, len(s.shardLaneIDs))
 		}
-		for i, id := range s.lanes {
+		for i, id := range s.shardLaneIDs {
 			known := st.layout != nil && st.layout.Lane(id) != nil
 			if !known && !slices.ContainsFunc(st.lanes, func(l Lane) bool { return l.ID == id }) {
 				return nil, fmt.Errorf("shard %d of %s is assigned to unknown lane %d: restore the journal from a "+
@@ -223,7 +226,7 @@ func (r *Replayer) State() (*State, error) {
 func (c *Catalog) Snapshot() []byte {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.pruneDeleted()
+	c.pruneDeletedStreams()
 	return c.state.snapshot().encode()
 }
 
@@ -240,13 +243,14 @@ func (c *Catalog) CompactJournal() {
 // concurrently.
 func (c *Catalog) compactJournal() {
 	if j, ok := c.cfg.Journal.(Compactor); ok && j.CompactionDue() {
-		c.pruneDeleted()
+		c.pruneDeletedStreams()
 		j.Compact(c.state.SnapshotEntries())
 	}
 }
 
-// SnapshotEntries returns a snapshot as one entry for each object, so that neither the writer nor
-// the reader holds all of it in encoded form. The state must not change during an iteration.
+// SnapshotEntries returns a snapshot of the state as a sequence of small entries, one for each
+// object, so that the whole encoded snapshot never has to be in memory. The state must not change
+// during an iteration.
 func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 	all := st.snapshot()
 	return func(yield func([]byte) bool) {
@@ -257,14 +261,14 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 			if e.Op != opDeletedNames && !part(e) {
 				return
 			}
-			for names := range slices.Chunk(e.DeletedNames, namesPerEntry) {
+			for names := range slices.Chunk(e.DeletedNames, maxDeletedNamesPerEntry) {
 				bases := make(map[string]record.Offset)
 				for _, name := range names {
-					if base, ok := e.NextBases[name]; ok {
+					if base, ok := e.NextBaseOffsets[name]; ok {
 						bases[name] = base
 					}
 				}
-				if !part(entry{Op: opDeletedNames, DeletedNames: names, NextBases: bases}) {
+				if !part(entry{Op: opDeletedNames, DeletedNames: names, NextBaseOffsets: bases}) {
 					return
 				}
 			}
@@ -279,7 +283,7 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 func (st *State) snapshot() *entry {
 	all := []entry{{Op: opSetLanes, LaneSet: st.lanes}}
 	if st.layout != nil {
-		all = append(all, entry{Op: opLayout, LayoutStep: &placement.Step{Layout: *st.layout}})
+		all = append(all, entry{Op: opChangeLayout, LayoutStep: &placement.Step{Layout: *st.layout}})
 	}
 	for _, tenant := range st.tenants.names {
 		t := st.tenants.byName[tenant]
@@ -296,31 +300,31 @@ func (st *State) snapshot() *entry {
 				all = append(all, entry{Revision: n.Revision, Op: opCreateNamespace, Tenant: tenant,
 					Namespace: namespace, DisplayName: n.DisplayName})
 			}
-			for _, byKind := range []*table[*stream]{&n.streams, &n.caches} {
+			for _, byKind := range []*sortedMap[*stream]{&n.streams, &n.caches} {
 				for _, name := range byKind.names {
 					if s := byKind.byName[name]; !s.isVolatile() {
-						all = append(all, *s.createEntry())
+						all = append(all, *s.toCreateEntry())
 					}
 				}
 			}
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(st.internal)) {
-		all = append(all, *st.internal[name].createEntry())
+	for _, name := range slices.Sorted(maps.Keys(st.internalStreams)) {
+		all = append(all, *st.internalStreams[name].toCreateEntry())
 	}
 	all = append(all, st.audit.pendingEntries()...)
-	for _, id := range slices.Sorted(maps.Keys(st.deleted)) {
+	for _, id := range slices.Sorted(maps.Keys(st.deletedStreams)) {
 		all = append(all, entry{Op: opDeleteStream, StreamID: id})
 	}
-	all = append(all, entry{Op: opDeletedNames, DeletedNames: st.tombstones.names(), NextBases: st.tombstones.bases})
-	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, Secured: st.secured}
+	all = append(all, entry{Op: opDeletedNames, DeletedNames: st.tombstones.names(), NextBaseOffsets: st.tombstones.nextBaseOffsets})
+	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, HasAccessControl: st.hasAccessControl}
 }
 
-// createEntry returns a create_stream entry that recreates s with its current settings.
-func (s *stream) createEntry() *entry {
+// toCreateEntry returns a create_stream entry that recreates s with its current settings.
+func (s *stream) toCreateEntry() *entry {
 	cfg := s.currentConfig()
 	return &entry{
 		Revision: s.ID, Op: opCreateStream, Config: &cfg, AutoCreated: s.autoCreated,
-		ShardLanes: s.lanes, CreationTerms: s.creationTerms, Origin: s.Origin(),
+		ShardLanes: s.shardLaneIDs, CreationTerms: s.laneTermsAtCreation, Origin: s.Origin(),
 	}
 }

@@ -31,7 +31,7 @@ func dumpCatalog(c *Catalog) string {
 			caches, _, _ := c.Caches().Streams(t.Name, n.Name, Page{})
 			for _, s := range append(streams, caches...) {
 				s := c.state.streams[s.ID]
-				fmt.Fprintf(&b, "    %d %+v %v\n", s.ID, s.currentConfig(), s.lanes)
+				fmt.Fprintf(&b, "    %d %+v %v\n", s.ID, s.currentConfig(), s.shardLaneIDs)
 			}
 		}
 	}
@@ -41,7 +41,7 @@ func dumpCatalog(c *Catalog) string {
 func TestCatalogSurvivesRestart(t *testing.T) {
 	ctx := t.Context()
 	f := &fixture{t: t, dir: t.TempDir(), lanes: 3, cores: 2, journal: &memoryJournal{}}
-	cfg := Config{AutoCreate: true, DefaultFsync: wal.Periodic, MaxAutoStreams: 5}
+	cfg := Config{AutoCreate: true, DefaultFsync: wal.Periodic, MaxAutoCreatedStreams: 5}
 	f.start(cfg)
 	must := func(err error) {
 		t.Helper()
@@ -109,7 +109,7 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 				t.Fatalf("round %d: %v: %v", round, names, err)
 			}
 		}
-		check(t, "orphans", len(f.Orphans), 0)
+		check(t, "orphans", len(f.OrphanShards), 0)
 		check(t, "shards by lane", fmt.Sprint(f.state.shardCountByLane), loads)
 		f.journal.entries = [][]byte{f.Snapshot()}
 		check(t, "newlines in a snapshot", bytes.Count(f.journal.entries[0], []byte("\n")), 0)
@@ -154,7 +154,7 @@ func TestJournalFormat(t *testing.T) {
 	check(t, "settings", fmt.Sprintf("%+v", s.Settings()), "{OnSlow:block FsyncMode:none Retention:{MaxAge:0s MaxSizeBytes:7 SettledGroups:} MaxLag:0s DisplayName: Consistency: Delivery:}")
 	check(t, "consistency", s.currentConfig().Consistency, shard.ConsistencyQuorum)
 	check(t, "lanes", fmt.Sprint(st.Lanes()), "[{0 18446744073709551615 [7 8] 0}]")
-	check(t, "deleted", len(st.deleted), 2)
+	check(t, "deleted", len(st.deletedStreams), 2)
 	check(t, "deleted name", st.tombstones.has("t/n/x"), true)
 }
 
@@ -176,7 +176,7 @@ func TestReplayRejectsInvalidEntries(t *testing.T) {
 func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 	ctx := t.Context()
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
-	cfg := Config{AutoCreate: true, AutoCreateDurable: true, MemoryOnSlow: fanout.DropOld, AutoCreateShards: 2}
+	cfg := Config{AutoCreate: true, AutoCreateDurable: true, InMemoryOverflowPolicy: fanout.DropOld, AutoCreateShards: 2}
 	f.start(cfg)
 	s, err := f.EnsureStream(ctx, "t", "n", "s")
 	if err != nil {
@@ -189,7 +189,7 @@ func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 	f.start(cfg)
 	again := f.Resolve([]byte("t"), []byte("n"), []byte("s"))
 	check(t, "id", again.ID, s.ID)
-	check(t, "counts", f.Counts(), Counts{Tenants: 1, Namespaces: 1, Streams: 1, AutoStreams: 1, Shards: 2})
+	check(t, "counts", f.Counts(), Counts{Tenants: 1, Namespaces: 1, Streams: 1, AutoCreatedStreams: 1, Shards: 2})
 	check(t, "end", f.endOffset(again.Shards[1]), 3)
 	f.stop()
 
@@ -209,7 +209,7 @@ func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 		}
 		check(t, "entries", len(f.journal.entries)-before, 3)
 	}
-	check(t, "counts", f.Counts().AutoStreams, 1)
+	check(t, "counts", f.Counts().AutoCreatedStreams, 1)
 	f.stop()
 	f.start(cfg)
 	if f.Resolve([]byte("u"), []byte("n"), []byte("s")) == nil {
@@ -234,7 +234,7 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 	_, err8 := f.EnsureStream(ctx, "y", "n", "s")
 	_, err9 := f.EnsureStream(ctx, "t", "y", "s")
 	for i, err := range []error{err1, err2, err3, err4, err5, err6, err7, err8, err9} {
-		if !errors.Is(err, ErrJournal) || !errors.Is(err, f.journal.fail) {
+		if !errors.Is(err, ErrJournalWrite) || !errors.Is(err, f.journal.fail) {
 			t.Errorf("%d: %v", i+1, err)
 		}
 	}
@@ -251,7 +251,7 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 	f.stop()
 	f.start(Config{})
 	check(t, "id", f.createStream(shard.StreamConfig{Name: "x", Durable: true}).ID, x.ID)
-	check(t, "orphans", len(f.Orphans), 0)
+	check(t, "orphans", len(f.OrphanShards), 0)
 }
 
 // Shards of a stream that the journal does not contain are kept and reported, and the stream's ID
@@ -267,7 +267,7 @@ func TestOrphansAreReported(t *testing.T) {
 	f.journal.entries = f.journal.entries[:1] // as if restored from an old backup
 	for range 2 {
 		f.start(Config{})
-		check(t, "orphans", fmt.Sprint(f.Orphans), fmt.Sprint([]shard.OrphanShard{{Stream: s.ID, End: 3}, {Stream: s.ID, ShardIndex: 1, End: 3}}))
+		check(t, "orphans", fmt.Sprint(f.OrphanShards), fmt.Sprint([]shard.OrphanShard{{Stream: s.ID, End: 3}, {Stream: s.ID, ShardIndex: 1, End: 3}}))
 		if fresh := f.createStream(shard.StreamConfig{Name: "s", Durable: true}); fresh.ID <= s.ID {
 			t.Fatalf("id %d again", fresh.ID)
 		}
@@ -297,7 +297,7 @@ func TestInterruptedDeletionCompletesAtStartup(t *testing.T) {
 		}
 		f.dir = copyDir(t, before)
 		f.start(Config{})
-		check(t, "orphans", len(f.Orphans), 0)
+		check(t, "orphans", len(f.OrphanShards), 0)
 		other := f.createStream(shard.StreamConfig{Name: fmt.Sprint("other", snapshot), Durable: true}).Shards[0]
 		deadline := time.Now().Add(30 * time.Second)
 		for strings.Contains(string(f.Snapshot()), opDeleteStream) {

@@ -65,7 +65,7 @@ func TestTotalTextIsLimited(t *testing.T) {
 		}
 		return created - 1
 	}
-	fit := maxTextBytes / textBytes(text)
+	fit := maxTotalTextBytes / encodedTextBytes(text)
 	check(t, "namespaces that fit", fill("t"), fit)
 	cache := shard.StreamConfig{Tenant: "t", Namespace: "n0", Name: "c", Kind: shard.KindCache}
 	check(t, "a cache without text", f.CreateStreamWithParents(ctx, cache), nil)
@@ -80,7 +80,7 @@ func TestTotalTextIsLimited(t *testing.T) {
 	f.start(Config{})
 	check(t, "namespaces that fit after a restart", fill("u"), 0)
 	check(t, "delete", f.DeleteTenant(ctx, "t"), nil)
-	check(t, "bytes of an empty catalog", f.state.textBytes, 0)
+	check(t, "bytes of an empty catalog", f.state.totalTextBytes, 0)
 }
 
 func TestTotalAccessStateIsLimited(t *testing.T) {
@@ -122,7 +122,7 @@ func TestRemovedDenylistEntriesDoNotFillATenant(t *testing.T) {
 		access.Apply(&rbac.Change{Deny: subject}, 2*i+1)
 		access.Apply(&rbac.Change{Deny: subject, Remove: true}, 2*i+2)
 	}
-	if size := len(encode(access)); size > maxTenantAccessBytes/4 {
+	if size := len(mustMarshalJSON(access)); size > maxAccessBytesPerTenant/4 {
 		t.Errorf("removed denylist entries take %d bytes", size)
 	}
 }
@@ -133,14 +133,14 @@ func TestAuditBacklogIsLimitedInBytes(t *testing.T) {
 	for range 100 {
 		trail.add(large, true)
 	}
-	if n := len(trail.pending); n > maxPendingBytes>>20 || trail.dropped != uint64(100-n) {
-		t.Errorf("%d events of 1 MiB wait, and %d are counted as lost", n, trail.dropped)
+	if n := len(trail.pending); n > maxPendingAuditBytes>>20 || trail.droppedEvents != uint64(100-n) {
+		t.Errorf("%d events of 1 MiB wait, and %d are counted as lost", n, trail.droppedEvents)
 	}
 }
 
 func TestSnapshotEntriesReplayToTheSameState(t *testing.T) {
 	f := (&fixture{t: t}).start(Config{})
-	for i := range 2 * namesPerEntry {
+	for i := range 2 * maxDeletedNamesPerEntry {
 		name := fmt.Sprint("s", i)
 		cfg := shard.StreamConfig{Tenant: "t", Namespace: "n", Name: name}
 		check(t, "create", f.CreateStreamWithParents(t.Context(), cfg), nil)

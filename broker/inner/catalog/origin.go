@@ -13,66 +13,72 @@ import (
 //
 //	multiples of 2^48   a lane was lost (record.GenerationOffsets)
 //	multiples of 2^40   an in-memory stream lost its records (shard.InMemoryOffsetsPerTerm)
-//	multiples of 2^32   a stream was deleted and created again (recreateStep)
+//	multiples of 2^32   a stream was deleted and created again (recreateOffsetGap)
 
 const (
-	// recreateStep is the distance between the base offsets of successive streams or caches with
+	// recreateOffsetGap is the distance between the base offsets of successive streams or caches with
 	// the same name. The base of a stream wraps to 0 after 256 steps.
-	recreateStep record.Offset = 1 << 32
-	// rollbackStep is added to the versions of a cache that may have lost its newest changes. It
+	recreateOffsetGap record.Offset = 1 << 32
+	// rollbackVersionGap is added to the versions of a cache that may have lost its newest changes. It
 	// exceeds the number of changes that can have been lost.
-	rollbackStep record.Offset = 1 << 40
-	// originVersion is the first version of the peer protocol whose entries have an origin.
-	originVersion = 3
-	// incarnationMask keeps incarnations exact in JSON readers that use float64.
+	rollbackVersionGap record.Offset = 1 << 40
+	// minVersionWithOrigins is the first version of the peer protocol in which catalog entries
+	// contain a shard.Origin.
+	minVersionWithOrigins = 3
+	// incarnationMask limits an incarnation, the random ID of a stream, to 53 bits, so that JSON
+	// readers that use float64 can represent it exactly.
 	incarnationMask = 1<<53 - 1
 )
 
-// Entropy supplies the values that differ even between brokers with identical catalogs. The zero
-// value is for tests: it yields no random incarnation and the time 0.
+// Entropy supplies random numbers and the time, from which the catalog derives values that
+// distinguish a stream from earlier streams with the same name. The zero value is for tests: both
+// values are then 0.
 type Entropy struct {
 	Random    func() uint64
 	NowMicros func() int64 // wall clock, in microseconds since 1970
 }
 
-// incarnation returns a new random incarnation, or 0 if e has no random source.
-func (e Entropy) incarnation() record.Incarnation {
+// newIncarnation returns a new random incarnation, or 0 if e has no random source.
+func (e Entropy) newIncarnation() record.Incarnation {
 	if e.Random == nil {
 		return 0
 	}
 	return record.Incarnation(e.Random() & incarnationMask)
 }
 
-// cacheBase returns a version base of at least minBase for a durable cache. A shard makes fewer
-// than one change per microsecond, so the wall clock exceeds the versions of any earlier cache
-// whose tombstone is gone.
-func (e Entropy) cacheBase(minBase record.Offset) record.Offset {
+// cacheBaseVersion returns the first version of a new durable cache: the current time in
+// microseconds, or minBase if that is greater. A shard makes fewer than one change per microsecond,
+// so the result exceeds every version of an earlier cache with the same name, even if the catalog
+// has forgotten that cache.
+func (e Entropy) cacheBaseVersion(minBase record.Offset) record.Offset {
 	if e.NowMicros == nil {
 		return minBase
 	}
 	return max(minBase, record.Offset(max(e.NowMicros(), 0)))
 }
 
-// newOrigin returns the origin of a stream or cache that is being created. The caller holds c.mu.
+// newOrigin chooses the incarnation and the base offset of a stream or cache that is being created.
+// The caller holds c.mu.
 func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
-	if layout := c.state.layout; layout != nil && layout.Version < originVersion {
+	if layout := c.state.layout; layout != nil && layout.Version < minVersionWithOrigins {
 		return shard.Origin{} // A rolling upgrade is in progress, and older nodes would reject it.
 	}
-	o := shard.Origin{Incarnation: c.cfg.Entropy.incarnation()}
-	next := c.state.tombstones.nextBase(tombstoneKey(cfg.Kind, streamPath(cfg)))
+	o := shard.Origin{Incarnation: c.cfg.Entropy.newIncarnation()}
+	next := c.state.tombstones.nextBaseOffset(tombstoneKey(cfg.Kind, streamPath(cfg)))
 	switch {
 	case cfg.Kind != shard.KindCache:
 		o.BaseOffset = next
 	// An in-memory cache derives its versions from the clock and needs no base.
 	case cfg.Durable:
-		o.BaseOffset = c.cfg.Entropy.cacheBase(next)
+		o.BaseOffset = c.cfg.Entropy.cacheBaseVersion(next)
 	}
 	return o
 }
 
-// successorBase returns the base for the next stream or cache with the name of s.
-func (s *stream) successorBase() record.Offset {
-	next := s.Origin().BaseOffset + recreateStep
+// successorBaseOffset returns the base offset for a stream or cache that is created under the same
+// name after s has been deleted.
+func (s *stream) successorBaseOffset() record.Offset {
+	next := s.Origin().BaseOffset + recreateOffsetGap
 	if s.Config.Kind == shard.KindCache {
 		return next
 	}
@@ -92,7 +98,7 @@ func (st *State) renewInMemoryOrigins(e Entropy) {
 		}
 		epoch := record.Offset(1 + e.Random()%(shard.InMemoryTermsBeforeWrap-1))
 		base := epoch*shard.InMemoryOffsetsPerTerm + s.Origin().BaseOffset%shard.InMemoryOffsetsPerTerm
-		s.SetOrigin(shard.Origin{Incarnation: e.incarnation(), BaseOffset: base})
+		s.SetOrigin(shard.Origin{Incarnation: e.newIncarnation(), BaseOffset: base})
 	}
 }
 
@@ -100,18 +106,18 @@ func (st *State) renewInMemoryOrigins(e Entropy) {
 // because clients may have seen offsets and versions that were assigned after the backup was made.
 func (st *State) renewRestoredOrigins(e Entropy) {
 	for _, s := range st.streams {
-		o := shard.Origin{Incarnation: e.incarnation(), BaseOffset: s.Origin().BaseOffset}
+		o := shard.Origin{Incarnation: e.newIncarnation(), BaseOffset: s.Origin().BaseOffset}
 		if s.Config.Kind == shard.KindCache && s.Config.Durable {
-			o.BaseOffset = e.cacheBase(o.BaseOffset + recreateStep)
+			o.BaseOffset = e.cacheBaseVersion(o.BaseOffset + recreateOffsetGap)
 		}
 		s.SetOrigin(o)
 	}
 }
 
-// renewRolledBackOrigins gives a new origin to the streams and caches in each lane that step forces
-// to continue from a single replica, which may be missing committed entries. A lane that restarts
-// empty needs no new origins, because its offsets jump. Every node must compute the same result, so
-// no randomness is used.
+// renewRolledBackOrigins handles a layout step that forces lanes to recover from a single replica.
+// That replica may lack committed entries, so the streams and caches in those lanes get a new
+// origin, which lets clients detect the rollback. A lane that restarts empty needs no new origins,
+// because its offsets jump. No randomness is used, because every node must compute the same result.
 func (st *State) renewRolledBackOrigins(step *placement.Step) {
 	if st.layout == nil {
 		return
@@ -122,13 +128,13 @@ func (st *State) renewRolledBackOrigins(step *placement.Step) {
 			continue
 		}
 		for _, s := range st.streams {
-			if !s.Config.Durable || !slices.Contains(s.lanes, lane.ID) {
+			if !s.Config.Durable || !slices.Contains(s.shardLaneIDs, lane.ID) {
 				continue
 			}
 			o := s.Origin()
 			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.BootstrapRevision)) & incarnationMask
 			if s.Config.Kind == shard.KindCache {
-				o.BaseOffset += rollbackStep
+				o.BaseOffset += rollbackVersionGap
 			}
 			s.SetOrigin(o)
 		}

@@ -26,7 +26,7 @@ func Rebuild(
 ) (snapshot []byte, streams []*shard.Stream, err error) {
 	var found []*entry
 	for _, text := range descriptions {
-		e, err := parseDescription(text)
+		e, err := parseStreamDescription(text)
 		if err != nil {
 			return nil, nil, fmt.Errorf("rebuild catalog: stream description %.200s is not in the format "+
 				"that this felix reads (%w); rebuild with the felix version that wrote the lanes", text, err)
@@ -53,10 +53,10 @@ func Rebuild(
 	return st.snapshot().encode(), streams, nil
 }
 
-// parseDescription decodes a stream description. It must reject unknown keys: encoding/json matches
+// parseStreamDescription decodes a stream description. It must reject unknown keys: encoding/json matches
 // keys case-insensitively, so a description from before format 4 would otherwise decode partially,
 // with zero values for its retention, fsync mode and other renamed keys.
-func parseDescription(text []byte) (*entry, error) {
+func parseStreamDescription(text []byte) (*entry, error) {
 	e, err := parseEntry(text)
 	if err != nil {
 		return nil, err

@@ -35,8 +35,9 @@ type Lane struct {
 	// LogID is the ID in the header of each of the lane's segments. A directory whose segments have
 	// another ID does not belong to this lane.
 	LogID uint64 `json:"log_id"`
-	// LostLogIDs lists the lane's earlier logs that were lost, oldest first. Its length is the
-	// offset generation of the lane's shards. An element is zero if the ID is unknown.
+	// LostLogIDs lists the IDs of the lane's earlier logs that were lost, oldest first, with zero
+	// for an unknown ID. The number of losses determines the range of offsets that the lane's
+	// shards use.
 	LostLogIDs []uint64 `json:"lost_log_ids,omitempty"`
 	// RestoredHashSeed preserves the hash seed of a lane that was restored from a backup under a
 	// new LogID. It is zero for other lanes.
@@ -53,55 +54,55 @@ type State struct {
 	revision uint64
 	lanes    []Lane            // standalone lanes, in the order of their assignment to cores
 	layout   *placement.Layout // supersedes lanes in a cluster; nil if standalone
-	tenants  table[*tenant]
+	tenants  sortedMap[*tenant]
 	streams  map[uint64]*stream // by ID, including caches and internal streams
-	// by ID: deleted durable streams that may still have data in a lane
-	deleted    map[uint64]*shard.Stream
-	internal   map[string]*stream // internal streams, by name
-	tombstones tombstones
-	audit      *auditBuffer // audit events that have not been flushed
+	// deletedStreams holds the deleted durable streams that may still have data in a lane, by ID.
+	deletedStreams  map[uint64]*shard.Stream
+	internalStreams map[string]*stream // internal streams, by name
+	tombstones      tombstones
+	audit           *auditBuffer // audit events that have not been flushed
 
-	// secured is set by the first access change other than a quota, and is never cleared.
-	secured bool
+	// hasAccessControl is set by the first access change other than a quota, and is never cleared.
+	hasAccessControl bool
 
-	namespaces, shards int
-	caches             int            // number of caches in streams
-	autoCreated        int            // number of auto-created streams and caches
-	shardCountByLane   map[uint64]int // by lane ID
-	textBytes          int            // see maxTextBytes
+	namespaceCount, shardCount int
+	cacheCount                 int            // number of caches in streams
+	autoCreatedCount           int            // number of auto-created streams and caches
+	shardCountByLane           map[uint64]int // by lane ID
+	totalTextBytes             int            // see maxTotalTextBytes
 }
 
-// tenant, namespace and stream are the catalog's records of these objects. autoCreated is true from
+// tenant, namespace and stream are the catalog's records of these objects. autoCreatedCount is true from
 // an object's creation on first use until it is created explicitly.
 type (
 	tenant struct {
 		Tenant
-		autoCreated bool
-		namespaces  table[*namespace]
-		access      *rbac.Tenant // nil until the first access change
-		accessSize  accessSize
+		autoCreated     bool
+		namespaces      sortedMap[*namespace]
+		access          *rbac.Tenant // nil until the first access change
+		accessStateSize accessStateSize
 
-		streams, shards int // current counts, including caches
+		streamCount, shardCount int // current counts, including caches
 	}
 	namespace struct {
 		Namespace
 		autoCreated     bool
-		streams, caches table[*stream]
+		streams, caches sortedMap[*stream]
 	}
 	stream struct {
 		*shard.Stream
-		autoCreated   bool
-		lanes         []uint64   // lane ID of each shard; nil for a standalone in-memory stream
-		creationTerms []wal.Term // see shard.Stream.OpenInCluster
+		autoCreated         bool
+		shardLaneIDs        []uint64   // lane ID of each shard; nil for a standalone in-memory stream
+		laneTermsAtCreation []wal.Term // term of each lane when an in-memory stream was created
 	}
 )
 
 // isVolatile reports whether s is an auto-created in-memory stream of a standalone broker. Such a
 // stream is never written to the journal.
-func (s *stream) isVolatile() bool { return s.autoCreated && s.lanes == nil }
+func (s *stream) isVolatile() bool { return s.autoCreated && s.shardLaneIDs == nil }
 
 // tableFor returns the namespace's caches if kind is KindCache, and its streams otherwise.
-func (n *namespace) tableFor(kind shard.Kind) *table[*stream] {
+func (n *namespace) tableFor(kind shard.Kind) *sortedMap[*stream] {
 	if kind == shard.KindCache {
 		return &n.caches
 	}
@@ -126,8 +127,8 @@ func (s *stream) currentConfig() shard.StreamConfig {
 }
 
 func newState() *State {
-	return &State{streams: make(map[uint64]*stream), deleted: make(map[uint64]*shard.Stream),
-		internal: make(map[string]*stream), shardCountByLane: make(map[uint64]int),
+	return &State{streams: make(map[uint64]*stream), deletedStreams: make(map[uint64]*shard.Stream),
+		internalStreams: make(map[string]*stream), shardCountByLane: make(map[uint64]int),
 		audit: &auditBuffer{rateWindows: make(map[rateLimitKey]*rateWindow), flushLock: make(chan struct{}, 1)}}
 }
 
@@ -141,7 +142,7 @@ func (st *State) Lanes() []Lane { return st.lanes }
 func (st *State) ShardsIn(lane uint64) iter.Seq2[uint64, uint32] {
 	return func(yield func(uint64, uint32) bool) {
 		for id, s := range st.streams {
-			for i, shardLane := range s.lanes {
+			for i, shardLane := range s.shardLaneIDs {
 				if shardLane == lane && !yield(id, uint32(i)) {
 					return
 				}
@@ -156,13 +157,15 @@ func (st *State) FirstOffset(stream uint64) record.Offset { return st.streams[st
 // Revision returns the revision of the last applied entry.
 func (st *State) Revision() uint64 { return st.revision }
 
-// Secured reports whether access control was ever configured, that is, whether any access change
+// HasAccessControl reports whether access control was ever configured, that is, whether any access change
 // other than a quota was applied. A secured broker never again accepts arbitrary tokens.
-func (st *State) Secured() bool { return st.secured }
+func (st *State) HasAccessControl() bool { return st.hasAccessControl }
 
 // HasStreamID reports whether id belongs to an existing stream, or to a deleted stream whose shards
 // the lanes may still have to remove.
-func (st *State) HasStreamID(id uint64) bool { return st.streams[id] != nil || st.deleted[id] != nil }
+func (st *State) HasStreamID(id uint64) bool {
+	return st.streams[id] != nil || st.deletedStreams[id] != nil
+}
 
 // ShardName returns a human-readable name for a shard, even if its stream is no longer in the
 // catalog.
@@ -188,17 +191,17 @@ func (st *State) apply(e *entry) (created *stream, deleted []*shard.Stream, err 
 // or a layout entry are applied this way.
 func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, err error) {
 	if e.Audit != nil {
-		st.audit.add(*e.Audit, !e.volatile)
+		st.audit.add(*e.Audit, !e.skipJournal)
 	}
 	switch e.Op {
 	case opAudit:
-	case opLayout:
+	case opChangeLayout:
 		st.renewRolledBackOrigins(e.LayoutStep)
 		st.layout = st.layout.Apply(e.LayoutStep)
-		st.audit.discardThrough(st.layout.AuditedRevision)
+		st.audit.discardThroughRevision(st.layout.AuditedRevision)
 		fallthrough
 	case opSnapshot, opSnapshotPart:
-		st.secured = st.secured || e.Secured
+		st.hasAccessControl = st.hasAccessControl || e.HasAccessControl
 		for i := range e.Entries {
 			if _, _, err := st.applyOp(&e.Entries[i]); err != nil {
 				return nil, nil, err
@@ -216,14 +219,14 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		st.setDisplayName(&n.DisplayName, cmp.Or(e.DisplayName, n.DisplayName))
 	case opCreateStream:
 		if isInternal(e.Config) {
-			return st.createInternal(e), nil, nil
+			return st.createInternalStream(e), nil, nil
 		}
 		return st.createStream(e)
 	case opPatchStream:
 		if s := st.streams[e.StreamID]; s != nil {
-			st.textBytes -= streamTextBytes(&s.Config, s.Settings())
+			st.totalTextBytes -= streamTextBytes(&s.Config, s.Settings())
 			s.SetSettings(*e.Settings)
-			st.textBytes += streamTextBytes(&s.Config, s.Settings())
+			st.totalTextBytes += streamTextBytes(&s.Config, s.Settings())
 		}
 	case opDeleteStream:
 		if s := st.streams[e.StreamID]; s != nil {
@@ -232,7 +235,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		// The stream is unknown, as when a snapshot lists a deletion that a lane may not have completed.
 		s := shard.NewStream(e.StreamID, shard.StreamConfig{})
 		s.MarkDeleted()
-		st.deleted[s.ID] = s
+		st.deletedStreams[s.ID] = s
 	case opDeleteNamespace:
 		if t := st.tenants.byName[e.Tenant]; t != nil && t.namespaces.byName[e.Namespace] != nil {
 			deleted = st.deleteNamespace(t, t.namespaces.byName[e.Namespace], nil)
@@ -246,26 +249,26 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 				deleted = st.deleteNamespace(t, t.namespaces.byName[t.namespaces.names[i]], deleted)
 			}
 			st.tenants.remove(t.Name)
-			st.textBytes -= textBytes(t.DisplayName)
+			st.totalTextBytes -= encodedTextBytes(t.DisplayName)
 		}
 		st.tombstones.add(e.Tenant)
-	case opAccess:
+	case opChangeAccess:
 		t := st.ensureTenant(e.Tenant, e.Revision)
 		t.autoCreated = false
 		if t.access == nil {
 			t.access = rbac.NewTenant(t.Name)
 		}
 		t.access.Apply(e.AccessChange, e.Revision)
-		t.accessSize = accessSize{bytes: t.accessSize.bytes + changeBytes(e.AccessChange)}
-		st.secured = st.secured || e.AccessChange.Quota == nil
+		t.accessStateSize = accessStateSize{bytes: t.accessStateSize.bytes + estimateAccessChangeBytes(e.AccessChange)}
+		st.hasAccessControl = st.hasAccessControl || e.AccessChange.Quota == nil
 	case opAccessState:
 		t := st.ensureTenant(e.Tenant, e.Revision)
 		t.access = e.AccessState
-		t.measureAccess()
+		t.recomputeAccessStateSize()
 	case opDeletedNames:
 		for _, name := range e.DeletedNames {
 			st.tombstones.add(name)
-			st.tombstones.setNextBase(name, e.NextBases[name])
+			st.tombstones.setNextBaseOffset(name, e.NextBaseOffsets[name])
 		}
 	default:
 		err = fmt.Errorf("unknown op %q", e.Op)
@@ -275,7 +278,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 
 // setDisplayName sets *field to name and updates st.textBytes.
 func (st *State) setDisplayName(field *string, name string) {
-	st.textBytes += textBytes(name) - textBytes(*field)
+	st.totalTextBytes += encodedTextBytes(name) - encodedTextBytes(*field)
 	*field = name
 }
 
@@ -299,7 +302,7 @@ func (st *State) ensureNamespace(tenant, name string, revision uint64) *namespac
 	if n == nil {
 		n = &namespace{Namespace: Namespace{Tenant: tenant, Name: name, Revision: revision}, autoCreated: true}
 		t.namespaces.put(name, n)
-		st.namespaces++
+		st.namespaceCount++
 		st.tombstones.remove(joinPath(tenant, name))
 	}
 	return n
@@ -307,16 +310,16 @@ func (st *State) ensureNamespace(tenant, name string, revision uint64) *namespac
 
 // createStream applies a create_stream entry. A new stream gets the entry's revision as its ID. If
 // the entry refers to an existing stream, createStream updates that stream's lanes, origin and
-// autoCreated flag instead.
+// autoCreatedCount flag instead.
 func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Stream, err error) {
 	cfg, id := e.Config, cmp.Or(e.StreamID, e.Revision)
 	names := st.ensureNamespace(cfg.Tenant, cfg.Namespace, e.Revision).tableFor(cfg.Kind)
 	if existing := names.byName[cfg.Name]; existing != nil {
 		if existing.ID == id {
 			// Bootstrapping a cluster assigns lanes to in-memory streams.
-			if existing.lanes == nil {
+			if existing.shardLaneIDs == nil {
 				st.updateCounts(existing, -1)
-				existing.lanes = e.ShardLanes
+				existing.shardLaneIDs = e.ShardLanes
 				st.updateCounts(existing, 1)
 			}
 			if e.Origin != (shard.Origin{}) {
@@ -325,7 +328,7 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 			}
 			if existing.autoCreated && !e.AutoCreated {
 				existing.autoCreated = false
-				st.autoCreated--
+				st.autoCreatedCount--
 			}
 			return nil, nil, nil
 		}
@@ -335,7 +338,7 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 	}
 	created = &stream{
 		Stream: shard.NewStream(id, *cfg), autoCreated: e.AutoCreated,
-		lanes: e.ShardLanes, creationTerms: e.CreationTerms,
+		shardLaneIDs: e.ShardLanes, laneTermsAtCreation: e.CreationTerms,
 	}
 	created.SetOrigin(e.Origin)
 	names.put(cfg.Name, created)
@@ -348,49 +351,50 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 // updateCounts adds s to the counters of the catalog and its tenant if delta is 1, and removes s if
 // delta is -1.
 func (st *State) updateCounts(s *stream, delta int) {
-	st.shards += delta * int(s.Config.Shards)
-	st.textBytes += delta * streamTextBytes(&s.Config, s.Settings())
+	st.shardCount += delta * int(s.Config.Shards)
+	st.totalTextBytes += delta * streamTextBytes(&s.Config, s.Settings())
 	t := st.tenants.byName[s.Config.Tenant]
-	t.streams += delta
-	t.shards += delta * int(s.Config.Shards)
+	t.streamCount += delta
+	t.shardCount += delta * int(s.Config.Shards)
 	if s.Config.Kind == shard.KindCache {
-		st.caches += delta
+		st.cacheCount += delta
 	}
 	if s.autoCreated {
-		st.autoCreated += delta
+		st.autoCreatedCount += delta
 	}
-	for _, lane := range s.lanes {
+	for _, lane := range s.shardLaneIDs {
 		st.shardCountByLane[lane] += delta
 	}
 }
 
-// deleteStream removes s, adds its tombstone, and returns deleted with s appended.
+// deleteStream removes s from the state and adds its tombstone. It appends s to the given list of
+// deleted streams and returns the list.
 func (st *State) deleteStream(s *stream, deleted []*shard.Stream) []*shard.Stream {
 	cfg := &s.Config
 	st.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].tableFor(cfg.Kind).remove(cfg.Name)
 	name := tombstoneKey(cfg.Kind, streamPath(cfg))
 	st.tombstones.add(name)
-	st.tombstones.setNextBase(name, s.successorBase())
+	st.tombstones.setNextBaseOffset(name, s.successorBaseOffset())
 	delete(st.streams, s.ID)
 	st.updateCounts(s, -1)
 	if s.Config.Durable {
-		st.deleted[s.ID] = s.Stream
+		st.deletedStreams[s.ID] = s.Stream
 	}
 	s.MarkDeleted()
 	return append(deleted, s.Stream)
 }
 
-// deleteNamespace removes n and its contents, and returns deleted with n's streams and caches
-// appended.
+// deleteNamespace removes a namespace with all its streams and caches. It appends them to the given
+// list of deleted streams and returns the list.
 func (st *State) deleteNamespace(t *tenant, n *namespace, deleted []*shard.Stream) []*shard.Stream {
-	for _, all := range []*table[*stream]{&n.streams, &n.caches} {
+	for _, all := range []*sortedMap[*stream]{&n.streams, &n.caches} {
 		for i := len(all.names) - 1; i >= 0; i-- {
 			deleted = st.deleteStream(all.byName[all.names[i]], deleted)
 		}
 	}
 	t.namespaces.remove(n.Name)
-	st.namespaces--
-	st.textBytes -= textBytes(n.DisplayName)
+	st.namespaceCount--
+	st.totalTextBytes -= encodedTextBytes(n.DisplayName)
 	st.tombstones.add(joinPath(t.Name, n.Name))
 	return deleted
 }
@@ -455,11 +459,11 @@ func tombstoneKey(kind shard.Kind, path string) string {
 // tombstones is a set of deleted names. It keeps clients that retry every few seconds from
 // auto-creating a deleted object again. Beyond maxTombstones names, the oldest name is forgotten.
 type tombstones struct {
-	seqByName map[string]uint64 // sequence number of each name's latest add
-	order     []tombstone       // oldest first; an element is stale if its seq differs from seqByName
-	lastSeq   uint64
-	// bases maps the key of a deleted stream or cache to the Origin.BaseOffset of its successor.
-	bases map[string]record.Offset
+	seqByName   map[string]uint64 // sequence number of each name's latest add
+	oldestFirst []tombstone       // oldest first; an element is stale if its seq differs from seqByName
+	lastSeq     uint64
+	// nextBaseOffsets maps the key of a deleted stream or cache to the Origin.BaseOffset of its successor.
+	nextBaseOffsets map[string]record.Offset
 }
 
 type tombstone struct {
@@ -475,36 +479,37 @@ func (t *tombstones) add(name string) {
 	}
 	t.lastSeq++
 	t.seqByName[name] = t.lastSeq
-	t.order = append(t.order, tombstone{name, t.lastSeq})
-	for len(t.seqByName) > maxTombstones || len(t.order) > 2*maxTombstones {
-		if oldest := t.order[0]; t.seqByName[oldest.name] == oldest.seq {
+	t.oldestFirst = append(t.oldestFirst, tombstone{name, t.lastSeq})
+	for len(t.seqByName) > maxTombstones || len(t.oldestFirst) > 2*maxTombstones {
+		if oldest := t.oldestFirst[0]; t.seqByName[oldest.name] == oldest.seq {
 			t.remove(oldest.name)
 		}
-		t.order = t.order[1:]
+		t.oldestFirst = t.oldestFirst[1:]
 	}
 }
 
 func (t *tombstones) remove(name string) {
 	delete(t.seqByName, name)
-	delete(t.bases, name)
+	delete(t.nextBaseOffsets, name)
 }
 
-func (t *tombstones) nextBase(name string) record.Offset { return t.bases[name] }
+func (t *tombstones) nextBaseOffset(name string) record.Offset { return t.nextBaseOffsets[name] }
 
-// setNextBase records the base for the successor of a name that was just added.
-func (t *tombstones) setNextBase(name string, base record.Offset) {
+// setNextBaseOffset records the base offset for the next stream or cache that is created under a
+// deleted name. The name must already be in the set.
+func (t *tombstones) setNextBaseOffset(name string, base record.Offset) {
 	if base == 0 {
 		return
 	}
-	if t.bases == nil {
-		t.bases = make(map[string]record.Offset)
+	if t.nextBaseOffsets == nil {
+		t.nextBaseOffsets = make(map[string]record.Offset)
 	}
-	t.bases[name] = base
+	t.nextBaseOffsets[name] = base
 }
 
 // names returns the deleted names, oldest first.
 func (t *tombstones) names() (names []string) {
-	for _, entry := range t.order {
+	for _, entry := range t.oldestFirst {
 		if t.seqByName[entry.name] == entry.seq {
 			names = append(names, entry.name)
 		}

@@ -25,13 +25,13 @@ func (p Page) limit() int {
 	return min(p.Limit, MaxPageSize)
 }
 
-// A table is a map from names to values that also keeps its names sorted, for pagination.
-type table[T any] struct {
+// A sortedMap is a map from names to values that also keeps its names sorted, for pagination.
+type sortedMap[T any] struct {
 	byName map[string]T
 	names  []string // sorted
 }
 
-func (t *table[T]) put(name string, v T) {
+func (t *sortedMap[T]) put(name string, v T) {
 	if t.byName == nil {
 		t.byName = make(map[string]T)
 	}
@@ -41,7 +41,7 @@ func (t *table[T]) put(name string, v T) {
 	t.byName[name] = v
 }
 
-func (t *table[T]) remove(name string) {
+func (t *sortedMap[T]) remove(name string) {
 	if _, ok := t.byName[name]; ok {
 		delete(t.byName, name)
 		i := sort.SearchStrings(t.names, name)
@@ -49,10 +49,10 @@ func (t *table[T]) remove(name string) {
 	}
 }
 
-// Paginate returns the subslice of all that p selects. all must be sorted by name. next is the
+// Paginate returns the subslice of items that p selects. items must be sorted by name. next is the
 // cursor of the following page, or "" on the last page.
-func Paginate[T any](all []T, p Page, name func(T) string) (page []T, next string) {
-	page = all[sort.Search(len(all), func(i int) bool { return name(all[i]) > p.After }):]
+func Paginate[T any](items []T, p Page, name func(T) string) (page []T, next string) {
+	page = items[sort.Search(len(items), func(i int) bool { return name(items[i]) > p.After }):]
 	if limit := p.limit(); len(page) > limit {
 		page = page[:limit]
 		next = name(page[limit-1])
@@ -62,7 +62,7 @@ func Paginate[T any](all []T, p Page, name func(T) string) (page []T, next strin
 
 // page returns the values that p selects, and the cursor of the following page, or "" on the last
 // page.
-func (t *table[T]) page(p Page) (list []T, next string) {
+func (t *sortedMap[T]) page(p Page) (list []T, next string) {
 	names, next := Paginate(t.names, p, func(name string) string { return name })
 	list = make([]T, len(names))
 	for i, name := range names {

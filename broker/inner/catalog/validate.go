@@ -25,14 +25,14 @@ var (
 // A ConflictError reports an attempt to create an object that already exists with a different
 // configuration.
 type ConflictError struct {
-	Object     string // such as `stream "t1/default/updates"`
-	Field      string // the first field that differs
-	Have, Want string // the existing and the requested value
+	Object              string // such as `stream "t1/default/updates"`
+	Field               string // the first field that differs
+	Existing, Requested string // the existing and the requested value
 }
 
 func (e *ConflictError) Error() string {
-	return fmt.Sprintf("%s exists with %s %s, not %s: use it as it is, or delete it first", e.Object, e.Field, e.Have,
-		e.Want)
+	return fmt.Sprintf("%s exists with %s %s, not %s: use it as it is, or delete it first", e.Object, e.Field, e.Existing,
+		e.Requested)
 }
 
 // A LimitError reports that a command would exceed a limit or a quota.
@@ -51,13 +51,13 @@ func checkNames(kind shard.Kind, tenant, namespace, name string) error {
 	return errors.Join(checkName("tenant", tenant), checkName("namespace", namespace), checkName(kind.Noun(), name))
 }
 
-// normalize fills in the defaults of cfg and validates it. The returned error lists every problem
+// normalizeStreamConfig fills in the defaults of cfg and validates it. The returned error lists every problem
 // and wraps ErrInvalid.
-func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
+func (c *Catalog) normalizeStreamConfig(cfg *shard.StreamConfig) error {
 	setDefault(&cfg.Shards, 1)
 	setDefault(&cfg.ReplicationFactor, 1)
 	if cfg.OnSlow == 0 && !cfg.HasOnSlow {
-		cfg.OnSlow = c.cfg.MemoryOnSlow
+		cfg.OnSlow = c.cfg.InMemoryOverflowPolicy
 		if cfg.Durable {
 			cfg.OnSlow = fanout.CatchUp
 		}
@@ -93,11 +93,11 @@ func (c *Catalog) normalize(cfg *shard.StreamConfig) error {
 				"omit it, or add nodes", cfg.ReplicationFactor, nodes, placement.ReplicationFactor)
 		}
 	}
-	if cfg.Durable && !c.hasLog() {
+	if cfg.Durable && !c.hasWAL() {
 		reject("durable is true, but this broker has no write-ahead log; " +
 			"set durable to false to keep the records in memory")
 	}
-	errs = append(errs, checkText("region", cfg.Region, maxRegionBytes))
+	errs = append(errs, checkTextField("region", cfg.Region, maxRegionBytes))
 	errs = append(errs, checkSettings(cfg, cfg.Settings()))
 	return errors.Join(errs...)
 }
@@ -107,9 +107,9 @@ func invalidConfigError(cfg *shard.StreamConfig, format string, args ...any) err
 	return fmt.Errorf("%w %s %q: %s", ErrInvalid, cfg.Kind.Noun(), cfg.Name, fmt.Sprintf(format, args...))
 }
 
-// maxSettledGroups limits the number of consumer groups in a retention rule, because each group's
+// maxRetentionGroups limits the number of consumer groups in a retention rule, because each group's
 // progress is checked once per second.
-const maxSettledGroups = 16
+const maxRetentionGroups = 16
 
 // checkSettings validates the settings that a Patch can change. The returned error lists every
 // problem and wraps ErrInvalid.
@@ -147,9 +147,9 @@ func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
 			reject("retention settled is %q, but an in-memory stream has no consumer groups; "+
 				"omit it, or create a durable stream", r.SettledGroups)
 		}
-		if len(groups) > maxSettledGroups {
-			reject("retention settled names %d groups; use at most %d", len(groups), maxSettledGroups)
-			groups = groups[:maxSettledGroups] // limits the length of the error
+		if len(groups) > maxRetentionGroups {
+			reject("retention settled names %d groups; use at most %d", len(groups), maxRetentionGroups)
+			groups = groups[:maxRetentionGroups] // limits the length of the error
 		}
 		for _, name := range groups {
 			errs = append(errs, checkName("group", name))
@@ -158,31 +158,32 @@ func checkSettings(cfg *shard.StreamConfig, settings shard.Settings) error {
 	return errors.Join(errs...)
 }
 
-// checkConfigConflict returns a *ConflictError for the first field in which want differs from have,
-// or nil if they match. A zero MaxLag or an empty DisplayName in want matches any value.
-func checkConfigConflict(object string, have, want shard.StreamConfig) error {
+// checkConfigConflict compares the configuration of an existing stream with a requested
+// configuration. It returns a *ConflictError for the first field that differs, or nil if they
+// match. A zero MaxLag or an empty DisplayName in the request matches any value.
+func checkConfigConflict(object string, existing, requested shard.StreamConfig) error {
 	for _, f := range []struct {
-		name       string
-		have, want any
+		name                string
+		existing, requested any
 	}{
-		{"shards", have.Shards, want.Shards},
-		{"routing", have.Routing, want.Routing},
-		{"kind", have.Kind, want.Kind},
-		{"durable", have.Durable, want.Durable},
-		{"on_slow", have.OnSlow, want.OnSlow},
-		{"fsync mode", have.FsyncMode, want.FsyncMode},
-		{"max age", have.Retention.MaxAge, want.Retention.MaxAge},
-		{"max size", have.Retention.MaxSizeBytes, want.Retention.MaxSizeBytes},
-		{"retention settled", have.Retention.SettledGroups, want.Retention.SettledGroups},
-		{"replication factor", have.ReplicationFactor, want.ReplicationFactor},
-		{"consistency", have.Consistency, want.Consistency},
-		{"delivery", have.Delivery, want.Delivery},
-		{"region", have.Region, want.Region},
-		{"max_lag", have.MaxLag, cmp.Or(want.MaxLag, have.MaxLag)},
-		{"display name", have.DisplayName, cmp.Or(want.DisplayName, have.DisplayName)},
+		{"shards", existing.Shards, requested.Shards},
+		{"routing", existing.Routing, requested.Routing},
+		{"kind", existing.Kind, requested.Kind},
+		{"durable", existing.Durable, requested.Durable},
+		{"on_slow", existing.OnSlow, requested.OnSlow},
+		{"fsync mode", existing.FsyncMode, requested.FsyncMode},
+		{"max age", existing.Retention.MaxAge, requested.Retention.MaxAge},
+		{"max size", existing.Retention.MaxSizeBytes, requested.Retention.MaxSizeBytes},
+		{"retention settled", existing.Retention.SettledGroups, requested.Retention.SettledGroups},
+		{"replication factor", existing.ReplicationFactor, requested.ReplicationFactor},
+		{"consistency", existing.Consistency, requested.Consistency},
+		{"delivery", existing.Delivery, requested.Delivery},
+		{"region", existing.Region, requested.Region},
+		{"max_lag", existing.MaxLag, cmp.Or(requested.MaxLag, existing.MaxLag)},
+		{"display name", existing.DisplayName, cmp.Or(requested.DisplayName, existing.DisplayName)},
 	} {
-		if f.have != f.want {
-			return &ConflictError{Object: object, Field: f.name, Have: fmt.Sprint(f.have), Want: fmt.Sprint(f.want)}
+		if f.existing != f.requested {
+			return &ConflictError{Object: object, Field: f.name, Existing: fmt.Sprint(f.existing), Requested: fmt.Sprint(f.requested)}
 		}
 	}
 	return nil

@@ -111,7 +111,7 @@ func (d *Dir) LoadJournal() (*Journal, *catalog.State, error) {
 	}
 	j.Close()
 	err = fmt.Errorf("%s: %w", path, err)
-	if errors.Is(err, catalog.ErrIncomplete) {
+	if errors.Is(err, catalog.ErrIncompleteSnapshot) {
 		err = CorruptCatalogError{withRebuildAdvice(path, err)}
 	}
 	return nil, nil, err

@@ -123,7 +123,7 @@ func catalogRejection(err error) *rejection {
 		return &rejection{code: wire.CodeInvalidRequest, message: err.Error()}
 	case errors.Is(err, catalog.ErrNoQuorum):
 		return &rejection{code: wire.CodeShardUnavailable, reason: wire.ReasonNotAssigned, message: err.Error()}
-	case errors.Is(err, catalog.ErrJournal):
+	case errors.Is(err, catalog.ErrJournalWrite):
 		// The stream may be there after a restart; the request that would have made it has done nothing.
 		return &rejection{code: wire.CodeStorage, retryOverride: wire.RetryRetry, message: err.Error()}
 	}

@@ -112,7 +112,7 @@ func (sub *subscription) matches(q *service.SubscriptionQuery) bool {
 	switch {
 	case q.TenantID != "" && q.TenantID != c.Tenant, q.Namespace != "" && q.Namespace != c.Namespace,
 		q.Stream != "" && q.Stream != c.Name,
-		q.HasShard && q.Shard != sub.shard.Index(), q.OnlyWithDrops && sub.Stats().DroppedRecords == 0,
+		q.HasShard && q.Shard != sub.shard.Index(), q.Dropping && sub.Stats().DroppedRecords == 0,
 		q.Principal != "" && q.Principal != sub.client.session.Principal:
 		return false
 	}

@@ -670,7 +670,7 @@ func TestCatalogErrorCodes(t *testing.T) {
 		{fmt.Errorf("%w: name", catalog.ErrInvalid), wire.CodeInvalidRequest, wire.RetryFatal},
 		{fmt.Errorf("%w: name", catalog.ErrNotFound), wire.CodeNotFound, wire.RetryAfter},
 		{&catalog.LimitError{Resource: "streams"}, wire.CodeLimitExceeded, wire.RetryFatal},
-		{fmt.Errorf("%w: disk", catalog.ErrJournal), wire.CodeStorage, wire.RetryRetry},
+		{fmt.Errorf("%w: disk", catalog.ErrJournalWrite), wire.CodeStorage, wire.RetryRetry},
 		{context.Canceled, wire.CodeInternal, wire.RetryRetry},
 	} {
 		if r := rejectionFor(tt.err); r.code != tt.code || r.retryClass() != tt.want {

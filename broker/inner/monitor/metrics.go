@@ -95,7 +95,7 @@ func (m *Monitor) Collect() SampleSet {
 	}
 	config.Server.Metrics(emit)
 	config.Slabs.Metrics(emit)
-	config.Catalog.Counts().Metrics(emit)
+	config.Catalog.Counts().EmitMetrics(emit)
 	for _, host := range config.Hosts {
 		host.FanoutCounters().Metrics(emit)
 		host.GroupCounters().Metrics(emit)

@@ -260,7 +260,7 @@ func (s *Session) authorizeStreamChange(required *rbac.Requirement, tenant, name
 	if err := s.checkTenant([]byte(tenant)); err != nil {
 		return err
 	}
-	if !s.service.streamCatalog.AutoCreates() {
+	if !s.service.streamCatalog.AutoCreateEnabled() {
 		return errorf(KindForbidden,
 			"clients may not create or delete streams because auto_create is off; use the admin listener")
 	}

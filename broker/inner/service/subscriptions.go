@@ -13,13 +13,13 @@ import (
 
 // A SubscriptionFilter selects subscriptions. A zero field matches all.
 type SubscriptionFilter struct {
-	TenantID      string `json:"tenant_id,omitempty"`
-	Namespace     string `json:"namespace,omitempty"`
-	Stream        string `json:"stream,omitempty"`
-	Shard         uint32 `json:"shard,omitempty"` // applies only with HasShard
-	HasShard      bool   `json:"has_shard,omitempty"`
-	Principal     string `json:"principal,omitempty"`
-	OnlyWithDrops bool   `json:"dropping,omitempty"` // only subscriptions that have dropped records
+	TenantID  string `json:"tenant_id,omitempty"`
+	Namespace string `json:"namespace,omitempty"`
+	Stream    string `json:"stream,omitempty"`
+	Shard     uint32 `json:"shard,omitempty"` // applies only with HasShard
+	HasShard  bool   `json:"has_shard,omitempty"`
+	Principal string `json:"principal,omitempty"`
+	Dropping  bool   `json:"dropping,omitempty"` // only subscriptions that have dropped records
 }
 
 // A SubscriptionCursor identifies a subscription and its position in a sorted list.
