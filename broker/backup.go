@@ -420,7 +420,7 @@ func restoreLane(file string, snapshot []byte, dir string, id uint64) (logID uin
 	if snapshot != nil {
 		all, err := wal.ParseSnapshot(snapshot)
 		if err == nil {
-			err = wal.Prepare(dir, opts, &wal.Write{Term: all.LastEntry().Term, Snapshot: snapshot})
+			err = wal.StoreOffline(dir, opts, &wal.RaftWrite{Term: all.LastEntry().Term, Snapshot: snapshot})
 		}
 		if err != nil {
 			return 0, err

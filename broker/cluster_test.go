@@ -510,7 +510,7 @@ func TestRecoveryKeepsTheLongestLog(t *testing.T) {
 		f.publishRange(f.dial("a"), 20, 30)
 		f.await("b has it all", func() bool {
 			v := f.brokers["b"].membership.Node().View()
-			return v.Statuses[2].Replicas[0].Applied >= f.brokers["a"].catalog.Lane(v.Lane(0)).Log().CommitOffCore()
+			return v.Statuses[2].Replicas[0].Applied >= f.brokers["a"].catalog.Lane(v.Lane(0)).Log().CommitIndexOffCore()
 		})
 		f.stop(names...)
 		f.config("a").DataDir = image

@@ -228,7 +228,7 @@ func TestStorageStats(t *testing.T) {
 	for i, lane := range s.Lanes {
 		batches += lane.Batches
 		syncs += lane.Syncs
-		if lane.ID != uint64(i) || lane.Backend == "" || lane.Segments == 0 || lane.Failed != nil || lane.RecoveryDuration <= 0 || lane.ZeroedGroups > lane.Groups {
+		if lane.ID != uint64(i) || lane.Backend == "" || lane.Segments == 0 || lane.Failure != nil || lane.RecoveryDuration <= 0 || lane.PrezeroedGroups > lane.Groups {
 			t.Errorf("lane %d: %+v", i, lane)
 		}
 	}
@@ -348,7 +348,7 @@ func TestCoreCounts(t *testing.T) {
 		}
 		// Every lane takes part.
 		for i, lane := range b.Stats().Lanes {
-			if lane.Batches == 0 || lane.Failed != nil {
+			if lane.Batches == 0 || lane.Failure != nil {
 				t.Errorf("round %d: lane %d: %+v", round, i, lane)
 			}
 		}

@@ -32,15 +32,15 @@ func (r *Replica) checkDivergence(m *Message) error {
 		if !ok {
 			return theirs.Term > committed.Term
 		}
-		return ours.Term != theirs.Term || hasSum && ours.Sum != theirs.Sum
+		return ours.Term != theirs.Term || hasSum && ours.Checksum != theirs.Checksum
 	}
 	found := false
 	switch m.Type {
 	case raftpb.MsgHeartbeat:
 		ours, ok := r.log.entryID(m.Commit)
-		found = ok && m.hasCommitSum && m.Commit <= committed.Index && ours.Sum != m.sum
+		found = ok && m.hasCommitSum && m.Commit <= committed.Index && ours.Checksum != m.sum
 	case raftpb.MsgApp:
-		found = conflicts(wal.EntryID{Index: m.Index, Term: wal.Term(m.LogTerm), Sum: m.sum}, true) ||
+		found = conflicts(wal.EntryID{Index: m.Index, Term: wal.Term(m.LogTerm), Checksum: m.sum}, true) ||
 			slices.ContainsFunc(m.Entries, func(e raftpb.Entry) bool {
 				return conflicts(wal.EntryID{Index: e.Index, Term: wal.Term(e.Term)}, false)
 			})
@@ -49,8 +49,8 @@ func (r *Replica) checkDivergence(m *Message) error {
 		if err != nil {
 			return nil // ParseMessage has validated it
 		}
-		found = skipsEntry(snapshot.Terms, committed) ||
-			slices.ContainsFunc(snapshot.Terms, func(id wal.EntryID) bool { return conflicts(id, true) })
+		found = skipsEntry(snapshot.TermEnds, committed) ||
+			slices.ContainsFunc(snapshot.TermEnds, func(id wal.EntryID) bool { return conflicts(id, true) })
 	}
 	if !found {
 		return nil

@@ -21,11 +21,11 @@
 //
 // # The path of an entry
 //
-//	leader     Lane.Seal -> Raft -> Lane.Store ------------------> synced ---+
+//	leader     Lane.TakeProposal -> Raft -> Lane.Store ------------------> synced ---+
 //	                          +---> Send                                     +-> committed -> OnEntry
 //	follower                        Step -> Lane.Store -> synced -> Send ----+
 //
-// The leader seals the next commit group when its own disk is idle, and has at most wal.MaxSealed
+// The leader seals the next commit group when its own disk is idle, and has at most wal.MaxProposedGroups
 // groups in flight. Raft sees only the entries in memory. A follower that needs older entries
 // receives a wal.Snapshot, which describes the shards but holds no records. The follower resumes
 // replication from the snapshot at once, while broker/internal/cluster backfills the records. It
@@ -33,7 +33,7 @@
 //
 // # Recovery of a discarded tail
 //
-// A replica that starts with a wal.Uncertainty may have acknowledged entries that it no longer has.
+// A replica that starts with a wal.UncertainTail may have acknowledged entries that it no longer has.
 // Following protocol-aware recovery (Alagappan et al., FAST 2018), it acts in elections as if its
 // log still reached an upper limit: it does not campaign, and it votes only for a candidate whose
 // log is at least that up to date. It follows a leader as usual. On every tick it asks its peers

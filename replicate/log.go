@@ -27,7 +27,7 @@ func (w *logWindow) entryID(index uint64) (id wal.EntryID, ok bool) {
 		return w.prev, index == w.prev.Index
 	}
 	i := index - w.prev.Index - 1
-	return wal.EntryID{Index: index, Term: wal.Term(w.entries[i].Term), Sum: w.sums[i]}, true
+	return wal.EntryID{Index: index, Term: wal.Term(w.entries[i].Term), Checksum: w.sums[i]}, true
 }
 
 // append adds e to the window. It first removes any entries at or after e.Index.
@@ -43,7 +43,7 @@ func (w *logWindow) append(e raftpb.Entry) {
 	prev, _ := w.entryID(e.Index - 1)
 	stored := toWALEntry(&e)
 	w.entries = append(w.entries, e)
-	w.sums = append(w.sums, stored.ID(prev.Sum).Sum)
+	w.sums = append(w.sums, stored.ID(prev.Checksum).Checksum)
 	w.bytes += len(e.Data)
 }
 
@@ -109,7 +109,7 @@ func (s *raftStorage) Entries(from, to, maxBytes uint64) ([]raftpb.Entry, error)
 // Snapshot returns the lane's current snapshot. The snapshot is temporarily unavailable until it
 // covers all compacted entries and the latest membership change.
 func (s *raftStorage) Snapshot() (raftpb.Snapshot, error) {
-	if !s.lane.Settled(max(s.log.prev.Index, s.membersIndex)) {
+	if !s.lane.PollApplied(max(s.log.prev.Index, s.membersIndex)) {
 		return raftpb.Snapshot{}, raft.ErrSnapshotTemporarilyUnavailable
 	}
 	snapshot := s.lane.SnapshotOffCore()

@@ -80,7 +80,7 @@ func ParseMessage(b []byte, m *Message) error {
 			return err
 		}
 		m.Entries = append(m.Entries, toRaftEntry(e))
-		sum = e.ID(sum).Sum
+		sum = e.ID(sum).Checksum
 	}
 	if m.Type == raftpb.MsgSnap {
 		return m.parseSnapshot(rest)

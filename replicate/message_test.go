@@ -20,7 +20,7 @@ func encode(m *Message) []byte {
 // newAppendMessage returns an append that holds one commit group from a real lane.
 func newAppendMessage(t testing.TB) *Message {
 	dir, opts := t.TempDir(), wal.Options{Now: time.Now, SegmentBytes: 1 << 20}
-	if err := wal.Prepare(dir, opts, &wal.Write{ReplicaID: 1}); err != nil {
+	if err := wal.StoreOffline(dir, opts, &wal.RaftWrite{ReplicaID: 1}); err != nil {
 		t.Fatal(err)
 	}
 	lane, _, err := wal.Open(dir, opts)
@@ -32,8 +32,8 @@ func newAppendMessage(t testing.TB) *Message {
 	if _, err := lane.Append(b, wal.OnCommit, 0); err != nil {
 		t.Fatal(err)
 	}
-	e := wal.Entry{Index: 8, Term: 2, Data: lane.Seal(true)}
-	m := &Message{sum: 5, lastSum: e.ID(5).Sum}
+	e := wal.Entry{Index: 8, Term: 2, Data: lane.TakeProposal(true)}
+	m := &Message{sum: 5, lastSum: e.ID(5).Checksum}
 	m.Message = raftpb.Message{Type: raftpb.MsgApp, Term: 2, Index: 7, Entries: []raftpb.Entry{toRaftEntry(e)}}
 	return m
 }
@@ -82,7 +82,7 @@ func TestMessageFormat(t *testing.T) {
 
 	entry := wal.Entry{Index: 8, Term: 3, IsConfChange: true, Data: members.Encode()}
 	for name, m := range map[string]*Message{
-		"append.bin": {sum: 5, lastSum: entry.ID(5).Sum, Message: raftpb.Message{
+		"append.bin": {sum: 5, lastSum: entry.ID(5).Checksum, Message: raftpb.Message{
 			Type: raftpb.MsgApp, To: 2, From: 1, Term: 3, LogTerm: 2, Index: 7, Commit: 6,
 			Entries: []raftpb.Entry{toRaftEntry(entry)},
 		}},

@@ -17,7 +17,7 @@ import (
 
 // A pendingWrite is a disk write together with the responses to send once it is durable.
 type pendingWrite struct {
-	*wal.Write
+	*wal.RaftWrite
 	responses []raftpb.Message
 }
 
@@ -28,11 +28,11 @@ func (r *Replica) Propose(term wal.Term) {
 	for !r.lane.AllCompleted() && r.LeaderTerm() == term &&
 		r.raft.BasicStatus().LeadTransferee == raft.None {
 		diskIdle := len(r.writes) == 0
-		data := r.lane.Seal(diskIdle)
+		data := r.lane.TakeProposal(diskIdle)
 		if data == nil {
 			return
 		}
-		r.reservedBytes += wal.EntryCost(data)
+		r.reservedBytes += wal.EntryDiskBytes(data)
 		if err := r.raft.Propose(data); err != nil {
 			panic(fmt.Sprintf("BUG: replicate: propose on leader %x in term %d: %v", r.id, term, err))
 		}
@@ -47,7 +47,7 @@ func (r *Replica) Work() (workDone int) {
 	if r.Err() != nil {
 		return 0
 	}
-	synced := r.lane.TakeStoredCount()
+	synced := r.lane.TakeStoredWriteCount()
 	for _, w := range r.writes[:synced] {
 		if w.Entry.Index != 0 {
 			r.storedIndex = w.Entry.Index
@@ -55,7 +55,7 @@ func (r *Replica) Work() (workDone int) {
 		if w.Snapshot != nil {
 			r.pendingSnapshots--
 		}
-		r.onSynced(w.Write)
+		r.onSynced(w.RaftWrite)
 		r.deliverResponses(w.responses)
 	}
 	r.writes = slices.Delete(r.writes, 0, synced)
@@ -109,7 +109,7 @@ func (r *Replica) processReady() {
 		r.reservedBytes = 0
 	}
 	for r.submittedWrites < len(r.writes) {
-		if err := r.lane.Store(r.writes[r.submittedWrites].Write); err != nil {
+		if err := r.lane.Store(r.writes[r.submittedWrites].RaftWrite); err != nil {
 			break // the next call retries
 		}
 		r.submittedWrites++
@@ -125,18 +125,18 @@ func (r *Replica) queueWrites(m *raftpb.Message) {
 	}
 	if m.Snapshot != nil {
 		r.installSnapshot(m.Snapshot.Data)
-		r.queueWrite(&wal.Write{Snapshot: m.Snapshot.Data})
+		r.queueWrite(&wal.RaftWrite{Snapshot: m.Snapshot.Data})
 	}
 	for i := range m.Entries {
 		e := &m.Entries[i]
 		if hasBatches(e) {
-			r.reservedBytes -= wal.EntryCost(e.Data)
+			r.reservedBytes -= wal.EntryDiskBytes(e.Data)
 		}
 		r.log.append(*e)
-		r.queueWrite(&wal.Write{Entry: toWALEntry(e)})
+		r.queueWrite(&wal.RaftWrite{Entry: toWALEntry(e)})
 	}
 	if voteChanged && m.Snapshot == nil && len(m.Entries) == 0 {
-		r.queueWrite(&wal.Write{})
+		r.queueWrite(&wal.RaftWrite{})
 	}
 	switch n := len(r.writes); {
 	case n == 0:
@@ -149,9 +149,9 @@ func (r *Replica) queueWrites(m *raftpb.Message) {
 }
 
 // queueWrite adds the current term and vote to w and queues it.
-func (r *Replica) queueWrite(w *wal.Write) {
+func (r *Replica) queueWrite(w *wal.RaftWrite) {
 	w.Term, w.Vote = wal.Term(r.hardState.Term), r.hardState.Vote
-	r.writes = append(r.writes, pendingWrite{Write: w})
+	r.writes = append(r.writes, pendingWrite{RaftWrite: w})
 }
 
 // installSnapshot resets the in-memory log and the configuration to those of an encoded snapshot.
@@ -194,10 +194,10 @@ func (r *Replica) send(m *raftpb.Message) {
 		}
 		prev, _ := r.log.entryID(m.Index)
 		last, _ := r.log.entryID(m.Index + uint64(len(m.Entries)))
-		r.outgoing.sum, r.outgoing.lastSum = prev.Sum, last.Sum
+		r.outgoing.sum, r.outgoing.lastSum = prev.Checksum, last.Checksum
 	case raftpb.MsgHeartbeat:
 		committed, ok := r.log.entryID(m.Commit)
-		r.outgoing.sum, r.outgoing.hasCommitSum = committed.Sum, ok
+		r.outgoing.sum, r.outgoing.hasCommitSum = committed.Checksum, ok
 		r.outgoing.Reject = r.ticksWithoutCommit >= stalledCommitTicks
 	case raftpb.MsgSnap:
 		// Assume delivery. If the snapshot is lost, the follower rejects the next append.
@@ -233,10 +233,10 @@ func (r *Replica) applyEntries(m *raftpb.Message) {
 			r.raft.ApplyConfChange(change)
 			// An empty write persists the commit index. Without it, a restarted replica would
 			// still need a quorum of the old configuration.
-			r.queueWrite(&wal.Write{})
+			r.queueWrite(&wal.RaftWrite{})
 		}
 		r.appliedIndex, r.appliedTerm = e.Index, e.Term
-		r.lane.SetCommit(e.Index)
+		r.lane.SetCommitIndex(e.Index)
 		r.machine.OnEntry(wal.Term(e.Term), data)
 	}
 	r.deliverResponses(m.Responses)

@@ -127,7 +127,7 @@ func New(lane *wal.Lane, recovered *wal.Recovered, machine StateMachine) (*Repli
 		},
 	}
 	lastConfChange := snapshotEnd.Index
-	for _, e := range recovered.Pending {
+	for _, e := range recovered.PendingEntries {
 		r.log.append(toRaftEntry(e))
 		if e.IsConfChange {
 			// A membership change is proposed only after the previous change has committed.
@@ -138,10 +138,10 @@ func New(lane *wal.Lane, recovered *wal.Recovered, machine StateMachine) (*Repli
 		}
 	}
 	r.storedIndex = r.log.lastIndex()
-	if u := recovered.Uncertain; u != nil {
+	if u := recovered.UncertainTail; u != nil {
 		last, _ := r.log.entryID(r.storedIndex)
 		r.uncertain = &uncertainty{
-			limit: u.Limit, nonce: u.Nonce, synced: last, peerEnds: map[uint64]wal.EntryID{},
+			limit: u.MaxLastEntry, nonce: u.Nonce, synced: last, peerEnds: map[uint64]wal.EntryID{},
 		}
 	}
 	r.raft, err = raft.NewRawNode(&raft.Config{
@@ -188,7 +188,7 @@ func (r *Replica) Tick() {
 	}
 	r.raft.Tick()
 	r.requestTails()
-	r.lane.Settled(r.appliedIndex) // prompts an idle lane to give the applied entries full effect
+	r.lane.PollApplied(r.appliedIndex) // prompts an idle lane to give the applied entries full effect
 	r.updateDiskLag()
 
 	hasUncommitted := r.log.lastIndex() != r.hardState.Commit

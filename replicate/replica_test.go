@@ -39,7 +39,7 @@ type testNode struct {
 func (n *testNode) OnEntry(term wal.Term, data []byte) {
 	n.applied += string(data)
 	if len(data) > 0 && term == n.proposedTerm {
-		n.lane.Complete(n)
+		n.lane.CompleteProposal(n)
 	}
 }
 
@@ -96,7 +96,7 @@ func (g *testGroup) must(err error) {
 func (g *testGroup) addNode() *testNode {
 	n := &testNode{group: g, disk: faultfs.New(64 << 20)}
 	g.nodes = append(g.nodes, n)
-	first := &wal.Write{ReplicaID: uint64(len(g.nodes))}
+	first := &wal.RaftWrite{ReplicaID: uint64(len(g.nodes))}
 	if first.ReplicaID == 1 {
 		first.Term = 1
 		first.Members = Members{Revision: 1, Voters: []uint64{1}}.Encode()
@@ -104,7 +104,7 @@ func (g *testGroup) addNode() *testNode {
 	opts := wal.Options{
 		Now: time.Now, FS: n.disk, Backend: wal.BackendSync, SegmentBytes: 256 << 10, Notify: func() {},
 	}
-	g.must(wal.Prepare("lane", opts, first))
+	g.must(wal.StoreOffline("lane", opts, first))
 	lane, recovered, err := wal.Open("lane", opts)
 	g.must(err)
 	g.t.Cleanup(func() { lane.Close() })
@@ -315,7 +315,7 @@ func TestReplicaStopsOnInconsistentHeartbeat(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			withThreeVoters(t, func(t *testing.T, a, b, _ *testNode) {
 				last := b.Status().Last
-				b.Step(&Message{sum: last.Sum + 1, hasCommitSum: true, Message: raftpb.Message{
+				b.Step(&Message{sum: last.Checksum + 1, hasCommitSum: true, Message: raftpb.Message{
 					Type: raftpb.MsgHeartbeat, From: a.id, To: b.id, Term: uint64(a.LeaderTerm()),
 					Commit: last.Index + test.beyondCommit,
 				}})

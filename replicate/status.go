@@ -14,7 +14,9 @@ func (r *Replica) Initialized() bool { return r.pendingSnapshots == 0 && len(r.m
 
 // Settled reports whether all applied entries have taken full effect in the lane, including their
 // trims and deletions. If they have not, the lane calls wal.Options.Notify once they have.
-func (r *Replica) Settled() bool { return r.pendingSnapshots == 0 && r.lane.Settled(r.appliedIndex) }
+func (r *Replica) Settled() bool {
+	return r.pendingSnapshots == 0 && r.lane.PollApplied(r.appliedIndex)
+}
 
 // A Summary is an opaque, comparable digest of a replica's role and membership that is cheap to
 // compute. When it changes, the caller should read Status again.

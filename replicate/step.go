@@ -106,12 +106,12 @@ func (r *Replica) checkLostEntries(m *Message) error {
 			return fmt.Errorf("%w: log ends at entry %d, but entry %d was acknowledged",
 				ErrStateLost, r.log.lastIndex(), m.Commit)
 		}
-		if local, ok := r.log.entryID(m.Commit); ok && m.hasCommitSum && local.Sum != m.sum {
+		if local, ok := r.log.entryID(m.Commit); ok && m.hasCommitSum && local.Checksum != m.sum {
 			return fmt.Errorf("%w: entry %d differs from the leader's", ErrStateLost, m.Commit)
 		}
 	case raftpb.MsgApp:
 		local, ok := r.log.entryID(m.Index)
-		if ok && local.Sum != m.sum && uint64(local.Term) == m.LogTerm {
+		if ok && local.Checksum != m.sum && uint64(local.Term) == m.LogTerm {
 			return fmt.Errorf("%w: entry %d differs from the leader's", ErrStateLost, m.Index)
 		}
 	}
@@ -132,7 +132,7 @@ func (r *Replica) reserveEntries(entries []raftpb.Entry) int {
 		if err := r.lane.ReserveEntry(e.Data); err != nil {
 			return i
 		}
-		r.reservedBytes += wal.EntryCost(e.Data)
+		r.reservedBytes += wal.EntryDiskBytes(e.Data)
 	}
 	return len(entries)
 }

@@ -132,14 +132,14 @@ func (r *Replica) tryResolveUncertainty() {
 		return
 	}
 	r.uncertain = nil
-	r.lane.ResolveUncertainty()
+	r.lane.ClearUncertainTail()
 	if r.members.IsSoleVoter(r.id) {
 		r.Campaign()
 	}
 }
 
 // onSynced tracks the last entry on disk, after w has become durable.
-func (r *Replica) onSynced(w *wal.Write) {
+func (r *Replica) onSynced(w *wal.RaftWrite) {
 	switch {
 	case r.uncertain == nil:
 	case w.Entry.Index != 0:

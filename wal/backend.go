@@ -17,9 +17,9 @@ type Backend interface {
 	Close() error
 }
 
-// A poller is a Backend whose blocked goroutine can be woken by a busy owner sooner than by the Go
-// runtime.
-type poller interface {
+// A completionPoller is a Backend that can be polled for a finished sync. A busy event loop that
+// polls wakes the waiting goroutine sooner than the Go runtime would.
+type completionPoller interface {
 	// Poll wakes the blocked goroutine if its sync has completed. Any goroutine may call Poll until
 	// the Backend is closed.
 	Poll()

@@ -32,26 +32,26 @@ import (
 // 1.23 and later, and adds three goroutine switches per completion. At most one request is in
 // flight.
 type ringBackend struct {
-	fd      int
-	rings   []byte
-	sqeMem  []byte
-	sqTail  *uint32
-	sqMask  uint32
-	sqArray []uint32
-	sqes    []iouring_syscall.SubmissionQueueEntry64
-	cqHead  *uint32
-	cqTail  *uint32
-	cqMask  uint32
-	cqes    []iouring_syscall.CompletionQueueEvent16
+	fd         int
+	ringMemory []byte
+	sqeMem     []byte
+	sqTail     *uint32
+	sqMask     uint32
+	sqArray    []uint32
+	sqes       []iouring_syscall.SubmissionQueueEntry64
+	cqHead     *uint32
+	cqTail     *uint32
+	cqMask     uint32
+	cqes       []iouring_syscall.CompletionQueueEvent16
 
-	event   *os.File      // eventfd that the kernel signals on every completion
-	wake    chan struct{} // signals a possible completion; capacity 1
-	waiting atomic.Bool   // a sync is in flight, so Poll should check for it
+	eventFD      *os.File      // eventfd that the kernel signals on every completion
+	wake         chan struct{} // signals a possible completion; capacity 1
+	syncInFlight atomic.Bool   // a sync is in flight, so Poll should check for it
 
 	// The remaining fields belong to the goroutine that calls Write.
 	singleBatchSyncs int // consecutive single-batch syncs, including the next; 0 if unknown
 	idleCPU          idleCPUDetector
-	useSyscall       bool // the next sync uses fdatasync instead of the ring
+	useBlockingSync  bool // the next sync uses fdatasync instead of the ring
 }
 
 // singleBatchSyncThreshold is the number of consecutive single-batch syncs at which the backend
@@ -82,7 +82,7 @@ func (r *ringBackend) init(params *iouring_syscall.IOURingParams) (err error) {
 	size := max(int(params.SQOffset.Array)+int(params.SQEntries)*4,
 		int(params.CQOffset.Cqes)+int(params.CQEntries)*int(unsafe.Sizeof(iouring_syscall.CompletionQueueEvent16{})))
 	const prot, share = unix.PROT_READ | unix.PROT_WRITE, unix.MAP_SHARED | unix.MAP_POPULATE
-	r.rings, err = unix.Mmap(r.fd, int64(iouring_syscall.IORING_OFF_SQ_RING), size, prot, share)
+	r.ringMemory, err = unix.Mmap(r.fd, int64(iouring_syscall.IORING_OFF_SQ_RING), size, prot, share)
 	if err != nil {
 		return fmt.Errorf("map rings: %w", err)
 	}
@@ -91,18 +91,18 @@ func (r *ringBackend) init(params *iouring_syscall.IOURingParams) (err error) {
 	if err != nil {
 		return fmt.Errorf("map submission entries: %w", err)
 	}
-	at := func(off uint32) *uint32 { return (*uint32)(unsafe.Pointer(&r.rings[off])) }
+	at := func(off uint32) *uint32 { return (*uint32)(unsafe.Pointer(&r.ringMemory[off])) }
 	r.sqTail, r.sqMask = at(params.SQOffset.Tail), *at(params.SQOffset.RingMask)
 	r.cqHead, r.cqTail, r.cqMask = at(params.CQOffset.Head), at(params.CQOffset.Tail), *at(params.CQOffset.RingMask)
 	r.sqArray = unsafe.Slice(at(params.SQOffset.Array), params.SQEntries)
 	r.sqes = unsafe.Slice((*iouring_syscall.SubmissionQueueEntry64)(unsafe.Pointer(&r.sqeMem[0])), params.SQEntries)
-	r.cqes = unsafe.Slice((*iouring_syscall.CompletionQueueEvent16)(unsafe.Pointer(&r.rings[params.CQOffset.Cqes])),
+	r.cqes = unsafe.Slice((*iouring_syscall.CompletionQueueEvent16)(unsafe.Pointer(&r.ringMemory[params.CQOffset.Cqes])),
 		params.CQEntries)
 	event, err := unix.Eventfd(0, unix.EFD_CLOEXEC|unix.EFD_NONBLOCK)
 	if err != nil {
 		return fmt.Errorf("eventfd: %w", err)
 	}
-	r.event = os.NewFile(uintptr(event), "eventfd")
+	r.eventFD = os.NewFile(uintptr(event), "eventfd")
 	number := int32(event)
 	if err := iouring_syscall.IOURingRegister(r.fd, iouring_syscall.IORING_REGISTER_EVENTFD,
 		unsafe.Pointer(&number), 1); err != nil {
@@ -115,14 +115,14 @@ func (r *ringBackend) init(params *iouring_syscall.IOURingParams) (err error) {
 func (r *ringBackend) watchEventFD() {
 	var count [8]byte
 	for {
-		if _, err := r.event.Read(count[:]); err != nil {
+		if _, err := r.eventFD.Read(count[:]); err != nil {
 			return
 		}
-		r.signal()
+		r.wakeWaiter()
 	}
 }
 
-func (r *ringBackend) signal() {
+func (r *ringBackend) wakeWaiter() {
 	select {
 	case r.wake <- struct{}{}:
 	default:
@@ -132,22 +132,22 @@ func (r *ringBackend) signal() {
 // Poll wakes the goroutine blocked in Sync if the sync has completed. Any goroutine may call Poll.
 // It makes no system call.
 func (r *ringBackend) Poll() {
-	if r.waiting.Load() && atomic.LoadUint32(r.cqHead) != atomic.LoadUint32(r.cqTail) {
-		r.signal()
+	if r.syncInFlight.Load() && atomic.LoadUint32(r.cqHead) != atomic.LoadUint32(r.cqTail) {
+		r.wakeWaiter()
 	}
 }
 
 func (r *ringBackend) Name() string { return "io_uring" }
 
 func (r *ringBackend) Close() error {
-	if r.event != nil {
-		_ = r.event.Close()
+	if r.eventFD != nil {
+		_ = r.eventFD.Close()
 	}
 	if r.sqeMem != nil {
 		_ = unix.Munmap(r.sqeMem)
 	}
-	if r.rings != nil {
-		_ = unix.Munmap(r.rings)
+	if r.ringMemory != nil {
+		_ = unix.Munmap(r.ringMemory)
 	}
 	return unix.Close(r.fd)
 }
@@ -162,19 +162,19 @@ func (r *ringBackend) Write(f File, bufs [][]byte, off int64, sync bool) error {
 // HintNextSync implements syncHinter.
 func (r *ringBackend) HintNextSync(batches int, now time.Time) {
 	if batches != 1 {
-		r.singleBatchSyncs, r.useSyscall = 0, false
+		r.singleBatchSyncs, r.useBlockingSync = 0, false
 		return
 	}
 	r.singleBatchSyncs = min(r.singleBatchSyncs+1, singleBatchSyncThreshold)
 	spare := r.idleCPU.hasIdleCPU(now)
-	r.useSyscall = spare && r.singleBatchSyncs == singleBatchSyncThreshold
+	r.useBlockingSync = spare && r.singleBatchSyncs == singleBatchSyncThreshold
 }
 
 // Sync submits an fdatasync of f and waits for its completion. A failed sync is never retried.
 func (r *ringBackend) Sync(f File) error {
 	fd, ok := f.Fd()
-	if !ok || r.useSyscall {
-		r.useSyscall = false
+	if !ok || r.useBlockingSync {
+		r.useBlockingSync = false
 		return f.Datasync()
 	}
 	tail := *r.sqTail
@@ -184,8 +184,8 @@ func (r *ringBackend) Sync(f File) error {
 	r.sqes[k].PrepOperation(iouring_syscall.IORING_OP_FSYNC, int32(fd), 0, 0, 0)
 	r.sqes[k].SetOpFlags(iouring_syscall.IORING_FSYNC_DATASYNC)
 	atomic.StoreUint32(r.sqTail, tail+1)
-	r.waiting.Store(true)
-	defer r.waiting.Store(false)
+	r.syncInFlight.Store(true)
+	defer r.syncInFlight.Store(false)
 	if err := r.submit(); err != nil {
 		return fmt.Errorf("wal: io_uring submit: %w", err)
 	}

@@ -25,9 +25,9 @@ type MissingRange struct {
 // ranges are dropped, and a later read detects them again.
 const maxCorruptRanges = 256
 
-// recordCorruptRange remembers that a read found corrupt data, so that a replica can repair it. It
+// rememberCorruptRange remembers that a read found corrupt data, so that a replica can repair it. It
 // does nothing on a standalone lane.
-func (l *Lane) recordCorruptRange(found MissingRange) {
+func (l *Lane) rememberCorruptRange(found MissingRange) {
 	x := l.idx
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -86,23 +86,23 @@ func (s *shardIndex) findSlot(slot uint8, offset record.Offset) *slotLocation {
 // the order of ranges. The result is limited to about one commit group, and is nil if this lane has
 // none of the data. FetchOffCore blocks on disk I/O and returns an error only if a read fails.
 func (l *Lane) FetchOffCore(ranges []MissingRange) ([]byte, error) {
-	var g openGroup
+	var g groupBuffer
 	for _, k := range ranges {
-		if len(g.body) >= l.opts.MaxGroupBytes || len(g.dir) == maxGroupEntries {
+		if len(g.body) >= l.opts.MaxGroupBytes || len(g.directory) == maxGroupBatches {
 			break
 		}
 		if err := l.fetchRange(&g, k); err != nil {
 			return nil, err
 		}
 	}
-	if len(g.dir) == 0 {
+	if len(g.directory) == 0 {
 		return nil, nil
 	}
-	return packBatches(g.dir, g.body), nil
+	return packBatches(g.directory, g.body), nil
 }
 
 // fetchRange adds the first readable batches of k to g, skipping trimmed and corrupt records.
-func (l *Lane) fetchRange(g *openGroup, k MissingRange) error {
+func (l *Lane) fetchRange(g *groupBuffer, k MissingRange) error {
 	if k.Slot != 0 {
 		value, offset, ok, err := l.ReadSnapshotSlotOffCore(k.Shard, k.Slot)
 		if ok && offset == k.From {
@@ -128,7 +128,7 @@ func (l *Lane) fetchRange(g *openGroup, k MissingRange) error {
 		if errors.Is(err, ErrUnknownShard) {
 			break
 		}
-		for i := range min(len(batches), maxGroupEntries-len(g.dir)) {
+		for i := range min(len(batches), maxGroupBatches-len(g.directory)) {
 			g.add(&batches[i], OnCommit, 0)
 		}
 		return err
@@ -143,17 +143,17 @@ func (l *Lane) BackfillOffCore(data []byte) error {
 	if err := CheckBatches(data); err != nil {
 		return err
 	}
-	if minBytes := l.minRejectedCost.Load(); l.diskFull.Load() || minBytes > 0 && EntryCost(data) >= minBytes {
+	if minBytes := l.minRejectedBytes.Load(); l.diskFull.Load() || minBytes > 0 && EntryDiskBytes(data) >= minBytes {
 		return ErrDiskFull
 	}
-	j := &writeJob{backfill: true, reply: make(chan error, 1)}
+	j := &writeJob{isBackfill: true, reply: make(chan error, 1)}
 	for b := range Batches(data) {
-		b.moved = true
+		b.relocated = true
 		j.batches = append(j.batches, *b)
 	}
 	err := l.submitJob(j)
 	if errors.Is(err, ErrBusy) {
-		l.wantedCapacity.Store(EntryCost(data))
+		l.neededSegmentBytes.Store(EntryDiskBytes(data))
 		l.manager.wakeUp()
 	}
 	return err
@@ -169,11 +169,11 @@ func (l *Lane) isCommittedBatch(b *Batch) bool {
 	if s != nil && b.Kind == KindSnapshotSlot {
 		return s.findSlot(b.Slot, b.Base) != nil
 	}
-	return s != nil && b.Kind.hasOffsets() && b.End() <= x.endAt(s, 0)
+	return s != nil && b.Kind.hasOffsets() && b.End() <= x.shardEndAtIndex(s, 0)
 }
 
-// markRepaired removes the data that b replaces from x.corruptRanges. The caller holds x.mu for
-// writing.
+// markRepaired removes the offsets or the snapshot slot in b from the list of corrupt ranges. The
+// caller holds x.mu for writing.
 func (x *index) markRepaired(b *Batch) {
 	for i := len(x.corruptRanges) - 1; i >= 0; i-- {
 		k := &x.corruptRanges[i]
@@ -190,9 +190,9 @@ func (x *index) markRepaired(b *Batch) {
 // PauseCompactionOffCore.
 const compactionPauseDuration = 30 * time.Second
 
-// PauseCompactionOffCore asks the owner to postpone changelog compaction for 30 seconds, so that a
-// backup or another replica can finish reading the data listed in a Snapshot. Another call extends
-// the pause.
+// PauseCompactionOffCore asks the lane's event loop to postpone changelog compaction for 30
+// seconds, so that a backup or another replica can finish reading the data listed in a Snapshot.
+// Another call extends the pause.
 func (l *Lane) PauseCompactionOffCore() {
 	if !l.IsPlaceholderOffCore() {
 		l.compactionPausedUntil.Store(l.opts.Now().Add(compactionPauseDuration).UnixNano())

@@ -36,24 +36,24 @@ func (k Kind) hasOffsets() bool { return k == KindRecords }
 
 // Flags in a batch header and in its directory entry. The values are stored on disk.
 const (
-	flagProducer = 1 // the producer ID and sequence are present
-	flagMoved    = 2 // see Batch.moved
+	flagHasProducer = 1 // the producer ID and sequence are present
+	flagRelocated   = 2 // see Batch.relocated
 )
 
 // Encoded sizes, in bytes, of the fixed batch header and of the optional producer fields.
 const (
-	batchHeaderSize = 32
-	producerSize    = 16
+	batchHeaderSize    = 32
+	producerFieldsSize = 16
 )
 
 // A Batch is the unit of appending: the records of one publish to one shard, or a snapshot slot
 // value. Append copies the slices. In a Batch returned by a Reader, they point into the Reader's
 // buffer and are valid until its next call.
 type Batch struct {
-	Kind  Kind
-	moved bool  // rewritten by compaction or backfill; the original may still exist
-	Slot  uint8 // slot number of a KindSnapshotSlot batch
-	Shard uint64
+	Kind      Kind
+	relocated bool  // copied by compaction or backfill; the original may still exist
+	Slot      uint8 // slot number of a KindSnapshotSlot batch
+	Shard     uint64
 	// Base is the offset of the first record. On append it must equal the shard's end. For a
 	// snapshot slot, it is the offset up to which the value reflects the shard's records.
 	Base  record.Offset
@@ -137,17 +137,17 @@ func validExtensions(e []byte) bool {
 func (b *Batch) encodedSize() int {
 	n := batchHeaderSize + len(b.Extensions) + len(b.Records)
 	if b.Producer != 0 || b.Sequence != 0 {
-		n += producerSize
+		n += producerFieldsSize
 	}
 	return n
 }
 
 func (b *Batch) diskFlags() (f uint8) {
 	if b.Producer != 0 || b.Sequence != 0 {
-		f |= flagProducer
+		f |= flagHasProducer
 	}
-	if b.moved {
-		f |= flagMoved
+	if b.relocated {
+		f |= flagRelocated
 	}
 	return f
 }
@@ -165,7 +165,7 @@ func appendBatch(dst []byte, b *Batch) []byte {
 	dst = le.AppendUint64(dst, b.Shard)
 	dst = le.AppendUint64(dst, uint64(b.Base))
 	dst = le.AppendUint64(dst, uint64(b.Time))
-	if f&flagProducer != 0 {
+	if f&flagHasProducer != 0 {
 		dst = le.AppendUint64(dst, b.Producer)
 		dst = le.AppendUint64(dst, b.Sequence)
 	}
@@ -181,22 +181,22 @@ func parseBatch(p []byte, b *Batch) error {
 		return errBadBatch
 	}
 	f := p[1]
-	*b = Batch{Kind: Kind(p[0]), moved: f&flagMoved != 0, Count: le.Uint32(p[4:]), Shard: le.Uint64(p[8:]),
+	*b = Batch{Kind: Kind(p[0]), relocated: f&flagRelocated != 0, Count: le.Uint32(p[4:]), Shard: le.Uint64(p[8:]),
 		Base: record.Offset(le.Uint64(p[16:])), Time: int64(le.Uint64(p[24:]))}
 	ext := int(le.Uint16(p[2:]))
 	if b.Kind == KindSnapshotSlot {
 		b.Slot, b.Count = uint8(b.Count>>24), b.Count&(1<<24-1)
 	}
-	if b.Kind == 0 || f&^(flagProducer|flagMoved) != 0 || b.Kind.hasOffsets() != (b.Count > 0) || b.End() < b.Base {
+	if b.Kind == 0 || f&^(flagHasProducer|flagRelocated) != 0 || b.Kind.hasOffsets() != (b.Count > 0) || b.End() < b.Base {
 		return errBadBatch
 	}
 	p = p[batchHeaderSize:]
-	if f&flagProducer != 0 {
-		if len(p) < producerSize {
+	if f&flagHasProducer != 0 {
+		if len(p) < producerFieldsSize {
 			return errBadBatch
 		}
 		b.Producer, b.Sequence = le.Uint64(p), le.Uint64(p[8:])
-		p = p[producerSize:]
+		p = p[producerFieldsSize:]
 		if b.Producer == 0 && b.Sequence == 0 {
 			return errBadBatch
 		}
@@ -208,8 +208,8 @@ func parseBatch(p []byte, b *Batch) error {
 	return nil
 }
 
-// clip reduces b to the records with offsets in [from, to). The range must overlap b.
-func (b *Batch) clip(from, to record.Offset) error {
+// clipToOffsets reduces b to the records with offsets in [from, to). The range must overlap b.
+func (b *Batch) clipToOffsets(from, to record.Offset) error {
 	rec, n := b.Records, b.Count
 	for b.Base < from {
 		size, err := recordSize(rec)

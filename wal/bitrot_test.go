@@ -81,7 +81,7 @@ func checkCorruptImage(t *testing.T, image *faultfs.Disk, opts wal.Options, plac
 	if len(v.Corruption) == 0 && !place.Last {
 		return errors.New("verify sees nothing")
 	}
-	opts.FS, opts.IdleMarkDelay = image, time.Hour
+	opts.FS, opts.SyncMarkerDelay = image, time.Hour
 	o, err := tryOpen(t, "l", opts)
 	if err != nil {
 		return err

@@ -29,7 +29,7 @@ func groupsOf(t *testing.T, dir string) (list []groupHeader, names []string, at 
 				break
 			}
 			h := g.groupHeader
-			h.dir, h.prevEnds = append([]dirEntry(nil), g.dir...), append([]shardEnd(nil), g.prevEnds...)
+			h.directory, h.prevShardEnds = append([]dirEntry(nil), g.directory...), append([]shardEnd(nil), g.prevShardEnds...)
 			list, names, at = append(list, h), append(names, s.name), append(at, g.pos)
 			pos = g.pos + g.diskLen()
 		}
@@ -42,12 +42,12 @@ func groupsOf(t *testing.T, dir string) (list []groupHeader, names []string, at 
 func TestTermsAndIndexes(t *testing.T) {
 	dir := t.TempDir()
 	opts := testOptions()
-	opts.SegmentBytes, opts.SparsePercent = 64<<10, -1
+	opts.SegmentBytes, opts.CompactBelowLivePercent = 64<<10, -1
 	published := uint64(0)
 	for opening := range Term(12) {
 		r := openTestOwner(t, dir, opts)
-		if r.rec.Term != opening+1 || r.rec.Index != published {
-			t.Errorf("opening %d: term %d, index %d of %d", opening, r.rec.Term, r.rec.Index, published)
+		if r.rec.Term != opening+1 || r.rec.LastIndex != published {
+			t.Errorf("opening %d: term %d, index %d of %d", opening, r.rec.Term, r.rec.LastIndex, published)
 		}
 		if opening == 0 {
 			// enough shards that a checkpoint often does not fit
@@ -68,16 +68,16 @@ func TestTermsAndIndexes(t *testing.T) {
 	indexes := []uint64{0} // last entry index after each group
 	fresh := []uint64{1}   // groups that began a term
 	for i, h := range groups {
-		own := len(h.dir) > 0 && h.dir[0].kind == KindRecords
+		own := len(h.directory) > 0 && h.directory[0].kind == KindRecords
 		if own {
 			last.Index, last.Term = last.Index+1, h.term
 		}
-		if h.local == own || h.index != last.Index || h.entryTerm != last.Term || h.prevSum != last.Sum {
+		if h.localOnly == own || h.entryIndex != last.Index || h.entryTerm != last.Term || h.prevEntryChecksum != last.Checksum {
 			t.Fatalf("group %d of %s: %+v behind %+v", i, names[i], h, last)
 		}
 		last = h.lastEntry()
 		indexes = append(indexes, last.Index)
-		if h.sequence != uint64(i+1) || h.commit != indexes[h.durableSequence] {
+		if h.sequence != uint64(i+1) || h.commitIndex != indexes[h.durableSequence] {
 			t.Fatalf("group %d of %s: %+v, and %d was durable", i, names[i], h, indexes[h.durableSequence])
 		}
 		if i > 0 && h.term != groups[i-1].term {
@@ -107,7 +107,7 @@ func TestLostWrite(t *testing.T) {
 	h := groups[lost]
 	older := testBatch(9, 0, 2, 100)
 	body := appendBatch(nil, older)
-	h.bodyLen, h.dir = uint32(len(body)), []dirEntry{{9, 0, 2, uint32(len(body)), checksum(body), KindRecords, 0}}
+	h.bodyLen, h.directory = uint32(len(body)), []dirEntry{{9, 0, 2, uint32(len(body)), checksum(body), KindRecords, 0}}
 	f, err := os.OpenFile(filepath.Join(dir, names[lost]), os.O_RDWR, 0)
 	if err != nil {
 		t.Fatal(err)

@@ -9,27 +9,27 @@ import (
 // A checkpoint lists a lane's shards, segments and snapshot slots. Each segment normally starts
 // with a checkpoint, so that recovery has to replay only the groups after the newest checkpoint.
 type checkpoint struct {
-	shards       []checkpointShard
-	segments     []uint64 // epochs of the log's segments, oldest first
-	slots        []checkpointSlot
-	replicaState []byte // see index.appendReplicaState; empty on a standalone lane
+	shards        []checkpointShard
+	segmentEpochs []uint64 // epochs of the log's segments, oldest first
+	slots         []checkpointSlot
+	replicaState  []byte // see index.appendReplicaState; empty on a standalone lane
 }
 
 // A checkpointShard is a shard's offset range and last append time in a checkpoint.
 type checkpointShard struct {
-	id         uint64
-	start, end record.Offset
-	lastTime   int64
+	id               uint64
+	start, end       record.Offset
+	lastAppendMicros int64
 }
 
 // A checkpointSlot is the location of a snapshot slot's latest value in a checkpoint.
 type checkpointSlot struct {
-	shard    uint64
-	slot     uint8
-	dirIndex uint16 // position in the group's directory
-	epoch    uint64
-	pos      int64
-	offset   record.Offset
+	shard        uint64
+	slot         uint8
+	dirIndex     uint16 // position in the group's directory
+	segmentEpoch uint64
+	groupPos     int64
+	offset       record.Offset
 }
 
 const (
@@ -42,7 +42,7 @@ var errBadMetadata = errors.New("wal: malformed checkpoint, footer or snapshot")
 
 func appendCheckpoint(dst []byte, c *checkpoint) []byte {
 	dst = le.AppendUint32(dst, uint32(len(c.shards)))
-	dst = le.AppendUint32(dst, uint32(len(c.segments)))
+	dst = le.AppendUint32(dst, uint32(len(c.segmentEpochs)))
 	dst = le.AppendUint32(dst, uint32(len(c.slots)))
 	dst = le.AppendUint32(dst, uint32(len(c.replicaState)))
 	for i := range c.shards {
@@ -50,16 +50,16 @@ func appendCheckpoint(dst []byte, c *checkpoint) []byte {
 		dst = le.AppendUint64(dst, s.id)
 		dst = le.AppendUint64(dst, uint64(s.start))
 		dst = le.AppendUint64(dst, uint64(s.end))
-		dst = le.AppendUint64(dst, uint64(s.lastTime))
+		dst = le.AppendUint64(dst, uint64(s.lastAppendMicros))
 	}
-	for _, e := range c.segments {
+	for _, e := range c.segmentEpochs {
 		dst = le.AppendUint64(dst, e)
 	}
 	for i := range c.slots {
 		r := &c.slots[i]
 		dst = le.AppendUint64(dst, r.shard)
-		dst = le.AppendUint64(dst, r.epoch)
-		dst = le.AppendUint64(dst, uint64(r.pos))
+		dst = le.AppendUint64(dst, r.segmentEpoch)
+		dst = le.AppendUint64(dst, uint64(r.groupPos))
 		dst = le.AppendUint64(dst, uint64(r.offset))
 		dst = le.AppendUint16(dst, r.dirIndex)
 		dst = append(dst, r.slot, 0, 0, 0, 0, 0)
@@ -80,9 +80,9 @@ func parseCheckpoint(p []byte, c *checkpoint) error {
 	}
 	p = p[checkpointHeaderSize:]
 	*c = checkpoint{
-		shards:   make([]checkpointShard, 0, shards),
-		segments: make([]uint64, 0, segments),
-		slots:    make([]checkpointSlot, 0, slots),
+		shards:        make([]checkpointShard, 0, shards),
+		segmentEpochs: make([]uint64, 0, segments),
+		slots:         make([]checkpointSlot, 0, slots),
 	}
 	for range shards {
 		s := checkpointShard{le.Uint64(p), record.Offset(le.Uint64(p[8:])), record.Offset(le.Uint64(p[16:])),
@@ -94,15 +94,15 @@ func parseCheckpoint(p []byte, c *checkpoint) error {
 		p = p[checkpointShardSize:]
 	}
 	for range segments {
-		c.segments = append(c.segments, le.Uint64(p))
+		c.segmentEpochs = append(c.segmentEpochs, le.Uint64(p))
 		p = p[8:]
 	}
 	for range slots {
 		if p[35]|p[36]|p[37]|p[38]|p[39] != 0 {
 			return errBadMetadata
 		}
-		c.slots = append(c.slots, checkpointSlot{shard: le.Uint64(p), epoch: le.Uint64(p[8:]),
-			pos: int64(le.Uint64(p[16:])), offset: record.Offset(le.Uint64(p[24:])),
+		c.slots = append(c.slots, checkpointSlot{shard: le.Uint64(p), segmentEpoch: le.Uint64(p[8:]),
+			groupPos: int64(le.Uint64(p[16:])), offset: record.Offset(le.Uint64(p[24:])),
 			dirIndex: le.Uint16(p[32:]), slot: p[34]})
 		p = p[checkpointSlotSize:]
 	}
@@ -113,29 +113,29 @@ func parseCheckpoint(p []byte, c *checkpoint) error {
 // An offsetRun is a range of a shard's offsets whose batches are stored in order in a single
 // segment. A footer lists the runs that its segment had when it was sealed.
 type offsetRun struct {
-	shard            uint64
-	from, to         record.Offset
-	bytes            int64 // encoded bytes of its batches
-	minTime, maxTime int64
-	moved            bool // rewritten by compaction or backfill; may overlap older segments
-	entries          uint32
+	shard                        uint64
+	from, to                     record.Offset
+	encodedBytes                 int64 // encoded bytes of its batches
+	minTimeMicros, maxTimeMicros int64
+	relocated                    bool // copied by compaction or backfill; may overlap older segments
+	indexEntryCount              uint32
 }
 
 // An indexEntry is an entry of a sparse index. It maps the base offset of a batch to the group that
 // contains the batch.
 type indexEntry struct {
-	offset      record.Offset
-	time        int64  // append time of that batch
-	block       uint32 // position of the group, in units of blockSize
-	bytesBefore uint32 // bytes of the run before that batch
+	offset         record.Offset
+	timeMicros     int64  // append time of that batch
+	groupBlock     uint32 // position of the group, in units of blockSize
+	runBytesBefore uint32 // bytes of the run before that batch
 }
 
 const (
-	runSize        = 56
+	offsetRunSize  = 56
 	indexEntrySize = 24
 )
 
-func appendRuns(dst []byte, runs []offsetRun) []byte {
+func appendOffsetRuns(dst []byte, runs []offsetRun) []byte {
 	dst = le.AppendUint32(dst, uint32(len(runs)))
 	dst = le.AppendUint32(dst, 0)
 	for i := range runs {
@@ -143,21 +143,21 @@ func appendRuns(dst []byte, runs []offsetRun) []byte {
 		dst = le.AppendUint64(dst, r.shard)
 		dst = le.AppendUint64(dst, uint64(r.from))
 		dst = le.AppendUint64(dst, uint64(r.to))
-		dst = le.AppendUint64(dst, uint64(r.bytes))
-		dst = le.AppendUint64(dst, uint64(r.minTime))
-		dst = le.AppendUint64(dst, uint64(r.maxTime))
+		dst = le.AppendUint64(dst, uint64(r.encodedBytes))
+		dst = le.AppendUint64(dst, uint64(r.minTimeMicros))
+		dst = le.AppendUint64(dst, uint64(r.maxTimeMicros))
 		moved := uint32(0)
-		if r.moved {
+		if r.relocated {
 			moved = 1
 		}
 		dst = le.AppendUint32(dst, moved)
-		dst = le.AppendUint32(dst, r.entries)
+		dst = le.AppendUint32(dst, r.indexEntryCount)
 	}
 	return dst
 }
 
-func parseRuns(p []byte) ([]offsetRun, error) {
-	if len(p) < 8 || le.Uint32(p[4:]) != 0 || uint64(len(p)) != 8+uint64(le.Uint32(p))*runSize {
+func parseOffsetRuns(p []byte) ([]offsetRun, error) {
+	if len(p) < 8 || le.Uint32(p[4:]) != 0 || uint64(len(p)) != 8+uint64(le.Uint32(p))*offsetRunSize {
 		return nil, errBadMetadata
 	}
 	runs := make([]offsetRun, le.Uint32(p))
@@ -165,12 +165,12 @@ func parseRuns(p []byte) ([]offsetRun, error) {
 	for i := range runs {
 		r := &runs[i]
 		*r = offsetRun{shard: le.Uint64(p), from: record.Offset(le.Uint64(p[8:])), to: record.Offset(le.Uint64(p[16:])),
-			bytes: int64(le.Uint64(p[24:])), minTime: int64(le.Uint64(p[32:])), maxTime: int64(le.Uint64(p[40:])),
-			moved: le.Uint32(p[48:]) == 1, entries: le.Uint32(p[52:])}
-		if r.from >= r.to || le.Uint32(p[48:]) > 1 || r.bytes < 0 {
+			encodedBytes: int64(le.Uint64(p[24:])), minTimeMicros: int64(le.Uint64(p[32:])), maxTimeMicros: int64(le.Uint64(p[40:])),
+			relocated: le.Uint32(p[48:]) == 1, indexEntryCount: le.Uint32(p[52:])}
+		if r.from >= r.to || le.Uint32(p[48:]) > 1 || r.encodedBytes < 0 {
 			return nil, errBadMetadata
 		}
-		p = p[runSize:]
+		p = p[offsetRunSize:]
 	}
 	return runs, nil
 }
@@ -179,9 +179,9 @@ func appendIndexEntries(dst []byte, entries []indexEntry) []byte {
 	for i := range entries {
 		e := &entries[i]
 		dst = le.AppendUint64(dst, uint64(e.offset))
-		dst = le.AppendUint64(dst, uint64(e.time))
-		dst = le.AppendUint32(dst, e.block)
-		dst = le.AppendUint32(dst, e.bytesBefore)
+		dst = le.AppendUint64(dst, uint64(e.timeMicros))
+		dst = le.AppendUint32(dst, e.groupBlock)
+		dst = le.AppendUint32(dst, e.runBytesBefore)
 	}
 	return dst
 }

@@ -86,10 +86,10 @@ func TestTwoLostGroupsLeaveShardEndsUnknown(t *testing.T) {
 	_, opts := corruptGroupHeaders(t, 3, 4)
 	o := openOwner(t, "l", opts)
 	defer o.mustClose()
-	if len(o.rec.Corruption) != 1 || !o.rec.Corruption[0].Unattributed {
+	if len(o.rec.Corruption) != 1 || !o.rec.Corruption[0].ShardsUnknown {
 		t.Fatalf("corruption %v", o.rec.Corruption)
 	}
-	// The next group's prevEnds covers shard 3, and shard 5 has a later batch. Only the end of
+	// The next group's prevShardEnds covers shard 3, and shard 5 has a later batch. Only the end of
 	// shard 1 is unknown.
 	if len(o.rec.UnknownEndShards) != 1 || o.rec.UnknownEndShards[0] != 1 {
 		t.Fatalf("suspect %v", o.rec.UnknownEndShards)

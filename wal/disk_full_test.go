@@ -36,7 +36,7 @@ func TestFullDiskForOrdinarySegments(t *testing.T) {
 			t.Fatalf("try %d: %v", n, err)
 		}
 		// groups in flight still hold reservations
-		r.until(func() bool { return r.lane.inFlight == 0 })
+		r.until(func() bool { return r.lane.groupsInFlight == 0 })
 		if err == ErrBusy {
 			r.wait()
 		}
@@ -103,14 +103,14 @@ func TestFullDiskForLargeBatches(t *testing.T) {
 		if err != nil && err != ErrBusy {
 			t.Fatal(err)
 		}
-		r.until(func() bool { return r.lane.inFlight == 0 })
+		r.until(func() bool { return r.lane.groupsInFlight == 0 })
 		if err == ErrBusy {
 			r.wait()
 		}
 	}
 	for range 5 {
 		// A small segment is created automatically and accepts small batches.
-		for r.lane.nextCapacity.Load() == 0 {
+		for r.lane.nextSegmentFreeBytes.Load() == 0 {
 			r.wait()
 		}
 		for range 3 {
@@ -147,11 +147,11 @@ func TestLargeBatchAfterControlReserveIsUsed(t *testing.T) {
 	fs.free.Store(100 << 10)
 	r.publish(1, 1, 1000, OnCommit)
 	// Append small batches until the normal segments are used up and the next segment is small.
-	for next := int64(0); next == 0 || next > 64<<10; next = r.lane.nextCapacity.Load() {
+	for next := int64(0); next == 0 || next > 64<<10; next = r.lane.nextSegmentFreeBytes.Load() {
 		r.publish(1, 1, 4000, OnCommit)
 	}
-	for at := record.Offset(1); r.lane.activeCapacity.Load() >= 0; at++ {
-		if r.lane.activeCapacity.Load() > 2*blockSize {
+	for at := record.Offset(1); r.lane.activeSegmentFreeBytes.Load() >= 0; at++ {
+		if r.lane.activeSegmentFreeBytes.Load() > 2*blockSize {
 			r.publish(1, 1, 4000, OnCommit)
 			continue
 		}
@@ -160,8 +160,8 @@ func TestLargeBatchAfterControlReserveIsUsed(t *testing.T) {
 		}
 		r.flush()
 	}
-	if r.lane.reservedBytes.Load() != 0 || r.lane.nextCapacity.Load() == 0 {
-		t.Fatalf("%d bytes are promised, %d of room next", r.lane.reservedBytes.Load(), r.lane.nextCapacity.Load())
+	if r.lane.reservedBytes.Load() != 0 || r.lane.nextSegmentFreeBytes.Load() == 0 {
+		t.Fatalf("%d bytes are promised, %d of room next", r.lane.reservedBytes.Load(), r.lane.nextSegmentFreeBytes.Load())
 	}
 	fs.free.Store(1 << 30)
 	end, _ := r.lane.End(1)

@@ -9,7 +9,7 @@
 //
 //	lane.go             Open, Append, Commit, Drain, Close
 //	group_commit.go     writeAndSyncGroup, where a commit group is written and synced
-//	writer.go           the writer goroutine: segment rolls, checkpoints, marks
+//	writer.go           the writer goroutine: segment rolls, checkpoints, sync markers
 //	backend*.go         the write and fdatasync calls, with or without io_uring
 //	replica.go          the interface to Raft
 //	read*.go            reads by offset, by time and of single records
@@ -27,7 +27,7 @@
 //   - The start and end of a shard are its first retained offset and its next offset.
 //   - A snapshot slot is a numbered value of a shard, of which only the latest version is kept.
 //     Callers store snapshots of their state machines in slots.
-//   - A mark is an empty group that records that the previous group is durable.
+//   - A sync marker is an empty group that records that the previous group is durable.
 //   - An epoch is the number of a segment, and is never reused.
 //   - A hole is a range of offsets between a shard's start and end that no segment holds.
 //
@@ -39,9 +39,9 @@
 //	END goroutine    syncs the END file, and also writes it on a standalone lane
 //	any goroutine    methods that end in OffCore, and Reader
 //
-// The owner never waits for the disk, except in Close. It sends a group to the writer on the work
-// channel and gets it back on the done channel. Each channel can hold all groups, so no send
-// blocks. Options.Notify or Options.RunOwner is called when Drain has completions to deliver.
+// The owner never waits for the disk, except in Close. It sends a group to the writer on one
+// channel and gets it back on another. Each channel can hold all groups, so no send
+// blocks. Options.Notify or Options.RunOwnerInline is called when Drain has completions to deliver.
 //
 // # On-disk format
 //
@@ -83,7 +83,7 @@
 //	  0 "FXE1"  4 u32 crc of 8-47  8 epoch  16 salt  24 footer position  32 footer sequence  40 0
 //	END file
 //	  0 "FXD1"  4 u32 crc of 8-59  8 log ID  16 sequence  24 term  32 vote
-//	  40 term and 48 index of Uncertainty.Limit  56 u32 flags (1 standalone, 2 offsets skipped)
+//	  40 term and 48 index of UncertainTail.MaxLastEntry  56 u32 flags (1 standalone, 2 offsets skipped)
 //
 //	batch kinds  1 records  64 snapshot slot  128 set start  129 truncate  130 delete
 //	             131 release segment  132 checkpoint  133 footer  134 index
@@ -112,7 +112,7 @@
 // write: recovery discards that group and all later groups, and syncs before accepting appends.
 //
 // Corruption of the last synced group is therefore indistinguishable from a torn write until
-// another group follows. To shorten that window, a lane writes a mark after Options.IdleMarkDelay
+// another group follows. To shorten that window, a lane writes a sync marker after Options.SyncMarkerDelay
 // without appends, and when it closes. Every discarded tail is reported in
 // Recovered.DiscardedTail, even if the group header is unreadable.
 //
@@ -125,13 +125,13 @@
 // the previous ends in the next group, or else from a later checkpoint. If all three fail, shards
 // without later records are listed in Recovered.UnknownEndShards and reject appends.
 //
-// # Terms, indexes and sums
+// # Terms, indexes and checksums
 //
 // A group that the owner appended is a Raft entry and takes the next index. Groups that the lane
-// writes for itself (marks, checkpoints, footers, moved batches and segment releases) are local.
+// writes for itself (sync markers, checkpoints, footers, moved batches and segment releases) are local.
 // A local group repeats the index and term of the last entry.
 //
-// An entry's sum is a checksum of its index, its term, its directory (which contains the checksums
+// An entry's checksum (its "sum" in the layouts) covers its index, its term, its directory (which contains the checksums
 // of its batches) and the previous entry's sum. It covers the whole log up to that entry and is the
 // same on every replica. Every group stores the sum of the last entry before it. A mismatch during
 // recovery reveals a write that the disk lost, or a segment restored from an older backup.
@@ -159,7 +159,7 @@
 // replica therefore also keeps the sequence of its last synced group in the END file. The file is
 // written after every sync of the log and synced within a second, off the append path; only a
 // change of term or vote waits for that sync. If the log may have held more entries than it does
-// now, or the END file is unreadable, Open reports an Uncertainty and stores it in the END file
+// now, or the END file is unreadable, Open reports an UncertainTail and stores it in the END file
 // before discarding the tail (recover_tail.go). The Raft layer decides when it is resolved.
 //
 // A loss goes undetected only if whole groups vanish without a trace and the END file does not

@@ -25,9 +25,9 @@ type Entry struct {
 type EntryID struct {
 	Index uint64 `json:"index"` // Raft log index, starting at 1
 	Term  Term   `json:"term"`  // term in which the entry was created
-	// Sum is a checksum of the entry's content and the previous entry's Sum. It is the same on
+	// Checksum covers the entry's content and the previous entry's Checksum. It is the same on
 	// every replica.
-	Sum uint32 `json:"sum"`
+	Checksum uint32 `json:"sum"`
 }
 
 var errBadEntry = errors.New("wal: entry contains a malformed batch or a batch with a checksum mismatch")
@@ -54,7 +54,7 @@ func CheckBatches(data []byte) error {
 	if len(data) == 0 {
 		return nil
 	}
-	if len(data) < 4 || le.Uint32(data) > maxGroupEntries || len(data) < 4+int(le.Uint32(data))*dirEntrySize {
+	if len(data) < 4 || le.Uint32(data) > maxGroupBatches || len(data) < 4+int(le.Uint32(data))*dirEntrySize {
 		return errBadEntry
 	}
 	var b Batch
@@ -62,7 +62,7 @@ func CheckBatches(data []byte) error {
 	for raw := range slices.Chunk(dir, dirEntrySize) {
 		e, ok := parseDirEntry(raw)
 		if !ok || int(e.size) > len(body) || checksum(body[:e.size]) != e.crc || parseBatch(body[:e.size], &b) != nil ||
-			b.Kind > kindDelete || b.Kind != e.kind || b.Shard != e.shard || b.Base != e.base || b.Count != e.count {
+			b.Kind > kindDelete || b.Kind != e.kind || b.Shard != e.shard || b.Base != e.baseOffset || b.Count != e.recordCount {
 			return errBadEntry
 		}
 		body = body[e.size:]
@@ -100,20 +100,20 @@ func (e *Entry) packedBatches() []byte {
 
 // packSingleBatch encodes b as Entry.Data.
 func packSingleBatch(b *Batch) []byte {
-	var g openGroup
+	var g groupBuffer
 	g.add(b, OnCommit, 0)
-	return packBatches(g.dir, g.body)
+	return packBatches(g.directory, g.body)
 }
 
-// ID returns the EntryID of e, given the Sum of the previous entry.
+// ID returns the EntryID of e. prevSum is the Checksum of the previous entry.
 func (e *Entry) ID(prevSum uint32) EntryID {
 	dir, _ := splitBatches(e.packedBatches())
-	return EntryID{e.Index, e.Term, entrySum(e.Index, e.Term, prevSum, dir)}
+	return EntryID{e.Index, e.Term, entryChecksum(e.Index, e.Term, prevSum, dir)}
 }
 
-// EntryCost returns the maximum number of segment bytes needed to store an entry whose Data is
+// EntryDiskBytes returns the maximum number of segment bytes needed to store an entry whose Data is
 // data.
-func EntryCost(data []byte) int64 {
+func EntryDiskBytes(data []byte) int64 {
 	dir, body := splitBatches(data)
 	return int64(len(body) + len(dir)/dirEntrySize*batchOverhead + groupOverhead)
 }
@@ -121,11 +121,11 @@ func EntryCost(data []byte) int64 {
 // A Snapshot is a lane's metadata as of a committed entry. It lists offset ranges and snapshot
 // slots, but contains neither records nor slot values.
 type Snapshot struct {
-	// Terms holds the last entry of each recent term, oldest first. Its final element is the entry
+	// TermEnds holds the last entry of each recent term, oldest first. Its final element is the entry
 	// at which the snapshot was taken.
-	Terms   []EntryID
-	Members []byte          // Raft membership, in the caller's encoding
-	Shards  []SnapshotShard // sorted by ID
+	TermEnds []EntryID
+	Members  []byte          // Raft membership, in the caller's encoding
+	Shards   []SnapshotShard // sorted by ID
 }
 
 // A SnapshotShard describes a shard in a Snapshot: its offset range [Start, End), its last append
@@ -137,15 +137,15 @@ type SnapshotShard struct {
 	Slots          []SnapshotSlot
 }
 
-// A SnapshotSlot identifies a version of a snapshot slot's value by the offset up to which the
-// value reflects the shard's records.
+// A SnapshotSlot identifies one version of the value in a shard's snapshot slot. The value reflects
+// the shard's records up to Offset.
 type SnapshotSlot struct {
 	Slot   uint8
 	Offset record.Offset
 }
 
 // LastEntry returns the last entry that s covers.
-func (s *Snapshot) LastEntry() EntryID { return lastEntryID(s.Terms) }
+func (s *Snapshot) LastEntry() EntryID { return lastEntryID(s.TermEnds) }
 
 func lastEntryID(terms []EntryID) EntryID {
 	if len(terms) == 0 {
@@ -156,7 +156,7 @@ func lastEntryID(terms []EntryID) EntryID {
 
 // Append appends the varint encoding of s to dst. ParseSnapshot decodes it.
 func (s *Snapshot) Append(dst []byte) []byte {
-	dst = record.AppendBytes(appendTerms(dst, s.Terms), s.Members)
+	dst = record.AppendBytes(appendTermEnds(dst, s.TermEnds), s.Members)
 	dst = record.AppendNumbers(dst, uint64(len(s.Shards)))
 	for _, t := range s.Shards {
 		dst = record.AppendNumbers(dst, t.ID, uint64(t.Start), uint64(t.End-t.Start), uint64(t.LastTimeMicros),
@@ -172,7 +172,7 @@ func (s *Snapshot) Append(dst []byte) []byte {
 // p.
 func ParseSnapshot(p []byte) (*Snapshot, error) {
 	f := record.NewFields(p)
-	s := &Snapshot{Terms: parseTerms(&f), Members: slices.Clone(f.Bytes())}
+	s := &Snapshot{TermEnds: parseTermEnds(&f), Members: slices.Clone(f.Bytes())}
 	for range f.Count() {
 		t := SnapshotShard{ID: f.Number(), Start: f.Offset()}
 		t.End = t.Start + f.Offset()
@@ -188,15 +188,15 @@ func ParseSnapshot(p []byte) (*Snapshot, error) {
 	return s, nil
 }
 
-func appendTerms(dst []byte, terms []EntryID) []byte {
+func appendTermEnds(dst []byte, terms []EntryID) []byte {
 	dst = record.AppendNumbers(dst, uint64(len(terms)))
 	for _, t := range terms {
-		dst = record.AppendNumbers(dst, t.Index, uint64(t.Term), uint64(t.Sum))
+		dst = record.AppendNumbers(dst, t.Index, uint64(t.Term), uint64(t.Checksum))
 	}
 	return dst
 }
 
-func parseTerms(f *record.Fields) (terms []EntryID) {
+func parseTermEnds(f *record.Fields) (terms []EntryID) {
 	for range f.Count() {
 		terms = append(terms, EntryID{f.Number(), Term(f.Number()), uint32(f.Number())})
 	}

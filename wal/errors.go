@@ -45,12 +45,12 @@ func (e *TrimmedError) Error() string {
 // A CorruptionError is returned by a read of acknowledged records in [From, To) that are corrupt or
 // missing. A Reader can continue at To.
 type CorruptionError struct {
-	Shard    uint64
-	Name     string // display name of the shard; if empty, its ID is shown
-	From, To record.Offset
-	Segment  string // file name, empty when the segment is missing
-	Position int64  // byte position in Segment
-	Reason   string
+	Shard     uint64
+	ShardName string // display name of the shard; if empty, its ID is shown
+	From, To  record.Offset
+	Segment   string // file name, empty when the segment is missing
+	Position  int64  // byte position in Segment
+	Reason    string
 }
 
 func (e *CorruptionError) Error() string {
@@ -60,14 +60,14 @@ func (e *CorruptionError) Error() string {
 	}
 	return fmt.Sprintf("wal: %s: offsets [%d, %d) are corrupt (%s, %s); "+
 		"restore the file from a backup, or trim the shard to offset %d to discard them",
-		cmp.Or(e.Name, defaultShardName(e.Shard)), e.From, e.To, where, e.Reason, e.To)
+		cmp.Or(e.ShardName, defaultShardName(e.Shard)), e.From, e.To, where, e.Reason, e.To)
 }
 
 // ShardRange is a range of offsets of one shard.
 type ShardRange struct {
-	Shard    uint64        `json:"shard"`
-	From, To record.Offset `json:"-"`
-	Offsets  string        `json:"offsets"` // "[source, to)"
+	Shard       uint64        `json:"shard"`
+	From, To    record.Offset `json:"-"`
+	OffsetsText string        `json:"offsets"` // the range formatted as "[10, 20)"
 }
 
 func newShardRange(shard uint64, from, to record.Offset) ShardRange {
@@ -80,12 +80,11 @@ type Corruption struct {
 	Segment  string `json:"segment"` // file name; empty if the file is unknown
 	Position int64  `json:"byte"`
 	Bytes    int64  `json:"bytes"`
-	// Shards lists the lost offsets. If it is empty, the region held only control batches or
-	// derived data, unless Unattributed is set. Unattributed means that the affected shards could
-	// not all be determined.
-	Shards       []ShardRange `json:"shards,omitempty"`
-	Unattributed bool         `json:"unattributed,omitempty"`
-	Reason       string       `json:"reason"`
+	// Shards lists the lost offsets of each affected shard. ShardsUnknown is true if the list may
+	// be incomplete. If Shards is empty and ShardsUnknown is false, the region held no records.
+	Shards        []ShardRange `json:"shards,omitempty"`
+	ShardsUnknown bool         `json:"unattributed,omitempty"`
+	Reason        string       `json:"reason"`
 }
 
 func (d Corruption) String() string { return d.Describe(defaultShardName) }
@@ -98,9 +97,9 @@ func (d Corruption) Describe(name func(shard uint64) string) string {
 	fmt.Fprintf(&b, "lane %d: %s byte %d, %d bytes: %s", d.Lane, cmp.Or(d.Segment, "(missing segment)"), d.Position, d.Bytes,
 		d.Reason)
 	for _, s := range d.Shards {
-		fmt.Fprintf(&b, "; %s offsets %s", name(s.Shard), s.Offsets)
+		fmt.Fprintf(&b, "; %s offsets %s", name(s.Shard), s.OffsetsText)
 	}
-	if d.Unattributed {
+	if d.ShardsUnknown {
 		b.WriteString("; the affected shards are unknown")
 	}
 	return b.String()

@@ -41,15 +41,15 @@ func DataRanges(fsys FS, dir string) []DataRange {
 			if err != nil || g == nil {
 				break
 			}
-			head := int64(g.headLen())
-			last := g.sequence == r.sequence
+			head := int64(g.encodedLen())
+			last := g.sequence == r.lastSequence
 			out = append(out, DataRange{s.name, g.pos, g.pos + groupHeaderSize, "group header", last})
 			if head > groupHeaderSize {
 				out = append(out, DataRange{s.name, g.pos + groupHeaderSize, g.pos + head, "directory", last})
 			}
-			for i := range g.dir {
-				from := g.pos + g.entryOffset(i)
-				out = append(out, DataRange{s.name, from, from + int64(g.dir[i].size), g.dir[i].kind.String(), last})
+			for i := range g.directory {
+				from := g.pos + g.batchPosition(i)
+				out = append(out, DataRange{s.name, from, from + int64(g.directory[i].size), g.directory[i].kind.String(), last})
 			}
 			pos = g.pos + g.diskLen()
 		}

@@ -97,7 +97,7 @@ func TestFailedWritePoisons(t *testing.T) {
 	for _, kind := range []wal.BackendKind{wal.BackendSync, wal.BackendURing} {
 		dir := t.TempDir()
 		opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 1 << 20, Backend: kind,
-			ZeroAheadBytes: -1, IdleMarkDelay: time.Hour}
+			ZeroAheadBytes: -1, SyncMarkerDelay: time.Hour}
 		opts.WrapBackend = func(b wal.Backend) wal.Backend {
 			return &failingBackend{Backend: b, fail: func(c backendCall) error {
 				if c.n == 3 {
@@ -264,7 +264,7 @@ func names(t *testing.T, dir string) string {
 
 func TestMissingAndTruncatedSegments(t *testing.T) {
 	dir := t.TempDir()
-	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, IdleMarkDelay: time.Hour}
+	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, SyncMarkerDelay: time.Hour}
 	o := openOwner(t, dir, opts)
 	for range 60 {
 		o.mustPublish(1, 2, 1000)

@@ -14,34 +14,34 @@ const maxOpenSegments = 64
 
 // A filePool is an LRU cache of a lane's open segment files.
 type filePool struct {
-	fs       FS
-	readOnly bool
-	mu       sync.Mutex
-	open     []*pooledFile // unpinned files, least recently used first
+	fs        FS
+	readOnly  bool
+	mu        sync.Mutex
+	openFiles []*pooledFile // unpinned files, least recently used first
 }
 
 // A pooledFile is a File that the pool may close while it is idle and that is reopened on demand. A
 // file that is being written is pinned and stays open.
 type pooledFile struct {
-	pool   *filePool
-	name   string // path; does not change once the file is unpinned
-	mu     sync.Mutex
-	f      File // nil while closed
-	users  int
-	pinned bool
-	closed bool
+	pool     *filePool
+	path     string // path; does not change once the file is unpinned
+	mu       sync.Mutex
+	f        File // nil while closed
+	useCount int
+	pinned   bool
+	closed   bool
 }
 
 // adopt wraps the open file f, whose path is name, in a pooledFile.
 func (p *filePool) adopt(name string, f File, pinned bool) *pooledFile {
-	return &pooledFile{pool: p, name: name, f: f, pinned: pinned}
+	return &pooledFile{pool: p, path: name, f: f, pinned: pinned}
 }
 
 // openCount returns the number of open, unpinned files.
 func (p *filePool) openCount() (n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	for _, f := range p.open {
+	for _, f := range p.openFiles {
 		f.mu.Lock()
 		if f.f != nil && !f.pinned {
 			n++
@@ -58,7 +58,7 @@ func (f *pooledFile) pin() error {
 	}
 	f.mu.Lock()
 	f.pinned = true
-	f.users--
+	f.useCount--
 	f.mu.Unlock()
 	return nil
 }
@@ -68,7 +68,7 @@ func (f *pooledFile) unpin() {
 	f.mu.Lock()
 	f.pinned = false
 	f.mu.Unlock()
-	f.pool.touch(f)
+	f.pool.markRecentlyUsed(f)
 }
 
 // acquire returns the open file, reopening it if necessary. The file stays open until release is
@@ -77,43 +77,43 @@ func (f *pooledFile) acquire() (File, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.closed {
-		return nil, &os.PathError{Op: "use", Path: f.name, Err: os.ErrClosed}
+		return nil, &os.PathError{Op: "use", Path: f.path, Err: os.ErrClosed}
 	}
 	if f.f == nil {
-		h, err := f.pool.fs.Open(f.name, f.pool.readOnly)
+		h, err := f.pool.fs.Open(f.path, f.pool.readOnly)
 		if err != nil {
 			return nil, fmt.Errorf("wal: reopen segment: %w", err)
 		}
 		f.f = h
 	}
-	f.users++
+	f.useCount++
 	return f.f, nil
 }
 
 func (f *pooledFile) release() {
 	f.mu.Lock()
-	f.users--
+	f.useCount--
 	pinned := f.pinned
 	f.mu.Unlock()
 	if !pinned {
-		f.pool.touch(f)
+		f.pool.markRecentlyUsed(f)
 	}
 }
 
-// touch marks f as the most recently used file and closes idle files in excess of maxOpenSegments.
-func (p *filePool) touch(f *pooledFile) {
+// markRecentlyUsed marks f as the most recently used file and closes idle files in excess of maxOpenSegments.
+func (p *filePool) markRecentlyUsed(f *pooledFile) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if n := len(p.open); n > 0 && p.open[n-1] == f {
+	if n := len(p.openFiles); n > 0 && p.openFiles[n-1] == f {
 		return
 	}
-	if i := slices.Index(p.open, f); i >= 0 {
-		p.open = slices.Delete(p.open, i, i+1)
+	if i := slices.Index(p.openFiles, f); i >= 0 {
+		p.openFiles = slices.Delete(p.openFiles, i, i+1)
 	}
-	p.open = append(p.open, f)
-	for i := 0; i < len(p.open)-1 && len(p.open) > maxOpenSegments; {
-		if p.open[i].tryCloseIdle() {
-			p.open = slices.Delete(p.open, i, i+1)
+	p.openFiles = append(p.openFiles, f)
+	for i := 0; i < len(p.openFiles)-1 && len(p.openFiles) > maxOpenSegments; {
+		if p.openFiles[i].tryCloseIdle() {
+			p.openFiles = slices.Delete(p.openFiles, i, i+1)
 			continue
 		}
 		i++ // in use; the pool may exceed its limit during the read
@@ -127,7 +127,7 @@ func (f *pooledFile) tryCloseIdle() bool {
 		return false
 	}
 	defer f.mu.Unlock()
-	if f.users > 0 {
+	if f.useCount > 0 {
 		return false
 	}
 	if f.f != nil && !f.pinned {
@@ -191,8 +191,8 @@ func (f *pooledFile) Fd() (int, bool) {
 
 func (f *pooledFile) Close() error {
 	f.pool.mu.Lock()
-	if i := slices.Index(f.pool.open, f); i >= 0 {
-		f.pool.open = slices.Delete(f.pool.open, i, i+1)
+	if i := slices.Index(f.pool.openFiles, f); i >= 0 {
+		f.pool.openFiles = slices.Delete(f.pool.openFiles, i, i+1)
 	}
 	f.pool.mu.Unlock()
 	f.mu.Lock()

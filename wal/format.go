@@ -27,18 +27,18 @@ const (
 
 	groupMagic          = 0x31475846 // "FXG1"
 	groupHeaderSize     = 112        // bytes of the group header before its directory
-	groupSumOffset      = 88         // header position at which the bytes covered by the sum start
-	groupFlagLocal      = 1          // see groupHeader.local
+	entryChecksumStart  = 88         // position in the header where the entry checksum's input starts
+	groupFlagLocalOnly  = 1          // see groupHeader.localOnly
 	groupFlagReplicated = 2          // see groupHeader.replicated
 	dirEntrySize        = 32         // bytes of one directory entry
-	prevEndSize         = 16         // bytes of one element of groupHeader.prevEnds
+	shardEndSize        = 16         // bytes of one encoded shardEnd
 
-	// maxGroupEntries limits the batches in a group. Further appends start the next group.
-	maxGroupEntries = 4096
+	// maxGroupBatches limits the batches in a group. Further appends start the next group.
+	maxGroupBatches = 4096
 
-	// maxBodyBytes limits the body length that a group header may declare, and thus the memory that
+	// maxGroupBodyBytes limits the body length that a group header may declare, and thus the memory that
 	// a scan allocates.
-	maxBodyBytes = 256 << 20
+	maxGroupBodyBytes = 256 << 20
 )
 
 var (
@@ -48,8 +48,8 @@ var (
 
 func checksum(b []byte) uint32 { return crc32.Checksum(b, castagnoli) }
 
-// alignUp rounds n up to a multiple of blockSize.
-func alignUp(n int64) int64 { return (n + blockSize - 1) &^ (blockSize - 1) }
+// alignToBlock rounds n up to a multiple of blockSize.
+func alignToBlock(n int64) int64 { return (n + blockSize - 1) &^ (blockSize - 1) }
 
 // A Term is a Raft term. A standalone lane starts a new term each time it is opened.
 type Term uint64
@@ -57,7 +57,7 @@ type Term uint64
 // A groupHeader is the decoded header of a commit group. A scanner reuses it for the next group.
 type groupHeader struct {
 	lane            uint64
-	epoch           uint64 // segment number; excludes old groups in a recycled file
+	segmentEpoch    uint64 // segment number; excludes old groups in a recycled file
 	salt            uint64 // random per segment, so that a payload cannot forge a group
 	sequence        uint64 // number of the group in the lane, starting at 1
 	durableSequence uint64 // highest sequence known to be on disk when this group was written
@@ -65,57 +65,58 @@ type groupHeader struct {
 	bodyLen         uint32
 
 	// The Raft hard state when the group was written.
-	term   Term
-	vote   uint64 // replica voted for in term; 0 for none or on a standalone lane
-	commit uint64 // highest index known to be committed
+	term        Term
+	vote        uint64 // replica voted for in term; 0 for none or on a standalone lane
+	commitIndex uint64 // highest index known to be committed
 
-	// local is set if the lane wrote the group for itself: a mark, checkpoint, footer, segment
-	// release or moved batches. A local group is not a Raft entry, and repeats the index and term
-	// of the last entry.
-	local      bool
-	replicated bool // the entry takes effect only once it is committed
-	index      uint64
-	entryTerm  Term   // term of the entry at index
-	prevSum    uint32 // sum of the last entry before this group
-	sum        uint32 // sum of this group; computed, not stored
+	// localOnly is set if the group is not replicated, because it holds only this node's
+	// bookkeeping: a sync marker, checkpoint, footer, segment release or relocated batches. Such a
+	// group is not a Raft entry, and repeats the index and term of the last entry.
+	localOnly         bool
+	replicated        bool // the entry takes effect only once it is committed
+	entryIndex        uint64
+	entryTerm         Term   // term of the entry at entryIndex
+	prevEntryChecksum uint32 // checksum of the last entry before this group
+	entryChecksum     uint32 // checksum of this group as an entry; computed, not stored
 
-	dir      []dirEntry
-	prevEnds []shardEnd // ends of the previous group's shards after that group
+	directory     []dirEntry
+	prevShardEnds []shardEnd // ends of the previous group's shards after that group
 }
 
 // lastEntry returns the last Raft entry in the log after h is written.
 func (h *groupHeader) lastEntry() EntryID {
-	if h.local {
-		return EntryID{h.index, h.entryTerm, h.prevSum}
+	if h.localOnly {
+		return EntryID{h.entryIndex, h.entryTerm, h.prevEntryChecksum}
 	}
-	return EntryID{h.index, h.entryTerm, h.sum}
+	return EntryID{h.entryIndex, h.entryTerm, h.entryChecksum}
 }
 
-// replacesEntry reports whether h overwrites an existing entry of a log whose last index is newest.
-func (h *groupHeader) replacesEntry(newest uint64) bool {
-	return h.replicated && !h.local && h.index <= newest
+// replacesEntry reports whether the group overwrites an existing Raft entry in a log that ends at
+// lastIndex.
+func (h *groupHeader) replacesEntry(lastIndex uint64) bool {
+	return h.replicated && !h.localOnly && h.entryIndex <= lastIndex
 }
 
 // resetsLastEntry reports whether the group installs a snapshot or turns the lane into a replica.
 // The log's last entry after such a group is determined by its body, not by its header.
 func (h *groupHeader) resetsLastEntry() bool {
-	return len(h.dir) == 1 && h.dir[0].kind >= kindBecomeReplica
+	return len(h.directory) == 1 && h.directory[0].kind >= kindBecomeReplica
 }
 
 // dirEntry describes one batch of a group's body.
 type dirEntry struct {
-	shard uint64
-	base  record.Offset
-	count uint32
-	size  uint32 // encoded size of the batch in the body
-	crc   uint32 // CRC-32C of the encoded batch
-	kind  Kind
-	flags uint8
+	shard       uint64
+	baseOffset  record.Offset
+	recordCount uint32
+	size        uint32 // encoded size of the batch in the body
+	crc         uint32 // CRC-32C of the encoded batch
+	kind        Kind
+	flags       uint8
 }
 
-// end returns the offset after the batch. It equals base for kinds without offsets, whose count is
-// 0.
-func (e *dirEntry) end() record.Offset { return e.base + record.Offset(e.count) }
+// end returns the offset after the batch's last record. For a batch without records, it returns
+// baseOffset.
+func (e *dirEntry) end() record.Offset { return e.baseOffset + record.Offset(e.recordCount) }
 
 // A shardEnd is a shard's next offset at some position in the log.
 type shardEnd struct {
@@ -123,66 +124,68 @@ type shardEnd struct {
 	end   record.Offset
 }
 
-func groupHeadLen(entries, prevEnds int) int {
-	return groupHeaderSize + entries*dirEntrySize + prevEnds*prevEndSize
+func groupHeaderLen(entries, prevEnds int) int {
+	return groupHeaderSize + entries*dirEntrySize + prevEnds*shardEndSize
 }
 
-// headLen returns the encoded length of the header, including the directory and prevEnds.
-func (h *groupHeader) headLen() int { return groupHeadLen(len(h.dir), len(h.prevEnds)) }
+// encodedLen returns the encoded length of the header, including the directory and prevShardEnds.
+func (h *groupHeader) encodedLen() int { return groupHeaderLen(len(h.directory), len(h.prevShardEnds)) }
 
 // diskLen returns the bytes that the group occupies in its segment, including padding.
-func (h *groupHeader) diskLen() int64 { return alignUp(int64(h.headLen()) + int64(h.bodyLen)) }
+func (h *groupHeader) diskLen() int64 { return alignToBlock(int64(h.encodedLen()) + int64(h.bodyLen)) }
 
-// groupSums returns the entry sum and the header checksum of the encoded group header b, whose
-// directory ends at dirEnd. The checksum extends the sum, so each byte is read only once.
-func groupSums(b []byte, dirEnd int) (sum, crc uint32) {
-	sum = checksum(b[groupSumOffset:dirEnd])
-	return sum, crc32.Update(crc32.Update(sum, castagnoli, b[8:groupSumOffset]), castagnoli, b[dirEnd:])
+// groupChecksums returns two checksums of the encoded group header b: the Raft entry checksum (sum)
+// and the checksum of the whole header (crc). dirEnd is the position in b at which the directory
+// ends. The header checksum continues from the entry checksum, so each byte is read only once.
+func groupChecksums(b []byte, dirEnd int) (sum, crc uint32) {
+	sum = checksum(b[entryChecksumStart:dirEnd])
+	return sum, crc32.Update(crc32.Update(sum, castagnoli, b[8:entryChecksumStart]), castagnoli, b[dirEnd:])
 }
 
-// appendGroupHeader appends the encoded header to dst and sets h.sum. parseGroupHeader reads it back.
+// appendGroupHeader appends the encoded header to dst and sets h.entryChecksum. parseGroupHeader
+// decodes it.
 func appendGroupHeader(dst []byte, h *groupHeader) []byte {
 	start := len(dst)
 	dst = le.AppendUint32(dst, groupMagic)
 	dst = le.AppendUint32(dst, 0)
 	dst = le.AppendUint64(dst, h.lane)
-	dst = le.AppendUint64(dst, h.epoch)
+	dst = le.AppendUint64(dst, h.segmentEpoch)
 	dst = le.AppendUint64(dst, h.salt)
 	dst = le.AppendUint64(dst, h.sequence)
 	dst = le.AppendUint64(dst, h.durableSequence)
 	dst = le.AppendUint64(dst, uint64(h.writtenMicros))
 	dst = le.AppendUint32(dst, h.bodyLen)
-	dst = le.AppendUint16(dst, uint16(len(h.dir)))
-	dst = le.AppendUint16(dst, uint16(len(h.prevEnds)))
+	dst = le.AppendUint16(dst, uint16(len(h.directory)))
+	dst = le.AppendUint16(dst, uint16(len(h.prevShardEnds)))
 	dst = le.AppendUint64(dst, uint64(h.term))
 	dst = le.AppendUint64(dst, h.vote)
-	dst = le.AppendUint64(dst, h.commit)
-	dst = le.AppendUint64(dst, h.index)
+	dst = le.AppendUint64(dst, h.commitIndex)
+	dst = le.AppendUint64(dst, h.entryIndex)
 	dst = le.AppendUint64(dst, uint64(h.entryTerm))
-	dst = le.AppendUint32(dst, h.prevSum)
+	dst = le.AppendUint32(dst, h.prevEntryChecksum)
 	flags := uint32(0)
-	if h.local {
-		flags = groupFlagLocal
+	if h.localOnly {
+		flags = groupFlagLocalOnly
 	}
 	if h.replicated {
 		flags |= groupFlagReplicated
 	}
 	dst = le.AppendUint32(dst, flags)
-	dst = appendDirectory(dst, h.dir)
-	for _, p := range h.prevEnds {
+	dst = appendDirectory(dst, h.directory)
+	for _, p := range h.prevShardEnds {
 		dst = le.AppendUint64(dst, p.shard)
 		dst = le.AppendUint64(dst, uint64(p.end))
 	}
 	var crc uint32
-	h.sum, crc = groupSums(dst[start:], groupHeadLen(len(h.dir), 0))
+	h.entryChecksum, crc = groupChecksums(dst[start:], groupHeaderLen(len(h.directory), 0))
 	le.PutUint32(dst[start+4:], crc)
 	return dst
 }
 
-// entrySum computes the sum of a replicated entry from its encoded directory. The result equals the
-// sum that groupSums computes from the entry's group header.
-func entrySum(index uint64, term Term, prevSum uint32, dir []byte) uint32 {
-	b := le.AppendUint64(le.AppendUint64(make([]byte, 0, groupHeaderSize-groupSumOffset), index), uint64(term))
+// entryChecksum computes the chained checksum of a replicated entry from its encoded directory.
+// groupChecksums computes the same value from the entry's group header.
+func entryChecksum(index uint64, term Term, prevSum uint32, dir []byte) uint32 {
+	b := le.AppendUint64(le.AppendUint64(make([]byte, 0, groupHeaderSize-entryChecksumStart), index), uint64(term))
 	return crc32.Update(checksum(le.AppendUint32(le.AppendUint32(b, prevSum), groupFlagReplicated)), castagnoli, dir)
 }
 
@@ -200,8 +203,8 @@ func appendDirectory(dst []byte, dir []dirEntry) []byte {
 	for i := range dir {
 		e := &dir[i]
 		dst = le.AppendUint64(dst, e.shard)
-		dst = le.AppendUint64(dst, uint64(e.base))
-		dst = le.AppendUint32(dst, e.count)
+		dst = le.AppendUint64(dst, uint64(e.baseOffset))
+		dst = le.AppendUint32(dst, e.recordCount)
 		dst = le.AppendUint32(dst, e.size)
 		dst = le.AppendUint32(dst, e.crc)
 		dst = append(dst, byte(e.kind), e.flags, 0, 0)
@@ -211,16 +214,16 @@ func appendDirectory(dst []byte, dir []dirEntry) []byte {
 
 func parseDirEntry(b []byte) (e dirEntry, ok bool) {
 	e = dirEntry{
-		shard: le.Uint64(b), base: record.Offset(le.Uint64(b[8:])), count: le.Uint32(b[16:]),
+		shard: le.Uint64(b), baseOffset: record.Offset(le.Uint64(b[8:])), recordCount: le.Uint32(b[16:]),
 		size: le.Uint32(b[20:]), crc: le.Uint32(b[24:]), kind: Kind(b[28]), flags: b[29],
 	}
-	return e, b[30] == 0 && b[31] == 0 && e.end() >= e.base
+	return e, b[30] == 0 && b[31] == 0 && e.end() >= e.baseOffset
 }
 
 // Errors from parsing a group header. A scan treats them alike.
 var (
-	errNoGroup    = errors.New("wal: invalid commit group header")
-	errShortGroup = errors.New("wal: truncated commit group header")
+	errBadGroupHeader   = errors.New("wal: invalid commit group header")
+	errShortGroupHeader = errors.New("wal: truncated commit group header")
 )
 
 // peekGroupHeader reads the fixed part of the group header in b and returns the lengths of the full
@@ -228,17 +231,17 @@ var (
 // allocate.
 func peekGroupHeader(b []byte) (headLen int, bodyLen uint32, err error) {
 	if len(b) < groupHeaderSize {
-		return 0, 0, errShortGroup
+		return 0, 0, errShortGroupHeader
 	}
 	if le.Uint32(b) != groupMagic {
-		return 0, 0, errNoGroup
+		return 0, 0, errBadGroupHeader
 	}
 	n, m := int(le.Uint16(b[60:])), int(le.Uint16(b[62:]))
 	bodyLen = le.Uint32(b[56:])
-	if n > maxGroupEntries || m > maxGroupEntries || bodyLen > maxBodyBytes {
-		return 0, 0, errNoGroup
+	if n > maxGroupBatches || m > maxGroupBatches || bodyLen > maxGroupBodyBytes {
+		return 0, 0, errBadGroupHeader
 	}
-	return groupHeadLen(n, m), bodyLen, nil
+	return groupHeaderLen(n, m), bodyLen, nil
 }
 
 // parseGroupHeader decodes the header at the start of b into h, reusing h's slices. Encoding an
@@ -249,39 +252,39 @@ func parseGroupHeader(b []byte, h *groupHeader) error {
 		return err
 	}
 	if len(b) < n {
-		return errShortGroup
+		return errShortGroupHeader
 	}
 	b = b[:n]
 	entries, prevEnds := int(le.Uint16(b[60:])), int(le.Uint16(b[62:]))
-	sum, crc := groupSums(b, groupHeadLen(entries, 0))
+	sum, crc := groupChecksums(b, groupHeaderLen(entries, 0))
 	flags := le.Uint32(b[108:])
-	if le.Uint32(b[4:]) != crc || flags&^(groupFlagLocal|groupFlagReplicated) != 0 {
-		return errNoGroup
+	if le.Uint32(b[4:]) != crc || flags&^(groupFlagLocalOnly|groupFlagReplicated) != 0 {
+		return errBadGroupHeader
 	}
-	h.lane, h.epoch, h.salt = le.Uint64(b[8:]), le.Uint64(b[16:]), le.Uint64(b[24:])
+	h.lane, h.segmentEpoch, h.salt = le.Uint64(b[8:]), le.Uint64(b[16:]), le.Uint64(b[24:])
 	h.sequence, h.durableSequence = le.Uint64(b[32:]), le.Uint64(b[40:])
 	h.writtenMicros, h.bodyLen = int64(le.Uint64(b[48:])), bodyLen
-	h.term, h.vote, h.commit = Term(le.Uint64(b[64:])), le.Uint64(b[72:]), le.Uint64(b[80:])
-	h.index, h.entryTerm, h.prevSum = le.Uint64(b[88:]), Term(le.Uint64(b[96:])), le.Uint32(b[104:])
-	h.local, h.replicated, h.sum = flags&groupFlagLocal != 0, flags&groupFlagReplicated != 0, sum
-	h.dir, h.prevEnds = h.dir[:0], h.prevEnds[:0]
+	h.term, h.vote, h.commitIndex = Term(le.Uint64(b[64:])), le.Uint64(b[72:]), le.Uint64(b[80:])
+	h.entryIndex, h.entryTerm, h.prevEntryChecksum = le.Uint64(b[88:]), Term(le.Uint64(b[96:])), le.Uint32(b[104:])
+	h.localOnly, h.replicated, h.entryChecksum = flags&groupFlagLocalOnly != 0, flags&groupFlagReplicated != 0, sum
+	h.directory, h.prevShardEnds = h.directory[:0], h.prevShardEnds[:0]
 	b = b[groupHeaderSize:]
 	var total uint64
 	for range entries {
 		e, ok := parseDirEntry(b)
 		if !ok {
-			return errNoGroup
+			return errBadGroupHeader
 		}
 		total += uint64(e.size)
-		h.dir = append(h.dir, e)
+		h.directory = append(h.directory, e)
 		b = b[dirEntrySize:]
 	}
 	for range prevEnds {
-		h.prevEnds = append(h.prevEnds, shardEnd{le.Uint64(b), record.Offset(le.Uint64(b[8:]))})
-		b = b[prevEndSize:]
+		h.prevShardEnds = append(h.prevShardEnds, shardEnd{le.Uint64(b), record.Offset(le.Uint64(b[8:]))})
+		b = b[shardEndSize:]
 	}
 	if total != uint64(bodyLen) {
-		return errNoGroup
+		return errBadGroupHeader
 	}
 	return nil
 }
@@ -310,13 +313,13 @@ type segmentHeader struct {
 	logID         uint64 // random ID shared by all segments of a log
 }
 
-const segmentRecycled = 1 // header flag; see segmentHeader.recycled
+const segmentFlagRecycled = 1 // header flag; see segmentHeader.recycled
 
 func appendSegmentHeader(dst []byte, h *segmentHeader) []byte {
 	start := len(dst)
-	flags := h.flags &^ segmentRecycled
+	flags := h.flags &^ segmentFlagRecycled
 	if h.recycled {
-		flags |= segmentRecycled
+		flags |= segmentFlagRecycled
 	}
 	dst = le.AppendUint32(dst, segmentMagic)
 	dst = le.AppendUint32(dst, 0)
@@ -333,39 +336,39 @@ func appendSegmentHeader(dst []byte, h *segmentHeader) []byte {
 	return dst
 }
 
-var errNoSegment = errors.New("wal: invalid segment header")
+var errBadSegmentHeader = errors.New("wal: invalid segment header")
 
 func parseSegmentHeader(b []byte, h *segmentHeader) error {
 	if len(b) < segmentHeaderSize || le.Uint32(b) != segmentMagic {
-		return errNoSegment
+		return errBadSegmentHeader
 	}
 	b = b[:segmentHeaderSize]
 	if le.Uint32(b[4:]) != checksum(b[8:]) {
-		return errNoSegment
+		return errBadSegmentHeader
 	}
 	h.version, h.flags = le.Uint16(b[8:]), le.Uint16(b[10:])
 	h.lane, h.epoch, h.salt = le.Uint64(b[16:]), le.Uint64(b[24:]), le.Uint64(b[32:])
 	h.size, h.createdMicros = int64(le.Uint64(b[40:])), int64(le.Uint64(b[48:]))
-	h.recycled = h.flags&segmentRecycled != 0
+	h.recycled = h.flags&segmentFlagRecycled != 0
 	if h.version != formatVersion && h.version != replicaFormatVersion {
 		return nil // the caller rejects the version; other fields may differ in meaning
 	}
 	if h.size < segmentDataStart+2*blockSize || h.size%blockSize != 0 || le.Uint32(b[12:]) != 0 {
-		return errNoSegment
+		return errBadSegmentHeader
 	}
 	h.logID = le.Uint64(b[56:])
 	return nil
 }
 
-// A seal is the decoded last block of a sealed segment, which locates the footer. If it is
+// A segmentSeal is the decoded last block of a sealed segment, which locates the footer. If it is
 // unreadable, recovery scans the segment instead.
-type seal struct {
+type segmentSeal struct {
 	epoch, salt  uint64
 	footerPos    int64
 	lastSequence uint64 // sequence of the footer group, the segment's last
 }
 
-func appendSeal(dst []byte, s *seal) []byte {
+func appendSeal(dst []byte, s *segmentSeal) []byte {
 	start := len(dst)
 	dst = le.AppendUint32(dst, sealMagic)
 	dst = le.AppendUint32(dst, 0)
@@ -378,7 +381,7 @@ func appendSeal(dst []byte, s *seal) []byte {
 	return dst
 }
 
-func parseSeal(b []byte, s *seal) error {
+func parseSeal(b []byte, s *segmentSeal) error {
 	if len(b) < sealSize || le.Uint32(b) != sealMagic || le.Uint32(b[4:]) != checksum(b[8:sealSize]) ||
 		le.Uint64(b[40:]) != 0 {
 		return errors.New("wal: invalid segment seal")
@@ -392,7 +395,7 @@ const (
 	segmentSuffix = ".seg"   // a segment of the log
 	tempSuffix    = ".new"   // a segment that is being created
 	spareSuffix   = ".spare" // a released segment whose blocks will be reused
-	lockName      = "LOCK"
+	lockFileName  = "LOCK"
 )
 
 func segmentName(epoch uint64) string { return fmt.Sprintf("%016x%s", epoch, segmentSuffix) }

@@ -8,10 +8,10 @@ import (
 )
 
 func sampleHeader() *groupHeader {
-	return &groupHeader{lane: 1, epoch: 2, salt: 3, sequence: 4, durableSequence: 3, writtenMicros: 5, bodyLen: 30,
-		term: 6, vote: 7, commit: 8, index: 9, entryTerm: 5, prevSum: 10, local: true,
-		dir:      []dirEntry{{1, 10, 2, 20, 7, KindRecords, 0}, {2, 0, 0, 10, 8, KindSnapshotSlot, flagMoved}},
-		prevEnds: []shardEnd{{1, 10}}}
+	return &groupHeader{lane: 1, segmentEpoch: 2, salt: 3, sequence: 4, durableSequence: 3, writtenMicros: 5, bodyLen: 30,
+		term: 6, vote: 7, commitIndex: 8, entryIndex: 9, entryTerm: 5, prevEntryChecksum: 10, localOnly: true,
+		directory:     []dirEntry{{1, 10, 2, 20, 7, KindRecords, 0}, {2, 0, 0, 10, 8, KindSnapshotSlot, flagRelocated}},
+		prevShardEnds: []shardEnd{{1, 10}}}
 }
 
 func FuzzGroupHeader(f *testing.F) {
@@ -30,15 +30,15 @@ func FuzzGroupHeader(f *testing.F) {
 		// Fix the checksum, so that the fuzzer reaches the remaining fields.
 		if n, _, err := peekGroupHeader(b); err == nil && n <= len(b) {
 			b = append([]byte(nil), b...)
-			_, crc := groupSums(b[:n], groupHeadLen(int(le.Uint16(b[60:])), 0))
+			_, crc := groupChecksums(b[:n], groupHeaderLen(int(le.Uint16(b[60:])), 0))
 			le.PutUint32(b[4:], crc)
 		}
 		var h groupHeader
 		if parseGroupHeader(b, &h) != nil {
 			return
 		}
-		sum := h.sum
-		if got := appendGroupHeader(nil, &h); !bytes.Equal(got, b[:len(got)]) || h.sum != sum {
+		sum := h.entryChecksum
+		if got := appendGroupHeader(nil, &h); !bytes.Equal(got, b[:len(got)]) || h.entryChecksum != sum {
 			t.Fatalf("%x parses and appends as %x", b, got)
 		}
 	})
@@ -67,7 +67,7 @@ func FuzzSegmentHeader(f *testing.F) {
 }
 
 func FuzzSeal(f *testing.F) {
-	f.Add(appendSeal(nil, &seal{1, 2, 8192, 4}))
+	f.Add(appendSeal(nil, &segmentSeal{1, 2, 8192, 4}))
 	f.Add([]byte("0"))
 	f.Add([]byte("000000000000000000000000000000000000000000000000"))
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -75,7 +75,7 @@ func FuzzSeal(f *testing.F) {
 			b = append([]byte(nil), b...)
 			le.PutUint32(b[4:], checksum(b[8:sealSize]))
 		}
-		var s seal
+		var s segmentSeal
 		if parseSeal(b, &s) != nil {
 			return
 		}
@@ -90,7 +90,7 @@ func sampleBatches() []*Batch {
 	ext = AppendExtension(ext, ExtKey, "")
 	return []*Batch{
 		testBatch(1, 7, 3, 20),
-		{Kind: KindRecords, moved: true, Shard: 2, Base: 1, Count: 1, Time: 5, Extensions: ext,
+		{Kind: KindRecords, relocated: true, Shard: 2, Base: 1, Count: 1, Time: 5, Extensions: ext,
 			Records: testRecord(2, 1, 5)},
 		{Kind: KindRecords, Shard: 3, Base: 0, Count: 1, Producer: 8, Sequence: 2, Records: testRecord(3, 0, 0)},
 		{Kind: KindSnapshotSlot, Slot: 200, Shard: 1, Base: 3, Records: []byte("state")},
@@ -110,7 +110,7 @@ func TestBatchRoundTrip(t *testing.T) {
 		}
 		if got.Kind != want.Kind || got.Slot != want.Slot || got.Shard != want.Shard || got.Base != want.Base ||
 			got.Count != want.Count ||
-			got.moved != want.moved || got.Producer != want.Producer || got.Sequence != want.Sequence ||
+			got.relocated != want.relocated || got.Producer != want.Producer || got.Sequence != want.Sequence ||
 			!bytes.Equal(got.Extensions, want.Extensions) || !bytes.Equal(got.Records, want.Records) {
 			t.Errorf("%+v came back as %+v", want, got)
 		}
@@ -158,7 +158,7 @@ func FuzzBatch(f *testing.F) {
 		}
 		lo, hi := max(b.Base, record.Offset(from)), min(b.End(), record.Offset(to))
 		if lo < hi && b.Count < 1<<16 {
-			if b.clip(lo, hi) == nil && (b.Base != lo || b.End() != hi) {
+			if b.clipToOffsets(lo, hi) == nil && (b.Base != lo || b.End() != hi) {
 				t.Fatalf("clip to [%d, %d) gave [%d, %d)", lo, hi, b.Base, b.End())
 			}
 		}
@@ -166,7 +166,7 @@ func FuzzBatch(f *testing.F) {
 }
 
 func FuzzCheckpoint(f *testing.F) {
-	f.Add(appendCheckpoint(nil, &checkpoint{shards: []checkpointShard{{1, 2, 3, 4}}, segments: []uint64{1, 2},
+	f.Add(appendCheckpoint(nil, &checkpoint{shards: []checkpointShard{{1, 2, 3, 4}}, segmentEpochs: []uint64{1, 2},
 		slots: []checkpointSlot{{1, 2, 3, 4, 8192, 6}}}))
 	f.Add([]byte("0"))
 	f.Add([]byte("0000000000000000"))
@@ -187,7 +187,7 @@ func FuzzCheckpoint(f *testing.F) {
 }
 
 func FuzzFooter(f *testing.F) {
-	f.Add(appendRuns(nil, []offsetRun{{1, 2, 3, 100, 5, 6, true, 1}}), appendIndexEntries(nil, []indexEntry{{2, 5, 2, 0}}))
+	f.Add(appendOffsetRuns(nil, []offsetRun{{1, 2, 3, 100, 5, 6, true, 1}}), appendIndexEntries(nil, []indexEntry{{2, 5, 2, 0}}))
 	f.Add([]byte("0"), []byte("0"))
 	f.Add([]byte("0"), []byte("000000000000000000000000000000000000000000000000"))
 	f.Add([]byte("\x01\x00\x00\x00\x00\x00\x00\x000000000000000000000000000000000000000000000000000000000"+
@@ -204,8 +204,8 @@ func FuzzFooter(f *testing.F) {
 		"00000000000000000\x00\x00\x00\x000000"),
 		[]byte("0"))
 	f.Fuzz(func(t *testing.T, a, b []byte) {
-		if runs, err := parseRuns(a); err == nil {
-			if got := appendRuns(nil, runs); !bytes.Equal(got, a) {
+		if runs, err := parseOffsetRuns(a); err == nil {
+			if got := appendOffsetRuns(nil, runs); !bytes.Equal(got, a) {
 				t.Fatalf("%x parses and appends as %x", a, got)
 			}
 		}
@@ -235,8 +235,8 @@ func FuzzSegmentName(f *testing.F) {
 func FuzzScan(f *testing.F) {
 	h := segmentHeader{version: formatVersion, lane: 1, epoch: 2, salt: 3, size: 16 * blockSize}
 	body := appendBatch(nil, testBatch(5, 0, 2, 30))
-	g := groupHeader{lane: 1, epoch: 2, salt: 3, sequence: 1, bodyLen: uint32(len(body)),
-		dir: []dirEntry{{5, 0, 2, uint32(len(body)), checksum(body), KindRecords, 0}}}
+	g := groupHeader{lane: 1, segmentEpoch: 2, salt: 3, sequence: 1, bodyLen: uint32(len(body)),
+		directory: []dirEntry{{5, 0, 2, uint32(len(body)), checksum(body), KindRecords, 0}}}
 	f.Add(append(appendGroupHeader(nil, &g), body...), uint16(0), byte(0))
 	f.Add([]byte("FXG100000000000000000000000000000000000000000000000000000000"), uint16(129), byte('\x00'))
 	f.Add([]byte("FXG10000000000000000000000000000000000000000000000000000000"), uint16(125), byte('\x00'))
@@ -260,8 +260,8 @@ func FuzzScan(f *testing.F) {
 				break
 			}
 			_ = g.forEachBatch(func(i int, b *Batch, size uint32) error {
-				if b.Shard != g.dir[i].shard || int(size) > len(file) {
-					t.Fatalf("entry %d of shard %d holds %+v", i, g.dir[i].shard, b)
+				if b.Shard != g.directory[i].shard || int(size) > len(file) {
+					t.Fatalf("entry %d of shard %d holds %+v", i, g.directory[i].shard, b)
 				}
 				return nil
 			}, func(int) error { return nil })

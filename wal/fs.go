@@ -37,7 +37,7 @@ type File interface {
 	Writev(bufs [][]byte, off int64) error
 	// Datasync makes written data and the metadata needed to read it durable.
 	Datasync() error
-	// Allocate reserves blocks for [0, size) and sets the file size. It returns ErrNoAllocate if
+	// Allocate reserves blocks for [0, size) and sets the file size. It returns ErrPreallocateUnsupported if
 	// the file system does not support preallocation.
 	Allocate(size int64) error
 	// Truncate sets the size.
@@ -48,15 +48,15 @@ type File interface {
 	Close() error
 }
 
-// ErrNoAllocate is returned by File.Allocate where the file system has no preallocation.
-var ErrNoAllocate = errors.New("wal: file system cannot preallocate")
+// ErrPreallocateUnsupported is returned by File.Allocate where the file system has no preallocation.
+var ErrPreallocateUnsupported = errors.New("wal: file system cannot preallocate")
 
 // A LockedError is returned when another process holds the lock of a lane's directory.
 type LockedError struct {
-	Name string
+	Path string
 	PID  string // process ID from the lock file; empty if unreadable
 }
 
 func (e *LockedError) Error() string {
-	return "wal: " + e.Name + " is in use by process " + cmp.Or(e.PID, "unknown") + "; stop it or choose another directory"
+	return "wal: " + e.Path + " is in use by process " + cmp.Or(e.PID, "unknown") + "; stop it or choose another directory"
 }

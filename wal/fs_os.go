@@ -138,7 +138,7 @@ func (f *osFile) Allocate(size int64) error {
 		case err == syscall.EINTR:
 			continue
 		case errors.Is(err, errors.ErrUnsupported): // includes EOPNOTSUPP and ENOSYS
-			return ErrNoAllocate
+			return ErrPreallocateUnsupported
 		}
 		return &os.PathError{Op: "fallocate", Path: f.Name(), Err: err}
 	}

@@ -54,7 +54,7 @@ func checkDecoded(t *testing.T, got, want any, err error) {
 func TestGoldenSegmentHeader(t *testing.T) {
 	for name, want := range map[string]segmentHeader{
 		"segment_header_standalone": {version: formatVersion},
-		"segment_header_replica":    {version: replicaFormatVersion, flags: segmentRecycled, recycled: true},
+		"segment_header_replica":    {version: replicaFormatVersion, flags: segmentFlagRecycled, recycled: true},
 	} {
 		want.lane, want.epoch, want.salt, want.logID = 1, 2, 3, 4
 		want.size, want.createdMicros = 64<<20, 5
@@ -65,8 +65,8 @@ func TestGoldenSegmentHeader(t *testing.T) {
 }
 
 func TestGoldenSeal(t *testing.T) {
-	want := seal{epoch: 1, salt: 2, footerPos: 3 * blockSize, lastSequence: 4}
-	var got seal
+	want := segmentSeal{epoch: 1, salt: 2, footerPos: 3 * blockSize, lastSequence: 4}
+	var got segmentSeal
 	err := parseSeal(golden(t, "seal", appendSeal(nil, &want)), &got)
 	checkDecoded(t, got, want, err)
 }
@@ -81,7 +81,7 @@ func goldenBatches() []Batch {
 	batches := []Batch{
 		{Kind: KindRecords, Shard: 1, Base: 2, Count: 1, Time: 3, Producer: 4, Sequence: 5, Extensions: ext,
 			Records: record.AppendWithAttributes(nil, "k", true, record.Headers("\x01h\x00\x01v"), []byte("one"))},
-		{Kind: KindRecords, moved: true, Shard: 6, Base: 7, Count: 2, Time: 8, Extensions: []byte{},
+		{Kind: KindRecords, relocated: true, Shard: 6, Base: 7, Count: 2, Time: 8, Extensions: []byte{},
 			Records: record.Append(record.Append(nil, []byte("two")), nil)},
 		{Kind: KindSnapshotSlot, Slot: 9, Shard: 10, Base: 11, Extensions: []byte{}, Records: []byte("state")},
 	}
@@ -92,33 +92,33 @@ func goldenBatches() []Batch {
 	return batches
 }
 
-func assembleGroup(batches []Batch) *openGroup {
-	g := &openGroup{}
+func assembleGroup(batches []Batch) *groupBuffer {
+	g := &groupBuffer{}
 	for i := range batches {
 		g.add(&batches[i], OnCommit, 0)
 	}
-	setChecksums(g.dir, g.body)
+	setChecksums(g.directory, g.body)
 	return g
 }
 
 func TestGoldenCommitGroup(t *testing.T) {
 	for name, want := range map[string]groupHeader{
-		"commit_group_local":      {local: true},
+		"commit_group_local":      {localOnly: true},
 		"commit_group_replicated": {replicated: true},
 	} {
 		g := assembleGroup(goldenBatches())
-		want.lane, want.epoch, want.salt = 1, 2, 3
+		want.lane, want.segmentEpoch, want.salt = 1, 2, 3
 		want.sequence, want.durableSequence, want.writtenMicros = 5, 4, 6
-		want.term, want.vote, want.commit = 8, 9, 10
-		want.index, want.entryTerm, want.prevSum = 11, 7, 12
-		want.dir, want.bodyLen = g.dir, uint32(len(g.body))
-		want.prevEnds = []shardEnd{{shard: 13, end: 14}}
+		want.term, want.vote, want.commitIndex = 8, 9, 10
+		want.entryIndex, want.entryTerm, want.prevEntryChecksum = 11, 7, 12
+		want.directory, want.bodyLen = g.directory, uint32(len(g.body))
+		want.prevShardEnds = []shardEnd{{shard: 13, end: 14}}
 		stored := golden(t, name, append(appendGroupHeader(nil, &want), g.body...))
 
 		var got scannedGroup
 		err := parseGroupHeader(stored, &got.groupHeader)
 		checkDecoded(t, got.groupHeader, want, err)
-		got.body = stored[got.headLen():]
+		got.body = stored[got.encodedLen():]
 		var batches []Batch
 		err = got.forEachBatch(func(_ int, b *Batch, _ uint32) error {
 			batches = append(batches, *b)
@@ -131,7 +131,7 @@ func TestGoldenCommitGroup(t *testing.T) {
 func TestGoldenEntryData(t *testing.T) {
 	want := goldenBatches()[:6] // the kinds that an owner can append
 	g := assembleGroup(want)
-	data := golden(t, "entry_data", packBatches(g.dir, g.body))
+	data := golden(t, "entry_data", packBatches(g.directory, g.body))
 	if err := CheckBatches(data); err != nil {
 		t.Fatal(err)
 	}
@@ -144,10 +144,10 @@ func TestGoldenEntryData(t *testing.T) {
 
 func TestGoldenCheckpoint(t *testing.T) {
 	want := checkpoint{
-		shards:       []checkpointShard{{id: 1, start: 2, end: 3, lastTime: 4}},
-		segments:     []uint64{5, 6},
-		slots:        []checkpointSlot{{shard: 1, slot: 7, dirIndex: 8, epoch: 6, pos: 3 * blockSize, offset: 9}},
-		replicaState: []byte("replica state"),
+		shards:        []checkpointShard{{id: 1, start: 2, end: 3, lastAppendMicros: 4}},
+		segmentEpochs: []uint64{5, 6},
+		slots:         []checkpointSlot{{shard: 1, slot: 7, dirIndex: 8, segmentEpoch: 6, groupPos: 3 * blockSize, offset: 9}},
+		replicaState:  []byte("replica state"),
 	}
 	var got checkpoint
 	err := parseCheckpoint(golden(t, "checkpoint", appendCheckpoint(nil, &want)), &got)
@@ -157,14 +157,14 @@ func TestGoldenCheckpoint(t *testing.T) {
 func TestGoldenReplicaState(t *testing.T) {
 	want := newIndex()
 	want.replicaID = 1
-	want.terms = []EntryID{{Index: 3, Term: 2, Sum: 4}}
+	want.termEnds = []EntryID{{Index: 3, Term: 2, Checksum: 4}}
 	want.members = []byte("members")
-	want.pending = []*pendingEntry{{
-		EntryID:  EntryID{Index: 4, Term: 5, Sum: 6},
-		epoch:    7,
-		pos:      3 * blockSize,
-		prevEnds: []shardEnd{{shard: 8, end: 9}},
-		deferred: []deferredBatch{{
+	want.pendingEntries = []*pendingEntry{{
+		EntryID:       EntryID{Index: 4, Term: 5, Checksum: 6},
+		segmentEpoch:  7,
+		groupPos:      3 * blockSize,
+		prevShardEnds: []shardEnd{{shard: 8, end: 9}},
+		deferredBatches: []deferredBatch{{
 			Batch:    Batch{Kind: KindSnapshotSlot, Slot: 10, Shard: 8, Base: 11, Records: []byte{}},
 			size:     12,
 			dirIndex: 13,
@@ -181,23 +181,23 @@ func TestGoldenReplicaState(t *testing.T) {
 
 func TestGoldenFooter(t *testing.T) {
 	want := []offsetRun{
-		{shard: 1, from: 2, to: 3, bytes: 4, minTime: 5, maxTime: 6, entries: 7},
-		{shard: 8, from: 9, to: 10, bytes: 11, minTime: 12, maxTime: 13, moved: true, entries: 14},
+		{shard: 1, from: 2, to: 3, encodedBytes: 4, minTimeMicros: 5, maxTimeMicros: 6, indexEntryCount: 7},
+		{shard: 8, from: 9, to: 10, encodedBytes: 11, minTimeMicros: 12, maxTimeMicros: 13, relocated: true, indexEntryCount: 14},
 	}
-	got, err := parseRuns(golden(t, "footer", appendRuns(nil, want)))
+	got, err := parseOffsetRuns(golden(t, "footer", appendOffsetRuns(nil, want)))
 	checkDecoded(t, got, want, err)
 }
 
 func TestGoldenSparseIndex(t *testing.T) {
-	want := []indexEntry{{offset: 1, time: 2, block: 3, bytesBefore: 4}, {offset: 5, time: 6, block: 7, bytesBefore: 8}}
+	want := []indexEntry{{offset: 1, timeMicros: 2, groupBlock: 3, runBytesBefore: 4}, {offset: 5, timeMicros: 6, groupBlock: 7, runBytesBefore: 8}}
 	got, err := parseIndexEntries(golden(t, "sparse_index", appendIndexEntries(nil, want)))
 	checkDecoded(t, got, want, err)
 }
 
 func TestGoldenSnapshot(t *testing.T) {
 	want := &Snapshot{
-		Terms:   []EntryID{{Index: 2, Term: 1, Sum: 3}, {Index: 5, Term: 4, Sum: 6}},
-		Members: []byte("members"),
+		TermEnds: []EntryID{{Index: 2, Term: 1, Checksum: 3}, {Index: 5, Term: 4, Checksum: 6}},
+		Members:  []byte("members"),
 		Shards: []SnapshotShard{
 			{ID: 7, Start: 8, End: 300, LastTimeMicros: 9, Slots: []SnapshotSlot{{Slot: 10, Offset: 11}}},
 		},
@@ -207,15 +207,15 @@ func TestGoldenSnapshot(t *testing.T) {
 }
 
 func TestGoldenEndFile(t *testing.T) {
-	for name, flags := range map[string]uint32{"end_standalone": endStandalone, "end_replica": endOffsetsSkipped} {
-		want := &durableEnd{logID: 1, sequence: 2, term: 3, vote: 4, limit: EntryID{Index: 6, Term: 5}, flags: flags}
-		var encoded [durableEndSize]byte
+	for name, flags := range map[string]uint32{"end_standalone": endFlagStandalone, "end_replica": endFlagOffsetsSkipped} {
+		want := &endFileRecord{logID: 1, syncedSequence: 2, term: 3, vote: 4, lostTailLimit: EntryID{Index: 6, Term: 5}, flags: flags}
+		var encoded [endFileSize]byte
 		want.encode(&encoded)
 		dir := t.TempDir()
 		if err := os.WriteFile(filepath.Join(dir, "END"), golden(t, name, encoded[:]), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		got, err := readDurableEnd(OSFS{}, dir)
+		got, err := readEndFile(OSFS{}, dir)
 		checkDecoded(t, got, want, err)
 	}
 }

@@ -6,56 +6,56 @@ import "fmt"
 // path:
 //
 //	owner:   Append -> Commit                                      Drain -> OnDurable
-//	writer:            handleGroup -> writeAndSyncGroup -> done ---^
+//	writer:            handleGroup -> writeAndSyncGroup -----------^
 //
 // A replica reaches writeAndSyncGroup through Store and persistWrite. Groups without an OnCommit
-// batch are synced later, by a following group or by syncActive. Backend makes the system calls.
+// batch are synced later, by a following group or by syncActiveSegment. Backend makes the system calls.
 
 // writeAndSyncGroup writes a commit group to the active segment, syncs it if sync is true, and
 // applies it to the index. Every group in the log is written here. A sync also makes all earlier
 // groups durable.
 //
-// The caller has checked that the group fits. local sets groupHeader.local. If writeAndSyncGroup
-// returns an error, the lane is poisoned.
-func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, local bool) error {
-	w, seg := &l.w, l.w.active
+// The caller has checked that the group fits. localOnly is true for a group that is not a Raft
+// entry. If writeAndSyncGroup returns an error, the lane is poisoned.
+func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, localOnly bool) error {
+	w, seg := &l.w, l.w.activeSegment
 	// The first group after Open starts a term, and must be durable before another group follows.
 	sync = sync || w.durableSequence == w.recoveredSequence
-	if w.entry == nil { // a Raft entry already has its checksums
+	if w.currentEntry == nil { // a Raft entry already has its checksums
 		setChecksums(dir, body)
 	}
 	now := l.now()
 	w.lastWriteMicros = max(w.lastWriteMicros, now.UnixMicro())
 	h := groupHeader{
-		lane:            seg.lane,
-		epoch:           seg.epoch,
-		salt:            seg.salt,
-		sequence:        w.sequence + 1,
-		durableSequence: w.durableSequence,
-		writtenMicros:   w.lastWriteMicros,
-		bodyLen:         uint32(len(body)),
-		term:            w.term,
-		vote:            w.vote,
-		commit:          w.commit,
-		local:           local,
-		replicated:      w.replicated,
-		index:           w.lastEntry.Index,
-		entryTerm:       w.lastEntry.Term,
-		prevSum:         w.lastEntry.Sum,
-		dir:             dir,
-		prevEnds:        w.prevEnds,
+		lane:              seg.lane,
+		segmentEpoch:      seg.epoch,
+		salt:              seg.salt,
+		sequence:          w.lastSequence + 1,
+		durableSequence:   w.durableSequence,
+		writtenMicros:     w.lastWriteMicros,
+		bodyLen:           uint32(len(body)),
+		term:              w.term,
+		vote:              w.vote,
+		commitIndex:       w.commitIndex,
+		localOnly:         localOnly,
+		replicated:        w.replicated,
+		entryIndex:        w.lastEntry.Index,
+		entryTerm:         w.lastEntry.Term,
+		prevEntryChecksum: w.lastEntry.Checksum,
+		directory:         dir,
+		prevShardEnds:     w.prevShardEnds,
 	}
 	switch {
-	case local:
+	case localOnly:
 	case h.replicated:
-		h.index, h.entryTerm, h.prevSum = w.entry.Index, w.entry.Term, l.idx.sumBefore(w.entry.Index)
+		h.entryIndex, h.entryTerm, h.prevEntryChecksum = w.currentEntry.Index, w.currentEntry.Term, l.idx.checksumBefore(w.currentEntry.Index)
 	default:
-		h.index, h.entryTerm = h.index+1, w.term
+		h.entryIndex, h.entryTerm = h.entryIndex+1, w.term
 	}
 	w.headerBuf = appendGroupHeader(w.headerBuf[:0], &h)
 	n := int64(len(w.headerBuf) + len(body))
-	size := alignUp(n)
-	w.bufs = [3][]byte{w.headerBuf, body, w.pad[:size-n]}
+	size := alignToBlock(n)
+	w.bufs = [3][]byte{w.headerBuf, body, w.zeroPadding[:size-n]}
 	bufs := w.bufs[:]
 	if len(body) == 0 {
 		w.bufs[1] = w.bufs[2]
@@ -64,25 +64,25 @@ func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, local bool) 
 	if size == n {
 		bufs = bufs[:len(bufs)-1]
 	}
-	zeroed, needsZeroing := seg.zero.claim(seg.pos, size, l.opts.ZeroAheadBytes)
+	zeroed, needsZeroing := seg.zeroFill.reserveForGroup(seg.writePos, size, l.opts.ZeroAheadBytes)
 	if zeroed {
-		l.stats.zeroedGroups.Add(1)
+		l.stats.prezeroedGroups.Add(1)
 	}
 	if needsZeroing {
 		l.manager.wakeUp()
 	}
-	if w.hinter != nil && sync && len(dir) > 0 {
-		w.hinter.HintNextSync(len(dir), now)
+	if w.syncHinter != nil && sync && len(dir) > 0 {
+		w.syncHinter.HintNextSync(len(dir), now)
 	}
 	// This call writes the group and, if sync is set, waits for fdatasync.
-	if err := w.backend.Write(seg.file, bufs, seg.pos, sync); err != nil {
-		return l.poison(fmt.Errorf("write group %d at byte %d of %s: %w", h.sequence, seg.pos, seg.name, err))
+	if err := w.backend.Write(seg.file, bufs, seg.writePos, sync); err != nil {
+		return l.poison(fmt.Errorf("write group %d at byte %d of %s: %w", h.sequence, seg.writePos, seg.name, err))
 	}
 	l.stats.groups.Add(1)
 	l.stats.logBytes.Add(uint64(size))
-	pos := seg.pos
-	w.sequence, w.lastEntry = h.sequence, h.lastEntry()
-	if !local {
+	pos := seg.writePos
+	w.lastSequence, w.lastEntry = h.sequence, h.lastEntry()
+	if !localOnly {
 		w.lastEntrySequence = h.sequence
 	}
 	if sync {
@@ -91,17 +91,17 @@ func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, local bool) 
 	}
 	w.bytesSinceCheckpoint += size
 	seg.lastWriteMicros = w.lastWriteMicros
-	seg.addContent(&h)
+	seg.addContentBytes(&h)
 	if err := l.applyGroup(&h, body, pos, sync); err != nil {
 		return err
 	}
-	seg.pos = pos + size
-	l.publishCapacity()
+	seg.writePos = pos + size
+	l.publishFreeBytes()
 	if sync && w.replicated {
-		return l.recordDurableEnd()
+		return l.writeReplicaEndFile()
 	}
 	if sync {
-		l.recordStandaloneSync()
+		l.scheduleEndFileWrite()
 	}
 	return nil
 }
@@ -112,30 +112,30 @@ func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) err
 	w, x := &l.w, l.idx
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	dir, pending := h.dir, x.beginGroup(h, w.active, pos)
+	dir, pending := h.directory, x.beginGroup(h, w.activeSegment, pos)
 	off, cleanup := 0, h.resetsLastEntry()
 	for i := range dir {
 		e := &dir[i]
-		if err := parseBatch(body[off:off+int(e.size)], &w.parsed); err != nil {
-			panic(fmt.Sprintf("BUG: wal: cannot parse written commit group %d, batch %d", w.sequence, i))
+		if err := parseBatch(body[off:off+int(e.size)], &w.scratchBatch); err != nil {
+			panic(fmt.Sprintf("BUG: wal: cannot parse written commit group %d, batch %d", w.lastSequence, i))
 		}
 		off += int(e.size)
 		if !sync && !h.replicated && e.kind < kindReleaseSegment {
 			x.saveSyncedEnd(e.shard)
 		}
 		cleanup = cleanup || e.kind >= kindSetStart && e.kind <= kindDelete
-		x.applyOrDefer(pending, &w.parsed, e.size, w.active, pos, i)
+		x.applyOrDefer(pending, &w.scratchBatch, e.size, w.activeSegment, pos, i)
 	}
 	if h.resetsLastEntry() {
 		w.lastEntry = x.lastCommitted()
-		w.commit = w.lastEntry.Index
+		w.commitIndex = w.lastEntry.Index
 		w.replicated = x.replicaID != 0
-		l.settledIndex.Store(w.commit)
+		l.appliedIndex.Store(w.commitIndex)
 	}
 	if sync {
 		clear(x.syncedEnds)
 	}
-	w.prevEnds = x.appendShardEnds(w.prevEnds[:0], dir, w.sequence)
+	w.prevShardEnds = x.appendShardEnds(w.prevShardEnds[:0], dir, w.lastSequence)
 	if cleanup {
 		l.manager.reclaimNeeded.Store(true)
 		l.manager.wakeUp()
@@ -143,15 +143,15 @@ func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) err
 	return nil
 }
 
-// syncActive syncs the groups that were written without a sync, in Periodic or None mode. A failure
+// syncActiveSegment syncs the groups that were written without a sync, in Periodic or None mode. A failure
 // poisons the lane.
-func (l *Lane) syncActive() {
+func (l *Lane) syncActiveSegment() {
 	w := &l.w
-	if l.Err() != nil || w.durableSequence == w.sequence {
+	if l.Err() != nil || w.durableSequence == w.lastSequence {
 		return
 	}
-	if err := w.backend.Sync(w.active.file); err != nil {
-		_ = l.poison(fmt.Errorf("sync %s: %w", w.active.name, err))
+	if err := w.backend.Sync(w.activeSegment.file); err != nil {
+		_ = l.poison(fmt.Errorf("sync %s: %w", w.activeSegment.name, err))
 		return
 	}
 	l.stats.syncs.Add(1)
@@ -160,6 +160,6 @@ func (l *Lane) syncActive() {
 	clear(l.idx.syncedEnds)
 	l.idx.mu.Unlock()
 	if !w.replicated {
-		l.recordStandaloneSync()
+		l.scheduleEndFileWrite()
 	}
 }

@@ -16,10 +16,10 @@ const idleCheckInterval = 10 * time.Millisecond
 // idle. If so, the writer can hold its processor during a blocking system call
 // without delaying other goroutines. It is not safe for concurrent use.
 type idleCPUDetector struct {
-	cpuTime   func() time.Duration
-	lastCheck time.Time
-	lastCPU   time.Duration // cpuTime at lastCheck
-	idle      bool          // cached result
+	cpuTime     func() time.Duration
+	lastCheck   time.Time
+	lastCPUTime time.Duration // cpuTime at lastCheck
+	idle        bool          // cached result
 }
 
 // hasIdleCPU reports whether average CPU use since the previous check was
@@ -31,8 +31,8 @@ func (d *idleCPUDetector) hasIdleCPU(now time.Time) bool {
 	}
 	cpu := d.cpuTime()
 	threshold := time.Duration(runtime.GOMAXPROCS(0)-1) * elapsed
-	d.idle = !d.lastCheck.IsZero() && cpu-d.lastCPU < threshold
-	d.lastCheck, d.lastCPU = now, cpu
+	d.idle = !d.lastCheck.IsZero() && cpu-d.lastCPUTime < threshold
+	d.lastCheck, d.lastCPUTime = now, cpu
 	return d.idle
 }
 

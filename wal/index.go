@@ -24,12 +24,12 @@ type index struct {
 	syncedEnds map[uint64]record.Offset
 
 	// Raft state of a replicated lane. See pending.go.
-	replicaID     uint64          // 0 on a standalone lane
-	members       []byte          // committed membership
-	terms         []EntryID       // see Snapshot.Terms
-	pending       []*pendingEntry // consecutive entries after the last element of terms
-	commitIndex   atomic.Uint64   // set by the owner, applied later by the writer goroutine
-	corruptRanges []MissingRange  // found by readers, which lock mu to add a range
+	replicaID      uint64          // 0 on a standalone lane
+	members        []byte          // committed membership
+	termEnds       []EntryID       // see Snapshot.TermEnds
+	pendingEntries []*pendingEntry // consecutive uncommitted entries, oldest first
+	commitIndex    atomic.Uint64   // set by the owner, applied later by the writer goroutine
+	corruptRanges  []MissingRange  // found by readers, which lock mu to add a range
 }
 
 // A shardIndex is the index of a single shard.
@@ -37,28 +37,30 @@ type index struct {
 // Invariants: start <= end, and the extents are sorted, disjoint and below end. Offsets in [start,
 // end) that no extent covers form a hole.
 type shardIndex struct {
-	id                  uint64
-	start, end          record.Offset
-	lastTime            int64
-	extents             []extent
-	truncations         uint64 // counts truncations of extents; invalidates Reader positions
-	slots               []slotLocation
-	lastEndsSequence    uint64 // last group for which appendShardEnds listed this shard
-	lastPendingSequence uint64 // last group whose pendingEntry.prevEnds lists this shard
+	id                uint64
+	start, end        record.Offset
+	lastAppendMicros  int64
+	extents           []extent
+	truncationCount   uint64 // counts truncations of extents; invalidates Reader positions
+	slots             []slotLocation
+	lastListedInGroup uint64 // sequence of the last group whose shard ends list this shard
+	lastPendingGroup  uint64 // sequence of the last group whose pendingEntry lists this shard
 }
 
-// An extent is a range of offsets [from, to) whose batches are stored in order in a single segment.
+// An extent is a contiguous range of a shard's offsets whose batches are stored in order in a
+// single segment. The range is [from, to).
 type extent struct {
-	from, to         record.Offset
-	seg              *segment
-	bytes            int64 // encoded size of all batches written, even if since trimmed
-	minTime, maxTime int64
-	moved            bool
-	// closed is set when the extent has been shortened. Discarded batches then follow it in the
-	// segment, so it must not grow again.
-	closed bool
-	// entries is the sparse index. It is nil once the segment's footer holds the index.
-	entries []indexEntry
+	from, to                     record.Offset
+	seg                          *segment
+	encodedBytes                 int64 // encoded size of all batches written, even if since trimmed
+	minTimeMicros, maxTimeMicros int64
+	relocated                    bool
+	// shortened is set when offsets have been removed from the end of the extent. Their batches
+	// remain in the segment, so the extent must not grow again.
+	shortened bool
+	// sparseIndex maps some of the extent's offsets to file positions. It is nil once the segment's
+	// footer holds the index.
+	sparseIndex []indexEntry
 }
 
 // A slotLocation is the position in the log of a snapshot slot's latest value. seg is nil if the
@@ -68,7 +70,7 @@ type slotLocation struct {
 	dirIndex uint16
 	size     uint32 // encoded bytes; 0 when read from a checkpoint
 	seg      *segment
-	pos      int64
+	groupPos int64
 	offset   record.Offset
 }
 
@@ -91,7 +93,7 @@ func (x *index) ensureShard(id uint64) *shardIndex {
 // Recovery and the writer goroutine both use it, so it alone defines the effect of each batch kind.
 // The caller holds x.mu for writing.
 func (x *index) apply(b *Batch, size uint32, seg *segment, pos int64, i int) {
-	if b.moved {
+	if b.relocated {
 		x.markRepaired(b)
 	}
 	switch b.Kind {
@@ -127,15 +129,16 @@ func (x *index) apply(b *Batch, size uint32, seg *segment, pos int64, i int) {
 			return
 		}
 		s := x.ensureShard(b.Shard)
-		if b.moved {
-			s.applyMoved(b, size, seg, pos)
+		if b.relocated {
+			s.applyRelocated(b, size, seg, pos)
 			return
 		}
 		s.applyAppend(b, size, seg, pos)
 	}
 }
 
-// setStart raises the shard's start, and its end if necessary, and drops the extents below it.
+// setStart raises the shard's first retained offset to start and drops the extents below that
+// offset. If start is beyond the shard's end, the end is raised too.
 func (s *shardIndex) setStart(start record.Offset) {
 	if start <= s.start {
 		return
@@ -149,20 +152,21 @@ func (s *shardIndex) setStart(start record.Offset) {
 	s.extents = slices.Delete(s.extents, 0, n)
 }
 
-// truncateExtents removes the offsets at and after from from the extents. It does not change s.end.
-func (s *shardIndex) truncateExtents(from record.Offset) {
+// truncateExtents removes all offsets at or above newEnd from the shard's extents. It does not
+// change s.end.
+func (s *shardIndex) truncateExtents(newEnd record.Offset) {
 	n := len(s.extents)
-	for n > 0 && s.extents[n-1].from >= from {
+	for n > 0 && s.extents[n-1].from >= newEnd {
 		n--
 	}
 	clear(s.extents[n:])
-	if n < len(s.extents) || n > 0 && s.extents[n-1].to > from {
-		s.truncations++
+	if n < len(s.extents) || n > 0 && s.extents[n-1].to > newEnd {
+		s.truncationCount++
 	}
 	s.extents = s.extents[:n]
-	if n > 0 && s.extents[n-1].to > from {
-		s.extents[n-1].to = from
-		s.extents[n-1].closed = true
+	if n > 0 && s.extents[n-1].to > newEnd {
+		s.extents[n-1].to = newEnd
+		s.extents[n-1].shortened = true
 	}
 }
 
@@ -174,10 +178,10 @@ func (s *shardIndex) applyAppend(b *Batch, size uint32, seg *segment, pos int64)
 	}
 	s.end = b.End()
 	s.start = min(s.start, b.Base)
-	s.lastTime = max(s.lastTime, b.Time)
+	s.lastAppendMicros = max(s.lastAppendMicros, b.Time)
 	if n := len(s.extents); n > 0 {
 		e := &s.extents[n-1]
-		if e.seg == seg && e.to == b.Base && !e.moved && !e.isFrozen() {
+		if e.seg == seg && e.to == b.Base && !e.relocated && !e.isFrozen() {
 			e.extend(b, size, pos)
 			return
 		}
@@ -185,16 +189,16 @@ func (s *shardIndex) applyAppend(b *Batch, size uint32, seg *segment, pos int64)
 	s.extents = append(s.extents, newExtent(b, size, seg, pos))
 }
 
-// applyMoved points the offsets of a moved or backfilled batch to their new position, replacing any
-// existing extents for them.
-func (s *shardIndex) applyMoved(b *Batch, size uint32, seg *segment, pos int64) {
+// applyRelocated updates the index after compaction or backfill has written a copy of batch b. The
+// batch's offsets then point to the new copy.
+func (s *shardIndex) applyRelocated(b *Batch, size uint32, seg *segment, pos int64) {
 	from, to := max(b.Base, s.start), min(b.End(), s.end)
 	if from >= to {
 		return
 	}
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].to > from })
 	if i > 0 {
-		if e := &s.extents[i-1]; e.seg == seg && e.moved && e.to == b.Base && !e.isFrozen() {
+		if e := &s.extents[i-1]; e.seg == seg && e.relocated && e.to == b.Base && !e.isFrozen() {
 			s.removeRange(from, to)
 			s.extents[i-1].extend(b, size, pos)
 			s.extents[i-1].to = to
@@ -203,7 +207,7 @@ func (s *shardIndex) applyMoved(b *Batch, size uint32, seg *segment, pos int64) 
 	}
 	i = s.removeRange(from, to)
 	e := newExtent(b, size, seg, pos)
-	e.from, e.to, e.moved = from, to, true
+	e.from, e.to, e.relocated = from, to, true
 	s.extents = slices.Insert(s.extents, i, e)
 }
 
@@ -216,8 +220,8 @@ func (s *shardIndex) removeRange(from, to record.Offset) int {
 	}
 	if i < len(s.extents) && s.extents[i].from < from {
 		right := s.extents[i]
-		right.entries = slices.Clone(right.entries)
-		s.extents[i].to, s.extents[i].closed = from, true
+		right.sparseIndex = slices.Clone(right.sparseIndex)
+		s.extents[i].to, s.extents[i].shortened = from, true
 		i++
 		if right.to > to {
 			right.from = to
@@ -237,31 +241,32 @@ func (s *shardIndex) removeRange(from, to record.Offset) int {
 }
 
 func newExtent(b *Batch, size uint32, seg *segment, pos int64) extent {
-	e := extent{from: b.Base, to: b.Base, seg: seg, minTime: b.Time, maxTime: b.Time, moved: b.moved}
+	e := extent{from: b.Base, to: b.Base, seg: seg, minTimeMicros: b.Time, maxTimeMicros: b.Time, relocated: b.relocated}
 	seg.shards[b.Shard] = struct{}{}
 	e.extend(b, size, pos)
 	return e
 }
 
 // extend adds the next batch to the extent. It adds a sparse index entry if the log has grown by
-// indexSpacing since the previous entry, which limits the distance that a lookup scans.
+// sparseIndexIntervalBytes since the previous entry, which limits the distance that a lookup scans.
 func (e *extent) extend(b *Batch, size uint32, pos int64) {
-	if n := len(e.entries); n == 0 || pos-int64(e.entries[n-1].block)*blockSize >= indexSpacing {
-		e.entries = append(e.entries, indexEntry{b.Base, b.Time, uint32(pos / blockSize), uint32(e.bytes)})
-		e.seg.indexEntries++
+	if n := len(e.sparseIndex); n == 0 || pos-int64(e.sparseIndex[n-1].groupBlock)*blockSize >= sparseIndexIntervalBytes {
+		e.sparseIndex = append(e.sparseIndex, indexEntry{b.Base, b.Time, uint32(pos / blockSize), uint32(e.encodedBytes)})
+		e.seg.indexEntryCount++
 	}
 	e.to = b.End()
-	e.bytes += int64(size)
-	e.minTime, e.maxTime = min(e.minTime, b.Time), max(e.maxTime, b.Time)
+	e.encodedBytes += int64(size)
+	e.minTimeMicros, e.maxTimeMicros = min(e.minTimeMicros, b.Time), max(e.maxTimeMicros, b.Time)
 }
 
 // isFrozen reports whether the extent can no longer grow, because it was shortened or its sparse
 // index has moved to the footer.
-func (e *extent) isFrozen() bool { return e.entries == nil || e.closed }
+func (e *extent) isFrozen() bool { return e.sparseIndex == nil || e.shortened }
 
-// indexSpacing is the distance in log bytes between the sparse index entries of an extent, and thus
-// the most that a lookup scans to find a batch. With 48 shards, the index takes 0.4 % of the log.
-const indexSpacing = 256 << 10
+// sparseIndexIntervalBytes is the distance in the log between two sparse index entries of an
+// extent. A lookup scans at most this many bytes to find a batch. With 48 shards, the index takes
+// 0.4 % of the log.
+const sparseIndexIntervalBytes = 256 << 10
 
 // findExtent returns the extent that contains offset. The caller holds index.mu.
 func (s *shardIndex) findExtent(offset record.Offset) (*extent, bool) {
@@ -272,8 +277,8 @@ func (s *shardIndex) findExtent(offset record.Offset) (*extent, bool) {
 	return &s.extents[i], true
 }
 
-// holeAt returns the bounds of the hole that contains offset, which must not be in any extent. The
-// caller holds index.mu.
+// holeAt returns the range of missing offsets around the given offset, which must not be in any
+// extent. The caller holds index.mu.
 func (s *shardIndex) holeAt(offset record.Offset) (from, to record.Offset) {
 	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].to > offset })
 	from, to = s.start, s.end
@@ -322,9 +327,9 @@ func findIndexEntry(entries []indexEntry, offset record.Offset) (indexEntry, boo
 	return entries[i-1], true
 }
 
-// segmentRuns returns the content of seg's footer: the offset runs in seg, and their sparse index
+// buildFooter returns the content of seg's footer: the offset runs in seg, and their sparse index
 // entries concatenated. The caller holds x.mu.
-func (x *index) segmentRuns(seg *segment) (runs []offsetRun, entries []indexEntry) {
+func (x *index) buildFooter(seg *segment) (runs []offsetRun, entries []indexEntry) {
 	for _, id := range slices.Sorted(maps.Keys(seg.shards)) {
 		s := x.shards[id]
 		if s == nil {
@@ -332,11 +337,11 @@ func (x *index) segmentRuns(seg *segment) (runs []offsetRun, entries []indexEntr
 		}
 		for i := range s.extents {
 			e := &s.extents[i]
-			if e.seg != seg || e.entries == nil {
+			if e.seg != seg || e.sparseIndex == nil {
 				continue
 			}
-			runs = append(runs, offsetRun{id, e.from, e.to, e.bytes, e.minTime, e.maxTime, e.moved, uint32(len(e.entries))})
-			entries = append(entries, e.entries...)
+			runs = append(runs, offsetRun{id, e.from, e.to, e.encodedBytes, e.minTimeMicros, e.maxTimeMicros, e.relocated, uint32(len(e.sparseIndex))})
+			entries = append(entries, e.sparseIndex...)
 		}
 	}
 	return runs, entries
@@ -349,25 +354,25 @@ func (x *index) dropSparseIndex(seg *segment) {
 		if s := x.shards[id]; s != nil {
 			for i := range s.extents {
 				if s.extents[i].seg == seg {
-					s.extents[i].entries = nil
+					s.extents[i].sparseIndex = nil
 				}
 			}
 		}
 	}
 }
 
-// applyRuns adds the runs from a sealed segment's footer to the index, for the shards that keep
-// accepts. Segments must be applied in epoch order.
-func (x *index) applyRuns(seg *segment, runs []offsetRun, keep func(shard uint64) bool) {
+// applyFooterRuns adds the offset runs from a sealed segment's footer to the index. It skips shards
+// for which includeShard returns false. Segments must be applied oldest first.
+func (x *index) applyFooterRuns(seg *segment, runs []offsetRun, includeShard func(shard uint64) bool) {
 	for _, moved := range []bool{false, true} {
 		for i := range runs {
 			r := &runs[i]
-			if r.moved != moved || !keep(r.shard) {
+			if r.relocated != moved || !includeShard(r.shard) {
 				continue
 			}
 			s := x.ensureShard(r.shard)
-			e := extent{from: r.from, to: r.to, seg: seg, bytes: r.bytes, minTime: r.minTime,
-				maxTime: r.maxTime, moved: r.moved}
+			e := extent{from: r.from, to: r.to, seg: seg, encodedBytes: r.encodedBytes, minTimeMicros: r.minTimeMicros,
+				maxTimeMicros: r.maxTimeMicros, relocated: r.relocated}
 			seg.shards[r.shard] = struct{}{}
 			if moved {
 				s.extents = slices.Insert(s.extents, s.removeRange(r.from, r.to), e)
@@ -376,15 +381,15 @@ func (x *index) applyRuns(seg *segment, runs []offsetRun, keep func(shard uint64
 			}
 			s.truncateExtents(r.from)
 			s.end = r.to
-			s.lastTime = max(s.lastTime, r.maxTime)
+			s.lastAppendMicros = max(s.lastAppendMicros, r.maxTimeMicros)
 			s.extents = append(s.extents, e)
 		}
 	}
 }
 
-// applyCheckpoint sets the list of shards and their starts and ends from c. Offsets that c covers
-// but that replay has not found become holes. lookup maps an epoch to its segment; if it is nil,
-// the snapshot slots are left unchanged.
+// applyCheckpoint replaces the list of shards and their start and end offsets with the values in c.
+// Offsets for which recovery has found no batch are then treated as missing. lookup returns the
+// segment with a given epoch. If lookup is nil, the snapshot slots are left unchanged.
 func (x *index) applyCheckpoint(c *checkpoint, lookup func(epoch uint64) *segment) {
 	have := make(map[uint64]struct{}, len(c.shards))
 	for i := range c.shards {
@@ -395,7 +400,7 @@ func (x *index) applyCheckpoint(c *checkpoint, lookup func(epoch uint64) *segmen
 		s.end = t.end
 		s.start = 0
 		s.setStart(t.start)
-		s.lastTime = t.lastTime
+		s.lastAppendMicros = t.lastAppendMicros
 	}
 	for id := range x.shards {
 		if _, ok := have[id]; !ok {
@@ -411,8 +416,8 @@ func (x *index) applyCheckpoint(c *checkpoint, lookup func(epoch uint64) *segmen
 	for i := range c.slots {
 		r := &c.slots[i]
 		s := x.ensureShard(r.shard)
-		s.slots = append(s.slots, slotLocation{slot: r.slot, dirIndex: r.dirIndex, seg: lookup(r.epoch),
-			pos: r.pos, offset: r.offset})
+		s.slots = append(s.slots, slotLocation{slot: r.slot, dirIndex: r.dirIndex, seg: lookup(r.segmentEpoch),
+			groupPos: r.groupPos, offset: r.offset})
 	}
 }
 
@@ -422,10 +427,10 @@ func (x *index) buildCheckpoint() *checkpoint {
 	c := &checkpoint{}
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
 		s := x.shards[id]
-		c.shards = append(c.shards, checkpointShard{id, s.start, s.end, s.lastTime})
+		c.shards = append(c.shards, checkpointShard{id, s.start, s.end, s.lastAppendMicros})
 		for _, r := range s.slots {
 			if r.seg != nil {
-				c.slots = append(c.slots, checkpointSlot{id, r.slot, r.dirIndex, r.seg.epoch, r.pos, r.offset})
+				c.slots = append(c.slots, checkpointSlot{id, r.slot, r.dirIndex, r.seg.epoch, r.groupPos, r.offset})
 			} else if x.replicaID != 0 { // missing here, but another replica has it
 				c.slots = append(c.slots, checkpointSlot{shard: id, slot: r.slot, offset: r.offset})
 			}
@@ -437,8 +442,8 @@ func (x *index) buildCheckpoint() *checkpoint {
 	return c
 }
 
-// saveSyncedEnd remembers a shard's end before its first unsynced group is applied. The caller
-// holds x.mu for writing.
+// saveSyncedEnd remembers a shard's end offset before unsynced records are added to the shard, so
+// that revertToSynced can restore it. The caller holds x.mu for writing.
 func (x *index) saveSyncedEnd(id uint64) {
 	if _, ok := x.syncedEnds[id]; ok {
 		return
@@ -465,15 +470,15 @@ func (x *index) revertToSynced() {
 	clear(x.syncedEnds)
 }
 
-// appendShardEnds appends to dst the current end of each distinct shard in dir, the directory of
-// the group with the given sequence. The result is the next group's prevEnds.
+// appendShardEnds appends to dst the current end offset of each shard in a commit group, once per
+// shard. dir and sequence identify the group. The result is stored in the next group's header.
 func (x *index) appendShardEnds(dst []shardEnd, dir []dirEntry, sequence uint64) []shardEnd {
 	for i := range dir {
 		s := x.shards[dir[i].shard]
-		if s == nil || s.lastEndsSequence == sequence || dir[i].kind >= kindReleaseSegment {
+		if s == nil || s.lastListedInGroup == sequence || dir[i].kind >= kindReleaseSegment {
 			continue
 		}
-		s.lastEndsSequence = sequence
+		s.lastListedInGroup = sequence
 		dst = append(dst, shardEnd{s.id, s.end})
 	}
 	return dst

@@ -11,9 +11,9 @@ import (
 
 // An indexCache tracks the sealed segments whose sparse index is in memory, for LRU eviction.
 type indexCache struct {
-	mu     sync.Mutex
-	loaded []*segment
-	tick   atomic.Int64
+	mu             sync.Mutex
+	loadedSegments []*segment
+	accessCounter  atomic.Int64
 }
 
 // sealedIndexEntry returns the sparse index entry at which a scan of the sealed segment s for the
@@ -32,10 +32,10 @@ func (l *Lane) sealedIndexEntries(s *segment, shard uint64, at record.Offset) ([
 	if err != nil {
 		return nil, err
 	}
-	ix.lastUsed.Store(l.cache.tick.Add(1))
+	ix.lastUsed.Store(l.indexCache.accessCounter.Add(1))
 	for _, r := range ix.runs[shard] {
-		if r.from <= at && at < r.to && len(r.index) > 0 && r.index[0].offset <= at {
-			return r.index, nil
+		if r.from <= at && at < r.to && len(r.sparseIndex) > 0 && r.sparseIndex[0].offset <= at {
+			return r.sparseIndex, nil
 		}
 	}
 	return nil, &CorruptionError{Shard: shard, From: at, To: at + 1, Segment: s.name,
@@ -48,8 +48,8 @@ func (l *Lane) loadIndex(s *segment) (*segmentIndex, error) {
 	if ix := s.cachedIndex.Load(); ix != nil {
 		return ix, nil
 	}
-	s.loadMu.Lock()
-	defer s.loadMu.Unlock()
+	s.indexLoadMu.Lock()
+	defer s.indexLoadMu.Unlock()
 	if ix := s.cachedIndex.Load(); ix != nil {
 		return ix, nil
 	}
@@ -57,7 +57,7 @@ func (l *Lane) loadIndex(s *segment) (*segmentIndex, error) {
 	if err != nil {
 		return nil, fmt.Errorf("wal: size of %s: %w", s.name, err)
 	}
-	ix := &segmentIndex{runs: map[uint64][]sparseRun{}}
+	ix := &segmentIndex{runs: map[uint64][]indexedRun{}}
 	runs, g, ok := readFooter(s.file, &s.segmentHeader, size)
 	if ok {
 		ok = ix.loadFooter(runs, g)
@@ -71,7 +71,7 @@ func (l *Lane) loadIndex(s *segment) (*segmentIndex, error) {
 			l.opts.Lane, s.name))
 	}
 	s.cachedIndex.Store(ix)
-	l.cache.add(s, l.opts.IndexCacheSegments)
+	l.indexCache.add(s, l.opts.IndexCacheSegments)
 	return ix, nil
 }
 
@@ -89,11 +89,11 @@ func (ix *segmentIndex) loadFooter(runs []offsetRun, g *scannedGroup) bool {
 		return false
 	}
 	for _, r := range runs {
-		if int(r.entries) > len(entries) {
+		if int(r.indexEntryCount) > len(entries) {
 			return false
 		}
-		ix.runs[r.shard] = append(ix.runs[r.shard], sparseRun{r, entries[:r.entries:r.entries]})
-		entries = entries[r.entries:]
+		ix.runs[r.shard] = append(ix.runs[r.shard], indexedRun{r, entries[:r.indexEntryCount:r.indexEntryCount]})
+		entries = entries[r.indexEntryCount:]
 	}
 	return len(entries) == 0
 }
@@ -106,7 +106,7 @@ func (l *Lane) rebuildIndex(s *segment) (*segmentIndex, error) {
 	if err != nil {
 		return nil, err
 	}
-	ix := &segmentIndex{runs: map[uint64][]sparseRun{}}
+	ix := &segmentIndex{runs: map[uint64][]indexedRun{}}
 	for pos := int64(segmentDataStart); ; {
 		g, err := sc.next(pos)
 		if err != nil {
@@ -116,11 +116,11 @@ func (l *Lane) rebuildIndex(s *segment) (*segmentIndex, error) {
 			break
 		}
 		pos = g.pos + g.diskLen()
-		for i := range g.dir {
-			if e := &g.dir[i]; e.kind.hasOffsets() {
-				entry := indexEntry{offset: e.base, time: g.writtenMicros, block: uint32(g.pos / blockSize)}
+		for i := range g.directory {
+			if e := &g.directory[i]; e.kind.hasOffsets() {
+				entry := indexEntry{offset: e.baseOffset, timeMicros: g.writtenMicros, groupBlock: uint32(g.pos / blockSize)}
 				ix.runs[e.shard] = append(ix.runs[e.shard],
-					sparseRun{offsetRun{shard: e.shard, from: e.base, to: e.end()}, []indexEntry{entry}})
+					indexedRun{offsetRun{shard: e.shard, from: e.baseOffset, to: e.end()}, []indexEntry{entry}})
 			}
 		}
 	}
@@ -135,16 +135,16 @@ func (l *Lane) rebuildIndex(s *segment) (*segmentIndex, error) {
 func (c *indexCache) add(s *segment, limit int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.loaded = append(c.loaded, s)
-	for len(c.loaded) > limit {
+	c.loadedSegments = append(c.loadedSegments, s)
+	for len(c.loadedSegments) > limit {
 		oldest := 0
-		for i, o := range c.loaded {
-			if a, b := o.cachedIndex.Load(), c.loaded[oldest].cachedIndex.Load(); o != s &&
+		for i, o := range c.loadedSegments {
+			if a, b := o.cachedIndex.Load(), c.loadedSegments[oldest].cachedIndex.Load(); o != s &&
 				(a == nil || b != nil && a.lastUsed.Load() < b.lastUsed.Load()) {
 				oldest = i
 			}
 		}
-		c.loaded[oldest].cachedIndex.Store(nil)
-		c.loaded = slices.Delete(c.loaded, oldest, oldest+1)
+		c.loadedSegments[oldest].cachedIndex.Store(nil)
+		c.loadedSegments = slices.Delete(c.loadedSegments, oldest, oldest+1)
 	}
 }

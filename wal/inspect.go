@@ -14,22 +14,22 @@ import (
 
 // SegmentInfo describes a segment file.
 type SegmentInfo struct {
-	Name      string `json:"name"`
-	Bytes     int64  `json:"bytes"`
-	Sealed    bool   `json:"sealed"`
-	Footer    bool   `json:"footer"` // the footer is readable
-	UsedBytes int64  `json:"used_bytes"`
-	Shards    int    `json:"shards"`
-	Created   string `json:"created"` // RFC 3339
+	Name       string `json:"name"`
+	Bytes      int64  `json:"bytes"`
+	Sealed     bool   `json:"sealed"`
+	HasFooter  bool   `json:"footer"` // the footer is readable
+	UsedBytes  int64  `json:"used_bytes"`
+	ShardCount int    `json:"shards"`
+	CreatedAt  string `json:"created"` // RFC 3339
 }
 
 // An Inspection describes a lane's directory as recovery would find it.
 type Inspection struct {
-	Dir      string        `json:"dir"`
-	Lane     uint64        `json:"lane"`
-	Version  int           `json:"format_version"`
-	Segments []SegmentInfo `json:"segment_files"`
-	Spares   int           `json:"spare_segments"`
+	Dir               string        `json:"dir"`
+	Lane              uint64        `json:"lane"`
+	FormatVersion     int           `json:"format_version"`
+	Segments          []SegmentInfo `json:"segment_files"`
+	SpareSegmentCount int           `json:"spare_segments"`
 	*Recovered
 }
 
@@ -41,17 +41,17 @@ func Inspect(fsys FS, dir string) (*Inspection, error) {
 		return nil, err
 	}
 	defer done()
-	out := &Inspection{Dir: dir, Lane: r.lane, Version: formatVersion, Spares: len(r.spares), Recovered: &r.result}
+	out := &Inspection{Dir: dir, Lane: r.lane, FormatVersion: formatVersion, SpareSegmentCount: len(r.spareFiles), Recovered: &r.result}
 	for _, s := range r.segments {
 		size, err := s.file.Size()
 		if err != nil {
 			return nil, fmt.Errorf("wal: size of %s: %w", s.name, err)
 		}
-		out.Version = max(out.Version, int(s.version))
+		out.FormatVersion = max(out.FormatVersion, int(s.version))
 		_, _, ok := readFooter(s.file, &s.segmentHeader, size)
-		out.Segments = append(out.Segments, SegmentInfo{Name: s.name, Bytes: size, Sealed: s.sealed, Footer: ok,
-			UsedBytes: s.pos, Shards: len(s.shards),
-			Created: time.UnixMicro(s.createdMicros).UTC().Format(time.RFC3339)})
+		out.Segments = append(out.Segments, SegmentInfo{Name: s.name, Bytes: size, Sealed: s.sealed, HasFooter: ok,
+			UsedBytes: s.writePos, ShardCount: len(s.shards),
+			CreatedAt: time.UnixMicro(s.createdMicros).UTC().Format(time.RFC3339)})
 	}
 	return out, nil
 }
@@ -61,7 +61,7 @@ func loadOffline(fsys FS, dir string) (*recovery, func(), error) {
 	if fsys == nil {
 		fsys = OSFS{}
 	}
-	r := &recovery{fs: fsys, dir: dir, anyLane: true, readOnly: true}
+	r := &recovery{fs: fsys, dir: dir, acceptAnyLaneID: true, readOnly: true}
 	done := func() {
 		for _, s := range r.segments {
 			s.file.Close()
@@ -78,10 +78,10 @@ func loadOffline(fsys FS, dir string) (*recovery, func(), error) {
 type Verification struct {
 	Dir           string         `json:"dir"`
 	Lane          uint64         `json:"lane"`
-	Segments      int            `json:"segments"`
-	Groups        int            `json:"groups"`
-	Batches       int            `json:"batches"`
-	Bytes         int64          `json:"bytes_read"`
+	SegmentCount  int            `json:"segments"`
+	GroupCount    int            `json:"groups"`
+	BatchCount    int            `json:"batches"`
+	BytesRead     int64          `json:"bytes_read"`
 	Corruption    []Corruption   `json:"corruption,omitempty"`
 	Warnings      []string       `json:"warnings,omitempty"`
 	DiscardedTail *DiscardedTail `json:"discarded_tail,omitempty"`
@@ -96,7 +96,7 @@ func Verify(fsys FS, dir string) (*Verification, error) {
 		return nil, err
 	}
 	defer done()
-	v := &Verification{Dir: dir, Lane: r.lane, Segments: len(r.segments), Corruption: r.result.Corruption,
+	v := &Verification{Dir: dir, Lane: r.lane, SegmentCount: len(r.segments), Corruption: r.result.Corruption,
 		Warnings: r.result.Warnings, DiscardedTail: r.result.DiscardedTail}
 	for _, s := range r.segments {
 		_, bad, err := readSegmentHeader(s.file)
@@ -146,7 +146,7 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 		if g.skippedBytes > 0 {
 			v.addCorruption(r.corruptionBefore(s, pos, g))
 		}
-		chained := g.prevSum == newest.Sum || g.replacesEntry(newest.Index)
+		chained := g.prevEntryChecksum == newest.Checksum || g.replacesEntry(newest.Index)
 		if sequence > 0 && g.skippedBytes == 0 && (g.sequence != sequence+1 || !chained) {
 			v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: g.pos,
 				Reason: fmt.Sprintf("commit group %d is not the successor of the preceding group %d", g.sequence, sequence)})
@@ -155,9 +155,9 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 		if g.resetsLastEntry() {
 			sequence = 0
 		}
-		v.Groups++
+		v.GroupCount++
 		_ = g.forEachBatch(func(_ int, b *Batch, _ uint32) error {
-			v.Batches++
+			v.BatchCount++
 			if b.Kind.hasOffsets() {
 				if _, err := record.Check(b.Records, b.Count); err != nil {
 					v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: g.pos,
@@ -167,11 +167,11 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 			}
 			return nil
 		}, func(i int) error {
-			e := &g.dir[i]
-			d := Corruption{Lane: r.lane, Segment: s.name, Position: g.pos + g.entryOffset(i), Bytes: int64(e.size),
+			e := &g.directory[i]
+			d := Corruption{Lane: r.lane, Segment: s.name, Position: g.pos + g.batchPosition(i), Bytes: int64(e.size),
 				Reason: "batch checksum mismatch"}
 			if e.kind.hasOffsets() {
-				d.Shards = []ShardRange{newShardRange(e.shard, e.base, e.end())}
+				d.Shards = []ShardRange{newShardRange(e.shard, e.baseOffset, e.end())}
 			}
 			v.addCorruption(d)
 			return nil
@@ -179,9 +179,9 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 		pos = g.pos + g.diskLen()
 		end = pos
 	}
-	v.Bytes += sc.bytesRead
+	v.BytesRead += sc.bytesRead
 	// Every segment but the last has a footer, unless there was no space for it.
-	if _, _, ok := readFooter(s.file, &s.segmentHeader, sc.end+blockSize); later && !ok &&
+	if _, _, ok := readFooter(s.file, &s.segmentHeader, sc.endPos+blockSize); later && !ok &&
 		end+s.maxFooterBytes(0) <= s.size-blockSize {
 		v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: end, Bytes: s.size - end,
 			Reason: "unreadable segment footer or seal; no data is lost, and the segment is scanned instead"})
@@ -189,18 +189,18 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 	return nil
 }
 
-// entryOffset returns the byte position of batch i relative to the start of its group.
-func (g *scannedGroup) entryOffset(i int) int64 {
-	off := int64(g.headLen())
+// batchPosition returns the byte position of batch i relative to the start of its group.
+func (g *scannedGroup) batchPosition(i int) int64 {
+	off := int64(g.encodedLen())
 	for k := range i {
-		off += int64(g.dir[k].size)
+		off += int64(g.directory[k].size)
 	}
 	return off
 }
 
 // isDiscarded reports whether the group at position pos of s is part of the discarded tail.
 func (r *recovery) isDiscarded(s *segment, pos int64) bool {
-	for _, g := range r.discarded {
+	for _, g := range r.discardedGroups {
 		if g.seg == s && g.pos <= pos {
 			return true
 		}
@@ -210,30 +210,30 @@ func (r *recovery) isDiscarded(s *segment, pos int64) bool {
 
 // DumpOptions selects the batches that Dump prints, and the output format.
 type DumpOptions struct {
-	Shard    uint64        // 0 means every shard
-	From, To record.Offset // offset range within Shard; To 0 means no limit
-	JSON     bool          // print one JSON object per line
-	Payloads bool          // include the record bytes (base64 in JSON)
+	Shard           uint64        // 0 means every shard
+	From, To        record.Offset // offset range within Shard; To 0 means no limit
+	JSON            bool          // print one JSON object per line
+	IncludePayloads bool          // include the record bytes (base64 in JSON)
 }
 
 // dumpLine is one batch as Dump prints it in JSON.
 type dumpLine struct {
 	Segment          string `json:"segment"`
 	Position         int64  `json:"byte"`
-	Sequence         uint64 `json:"group"`
-	Durable          uint64 `json:"durable"`
-	Index            uint64 `json:"index,omitempty"` // omitted for local groups
+	GroupSequence    uint64 `json:"group"`
+	DurableSequence  uint64 `json:"durable"`
+	EntryIndex       uint64 `json:"index,omitempty"` // omitted if the group is not a Raft entry
 	Term             Term   `json:"term,omitempty"`
 	Kind             string `json:"kind,omitempty"`
 	Shard            uint64 `json:"shard,omitempty"`
-	Base             uint64 `json:"base"`
-	Count            uint32 `json:"count"`
+	BaseOffset       uint64 `json:"base"`
+	RecordCount      uint32 `json:"count"`
 	Bytes            int    `json:"bytes"`
 	Time             string `json:"time,omitempty"`
 	Producer         uint64 `json:"producer,omitempty"`
 	ProducerSequence uint64 `json:"producer_sequence,omitempty"`
-	Moved            bool   `json:"moved,omitempty"`
-	Problem          string `json:"bad,omitempty"`
+	Relocated        bool   `json:"moved,omitempty"`
+	Corruption       string `json:"bad,omitempty"`
 	Records          []byte `json:"records,omitempty"`
 }
 
@@ -250,13 +250,13 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 		if o.JSON {
 			return enc.Encode(d)
 		}
-		if d.Problem != "" {
-			_, err = fmt.Fprintf(w, "%s byte %d group %d: %s\n", d.Segment, d.Position, d.Sequence, d.Problem)
+		if d.Corruption != "" {
+			_, err = fmt.Fprintf(w, "%s byte %d group %d: %s\n", d.Segment, d.Position, d.GroupSequence, d.Corruption)
 			return err
 		}
-		_, err = fmt.Fprintf(w, "%s byte %d group %d %s shard %d [%d, %d) %d bytes %s\n", d.Segment, d.Position, d.Sequence,
-			d.Kind, d.Shard, d.Base, d.Base+uint64(d.Count), d.Bytes, d.Time)
-		if err == nil && o.Payloads {
+		_, err = fmt.Fprintf(w, "%s byte %d group %d %s shard %d [%d, %d) %d bytes %s\n", d.Segment, d.Position, d.GroupSequence,
+			d.Kind, d.Shard, d.BaseOffset, d.BaseOffset+uint64(d.RecordCount), d.Bytes, d.Time)
+		if err == nil && o.IncludePayloads {
 			_, err = fmt.Fprintf(w, "%q\n", d.Records)
 		}
 		return err
@@ -275,17 +275,17 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 				break
 			}
 			if g.skippedBytes > 0 {
-				if err := put(dumpLine{Segment: s.name, Position: pos, Sequence: g.sequence,
-					Problem: fmt.Sprintf("preceded by %d bytes without a readable commit group", g.skippedBytes)}); err != nil {
+				if err := put(dumpLine{Segment: s.name, Position: pos, GroupSequence: g.sequence,
+					Corruption: fmt.Sprintf("preceded by %d bytes without a readable commit group", g.skippedBytes)}); err != nil {
 					return err
 				}
 			}
 			pos = g.pos + g.diskLen()
-			line := dumpLine{Segment: s.name, Position: g.pos, Sequence: g.sequence, Durable: g.durableSequence}
-			if !g.local {
-				line.Index, line.Term = g.index, g.entryTerm
+			line := dumpLine{Segment: s.name, Position: g.pos, GroupSequence: g.sequence, DurableSequence: g.durableSequence}
+			if !g.localOnly {
+				line.EntryIndex, line.Term = g.entryIndex, g.entryTerm
 			}
-			if len(g.dir) == 0 {
+			if len(g.directory) == 0 {
 				line.Kind = "mark"
 				if err := put(line); err != nil {
 					return err
@@ -296,18 +296,18 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 					return nil
 				}
 				d := line
-				d.Kind, d.Shard, d.Base, d.Count, d.Bytes = b.Kind.String(), b.Shard, uint64(b.Base), b.Count, int(size)
+				d.Kind, d.Shard, d.BaseOffset, d.RecordCount, d.Bytes = b.Kind.String(), b.Shard, uint64(b.Base), b.Count, int(size)
 				d.Time = time.UnixMicro(b.Time).UTC().Format(time.RFC3339Nano)
-				d.Producer, d.ProducerSequence, d.Moved = b.Producer, b.Sequence, b.moved
-				if o.Payloads {
+				d.Producer, d.ProducerSequence, d.Relocated = b.Producer, b.Sequence, b.relocated
+				if o.IncludePayloads {
 					d.Records = b.Records
 				}
 				return put(d)
 			}, func(i int) error {
 				d := line
-				e := &g.dir[i]
-				d.Shard, d.Base, d.Count = e.shard, uint64(e.base), e.count
-				d.Problem = "batch checksum mismatch"
+				e := &g.directory[i]
+				d.Shard, d.BaseOffset, d.RecordCount = e.shard, uint64(e.baseOffset), e.recordCount
+				d.Corruption = "batch checksum mismatch"
 				return put(d)
 			})
 			if err != nil {

@@ -24,14 +24,14 @@ func TestInspectVerifyDump(t *testing.T) {
 		t.Fatal(err)
 	}
 	if in.Lane != 9 || len(in.Shards) != 2 || len(in.Segments) < 3 || !in.Segments[0].Sealed ||
-		!in.Segments[0].Footer || in.Shards[0].Offsets != "[0, 200)" {
+		!in.Segments[0].HasFooter || in.Shards[0].OffsetsText != "[0, 200)" {
 		t.Errorf("%+v", in)
 	}
 	if _, err := json.Marshal(in); err != nil {
 		t.Error(err)
 	}
 	v, err := wal.Verify(d, "l")
-	if err != nil || len(v.Corruption) > 0 || v.DiscardedTail != nil || v.Batches < 200 {
+	if err != nil || len(v.Corruption) > 0 || v.DiscardedTail != nil || v.BatchCount < 200 {
 		t.Errorf("%+v, %v", v, err)
 	}
 	var text, js bytes.Buffer
@@ -42,7 +42,7 @@ func TestInspectVerifyDump(t *testing.T) {
 		t.Errorf("%d batches of shard 1 dumped", n)
 	}
 	if err := wal.Dump(d, "l", &js, wal.DumpOptions{Shard: 2, From: 10, To: 20, JSON: true,
-		Payloads: true}); err != nil {
+		IncludePayloads: true}); err != nil {
 		t.Fatal(err)
 	}
 	n := 0

@@ -22,58 +22,58 @@ type Lane struct {
 	lock io.Closer
 
 	// Fields that belong to the owner.
-	tails      map[uint64]*shardTail
-	open       *openGroup   // group that collects appends; nil until the next append
-	freeGroups []*openGroup // empty group buffers
-	inFlight   int          // groups sent to the writer and not yet drained
-	closed     bool
+	shardTails     map[uint64]*shardTail
+	openGroup      *groupBuffer   // group that collects appends; nil until the next append
+	freeGroups     []*groupBuffer // empty group buffers
+	groupsInFlight int            // groups sent to the writer and not yet drained
+	closed         bool
 
 	// Fields that belong to the owner of a replicated lane.
-	proposed              []*openGroup // full or sealed groups awaiting Complete, oldest first
-	sealedCount           int          // number of leading groups in proposed that Seal has returned
-	storedCount           int          // see TakeStoredCount
-	quorumLowOnDisk       bool         // see SetQuorumLowOnDisk
-	neededForQuorum       bool         // see SetNeededForQuorum
-	compactionPausedUntil atomic.Int64 // Unix nanoseconds; see PauseCompactionOffCore
+	uncommittedGroups     []*groupBuffer // closed groups awaiting CompleteProposal, oldest first
+	proposedGroupCount    int            // leading uncommittedGroups that TakeProposal has returned
+	storedWriteCount      int            // see TakeStoredWriteCount
+	quorumLowOnDisk       bool           // see SetQuorumLowOnDisk
+	neededForQuorum       bool           // see SetNeededForQuorum
+	compactionPausedUntil atomic.Int64   // Unix nanoseconds; see PauseCompactionOffCore
 
 	replicated   atomic.Bool   // the lane is a Raft replica
-	settledIndex atomic.Uint64 // see Settled
+	appliedIndex atomic.Uint64 // see PollApplied
 
-	// work carries groups from the owner to the writer goroutine, and done carries them back. Each
-	// channel can hold all groups, so sends never block.
-	work chan *openGroup
-	done chan *openGroup
+	// toWriter carries groups from the owner to the writer goroutine, and fromWriter carries them
+	// back. Each channel can hold all groups, so sends never block.
+	toWriter   chan *groupBuffer
+	fromWriter chan *groupBuffer
 
 	// Disk space accounting, in bytes. A goroutine that wants to write first adds to reservedBytes
-	// and then checks the capacity, so two goroutines can never rely on the same bytes. Invariant:
-	// after an append is accepted, reservedBytes <= activeCapacity or reservedBytes <=
-	// nextCapacity.
-	reservedBytes   atomic.Int64
-	activeCapacity  atomic.Int64
-	nextCapacity    atomic.Int64
-	wantedCapacity  atomic.Int64 // cost of a waiting batch that needs a larger next segment
-	diskFull        atomic.Bool
-	minRejectedCost atomic.Int64 // smallest cost for which no segment could be allocated, or 0
+	// and then checks the free bytes, so two goroutines can never rely on the same space.
+	// Invariant: after an append is accepted, reservedBytes is at most activeSegmentFreeBytes or at
+	// most nextSegmentFreeBytes.
+	reservedBytes          atomic.Int64
+	activeSegmentFreeBytes atomic.Int64
+	nextSegmentFreeBytes   atomic.Int64
+	neededSegmentBytes     atomic.Int64 // space needed by a batch that waits for a larger segment
+	diskFull               atomic.Bool
+	minRejectedBytes       atomic.Int64 // smallest size for which no segment could be allocated, or 0
 
-	idx     *index
-	w       writer
-	manager segmentManager
-	endFile durableEndFile
-	stats   laneStats
-	cache   indexCache
-	failed  atomic.Pointer[error]
-	poller  atomic.Pointer[poller] // set by the writer if its backend is a poller
+	idx        *index
+	w          writer
+	manager    segmentManager
+	endFile    endFile
+	stats      laneStats
+	indexCache indexCache
+	failure    atomic.Pointer[error]
+	poller     atomic.Pointer[completionPoller] // set if the writer's backend can be polled
 
 	stop       chan struct{}
 	goroutines sync.WaitGroup
 }
 
-// A shardTail is the owner's view of a shard's end. It includes appends that have not been written
-// yet.
+// A shardTail is the position at which the next batch is appended to a shard. It includes appends
+// that have not been written to disk yet.
 type shardTail struct {
-	end        record.Offset
-	lastTime   int64
-	endUnknown bool // corruption hides the true end, so appends are rejected
+	end              record.Offset
+	lastAppendMicros int64
+	endUnknown       bool // corruption hides the true end, so appends are rejected
 }
 
 // Open recovers the lane in dir, creating the directory if necessary, and starts the lane's
@@ -87,16 +87,16 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	if err := opts.FS.MkdirAll(dir); err != nil {
 		return nil, nil, fmt.Errorf("wal: create directory %s: %w", dir, err)
 	}
-	lock, err := opts.FS.Lock(dir + "/" + lockName)
+	lock, err := opts.FS.Lock(dir + "/" + lockFileName)
 	if err != nil {
 		return nil, nil, err
 	}
-	l := &Lane{opts: opts, dir: dir, fs: opts.FS, lock: lock, tails: map[uint64]*shardTail{}, stop: make(chan struct{}),
-		work: make(chan *openGroup, maxQueuedWrites), done: make(chan *openGroup, maxQueuedWrites)}
-	l.endFile.dirty = make(chan struct{}, 1)
-	l.endFile.resolved = make(chan struct{}, 1)
+	l := &Lane{opts: opts, dir: dir, fs: opts.FS, lock: lock, shardTails: map[uint64]*shardTail{}, stop: make(chan struct{}),
+		toWriter: make(chan *groupBuffer, maxQueuedWrites), fromWriter: make(chan *groupBuffer, maxQueuedWrites)}
+	l.endFile.dirtySignal = make(chan struct{}, 1)
+	l.endFile.uncertaintyResolved = make(chan struct{}, 1)
 	for range opts.GroupBuffers {
-		l.freeGroups = append(l.freeGroups, &openGroup{})
+		l.freeGroups = append(l.freeGroups, &groupBuffer{})
 	}
 	rec, err := l.recover()
 	if err != nil {
@@ -106,17 +106,17 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	}
 	for i := range rec.Shards {
 		s := &rec.Shards[i]
-		l.tails[s.Shard] = &shardTail{end: s.End, lastTime: s.LastTimeMicros}
+		l.shardTails[s.Shard] = &shardTail{end: s.End, lastAppendMicros: s.LastTimeMicros}
 	}
 	for _, id := range rec.UnknownEndShards {
-		if t := l.tails[id]; t != nil {
+		if t := l.shardTails[id]; t != nil {
 			t.endUnknown = true
 		}
 	}
 	l.goroutines.Add(3)
 	go l.writeLoop()
 	go l.managerLoop()
-	go l.syncEndLoop()
+	go l.endFileLoop()
 	return l, rec, nil
 }
 
@@ -162,7 +162,7 @@ func (l *Lane) AppendPair(first, second *Batch, mode Mode, firstToken, secondTok
 
 // Reserve reserves disk space for a later Append, which then cannot fail for lack of space. The
 // caller passes the total in Batch.ReservedBytes, or returns it with Unreserve. A batch needs
-// BatchCost bytes in addition to its records.
+// MaxBatchOverheadBytes bytes in addition to its records.
 //
 // freesSpace indicates that the batch will eventually free more space than it uses. Such batches
 // are accepted even while the disk is full. The errors are the same as for Append.
@@ -224,11 +224,11 @@ func (l *Lane) validateBatch(b *Batch) (*shardTail, int, error) {
 // addToGroup copies b into the open group and advances the shard's tail. prepareGroup must have
 // succeeded.
 func (l *Lane) addToGroup(t *shardTail, b *Batch, mode Mode, token uint64) {
-	b.Time = max(b.Time, t.lastTime)
-	l.open.add(b, mode, token)
+	b.Time = max(b.Time, t.lastAppendMicros)
+	l.openGroup.add(b, mode, token)
 	if b.Kind.hasOffsets() {
 		t.end = b.End()
-		t.lastTime = b.Time
+		t.lastAppendMicros = b.Time
 	}
 }
 
@@ -267,26 +267,27 @@ func (l *Lane) Delete(shard uint64, mode Mode, token uint64) error {
 	if err := l.appendControl(kindDelete, shard, 0, mode, token); err != nil {
 		return err
 	}
-	delete(l.tails, shard)
+	delete(l.shardTails, shard)
 	return nil
 }
 
-// appendControl appends a control batch, which may use the segment's control reserve.
+// appendControl appends a batch that trims, truncates or deletes a shard. The batch may use the
+// space that each segment keeps free for these operations.
 func (l *Lane) appendControl(kind Kind, shard uint64, base record.Offset, mode Mode, token uint64) error {
 	b := Batch{Kind: kind, Shard: shard, Base: base, Time: l.opts.Now().UnixMicro()}
 	if err := l.prepareGroup(1, b.encodedSize(), 0, priorityControl); err != nil {
 		return err
 	}
-	l.open.add(&b, mode, token)
+	l.openGroup.add(&b, mode, token)
 	return nil
 }
 
 // ensureTail returns the tail of shard, creating it if necessary.
 func (l *Lane) ensureTail(shard uint64) *shardTail {
-	t := l.tails[shard]
+	t := l.shardTails[shard]
 	if t == nil {
 		t = &shardTail{}
-		l.tails[shard] = t
+		l.shardTails[shard] = t
 	}
 	return t
 }
@@ -294,7 +295,7 @@ func (l *Lane) ensureTail(shard uint64) *shardTail {
 // End returns the offset after the shard's last appended record, which may not be durable yet. It
 // returns false if the shard is unknown.
 func (l *Lane) End(shard uint64) (record.Offset, bool) {
-	t := l.tails[shard]
+	t := l.shardTails[shard]
 	if t == nil {
 		return 0, false
 	}
@@ -302,30 +303,31 @@ func (l *Lane) End(shard uint64) (record.Offset, bool) {
 }
 
 // prepareGroup ensures that the open group can hold n more batches totaling size bytes, and
-// reserves disk space for them. reserved is the space that the caller has already reserved.
-func (l *Lane) prepareGroup(n, size int, reserved int64, priority spacePriority) error {
+// reserves disk space for them. reservedBytes is the part of that space that the caller has already
+// reserved.
+func (l *Lane) prepareGroup(n, size int, reservedBytes int64, priority spacePriority) error {
 	if err := l.checkUsable(); err != nil {
 		return err
 	}
-	if g := l.open; g != nil && len(g.dir) > 0 &&
-		(len(g.body)+size > l.opts.MaxGroupBytes || len(g.dir)+n > maxGroupEntries) {
+	if g := l.openGroup; g != nil && len(g.directory) > 0 &&
+		(len(g.body)+size > l.opts.MaxGroupBytes || len(g.directory)+n > maxGroupBatches) {
 		l.submitOpenGroup()
 	}
-	if l.open == nil {
+	if l.openGroup == nil {
 		if len(l.freeGroups) == 0 {
 			return ErrBusy
 		}
-		l.open = l.freeGroups[len(l.freeGroups)-1]
+		l.openGroup = l.freeGroups[len(l.freeGroups)-1]
 		l.freeGroups = l.freeGroups[:len(l.freeGroups)-1]
 	}
 	cost := int64(size) + int64(n)*batchOverhead
-	if len(l.open.dir) == 0 {
+	if len(l.openGroup.directory) == 0 {
 		cost += groupOverhead
 	}
-	if err := l.reserveSpace(cost-reserved, priority); err != nil {
+	if err := l.reserveSpace(cost-reservedBytes, priority); err != nil {
 		return err
 	}
-	l.open.cost += cost
+	l.openGroup.reservedBytes += cost
 	return nil
 }
 
@@ -333,13 +335,14 @@ func (l *Lane) prepareGroup(n, size int, reserved int64, priority spacePriority)
 type spacePriority uint8
 
 const (
-	// priorityRecords is for ordinary appends. They are rejected once no next segment can be
-	// created. That is detected right after a roll, so most of the active segment remains for the
-	// higher priorities.
+	// priorityRecords is for ordinary appends, which are rejected as soon as the next segment
+	// cannot be created. The lane tries to create that segment right after starting the active
+	// segment, so most of the active segment remains for the higher priorities.
 	priorityRecords spacePriority = 0
 	// priorityMaintenance is for snapshot slots and for batches that free space.
 	priorityMaintenance spacePriority = 1
-	// priorityControl is for SetStart, Truncate and Delete, which may also use the control reserve.
+	// priorityControl is for SetStart, Truncate and Delete. They may also use the space that is
+	// kept free at the end of each segment.
 	priorityControl spacePriority = 2
 )
 
@@ -359,50 +362,50 @@ func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
 	total := l.reservedBytes.Add(cost)
 	extra := int64(0)
 	if priority == priorityControl {
-		extra = l.controlReserve()
+		extra = l.controlReserveBytes()
 	}
 	// If there is no next segment, its control reserve does not exist either.
-	next, full := l.nextCapacity.Load(), l.diskFull.Load()
+	next, full := l.nextSegmentFreeBytes.Load(), l.diskFull.Load()
 	mayUseActive := priority != priorityRecords || !full
-	if cost <= 0 || mayUseActive && total <= l.activeCapacity.Load()+extra || next > 0 && total <= next+extra {
+	if cost <= 0 || mayUseActive && total <= l.activeSegmentFreeBytes.Load()+extra || next > 0 && total <= next+extra {
 		return nil
 	}
 	l.reservedBytes.Add(-cost)
-	if minBytes := l.minRejectedCost.Load(); full || minBytes > 0 && cost >= minBytes {
+	if minBytes := l.minRejectedBytes.Load(); full || minBytes > 0 && cost >= minBytes {
 		return ErrDiskFull
 	}
-	ordinary := l.opts.SegmentBytes - segmentDataStart - 2*blockSize - l.controlReserve()
-	if next := l.nextCapacity.Load(); cost > next && (cost > ordinary || next > 0) {
-		l.wantedCapacity.Store(cost)
+	ordinary := l.opts.SegmentBytes - segmentDataStart - 2*blockSize - l.controlReserveBytes()
+	if next := l.nextSegmentFreeBytes.Load(); cost > next && (cost > ordinary || next > 0) {
+		l.neededSegmentBytes.Store(cost)
 		l.manager.wakeUp()
 	}
 	return ErrBusy
 }
 
-// controlReserve returns the number of bytes at the end of each segment that only control batches
-// may use.
-func (l *Lane) controlReserve() int64 { return min(64<<10, l.opts.SegmentBytes/16) }
+// controlReserveBytes returns the space at the end of each segment that is kept free for operations
+// such as SetStart, Truncate and Delete.
+func (l *Lane) controlReserveBytes() int64 { return min(64<<10, l.opts.SegmentBytes/16) }
 
 // Commit sends the open group to the writer goroutine if no other group is in flight. Otherwise the
-// group keeps collecting appends, and the owner must call Commit again after Drain. Commit does not
-// block. It does nothing on a replicated lane, whose groups are proposed with Seal.
+// group keeps collecting appends, and the caller must call Commit again after Drain. Commit does
+// not block. It does nothing on a replicated lane, which uses TakeProposal instead.
 func (l *Lane) Commit() {
-	if l.open == nil || len(l.open.dir) == 0 || l.inFlight > 0 || l.replicated.Load() {
+	if l.openGroup == nil || len(l.openGroup.directory) == 0 || l.groupsInFlight > 0 || l.replicated.Load() {
 		return
 	}
 	l.submitOpenGroup()
 }
 
 // submitOpenGroup closes the open group. A standalone lane sends it to the writer goroutine, and a
-// replica queues it for Seal.
+// replica queues it for TakeProposal.
 func (l *Lane) submitOpenGroup() {
 	if l.replicated.Load() {
-		l.proposed = append(l.proposed, l.open)
+		l.uncommittedGroups = append(l.uncommittedGroups, l.openGroup)
 	} else {
-		l.inFlight++
-		l.work <- l.open
+		l.groupsInFlight++
+		l.toWriter <- l.openGroup
 	}
-	l.open = nil
+	l.openGroup = nil
 }
 
 // A CompletionSink receives the result of each appended batch. If err is nil, all offsets of the
@@ -412,22 +415,22 @@ type CompletionSink interface {
 	OnDurable(shard uint64, upTo record.Offset, token uint64, err error)
 }
 
-// Drain delivers the completions since the previous call to s, in append order, and returns their
-// number. It does not block.
+// Drain calls s.OnDurable for each batch that has completed since the previous call, in append
+// order, and returns the number of such batches. It does not block.
 func (l *Lane) Drain(s CompletionSink) int {
-	if p := l.poller.Load(); p != nil && l.inFlight > 0 && !l.closed {
+	if p := l.poller.Load(); p != nil && l.groupsInFlight > 0 && !l.closed {
 		(*p).Poll()
 	}
 	n := 0
 	for {
 		select {
-		case g := <-l.done:
-			l.inFlight--
-			if g.write == nil {
-				n += len(g.dir)
+		case g := <-l.fromWriter:
+			l.groupsInFlight--
+			if g.raftWrite == nil {
+				n += len(g.directory)
 				l.completeGroup(g, s)
 			} else if g.err == nil {
-				l.storedCount++
+				l.storedWriteCount++
 			}
 			continue
 		default:
@@ -437,9 +440,9 @@ func (l *Lane) Drain(s CompletionSink) int {
 }
 
 // completeGroup delivers the completions of g to s and makes g's buffer available for reuse.
-func (l *Lane) completeGroup(g *openGroup, s CompletionSink) {
-	for i := range g.dir {
-		s.OnDurable(g.dir[i].shard, g.endOffsets[i], g.tokens[i], g.err)
+func (l *Lane) completeGroup(g *groupBuffer, s CompletionSink) {
+	for i := range g.directory {
+		s.OnDurable(g.directory[i].shard, g.endOffsets[i], g.completionTokens[i], g.err)
 	}
 	g.reset(l.opts.MaxGroupBytes)
 	l.freeGroups = append(l.freeGroups, g)
@@ -448,7 +451,7 @@ func (l *Lane) completeGroup(g *openGroup, s CompletionSink) {
 // Err returns the error that poisoned the lane, or nil if the lane is healthy. Any goroutine may
 // call it.
 func (l *Lane) Err() error {
-	if p := l.failed.Load(); p != nil {
+	if p := l.failure.Load(); p != nil {
 		return *p
 	}
 	return nil
@@ -459,29 +462,29 @@ func (l *Lane) Err() error {
 // Only the data that recovery reads from disk can be trusted.
 func (l *Lane) poison(err error) error {
 	err = fmt.Errorf("%w: %w", ErrPoisoned, err)
-	if l.failed.CompareAndSwap(nil, &err) {
+	if l.failure.CompareAndSwap(nil, &err) {
 		l.idx.revertToSynced()
 		l.opts.Log(fmt.Sprintf("lane %d: %v", l.opts.Lane, err))
 	}
-	return *l.failed.Load()
+	return *l.failure.Load()
 }
 
-// Close writes and syncs the remaining appends, writes a mark, stops the goroutines and closes the
-// files. The owner calls it, and it blocks on disk I/O. Drain can deliver the final completions
-// afterwards. Close returns the error that poisoned the lane, if any.
+// Close writes and syncs the remaining appends, writes a sync marker, stops the goroutines and
+// closes the files. It blocks on disk I/O. Drain can deliver the final completions afterwards.
+// Close returns the disk error that stopped the lane, if any.
 func (l *Lane) Close() error {
 	if l.closed {
 		return ErrClosed
 	}
-	if l.open != nil && len(l.open.dir) > 0 {
+	if l.openGroup != nil && len(l.openGroup.directory) > 0 {
 		l.submitOpenGroup()
 	}
 	l.closed = true
-	close(l.work)
+	close(l.toWriter)
 	close(l.stop)
 	l.goroutines.Wait()
 	if l.endFile.file != nil {
-		l.syncDurableEnd(len(l.endFile.resolved) > 0)
+		l.syncEndFile(len(l.endFile.uncertaintyResolved) > 0)
 	}
 	if l.replicated.Load() { // a replica can be removed while readers are still active
 		l.idx.mu.Lock()

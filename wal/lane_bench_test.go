@@ -33,7 +33,7 @@ func benchGroup(b *testing.B, kind BackendKind, size int, follow bool) {
 		case <-time.After(10 * time.Millisecond):
 		}
 	}
-	batch := testBatch(1, 0, 1, size-groupHeaderSize-dirEntrySize-batchHeaderSize-prevEndSize-4)
+	batch := testBatch(1, 0, 1, size-groupHeaderSize-dirEntrySize-batchHeaderSize-shardEndSize-4)
 	stop, ended := make(chan struct{}), make(chan struct{})
 	if follow {
 		go func() {
@@ -93,7 +93,7 @@ func benchGroup(b *testing.B, kind BackendKind, size int, follow bool) {
 	slices.Sort(took)
 	b.ReportMetric(float64(took[len(took)/2].Microseconds()), "p50-us")
 	b.ReportMetric(float64(took[len(took)*99/100].Microseconds()), "p99-us")
-	b.ReportMetric(100*float64(s.ZeroedGroups)/float64(s.Groups), "%zeroed")
+	b.ReportMetric(100*float64(s.PrezeroedGroups)/float64(s.Groups), "%zeroed")
 }
 
 // firstShardEnd returns the end of shard 1.
@@ -107,12 +107,12 @@ func (l *Lane) firstShardEnd() record.Offset {
 func BenchmarkAppend(b *testing.B) {
 	for _, size := range []int{256, 16 << 10} {
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
-			g := &openGroup{}
+			g := &groupBuffer{}
 			batch := testBatch(1, 0, 1, size)
 			b.SetBytes(int64(size))
 			b.ReportAllocs()
 			for i := 0; i < b.N; i++ {
-				if len(g.dir) >= maxGroupEntries || len(g.body) > 1<<20 {
+				if len(g.directory) >= maxGroupBatches || len(g.body) > 1<<20 {
 					g.reset(1 << 20)
 				}
 				g.add(batch, OnCommit, 1)
@@ -124,7 +124,7 @@ func BenchmarkAppend(b *testing.B) {
 // BenchmarkScan measures recovery's scan of a full segment in the page cache.
 func BenchmarkScan(b *testing.B) {
 	dir := b.TempDir()
-	opts := Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1, SegmentBytes: 256 << 20, IdleMarkDelay: time.Hour}
+	opts := Options{Lane: 1, Now: time.Now, ZeroAheadBytes: -1, SegmentBytes: 256 << 20, SyncMarkerDelay: time.Hour}
 	r := openTestOwner(b, dir, opts)
 	for range 200 {
 		r.publish(1, 64, 8<<10, None)

@@ -28,7 +28,7 @@ func TestBackendFaults(t *testing.T) {
 func backendFault(t *testing.T, kind wal.BackendKind, fault error, call string) {
 	var armed bool // set before the failing group is submitted
 	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 1 << 20, Backend: kind, ZeroAheadBytes: -1,
-		IdleMarkDelay: time.Hour, SyncInterval: time.Millisecond}
+		SyncMarkerDelay: time.Hour, SyncInterval: time.Millisecond}
 	failed := 0
 	opts.WrapBackend = func(b wal.Backend) wal.Backend {
 		return &failingBackend{Backend: b, whole: call == "the sync of a write", fail: func(c backendCall) error {

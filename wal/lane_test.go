@@ -30,7 +30,7 @@ func (r *testOwner) OnDurable(_ uint64, upTo record.Offset, token uint64, err er
 
 func testOptions() Options {
 	return Options{Lane: 7, Now: time.Now, SegmentBytes: 1 << 20, ZeroAheadBytes: -1,
-		Backend: BackendSync, IdleMarkDelay: time.Hour}
+		Backend: BackendSync, SyncMarkerDelay: time.Hour}
 }
 
 func openTestOwner(t testing.TB, dir string, opts Options) *testOwner {
@@ -162,7 +162,7 @@ func TestRollReopen(t *testing.T) {
 	for i := range 200 {
 		r.publish(uint64(i%3+1), 2, 1000, OnCommit)
 	}
-	if n := r.lane.StatsOffCore().Rolls; n < 5 {
+	if n := r.lane.StatsOffCore().SegmentRolls; n < 5 {
 		t.Fatalf("%d rolls", n)
 	}
 	r.close()

@@ -38,9 +38,9 @@ func TestHeapUsageOfLargeLog(t *testing.T) {
 	opts.SegmentBytes, opts.Lane = segmentBytes, 1
 	r := openTestOwner(t, dir, opts)
 	defer r.close()
-	if len(r.rec.Corruption) > 0 || len(r.rec.Warnings) > 0 || r.rec.Segments != int(segments)+1 ||
+	if len(r.rec.Corruption) > 0 || len(r.rec.Warnings) > 0 || r.rec.SegmentCount != int(segments)+1 ||
 		len(r.rec.Shards) != shards {
-		t.Fatalf("%d segments, %d shards, corruption %v, warnings %.500v", r.rec.Segments, len(r.rec.Shards),
+		t.Fatalf("%d segments, %d shards, corruption %v, warnings %.500v", r.rec.SegmentCount, len(r.rec.Shards),
 			r.rec.Corruption, r.rec.Warnings)
 	}
 	opened := heap() - before
@@ -87,8 +87,8 @@ func lookUp(l *Lane, shard uint64, at record.Offset) (indexEntry, error) {
 }
 
 const (
-	sparsePerEntry = indexSpacing // log bytes between the index entries of a run
-	sparseRecords  = 20           // records of a shard between two index entries
+	sparsePerEntry = sparseIndexIntervalBytes // log bytes between the index entries of a run
+	sparseRecords  = 20                       // records of a shard between two index entries
 )
 
 // writeSparseLog creates a log for lane 1 with the given number of sealed segments, followed by an
@@ -102,17 +102,17 @@ func writeSparseLog(t *testing.T, dir string, segments, segmentBytes int64, shar
 	var sequence uint64
 	group := func(h *segmentHeader, batches ...*Batch) []byte {
 		sequence++
-		g := groupHeader{lane: h.lane, epoch: h.epoch, salt: h.salt, sequence: sequence,
+		g := groupHeader{lane: h.lane, segmentEpoch: h.epoch, salt: h.salt, sequence: sequence,
 			durableSequence: sequence - 1, writtenMicros: now}
 		var body []byte
 		for _, b := range batches {
 			from := len(body)
 			body = appendBatch(body, b)
-			g.dir = append(g.dir, dirEntry{kind: b.Kind, size: uint32(len(body) - from), crc: checksum(body[from:])})
+			g.directory = append(g.directory, dirEntry{kind: b.Kind, size: uint32(len(body) - from), crc: checksum(body[from:])})
 		}
 		g.bodyLen = uint32(len(body))
 		out := append(appendGroupHeader(nil, &g), body...)
-		return append(out, make([]byte, alignUp(int64(len(out)))-int64(len(out)))...)
+		return append(out, make([]byte, alignToBlock(int64(len(out)))-int64(len(out)))...)
 	}
 	for epoch := uint64(1); epoch <= uint64(segments)+1; epoch++ {
 		now++
@@ -134,10 +134,10 @@ func writeSparseLog(t *testing.T, dir string, segments, segmentBytes int64, shar
 		write(appendSegmentHeader(nil, &h), 0)
 		write(appendSegmentHeader(nil, &h), blockSize)
 		base := record.Offset(epoch-1) * recordsPerRun
-		table.segments = append(table.segments, epoch)
+		table.segmentEpochs = append(table.segmentEpochs, epoch)
 		table.shards = table.shards[:0]
 		for shard := range uint64(shards) {
-			table.shards = append(table.shards, checkpointShard{id: shard + 1, end: base, lastTime: now})
+			table.shards = append(table.shards, checkpointShard{id: shard + 1, end: base, lastAppendMicros: now})
 		}
 		write(group(&h, &Batch{Kind: kindCheckpoint, Time: now, Records: appendCheckpoint(nil, &table)}),
 			segmentDataStart)
@@ -152,11 +152,11 @@ func writeSparseLog(t *testing.T, dir string, segments, segmentBytes int64, shar
 						uint32(i * (sparsePerEntry / blockSize)), uint32(i)})
 				}
 			}
-			footer := group(&h, &Batch{Kind: kindFooter, Time: now, Records: appendRuns(nil, runs)},
+			footer := group(&h, &Batch{Kind: kindFooter, Time: now, Records: appendOffsetRuns(nil, runs)},
 				&Batch{Kind: kindIndex, Time: now, Records: appendIndexEntries(nil, entries)})
 			at := segmentBytes - blockSize - int64(len(footer))
 			write(footer, at)
-			write(appendSeal(nil, &seal{epoch: epoch, salt: h.salt, footerPos: at, lastSequence: sequence}),
+			write(appendSeal(nil, &segmentSeal{epoch: epoch, salt: h.salt, footerPos: at, lastSequence: sequence}),
 				segmentBytes-blockSize)
 		}
 		if err := f.Close(); err != nil {

@@ -19,7 +19,7 @@ func (l *Lane) recover() (*Recovered, error) {
 	l.idx, l.manager.pool = r.idx, r.pool
 	l.manager.segments = r.segments // so that closeFiles closes them after an error
 	for _, s := range r.segments {
-		s.onReleased = l.retire
+		s.onReleased = l.queueForRecycling
 	}
 	if err != nil {
 		return nil, err
@@ -33,7 +33,7 @@ func (l *Lane) recover() (*Recovered, error) {
 		return nil, fmt.Errorf("%w: %s contains no data of log %016x; restore its segment files",
 			ErrLostLog, l.dir, want)
 	}
-	if err := l.persistTail(&r); err != nil {
+	if err := l.persistTailState(&r); err != nil {
 		return nil, err
 	}
 	if err := l.discardTail(&r); err != nil {
@@ -49,8 +49,8 @@ func (l *Lane) recover() (*Recovered, error) {
 	l.w.replicated = r.result.ReplicaID != 0
 	if l.w.replicated { // only Raft starts new terms on a replica
 		l.becomeReplica()
-		l.w.vote, l.w.commit = r.result.Vote, l.idx.lastCommitted().Index
-		l.settledIndex.Store(l.w.commit)
+		l.w.vote, l.w.commitIndex = r.result.Vote, l.idx.lastCommitted().Index
+		l.appliedIndex.Store(l.w.commitIndex)
 	} else {
 		r.result.Term++
 	}
@@ -58,19 +58,19 @@ func (l *Lane) recover() (*Recovered, error) {
 	for _, s := range r.segments {
 		l.manager.lastEpoch = max(l.manager.lastEpoch, s.epoch)
 	}
-	for _, name := range r.missing {
+	for _, name := range r.missingSegments {
 		if e, ok := parseSegmentName(name, segmentSuffix); ok {
 			l.manager.lastEpoch = max(l.manager.lastEpoch, e)
 			l.manager.missingEpochs = append(l.manager.missingEpochs, e)
 		}
 	}
-	for _, name := range r.spares {
+	for _, name := range r.spareFiles {
 		if e, ok := parseSegmentName(name, spareSuffix); ok {
 			l.manager.lastEpoch = max(l.manager.lastEpoch, e)
 		}
 	}
-	l.manager.spares = r.spares
-	l.stats.spares.Store(int64(len(r.spares)))
+	l.manager.spareFiles = r.spareFiles
+	l.stats.spareSegments.Store(int64(len(r.spareFiles)))
 	if err := l.initDiskReserve(); err != nil {
 		return nil, err
 	}
@@ -81,12 +81,12 @@ func (l *Lane) recover() (*Recovered, error) {
 	if err := l.writeCheckpoint(true); err != nil {
 		return nil, err
 	}
-	return &r.result, l.openStandaloneEnd(&r)
+	return &r.result, l.openStandaloneEndFile(&r)
 }
 
-// discardTail erases the headers of the discarded groups and makes the remaining log durable. It
-// rewrites every group that is not proven durable before syncing, because after a failed sync Linux
-// treats the affected pages as clean and another sync would skip them.
+// discardTail erases the headers of the commit groups that recovery has discarded, and makes the
+// remaining log durable. Groups that may not have been synced are written again first, because
+// after a failed sync Linux treats the affected pages as clean and another sync would skip them.
 func (l *Lane) discardTail(r *recovery) error {
 	dirty := map[*segment]bool{}
 	if r.lastSegment != nil {
@@ -94,24 +94,24 @@ func (l *Lane) discardTail(r *recovery) error {
 	}
 	clearBlock := func(s *segment, pos int64) error {
 		dirty[s] = true
-		if err := s.file.Writev([][]byte{l.w.pad[:]}, pos); err != nil {
+		if err := s.file.Writev([][]byte{l.w.zeroPadding[:]}, pos); err != nil {
 			return fmt.Errorf("wal: discard tail of %s at byte %d: %w", s.name, pos, err)
 		}
 		return nil
 	}
-	for _, g := range r.discarded {
+	for _, g := range r.discardedGroups {
 		if err := clearBlock(g.seg, g.pos); err != nil {
 			return err
 		}
 	}
-	if g := r.badHeader; g != nil {
+	if g := r.corruptTailHeader; g != nil {
 		if err := clearBlock(g.seg, g.pos); err != nil {
 			return err
 		}
 	}
 	var b []byte
-	for _, g := range r.refs[:len(r.refs)-len(r.discarded)] {
-		if g.sequence <= r.durableSequence || g.bad {
+	for _, g := range r.scannedGroups[:len(r.scannedGroups)-len(r.discardedGroups)] {
+		if g.sequence <= r.durableSequence || g.hasCorruptBatch {
 			continue
 		}
 		dirty[g.seg] = true
@@ -124,16 +124,16 @@ func (l *Lane) discardTail(r *recovery) error {
 			return fmt.Errorf("wal: rewrite %s at byte %d: %w", g.seg.name, g.pos, err)
 		}
 	}
-	if s := r.lastSegment; s != nil && !r.lastIsFooter && r.result.DiscardedTail != nil {
+	if s := r.lastSegment; s != nil && !r.lastGroupIsFooter && r.result.DiscardedTail != nil {
 		// Erase the seal, which may point to a discarded footer.
 		if err := clearBlock(s, s.size-blockSize); err != nil {
 			return err
 		}
 	}
-	if s := r.lastSegment; s != nil && r.lastIsFooter && s.footerPos > 0 {
+	if s := r.lastSegment; s != nil && r.lastGroupIsFooter && s.footerPos > 0 {
 		// Rewrite the seal, because power may have failed after the footer was written.
-		last := appendSeal(nil, &seal{epoch: s.epoch, salt: s.salt, footerPos: s.footerPos, lastSequence: r.sequence})
-		last = append(last, l.w.pad[:blockSize-len(last)]...)
+		last := appendSeal(nil, &segmentSeal{epoch: s.epoch, salt: s.salt, footerPos: s.footerPos, lastSequence: r.lastSequence})
+		last = append(last, l.w.zeroPadding[:blockSize-len(last)]...)
 		if err := s.file.Writev([][]byte{last}, s.size-blockSize); err != nil {
 			return fmt.Errorf("wal: seal %s: %w", s.name, err)
 		}
@@ -159,48 +159,48 @@ func (l *Lane) discardTail(r *recovery) error {
 // initDiskReserve sets the amount of disk space that segments must leave free. See
 // Options.ReserveBytes.
 func (l *Lane) initDiskReserve() error {
-	l.manager.reserveBytes = l.opts.ReserveBytes
-	if l.manager.reserveBytes > 0 {
+	l.manager.minFreeDiskBytes = l.opts.ReserveBytes
+	if l.manager.minFreeDiskBytes > 0 {
 		return nil
 	}
 	free, err := l.fs.FreeBytes(l.dir)
 	if err != nil {
 		return fmt.Errorf("wal: get free space of %s: %w", l.dir, err)
 	}
-	l.manager.reserveBytes = min(free/64, 64<<20)
+	l.manager.minFreeDiskBytes = min(free/64, 64<<20)
 	return nil
 }
 
-// initSegments initializes the writer from the recovery result, chooses the active and next
-// segments, and retires released and surplus segments.
+// initSegments initializes the writer from the recovery result and chooses the active and next
+// segments. It queues released and surplus segments for recycling.
 func (l *Lane) initSegments(r *recovery) error {
 	w, k := &l.w, &l.manager
-	w.sequence, w.recoveredSequence = r.sequence, r.sequence
+	w.lastSequence, w.recoveredSequence = r.lastSequence, r.lastSequence
 	w.lastEntry = r.lastEntry
 	w.term = r.result.Term
-	w.prevEnds = r.prevEnds
+	w.prevShardEnds = r.prevShardEnds
 	w.markAllDurable()
 	var live, empty []*segment
 	for _, s := range r.segments {
 		switch {
-		case r.released[s.epoch]:
+		case r.releasedEpochs[s.epoch]:
 			s.release()
-			l.stats.released.Add(1)
+			l.stats.releasedSegments.Add(1)
 		case r.lastSegment == nil || s.epoch > r.lastSegment.epoch:
 			empty = append(empty, s)
 		default:
-			s.sealed = s != r.lastSegment || r.lastIsFooter
+			s.sealed = s != r.lastSegment || r.lastGroupIsFooter
 			live = append(live, s)
 			w.lastWriteMicros = max(w.lastWriteMicros, s.lastWriteMicros)
 		}
 	}
-	if r.lastSegment != nil && !r.lastIsFooter && !r.released[r.lastSegment.epoch] {
-		w.active = r.lastSegment
-		if err := w.active.file.pin(); err != nil {
+	if r.lastSegment != nil && !r.lastGroupIsFooter && !r.releasedEpochs[r.lastSegment.epoch] {
+		w.activeSegment = r.lastSegment
+		if err := w.activeSegment.file.pin(); err != nil {
 			return err
 		}
 	}
-	if w.active == nil {
+	if w.activeSegment == nil {
 		if len(empty) == 0 {
 			s, err := l.createSegment()
 			if err != nil {
@@ -208,29 +208,29 @@ func (l *Lane) initSegments(r *recovery) error {
 			}
 			empty = append(empty, s)
 		}
-		w.active, empty = empty[0], empty[1:]
-		if err := w.active.file.pin(); err != nil {
+		w.activeSegment, empty = empty[0], empty[1:]
+		if err := w.activeSegment.file.pin(); err != nil {
 			return err
 		}
-		live = append(live, w.active)
+		live = append(live, w.activeSegment)
 	}
-	for _, s := range append(empty[:len(empty):len(empty)], w.active) {
+	for _, s := range append(empty[:len(empty):len(empty)], w.activeSegment) {
 		if err := s.restoreSize(); err != nil {
 			return err
 		}
 	}
-	w.active.zero.restart(w.active.pos)
+	w.activeSegment.zeroFill.restartAt(w.activeSegment.writePos)
 	k.segments = live
-	l.publishCapacity()
+	l.publishFreeBytes()
 	if len(empty) > 0 {
 		if err := empty[0].file.pin(); err != nil {
 			return err
 		}
 		l.setNextSegment(empty[0])
-		k.retired = append(k.retired, empty[1:]...)
+		k.recycleQueue = append(k.recycleQueue, empty[1:]...)
 	}
 	for _, s := range live {
-		if !s.sealed || s.footerPos == 0 || s == w.active {
+		if !s.sealed || s.footerPos == 0 || s == w.activeSegment {
 			continue
 		}
 		if _, _, ok := readFooter(s.file, &s.segmentHeader, s.size); ok {
@@ -255,12 +255,12 @@ func (s *segment) restoreSize() error {
 	return nil
 }
 
-// restart resumes zeroing at pos, the recovered end of the segment. Zeros written before the
+// restartAt resumes zeroing at pos, the recovered end of the segment. Zeros written before the
 // restart may not be durable, so they are written again.
-func (z *zeroState) restart(pos int64) {
+func (z *zeroFillState) restartAt(pos int64) {
 	z.mu.Lock()
-	z.groupsEnd = pos
-	if z.zeroedTo < z.limit {
+	z.groupsEndPos = pos
+	if z.zeroedTo < z.limitPos {
 		z.zeroedTo = pos
 	}
 	z.mu.Unlock()
@@ -275,11 +275,11 @@ func (l *Lane) closeFiles() {
 	k := &l.manager
 	k.mu.Lock()
 	held := append([]*segment(nil), k.segments...)
-	if k.next != nil {
-		held = append(held, k.next)
+	if k.nextSegment != nil {
+		held = append(held, k.nextSegment)
 	}
-	retired := k.retired
-	k.segments, k.next, k.retired = nil, nil, nil
+	retired := k.recycleQueue
+	k.segments, k.nextSegment, k.recycleQueue = nil, nil, nil
 	k.closed = true
 	k.mu.Unlock()
 	for _, s := range held {

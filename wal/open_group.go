@@ -2,57 +2,59 @@ package wal
 
 import "felix/wal/record"
 
-// An openGroup is the buffer in which a commit group is assembled. The owner fills it and sends it
-// to the writer goroutine, which sets err and returns it on Lane.done. Only one of the two
-// goroutines accesses it at a time.
-type openGroup struct {
-	body        []byte
-	dir         []dirEntry
-	tokens      []uint64 // parallel to dir
-	endOffsets  []record.Offset
-	needsSync   bool   // holds an OnCommit batch
-	hasPeriodic bool   // holds a Periodic batch
-	cost        int64  // disk space reserved for the group, in bytes
-	err         error  // result of the write, set by the writer goroutine
-	write       *Write // argument of Store, whose Entry.Data is in body; nil for appends
+// A groupBuffer is the buffer in which a commit group is assembled. The lane's event loop fills it
+// and sends it to the writer goroutine, which writes it, sets err and sends it back. Only one of
+// the two goroutines accesses it at a time.
+type groupBuffer struct {
+	body             []byte
+	directory        []dirEntry
+	completionTokens []uint64 // parallel to directory
+	endOffsets       []record.Offset
+	needsSync        bool       // holds an OnCommit batch
+	hasPeriodicBatch bool       // holds a Periodic batch
+	reservedBytes    int64      // disk space reserved for the group, in bytes
+	err              error      // result of the write, set by the writer goroutine
+	raftWrite        *RaftWrite // argument of Store, whose Entry.Data is in body; nil for appends
 }
 
-func (g *openGroup) reset(maxBody int) {
+func (g *groupBuffer) reset(maxBody int) {
 	if cap(g.body) > 2*maxBody {
 		g.body = nil // do not keep the memory of an oversized batch
 	}
-	g.body, g.dir, g.tokens, g.endOffsets = g.body[:0], g.dir[:0], g.tokens[:0], g.endOffsets[:0]
-	g.needsSync, g.hasPeriodic = false, false
-	g.cost = 0
+	g.body, g.directory, g.completionTokens, g.endOffsets = g.body[:0], g.directory[:0], g.completionTokens[:0], g.endOffsets[:0]
+	g.needsSync, g.hasPeriodicBatch = false, false
+	g.reservedBytes = 0
 	g.err = nil
 }
 
-// add copies b into the group. Its checksum is computed later, when the group is written or sealed.
-func (g *openGroup) add(b *Batch, mode Mode, token uint64) {
+// add copies b into the group. Its checksum is computed later, when the group is written or
+// proposed to Raft.
+func (g *groupBuffer) add(b *Batch, mode Mode, token uint64) {
 	from, upTo := len(g.body), b.Base
 	if b.Kind.hasOffsets() {
 		upTo = b.End()
 	}
 	g.body = appendBatch(g.body, b)
-	g.dir = append(g.dir, dirEntry{shard: b.Shard, base: b.Base, count: b.Count, size: uint32(len(g.body) - from),
+	g.directory = append(g.directory, dirEntry{shard: b.Shard, baseOffset: b.Base, recordCount: b.Count, size: uint32(len(g.body) - from),
 		kind: b.Kind, flags: b.diskFlags()})
-	g.tokens = append(g.tokens, token)
+	g.completionTokens = append(g.completionTokens, token)
 	g.endOffsets = append(g.endOffsets, upTo)
 	switch mode {
 	case OnCommit:
 		g.needsSync = true
 	case Periodic:
-		g.hasPeriodic = true
+		g.hasPeriodicBatch = true
 	}
 }
 
-// Worst-case overheads in a segment, in bytes. A batch needs a directory entry, an element of
-// prevEnds, and a run and an index entry in the footer. A group needs a header and padding.
+// Worst-case overheads in a segment, in bytes. A batch needs a directory entry, a shardEnd in the
+// next group's header, and an offset run and an index entry in the footer. A group needs a header
+// and padding.
 const (
-	batchOverhead = dirEntrySize + prevEndSize + runSize + indexEntrySize
+	batchOverhead = dirEntrySize + shardEndSize + offsetRunSize + indexEntrySize
 	groupOverhead = groupHeaderSize + blockSize
 
-	// BatchCost is the maximum number of segment bytes that a batch needs in addition to its
+	// MaxBatchOverheadBytes is the maximum number of segment bytes that a batch needs in addition to its
 	// records and extensions.
-	BatchCost = batchHeaderSize + producerSize + batchOverhead + groupOverhead
+	MaxBatchOverheadBytes = batchHeaderSize + producerFieldsSize + batchOverhead + groupOverhead
 )

@@ -13,7 +13,7 @@ import (
 
 // TestOpenChecksLogID opens directories with an expected Options.LogID.
 func TestOpenChecksLogID(t *testing.T) {
-	opts := wal.Options{Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, IdleMarkDelay: time.Hour}
+	opts := wal.Options{Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, SyncMarkerDelay: time.Hour}
 	dir := t.TempDir()
 	o := openOwner(t, dir, opts)
 	o.mustPublish(1, 1, 1000)
@@ -54,7 +54,7 @@ func TestOpenChecksLogID(t *testing.T) {
 
 // TestLostEnd removes or truncates the last segment of the log. None of its offsets may be reused.
 func TestLostEnd(t *testing.T) {
-	opts := wal.Options{Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, IdleMarkDelay: time.Hour}
+	opts := wal.Options{Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1, SyncMarkerDelay: time.Hour}
 	good := t.TempDir()
 	o := openOwner(t, good, opts)
 	opts.LogID = o.rec.LogID
@@ -118,7 +118,7 @@ func TestLostEnd(t *testing.T) {
 			if len(read) == 0 || read[0] != 0 || read[len(read)-1] != from || test.lost != (len(errs) == 1) {
 				t.Errorf("%d records up to %d, %v", len(read), read[len(read)-1], errs)
 			}
-			if n := o.lane.ContentsOffCore(1).Records; n != uint64(len(read)) {
+			if n := o.lane.ContentsOffCore(1).RecordCount; n != uint64(len(read)) {
 				t.Errorf("%d records are there and %d read back", n, len(read))
 			}
 			o.mustClose()

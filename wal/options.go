@@ -55,16 +55,17 @@ type Options struct {
 	// backend for fault injection. It is called on the writer goroutine.
 	Backend     BackendKind
 	WrapBackend func(Backend) Backend
-	// replaces newBackend in tests
+	// openBackend replaces newBackend in tests.
 	openBackend func(kind BackendKind, log func(string)) Backend
 	// Notify is called on one of the lane's goroutines when Drain may have completions or a
 	// rejected append may now succeed. It must not block or call the lane. If it is nil, the owner
 	// must poll Drain.
 	Notify func()
-	// RunOwner is called instead of Notify after the writer goroutine has finished a single-batch
-	// group or a replica's queued Writes. To save a goroutine switch, it may briefly run the
-	// owner's event loop, but it must not call Close. Nil means Notify.
-	RunOwner func()
+	// RunOwnerInline is called instead of Notify after the writer goroutine has written a
+	// single-batch group or a replica's queued RaftWrites. To save a goroutine switch, it may
+	// briefly run the event loop that owns the lane, but it must not call Close. If it is nil,
+	// Notify is called.
+	RunOwnerInline func()
 	// Log receives messages for operators, one line per call, from any goroutine. Nil discards
 	// them.
 	Log func(line string)
@@ -86,11 +87,11 @@ type Options struct {
 	// SyncInterval is the maximum time for which a written Periodic batch stays unsynced. Zero
 	// means 250 ms.
 	SyncInterval time.Duration
-	// IdleMarkDelay is the idle time after which the lane writes a mark, an empty group that
-	// records that the previous group is durable. Zero means 250 ms.
-	IdleMarkDelay time.Duration
-	// CheckpointBytes is the amount of log after which an idle lane writes a checkpoint instead of
-	// a mark. Zero means 16 MiB.
+	// SyncMarkerDelay is the idle time after which the lane writes a sync marker, an empty commit
+	// group that records that the previous group is durable. Zero means 250 ms.
+	SyncMarkerDelay time.Duration
+	// CheckpointBytes is the number of log bytes after which an idle lane writes a new checkpoint.
+	// Zero means 16 MiB.
 	CheckpointBytes int64
 	// ZeroAheadBytes is the minimum distance ahead of the write position up to which a new segment
 	// is filled with zeros, which makes small syncs faster. Zero means 32 MiB, and a negative value
@@ -104,10 +105,10 @@ type Options struct {
 	// ReserveBytes is the disk space that segments leave free, so that deletions and catalog writes
 	// still work on a full disk. Zero means 1/64 of the free space at Open, up to 64 MiB.
 	ReserveBytes int64
-	// SparsePercent is the compaction threshold. When less than this percentage of a sealed segment
+	// CompactBelowLivePercent is the compaction threshold. When less than this percentage of a sealed segment
 	// is live, its live batches are moved to the end of the log and the segment is freed. Zero
 	// means 12, and a negative value disables compaction.
-	SparsePercent int
+	CompactBelowLivePercent int
 	// IndexCacheSegments limits the number of sealed segments whose sparse index is cached in
 	// memory. Zero means 64.
 	IndexCacheSegments int
@@ -121,12 +122,12 @@ func (o Options) withDefaults() (Options, error) {
 	o.MaxBatchBytes = cmp.Or(o.MaxBatchBytes, 65<<20)
 	o.GroupBuffers = cmp.Or(o.GroupBuffers, 4)
 	o.SyncInterval = cmp.Or(o.SyncInterval, 250*time.Millisecond)
-	o.IdleMarkDelay = cmp.Or(o.IdleMarkDelay, 250*time.Millisecond)
+	o.SyncMarkerDelay = cmp.Or(o.SyncMarkerDelay, 250*time.Millisecond)
 	o.CheckpointBytes = cmp.Or(o.CheckpointBytes, 16<<20)
 	o.ZeroAheadBytes = cmp.Or(o.ZeroAheadBytes, 32<<20)
 	o.ZeroBytesPerSec = cmp.Or(o.ZeroBytesPerSec, 256<<20)
 	o.SpareSegments = cmp.Or(o.SpareSegments, 4)
-	o.SparsePercent = cmp.Or(o.SparsePercent, 12)
+	o.CompactBelowLivePercent = cmp.Or(o.CompactBelowLivePercent, 12)
 	o.IndexCacheSegments = cmp.Or(o.IndexCacheSegments, 64)
 	if o.openBackend == nil {
 		o.openBackend = newBackend
@@ -137,8 +138,8 @@ func (o Options) withDefaults() (Options, error) {
 	if o.Notify == nil {
 		o.Notify = func() {}
 	}
-	if o.RunOwner == nil {
-		o.RunOwner = o.Notify
+	if o.RunOwnerInline == nil {
+		o.RunOwnerInline = o.Notify
 	}
 	if o.Log == nil {
 		o.Log = func(string) {}
@@ -165,11 +166,11 @@ func (o Options) withDefaults() (Options, error) {
 		"MaxBatchBytes is %d; must be between 1 and 267386880", o.MaxBatchBytes)
 	check(o.GroupBuffers >= 2 && o.GroupBuffers <= 64, "GroupBuffers is %d; must be between 2 and 64", o.GroupBuffers)
 	check(o.SyncInterval > 0, "SyncInterval is %v; must be positive", o.SyncInterval)
-	check(o.IdleMarkDelay > 0, "IdleMarkDelay is %v; must be positive", o.IdleMarkDelay)
+	check(o.SyncMarkerDelay > 0, "SyncMarkerDelay is %v; must be positive", o.SyncMarkerDelay)
 	check(o.CheckpointBytes > 0, "CheckpointBytes is %d; must be positive", o.CheckpointBytes)
 	check(o.ZeroBytesPerSec > 0, "ZeroBytesPerSec is %d; must be positive", o.ZeroBytesPerSec)
 	check(o.ReserveBytes >= 0, "ReserveBytes is %d; must not be negative", o.ReserveBytes)
-	check(o.SparsePercent <= 50, "SparsePercent is %d; must be at most 50", o.SparsePercent)
+	check(o.CompactBelowLivePercent <= 50, "CompactBelowLivePercent is %d; must be at most 50", o.CompactBelowLivePercent)
 	check(o.IndexCacheSegments > 0, "IndexCacheSegments is %d; must be positive", o.IndexCacheSegments)
 	return o, errors.Join(errs...)
 }

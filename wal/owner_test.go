@@ -29,7 +29,7 @@ func diskOptions(d *faultfs.Disk) wal.Options {
 	var clock atomic.Int64
 	return wal.Options{Lane: 9, FS: d, SegmentBytes: 64 << 10, MaxGroupBytes: 16 << 10,
 		Backend: wal.BackendSync, ZeroAheadBytes: -1,
-		IdleMarkDelay: time.Hour, Now: func() time.Time { return time.UnixMicro(clock.Add(1000)) }}
+		SyncMarkerDelay: time.Hour, Now: func() time.Time { return time.UnixMicro(clock.Add(1000)) }}
 }
 
 func tryOpen(t testing.TB, dir string, opts wal.Options) (*owner, error) {

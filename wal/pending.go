@@ -10,20 +10,20 @@ import (
 // This file tracks the Raft state in the index: uncommitted entries, their commit and their
 // rollback. Callers hold index.mu.
 
-// maxTerms limits the number of terms whose last entry is remembered. At the limit, the oldest term
+// maxTermEnds limits the number of terms whose last entry is remembered. At the limit, the oldest term
 // is dropped.
-const maxTerms = 64
+const maxTermEnds = 64
 
 // A pendingEntry is a Raft entry that is in the log but not known to be committed. Its records are
 // already in the index and are removed if the entry is replaced. Its other batches could free data,
 // so they are deferred until the commit.
 type pendingEntry struct {
 	EntryID
-	epoch    uint64
-	seg      *segment // nil if recovery did not find the segment
-	pos      int64
-	prevEnds []shardEnd // end of each affected shard before the entry
-	deferred []deferredBatch
+	segmentEpoch    uint64
+	seg             *segment // nil if recovery did not find the segment
+	groupPos        int64
+	prevShardEnds   []shardEnd // end of each affected shard before the entry
+	deferredBatches []deferredBatch
 }
 
 // A deferredBatch is a control batch or snapshot slot that takes effect when its entry commits.
@@ -34,42 +34,42 @@ type deferredBatch struct {
 }
 
 // lastCommitted returns the last committed entry that has been fully applied to the index.
-func (x *index) lastCommitted() EntryID { return lastEntryID(x.terms) }
+func (x *index) lastCommitted() EntryID { return lastEntryID(x.termEnds) }
 
 // setLastCommitted records id as the last committed entry.
 func (x *index) setLastCommitted(id EntryID) {
-	switch n := len(x.terms); {
-	case n > 0 && x.terms[n-1].Term == id.Term:
-		x.terms = x.terms[:n-1]
-	case n == maxTerms:
-		x.terms = slices.Delete(x.terms, 0, 1)
+	switch n := len(x.termEnds); {
+	case n > 0 && x.termEnds[n-1].Term == id.Term:
+		x.termEnds = x.termEnds[:n-1]
+	case n == maxTermEnds:
+		x.termEnds = slices.Delete(x.termEnds, 0, 1)
 	}
-	x.terms = append(x.terms, id)
+	x.termEnds = append(x.termEnds, id)
 }
 
-// beginGroup applies a group's header. The caller then passes the result to applyOrDefer with each
-// of the group's batches. The result is nil if the batches take effect immediately, as in local
-// groups and on standalone lanes.
+// beginGroup applies a commit group's header to the index. If the group is an uncommitted Raft
+// entry, it returns a new pendingEntry, and otherwise nil. The caller passes the result to
+// applyOrDefer with each of the group's batches.
 func (x *index) beginGroup(h *groupHeader, seg *segment, pos int64) *pendingEntry {
 	if !h.replicated {
 		x.setLastCommitted(h.lastEntry())
 		return nil
 	}
-	x.commit(h.commit)
-	if h.local {
+	x.commit(h.commitIndex)
+	if h.localOnly {
 		return nil
 	}
-	x.rollBack(h.index)
-	p := &pendingEntry{EntryID: h.lastEntry(), epoch: seg.epoch, seg: seg, pos: pos}
-	for i := range h.dir {
-		if e := &h.dir[i]; e.kind.hasOffsets() {
-			if s := x.ensureShard(e.shard); s.lastPendingSequence != h.sequence {
-				s.lastPendingSequence = h.sequence
-				p.prevEnds = append(p.prevEnds, shardEnd{e.shard, e.base})
+	x.rollBack(h.entryIndex)
+	p := &pendingEntry{EntryID: h.lastEntry(), segmentEpoch: seg.epoch, seg: seg, groupPos: pos}
+	for i := range h.directory {
+		if e := &h.directory[i]; e.kind.hasOffsets() {
+			if s := x.ensureShard(e.shard); s.lastPendingGroup != h.sequence {
+				s.lastPendingGroup = h.sequence
+				p.prevShardEnds = append(p.prevShardEnds, shardEnd{e.shard, e.baseOffset})
 			}
 		}
 	}
-	x.pending = append(x.pending, p)
+	x.pendingEntries = append(x.pendingEntries, p)
 	return p
 }
 
@@ -85,64 +85,64 @@ func (x *index) applyOrDefer(p *pendingEntry, b *Batch, size uint32, seg *segmen
 	if b.Kind == kindMembers {
 		d.Records = slices.Clone(b.Records)
 	}
-	p.deferred = append(p.deferred, d)
+	p.deferredBatches = append(p.deferredBatches, d)
 }
 
 // commit applies the deferred batches of all pending entries up to index. It reports whether a
 // segment may have become reclaimable.
 func (x *index) commit(index uint64) (freed bool) {
 	n := 0
-	for ; n < len(x.pending) && x.pending[n].Index <= index; n++ {
-		p := x.pending[n]
-		for i := range p.deferred {
-			d := &p.deferred[i]
-			x.apply(&d.Batch, d.size, p.seg, p.pos, d.dirIndex)
+	for ; n < len(x.pendingEntries) && x.pendingEntries[n].Index <= index; n++ {
+		p := x.pendingEntries[n]
+		for i := range p.deferredBatches {
+			d := &p.deferredBatches[i]
+			x.apply(&d.Batch, d.size, p.seg, p.groupPos, d.dirIndex)
 		}
-		freed = freed || len(p.deferred) > 0 || p.seg != nil && p.seg.sealed
+		freed = freed || len(p.deferredBatches) > 0 || p.seg != nil && p.seg.sealed
 		x.setLastCommitted(p.EntryID)
 	}
-	x.pending = slices.Delete(x.pending, 0, n)
+	x.pendingEntries = slices.Delete(x.pendingEntries, 0, n)
 	return freed
 }
 
-// rollBack removes the pending entries with index from or higher, and their records.
-func (x *index) rollBack(from uint64) {
-	for n := len(x.pending); n > 0 && x.pending[n-1].Index >= from; n-- {
-		for _, prev := range x.pending[n-1].prevEnds {
+// rollBack removes the uncommitted entries at or above firstIndex, along with their records.
+func (x *index) rollBack(firstIndex uint64) {
+	for n := len(x.pendingEntries); n > 0 && x.pendingEntries[n-1].Index >= firstIndex; n-- {
+		for _, prev := range x.pendingEntries[n-1].prevShardEnds {
 			s := x.ensureShard(prev.shard)
 			s.truncateExtents(prev.end)
 			s.end = max(s.start, prev.end)
 			for i := range s.extents {
-				// if it grew, readers would scan over the replaced records
-				s.extents[i].closed = true
+				// If the extent grew, readers would scan over the replaced records.
+				s.extents[i].shortened = true
 			}
 		}
-		x.pending = slices.Delete(x.pending, n-1, n)
+		x.pendingEntries = slices.Delete(x.pendingEntries, n-1, n)
 	}
 }
 
 // hasPendingIn reports whether s contains an uncommitted entry.
 func (x *index) hasPendingIn(s *segment) bool {
-	return slices.ContainsFunc(x.pending, func(p *pendingEntry) bool { return p.seg == s })
+	return slices.ContainsFunc(x.pendingEntries, func(p *pendingEntry) bool { return p.seg == s })
 }
 
-// sumBefore returns the sum of the entry that precedes index. index must be above the last
+// checksumBefore returns the checksum of the Raft entry at index-1. index must be above the last
 // committed entry.
-func (x *index) sumBefore(index uint64) uint32 {
+func (x *index) checksumBefore(index uint64) uint32 {
 	if at := x.lastCommitted(); index > at.Index+1 {
-		return x.pending[index-at.Index-2].Sum
+		return x.pendingEntries[index-at.Index-2].Checksum
 	}
-	return x.lastCommitted().Sum
+	return x.lastCommitted().Checksum
 }
 
-// endAt returns the end of shard s, counting the committed entries and the pending entries up to
-// index.
-func (x *index) endAt(s *shardIndex, index uint64) record.Offset {
-	for _, p := range x.pending {
+// shardEndAtIndex returns the end offset of shard s as of the given Raft index. Committed entries
+// are always included, even if they are above that index.
+func (x *index) shardEndAtIndex(s *shardIndex, index uint64) record.Offset {
+	for _, p := range x.pendingEntries {
 		if p.Index <= index {
 			continue
 		}
-		for _, prev := range p.prevEnds {
+		for _, prev := range p.prevShardEnds {
 			if prev.shard == s.id {
 				return max(s.start, prev.end)
 			}
@@ -153,23 +153,26 @@ func (x *index) endAt(s *shardIndex, index uint64) record.Offset {
 
 // visibleEnd returns the committed end of shard s, which is the first offset that readers must not
 // see.
-func (x *index) visibleEnd(s *shardIndex) record.Offset { return x.endAt(s, x.commitIndex.Load()) }
+func (x *index) visibleEnd(s *shardIndex) record.Offset {
+	return x.shardEndAtIndex(s, x.commitIndex.Load())
+}
 
-// becomeReplica sets the lane's replica ID. If members is not empty, it bootstraps a Raft group:
-// the existing log counts as committed, followed by a membership entry in term.
+// becomeReplica sets the lane's replica ID to self. If members is not empty, it also starts a new
+// Raft group: the existing log is treated as committed, and a membership entry with the given term
+// is added after it.
 func (x *index) becomeReplica(self uint64, term Term, members []byte) {
 	x.replicaID = self
 	if len(members) > 0 {
 		x.commit(1<<64 - 1)
 		at := x.lastCommitted()
-		x.setLastCommitted(EntryID{at.Index + 1, term, at.Sum})
+		x.setLastCommitted(EntryID{at.Index + 1, term, at.Checksum})
 		x.members = slices.Clone(members)
 	}
 }
 
 // snapshot returns the lane's metadata as of the last committed entry.
 func (x *index) snapshot() *Snapshot {
-	all := &Snapshot{Terms: slices.Clone(x.terms), Members: x.members}
+	all := &Snapshot{TermEnds: slices.Clone(x.termEnds), Members: x.members}
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
 		all.Shards = append(all.Shards, x.shardSnapshot(x.shards[id], 0))
 	}
@@ -178,31 +181,31 @@ func (x *index) snapshot() *Snapshot {
 
 // shardSnapshot returns the metadata of shard s. Its End includes pending entries up to index.
 func (x *index) shardSnapshot(s *shardIndex, index uint64) SnapshotShard {
-	t := SnapshotShard{ID: s.id, Start: s.start, End: x.endAt(s, index), LastTimeMicros: s.lastTime}
+	t := SnapshotShard{ID: s.id, Start: s.start, End: x.shardEndAtIndex(s, index), LastTimeMicros: s.lastAppendMicros}
 	for _, r := range s.slots {
 		t.Slots = append(t.Slots, SnapshotSlot{r.slot, r.offset})
 	}
 	return t
 }
 
-// installSnapshot resets the index to a snapshot. Records that the lane already has are kept, and
-// the rest are holes until they are backfilled.
+// installSnapshot resets the index to a snapshot. Records that the lane already has are kept. The
+// other records are missing until they are fetched from another replica.
 func (x *index) installSnapshot(to *Snapshot) {
-	for _, p := range slices.Backward(x.pending) {
+	for _, p := range slices.Backward(x.pendingEntries) {
 		// Keep pending entries that the snapshot shows to be committed. This replica may be part of
 		// the quorum that stores them.
-		if slices.ContainsFunc(to.Terms, func(t EntryID) bool { return t.Term == p.Term && t.Index >= p.Index }) {
+		if slices.ContainsFunc(to.TermEnds, func(t EntryID) bool { return t.Term == p.Term && t.Index >= p.Index }) {
 			x.commit(p.Index)
 			break
 		}
 	}
 	x.rollBack(0)
-	x.terms, x.members = to.Terms, to.Members
+	x.termEnds, x.members = to.TermEnds, to.Members
 	shards := make(map[uint64]*shardIndex, len(to.Shards))
 	for _, t := range to.Shards {
 		s := x.ensureShard(t.ID)
 		s.truncateExtents(t.End)
-		s.start, s.end, s.lastTime = min(s.start, t.Start), t.End, t.LastTimeMicros
+		s.start, s.end, s.lastAppendMicros = min(s.start, t.Start), t.End, t.LastTimeMicros
 		s.setStart(t.Start)
 		had := s.slots
 		s.slots = nil
@@ -218,18 +221,19 @@ func (x *index) installSnapshot(to *Snapshot) {
 	x.shards = shards
 }
 
-// appendReplicaState encodes the Raft state for a checkpoint: the replica ID, terms, members,
-// pending entries and holes. recovery.restoreReplicaState decodes it.
+// appendReplicaState encodes the Raft state for a checkpoint: the replica ID, the last entry of
+// each term, the members, the uncommitted entries and the missing offset ranges.
+// recovery.restoreReplicaState decodes it.
 func (x *index) appendReplicaState(dst []byte) []byte {
-	dst = record.AppendBytes(appendTerms(record.AppendNumbers(dst, x.replicaID), x.terms), x.members)
-	dst = record.AppendNumbers(dst, uint64(len(x.pending)))
-	for _, p := range x.pending {
-		dst = record.AppendNumbers(dst, p.Index, uint64(p.Term), uint64(p.Sum), p.epoch, uint64(p.pos), uint64(len(p.prevEnds)))
-		for _, prev := range p.prevEnds {
+	dst = record.AppendBytes(appendTermEnds(record.AppendNumbers(dst, x.replicaID), x.termEnds), x.members)
+	dst = record.AppendNumbers(dst, uint64(len(x.pendingEntries)))
+	for _, p := range x.pendingEntries {
+		dst = record.AppendNumbers(dst, p.Index, uint64(p.Term), uint64(p.Checksum), p.segmentEpoch, uint64(p.groupPos), uint64(len(p.prevShardEnds)))
+		for _, prev := range p.prevShardEnds {
 			dst = record.AppendNumbers(dst, prev.shard, uint64(prev.end))
 		}
-		dst = record.AppendNumbers(dst, uint64(len(p.deferred)))
-		for _, d := range p.deferred {
+		dst = record.AppendNumbers(dst, uint64(len(p.deferredBatches)))
+		for _, d := range p.deferredBatches {
 			dst = record.AppendNumbers(dst, uint64(d.Kind), uint64(d.Slot), d.Shard, uint64(d.Base))
 			dst = record.AppendNumbers(record.AppendBytes(dst, d.Records), uint64(d.size), uint64(d.dirIndex))
 		}
@@ -249,21 +253,21 @@ func (x *index) appendReplicaState(dst []byte) []byte {
 func (r *recovery) restoreReplicaState(b []byte) {
 	x, f := r.idx, record.NewFields(b)
 	x.replicaID = f.Number()
-	x.terms = parseTerms(&f)
+	x.termEnds = parseTermEnds(&f)
 	x.members = f.Bytes()
-	x.pending = nil
-	r.result.StateLost = false // the checkpoint supersedes the state in older segments
+	x.pendingEntries = nil
+	r.result.RaftStateLost = false // the checkpoint supersedes the state in older segments
 	for range f.Count() {
-		p := &pendingEntry{EntryID: EntryID{f.Number(), Term(f.Number()), uint32(f.Number())}, epoch: f.Number()}
-		p.seg, p.pos = r.byEpoch[p.epoch], int64(f.Number())
+		p := &pendingEntry{EntryID: EntryID{f.Number(), Term(f.Number()), uint32(f.Number())}, segmentEpoch: f.Number()}
+		p.seg, p.groupPos = r.segmentsByEpoch[p.segmentEpoch], int64(f.Number())
 		for range f.Count() {
-			p.prevEnds = append(p.prevEnds, shardEnd{f.Number(), f.Offset()})
+			p.prevShardEnds = append(p.prevShardEnds, shardEnd{f.Number(), f.Offset()})
 		}
 		for range f.Count() {
 			b := Batch{Kind: Kind(f.Number()), Slot: uint8(f.Number()), Shard: f.Number(), Base: f.Offset(), Records: f.Bytes()}
-			p.deferred = append(p.deferred, deferredBatch{b, uint32(f.Number()), int(f.Number())})
+			p.deferredBatches = append(p.deferredBatches, deferredBatch{b, uint32(f.Number()), int(f.Number())})
 		}
-		x.pending = append(x.pending, p)
+		x.pendingEntries = append(x.pendingEntries, p)
 	}
 	for len(f.Rest()) > 0 {
 		x.ensureShard(f.Number()).removeRange(f.Offset(), f.Offset())
@@ -271,15 +275,15 @@ func (r *recovery) restoreReplicaState(b []byte) {
 }
 
 // readPendingGroup reads the group of a pending entry. If the group is missing or corrupt, it sets
-// Recovered.StateLost and returns nil.
+// Recovered.RaftStateLost and returns nil.
 func (r *recovery) readPendingGroup(seg *segment, pos int64) (*scannedGroup, error) {
 	if seg != nil {
-		sc := &scanner{f: seg.file, header: &seg.segmentHeader, end: seg.size - blockSize, window: make([]byte, blockSize)}
-		if g, ok, err := sc.readGroup(pos); err != nil || ok && g.badBatches == 0 {
+		sc := &scanner{file: seg.file, header: &seg.segmentHeader, endPos: seg.size - blockSize, buf: make([]byte, blockSize)}
+		if g, ok, err := sc.readGroup(pos); err != nil || ok && g.corruptBatchCount == 0 {
 			return g, err
 		}
 	}
-	r.result.StateLost = true
+	r.result.RaftStateLost = true
 	return nil, nil
 }
 
@@ -291,20 +295,20 @@ func (r *recovery) reportReplicaState() error {
 	if x.replicaID == 0 {
 		return nil
 	}
-	r.result.Term = r.keptTerm // inspectTail raises it if the discarded tail had a later term
-	for _, p := range x.pending {
-		g, err := r.readPendingGroup(p.seg, p.pos)
+	r.result.Term = r.lastGroupTerm // inspectTail raises it if the discarded tail had a later term
+	for _, p := range x.pendingEntries {
+		g, err := r.readPendingGroup(p.seg, p.groupPos)
 		if g == nil {
 			return err
 		}
 		e := Entry{Index: p.Index, Term: p.Term}
-		e.IsConfChange = len(g.dir) > 0 && g.dir[0].kind == kindMembers
+		e.IsConfChange = len(g.directory) > 0 && g.directory[0].kind == kindMembers
 		if e.IsConfChange {
-			e.Data = p.deferred[0].Records
-		} else if len(g.dir) > 0 {
-			e.Data = packBatches(g.dir, g.body)
+			e.Data = p.deferredBatches[0].Records
+		} else if len(g.directory) > 0 {
+			e.Data = packBatches(g.directory, g.body)
 		}
-		r.result.Pending = append(r.result.Pending, e)
+		r.result.PendingEntries = append(r.result.PendingEntries, e)
 	}
 	return nil
 }

@@ -67,8 +67,8 @@ func TestRepeatedPowerCuts(t *testing.T) {
 	var clock atomic.Int64
 	notify := make(chan struct{}, 1)
 	opts := wal.Options{Lane: 3, SegmentBytes: 64 << 10, MaxGroupBytes: 16 << 10, Backend: wal.BackendSync,
-		ZeroAheadBytes: 32 << 10, SyncInterval: time.Millisecond, IdleMarkDelay: time.Millisecond, SpareSegments: 2,
-		SparsePercent: 30, CheckpointBytes: 32 << 10,
+		ZeroAheadBytes: 32 << 10, SyncInterval: time.Millisecond, SyncMarkerDelay: time.Millisecond, SpareSegments: 2,
+		CompactBelowLivePercent: 30, CheckpointBytes: 32 << 10,
 		Now: func() time.Time { return time.UnixMicro(clock.Add(7)) },
 		Notify: func() {
 			select {

@@ -208,7 +208,7 @@ func (c *crashChecker) hook(d *faultfs.Disk, op faultfs.Op, acked map[uint64]cut
 
 func (c *crashChecker) check(image *faultfs.Disk, acked, issued map[uint64]cutShard) error {
 	opts := c.opts
-	opts.FS, opts.Notify, opts.IdleMarkDelay = image, nil, time.Hour
+	opts.FS, opts.Notify, opts.SyncMarkerDelay = image, nil, time.Hour
 	l, rec, err := wal.Open("lane", opts)
 	if err != nil {
 		return fmt.Errorf("open: %w", err)
@@ -398,7 +398,7 @@ func powerCut(t *testing.T, ops int, zero int64) {
 	var clock atomic.Int64
 	opts := wal.Options{Lane: 3, FS: disk, SegmentBytes: 64 << 10, MaxGroupBytes: 16 << 10,
 		Backend: wal.BackendSync, ZeroAheadBytes: zero,
-		SyncInterval: time.Millisecond, IdleMarkDelay: time.Millisecond, SpareSegments: 2, SparsePercent: 30,
+		SyncInterval: time.Millisecond, SyncMarkerDelay: time.Millisecond, SpareSegments: 2, CompactBelowLivePercent: 30,
 		CheckpointBytes: 32 << 10,
 		Now:             func() time.Time { return time.UnixMicro(clock.Add(7)) },
 		Notify: func() {
@@ -448,7 +448,7 @@ func powerCut(t *testing.T, ops int, zero int64) {
 	t.Logf("%d operations, %d disk operations, %d cuts, %d cuts during recovery",
 		ops, disk.OpCount(), c.cuts.Load(), c.again.Load())
 	t.Logf("%d groups, %d rolls, %d released, %d recycled, %d batches moved, %d marks",
-		stats.Groups, stats.Rolls, stats.Released, stats.Recycled, stats.MovedBatches, stats.Marks)
+		stats.Groups, stats.SegmentRolls, stats.ReleasedSegments, stats.RecycledSegments, stats.RelocatedBatches, stats.SyncMarkers)
 	if c.cuts.Load() == 0 || c.again.Load() == 0 {
 		t.Error("no cuts were made")
 	}

@@ -24,61 +24,61 @@ type ReadLimits struct {
 //
 // A Reader prevents its current segment from being recycled, so an idle Reader should be closed.
 type Reader struct {
-	l     *Lane
-	shard uint64
-	next  record.Offset
+	l          *Lane
+	shard      uint64
+	nextOffset record.Offset
 
-	seg         *segment // referenced segment; nil if the Reader is not positioned
-	sc          scanner
-	pos         int64         // position of the next group; only a hint between calls
-	extentEnd   record.Offset // end offset of the current extent
-	truncations uint64        // shardIndex.truncations at the start of the current Read
-	header      groupHeader
-	window      int64 // read size in bytes
+	seg             *segment // referenced segment; nil if the Reader is not positioned
+	sc              scanner
+	nextGroupPos    int64         // position of the next group; only a hint between calls
+	extentEnd       record.Offset // end offset of the current extent
+	truncationCount uint64        // shardIndex.truncationCount at the start of the current Read
+	header          groupHeader
+	readSizeBytes   int64 // read size in bytes
 
 	prefetchedTo int64       // position up to which read-ahead was requested
 	prefetching  atomic.Bool // a read-ahead request is in flight
 
-	buf     []byte
-	found   []foundBatch
-	batches []Batch
+	buf          []byte
+	foundBatches []foundBatch
+	batches      []Batch
 }
 
 // A foundBatch locates an encoded batch in Reader.buf.
 type foundBatch struct {
-	from, size int
-	lo, hi     record.Offset // offset range to return from the batch
+	bufPos, size         int
+	fromOffset, toOffset record.Offset // offset range to return from the batch
 }
 
-// readWindow is the size in bytes of a Reader's disk reads. Small segments use a smaller size.
-const readWindow = 256 << 10
+// readSizeBytes is the size in bytes of a Reader's disk reads. Small segments use a smaller size.
+const readSizeBytes = 256 << 10
 
-// shortWindow replaces readWindow for reads of at most shortReadRecords records, which are typical
-// of queue consumers.
+// shortReadSizeBytes is the size of a Reader's disk reads when at most shortReadMaxRecords records
+// are requested, which is typical of queue consumers.
 const (
-	shortWindow      = 32 << 10
-	shortReadRecords = 64
+	shortReadSizeBytes  = 32 << 10
+	shortReadMaxRecords = 64
 )
 
-// readAhead is the number of bytes that a Reader asks the kernel to prefetch. Allocating pages and
+// readAheadBytes is the number of bytes that a Reader asks the kernel to prefetch. Allocating pages and
 // starting their I/O is half the CPU cost of a cold read, so a separate goroutine does it while the
 // Reader verifies and copies data. Cold reads reached 0.49-0.53 of the throughput of a plain
 // sequential read without prefetching, and 0.84-1.18 with it (1 GiB, 2 vCPUs, 2026-11-30).
-const readAhead = 4 << 20
+const readAheadBytes = 4 << 20
 
 // NewReaderOffCore returns a Reader for the shard that starts at offset from. It does not access
 // the disk.
-func (l *Lane) NewReaderOffCore(shard uint64, from record.Offset) *Reader {
-	return &Reader{l: l, shard: shard, next: from}
+func (l *Lane) NewReaderOffCore(shard uint64, start record.Offset) *Reader {
+	return &Reader{l: l, shard: shard, nextOffset: start}
 }
 
 // Offset returns the offset at which the next Read starts.
-func (r *Reader) Offset() record.Offset { return r.next }
+func (r *Reader) Offset() record.Offset { return r.nextOffset }
 
 // Seek makes the next Read start at offset.
 func (r *Reader) Seek(offset record.Offset) {
-	if offset != r.next {
-		r.next = offset
+	if offset != r.nextOffset {
+		r.nextOffset = offset
 		r.releaseSegment()
 	}
 }
@@ -101,15 +101,15 @@ func (l *Lane) RangeOffCore(shard uint64) (start, visible record.Offset, ok bool
 	return start, visible, ok
 }
 
-// Contents summarizes the readable records of a shard, whose offsets are [Start, End).
-type Contents struct {
+// ShardContents summarizes the readable records of a shard, whose offsets are [Start, End).
+type ShardContents struct {
 	Start record.Offset `json:"start"`
 	End   record.Offset `json:"end"`
-	// Records is the number of records in [Start, End), excluding lost records.
-	Records uint64 `json:"records"`
+	// RecordCount is the number of records in [Start, End), excluding lost records.
+	RecordCount uint64 `json:"records"`
 	// Bytes is the approximate encoded size of the records, including batch headers.
 	Bytes int64 `json:"bytes"`
-	// FirstTimeMicros and Last are the append times of the first and the last record, in
+	// FirstTimeMicros and LastTimeMicros are the append times of the first and the last record, in
 	// Unix microseconds. They are 0 if the shard is empty.
 	FirstTimeMicros int64 `json:"first_time_micros"`
 	LastTimeMicros  int64 `json:"last_time_micros"`
@@ -117,7 +117,7 @@ type Contents struct {
 
 // ContentsOffCore summarizes the records of a shard that are visible to readers. It uses only the
 // index, so FirstTimeMicros is 0 if finding it would require reading the first record.
-func (l *Lane) ContentsOffCore(shard uint64) (c Contents) {
+func (l *Lane) ContentsOffCore(shard uint64) (c ShardContents) {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
 	s := l.idx.shards[shard]
@@ -128,12 +128,12 @@ func (l *Lane) ContentsOffCore(shard uint64) (c Contents) {
 	if c.Start == c.End {
 		return c
 	}
-	c.LastTimeMicros, c.Records = s.lastTime, s.recordCount()-uint64(s.end-c.End)
+	c.LastTimeMicros, c.RecordCount = s.lastAppendMicros, s.recordCount()-uint64(s.end-c.End)
 	for i := range s.extents {
 		c.Bytes += s.extents[i].liveBytes(s.start)
 	}
 	if len(s.extents) > 0 && s.extents[0].from == s.start {
-		c.FirstTimeMicros = s.extents[0].minTime
+		c.FirstTimeMicros = s.extents[0].minTimeMicros
 	}
 	return c
 }
@@ -146,7 +146,7 @@ func (l *Lane) rangeAndTruncations(shard uint64) (start, visible record.Offset, 
 	if s == nil {
 		return 0, 0, 0, false
 	}
-	return s.start, l.idx.visibleEnd(s), s.truncations, true
+	return s.start, l.idx.visibleEnd(s), s.truncationCount, true
 }
 
 // errTruncatedDuringRead ends a Read whose shard was truncated, or reverted to its last sync, after
@@ -167,50 +167,50 @@ func (r *Reader) Read(lim ReadLimits) ([]Batch, error) {
 	if lim.Records <= 0 {
 		lim.Records = 10000
 	}
-	r.window = readWindow
-	if lim.Records <= shortReadRecords {
-		r.window = shortWindow
+	r.readSizeBytes = readSizeBytes
+	if lim.Records <= shortReadMaxRecords {
+		r.readSizeBytes = shortReadSizeBytes
 	}
-	r.buf, r.found = r.buf[:0], r.found[:0]
+	r.buf, r.foundBatches = r.buf[:0], r.foundBatches[:0]
 	start, end, truncations, ok := r.l.rangeAndTruncations(r.shard)
-	if truncations != r.truncations {
+	if truncations != r.truncationCount {
 		r.releaseSegment() // the batches after the current position may be truncated
-		r.truncations = truncations
+		r.truncationCount = truncations
 	}
 	switch {
 	case !ok:
 		r.releaseSegment()
 		return nil, fmt.Errorf("%w: %d", ErrUnknownShard, r.shard)
-	case r.next < start:
+	case r.nextOffset < start:
 		r.releaseSegment()
-		return nil, &TrimmedError{r.shard, r.next, start}
+		return nil, &TrimmedError{r.shard, r.nextOffset, start}
 	}
 	if lim.To > 0 {
 		end = min(end, lim.To)
 	}
-	r.sc.windowLen = 0 // groups may have been written since the window was filled
-	from := r.next
-	err := r.collect(end, lim)
-	if len(r.found) == 0 && err != nil {
+	r.sc.bufLen = 0 // groups may have been written since the window was filled
+	from := r.nextOffset
+	err := r.collectBatches(end, lim)
+	if len(r.foundBatches) == 0 && err != nil {
 		r.releaseSegment()
 		if err == errTruncatedDuringRead {
 			return nil, nil
 		}
 		if d, ok := err.(*CorruptionError); ok && d.Segment != "" {
-			r.l.recordCorruptRange(MissingRange{Shard: r.shard, From: d.From, To: min(d.To, end)})
+			r.l.rememberCorruptRange(MissingRange{Shard: r.shard, From: d.From, To: min(d.To, end)})
 		}
 		return nil, err
 	}
 	return r.decodeBatches(from, lim)
 }
 
-// collect copies batches to r.buf until it reaches end or lim. If it fails after the first batch,
+// collectBatches copies batches to r.buf until it reaches end or lim. If it fails after the first batch,
 // Read returns the collected batches and the next Read encounters the error again.
-func (r *Reader) collect(end record.Offset, lim ReadLimits) error {
+func (r *Reader) collectBatches(end record.Offset, lim ReadLimits) error {
 	records, partial, retried := 0, false, false
-	for at := r.next; at < end && len(r.buf) < lim.Bytes && records < lim.Records; {
+	for at := r.nextOffset; at < end && len(r.buf) < lim.Bytes && records < lim.Records; {
 		if r.seg == nil || at >= r.extentEnd {
-			if err := r.locate(at); err != nil {
+			if err := r.seekToGroup(at); err != nil {
 				return err
 			}
 		}
@@ -228,10 +228,10 @@ func (r *Reader) collect(end record.Offset, lim ReadLimits) error {
 			continue
 		}
 		truncated := r.header.truncatesShard(r.shard)
-		for i := range r.header.dir {
-			e := &r.header.dir[i]
+		for i := range r.header.directory {
+			e := &r.header.directory[i]
 			size := int(e.size)
-			if e.shard != r.shard || !e.kind.hasOffsets() || at < e.base || at >= e.end() {
+			if e.shard != r.shard || !e.kind.hasOffsets() || at < e.baseOffset || at >= e.end() {
 				b = b[size:]
 				continue
 			}
@@ -247,13 +247,13 @@ func (r *Reader) collect(end record.Offset, lim ReadLimits) error {
 				body := b[:size]
 				if checksum(body) != e.crc {
 					err := &CorruptionError{Shard: r.shard, From: at, To: min(e.end(), r.extentEnd), Segment: r.seg.name,
-						Position: r.pos, Reason: "batch checksum mismatch"}
+						Position: r.nextGroupPos, Reason: "batch checksum mismatch"}
 					r.seg.corrupt.Store(true)
 					r.releaseSegment()
 					return err
 				}
 				hi := min(to, r.extentEnd, end)
-				r.found = append(r.found, foundBatch{len(r.buf), size, at, hi})
+				r.foundBatches = append(r.foundBatches, foundBatch{len(r.buf), size, at, hi})
 				r.buf = append(r.buf, body...)
 				records += int(hi - at)
 				at = hi
@@ -261,18 +261,18 @@ func (r *Reader) collect(end record.Offset, lim ReadLimits) error {
 			}
 			b = b[size:]
 		}
-		r.pos += r.header.diskLen()
+		r.nextGroupPos += r.header.diskLen()
 	}
 	if partial {
-		r.releaseSegment() // r.pos is past a group that the next Read still needs
+		r.releaseSegment() // r.nextGroupPos is past a group that the next Read needs
 	}
 	return nil
 }
 
 // truncatesShard reports whether the group contains a truncation of the shard.
 func (h *groupHeader) truncatesShard(shard uint64) bool {
-	for i := range h.dir {
-		if e := &h.dir[i]; e.kind == kindTruncate && e.shard == shard {
+	for i := range h.directory {
+		if e := &h.directory[i]; e.kind == kindTruncate && e.shard == shard {
 			return true
 		}
 	}
@@ -282,18 +282,18 @@ func (h *groupHeader) truncatesShard(shard uint64) bool {
 // endAfterTruncation returns the end offset of batch i, lowered by any later truncation of its
 // shard in the same group.
 func (h *groupHeader) endAfterTruncation(i int) record.Offset {
-	end := h.dir[i].end()
-	for k := range h.dir[i+1:] {
-		if e := &h.dir[i+1+k]; e.kind == kindTruncate && e.shard == h.dir[i].shard {
-			end = min(end, e.base)
+	end := h.directory[i].end()
+	for k := range h.directory[i+1:] {
+		if e := &h.directory[i+1+k]; e.kind == kindTruncate && e.shard == h.directory[i].shard {
+			end = min(end, e.baseOffset)
 		}
 	}
 	return end
 }
 
-// locate positions the Reader at the indexed group at or before the given offset, and acquires that
+// seekToGroup positions the Reader at the indexed group at or before the given offset, and acquires that
 // group's segment.
-func (r *Reader) locate(at record.Offset) error {
+func (r *Reader) seekToGroup(at record.Offset) error {
 	r.releaseSegment()
 	x := r.l.idx
 	x.mu.RLock()
@@ -307,7 +307,7 @@ func (r *Reader) locate(at record.Offset) error {
 		x.mu.RUnlock()
 		return &TrimmedError{r.shard, at, start}
 	}
-	if s.truncations != r.truncations {
+	if s.truncationCount != r.truncationCount {
 		x.mu.RUnlock()
 		return errTruncatedDuringRead
 	}
@@ -318,7 +318,7 @@ func (r *Reader) locate(at record.Offset) error {
 		return &CorruptionError{Shard: r.shard, From: max(from, at), To: to, Reason: "see the corruption reported at startup"}
 	}
 	seg, limit := e.seg, e.to
-	entry, inMemory := findIndexEntry(e.entries, at)
+	entry, inMemory := findIndexEntry(e.sparseIndex, at)
 	seg.acquire()
 	x.mu.RUnlock()
 	if !inMemory {
@@ -330,15 +330,15 @@ func (r *Reader) locate(at record.Offset) error {
 		}
 	}
 	r.seg, r.extentEnd = seg, limit
-	r.pos = int64(entry.block) * blockSize
-	if n := int(min(r.window, alignUp(seg.size/8))); len(r.sc.window) < n {
-		r.sc.window = make([]byte, n)
+	r.nextGroupPos = int64(entry.groupBlock) * blockSize
+	if n := int(min(r.readSizeBytes, alignToBlock(seg.size/8))); len(r.sc.buf) < n {
+		r.sc.buf = make([]byte, n)
 	}
 	// Discard the window, which may predate later writes. All records below limit are written.
-	r.sc.windowLen = 0
-	r.sc.f, r.sc.header = seg.file, &seg.segmentHeader
-	r.sc.end = seg.size - blockSize
-	r.prefetchedTo = r.pos + readAhead // the kernel's own read-ahead suffices for short reads
+	r.sc.bufLen = 0
+	r.sc.file, r.sc.header = seg.file, &seg.segmentHeader
+	r.sc.endPos = seg.size - blockSize
+	r.prefetchedTo = r.nextGroupPos + readAheadBytes // the kernel's own read-ahead suffices for short reads
 	r.sc.afterRead = r.prefetch
 	return nil
 }
@@ -346,10 +346,10 @@ func (r *Reader) locate(at record.Offset) error {
 // prefetch asks the kernel to read ahead when less than half of the prefetched range remains after
 // pos.
 func (r *Reader) prefetch(pos int64) {
-	if pos+readAhead/2 < r.prefetchedTo || r.prefetchedTo >= r.sc.end || r.prefetching.Swap(true) {
+	if pos+readAheadBytes/2 < r.prefetchedTo || r.prefetchedTo >= r.sc.endPos || r.prefetching.Swap(true) {
 		return
 	}
-	file, from, n := r.seg.file, max(pos, r.prefetchedTo), int64(readAhead)
+	file, from, n := r.seg.file, max(pos, r.prefetchedTo), int64(readAheadBytes)
 	r.prefetchedTo = from + n
 	go func() {
 		defer r.prefetching.Store(false)
@@ -363,39 +363,39 @@ func (r *Reader) prefetch(pos int64) {
 	}()
 }
 
-// readGroup parses the header of the group at r.pos into r.header and returns the unverified body.
-// The offset being searched for is used only in errors.
+// readGroup parses the header of the commit group at r.nextGroupPos into r.header and returns the
+// group's body without verifying it. The offset argument is used only in errors.
 func (r *Reader) readGroup(at record.Offset) ([]byte, error) {
 	corruption := func(reason string) error {
 		return &CorruptionError{Shard: r.shard, From: at, To: r.offsetAfterCorruption(at), Segment: r.seg.name,
-			Position: r.pos, Reason: reason}
+			Position: r.nextGroupPos, Reason: reason}
 	}
-	b, err := r.sc.readBytes(r.pos, blockSize)
+	b, err := r.sc.readBytes(r.nextGroupPos, blockSize)
 	if err != nil {
-		return nil, fmt.Errorf("wal: read %s at byte %d: %w", r.seg.name, r.pos, err)
+		return nil, fmt.Errorf("wal: read %s at byte %d: %w", r.seg.name, r.nextGroupPos, err)
 	}
 	headLen, bodyLen, perr := peekGroupHeader(b)
 	if perr != nil {
 		return nil, corruption("missing commit group header")
 	}
 	total := headLen + int(bodyLen)
-	b, err = r.sc.readBytes(r.pos, total)
+	b, err = r.sc.readBytes(r.nextGroupPos, total)
 	if err != nil {
-		return nil, fmt.Errorf("wal: read %s at byte %d: %w", r.seg.name, r.pos, err)
+		return nil, fmt.Errorf("wal: read %s at byte %d: %w", r.seg.name, r.nextGroupPos, err)
 	}
-	if len(b) < total || parseGroupHeader(b, &r.header) != nil || r.header.epoch != r.seg.epoch || r.header.salt != r.seg.salt {
+	if len(b) < total || parseGroupHeader(b, &r.header) != nil || r.header.segmentEpoch != r.seg.epoch || r.header.salt != r.seg.salt {
 		return nil, corruption("commit group header checksum mismatch")
 	}
 	return b[headLen:], nil
 }
 
-// offsetAfterCorruption returns the offset at which reading can resume after a corrupt group at
-// r.pos. That is the next offset in the sparse index, or the end of the extent.
+// offsetAfterCorruption returns the offset at which reading can resume if the commit group at
+// r.nextGroupPos is corrupt. That is the next offset in the sparse index, or the end of the extent.
 func (r *Reader) offsetAfterCorruption(at record.Offset) record.Offset {
 	to := r.extentEnd
 	consider := func(entries []indexEntry) {
 		for _, e := range entries {
-			if e.offset > at && int64(e.block)*blockSize > r.pos {
+			if e.offset > at && int64(e.groupBlock)*blockSize > r.nextGroupPos {
 				to = min(to, e.offset)
 				return
 			}
@@ -405,30 +405,30 @@ func (r *Reader) offsetAfterCorruption(at record.Offset) record.Offset {
 	x.mu.RLock()
 	if s := x.shards[r.shard]; s != nil {
 		if e, ok := s.findExtent(at); ok {
-			consider(e.entries)
+			consider(e.sparseIndex)
 		}
 	}
 	x.mu.RUnlock()
 	if ix := r.seg.cachedIndex.Load(); ix != nil {
 		for _, run := range ix.runs[r.shard] {
 			if run.from <= at && at < run.to {
-				consider(run.index)
+				consider(run.sparseIndex)
 			}
 		}
 	}
 	return max(to, at+1)
 }
 
-// decodeBatches parses the batches that collect found, clips them to lim and advances the Reader
-// past them.
+// decodeBatches parses the batches that collectBatches has copied to r.buf, shortens them to fit
+// lim, and advances the Reader past them.
 func (r *Reader) decodeBatches(at record.Offset, lim ReadLimits) ([]Batch, error) {
 	r.batches = r.batches[:0]
 	bytes, records := 0, 0
-	for _, f := range r.found {
+	for _, f := range r.foundBatches {
 		var b Batch
-		err := parseBatch(r.buf[f.from:f.from+f.size], &b)
+		err := parseBatch(r.buf[f.bufPos:f.bufPos+f.size], &b)
 		if err == nil {
-			err = b.clip(f.lo, f.hi)
+			err = b.clipToOffsets(f.fromOffset, f.toOffset)
 		}
 		full := false
 		if err == nil {
@@ -439,16 +439,16 @@ func (r *Reader) decodeBatches(at record.Offset, lim ReadLimits) ([]Batch, error
 				r.releaseSegment() // the next Read reports the error
 				break
 			}
-			d := &CorruptionError{Shard: r.shard, From: f.lo, To: f.hi, Position: r.pos, Reason: "malformed batch"}
+			d := &CorruptionError{Shard: r.shard, From: f.fromOffset, To: f.toOffset, Position: r.nextGroupPos, Reason: "malformed batch"}
 			if r.seg != nil {
 				d.Segment = r.seg.name
 			}
 			r.releaseSegment()
 			return nil, d
 		}
-		b.moved = false // compaction is not visible to callers
+		b.relocated = false // compaction is not visible to callers
 		if b.Count == 0 {
-			r.next = at
+			r.nextOffset = at
 			r.releaseSegment()
 			break
 		}
@@ -456,7 +456,7 @@ func (r *Reader) decodeBatches(at record.Offset, lim ReadLimits) ([]Batch, error
 		bytes += len(b.Records)
 		records += int(b.Count)
 		at = b.End()
-		r.next = at
+		r.nextOffset = at
 		if full {
 			r.releaseSegment() // the position may be past the rest of this batch
 			break
@@ -465,9 +465,9 @@ func (r *Reader) decodeBatches(at record.Offset, lim ReadLimits) ([]Batch, error
 	return r.batches, nil
 }
 
-// limitTo shortens b to at most the given numbers of bytes and records. If first is true, it keeps
-// at least one record. full reports whether any record was removed.
-func (b *Batch) limitTo(bytes, records int, first bool) (full bool, err error) {
+// limitTo shortens b to at most the given numbers of bytes and records, and reports whether it
+// removed any record. If keepOne is true, the first record is kept even if it exceeds the limits.
+func (b *Batch) limitTo(bytes, records int, keepOne bool) (shortened bool, err error) {
 	if len(b.Records) <= bytes && int(b.Count) <= records {
 		return false, nil
 	}
@@ -477,13 +477,13 @@ func (b *Batch) limitTo(bytes, records int, first bool) (full bool, err error) {
 		if err != nil {
 			return false, err
 		}
-		if (used+size > bytes || n+1 > records) && !(first && n == 0) {
+		if (used+size > bytes || n+1 > records) && !(keepOne && n == 0) {
 			break
 		}
 		used += size
 		n++
 	}
-	full = n < int(b.Count)
+	shortened = n < int(b.Count)
 	b.Records, b.Count = b.Records[:used], uint32(n)
-	return full, nil
+	return shortened, nil
 }

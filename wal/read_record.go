@@ -12,26 +12,26 @@ import (
 // needed to find it.
 
 const (
-	// pointReadWindow is the read size, in bytes, while searching for a group. It covers eight
+	// pointReadSizeBytes is the read size, in bytes, while searching for a group. It covers eight
 	// groups of one small batch each.
-	pointReadWindow = 32 << 10
-	// maxPooledWindow is the size in bytes of the largest scanner buffer that is kept for reuse.
-	maxPooledWindow = 256 << 10
+	pointReadSizeBytes = 32 << 10
+	// maxPooledBufferBytes is the size in bytes of the largest scanner buffer that is kept for reuse.
+	maxPooledBufferBytes = 256 << 10
 )
 
-var pointScanners = sync.Pool{New: func() any { return &scanner{window: make([]byte, pointReadWindow)} }}
+var pointReadScannerPool = sync.Pool{New: func() any { return &scanner{buf: make([]byte, pointReadSizeBytes)} }}
 
-// withPointScanner calls f with a pooled scanner for the segment.
-func (s *segment) withPointScanner(f func(sc *scanner) error) error {
+// withPooledScanner calls f with a pooled scanner for the segment.
+func (s *segment) withPooledScanner(f func(sc *scanner) error) error {
 	return s.file.withFile(func(file File) error {
-		sc := pointScanners.Get().(*scanner)
-		sc.f, sc.header = file, &s.segmentHeader
-		sc.end = s.size - blockSize
-		sc.windowPos, sc.windowLen = 0, 0
+		sc := pointReadScannerPool.Get().(*scanner)
+		sc.file, sc.header = file, &s.segmentHeader
+		sc.endPos = s.size - blockSize
+		sc.bufPos, sc.bufLen = 0, 0
 		err := f(sc)
-		sc.f, sc.header = nil, nil
-		if len(sc.window) <= maxPooledWindow {
-			pointScanners.Put(sc)
+		sc.file, sc.header = nil, nil
+		if len(sc.buf) <= maxPooledBufferBytes {
+			pointReadScannerPool.Put(sc)
 		}
 		return err
 	})
@@ -44,7 +44,7 @@ func (s *segment) withPointScanner(f func(sc *scanner) error) error {
 // It returns a *TrimmedError for an offset below the shard's start, a *CorruptionError,
 // ErrUnknownShard, or an I/O error.
 func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset) ([]byte, error) {
-	if payload := l.readPoint(shard, at); payload != nil {
+	if payload := l.tryPointRead(shard, at); payload != nil {
 		return payload, nil
 	}
 	// Fall back to a Reader, which either reports the precise error or finds the record after
@@ -62,9 +62,9 @@ func (l *Lane) ReadRecordOffCore(shard uint64, at record.Offset) ([]byte, error)
 	return append([]byte{}, payload...), nil
 }
 
-// readPoint is the fast path of ReadRecordOffCore. It returns nil if it cannot read the record for
+// tryPointRead is the fast path of ReadRecordOffCore. It returns nil if it cannot read the record for
 // any reason.
-func (l *Lane) readPoint(shard uint64, at record.Offset) (payload []byte) {
+func (l *Lane) tryPointRead(shard uint64, at record.Offset) (payload []byte) {
 	x := l.idx
 	x.mu.RLock()
 	s := x.shards[shard]
@@ -77,7 +77,7 @@ func (l *Lane) readPoint(shard uint64, at record.Offset) (payload []byte) {
 		return nil
 	}
 	seg := e.seg
-	indexedPos, estimatedPos := estimatePosition(e.entries, at)
+	indexedPos, estimatedPos := estimatePosition(e.sparseIndex, at)
 	seg.acquire()
 	x.mu.RUnlock()
 	defer seg.release()
@@ -88,18 +88,18 @@ func (l *Lane) readPoint(shard uint64, at record.Offset) (payload []byte) {
 		}
 		indexedPos, estimatedPos = estimatePosition(entries, at)
 	}
-	_ = seg.withPointScanner(func(sc *scanner) error {
+	_ = seg.withPooledScanner(func(sc *scanner) error {
 		var b Batch
 		var ok bool
 		var err error
-		for back := int64(pointReadWindow / 2); !ok && err == nil; back *= 4 {
+		for back := int64(pointReadSizeBytes / 2); !ok && err == nil; back *= 4 {
 			pos := sc.findGroupStart(max(estimatedPos-back, indexedPos))
 			b, ok, err = sc.findBatch(pos, shard, at)
 			if pos <= indexedPos {
 				break
 			}
 		}
-		if ok && b.clip(at, at+1) == nil {
+		if ok && b.clipToOffsets(at, at+1) == nil {
 			found, _ := record.Next(b.Records)
 			payload = append([]byte{}, found...)
 		}
@@ -108,33 +108,33 @@ func (l *Lane) readPoint(shard uint64, at record.Offset) (payload []byte) {
 	return payload
 }
 
-// estimatePosition returns two byte positions for offset. known is the position of the last indexed
-// group at or before offset. likely is interpolated between index entries, assuming evenly spaced
-// records. Both are 0 if no entry precedes offset.
-func estimatePosition(entries []indexEntry, offset record.Offset) (known, likely int64) {
+// estimatePosition uses a sparse index to find the byte position of an offset. indexedPos is the
+// position of the last indexed group at or before the offset. estimatedPos is interpolated between
+// two index entries, assuming evenly spaced records. Both are 0 if no entry precedes the offset.
+func estimatePosition(entries []indexEntry, offset record.Offset) (indexedPos, estimatedPos int64) {
 	i := sort.Search(len(entries), func(i int) bool { return entries[i].offset > offset })
 	if i == 0 {
 		return 0, 0
 	}
 	e := &entries[i-1]
-	known = int64(e.block) * blockSize
+	indexedPos = int64(e.groupBlock) * blockSize
 	if i == len(entries) {
-		return known, known
+		return indexedPos, indexedPos
 	}
-	blocks, part := float64(entries[i].block-e.block), float64(offset-e.offset)/float64(entries[i].offset-e.offset)
-	return known, known + int64(blocks*part)*blockSize
+	blocks, part := float64(entries[i].groupBlock-e.groupBlock), float64(offset-e.offset)/float64(entries[i].offset-e.offset)
+	return indexedPos, indexedPos + int64(blocks*part)*blockSize
 }
 
-// findGroupStart returns the position of the first group within pointReadWindow bytes from pos, or
-// pos if there is no such group.
+// findGroupStart returns the position of the first commit group that starts in the
+// pointReadSizeBytes bytes after pos. If there is no such group, it returns pos.
 func (s *scanner) findGroupStart(pos int64) int64 {
-	for near := pos; near < pos+pointReadWindow; near += blockSize {
+	for near := pos; near < pos+pointReadSizeBytes; near += blockSize {
 		head, _, err := s.readRawHeader(near)
 		if err != nil {
 			break
 		}
-		if head != nil && parseGroupHeader(head, &s.g.groupHeader) == nil &&
-			s.g.epoch == s.header.epoch && s.g.salt == s.header.salt {
+		if head != nil && parseGroupHeader(head, &s.group.groupHeader) == nil &&
+			s.group.segmentEpoch == s.header.epoch && s.group.salt == s.header.salt {
 			return near
 		}
 	}
@@ -161,7 +161,7 @@ func (s *scanner) findBatch(pos int64, shard uint64, at record.Offset) (b Batch,
 				return b, false, nil
 			}
 		}
-		pos += alignUp(int64(len(head)) + int64(bodyLen))
+		pos += alignToBlock(int64(len(head)) + int64(bodyLen))
 	}
 }
 
@@ -190,13 +190,13 @@ func (s *scanner) readRawHeader(pos int64) (head []byte, bodyLen uint32, err err
 // batch's shard. err reports only I/O errors. The batch is valid until the scanner's next read.
 func (s *scanner) readBatch(pos int64, i int) (b Batch, ok bool, err error) {
 	head, _, err := s.readRawHeader(pos)
-	g := &s.g
-	if head == nil || parseGroupHeader(head, &g.groupHeader) != nil || g.epoch != s.header.epoch || g.salt != s.header.salt ||
-		i >= len(g.dir) {
+	g := &s.group
+	if head == nil || parseGroupHeader(head, &g.groupHeader) != nil || g.segmentEpoch != s.header.epoch || g.salt != s.header.salt ||
+		i >= len(g.directory) {
 		return b, false, err
 	}
-	e := &g.dir[i]
-	body, err := s.readBytes(pos+g.entryOffset(i), int(e.size))
+	e := &g.directory[i]
+	body, err := s.readBytes(pos+g.batchPosition(i), int(e.size))
 	if len(body) < int(e.size) || checksum(body) != e.crc || parseBatch(body, &b) != nil ||
 		b.Kind.hasOffsets() && g.truncatesShard(e.shard) {
 		return b, false, err

@@ -15,7 +15,7 @@ import (
 // next to truncated records.
 func TestReadRecord(t *testing.T) {
 	opts := testOptions()
-	opts.SegmentBytes, opts.SparsePercent = 256<<10, 30
+	opts.SegmentBytes, opts.CompactBelowLivePercent = 256<<10, 30
 	r := openTestOwner(t, t.TempDir(), opts)
 	defer r.close()
 	rng := rand.New(rand.NewPCG(1, 1))
@@ -60,7 +60,7 @@ func TestReadRecord(t *testing.T) {
 				t.Fatalf("shard %d offset %d: %d bytes %.20q, %v, want %d %.20q", shard, at, len(found), found, err, len(want), want)
 			}
 			all++
-			if r.lane.readPoint(shard, at) == nil {
+			if r.lane.tryPointRead(shard, at) == nil {
 				missed++ // next to a truncation, the fast path defers to a Reader
 			}
 		}
@@ -78,7 +78,7 @@ func TestReadRecord(t *testing.T) {
 	if _, err := r.lane.ReadRecordOffCore(9, 0); !errors.Is(err, ErrUnknownShard) {
 		t.Errorf("unknown shard: %v", err)
 	}
-	if r.lane.StatsOffCore().Rolls == 0 {
+	if r.lane.StatsOffCore().SegmentRolls == 0 {
 		t.Error("all was in one segment")
 	}
 }
@@ -90,7 +90,7 @@ func TestReadCorruptRecord(t *testing.T) {
 	for range 3 {
 		r.publish(1, 1, 100, OnCommit)
 	}
-	s := r.lane.w.active
+	s := r.lane.w.activeSegment
 	at := bytes.Index(readAll(t, s), testRecord(1, 1, 100))
 	if err := s.file.Writev([][]byte{[]byte("x")}, int64(at)+50); err != nil {
 		t.Fatal(err)
@@ -137,7 +137,7 @@ func TestAppendPair(t *testing.T) {
 			}
 			r.waitForCapacity()
 		}
-		dir := r.lane.open.dir
+		dir := r.lane.openGroup.directory
 		if n := len(dir); n < 2 || dir[n-2].shard != 1 || dir[n-1].shard != 2 {
 			t.Fatalf("pair %d is not in one group", i)
 		}
@@ -175,7 +175,7 @@ func TestReserve(t *testing.T) {
 		r.lane.Commit()
 		return err
 	}
-	if err := r.lane.Reserve(size+BatchCost, false); err != nil {
+	if err := r.lane.Reserve(size+MaxBatchOverheadBytes, false); err != nil {
 		t.Fatal(err)
 	}
 	fs.free.Store(0)
@@ -183,12 +183,12 @@ func TestReserve(t *testing.T) {
 		if err != nil && err != ErrBusy {
 			t.Fatal(err)
 		}
-		r.until(func() bool { return r.lane.inFlight == 0 })
+		r.until(func() bool { return r.lane.groupsInFlight == 0 })
 		if err == ErrBusy {
 			r.wait()
 		}
 	}
-	if err := append(size + BatchCost); err != nil {
+	if err := append(size + MaxBatchOverheadBytes); err != nil {
 		t.Errorf("what was promised: %v", err)
 	}
 	if err := r.lane.Reserve(size, false); !errors.Is(err, ErrDiskFull) {
@@ -197,12 +197,12 @@ func TestReserve(t *testing.T) {
 	n := 0
 	for ; ; n++ {
 		r.flush()
-		if err := r.lane.Reserve(size+BatchCost, true); errors.Is(err, ErrDiskFull) {
+		if err := r.lane.Reserve(size+MaxBatchOverheadBytes, true); errors.Is(err, ErrDiskFull) {
 			break
 		} else if err != nil {
 			t.Fatal(err)
 		}
-		if err := append(size + BatchCost); err != nil {
+		if err := append(size + MaxBatchOverheadBytes); err != nil {
 			t.Fatal(err)
 		}
 	}

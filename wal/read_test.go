@@ -111,7 +111,7 @@ func TestReaderKeepsItsSegment(t *testing.T) {
 		t.Fatal(err)
 	}
 	o.mustPublish(1, 1, 1000)
-	for o.lane.StatsOffCore().Released == 0 {
+	for o.lane.StatsOffCore().ReleasedSegments == 0 {
 		o.mustPublish(2, 1, 10)
 	}
 	if d.ReadFile("l/0000000000000001.seg") == nil {

@@ -53,18 +53,18 @@ func (l *Lane) seekIndexByTime(shard uint64, t int64) (from, end record.Offset, 
 		return 0, 0, fmt.Errorf("%w: %d", ErrUnknownShard, shard)
 	}
 	start, end := s.start, l.idx.visibleEnd(s)
-	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].maxTime >= t })
+	i := sort.Search(len(s.extents), func(i int) bool { return s.extents[i].maxTimeMicros >= t })
 	if i == len(s.extents) {
 		x.mu.RUnlock()
 		return end, end, nil
 	}
 	e := &s.extents[i]
 	from = max(start, e.from)
-	entries, seg := e.entries, e.seg
+	entries, seg := e.sparseIndex, e.seg
 	if entries == nil {
 		seg.acquire()
 	}
-	from = lastOffsetBefore(entries, t, from, e.to)
+	from = lastOffsetBeforeTime(entries, t, from, e.to)
 	to := e.to
 	x.mu.RUnlock()
 	if entries != nil {
@@ -77,17 +77,17 @@ func (l *Lane) seekIndexByTime(shard uint64, t int64) (from, end record.Offset, 
 	}
 	for _, r := range ix.runs[shard] {
 		if r.from <= from && from < r.to {
-			return lastOffsetBefore(r.index, t, from, to), end, nil
+			return lastOffsetBeforeTime(r.sparseIndex, t, from, to), end, nil
 		}
 	}
 	return from, end, nil
 }
 
-// lastOffsetBefore returns the offset of the last index entry in [from, to) whose time is before t,
-// or from if there is no such entry.
-func lastOffsetBefore(entries []indexEntry, t int64, from, to record.Offset) record.Offset {
+// lastOffsetBeforeTime returns the highest indexed offset in the range [from, to) that was appended
+// before time t. If there is no such offset, it returns the start of the range.
+func lastOffsetBeforeTime(entries []indexEntry, t int64, from, to record.Offset) record.Offset {
 	for _, e := range entries {
-		if e.time >= t || e.offset >= to {
+		if e.timeMicros >= t || e.offset >= to {
 			break
 		}
 		from = max(from, e.offset)
@@ -101,10 +101,10 @@ type Retention struct {
 	MaxBytes int64         `json:"max_bytes"` // total encoded size of the shard's batches
 }
 
-// RetentionStartOffCore returns the offset to which the shard can be trimmed under r at time now.
-// The owner passes it to SetStart if it is above the current start. The result has the granularity
-// of the sparse index, so it may retain somewhat more than r requires, but never less. It accesses
-// the disk only to load an uncached index.
+// RetentionStartOffCore returns the first offset that the shard must keep to satisfy the retention
+// limits r at the given time. The caller trims the shard by passing the result to SetStart. The
+// result is rounded down to an entry of the sparse index, so the shard may keep somewhat more than
+// r requires. The disk is accessed only to load an uncached index.
 func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (record.Offset, error) {
 	x := l.idx
 	x.mu.RLock()
@@ -121,16 +121,16 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 	if r.MaxBytes > 0 {
 		var sum int64
 		i := len(s.extents)
-		for i > 0 && sum+s.extents[i-1].bytes <= r.MaxBytes {
+		for i > 0 && sum+s.extents[i-1].encodedBytes <= r.MaxBytes {
 			i--
-			sum += s.extents[i].bytes
+			sum += s.extents[i].encodedBytes
 		}
 		if i > 0 {
 			e := &s.extents[i-1]
 			to = max(to, e.from)
 			split, splitAt, keep = e.seg, *e, r.MaxBytes-sum
-			if splitAt.entries != nil {
-				splitAt.entries = append([]indexEntry(nil), splitAt.entries...)
+			if splitAt.sparseIndex != nil {
+				splitAt.sparseIndex = append([]indexEntry(nil), splitAt.sparseIndex...)
 			}
 			split.acquire()
 		}
@@ -139,8 +139,8 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 		oldest := now.Add(-r.MaxAge).UnixMicro()
 		for i := range s.extents {
 			e := &s.extents[i]
-			if e.maxTime >= oldest {
-				to = max(to, lastOffsetBefore(e.entries, oldest, e.from, e.to))
+			if e.maxTimeMicros >= oldest {
+				to = max(to, lastOffsetBeforeTime(e.sparseIndex, oldest, e.from, e.to))
 				break
 			}
 			to = max(to, e.to)
@@ -149,7 +149,7 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 	x.mu.RUnlock()
 	if split != nil {
 		defer split.release()
-		at, err := l.offsetKeepingBytes(split, shard, &splitAt, keep)
+		at, err := l.trimOffsetForSize(split, shard, &splitAt, keep)
 		if err != nil {
 			return start, err
 		}
@@ -158,10 +158,10 @@ func (l *Lane) RetentionStartOffCore(shard uint64, r Retention, now time.Time) (
 	return min(to, end), nil
 }
 
-// offsetKeepingBytes returns the highest indexed offset to which extent e can be trimmed while
-// retaining at least keep bytes of it.
-func (l *Lane) offsetKeepingBytes(s *segment, shard uint64, e *extent, keep int64) (record.Offset, error) {
-	entries := e.entries
+// trimOffsetForSize returns the highest indexed offset to which extent e can be trimmed so that at
+// least minBytes of the extent remain.
+func (l *Lane) trimOffsetForSize(s *segment, shard uint64, e *extent, minBytes int64) (record.Offset, error) {
+	entries := e.sparseIndex
 	if entries == nil {
 		ix, err := l.loadIndex(s)
 		if err != nil {
@@ -169,14 +169,14 @@ func (l *Lane) offsetKeepingBytes(s *segment, shard uint64, e *extent, keep int6
 		}
 		for _, r := range ix.runs[shard] {
 			if r.from <= e.from && e.from < r.to {
-				entries = r.index
+				entries = r.sparseIndex
 			}
 		}
 	}
 	at := e.from
 	for i, en := range entries {
 		// Stop before the first entry at which trimming would retain too little.
-		if en.offset >= e.to || e.bytes-int64(en.bytesBefore) < keep {
+		if en.offset >= e.to || e.encodedBytes-int64(en.runBytesBefore) < minBytes {
 			break
 		}
 		if i > 0 {

@@ -30,7 +30,7 @@ func (r *testOwner) truncate(end record.Offset) {
 func (r *testOwner) flush() {
 	r.t.Helper()
 	r.lane.Commit()
-	r.until(func() bool { return r.lane.inFlight == 0 })
+	r.until(func() bool { return r.lane.groupsInFlight == 0 })
 }
 
 // letters reads to the visible end.
@@ -108,10 +108,10 @@ func TestTruncateUnderAReader(t *testing.T) {
 	r.flush()
 	_, end, truncations, _ := r.lane.rangeAndTruncations(1)
 	reader.releaseSegment()
-	reader.truncations = truncations
+	reader.truncationCount = truncations
 	r.truncate(7)
 	r.flush()
-	if err := reader.collect(end, ReadLimits{Bytes: 1000, Records: 1000}); err != errTruncatedDuringRead {
+	if err := reader.collectBatches(end, ReadLimits{Bytes: 1000, Records: 1000}); err != errTruncatedDuringRead {
 		t.Errorf("a read up to %d of a shard that ends at 7 by now: %v", end, err)
 	}
 	if batches, err := reader.Read(ReadLimits{}); err != nil || len(batches) > 0 {
@@ -128,9 +128,9 @@ func TestRevertToSyncedUnderAReader(t *testing.T) {
 	_, end, truncations, _ := r.lane.rangeAndTruncations(1)
 	reader := r.lane.NewReaderOffCore(1, 5)
 	defer reader.Close()
-	reader.truncations = truncations
+	reader.truncationCount = truncations
 	_ = r.lane.poison(errors.New("test"))
-	if err := reader.collect(end, ReadLimits{Bytes: 1000, Records: 1000}); err != errTruncatedDuringRead {
+	if err := reader.collectBatches(end, ReadLimits{Bytes: 1000, Records: 1000}); err != errTruncatedDuringRead {
 		t.Errorf("a read up to %d: %v", end, err)
 	}
 	if err := r.lane.Close(); !errors.Is(err, ErrPoisoned) {
@@ -154,7 +154,7 @@ func TestReadUpToTheMiddleOfAGroup(t *testing.T) {
 		t.Fatal(batches, err)
 	}
 	if reader.seg != nil {
-		t.Errorf("the reader stands at byte %d, behind the group that it needs", reader.pos)
+		t.Errorf("the reader stands at byte %d, behind the group that it needs", reader.nextGroupPos)
 	}
 	if got := letters(t, reader); got != "bbcc" {
 		t.Errorf("then reads %q", got)

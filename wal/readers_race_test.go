@@ -35,8 +35,8 @@ func readersInTinySegments(t *testing.T, rounds int) {
 	const shards, quiet = 4, 3 // the quiet shard's batches are moved again and again
 	d := faultfs.New(16 << 20)
 	opts := diskOptions(d)
-	opts.SpareSegments, opts.SparsePercent, opts.IndexCacheSegments, opts.ZeroAheadBytes = 2, 40, 1, 16<<10
-	opts.IdleMarkDelay, opts.SyncInterval = 2*time.Millisecond, time.Millisecond
+	opts.SpareSegments, opts.CompactBelowLivePercent, opts.IndexCacheSegments, opts.ZeroAheadBytes = 2, 40, 1, 16<<10
+	opts.SyncMarkerDelay, opts.SyncInterval = 2*time.Millisecond, time.Millisecond
 	var clock atomic.Int64
 	// called from several goroutines
 	opts.Now = func() time.Time { return time.UnixMicro(clock.Add(50)) }
@@ -98,12 +98,12 @@ func readersInTinySegments(t *testing.T, rounds int) {
 	}
 	s := o.lane.StatsOffCore()
 	o.mustClose()
-	t.Logf("%d records given; %d segments filled, %d freed, %d recycled, %d batches moved", given.Load(), s.Rolls,
-		s.Released, s.Recycled, s.MovedBatches)
-	if given.Load() == 0 || s.Released == 0 || s.MovedBatches == 0 {
+	t.Logf("%d records given; %d segments filled, %d freed, %d recycled, %d batches moved", given.Load(), s.SegmentRolls,
+		s.ReleasedSegments, s.RecycledSegments, s.RelocatedBatches)
+	if given.Load() == 0 || s.ReleasedSegments == 0 || s.RelocatedBatches == 0 {
 		t.Error("nothing was tested")
 	}
-	if s.MovedBatches > 20*uint64(rounds) {
+	if s.RelocatedBatches > 20*uint64(rounds) {
 		t.Error("batches are moved without end")
 	}
 }

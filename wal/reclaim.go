@@ -15,7 +15,7 @@ func (l *Lane) reclaimSegments() error {
 	if err := l.releaseEmptySegments(); err != nil {
 		return err
 	}
-	if l.opts.SparsePercent <= 0 {
+	if l.opts.CompactBelowLivePercent <= 0 {
 		return nil
 	}
 	moved := false
@@ -23,7 +23,7 @@ func (l *Lane) reclaimSegments() error {
 	live := l.liveBytes(sealed, nil)
 	for i, s := range sealed {
 		// Skip the newest sealed segment, whose remaining data may soon be trimmed anyway.
-		if i >= len(sealed)-1 || live[i] == 0 || s.corrupt.Load() || !l.isSparse(s, live[i]) {
+		if i >= len(sealed)-1 || live[i] == 0 || s.corrupt.Load() || !l.needsCompaction(s, live[i]) {
 			continue
 		}
 		err := l.moveLiveBatches(s)
@@ -42,15 +42,15 @@ func (l *Lane) reclaimSegments() error {
 	return nil
 }
 
-// isSparse reports whether a sealed segment with the given number of live bytes is below the
+// needsCompaction reports whether a sealed segment with the given number of live bytes is below the
 // compaction threshold.
-func (l *Lane) isSparse(s *segment, live int64) bool {
-	return live*100 < s.contentBytes*int64(l.opts.SparsePercent)
+func (l *Lane) needsCompaction(s *segment, live int64) bool {
+	return live*100 < s.contentBytes*int64(l.opts.CompactBelowLivePercent)
 }
 
 // reclaimCandidates returns the sealed segments that may be freed or compacted, oldest first. It
-// excludes segments with uncommitted entries, and corrupt segments while any shard has a hole. All
-// reclamation starts from this list.
+// excludes segments with uncommitted entries. It also excludes corrupt segments while any shard has
+// missing offsets.
 func (l *Lane) reclaimCandidates() []*segment {
 	holes := l.idx.hasHoles()
 	l.manager.mu.Lock()
@@ -80,13 +80,12 @@ func (x *index) hasHoles() bool {
 	return false
 }
 
-// liveBytes estimates the live bytes in each of the sealed segments. A result of zero is exact and
-// final, because a sealed segment receives no more records. The caller must list the segments
-// before counting, since a segment that was active during the count could have been sealed
-// afterwards.
+// liveBytes estimates how many bytes of each sealed segment are still in use. A result of zero is
+// exact and final, because a sealed segment receives no more records. That guarantee holds only if
+// the segments were already sealed before the call.
 //
-// If starts is not nil, only the shards in starts are counted, as if they were trimmed to those
-// offsets.
+// If starts is not nil, it maps shard IDs to start offsets. Only those shards are then counted, as
+// if they were trimmed to those offsets.
 func (l *Lane) liveBytes(sealed []*segment, starts map[uint64]record.Offset) []int64 {
 	l.idx.mu.RLock()
 	live := make(map[*segment]int64, len(sealed))
@@ -120,20 +119,20 @@ func (e *extent) liveBytes(start record.Offset) int64 {
 	case e.to <= start:
 		return 0
 	case e.from < start:
-		return max(e.bytes*int64(e.to-start)/int64(e.to-e.from), 1)
+		return max(e.encodedBytes*int64(e.to-start)/int64(e.to-e.from), 1)
 	}
-	return max(e.bytes, 1)
+	return max(e.encodedBytes, 1)
 }
 
-// releaseEmptySegments writes and syncs a release batch for each segment without live data, and
-// then drops the lane's reference to those segments.
+// releaseEmptySegments frees the segments without live data. It first records their release durably
+// in the log, and then drops the lane's reference to them.
 func (l *Lane) releaseEmptySegments() error {
 	sealed := l.reclaimCandidates()
 	live := l.liveBytes(sealed, nil)
 	var empty []*segment
 	j := &writeJob{useControlReserve: true, reply: make(chan error, 1)}
 	for i, s := range sealed {
-		if live[i] == 0 && len(empty) < maxGroupEntries {
+		if live[i] == 0 && len(empty) < maxGroupBatches {
 			empty = append(empty, s)
 			j.batches = append(j.batches, Batch{Kind: kindReleaseSegment, Base: record.Offset(s.epoch),
 				Time: l.now().UnixMicro()})
@@ -149,7 +148,7 @@ func (l *Lane) releaseEmptySegments() error {
 	l.manager.segments = slices.DeleteFunc(l.manager.segments, func(s *segment) bool { return slices.Contains(empty, s) })
 	l.manager.mu.Unlock()
 	for _, s := range empty {
-		l.stats.released.Add(1)
+		l.stats.releasedSegments.Add(1)
 		s.release()
 	}
 	return nil
@@ -195,15 +194,15 @@ func (x *index) liveData(s *segment) (ranges []liveRange, slots []checkpointSlot
 // A batchMover collects the live batches of a segment that is being compacted, and submits them to
 // the writer goroutine one group at a time.
 type batchMover struct {
-	l    *Lane
-	job  *writeJob
-	size int
+	l            *Lane
+	job          *writeJob
+	pendingBytes int
 }
 
 // moveLiveBatches rewrites the live batches of s at the end of the log. Records keep their append
 // times.
 func (l *Lane) moveLiveBatches(s *segment) error {
-	m := batchMover{l: l, job: &writeJob{source: s, reply: make(chan error, 1)}}
+	m := batchMover{l: l, job: &writeJob{compactedSegment: s, reply: make(chan error, 1)}}
 	ranges, slots := l.idx.liveData(s)
 	for _, r := range ranges {
 		if err := m.moveRange(r); err != nil {
@@ -252,17 +251,17 @@ func (m *batchMover) moveRange(r liveRange) error {
 
 func (m *batchMover) add(b *Batch) error {
 	n := b.encodedSize()
-	if m.size > 0 && m.size+n > m.l.opts.MaxGroupBytes || len(m.job.batches) >= maxGroupEntries {
+	if m.pendingBytes > 0 && m.pendingBytes+n > m.l.opts.MaxGroupBytes || len(m.job.batches) >= maxGroupBatches {
 		if err := m.flush(); err != nil {
 			return err
 		}
 	}
 	c := *b
-	c.moved = true
+	c.relocated = true
 	c.Extensions = append([]byte(nil), b.Extensions...)
 	c.Records = append([]byte(nil), b.Records...)
 	m.job.batches = append(m.job.batches, c)
-	m.size += n
+	m.pendingBytes += n
 	return nil
 }
 
@@ -273,8 +272,8 @@ func (m *batchMover) flush() error {
 	n := len(m.job.batches)
 	err := m.l.submitJob(m.job)
 	if err == nil {
-		m.l.stats.movedBatches.Add(uint64(n))
+		m.l.stats.relocatedBatches.Add(uint64(n))
 	}
-	m.job.batches, m.size = m.job.batches[:0], 0
+	m.job.batches, m.pendingBytes = m.job.batches[:0], 0
 	return err
 }

@@ -13,10 +13,10 @@ import (
 type Recovered struct {
 	// LogID is a random number chosen when the lane's first segment was created. A changed LogID
 	// means that the directory was lost or replaced.
-	LogID  uint64       `json:"log"`
-	Term   Term         `json:"term"`   // term after Open; offline, the last term in the log
-	Index  uint64       `json:"index"`  // index of the last retained Raft entry
-	Shards []ShardState `json:"shards"` // sorted by ID
+	LogID     uint64       `json:"log"`
+	Term      Term         `json:"term"`   // term after Open; offline, the last term in the log
+	LastIndex uint64       `json:"index"`  // index of the last retained Raft entry
+	Shards    []ShardState `json:"shards"` // sorted by ID
 	// LastWriteMicros is the write time of the last group in Unix microseconds, or 0 if the log is
 	// empty.
 	LastWriteMicros int64 `json:"-"`
@@ -28,46 +28,46 @@ type Recovered struct {
 	Warnings []string `json:"warnings,omitempty"`
 	// DiscardedTail describes the torn tail that was discarded. It is nil if the log ended cleanly.
 	DiscardedTail *DiscardedTail `json:"discarded_tail,omitempty"`
-	// UnknownEndShards lists the shards whose true end is unknown, because corruption could not be
-	// attributed to specific shards and no later group confirms their ends. They reject appends
-	// until SetStart moves them past every offset that may have been acknowledged.
+	// UnknownEndShards lists the shards whose end offset is unknown, because they may have had
+	// records in a corrupt part of the log. These shards reject appends until SetStart moves them
+	// past every offset that may have been acknowledged.
 	UnknownEndShards []uint64 `json:"unknown_end_shards,omitempty"`
-	Segments         int      `json:"segments"`
+	SegmentCount     int      `json:"segments"`
 	LogBytes         int64    `json:"log_bytes"`     // total segment size, including dead data
 	ScannedBytes     int64    `json:"scanned_bytes"` // bytes read during recovery
-	Groups           int      `json:"groups"`        // number of groups scanned
-	Sequence         uint64   `json:"sequence"`      // sequence of the last retained group
+	ScannedGroups    int      `json:"groups"`        // number of groups scanned
+	LastSequence     uint64   `json:"sequence"`      // sequence of the last retained group
 
 	// ReplicaID is the ID of a replicated lane, or 0 for a standalone lane. For a replica, Term and
 	// Vote are the last persisted Raft term and vote.
-	ReplicaID uint64  `json:"replica_id,omitempty"`
-	Vote      uint64  `json:"-"`
-	Pending   []Entry `json:"-"` // entries not known to be committed
-	// StateLost reports corruption that affects more than records, so that the replica can no
+	ReplicaID      uint64  `json:"replica_id,omitempty"`
+	Vote           uint64  `json:"-"`
+	PendingEntries []Entry `json:"-"` // entries not known to be committed
+	// RaftStateLost reports that corruption has destroyed Raft metadata, so that the replica can no
 	// longer determine which entries it has acknowledged.
-	StateLost bool `json:"-"`
-	// Uncertain is set if the replica may have acknowledged entries that its log no longer holds.
-	Uncertain *Uncertainty `json:"-"`
+	RaftStateLost bool `json:"-"`
+	// UncertainTail is set if the replica may have acknowledged entries that its log no longer holds.
+	UncertainTail *UncertainTail `json:"-"`
 }
 
 // A DiscardedTail describes the end of a log that recovery discarded. It is usually a torn write
 // that was never acknowledged, but corruption of the last synced groups looks the same.
 type DiscardedTail struct {
-	Segment  string `json:"segment"`
-	Position int64  `json:"byte"`
-	Groups   int    `json:"groups"` // discarded groups with a readable header
-	Bytes    int64  `json:"bytes"`  // size of the discarded groups
-	// SyncedGroups is how many of the discarded groups the END file proves to have been
-	// synced. If it is not zero, the tail was corrupt and not torn.
-	SyncedGroups uint64 `json:"synced_groups,omitempty"`
+	Segment    string `json:"segment"`
+	Position   int64  `json:"byte"`
+	GroupCount int    `json:"groups"` // discarded groups with a readable header
+	Bytes      int64  `json:"bytes"`  // size of the discarded groups
+	// SyncedGroupCount is the number of discarded groups that had been synced, according to the END
+	// file. If it is not zero, the tail was lost to corruption and not to a torn write.
+	SyncedGroupCount uint64 `json:"synced_groups,omitempty"`
 }
 
 // ShardState describes a shard as recovery found it.
 type ShardState struct {
 	Shard          uint64        `json:"shard"`
 	Start, End     record.Offset `json:"-"`
-	Offsets        string        `json:"offsets"`   // "[start, end)"
-	Records        uint64        `json:"records"`   // number of records, excluding lost records
+	OffsetsText    string        `json:"offsets"`   // "[start, end)"
+	RecordCount    uint64        `json:"records"`   // number of records, excluding lost records
 	LastTimeMicros int64         `json:"last_time"` // last append time in Unix microseconds
 	Bytes          int64         `json:"bytes"`     // approximate size in the log
 	Slots          []uint8       `json:"slots,omitempty"`
@@ -76,45 +76,45 @@ type ShardState struct {
 // A recovery holds the state of reading a lane's directory and rebuilding its index. It does not
 // modify any file; Lane.recover applies the result.
 type recovery struct {
-	fs           FS
-	dir          string
-	lane         uint64
-	logID        uint64 // log ID in the segment headers
-	logIDSegment string // name of the segment that logID was read from
-	anyLane      bool   // accept any lane ID, for offline tools
-	readOnly     bool
+	fs               FS
+	dir              string
+	lane             uint64
+	logID            uint64 // log ID in the segment headers
+	logIDSegmentName string // segment from which logID was read
+	acceptAnyLaneID  bool   // accept any lane ID, for offline tools
+	readOnly         bool
 
-	pool        *filePool
-	idx         *index
-	segments    []*segment // sorted by epoch
-	byEpoch     map[uint64]*segment
-	spares      []string
-	tempFiles   []string // files of unfinished segments
-	released    map[uint64]bool
-	missing     []string   // names of expected segments that are absent or unreadable
-	incomplete  []*segment // truncated or footerless segments, which may explain holes
-	checkpoint  *checkpoint
-	refs        []groupRef
-	intactRefs  int        // number of leading refs replayed before the first break
-	discarded   []groupRef // groups in the discarded tail
-	unknownEnds map[uint64]struct{}
+	pool               *filePool
+	idx                *index
+	segments           []*segment // sorted by epoch
+	segmentsByEpoch    map[uint64]*segment
+	spareFiles         []string
+	tempFiles          []string // files of unfinished segments
+	releasedEpochs     map[uint64]bool
+	missingSegments    []string   // names of expected segments that are absent or unreadable
+	incompleteSegments []*segment // truncated or footerless segments, which may explain holes
+	checkpoint         *checkpoint
+	scannedGroups      []groupSummary
+	intactGroupCount   int            // leading scannedGroups that are valid and consecutive
+	discardedGroups    []groupSummary // groups in the discarded tail
+	unknownEndShards   map[uint64]struct{}
 
-	end       *durableEnd // nil if the END file is missing, corrupt or from another log
-	badHeader *groupRef   // position of an unreadable group header after all readable groups
+	endRecord         *endFileRecord // nil if the END file is missing, corrupt or from another log
+	corruptTailHeader *groupSummary  // position of an unreadable group header after all readable groups
 
 	offsetsSkipped bool // skipLostOffsets has advanced the shards by lostOffsets
 
-	lastSegment     *segment // segment of the last accepted group, or nil
-	lastIsFooter    bool     // that group is a footer, so the segment is sealed
-	lastPos         int64    // byte position of that group
-	sequence        uint64
-	durableSequence uint64
-	term            Term // highest term seen, including the discarded tail
-	keptTerm        Term // term of the last accepted group
-	lastEntry       EntryID
-	prevEnds        []shardEnd
-	outdated        map[groupPosition]bool // groups to ignore; see checkPredecessor
-	result          Recovered
+	lastSegment       *segment // segment of the last accepted group, or nil
+	lastGroupIsFooter bool     // that group is a footer, so the segment is sealed
+	lastGroupPos      int64    // byte position of that group
+	lastSequence      uint64
+	durableSequence   uint64
+	maxTerm           Term // highest term seen, including the discarded tail
+	lastGroupTerm     Term // term of the last accepted group
+	lastEntry         EntryID
+	prevShardEnds     []shardEnd
+	outdatedGroups    map[groupPosition]bool // groups to ignore; see checkPredecessor
+	result            Recovered
 }
 
 // A groupPosition identifies a group by its segment and byte position.
@@ -123,41 +123,42 @@ type groupPosition struct {
 	pos   int64
 }
 
-// A groupRef summarizes a group that recovery has scanned.
-type groupRef struct {
-	seg             *segment
-	pos, len        int64
-	sequence        uint64
-	durableSequence uint64
-	prevSum         uint32
-	bad             bool
-	entryIndex      uint64 // Raft index of a replicated entry, otherwise 0
+// A groupSummary summarizes a group that recovery has scanned.
+type groupSummary struct {
+	seg               *segment
+	pos, len          int64
+	sequence          uint64
+	durableSequence   uint64
+	prevEntryChecksum uint32
+	hasCorruptBatch   bool
+	entryIndex        uint64 // Raft index of a replicated entry, otherwise 0
 }
 
-// load recovers the directory into r, starting over whenever it finds an outdated group. The caller
-// must close the segment files.
+// load reads the lane's directory and rebuilds the index in r. If it finds a stale commit group
+// left by a lost disk write, it starts over and ignores that group. The caller must close the
+// segment files.
 func (r *recovery) load() error {
 	outdated := map[groupPosition]bool{}
 	for {
-		r.outdated = outdated
-		if err := r.loadOnce(); err != errOutdated {
+		r.outdatedGroups = outdated
+		if err := r.loadOnce(); err != errOutdatedGroup {
 			return err
 		}
 		for _, s := range r.segments {
 			s.file.Close()
 		}
-		*r = recovery{fs: r.fs, dir: r.dir, lane: r.lane, anyLane: r.anyLane, readOnly: r.readOnly}
+		*r = recovery{fs: r.fs, dir: r.dir, lane: r.lane, acceptAnyLaneID: r.acceptAnyLaneID, readOnly: r.readOnly}
 	}
 }
 
 func (r *recovery) loadOnce() error {
 	r.idx = newIndex()
 	r.pool = &filePool{fs: r.fs, readOnly: r.readOnly}
-	r.byEpoch = map[uint64]*segment{}
-	r.released = map[uint64]bool{}
-	r.unknownEnds = map[uint64]struct{}{}
+	r.segmentsByEpoch = map[uint64]*segment{}
+	r.releasedEpochs = map[uint64]bool{}
+	r.unknownEndShards = map[uint64]struct{}{}
 	// The END file is read first, so that it is never ahead of the scan of a running lane.
-	end, err := readDurableEnd(r.fs, r.dir)
+	end, err := readEndFile(r.fs, r.dir)
 	if err != nil {
 		return err
 	}
@@ -165,22 +166,22 @@ func (r *recovery) loadOnce() error {
 		return err
 	}
 	if end != nil && end.logID == r.logID {
-		r.end = end
+		r.endRecord = end
 	}
 	// A standalone lane cannot fetch a discarded entry again, so a synced entry that is unreadable
 	// must be reported as corruption and keep its offsets.
-	r.durableSequence = r.syncedEntry()
-	if err := r.checkChain(); err != nil {
+	r.durableSequence = r.syncedEntrySequence()
+	if err := r.checkSegmentContinuity(); err != nil {
 		return err
 	}
 	base, err := r.findCheckpoint()
 	if err != nil {
 		return err
 	}
-	if err := r.replayOlder(base); err != nil {
+	if err := r.replayBeforeCheckpoint(base); err != nil {
 		return err
 	}
-	if err := r.replayNewer(base); err != nil {
+	if err := r.replayFromCheckpoint(base); err != nil {
 		return err
 	}
 	r.skipLostOffsets()
@@ -201,11 +202,11 @@ func (r *recovery) openSegments() error {
 	}
 	for _, name := range names {
 		path := r.dir + "/" + name
-		if name == lockName || name == durableEndName {
+		if name == lockFileName || name == endFileName {
 			continue
 		}
 		if _, ok := parseSegmentName(name, spareSuffix); ok {
-			r.spares = append(r.spares, name)
+			r.spareFiles = append(r.spareFiles, name)
 			continue
 		}
 		if _, ok := parseSegmentName(name, tempSuffix); ok {
@@ -222,7 +223,7 @@ func (r *recovery) openSegments() error {
 		}
 	}
 	slices.SortFunc(r.segments, func(a, b *segment) int { return cmp.Compare(a.epoch, b.epoch) })
-	r.result.Segments = len(r.segments)
+	r.result.SegmentCount = len(r.segments)
 	return nil
 }
 
@@ -241,9 +242,9 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 	switch {
 	case serr != nil:
 		return reject("size of segment %s: %w", path, serr)
-	case err == errNoSegment:
+	case err == errBadSegmentHeader:
 		f.Close()
-		r.missing = append(r.missing, name)
+		r.missingSegments = append(r.missingSegments, name)
 		r.result.Corruption = append(r.result.Corruption, Corruption{Lane: r.lane, Segment: name, Bytes: size,
 			Reason: "both segment headers are unreadable"})
 		return nil
@@ -257,17 +258,17 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 			"start the version of felix that wrote it", path, hdr.version, replicaFormatVersion)
 	case hdr.epoch != epoch:
 		return reject("segment %s has the header of segment %s; restore its original name", path, segmentName(hdr.epoch))
-	case !r.anyLane && hdr.lane != r.lane:
+	case !r.acceptAnyLaneID && hdr.lane != r.lane:
 		return reject("segment %s belongs to lane %d and this directory is opened as lane %d; "+
 			"move it back to its own directory", path, hdr.lane, r.lane)
 	}
 	if r.logID != 0 && hdr.logID != r.logID {
 		return reject("segments %s and %s belong to different logs; move the foreign segment elsewhere, "+
-			"or restore the whole directory from one backup", path, r.logIDSegment)
+			"or restore the whole directory from one backup", path, r.logIDSegmentName)
 	}
 	r.lane = hdr.lane
 	if r.logID == 0 {
-		r.logID, r.logIDSegment = hdr.logID, name
+		r.logID, r.logIDSegmentName = hdr.logID, name
 	}
 	if bad > 0 {
 		r.warnf("%s: one of the two segment headers is unreadable; the other is used", path)
@@ -278,10 +279,10 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 	}
 	s := newSegment(hdr, name, f)
 	if size < hdr.size {
-		r.incomplete = append(r.incomplete, s)
+		r.incompleteSegments = append(r.incompleteSegments, s)
 	}
 	r.segments = append(r.segments, s)
-	r.byEpoch[epoch] = s
+	r.segmentsByEpoch[epoch] = s
 	r.result.LogBytes += size
 	return nil
 }
@@ -301,13 +302,13 @@ func (r *recovery) findCheckpoint() (int, error) {
 		if err != nil {
 			return 0, err
 		}
-		sc.window = sc.window[:min(len(sc.window), 64<<10)]
+		sc.buf = sc.buf[:min(len(sc.buf), 64<<10)]
 		g, ok, err := sc.readGroup(segmentDataStart)
 		r.result.ScannedBytes += sc.bytesRead
 		if err != nil {
 			return 0, fmt.Errorf("wal: read segment %s: %w", s.name, err)
 		}
-		if !ok || len(g.dir) != 1 || g.dir[0].kind != kindCheckpoint || g.badBatches > 0 {
+		if !ok || len(g.directory) != 1 || g.directory[0].kind != kindCheckpoint || g.corruptBatchCount > 0 {
 			continue
 		}
 		var c checkpoint
@@ -321,17 +322,18 @@ func (r *recovery) findCheckpoint() (int, error) {
 	return 0, nil
 }
 
-// replayOlder adds the segments before r.segments[base] to the index and then applies the
-// checkpoint. It uses each segment's footer, and scans the segment if the footer is unreadable.
-func (r *recovery) replayOlder(base int) error {
+// replayBeforeCheckpoint adds the segments that precede the checkpoint to the index, and then
+// applies the checkpoint. base is the position of the checkpoint's segment in r.segments. Each
+// segment's footer is used if it is readable, and otherwise the segment is scanned.
+func (r *recovery) replayBeforeCheckpoint(base int) error {
 	if r.checkpoint == nil {
 		return nil
 	}
 	live := map[uint64]bool{}
-	for _, e := range r.checkpoint.segments {
+	for _, e := range r.checkpoint.segmentEpochs {
 		live[e] = true
-		if e != r.segments[base].epoch && r.byEpoch[e] == nil && !slices.Contains(r.missing, segmentName(e)) {
-			r.missing = append(r.missing, segmentName(e))
+		if e != r.segments[base].epoch && r.segmentsByEpoch[e] == nil && !slices.Contains(r.missingSegments, segmentName(e)) {
+			r.missingSegments = append(r.missingSegments, segmentName(e))
 		}
 	}
 	kept := make(map[uint64]bool, len(r.checkpoint.shards))
@@ -342,7 +344,7 @@ func (r *recovery) replayOlder(base int) error {
 	for _, s := range r.segments[:base] {
 		s.sealed = true
 		if !live[s.epoch] {
-			r.released[s.epoch] = true
+			r.releasedEpochs[s.epoch] = true
 			continue
 		}
 		size, err := s.file.Size()
@@ -352,38 +354,38 @@ func (r *recovery) replayOlder(base int) error {
 		if runs, g, ok := readFooter(s.file, &s.segmentHeader, size); ok {
 			s.footerPos = g.pos
 			s.lastWriteMicros = g.writtenMicros
-			s.pos = g.pos + g.diskLen()
+			s.writePos = g.pos + g.diskLen()
 			r.result.ScannedBytes += int64(len(g.body))
 			s.contentBytes = 0
 			for i := range runs {
-				if !runs[i].moved {
+				if !runs[i].relocated {
 					s.contentBytes = g.pos - segmentDataStart
 					break
 				}
-				s.contentBytes += runs[i].bytes
+				s.contentBytes += runs[i].encodedBytes
 			}
-			r.idx.applyRuns(s, runs, keep)
+			r.idx.applyFooterRuns(s, runs, keep)
 			continue
 		}
 		r.warnf("%s has no readable footer, so the whole segment was scanned; no action is needed", s.name)
-		if err := r.scanSealed(s, keep); err != nil {
+		if err := r.scanSealedSegment(s, keep); err != nil {
 			return err
 		}
 	}
-	r.idx.applyCheckpoint(r.checkpoint, func(e uint64) *segment { return r.byEpoch[e] })
+	r.idx.applyCheckpoint(r.checkpoint, func(e uint64) *segment { return r.segmentsByEpoch[e] })
 	r.restoreReplicaState(r.checkpoint.replicaState)
 	return nil
 }
 
-// scanSealed replays a sealed segment group by group. The whole segment was durable, so any
-// unreadable part is corruption. The resulting holes identify the affected shards.
-func (r *recovery) scanSealed(s *segment, keep func(uint64) bool) error {
+// scanSealedSegment replays a sealed segment group by group. The whole segment was durable, so any
+// unreadable part is corruption, and leaves missing offsets in the affected shards.
+func (r *recovery) scanSealedSegment(s *segment, includeShard func(uint64) bool) error {
 	sc, err := s.newScanner()
 	if err != nil {
 		return err
 	}
-	if !slices.Contains(r.incomplete, s) {
-		r.incomplete = append(r.incomplete, s)
+	if !slices.Contains(r.incompleteSegments, s) {
+		r.incompleteSegments = append(r.incompleteSegments, s)
 	}
 	defer func() { r.result.ScannedBytes += sc.bytesRead }()
 	for pos := int64(segmentDataStart); ; {
@@ -392,35 +394,37 @@ func (r *recovery) scanSealed(s *segment, keep func(uint64) bool) error {
 			return fmt.Errorf("wal: read segment %s: %w", s.name, err)
 		}
 		if g == nil {
-			s.pos = pos
+			s.writePos = pos
 			return nil
 		}
 		if g.skippedBytes > 0 {
 			r.result.Corruption = append(r.result.Corruption, r.corruptionBefore(s, pos, g))
 		}
-		r.result.Groups++
+		r.result.ScannedGroups++
 		s.lastWriteMicros = g.writtenMicros
-		r.extendEndsForMoved(g, keep)
-		r.replayGroup(s, g, keep)
+		r.extendEndsForRelocated(g, includeShard)
+		r.replayGroup(s, g, includeShard)
 		pos = g.pos + g.diskLen()
 	}
 }
 
-// extendEndsForMoved raises shard ends to cover the moved batches in g. The original segments may
-// have been freed, in which case no earlier group shows that the shards extend this far.
-func (r *recovery) extendEndsForMoved(g *scannedGroup, keep func(uint64) bool) {
-	for i := range g.dir {
-		if e := &g.dir[i]; e.kind.hasOffsets() && e.flags&flagMoved != 0 && keep(e.shard) {
+// extendEndsForRelocated raises the end offsets of shards so that they include the batches in g
+// that compaction or backfill has copied. The original segments may have been freed, in which case
+// no earlier group shows that the shards extend this far.
+func (r *recovery) extendEndsForRelocated(g *scannedGroup, includeShard func(uint64) bool) {
+	for i := range g.directory {
+		if e := &g.directory[i]; e.kind.hasOffsets() && e.flags&flagRelocated != 0 && includeShard(e.shard) {
 			s := r.idx.ensureShard(e.shard)
 			s.end = max(s.end, e.end())
 		}
 	}
 }
 
-// replayNewer replays the segments from r.segments[base] onward, as long as the groups are intact
-// and consecutive. After the first break it only scans the remaining groups to find the durable
-// sequence, which replayAfterBreak needs to distinguish corruption from a torn write.
-func (r *recovery) replayNewer(base int) error {
+// replayFromCheckpoint replays the checkpoint's segment, r.segments[base], and all later segments.
+// It stops applying commit groups at the first corrupt or missing group, but scans the rest to
+// learn how much of the log had been synced. replayFromFirstBadGroup needs that to distinguish
+// corruption from a torn write.
+func (r *recovery) replayFromCheckpoint(base int) error {
 	intact := true
 	for i := base; i < len(r.segments); i++ {
 		s := r.segments[i]
@@ -436,28 +440,28 @@ func (r *recovery) replayNewer(base int) error {
 			if g == nil {
 				break
 			}
-			if r.outdated[groupPosition{s.epoch, g.pos}] {
+			if r.outdatedGroups[groupPosition{s.epoch, g.pos}] {
 				r.warnf("%s byte %d: found an outdated commit group; the disk has lost a write",
 					s.name, g.pos)
 				pos = g.pos + g.diskLen()
 				continue
 			}
-			ref := groupRef{s, g.pos, g.diskLen(), g.sequence, g.durableSequence, g.prevSum, g.badBatches > 0, 0}
-			if g.replicated && !g.local {
-				ref.entryIndex = g.index
+			ref := groupSummary{s, g.pos, g.diskLen(), g.sequence, g.durableSequence, g.prevEntryChecksum, g.corruptBatchCount > 0, 0}
+			if g.replicated && !g.localOnly {
+				ref.entryIndex = g.entryIndex
 			}
-			if intact && (ref.bad || !r.isNextGroup(&ref)) {
+			if intact && (ref.hasCorruptBatch || !r.isNextGroup(&ref)) {
 				intact = false
 			}
-			r.refs = append(r.refs, ref)
-			r.result.Groups++
-			r.durableSequence, r.term = max(r.durableSequence, g.durableSequence), max(r.term, g.term)
+			r.scannedGroups = append(r.scannedGroups, ref)
+			r.result.ScannedGroups++
+			r.durableSequence, r.maxTerm = max(r.durableSequence, g.durableSequence), max(r.maxTerm, g.term)
 			if intact {
 				if err := r.checkPredecessor(&ref); err != nil {
 					return err
 				}
-				r.intactRefs++
-				r.acceptGroup(&r.refs[len(r.refs)-1], g)
+				r.intactGroupCount++
+				r.acceptGroup(&r.scannedGroups[len(r.scannedGroups)-1], g)
 			}
 			pos = g.pos + ref.len
 		}
@@ -466,87 +470,87 @@ func (r *recovery) replayNewer(base int) error {
 	if intact {
 		return nil
 	}
-	return r.replayAfterBreak()
+	return r.replayFromFirstBadGroup()
 }
 
 // isNextGroup reports whether ref has the sequence and position expected after the last accepted
 // group.
-func (r *recovery) isNextGroup(ref *groupRef) bool {
+func (r *recovery) isNextGroup(ref *groupSummary) bool {
 	if r.lastSegment == nil {
 		return ref.pos == segmentDataStart
 	}
-	if ref.sequence != r.sequence+1 {
+	if ref.sequence != r.lastSequence+1 {
 		return false
 	}
-	return ref.seg == r.lastSegment && ref.pos == r.lastSegment.pos ||
+	return ref.seg == r.lastSegment && ref.pos == r.lastSegment.writePos ||
 		ref.seg != r.lastSegment && ref.pos == segmentDataStart
 }
 
-var errOutdated = errors.New("wal: commit group does not match the chained checksum in its successor")
+var errOutdatedGroup = errors.New("wal: commit group does not match the chained checksum in its successor")
 
-// checkPredecessor verifies that ref's chained checksum matches the last accepted group. A mismatch
-// means that the disk lost the latest write to that position and still holds an older group, which
-// was never acknowledged. checkPredecessor then returns errOutdated, and recovery restarts without
-// that group and reports its position as corrupt.
-func (r *recovery) checkPredecessor(ref *groupRef) error {
-	if r.lastSegment == nil || ref.prevSum == r.lastEntry.Sum || ref.entryIndex > 0 && ref.entryIndex <= r.lastEntry.Index {
+// checkPredecessor verifies that the previous-entry checksum stored in ref matches the last
+// accepted group. A mismatch means that the disk lost a write, and that the last accepted group is
+// stale data that was never acknowledged. checkPredecessor then returns errOutdatedGroup, and
+// recovery restarts and treats the stale group as corrupt.
+func (r *recovery) checkPredecessor(ref *groupSummary) error {
+	if r.lastSegment == nil || ref.prevEntryChecksum == r.lastEntry.Checksum || ref.entryIndex > 0 && ref.entryIndex <= r.lastEntry.Index {
 		return nil
 	}
-	r.outdated[groupPosition{r.lastSegment.epoch, r.lastPos}] = true
-	return errOutdated
+	r.outdatedGroups[groupPosition{r.lastSegment.epoch, r.lastGroupPos}] = true
+	return errOutdatedGroup
 }
 
 // acceptGroup replays g and makes it the last group of the recovered log.
-func (r *recovery) acceptGroup(ref *groupRef, g *scannedGroup) {
+func (r *recovery) acceptGroup(ref *groupSummary, g *scannedGroup) {
 	if r.lastSegment != nil && r.lastSegment != ref.seg {
 		r.lastSegment.sealed = true
 	}
-	r.lastSegment, r.lastPos = ref.seg, ref.pos
-	r.sequence = ref.sequence
+	r.lastSegment, r.lastGroupPos = ref.seg, ref.pos
+	r.lastSequence = ref.sequence
 	r.lastEntry = g.lastEntry()
-	ref.seg.pos = ref.pos + ref.len
+	ref.seg.writePos = ref.pos + ref.len
 	ref.seg.lastWriteMicros = g.writtenMicros
-	r.lastIsFooter = len(g.dir) > 0 && g.dir[0].kind == kindFooter
-	if r.lastIsFooter && g.badBatches == 0 {
+	r.lastGroupIsFooter = len(g.directory) > 0 && g.directory[0].kind == kindFooter
+	if r.lastGroupIsFooter && g.corruptBatchCount == 0 {
 		ref.seg.footerPos = g.pos
 	}
 	r.replayGroup(ref.seg, g, func(uint64) bool { return true })
-	r.keptTerm, r.result.Vote = g.term, g.vote
+	r.lastGroupTerm, r.result.Vote = g.term, g.vote
 	if g.resetsLastEntry() {
 		r.lastEntry = r.idx.lastCommitted()
-		r.result.StateLost = g.badBatches > 0
+		r.result.RaftStateLost = g.corruptBatchCount > 0
 	}
-	r.prevEnds = r.idx.appendShardEnds(r.prevEnds[:0], g.dir, g.sequence)
+	r.prevShardEnds = r.idx.appendShardEnds(r.prevShardEnds[:0], g.directory, g.sequence)
 }
 
-// replayGroup applies the batches of g to the index, for the shards that keep accepts. Corrupt
-// batches are reported and leave holes.
-func (r *recovery) replayGroup(s *segment, g *scannedGroup, keep func(uint64) bool) {
-	s.addContent(&g.groupHeader)
+// replayGroup applies the batches of g to the index, skipping shards for which includeShard returns
+// false. Corrupt batches are reported, and their offsets are treated as missing.
+func (r *recovery) replayGroup(s *segment, g *scannedGroup, includeShard func(uint64) bool) {
+	s.addContentBytes(&g.groupHeader)
 	pending := r.idx.beginGroup(&g.groupHeader, s, g.pos)
 	_ = g.forEachBatch(func(i int, b *Batch, size uint32) error {
 		switch b.Kind {
 		case kindReleaseSegment:
-			r.released[uint64(b.Base)] = true
+			r.releasedEpochs[uint64(b.Base)] = true
 		case kindCheckpoint:
 			var c checkpoint
 			if parseCheckpoint(b.Records, &c) == nil {
 				if g.pos != segmentDataStart || r.checkpoint == nil {
 					r.idx.applyCheckpoint(&c, nil)
 				}
-				clear(r.unknownEnds)
+				clear(r.unknownEndShards)
 			}
 		default:
-			if keep(b.Shard) {
+			if includeShard(b.Shard) {
 				r.idx.applyOrDefer(pending, b, size, s, g.pos, i)
 			}
-			if b.Kind.hasOffsets() && !b.moved {
-				delete(r.unknownEnds, b.Shard)
+			if b.Kind.hasOffsets() && !b.relocated {
+				delete(r.unknownEndShards, b.Shard)
 			}
 		}
 		return nil
 	}, func(i int) error {
-		r.reportBadBatch(s, g, i, keep)
+		r.reportBadBatch(s, g, i, includeShard)
 		return nil
 	})
 }

@@ -5,12 +5,12 @@ import (
 	"time"
 )
 
-// checkChain fails if a segment does not continue the preceding segment, which happens when a file
+// checkSegmentContinuity fails if a segment does not continue the preceding segment, which happens when a file
 // is restored from an older backup of the same log. Replaying such a file would trust its
-// checkpoint and free the segments that the checkpoint does not list. checkChain reads the seal and
+// checkpoint and free the segments that the checkpoint does not list. checkSegmentContinuity reads the seal and
 // the first and last group header of each segment, and leaves unreadable data to the later stages
 // of recovery.
-func (r *recovery) checkChain() error {
+func (r *recovery) checkSegmentContinuity() error {
 	var last, first, footer groupHeader
 	var prev *segment // newest segment so far with a readable footer header
 	for _, s := range r.segments {
@@ -18,7 +18,7 @@ func (r *recovery) checkChain() error {
 			follows := first.sequence > last.sequence && first.writtenMicros >= last.writtenMicros
 			if prev.epoch+1 == s.epoch {
 				follows = follows && first.sequence == last.sequence+1 &&
-					(first.prevSum == last.prevSum || first.replacesEntry(footer.index))
+					(first.prevEntryChecksum == last.prevEntryChecksum || first.replacesEntry(footer.entryIndex))
 			}
 			if !follows {
 				return fmt.Errorf("wal: segment %s/%s starts with commit group %d (written %s), but %s ends with "+
@@ -29,14 +29,14 @@ func (r *recovery) checkChain() error {
 			}
 		}
 		var b [sealSize]byte
-		var end seal
+		var end segmentSeal
 		if _, err := s.file.ReadAt(b[:], s.size-blockSize); err != nil || parseSeal(b[:], &end) != nil ||
 			end.epoch != s.epoch || end.salt != s.salt {
 			continue
 		}
 		if r.readHeaderAt(s, end.footerPos, &footer) && footer.sequence == end.lastSequence {
 			prev = s
-			last.sequence, last.writtenMicros, last.prevSum = footer.sequence, footer.writtenMicros, footer.prevSum
+			last.sequence, last.writtenMicros, last.prevEntryChecksum = footer.sequence, footer.writtenMicros, footer.prevEntryChecksum
 		}
 	}
 	return nil
@@ -65,5 +65,5 @@ func (r *recovery) readHeaderAt(s *segment, pos int64, h *groupHeader) bool {
 			return false
 		}
 	}
-	return parseGroupHeader(b, h) == nil && h.lane == s.lane && h.epoch == s.epoch && h.salt == s.salt
+	return parseGroupHeader(b, h) == nil && h.lane == s.lane && h.segmentEpoch == s.epoch && h.salt == s.salt
 }

@@ -17,7 +17,7 @@ import (
 // an older backup of the same log. Open must fail, name both files and change nothing.
 func TestSegmentsOfAnotherLog(t *testing.T) {
 	opts := wal.Options{Lane: 1, Now: time.Now, SegmentBytes: 64 << 10, ZeroAheadBytes: -1,
-		SpareSegments: -1, IdleMarkDelay: time.Hour}
+		SpareSegments: -1, SyncMarkerDelay: time.Hour}
 	logs := map[string]uint64{}
 	fill := func(dir string, records, size int) {
 		t.Helper()
@@ -151,7 +151,7 @@ func TestLostEndWithConcurrentSegmentCreation(t *testing.T) {
 	}}
 	dir := t.TempDir()
 	o := openOwner(t, dir, opts)
-	for lane.Store(o.lane); o.lane.StatsOffCore().Rolls == 0; {
+	for lane.Store(o.lane); o.lane.StatsOffCore().SegmentRolls == 0; {
 		o.mustPublish(1, 1, 1000)
 	}
 	o.mustClose()

@@ -9,17 +9,18 @@ import (
 // This file handles corruption during recovery: it classifies unreadable groups, determines the
 // affected shards and builds the report.
 
-// replayAfterBreak continues replay from the first group that is corrupt or out of sequence. A
-// missing or corrupt group up to the durable sequence is reported as corruption. The first such
-// group after the durable sequence starts the discarded tail.
-func (r *recovery) replayAfterBreak() error {
-	n := r.intactRefs
-	for ; n < len(r.refs); n++ {
-		ref := &r.refs[n]
-		if ref.sequence <= r.sequence && r.lastSegment != nil {
+// replayFromFirstBadGroup continues recovery at the first commit group that is corrupt or out of
+// sequence. A bad group that is known to have been synced is reported as corruption, and replay
+// continues after it. Any other bad group is a torn write, and is discarded along with all later
+// groups.
+func (r *recovery) replayFromFirstBadGroup() error {
+	n := r.intactGroupCount
+	for ; n < len(r.scannedGroups); n++ {
+		ref := &r.scannedGroups[n]
+		if ref.sequence <= r.lastSequence && r.lastSegment != nil {
 			return fmt.Errorf("wal: segment %s byte %d: commit group %d is out of order after group %d; "+
 				"the directory mixes files from different backups; restore it from one backup",
-				ref.seg.name, ref.pos, ref.sequence, r.sequence)
+				ref.seg.name, ref.pos, ref.sequence, r.lastSequence)
 		}
 		gap := !r.isNextGroup(ref)
 		if !gap {
@@ -32,9 +33,9 @@ func (r *recovery) replayAfterBreak() error {
 		case gap && r.lastSegment == nil:
 			first = max(ref.sequence, 1) - 1
 		case gap:
-			first = r.sequence + 1
+			first = r.lastSequence + 1
 		}
-		if (gap || ref.bad) && first > r.durableSequence {
+		if (gap || ref.hasCorruptBatch) && first > r.durableSequence {
 			break
 		}
 		sc, err := ref.seg.newScanner()
@@ -51,38 +52,38 @@ func (r *recovery) replayAfterBreak() error {
 				"check the disk for errors", ref.seg.name, ref.pos)
 		}
 		if gap {
-			r.result.StateLost = true
+			r.result.RaftStateLost = true
 			d := r.corruptionBefore(ref.seg, segmentDataStart, g)
 			if last := r.lastSegment; last != nil && (last == ref.seg || ref.pos == segmentDataStart) {
-				d.Segment, d.Position, d.Bytes = last.name, last.pos, ref.pos-last.pos
+				d.Segment, d.Position, d.Bytes = last.name, last.writePos, ref.pos-last.writePos
 				if last != ref.seg {
-					d.Bytes = last.size - blockSize - last.pos
+					d.Bytes = last.size - blockSize - last.writePos
 				}
 			}
-			d.Unattributed = g.sequence-r.sequence > 2
+			d.ShardsUnknown = g.sequence-r.lastSequence > 2
 			r.result.Corruption = append(r.result.Corruption, d)
-			if d.Unattributed {
+			if d.ShardsUnknown {
 				for id := range r.idx.shards {
-					r.unknownEnds[id] = struct{}{}
+					r.unknownEndShards[id] = struct{}{}
 				}
 			}
-			r.confirmEnds(g)
+			r.confirmShardEnds(g)
 		}
-		if ref.bad && ref.sequence > r.durableSequence {
+		if ref.hasCorruptBatch && ref.sequence > r.durableSequence {
 			break
 		}
 		r.acceptGroup(ref, g)
 	}
-	r.discarded = r.refs[n:]
-	if n < len(r.refs) {
-		cut := &DiscardedTail{Groups: len(r.discarded)}
-		for i := range r.discarded {
-			cut.Bytes += r.discarded[i].len
+	r.discardedGroups = r.scannedGroups[n:]
+	if n < len(r.scannedGroups) {
+		cut := &DiscardedTail{GroupCount: len(r.discardedGroups)}
+		for i := range r.discardedGroups {
+			cut.Bytes += r.discardedGroups[i].len
 		}
 		if r.lastSegment != nil {
-			cut.Segment, cut.Position = r.lastSegment.name, r.lastSegment.pos
+			cut.Segment, cut.Position = r.lastSegment.name, r.lastSegment.writePos
 		} else {
-			cut.Segment, cut.Position = r.refs[n].seg.name, segmentDataStart
+			cut.Segment, cut.Position = r.scannedGroups[n].seg.name, segmentDataStart
 		}
 		r.result.DiscardedTail = cut
 	}
@@ -96,73 +97,75 @@ const lostOffsets = 1 << 40
 // LostOffsets is how many offsets a shard skips when the end of its log is lost.
 const LostOffsets = lostOffsets
 
-// skipLostOffsets detects that synced groups at the end of the log are missing. The last offsets of
-// the shards are then unknown, so every shard skips lostOffsets offsets to avoid reusing any.
+// skipLostOffsets checks whether synced groups are missing at the end of the log. If so, the last
+// offsets of the shards are unknown, and it advances every shard by LostOffsets so that no offset
+// is reused.
 func (r *recovery) skipLostOffsets() {
 	last := r.lastSegment
 	if last == nil {
 		return
 	}
-	if !r.lostLastSegment() {
-		if r.syncedEntry() <= r.sequence {
+	if !r.isLastSegmentLost() {
+		if r.syncedEntrySequence() <= r.lastSequence {
 			return
 		}
-		d := Corruption{Lane: r.lane, Segment: last.name, Position: last.pos, Bytes: last.size - last.pos}
+		d := Corruption{Lane: r.lane, Segment: last.name, Position: last.writePos, Bytes: last.size - last.writePos}
 		d.Reason = fmt.Sprintf("the log ends at commit group %d, but group %d had been synced; "+
-			"acknowledged writes are lost, and new records skip their offsets", r.sequence, r.syncedEntry())
+			"acknowledged writes are lost, and new records skip their offsets", r.lastSequence, r.syncedEntrySequence())
 		for _, id := range slices.Sorted(maps.Keys(r.idx.shards)) {
 			end := r.idx.shards[id].end
 			d.Shards = append(d.Shards, newShardRange(id, end, end+lostOffsets))
 		}
 		r.result.Corruption = append(r.result.Corruption, d)
 	}
-	r.result.StateLost = true
+	r.result.RaftStateLost = true
 	r.offsetsSkipped = true
 	for _, s := range r.idx.shards {
 		s.end += lostOffsets
 	}
 }
 
-// lostLastSegment reports whether the segment in which the log ended is missing or truncated.
+// isLastSegmentLost reports whether the segment in which the log ended is missing or truncated.
 //
 // A segment is sealed only after its successor has been created. If the last remaining group is a
 // footer, and no complete later segment was created before that footer was written, the successor
 // is missing.
-func (r *recovery) lostLastSegment() bool {
+func (r *recovery) isLastSegmentLost() bool {
 	last := r.lastSegment
-	short := func(s *segment) bool { return slices.Contains(r.incomplete, s) }
-	if r.lastIsFooter {
+	short := func(s *segment) bool { return slices.Contains(r.incompleteSegments, s) }
+	if r.lastGroupIsFooter {
 		for _, s := range r.segments {
 			if s.epoch > last.epoch && s.createdMicros <= last.lastWriteMicros && !short(s) {
 				return false
 			}
 		}
-		if name := segmentName(last.epoch + 1); !slices.Contains(r.missing, name) {
-			r.missing = append(r.missing, name)
+		if name := segmentName(last.epoch + 1); !slices.Contains(r.missingSegments, name) {
+			r.missingSegments = append(r.missingSegments, name)
 		}
 	} else {
 		var h groupHeader
-		_, err := last.file.ReadAt(make([]byte, blockSize), last.pos)
-		if !short(last) || err == nil && !r.readHeaderAt(last, last.pos, &h) {
+		_, err := last.file.ReadAt(make([]byte, blockSize), last.writePos)
+		if !short(last) || err == nil && !r.readHeaderAt(last, last.writePos, &h) {
 			return false // any truncation happened after the end of the log
 		}
 	}
 	return true
 }
 
-// confirmEnds removes the shards listed in g.prevEnds from r.unknownEnds.
-func (r *recovery) confirmEnds(g *scannedGroup) {
-	for _, p := range g.prevEnds {
-		delete(r.unknownEnds, p.shard)
+// confirmShardEnds removes the shards whose end offsets are recorded in g's header from
+// r.unknownEndShards.
+func (r *recovery) confirmShardEnds(g *scannedGroup) {
+	for _, p := range g.prevShardEnds {
+		delete(r.unknownEndShards, p.shard)
 	}
 }
 
-// corruptionBefore describes the unreadable bytes between position from and g. It uses g.prevEnds
-// to identify the shards of the preceding group, and raises their ends so that the lost offsets are
-// never reused.
-func (r *recovery) corruptionBefore(s *segment, from int64, g *scannedGroup) Corruption {
-	d := Corruption{Lane: r.lane, Segment: s.name, Position: from, Bytes: g.pos - from, Reason: "no readable commit group"}
-	for _, p := range g.prevEnds {
+// corruptionBefore returns a report of the unreadable bytes between startPos and the commit group
+// g. The header of g lists the shards of the preceding group and their end offsets.
+// corruptionBefore advances those shards to these ends, so that the lost offsets are never reused.
+func (r *recovery) corruptionBefore(s *segment, startPos int64, g *scannedGroup) Corruption {
+	d := Corruption{Lane: r.lane, Segment: s.name, Position: startPos, Bytes: g.pos - startPos, Reason: "no readable commit group"}
+	for _, p := range g.prevShardEnds {
 		sh := r.idx.ensureShard(p.shard)
 		if p.end > sh.end {
 			d.Shards = append(d.Shards, newShardRange(p.shard, sh.end, p.end))
@@ -172,68 +175,68 @@ func (r *recovery) corruptionBefore(s *segment, from int64, g *scannedGroup) Cor
 	return d
 }
 
-// reportBadBatch reports that batch i of g is corrupt. For appended records, it leaves a hole in
-// the shard.
-func (r *recovery) reportBadBatch(s *segment, g *scannedGroup, i int, keep func(uint64) bool) {
-	e := &g.dir[i]
-	d := Corruption{Lane: r.lane, Segment: s.name, Position: g.pos + g.entryOffset(i), Bytes: int64(e.size),
+// reportBadBatch reports that batch i of g is corrupt. If the batch held appended records, their
+// offsets are treated as missing.
+func (r *recovery) reportBadBatch(s *segment, g *scannedGroup, i int, includeShard func(uint64) bool) {
+	e := &g.directory[i]
+	d := Corruption{Lane: r.lane, Segment: s.name, Position: g.pos + g.batchPosition(i), Bytes: int64(e.size),
 		Reason: "batch checksum mismatch"}
 	switch {
-	case e.kind.hasOffsets() && e.flags&flagMoved != 0:
+	case e.kind.hasOffsets() && e.flags&flagRelocated != 0:
 		d.Reason = "checksum mismatch in a batch moved by compaction or repair"
-		d.Shards = []ShardRange{newShardRange(e.shard, e.base, e.end())}
+		d.Shards = []ShardRange{newShardRange(e.shard, e.baseOffset, e.end())}
 	case e.kind.hasOffsets():
-		d.Shards = []ShardRange{newShardRange(e.shard, e.base, e.end())}
-		if keep(e.shard) {
+		d.Shards = []ShardRange{newShardRange(e.shard, e.baseOffset, e.end())}
+		if includeShard(e.shard) {
 			sh := r.idx.ensureShard(e.shard)
-			sh.truncateExtents(e.base)
+			sh.truncateExtents(e.baseOffset)
 			sh.end = e.end()
 		}
 	case e.kind == kindCheckpoint || e.kind == kindFooter || e.kind == kindIndex:
 		d.Reason = "checksum mismatch in a checkpoint, footer or index"
-		r.result.StateLost = r.result.StateLost || r.checkpoint == nil
+		r.result.RaftStateLost = r.result.RaftStateLost || r.checkpoint == nil
 	default:
-		r.result.StateLost = true
+		r.result.RaftStateLost = true
 		d.Reason = fmt.Sprintf("checksum mismatch in a metadata batch of kind %d", e.kind)
-		d.Shards = []ShardRange{newShardRange(e.shard, e.base, e.base)}
+		d.Shards = []ShardRange{newShardRange(e.shard, e.baseOffset, e.baseOffset)}
 	}
 	r.result.Corruption = append(r.result.Corruption, d)
 }
 
-// buildResult fills r.result from the index, and reports any holes that no reported corruption
-// explains.
+// buildResult fills r.result from the index. It also reports as corruption any missing offsets that
+// no earlier report covers.
 func (r *recovery) buildResult() {
 	r.result.LogID = r.logID
-	r.result.Term = r.term
-	r.result.Index = r.lastEntry.Index
-	r.result.Sequence = r.sequence
+	r.result.Term = r.maxTerm
+	r.result.LastIndex = r.lastEntry.Index
+	r.result.LastSequence = r.lastSequence
 	if r.lastSegment != nil {
 		r.result.LastWriteMicros = r.lastSegment.lastWriteMicros
 	}
 	segment := ""
-	if len(r.missing) > 0 {
-		segment = r.missing[0]
+	if len(r.missingSegments) > 0 {
+		segment = r.missingSegments[0]
 	}
 	var holes []ShardRange
 	for _, id := range slices.Sorted(maps.Keys(r.idx.shards)) {
 		s := r.idx.shards[id]
 		for _, h := range s.holes() {
-			if !r.isReported(h) {
+			if !r.isHoleReported(h) {
 				holes = append(holes, h)
 			}
 		}
 		for k, reg := range s.slots {
 			if reg.seg == nil {
-				r.result.Corruption = append(r.result.Corruption, Corruption{Lane: r.lane, Segment: segment, Position: reg.pos,
+				r.result.Corruption = append(r.result.Corruption, Corruption{Lane: r.lane, Segment: segment, Position: reg.groupPos,
 					Reason: fmt.Sprintf("snapshot slot %d is in a missing segment", reg.slot),
 					Shards: []ShardRange{newShardRange(id, reg.offset, reg.offset)}})
 				s.slots[k].seg = nil
 			}
 		}
 		state := ShardState{Shard: id, Start: s.start, End: s.end,
-			Offsets: fmt.Sprintf("[%d, %d)", s.start, s.end), Records: s.recordCount(), LastTimeMicros: s.lastTime}
+			OffsetsText: fmt.Sprintf("[%d, %d)", s.start, s.end), RecordCount: s.recordCount(), LastTimeMicros: s.lastAppendMicros}
 		for i := range s.extents {
-			state.Bytes += s.extents[i].bytes
+			state.Bytes += s.extents[i].encodedBytes
 		}
 		for _, reg := range s.slots {
 			state.Slots = append(state.Slots, reg.slot)
@@ -242,21 +245,21 @@ func (r *recovery) buildResult() {
 	}
 	if len(holes) > 0 {
 		d := Corruption{Lane: r.lane, Segment: segment, Shards: holes, Reason: "no segment holds these offsets"}
-		if len(r.incomplete) > 0 {
-			s := r.incomplete[0]
-			d.Segment, d.Position, d.Bytes = s.name, s.pos, s.size-s.pos
+		if len(r.incompleteSegments) > 0 {
+			s := r.incompleteSegments[0]
+			d.Segment, d.Position, d.Bytes = s.name, s.writePos, s.size-s.writePos
 			d.Reason = "these offsets were in a segment that is truncated or whose end is unreadable"
 		}
-		if len(r.missing) > 0 {
+		if len(r.missingSegments) > 0 {
 			d.Segment, d.Position, d.Bytes = segment, 0, 0
-			d.Reason = fmt.Sprintf("%d segment(s) of the lane are missing or unreadable: %v", len(r.missing), r.missing)
+			d.Reason = fmt.Sprintf("%d segment(s) of the lane are missing or unreadable: %v", len(r.missingSegments), r.missingSegments)
 		}
-		for _, s := range r.incomplete {
+		for _, s := range r.incompleteSegments {
 			s.corrupt.Store(true)
 		}
 		r.result.Corruption = append(r.result.Corruption, d)
 	}
-	r.result.UnknownEndShards = slices.Sorted(maps.Keys(r.unknownEnds))
+	r.result.UnknownEndShards = slices.Sorted(maps.Keys(r.unknownEndShards))
 }
 
 // markCorruptSegments flags every segment named in a corruption report, which protects it from
@@ -271,8 +274,8 @@ func (r *recovery) markCorruptSegments() {
 	}
 }
 
-// isReported reports whether an existing corruption report covers the hole h.
-func (r *recovery) isReported(h ShardRange) bool {
+// isHoleReported reports whether an existing corruption report covers the missing offsets h.
+func (r *recovery) isHoleReported(h ShardRange) bool {
 	for _, d := range r.result.Corruption {
 		for _, s := range d.Shards {
 			if s.Shard == h.Shard && s.From <= h.From && h.To <= s.To {

@@ -31,14 +31,14 @@ func openReplica(t *testing.T, d *faultfs.Disk) (*wal.Lane, *wal.Recovered) {
 }
 
 // storeSynced stores w and waits until it is synced. It must run in a synctest bubble.
-func storeSynced(t *testing.T, l *wal.Lane, w wal.Write) {
+func storeSynced(t *testing.T, l *wal.Lane, w wal.RaftWrite) {
 	t.Helper()
 	if err := l.Store(&w); err != nil {
 		t.Fatal(err)
 	}
 	synctest.Wait()
 	l.Drain(nil)
-	if l.TakeStoredCount() != 1 {
+	if l.TakeStoredWriteCount() != 1 {
 		t.Fatalf("the write was not stored: %v", l.Err())
 	}
 }
@@ -46,13 +46,13 @@ func storeSynced(t *testing.T, l *wal.Lane, w wal.Write) {
 func storeEntry(t *testing.T, l *wal.Lane, index uint64, term wal.Term) {
 	t.Helper()
 	entry := wal.Entry{Index: index, Term: term, IsConfChange: true, Data: []byte("payload")}
-	storeSynced(t, l, wal.Write{Term: term, Vote: 7, Entry: entry})
+	storeSynced(t, l, wal.RaftWrite{Term: term, Vote: 7, Entry: entry})
 }
 
 // newReplica returns an open replica with the entries 1 to 3 of term 1.
 func newReplica(t *testing.T, d *faultfs.Disk) *wal.Lane {
 	l, _ := openReplica(t, d)
-	storeSynced(t, l, wal.Write{ReplicaID: 7})
+	storeSynced(t, l, wal.RaftWrite{ReplicaID: 7})
 	for index := range uint64(3) {
 		storeEntry(t, l, index+1, 1)
 	}
@@ -122,20 +122,20 @@ func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
 				l, found := openReplica(t, d)
 				synctest.Wait()
 				recovering.Store(false)
-				if (found.DiscardedTail != nil) != test.cut || found.Uncertain == nil || found.Uncertain.Limit != test.limit {
-					t.Fatalf("cut %+v, uncertain %+v, want limit %+v", found.DiscardedTail, found.Uncertain, test.limit)
+				if (found.DiscardedTail != nil) != test.cut || found.UncertainTail == nil || found.UncertainTail.MaxLastEntry != test.limit {
+					t.Fatalf("cut %+v, uncertain %+v, want limit %+v", found.DiscardedTail, found.UncertainTail, test.limit)
 				}
 				for i, image := range images {
 					_, found := openReplica(t, image)
-					if found.Uncertain == nil || found.Uncertain.Limit != test.limit {
-						t.Errorf("after sync %d of recovery: uncertain %+v", i, found.Uncertain)
+					if found.UncertainTail == nil || found.UncertainTail.MaxLastEntry != test.limit {
+						t.Errorf("after sync %d of recovery: uncertain %+v", i, found.UncertainTail)
 					}
 				}
 
-				l.ResolveUncertainty()
+				l.ClearUncertainTail()
 				synctest.Wait()
-				if _, found := openReplica(t, afterPowerCut(d)); found.Uncertain != nil || found.DiscardedTail != nil {
-					t.Errorf("after resolving: cut %+v, uncertain %+v", found.DiscardedTail, found.Uncertain)
+				if _, found := openReplica(t, afterPowerCut(d)); found.UncertainTail != nil || found.DiscardedTail != nil {
+					t.Errorf("after resolving: cut %+v, uncertain %+v", found.DiscardedTail, found.UncertainTail)
 				}
 			})
 		})
@@ -147,8 +147,8 @@ func TestIntactReplicaIsNotUncertainAfterCrash(t *testing.T) {
 		d := faultfs.New(64 << 20)
 		newReplica(t, d)
 		for _, image := range []*faultfs.Disk{d.Kill(), afterPowerCut(d)} {
-			if _, found := openReplica(t, image); found.Uncertain != nil || found.DiscardedTail != nil {
-				t.Errorf("cut %+v, uncertain %+v", found.DiscardedTail, found.Uncertain)
+			if _, found := openReplica(t, image); found.UncertainTail != nil || found.DiscardedTail != nil {
+				t.Errorf("cut %+v, uncertain %+v", found.DiscardedTail, found.UncertainTail)
 			}
 		}
 	})
@@ -174,8 +174,8 @@ func TestDurableEndIsSyncedLazily(t *testing.T) {
 		synctest.Wait()
 		image := afterPowerCut(d)
 		zeroLastGroup(image)
-		if _, found := openReplica(t, image); found.Uncertain == nil || found.DiscardedTail.SyncedGroups != 1 {
-			t.Errorf("cut %+v, uncertain %+v", found.DiscardedTail, found.Uncertain)
+		if _, found := openReplica(t, image); found.UncertainTail == nil || found.DiscardedTail.SyncedGroupCount != 1 {
+			t.Errorf("cut %+v, uncertain %+v", found.DiscardedTail, found.UncertainTail)
 		}
 	})
 }
@@ -183,7 +183,7 @@ func TestDurableEndIsSyncedLazily(t *testing.T) {
 func TestVoteSurvivesZeroedTail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := faultfs.New(64 << 20)
-		storeSynced(t, newReplica(t, d), wal.Write{Term: 5, Vote: 9})
+		storeSynced(t, newReplica(t, d), wal.RaftWrite{Term: 5, Vote: 9})
 		d = afterPowerCut(d)
 		zeroLastGroup(d)
 		if _, found := openReplica(t, d); found.Term != 5 || found.Vote != 9 {

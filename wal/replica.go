@@ -10,20 +10,21 @@ import (
 // This file connects a replicated lane to Raft. The owner still appends batches, but the resulting
 // groups are proposed to Raft, and the lane writes only the entries that Raft passes to Store:
 //
-//	leader:   Append -> Seal -> Raft -> Store -> TakeStoredCount -> SetCommit -> Complete
-//	follower: ReserveEntry   -> Raft -> Store -> TakeStoredCount -> SetCommit
+//	leader:   Append -> TakeProposal -> Raft -> Store -> TakeStoredWriteCount -> SetCommitIndex
+//	          -> CompleteProposal
+//	follower: ReserveEntry           -> Raft -> Store -> TakeStoredWriteCount -> SetCommitIndex
 
 const (
-	// maxQueuedWrites limits the Writes in flight to the writer goroutine. At the limit, Store
+	// maxQueuedWrites limits the RaftWrites in flight to the writer goroutine. At the limit, Store
 	// returns ErrBusy.
 	maxQueuedWrites = 64
-	// MaxSealed is the maximum number of groups that are proposed to Raft and not yet committed.
-	MaxSealed = 4
+	// MaxProposedGroups is the maximum number of groups that are proposed to Raft and not yet committed.
+	MaxProposedGroups = 4
 )
 
-// A Write is Raft state that a replica must persist before responding to a peer. It holds the term
+// A RaftWrite is Raft state that a replica must persist before responding to a peer. It holds the term
 // and vote, and at most one of Entry, Snapshot and ReplicaID.
-type Write struct {
+type RaftWrite struct {
 	Term Term
 	Vote uint64
 
@@ -41,19 +42,19 @@ type Write struct {
 // NewPlaceholder returns an empty, closed Lane. It represents a lane that has no replica on this
 // node.
 func NewPlaceholder() *Lane {
-	return &Lane{idx: newIndex(), tails: map[uint64]*shardTail{}, closed: true}
+	return &Lane{idx: newIndex(), shardTails: map[uint64]*shardTail{}, closed: true}
 }
 
-// Store queues w to be written and synced after all earlier Writes. It does not block. Disk space
-// for an entry's batches must have been reserved by Seal or ReserveEntry.
+// Store queues w to be written and synced after all earlier RaftWrites. It does not block. Disk
+// space for an entry's batches must have been reserved by TakeProposal or ReserveEntry.
 //
 // Store returns ErrBusy or ErrDiskFull if the caller should retry later, and ErrClosed or
 // ErrPoisoned if the lane has stopped.
-func (l *Lane) Store(w *Write) error {
+func (l *Lane) Store(w *RaftWrite) error {
 	if err := l.checkUsable(); err != nil {
 		return err
 	}
-	if l.inFlight >= maxQueuedWrites {
+	if l.groupsInFlight >= maxQueuedWrites {
 		return ErrBusy
 	}
 	data := w.Entry.packedBatches()
@@ -65,72 +66,73 @@ func (l *Lane) Store(w *Write) error {
 			Records: w.Members})
 	}
 	if w.Entry.IsConfChange || len(w.Entry.Data) == 0 {
-		if err := l.reserveSpace(EntryCost(data), priorityControl); err != nil {
+		if err := l.reserveSpace(EntryDiskBytes(data), priorityControl); err != nil {
 			return err
 		}
 	}
 	if w.ReplicaID != 0 {
 		l.becomeReplica()
 	}
-	l.inFlight++
-	l.work <- &openGroup{write: w, body: data, cost: EntryCost(data)}
+	l.groupsInFlight++
+	l.toWriter <- &groupBuffer{raftWrite: w, body: data, reservedBytes: EntryDiskBytes(data)}
 	return nil
 }
 
-// becomeReplica switches the owner to proposing groups to Raft. It is idempotent.
+// becomeReplica puts the lane into replicated mode, in which commit groups are proposed to Raft
+// instead of being written directly. It is idempotent.
 func (l *Lane) becomeReplica() {
 	if !l.replicated.Swap(true) {
-		// Extra buffers collect appends while MaxSealed groups await their commit.
-		l.freeGroups = append(l.freeGroups, &openGroup{}, &openGroup{})
+		// Extra buffers collect appends while MaxProposedGroups groups await their commit.
+		l.freeGroups = append(l.freeGroups, &groupBuffer{}, &groupBuffer{})
 	}
 }
 
-// TakeStoredCount returns the number of Writes that Drain has seen become durable since the
-// previous call, and resets the count.
-func (l *Lane) TakeStoredCount() (n int) {
-	n, l.storedCount = l.storedCount, 0
+// TakeStoredWriteCount returns the number of RaftWrites that have become durable since the previous
+// call. Drain updates this count.
+func (l *Lane) TakeStoredWriteCount() (n int) {
+	n, l.storedWriteCount = l.storedWriteCount, 0
 	return n
 }
 
-// persistWrite writes a Write that Store has queued. It runs on the writer goroutine. Consecutive
-// queued Writes share a single sync, and all are returned to the owner after that sync.
-func (l *Lane) persistWrite(g *openGroup) {
+// persistWrite writes a RaftWrite that Store has queued. It runs on the writer goroutine.
+// Consecutive queued writes share a single sync, and complete together after that sync.
+func (l *Lane) persistWrite(g *groupBuffer) {
 	w := &l.w
 	l.applyCommitIndex()
 	w.awaitingSync = append(w.awaitingSync, g)
-	last := len(l.work) == 0
+	last := len(l.toWriter) == 0
 	dir, body := splitBatches(g.body)
-	w.jobDir = w.jobDir[:0]
+	w.jobDirectory = w.jobDirectory[:0]
 	for raw := range slices.Chunk(dir, dirEntrySize) {
 		e, _ := parseDirEntry(raw)
-		w.jobDir = append(w.jobDir, e)
+		w.jobDirectory = append(w.jobDirectory, e)
 	}
-	if l.Err() == nil && l.rollIfNeeded(w.jobDir, body) == nil {
-		w.term, w.vote, w.entry = g.write.Term, g.write.Vote, &g.write.Entry
-		if g.write.ReplicaID != 0 && g.write.Members != nil {
-			w.bootstrapped = true
+	if l.Err() == nil && l.rollIfNeeded(w.jobDirectory, body) == nil {
+		w.term, w.vote, w.currentEntry = g.raftWrite.Term, g.raftWrite.Vote, &g.raftWrite.Entry
+		if g.raftWrite.ReplicaID != 0 && g.raftWrite.Members != nil {
+			w.bootstrappedRaftGroup = true
 		}
-		if l.writeAndSyncGroup(w.jobDir, body, last, w.entry.Index == 0) == nil {
-			l.stats.batches.Add(uint64(len(w.jobDir)))
-			l.stats.bodyBytes.Add(uint64(len(body)))
+		if l.writeAndSyncGroup(w.jobDirectory, body, last, w.currentEntry.Index == 0) == nil {
+			l.stats.batches.Add(uint64(len(w.jobDirectory)))
+			l.stats.batchBytes.Add(uint64(len(body)))
 		}
-		w.entry = nil
-		w.needsMark = true
+		w.currentEntry = nil
+		w.needsSyncMarker = true
 	}
-	l.reservedBytes.Add(-g.cost)
+	l.reservedBytes.Add(-g.reservedBytes)
 	if !last {
 		return
 	}
 	for _, g := range w.awaitingSync {
 		g.err = l.Err()
-		l.done <- g
+		l.fromWriter <- g
 	}
 	w.awaitingSync = slices.Delete(w.awaitingSync, 0, len(w.awaitingSync))
-	l.opts.RunOwner()
+	l.opts.RunOwnerInline()
 	l.armIdleTimer()
 }
 
-// ReserveEntry reserves EntryCost(data) bytes of disk space for an entry received from the leader.
+// ReserveEntry reserves EntryDiskBytes(data) bytes of disk space for an entry received from the leader.
 // If the entry is not stored, the caller must release the space with Unreserve. It returns ErrBusy
 // or ErrDiskFull if there is no space.
 func (l *Lane) ReserveEntry(data []byte) error {
@@ -143,7 +145,7 @@ func (l *Lane) ReserveEntry(data []byte) error {
 	if priority == priorityMaintenance && l.replicationSuspended() {
 		return ErrDiskFull
 	}
-	return l.reserveSpace(EntryCost(data), priority)
+	return l.reserveSpace(EntryDiskBytes(data), priority)
 }
 
 // replicationSuspended reports whether the disk is full and the other replicas can form a quorum
@@ -155,7 +157,7 @@ func (l *Lane) replicationSuspended() bool {
 
 // AcceptsSnapshot reports whether the encoded snapshot should be stored. The result is true unless
 // replication is suspended because the disk is full. In that case the snapshot is accepted only if
-// its start offsets would empty a segment or make it sparse.
+// it trims enough records for a segment to be freed or compacted.
 func (l *Lane) AcceptsSnapshot(snapshot []byte) bool {
 	if !l.replicationSuspended() {
 		return true
@@ -171,7 +173,7 @@ func (l *Lane) AcceptsSnapshot(snapshot []byte) bool {
 	sealed := l.reclaimCandidates()
 	liveNow, liveAfter := l.liveBytes(sealed, nil), l.liveBytes(sealed, starts)
 	for i, s := range sealed {
-		if liveNow[i] > 0 && liveAfter[i] == 0 || !l.isSparse(s, liveNow[i]) && l.isSparse(s, liveAfter[i]) {
+		if liveNow[i] > 0 && liveAfter[i] == 0 || !l.needsCompaction(s, liveNow[i]) && l.needsCompaction(s, liveAfter[i]) {
 			return true
 		}
 	}
@@ -186,76 +188,76 @@ func (l *Lane) SetQuorumLowOnDisk(full bool) { l.quorumLowOnDisk = full }
 // replica accepts entries until its last segment is used up, even when the disk is full.
 func (l *Lane) SetNeededForQuorum(needed bool) { l.neededForQuorum = needed }
 
-// Seal closes the oldest unsealed commit group and returns it as Entry.Data, to be proposed to
-// Raft. Its disk space is already reserved, as if by ReserveEntry. A group that is not yet full is
-// sealed only if idle is true. Seal returns nil if there is no such group, or if MaxSealed groups
-// already await Complete.
-func (l *Lane) Seal(idle bool) []byte {
-	if l.sealedCount == MaxSealed {
+// TakeProposal returns the next commit group to propose to Raft, encoded as Entry.Data. Its disk
+// space is already reserved. A group that is not yet full is returned only if idle is true.
+// TakeProposal returns nil if no group is ready, or if MaxProposedGroups proposals are already
+// outstanding.
+func (l *Lane) TakeProposal(idle bool) []byte {
+	if l.proposedGroupCount == MaxProposedGroups {
 		return nil
 	}
-	if l.sealedCount == len(l.proposed) {
-		if !idle || l.open == nil || len(l.open.dir) == 0 {
+	if l.proposedGroupCount == len(l.uncommittedGroups) {
+		if !idle || l.openGroup == nil || len(l.openGroup.directory) == 0 {
 			return nil
 		}
 		l.submitOpenGroup()
 	}
-	g := l.proposed[l.sealedCount]
-	l.sealedCount++
-	return packBatches(g.dir, g.body)
+	g := l.uncommittedGroups[l.proposedGroupCount]
+	l.proposedGroupCount++
+	return packBatches(g.directory, g.body)
 }
 
-// Complete delivers the completions of the oldest sealed group to s. The owner calls it when Raft
-// has committed that group.
-func (l *Lane) Complete(s CompletionSink) {
-	g := l.proposed[0]
-	l.proposed = slices.Delete(l.proposed, 0, 1)
-	l.sealedCount--
+// CompleteProposal calls s.OnDurable for each batch of the oldest proposed group. It must be called
+// when Raft has committed that group.
+func (l *Lane) CompleteProposal(s CompletionSink) {
+	g := l.uncommittedGroups[0]
+	l.uncommittedGroups = slices.Delete(l.uncommittedGroups, 0, 1)
+	l.proposedGroupCount--
 	l.completeGroup(g, s)
 }
 
 // AllCompleted reports whether every batch appended to a replicated lane has been completed.
 func (l *Lane) AllCompleted() bool {
-	return len(l.proposed) == 0 && (l.open == nil || len(l.open.dir) == 0)
+	return len(l.uncommittedGroups) == 0 && (l.openGroup == nil || len(l.openGroup.directory) == 0)
 }
 
 // DiscardUncommitted drops all appended batches that have not been completed. Their completions are
 // never delivered.
 func (l *Lane) DiscardUncommitted() {
-	if l.open != nil {
+	if l.openGroup != nil {
 		l.submitOpenGroup()
 	}
-	for i, g := range l.proposed {
-		if i >= l.sealedCount {
-			l.reservedBytes.Add(-g.cost)
+	for i, g := range l.uncommittedGroups {
+		if i >= l.proposedGroupCount {
+			l.reservedBytes.Add(-g.reservedBytes)
 		}
 		g.reset(l.opts.MaxGroupBytes)
 		l.freeGroups = append(l.freeGroups, g)
 	}
-	l.proposed, l.sealedCount = nil, 0
+	l.uncommittedGroups, l.proposedGroupCount = nil, 0
 }
 
-// BecomeLeader resets each shard's append position to its end in the log. The owner calls it on a
-// new leader, once no entry with batches is still uncommitted.
+// BecomeLeader resets each shard's append position to the shard's end in the log. It must be called
+// on a new leader, after all earlier entries with batches have been committed.
 func (l *Lane) BecomeLeader() {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
-	clear(l.tails)
+	clear(l.shardTails)
 	for id, s := range l.idx.shards {
-		l.tails[id] = &shardTail{end: s.end, lastTime: s.lastTime}
+		l.shardTails[id] = &shardTail{end: s.end, lastAppendMicros: s.lastAppendMicros}
 	}
 }
 
-// SetCommit sets the Raft commit index. All entries up to index must have been stored. Their
-// records become visible to readers immediately. Their start changes, deletions and snapshot slots
-// take effect with the next write, or when Settled returns true.
-func (l *Lane) SetCommit(index uint64) { l.idx.commitIndex.Store(index) }
+// SetCommitIndex sets the Raft commit index. All entries up to index must have been stored. Their
+// records become visible to readers immediately. Their trims, deletions and snapshot slots take
+// effect with the next write, or when PollApplied returns true.
+func (l *Lane) SetCommitIndex(index uint64) { l.idx.commitIndex.Store(index) }
 
-// Settled reports whether all entries up to index have taken full effect, including their start
-// changes, deletions and snapshot slots. If not, it wakes the writer goroutine, which calls
-// Options.Notify after applying the commit index. Any goroutine may call Settled.
-func (l *Lane) Settled(index uint64) bool {
-	if l.settledIndex.Load() >= index {
+// PollApplied reports whether all entries up to index have been applied to the lane, including
+// their trims, deletions and snapshot slots. If not, it wakes the writer goroutine, which applies
+// the committed entries and then calls Options.Notify. Any goroutine may call PollApplied.
+func (l *Lane) PollApplied(index uint64) bool {
+	if l.appliedIndex.Load() >= index {
 		return true
 	}
 	select {
@@ -265,11 +267,12 @@ func (l *Lane) Settled(index uint64) bool {
 	return false
 }
 
-// CommitOffCore returns the commit index last given to SetCommit.
-func (l *Lane) CommitOffCore() uint64 { return l.idx.commitIndex.Load() }
+// CommitIndexOffCore returns the commit index last given to SetCommitIndex.
+func (l *Lane) CommitIndexOffCore() uint64 { return l.idx.commitIndex.Load() }
 
-// SettledOffCore returns the index up to which committed entries have taken full effect.
-func (l *Lane) SettledOffCore() uint64 { return l.settledIndex.Load() }
+// AppliedIndexOffCore returns the index of the last Raft entry that has been applied to the lane,
+// including its trims, deletions and snapshot slots.
+func (l *Lane) AppliedIndexOffCore() uint64 { return l.appliedIndex.Load() }
 
 // IsStandaloneOffCore reports whether the lane is unreplicated.
 func (l *Lane) IsStandaloneOffCore() bool { return !l.replicated.Load() && !l.IsPlaceholderOffCore() }
@@ -282,44 +285,45 @@ func (l *Lane) DiskFullOffCore() bool { return l.diskFull.Load() }
 
 // IsLaneFile reports whether name is the base name of a file that a lane creates in its directory.
 func IsLaneFile(name string) bool {
-	return name == lockName || name == durableEndName ||
+	return name == lockFileName || name == endFileName ||
 		slices.ContainsFunc([]string{segmentSuffix, spareSuffix, tempSuffix}, func(suffix string) bool {
 			_, ok := parseSegmentName(name, suffix)
 			return ok
 		})
 }
 
-// applyCommitIndex applies the deferred batches of entries up to the commit index. It runs on the
-// writer goroutine. The next group persists the commit index before any space is freed.
+// applyCommitIndex applies the trims, deletions and snapshot slots of newly committed entries to
+// the index. It runs on the writer goroutine. The next commit group persists the commit index
+// before any disk space is freed.
 func (l *Lane) applyCommitIndex() {
 	w, x := &l.w, l.idx
 	commitIndex := x.commitIndex.Load()
-	if commitIndex <= w.commit {
+	if commitIndex <= w.commitIndex {
 		return
 	}
 	x.mu.Lock()
 	freed := x.commit(commitIndex)
 	x.mu.Unlock()
-	w.commit = commitIndex
-	w.needsMark = true
-	l.settledIndex.Store(commitIndex)
+	w.commitIndex = commitIndex
+	w.needsSyncMarker = true
+	l.appliedIndex.Store(commitIndex)
 	if freed {
 		l.manager.reclaimNeeded.Store(true)
 		l.manager.wakeUp()
 	}
 }
 
-// SnapshotOffCore returns the lane's metadata as of the last entry that has taken full effect (see
-// Settled). It does not access the disk.
+// SnapshotOffCore returns the lane's metadata as of the last applied entry (see PollApplied). It
+// does not access the disk.
 func (l *Lane) SnapshotOffCore() *Snapshot {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
 	return l.idx.snapshot()
 }
 
-// ShardOffCore returns the snapshot metadata of a single shard, with the end that is visible to
+// ShardSnapshotOffCore returns the snapshot metadata of a single shard, with the end that is visible to
 // readers. ok is false if the shard is unknown.
-func (l *Lane) ShardOffCore(id uint64) (t SnapshotShard, ok bool) {
+func (l *Lane) ShardSnapshotOffCore(id uint64) (t SnapshotShard, ok bool) {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()
 	s := l.idx.shards[id]
@@ -329,9 +333,10 @@ func (l *Lane) ShardOffCore(id uint64) (t SnapshotShard, ok bool) {
 	return l.idx.shardSnapshot(s, l.idx.commitIndex.Load()), true
 }
 
-// Prepare opens the lane in dir, stores writes, and closes the lane. It blocks on disk I/O.
-func Prepare(dir string, opts Options, writes ...*Write) error {
-	opts.Notify, opts.RunOwner = nil, nil
+// StoreOffline opens the lane in dir, stores the given RaftWrites, and closes the lane. It blocks
+// on disk I/O.
+func StoreOffline(dir string, opts Options, writes ...*RaftWrite) error {
+	opts.Notify, opts.RunOwnerInline = nil, nil
 	l, _, err := Open(dir, opts)
 	if err != nil {
 		return err

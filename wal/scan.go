@@ -6,39 +6,39 @@ import (
 	"io"
 )
 
-// A scanner iterates over the groups of a segment, reading the file through a buffer called the
-// window. After unreadable data, it resumes at the next block that starts a valid group.
+// A scanner iterates over the commit groups of a segment, reading the file through a buffer. After
+// unreadable data, it resumes at the next block that starts a valid group.
 type scanner struct {
-	f         io.ReaderAt
+	file      io.ReaderAt
 	header    *segmentHeader
-	end       int64 // position at which groups must end: the seal block or the end of file
-	window    []byte
-	windowPos int64 // file position of window[0]
-	windowLen int   // number of valid bytes in window
+	endPos    int64 // position at which groups must end: the seal block or the end of file
+	buf       []byte
+	bufPos    int64 // file position of buf[0]
+	bufLen    int   // number of valid bytes in buf
 	bytesRead int64 // total, for statistics
 	// afterRead, if set, is called after each disk read with the file position at which that read
 	// ended.
 	afterRead func(pos int64)
 
-	g scannedGroup // the current group
+	group scannedGroup // the current group
 }
 
 // A scannedGroup is a commit group parsed by a scanner. It is valid until the scanner's next read.
 type scannedGroup struct {
 	groupHeader
-	pos        int64
-	body       []byte // nil if the file ends before the body
-	badBatches int    // number of batches with a checksum mismatch
+	pos               int64
+	body              []byte // nil if the file ends before the body
+	corruptBatchCount int    // number of batches with a checksum mismatch
 	// skippedBytes is the number of unreadable bytes that precede pos.
 	skippedBytes int64
 }
 
-// scanWindow is the read size of a sequential scan, in bytes.
-const scanWindow = 1 << 20
+// scanReadSizeBytes is the read size of a sequential scan, in bytes.
+const scanReadSizeBytes = 1 << 20
 
 func newScanner(f io.ReaderAt, h *segmentHeader, fileSize int64) *scanner {
-	return &scanner{f: f, header: h, end: min(h.size-blockSize, fileSize),
-		window: make([]byte, min(scanWindow, alignUp(h.size/8)))}
+	return &scanner{file: f, header: h, endPos: min(h.size-blockSize, fileSize),
+		buf: make([]byte, min(scanReadSizeBytes, alignToBlock(h.size/8)))}
 }
 
 func (s *segment) newScanner() (*scanner, error) {
@@ -49,45 +49,45 @@ func (s *segment) newScanner() (*scanner, error) {
 	return newScanner(s.file, &s.segmentHeader, size), nil
 }
 
-// readBytes returns the n bytes at position pos, reading them into the window if necessary. It
+// readBytes returns the n bytes at position pos, reading them into the buffer if necessary. It
 // returns fewer bytes at the end of the segment.
 func (s *scanner) readBytes(pos int64, n int) ([]byte, error) {
-	n = int(min(int64(n), s.end-pos))
+	n = int(min(int64(n), s.endPos-pos))
 	if n <= 0 {
 		return nil, nil
 	}
-	if pos >= s.windowPos && pos+int64(n) <= s.windowPos+int64(s.windowLen) {
-		return s.window[pos-s.windowPos:][:n], nil
+	if pos >= s.bufPos && pos+int64(n) <= s.bufPos+int64(s.bufLen) {
+		return s.buf[pos-s.bufPos:][:n], nil
 	}
 	// Move the part that is already buffered to the front, so that a group that crosses the end of
-	// the window is read only once.
+	// the buffer is read only once.
 	kept := 0
-	if pos >= s.windowPos && pos < s.windowPos+int64(s.windowLen) {
-		kept = int(s.windowPos + int64(s.windowLen) - pos)
+	if pos >= s.bufPos && pos < s.bufPos+int64(s.bufLen) {
+		kept = int(s.bufPos + int64(s.bufLen) - pos)
 	}
-	from := s.window[s.windowLen-kept : s.windowLen]
-	if n > len(s.window) {
-		s.window = make([]byte, alignUp(int64(n)))
+	from := s.buf[s.bufLen-kept : s.bufLen]
+	if n > len(s.buf) {
+		s.buf = make([]byte, alignToBlock(int64(n)))
 	}
-	copy(s.window, from)
-	want := int(min(int64(len(s.window)), s.end-pos))
-	got, err := s.f.ReadAt(s.window[kept:want], pos+int64(kept))
+	copy(s.buf, from)
+	want := int(min(int64(len(s.buf)), s.endPos-pos))
+	got, err := s.file.ReadAt(s.buf[kept:want], pos+int64(kept))
 	if err != nil && !errors.Is(err, io.EOF) {
-		s.windowLen = 0
+		s.bufLen = 0
 		return nil, err
 	}
-	s.windowPos, s.windowLen = pos, kept+got
+	s.bufPos, s.bufLen = pos, kept+got
 	s.bytesRead += int64(got)
 	if s.afterRead != nil {
-		s.afterRead(s.windowPos + int64(s.windowLen))
+		s.afterRead(s.bufPos + int64(s.bufLen))
 	}
-	return s.window[:min(n, s.windowLen)], nil
+	return s.buf[:min(n, s.bufLen)], nil
 }
 
 // readGroup reads the group at pos and counts its corrupt batches. ok is false if no valid group
 // header is there. err reports only I/O errors.
 func (s *scanner) readGroup(pos int64) (g *scannedGroup, ok bool, err error) {
-	g = &s.g
+	g = &s.group
 	b, err := s.readBytes(pos, blockSize)
 	if err != nil {
 		return nil, false, err
@@ -97,7 +97,7 @@ func (s *scanner) readGroup(pos int64) (g *scannedGroup, ok bool, err error) {
 		return nil, false, nil
 	}
 	total := int64(headLen) + int64(bodyLen)
-	if alignUp(total) > s.header.size-blockSize-pos {
+	if alignToBlock(total) > s.header.size-blockSize-pos {
 		return nil, false, nil
 	}
 	if len(b) < headLen {
@@ -107,11 +107,11 @@ func (s *scanner) readGroup(pos int64) (g *scannedGroup, ok bool, err error) {
 		}
 	}
 	if parseGroupHeader(b, &g.groupHeader) != nil ||
-		g.lane != s.header.lane || g.epoch != s.header.epoch || g.salt != s.header.salt {
+		g.lane != s.header.lane || g.segmentEpoch != s.header.epoch || g.salt != s.header.salt {
 		return nil, false, nil
 	}
 	g.pos, g.body = pos, nil
-	g.badBatches, g.skippedBytes = 0, 0
+	g.corruptBatchCount, g.skippedBytes = 0, 0
 	b, err = s.readBytes(pos, int(total))
 	if err != nil {
 		return nil, false, err
@@ -120,19 +120,19 @@ func (s *scanner) readGroup(pos int64) (g *scannedGroup, ok bool, err error) {
 		g.body = b[headLen:]
 	}
 	off := 0
-	for i := range g.dir {
-		if !g.entryValid(i, off) {
-			g.badBatches++
+	for i := range g.directory {
+		if !g.isBatchValid(i, off) {
+			g.corruptBatchCount++
 		}
-		off += int(g.dir[i].size)
+		off += int(g.directory[i].size)
 	}
 	return g, true, nil
 }
 
-// entryValid reports whether batch i, which starts at byte off of the body, is complete and matches
+// isBatchValid reports whether batch i, which starts at byte off of the body, is complete and matches
 // its checksum.
-func (g *scannedGroup) entryValid(i, off int) bool {
-	e := &g.dir[i]
+func (g *scannedGroup) isBatchValid(i, off int) bool {
+	e := &g.directory[i]
 	end := off + int(e.size)
 	return end <= len(g.body) && checksum(g.body[off:end]) == e.crc
 }
@@ -140,7 +140,7 @@ func (g *scannedGroup) entryValid(i, off int) bool {
 // next returns the first group at or after pos, or nil at the end of the segment. It sets the
 // group's skippedBytes to its distance from pos.
 func (s *scanner) next(pos int64) (*scannedGroup, error) {
-	for from := pos; pos < s.end; pos += blockSize {
+	for from := pos; pos < s.endPos; pos += blockSize {
 		g, ok, err := s.readGroup(pos)
 		if err != nil {
 			return nil, err
@@ -153,18 +153,18 @@ func (s *scanner) next(pos int64) (*scannedGroup, error) {
 	return nil, nil
 }
 
-// forEachBatch calls fn for each valid batch of g and bad for each corrupt batch, passing the
-// directory index. It stops at the first error.
-func (g *scannedGroup) forEachBatch(fn func(i int, b *Batch, size uint32) error, bad func(i int) error) error {
+// forEachBatch calls fn for each valid batch of g and onCorrupt for each corrupt batch, passing the
+// batch's position in the group. It stops at the first error.
+func (g *scannedGroup) forEachBatch(fn func(i int, b *Batch, size uint32) error, onCorrupt func(i int) error) error {
 	var b Batch
 	off := 0
-	for i := range g.dir {
-		e := &g.dir[i]
+	for i := range g.directory {
+		e := &g.directory[i]
 		from := off
 		off += int(e.size)
-		if g.badBatches > 0 && !g.entryValid(i, from) || off > len(g.body) || parseBatch(g.body[from:off], &b) != nil ||
-			b.Shard != e.shard || b.Base != e.base || b.Count != e.count || b.Kind != e.kind {
-			if err := bad(i); err != nil {
+		if g.corruptBatchCount > 0 && !g.isBatchValid(i, from) || off > len(g.body) || parseBatch(g.body[from:off], &b) != nil ||
+			b.Shard != e.shard || b.Base != e.baseOffset || b.Count != e.recordCount || b.Kind != e.kind {
+			if err := onCorrupt(i); err != nil {
 				return err
 			}
 			continue
@@ -176,9 +176,9 @@ func (g *scannedGroup) forEachBatch(fn func(i int, b *Batch, size uint32) error,
 	return nil
 }
 
-// readSegmentHeader reads both headers of a segment and returns the first valid header. bad is the
-// number of invalid headers.
-func readSegmentHeader(f io.ReaderAt) (h segmentHeader, bad int, err error) {
+// readSegmentHeader reads both copies of a segment's header. It returns the first valid copy and
+// the number of invalid copies.
+func readSegmentHeader(f io.ReaderAt) (h segmentHeader, invalidCount int, err error) {
 	buf := make([]byte, blockSize+segmentHeaderSize)
 	n, err := f.ReadAt(buf, 0)
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -188,7 +188,7 @@ func readSegmentHeader(f io.ReaderAt) (h segmentHeader, bad int, err error) {
 	for _, at := range []int{0, blockSize} {
 		var c segmentHeader
 		if n < at+segmentHeaderSize || parseSegmentHeader(buf[at:], &c) != nil {
-			bad++
+			invalidCount++
 			continue
 		}
 		if !found {
@@ -196,9 +196,9 @@ func readSegmentHeader(f io.ReaderAt) (h segmentHeader, bad int, err error) {
 		}
 	}
 	if !found {
-		return h, bad, errNoSegment
+		return h, invalidCount, errBadSegmentHeader
 	}
-	return h, bad, nil
+	return h, invalidCount, nil
 }
 
 // readFooter returns the offset runs of a sealed segment and the footer group that contains them.
@@ -212,20 +212,20 @@ func readFooter(f io.ReaderAt, h *segmentHeader, fileSize int64) (runs []offsetR
 	if _, err := f.ReadAt(b[:], h.size-blockSize); err != nil {
 		return nil, nil, false
 	}
-	var s seal
+	var s segmentSeal
 	if parseSeal(b[:], &s) != nil || s.epoch != h.epoch || s.salt != h.salt || s.footerPos < segmentDataStart ||
 		s.footerPos%blockSize != 0 {
 		return nil, nil, false
 	}
-	sc := scanner{f: f, header: h, end: min(h.size-blockSize, fileSize), window: make([]byte, 4*blockSize)}
+	sc := scanner{file: f, header: h, endPos: min(h.size-blockSize, fileSize), buf: make([]byte, 4*blockSize)}
 	g, found, err := sc.readGroup(s.footerPos)
-	if err != nil || !found || g.sequence != s.lastSequence || g.badBatches > 0 || len(g.dir) != 2 ||
-		g.dir[0].kind != kindFooter || g.dir[1].kind != kindIndex {
+	if err != nil || !found || g.sequence != s.lastSequence || g.corruptBatchCount > 0 || len(g.directory) != 2 ||
+		g.directory[0].kind != kindFooter || g.directory[1].kind != kindIndex {
 		return nil, nil, false
 	}
 	err = g.forEachBatch(func(_ int, b *Batch, _ uint32) error {
 		if b.Kind == kindFooter {
-			runs, err = parseRuns(b.Records)
+			runs, err = parseOffsetRuns(b.Records)
 			return err
 		}
 		return nil

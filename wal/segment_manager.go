@@ -14,33 +14,33 @@ import (
 // goroutine creates the next segment while the active segment fills, writes zeros ahead of the log,
 // and recycles segments that retention has emptied.
 type segmentManager struct {
-	mu       sync.Mutex
-	segments []*segment // segments of the log by epoch; the last is active
-	next     *segment   // preallocated successor of the active segment, or nil
-	sealing  bool       // a roll is in progress; skipLostOffsets needs no segment to be created now
-	retired  []*segment // released and unreferenced, waiting to be recycled
-	closed   bool       // the lane is closed; files are closed on release
-	// missingEpochs lists the segments that are absent or whose headers are unreadable. They stay
-	// in the checkpoints while any shard has a hole, so that a file restored from a backup is not
-	// mistaken for a released segment.
+	mu             sync.Mutex
+	segments       []*segment // segments of the log by epoch; the last is active
+	nextSegment    *segment   // preallocated successor of the active segment, or nil
+	rollInProgress bool       // no segment may be created now; see isLastSegmentLost
+	recycleQueue   []*segment // released and unreferenced, waiting to be recycled
+	closed         bool       // the lane is closed; files are closed on release
+	// missingEpochs lists the segments that are absent or whose headers are unreadable. Checkpoints
+	// keep listing them while any shard has missing offsets, so that a file restored from a backup
+	// is not mistaken for a released segment.
 	missingEpochs []uint64
 
 	wake          chan struct{} // signals that there is work; capacity 1
 	reclaimNeeded atomic.Bool   // data was trimmed or deleted, so segments may be freeable
 
 	// The remaining fields belong to the manager goroutine, or to Open before it starts.
-	pool            *filePool
-	backend         Backend // writes zeros; separate because a Backend is single-threaded
-	spares          []string
-	lastEpoch       uint64
-	logID           uint64 // see segmentHeader
-	reserveBytes    int64
-	noAllocate      bool
-	failing         map[string]bool // tasks whose ongoing failure has been logged
-	zeros           []byte
-	lastGroupCount  uint64 // groups written at the last check, to detect idleness
-	syncSize        syncSizeEstimator
-	zeroPausedUntil time.Time // end of the pause in zeroing caused by large syncs
+	pool              *filePool
+	backend           Backend // writes zeros; separate because a Backend is single-threaded
+	spareFiles        []string
+	lastEpoch         uint64
+	logID             uint64 // see segmentHeader
+	minFreeDiskBytes  int64
+	cannotPreallocate bool
+	failingTasks      map[string]bool // tasks whose ongoing failure has been logged
+	zeroBuf           []byte
+	lastGroupCount    uint64 // groups written at the last check, to detect idleness
+	syncSize          syncSizeEstimator
+	zeroPausedUntil   time.Time // end of the pause in zeroing caused by large syncs
 }
 
 // wakeUp wakes the manager goroutine. It does not block.
@@ -51,16 +51,17 @@ func (k *segmentManager) wakeUp() {
 	}
 }
 
-// addActive records that a roll has finished and s is the active segment.
-func (k *segmentManager) addActive(s *segment) {
+// addActiveSegment appends s to the log's segments as the new active segment, which completes a
+// segment roll.
+func (k *segmentManager) addActiveSegment(s *segment) {
 	k.mu.Lock()
 	k.segments = append(k.segments, s)
-	k.sealing = false
+	k.rollInProgress = false
 	k.mu.Unlock()
 }
 
-// segmentEpochs returns the epochs to list in a checkpoint, oldest first. They include missing
-// segments while any shard has a hole.
+// segmentEpochs returns the numbers of the segments to list in a checkpoint, oldest first. Segments
+// whose files are missing are included while any shard has missing offsets.
 func (l *Lane) segmentEpochs() []uint64 {
 	k := &l.manager
 	k.mu.Lock()
@@ -87,10 +88,10 @@ func (l *Lane) takeNextSegment() *segment {
 	k := &l.manager
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	s := k.next
-	k.next = nil
-	k.sealing = true
-	l.nextCapacity.Store(0)
+	s := k.nextSegment
+	k.nextSegment = nil
+	k.rollInProgress = true
+	l.nextSegmentFreeBytes.Store(0)
 	return s
 }
 
@@ -98,8 +99,8 @@ func (l *Lane) takeNextSegment() *segment {
 func (l *Lane) setNextSegment(s *segment) {
 	k := &l.manager
 	k.mu.Lock()
-	k.next = s
-	l.nextCapacity.Store(s.freeBytes(0) - l.controlReserve())
+	k.nextSegment = s
+	l.nextSegmentFreeBytes.Store(s.freeBytes(0) - l.controlReserveBytes())
 	k.mu.Unlock()
 	l.opts.Notify()
 }
@@ -107,7 +108,7 @@ func (l *Lane) setNextSegment(s *segment) {
 // managerLoop is the segment manager goroutine. It runs until the lane is closed.
 func (l *Lane) managerLoop() {
 	defer l.goroutines.Done()
-	// the writer already logs a fallback
+	// The writer goroutine already logs a fallback to another backend.
 	l.manager.backend = newBackend(l.opts.Backend, func(string) {})
 	defer l.manager.backend.Close()
 	timer := stoppedTimer()
@@ -142,7 +143,7 @@ func (l *Lane) maintainSegments() time.Duration {
 	if l.Err() != nil {
 		return 0
 	}
-	l.recycle()
+	l.recycleSegments()
 	if l.manager.reclaimNeeded.Swap(false) {
 		if err := l.reclaimSegments(); err != nil {
 			l.manager.reclaimNeeded.Store(true)
@@ -153,21 +154,21 @@ func (l *Lane) maintainSegments() time.Duration {
 		} else {
 			l.logFailureOnce("reclaim", nil)
 		}
-		l.recycle()
+		l.recycleSegments()
 	}
 	if l.needsNextSegment() {
-		l.recycle() // free a next segment that was too small
+		l.recycleSegments() // free a next segment that was too small
 		s, err := l.createSegment()
 		if err != nil {
 			full := errors.Is(err, ErrDiskFull)
-			want := l.wantedCapacity.Swap(0) // an oversized batch must not block normal segments
+			want := l.neededSegmentBytes.Swap(0) // an oversized batch must not block normal segments
 			if full {
-				l.stats.diskFull.Add(1)
+				l.stats.diskFullErrors.Add(1)
 			}
 			diskFull := full && want == 0
 			changed := l.diskFull.Swap(diskFull) != diskFull
-			if minBytes := l.minRejectedCost.Load(); full && want > 0 && (minBytes == 0 || want < minBytes) {
-				l.minRejectedCost.Store(want)
+			if minBytes := l.minRejectedBytes.Load(); full && want > 0 && (minBytes == 0 || want < minBytes) {
+				l.minRejectedBytes.Store(want)
 				changed = true
 			}
 			if changed {
@@ -184,10 +185,10 @@ func (l *Lane) maintainSegments() time.Duration {
 			l.setNextSegment(s)
 		}
 	}
-	if l.wantedCapacity.Load() > 0 {
+	if l.neededSegmentBytes.Load() > 0 {
 		retryAfter(managerRetryInterval)
 	}
-	if l.minRejectedCost.Load() > 0 && !l.recheckFreeSpace() {
+	if l.minRejectedBytes.Load() > 0 && !l.recheckFreeSpace() {
 		retryAfter(managerRetryInterval)
 	}
 	if d := l.zeroAhead(); d > 0 {
@@ -196,17 +197,17 @@ func (l *Lane) maintainSegments() time.Duration {
 	return wait
 }
 
-// logFailureOnce logs err if task was not already failing. A nil err ends the failure, which is
-// logged only for segment creation.
+// logFailureOnce logs err unless the previous attempt of the same task also failed. A nil err
+// records that the task has succeeded again, which is logged only for segment creation.
 func (l *Lane) logFailureOnce(task string, err error) {
 	k := &l.manager
-	if k.failing[task] == (err != nil) {
+	if k.failingTasks[task] == (err != nil) {
 		return
 	}
-	if k.failing == nil {
-		k.failing = map[string]bool{}
+	if k.failingTasks == nil {
+		k.failingTasks = map[string]bool{}
 	}
-	k.failing[task] = err != nil
+	k.failingTasks[task] = err != nil
 	switch {
 	case err != nil:
 		l.opts.Log(fmt.Sprintf("lane %d: %v", l.opts.Lane, err))
@@ -216,32 +217,33 @@ func (l *Lane) logFailureOnce(task string, err error) {
 }
 
 // needsNextSegment reports whether a next segment must be created. If the existing next segment is
-// too small for a waiting batch and no reservation depends on it, it is retired first.
+// too small for a waiting batch and no reservation depends on it, that segment is queued for
+// recycling and the result is true.
 func (l *Lane) needsNextSegment() bool {
 	k := &l.manager
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.next == nil {
-		return !k.sealing
+	if k.nextSegment == nil {
+		return !k.rollInProgress
 	}
-	capacity := k.next.freeBytes(0) - l.controlReserve()
-	if want := l.wantedCapacity.Load(); want > capacity {
-		// reserveSpace adds to reservedBytes and then reads nextCapacity. This code clears
-		// nextCapacity and then reads reservedBytes. Either the append sees that the capacity is
+	capacity := k.nextSegment.freeBytes(0) - l.controlReserveBytes()
+	if want := l.neededSegmentBytes.Load(); want > capacity {
+		// reserveSpace adds to reservedBytes and then reads nextSegmentFreeBytes. This code clears
+		// nextSegmentFreeBytes and then reads reservedBytes. Either the append sees that the capacity is
 		// gone, or this code sees the reservation.
-		l.nextCapacity.Store(0)
-		// activeCapacity is negative if control batches have used the reserve. The next segment is
+		l.nextSegmentFreeBytes.Store(0)
+		// activeSegmentFreeBytes is negative if control batches have used the reserve. The next segment is
 		// still unneeded then, provided that nothing is reserved.
-		if reserved := l.reservedBytes.Load(); reserved <= max(0, l.activeCapacity.Load()) {
-			k.retired = append(k.retired, k.next)
-			k.next = nil
+		if reserved := l.reservedBytes.Load(); reserved <= max(0, l.activeSegmentFreeBytes.Load()) {
+			k.recycleQueue = append(k.recycleQueue, k.nextSegment)
+			k.nextSegment = nil
 			return true
 		}
-		l.nextCapacity.Store(capacity)
+		l.nextSegmentFreeBytes.Store(capacity)
 		l.opts.Notify()
 		return false
 	}
-	l.wantedCapacity.Store(0)
+	l.neededSegmentBytes.Store(0)
 	return false
 }
 
@@ -257,7 +259,7 @@ func (l *Lane) createSegment() (*segment, error) {
 	k := &l.manager
 	size := l.opts.SegmentBytes
 	minBytes := max(64<<10, l.segmentSizeFor(minSegmentCapacity))
-	if want := l.wantedCapacity.Load(); want > 0 {
+	if want := l.neededSegmentBytes.Load(); want > 0 {
 		minBytes = l.segmentSizeFor(want)
 		size = max(size, minBytes)
 	}
@@ -277,9 +279,9 @@ func (l *Lane) createSegment() (*segment, error) {
 			return nil, fmt.Errorf("get free space of %s: %w", l.dir, err)
 		}
 		h.size = max(min(size, free/8&^(blockSize-1)), minBytes)
-		if free < h.size+k.reserveBytes {
+		if free < h.size+k.minFreeDiskBytes {
 			return nil, fmt.Errorf("%w: %s has %d bytes free, but needs %d for a segment and %d in reserve; "+
-				"free some space or lower retention", ErrDiskFull, l.dir, free, h.size, k.reserveBytes)
+				"free some space or lower retention", ErrDiskFull, l.dir, free, h.size, k.minFreeDiskBytes)
 		}
 		temp = l.dir + "/" + fmt.Sprintf("%016x%s", h.epoch, tempSuffix)
 		f, err = l.allocateFile(temp, h.size)
@@ -310,7 +312,7 @@ func (l *Lane) createSegment() (*segment, error) {
 	}
 	k.lastEpoch = h.epoch
 	s := newSegment(h, name, k.pool.adopt(l.dir+"/"+name, f, true))
-	s.onReleased = l.retire
+	s.onReleased = l.queueForRecycling
 	return s, nil
 }
 
@@ -323,24 +325,24 @@ const minSegmentCapacity = 4 * blockSize
 
 // segmentSizeFor returns the size of the smallest segment that can hold a batch of cost bytes.
 func (l *Lane) segmentSizeFor(cost int64) int64 {
-	return alignUp(cost + l.controlReserve() + segmentDataStart + 2*blockSize + minFooterBytes)
+	return alignToBlock(cost + l.controlReserveBytes() + segmentDataStart + 2*blockSize + minFooterBytes)
 }
 
-// recheckFreeSpace reports whether the disk now has space for the oversized segment that could not
-// be allocated. If so, it clears minRejectedCost and notifies the owner, so that large batches are
-// accepted again.
+// recheckFreeSpace reports whether the disk now has space for an oversized segment that could not
+// be allocated earlier. If so, it makes the lane accept large batches again and calls
+// Options.Notify.
 func (l *Lane) recheckFreeSpace() bool {
 	free, err := l.fs.FreeBytes(l.dir)
 	l.manager.mu.Lock()
-	if l.manager.next != nil {
-		free += l.manager.next.size // the larger segment would replace it
+	if l.manager.nextSegment != nil {
+		free += l.manager.nextSegment.size // the larger segment would replace it
 	}
 	l.manager.mu.Unlock()
 	const margin = 64 << 10 // file system overhead beyond the data blocks
-	if err != nil || free < l.segmentSizeFor(l.minRejectedCost.Load())+l.manager.reserveBytes+margin {
+	if err != nil || free < l.segmentSizeFor(l.minRejectedBytes.Load())+l.manager.minFreeDiskBytes+margin {
 		return false
 	}
-	l.minRejectedCost.Store(0)
+	l.minRejectedBytes.Store(0)
 	l.opts.Notify()
 	return true
 }
@@ -355,9 +357,9 @@ func (l *Lane) allocateFile(name string, size int64) (File, error) {
 		return nil, fmt.Errorf("create %s: %w", name, err)
 	}
 	err = f.Allocate(size)
-	if errors.Is(err, ErrNoAllocate) {
-		if !l.manager.noAllocate {
-			l.manager.noAllocate = true
+	if errors.Is(err, ErrPreallocateUnsupported) {
+		if !l.manager.cannotPreallocate {
+			l.manager.cannotPreallocate = true
 			l.opts.Log(fmt.Sprintf("lane %d: the file system of %s cannot preallocate; "+
 				"segments grow as they are written and syncs are slower", l.opts.Lane, l.dir))
 		}

@@ -51,8 +51,8 @@ func TestZerosStayAheadOfTheGroups(t *testing.T) {
 		o.mustPublish(1, 2, 1000)
 	}
 	s := o.lane.StatsOffCore()
-	if s.ZeroedGroups == 0 || s.ZeroedBytes == 0 {
-		t.Errorf("%d of %d groups in zeroed blocks, %d bytes zeroed", s.ZeroedGroups, s.Groups, s.ZeroedBytes)
+	if s.PrezeroedGroups == 0 || s.ZeroedBytes == 0 {
+		t.Errorf("%d of %d groups in zeroed blocks, %d bytes zeroed", s.PrezeroedGroups, s.Groups, s.ZeroedBytes)
 	}
 	o.mustClose()
 	o = openOwner(t, "l", opts)

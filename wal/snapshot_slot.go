@@ -30,8 +30,8 @@ func (l *Lane) ReadSnapshotSlotOffCore(shard uint64, slot uint8) (value []byte, 
 	value, good, err := at.read(shard)
 	if err == nil && !good {
 		at.seg.corrupt.Store(true)
-		l.recordCorruptRange(MissingRange{Shard: shard, From: at.offset, Slot: slot})
-		err = &CorruptionError{Shard: shard, From: at.offset, To: at.offset, Segment: at.seg.name, Position: at.pos,
+		l.rememberCorruptRange(MissingRange{Shard: shard, From: at.offset, Slot: slot})
+		err = &CorruptionError{Shard: shard, From: at.offset, To: at.offset, Segment: at.seg.name, Position: at.groupPos,
 			Reason: fmt.Sprintf("snapshot slot %d is unreadable", slot)}
 	}
 	if err != nil {
@@ -40,20 +40,20 @@ func (l *Lane) ReadSnapshotSlotOffCore(shard uint64, slot uint8) (value []byte, 
 	return value, at.offset, true, nil
 }
 
-// read returns a copy of the slot's value. good is false if the value is corrupt.
-func (r *slotLocation) read(shard uint64) (value []byte, good bool, err error) {
-	err = r.seg.withPointScanner(func(sc *scanner) error {
-		b, ok, err := sc.readBatch(r.pos, int(r.dirIndex))
-		good = ok && b.Kind == KindSnapshotSlot && b.Shard == shard && b.Slot == r.slot
-		if good {
+// read returns a copy of the slot's value. valid is false if the value is corrupt.
+func (r *slotLocation) read(shard uint64) (value []byte, valid bool, err error) {
+	err = r.seg.withPooledScanner(func(sc *scanner) error {
+		b, ok, err := sc.readBatch(r.groupPos, int(r.dirIndex))
+		valid = ok && b.Kind == KindSnapshotSlot && b.Shard == shard && b.Slot == r.slot
+		if valid {
 			value = append([]byte(nil), b.Records...)
 		}
 		return err
 	})
 	if err != nil {
-		return nil, false, fmt.Errorf("wal: read %s at byte %d: %w", r.seg.name, r.pos, err)
+		return nil, false, fmt.Errorf("wal: read %s at byte %d: %w", r.seg.name, r.groupPos, err)
 	}
-	return value, good, nil
+	return value, valid, nil
 }
 
 // ReadSnapshotSlots returns the value of a snapshot slot for every shard in dir, keyed by shard ID.

@@ -17,7 +17,7 @@ func TestConcurrentReaders(t *testing.T) {
 	for _, kind := range []BackendKind{BackendSync, BackendURing} {
 		opts := testOptions()
 		opts.SegmentBytes, opts.MaxGroupBytes = 64<<10, 16<<10
-		opts.SpareSegments, opts.SparsePercent, opts.IndexCacheSegments = 2, 40, 2
+		opts.SpareSegments, opts.CompactBelowLivePercent, opts.IndexCacheSegments = 2, 40, 2
 		opts.Backend, opts.ZeroAheadBytes = kind, 64<<10
 		r := openTestOwner(t, t.TempDir(), opts)
 		for shard := range uint64(3) {
@@ -66,8 +66,8 @@ func TestConcurrentReaders(t *testing.T) {
 		default:
 		}
 		s := r.lane.StatsOffCore()
-		if s.Released == 0 || s.Recycled == 0 || s.MovedBatches == 0 {
-			t.Errorf("%d segments released, %d recycled, %d batches moved", s.Released, s.Recycled, s.MovedBatches)
+		if s.ReleasedSegments == 0 || s.RecycledSegments == 0 || s.RelocatedBatches == 0 {
+			t.Errorf("%d segments released, %d recycled, %d batches moved", s.ReleasedSegments, s.RecycledSegments, s.RelocatedBatches)
 		}
 		r.close()
 	}

@@ -22,7 +22,7 @@ func TestFullTmpfs(t *testing.T) {
 		t.Skipf("no tmpfs here: %v", err)
 	}
 	defer func() { _ = unix.Unmount(root, unix.MNT_DETACH) }()
-	opts := wal.Options{Lane: 1, Now: time.Now, IdleMarkDelay: time.Hour}
+	opts := wal.Options{Lane: 1, Now: time.Now, SyncMarkerDelay: time.Hour}
 	dir := filepath.Join(root, "lane")
 	o := openOwner(t, dir, opts)
 	var err error

@@ -9,81 +9,81 @@ import (
 // segment.
 type writer struct {
 	backend           Backend
-	hinter            syncHinter // the unwrapped backend, if it is a syncHinter
-	active            *segment
-	sequence          uint64 // sequence of the last group written
+	syncHinter        syncHinter // the unwrapped backend, if it is a syncHinter
+	activeSegment     *segment
+	lastSequence      uint64 // sequence of the last group written
 	durableSequence   uint64 // highest sequence known to be on disk
 	recoveredSequence uint64 // last sequence found by recovery
 	term              Term   // current term
 	lastEntry         EntryID
-	commit            uint64 // commit index; on a standalone lane, the last durable entry
+	commitIndex       uint64 // commit index; on a standalone lane, the last durable entry
 	replicated        bool   // see groupHeader
 	vote              uint64
-	entry             *Entry        // Raft entry being written; nil outside persistWrite
-	awaitingSync      []*openGroup  // Writes that are written but not yet synced
-	commitSignal      chan struct{} // signals that the commit index should be applied; capacity 1
-	prevEnds          []shardEnd
-	// needsMark is set while the log ends in data whose durability, or commit, no later group
-	// records.
-	needsMark            bool
+	currentEntry      *Entry         // Raft entry being written; nil outside persistWrite
+	awaitingSync      []*groupBuffer // RaftWrites that are written but not yet synced
+	commitSignal      chan struct{}  // signals that the commit index should be applied; capacity 1
+	prevShardEnds     []shardEnd
+	// needsSyncMarker is set if the log does not yet record that its last data is durable or
+	// committed. The lane then writes a sync marker when it becomes idle.
+	needsSyncMarker      bool
 	bytesSinceCheckpoint int64 // log bytes since the last checkpoint
 	headerBuf            []byte
 	bufs                 [3][]byte
-	pad                  [blockSize]byte
+	zeroPadding          [blockSize]byte
 	syncTimer            *time.Timer
-	syncArmed            bool
+	syncTimerArmed       bool
 	idleTimer            *time.Timer
 	jobs                 chan *writeJob
 	jobBody              []byte
-	jobDir               []dirEntry
-	parsed               Batch
+	jobDirectory         []dirEntry
+	scratchBatch         Batch
 	lastWriteMicros      int64 // write time of the last group; never decreases
 
-	lastEntrySequence uint64 // sequence of the newest group that is not local
-	// bootstrapped is set once this replica's log has been made the start of a new Raft group.
-	bootstrapped bool
+	lastEntrySequence uint64 // sequence of the newest group that is a Raft entry
+	// bootstrappedRaftGroup is set once a new Raft group has been started from this replica's log.
+	bootstrappedRaftGroup bool
 }
 
 // markAllDurable records that every written group has been synced.
 func (w *writer) markAllDurable() {
-	w.durableSequence = w.sequence
+	w.durableSequence = w.lastSequence
 	if !w.replicated {
-		w.commit = w.lastEntry.Index
+		w.commitIndex = w.lastEntry.Index
 	}
 }
 
-// A writeJob asks the writer goroutine to write and sync a local group of moved batches, backfilled
-// batches or segment releases.
+// A writeJob asks the writer goroutine to write and sync batches that are not replicated: batches
+// copied by compaction, batches fetched from another replica, or segment releases.
 type writeJob struct {
 	batches           []Batch
-	source            *segment // if set, batches no longer stored in this segment are skipped
-	backfill          bool     // the batches come from another replica
+	compactedSegment  *segment // if set, batches no longer stored in this segment are skipped
+	isBackfill        bool     // the batches come from another replica
 	useControlReserve bool
 	reply             chan error // receives the result; capacity 1
 }
 
-// writeLoop is the writer goroutine. It returns after the owner has closed l.work and every group
+// writeLoop is the writer goroutine. It returns after Close has closed l.toWriter and every group
 // has been written.
 func (l *Lane) writeLoop() {
 	defer l.goroutines.Done()
 	w := &l.w
 	w.backend = l.opts.openBackend(l.opts.Backend, l.opts.Log)
-	if p, ok := w.backend.(poller); ok {
+	if p, ok := w.backend.(completionPoller); ok {
 		l.poller.Store(&p)
 	}
-	w.hinter, _ = w.backend.(syncHinter) // a wrapper need not forward HintNextSync
+	w.syncHinter, _ = w.backend.(syncHinter) // a wrapper need not forward HintNextSync
 	if l.opts.WrapBackend != nil {
 		w.backend = l.opts.WrapBackend(w.backend)
 	}
 	defer w.backend.Close()
 	name := w.backend.Name()
-	l.stats.backend.Store(&name)
+	l.stats.backendName.Store(&name)
 	w.syncTimer, w.idleTimer = stoppedTimer(), stoppedTimer()
 	for {
 		select {
-		case g, ok := <-l.work:
+		case g, ok := <-l.toWriter:
 			if !ok {
-				l.writeMark() // record that the tail is durable before closing
+				l.writeSyncMarker() // record that the tail is durable before closing
 				return
 			}
 			l.handleGroup(g)
@@ -98,9 +98,9 @@ func (l *Lane) writeLoop() {
 			continue
 		}
 		select {
-		case g, ok := <-l.work:
+		case g, ok := <-l.toWriter:
 			if !ok {
-				l.writeMark() // record that the tail is durable before closing
+				l.writeSyncMarker() // record that the tail is durable before closing
 				return
 			}
 			l.handleGroup(g)
@@ -111,10 +111,10 @@ func (l *Lane) writeLoop() {
 		case <-w.commitSignal:
 			l.onCommit()
 		case <-w.syncTimer.C:
-			w.syncArmed = false
-			l.syncActive()
+			w.syncTimerArmed = false
+			l.syncActiveSegment()
 		case <-w.idleTimer.C:
-			l.writeMark()
+			l.writeSyncMarker()
 			l.opts.Notify()
 		}
 	}
@@ -133,42 +133,44 @@ func stoppedTimer() *time.Timer {
 	return t
 }
 
-// handleGroup writes a group received from the owner, and returns it to the owner with the result.
-func (l *Lane) handleGroup(g *openGroup) {
-	if g.write != nil {
+// handleGroup writes a commit group received from the lane's event loop, and sends it back with the
+// result.
+func (l *Lane) handleGroup(g *groupBuffer) {
+	if g.raftWrite != nil {
 		l.persistWrite(g)
 		return
 	}
-	cost := g.cost
+	cost := g.reservedBytes
 	if err := l.Err(); err != nil {
 		g.err = err
 	} else {
-		g.err = l.rollAndWriteGroup(g.dir, g.body, g.needsSync)
+		g.err = l.rollAndWriteGroup(g.directory, g.body, g.needsSync)
 		if g.err == nil {
-			l.stats.batches.Add(uint64(len(g.dir)))
-			l.stats.bodyBytes.Add(uint64(len(g.body)))
-			if g.hasPeriodic && !g.needsSync && !l.w.syncArmed {
-				l.w.syncArmed = true
+			l.stats.batches.Add(uint64(len(g.directory)))
+			l.stats.batchBytes.Add(uint64(len(g.body)))
+			if g.hasPeriodicBatch && !g.needsSync && !l.w.syncTimerArmed {
+				l.w.syncTimerArmed = true
 				l.w.syncTimer.Reset(l.opts.SyncInterval)
 			}
-			l.w.needsMark = true
+			l.w.needsSyncMarker = true
 		}
 	}
-	single := len(g.dir) == 1
-	l.done <- g
+	single := len(g.directory) == 1
+	l.fromWriter <- g
 	l.reservedBytes.Add(-cost)
 	if single {
-		l.opts.RunOwner()
+		l.opts.RunOwnerInline()
 	} else { // more groups are likely, so do not delay the disk by running the owner here
 		l.opts.Notify()
 	}
 	l.armIdleTimer()
 }
 
-// armIdleTimer schedules a mark if the log needs one.
+// armIdleTimer schedules a sync marker to be written when the lane becomes idle, if the log needs a
+// marker.
 func (l *Lane) armIdleTimer() {
-	if l.w.needsMark && l.Err() == nil {
-		l.w.idleTimer.Reset(l.opts.IdleMarkDelay)
+	if l.w.needsSyncMarker && l.Err() == nil {
+		l.w.idleTimer.Reset(l.opts.SyncMarkerDelay)
 	}
 }
 
@@ -184,65 +186,65 @@ func (l *Lane) rollAndWriteGroup(dir []dirEntry, body []byte, sync bool) error {
 // rollIfNeeded rolls to the next segment if a group does not fit into the active segment.
 func (l *Lane) rollIfNeeded(dir []dirEntry, body []byte) error {
 	w := &l.w
-	need := alignUp(int64(groupHeadLen(len(dir), len(w.prevEnds))) + int64(len(body)))
-	if need+int64(len(dir))*prevEndSize > w.active.freeBytes(len(dir)) {
-		if err := l.roll(); err != nil {
+	need := alignToBlock(int64(groupHeaderLen(len(dir), len(w.prevShardEnds))) + int64(len(body)))
+	if need+int64(len(dir))*shardEndSize > w.activeSegment.freeBytes(len(dir)) {
+		if err := l.rollSegment(); err != nil {
 			return l.poison(err)
 		}
 	}
 	return nil
 }
 
-// publishCapacity updates activeCapacity, from which the owner learns the free space in the active
-// segment.
-func (l *Lane) publishCapacity() {
-	l.activeCapacity.Store(l.w.active.freeBytes(0) - int64(len(l.w.prevEnds))*prevEndSize - l.controlReserve())
+// publishFreeBytes stores the active segment's free space in activeSegmentFreeBytes, where the
+// lane's event loop can read it.
+func (l *Lane) publishFreeBytes() {
+	l.activeSegmentFreeBytes.Store(l.w.activeSegment.freeBytes(0) - int64(len(l.w.prevShardEnds))*shardEndSize - l.controlReserveBytes())
 }
 
-// roll seals the active segment and makes the next segment active. The sealed segment is synced
+// rollSegment seals the active segment and makes the next segment active. The sealed segment is synced
 // first, so any group in a later segment proves that all of it is durable.
-func (l *Lane) roll() error {
+func (l *Lane) rollSegment() error {
 	w := &l.w
 	next := l.takeNextSegment()
 	if next == nil {
-		// reserveSpace and claimLocalSpace accept no write that needs a segment that does not
+		// reserveSpace and tryReserveActiveSpace accept no write that needs a segment that does not
 		// exist.
-		panic(fmt.Sprintf("BUG: wal: no segment after %s, %d bytes reserved, capacity %d", w.active.name,
-			l.reservedBytes.Load(), l.activeCapacity.Load()))
+		panic(fmt.Sprintf("BUG: wal: no segment after %s, %d bytes reserved, capacity %d", w.activeSegment.name,
+			l.reservedBytes.Load(), l.activeSegmentFreeBytes.Load()))
 	}
-	if err := l.sealActive(); err != nil {
+	if err := l.sealActiveSegment(); err != nil {
 		l.setNextSegment(next) // so that Close closes its file
 		return err
 	}
-	w.active = next
-	l.manager.addActive(next)
-	l.publishCapacity()
-	l.stats.rolls.Add(1)
+	w.activeSegment = next
+	l.manager.addActiveSegment(next)
+	l.publishFreeBytes()
+	l.stats.segmentRolls.Add(1)
 	l.manager.wakeUp()
 	return l.writeCheckpoint(false)
 }
 
-// sealActive writes the active segment's footer and seal, and syncs the segment. If the footer does
+// sealActiveSegment writes the active segment's footer and seal, and syncs the segment. If the footer does
 // not fit, both are omitted, since a scan can reconstruct them.
-func (l *Lane) sealActive() error {
-	w, seg := &l.w, l.w.active
+func (l *Lane) sealActiveSegment() error {
+	w, seg := &l.w, l.w.activeSegment
 	l.idx.mu.RLock()
-	runs, entries := l.idx.segmentRuns(seg)
+	runs, entries := l.idx.buildFooter(seg)
 	l.idx.mu.RUnlock()
-	footer := Batch{Kind: kindFooter, Time: l.now().UnixMicro(), Records: appendRuns(nil, runs)}
+	footer := Batch{Kind: kindFooter, Time: l.now().UnixMicro(), Records: appendOffsetRuns(nil, runs)}
 	index := Batch{Kind: kindIndex, Time: footer.Time, Records: appendIndexEntries(nil, entries)}
 	body := appendBatch(nil, &footer)
 	dir := []dirEntry{{kind: kindFooter, size: uint32(len(body))}, {kind: kindIndex}}
 	body = appendBatch(body, &index)
 	dir[1].size = uint32(len(body)) - dir[0].size
-	pos := seg.pos
-	fits := alignUp(int64(groupHeadLen(2, len(w.prevEnds))+len(body))) <= seg.size-blockSize-seg.pos
+	pos := seg.writePos
+	fits := alignToBlock(int64(groupHeaderLen(2, len(w.prevShardEnds))+len(body))) <= seg.size-blockSize-seg.writePos
 	if fits {
 		if err := l.writeAndSyncGroup(dir, body, false, true); err != nil {
 			return err
 		}
-		last := appendSeal(nil, &seal{epoch: seg.epoch, salt: seg.salt, footerPos: pos, lastSequence: w.sequence})
-		last = append(last, w.pad[:blockSize-len(last)]...)
+		last := appendSeal(nil, &segmentSeal{epoch: seg.epoch, salt: seg.salt, footerPos: pos, lastSequence: w.lastSequence})
+		last = append(last, w.zeroPadding[:blockSize-len(last)]...)
 		if err := w.backend.Write(seg.file, [][]byte{last}, seg.size-blockSize, true); err != nil {
 			return fmt.Errorf("seal %s: %w", seg.name, err)
 		}
@@ -271,10 +273,10 @@ func (l *Lane) writeCheckpoint(sync bool) error {
 	l.idx.mu.RLock()
 	table := l.idx.buildCheckpoint()
 	l.idx.mu.RUnlock()
-	table.segments = l.segmentEpochs()
+	table.segmentEpochs = l.segmentEpochs()
 	b := Batch{Kind: kindCheckpoint, Time: l.now().UnixMicro(), Records: appendCheckpoint(nil, table)}
 	cost := int64(b.encodedSize()) + batchOverhead + groupOverhead
-	if !l.claimLocalSpace(cost, false) {
+	if !l.tryReserveActiveSpace(cost, false) {
 		return nil
 	}
 	body := appendBatch(nil, &b)
@@ -286,53 +288,54 @@ func (l *Lane) writeCheckpoint(sync bool) error {
 	return err
 }
 
-// claimLocalSpace reserves cost bytes of the active segment for a local group, including the
-// control reserve if reserve is true. It returns false instead of taking space that an accepted
-// append needs.
-func (l *Lane) claimLocalSpace(cost int64, reserve bool) bool {
+// tryReserveActiveSpace reserves cost bytes in the active segment for a checkpoint, sync marker or
+// writeJob. It returns false if that would take space that an accepted append needs. If
+// useControlReserve is true, it may also use the space that is kept for trims and deletions.
+func (l *Lane) tryReserveActiveSpace(cost int64, useControlReserve bool) bool {
 	total := l.reservedBytes.Add(cost)
 	extra := int64(0)
-	if reserve {
-		extra = l.controlReserve()
+	if useControlReserve {
+		extra = l.controlReserveBytes()
 	}
-	active := l.activeCapacity.Load() + extra
-	if cost <= active && (total <= active || total-cost <= l.nextCapacity.Load()) {
+	active := l.activeSegmentFreeBytes.Load() + extra
+	if cost <= active && (total <= active || total-cost <= l.nextSegmentFreeBytes.Load()) {
 		return true
 	}
 	l.reservedBytes.Add(-cost)
 	return false
 }
 
-// writeMark syncs any unsynced groups and then writes an empty group that records their durability.
-// After Options.CheckpointBytes of log, it writes a checkpoint instead.
-func (l *Lane) writeMark() {
+// writeSyncMarker syncs any unsynced groups and then writes an empty group that records that they
+// are durable. If Options.CheckpointBytes have been written since the last checkpoint, it writes a
+// checkpoint instead of the empty group.
+func (l *Lane) writeSyncMarker() {
 	w := &l.w
 	l.applyCommitIndex()
-	if l.Err() != nil || !w.needsMark {
+	if l.Err() != nil || !w.needsSyncMarker {
 		return
 	}
-	if w.durableSequence < w.sequence {
-		l.syncActive()
+	if w.durableSequence < w.lastSequence {
+		l.syncActiveSegment()
 		if l.Err() != nil {
 			return
 		}
 	}
 	if w.bytesSinceCheckpoint >= l.opts.CheckpointBytes {
-		before := w.sequence
+		before := w.lastSequence
 		if l.writeCheckpoint(true) != nil {
 			return
 		}
-		w.needsMark = w.sequence == before
+		w.needsSyncMarker = w.lastSequence == before
 	}
-	if w.needsMark && l.claimLocalSpace(groupOverhead, false) {
+	if w.needsSyncMarker && l.tryReserveActiveSpace(groupOverhead, false) {
 		err := l.writeAndSyncGroup(nil, nil, true, true)
 		l.reservedBytes.Add(-groupOverhead)
 		if err != nil {
 			return
 		}
-		l.stats.marks.Add(1)
+		l.stats.syncMarkers.Add(1)
 	}
-	w.needsMark = false
+	w.needsSyncMarker = false
 }
 
 // runJob writes the batches of j that are still needed as a single synced local group. It returns
@@ -343,45 +346,45 @@ func (l *Lane) runJob(j *writeJob) error {
 	}
 	w := &l.w
 	l.applyCommitIndex()
-	w.jobBody, w.jobDir = w.jobBody[:0], w.jobDir[:0]
+	w.jobBody, w.jobDirectory = w.jobBody[:0], w.jobDirectory[:0]
 	for i := range j.batches {
 		b := &j.batches[i]
-		if j.source != nil && !l.isStoredIn(b, j.source) || j.backfill && !l.isCommittedBatch(b) {
+		if j.compactedSegment != nil && !l.isStoredIn(b, j.compactedSegment) || j.isBackfill && !l.isCommittedBatch(b) {
 			continue
 		}
 		from := len(w.jobBody)
 		w.jobBody = appendBatch(w.jobBody, b)
-		w.jobDir = append(w.jobDir, dirEntry{shard: b.Shard, base: b.Base, count: b.Count,
+		w.jobDirectory = append(w.jobDirectory, dirEntry{shard: b.Shard, baseOffset: b.Base, recordCount: b.Count,
 			size: uint32(len(w.jobBody) - from), kind: b.Kind, flags: b.diskFlags()})
 	}
-	if len(w.jobDir) == 0 {
+	if len(w.jobDirectory) == 0 {
 		return nil
 	}
-	cost := int64(len(w.jobBody)) + int64(len(w.jobDir))*batchOverhead + groupOverhead
-	if !l.claimLocalSpace(cost, j.useControlReserve) {
+	cost := int64(len(w.jobBody)) + int64(len(w.jobDirectory))*batchOverhead + groupOverhead
+	if !l.tryReserveActiveSpace(cost, j.useControlReserve) {
 		// Rolling helps only if the next segment can hold both this group and all existing
 		// reservations.
-		if l.nextCapacity.Load() < cost+l.reservedBytes.Load() {
+		if l.nextSegmentFreeBytes.Load() < cost+l.reservedBytes.Load() {
 			return ErrBusy
 		}
-		if err := l.roll(); err != nil {
+		if err := l.rollSegment(); err != nil {
 			return l.poison(err)
 		}
-		if !l.claimLocalSpace(cost, j.useControlReserve) {
+		if !l.tryReserveActiveSpace(cost, j.useControlReserve) {
 			return ErrBusy
 		}
 	}
-	err := l.writeAndSyncGroup(w.jobDir, w.jobBody, true, true)
+	err := l.writeAndSyncGroup(w.jobDirectory, w.jobBody, true, true)
 	l.reservedBytes.Add(-cost)
 	if cap(w.jobBody) > 4*l.opts.MaxGroupBytes {
 		w.jobBody = nil
 	}
-	w.needsMark = true
+	w.needsSyncMarker = true
 	return err
 }
 
-// isStoredIn reports whether the index still locates b in seg: all of its retained offsets, or its
-// snapshot slot.
+// isStoredIn reports whether seg still holds the current copy of b, according to the index. For a
+// batch of records, trimmed offsets are ignored.
 func (l *Lane) isStoredIn(b *Batch, seg *segment) bool {
 	l.idx.mu.RLock()
 	defer l.idx.mu.RUnlock()

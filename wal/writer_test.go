@@ -167,12 +167,12 @@ func TestModes(t *testing.T) {
 func TestIdleLaneWritesMark(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		opts := testOptions()
-		opts.IdleMarkDelay = time.Second
+		opts.SyncMarkerDelay = time.Second
 		r := openTestOwner(t, t.TempDir(), opts)
 		r.publish(1, 1, 10, OnCommit)
 		<-time.After(2 * time.Second)
 		synctest.Wait()
-		if n := r.lane.StatsOffCore().Marks; n != 1 {
+		if n := r.lane.StatsOffCore().SyncMarkers; n != 1 {
 			t.Errorf("%d marks after one burst", n)
 		}
 		groups := r.lane.StatsOffCore().Groups
@@ -213,7 +213,9 @@ func TestControlRecordsSurvive(t *testing.T) {
 			t.Fatal(err)
 		}
 		r.lane.Commit()
-		r.until(func() bool { return r.lane.inFlight == 0 && (r.lane.open == nil || len(r.lane.open.dir) == 0) })
+		r.until(func() bool {
+			return r.lane.groupsInFlight == 0 && (r.lane.openGroup == nil || len(r.lane.openGroup.directory) == 0)
+		})
 	}
 	r.publish(1, 10, 10, OnCommit)
 	r.publish(2, 10, 10, OnCommit)
@@ -227,7 +229,7 @@ func TestControlRecordsSurvive(t *testing.T) {
 	if _, err := r.append(b, OnCommit); err != nil {
 		t.Fatal(err)
 	}
-	r.until(func() bool { return r.lane.inFlight == 0 })
+	r.until(func() bool { return r.lane.groupsInFlight == 0 })
 	for range 2 {
 		r.close()
 		r = openTestOwner(t, dir, testOptions())
@@ -272,8 +274,8 @@ func TestOneQuietShardDoesNotPinTheDisk(t *testing.T) {
 		}
 	}
 	s := r.lane.StatsOffCore()
-	if s.MovedBatches == 0 || s.Recycled == 0 {
-		t.Errorf("%d batches moved, %d segments recycled", s.MovedBatches, s.Recycled)
+	if s.RelocatedBatches == 0 || s.RecycledSegments == 0 {
+		t.Errorf("%d batches moved, %d segments recycled", s.RelocatedBatches, s.RecycledSegments)
 	}
 	for range 2 {
 		reader := r.lane.NewReaderOffCore(9, 0)

@@ -6,81 +6,81 @@ import (
 	"time"
 )
 
-// A zeroState coordinates the zeroing of a new segment with the writer goroutine, so that zeros
+// A zeroFillState coordinates the zeroing of a new segment with the writer goroutine, so that zeros
 // never overwrite a group. Zeros are written ahead of the groups in chunks. The writer waits only
 // if its group overlaps the chunk in progress.
-type zeroState struct {
-	mu        sync.Mutex
-	idle      sync.Cond
-	zeroedTo  int64 // all blocks before this position have been written
-	busyFrom  int64 // [busyFrom, busyTo) is the chunk being zeroed
-	busyTo    int64
-	groupsEnd int64 // position up to which groups are written or claimed
-	limit     int64 // position at which zeroing stops: the seal block
+type zeroFillState struct {
+	mu           sync.Mutex
+	chunkDone    sync.Cond
+	zeroedTo     int64 // all blocks before this position have been written
+	chunkStart   int64 // [chunkStart, chunkEnd) is the chunk being zeroed
+	chunkEnd     int64
+	groupsEndPos int64 // position up to which groups are written or claimed
+	limitPos     int64 // position at which zeroing stops: the seal block
 }
 
-func (z *zeroState) init(s *segment) {
-	z.idle.L = &z.mu
-	z.zeroedTo, z.groupsEnd, z.limit = segmentDataStart, s.pos, s.size-blockSize
+func (z *zeroFillState) init(s *segment) {
+	z.chunkDone.L = &z.mu
+	z.zeroedTo, z.groupsEndPos, z.limitPos = segmentDataStart, s.writePos, s.size-blockSize
 	if s.recycled {
-		z.zeroedTo = z.limit
+		z.zeroedTo = z.limitPos
 	}
 }
 
-// claim reserves the bytes [pos, pos+n) for a group, waiting for an overlapping chunk to finish. It
-// reports whether all of those blocks had been written before, and whether the zeros are now less
-// than distance/2 bytes ahead.
-func (z *zeroState) claim(pos, n, distance int64) (zeroed, needsZeroing bool) {
+// reserveForGroup reserves the bytes [pos, pos+n) for a commit group, and blocks while any of them
+// are being zeroed. zeroed reports whether all of those blocks had been written before.
+// needsZeroing reports whether less than half of aheadBytes remains zeroed after the group.
+func (z *zeroFillState) reserveForGroup(pos, n, aheadBytes int64) (zeroed, needsZeroing bool) {
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	z.groupsEnd = pos + n
-	for z.busyFrom < z.busyTo && pos+n > z.busyFrom {
-		z.idle.Wait()
+	z.groupsEndPos = pos + n
+	for z.chunkStart < z.chunkEnd && pos+n > z.chunkStart {
+		z.chunkDone.Wait()
 	}
 	zeroed = z.zeroedTo >= pos+n
 	z.zeroedTo = max(z.zeroedTo, pos+n)
-	return zeroed, z.zeroedTo < z.limit && z.zeroedTo-z.groupsEnd < distance/2
+	return zeroed, z.zeroedTo < z.limitPos && z.zeroedTo-z.groupsEndPos < aheadBytes/2
 }
 
-// beginChunk reserves and returns the next range to zero, of at most chunk bytes. The range is
-// empty if the zeros are already distance bytes ahead of the groups.
-func (z *zeroState) beginChunk(distance, chunk int64) (from, to int64) {
+// beginChunk reserves and returns the next byte range to fill with zeros, which has at most
+// maxBytes. The range is empty if the zeros already extend aheadBytes beyond the last commit group.
+func (z *zeroFillState) beginChunk(aheadBytes, maxBytes int64) (from, to int64) {
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	from = max(z.zeroedTo, z.groupsEnd)
-	to = min(from+chunk, z.groupsEnd+distance, z.limit)
+	from = max(z.zeroedTo, z.groupsEndPos)
+	to = min(from+maxBytes, z.groupsEndPos+aheadBytes, z.limitPos)
 	if from >= to {
 		return 0, 0
 	}
-	z.busyFrom, z.busyTo = from, to
+	z.chunkStart, z.chunkEnd = from, to
 	return from, to
 }
 
 // finishChunk ends the chunk reserved by beginChunk. If ok is false, zeroing of the segment stops.
-func (z *zeroState) finishChunk(ok bool) {
+func (z *zeroFillState) finishChunk(ok bool) {
 	z.mu.Lock()
 	if ok {
-		z.zeroedTo = max(z.zeroedTo, z.busyTo)
+		z.zeroedTo = max(z.zeroedTo, z.chunkEnd)
 	} else {
-		z.limit = 0
+		z.limitPos = 0
 	}
-	z.busyFrom, z.busyTo = 0, 0
-	z.idle.Broadcast()
+	z.chunkStart, z.chunkEnd = 0, 0
+	z.chunkDone.Broadcast()
 	z.mu.Unlock()
 }
 
 // bytesAhead returns how far the zeros extend beyond the last group.
-func (z *zeroState) bytesAhead() int64 {
+func (z *zeroFillState) bytesAhead() int64 {
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	return z.zeroedTo - z.groupsEnd
+	return z.zeroedTo - z.groupsEndPos
 }
 
 const (
-	// maxSyncBytesForZeroing is the average amount of log per sync above which zeroing no longer
-	// pays. Syncing preallocated but unwritten blocks also waits about 100 us for a file system
-	// metadata update, which matters for small groups. Large groups are limited by disk bandwidth,
-	// and zeroing doubles the bytes written.
+	// maxSyncBytesForZeroing is the average number of bytes per sync above which the lane stops
+	// filling segments with zeros in advance. Zeroing saves a file system metadata update of about
+	// 100 us per sync, which matters for small commit groups. Large groups are limited by disk
+	// bandwidth, and zeroing doubles the bytes written.
 	maxSyncBytesForZeroing = 128 << 10
 	// zeroResumeDelay is the idle time after which paused zeroing resumes.
 	zeroResumeDelay = time.Second
@@ -91,16 +91,16 @@ const (
 
 // A syncSizeEstimator tracks the average number of log bytes per sync.
 type syncSizeEstimator struct {
-	bytes           int64 // current estimate; 0 until the first window ends
-	syncs, logBytes uint64
+	bytesPerSync                          int64 // current estimate; 0 until the first window ends
+	windowStartSyncs, windowStartLogBytes uint64
 }
 
 // update refreshes the estimate from the lane's cumulative counts of syncs and log bytes.
 func (s *syncSizeEstimator) update(syncs, bytes uint64) {
-	n, grown := syncs-s.syncs, bytes-s.logBytes
+	n, grown := syncs-s.windowStartSyncs, bytes-s.windowStartLogBytes
 	if n >= syncSizeWindow || grown >= syncSizeWindow*maxSyncBytesForZeroing {
-		s.bytes = int64(grown / max(n, 1))
-		s.syncs, s.logBytes = syncs, bytes
+		s.bytesPerSync = int64(grown / max(n, 1))
+		s.windowStartSyncs, s.windowStartLogBytes = syncs, bytes
 	}
 }
 
@@ -112,18 +112,18 @@ func (s *syncSizeEstimator) update(syncs, bytes uint64) {
 // zeroing pauses until the lane is idle.
 func (l *Lane) zeroAhead() time.Duration {
 	k := &l.manager
-	if l.opts.ZeroAheadBytes < 0 || k.noAllocate {
+	if l.opts.ZeroAheadBytes < 0 || k.cannotPreallocate {
 		return 0
 	}
 	k.mu.Lock()
-	active, next := k.segments[len(k.segments)-1], k.next
+	active, next := k.segments[len(k.segments)-1], k.nextSegment
 	k.mu.Unlock()
 	pace := time.Duration(int64(time.Second) * zeroChunkBytes / l.opts.ZeroBytesPerSec)
 	groups := l.stats.groups.Load()
 	busy := groups != k.lastGroupCount
 	k.lastGroupCount = groups
 	k.syncSize.update(l.stats.syncs.Load(), l.stats.logBytes.Load())
-	if k.syncSize.bytes > maxSyncBytesForZeroing {
+	if k.syncSize.bytesPerSync > maxSyncBytesForZeroing {
 		now := l.now()
 		if busy {
 			k.zeroPausedUntil = now.Add(zeroResumeDelay)
@@ -135,32 +135,32 @@ func (l *Lane) zeroAhead() time.Duration {
 	}
 	distance := max(l.opts.ZeroAheadBytes, l.stats.recentLogBytes(l.now(), l.opts.ZeroAheadBytes))
 	target := active
-	if busy && active.zero.bytesAhead() >= distance/4 {
+	if busy && active.zeroFill.bytesAhead() >= distance/4 {
 		target = nil
 	}
 	var from, to int64
 	if target != nil {
-		from, to = target.zero.beginChunk(distance, zeroChunkBytes)
+		from, to = target.zeroFill.beginChunk(distance, zeroChunkBytes)
 	}
 	if from == to {
 		target = next
-		left := distance - max(0, active.size-active.zero.writtenTo())
+		left := distance - max(0, active.size-active.zeroFill.writtenTo())
 		if next == nil || left <= 0 {
 			if busy {
 				return 4 * pace
 			}
 			return 0
 		}
-		from, to = next.zero.beginChunk(left, zeroChunkBytes)
+		from, to = next.zeroFill.beginChunk(left, zeroChunkBytes)
 		if from == to {
 			return 0
 		}
 	}
-	if len(k.zeros) < int(to-from) {
-		k.zeros = make([]byte, to-from)
+	if len(k.zeroBuf) < int(to-from) {
+		k.zeroBuf = make([]byte, to-from)
 	}
-	err := l.writeZeros(target.name, k.zeros[:to-from], from)
-	target.zero.finishChunk(err == nil)
+	err := l.writeZeros(target.name, k.zeroBuf[:to-from], from)
+	target.zeroFill.finishChunk(err == nil)
 	if err != nil {
 		l.logFailureOnce("zero", fmt.Errorf("zero %s at byte %d: %w; the segment is used without zeroing",
 			target.name, from, err))
@@ -183,8 +183,8 @@ func (l *Lane) writeZeros(name string, zeros []byte, at int64) error {
 }
 
 // writtenTo returns the position up to which the segment has been written, by groups or zeros.
-func (z *zeroState) writtenTo() int64 {
+func (z *zeroFillState) writtenTo() int64 {
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	return max(z.zeroedTo, z.groupsEnd)
+	return max(z.zeroedTo, z.groupsEndPos)
 }

@@ -8,7 +8,7 @@ func TestSyncSizeEstimator(t *testing.T) {
 	step := func(n, each uint64) int64 {
 		syncs, bytes = syncs+n, bytes+n*each
 		s.update(syncs, bytes)
-		return s.bytes
+		return s.bytesPerSync
 	}
 	if got := step(syncSizeWindow-1, 1000); got != 0 {
 		t.Fatalf("known after %d syncs: %d", syncSizeWindow-1, got)
@@ -21,8 +21,8 @@ func TestSyncSizeEstimator(t *testing.T) {
 	}
 	// Without syncs, as in Periodic mode, the estimate is the accumulated byte count.
 	bytes += syncSizeWindow * maxSyncBytesForZeroing
-	if s.update(syncs, bytes); s.bytes != syncSizeWindow*maxSyncBytesForZeroing {
-		t.Fatalf("%d bytes without a sync, want %d", s.bytes, syncSizeWindow*maxSyncBytesForZeroing)
+	if s.update(syncs, bytes); s.bytesPerSync != syncSizeWindow*maxSyncBytesForZeroing {
+		t.Fatalf("%d bytes without a sync, want %d", s.bytesPerSync, syncSizeWindow*maxSyncBytesForZeroing)
 	}
 	if got := step(syncSizeWindow, 100); got != 100 {
 		t.Fatalf("%d bytes a sync, want 100", got)

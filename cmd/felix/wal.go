@@ -190,12 +190,12 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 			fmt.Fprintln(a.stdout)
 		}
 		fmt.Fprintf(a.stdout, "lane %d in %s: format %d, %s, %s, last commit group %d\n",
-			i.Lane, i.Dir, i.Version, pluralize(len(i.Segments), "segment"), pluralize(i.Spares, "spare"), i.Sequence)
+			i.Lane, i.Dir, i.FormatVersion, pluralize(len(i.Segments), "segment"), pluralize(i.SpareSegmentCount, "spare"), i.LastSequence)
 		var rows [][]string
 		for _, s := range i.Segments {
 			state := "open"
 			switch {
-			case s.Sealed && s.Footer:
+			case s.Sealed && s.HasFooter:
 				state = "sealed"
 			case s.Sealed:
 				state = "sealed, no footer"
@@ -204,7 +204,7 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 			if s.UsedBytes > 0 {
 				used = bytesText(s.UsedBytes)
 			}
-			rows = append(rows, []string{"  " + s.Name, bytesText(s.Bytes), used, state, s.Created})
+			rows = append(rows, []string{"  " + s.Name, bytesText(s.Bytes), used, state, s.CreatedAt})
 		}
 		if len(rows) > 0 {
 			if err := printTable(a.stdout, []string{"  SEGMENT", "SIZE", "USED", "STATE", "CREATED"}, rows); err != nil {
@@ -224,7 +224,7 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 			}
 			rows = append(rows, []string{
 				"  " + strconv.FormatUint(s.Shard, 10), strconv.FormatUint(stream, 10), index,
-				s.Offsets, bytesText(s.Bytes), last,
+				s.OffsetsText, bytesText(s.Bytes), last,
 			})
 		}
 		if len(rows) > 0 {
@@ -246,8 +246,8 @@ func (a *app) printFindings(corruption []wal.Corruption, warnings []string, tail
 	if tail != nil {
 		fmt.Fprintf(a.stdout, "  torn tail: %s byte %d; an interrupted write or corruption, which the next start discards\n",
 			tail.Segment, tail.Position)
-		if tail.SyncedGroups > 0 {
-			fmt.Fprintf(a.stdout, "  corruption: %d of the discarded commit groups had been synced\n", tail.SyncedGroups)
+		if tail.SyncedGroupCount > 0 {
+			fmt.Fprintf(a.stdout, "  corruption: %d of the discarded commit groups had been synced\n", tail.SyncedGroupCount)
 		}
 	}
 	for _, n := range warnings {
@@ -300,8 +300,8 @@ locks the directory while it runs. It exits with 1 if it finds corruption.`,
 						verdict = pluralize(n, "corrupt region")
 					}
 					fmt.Fprintf(a.stdout, "lane %d in %s: %s, %s, %s, %s read: %s\n", v.Lane, v.Dir,
-						pluralize(v.Segments, "segment"), pluralize(v.Groups, "commit group"),
-						pluralizeIrregular(v.Batches, "batch", "batches"), bytesText(v.Bytes), verdict)
+						pluralize(v.SegmentCount, "segment"), pluralize(v.GroupCount, "commit group"),
+						pluralizeIrregular(v.BatchCount, "batch", "batches"), bytesText(v.BytesRead), verdict)
 					a.printFindings(v.Corruption, v.Warnings, v.DiscardedTail)
 				}
 			}
@@ -362,6 +362,6 @@ func (a *app) walDumpCommand() *cobra.Command {
 	flags.Uint64Var(&o.Shard, "shard", 0, "only this shard, by its number in felix wal inspect")
 	flags.Uint64Var(&from, "from", 0, "with --shard: start at this offset")
 	flags.Uint64Var(&to, "to", 0, "with --shard: stop before this offset (default: end of the log)")
-	flags.BoolVar(&o.Payloads, "payloads", false, "also print the record payloads")
+	flags.BoolVar(&o.IncludePayloads, "payloads", false, "also print the record payloads")
 	return cmd
 }

@@ -95,7 +95,7 @@ func TestWalReadsALog(t *testing.T) {
 		t.Errorf("verify:\n%s", text)
 	}
 	var verified struct{ Lanes []wal.Verification }
-	if err := json.Unmarshal([]byte(f.mustRun("", "wal", "verify", one, "-o", "json")), &verified); err != nil || len(verified.Lanes) != 1 || verified.Lanes[0].Batches == 0 {
+	if err := json.Unmarshal([]byte(f.mustRun("", "wal", "verify", one, "-o", "json")), &verified); err != nil || len(verified.Lanes) != 1 || verified.Lanes[0].BatchCount == 0 {
 		t.Errorf("%+v, %v", verified, err)
 	}
 

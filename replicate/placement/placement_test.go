@@ -229,7 +229,7 @@ func TestFormats(t *testing.T) {
 	checkGoldenJSON(t, "step.json", step)
 
 	raftStatus := replicate.Status{
-		ID: 1, Term: 2, Last: wal.EntryID{Index: 4, Term: 2, Sum: 5}, Applied: 3,
+		ID: 1, Term: 2, Last: wal.EntryID{Index: 4, Term: 2, Checksum: 5}, Applied: 3,
 		Members:  replicate.Members{Revision: 8, Voters: []uint64{1}, Outgoing: []uint64{3}, Learners: []uint64{2}},
 		SlowDisk: true, Campaigned: true, Uncertain: true, LagEntries: map[uint64]uint64{2: 1},
 	}

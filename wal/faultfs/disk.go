@@ -61,7 +61,7 @@ type Disk struct {
 
 	onOp func(Op)
 	fail func(Op) error
-	// NoAllocate makes File.Allocate return wal.ErrNoAllocate.
+	// NoAllocate makes File.Allocate return wal.ErrPreallocateUnsupported.
 	NoAllocate bool
 }
 
@@ -275,7 +275,7 @@ func (d *Disk) Lock(name string) (io.Closer, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.locks[name] {
-		return nil, &wal.LockedError{Name: name, PID: fmt.Sprint(os.Getpid())}
+		return nil, &wal.LockedError{Path: name, PID: fmt.Sprint(os.Getpid())}
 	}
 	d.locks[name] = true
 	return &lock{d, name}, nil

@@ -81,7 +81,7 @@ func (f *file) Datasync() error {
 
 func (f *file) Allocate(size int64) error {
 	if f.d.NoAllocate {
-		return wal.ErrNoAllocate
+		return wal.ErrPreallocateUnsupported
 	}
 	return f.resize(Op{Kind: OpAllocate, Name: f.name, Off: size}, size, true)
 }

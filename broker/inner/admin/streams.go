@@ -384,7 +384,7 @@ func streamWithContentsJSON(ctx context.Context, stream *shard.Stream) api.Strea
 		return response
 	}
 	for _, c := range contents {
-		h := api.StreamContents{Records: c.Records, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
+		h := api.StreamContents{Records: c.RecordCount, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
 		if c.FirstTimeMicros != 0 {
 			h.FirstTime = time.UnixMicro(c.FirstTimeMicros).UTC()
 		}

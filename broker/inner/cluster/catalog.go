@@ -131,7 +131,7 @@ func (n *Node) salvageCatalog(context.Context) (uint64, error) {
 	// Forcing a configuration commits all entries. Its only voter does not exist, so the log stays
 	// readable but can never elect a leader.
 	unreachableConfig := replicate.Members{Voters: []uint64{c.id + 1<<62}}
-	write := &wal.Write{ReplicaID: c.id, Term: recovered.Term + 1, Members: unreachableConfig.Encode()}
+	write := &wal.RaftWrite{ReplicaID: c.id, Term: recovered.Term + 1, Members: unreachableConfig.Encode()}
 	err = errors.Join(log.Store(write), log.Close())
 	if err == nil {
 		err = n.openReplica(n.View(), lane, placement.Replica{ID: c.id, Role: placement.Voter})

@@ -44,7 +44,7 @@ func (n *Node) repairReplicas() {
 func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placement.ReplicaStatus) bool {
 	log, start := n.Catalog.Lane(lane).Log(), n.Elapsed()
 	missing, wasCorrupt := log.MissingRangesOffCore(), log.HasCorruptionOffCore()
-	at := log.SettledOffCore()
+	at := log.AppliedIndexOffCore()
 	n.recordMissing(lane, local.Generation, missing, at)
 	if len(missing) == 0 {
 		return false

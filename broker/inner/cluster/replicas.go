@@ -212,7 +212,7 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	var members replicate.Members
 	if err == nil {
 		members, err = replicate.ParseMembers(log.SnapshotOffCore().Members)
-		if err == nil && recovered.ReplicaID == want.ID && !recovered.StateLost &&
+		if err == nil && recovered.ReplicaID == want.ID && !recovered.RaftStateLost &&
 			(!bootstrapping || members.Revision >= lane.BootstrapRevision) {
 			if members.IsSoleVoter(want.ID) {
 				n.reportLostTail(lane, recovered.DiscardedTail)
@@ -225,12 +225,12 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 		err = errors.Join(err, log.Close())
 	}
 	// The log cannot be used as it is. Decide whether and how to initialize it.
-	initialWrites := []*wal.Write{{ReplicaID: want.ID}}
+	initialWrites := []*wal.RaftWrite{{ReplicaID: want.ID}}
 	isSameReplica := err == nil && recovered.ReplicaID == want.ID
 	switch {
 	case bootstrapping && lane.BootstrapEmpty:
 		err = n.deleteReplicaFiles(lane)
-		initialWrites = []*wal.Write{
+		initialWrites = []*wal.RaftWrite{
 			{Snapshot: n.emptySnapshot(lane)},
 			{ReplicaID: want.ID, Term: lane.MinTerm + 1, Members: lane.Members().Encode()},
 		}
@@ -245,7 +245,7 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 		initialWrites[0].Members = members.Encode()
 	case isSameReplica:
 		return errMetadataCorrupt
-	case err == nil && recovered.ReplicaID == 0 && recovered.Index == 0:
+	case err == nil && recovered.ReplicaID == 0 && recovered.LastIndex == 0:
 		// The directory holds no earlier replica.
 	case err == nil && recovered.ReplicaID > want.ID, !v.Leader(lane).InSync:
 		return errOldFilesPresent
@@ -253,7 +253,7 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 		err = n.deleteReplicaFiles(lane)
 	}
 	if err == nil {
-		err = wal.Prepare(dir, opts, initialWrites...)
+		err = wal.StoreOffline(dir, opts, initialWrites...)
 	}
 	if err == nil {
 		log, recovered, err = n.openLog(lane)
@@ -311,8 +311,8 @@ func (n *Node) lastOnDisk(lane *placement.Lane) wal.EntryID {
 		return unreadableLogEnd
 	}
 	defer log.Close()
-	if n := len(recovered.Pending); n > 0 {
-		return wal.EntryID{Index: recovered.Pending[n-1].Index, Term: recovered.Pending[n-1].Term}
+	if n := len(recovered.PendingEntries); n > 0 {
+		return wal.EntryID{Index: recovered.PendingEntries[n-1].Index, Term: recovered.PendingEntries[n-1].Term}
 	}
 	return log.SnapshotOffCore().LastEntry()
 }

@@ -244,13 +244,13 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 		if r.Fetch.PauseCompaction {
 			log.PauseCompactionOffCore()
 		}
-		from := log.SettledOffCore()
+		from := log.AppliedIndexOffCore()
 		payload, err = log.FetchOffCore(r.Fetch.Ranges)
-		result = [2]uint64{from, log.SettledOffCore()}
+		result = [2]uint64{from, log.AppliedIndexOffCore()}
 	case r.SnapshotOfLane != nil:
 		log := n.laneLog(*r.SnapshotOfLane)
-		commit := log.CommitOffCore()
-		for !log.Settled(commit) {
+		commit := log.CommitIndexOffCore()
+		for !log.PollApplied(commit) {
 			if !sleep(ctx, time.Millisecond) {
 				break
 			}

@@ -20,9 +20,9 @@ import (
 func (n *Node) logDiscardedTail(lane uint64, recovered *wal.Recovered) {
 	if cut := recovered.DiscardedTail; cut != nil {
 		n.Log.Warn("log: discarded a torn or corrupt tail", "lane", lane, "segment", cut.Segment,
-			"byte", cut.Position, "bytes", cut.Bytes, "synced_groups", cut.SyncedGroups)
+			"byte", cut.Position, "bytes", cut.Bytes, "synced_groups", cut.SyncedGroupCount)
 	}
-	if recovered.Uncertain != nil {
+	if recovered.UncertainTail != nil {
 		n.Log.Warn("log: this replica may have lost acknowledged entries; it does not vote for a shorter "+
 			"log until it has heard from a leader or from all other replicas", "lane", lane)
 	}
@@ -31,12 +31,12 @@ func (n *Node) logDiscardedTail(lane uint64, recovered *wal.Recovered) {
 // reportLostTail raises a problem if the only voter of a lane has discarded synced groups, which no
 // other voter can supply. The problem lasts until the broker restarts.
 func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.DiscardedTail) {
-	if cut == nil || cut.SyncedGroups == 0 {
+	if cut == nil || cut.SyncedGroupCount == 0 {
 		return
 	}
 	err := fmt.Errorf("%d synced commit groups at byte %d of %s are unreadable and the lane has no other voter, "+
 		"so acknowledged records may be lost; check the disk, and restart the broker "+
-		"to clear this problem", cut.SyncedGroups, cut.Position, cut.Segment)
+		"to clear this problem", cut.SyncedGroupCount, cut.Position, cut.Segment)
 	n.SetFault(health.DiskCorrupt, "the log tail of "+lane.Name(), err)
 }
 
@@ -44,7 +44,7 @@ func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.DiscardedTail) {
 // lost synced commit groups, which may have assigned offsets. The catalog must list no other voter
 // either, because the lost tail may have added a voter.
 func mustSkipOffsets(lane *placement.Lane, recovered *wal.Recovered) bool {
-	lostSynced := recovered.DiscardedTail != nil && recovered.DiscardedTail.SyncedGroups > 0
+	lostSynced := recovered.DiscardedTail != nil && recovered.DiscardedTail.SyncedGroupCount > 0
 	return lostSynced && lane.ID != replicate.CatalogLane && lane.Members().IsSoleVoter(recovered.ReplicaID)
 }
 
@@ -62,7 +62,7 @@ func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, rec
 	}
 
 	// The first write commits the remaining entries, so that the snapshot includes them.
-	err = wal.Prepare(dir, opts, &wal.Write{ReplicaID: id, Term: term, Members: members})
+	err = wal.StoreOffline(dir, opts, &wal.RaftWrite{ReplicaID: id, Term: term, Members: members})
 	if err != nil {
 		return err
 	}
@@ -77,9 +77,9 @@ func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, rec
 	}
 
 	n.skipOffsets(lane, snapshot)
-	err = wal.Prepare(dir, opts,
-		&wal.Write{Term: term, Snapshot: snapshot.Append(nil)},
-		&wal.Write{ReplicaID: id, Term: term + 1, Members: members})
+	err = wal.StoreOffline(dir, opts,
+		&wal.RaftWrite{Term: term, Snapshot: snapshot.Append(nil)},
+		&wal.RaftWrite{ReplicaID: id, Term: term + 1, Members: members})
 	if err != nil {
 		return err
 	}

@@ -202,9 +202,9 @@ func (p *process) now() time.Time {
 func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Options {
 	return func(lane uint64, h *shard.Host) wal.Options {
 		return wal.Options{
-			Lane: lane, Now: p.now, FS: disk, Backend: wal.BackendSync, Notify: h.Loop().WakeOffCore, RunOwner: h.Loop().WakeInlineOffCore,
+			Lane: lane, Now: p.now, FS: disk, Backend: wal.BackendSync, Notify: h.Loop().WakeOffCore, RunOwnerInline: h.Loop().WakeInlineOffCore,
 			SegmentBytes: 256 << 10, ZeroAheadBytes: -1, SpareSegments: 1, ReserveBytes: 1, CheckpointBytes: 64 << 10,
-			IdleMarkDelay: 250*time.Millisecond + time.Duration(lane+1),
+			SyncMarkerDelay: 250*time.Millisecond + time.Duration(lane+1),
 		}
 	}
 }

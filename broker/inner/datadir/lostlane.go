@@ -63,7 +63,7 @@ func (s *Store) acceptedLostLanes(root string, lanes []catalog.Lane) (lost []uin
 		case errors.Is(err, fs.ErrNotExist):
 		case err != nil:
 			return nil, err
-		case log.LogID == lane.LogID && log.Sequence > 0:
+		case log.LogID == lane.LogID && log.LastSequence > 0:
 			return reject("lane %d is not lost; remove the setting", lane.ID)
 		case records > 0 || len(log.Corruption) > 0 || log.LogID == lane.LogID:
 			return reject("%s is not empty; move its contents elsewhere first", log.Dir)

@@ -84,7 +84,7 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 			}
 			if !isState {
 				found[stream].ShardCount++
-				found[stream].RecordCount += shard.Records
+				found[stream].RecordCount += shard.RecordCount
 			}
 		}
 	}

@@ -309,7 +309,7 @@ func inspectLane(root string, id uint64) (log *wal.Inspection, records uint64, e
 		return nil, 0, withPermissionAdvice(err)
 	}
 	for _, shard := range log.Shards {
-		records += shard.Records
+		records += shard.RecordCount
 	}
 	return log, records, nil
 }
@@ -326,16 +326,16 @@ func (d *Dir) MayHaveRecords() bool {
 
 func (s *Store) laneOptions(lane catalog.Lane, notify, runOwner func(), unsynced *atomic.Int64) wal.Options {
 	o := wal.Options{
-		Lane:         lane.ID,
-		LogID:        lane.LogID,
-		Now:          s.config.Now,
-		Notify:       notify,
-		RunOwner:     runOwner,
-		Backend:      s.config.Backend,
-		WrapBackend:  s.meter.backendWrapper(unsynced),
-		SegmentBytes: s.config.SegmentBytes,
-		SyncInterval: s.config.SyncInterval,
-		Log:          func(line string) { s.log.Warn(line) },
+		Lane:           lane.ID,
+		LogID:          lane.LogID,
+		Now:            s.config.Now,
+		Notify:         notify,
+		RunOwnerInline: runOwner,
+		Backend:        s.config.Backend,
+		WrapBackend:    s.meter.backendWrapper(unsynced),
+		SegmentBytes:   s.config.SegmentBytes,
+		SyncInterval:   s.config.SyncInterval,
+		Log:            func(line string) { s.log.Warn(line) },
 	}
 	if s.dir.temporary && o.SegmentBytes == 0 {
 		o.SegmentBytes = tempDirSegmentBytes

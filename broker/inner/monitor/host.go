@@ -143,7 +143,7 @@ func (h *hostSampler) sampleDisk(t *trafficSnapshot, lanes []datadir.LaneStats, 
 		writtenBytes += float64(lane.LogBytes + lane.ZeroedBytes)
 		syncs += float64(lane.Syncs)
 		logBytes += float64(lane.DiskBytes)
-		d.Full = d.Full || lane.Full
+		d.Full = d.Full || lane.IsDiskFull
 	}
 	m["disk_written"] = h.updateCounterRate("written", writtenBytes)
 	m["syncs"] = h.updateCounterRate("syncs", syncs)

@@ -107,7 +107,7 @@ func (m *Monitor) Collect() SampleSet {
 	}
 	for _, lane := range config.Store.Stats() {
 		emit := withLabel(emit, "lane", lane.ID)
-		lane.Metrics(emit)
+		lane.EmitMetrics(emit)
 		emit("felix_storage_lost_total", float64(lane.TimesLost))
 		emit("felix_storage_unsynced_bytes", float64(lane.UnsyncedBytes))
 		emit("felix_storage_recovery_duration_seconds", lane.RecoveryDuration.Seconds())

@@ -115,7 +115,7 @@ func emitShardMetrics(ctx context.Context, s *shard.Stream, streamLabels string,
 	for _, shard := range local {
 		c := contents[shard.Index()]
 		labels := fmt.Sprintf(`{%s,shard="%d"}`, streamLabels, shard.Index())
-		emit("felix_stream_records"+labels, float64(c.Records))
+		emit("felix_stream_records"+labels, float64(c.RecordCount))
 		emit("felix_stream_bytes"+labels, float64(c.Bytes))
 		emit("felix_stream_first_offset"+labels, float64(c.Start))
 		emit("felix_stream_next_offset"+labels, float64(c.End))

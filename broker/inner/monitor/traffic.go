@@ -409,7 +409,7 @@ func (s *subscriberSample) forecastRetentionLoss(lagGrowth float64) {
 	if retention.MaxAge > 0 && (lagGrowth > 0.05 || overtaken) {
 		secondsByAge = (retention.MaxAge.Seconds() - float64(s.Lag)) / min(max(lagGrowth, 0.05), 1)
 	}
-	recordBytes := float64(contents.Bytes) / float64(max(contents.Records, 1))
+	recordBytes := float64(contents.Bytes) / float64(max(contents.RecordCount, 1))
 	unreadBytes := recordBytes * float64(s.LagRecords)
 	growthBytesPerSec := recordBytes * (s.ArrivalRate - s.ReadRate)
 	if retention.MaxBytes > 0 && growthBytesPerSec > 0 {

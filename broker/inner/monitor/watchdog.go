@@ -146,14 +146,14 @@ func (w *watchdog) updateStalls(previous, current progressSnapshot) {
 	}
 	var pendingBytes int64
 	for _, s := range current.lanes {
-		pendingBytes += s.PendingBytes
+		pendingBytes += s.ReservedBytes
 		prev, _ := findLane(previous.lanes, s.ID) // a replica may have been added since
-		isStalled := s.Failed == nil && s.PendingBytes > 0 && prev.PendingBytes > 0 &&
+		isStalled := s.Failure == nil && s.ReservedBytes > 0 && prev.ReservedBytes > 0 &&
 			s.Batches == prev.Batches && s.Groups == prev.Groups
 		text := fmt.Sprintf("lane %d has records to write, but its disk is not responding", s.ID)
 		w.updateComponentStall(fmt.Sprintf("lane %d", s.ID), isStalled, &w.laneStalls,
 			stall{code: health.DiskSlow, description: text},
-			"pending_bytes", s.PendingBytes, "groups", s.Groups, "backend", s.Backend)
+			"pending_bytes", s.ReservedBytes, "groups", s.Groups, "backend", s.Backend)
 	}
 	for _, s := range previous.lanes {
 		if _, exists := findLane(current.lanes, s.ID); !exists {
@@ -173,7 +173,7 @@ func (w *watchdog) updateStalls(previous, current progressSnapshot) {
 	}
 	for _, c := range previous.corruptions {
 		if !slices.Contains(current.corruptions, c) {
-			w.logLater(slog.LevelInfo, "corrupt records are no longer retained", "shard", c.Name,
+			w.logLater(slog.LevelInfo, "corrupt records are no longer retained", "shard", c.ShardName,
 				"from", uint64(c.From), "to", uint64(c.To))
 			delete(w.stallsByComponent, c.Error())
 		}

@@ -18,7 +18,7 @@ func TestWatchdog(t *testing.T) {
 		return progressSnapshot{
 			loops:  []core.LoopStats{{ID: 0, Passes: 1, Tasks: 1}, {ID: 1, Passes: 1, Tasks: 1}},
 			queues: []service.QueueStats{{Core: 0, WaitingPublishes: 3, SlotsFreed: 1}, {Core: 1}},
-			lanes:  []datadir.LaneStats{{ID: 4}, {ID: 5, Stats: wal.Stats{PendingBytes: 10, Batches: 1}}},
+			lanes:  []datadir.LaneStats{{ID: 4}, {ID: 5, Stats: wal.Stats{ReservedBytes: 10, Batches: 1}}},
 		}
 	}
 	later := moving() // every component with work has made progress
@@ -83,7 +83,7 @@ func TestWatchdogNotifiesWithoutItsLock(t *testing.T) {
 			w.mu.Unlock()
 		}
 	}
-	hung := progressSnapshot{lanes: []datadir.LaneStats{{ID: 5, Stats: wal.Stats{PendingBytes: 10}}}}
+	hung := progressSnapshot{lanes: []datadir.LaneStats{{ID: 5, Stats: wal.Stats{ReservedBytes: 10}}}}
 	if w.detectStalls(hung, hung); !notified || w.unreadyReasons() == nil {
 		t.Error("the stall is not told, or with the lock that /live takes")
 	}

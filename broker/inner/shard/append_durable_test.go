@@ -150,7 +150,7 @@ func TestDuplicateWaitsForOriginalCommit(t *testing.T) {
 }
 
 func TestFsyncModeOfAStream(t *testing.T) {
-	b := openBroker(t, options{}, durable{dir: t.TempDir(), wal: wal.Options{IdleMarkDelay: time.Hour, SyncInterval: time.Hour}})
+	b := openBroker(t, options{}, durable{dir: t.TempDir(), wal: wal.Options{SyncMarkerDelay: time.Hour, SyncInterval: time.Hour}})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	base := record.Offset(0)
 	syncs := func() uint64 {

@@ -263,7 +263,7 @@ func TestKeyExpiryIgnoresClockJumps(t *testing.T) {
 	var wall atomic.Int64
 	wall.Store(time.Date(2026, 12, 1, 0, 0, 0, 0, time.UTC).UnixMicro())
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{
-		IdleMarkDelay: time.Hour, Now: func() time.Time { return time.UnixMicro(wall.Load()) },
+		SyncMarkerDelay: time.Hour, Now: func() time.Time { return time.UnixMicro(wall.Load()) },
 	}}
 	o := options{host: HostConfig{NowMicros: wall.Load}}
 	b := openBroker(t, o, d)

@@ -264,7 +264,7 @@ func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o Out
 		return Overloaded, true
 	}
 	if cl.reservedBytes == 0 {
-		bytes += wal.BatchCost
+		bytes += wal.MaxBatchOverheadBytes
 	}
 	if err := cl.lane.Log().Reserve(bytes, mayUseReserve); err != nil {
 		return outcomeOfLogError(err), errors.Is(err, wal.ErrBusy)
@@ -398,10 +398,10 @@ func (cl *changelog) flush(l *core.Loop) bool {
 	if n := len(cl.waiters); n > cl.firstWaiter && cl.waiters[n-1].upTo > cl.committingUpTo {
 		if cl.bufferedChanges == 0 {
 			// A waiter needs lazy changes that are already written. Sync a no-op to commit them.
-			if err := cl.lane.Log().Reserve(wal.BatchCost+changeHeaderBytes, true); err != nil {
+			if err := cl.lane.Log().Reserve(wal.MaxBatchOverheadBytes+changeHeaderBytes, true); err != nil {
 				return cl.handleWriteError(l, err)
 			}
-			cl.reservedBytes += wal.BatchCost + changeHeaderBytes
+			cl.reservedBytes += wal.MaxBatchOverheadBytes + changeHeaderBytes
 			cl.bufferChange(slotNoOp, nil)
 		}
 		cl.needsSync = true

@@ -487,7 +487,7 @@ func TestChangelogOnFullDisk(t *testing.T) {
 	// allows trimming up to the last put
 	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() })
 	b.eventually(s, "there is room again", func(*core.Loop) bool {
-		return !s.log.lane.Log().StatsOffCore().Full
+		return !s.log.lane.Log().StatsOffCore().IsDiskFull
 	})
 	check(t, "outcome after", submit(false), Appended)
 }

@@ -162,7 +162,7 @@ func (ln *Lane) Route() Route { return *ln.route.Load() }
 func (ln *Lane) BootstrapRaftOffCore(members replicate.Members) (err error) {
 	failed := ln.host.runOnLoop(func(*core.Loop) {
 		id := members.Voters[0]
-		err = ln.Log().Store(&wal.Write{Term: ln.term, ReplicaID: id, Members: members.Encode()})
+		err = ln.Log().Store(&wal.RaftWrite{Term: ln.term, ReplicaID: id, Members: members.Encode()})
 		if err == nil {
 			ln.role = bootstrapping
 			ln.bootstrapReplicaID = id

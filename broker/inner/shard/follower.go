@@ -24,7 +24,7 @@ func (m *raftStateMachine) OnEntry(term wal.Term, data []byte) {
 	}
 	if ln.role == bootstrapping || ln.role != following && term == ln.term {
 		if len(data) > 0 {
-			ln.Log().Complete(ln)
+			ln.Log().CompleteProposal(ln)
 		}
 		return
 	}
@@ -153,7 +153,7 @@ func (ln *Lane) loadShards() {
 // restoreFrom restores the shard and its side log from the lane while the loops are running.
 func (s *Shard) restoreFrom(r restorer) {
 	for _, id := range []uint64{s.log.id, s.log.id | ChangelogIDBit} {
-		t, known := r.log.ShardOffCore(id)
+		t, known := r.log.ShardSnapshotOffCore(id)
 		if !known {
 			continue
 		}

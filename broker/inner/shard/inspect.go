@@ -56,8 +56,8 @@ func (s *Shard) StoredBytesOffCore() int64 {
 // Contents returns the offset range, size and timestamps of each shard, in shard order. It may
 // block on the disk and on other nodes, and must not be called on an event loop. It returns
 // ctx.Err() if ctx ends first.
-func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
-	all := make([]wal.Contents, len(s.Shards))
+func (s *Stream) Contents(ctx context.Context) ([]wal.ShardContents, error) {
+	all := make([]wal.ShardContents, len(s.Shards))
 	store := func(i uint32, resp *RPCResponse) { all[i] = resp.Contents }
 	if s.Config.Durable {
 		for i, shard := range s.Shards {
@@ -77,16 +77,16 @@ func (s *Stream) Contents(ctx context.Context) ([]wal.Contents, error) {
 }
 
 // ringContents summarizes the records in the shard's ring.
-func (s *Shard) ringContents() (c wal.Contents) {
+func (s *Shard) ringContents() (c wal.ShardContents) {
 	c.Bytes, c.FirstTimeMicros, c.LastTimeMicros = s.ring.SizeAndTimeRange()
 	c.Start, c.End = s.Bounds()
-	c.Records = uint64(c.End - c.Start)
+	c.RecordCount = uint64(c.End - c.Start)
 	return c
 }
 
 // logContents summarizes the records of a durable shard. If the index lacks the first record's
 // timestamp, it reads that record and caches the timestamp until the start offset moves.
-func (s *Shard) logContents() wal.Contents {
+func (s *Shard) logContents() wal.ShardContents {
 	c := s.storedContents()
 	if c.FirstTimeMicros != 0 || c.Start == c.End {
 		return c

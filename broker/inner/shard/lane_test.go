@@ -218,7 +218,7 @@ func TestFullDisk(t *testing.T) {
 	a := payload()
 	a.Idempotent, a.ProducerID, a.Sequence = true, 1, uint64(n-1)
 	check(t, "outcome on a full disk", b.publish(s, a).Outcome, DiskFull)
-	check(t, "full", s.log.lane.Log().StatsOffCore().Full, true)
+	check(t, "full", s.log.lane.Log().StatsOffCore().IsDiskFull, true)
 	b.eventually(s, "retention makes room, also without a snapshot of the producers", func(l *core.Loop) bool {
 		_ = s.advanceStartOffset(l, n-1, wal.Periodic)
 		return s.log.startOffset == n-1
@@ -237,7 +237,7 @@ func TestFullDisk(t *testing.T) {
 		}
 	}
 	check(t, "outcome with room again", outcome, Appended)
-	b.eventually(s, "no longer full", func(*core.Loop) bool { return !s.log.lane.Log().StatsOffCore().Full })
+	b.eventually(s, "no longer full", func(*core.Loop) bool { return !s.log.lane.Log().StatsOffCore().IsDiskFull })
 }
 
 // A stuckBackend blocks writes until its gate is closed.

@@ -72,7 +72,7 @@ type clusterState struct {
 
 // stepRaft drives the Raft replica for one loop pass and performs the resulting role changes.
 func (ln *Lane) stepRaft(l *core.Loop) (progress int) {
-	if ln.role == bootstrapping && ln.replica == nil && ln.Log().TakeStoredCount() > 0 {
+	if ln.role == bootstrapping && ln.replica == nil && ln.Log().TakeStoredWriteCount() > 0 {
 		recovered := &wal.Recovered{ReplicaID: ln.bootstrapReplicaID, Term: ln.term}
 		first, err := replicate.New(ln.Log(), recovered, (*raftStateMachine)(ln))
 		ln.replica = first
@@ -148,7 +148,7 @@ func (s *Shard) startServing(l *core.Loop) {
 		s.watermarks = watermarks{first, first, first}
 		s.ring.Init(s.host.fanoutState, &s.topic, first)
 	} else {
-		if t, _ := ln.Log().ShardOffCore(s.log.id); s.stream.Config.Kind != KindCache {
+		if t, _ := ln.Log().ShardSnapshotOffCore(s.log.id); s.stream.Config.Kind != KindCache {
 			s.setBounds(t.Start, t.End)
 			s.ring.Init(s.host.fanoutState, nil, s.appended)
 		}
@@ -163,7 +163,7 @@ func (s *Shard) startServing(l *core.Loop) {
 
 // resumeAsLeader makes the changelog continue from the checkpoint that the previous leader wrote.
 func (cl *changelog) resumeAsLeader(l *core.Loop) {
-	t, _ := cl.lane.Log().ShardOffCore(cl.id)
+	t, _ := cl.lane.Log().ShardSnapshotOffCore(cl.id)
 	var saved [256]record.Offset
 	for _, r := range t.Slots {
 		saved[r.Slot] = r.Offset

@@ -65,7 +65,7 @@ func (c outcomeChan) OnCacheResponse(_ *core.Loop, r *CacheRequest) { c <- r.Out
 
 // ContentsOffCore returns the offset range, size and timestamps of the shard's records, as seen by
 // its leader.
-func (s *Shard) ContentsOffCore(ctx context.Context) (wal.Contents, error) {
+func (s *Shard) ContentsOffCore(ctx context.Context) (wal.ShardContents, error) {
 	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcInspect})
 	return resp.Contents, err
 }
@@ -74,7 +74,7 @@ func (s *Shard) ContentsOffCore(ctx context.Context) (wal.Contents, error) {
 // copies the records on the calling goroutine.
 func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]Record, record.Offset, error) {
 	var frames []*fanout.Frame
-	var contents wal.Contents
+	var contents wal.ShardContents
 	err := s.host.runOnLoop(func(*core.Loop) {
 		contents = s.ringContents()
 		frames = s.ring.ReadFrames(nil, from, maxRecords, maxBytes)
@@ -107,7 +107,7 @@ func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]R
 func (s *Shard) ringOffsetForTime(micros int64) (offset record.Offset, ok bool, err error) {
 	err = s.host.runOnLoop(func(*core.Loop) {
 		contents := s.ringContents()
-		offset = contents.Start + record.Offset(sort.Search(int(contents.Records), func(i int) bool {
+		offset = contents.Start + record.Offset(sort.Search(int(contents.RecordCount), func(i int) bool {
 			frames := s.ring.ReadFrames(nil, contents.Start+record.Offset(i), 1, 0)
 			defer fanout.ReleaseAll(frames)
 			return len(frames) > 0 && frames[0].AppendMicros >= micros

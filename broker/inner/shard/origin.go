@@ -88,7 +88,7 @@ func (s *Shard) writeFirstOffset() error {
 
 // storedContents returns the lane's summary of a durable shard. A shard that has not been written
 // yet is empty at its first offset. Any goroutine may call it.
-func (s *Shard) storedContents() wal.Contents {
+func (s *Shard) storedContents() wal.ShardContents {
 	c := s.log.lane.Log().ContentsOffCore(s.log.id)
 	first := s.stream.FirstOffset()
 	c.Start = max(c.Start, first)

@@ -300,7 +300,7 @@ func (ln *Lane) corruptionError(found *wal.CorruptionError, name string) error {
 // recordCorruption sets the log's name in found, and tracks the corrupt range unless it overlaps a
 // known range.
 func (r *readPool) recordCorruption(lane *wal.Lane, found *wal.CorruptionError, name string) {
-	found.Name = name
+	found.ShardName = name
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	known := slices.ContainsFunc(r.corruptions, func(d corruption) bool {

@@ -54,7 +54,7 @@ type RPCResponse struct {
 	Offset         record.Offset       `json:"offset,omitzero"`
 	Found          bool                `json:"found,omitzero"`
 	Page           []Record            `json:"page,omitzero"`
-	Contents       wal.Contents        `json:"contents,omitzero"`
+	Contents       wal.ShardContents   `json:"contents,omitzero"`
 	Groups         []GroupView         `json:"groups,omitzero"`
 	Cache          CacheContents       `json:"cache,omitzero"`
 	DeadRecord     *DeadRecord         `json:"dead_record,omitzero"`

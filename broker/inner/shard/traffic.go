@@ -167,8 +167,8 @@ type TrafficSample struct {
 	AckP99         time.Duration
 	HotKeys        []HotKey
 
-	Contents       wal.Contents  // of the local replica; FirstTimeMicros may be 0
-	Retention      wal.Retention // the effective limits
+	Contents       wal.ShardContents // of the local replica; FirstTimeMicros may be 0
+	Retention      wal.Retention     // the effective limits
 	Groups         []GroupSample
 	HasSubscribers bool
 
