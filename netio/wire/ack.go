@@ -8,12 +8,13 @@ import (
 	"felix/wal/record"
 )
 
-// Owner identifies the broker that owns a shard. An Ack includes it if the batch was forwarded to
-// that broker.
-type Owner struct {
+// A ShardOwnerHint identifies the broker that owns a shard. An Ack includes it if the batch was
+// forwarded to that broker.
+type ShardOwnerHint struct {
 	NodeID string
 	Addr   string // host:port for clients; empty when unknown
-	// ownership generation; a client ignores an Owner older than the last that it saw
+	// Generation is the ownership generation of the shard. A client ignores a hint with a lower
+	// generation than it has already seen.
 	Generation uint64
 }
 
@@ -33,7 +34,7 @@ type Ack struct {
 	RetryAfterMillis uint64 // minimum delay before a retry; 0 means no delay
 	HasDetail        bool
 
-	Owner *Owner // nil unless the batch was forwarded
+	Owner *ShardOwnerHint // nil unless the batch was forwarded
 
 	// Offset is the offset of the batch's first record; record i is at Offset + i. It is valid if
 	// the publish succeeded and HasOffset is set, which the broker does only when it acks after the
@@ -69,8 +70,9 @@ func (a *Ack) Flags() Flags {
 	return flags
 }
 
-// AppendAck appends a to dst as a complete frame. Strings are truncated to 65,535 bytes. HasOffset
-// is ignored for a failure, and HasCode for a success. It allocates only if dst lacks capacity.
+// AppendAck appends the ack to dst as a complete frame. Strings are truncated to 65,535 bytes.
+// HasOffset is ignored for a failure, and HasCode for a success. It allocates only if dst lacks
+// capacity.
 func AppendAck(dst []byte, a *Ack) []byte {
 	start := len(dst)
 	flags := a.Flags()
@@ -119,9 +121,9 @@ func AppendAckOK(dst []byte, requestID uint64, offset record.Offset, hasOffset b
 	return dst
 }
 
-// Parse decodes the body of an ack frame into a. Strings are copied, so only a success without an
-// owner is decoded without allocating. Trailing bytes are ignored. Errors wrap ErrMalformed and
-// leave the contents of a unspecified.
+// Parse decodes the body of an ack frame into the receiver. Strings are copied, so only a success
+// without an owner is decoded without allocating. Trailing bytes are ignored. Errors wrap
+// ErrMalformed and leave the contents of the receiver unspecified.
 func (a *Ack) Parse(flags Flags, body []byte) error {
 	*a = Ack{}
 	if flags.Kind() != FrameAck {
@@ -172,7 +174,7 @@ func (a *Ack) Parse(flags Flags, body []byte) error {
 	}
 	a.Message, a.Reason = string(message), string(reason)
 	if flags&FlagAckOwner != 0 {
-		a.Owner = &Owner{NodeID: string(nodeID), Addr: string(addr), Generation: generation}
+		a.Owner = &ShardOwnerHint{NodeID: string(nodeID), Addr: string(addr), Generation: generation}
 	}
 	return nil
 }

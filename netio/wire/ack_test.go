@@ -10,7 +10,7 @@ import (
 
 // sampleAcks returns a failed ack and a successful ack, each with all its optional parts.
 func sampleAcks() []*Ack {
-	owner := &Owner{NodeID: "b2", Addr: "10.0.0.2:5000", Generation: 5}
+	owner := &ShardOwnerHint{NodeID: "b2", Addr: "10.0.0.2:5000", Generation: 5}
 	return []*Ack{
 		{RequestID: 9, Failed: true, Message: "moving", HasCode: true, Code: CodeShardUnavailable,
 			Retry: RetryRetry, HasDetail: true,

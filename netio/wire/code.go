@@ -2,8 +2,8 @@ package wire
 
 import "strconv"
 
-// Code identifies the cause of an error, for people and metrics. Clients decide how to react from
-// the Retry class that accompanies it.
+// Code identifies the cause of an error in logs and metrics. To decide how to react, clients use
+// the Retry class that accompanies the code.
 type Code uint16
 
 // The error codes. The value 0 is never sent; it represents a missing code or an unknown code name.

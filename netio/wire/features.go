@@ -15,7 +15,7 @@ const (
 	FeatureGroupDeadLetters    Features = 0x10        // listing, discarding and redriving dead letters
 	FeatureStreamShards        Features = 0x20        // StreamShards
 	FeatureCacheWatch          Features = 0x40        // CacheWatch
-	FeatureCacheWatchRetained  Features = 0x80        // CacheWatch.SendCurrentValues
+	FeatureCacheWatchRetained  Features = 0x80        // CacheWatch.Retained
 	FeatureCounters            Features = 0x100       // CounterAdd and CounterGet
 	FeatureIdempotentProducer  Features = 0x200       // ProducerInit, PublishIdempotent and PublishRefused
 	FeatureCacheShards         Features = 0x400       // CacheShards
@@ -28,7 +28,7 @@ const (
 	FeatureStreamPublishWindow Features = 0x2_0000    // a publish window per stream instead of per connection
 	FeatureShardOwners         Features = 0x4_0000    // ShardOwners
 	FeatureAckOnCommit         Features = 0x8_0000    // acks only after the records are written
-	FeatureGroupConsumer       Features = 0x10_0000   // GroupPoll.Consumer and GroupPoll.ReclaimMemberID
+	FeatureGroupConsumer       Features = 0x10_0000   // GroupPoll.Consumer and GroupPoll.Reclaim
 	FeatureSubscriptionLagged  Features = 0x20_0000   // SubscriptionLagged
 	FeatureGroupSkipped        Features = 0x40_0000   // GroupRecord.SkippedBefore
 	FeatureGroupPublisher      Features = 0x80_0000   // GroupRecord.Publisher

@@ -109,8 +109,8 @@ func (o *jsonObjectIndex) find(name string) (value []byte, ok bool) {
 	return value, true
 }
 
-// A jsonScanner validates and skips over JSON text. It stops at the first syntax error and keeps its
-// description in problem.
+// A jsonScanner validates and skips over JSON text. It stops at the first syntax error and keeps
+// its description in errorText.
 type jsonScanner struct {
 	text      []byte
 	pos       int
@@ -297,8 +297,8 @@ func (s *jsonScanner) scanString() []byte {
 // skipUnescapedChars returns the index of the first quote, backslash or control character at or
 // after pos, or len(text) if there is none.
 //
-// Payloads are long strings without escapes, so it tests 8 bytes at a time. In the mask found, the
-// top bit of every matching byte is set. False positives occur only above a true match, so the
+// Payloads are long strings without escapes, so it tests 8 bytes at a time with a bit mask in which
+// the top bit of every matching byte is set. False positives occur only above a true match, so the
 // lowest set bit is exact.
 func skipUnescapedChars(text []byte, pos int) int {
 	const ones, tops = 0x0101010101010101, 0x8080808080808080

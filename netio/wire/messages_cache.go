@@ -27,9 +27,9 @@ func (k *CacheKey) encodeOrDecode(f *fieldCodec) {
 // An IdempotencyKey makes a write safe to retry: the broker applies the write once and returns the
 // original response for duplicates. It requires FeatureIdempotentWrites.
 //
-// Sequence numbers a producer's writes to a shard, starting at 0. The producer sends the next write
-// only after it has received the previous response. The broker responds with PublishRefused if the
-// sequence is out of order or it no longer knows the producer.
+// The Sequence field counts a producer's writes to a shard, starting at 0. The producer sends the
+// next write only after it has received the previous response. The broker responds with
+// PublishRefused if the sequence is out of order or it no longer knows the producer.
 type IdempotencyKey struct {
 	HasSequence          bool // false if the write has no idempotency key
 	ProducerID, Sequence uint64
@@ -42,8 +42,8 @@ func (n *IdempotencyKey) encodeOrDecode(f *fieldCodec) {
 	}
 }
 
-// Idempotency returns n. It gives all messages that embed an IdempotencyKey a common method for
-// accessing it.
+// Idempotency returns its receiver. Messages that embed an IdempotencyKey inherit this method, so
+// callers can reach the key through an interface.
 func (n *IdempotencyKey) Idempotency() *IdempotencyKey { return n }
 
 // CachePut stores a value under a key. The success response is CacheOK, or OK if the request has no
@@ -116,7 +116,8 @@ type CacheValue struct {
 	RequestID    uint64
 	HasRequestID bool
 	Version      record.Offset
-	// set only for a CacheGet hit, if the client offered FeatureCacheConditional
+	// HasVersion is set only if a CacheGet found a value and the client offered
+	// FeatureCacheConditional.
 	HasVersion bool
 }
 

@@ -14,7 +14,8 @@ type PublishIf struct {
 	HasShard       bool // if set, Shard overrides routing by key
 	ExpectedOffset record.Offset
 	RequestID      uint64
-	// every record starts with its key and headers (see record.Split); needs FeatureRecordAttributes
+	// HasAttributes is set if every record starts with its key and headers (see record.Split). It
+	// needs FeatureRecordAttributes.
 	HasAttributes bool
 	IdempotencyKey
 }

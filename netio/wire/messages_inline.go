@@ -15,7 +15,8 @@ package wire
 // TLS close_notify without a Goodbye is a normal end of stream, after all responses have been sent.
 // Any other termination is a lost connection.
 type Goodbye struct {
-	// same as the QUIC close codes: 0 shutdown, 1 authentication timeout, 2 overloaded
+	// CloseCode has the same values as the QUIC close code: 0 for shutdown, 1 for an authentication
+	// timeout and 2 for overload.
 	CloseCode uint64
 	Message   string // human-readable reason
 }

@@ -122,7 +122,8 @@ func (m *ProducerInitOK) encodeOrDecode(f *fieldCodec) {
 type PublishOK struct {
 	RequestID uint64
 	Offset    record.Offset // offset of the first record
-	// set only if the client offered FlagAckOffset and the ack follows the write
+	// HasOffset is set only if the client offered FlagAckOffset and the broker acknowledged after
+	// writing the records.
 	HasOffset bool
 }
 

@@ -11,7 +11,8 @@ type StreamRead struct {
 	End        record.Offset // exclusive end offset
 	HasEnd     bool          // if false, read up to the tail
 	MaxRecords uint64        // 0 selects the broker's limit
-	// total payload size; 0 selects the broker's limit; a larger record is returned alone
+	// MaxBytes limits the total payload size; 0 selects the broker's limit. A larger record is
+	// returned in a page of its own.
 	MaxBytes  uint64
 	RequestID uint64
 }
@@ -30,9 +31,11 @@ func (m *StreamRead) encodeOrDecode(f *fieldCodec) {
 
 // StreamRecords is the response to StreamRead.
 type StreamRecords struct {
-	// in offset order, with gaps for removed records; empty if there are none yet
+	// Records is in offset order and has gaps where records were removed. It is empty if the range
+	// has no records yet.
 	Records []StreamRecord
-	// start of the next page; the read is complete when it reaches StreamRead.End
+	// NextOffset is the start of the next page. The read is complete when it reaches
+	// StreamRead.End.
 	NextOffset  record.Offset
 	RequestID   uint64
 	Incarnation record.Incarnation // the stream's incarnation; 0 without FeatureIncarnations

@@ -48,7 +48,8 @@ type StreamShardsView struct {
 	Shards    uint32 // 0 if the broker does not know the stream
 	RequestID uint64
 	Routing   record.Routing // omitted for RoutingModulo
-	// explains a shard count of 0, if its HasCode is set; needs FeatureExtendedResponses
+	// Rejection explains why the shard count is 0. It is valid if its HasCode field is set, and
+	// needs FeatureExtendedResponses.
 	Rejection Error
 }
 
@@ -109,7 +110,8 @@ type ShardOwner struct {
 	NodeID     string // empty if unknown
 	Addr       string // host:port; empty if unknown
 	Generation uint64 // 0 outside a cluster
-	// if the shard is unavailable, a reason such as ReasonMoving; otherwise empty
+	// Unavailable is the reason why the shard is unavailable, such as ReasonMoving. It is empty if
+	// the shard is available.
 	Unavailable string
 }
 

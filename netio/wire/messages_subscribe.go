@@ -2,10 +2,10 @@ package wire
 
 import "felix/wal/record"
 
-// LiveOffsetBias is added to the tail offset in Subscribed.LiveOffset, so that no record ever
-// reaches the live offset. Published clients drop live events when their queue is full, but apply
-// backpressure to older events; the bias makes them apply backpressure to all events. The sum is
-// still exact in a float64.
+// LiveOffsetBias is a large constant that the broker adds to Subscribed.LiveOffset to keep the
+// published clients from dropping events. When their queue is full, those clients drop events at or
+// above the live offset, but apply backpressure for earlier events. With the bias, no record ever
+// reaches the live offset. The sum is still exact in a float64.
 //
 // A client may resume at the live offset, so the broker subtracts the bias from any start offset
 // that is at least this large.
@@ -19,7 +19,8 @@ type Subscribe struct {
 	Start             record.Start
 	Shard             uint32 // 0 when absent
 	HasShard          bool
-	// requested size of the broker's queue, in batches; the broker clamps it
+	// QueueCapacity is the requested size of the broker's queue, in batches. The broker clamps it
+	// to its own limits.
 	QueueCapacity    uint64
 	HasQueueCapacity bool
 }
@@ -40,10 +41,12 @@ type Subscribed struct {
 	SubscriptionID uint64
 	StartOffset    record.Offset // first offset this subscription will see
 	HasStartOffset bool
-	// tail offset when the subscription started, possibly plus LiveOffsetBias
+	// LiveOffset is the shard's next offset when the subscription started. It may include
+	// LiveOffsetBias.
 	LiveOffset    record.Offset
 	HasLiveOffset bool
-	// granted queue size in batches; present only if the client requested a size
+	// QueueCapacity is the granted queue size in batches. It is present only if the client
+	// requested a size.
 	QueueCapacity    uint64
 	HasQueueCapacity bool
 	// Incarnation and Shards are the stream's incarnation and shard count. They are 0 without

@@ -44,10 +44,11 @@ func (m *CacheWatch) encodeOrDecode(f *fieldCodec) {
 type CacheWatchStarted struct {
 	SubscriptionID uint64
 	ResumeOffset   record.Offset // every change at or after this offset is delivered
-	// the requested history was compacted, so the current values are sent instead
+	// Resnapshot is set if the requested changes were compacted, so that the broker sends the
+	// current values instead.
 	Resnapshot       bool
 	RetainedCount    uint64 // number of current values that precede the changes
-	HasRetainedCount bool   // set if and only if CacheWatch.SendCurrentValues was set
+	HasRetainedCount bool   // set if and only if CacheWatch.Retained was set
 	Shards           uint32 // the cache's shard count; 0 without FeatureIncarnations
 }
 

@@ -13,7 +13,8 @@ import (
 type AckMode uint8
 
 const (
-	// no ack; JSON omits the field, and a binary publish omits FlagPublishAcked
+	// AckNone requests no ack. A JSON publish omits the field, and a binary publish omits
+	// FlagPublishAcked.
 	AckNone       AckMode = 0
 	AckPerMessage AckMode = 1
 	AckPerBatch   AckMode = 2

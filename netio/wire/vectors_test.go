@@ -204,7 +204,7 @@ func (v *vector) checkAck(t *testing.T) {
 		want.HasDetail, want.Reason, want.RetryAfterMillis = true, v.Detail.Reason, v.Detail.RetryAfterMillis
 	}
 	if v.Owner != nil {
-		want.Owner = &Owner{NodeID: v.Owner.NodeID, Addr: v.Owner.Addr, Generation: v.Owner.Generation}
+		want.Owner = &ShardOwnerHint{NodeID: v.Owner.NodeID, Addr: v.Owner.Addr, Generation: v.Owner.Generation}
 	}
 	if v.Offset != nil {
 		want.HasOffset, want.Offset = true, *v.Offset

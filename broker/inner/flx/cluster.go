@@ -55,23 +55,23 @@ func (s *Server) topology() []wire.Broker {
 }
 
 // leaderOf returns who serves a shard in a cluster, without a NodeID while nobody does; ok is false outside one.
-func (s *Server) leaderOf(shard *shard.Shard) (owner wire.Owner, ok bool) {
+func (s *Server) leaderOf(shard *shard.Shard) (owner wire.ShardOwnerHint, ok bool) {
 	route, ok := shard.Route()
 	c := s.cluster.Load()
 	if !ok || c == nil {
 		return owner, false
 	}
 	b := (*c).Broker(route)
-	return wire.Owner{NodeID: b.NodeID, Addr: b.Addr, Generation: service.LeaderGeneration(shard, uint64(route.Term))}, true
+	return wire.ShardOwnerHint{NodeID: b.NodeID, Addr: b.Addr, Generation: service.LeaderGeneration(shard, uint64(route.Term))}, true
 }
 
 // cachedLeaderOf is leaderOf for the answers of a loop, which come many at a time.
-func (cs *coreState) cachedLeaderOf(sh *shard.Shard) wire.Owner {
+func (cs *coreState) cachedLeaderOf(sh *shard.Shard) wire.ShardOwnerHint {
 	route, _ := sh.Route()
 	owner := cs.owners[route]
 	if owner.NodeID == "" {
 		if owner, _ = cs.server.leaderOf(sh); len(cs.owners) > maxCachedOwners || cs.owners == nil {
-			cs.owners = make(map[shard.Route]wire.Owner)
+			cs.owners = make(map[shard.Route]wire.ShardOwnerHint)
 		}
 		cs.owners[route] = owner
 	}

@@ -15,8 +15,8 @@ type coreState struct {
 	server     *Server
 	dispatcher *service.Dispatcher
 
-	streamsToFlush []*clientStream            // streams with responses to write, without duplicates
-	owners         map[shard.Route]wire.Owner // see cachedLeaderOf
+	streamsToFlush []*clientStream                     // streams with responses to write, without duplicates
+	owners         map[shard.Route]wire.ShardOwnerHint // see cachedLeaderOf
 
 	counters coreCounters
 	active   bool // there was activity since the last Poll
