@@ -54,15 +54,15 @@ func (b *Broker) initAuthentication(state *catalog.State) error {
 		AllowPrivate:  c.OIDCAllowPrivate,
 	})
 	b.sessions = auth.NewSessions(auth.Config{
-		AllowAll:          b.authDisabled.Load,
-		LocalCheck:        b.membership.checkCredential,
-		Secrets:           b.keyring.Secrets,
-		AdminKeyHash:      func() []byte { return *cmp.Or(b.credentials.adminKeyHash.Load(), new([]byte)) },
-		ClientCAs:         b.credentials.clientCAs.Load,
-		ProviderKeys:      b.oidcKeys.Keys,
-		Algorithms:        c.oidcAlgorithms,
-		ExpiryGrace:       max(c.SessionMaxAge, 0),
-		AcquireVerifySlot: newTokenVerifyLimiter(runtime.GOMAXPROCS(0)),
+		IsAuthDisabled:     b.authDisabled.Load,
+		CheckLocalDenylist: b.membership.checkCredential,
+		SigningSecrets:     b.keyring.Secrets,
+		AdminKeyHash:       func() []byte { return *cmp.Or(b.credentials.adminKeyHash.Load(), new([]byte)) },
+		ClientCAs:          b.credentials.clientCAs.Load,
+		ProviderKeys:       b.oidcKeys.Keys,
+		Algorithms:         c.oidcAlgorithms,
+		ExpiryGrace:        max(c.SessionMaxAge, 0),
+		AcquireVerifySlot:  newTokenVerifyLimiter(runtime.GOMAXPROCS(0)),
 	}, func(tenant string, view func(*rbac.Tenant)) { b.catalog.ViewAccess(tenant, view) })
 	return nil
 }
@@ -132,7 +132,7 @@ func (b *Broker) maintenanceLoop() {
 			return
 		case <-ticker.C:
 		}
-		b.sessions.Sweep(b.config.Now())
+		b.sessions.SweepExpired(b.config.Now())
 		b.service.MeasureUsage()
 		b.membership.runMaintenance()
 		b.oidcKeys.Refresh(b.catalog.Issuers())

@@ -29,8 +29,8 @@ func newKey(t *testing.T, b *Broker) string {
 	t.Helper()
 	text := api.FormatKey(DefaultName, "ann", [32]byte{1})
 	hash := sha256.Sum256([]byte(text))
-	for _, change := range []rbac.Change{{Key: &rbac.Key{Name: "ann", Hash: hash[:]}},
-		{Grouping: &rbac.Grouping{User: "key:ann", Role: "role:admin"}}} {
+	for _, change := range []rbac.Change{{Key: &rbac.APIKey{Name: "ann", Hash: hash[:]}},
+		{RoleBinding: &rbac.RoleBinding{User: "key:ann", Role: "role:admin"}}} {
 		if _, err := b.Catalog().ChangeAccess(testContext(t), root, DefaultName, change); err != nil {
 			t.Fatal(err)
 		}
@@ -168,7 +168,7 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 		b.Catalog().ViewAccess(DefaultName, func(tenant *rbac.Tenant) {
 			now := b.config.Now()
 			var err error
-			text, err = b.sessions.Config().Mint(tenant, rbac.Identity{Principal: "key:ann", Via: "key:ann"},
+			text, err = b.sessions.Config().MintToken(tenant, rbac.Identity{Principal: "key:ann", AuthenticatedBy: "key:ann"},
 				[]string{auth.AudienceBroker}, now, now.Add(auth.TokenLifetime))
 			if err != nil {
 				t.Fatal(err)

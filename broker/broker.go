@@ -247,29 +247,29 @@ func (b *Broker) start(ctx context.Context) (err error) {
 			secure = b.credentials.tlsConfig()
 		}
 		b.admin, err = admin.Listen(admin.Config{
-			Listen:        c.adminAddr,
-			TLS:           secure,
-			SocketPath:    socket,
-			Catalog:       b.catalog,
-			Sessions:      b.sessions,
-			Now:           c.Now,
-			Providers:     b.oidcKeys,
-			TokenTTL:      c.TokenLifetime,
-			Subscriptions: b.monitor.Subscriptions,
-			Health:        b.monitor,
-			Live:          b.Live,
-			Service:       b.service,
-			OnRejected:    b.service.RecordRejection,
-			Readiness:     b.readiness,
-			WriteMetrics:  b.WriteMetrics,
-			RotateSecret:  b.rotateSigningSecret,
-			Quota:         b.service.Quota,
-			Cluster:       &b.membership,
-			Configuration: b,
-			Backup:        b.Backup,
-			Node:          b.describeNode,
-			Doctor:        b.newDoctorConfig(),
-			Logger:        c.Logger,
+			ListenAddr:          c.adminAddr,
+			TLS:                 secure,
+			SocketPath:          socket,
+			Catalog:             b.catalog,
+			Sessions:            b.sessions,
+			Now:                 c.Now,
+			ProviderKeys:        b.oidcKeys,
+			TokenTTL:            c.TokenLifetime,
+			ListSubscriptions:   b.monitor.Subscriptions,
+			Health:              b.monitor,
+			IsLive:              b.Live,
+			Service:             b.service,
+			OnAuthRejected:      b.service.RecordRejection,
+			Readiness:           b.readiness,
+			WriteMetrics:        b.WriteMetrics,
+			RotateSigningSecret: b.rotateSigningSecret,
+			Quota:               b.service.Quota,
+			Cluster:             &b.membership,
+			Configuration:       b,
+			WriteBackup:         b.Backup,
+			StandaloneNode:      b.describeNode,
+			Diagnostics:         b.newDoctorConfig(),
+			Logger:              c.Logger,
 		})
 		if err != nil {
 			return err
@@ -320,7 +320,7 @@ func (b *Broker) describeNode() (n api.Node) {
 const StallDir = "stall"
 
 // newDoctorConfig returns the data sources of `felix doctor` for the admin API.
-func (b *Broker) newDoctorConfig() admin.Doctor {
+func (b *Broker) newDoctorConfig() admin.Diagnostics {
 	inspector := machine.NewInspector("", b.dir.Path(), time.Now)
 	inspect := func() *machine.Report {
 		backend := ""
@@ -329,10 +329,10 @@ func (b *Broker) newDoctorConfig() admin.Doctor {
 		}
 		return inspector.Inspect(backend)
 	}
-	return admin.Doctor{
+	return admin.Diagnostics{
 		CheckMachine: inspect,
 		RecentLog:    b.config.RecentLog,
-		StallDir:     filepath.Join(b.dir.Path(), StallDir),
+		StallDumpDir: filepath.Join(b.dir.Path(), StallDir),
 	}
 }
 
@@ -346,7 +346,7 @@ func (b *Broker) checkPortsAvailable() error {
 	if err != nil || !c.adminAddr.IsValid() {
 		return err
 	}
-	trial, err := admin.Listen(admin.Config{Listen: c.adminAddr})
+	trial, err := admin.Listen(admin.Config{ListenAddr: c.adminAddr})
 	if err != nil {
 		return err
 	}

@@ -359,7 +359,7 @@ func TestPublicBrokerWithoutAuthWarns(t *testing.T) {
 	log := &lockedBuffer{}
 	b := mustStart(t, Config{Listen: "0.0.0.0:0", InsecureOpen: true, Admin: "127.0.0.1:0", Logger: log.logger()})
 	const want = "authentication is disabled (--insecure-open): anyone who can reach 0.0.0.0:"
-	if _, r := readReady(t, b); len(r.Problems) != 1 || !strings.Contains(r.Problems[0].Text, want) {
+	if _, r := readReady(t, b); len(r.Problems) != 1 || !strings.Contains(r.Problems[0].Description, want) {
 		t.Errorf("problems %+v", r.Problems)
 	}
 	if !strings.Contains(log.String(), want) {

@@ -49,13 +49,13 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 			Tenant: DefaultName, Namespace: DefaultName, Name: name, Shards: shards,
 		}
 	}
-	bar := rbac.Change{Deny: "cert:shop"}
+	bar := rbac.Change{DenySubject: "cert:shop"}
 	before := f.brokers["c"].catalog
 	f.must(before.CreateStreamWithParents(f.ctx, stream("deleted", 1)))
 	f.must(errorOf(before.ChangeAccess(f.ctx, root, DefaultName, bar)))
 	f.stop("c")
 	current := f.brokers["a"].catalog
-	unbar := rbac.Change{Deny: "cert:shop", Remove: true}
+	unbar := rbac.Change{DenySubject: "cert:shop", Remove: true}
 	f.must(errorOf(current.ChangeAccess(f.ctx, root, DefaultName, unbar)))
 	f.must(current.DeleteStream(f.ctx, DefaultName, DefaultName, "deleted"))
 	f.must(current.CreateStreamWithParents(f.ctx, stream("created", 1)))

@@ -393,13 +393,13 @@ func TestJoinWaitsForOperatorApproval(t *testing.T) {
 		joined, token, dir := make(chan error), f.writeTempFile(v.Token), f.config("b").DataDir
 		go func() { joined <- f.join("b", token) }()
 		f.await("b asks", func() bool {
-			v, _ = m.Invitation(v.ID, "")
-			return v.State == api.InvitationPending && strings.Contains(f.logText(), v.Key)
+			v, _ = m.GetOrDecideInvitation(v.ID, "")
+			return v.State == api.InvitationPending && strings.Contains(f.logText(), v.JoinerKeyFingerprint)
 		})
 		if _, err := os.Stat(dir + "/meta/cluster"); err == nil || len(m.Node().Report().Nodes) > 1 {
 			t.Error("b joined without approval")
 		}
-		f.must(errorOf(m.Invitation(v.ID, decision)))
+		f.must(errorOf(m.GetOrDecideInvitation(v.ID, decision)))
 		if err := <-joined; (err == nil) != (decision == api.InvitationAccepted) {
 			t.Errorf("%s: %v", decision, err)
 		}
@@ -624,11 +624,11 @@ func TestAccessInACluster(t *testing.T) {
 	f.must(change(rbac.Change{Quota: &rbac.Quota{}}))
 	f.awaitStable()
 	f.publishRange(f.dial("c", key), 0, 5)
-	f.must(change(rbac.Change{Key: &rbac.Key{Name: "eve", Hash: make([]byte, 32)}}))
-	f.must(change(rbac.Change{Grouping: &rbac.Grouping{User: "key:eve", Role: "role:admin"}}))
-	f.must(change(rbac.Change{Deny: "key:ann"}))
+	f.must(change(rbac.Change{Key: &rbac.APIKey{Name: "eve", Hash: make([]byte, 32)}}))
+	f.must(change(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:eve", Role: "role:admin"}}))
+	f.must(change(rbac.Change{DenySubject: "key:ann"}))
 	f.await("the bar holds at b", func() bool { return !letsIn("b") })
-	f.must(change(rbac.Change{Deny: "key:ann", Remove: true}))
+	f.must(change(rbac.Change{DenySubject: "key:ann", Remove: true}))
 
 	f.stop("a", "b")
 	for _, denied := range []bool{true, false} {
@@ -637,7 +637,7 @@ func TestAccessInACluster(t *testing.T) {
 			t.Errorf("denied = %v, but c behaves differently", denied)
 		}
 	}
-	f.wantError(change(rbac.Change{Deny: "key:bob"}), "majority")
+	f.wantError(change(rbac.Change{DenySubject: "key:bob"}), "majority")
 	f.await("c has gone stale", func() bool { return !letsIn("c") })
 	f.must(f.start("a"))
 	f.await("c is current again", func() bool { return letsIn("c") })

@@ -35,7 +35,7 @@ func problemsDocument() string {
 	text := "# Problems\n\nThe severity **act now** means that users are affected, and **soon** that they will be. " +
 		"Causes are listed before their effects.\n`felix doctor` lists the open problems with the commands that fix them. " +
 		"`felix explain CODE` prints one section of this page.\n"
-	for _, k := range health.Kinds {
+	for _, k := range health.ProblemKinds {
 		text += "\n## " + string(k.Code) + "\n\n" + k.HelpPage()
 	}
 	return text
@@ -50,8 +50,8 @@ func operationsDocument(t *testing.T) string {
 	}
 	text, _, _ := strings.Cut(string(page), head)
 	text += head
-	for _, k := range health.Kinds {
-		text += fmt.Sprintf("| [%s](problems.md#%[1]s) | %s | %s |\n", k.Code, k.Begins, k.Remediation)
+	for _, k := range health.ProblemKinds {
+		text += fmt.Sprintf("| [%s](problems.md#%[1]s) | %s | %s |\n", k.Code, k.RaiseConditionText, k.Remediation)
 	}
 	return text
 }

@@ -131,9 +131,9 @@ func encodeJoinToken(token peer.JoinToken) string {
 	return joinTokenPrefix + base64.RawURLEncoding.EncodeToString(text)
 }
 
-// Invitation applies an operator's decision to an invitation, if the invitation's state allows that,
+// GetOrDecideInvitation applies an operator's decision to an invitation, if the invitation's state allows that,
 // and returns the invitation. It implements admin.Cluster.
-func (m *membership) Invitation(id string, decision api.InvitationState) (api.Invitation, error) {
+func (m *membership) GetOrDecideInvitation(id string, decision api.InvitationState) (api.Invitation, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	v := m.invitations[id]
@@ -260,12 +260,12 @@ func (h *joinHandler) claimInvitation(ticket string, joiner *placement.Node, rem
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	v := h.invitations[ticket]
-	renamed := v.State == api.InvitationAccepted && v.Key == joiner.KeyFingerprint && v.Name != joiner.Name
+	renamed := v.State == api.InvitationAccepted && v.JoinerKeyFingerprint == joiner.KeyFingerprint && v.JoinerName != joiner.Name
 	if v.State == api.InvitationOpen || renamed {
 		v.State = api.InvitationPending
-		v.Name = joiner.Name
-		v.Key = joiner.KeyFingerprint
-		v.From = remoteAddr
+		v.JoinerName = joiner.Name
+		v.JoinerKeyFingerprint = joiner.KeyFingerprint
+		v.JoinerAddr = remoteAddr
 		if v.autoAccept {
 			v.State = api.InvitationAccepted
 		}
@@ -273,9 +273,9 @@ func (h *joinHandler) claimInvitation(ticket string, joiner *placement.Node, rem
 	switch {
 	case v.State == api.InvitationDeclined:
 		rejection = "the invitation was declined; get a new token with `felix cluster invite`"
-	case v.Key != joiner.KeyFingerprint:
+	case v.JoinerKeyFingerprint != joiner.KeyFingerprint:
 		rejection = fmt.Sprintf("the token was used already, by %s from %s; get a new token with `felix cluster invite`",
-			v.Name, v.From)
+			v.JoinerName, v.JoinerAddr)
 	case v.State == api.InvitationPending:
 		waitReason = "`felix cluster invite` is waiting for the operator to approve the key " + joiner.KeyFingerprint
 	}

@@ -46,7 +46,7 @@ type ClusterConfig struct {
 	// there are that many.
 	Zone string
 	// Listen is the IP:port for connections from other brokers [peer_listen]. The default is
-	// Config.Listen with 100 added to the port.
+	// Config.ListenAddr with 100 added to the port.
 	Listen string
 	// Advertise is the host or host:port at which other brokers reach this broker [peer_advertise].
 	// The default is the IP of Listen or, if that is a wildcard, the host of Config.Advertise or
@@ -448,7 +448,7 @@ const staleCatalogMessage = "this broker has not reached its cluster's quorum fo
 
 // checkCredential rejects a credential that is on this broker's denylist. While the catalog is
 // stale, it also rejects every credential except root credentials. It implements
-// auth.Config.LocalCheck.
+// auth.Config.CheckLocalDenylist.
 func (m *membership) checkCredential(c *auth.Credential) error {
 	if m.catalogIsStale.Load() && !c.Root {
 		return fmt.Errorf("%w: %s; %w", auth.ErrSessionExpired, staleCatalogMessage, auth.ErrBusy)

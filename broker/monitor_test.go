@@ -93,7 +93,7 @@ func TestUnauthenticatedClientCannotInjectProblemText(t *testing.T) {
 		}
 	}
 	if p := awaitProblem(t, b, health.ClientRejected, true); p.Tenant != "" ||
-		!strings.HasPrefix(p.Text, "a client at 127.0.0.1 was rejected") {
-		t.Errorf("%q, of tenant %q", p.Text, p.Tenant)
+		!strings.HasPrefix(p.Description, "a client at 127.0.0.1 was rejected") {
+		t.Errorf("%q, of tenant %q", p.Description, p.Tenant)
 	}
 }

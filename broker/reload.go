@@ -206,7 +206,7 @@ func (p *reloadPlan) mergeSettings(newConfig *Config) {
 			p.config.fieldByPath(path).Set(newConfig.fieldByPath(path))
 			p.Changed = append(p.Changed, change)
 		default:
-			have.Pending = change.To
+			have.PendingValue = change.To
 			settings[i] = have
 			p.PendingRestart = append(p.PendingRestart, change)
 		}

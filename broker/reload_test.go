@@ -116,7 +116,7 @@ func TestReloadIsAtomic(t *testing.T) {
 		t.Helper()
 		await(t, "a problem with "+text, func() bool {
 			return slices.ContainsFunc(b.Problems(), func(p Problem) bool {
-				return p.Code == health.ConfigNotApplied && strings.Contains(p.Text, text)
+				return p.Code == health.ConfigNotApplied && strings.Contains(p.Description, text)
 			})
 		})
 	}

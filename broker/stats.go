@@ -126,7 +126,7 @@ func (b *Broker) currentFaults() (faults []health.Fault) {
 			}
 		}
 	}
-	add(health.IssuerDown, b.oidcKeys.FetchErrors(b.catalog.Issuers())...)
+	add(health.IssuerDown, b.oidcKeys.DescribeFailedFetches(b.catalog.Issuers())...)
 	if text := b.auditError.Load(); text != nil {
 		add(health.AuditBacklog, *text)
 	}

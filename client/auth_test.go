@@ -51,8 +51,8 @@ func (b authBroker) change(c rbac.Change) {
 func (b authBroker) key(name, role string) string {
 	text := api.FormatKey("acme", name, sha256.Sum256([]byte(rand.Text())))
 	hash := sha256.Sum256([]byte(text))
-	b.change(rbac.Change{Key: &rbac.Key{Name: name, Hash: hash[:], PreviousExpiresUnix: time.Now().Add(time.Hour).Unix()}})
-	b.change(rbac.Change{Grouping: &rbac.Grouping{User: "key:" + name, Role: "role:" + role}})
+	b.change(rbac.Change{Key: &rbac.APIKey{Name: name, Hash: hash[:], PreviousExpiresUnix: time.Now().Add(time.Hour).Unix()}})
+	b.change(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:" + name, Role: "role:" + role}})
 	return text
 }
 
@@ -123,7 +123,7 @@ func TestAsAuthenticatesEachUser(t *testing.T) {
 
 	withTokens(t, broker.Config{TLSClientCA: file}, func(t *testing.T, b authBroker) {
 		ctx := within(t)
-		b.change(rbac.Change{Grouping: &rbac.Grouping{User: "cert:gateway", Role: "role:developer"}})
+		b.change(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "cert:gateway", Role: "role:developer"}})
 		gateway := b.dial(WithCertificate(file, file), WithTenant("acme"))
 		_, err := Dial(ctx, b.Addr().String(), WithCAFile(b.CAFile()), WithCertificate(file, file))
 		if !errors.Is(err, ErrForbidden) {
@@ -158,7 +158,7 @@ func TestAsAuthenticatesEachUser(t *testing.T) {
 			t.Errorf("%d connections, and %d before", now, before)
 		}
 		check(t, bob.Close())
-		b.change(rbac.Change{Deny: "key:ann"})
+		b.change(rbac.Change{DenySubject: "key:ann"})
 		publish(ann, ErrUnauthenticated)
 		publish(gateway, nil)
 	})

@@ -16,8 +16,8 @@ type Key struct {
 	Key string `json:"key,omitempty"`
 	// ExpiresAt is when the key expires. It is zero if the key never expires.
 	ExpiresAt time.Time `json:"expires_at,omitzero"`
-	// OldExpiresAt is when the previous secret of a rotated key expires.
-	OldExpiresAt time.Time `json:"old_expires_at,omitzero"`
+	// OldSecretExpiresAt is when the previous secret of a rotated key expires.
+	OldSecretExpiresAt time.Time `json:"old_expires_at,omitzero"`
 }
 
 // A KeyRequest creates an API key or rotates its secret (POST /v1/tenants/{tenant}/keys).
@@ -25,10 +25,10 @@ type KeyRequest struct {
 	Name string `json:"name"`
 	// ExpiresInSeconds is the lifetime of the key. Zero means forever, and nil means 90 days.
 	ExpiresInSeconds *int64 `json:"expires_in_seconds,omitempty"`
-	// OldExpiresInSeconds, if set, rotates an existing key and is how long the previous secret stays
+	// OldSecretExpiresInSeconds, if set, rotates an existing key and is how long the previous secret stays
 	// valid. Zero immediately revokes that secret and every token obtained with it. If it is nil, the
 	// key must not exist yet.
-	OldExpiresInSeconds *int64 `json:"old_expires_in_seconds,omitempty"`
+	OldSecretExpiresInSeconds *int64 `json:"old_expires_in_seconds,omitempty"`
 }
 
 // A DenylistEntry names a principal or group that is denied all access, whatever credential it
@@ -63,7 +63,7 @@ type RotateSecretRequest struct {
 // (POST /v1/tenants/{tenant}/token/exchange). All fields are optional. Requested, Resources and
 // Permissions restrict the new token to a subset of the caller's permissions.
 type ExchangeRequest struct {
-	Requested   []string          `json:"requested,omitzero"` // actions, such as "stream.publish"
+	Actions     []string          `json:"requested,omitzero"` // actions, such as "stream.publish"
 	Resources   []string          `json:"resources,omitzero"` // objects, such as "stream:acme/default/orders"
 	Permissions []rbac.Permission `json:"permissions,omitzero"`
 	Audience    string            `json:"audience,omitempty"` // the default is [AudienceBroker]
@@ -92,8 +92,8 @@ type Caller struct {
 	TenantID  string   `json:"tenant_id,omitempty"`
 	Principal string   `json:"principal"` // name by which rules refer to the caller
 	Groups    []string `json:"groups,omitempty"`
-	// Via is the API key or the token issuer that authenticated the caller.
-	Via string `json:"via,omitempty"`
+	// AuthenticatedBy is the API key or the token issuer that authenticated the caller.
+	AuthenticatedBy string `json:"via,omitempty"`
 	// ExpiresAt is when the caller's credential expires. It is zero if it never expires.
 	ExpiresAt time.Time `json:"expires_at,omitzero"`
 	// LimitedTo lists the permissions to which the token is restricted. It is nil if it is unrestricted.
@@ -108,11 +108,11 @@ type AccessCheck struct {
 	Allowed bool `json:"allowed"`
 	// Rule is the rule that allows the action or, if it is not allowed, a rule that would allow it.
 	Rule rbac.Rule `json:"rule"`
-	// Denied is the principal or group that is on the tenant's denylist, which overrides every rule.
-	Denied string `json:"denied,omitempty"`
-	// DeniedLocally is the principal or group that is on the responding broker's local denylist. Other
+	// DeniedSubject is the principal or group that is on the tenant's denylist, which overrides every rule.
+	DeniedSubject string `json:"denied,omitempty"`
+	// LocallyDeniedSubject is the principal or group that is on the responding broker's local denylist. Other
 	// brokers may still accept it.
-	DeniedLocally string `json:"denied_locally,omitempty"`
+	LocallyDeniedSubject string `json:"denied_locally,omitempty"`
 	// KeyExpiredAt is when the principal's API key expired. It is zero while the key is valid.
 	KeyExpiredAt time.Time `json:"key_expired_at,omitzero"`
 	// UnknownKey is set if the principal names an API key that does not exist.
@@ -139,8 +139,8 @@ type AuditEvent struct {
 	Principal string `json:"principal,omitempty"`
 	// PrincipalTenant is the tenant that the caller belongs to.
 	PrincipalTenant string `json:"principal_tenant,omitempty"`
-	// From is the caller's network address.
-	From string `json:"from,omitempty"`
+	// RemoteAddr is the caller's network address.
+	RemoteAddr string `json:"from,omitempty"`
 	// Tenant is the tenant whose administrators may read the event. If it is empty, only cluster
 	// administrators may.
 	Tenant string `json:"tenant_id,omitempty"`
@@ -154,8 +154,8 @@ type AuditEvent struct {
 	After  json.RawMessage `json:"after,omitempty"`
 	// Reason is the error message of a rejected or failed request.
 	Reason string `json:"reason,omitempty"`
-	// Count is the number of repeated events that this event summarizes, or zero for a single event.
-	Count int `json:"count,omitempty"`
+	// RepeatCount is the number of repeated events that this event summarizes, or zero for a single event.
+	RepeatCount int `json:"count,omitempty"`
 	// Revision is the catalog revision of the change. For other events, it is the revision of the most
 	// recent audited change.
 	Revision uint64 `json:"revision"`

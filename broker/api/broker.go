@@ -19,11 +19,11 @@ type Setting struct {
 	Value string `json:"value"` // value currently in effect
 	// Origin is the source of Value, such as "default", "felix.yaml:3", "environment FELIX_AUTH" or
 	// "flag --auth".
-	Origin     string `json:"origin"`
-	Default    string `json:"default"`
-	Help       string `json:"help"`
-	Reloadable bool   `json:"reloadable"` // a change takes effect without a restart
-	Pending    string `json:"pending"`    // value that takes effect at the next restart, if any
+	Origin       string `json:"origin"`
+	Default      string `json:"default"`
+	Help         string `json:"help"`
+	Reloadable   bool   `json:"reloadable"` // a change takes effect without a restart
+	PendingValue string `json:"pending"`    // value that takes effect at the next restart, if any
 }
 
 // A ReloadResult lists the changes that a configuration reload made (POST /v1/reload) or would make
@@ -46,9 +46,9 @@ type SettingChange struct {
 
 // A ProblemKind documents one problem code. It is an item of GET /v1/problem-kinds.
 type ProblemKind struct {
-	Code  health.Code `json:"code"`
-	Title string      `json:"title"`
-	Page  string      `json:"page"` // help page in Markdown
+	Code     health.Code `json:"code"`
+	Title    string      `json:"title"`
+	HelpPage string      `json:"page"` // help page in Markdown
 }
 
 // A UDPProbe reports to the broker whether a client could reach it over UDP (POST /v1/udp-probes). The
@@ -57,6 +57,6 @@ type UDPProbe struct {
 	Reachable bool `json:"reachable"`
 }
 
-// StallFiles returns the names of the diagnostic files that felixd saves when a watchdog detects a
+// StallDumpFiles returns the names of the diagnostic files that felixd saves when a watchdog detects a
 // stall. GET /debug/stall?file=NAME returns one of the files.
-func StallFiles() []string { return []string{"goroutines.txt", "log", "trace"} }
+func StallDumpFiles() []string { return []string{"goroutines.txt", "log", "trace"} }

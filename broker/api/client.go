@@ -176,7 +176,7 @@ func (c *Client) send(ctx context.Context, method, path string, body any) (*http
 		if err != nil {
 			return nil, fmt.Errorf("api: encode request: %w", err)
 		}
-		if hasReplacedBytes(encoded) {
+		if hasReplacedInvalidUTF8(encoded) {
 			return nil, ErrInvalidUTF8
 		}
 		content = bytes.NewReader(encoded)
@@ -201,9 +201,9 @@ func (c *Client) send(ctx context.Context, method, path string, body any) (*http
 	return cmp.Or(c.Transport, http.DefaultTransport).RoundTrip(request)
 }
 
-// hasReplacedBytes reports whether json.Marshal replaced invalid UTF-8 in its output. It writes the
+// hasReplacedInvalidUTF8 reports whether json.Marshal replaced invalid UTF-8 in its output. It writes the
 // escape \ufffd only for an invalid byte; a real U+FFFD is written unescaped.
-func hasReplacedBytes(encoded []byte) bool {
+func hasReplacedInvalidUTF8(encoded []byte) bool {
 	withoutBackslashes := bytes.ReplaceAll(encoded, []byte(`\\`), nil)
 	return bytes.Contains(withoutBackslashes, []byte(`\ufffd`))
 }

@@ -7,18 +7,18 @@ const CatalogLane = 1 << 20
 
 // A ClusterReport is the state of a cluster as one node sees it. It is the response of GET /v1/cluster.
 type ClusterReport struct {
-	Cluster  string `json:"cluster"`  // cluster ID; empty for a standalone broker
-	Self     string `json:"self"`     // name of the responding node
-	Revision uint64 `json:"revision"` // catalog revision that the node has applied
-	Version  int    `json:"version"`  // protocol version in effect in the cluster
-	Paused   bool   `json:"paused"`   // automatic placement of replicas and leaders is paused
+	Cluster         string `json:"cluster"`  // cluster ID; empty for a standalone broker
+	Self            string `json:"self"`     // name of the responding node
+	Revision        uint64 `json:"revision"` // catalog revision that the node has applied
+	Version         int    `json:"version"`  // protocol version in effect in the cluster
+	PlacementPaused bool   `json:"paused"`   // automatic placement of replicas and leaders is paused
 	// Stable is set if every node is reachable and up to date, every lane is healthy and led by its
 	// preferred leader, and no placement change is pending.
 	Stable bool `json:"stable"`
-	// NextStep describes the next placement change, if any.
-	NextStep string       `json:"next_step,omitempty"`
-	Nodes    []NodeReport `json:"nodes"`
-	Lanes    []LaneReport `json:"lanes"`
+	// NextPlacementChange describes the next placement change, if any.
+	NextPlacementChange string       `json:"next_step,omitempty"`
+	Nodes               []NodeReport `json:"nodes"`
+	Lanes               []LaneReport `json:"lanes"`
 	// Faults describes each current fault and its remedy, for operators.
 	Faults []string `json:"faults"`
 }
@@ -36,8 +36,8 @@ type NodeReport struct {
 	UnreachableMillis int64 `json:"unreachable_ms"`
 	LeaderCount       int   `json:"leader_count"`  // number of data lanes that the node leads
 	ReplicaCount      int   `json:"replica_count"` // number of data lanes with a replica on the node
-	// Note explains why the node currently accepts no leadership or no new replicas.
-	Note string `json:"note,omitempty"`
+	// IneligibleReason explains why the node currently accepts no leadership or no new replicas.
+	IneligibleReason string `json:"note,omitempty"`
 }
 
 // Values of [LaneReport.Health], from the most to the least severe.
@@ -60,7 +60,7 @@ type LaneReport struct {
 	// PreferredLeader is the node that should lead the lane. It is set only if it differs from Leader.
 	PreferredLeader string          `json:"preferred_leader,omitempty"`
 	Term            uint64          `json:"term"`   // Raft term of the leader
-	Commit          uint64          `json:"commit"` // index of the last entry that the leader has applied
+	CommitIndex     uint64          `json:"commit"` // index of the last entry that the leader has applied
 	Shards          int             `json:"shards"` // number of shards in the lane
 	Replicas        []ReplicaReport `json:"replicas"`
 }
@@ -99,26 +99,26 @@ type LaneDetail struct {
 // A LaneShard names a shard that is stored in a lane.
 type LaneShard struct {
 	Name string `json:"name"`
-	// IntactBelow is set by a recovery. Acknowledged records at this offset or above may have been lost.
-	IntactBelow *uint64 `json:"intact_below,omitempty"`
+	// IntactBelowOffset is set by a recovery. Acknowledged records at this offset or above may have been lost.
+	IntactBelowOffset *uint64 `json:"intact_below,omitempty"`
 }
 
 // A ClusterCommand changes the membership or placement of a cluster (POST /v1/cluster/commands), or
 // recovers it from the permanent loss of a quorum (POST /v1/cluster/recover).
 type ClusterCommand struct {
 	// Verb is "drain", "undrain", "remove", "move", "pause" or "resume". A recovery ignores it.
-	Verb   string   `json:"verb,omitempty"`
-	Node   string   `json:"node,omitempty"`    // node to act on, or the destination of a move
-	Lane   uint64   `json:"lane,omitempty"`    // lane to move
-	Lost   []string `json:"lost,omitempty"`    // for a recovery, the nodes that are permanently lost
-	DryRun bool     `json:"dry_run,omitempty"` // report the effect without changing anything
+	Verb      string   `json:"verb,omitempty"`
+	Node      string   `json:"node,omitempty"`    // node to act on, or the destination of a move
+	Lane      uint64   `json:"lane,omitempty"`    // lane to move
+	LostNodes []string `json:"lost,omitempty"`    // for a recovery, the nodes that are permanently lost
+	DryRun    bool     `json:"dry_run,omitempty"` // report the effect without changing anything
 }
 
 // A CommandResult describes the effect of a [ClusterCommand].
 type CommandResult struct {
-	// Step describes the change. It is empty if the cluster was already in the requested state.
-	Step   string `json:"step"`
-	DryRun bool   `json:"dry_run"`
+	// Description describes the change. It is empty if the cluster was already in the requested state.
+	Description string `json:"step"`
+	DryRun      bool   `json:"dry_run"`
 	// Lanes lists the affected lanes, in their state before the command.
 	Lanes []LaneDetail `json:"lanes"`
 }
@@ -148,16 +148,16 @@ type Invitation struct {
 	CAFingerprint string `json:"ca_fingerprint"`
 
 	// The remaining fields describe the broker that has presented the token.
-	Name  string `json:"name,omitempty"`  // its node name
-	From  string `json:"from,omitempty"`  // its network address
-	Key   string `json:"key,omitempty"`   // the fingerprint of its public key
-	Error string `json:"error,omitempty"` // why it cannot join
+	JoinerName           string `json:"name,omitempty"`  // its node name
+	JoinerAddr           string `json:"from,omitempty"`  // its network address
+	JoinerKeyFingerprint string `json:"key,omitempty"`   // the fingerprint of its public key
+	Error                string `json:"error,omitempty"` // why it cannot join
 }
 
 // An InvitationRequest creates an [Invitation] (POST), or accepts or declines one (PATCH).
 type InvitationRequest struct {
-	// Auto, in a POST, lets the broker join without an operator's approval.
-	Auto bool `json:"auto,omitempty"`
+	// AutoApprove, in a POST, lets the broker join without an operator's approval.
+	AutoApprove bool `json:"auto,omitempty"`
 	// State, in a PATCH, is [InvitationAccepted] or [InvitationDeclined].
 	State InvitationState `json:"state,omitempty"`
 }

@@ -23,10 +23,10 @@ type GroupCounts struct {
 	// DeadLetters and DeadLetterBytes are the number and total size of the dead-lettered records.
 	DeadLetters     uint64 `json:"dead_letters"`
 	DeadLetterBytes uint64 `json:"dead_letter_bytes"`
-	// Lost is the number of records that retention or corruption removed before they were processed.
-	Lost uint64 `json:"lost"`
-	// OldestTime is the append time of the oldest unprocessed record, or zero if there is none.
-	OldestTime time.Time `json:"oldest_time,omitzero"`
+	// LostRecords is the number of records that retention or corruption removed before they were processed.
+	LostRecords uint64 `json:"lost"`
+	// OldestUnprocessedTime is the append time of the oldest unprocessed record, or zero if there is none.
+	OldestUnprocessedTime time.Time `json:"oldest_time,omitzero"`
 }
 
 // A GroupShard describes a consumer group's progress in one shard.
@@ -84,5 +84,5 @@ type DeadLetterRequest struct {
 
 // A DeadLetterResult is the response to a [DeadLetterRequest].
 type DeadLetterResult struct {
-	Changed int `json:"changed"` // number of dead letters that were redriven or discarded
+	AffectedCount int `json:"changed"` // number of dead letters that were redriven or discarded
 }

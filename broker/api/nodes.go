@@ -57,9 +57,9 @@ type MoveRequest struct {
 
 // A MoveResult is the response to a [MoveRequest], or to the cancellation of a move.
 type MoveResult struct {
-	Assignment Assignment `json:"assignment"`
-	Step       string     `json:"step"` // describes the change
-	DryRun     bool       `json:"dry_run"`
+	Assignment  Assignment `json:"assignment"`
+	Description string     `json:"step"` // describes the change
+	DryRun      bool       `json:"dry_run"`
 	// ZonesBefore and ZonesAfter are the zones of the lane's replicas before and after the move. They are
 	// set only if the destination has a zone and needs a new replica.
 	ZonesBefore []string `json:"zones_before,omitempty"`

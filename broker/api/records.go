@@ -71,12 +71,12 @@ type Record struct {
 type RecordPage struct {
 	Items      []Record `json:"items"`
 	NextCursor string   `json:"next_cursor,omitempty"` // empty on the last page
-	// Scanned is the number of records that this page covers, whether or not they matched.
-	Scanned uint64 `json:"scanned"`
-	// Remaining is the number of records after this page. A live tail skips them.
-	Remaining uint64 `json:"remaining"`
-	// Trimmed is the number of requested records that had already been deleted.
-	Trimmed uint64 `json:"trimmed"`
+	// ScannedRecords is the number of records that this page covers, whether or not they matched.
+	ScannedRecords uint64 `json:"scanned"`
+	// RemainingRecords is the number of records after this page. A live tail skips them.
+	RemainingRecords uint64 `json:"remaining"`
+	// TrimmedRecords is the number of requested records that had already been deleted.
+	TrimmedRecords uint64 `json:"trimmed"`
 }
 
 // A PublishRequest publishes one record (POST .../streams/{stream}/records). It must have exactly one

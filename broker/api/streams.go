@@ -56,8 +56,8 @@ type StreamContents struct {
 type Retention struct {
 	MaxAgeSeconds uint64 `json:"max_age_seconds,omitempty"`
 	MaxSizeBytes  uint64 `json:"max_size_bytes,omitempty"`
-	// Settled lists consumer groups. A record is deleted once all these groups have processed it.
-	Settled []string `json:"settled,omitempty"`
+	// SettledByGroups lists consumer groups. A record is deleted once all these groups have processed it.
+	SettledByGroups []string `json:"settled,omitempty"`
 }
 
 // A StreamRequest creates a stream (POST) or changes its settings (PATCH). A PATCH may include
@@ -95,9 +95,9 @@ type StreamRequest struct {
 // A RetentionRequest sets the [Retention] of a stream. A nil limit selects the broker's default. Zero
 // is rejected because it could mean either "keep nothing" or "keep everything".
 type RetentionRequest struct {
-	MaxAgeSeconds *uint64  `json:"max_age_seconds,omitempty"`
-	MaxSizeBytes  *uint64  `json:"max_size_bytes,omitempty"`
-	Settled       []string `json:"settled,omitempty"`
+	MaxAgeSeconds   *uint64  `json:"max_age_seconds,omitempty"`
+	MaxSizeBytes    *uint64  `json:"max_size_bytes,omitempty"`
+	SettledByGroups []string `json:"settled,omitempty"`
 }
 
 // A TrimRequest deletes the oldest records of a stream (POST .../streams/{stream}/trim). Exactly one
@@ -119,16 +119,16 @@ type Subscription struct {
 	Connection     uint64 `json:"connection"`      // ID of the client's connection
 	Peer           string `json:"peer"`            // network address of the client
 	// State is "joining", "live", "catching_up", "blocked", "blocked_by_peer" or "ended".
-	State      string `json:"state"`
-	Policy     string `json:"policy"`      // slow-subscriber policy; see [StreamRequest.OnSlow]
-	Depth      int    `json:"depth"`       // number of frames in the send queue
-	Capacity   int    `json:"capacity"`    // maximum number of frames in the send queue
-	Dropped    uint64 `json:"dropped"`     // number of records dropped because the queue was full
-	Position   uint64 `json:"position"`    // offset of the next record to send
-	Tail       uint64 `json:"tail"`        // offset that the next published record will get
-	LagRecords uint64 `json:"lag_records"` // number of records not yet sent
-	LagBytes   uint64 `json:"lag_bytes"`   // estimated size of the records not yet sent
-	AgeMillis  uint64 `json:"age_ms"`      // time since the subscription began
+	State          string `json:"state"`
+	Policy         string `json:"policy"`      // slow-subscriber policy; see [StreamRequest.OnSlow]
+	QueueDepth     int    `json:"depth"`       // number of frames in the send queue
+	QueueCapacity  int    `json:"capacity"`    // maximum number of frames in the send queue
+	DroppedRecords uint64 `json:"dropped"`     // number of records dropped because the queue was full
+	Position       uint64 `json:"position"`    // offset of the next record to send
+	Tail           uint64 `json:"tail"`        // offset that the next published record will get
+	LagRecords     uint64 `json:"lag_records"` // number of records not yet sent
+	LagBytes       uint64 `json:"lag_bytes"`   // estimated size of the records not yet sent
+	AgeMillis      uint64 `json:"age_ms"`      // time since the subscription began
 
 	// Name is the name that the client gave itself, or else its principal and host.
 	Name string `json:"name"`

@@ -1,6 +1,6 @@
 // Package health detects problems in a cluster and describes their impact and remediation.
 //
-// It defines the alert rules ([Kinds]), the measurements that they evaluate ([Report]) and the
+// It defines the alert rules ([ProblemKinds]), the measurements that they evaluate ([Report]) and the
 // history of both ([History]). The broker's monitor takes the measurements. The readiness endpoint,
 // the Prometheus metrics, the log, the console and the CLI display the results and have no rules of
 // their own.
@@ -8,7 +8,7 @@
 //	local Report ------------+
 //	                         +--> Merge --> Status --> Evaluator --> Status.Problems --> History
 //	Report.Summary of peers -+                |
-//	                                          +--> Status.VisibleTo --> Status.Select
+//	                                          +--> Status.VisibleTo --> Status.SelectPage
 //
 // # Threading
 //

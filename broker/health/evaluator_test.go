@@ -20,11 +20,11 @@ var (
 
 // healthy returns the status of a three-broker cluster without problems.
 func healthy() *Status {
-	s := &Status{Self: "a", Time: baseTime, Metrics: Metrics{}, Lanes: []Lane{{Name: "0", Leader: "a", DesiredReplicas: 3, InSyncReplicas: 3}}}
+	s := &Status{ReportingBroker: "a", Time: baseTime, Metrics: Metrics{}, Lanes: []Lane{{Name: "0", Leader: "a", DesiredReplicas: 3, InSyncReplicas: 3}}}
 	for _, name := range []string{"a", "b", "c"} {
 		s.Brokers = append(s.Brokers, Broker{
-			Name: name, State: stateActive, LedLanes: 2, Version: "1", Uptime: day, CoreLoads: []float64{0.3, 0.3},
-			Disk: Disk{Path: "/data", Bytes: 100 << 30, FreeBytes: 50 << 30, SyncP99: 0.0004, BaselineSync: 0.0003},
+			Name: name, State: stateActive, LeaderLaneCount: 2, Version: "1", Uptime: day, CoreLoads: []float64{0.3, 0.3},
+			Disk: Disk{Path: "/data", CapacityBytes: 100 << 30, FreeBytes: 50 << 30, SyncP99: 0.0004, BaselineSyncLatency: 0.0003},
 		})
 	}
 	s.Streams = []Stream{{StreamName: orders, Traffic: Traffic{InRecordsPerSec: 3000}}}
@@ -44,7 +44,7 @@ type testEvaluator struct {
 
 // run evaluates a healthy status, modified by change, for the duration d and at least once.
 func (c *testEvaluator) run(d time.Duration, change func(*Status)) (s *Status) {
-	for end := c.now + max(d, 1); c.now < end; c.now += Interval {
+	for end := c.now + max(d, 1); c.now < end; c.now += EvaluationInterval {
 		s = healthy()
 		change(s)
 		begun, ended := c.Evaluator.Evaluate(s, c.now)
@@ -66,20 +66,20 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		change        change
 	}{
 		CPUStarved: {0.06, 0.04, "echo max > /sys/x/cpu.max", func(_ *Status, b *Broker, x float64) {
-			b.CPU = CPU{Throttled: x, LimitFile: "/sys/x/cpu.max"}
+			b.CPU = CPU{ThrottledFraction: x, CgroupLimitFile: "/sys/x/cpu.max"}
 		}},
 		DiskLost: {1, 0, "felix cluster remove b", func(_ *Status, b *Broker, _ float64) { b.DataLost = true }},
 		DiskFull: {1, 0, "trim x --before 2026-12-17T01:07:00.0Z --tenant t -n n", func(_ *Status, b *Broker, _ float64) {
 			b.Disk.FreeBytes = 0
-			b.Disk.Full, b.Disk.Largest = true, []StreamUsage{{StreamName: StreamName{"t", "n", "x"}, Bytes: 90 << 30, OldestAge: 4 * hour}}
+			b.Disk.Full, b.Disk.LargestStreams = true, []StreamUsage{{StreamName: StreamName{"t", "n", "x"}, Bytes: 90 << 30, OldestRecordAge: 4 * hour}}
 		}},
 		DiskSlow: {0.0021, 0.0019, "felix cluster drain b", func(_ *Status, b *Broker, x float64) {
-			b.Disk.SyncP99, b.Disk.LoadInducedSync = Seconds(x)+1, 1
+			b.Disk.SyncP99, b.Disk.SyncLatencyFromLoad = Seconds(x)+1, 1
 		}},
 		DiskFilling: {23, 25, "set orders --retention 11h --tenant default -n default",
 			func(_ *Status, b *Broker, x float64) {
-				b.Disk.Largest = []StreamUsage{{StreamName: orders, OldestAge: hour}}
-				b.Disk.Forecast([]StreamUsage{{GrowthBytesPerSec: 1, HeadroomBytes: 1}, {StreamName: orders, GrowthBytesPerSec: 50 << 30 / 3600.0 / x, HeadroomBytes: math.Inf(1)}}, 0)
+				b.Disk.LargestStreams = []StreamUsage{{StreamName: orders, OldestRecordAge: hour}}
+				b.Disk.ForecastUsage([]StreamUsage{{GrowthBytesPerSec: 1, RetentionHeadroomBytes: 1}, {StreamName: orders, GrowthBytesPerSec: 50 << 30 / 3600.0 / x, RetentionHeadroomBytes: math.Inf(1)}}, 0)
 			}},
 		ClockSkew: {1.1, 0.9, "1.1 s behind", func(_ *Status, b *Broker, x float64) { b.ClockSkew = Seconds(-x) }},
 		NodeDown: {5, 0, "b has been unreachable", func(s *Status, b *Broker, x float64) {
@@ -91,18 +91,18 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		UnderReplicated: {1, 0, "takes 1 min 40 s", func(s *Status, _ *Broker, _ float64) {
 			s.Lanes[0].InSyncReplicas, s.Lanes[0].MissingRecords, s.Metrics["fetched"] = 2, 1000, 10
 		}},
-		LeaderFlapping: {3, 2, "its link", func(_ *Status, b *Broker, x float64) { b.Failovers = int(x) }},
+		LeaderFlapping: {3, 2, "its link", func(_ *Status, b *Broker, x float64) { b.RecentFailoverCount = int(x) }},
 		CertExpiring: {13, 0, "expires in 13 d", func(s *Status, b *Broker, x float64) {
 			b.Certificate.Expires, s.Brokers[0].Certificate.Expires = baseTime.AddDate(0, 0, int(x)), baseTime.AddDate(0, 0, 15)
 		}},
 		UDPBlocked: {1, 0, "dport '{1,2}'", func(_ *Status, b *Broker, _ float64) {
-			b.UDP = UDP{BlockedFrom: "x", Ports: "1,2"}
+			b.UDP = UDP{BlockedClientHost: "x", Ports: "1,2"}
 		}},
 		UDPDrops: {0.0011, 0.0009, "rmem_max=7", func(_ *Status, b *Broker, x float64) {
-			b.UDP = UDP{Dropped: x, RequestedBufferBytes: 7}
+			b.UDP = UDP{DroppedFraction: x, RequestedBufferBytes: 7}
 		}},
 		NearLimit: {81, 79, "`most: 200`", func(_ *Status, b *Broker, x float64) {
-			b.Limits = []Limit{{"clients", "most", int64(x), 100}, {"unbounded", "off", 5, -1}}
+			b.Limits = []ResourceLimit{{"clients", "most", int64(x), 100}, {"unbounded", "off", 5, -1}}
 		}},
 		ShardHot: {5000, 4900, "shard 1 of orders", func(s *Status, b *Broker, x float64) {
 			s.Streams[0].Shards[1].InRecordsPerSec, b.CoreLoads[0] = x, 0.71
@@ -111,22 +111,22 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 			s.Streams[0].Shards[2].OutRecordsPerSec, b.CoreLoads[0] = 1, x
 		}},
 		MemoryFull: {1, 0, "publish_inflight_bytes: 256MiB", func(_ *Status, b *Broker, _ float64) {
-			b.Memory = Memory{WaitingPublishers: 1, LimitBytes: 64 << 20, BudgetBytes: 8 << 30}
+			b.Memory = Memory{WaitingPublishers: 1, PublishInFlightLimitBytes: 64 << 20, BudgetBytes: 8 << 30}
 		}},
 		QuotaExceeded: {1, 0, "tenant quota t", func(s *Status, b *Broker, _ float64) {
 			b.ThrottledTenants, s.Brokers[0].ThrottledTenants = []ThrottledTenant{{"t", 1}}, []ThrottledTenant{{"t", 2}}
 		}},
 		ClientRejected: {10, 9, "why -- -p a 'o:*'", func(_ *Status, b *Broker, x float64) {
-			b.Rejections = []Rejection{{"who", "default", "-p", "a", "o:*", "why", int(x), 1}, {Count: 50, SinceLast: 20}}
+			b.AuthRejections = []AuthRejection{{"who", "default", "-p", "a", "o:*", "why", int(x), 1}, {Count: 50, SinceLastRejection: 20}}
 		}},
 		GroupStuck: {3, 2, "ls orders billing",
 			func(s *Status, _ *Broker, x float64) { s.Subscribers[0].RecentDeadLetters = uint64(x) }},
 		SubscriberLag: {250, 59, "before Saturday 03:07", func(s *Status, _ *Broker, x float64) {
-			s.Subscribers[0].Lag, s.Subscribers[0].TimeToLoss = Seconds(x), 2*day
+			s.Subscribers[0].Lag, s.Subscribers[0].TimeToRetentionLoss = Seconds(x), 2*day
 			s.Subscribers = append(s.Subscribers, Subscriber{Lag: day, MaxLag: minute, CatchingUp: true})
 		}},
 		RetentionOverrun: {3500, 3700, "--retention 3h",
-			func(s *Status, _ *Broker, x float64) { s.Subscribers[0].TimeToLoss = Seconds(x) }},
+			func(s *Status, _ *Broker, x float64) { s.Subscribers[0].TimeToRetentionLoss = Seconds(x) }},
 		UpgradeIncomplete: {3600, 3500, "install 2 on a",
 			func(_ *Status, b *Broker, x float64) { b.Version, b.Uptime = "2", Seconds(x) }},
 
@@ -138,7 +138,7 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		AuthDisabled:     {1, 0, "b: sample fault", fault(AuthDisabled)},
 		ConfigNotApplied: {1, 0, "b: sample fault", fault(ConfigNotApplied)},
 	}
-	for index, k := range Kinds {
+	for index, k := range ProblemKinds {
 		t.Run(string(k.Code), func(t *testing.T) {
 			var c testEvaluator
 			row := rows[k.Code]
@@ -159,8 +159,8 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 				run(k.RaiseAfter, row.begins, 0)
 			}
 			p := run(0, row.begins, 1)[0]
-			if text := p.Text + p.Impact + p.Advice + p.Command; p.Code != k.Code || !strings.Contains(text, row.wantText) ||
-				strings.Contains(text, "%!") || p.Impact == "" || p.Command == "" {
+			if text := p.Description + p.Impact + p.Advice + p.SuggestedCommand; p.Code != k.Code || !strings.Contains(text, row.wantText) ||
+				strings.Contains(text, "%!") || p.Impact == "" || p.SuggestedCommand == "" {
 				t.Errorf("%+v", p)
 			}
 			if row.lasts != 0 {
@@ -170,8 +170,8 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 			if c.begun != 1 || c.ended != 1 {
 				t.Errorf("it began %d times and ended %d times", c.begun, c.ended)
 			}
-			for _, cause := range k.Causes {
-				if !slices.ContainsFunc(Kinds[:index], func(o Kind) bool { return o.Code == cause }) {
+			for _, cause := range k.PossibleCauses {
+				if !slices.ContainsFunc(ProblemKinds[:index], func(o ProblemKind) bool { return o.Code == cause }) {
 					t.Errorf("its cause %s does not precede it in Kinds", cause)
 				}
 			}
@@ -181,10 +181,10 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 
 func TestForecastRespectsRetention(t *testing.T) {
 	d := Disk{FreeBytes: 1000}
-	if d.Forecast([]StreamUsage{{GrowthBytesPerSec: 100, HeadroomBytes: 900}}, 0); d.FullIn != 0 {
-		t.Errorf("full in %v", d.FullIn)
+	if d.ForecastUsage([]StreamUsage{{GrowthBytesPerSec: 100, RetentionHeadroomBytes: 900}}, 0); d.TimeUntilFull != 0 {
+		t.Errorf("full in %v", d.TimeUntilFull)
 	}
-	if d.Forecast([]StreamUsage{{GrowthBytesPerSec: 100, HeadroomBytes: 400}}, 1); int(d.FullIn) != 600 || d.FastestGrowing != nil {
+	if d.ForecastUsage([]StreamUsage{{GrowthBytesPerSec: 100, RetentionHeadroomBytes: 400}}, 1); int(d.TimeUntilFull) != 600 || d.FastestGrowingStreams != nil {
 		t.Errorf("with other files: %+v", d)
 	}
 }
@@ -192,14 +192,14 @@ func TestForecastRespectsRetention(t *testing.T) {
 func TestRemediationDeletesNoMoreThanAdvertised(t *testing.T) {
 	s := new(testEvaluator).run(time.Minute, func(s *Status) {
 		undated, burst := &s.Brokers[0].Disk, &s.Brokers[1].Disk
-		undated.Full, undated.Largest = true, []StreamUsage{{StreamName: orders, Bytes: 90 << 30, NewestAge: hour}}
+		undated.Full, undated.LargestStreams = true, []StreamUsage{{StreamName: orders, Bytes: 90 << 30, NewestRecordAge: hour}}
 		undated.FreeBytes = 0
-		burst.Largest = []StreamUsage{{orders, 2 << 30, 100 << 20, math.Inf(1), 365 * day, 0, 2, 1 << 30}}
-		burst.Forecast(burst.Largest, 0)
+		burst.LargestStreams = []StreamUsage{{orders, 2 << 30, 100 << 20, math.Inf(1), 365 * day, 0, 2, 1 << 30}}
+		burst.ForecastUsage(burst.LargestStreams, 0)
 		s.Streams[0].Lag, s.Streams[0].SlowestSubscriber = hour, "billing"
 	})
-	if p := s.Problems[1]; strings.Contains(s.Problems[0].Command, "trim") ||
-		!strings.Contains(p.Command, "-bytes 13825MiB") || !strings.Contains(p.Advice, "billing is 1 h behind") {
+	if p := s.Problems[1]; strings.Contains(s.Problems[0].SuggestedCommand, "trim") ||
+		!strings.Contains(p.SuggestedCommand, "-bytes 13825MiB") || !strings.Contains(p.Advice, "billing is 1 h behind") {
 		t.Errorf("%#v", s.Problems)
 	}
 }
@@ -208,7 +208,7 @@ func TestAdviceConsidersOtherBrokers(t *testing.T) {
 	for _, hit := range []int{1, 3} {
 		s := new(testEvaluator).run(time.Minute, func(s *Status) {
 			for i := range hit {
-				s.Brokers[i].CPU.Stolen, s.Brokers[i].Disk.Full = 0.1, true
+				s.Brokers[i].CPU.StolenFraction, s.Brokers[i].Disk.Full = 0.1, true
 			}
 		})
 		summarized := fmt.Sprintf("%#v", s.Problems)
@@ -233,21 +233,21 @@ func TestCausesAreListedBeforeEffects(t *testing.T) {
 
 func TestNamesAreQuotedAndSanitized(t *testing.T) {
 	const name = "a'; echo $(id) \"`x`\" <b>"
-	out, err := exec.Command("sh", "-c", `felix() { printf %s "$2"; }; `+orders.Command("x", "", name)).Output()
+	out, err := exec.Command("sh", "-c", `felix() { printf %s "$2"; }; `+orders.FormatCLICommand("x", "", name)).Output()
 	if string(out) != name {
 		t.Errorf("the shell received %q (%v)", out, err)
 	}
 	s := new(testEvaluator).run(0, func(s *Status) {
 		s.Subscribers[0].Lag, s.Subscribers[0].DisplayName = hour, "\x1b[2J\u202e\nשלום\xff"
 	})
-	if got := s.Problems[0].Text; got != "\ufffd[2J\ufffd שלום\ufffd is 1 h behind on orders, shard 0" {
+	if got := s.Problems[0].Description; got != "\ufffd[2J\ufffd שלום\ufffd is 1 h behind on orders, shard 0" {
 		t.Errorf("%q", got)
 	}
 }
 
 func TestStatusVisibilityByRole(t *testing.T) {
 	s := new(testEvaluator).run(time.Minute, func(s *Status) {
-		s.Streams[0].Shards[1].InRecordsPerSec, s.Streams[0].Shards[1].Keys, s.Streams[0].SlowestSubscriber = 9000, []HotKey{{"guest", 1}}, "billing"
+		s.Streams[0].Shards[1].InRecordsPerSec, s.Streams[0].Shards[1].HotKeys, s.Streams[0].SlowestSubscriber = 9000, []HotKey{{"guest", 1}}, "billing"
 		s.Brokers[1].CoreLoads[0], s.Brokers[1].Disk.Full, s.Subscribers[0].Lag = 0.8, true, hour
 	})
 	sees := func(v any) string {
@@ -263,7 +263,7 @@ func TestStatusVisibilityByRole(t *testing.T) {
 		{"other", "admin"}:        "disk-full",
 	} {
 		tenant := rbac.NewTenant(who[0])
-		tenant.Roles = map[string][]string{"p": {"role:" + who[1]}}
+		tenant.RolesBySubject = map[string][]string{"p": {"role:" + who[1]}}
 		if got := sees(s.VisibleTo(tenant.Grants(rbac.Identity{Tenant: who[0], Principal: "p"}))); got != want {
 			t.Errorf("%s sees %s, want %s", who, got, want)
 		}
@@ -274,7 +274,7 @@ func TestStatusVisibilityByRole(t *testing.T) {
 	}
 	other := rbac.NewTenant("other").Grants(rbac.Identity{Tenant: "other", Principal: "p"})
 	if got := VisibleProblems(other, []Problem{
-		{Code: GroupStuck, StreamName: orders}, {Code: GroupStuck, Subject: overflowSubject},
+		{Code: GroupStuck, StreamName: orders}, {Code: GroupStuck, Subject: omittedProblemsSubject},
 		{Code: SubscriberLag, StreamName: StreamName{"other", "n", "s"}, Cause: GroupStuck},
 	}); len(got) != 1 || got[0].Cause != "" {
 		t.Errorf("another tenant sees %#v", got)

@@ -105,7 +105,7 @@ func TestHistoryFormat(t *testing.T) {
 	var problem Problem
 	fillFields(reflect.ValueOf(&problem).Elem())
 	problem.Until = baseTime.Add(time.Minute)
-	problem.Keys = nil // never stored
+	problem.HotKeys = nil // never stored
 	metrics := Metrics{}
 	var names []string
 	for i, series := range AllSeries {
@@ -124,7 +124,7 @@ func TestHistoryFormat(t *testing.T) {
 		dump = fmt.Appendf(dump, "%d %+q\n", offset, writes[offset])
 	}
 
-	file := make(memoryFile, HistoryBytes)
+	file := make(memoryFile, HistoryFileBytes)
 	for line := range bytes.Lines(golden(t, "history_slots.txt", dump)) {
 		var offset int
 		var slot string
@@ -133,11 +133,11 @@ func TestHistoryFormat(t *testing.T) {
 		}
 		copy(file[offset:], slot)
 	}
-	got := file.open().At(baseTime)
+	got := file.open().StatusAt(baseTime)
 	if !reflect.DeepEqual(got.Metrics, metrics) {
 		t.Errorf("metrics = %v, want %v", got.Metrics, metrics)
 	}
-	stored := file.open().Span(baseTime, baseTime, 1).Problems
+	stored := file.open().QueryRange(baseTime, baseTime, 1).Problems
 	if !reflect.DeepEqual(stored, []Problem{problem}) {
 		t.Errorf("problems = %#v, want %#v", stored, problem)
 	}

@@ -26,15 +26,15 @@ import (
 // Slots are written in place and never synced. The file therefore needs no new space when the disk
 // is full, and does not delay the log's syncs.
 const (
-	// HistoryBytes is the size of the history file.
-	HistoryBytes = 4 << 20
-	// Step is the interval between two points in the history.
-	Step = 10 * time.Second
+	// HistoryFileBytes is the size of the history file.
+	HistoryFileBytes = 4 << 20
+	// HistoryStep is the interval between two points in the history.
+	HistoryStep = 10 * time.Second
 
-	pointSlots   = int(25 * time.Hour / Step) // a day, plus an hour to compare with yesterday
-	pointBytes   = 8 + 4*len(AllSeries) + 4
-	problemBytes = 1024
-	problemSlots = (HistoryBytes - pointSlots*pointBytes) / problemBytes
+	pointSlotCount   = int(25 * time.Hour / HistoryStep) // a day, plus an hour to compare with yesterday
+	pointSlotBytes   = 8 + 4*len(AllSeries) + 4
+	problemSlotBytes = 1024
+	problemSlotCount = (HistoryFileBytes - pointSlotCount*pointSlotBytes) / problemSlotBytes
 
 	// problemRetention is the longest period that Span returns.
 	problemRetention = 30 * 24 * time.Hour
@@ -50,10 +50,10 @@ const (
 	restartMergeWindow = 3 * time.Minute
 )
 
-// A point is the value of every series at one time, in the layout of its slot.
-type point struct {
-	Unix   int64
-	Values [len(AllSeries)]float32
+// A metricsPoint is the value of every series at one time, in the layout of its slot.
+type metricsPoint struct {
+	UnixSeconds int64
+	Values      [len(AllSeries)]float32
 }
 
 // A History stores past metrics and problems in memory and in a fixed-size file. Only one goroutine
@@ -61,67 +61,67 @@ type point struct {
 type History struct {
 	file io.WriterAt
 
-	mu          sync.Mutex
-	points      map[int]point     // by slot
-	problems    []Problem         // by slot, up to the last used slot
-	open        map[problemID]int // slots of the open problems
-	interrupted map[problemID]int // slots of problems that were open at the last shutdown
-	baseline    Metrics
-	baselineAt  time.Time
+	mu                  sync.Mutex
+	pointsBySlot        map[int]metricsPoint // by slot
+	problemsBySlot      []Problem            // by slot, up to the last used slot
+	openProblemSlots    map[problemID]int    // slots of the open problems
+	slotsOpenAtShutdown map[problemID]int    // slots of problems that were open at the last shutdown
+	cachedBaseline      Metrics
+	baselineComputedAt  time.Time
 }
 
 // OpenHistory loads a history from content, the current bytes of file, and writes later updates to
 // file. content may be empty, truncated or corrupt.
 func OpenHistory(content []byte, file io.WriterAt) *History {
 	h := &History{
-		file: file, points: map[int]point{},
-		open: map[problemID]int{}, interrupted: map[problemID]int{},
+		file: file, pointsBySlot: map[int]metricsPoint{},
+		openProblemSlots: map[problemID]int{}, slotsOpenAtShutdown: map[problemID]int{},
 	}
 	var times []int64
-	for slot := range pointSlots {
-		var p point
-		if body := readSlot(content, slot*pointBytes, pointBytes); body != nil {
+	for slot := range pointSlotCount {
+		var p metricsPoint
+		if body := readSlot(content, slot*pointSlotBytes, pointSlotBytes); body != nil {
 			binary.Decode(body, binary.LittleEndian, &p) // cannot fail: the size is fixed
-			h.points[slot] = p
-			times = append(times, p.Unix)
+			h.pointsBySlot[slot] = p
+			times = append(times, p.UnixSeconds)
 		}
 	}
 	slices.Sort(times)
-	for slot := range problemSlots {
+	for slot := range problemSlotCount {
 		var p Problem
-		body := readSlot(content, problemOffset(slot), problemBytes)
+		body := readSlot(content, problemSlotOffset(slot), problemSlotBytes)
 		if body == nil || json.Unmarshal(body, &p) != nil {
 			continue
 		}
 		if p.Until.IsZero() {
 			// Close the problem at the last shutdown. If this write fails, the next start closes
 			// it at a later time.
-			p.Until = lastSeen(times, p.Since).Add(Step).UTC()
-			h.interrupted[p.id()] = slot
-			_, _ = file.WriteAt(encodeProblemSlot(p), int64(problemOffset(slot)))
+			p.Until = estimateShutdownTime(times, p.Since).Add(HistoryStep).UTC()
+			h.slotsOpenAtShutdown[p.id()] = slot
+			_, _ = file.WriteAt(encodeProblemSlot(p), int64(problemSlotOffset(slot)))
 		}
-		gap := make([]Problem, slot-len(h.problems))
-		h.problems = append(append(h.problems, gap...), p)
+		gap := make([]Problem, slot-len(h.problemsBySlot))
+		h.problemsBySlot = append(append(h.problemsBySlot, gap...), p)
 	}
 	return h
 }
 
-// lastSeen returns the time of the last point that the previous process recorded, given the sorted
+// estimateShutdownTime returns the time of the last point that the previous process recorded, given the sorted
 // times of all points and the start of a problem that was still open. It ignores points more than a
 // full ring later, which come from a clock that was once set ahead.
-func lastSeen(times []int64, since time.Time) time.Time {
-	first, _ := slices.BinarySearch(times, since.Truncate(Step).Unix())
+func estimateShutdownTime(times []int64, since time.Time) time.Time {
+	first, _ := slices.BinarySearch(times, since.Truncate(HistoryStep).Unix())
 	if first == len(times) {
 		return since
 	}
-	end, _ := slices.BinarySearch(times, times[first]+int64(pointSlots)*int64(Step.Seconds()))
+	end, _ := slices.BinarySearch(times, times[first]+int64(pointSlotCount)*int64(HistoryStep.Seconds()))
 	return time.Unix(max(times[end-1], since.Unix()), 0)
 }
 
-func problemOffset(slot int) int { return pointSlots*pointBytes + slot*problemBytes }
+func problemSlotOffset(slot int) int { return pointSlotCount*pointSlotBytes + slot*problemSlotBytes }
 
-func pointSlot(unix int64) int {
-	return int(uint64(unix) / uint64(Step.Seconds()) % uint64(pointSlots))
+func pointSlotForTime(unix int64) int {
+	return int(uint64(unix) / uint64(HistoryStep.Seconds()) % uint64(pointSlotCount))
 }
 
 func appendChecksum(body []byte) []byte {
@@ -130,12 +130,12 @@ func appendChecksum(body []byte) []byte {
 
 // readSlot returns the body of the n-byte slot at the given offset, or nil if the slot is truncated
 // or fails its checksum.
-func readSlot(content []byte, at, n int) []byte {
-	end := at + n - 4
-	if at+n > len(content) || crc32.ChecksumIEEE(content[at:end]) != binary.LittleEndian.Uint32(content[end:]) {
+func readSlot(content []byte, offset, size int) []byte {
+	end := offset + size - 4
+	if offset+size > len(content) || crc32.ChecksumIEEE(content[offset:end]) != binary.LittleEndian.Uint32(content[end:]) {
 		return nil
 	}
-	return content[at:end]
+	return content[offset:end]
 }
 
 // encodeProblemSlot encodes a problem as a slot. If it is too large, fields are dropped, the least
@@ -145,18 +145,18 @@ func encodeProblemSlot(p Problem) []byte {
 	for _, shorten := range []func(){
 		func() { p.Evidence = nil },
 		func() { p.Advice, p.Impact, p.Subscriber = "", "", "" },
-		func() { p.Command, p.Subject = "felix explain "+string(p.Code), "" },
+		func() { p.SuggestedCommand, p.Subject = "felix explain "+string(p.Code), "" },
 		func() {
 			p.StreamName, p.Broker = StreamName{}, ""
-			p.Text = fmt.Sprintf("%.120s...", p.Text)
+			p.Description = fmt.Sprintf("%.120s...", p.Description)
 		},
 	} {
-		if len(body) > problemBytes-4 {
+		if len(body) > problemSlotBytes-4 {
 			shorten()
 			body, _ = json.Marshal(p)
 		}
 	}
-	return appendChecksum(append(body, bytes.Repeat([]byte{' '}, problemBytes)...)[:problemBytes-4])
+	return appendChecksum(append(body, bytes.Repeat([]byte{' '}, problemSlotBytes)...)[:problemSlotBytes-4])
 }
 
 // RestoreStartTimes sets Since to the original start time for problems that were already open
@@ -166,21 +166,21 @@ func (h *History) RestoreStartTimes(problems []Problem) {
 	defer h.mu.Unlock()
 	for i := range problems {
 		if slot, ok := h.findProblemSlot(&problems[i]); ok {
-			problems[i].Since = h.problems[slot].Since
+			problems[i].Since = h.problemsBySlot[slot].Since
 		}
 	}
 }
 
 // findProblemSlot returns the slot that already holds the open problem p. The caller must hold mu.
 func (h *History) findProblemSlot(p *Problem) (slot int, ok bool) {
-	if slot, ok := h.open[p.id()]; ok {
+	if slot, ok := h.openProblemSlots[p.id()]; ok {
 		return slot, true
 	}
-	slot, ok = h.interrupted[p.id()]
+	slot, ok = h.slotsOpenAtShutdown[p.id()]
 	if !ok {
 		return 0, false
 	}
-	previous := &h.problems[slot]
+	previous := &h.problemsBySlot[slot]
 	return slot, previous.id() == p.id() &&
 		p.Since.Sub(previous.Until) < restartMergeWindow &&
 		previous.Since.Sub(p.Since) < restartMergeWindow
@@ -191,17 +191,17 @@ func (h *History) findProblemSlot(p *Problem) (slot int, ok bool) {
 func (h *History) Record(s *Status) error {
 	writes := map[int][]byte{} // by file offset
 	h.mu.Lock()
-	p := point{Unix: s.Time.Truncate(Step).Unix()}
-	if slot := pointSlot(p.Unix); h.points[slot].Unix != p.Unix {
+	p := metricsPoint{UnixSeconds: s.Time.Truncate(HistoryStep).Unix()}
+	if slot := pointSlotForTime(p.UnixSeconds); h.pointsBySlot[slot].UnixSeconds != p.UnixSeconds {
 		for i, series := range AllSeries {
 			p.Values[i] = float32(s.Metrics[series.Name])
 		}
 		body, _ := binary.Append(nil, binary.LittleEndian, p) // cannot fail: the size is fixed
-		h.points[slot] = p
-		writes[slot*pointBytes] = appendChecksum(body)
+		h.pointsBySlot[slot] = p
+		writes[slot*pointSlotBytes] = appendChecksum(body)
 	}
 	for _, slot := range h.updateProblems(s) {
-		writes[problemOffset(slot)] = encodeProblemSlot(h.problems[slot])
+		writes[problemSlotOffset(slot)] = encodeProblemSlot(h.problemsBySlot[slot])
 	}
 	h.mu.Unlock()
 	var errs []error
@@ -216,56 +216,56 @@ func (h *History) Record(s *Status) error {
 // problem keeps the text from when it began or became urgent. The caller must hold mu.
 func (h *History) updateProblems(s *Status) (changed []int) {
 	open := map[problemID]int{}
-	for _, p := range limitProblems(s.Problems) {
+	for _, p := range applySlotQuotas(s.Problems) {
 		slot, known := h.findProblemSlot(&p)
 		var previous Problem
 		if known {
-			previous = h.problems[slot]
+			previous = h.problemsBySlot[slot]
 			p.Since = previous.Since
 		} else {
 			slot = h.allocateSlot()
 		}
-		delete(h.interrupted, p.id())
+		delete(h.slotsOpenAtShutdown, p.id())
 		open[p.id()] = slot
 		reopened := !previous.Until.IsZero()
 		escalated := p.Severity < previous.Severity
-		countChanged := p.Subject == overflowSubject && p.Text != previous.Text
+		countChanged := p.Subject == omittedProblemsSubject && p.Description != previous.Description
 		if !known || reopened || escalated || countChanged {
-			p.Keys = nil
-			h.problems[slot] = p
+			p.HotKeys = nil
+			h.problemsBySlot[slot] = p
 			changed = append(changed, slot)
 		}
 	}
-	for id, slot := range h.open {
+	for id, slot := range h.openProblemSlots {
 		if _, lasts := open[id]; !lasts {
-			h.problems[slot].Until = s.Time
+			h.problemsBySlot[slot].Until = s.Time
 			changed = append(changed, slot)
 		}
 	}
-	h.open = open
+	h.openProblemSlots = open
 	return changed
 }
 
-// overflowSubject is the subject of the entry that counts the problems of a code that got no slot.
-const overflowSubject = "*"
+// omittedProblemsSubject is the subject of the entry that counts the problems of a code that got no slot.
+const omittedProblemsSubject = "*"
 
-// A problemGroup identifies the problems of one code, optionally restricted to a tenant or stream.
-type problemGroup struct {
+// A slotQuotaKey identifies the problems of one code, optionally restricted to a tenant or stream.
+type slotQuotaKey struct {
 	Code
 	StreamName
 }
 
-func (p *Problem) tenantGroup() problemGroup {
-	return problemGroup{p.Code, StreamName{Tenant: p.Tenant}}
+func (p *Problem) tenantQuotaKey() slotQuotaKey {
+	return slotQuotaKey{p.Code, StreamName{Tenant: p.Tenant}}
 }
 
-// limitProblems applies the slot limits per code, tenant and stream. It replaces the excess
+// applySlotQuotas applies the slot limits per code, tenant and stream. It replaces the excess
 // problems of each code with a single entry that counts them.
-func limitProblems(problems []Problem) (kept []Problem) {
-	taken := map[problemGroup]int{}
+func applySlotQuotas(problems []Problem) (kept []Problem) {
+	taken := map[slotQuotaKey]int{}
 	omitted := map[Code]int{}
 	for _, p := range problems {
-		all, tenant, stream := problemGroup{Code: p.Code}, p.tenantGroup(), problemGroup{p.Code, p.StreamName}
+		all, tenant, stream := slotQuotaKey{Code: p.Code}, p.tenantQuotaKey(), slotQuotaKey{p.Code, p.StreamName}
 		if taken[all] < maxSlotsPerCode && (tenant == all || taken[tenant] < maxSlotsPerTenant) &&
 			(stream == tenant || taken[stream] < maxSlotsPerStream) {
 			// The three groups may be identical. A parallel assignment counts each only once.
@@ -275,13 +275,13 @@ func limitProblems(problems []Problem) (kept []Problem) {
 		}
 		omitted[p.Code]++
 		if omitted[p.Code] == 1 {
-			kept = append(kept, Problem{Code: p.Code, Severity: p.Severity, Subject: overflowSubject, Since: p.Since})
+			kept = append(kept, Problem{Code: p.Code, Severity: p.Severity, Subject: omittedProblemsSubject, Since: p.Since})
 		}
 	}
 	for i, p := range kept {
-		if p.Subject == overflowSubject {
-			kept[i].Text = fmt.Sprintf("%s more of the kind %s", formatNumber(omitted[p.Code]), p.Code)
-			kept[i].Command = "felix explain " + string(p.Code)
+		if p.Subject == omittedProblemsSubject {
+			kept[i].Description = fmt.Sprintf("%s more of the kind %s", formatNumber(omitted[p.Code]), p.Code)
+			kept[i].SuggestedCommand = "felix explain " + string(p.Code)
 		}
 	}
 	return kept
@@ -291,21 +291,21 @@ func limitProblems(problems []Problem) (kept []Problem) {
 // code and tenant that have the most closed problems, so that a frequent problem cannot evict the
 // others. The caller must hold mu.
 func (h *History) allocateSlot() (free int) {
-	if len(h.problems) < problemSlots {
-		h.problems = append(h.problems, Problem{})
-		return len(h.problems) - 1
+	if len(h.problemsBySlot) < problemSlotCount {
+		h.problemsBySlot = append(h.problemsBySlot, Problem{})
+		return len(h.problemsBySlot) - 1
 	}
-	ended, oldest, most := map[problemGroup]int{}, map[problemGroup]int{}, 0
-	for slot := range h.problems {
-		p := &h.problems[slot]
+	ended, oldest, most := map[slotQuotaKey]int{}, map[slotQuotaKey]int{}, 0
+	for slot := range h.problemsBySlot {
+		p := &h.problemsBySlot[slot]
 		if p.Code == "" { // the slot was corrupt
 			return slot
 		} else if p.Until.IsZero() {
 			continue
 		}
-		group := p.tenantGroup()
+		group := p.tenantQuotaKey()
 		ended[group]++
-		if ended[group] == 1 || p.Until.Before(h.problems[oldest[group]].Until) {
+		if ended[group] == 1 || p.Until.Before(h.problemsBySlot[oldest[group]].Until) {
 			oldest[group] = slot
 		}
 		if ended[group] > most {
@@ -316,11 +316,11 @@ func (h *History) allocateSlot() (free int) {
 	return free
 }
 
-// At returns the status at a past time. Its metrics are empty if the broker was not running then,
+// StatusAt returns the status at a past time. Its metrics are empty if the broker was not running then,
 // or if the time is more than 25 hours ago.
-func (h *History) At(t time.Time) *Status {
-	t = t.Truncate(Step)
-	span := h.Span(t, t.Add(Step-1), 1)
+func (h *History) StatusAt(t time.Time) *Status {
+	t = t.Truncate(HistoryStep)
+	span := h.QueryRange(t, t.Add(HistoryStep-1), 1)
 	s := &Status{Time: t.UTC(), Historical: true, Problems: span.Problems, Metrics: Metrics{}, Brokers: []Broker{}}
 	for _, line := range span.Series {
 		if value := line.Values[0]; value != nil {
@@ -331,8 +331,8 @@ func (h *History) At(t time.Time) *Status {
 	return s
 }
 
-// A Span is the history of a time range.
-type Span struct {
+// A HistoryRange is the history of a time range.
+type HistoryRange struct {
 	From     time.Time      `json:"from"`         // time of the first value
 	Step     Seconds        `json:"step_seconds"` // interval between values
 	Series   []SeriesValues `json:"series"`
@@ -346,27 +346,27 @@ type SeriesValues struct {
 	Values []*float32 `json:"values"`
 }
 
-// MaxPoints is the maximum number of values per series in a Span.
-const MaxPoints = pointSlots
+// MaxPointsPerSeries is the maximum number of values per series in a Span.
+const MaxPointsPerSeries = pointSlotCount
 
-// Span returns the history between from and to, limited to the last 30 days of that range. Each
-// series is downsampled to at most points values. points must be between 1 and MaxPoints.
-func (h *History) Span(from, to time.Time, points int) *Span {
-	from = to.Add(-min(max(to.Sub(from), 0), problemRetention)).Truncate(Step)
-	steps := int(to.Sub(from)/Step) + 1
+// QueryRange returns the history between from and to, limited to the last 30 days of that range. Each
+// series is downsampled to at most points values. points must be between 1 and MaxPointsPerSeries.
+func (h *History) QueryRange(from, to time.Time, points int) *HistoryRange {
+	from = to.Add(-min(max(to.Sub(from), 0), problemRetention)).Truncate(HistoryStep)
+	steps := int(to.Sub(from)/HistoryStep) + 1
 	stride := (steps + points - 1) / points
 	counts := make([]float32, (steps+stride-1)/stride)
-	span := &Span{From: from.UTC(), Step: SecondsOf(Step) * Seconds(stride), Problems: []Problem{}}
+	span := &HistoryRange{From: from.UTC(), Step: SecondsOf(HistoryStep) * Seconds(stride), Problems: []Problem{}}
 	for _, series := range AllSeries {
 		span.Series = append(span.Series, SeriesValues{series, make([]*float32, len(counts))})
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for step := range steps {
-		unix := from.Add(time.Duration(step) * Step).Unix()
+		unix := from.Add(time.Duration(step) * HistoryStep).Unix()
 		at := step / stride
-		p, ok := h.points[pointSlot(unix)]
-		if !ok || p.Unix != unix {
+		p, ok := h.pointsBySlot[pointSlotForTime(unix)]
+		if !ok || p.UnixSeconds != unix {
 			continue
 		}
 		counts[at]++
@@ -381,7 +381,7 @@ func (h *History) Span(from, to time.Time, points int) *Span {
 			}
 		}
 	}
-	for _, p := range h.problems {
+	for _, p := range h.problemsBySlot {
 		if p.Code != "" && !p.Since.After(to) && (p.Until.IsZero() || p.Until.After(from)) {
 			span.Problems = append(span.Problems, p)
 		}
@@ -398,25 +398,25 @@ func (h *History) Baseline(now time.Time) Metrics {
 	const minSamples, maxSamples = 6, 300
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	age := now.Sub(h.baselineAt).Abs()
-	if len(h.points) > maxSamples && age < time.Minute || age < Step {
-		return h.baseline
+	age := now.Sub(h.baselineComputedAt).Abs()
+	if len(h.pointsBySlot) > maxSamples && age < time.Minute || age < HistoryStep {
+		return h.cachedBaseline
 	}
-	var sample []point
-	for slot, p := range h.points {
-		if slot%(len(h.points)/maxSamples+1) == 0 && math.Abs(float64(now.Unix()-p.Unix)) < float64(day) {
+	var sample []metricsPoint
+	for slot, p := range h.pointsBySlot {
+		if slot%(len(h.pointsBySlot)/maxSamples+1) == 0 && math.Abs(float64(now.Unix()-p.UnixSeconds)) < float64(day) {
 			sample = append(sample, p)
 		}
 	}
-	h.baseline, h.baselineAt = Metrics{}, now
+	h.cachedBaseline, h.baselineComputedAt = Metrics{}, now
 	values := make([]float32, len(sample))
 	for i := 0; i < len(AllSeries) && len(sample) >= minSamples; i++ {
 		for j := range sample {
 			values[j] = sample[j].Values[i]
 		}
-		h.baseline[AllSeries[i].Name] = float64(Median(values))
+		h.cachedBaseline[AllSeries[i].Name] = float64(Median(values))
 	}
-	return h.baseline
+	return h.cachedBaseline
 }
 
 // Median sorts values in place and returns the median, or the lower median for an even count.

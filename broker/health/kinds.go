@@ -42,61 +42,63 @@ const (
 	ConfigNotApplied  Code = "config-not-applied"
 )
 
-// A Kind is the alert rule and documentation for one problem code.
-type Kind struct {
-	Code        Code
-	Title       string        // generic description that names no object
-	Severity    Severity      // default; the rule may escalate Soon to ActNow
-	UrgentWhen  string        // describes when the rule escalates; empty if it never does
-	Begins      string        // describes the condition that raises the problem
-	Ends        string        // describes the condition that clears it
-	RaiseAfter  time.Duration // how long the condition must hold
-	ClearAfter  time.Duration // how long the condition must be absent
-	Causes      []Code        // possible causes, which must precede this kind in Kinds
-	Remediation string        // short and generic; Problem.Command has the specific command
-	Help        string        // Markdown paragraphs
+// A ProblemKind is the alert rule and documentation for one problem code.
+type ProblemKind struct {
+	Code                    Code
+	Title                   string        // generic description that names no object
+	Severity                Severity      // default; the rule may escalate Soon to SeverityActNow
+	EscalationConditionText string        // describes when the rule escalates; empty if it never does
+	RaiseConditionText      string        // describes the condition that raises the problem
+	ClearConditionText      string        // describes the condition that clears it
+	RaiseAfter              time.Duration // how long the condition must hold
+	ClearAfter              time.Duration // how long the condition must be absent
+	PossibleCauses          []Code        // possible causes, which must precede this kind in Kinds
+	Remediation             string        // short and generic; Problem.SuggestedCommand has the specific command
+	Help                    string        // Markdown paragraphs
 
-	check func(*evaluation)
+	check func(*ruleEvaluation)
 }
 
-// CanBeUrgent reports whether a problem of this kind can have the severity ActNow.
-func (k *Kind) CanBeUrgent() bool { return k.Severity == ActNow || k.UrgentWhen != "" }
+// CanBeUrgent reports whether a problem of this kind can have the severity SeverityActNow.
+func (k *ProblemKind) CanBeUrgent() bool {
+	return k.Severity == SeverityActNow || k.EscalationConditionText != ""
+}
 
 // KindOf returns the Kind for a code, or nil if the code is unknown.
-func KindOf(code Code) *Kind {
-	if i := slices.IndexFunc(Kinds, func(k Kind) bool { return k.Code == code }); i >= 0 {
-		return &Kinds[i]
+func KindOf(code Code) *ProblemKind {
+	if i := slices.IndexFunc(ProblemKinds, func(k ProblemKind) bool { return k.Code == code }); i >= 0 {
+		return &ProblemKinds[i]
 	}
 	return nil
 }
 
 // HelpPage returns the documentation of the kind, without a heading, as Markdown that is also
 // readable as plain text.
-func (k *Kind) HelpPage() string {
+func (k *ProblemKind) HelpPage() string {
 	severity := "act now"
-	if k.Severity == Soon {
+	if k.Severity == SeveritySoon {
 		severity = "soon"
-		if k.UrgentWhen != "" {
-			severity += "; act now when " + k.UrgentWhen
+		if k.EscalationConditionText != "" {
+			severity += "; act now when " + k.EscalationConditionText
 		}
 	}
-	return k.Title + ".\n\n- Begins: " + k.Begins + "\n- Ends: " + k.Ends + "\n- Severity: " + severity +
+	return k.Title + ".\n\n- Begins: " + k.RaiseConditionText + "\n- Ends: " + k.ClearConditionText + "\n- Severity: " + severity +
 		"\n- Remediation: " + k.Remediation + "\n\n" + k.Help + "\n"
 }
 
-// debounce is the RaiseAfter and ClearAfter of conditions that a single noisy measurement can flip.
-const debounce = 2 * Interval
+// debouncePeriod is the RaiseAfter and ClearAfter of conditions that a single noisy measurement can flip.
+const debouncePeriod = 2 * EvaluationInterval
 
-// Kinds lists every kind of problem, with causes before their effects. It must not be modified.
-var Kinds = []Kind{{
-	Code:        CPUStarved,
-	Title:       "A broker is starved of CPU time",
-	Severity:    Soon,
-	Begins:      "more than 5 % of its time is throttled for 4 s, or stolen over about a minute",
-	Ends:        "below 2 %",
-	RaiseAfter:  debounce,
-	ClearAfter:  debounce,
-	Remediation: "raise the broker's cgroup limit, or move it to another machine",
+// ProblemKinds lists every kind of problem, with causes before their effects. It must not be modified.
+var ProblemKinds = []ProblemKind{{
+	Code:               CPUStarved,
+	Title:              "A broker is starved of CPU time",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "more than 5 % of its time is throttled for 4 s, or stolen over about a minute",
+	ClearConditionText: "below 2 %",
+	RaiseAfter:         debouncePeriod,
+	ClearAfter:         debouncePeriod,
+	Remediation:        "raise the broker's cgroup limit, or move it to another machine",
 	Help: `When a cgroup has used its CPU quota, the kernel stops all its threads for the
 rest of the 100 ms period, which delays every pending ack. In Kubernetes, set a
 CPU request but no limit. In systemd, do not set CPUQuota.
@@ -104,28 +106,28 @@ CPU request but no limit. In systemd, do not set CPUQuota.
 Stolen time is used by other virtual machines on the same host. It comes in
 bursts, so the rule averages it over about a minute. The only fix is another
 machine.`,
-	check: eachBroker(checkCPUStarved),
+	check: perBrokerRule(checkCPUStarved),
 }, {
-	Code:        CoreStalled,
-	Title:       "A core has pending work but makes no progress",
-	Severity:    ActNow,
-	Begins:      "a core or a subscription's writer makes no progress for 4 s",
-	Ends:        "it makes progress again",
-	RaiseAfter:  Interval,
-	Causes:      []Code{CPUStarved},
-	Remediation: "run `felix doctor --bundle FILE`, then restart the broker",
+	Code:               CoreStalled,
+	Title:              "A core has pending work but makes no progress",
+	Severity:           SeverityActNow,
+	RaiseConditionText: "a core or a subscription's writer makes no progress for 4 s",
+	ClearConditionText: "it makes progress again",
+	RaiseAfter:         EvaluationInterval,
+	PossibleCauses:     []Code{CPUStarved},
+	Remediation:        "run `felix doctor --bundle FILE`, then restart the broker",
 	Help: `This is a bug in felix, unless the whole machine is frozen. No acknowledged
 record is lost. After 10 s, /live fails so that systemd or Kubernetes restarts
 the broker. A trace of the preceding seconds is saved in the data directory and
 included in the bundle. Please attach the bundle to your bug report.`,
-	check: eachBroker(checkCoreStalled),
+	check: perBrokerRule(checkCoreStalled),
 }, {
-	Code:        DiskLost,
-	Title:       "A broker has lost its data",
-	Severity:    Soon,
-	Begins:      "a cluster member restarts with an empty data directory, or the loss of a lane was accepted",
-	Ends:        "the member is removed or its data is back",
-	Remediation: "run `felix cluster remove NODE`, then join again",
+	Code:               DiskLost,
+	Title:              "A broker has lost its data",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a cluster member restarts with an empty data directory, or the loss of a lane was accepted",
+	ClearConditionText: "the member is removed or its data is back",
+	Remediation:        "run `felix cluster remove NODE`, then join again",
 	Help: `The local disk of a virtual machine is empty after the machine moves to another
 host. The other brokers still have every acknowledged record. First check
 whether the disk is merely not mounted. If so, mount it and restart the broker.
@@ -135,13 +137,13 @@ invitation and an empty data directory. A broker with cluster_peers does both
 automatically.`,
 	check: checkDiskLost,
 }, {
-	Code:        DiskCorrupt,
-	Title:       "A disk has failed or holds corrupt records",
-	Severity:    Soon,
-	UrgentWhen:  "no other replica can serve the records",
-	Begins:      "an I/O error or a checksum mismatch occurs",
-	Ends:        "the records are repaired, restored or trimmed",
-	Remediation: "a cluster repairs itself from replicas; on a standalone broker, run `felix wal verify DATA`",
+	Code:                    DiskCorrupt,
+	Title:                   "A disk has failed or holds corrupt records",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "no other replica can serve the records",
+	RaiseConditionText:      "an I/O error or a checksum mismatch occurs",
+	ClearConditionText:      "the records are repaired, restored or trimmed",
+	Remediation:             "a cluster repairs itself from replicas; on a standalone broker, run `felix wal verify DATA`",
 	Help: `Reads of corrupt records fail, and all other records are still served. In a
 cluster, the broker repairs corrupt records from another replica. On a
 standalone broker, restore the file from a backup or discard the records with
@@ -149,15 +151,15 @@ standalone broker, restore the file from a backup or discard the records with
 
 After a failed write or sync, the lane stops and acknowledges nothing more.
 Check the kernel log, repair or replace the disk, and restart the broker.`,
-	check: eachBroker(checkDiskCorrupt),
+	check: perBrokerRule(checkDiskCorrupt),
 }, {
-	Code:        DiskFull,
-	Title:       "A disk is full",
-	Severity:    ActNow,
-	Begins:      "appends are rejected for lack of space",
-	Ends:        "space is available",
-	ClearAfter:  debounce,
-	Remediation: "`felix stream trim STREAM --before AGE`",
+	Code:               DiskFull,
+	Title:              "A disk is full",
+	Severity:           SeverityActNow,
+	RaiseConditionText: "appends are rejected for lack of space",
+	ClearConditionText: "space is available",
+	ClearAfter:         debouncePeriod,
+	Remediation:        "`felix stream trim STREAM --before AGE`",
 	Help: `Publishes to durable streams are rejected before anything is written, and
 clients retry them. Reads continue. No acknowledged record is lost, and a
 restart does not help.
@@ -165,61 +167,61 @@ restart does not help.
 Enlarge the disk, delete other files, or trim a stream. Trimming deletes the
 stream's oldest records on every replica. Afterwards, set a retention limit on
 the stream.`,
-	check: eachBroker(checkDiskFull),
+	check: perBrokerRule(checkDiskFull),
 }, {
-	Code:        DiskSlow,
-	Title:       "A disk is slow",
-	Severity:    Soon,
-	UrgentWhen:  "the disk does not respond at all",
-	Begins:      "p99 sync latency exceeds both 2 ms and 5 times the baseline for 30 s",
-	Ends:        "below 1.5 ms or 3 times the baseline, or the broker is drained",
-	RaiseAfter:  30 * time.Second,
-	ClearAfter:  debounce,
-	Causes:      []Code{CPUStarved},
-	Remediation: "`felix cluster drain NODE`; on a standalone broker, stop other writers to the disk",
+	Code:                    DiskSlow,
+	Title:                   "A disk is slow",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "the disk does not respond at all",
+	RaiseConditionText:      "p99 sync latency exceeds both 2 ms and 5 times the baseline for 30 s",
+	ClearConditionText:      "below 1.5 ms or 3 times the baseline, or the broker is drained",
+	RaiseAfter:              30 * time.Second,
+	ClearAfter:              debouncePeriod,
+	PossibleCauses:          []Code{CPUStarved},
+	Remediation:             "`felix cluster drain NODE`; on a standalone broker, stop other writers to the disk",
 	Help: `Every durable ack waits for a sync on the leader's disk. Look for a backup or
 another program that writes to the disk, a cloud volume that has used up its
 burst credits, or a failing drive. A drained broker leads no lanes, so no ack
 waits for it.
 
 Latency that the broker's own load explains is not counted.`,
-	check: eachBroker(checkDiskSlow),
+	check: perBrokerRule(checkDiskSlow),
 }, {
-	Code:        DiskFilling,
-	Title:       "A disk will be full within a day",
-	Severity:    Soon,
-	Begins:      "the forecast is under 24 h for 30 s",
-	Ends:        "the forecast is over 36 h",
-	RaiseAfter:  30 * time.Second,
-	ClearAfter:  debounce,
-	Remediation: "`felix stream set STREAM --retention AGE`, starting with the largest stream",
+	Code:               DiskFilling,
+	Title:              "A disk will be full within a day",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "the forecast is under 24 h for 30 s",
+	ClearConditionText: "the forecast is over 36 h",
+	RaiseAfter:         30 * time.Second,
+	ClearAfter:         debouncePeriod,
+	Remediation:        "`felix stream set STREAM --retention AGE`, starting with the largest stream",
 	Help: `The forecast assumes that each stream grows at its current rate until it reaches
 its retention limit. The suggested retention lets the stream use half of the
 remaining space. It deletes nothing now, but will delete older records later.`,
-	check: eachBroker(checkDiskFilling),
+	check: perBrokerRule(checkDiskFilling),
 }, {
-	Code:        ClockSkew,
-	Title:       "A broker's clock is wrong",
-	Severity:    Soon,
-	Begins:      "the clock differs from the other brokers by 1 s, or steps by 1 s",
-	Ends:        "below 0.5 s",
-	RaiseAfter:  Interval,
-	ClearAfter:  debounce,
-	Remediation: "`chronyc makestep`",
+	Code:               ClockSkew,
+	Title:              "A broker's clock is wrong",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "the clock differs from the other brokers by 1 s, or steps by 1 s",
+	ClearConditionText: "below 0.5 s",
+	RaiseAfter:         EvaluationInterval,
+	ClearAfter:         debouncePeriod,
+	Remediation:        "`chronyc makestep`",
 	Help: `Record timestamps, retention, leases and tokens depend on the clock. Ordering
 and acknowledgements do not. After a step, the broker adjusts its own time by
 1 s every 10 s, so that nothing expires early. If the new time is correct, a
 restart adopts it immediately.`,
-	check: eachBroker(checkClockSkew),
+	check: perBrokerRule(checkClockSkew),
 }, {
-	Code:        PeerRejected,
-	Title:       "Two brokers reject each other",
-	Severity:    Soon,
-	Begins:      "connections between two brokers are rejected for 6 s",
-	Ends:        "the brokers connect",
-	RaiseAfter:  6 * time.Second,
-	Causes:      []Code{ClockSkew},
-	Remediation: "fix the cause given in the rejection",
+	Code:               PeerRejected,
+	Title:              "Two brokers reject each other",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "connections between two brokers are rejected for 6 s",
+	ClearConditionText: "the brokers connect",
+	RaiseAfter:         6 * time.Second,
+	PossibleCauses:     []Code{ClockSkew},
+	Remediation:        "fix the cause given in the rejection",
 	Help: `A broker accepts only current members of its own cluster, only one process per
 member, and only compatible protocol versions. The problem quotes the reason for
 the rejection.`,
@@ -228,13 +230,13 @@ the rejection.`,
 		"Fix the cause given in the rejection.",
 		"felix cluster status"),
 }, {
-	Code:        NodeDown,
-	Title:       "A broker is unreachable",
-	Severity:    Soon,
-	Begins:      "unreachable for 5 s, or for 1 min after a planned stop",
-	Ends:        "the broker responds or is removed",
-	Causes:      []Code{DiskLost, PeerRejected},
-	Remediation: "start the broker; `felix cluster status` shows when all replicas are in sync",
+	Code:               NodeDown,
+	Title:              "A broker is unreachable",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "unreachable for 5 s, or for 1 min after a planned stop",
+	ClearConditionText: "the broker responds or is removed",
+	PossibleCauses:     []Code{DiskLost, PeerRejected},
+	Remediation:        "start the broker; `felix cluster status` shows when all replicas are in sync",
 	Help: `The other brokers have taken over its lanes and have every acknowledged record.
 One more failure can make these lanes unavailable. A broker that returns catches
 up automatically.
@@ -244,14 +246,14 @@ blocked. If the broker is permanently lost, remove it with
 "felix cluster remove" and add a replacement.`,
 	check: checkNodeDown,
 }, {
-	Code:        NoQuorum,
-	Title:       "Lanes have no leader",
-	Severity:    ActNow,
-	Begins:      "a lane has no leader for 3 s",
-	Ends:        "every lane has a leader",
-	RaiseAfter:  3 * time.Second,
-	Causes:      []Code{DiskCorrupt, NodeDown},
-	Remediation: "bring back the brokers that the problem names",
+	Code:               NoQuorum,
+	Title:              "Lanes have no leader",
+	Severity:           SeverityActNow,
+	RaiseConditionText: "a lane has no leader for 3 s",
+	ClearConditionText: "every lane has a leader",
+	RaiseAfter:         3 * time.Second,
+	PossibleCauses:     []Code{DiskCorrupt, NodeDown},
+	Remediation:        "bring back the brokers that the problem names",
 	Help: `A lane needs a quorum, which is two of its three replicas. Without a quorum, its
 shards accept and deliver nothing. No acknowledged record is lost as long as the
 disks are intact. Check from another broker too, because this broker may be on
@@ -261,51 +263,51 @@ the minority side of a network partition.
 records. Use it only if the disks are permanently lost.`,
 	check: checkNoQuorum,
 }, {
-	Code:        UnderReplicated,
-	Title:       "Lanes are under-replicated",
-	Severity:    Soon,
-	Begins:      "a lane has too few in-sync replicas for 1 min",
-	Ends:        "all replicas are in sync",
-	RaiseAfter:  time.Minute,
-	Causes:      []Code{DiskLost, DiskCorrupt, DiskFull, NodeDown},
-	Remediation: "wait for the replicas to catch up; the problem shows an estimate",
+	Code:               UnderReplicated,
+	Title:              "Lanes are under-replicated",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a lane has too few in-sync replicas for 1 min",
+	ClearConditionText: "all replicas are in sync",
+	RaiseAfter:         time.Minute,
+	PossibleCauses:     []Code{DiskLost, DiskCorrupt, DiskFull, NodeDown},
+	Remediation:        "wait for the replicas to catch up; the problem shows an estimate",
 	Help: `A new or lagging replica fetches records from the other replicas, at a rate of
 at most repair_bytes_per_sec. After 5 minutes, the replicas of an unreachable
 broker are recreated elsewhere, provided that another broker has no replica of
 the lane and placement is not paused.`,
 	check: checkUnderReplicated,
 }, {
-	Code:        LeaderFlapping,
-	Title:       "Leaders fail over repeatedly",
-	Severity:    Soon,
-	Begins:      "3 unplanned elections in 5 min",
-	Ends:        "fewer than 2 in 5 min, or the broker is drained",
-	Causes:      []Code{CPUStarved, DiskSlow},
-	Remediation: "`felix cluster drain NODE`, then fix its disk, CPU or network",
+	Code:               LeaderFlapping,
+	Title:              "Leaders fail over repeatedly",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "3 unplanned elections in 5 min",
+	ClearConditionText: "fewer than 2 in 5 min, or the broker is drained",
+	PossibleCauses:     []Code{CPUStarved, DiskSlow},
+	Remediation:        "`felix cluster drain NODE`, then fix its disk, CPU or network",
 	Help: `Each election delays publishes by 0.1 to 3 s and discards the records of
 in-memory streams. The problem names the broker that lost leadership most often,
 and the likely cause. Planned stops and moves are not counted.`,
 	check: checkLeaderFlapping,
 }, {
-	Code:        CertExpiring,
-	Title:       "A certificate is about to expire",
-	Severity:    Soon,
-	UrgentWhen:  "2 days are left",
-	Begins:      "14 days are left",
-	Ends:        "a newer certificate is loaded",
-	Causes:      []Code{ClockSkew},
-	Remediation: "replace the file; the broker reloads it automatically",
+	Code:                    CertExpiring,
+	Title:                   "A certificate is about to expire",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "2 days are left",
+	RaiseConditionText:      "14 days are left",
+	ClearConditionText:      "a newer certificate is loaded",
+	PossibleCauses:          []Code{ClockSkew},
+	Remediation:             "replace the file; the broker reloads it automatically",
 	Help: `No client can connect after the certificate expires, but open connections
 continue. The broker rereads tls_cert and tls_key every 30 s and on a reload. A
 self-signed certificate that the broker generated is renewed by a restart.`,
-	check: eachBroker(checkCertExpiring),
+	check: perBrokerRule(checkCertExpiring),
 }, {
-	Code:        IssuerDown,
-	Title:       "An identity provider is unreachable",
-	Severity:    Soon,
-	Begins:      "its keys cannot be fetched",
-	Ends:        "a fetch succeeds",
-	Remediation: "`felix issuer test URL`",
+	Code:               IssuerDown,
+	Title:              "An identity provider is unreachable",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "its keys cannot be fetched",
+	ClearConditionText: "a fetch succeeds",
+	Remediation:        "`felix issuer test URL`",
 	Help: `The broker keeps using its cached keys and retries automatically. Check DNS,
 proxies and firewalls between the broker and the provider.`,
 	check: faultRule(
@@ -313,134 +315,134 @@ proxies and firewalls between the broker and the provider.`,
 		"Check the network path from the broker to the provider.",
 		"felix issuer ls"),
 }, {
-	Code:        UDPBlocked,
-	Title:       "UDP traffic does not reach a broker",
-	Severity:    Soon,
-	Begins:      "`felix doctor` gets a response over TCP but not over UDP",
-	Ends:        "it gets both responses, or after 1 h",
-	Remediation: "open the UDP ports in the firewall",
+	Code:               UDPBlocked,
+	Title:              "UDP traffic does not reach a broker",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "`felix doctor` gets a response over TCP but not over UDP",
+	ClearConditionText: "it gets both responses, or after 1 h",
+	Remediation:        "open the UDP ports in the firewall",
 	Help: `Clients in other languages support only QUIC and cannot connect. The Go client
 falls back to TCP. This can be detected only from the client's side, so run
 "felix doctor" on the client's machine, and again after the change. Also check
 the security groups of your cloud.`,
-	check: eachBroker(checkUDPBlocked),
+	check: perBrokerRule(checkUDPBlocked),
 }, {
-	Code:        UDPDrops,
-	Title:       "The kernel drops UDP datagrams",
-	Severity:    Soon,
-	Begins:      "more than 0.1 % are dropped for 4 s",
-	Ends:        "below 0.02 %",
-	RaiseAfter:  debounce,
-	ClearAfter:  debounce,
-	Causes:      []Code{CPUStarved},
-	Remediation: "`sysctl -w net.core.rmem_max=BYTES`",
+	Code:               UDPDrops,
+	Title:              "The kernel drops UDP datagrams",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "more than 0.1 % are dropped for 4 s",
+	ClearConditionText: "below 0.02 %",
+	RaiseAfter:         debouncePeriod,
+	ClearAfter:         debouncePeriod,
+	PossibleCauses:     []Code{CPUStarved},
+	Remediation:        "`sysctl -w net.core.rmem_max=BYTES`",
 	Help: `QUIC retransmits dropped datagrams, so nothing is lost, but throughput falls.
 Usually the socket buffer is too small for a burst. The broker keeps requesting
 a larger buffer, so no restart is needed. "felix doctor --fix" makes the setting
 permanent.`,
-	check: eachBroker(checkUDPDrops),
+	check: perBrokerRule(checkUDPDrops),
 }, {
-	Code:        NearLimit,
-	Title:       "A resource is close to its limit",
-	Severity:    Soon,
-	UrgentWhen:  "the limit is reached",
-	Begins:      "clients, streams or open files exceed 80 % of their limit",
-	Ends:        "below 70 %",
-	ClearAfter:  debounce,
-	Remediation: "raise the setting that the problem names",
+	Code:                    NearLimit,
+	Title:                   "A resource is close to its limit",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "the limit is reached",
+	RaiseConditionText:      "clients, streams or open files exceed 80 % of their limit",
+	ClearConditionText:      "below 70 %",
+	ClearAfter:              debouncePeriod,
+	Remediation:             "raise the setting that the problem names",
 	Help: `At the limit, new clients, streams or files are rejected, and existing ones are
 unaffected. A count that only ever rises suggests a program that does not close
 its clients.`,
-	check: eachBroker(checkNearLimit),
+	check: perBrokerRule(checkNearLimit),
 }, {
-	Code:        ShardHot,
-	Title:       "One shard receives most of a stream's records",
-	Severity:    Soon,
-	Begins:      "a shard has 5 times its stream's median rate and its core is over 70 % busy, for 4 s",
-	Ends:        "below 3 times the median, or the core is under 50 % busy",
-	RaiseAfter:  debounce,
-	ClearAfter:  debounce,
-	Remediation: "publish with more varied keys, or use `felix cluster move`",
+	Code:               ShardHot,
+	Title:              "One shard receives most of a stream's records",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a shard has 5 times its stream's median rate and its core is over 70 % busy, for 4 s",
+	ClearConditionText: "below 3 times the median, or the core is under 50 % busy",
+	RaiseAfter:         debouncePeriod,
+	ClearAfter:         debouncePeriod,
+	Remediation:        "publish with more varied keys, or use `felix cluster move`",
 	Help: `All records with the same key go to one shard, and each shard runs on one core.
 Users who may read the stream are shown its most frequent keys. Choose keys with
 more distinct values. Records without a key go to shard 0.`,
 	check: checkShardHot,
 }, {
-	Code:        CoreHot,
-	Title:       "One core does most of the work",
-	Severity:    Soon,
-	Begins:      "one core is over 90 % busy and all others are under 50 %, for 4 s",
-	Ends:        "that core is under 75 %, or another is over 65 %",
-	RaiseAfter:  debounce,
-	ClearAfter:  debounce,
-	Causes:      []Code{ShardHot},
-	Remediation: "`felix cluster move LANE NODE`",
+	Code:               CoreHot,
+	Title:              "One core does most of the work",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "one core is over 90 % busy and all others are under 50 %, for 4 s",
+	ClearConditionText: "that core is under 75 %, or another is over 65 %",
+	RaiseAfter:         debouncePeriod,
+	ClearAfter:         debouncePeriod,
+	PossibleCauses:     []Code{ShardHot},
+	Remediation:        "`felix cluster move LANE NODE`",
 	Help: `Requests on that core queue up while the other cores are idle. If it leads
 several busy lanes, move one of them to another broker. If a single lane causes
 all the load, moving it only moves the problem. Spread the records over more
 shards instead.`,
-	check: eachBroker(checkCoreHot),
+	check: perBrokerRule(checkCoreHot),
 }, {
-	Code:        MemoryFull,
-	Title:       "Publishes are waiting for memory",
-	Severity:    ActNow,
-	Begins:      "publishes wait for the in-flight memory budget for 4 s",
-	Ends:        "no publish is waiting",
-	RaiseAfter:  debounce,
-	ClearAfter:  debounce,
-	Causes:      []Code{CoreStalled, DiskSlow, NoQuorum},
-	Remediation: "raise publish_inflight_bytes",
+	Code:               MemoryFull,
+	Title:              "Publishes are waiting for memory",
+	Severity:           SeverityActNow,
+	RaiseConditionText: "publishes wait for the in-flight memory budget for 4 s",
+	ClearConditionText: "no publish is waiting",
+	RaiseAfter:         debouncePeriod,
+	ClearAfter:         debouncePeriod,
+	PossibleCauses:     []Code{CoreStalled, DiskSlow, NoQuorum},
+	Remediation:        "raise publish_inflight_bytes",
 	Help: `A publish holds memory until it is acknowledged. When the budget is used up, the
 broker applies backpressure: it stops reading, and all publishers wait. Nothing
 is lost. A larger budget helps with many or slow senders of large batches, but
 not with a slow disk.`,
-	check: eachBroker(checkMemoryFull),
+	check: perBrokerRule(checkMemoryFull),
 }, {
-	Code:        QuotaExceeded,
-	Title:       "A tenant is throttled by its quota",
-	Severity:    Soon,
-	Begins:      "its requests are delayed or rejected for 4 s",
-	Ends:        "its requests are no longer throttled",
-	RaiseAfter:  debounce,
-	ClearAfter:  debounce,
-	Remediation: "`felix tenant quota TENANT`",
+	Code:               QuotaExceeded,
+	Title:              "A tenant is throttled by its quota",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "its requests are delayed or rejected for 4 s",
+	ClearConditionText: "its requests are no longer throttled",
+	RaiseAfter:         debouncePeriod,
+	ClearAfter:         debouncePeriod,
+	Remediation:        "`felix tenant quota TENANT`",
 	Help: `Other tenants are not affected. The command shows the tenant's usage and limits.
 Its flags change the limits immediately on all brokers.`,
-	check: eachBroker(checkQuotaExceeded),
+	check: perBrokerRule(checkQuotaExceeded),
 }, {
-	Code:        ClientRejected,
-	Title:       "A client is rejected repeatedly",
-	Severity:    Soon,
-	Begins:      "one client is rejected 10 times in a minute",
-	Ends:        "fewer than 3 times in a minute, or not at all for 20 s",
-	Causes:      []Code{ClockSkew, IssuerDown},
-	Remediation: "`felix access why SUBJECT ACTION NAME`",
+	Code:               ClientRejected,
+	Title:              "A client is rejected repeatedly",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "one client is rejected 10 times in a minute",
+	ClearConditionText: "fewer than 3 times in a minute, or not at all for 20 s",
+	PossibleCauses:     []Code{ClockSkew, IssuerDown},
+	Remediation:        "`felix access why SUBJECT ACTION NAME`",
 	Help: `The client's key has expired or was revoked, or the client lacks a permission.
 "felix access why" prints the command that would grant the permission. Grant it
 only if the client should have it, because an intruder causes the same symptom.`,
-	check: eachBroker(checkClientRejected),
+	check: perBrokerRule(checkClientRejected),
 }, {
-	Code:        GroupStuck,
-	Title:       "A consumer group fails to process records",
-	Severity:    Soon,
-	Begins:      "a record has been claimed for 10 times its lease, or 3 records are dead-lettered in a minute",
-	Ends:        "the record is settled, and no dead letter from the last minute remains",
-	ClearAfter:  debounce,
-	Remediation: "`felix group dead-letters ls STREAM GROUP`",
+	Code:               GroupStuck,
+	Title:              "A consumer group fails to process records",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a record has been claimed for 10 times its lease, or 3 records are dead-lettered in a minute",
+	ClearConditionText: "the record is settled, and no dead letter from the last minute remains",
+	ClearAfter:         debouncePeriod,
+	Remediation:        "`felix group dead-letters ls STREAM GROUP`",
 	Help: `A hung worker that keeps extending its lease holds the record forever, so
 restart that worker. A record that fails every attempt is kept as a dead letter.
 Fix the worker, then redeliver the dead letters with
 "felix group dead-letters redrive".`,
-	check: eachSubscriber(checkGroupStuck),
+	check: perSubscriberRule(checkGroupStuck),
 }, {
-	Code:        SubscriberLag,
-	Title:       "A subscriber is lagging",
-	Severity:    ActNow,
-	Begins:      "its lag exceeds the stream's --max-lag (default 1 min) and it is not catching up",
-	Ends:        "it is catching up, or its lag is under half the threshold",
-	ClearAfter:  debounce,
-	Causes:      []Code{CPUStarved, CoreStalled, DiskCorrupt, GroupStuck},
-	Remediation: "restart the subscriber, or add workers",
+	Code:               SubscriberLag,
+	Title:              "A subscriber is lagging",
+	Severity:           SeverityActNow,
+	RaiseConditionText: "its lag exceeds the stream's --max-lag (default 1 min) and it is not catching up",
+	ClearConditionText: "it is catching up, or its lag is under half the threshold",
+	ClearAfter:         debouncePeriod,
+	PossibleCauses:     []Code{CPUStarved, CoreStalled, DiskCorrupt, GroupStuck},
+	Remediation:        "restart the subscriber, or add workers",
 	Help: `Lag is the age of the oldest record that has not been sent to the subscriber. It
 does not include records in the client's own buffers. A subscriber that reads
 nothing is hung or suspended. A subscriber that reads more slowly than records
@@ -448,42 +450,42 @@ arrive needs more workers.
 
 If a stream is read in periodic batches, raise its threshold:
 "felix stream set STREAM --max-lag 25h".`,
-	check: eachSubscriber(checkSubscriberLag),
+	check: perSubscriberRule(checkSubscriberLag),
 }, {
-	Code:        RetentionOverrun,
-	Title:       "Retention is about to delete unread records",
-	Severity:    Soon,
-	UrgentWhen:  "records are being lost",
-	Begins:      "retention will overtake a subscriber within 1 h",
-	Ends:        "the estimate is over 2 h",
-	ClearAfter:  debounce,
-	Causes:      []Code{SubscriberLag},
-	Remediation: "`felix stream set STREAM --retention AGE`",
+	Code:                    RetentionOverrun,
+	Title:                   "Retention is about to delete unread records",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "records are being lost",
+	RaiseConditionText:      "retention will overtake a subscriber within 1 h",
+	ClearConditionText:      "the estimate is over 2 h",
+	ClearAfter:              debouncePeriod,
+	PossibleCauses:          []Code{SubscriberLag},
+	Remediation:             "`felix stream set STREAM --retention AGE`",
 	Help: `Retention does not wait for subscribers. A longer retention gives you time to
 fix the subscriber, but uses more disk space. A subscriber that misses records
 is notified of the gap.`,
-	check: eachSubscriber(checkRetentionOverrun),
+	check: perSubscriberRule(checkRetentionOverrun),
 }, {
-	Code:        AuditBacklog,
-	Title:       "Audit events cannot be written",
-	Severity:    Soon,
-	Begins:      "events have been pending for 10 s",
-	Ends:        "the events are written",
-	RaiseAfter:  5 * time.Second,
-	Causes:      []Code{DiskCorrupt, DiskFull, DiskSlow, NoQuorum},
-	Remediation: "fix the problem that causes it",
-	Help:        `The audit log is a stream. It needs free disk space and, in a cluster, a quorum.`,
+	Code:               AuditBacklog,
+	Title:              "Audit events cannot be written",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "events have been pending for 10 s",
+	ClearConditionText: "the events are written",
+	RaiseAfter:         5 * time.Second,
+	PossibleCauses:     []Code{DiskCorrupt, DiskFull, DiskSlow, NoQuorum},
+	Remediation:        "fix the problem that causes it",
+	Help:               `The audit log is a stream. It needs free disk space and, in a cluster, a quorum.`,
 	check: faultRule(
 		"Pending events about rejected requests are lost if the broker stops.",
 		"Fix the other problems first.",
 		"felix doctor"),
 }, {
-	Code:        AuthDisabled,
-	Title:       "A broker does not require authentication",
-	Severity:    Soon,
-	Begins:      "a broker with --insecure-open is reachable from other machines",
-	Ends:        "an API key or another identity is created",
-	Remediation: "`felix key create NAME --role admin`",
+	Code:               AuthDisabled,
+	Title:              "A broker does not require authentication",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a broker with --insecure-open is reachable from other machines",
+	ClearConditionText: "an API key or another identity is created",
+	Remediation:        "`felix key create NAME --role admin`",
 	Help: `Once the first key exists, every client must authenticate. Remove the flag
 before the next start.`,
 	check: faultRule(
@@ -491,24 +493,24 @@ before the next start.`,
 		"Once the first key exists, every client must authenticate.",
 		"felix key create admin --role admin"),
 }, {
-	Code:        UpgradeIncomplete,
-	Title:       "A rolling upgrade is incomplete",
-	Severity:    Soon,
-	Begins:      "versions differ, and no broker has restarted for 1 h",
-	Ends:        "all brokers run the same version",
-	Remediation: "upgrade the broker that the problem names",
+	Code:               UpgradeIncomplete,
+	Title:              "A rolling upgrade is incomplete",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "versions differ, and no broker has restarted for 1 h",
+	ClearConditionText: "all brokers run the same version",
+	Remediation:        "upgrade the broker that the problem names",
 	Help: `Brokers of two versions can work together, but new features stay disabled until
 the last broker is upgraded. Upgrade one broker at a time, and run
 "felix cluster status --wait 10m" in between.`,
 	check: checkUpgradeIncomplete,
 }, {
-	Code:        ConfigNotApplied,
-	Title:       "A configuration change has not been applied",
-	Severity:    Soon,
-	Begins:      "a reload failed, or a change requires a restart",
-	Ends:        "a reload or restart applies all changes",
-	Remediation: "`felixd config check`, then `felixd reload` or a restart",
+	Code:               ConfigNotApplied,
+	Title:              "A configuration change has not been applied",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a reload failed, or a change requires a restart",
+	ClearConditionText: "a reload or restart applies all changes",
+	Remediation:        "`felixd config check`, then `felixd reload` or a restart",
 	Help: `An invalid file does not affect the running broker, but it prevents the next
 start. Fix it now, because the next restart may be unplanned.`,
-	check: eachBroker(checkConfigNotApplied),
+	check: perBrokerRule(checkConfigNotApplied),
 }}

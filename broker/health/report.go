@@ -5,8 +5,8 @@ import "time"
 // This file defines the measurements that brokers report. Rates are per second, and fractions range
 // from 0 to 1. The JSON form is sent between brokers and served by GET /v1/status.
 
-// Interval is how often a broker measures itself and evaluates the rules.
-const Interval = 2 * time.Second
+// EvaluationInterval is how often a broker measures itself and evaluates the rules.
+const EvaluationInterval = 2 * time.Second
 
 // DefaultMaxLag is the subscriber lag that raises SubscriberLag if the stream sets no threshold.
 const DefaultMaxLag = minute
@@ -73,16 +73,16 @@ type Stream struct {
 // A Shard holds the measurements of one shard of a stream.
 type Shard struct {
 	Traffic
-	Broker string   `json:"broker,omitempty"` // the leader; empty if it has not reported
-	Core   int      `json:"core"`
-	Lane   uint64   `json:"lane"`
-	Keys   []HotKey `json:"keys,omitempty"` // sampled, and only for a busy shard
+	Broker  string   `json:"broker,omitempty"` // the leader; empty if it has not reported
+	Core    int      `json:"core"`
+	Lane    uint64   `json:"lane"`
+	HotKeys []HotKey `json:"keys,omitempty"` // sampled, and only for a busy shard
 }
 
 // A HotKey is a frequent record key, truncated to 64 bytes, with its fraction of a shard's records.
 type HotKey struct {
-	Key   string  `json:"key"`
-	Share float64 `json:"share"`
+	Key            string  `json:"key"`
+	RecordFraction float64 `json:"share"`
 }
 
 // A Subscriber holds the measurements of a subscription or consumer group on one shard.
@@ -91,48 +91,48 @@ type Subscriber struct {
 	Shard       uint32 `json:"shard"`
 	DisplayName string `json:"name"` // group name, client name, or principal and address
 	IsGroup     bool   `json:"group"`
-	Peer        string `json:"peer,omitempty"`
+	ClientAddr  string `json:"peer,omitempty"`
 	Broker      string `json:"broker"`
 	State       string `json:"state"`
 
-	ReadRate    float64 `json:"read_rate"`    // records/s delivered, averaged over 10 s
-	ArrivalRate float64 `json:"arrival_rate"` // records/s published, averaged over 10 s
-	LagRecords  uint64  `json:"lag_records"`
-	Lag         Seconds `json:"lag_seconds"`     // age of the oldest record not yet sent
-	MaxLag      Seconds `json:"max_lag_seconds"` // the stream's threshold for SubscriberLag
-	CatchingUp  bool    `json:"catching_up"`
+	ReadRecordsPerSec      float64 `json:"read_rate"`    // records/s delivered, averaged over 10 s
+	PublishedRecordsPerSec float64 `json:"arrival_rate"` // records/s published, averaged over 10 s
+	LagRecords             uint64  `json:"lag_records"`
+	Lag                    Seconds `json:"lag_seconds"`     // age of the oldest record not yet sent
+	MaxLag                 Seconds `json:"max_lag_seconds"` // the stream's threshold for SubscriberLag
+	CatchingUp             bool    `json:"catching_up"`
 
 	LosingRecords bool `json:"losing_records,omitempty"` // it missed records in the last 10 s
 	// until retention overtakes it; 0 means never
-	TimeToLoss Seconds `json:"time_to_loss_seconds,omitempty"`
+	TimeToRetentionLoss Seconds `json:"time_to_loss_seconds,omitempty"`
 	// RequiredRetentionBytes is set if the size limit, not the age limit, will cause the loss. It
 	// is a size limit that would last for 4 hours.
 	RequiredRetentionBytes int64 `json:"required_retention_bytes,omitempty"`
 
 	DeadLetters       uint64  `json:"dead_letters,omitempty"`
 	RecentDeadLetters uint64  `json:"recent_dead_letters,omitempty"` // added in the last minute
-	ClaimAge          Seconds `json:"claim_age_seconds,omitempty"`   // age of the oldest unsettled claim
+	OldestClaimAge    Seconds `json:"claim_age_seconds,omitempty"`   // age of the oldest unsettled claim
 	// length of each lease on that claim
 	LeaseDuration Seconds `json:"lease_seconds,omitempty"`
 }
 
-// A Broker holds the state and measurements of a broker. The fields up to LastFailover come from
+// A Broker holds the state and measurements of a broker. The fields up to SinceLastFailover come from
 // the cluster's view. The others are zero if the broker has not reported.
 type Broker struct {
-	Name           string  `json:"name"`
-	Zone           string  `json:"zone,omitempty"`
-	State          string  `json:"state"`     // joining, active, draining or leaving
-	LedLanes       int     `json:"led_lanes"` // number of lanes that it leads
-	UnreachableFor Seconds `json:"unreachable_seconds"`
-	StoppedCleanly bool    `json:"stopped_cleanly,omitempty"` // it announced its shutdown
-	DataLost       bool    `json:"data_lost,omitempty"`       // it restarted with an empty data directory
+	Name            string  `json:"name"`
+	Zone            string  `json:"zone,omitempty"`
+	State           string  `json:"state"`     // joining, active, draining or leaving
+	LeaderLaneCount int     `json:"led_lanes"` // number of lanes that it leads
+	UnreachableFor  Seconds `json:"unreachable_seconds"`
+	StoppedCleanly  bool    `json:"stopped_cleanly,omitempty"` // it announced its shutdown
+	DataLost        bool    `json:"data_lost,omitempty"`       // it restarted with an empty data directory
 	// its system clock minus the cluster's median
 	ClockSkew Seconds `json:"clock_skew_seconds"`
-	// Failovers counts the unplanned elections in the last 5 minutes in which the broker lost
+	// RecentFailoverCount counts the unplanned elections in the last 5 minutes in which the broker lost
 	// leadership.
-	Failovers int `json:"failovers,omitempty"`
+	RecentFailoverCount int `json:"failovers,omitempty"`
 	// time since the latest failover
-	LastFailover Seconds `json:"last_failover_seconds,omitempty"`
+	SinceLastFailover Seconds `json:"last_failover_seconds,omitempty"`
 
 	Version          string            `json:"version,omitempty"`
 	PID              int               `json:"pid,omitempty"`
@@ -144,78 +144,78 @@ type Broker struct {
 	CPU              CPU               `json:"cpu"`
 	UDP              UDP               `json:"udp"`
 	Certificate      Certificate       `json:"certificate"`
-	ClockStep        Seconds           `json:"clock_step_seconds"` // its system clock minus its own time
-	Limits           []Limit           `json:"limits,omitempty"`
-	Rejections       []Rejection       `json:"rejections,omitempty"`
+	WallClockJump    Seconds           `json:"clock_step_seconds"` // its system clock minus its own time
+	Limits           []ResourceLimit   `json:"limits,omitempty"`
+	AuthRejections   []AuthRejection   `json:"rejections,omitempty"`
 	ThrottledTenants []ThrottledTenant `json:"throttled_tenants,omitempty"`
 	// changed settings that need a restart
-	PendingSettings []string `json:"pending_settings,omitempty"`
-	Faults          []Fault  `json:"faults,omitempty"`
+	SettingsPendingRestart []string `json:"pending_settings,omitempty"`
+	Faults                 []Fault  `json:"faults,omitempty"`
 }
 
 // A Disk holds the measurements of the file system that contains a broker's data directory.
 type Disk struct {
-	Path      string `json:"path"`
-	Bytes     int64  `json:"bytes"`
-	FreeBytes int64  `json:"free_bytes"`
-	Full      bool   `json:"full,omitempty"` // appends are being rejected
-	Hung      bool   `json:"hung,omitempty"` // a write has been pending for an Interval
+	Path          string `json:"path"`
+	CapacityBytes int64  `json:"bytes"`
+	FreeBytes     int64  `json:"free_bytes"`
+	Full          bool   `json:"full,omitempty"` // appends are being rejected
+	Hung          bool   `json:"hung,omitempty"` // a write has been pending for an Interval
 
-	SyncP99      Seconds `json:"sync_p99_seconds"`
-	BaselineSync Seconds `json:"baseline_sync_seconds"` // typical SyncP99; 0 until known
+	SyncP99             Seconds `json:"sync_p99_seconds"`
+	BaselineSyncLatency Seconds `json:"baseline_sync_seconds"` // typical SyncP99; 0 until known
 	// part of SyncP99 due to large writes and CPU load
-	LoadInducedSync Seconds `json:"load_induced_sync_seconds"`
-	SlowestSync     Seconds `json:"slowest_sync_seconds"` // in the last 5 minutes
+	SyncLatencyFromLoad Seconds `json:"load_induced_sync_seconds"`
+	MaxSyncLatency      Seconds `json:"slowest_sync_seconds"` // in the last 5 minutes
 
 	GrowthBytesPerSec float64 `json:"growth_bytes_per_sec"`
-	FullIn            Seconds `json:"full_in_seconds,omitempty"` // 0 if not within a week
+	TimeUntilFull     Seconds `json:"full_in_seconds,omitempty"` // 0 if not within a week
 	// by forecast growth, largest first
-	FastestGrowing []StreamUsage `json:"fastest_growing,omitempty"`
-	Largest        []StreamUsage `json:"largest,omitempty"`
+	FastestGrowingStreams []StreamUsage `json:"fastest_growing,omitempty"`
+	LargestStreams        []StreamUsage `json:"largest,omitempty"`
 }
 
 // A StreamUsage is the disk usage of a stream on one broker.
 type StreamUsage struct {
 	StreamName
-	Bytes             int64   `json:"bytes"`
-	GrowthBytesPerSec float64 `json:"growth_bytes_per_sec"`
-	HeadroomBytes     float64 `json:"-"`              // growth that its retention still allows
-	OldestAge         Seconds `json:"oldest_seconds"` // age of its first record; set in Disk.Largest
-	NewestAge         Seconds `json:"newest_seconds"` // age of its last record; set in Disk.Largest
+	Bytes                  int64   `json:"bytes"`
+	GrowthBytesPerSec      float64 `json:"growth_bytes_per_sec"`
+	RetentionHeadroomBytes float64 `json:"-"`              // growth that its retention still allows
+	OldestRecordAge        Seconds `json:"oldest_seconds"` // age of its first record; set in Disk.LargestStreams
+	NewestRecordAge        Seconds `json:"newest_seconds"` // age of its last record; set in Disk.LargestStreams
 
-	Shards     int   `json:"shards"`
-	ShardBytes int64 `json:"shard_bytes"` // size of its largest shard
+	ShardCount        int   `json:"shards"`
+	LargestShardBytes int64 `json:"shard_bytes"` // size of its largest shard
 }
 
 // Memory describes the memory that a broker holds on behalf of clients.
 type Memory struct {
-	Bytes       int64 `json:"bytes"`
+	UsedBytes   int64 `json:"bytes"`
 	BudgetBytes int64 `json:"budget_bytes"`
-	// blocked because LimitBytes is used up
-	WaitingPublishers int    `json:"waiting_publishers,omitempty"`
-	LimitBytes        int64  `json:"publish_inflight_bytes"`
-	TopClient         string `json:"top_client,omitempty"` // holds the largest part of LimitBytes
-	TopClientBytes    int64  `json:"top_client_bytes,omitempty"`
+	// blocked because PublishInFlightLimitBytes is used up
+	WaitingPublishers         int    `json:"waiting_publishers,omitempty"`
+	PublishInFlightLimitBytes int64  `json:"publish_inflight_bytes"`
+	TopClient                 string `json:"top_client,omitempty"` // holds the largest part of PublishInFlightLimitBytes
+	TopClientBytes            int64  `json:"top_client_bytes,omitempty"`
 }
 
 // CPU describes the CPU time that is withheld from a broker. Stolen and Throttled are fractions of
 // the elapsed time.
 type CPU struct {
-	Stolen       float64 `json:"stolen"`
-	Throttled    float64 `json:"throttled"`
-	Limit        float64 `json:"limit,omitempty"`       // number of CPUs that its cgroup allows
-	LimitFile    string  `json:"limit_file,omitempty"`  // cgroup file that sets Limit
-	LongestPause Seconds `json:"longest_pause_seconds"` // longest process stall in 5 minutes
+	StolenFraction    float64 `json:"stolen"`
+	ThrottledFraction float64 `json:"throttled"`
+	CgroupLimitCPUs   float64 `json:"limit,omitempty"`       // number of CPUs that its cgroup allows
+	CgroupLimitFile   string  `json:"limit_file,omitempty"`  // cgroup file that sets Limit
+	LongestPause      Seconds `json:"longest_pause_seconds"` // longest process stall in 5 minutes
 }
 
 // UDP describes a broker's UDP sockets.
 type UDP struct {
-	Dropped              float64 `json:"dropped"` // fraction of datagrams that the kernel dropped
+	DroppedFraction      float64 `json:"dropped"` // fraction of datagrams that the kernel dropped
 	BufferBytes          int     `json:"buffer_bytes"`
 	RequestedBufferBytes int     `json:"requested_buffer_bytes"`
 	Ports                string  `json:"ports"` // comma-separated
 	// a client that reaches the broker only over TCP
-	BlockedFrom string `json:"blocked_from,omitempty"`
+	BlockedClientHost string `json:"blocked_from,omitempty"`
 }
 
 // A Certificate describes the TLS certificate that the broker presents to clients.
@@ -226,36 +226,36 @@ type Certificate struct {
 	SelfSigned bool      `json:"self_signed,omitempty"` // generated by the broker
 }
 
-// A Limit is the current use and the maximum of a limited resource.
-type Limit struct {
+// A ResourceLimit is the current use and the maximum of a limited resource.
+type ResourceLimit struct {
 	Resource string `json:"resource"`
-	// the setting that raises Max, OpenFiles, or empty if fixed
+	// the setting that raises Max, OpenFilesSetting, or empty if fixed
 	Setting string `json:"setting,omitempty"`
 	Used    int64  `json:"used"`
 	Max     int64  `json:"max"`
 }
 
-// OpenFiles is the Limit.Setting for RLIMIT_NOFILE, named as in a systemd unit.
-const OpenFiles = "LimitNOFILE"
+// OpenFilesSetting is the Limit.Setting for RLIMIT_NOFILE, named as in a systemd unit.
+const OpenFilesSetting = "LimitNOFILE"
 
-// A Rejection summarizes a client's authentication and authorization failures in the last minute,
+// A AuthRejection summarizes a client's authentication and authorization failures in the last minute,
 // with the details of the latest failure.
-type Rejection struct {
+type AuthRejection struct {
 	Client    string `json:"name"`
 	Tenant    string `json:"tenant_id"`
 	Principal string `json:"principal,omitempty"`
 	// the missing action; empty if authentication failed
-	Action    string  `json:"action,omitempty"`
-	Object    string  `json:"object,omitempty"`
-	Reason    string  `json:"reason"`
-	Count     int     `json:"count"`
-	SinceLast Seconds `json:"since_last_seconds"` // time since the latest failure
+	Action             string  `json:"action,omitempty"`
+	Object             string  `json:"object,omitempty"`
+	Reason             string  `json:"reason"`
+	Count              int     `json:"count"`
+	SinceLastRejection Seconds `json:"since_last_seconds"` // time since the latest failure
 }
 
 // A ThrottledTenant is a tenant whose requests were delayed or rejected by its quota.
 type ThrottledTenant struct {
-	Tenant          string  `json:"tenant_id"`
-	ThrottledPerSec float64 `json:"throttled_per_sec"`
+	Tenant                  string  `json:"tenant_id"`
+	ThrottledRequestsPerSec float64 `json:"throttled_per_sec"`
 }
 
 // A Fault is an error condition that a component of the broker has detected itself.

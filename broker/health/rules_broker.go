@@ -7,249 +7,249 @@ import (
 
 // faultRule returns a rule that raises a problem for each broker that reports a Fault with the
 // rule's code.
-func faultRule(impact, advice, command string) func(*evaluation) {
-	return eachBroker(func(c *evaluation, b *Broker) {
-		if texts, _ := c.faults(b); texts != nil {
+func faultRule(impact, advice, command string) func(*ruleEvaluation) {
+	return perBrokerRule(func(c *ruleEvaluation, b *Broker) {
+		if texts, _ := c.matchingFaults(b); texts != nil {
 			c.raise(Problem{
-				Broker:   b.Name,
-				Text:     b.Name + ": " + texts[0],
-				Evidence: texts[1:],
-				Impact:   impact,
-				Advice:   advice,
-				Command:  command,
+				Broker:           b.Name,
+				Description:      b.Name + ": " + texts[0],
+				Evidence:         texts[1:],
+				Impact:           impact,
+				Advice:           advice,
+				SuggestedCommand: command,
 			})
 		}
 	})
 }
 
-func checkConfigNotApplied(c *evaluation, b *Broker) {
+func checkConfigNotApplied(c *ruleEvaluation, b *Broker) {
 	p := Problem{
 		Broker: b.Name,
 		Impact: "The broker runs with its previous settings. Its next start applies the current files, or fails.",
 	}
-	texts, _ := c.faults(b)
+	texts, _ := c.matchingFaults(b)
 	switch {
 	case texts != nil:
 		p.Advice = "Fix the error on that machine, then run `felixd reload`."
-		p.Command = "felixd config check"
-	case len(b.PendingSettings) > 0:
+		p.SuggestedCommand = "felixd config check"
+	case len(b.SettingsPendingRestart) > 0:
 		p.Advice = "Revert the change and reload, or restart " + b.Name + "."
-		p.Command = "systemctl restart felixd"
+		p.SuggestedCommand = "systemctl restart felixd"
 	default:
 		return
 	}
-	texts = append(texts, b.PendingSettings...)
-	p.Text = b.Name + ": " + texts[0]
+	texts = append(texts, b.SettingsPendingRestart...)
+	p.Description = b.Name + ": " + texts[0]
 	p.Evidence = texts[1:]
 	c.raise(p)
 }
 
-func checkCoreStalled(c *evaluation, b *Broker) {
-	if texts, _ := c.faults(b); texts != nil {
+func checkCoreStalled(c *ruleEvaluation, b *Broker) {
+	if texts, _ := c.matchingFaults(b); texts != nil {
 		c.raise(Problem{
-			Broker:   b.Name,
-			Text:     b.Name + ": " + texts[0],
-			Evidence: texts[1:],
-			Impact:   "Its clients are blocked. No acknowledged record is lost.",
-			Advice:   "Save a support bundle on " + b.Name + ", then restart the broker.",
-			Command:  "felix doctor --bundle felix-bundle.tar.gz",
+			Broker:           b.Name,
+			Description:      b.Name + ": " + texts[0],
+			Evidence:         texts[1:],
+			Impact:           "Its clients are blocked. No acknowledged record is lost.",
+			Advice:           "Save a support bundle on " + b.Name + ", then restart the broker.",
+			SuggestedCommand: "felix doctor --bundle felix-bundle.tar.gz",
 		})
 	}
 }
 
-func checkCPUStarved(c *evaluation, b *Broker) {
+func checkCPUStarved(c *ruleEvaluation, b *Broker) {
 	cpu := &b.CPU
-	starved := max(cpu.Stolen, cpu.Throttled)
-	if b.isDrained() || !c.isActive(b.Name, starved > 0.05, starved > 0.02) {
+	starved := max(cpu.StolenFraction, cpu.ThrottledFraction)
+	if b.isDrained() || !c.meetsThreshold(b.Name, starved > 0.05, starved > 0.02) {
 		return
 	}
 	p := Problem{
-		Broker:  b.Name,
-		Text:    fmt.Sprintf("other virtual machines steal %s of the CPU time of %s", formatPercent(cpu.Stolen), b.Name),
-		Impact:  "Acks and deliveries are delayed. Nothing is lost.",
-		Advice:  "Move the broker to a machine with dedicated CPUs. On " + b.Name + ", the st column shows stolen time.",
-		Command: "vmstat 1 5",
+		Broker:           b.Name,
+		Description:      fmt.Sprintf("other virtual machines steal %s of the CPU time of %s", formatPercent(cpu.StolenFraction), b.Name),
+		Impact:           "Acks and deliveries are delayed. Nothing is lost.",
+		Advice:           "Move the broker to a machine with dedicated CPUs. On " + b.Name + ", the st column shows stolen time.",
+		SuggestedCommand: "vmstat 1 5",
 	}
-	notStarved := func(o *Broker) bool { return o.CPU.Stolen <= 0.02 }
-	if cpu.Throttled > cpu.Stolen {
+	notStarved := func(o *Broker) bool { return o.CPU.StolenFraction <= 0.02 }
+	if cpu.ThrottledFraction > cpu.StolenFraction {
 		unlimited := "-1" // cgroup v1
-		if strings.HasSuffix(cpu.LimitFile, "cpu.max") {
+		if strings.HasSuffix(cpu.CgroupLimitFile, "cpu.max") {
 			unlimited = "max"
 		}
-		p.Text = fmt.Sprintf("%s is throttled %s of the time: its cgroup allows %.3g CPUs",
-			b.Name, formatPercent(cpu.Throttled), cpu.Limit)
+		p.Description = fmt.Sprintf("%s is throttled %s of the time: its cgroup allows %.3g CPUs",
+			b.Name, formatPercent(cpu.ThrottledFraction), cpu.CgroupLimitCPUs)
 		p.Advice = "Remove the CPU limit from its unit or pod. To lift it until the next start, run as root on " +
 			b.Name + ":"
-		p.Command = "echo " + unlimited + " > " + shellQuote(cpu.LimitFile)
+		p.SuggestedCommand = "echo " + unlimited + " > " + shellQuote(cpu.CgroupLimitFile)
 	} else if c.canDrain(b) && c.countOtherBrokers(b, notStarved) >= 2 {
 		p.adviseDrain(b)
 	}
 	c.raise(p)
 }
 
-func checkCertExpiring(c *evaluation, b *Broker) {
+func checkCertExpiring(c *ruleEvaluation, b *Broker) {
 	cert := &b.Certificate
 	left := SecondsOf(cert.Expires.Sub(c.Time))
 	if cert.Expires.IsZero() || left > 14*day {
 		return
 	}
 	p := Problem{
-		Broker: b.Name,
-		Text:   fmt.Sprintf("certificate of %s for %s expires in %v", b.Name, cert.Name, left),
-		Impact: "No client can connect after " + formatTime(c.Time, left) + ".",
+		Broker:      b.Name,
+		Description: fmt.Sprintf("certificate of %s for %s expires in %v", b.Name, cert.Name, left),
+		Impact:      "No client can connect after " + formatTime(c.Time, left) + ".",
 		Advice: fmt.Sprintf("Replace %s and its key on %s. The broker loads them within 30 s, or immediately with:",
 			cert.File, b.Name),
-		Command: "felixd reload",
+		SuggestedCommand: "felixd reload",
 	}
 	if left <= 2*day {
-		p.Severity = ActNow
+		p.Severity = SeverityActNow
 	}
 	if left <= 0 {
-		p.Text = fmt.Sprintf("certificate of %s for %s expired %v ago", b.Name, cert.Name, -left)
+		p.Description = fmt.Sprintf("certificate of %s for %s expired %v ago", b.Name, cert.Name, -left)
 		p.Impact = "No client can connect. Open connections continue."
 	}
 	if cert.SelfSigned {
 		p.Advice = "Restart " + b.Name + " to generate a new certificate. If " + cert.File +
 			" changes, distribute it to the clients."
-		p.Command = "systemctl restart felixd"
+		p.SuggestedCommand = "systemctl restart felixd"
 	}
 	c.raise(p)
 }
 
-func checkUDPBlocked(c *evaluation, b *Broker) {
+func checkUDPBlocked(c *ruleEvaluation, b *Broker) {
 	u := &b.UDP
-	if u.BlockedFrom == "" {
+	if u.BlockedClientHost == "" {
 		return
 	}
 	c.raise(Problem{
-		Broker: b.Name,
-		Text:   fmt.Sprintf("%s reaches %s over TCP, but not over UDP", u.BlockedFrom, b.Name),
-		Impact: "Clients on that machine that support only QUIC cannot connect.",
+		Broker:      b.Name,
+		Description: fmt.Sprintf("%s reaches %s over TCP, but not over UDP", u.BlockedClientHost, b.Name),
+		Impact:      "Clients on that machine that support only QUIC cannot connect.",
 		Advice: fmt.Sprintf("Open UDP %s in every firewall in between, then run `felix doctor` on %s again. "+
-			"For nftables, run as root on %s:", u.Ports, u.BlockedFrom, b.Name),
-		Command: "nft insert rule inet filter input udp dport '{" + u.Ports + "}' accept",
+			"For nftables, run as root on %s:", u.Ports, u.BlockedClientHost, b.Name),
+		SuggestedCommand: "nft insert rule inet filter input udp dport '{" + u.Ports + "}' accept",
 	})
 }
 
-func checkUDPDrops(c *evaluation, b *Broker) {
+func checkUDPDrops(c *ruleEvaluation, b *Broker) {
 	u := &b.UDP
-	if !c.isActive(b.Name, u.Dropped > 0.001, u.Dropped > 0.0002) {
+	if !c.meetsThreshold(b.Name, u.DroppedFraction > 0.001, u.DroppedFraction > 0.0002) {
 		return
 	}
 	p := Problem{
-		Broker:  b.Name,
-		Text:    fmt.Sprintf("the kernel of %s drops %s of its datagrams", b.Name, formatPercent(u.Dropped)),
-		Impact:  "QUIC clients retransmit and slow down. Nothing is lost.",
-		Advice:  "Raise the socket buffer limit as root on " + b.Name + ". The broker needs no restart.",
-		Command: fmt.Sprintf("sysctl -w net.core.rmem_max=%d", u.RequestedBufferBytes),
+		Broker:           b.Name,
+		Description:      fmt.Sprintf("the kernel of %s drops %s of its datagrams", b.Name, formatPercent(u.DroppedFraction)),
+		Impact:           "QUIC clients retransmit and slow down. Nothing is lost.",
+		Advice:           "Raise the socket buffer limit as root on " + b.Name + ". The broker needs no restart.",
+		SuggestedCommand: fmt.Sprintf("sysctl -w net.core.rmem_max=%d", u.RequestedBufferBytes),
 		Evidence: []string{fmt.Sprintf("its socket buffers have %s of the requested %s",
 			formatBytes(u.BufferBytes), formatBytes(u.RequestedBufferBytes))},
 	}
 	if u.BufferBytes >= u.RequestedBufferBytes {
 		p.Advice = "Datagrams arrive faster than the broker can read them. Add CPUs and listeners."
-		p.Command = "felix top"
+		p.SuggestedCommand = "felix top"
 	}
 	c.raise(p)
 }
 
-// adviseSetting sets the remediation to changing a reloadable setting on b.
-func (p *Problem) adviseSetting(b *Broker, key string, value any) {
+// adviseSettingChange sets the remediation to changing a reloadable setting on b.
+func (p *Problem) adviseSettingChange(b *Broker, key string, value any) {
 	p.Advice = fmt.Sprintf("Set `%s: %v` in the configuration file of %s, then run there:", key, value, b.Name)
-	p.Command = "felixd reload"
+	p.SuggestedCommand = "felixd reload"
 }
 
-func checkNearLimit(c *evaluation, b *Broker) {
+func checkNearLimit(c *ruleEvaluation, b *Broker) {
 	for _, l := range b.Limits {
 		subject := b.Name + " " + l.Resource
 		usage := float64(l.Used) / float64(l.Max)
-		if l.Max <= 0 || !c.isActive(subject, usage > 0.8, usage > 0.7) {
+		if l.Max <= 0 || !c.meetsThreshold(subject, usage > 0.8, usage > 0.7) {
 			continue
 		}
 		p := Problem{
-			Subject: subject,
-			Broker:  b.Name,
-			Text:    fmt.Sprintf("%s has %s of at most %s %s", b.Name, formatNumber(l.Used), formatNumber(l.Max), l.Resource),
-			Impact:  "At the limit, further " + l.Resource + " are rejected.",
+			Subject:     subject,
+			Broker:      b.Name,
+			Description: fmt.Sprintf("%s has %s of at most %s %s", b.Name, formatNumber(l.Used), formatNumber(l.Max), l.Resource),
+			Impact:      "At the limit, further " + l.Resource + " are rejected.",
 		}
 		if l.Used >= l.Max {
-			p.Severity = ActNow
+			p.Severity = SeverityActNow
 			p.Impact = "Further " + l.Resource + " are rejected."
 		}
 		switch l.Setting {
 		case "":
 			p.Advice = "This limit is fixed. Delete the " + l.Resource + " that are not needed."
-			p.Command = "felix stream ls"
-		case OpenFiles:
-			p.Advice = "Raise " + OpenFiles + " in its systemd unit. To raise it until the next start, run as root on " +
+			p.SuggestedCommand = "felix stream ls"
+		case OpenFilesSetting:
+			p.Advice = "Raise " + OpenFilesSetting + " in its systemd unit. To raise it until the next start, run as root on " +
 				b.Name + ":"
-			p.Command = fmt.Sprintf("prlimit --pid %d --nofile=%d", b.PID, 4*l.Max)
+			p.SuggestedCommand = fmt.Sprintf("prlimit --pid %d --nofile=%d", b.PID, 4*l.Max)
 		default:
-			p.adviseSetting(b, l.Setting, 2*max(l.Max, l.Used))
+			p.adviseSettingChange(b, l.Setting, 2*max(l.Max, l.Used))
 		}
 		c.raise(p)
 	}
 }
 
-func checkMemoryFull(c *evaluation, b *Broker) {
+func checkMemoryFull(c *ruleEvaluation, b *Broker) {
 	m := &b.Memory
 	if m.WaitingPublishers == 0 {
 		return
 	}
 	p := Problem{
 		Broker: b.Name,
-		Text: fmt.Sprintf("publishes wait for memory on %s; %s holds %s of %s",
-			b.Name, m.TopClient, formatBytes(m.TopClientBytes), formatBytes(m.LimitBytes)),
+		Description: fmt.Sprintf("publishes wait for memory on %s; %s holds %s of %s",
+			b.Name, m.TopClient, formatBytes(m.TopClientBytes), formatBytes(m.PublishInFlightLimitBytes)),
 		Impact: fmt.Sprintf("The broker has stopped reading from %s. Nothing is lost.",
 			formatCount(m.WaitingPublishers, "publisher")),
-		Advice:  "Raise memory_budget and publish_inflight_bytes on " + b.Name + ", check them, and restart the broker.",
-		Command: "felixd config check",
+		Advice:           "Raise memory_budget and publish_inflight_bytes on " + b.Name + ", check them, and restart the broker.",
+		SuggestedCommand: "felixd config check",
 	}
-	suggestedMiB := min(4*m.LimitBytes, m.BudgetBytes/4) >> 20
-	if suggestedMiB > m.LimitBytes>>20 {
-		p.adviseSetting(b, "publish_inflight_bytes", fmt.Sprintf("%dMiB", suggestedMiB))
+	suggestedMiB := min(4*m.PublishInFlightLimitBytes, m.BudgetBytes/4) >> 20
+	if suggestedMiB > m.PublishInFlightLimitBytes>>20 {
+		p.adviseSettingChange(b, "publish_inflight_bytes", fmt.Sprintf("%dMiB", suggestedMiB))
 	}
 	c.raise(p)
 }
 
-func checkQuotaExceeded(c *evaluation, b *Broker) {
+func checkQuotaExceeded(c *ruleEvaluation, b *Broker) {
 	for _, q := range b.ThrottledTenants {
 		c.raise(Problem{
-			Subject:    q.Tenant,
-			StreamName: StreamName{Tenant: q.Tenant},
-			Text:       "tenant " + q.Tenant + " is throttled by its quota",
+			Subject:     q.Tenant,
+			StreamName:  StreamName{Tenant: q.Tenant},
+			Description: "tenant " + q.Tenant + " is throttled by its quota",
 			Impact: fmt.Sprintf("%s of its requests per second are delayed or rejected. Other tenants are not affected.",
-				formatNumber(q.ThrottledPerSec)),
+				formatNumber(q.ThrottledRequestsPerSec)),
 			Advice: "The command shows its usage and limits. To raise a limit, add --publish-records, --publish-bytes, " +
 				"--deliver-bytes, --stored-bytes, --connections or --subscriptions with a value.",
-			Command: StreamName{Tenant: "default"}.Command("tenant quota", "", q.Tenant),
+			SuggestedCommand: StreamName{Tenant: "default"}.FormatCLICommand("tenant quota", "", q.Tenant),
 		})
 	}
 }
 
-func checkClientRejected(c *evaluation, b *Broker) {
-	for _, r := range b.Rejections {
+func checkClientRejected(c *ruleEvaluation, b *Broker) {
+	for _, r := range b.AuthRejections {
 		subject := r.Tenant + "/" + r.Client
-		if r.SinceLast >= 20 || !c.isActive(subject, r.Count >= 10, r.Count >= 3) {
+		if r.SinceLastRejection >= 20 || !c.meetsThreshold(subject, r.Count >= 10, r.Count >= 3) {
 			continue
 		}
 		tenant := StreamName{Tenant: r.Tenant}
 		p := Problem{
-			Subject:    subject,
-			StreamName: tenant,
-			Text:       fmt.Sprintf("%s was rejected %s times in a minute", r.Client, formatNumber(r.Count)),
-			Impact:     "Its requests fail: " + r.Reason + ".",
-			Advice:     "Give the client a valid key, or stop it. The command lists the keys and their expiry.",
-			Command:    tenant.Command("key ls", ""),
+			Subject:          subject,
+			StreamName:       tenant,
+			Description:      fmt.Sprintf("%s was rejected %s times in a minute", r.Client, formatNumber(r.Count)),
+			Impact:           "Its requests fail: " + r.Reason + ".",
+			Advice:           "Give the client a valid key, or stop it. The command lists the keys and their expiry.",
+			SuggestedCommand: tenant.FormatCLICommand("key ls", ""),
 		}
 		if !strings.Contains(r.Client, r.Principal) {
-			p.Text += ", as " + r.Principal
+			p.Description += ", as " + r.Principal
 		}
 		if r.Tenant == "" {
 			p.Advice = "Give the client a valid key, or stop it. The audit log lists its attempts."
-			p.Command = "felix audit --all"
+			p.SuggestedCommand = "felix audit --all"
 		} else if r.Action != "" {
 			p.Advice = "If the client should have the permission, this command shows how to grant it."
-			p.Command = tenant.Command("access why", "", r.Principal, r.Action, r.Object)
+			p.SuggestedCommand = tenant.FormatCLICommand("access why", "", r.Principal, r.Action, r.Object)
 		}
 		c.raise(p)
 	}

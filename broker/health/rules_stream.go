@@ -8,8 +8,8 @@ import (
 )
 
 // coreLoad returns the busy fraction of the core that runs the shard, or 0 if it is unknown.
-func (c *evaluation) coreLoad(s *Shard) float64 {
-	if cores := c.broker(s.Broker).CoreLoads; s.Core < len(cores) {
+func (c *ruleEvaluation) coreLoad(s *Shard) float64 {
+	if cores := c.findBroker(s.Broker).CoreLoads; s.Core < len(cores) {
 		return cores[s.Core]
 	}
 	return 0
@@ -18,7 +18,7 @@ func (c *evaluation) coreLoad(s *Shard) float64 {
 // minHotRecordsPerSec is the rate below which a shard is never blamed for a busy core.
 const minHotRecordsPerSec = 100
 
-func checkShardHot(c *evaluation) {
+func checkShardHot(c *ruleEvaluation) {
 	for _, s := range c.Streams {
 		if s.InRecordsPerSec < minHotRecordsPerSec {
 			continue
@@ -35,7 +35,7 @@ func checkShardHot(c *evaluation) {
 			}
 			subject := fmt.Sprintf("%s/%d", s.StreamName, i)
 			load := c.coreLoad(&shard)
-			if !c.isActive(subject, rate >= 5*median && load > 0.7, load > 0.5) {
+			if !c.meetsThreshold(subject, rate >= 5*median && load > 0.7, load > 0.5) {
 				continue
 			}
 			c.raise(Problem{
@@ -43,35 +43,35 @@ func checkShardHot(c *evaluation) {
 				StreamName: s.StreamName,
 				Shard:      new(uint32(i)),
 				Broker:     shard.Broker,
-				Keys:       shard.Keys,
-				Text: fmt.Sprintf("shard %d of %s takes %s of its records",
+				HotKeys:    shard.HotKeys,
+				Description: fmt.Sprintf("shard %d of %s takes %s of its records",
 					i, s.StreamName, formatPercent(rate/s.InRecordsPerSec)),
 				Impact: fmt.Sprintf("It gets %s records/s, and core %d of %s is %s busy. Adding shards does not help.",
 					formatNumber(rate), shard.Core, shard.Broker, formatPercent(load)),
-				Advice:  "Publish with more varied keys.",
-				Command: s.Command("stream info", "", s.Stream),
+				Advice:           "Publish with more varied keys.",
+				SuggestedCommand: s.FormatCLICommand("stream info", "", s.Stream),
 			})
 		}
 	}
 }
 
-func checkCoreHot(c *evaluation, b *Broker) {
+func checkCoreHot(c *ruleEvaluation, b *Broker) {
 	if len(b.CoreLoads) < 2 {
 		return
 	}
 	loads := slices.Sorted(slices.Values(b.CoreLoads))
 	highest, second := loads[len(loads)-1], loads[len(loads)-2]
-	if !c.isActive(b.Name, highest > 0.9 && second < 0.5, highest > 0.75 && second < 0.65) {
+	if !c.meetsThreshold(b.Name, highest > 0.9 && second < 0.5, highest > 0.75 && second < 0.65) {
 		return
 	}
 	core := slices.Index(b.CoreLoads, highest)
 	p := Problem{
 		Broker: b.Name,
-		Text: fmt.Sprintf("core %d of %s is %s busy, the others at most %s",
+		Description: fmt.Sprintf("core %d of %s is %s busy, the others at most %s",
 			core, b.Name, formatPercent(highest), formatPercent(second)),
-		Impact:  "That core limits the throughput of its shards and clients.",
-		Advice:  "Spread its load over more shards.",
-		Command: "felix top",
+		Impact:           "That core limits the throughput of its shards and clients.",
+		Advice:           "Spread its load over more shards.",
+		SuggestedCommand: "felix top",
 	}
 	laneRates := map[uint64]float64{}
 	highestRate := 0.0
@@ -84,7 +84,7 @@ func checkCoreHot(c *evaluation, b *Broker) {
 			laneRates[shard.Lane] += rate
 			if rate > highestRate {
 				highestRate = rate
-				p.Command = s.Command("stream info", "", s.Stream)
+				p.SuggestedCommand = s.FormatCLICommand("stream info", "", s.Stream)
 				p.Evidence = []string{fmt.Sprintf("shard %d of %s handles %s records/s", i, s.StreamName, formatNumber(rate))}
 			}
 		}
@@ -96,14 +96,14 @@ func checkCoreHot(c *evaluation, b *Broker) {
 		lane := slices.MaxFunc(slices.Sorted(maps.Keys(laneRates)),
 			func(a, b uint64) int { return cmp.Compare(laneRates[a], laneRates[b]) })
 		p.Advice = fmt.Sprintf("It leads %d busy lanes. Move the busiest to another broker.", len(laneRates))
-		p.Command = fmt.Sprintf("felix cluster move %d %s", lane, shellQuote(c.Brokers[idle].Name))
+		p.SuggestedCommand = fmt.Sprintf("felix cluster move %d %s", lane, shellQuote(c.Brokers[idle].Name))
 	}
 	c.raise(p)
 }
 
-// subject returns the Problem.Subject for problems of s.
-func (s *Subscriber) subject() string {
-	return fmt.Sprintf("%s/%d %s %s", s.StreamName, s.Shard, s.DisplayName, s.Peer)
+// problemSubject returns the Problem.Subject for problems of s.
+func (s *Subscriber) problemSubject() string {
+	return fmt.Sprintf("%s/%d %s %s", s.StreamName, s.Shard, s.DisplayName, s.ClientAddr)
 }
 
 // newProblem returns a problem about s with the text "SUBSCRIBER PREDICATE STREAM, shard N".
@@ -111,82 +111,82 @@ func (s *Subscriber) subject() string {
 func (s *Subscriber) newProblem(predicate string, args ...any) Problem {
 	kind := "consumer group"
 	if !s.IsGroup {
-		kind = "client at " + s.Peer
+		kind = "client at " + s.ClientAddr
 	}
 	return Problem{
-		Subject:    s.subject(),
-		StreamName: s.StreamName,
-		Shard:      new(s.Shard),
-		Subscriber: s.DisplayName,
-		Text:       fmt.Sprintf("%s %s %s, shard %d", s.DisplayName, fmt.Sprintf(predicate, args...), s.StreamName, s.Shard),
-		Evidence:   []string{fmt.Sprintf("%s, served by %s, %s behind", kind, s.Broker, formatCount(s.LagRecords, "record"))},
+		Subject:     s.problemSubject(),
+		StreamName:  s.StreamName,
+		Shard:       new(s.Shard),
+		Subscriber:  s.DisplayName,
+		Description: fmt.Sprintf("%s %s %s, shard %d", s.DisplayName, fmt.Sprintf(predicate, args...), s.StreamName, s.Shard),
+		Evidence:    []string{fmt.Sprintf("%s, served by %s, %s behind", kind, s.Broker, formatCount(s.LagRecords, "record"))},
 	}
 }
 
 // describeImpact describes the read rate of s and when it will start to lose records.
-func (s *Subscriber) describeImpact(c *evaluation) string {
-	rates := fmt.Sprintf("It reads %s records/s while %s/s arrive. ", formatNumber(s.ReadRate), formatNumber(s.ArrivalRate))
+func (s *Subscriber) describeImpact(c *ruleEvaluation) string {
+	rates := fmt.Sprintf("It reads %s records/s while %s/s arrive. ", formatNumber(s.ReadRecordsPerSec), formatNumber(s.PublishedRecordsPerSec))
 	switch {
 	case s.LosingRecords:
 		return rates + "It is losing records now."
-	case s.TimeToLoss > 0:
-		return rates + "Nothing is lost before " + formatTime(c.Time, s.TimeToLoss) + ", when retention overtakes it."
+	case s.TimeToRetentionLoss > 0:
+		return rates + "Nothing is lost before " + formatTime(c.Time, s.TimeToRetentionLoss) + ", when retention overtakes it."
 	}
 	return rates + "No records are lost at this rate."
 }
 
-func checkSubscriberLag(c *evaluation, s *Subscriber) {
-	if s.CatchingUp || s.Lag <= s.MaxLag/2 || !c.isActive(s.subject(), s.Lag > s.MaxLag, true) {
+func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
+	if s.CatchingUp || s.Lag <= s.MaxLag/2 || !c.meetsThreshold(s.problemSubject(), s.Lag > s.MaxLag, true) {
 		return
 	}
 	p := s.newProblem("is %v behind on", s.Lag)
 	p.Impact = s.describeImpact(c)
-	p.Command = s.Command("subscription ls", "", s.Stream)
+	p.SuggestedCommand = s.FormatCLICommand("subscription ls", "", s.Stream)
 	switch {
 	case s.IsGroup:
 		p.Advice = "Start more workers for " + s.DisplayName + ", or restart any that are hung."
-		p.Command = s.Command("group describe", "", s.Stream, s.DisplayName)
-	case s.ReadRate == 0:
-		p.Advice = "The program at " + s.Peer + " is hung or suspended. Resume or restart it."
+		p.SuggestedCommand = s.FormatCLICommand("group describe", "", s.Stream, s.DisplayName)
+	case s.ReadRecordsPerSec == 0:
+		p.Advice = "The program at " + s.ClientAddr + " is hung or suspended. Resume or restart it."
 	default:
-		p.Advice = "Make the program at " + s.Peer + " faster, or share its work in a consumer group."
+		p.Advice = "Make the program at " + s.ClientAddr + " faster, or share its work in a consumer group."
 	}
 	c.raise(p)
 }
 
-func checkRetentionOverrun(c *evaluation, s *Subscriber) {
-	if s.TimeToLoss == 0 || !c.isActive(s.subject(), s.TimeToLoss < hour, s.TimeToLoss < 2*hour) {
+func checkRetentionOverrun(c *ruleEvaluation, s *Subscriber) {
+	if s.TimeToRetentionLoss == 0 || !c.meetsThreshold(s.problemSubject(), s.TimeToRetentionLoss < hour, s.TimeToRetentionLoss < 2*hour) {
 		return
 	}
-	p := s.newProblem("has %v before it loses records of", s.TimeToLoss)
+	p := s.newProblem("has %v before it loses records of", s.TimeToRetentionLoss)
 	if s.LosingRecords {
 		p = s.newProblem("is losing records of")
-		p.Severity = ActNow
+		p.Severity = SeverityActNow
 	}
-	flag := " --retention " + (2*s.Lag + 3*hour).flagValue()
+	flag := " --retention " + (2*s.Lag + 3*hour).formatAsFlag()
 	if s.RequiredRetentionBytes > 0 {
 		flag = fmt.Sprintf(" --retention-bytes %dMiB", s.RequiredRetentionBytes>>20+1)
 	}
 	p.Impact = s.describeImpact(c)
 	p.Advice = "If the disk has space, increase the retention. That gives you hours to fix the subscriber."
-	p.Command = s.Command("stream set", flag, s.Stream)
+	p.SuggestedCommand = s.FormatCLICommand("stream set", flag, s.Stream)
 	c.raise(p)
 }
 
-func checkGroupStuck(c *evaluation, s *Subscriber) {
+func checkGroupStuck(c *ruleEvaluation, s *Subscriber) {
 	switch {
-	case s.RecentDeadLetters > 0 && c.isActive(s.subject(), s.RecentDeadLetters >= 3, true):
+	case s.RecentDeadLetters > 0 && c.meetsThreshold(s.problemSubject(), s.RecentDeadLetters >= 3, true):
 		p := s.newProblem("has dead-lettered %s in a minute on", formatCount(s.RecentDeadLetters, "record"))
 		p.Impact = fmt.Sprintf("These records were not processed. The group has %s.", formatCount(s.DeadLetters, "dead letter"))
 		p.Advice = "Find out why they fail, fix the worker, then run `" +
-			s.Command("group dead-letters redrive", " --all", s.Stream, s.DisplayName) + "`."
-		p.Command = s.Command("group dead-letters ls", "", s.Stream, s.DisplayName)
+			s.FormatCLICommand("group dead-letters redrive", " --all", s.Stream, s.DisplayName) + "`."
+		p.SuggestedCommand = s.FormatCLICommand("group dead-letters ls", "", s.Stream, s.DisplayName)
 		c.raise(p)
-	case s.ClaimAge > 10*s.LeaseDuration:
-		p := s.newProblem("has held one record for %v on", s.ClaimAge)
+	case s.OldestClaimAge > 10*s.LeaseDuration:
+		p := s.newProblem("has held one record for %v on", s.OldestClaimAge)
 		p.Impact = fmt.Sprintf("A worker keeps extending its lease of %v, so the record is not redelivered.", s.LeaseDuration)
 		p.Advice = "Restart the hung worker."
-		p.Command = s.Command("group describe", "", s.Stream, s.DisplayName)
+		p.SuggestedCommand = s.FormatCLICommand("group describe", "", s.Stream, s.DisplayName)
 		c.raise(p)
 	}
 }

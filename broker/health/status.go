@@ -12,15 +12,15 @@ import (
 
 // A Status is a snapshot of the cluster's health, as seen by one broker.
 type Status struct {
-	Cluster string    `json:"cluster"` // empty for a standalone broker
-	Self    string    `json:"self"`
-	Time    time.Time `json:"time"`
+	Cluster         string    `json:"cluster"` // empty for a standalone broker
+	ReportingBroker string    `json:"self"`
+	Time            time.Time `json:"time"`
 	// Historical is set if the status comes from the History, which has only problems and metrics.
 	Historical bool `json:"historical,omitempty"`
 
-	Problems []Problem `json:"problems"` // most urgent first, grouped by code
-	Metrics  Metrics   `json:"metrics"`
-	Baseline Metrics   `json:"baseline"` // 24-hour medians
+	Problems        []Problem `json:"problems"` // most urgent first, grouped by code
+	Metrics         Metrics   `json:"metrics"`
+	BaselineMetrics Metrics   `json:"baseline"` // 24-hour medians
 
 	Brokers     []Broker     `json:"brokers"`
 	Streams     []Stream     `json:"streams"`
@@ -40,12 +40,12 @@ const MaxBusiestStreams = 100
 
 // Summary returns the part of r that other brokers need to evaluate the rules: the subscribers that
 // are close to a threshold, their streams, and the busiest streams. r.Streams must be sorted with
-// ByTraffic.
+// CompareByTraffic.
 func (r *Report) Summary() *Report {
 	summary := &Report{Broker: r.Broker}
 	needed := map[StreamName]bool{}
 	for _, sub := range r.Subscribers {
-		if sub.Lag > sub.MaxLag/2 || sub.TimeToLoss > 0 || sub.RecentDeadLetters > 0 || sub.ClaimAge > sub.LeaseDuration {
+		if sub.Lag > sub.MaxLag/2 || sub.TimeToRetentionLoss > 0 || sub.RecentDeadLetters > 0 || sub.OldestClaimAge > sub.LeaseDuration {
 			summary.Subscribers = append(summary.Subscribers, sub)
 			needed[sub.StreamName] = true
 		}
@@ -109,18 +109,18 @@ func (s *Stream) merge(other *Stream) {
 			ours.Broker, ours.Core = theirs.Broker, theirs.Core
 		}
 		if theirs.InRecordsPerSec > ours.InRecordsPerSec {
-			ours.Keys = theirs.Keys
+			ours.HotKeys = theirs.HotKeys
 		}
 		ours.Add(theirs.Traffic)
 	}
 }
 
-func (n StreamName) object() rbac.Object { return rbac.ObjectAt(n.Tenant, n.Namespace, n.Stream) }
+func (n StreamName) rbacObject() rbac.Object { return rbac.ObjectAt(n.Tenant, n.Namespace, n.Stream) }
 
 // CanViewCluster reports whether g has node.view on the whole cluster. A nil g is an
 // unauthenticated caller.
 func CanViewCluster(g *rbac.Grants) bool {
-	return g != nil && g.Allowed(rbac.Cluster)&rbac.NodeView != 0
+	return g != nil && g.AllowedActions(rbac.ClusterObject)&rbac.NodeView != 0
 }
 
 // VisibleTo returns a copy of s that is filtered by the caller's permissions. A caller with
@@ -134,10 +134,10 @@ func (s *Status) VisibleTo(g *rbac.Grants) *Status {
 	seen.Streams = make([]Stream, 0, len(s.Streams))
 	var total Traffic
 	for _, stream := range s.Streams {
-		if !all && g.AllowedWithin(stream.object())&(rbac.AllStreamActions|rbac.NamespaceView) == 0 {
+		if !all && g.AllowedActionsWithin(stream.rbacObject())&(rbac.AllStreamActions|rbac.NamespaceView) == 0 {
 			continue
 		}
-		keyed := slices.ContainsFunc(stream.Shards, func(s Shard) bool { return s.Keys != nil })
+		keyed := slices.ContainsFunc(stream.Shards, func(s Shard) bool { return s.HotKeys != nil })
 		if !all || keyed && !canRead(g, stream.StreamName) {
 			stream.redact(g)
 		}
@@ -148,7 +148,7 @@ func (s *Status) VisibleTo(g *rbac.Grants) *Status {
 		return &seen
 	}
 	seen.Brokers, seen.Subscribers = []Broker{}, nil
-	seen.Metrics, seen.Baseline = Metrics{}, Metrics{}
+	seen.Metrics, seen.BaselineMetrics = Metrics{}, Metrics{}
 	if !s.Historical {
 		seen.Metrics = Metrics{
 			"in":      total.InRecordsPerSec,
@@ -166,14 +166,14 @@ func (s *Status) VisibleTo(g *rbac.Grants) *Status {
 }
 
 func canRead(g *rbac.Grants, n StreamName) bool {
-	return g.Allowed(n.object())&rbac.StreamSubscribe != 0
+	return g.AllowedActions(n.rbacObject())&rbac.StreamSubscribe != 0
 }
 func canManage(g *rbac.Grants, n StreamName) bool {
-	return g.Allowed(n.object())&rbac.StreamManage != 0
+	return g.AllowedActions(n.rbacObject())&rbac.StreamManage != 0
 }
 
 func canConsume(g *rbac.Grants, n StreamName, group string) bool {
-	return g.Allowed(rbac.ObjectAt(n.Tenant, n.Namespace, n.Stream, group))&rbac.GroupConsume != 0
+	return g.AllowedActions(rbac.ObjectAt(n.Tenant, n.Namespace, n.Stream, group))&rbac.GroupConsume != 0
 }
 
 // redact removes the record keys and the slowest subscriber's name unless g may see them.
@@ -184,7 +184,7 @@ func (s *Stream) redact(g *rbac.Grants) {
 	if !canRead(g, s.StreamName) {
 		s.Shards = slices.Clone(s.Shards)
 		for i := range s.Shards {
-			s.Shards[i].Keys = nil
+			s.Shards[i].HotKeys = nil
 		}
 	}
 }
@@ -198,15 +198,15 @@ func VisibleProblems(g *rbac.Grants, problems []Problem) []Problem {
 	for _, p := range problems {
 		switch {
 		case p.visibleTo(g):
-			if p.Keys != nil && !canRead(g, p.StreamName) {
-				p.Keys = nil
+			if p.HotKeys != nil && !canRead(g, p.StreamName) {
+				p.HotKeys = nil
 			}
 			seen = append(seen, p)
-		case !summarized[p.Code] && (g == nil || p.Tenant == "" && p.Subject != overflowSubject || p.Tenant == g.Tenant):
+		case !summarized[p.Code] && (g == nil || p.Tenant == "" && p.Subject != omittedProblemsSubject || p.Tenant == g.Tenant):
 			summarized[p.Code] = true
 			seen = append(seen, Problem{
 				Code: p.Code, Severity: p.Severity, Since: p.Since, Until: p.Until, Cause: p.Cause,
-				Text: cmp.Or(KindOf(p.Code), new(Kind)).Title, Command: "felix explain " + string(p.Code),
+				Description: cmp.Or(KindOf(p.Code), new(ProblemKind)).Title, SuggestedCommand: "felix explain " + string(p.Code),
 			})
 		}
 	}
@@ -231,26 +231,26 @@ func (p *Problem) visibleTo(g *rbac.Grants) bool {
 	case p.Stream != "":
 		return canManage(g, p.StreamName)
 	}
-	return g.Allowed(rbac.ObjectAt(p.Tenant))&rbac.RBACView != 0
+	return g.AllowedActions(rbac.ObjectAt(p.Tenant))&rbac.RBACView != 0
 }
 
 // A Query filters, sorts and paginates the streams and subscribers of a Status.
 type Query struct {
-	StreamName        // exact match; an empty field matches all
-	Find       string // case-insensitive substring of a name
-	Sort       string // from SortOrders; default "in" for streams and "lag" for subscribers
-	Offset     int
-	Limit      int // 0 returns only the counts
+	StreamName           // exact match; an empty field matches all
+	NameSubstring string // case-insensitive substring of a name
+	SortBy        string // from SortOrders; default "in" for streams and "lag" for subscribers
+	Offset        int
+	Limit         int // 0 returns only the counts
 }
 
-// SortOrders lists the valid values of Query.Sort. Names sort in ascending order and numbers in
+// SortOrders lists the valid values of Query.SortBy. Names sort in ascending order and numbers in
 // descending order.
 var SortOrders = []string{"name", "in", "out", "ack", "lag", "stored"}
 
 // Validate returns an error if q has an unknown sort order or a negative offset or limit.
 func (q Query) Validate() error {
-	if q.Sort != "" && !slices.Contains(SortOrders, q.Sort) {
-		return fmt.Errorf("invalid sort %.40q; use one of %s", q.Sort, strings.Join(SortOrders, ", "))
+	if q.SortBy != "" && !slices.Contains(SortOrders, q.SortBy) {
+		return fmt.Errorf("invalid sort %.40q; use one of %s", q.SortBy, strings.Join(SortOrders, ", "))
 	}
 	if q.Offset < 0 || q.Limit < 0 {
 		return fmt.Errorf("offset %d and limit %d must not be negative", q.Offset, q.Limit)
@@ -258,10 +258,10 @@ func (q Query) Validate() error {
 	return nil
 }
 
-// Select returns a copy of s with only the streams and subscribers that q selects. q must be valid.
-func (s *Status) Select(q Query) *Status {
+// SelectPage returns a copy of s with only the streams and subscribers that q selects. q must be valid.
+func (s *Status) SelectPage(q Query) *Status {
 	chosen := *s
-	find := strings.ToLower(q.Find)
+	find := strings.ToLower(q.NameSubstring)
 	matches := func(n StreamName, who string) bool {
 		return cmp.Or(q.Tenant, n.Tenant) == n.Tenant && cmp.Or(q.Namespace, n.Namespace) == n.Namespace &&
 			cmp.Or(q.Stream, n.Stream) == n.Stream &&
@@ -269,13 +269,13 @@ func (s *Status) Select(q Query) *Status {
 	}
 	chosen.Streams, chosen.StreamCount = paginate(s.Streams, q, func(s *Stream) bool { return matches(s.StreamName, "") },
 		func(a, b *Stream) int {
-			return cmp.Or(cmp.Compare(b.sortValue(q.Sort), a.sortValue(q.Sort)), a.compare(b.StreamName))
+			return cmp.Or(cmp.Compare(b.sortValue(q.SortBy), a.sortValue(q.SortBy)), a.compare(b.StreamName))
 		})
 	chosen.Subscribers, chosen.SubscriberCount = paginate(s.Subscribers, q,
 		func(s *Subscriber) bool { return matches(s.StreamName, s.DisplayName) },
 		func(a, b *Subscriber) int {
-			return cmp.Or(cmp.Compare(b.sortValue(q.Sort), a.sortValue(q.Sort)), strings.Compare(a.DisplayName, b.DisplayName),
-				a.compare(b.StreamName), cmp.Compare(a.Shard, b.Shard), strings.Compare(a.Peer, b.Peer))
+			return cmp.Or(cmp.Compare(b.sortValue(q.SortBy), a.sortValue(q.SortBy)), strings.Compare(a.DisplayName, b.DisplayName),
+				a.compare(b.StreamName), cmp.Compare(a.Shard, b.Shard), strings.Compare(a.ClientAddr, b.ClientAddr))
 		})
 	return &chosen
 }
@@ -302,8 +302,8 @@ func (n StreamName) compare(o StreamName) int {
 		strings.Compare(n.Stream, o.Stream))
 }
 
-// ByTraffic is a comparison function that sorts the busiest streams first.
-func ByTraffic(a, b Stream) int {
+// CompareByTraffic is a comparison function that sorts the busiest streams first.
+func CompareByTraffic(a, b Stream) int {
 	rate := func(s Stream) float64 { return s.InRecordsPerSec + s.OutRecordsPerSec }
 	return cmp.Or(cmp.Compare(rate(b), rate(a)), a.compare(b.StreamName))
 }
@@ -329,9 +329,9 @@ func (s *Subscriber) sortValue(sort string) float64 {
 	case "name":
 		return 0
 	case "in":
-		return s.ArrivalRate
+		return s.PublishedRecordsPerSec
 	case "out":
-		return s.ReadRate
+		return s.ReadRecordsPerSec
 	case "stored":
 		return float64(s.LagRecords)
 	}

@@ -56,8 +56,8 @@ func (s Seconds) String() string {
 	return two(day, hour, "d", "h")
 }
 
-// flagValue formats s as a CLI flag value such as "36h", rounded down to a coarse unit.
-func (s Seconds) flagValue() string {
+// formatAsFlag formats s as a CLI flag value such as "36h", rounded down to a coarse unit.
+func (s Seconds) formatAsFlag() string {
 	switch {
 	case s >= 2*day:
 		return fmt.Sprintf("%dd", int(s/day))
@@ -95,9 +95,9 @@ func shellQuote(text string) string {
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
-// Command returns a felix command line for the tenant and namespace of n. names are the positional
+// FormatCLICommand returns a felix command line for the tenant and namespace of n. names are the positional
 // arguments, which are quoted. flags is appended verbatim and must be empty or begin with a space.
-func (n StreamName) Command(verb, flags string, names ...string) string {
+func (n StreamName) FormatCLICommand(verb, flags string, names ...string) string {
 	// Commands that delete records always name the tenant and namespace, because the user may
 	// have configured other defaults.
 	deletes := verb == "stream trim" || verb == "stream set"
@@ -138,12 +138,12 @@ func formatCount[N int | uint64](n N, noun string) string {
 }
 
 // formatTime formats the time now+in, with only as much of the date as a reader needs at now.
-func formatTime(now time.Time, in Seconds) string {
-	then := now.Add(min(in, 36500*day).Duration()).UTC()
+func formatTime(now time.Time, delay Seconds) string {
+	then := now.Add(min(delay, 36500*day).Duration()).UTC()
 	switch {
 	case then.Format(time.DateOnly) == now.UTC().Format(time.DateOnly):
 		return then.Format("15:04 UTC")
-	case in > 0 && in < 6*day:
+	case delay > 0 && delay < 6*day:
 		return then.Format("Monday 15:04 UTC")
 	}
 	return then.Format("2 January 2006, 15:04 UTC")

@@ -5,18 +5,18 @@ import (
 	"time"
 )
 
-// Describe returns the audit log fields for a change that is about to be applied. before is nil for
+// DescribeForAudit returns the audit log fields for a change that is about to be applied. before is nil for
 // a new entry, and after is nil for a removal. Neither contains the hash of an API key.
-func (t *Tenant) Describe(c *Change) (action, object string, before, after any) {
+func (t *Tenant) DescribeForAudit(c *Change) (action, object string, before, after any) {
 	verbs := [2]string{"add_", "remove_"}
 	switch {
 	case c.Rule != nil:
 		action, object, after = "rule", c.Rule.Subject, c.Rule
-	case c.Grouping != nil:
-		action, object, after = "grouping", c.Grouping.User, c.Grouping
+	case c.RoleBinding != nil:
+		action, object, after = "grouping", c.RoleBinding.User, c.RoleBinding
 	case c.Key != nil:
-		action, object, after = "key", keyPrefix+c.Key.Name, c.Key.expiryTimes()
-		if k, ok := t.Keys[c.Key.Name]; ok {
+		action, object, after = "key", keySubjectPrefix+c.Key.Name, c.Key.expiryTimes()
+		if k, ok := t.APIKeys[c.Key.Name]; ok {
 			verbs[0] = "rotate_"
 			before = k.expiryTimes()
 		}
@@ -26,16 +26,16 @@ func (t *Tenant) Describe(c *Change) (action, object string, before, after any) 
 			verbs[0] = "change_"
 			before = i
 		}
-	case c.Deny != "":
-		verbs, object = [2]string{"deny", "undeny"}, c.Deny
-	case c.SigningGeneration != nil && *c.SigningGeneration == 0:
+	case c.DenySubject != "":
+		verbs, object = [2]string{"deny", "undeny"}, c.DenySubject
+	case c.SigningKeyGeneration != nil && *c.SigningKeyGeneration == 0:
 		return "stage_signing_key", "", nil, nil
-	case c.SigningGeneration != nil:
-		verbs, action, object = [2]string{"activate_", "retire_"}, "signing_key", fmt.Sprint(*c.SigningGeneration)
+	case c.SigningKeyGeneration != nil:
+		verbs, action, object = [2]string{"activate_", "retire_"}, "signing_key", fmt.Sprint(*c.SigningKeyGeneration)
 	case c.Quota != nil:
 		return "set_quota", t.Name, t.Quota, c.Quota
-	case c.Replay != nil:
-		return "end_replayed_login", c.Replay.ChainID, nil, nil
+	case c.TokenReplay != nil:
+		return "end_replayed_login", c.TokenReplay.ChainID, nil, nil
 	}
 	if !c.Remove {
 		return verbs[0] + action, object, before, after
@@ -46,7 +46,7 @@ func (t *Tenant) Describe(c *Change) (action, object string, before, after any) 
 	return verbs[1] + action, object, before, nil
 }
 
-func (k Key) expiryTimes() map[string]time.Time {
+func (k APIKey) expiryTimes() map[string]time.Time {
 	times := map[string]time.Time{}
 	for name, at := range map[string]int64{"expires_at": k.ExpiresUnix, "old_expires_at": k.PreviousExpiresUnix} {
 		if at > 0 {

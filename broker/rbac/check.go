@@ -37,9 +37,9 @@ const (
 // and snapshots nest it further, and encoding/json cannot read more than 10,000 levels.
 const maxJWKSDepth = 16
 
-// maxTokenCutoffBytes limits the total length of the subject names in Tenant.TokenCutoffs.
+// maxMinTokenRevisionsBytes limits the total length of the subject names in Tenant.MinTokenRevisions.
 // MaxDenylistEntries limits their number.
-const maxTokenCutoffBytes = 1 << 20
+const maxMinTokenRevisionsBytes = 1 << 20
 
 // A LimitError reports that a request would exceed a limit.
 type LimitError struct {
@@ -53,17 +53,17 @@ func (e *LimitError) Error() string {
 }
 
 const (
-	rolePrefix, keyPrefix = "role:", "key:"
+	roleSubjectPrefix, keySubjectPrefix = "role:", "key:"
 
 	// adminActions are the actions that make a subject a tenant administrator. Together they
 	// suffice to restore any permission within the tenant.
 	adminActions = TenantManage | RBACPolicyManage | RBACAssignmentManage
 )
 
-// Check validates a change and authorizes it for the caller, without modifying the tenant. done is
+// CheckChange validates a change and authorizes it for the caller, without modifying the tenant. done is
 // true if the tenant is already in the requested state, so that the change need not be applied.
 // The error is a *LimitError or wraps one of the package's sentinel errors.
-func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
+func (t *Tenant) CheckChange(caller *Grants, c *Change) (alreadyApplied bool, err error) {
 	var (
 		tenantObject = ObjectAt(t.Name)
 		required     = RBACAssignmentManage
@@ -90,26 +90,26 @@ func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
 		affected = []grant{g}
 		description = c.Rule.String()
 		exists = slices.Contains(t.Rules[c.Rule.Subject], c.Rule.permission())
-	case c.Grouping != nil:
-		if err := t.checkGrouping(c.Grouping); err != nil {
+	case c.RoleBinding != nil:
+		if err := t.checkRoleBinding(c.RoleBinding); err != nil {
 			return false, err
 		}
-		affected = t.grantsOf(c.Grouping.Role)
+		affected = t.grantsOf(c.RoleBinding.Role)
 		if len(affected) > 0 {
 			requiredOn = rootObject
 		}
-		exists = slices.Contains(t.Roles[c.Grouping.User], c.Grouping.Role)
-		description = c.Grouping.Role + " of " + c.Grouping.User
+		exists = slices.Contains(t.RolesBySubject[c.RoleBinding.User], c.RoleBinding.Role)
+		description = c.RoleBinding.Role + " of " + c.RoleBinding.User
 	case c.Key != nil:
-		k, known := t.Keys[c.Key.Name]
+		k, known := t.APIKeys[c.Key.Name]
 		if err := record.CheckName("key", c.Key.Name); err != nil || !c.Remove && len(c.Key.Hash) != sha256.Size {
 			return false, fmt.Errorf("%w key: %v; hash of %d bytes", ErrInvalid, err, len(c.Key.Hash))
 		}
-		if caller.Tenant == t.Name && caller.Principal == keyPrefix+c.Key.Name && c.Remove {
+		if caller.Tenant == t.Name && caller.Principal == keySubjectPrefix+c.Key.Name && c.Remove {
 			return false, fmt.Errorf("%w: key %q cannot remove itself; authenticate with another key",
 				ErrConflict, c.Key.Name)
 		}
-		affected = t.grantsOf(keyPrefix + c.Key.Name)
+		affected = t.grantsOf(keySubjectPrefix + c.Key.Name)
 		description = fmt.Sprintf("key %q", c.Key.Name)
 		nameTaken = known && c.CreateOnly
 		unchanged := string(k.Hash) == string(c.Key.Hash) && k.ExpiresUnix == c.Key.ExpiresUnix
@@ -121,38 +121,38 @@ func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
 			return false, err
 		}
 		required = TenantManage
-		affected = t.grantsViaIssuer(c.Issuer.URL)
+		affected = t.grantsOfIssuerUsers(c.Issuer.URL)
 		description = fmt.Sprintf("issuer %q", c.Issuer.URL)
-	case c.Deny != "":
-		if checkSubject(c.Deny) != nil || strings.HasPrefix(c.Deny, rolePrefix) || c.Deny == "*" && c.Remove {
+	case c.DenySubject != "":
+		if checkSubject(c.DenySubject) != nil || strings.HasPrefix(c.DenySubject, roleSubjectPrefix) || c.DenySubject == "*" && c.Remove {
 			return false, fmt.Errorf("%w principal %q: name a principal or group, or deny * to revoke all tokens",
-				ErrInvalid, c.Deny)
+				ErrInvalid, c.DenySubject)
 		}
-		_, exists = t.Denylist[c.Deny]
-		exists = exists && c.Deny != "*"
-		affected = t.grantsOf(c.Deny)
-		description = fmt.Sprintf("denylist entry %q", c.Deny)
+		_, exists = t.Denylist[c.DenySubject]
+		exists = exists && c.DenySubject != "*"
+		affected = t.grantsOf(c.DenySubject)
+		description = fmt.Sprintf("denylist entry %q", c.DenySubject)
 		// Only the identity provider knows which groups its users belong to, so denying such a
 		// user requires tenant.manage. Undenying may restore the permissions of any group.
-		if c.Deny == "*" || len(c.Deny) == 2*sha256.Size {
+		if c.DenySubject == "*" || len(c.DenySubject) == 2*sha256.Size {
 			affected = append(affected, grant{action: TenantManage, object: tenantObject})
 			if c.Remove {
 				isGroup := func(s string) bool { return strings.HasPrefix(s, "group:") }
 				affected = append(affected, t.grantsWhere(isGroup)...)
 			}
 		}
-	case c.SigningGeneration != nil:
-		generation := *c.SigningGeneration
+	case c.SigningKeyGeneration != nil:
+		generation := *c.SigningKeyGeneration
 		required = TenantManage
 		description = fmt.Sprintf("signing key %d", generation)
-		exists = slices.Contains(t.SigningGenerations, generation)
+		exists = slices.Contains(t.SigningKeyGenerations, generation)
 		switch {
-		case c.Remove && generation == t.ActiveGeneration:
+		case c.Remove && generation == t.ActiveSigningKeyGeneration:
 			return false, fmt.Errorf("%w: %s is active; activate another key first", ErrConflict, description)
 		case !c.Remove && generation > 0 && !exists:
 			return false, fmt.Errorf("%s %w", description, ErrNotFound)
 		case !c.Remove:
-			exists = generation == t.ActiveGeneration && t.ActiveGeneration > 0
+			exists = generation == t.ActiveSigningKeyGeneration && t.ActiveSigningKeyGeneration > 0
 		}
 	case c.Quota != nil:
 		q := c.Quota
@@ -160,11 +160,11 @@ func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
 			q.Subscriptions, q.Streams, q.Shards, q.StoredBytes) < 0 {
 			return false, fmt.Errorf("%w quota %+v: values must not be negative; 0 means unlimited", ErrInvalid, *q)
 		}
-		required, requiredOn = TenantManage, Cluster
+		required, requiredOn = TenantManage, ClusterObject
 		exists = c.Remove || *q == t.Quota
-	case c.Replay != nil:
-		required, requiredOn = ClusterManage, Cluster
-		exists = t.RevokedChains[c.Replay.ChainID] > 0
+	case c.TokenReplay != nil:
+		required, requiredOn = ClusterManage, ClusterObject
+		exists = t.RevokedRefreshChains[c.TokenReplay.ChainID] > 0
 	default:
 		return false, fmt.Errorf("%w change: it is empty", ErrInvalid)
 	}
@@ -179,12 +179,12 @@ func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
 		return false, fmt.Errorf("%s %w", description, ErrNotFound)
 	case !c.Remove && exists:
 		return true, nil
-	case !c.Remove && t.IsUnknownKey(c.Deny):
+	case !c.Remove && t.IsUnknownKey(c.DenySubject):
 		// Removing a key also revokes its tokens and sessions, so it needs no denylist entry.
 		return false, fmt.Errorf("key %w: %q; check the name; a removed key and its tokens are already revoked",
-			ErrNotFound, strings.TrimPrefix(c.Deny, keyPrefix))
-	case (c.Remove || c.Deny != "") && allowedBy(affected, tenantObject, false)&adminActions != 0 &&
-		t.hasAdmin() && !t.previewChange(c).hasAdmin():
+			ErrNotFound, strings.TrimPrefix(c.DenySubject, keySubjectPrefix))
+	case (c.Remove || c.DenySubject != "") && actionsAllowedBy(affected, tenantObject, false)&adminActions != 0 &&
+		t.hasAdmin() && !t.cloneWithChange(c).hasAdmin():
 		return false, fmt.Errorf("%w: tenant %q would lose its last administrator (%s); add another administrator first",
 			ErrConflict, t.Name, description)
 	case c.Remove:
@@ -196,13 +196,13 @@ func (t *Tenant) Check(caller *Grants, c *Change) (done bool, err error) {
 // authorizeDelegation checks that the caller may grant or revoke the affected permissions. The
 // caller must hold each of them, and must hold the required action on the object on. If on is
 // rootObject, the action is required on the object of each affected permission instead.
-func (g *Grants) authorizeDelegation(required Action, on Object, affected []grant) error {
-	if on != rootObject && g.Allowed(on)&required == 0 {
-		return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, required, on)
+func (g *Grants) authorizeDelegation(required Action, object Object, affected []grant) error {
+	if object != rootObject && g.AllowedActions(object)&required == 0 {
+		return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, required, object)
 	}
 	for _, m := range affected {
-		allowed := g.Allowed(m.object)
-		if on == rootObject && allowed&required == 0 {
+		allowed := g.AllowedActions(m.object)
+		if object == rootObject && allowed&required == 0 {
 			return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, required, m.object)
 		}
 		if allowed&m.action == 0 {
@@ -217,14 +217,14 @@ func (t *Tenant) checkRule(r *Rule, g grant) error {
 	if _, fixed := standardRoles[r.Subject]; fixed {
 		return fmt.Errorf("%w subject %q: standard roles cannot be changed; create a custom role", ErrInvalid, r.Subject)
 	}
-	if !ObjectAt(t.Name).contains(g.object) && !Cluster.contains(g.object) && g.object != rootObject {
+	if !ObjectAt(t.Name).contains(g.object) && !ClusterObject.contains(g.object) && g.object != rootObject {
 		return fmt.Errorf("%w object %q: it belongs to another tenant, not to %q", ErrInvalid, r.Object, t.Name)
 	}
 	return checkSubject(r.Subject)
 }
 
-func (t *Tenant) checkGrouping(g *Grouping) error {
-	if !strings.HasPrefix(g.Role, rolePrefix) {
+func (t *Tenant) checkRoleBinding(g *RoleBinding) error {
+	if !strings.HasPrefix(g.Role, roleSubjectPrefix) {
 		return fmt.Errorf("%w role %q: role names begin with \"role:\", as in role:reader", ErrInvalid, g.Role)
 	}
 	if _, fixed := standardRoles[g.User]; fixed {
@@ -240,7 +240,7 @@ func (t *Tenant) checkGrouping(g *Grouping) error {
 		if inherited[i] == g.User {
 			return fmt.Errorf("%w role %q: assigning it to %q would create a cycle of roles", ErrInvalid, g.Role, g.User)
 		}
-		for _, role := range t.Roles[inherited[i]] {
+		for _, role := range t.RolesBySubject[inherited[i]] {
 			if !seen[role] {
 				seen[role] = true
 				inherited = append(inherited, role)
@@ -251,7 +251,7 @@ func (t *Tenant) checkGrouping(g *Grouping) error {
 }
 
 func checkSubject(s string) error {
-	for _, prefix := range []string{rolePrefix, keyPrefix} {
+	for _, prefix := range []string{roleSubjectPrefix, keySubjectPrefix} {
 		if name, ok := strings.CutPrefix(s, prefix); ok {
 			if err := record.CheckName(prefix[:len(prefix)-1], name); err != nil {
 				return fmt.Errorf("%w %w", ErrInvalid, err)
@@ -276,7 +276,7 @@ func (i *Issuer) check() error {
 		if text == "" && i.URL != "" {
 			continue
 		}
-		if err := CheckURL(text); err != nil {
+		if err := CheckProviderURL(text); err != nil {
 			return bad("%v", err)
 		}
 	}
@@ -293,8 +293,8 @@ func (i *Issuer) check() error {
 		{"an audience", i.Audiences},
 		{"subject_claim", []string{i.Claims.Subject}},
 		{"groups_claim", []string{i.Claims.Groups}},
-		{"client_id", []string{i.Console.ClientID}},
-		{"scopes", []string{i.Console.Scopes}},
+		{"client_id", []string{i.ConsoleOAuthClient.ClientID}},
+		{"scopes", []string{i.ConsoleOAuthClient.Scopes}},
 	} {
 		for _, value := range field.values {
 			if len(value) > maxIssuerFieldBytes {
@@ -334,9 +334,9 @@ func jsonDepth(text []byte) (deepest int) {
 	}
 }
 
-// CheckURL returns an error unless text is acceptable as the URL of an identity provider. It must
+// CheckProviderURL returns an error unless text is acceptable as the URL of an identity provider. It must
 // use HTTPS, or HTTP to a loopback host, and have no user information or fragment.
-func CheckURL(text string) error {
+func CheckProviderURL(text string) error {
 	u, err := url.Parse(text)
 	switch {
 	case err != nil || u.Host == "" || u.User != nil || strings.ContainsAny(text, "#|") || len(text) > MaxSubjectBytes/2:
@@ -356,7 +356,7 @@ func isLoopback(host string) bool {
 
 // grantsOf returns the combined grants of the subjects, including inherited grants.
 func (t *Tenant) grantsOf(subjects ...string) (list []grant) {
-	for _, p := range t.permissions(subjects...) {
+	for _, p := range t.effectivePermissions(subjects...) {
 		list = appendGrant(list, p)
 	}
 	return list
@@ -364,34 +364,34 @@ func (t *Tenant) grantsOf(subjects ...string) (list []grant) {
 
 // grantsWhere returns the combined grants of all subjects that match.
 func (t *Tenant) grantsWhere(match func(subject string) bool) []grant {
-	return t.grantsOf(slices.DeleteFunc(slices.Collect(t.subjects), func(s string) bool { return !match(s) })...)
+	return t.grantsOf(slices.DeleteFunc(slices.Collect(t.allSubjects), func(s string) bool { return !match(s) })...)
 }
 
-// grantsViaIssuer returns every grant that a user of the issuer could hold. Principals of identity
+// grantsOfIssuerUsers returns every grant that a user of the issuer could hold. Principals of identity
 // providers are hashes that do not reveal their issuer, so all of them are included.
-func (t *Tenant) grantsViaIssuer(issuer string) []grant {
+func (t *Tenant) grantsOfIssuerUsers(issuer string) []grant {
 	return t.grantsWhere(func(s string) bool {
 		return !strings.Contains(s, ":") || strings.HasPrefix(s, "group:"+issuer+"#")
 	})
 }
 
-// CheckDelete authorizes the deletion of the tenant. Deletion revokes the permissions that the
+// AuthorizeDeletion authorizes the deletion of the tenant. Deletion revokes the permissions that the
 // tenant's subjects hold outside the tenant, so the caller must hold these as well.
-func (t *Tenant) CheckDelete(caller *Grants) error {
-	outside := slices.DeleteFunc(t.grantsOf(slices.Collect(t.subjects)...),
+func (t *Tenant) AuthorizeDeletion(caller *Grants) error {
+	outside := slices.DeleteFunc(t.grantsOf(slices.Collect(t.allSubjects)...),
 		func(g grant) bool { return ObjectAt(t.Name).contains(g.object) })
-	return caller.authorizeDelegation(TenantManage, Cluster, outside)
+	return caller.authorizeDelegation(TenantManage, ClusterObject, outside)
 }
 
-// subjects iterates over every subject that has a rule or a role. A subject with both is yielded
+// allSubjects iterates over every subject that has a rule or a role. A subject with both is yielded
 // twice.
-func (t *Tenant) subjects(yield func(string) bool) {
+func (t *Tenant) allSubjects(yield func(string) bool) {
 	for subject := range t.Rules {
 		if !yield(subject) {
 			return
 		}
 	}
-	for subject := range t.Roles {
+	for subject := range t.RolesBySubject {
 		if !yield(subject) {
 			return
 		}
@@ -401,8 +401,8 @@ func (t *Tenant) subjects(yield func(string) bool) {
 // hasAdmin reports whether a subject that can authenticate holds all of adminActions.
 func (t *Tenant) hasAdmin() bool {
 	tenantObject := ObjectAt(t.Name)
-	has := t.inheritedActions(func(g grant) Action { return allowedBy([]grant{g}, tenantObject, false) })
-	for subject := range t.subjects {
+	has := t.newActionResolver(func(g grant) Action { return actionsAllowedBy([]grant{g}, tenantObject, false) })
+	for subject := range t.allSubjects {
 		if t.canAuthenticate(subject) && has(subject)&adminActions == adminActions {
 			return true
 		}
@@ -424,7 +424,7 @@ func (t *Tenant) canAuthenticate(subject string) bool {
 		issuer, _, _ := strings.Cut(name, "#")
 		return t.Issuers[issuer].URL != ""
 	case kind == "key":
-		return t.Keys[name].Name != ""
+		return t.APIKeys[name].Name != ""
 	}
 	return kind == "cert"
 }
@@ -436,23 +436,23 @@ func (t *Tenant) checkLimits(c *Change) error {
 	switch {
 	case c.Rule != nil:
 		resource, used, limit = "rules", countValues(t.Rules), MaxRules
-	case c.Grouping != nil:
-		resource, used, limit = "groupings", countValues(t.Roles), MaxRules
-	case c.Key != nil && t.Keys[c.Key.Name].Name == "":
-		resource, used, limit = "keys", len(t.Keys), MaxKeys
+	case c.RoleBinding != nil:
+		resource, used, limit = "groupings", countValues(t.RolesBySubject), MaxRules
+	case c.Key != nil && t.APIKeys[c.Key.Name].Name == "":
+		resource, used, limit = "keys", len(t.APIKeys), MaxKeys
 	case c.Issuer != nil && t.Issuers[c.Issuer.URL].URL == "":
 		resource, used, limit = "issuers", len(t.Issuers), MaxIssuers
-	case c.Deny != "" && c.Deny != "*":
+	case c.DenySubject != "" && c.DenySubject != "*":
 		resource, used, limit = "denylist entries", len(t.Denylist), MaxDenylistEntries
-	case c.Replay != nil:
+	case c.TokenReplay != nil:
 		resource, limit = "replayed refresh tokens", MaxDenylistEntries
-		for _, until := range t.RevokedChains {
-			if until >= c.Replay.DetectedUnix {
+		for _, until := range t.RevokedRefreshChains {
+			if until >= c.TokenReplay.DetectedUnix {
 				used++
 			}
 		}
-	case c.SigningGeneration != nil && *c.SigningGeneration == 0:
-		resource, used, limit = "signing keys", len(t.SigningGenerations), MaxSigningKeys
+	case c.SigningKeyGeneration != nil && *c.SigningKeyGeneration == 0:
+		resource, used, limit = "signing keys", len(t.SigningKeyGenerations), MaxSigningKeys
 	}
 	if used < limit || resource == "" {
 		return nil

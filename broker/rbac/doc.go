@@ -22,7 +22,7 @@
 //	node:ID  cluster:*
 //
 // The wildcard * replaces a whole name, and only further wildcards may follow it: stream:T/N/*,
-// stream:T/*/*, namespace:T/*. An [Object] is the path before the first wildcard, so containment is
+// stream:T/*/*, namespace:T/*. An [ResolveObject] is the path before the first wildcard, so containment is
 // a prefix test. The path omits the kind of object, because the action implies it. cluster:*
 // contains the nodes and does not overlap with any tenant.
 //
@@ -50,7 +50,7 @@
 //
 // # Changes
 //
-// The catalog calls [Tenant.Check] on the current state and then [Tenant.Apply], within a single
+// The catalog calls [Tenant.CheckChange] on the current state and then [Tenant.Apply], within a single
 // command. A caller can grant or revoke only permissions that it holds itself. This covers rules,
 // role assignments, API keys and denylist entries. A caller that changes an issuer could
 // impersonate any of the issuer's users, and so must hold all their permissions.

@@ -55,23 +55,23 @@ func goldenJSON[T any](t *testing.T, name string, v T) {
 func TestJournalFormat(t *testing.T) {
 	changes := []Change{
 		{Rule: &Rule{Subject: "key:k", Object: "stream:t/n/s", Action: "stream.publish"}},
-		{Grouping: &Grouping{User: "key:k", Role: "role:viewer"}},
-		{Key: &Key{Name: "k", Hash: []byte{1}, ExpiresUnix: 100}, CreateOnly: true},
-		{Key: &Key{Name: "k", Hash: []byte{2}, ExpiresUnix: 200, PreviousExpiresUnix: 50}},
+		{RoleBinding: &RoleBinding{User: "key:k", Role: "role:viewer"}},
+		{Key: &APIKey{Name: "k", Hash: []byte{1}, ExpiresUnix: 100}, CreateOnly: true},
+		{Key: &APIKey{Name: "k", Hash: []byte{2}, ExpiresUnix: 200, PreviousExpiresUnix: 50}},
 		{Issuer: &Issuer{
 			URL: "https://idp.example", Audiences: []string{"felix"},
 			DiscoveryURL: "https://idp.example/discovery", JWKSURL: "https://idp.example/keys",
-			JWKS:    json.RawMessage(`{"keys":[]}`),
-			Claims:  ClaimMappings{Subject: "oid", Groups: "groups"},
-			Console: ConsoleClient{ClientID: "console", Scopes: "openid"},
+			JWKS:               json.RawMessage(`{"keys":[]}`),
+			Claims:             ClaimMappings{Subject: "oid", Groups: "groups"},
+			ConsoleOAuthClient: ConsoleClient{ClientID: "console", Scopes: "openid"},
 		}},
-		{Deny: "cert:a"},
-		{Deny: "cert:b"},
-		{Deny: "cert:b", Remove: true},
-		{SigningGeneration: new(uint64(0))},
-		{SigningGeneration: new(uint64(9))},
+		{DenySubject: "cert:a"},
+		{DenySubject: "cert:b"},
+		{DenySubject: "cert:b", Remove: true},
+		{SigningKeyGeneration: new(uint64(0))},
+		{SigningKeyGeneration: new(uint64(9))},
 		{Quota: &Quota{1, 2, 3, 4, 5, 6, 7, 8}},
-		{Replay: &Replay{ChainID: "chain", DetectedUnix: 10, UntilUnix: 20}},
+		{TokenReplay: &RefreshTokenReplay{ChainID: "chain", DetectedUnix: 10, RevokedUntilUnix: 20}},
 	}
 	goldenJSON(t, "changes.json", changes)
 

@@ -16,11 +16,11 @@ type Identity struct {
 	Principal string       `json:"principal"`
 	Groups    []string     `json:"groups"` // group:ISSUER#NAME, and a certificate's additional names
 	Scope     []Permission `json:"scope"`  // nil is unrestricted; empty allows nothing
-	// Via is the source of the authentication: key:NAME for an API key, or the URL of an issuer. It
+	// AuthenticatedBy is the source of the authentication: key:NAME for an API key, or the URL of an issuer. It
 	// is empty for certificates and for root.
-	Via string `json:"via"`
-	// ChainID identifies the refresh token chain that issued the caller's token, if any.
-	ChainID string `json:"chain_id"`
+	AuthenticatedBy string `json:"via"`
+	// RefreshChainID identifies the refresh token chain that issued the caller's token, if any.
+	RefreshChainID string `json:"chain_id"`
 	// Revalidate, if not nil, returns an error once the credential has been revoked. The catalog
 	// calls it immediately before it applies a change on the caller's behalf.
 	Revalidate func(*Tenant) error `json:"-"`
@@ -34,22 +34,22 @@ type Identity struct {
 type Grants struct {
 	Tenant, Principal string
 
-	granted []grant // from rules and roles
-	scope   []grant // from the token; restricts granted if scoped is set
-	scoped  bool
+	fromRules     []grant // from rules and roles
+	tokenScope    []grant // from the token; restricts granted if scoped is set
+	hasTokenScope bool
 }
 
 // Grants compiles the effective permissions of an identity in this tenant.
 func (t *Tenant) Grants(id Identity) *Grants {
-	g := &Grants{Tenant: t.Name, Principal: id.Principal, scoped: id.Scope != nil}
+	g := &Grants{Tenant: t.Name, Principal: id.Principal, hasTokenScope: id.Scope != nil}
 	if id.Root {
-		g.granted = []grant{{ClusterManage, allActions, rootObject}}
+		g.fromRules = []grant{{ClusterManage, allActions, rootObject}}
 	}
-	for _, p := range t.permissions(append([]string{id.Principal}, id.Groups...)...) {
-		g.granted = appendGrant(g.granted, p)
+	for _, p := range t.effectivePermissions(append([]string{id.Principal}, id.Groups...)...) {
+		g.fromRules = appendGrant(g.fromRules, p)
 	}
 	for _, p := range id.Scope {
-		g.scope = appendGrant(g.scope, p)
+		g.tokenScope = appendGrant(g.tokenScope, p)
 	}
 	return g
 }
@@ -63,9 +63,9 @@ func appendGrant(list []grant, p Permission) []grant {
 	return list
 }
 
-// permissions iterates over the direct and inherited permissions of the subjects. Each permission
+// effectivePermissions iterates over the direct and inherited permissions of the subjects. Each permission
 // is yielded with the subject or role that holds it directly.
-func (t *Tenant) permissions(subjects ...string) iter.Seq2[string, Permission] {
+func (t *Tenant) effectivePermissions(subjects ...string) iter.Seq2[string, Permission] {
 	return func(yield func(string, Permission) bool) {
 		seen := make(map[string]bool)
 		for i := 0; i < len(subjects); i++ {
@@ -74,7 +74,7 @@ func (t *Tenant) permissions(subjects ...string) iter.Seq2[string, Permission] {
 				continue
 			}
 			seen[subject] = true
-			subjects = append(subjects, t.Roles[subject]...)
+			subjects = append(subjects, t.RolesBySubject[subject]...)
 			for _, list := range [][]Permission{t.Rules[subject], StandardRole(subject, t.Name)} {
 				for _, p := range list {
 					if !yield(subject, p) {
@@ -86,35 +86,35 @@ func (t *Tenant) permissions(subjects ...string) iter.Seq2[string, Permission] {
 	}
 }
 
-// Allowed returns the actions that are allowed on the object and on everything that it contains.
-func (g *Grants) Allowed(at Object) Action { return g.allowed(at, false) }
+// AllowedActions returns the actions that are allowed on the object and on everything that it contains.
+func (g *Grants) AllowedActions(object Object) Action { return g.allowedActions(object, false) }
 
-// AllowedWithin returns the actions that are allowed on the object or on any part of it. It decides
+// AllowedActionsWithin returns the actions that are allowed on the object or on any part of it. It decides
 // visibility: a caller that may read a single key may know that the cache exists.
-func (g *Grants) AllowedWithin(at Object) Action { return g.allowed(at, true) }
+func (g *Grants) AllowedActionsWithin(object Object) Action { return g.allowedActions(object, true) }
 
-// allowed intersects the granted actions with the token's scope. See allowedBy for parts.
-func (g *Grants) allowed(at Object, parts bool) Action {
-	allowed := allowedBy(g.granted, at, parts)
-	if g.scoped {
-		allowed &= allowedBy(g.scope, at, parts)
+// allowedActions intersects the granted actions with the token's scope. See actionsAllowedBy for parts.
+func (g *Grants) allowedActions(object Object, includeDescendants bool) Action {
+	allowed := actionsAllowedBy(g.fromRules, object, includeDescendants)
+	if g.hasTokenScope {
+		allowed &= actionsAllowedBy(g.tokenScope, object, includeDescendants)
 	}
 	return allowed
 }
 
 // IsEmpty reports whether the grants allow no action on any object.
 func (g *Grants) IsEmpty() bool {
-	return !slices.ContainsFunc(g.granted, func(have grant) bool {
-		return !g.scoped || allowedBy(g.scope, have.object, true)&have.implied != 0
+	return !slices.ContainsFunc(g.fromRules, func(have grant) bool {
+		return !g.hasTokenScope || actionsAllowedBy(g.tokenScope, have.object, true)&have.impliedActions != 0
 	})
 }
 
-// allowedBy returns the actions that list allows on the object. If parts is set, it includes
+// actionsAllowedBy returns the actions that list allows on the object. If parts is set, it includes
 // actions that are allowed on only a part of the object.
-func allowedBy(list []grant, at Object, parts bool) (all Action) {
+func actionsAllowedBy(list []grant, object Object, includeDescendants bool) (all Action) {
 	for i := range list {
-		if g := &list[i]; g.object.contains(at) || parts && at.contains(g.object) {
-			all |= g.implied
+		if g := &list[i]; g.object.contains(object) || includeDescendants && object.contains(g.object) {
+			all |= g.impliedActions
 		}
 	}
 	return all
@@ -123,11 +123,11 @@ func allowedBy(list []grant, at Object, parts bool) (all Action) {
 // FindAllowingRule returns a rule that allows the identity at least one of the wanted actions on
 // the object. It returns false if no rule does.
 func (t *Tenant) FindAllowingRule(id Identity, wanted Action, at Object) (Rule, bool) {
-	if t.Grants(id).Allowed(at)&wanted == 0 {
+	if t.Grants(id).AllowedActions(at)&wanted == 0 {
 		return Rule{}, false
 	}
-	for subject, p := range t.permissions(append([]string{id.Principal}, id.Groups...)...) {
-		if g, err := p.parse(); err == nil && g.implied&wanted != 0 && g.object.contains(at) {
+	for subject, p := range t.effectivePermissions(append([]string{id.Principal}, id.Groups...)...) {
+		if g, err := p.parse(); err == nil && g.impliedActions&wanted != 0 && g.object.contains(at) {
 			return ruleOf(subject, p), true
 		}
 	}
@@ -140,7 +140,7 @@ func (t *Tenant) EffectiveRules(id Identity) (rules []Rule) {
 	if id.Root {
 		rules = []Rule{{Subject: id.Principal, Object: "cluster:*", Action: "cluster.manage"}}
 	}
-	for subject, p := range t.permissions(append([]string{id.Principal}, id.Groups...)...) {
+	for subject, p := range t.effectivePermissions(append([]string{id.Principal}, id.Groups...)...) {
 		rules = append(rules, ruleOf(subject, p))
 	}
 	return rules
@@ -149,11 +149,11 @@ func (t *Tenant) EffectiveRules(id Identity) (rules []Rule) {
 // VisibleRules returns the sorted rules and groupings that g may view, including the rules of the
 // standard roles. A grouping is visible if g has rbac.view on the object of any of the role's
 // permissions.
-func (t *Tenant) VisibleRules(g *Grants) (rules []Rule, groupings []Grouping) {
-	all := g.Allowed(ObjectAt(t.Name))&RBACView != 0
+func (t *Tenant) VisibleRules(g *Grants) (rules []Rule, groupings []RoleBinding) {
+	all := g.AllowedActions(ObjectAt(t.Name))&RBACView != 0
 	sees := func(p Permission) bool {
 		parsed, err := p.parse()
-		return all || err == nil && g.Allowed(parsed.object)&RBACView != 0
+		return all || err == nil && g.AllowedActions(parsed.object)&RBACView != 0
 	}
 	for _, subject := range sortedKeys(t.Rules, standardRoles) {
 		for _, p := range slices.Sorted(slices.Values(append(StandardRole(subject, t.Name), t.Rules[subject]...))) {
@@ -162,20 +162,20 @@ func (t *Tenant) VisibleRules(g *Grants) (rules []Rule, groupings []Grouping) {
 			}
 		}
 	}
-	visible := t.inheritedActions(func(parsed grant) Action { return g.Allowed(parsed.object) & RBACView })
-	for _, user := range sortedKeys(t.Roles) {
-		for _, role := range slices.Sorted(slices.Values(t.Roles[user])) {
+	visible := t.newActionResolver(func(parsed grant) Action { return g.AllowedActions(parsed.object) & RBACView })
+	for _, user := range sortedKeys(t.RolesBySubject) {
+		for _, role := range slices.Sorted(slices.Values(t.RolesBySubject[user])) {
 			if all || visible(role) != 0 {
-				groupings = append(groupings, Grouping{User: user, Role: role})
+				groupings = append(groupings, RoleBinding{User: user, Role: role})
 			}
 		}
 	}
 	return rules, groupings
 }
 
-// inheritedActions returns a function that computes the union of actionsOf over a subject's direct
+// newActionResolver returns a function that computes the union of actionsOf over a subject's direct
 // and inherited grants. Results are memoized, so each role is visited only once.
-func (t *Tenant) inheritedActions(actionsOf func(grant) Action) (resolve func(subject string) Action) {
+func (t *Tenant) newActionResolver(actionsOf func(grant) Action) (resolve func(subject string) Action) {
 	known := make(map[string]Action)
 	return func(subject string) Action {
 		all, ok := known[subject]
@@ -187,7 +187,7 @@ func (t *Tenant) inheritedActions(actionsOf func(grant) Action) (resolve func(su
 				all |= actionsOf(g)
 			}
 		}
-		for _, role := range t.Roles[subject] { // Check rejects cycles, so the recursion ends
+		for _, role := range t.RolesBySubject[subject] { // Check rejects cycles, so the recursion ends
 			all |= resolve(role)
 		}
 		known[subject] = all
@@ -216,9 +216,9 @@ const (
 func BuildScope(tenant string, names, objects []string, permissions []Permission) ([]Permission, error) {
 	n := len(permissions)
 	if names != nil || objects != nil {
-		n = max(n, 1) * cmp.Or(len(names), len(actions)) * cmp.Or(len(objects), 2)
+		n = max(n, 1) * cmp.Or(len(names), len(actionsByName)) * cmp.Or(len(objects), 2)
 	}
-	if n > maxScopePermissions || slices.ContainsFunc(objects, isTooLong) || slices.ContainsFunc(permissions, isTooLong) {
+	if n > maxScopePermissions || slices.ContainsFunc(objects, isScopeItemTooLong) || slices.ContainsFunc(permissions, isScopeItemTooLong) {
 		return nil, fmt.Errorf("%w request: the scope has %d permissions; request at most %d, of %d bytes each", ErrInvalid, n,
 			maxScopePermissions, maxScopeItemBytes)
 	}
@@ -231,7 +231,7 @@ func BuildScope(tenant string, names, objects []string, permissions []Permission
 		return permissions, nil
 	}
 	if names == nil { // omit cluster.manage, which no object can restrict
-		names = without(sortedKeys(actions), "cluster.manage")
+		names = cloneWithout(sortedKeys(actionsByName), "cluster.manage")
 	}
 	if objects == nil {
 		objects = []string{"tenant:" + tenant, "cluster:*"}
@@ -245,7 +245,7 @@ func BuildScope(tenant string, names, objects []string, permissions []Permission
 			p := Permission(name + ":" + object)
 			if _, err := p.parse(); err == nil {
 				pairs = append(pairs, p)
-			} else if _, known := actions[name]; !known {
+			} else if _, known := actionsByName[name]; !known {
 				return nil, err
 			}
 		}
@@ -253,7 +253,7 @@ func BuildScope(tenant string, names, objects []string, permissions []Permission
 	return IntersectScopes(pairs, permissions), nil
 }
 
-func isTooLong[S ~string](s S) bool { return len(s) > maxScopeItemBytes }
+func isScopeItemTooLong[S ~string](s S) bool { return len(s) > maxScopeItemBytes }
 
 // IntersectScopes returns the permissions that both scopes allow. A nil scope is unrestricted.
 func IntersectScopes(scope, requested []Permission) []Permission {
@@ -279,13 +279,13 @@ func IntersectScopes(scope, requested []Permission) []Permission {
 func (p Permission) intersect(q Permission) (both Permission, ok bool) {
 	a, err := p.parse()
 	b, otherErr := q.parse()
-	if err != nil || otherErr != nil || (a.implied&b.action|b.implied&a.action) == 0 ||
+	if err != nil || otherErr != nil || (a.impliedActions&b.action|b.impliedActions&a.action) == 0 ||
 		!a.object.contains(b.object) && !b.object.contains(a.object) {
 		return "", false
 	}
 	action, object, _ := strings.Cut(string(p), ":")
 	otherAction, otherObject, _ := strings.Cut(string(q), ":")
-	if b.implied&a.action == 0 {
+	if b.impliedActions&a.action == 0 {
 		action = otherAction
 	}
 	if !b.object.contains(a.object) {

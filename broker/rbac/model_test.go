@@ -34,11 +34,11 @@ type request struct {
 func (r request) object() Object {
 	switch r.kind {
 	case "cluster":
-		return Cluster
+		return ClusterObject
 	case "node":
-		return Node(r.names[0])
+		return NodeObject(r.names[0])
 	case "key":
-		return ObjectAt(r.names[:3]...).Key(r.names[3])
+		return ObjectAt(r.names[:3]...).CacheKey(r.names[3])
 	}
 	return ObjectAt(r.names...)
 }
@@ -123,12 +123,12 @@ func extendPaths(paths [][]string, names []string) (longer [][]string) {
 }
 
 // actionBit returns the Action with the given name.
-func actionBit(action string) Action { return actions[action].action }
+func actionBit(action string) Action { return actionsByName[action].action }
 
 // samplePermissions returns the valid permissions on a fixed set of objects in tenant t and in the
 // cluster.
 func samplePermissions() (all []Permission) {
-	for action, a := range actions {
+	for action, a := range actionsByName {
 		for _, object := range strings.Fields("cluster:* node:a tenant:t namespace:t/a namespace:t/* stream:t/a/a stream:t/a/b " +
 			"stream:t/a/* stream:t/*/* cache:t/a/a cache:t/a/* cache:t/a/a/a cache:t/a/a/a* cache:t/a/a/ab* group:t/a/a/a group:t/a/a/* group:t/*/*/*") {
 			p := Permission(fmt.Sprintf("%s:%s", action, object))

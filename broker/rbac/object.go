@@ -52,9 +52,9 @@ const (
 	allActions              = ClusterManage<<1 - 1
 )
 
-// actions defines each action by name: its bit, all actions that it implies (including itself), and
+// actionsByName defines each action by name: its bit, all actions that it implies (including itself), and
 // the space-separated kinds of objects on which it can be granted.
-var actions = map[string]struct {
+var actionsByName = map[string]struct {
 	action, all Action
 	on          string
 }{
@@ -80,7 +80,7 @@ var actions = map[string]struct {
 // String returns the names of the actions in the set, in alphabetical order.
 func (a Action) String() string {
 	var names []string
-	for name, def := range actions {
+	for name, def := range actionsByName {
 		if a&def.action != 0 {
 			names = append(names, name)
 		}
@@ -94,15 +94,15 @@ func (a Action) String() string {
 type Object string
 
 const (
-	// Cluster is the object cluster:*, which contains the nodes. "*" is not a valid tenant name, so
+	// ClusterObject is the object cluster:*, which contains the nodes. "*" is not a valid tenant name, so
 	// it overlaps with no tenant.
-	Cluster Object = "*/"
+	ClusterObject Object = "*/"
 
 	// rootObject contains every object. Only cluster.manage is granted on it.
 	rootObject Object = ""
 
-	// keyTerminator ends a complete cache key, so that a key does not contain longer keys.
-	keyTerminator = "\xff"
+	// cacheKeyTerminator ends a complete cache key, so that a key does not contain longer keys.
+	cacheKeyTerminator = "\xff"
 )
 
 // String formats the object for error messages.
@@ -110,10 +110,10 @@ func (o Object) String() string {
 	switch o {
 	case rootObject:
 		return "everything"
-	case Cluster:
+	case ClusterObject:
 		return "cluster:*"
 	}
-	return strings.TrimSuffix(strings.TrimSuffix(string(o), keyTerminator), "/")
+	return strings.TrimSuffix(strings.TrimSuffix(string(o), cacheKeyTerminator), "/")
 }
 
 // ObjectAt returns the object with the given path: a tenant, optionally followed by a namespace, a
@@ -131,15 +131,15 @@ func ObjectAt[S ~string | ~[]byte](names ...S) Object {
 	return Object(b.String())
 }
 
-// Node returns the object for the broker with the given ID.
-func Node(id string) Object { return Cluster + ObjectAt(id) }
+// NodeObject returns the object for the broker with the given ID.
+func NodeObject(id string) Object { return ClusterObject + ObjectAt(id) }
 
-// Key returns the object for an entry of the cache o. Keys are UTF-8, so they cannot contain
-// keyTerminator.
-func (o Object) Key(key string) Object { return o + Object(key) + keyTerminator }
+// CacheKey returns the object for an entry of the cache o. Keys are UTF-8, so they cannot contain
+// cacheKeyTerminator.
+func (o Object) CacheKey(key string) Object { return o + Object(key) + cacheKeyTerminator }
 
-// KeyPrefix returns the object for all entries of the cache o whose keys begin with prefix.
-func (o Object) KeyPrefix(prefix string) Object { return o + Object(prefix) }
+// CacheKeyPrefix returns the object for all entries of the cache o whose keys begin with prefix.
+func (o Object) CacheKeyPrefix(prefix string) Object { return o + Object(prefix) }
 
 // contains reports whether other is o or a part of it.
 func (o Object) contains(other Object) bool { return strings.HasPrefix(string(other), string(o)) }
@@ -159,7 +159,7 @@ func parseObject(text string) (at Object, kind string, err error) {
 	}
 	kind, path, _ := strings.Cut(text, ":")
 	if kind == "cluster" && path == "*" {
-		return Cluster, kind, nil
+		return ClusterObject, kind, nil
 	}
 	parts := objectPathParts[kind]
 	names := 0
@@ -168,7 +168,7 @@ func parseObject(text string) (at Object, kind string, err error) {
 		from, name := len(path)-len(rest), rest
 		switch {
 		case names == len(parts):
-			return bad(objectForms)
+			return bad(objectSyntaxHint)
 		case parts[names] == "key":
 			kind, more = "key", false
 		default:
@@ -183,30 +183,30 @@ func parseObject(text string) (at Object, kind string, err error) {
 			if err := record.CheckName(parts[names], name); err != nil {
 				return bad("%v", err)
 			}
-		case name == "" || strings.Contains(name[:len(name)-1], "*") || strings.Contains(name, keyTerminator):
+		case name == "" || strings.Contains(name[:len(name)-1], "*") || strings.Contains(name, cacheKeyTerminator):
 			return bad("a key must not be empty and may contain * only as its last character")
 		}
 	}
 	open, prefix := strings.CutSuffix(path, "*")
 	switch {
 	case names < len(parts) && !(kind == "cache" && names == 3):
-		return bad(objectForms)
+		return bad(objectSyntaxHint)
 	case fixed < len(path):
 		at = Object(path[:fixed])
 	case kind == "key" && prefix:
 		at = Object(open)
 	case kind == "key":
-		at = Object(path) + keyTerminator
+		at = Object(path) + cacheKeyTerminator
 	default:
 		at = Object(path) + "/"
 	}
 	if kind == "node" {
-		at = Cluster + at
+		at = ClusterObject + at
 	}
 	return at, kind, nil
 }
 
-const objectForms = "use tenant:T, namespace:T/N, stream:T/N/S, group:T/N/S/G, cache:T/N/C, cache:T/N/C/KEY, " +
+const objectSyntaxHint = "use tenant:T, namespace:T/N, stream:T/N/S, group:T/N/S/G, cache:T/N/C, cache:T/N/C/KEY, " +
 	"node:ID or cluster:*"
 
 // A Permission is an action on an object, written action:object.
@@ -214,9 +214,9 @@ type Permission string
 
 // A grant is a parsed Permission.
 type grant struct {
-	action  Action // the action that was granted
-	implied Action // action and all actions that it implies
-	object  Object
+	action         Action // the action that was granted
+	impliedActions Action // action and all actions that it implies
+	object         Object
 }
 
 // Parse returns the permission's action, without the actions that it implies, and its object. The
@@ -228,10 +228,10 @@ func (p Permission) Parse() (do Action, on Object, err error) {
 
 func (p Permission) parse() (g grant, err error) {
 	name, object, _ := strings.Cut(string(p), ":")
-	a, ok := actions[name]
+	a, ok := actionsByName[name]
 	if !ok { // published tools match on "invalid action"
 		return g, fmt.Errorf("%w action %q: use one of %s", ErrInvalid, name,
-			strings.Join(slices.Sorted(maps.Keys(actions)), ", "))
+			strings.Join(slices.Sorted(maps.Keys(actionsByName)), ", "))
 	}
 	at, kind, err := parseObject(object)
 	if err != nil {

@@ -22,13 +22,13 @@ func checkContains(t *testing.T, p, q Permission) {
 	}
 	want := true
 	for _, r := range possibleRequests(p, q) {
-		one := allowedBy([]grant{a}, r.object(), false)&actionBit(r.action) != 0
+		one := actionsAllowedBy([]grant{a}, r.object(), false)&actionBit(r.action) != 0
 		if one != allows(p, r) {
 			t.Fatalf("%s allows %v: got %v", p, r, one)
 		}
 		want = want && (allows(p, r) || !allows(q, r))
 	}
-	if got := allowedBy([]grant{a}, b.object, false)&b.action != 0; got != want {
+	if got := actionsAllowedBy([]grant{a}, b.object, false)&b.action != 0; got != want {
 		t.Fatalf("%s contains %s: got %v, want %v", p, q, got, want)
 	}
 	both, ok := p.intersect(q)
@@ -100,13 +100,13 @@ type testTenant struct {
 func newTestTenant(t *testing.T) *testTenant {
 	w := &testTenant{Tenant: NewTenant("t"), subjects: strings.Fields("key:a key:b key:c role:x role:y")}
 	for _, name := range []string{"a", "b", "c"} {
-		w.mustChange(t, Change{Key: &Key{Name: name, Hash: make([]byte, 32)}})
+		w.mustChange(t, Change{Key: &APIKey{Name: name, Hash: make([]byte, 32)}})
 	}
 	return w
 }
 
 func (w *testTenant) tryChange(by Identity, c Change) error {
-	done, err := w.Check(w.Grants(by), &c)
+	done, err := w.CheckChange(w.Grants(by), &c)
 	if err == nil && !done {
 		w.revision++
 		w.Apply(&c, w.revision)
@@ -128,11 +128,11 @@ func (w *testTenant) randomChange(all []Permission) Change {
 	c := Change{Remove: rand.IntN(3) == 0}
 	switch rand.IntN(8) {
 	case 0, 1, 2:
-		c.Grouping = &Grouping{someone(), []string{"role:x", "role:y", "role:admin", "role:publisher", "role:operator"}[rand.IntN(5)]}
+		c.RoleBinding = &RoleBinding{someone(), []string{"role:x", "role:y", "role:admin", "role:publisher", "role:operator"}[rand.IntN(5)]}
 	case 3:
-		c.Key = &Key{Name: someone()[4:], Hash: make([]byte, 32)}
+		c.Key = &APIKey{Name: someone()[4:], Hash: make([]byte, 32)}
 	case 4:
-		c.Deny = someone()
+		c.DenySubject = someone()
 	default:
 		r := ruleOf(someone(), all[rand.IntN(len(all))])
 		c.Rule = &r
@@ -152,7 +152,7 @@ func TestNoPrivilegeEscalation(t *testing.T) {
 	accepted := 0
 	for range 15 {
 		w := newTestTenant(t)
-		w.mustChange(t, Change{Grouping: &Grouping{"key:a", "role:admin"}})
+		w.mustChange(t, Change{RoleBinding: &RoleBinding{"key:a", "role:admin"}})
 		for range 12 {
 			w.tryChange(Identity{Root: true}, w.randomChange(all))
 		}
@@ -161,7 +161,7 @@ func TestNoPrivilegeEscalation(t *testing.T) {
 			if rand.IntN(4) == 0 {
 				by.Scope = []Permission{all[rand.IntN(len(all))], all[rand.IntN(len(all))]}
 			}
-			before, giver, administered := *w.previewChange(&Change{}), w.Grants(by), w.hasAdmin()
+			before, giver, administered := *w.cloneWithChange(&Change{}), w.Grants(by), w.hasAdmin()
 			c := w.randomChange(all)
 			if w.tryChange(by, c) != nil {
 				continue
@@ -171,7 +171,7 @@ func TestNoPrivilegeEscalation(t *testing.T) {
 				t.Fatalf("%+v left tenant without administrator: %+v", by, w.history)
 			}
 			if c.Key != nil && !c.Remove { // the creator of a key can authenticate as that key
-				before.Rules, before.Roles = nil, nil
+				before.Rules, before.RolesBySubject = nil, nil
 			}
 			for _, who := range w.subjects {
 				if c.Key != nil && who != "key:"+c.Key.Name {
@@ -179,8 +179,8 @@ func TestNoPrivilegeEscalation(t *testing.T) {
 				}
 				had, has := before.Grants(Identity{Principal: who}), w.Grants(Identity{Principal: who})
 				for i, r := range asked {
-					may, could := has.Allowed(objects[i])&actionBit(r.action), had.Allowed(objects[i])&actionBit(r.action)
-					if may != could && giver.Allowed(objects[i])&actionBit(r.action) == 0 {
+					may, could := has.AllowedActions(objects[i])&actionBit(r.action), had.AllowedActions(objects[i])&actionBit(r.action)
+					if may != could && giver.AllowedActions(objects[i])&actionBit(r.action) == 0 {
 						t.Fatalf("%+v changed %v for %s with %+v, without holding that permission", by, r, who, c)
 					}
 				}
@@ -226,7 +226,7 @@ func TestGrantsMatchReferenceModel(t *testing.T) {
 		}
 		id := Identity{Principal: "key:a", Groups: []string{"key:b"}}
 		var given []Permission
-		for _, p := range w.permissions("key:a", "key:b") {
+		for _, p := range w.effectivePermissions("key:a", "key:b") {
 			given = append(given, p)
 		}
 		if rand.IntN(2) == 0 {
@@ -236,7 +236,7 @@ func TestGrantsMatchReferenceModel(t *testing.T) {
 		for _, r := range possibleRequests(append(given, id.Scope...)...) {
 			allow := func(p Permission) bool { return allows(p, r) }
 			want := slices.ContainsFunc(given, allow) && (id.Scope == nil || slices.ContainsFunc(id.Scope, allow))
-			if got := g.Allowed(r.object())&actionBit(r.action) != 0; got != want {
+			if got := g.AllowedActions(r.object())&actionBit(r.action) != 0; got != want {
 				t.Fatalf("%v with %v, scope %v: got %v, want %v", r, given, id.Scope, got, want)
 			}
 			if _, why := w.FindAllowingRule(id, actionBit(r.action), r.object()); why != want {
@@ -249,9 +249,9 @@ func TestGrantsMatchReferenceModel(t *testing.T) {
 func TestCheckAndApplyChanges(t *testing.T) {
 	w := newTestTenant(t)
 	rule := func(subject, object, action string) Change { return Change{Rule: &Rule{subject, object, action}} }
-	role := func(user, role string) Change { return Change{Grouping: &Grouping{user, role}} }
+	role := func(user, role string) Change { return Change{RoleBinding: &RoleBinding{user, role}} }
 	remove := func(c Change) Change { c.Remove = true; return c }
-	sign := func(generation uint64) Change { return Change{SigningGeneration: &generation} }
+	sign := func(generation uint64) Change { return Change{SigningKeyGeneration: &generation} }
 	idp := func(change func(*Issuer)) Change {
 		i := Issuer{URL: "https://idp.example/realm", Audiences: []string{"felix"}}
 		change(&i)
@@ -284,15 +284,15 @@ func TestCheckAndApplyChanges(t *testing.T) {
 		{root, role("key:a", "admin"), ErrInvalid, "role:reader"},
 		{root, role("role:x", "role:y"), ErrInvalid, "cycle"},
 		{root, role("role:x", "role:x"), ErrInvalid, "cycle"},
-		{root, Change{Key: &Key{Name: "d"}}, ErrInvalid, "hash of 0 bytes"},
-		{root, remove(Change{Key: &Key{Name: "d"}}), ErrNotFound, `key "d"`},
-		{root, Change{Key: &Key{Name: "a", Hash: make([]byte, 32)}, CreateOnly: true}, ErrConflict, "another name"},
+		{root, Change{Key: &APIKey{Name: "d"}}, ErrInvalid, "hash of 0 bytes"},
+		{root, remove(Change{Key: &APIKey{Name: "d"}}), ErrNotFound, `key "d"`},
+		{root, Change{Key: &APIKey{Name: "a", Hash: make([]byte, 32)}, CreateOnly: true}, ErrConflict, "another name"},
 		{root, remove(role("key:a", "role:admin")), ErrConflict, "last administrator"},
-		{root, remove(Change{Key: &Key{Name: "a"}}), ErrConflict, "last administrator"},
-		{root, Change{Deny: "key:a"}, ErrConflict, "last administrator"},
-		{root, Change{Deny: "role:x"}, ErrInvalid, "principal"},
-		{root, remove(Change{Deny: "*"}), ErrInvalid, "principal"},
-		{root, remove(sign(w.ActiveGeneration)), ErrConflict, "activate another"},
+		{root, remove(Change{Key: &APIKey{Name: "a"}}), ErrConflict, "last administrator"},
+		{root, Change{DenySubject: "key:a"}, ErrConflict, "last administrator"},
+		{root, Change{DenySubject: "role:x"}, ErrInvalid, "principal"},
+		{root, remove(Change{DenySubject: "*"}), ErrInvalid, "principal"},
+		{root, remove(sign(w.ActiveSigningKeyGeneration)), ErrConflict, "activate another"},
 		{root, sign(99), ErrNotFound, "99"},
 		{root, idp(func(i *Issuer) { i.URL = "http://idp.example" }), ErrInvalid, "https"},
 		{root, idp(func(i *Issuer) { i.URL = "https://login.example/{tenantid}/v2.0" }), ErrInvalid, "template"},
@@ -300,7 +300,7 @@ func TestCheckAndApplyChanges(t *testing.T) {
 		{root, idp(func(i *Issuer) { i.JWKSURL = "file:///etc/passwd" }), ErrInvalid, "not a valid provider URL"},
 		{root, idp(func(i *Issuer) { i.Audiences = nil }), ErrInvalid, "audience"},
 		{root, idp(func(i *Issuer) { i.Claims.Subject = "email" }), ErrInvalid, "can change"},
-		{admin, remove(Change{Key: &Key{Name: "a"}}), ErrConflict, "cannot remove itself"},
+		{admin, remove(Change{Key: &APIKey{Name: "a"}}), ErrConflict, "cannot remove itself"},
 		{admin, rule("key:a", "cluster:*", "node.view"), ErrForbidden, "rbac.policy.manage"},
 		{admin, role("key:b", "role:y"), ErrForbidden, "everything"},
 		{admin, role("key:b", "role:operator"), ErrForbidden, "cluster:*"},
@@ -308,11 +308,11 @@ func TestCheckAndApplyChanges(t *testing.T) {
 		{publisher, rule("key:c", "stream:t/n/s", "stream.subscribe"), ErrForbidden, "cannot grant or revoke"},
 		{publisher, rule("key:c", "stream:t/m/s", "stream.publish"), ErrForbidden, "rbac.policy.manage"},
 		{publisher, role("key:c", "role:empty"), ErrForbidden, "rbac.assignment.manage"},
-		{publisher, Change{Key: &Key{Name: "d", Hash: make([]byte, 32)}}, ErrForbidden, "rbac.assignment.manage"},
+		{publisher, Change{Key: &APIKey{Name: "d", Hash: make([]byte, 32)}}, ErrForbidden, "rbac.assignment.manage"},
 		{publisher, sign(0), ErrForbidden, "tenant.manage"},
 		{publisher, idp(func(*Issuer) {}), ErrForbidden, "tenant.manage"},
 		{narrow, rule("key:c", "stream:t/n/z", "stream.publish"), ErrForbidden, "cannot grant or revoke"},
-		{narrow, Change{Key: &Key{Name: "d", Hash: make([]byte, 32)}}, ErrForbidden, "rbac.assignment.manage"},
+		{narrow, Change{Key: &APIKey{Name: "d", Hash: make([]byte, 32)}}, ErrForbidden, "rbac.assignment.manage"},
 		{Identity{Principal: "mallory"}, rule("key:c", "stream:t/n/z", "stream.publish"), ErrForbidden, "mallory"},
 	} {
 		before, _ := json.Marshal(w.Tenant)
@@ -344,24 +344,24 @@ func TestCheckAndApplyChanges(t *testing.T) {
 
 	// A key's secret can be rotated with or without an overlap. Removing the key removes its rules.
 	fresh := []byte(strings.Repeat("n", 32))
-	w.mustChange(t, Change{Key: &Key{Name: "b", Hash: fresh, PreviousExpiresUnix: 7}})
-	if k := w.Keys["b"]; string(k.PreviousHash) != string(make([]byte, 32)) || string(k.Hash) != string(fresh) {
+	w.mustChange(t, Change{Key: &APIKey{Name: "b", Hash: fresh, PreviousExpiresUnix: 7}})
+	if k := w.APIKeys["b"]; string(k.PreviousHash) != string(make([]byte, 32)) || string(k.Hash) != string(fresh) {
 		t.Errorf("%+v", k)
 	}
-	w.mustChange(t, remove(Change{Key: &Key{Name: "b"}}))
-	w.mustChange(t, Change{Key: &Key{Name: "b", Hash: fresh}})
-	if g := w.Grants(publisher); g.AllowedWithin(rootObject) != 0 {
+	w.mustChange(t, remove(Change{Key: &APIKey{Name: "b"}}))
+	w.mustChange(t, Change{Key: &APIKey{Name: "b", Hash: fresh}})
+	if g := w.Grants(publisher); g.AllowedActionsWithin(rootObject) != 0 {
 		t.Errorf("a recreated key inherited old permissions: %+v", g)
 	}
 
 	// A signing key is staged, activated and finally retired.
-	first := w.ActiveGeneration
+	first := w.ActiveSigningKeyGeneration
 	w.mustChange(t, sign(0))
 	staged := w.revision
 	w.mustChange(t, sign(staged))
 	w.mustChange(t, remove(sign(first)))
-	if !reflect.DeepEqual(w.SigningGenerations, []uint64{staged}) || w.ActiveGeneration != staged {
-		t.Errorf("%v, active %d", w.SigningGenerations, w.ActiveGeneration)
+	if !reflect.DeepEqual(w.SigningKeyGenerations, []uint64{staged}) || w.ActiveSigningKeyGeneration != staged {
+		t.Errorf("%v, active %d", w.SigningKeyGenerations, w.ActiveSigningKeyGeneration)
 	}
 	for i := range MaxSigningKeys - 1 {
 		w.mustChange(t, sign(0))
@@ -377,9 +377,9 @@ func TestCheckAndApplyChanges(t *testing.T) {
 	if _, ok := errors.AsType[*LimitError](w.tryChange(root, idp(func(i *Issuer) { i.URL += "x" }))); !ok {
 		t.Error("issuers have no limit")
 	}
-	w.mustChange(t, Change{Deny: "key:b"})
-	w.mustChange(t, remove(Change{Deny: "key:b"}))
-	w.mustChange(t, Change{Deny: "*"})
+	w.mustChange(t, Change{DenySubject: "key:b"})
+	w.mustChange(t, remove(Change{DenySubject: "key:b"}))
+	w.mustChange(t, Change{DenySubject: "*"})
 	w.mustChange(t, Change{Quota: &Quota{Streams: 5}})
 	checkSnapshot(t, w)
 }
@@ -388,7 +388,7 @@ func BenchmarkAllowed(b *testing.B) {
 	g, at := sampleGrants(b), ObjectAt("t", "n", "s99")
 	b.ReportAllocs()
 	for b.Loop() {
-		if g.Allowed(at)&StreamPublish == 0 {
+		if g.AllowedActions(at)&StreamPublish == 0 {
 			b.Fatal("forbidden")
 		}
 	}

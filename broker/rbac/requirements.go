@@ -9,9 +9,9 @@ import (
 type Requirement struct {
 	Actions    Action // all are required; 0 requires only authentication
 	ObjectKind string // kind of the object that the request names
-	// AnyAction accepts any one of Actions, on the object or on a part of it. It is used for
+	// AnyActionSuffices accepts any one of Actions, on the object or on a part of it. It is used for
 	// requests that only reveal what exists, and for requests that are authorized again in detail.
-	AnyAction bool
+	AnyActionSuffices bool
 	// AllowOperator also accepts tenant.manage on cluster:*.
 	AllowOperator bool
 	// Public requests need no token.
@@ -62,9 +62,9 @@ var RouteRequirements = map[string]Requirement{
 
 	"GET /v1/tenants":                {Actions: TenantManage, ObjectKind: "cluster"},
 	"POST /v1/tenants":               {Actions: TenantManage, ObjectKind: "cluster"},
-	"GET" + tenantPath:               {Actions: allActions, ObjectKind: "tenant", AnyAction: true, AllowOperator: true},
+	"GET" + tenantPath:               {Actions: allActions, ObjectKind: "tenant", AnyActionSuffices: true, AllowOperator: true},
 	"DELETE" + tenantPath:            {Actions: TenantManage, ObjectKind: "cluster"},
-	"GET" + tenantPath + "/quota":    {Actions: allActions, ObjectKind: "tenant", AnyAction: true, AllowOperator: true},
+	"GET" + tenantPath + "/quota":    {Actions: allActions, ObjectKind: "tenant", AnyActionSuffices: true, AllowOperator: true},
 	"PUT" + tenantPath + "/quota":    {Actions: TenantManage, ObjectKind: "cluster"},
 	"DELETE" + tenantPath + "/quota": {Actions: TenantManage, ObjectKind: "cluster"},
 
@@ -75,7 +75,7 @@ var RouteRequirements = map[string]Requirement{
 	"GET" + namespacePath + "/subscriptions": {Actions: StreamManage, ObjectKind: "namespace"},
 	"GET" + namespacePath + "/streams":       {Actions: NamespaceView, ObjectKind: "namespace"},
 	"POST" + namespacePath + "/streams":      {Actions: StreamManage, ObjectKind: "namespace"},
-	"GET" + streamPath:                       {Actions: AllStreamActions | NamespaceView, ObjectKind: "stream", AnyAction: true},
+	"GET" + streamPath:                       {Actions: AllStreamActions | NamespaceView, ObjectKind: "stream", AnyActionSuffices: true},
 	"PATCH" + streamPath:                     {Actions: StreamManage, ObjectKind: "stream"},
 	"DELETE" + streamPath:                    {Actions: StreamManage, ObjectKind: "stream"},
 	"POST" + streamPath + "/trim":            {Actions: StreamManage, ObjectKind: "stream"},
@@ -92,7 +92,7 @@ var RouteRequirements = map[string]Requirement{
 
 	"GET" + namespacePath + "/caches":  {Actions: NamespaceView, ObjectKind: "namespace"},
 	"POST" + namespacePath + "/caches": {Actions: CacheManage, ObjectKind: "namespace"},
-	"GET" + cachePath:                  {Actions: AllCacheActions | NamespaceView, ObjectKind: "cache", AnyAction: true},
+	"GET" + cachePath:                  {Actions: AllCacheActions | NamespaceView, ObjectKind: "cache", AnyActionSuffices: true},
 	"PATCH" + cachePath:                {Actions: CacheManage, ObjectKind: "cache"},
 	"DELETE" + cachePath:               {Actions: CacheManage, ObjectKind: "cache"},
 
@@ -126,14 +126,14 @@ var RouteRequirements = map[string]Requirement{
 	"DELETE /v1/shard-moves/{tenant}/{namespace}/{stream}/{shard}":     {Actions: NodeManage, ObjectKind: "cluster"},
 	"POST /v1/placement/abandon/{tenant}/{namespace}/{stream}/{shard}": {Actions: NodeManage, ObjectKind: "cluster"},
 
-	// Tenant.Check authorizes the specific change again, and lists are filtered by the caller's
+	// Tenant.CheckChange authorizes the specific change again, and lists are filtered by the caller's
 	// permissions.
-	"GET" + tenantPath + "/rbac/policies":     {Actions: RBACView, ObjectKind: "tenant", AnyAction: true},
-	"POST" + tenantPath + "/rbac/policies":    {Actions: RBACPolicyManage, ObjectKind: "tenant", AnyAction: true},
-	"DELETE" + tenantPath + "/rbac/policies":  {Actions: RBACPolicyManage, ObjectKind: "tenant", AnyAction: true},
-	"GET" + tenantPath + "/rbac/groupings":    {Actions: RBACView, ObjectKind: "tenant", AnyAction: true},
-	"POST" + tenantPath + "/rbac/groupings":   {Actions: RBACAssignmentManage, ObjectKind: "tenant", AnyAction: true},
-	"DELETE" + tenantPath + "/rbac/groupings": {Actions: RBACAssignmentManage, ObjectKind: "tenant", AnyAction: true},
+	"GET" + tenantPath + "/rbac/policies":     {Actions: RBACView, ObjectKind: "tenant", AnyActionSuffices: true},
+	"POST" + tenantPath + "/rbac/policies":    {Actions: RBACPolicyManage, ObjectKind: "tenant", AnyActionSuffices: true},
+	"DELETE" + tenantPath + "/rbac/policies":  {Actions: RBACPolicyManage, ObjectKind: "tenant", AnyActionSuffices: true},
+	"GET" + tenantPath + "/rbac/groupings":    {Actions: RBACView, ObjectKind: "tenant", AnyActionSuffices: true},
+	"POST" + tenantPath + "/rbac/groupings":   {Actions: RBACAssignmentManage, ObjectKind: "tenant", AnyActionSuffices: true},
+	"DELETE" + tenantPath + "/rbac/groupings": {Actions: RBACAssignmentManage, ObjectKind: "tenant", AnyActionSuffices: true},
 	"GET" + tenantPath + "/rbac/why":          {Actions: RBACView, ObjectKind: "tenant"},
 	"GET" + tenantPath + "/denylist":          {Actions: RBACView, ObjectKind: "tenant"},
 	"DELETE" + tenantPath + "/denylist":       {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
@@ -165,54 +165,54 @@ func (n Requirement) String() string {
 		return "needs a token"
 	case n.Actions == allActions:
 		return "needs any permission in the " + n.ObjectKind
-	case n.AnyAction:
+	case n.AnyActionSuffices:
 		return fmt.Sprintf("needs one of %s in the %s", n.Actions, n.ObjectKind)
 	}
 	return fmt.Sprintf("needs %s on the %s", n.Actions, n.ObjectKind)
 }
 
-// Object returns the object of a request. name looks up the request's path components, like
+// ResolveObject returns the object of a request. name looks up the request's path components, like
 // http.Request.PathValue.
-func (n Requirement) Object(name func(string) string) Object {
+func (n Requirement) ResolveObject(pathValue func(string) string) Object {
 	if n.ObjectKind == "" || n.ObjectKind == "cluster" {
-		return Cluster
+		return ClusterObject
 	}
 	var names []string
 	for _, part := range objectPathParts[n.ObjectKind] {
 		if part != "key" {
-			names = append(names, name(part))
+			names = append(names, pathValue(part))
 		}
 	}
 	if n.ObjectKind == "node" {
-		return Node(names[0])
+		return NodeObject(names[0])
 	}
 	return ObjectAt(names...)
 }
 
 // Authorize returns nil if the grants satisfy the requirement on the given object. Otherwise it
 // returns an error that wraps ErrForbidden and does not reveal whether the object exists.
-func (g *Grants) Authorize(n Requirement, on Object) error {
+func (g *Grants) Authorize(requirement Requirement, object Object) error {
 	switch {
-	case n.Actions == 0, n.AnyAction && g.AllowedWithin(on)&n.Actions != 0, !n.AnyAction && g.Allowed(on)&n.Actions == n.Actions,
-		n.AllowOperator && g.Allowed(Cluster)&TenantManage != 0:
+	case requirement.Actions == 0, requirement.AnyActionSuffices && g.AllowedActionsWithin(object)&requirement.Actions != 0, !requirement.AnyActionSuffices && g.AllowedActions(object)&requirement.Actions == requirement.Actions,
+		requirement.AllowOperator && g.AllowedActions(ClusterObject)&TenantManage != 0:
 		return nil
 	}
-	missing := n.Actions.String()
-	if n.AnyAction {
+	missing := requirement.Actions.String()
+	if requirement.AnyActionSuffices {
 		missing = "any permission"
 	}
 	grantor := "an administrator"
-	if !ObjectAt(g.Tenant).contains(on) {
+	if !ObjectAt(g.Tenant).contains(object) {
 		grantor = "the cluster's administrator"
 	}
 	return fmt.Errorf("%w: %s lacks %s on %s; %s can grant it (felix access grant)",
-		ErrForbidden, g.Principal, missing, on, grantor)
+		ErrForbidden, g.Principal, missing, object, grantor)
 }
 
-// ActionAndObject formats the requirement as arguments for `felix access why`: its first action,
+// FormatActionAndObject formats the requirement as arguments for `felix access why`: its first action,
 // and the object without any cache key.
-func (n Requirement) ActionAndObject(on Object) (action, object string) {
-	object = on.String()
+func (n Requirement) FormatActionAndObject(target Object) (action, object string) {
+	object = target.String()
 	if names := strings.SplitN(object, "/", 4); n.ObjectKind == "cache" && len(names) == 4 {
 		object = strings.Join(names[:3], "/")
 	}

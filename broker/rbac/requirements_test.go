@@ -9,7 +9,7 @@ import (
 func TestStandardRoles(t *testing.T) {
 	path := map[string]string{"tenant": "t", "namespace": "n", "stream": "s", "cache": "c", "group": "g", "node": "b"}
 	may := func(role string, n Requirement) bool {
-		return NewTenant("t").Grants(Identity{Principal: role}).Authorize(n, n.Object(func(name string) string { return path[name] })) == nil
+		return NewTenant("t").Grants(Identity{Principal: role}).Authorize(n, n.ResolveObject(func(name string) string { return path[name] })) == nil
 	}
 	for _, tt := range []struct{ need, roles string }{
 		{"GET /v1/tenants/{tenant}", "admin developer publisher subscriber viewer operator"},
@@ -34,7 +34,7 @@ func TestStandardRoles(t *testing.T) {
 // TestRoutePatternsNameTheirObjects checks that each route has the path parameters of its object.
 func TestRoutePatternsNameTheirObjects(t *testing.T) {
 	for pattern, n := range RouteRequirements {
-		on := n.Object(func(name string) string {
+		on := n.ResolveObject(func(name string) string {
 			if !strings.Contains(pattern, "{"+name+"}") {
 				t.Errorf("%s acts on a %s but has no {%s} parameter", pattern, n.ObjectKind, name)
 			}

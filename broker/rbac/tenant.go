@@ -17,25 +17,25 @@ type Tenant struct {
 	CreatedRevision uint64                  `json:"created_revision"`  // differs if the tenant is recreated
 	Revision        uint64                  `json:"revision"`          // latest change; recorded in tokens
 	Rules           map[string][]Permission `json:"rules,omitempty"`   // by subject
-	Roles           map[string][]string     `json:"roles,omitempty"`   // by subject
-	Keys            map[string]Key          `json:"keys,omitempty"`    // by name
+	RolesBySubject  map[string][]string     `json:"roles,omitempty"`   // by subject
+	APIKeys         map[string]APIKey       `json:"keys,omitempty"`    // by name
 	Issuers         map[string]Issuer       `json:"issuers,omitempty"` // by URL
 	// Denylist maps each denied principal or group to the revision that denied it. A denied subject
 	// is rejected whatever credential it presents. The entry "*" instead revokes all felix tokens
 	// that were issued before its revision.
 	Denylist map[string]uint64 `json:"denylist,omitempty"`
-	// TokenCutoffs maps each subject that was removed from the denylist to the revision of the
+	// MinTokenRevisions maps each subject that was removed from the denylist to the revision of the
 	// removal. Its older felix tokens and refresh tokens stay revoked. When the map exceeds its
 	// limits, it collapses into the single entry "*", which applies to all subjects.
-	TokenCutoffs map[string]uint64 `json:"token_cutoffs,omitempty"`
-	// RevokedChains maps the ID of each refresh token chain that was revoked after a replay to the
+	MinTokenRevisions map[string]uint64 `json:"token_cutoffs,omitempty"`
+	// RevokedRefreshChains maps the ID of each refresh token chain that was revoked after a replay to the
 	// time, in Unix seconds, by which all its tokens have expired.
-	RevokedChains map[string]int64 `json:"revoked_chains,omitempty"`
-	// SigningGenerations lists the signing keys whose tokens are accepted, each identified by the
-	// revision that created it. ActiveGeneration is the key that signs new tokens.
-	SigningGenerations []uint64 `json:"signing_generations"`
-	ActiveGeneration   uint64   `json:"active_generation"`
-	Quota              Quota    `json:"quota,omitzero"`
+	RevokedRefreshChains map[string]int64 `json:"revoked_chains,omitempty"`
+	// SigningKeyGenerations lists the signing keys whose tokens are accepted, each identified by the
+	// revision that created it. ActiveSigningKeyGeneration is the key that signs new tokens.
+	SigningKeyGenerations      []uint64 `json:"signing_generations"`
+	ActiveSigningKeyGeneration uint64   `json:"active_generation"`
+	Quota                      Quota    `json:"quota,omitzero"`
 }
 
 // NewTenant returns an empty tenant. Its first change sets CreatedRevision and creates its first
@@ -61,14 +61,14 @@ func ruleOf(subject string, p Permission) Rule {
 	return Rule{Subject: subject, Object: object, Action: action}
 }
 
-// A Grouping assigns a role to a subject, which inherits the role's permissions.
-type Grouping struct {
+// A RoleBinding assigns a role to a subject, which inherits the role's permissions.
+type RoleBinding struct {
 	User string `json:"user"`
 	Role string `json:"role"`
 }
 
-// A Key is an API key without its secret. Its principal is key:NAME.
-type Key struct {
+// A APIKey is an API key without its secret. Its principal is key:NAME.
+type APIKey struct {
 	Name        string `json:"name"`
 	Hash        []byte `json:"hash"`                   // SHA-256 of the key's text
 	ExpiresUnix int64  `json:"expires_unix,omitempty"` // Unix seconds; 0: never
@@ -88,10 +88,10 @@ type Issuer struct {
 	DiscoveryURL string `json:"discovery_url,omitempty"`
 	JWKSURL      string `json:"jwks_url,omitempty"`
 	// inline keys, for providers that are not reachable
-	JWKS     json.RawMessage `json:"jwks,omitempty"`
-	Claims   ClaimMappings   `json:"claim_mappings,omitzero"`
-	Console  ConsoleClient   `json:"console,omitzero"`
-	Revision uint64          `json:"revision,omitempty"` // older tokens are revoked; set by Apply
+	JWKS               json.RawMessage `json:"jwks,omitempty"`
+	Claims             ClaimMappings   `json:"claim_mappings,omitzero"`
+	ConsoleOAuthClient ConsoleClient   `json:"console,omitzero"`
+	Revision           uint64          `json:"revision,omitempty"` // older tokens are revoked; set by Apply
 }
 
 // A ConsoleClient is the public OAuth client that the web console uses to sign users in with a
@@ -121,28 +121,28 @@ type Quota struct {
 	StoredBytes          int64 `json:"stored_bytes"`
 }
 
-// A Replay revokes a refresh token chain after one of its tokens was used twice. The revocation can
-// be forgotten after UntilUnix, when all tokens of the chain have expired.
-type Replay struct {
-	ChainID      string `json:"chain_id"`
-	DetectedUnix int64  `json:"detected_unix"`
-	UntilUnix    int64  `json:"until_unix"`
+// A RefreshTokenReplay revokes a refresh token chain after one of its tokens was used twice. The revocation can
+// be forgotten after RevokedUntilUnix, when all tokens of the chain have expired.
+type RefreshTokenReplay struct {
+	ChainID          string `json:"chain_id"`
+	DetectedUnix     int64  `json:"detected_unix"`
+	RevokedUntilUnix int64  `json:"until_unix"`
 }
 
 // A Change adds, updates or removes one entry of a Tenant. Exactly one of the fields from Rule to
 // Replay is set. Its JSON form is stored in the catalog journal.
 type Change struct {
-	Rule     *Rule     `json:"rule,omitempty"`
-	Grouping *Grouping `json:"grouping,omitempty"`
-	Key      *Key      `json:"key,omitempty"`    // removal needs only the name
-	Issuer   *Issuer   `json:"issuer,omitempty"` // removal needs only the URL
-	Deny     string    `json:"deny,omitempty"`   // principal or group; "*" revokes all existing felix tokens
-	// SigningGeneration activates the given signing key, or retires it if Remove is set. The value
+	Rule        *Rule        `json:"rule,omitempty"`
+	RoleBinding *RoleBinding `json:"grouping,omitempty"`
+	Key         *APIKey      `json:"key,omitempty"`    // removal needs only the name
+	Issuer      *Issuer      `json:"issuer,omitempty"` // removal needs only the URL
+	DenySubject string       `json:"deny,omitempty"`   // principal or group; "*" revokes all existing felix tokens
+	// SigningKeyGeneration activates the given signing key, or retires it if Remove is set. The value
 	// 0 stages a new key, which is published but does not sign yet.
-	SigningGeneration *uint64 `json:"signing_generation,omitempty"`
-	Quota             *Quota  `json:"quota,omitempty"`
-	Replay            *Replay `json:"replay,omitempty"`
-	Remove            bool    `json:"remove,omitempty"`
+	SigningKeyGeneration *uint64             `json:"signing_generation,omitempty"`
+	Quota                *Quota              `json:"quota,omitempty"`
+	TokenReplay          *RefreshTokenReplay `json:"replay,omitempty"`
+	Remove               bool                `json:"remove,omitempty"`
 	// CreateOnly rejects a Key whose name exists, instead of rotating that key's secret.
 	CreateOnly bool `json:"create_only,omitempty"`
 }
@@ -152,22 +152,22 @@ type Change struct {
 func (t *Tenant) Apply(c *Change, revision uint64) {
 	if t.CreatedRevision == 0 {
 		t.CreatedRevision = revision
-		t.ActiveGeneration = revision
-		t.SigningGenerations = []uint64{revision}
+		t.ActiveSigningKeyGeneration = revision
+		t.SigningKeyGenerations = []uint64{revision}
 	}
 	t.Revision = revision
 	switch {
 	case c.Rule != nil:
-		updateList(&t.Rules, c.Rule.Subject, c.Rule.permission(), c.Remove)
-	case c.Grouping != nil:
-		updateList(&t.Roles, c.Grouping.User, c.Grouping.Role, c.Remove)
+		addOrRemoveListItem(&t.Rules, c.Rule.Subject, c.Rule.permission(), c.Remove)
+	case c.RoleBinding != nil:
+		addOrRemoveListItem(&t.RolesBySubject, c.RoleBinding.User, c.RoleBinding.Role, c.Remove)
 	case c.Key != nil && c.Remove:
-		delete(t.Keys, c.Key.Name)
-		delete(t.Rules, keyPrefix+c.Key.Name) // a new key with this name must inherit nothing
-		delete(t.Roles, keyPrefix+c.Key.Name)
+		delete(t.APIKeys, c.Key.Name)
+		delete(t.Rules, keySubjectPrefix+c.Key.Name) // a new key with this name must inherit nothing
+		delete(t.RolesBySubject, keySubjectPrefix+c.Key.Name)
 	case c.Key != nil:
 		k := *c.Key
-		existing := t.Keys[k.Name]
+		existing := t.APIKeys[k.Name]
 		k.Revision = existing.Revision
 		switch {
 		case string(k.Hash) == string(existing.Hash):
@@ -180,7 +180,7 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 		default:
 			k.Revision = revision // revokes tokens that were obtained with the old secret
 		}
-		setEntry(&t.Keys, k.Name, k)
+		setEntry(&t.APIKeys, k.Name, k)
 	case c.Issuer != nil && c.Remove:
 		delete(t.Issuers, c.Issuer.URL)
 	case c.Issuer != nil:
@@ -196,36 +196,36 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 			i.Revision = revision
 		}
 		setEntry(&t.Issuers, i.URL, i)
-	case c.Deny != "" && c.Remove:
-		setEntry(&t.TokenCutoffs, c.Deny, revision)
-		if len(t.TokenCutoffs) > MaxDenylistEntries || totalKeyBytes(t.TokenCutoffs) > maxTokenCutoffBytes {
-			t.TokenCutoffs = map[string]uint64{"*": revision}
+	case c.DenySubject != "" && c.Remove:
+		setEntry(&t.MinTokenRevisions, c.DenySubject, revision)
+		if len(t.MinTokenRevisions) > MaxDenylistEntries || totalMapKeyBytes(t.MinTokenRevisions) > maxMinTokenRevisionsBytes {
+			t.MinTokenRevisions = map[string]uint64{"*": revision}
 		}
-		delete(t.Denylist, c.Deny)
-	case c.Deny != "":
-		setEntry(&t.Denylist, c.Deny, revision)
-	case c.SigningGeneration != nil && c.Remove:
-		t.SigningGenerations = without(t.SigningGenerations, *c.SigningGeneration)
-	case c.SigningGeneration != nil && *c.SigningGeneration == 0:
+		delete(t.Denylist, c.DenySubject)
+	case c.DenySubject != "":
+		setEntry(&t.Denylist, c.DenySubject, revision)
+	case c.SigningKeyGeneration != nil && c.Remove:
+		t.SigningKeyGenerations = cloneWithout(t.SigningKeyGenerations, *c.SigningKeyGeneration)
+	case c.SigningKeyGeneration != nil && *c.SigningKeyGeneration == 0:
 		if t.CreatedRevision < revision { // otherwise the first key was created above
-			t.SigningGenerations = append(t.SigningGenerations, revision)
+			t.SigningKeyGenerations = append(t.SigningKeyGenerations, revision)
 		}
-	case c.SigningGeneration != nil:
-		t.ActiveGeneration = *c.SigningGeneration
+	case c.SigningKeyGeneration != nil:
+		t.ActiveSigningKeyGeneration = *c.SigningKeyGeneration
 	case c.Quota != nil:
 		t.Quota = *c.Quota
-	case c.Replay != nil:
-		maps.DeleteFunc(t.RevokedChains, func(_ string, until int64) bool { return until < c.Replay.DetectedUnix })
-		setEntry(&t.RevokedChains, c.Replay.ChainID, c.Replay.UntilUnix)
+	case c.TokenReplay != nil:
+		maps.DeleteFunc(t.RevokedRefreshChains, func(_ string, until int64) bool { return until < c.TokenReplay.DetectedUnix })
+		setEntry(&t.RevokedRefreshChains, c.TokenReplay.ChainID, c.TokenReplay.RevokedUntilUnix)
 	}
 }
 
-// ValidFrom returns the oldest tenant revision at which credentials from the given API key or
-// issuer (see Identity.Via) are valid. ok is false if the key or issuer does not exist. An empty
+// MinCredentialRevision returns the oldest tenant revision at which credentials from the given API key or
+// issuer (see Identity.AuthenticatedBy) are valid. ok is false if the key or issuer does not exist. An empty
 // via is always valid.
-func (t *Tenant) ValidFrom(via string) (revision uint64, ok bool) {
-	if name, isKey := strings.CutPrefix(via, keyPrefix); isKey {
-		k, ok := t.Keys[name]
+func (t *Tenant) MinCredentialRevision(via string) (revision uint64, ok bool) {
+	if name, isKey := strings.CutPrefix(via, keySubjectPrefix); isKey {
+		k, ok := t.APIKeys[name]
 		return k.Revision, ok
 	}
 	i, ok := t.Issuers[via]
@@ -234,23 +234,23 @@ func (t *Tenant) ValidFrom(via string) (revision uint64, ok bool) {
 
 // IsUnknownKey reports whether subject has the form key:NAME and the tenant has no such API key.
 func (t *Tenant) IsUnknownKey(subject string) bool {
-	name, isKey := strings.CutPrefix(subject, keyPrefix)
-	_, exists := t.Keys[name]
+	name, isKey := strings.CutPrefix(subject, keySubjectPrefix)
+	_, exists := t.APIKeys[name]
 	return isKey && !exists
 }
 
 // KeyExpiry returns when the last secret of the API key key:NAME expires, in Unix seconds. It returns
 // 0 if the key never expires or subject is not an existing key.
 func (t *Tenant) KeyExpiry(subject string) int64 {
-	name, isKey := strings.CutPrefix(subject, keyPrefix)
-	key := t.Keys[name]
+	name, isKey := strings.CutPrefix(subject, keySubjectPrefix)
+	key := t.APIKeys[name]
 	if !isKey || key.ExpiresUnix == 0 {
 		return 0
 	}
 	return max(key.ExpiresUnix, key.PreviousExpiresUnix)
 }
 
-func totalKeyBytes(m map[string]uint64) (n int) {
+func totalMapKeyBytes(m map[string]uint64) (n int) {
 	for key := range m {
 		n += len(key)
 	}
@@ -264,28 +264,28 @@ func setEntry[V any](m *map[string]V, key string, v V) {
 	(*m)[key] = v
 }
 
-// updateList adds v to the list at key, or removes it. It never overwrites existing elements, so a
+// addOrRemoveListItem adds v to the list at key, or removes it. It never overwrites existing elements, so a
 // shallow copy of m can share the lists.
-func updateList[V comparable](m *map[string][]V, key string, v V, remove bool) {
+func addOrRemoveListItem[V comparable](m *map[string][]V, key string, v V, remove bool) {
 	if !remove {
 		setEntry(m, key, append((*m)[key], v))
-	} else if list := without((*m)[key], v); len(list) > 0 {
+	} else if list := cloneWithout((*m)[key], v); len(list) > 0 {
 		(*m)[key] = list
 	} else {
 		delete(*m, key)
 	}
 }
 
-func without[V comparable](list []V, v V) []V {
+func cloneWithout[V comparable](list []V, v V) []V {
 	return slices.DeleteFunc(slices.Clone(list), func(other V) bool { return other == v })
 }
 
-// previewChange returns a copy of the tenant with c applied. It supports only removals and denials,
+// cloneWithChange returns a copy of the tenant with c applied. It supports only removals and denials,
 // because the copy shares the remaining state with t.
-func (t *Tenant) previewChange(c *Change) *Tenant {
+func (t *Tenant) cloneWithChange(c *Change) *Tenant {
 	next := *t
-	next.Rules, next.Roles, next.Keys = maps.Clone(t.Rules), maps.Clone(t.Roles), maps.Clone(t.Keys)
-	next.Issuers, next.Denylist, next.TokenCutoffs = maps.Clone(t.Issuers), maps.Clone(t.Denylist), maps.Clone(t.TokenCutoffs)
+	next.Rules, next.RolesBySubject, next.APIKeys = maps.Clone(t.Rules), maps.Clone(t.RolesBySubject), maps.Clone(t.APIKeys)
+	next.Issuers, next.Denylist, next.MinTokenRevisions = maps.Clone(t.Issuers), maps.Clone(t.Denylist), maps.Clone(t.MinTokenRevisions)
 	next.Apply(c, t.Revision+1)
 	return &next
 }

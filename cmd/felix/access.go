@@ -95,7 +95,7 @@ func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *o
 		return nil, usageError(cmd, fmt.Sprintf("%q is neither an action nor a standard role (%s); "+
 			"a custom role is written role:NAME and cannot be restricted to an object", permission, standardRoles))
 	case object == "":
-		return []grant{{"/rbac/groupings", "role:" + name, rbac.Grouping{User: subject, Role: "role:" + name}}}, nil
+		return []grant{{"/rbac/groupings", "role:" + name, rbac.RoleBinding{User: subject, Role: "role:" + name}}}, nil
 	case name == "admin" || name == "operator":
 		return nil, usageError(cmd, "role "+name+" cannot be restricted to an object; "+
 			"grant actions such as ns.manage or stream.manage instead")
@@ -171,7 +171,7 @@ func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	groupings, err := listInTenant[rbac.Grouping](a, cmd, "/rbac/groupings")
+	groupings, err := listInTenant[rbac.RoleBinding](a, cmd, "/rbac/groupings")
 	if err != nil {
 		return err
 	}
@@ -222,11 +222,11 @@ func (a *app) whyCommand() *cobra.Command {
 				text = fmt.Sprintf("yes: %s has %s on %s", v.Rule.Subject, v.Rule.Action, v.Rule.Object)
 			case v.UnknownKey:
 				text = fmt.Sprintf("no: tenant %s has no %s\nto list its keys: `felix key ls`", a.tenant, who)
-			case v.Denied != "":
-				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`", v.Denied, shellQuote(v.Denied))
-			case v.DeniedLocally != "":
+			case v.DeniedSubject != "":
+				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`", v.DeniedSubject, shellQuote(v.DeniedSubject))
+			case v.LocallyDeniedSubject != "":
 				text = fmt.Sprintf("no: %s is denied on this broker\nto undo: `felix cluster deny --remove %s`",
-					v.DeniedLocally, shellQuote(v.DeniedLocally))
+					v.LocallyDeniedSubject, shellQuote(v.LocallyDeniedSubject))
 			case !v.KeyExpiredAt.IsZero():
 				text = fmt.Sprintf("no: %s expired at %s\nto renew it: `felix key rotate %s`",
 					who, v.KeyExpiredAt.Format(time.RFC3339), shellQuote(strings.TrimPrefix(who, "key:")))

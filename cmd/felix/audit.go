@@ -31,10 +31,10 @@ func (a *app) auditCommand() *cobra.Command {
 				if v.PrincipalTenant != "" && v.PrincipalTenant != v.Tenant {
 					v.Principal += " of " + v.PrincipalTenant
 				}
-				if v.Count > 0 {
-					detail = fmt.Sprintf("%d similar events, most recently: %s", v.Count, detail)
+				if v.RepeatCount > 0 {
+					detail = fmt.Sprintf("%d similar events, most recently: %s", v.RepeatCount, detail)
 				}
-				return []string{v.Time.Format(time.RFC3339), v.Tenant, v.Principal, v.From, v.Action, v.Object, detail}
+				return []string{v.Time.Format(time.RFC3339), v.Tenant, v.Principal, v.RemoteAddr, v.Action, v.Object, detail}
 			})
 	})
 	cmd.Use, cmd.Aliases = "audit", nil

@@ -99,7 +99,7 @@ func statusText(r *api.ClusterReport) string {
 	for _, fault := range r.Faults {
 		text += "  " + oneLine(fault) + "\n"
 	}
-	if r.Paused {
+	if r.PlacementPaused {
 		text += "  placement is paused, so lost replicas are not replaced; run `felix cluster resume`\n"
 	}
 	return text
@@ -114,12 +114,12 @@ func (a *app) nodesCommand() *cobra.Command {
 		return printRows(a, cmd, r.Nodes, "", "NODE STATE ZONE CLIENTS PEERS LEADERS REPLICAS NOTE",
 			func(n api.NodeReport) []string {
 				if n.UnreachableMillis > 0 {
-					n.Note = fmt.Sprint("unreachable for ",
+					n.IneligibleReason = fmt.Sprint("unreachable for ",
 						(time.Duration(n.UnreachableMillis) * time.Millisecond).Round(time.Second))
 				}
 				return []string{
 					n.Name, n.State, n.Zone, n.ClientAddr, n.PeerAddr,
-					fmt.Sprint(n.LeaderCount), fmt.Sprint(n.ReplicaCount), n.Note,
+					fmt.Sprint(n.LeaderCount), fmt.Sprint(n.ReplicaCount), n.IneligibleReason,
 				}
 			})
 	})
@@ -143,7 +143,7 @@ func (a *app) lanesCommand() *cobra.Command {
 			return printRows(a, cmd, r.Lanes, strings.TrimSpace(statusText(&r)), "LANE HEALTH LEADER TERM COMMIT SHARDS REPLICAS",
 				func(l api.LaneReport) []string {
 					return []string{
-						l.Name, l.Health, l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.Commit),
+						l.Name, l.Health, l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.CommitIndex),
 						fmt.Sprint(l.Shards), replicasText(l.Replicas),
 					}
 				})
@@ -174,8 +174,8 @@ func replicasText(replicas []api.ReplicaReport) string {
 func shardsText(shards []api.LaneShard) (text string) {
 	for _, s := range shards {
 		text += "  " + s.Name
-		if s.IntactBelow != nil {
-			text += fmt.Sprintf(": acknowledged records from offset %d on may be missing", *s.IntactBelow)
+		if s.IntactBelowOffset != nil {
+			text += fmt.Sprintf(": acknowledged records from offset %d on may be missing", *s.IntactBelowOffset)
 		}
 		text += "\n"
 	}
@@ -204,7 +204,7 @@ func (a *app) placementCommand(use, short string) *cobra.Command {
 		}
 		var done api.CommandResult
 		err = a.callAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
-		text := cmp.Or(done.Step, "no change is needed") + "\n"
+		text := cmp.Or(done.Description, "no change is needed") + "\n"
 		if c.Verb == "move" && len(done.Lanes) > 0 {
 			text += shardsText(done.Lanes[0].HostedShards)
 		} else if len(done.Lanes) > 0 {
@@ -251,7 +251,7 @@ func (a *app) recoverCommand() *cobra.Command {
 					return usageError(cmd,
 						"recovery may lose records; without a terminal, review it with --dry-run, then pass --yes")
 				}
-				if err := send(api.ClusterCommand{Lost: c.Lost, DryRun: true}); err != nil {
+				if err := send(api.ClusterCommand{LostNodes: c.LostNodes, DryRun: true}); err != nil {
 					return err
 				}
 				if !a.confirmYesNo(cmd.Context(), recoveryText(&done)+"The lost brokers must never run again. Continue?") {
@@ -265,7 +265,7 @@ func (a *app) recoverCommand() *cobra.Command {
 			}
 			return a.printResult(err, done, "%s%s", recoveryText(&done), last)
 		})
-	cmd.Flags().StringSliceVar(&c.Lost, "lost", nil, "comma-separated names of the permanently lost brokers")
+	cmd.Flags().StringSliceVar(&c.LostNodes, "lost", nil, "comma-separated names of the permanently lost brokers")
 	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunHelp)
 	cmd.Flags().BoolVar(&yes, "yes", false, "skip the confirmation prompt")
 	return cmd
@@ -290,7 +290,7 @@ func recoveryText(done *api.CommandResult) (text string) {
 		}
 		text += shardsText(lane.HostedShards)
 	}
-	return text + done.Step + "\n"
+	return text + done.Description + "\n"
 }
 
 func (a *app) inviteCommand() *cobra.Command {
@@ -311,7 +311,7 @@ func (a *app) inviteCommand() *cobra.Command {
 			defer os.Remove(draft.Name())
 			defer draft.Close()
 			var invitation api.Invitation
-			request := api.InvitationRequest{Auto: auto}
+			request := api.InvitationRequest{AutoApprove: auto}
 			if err := a.callAdmin(cmd, http.MethodPost, invitationsPath, request, &invitation); err != nil {
 				return err
 			}
@@ -329,7 +329,7 @@ func (a *app) inviteCommand() *cobra.Command {
 			fmt.Fprint(a.stderr, text)
 			err = a.awaitJoin(cmd, &invitation)
 			return a.printResult(err, invitation, "%s has joined; `felix cluster status` shows when its replicas are in sync\n",
-				invitation.Name)
+				invitation.JoinerName)
 		})
 	cmd.Flags().BoolVar(&auto, "auto", false, "admit the first broker that presents the token, without a prompt")
 	cmd.Flags().BoolVar(&noWait, "no-wait", false, "with --auto: exit after writing the token")
@@ -347,7 +347,7 @@ func (a *app) awaitJoin(cmd *cobra.Command, v *api.Invitation) error {
 		switch {
 		case v.State == api.InvitationDeclined:
 			return &userError{
-				exitFailure, v.Name + " was not admitted", "the invitation was declined",
+				exitFailure, v.JoinerName + " was not admitted", "the invitation was declined",
 				"get a new token with `felix cluster invite`",
 			}
 		case time.Now().After(v.Expires):
@@ -358,12 +358,12 @@ func (a *app) awaitJoin(cmd *cobra.Command, v *api.Invitation) error {
 			method, body = http.MethodPatch, api.InvitationRequest{State: api.InvitationDeclined}
 			if a.confirmYesNo(cmd.Context(), fmt.Sprintf("%s at %s wants to join with the key\n%s\n"+
 				"Check that the new broker prints the same key. It will receive every record and secret. Admit it?",
-				v.Name, v.From, v.Key)) {
+				v.JoinerName, v.JoinerAddr, v.JoinerKeyFingerprint)) {
 				body = api.InvitationRequest{State: api.InvitationAccepted}
 			}
 		case v.Error != lastError:
 			lastError = v.Error
-			fmt.Fprintf(a.stderr, "%s cannot join yet: %s\n", v.Name, oneLine(lastError))
+			fmt.Fprintf(a.stderr, "%s cannot join yet: %s\n", v.JoinerName, oneLine(lastError))
 		}
 		if err := cmp.Or(waitPollInterval(cmd.Context()), a.callAdmin(cmd, method, path, body, v)); err != nil {
 			return err

@@ -22,11 +22,11 @@ type accessFixture struct {
 // newAccessFixture starts a broker with the key "shop", which may publish.
 func newAccessFixture(t *testing.T) accessFixture {
 	f := accessFixture{t, newFixture(t, broker.Config{})}
-	f.putKey(operatorKey, rbac.Key{Name: "operator"})
+	f.putKey(operatorKey, rbac.APIKey{Name: "operator"})
 	rule := rbac.Rule{Subject: "key:operator", Action: "cluster.manage", Object: "cluster:*"}
 	f.changeAccess(rbac.Change{Rule: &rule})
-	f.putKey("first secret", rbac.Key{Name: "shop"})
-	f.changeAccess(rbac.Change{Grouping: &rbac.Grouping{User: "key:shop", Role: "role:publisher"}})
+	f.putKey("first secret", rbac.APIKey{Name: "shop"})
+	f.changeAccess(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:shop", Role: "role:publisher"}})
 	return f
 }
 
@@ -39,7 +39,7 @@ func (f accessFixture) changeAccess(change rbac.Change) {
 	}
 }
 
-func (f accessFixture) putKey(secret string, key rbac.Key) {
+func (f accessFixture) putKey(secret string, key rbac.APIKey) {
 	f.t.Helper()
 	hash := sha256.Sum256([]byte(secret))
 	key.Hash = hash[:]
@@ -74,17 +74,17 @@ func TestWhyReportsExpiredAndUnknownKeys(t *testing.T) {
 	f := newAccessFixture(t)
 	const why = "access why shop publish orders"
 	future := time.Now().Add(time.Hour).Unix()
-	f.putKey("second secret", rbac.Key{Name: "shop", ExpiresUnix: future})
+	f.putKey("second secret", rbac.APIKey{Name: "shop", ExpiresUnix: future})
 	f.expect(0, why, "yes:")
 
 	// The previous secret is still accepted during the overlap of a rotation.
-	f.putKey("third secret", rbac.Key{Name: "shop", ExpiresUnix: 60, PreviousExpiresUnix: future})
+	f.putKey("third secret", rbac.APIKey{Name: "shop", ExpiresUnix: 60, PreviousExpiresUnix: future})
 	f.expect(0, why, "yes:")
 
-	f.putKey("fourth secret", rbac.Key{Name: "shop", ExpiresUnix: 60})
+	f.putKey("fourth secret", rbac.APIKey{Name: "shop", ExpiresUnix: 60})
 	f.expect(0, why, "no: key:shop expired at 1970-01-01T00:01:00Z", "key rotate shop")
 
-	f.changeAccess(rbac.Change{Grouping: &rbac.Grouping{User: "key:new", Role: "role:publisher"}})
+	f.changeAccess(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:new", Role: "role:publisher"}})
 	f.expect(0, "access why new publish orders", "no: tenant default has no key:new")
 }
 
@@ -95,7 +95,7 @@ func TestDenyRejectsUnknownKey(t *testing.T) {
 
 	// A denylist entry outlives its key and can still be removed.
 	f.expect(0, "access deny shop", "denied key:shop")
-	f.changeAccess(rbac.Change{Key: &rbac.Key{Name: "shop"}, Remove: true})
+	f.changeAccess(rbac.Change{Key: &rbac.APIKey{Name: "shop"}, Remove: true})
 	f.expect(0, "access undeny shop", "undenied key:shop")
 	f.expect(exitNotFound, "access deny shop", "not found")
 }

@@ -124,7 +124,7 @@ func (d *doctor) examine(ctx context.Context) {
 	if d.includesCode(health.UDPBlocked) {
 		d.probeNetwork(ctx)
 	}
-	d.Broker = d.status.Self
+	d.Broker = d.status.ReportingBroker
 	d.Time = cmp.Or(d.status.Time, time.Now()).UTC()
 	d.Problems = d.status.Problems
 	if d.statusErr != nil {
@@ -144,7 +144,7 @@ func (d *doctor) examine(ctx context.Context) {
 	case d.Problems == nil:
 		d.Local = d.inspectLocalMachine(d.dataDir)
 		if history, err := readHistory(d.dataDir); err == nil {
-			problems := history.Span(d.Time.AddDate(0, 0, -1), d.Time, 1).Problems
+			problems := history.QueryRange(d.Time.AddDate(0, 0, -1), d.Time, 1).Problems
 			d.Earlier = problems[:min(len(problems), maxEarlierProblems)]
 		} else {
 			d.recordSkipped("earlier problems", err)
@@ -169,13 +169,13 @@ func (d *doctor) inspectLocalMachine(data string) *machine.Report {
 // problem, which may have scrolled off the screen.
 func (d *doctor) exitError() error {
 	urgent := slices.DeleteFunc(slices.Clone(d.Problems), func(p health.Problem) bool {
-		return p.Severity != health.ActNow
+		return p.Severity != health.SeverityActNow
 	})
 	switch {
 	case len(urgent) > 0:
 		return &userError{
 			exitFailure, "act now: " + pluralizeIrregular(len(urgent), "problem affects", "problems affect") + " users",
-			health.Sanitize(urgent[0].Text),
+			health.Sanitize(urgent[0].Description),
 			"follow the advice for the first problem above; for details, run `felix explain " +
 				string(d.Problems[0].Code) + "`",
 		}
@@ -206,7 +206,7 @@ func (d *doctor) lines(t top.Terminal) []string {
 	if len(d.Earlier) > 0 {
 		lines = append(lines, "Most recent problems recorded in "+d.dataDir)
 		for _, p := range d.Earlier {
-			lines = append(lines, t.Wrap(2, p.Since.UTC().Format("15:04 UTC  ")+health.Sanitize(p.Text))...)
+			lines = append(lines, t.Wrap(2, p.Since.UTC().Format("15:04 UTC  ")+health.Sanitize(p.Description))...)
 		}
 		lines = append(lines, "")
 	}
@@ -337,7 +337,7 @@ func (a *app) explainCommand() *cobra.Command {
 func (a *app) explainCode(_ *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		var rows [][]string
-		for _, k := range health.Kinds {
+		for _, k := range health.ProblemKinds {
 			rows = append(rows, []string{string(k.Code), string(k.Severity), k.Title})
 		}
 		return printTable(a.stdout, []string{"CODE", "SEVERITY", "DESCRIPTION"}, rows)
@@ -351,14 +351,14 @@ func (a *app) explainCode(_ *cobra.Command, args []string) error {
 }
 
 func problemCodes() (codes []string) {
-	for _, k := range health.Kinds {
+	for _, k := range health.ProblemKinds {
 		codes = append(codes, string(k.Code))
 	}
 	return codes
 }
 
 func unknownCodeError(code string) error {
-	why := fmt.Sprintf("%q is not among the %d problem codes", code, len(health.Kinds))
+	why := fmt.Sprintf("%q is not among the %d problem codes", code, len(health.ProblemKinds))
 	if near := settings.Nearest(code, problemCodes()); near != "" {
 		why += "; did you mean " + near + "?"
 	}

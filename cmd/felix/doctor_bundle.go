@@ -103,7 +103,7 @@ func (b *bundle) collectFromBroker(ctx context.Context, c *adminClient) {
 
 	history := func(days int) string { return "/v1/history?from=" + b.time.AddDate(0, 0, -days).Format(time.RFC3339) }
 	parts := [][2]string{
-		{"series.json", fmt.Sprint(history(1), "&points=", health.MaxPoints)},
+		{"series.json", fmt.Sprint(history(1), "&points=", health.MaxPointsPerSeries)},
 		{"problems.json", history(30) + "&points=1&series=problems"},
 		{"settings.json", "/v1/settings"},
 		{"log", "/debug/log"},
@@ -115,7 +115,7 @@ func (b *bundle) collectFromBroker(ctx context.Context, c *adminClient) {
 	if status.Cluster != "" {
 		parts = append(parts, [2]string{"cluster.json", "/v1/cluster"})
 	}
-	for _, name := range api.StallFiles() {
+	for _, name := range api.StallDumpFiles() {
 		parts = append(parts, [2]string{"stall/" + name, "/debug/stall?file=" + name})
 	}
 	for _, part := range parts {
@@ -131,12 +131,12 @@ func (b *bundle) collectFromBroker(ctx context.Context, c *adminClient) {
 // that does not respond.
 func (b *bundle) collectFromDataDir(dir string) {
 	history, err := readHistory(dir)
-	b.addJSON("series.json", history.Span(b.time.AddDate(0, 0, -1), b.time, health.MaxPoints), err)
-	b.addJSON("problems.json", history.Span(b.time.AddDate(0, 0, -30), b.time, 1), err)
+	b.addJSON("series.json", history.QueryRange(b.time.AddDate(0, 0, -1), b.time, health.MaxPointsPerSeries), err)
+	b.addJSON("problems.json", history.QueryRange(b.time.AddDate(0, 0, -30), b.time, 1), err)
 	if dir == "" {
 		return
 	}
-	for _, name := range api.StallFiles() {
+	for _, name := range api.StallDumpFiles() {
 		if content, err := os.ReadFile(filepath.Join(dir, broker.StallDir, name)); !errors.Is(err, os.ErrNotExist) {
 			b.add("stall/"+name, content, err)
 		}
@@ -181,11 +181,11 @@ func (b *bundle) add(name string, content []byte, missing error) {
 // fields.
 func redactRecordKeys(s *health.Status) {
 	for i := range s.Problems {
-		s.Problems[i].Keys = nil
+		s.Problems[i].HotKeys = nil
 	}
 	for _, stream := range s.Streams {
 		for i := range stream.Shards {
-			stream.Shards[i].Keys = nil
+			stream.Shards[i].HotKeys = nil
 		}
 	}
 }

@@ -103,7 +103,7 @@ func (d *doctor) probeNetwork(ctx context.Context) {
 	for _, b := range d.status.Brokers {
 		// Probe the other ports only if the dialed port is among them. Behind a port mapping, the
 		// broker's port numbers are not valid from here.
-		if ports := strings.Split(b.UDP.Ports, ","); b.Name == d.status.Self && slices.Contains(ports, port) {
+		if ports := strings.Split(b.UDP.Ports, ","); b.Name == d.status.ReportingBroker && slices.Contains(ports, port) {
 			for _, own := range slices.DeleteFunc(ports, func(p string) bool { return p == port }) {
 				probes = append(probes, portProbe{address: net.JoinHostPort(host, own)})
 			}
@@ -133,7 +133,7 @@ func (d *doctor) probeNetwork(ctx context.Context) {
 // advertisedAddr returns the client address that the broker advertises, or "" if it is unavailable.
 func (d *doctor) advertisedAddr(ctx context.Context) string {
 	var view api.NodeView
-	if _, err := d.broker.do(ctx, http.MethodGet, "/v1/nodes/"+url.PathEscape(d.status.Self), nil, &view); err != nil {
+	if _, err := d.broker.do(ctx, http.MethodGet, "/v1/nodes/"+url.PathEscape(d.status.ReportingBroker), nil, &view); err != nil {
 		return ""
 	}
 	host, port, _ := net.SplitHostPort(view.Node.Spec.ClientAddr)
@@ -185,9 +185,11 @@ func (d *doctor) reportUDP(ctx context.Context, blocked bool) error {
 	if code == http.StatusForbidden && !blocked {
 		return nil
 	}
-	isUDPProblem := func(p health.Problem) bool { return p.Code == health.UDPBlocked && p.Broker == d.status.Self }
-	end := time.Now().Add(3 * health.Interval)
-	ticks := time.Tick(health.Interval / 10)
+	isUDPProblem := func(p health.Problem) bool {
+		return p.Code == health.UDPBlocked && p.Broker == d.status.ReportingBroker
+	}
+	end := time.Now().Add(3 * health.EvaluationInterval)
+	ticks := time.Tick(health.EvaluationInterval / 10)
 	for err == nil && slices.ContainsFunc(d.status.Problems, isUDPProblem) != blocked && (<-ticks).Before(end) {
 		var status *health.Status
 		status, err = d.broker.status(ctx, top.Request{})

@@ -64,7 +64,7 @@ func TestDoctorReportsProblems(t *testing.T) {
 	u := user{t, s.environ}
 	text := u.run(exitFailure, "doctor --context prod-eu")
 	for _, p := range incidentStatus(0).Problems {
-		wantAll(t, text, append(p.Evidence, string(p.Code), p.Text, p.Impact, p.Advice, "\n    "+p.Command+"\n")...)
+		wantAll(t, text, append(p.Evidence, string(p.Code), p.Description, p.Impact, p.Advice, "\n    "+p.SuggestedCommand+"\n")...)
 	}
 	wantAll(t, text, "prod-eu: 3 problems", hotKey, "command above: --context prod-eu", "Not checked: the broker's machine")
 	wantNone(t, text, "\x1b", "open files")
@@ -84,7 +84,7 @@ func TestDoctorReportsProblems(t *testing.T) {
 
 func TestExplain(t *testing.T) {
 	u := newUser(t, "FELIX_CLI_CONTEXT=none-such")
-	for _, k := range health.Kinds {
+	for _, k := range health.ProblemKinds {
 		wantAll(t, u.run(exitOK, "explain"), string(k.Code), k.Title)
 		wantAll(t, u.run(exitOK, "explain %s", k.Code), k.HelpPage())
 	}
@@ -130,7 +130,7 @@ func TestDoctorWithoutABroker(t *testing.T) {
 	must(t, err)
 	defer file.Close()
 	last := &health.Status{Time: time.Now(), Problems: []health.Problem{
-		{Code: health.DiskFull, Text: "its last words", Since: time.Now()},
+		{Code: health.DiskFull, Description: "its last words", Since: time.Now()},
 	}}
 	must(t, health.OpenHistory(nil, file).Record(last))
 	text := u.run(exitUnavailable, "doctor --admin %s/admin.sock --server 127.0.0.1:1", data)
@@ -155,7 +155,7 @@ func TestDoctorWithAnExpiredCertificate(t *testing.T) {
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		wantNone(t, r.Header.Get("Authorization"), "secret")
 		w.WriteHeader(http.StatusServiceUnavailable)
-		problems := []health.Problem{{Code: health.CertExpiring, Severity: health.ActNow}}
+		problems := []health.Problem{{Code: health.CertExpiring, Severity: health.SeverityActNow}}
 		json.NewEncoder(w).Encode(api.Readiness{Problems: health.VisibleProblems(nil, problems)})
 	}))
 	server.Config.ErrorLog = log.New(io.Discard, "", 0)

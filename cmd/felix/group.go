@@ -120,11 +120,11 @@ func groupSettingsText(g api.Group) string {
 // groupCountCells returns the table cells for the columns in groupCountHeaders.
 func groupCountCells(g api.GroupCounts) []string {
 	age := "-"
-	if at := g.OldestTime; !at.IsZero() {
+	if at := g.OldestUnprocessedTime; !at.IsZero() {
 		age = durationText(time.Since(at))
 	}
 	number := func(n uint64) string { return humanize.Comma(int64(n)) }
-	return []string{number(g.Lag), number(g.InFlight), number(g.AwaitingRedelivery), age, number(g.DeadLetters), number(g.Lost)}
+	return []string{number(g.Lag), number(g.InFlight), number(g.AwaitingRedelivery), age, number(g.DeadLetters), number(g.LostRecords)}
 }
 
 var groupCountHeaders = []string{"LAG", "IN FLIGHT", "TO REDELIVER", "OLDEST", "DEAD LETTERS", "LOST"}

@@ -42,8 +42,8 @@ func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, f
 		if err := a.callAdmin(cmd, http.MethodPost, a.tenantPath("/keys"), body, &key); err != nil {
 			return nil, err
 		}
-		if !key.OldExpiresAt.IsZero() {
-			fmt.Fprintf(a.stderr, "felix: the old secret is accepted until %s\n", expiryText(key.OldExpiresAt))
+		if !key.OldSecretExpiresAt.IsZero() {
+			fmt.Fprintf(a.stderr, "felix: the old secret is accepted until %s\n", expiryText(key.OldSecretExpiresAt))
 		}
 		return []byte(key.Key), finish()
 	}

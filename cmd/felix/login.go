@@ -193,7 +193,7 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, web)
 	discoveryURL := strings.TrimSuffix(l.Issuer, "/") + "/.well-known/openid-configuration"
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, discoveryURL, nil)
-	if err := cmp.Or(rbac.CheckURL(l.Issuer), err); err != nil {
+	if err := cmp.Or(rbac.CheckProviderURL(l.Issuer), err); err != nil {
 		return nil, err
 	}
 	response, err := web.Do(request)
@@ -208,7 +208,7 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 	if json.NewDecoder(io.LimitReader(response.Body, maxDiscoveryBytes)).Decode(&document) != nil || document.Device == "" {
 		return nil, fmt.Errorf("%s (%s) has no device_authorization_endpoint", discoveryURL, response.Status)
 	}
-	if err := cmp.Or(rbac.CheckURL(document.Device), rbac.CheckURL(document.Token)); err != nil {
+	if err := cmp.Or(rbac.CheckProviderURL(document.Device), rbac.CheckProviderURL(document.Token)); err != nil {
 		return nil, err
 	}
 	flow := oauth2.Config{ClientID: l.ClientID, Scopes: strings.Fields(l.Scopes), Endpoint: oauth2.Endpoint{

@@ -129,9 +129,9 @@ func (p *streamSettings) addToRequest(
 		retention.MaxAgeSeconds = uint64(age / time.Second)
 	}
 	if p.retentionSettled != "" {
-		retention.Settled = nil
+		retention.SettledByGroups = nil
 		if p.retentionSettled != "0" {
-			retention.Settled = strings.Split(p.retentionSettled, ",")
+			retention.SettledByGroups = strings.Split(p.retentionSettled, ",")
 		}
 	}
 	body["retention"] = retention
@@ -606,7 +606,7 @@ func retentionText(s api.Stream) string {
 	if n := s.Retention.MaxSizeBytes; n > 0 {
 		parts = append(parts, humanize.IBytes(n))
 	}
-	if groups := s.Retention.Settled; len(groups) > 0 {
+	if groups := s.Retention.SettledByGroups; len(groups) > 0 {
 		parts = append(parts, "until settled by "+strings.Join(groups, " and "))
 	}
 	return strings.Join(parts, ", ")

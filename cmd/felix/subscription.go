@@ -69,8 +69,8 @@ the number of records that the client has missed.`,
 			return printList(a, all, head, 2, noHeaders, func(s api.Subscription) []string {
 				return []string{
 					s.Stream, strconv.Itoa(int(s.Shard)), s.Name, s.Peer, s.State, onSlowFlag(s.Policy), s.Lag.String(),
-					humanize.Comma(int64(s.LagRecords)), bytesText(int64(s.LagBytes)), fmt.Sprintf("%d/%d", s.Depth, s.Capacity),
-					humanize.Comma(int64(s.Dropped)), durationText(time.Duration(s.AgeMillis) * time.Millisecond),
+					humanize.Comma(int64(s.LagRecords)), bytesText(int64(s.LagBytes)), fmt.Sprintf("%d/%d", s.QueueDepth, s.QueueCapacity),
+					humanize.Comma(int64(s.DroppedRecords)), durationText(time.Duration(s.AgeMillis) * time.Millisecond),
 					strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10),
 				}
 			})

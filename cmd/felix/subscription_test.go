@@ -47,7 +47,7 @@ func TestSubscriptionList(t *testing.T) {
 	}
 	var list []api.Subscription
 	if err := json.Unmarshal([]byte(f.mustRun("", "subscription", "ls", "prices", "-o", "json")), &list); err != nil || len(list) != 1 ||
-		list[0].Stream != "prices" || list[0].State != "live" || list[0].Policy != "drop_new" || list[0].Capacity != 512 {
+		list[0].Stream != "prices" || list[0].State != "live" || list[0].Policy != "drop_new" || list[0].QueueCapacity != 512 {
 		t.Errorf("%+v, %v", list, err)
 	}
 	code, _, stderr = runCommand(t.Context(), f.environ, "", "subscription", "ls", "--dropping", "prices")

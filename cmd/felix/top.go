@@ -34,8 +34,8 @@ func (a *app) topCommand() *cobra.Command {
 	flags := cmd.Flags()
 	flags.BoolVar(&o.once, "once", false, "print the overview and exit (the default without a terminal)")
 	flags.StringVar(&o.at, "at", "", "show a past time, such as 02:50 (UTC), -20m or 2026-01-31T02:50:00+01:00")
-	flags.StringVar(&o.Find, "find", "", "show only streams and subscribers whose name contains this text")
-	flags.StringVar(&o.Sort, "sort", "", "sort order: "+strings.Join(health.SortOrders, ", "))
+	flags.StringVar(&o.NameSubstring, "find", "", "show only streams and subscribers whose name contains this text")
+	flags.StringVar(&o.SortBy, "sort", "", "sort order: "+strings.Join(health.SortOrders, ", "))
 	return cmd
 }
 
@@ -55,7 +55,7 @@ func (a *app) top(cmd *cobra.Command, o topOptions) (err error) {
 		return a.printData(status)
 	}
 	config := top.Config{
-		Terminal: a.outputTerminal(), Name: a.context, Find: o.Find, Sort: o.Sort, At: o.At,
+		Terminal: a.outputTerminal(), Name: a.context, Find: o.NameSubstring, Sort: o.SortBy, At: o.At,
 		Fetch: c.statusWithHistory,
 	}
 	if o.once || config.Width == 0 || !isTerminal(a.stdin) {
@@ -103,7 +103,7 @@ func (a *app) outputTerminal() (t top.Terminal) {
 
 func (c *adminClient) status(ctx context.Context, r top.Request) (*health.Status, error) {
 	query := url.Values{
-		"tenant_id": {r.Tenant}, "namespace": {r.Namespace}, "stream": {r.Stream}, "find": {r.Find}, "sort": {r.Sort},
+		"tenant_id": {r.Tenant}, "namespace": {r.Namespace}, "stream": {r.Stream}, "find": {r.NameSubstring}, "sort": {r.SortBy},
 		"offset": {strconv.Itoa(r.Offset)}, "limit": {strconv.Itoa(r.Limit)},
 	}
 	if !r.At.IsZero() {
@@ -128,12 +128,12 @@ func (c *adminClient) fullStatus(ctx context.Context, r top.Request) (*health.St
 }
 
 // statusWithHistory returns a status and the 15 minutes of history before it.
-func (c *adminClient) statusWithHistory(ctx context.Context, r top.Request) (*health.Status, *health.Span, error) {
+func (c *adminClient) statusWithHistory(ctx context.Context, r top.Request) (*health.Status, *health.HistoryRange, error) {
 	status, err := c.status(ctx, r)
 	if err != nil {
 		return nil, nil, err
 	}
-	span := new(health.Span)
+	span := new(health.HistoryRange)
 	_, err = c.do(ctx, http.MethodGet, "/v1/history?to="+status.Time.UTC().Format(time.RFC3339), nil, span)
 	return status, span, err
 }

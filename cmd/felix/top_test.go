@@ -41,8 +41,8 @@ func incidentStatus(round int) *health.Status {
 	random := rand.New(rand.NewPCG(1, uint64(round)))
 	about := func(value float64) float64 { return value * float64(80+random.IntN(41)) / 100 }
 	s := &health.Status{
-		Self: "fx-1", Time: incidentTime.Add(time.Duration(round) * health.Interval),
-		Baseline: health.Metrics{"in": 740000, "out": 880000, "ack_p99": 0.0009, "lag": 0.2},
+		ReportingBroker: "fx-1", Time: incidentTime.Add(time.Duration(round) * health.EvaluationInterval),
+		BaselineMetrics: health.Metrics{"in": 740000, "out": 880000, "ack_p99": 0.0009, "lag": 0.2},
 	}
 	var total health.Traffic
 	for i, name := range strings.Fields("telemetry clicks orders payments inventory mail audit") {
@@ -68,32 +68,32 @@ func incidentStatus(round int) *health.Status {
 	s.Metrics = health.Metrics{"in": total.InRecordsPerSec, "out": total.OutRecordsPerSec, "ack_p99": float64(total.AckP99), "lag": 250}
 	for i, sync := range []health.Seconds{0.00034, 0.0084, 0.00031} {
 		b := health.Broker{
-			Name: fmt.Sprint("fx-", i+1), State: "active", Version: "1.0", LedLanes: 8, ClockSkew: health.Seconds(i-1) / 1e4,
-			Disk:   health.Disk{Bytes: 2500 << 30, FreeBytes: 955 << 30, SyncP99: sync},
-			Memory: health.Memory{Bytes: int64(about(35)), BudgetBytes: 100},
+			Name: fmt.Sprint("fx-", i+1), State: "active", Version: "1.0", LeaderLaneCount: 8, ClockSkew: health.Seconds(i-1) / 1e4,
+			Disk:   health.Disk{CapacityBytes: 2500 << 30, FreeBytes: 955 << 30, SyncP99: sync},
+			Memory: health.Memory{UsedBytes: int64(about(35)), BudgetBytes: 100},
 		}
 		for range 8 {
 			b.CoreLoads = append(b.CoreLoads, about(0.4))
 		}
 		s.Brokers = append(s.Brokers, b)
 	}
-	keys := []health.HotKey{{Key: hotKey, Share: 0.9}}
-	s.Streams[1].Shards[5].Keys, s.Brokers[0].CoreLoads[5] = keys, 0.8
+	keys := []health.HotKey{{Key: hotKey, RecordFraction: 0.9}}
+	s.Streams[1].Shards[5].HotKeys, s.Brokers[0].CoreLoads[5] = keys, 0.8
 	s.Subscribers = []health.Subscriber{{StreamName: streamName("payments"), Shard: 3, DisplayName: "billing", Lag: 250}}
 	s.Problems = []health.Problem{{
-		Code: health.SubscriberLag, Severity: health.ActNow, Since: incidentTime.Add(-3 * time.Minute),
+		Code: health.SubscriberLag, Severity: health.SeverityActNow, Since: incidentTime.Add(-3 * time.Minute),
 		StreamName: streamName("payments"), Shard: new(uint32(3)), Subscriber: "billing",
-		Text:   "billing is 4 min 10 s behind on payments, shard 3",
-		Impact: "It reads 0 records/s where 301 arrive. Nothing is lost before Sunday 03:07 UTC, when retention reaches it.",
-		Advice: "Start more workers of billing.", Evidence: []string{"consumer group, served by fx-1"},
-		Command: "felix group info payments billing",
+		Description: "billing is 4 min 10 s behind on payments, shard 3",
+		Impact:      "It reads 0 records/s where 301 arrive. Nothing is lost before Sunday 03:07 UTC, when retention reaches it.",
+		Advice:      "Start more workers of billing.", Evidence: []string{"consumer group, served by fx-1"},
+		SuggestedCommand: "felix group info payments billing",
 	}, {
-		Code: health.DiskSlow, Severity: health.Soon, Since: incidentTime.Add(-7 * time.Minute), Broker: "fx-2",
-		Text: "disk of fx-2 needs 8.4 ms for a sync, usually 0.30 ms", Command: "felix cluster drain fx-2",
+		Code: health.DiskSlow, Severity: health.SeveritySoon, Since: incidentTime.Add(-7 * time.Minute), Broker: "fx-2",
+		Description: "disk of fx-2 needs 8.4 ms for a sync, usually 0.30 ms", SuggestedCommand: "felix cluster drain fx-2",
 	}, {
-		Code: health.ShardHot, Severity: health.Soon, Since: incidentTime.Add(-3 * time.Hour), StreamName: streamName("clicks"),
-		Shard: new(uint32(5)), Keys: keys, Text: "shard 5 of clicks takes 58 % of its records",
-		Command: "felix stream info clicks",
+		Code: health.ShardHot, Severity: health.SeveritySoon, Since: incidentTime.Add(-3 * time.Hour), StreamName: streamName("clicks"),
+		Shard: new(uint32(5)), HotKeys: keys, Description: "shard 5 of clicks takes 58 % of its records",
+		SuggestedCommand: "felix stream info clicks",
 	}}
 	return s
 }
@@ -105,8 +105,8 @@ func floodedStatus() *health.Status {
 	s.Problems = nil
 	for i := range 1000 {
 		s.Problems = append(s.Problems, health.Problem{
-			Code: health.Kinds[i*len(health.Kinds)/1000].Code, Severity: health.Soon, Subject: fmt.Sprint(i), Since: incidentTime,
-			Text: fmt.Sprintf("failure %d. %s", i, attack), Command: "repair " + attack,
+			Code: health.ProblemKinds[i*len(health.ProblemKinds)/1000].Code, Severity: health.SeveritySoon, Subject: fmt.Sprint(i), Since: incidentTime,
+			Description: fmt.Sprintf("failure %d. %s", i, attack), SuggestedCommand: "repair " + attack,
 		})
 	}
 	for i, name := range []string{attack, strings.Repeat("x", 297) + "end", "שלום עולם", strings.Repeat("注文", 50)} {
@@ -139,18 +139,18 @@ func newFakeAdmin(t testing.TB, status *health.Status) *fakeAdmin {
 	}
 	mux := http.NewServeMux()
 	mux.HandleFunc("/v1/status", func(w http.ResponseWriter, r *http.Request) {
-		q, status := health.Query{Find: r.FormValue("find"), Sort: r.FormValue("sort")}, s.status.Load()
+		q, status := health.Query{NameSubstring: r.FormValue("find"), SortBy: r.FormValue("sort")}, s.status.Load()
 		q.Stream = r.FormValue("stream")
 		q.Offset, _ = strconv.Atoi(r.FormValue("offset"))
 		q.Limit, _ = strconv.Atoi(r.FormValue("limit"))
 		if at, err := time.Parse(time.RFC3339, r.FormValue("at")); err == nil {
-			status = history.At(at)
+			status = history.StatusAt(at)
 		}
-		json.NewEncoder(w).Encode(status.Select(q))
+		json.NewEncoder(w).Encode(status.SelectPage(q))
 	})
 	mux.HandleFunc("/v1/history", func(w http.ResponseWriter, r *http.Request) {
 		to, _ := time.Parse(time.RFC3339, r.FormValue("to"))
-		json.NewEncoder(w).Encode(history.Span(to.Add(-15*time.Minute), to, 91))
+		json.NewEncoder(w).Encode(history.QueryRange(to.Add(-15*time.Minute), to, 91))
 	})
 	server := httptest.NewServer(mux)
 	t.Cleanup(server.Close)
@@ -233,7 +233,7 @@ func TestTopOutputRate(t *testing.T) {
 			s.status.Store(busy(round + 1))
 			term.press(focusIn, s.status.Load().Time.Format(time.TimeOnly))
 		}
-		rate := float64(len(term.raw.String())-first) / rounds / health.Interval.Seconds()
+		rate := float64(len(term.raw.String())-first) / rounds / health.EvaluationInterval.Seconds()
 		if t.Logf("%v: first screen %d bytes, then %.0f bytes a second", size, first, rate); rate > maxBytesPerSec {
 			t.Errorf("want at most %v", maxBytesPerSec)
 		}

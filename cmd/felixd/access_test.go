@@ -279,7 +279,7 @@ func TestAcknowledgedAccessChangesSurviveKills(t *testing.T) {
 			})
 		}
 		repeat(s.rootKey, "/rbac/groupings", func(i int) object { return object{"user": fmt.Sprint("p:", name, "-", i), "role": "role:viewer"} },
-			func(text string) { granted = append(granted, decodeJSON[rbac.Grouping](text).User) })
+			func(text string) { granted = append(granted, decodeJSON[rbac.RoleBinding](text).User) })
 		repeat(s.rootKey, "/keys", func(int) object { return object{"name": name, "old_expires_in_seconds": 600} },
 			func(text string) { secrets = append(secrets, decodeJSON[api.Key](text).Key) })
 		repeat("", "/token/refresh", func(i int) object { return object{"refresh_token": chain[i]} },

@@ -123,7 +123,7 @@ func TestProvokedErrors(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	admin := rbac.Change{Grouping: &rbac.Grouping{User: "ann", Role: "role:admin"}}
+	admin := rbac.Change{RoleBinding: &rbac.RoleBinding{User: "ann", Role: "role:admin"}}
 	if err := intact.Close(); err != nil {
 		t.Fatal(err)
 	}

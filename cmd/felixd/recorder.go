@@ -114,7 +114,7 @@ func sleepContext(ctx context.Context, d time.Duration) {
 	}
 }
 
-// capture returns the content of each file in api.StallFiles, by name. It does no disk I/O, because
+// capture returns the content of each file in api.StallDumpFiles, by name. It does no disk I/O, because
 // the disk may be the cause of the stall.
 func (r *stallRecorder) capture(ctx context.Context, flight *trace.FlightRecorder) (map[string][]byte, error) {
 	var stacks, events bytes.Buffer

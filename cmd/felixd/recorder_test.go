@@ -57,7 +57,7 @@ func TestStallDiagnosticsAreSaved(t *testing.T) {
 			return strings.Contains(string(body), text)
 		}
 		want := map[string]string{"goroutines.txt": "TestStallDiagnosticsAreSaved", "log": "core 0 is stalled", "trace": " trace\x00"}
-		for _, name := range api.StallFiles() {
+		for _, name := range api.StallDumpFiles() {
 			if !has("/debug/stall?file="+name, want[name]) {
 				t.Errorf("%s does not contain %q", name, want[name])
 			}

@@ -71,7 +71,7 @@ func TestReload(t *testing.T) {
 		"dev_shards requires a restart: 1 -> 4", "flag --max-connections-per-ip overrides it")
 	d.dial(t.Context()).Close()
 	d.waitForLog("the configuration is reloaded")
-	if s := d.setting("dev_shards"); s.Value != "1" || s.Pending != "4" || s.Reloadable || s.Origin != "default" {
+	if s := d.setting("dev_shards"); s.Value != "1" || s.PendingValue != "4" || s.Reloadable || s.Origin != "default" {
 		t.Errorf("%+v", s)
 	}
 	if s := d.setting("max_client_connections"); s.Value != "0" || !s.Reloadable || s.Origin != d.ConfigFile+":1" {
@@ -83,7 +83,7 @@ func TestReload(t *testing.T) {
 	if _, response := d.adminRequest("POST", "/v1/reload", ""); strings.TrimSpace(response) != `{"changed":[],"pending_restart":[]}` {
 		t.Error(response)
 	}
-	if s := d.setting("dev_shards"); s.Pending != "" {
+	if s := d.setting("dev_shards"); s.PendingValue != "" {
 		t.Errorf("%+v", s)
 	}
 }

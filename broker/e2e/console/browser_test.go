@@ -205,17 +205,17 @@ func newFakeCluster(t testing.TB, length time.Duration, edit func(*health.Status
 	defer file.Close()
 	s, judge := &fakeCluster{history: health.OpenHistory(nil, file)}, new(health.Evaluator)
 	for _, end := range []time.Duration{-24 * time.Hour, 0} {
-		for at := end - length; at <= end; at += health.Step {
+		for at := end - length; at <= end; at += health.HistoryStep {
 			s.status = incidentStatus(at)
 			edit(s.status)
 			judge.Evaluate(s.status, 48*time.Hour+at)
 			check(t, s.history.Record(s.status))
 		}
 	}
-	s.status.Baseline = s.history.Baseline(s.status.Time)
+	s.status.BaselineMetrics = s.history.Baseline(s.status.Time)
 	server, err := admin.Listen(admin.Config{
-		Listen: netip.MustParseAddrPort("127.0.0.1:0"), Health: s, Now: time.Now,
-		Sessions: auth.NewSessions(auth.Config{AllowAll: func() bool { return true }},
+		ListenAddr: netip.MustParseAddrPort("127.0.0.1:0"), Health: s, Now: time.Now,
+		Sessions: auth.NewSessions(auth.Config{IsAuthDisabled: func() bool { return true }},
 			func(name string, look func(*rbac.Tenant)) { look(rbac.NewTenant(name)) }),
 	})
 	check(t, err)
@@ -230,14 +230,14 @@ func newFakeCluster(t testing.TB, length time.Duration, edit func(*health.Status
 func incidentStatus(at time.Duration) *health.Status {
 	random := rand.New(rand.NewPCG(1, uint64(at)))
 	about := func(n float64) float64 { return n * (0.9 + 0.2*random.Float64()) }
-	s := &health.Status{Cluster: "prod-eu", Self: "fx-1", Time: time.Date(2026, 12, 17, 3, 12, 7, 0, time.UTC).Add(at)}
+	s := &health.Status{Cluster: "prod-eu", ReportingBroker: "fx-1", Time: time.Date(2026, 12, 17, 3, 12, 7, 0, time.UTC).Add(at)}
 	for i, zone := range strings.Fields("a b c") {
 		b := health.Broker{
-			Name: fmt.Sprint("fx-", i+1), Zone: zone, State: "active", LedLanes: 8, Version: "1", PID: 1, Uptime: 41 * 86400,
+			Name: fmt.Sprint("fx-", i+1), Zone: zone, State: "active", LeaderLaneCount: 8, Version: "1", PID: 1, Uptime: 41 * 86400,
 			ClockSkew: health.Seconds(i-1) / 5000,
-			Memory:    health.Memory{Bytes: int64(about(11 << 30)), BudgetBytes: 32 << 30},
+			Memory:    health.Memory{UsedBytes: int64(about(11 << 30)), BudgetBytes: 32 << 30},
 			Disk: health.Disk{
-				Path: "/data", Bytes: 3500 << 30, FreeBytes: 1660 << 30, SyncP99: health.Seconds(about(3e-4)), BaselineSync: 3e-4,
+				Path: "/data", CapacityBytes: 3500 << 30, FreeBytes: 1660 << 30, SyncP99: health.Seconds(about(3e-4)), BaselineSyncLatency: 3e-4,
 			},
 		}
 		for range 8 {
@@ -252,8 +252,8 @@ func incidentStatus(at time.Duration) *health.Status {
 		s.Brokers[0].CoreLoads[0] = 0.85
 	}
 	billing := health.Subscriber{
-		Shard: 3, DisplayName: "billing", IsGroup: true, Broker: "fx-1", ReadRate: 40, ArrivalRate: 300, LagRecords: 75_000,
-		Lag: max(0.1, 250+0.87*health.SecondsOf(at)), MaxLag: 60, TimeToLoss: 199_000,
+		Shard: 3, DisplayName: "billing", IsGroup: true, Broker: "fx-1", ReadRecordsPerSec: 40, PublishedRecordsPerSec: 300, LagRecords: 75_000,
+		Lag: max(0.1, 250+0.87*health.SecondsOf(at)), MaxLag: 60, TimeToRetentionLoss: 199_000,
 	}
 	var total health.Traffic
 	for _, row := range []struct {
@@ -271,7 +271,7 @@ func incidentStatus(at time.Duration) *health.Status {
 			shard.InRecordsPerSec = about(row.in/float64(row.shards)) * (1 + 0.04*math.Sin(at.Minutes()/2) + at.Hours()/200)
 			shard.AckP99, shard.Lag = s.Brokers[1].Disk.SyncP99+health.Seconds(about(0.001)), 0.1
 			if row.name == "clicks" && i == 5 {
-				shard.InRecordsPerSec, shard.Keys = 20*shard.InRecordsPerSec, []health.HotKey{{Key: "guest", Share: 0.94}}
+				shard.InRecordsPerSec, shard.HotKeys = 20*shard.InRecordsPerSec, []health.HotKey{{Key: "guest", RecordFraction: 0.94}}
 			} else if row.name == "payments" && i == 3 {
 				shard.Lag, stream.SlowestSubscriber, billing.StreamName = billing.Lag, billing.DisplayName, stream.StreamName
 			}

@@ -34,8 +34,8 @@ func TestConsoleShowsIncident(t *testing.T) {
 	b.waitUntil("document.title == '3 problems · prod-eu · felix' && !!document.querySelector('.yesterday[d]')")
 	for i, p := range s.status.Problems {
 		item := fmt.Sprintf("li:nth-child(%d)[data-code=%s] ", i+1, p.Code)
-		b.waitForText(item, p.Text+" "+p.Impact)
-		b.waitForText(item+".command", p.Command)
+		b.waitForText(item, p.Description+" "+p.Impact)
+		b.waitForText(item+".command", p.SuggestedCommand)
 	}
 	for _, row := range s.status.Streams {
 		b.waitForText("#streams td", fmt.Sprintf("%s||%s|%s|%v|", row.StreamName, formatCount(row.InRecordsPerSec), formatCount(row.OutRecordsPerSec), row.AckP99))
@@ -46,14 +46,14 @@ func TestConsoleShowsIncident(t *testing.T) {
 	b.press("j\r")
 	b.waitForText("details[open]", s.status.Problems[0].Evidence[0])
 	b.click("details[open] a")
-	b.waitForText("main dd", health.KindOf(health.SubscriberLag).Begins)
+	b.waitForText("main dd", health.KindOf(health.SubscriberLag).RaiseConditionText)
 	b.checkLayout("help")
 	b.visit("stream?stream=clicks", "#shards", "guest 94 %")
 	b.checkLayout("stream")
 	b.press("[")
 	b.waitForText("#notice", "Showing history at 2026-12-17 03:07:00 UTC")
 	b.waitForText("h1", "2 problems")
-	b.waitForText("figure b", formatCount(s.history.At(s.status.Time.Add(-5 * time.Minute)).Metrics["in"]))
+	b.waitForText("figure b", formatCount(s.history.StatusAt(s.status.Time.Add(-5 * time.Minute)).Metrics["in"]))
 	b.checkLayout("past")
 	b.visit("overview?at=2026-12-17T02:50:00Z", "h1", "No problems")
 	b.waitUntil("!document.querySelector('.act-now, .soon')")
@@ -75,7 +75,7 @@ func TestConsoleWithAThousandProblems(t *testing.T) {
 	skipUnlessHeavy(t)
 	s := newFakeCluster(t, time.Minute, func(s *health.Status) {
 		s.Cluster, s.Brokers[1].Name, s.Brokers[1].Zone, s.Streams[3].SlowestSubscriber = hostile, hostile, hostile, hostile
-		s.Streams[1].Shards[5].Keys[0].Key, s.Streams[1].Shards[0].Broker, s.Streams[3].Stream = hostile, hostile, hostile
+		s.Streams[1].Shards[5].HotKeys[0].Key, s.Streams[1].Shards[0].Broker, s.Streams[3].Stream = hostile, hostile, hostile
 		s.Streams[0].Shards = make([]health.Shard, 1024)
 		for i := range 997 {
 			late := s.Subscribers[0]

@@ -12,39 +12,39 @@ import (
 // registerAccessRoutes registers a tenant's routes for rules, keys, tokens and identity providers.
 // The argument is the path pattern of a tenant, with a leading space.
 func (s *Server) registerAccessRoutes(tenant string) {
-	rules, groupings := ruleChangeHandler(s, changeRule), ruleChangeHandler(s, changeGrouping)
-	s.handle("GET"+tenant+"/rbac/policies", accessListHandler(s, ruleCursor, rulesOf))
-	s.handle("POST"+tenant+"/rbac/policies", rules)
-	s.handle("DELETE"+tenant+"/rbac/policies", rules)
-	s.handle("GET"+tenant+"/rbac/groupings", accessListHandler(s, groupingCursor, groupingsOf))
-	s.handle("POST"+tenant+"/rbac/groupings", groupings)
-	s.handle("DELETE"+tenant+"/rbac/groupings", groupings)
-	s.handle("GET"+tenant+"/rbac/why", s.checkAccess)
-	s.handle("GET"+tenant+"/keys", accessListHandler(s, func(k api.Key) string { return k.Name }, keysOf))
-	s.handle("POST"+tenant+"/keys", s.createKey)
-	s.handle("DELETE"+tenant+"/keys/{key}", s.deleteKey)
-	s.handle("GET"+tenant+"/denylist",
-		accessListHandler(s, func(e api.DenylistEntry) string { return e.PrincipalID }, denylistOf))
-	s.handle("DELETE"+tenant+"/denylist", s.changeDenylist)
-	s.handle("POST"+tenant+"/refresh-tokens/revoke", s.changeDenylist)
-	s.handle("GET"+tenant+"/idp-issuers", accessListHandler(s, func(i rbac.Issuer) string { return i.URL }, issuersOf))
-	s.handle("POST"+tenant+"/idp-issuers", s.createIssuer)
-	s.handle("DELETE"+tenant+"/idp-issuers/{issuer}", s.deleteIssuer)
-	s.handle("POST"+tenant+"/idp-issuers/{issuer}/test", s.testIssuer)
-	s.handle("POST"+tenant+"/token/exchange", tokenHandler(s, s.exchangeToken))
-	s.handle("POST"+tenant+"/token/refresh", tokenHandler(s, s.refreshToken))
-	s.handle("GET"+tenant+"/audit", s.listAudit)
-	s.handle("GET"+tenant+"/.well-known/jwks.json", s.getJWKS)
-	s.handle("GET"+tenant+"/signing-keys",
-		accessListHandler(s, func(k api.SigningKey) string { return k.KID }, s.signingKeysOf))
-	s.handle("POST"+tenant+"/signing-keys", s.createSigningKey)
-	s.handle("POST"+tenant+"/signing-keys/{kid}/activate", s.activateOrDeleteSigningKey)
-	s.handle("DELETE"+tenant+"/signing-keys/{kid}", s.activateOrDeleteSigningKey)
+	rules, groupings := ruleChangeHandler(s, newRuleChange), ruleChangeHandler(s, newRoleBindingChange)
+	s.registerRoute("GET"+tenant+"/rbac/policies", rbacListHandler(s, ruleCursor, visibleRules))
+	s.registerRoute("POST"+tenant+"/rbac/policies", rules)
+	s.registerRoute("DELETE"+tenant+"/rbac/policies", rules)
+	s.registerRoute("GET"+tenant+"/rbac/groupings", rbacListHandler(s, roleBindingCursor, visibleRoleBindings))
+	s.registerRoute("POST"+tenant+"/rbac/groupings", groupings)
+	s.registerRoute("DELETE"+tenant+"/rbac/groupings", groupings)
+	s.registerRoute("GET"+tenant+"/rbac/why", s.explainAccess)
+	s.registerRoute("GET"+tenant+"/keys", rbacListHandler(s, func(k api.Key) string { return k.Name }, keysOf))
+	s.registerRoute("POST"+tenant+"/keys", s.createKey)
+	s.registerRoute("DELETE"+tenant+"/keys/{key}", s.deleteKey)
+	s.registerRoute("GET"+tenant+"/denylist",
+		rbacListHandler(s, func(e api.DenylistEntry) string { return e.PrincipalID }, denylistOf))
+	s.registerRoute("DELETE"+tenant+"/denylist", s.changeDenylist)
+	s.registerRoute("POST"+tenant+"/refresh-tokens/revoke", s.changeDenylist)
+	s.registerRoute("GET"+tenant+"/idp-issuers", rbacListHandler(s, func(i rbac.Issuer) string { return i.URL }, issuersOf))
+	s.registerRoute("POST"+tenant+"/idp-issuers", s.createIssuer)
+	s.registerRoute("DELETE"+tenant+"/idp-issuers/{issuer}", s.deleteIssuer)
+	s.registerRoute("POST"+tenant+"/idp-issuers/{issuer}/test", s.testIssuer)
+	s.registerRoute("POST"+tenant+"/token/exchange", tokenHandler(s, s.exchangeToken))
+	s.registerRoute("POST"+tenant+"/token/refresh", tokenHandler(s, s.refreshToken))
+	s.registerRoute("GET"+tenant+"/audit", s.listAudit)
+	s.registerRoute("GET"+tenant+"/.well-known/jwks.json", s.getJWKS)
+	s.registerRoute("GET"+tenant+"/signing-keys",
+		rbacListHandler(s, func(k api.SigningKey) string { return k.KID }, s.signingKeysOf))
+	s.registerRoute("POST"+tenant+"/signing-keys", s.createSigningKey)
+	s.registerRoute("POST"+tenant+"/signing-keys/{kid}/activate", s.activateOrDeleteSigningKey)
+	s.registerRoute("DELETE"+tenant+"/signing-keys/{kid}", s.activateOrDeleteSigningKey)
 }
 
-// changeAccess applies c to the tenant in the request path, with the caller's permissions. It
+// applyRBACChange applies c to the tenant in the request path, with the caller's permissions. It
 // returns the new revision, or 0 if the change had no effect.
-func (s *Server) changeAccess(r *http.Request, c rbac.Change) (revision uint64, err error) {
+func (s *Server) applyRBACChange(r *http.Request, c rbac.Change) (revision uint64, err error) {
 	return s.config.Catalog.ChangeAccess(r.Context(), callerOf(r).Identity, r.PathValue("tenant"), c)
 }
 
@@ -58,7 +58,7 @@ func ruleChangeHandler[T any](s *Server, change func(*T) rbac.Change) http.Handl
 		}
 		c := change(body)
 		c.Remove = r.Method == http.MethodDelete
-		revision, err := s.changeAccess(r, c)
+		revision, err := s.applyRBACChange(r, c)
 		if c.Remove {
 			writeNoContent(w, err)
 		} else {
@@ -67,12 +67,12 @@ func ruleChangeHandler[T any](s *Server, change func(*T) rbac.Change) http.Handl
 	}
 }
 
-func changeRule(r *rbac.Rule) rbac.Change         { return rbac.Change{Rule: r} }
-func changeGrouping(g *rbac.Grouping) rbac.Change { return rbac.Change{Grouping: g} }
+func newRuleChange(r *rbac.Rule) rbac.Change               { return rbac.Change{Rule: r} }
+func newRoleBindingChange(g *rbac.RoleBinding) rbac.Change { return rbac.Change{RoleBinding: g} }
 
-// accessListHandler returns a handler that lists part of a tenant's access configuration. The
+// rbacListHandler returns a handler that lists part of a tenant's access configuration. The
 // function read must return the items sorted by name.
-func accessListHandler[T any](s *Server, name func(T) string, read func(*rbac.Tenant, *rbac.Grants) []T) http.HandlerFunc {
+func rbacListHandler[T any](s *Server, name func(T) string, read func(*rbac.Tenant, *rbac.Grants) []T) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		writeList(w, r, func(p catalog.Page) (page []T, next string, err error) {
 			if _, err := s.config.Catalog.Tenant(r.PathValue("tenant")); err != nil {
@@ -86,24 +86,24 @@ func accessListHandler[T any](s *Server, name func(T) string, read func(*rbac.Te
 	}
 }
 
-// ruleCursor and groupingCursor return the sort key of a list item. A newline sorts before every
+// ruleCursor and roleBindingCursor return the sort key of a list item. A newline sorts before every
 // character that a subject may contain, so the keys sort by subject first.
-func ruleCursor(r rbac.Rule) string         { return r.Subject + "\n" + r.Action + ":" + r.Object }
-func groupingCursor(g rbac.Grouping) string { return g.User + "\n" + g.Role }
+func ruleCursor(r rbac.Rule) string               { return r.Subject + "\n" + r.Action + ":" + r.Object }
+func roleBindingCursor(g rbac.RoleBinding) string { return g.User + "\n" + g.Role }
 
-func rulesOf(t *rbac.Tenant, g *rbac.Grants) []rbac.Rule {
+func visibleRules(t *rbac.Tenant, g *rbac.Grants) []rbac.Rule {
 	rules, _ := t.VisibleRules(g)
 	return rules
 }
 
-func groupingsOf(t *rbac.Tenant, g *rbac.Grants) []rbac.Grouping {
+func visibleRoleBindings(t *rbac.Tenant, g *rbac.Grants) []rbac.RoleBinding {
 	_, groupings := t.VisibleRules(g)
 	return groupings
 }
 
-// checkAccess explains whether a principal may perform an action on an object. The first subject
+// explainAccess explains whether a principal may perform an action on an object. The first subject
 // parameter is the principal, and any further subject parameters are its groups.
-func (s *Server) checkAccess(w http.ResponseWriter, r *http.Request) {
+func (s *Server) explainAccess(w http.ResponseWriter, r *http.Request) {
 	subjects := r.URL.Query()["subject"]
 	action, object := r.FormValue("action"), r.FormValue("object")
 	parsedAction, parsedObject, err := rbac.Permission(action + ":" + object).Parse()
@@ -119,7 +119,7 @@ func (s *Server) checkAccess(w http.ResponseWriter, r *http.Request) {
 		v.Rule, v.Allowed = t.FindAllowingRule(identity, parsedAction, parsedObject)
 		for _, subject := range subjects {
 			if _, denied := t.Denylist[subject]; denied {
-				v.Denied, v.Allowed = subject, false
+				v.DeniedSubject, v.Allowed = subject, false
 			}
 		}
 		v.UnknownKey = t.IsUnknownKey(subjects[0])
@@ -130,10 +130,10 @@ func (s *Server) checkAccess(w http.ResponseWriter, r *http.Request) {
 	})
 	for _, subject := range subjects {
 		if s.config.Cluster != nil && s.config.Cluster.IsDenied(tenant, subject) {
-			v.DeniedLocally = subject
+			v.LocallyDeniedSubject = subject
 		}
 	}
-	if v.UnknownKey || !v.KeyExpiredAt.IsZero() || v.DeniedLocally != "" {
+	if v.UnknownKey || !v.KeyExpiredAt.IsZero() || v.LocallyDeniedSubject != "" {
 		v.Allowed = false
 	}
 	if !v.Allowed {
@@ -157,7 +157,7 @@ func (s *Server) whoami(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) callerJSON(caller rbac.Identity, expires time.Time) *api.Caller {
 	response := &api.Caller{
-		TenantID: caller.Tenant, Principal: caller.Principal, Groups: caller.Groups, Via: caller.Via, ExpiresAt: expires,
+		TenantID: caller.Tenant, Principal: caller.Principal, Groups: caller.Groups, AuthenticatedBy: caller.AuthenticatedBy, ExpiresAt: expires,
 		LimitedTo: caller.Scope, Rules: []rbac.Rule{},
 	}
 	s.config.Catalog.ViewAccess(caller.Tenant, func(t *rbac.Tenant) {

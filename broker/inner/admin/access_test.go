@@ -56,7 +56,7 @@ func TestKeyLifecycleAndDelegation(t *testing.T) {
 	f.as(ci.Key, "POST", t1+"/rbac/policies", `{"subject":"role:r","object":"stream:t1/n1/s","action":"stream.subscribe"}`, 403, nil)
 	f.as(admin.Key, "POST", t1+"/rbac/groupings", `{"user":"p:alice","role":"role:r"}`, 201, nil)
 	var rules api.List[rbac.Rule]
-	var groupings api.List[rbac.Grouping]
+	var groupings api.List[rbac.RoleBinding]
 	f.as(ci.Key, "GET", t1+"/rbac/policies", "", 200, &rules)
 	f.as(ci.Key, "GET", t1+"/rbac/groupings", "", 200, &groupings)
 	if fmt.Sprint(rules.Items, groupings.Items) != "[{key:ci stream:t1/n1/s rbac.policy.manage} {key:ci namespace:t1/n1 rbac.view} "+
@@ -100,7 +100,7 @@ func TestKeyLifecycleAndDelegation(t *testing.T) {
 
 	var caller api.Caller
 	f.as(ci.Key, "GET", "/v1/whoami", "", 200, &caller)
-	if caller.TenantID != "t1" || caller.Principal != "key:ci" || caller.Via != "key:ci" || len(caller.Rules) != 3 ||
+	if caller.TenantID != "t1" || caller.Principal != "key:ci" || caller.AuthenticatedBy != "key:ci" || len(caller.Rules) != 3 ||
 		!caller.ExpiresAt.Equal(ci.ExpiresAt) || ci.ExpiresAt.IsZero() {
 		t.Errorf("%+v, of %+v", caller, ci)
 	}
@@ -115,7 +115,7 @@ func TestKeyLifecycleAndDelegation(t *testing.T) {
 
 	f.as(admin.Key, "POST", t1+"/refresh-tokens/revoke", `{"principal_id":"key:ci"}`, 200, nil)
 	f.as(ci.Key, "GET", "/v1/whoami", "", 401, nil)
-	if v := why("subject=key:ci" + publish); v.Allowed || v.Denied != "key:ci" {
+	if v := why("subject=key:ci" + publish); v.Allowed || v.DeniedSubject != "key:ci" {
 		t.Errorf("%+v", v)
 	}
 	var denylist api.List[api.DenylistEntry]

@@ -43,10 +43,10 @@ const (
 
 // Config contains the addresses and dependencies of a Server.
 type Config struct {
-	// Listen is the TCP address to bind. Port 0 selects a free port, and the zero value disables
+	// ListenAddr is the TCP address to bind. Port 0 selects a free port, and the zero value disables
 	// TCP.
-	Listen netip.AddrPort
-	TLS    *tls.Config // TLS configuration for Listen; nil means plain HTTP
+	ListenAddr netip.AddrPort
+	TLS        *tls.Config // TLS configuration for Listen; nil means plain HTTP
 	// SocketPath is the path of a Unix socket that grants every permission to root and to the user
 	// who runs the broker. An empty path disables the socket.
 	SocketPath string
@@ -56,36 +56,36 @@ type Config struct {
 	Sessions *auth.Sessions
 	// Now returns the current time.
 	Now func() time.Time
-	// Providers caches the public keys of identity providers.
-	Providers *jwks.Cache
+	// ProviderKeys caches the public keys of identity providers.
+	ProviderKeys *jwks.Cache
 	// TokenTTL is the lifetime of the tokens that the server issues.
 	TokenTTL time.Duration
-	// Subscriptions returns one page of this broker's subscriptions and whether more pages follow.
-	Subscriptions func(context.Context, service.SubscriptionQuery) (page []service.SubscriptionInfo, more bool, err error)
-	// Live reports whether the broker is alive, for /live. It must not block.
-	Live   func() bool
+	// ListSubscriptions returns one page of this broker's subscriptions and whether more pages follow.
+	ListSubscriptions func(context.Context, service.SubscriptionQuery) (page []service.SubscriptionInfo, more bool, err error)
+	// IsLive reports whether the broker is alive, for /live. It must not block.
+	IsLive func() bool
 	Health Health
 	// Service admits publishes, cache requests and group requests, and dispatches them to their shards.
 	Service *service.Service
-	// OnRejected, if not nil, is called for each request that fails authentication or
+	// OnAuthRejected, if not nil, is called for each request that fails authentication or
 	// authorization.
-	OnRejected func(health.Rejection)
+	OnAuthRejected func(health.AuthRejection)
 	// Readiness returns the response to /ready. It must not block.
 	Readiness func() api.Readiness
 	// WriteMetrics writes the broker's metrics in the Prometheus text format.
 	WriteMetrics func(w io.Writer)
-	// RotateSecret replaces the secret from which token signing keys are derived. If leaked is set,
+	// RotateSigningSecret replaces the secret from which token signing keys are derived. If leaked is set,
 	// all tokens signed with the previous secret are revoked immediately.
-	RotateSecret func(ctx context.Context, leaked bool) error
+	RotateSigningSecret func(ctx context.Context, leaked bool) error
 	// Quota returns a tenant's limits, the source of those limits, and the tenant's current usage.
 	Quota func(tenant string) (q rbac.Quota, from string, used service.Usage)
-	// Node describes this broker. It is used only while the broker is standalone.
-	Node          func() api.Node
-	Cluster       Cluster
-	Doctor        Doctor
-	Configuration Configuration
-	// Backup writes a backup, and reports any failure in the same stream.
-	Backup func(context.Context, io.Writer) error
+	// StandaloneNode describes this broker. It is used only while the broker is standalone.
+	StandaloneNode func() api.Node
+	Cluster        Cluster
+	Diagnostics    Diagnostics
+	Configuration  Configuration
+	// WriteBackup writes a backup, and reports any failure in the same stream.
+	WriteBackup func(context.Context, io.Writer) error
 	// Logger receives the errors of net/http. Nil discards them.
 	Logger *slog.Logger
 }
@@ -102,32 +102,32 @@ type Server struct {
 	serveGoroutines sync.WaitGroup
 
 	// canceled on shutdown to end event streams, which would block Shutdown
-	closing         context.Context
+	shutdownCtx     context.Context
 	eventStreams    eventStreamLimiter
 	statusPages     statusPageCache
 	consoleSessions sessionTable
 
-	scans, downloads *readLimiter
-	providerCalls    chan struct{} // semaphore with maxProviderCalls slots
+	scanLimiter, downloadLimiter *readLimiter
+	identityProviderSlots        chan struct{} // semaphore with maxIdentityProviderCalls slots
 }
 
 // Listen binds the configured TCP address and Unix socket. If that fails, the error includes a
 // remedy for the operator. The server does not respond to requests until Start is called.
 func Listen(config Config) (*Server, error) {
 	s := &Server{
-		config:          config,
-		routes:          map[string]methodHandlers{},
-		conns:           connTable{byConn: map[net.Conn]*connInfo{}},
-		eventStreams:    eventStreamLimiter{byHost: map[string]int{}},
-		consoleSessions: sessionTable{sessions: config.Sessions, byID: map[sessionID]*consoleSession{}},
-		scans:           newReadLimiter(),
-		downloads:       newReadLimiter(),
-		providerCalls:   make(chan struct{}, maxProviderCalls),
+		config:                config,
+		routes:                map[string]methodHandlers{},
+		conns:                 connTable{byConn: map[net.Conn]*connInfo{}},
+		eventStreams:          eventStreamLimiter{byHost: map[string]int{}},
+		consoleSessions:       sessionTable{authSessions: config.Sessions, byID: map[sessionID]*consoleSession{}},
+		scanLimiter:           newReadLimiter(),
+		downloadLimiter:       newReadLimiter(),
+		identityProviderSlots: make(chan struct{}, maxIdentityProviderCalls),
 	}
-	if config.Listen.IsValid() {
-		listener, err := net.Listen("tcp", config.Listen.String())
+	if config.ListenAddr.IsValid() {
+		listener, err := net.Listen("tcp", config.ListenAddr.String())
 		if err != nil {
-			return nil, bindError(config.Listen, err)
+			return nil, bindError(config.ListenAddr, err)
 		}
 		if config.TLS != nil {
 			listener = tls.NewListener(listener, config.TLS)
@@ -148,7 +148,7 @@ func Listen(config Config) (*Server, error) {
 	}
 	s.registerRoutes()
 	s.http = http.Server{
-		Handler:           s.guardBrowsers(limitBody(&s.mux)),
+		Handler:           s.withCrossSiteProtection(limitBody(&s.mux)),
 		ReadHeaderTimeout: headerTimeout,
 		ReadTimeout:       bodyTimeout,
 		WriteTimeout:      responseTimeout,
@@ -160,7 +160,7 @@ func Listen(config Config) (*Server, error) {
 	}
 	s.http.RegisterOnShutdown(s.conns.closeUnused)
 	closing, endEvents := context.WithCancel(context.Background())
-	s.closing = closing
+	s.shutdownCtx = closing
 	s.http.RegisterOnShutdown(endEvents)
 	return s, nil
 }
@@ -194,7 +194,7 @@ func (s *Server) Start() {
 // Addr returns the bound TCP address. It returns the zero value if the server has only a Unix
 // socket.
 func (s *Server) Addr() netip.AddrPort {
-	if !s.config.Listen.IsValid() {
+	if !s.config.ListenAddr.IsValid() {
 		return netip.AddrPort{}
 	}
 	addr := s.listeners[0].Addr().(*net.TCPAddr).AddrPort()
@@ -223,71 +223,71 @@ func (s *Server) registerRoutes() {
 		writeError(w, http.StatusNotFound, api.CodeNotFound,
 			fmt.Sprintf("no route matches %s; GET / lists the main routes", r.URL.Path))
 	})
-	s.handle("GET /{$}", s.getIndex)
-	s.handle("GET /live", s.getLive)
-	s.handle("GET /ready", s.getReady)
-	s.handle("GET /metrics", s.getMetrics)
-	s.handle("GET /debug/pprof/", getProfile)
-	s.handle("POST /debug/pprof/", pprof.Symbol)
-	s.handle("POST /v1/cluster/rotate-secret", s.audited("rotate_secret", s.rotateSecret))
-	s.handle("GET /v1/audit", s.listAudit)
+	s.registerRoute("GET /{$}", s.getIndex)
+	s.registerRoute("GET /live", s.getLive)
+	s.registerRoute("GET /ready", s.getReady)
+	s.registerRoute("GET /metrics", s.getMetrics)
+	s.registerRoute("GET /debug/pprof/", getProfile)
+	s.registerRoute("POST /debug/pprof/", pprof.Symbol)
+	s.registerRoute("POST /v1/cluster/rotate-secret", s.withAudit("rotate_secret", s.rotateSecret))
+	s.registerRoute("GET /v1/audit", s.listAudit)
 	s.registerSettingsRoutes()
-	s.registerDoctorRoutes()
+	s.registerDiagnosticsRoutes()
 	s.registerClusterRoutes()
 	s.registerStatusRoutes()
 	s.registerConsoleRoutes()
 	s.registerRecordRoutes()
-	s.handle("GET /v1/openapi.json", s.getOpenAPI)
-	s.handle("GET /v1/whoami", s.whoami)
-	s.handle("GET /v1/tenants", s.listTenants)
-	s.handle("POST /v1/tenants", s.createTenant)
+	s.registerRoute("GET /v1/openapi.json", s.getOpenAPI)
+	s.registerRoute("GET /v1/whoami", s.whoami)
+	s.registerRoute("GET /v1/tenants", s.listTenants)
+	s.registerRoute("POST /v1/tenants", s.createTenant)
 	const tenant = " /v1/tenants/{tenant}"
-	s.handle("GET"+tenant, s.getTenant)
-	s.handle("DELETE"+tenant, s.deleteTenant)
-	s.handle("GET"+tenant+"/quota", s.getQuota)
-	s.handle("PUT"+tenant+"/quota", s.putQuota)
-	s.handle("DELETE"+tenant+"/quota", s.putQuota)
+	s.registerRoute("GET"+tenant, s.getTenant)
+	s.registerRoute("DELETE"+tenant, s.deleteTenant)
+	s.registerRoute("GET"+tenant+"/quota", s.getQuota)
+	s.registerRoute("PUT"+tenant+"/quota", s.putQuota)
+	s.registerRoute("DELETE"+tenant+"/quota", s.putQuota)
 	s.registerAccessRoutes(tenant)
 	const namespaces = tenant + "/namespaces"
-	s.handle("GET"+namespaces, s.listNamespaces)
-	s.handle("POST"+namespaces, s.createNamespace)
+	s.registerRoute("GET"+namespaces, s.listNamespaces)
+	s.registerRoute("POST"+namespaces, s.createNamespace)
 	const namespace = namespaces + "/{namespace}"
-	s.handle("GET"+namespace, s.getNamespace)
-	s.handle("DELETE"+namespace, s.deleteNamespace)
-	s.handle("GET"+namespace+"/subscriptions", s.listSubscriptions)
-	s.handle("GET"+namespace+"/streams", s.listStreams)
-	s.handle("POST"+namespace+"/streams", s.createStream)
+	s.registerRoute("GET"+namespace, s.getNamespace)
+	s.registerRoute("DELETE"+namespace, s.deleteNamespace)
+	s.registerRoute("GET"+namespace+"/subscriptions", s.listSubscriptions)
+	s.registerRoute("GET"+namespace+"/streams", s.listStreams)
+	s.registerRoute("POST"+namespace+"/streams", s.createStream)
 	const stream = namespace + "/streams/{stream}"
-	s.handle("GET"+stream, s.getStream)
-	s.handle("PATCH"+stream, s.patchStream)
-	s.handle("DELETE"+stream, s.deleteStream)
-	s.handle("POST"+stream+"/trim", s.audited("trim_stream", s.trimStream))
-	s.handle("GET"+stream+"/subscriptions", s.listSubscriptions)
-	s.handle("GET"+stream+"/groups", s.withGroups((*groupHandler).list))
-	s.handle("POST"+stream+"/groups", s.audited("create_group", s.withGroups((*groupHandler).create)))
+	s.registerRoute("GET"+stream, s.getStream)
+	s.registerRoute("PATCH"+stream, s.patchStream)
+	s.registerRoute("DELETE"+stream, s.deleteStream)
+	s.registerRoute("POST"+stream+"/trim", s.withAudit("trim_stream", s.trimStream))
+	s.registerRoute("GET"+stream+"/subscriptions", s.listSubscriptions)
+	s.registerRoute("GET"+stream+"/groups", s.withGroupHandler((*groupHandler).list))
+	s.registerRoute("POST"+stream+"/groups", s.withAudit("create_group", s.withGroupHandler((*groupHandler).create)))
 	const group = stream + "/groups/{group}"
-	s.handle("GET"+group, s.withGroups((*groupHandler).describe))
-	s.handle("DELETE"+group, s.audited("delete_group", s.withGroups((*groupHandler).remove)))
-	s.handle("POST"+group+"/seek", s.audited("seek_group", s.withGroups((*groupHandler).seekGroup)))
-	s.handle("GET"+group+"/dead-letters", s.withGroups((*groupHandler).listDeadLetters))
-	s.handle("POST"+group+"/dead-letters/redrive", s.audited("redrive", s.withGroups(removeDeadLetters(shard.GroupRedrive))))
-	s.handle("POST"+group+"/dead-letters/discard", s.audited("discard", s.withGroups(removeDeadLetters(shard.GroupDiscardDeadLetter))))
-	s.handle("GET"+namespace+"/caches", s.listCaches)
-	s.handle("POST"+namespace+"/caches", s.createCache)
+	s.registerRoute("GET"+group, s.withGroupHandler((*groupHandler).describe))
+	s.registerRoute("DELETE"+group, s.withAudit("delete_group", s.withGroupHandler((*groupHandler).remove)))
+	s.registerRoute("POST"+group+"/seek", s.withAudit("seek_group", s.withGroupHandler((*groupHandler).seekGroup)))
+	s.registerRoute("GET"+group+"/dead-letters", s.withGroupHandler((*groupHandler).listDeadLetters))
+	s.registerRoute("POST"+group+"/dead-letters/redrive", s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupRedrive))))
+	s.registerRoute("POST"+group+"/dead-letters/discard", s.withAudit("discard", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupDiscardDeadLetter))))
+	s.registerRoute("GET"+namespace+"/caches", s.listCaches)
+	s.registerRoute("POST"+namespace+"/caches", s.createCache)
 	const cache = namespace + "/caches/{cache}"
-	s.handle("GET"+cache, s.getCache)
-	s.handle("PATCH"+cache, s.patchCache)
-	s.handle("DELETE"+cache, s.deleteCache)
+	s.registerRoute("GET"+cache, s.getCache)
+	s.registerRoute("PATCH"+cache, s.patchCache)
+	s.registerRoute("DELETE"+cache, s.deleteCache)
 }
 
-// guardBrowsers protects next against cross-site requests and DNS rebinding; see the package
+// withCrossSiteProtection protects next against cross-site requests and DNS rebinding; see the package
 // documentation. It also redirects a browser that requests / to the console.
-func (s *Server) guardBrowsers(next http.Handler) http.Handler {
+func (s *Server) withCrossSiteProtection(next http.Handler) http.Handler {
 	origin := http.NewCrossOriginProtection()
 	loopback := s.Addr().Addr().IsLoopback()
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("X-Content-Type-Options", "nosniff")
-		if connOf(r).viaSocket {
+		if connOf(r).viaUnixSocket {
 			next.ServeHTTP(w, r)
 			return
 		}
@@ -301,7 +301,7 @@ func (s *Server) guardBrowsers(next http.Handler) http.Handler {
 				"cross-origin request rejected; use a command-line tool or this broker's console")
 			return
 		}
-		if r.URL.Path == "/" && accepts(r, "text/html") {
+		if r.URL.Path == "/" && acceptsMediaType(r, "text/html") {
 			http.Redirect(w, r, "/console/", http.StatusFound)
 			return
 		}
@@ -370,7 +370,7 @@ func (s *Server) getIndex(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) getLive(w http.ResponseWriter, r *http.Request) {
-	live := s.config.Live()
+	live := s.config.IsLive()
 	writeJSON(w, probeStatus(live), map[string]bool{"live": live})
 }
 
@@ -449,7 +449,7 @@ func writeError(w http.ResponseWriter, status int, code, message string) {
 		if code == api.CodeNotFound && o.notFoundReason != nil {
 			body.Reason = o.notFoundReason()
 		}
-		o.status, o.errorBody = status, body
+		o.errorStatus, o.errorBody = status, body
 	}
 	writeJSON(w, status, body)
 }

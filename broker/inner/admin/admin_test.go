@@ -78,7 +78,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	}
 	f := &fixture{t: t, group: group, ready: api.Readiness{Ready: true}}
 	sessions := auth.NewSessions(auth.Config{
-		AllowAll: f.allowAll.Load, Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
+		IsAuthDisabled: f.allowAll.Load, SigningSecrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
 	}, func(tenant string, look func(*rbac.Tenant)) { f.catalog.ViewAccess(tenant, look) })
 	f.catalog = catalog.New(catalog.Config{Hosts: hosts, OnAccessChange: sessions.Invalidate})
 	f.allowAll.Store(true)
@@ -95,27 +95,27 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		loop.AddPoller(requests.Dispatcher(loop.ID()))
 	}
 	f.server, err = Listen(Config{
-		Service:   requests,
-		Listen:    netip.MustParseAddrPort("127.0.0.1:0"),
-		Catalog:   f.catalog,
-		Sessions:  sessions,
-		Providers: providers,
-		TokenTTL:  time.Hour,
+		Service:      requests,
+		ListenAddr:   netip.MustParseAddrPort("127.0.0.1:0"),
+		Catalog:      f.catalog,
+		Sessions:     sessions,
+		ProviderKeys: providers,
+		TokenTTL:     time.Hour,
 		Quota: func(tenant string) (q rbac.Quota, from string, used service.Usage) {
 			f.catalog.ViewAccess(tenant, func(t *rbac.Tenant) { q = t.Quota })
 			return q, service.QuotaFromCatalog, service.Usage{Streams: 3}
 		},
-		Node: func() (n api.Node) {
+		StandaloneNode: func() (n api.Node) {
 			n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = "b1", "127.0.0.1:5000", "active"
 			return n
 		},
 		SocketPath: filepath.Join(t.TempDir(), "admin.sock"),
 		Now:        time.Now,
-		Subscriptions: func(_ context.Context, q service.SubscriptionQuery) ([]service.SubscriptionInfo, bool, error) {
+		ListSubscriptions: func(_ context.Context, q service.SubscriptionQuery) ([]service.SubscriptionInfo, bool, error) {
 			return f.subscriptions(q)
 		},
 		Health:       stubHealth{health.OpenHistory(nil, nil)},
-		Live:         func() bool { return true },
+		IsLive:       func() bool { return true },
 		Readiness:    func() api.Readiness { return f.ready },
 		WriteMetrics: func(w io.Writer) { io.WriteString(w, "felix_test 1\n") },
 	})
@@ -262,14 +262,14 @@ func TestListenExplainsBindFailures(t *testing.T) {
 			": port is in use; stop the process that uses it, or choose another port with --admin",
 		"192.0.2.1:8080": "bind admin address 192.0.2.1:8080: not an address of this machine; choose a local address",
 	} {
-		if _, err := Listen(Config{Listen: netip.MustParseAddrPort(addr)}); err == nil || !strings.Contains(err.Error(), want) {
+		if _, err := Listen(Config{ListenAddr: netip.MustParseAddrPort(addr)}); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", addr, err, want)
 		}
 	}
 }
 
 func TestCloseWithoutStart(t *testing.T) {
-	s, err := Listen(Config{Listen: netip.MustParseAddrPort("127.0.0.1:0")})
+	s, err := Listen(Config{ListenAddr: netip.MustParseAddrPort("127.0.0.1:0")})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -277,7 +277,7 @@ func TestCloseWithoutStart(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Error(err)
 	}
-	again, err := Listen(Config{Listen: addr})
+	again, err := Listen(Config{ListenAddr: addr})
 	if err != nil {
 		t.Fatalf("the port is still held: %v", err)
 	}

@@ -15,9 +15,9 @@ import (
 	"felix/broker/inner/catalog"
 )
 
-// auditCause returns the time, caller and source address of a request. The caller is empty if it
+// auditActor returns the time, caller and source address of a request. The caller is empty if it
 // has not been identified.
-func (s *Server) auditCause(r *http.Request) catalog.Actor {
+func (s *Server) auditActor(r *http.Request) catalog.Actor {
 	caller := callerOf(r)
 	return catalog.Actor{
 		Time: s.config.Now().UTC(), Principal: caller.Principal, PrincipalTenant: caller.Tenant,
@@ -25,10 +25,10 @@ func (s *Server) auditCause(r *http.Request) catalog.Actor {
 	}
 }
 
-// auditEvent returns an audit event for a request.
-func (s *Server) auditEvent(r *http.Request, action string) catalog.AuditEvent {
+// newAuditEvent returns an audit event for a request.
+func (s *Server) newAuditEvent(r *http.Request, action string) catalog.AuditEvent {
 	return catalog.AuditEvent{
-		Actor: s.auditCause(r), Tenant: r.PathValue("tenant"), Action: action, Object: r.Method + " " + r.URL.Path,
+		Actor: s.auditActor(r), Tenant: r.PathValue("tenant"), Action: action, Object: r.Method + " " + r.URL.Path,
 	}
 }
 
@@ -37,11 +37,11 @@ func (s *Server) auditEvent(r *http.Request, action string) catalog.AuditEvent {
 type auditWriter struct {
 	http.ResponseWriter
 	// HTTP status of the error response; 0 if there was no error
-	status    int
-	errorBody api.Error
+	errorStatus int
+	errorBody   api.Error
 	// the decoded request body, or the result of a reload
-	auditBody          any
-	requiredPermission health.Rejection // action and object for which authorization failed
+	auditBody         any
+	missingPermission health.AuthRejection // action and object for which authorization failed
 
 	// notFoundReason returns the api.Error.Reason for a not_found response. It is nil until the request
 	// has been authorized, so that unauthorized callers cannot learn which tenants exist.
@@ -51,18 +51,18 @@ type auditWriter struct {
 // Unwrap gives http.ResponseController access to the underlying writer.
 func (o *auditWriter) Unwrap() http.ResponseWriter { return o.ResponseWriter }
 
-// audited wraps a handler so that its requests are recorded in the audit log. It is for changes
+// withAudit wraps a handler so that its requests are recorded in the audit log. It is for changes
 // that bypass the catalog, which audits its own changes. The request body is logged, so it must not
 // contain a secret.
-func (s *Server) audited(action string, handle http.HandlerFunc) http.HandlerFunc {
+func (s *Server) withAudit(action string, handle http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		handle(w, r)
 		o := w.(*auditWriter)
 		// A request that failed with a server error may have been applied in part.
-		if o.status != 0 && o.status < http.StatusInternalServerError {
+		if o.errorStatus != 0 && o.errorStatus < http.StatusInternalServerError {
 			return
 		}
-		event := s.auditEvent(r, action)
+		event := s.newAuditEvent(r, action)
 		event.Reason = o.errorBody.Message
 		if o.auditBody != nil {
 			event.After, _ = json.Marshal(o.auditBody) // cannot fail: the body is an API type
@@ -71,22 +71,22 @@ func (s *Server) audited(action string, handle http.HandlerFunc) http.HandlerFun
 	}
 }
 
-// auditRejection records a request in the audit log, and reports it to OnRejected, if it failed
+// auditRejection records a request in the audit log, and reports it to OnAuthRejected, if it failed
 // authentication or authorization.
 func (s *Server) auditRejection(o *auditWriter, r *http.Request, route string) {
-	if o.status == http.StatusUnauthorized || o.status == http.StatusForbidden {
-		v := s.auditEvent(r, o.errorBody.Code)
+	if o.errorStatus == http.StatusUnauthorized || o.errorStatus == http.StatusForbidden {
+		v := s.newAuditEvent(r, o.errorBody.Code)
 		v.Reason = o.errorBody.Message
 		s.config.Catalog.AuditRateLimited(v)
-		if s.config.OnRejected != nil {
+		if s.config.OnAuthRejected != nil {
 			host, _, _ := net.SplitHostPort(r.RemoteAddr)
-			counted := o.requiredPermission
+			counted := o.missingPermission
 			counted.Client = health.Sanitize(cmp.Or(v.Principal, "a client") + " at " + host)
 			counted.Tenant, counted.Principal = v.PrincipalTenant, v.Principal
 			// Report the route instead of the path, so that an unauthenticated client cannot choose the
 			// text that operators see.
 			counted.Reason = o.errorBody.Code + " for " + route
-			s.config.OnRejected(counted)
+			s.config.OnAuthRejected(counted)
 		}
 	}
 }
@@ -109,8 +109,8 @@ func (s *Server) listAudit(w http.ResponseWriter, r *http.Request) {
 
 func auditEventJSON(e catalog.AuditEvent) api.AuditEvent {
 	return api.AuditEvent{
-		Time: e.Time, Principal: e.Principal, PrincipalTenant: e.PrincipalTenant, From: e.RemoteAddr,
+		Time: e.Time, Principal: e.Principal, PrincipalTenant: e.PrincipalTenant, RemoteAddr: e.RemoteAddr,
 		Tenant: e.Tenant, Action: e.Action, Object: e.Object, Before: e.Before, After: e.After,
-		Reason: e.Reason, Count: e.SuppressedCount, Revision: e.Revision,
+		Reason: e.Reason, RepeatCount: e.SuppressedCount, Revision: e.Revision,
 	}
 }

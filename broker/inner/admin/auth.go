@@ -27,18 +27,20 @@ type callerInfo struct {
 	forwardedIdentity []byte
 }
 
-// callerKey is the context key for a request's *callerInfo.
-type callerKey struct{}
+// callerContextKey is the context key for a request's *callerInfo.
+type callerContextKey struct{}
 
 // callerOf returns the sender of a request. On a public route the result is empty until the handler
 // authenticates the request.
-func callerOf(r *http.Request) *callerInfo { return r.Context().Value(callerKey{}).(*callerInfo) }
+func callerOf(r *http.Request) *callerInfo {
+	return r.Context().Value(callerContextKey{}).(*callerInfo)
+}
 
-// handle registers a handler for a "METHOD /path" pattern, which must have an entry in
+// registerRoute registers a handler for a "METHOD /path" pattern, which must have an entry in
 // rbac.RouteRequirements. Unless the route is public, each request is authenticated and authorized
 // before the handler runs. Catalog changes made with the request's context are attributed to the
 // caller in the audit log.
-func (s *Server) handle(pattern string, handle http.HandlerFunc) {
+func (s *Server) registerRoute(pattern string, handle http.HandlerFunc) {
 	need, ok := rbac.RouteRequirements[pattern]
 	if !ok {
 		panic(fmt.Sprintf("BUG: admin: %q has no entry in rbac.RouteRequirements", pattern))
@@ -51,7 +53,7 @@ func (s *Server) handle(pattern string, handle http.HandlerFunc) {
 	}
 	s.routes[path][method] = func(plain http.ResponseWriter, r *http.Request) {
 		w, caller := &auditWriter{ResponseWriter: plain}, new(callerInfo)
-		r = r.WithContext(context.WithValue(r.Context(), callerKey{}, caller))
+		r = r.WithContext(context.WithValue(r.Context(), callerContextKey{}, caller))
 		defer s.auditRejection(w, r, pattern)
 		w.Header().Set("Cache-Control", "no-store")
 		if !need.Public {
@@ -65,7 +67,7 @@ func (s *Server) handle(pattern string, handle http.HandlerFunc) {
 				err = s.authorize(r, need)
 			}
 			if err != nil {
-				w.requiredPermission.Action, w.requiredPermission.Object = need.ActionAndObject(need.Object(r.PathValue))
+				w.missingPermission.Action, w.missingPermission.Object = need.FormatActionAndObject(need.ResolveObject(r.PathValue))
 				writeFailure(w, err)
 				return
 			}
@@ -77,7 +79,7 @@ func (s *Server) handle(pattern string, handle http.HandlerFunc) {
 				fmt.Sprintf("the path %.200q is not valid UTF-8; check its escapes", r.URL.Path))
 			return
 		}
-		handle(w, r.WithContext(catalog.WithActor(r.Context(), s.auditCause(r))))
+		handle(w, r.WithContext(catalog.WithActor(r.Context(), s.auditActor(r))))
 	}
 }
 
@@ -88,7 +90,7 @@ func (s *Server) authorize(r *http.Request, need rbac.Requirement) error {
 		caller.Principal = auth.PrincipalOf(err)
 		return err
 	}
-	return caller.grants.Authorize(need, need.Object(r.PathValue))
+	return caller.grants.Authorize(need, need.ResolveObject(r.PathValue))
 }
 
 func bearerToken(r *http.Request) string {
@@ -98,18 +100,18 @@ func bearerToken(r *http.Request) string {
 	return ""
 }
 
-func connOf(r *http.Request) *connInfo { return r.Context().Value(connInfoKey{}).(*connInfo) }
+func connOf(r *http.Request) *connInfo { return r.Context().Value(connInfoContextKey{}).(*connInfo) }
 
 // rootIdentity is the identity of clients of the Unix socket. It has every permission.
 var rootIdentity = rbac.Identity{Root: true, Principal: "root"}
 
 // authenticate identifies the sender of a request and stores the result in caller.
 func (s *Server) authenticate(r *http.Request, caller *callerInfo) error {
-	if connOf(r).viaSocket {
+	if connOf(r).viaUnixSocket {
 		*caller = callerInfo{Identity: rootIdentity, grants: rbac.NewTenant("").Grants(rootIdentity)}
 		return nil
 	}
-	if bearerToken(r) == "" && r.Header.Get(proofHeader) != "" {
+	if bearerToken(r) == "" && r.Header.Get(sessionSecretHeader) != "" {
 		return s.authenticateSession(r, caller)
 	}
 	session, err := s.config.Sessions.Open(presentedCredentials(r), s.config.Now())
@@ -146,7 +148,7 @@ func (s *Server) setCaller(r *http.Request, caller *callerInfo, session *auth.Se
 	caller.Identity = session.Identity
 	caller.expires = session.Expires
 	caller.forwardedIdentity = session.EncodedIdentity()
-	caller.Revalidate = session.Check
+	caller.Revalidate = session.CheckNotRevoked
 	caller.grants, _, err = session.Grants()
 	return err
 }
@@ -154,6 +156,6 @@ func (s *Server) setCaller(r *http.Request, caller *callerInfo, session *auth.Se
 func (s *Server) rotateSecret(w http.ResponseWriter, r *http.Request) {
 	var body api.RotateSecretRequest
 	if readBody(w, r, &body) {
-		writeNoContent(w, s.config.RotateSecret(r.Context(), body.Leaked))
+		writeNoContent(w, s.config.RotateSigningSecret(r.Context(), body.Leaked))
 	}
 }

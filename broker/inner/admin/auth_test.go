@@ -37,7 +37,7 @@ func (f *fixture) key(name string, grant ...rbac.Rule) string {
 	}
 	text := api.FormatKey("default", name, [32]byte{1})
 	hash := sha256.Sum256([]byte(text))
-	changes := []rbac.Change{{Key: &rbac.Key{Name: name, Hash: hash[:]}}}
+	changes := []rbac.Change{{Key: &rbac.APIKey{Name: name, Hash: hash[:]}}}
 	for _, r := range grant {
 		r.Subject = "key:" + name
 		changes = append(changes, rbac.Change{Rule: &r})
@@ -74,7 +74,7 @@ func TestEveryRouteChecksAuthorization(t *testing.T) {
 			}
 		}
 	}
-	f.ready = api.Readiness{Reasons: []string{"lane 1"}, Problems: []health.Problem{{Code: health.DiskFull, Text: "a name"}}}
+	f.ready = api.Readiness{Reasons: []string{"lane 1"}, Problems: []health.Problem{{Code: health.DiskFull, Description: "a name"}}}
 	f.want("GET", "/ready", "", 503, `{"ready":false,"reasons":[],"problems":[{"code":"disk-full","severity":"",`+
 		`"since":"0001-01-01T00:00:00Z","text":"A disk is full","command":"felix explain disk-full"}]}`)
 	viewer := "Bearer " + f.key("viewer", rbac.Rule{Object: "cluster:*", Action: "node.view"})
@@ -203,7 +203,7 @@ func TestConsoleSessionsExpireAndAreEvicted(t *testing.T) {
 		f.as(key, "POST", "/console/session", "", 200, &session)
 		return func() bool {
 			f.client.Jar = jar
-			status, _ := f.do("GET", "/v1/whoami", "", proofHeader, session.Proof)
+			status, _ := f.do("GET", "/v1/whoami", "", sessionSecretHeader, session.Proof)
 			return status == http.StatusOK
 		}
 	}

@@ -17,11 +17,11 @@ func toStreamRequest(b *api.CacheRequest) *api.StreamRequest {
 }
 
 func (s *Server) listCaches(w http.ResponseWriter, r *http.Request) {
-	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
+	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
 	defer cancel()
 	writeList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
 		return s.config.Catalog.Caches().Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
-	}, func(cache *shard.Stream) api.Cache { return cacheWithContentsJSON(ctx, cache) })
+	}, func(cache *shard.Stream) api.Cache { return cacheWithStatsJSON(ctx, cache) })
 }
 
 func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
@@ -53,9 +53,9 @@ func (s *Server) getCache(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, err)
 		return
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
+	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
 	defer cancel()
-	writeJSON(w, http.StatusOK, cacheWithContentsJSON(ctx, cache))
+	writeJSON(w, http.StatusOK, cacheWithStatsJSON(ctx, cache))
 }
 
 func (s *Server) findCache(r *http.Request) (*shard.Stream, error) {
@@ -90,9 +90,9 @@ func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
 	writeNoContent(w, s.config.Catalog.Caches().DeleteStream(r.Context(), tenant, namespace, name))
 }
 
-// cacheWithContentsJSON describes a cache, including its entry counts if they can be collected
+// cacheWithStatsJSON describes a cache, including its entry counts if they can be collected
 // before ctx ends.
-func cacheWithContentsJSON(ctx context.Context, cache *shard.Stream) api.Cache {
+func cacheWithStatsJSON(ctx context.Context, cache *shard.Stream) api.Cache {
 	response := cacheJSON(cache)
 	if c, err := cache.CacheContents(ctx); err == nil {
 		response.Contents = &api.CacheContents{Values: c.Values, Counters: c.Counters, Bytes: c.Bytes}

@@ -25,9 +25,9 @@ type Cluster interface {
 	Node() *cluster.Node
 	// Invite creates a join token for one broker. With auto the join needs no operator approval.
 	Invite(auto bool) (api.Invitation, error)
-	// Invitation returns the invitation with the given ID. If decision is not empty, it first
+	// GetOrDecideInvitation returns the invitation with the given ID. If decision is not empty, it first
 	// accepts or declines the invitation.
-	Invitation(id string, decision api.InvitationState) (api.Invitation, error)
+	GetOrDecideInvitation(id string, decision api.InvitationState) (api.Invitation, error)
 	// SetDenied adds a principal or group to this broker's local denylist, or removes it. The entry
 	// lasts until the broker stops. SetDenied returns an *rbac.LimitError if the denylist is full,
 	// and an error that wraps rbac.ErrNotFound if the entry to remove does not exist.
@@ -37,17 +37,17 @@ type Cluster interface {
 }
 
 func (s *Server) registerClusterRoutes() {
-	s.handle("GET /v1/cluster", func(w http.ResponseWriter, _ *http.Request) {
+	s.registerRoute("GET /v1/cluster", func(w http.ResponseWriter, _ *http.Request) {
 		writeJSON(w, http.StatusOK, s.clusterReport())
 	})
-	s.handle("GET /v1/cluster/lanes/{lane}", s.getLane)
-	s.handle("POST /v1/cluster/commands", s.postCommand)
-	s.handle("POST /v1/cluster/recover", s.audited("recover_cluster", s.recoverCluster))
-	s.handle("POST /v1/cluster/invitations", s.audited("invite", s.createInvitation))
-	s.handle("GET /v1/cluster/invitations/{invitation}", s.getOrPatchInvitation)
-	s.handle("PATCH /v1/cluster/invitations/{invitation}", s.audited("decide_invitation", s.getOrPatchInvitation))
-	s.handle("POST /v1/cluster/local-denylist", s.audited("deny_locally", s.changeLocalDenylist))
-	s.handle("GET /v1/backup", s.audited("backup", s.streamBackup))
+	s.registerRoute("GET /v1/cluster/lanes/{lane}", s.getLane)
+	s.registerRoute("POST /v1/cluster/commands", s.postClusterCommand)
+	s.registerRoute("POST /v1/cluster/recover", s.withAudit("recover_cluster", s.recoverCluster))
+	s.registerRoute("POST /v1/cluster/invitations", s.withAudit("invite", s.createInvitation))
+	s.registerRoute("GET /v1/cluster/invitations/{invitation}", s.getOrPatchInvitation)
+	s.registerRoute("PATCH /v1/cluster/invitations/{invitation}", s.withAudit("decide_invitation", s.getOrPatchInvitation))
+	s.registerRoute("POST /v1/cluster/local-denylist", s.withAudit("deny_locally", s.changeLocalDenylist))
+	s.registerRoute("GET /v1/backup", s.withAudit("backup", s.streamBackup))
 	s.registerNodeRoutes()
 }
 
@@ -65,7 +65,7 @@ func (s *Server) clusterReport() *api.ClusterReport {
 	if n := s.clusterNode(); n != nil {
 		return n.Report()
 	}
-	own := s.config.Node()
+	own := s.config.StandaloneNode()
 	return &api.ClusterReport{
 		Self: own.NodeID, Stable: true, Lanes: []api.LaneReport{}, Faults: []string{},
 		Nodes: []api.NodeReport{{Name: own.NodeID, State: own.Status.Lifecycle,
@@ -93,17 +93,17 @@ func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
 	writeFailure(w, fmt.Errorf("lane %w: %q; `felix cluster lanes` lists them", placement.ErrNotFound, r.PathValue("lane")))
 }
 
-func (s *Server) postCommand(w http.ResponseWriter, r *http.Request) {
+func (s *Server) postClusterCommand(w http.ResponseWriter, r *http.Request) {
 	var c api.ClusterCommand
 	if readBody(w, r, &c) {
-		done, err := s.runCommand(r.Context(), &c)
+		done, err := s.runClusterCommand(r.Context(), &c)
 		writeResult(w, done, err)
 	}
 }
 
-// runCommand executes a cluster command. The result lists the affected lanes in their state before
+// runClusterCommand executes a cluster command. The result lists the affected lanes in their state before
 // the command.
-func (s *Server) runCommand(ctx context.Context, c *api.ClusterCommand) (done api.CommandResult, err error) {
+func (s *Server) runClusterCommand(ctx context.Context, c *api.ClusterCommand) (done api.CommandResult, err error) {
 	n := s.clusterNode()
 	if n == nil {
 		return done, errStandalone
@@ -126,7 +126,7 @@ func (s *Server) runCommand(ctx context.Context, c *api.ClusterCommand) (done ap
 			catalog.ErrInvalid, c.Verb)
 	})
 	step = cmp.Or(step, new(placement.Step))
-	done = api.CommandResult{Step: step.Reason, DryRun: c.DryRun, Lanes: []api.LaneDetail{}}
+	done = api.CommandResult{Description: step.Reason, DryRun: c.DryRun, Lanes: []api.LaneDetail{}}
 	for _, lane := range before.DataLanes() {
 		if step.Lane(lane.ID) != nil || len(step.Nodes) > 0 && lane.ReplicaOn(step.Nodes[0].ID) != nil {
 			done.Lanes = append(done.Lanes, s.laneDetail(before, lane.ID))
@@ -147,12 +147,12 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, errStandalone)
 		return
 	}
-	step, v, err := n.Recover(r.Context(), c.Lost, true)
+	step, v, err := n.Recover(r.Context(), c.LostNodes, true)
 	if err != nil {
 		writeFailure(w, err)
 		return
 	}
-	done := api.CommandResult{Step: step.Reason, DryRun: c.DryRun}
+	done := api.CommandResult{Description: step.Reason, DryRun: c.DryRun}
 	for _, next := range step.Lanes {
 		lane, ends := s.laneDetail(v, next.ID), map[uint64]uint64{}
 		if !next.BootstrapEmpty || next.ID == replicate.CatalogLane {
@@ -163,15 +163,15 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {
 			if shard.Stream().Config.Durable {
 				lane.HostedShards = append(lane.HostedShards, api.LaneShard{
-					Name:        shard.Stream().ShardName(shard.Index()),
-					IntactBelow: new(ends[shard.ID()]),
+					Name:              shard.Stream().ShardName(shard.Index()),
+					IntactBelowOffset: new(ends[shard.ID()]),
 				})
 			}
 		}
 		done.Lanes = append(done.Lanes, lane)
 	}
 	if !c.DryRun {
-		_, _, err = n.Recover(context.WithoutCancel(r.Context()), c.Lost, false)
+		_, _, err = n.Recover(context.WithoutCancel(r.Context()), c.LostNodes, false)
 	}
 	writeResult(w, done, err)
 }
@@ -179,7 +179,7 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 func (s *Server) createInvitation(w http.ResponseWriter, r *http.Request) {
 	var body api.InvitationRequest
 	if readBody(w, r, &body) {
-		invitation, err := s.config.Cluster.Invite(body.Auto)
+		invitation, err := s.config.Cluster.Invite(body.AutoApprove)
 		writeResult(w, invitation, err)
 	}
 }
@@ -187,7 +187,7 @@ func (s *Server) createInvitation(w http.ResponseWriter, r *http.Request) {
 func (s *Server) getOrPatchInvitation(w http.ResponseWriter, r *http.Request) {
 	var body api.InvitationRequest
 	if r.Method != http.MethodPatch || readBody(w, r, &body) {
-		found, err := s.config.Cluster.Invitation(r.PathValue("invitation"), body.State)
+		found, err := s.config.Cluster.GetOrDecideInvitation(r.PathValue("invitation"), body.State)
 		writeResult(w, found, err)
 	}
 }
@@ -223,7 +223,7 @@ func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err
 			len(subject), rbac.MaxSubjectBytes)
 	}
 	s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) {
-		if t.Keys[subject].Name != "" {
+		if t.APIKeys[subject].Name != "" {
 			err = fmt.Errorf("%w: %q is the name of a key; give key:%[2]s", catalog.ErrInvalid, subject)
 		}
 		unknownKey = t.IsUnknownKey(subject)
@@ -236,7 +236,7 @@ func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
 	// its expiry would cancel the request and truncate the backup
 	_ = http.NewResponseController(w).SetReadDeadline(time.Time{})
 	// Backup writes any error to the stream
-	_ = s.config.Backup(r.Context(), perWriteTimeoutWriter{w})
+	_ = s.config.WriteBackup(r.Context(), perWriteTimeoutWriter{w})
 }
 
 // A perWriteTimeoutWriter applies responseTimeout to each write instead of the whole response.

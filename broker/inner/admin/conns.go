@@ -20,31 +20,31 @@ import (
 // idle connection. Authentication protects only a limited number of connections, so no client can
 // lock others out by holding connections open.
 type connTable struct {
-	mu       sync.Mutex
-	byConn   map[net.Conn]*connInfo
-	accepted uint64 // total number of connections accepted
+	mu            sync.Mutex
+	byConn        map[net.Conn]*connInfo
+	acceptedCount uint64 // total number of connections accepted
 }
 
-// A connInfo is the state of one connection. The field viaSocket is immutable, and the others are
+// A connInfo is the state of one connection. The field viaUnixSocket is immutable, and the others are
 // guarded by connTable.mu.
 type connInfo struct {
 	// order of acceptance; lower is older
-	sequence  uint64
-	state     http.ConnState
-	protected bool   // the connection is evicted only while it is idle
-	tenant    string // tenant whose credential protected the connection
-	viaSocket bool   // root or the broker's user connected through the Unix socket
+	acceptOrder       uint64
+	state             http.ConnState
+	evictionProtected bool   // the connection is evicted only while it is idle
+	tenant            string // tenant whose credential protected the connection
+	viaUnixSocket     bool   // root or the broker's user connected through the Unix socket
 }
 
 // Limits on the connections that authentication protects from eviction. Further authenticated
 // connections are served, but are evicted like unauthenticated connections.
 const (
-	maxProtectedConns          = maxConnections * 3 / 4
-	maxProtectedConnsPerTenant = maxProtectedConns / 2
+	maxEvictionProtectedConns          = maxConnections * 3 / 4
+	maxEvictionProtectedConnsPerTenant = maxEvictionProtectedConns / 2
 )
 
-// connInfoKey is the context key for a connection's *connInfo.
-type connInfoKey struct{}
+// connInfoContextKey is the context key for a connection's *connInfo.
+type connInfoContextKey struct{}
 
 // add registers a new connection, and evicts a connection if the table is full. It closes a Unix
 // socket connection from any user other than root and the broker's own. It is the http.Server's
@@ -52,20 +52,20 @@ type connInfoKey struct{}
 func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.accepted++
-	added := &connInfo{sequence: p.accepted}
+	p.acceptedCount++
+	added := &connInfo{acceptOrder: p.acceptedCount}
 	if socket, ok := c.(*net.UnixConn); ok {
-		added.viaSocket = isOwnerOrRoot(socket)
-		if !added.viaSocket {
+		added.viaUnixSocket = isOwnerOrRoot(socket)
+		if !added.viaUnixSocket {
 			c.Close()
 		}
-		added.protected = true
+		added.evictionProtected = true
 	}
 	if len(p.byConn) >= maxConnections {
 		victim := c // if all others are protected and active, which requires socket clients
 		var victimInfo *connInfo
 		for other, info := range p.byConn {
-			evictable := !info.protected || info.state == http.StateIdle
+			evictable := !info.evictionProtected || info.state == http.StateIdle
 			if evictable && (victimInfo == nil || info.evictsBefore(victimInfo)) {
 				victim, victimInfo = other, info
 			}
@@ -74,15 +74,15 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 		delete(p.byConn, victim)
 	}
 	p.byConn[c] = added
-	return context.WithValue(ctx, connInfoKey{}, added)
+	return context.WithValue(ctx, connInfoContextKey{}, added)
 }
 
 // evictsBefore reports whether c should be evicted in preference to other.
 func (c *connInfo) evictsBefore(other *connInfo) bool {
-	if c.protected != other.protected {
-		return !c.protected
+	if c.evictionProtected != other.evictionProtected {
+		return !c.evictionProtected
 	}
-	return c.sequence < other.sequence
+	return c.acceptOrder < other.acceptOrder
 }
 
 // setState records a connection's state and forgets a closed connection. It is the http.Server's
@@ -105,15 +105,15 @@ func (p *connTable) markAuthenticated(info *connInfo, tenant string) {
 	defer p.mu.Unlock()
 	all, ofTenant := 0, 0
 	for _, other := range p.byConn {
-		if other.protected {
+		if other.evictionProtected {
 			all++
 			if other.tenant == tenant {
 				ofTenant++
 			}
 		}
 	}
-	if !info.protected && all < maxProtectedConns && ofTenant < maxProtectedConnsPerTenant {
-		info.protected, info.tenant = true, tenant
+	if !info.evictionProtected && all < maxEvictionProtectedConns && ofTenant < maxEvictionProtectedConnsPerTenant {
+		info.evictionProtected, info.tenant = true, tenant
 	}
 }
 

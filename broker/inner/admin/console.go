@@ -38,11 +38,11 @@ var assetsVersion = sync.OnceValue(func() string {
 })
 
 const (
-	// versionHeader is the response header that carries assetsVersion.
-	versionHeader = "Felix-Console"
-	// redirectPathPrefix, followed by the tenant name, is the path of the tenant's OAuth redirect
+	// assetsVersionHeader is the response header that carries assetsVersion.
+	assetsVersionHeader = "Felix-Console"
+	// oauthRedirectPathPrefix, followed by the tenant name, is the path of the tenant's OAuth redirect
 	// URI.
-	redirectPathPrefix = "/console/return/"
+	oauthRedirectPathPrefix = "/console/return/"
 	// contentSecurityPolicy allows only the console's own files, and forbids turning strings into
 	// HTML or code.
 	contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
@@ -51,23 +51,23 @@ const (
 )
 
 func (s *Server) registerConsoleRoutes() {
-	s.handle("GET /console/", serveAsset)
-	s.handle("GET /console/session", s.getSession)
-	s.handle("POST /console/session", s.signInByKey)
-	s.handle("DELETE /console/session", s.signOut)
-	s.handle("POST /console/authorize/{tenant}", s.codeFlowHandler(s.beginCodeFlow))
-	s.handle("POST /console/redeem/{tenant}", s.codeFlowHandler(s.signInByCode))
-	s.handle("GET /v1/problem-kinds", listProblemKinds)
+	s.registerRoute("GET /console/", serveAsset)
+	s.registerRoute("GET /console/session", s.getSession)
+	s.registerRoute("POST /console/session", s.signInWithAPIKey)
+	s.registerRoute("DELETE /console/session", s.signOut)
+	s.registerRoute("POST /console/authorize/{tenant}", s.codeFlowHandler(s.beginCodeFlow))
+	s.registerRoute("POST /console/redeem/{tenant}", s.codeFlowHandler(s.signInWithAuthCode))
+	s.registerRoute("GET /v1/problem-kinds", listProblemKinds)
 }
 
-// accepts reports whether r is a GET request whose Accept header includes mediaType.
-func accepts(r *http.Request, mediaType string) bool {
+// acceptsMediaType reports whether r is a GET request whose Accept header includes mediaType.
+func acceptsMediaType(r *http.Request, mediaType string) bool {
 	return r.Method == http.MethodGet && strings.Contains(r.Header.Get("Accept"), mediaType)
 }
 
 func serveAsset(w http.ResponseWriter, r *http.Request) {
 	name := strings.TrimPrefix(r.URL.Path, "/console/")
-	if name == "" || strings.HasPrefix(r.URL.Path, redirectPathPrefix) {
+	if name == "" || strings.HasPrefix(r.URL.Path, oauthRedirectPathPrefix) {
 		name = "index.html"
 	}
 	content, err := assets.ReadFile("console/" + name)
@@ -85,8 +85,8 @@ func serveAsset(w http.ResponseWriter, r *http.Request) {
 
 func listProblemKinds(w http.ResponseWriter, _ *http.Request) {
 	var kinds api.List[api.ProblemKind]
-	for _, k := range health.Kinds {
-		kinds.Items = append(kinds.Items, api.ProblemKind{Code: k.Code, Title: k.Title, Page: k.HelpPage()})
+	for _, k := range health.ProblemKinds {
+		kinds.Items = append(kinds.Items, api.ProblemKind{Code: k.Code, Title: k.Title, HelpPage: k.HelpPage()})
 	}
 	writeJSON(w, http.StatusOK, kinds)
 }
@@ -101,18 +101,18 @@ const (
 
 // An eventStreamLimiter counts the open event streams and enforces their limits.
 type eventStreamLimiter struct {
-	mu     sync.Mutex
-	total  int
-	byHost map[string]int
+	mu        sync.Mutex
+	openCount int
+	byHost    map[string]int
 }
 
 func (f *eventStreamLimiter) tryAcquire(host string) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.total == maxEventStreams || f.byHost[host] == maxEventStreamsPerHost {
+	if f.openCount == maxEventStreams || f.byHost[host] == maxEventStreamsPerHost {
 		return false
 	}
-	f.total++
+	f.openCount++
 	f.byHost[host]++
 	return true
 }
@@ -120,24 +120,24 @@ func (f *eventStreamLimiter) tryAcquire(host string) bool {
 func (f *eventStreamLimiter) release(host string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.total--
+	f.openCount--
 	f.byHost[host]--
 	if f.byHost[host] == 0 {
 		delete(f.byHost, host)
 	}
 }
 
-// An eventSource returns the body and ID of the next event for a request. The argument lastID is
+// An nextEventFunc returns the body and ID of the next event for a request. The argument lastID is
 // the ID of the previous event, or "" for the first event.
-type eventSource func(r *http.Request, lastID string) (body any, id string, err error)
+type nextEventFunc func(r *http.Request, lastID string) (body any, id string, err error)
 
 // serveEvents returns a handler that sends one JSON response or, if the client accepts server-sent
 // events, one event per interval. The caller is authorized again for each event. An error closes
 // the stream, and the client receives the error when it reconnects.
-func (s *Server) serveEvents(interval time.Duration, next eventSource) http.HandlerFunc {
+func (s *Server) serveEvents(interval time.Duration, next nextEventFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		body, id, err := next(r, r.Header.Get("Last-Event-ID"))
-		if err != nil || !accepts(r, "text/event-stream") {
+		if err != nil || !acceptsMediaType(r, "text/event-stream") {
 			writeResult(w, body, err)
 			return
 		}
@@ -148,7 +148,7 @@ func (s *Server) serveEvents(interval time.Duration, next eventSource) http.Hand
 		}
 		w.Header().Set("Content-Type", "text/event-stream")
 		w.Header().Set("X-Accel-Buffering", "no") // stops nginx from buffering events
-		w.Header().Set(versionHeader, assetsVersion())
+		w.Header().Set(assetsVersionHeader, assetsVersion())
 		fmt.Fprintf(w, "retry: %d\n", interval.Milliseconds())
 		ticks := time.Tick(interval)
 		for err == nil && sendEvent(w, id, body) == nil && keepOpen {
@@ -156,7 +156,7 @@ func (s *Server) serveEvents(interval time.Duration, next eventSource) http.Hand
 			case <-ticks:
 			case <-r.Context().Done():
 				return
-			case <-s.closing.Done():
+			case <-s.shutdownCtx.Done():
 				return
 			}
 			err = s.authorize(r, rbac.RouteRequirements["GET "+r.Pattern])

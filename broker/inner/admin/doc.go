@@ -5,7 +5,7 @@
 // api. This package parses and authorizes requests and passes them to the catalog, to the shards, or
 // to the functions in Config. FLX1 traffic does not pass through it.
 //
-// Start reading at Listen, then Server.handle in auth.go, and then the helpers in rest.go.
+// Start reading at Listen, then Server.registerRoute in auth.go, and then the helpers in rest.go.
 //
 // # Routes
 //
@@ -73,7 +73,7 @@
 //
 // # Invariants
 //
-//  1. Every route has an entry in rbac.RouteRequirements. Unless the route is public, Server.handle
+//  1. Every route has an entry in rbac.RouteRequirements. Unless the route is public, Server.registerRoute
 //     checks the requirement before the handler runs. With "auth: any", every caller passes.
 //  2. Root and the user who runs the broker always have every permission on the Unix socket. This is
 //     how the first administrator is created, and how access is restored after the last is lost.

@@ -14,46 +14,46 @@ import (
 	"felix/broker/api"
 )
 
-// Doctor provides the diagnostics that `felix doctor` collects in addition to the status.
-type Doctor struct {
+// Diagnostics provides the diagnostics that `felix doctor` collects in addition to the status.
+type Diagnostics struct {
 	// CheckMachine runs the host checks on the broker's machine. It waits at most 2 s for the disk.
 	CheckMachine func() *machine.Report
 	// RecentLog returns the most recent lines of the broker's log. It is nil if the log is not
 	// retained.
 	RecentLog func() []byte
-	// StallDir is the directory in which the files named by api.StallFiles are saved when a
+	// StallDumpDir is the directory in which the files named by api.StallDumpFiles are saved when a
 	// watchdog fires.
-	StallDir string
+	StallDumpDir string
 }
 
-func (s *Server) registerDoctorRoutes() {
-	s.handle("GET /v1/machine", func(w http.ResponseWriter, _ *http.Request) {
-		writeJSON(w, http.StatusOK, s.config.Doctor.CheckMachine())
+func (s *Server) registerDiagnosticsRoutes() {
+	s.registerRoute("GET /v1/machine", func(w http.ResponseWriter, _ *http.Request) {
+		writeJSON(w, http.StatusOK, s.config.Diagnostics.CheckMachine())
 	})
-	s.handle("GET /debug/log", s.getRecentLog)
-	s.handle("GET /debug/stall", s.getStallFile)
+	s.registerRoute("GET /debug/log", s.getRecentLog)
+	s.registerRoute("GET /debug/stall", s.getStallDump)
 }
 
 func (s *Server) getRecentLog(w http.ResponseWriter, _ *http.Request) {
-	if s.config.Doctor.RecentLog == nil {
+	if s.config.Diagnostics.RecentLog == nil {
 		writeError(w, http.StatusNotFound, api.CodeNotFound,
 			"this broker is embedded in another program and keeps no log; see that program's log")
 		return
 	}
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-	w.Write(s.config.Doctor.RecentLog())
+	w.Write(s.config.Diagnostics.RecentLog())
 }
 
-// getStallFile returns a diagnostic file from the most recent stall, or status 204 if no stall has
+// getStallDump returns a diagnostic file from the most recent stall, or status 204 if no stall has
 // occurred.
-func (s *Server) getStallFile(w http.ResponseWriter, r *http.Request) {
+func (s *Server) getStallDump(w http.ResponseWriter, r *http.Request) {
 	name := r.FormValue("file")
-	if !slices.Contains(api.StallFiles(), name) {
+	if !slices.Contains(api.StallDumpFiles(), name) {
 		writeError(w, http.StatusBadRequest, api.CodeInvalidRequest,
-			fmt.Sprintf("file is %.40q; give one of %s", name, strings.Join(api.StallFiles(), ", ")))
+			fmt.Sprintf("file is %.40q; give one of %s", name, strings.Join(api.StallDumpFiles(), ", ")))
 		return
 	}
-	file, err := os.Open(filepath.Join(s.config.Doctor.StallDir, name))
+	file, err := os.Open(filepath.Join(s.config.Diagnostics.StallDumpDir, name))
 	switch {
 	case errors.Is(err, os.ErrNotExist):
 		w.WriteHeader(http.StatusNoContent)

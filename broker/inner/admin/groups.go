@@ -18,24 +18,24 @@ import (
 	"felix/wal/record"
 )
 
-// shortDuration removes trailing zero units from a formatted duration, so that "2h0m0s" becomes
+// zeroUnitTrimmer removes trailing zero units from a formatted duration, so that "2h0m0s" becomes
 // "2h".
-var shortDuration = strings.NewReplacer("h0m0s", "h", "m0s", "m")
+var zeroUnitTrimmer = strings.NewReplacer("h0m0s", "h", "m0s", "m")
 
 // A groupHandler serves one request about the consumer groups of a stream. A method that reports
 // failure has already written the error response.
 type groupHandler struct {
-	service  *service.Service
-	w        http.ResponseWriter
-	r        *http.Request // its context expires after trimTimeout
-	stream   *shard.Stream
-	group    string // name of the group; empty if the request names none
-	progress string // describes the changes that were applied so far; empty for none
+	service        *service.Service
+	w              http.ResponseWriter
+	r              *http.Request // its context expires after shardRequestTimeout
+	stream         *shard.Stream
+	group          string // name of the group; empty if the request names none
+	appliedSummary string // describes the changes that were applied so far; empty for none
 }
 
-// withGroups returns a handler that looks up the stream in the path and calls serve. It rejects
+// withGroupHandler returns a handler that looks up the stream in the path and calls serve. It rejects
 // in-memory streams, which cannot have consumer groups.
-func (s *Server) withGroups(serve func(c *groupHandler)) http.HandlerFunc {
+func (s *Server) withGroupHandler(serve func(c *groupHandler)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		stream, err := s.findStream(r)
 		if err == nil && !stream.Config.Durable {
@@ -46,7 +46,7 @@ func (s *Server) withGroups(serve func(c *groupHandler)) http.HandlerFunc {
 			writeFailure(w, err)
 			return
 		}
-		ctx, cancel := context.WithTimeout(r.Context(), trimTimeout)
+		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 		defer cancel()
 		serve(&groupHandler{service: s.config.Service, w: w, r: r.WithContext(ctx), stream: stream, group: r.PathValue("group")})
 	}
@@ -73,13 +73,13 @@ func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) s
 	changes := op != shard.GroupDescribe && op != shard.GroupListDeadLetters
 	if err := c.service.DoGroups(c.r.Context(), shards, responses); err != nil {
 		if changes {
-			c.addProgress("the change may have been applied to some shards")
+			c.appendToSummary("the change may have been applied to some shards")
 		}
 		c.fail(err)
 		return nil, false
 	}
 	if changes {
-		c.countProgress(responses)
+		c.summarizeOutcomes(responses)
 	}
 	for i, r := range responses {
 		var failure *service.Error
@@ -87,8 +87,8 @@ func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) s
 			continue
 		}
 		message := failure.Message
-		if c.progress != "" {
-			writeIncomplete(c.w, c.progress, message)
+		if c.appliedSummary != "" {
+			writePartialFailure(c.w, c.appliedSummary, message)
 			return nil, false
 		}
 		switch failure.Kind {
@@ -106,8 +106,8 @@ func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) s
 	return responses, true
 }
 
-// countProgress records how many of the requests for one change took effect, or may have.
-func (c *groupHandler) countProgress(requests []*shard.GroupRequest) {
+// summarizeOutcomes records how many of the requests for one change took effect, or may have.
+func (c *groupHandler) summarizeOutcomes(requests []*shard.GroupRequest) {
 	applied, unknown := 0, 0
 	for _, r := range requests {
 		switch r.Outcome {
@@ -119,17 +119,17 @@ func (c *groupHandler) countProgress(requests []*shard.GroupRequest) {
 			unknown++
 		}
 	}
-	change := groupChangeNames[requests[0].Op]
+	change := groupOpResultPhrases[requests[0].Op]
 	if applied > 0 {
-		c.addProgress(fmt.Sprintf("%d of %d %s", applied, len(requests), change))
+		c.appendToSummary(fmt.Sprintf("%d of %d %s", applied, len(requests), change))
 	}
 	if unknown > 0 {
-		c.addProgress(fmt.Sprintf("possibly %d of %d %s", unknown, len(requests), change))
+		c.appendToSummary(fmt.Sprintf("possibly %d of %d %s", unknown, len(requests), change))
 	}
 }
 
-// groupChangeNames completes the phrase "N of M ..." in the progress message of each operation.
-var groupChangeNames = map[shard.GroupOp]string{
+// groupOpResultPhrases completes the phrase "N of M ..." in the progress message of each operation.
+var groupOpResultPhrases = map[shard.GroupOp]string{
 	shard.GroupSeek:              "shards have the new position",
 	shard.GroupConfigure:         "shards have the new settings",
 	shard.GroupDelete:            "shards have deleted the group",
@@ -137,24 +137,24 @@ var groupChangeNames = map[shard.GroupOp]string{
 	shard.GroupDiscardDeadLetter: "dead letters were discarded",
 }
 
-func (c *groupHandler) addProgress(text string) {
-	if c.progress != "" {
-		c.progress += "; "
+func (c *groupHandler) appendToSummary(text string) {
+	if c.appliedSummary != "" {
+		c.appliedSummary += "; "
 	}
-	c.progress += text
+	c.appliedSummary += text
 }
 
 // fail responds with err, and with the changes that were applied before it.
 func (c *groupHandler) fail(err error) {
-	if c.progress == "" {
+	if c.appliedSummary == "" {
 		writeFailure(c.w, err)
 		return
 	}
-	writeIncomplete(c.w, c.progress, err.Error())
+	writePartialFailure(c.w, c.appliedSummary, err.Error())
 }
 
-// writeIncomplete reports that a request failed after it had made the given progress.
-func writeIncomplete(w http.ResponseWriter, progress, cause string) {
+// writePartialFailure reports that a request failed after it had made the given progress.
+func writePartialFailure(w http.ResponseWriter, progress, cause string) {
 	writeError(w, http.StatusServiceUnavailable, api.CodeIncomplete, progress+"; then: "+cause)
 }
 
@@ -183,7 +183,7 @@ func (c *groupHandler) readPage(selection shard.GroupSelection) (groups []api.Gr
 		if g.MaxInFlight == 0 && g.RetryDelays == nil {
 			g.MaxInFlight = v.Config.MaxInFlight
 			for _, delay := range v.Config.RetryDelays {
-				g.RetryDelays = append(g.RetryDelays, shortDuration.Replace(delay.String()))
+				g.RetryDelays = append(g.RetryDelays, zeroUnitTrimmer.Replace(delay.String()))
 			}
 		}
 		addGroupShard(g, c.stream.Shards[v.Shard], &v.GroupInfo)
@@ -195,10 +195,10 @@ func (c *groupHandler) readPage(selection shard.GroupSelection) (groups []api.Gr
 func addGroupShard(g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
 	records := api.GroupCounts{
 		Lag: uint64(i.Tail - i.NextOffset), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
-		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, Lost: i.LostRecords,
+		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, LostRecords: i.LostRecords,
 	}
 	if page, _, err := shard.ReadOffCore(i.Position, i.Tail, 1, 1); err == nil && len(page) > 0 {
-		records.OldestTime = time.UnixMicro(page[0].AppendMicros).UTC()
+		records.OldestUnprocessedTime = time.UnixMicro(page[0].AppendMicros).UTC()
 	}
 	g.Shards = append(g.Shards, api.GroupShard{
 		Shard: shard.Index(), Position: uint64(i.Position), Tail: uint64(i.Tail), GroupCounts: records,
@@ -208,9 +208,9 @@ func addGroupShard(g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
 	g.AwaitingRedelivery += records.AwaitingRedelivery
 	g.DeadLetters += records.DeadLetters
 	g.DeadLetterBytes += records.DeadLetterBytes
-	g.Lost += records.Lost
-	if at := records.OldestTime; !at.IsZero() && (g.OldestTime.IsZero() || at.Before(g.OldestTime)) {
-		g.OldestTime = at
+	g.LostRecords += records.LostRecords
+	if at := records.OldestUnprocessedTime; !at.IsZero() && (g.OldestUnprocessedTime.IsZero() || at.Before(g.OldestUnprocessedTime)) {
+		g.OldestUnprocessedTime = at
 	}
 }
 
@@ -290,7 +290,7 @@ func (c *groupHandler) seekGroup() {
 
 // seek moves the group to the position in the request. With ifNew, it skips the shards in which the
 // group already exists. The result moved reports whether any shard was changed.
-func (c *groupHandler) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool) {
+func (c *groupHandler) seek(body *api.GroupRequest, onlyIfNew bool) (moved, ok bool) {
 	shards := c.stream.Shards
 	if body.Shard != nil {
 		if int(*body.Shard) >= len(shards) {
@@ -329,7 +329,7 @@ func (c *groupHandler) seek(body *api.GroupRequest, ifNew bool) (moved, ok bool)
 		}
 	}
 	responses, ok := c.sendToShards(shards, func(i int) shard.GroupRequest {
-		return shard.GroupRequest{Op: shard.GroupSeek, Start: starts[i], OnlyIfNewGroup: ifNew}
+		return shard.GroupRequest{Op: shard.GroupSeek, Start: starts[i], OnlyIfNewGroup: onlyIfNew}
 	})
 	return slices.ContainsFunc(responses, func(r *shard.GroupRequest) bool { return r.Applied }), ok
 }
@@ -451,9 +451,9 @@ func (c *groupHandler) fetchDeadLetters() (responses []*shard.GroupRequest, ok b
 	})
 }
 
-// removeDeadLetters returns a handler that redrives or discards, depending on op, one dead letter
+// redriveOrDiscardHandler returns a handler that redrives or discards, depending on op, one dead letter
 // or all dead letters.
-func removeDeadLetters(op shard.GroupOp) func(c *groupHandler) {
+func redriveOrDiscardHandler(op shard.GroupOp) func(c *groupHandler) {
 	return func(c *groupHandler) {
 		var body api.DeadLetterRequest
 		if !readBody(c.w, c.r, &body) {
@@ -502,9 +502,9 @@ func removeDeadLetters(op shard.GroupOp) func(c *groupHandler) {
 				c.rejectInvalid("shard %d has no dead letter at offset %d; list them first", index, *body.Offset)
 				return
 			}
-			c.progress = "" // one total replaces the counts of the batches
-			c.addProgress(fmt.Sprintf("%d of %d %s", first+len(batch), len(offsets), groupChangeNames[op]))
+			c.appliedSummary = "" // one total replaces the counts of the batches
+			c.appendToSummary(fmt.Sprintf("%d of %d %s", first+len(batch), len(offsets), groupOpResultPhrases[op]))
 		}
-		writeJSON(c.w, http.StatusOK, api.DeadLetterResult{Changed: len(offsets)})
+		writeJSON(c.w, http.StatusOK, api.DeadLetterResult{AffectedCount: len(offsets)})
 	}
 }

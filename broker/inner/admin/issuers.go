@@ -31,19 +31,19 @@ func (s *Server) createIssuer(w http.ResponseWriter, r *http.Request) {
 	change := rbac.Change{Issuer: &body}
 	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
 		_, existed = t.Issuers[body.URL]
-		_, err = t.Check(callerOf(r).grants, &change)
+		_, err = t.CheckChange(callerOf(r).grants, &change)
 	})
 	if err == nil {
-		_, err = s.config.Providers.FetchNow(r.Context(), &body)
+		_, err = s.config.ProviderKeys.FetchNow(r.Context(), &body)
 		if !errors.Is(err, rbac.ErrInvalid) {
-			_, err = s.changeAccess(r, change)
+			_, err = s.applyRBACChange(r, change)
 		}
 	}
 	writeCreated(w, !existed, body, err)
 }
 
 func (s *Server) deleteIssuer(w http.ResponseWriter, r *http.Request) {
-	_, err := s.changeAccess(r, rbac.Change{Issuer: &rbac.Issuer{URL: r.PathValue("issuer")}, Remove: true})
+	_, err := s.applyRBACChange(r, rbac.Change{Issuer: &rbac.Issuer{URL: r.PathValue("issuer")}, Remove: true})
 	writeNoContent(w, err)
 }
 
@@ -62,7 +62,7 @@ func (s *Server) testIssuer(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, fmt.Errorf("issuer %w: %q", rbac.ErrNotFound, r.PathValue("issuer")))
 		return
 	}
-	keys, err := s.config.Providers.FetchNow(r.Context(), &issuer)
+	keys, err := s.config.ProviderKeys.FetchNow(r.Context(), &issuer)
 	if err != nil {
 		writeFailure(w, fmt.Errorf("%w; %w", err, errBusy))
 		return

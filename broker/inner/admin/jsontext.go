@@ -9,9 +9,9 @@ import (
 	"unicode/utf8"
 )
 
-// checkJSONText rejects JSON with invalid UTF-8 or an unpaired surrogate escape. encoding/json
+// checkJSONUnicode rejects JSON with invalid UTF-8 or an unpaired surrogate escape. encoding/json
 // would replace either with U+FFFD, which changes keys and payloads and makes distinct ones equal.
-func checkJSONText(text []byte) error {
+func checkJSONUnicode(text []byte) error {
 	if !utf8.Valid(text) {
 		return errors.New("it is not valid UTF-8; send binary data in a base64 field")
 	}
@@ -20,12 +20,12 @@ func checkJSONText(text []byte) error {
 		if text[i] != '\\' {
 			continue
 		}
-		first := unicodeEscape(text[i:])
+		first := parseUnicodeEscape(text[i:])
 		if !utf16.IsSurrogate(first) {
 			i++ // skip the escaped character, which may be a backslash
 			continue
 		}
-		second := unicodeEscape(text[i+escapeBytes:])
+		second := parseUnicodeEscape(text[i+escapeBytes:])
 		if utf16.DecodeRune(first, second) == unicode.ReplacementChar {
 			return fmt.Errorf("byte %d starts an unpaired surrogate, which UTF-8 cannot encode; "+
 				"send binary data in a base64 field", i)
@@ -35,8 +35,8 @@ func checkJSONText(text []byte) error {
 	return nil
 }
 
-// unicodeEscape returns the value of the \uXXXX escape that text starts with, or 0 if there is none.
-func unicodeEscape(text []byte) rune {
+// parseUnicodeEscape returns the value of the \uXXXX escape that text starts with, or 0 if there is none.
+func parseUnicodeEscape(text []byte) rune {
 	if len(text) < 6 || text[0] != '\\' || text[1] != 'u' {
 		return 0
 	}

@@ -30,15 +30,15 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	ttlSeconds := *cmp.Or(body.ExpiresInSeconds, new(int64(defaultKeyTTLSeconds)))
-	oldTTLSeconds := *cmp.Or(body.OldExpiresInSeconds, new(int64))
+	oldTTLSeconds := *cmp.Or(body.OldSecretExpiresInSeconds, new(int64))
 	if min(ttlSeconds, oldTTLSeconds) < 0 || max(ttlSeconds, oldTTLSeconds) > maxKeyTTLSeconds {
 		writeInvalid(w, "expires_in_seconds is %d and old_expires_in_seconds is %d; both must be from 0 to %d",
 			ttlSeconds, oldTTLSeconds, maxKeyTTLSeconds)
 		return
 	}
-	var current rbac.Key
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { current = t.Keys[body.Name] })
-	if current.Name == "" && body.OldExpiresInSeconds != nil {
+	var current rbac.APIKey
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { current = t.APIKeys[body.Name] })
+	if current.Name == "" && body.OldSecretExpiresInSeconds != nil {
 		writeFailure(w, fmt.Errorf("key %w: %q; only an existing key can be rotated", rbac.ErrNotFound, body.Name))
 		return
 	}
@@ -47,30 +47,30 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 	text := api.FormatKey(r.PathValue("tenant"), body.Name, secret)
 	hash := sha256.Sum256([]byte(text))
 	now := s.config.Now().Unix()
-	k := rbac.Key{Name: body.Name, Hash: hash[:]}
+	k := rbac.APIKey{Name: body.Name, Hash: hash[:]}
 	if ttlSeconds > 0 {
 		k.ExpiresUnix = now + ttlSeconds
 	}
 	if oldTTLSeconds > 0 {
 		k.PreviousExpiresUnix = min(now+oldTTLSeconds, cmp.Or(current.ExpiresUnix, now+oldTTLSeconds))
 	}
-	_, err := s.changeAccess(r, rbac.Change{Key: &k, CreateOnly: body.OldExpiresInSeconds == nil})
+	_, err := s.applyRBACChange(r, rbac.Change{Key: &k, CreateOnly: body.OldSecretExpiresInSeconds == nil})
 	response := keyJSON(k)
 	response.Key = text
 	writeCreated(w, true, response, err)
 }
 
 func (s *Server) deleteKey(w http.ResponseWriter, r *http.Request) {
-	_, err := s.changeAccess(r, rbac.Change{Key: &rbac.Key{Name: r.PathValue("key")}, Remove: true})
+	_, err := s.applyRBACChange(r, rbac.Change{Key: &rbac.APIKey{Name: r.PathValue("key")}, Remove: true})
 	writeNoContent(w, err)
 }
 
-func keyJSON(k rbac.Key) api.Key {
+func keyJSON(k rbac.APIKey) api.Key {
 	return api.Key{
-		Name:         k.Name,
-		Principal:    "key:" + k.Name,
-		ExpiresAt:    unixTimeOrZero(k.ExpiresUnix),
-		OldExpiresAt: unixTimeOrZero(k.PreviousExpiresUnix),
+		Name:               k.Name,
+		Principal:          "key:" + k.Name,
+		ExpiresAt:          unixTimeOrZero(k.ExpiresUnix),
+		OldSecretExpiresAt: unixTimeOrZero(k.PreviousExpiresUnix),
 	}
 }
 
@@ -83,8 +83,8 @@ func unixTimeOrZero(seconds int64) time.Time {
 }
 
 func keysOf(t *rbac.Tenant, _ *rbac.Grants) (keys []api.Key) {
-	for _, name := range slices.Sorted(maps.Keys(t.Keys)) {
-		keys = append(keys, keyJSON(t.Keys[name]))
+	for _, name := range slices.Sorted(maps.Keys(t.APIKeys)) {
+		keys = append(keys, keyJSON(t.APIKeys[name]))
 	}
 	return keys
 }
@@ -104,7 +104,7 @@ func (s *Server) changeDenylist(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	remove := r.Method == http.MethodDelete
-	revision, err := s.changeAccess(r, rbac.Change{Deny: body.PrincipalID, Remove: remove})
+	revision, err := s.applyRBACChange(r, rbac.Change{DenySubject: body.PrincipalID, Remove: remove})
 	if remove {
 		writeNoContent(w, err)
 	} else {
@@ -115,7 +115,7 @@ func (s *Server) changeDenylist(w http.ResponseWriter, r *http.Request) {
 func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.SigningKey) {
 	keys := s.config.Sessions.Config()
 	for _, k := range keys.SigningKeys(t).Keys {
-		list = append(list, api.SigningKey{KID: k.KeyID, Active: k.KeyID == keys.KeyID(t.ActiveGeneration)})
+		list = append(list, api.SigningKey{KID: k.KeyID, Active: k.KeyID == keys.KeyID(t.ActiveSigningKeyGeneration)})
 	}
 	slices.SortFunc(list, func(a, b api.SigningKey) int { return cmp.Compare(a.KID, b.KID) })
 	return list
@@ -124,19 +124,19 @@ func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.Signi
 // createSigningKey creates an inactive signing key, so that verifiers can fetch its public key
 // before it signs any token. A tenant's first signing key is active immediately.
 func (s *Server) createSigningKey(w http.ResponseWriter, r *http.Request) {
-	generation, err := s.changeAccess(r, rbac.Change{SigningGeneration: new(uint64)})
+	generation, err := s.applyRBACChange(r, rbac.Change{SigningKeyGeneration: new(uint64)})
 	response := api.SigningKey{KID: s.config.Sessions.Config().KeyID(generation)}
 	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-		response.Active = t.ActiveGeneration == generation
+		response.Active = t.ActiveSigningKeyGeneration == generation
 	})
 	writeCreated(w, true, response, err)
 }
 
 // activateOrDeleteSigningKey activates (POST) or deletes (DELETE) the signing key in the path.
 func (s *Server) activateOrDeleteSigningKey(w http.ResponseWriter, r *http.Request) {
-	generation, err := auth.GenerationOf(r.PathValue("kid"))
+	generation, err := auth.ParseKeyGeneration(r.PathValue("kid"))
 	if err == nil {
-		_, err = s.changeAccess(r, rbac.Change{SigningGeneration: &generation, Remove: r.Method == http.MethodDelete})
+		_, err = s.applyRBACChange(r, rbac.Change{SigningKeyGeneration: &generation, Remove: r.Method == http.MethodDelete})
 	}
 	if r.Method == http.MethodDelete {
 		writeNoContent(w, err)

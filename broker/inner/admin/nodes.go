@@ -19,17 +19,17 @@ import (
 // individual shards, but felix moves a shard's whole lane.
 
 func (s *Server) registerNodeRoutes() {
-	s.handle("GET /v1/nodes", s.listNodes)
-	s.handle("GET /v1/nodes/{node}", s.getNode)
-	s.handle("POST /v1/nodes/{node}/drain", s.nodeCommand("drain"))
-	s.handle("POST /v1/nodes/{node}/deregister", s.nodeCommand("remove"))
-	s.handle("GET /v1/shard-assignments", s.listShards)
-	s.handle("POST /v1/shard-moves", s.moveShard)
+	s.registerRoute("GET /v1/nodes", s.listNodes)
+	s.registerRoute("GET /v1/nodes/{node}", s.getNode)
+	s.registerRoute("POST /v1/nodes/{node}/drain", s.nodeCommandHandler("drain"))
+	s.registerRoute("POST /v1/nodes/{node}/deregister", s.nodeCommandHandler("remove"))
+	s.registerRoute("GET /v1/shard-assignments", s.listShards)
+	s.registerRoute("POST /v1/shard-moves", s.moveShard)
 	const shard = "/{tenant}/{namespace}/{stream}/{shard}"
-	s.handle("DELETE /v1/shard-moves"+shard, s.withShard(s.cancelMove))
-	s.handle("POST /v1/placement/abandon"+shard, s.withShard(s.abandonShard))
-	s.handle("POST /v1/placement/pause", s.placementCommand("pause"))
-	s.handle("POST /v1/placement/resume", s.placementCommand("resume"))
+	s.registerRoute("DELETE /v1/shard-moves"+shard, s.withShard(s.cancelMove))
+	s.registerRoute("POST /v1/placement/abandon"+shard, s.withShard(s.abandonShard))
+	s.registerRoute("POST /v1/placement/pause", s.placementCommandHandler("pause"))
+	s.registerRoute("POST /v1/placement/resume", s.placementCommandHandler("resume"))
 }
 
 func (s *Server) nodeViews() (all []api.NodeView) {
@@ -71,13 +71,13 @@ func (s *Server) getNode(w http.ResponseWriter, r *http.Request) {
 	writeResult(w, v, err)
 }
 
-// nodeCommand returns a handler that runs a cluster command on the node in the path and responds
+// nodeCommandHandler returns a handler that runs a cluster command on the node in the path and responds
 // with the node's new state.
-func (s *Server) nodeCommand(verb string) http.HandlerFunc {
+func (s *Server) nodeCommandHandler(verb string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		v, err := s.findNode(r)
 		if err == nil {
-			_, err = s.runCommand(r.Context(), &api.ClusterCommand{Verb: verb, Node: v.Node.NodeID})
+			_, err = s.runClusterCommand(r.Context(), &api.ClusterCommand{Verb: verb, Node: v.Node.NodeID})
 		}
 		if updated, findErr := s.findNode(r); findErr == nil {
 			v = updated
@@ -88,9 +88,9 @@ func (s *Server) nodeCommand(verb string) http.HandlerFunc {
 	}
 }
 
-// assignmentLookup takes a snapshot of the cluster and returns a function that looks up a shard's
+// newAssignmentLookup takes a snapshot of the cluster and returns a function that looks up a shard's
 // leader and replicas in it.
-func (s *Server) assignmentLookup() func(*shard.Shard) api.Assignment {
+func (s *Server) newAssignmentLookup() func(*shard.Shard) api.Assignment {
 	report, lanes := s.clusterReport(), map[uint64]api.LaneReport{}
 	for _, lane := range report.Lanes {
 		lanes[lane.ID] = lane
@@ -122,7 +122,7 @@ func (s *Server) assignmentLookup() func(*shard.Shard) api.Assignment {
 }
 
 func (s *Server) listShards(w http.ResponseWriter, r *http.Request) {
-	assignmentOf, leader := s.assignmentLookup(), r.FormValue("leader")
+	assignmentOf, leader := s.newAssignmentLookup(), r.FormValue("leader")
 	writeList(w, r, func(p catalog.Page) (page []*shard.Shard, next string, err error) {
 		page, next = catalog.Paginate(slices.DeleteFunc(s.config.Catalog.Shards(), func(shard *shard.Shard) bool {
 			return leader != "" && assignmentOf(shard).Leader != leader
@@ -153,15 +153,15 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 	}
 	v := n.View()
 	command := api.ClusterCommand{Verb: "move", Lane: shard.LaneID(), Node: m.Destination, DryRun: m.DryRun}
-	done, err := s.runCommand(r.Context(), &command)
+	done, err := s.runClusterCommand(r.Context(), &command)
 	move := api.MoveResult{
-		Assignment: s.assignmentLookup()(shard),
-		Step:       "the shard is already on that node",
-		DryRun:     m.DryRun,
+		Assignment:  s.newAssignmentLookup()(shard),
+		Description: "the shard is already on that node",
+		DryRun:      m.DryRun,
 	}
 	if lane := v.Lane(shard.LaneID()); err == nil && len(done.Lanes) > 0 {
 		move.LaneShards = done.Lanes[0].HostedShards
-		move.Step = fmt.Sprintf("%s; all its %d shards move", done.Step, len(move.LaneShards))
+		move.Description = fmt.Sprintf("%s; all its %d shards move", done.Description, len(move.LaneShards))
 		if to, _ := v.NodeByName(m.Destination); to.Zone != "" && lane.ReplicaOn(to.ID) == nil {
 			move.ZonesBefore = v.Zones(lane, 0, 0)
 			move.ZonesAfter = v.Zones(lane, v.VoterToReplace(lane, to.ID), to.ID)
@@ -182,14 +182,14 @@ func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard
 		writeShardConflict(w, shard, api.CodeNotMoving, "is not moving, so there is nothing to cancel")
 		return
 	}
-	move := api.MoveResult{Assignment: s.assignmentLookup()(shard), Step: cmp.Or(step, new(placement.Step)).Reason}
+	move := api.MoveResult{Assignment: s.newAssignmentLookup()(shard), Description: cmp.Or(step, new(placement.Step)).Reason}
 	writeResult(w, move, err)
 }
 
 // abandonShard always responds with a conflict. A single shard cannot be abandoned, because
 // recovery applies to whole lanes.
 func (s *Server) abandonShard(w http.ResponseWriter, _ *http.Request, shard *shard.Shard) {
-	if leader := s.assignmentLookup()(shard).Leader; leader != "" {
+	if leader := s.newAssignmentLookup()(shard).Leader; leader != "" {
 		writeShardConflict(w, shard, api.CodeNotStranded, "is served by "+leader+", so its records are not abandoned")
 		return
 	}
@@ -240,13 +240,13 @@ func (s *Server) findShard(w http.ResponseWriter, m *api.MoveRequest) *shard.Sha
 	return nil
 }
 
-// placementCommand returns a handler that pauses or resumes placement. On a standalone broker it
+// placementCommandHandler returns a handler that pauses or resumes placement. On a standalone broker it
 // succeeds without any effect.
-func (s *Server) placementCommand(verb string) http.HandlerFunc {
+func (s *Server) placementCommandHandler(verb string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var err error
 		if s.clusterNode() != nil {
-			_, err = s.runCommand(r.Context(), &api.ClusterCommand{Verb: verb})
+			_, err = s.runClusterCommand(r.Context(), &api.ClusterCommand{Verb: verb})
 		}
 		writeResult(w, api.PlacementState{Paused: verb == "pause"}, err)
 	}

@@ -13,9 +13,9 @@ import (
 	"felix/broker/rbac"
 )
 
-// resourceBodies gives the request and response types of each resource. The key is the last segment
+// bodyTypesByResource gives the request and response types of each resource. The key is the last segment
 // of the route's path that is not a wildcard.
-var resourceBodies = map[string]struct {
+var bodyTypesByResource = map[string]struct {
 	request, response any
 	isCollection      bool // a GET of the resource itself returns a list of response
 }{
@@ -35,7 +35,7 @@ var resourceBodies = map[string]struct {
 	"discard":           {api.DeadLetterRequest{}, api.DeadLetterResult{}, false},
 	"caches":            {api.CacheRequest{}, api.Cache{}, true},
 	"policies":          {rbac.Rule{}, rbac.Rule{}, true},
-	"groupings":         {rbac.Grouping{}, rbac.Grouping{}, true},
+	"groupings":         {rbac.RoleBinding{}, rbac.RoleBinding{}, true},
 	"why":               {nil, api.AccessCheck{}, false},
 	"whoami":            {nil, api.Caller{}, false},
 	"keys":              {api.KeyRequest{}, api.Key{}, true},
@@ -62,76 +62,76 @@ var resourceBodies = map[string]struct {
 	"invitations":       {api.InvitationRequest{}, api.Invitation{}, false},
 	"local-denylist":    {api.LocalDenyRequest{}, api.LocalDenyResult{}, false},
 	"status":            {nil, health.Status{}, false},
-	"history":           {nil, health.Span{}, false},
+	"history":           {nil, health.HistoryRange{}, false},
 	"udp-probes":        {api.UDPProbe{}, nil, false},
 	"pause":             {nil, api.PlacementState{}, false},
 	"resume":            {nil, api.PlacementState{}, false},
 }
 
-// An object is a JSON object.
-type object = map[string]any
+// An jsonObject is a JSON object.
+type jsonObject = map[string]any
 
 // getOpenAPI returns an OpenAPI document that is generated from the registered routes.
 func (s *Server) getOpenAPI(w http.ResponseWriter, r *http.Request) {
-	paths := object{}
+	paths := jsonObject{}
 	for path, methods := range s.routes {
 		if !strings.HasPrefix(path, "/v1/") {
 			continue
 		}
 		var resource string
 		var named bool // the path ends in a wildcard, so it names a single item
-		parameters := []object{}
+		parameters := []jsonObject{}
 		for part := range strings.SplitSeq(path, "/") {
 			name, isWildcard := strings.CutPrefix(part, "{")
 			named = isWildcard
 			if isWildcard {
-				parameters = append(parameters, object{
-					"name": strings.TrimSuffix(name, "}"), "in": "path", "required": true, "schema": object{"type": "string"},
+				parameters = append(parameters, jsonObject{
+					"name": strings.TrimSuffix(name, "}"), "in": "path", "required": true, "schema": jsonObject{"type": "string"},
 				})
 			} else {
 				resource = part
 			}
 		}
-		operations := object{"parameters": parameters}
+		operations := jsonObject{"parameters": parameters}
 		for method := range methods {
 			need := rbac.RouteRequirements[method+" "+path]
 			operations[strings.ToLower(method)] = describeOperation(method, resource, named, need)
 		}
 		paths[path] = operations
 	}
-	writeJSON(w, http.StatusOK, object{
-		"openapi": "3.1.0", "info": object{"title": "felix", "version": "1"}, "paths": paths,
-		"security":   []object{{"token": []string{}}},
-		"components": object{"securitySchemes": object{"token": object{"type": "http", "scheme": "bearer"}}},
+	writeJSON(w, http.StatusOK, jsonObject{
+		"openapi": "3.1.0", "info": jsonObject{"title": "felix", "version": "1"}, "paths": paths,
+		"security":   []jsonObject{{"token": []string{}}},
+		"components": jsonObject{"securitySchemes": jsonObject{"token": jsonObject{"type": "http", "scheme": "bearer"}}},
 	})
 }
 
 // describeOperation returns the OpenAPI operation for a method on a resource or, if named is set,
 // on a single item of the resource.
-func describeOperation(method, resource string, named bool, need rbac.Requirement) object {
-	body := resourceBodies[resource]
+func describeOperation(method, resource string, singleItem bool, need rbac.Requirement) jsonObject {
+	body := bodyTypesByResource[resource]
 	responseSchema := schemaOf(reflect.TypeOf(body.response))
-	responses := object{"default": describeBody("an error", schemaOf(reflect.TypeFor[api.Error]()))}
-	operation := object{"summary": need.String(), "responses": responses}
+	responses := jsonObject{"default": describeBody("an error", schemaOf(reflect.TypeFor[api.Error]()))}
+	operation := jsonObject{"summary": need.String(), "responses": responses}
 	if need.Public {
-		operation["security"] = []object{}
+		operation["security"] = []jsonObject{}
 	}
 	// A DELETE has a body only if its path does not identify the item to delete.
-	deleteHasBody := !named && resource != "quota"
+	deleteHasBody := !singleItem && resource != "quota"
 	if body.request != nil && method != http.MethodGet && (method != http.MethodDelete || deleteHasBody) {
 		operation["requestBody"] = describeBody("", schemaOf(reflect.TypeOf(body.request)))
 	}
 	switch {
 	case method == http.MethodDelete || responseSchema == nil && method != http.MethodGet:
-		responses["204"] = object{"description": "success"}
-	case method == http.MethodGet && body.isCollection && !named:
-		responses["200"] = describeBody("one page of the list", object{"type": "object", "properties": object{
-			"items": object{"type": "array", "items": responseSchema}, "next_cursor": object{"type": "string"}}})
-		operation["parameters"] = []object{
-			{"name": "limit", "in": "query", "schema": object{"type": "integer"}},
-			{"name": "cursor", "in": "query", "schema": object{"type": "string"}}}
+		responses["204"] = jsonObject{"description": "success"}
+	case method == http.MethodGet && body.isCollection && !singleItem:
+		responses["200"] = describeBody("one page of the list", jsonObject{"type": "object", "properties": jsonObject{
+			"items": jsonObject{"type": "array", "items": responseSchema}, "next_cursor": jsonObject{"type": "string"}}})
+		operation["parameters"] = []jsonObject{
+			{"name": "limit", "in": "query", "schema": jsonObject{"type": "integer"}},
+			{"name": "cursor", "in": "query", "schema": jsonObject{"type": "string"}}}
 	case resource == "payload":
-		responses["200"] = object{"description": "the raw payload", "content": object{"application/octet-stream": object{}}}
+		responses["200"] = jsonObject{"description": "the raw payload", "content": jsonObject{"application/octet-stream": jsonObject{}}}
 	case method == http.MethodPost && resource == "records":
 		responses["201"] = describeBody("the position of the published record", schemaOf(reflect.TypeFor[api.RecordPosition]()))
 	case method == http.MethodPost:
@@ -144,47 +144,47 @@ func describeOperation(method, resource string, named bool, need rbac.Requiremen
 }
 
 // describeBody returns the OpenAPI description of a JSON body. A nil schema allows any JSON value.
-func describeBody(description string, schema object) object {
+func describeBody(description string, schema jsonObject) jsonObject {
 	if schema == nil {
-		schema = object{}
+		schema = jsonObject{}
 	}
-	return object{"description": description, "content": object{"application/json": object{"schema": schema}}}
+	return jsonObject{"description": description, "content": jsonObject{"application/json": jsonObject{"schema": schema}}}
 }
 
 // schemaOf returns the JSON schema of t, or nil if t is nil. It includes only struct fields that
 // have a json tag.
-func schemaOf(t reflect.Type) object {
+func schemaOf(t reflect.Type) jsonObject {
 	switch {
 	case t == nil:
 		return nil
 	case t == reflect.TypeFor[time.Time]():
-		return object{"type": "string", "format": "date-time"}
+		return jsonObject{"type": "string", "format": "date-time"}
 	case t == reflect.TypeFor[json.RawMessage]():
-		return object{}
+		return jsonObject{}
 	case t == reflect.TypeFor[[]byte]():
-		return object{"type": "string", "contentEncoding": "base64"}
+		return jsonObject{"type": "string", "contentEncoding": "base64"}
 	}
 	switch t.Kind() {
 	case reflect.Pointer:
 		return schemaOf(t.Elem())
 	case reflect.String:
-		return object{"type": "string"}
+		return jsonObject{"type": "string"}
 	case reflect.Bool:
-		return object{"type": "boolean"}
+		return jsonObject{"type": "boolean"}
 	case reflect.Float32, reflect.Float64:
-		return object{"type": "number"}
+		return jsonObject{"type": "number"}
 	case reflect.Map:
-		return object{"type": "object", "additionalProperties": schemaOf(t.Elem())}
+		return jsonObject{"type": "object", "additionalProperties": schemaOf(t.Elem())}
 	case reflect.Slice:
-		return object{"type": "array", "items": schemaOf(t.Elem())}
+		return jsonObject{"type": "array", "items": schemaOf(t.Elem())}
 	case reflect.Struct:
-		fields := object{}
+		fields := jsonObject{}
 		for _, f := range reflect.VisibleFields(t) {
 			if name, _, _ := strings.Cut(f.Tag.Get("json"), ","); name != "" && name != "-" {
 				fields[name] = schemaOf(f.Type)
 			}
 		}
-		return object{"type": "object", "properties": fields}
+		return jsonObject{"type": "object", "properties": fields}
 	}
-	return object{"type": "integer"}
+	return jsonObject{"type": "integer"}
 }

@@ -11,9 +11,9 @@ import (
 	"felix/broker/rbac"
 )
 
-// localCommands are the routes that act on this broker only, or that an operator needs when the
+// routesWithoutQuorum are the routes that act on this broker only, or that an operator needs when the
 // catalog has no quorum.
-var localCommands = map[string]bool{
+var routesWithoutQuorum = map[string]bool{
 	"POST /debug/pprof/":                                               true,
 	"POST /console/session":                                            true,
 	"POST /v1/reload":                                                  true,
@@ -31,7 +31,7 @@ var localCommands = map[string]bool{
 func changesCatalog(pattern string) bool {
 	return !strings.HasPrefix(pattern, "GET ") &&
 		!strings.Contains(pattern, "/streams/{stream}/") &&
-		!localCommands[pattern]
+		!routesWithoutQuorum[pattern]
 }
 
 // accessCheckRoute is read-only, but it requires a quorum because operators use it to confirm that
@@ -50,7 +50,7 @@ func (s *Server) withCurrentCatalog(
 	}
 	needsQuorum := changesCatalog(pattern) || pattern == accessCheckRoute
 	return func(w http.ResponseWriter, r *http.Request) {
-		if s.clusterNode() == nil || !needsQuorum && !s.namesUnknownObject(r) {
+		if s.clusterNode() == nil || !needsQuorum && !s.pathObjectIsMissing(r) {
 			handle(w, r)
 			return
 		}
@@ -71,9 +71,9 @@ func (s *Server) withCurrentCatalog(
 	}
 }
 
-// namesUnknownObject reports whether the local catalog lacks the tenant, namespace, stream or cache
+// pathObjectIsMissing reports whether the local catalog lacks the tenant, namespace, stream or cache
 // in the path of a request.
-func (s *Server) namesUnknownObject(r *http.Request) bool {
+func (s *Server) pathObjectIsMissing(r *http.Request) bool {
 	c := s.config.Catalog
 	tenant, namespace := r.PathValue("tenant"), r.PathValue("namespace")
 	var err error

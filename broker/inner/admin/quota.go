@@ -33,7 +33,7 @@ func (s *Server) putQuota(w http.ResponseWriter, r *http.Request) {
 	if r.Method != http.MethodDelete && !readBody(w, r, &body) {
 		return
 	}
-	_, err := s.changeAccess(r, rbac.Change{Quota: &body})
+	_, err := s.applyRBACChange(r, rbac.Change{Quota: &body})
 	switch {
 	case err != nil || r.Method == http.MethodDelete:
 		writeNoContent(w, err)

@@ -16,7 +16,7 @@ func TestOneTenantCannotTakeAllReadSlots(t *testing.T) {
 			r.SetPathValue("tenant", tenant)
 			return rs.run(r, func(context.Context) error { work(); return nil })
 		}
-		for range maxReaders {
+		for range maxConcurrentReads {
 			go read("greedy", func() { <-t.Context().Done() })
 		}
 		synctest.Wait()

@@ -30,24 +30,24 @@ const (
 	// The default and the maximum number of records in a page.
 	defaultPageRecords = 50
 	maxPageRecords     = 200
-	// pagePayloadBytes is the payload budget of a page. Each payload is truncated to this budget
+	// pagePayloadBudgetBytes is the payload budget of a page. Each payload is truncated to this budget
 	// divided by the page's record limit.
-	pagePayloadBytes = 128 << 10
-	// maxReaders and maxTenantReaders limit the concurrent requests that hold records in memory, in
+	pagePayloadBudgetBytes = 128 << 10
+	// maxConcurrentReads and maxConcurrentReadsPerTenant limit the concurrent requests that hold records in memory, in
 	// total and per tenant. Scans and downloads are limited separately, because a download lasts as
-	// long as its client takes to read it. Further requests wait for up to recordsTimeout.
-	maxReaders       = 4
-	maxTenantReaders = 2
-	// recordsTimeout limits a scan, including its wait for a slot, and a publish.
-	recordsTimeout = 8 * time.Second
-	// tailInterval is the time between the events of a live tail.
-	tailInterval = time.Second
+	// long as its client takes to read it. Further requests wait for up to recordRequestTimeout.
+	maxConcurrentReads          = 4
+	maxConcurrentReadsPerTenant = 2
+	// recordRequestTimeout limits a scan, including its wait for a slot, and a publish.
+	recordRequestTimeout = 8 * time.Second
+	// liveTailInterval is the time between the events of a live tail.
+	liveTailInterval = time.Second
 )
 
 func (s *Server) registerRecordRoutes() {
-	s.handle("GET"+recordsPath, s.serveEvents(tailInterval, s.listRecords))
-	s.handle("POST"+recordsPath, s.publishRecord)
-	s.handle("GET"+recordsPath+"/{shard}/{offset}/payload", s.getPayload)
+	s.registerRoute("GET"+recordsPath, s.serveEvents(liveTailInterval, s.listRecords))
+	s.registerRoute("POST"+recordsPath, s.publishRecord)
+	s.registerRoute("GET"+recordsPath+"/{shard}/{offset}/payload", s.getPayload)
 }
 
 func (s *Server) findStream(r *http.Request) (*shard.Stream, error) {
@@ -57,25 +57,25 @@ func (s *Server) findStream(r *http.Request) (*shard.Stream, error) {
 // A readLimiter limits concurrent record reads with one global semaphore and a set of per-tenant
 // semaphores. Tenants whose names hash to the same index share a semaphore.
 type readLimiter struct {
-	total    chan struct{}
-	byTenant [64]chan struct{}
+	globalSlots chan struct{}
+	tenantSlots [64]chan struct{}
 }
 
 func newReadLimiter() *readLimiter {
-	rs := &readLimiter{total: make(chan struct{}, maxReaders)}
-	for i := range rs.byTenant {
-		rs.byTenant[i] = make(chan struct{}, maxTenantReaders)
+	rs := &readLimiter{globalSlots: make(chan struct{}, maxConcurrentReads)}
+	for i := range rs.tenantSlots {
+		rs.tenantSlots[i] = make(chan struct{}, maxConcurrentReadsPerTenant)
 	}
 	return rs
 }
 
 // run waits for a tenant slot and a global slot, and then calls read. It returns an error that
-// wraps errBusy if no slot becomes free within recordsTimeout.
+// wraps errBusy if no slot becomes free within recordRequestTimeout.
 func (rs *readLimiter) run(r *http.Request, read func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
+	ctx, cancel := context.WithTimeout(r.Context(), recordRequestTimeout)
 	defer cancel()
-	tenant := crc32.ChecksumIEEE([]byte(r.PathValue("tenant"))) % uint32(len(rs.byTenant))
-	for _, slots := range []chan struct{}{rs.byTenant[tenant], rs.total} {
+	tenant := crc32.ChecksumIEEE([]byte(r.PathValue("tenant"))) % uint32(len(rs.tenantSlots))
+	for _, slots := range []chan struct{}{rs.tenantSlots[tenant], rs.globalSlots} {
 		select {
 		case slots <- struct{}{}:
 			defer func() { <-slots }()
@@ -86,7 +86,7 @@ func (rs *readLimiter) run(r *http.Request, read func(context.Context) error) er
 	return read(ctx)
 }
 
-// listRecords is the eventSource for a page of records; newScan describes the query parameters. The
+// listRecords is the nextEventFunc for a page of records; newScan describes the query parameters. The
 // event ID encodes the end offsets of the shards, so that the next event of a live tail contains
 // only newer records.
 func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error) {
@@ -98,11 +98,11 @@ func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error
 	if err != nil {
 		return nil, "", fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 	}
-	if err := s.scans.run(r, c.run); err != nil {
+	if err := s.scanLimiter.run(r, c.run); err != nil {
 		return nil, "", err
 	}
-	id := c.formatOffsets(func(p *shardScan) record.Offset { return p.end })
-	return c.page, id, s.config.Service.ChargeRead(stream.Config.Tenant, c.sentBytes)
+	id := c.formatOffsets(func(p *shardScan) record.Offset { return p.endOffset })
+	return c.page, id, s.config.Service.ChargeRead(stream.Config.Tenant, c.pageBytes)
 }
 
 // splitRecord returns the key, headers and payload of a record. A record without its own key gets
@@ -140,7 +140,7 @@ func recordJSON(shard uint32, r *shard.Record, maxPayloadBytes int) api.Record {
 // getPayload sends the complete payload of a record as an attachment, so that a browser never
 // renders or executes it.
 func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
-	err := s.downloads.run(r, func(context.Context) error {
+	err := s.downloadLimiter.run(r, func(context.Context) error {
 		stream, err := s.findStream(r)
 		if err != nil {
 			return err
@@ -193,7 +193,7 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	a.Publisher, a.CallerIdentity = callerOf(r).Principal, callerOf(r).forwardedIdentity
-	ctx, cancel := context.WithTimeout(r.Context(), recordsTimeout)
+	ctx, cancel := context.WithTimeout(r.Context(), recordRequestTimeout)
 	defer cancel()
 	offset, err := s.config.Service.Publish(ctx, a)
 	if err != nil {
@@ -244,9 +244,9 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 	return a, nil
 }
 
-// writeRejection maps a rejection by the request path to an error response. The message states
+// writeServiceError maps a rejection by the request path to an error response. The message states
 // whether anything was stored.
-func writeRejection(w http.ResponseWriter, rejection *service.Error) {
+func writeServiceError(w http.ResponseWriter, rejection *service.Error) {
 	status, code := http.StatusServiceUnavailable, api.CodeUnavailable
 	switch rejection.Kind {
 	case service.KindQuotaExceeded:

@@ -232,7 +232,7 @@ func TestSearchStopsAtScanLimits(t *testing.T) {
 	}
 	s.want(200, "POST "+streams+"hay/trim", `{"before_offset":10000}`)
 	page := decode[api.RecordPage](t, s.want(200, "GET "+streams+"hay/records?offset=1&limit=1", ""))
-	if page.Trimmed != 9_999 || page.Scanned != 1 || page.Remaining != 239_999 {
+	if page.TrimmedRecords != 9_999 || page.ScannedRecords != 1 || page.RemainingRecords != 239_999 {
 		t.Errorf("after a trim: %+v", page)
 	}
 }
@@ -323,7 +323,7 @@ func TestRejectedRequestsAreReportedAsAProblem(t *testing.T) {
 		s.want(401, "GET /metrics", "", as("forged")...)
 		problems := ""
 		for _, p := range s.Problems() {
-			problems += fmt.Sprintln(p, p.Impact, p.Command)
+			problems += fmt.Sprintln(p, p.Impact, p.SuggestedCommand)
 		}
 		if !strings.Contains(problems, "subscribe stream:default/default/orders") || !strings.Contains(problems, "GET /metrics") {
 			return "the problems are " + problems
@@ -344,7 +344,7 @@ func TestLiveTail(t *testing.T) {
 	for len(page.Items) == 0 {
 		page = decode[api.RecordPage](t, next())
 	}
-	if len(page.Items) != 10 || page.Items[0].Offset != 27 || page.Remaining != 15 {
+	if len(page.Items) != 10 || page.Items[0].Offset != 27 || page.RemainingRecords != 15 {
 		t.Errorf("%+v", page)
 	}
 	s.follow(path)

@@ -30,7 +30,7 @@ func readBody(w http.ResponseWriter, r *http.Request, body any) bool {
 	}
 	text, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBodyBytes))
 	if err == nil {
-		err = checkJSONText(text)
+		err = checkJSONUnicode(text)
 	}
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.DisallowUnknownFields()
@@ -139,7 +139,7 @@ func writeFailure(w http.ResponseWriter, err error) {
 	var rejection *service.Error
 	switch {
 	case errors.As(err, &rejection):
-		writeRejection(w, rejection)
+		writeServiceError(w, rejection)
 	case errors.As(err, &conflict):
 		writeError(w, http.StatusConflict, api.CodeConflict, err.Error())
 	case errors.As(err, &limit):

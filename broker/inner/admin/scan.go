@@ -28,61 +28,61 @@ const (
 	maxPageBytes = 512 << 10
 )
 
-// A scan collects one page of records from one or more shards of a stream, merged by append time.
+// A recordScan collects one page of records from one or more shards of a stream, merged by append time.
 // Consecutive pages contain each record exactly once and keep the order within each shard. The
 // order across shards is exact unless the scan reaches one of its limits.
-type scan struct {
+type recordScan struct {
 	shards  []*shardScan
 	forward bool // oldest record first; otherwise newest first
 	// start time of a forward scan; zero if none was given
-	since      time.Time
-	key        string // exact key to match; empty matches every key
+	startTime  time.Time
+	keyFilter  string // exact key to match; empty matches every key
 	searchText []byte // substring to find in the key, the headers or the payload
 	// maximum number of records in the page
-	limit int
+	maxRecords int
 
-	readRecords, readBytes, sentBytes int
+	readRecords, readBytes, pageBytes int
 	page                              api.RecordPage
 }
 
 // A shardScan is a scan's progress in one shard.
 type shardScan struct {
 	*shard.Shard
-	end           record.Offset  // end offset of the shard when the scan began
-	from, to      record.Offset  // the range [from, to) is still unread; from <= to after open
-	explicitStart bool           // the client chose from, so deleted records after it are reported
-	matches       []shard.Record // matching records not yet in the page, in scan order
-	lastRank      int64          // rank of the last record read
-	readSize      int            // records in the next read; starts at 1, as a record can be 16 MiB
+	endOffset              record.Offset  // end offset of the shard when the scan began
+	unreadStart, unreadEnd record.Offset  // the range [unreadStart, to) is still unread; from <= to after open
+	clientChoseStart       bool           // the client chose from, so deleted records after it are reported
+	pendingMatches         []shard.Record // matching records not yet in the page, in scan order
+	lastSortKey            int64          // rank of the last record read
+	recordsPerRead         int            // records in the next read; starts at 1, as a record can be 16 MiB
 }
 
 // newScan creates a scan from the query parameters shard, key, find, limit, cursor, and either
 // offset or time. With an offset or a time, the scan runs forward from there. Otherwise it runs
 // backward from the end, down to the offsets in lastEventID if that is not empty. Unless a shard is
 // given, a key restricts the scan to the shard that the key maps to.
-func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*scan, error) {
-	c := &scan{key: r.FormValue("key"), searchText: []byte(r.FormValue("find")), limit: defaultPageRecords}
+func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*recordScan, error) {
+	c := &recordScan{keyFilter: r.FormValue("key"), searchText: []byte(r.FormValue("find")), maxRecords: defaultPageRecords}
 	onlyShard := -1
-	if c.key != "" {
-		onlyShard = int(stream.ShardFor([]byte(c.key), true).Index())
+	if c.keyFilter != "" {
+		onlyShard = int(stream.ShardFor([]byte(c.keyFilter), true).Index())
 	}
-	err := errors.Join(formNumber(r, "shard", 0, len(stream.Shards)-1, &onlyShard), formTime(r, "time", &c.since),
-		formNumber(r, "limit", 1, maxPageRecords, &c.limit))
+	err := errors.Join(parseIntParam(r, "shard", 0, len(stream.Shards)-1, &onlyShard), parseTimeParam(r, "time", &c.startTime),
+		parseIntParam(r, "limit", 1, maxPageRecords, &c.maxRecords))
 	if err != nil {
 		return nil, err
 	}
 	for i, shard := range stream.Shards {
 		if onlyShard < 0 || i == onlyShard {
-			c.shards = append(c.shards, &shardScan{Shard: shard, to: math.MaxUint64, lastRank: math.MinInt64, readSize: 1})
+			c.shards = append(c.shards, &shardScan{Shard: shard, unreadEnd: math.MaxUint64, lastSortKey: math.MinInt64, recordsPerRead: 1})
 		}
 	}
 	offset, cursor := r.FormValue("offset"), r.FormValue("cursor")
-	c.forward = offset != "" || !c.since.IsZero()
-	setStart := func(p *shardScan, o record.Offset) { p.from, p.explicitStart = o, true }
+	c.forward = offset != "" || !c.startTime.IsZero()
+	setStart := func(p *shardScan, o record.Offset) { p.unreadStart, p.clientChoseStart = o, true }
 	switch {
-	case (c.forward || cursor != "") && (lastEventID != "" || accepts(r, "text/event-stream")):
+	case (c.forward || cursor != "") && (lastEventID != "" || acceptsMediaType(r, "text/event-stream")):
 		err = errors.New("a live tail begins at the end; leave out offset, time and cursor")
-	case offset != "" && !c.since.IsZero():
+	case offset != "" && !c.startTime.IsZero():
 		err = errors.New("give an offset or a time, not both")
 	case offset != "" && len(c.shards) > 1:
 		err = fmt.Errorf("offsets are per shard and the stream has %d shards; specify the shard", len(c.shards))
@@ -91,10 +91,10 @@ func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*scan, 
 	case cursor != "" && c.forward:
 		err = c.parseOffsets(cursor, setStart)
 	case cursor != "":
-		err = c.parseOffsets(cursor, func(p *shardScan, o record.Offset) { p.to = o })
+		err = c.parseOffsets(cursor, func(p *shardScan, o record.Offset) { p.unreadEnd = o })
 	case offset != "":
-		c.shards[0].from, err = parseOffset(offset)
-		c.shards[0].explicitStart = true
+		c.shards[0].unreadStart, err = parseOffset(offset)
+		c.shards[0].clientChoseStart = true
 	}
 	return c, err
 }
@@ -109,7 +109,7 @@ func parseOffset(text string) (record.Offset, error) {
 
 // formatOffsets encodes one offset per shard as a cursor or event ID. It uses base 36, so that the
 // offsets of 1,024 shards fit in a request header.
-func (c *scan) formatOffsets(offsetOf func(*shardScan) record.Offset) string {
+func (c *recordScan) formatOffsets(offsetOf func(*shardScan) record.Offset) string {
 	var words []string
 	for _, p := range c.shards {
 		words = append(words, strconv.FormatUint(uint64(offsetOf(p)), 36))
@@ -118,7 +118,7 @@ func (c *scan) formatOffsets(offsetOf func(*shardScan) record.Offset) string {
 }
 
 // parseOffsets decodes the result of formatOffsets and calls set for each shard.
-func (c *scan) parseOffsets(text string, set func(*shardScan, record.Offset)) error {
+func (c *recordScan) parseOffsets(text string, set func(*shardScan, record.Offset)) error {
 	words := strings.Split(text, ".")
 	for i, word := range words {
 		n, err := strconv.ParseUint(word, 36, 64)
@@ -131,80 +131,80 @@ func (c *scan) parseOffsets(text string, set func(*shardScan, record.Offset)) er
 }
 
 // run performs the scan and stores the result in c.page.
-func (c *scan) run(ctx context.Context) error {
+func (c *recordScan) run(ctx context.Context) error {
 	for _, p := range c.shards {
-		if err := c.open(ctx, p); err != nil {
+		if err := c.resolveRange(ctx, p); err != nil {
 			return err
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, maxScanTime)
 	defer cancel()
-	before := c.remaining()
-	maxPayloadBytes := pagePayloadBytes / c.limit
+	before := c.countUnread()
+	maxPayloadBytes := pagePayloadBudgetBytes / c.maxRecords
 	c.page.Items = []api.Record{}
-	for len(c.page.Items) < c.limit && c.sentBytes < maxPageBytes {
+	for len(c.page.Items) < c.maxRecords && c.pageBytes < maxPageBytes {
 		mayRead := c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && ctx.Err() == nil
 		p := c.nextShard(mayRead)
 		if p == nil {
 			break
 		}
-		if len(p.matches) > 0 {
-			c.page.Items = append(c.page.Items, recordJSON(p.Index(), &p.matches[0], maxPayloadBytes))
-			key, headers, payload := splitRecord(&p.matches[0])
-			c.sentBytes += len(key) + len(headers) + min(len(payload), maxPayloadBytes)
-			p.matches = p.matches[1:]
-		} else if err := c.read(p); err != nil {
+		if len(p.pendingMatches) > 0 {
+			c.page.Items = append(c.page.Items, recordJSON(p.Index(), &p.pendingMatches[0], maxPayloadBytes))
+			key, headers, payload := splitRecord(&p.pendingMatches[0])
+			c.pageBytes += len(key) + len(headers) + min(len(payload), maxPayloadBytes)
+			p.pendingMatches = p.pendingMatches[1:]
+		} else if err := c.readShard(p); err != nil {
 			return err
 		}
 	}
-	cursor := c.formatOffsets(c.rewind)
-	c.page.Remaining = c.remaining()
-	if c.page.Remaining > 0 {
+	cursor := c.formatOffsets(c.rewindUnsentMatches)
+	c.page.RemainingRecords = c.countUnread()
+	if c.page.RemainingRecords > 0 {
 		c.page.NextCursor = cursor
 	}
-	c.page.Scanned = before - c.page.Remaining
+	c.page.ScannedRecords = before - c.page.RemainingRecords
 	return nil
 }
 
-// open resolves the scan's start time to an offset and clamps the range of p to the records that
+// resolveRange resolves the scan's start time to an offset and clamps the range of p to the records that
 // the shard currently stores.
-func (c *scan) open(ctx context.Context, p *shardScan) error {
+func (c *recordScan) resolveRange(ctx context.Context, p *shardScan) error {
 	contents, err := p.ContentsOffCore(ctx)
 	if err != nil {
 		return err
 	}
-	if !c.since.IsZero() && !p.explicitStart {
+	if !c.startTime.IsZero() && !p.clientChoseStart {
 		var found bool
-		p.from, found, err = p.OffsetForTimeOffCore(c.since.UnixMicro())
+		p.unreadStart, found, err = p.OffsetForTimeOffCore(c.startTime.UnixMicro())
 		if !found {
-			p.from = contents.End
+			p.unreadStart = contents.End
 		}
 	}
-	p.end = contents.End
-	p.to = min(p.to, contents.End)
-	c.skipTo(p, contents.Start)
+	p.endOffset = contents.End
+	p.unreadEnd = min(p.unreadEnd, contents.End)
+	c.skipTrimmed(p, contents.Start)
 	return err
 }
 
-// skipTo advances p to start, the shard's oldest stored offset, and counts the skipped records that
+// skipTrimmed advances p to start, the shard's oldest stored offset, and counts the skipped records that
 // the client had requested.
-func (c *scan) skipTo(p *shardScan, start record.Offset) {
-	if p.explicitStart && p.from < start && !record.LostBetween(p.from, start) {
-		c.page.Trimmed += uint64(start - p.from)
+func (c *recordScan) skipTrimmed(p *shardScan, start record.Offset) {
+	if p.clientChoseStart && p.unreadStart < start && !record.LostBetween(p.unreadStart, start) {
+		c.page.TrimmedRecords += uint64(start - p.unreadStart)
 	}
-	p.from = min(max(p.from, start), p.to)
+	p.unreadStart = min(max(p.unreadStart, start), p.unreadEnd)
 }
 
-// remaining returns the number of unread records in all shards.
-func (c *scan) remaining() (records uint64) {
+// countUnread returns the number of unread records in all shards.
+func (c *recordScan) countUnread() (records uint64) {
 	for _, p := range c.shards {
-		records += uint64(p.to - p.from)
+		records += uint64(p.unreadEnd - p.unreadStart)
 	}
 	return records
 }
 
-// rank returns a sort key for r that increases in scan order.
-func (c *scan) rank(r *shard.Record) int64 {
+// sortKey returns a sort key for r that increases in scan order.
+func (c *recordScan) sortKey(r *shard.Record) int64 {
 	if c.forward {
 		return r.AppendMicros
 	}
@@ -214,13 +214,13 @@ func (c *scan) rank(r *shard.Record) int64 {
 // nextShard returns the shard that has the next record in scan order, or the shard that must be
 // read to find that record. If mayRead is false, it considers only records that have already been
 // read. It returns nil if no shard qualifies.
-func (c *scan) nextShard(mayRead bool) (first *shardScan) {
+func (c *recordScan) nextShard(mayRead bool) (first *shardScan) {
 	least := int64(math.MaxInt64)
 	for _, p := range c.shards {
-		rank := p.lastRank
-		if len(p.matches) > 0 {
-			rank = c.rank(&p.matches[0])
-		} else if !mayRead || p.from == p.to {
+		rank := p.lastSortKey
+		if len(p.pendingMatches) > 0 {
+			rank = c.sortKey(&p.pendingMatches[0])
+		} else if !mayRead || p.unreadStart == p.unreadEnd {
 			continue
 		}
 		if rank < least {
@@ -230,17 +230,17 @@ func (c *scan) nextShard(mayRead bool) (first *shardScan) {
 	return first
 }
 
-// read reads up to p.readSize records from a shard and keeps the matches. The log can only be read
+// readShard reads up to p.recordsPerRead records from a shard and keeps the matches. The log can only be read
 // forward, so a backward scan discards a read that stops short of p.to and retries with the part
 // that the read did not reach.
-func (c *scan) read(p *shardScan) error {
-	from := p.from
+func (c *recordScan) readShard(p *shardScan) error {
+	from := p.unreadStart
 	if !c.forward {
-		from = p.to - min(record.Offset(p.readSize), p.to-p.from)
+		from = p.unreadEnd - min(record.Offset(p.recordsPerRead), p.unreadEnd-p.unreadStart)
 	}
-	page, next, err := p.ReadOffCore(from, p.to, p.readSize, 0)
+	page, next, err := p.ReadOffCore(from, p.unreadEnd, p.recordsPerRead, 0)
 	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
-		c.skipTo(p, trimmed.Available)
+		c.skipTrimmed(p, trimmed.Available)
 		return nil
 	} else if err != nil {
 		return err
@@ -255,21 +255,21 @@ func (c *scan) read(p *shardScan) error {
 	c.readBytes += size
 	switch {
 	case c.forward:
-		p.from = next
-	case next < p.to:
-		p.readSize = int(p.to - next)
+		p.unreadStart = next
+	case next < p.unreadEnd:
+		p.recordsPerRead = int(p.unreadEnd - next)
 		return nil
 	default:
-		p.to = from
+		p.unreadEnd = from
 		slices.Reverse(page)
 	}
 	if size < shard.MaxReadBytes/8 {
-		p.readSize = min(4*p.readSize, shard.MaxReadRecords/len(c.shards))
+		p.recordsPerRead = min(4*p.recordsPerRead, shard.MaxReadRecords/len(c.shards))
 	}
-	p.lastRank = c.rank(&page[len(page)-1])
-	p.matches = slices.DeleteFunc(page, func(r shard.Record) bool {
+	p.lastSortKey = c.sortKey(&page[len(page)-1])
+	p.pendingMatches = slices.DeleteFunc(page, func(r shard.Record) bool {
 		key, headers, payload := splitRecord(&r)
-		if c.key != "" && string(key) != c.key {
+		if c.keyFilter != "" && string(key) != c.keyFilter {
 			return true
 		}
 		text := c.searchText
@@ -278,17 +278,17 @@ func (c *scan) read(p *shardScan) error {
 	return nil
 }
 
-// rewind marks the matches that did not fit in the page as unread. It returns the offset at which
+// rewindUnsentMatches marks the matches that did not fit in the page as unread. It returns the offset at which
 // the next page continues in this shard.
-func (c *scan) rewind(p *shardScan) record.Offset {
+func (c *recordScan) rewindUnsentMatches(p *shardScan) record.Offset {
 	if c.forward {
-		if len(p.matches) > 0 {
-			p.from = p.matches[0].Offset
+		if len(p.pendingMatches) > 0 {
+			p.unreadStart = p.pendingMatches[0].Offset
 		}
-		return p.from
+		return p.unreadStart
 	}
-	if len(p.matches) > 0 {
-		p.to = p.matches[0].Offset + 1
+	if len(p.pendingMatches) > 0 {
+		p.unreadEnd = p.pendingMatches[0].Offset + 1
 	}
-	return p.to
+	return p.unreadEnd
 }

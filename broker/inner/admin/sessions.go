@@ -25,17 +25,17 @@ import (
 // where only its own origin can read it.
 
 const (
-	// proofHeader is the request header that carries the session's proof.
-	proofHeader = "Felix-Session"
+	// sessionSecretHeader is the request header that carries the session's proof.
+	sessionSecretHeader = "Felix-Session"
 	// maxConsoleSessions limits the number of sessions. At the limit, a sign-in evicts a session.
 	// The victim is chosen by the tenant with the most sessions, then by the principal with the
 	// most sessions, and then by the longest idle time.
 	maxConsoleSessions = 1024
 	// sessionIdleTimeout is how long a session lasts without a request.
 	sessionIdleTimeout = 12 * time.Hour
-	// maxProviderCalls limits the concurrent calls to identity providers on behalf of users who are
+	// maxIdentityProviderCalls limits the concurrent calls to identity providers on behalf of users who are
 	// not signed in. Further requests wait for up to headerTimeout and then fail as busy.
-	maxProviderCalls = 4
+	maxIdentityProviderCalls = 4
 )
 
 var errSignedOut = fmt.Errorf("%w: the session has ended, or the broker has restarted; sign in again",
@@ -44,8 +44,8 @@ var errSignedOut = fmt.Errorf("%w: the session has ended, or the broker has rest
 // A sessionID is the hash of a session's cookie and proof.
 type sessionID [sha256.Size]byte
 
-func newSessionID(cookie, proof string) sessionID {
-	return sha256.Sum256([]byte(cookie + "\n" + proof))
+func newSessionID(cookie, headerSecret string) sessionID {
+	return sha256.Sum256([]byte(cookie + "\n" + headerSecret))
 }
 
 // A consoleSession is a signed-in browser. Its auth.Session stays open, so that revoking the
@@ -57,9 +57,9 @@ type consoleSession struct {
 
 // A sessionTable holds the console sessions of this broker. It is safe for concurrent use.
 type sessionTable struct {
-	sessions *auth.Sessions
-	mu       sync.Mutex
-	byID     map[sessionID]*consoleSession
+	authSessions *auth.Sessions
+	mu           sync.Mutex
+	byID         map[sessionID]*consoleSession
 }
 
 // add stores an open session and takes ownership of it. It also removes idle sessions, and evicts a
@@ -86,9 +86,9 @@ func (l *sessionTable) add(id sessionID, session *auth.Session, now time.Time) {
 	l.byID[id] = &consoleSession{session, now}
 }
 
-// use returns a session and resets its idle timer. It returns nil if the session does not exist or
+// getAndTouch returns a session and resets its idle timer. It returns nil if the session does not exist or
 // has been idle for too long.
-func (l *sessionTable) use(id sessionID, now time.Time) *auth.Session {
+func (l *sessionTable) getAndTouch(id sessionID, now time.Time) *auth.Session {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	found := l.byID[id]
@@ -108,7 +108,7 @@ func (l *sessionTable) remove(id sessionID) {
 func (l *sessionTable) removeLocked(id sessionID) {
 	if found := l.byID[id]; found != nil {
 		delete(l.byID, id)
-		l.sessions.Close(found.Session)
+		l.authSessions.Close(found.Session)
 	}
 }
 
@@ -130,7 +130,7 @@ func sessionIDOf(r *http.Request) sessionID {
 	if err != nil {
 		return sessionID{}
 	}
-	return newSessionID(cookie.Value, r.Header.Get(proofHeader))
+	return newSessionID(cookie.Value, r.Header.Get(sessionSecretHeader))
 }
 
 // authenticateSession identifies the caller by the request's console session. A session normally
@@ -138,12 +138,12 @@ func sessionIDOf(r *http.Request) sessionID {
 // session instead lasts as long as an open client stream with that token would.
 func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error {
 	id, now := sessionIDOf(r), s.config.Now()
-	session := s.consoleSessions.use(id, now)
+	session := s.consoleSessions.getAndTouch(id, now)
 	if session == nil {
 		return errSignedOut
 	}
 	var until time.Time
-	if session.Kind != auth.ProviderToken {
+	if session.Kind != auth.KindProviderToken {
 		s.config.Catalog.ViewAccess(session.Tenant, func(t *rbac.Tenant) { until = session.ExpiresAt(t) })
 	}
 	err := errSignedOut
@@ -156,48 +156,48 @@ func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error 
 	return err
 }
 
-// consoleFeatures maps each optional console feature to the route that it needs. The console shows
+// routeByConsoleFeature maps each optional console feature to the route that it needs. The console shows
 // a feature only to users who are authorized for its route.
-var consoleFeatures = map[string]string{
+var routeByConsoleFeature = map[string]string{
 	"read": "GET" + recordsPath, "publish": "POST" + recordsPath,
 	"settings": "GET /v1/settings", "reload": "POST /v1/reload",
 }
 
 // A sessionInfo describes the console's current user. It is the response of GET /console/session.
 type sessionInfo struct {
-	SignedIn  bool            `json:"signed_in"`
-	Principal string          `json:"principal,omitempty"`
-	Allowed   map[string]bool `json:"allowed,omitempty"` // keyed like consoleFeatures
-	Error     string          `json:"error,omitempty"`   // why authentication failed
-	Issuers   []string        `json:"issuers,omitempty"` // identity providers at which the user can sign in
+	SignedIn        bool            `json:"signed_in"`
+	Principal       string          `json:"principal,omitempty"`
+	AllowedFeatures map[string]bool `json:"allowed,omitempty"` // keyed like routeByConsoleFeature
+	Error           string          `json:"error,omitempty"`   // why authentication failed
+	Issuers         []string        `json:"issuers,omitempty"` // identity providers at which the user can sign in
 }
 
 // getSession describes the current user and the features that the user may use on the tenant,
 // namespace and stream in the query.
 func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
-	caller, response := callerOf(r), sessionInfo{Allowed: map[string]bool{}}
+	caller, response := callerOf(r), sessionInfo{AllowedFeatures: map[string]bool{}}
 	name := func(param string) string { return cmp.Or(r.FormValue(param), "default") }
 	if err := s.authenticate(r, caller); err != nil {
 		response.Error = err.Error()
 		s.config.Catalog.ViewAccess(name("tenant"), func(t *rbac.Tenant) {
 			for _, issuer := range issuersOf(t, nil) {
-				if issuer.Console.ClientID != "" {
+				if issuer.ConsoleOAuthClient.ClientID != "" {
 					response.Issuers = append(response.Issuers, issuer.URL)
 				}
 			}
 		})
 	} else {
 		response.SignedIn, response.Principal = true, caller.Principal
-		for feature, route := range consoleFeatures {
+		for feature, route := range routeByConsoleFeature {
 			need := rbac.RouteRequirements[route]
-			response.Allowed[feature] = caller.grants.Authorize(need, need.Object(name)) == nil
+			response.AllowedFeatures[feature] = caller.grants.Authorize(need, need.ResolveObject(name)) == nil
 		}
 	}
-	w.Header().Set(versionHeader, assetsVersion())
+	w.Header().Set(assetsVersionHeader, assetsVersion())
 	writeJSON(w, http.StatusOK, response)
 }
 
-func (s *Server) signInByKey(w http.ResponseWriter, r *http.Request) {
+func (s *Server) signInWithAPIKey(w http.ResponseWriter, r *http.Request) {
 	response, err := s.signIn(w, r, presentedCredentials(r))
 	writeResult(w, response, err)
 }
@@ -212,7 +212,7 @@ func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth
 	caller := callerOf(r)
 	err = s.setCaller(r, caller, session)
 	// A public identity provider authenticates anyone, so its users need a permission to get a session.
-	if err == nil && session.Kind == auth.ProviderToken && caller.grants.IsEmpty() {
+	if err == nil && session.Kind == auth.KindProviderToken && caller.grants.IsEmpty() {
 		err = noPermissionsError(&session.Credential, false)
 	}
 	if err != nil {
@@ -224,10 +224,10 @@ func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth
 	s.consoleSessions.remove(sessionIDOf(r))
 	s.consoleSessions.add(newSessionID(cookie.Value, proof), session, s.config.Now())
 	http.SetCookie(w, cookie)
-	event := s.auditEvent(r, "sign_in")
+	event := s.newAuditEvent(r, "sign_in")
 	event.Tenant = session.Tenant
 	s.config.Catalog.AuditRateLimited(event)
-	return object{"proof": proof}, nil
+	return jsonObject{"proof": proof}, nil
 }
 
 func (s *Server) signOut(w http.ResponseWriter, r *http.Request) {
@@ -242,62 +242,62 @@ func (s *Server) signOut(w http.ResponseWriter, r *http.Request) {
 // page stores the state and the verifier between the steps, so that unauthenticated users consume
 // no memory on the broker.
 type codeFlowRequest struct {
-	Issuer   string `json:"issuer"`
-	Code     string `json:"code"`
-	Verifier string `json:"verifier"`
+	Issuer       string `json:"issuer"`
+	Code         string `json:"code"`
+	PKCEVerifier string `json:"verifier"`
 }
 
 // codeFlowHandler returns a handler for one step of the OAuth authorization code flow. Each tenant
 // has its own redirect URI to prevent mix-up attacks (RFC 9700, section 4.4). With a shared URI,
 // one tenant's provider could forward a browser to another tenant's provider and then receive the
 // code.
-func (s *Server) codeFlowHandler(step func(http.ResponseWriter, *http.Request, *jwks.Flow) (any, error)) http.HandlerFunc {
+func (s *Server) codeFlowHandler(step func(http.ResponseWriter, *http.Request, *jwks.AuthCodeFlow) (any, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var body codeFlowRequest
 		if !readBody(w, r, &body) {
 			return
 		}
 		tenant := r.PathValue("tenant")
-		flow := jwks.Flow{
-			RedirectURI: r.Header.Get("Origin") + redirectPathPrefix + tenant,
-			Code:        body.Code,
-			Verifier:    body.Verifier,
+		flow := jwks.AuthCodeFlow{
+			RedirectURI:  r.Header.Get("Origin") + oauthRedirectPathPrefix + tenant,
+			Code:         body.Code,
+			PKCEVerifier: body.PKCEVerifier,
 		}
 		s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) { flow.Issuer = t.Issuers[body.Issuer] })
-		if flow.Issuer.Console.ClientID == "" {
+		if flow.Issuer.ConsoleOAuthClient.ClientID == "" {
 			writeFailure(w, fmt.Errorf("issuer %w: %.200q; an administrator can add it: felix issuer add --console-client-id",
 				rbac.ErrNotFound, body.Issuer))
 			return
 		}
 		select {
-		case s.providerCalls <- struct{}{}:
-			defer func() { <-s.providerCalls }()
+		case s.identityProviderSlots <- struct{}{}:
+			defer func() { <-s.identityProviderSlots }()
 			response, err := step(w, r, &flow)
 			writeResult(w, response, err)
 		case <-r.Context().Done(): // the connection was closed, possibly by eviction
 		// waiting in a queue keeps a flood of requests from taking every slot
 		case <-time.After(headerTimeout):
-			writeFailure(w, fmt.Errorf("%d other sign-ins are in progress: %w", maxProviderCalls, errBusy))
+			writeFailure(w, fmt.Errorf("%d other sign-ins are in progress: %w", maxIdentityProviderCalls, errBusy))
 		}
 	}
 }
 
 // beginCodeFlow returns the provider's authorization URL, and the state and PKCE verifier that the
 // page must store.
-func (s *Server) beginCodeFlow(_ http.ResponseWriter, r *http.Request, flow *jwks.Flow) (any, error) {
+func (s *Server) beginCodeFlow(_ http.ResponseWriter, r *http.Request, flow *jwks.AuthCodeFlow) (any, error) {
 	state := rand.Text()
-	flow.Verifier = rand.Text() + rand.Text() // RFC 7636 requires at least 43 characters
-	url, err := s.config.Providers.AuthorizeURL(r.Context(), flow, state)
+	flow.PKCEVerifier = rand.Text() + rand.Text() // RFC 7636 requires at least 43 characters
+	url, err := s.config.ProviderKeys.AuthorizeURL(r.Context(), flow, state)
 	if err != nil {
 		return nil, fmt.Errorf("%w; %w", err, errBusy)
 	}
-	return object{"url": url, "state": state, "verifier": flow.Verifier}, nil
+	return jsonObject{"url": url, "state": state, "verifier": flow.PKCEVerifier}, nil
 }
 
-// signInByCode redeems an authorization code at the provider and starts a session with the
+// signInWithAuthCode redeems an authorization code at the provider and starts a session with the
 // resulting token.
-func (s *Server) signInByCode(w http.ResponseWriter, r *http.Request, flow *jwks.Flow) (any, error) {
-	token, idToken, err := s.config.Providers.Redeem(r.Context(), flow)
+func (s *Server) signInWithAuthCode(w http.ResponseWriter, r *http.Request, flow *jwks.AuthCodeFlow) (any, error) {
+	token, idToken, err := s.config.ProviderKeys.RedeemCode(r.Context(), flow)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", auth.ErrUnauthenticated, err)
 	}

@@ -17,17 +17,17 @@ type Configuration interface {
 }
 
 func (s *Server) registerSettingsRoutes() {
-	s.handle("GET /v1/settings", func(w http.ResponseWriter, _ *http.Request) {
+	s.registerRoute("GET /v1/settings", func(w http.ResponseWriter, _ *http.Request) {
 		writeJSON(w, http.StatusOK, api.List[api.Setting]{Items: s.config.Configuration.Settings()})
 	})
-	s.handle("GET /v1/reload", s.reload(Configuration.CheckReload))
-	s.handle("POST /v1/reload", s.audited("reload", s.reload(Configuration.Reload)))
+	s.registerRoute("GET /v1/reload", s.reloadHandler(Configuration.CheckReload))
+	s.registerRoute("POST /v1/reload", s.withAudit("reload", s.reloadHandler(Configuration.Reload)))
 }
 
-// reload returns a handler that responds with the result of do, which is Reload or CheckReload.
-func (s *Server) reload(do func(Configuration) (api.ReloadResult, error)) http.HandlerFunc {
+// reloadHandler returns a handler that responds with the result of do, which is Reload or CheckReload.
+func (s *Server) reloadHandler(reloadFunc func(Configuration) (api.ReloadResult, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
-		done, err := do(s.config.Configuration)
+		done, err := reloadFunc(s.config.Configuration)
 		if err != nil {
 			writeError(w, http.StatusConflict, api.CodeConfigRejected, err.Error())
 			return

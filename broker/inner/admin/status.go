@@ -23,7 +23,7 @@ import (
 // Health provides the health data of the broker and its cluster. The returned values are shared and
 // must not be modified.
 type Health interface {
-	// Status returns the latest status, which is cached for health.Interval. It waits at most 1 s
+	// Status returns the latest status, which is cached for health.EvaluationInterval. It waits at most 1 s
 	// for other brokers.
 	Status(context.Context) *health.Status
 	// History returns the recorded metrics and problems.
@@ -39,27 +39,27 @@ const (
 )
 
 func (s *Server) registerStatusRoutes() {
-	s.handle("GET /v1/status", s.serveEvents(health.Interval, func(r *http.Request, _ string) (any, string, error) {
-		status, err := s.selectStatus(r)
+	s.registerRoute("GET /v1/status", s.serveEvents(health.EvaluationInterval, func(r *http.Request, _ string) (any, string, error) {
+		status, err := s.queryStatus(r)
 		return status, "", err
 	}))
-	s.handle("GET /v1/history", func(w http.ResponseWriter, r *http.Request) {
-		span, err := s.selectHistory(r)
+	s.registerRoute("GET /v1/history", func(w http.ResponseWriter, r *http.Request) {
+		span, err := s.queryHistory(r)
 		writeResult(w, span, err)
 	})
-	s.handle("POST /v1/udp-probes", s.postUDPProbe)
+	s.registerRoute("POST /v1/udp-probes", s.postUDPProbe)
 }
 
-// selectStatus returns the part of the status that the caller may see, filtered by the query
+// queryStatus returns the part of the status that the caller may see, filtered by the query
 // parameters at, tenant_id, namespace, stream, find, sort, offset and limit.
-func (s *Server) selectStatus(r *http.Request) (*health.Status, error) {
-	q := health.Query{Find: r.FormValue("find"), Sort: r.FormValue("sort"), Limit: defaultStatusRows}
+func (s *Server) queryStatus(r *http.Request) (*health.Status, error) {
+	q := health.Query{NameSubstring: r.FormValue("find"), SortBy: r.FormValue("sort"), Limit: defaultStatusRows}
 	q.Tenant, q.Namespace, q.Stream = r.FormValue("tenant_id"), r.FormValue("namespace"), r.FormValue("stream")
 	var at time.Time
 	err := errors.Join(
-		formTime(r, "at", &at),
-		formNumber(r, "offset", 0, 1<<30, &q.Offset),
-		formNumber(r, "limit", 0, catalog.MaxPageSize, &q.Limit),
+		parseTimeParam(r, "at", &at),
+		parseIntParam(r, "offset", 0, 1<<30, &q.Offset),
+		parseIntParam(r, "limit", 0, catalog.MaxPageSize, &q.Limit),
 		q.Validate(),
 	)
 	if err != nil {
@@ -67,8 +67,8 @@ func (s *Server) selectStatus(r *http.Request) (*health.Status, error) {
 	}
 	status := s.config.Health.Status(r.Context())
 	if !at.IsZero() && at.Before(status.Time) {
-		past := s.config.Health.History().At(at)
-		past.Cluster, past.Self, past.Baseline = status.Cluster, status.Self, status.Baseline
+		past := s.config.Health.History().StatusAt(at)
+		past.Cluster, past.ReportingBroker, past.BaselineMetrics = status.Cluster, status.ReportingBroker, status.BaselineMetrics
 		status = past
 	}
 	grants := callerOf(r).grants
@@ -76,7 +76,7 @@ func (s *Server) selectStatus(r *http.Request) (*health.Status, error) {
 		// The caller sees every row, so the page can be selected first and shared with other such callers.
 		return s.statusPages.get(status, q).VisibleTo(grants), nil
 	}
-	return status.VisibleTo(grants).Select(q), nil
+	return status.VisibleTo(grants).SelectPage(q), nil
 }
 
 // A statusPageCache caches pages of the latest status, so that consoles with the same query share
@@ -96,23 +96,23 @@ func (c *statusPageCache) get(status *health.Status, q health.Query) *health.Sta
 		c.status, c.pages = status, map[health.Query]*health.Status{}
 	}
 	if c.pages[q] == nil {
-		c.pages[q] = status.Select(q)
+		c.pages[q] = status.SelectPage(q)
 	}
 	return c.pages[q]
 }
 
-// selectHistory returns the part of the history that the caller may see, filtered by the query
+// queryHistory returns the part of the history that the caller may see, filtered by the query
 // parameters from, to, points and series.
-func (s *Server) selectHistory(r *http.Request) (*health.Span, error) {
+func (s *Server) queryHistory(r *http.Request) (*health.HistoryRange, error) {
 	to := s.config.Now()
-	points := int(defaultHistorySpan/health.Step) + 1
-	err := formTime(r, "to", &to)
+	points := int(defaultHistorySpan/health.HistoryStep) + 1
+	err := parseTimeParam(r, "to", &to)
 	from := to.Add(-defaultHistorySpan)
-	err = errors.Join(err, formTime(r, "from", &from), formNumber(r, "points", 1, health.MaxPoints, &points))
+	err = errors.Join(err, parseTimeParam(r, "from", &from), parseIntParam(r, "points", 1, health.MaxPointsPerSeries, &points))
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 	}
-	span, grants := s.config.Health.History().Span(from, to, points), callerOf(r).grants
+	span, grants := s.config.Health.History().QueryRange(from, to, points), callerOf(r).grants
 	names := strings.Fields(strings.ReplaceAll(r.FormValue("series"), ",", " "))
 	span.Series = slices.DeleteFunc(span.Series, func(line health.SeriesValues) bool {
 		return !health.CanViewCluster(grants) || len(names) > 0 && !slices.Contains(names, line.Name)
@@ -133,9 +133,9 @@ func (s *Server) postUDPProbe(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// formNumber parses an integer query parameter in the range [low, high] into n. It leaves n
+// parseIntParam parses an integer query parameter in the range [low, high] into n. It leaves n
 // unchanged if the parameter is absent.
-func formNumber(r *http.Request, name string, low, high int, n *int) error {
+func parseIntParam(r *http.Request, name string, low, high int, n *int) error {
 	text := r.FormValue(name)
 	if given, err := strconv.Atoi(text); err == nil && given >= low && given <= high {
 		*n = given
@@ -145,9 +145,9 @@ func formNumber(r *http.Request, name string, low, high int, n *int) error {
 	return nil
 }
 
-// formTime parses an RFC 3339 query parameter into t. It leaves t unchanged if the parameter is
+// parseTimeParam parses an RFC 3339 query parameter into t. It leaves t unchanged if the parameter is
 // absent.
-func formTime(r *http.Request, name string, t *time.Time) error {
+func parseTimeParam(r *http.Request, name string, t *time.Time) error {
 	text := r.FormValue(name)
 	if text != "" && (t.UnmarshalText([]byte(text)) != nil || t.Unix() < 0 || t.UTC().Year() > 9999) {
 		return fmt.Errorf("%s is %.40q; give a time such as 2026-01-31T12:00:00Z", name, text)

@@ -19,12 +19,12 @@ import (
 )
 
 func (s *Server) listStreams(w http.ResponseWriter, r *http.Request) {
-	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
+	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
 	defer cancel()
 	writeList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
 		return s.config.Catalog.Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
 	}, func(stream *shard.Stream) api.Stream {
-		response := streamWithContentsJSON(ctx, stream)
+		response := streamWithStatsJSON(ctx, stream)
 		response.ShardContents = nil
 		return response
 	})
@@ -55,9 +55,9 @@ func (s *Server) getStream(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, err)
 		return
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), contentsTimeout)
+	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
 	defer cancel()
-	writeJSON(w, http.StatusOK, streamWithContentsJSON(ctx, stream))
+	writeJSON(w, http.StatusOK, streamWithStatsJSON(ctx, stream))
 }
 
 func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
@@ -118,7 +118,7 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 		}
 		shards = shards[*body.Shard : *body.Shard+1]
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), trimTimeout)
+	ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 	defer cancel()
 	if !stream.Config.Durable {
 		// An in-memory shard has no quorum of its own, so use the catalog's quorum to check that
@@ -133,23 +133,23 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 			// A trim that timed out or lost its leader may still take effect.
 			progress := fmt.Sprintf("%d of %d shards were trimmed, and shard %d may have been",
 				i, len(shards), shard.Index())
-			writeIncomplete(w, progress, err.Error())
+			writePartialFailure(w, progress, err.Error())
 			return
 		}
 	}
-	writeJSON(w, http.StatusOK, streamWithContentsJSON(ctx, stream))
+	writeJSON(w, http.StatusOK, streamWithStatsJSON(ctx, stream))
 }
 
 // trimShard deletes the oldest records of a shard. In a cluster, it first confirms the shard's
 // leader with a quorum. Otherwise a partitioned leader could find nothing to delete and report
 // success while its successor has records.
-func trimShard(ctx context.Context, shard *shard.Shard, below record.Offset, micros int64) error {
+func trimShard(ctx context.Context, shard *shard.Shard, beforeOffset record.Offset, beforeMicros int64) error {
 	if _, clustered := shard.Route(); clustered {
 		if _, err := shard.EndOffCore(ctx); err != nil {
 			return err
 		}
 	}
-	return shard.TrimOffCore(ctx, below, micros)
+	return shard.TrimOffCore(ctx, beforeOffset, beforeMicros)
 }
 
 // parseStreamConfig converts a create request to a stream configuration. The error lists every
@@ -183,7 +183,7 @@ func parseStreamConfig(b *api.StreamRequest) (shard.StreamConfig, error) {
 	parseEnum(reject, "consistency", b.Consistency, shard.ParseConsistency, &c.Consistency, validConsistencies)
 	parseEnum(reject, "delivery", b.Delivery, shard.ParseDelivery, &c.Delivery, validDeliveries)
 	parseEnum(reject, "routing", b.Routing, record.ParseRouting, &c.Routing, "modulo or jump_hash")
-	parseOnSlow(b, reject, c.Durable, &c.OnSlow)
+	parseSlowSubscriberPolicy(b, reject, c.Durable, &c.OnSlow)
 	c.HasOnSlow = b.OnSlow != nil
 	if b.Retention != nil {
 		c.Retention = parseRetention(b.Retention, reject)
@@ -236,7 +236,7 @@ func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patc
 	}
 	if b.OnSlow != nil {
 		patch.OnSlow = new(fanout.Policy)
-		parseOnSlow(b, reject, current.Config.Durable, patch.OnSlow)
+		parseSlowSubscriberPolicy(b, reject, current.Config.Durable, patch.OnSlow)
 	}
 	if b.Retention != nil {
 		retention := parseRetention(b.Retention, reject)
@@ -282,12 +282,12 @@ func parseEnum[T any](
 	*field = value
 }
 
-// parseOnSlow parses the request's slow-subscriber policy into field.
-func parseOnSlow(b *api.StreamRequest, reject func(string, ...any), durable bool, field *fanout.Policy) {
+// parseSlowSubscriberPolicy parses the request's slow-subscriber policy into field.
+func parseSlowSubscriberPolicy(b *api.StreamRequest, reject func(string, ...any), durable bool, field *fanout.Policy) {
 	if durable {
 		parseEnum(reject, "on_slow", b.OnSlow, fanout.ParsePolicy, field, "catch_up, drop_new, drop_old or block")
 	} else {
-		parseEnum(reject, "on_slow", b.OnSlow, parseMemoryPolicy, field,
+		parseEnum(reject, "on_slow", b.OnSlow, parseInMemorySlowPolicy, field,
 			"drop_new, drop_old or block; catch_up requires a durable stream")
 	}
 }
@@ -303,8 +303,8 @@ func parseFsyncMode(b *api.StreamRequest, reject func(string, ...any), durable b
 	parseEnum(reject, "fsync_mode", b.FsyncMode, wal.ParseMode, field, "on_commit, periodic or none")
 }
 
-// parseMemoryPolicy parses a slow-subscriber policy that is valid for an in-memory stream.
-func parseMemoryPolicy(name string) (fanout.Policy, bool) {
+// parseInMemorySlowPolicy parses a slow-subscriber policy that is valid for an in-memory stream.
+func parseInMemorySlowPolicy(name string) (fanout.Policy, bool) {
 	policy, ok := fanout.ParsePolicy(name)
 	return policy, ok && policy != fanout.CatchUp
 }
@@ -330,7 +330,7 @@ func parseRetention(r *api.RetentionRequest, reject func(string, ...any)) (reten
 			retention.MaxSizeBytes = int64(n)
 		}
 	}
-	retention.SettledGroups = strings.Join(r.Settled, ",")
+	retention.SettledGroups = strings.Join(r.SettledByGroups, ",")
 	return retention
 }
 
@@ -361,23 +361,23 @@ func streamJSON(s *shard.Stream) api.Stream {
 			MaxSizeBytes:  uint64(r.MaxSizeBytes),
 		}
 		if r.SettledGroups != "" {
-			response.Retention.Settled = strings.Split(r.SettledGroups, ",")
+			response.Retention.SettledByGroups = strings.Split(r.SettledGroups, ",")
 		}
 	}
 	return response
 }
 
-// contentsTimeout limits how long a request waits for the event loops to report the contents of
+// storageStatsTimeout limits how long a request waits for the event loops to report the contents of
 // streams and caches.
-const contentsTimeout = 2 * time.Second
+const storageStatsTimeout = 2 * time.Second
 
-// trimTimeout limits a trim or a consumer group request. Shards that were changed before the
+// shardRequestTimeout limits a trim or a consumer group request. Shards that were changed before the
 // timeout stay changed.
-const trimTimeout = 8 * time.Second
+const shardRequestTimeout = 8 * time.Second
 
-// streamWithContentsJSON describes a stream, including its contents if they can be collected before
+// streamWithStatsJSON describes a stream, including its contents if they can be collected before
 // ctx ends.
-func streamWithContentsJSON(ctx context.Context, stream *shard.Stream) api.Stream {
+func streamWithStatsJSON(ctx context.Context, stream *shard.Stream) api.Stream {
 	response := streamJSON(stream)
 	contents, err := stream.Contents(ctx)
 	if err != nil {

@@ -43,14 +43,14 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	if text := r.FormValue("cursor"); text != "" {
-		q.HasAfter = parseCursor(text, &q.After)
+		q.HasAfter = parseSubscriptionCursor(text, &q.After)
 		if !q.HasAfter {
 			writeInvalid(w, "cursor is %q; give the next_cursor of the previous page", text)
 			return
 		}
 		q.After.TenantID, q.After.Namespace = q.TenantID, q.Namespace
 	}
-	page, more, err := s.config.Subscriptions(r.Context(), q)
+	page, more, err := s.config.ListSubscriptions(r.Context(), q)
 	if err != nil {
 		writeFailure(w, err)
 		return
@@ -60,7 +60,7 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 		response.Items[i] = subscriptionJSON(&page[i])
 	}
 	if more {
-		response.NextCursor = formatCursor(page[len(page)-1].SubscriptionCursor)
+		response.NextCursor = formatSubscriptionCursor(page[len(page)-1].SubscriptionCursor)
 	}
 	writeJSON(w, http.StatusOK, response)
 }
@@ -69,21 +69,21 @@ func subscriptionJSON(i *service.SubscriptionInfo) api.Subscription {
 	return api.Subscription{
 		Stream: i.Stream, Shard: i.Shard, SubscriberID: i.SubscriberID, SubscriptionID: i.SubscriptionID,
 		Connection: i.ConnectionID, Peer: i.RemoteAddr, State: i.State, Policy: i.OverflowPolicy.String(),
-		Depth: i.QueueDepth, Capacity: i.QueueCapacity, Dropped: i.DroppedRecords,
+		QueueDepth: i.QueueDepth, QueueCapacity: i.QueueCapacity, DroppedRecords: i.DroppedRecords,
 		Position: uint64(i.NextOffset), Tail: uint64(i.TailOffset), LagRecords: i.LagRecords, LagBytes: i.LagBytes,
 		AgeMillis: uint64(max(i.Age, 0) / time.Millisecond),
 		Name:      i.ClientName, Lag: health.SecondsOf(i.LagDuration),
 	}
 }
 
-// formatCursor encodes a list position as STREAM/SHARD/SUBSCRIBER_ID. The tenant and namespace are
+// formatSubscriptionCursor encodes a list position as STREAM/SHARD/SUBSCRIBER_ID. The tenant and namespace are
 // left out, because the request path contains them.
-func formatCursor(c service.SubscriptionCursor) string {
+func formatSubscriptionCursor(c service.SubscriptionCursor) string {
 	return fmt.Sprintf("%s/%d/%d", c.Stream, c.Shard, c.SubscriberID)
 }
 
-// parseCursor decodes the result of formatCursor into c and reports whether text was valid.
-func parseCursor(text string, c *service.SubscriptionCursor) bool {
+// parseSubscriptionCursor decodes the result of formatSubscriptionCursor into c and reports whether text was valid.
+func parseSubscriptionCursor(text string, c *service.SubscriptionCursor) bool {
 	parts := strings.Split(text, "/")
 	if len(parts) != 3 {
 		return false

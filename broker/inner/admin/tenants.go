@@ -28,7 +28,7 @@ func (s *Server) getTenant(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) deleteTenant(w http.ResponseWriter, r *http.Request) {
 	var err error
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { err = t.CheckDelete(callerOf(r).grants) })
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { err = t.AuthorizeDeletion(callerOf(r).grants) })
 	if err == nil {
 		err = s.config.Catalog.DeleteTenant(r.Context(), r.PathValue("tenant"))
 	}

@@ -43,7 +43,7 @@ func tokenHandler[T any](s *Server, issue func(*http.Request, *T) (*api.Tokens, 
 		defer cancel()
 		tokens, err := issue(r.WithContext(ctx), body)
 		if err == nil {
-			s.config.Catalog.AuditRateLimited(s.auditEvent(r, "issue_token"))
+			s.config.Catalog.AuditRateLimited(s.newAuditEvent(r, "issue_token"))
 		}
 		writeResult(w, tokens, err)
 	}
@@ -58,11 +58,11 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 	}
 	id, now := credentials.Identity, s.config.Now()
 	callerOf(r).Identity = id
-	if credentials.Kind != auth.ProviderToken && credentials.Kind != auth.APIKey {
+	if credentials.Kind != auth.KindProviderToken && credentials.Kind != auth.KindAPIKey {
 		return nil, fmt.Errorf("%w: only an identity provider's token or an API key can be exchanged; send it in "+
 			"the header Authorization: Bearer", auth.ErrUnauthenticated)
 	}
-	id.Scope, err = rbac.BuildScope(id.Tenant, body.Requested, body.Resources, body.Permissions)
+	id.Scope, err = rbac.BuildScope(id.Tenant, body.Actions, body.Resources, body.Permissions)
 	if err != nil {
 		return nil, err
 	}
@@ -71,21 +71,21 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 	const tries = 16
 	for try := range tries {
 		var tokens *api.Tokens
-		var chain *auth.Chain
+		var chain *auth.RefreshChain
 		var first auth.RefreshToken
 		s.config.Catalog.ViewAccess(id.Tenant, func(t *rbac.Tenant) {
 			// Check the credential again, because the new token carries the tenant's current revision.
-			err = credentials.Check(t)
+			err = credentials.CheckNotRevoked(t)
 			switch {
 			case err != nil:
 			case t.Grants(id).IsEmpty():
 				err = noPermissionsError(credentials, id.Scope != nil)
-			case credentials.Kind == auth.APIKey:
+			case credentials.Kind == auth.KindAPIKey:
 				tokens, err = s.issueToken(t, id, body.Audience, now, credentials.ExpiresAt(t))
 			default:
 				var random [64]byte
 				rand.Read(random[:])
-				chain, first = auth.NewChain(t, id, body.Audience, random, now)
+				chain, first = auth.NewRefreshChain(t, id, body.Audience, random, now)
 				tokens, err = s.issueToken(t, chain.Identity, body.Audience, now, chain.Expires)
 			}
 		})
@@ -94,16 +94,16 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 		}
 		put := &shard.CacheRequest{Condition: shard.IfAbsent}
 		if try >= tries/2 {
-			if other, version, err := s.readChain(r, first); err == nil && other.Principal == id.Principal {
+			if other, version, err := s.readRefreshChain(r, first); err == nil && other.Principal == id.Principal {
 				put.Condition, put.Version = shard.IfVersion, version
 			}
 		}
-		if err := s.storeChain(r, put, chain, first, tokens, now); err != nil || put.Applied {
+		if err := s.storeRefreshChain(r, put, chain, first, tokens, now); err != nil || put.Applied {
 			return tokens, err
 		}
 	}
 	return nil, &rbac.LimitError{
-		Resource: "logins of a tenant", Limit: auth.MaxChains, Hint: "use the identity provider's token directly",
+		Resource: "logins of a tenant", Limit: auth.MaxRefreshChains, Hint: "use the identity provider's token directly",
 	}
 }
 
@@ -112,7 +112,7 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 // has none of the permissions that it requested.
 func noPermissionsError(caller *auth.Credential, restricted bool) error {
 	groups := fmt.Sprintf("groups %q", caller.Groups)
-	if caller.GroupsOmitted {
+	if caller.GroupsOmittedByProvider {
 		groups = "the provider omitted the groups because there are too many: use app roles, with groups_claim roles"
 	}
 	permissions := "any permission"
@@ -128,9 +128,9 @@ func noPermissionsError(caller *auth.Credential, restricted bool) error {
 func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, error) {
 	credentials := auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane}
 	session, err := s.config.Sessions.Open(credentials, s.config.Now())
-	if unknown, ok := errors.AsType[*auth.UnknownKeyError](err); ok {
+	if unknown, ok := errors.AsType[*auth.UnknownSigningKeyError](err); ok {
 		// only administrators may see the cause
-		if s.config.Providers.Await(r.Context(), &unknown.Issuer) != nil {
+		if s.config.ProviderKeys.AwaitFetch(r.Context(), &unknown.Issuer) != nil {
 			return nil, fmt.Errorf("cannot fetch the keys of issuer %q (felix issuer test shows the cause): %w",
 				unknown.Issuer.URL, errBusy)
 		}
@@ -146,7 +146,7 @@ func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, e
 
 // issueToken signs a token that expires after TokenTTL, but no later than end. A zero end means
 // that the underlying credential never expires.
-func (s *Server) issueToken(t *rbac.Tenant, id rbac.Identity, audience string, now, end time.Time) (*api.Tokens, error) {
+func (s *Server) issueToken(t *rbac.Tenant, id rbac.Identity, audience string, now, credentialExpiry time.Time) (*api.Tokens, error) {
 	audience = cmp.Or(audience, auth.AudienceBroker)
 	if audience != auth.AudienceBroker && audience != auth.AudienceControlPlane {
 		return nil, fmt.Errorf("%w audience %.100q: use %s or %s", rbac.ErrInvalid, audience, auth.AudienceBroker,
@@ -154,10 +154,10 @@ func (s *Server) issueToken(t *rbac.Tenant, id rbac.Identity, audience string, n
 	}
 	now = now.Truncate(time.Second)
 	expires := now.Add(s.config.TokenTTL)
-	if !end.IsZero() && end.Before(expires) {
-		expires = end
+	if !credentialExpiry.IsZero() && credentialExpiry.Before(expires) {
+		expires = credentialExpiry
 	}
-	token, err := s.config.Sessions.Config().Mint(t, id, []string{audience}, now, expires)
+	token, err := s.config.Sessions.Config().MintToken(t, id, []string{audience}, now, expires)
 	return &api.Tokens{FelixToken: token, TokenType: "Bearer", ExpiresIn: int64(expires.Sub(now).Seconds())}, err
 }
 
@@ -170,7 +170,7 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 	}
 	// Retry until the request times out. A retry means that a concurrent request has used the token.
 	for {
-		chain, version, err := s.readChain(r, token)
+		chain, version, err := s.readRefreshChain(r, token)
 		if err != nil {
 			return nil, err
 		}
@@ -187,25 +187,25 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 				tokens, err = s.issueToken(t, chain.Identity, audience, now, chain.Expires)
 			}
 		})
-		if err != nil && err != auth.ErrReplayed {
+		if err != nil && err != auth.ErrRefreshTokenReplayed {
 			return nil, err
 		}
 		callerOf(r).Identity = chain.Identity
 		if err != nil { // the token was replayed
-			return nil, cmp.Or(s.revokeChain(r, chain, token), auth.ErrInvalidRefreshToken)
+			return nil, cmp.Or(s.revokeRefreshChain(r, chain, token), auth.ErrInvalidRefreshToken)
 		}
 		put := &shard.CacheRequest{Condition: shard.IfVersion, Version: version}
-		if err := s.storeChain(r, put, chain, next, tokens, now); err != nil || put.Applied {
+		if err := s.storeRefreshChain(r, put, chain, next, tokens, now); err != nil || put.Applied {
 			return tokens, err
 		}
 	}
 }
 
-// readChain returns the chain stored under the token's storage key, and its version for a
+// readRefreshChain returns the chain stored under the token's storage key, and its version for a
 // compare-and-swap.
-func (s *Server) readChain(r *http.Request, token auth.RefreshToken) (*auth.Chain, record.Offset, error) {
-	chain, get := new(auth.Chain), &shard.CacheRequest{Op: shard.GetValue, Key: token.StorageKey}
-	if err := s.doChainRequest(r.Context(), get); err != nil {
+func (s *Server) readRefreshChain(r *http.Request, token auth.RefreshToken) (*auth.RefreshChain, record.Offset, error) {
+	chain, get := new(auth.RefreshChain), &shard.CacheRequest{Op: shard.GetValue, Key: token.StorageKey}
+	if err := s.doRefreshCacheRequest(r.Context(), get); err != nil {
 		return nil, 0, err
 	}
 	if !get.Found || json.Unmarshal(get.Result, chain) != nil {
@@ -214,10 +214,10 @@ func (s *Server) readChain(r *http.Request, token auth.RefreshToken) (*auth.Chai
 	return chain, get.CurrentVersion, nil
 }
 
-// storeChain writes a chain under the condition in put, and adds the refresh token to response. The
+// storeRefreshChain writes a chain under the condition in put, and adds the refresh token to response. The
 // caller must check put.Applied.
-func (s *Server) storeChain(
-	r *http.Request, put *shard.CacheRequest, c *auth.Chain, token auth.RefreshToken,
+func (s *Server) storeRefreshChain(
+	r *http.Request, put *shard.CacheRequest, c *auth.RefreshChain, token auth.RefreshToken,
 	response *api.Tokens, now time.Time,
 ) (err error) {
 	put.Op = shard.PutValue
@@ -229,30 +229,30 @@ func (s *Server) storeChain(
 	if err != nil {
 		return err
 	}
-	return s.doChainRequest(r.Context(), put)
+	return s.doRefreshCacheRequest(r.Context(), put)
 }
 
-// revokeChain deletes a chain whose refresh token was replayed, and revokes the tokens issued from
+// revokeRefreshChain deletes a chain whose refresh token was replayed, and revokes the tokens issued from
 // it. It ignores cancellation of the request, so that an attacker cannot stop it by disconnecting.
 // If the tenant's list of revoked chains is full, it denylists the principal instead.
-func (s *Server) revokeChain(r *http.Request, c *auth.Chain, token auth.RefreshToken) error {
-	ctx := catalog.WithActor(context.WithoutCancel(r.Context()), s.auditCause(r))
+func (s *Server) revokeRefreshChain(r *http.Request, c *auth.RefreshChain, token auth.RefreshToken) error {
+	ctx := catalog.WithActor(context.WithoutCancel(r.Context()), s.auditActor(r))
 	deleteCtx, cancel := context.WithTimeout(ctx, bodyTimeout)
 	defer cancel()
 	now := s.config.Now()
-	replay := &rbac.Replay{ChainID: c.ChainID, DetectedUnix: now.Unix(), UntilUnix: now.Add(2 * auth.TokenLifetime).Unix()}
-	if s.doChainRequest(deleteCtx, &shard.CacheRequest{Op: shard.DeleteValue, Key: token.StorageKey}) != nil {
-		replay.UntilUnix = max(replay.UntilUnix, c.Expires.Unix())
+	replay := &rbac.RefreshTokenReplay{ChainID: c.RefreshChainID, DetectedUnix: now.Unix(), RevokedUntilUnix: now.Add(2 * auth.TokenLifetime).Unix()}
+	if s.doRefreshCacheRequest(deleteCtx, &shard.CacheRequest{Op: shard.DeleteValue, Key: token.StorageKey}) != nil {
+		replay.RevokedUntilUnix = max(replay.RevokedUntilUnix, c.Expires.Unix())
 	}
-	_, err := s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{Replay: replay})
+	_, err := s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{TokenReplay: replay})
 	if errors.As(err, new(*rbac.LimitError)) {
-		_, err = s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{Deny: c.Principal})
+		_, err = s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{DenySubject: c.Principal})
 	}
 	return err
 }
 
-// doChainRequest runs a request on refreshTokenCache and converts its outcome to an error.
-func (s *Server) doChainRequest(ctx context.Context, q *shard.CacheRequest) error {
+// doRefreshCacheRequest runs a request on refreshTokenCache and converts its outcome to an error.
+func (s *Server) doRefreshCacheRequest(ctx context.Context, q *shard.CacheRequest) error {
 	sh, err := s.config.Catalog.InternalShard(ctx, refreshTokenCache)
 	if err == nil {
 		q.Shard = sh

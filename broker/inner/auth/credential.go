@@ -46,16 +46,16 @@ const (
 // Config holds the keys and policies for verifying credentials and issuing tokens. Its functions
 // may be called from any goroutine and, except for AcquireVerifySlot, must not block.
 type Config struct {
-	// AllowAll reports whether authentication is disabled, so that every client has all
+	// IsAuthDisabled reports whether authentication is disabled, so that every client has all
 	// permissions. Call Sessions.Invalidate("") when its result changes. Nil means false.
-	AllowAll func() bool
-	// LocalCheck returns an error if this broker rejects a credential regardless of the catalog.
+	IsAuthDisabled func() bool
+	// CheckLocalDenylist returns an error if this broker rejects a credential regardless of the catalog.
 	// Call Sessions.Invalidate when its results change. Nil accepts all credentials.
-	LocalCheck func(*Credential) error
-	// Secrets returns the numbered secrets from which token signing keys are derived. The highest
+	CheckLocalDenylist func(*Credential) error
+	// SigningSecrets returns the numbered secrets from which token signing keys are derived. The highest
 	// number signs, and all of them verify. An empty secret is retired: it no longer verifies
 	// tokens, but their open sessions continue until its number is removed from the map.
-	Secrets func() map[uint32][]byte
+	SigningSecrets func() map[uint32][]byte
 	// AdminKeyHash returns the SHA-256 hash of the root key, or nil if none is configured.
 	AdminKeyHash func() []byte
 	// ClientCAs returns the CAs that sign client certificates, or nil if none are configured.
@@ -90,8 +90,8 @@ type Kind uint8
 
 // Kinds of credentials that can be exchanged for a felix token. All others have the zero Kind.
 const (
-	APIKey        Kind = 1
-	ProviderToken Kind = 2
+	KindAPIKey        Kind = 1
+	KindProviderToken Kind = 2
 )
 
 // A Credential is a verified API key, token or certificate.
@@ -99,12 +99,12 @@ type Credential struct {
 	rbac.Identity
 	Kind    Kind
 	Expires time.Time // zero means never
-	// GroupsOmitted reports that the provider left the groups out of the token because there are
+	// GroupsOmittedByProvider reports that the provider left the groups out of the token because there are
 	// too many.
-	GroupsOmitted bool
+	GroupsOmittedByProvider bool
 
-	revision   uint64                    // tenant revision when the token was issued or first verified
-	stillValid func(t *rbac.Tenant) bool // extra revocation check; may be nil
+	tenantRevision uint64                    // tenant revision when the token was issued or first verified
+	stillValid     func(t *rbac.Tenant) bool // extra revocation check; may be nil
 	// overrides Expires if the expiry can change; may be nil
 	currentExpiry func(t *rbac.Tenant) time.Time
 }
@@ -114,8 +114,8 @@ type Credential struct {
 func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credential, err error) {
 	token := p.Token
 	switch {
-	case c.AllowAll != nil && c.AllowAll():
-		cred = &Credential{Identity: rbac.Identity{Root: true}, stillValid: func(*rbac.Tenant) bool { return c.AllowAll() }}
+	case c.IsAuthDisabled != nil && c.IsAuthDisabled():
+		cred = &Credential{Identity: rbac.Identity{Root: true}, stillValid: func(*rbac.Tenant) bool { return c.IsAuthDisabled() }}
 	case token == "" && len(p.Certificates) > 0:
 		cred, err = c.verifyCertificate(p.Certificates, now)
 	case token == "":
@@ -127,7 +127,7 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 		cred = &Credential{Identity: rbac.Identity{Root: true, Principal: "root"},
 			stillValid: func(*rbac.Tenant) bool { return c.isAdminKey(hash) }}
 	case strings.HasPrefix(token, api.KeyPrefix):
-		cred, err = verifyKey(t, token)
+		cred, err = verifyAPIKey(t, token)
 	default:
 		cred, err = c.verifyJWT(t, p, now)
 	}
@@ -135,8 +135,8 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 		return nil, err
 	}
 	cred.Tenant = t.Name
-	cred.revision = cmp.Or(cred.revision, t.Revision)
-	if err := cmp.Or(cred.Check(t), checkExpiry(cred.Expires, now)); err != nil {
+	cred.tenantRevision = cmp.Or(cred.tenantRevision, t.Revision)
+	if err := cmp.Or(cred.CheckNotRevoked(t), checkExpiry(cred.Expires, now)); err != nil {
 		return nil, principalError{err, cred.Principal}
 	}
 	return cred, nil
@@ -158,11 +158,11 @@ func PrincipalOf(err error) string {
 }
 
 // checkExpiry returns an error if the expiry time at has passed. The zero time never expires.
-func checkExpiry(at, now time.Time) error {
-	if at.IsZero() || now.Before(at) {
+func checkExpiry(expiry, now time.Time) error {
+	if expiry.IsZero() || now.Before(expiry) {
 		return nil
 	}
-	return unauthenticatedf("the credential expired %v ago; obtain a new one", now.Sub(at).Round(time.Second))
+	return unauthenticatedf("the credential expired %v ago; obtain a new one", now.Sub(expiry).Round(time.Second))
 }
 
 // unauthenticatedf formats an error that wraps ErrUnauthenticated.
@@ -170,14 +170,14 @@ func unauthenticatedf(format string, args ...any) error {
 	return fmt.Errorf("%w: "+format, append([]any{ErrUnauthenticated}, args...)...)
 }
 
-// Check returns an error that wraps ErrRevoked if the credential has been revoked since it was
+// CheckNotRevoked returns an error that wraps ErrRevoked if the credential has been revoked since it was
 // verified. It does not check expiry.
-func (c *Credential) Check(t *rbac.Tenant) error {
-	if since, ok := t.ValidFrom(c.Via); !ok || since > c.revision || c.stillValid != nil && !c.stillValid(t) {
+func (c *Credential) CheckNotRevoked(t *rbac.Tenant) error {
+	if since, ok := t.MinCredentialRevision(c.AuthenticatedBy); !ok || since > c.tenantRevision || c.stillValid != nil && !c.stillValid(t) {
 		return fmt.Errorf("%w: the credential of %s is no longer valid", ErrRevoked,
 			cmp.Or(c.Principal, "clients without a token"))
 	}
-	if _, revoked := t.RevokedChains[c.ChainID]; revoked {
+	if _, revoked := t.RevokedRefreshChains[c.RefreshChainID]; revoked {
 		return fmt.Errorf("%w: a refresh token of this login was used twice; log in again", ErrRevoked)
 	}
 	for _, subject := range append([]string{c.Principal}, c.Groups...) {
@@ -207,11 +207,11 @@ type claims struct {
 	jwt.Claims
 	Tenant string `json:"tid"`
 	// token scope; absent means unrestricted
-	Permissions []rbac.Permission `json:"perms,omitzero"`
-	Groups      []string          `json:"groups,omitempty"`
-	Via         string            `json:"via,omitempty"`
-	ChainID     string            `json:"sid,omitempty"`
-	Revision    uint64            `json:"rev"` // tenant revision when the token was issued
+	Permissions     []rbac.Permission `json:"perms,omitzero"`
+	Groups          []string          `json:"groups,omitempty"`
+	AuthenticatedBy string            `json:"via,omitempty"`
+	RefreshChainID  string            `json:"sid,omitempty"`
+	TenantRevision  uint64            `json:"rev"` // tenant revision when the token was issued
 }
 
 // verifyJWT verifies a felix token or a provider token, depending on its issuer claim.

@@ -43,7 +43,7 @@ const provider = "https://idp.example/realm"
 func newFixture(t testing.TB) *fixture {
 	b := &fixture{Tenant: rbac.NewTenant("t"), secrets: map[uint32][]byte{1: []byte("one"), 2: []byte("two")}}
 	b.Config = Config{
-		AllowAll: func() bool { return b.any }, Secrets: func() map[uint32][]byte { return b.secrets },
+		IsAuthDisabled: func() bool { return b.any }, SigningSecrets: func() map[uint32][]byte { return b.secrets },
 		ProviderKeys: func(*rbac.Issuer, string) []jose.JSONWebKey { return b.keys }, ExpiryGrace: time.Hour,
 	}
 	b.change(t, rbac.Change{Issuer: &rbac.Issuer{URL: provider, Audiences: []string{"felix"},
@@ -53,7 +53,7 @@ func newFixture(t testing.TB) *fixture {
 
 func (b *fixture) change(t testing.TB, c rbac.Change) {
 	t.Helper()
-	if _, err := b.Check(b.Grants(rbac.Identity{Root: true}), &c); err != nil {
+	if _, err := b.CheckChange(b.Grants(rbac.Identity{Root: true}), &c); err != nil {
 		t.Fatal(err)
 	}
 	b.revision++
@@ -66,7 +66,7 @@ func (b *fixture) verify(token string, now time.Time) (*Credential, error) {
 
 func (b *fixture) mint(t testing.TB, id rbac.Identity) string {
 	t.Helper()
-	token, err := b.Mint(b.Tenant, id, []string{AudienceBroker}, start, start.Add(15*time.Minute))
+	token, err := b.MintToken(b.Tenant, id, []string{AudienceBroker}, start, start.Add(15*time.Minute))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -74,7 +74,7 @@ func (b *fixture) mint(t testing.TB, id rbac.Identity) string {
 }
 
 // newKey creates an API key in the tenant and returns its text.
-func (b *fixture) newKey(t testing.TB, name string, secret byte, key rbac.Key) string {
+func (b *fixture) newKey(t testing.TB, name string, secret byte, key rbac.APIKey) string {
 	t.Helper()
 	text := api.FormatKey("t", name, [32]byte{secret})
 	_, _, hash, err := api.ParseKey(text)
@@ -119,10 +119,10 @@ func TestFelixTokens(t *testing.T) {
 	// Each case invalidates the token. Its name is part of the expected error.
 	for name, invalidate := range map[string]func(b *fixture){
 		"signing key is retired": func(b *fixture) { delete(b.secrets, 2) },
-		"signing key 2.1":        func(b *fixture) { b.change(t, rbac.Change{SigningGeneration: ptr(uint64(0))}); b.retire(t) },
-		"the credential of p":    func(b *fixture) { b.change(t, rbac.Change{Deny: "*"}) },
-		"p is denied":            func(b *fixture) { b.change(t, rbac.Change{Deny: "p"}) },
-		"g is denied":            func(b *fixture) { b.change(t, rbac.Change{Deny: "g"}) },
+		"signing key 2.1":        func(b *fixture) { b.change(t, rbac.Change{SigningKeyGeneration: ptr(uint64(0))}); b.retire(t) },
+		"the credential of p":    func(b *fixture) { b.change(t, rbac.Change{DenySubject: "*"}) },
+		"p is denied":            func(b *fixture) { b.change(t, rbac.Change{DenySubject: "p"}) },
+		"g is denied":            func(b *fixture) { b.change(t, rbac.Change{DenySubject: "g"}) },
 		"token's signature":      func(b *fixture) { b.secrets[2] = []byte("of another broker") },
 		"is invalid":             func(b *fixture) { b.CreatedRevision++ }, // a recreated tenant
 		"for tenant \"t\"":       func(b *fixture) { b.Name = "u" },
@@ -144,9 +144,9 @@ func TestFelixTokens(t *testing.T) {
 }
 
 func (b *fixture) retire(t testing.TB) {
-	first := b.ActiveGeneration
-	b.change(t, rbac.Change{SigningGeneration: ptr(b.revision)})
-	b.change(t, rbac.Change{SigningGeneration: &first, Remove: true})
+	first := b.ActiveSigningKeyGeneration
+	b.change(t, rbac.Change{SigningKeyGeneration: ptr(b.revision)})
+	b.change(t, rbac.Change{SigningKeyGeneration: &first, Remove: true})
 }
 
 func ptr[T any](v T) *T { return &v }
@@ -294,7 +294,7 @@ func TestProviderTokens(t *testing.T) {
 		}
 	}
 	overage := claims{"realm_access": nil, "_claim_names": claims{"realm_access.roles": "src1"}}
-	if cred, err := b.verify(issue(t, jose.RS256, rsaKey, "r", overage), start); err != nil || !cred.GroupsOmitted {
+	if cred, err := b.verify(issue(t, jose.RS256, rsaKey, "r", overage), start); err != nil || !cred.GroupsOmittedByProvider {
 		t.Errorf("%+v, %v", cred, err)
 	}
 	b.keys = nil
@@ -305,7 +305,7 @@ func TestProviderTokens(t *testing.T) {
 
 func TestAPIKeys(t *testing.T) {
 	b := newFixture(t)
-	text := b.newKey(t, "a.b_c", 1, rbac.Key{})
+	text := b.newKey(t, "a.b_c", 1, rbac.APIKey{})
 	if want := "fxk_t/a.b_c_aeaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"; text[:len(text)-8] != want {
 		t.Errorf("%s, want %s", text, want)
 	}
@@ -326,7 +326,7 @@ func TestAPIKeys(t *testing.T) {
 		t.Error(err)
 	}
 	// After a rotation, the old secret stays valid during the overlap.
-	fresh := b.newKey(t, "a.b_c", 2, rbac.Key{ExpiresUnix: start.Add(time.Hour).Unix(), PreviousExpiresUnix: start.Add(time.Minute).Unix()})
+	fresh := b.newKey(t, "a.b_c", 2, rbac.APIKey{ExpiresUnix: start.Add(time.Hour).Unix(), PreviousExpiresUnix: start.Add(time.Minute).Unix()})
 	for i, tt := range []struct {
 		token string
 		after time.Duration
@@ -392,7 +392,7 @@ func TestCertificates(t *testing.T) {
 	if _, err := sessions.Open(p, start); !errors.Is(err, rbac.ErrForbidden) {
 		t.Errorf("without a rule in the tenant: %v", err)
 	}
-	b.change(t, rbac.Change{Grouping: &rbac.Grouping{User: "cert:spiffe://x/payments", Role: "role:viewer"}})
+	b.change(t, rbac.Change{RoleBinding: &rbac.RoleBinding{User: "cert:spiffe://x/payments", Role: "role:viewer"}})
 	sessions.Invalidate("")
 	s, err := sessions.Open(p, start)
 	if err != nil {
@@ -417,11 +417,11 @@ func TestRetiredSecret(t *testing.T) {
 	if _, err := b.verify(token, start); !errors.Is(err, ErrUnauthenticated) {
 		t.Errorf("retired: %v", err)
 	}
-	if err := cred.Check(b.Tenant); err != nil {
+	if err := cred.CheckNotRevoked(b.Tenant); err != nil {
 		t.Error(err)
 	}
 	delete(b.secrets, 2)
-	if err := cred.Check(b.Tenant); !errors.Is(err, ErrRevoked) {
+	if err := cred.CheckNotRevoked(b.Tenant); !errors.Is(err, ErrRevoked) {
 		t.Errorf("gone: %v", err)
 	}
 }
@@ -430,7 +430,7 @@ func TestAdminKey(t *testing.T) {
 	b := newFixture(t)
 	hash := sha256.Sum256([]byte("a long secret"))
 	b.AdminKeyHash = func() []byte { return hash[:] }
-	b.change(t, rbac.Change{Deny: "root"})
+	b.change(t, rbac.Change{DenySubject: "root"})
 	cred, err := b.verify("a long secret", start)
 	if err != nil || !cred.Root {
 		t.Fatalf("%+v, %v", cred, err)
@@ -439,7 +439,7 @@ func TestAdminKey(t *testing.T) {
 		t.Errorf("another key: %+v", cred)
 	}
 	hash = sha256.Sum256(nil)
-	if err := cred.Check(b.Tenant); !errors.Is(err, ErrRevoked) {
+	if err := cred.CheckNotRevoked(b.Tenant); !errors.Is(err, ErrRevoked) {
 		t.Errorf("it was replaced: %v", err)
 	}
 	b.AdminKeyHash = func() []byte { return nil }
@@ -451,7 +451,7 @@ func TestAdminKey(t *testing.T) {
 func FuzzVerify(f *testing.F) {
 	b := newFixture(f)
 	good := b.mint(f, rbac.Identity{Principal: "p"})
-	key := b.newKey(f, "k", 1, rbac.Key{})
+	key := b.newKey(f, "k", 1, rbac.APIKey{})
 	f.Add(good)
 	f.Add(key)
 	f.Add(encodePart(`{"alg":"RS256"}`) + "." + encodePart(`{"iss":"`+provider+`"}`) + ".")

@@ -23,14 +23,14 @@
 //	publish      compares the cached epoch with Session.PermissionEpoch, and stops there if they match
 //	on mismatch  calls Session.Grants, which compiles the rules once per epoch for all streams
 //	rule change  the catalog calls Tenant.Apply and then Sessions.Invalidate
-//	expiry       Sessions.Sweep runs every second
+//	expiry       Sessions.SweepExpired runs every second
 //
 // Subscriptions, watches, polls and services outlive the request that was authorized. Their owners
 // authorize them again within a second after the epoch changes.
 //
 // # Formats
 //
-// Clients hold API keys, felix tokens and refresh tokens. A [Chain] is stored as JSON, and
+// Clients hold API keys, felix tokens and refresh tokens. A [RefreshChain] is stored as JSON, and
 // [Session.EncodedIdentity] is sent to other brokers. The files in testdata pin all five formats.
 //
 // # Invariants

@@ -56,7 +56,7 @@ func goldenJSON[T any](t *testing.T, name string, v T) {
 // sampleIdentity returns an identity in which every encoded field is set.
 func sampleIdentity() rbac.Identity {
 	return rbac.Identity{
-		Tenant: "t", Principal: "p", Groups: []string{"g"}, Via: provider, ChainID: "chain",
+		Tenant: "t", Principal: "p", Groups: []string{"g"}, AuthenticatedBy: provider, RefreshChainID: "chain",
 		Scope: []rbac.Permission{"stream.publish:stream:t/n/s"},
 	}
 }
@@ -72,7 +72,7 @@ func TestFelixTokenFormat(t *testing.T) {
 
 func TestAPIKeyFormat(t *testing.T) {
 	f := newFixture(t)
-	key := golden(t, "api_key.txt", []byte(f.newKey(t, "k", 1, rbac.Key{})))
+	key := golden(t, "api_key.txt", []byte(f.newKey(t, "k", 1, rbac.APIKey{})))
 	if cred, err := f.verify(string(key), start); err != nil || cred.Principal != "key:k" {
 		t.Errorf("got %+v, %v; want the principal key:k", cred, err)
 	}
@@ -80,7 +80,7 @@ func TestAPIKeyFormat(t *testing.T) {
 
 func TestRefreshTokenAndChainFormat(t *testing.T) {
 	f := newFixture(t)
-	chain, first := NewChain(f.Tenant, sampleIdentity(), AudienceBroker, [64]byte{1}, start)
+	chain, first := NewRefreshChain(f.Tenant, sampleIdentity(), AudienceBroker, [64]byte{1}, start)
 	token, err := ParseRefreshToken(string(golden(t, "refresh_token.txt", []byte(first.Text()))))
 	if err != nil {
 		t.Fatal(err)
@@ -93,7 +93,7 @@ func TestRefreshTokenAndChainFormat(t *testing.T) {
 
 func TestForwardedIdentityFormat(t *testing.T) {
 	goldenJSON(t, "forwarded_identity.json", []forwardedIdentity{
-		{Identity: sampleIdentity(), Revision: 7},
+		{Identity: sampleIdentity(), TenantRevision: 7},
 		{Identity: rbac.Identity{Tenant: "t", Principal: "root"}, IsRoot: true},
 		// An empty scope allows nothing, so it must not decode as nil, which is unrestricted.
 		{Identity: rbac.Identity{Tenant: "t", Principal: "p", Scope: []rbac.Permission{}}},

@@ -9,7 +9,7 @@ import (
 	"felix/broker/rbac"
 )
 
-func verifyKey(t *rbac.Tenant, text string) (*Credential, error) {
+func verifyAPIKey(t *rbac.Tenant, text string) (*Credential, error) {
 	tenant, name, hash, err := api.ParseKey(text)
 	if err != nil {
 		return nil, unauthenticatedf("%v", err)
@@ -18,17 +18,17 @@ func verifyKey(t *rbac.Tenant, text string) (*Credential, error) {
 		return nil, fmt.Errorf("%w: the API key is for tenant %q, not %q", rbac.ErrForbidden, tenant, t.Name)
 	}
 	// Compare in constant time, so that timing does not reveal the stored hash.
-	k := t.Keys[name]
+	k := t.APIKeys[name]
 	if subtle.ConstantTimeCompare(k.Hash, hash)|subtle.ConstantTimeCompare(k.PreviousHash, hash) == 0 {
 		return nil, unauthenticatedf("API key %s/%s is unknown; it may have been removed or rotated", tenant, name)
 	}
-	cred := &Credential{Kind: APIKey, Identity: rbac.Identity{Principal: "key:" + name, Via: "key:" + name}}
+	cred := &Credential{Kind: KindAPIKey, Identity: rbac.Identity{Principal: "key:" + name, AuthenticatedBy: "key:" + name}}
 	cred.stillValid = func(t *rbac.Tenant) bool {
-		k := t.Keys[name]
+		k := t.APIKeys[name]
 		return string(k.Hash) == string(hash) || string(k.PreviousHash) == string(hash)
 	}
 	cred.currentExpiry = func(t *rbac.Tenant) time.Time {
-		k := t.Keys[name]
+		k := t.APIKeys[name]
 		expires := k.ExpiresUnix
 		if string(k.PreviousHash) == string(hash) {
 			expires = k.PreviousExpiresUnix

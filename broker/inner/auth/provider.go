@@ -19,8 +19,8 @@ import (
 	"felix/broker/rbac"
 )
 
-// maxKeysTried limits how many keys are tried for a token without a key ID.
-const maxKeysTried = 16
+// maxProviderKeysTried limits how many keys are tried for a token without a key ID.
+const maxProviderKeysTried = 16
 
 // ParseAlgorithms parses a comma-separated list for Config.Algorithms. It rejects symmetric
 // algorithms.
@@ -35,14 +35,14 @@ func ParseAlgorithms(text string) (list []jose.SignatureAlgorithm, err error) {
 	return list, nil
 }
 
-// An UnknownKeyError rejects a token whose signing key is not cached. A retry may succeed after the
+// An UnknownSigningKeyError rejects a token whose signing key is not cached. A retry may succeed after the
 // issuer's keys have been fetched. It wraps ErrUnauthenticated.
-type UnknownKeyError struct {
+type UnknownSigningKeyError struct {
 	Issuer rbac.Issuer
 	error
 }
 
-func (e *UnknownKeyError) Unwrap() error { return e.error }
+func (e *UnknownSigningKeyError) Unwrap() error { return e.error }
 
 // verifyProviderToken verifies a token of the issuer i against the issuer's cached keys.
 func (c *Config) verifyProviderToken(t *rbac.Tenant, i *rbac.Issuer, text string, now time.Time) (*Credential, error) {
@@ -59,13 +59,13 @@ func (c *Config) verifyProviderToken(t *rbac.Tenant, i *rbac.Issuer, text string
 	tried := 0
 	keys := c.ProviderKeys(i, head.KeyID)
 	if len(keys) == 0 {
-		return nil, &UnknownKeyError{*i,
+		return nil, &UnknownSigningKeyError{*i,
 			unauthenticatedf("the keys of %s are not fetched yet; try again, or run `felix issuer test`", i.URL)}
 	}
 	var standard jwt.Claims
 	var all map[string]any
 	for _, k := range keys {
-		if !keyMatchesHeader(&k, head) || tried == maxKeysTried {
+		if !keyMatchesHeader(&k, head) || tried == maxProviderKeysTried {
 			continue
 		}
 		tried++
@@ -79,7 +79,7 @@ func (c *Config) verifyProviderToken(t *rbac.Tenant, i *rbac.Issuer, text string
 		}
 	}
 	if tried == 0 {
-		return nil, &UnknownKeyError{*i,
+		return nil, &UnknownSigningKeyError{*i,
 			unauthenticatedf("the token is signed with key %.100q, which %s does not publish; obtain a new token",
 				head.KeyID, i.URL)}
 	}
@@ -132,9 +132,9 @@ func credentialFromClaims(i *rbac.Issuer, standard *jwt.Claims, all map[string]a
 		return nil, unauthenticatedf("the token has no claim %q to identify its user", name)
 	}
 	sum := sha256.Sum256([]byte(i.URL + "|" + subject))
-	cred := &Credential{Kind: ProviderToken, Expires: expires.Add(maxClockSkew)}
+	cred := &Credential{Kind: KindProviderToken, Expires: expires.Add(maxClockSkew)}
 	cred.Principal = hex.EncodeToString(sum[:])
-	cred.Via = i.URL
+	cred.AuthenticatedBy = i.URL
 	if i.Claims.Groups != "" {
 		switch groups := lookupClaim(all, i.Claims.Groups).(type) {
 		case string:
@@ -145,7 +145,7 @@ func credentialFromClaims(i *rbac.Issuer, standard *jwt.Claims, all map[string]a
 			}
 		case nil:
 			names, _ := all["_claim_names"].(map[string]any)
-			cred.GroupsOmitted = names[i.Claims.Groups] != nil
+			cred.GroupsOmittedByProvider = names[i.Claims.Groups] != nil
 		}
 	}
 	return cred, nil

@@ -24,20 +24,20 @@ func TestRefreshTokenRotation(t *testing.T) {
 		"in turn":          {uses: []use{{0, 0, nil}, {1, day, nil}, {2, 29 * day, nil}, {3, 30 * day, ErrInvalidRefreshToken}}},
 		"with groups":      {groups: []string{"g"}, uses: []use{{0, day - 1, nil}, {1, day, ErrInvalidRefreshToken}}},
 		"one retry":        {uses: []use{{0, 0, nil}, {0, 29 * time.Second, nil}, {1, day, nil}}},
-		"two retries":      {uses: []use{{0, 0, nil}, {0, 0, nil}, {0, 0, ErrReplayed}}},
-		"a late retry":     {uses: []use{{0, 0, nil}, {0, 30 * time.Second, ErrReplayed}}},
-		"an older token":   {uses: []use{{0, 0, nil}, {1, 0, nil}, {0, 0, ErrReplayed}}},
-		"denied":           {changes: []rbac.Change{{Deny: "ann"}}},
-		"all revoked":      {changes: []rbac.Change{{Deny: "*"}}},
-		"denied once":      {changes: []rbac.Change{{Deny: "ann"}, {Deny: "ann", Remove: true}}},
-		"group denied":     {groups: []string{"g"}, changes: []rbac.Change{{Deny: "g"}, {Deny: "g", Remove: true}}},
+		"two retries":      {uses: []use{{0, 0, nil}, {0, 0, nil}, {0, 0, ErrRefreshTokenReplayed}}},
+		"a late retry":     {uses: []use{{0, 0, nil}, {0, 30 * time.Second, ErrRefreshTokenReplayed}}},
+		"an older token":   {uses: []use{{0, 0, nil}, {1, 0, nil}, {0, 0, ErrRefreshTokenReplayed}}},
+		"denied":           {changes: []rbac.Change{{DenySubject: "ann"}}},
+		"all revoked":      {changes: []rbac.Change{{DenySubject: "*"}}},
+		"denied once":      {changes: []rbac.Change{{DenySubject: "ann"}, {DenySubject: "ann", Remove: true}}},
+		"group denied":     {groups: []string{"g"}, changes: []rbac.Change{{DenySubject: "g"}, {DenySubject: "g", Remove: true}}},
 		"issuer recreated": {changes: []rbac.Change{{Issuer: provider, Remove: true}, {Issuer: provider}}},
 	} {
 		tenant := rbac.NewTenant("t")
 		tenant.Apply(&rbac.Change{Issuer: provider}, 1)
-		id := rbac.Identity{Tenant: "t", Principal: "ann", Groups: tt.groups, Via: provider.URL}
-		chain, first := NewChain(tenant, id, "", [64]byte{1}, start)
-		_, otherChainToken := NewChain(tenant, id, "", [64]byte{2}, start)
+		id := rbac.Identity{Tenant: "t", Principal: "ann", Groups: tt.groups, AuthenticatedBy: provider.URL}
+		chain, first := NewRefreshChain(tenant, id, "", [64]byte{1}, start)
+		_, otherChainToken := NewRefreshChain(tenant, id, "", [64]byte{2}, start)
 		if _, err := chain.Rotate(tenant, otherChainToken, nil, start); err != ErrInvalidRefreshToken {
 			t.Errorf("%s: a token of another chain in the same slot: %v", name, err)
 		}

@@ -22,16 +22,16 @@ type Sessions struct {
 	config     Config
 	viewTenant func(tenant string, look func(*rbac.Tenant))
 
-	mu        sync.Mutex
-	byKey     map[[sha256.Size]byte]*Session // keyed by a hash of the credentials
-	inUse     int                            // number of sessions with refs > 0
-	lastEpoch uint64                         // epochs are unique across all sessions
+	mu                  sync.Mutex
+	byCredentialHash    map[[sha256.Size]byte]*Session // keyed by a hash of the credentials
+	inUseCount          int                            // number of sessions with refs > 0
+	lastPermissionEpoch uint64                         // epochs are unique across all sessions
 }
 
 // NewSessions returns an empty session cache. view must call read with the named tenant while
 // holding the lock that protects it, and must pass an empty tenant if there is none.
 func NewSessions(c Config, view func(tenant string, read func(*rbac.Tenant))) *Sessions {
-	return &Sessions{config: c, viewTenant: view, byKey: make(map[[sha256.Size]byte]*Session)}
+	return &Sessions{config: c, viewTenant: view, byCredentialHash: make(map[[sha256.Size]byte]*Session)}
 }
 
 // Config returns the configuration that verifies credentials and issues tokens.
@@ -40,54 +40,54 @@ func (a *Sessions) Config() *Config { return &a.config }
 // A Session is a verified credential with its cached permissions. Client streams that present the
 // same credential share a Session. It is safe for concurrent use.
 type Session struct {
-	epoch        atomic.Uint64 // never 0; read on every publish
-	cached       atomic.Pointer[cachedGrants]
-	graceExpired atomic.Bool
-	_            [40]byte // keeps the fields above off the cache line of refs
+	permissionEpoch atomic.Uint64 // never 0; read on every publish
+	grantsCache     atomic.Pointer[cachedGrants]
+	gracePeriodOver atomic.Bool
+	_               [40]byte // keeps the fields above off the cache line of refs
 
 	Credential
-	encodedIdentity []byte
-	localCheck      func(*Credential) error
-	viewTenant      func(tenant string, look func(*rbac.Tenant))
-	key             [sha256.Size]byte
-	refs            int // unmatched Open calls; guarded by Sessions.mu
+	encodedIdentity    []byte
+	checkLocalDenylist func(*Credential) error
+	viewTenant         func(tenant string, look func(*rbac.Tenant))
+	credentialHash     [sha256.Size]byte
+	refCount           int // unmatched Open calls; guarded by Sessions.mu
 }
 
 // cachedGrants is the result of evaluating a session at one epoch.
 type cachedGrants struct {
-	epoch   uint64
-	expires time.Time // zero means never
-	grants  *rbac.Grants
-	err     error
+	permissionEpoch uint64
+	expires         time.Time // zero means never
+	grants          *rbac.Grants
+	err             error
 }
 
-// Epoch returns the session's epoch. Cached permissions are invalid once it changes.
-func (s *Session) Epoch() uint64 { return s.epoch.Load() }
+// PermissionEpoch returns the session's epoch. Cached permissions are invalid once it changes.
+func (s *Session) PermissionEpoch() uint64 { return s.permissionEpoch.Load() }
 
 // Grants returns the session's permissions and the epoch for which they are valid. The error wraps
 // ErrRevoked or ErrSessionExpired.
 func (s *Session) Grants() (*rbac.Grants, uint64, error) {
 	// Load the epoch before reading the rules, so that a concurrent change invalidates the result.
-	epoch := s.epoch.Load()
-	entry := s.cached.Load()
-	if entry == nil || entry.epoch != epoch {
-		entry = &cachedGrants{epoch: epoch}
+	epoch := s.permissionEpoch.Load()
+	entry := s.grantsCache.Load()
+	if entry == nil || entry.permissionEpoch != epoch {
+		entry = &cachedGrants{permissionEpoch: epoch}
 		s.viewTenant(s.Tenant, func(t *rbac.Tenant) {
-			entry.err = s.Check(t)
+			entry.err = s.CheckNotRevoked(t)
 			if entry.err == nil {
 				entry.grants = t.Grants(s.Identity)
 			}
 			entry.expires = s.ExpiresAt(t)
 		})
-		if entry.err == nil && s.localCheck != nil {
-			entry.err = s.localCheck(&s.Credential)
+		if entry.err == nil && s.checkLocalDenylist != nil {
+			entry.err = s.checkLocalDenylist(&s.Credential)
 		}
-		if entry.err == nil && s.graceExpired.Load() {
+		if entry.err == nil && s.gracePeriodOver.Load() {
 			entry.err = fmt.Errorf("%w: its token is past the grace period; reconnect with a new token", ErrSessionExpired)
 		}
-		s.cached.Store(entry)
+		s.grantsCache.Store(entry)
 	}
-	return entry.grants, entry.epoch, entry.err
+	return entry.grants, entry.permissionEpoch, entry.err
 }
 
 // Open authenticates a request and returns its session, from the cache if possible. It may block in
@@ -113,13 +113,13 @@ func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 		if err != nil {
 			return nil, err
 		}
-		s = &Session{Credential: *cred, key: key, viewTenant: a.viewTenant, localCheck: a.config.LocalCheck}
-		s.encodedIdentity, _ = json.Marshal(forwardedIdentity{s.Identity, s.Root, s.revision}) // cannot fail
+		s = &Session{Credential: *cred, credentialHash: key, viewTenant: a.viewTenant, checkLocalDenylist: a.config.CheckLocalDenylist}
+		s.encodedIdentity, _ = json.Marshal(forwardedIdentity{s.Identity, s.Root, s.tenantRevision}) // cannot fail
 		if !s.Expires.IsZero() {
 			// use now's monotonic clock, which never steps
 			s.Expires = now.Add(s.Expires.Sub(now))
 		}
-		s.cached.Store(&cachedGrants{expires: s.Expires}) // epoch 0 is never current
+		s.grantsCache.Store(&cachedGrants{expires: s.Expires}) // epoch 0 is never current
 		s = a.acquire(key, s)
 	}
 	// The session is registered, so any revocation from here on advances its epoch.
@@ -130,7 +130,7 @@ func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 		err = fmt.Errorf("%w: %s has no permissions in tenant %q", rbac.ErrForbidden, s.Principal, p.Tenant)
 	}
 	if err == nil {
-		err = checkExpiry(s.cached.Load().expires, now)
+		err = checkExpiry(s.grantsCache.Load().expires, now)
 	}
 	if err != nil {
 		a.Close(s)
@@ -143,17 +143,17 @@ func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 // broker.
 type forwardedIdentity struct {
 	rbac.Identity
-	IsRoot   bool   `json:"root,omitempty"`
-	Revision uint64 `json:"revision"`
+	IsRoot         bool   `json:"root,omitempty"`
+	TenantRevision uint64 `json:"revision"`
 }
 
-// EncodedIdentity returns the session's identity in the form that GrantsOf accepts on another
+// EncodedIdentity returns the session's identity in the form that GrantsOfForwardedIdentity accepts on another
 // broker. The caller must not modify it.
 func (s *Session) EncodedIdentity() []byte { return s.encodedIdentity }
 
-// GrantsOf returns the permissions of an identity that another broker has authenticated, according
+// GrantsOfForwardedIdentity returns the permissions of an identity that another broker has authenticated, according
 // to this broker's rules. encoded comes from Session.EncodedIdentity and is trusted.
-func (a *Sessions) GrantsOf(encoded []byte) (*rbac.Grants, error) {
+func (a *Sessions) GrantsOfForwardedIdentity(encoded []byte) (*rbac.Grants, error) {
 	key := sha256.Sum256(encoded) // cannot collide with Open's keys: JSON has no NUL bytes
 	s := a.acquire(key, nil)
 	if s == nil {
@@ -162,9 +162,9 @@ func (a *Sessions) GrantsOf(encoded []byte) (*rbac.Grants, error) {
 			return nil, err
 		}
 		c.Root = c.IsRoot
-		s = &Session{Credential: Credential{Identity: c.Identity, revision: c.Revision}, key: key, viewTenant: a.viewTenant}
-		s.localCheck = a.config.LocalCheck
-		s.cached.Store(new(cachedGrants))
+		s = &Session{Credential: Credential{Identity: c.Identity, tenantRevision: c.TenantRevision}, credentialHash: key, viewTenant: a.viewTenant}
+		s.checkLocalDenylist = a.config.CheckLocalDenylist
+		s.grantsCache.Store(new(cachedGrants))
 		s = a.acquire(key, s)
 	}
 	defer a.Close(s)
@@ -174,40 +174,40 @@ func (a *Sessions) GrantsOf(encoded []byte) (*rbac.Grants, error) {
 
 // acquire returns the session for key and adds a reference to it. If there is none, it registers
 // created, or returns nil if created is nil.
-func (a *Sessions) acquire(key [sha256.Size]byte, created *Session) *Session {
+func (a *Sessions) acquire(key [sha256.Size]byte, newSession *Session) *Session {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	s := a.byKey[key]
-	if s == nil && created == nil {
+	s := a.byCredentialHash[key]
+	if s == nil && newSession == nil {
 		return nil
 	}
 	if s == nil {
-		s = created
-		a.byKey[key] = s
-		a.advanceEpoch(s)
+		s = newSession
+		a.byCredentialHash[key] = s
+		a.advancePermissionEpoch(s)
 	}
-	s.refs++
-	if s.refs == 1 {
-		a.inUse++
+	s.refCount++
+	if s.refCount == 1 {
+		a.inUseCount++
 	}
 	return s
 }
 
-// advanceEpoch invalidates the session's cached permissions. The caller must hold mu.
-func (a *Sessions) advanceEpoch(s *Session) {
-	a.lastEpoch++
-	s.epoch.Store(a.lastEpoch)
+// advancePermissionEpoch invalidates the session's cached permissions. The caller must hold mu.
+func (a *Sessions) advancePermissionEpoch(s *Session) {
+	a.lastPermissionEpoch++
+	s.permissionEpoch.Store(a.lastPermissionEpoch)
 }
 
 // Close releases a reference that Open returned. The session usually stays cached.
 func (a *Sessions) Close(s *Session) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	s.refs--
-	if s.refs == 0 {
-		a.inUse--
-		if len(a.byKey)-a.inUse > maxIdleSessions || s.cached.Load().err != nil {
-			delete(a.byKey, s.key)
+	s.refCount--
+	if s.refCount == 0 {
+		a.inUseCount--
+		if len(a.byCredentialHash)-a.inUseCount > maxIdleSessions || s.grantsCache.Load().err != nil {
+			delete(a.byCredentialHash, s.credentialHash)
 		}
 	}
 }
@@ -217,29 +217,29 @@ func (a *Sessions) Close(s *Session) {
 func (a *Sessions) Invalidate(tenant string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for _, s := range a.byKey {
+	for _, s := range a.byCredentialHash {
 		if tenant == "" || s.Tenant == tenant {
-			a.advanceEpoch(s)
+			a.advancePermissionEpoch(s)
 		}
 	}
 }
 
-// Sweep evicts idle sessions that have expired, and ends sessions in use whose grace period is
+// SweepExpired evicts idle sessions that have expired, and ends sessions in use whose grace period is
 // over. The owner calls it every second.
-func (a *Sessions) Sweep(now time.Time) {
+func (a *Sessions) SweepExpired(now time.Time) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	for key, s := range a.byKey {
-		expires := s.cached.Load().expires
+	for key, s := range a.byCredentialHash {
+		expires := s.grantsCache.Load().expires
 		if checkExpiry(expires, now) == nil {
 			continue
 		}
-		if s.refs == 0 {
-			delete(a.byKey, key)
+		if s.refCount == 0 {
+			delete(a.byCredentialHash, key)
 		} else if checkExpiry(expires.Add(a.config.ExpiryGrace), now) != nil {
-			alreadyEnded := s.graceExpired.Swap(true)
+			alreadyEnded := s.gracePeriodOver.Swap(true)
 			if !alreadyEnded {
-				a.advanceEpoch(s)
+				a.advancePermissionEpoch(s)
 			}
 		}
 	}

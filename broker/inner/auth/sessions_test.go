@@ -62,18 +62,18 @@ func TestSessions(t *testing.T) {
 	}
 	may := func() bool {
 		grants, epoch, err := s.Grants()
-		if epoch != s.Epoch() || err != nil {
-			t.Errorf("epoch %d, now %d: %v", epoch, s.Epoch(), err)
+		if epoch != s.PermissionEpoch() || err != nil {
+			t.Errorf("epoch %d, now %d: %v", epoch, s.PermissionEpoch(), err)
 		}
-		return grants.Allowed(rbac.ObjectAt("t", "n", "s"))&rbac.StreamPublish != 0
+		return grants.AllowedActions(rbac.ObjectAt("t", "n", "s"))&rbac.StreamPublish != 0
 	}
 	for _, want := range []bool{false, true, false} {
 		if may() != want {
 			t.Errorf("may publish: %v", !want)
 		}
-		before := s.Epoch()
+		before := s.PermissionEpoch()
 		g.apply(t, rule)
-		if s.Epoch() == before {
+		if s.PermissionEpoch() == before {
 			t.Error("the epoch did not advance")
 		}
 		rule.Remove = !rule.Remove
@@ -81,34 +81,34 @@ func TestSessions(t *testing.T) {
 
 	// An expired token opens no new streams, but open streams continue for an hour.
 	dead := start.Add(15 * time.Minute)
-	g.Sweep(dead)
+	g.SweepExpired(dead)
 	if _, err := g.open(token, dead); !errors.Is(err, ErrUnauthenticated) {
 		t.Errorf("a new stream with an expired token: %v", err)
 	}
 	may()
-	g.Sweep(dead.Add(59 * time.Minute))
+	g.SweepExpired(dead.Add(59 * time.Minute))
 	may()
-	g.Sweep(dead.Add(time.Hour))
+	g.SweepExpired(dead.Add(time.Hour))
 	if _, _, err := s.Grants(); !errors.Is(err, ErrSessionExpired) {
 		t.Error(err)
 	}
 	g.Close(s)
 	g.Close(s)
-	g.Sweep(dead)
-	if len(g.byKey) != 0 || g.inUse != 0 {
-		t.Errorf("%d sessions are left, %d used", len(g.byKey), g.inUse)
+	g.SweepExpired(dead)
+	if len(g.byCredentialHash) != 0 || g.inUseCount != 0 {
+		t.Errorf("%d sessions are left, %d used", len(g.byCredentialHash), g.inUseCount)
 	}
 }
 
 func TestRevocation(t *testing.T) {
 	for name, end := range map[string]func(g *lockedFixture){
-		"denied": func(g *lockedFixture) { g.apply(t, rbac.Change{Deny: "key:k"}) },
-		"gone":   func(g *lockedFixture) { g.apply(t, rbac.Change{Key: &rbac.Key{Name: "k"}, Remove: true}) },
+		"denied": func(g *lockedFixture) { g.apply(t, rbac.Change{DenySubject: "key:k"}) },
+		"gone":   func(g *lockedFixture) { g.apply(t, rbac.Change{Key: &rbac.APIKey{Name: "k"}, Remove: true}) },
 		"any":    func(g *lockedFixture) { g.any = false; g.Invalidate("") },
 	} {
 		g := newLockedFixture(t)
 		g.any = name == "any"
-		token := g.newKey(t, "k", 1, rbac.Key{})
+		token := g.newKey(t, "k", 1, rbac.APIKey{})
 		s, err := g.open(token, start)
 		if err != nil {
 			t.Fatal(err)
@@ -125,7 +125,7 @@ func TestRevocation(t *testing.T) {
 			g.Close(again)
 		}
 		g.Close(s)
-		if name != "any" && len(g.byKey) != 0 {
+		if name != "any" && len(g.byCredentialHash) != 0 {
 			t.Errorf("%s: a revoked session is still cached", name)
 		}
 	}
@@ -140,7 +140,7 @@ func TestTokensAreRevokedWithTheirKeyOrIssuer(t *testing.T) {
 	g.Sessions.config.Algorithms = g.Algorithms
 	g.keys = []jose.JSONWebKey{{Key: private.Public(), KeyID: "d"}}
 	theirs := issue(t, jose.EdDSA, private, "d", nil)
-	key := g.newKey(t, "k", 1, rbac.Key{})
+	key := g.newKey(t, "k", 1, rbac.APIKey{})
 	sessions := make(map[string]*Session)
 	open := func(name, token string) {
 		t.Helper()
@@ -165,10 +165,10 @@ func TestTokensAreRevokedWithTheirKeyOrIssuer(t *testing.T) {
 	issuer := g.Issuers[provider]
 	issuer.Audiences = append(issuer.Audiences, "more")
 	g.apply(t, rbac.Change{Issuer: &issuer})
-	g.newKey(t, "k", 2, rbac.Key{PreviousExpiresUnix: start.Add(time.Minute).Unix()})
+	g.newKey(t, "k", 2, rbac.APIKey{PreviousExpiresUnix: start.Add(time.Minute).Unix()})
 	g.Invalidate("t")
 	expect("corrected", "")
-	g.newKey(t, "k", 3, rbac.Key{})
+	g.newKey(t, "k", 3, rbac.APIKey{})
 	g.Invalidate("t")
 	expect("key replaced at once", "key;by key;")
 	known := g.keys
@@ -185,12 +185,12 @@ func TestTokensAreRevokedWithTheirKeyOrIssuer(t *testing.T) {
 // The cached session of a rotated secret expires when the overlap ends.
 func TestCachedSessionOfRotatedKeyExpires(t *testing.T) {
 	g := newLockedFixture(t)
-	old := g.newKey(t, "k", 1, rbac.Key{})
+	old := g.newKey(t, "k", 1, rbac.APIKey{})
 	s, err := g.open(old, start)
 	if err != nil {
 		t.Fatal(err)
 	}
-	g.newKey(t, "k", 2, rbac.Key{PreviousExpiresUnix: start.Add(time.Minute).Unix()})
+	g.newKey(t, "k", 2, rbac.APIKey{PreviousExpiresUnix: start.Add(time.Minute).Unix()})
 	g.Invalidate("t")
 	if again, err := g.open(old, start); again != s || err != nil {
 		t.Error(err)
@@ -203,7 +203,7 @@ func TestCachedSessionOfRotatedKeyExpires(t *testing.T) {
 // TestConcurrentRevocationIsNotMissed changes the tenant immediately after a session has read it.
 func TestConcurrentRevocationIsNotMissed(t *testing.T) {
 	g := newLockedFixture(t)
-	token := g.newKey(t, "k", 1, rbac.Key{})
+	token := g.newKey(t, "k", 1, rbac.APIKey{})
 	rule := rbac.Change{Rule: &rbac.Rule{Subject: "key:k", Object: "stream:t/n/s", Action: "stream.publish"}}
 	g.apply(t, rule)
 	s, err := g.open(token, start)
@@ -214,17 +214,17 @@ func TestConcurrentRevocationIsNotMissed(t *testing.T) {
 	rule.Remove = true
 	g.afterRead = func() { g.apply(t, rule) }
 	grants, epoch, err := s.Grants()
-	if err != nil || grants.Allowed(rbac.ObjectAt("t", "n", "s")) == 0 || epoch == s.Epoch() {
-		t.Errorf("a revoked permission is still cached: epoch %d, now %d, %v", epoch, s.Epoch(), err)
+	if err != nil || grants.AllowedActions(rbac.ObjectAt("t", "n", "s")) == 0 || epoch == s.PermissionEpoch() {
+		t.Errorf("a revoked permission is still cached: epoch %d, now %d, %v", epoch, s.PermissionEpoch(), err)
 	}
-	if grants, _, _ := s.Grants(); grants.Allowed(rbac.ObjectAt("t", "n", "s")) != 0 {
+	if grants, _, _ := s.Grants(); grants.AllowedActions(rbac.ObjectAt("t", "n", "s")) != 0 {
 		t.Error("a revoked permission reappeared")
 	}
 	g.Close(s)
 
 	// The key is denied after it is verified but before its session is registered.
-	fresh := g.newKey(t, "l", 2, rbac.Key{})
-	g.afterRead = func() { g.apply(t, rbac.Change{Deny: "key:l"}) }
+	fresh := g.newKey(t, "l", 2, rbac.APIKey{})
+	g.afterRead = func() { g.apply(t, rbac.Change{DenySubject: "key:l"}) }
 	if _, err := g.open(fresh, start); !errors.Is(err, ErrRevoked) {
 		t.Errorf("a denied key was accepted: %v", err)
 	}
@@ -240,7 +240,7 @@ func TestIdleSessionsAreLimited(t *testing.T) {
 		}
 		g.Close(s)
 	}
-	if len(g.byKey) > maxIdleSessions {
-		t.Errorf("%d idle sessions are cached", len(g.byKey))
+	if len(g.byCredentialHash) > maxIdleSessions {
+		t.Errorf("%d idle sessions are cached", len(g.byCredentialHash))
 	}
 }

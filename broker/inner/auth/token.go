@@ -27,23 +27,23 @@ const TokenLifetime = 15 * time.Minute
 // A signingKey identifies a token signing key. The private key is derived on demand and never
 // stored.
 type signingKey struct {
-	secret     uint32 // key in Config.Secrets
-	generation uint64
+	secretVersion uint32 // key in Config.SigningSecrets
+	generation    uint64
 }
 
 // id returns the key ID (kid) that appears in token headers.
-func (k signingKey) id() string { return fmt.Sprintf("%d.%d", k.secret, k.generation) }
+func (k signingKey) id() string { return fmt.Sprintf("%d.%d", k.secretVersion, k.generation) }
 
-// header returns the encoded JWT header for this key. No other header is accepted.
-func (k signingKey) header() string {
+// encodeJWTHeader returns the encoded JWT header for this key. No other header is accepted.
+func (k signingKey) encodeJWTHeader() string {
 	return base64URL.EncodeToString(fmt.Appendf(nil, `{"alg":"EdDSA","typ":"JWT","kid":%q}`, k.id()))
 }
 
 // derivePrivateKey returns the tenant's private key k, or nil if its secret or generation has been
 // retired.
 func (c *Config) derivePrivateKey(t *rbac.Tenant, k signingKey) ed25519.PrivateKey {
-	secret := c.Secrets()[k.secret]
-	if len(secret) == 0 || !slices.Contains(t.SigningGenerations, k.generation) {
+	secret := c.SigningSecrets()[k.secretVersion]
+	if len(secret) == 0 || !slices.Contains(t.SigningKeyGenerations, k.generation) {
 		return nil
 	}
 	seed, err := hkdf.Key(sha256.New, secret, nil, fmt.Sprintf("felix token %d %d", t.CreatedRevision, k.generation),
@@ -57,8 +57,8 @@ func (c *Config) derivePrivateKey(t *rbac.Tenant, k signingKey) ed25519.PrivateK
 // SigningKeys returns the tenant's public keys, with which third parties can verify its felix
 // tokens.
 func (c *Config) SigningKeys(t *rbac.Tenant) (set jose.JSONWebKeySet) {
-	for _, number := range slices.Sorted(maps.Keys(c.Secrets())) {
-		for _, generation := range t.SigningGenerations {
+	for _, number := range slices.Sorted(maps.Keys(c.SigningSecrets())) {
+		for _, generation := range t.SigningKeyGenerations {
 			k := signingKey{number, generation}
 			if private := c.derivePrivateKey(t, k); private != nil {
 				set.Keys = append(set.Keys, jose.JSONWebKey{Key: private.Public(), KeyID: k.id(), Algorithm: "EdDSA", Use: "sig"})
@@ -71,16 +71,16 @@ func (c *Config) SigningKeys(t *rbac.Tenant) (set jose.JSONWebKeySet) {
 // KeyID returns the key ID of a signing key generation under the newest secret. It returns "" if
 // there is no secret yet or generation is 0.
 func (c *Config) KeyID(generation uint64) string {
-	numbers := slices.Sorted(maps.Keys(c.Secrets()))
+	numbers := slices.Sorted(maps.Keys(c.SigningSecrets()))
 	if len(numbers) == 0 || generation == 0 {
 		return ""
 	}
 	return signingKey{numbers[len(numbers)-1], generation}.id()
 }
 
-// GenerationOf returns the signing key generation in a key ID, ignoring the secret's number. The
+// ParseKeyGeneration returns the signing key generation in a key ID, ignoring the secret's number. The
 // error wraps rbac.ErrNotFound.
-func GenerationOf(kid string) (uint64, error) {
+func ParseKeyGeneration(kid string) (uint64, error) {
 	k, err := parseKeyID(kid)
 	if err != nil || k.generation == 0 {
 		return 0, fmt.Errorf("signing key %w: %.100q", rbac.ErrNotFound, kid)
@@ -89,18 +89,18 @@ func GenerationOf(kid string) (uint64, error) {
 }
 
 func parseKeyID(kid string) (k signingKey, err error) {
-	_, err = fmt.Sscanf(kid, "%d.%d", &k.secret, &k.generation)
+	_, err = fmt.Sscanf(kid, "%d.%d", &k.secretVersion, &k.generation)
 	return k, err
 }
 
-// Mint issues a felix token for an identity that the caller has verified. The token keeps the
+// MintToken issues a felix token for an identity that the caller has verified. The token keeps the
 // identity's groups and scope.
-func (c *Config) Mint(t *rbac.Tenant, id rbac.Identity, audience []string, now, expires time.Time) (string, error) {
-	numbers := slices.Sorted(maps.Keys(c.Secrets()))
-	if len(numbers) == 0 || t.ActiveGeneration == 0 {
+func (c *Config) MintToken(t *rbac.Tenant, id rbac.Identity, audience []string, now, expires time.Time) (string, error) {
+	numbers := slices.Sorted(maps.Keys(c.SigningSecrets()))
+	if len(numbers) == 0 || t.ActiveSigningKeyGeneration == 0 {
 		return "", fmt.Errorf("tenant %q has no signing key; create an API key or add an issuer first", t.Name)
 	}
-	k := signingKey{numbers[len(numbers)-1], t.ActiveGeneration}
+	k := signingKey{numbers[len(numbers)-1], t.ActiveSigningKeyGeneration}
 	private := c.derivePrivateKey(t, k)
 	if private == nil {
 		return "", fmt.Errorf("%w: the signing secret is being rotated", ErrBusy)
@@ -108,13 +108,13 @@ func (c *Config) Mint(t *rbac.Tenant, id rbac.Identity, audience []string, now, 
 	body, err := json.Marshal(claims{
 		Claims: jwt.Claims{Issuer: felixIssuer, Subject: id.Principal, Audience: audience, IssuedAt: jwt.NewNumericDate(now),
 			Expiry: jwt.NewNumericDate(expires)},
-		Tenant: t.Name, Permissions: id.Scope, Groups: id.Groups, Via: id.Via,
-		ChainID: id.ChainID, Revision: t.Revision,
+		Tenant: t.Name, Permissions: id.Scope, Groups: id.Groups, AuthenticatedBy: id.AuthenticatedBy,
+		RefreshChainID: id.RefreshChainID, TenantRevision: t.Revision,
 	})
 	if err != nil {
 		return "", err
 	}
-	text := k.header() + "." + base64URL.EncodeToString(body)
+	text := k.encodeJWTHeader() + "." + base64URL.EncodeToString(body)
 	// leave space for the signature
 	if len(text) > maxTokenBytes-100 {
 		return "", fmt.Errorf("%w token for %s: it would exceed %d bytes; request a smaller scope, "+
@@ -134,7 +134,7 @@ func (c *Config) verifyFelixToken(t *rbac.Tenant, p Request, parts []string, tok
 		err = json.Unmarshal(text, &head)
 	}
 	k, kidErr := parseKeyID(head.Kid)
-	if err != nil || kidErr != nil || parts[0] != k.header() {
+	if err != nil || kidErr != nil || parts[0] != k.encodeJWTHeader() {
 		return nil, unauthenticatedf("the token's header was not issued by felix")
 	}
 	private := c.derivePrivateKey(t, k)
@@ -152,29 +152,29 @@ func (c *Config) verifyFelixToken(t *rbac.Tenant, p Request, parts []string, tok
 	}
 	cred := &Credential{
 		Identity: rbac.Identity{
-			Principal: tokenClaims.Subject,
-			Groups:    tokenClaims.Groups,
-			Scope:     tokenClaims.Permissions,
-			Via:       tokenClaims.Via,
-			ChainID:   tokenClaims.ChainID,
+			Principal:       tokenClaims.Subject,
+			Groups:          tokenClaims.Groups,
+			Scope:           tokenClaims.Permissions,
+			AuthenticatedBy: tokenClaims.AuthenticatedBy,
+			RefreshChainID:  tokenClaims.RefreshChainID,
 		},
-		Expires:  tokenClaims.Expiry.Time(),
-		revision: tokenClaims.Revision,
+		Expires:        tokenClaims.Expiry.Time(),
+		tenantRevision: tokenClaims.TenantRevision,
 	}
 	cred.stillValid = func(t *rbac.Tenant) bool {
-		_, known := c.Secrets()[k.secret]
-		return known && tokenClaims.Revision >= tokenCutoff(t, &cred.Identity) &&
-			slices.Contains(t.SigningGenerations, k.generation)
+		_, known := c.SigningSecrets()[k.secretVersion]
+		return known && tokenClaims.TenantRevision >= minTokenRevision(t, &cred.Identity) &&
+			slices.Contains(t.SigningKeyGenerations, k.generation)
 	}
 	return cred, nil
 }
 
-// tokenCutoff returns the tenant revision before which the identity's tokens are revoked. Removing
+// minTokenRevision returns the tenant revision before which the identity's tokens are revoked. Removing
 // a subject from the denylist does not make its old tokens valid again.
-func tokenCutoff(t *rbac.Tenant, id *rbac.Identity) uint64 {
-	revision := max(t.Denylist["*"], t.TokenCutoffs["*"], t.TokenCutoffs[id.Principal])
+func minTokenRevision(t *rbac.Tenant, id *rbac.Identity) uint64 {
+	revision := max(t.Denylist["*"], t.MinTokenRevisions["*"], t.MinTokenRevisions[id.Principal])
 	for _, group := range id.Groups {
-		revision = max(revision, t.TokenCutoffs[group])
+		revision = max(revision, t.MinTokenRevisions[group])
 	}
 	return revision
 }

@@ -23,7 +23,7 @@ func (c *Catalog) ChangeAccess(
 		if err != nil {
 			return nil, err
 		}
-		done, err := t.accessOrEmpty().Check(c.state.tenantAccess(caller.Tenant).Grants(caller), &change)
+		done, err := t.accessOrEmpty().CheckChange(c.state.tenantAccess(caller.Tenant).Grants(caller), &change)
 		if done || err != nil {
 			return nil, err
 		}

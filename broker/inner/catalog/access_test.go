@@ -40,7 +40,7 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 		}
 	}
 	key := func(name string) rbac.Change {
-		return rbac.Change{Key: &rbac.Key{Name: name, Hash: make([]byte, 32)}}
+		return rbac.Change{Key: &rbac.APIKey{Name: name, Hash: make([]byte, 32)}}
 	}
 	if err := change(root, "t", key("a")); !errors.Is(err, ErrNotFound) {
 		t.Errorf("missing tenant: %v", err)
@@ -58,7 +58,7 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	check(t, "secured by a quota", f.state.HasAccessControl(), false)
 	must(change(root, "t", key("a")))
 	check(t, "secured", f.state.HasAccessControl(), true)
-	must(change(root, "t", rbac.Change{Grouping: &rbac.Grouping{User: "key:a", Role: "role:admin"}}))
+	must(change(root, "t", rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:a", Role: "role:admin"}}))
 	rule := rbac.Change{Rule: &rbac.Rule{Subject: "key:b", Object: "stream:t/n/s", Action: "stream.publish"}}
 	must(change(admin, "t", rule))
 	before := len(f.journal.entries)

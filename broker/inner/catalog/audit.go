@@ -112,7 +112,7 @@ func (st *State) newAuditEvent(e *entry, actor Actor) *AuditEvent {
 	cfg := e.Config
 	switch e.Op {
 	case opChangeAccess:
-		v.Action, v.Object, before, after = st.tenantAccess(e.Tenant).Describe(e.AccessChange)
+		v.Action, v.Object, before, after = st.tenantAccess(e.Tenant).DescribeForAudit(e.AccessChange)
 	case opChangeLayout:
 		v.Action, v.Object = "change_cluster", e.LayoutStep.Reason
 	case opCreateStream:

@@ -252,9 +252,9 @@ func (c *Catalog) checkStreamLimits(cfg *shard.StreamConfig) error {
 
 // Limits returns the current usage and the maximum of the catalog's stream and shard limits, for
 // health reports.
-func (c *Catalog) Limits() []health.Limit {
+func (c *Catalog) Limits() []health.ResourceLimit {
 	n := c.Counts()
-	return []health.Limit{
+	return []health.ResourceLimit{
 		{Resource: "streams and caches", Used: int64(n.Streams + n.Caches), Max: int64(c.cfg.MaxStreams)},
 		{Resource: "auto-created streams", Used: int64(n.AutoCreatedStreams), Max: int64(c.cfg.MaxAutoCreatedStreams)},
 		{Resource: "shards", Used: int64(n.Shards), Max: int64(c.cfg.MaxTotalShards)},

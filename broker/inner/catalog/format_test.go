@@ -76,7 +76,7 @@ func goldenEntries() []entry {
 		{Op: opDeleteStream, StreamID: 6},
 		{Op: opDeleteNamespace, Tenant: "t", Namespace: "m"},
 		{Op: opDeleteTenant, Tenant: "u"},
-		{Op: opChangeAccess, Tenant: "t", AccessChange: &rbac.Change{Deny: "key:b"}},
+		{Op: opChangeAccess, Tenant: "t", AccessChange: &rbac.Change{DenySubject: "key:b"}},
 		{Op: opChangeLayout, LayoutStep: &placement.Step{Reason: "bootstrap", Layout: placement.Layout{
 			ID: "cluster", Version: 4, Secrets: []byte("sealed"), AuditedRevision: 4,
 			Nodes: []placement.Node{{ID: 1, Name: "a", Addr: "192.0.2.2:5100", Cores: 1, State: placement.Active}},

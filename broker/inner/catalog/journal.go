@@ -109,7 +109,7 @@ func (e *entry) featureRequiringVersion2() string {
 	switch {
 	case e.Config != nil && e.Config.MaxLag != 0, e.Settings != nil && e.Settings.MaxLag != 0:
 		return "max_lag"
-	case e.AccessChange != nil && e.AccessChange.Issuer != nil && e.AccessChange.Issuer.Console != (rbac.ConsoleClient{}):
+	case e.AccessChange != nil && e.AccessChange.Issuer != nil && e.AccessChange.Issuer.ConsoleOAuthClient != (rbac.ConsoleClient{}):
 		return "console clients for issuers"
 	}
 	return ""

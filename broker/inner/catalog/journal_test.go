@@ -336,7 +336,7 @@ func TestNewFieldsWaitForVersion2(t *testing.T) {
 		{Settings: &shard.Settings{}, AccessChange: &rbac.Change{Issuer: &rbac.Issuer{}}},
 		{Config: &shard.StreamConfig{MaxLag: time.Second}},
 		{Settings: &shard.Settings{MaxLag: time.Second}},
-		{AccessChange: &rbac.Change{Issuer: &rbac.Issuer{Console: rbac.ConsoleClient{ClientID: "console"}}}},
+		{AccessChange: &rbac.Change{Issuer: &rbac.Issuer{ConsoleOAuthClient: rbac.ConsoleClient{ClientID: "console"}}}},
 	} {
 		for _, version := range []int{1, 2} {
 			c := &Catalog{sharedState: &sharedState{state: new(State)}}

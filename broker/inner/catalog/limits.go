@@ -119,12 +119,12 @@ func (st *State) totalAccessStateBytes() (n int) {
 // checkAccessStateSize implements checkSizeLimits for an access change. It may replace cached upper bounds
 // with exact sizes.
 func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
-	if c.Remove || c.Deny == "*" || c.Quota != nil || c.SigningGeneration != nil {
+	if c.Remove || c.DenySubject == "*" || c.Quota != nil || c.SigningKeyGeneration != nil {
 		return nil // these changes add at most a few numbers to a tenant
 	}
 	tenantLimit, totalLimit := maxAccessBytesPerTenant, maxTotalAccessBytes
-	replacesKey := c.Key != nil && t.accessOrEmpty().Keys[c.Key.Name].Name != ""
-	if c.Deny != "" || c.Replay != nil || replacesKey {
+	replacesKey := c.Key != nil && t.accessOrEmpty().APIKeys[c.Key.Name].Name != ""
+	if c.DenySubject != "" || c.TokenReplay != nil || replacesKey {
 		tenantLimit += tenantLimit / 4
 		totalLimit += totalLimit / 4
 	}

@@ -36,8 +36,8 @@ func TestOversizedFieldsAreRejected(t *testing.T) {
 		"audiences":     {Audiences: slices.Repeat(one, 1000)},
 		"subject claim": {Audiences: one, Claims: rbac.ClaimMappings{Subject: long}},
 		"groups claim":  {Audiences: one, Claims: rbac.ClaimMappings{Groups: long}},
-		"client id":     {Audiences: one, Console: rbac.ConsoleClient{ClientID: long}},
-		"scopes":        {Audiences: one, Console: rbac.ConsoleClient{Scopes: long}},
+		"client id":     {Audiences: one, ConsoleOAuthClient: rbac.ConsoleClient{ClientID: long}},
+		"scopes":        {Audiences: one, ConsoleOAuthClient: rbac.ConsoleClient{Scopes: long}},
 	} {
 		issuer.URL = "https://provider"
 		_, errs[name] = f.ChangeAccess(ctx, superuser, "t", rbac.Change{Issuer: &issuer})
@@ -106,7 +106,7 @@ func TestTotalAccessStateIsLimited(t *testing.T) {
 		}
 	}
 	check(t, "the last limit is the total", strings.Contains(err.Error(), "all tenants"), true)
-	check(t, "deny in a full catalog", change("a", rbac.Change{Deny: "x" + text}), nil)
+	check(t, "deny in a full catalog", change("a", rbac.Change{DenySubject: "x" + text}), nil)
 	for i := range 3 {
 		check(t, "remove", change("a", rbac.Change{Rule: rule("a", i), Remove: true}), nil)
 	}
@@ -119,8 +119,8 @@ func TestRemovedDenylistEntriesDoNotFillATenant(t *testing.T) {
 	access := rbac.NewTenant("t")
 	for i := range uint64(3000) {
 		subject := fmt.Sprintf("%01000d", i)
-		access.Apply(&rbac.Change{Deny: subject}, 2*i+1)
-		access.Apply(&rbac.Change{Deny: subject, Remove: true}, 2*i+2)
+		access.Apply(&rbac.Change{DenySubject: subject}, 2*i+1)
+		access.Apply(&rbac.Change{DenySubject: subject, Remove: true}, 2*i+2)
 	}
 	if size := len(mustMarshalJSON(access)); size > maxAccessBytesPerTenant/4 {
 		t.Errorf("removed denylist entries take %d bytes", size)
@@ -148,7 +148,7 @@ func TestSnapshotEntriesReplayToTheSameState(t *testing.T) {
 			check(t, "delete", f.DeleteStream(t.Context(), "t", "n", name), nil)
 		}
 	}
-	_, err := f.ChangeAccess(t.Context(), superuser, "t", rbac.Change{Deny: "cert:a"})
+	_, err := f.ChangeAccess(t.Context(), superuser, "t", rbac.Change{DenySubject: "cert:a"})
 	check(t, "deny", err, nil)
 	want := f.Snapshot()
 	entries := slices.Collect(f.state.SnapshotEntries())

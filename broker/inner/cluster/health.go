@@ -68,14 +68,14 @@ func (n *Node) FillStatus(s *health.Status) {
 		}
 		b.Zone = node.Zone
 		b.State = string(node.State)
-		b.LedLanes = reportNode(v, node).LeaderCount
+		b.LeaderLaneCount = reportNode(v, node).LeaderCount
 		b.UnreachableFor = health.SecondsOf(v.Unreachable[node.ID])
 		n.mu.Lock()
 		p := n.peerLocked(node.ID)
 		b.StoppedCleanly = p.stopped
-		b.Failovers = len(p.recentFailovers(n.Elapsed()))
-		if b.Failovers > 0 {
-			b.LastFailover = health.SecondsOf(n.Elapsed() - slices.Max(p.failovers))
+		b.RecentFailoverCount = len(p.recentFailovers(n.Elapsed()))
+		if b.RecentFailoverCount > 0 {
+			b.SinceLastFailover = health.SecondsOf(n.Elapsed() - slices.Max(p.failovers))
 		}
 		n.mu.Unlock()
 		s.Brokers = append(s.Brokers, b)

@@ -27,10 +27,10 @@ const laggingEntries = 1000
 func (n *Node) Report() *api.ClusterReport {
 	v := n.View()
 	r := &api.ClusterReport{
-		Cluster: v.ID, Self: v.NodeName(n.Self), Revision: v.Revision - 1, Version: v.Version, Paused: v.IsPaused(),
-		NextStep: cmp.Or(placement.Next(v), new(placement.Step)).Reason,
+		Cluster: v.ID, Self: v.NodeName(n.Self), Revision: v.Revision - 1, Version: v.Version, PlacementPaused: v.IsPaused(),
+		NextPlacementChange: cmp.Or(placement.Next(v), new(placement.Step)).Reason,
 	}
-	r.Stable = r.NextStep == "" && len(v.Unreachable) == 0
+	r.Stable = r.NextPlacementChange == "" && len(v.Unreachable) == 0
 	n.mu.Lock()
 	r.Faults = []string{}
 	for _, subject := range slices.Sorted(maps.Keys(n.faults)) {
@@ -70,7 +70,7 @@ func reportNode(v *placement.View, node placement.Node) api.NodeReport {
 		r.UnreachableMillis = max(v.Unreachable[node.ID].Milliseconds(), 1)
 	} else {
 		r.Version = status.Version
-		r.Note = cmp.Or(status.NoReplicaReason, status.NoLeadReason)
+		r.IneligibleReason = cmp.Or(status.NoReplicaReason, status.NoLeadReason)
 		if len(status.ClientAddrs) > 0 {
 			r.ClientAddr = status.ClientAddrs[0]
 		}
@@ -91,7 +91,7 @@ func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 	leader := v.Leader(lane)
 	r := api.LaneReport{
 		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.NodeName(replicate.NodeOf(leader.ID)), Term: uint64(leader.Term),
-		Commit: leader.Applied, Shards: v.ShardCounts[lane.ID], Health: api.LaneHealthy,
+		CommitIndex: leader.Applied, Shards: v.ShardCounts[lane.ID], Health: api.LaneHealthy,
 	}
 	preferred := v.Statuses[lane.Leader]
 	if lane.ID == replicate.CatalogLane {

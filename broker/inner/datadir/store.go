@@ -486,7 +486,7 @@ func (s *Store) Corruptions() (texts []string) {
 				name := StreamName(streams[id])
 				flags := fmt.Sprintf(" --shard %d --before %d", index, r.To)
 				c.description += "; to delete these and all earlier records, run `" +
-					name.Command("stream trim", flags, name.Stream) + "`"
+					name.FormatCLICommand("stream trim", flags, name.Stream) + "`"
 			}
 		}
 		if retained {

@@ -140,7 +140,7 @@ func TestEveryRequestIsAuthorized(t *testing.T) {
 			}
 
 			now.Store(int64(time.Hour))
-			sessions.Sweep(wall())
+			sessions.SweepExpired(wall())
 			check("boss", "t1", wire.CodeDraining)
 			publish("t1", wire.CodeDraining)
 			if state != "" || f.tcp { // where the next stream is another connection
@@ -242,7 +242,7 @@ func TestRevokedPermissionEndsRunningOperations(t *testing.T) {
 			if want == wire.CodeForbidden {
 				r.rule(rule, true)
 			} else {
-				r.change(&rbac.Change{Deny: "ann"})
+				r.change(&rbac.Change{DenySubject: "ann"})
 			}
 			// The stream may have been ended just before.
 			other.s.Write(wire.AppendPublish(nil, batch(2, "updates", "", "b")))

@@ -142,7 +142,7 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 	}
 	req.Shard = s.ShardFor(req.Key, true)
 	if req.Op == shard.DeleteValue {
-		req.hideValue = !st.session.Allows(cacheReadRequirement, service.PermissionObject(s).Key(key.Key))
+		req.hideValue = !st.session.Allows(cacheReadRequirement, service.PermissionObject(s).CacheKey(key.Key))
 	}
 	return nil
 }

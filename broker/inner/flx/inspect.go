@@ -245,7 +245,7 @@ func (s *Server) SubscriptionStates() map[string]int64 {
 // listSubscriptions answers with a page of the subscriptions of this broker, of every tenant.
 func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	st := h.stream
-	if err := st.session.Authorize(&st.request.required, rbac.Cluster); err != nil {
+	if err := st.session.Authorize(&st.request.required, rbac.ClusterObject); err != nil {
 		return st.outbox.rejectWith(rejectionFor(err))
 	}
 	if rejected := st.outbox.requireOwnStream(m.MessageType()); rejected != nil {

@@ -11,8 +11,8 @@ import (
 // Pressure is where a server's clients meet its bounds.
 type Pressure struct {
 	Memory     health.Memory
-	Limits     []health.Limit
-	Rejections []health.Rejection
+	Limits     []health.ResourceLimit
+	Rejections []health.AuthRejection
 	QuotaHits  map[string]uint64 // by tenant: times that its quota has held it back since the last call
 
 	UDP                                    health.UDP // its buffers
@@ -24,15 +24,15 @@ func (s *Server) Pressure() Pressure {
 	limits, conns, memory := s.limits.Load(), s.listener.Stats(), s.memory.Stats()
 	p := Pressure{
 		Memory: health.Memory{
-			Bytes: memory.Held(), BudgetBytes: memory.Budget, LimitBytes: limits.IngressBytes,
+			UsedBytes: memory.Held(), BudgetBytes: memory.Budget, PublishInFlightLimitBytes: limits.IngressBytes,
 			WaitingPublishers: s.ingressBytes.WaiterCount() + s.largeFrameBytes.WaiterCount() + s.hugeFrameBytes.WaiterCount(),
 		},
-		Limits: []health.Limit{
+		Limits: []health.ResourceLimit{
 			{Resource: "clients", Setting: "max_client_connections", Used: conns.Clients,
 				Max: int64(limits.Connections)},
 			{Resource: "clients of one address", Setting: "max_connections_per_ip", Used: s.listener.MaxClientsFromOneIP(),
 				Max: int64(limits.ConnectionsPerIP)},
-			{Resource: "TCP connections", Setting: health.OpenFiles, Used: conns.TCPConnections, Max: netio.MaxTCPConnections()},
+			{Resource: "TCP connections", Setting: health.OpenFilesSetting, Used: conns.TCPConnections, Max: netio.MaxTCPConnections()},
 		},
 		Rejections: s.service.Rejections(), QuotaHits: s.service.TakeQuotaHits(),
 	}

@@ -27,11 +27,11 @@ var requestRequirements = map[string]rbac.Requirement{
 	wire.TypeStreamCreate:      {Actions: rbac.StreamManage, ObjectKind: "stream"},
 	wire.TypeStreamDelete:      {Actions: rbac.StreamManage, ObjectKind: "stream"},
 
-	wire.TypeStreamShards: {Actions: rbac.AllStreamActions | rbac.NamespaceView, ObjectKind: "stream", AnyAction: true},
-	wire.TypeCacheShards:  {Actions: rbac.AllCacheActions | rbac.NamespaceView, ObjectKind: "cache", AnyAction: true},
-	wire.TypeShardOwners:  {Actions: rbac.AllStreamActions | rbac.AllCacheActions | rbac.NamespaceView, ObjectKind: "stream", AnyAction: true}, // or cache
+	wire.TypeStreamShards: {Actions: rbac.AllStreamActions | rbac.NamespaceView, ObjectKind: "stream", AnyActionSuffices: true},
+	wire.TypeCacheShards:  {Actions: rbac.AllCacheActions | rbac.NamespaceView, ObjectKind: "cache", AnyActionSuffices: true},
+	wire.TypeShardOwners:  {Actions: rbac.AllStreamActions | rbac.AllCacheActions | rbac.NamespaceView, ObjectKind: "stream", AnyActionSuffices: true}, // or cache
 
-	// The object of these requests is a cache entry (Object.Key), or a key prefix for a watch.
+	// The object of these requests is a cache entry (Object.CacheKey), or a key prefix for a watch.
 	wire.TypeCacheGet:      {Actions: rbac.CacheRead, ObjectKind: "cache"},
 	wire.TypeCounterGet:    {Actions: rbac.CacheRead, ObjectKind: "cache"},
 	wire.TypeCacheWatch:    {Actions: rbac.CacheRead, ObjectKind: "cache"},

@@ -70,7 +70,7 @@ func TestRequestsAllowedForStandardRoles(t *testing.T) {
 		if !ok {
 			t.Fatalf("%s has no requirement", tt.request)
 		}
-		object := n.Object(func(name string) string { return names[name] })
+		object := n.ResolveObject(func(name string) string { return names[name] })
 		for role := range strings.FieldsSeq("admin developer publisher subscriber viewer operator") {
 			grants := rbac.NewTenant("t").Grants(rbac.Identity{Principal: "role:" + role})
 			want := slices.Contains(strings.Fields(tt.roles), role)

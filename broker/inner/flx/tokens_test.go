@@ -15,17 +15,17 @@ import (
 )
 
 // signingConfig is what the tokens of tests are signed with.
-var signingConfig = auth.Config{Secrets: func() map[uint32][]byte { return map[uint32][]byte{1: make([]byte, 32)} }}
+var signingConfig = auth.Config{SigningSecrets: func() map[uint32][]byte { return map[uint32][]byte{1: make([]byte, 32)} }}
 
 func tenantOf(name string) *rbac.Tenant {
 	t := rbac.NewTenant(name)
-	t.Apply(&rbac.Change{SigningGeneration: new(uint64)}, 1)
+	t.Apply(&rbac.Change{SigningKeyGeneration: new(uint64)}, 1)
 	return t
 }
 
 // anonymousSessions returns sessions for whoever comes.
 func anonymousSessions() *auth.Sessions {
-	return auth.NewSessions(auth.Config{AllowAll: func() bool { return true }},
+	return auth.NewSessions(auth.Config{IsAuthDisabled: func() bool { return true }},
 		func(tenant string, look func(*rbac.Tenant)) { look(tenantOf(tenant)) })
 }
 
@@ -41,7 +41,7 @@ func tokenSessions(principals ...string) *auth.Sessions {
 // issueToken returns a token for tenant t1.
 func issueToken(t *testing.T, principal string, now time.Time, lasts time.Duration) string {
 	t.Helper()
-	token, err := signingConfig.Mint(tenantOf("t1"), rbac.Identity{Principal: principal}, []string{auth.AudienceBroker}, now, now.Add(lasts))
+	token, err := signingConfig.MintToken(tenantOf("t1"), rbac.Identity{Principal: principal}, []string{auth.AudienceBroker}, now, now.Add(lasts))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -148,13 +148,13 @@ func TestTokenRenewal(t *testing.T) {
 		t.Fatalf("a renewal is answered with %+v", m)
 	}
 	now.Store(int64(2 * time.Minute))
-	r.Sweep(wall())
+	r.SweepExpired(wall())
 	k.publish(batch(2, "updates", "", "b"))
 	if a := k.readAck(); a.Failed {
 		t.Errorf("after the first token: %+v", a)
 	}
 	now.Store(int64(2 * time.Hour))
-	r.Sweep(wall())
+	r.SweepExpired(wall())
 	k.publish(batch(3, "updates", "", "c"))
 	if a := k.readAck(); a.Code != wire.CodeDraining {
 		t.Errorf("after the second token: %+v", a)

@@ -65,21 +65,21 @@ func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
 	pressure := config.Server.Pressure()
 	state := config.State()
 	b := health.Broker{
-		Name:            config.NodeName,
-		State:           "active",
-		LedLanes:        len(lanes),
-		Version:         config.Version,
-		PID:             os.Getpid(),
-		Uptime:          health.SecondsOf(h.sampleTime),
-		Metrics:         h.brokerMetrics(t, &pressure),
-		Memory:          pressure.Memory,
-		CPU:             h.sampleCPU(),
-		ClockStep:       health.SecondsOf(config.SystemNow().Round(0).Sub(config.Now())),
-		Rejections:      pressure.Rejections,
-		Faults:          h.monitor.Faults(),
-		Limits:          slices.Concat(pressure.Limits, t.catalogLimits, openFilesLimit()),
-		PendingSettings: state.SettingsPendingRestart,
-		Certificate:     state.Certificate,
+		Name:                   config.NodeName,
+		State:                  "active",
+		LeaderLaneCount:        len(lanes),
+		Version:                config.Version,
+		PID:                    os.Getpid(),
+		Uptime:                 health.SecondsOf(h.sampleTime),
+		Metrics:                h.brokerMetrics(t, &pressure),
+		Memory:                 pressure.Memory,
+		CPU:                    h.sampleCPU(),
+		WallClockJump:          health.SecondsOf(config.SystemNow().Round(0).Sub(config.Now())),
+		AuthRejections:         pressure.Rejections,
+		Faults:                 h.monitor.Faults(),
+		Limits:                 slices.Concat(pressure.Limits, t.catalogLimits, openFilesLimit()),
+		SettingsPendingRestart: state.SettingsPendingRestart,
+		Certificate:            state.Certificate,
 	}
 	for i, loop := range config.Loops {
 		load := h.updateCounterRate("core "+strconv.Itoa(i), loop.StatsOffCore().BusyTime.Seconds())
@@ -87,13 +87,13 @@ func (h *hostSampler) sample(t *trafficSnapshot) health.Broker {
 	}
 	for tenant, times := range pressure.QuotaHits {
 		b.ThrottledTenants = append(b.ThrottledTenants, health.ThrottledTenant{
-			Tenant: tenant, ThrottledPerSec: float64(times) / (h.sampleTime - previous).Seconds(),
+			Tenant: tenant, ThrottledRequestsPerSec: float64(times) / (h.sampleTime - previous).Seconds(),
 		})
 	}
 	b.Disk = h.sampleDisk(t, lanes, b.Metrics)
 	b.UDP = h.sampleUDP(&pressure, b.Metrics)
 	b.Metrics["busiest_core"] = slices.Max(b.CoreLoads)
-	b.Metrics["starved"] = max(b.CPU.Stolen, b.CPU.Throttled)
+	b.Metrics["starved"] = max(b.CPU.StolenFraction, b.CPU.ThrottledFraction)
 	return b
 }
 
@@ -115,7 +115,7 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.
 		"subscribers":  float64(len(t.subscribers)),
 		"clients":      float64(stats.Connections),
 		"waiting":      float64(stats.SlotsWaiting),
-		"memory":       float64(p.Memory.Bytes),
+		"memory":       float64(p.Memory.UsedBytes),
 		"lag_records":  0,
 		"dead_letters": 0,
 		"out_bytes":    h.updateCounterRate("sent", float64(p.SentBytes)),
@@ -134,9 +134,9 @@ func (h *hostSampler) brokerMetrics(t *trafficSnapshot, p *flx.Pressure) health.
 // sampleDisk measures the data directory's disk, and adds the disk metrics to m.
 func (h *hostSampler) sampleDisk(t *trafficSnapshot, lanes []datadir.LaneStats, m health.Metrics) health.Disk {
 	d := health.Disk{
-		Path:    h.config.Dir.Path(),
-		Largest: t.largestStreams,
-		Hung:    h.monitor.watchdog.longestStall(health.DiskSlow) > watchdogInterval,
+		Path:           h.config.Dir.Path(),
+		LargestStreams: t.largestStreams,
+		Hung:           h.monitor.watchdog.longestStall(health.DiskSlow) > watchdogInterval,
 	}
 	var writtenBytes, syncs, logBytes float64
 	for _, lane := range lanes {
@@ -153,9 +153,9 @@ func (h *hostSampler) sampleDisk(t *trafficSnapshot, lanes []datadir.LaneStats, 
 	disk, err := platform.StatDisk(d.Path)
 	if err == nil && disk.TotalBytes() > 0 { // the lanes report a failed disk
 		d.FreeBytes = disk.FreeBytes
-		d.Bytes = disk.TotalBytes()
+		d.CapacityBytes = disk.TotalBytes()
 		m["disk_free"] = float64(d.FreeBytes)
-		d.Forecast(slices.Clone(t.growingStreams), h.nonLogDiskGrowthRate(float64(disk.UsedBytes)-logBytes))
+		d.ForecastUsage(slices.Clone(t.growingStreams), h.nonLogDiskGrowthRate(float64(disk.UsedBytes)-logBytes))
 	}
 	return d
 }
@@ -187,19 +187,19 @@ func (h *hostSampler) sampleSyncLatency(d *health.Disk, writtenBytesPerSec float
 	h.maxSyncLatency.add(h.sampleTime, syncs.Quantile(1))
 	if p99 := health.SecondsOf(syncs.Quantile(0.99)); p99 > 0 {
 		h.lastSyncStats = health.Disk{
-			SyncP99:         p99,
-			BaselineSync:    h.baselineSyncLatency,
-			LoadInducedSync: health.Seconds(writtenBytesPerSec*secondsPerWriteRate + schedSeconds),
+			SyncP99:             p99,
+			BaselineSyncLatency: h.baselineSyncLatency,
+			SyncLatencyFromLoad: health.Seconds(writtenBytesPerSec*secondsPerWriteRate + schedSeconds),
 		}
 		h.lastSyncAt = h.sampleTime
 		h.updateBaselineSyncLatency()
 	}
-	if h.sampleTime-h.lastSyncAt <= 2*health.Interval { // a very slow disk completes no sync in some intervals
+	if h.sampleTime-h.lastSyncAt <= 2*health.EvaluationInterval { // a very slow disk completes no sync in some intervals
 		d.SyncP99 = h.lastSyncStats.SyncP99
-		d.LoadInducedSync = h.lastSyncStats.LoadInducedSync
+		d.SyncLatencyFromLoad = h.lastSyncStats.SyncLatencyFromLoad
 	}
-	d.BaselineSync = h.baselineSyncLatency
-	d.SlowestSync = health.SecondsOf(h.maxSyncLatency.value)
+	d.BaselineSyncLatency = h.baselineSyncLatency
+	d.MaxSyncLatency = health.SecondsOf(h.maxSyncLatency.value)
 }
 
 // updateBaselineSyncLatency adjusts the disk's normal sync latency by a small step toward the latest
@@ -255,7 +255,7 @@ func (h *hostSampler) sampleUDP(p *flx.Pressure, m health.Metrics) health.UDP {
 	received := h.updateCounterRate("udp received", float64(p.Datagrams))
 	m["udp_drops"] = dropped
 	if dropped > 0 {
-		u.Dropped = dropped / (dropped + received)
+		u.DroppedFraction = dropped / (dropped + received)
 		if u.BufferBytes < u.RequestedBufferBytes {
 			server.GrowUDPBuffers()
 		}
@@ -273,8 +273,8 @@ func (h *hostSampler) sampleCPU() health.CPU {
 		totalTicks += stat.numberAt(i)
 	}
 	stolen := h.updateCounterRate("stolen", stat.numberAt(stealField)) / max(h.updateCounterRate("ticks", totalTicks), 1)
-	h.cpuStealFraction += (stolen - h.cpuStealFraction) * health.Interval.Minutes()
-	cpu := health.CPU{LongestPause: health.SecondsOf(h.longestProcessPause.value), Stolen: h.cpuStealFraction}
+	h.cpuStealFraction += (stolen - h.cpuStealFraction) * health.EvaluationInterval.Minutes()
+	cpu := health.CPU{LongestPause: health.SecondsOf(h.longestProcessPause.value), StolenFraction: h.cpuStealFraction}
 
 	cgroups, _ := os.ReadFile("/proc/self/cgroup") // missing in some sandboxes
 	for _, dir := range machine.CgroupDirs("/sys/fs/cgroup", string(cgroups), "cpu") {
@@ -285,24 +285,24 @@ func (h *hostSampler) sampleCPU() health.CPU {
 		// cgroup v2 counts microseconds and v1 counts nanoseconds. Both sum over all CPUs.
 		throttledSeconds := stat.numberAfterKey("throttled_usec")/1e6 + stat.numberAfterKey("throttled_time")/1e9
 		share := min(h.updateCounterRate(dir, throttledSeconds), 1)
-		if share <= cpu.Throttled {
+		if share <= cpu.ThrottledFraction {
 			continue
 		}
-		cpu.Throttled = share
-		cpu.LimitFile = filepath.Join(dir, "cpu.max")
-		limit := readProcFields(cpu.LimitFile) // quota and period
+		cpu.ThrottledFraction = share
+		cpu.CgroupLimitFile = filepath.Join(dir, "cpu.max")
+		limit := readProcFields(cpu.CgroupLimitFile) // quota and period
 		if len(limit) == 0 {
-			cpu.LimitFile = filepath.Join(dir, "cpu.cfs_quota_us")
+			cpu.CgroupLimitFile = filepath.Join(dir, "cpu.cfs_quota_us")
 			period := readProcFields(filepath.Join(dir, "cpu.cfs_period_us"))
-			limit = append(readProcFields(cpu.LimitFile), period...)
+			limit = append(readProcFields(cpu.CgroupLimitFile), period...)
 		}
-		cpu.Limit = max(limit.numberAt(0), 0) / cmp.Or(limit.numberAt(1), 1)
+		cpu.CgroupLimitCPUs = max(limit.numberAt(0), 0) / cmp.Or(limit.numberAt(1), 1)
 	}
 	return cpu
 }
 
 // openFilesLimit returns the process's use of its file descriptor limit, or nil if that is unknown.
-func openFilesLimit() []health.Limit {
+func openFilesLimit() []health.ResourceLimit {
 	info, err := os.Stat("/proc/self/fd")
 	limit, limitErr := platform.MaxOpenFiles()
 	if err != nil || limitErr != nil {
@@ -317,7 +317,7 @@ func openFilesLimit() []health.Limit {
 			open = maxFiles // no descriptor is left to read the directory with
 		}
 	}
-	return []health.Limit{{Resource: "open files", Setting: health.OpenFiles, Used: open, Max: maxFiles}}
+	return []health.ResourceLimit{{Resource: "open files", Setting: health.OpenFilesSetting, Used: open, Max: maxFiles}}
 }
 
 // procFields holds the whitespace-separated fields at the start of a file in /proc or /sys.

@@ -190,18 +190,18 @@ func (m *Monitor) emitHealthMetrics(emit emitFunc) {
 	emitProblem := func(code health.Code, severity health.Severity, count float64) {
 		emit(fmt.Sprintf("felix_problem{code=%q,severity=%q}", code, severity), count)
 	}
-	for _, kind := range health.Kinds {
-		emitProblem(kind.Code, health.ActNow, 0)
-		emitProblem(kind.Code, health.Soon, 0)
+	for _, kind := range health.ProblemKinds {
+		emitProblem(kind.Code, health.SeverityActNow, 0)
+		emitProblem(kind.Code, health.SeveritySoon, 0)
 	}
 	for _, p := range m.LatestStatus().Problems {
 		emitProblem(p.Code, p.Severity, 1)
 	}
 	report := m.LocalReport()
-	if disk := &report.Broker.Disk; disk.Bytes > 0 { // 0 if the disk could not be measured
-		emit("felix_disk_size_bytes", float64(disk.Bytes))
+	if disk := &report.Broker.Disk; disk.CapacityBytes > 0 { // 0 if the disk could not be measured
+		emit("felix_disk_size_bytes", float64(disk.CapacityBytes))
 		emit("felix_disk_free_bytes", float64(disk.FreeBytes))
-		secondsUntilFull := cmp.Or(float64(disk.FullIn), math.Inf(1))
+		secondsUntilFull := cmp.Or(float64(disk.TimeUntilFull), math.Inf(1))
 		if disk.Full {
 			secondsUntilFull = 0
 		}

@@ -81,7 +81,7 @@ type BrokerState struct {
 	SettingsPendingRestart []string
 }
 
-// A Monitor measures a broker and evaluates the health of its cluster every health.Interval.
+// A Monitor measures a broker and evaluates the health of its cluster every health.EvaluationInterval.
 type Monitor struct {
 	config             *Config
 	watchdog           *watchdog
@@ -149,13 +149,13 @@ func (m *Monitor) Close() {
 }
 
 // evaluateLoop requests a traffic sample, queries the peers and evaluates the rules, once per
-// health.Interval until Close.
+// health.EvaluationInterval until Close.
 func (m *Monitor) evaluateLoop(sampleRequests chan<- chan struct{}, statuses chan<- *health.Status) {
 	defer close(sampleRequests)
 	defer close(statuses)
 	for {
 		// Align with the ticks of the event loops, so that an idle broker rarely wakes up.
-		due := (m.config.Elapsed() + health.Interval*5/4).Truncate(health.Interval)
+		due := (m.config.Elapsed() + health.EvaluationInterval*5/4).Truncate(health.EvaluationInterval)
 		select {
 		case <-m.quit:
 			return
@@ -174,7 +174,7 @@ func (m *Monitor) evaluateLoop(sampleRequests chan<- chan struct{}, statuses cha
 		m.hostSampler.longestProcessPause.add(m.config.Elapsed(), delay-trafficSampleTimeout)
 		// Skip evaluations that would raise false alarms: after a pause of this process all peers
 		// look unreachable, and a stopping broker has already released its lanes.
-		if delay > health.Interval || m.config.State().Stopping {
+		if delay > health.EvaluationInterval || m.config.State().Stopping {
 			continue
 		}
 		m.pollPeers()
@@ -195,29 +195,29 @@ func (m *Monitor) evaluateHealth() *health.Status {
 		Subscribers: traffic.subscribers,
 	}
 	if blocked := m.lastUDPProbeFailure.Load(); blocked != nil && m.config.Elapsed() < blocked.expiresAt {
-		local.Broker.UDP.BlockedFrom = blocked.clientAddr
+		local.Broker.UDP.BlockedClientHost = blocked.clientAddr
 	}
 	m.localReport.Store(local)
 
 	s := m.mergeReports(local)
-	s.Self = local.Broker.Name
+	s.ReportingBroker = local.Broker.Name
 	s.Time = m.config.Now().UTC()
 	begun, ended := m.evaluator.Evaluate(s, m.config.Elapsed())
 	m.history.RestoreStartTimes(s.Problems)
 	s.Metrics["problems"] = float64(len(s.Problems))
-	s.Metrics["baseline_sync"] = float64(local.Broker.Disk.BaselineSync)
-	s.Baseline = m.history.Baseline(s.Time)
+	s.Metrics["baseline_sync"] = float64(local.Broker.Disk.BaselineSyncLatency)
+	s.BaselineMetrics = m.history.Baseline(s.Time)
 	for _, p := range begun {
 		level := slog.LevelWarn
-		if p.Severity == health.ActNow {
+		if p.Severity == health.SeverityActNow {
 			level = slog.LevelError
 		}
-		m.config.Logger.Log(context.Background(), level, "problem begins: "+p.Text, "code", p.Code,
-			"severity", p.Severity, "impact", p.Impact, "advice", p.Advice, "command", p.Command)
+		m.config.Logger.Log(context.Background(), level, "problem begins: "+p.Description, "code", p.Code,
+			"severity", p.Severity, "impact", p.Impact, "advice", p.Advice, "command", p.SuggestedCommand)
 	}
 	for _, p := range ended {
 		duration := p.Until.Sub(p.Since).Round(time.Second)
-		m.config.Logger.Info("problem ends: "+p.Text, "code", p.Code, "lasted", duration.String())
+		m.config.Logger.Info("problem ends: "+p.Description, "code", p.Code, "lasted", duration.String())
 	}
 	m.latestStatus.Store(s)
 	return s
@@ -228,7 +228,7 @@ func (m *Monitor) evaluateHealth() *health.Status {
 func (m *Monitor) LatestStatus() *health.Status { return m.latestStatus.Load() }
 
 // LocalReport returns this broker's most recent measurements, with the streams sorted by
-// health.ByTraffic. The caller must not modify the result.
+// health.CompareByTraffic. The caller must not modify the result.
 func (m *Monitor) LocalReport() *health.Report { return m.localReport.Load() }
 
 // History returns the recorded metrics and problems. It implements admin.Health.
@@ -243,8 +243,8 @@ func (m *Monitor) openHistory() {
 	if err == nil {
 		// Both errors are harmless: unreadable data is a gap in the history, and a file that was
 		// not preallocated grows as it is written.
-		content, _ = io.ReadAll(io.LimitReader(file, health.HistoryBytes))
-		_ = platform.Allocate(file, health.HistoryBytes)
+		content, _ = io.ReadAll(io.LimitReader(file, health.HistoryFileBytes))
+		_ = platform.Allocate(file, health.HistoryFileBytes)
 	}
 	m.history = health.OpenHistory(content, file)
 }

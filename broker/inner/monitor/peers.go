@@ -23,7 +23,7 @@ import (
 // This file exchanges reports between brokers, so that any broker can describe its whole cluster.
 
 // peerReportTTL is how long a peer's last report is used while no newer report arrives.
-const peerReportTTL = 3 * health.Interval
+const peerReportTTL = 3 * health.EvaluationInterval
 
 // A peerQuery requests a peerReport from another broker, or a subscriptionPage if Subscriptions is
 // set.
@@ -130,7 +130,7 @@ func (m *Monitor) pollPeers() {
 		unreachableFor := view.Unreachable[node.ID]
 		if unreachableFor == 0 {
 			m.nodesWithDataLoss.Delete(node.Name)
-		} else if unreachableFor > health.Interval && !m.hasLostData(node.Name) &&
+		} else if unreachableFor > health.EvaluationInterval && !m.hasLostData(node.Name) &&
 			restartedAsStandalone(ctx, node, n.ClientAddr(node.ID)) {
 			m.MarkDataLost(node.Name)
 		}

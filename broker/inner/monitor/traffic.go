@@ -15,10 +15,10 @@ import (
 )
 
 const (
-	// maxSamplesPerInterval is how many shards and subscribers are sampled per health.Interval. A
+	// maxSamplesPerInterval is how many shards and subscribers are sampled per health.EvaluationInterval. A
 	// broker that has more samples them less often, but at least every maxSampleInterval.
 	maxSamplesPerInterval = 5000
-	maxSampleInterval     = 3 * health.Interval
+	maxSampleInterval     = 3 * health.EvaluationInterval
 
 	// timestampReadBudget limits the time that a sample spends reading record timestamps from disk.
 	timestampReadBudget = 50 * time.Millisecond
@@ -36,7 +36,7 @@ type trafficSnapshot struct {
 	ackLatencies   shard.LatencyHistogram
 	growingStreams []health.StreamUsage // durable streams that will take more disk space
 	largestStreams []health.StreamUsage // in descending order of size
-	catalogLimits  []health.Limit
+	catalogLimits  []health.ResourceLimit
 }
 
 // A trafficSampler produces trafficSnapshots. It keeps the earlier samples that rates need.
@@ -100,8 +100,8 @@ func (m *Monitor) trafficLoop(requests <-chan chan struct{}) {
 	s := newTrafficSampler(m.config)
 	for done := range requests {
 		items := time.Duration(m.config.Catalog.Counts().Shards + len(s.subscriberHistories))
-		interval := min(items*health.Interval/maxSamplesPerInterval, maxSampleInterval)
-		if m.config.Elapsed()-s.sampleTime > interval-health.Interval/2 {
+		interval := min(items*health.EvaluationInterval/maxSamplesPerInterval, maxSampleInterval)
+		if m.config.Elapsed()-s.sampleTime > interval-health.EvaluationInterval/2 {
 			if snapshot, err := s.sample(); err == nil { // it fails only during shutdown
 				m.latestTraffic.Store(snapshot)
 			}
@@ -155,7 +155,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 	for i := range t.streams {
 		t.totalTraffic.Add(t.streams[i].Traffic)
 	}
-	slices.SortFunc(t.streams, health.ByTraffic)
+	slices.SortFunc(t.streams, health.CompareByTraffic)
 	s.setOldestRecordAges(t.largestStreams)
 	return t, nil
 }
@@ -185,7 +185,7 @@ func (s *trafficSampler) describeStream(
 			entry.Lane = shard.LaneID()
 		}
 		for _, k := range sample.HotKeys {
-			entry.Keys = append(entry.Keys, health.HotKey{Key: health.Sanitize(k.Key), Share: k.Share})
+			entry.HotKeys = append(entry.HotKeys, health.HotKey{Key: health.Sanitize(k.Key), RecordFraction: k.Share})
 		}
 		result.Add(entry.Traffic)
 	}
@@ -199,14 +199,14 @@ func (s *trafficSampler) addDiskUsage(
 	t *trafficSnapshot, stream *shard.Stream, samples []shard.TrafficSample, sizes *trend,
 ) {
 	u := health.StreamUsage{
-		StreamName:    datadir.StreamName(stream),
-		Shards:        len(samples),
-		HeadroomBytes: math.Inf(1),
+		StreamName:             datadir.StreamName(stream),
+		ShardCount:             len(samples),
+		RetentionHeadroomBytes: math.Inf(1),
 	}
 	var newestMicros int64
 	for _, sample := range samples {
 		u.Bytes += sample.Contents.Bytes
-		u.ShardBytes = max(u.ShardBytes, sample.Contents.Bytes)
+		u.LargestShardBytes = max(u.LargestShardBytes, sample.Contents.Bytes)
 		newestMicros = max(newestMicros, sample.Contents.LastTimeMicros)
 	}
 	if !stream.Config.Durable || u.Bytes == 0 {
@@ -217,16 +217,16 @@ func (s *trafficSampler) addDiskUsage(
 	}
 	s.streamSizeTrends[stream.ID] = sizes
 	u.GrowthBytesPerSec = sizes.add(s.sampleTime, float64(u.Bytes))
-	u.NewestAge = s.ageOf(newestMicros)
+	u.NewestRecordAge = s.ageOf(newestMicros)
 	retention := samples[0].Retention
 	if retention.MaxAge > 0 {
-		u.HeadroomBytes = u.GrowthBytesPerSec*retention.MaxAge.Seconds() - float64(u.Bytes)
+		u.RetentionHeadroomBytes = u.GrowthBytesPerSec*retention.MaxAge.Seconds() - float64(u.Bytes)
 	}
 	if retention.MaxBytes > 0 {
 		maxBytes := float64(retention.MaxBytes) * float64(len(samples))
-		u.HeadroomBytes = min(u.HeadroomBytes, maxBytes-float64(u.Bytes))
+		u.RetentionHeadroomBytes = min(u.RetentionHeadroomBytes, maxBytes-float64(u.Bytes))
 	}
-	if u.GrowthBytesPerSec > 0 && u.HeadroomBytes > 0 {
+	if u.GrowthBytesPerSec > 0 && u.RetentionHeadroomBytes > 0 {
 		t.growingStreams = append(t.growingStreams, u)
 	}
 	rank, _ := slices.BinarySearchFunc(t.largestStreams, u, func(a, b health.StreamUsage) int {
@@ -239,7 +239,7 @@ func (s *trafficSampler) addDiskUsage(
 func (s *trafficSampler) setOldestRecordAges(usages []health.StreamUsage) {
 	for i, u := range usages {
 		if stream, err := s.config.Catalog.Stream(u.Tenant, u.Namespace, u.Stream); err == nil {
-			usages[i].OldestAge = s.ageOf(stream.OldestAppendMicrosOffCore())
+			usages[i].OldestRecordAge = s.ageOf(stream.OldestAppendMicrosOffCore())
 		}
 	}
 }
@@ -268,7 +268,7 @@ func (s *trafficSampler) sampleSubscribers(
 			firstUnsentOffset: sub.NextOffset, tailOffset: sub.TailOffset, firstUnsentAppendMicros: sub.NextRecordAppendMicros,
 		})
 		sample.DisplayName = sub.ClientName
-		sample.Peer = sub.RemoteAddr
+		sample.ClientAddr = sub.RemoteAddr
 		sample.State = sub.State
 		samples = append(samples, sample)
 	})
@@ -313,14 +313,14 @@ func (s *trafficSampler) recordProgress(
 	shard.stream.Add(out)
 	shard.stream.Shards[shard.Index()].Add(out)
 	return subscriberSample{subscriberHistory: h, shard: shard, Subscriber: health.Subscriber{
-		StreamName:    shard.stream.StreamName,
-		Shard:         shard.Index(),
-		Broker:        s.config.NodeName,
-		LagRecords:    uint64(max(p.tailOffset, p.firstUnsentOffset) - p.firstUnsentOffset),
-		ReadRate:      max(h.deliveredRecords.slope(0, h.deliveredRecords.sampleCount-1), 0),
-		ArrivalRate:   max(h.tailOffset.add(s.sampleTime, float64(p.tailOffset)), 0),
-		LosingRecords: h.lostRecords.add(s.sampleTime, float64(p.lostRecords)) > 0,
-		MaxLag:        cmp.Or(health.SecondsOf(shard.Stream().Settings().MaxLag), health.DefaultMaxLag),
+		StreamName:             shard.stream.StreamName,
+		Shard:                  shard.Index(),
+		Broker:                 s.config.NodeName,
+		LagRecords:             uint64(max(p.tailOffset, p.firstUnsentOffset) - p.firstUnsentOffset),
+		ReadRecordsPerSec:      max(h.deliveredRecords.slope(0, h.deliveredRecords.sampleCount-1), 0),
+		PublishedRecordsPerSec: max(h.tailOffset.add(s.sampleTime, float64(p.tailOffset)), 0),
+		LosingRecords:          h.lostRecords.add(s.sampleTime, float64(p.lostRecords)) > 0,
+		MaxLag:                 cmp.Or(health.SecondsOf(shard.Stream().Settings().MaxLag), health.DefaultMaxLag),
 	}}
 }
 
@@ -329,10 +329,10 @@ func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *shard.Grou
 	sample.DisplayName = health.Sanitize(g.Name)
 	sample.IsGroup = true
 	sample.State = "idle"
-	if g.InFlight > 0 || sample.ReadRate > 0 {
+	if g.InFlight > 0 || sample.ReadRecordsPerSec > 0 {
 		sample.State = "working"
 	}
-	expired := max(len(sample.deadLetterCounts)-int(time.Minute/health.Interval), 0)
+	expired := max(len(sample.deadLetterCounts)-int(time.Minute/health.EvaluationInterval), 0)
 	sample.deadLetterCounts = append(sample.deadLetterCounts[expired:], g.DeadLetters)
 	sample.DeadLetters = g.DeadLetters
 	sample.RecentDeadLetters = g.DeadLetters - slices.Min(sample.deadLetterCounts)
@@ -344,7 +344,7 @@ func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *shard.Grou
 	// The log does not store a lease's duration. The longest remaining time seen approximates it.
 	sample.leaseDuration = max(sample.leaseDuration, g.LeaseRemaining)
 	if s.sampleTime > sample.oldestClaimFirstSeenAt {
-		sample.ClaimAge = health.SecondsOf(s.sampleTime - sample.oldestClaimFirstSeenAt)
+		sample.OldestClaimAge = health.SecondsOf(s.sampleTime - sample.oldestClaimFirstSeenAt)
 		sample.LeaseDuration = health.SecondsOf(sample.leaseDuration)
 	}
 }
@@ -383,7 +383,7 @@ func (s *trafficSampler) addLag(sample *subscriberSample) {
 	}
 	sample.Lag = health.Seconds(lags.values[0])
 	// A subscriber with fewer than three samples is assumed to be catching up.
-	sample.CatchingUp = sample.LagRecords > 0 && (lags.sampleCount < 3 || sample.ReadRate > 1.05*sample.ArrivalRate)
+	sample.CatchingUp = sample.LagRecords > 0 && (lags.sampleCount < 3 || sample.ReadRecordsPerSec > 1.05*sample.PublishedRecordsPerSec)
 
 	stream := sample.shard.stream
 	if sample.Lag > stream.Lag {
@@ -401,7 +401,7 @@ func (s *trafficSampler) addLag(sample *subscriberSample) {
 func (s *subscriberSample) forecastRetentionLoss(lagGrowth float64) {
 	contents, retention := s.shard.sample.Contents, s.shard.sample.Retention
 	overtaken := s.IsGroup && s.LosingRecords || !s.IsGroup && s.firstUnsentOffset < contents.Start && s.Lag >= 10
-	caughtUpSoon := s.CatchingUp && float64(s.LagRecords) < 60*(s.ReadRate-s.ArrivalRate)
+	caughtUpSoon := s.CatchingUp && float64(s.LagRecords) < 60*(s.ReadRecordsPerSec-s.PublishedRecordsPerSec)
 	if !overtaken && (s.Lag < 10 || caughtUpSoon) {
 		return
 	}
@@ -411,7 +411,7 @@ func (s *subscriberSample) forecastRetentionLoss(lagGrowth float64) {
 	}
 	recordBytes := float64(contents.Bytes) / float64(max(contents.RecordCount, 1))
 	unreadBytes := recordBytes * float64(s.LagRecords)
-	growthBytesPerSec := recordBytes * (s.ArrivalRate - s.ReadRate)
+	growthBytesPerSec := recordBytes * (s.PublishedRecordsPerSec - s.ReadRecordsPerSec)
 	if retention.MaxBytes > 0 && growthBytesPerSec > 0 {
 		secondsBySize = (float64(retention.MaxBytes) - unreadBytes) / growthBytesPerSec
 	}
@@ -419,7 +419,7 @@ func (s *subscriberSample) forecastRetentionLoss(lagGrowth float64) {
 		s.RequiredRetentionBytes = int64(unreadBytes + growthBytesPerSec*(4*time.Hour).Seconds())
 	}
 	if seconds := min(secondsByAge, secondsBySize); !math.IsInf(seconds, 1) {
-		s.TimeToLoss = health.Seconds(max(seconds, 1))
+		s.TimeToRetentionLoss = health.Seconds(max(seconds, 1))
 		s.LosingRecords = s.LosingRecords || overtaken && seconds < 10
 	}
 }

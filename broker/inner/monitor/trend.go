@@ -2,7 +2,7 @@ package monitor
 
 import "time"
 
-// A trend holds the last six samples of a value, newest first. At one sample per health.Interval
+// A trend holds the last six samples of a value, newest first. At one sample per health.EvaluationInterval
 // they span 10 s.
 type trend struct {
 	times       [6]time.Duration

@@ -14,7 +14,7 @@ import (
 
 // PermissionEpoch returns a counter that changes whenever the client's permissions may have
 // changed. It is safe for concurrent use and never blocks.
-func (s *Session) PermissionEpoch() uint64 { return s.identity.Load().Epoch() }
+func (s *Session) PermissionEpoch() uint64 { return s.identity.Load().PermissionEpoch() }
 
 // Grants returns the client's current permissions and the PermissionEpoch for which they are valid.
 // The error is ErrSessionExpired or has KindRevoked. Grants is safe for concurrent use, but it may
@@ -84,9 +84,9 @@ func (s *Session) checkTenant(tenant []byte) error {
 // permission would have allowed the request.
 func (s *Session) rejectForbidden(message string, required *rbac.Requirement, object rbac.Object) error {
 	s.Audit(catalog.AuditEvent{Tenant: s.Tenant, Action: auditForbidden, Reason: message})
-	rejection := health.Rejection{Client: s.ClientName, Tenant: s.Tenant, Principal: s.Principal, Reason: message}
+	rejection := health.AuthRejection{Client: s.ClientName, Tenant: s.Tenant, Principal: s.Principal, Reason: message}
 	if required != nil {
-		rejection.Action, rejection.Object = required.ActionAndObject(object)
+		rejection.Action, rejection.Object = required.FormatActionAndObject(object)
 		rejection.Reason = fmt.Sprintf("%s lacks %s on %s", s.Principal, rejection.Action, rejection.Object)
 	}
 	s.service.RecordRejection(rejection)
@@ -105,9 +105,9 @@ func GroupSubresource(group string) Subresource {
 func KeySubresource(key string, isPrefix bool) Subresource {
 	return func(cache rbac.Object) rbac.Object {
 		if isPrefix {
-			return cache.KeyPrefix(key)
+			return cache.CacheKeyPrefix(key)
 		}
-		return cache.Key(key)
+		return cache.CacheKey(key)
 	}
 }
 
@@ -185,7 +185,7 @@ func (s *Session) Lookup(
 	}
 	// A stream and a cache can have the same name. Keeping only the actions of this kind makes a
 	// request for the other kind miss the fast path above.
-	last.allowedActions, last.permissionEpoch = grants.Allowed(whole), epoch
+	last.allowedActions, last.permissionEpoch = grants.AllowedActions(whole), epoch
 	if isCache {
 		last.allowedActions &= rbac.AllCacheActions
 	} else {
@@ -203,7 +203,7 @@ func (s *Session) Resolve(
 	if found != nil || err != nil {
 		return found, err
 	}
-	if required.AnyAction {
+	if required.AnyActionSuffices {
 		// A metadata request creates the object only for a client that may use it, not just view it.
 		use := *required
 		use.Actions &^= rbac.NamespaceView
@@ -230,7 +230,7 @@ func (s *Session) Resolve(
 func (s *Session) LookupAnyTenant(
 	required *rbac.Requirement, isCache bool, tenant, namespace, name string,
 ) (*shard.Stream, error) {
-	if err := s.Authorize(required, rbac.Cluster); err != nil {
+	if err := s.Authorize(required, rbac.ClusterObject); err != nil {
 		return nil, err
 	}
 	return s.service.catalogOf(isCache).Resolve([]byte(tenant), []byte(namespace), []byte(name)), nil
@@ -279,7 +279,7 @@ var forwardedCacheActions = [...]rbac.Action{
 // AuthorizeForwarded reports whether the client with the encoded identity may make a request that
 // another broker has forwarded to this one. r is nil for a publish.
 func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, r *shard.CacheRequest) bool {
-	grants, err := s.config.Sessions.GrantsOf(identity)
+	grants, err := s.config.Sessions.GrantsOfForwardedIdentity(identity)
 	allows := func(action rbac.Action, kind string, object rbac.Object) bool {
 		return grants.Authorize(rbac.Requirement{Actions: action, ObjectKind: kind}, object) == nil
 	}
@@ -292,5 +292,5 @@ func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, r *s
 		return r.Op == shard.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
 	}
 	return int(r.Op) < len(forwardedCacheActions) &&
-		allows(forwardedCacheActions[r.Op], "cache", PermissionObject(target).Key(string(r.Key)))
+		allows(forwardedCacheActions[r.Op], "cache", PermissionObject(target).CacheKey(string(r.Key)))
 }

@@ -30,7 +30,7 @@ type clientKey struct{ tenant, name string }
 
 // A rejectionHistory is a sliding window over the rejections of one client.
 type rejectionHistory struct {
-	latest        health.Rejection
+	latest        health.AuthRejection
 	latestTime    time.Duration
 	bucketCounts  [rejectionBucketCount]int // a ring, indexed by bucket number
 	currentBucket int64                     // number of the current bucket
@@ -47,14 +47,14 @@ func (h *rejectionHistory) advanceWindow(now time.Duration) {
 }
 
 // RecordRejection counts a request that failed authentication or authorization.
-func (s *Service) RecordRejection(r health.Rejection) {
+func (s *Service) RecordRejection(r health.AuthRejection) {
 	t := &s.rejections
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	r.Reason = health.Sanitize(fmt.Sprintf("%.*s", maxRejectionReasonRunes, r.Reason))
 	key := clientKey{r.Tenant, r.Client}
 	if t.byClient[key] == nil && len(t.byClient) >= maxRejectedClients {
-		key, r = clientKey{}, health.Rejection{Client: "other clients", Reason: r.Reason}
+		key, r = clientKey{}, health.AuthRejection{Client: "other clients", Reason: r.Reason}
 	}
 	h := t.byClient[key]
 	if h == nil {
@@ -73,15 +73,15 @@ func (s *Service) RecordRejection(r health.Rejection) {
 // Rejections returns the latest rejection of each client that was rejected more than once in the
 // last minute, with the number of its rejections. It also removes the entries of clients that were
 // not rejected in that minute.
-func (s *Service) Rejections() []health.Rejection {
+func (s *Service) Rejections() []health.AuthRejection {
 	t, now := &s.rejections, s.config.Cores.NowOffCore()
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	var list []health.Rejection
+	var list []health.AuthRejection
 	for key, h := range t.byClient {
 		h.advanceWindow(now)
 		r := h.latest
-		r.SinceLast = health.SecondsOf(now - h.latestTime)
+		r.SinceLastRejection = health.SecondsOf(now - h.latestTime)
 		for _, n := range h.bucketCounts {
 			r.Count += n
 		}

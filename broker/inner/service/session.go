@@ -141,7 +141,7 @@ func (s *Session) recordAuthFailure(tenant string, cause error) error {
 	s.service.streamCatalog.AuditRateLimited(event)
 
 	// An unauthenticated client must not choose the name that operators see, or blame a tenant.
-	rejection := health.Rejection{Client: s.ClientName, Principal: event.Principal, Reason: event.Reason}
+	rejection := health.AuthRejection{Client: s.ClientName, Principal: event.Principal, Reason: event.Reason}
 	if s.identity.Load() == nil {
 		rejection.Client = clientName(s.conn, "", event.Principal)
 	}

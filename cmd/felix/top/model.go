@@ -44,7 +44,7 @@ type Config struct {
 	Find, Sort string // as in health.Query
 	At         time.Time
 	// Fetch returns a status and the 15 minutes of history before it.
-	Fetch func(context.Context, Request) (*health.Status, *health.Span, error)
+	Fetch func(context.Context, Request) (*health.Status, *health.HistoryRange, error)
 }
 
 // A page identifies one of the screens.
@@ -89,7 +89,7 @@ type model struct {
 	printOnce bool        // print once instead of filling the screen, so nothing is truncated
 
 	status         *health.Status
-	history        *health.Span
+	history        *health.HistoryRange
 	loaded         Request // the request that returned status and history
 	fetchError     string  // error text of the last request, or ""
 	staleRefreshes int     // responses since the stream and subscriber rows were last updated
@@ -110,7 +110,7 @@ type (
 	responseMsg struct {
 		seq     int
 		status  *health.Status
-		history *health.Span
+		history *health.HistoryRange
 		err     error
 	}
 	resizeStartedMsg tea.WindowSizeMsg
@@ -191,7 +191,7 @@ func (m *model) interval() time.Duration {
 	if m.unfocused {
 		return unfocusedInterval
 	}
-	return health.Interval
+	return health.EvaluationInterval
 }
 
 func (m *model) Update(msg tea.Msg) (_ tea.Model, cmd tea.Cmd) {
@@ -234,7 +234,7 @@ func (m *model) Update(msg tea.Msg) (_ tea.Model, cmd tea.Cmd) {
 // request returns the request for the current page. It covers two screens of rows, so most
 // scrolling needs no new request.
 func (m *model) request() Request {
-	r := Request{health.Query{Find: m.Find, Sort: m.Sort, Limit: 2 * m.Height}, m.At}
+	r := Request{health.Query{NameSubstring: m.Find, SortBy: m.Sort, Limit: 2 * m.Height}, m.At}
 	switch {
 	case m.page == shardsPage:
 		r.StreamName = m.stream

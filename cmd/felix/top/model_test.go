@@ -24,25 +24,25 @@ import (
 // hostileStatus returns a status with n objects of each kind, whose texts are hostile to terminals.
 func hostileStatus(n int) *health.Status {
 	texts := []string{"\x1b]0;x\a\n\u202e\xff", strings.Repeat("x", 300), "שלום", strings.Repeat("注", 100), "e\u0301👍", ""}
-	s := &health.Status{Self: texts[0], Time: time.Unix(1e9, 0)}
+	s := &health.Status{ReportingBroker: texts[0], Time: time.Unix(1e9, 0)}
 	for i := range n {
 		text := texts[i%len(texts)]
 		name, keys := health.StreamName{Tenant: "default", Namespace: "default", Stream: text}, []health.HotKey{{Key: text}}
 		s.Problems = append(s.Problems, health.Problem{
-			Code: health.Kinds[i*len(health.Kinds)/n].Code, Subject: fmt.Sprint(i), StreamName: name, Keys: keys,
-			Text: text, Impact: text, Advice: text, Command: text, Evidence: texts,
+			Code: health.ProblemKinds[i*len(health.ProblemKinds)/n].Code, Subject: fmt.Sprint(i), StreamName: name, HotKeys: keys,
+			Description: text, Impact: text, Advice: text, SuggestedCommand: text, Evidence: texts,
 		})
-		shards := []health.Shard{{Broker: text, Keys: keys}}
+		shards := []health.Shard{{Broker: text, HotKeys: keys}}
 		s.Streams = append(s.Streams, health.Stream{StreamName: name, SlowestSubscriber: text, Shards: shards})
-		s.Subscribers = append(s.Subscribers, health.Subscriber{StreamName: name, DisplayName: text, Peer: text, ReadRate: 1e15})
+		s.Subscribers = append(s.Subscribers, health.Subscriber{StreamName: name, DisplayName: text, ClientAddr: text, ReadRecordsPerSec: 1e15})
 		s.Brokers = append(s.Brokers, health.Broker{Name: text, State: text, Version: text})
 	}
 	return s
 }
 
 func newTestModel(t *testing.T, s *health.Status, width, height int) *model {
-	fetch := func(_ context.Context, r Request) (*health.Status, *health.Span, error) {
-		return s.Select(r.Query), new(health.Span), nil
+	fetch := func(_ context.Context, r Request) (*health.Status, *health.HistoryRange, error) {
+		return s.SelectPage(r.Query), new(health.HistoryRange), nil
 	}
 	m, _ := newModel(t.Context(), Config{Terminal: Terminal{Width: width, Height: height}, Fetch: fetch})
 	return m
@@ -64,12 +64,12 @@ func TestAnyKeysAtAnySize(t *testing.T) {
 	for step := range 4000 {
 		switch n := random.IntN(20); {
 		case n == 0:
-			m.Update(responseMsg{seq: m.requestSeq, err: errors.New(m.status.Self)})
+			m.Update(responseMsg{seq: m.requestSeq, err: errors.New(m.status.ReportingBroker)})
 		case n < 3:
 			m.ASCII = n == 1
 			m.Update(tea.WindowSizeMsg{Width: random.IntN(170), Height: random.IntN(30)})
 		case n < 9:
-			s := statuses[n%3].Select(m.requested.Query)
+			s := statuses[n%3].SelectPage(m.requested.Query)
 			s.Historical = !m.At.IsZero()
 			m.Update(responseMsg{m.requestSeq, s, m.history, nil})
 		default:
@@ -131,14 +131,14 @@ func TestRefreshAndResizeTiming(t *testing.T) {
 			}
 			return next
 		}
-		next := waits(update(m.Init()()), health.Interval)
+		next := waits(update(m.Init()()), health.EvaluationInterval)
 		update(tea.BlurMsg{})
 		stale := waits(update(next), unfocusedInterval)
-		next = waits(update(tea.FocusMsg{}), health.Interval)
+		next = waits(update(tea.FocusMsg{}), health.EvaluationInterval)
 		if update(stale) != nil || update(key('p')) != nil || update(next) != nil {
 			t.Error("an old timer, or one in a pause, makes a request")
 		}
-		waits(update(key('p')), health.Interval)
+		waits(update(key('p')), health.EvaluationInterval)
 
 		first, last := update(tea.WindowSizeMsg{Width: 90, Height: 24}), update(tea.WindowSizeMsg{Width: 99, Height: 24})
 		update(first())
@@ -156,12 +156,12 @@ func TestLongTableRefreshesLessOften(t *testing.T) {
 	for height, want := range map[int]string{24: "123456", 60: "003356"} {
 		m, shown := newTestModel(t, hostileStatus(100), 200, height), ""
 		for round := 1; round <= 6; round++ {
-			s := hostileStatus(100).Select(m.requested.Query)
+			s := hostileStatus(100).SelectPage(m.requested.Query)
 			s.Streams[0].InRecordsPerSec = float64(round)
 			if round >= 5 {
 				s.Problems = s.Problems[round:]
 			}
-			m.onResponse(responseMsg{status: s, history: new(health.Span)})
+			m.onResponse(responseMsg{status: s, history: new(health.HistoryRange)})
 			shown += fmt.Sprint(m.status.Streams[0].InRecordsPerSec)
 		}
 		if shown != want {

@@ -13,7 +13,7 @@ import (
 )
 
 func colourOf(p *health.Problem) style {
-	if p.Severity == health.ActNow {
+	if p.Severity == health.SeverityActNow {
 		return red
 	}
 	return amber
@@ -21,7 +21,7 @@ func colourOf(p *health.Problem) style {
 
 // severityMarker returns a symbol whose colour and shape both indicate the severity of p.
 func severityMarker(p *health.Problem) string {
-	if p.Severity == health.ActNow {
+	if p.Severity == health.SeverityActNow {
 		return red.render("●") + " "
 	}
 	return amber.render("▲") + " "
@@ -42,7 +42,7 @@ var measurementPattern = regexp.MustCompile(`( -?\d[\d.,]* (%|(ms|s|min|h|d|[KMG
 
 // highlightedText returns the text of a problem with its first measurement in colour.
 func highlightedText(p *health.Problem) string {
-	text := health.Sanitize(p.Text)
+	text := health.Sanitize(p.Description)
 	if at := measurementPattern.FindStringIndex(text); at != nil {
 		return text[:at[0]] + colourOf(p).render(text[at[0]:at[1]]) + text[at[1]:]
 	}
@@ -74,17 +74,17 @@ func (t Terminal) Describe(p *health.Problem, now time.Time) []string {
 	for _, evidence := range p.Evidence {
 		add(dim, 2, "- "+evidence)
 	}
-	if len(p.Keys) > 0 {
-		add(normal, 2, "Hottest keys: "+keysText(p.Keys))
+	if len(p.HotKeys) > 0 {
+		add(normal, 2, "Hottest keys: "+keysText(p.HotKeys))
 	}
 	add(normal, 2, p.Advice)
-	return append(lines, spaces(4)+bold.render(health.Sanitize(p.Command)))
+	return append(lines, spaces(4)+bold.render(health.Sanitize(p.SuggestedCommand)))
 }
 
 func keysText(keys []health.HotKey) string {
 	var texts []string
 	for _, k := range keys {
-		texts = append(texts, fmt.Sprintf("%q %s", k.Key, formatPercent(k.Share)))
+		texts = append(texts, fmt.Sprintf("%q %s", k.Key, formatPercent(k.RecordFraction)))
 	}
 	return strings.Join(texts, ", ")
 }
@@ -120,7 +120,7 @@ func (m *model) problemRows() [][]health.Problem {
 // dropped if the text needs their space.
 func (m *model) problemLine(problems []health.Problem) string {
 	p, mark := &problems[0], severityMarker(&problems[0])
-	if i := slices.IndexFunc(problems, func(p health.Problem) bool { return p.Severity == health.ActNow }); i >= 0 {
+	if i := slices.IndexFunc(problems, func(p health.Problem) bool { return p.Severity == health.SeverityActNow }); i >= 0 {
 		mark = severityMarker(&problems[i])
 	}
 	text, when := mark+highlightedText(p), formatPeriod(p, m.status.Time)
@@ -153,7 +153,7 @@ func (m *model) noProblemsText() string {
 	}
 	for _, p := range m.history.Problems {
 		if !p.Until.IsZero() {
-			return dim.render("No problems. Resolved at " + formatClock(p.Until, m.status.Time) + ": " + health.Sanitize(p.Text))
+			return dim.render("No problems. Resolved at " + formatClock(p.Until, m.status.Time) + ": " + health.Sanitize(p.Description))
 		}
 	}
 	return dim.render("No problems.")
@@ -174,11 +174,11 @@ func (m *model) selectedProblem() *health.Problem {
 func (m *model) problemText() []string {
 	p := m.selectedProblem()
 	if p == nil {
-		return m.Wrap(0, "Resolved: "+health.Sanitize(m.problem.Text))
+		return m.Wrap(0, "Resolved: "+health.Sanitize(m.problem.Description))
 	}
 	lines := m.Describe(p, m.status.Time)
 	lines[len(lines)-1] = "" // the command is added below, wrapped to the screen width
-	for line := range strings.SplitSeq(ansi.HardwrapWc(spaces(4)+health.Sanitize(p.Command), m.Width, true), "\n") {
+	for line := range strings.SplitSeq(ansi.HardwrapWc(spaces(4)+health.Sanitize(p.SuggestedCommand), m.Width, true), "\n") {
 		lines = append(lines, bold.render(line))
 	}
 	if kind := health.KindOf(p.Code); kind != nil {

@@ -185,7 +185,7 @@ func (m *model) shardRows() (rows []row) {
 	for i, s := range m.status.Streams[at].Shards {
 		rows = append(rows, row{
 			name: fmt.Sprint(i), cells: m.trafficCells(s.Traffic, []health.Shard{s}, fmt.Sprint(s.Lane), fmt.Sprint(s.Core)),
-			tail:    func(int) string { return health.Sanitize(s.Broker + " " + keysText(s.Keys)) },
+			tail:    func(int) string { return health.Sanitize(s.Broker + " " + keysText(s.HotKeys)) },
 			matches: func(p *health.Problem) bool { return concernsShard(p, m.stream, i) },
 		})
 	}
@@ -206,15 +206,15 @@ func (m *model) subscriberRows() (rows []row) {
 	for _, s := range m.status.Subscribers {
 		rows = append(rows, row{
 			name: s.DisplayName, cells: []string{
-				s.StreamName.String(), fmt.Sprint(s.Shard), formatNumber(s.ArrivalRate),
-				formatNumber(s.ReadRate), formatDuration(s.Lag),
-				formatNumber(s.LagRecords), formatDuration(s.TimeToLoss), formatNumber(s.DeadLetters),
-				s.State, s.Broker, cmp.Or(s.Peer, "group"),
+				s.StreamName.String(), fmt.Sprint(s.Shard), formatNumber(s.PublishedRecordsPerSec),
+				formatNumber(s.ReadRecordsPerSec), formatDuration(s.Lag),
+				formatNumber(s.LagRecords), formatDuration(s.TimeToRetentionLoss), formatNumber(s.DeadLetters),
+				s.State, s.Broker, cmp.Or(s.ClientAddr, "group"),
 			},
 			// Two clients can share a name, so also compare the address.
 			matches: func(p *health.Problem) bool {
 				return p.Subscriber == s.DisplayName && concernsShard(p, s.StreamName, int(s.Shard)) &&
-					strings.HasSuffix(p.Subject, s.Peer)
+					strings.HasSuffix(p.Subject, s.ClientAddr)
 			},
 		})
 	}
@@ -244,9 +244,9 @@ func (m *model) brokerRows() (rows []row) {
 			offset = b.ClockSkew.String()
 		}
 		r := row{name: b.Name, matches: func(p *health.Problem) bool { return p.Broker == b.Name }, cells: []string{
-			share(b.Memory.Bytes, b.Memory.BudgetBytes), share(b.Disk.Bytes-b.Disk.FreeBytes, b.Disk.Bytes),
-			formatDuration(b.Disk.SyncP99), offset, formatNumber(b.LedLanes),
-			formatSize(b.Disk.FreeBytes), formatDuration(b.Disk.BaselineSync),
+			share(b.Memory.UsedBytes, b.Memory.BudgetBytes), share(b.Disk.CapacityBytes-b.Disk.FreeBytes, b.Disk.CapacityBytes),
+			formatDuration(b.Disk.SyncP99), offset, formatNumber(b.LeaderLaneCount),
+			formatSize(b.Disk.FreeBytes), formatDuration(b.Disk.BaselineSyncLatency),
 			formatDuration(b.Uptime), b.Version + " " + b.Zone,
 		}}
 		if b.Version == "" { // the broker has not reported its status
@@ -288,7 +288,7 @@ var metricTable = table{
 func (m *model) metricRows() (rows []row) {
 	for _, s := range health.AllSeries {
 		rows = append(rows, row{
-			name: s.Title, cells: []string{formatMetric(m.status.Metrics, s), formatMetric(m.status.Baseline, s)},
+			name: s.Title, cells: []string{formatMetric(m.status.Metrics, s), formatMetric(m.status.BaselineMetrics, s)},
 			tail:    func(width int) string { return m.sparkline(s.Name, width) },
 			matches: func(p *health.Problem) bool { return slices.Contains(seriesCodes[s.Name], p.Code) },
 		})

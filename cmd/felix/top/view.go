@@ -77,7 +77,7 @@ func (m *model) header() string {
 		worst := slices.MinFunc(s.Problems, func(a, b health.Problem) int { return cmp.Compare(a.Severity, b.Severity) })
 		notes = slices.Insert(notes, 1, severityMarker(&worst)+formatNumber(len(s.Problems)))
 	}
-	left := bold.render(truncateMiddle(health.Sanitize(cmp.Or(m.Name, s.Self)), m.Width/2))
+	left := bold.render(truncateMiddle(health.Sanitize(cmp.Or(m.Name, s.ReportingBroker)), m.Width/2))
 	if state != "" {
 		left += " " + selected.render(state)
 	}
@@ -310,7 +310,7 @@ func (m *model) mainMetrics() (lines []string) {
 		value := cmp.Or(m.colourFor(seriesCodes[s.Name], anyProblem), bold).render(formatMetric(m.status.Metrics, s))
 		text, baseline := justify(label, value, widths[i%len(widths)]), ""
 		if m.Width >= wideWidth {
-			baseline = dim.render(alignLeft("  usually "+formatMetric(m.status.Baseline, s), 21))
+			baseline = dim.render(alignLeft("  usually "+formatMetric(m.status.BaselineMetrics, s), 21))
 		}
 		if left := share - widths[0] - widthOf(baseline) - tailGap; left > 0 {
 			text += baseline + spaces(tailGap) + alignLeft(m.sparkline(s.Name, left), left)
@@ -339,7 +339,7 @@ func (m *model) sparkline(name string, width int) string {
 			values = append(values, float64(*value))
 		}
 	}
-	return renderBars(values, max(barScale(values), m.status.Baseline[name]), width, func(i int) style {
+	return renderBars(values, max(barScale(values), m.status.BaselineMetrics[name]), width, func(i int) style {
 		end := m.history.From.Add(time.Duration(i+1) * m.history.Step.Duration())
 		return m.colourFor(seriesCodes[name], func(p *health.Problem) bool { return p.Since.Before(end) })
 	})

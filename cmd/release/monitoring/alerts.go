@@ -37,7 +37,7 @@ unless group by (job, namespace) (felix_ready_state)`,
 
 // problemRules returns one rule for each kind of problem that can have the severity "act now".
 func problemRules() (rules []rule) {
-	for _, kind := range health.Kinds {
+	for _, kind := range health.ProblemKinds {
 		if !kind.CanBeUrgent() {
 			continue
 		}
@@ -45,12 +45,12 @@ func problemRules() (rules []rule) {
 		for word := range strings.SplitSeq(code, "-") {
 			name += strings.ToUpper(word[:1]) + word[1:]
 		}
-		if kind.UrgentWhen != "" {
-			summary += ": " + kind.UrgentWhen
+		if kind.EscalationConditionText != "" {
+			summary += ": " + kind.EscalationConditionText
 		}
 		rules = append(rules, rule{
 			Alert:  name,
-			Expr:   fmt.Sprintf("max by (job, namespace) (felix_problem{code=%q, severity=%q}) > 0", code, health.ActNow),
+			Expr:   fmt.Sprintf("max by (job, namespace) (felix_problem{code=%q, severity=%q}) > 0", code, health.SeverityActNow),
 			Labels: map[string]string{"severity": "critical", "code": code},
 			Annotations: map[string]string{
 				"summary": summary,

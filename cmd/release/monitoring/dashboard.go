@@ -29,8 +29,8 @@ var rows = []struct {
 	panels []panel
 }{
 	{"Problems: run felix doctor for the remediation", []panel{
-		{"Act now", units.Short, "{{code}}", problems(health.ActNow)},
-		{"Soon", units.Short, "{{code}}", problems(health.Soon)},
+		{"Act now", units.Short, "{{code}}", problems(health.SeverityActNow)},
+		{"Soon", units.Short, "{{code}}", problems(health.SeveritySoon)},
 		{"Brokers up", units.Short, "brokers", `sum(up{job="$job"})`},
 	}},
 	{"Traffic", []panel{

@@ -73,13 +73,13 @@ func (n *node) expectProblem(code health.Code, name string, limit time.Duration)
 			began = l.Time
 		}
 	}
-	n.Logf("%s reported after %.1f s, limit %v: %s\n%s\n%s\n$ %s", code, began.Sub(n.timerStart).Seconds(), limit, p.Text,
-		p.Impact, p.Advice, p.Command)
+	n.Logf("%s reported after %.1f s, limit %v: %s\n%s\n%s\n$ %s", code, began.Sub(n.timerStart).Seconds(), limit, p.Description,
+		p.Impact, p.Advice, p.SuggestedCommand)
 	// exits with 1 if urgent
 	doctor, _ := n.shell("felix doctor --only " + string(code)).CombinedOutput()
 	live, _ := n.get("/live")
 	for source, ok := range map[string]bool{
-		"/ready":  strings.Contains(p.Text, name),
+		"/ready":  strings.Contains(p.Description, name),
 		"/live":   live == http.StatusOK,
 		"metrics": n.inMetrics(code),
 		"log":     slices.ContainsFunc(n.logLines("problem begins"), func(l logLine) bool { return l.Code == code }),
@@ -111,7 +111,7 @@ func (n *node) remediateSetting(p *health.Problem) {
 	key, value, _ := strings.Cut(lastQuoted(p.Advice), ": ")
 	n.settings[key] = value
 	n.writeConfig()
-	n.remediate(p.Command)
+	n.remediate(p.SuggestedCommand)
 }
 
 // expectResolved waits until the problem disappears, and checks that the metrics and the log agree.

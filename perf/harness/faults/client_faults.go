@@ -89,7 +89,7 @@ func hotCore(sc *scenario.Run) {
 	a.throttleDelivery()
 	a.allowed[health.ShardHot] = "clicks"
 	// Raise the rate until it just saturates the core, so that half of the load saturates no core.
-	stopRamp := a.every(2*health.Interval, func(context.Context) {
+	stopRamp := a.every(2*health.EvaluationInterval, func(context.Context) {
 		s := a.status("/v1/status")
 		if load := s.Brokers[0].CoreLoads[0]; load < 0.92 {
 			rate.Store(int64(float64(rate.Load()) / max(load, 0.5)))
@@ -99,10 +99,10 @@ func hotCore(sc *scenario.Run) {
 	a.startTimer()
 	hot := a.expectProblem(health.CoreHot, "fx-1", 0)
 	stopRamp()
-	if !strings.Contains(hot.Command, "cluster move") {
-		sc.Fatalf("suggested command is not a lane move: %s", hot.Command)
+	if !strings.Contains(hot.SuggestedCommand, "cluster move") {
+		sc.Fatalf("suggested command is not a lane move: %s", hot.SuggestedCommand)
 	}
-	a.remediate(hot.Command)
+	a.remediate(hot.SuggestedCommand)
 	a.expectResolved(health.CoreHot, 0)
 }
 
@@ -123,14 +123,14 @@ func hotShard(sc *scenario.Run) {
 	})()
 	n.throttleDelivery()
 	hot := n.expectProblem(health.ShardHot, "clicks", 0)
-	n.remediate(n.expectProblem(health.CoreHot, "fx-1", 0).Command)
+	n.remediate(n.expectProblem(health.CoreHot, "fx-1", 0).SuggestedCommand)
 	n.expectOrder(health.ShardHot, health.CoreHot)
 	log, _ := os.ReadFile(n.file("log"))
-	if _, metrics := n.get("/metrics"); len(hot.Keys) != 1 || hot.Keys[0].Key != "guest0" ||
+	if _, metrics := n.get("/metrics"); len(hot.HotKeys) != 1 || hot.HotKeys[0].Key != "guest0" ||
 		strings.Contains(string(log)+string(metrics), "guest0") {
-		sc.Errorf("hot keys are %v; want only guest0, and no key in the log or the metrics", hot.Keys)
+		sc.Errorf("hot keys are %v; want only guest0, and no key in the log or the metrics", hot.HotKeys)
 	}
-	n.remediate(hot.Command)
+	n.remediate(hot.SuggestedCommand)
 	keys.Store(1000)
 	n.expectResolved(health.ShardHot, 0)
 	n.expectResolved(health.CoreHot, 0)
@@ -150,10 +150,10 @@ func slowSubscriber(sc *scenario.Run) {
 	losing := c.expectProblem(health.RetentionOverrun, "felix@", 10*time.Second)
 	behind := a.expectProblem(health.SubscriberLag, "felix@", 20*time.Second)
 	a.expectOrder(health.SubscriberLag, health.RetentionOverrun)
-	c.remediate(losing.Command)
+	c.remediate(losing.SuggestedCommand)
 	c.expectResolved(health.RetentionOverrun, 0)
 	for _, n := range a.nodes {
-		if out := n.remediate(behind.Command); !strings.Contains(out, behind.Subscriber) {
+		if out := n.remediate(behind.SuggestedCommand); !strings.Contains(out, behind.Subscriber) {
 			sc.Errorf("%s does not list the lagging subscriber:\n%s", n.name, out)
 		}
 	}
@@ -172,7 +172,7 @@ func stuckGroup(sc *scenario.Run) {
 	n.startTimer()
 	worker := n.spawn("felix consume jobs --group mail -- test -e fixed")
 	p := n.expectProblem(health.GroupStuck, "mail", 0)
-	n.remediate(p.Command + " && touch fixed")
+	n.remediate(p.SuggestedCommand + " && touch fixed")
 	n.remediate(lastQuoted(p.Advice))
 	n.expectResolved(health.GroupStuck, 0)
 
@@ -184,7 +184,7 @@ func stuckGroup(sc *scenario.Run) {
 	for claim, err := range g.Messages(sc.Context()) {
 		n.Must(err)
 		stop := n.every(300*time.Millisecond, func(ctx context.Context) { g.Extend(ctx, claim, 2*time.Second) })
-		n.remediate(n.expectProblem(health.GroupStuck, "mail has held", 20*time.Second).Command)
+		n.remediate(n.expectProblem(health.GroupStuck, "mail has held", 20*time.Second).SuggestedCommand)
 		stop()
 		n.Must(g.Ack(sc.Context(), claim))
 		break
@@ -242,7 +242,7 @@ func rejectedClient(sc *scenario.Run) {
 	shop := n.dial("webshop", client.WithKeyFile(n.file("shop.key")))
 	n.startTimer()
 	n.every(200*time.Millisecond, func(ctx context.Context) { shop.Publish(ctx, "invoices", nil) })
-	n.remediate(lastQuoted(n.remediate(n.expectProblem(health.ClientRejected, "webshop", 2*time.Second).Command)))
+	n.remediate(lastQuoted(n.remediate(n.expectProblem(health.ClientRejected, "webshop", 2*time.Second).SuggestedCommand)))
 	n.expectResolved(health.ClientRejected, 20*time.Second)
 }
 
@@ -254,8 +254,8 @@ func reachedQuota(sc *scenario.Run) {
 	c := n.dial("acme", client.WithTenant("acme"))
 	n.every(20*time.Millisecond, func(ctx context.Context) { c.Publish(ctx, "events", nil) })
 	p := n.expectProblem(health.QuotaExceeded, "acme", 0)
-	sc.Logf("%v", n.remediate(p.Command))
-	n.remediate(p.Command + " --publish-records 1000")
+	sc.Logf("%v", n.remediate(p.SuggestedCommand))
+	n.remediate(p.SuggestedCommand + " --publish-records 1000")
 	n.expectResolved(health.QuotaExceeded, 0)
 }
 
@@ -278,6 +278,6 @@ func nearLimits(sc *scenario.Run) {
 			n.remediate(fmt.Sprintf("prlimit --pid %d --nofile=%d:", n.ready.PID, 2*l.Used+12))
 		}
 	}
-	n.remediate(n.expectProblem(health.NearLimit, "TCP connections", 0).Command)
+	n.remediate(n.expectProblem(health.NearLimit, "TCP connections", 0).SuggestedCommand)
 	n.expectResolved(health.NearLimit, 0)
 }

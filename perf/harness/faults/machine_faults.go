@@ -49,11 +49,11 @@ func slowDisk(sc *scenario.Run) {
 	a.startAll()
 	defer a.startLoad()()
 	a.await("the baseline sync latency is known", 10*time.Second, func() bool {
-		return a.status("/v1/status").Brokers[1].Disk.BaselineSync > 0
+		return a.status("/v1/status").Brokers[1].Disk.BaselineSyncLatency > 0
 	})
 	device = strings.TrimSpace(device)
 	b.limitWithCgroup("blkio", "blkio.throttle.write_iops_device "+device+" 20", "io.max "+device+" wiops=20")
-	a.remediate(a.expectProblem(health.DiskSlow, "fx-2", 30*time.Second).Command)
+	a.remediate(a.expectProblem(health.DiskSlow, "fx-2", 30*time.Second).SuggestedCommand)
 	a.expectResolved(health.DiskSlow, 0)
 }
 
@@ -71,9 +71,9 @@ func fillingDisk(sc *scenario.Run) {
 	defer n.startLoad()()
 	n.publishSteadily("logs", 16<<10)
 	p := n.expectProblem(health.DiskFilling, "fx-1", 30*time.Second)
-	n.remediate(p.Command)
-	if !strings.Contains(p.Command, " logs ") {
-		sc.Errorf("suggested command names the wrong stream: %s", p.Command)
+	n.remediate(p.SuggestedCommand)
+	if !strings.Contains(p.SuggestedCommand, " logs ") {
+		sc.Errorf("suggested command names the wrong stream: %s", p.SuggestedCommand)
 	}
 	n.expectResolved(health.DiskFilling, 0)
 }
@@ -90,7 +90,7 @@ func fullDisk(sc *scenario.Run) {
 	p := n.expectProblem(health.DiskFull, "fx-1", 0)
 	n.expectReadyStatus(http.StatusOK)
 	stop()
-	n.remediate(p.Command)
+	n.remediate(p.SuggestedCommand)
 	n.expectResolved(health.DiskFull, 0)
 	n.run("felix pub logs again")
 }
@@ -112,7 +112,7 @@ func fullReplica(sc *scenario.Run) {
 		sc.Errorf("unexpected advice: %s", p.Advice)
 	}
 	a.expectOrder(health.DiskFull, health.UnderReplicated)
-	a.remediate(a.problem(health.DiskFull).Command)
+	a.remediate(a.problem(health.DiskFull).SuggestedCommand)
 	a.expectResolved(health.DiskFull, 0)
 	a.expectResolved(health.UnderReplicated, 0)
 }
@@ -142,7 +142,7 @@ func corruptDisk(sc *scenario.Run) {
 	}
 	p := n.expectProblem(health.DiskCorrupt, "fx-1", 0)
 	n.stop(syscall.SIGTERM)
-	if out, _ := n.shell(p.Command).CombinedOutput(); !strings.Contains(string(out), "corrupt region") {
+	if out, _ := n.shell(p.SuggestedCommand).CombinedOutput(); !strings.Contains(string(out), "corrupt region") {
 		sc.Errorf("suggested command does not report the corruption: %s", out)
 	}
 	n.start()
@@ -165,7 +165,7 @@ func corruptReplica(sc *scenario.Run) {
 		return leader != nil
 	})
 	leader.corruptAndRead()
-	a.remediate(a.expectProblem(health.DiskCorrupt, leader.name, 0).Command)
+	a.remediate(a.expectProblem(health.DiskCorrupt, leader.name, 0).SuggestedCommand)
 	a.expectResolved(health.DiskCorrupt, 30*time.Second)
 	if got := a.run("felix sub old --until-end"); !strings.Contains(got, "victim") {
 		sc.Errorf("record was not repaired: the stream contains %q", got)
@@ -188,7 +188,7 @@ func lostDisk(sc *scenario.Run) {
 		comeBack()
 		p := a.expectProblem(health.DiskLost, "fx-3", 0)
 		c.stop(syscall.SIGTERM)
-		a.remediate(p.Command)
+		a.remediate(p.SuggestedCommand)
 		c.run("rm -r data && mv " + a.file("felix.join") + " .")
 		c.start("--join", "felix.join")
 		a.expectResolved(health.DiskLost, 0)
@@ -219,7 +219,7 @@ func brokersDown(sc *scenario.Run) {
 	}
 	b.start()
 	c.signal(syscall.SIGCONT)
-	a.remediate(p.Command)
+	a.remediate(p.SuggestedCommand)
 	for _, code := range []health.Code{health.NodeDown, health.NoQuorum, health.UnderReplicated} {
 		a.expectResolved(code, 0)
 	}
@@ -235,14 +235,14 @@ func flappingLeader(sc *scenario.Run) {
 		a.startTimer()
 		a.await("other brokers take over", 0, func() bool {
 			b := a.status("/v1/status").Brokers[2]
-			return b.Failovers > i && b.UnreachableFor > 3
+			return b.RecentFailoverCount > i && b.UnreachableFor > 3
 		})
 		c.signal(syscall.SIGCONT)
 		a.awaitStable()
 	}
 	p := a.expectProblem(health.LeaderFlapping, "fx-3", 0)
-	a.await("the problem names its cause", 0, func() bool { return strings.Contains(a.problem(p.Code).Text, "no CPU") })
-	a.remediate(p.Command)
+	a.await("the problem names its cause", 0, func() bool { return strings.Contains(a.problem(p.Code).Description, "no CPU") })
+	a.remediate(p.SuggestedCommand)
 	a.expectResolved(health.LeaderFlapping, 0)
 }
 
@@ -265,7 +265,7 @@ func clockSkew(sc *scenario.Run) {
 	defer a.startLoad()()
 	c.run(`printf '#!/bin/sh\n[ "$1" = makestep ] && rm ahead' > chronyc && chmod +x chronyc && touch ahead`)
 	a.startTimer()
-	c.remediate(a.expectProblem(health.ClockSkew, "fx-3", 0).Command)
+	c.remediate(a.expectProblem(health.ClockSkew, "fx-3", 0).SuggestedCommand)
 	a.expectResolved(health.ClockSkew, 0)
 }
 
@@ -294,12 +294,12 @@ func expiringCertificate(sc *scenario.Run) {
 	n.startTimer()
 	n.start()
 	defer n.startLoad()()
-	if p := n.expectProblem(health.CertExpiring, "localhost", 0); p.Severity != health.Soon {
+	if p := n.expectProblem(health.CertExpiring, "localhost", 0); p.Severity != health.SeveritySoon {
 		sc.Errorf("unexpected severity: %v", p.Severity)
 	}
 	n.writeCertificate(10 * time.Second)
 	n.run("felixd reload")
-	n.await("the certificate expires", 0, func() bool { return strings.Contains(n.problem(health.CertExpiring).Text, "expired") })
+	n.await("the certificate expires", 0, func() bool { return strings.Contains(n.problem(health.CertExpiring).Description, "expired") })
 	n.allowed[health.ConfigNotApplied] = "has expired"
 	n.startTimer()
 	p := n.expectProblem(health.CertExpiring, "expired", 0)
@@ -308,7 +308,7 @@ func expiringCertificate(sc *scenario.Run) {
 		sc.Errorf("doctor succeeded, or the advice does not name the certificate file: %s", p.Advice)
 	}
 	n.writeCertificate(90 * 24 * time.Hour)
-	n.remediate(p.Command)
+	n.remediate(p.SuggestedCommand)
 	n.expectResolved(health.CertExpiring, 0)
 }
 
@@ -319,7 +319,7 @@ func throttledCPU(sc *scenario.Run) {
 	n.run("felix stream create logs --memory")
 	n.publishSteadily("logs", 4<<20)
 	n.limitWithCgroup("cpu", "cpu.cfs_quota_us 3000", "cpu.max 3000")
-	n.remediate(n.expectProblem(health.CPUStarved, "fx-1 is throttled", 0).Command)
+	n.remediate(n.expectProblem(health.CPUStarved, "fx-1 is throttled", 0).SuggestedCommand)
 	n.expectResolved(health.CPUStarved, 0)
 }
 
@@ -343,7 +343,7 @@ func droppedDatagrams(sc *scenario.Run) {
 			c.Write(make([]byte, 1200))
 		}
 	})()
-	n.remediate(n.expectProblem(health.UDPDrops, "fx-1", 0).Command)
+	n.remediate(n.expectProblem(health.UDPDrops, "fx-1", 0).SuggestedCommand)
 	n.expectResolved(health.UDPDrops, 0)
 }
 
@@ -368,7 +368,7 @@ func blockedDatagrams(sc *scenario.Run) {
 		"ip protocol udp udp sport != " + fmt.Sprint(n.port) + " drop; }; }'")
 	n.remediate("felix doctor")
 	p := n.expectProblem(health.UDPBlocked, "fx-1", 0)
-	n.remediate(p.Command)
+	n.remediate(p.SuggestedCommand)
 	n.run(lastQuoted(p.Advice))
 	n.expectResolved(health.UDPBlocked, 0)
 }
@@ -383,7 +383,7 @@ func brokenConfiguration(sc *scenario.Run) {
 	n.signal(syscall.SIGHUP)
 	n.signal(syscall.SIGHUP)
 	p := n.expectProblem(health.ConfigNotApplied, "fx-1", 0)
-	if out, err := n.shell(p.Command).CombinedOutput(); err == nil || !strings.Contains(string(out), "mean log_level") {
+	if out, err := n.shell(p.SuggestedCommand).CombinedOutput(); err == nil || !strings.Contains(string(out), "mean log_level") {
 		sc.Errorf("%v: %s", err, out)
 	}
 	delete(n.settings, "log_levle")
@@ -394,8 +394,8 @@ func brokenConfiguration(sc *scenario.Run) {
 	n.settings["dev_shards"] = "2"
 	n.writeConfig()
 	n.remediate("felixd reload")
-	if p := n.expectProblem(health.ConfigNotApplied, "dev_shards", 0); p.Command != "systemctl restart felixd" {
-		sc.Errorf("unexpected command: %s", p.Command)
+	if p := n.expectProblem(health.ConfigNotApplied, "dev_shards", 0); p.SuggestedCommand != "systemctl restart felixd" {
+		sc.Errorf("unexpected command: %s", p.SuggestedCommand)
 	}
 	n.stop(syscall.SIGTERM)
 	n.start()

@@ -52,7 +52,7 @@ func partialUpgrade(sc *scenario.Run) {
 	b.command = a.command
 	b.restart()
 	a.startTimer()
-	a.remediate(a.expectProblem(health.UpgradeIncomplete, "fx-3 runs", time.Hour).Command)
+	a.remediate(a.expectProblem(health.UpgradeIncomplete, "fx-3 runs", time.Hour).SuggestedCommand)
 	c.command = a.command
 	c.restart()
 	a.expectResolved(health.UpgradeIncomplete, 0)
@@ -117,7 +117,7 @@ func noFalseAlarms(sc *scenario.Run) {
 // operationsGuide runs every command of docs/operations.md on the broker that its prompt names.
 func operationsGuide(sc *scenario.Run) {
 	a, _, _ := newThreeNodes(sc)
-	for _, k := range health.Kinds {
+	for _, k := range health.ProblemKinds {
 		a.allowed[k.Code] = "" // the machine may be busy, so any problem is allowed
 	}
 	a.startAll()

@@ -34,28 +34,28 @@ type Config struct {
 // A Cache fetches and caches the public keys of identity providers. It is safe for concurrent use.
 type Cache struct {
 	config     Config
-	http       *http.Client
+	httpClient *http.Client
 	ctx        context.Context // canceled by Close
 	cancel     context.CancelFunc
 	fetchSlots chan struct{} // semaphore for running fetches
 	fetchers   sync.WaitGroup
 
-	mu        sync.Mutex
-	providers map[source]*provider
+	mu      sync.Mutex
+	entries map[keyLocation]*cacheEntry
 }
 
-// A source identifies where an issuer's keys come from. Tenants that configure the same source
+// A keyLocation identifies where an issuer's keys come from. Tenants that configure the same source
 // share its cache entry.
-type source struct{ issuer, discoveryURL, keysURL, inline string }
+type keyLocation struct{ issuer, discoveryURL, jwksURL, inlineJWKS string }
 
-func sourceOf(i *rbac.Issuer) source {
-	return source{i.URL, i.DiscoveryURL, i.JWKSURL, string(i.JWKS)}
+func keyLocationOf(i *rbac.Issuer) keyLocation {
+	return keyLocation{i.URL, i.DiscoveryURL, i.JWKSURL, string(i.JWKS)}
 }
 
-// A provider is the cache entry of a source. Cache.mu guards it.
-type provider struct {
+// A cacheEntry is the cache entry of a source. Cache.mu guards it.
+type cacheEntry struct {
 	keys                    []jose.JSONWebKey // replaced as a whole, never modified
-	err                     error             // result of the last fetch
+	lastFetchErr            error             // result of the last fetch
 	lastFetchStart          time.Time
 	lastTokenTriggeredFetch time.Time
 	fetchDone               chan struct{} // closed when the running fetch ends; nil if none runs
@@ -63,9 +63,9 @@ type provider struct {
 
 // New returns an empty cache. The caller must call Close.
 func New(config Config) *Cache {
-	c := &Cache{config: config, fetchSlots: make(chan struct{}, maxConcurrentFetches), providers: make(map[source]*provider)}
+	c := &Cache{config: config, fetchSlots: make(chan struct{}, maxConcurrentFetches), entries: make(map[keyLocation]*cacheEntry)}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
-	c.http = c.newClient()
+	c.httpClient = c.newHTTPClient()
 	return c
 }
 
@@ -83,8 +83,8 @@ func (c *Cache) Close() {
 func (c *Cache) Keys(i *rbac.Issuer, kid string) []jose.JSONWebKey {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s := sourceOf(i)
-	p := c.getOrCreateProvider(s)
+	s := keyLocationOf(i)
+	p := c.getOrCreateEntry(s)
 	if kid != "" && !slices.ContainsFunc(p.keys, func(k jose.JSONWebKey) bool { return k.KeyID == kid }) {
 		now := c.config.Now()
 		if now.Sub(p.lastTokenTriggeredFetch) < minFetchInterval {
@@ -98,11 +98,11 @@ func (c *Cache) Keys(i *rbac.Issuer, kid string) []jose.JSONWebKey {
 	return p.keys
 }
 
-// Await waits for a running fetch of the issuer's keys, if any, and returns the error of the most
+// AwaitFetch waits for a running fetch of the issuer's keys, if any, and returns the error of the most
 // recent fetch.
-func (c *Cache) Await(ctx context.Context, i *rbac.Issuer) error {
+func (c *Cache) AwaitFetch(ctx context.Context, i *rbac.Issuer) error {
 	c.mu.Lock()
-	p := c.getOrCreateProvider(sourceOf(i))
+	p := c.getOrCreateEntry(keyLocationOf(i))
 	fetching := p.fetchDone
 	c.mu.Unlock()
 	if fetching != nil {
@@ -114,16 +114,16 @@ func (c *Cache) Await(ctx context.Context, i *rbac.Issuer) error {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return p.err
+	return p.lastFetchErr
 }
 
 // FetchNow fetches the issuer's keys and waits for the result. The error wraps rbac.ErrInvalid if
 // the issuer is misconfigured, but not if the provider is merely unreachable.
 func (c *Cache) FetchNow(ctx context.Context, i *rbac.Issuer) ([]jose.JSONWebKey, error) {
 	c.mu.Lock()
-	c.startFetch(sourceOf(i), c.getOrCreateProvider(sourceOf(i)))
+	c.startFetch(keyLocationOf(i), c.getOrCreateEntry(keyLocationOf(i)))
 	c.mu.Unlock()
-	err := c.Await(ctx, i)
+	err := c.AwaitFetch(ctx, i)
 	return c.Keys(i, ""), err
 }
 
@@ -133,45 +133,45 @@ func (c *Cache) Refresh(issuers []rbac.Issuer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := c.config.Now()
-	wanted := make(map[source]bool, len(issuers))
+	wanted := make(map[keyLocation]bool, len(issuers))
 	for i := range issuers {
-		s := sourceOf(&issuers[i])
+		s := keyLocationOf(&issuers[i])
 		wanted[s] = true
-		p := c.getOrCreateProvider(s)
-		if age := now.Sub(p.lastFetchStart); age >= refreshInterval || p.err != nil && age >= minFetchInterval {
+		p := c.getOrCreateEntry(s)
+		if age := now.Sub(p.lastFetchStart); age >= refreshInterval || p.lastFetchErr != nil && age >= minFetchInterval {
 			c.startFetch(s, p)
 		}
 	}
-	for s, p := range c.providers {
+	for s, p := range c.entries {
 		// a recently tested issuer may be added soon
 		if !wanted[s] && now.Sub(p.lastFetchStart) >= minFetchInterval {
-			delete(c.providers, s)
+			delete(c.entries, s)
 		}
 	}
 }
 
-// FetchErrors returns a sorted description of each given issuer whose last fetch failed.
-func (c *Cache) FetchErrors(issuers []rbac.Issuer) (list []string) {
+// DescribeFailedFetches returns a sorted description of each given issuer whose last fetch failed.
+func (c *Cache) DescribeFailedFetches(issuers []rbac.Issuer) (list []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i := range issuers {
-		if p := c.providers[sourceOf(&issuers[i])]; p != nil && p.err != nil {
-			list = append(list, fmt.Sprintf("%v; its %d cached keys remain valid", p.err, len(p.keys)))
+		if p := c.entries[keyLocationOf(&issuers[i])]; p != nil && p.lastFetchErr != nil {
+			list = append(list, fmt.Sprintf("%v; its %d cached keys remain valid", p.lastFetchErr, len(p.keys)))
 		}
 	}
 	slices.Sort(list)
 	return slices.Compact(list)
 }
 
-// getOrCreateProvider returns the cache entry of a source. For a new entry it parses the inline
+// getOrCreateEntry returns the cache entry of a source. For a new entry it parses the inline
 // keys or starts a fetch. The caller must hold mu.
-func (c *Cache) getOrCreateProvider(s source) *provider {
-	p := c.providers[s]
+func (c *Cache) getOrCreateEntry(s keyLocation) *cacheEntry {
+	p := c.entries[s]
 	if p == nil {
-		p = &provider{lastFetchStart: c.config.Now()}
-		c.providers[s] = p
-		if s.inline != "" {
-			p.keys, p.err = s.parseKeys([]byte(s.inline))
+		p = &cacheEntry{lastFetchStart: c.config.Now()}
+		c.entries[s] = p
+		if s.inlineJWKS != "" {
+			p.keys, p.lastFetchErr = s.parseKeys([]byte(s.inlineJWKS))
 		}
 		c.startFetch(s, p)
 	}
@@ -180,8 +180,8 @@ func (c *Cache) getOrCreateProvider(s source) *provider {
 
 // startFetch starts a background fetch. It returns false if the keys are inline, a fetch is already
 // running or the cache is closed. The caller must hold mu.
-func (c *Cache) startFetch(s source, p *provider) bool {
-	if s.inline != "" || p.fetchDone != nil || c.ctx.Err() != nil {
+func (c *Cache) startFetch(s keyLocation, p *cacheEntry) bool {
+	if s.inlineJWKS != "" || p.fetchDone != nil || c.ctx.Err() != nil {
 		return false
 	}
 	done := make(chan struct{})
@@ -195,7 +195,7 @@ func (c *Cache) startFetch(s source, p *provider) bool {
 		c.mu.Lock()
 		changed := err == nil && p.keys != nil && !reflect.DeepEqual(keys, p.keys)
 		p.fetchDone = nil
-		p.err = err
+		p.lastFetchErr = err
 		if err == nil {
 			p.keys = keys
 		}

@@ -69,13 +69,13 @@ func TestCacheTracksKeyRotationAndOutages(t *testing.T) {
 		}
 		keys := c.Keys(&all[0], "")
 		if len(keys) != 1 || keys[0].KeyID != step.known || fetches.Load() != step.fetches || changes.Load() != step.changes ||
-			(len(c.FetchErrors(all)) > 0) != (step.published == "") {
-			t.Errorf("%s: %v after %d fetches and %d changes; %q", step.what, keys, fetches.Load(), changes.Load(), c.FetchErrors(all))
+			(len(c.DescribeFailedFetches(all)) > 0) != (step.published == "") {
+			t.Errorf("%s: %v after %d fetches and %d changes; %q", step.what, keys, fetches.Load(), changes.Load(), c.DescribeFailedFetches(all))
 		}
 	}
 	now.Add(int64(minFetchInterval))
 	c.Refresh(nil)
-	if len(c.providers) > 0 {
+	if len(c.entries) > 0 {
 		t.Error("an unused provider was not evicted")
 	}
 }

@@ -32,32 +32,32 @@ var (
 	cloudMetadataAddrs = []netip.Addr{
 		netip.MustParseAddr("fd00:ec2::254"), netip.MustParseAddr("100.100.100.200"), netip.MustParseAddr("168.63.129.16"),
 	}
-	carrierNAT = netip.MustParsePrefix("100.64.0.0/10")
-	nat64      = netip.MustParsePrefix("64:ff9b::/96")
+	carrierNATPrefix = netip.MustParsePrefix("100.64.0.0/10")
+	nat64Prefix      = netip.MustParsePrefix("64:ff9b::/96")
 )
 
-// An addressError reports an address that must not be dialed.
-type addressError string
+// An forbiddenAddressError reports an address that must not be dialed.
+type forbiddenAddressError string
 
-func (e addressError) Error() string { return string(e) }
+func (e forbiddenAddressError) Error() string { return string(e) }
 
-// checkAddress returns an addressError if ip is not permitted for a provider. It protects against
+// checkAddress returns an forbiddenAddressError if ip is not permitted for a provider. It protects against
 // server-side request forgery.
 func (c *Config) checkAddress(ip netip.Addr) error {
 	ip = ip.Unmap().WithZone("")
-	if nat64.Contains(ip) {
+	if nat64Prefix.Contains(ip) {
 		ip = netip.AddrFrom4([4]byte(ip.AsSlice()[12:]))
 	}
 	switch {
 	case !ip.IsGlobalUnicast() && !ip.IsLoopback() || slices.Contains(cloudMetadataAddrs, ip):
-		return addressError(fmt.Sprintf("%s is a reserved address; use the provider's public address", ip))
-	case !c.AllowPrivate && (ip.IsPrivate() || carrierNAT.Contains(ip) || ip.IsLoopback() && !c.AllowLoopback):
-		return addressError(fmt.Sprintf("%s is a private address; the operator can allow these with oidc_allow_private", ip))
+		return forbiddenAddressError(fmt.Sprintf("%s is a reserved address; use the provider's public address", ip))
+	case !c.AllowPrivate && (ip.IsPrivate() || carrierNATPrefix.Contains(ip) || ip.IsLoopback() && !c.AllowLoopback):
+		return forbiddenAddressError(fmt.Sprintf("%s is a private address; the operator can allow these with oidc_allow_private", ip))
 	}
 	return nil
 }
 
-func (c *Cache) newClient() *http.Client {
+func (c *Cache) newHTTPClient() *http.Client {
 	dialer := net.Dialer{Control: func(_, address string, _ syscall.RawConn) error {
 		to, err := netip.ParseAddrPort(address)
 		return cmp.Or(err, c.config.checkAddress(to.Addr()))
@@ -72,24 +72,24 @@ func (c *Cache) newClient() *http.Client {
 	}
 }
 
-func (s source) invalidf(format string, args ...any) error {
+func (s keyLocation) invalidIssuerError(format string, args ...any) error {
 	return fmt.Errorf("%w issuer %q: %s", rbac.ErrInvalid, s.issuer, fmt.Sprintf(format, args...))
 }
 
 // fetch downloads a provider's keys. If the source has no key set URL, it finds the URL through
 // OpenID Connect discovery.
-func (c *Cache) fetch(s source) ([]jose.JSONWebKey, error) {
+func (c *Cache) fetch(s keyLocation) ([]jose.JSONWebKey, error) {
 	ctx, cancel := context.WithTimeout(c.ctx, fetchTimeout)
 	defer cancel()
-	url := s.keysURL
+	url := s.jwksURL
 	if url == "" {
-		document, err := c.discover(ctx, s)
+		document, err := c.fetchDiscoveryDocument(ctx, s)
 		if err != nil {
 			return nil, err
 		}
 		url = document.JWKSURL
 	}
-	body, err := c.get(ctx, s, url)
+	body, err := c.httpGet(ctx, s, url)
 	if err != nil {
 		return nil, err
 	}
@@ -104,27 +104,27 @@ type discoveryDocument struct {
 	TokenURL         string `json:"token_endpoint"`
 }
 
-func (c *Cache) discover(ctx context.Context, s source) (document discoveryDocument, err error) {
+func (c *Cache) fetchDiscoveryDocument(ctx context.Context, s keyLocation) (document discoveryDocument, err error) {
 	url := cmp.Or(s.discoveryURL, strings.TrimSuffix(s.issuer, "/")+"/.well-known/openid-configuration")
-	body, err := c.get(ctx, s, url)
+	body, err := c.httpGet(ctx, s, url)
 	if err == nil && (json.Unmarshal(body, &document) != nil || document.Issuer != s.issuer) {
-		err = s.invalidf("%s describes the issuer %.200q; set the issuer to the exact iss claim of its tokens",
+		err = s.invalidIssuerError("%s describes the issuer %.200q; set the issuer to the exact iss claim of its tokens",
 			url, document.Issuer)
 	}
 	return document, err
 }
 
-func (c *Cache) get(ctx context.Context, s source, url string) ([]byte, error) {
+func (c *Cache) httpGet(ctx context.Context, s keyLocation, url string) ([]byte, error) {
 	fetchError := func(cause any) error {
 		return fmt.Errorf("fetch keys of issuer %q: %v", s.issuer, cause)
 	}
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-	if err := cmp.Or(rbac.CheckURL(url), err); err != nil {
-		return nil, s.invalidf("%v", err)
+	if err := cmp.Or(rbac.CheckProviderURL(url), err); err != nil {
+		return nil, s.invalidIssuerError("%v", err)
 	}
-	response, err := c.http.Do(request)
-	if rejection, ok := errors.AsType[addressError](err); ok {
-		return nil, s.invalidf("%v", rejection)
+	response, err := c.httpClient.Do(request)
+	if rejection, ok := errors.AsType[forbiddenAddressError](err); ok {
+		return nil, s.invalidIssuerError("%v", rejection)
 	}
 	if err != nil {
 		return nil, fetchError(err)
@@ -133,15 +133,15 @@ func (c *Cache) get(ctx context.Context, s source, url string) ([]byte, error) {
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxResponseBytes+1))
 	switch status := response.StatusCode; {
 	case status/100 == 3:
-		return nil, s.invalidf("%s redirects, which is not followed; set the final URL as discovery_url or jwks_url", url)
+		return nil, s.invalidIssuerError("%s redirects, which is not followed; set the final URL as discovery_url or jwks_url", url)
 	case status == http.StatusNotFound:
-		return nil, s.invalidf("%s returned 404; check the URL", url)
+		return nil, s.invalidIssuerError("%s returned 404; check the URL", url)
 	case status != http.StatusOK:
 		return nil, fetchError(fmt.Sprintf("%s returned status %d", url, status))
 	case err != nil:
 		return nil, fetchError(err)
 	case len(body) > maxResponseBytes:
-		return nil, s.invalidf("%s returned more than %d bytes; check the URL", url, maxResponseBytes)
+		return nil, s.invalidIssuerError("%s returned more than %d bytes; check the URL", url, maxResponseBytes)
 	}
 	return body, nil
 }
@@ -149,10 +149,10 @@ func (c *Cache) get(ctx context.Context, s source, url string) ([]byte, error) {
 // parseKeys parses a JSON Web Key Set. In a fetched set it skips private keys and, as RFC 7517
 // recommends, unknown key types. In an inline set these are errors. An empty set is valid, because
 // a provider may withdraw all its keys.
-func (s source) parseKeys(text []byte) ([]jose.JSONWebKey, error) {
+func (s keyLocation) parseKeys(text []byte) ([]jose.JSONWebKey, error) {
 	var set struct{ Keys []json.RawMessage }
 	if json.Unmarshal(text, &set) != nil || set.Keys == nil || len(set.Keys) > maxKeys {
-		return nil, s.invalidf(`the key set must be {"keys": [...]} with at most %d keys; check jwks or jwks_url`, maxKeys)
+		return nil, s.invalidIssuerError(`the key set must be {"keys": [...]} with at most %d keys; check jwks or jwks_url`, maxKeys)
 	}
 	keys := []jose.JSONWebKey{}
 	for i, raw := range set.Keys {
@@ -160,8 +160,8 @@ func (s source) parseKeys(text []byte) ([]jose.JSONWebKey, error) {
 		switch {
 		case k.UnmarshalJSON(raw) == nil && k.IsPublic():
 			keys = append(keys, jose.JSONWebKey{Key: k.Key, KeyID: k.KeyID, Algorithm: k.Algorithm, Use: k.Use})
-		case s.inline != "": // a secret would be stored in the catalog and the audit log
-			return nil, s.invalidf("key %d of jwks is a secret or is malformed; provide public keys only", i+1)
+		case s.inlineJWKS != "": // a secret would be stored in the catalog and the audit log
+			return nil, s.invalidIssuerError("key %d of jwks is a secret or is malformed; provide public keys only", i+1)
 		}
 	}
 	return keys, nil

@@ -12,37 +12,37 @@ import (
 	"felix/broker/rbac"
 )
 
-// A Flow is a console sign-in that uses the OAuth authorization code flow with PKCE (RFC 7636). Its
+// A AuthCodeFlow is a console sign-in that uses the OAuth authorization code flow with PKCE (RFC 7636). Its
 // errors are shown to unauthenticated users, so they reveal nothing about the broker's network.
-type Flow struct {
+type AuthCodeFlow struct {
 	Issuer      rbac.Issuer
 	RedirectURI string
 	// PKCE code verifier
-	Verifier string
-	Code     string // authorization code; used only by Redeem
+	PKCEVerifier string
+	Code         string // authorization code; used only by Redeem
 }
 
 // AuthorizeURL returns the provider's sign-in URL for the browser. It blocks while it fetches the
 // discovery document.
-func (c *Cache) AuthorizeURL(ctx context.Context, f *Flow, state string) (string, error) {
+func (c *Cache) AuthorizeURL(ctx context.Context, f *AuthCodeFlow, state string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
 	client, err := c.oauthConfig(ctx, f)
 	if err != nil {
 		return "", err
 	}
-	return client.AuthCodeURL(state, oauth2.S256ChallengeOption(f.Verifier)), nil
+	return client.AuthCodeURL(state, oauth2.S256ChallengeOption(f.PKCEVerifier)), nil
 }
 
-// Redeem exchanges the authorization code for the provider's tokens. It does not verify them.
-func (c *Cache) Redeem(ctx context.Context, f *Flow) (accessToken, idToken string, err error) {
-	ctx, cancel := context.WithTimeout(context.WithValue(ctx, oauth2.HTTPClient, c.http), fetchTimeout)
+// RedeemCode exchanges the authorization code for the provider's tokens. It does not verify them.
+func (c *Cache) RedeemCode(ctx context.Context, f *AuthCodeFlow) (accessToken, idToken string, err error) {
+	ctx, cancel := context.WithTimeout(context.WithValue(ctx, oauth2.HTTPClient, c.httpClient), fetchTimeout)
 	defer cancel()
 	client, err := c.oauthConfig(ctx, f)
 	if err != nil {
 		return "", "", err
 	}
-	token, err := client.Exchange(ctx, f.Code, oauth2.VerifierOption(f.Verifier))
+	token, err := client.Exchange(ctx, f.Code, oauth2.VerifierOption(f.PKCEVerifier))
 	if rejection, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
 		return "", "", fmt.Errorf("issuer %q rejected the code (%.40q); sign in again, or check that %q is a public client",
 			f.Issuer.URL, rejection.ErrorCode, client.ClientID)
@@ -53,14 +53,14 @@ func (c *Cache) Redeem(ctx context.Context, f *Flow) (accessToken, idToken strin
 	return token.AccessToken, idToken, nil
 }
 
-func (c *Cache) oauthConfig(ctx context.Context, f *Flow) (*oauth2.Config, error) {
-	found, err := c.discover(ctx, source{issuer: f.Issuer.URL, discoveryURL: f.Issuer.DiscoveryURL})
-	if cmp.Or(err, rbac.CheckURL(found.AuthorizationURL), rbac.CheckURL(found.TokenURL)) != nil {
+func (c *Cache) oauthConfig(ctx context.Context, f *AuthCodeFlow) (*oauth2.Config, error) {
+	found, err := c.fetchDiscoveryDocument(ctx, keyLocation{issuer: f.Issuer.URL, discoveryURL: f.Issuer.DiscoveryURL})
+	if cmp.Or(err, rbac.CheckProviderURL(found.AuthorizationURL), rbac.CheckProviderURL(found.TokenURL)) != nil {
 		return nil, fmt.Errorf("issuer %q is unreachable or does not support the code flow; run felix issuer test",
 			f.Issuer.URL)
 	}
 	return &oauth2.Config{
-		ClientID: f.Issuer.Console.ClientID, Scopes: strings.Fields(cmp.Or(f.Issuer.Console.Scopes, "openid")),
+		ClientID: f.Issuer.ConsoleOAuthClient.ClientID, Scopes: strings.Fields(cmp.Or(f.Issuer.ConsoleOAuthClient.Scopes, "openid")),
 		RedirectURL: f.RedirectURI,
 		Endpoint: oauth2.Endpoint{
 			AuthURL:   found.AuthorizationURL,
