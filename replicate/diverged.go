@@ -14,8 +14,8 @@ import (
 // be the only holder of acknowledged records, so its files must not be deleted or overwritten.
 var ErrDiverged = errors.New("committed entries of this replica conflict with the leader's log")
 
-// checkDivergence returns an error that wraps ErrDiverged if m, from a current leader, shows that
-// the leader lacks an entry which this replica knows to be committed.
+// checkDivergence returns an error that wraps ErrDiverged if the leader's message m shows that the
+// leader lacks an entry that this replica has committed.
 func (r *Replica) checkDivergence(m *Message) error {
 	committed, ok := r.log.entryID(r.hardState.Commit)
 	if !ok || committed.Index == 0 {
@@ -59,8 +59,9 @@ func (r *Replica) checkDivergence(m *Message) error {
 		ErrDiverged, m.Term, committed.Index, committed.Term)
 }
 
-// skipsEntry reports whether a log continues in a later term without containing entry id. termEnds
-// holds the last entry of each of the log's most recent terms, oldest first.
+// logLacksEntry reports whether a log has moved on to a later term without containing the given
+// entry. The log is described by termEnds, the last entry of each of its recent terms, oldest
+// first.
 func skipsEntry(termEnds []wal.EntryID, id wal.EntryID) bool {
 	later := slices.IndexFunc(termEnds, func(end wal.EntryID) bool { return end.Term > id.Term })
 	return later > 0 && termEnds[later-1].Before(id)

@@ -11,8 +11,8 @@ import (
 // This file covers becoming the leader and confirming leadership. stepdown.go covers losing it.
 
 // Campaign starts an election without waiting for the election timeout. It does nothing if a leader
-// is known or a write is pending, since that write may be the vote of a running election. Call Work
-// afterwards.
+// is known. It also does nothing while a disk write is pending, because that write may be this
+// replica's vote in a running election. Call Work afterwards.
 func (r *Replica) Campaign() {
 	if r.Err() == nil && r.raft.BasicStatus().Lead == raft.None && len(r.writes) == 0 {
 		_ = r.raft.Campaign() // never fails
@@ -46,8 +46,8 @@ func (r *Replica) LeaderTerm() wal.Term {
 func (r *Replica) isLeader() bool { return r.softState.RaftState == raft.StateLeader }
 
 // StartReadIndex starts a Raft ReadIndex request, which confirms with a quorum that this replica is
-// still the leader. It returns a request number; the request has succeeded once ConfirmedReadIndex
-// reaches that number. A change of leader drops the pending requests.
+// still the leader. It returns a request number; the request has succeeded once
+// ConfirmedReadRequest reaches that number. A change of leader drops the pending requests.
 func (r *Replica) StartReadIndex() uint64 {
 	r.lastReadRequest++
 	if r.LeaderTerm() != 0 {
@@ -57,6 +57,6 @@ func (r *Replica) StartReadIndex() uint64 {
 	return r.lastReadRequest
 }
 
-// ConfirmedReadIndex returns the highest request number from StartReadIndex that a quorum has
-// confirmed. The number is not a log index.
+// ConfirmedReadRequest returns the highest request number from StartReadIndex that a quorum has
+// confirmed.
 func (r *Replica) ConfirmedReadIndex() uint64 { return r.confirmedReadRequest }

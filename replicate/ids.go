@@ -3,8 +3,9 @@ package replicate
 // A NodeID identifies a node of a cluster. IDs start at 1 and are never reused.
 type NodeID = uint16
 
-// ReplicaID returns the ID of the replica that the given catalog revision assigned to node. The ID
-// is also the replica's Raft ID. A replica that is rebuilt on the same node gets a higher ID.
+// ReplicaID returns the ID of a replica, which combines its node and the catalog revision that
+// created the replica. The ID is also the replica's Raft ID. A replica that is rebuilt on the same
+// node gets a higher ID.
 func ReplicaID(revision uint64, node NodeID) uint64 { return revision<<16 | uint64(node) }
 
 // NodeOf returns the node that holds the given replica. It returns 0 for replica ID 0.

@@ -11,8 +11,8 @@ import (
 // Members is the Raft configuration of a lane. Each list holds replica IDs in ascending order and
 // must not be modified. Members is stored in the log and sent to peers.
 type Members struct {
-	// Revision is the catalog revision of the newest desired configuration that the leader has
-	// acted on.
+	// Revision is the catalog revision that requested this configuration, or the configuration
+	// towards which this one is a step.
 	Revision uint64   `json:"revision"`
 	Voters   []uint64 `json:"voters"`
 	// Outgoing holds the previous voters during joint consensus, in which both Voters and Outgoing
@@ -49,7 +49,8 @@ func (m Members) confState() raftpb.ConfState {
 	}
 }
 
-// without returns the IDs in all that are not in others, in their original order.
+// subtractIDs returns the IDs of the first list that are not in the second list, in their original
+// order.
 func without(all, others []uint64) (rest []uint64) {
 	for _, id := range all {
 		if !slices.Contains(others, id) {
@@ -94,12 +95,12 @@ func parseConfChange(b []byte) (m Members, change raftpb.ConfChangeV2, err error
 	return m, change, err
 }
 
-// nextChange returns the next configuration change that brings m closer to want. It returns nil if
-// no change is needed or none is safe yet.
+// nextChange returns the next Raft configuration change that brings m closer to the desired
+// configuration. It returns nil if no change is needed or none is safe yet.
 //
 // Learners are added and removed one at a time, and every new replica starts as a learner. The
 // voters change in a single step of joint consensus, once isCaughtUp is true for every new voter
-// and for a quorum of want.Voters.
+// and for a quorum of the desired voters.
 func (m Members) nextChange(want Members, isCaughtUp func(id uint64) bool) *raftpb.ConfChangeV2 {
 	if len(m.Outgoing) > 0 { // leave joint consensus
 		m.Outgoing = nil

@@ -17,8 +17,8 @@ import (
 // every replica to accept entries, even a replica whose disk is full.
 type Message struct {
 	raftpb.Message
-	// sum is the checksum of the sender's entry at Index. In a heartbeat it is the checksum of the
-	// entry at Commit, and is valid only if hasCommitSum is set.
+	// baseChecksum is the checksum of the sender's entry at Index. In a heartbeat it is the
+	// checksum of the entry at Commit, and is valid only if hasCommitChecksum is set.
 	sum uint32
 	// lastSum is the checksum of the last element of Entries.
 	lastSum      uint32

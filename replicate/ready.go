@@ -21,9 +21,9 @@ type pendingWrite struct {
 	responses []raftpb.Message
 }
 
-// Propose seals the commit groups that were appended to the lane and proposes each as a Raft entry.
-// It does nothing unless LeaderTerm equals term, which must not be 0, and no leadership transfer is
-// in progress.
+// Propose proposes the commit groups that were appended to the lane, each as one Raft entry. It
+// does nothing unless this replica is the leader of the given non-zero term and no leadership
+// transfer is in progress.
 func (r *Replica) Propose(term wal.Term) {
 	for !r.lane.AllCompleted() && r.LeaderTerm() == term &&
 		r.raft.BasicStatus().LeadTransferee == raft.None {
@@ -208,9 +208,9 @@ func (r *Replica) send(m *raftpb.Message) {
 	}
 }
 
-// isRedundantAppend reports whether the append m carries only a new commit index, which the next
-// entry or heartbeat will deliver anyway. The first commit of a term is never redundant, because
-// the previous leader delays its pending requests until it learns of that commit.
+// isRedundantAppend reports whether the append message m carries only a new commit index, which the
+// next entry or heartbeat will deliver anyway. The first commit of a term is never redundant,
+// because the previous leader waits for that commit before it responds to its pending requests.
 func (r *Replica) isRedundantAppend(m *raftpb.Message) bool {
 	if len(m.Entries) > 0 || r.mustSendEmptyAppend || r.hasPendingConfChange() {
 		return false
@@ -242,8 +242,8 @@ func (r *Replica) applyEntries(m *raftpb.Message) {
 	r.deliverResponses(m.Responses)
 }
 
-// compactLog drops from memory the applied entries that no follower is likely to need. Raft must
-// hold no unsent messages, because they may refer to those entries.
+// compactLog drops from memory the applied entries that no follower is likely to need. It must be
+// called only after all of Raft's messages have been sent, because they may refer to those entries.
 func (r *Replica) compactLog() {
 	replicated := r.appliedIndex
 	if r.isLeader() {

@@ -22,15 +22,18 @@ type DesiredState struct {
 	// Transferees lists the targets of a leadership transfer, in order of preference. It is empty
 	// if the current leader should stay.
 	Transferees []uint64
-	// Retired holds the last remaining log entry of each member that is lost or removed. An uncertain
-	// replica uses these entries instead of waiting for responses from those members.
+	// RetiredLogEnds maps each lost or removed member to the last entry that remains of its log. A
+	// replica that is recovering a discarded log tail uses these values instead of waiting for
+	// those members to respond.
 	Retired map[uint64]wal.EntryID
 }
 
-// Reconcile makes a leader take one step towards desired: a leadership transfer or a membership
-// change. The caller repeats the call until the lane has converged, and calls Work afterwards.
+// Reconcile makes a leader take one step towards the desired state: a leadership transfer or a
+// membership change. The caller repeats the call until the lane has converged, and calls Work after
+// each call.
 //
-// An uncertain replica in any role retains desired, to know whose responses it must wait for.
+// A replica that is recovering a discarded log tail also uses the desired state, even as a
+// follower, to determine which peers it must hear from.
 func (r *Replica) Reconcile(desired DesiredState) {
 	if r.uncertain != nil && r.Err() == nil {
 		retained := desired // keeps desired from escaping to the heap in the common case

@@ -36,8 +36,9 @@ const (
 	// the replica drops new entries, and the leader resends them later.
 	maxUnappliedBytes = 128 << 20
 
-	// stalledCommitTicks is how long a leader may fail to commit before it asks replicas with a
-	// full disk to accept entries again. It is long enough that a slow disk does not trigger this.
+	// stalledCommitTicks is the number of ticks without a commit after which a leader asks replicas
+	// with a full disk to accept entries again. It is high enough that a merely slow disk does not
+	// trigger the request.
 	stalledCommitTicks = 10
 )
 
@@ -89,8 +90,9 @@ type Replica struct {
 	pendingApplies   []raftpb.Message // committed entries that are not yet applied
 	outgoing         Message          // reused by send to avoid an allocation
 
-	// mustSendEmptyAppend is set after a heartbeat response or a rejection, to which Raft may
-	// respond with an append that has no entries. Most other empty appends are dropped; see send.
+	// mustSendEmptyAppend is set after a heartbeat response or a rejected append. Raft's next
+	// append message must then be sent even if it has no entries. Most other empty appends are
+	// dropped; see isRedundantAppend.
 	mustSendEmptyAppend bool
 	// snapshotDeclined is set if the disk was too full for a snapshot in the current tick. The
 	// replica does not ask for another snapshot until the next tick.

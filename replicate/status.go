@@ -12,8 +12,8 @@ import (
 // replica is uninitialized until it has received its first snapshot or membership entry.
 func (r *Replica) Initialized() bool { return r.pendingSnapshots == 0 && len(r.members.Voters) > 0 }
 
-// Settled reports whether all applied entries have taken full effect in the lane, including their
-// trims and deletions. If they have not, the lane calls wal.Options.Notify once they have.
+// PollApplied reports whether the lane has carried out all applied entries, including their trims
+// and deletions. If it has not, it calls wal.Options.Notify when it is done.
 func (r *Replica) Settled() bool {
 	return r.pendingSnapshots == 0 && r.lane.PollApplied(r.appliedIndex)
 }
@@ -50,11 +50,11 @@ type Status struct {
 	Members Members     `json:"members"`
 	// SlowDisk is set on a leader whose disk persistently lags behind the disks of the quorum.
 	SlowDisk bool `json:"slow_disk,omitempty"`
-	// Campaigned is set on a leader that was elected in a failover, as opposed to a leadership
-	// transfer.
+	// ElectedByFailover is set on a leader that won an election after the previous leader failed,
+	// as opposed to receiving a leadership transfer.
 	Campaigned bool `json:"campaigned,omitempty"`
-	// Uncertain is set while the replica may lack entries that it has acknowledged, and so cannot be
-	// counted on for an election.
+	// TailUncertain is set while the replica may have lost entries that it acknowledged, because
+	// recovery discarded the end of its log. Its vote cannot be relied on during that time.
 	Uncertain bool `json:"uncertain,omitempty"`
 	// LagEntries is set on a leader. It maps the ID of each replica that lags by more than a tick to
 	// the number of committed entries that the replica lacks.
@@ -97,8 +97,8 @@ type ReplicaStatus struct {
 	Initialized bool `json:"initialized,omitempty"`
 	// InSync is set if the replica has every committed record, and so could serve as the leader.
 	InSync bool `json:"in_sync,omitempty"`
-	// Generation changes whenever the replica's log is opened or is replaced by a snapshot. It is
-	// not sent to peers.
+	// LogGeneration changes whenever the replica's log is opened or is replaced by a snapshot. It
+	// is not sent to peers.
 	Generation uint64 `json:"-"`
 	// Err is the result of Replica.Err. It is not sent to peers.
 	Err error `json:"-"`

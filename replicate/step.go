@@ -90,9 +90,9 @@ func (r *Replica) shouldStep(m *Message) bool {
 	return true
 }
 
-// checkLostEntries returns an error that wraps ErrStateLost if m, from a current leader, proves
-// that this replica's log has lost entries. checkDivergence has already compared the committed
-// entries.
+// checkLostEntries returns an error that wraps ErrStateLost if the leader's message m proves that
+// this replica's log has lost entries. The caller has already compared the committed entries with
+// checkDivergence.
 func (r *Replica) checkLostEntries(m *Message) error {
 	switch m.Type {
 	case raftpb.MsgSnap:

@@ -22,8 +22,9 @@ const (
 	// A failed attempt blocks proposals for an election timeout, which is one second.
 	transferCooldown = 3 * electionTicks
 
-	// slowDiskScore is the disk lag score at which a leader reports Status.SlowDisk. The leader
-	// reaches it after its disk has trailed the quorum for 10 s, or has synced nothing for 1 s.
+	// slowDiskThreshold is the value of Replica.diskLagScore at which a leader reports
+	// Status.SlowDisk. The score reaches it after the leader's disk has trailed the quorum for 10
+	// s, or has synced nothing for 1 s.
 	slowDiskScore = 50
 )
 
@@ -41,9 +42,9 @@ func (r *Replica) onRoleChange(state raft.SoftState) {
 	}
 }
 
-// tryTransferLeadership starts a leadership transfer to the first of desired.Transferees that is a
-// voter and has caught up, and reports whether it did. A leader that is no longer among the voters
-// also considers all voters.
+// tryTransferLeadership starts a leadership transfer to the first replica in desired.Transferees
+// that is a voter and has caught up. It reports whether a transfer started. If the leader itself is
+// no longer a voter, any other voter is also a candidate.
 func (r *Replica) tryTransferLeadership(desired *DesiredState) bool {
 	if r.transferCooldownTicks != 0 {
 		return false

@@ -16,16 +16,19 @@ import (
 // Message types that felix adds to those of Raft. They are never passed to the Raft library. The
 // numbers are part of the peer protocol.
 const (
-	// msgTailRequest asks a replica where its log ends. Context is a nonce.
+	// msgLogEndRequest asks a replica where its log ends. The message's Context is a nonce.
 	msgTailRequest raftpb.MessageType = 64
-	// msgTailResponse returns the nonce, with the end of the log in LogTerm and Index. Reject is set
-	// if the sender is the leader of Term.
+	// msgLogEndResponse is the response to a msgLogEndRequest. Context repeats the nonce, and
+	// LogTerm and Index identify the last entry of the sender's log. Reject is set if the sender is
+	// the leader of Term.
 	msgTailResponse raftpb.MessageType = 65
 )
 
-// An uncertainty is the state of a replica whose log may lack entries that it has acknowledged.
+// A tailRecovery is the state of a replica that has discarded the end of its log and may therefore
+// lack entries that it acknowledged.
 type uncertainty struct {
-	// limit is an upper bound on the lost entries that may be committed. It only decreases.
+	// maxLostEntry is an upper bound on the lost entries that may have been committed. It only
+	// decreases.
 	limit    wal.EntryID
 	nonce    uint64                 // matches responses to the requests of this process
 	synced   wal.EntryID            // the last entry on disk
@@ -61,8 +64,9 @@ func (r *Replica) requestTails() {
 	}
 }
 
-// onTailRequest reports the end of this replica's log. A replica that cannot campaign reports its
-// last committed entry instead: the requester would otherwise wait for a log that no candidate has.
+// onLogEndRequest responds to a peer with the last entry of this replica's log. A replica that
+// cannot campaign responds with its last committed entry instead. Otherwise the peer could wait
+// forever for a candidate with a log as long as this replica's.
 func (r *Replica) onTailRequest(m *Message) {
 	r.processReady()
 	index := r.log.lastIndex()
@@ -78,9 +82,9 @@ func (r *Replica) onTailRequest(m *Message) {
 	})
 }
 
-// onTailResponse lowers the limit to the end of a current leader's log, which holds every committed
-// entry. It ignores responses to requests from before a restart, because the peer's log may have
-// grown since then.
+// onLogEndResponse records where a peer's log ends. A current leader has every committed entry, so
+// the end of its log becomes the new upper bound on this replica's lost entries. Responses to
+// requests from before a restart are ignored, because the peer's log may have grown since then.
 func (r *Replica) onTailResponse(m *Message) {
 	u := r.uncertain
 	if u == nil || len(m.Context) != 8 || binary.LittleEndian.Uint64(m.Context) != u.nonce {
@@ -96,9 +100,9 @@ func (r *Replica) onTailResponse(m *Message) {
 	r.tryResolveUncertainty()
 }
 
-// longestPeerLog returns the most up-to-date end among the peers' logs, or false if some peer has
-// not reported. A committed entry is on a quorum, so that log holds it unless all replicas of the
-// entry are corrupt.
+// longestPeerLog returns the last entry of the most up-to-date log among the peers. complete is
+// false if some peer has not responded yet. Because a quorum stores each committed entry, that log
+// holds all committed entries, unless every copy of an entry is corrupt.
 func (r *Replica) longestPeerLog() (longest wal.EntryID, complete bool) {
 	u := r.uncertain
 	if u.desired == nil {
@@ -119,7 +123,8 @@ func (r *Replica) longestPeerLog() (longest wal.EntryID, complete bool) {
 	return longest, true
 }
 
-// tryResolveUncertainty ends the uncertainty once the log on disk has reached the limit.
+// tryFinishTailRecovery lets the replica take full part in elections again, once its synced log
+// extends past every committed entry that it may have lost.
 func (r *Replica) tryResolveUncertainty() {
 	u := r.uncertain
 	if u == nil {
@@ -138,7 +143,8 @@ func (r *Replica) tryResolveUncertainty() {
 	}
 }
 
-// onSynced tracks the last entry on disk, after w has become durable.
+// updateLastSynced records the last entry on disk after w has become durable. It does nothing
+// unless the replica is recovering a discarded log tail.
 func (r *Replica) onSynced(w *wal.RaftWrite) {
 	switch {
 	case r.uncertain == nil:
@@ -149,9 +155,9 @@ func (r *Replica) onSynced(w *wal.RaftWrite) {
 	}
 }
 
-// mustAbstain reports whether an incoming or outgoing message must be dropped because it could help
-// to elect a candidate that lacks an entry which this replica has acknowledged. While this replica
-// is uncertain, that includes its own candidacy.
+// mustAbstain reports whether an election message must be dropped because this replica may have
+// lost acknowledged entries. Such a replica neither campaigns nor votes for a candidate that might
+// also lack those entries.
 func (r *Replica) mustAbstain(m *raftpb.Message) bool {
 	if r.uncertain == nil {
 		return false

@@ -15,8 +15,9 @@ type Hello struct {
 	Addr      string           `json:"addr"`       // host:port of the node's peer port
 }
 
-// A handshake is the first frame in each direction of a member connection. A response with a
-// Rejection has an empty Hello, unless Removed is set.
+// A handshake is the first frame in each direction of a connection between cluster members. A
+// response that rejects the connection has an empty Hello, unless the reason is that the dialling
+// node was removed.
 type handshake struct {
 	Hello
 
@@ -30,8 +31,8 @@ type handshake struct {
 	Transient bool   `json:"transient,omitempty"` // the error is ErrUnknownPeer, so a retry may succeed
 }
 
-// ErrUnknownPeer rejects a node that is not in the local catalog. That catalog may be out of date, so
-// the mesh retries without reporting the rejection.
+// ErrUnknownPeer rejects a node that is not in the local catalog. That catalog may be out of date,
+// so the dialling node retries and does not report the rejection.
 var ErrUnknownPeer = errors.New("not a known member of this cluster")
 
 // ErrRemoved rejects a node that was removed from the cluster or declared lost by a recovery. Its text

@@ -16,8 +16,8 @@ import (
 // joinTimeout limits the time for a join request and its response, which may hold a whole catalog.
 const joinTimeout = 30 * time.Second
 
-// The labels that bind a proof to one side of a connection, so that neither side can replay the
-// other's proof. They are part of the peer protocol.
+// The labels that bind a proof of the join secret to the requester or to the responder, so that
+// neither can replay the other's proof. They are part of the peer protocol.
 const (
 	sideRequester = "guest"
 	sideResponder = "host"
@@ -29,9 +29,9 @@ type JoinHandler interface {
 	// Secret returns the secret that the holder of a ticket must prove it knows. The text of an error
 	// is sent to the unauthenticated requester.
 	Secret(ticket string) ([]byte, error)
-	// HandleJoin returns the response to a request, after the requester has proved that it knows the
-	// secret. key is the fingerprint of the requester's key, and from is its network address. The
-	// request is JSON, and the response is encoded as JSON.
+	// HandleJoin returns the response to a request, after the requester has proved that it knows
+	// the secret. keyFingerprint identifies the requester's public key, and remoteAddr is its
+	// network address. The request is JSON, and the response is encoded as JSON.
 	HandleJoin(ctx context.Context, ticket, key, from string, request []byte) (response any)
 	// OnAuthFailure reports a request that failed authentication. The request is untrusted.
 	OnAuthFailure(from string, request []byte)

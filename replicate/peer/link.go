@@ -37,7 +37,7 @@ type link struct {
 
 	mu          sync.Mutex
 	conn        *tcp.Conn // nil while disconnected
-	queue       [][]byte  // buffers to write before tail
+	queue       [][]byte  // buffers to write before copyBuf
 	tail        []byte    // buffer to which Send copies small data
 	queuedBytes int       // bytes that are queued or being written
 	writing     bool      // the goroutine is responsible for writing, so Flush must not write
@@ -188,7 +188,7 @@ func (k *link) setConn(c *tcp.Conn) {
 
 // maintainLink dials, writes and redials a link until the mesh closes.
 func (m *Mesh) maintainLink(k *link) {
-	// ID of the last connected remote process; 0 once it is known to be dead
+	// The ID of the last connected remote process, or 0 once it is known to be dead.
 	var process uint64
 	for wait := time.Duration(0); ; wait = min(max(2*wait, minRedialDelay), maxRedialDelay) {
 		select {
@@ -206,7 +206,7 @@ func (m *Mesh) maintainLink(k *link) {
 			start := m.Now()
 			stop := context.AfterFunc(m.ctx, func() { c.Close() })
 			m.tasks.Go(func() {
-				// the peer sends nothing, so this returns when the connection ends
+				// The peer sends nothing, so this read returns when the connection ends.
 				c.Read(make([]byte, 1))
 				c.Close()
 			})
@@ -226,8 +226,8 @@ func (m *Mesh) maintainLink(k *link) {
 }
 
 // connect tries each known address of a link's node, and returns the first connection on which both
-// sides accept the handshake, or nil. process holds the ID of the last connected remote process and
-// is updated.
+// nodes accept the handshake, or nil. It compares the peer's process ID with *lastProcessID to
+// detect a restart, and then stores the new ID there.
 func (m *Mesh) connect(self *localIdentity, k *link, process *uint64) *tcp.Conn {
 	for i, addr := range self.Addrs(k.node) {
 		c, remote, err := m.dial(self, k, addr)

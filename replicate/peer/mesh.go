@@ -23,9 +23,10 @@ import (
 )
 
 const (
-	// alpnPeer and alpnJoin are the TLS application protocols of member connections and of join
-	// requests. The number is the oldest peer protocol version with this handshake format. It must not
-	// change in a release that supports a rolling upgrade; Hello.Version covers that case.
+	// alpnPeer and alpnJoin are the TLS ALPN protocol names for connections between members and for
+	// join requests. The number in them is the oldest peer protocol version with the current
+	// handshake format. It must stay the same across a rolling upgrade, during which Hello.Version
+	// identifies the protocol version.
 	alpnPeer = "felix-peer/4"
 	alpnJoin = "felix-join/4"
 

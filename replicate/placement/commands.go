@@ -181,9 +181,10 @@ func (v *View) hasQuorum(lane *Lane, excluded []NodeID) bool {
 	return isQuorum(members.Voters) && (len(members.Outgoing) == 0 || isQuorum(members.Outgoing))
 }
 
-// LongestLog returns the status of the replica with the most up-to-date log. It considers only the
-// failed replicas if failed is true, and only the running replicas otherwise. A tie goes to the
-// replica with the fewest missing records. The result has ID 0 if no such replica has any entry.
+// LongestLog returns the status of the lane's replica with the most up-to-date log. If amongFailed
+// is true, it considers only failed replicas, and otherwise only running replicas. A tie goes to
+// the replica with the fewest missing records. The result has ID 0 if no such replica has any
+// entry.
 func (v *View) LongestLog(lane *Lane, failed bool) (best ReplicaStatus) {
 	for _, c := range lane.Replicas {
 		status := v.Replica(lane, c.ID)
@@ -198,9 +199,9 @@ func (v *View) LongestLog(lane *Lane, failed bool) (best ReplicaStatus) {
 	return best
 }
 
-// bootstrapFromLongestLog makes the replica with the longest log the only voter of a lane. It returns
-// false if no replica has a log. The other running replicas stay in the layout as Dropped until the
-// new voter is in sync, because they may have older records that it lacks.
+// bootstrapFromLongestLog makes the replica with the longest log the only voter of a lane. It
+// returns false if no replica has a log. The other running replicas stay in the layout with
+// RoleLeaving until the new voter is in sync, because they may have older records that it lacks.
 func (v *View) bootstrapFromLongestLog(lane *Lane) bool {
 	best := v.LongestLog(lane, false)
 	var replicas []Replica
@@ -271,12 +272,12 @@ func (v *View) SetPaused(paused bool) (*Step, error) {
 	return &Step{Layout{Paused: &paused}, "placement is resumed"}, nil
 }
 
-// Recover declares the named nodes permanently lost, and forces a new configuration on each lane that
-// has no quorum without them. This can lose acknowledged records.
+// Recover declares the named nodes permanently lost, and forces a new configuration on each lane
+// that has no quorum without them. This can lose acknowledged records.
 //
 // A data lane continues from its longest surviving log. If no log survives, the lane restarts empty
-// on the node self. The catalog's lane always restarts empty on self, because every node also has
-// the catalog in its own journal.
+// on the coordinator node. The catalog's lane always restarts empty on that node, because every
+// node also has the catalog in its own journal.
 func (v *View) Recover(lost []string, self NodeID) (*Step, error) {
 	step := &Step{Reason: "recovery declares lost: " + cmp.Or(strings.Join(lost, ", "), "no node")}
 	var lostIDs []NodeID

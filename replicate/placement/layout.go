@@ -71,7 +71,8 @@ func (c Replica) Node() NodeID { return replicate.NodeOf(c.ID) }
 // A Lane is the desired placement of one lane.
 type Lane struct {
 	ID uint64 `json:"id"`
-	// Ordinal selects the core that runs the lane on each node: Ordinal modulo the number of cores.
+	// CoreOrdinal selects the core that runs the lane on each node: CoreOrdinal modulo the number
+	// of cores.
 	Ordinal int `json:"ordinal"`
 	// HashSeed seeds the hash functions of the lane's state machines, identically on all replicas.
 	HashSeed uint64    `json:"hash_seed"`
@@ -88,9 +89,11 @@ type Lane struct {
 	// BootstrapRevision is the catalog revision at which the lane was last forced to a single voter,
 	// at its creation or by a recovery.
 	BootstrapRevision uint64 `json:"bootstrap_revision"`
-	// MinTerm is a lower bound on the terms after that bootstrap. Leaders of earlier terms are ignored.
+	// MinTerm is the lowest Raft term that the lane can have since BootstrapRevision. Leaders of
+	// earlier terms are ignored.
 	MinTerm wal.Term `json:"min_term,omitempty"`
-	// BootstrapEmpty is set if that voter started with an empty log instead of its existing log.
+	// BootstrapEmpty is set if the single voter chosen at BootstrapRevision started with an empty
+	// log instead of its existing log.
 	BootstrapEmpty bool `json:"bootstrap_empty,omitempty"`
 	// OffsetGeneration counts how often the lane has lost all its records. Its shards restart at
 	// OffsetGeneration * record.GenerationOffsets, so that no offset is reused.
@@ -105,8 +108,9 @@ func (l *Lane) Name() string {
 	return fmt.Sprintf("lane %d", l.ID)
 }
 
-// ReplicaOn returns the lane's replica on the given node, or nil if the node has none. A node that
-// is rebuilding its replica has two in the layout; it runs only the newer, which is returned.
+// ReplicaOn returns the lane's replica on the given node, or nil if the node has none. While a node
+// rebuilds a failed replica, the layout lists both the old and the new replica, and ReplicaOn
+// returns the new replica.
 func (l *Lane) ReplicaOn(node NodeID) *Replica {
 	for i, c := range slices.Backward(l.Replicas) {
 		if c.Node() == node {
@@ -149,7 +153,8 @@ type Layout struct {
 	Version int `json:"version,omitempty"`
 	// Secrets holds the encrypted secrets with which access tokens are signed.
 	Secrets []byte `json:"secrets,omitempty"`
-	// AuditedRevision is the catalog revision up to which events have reached the audit stream.
+	// AuditedRevision is the catalog revision up to which changes have been published to the audit
+	// stream.
 	AuditedRevision uint64 `json:"audited_revision,omitempty"`
 }
 
@@ -176,8 +181,8 @@ func (l *Layout) Apply(s *Step) *Layout {
 	return &next
 }
 
-// merge returns the sorted union of two lists. If two elements compare equal, the element of newer
-// wins.
+// mergeSorted returns the sorted union of two lists. If both lists have an equal element, the
+// element from the first list is kept.
 func merge[T any](newer, older []T, compare func(a, b T) int) []T {
 	all := slices.Concat(newer, older)
 	slices.SortStableFunc(all, compare)
@@ -226,7 +231,8 @@ func (l *Layout) CurrentNodes() []Node { return l.NodesIn(Joining, Active, Drain
 
 // AssignShards returns a lane ID for each shard of a new stream. It distributes the shards
 // round-robin over the preferred leaders, starting with the leader that has the fewest shards, and
-// likewise over the lanes of each leader. load maps each lane ID to its current shard count.
+// likewise over the lanes of each leader. shardCounts maps each lane ID to its current number of
+// shards.
 func (l *Layout) AssignShards(shards int, load map[uint64]int) []uint64 {
 	ready := slices.DeleteFunc(slices.Clone(l.DataLanes()), func(lane Lane) bool { return !lane.Ready })
 	shardsByLeader, newByLeader, newByLane := map[NodeID]int{}, map[NodeID]int{}, map[uint64]int{}
@@ -290,7 +296,8 @@ type View struct {
 	Revision uint64
 	// Statuses holds the latest status of each reachable node.
 	Statuses map[NodeID]*NodeStatus
-	// Unreachable holds the time since the last heartbeat of each of the other current nodes.
+	// UnreachableFor holds the time since the last heartbeat of each unreachable node that has not
+	// been removed.
 	Unreachable map[NodeID]time.Duration
 	// ShardCounts holds the number of shards in each lane, by lane ID.
 	ShardCounts map[uint64]int
@@ -305,8 +312,9 @@ func (v *View) Replica(lane *Lane, id uint64) ReplicaStatus {
 	return ReplicaStatus{}
 }
 
-// Leader returns the status of the replica that serves a lane. If several replicas claim to, the
-// highest term wins. The result has ID 0 if the lane has no leader.
+// Leader returns the status of a lane's leader. If several replicas report that they are the
+// leader, the replica with the highest term is chosen. The result has ID 0 if the lane has no
+// leader.
 func (v *View) Leader(lane *Lane) (leader ReplicaStatus) {
 	for _, status := range v.Statuses {
 		if c := status.Replicas[lane.ID]; c.Serving && c.Term > leader.Term && c.Term >= lane.MinTerm {

@@ -86,9 +86,9 @@ func (v *View) updateNodes() *Step {
 
 // The methods that Next lists as rules either modify the lane and return the reason, or return "".
 
-// finishChange completes a membership change once the lane's Raft group has reached the desired
-// configuration, and deletes the dropped replicas from the layout. If a new voter is stuck, it
-// reverts the change instead.
+// finishMembershipChange deletes the leaving replicas from the layout once the lane's Raft group
+// has reached the desired configuration. If a new voter cannot catch up, it reverts the change
+// instead. It returns a description of the step, or "" if it changed nothing.
 func (v *View) finishChange(lane *Lane) string {
 	current := v.Leader(lane).Members
 	if lane.AppliedRevision == lane.Revision || len(current.Outgoing) > 0 {
@@ -130,8 +130,8 @@ func (v *View) isStuck(lane *Lane, c Replica) bool {
 		v.Unreachable[c.Node()] > cancelMoveAfter || v.Node(c.Node()).State == Leaving
 }
 
-// cancelReplica drops the new replica c from a lane and returns the reason for the step. It also
-// unpins the lane if c was to become the leader.
+// cancelReplica marks the new replica c as leaving, and returns a description of the step. If an
+// operator had pinned the lane's leadership to c's node, it also removes the pin.
 func (v *View) cancelReplica(lane *Lane, c *Replica) string {
 	c.Role = Dropped
 	c.Replaces = 0
@@ -140,9 +140,9 @@ func (v *View) cancelReplica(lane *Lane, c *Replica) string {
 	return "the new replica on " + v.NodeName(c.Node()) + " is cancelled"
 }
 
-// promoteLearners makes voters of the learners that are in sync, and drops the learners that are
-// stuck. A lane with one voter promotes two learners in the same step, so that it never has two
-// voters.
+// promoteLearners turns the learners that are in sync into voters, and cancels the learners that
+// cannot catch up. A lane with one voter promotes two learners in the same step, so that it never
+// has two voters. It returns a description of the step, or "" if it changed nothing.
 func (v *View) promoteLearners(lane *Lane) string {
 	if lane.AppliedRevision < lane.Revision {
 		return ""
@@ -205,9 +205,9 @@ func (v *View) VoterToReplace(lane *Lane, node NodeID) uint64 {
 	})
 }
 
-// addLearner places a learner on node, or reuses the learner that is there, and returns the reason
-// for the step. The learner will replace the given voter, or is an additional replica if voter is
-// 0. If node is 0, addLearner does nothing and returns "".
+// addLearner places a learner on the given node, or reuses the learner that is there, and returns a
+// description of the step. The learner will replace the given voter, or is an additional replica if
+// voter is 0. If the node ID is 0, addLearner does nothing and returns "".
 func (v *View) addLearner(lane *Lane, voter uint64, node NodeID, reason string) string {
 	if node == 0 {
 		return ""
@@ -284,10 +284,10 @@ func (v *View) addMissingReplica(lane *Lane) string {
 	return v.addLearner(lane, 0, v.chooseNode(lane, 0), "because the lane is under-replicated")
 }
 
-// chooseNode returns the best node for a new replica that replaces the replica with ID replaced, or
-// for an additional replica if replaced is 0. It maximizes the lane's zones, and then prefers the
-// node with the fewest replicas. It returns 0 if no node is eligible, or if the best node is still
-// backfilling another replica.
+// chooseNode returns the best node for a new replica of a lane. replacedID is the replica that the
+// new replica replaces, or 0 if it is an addition. The choice spreads the lane over as many zones
+// as possible, and then prefers the node with the fewest replicas. The result is 0 if no node is
+// eligible, or if the best node is still copying records for another new replica.
 func (v *View) chooseNode(lane *Lane, replaced uint64) NodeID {
 	nodes := slices.DeleteFunc(v.NodesIn(Active), func(n Node) bool {
 		status := v.Statuses[n.ID]
@@ -369,9 +369,9 @@ func (v *View) eligibleLeaders(lane *Lane) (nodes []NodeID) {
 	return nodes
 }
 
-// leaderCounts returns, for each node, the number of data lanes and shards of which it is the
-// preferred leader. Pinned lanes are not counted, so that an operator's move triggers no other
-// move.
+// leaderCounts returns the number of data lanes and the number of shards that each node is the
+// preferred leader of. Lanes that an operator has pinned are not counted, so that pinning a lane
+// triggers no other move.
 func (v *View) leaderCounts() (lanes, shards map[NodeID]int) {
 	lanes, shards = map[NodeID]int{}, map[NodeID]int{}
 	for _, lane := range v.DataLanes() {
@@ -383,8 +383,8 @@ func (v *View) leaderCounts() (lanes, shards map[NodeID]int) {
 	return lanes, shards
 }
 
-// balanceLeaders returns a step that gives the leadership of a lane to a node that leads at least
-// two lanes fewer than the lane's preferred leader. Among such moves it picks the move that best
+// balanceLeaders returns a step that moves the preferred leadership of one lane to a node that
+// leads at least two fewer lanes. If there are several such moves, it picks the move that best
 // evens out the shard counts. It returns nil if leadership is balanced.
 func (v *View) balanceLeaders() (best *Step) {
 	if !v.isStable() {
@@ -440,8 +440,9 @@ func (v *View) addLane() *Step {
 	return laneStep(lane, "created on "+firstNode.Name)
 }
 
-// bootstrapTermGap is added to the highest known term when a lane is bootstrapped again. It exceeds
-// the number of terms that the lost replicas can have used without any survivor noticing.
+// bootstrapTermGap is added to the highest known Raft term when a recovery forces a lane to a
+// single voter. The lost replicas may have reached terms that no survivor has seen, and the gap is
+// large enough to skip those terms.
 const bootstrapTermGap = 64
 
 // bootstrapLane forces a configuration in which the replica with the given ID is the lane's only
@@ -471,8 +472,9 @@ func (v *View) replicaCount(node NodeID) (n int) {
 	return n
 }
 
-// Zones returns the sorted, distinct zones that a lane would occupy if it dropped the replica with
-// ID replaced and gained a replica on node. Either may be 0 to mean no change.
+// ZonesAfterMove returns the sorted, distinct zones that a lane would occupy if it lost the replica
+// replacedID and gained a replica on the given node. A zero ID means that no replica is lost or
+// gained, respectively.
 func (l *Layout) Zones(lane *Lane, replaced uint64, node NodeID) (zones []string) {
 	if node != 0 {
 		zones = append(zones, l.Node(node).Zone)

@@ -80,8 +80,8 @@ func (ino *inode) crash(s CrashMode, rng *rand.Rand) *inode {
 	return c
 }
 
-// tornLength returns the random length, at most n, that survives of a write of n bytes torn at a
-// multiple of unit.
+// tornLength chooses at random how many bytes of an n-byte write survive a power failure. The
+// result is n or a smaller multiple of unit.
 func tornLength(n, unit int, rng *rand.Rand) int {
 	units := (n + unit - 1) / unit
 	return min(rng.IntN(units+1)*unit, n)

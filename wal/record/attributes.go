@@ -171,8 +171,8 @@ func Split(b []byte) (key []byte, headers Headers, payload []byte) {
 	return key, headers, b[:len(b):len(b)]
 }
 
-// CheckAttributes validates the attributes of records that have passed CheckWithPrefix with the
-// same extra. The error wraps ErrMalformed.
+// CheckAttributes validates the key and headers of each record in records. The records must have
+// passed CheckWithPrefix with the same prefixBytes. The error wraps ErrMalformed.
 func CheckAttributes(records []byte, extra uint64) error {
 	for i := 0; len(records) > 0; i++ {
 		var b []byte

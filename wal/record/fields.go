@@ -2,7 +2,8 @@ package record
 
 import "encoding/binary"
 
-// AppendNumbers appends each number to dst as an unsigned varint. Fields.Number decodes a number.
+// AppendUvarints appends each number to dst as an unsigned varint. Decoder.Uvarint decodes a
+// number.
 func AppendNumbers(dst []byte, numbers ...uint64) []byte {
 	for _, n := range numbers {
 		dst = binary.AppendUvarint(dst, n)
@@ -10,13 +11,13 @@ func AppendNumbers(dst []byte, numbers ...uint64) []byte {
 	return dst
 }
 
-// AppendBytes appends b to dst, prefixed by its length as a varint. Fields.Bytes decodes it.
+// AppendBytes appends b to dst, prefixed by its length as a varint. Decoder.Bytes decodes it.
 func AppendBytes[T ~string | ~[]byte](dst []byte, b T) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(b))), b...)
 }
 
-// Flags packs booleans into a bit mask, with the first argument in the lowest bit. Fields.Flags
-// decodes it.
+// PackFlags packs booleans into a bit mask, with the first argument in the lowest bit.
+// Decoder.UnpackFlags decodes it.
 func Flags(flags ...bool) (n uint64) {
 	for i, on := range flags {
 		if on {
@@ -26,8 +27,8 @@ func Flags(flags ...bool) (n uint64) {
 	return n
 }
 
-// Fields decodes a sequence of varints and byte strings. After a truncated field, all further reads
-// return zero values, so a parser needs to check for errors only once, with Done.
+// A Decoder reads a sequence of varints and byte strings. After a truncated field, all further
+// reads return zero values, so a parser needs to check for errors only once, with Done.
 type Fields struct {
 	rest   []byte
 	failed bool
@@ -50,8 +51,7 @@ func (f *Fields) Number() uint64 {
 // Offset reads an unsigned varint as an Offset.
 func (f *Fields) Offset() Offset { return Offset(f.Number()) }
 
-// Flags reads a bit mask created by the Flags function and stores its bits in flags, lowest bit
-// first.
+// UnpackFlags reads a bit mask created by PackFlags and stores its bits in flags, lowest bit first.
 func (f *Fields) Flags(flags ...*bool) {
 	n := f.Number()
 	for i, on := range flags {

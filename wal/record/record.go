@@ -13,13 +13,15 @@ var ErrMalformed = errors.New("malformed payload")
 // An Offset is the position of a record in its shard. Offsets start at 0 and are consecutive.
 type Offset uint64
 
-// Incarnation identifies one history of a stream. Two offsets are comparable only if they belong to
-// the same incarnation. Zero means unknown.
+// Incarnation distinguishes a stream from earlier streams with the same name whose offsets were
+// unrelated. Two offsets are comparable only if they belong to the same incarnation. Zero means
+// unknown.
 type Incarnation uint64
 
-// GenerationOffsets is the size of the offset range for each generation of a shard's log. If the
-// log is lost, the shard continues at the next multiple, so no offset is reused even though the
-// last offset is unknown. A generation lasts nine years at a million records per second.
+// OffsetsPerGeneration is the size of the offset range of one generation of a shard. A new
+// generation begins when all replicas of the shard's log are lost. The shard then continues at the
+// next multiple of this value, so no offset is reused even though the last offset is unknown. A
+// generation lasts nine years at a million records per second.
 const GenerationOffsets Offset = 1 << 48
 
 // LostBetween reports whether two offsets of a shard belong to different generations, which means
@@ -69,7 +71,8 @@ func Check(b []byte, count uint32) (sizeBytes int, err error) {
 	return CheckWithPrefix(b, count, 0)
 }
 
-// CheckWithPrefix is like Check for records that each have extra bytes before their length.
+// CheckWithPrefix is like Check for an encoding in which prefixBytes of other data precede each
+// record's length.
 func CheckWithPrefix(b []byte, count uint32, extra uint64) (int, error) {
 	head := extra + LengthPrefixBytes
 	if uint64(count) > uint64(len(b))/head {

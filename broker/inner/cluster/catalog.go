@@ -94,9 +94,9 @@ func (n *Node) catalogEntriesAfter(revision uint64) (entries []byte) {
 	return entries
 }
 
-// awaitCatalog calls wait with a deadline of catalogWaitTimeout and returns its result. After a
-// timeout it returns false without waiting for the same duration, because a waiting frame blocks
-// all later frames on its connection.
+// awaitCatalog calls the given function, which waits for a catalog change, with a timeout of
+// catalogWaitTimeout, and returns its result. For one catalogWaitTimeout after a wait has failed,
+// it returns false immediately, because each wait delays all later frames on the peer connection.
 func (n *Node) awaitCatalog(wait func(context.Context) bool) bool {
 	if n.Elapsed() < time.Duration(n.noCatalogWaitUntil.Load()) {
 		return false
@@ -110,9 +110,9 @@ func (n *Node) awaitCatalog(wait func(context.Context) bool) bool {
 	return arrived
 }
 
-// salvageCatalog applies the entries in the local replica of the catalog's lane that are not known
-// to be committed, since the lost quorum may have acknowledged them. It returns the resulting
-// revision. The replica then takes no further part in Raft.
+// salvageCatalog is part of a forced recovery. It applies the uncommitted entries in the local
+// replica of the catalog's lane, because the lost quorum may have acknowledged them, and returns
+// the resulting catalog revision. The replica takes no further part in Raft.
 func (n *Node) salvageCatalog(context.Context) (uint64, error) {
 	n.filesLock <- struct{}{}
 	defer func() { <-n.filesLock }()

@@ -24,8 +24,8 @@ const (
 	repairNoticeDuration = 30 * time.Second
 )
 
-// recordFailoversLocked records a failover against each node that has lost the leadership of a lane
-// in an unplanned election. The caller holds n.mu.
+// recordFailoversLocked counts a failover for each node that has lost the leadership of a lane in
+// an unplanned election. The caller holds n.mu.
 func (n *Node) recordFailoversLocked(v *placement.View) {
 	now := n.Elapsed()
 	for i := range v.Lanes {
@@ -51,8 +51,8 @@ func (p *peerState) recentFailovers(now time.Duration) []time.Duration {
 	return p.failovers[first:]
 }
 
-// FillStatus adds this node's view of all lanes and nodes to s. It keeps the data that brokers have
-// already reported in s, and adds the brokers that have not reported.
+// FillHealthStatus adds this node's view of all lanes and nodes to s. It keeps the data that
+// brokers have already reported in s, and adds the brokers that have not reported.
 func (n *Node) FillStatus(s *health.Status) {
 	v, reported := n.View(), s.Brokers
 	s.Cluster = v.ID

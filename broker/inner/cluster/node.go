@@ -38,8 +38,8 @@ const Version = 4
 // minVersion is the oldest version whose peers and data this binary can work with.
 const minVersion = 4
 
-// A Network sends frames to other nodes; peer.Mesh implements it and documents the methods. In the
-// other direction, the network calls the Node through the methods of peer.Host.
+// A Network sends frames to other nodes; peer.Mesh implements it and documents the methods.
+// Incoming frames reach the Node through the methods of peer.Host.
 type Network interface {
 	Send(to NodeID, channel int, head []byte, parts ...[]byte) bool
 	Flush()
@@ -207,8 +207,8 @@ func (n *Node) Start() {
 	})
 }
 
-// runWorker starts a goroutine that calls work at once and after each notification of a, until the
-// node closes.
+// runWorker starts a goroutine that calls the work function once immediately and again after each
+// wakeup, until the node closes.
 func (n *Node) runWorker(a wakeup, work func()) {
 	n.tasks.Go(func() {
 		for ; n.ctx.Err() == nil; <-a {
@@ -288,9 +288,9 @@ func (n *Node) Admit(h peer.Hello, key string) error {
 	return nil
 }
 
-// Removed reports whether the catalog or another member states that this node was removed from the
-// cluster. A removed node runs no replica. Together with other removed nodes it could otherwise form a
-// quorum and acknowledge writes that the cluster never receives.
+// Removed reports whether this node was removed from the cluster, according to the catalog or to
+// another member. A removed node runs no replica, because several removed nodes could otherwise
+// form a quorum and acknowledge writes that the cluster never receives.
 func (n *Node) Removed() bool { return n.removed.Load() || isRemoved(n.Catalog.Layout().Node(n.Self)) }
 
 // CheckVersion returns an error unless a binary with the given protocol version can be a member of the
@@ -383,8 +383,9 @@ func (n *Node) OnDisconnect(id NodeID, dead bool) {
 	n.wakeReconcile.notify()
 }
 
-// SetFault records err as the current fault of subject, for Report and Faults. It logs only the
-// first error of a series. A nil err clears the fault.
+// SetFault records err as the current fault of the given subject, such as "the clock", so that
+// Report and Faults include it. The error is logged only if the subject had no fault before. A nil
+// err clears the fault.
 func (n *Node) SetFault(code health.Code, subject string, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -424,8 +425,8 @@ func (k hostPeers) DeletedStream(id uint64) *shard.Stream {
 	return nil
 }
 
-// Call reports a failure that is safe to retry as NotLeader, so that the caller looks up the leader
-// again.
+// Call sends an RPC to the leader of a shard. If the RPC fails but is safe to retry, Call returns a
+// NotLeader response instead of an error, so that the caller looks up the leader again.
 func (k hostPeers) Call(ctx context.Context, to NodeID, q *shard.RPCRequest) (*shard.RPCResponse, error) {
 	a := new(shard.RPCResponse)
 	_, err := k.n.call(ctx, to, rpcRequest{Shard: q}, a)

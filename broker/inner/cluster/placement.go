@@ -18,9 +18,10 @@ const (
 	// retainedCatalogEntries is how many entries the catalog's lane keeps after every node has
 	// applied them.
 	retainedCatalogEntries = 10_000
-	// recoveryRevisionGap is the number of catalog revisions that a recovery skips. It exceeds the
-	// number that a lost quorum can have used without any survivor noticing. Revisions must not be
-	// reused, because they serve as stream IDs and lanes may hold records under those IDs.
+	// recoveryRevisionGap is the number of catalog revisions that a forced recovery skips. The lost
+	// nodes may have used revisions that no survivor has seen, and the gap is large enough to skip
+	// those. Revisions must not be reused, because they serve as stream IDs and lanes may hold
+	// records under those IDs.
 	recoveryRevisionGap = 1 << 12
 )
 

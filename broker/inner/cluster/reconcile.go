@@ -21,12 +21,13 @@ import (
 const (
 	// heartbeatInterval is how often a node sends a heartbeat to each peer.
 	heartbeatInterval = 400 * time.Millisecond
-	// silentAfter is the time without a heartbeat after which requests stop waiting for a node,
-	// provided that another node can serve them.
+	// heartbeatOverdueAfter is the time without a heartbeat after which requests stop waiting for a
+	// node, provided that another node can serve them.
 	silentAfter = 900 * time.Millisecond
 	// unreachableAfter is the time without a heartbeat after which a node counts as down.
 	unreachableAfter = 2 * time.Second
-	// countersInterval is how often a status is sent when only its counters have changed.
+	// statusCountersInterval is how often a heartbeat includes the node's status if only counters,
+	// such as log indexes, have changed.
 	countersInterval = 800 * time.Millisecond
 	// resendInterval is how often an unchanged status is resent, since a full connection may have dropped it.
 	resendInterval = 5 * time.Second
@@ -108,7 +109,7 @@ func (n *Node) reconcile() {
 				directives = append(directives, o)
 			}
 		}
-		// cannot fail: the loops outlive the node
+		// This cannot fail, because the event loops outlive the node.
 		all, _ := h.ReconcileOffCore(lanes, directives, clock.suspect)
 		for i, status := range all {
 			if c := replicas[placed[i].ID]; c.id != 0 {
@@ -126,8 +127,8 @@ type clockState struct {
 	wrong   bool // not trusted, and a trusted peer disagrees; the node must not serve
 }
 
-// checkClock compares the local wall clock with the peers' clocks. It raises a fault if some disagree
-// and no majority agrees.
+// checkClock compares the local wall clock with the peers' clocks. It raises a fault if some peer's
+// clock differs and the local clock does not agree with a majority of the nodes.
 func (n *Node) checkClock(v *placement.View) (clock clockState) {
 	nodes := v.NodesIn(placement.Active, placement.Draining, placement.Leaving)
 	agree, disagree := 0, 0
@@ -209,8 +210,9 @@ const (
 	reasonSlowDisk = "its disk was slower than the quorum's"
 )
 
-// laneDirective returns the directive for a lane's event loop: the route to the leader and, if this node
-// has a replica, the desired Raft state. silent lists the nodes whose heartbeats are overdue.
+// buildLaneDirective returns the instructions for a lane's event loop: the route to the leader and,
+// if this node has a replica, the desired Raft state. overdueNodes lists the nodes whose heartbeats
+// are overdue.
 func (n *Node) laneDirective(
 	v *placement.View, lane *placement.Lane, c localReplica, mustNotLead bool, silent []NodeID,
 ) (o shard.LaneDirective) {
@@ -335,8 +337,9 @@ func encodeHeartbeat(now time.Time, status, gossip []byte, addrs map[NodeID]stri
 	return frame
 }
 
-// needsAttention reports whether the change from status a, which may be nil, to status b can require
-// action by any node. Changes to counters such as log indexes do not.
+// isSignificantChange reports whether a node's change from status a to status b can require action
+// by any node. Changes to counters, such as log indexes, are not significant. The old status may be
+// nil.
 func needsAttention(a, b *placement.NodeStatus) bool {
 	sameReplica := func(a, b placement.ReplicaStatus) bool {
 		return a.ID == b.ID && a.Term == b.Term && a.Serving == b.Serving && a.InSync == b.InSync &&
@@ -349,8 +352,8 @@ func needsAttention(a, b *placement.NodeStatus) bool {
 		!maps.EqualFunc(a.Replicas, b.Replicas, sameReplica)
 }
 
-// logStatusChanges logs and counts each lane that this node has started to lead. It also logs the
-// end of a replica's uncertainty and the detection of a slow disk.
+// logStatusChanges logs and counts each lane that this node has started to lead. It also logs when
+// a replica has finished recovering a discarded log tail, and when the disk is found to be slow.
 func (n *Node) logStatusChanges(v *placement.View, before, now *placement.NodeStatus) {
 	before = cmp.Or(before, new(placement.NodeStatus))
 	for _, lane := range v.Lanes {
@@ -436,8 +439,8 @@ func (n *Node) ExchangeGossip(gossip []byte) (others [][]byte) {
 	return others
 }
 
-// CatalogStaleness returns how long this node may have been missing catalog changes, and whether it has been up to date at any
-// time since it started.
+// CatalogStaleness returns the time since this node's catalog was last known to be up to date. If
+// that has not been the case since the node started, it returns the time since the start and false.
 func (n *Node) CatalogStaleness() (d time.Duration, ever bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

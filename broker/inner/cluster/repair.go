@@ -109,8 +109,8 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 	return false
 }
 
-// recordMissing records the ranges that a replica is missing as of log index at. Any change counts
-// as progress and clears the unrecoverable state.
+// updateMissingRanges stores the ranges that a lane's local replica is missing as of the given Raft
+// index. Any change counts as progress of the repair, and clears the replica's unrecoverable flag.
 func (n *Node) recordMissing(lane *placement.Lane, generation uint64, missing []wal.MissingRange, at uint64) {
 	before, _ := n.replicaState(lane.ID)
 	if before.generation == generation && slices.Equal(before.missing, missing) {
@@ -137,9 +137,10 @@ func (n *Node) recordMissing(lane *placement.Lane, generation uint64, missing []
 var errNoIntactReplica = errors.New("corrupt on every replica; reads of them fail, and other records " +
 	"are still served; restore a backup, or discard them with `felix stream trim`")
 
-// markUnrecoverable lets a replica serve without the records that no peer had at log index asOf.
-// The peers may have trimmed those records, so they count as lost only if they are still missing
-// once the local index, at, has reached asOf.
+// markUnrecoverable gives up on missing records that no peer has, so that the replica can serve
+// without them. The peers may merely have trimmed those records. They therefore count as lost only
+// once the local replica has applied the log as far as the peers had, that is, once localIndex has
+// reached peerIndex.
 func (n *Node) markUnrecoverable(lane *placement.Lane, generation, at, asOf uint64) {
 	var lost uint64
 	n.updateReplica(lane.ID, func(c *localReplica) {
@@ -158,7 +159,8 @@ func (n *Node) markUnrecoverable(lane *placement.Lane, generation, at, asOf uint
 	}
 }
 
-// Snapshot returns the leader's snapshot of a lane, and a function that fetches the snapshot's data from that leader.
+// FetchSnapshot requests the snapshot of a lane from the lane's leader. It also returns a function
+// that fetches the records listed in the snapshot from that leader.
 func (n *Node) Snapshot(ctx context.Context, id uint64) (*wal.Snapshot, Fetcher, error) {
 	v := n.View()
 	from := replicate.NodeOf(v.Leader(v.Lane(id)).ID)
@@ -183,11 +185,13 @@ func (n *Node) Snapshot(ctx context.Context, id uint64) (*wal.Snapshot, Fetcher,
 	}, err
 }
 
-// A Fetcher reads a chunk of a range from a lane's leader, in the format of wal.Lane.FetchOffCore. If
-// pauseCompaction is true, the leader first pauses compaction so that the range stays readable.
+// A RangeFetcher reads the first chunk of a range of records from a lane's leader, in the format of
+// wal.Lane.FetchOffCore. If pauseCompaction is true, the leader first pauses compaction so that the
+// range stays readable.
 type Fetcher func(missing wal.MissingRange, pauseCompaction bool) ([]byte, error)
 
-// EndOffsets returns the end offsets of a lane's shards on a node, by shard id. The map is empty if the call fails.
+// EndOffsets asks a node for the end offsets of a lane's shards, and returns them by shard ID. The
+// map is empty if the RPC fails.
 func (n *Node) EndOffsets(ctx context.Context, node NodeID, lane uint64) map[uint64]uint64 {
 	ends := map[uint64]uint64{}
 	encoded, _ := n.call(ctx, node, rpcRequest{SnapshotOfLane: &lane}, nil)

@@ -44,7 +44,7 @@ type localReplica struct {
 	diverged          bool          // it has failed with replicate.ErrDiverged
 
 	// repairReplicas maintains these fields.
-	generation         uint64 // the ReplicaStatus.Generation that the fields below describe
+	generation         uint64 // the ReplicaStatus.LogGeneration that the fields below describe
 	missingRecords     uint64
 	lastProgressAt     time.Duration
 	missing            []wal.MissingRange
@@ -90,7 +90,7 @@ func (n *Node) syncReplicas() {
 			continue
 		case c.id != want.ID, c.bootstrapRevision != lane.BootstrapRevision && want.Role == placement.Voter,
 			c.retryAt != 0 && n.Elapsed() >= c.retryAt:
-			// unwritten data is either not needed or detected on reopening
+			// Unwritten data is either not needed, or its loss is detected on reopening.
 			_ = n.closeReplica(&lane)
 			n.recordOpenResult(&lane, want.ID, n.openReplica(v, &lane, *want))
 		case c.open && v.Replica(&lane, c.id).Err != nil:
@@ -103,9 +103,9 @@ func (n *Node) syncReplicas() {
 	}
 }
 
-// recordOpenResult records that a replica is open, or the error with which it failed to open or has
-// stopped. Depending on the error it schedules a retry, or marks the replica on disk as lost or
-// diverged.
+// recordOpenResult records the state of a local replica: open if err is nil, and otherwise failed.
+// Depending on the error, it schedules another attempt to open the replica, or marks the replica on
+// disk as lost or diverged.
 func (n *Node) recordOpenResult(lane *placement.Lane, id uint64, err error) {
 	c := localReplica{
 		id: id, bootstrapRevision: lane.BootstrapRevision, open: err == nil, lastProgressAt: n.Elapsed(),
@@ -180,8 +180,9 @@ func (n *Node) laneFiles(lane *placement.Lane) (dir string, opts wal.Options) {
 	return LaneDir(n.Dir, lane.ID), n.LogOptions(lane.ID, n.Catalog.Lane(lane).Host())
 }
 
-// openReplica opens the replica want and attaches it to its lane. It reuses the log on disk if that
-// log belongs to the replica and is intact, and otherwise creates a log where that is safe.
+// openReplica opens the given replica and attaches it to its lane. It reuses the log on disk if
+// that log belongs to the replica and is intact. Otherwise it creates a new log, or fails if that
+// would be unsafe.
 func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placement.Replica) error {
 	hostLane := n.Catalog.Lane(lane)
 	if hostLane.Log().IsStandaloneOffCore() {
@@ -300,8 +301,8 @@ func (n *Node) emptySnapshot(lane *placement.Lane) []byte {
 	return s.Append(nil)
 }
 
-// unreadableLogEnd is reported as the last entry of a log that cannot be read. A recovery chooses
-// such a log only if there is no other.
+// unreadableLogEnd is the placeholder that is reported as the last entry of an unreadable log. It
+// is so low that a forced recovery chooses this log only if there is no other.
 var unreadableLogEnd = wal.EntryID{Index: 1}
 
 // lastOnDisk returns the last log entry of a closed replica, or unreadableLogEnd.

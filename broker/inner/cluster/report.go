@@ -205,7 +205,8 @@ func (n *Node) Metrics(emit func(name string, value float64)) {
 	}
 }
 
-// clientsSilentAfter is how long after a node's last heartbeat clients are still directed to it.
+// advertiseTimeout is how long after a node's last heartbeat its address is still advertised to
+// clients.
 const clientsSilentAfter = 1200 * time.Millisecond
 
 // An Endpoint is a client-facing address of a node. Clients see each core that has its own port as
@@ -237,7 +238,8 @@ func (n *Node) Brokers() (all []Endpoint) {
 }
 
 // endpointsOf returns a node's per-core endpoints, or its shared port if it has none. It returns
-// nil if the node is silent or isolated, or if it is shutting down and includeStopping is false.
+// nil if the node's heartbeats are overdue or the node hears from no peer. It also returns nil for
+// a node that is shutting down, unless includeStopping is true.
 func (n *Node) endpointsOf(id NodeID, includeStopping bool) (all []Endpoint) {
 	name := n.Catalog.Layout().NodeName(id)
 	n.mu.Lock()

@@ -48,8 +48,8 @@ var (
 type rpcRequest struct {
 	// Shard is a request to the leader of a shard. The result is a shard.RPCResponse.
 	Shard *shard.RPCRequest `json:"shard,omitempty"`
-	// Fetch requests records. The payload holds them, and the result is the lane's settled index
-	// before and after the read, as an array of two numbers.
+	// Fetch requests records. The response payload holds the records, and the JSON result is an
+	// array of the lane's applied index before and after the read.
 	Fetch *fetchRequest `json:"fetch,omitempty"`
 	// SnapshotOfLane requests the wal.Snapshot of the lane with this ID, as the payload.
 	SnapshotOfLane *uint64 `json:"snapshot_of_lane,omitempty"`
@@ -86,7 +86,7 @@ type pendingRPC struct {
 }
 
 // complete delivers the response to a pending RPC, or fails the RPC if response is nil. It does
-// nothing unless the RPC was sent to the node from.
+// nothing if the RPC was sent to a node other than the given sender.
 func (c *rpcTable) complete(id uint64, from NodeID, response []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -28,8 +28,8 @@ func (n *Node) logDiscardedTail(lane uint64, recovered *wal.Recovered) {
 	}
 }
 
-// reportLostTail raises a problem if the only voter of a lane has discarded synced groups, which no
-// other voter can supply. The problem lasts until the broker restarts.
+// reportLostTail raises a fault if the only voter of a lane has discarded synced commit groups,
+// which no other voter can supply. The fault lasts until the broker restarts.
 func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.DiscardedTail) {
 	if cut == nil || cut.SyncedGroupCount == 0 {
 		return
@@ -40,9 +40,10 @@ func (n *Node) reportLostTail(lane *placement.Lane, cut *wal.DiscardedTail) {
 	n.SetFault(health.DiskCorrupt, "the log tail of "+lane.Name(), err)
 }
 
-// mustSkipOffsets reports whether a replica that is the only voter according to its own log has
-// lost synced commit groups, which may have assigned offsets. The catalog must list no other voter
-// either, because the lost tail may have added a voter.
+// mustSkipOffsets reports whether a lane must skip offsets because its only voter has lost synced
+// commit groups, whose offsets clients may have seen. The caller has checked that the replica's own
+// log lists no other voter. The catalog is checked too, because the lost groups may have added a
+// voter.
 func mustSkipOffsets(lane *placement.Lane, recovered *wal.Recovered) bool {
 	lostSynced := recovered.DiscardedTail != nil && recovered.DiscardedTail.SyncedGroupCount > 0
 	return lostSynced && lane.ID != replicate.CatalogLane && lane.Members().IsSoleVoter(recovered.ReplicaID)
@@ -120,9 +121,9 @@ func (n *Node) openLog(lane *placement.Lane) (*wal.Lane, *wal.Recovered, error) 
 	return log, recovered, err
 }
 
-// retiredReplicas computes replicate.DesiredState.Retired for the given members of a lane. It
-// includes the replicas that are marked as lost, and the replicas that the catalog has dropped or
-// replaced.
+// retiredLogEnds returns the last remaining log entry of each given member that will never respond
+// again: replicas that are marked as lost, and replicas that the catalog has removed or replaced.
+// See replicate.DesiredState.RetiredLogEnds.
 func retiredReplicas(v *placement.View, lane *placement.Lane, members []uint64) map[uint64]wal.EntryID {
 	ends := map[uint64]wal.EntryID{}
 	for _, id := range members {
@@ -147,7 +148,8 @@ func divergedMarkerName(id uint64) string { return fmt.Sprintf("%s%x", divergedM
 // errStillDiverged is the error for a directory with a diverged marker.
 var errStillDiverged = fmt.Errorf("%w (detected before this start)", replicate.ErrDiverged)
 
-// hasDivergedMarker reports whether names, the files of a lane's directory, include the marker.
+// hasDivergedMarker reports whether the file names of a lane's directory include a file that marks
+// a replica as diverged.
 func hasDivergedMarker(names []string) bool {
 	return slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, divergedMarkerPrefix) })
 }
