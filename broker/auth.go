@@ -100,7 +100,7 @@ func newTokenVerifyLimiter(slotCount int) func() func(error) {
 // again.
 func (b *Broker) onAccessChanged(tenant string) {
 	if layout := b.catalog.Layout(); layout != nil && tenant == "" {
-		if err := b.keyring.ImportEncryptedSecrets(b.membership.identity.Secret, layout.Secrets); err != nil {
+		if err := b.keyring.ImportEncryptedSecrets(b.membership.identity.Secret, layout.TokenSecrets); err != nil {
 			b.log.Error("cannot store the new signing secret", "error", err)
 		}
 	}
@@ -226,9 +226,9 @@ func (b *Broker) rotateSigningSecret(ctx context.Context, leaked bool) error {
 		}
 	}
 	if n := b.membership.Node(); n != nil {
-		_, err := n.Execute(ctx, false, func(*placement.View) (*placement.Step, error) {
+		_, err := n.ExecuteCommand(ctx, false, func(*placement.View) (*placement.Step, error) {
 			sealed := b.keyring.EncryptRotatedSecrets(b.membership.identity.Secret, b.config.Now(), leaked)
-			layout := placement.Layout{Secrets: sealed}
+			layout := placement.Layout{TokenSecrets: sealed}
 			return &placement.Step{Layout: layout, Reason: "rotate the token signing secret"}, nil
 		})
 		return err

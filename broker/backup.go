@@ -161,9 +161,9 @@ var errBackupDataUnavailable = errors.New("is corrupt, or is compacted faster th
 	"check /ready and try again")
 
 // snapshotLane returns a snapshot of a local or remote lane, and a function that fetches its data.
-func (b *Broker) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cluster.Fetcher, error) {
+func (b *Broker) snapshotLane(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
 	if n := b.membership.Node(); n != nil {
-		return n.Snapshot(ctx, id)
+		return n.FetchSnapshot(ctx, id)
 	}
 	lane := b.store.StandaloneLane(id)
 	return lane.SnapshotOffCore(), func(missing wal.MissingRange, pauseCompaction bool) ([]byte, error) {

@@ -36,7 +36,7 @@ func TestJoinRejectsOversizedNodeFields(t *testing.T) {
 		"zone":    {Name: "b", Cores: 1, Addr: "127.0.0.1:1", Zone: long},
 		"address": {Name: "c", Cores: 1, Addr: "[fe80::1%" + long + "]:1"},
 	} {
-		body, err := json.Marshal(joinRequest{Node: &node, Version: cluster.Version})
+		body, err := json.Marshal(joinRequest{Node: &node, Version: cluster.ProtocolVersion})
 		f.must(err)
 		response := (*joinHandler)(&f.brokers["a"].membership).HandleJoin(f.ctx, "", name, "127.0.0.1:2", body)
 		if response.(*joinResponse).RejectionReason == "" {

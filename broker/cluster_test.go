@@ -175,7 +175,7 @@ func (f *testCluster) dial(name string, options ...client.Option) *client.Client
 
 // runCommand executes a placement command for a node on broker a.
 func (f *testCluster) runCommand(command func(*placement.View, string) (*placement.Step, error), node string) error {
-	return errorOf(f.brokers["a"].membership.Node().Execute(f.ctx, false, func(v *placement.View) (*placement.Step, error) {
+	return errorOf(f.brokers["a"].membership.Node().ExecuteCommand(f.ctx, false, func(v *placement.View) (*placement.Step, error) {
 		return command(v, node)
 	}))
 }
@@ -183,7 +183,7 @@ func (f *testCluster) runCommand(command func(*placement.View, string) (*placeme
 // moveLeadersTo makes the named node the leader of every lane.
 func (f *testCluster) moveLeadersTo(name string) {
 	for _, lane := range f.brokers["a"].catalog.Layout().DataLanes() {
-		f.must(f.runCommand(func(v *placement.View, to string) (*placement.Step, error) { return v.Move(lane.ID, to) }, name))
+		f.must(f.runCommand(func(v *placement.View, to string) (*placement.Step, error) { return v.PinLeader(lane.ID, to) }, name))
 	}
 	f.awaitStable()
 }
@@ -229,7 +229,7 @@ func TestClusterGrowsAndShrinksWhileItServes(t *testing.T) {
 		f.publishRange(c, 50*(i+1), 50*(i+2))
 	}
 	f.awaitStable()
-	f.must(f.runCommand((*placement.View).Remove, "a"))
+	f.must(f.runCommand((*placement.View).RemoveNode, "a"))
 	f.publishRange(c, 200, 250)
 	f.await("a is removed", func() bool { return len(f.brokers["b"].ClusterReport().Nodes) == 3 })
 	f.stop("a")
@@ -339,7 +339,7 @@ func (f *testCluster) useEverything(c *client.Client, round int) {
 func TestInvalidJoinsAreRejected(t *testing.T) {
 	f := newTestCluster(t, "a")
 	token := f.invite()
-	f.wantError(f.runCommand((*placement.View).Remove, "a"), "a holds the last replica", "add a node first")
+	f.wantError(f.runCommand((*placement.View).RemoveNode, "a"), "a holds the last replica", "add a node first")
 	m := &f.brokers["a"].membership
 	m.mu.Lock()
 	for _, v := range m.invitations {
@@ -352,8 +352,8 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 	f.awaitStable()
 	f.wantError(f.join("x", token), "used already, by b", "felix cluster invite")
 	f.wantError(f.join("x", f.writeTempFile("fxj_e30")), "holds no token")
-	f.wantError(f.runCommand((*placement.View).Drain, "b"), "b is one of the last 2", "add or undrain another node")
-	f.wantError(f.runCommand((*placement.View).Drain, "z"), `"z"`, "the nodes are a, b")
+	f.wantError(f.runCommand((*placement.View).DrainNode, "b"), "b is one of the last 2", "add or undrain another node")
+	f.wantError(f.runCommand((*placement.View).DrainNode, "z"), `"z"`, "the nodes are a, b")
 	f.wantError(f.brokers["b"].catalog.CreateStreamWithParents(f.ctx, shard.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "s", Durable: true, ReplicationFactor: 3,
 	}), "replication_factor", "2")
@@ -510,7 +510,7 @@ func TestRecoveryKeepsTheLongestLog(t *testing.T) {
 		f.publishRange(f.dial("a"), 20, 30)
 		f.await("b has it all", func() bool {
 			v := f.brokers["b"].membership.Node().View()
-			return v.Statuses[2].Replicas[0].Applied >= f.brokers["a"].catalog.Lane(v.Lane(0)).Log().CommitIndexOffCore()
+			return v.NodeStatuses[2].Replicas[0].AppliedIndex >= f.brokers["a"].catalog.Lane(v.Lane(0)).Log().CommitIndexOffCore()
 		})
 		f.stop(names...)
 		f.config("a").DataDir = image

@@ -127,7 +127,7 @@ func TestJSONFormatsMatchGoldenFiles(t *testing.T) {
 }
 
 func TestJoinTokenMatchesGoldenFile(t *testing.T) {
-	want := peer.JoinToken{Addr: "a:5100", Ticket: "TICKET", Secret: []byte("secret"), AuthorityFingerprint: "ca"}
+	want := peer.JoinToken{Addr: "a:5100", InvitationID: "TICKET", Secret: []byte("secret"), AuthorityFingerprint: "ca"}
 	checkGolden(t, "join_token.txt", []byte(encodeJoinToken(want)+"\n"))
 	if got, err := readJoinToken("testdata/join_token.txt"); err != nil || !reflect.DeepEqual(*got, want) {
 		t.Errorf("decoded %+v (%v), want %+v", got, err, want)

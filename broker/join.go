@@ -58,7 +58,7 @@ const (
 // peer's state.
 type joinRequest struct {
 	Node    *placement.Node `json:"node,omitempty"`
-	Version int             `json:"version"` // the sender's cluster.Version
+	Version int             `json:"version"` // the sender's cluster.ProtocolVersion
 }
 
 // A joinResponse is the response to a joinRequest. Identity and Catalog are set if the node was
@@ -120,7 +120,7 @@ func (m *membership) Invite(autoAccept bool) (created api.Invitation, err error)
 	v := &invitation{created, []byte(rand.Text()), autoAccept}
 	m.invitations[v.ID] = v
 	created.Token = encodeJoinToken(peer.JoinToken{
-		Addr: v.Addr, Ticket: v.ID, Secret: v.secret, AuthorityFingerprint: v.CAFingerprint,
+		Addr: v.Addr, InvitationID: v.ID, Secret: v.secret, AuthorityFingerprint: v.CAFingerprint,
 	})
 	return created, nil
 }
@@ -243,7 +243,7 @@ func (h *joinHandler) OnAuthFailure(remoteAddr string, body []byte) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	v := n.View()
-	for id := range v.Unreachable {
+	for id := range v.UnreachableFor {
 		if old := v.Node(id); old.Name == request.Node.Name || old.Addr == request.Node.Addr {
 			// If the lookup fails, the member is only reported as unreachable.
 			hosts, _ := net.DefaultResolver.LookupHost(ctx, stripPort(old.Addr))
@@ -291,8 +291,8 @@ func (h *joinHandler) admitNode(
 		return fmt.Errorf("%w: the new broker: %w", placement.ErrRejected, err)
 	}
 	ctx = catalog.WithActor(ctx, catalog.Actor{Time: h.broker.config.Now().UTC(), RemoteAddr: remoteAddr})
-	if _, err := n.Execute(ctx, false, func(v *placement.View) (*placement.Step, error) {
-		return v.Admit(*request.Node)
+	if _, err := n.ExecuteCommand(ctx, false, func(v *placement.View) (*placement.Step, error) {
+		return v.AdmitNode(*request.Node)
 	}); err != nil {
 		return err
 	}
@@ -443,7 +443,7 @@ func readJoinToken(file string) (token *peer.JoinToken, err error) {
 	}
 	text, ok := bytes.CutPrefix(bytes.TrimSpace(text), []byte(joinTokenPrefix))
 	text, err = base64.RawURLEncoding.AppendDecode(nil, text)
-	if !ok || err != nil || json.Unmarshal(text, &token) != nil || token == nil || token.Ticket == "" ||
+	if !ok || err != nil || json.Unmarshal(text, &token) != nil || token == nil || token.InvitationID == "" ||
 		token.AuthorityFingerprint == "" {
 		return nil, fmt.Errorf("join is %q, which holds no token; give the file that `felix cluster invite` has written",
 			file)
@@ -460,7 +460,7 @@ func (m *membership) requestJoin(ctx context.Context, token peer.JoinToken) (res
 			"to start a cluster with its data", token.Addr, m.broker.dir.Path())
 	}
 	response = new(joinResponse)
-	_, err = m.mesh.Join(ctx, token, joinRequest{new(m.nodeRecord()), cluster.Version}, response)
+	_, err = m.mesh.Join(ctx, token, joinRequest{new(m.nodeRecord()), cluster.ProtocolVersion}, response)
 	switch {
 	case errors.Is(err, peer.ErrJoinRejected):
 		return nil, "", fmt.Errorf("join the cluster at %s: %w", token.Addr, err)

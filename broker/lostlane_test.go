@@ -151,14 +151,14 @@ func TestLostLane(t *testing.T) {
 		t.Errorf("a read of what is lost: %v", err)
 	}
 	lastOld := next[gone]
-	next[gone] = record.GenerationOffsets
+	next[gone] = record.OffsetsPerGeneration
 	publish(b)
 	for records := 0; records < shards; {
 		m, err := sub.Next(ctx)
 		var gap *client.GapError
 		switch {
 		case errors.As(err, &gap):
-			if !gap.LostLog() || gap.Shard != gone || gap.From != lastOld || gap.To != record.GenerationOffsets {
+			if !gap.LostLog() || gap.Shard != gone || gap.From != lastOld || gap.To != record.OffsetsPerGeneration {
 				t.Errorf("%+v", gap)
 			}
 			lastOld = 0
@@ -202,7 +202,7 @@ func TestLostLane(t *testing.T) {
 	rejected(second, "is not empty")
 	remove(segments[1])
 	restart(start(second))
-	next[gone] = 2 * record.GenerationOffsets
+	next[gone] = 2 * record.OffsetsPerGeneration
 
 	// A rebuilt catalog still knows how often a lane was lost.
 	remove(journal)
@@ -217,7 +217,7 @@ func TestLostLane(t *testing.T) {
 	rejected(third, "lane 1 is missing")
 	fourth := rejected(third, "lane 1 is missing")
 	b = start(third + ", " + fourth)
-	next[gone], next[1-gone] = 3*record.GenerationOffsets, record.GenerationOffsets
+	next[gone], next[1-gone] = 3*record.OffsetsPerGeneration, record.OffsetsPerGeneration
 	publish(b)
 	restart(b)
 	log, err = wal.Inspect(nil, lane)

@@ -245,8 +245,8 @@ func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
 		return nil
 	}
 	err := m.loadIdentity()
-	if err == nil && m.identity.ClusterID != layout.ID {
-		err = fmt.Errorf("it belongs to cluster %s, but the catalog belongs to %s", m.identity.ClusterID, layout.ID)
+	if err == nil && m.identity.ClusterID != layout.ClusterID {
+		err = fmt.Errorf("it belongs to cluster %s, but the catalog belongs to %s", m.identity.ClusterID, layout.ClusterID)
 	}
 	self := layout.Node(m.identity.NodeID)
 	if err != nil || self == nil {
@@ -255,7 +255,7 @@ func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
 	if b.dir.IsNodeRemoved() {
 		return fmt.Errorf("%s records that node %s %w", b.dir.MetaPath(datadir.RemovedMarkerFile), self.Name, peer.ErrRemoved)
 	}
-	if err := cluster.CheckVersion(layout, cluster.Version); err != nil {
+	if err := cluster.CheckVersion(layout, cluster.ProtocolVersion); err != nil {
 		return fmt.Errorf("this felix cannot use %s: %w", b.dir.Path(), err)
 	}
 	if name := b.config.Cluster.Name; name != "" && name != self.Name {
@@ -266,7 +266,7 @@ func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
 		token.AuthorityFingerprint != peer.Fingerprint(m.identity.CACert) {
 		return fmt.Errorf("%s belongs to node %s of cluster %s, but the token in %s is for another cluster; "+
 			"join with an empty data directory, or remove the token",
-			b.dir.Path(), self.Name, layout.ID, b.config.Cluster.Join)
+			b.dir.Path(), self.Name, layout.ClusterID, b.config.Cluster.Join)
 	}
 	b.identity.Name = self.Name
 	m.isMember.Store(true)
@@ -278,7 +278,7 @@ func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
 		return m.metaFileError(datadir.NodeKeyFile, fmt.Errorf("its fingerprint is %s, but the catalog lists node %s with %s",
 			key, self.Name, self.KeyFingerprint))
 	}
-	return errors.Join(m.issueCertificate(), b.keyring.ImportEncryptedSecrets(m.identity.Secret, layout.Secrets))
+	return errors.Join(m.issueCertificate(), b.keyring.ImportEncryptedSecrets(m.identity.Secret, layout.TokenSecrets))
 }
 
 // bootstrap creates a new cluster with this running broker as its first node. The caller holds mu.
@@ -303,7 +303,7 @@ func (m *membership) bootstrap() (err error) {
 	}
 	n := m.newNode()
 	if err := b.keyring.BootstrapCluster(m.identity.Secret, func(sealed []byte) error {
-		return b.catalog.BootstrapCluster(m.identity.ClusterID, cluster.Version, m.nodeRecord(), sealed)
+		return b.catalog.BootstrapCluster(m.identity.ClusterID, cluster.ProtocolVersion, m.nodeRecord(), sealed)
 	}); err != nil {
 		return err
 	}
@@ -319,9 +319,9 @@ func (m *membership) newNode() *cluster.Node {
 	return cluster.New(cluster.Config{
 		Self:               m.identity.NodeID,
 		ProcessID:          binary.LittleEndian.Uint64(process[:]),
-		Version:            cluster.Version,
+		ProtocolVersion:    cluster.ProtocolVersion,
 		Addr:               m.advertisedPeerAddr,
-		Seeds:              c.Cluster.peerAddrs(),
+		SeedAddrs:          c.Cluster.peerAddrs(),
 		Zone:               c.Cluster.Zone,
 		Hosts:              b.shardHosts,
 		Catalog:            b.catalog,
@@ -533,7 +533,7 @@ func (m *membership) transferLeadership(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, leadershipTransferTimeout)
 		defer cancel()
 		n.TransferLeadership(ctx)
-		if len(n.Brokers()) > 0 {
+		if len(n.ClientEndpoints()) > 0 {
 			select {
 			case <-time.After(drainForwardingPeriod):
 			case <-ctx.Done():

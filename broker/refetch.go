@@ -41,7 +41,7 @@ const (
 // A catalogRequest asks a peer for a snapshot of its catalog.
 type catalogRequest struct {
 	NodeID      cluster.NodeID `json:"member"`
-	Version     int            `json:"version"`      // the member's cluster.Version
+	Version     int            `json:"version"`      // the member's cluster.ProtocolVersion
 	MinRevision uint64         `json:"min_revision"` // 0 if the member does not know its last revision
 }
 
@@ -193,9 +193,9 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 func (m *membership) fetchCatalogFromAnyPeer(
 	ctx context.Context, addrs []string, minRevision uint64,
 ) (state *catalog.State, waitReason string, err error) {
-	request := catalogRequest{NodeID: m.identity.NodeID, Version: cluster.Version, MinRevision: minRevision}
+	request := catalogRequest{NodeID: m.identity.NodeID, Version: cluster.ProtocolVersion, MinRevision: minRevision}
 	token := peer.JoinToken{
-		Ticket:               catalogRefetchTicket,
+		InvitationID:         catalogRefetchTicket,
 		Secret:               m.identity.CatalogRefetchSecret(),
 		AuthorityFingerprint: peer.Fingerprint(m.identity.CACert),
 	}

@@ -98,7 +98,7 @@ func TestRemovedMemberCannotRefetchTheCatalog(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c", "d")
 	id := f.brokers["d"].membership.identity.NodeID
 	f.stop("d")
-	f.must(f.runCommand((*placement.View).Remove, "d"))
+	f.must(f.runCommand((*placement.View).RemoveNode, "d"))
 	f.await("every broker knows that d is removed", func() bool {
 		for _, b := range f.brokers {
 			if b.catalog.Layout().Node(id).State != placement.Removed {

@@ -69,7 +69,7 @@ func (h *groupDelivery) nextClaim(stream string) Claim {
 	}}
 	m.Data, e.Records = record.Next(e.Records[8:])
 	if e.Flags.Has(wire.FlagEventAttributes) {
-		m.Key, m.Headers, m.Data = record.Split(m.Data)
+		m.Key, m.Headers, m.Data = record.SplitAttributes(m.Data)
 	}
 	e.BaseOffset++
 	e.Count--

@@ -181,7 +181,7 @@ func (e *GapError) Error() string {
 // LostLog reports whether the gap exists because the broker lost the shard's log and an operator
 // accepted the loss. In that case the number of missed records is unknown, and To is far beyond the
 // last record that existed.
-func (e *GapError) LostLog() bool { return record.LostBetween(e.From, e.To) }
+func (e *GapError) LostLog() bool { return record.CrossesGeneration(e.From, e.To) }
 
 // A CursorError reports that a subscription or read cannot start at the requested offset. Start at
 // Available instead, or at the earliest or latest record.
@@ -211,7 +211,7 @@ func (e *CursorError) Error() string {
 
 // LostLog reports whether Requested is unavailable because the broker lost the shard's log.
 func (e *CursorError) LostLog() bool {
-	return !e.InFuture && record.LostBetween(e.Requested, e.Available)
+	return !e.InFuture && record.CrossesGeneration(e.Requested, e.Available)
 }
 
 // invalidf returns an ErrInvalid error for a request that the client rejects without sending it.

@@ -556,7 +556,7 @@ func (p *fakePublisher) binary(flags wire.Flags, body []byte) bool {
 		records := f.Records
 		f.Records = nil
 		for r := range record.All(records) {
-			_, _, payload := record.Split(r)
+			_, _, payload := record.SplitAttributes(r)
 			f.Records = record.Append(f.Records, payload)
 		}
 	}

@@ -57,7 +57,7 @@ func checkFrame(t testing.TB, f *Frame) {
 	offset := e.BaseOffset
 	for payload := range record.All(e.Records) {
 		if f.HasAttributes() {
-			_, _, payload = record.Split(payload)
+			_, _, payload = record.SplitAttributes(payload)
 		}
 		if want := payloadAt(offset); string(payload) != string(want) {
 			t.Fatalf("record %d is %q, want %q", offset, payload, want)

@@ -53,7 +53,7 @@ type Frame struct {
 // Bytes returns the encoded frame, including its header. The slice is valid until Release.
 func (f *Frame) Bytes() []byte { return f.slab.buf[f.bufStart:f.bufEnd:f.bufEnd] }
 
-// HasAttributes reports whether every record starts with its attributes (see record.Split).
+// HasAttributes reports whether every record starts with its attributes (see record.SplitAttributes).
 func (f *Frame) HasAttributes() bool { return f.flags()&wire.FlagEventAttributes != 0 }
 
 func (f *Frame) flags() wire.Flags {

@@ -36,10 +36,10 @@ const (
 var policyNames = []string{"drop_new", "drop_old", "block", "catch_up"}
 
 // String returns the policy's name as it is stored in the catalog.
-func (p Policy) String() string { return record.NameOf(policyNames, p) }
+func (p Policy) String() string { return record.EnumName(policyNames, p) }
 
 // ParsePolicy is the inverse of Policy.String. It reports whether the name is valid.
-func ParsePolicy(name string) (Policy, bool) { return record.ParseName[Policy](policyNames, name) }
+func ParsePolicy(name string) (Policy, bool) { return record.ParseEnum[Policy](policyNames, name) }
 
 // State is the delivery state of a subscription.
 type State uint32
@@ -55,7 +55,7 @@ const (
 var stateNames = []string{"joining", "live", "catching_up", "blocked", "ended"}
 
 // String returns the state's name as it appears in the REST API.
-func (s State) String() string { return record.NameOf(stateNames, s) }
+func (s State) String() string { return record.EnumName(stateNames, s) }
 
 // An EndReason is the reason why a subscription ended.
 type EndReason uint32
@@ -72,7 +72,7 @@ const (
 var reasonNames = []string{"not_ended", "deleted", "unsubscribed", "failed", "lagged", "moved"}
 
 // String returns the reason's name as it appears in the log.
-func (r EndReason) String() string { return record.NameOf(reasonNames, r) }
+func (r EndReason) String() string { return record.EnumName(reasonNames, r) }
 
 // A Subscription is a cursor on one shard with a bounded queue of frames. The shard's loop fills
 // the queue, and one writer goroutine drains it. Set the exported fields before Topic.Subscribe and

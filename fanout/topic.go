@@ -55,7 +55,7 @@ var (
 
 // A CursorError reports a start offset that is outside the retained range.
 type CursorError struct {
-	Reason record.CursorReason `json:"reason"`
+	Reason record.CursorErrorReason `json:"reason"`
 	// Requested is the rejected offset. Available is the nearest valid offset: the oldest retained
 	// offset, or the tail if Requested is in the future.
 	Requested record.Offset `json:"requested"`

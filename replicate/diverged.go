@@ -38,9 +38,9 @@ func (r *Replica) checkDivergence(m *Message) error {
 	switch m.Type {
 	case raftpb.MsgHeartbeat:
 		ours, ok := r.log.entryID(m.Commit)
-		found = ok && m.hasCommitSum && m.Commit <= committed.Index && ours.Checksum != m.sum
+		found = ok && m.hasCommitChecksum && m.Commit <= committed.Index && ours.Checksum != m.baseChecksum
 	case raftpb.MsgApp:
-		found = conflicts(wal.EntryID{Index: m.Index, Term: wal.Term(m.LogTerm), Checksum: m.sum}, true) ||
+		found = conflicts(wal.EntryID{Index: m.Index, Term: wal.Term(m.LogTerm), Checksum: m.baseChecksum}, true) ||
 			slices.ContainsFunc(m.Entries, func(e raftpb.Entry) bool {
 				return conflicts(wal.EntryID{Index: e.Index, Term: wal.Term(e.Term)}, false)
 			})
@@ -49,7 +49,7 @@ func (r *Replica) checkDivergence(m *Message) error {
 		if err != nil {
 			return nil // ParseMessage has validated it
 		}
-		found = skipsEntry(snapshot.TermEnds, committed) ||
+		found = logLacksEntry(snapshot.TermEnds, committed) ||
 			slices.ContainsFunc(snapshot.TermEnds, func(id wal.EntryID) bool { return conflicts(id, true) })
 	}
 	if !found {
@@ -62,7 +62,7 @@ func (r *Replica) checkDivergence(m *Message) error {
 // logLacksEntry reports whether a log has moved on to a later term without containing the given
 // entry. The log is described by termEnds, the last entry of each of its recent terms, oldest
 // first.
-func skipsEntry(termEnds []wal.EntryID, id wal.EntryID) bool {
+func logLacksEntry(termEnds []wal.EntryID, id wal.EntryID) bool {
 	later := slices.IndexFunc(termEnds, func(end wal.EntryID) bool { return end.Term > id.Term })
 	return later > 0 && termEnds[later-1].Before(id)
 }

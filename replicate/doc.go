@@ -21,11 +21,11 @@
 //
 // # The path of an entry
 //
-//	leader     Lane.TakeProposal -> Raft -> Lane.Store ------------------> synced ---+
+//	leader  TakeProposal -> Raft -> Lane.Store ------------------> synced ---+
 //	                          +---> Send                                     +-> committed -> OnEntry
 //	follower                        Step -> Lane.Store -> synced -> Send ----+
 //
-// The leader seals the next commit group when its own disk is idle, and has at most wal.MaxProposedGroups
+// The leader proposes the next commit group when its own disk is idle, and has at most wal.MaxProposedGroups
 // groups in flight. Raft sees only the entries in memory. A follower that needs older entries
 // receives a wal.Snapshot, which describes the shards but holds no records. The follower resumes
 // replication from the snapshot at once, while broker/internal/cluster backfills the records. It
@@ -55,7 +55,7 @@
 //	entry headers  for each entry: term, flags (1 membership change), data length
 //	payload        the data of each entry, or an encoded wal.Snapshot
 //
-// The types are those of raftpb.MessageType, plus 64 (tail request) and 65 (tail response). A
+// The types are those of raftpb.MessageType, plus 64 and 65 (log end request and response). A
 // membership entry is a protobuf raftpb.ConfChangeV2 whose Context is the resulting Members as JSON.
 // The files in testdata pin both formats, which belong to peer protocol version 4.
 //

@@ -14,7 +14,7 @@ import (
 // is known. It also does nothing while a disk write is pending, because that write may be this
 // replica's vote in a running election. Call Work afterwards.
 func (r *Replica) Campaign() {
-	if r.Err() == nil && r.raft.BasicStatus().Lead == raft.None && len(r.writes) == 0 {
+	if r.Err() == nil && r.raft.BasicStatus().Lead == raft.None && len(r.pendingWrites) == 0 {
 		_ = r.raft.Campaign() // never fails
 	}
 }
@@ -23,7 +23,7 @@ func (r *Replica) Campaign() {
 // grant votes before the election timeout. It returns the remaining voters. Call Work afterwards.
 func (r *Replica) ForgetLeader() []uint64 {
 	_ = r.raft.ForgetLeader() // never fails
-	return without(r.members.Voters, []uint64{r.softState.Lead})
+	return subtractIDs(r.members.Voters, []uint64{r.softState.Lead})
 }
 
 // Leader returns the ID of the leader as known to this replica, or 0 if it knows of no leader.
@@ -59,4 +59,4 @@ func (r *Replica) StartReadIndex() uint64 {
 
 // ConfirmedReadRequest returns the highest request number from StartReadIndex that a quorum has
 // confirmed.
-func (r *Replica) ConfirmedReadIndex() uint64 { return r.confirmedReadRequest }
+func (r *Replica) ConfirmedReadRequest() uint64 { return r.confirmedReadRequest }

@@ -12,49 +12,49 @@ import (
 // A logWindow holds the newest entries of a replica's log in memory, including entries that are not
 // yet durable. It is the only part of the log that Raft can read.
 type logWindow struct {
-	prev    wal.EntryID // the entry that precedes entries[0]
-	entries []raftpb.Entry
-	sums    []uint32 // chained checksum of each element of entries
-	bytes   int      // total size of the entries' Data
+	baseEntry wal.EntryID // the entry that precedes entries[0]
+	entries   []raftpb.Entry
+	checksums []uint32 // chained checksum of each element of entries
+	dataBytes int      // total size of the entries' Data
 }
 
-func (w *logWindow) lastIndex() uint64 { return w.prev.Index + uint64(len(w.entries)) }
+func (w *logWindow) lastIndex() uint64 { return w.baseEntry.Index + uint64(len(w.entries)) }
 
 // entryID returns the index, term and checksum of the entry at index, which may be w.prev. ok is
 // false if index is outside the window.
 func (w *logWindow) entryID(index uint64) (id wal.EntryID, ok bool) {
-	if index <= w.prev.Index || index > w.lastIndex() {
-		return w.prev, index == w.prev.Index
+	if index <= w.baseEntry.Index || index > w.lastIndex() {
+		return w.baseEntry, index == w.baseEntry.Index
 	}
-	i := index - w.prev.Index - 1
-	return wal.EntryID{Index: index, Term: wal.Term(w.entries[i].Term), Checksum: w.sums[i]}, true
+	i := index - w.baseEntry.Index - 1
+	return wal.EntryID{Index: index, Term: wal.Term(w.entries[i].Term), Checksum: w.checksums[i]}, true
 }
 
 // append adds e to the window. It first removes any entries at or after e.Index.
 func (w *logWindow) append(e raftpb.Entry) {
-	if n := e.Index - w.prev.Index - 1; e.Index <= w.lastIndex() {
+	if n := e.Index - w.baseEntry.Index - 1; e.Index <= w.lastIndex() {
 		for _, removed := range w.entries[n:] {
-			w.bytes -= len(removed.Data)
+			w.dataBytes -= len(removed.Data)
 		}
 		// Raft may still reference the removed entries, so their array must not be overwritten.
 		w.entries = slices.Clone(w.entries[:n])
-		w.sums = w.sums[:n]
+		w.checksums = w.checksums[:n]
 	}
 	prev, _ := w.entryID(e.Index - 1)
 	stored := toWALEntry(&e)
 	w.entries = append(w.entries, e)
-	w.sums = append(w.sums, stored.ID(prev.Checksum).Checksum)
-	w.bytes += len(e.Data)
+	w.checksums = append(w.checksums, stored.ID(prev.Checksum).Checksum)
+	w.dataBytes += len(e.Data)
 }
 
 // compact drops the oldest entries until the window is within both limits, but drops no entry
 // after index upTo.
 func (w *logWindow) compact(upTo uint64, maxEntries, maxBytes int) {
-	for w.prev.Index < upTo && (len(w.entries) > maxEntries || w.bytes > maxBytes) {
-		w.prev, _ = w.entryID(w.prev.Index + 1)
-		w.bytes -= len(w.entries[0].Data)
+	for w.baseEntry.Index < upTo && (len(w.entries) > maxEntries || w.dataBytes > maxBytes) {
+		w.baseEntry, _ = w.entryID(w.baseEntry.Index + 1)
+		w.dataBytes -= len(w.entries[0].Data)
 		w.entries[0].Data = nil
-		w.entries, w.sums = w.entries[1:], w.sums[1:]
+		w.entries, w.checksums = w.entries[1:], w.checksums[1:]
 	}
 }
 
@@ -77,7 +77,7 @@ func (s *raftStorage) InitialState() (raftpb.HardState, raftpb.ConfState, error)
 	return s.hardState, s.members.confState(), nil
 }
 
-func (s *raftStorage) FirstIndex() (uint64, error) { return s.log.prev.Index + 1, nil }
+func (s *raftStorage) FirstIndex() (uint64, error) { return s.log.baseEntry.Index + 1, nil }
 func (s *raftStorage) LastIndex() (uint64, error)  { return s.log.lastIndex(), nil }
 
 func (s *raftStorage) Term(index uint64) (uint64, error) {
@@ -91,7 +91,7 @@ func (s *raftStorage) Term(index uint64) (uint64, error) {
 }
 
 func (s *raftStorage) Entries(from, to, maxBytes uint64) ([]raftpb.Entry, error) {
-	first := s.log.prev.Index + 1
+	first := s.log.baseEntry.Index + 1
 	if from < first {
 		return nil, raft.ErrCompacted
 	}
@@ -109,7 +109,7 @@ func (s *raftStorage) Entries(from, to, maxBytes uint64) ([]raftpb.Entry, error)
 // Snapshot returns the lane's current snapshot. The snapshot is temporarily unavailable until it
 // covers all compacted entries and the latest membership change.
 func (s *raftStorage) Snapshot() (raftpb.Snapshot, error) {
-	if !s.lane.PollApplied(max(s.log.prev.Index, s.membersIndex)) {
+	if !s.lane.PollApplied(max(s.log.baseEntry.Index, s.membersIndex)) {
 		return raftpb.Snapshot{}, raft.ErrSnapshotTemporarilyUnavailable
 	}
 	snapshot := s.lane.SnapshotOffCore()

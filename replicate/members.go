@@ -15,43 +15,43 @@ type Members struct {
 	// towards which this one is a step.
 	Revision uint64   `json:"revision"`
 	Voters   []uint64 `json:"voters"`
-	// Outgoing holds the previous voters during joint consensus, in which both Voters and Outgoing
+	// OutgoingVoters holds the previous voters during joint consensus, in which both Voters and OutgoingVoters
 	// must reach a quorum. It is empty otherwise.
-	Outgoing []uint64 `json:"outgoing,omitempty"`
-	Learners []uint64 `json:"learners,omitempty"`
+	OutgoingVoters []uint64 `json:"outgoing,omitempty"`
+	Learners       []uint64 `json:"learners,omitempty"`
 }
 
 // Equal reports whether m and o have the same revision and the same replicas in each role.
 func (m Members) Equal(o Members) bool {
 	return m.Revision == o.Revision && slices.Equal(m.Voters, o.Voters) &&
-		slices.Equal(m.Outgoing, o.Outgoing) && slices.Equal(m.Learners, o.Learners)
+		slices.Equal(m.OutgoingVoters, o.OutgoingVoters) && slices.Equal(m.Learners, o.Learners)
 }
 
 // All returns the IDs of all voters, outgoing voters and learners, sorted and without duplicates.
 func (m Members) All() []uint64 {
-	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.Voters, m.Outgoing, m.Learners))))
+	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(m.Voters, m.OutgoingVoters, m.Learners))))
 }
 
 // IsSoleVoter reports whether the given replica is the only voter, and so forms a quorum by itself.
 func (m Members) IsSoleVoter(id uint64) bool {
-	return len(m.Voters) == 1 && m.Voters[0] == id && len(m.Outgoing) == 0
+	return len(m.Voters) == 1 && m.Voters[0] == id && len(m.OutgoingVoters) == 0
 }
 
 // confState converts m to Raft's representation. An outgoing voter that is being demoted counts as
 // a learner only after joint consensus ends.
 func (m Members) confState() raftpb.ConfState {
-	learners := without(m.Learners, m.Outgoing)
+	learners := subtractIDs(m.Learners, m.OutgoingVoters)
 	return raftpb.ConfState{
 		Voters:         m.Voters,
-		VotersOutgoing: m.Outgoing,
+		VotersOutgoing: m.OutgoingVoters,
 		Learners:       learners,
-		LearnersNext:   without(m.Learners, learners),
+		LearnersNext:   subtractIDs(m.Learners, learners),
 	}
 }
 
 // subtractIDs returns the IDs of the first list that are not in the second list, in their original
 // order.
-func without(all, others []uint64) (rest []uint64) {
+func subtractIDs(all, others []uint64) (rest []uint64) {
 	for _, id := range all {
 		if !slices.Contains(others, id) {
 			rest = append(rest, id)
@@ -101,49 +101,49 @@ func parseConfChange(b []byte) (m Members, change raftpb.ConfChangeV2, err error
 // Learners are added and removed one at a time, and every new replica starts as a learner. The
 // voters change in a single step of joint consensus, once isCaughtUp is true for every new voter
 // and for a quorum of the desired voters.
-func (m Members) nextChange(want Members, isCaughtUp func(id uint64) bool) *raftpb.ConfChangeV2 {
-	if len(m.Outgoing) > 0 { // leave joint consensus
-		m.Outgoing = nil
+func (m Members) nextChange(desired Members, isCaughtUp func(id uint64) bool) *raftpb.ConfChangeV2 {
+	if len(m.OutgoingVoters) > 0 { // leave joint consensus
+		m.OutgoingVoters = nil
 		return m.confChange(raftpb.ConfChangeTransitionAuto)
 	}
-	if want.Revision < m.Revision || len(want.Voters) == 0 || m.Equal(want) {
+	if desired.Revision < m.Revision || len(desired.Voters) == 0 || m.Equal(desired) {
 		return nil
 	}
 	next := m
-	next.Revision = want.Revision
+	next.Revision = desired.Revision
 	singleChange := func(kind raftpb.ConfChangeType, id uint64) *raftpb.ConfChangeV2 {
 		return next.confChange(raftpb.ConfChangeTransitionAuto, raftpb.ConfChangeSingle{Type: kind, NodeID: id})
 	}
-	if removed := without(m.Learners, want.All()); len(removed) > 0 {
-		next.Learners = without(m.Learners, removed[:1])
+	if removed := subtractIDs(m.Learners, desired.All()); len(removed) > 0 {
+		next.Learners = subtractIDs(m.Learners, removed[:1])
 		return singleChange(raftpb.ConfChangeRemoveNode, removed[0])
 	}
-	if added := without(want.All(), m.All()); len(added) > 0 {
+	if added := subtractIDs(desired.All(), m.All()); len(added) > 0 {
 		next.Learners = Members{Voters: added[:1], Learners: m.Learners}.All()
 		return singleChange(raftpb.ConfChangeAddLearnerNode, added[0])
 	}
-	if slices.Equal(m.Voters, want.Voters) {
+	if slices.Equal(m.Voters, desired.Voters) {
 		// updates only the revision
 		return singleChange(raftpb.ConfChangeUpdateNode, m.Voters[0])
 	}
 
 	var steps []raftpb.ConfChangeSingle
-	for _, id := range without(want.Voters, m.Voters) {
+	for _, id := range subtractIDs(desired.Voters, m.Voters) {
 		if !isCaughtUp(id) {
 			return nil
 		}
 		steps = append(steps, raftpb.ConfChangeSingle{Type: raftpb.ConfChangeAddNode, NodeID: id})
 	}
-	if 2*len(slices.DeleteFunc(slices.Clone(want.Voters), isCaughtUp)) >= len(want.Voters) {
+	if 2*len(slices.DeleteFunc(slices.Clone(desired.Voters), isCaughtUp)) >= len(desired.Voters) {
 		return nil // the new voters could not reach a quorum
 	}
-	for _, id := range without(m.Voters, want.Voters) {
+	for _, id := range subtractIDs(m.Voters, desired.Voters) {
 		kind := raftpb.ConfChangeRemoveNode
-		if slices.Contains(want.Learners, id) {
+		if slices.Contains(desired.Learners, id) {
 			kind = raftpb.ConfChangeAddLearnerNode
 		}
 		steps = append(steps, raftpb.ConfChangeSingle{Type: kind, NodeID: id})
 	}
-	want.Outgoing = m.Voters
-	return want.confChange(raftpb.ConfChangeTransitionJointExplicit, steps...)
+	desired.OutgoingVoters = m.Voters
+	return desired.confChange(raftpb.ConfChangeTransitionJointExplicit, steps...)
 }

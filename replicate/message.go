@@ -19,23 +19,23 @@ type Message struct {
 	raftpb.Message
 	// baseChecksum is the checksum of the sender's entry at Index. In a heartbeat it is the
 	// checksum of the entry at Commit, and is valid only if hasCommitChecksum is set.
-	sum uint32
-	// lastSum is the checksum of the last element of Entries.
-	lastSum      uint32
-	hasCommitSum bool
+	baseChecksum uint32
+	// lastEntryChecksum is the checksum of the last element of Entries.
+	lastEntryChecksum uint32
+	hasCommitChecksum bool
 }
 
 // Append encodes m without copying its payloads. It appends the header to head, and the data of the
 // entries or the snapshot to parts. ParseMessage decodes the concatenation of head and parts. The
 // package documentation describes the format.
 func (m *Message) Append(head []byte, parts [][]byte) ([]byte, [][]byte) {
-	head = record.AppendNumbers(head,
+	head = record.AppendUvarints(head,
 		uint64(m.Type), m.To, m.From, m.Term, m.LogTerm, m.Index, m.Commit, m.RejectHint,
-		record.Flags(m.Reject, m.hasCommitSum), uint64(m.sum), uint64(m.lastSum))
-	head = record.AppendNumbers(record.AppendBytes(head, m.Context), uint64(len(m.Entries)))
+		record.PackFlags(m.Reject, m.hasCommitChecksum), uint64(m.baseChecksum), uint64(m.lastEntryChecksum))
+	head = record.AppendUvarints(record.AppendBytes(head, m.Context), uint64(len(m.Entries)))
 	for i := range m.Entries {
 		e := &m.Entries[i]
-		head = record.AppendNumbers(head, e.Term, record.Flags(e.Type != raftpb.EntryNormal), uint64(len(e.Data)))
+		head = record.AppendUvarints(head, e.Term, record.PackFlags(e.Type != raftpb.EntryNormal), uint64(len(e.Data)))
 		parts = append(parts, e.Data)
 	}
 	if m.Snapshot != nil {
@@ -49,29 +49,29 @@ var errMalformedMessage = errors.New("replicate: Raft message is malformed or fa
 // ParseMessage decodes b into m and verifies the checksums of all entries. m refers to b
 // afterwards, so the caller must not reuse b. It may be called from any goroutine.
 func ParseMessage(b []byte, m *Message) error {
-	f := record.NewFields(b)
+	f := record.NewDecoder(b)
 	*m = Message{Message: raftpb.Message{
-		Type: raftpb.MessageType(f.Number()), To: f.Number(), From: f.Number(), Term: f.Number(), LogTerm: f.Number(),
-		Index: f.Number(), Commit: f.Number(), RejectHint: f.Number(),
+		Type: raftpb.MessageType(f.Uvarint()), To: f.Uvarint(), From: f.Uvarint(), Term: f.Uvarint(), LogTerm: f.Uvarint(),
+		Index: f.Uvarint(), Commit: f.Uvarint(), RejectHint: f.Uvarint(),
 	}}
-	f.Flags(&m.Reject, &m.hasCommitSum)
-	m.sum = uint32(f.Number())
-	m.lastSum = uint32(f.Number())
+	f.UnpackFlags(&m.Reject, &m.hasCommitChecksum)
+	m.baseChecksum = uint32(f.Uvarint())
+	m.lastEntryChecksum = uint32(f.Uvarint())
 	m.Context = f.Bytes()
-	n := f.Count()
+	n := f.ListLen()
 	// The payloads follow the entry headers, so skip the headers now and read them again below.
 	entryHeaders := f
 	for range 3 * n {
-		f.Number()
+		f.Uvarint()
 	}
 	if m.Term == 0 || m.Type < 0 || raft.IsLocalMsg(m.Type) || !f.Done() && len(f.Rest()) == 0 {
 		return errMalformedMessage
 	}
-	rest, sum := f.Rest(), m.sum
+	rest, sum := f.Rest(), m.baseChecksum
 	for i := range uint64(n) {
-		e := wal.Entry{Index: m.Index + 1 + i, Term: wal.Term(entryHeaders.Number())}
-		entryHeaders.Flags(&e.IsConfChange)
-		size := entryHeaders.Number()
+		e := wal.Entry{Index: m.Index + 1 + i, Term: wal.Term(entryHeaders.Uvarint())}
+		entryHeaders.UnpackFlags(&e.IsConfChange)
+		size := entryHeaders.Uvarint()
 		if size > uint64(len(rest)) {
 			return errMalformedMessage
 		}
@@ -85,7 +85,7 @@ func ParseMessage(b []byte, m *Message) error {
 	if m.Type == raftpb.MsgSnap {
 		return m.parseSnapshot(rest)
 	}
-	if len(rest) > 0 || n > 0 && sum != m.lastSum {
+	if len(rest) > 0 || n > 0 && sum != m.lastEntryChecksum {
 		return errMalformedMessage
 	}
 	return nil

@@ -33,7 +33,7 @@ func newAppendMessage(t testing.TB) *Message {
 		t.Fatal(err)
 	}
 	e := wal.Entry{Index: 8, Term: 2, Data: lane.TakeProposal(true)}
-	m := &Message{sum: 5, lastSum: e.ID(5).Checksum}
+	m := &Message{baseChecksum: 5, lastEntryChecksum: e.ID(5).Checksum}
 	m.Message = raftpb.Message{Type: raftpb.MsgApp, Term: 2, Index: 7, Entries: []raftpb.Entry{toRaftEntry(e)}}
 	return m
 }
@@ -74,7 +74,7 @@ func FuzzParseMessage(f *testing.F) {
 }
 
 func TestMessageFormat(t *testing.T) {
-	members := Members{Revision: 7, Voters: []uint64{1, 2, 4}, Outgoing: []uint64{1, 2, 3}, Learners: []uint64{5}}
+	members := Members{Revision: 7, Voters: []uint64{1, 2, 4}, OutgoingVoters: []uint64{1, 2, 3}, Learners: []uint64{5}}
 	decoded, err := ParseMembers(checkGolden(t, "members.bin", members.Encode()))
 	if err != nil || !decoded.Equal(members) {
 		t.Errorf("members.bin decodes to %+v, %v", decoded, err)
@@ -82,18 +82,18 @@ func TestMessageFormat(t *testing.T) {
 
 	entry := wal.Entry{Index: 8, Term: 3, IsConfChange: true, Data: members.Encode()}
 	for name, m := range map[string]*Message{
-		"append.bin": {sum: 5, lastSum: entry.ID(5).Checksum, Message: raftpb.Message{
+		"append.bin": {baseChecksum: 5, lastEntryChecksum: entry.ID(5).Checksum, Message: raftpb.Message{
 			Type: raftpb.MsgApp, To: 2, From: 1, Term: 3, LogTerm: 2, Index: 7, Commit: 6,
 			Entries: []raftpb.Entry{toRaftEntry(entry)},
 		}},
-		"heartbeat.bin": {sum: 5, hasCommitSum: true, Message: raftpb.Message{
+		"heartbeat.bin": {baseChecksum: 5, hasCommitChecksum: true, Message: raftpb.Message{
 			Type: raftpb.MsgHeartbeat, To: 2, From: 1, Term: 3, Commit: 6, Reject: true,
 		}},
 		"append_rejected.bin": {Message: raftpb.Message{
 			Type: raftpb.MsgAppResp, To: 1, From: 2, Term: 3, Index: 7, Reject: true, RejectHint: 4,
 		}},
-		"tail_request.bin":  {Message: raftpb.Message{Type: msgTailRequest, Term: 1, Context: []byte("12345678")}},
-		"tail_response.bin": {Message: raftpb.Message{Type: msgTailResponse, Term: 1, LogTerm: 1, Index: 9}},
+		"tail_request.bin":  {Message: raftpb.Message{Type: msgLogEndRequest, Term: 1, Context: []byte("12345678")}},
+		"tail_response.bin": {Message: raftpb.Message{Type: msgLogEndResponse, Term: 1, LogTerm: 1, Index: 9}},
 	} {
 		golden := checkGolden(t, name, encode(m))
 		var parsed Message

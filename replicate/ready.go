@@ -27,7 +27,7 @@ type pendingWrite struct {
 func (r *Replica) Propose(term wal.Term) {
 	for !r.lane.AllCompleted() && r.LeaderTerm() == term &&
 		r.raft.BasicStatus().LeadTransferee == raft.None {
-		diskIdle := len(r.writes) == 0
+		diskIdle := len(r.pendingWrites) == 0
 		data := r.lane.TakeProposal(diskIdle)
 		if data == nil {
 			return
@@ -48,25 +48,25 @@ func (r *Replica) Work() (workDone int) {
 		return 0
 	}
 	synced := r.lane.TakeStoredWriteCount()
-	for _, w := range r.writes[:synced] {
+	for _, w := range r.pendingWrites[:synced] {
 		if w.Entry.Index != 0 {
 			r.storedIndex = w.Entry.Index
 		}
 		if w.Snapshot != nil {
 			r.pendingSnapshots--
 		}
-		r.onSynced(w.RaftWrite)
+		r.updateLastSynced(w.RaftWrite)
 		r.deliverResponses(w.responses)
 	}
-	r.writes = slices.Delete(r.writes, 0, synced)
-	r.submittedWrites -= synced
+	r.pendingWrites = slices.Delete(r.pendingWrites, 0, synced)
+	r.submittedWriteCount -= synced
 	if synced > 0 {
-		r.tryResolveUncertainty()
+		r.tryFinishTailRecovery()
 	}
 
 	workDone = synced
 	r.processReady()
-	for len(r.pendingApplies) > 0 && !r.machine.Paused() {
+	for len(r.pendingApplies) > 0 && !r.stateMachine.Paused() {
 		r.applyEntries(&r.pendingApplies[0])
 		r.pendingApplies = slices.Delete(r.pendingApplies, 0, 1)
 		workDone++
@@ -108,11 +108,11 @@ func (r *Replica) processReady() {
 		r.lane.Unreserve(r.reservedBytes)
 		r.reservedBytes = 0
 	}
-	for r.submittedWrites < len(r.writes) {
-		if err := r.lane.Store(r.writes[r.submittedWrites].RaftWrite); err != nil {
+	for r.submittedWriteCount < len(r.pendingWrites) {
+		if err := r.lane.Store(r.pendingWrites[r.submittedWriteCount].RaftWrite); err != nil {
 			break // the next call retries
 		}
-		r.submittedWrites++
+		r.submittedWriteCount++
 	}
 }
 
@@ -138,20 +138,20 @@ func (r *Replica) queueWrites(m *raftpb.Message) {
 	if voteChanged && m.Snapshot == nil && len(m.Entries) == 0 {
 		r.queueWrite(&wal.RaftWrite{})
 	}
-	switch n := len(r.writes); {
+	switch n := len(r.pendingWrites); {
 	case n == 0:
 		r.deliverResponses(m.Responses)
-	case r.writes[n-1].responses == nil:
-		r.writes[n-1].responses = m.Responses
+	case r.pendingWrites[n-1].responses == nil:
+		r.pendingWrites[n-1].responses = m.Responses
 	default:
-		r.writes[n-1].responses = append(r.writes[n-1].responses, m.Responses...)
+		r.pendingWrites[n-1].responses = append(r.pendingWrites[n-1].responses, m.Responses...)
 	}
 }
 
 // queueWrite adds the current term and vote to w and queues it.
 func (r *Replica) queueWrite(w *wal.RaftWrite) {
 	w.Term, w.Vote = wal.Term(r.hardState.Term), r.hardState.Vote
-	r.writes = append(r.writes, pendingWrite{RaftWrite: w})
+	r.pendingWrites = append(r.pendingWrites, pendingWrite{RaftWrite: w})
 }
 
 // installSnapshot resets the in-memory log and the configuration to those of an encoded snapshot.
@@ -162,11 +162,11 @@ func (r *Replica) installSnapshot(snapshot []byte) {
 		r.deliverResponses(r.pendingApplies[i].Responses)
 	}
 	r.pendingApplies = nil
-	r.log = logWindow{prev: last}
+	r.log = logWindow{baseEntry: last}
 	r.members = members
 	r.storedIndex, r.appliedIndex = last.Index, last.Index
 	r.pendingSnapshots++
-	r.machine.OnSnapshot()
+	r.stateMachine.OnSnapshot()
 }
 
 // deliverResponses sends the responses that are addressed to other replicas, and passes the
@@ -186,7 +186,7 @@ func (r *Replica) send(m *raftpb.Message) {
 	if r.mustAbstain(m) {
 		return
 	}
-	r.outgoing = Message{Message: *m}
+	r.scratchMessage = Message{Message: *m}
 	switch m.Type {
 	case raftpb.MsgApp:
 		if m.Term != r.hardState.Term || r.isRedundantAppend(m) {
@@ -194,16 +194,16 @@ func (r *Replica) send(m *raftpb.Message) {
 		}
 		prev, _ := r.log.entryID(m.Index)
 		last, _ := r.log.entryID(m.Index + uint64(len(m.Entries)))
-		r.outgoing.sum, r.outgoing.lastSum = prev.Checksum, last.Checksum
+		r.scratchMessage.baseChecksum, r.scratchMessage.lastEntryChecksum = prev.Checksum, last.Checksum
 	case raftpb.MsgHeartbeat:
 		committed, ok := r.log.entryID(m.Commit)
-		r.outgoing.sum, r.outgoing.hasCommitSum = committed.Checksum, ok
-		r.outgoing.Reject = r.ticksWithoutCommit >= stalledCommitTicks
+		r.scratchMessage.baseChecksum, r.scratchMessage.hasCommitChecksum = committed.Checksum, ok
+		r.scratchMessage.Reject = r.ticksWithoutCommit >= stalledCommitTicks
 	case raftpb.MsgSnap:
 		// Assume delivery. If the snapshot is lost, the follower rejects the next append.
 		defer r.raft.ReportSnapshot(m.To, raft.SnapshotFinish)
 	}
-	if !r.machine.Send(&r.outgoing) {
+	if !r.stateMachine.Send(&r.scratchMessage) {
 		r.raft.ReportUnreachable(m.To)
 	}
 }
@@ -237,7 +237,7 @@ func (r *Replica) applyEntries(m *raftpb.Message) {
 		}
 		r.appliedIndex, r.appliedTerm = e.Index, e.Term
 		r.lane.SetCommitIndex(e.Index)
-		r.machine.OnEntry(wal.Term(e.Term), data)
+		r.stateMachine.OnEntry(wal.Term(e.Term), data)
 	}
 	r.deliverResponses(m.Responses)
 }

@@ -14,18 +14,18 @@ import (
 type DesiredState struct {
 	// Members is the desired configuration.
 	Members Members
-	// InSync lists the replicas that have every committed record. Only these replicas can become
+	// InSyncReplicas lists the replicas that have every committed record. Only these replicas can become
 	// voters or receive leadership.
-	InSync []uint64
-	// DiskFull lists the replicas that have no disk space for more entries.
-	DiskFull []uint64
+	InSyncReplicas []uint64
+	// DiskFullReplicas lists the replicas that have no disk space for more entries.
+	DiskFullReplicas []uint64
 	// Transferees lists the targets of a leadership transfer, in order of preference. It is empty
 	// if the current leader should stay.
 	Transferees []uint64
 	// RetiredLogEnds maps each lost or removed member to the last entry that remains of its log. A
 	// replica that is recovering a discarded log tail uses these values instead of waiting for
 	// those members to respond.
-	Retired map[uint64]wal.EntryID
+	RetiredLogEnds map[uint64]wal.EntryID
 }
 
 // Reconcile makes a leader take one step towards the desired state: a leadership transfer or a
@@ -35,10 +35,10 @@ type DesiredState struct {
 // A replica that is recovering a discarded log tail also uses the desired state, even as a
 // follower, to determine which peers it must hear from.
 func (r *Replica) Reconcile(desired DesiredState) {
-	if r.uncertain != nil && r.Err() == nil {
+	if r.tailRecovery != nil && r.Err() == nil {
 		retained := desired // keeps desired from escaping to the heap in the common case
-		r.uncertain.desired = &retained
-		r.tryResolveUncertainty()
+		r.tailRecovery.desired = &retained
+		r.tryFinishTailRecovery()
 	}
 	status := r.raft.BasicStatus()
 	if r.Err() != nil || status.RaftState != raft.StateLeader || status.LeadTransferee != raft.None {
@@ -52,7 +52,7 @@ func (r *Replica) Reconcile(desired DesiredState) {
 	// Force a snapshot on each lagging replica whose disk is full, by compacting the entry that it
 	// needs next. The snapshot carries the shards' start offsets, which let the replica free space
 	// without first storing the entries that do not fit.
-	for _, id := range desired.DiskFull {
+	for _, id := range desired.DiskFullReplicas {
 		if match := r.progressOf(id).Match; match < r.commitAtLastTick {
 			r.log.compact(min(match+1, r.appliedIndex), 0, 0)
 		}
@@ -72,13 +72,13 @@ func (r *Replica) Reconcile(desired DesiredState) {
 // by at most retainedEntries.
 func (r *Replica) isCaughtUp(id uint64, desired *DesiredState) bool {
 	p := r.progressOf(id)
-	return slices.Contains(desired.InSync, id) && p.State == tracker.StateReplicate &&
+	return slices.Contains(desired.InSyncReplicas, id) && p.State == tracker.StateReplicate &&
 		p.Match+retainedEntries >= r.appliedIndex
 }
 
 // hasPendingConfChange reports whether the log holds a membership change that is not yet applied.
 func (r *Replica) hasPendingConfChange() bool {
-	for i := r.appliedIndex - r.log.prev.Index; i < uint64(len(r.log.entries)); i++ {
+	for i := r.appliedIndex - r.log.baseEntry.Index; i < uint64(len(r.log.entries)); i++ {
 		if toWALEntry(&r.log.entries[i]).IsConfChange {
 			return true
 		}

@@ -64,11 +64,11 @@ type StateMachine interface {
 // A Replica is one member of a lane's Raft group. All its methods must be called on the event loop
 // that owns the lane, and none of them blocks.
 type Replica struct {
-	id      uint64
-	lane    *wal.Lane
-	machine StateMachine
-	raft    *raft.RawNode
-	err     error // the error that stopped the replica; see Err
+	id           uint64
+	lane         *wal.Lane
+	stateMachine StateMachine
+	raft         *raft.RawNode
+	err          error // the error that stopped the replica; see Err
 
 	log          logWindow
 	hardState    raftpb.HardState
@@ -76,19 +76,19 @@ type Replica struct {
 	members      Members // the latest applied configuration
 	membersIndex uint64  // index of the latest applied membership entry
 
-	uncertain *uncertainty // nil unless the log may lack acknowledged entries
+	tailRecovery *tailRecovery // nil unless the log may lack acknowledged entries
 
 	// Invariant: appliedIndex <= storedIndex and appliedIndex <= hardState.Commit.
 	storedIndex  uint64 // last entry that is durable on the local disk
 	appliedIndex uint64 // last entry that was passed to the state machine
 	appliedTerm  uint64 // term of that entry
 
-	writes           []pendingWrite   // writes that are not yet durable, oldest first
-	submittedWrites  int              // length of the prefix of writes that the lane has accepted
-	pendingSnapshots int              // number of snapshots in writes
-	reservedBytes    int64            // disk space reserved for entries that are not yet in writes
-	pendingApplies   []raftpb.Message // committed entries that are not yet applied
-	outgoing         Message          // reused by send to avoid an allocation
+	pendingWrites       []pendingWrite   // writes that are not yet durable, oldest first
+	submittedWriteCount int              // length of the prefix of writes that the lane has accepted
+	pendingSnapshots    int              // number of snapshots in writes
+	reservedBytes       int64            // disk space reserved for entries that are not yet in writes
+	pendingApplies      []raftpb.Message // committed entries that are not yet applied
+	scratchMessage      Message          // reused by send to avoid an allocation
 
 	// mustSendEmptyAppend is set after a heartbeat response or a rejected append. Raft's next
 	// append message must then be sent even if it has no entries. Most other empty appends are
@@ -101,7 +101,7 @@ type Replica struct {
 	lastReadRequest      uint64 // number of the latest StartReadIndex call
 	confirmedReadRequest uint64 // highest such number that a quorum has confirmed
 
-	campaigned            bool   // see Status.Campaigned
+	electedByFailover     bool   // see Status.ElectedByFailover
 	diskLagScore          int    // see updateDiskLag
 	transferCooldownTicks int    // ticks until another leadership transfer may start
 	ticksWithoutCommit    int    // consecutive ticks in which the leader could commit no entry
@@ -120,8 +120,8 @@ func New(lane *wal.Lane, recovered *wal.Recovered, machine StateMachine) (*Repli
 	r := &Replica{
 		id:           recovered.ReplicaID,
 		lane:         lane,
-		machine:      machine,
-		log:          logWindow{prev: snapshotEnd},
+		stateMachine: machine,
+		log:          logWindow{baseEntry: snapshotEnd},
 		members:      members,
 		appliedIndex: snapshotEnd.Index,
 		hardState: raftpb.HardState{
@@ -142,8 +142,8 @@ func New(lane *wal.Lane, recovered *wal.Recovered, machine StateMachine) (*Repli
 	r.storedIndex = r.log.lastIndex()
 	if u := recovered.UncertainTail; u != nil {
 		last, _ := r.log.entryID(r.storedIndex)
-		r.uncertain = &uncertainty{
-			limit: u.MaxLastEntry, nonce: u.Nonce, synced: last, peerEnds: map[uint64]wal.EntryID{},
+		r.tailRecovery = &tailRecovery{
+			maxLostEntry: u.MaxLastEntry, nonce: u.Nonce, lastSynced: last, peerLogEnds: map[uint64]wal.EntryID{},
 		}
 	}
 	r.raft, err = raft.NewRawNode(&raft.Config{
@@ -189,7 +189,7 @@ func (r *Replica) Tick() {
 		return
 	}
 	r.raft.Tick()
-	r.requestTails()
+	r.requestLogEnds()
 	r.lane.PollApplied(r.appliedIndex) // prompts an idle lane to give the applied entries full effect
 	r.updateDiskLag()
 

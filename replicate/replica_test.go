@@ -144,7 +144,7 @@ func withThreeVoters(t *testing.T, test func(t *testing.T, a, b, c *testNode)) {
 		a, b, c := g.addNode(), g.addNode(), g.addNode()
 		g.run()
 		want := Members{Revision: 2, Voters: []uint64{1, 2, 3}}
-		a.reconcile(DesiredState{Members: want, InSync: allIDs})
+		a.reconcile(DesiredState{Members: want, InSyncReplicas: allIDs})
 		for _, n := range g.nodes {
 			if !n.members.Equal(want) || n.Leader() != a.id {
 				t.Fatalf("replica %d has members %+v, leader %d and error %v", n.id, n.members, n.Leader(), n.Err())
@@ -186,12 +186,12 @@ func TestCommitNeedsQuorum(t *testing.T) {
 		a.propose("pending")
 		read := a.StartReadIndex()
 		a.group.run()
-		if a.hasApplied("pending") || a.ConfirmedReadIndex() >= read {
+		if a.hasApplied("pending") || a.ConfirmedReadRequest() >= read {
 			t.Fatal("an entry or a read was confirmed without a quorum")
 		}
 		b.isolated = false
 		a.tick(2)
-		if !a.hasApplied("pending") || a.ConfirmedReadIndex() != read {
+		if !a.hasApplied("pending") || a.ConfirmedReadRequest() != read {
 			t.Error("the entry or the read was not confirmed by two of three voters")
 		}
 	})
@@ -225,7 +225,7 @@ func TestOnlyUpToDateReplicaWinsElection(t *testing.T) {
 		}
 		failOver(a, b, c)
 		b.tick(2)
-		if b.LeaderTerm() == 0 || !b.Status().Campaigned || !c.hasApplied("committed") {
+		if b.LeaderTerm() == 0 || !b.Status().ElectedByFailover || !c.hasApplied("committed") {
 			t.Errorf("after the failover: %+v and %+v", b.Status(), c.Status())
 		}
 	})
@@ -243,11 +243,11 @@ func TestLeaderStepsDown(t *testing.T) {
 			b.tick(1)
 		},
 		"on a transfer": func(a, b, _ *testNode) {
-			a.Reconcile(DesiredState{Members: a.members, InSync: allIDs, Transferees: []uint64{b.id}})
+			a.Reconcile(DesiredState{Members: a.members, InSyncReplicas: allIDs, Transferees: []uint64{b.id}})
 			a.group.run()
 		},
 		"on its removal": func(a, _, _ *testNode) {
-			a.reconcile(DesiredState{Members: Members{Revision: 3, Voters: []uint64{2, 3}}, InSync: allIDs})
+			a.reconcile(DesiredState{Members: Members{Revision: 3, Voters: []uint64{2, 3}}, InSyncReplicas: allIDs})
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -263,9 +263,9 @@ func TestLeaderStepsDown(t *testing.T) {
 
 func TestTransferSkipsReplicaThatIsNotInSync(t *testing.T) {
 	withThreeVoters(t, func(t *testing.T, a, b, c *testNode) {
-		a.Reconcile(DesiredState{Members: a.members, InSync: []uint64{1, 3}, Transferees: []uint64{2, 3}})
+		a.Reconcile(DesiredState{Members: a.members, InSyncReplicas: []uint64{1, 3}, Transferees: []uint64{2, 3}})
 		a.group.run()
-		if c.LeaderTerm() == 0 || c.Status().Campaigned {
+		if c.LeaderTerm() == 0 || c.Status().ElectedByFailover {
 			t.Errorf("the leader is %d, want 3 by transfer: %+v", b.Leader(), c.Status())
 		}
 	})
@@ -291,12 +291,12 @@ func TestNewReplicaVotesOnlyOnceInSync(t *testing.T) {
 	withThreeVoters(t, func(t *testing.T, a, _, _ *testNode) {
 		d := a.group.addNode()
 		old, want := a.members, Members{Revision: 3, Voters: []uint64{1, 2, 4}}
-		a.reconcile(DesiredState{Members: want, InSync: old.Voters})
+		a.reconcile(DesiredState{Members: want, InSyncReplicas: old.Voters})
 		if !slices.Equal(a.members.Voters, old.Voters) || !slices.Equal(a.members.Learners, []uint64{4}) {
 			t.Fatalf("before it is in sync, the members are %+v", a.members)
 		}
-		a.reconcile(DesiredState{Members: want, InSync: allIDs})
-		a.reconcile(DesiredState{Members: old, InSync: allIDs}) // an outdated revision is ignored
+		a.reconcile(DesiredState{Members: want, InSyncReplicas: allIDs})
+		a.reconcile(DesiredState{Members: old, InSyncReplicas: allIDs}) // an outdated revision is ignored
 		if !a.members.Equal(want) || !d.members.Equal(want) {
 			t.Errorf("the members are %+v and %+v, want %+v", a.members, d.members, want)
 		}
@@ -314,8 +314,8 @@ func TestReplicaStopsOnInconsistentHeartbeat(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			withThreeVoters(t, func(t *testing.T, a, b, _ *testNode) {
-				last := b.Status().Last
-				b.Step(&Message{sum: last.Checksum + 1, hasCommitSum: true, Message: raftpb.Message{
+				last := b.Status().LastEntry
+				b.Step(&Message{baseChecksum: last.Checksum + 1, hasCommitChecksum: true, Message: raftpb.Message{
 					Type: raftpb.MsgHeartbeat, From: a.id, To: b.id, Term: uint64(a.LeaderTerm()),
 					Commit: last.Index + test.beyondCommit,
 				}})

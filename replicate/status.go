@@ -14,48 +14,48 @@ func (r *Replica) Initialized() bool { return r.pendingSnapshots == 0 && len(r.m
 
 // PollApplied reports whether the lane has carried out all applied entries, including their trims
 // and deletions. If it has not, it calls wal.Options.Notify when it is done.
-func (r *Replica) Settled() bool {
+func (r *Replica) PollApplied() bool {
 	return r.pendingSnapshots == 0 && r.lane.PollApplied(r.appliedIndex)
 }
 
-// A Summary is an opaque, comparable digest of a replica's role and membership that is cheap to
+// A StatusDigest is an opaque, comparable digest of a replica's role and membership that is cheap to
 // compute. When it changes, the caller should read Status again.
-type Summary struct {
-	membersIndex uint64
-	appliedTerm  uint64
-	state        raft.StateType
-	initialized  bool
-	stopped      bool
-	uncertain    bool
+type StatusDigest struct {
+	membersIndex  uint64
+	appliedTerm   uint64
+	raftState     raft.StateType
+	initialized   bool
+	stopped       bool
+	tailUncertain bool
 }
 
-// Summary returns the replica's current Summary.
-func (r *Replica) Summary() Summary {
-	return Summary{
-		membersIndex: r.membersIndex,
-		appliedTerm:  r.appliedTerm,
-		state:        r.softState.RaftState,
-		initialized:  r.Initialized(),
-		stopped:      r.err != nil,
-		uncertain:    r.uncertain != nil,
+// StatusDigest returns the replica's current StatusDigest.
+func (r *Replica) StatusDigest() StatusDigest {
+	return StatusDigest{
+		membersIndex:  r.membersIndex,
+		appliedTerm:   r.appliedTerm,
+		raftState:     r.softState.RaftState,
+		initialized:   r.Initialized(),
+		stopped:       r.err != nil,
+		tailUncertain: r.tailRecovery != nil,
 	}
 }
 
 // Status is the Raft state of a replica. Nodes exchange it in their heartbeats.
 type Status struct {
-	ID      uint64      `json:"id"`
-	Term    wal.Term    `json:"term"`
-	Last    wal.EntryID `json:"last"`    // last entry of the log, which may not be durable yet
-	Applied uint64      `json:"applied"` // index of the last applied entry
-	Members Members     `json:"members"`
+	ID           uint64      `json:"id"`
+	Term         wal.Term    `json:"term"`
+	LastEntry    wal.EntryID `json:"last"`    // last entry of the log, which may not be durable yet
+	AppliedIndex uint64      `json:"applied"` // index of the last applied entry
+	Members      Members     `json:"members"`
 	// SlowDisk is set on a leader whose disk persistently lags behind the disks of the quorum.
 	SlowDisk bool `json:"slow_disk,omitempty"`
 	// ElectedByFailover is set on a leader that won an election after the previous leader failed,
 	// as opposed to receiving a leadership transfer.
-	Campaigned bool `json:"campaigned,omitempty"`
+	ElectedByFailover bool `json:"campaigned,omitempty"`
 	// TailUncertain is set while the replica may have lost entries that it acknowledged, because
 	// recovery discarded the end of its log. Its vote cannot be relied on during that time.
-	Uncertain bool `json:"uncertain,omitempty"`
+	TailUncertain bool `json:"uncertain,omitempty"`
 	// LagEntries is set on a leader. It maps the ID of each replica that lags by more than a tick to
 	// the number of committed entries that the replica lacks.
 	LagEntries map[uint64]uint64 `json:"lag_entries,omitempty"`
@@ -64,18 +64,18 @@ type Status struct {
 // Status returns the replica's Raft state.
 func (r *Replica) Status() Status {
 	s := Status{
-		ID:        r.id,
-		Term:      wal.Term(r.hardState.Term),
-		Applied:   r.appliedIndex,
-		Members:   r.members,
-		Uncertain: r.uncertain != nil,
+		ID:            r.id,
+		Term:          wal.Term(r.hardState.Term),
+		AppliedIndex:  r.appliedIndex,
+		Members:       r.members,
+		TailUncertain: r.tailRecovery != nil,
 	}
-	s.Last, _ = r.log.entryID(r.log.lastIndex())
+	s.LastEntry, _ = r.log.entryID(r.log.lastIndex())
 	if !r.isLeader() {
 		return s
 	}
-	s.SlowDisk = r.diskLagScore >= slowDiskScore
-	s.Campaigned = r.campaigned
+	s.SlowDisk = r.diskLagScore >= slowDiskThreshold
+	s.ElectedByFailover = r.electedByFailover
 	s.LagEntries = map[uint64]uint64{}
 	r.raft.WithProgress(func(id uint64, _ raft.ProgressType, p tracker.Progress) {
 		if p.Match < r.commitAtLastTick {
@@ -91,15 +91,15 @@ type ReplicaStatus struct {
 	Status
 	// Core is the core whose event loop runs the replica.
 	Core core.ID `json:"core,omitempty"`
-	// Serving is set if the replica is the leader and accepts client requests.
-	Serving bool `json:"serving,omitempty"`
+	// ServingAsLeader is set if the replica is the leader and accepts client requests.
+	ServingAsLeader bool `json:"serving,omitempty"`
 	// Initialized is the result of Replica.Initialized.
 	Initialized bool `json:"initialized,omitempty"`
-	// InSync is set if the replica has every committed record, and so could serve as the leader.
+	// InSyncReplicas is set if the replica has every committed record, and so could serve as the leader.
 	InSync bool `json:"in_sync,omitempty"`
 	// LogGeneration changes whenever the replica's log is opened or is replaced by a snapshot. It
 	// is not sent to peers.
-	Generation uint64 `json:"-"`
+	LogGeneration uint64 `json:"-"`
 	// Err is the result of Replica.Err. It is not sent to peers.
 	Err error `json:"-"`
 }

@@ -26,11 +26,11 @@ func (r *Replica) Step(m *Message) {
 		return
 	}
 	switch m.Type {
-	case msgTailRequest:
-		r.onTailRequest(m)
+	case msgLogEndRequest:
+		r.onLogEndRequest(m)
 		return
-	case msgTailResponse:
-		r.onTailResponse(m)
+	case msgLogEndResponse:
+		r.onLogEndResponse(m)
 		return
 	}
 	if m.Term >= r.hardState.Term {
@@ -44,7 +44,7 @@ func (r *Replica) Step(m *Message) {
 	}
 	if m.Type == raftpb.MsgHeartbeat {
 		r.lane.SetNeededForQuorum(m.Reject || !slices.Contains(r.members.Voters, r.id))
-		if !m.hasCommitSum {
+		if !m.hasCommitChecksum {
 			m.Commit = 0 // do not commit entries that cannot be compared with the leader's
 		}
 	}
@@ -106,12 +106,12 @@ func (r *Replica) checkLostEntries(m *Message) error {
 			return fmt.Errorf("%w: log ends at entry %d, but entry %d was acknowledged",
 				ErrStateLost, r.log.lastIndex(), m.Commit)
 		}
-		if local, ok := r.log.entryID(m.Commit); ok && m.hasCommitSum && local.Checksum != m.sum {
+		if local, ok := r.log.entryID(m.Commit); ok && m.hasCommitChecksum && local.Checksum != m.baseChecksum {
 			return fmt.Errorf("%w: entry %d differs from the leader's", ErrStateLost, m.Commit)
 		}
 	case raftpb.MsgApp:
 		local, ok := r.log.entryID(m.Index)
-		if ok && local.Checksum != m.sum && uint64(local.Term) == m.LogTerm {
+		if ok && local.Checksum != m.baseChecksum && uint64(local.Term) == m.LogTerm {
 			return fmt.Errorf("%w: entry %d differs from the leader's", ErrStateLost, m.Index)
 		}
 	}
@@ -126,7 +126,7 @@ func (r *Replica) reserveEntries(entries []raftpb.Entry) int {
 		if !hasBatches(e) {
 			continue
 		}
-		if r.log.bytes > maxUnappliedBytes && r.machine.Paused() {
+		if r.log.dataBytes > maxUnappliedBytes && r.stateMachine.Paused() {
 			return i
 		}
 		if err := r.lane.ReserveEntry(e.Data); err != nil {

@@ -18,14 +18,14 @@ import (
 // lane, in broker/internal/shard, then stops serving and resolves the requests in flight.
 
 const (
-	// transferCooldown is the minimum number of ticks between two attempts to transfer leadership.
+	// minTicksBetweenTransfers is the minimum number of ticks between two attempts to transfer leadership.
 	// A failed attempt blocks proposals for an election timeout, which is one second.
-	transferCooldown = 3 * electionTicks
+	minTicksBetweenTransfers = 3 * electionTicks
 
 	// slowDiskThreshold is the value of Replica.diskLagScore at which a leader reports
 	// Status.SlowDisk. The score reaches it after the leader's disk has trailed the quorum for 10
 	// s, or has synced nothing for 1 s.
-	slowDiskScore = 50
+	slowDiskThreshold = 50
 )
 
 // onRoleChange records a change of this replica's Raft role or of the known leader.
@@ -36,9 +36,9 @@ func (r *Replica) onRoleChange(state raft.SoftState) {
 	// leader becomes a pre-candidate.
 	switch state.RaftState {
 	case raft.StatePreCandidate:
-		r.campaigned = true
+		r.electedByFailover = true
 	case raft.StateFollower:
-		r.campaigned = false
+		r.electedByFailover = false
 	}
 }
 
@@ -56,7 +56,7 @@ func (r *Replica) tryTransferLeadership(desired *DesiredState) bool {
 	for _, id := range candidates {
 		if id != r.id && slices.Contains(r.members.Voters, id) && r.isCaughtUp(id, desired) {
 			r.raft.TransferLeader(id)
-			r.transferCooldownTicks = transferCooldown
+			r.transferCooldownTicks = minTicksBetweenTransfers
 			return true
 		}
 	}

@@ -91,7 +91,7 @@ const (
 	ExtTrace     uint8 = 2 // trace context as the publisher sent it
 	ExtExpiry    uint8 = 3 // i64 little-endian, milliseconds since 1970
 	ExtKey       uint8 = 4 // routing key; an empty key differs from an absent extension
-	// ExtAttributes indicates that every record starts with its attributes (see record.Split). It
+	// ExtAttributes indicates that every record starts with its attributes (see record.SplitAttributes). It
 	// has no value.
 	ExtAttributes uint8 = 5
 )

@@ -55,7 +55,7 @@ func TestBitRot(t *testing.T) {
 		trials /= 5
 	}
 	for trial := range trials {
-		image := d.Crash(faultfs.KeepAll, rng)
+		image := d.Crash(faultfs.KeepUnsynced, rng)
 		list := byWhat[kinds[trial%len(kinds)]]
 		place := list[rng.IntN(len(list))]
 		bits := map[[2]int64]bool{}

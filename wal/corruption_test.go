@@ -112,7 +112,7 @@ func TestTornTailIsNotCorruption(t *testing.T) {
 	o := openOwner(t, "l", diskOptions(d))
 	o.mustPublish(1, 2, 100)
 	o.mustPublish(1, 2, 5000)
-	image := d.Crash(faultfs.KeepAll, nil) // before Close writes a mark
+	image := d.Crash(faultfs.KeepUnsynced, nil) // before Close writes a mark
 	o.mustClose()
 	var last wal.DataRange
 	for _, r := range wal.DataRanges(image, "l") {

@@ -157,12 +157,12 @@ func lastEntryID(terms []EntryID) EntryID {
 // Append appends the varint encoding of s to dst. ParseSnapshot decodes it.
 func (s *Snapshot) Append(dst []byte) []byte {
 	dst = record.AppendBytes(appendTermEnds(dst, s.TermEnds), s.Members)
-	dst = record.AppendNumbers(dst, uint64(len(s.Shards)))
+	dst = record.AppendUvarints(dst, uint64(len(s.Shards)))
 	for _, t := range s.Shards {
-		dst = record.AppendNumbers(dst, t.ID, uint64(t.Start), uint64(t.End-t.Start), uint64(t.LastTimeMicros),
+		dst = record.AppendUvarints(dst, t.ID, uint64(t.Start), uint64(t.End-t.Start), uint64(t.LastTimeMicros),
 			uint64(len(t.Slots)))
 		for _, r := range t.Slots {
-			dst = record.AppendNumbers(dst, uint64(r.Slot), uint64(r.Offset))
+			dst = record.AppendUvarints(dst, uint64(r.Slot), uint64(r.Offset))
 		}
 	}
 	return dst
@@ -171,14 +171,14 @@ func (s *Snapshot) Append(dst []byte) []byte {
 // ParseSnapshot decodes p, which must contain exactly one snapshot. The result does not reference
 // p.
 func ParseSnapshot(p []byte) (*Snapshot, error) {
-	f := record.NewFields(p)
+	f := record.NewDecoder(p)
 	s := &Snapshot{TermEnds: parseTermEnds(&f), Members: slices.Clone(f.Bytes())}
-	for range f.Count() {
-		t := SnapshotShard{ID: f.Number(), Start: f.Offset()}
+	for range f.ListLen() {
+		t := SnapshotShard{ID: f.Uvarint(), Start: f.Offset()}
 		t.End = t.Start + f.Offset()
-		t.LastTimeMicros = int64(f.Number())
-		for range f.Count() {
-			t.Slots = append(t.Slots, SnapshotSlot{uint8(f.Number()), f.Offset()})
+		t.LastTimeMicros = int64(f.Uvarint())
+		for range f.ListLen() {
+			t.Slots = append(t.Slots, SnapshotSlot{uint8(f.Uvarint()), f.Offset()})
 		}
 		s.Shards = append(s.Shards, t)
 	}
@@ -189,16 +189,16 @@ func ParseSnapshot(p []byte) (*Snapshot, error) {
 }
 
 func appendTermEnds(dst []byte, terms []EntryID) []byte {
-	dst = record.AppendNumbers(dst, uint64(len(terms)))
+	dst = record.AppendUvarints(dst, uint64(len(terms)))
 	for _, t := range terms {
-		dst = record.AppendNumbers(dst, t.Index, uint64(t.Term), uint64(t.Checksum))
+		dst = record.AppendUvarints(dst, t.Index, uint64(t.Term), uint64(t.Checksum))
 	}
 	return dst
 }
 
-func parseTermEnds(f *record.Fields) (terms []EntryID) {
-	for range f.Count() {
-		terms = append(terms, EntryID{f.Number(), Term(f.Number()), uint32(f.Number())})
+func parseTermEnds(f *record.Decoder) (terms []EntryID) {
+	for range f.ListLen() {
+		terms = append(terms, EntryID{f.Uvarint(), Term(f.Uvarint()), uint32(f.Uvarint())})
 	}
 	return terms
 }

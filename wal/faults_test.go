@@ -53,7 +53,7 @@ func TestFailedSyncPoisons(t *testing.T) {
 		t.Fatalf("close: %v", err)
 	}
 	// The failed sync lost its writes, but the earlier synced records survive.
-	o = openOwner(t, "l", diskOptions(d.Crash(faultfs.DropAll, nil)))
+	o = openOwner(t, "l", diskOptions(d.Crash(faultfs.DropUnsynced, nil)))
 	defer o.mustClose()
 	if _, end, _ := o.lane.RangeOffCore(1); end != 3 || len(o.rec.Corruption) > 0 {
 		t.Fatalf("end %d, corruption %v", end, o.rec.Corruption)
@@ -77,13 +77,13 @@ func TestFailedSyncThenPowerCut(t *testing.T) {
 		t.Fatalf("append over a failing sync: %v", err)
 	}
 	_ = o.lane.Close()
-	d = d.Kill()
+	d = d.CrashProcess()
 	o = openOwner(t, "l", diskOptions(d))
 	if _, end, _ := o.lane.RangeOffCore(1); end != 5 {
 		t.Fatalf("after the restart the end is %d, want 5", end)
 	}
 	o.mustPublish(1, 1, 100)
-	d = d.Crash(faultfs.DropAll, nil)
+	d = d.Crash(faultfs.DropUnsynced, nil)
 	o.mustClose()
 	o = openOwner(t, "l", diskOptions(d))
 	defer o.mustClose()

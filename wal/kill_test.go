@@ -26,7 +26,7 @@ func TestKillThenPowerCut(t *testing.T) {
 			return
 		}
 		n++
-		killed := d.Kill()
+		killed := d.CrashProcess()
 		opts := opts
 		opts.FS = killed
 		l, rec, err := wal.Open("l", opts)
@@ -34,7 +34,7 @@ func TestKillThenPowerCut(t *testing.T) {
 			fail = err
 			return
 		}
-		image := killed.Crash(faultfs.DropAll, nil)
+		image := killed.Crash(faultfs.DropUnsynced, nil)
 		if err := l.Close(); err != nil {
 			fail = err
 		}
@@ -77,7 +77,7 @@ func TestKillBetweenRenameAndDirectorySync(t *testing.T) {
 	var killed *faultfs.Disk
 	d.OnOp(func(op faultfs.Op) {
 		if op.Kind == faultfs.OpRename && killed == nil {
-			killed = d.Kill()
+			killed = d.CrashProcess()
 		}
 	})
 	o := openOwner(t, "l", diskOptions(d))
@@ -90,7 +90,7 @@ func TestKillBetweenRenameAndDirectorySync(t *testing.T) {
 		if op.Kind != faultfs.OpCreate {
 			return nil
 		}
-		if strings.HasSuffix(op.Name, ".new") {
+		if strings.HasSuffix(op.Path, ".new") {
 			<-published
 		}
 		return syscall.ENOSPC
@@ -100,7 +100,7 @@ func TestKillBetweenRenameAndDirectorySync(t *testing.T) {
 		defer close(published)
 		o.mustPublish(1, 3, 100)
 	}()
-	image := killed.Crash(faultfs.DropAll, nil)
+	image := killed.Crash(faultfs.DropUnsynced, nil)
 	o.mustClose()
 	o = openOwner(t, "l", diskOptions(image))
 	defer o.mustClose()

@@ -29,10 +29,10 @@ const (
 var modeNames = []string{"on_commit", "periodic", "none"}
 
 // String returns the name of the mode as used in the configuration and the catalog.
-func (m Mode) String() string { return record.NameOf(modeNames, m) }
+func (m Mode) String() string { return record.EnumName(modeNames, m) }
 
 // ParseMode returns the Mode with the given name, and whether the name is valid.
-func ParseMode(name string) (Mode, bool) { return record.ParseName[Mode](modeNames, name) }
+func ParseMode(name string) (Mode, bool) { return record.ParseEnum[Mode](modeNames, name) }
 
 // Options configures a lane. A zero field selects its default. Open copies the options, so later
 // changes have no effect.

@@ -225,24 +225,24 @@ func (x *index) installSnapshot(to *Snapshot) {
 // each term, the members, the uncommitted entries and the missing offset ranges.
 // recovery.restoreReplicaState decodes it.
 func (x *index) appendReplicaState(dst []byte) []byte {
-	dst = record.AppendBytes(appendTermEnds(record.AppendNumbers(dst, x.replicaID), x.termEnds), x.members)
-	dst = record.AppendNumbers(dst, uint64(len(x.pendingEntries)))
+	dst = record.AppendBytes(appendTermEnds(record.AppendUvarints(dst, x.replicaID), x.termEnds), x.members)
+	dst = record.AppendUvarints(dst, uint64(len(x.pendingEntries)))
 	for _, p := range x.pendingEntries {
-		dst = record.AppendNumbers(dst, p.Index, uint64(p.Term), uint64(p.Checksum), p.segmentEpoch, uint64(p.groupPos), uint64(len(p.prevShardEnds)))
+		dst = record.AppendUvarints(dst, p.Index, uint64(p.Term), uint64(p.Checksum), p.segmentEpoch, uint64(p.groupPos), uint64(len(p.prevShardEnds)))
 		for _, prev := range p.prevShardEnds {
-			dst = record.AppendNumbers(dst, prev.shard, uint64(prev.end))
+			dst = record.AppendUvarints(dst, prev.shard, uint64(prev.end))
 		}
-		dst = record.AppendNumbers(dst, uint64(len(p.deferredBatches)))
+		dst = record.AppendUvarints(dst, uint64(len(p.deferredBatches)))
 		for _, d := range p.deferredBatches {
-			dst = record.AppendNumbers(dst, uint64(d.Kind), uint64(d.Slot), d.Shard, uint64(d.Base))
-			dst = record.AppendNumbers(record.AppendBytes(dst, d.Records), uint64(d.size), uint64(d.dirIndex))
+			dst = record.AppendUvarints(dst, uint64(d.Kind), uint64(d.Slot), d.Shard, uint64(d.Base))
+			dst = record.AppendUvarints(record.AppendBytes(dst, d.Records), uint64(d.size), uint64(d.dirIndex))
 		}
 	}
 	// Holes are stored explicitly, because an older footer may still list replaced records at
 	// offsets where a snapshot has since left a hole.
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
 		for _, h := range x.shards[id].holes() {
-			dst = record.AppendNumbers(dst, id, uint64(h.From), uint64(h.To))
+			dst = record.AppendUvarints(dst, id, uint64(h.From), uint64(h.To))
 		}
 	}
 	return dst
@@ -251,26 +251,26 @@ func (x *index) appendReplicaState(dst []byte) []byte {
 // restoreReplicaState decodes the output of index.appendReplicaState into the index. The records of
 // the pending entries must already be in the index.
 func (r *recovery) restoreReplicaState(b []byte) {
-	x, f := r.idx, record.NewFields(b)
-	x.replicaID = f.Number()
+	x, f := r.idx, record.NewDecoder(b)
+	x.replicaID = f.Uvarint()
 	x.termEnds = parseTermEnds(&f)
 	x.members = f.Bytes()
 	x.pendingEntries = nil
 	r.result.RaftStateLost = false // the checkpoint supersedes the state in older segments
-	for range f.Count() {
-		p := &pendingEntry{EntryID: EntryID{f.Number(), Term(f.Number()), uint32(f.Number())}, segmentEpoch: f.Number()}
-		p.seg, p.groupPos = r.segmentsByEpoch[p.segmentEpoch], int64(f.Number())
-		for range f.Count() {
-			p.prevShardEnds = append(p.prevShardEnds, shardEnd{f.Number(), f.Offset()})
+	for range f.ListLen() {
+		p := &pendingEntry{EntryID: EntryID{f.Uvarint(), Term(f.Uvarint()), uint32(f.Uvarint())}, segmentEpoch: f.Uvarint()}
+		p.seg, p.groupPos = r.segmentsByEpoch[p.segmentEpoch], int64(f.Uvarint())
+		for range f.ListLen() {
+			p.prevShardEnds = append(p.prevShardEnds, shardEnd{f.Uvarint(), f.Offset()})
 		}
-		for range f.Count() {
-			b := Batch{Kind: Kind(f.Number()), Slot: uint8(f.Number()), Shard: f.Number(), Base: f.Offset(), Records: f.Bytes()}
-			p.deferredBatches = append(p.deferredBatches, deferredBatch{b, uint32(f.Number()), int(f.Number())})
+		for range f.ListLen() {
+			b := Batch{Kind: Kind(f.Uvarint()), Slot: uint8(f.Uvarint()), Shard: f.Uvarint(), Base: f.Offset(), Records: f.Bytes()}
+			p.deferredBatches = append(p.deferredBatches, deferredBatch{b, uint32(f.Uvarint()), int(f.Uvarint())})
 		}
 		x.pendingEntries = append(x.pendingEntries, p)
 	}
 	for len(f.Rest()) > 0 {
-		x.ensureShard(f.Number()).removeRange(f.Offset(), f.Offset())
+		x.ensureShard(f.Uvarint()).removeRange(f.Offset(), f.Offset())
 	}
 }
 

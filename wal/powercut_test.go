@@ -168,7 +168,7 @@ func (c *crashChecker) rand() *rand.Rand {
 	return rand.New(rand.NewPCG(c.rng.Uint64(), c.rng.Uint64()))
 }
 
-var survivals = []faultfs.CrashMode{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K, faultfs.Shuffled}
+var survivals = []faultfs.CrashMode{faultfs.DropUnsynced, faultfs.KeepUnsynced, faultfs.TearAt512Bytes, faultfs.TearAt4KiB, faultfs.KeepRandomSectors}
 
 // hook simulates a power cut at an operation of d. acked is the acknowledged state before the
 // operation, since the lane's other goroutines may make progress in the meantime.
@@ -198,7 +198,7 @@ func (c *crashChecker) hook(d *faultfs.Disk, op faultfs.Op, acked map[uint64]cut
 		if err != nil {
 			select {
 			case c.failures <- fmt.Errorf("cut at %s %s byte %d (%d bytes), survival %d, nested %v: %w", op.Kind,
-				op.Name, op.Off, op.Len, s, nested, err):
+				op.Path, op.Off, op.Len, s, nested, err):
 			default:
 			}
 			return

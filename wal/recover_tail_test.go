@@ -61,7 +61,7 @@ func newReplica(t *testing.T, d *faultfs.Disk) *wal.Lane {
 
 // lastGroup returns the segment and position of the last group in dir.
 func lastGroup(d *faultfs.Disk, dir string) (segment string, pos int64) {
-	for _, name := range d.Names() {
+	for _, name := range d.FileNames() {
 		if i := bytes.LastIndex(d.ReadFile(name), []byte("FXG1")); i >= 0 && strings.HasPrefix(name, dir) {
 			segment, pos = name, int64(i)
 		}
@@ -77,7 +77,7 @@ func zeroLastGroup(d *faultfs.Disk) {
 }
 
 func afterPowerCut(d *faultfs.Disk) *faultfs.Disk {
-	return d.Crash(faultfs.DropAll, rand.New(rand.NewPCG(1, 1)))
+	return d.Crash(faultfs.DropUnsynced, rand.New(rand.NewPCG(1, 1)))
 }
 
 func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
@@ -106,7 +106,7 @@ func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				d := faultfs.New(64 << 20)
 				newReplica(t, d)
-				d = d.Kill()
+				d = d.CrashProcess()
 				test.fault(d)
 				d.SyncDir(replicaDir)
 
@@ -115,7 +115,7 @@ func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
 				var recovering atomic.Bool
 				recovering.Store(true)
 				d.OnOp(func(op faultfs.Op) {
-					if op.Kind == faultfs.OpSync && recovering.Load() && !strings.HasSuffix(op.Name, ".new") {
+					if op.Kind == faultfs.OpSync && recovering.Load() && !strings.HasSuffix(op.Path, ".new") {
 						images = append(images, afterPowerCut(d))
 					}
 				})
@@ -146,7 +146,7 @@ func TestIntactReplicaIsNotUncertainAfterCrash(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := faultfs.New(64 << 20)
 		newReplica(t, d)
-		for _, image := range []*faultfs.Disk{d.Kill(), afterPowerCut(d)} {
+		for _, image := range []*faultfs.Disk{d.CrashProcess(), afterPowerCut(d)} {
 			if _, found := openReplica(t, image); found.UncertainTail != nil || found.DiscardedTail != nil {
 				t.Errorf("cut %+v, uncertain %+v", found.DiscardedTail, found.UncertainTail)
 			}
@@ -160,7 +160,7 @@ func TestDurableEndIsSyncedLazily(t *testing.T) {
 		l := newReplica(t, d)
 		var syncs atomic.Int64
 		d.OnOp(func(op faultfs.Op) {
-			if op.Kind == faultfs.OpSync && op.Name == replicaEnd {
+			if op.Kind == faultfs.OpSync && op.Path == replicaEnd {
 				syncs.Add(1)
 			}
 		})
@@ -196,7 +196,7 @@ func TestStandaloneLaneReportsCorruptLastHeader(t *testing.T) {
 	d := faultfs.New(64 << 20)
 	o := openOwner(t, "lane", diskOptions(d))
 	o.mustPublish(1, 1, 100)
-	image := d.Kill()
+	image := d.CrashProcess()
 	o.mustClose()
 	segment, pos := lastGroup(image, "lane")
 	image.FlipBit(segment, pos+33, 0)
@@ -217,7 +217,7 @@ func killedStandalone(t *testing.T) *faultfs.Disk {
 		o.mustPublish(1, 1, 100)
 	}
 	<-time.After(200 * time.Millisecond)
-	return d.Kill()
+	return d.CrashProcess()
 }
 
 func TestStandaloneLaneDoesNotReuseOffsetsOfLostTail(t *testing.T) {
@@ -272,7 +272,7 @@ func TestStandalonePublishesShareWritesOfEndFile(t *testing.T) {
 		defer o.mustClose()
 		var calls atomic.Int64
 		d.OnOp(func(op faultfs.Op) {
-			if op.Name == replicaEnd {
+			if op.Path == replicaEnd {
 				calls.Add(1)
 			}
 		})
@@ -290,7 +290,7 @@ func TestStandaloneLaneOpensWithoutSpaceForEndFile(t *testing.T) {
 		d := killedStandalone(t)
 		d.Remove(replicaEnd)
 		d.InjectFaults(func(op faultfs.Op) error {
-			if op.Name == replicaEnd && op.Kind == faultfs.OpWrite {
+			if op.Path == replicaEnd && op.Kind == faultfs.OpWrite {
 				return syscall.ENOSPC
 			}
 			return nil

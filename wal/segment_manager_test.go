@@ -12,7 +12,7 @@ import (
 
 func TestWithoutPreallocation(t *testing.T) {
 	d := faultfs.New(8 << 20)
-	d.NoAllocate = true
+	d.DisablePreallocation = true
 	opts := diskOptions(d)
 	opts.ZeroAheadBytes = 32 << 10
 	o := openOwner(t, "l", opts)

@@ -337,7 +337,7 @@ func TestExplainHidesRawGoErrors(t *testing.T) {
 	if p := explain(cancelled, errors.New("x"), (&app{}).rootCommand()); p.summary != "interrupted" || p.exitCode != exitFailure {
 		t.Errorf("%+v", p)
 	}
-	lost := &client.CursorError{Op: "subscribe", Stream: "s", Requested: 5, Available: record.GenerationOffsets}
+	lost := &client.CursorError{Op: "subscribe", Stream: "s", Requested: 5, Available: record.OffsetsPerGeneration}
 	if p := explain(t.Context(), lost, (&app{}).rootCommand()); !strings.Contains(p.cause, "has lost the log of shard 0") {
 		t.Errorf("%+v", p)
 	}

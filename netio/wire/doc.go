@@ -89,7 +89,7 @@
 //
 // # Record attributes
 //
-// A record may have attributes: a key and headers (see record.Split). They precede the payload
+// A record may have attributes: a key and headers (see record.SplitAttributes). They precede the payload
 // inside the record, so code that stores, splits, compresses, checksums or resends records preserves
 // them without knowing about them. Either every record of a batch has an attribute prefix, if only
 // the byte that marks it as empty, or no record has. A single bit distinguishes the two cases:

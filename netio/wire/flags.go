@@ -36,7 +36,7 @@ const (
 	FlagPublishShard Flags = 0x8000
 
 	// FlagEventAttributes marks an event frame in which every record starts with its key and headers
-	// (see record.Split). It is a felix extension, sent only to clients that offered
+	// (see record.SplitAttributes). It is a felix extension, sent only to clients that offered
 	// FeatureRecordAttributes. It shares its bit with FlagPublishShard.
 	FlagEventAttributes Flags = 0x8000
 
@@ -85,7 +85,7 @@ const (
 var frameNames = []string{"invalid", "message", "publish", "ack", "events", "call", "consumer"}
 
 // String returns the name of the kind, for logs and errors.
-func (k FrameKind) String() string { return record.NameOf(frameNames, k) }
+func (k FrameKind) String() string { return record.EnumName(frameNames, k) }
 
 // Has reports whether all bits of want are set.
 func (f Flags) Has(want Flags) bool { return f&want == want }

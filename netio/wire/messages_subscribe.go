@@ -69,7 +69,7 @@ func (m *Subscribed) encodeOrDecode(f *fieldCodec) {
 // SubscribeCursorError rejects a start offset that is no longer retained or is beyond the tail.
 // AvailableOffset is then the oldest retained offset or the tail, respectively.
 type SubscribeCursorError struct {
-	Reason          record.CursorReason
+	Reason          record.CursorErrorReason
 	RequestedOffset record.Offset
 	AvailableOffset record.Offset
 }

@@ -23,10 +23,10 @@ const (
 var ackModeNames = []string{"none", "per_message", "per_batch"}
 
 // String returns the mode's name in JSON messages.
-func (m AckMode) String() string { return record.NameOf(ackModeNames, m) }
+func (m AckMode) String() string { return record.EnumName(ackModeNames, m) }
 
 // ParseAckMode returns the mode with the given JSON name, and false if the name is unknown.
-func ParseAckMode(name string) (AckMode, bool) { return record.ParseName[AckMode](ackModeNames, name) }
+func ParseAckMode(name string) (AckMode, bool) { return record.ParseEnum[AckMode](ackModeNames, name) }
 
 // MaxKeyBytes is the maximum length of the routing key in a binary publish.
 const MaxKeyBytes = 1<<16 - 1
@@ -51,7 +51,7 @@ type Publish struct {
 	// to choose it.
 	Shard, Shards uint32
 	Routing       record.Routing
-	HasAttributes bool // every record starts with its key and headers (see record.Split)
+	HasAttributes bool // every record starts with its key and headers (see record.SplitAttributes)
 
 	Tenant, Namespace, Stream []byte // UTF-8
 

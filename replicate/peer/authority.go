@@ -94,9 +94,9 @@ func (a Authority) Issue(keyDER []byte, now time.Time, c *x509.Certificate) (*tl
 	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}, err
 }
 
-// issuePeer returns the certificate chain that a broker presents to its peers: a new leaf for key,
+// issuePeerCert returns the certificate chain that a broker presents to its peers: a new leaf for key,
 // followed by the authority's certificate.
-func (a Authority) issuePeer(key []byte, now time.Time) (*tls.Certificate, error) {
+func (a Authority) issuePeerCert(key []byte, now time.Time) (*tls.Certificate, error) {
 	cert, err := a.Issue(key, now, &x509.Certificate{
 		Subject:     pkix.Name{OrganizationalUnit: []string{peerOrgUnit}},
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
@@ -107,9 +107,9 @@ func (a Authority) issuePeer(key []byte, now time.Time) (*tls.Certificate, error
 	return cert, err
 }
 
-// verify checks that leaf is a currently valid peer certificate signed by a, and returns the
+// verifyPeerCert checks that leaf is a currently valid peer certificate signed by a, and returns the
 // fingerprint of its public key.
-func (a Authority) verify(leaf *x509.Certificate, now time.Time) (key string, err error) {
+func (a Authority) verifyPeerCert(leaf *x509.Certificate, now time.Time) (key string, err error) {
 	signer, err := x509.ParseCertificate(a.Cert)
 	switch {
 	case err != nil:

@@ -8,11 +8,11 @@ import (
 
 // A Hello identifies a node's process to a peer when they connect.
 type Hello struct {
-	ClusterID string           `json:"cluster_id"`
-	Node      replicate.NodeID `json:"node"`
-	ProcessID uint64           `json:"process_id"` // random, and different after every restart
-	Version   int              `json:"version"`    // peer protocol version of the node's binary
-	Addr      string           `json:"addr"`       // host:port of the node's peer port
+	ClusterID       string           `json:"cluster_id"`
+	Node            replicate.NodeID `json:"node"`
+	ProcessID       uint64           `json:"process_id"` // random, and different after every restart
+	ProtocolVersion int              `json:"version"`    // peer protocol version of the node's binary
+	Addr            string           `json:"addr"`       // host:port of the node's peer port
 }
 
 // A handshake is the first frame in each direction of a connection between cluster members. A
@@ -26,9 +26,9 @@ type handshake struct {
 	Channel int              `json:"channel,omitempty"`
 
 	// These fields are set only in a response that rejects the dialler.
-	Rejection string `json:"rejection,omitempty"` // text of the error
-	Removed   bool   `json:"removed,omitempty"`   // the error is ErrRemoved
-	Transient bool   `json:"transient,omitempty"` // the error is ErrUnknownPeer, so a retry may succeed
+	RejectionReason string `json:"rejection,omitempty"` // text of the error
+	NodeRemoved     bool   `json:"removed,omitempty"`   // the error is ErrRemoved
+	Retryable       bool   `json:"transient,omitempty"` // the error is ErrUnknownPeer, so a retry may succeed
 }
 
 // ErrUnknownPeer rejects a node that is not in the local catalog. That catalog may be out of date,

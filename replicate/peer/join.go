@@ -19,8 +19,8 @@ const joinTimeout = 30 * time.Second
 // The labels that bind a proof of the join secret to the requester or to the responder, so that
 // neither can replay the other's proof. They are part of the peer protocol.
 const (
-	sideRequester = "guest"
-	sideResponder = "host"
+	proofLabelRequester = "guest"
+	proofLabelResponder = "host"
 )
 
 // A JoinHandler serves join requests from brokers that are not yet members. Its methods are called
@@ -32,9 +32,9 @@ type JoinHandler interface {
 	// HandleJoin returns the response to a request, after the requester has proved that it knows
 	// the secret. keyFingerprint identifies the requester's public key, and remoteAddr is its
 	// network address. The request is JSON, and the response is encoded as JSON.
-	HandleJoin(ctx context.Context, ticket, key, from string, request []byte) (response any)
+	HandleJoin(ctx context.Context, ticket, keyFingerprint, remoteAddr string, request []byte) (response any)
 	// OnAuthFailure reports a request that failed authentication. The request is untrusted.
-	OnAuthFailure(from string, request []byte)
+	OnAuthFailure(remoteAddr string, request []byte)
 }
 
 // A JoinToken holds the address and credentials for a join request. Its JSON encoding is the content
@@ -42,9 +42,9 @@ type JoinHandler interface {
 type JoinToken struct {
 	// Addr is the host:port of a member's peer port.
 	Addr string `json:"addr"`
-	// Ticket identifies the invitation. It is empty if Secret is the cluster's shared secret.
-	Ticket string `json:"ticket,omitempty"`
-	Secret []byte `json:"secret"`
+	// InvitationID identifies the invitation. It is empty if Secret is the cluster's shared secret.
+	InvitationID string `json:"ticket,omitempty"`
+	Secret       []byte `json:"secret"`
 	// AuthorityFingerprint is the fingerprint of the cluster's CA certificate. If it is set, the
 	// responder must present a peer certificate from that CA.
 	AuthorityFingerprint string `json:"authority,omitempty"`
@@ -58,18 +58,18 @@ var errWrongSecret = errors.New(
 
 // A joinMessage is a join request or its response.
 type joinMessage struct {
-	Ticket    string          `json:"ticket,omitempty"`    // only in a request
-	Proof     []byte          `json:"proof"`               // see computeProof
-	Rejection string          `json:"rejection,omitempty"` // only in a response: why authentication failed
-	Body      json.RawMessage `json:"body,omitempty"`      // defined by the JoinHandler
+	InvitationID    string          `json:"ticket,omitempty"`    // only in a request
+	SecretProof     []byte          `json:"proof"`               // see computeSecretProof
+	RejectionReason string          `json:"rejection,omitempty"` // only in a response: why authentication failed
+	Body            json.RawMessage `json:"body,omitempty"`      // defined by the JoinHandler
 }
 
-// computeProof returns an HMAC that proves knowledge of secret without revealing it. The proof is
+// computeSecretProof returns an HMAC that proves knowledge of secret without revealing it. The proof is
 // valid only for one side of this TLS connection, which defeats replay and relay attacks.
-func computeProof(c *tcp.Conn, secret []byte, side string) []byte {
+func computeSecretProof(c *tcp.Conn, secret []byte, label string) []byte {
 	state := c.State()
 	// The export cannot fail with TLS 1.3.
-	keyingMaterial, _ := state.ExportKeyingMaterial("felix join "+side, nil, sha256.Size)
+	keyingMaterial, _ := state.ExportKeyingMaterial("felix join "+label, nil, sha256.Size)
 	mac := hmac.New(sha256.New, secret)
 	mac.Write(keyingMaterial)
 	return mac.Sum(nil)
@@ -104,12 +104,12 @@ func (m *Mesh) Join(ctx context.Context, token JoinToken, request, response any)
 			return "", fmt.Errorf("%w: the broker does not belong to the cluster that issued the token; "+
 				"get a new token with `felix cluster invite`", ErrJoinRejected)
 		}
-		if _, err := (Authority{Cert: signer.Raw}).verify(chain[0], m.Now()); err != nil {
+		if _, err := (Authority{Cert: signer.Raw}).verifyPeerCert(chain[0], m.Now()); err != nil {
 			return "", fmt.Errorf("%w: %w", ErrJoinRejected, err)
 		}
 	}
-	proof := computeProof(c, token.Secret, sideRequester)
-	if err := writeJSON(c, joinMessage{Ticket: token.Ticket, Proof: proof, Body: body}); err != nil {
+	proof := computeSecretProof(c, token.Secret, proofLabelRequester)
+	if err := writeJSON(c, joinMessage{InvitationID: token.InvitationID, SecretProof: proof, Body: body}); err != nil {
 		return "", err
 	}
 	var reply joinMessage
@@ -117,9 +117,9 @@ func (m *Mesh) Join(ctx context.Context, token JoinToken, request, response any)
 	switch {
 	case err != nil:
 		return "", err
-	case reply.Rejection != "":
-		return "", fmt.Errorf("%w: %.512s", ErrJoinRejected, reply.Rejection)
-	case !hmac.Equal(reply.Proof, computeProof(c, token.Secret, sideResponder)):
+	case reply.RejectionReason != "":
+		return "", fmt.Errorf("%w: %.512s", ErrJoinRejected, reply.RejectionReason)
+	case !hmac.Equal(reply.SecretProof, computeSecretProof(c, token.Secret, proofLabelResponder)):
 		return "", fmt.Errorf("%w: %w", ErrJoinRejected, errWrongSecret)
 	}
 	return Fingerprint(chain[0].RawSubjectPublicKeyInfo), json.Unmarshal(reply.Body, response)
@@ -132,8 +132,8 @@ func (m *Mesh) serveJoin(c *tcp.Conn, onAuthenticated func()) error {
 	if readJSON(c, maxHandshakeBytes, &request) != nil {
 		return nil
 	}
-	secret, err := m.JoinHandler.Secret(request.Ticket)
-	if err == nil && !hmac.Equal(request.Proof, computeProof(c, secret, sideRequester)) {
+	secret, err := m.JoinHandler.Secret(request.InvitationID)
+	if err == nil && !hmac.Equal(request.SecretProof, computeSecretProof(c, secret, proofLabelRequester)) {
 		err = errWrongSecret
 	}
 	from := c.RemoteAddr().String()
@@ -141,13 +141,13 @@ func (m *Mesh) serveJoin(c *tcp.Conn, onAuthenticated func()) error {
 	if err == nil {
 		onAuthenticated()
 		key := Fingerprint(c.Certificates()[0].RawSubjectPublicKeyInfo)
-		reply.Proof = computeProof(c, secret, sideResponder)
-		response := m.JoinHandler.HandleJoin(m.ctx, request.Ticket, key, from, request.Body)
+		reply.SecretProof = computeSecretProof(c, secret, proofLabelResponder)
+		response := m.JoinHandler.HandleJoin(m.ctx, request.InvitationID, key, from, request.Body)
 		reply.Body, err = json.Marshal(response)
 	}
 	if err != nil {
 		m.JoinHandler.OnAuthFailure(from, request.Body)
-		reply = joinMessage{Rejection: err.Error()}
+		reply = joinMessage{RejectionReason: err.Error()}
 	}
 	_ = writeJSON(c, reply) // a requester that misses the response retries
 	return err

@@ -20,8 +20,8 @@ const (
 	// copyThresholdBytes is the size below which Send copies a part instead of retaining it, so that
 	// many small frames leave in a single write.
 	copyThresholdBytes = 32 << 10
-	// maxSpareBytes limits the write buffer that a link keeps for reuse.
-	maxSpareBytes = 4 << 20
+	// maxSpareBufferBytes limits the write buffer that a link keeps for reuse.
+	maxSpareBufferBytes = 4 << 20
 	// The delay between connection attempts doubles from minRedialDelay up to maxRedialDelay.
 	minRedialDelay = 5 * time.Millisecond
 	maxRedialDelay = 500 * time.Millisecond
@@ -30,17 +30,17 @@ const (
 // A link is the outbound connection of one channel to one node, with its send queue. Each link has a
 // goroutine that runs maintainLink.
 type link struct {
-	node    replicate.NodeID
-	channel int
-	wake    chan struct{} // capacity 1; tells the goroutine to write, or to redial at once
-	dirty   atomic.Bool   // a frame was queued since the last Flush
+	node       replicate.NodeID
+	channel    int
+	wake       chan struct{} // capacity 1; tells the goroutine to write, or to redial at once
+	needsFlush atomic.Bool   // a frame was queued since the last Flush
 
-	mu          sync.Mutex
-	conn        *tcp.Conn // nil while disconnected
-	queue       [][]byte  // buffers to write before copyBuf
-	tail        []byte    // buffer to which Send copies small data
-	queuedBytes int       // bytes that are queued or being written
-	writing     bool      // the goroutine is responsible for writing, so Flush must not write
+	mu           sync.Mutex
+	conn         *tcp.Conn // nil while disconnected
+	queue        [][]byte  // buffers to write before copyBuf
+	copyBuf      []byte    // buffer to which Send copies small data
+	queuedBytes  int       // bytes that are queued or being written
+	writerActive bool      // the goroutine is responsible for writing, so Flush must not write
 }
 
 // notify wakes the link's goroutine without blocking.
@@ -97,24 +97,24 @@ func (m *Mesh) Send(to replicate.NodeID, channel int, head []byte, parts ...[]by
 	if k.conn == nil || k.queuedBytes > maxQueuedBytes {
 		return false
 	}
-	k.tail = append(binary.LittleEndian.AppendUint32(k.tail, uint32(size)), head...)
+	k.copyBuf = append(binary.LittleEndian.AppendUint32(k.copyBuf, uint32(size)), head...)
 	for _, part := range parts {
 		if len(part) < copyThresholdBytes {
-			k.tail = append(k.tail, part...)
+			k.copyBuf = append(k.copyBuf, part...)
 		} else {
-			k.queue = append(k.queue, k.tail, part)
-			k.tail = k.tail[len(k.tail):]
+			k.queue = append(k.queue, k.copyBuf, part)
+			k.copyBuf = k.copyBuf[len(k.copyBuf):]
 		}
 	}
 	k.queuedBytes += 4 + size
-	k.dirty.Store(true)
+	k.needsFlush.Store(true)
 	return true
 }
 
 // Flush starts writing all queued frames. It never blocks.
 func (m *Mesh) Flush() {
 	for _, k := range *m.links.Load() {
-		if k.dirty.Load() {
+		if k.needsFlush.Load() {
 			k.flush()
 		}
 	}
@@ -125,19 +125,19 @@ func (m *Mesh) Flush() {
 func (k *link) flush() {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.dirty.Store(false)
-	if k.writing || k.queuedBytes == 0 {
+	k.needsFlush.Store(false)
+	if k.writerActive || k.queuedBytes == 0 {
 		return
 	}
 	if len(k.queue) == 0 {
 		// Any error other than ErrWouldBlock closes the connection, so the data can be dropped.
-		if err := k.conn.TryWriteAll(k.tail); err != tcp.ErrWouldBlock {
-			k.tail = k.tail[:0]
+		if err := k.conn.TryWriteAll(k.copyBuf); err != tcp.ErrWouldBlock {
+			k.copyBuf = k.copyBuf[:0]
 			k.queuedBytes = 0
 			return
 		}
 	}
-	k.writing = true
+	k.writerActive = true
 	k.notify()
 }
 
@@ -149,11 +149,11 @@ func (k *link) writeLoop(c *tcp.Conn) {
 		k.mu.Lock()
 		k.queuedBytes -= written
 		var queue [][]byte
-		k.writing = k.queuedBytes > 0
-		if k.writing {
-			queue = append(k.queue, k.tail)
+		k.writerActive = k.queuedBytes > 0
+		if k.writerActive {
+			queue = append(k.queue, k.copyBuf)
 			k.queue = nil
-			k.tail, spare = spare[:0], k.tail // swap the two buffers
+			k.copyBuf, spare = spare[:0], k.copyBuf // swap the two buffers
 		}
 		k.mu.Unlock()
 		written = 0
@@ -163,7 +163,7 @@ func (k *link) writeLoop(c *tcp.Conn) {
 			}
 			written += len(b)
 		}
-		if cap(spare) > maxSpareBytes {
+		if cap(spare) > maxSpareBufferBytes {
 			spare = nil
 		}
 		if queue == nil {
@@ -181,9 +181,9 @@ func (k *link) setConn(c *tcp.Conn) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.conn = c
-	k.queue, k.tail = nil, nil
+	k.queue, k.copyBuf = nil, nil
 	k.queuedBytes = 0
-	k.writing = false
+	k.writerActive = false
 }
 
 // maintainLink dials, writes and redials a link until the mesh closes.
@@ -228,15 +228,15 @@ func (m *Mesh) maintainLink(k *link) {
 // connect tries each known address of a link's node, and returns the first connection on which both
 // nodes accept the handshake, or nil. It compares the peer's process ID with *lastProcessID to
 // detect a restart, and then stores the new ID there.
-func (m *Mesh) connect(self *localIdentity, k *link, process *uint64) *tcp.Conn {
+func (m *Mesh) connect(self *localIdentity, k *link, lastProcessID *uint64) *tcp.Conn {
 	for i, addr := range self.Addrs(k.node) {
 		c, remote, err := m.dial(self, k, addr)
 		// Only the consensus channel and the most likely address report to the Host, so that each
 		// event is reported once and a stale address causes no false report.
 		reports := i == 0 && k.channel == replicate.ChannelConsensus
-		restarted := err == nil && remote.Node == k.node && remote.ProcessID != *process
-		if reports && *process != 0 && (isHangup(err) || restarted) {
-			*process = 0
+		restarted := err == nil && remote.Node == k.node && remote.ProcessID != *lastProcessID
+		if reports && *lastProcessID != 0 && (isHangup(err) || restarted) {
+			*lastProcessID = 0
 			self.OnDisconnect(k.node, true)
 		}
 		if err != nil {
@@ -244,23 +244,23 @@ func (m *Mesh) connect(self *localIdentity, k *link, process *uint64) *tcp.Conn 
 		}
 		err = m.authenticate(self, c, remote.Hello)
 		switch {
-		case remote.Removed && err == nil:
+		case remote.NodeRemoved && err == nil:
 			self.OnRejected(k.node, fmt.Errorf("the peer reports that this node %w", ErrRemoved))
 			c.Close()
 			return nil
-		case remote.Rejection != "":
-			err = fmt.Errorf("the peer rejected this node: %.512s", remote.Rejection)
+		case remote.RejectionReason != "":
+			err = fmt.Errorf("the peer rejected this node: %.512s", remote.RejectionReason)
 		case errors.Is(err, ErrRemoved):
 			// The remote node was removed. Unwrap the error, because to OnRejected ErrRemoved means
 			// that the local node was removed.
 			err = errors.New(err.Error())
 		}
 		if err == nil && remote.Node == k.node {
-			*process = remote.ProcessID
+			*lastProcessID = remote.ProcessID
 			return c
 		}
 		c.Close()
-		if reports && err != nil && !remote.Transient && !errors.Is(err, ErrUnknownPeer) {
+		if reports && err != nil && !remote.Retryable && !errors.Is(err, ErrUnknownPeer) {
 			self.OnRejected(k.node, err)
 		}
 	}

@@ -25,7 +25,7 @@ import (
 const (
 	// alpnPeer and alpnJoin are the TLS ALPN protocol names for connections between members and for
 	// join requests. The number in them is the oldest peer protocol version with the current
-	// handshake format. It must stay the same across a rolling upgrade, during which Hello.Version
+	// handshake format. It must stay the same across a rolling upgrade, during which Hello.ProtocolVersion
 	// identifies the protocol version.
 	alpnPeer = "felix-peer/4"
 	alpnJoin = "felix-join/4"
@@ -122,7 +122,7 @@ func Listen(addr netip.AddrPort, c Config) (*Mesh, error) {
 // SetHost enables connections to and from the members of a cluster, on behalf of h. It issues this
 // broker's peer certificate from the cluster's authority a.
 func (m *Mesh) SetHost(h Host, a Authority) error {
-	cert, err := a.issuePeer(m.Key, m.Now())
+	cert, err := a.issuePeerCert(m.Key, m.Now())
 	if err == nil {
 		m.identity.Store(&localIdentity{h, a, cert})
 	}
@@ -224,9 +224,9 @@ func (m *Mesh) serve(raw *net.TCPConn) error {
 	if err := m.authenticate(self, c, remote.Hello); err != nil {
 		transient := errors.Is(err, ErrUnknownPeer)
 		rejection := handshake{
-			Rejection: err.Error(), Transient: transient, Removed: errors.Is(err, ErrRemoved),
+			RejectionReason: err.Error(), Retryable: transient, NodeRemoved: errors.Is(err, ErrRemoved),
 		}
-		if rejection.Removed {
+		if rejection.NodeRemoved {
 			// The peer believes that it was removed only if it can authenticate this node.
 			rejection.Hello = self.Hello()
 		}
@@ -261,7 +261,7 @@ func (m *Mesh) serve(raw *net.TCPConn) error {
 
 // authenticate verifies the peer's certificate and then asks the Host to admit the peer.
 func (m *Mesh) authenticate(self *localIdentity, c *tcp.Conn, h Hello) error {
-	key, err := self.authority.verify(c.Certificates()[0], m.Now())
+	key, err := self.authority.verifyPeerCert(c.Certificates()[0], m.Now())
 	if err != nil {
 		return fmt.Errorf("node at %.64q: %w", h.Addr, err)
 	}

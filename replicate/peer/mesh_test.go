@@ -52,7 +52,7 @@ func newHost(t *testing.T, id replicate.NodeID, ca Authority, admitErr error) *t
 	config := Config{Key: must(NewKey()), JoinHandler: h, Now: time.Now, Log: slog.New(slog.DiscardHandler)}
 	h.Mesh = must(Listen(netip.MustParseAddrPort("127.0.0.1:0"), config))
 	t.Cleanup(h.Close)
-	h.hello = Hello{Node: id, ProcessID: rand.Uint64() | 1, Version: 4, Addr: fmt.Sprint("127.0.0.1:", h.Port())}
+	h.hello = Hello{Node: id, ProcessID: rand.Uint64() | 1, ProtocolVersion: 4, Addr: fmt.Sprint("127.0.0.1:", h.Port())}
 	if err := h.SetHost(h, ca); err != nil {
 		t.Fatal(err)
 	}
@@ -187,7 +187,7 @@ func TestRejectedHandshakeIsReported(t *testing.T) {
 func TestUnknownPeerIsRejectedAsTransient(t *testing.T) {
 	ca := newCA("test")
 	_, response := newHost(t, 1, ca, nil).handshakeWith(newHost(t, 2, ca, ErrUnknownPeer))
-	if response.Rejection == "" || !response.Transient || response.Removed || response.Hello != (Hello{}) {
+	if response.RejectionReason == "" || !response.Retryable || response.NodeRemoved || response.Hello != (Hello{}) {
 		t.Errorf("the response is %+v", response)
 	}
 }
@@ -272,15 +272,15 @@ func TestJoinAuthenticatesBothSides(t *testing.T) {
 }
 
 func TestFormats(t *testing.T) {
-	hello := Hello{ClusterID: "cluster", Node: 1, ProcessID: 7, Version: 4, Addr: "host:5100"}
+	hello := Hello{ClusterID: "cluster", Node: 1, ProcessID: 7, ProtocolVersion: 4, Addr: "host:5100"}
 	checkGoldenJSON(t, "handshakes.json", []handshake{
 		{Hello: hello, To: 2, Channel: replicate.ChannelBulk},
-		{Hello: hello, Rejection: "removed", Removed: true},
-		{Rejection: "unknown", Transient: true},
+		{Hello: hello, RejectionReason: "removed", NodeRemoved: true},
+		{RejectionReason: "unknown", Retryable: true},
 	})
 	checkGoldenJSON(t, "join_messages.json", []joinMessage{
-		{Ticket: "ticket", Proof: []byte("proof"), Body: json.RawMessage(`"request"`)},
-		{Rejection: "wrong secret"},
+		{InvitationID: "ticket", SecretProof: []byte("proof"), Body: json.RawMessage(`"request"`)},
+		{RejectionReason: "wrong secret"},
 	})
 	checkGoldenJSON(t, "join_token.json", JoinToken{"host:5100", "ticket", []byte("secret"), "SHA256:ca"})
 	checkGoldenJSON(t, "authority.json", Authority{Cert: []byte("cert"), Key: []byte("key")})

@@ -59,20 +59,20 @@ func (l *Layout) NodeByName(name string) (Node, error) {
 // the step, and version is the peer protocol version. Bootstrap takes ownership of lanes.
 func Bootstrap(id string, revision uint64, version int, n Node, lanes []Lane) *Step {
 	n.ID, n.State = 1, Active
-	v := View{Revision: revision}
+	v := View{NextRevision: revision}
 	lanes = append(lanes, Lane{ID: replicate.CatalogLane, BootstrapEmpty: true})
 	for i := range lanes {
 		v.bootstrapLane(&lanes[i], replicate.ReplicaID(revision, n.ID), lanes[i].BootstrapEmpty)
-		lanes[i].Ordinal = i
-		lanes[i].Ready = true
+		lanes[i].CoreOrdinal = i
+		lanes[i].AcceptsShards = true
 	}
-	layout := Layout{ID: id, Nodes: []Node{n}, Lanes: lanes, Version: version}
+	layout := Layout{ClusterID: id, Nodes: []Node{n}, Lanes: lanes, ProtocolVersion: version}
 	return &Step{layout, n.Name + " bootstraps the cluster"}
 }
 
-// Admit adds n to the cluster in state Joining and assigns its ID. If an unreachable node has the
+// AdmitNode adds n to the cluster in state Joining and assigns its ID. If an unreachable node has the
 // same name, n replaces it. Admitting a node again while it is still joining has no effect.
-func (v *View) Admit(n Node) (*Step, error) {
+func (v *View) AdmitNode(n Node) (*Step, error) {
 	hasSameKey := func(o Node) bool { return o.KeyFingerprint == n.KeyFingerprint }
 	if i := slices.IndexFunc(v.Nodes, hasSameKey); i >= 0 {
 		if v.Nodes[i].State == Joining {
@@ -91,11 +91,11 @@ func (v *View) Admit(n Node) (*Step, error) {
 	if err != nil {
 		return step, nil
 	}
-	if v.Statuses[old.ID] != nil {
+	if v.NodeStatuses[old.ID] != nil {
 		return nil, fmt.Errorf("%w: node %s is already running at %s; stop it, or give the new node "+
 			"a different --node-name", ErrRetryLater, old.Name, old.Addr)
 	}
-	if _, err := v.Remove(old.Name); err != nil {
+	if _, err := v.RemoveNode(old.Name); err != nil {
 		return nil, err
 	}
 	old.State = Leaving
@@ -104,23 +104,23 @@ func (v *View) Admit(n Node) (*Step, error) {
 	return step, nil
 }
 
-// Drain marks a node as draining. Placement then moves all leadership off the node, and also each
+// DrainNode marks a node as draining. Placement then moves all leadership off the node, and also each
 // replica for which another node is available.
-func (v *View) Drain(name string) (*Step, error) {
+func (v *View) DrainNode(name string) (*Step, error) {
 	n, err := v.NodeByName(name)
 	if err != nil || n.State != Active {
 		return nil, err
 	}
-	if len(v.NodesIn(Active)) < ReplicationFactor {
+	if len(v.NodesInState(Active)) < ReplicationFactor {
 		return rejectf("%s is one of the last %d active nodes, so its lanes cannot be moved; "+
-			"add or undrain another node first", name, len(v.NodesIn(Active)))
+			"add or undrain another node first", name, len(v.NodesInState(Active)))
 	}
 	n.State = Draining
 	return nodeStep(n, "is draining"), nil
 }
 
-// Undrain makes a draining or leaving node active again.
-func (v *View) Undrain(name string) (*Step, error) {
+// UndrainNode makes a draining or leaving node active again.
+func (v *View) UndrainNode(name string) (*Step, error) {
 	n, err := v.NodeByName(name)
 	if err != nil || n.State != Draining && n.State != Leaving {
 		return nil, err
@@ -132,34 +132,34 @@ func (v *View) Undrain(name string) (*Step, error) {
 	return nodeStep(n, "is active again"), nil
 }
 
-// Remove marks a node as leaving. Placement then moves its replicas to other nodes, without waiting
-// for ReplaceAfter if the node is unreachable, and finally removes the node. The command is
+// RemoveNode marks a node as leaving. Placement then moves its replicas to other nodes, without waiting
+// for ReplaceUnreachableAfter if the node is unreachable, and finally removes the node. The command is
 // rejected if it could lose data or a quorum.
-func (v *View) Remove(name string) (*Step, error) {
+func (v *View) RemoveNode(name string) (*Step, error) {
 	n, err := v.NodeByName(name)
 	if err != nil || n.State == Leaving {
 		return nil, err
 	}
-	isOtherReachable := func(o Node) bool { return o.ID != n.ID && v.Statuses[o.ID] != nil }
-	if !slices.ContainsFunc(v.NodesIn(Active), isOtherReachable) {
+	isOtherReachable := func(o Node) bool { return o.ID != n.ID && v.NodeStatuses[o.ID] != nil }
+	if !slices.ContainsFunc(v.NodesInState(Active), isOtherReachable) {
 		return rejectf("%s holds the last replica of every lane, and no other active node is running; "+
 			"add a node first", name)
 	}
 	for _, lane := range v.Lanes {
-		if lane.Ready && lane.ReplicaOn(n.ID) != nil && !v.hasQuorum(&lane, nil) {
+		if lane.AcceptsShards && lane.ReplicaOn(n.ID) != nil && !v.hasQuorum(&lane, nil) {
 			return nil, fmt.Errorf("%w: %s may hold the last replica of records in %s, which has no quorum; "+
 				"start two of %s, or declare them lost with `felix cluster recover`",
 				ErrRetryLater, name, lane.Name(), v.nodeNames(lane.Members().Voters))
 		}
 	}
-	for _, o := range v.NodesIn(Active, Draining) {
-		if v.Statuses[o.ID] == nil && v.Statuses[n.ID] != nil && len(v.Statuses) <= ReplicationFactor {
+	for _, o := range v.NodesInState(Active, Draining) {
+		if v.NodeStatuses[o.ID] == nil && v.NodeStatuses[n.ID] != nil && len(v.NodeStatuses) <= ReplicationFactor {
 			return rejectf("%s is unreachable, so the replicas on %s are needed; start or remove %[1]s first",
 				o.Name, name)
 		}
 	}
 	n.State = Leaving
-	if len(v.NodesIn(Active, Draining)) == ReplicationFactor {
+	if len(v.NodesInState(Active, Draining)) == ReplicationFactor {
 		return nodeStep(n, "is leaving; with two nodes each lane has one voter, "+
 			"and is unavailable while that voter is down"), nil
 	}
@@ -170,29 +170,29 @@ func (v *View) Remove(name string) (*Step, error) {
 // the replicas on the excluded nodes.
 func (v *View) hasQuorum(lane *Lane, excluded []NodeID) bool {
 	canVote := func(id uint64) bool {
-		c := v.Replica(lane, id)
-		return len(c.Members.Voters) > 0 && c.Failure == "" && !c.Uncertain &&
+		c := v.ReplicaStatus(lane, id)
+		return len(c.Members.Voters) > 0 && c.Failure == "" && !c.TailUncertain &&
 			!slices.Contains(excluded, replicate.NodeOf(id))
 	}
 	isQuorum := func(voters []uint64) bool {
 		return 2*len(slices.DeleteFunc(slices.Clone(voters), canVote)) < len(voters)
 	}
 	members := v.LongestLog(lane, false).Members
-	return isQuorum(members.Voters) && (len(members.Outgoing) == 0 || isQuorum(members.Outgoing))
+	return isQuorum(members.Voters) && (len(members.OutgoingVoters) == 0 || isQuorum(members.OutgoingVoters))
 }
 
 // LongestLog returns the status of the lane's replica with the most up-to-date log. If amongFailed
 // is true, it considers only failed replicas, and otherwise only running replicas. A tie goes to
 // the replica with the fewest missing records. The result has ID 0 if no such replica has any
 // entry.
-func (v *View) LongestLog(lane *Lane, failed bool) (best ReplicaStatus) {
+func (v *View) LongestLog(lane *Lane, amongFailed bool) (best ReplicaStatus) {
 	for _, c := range lane.Replicas {
-		status := v.Replica(lane, c.ID)
+		status := v.ReplicaStatus(lane, c.ID)
 		order := cmp.Or(
-			cmp.Compare(status.Last.Term, best.Last.Term),
-			cmp.Compare(status.Last.Index, best.Last.Index),
+			cmp.Compare(status.LastEntry.Term, best.LastEntry.Term),
+			cmp.Compare(status.LastEntry.Index, best.LastEntry.Index),
 			cmp.Compare(best.MissingRecords, status.MissingRecords))
-		if order > 0 && status.Last.Index > 0 && failed == (status.Failure != "") {
+		if order > 0 && status.LastEntry.Index > 0 && amongFailed == (status.Failure != "") {
 			best = status
 		}
 	}
@@ -206,14 +206,14 @@ func (v *View) bootstrapFromLongestLog(lane *Lane) bool {
 	best := v.LongestLog(lane, false)
 	var replicas []Replica
 	// The term of a failed replica is not reliable, so only the indexes are compared.
-	if failed := v.LongestLog(lane, true); failed.Last.Index > best.Last.Index {
+	if failed := v.LongestLog(lane, true); failed.LastEntry.Index > best.LastEntry.Index {
 		best = failed
 	}
 	for _, c := range lane.Replicas {
 		if c.ID == best.ID {
-			replicas = append(replicas, Replica{ID: c.ID, Role: Voter})
-		} else if v.Replica(lane, c.ID).Initialized {
-			replicas = append(replicas, Replica{ID: c.ID, Role: Dropped})
+			replicas = append(replicas, Replica{ID: c.ID, Role: RoleVoter})
+		} else if v.ReplicaStatus(lane, c.ID).Initialized {
+			replicas = append(replicas, Replica{ID: c.ID, Role: RoleLeaving})
 		}
 	}
 	if best.ID != 0 {
@@ -223,9 +223,9 @@ func (v *View) bootstrapFromLongestLog(lane *Lane) bool {
 	return best.ID != 0
 }
 
-// Move pins the leadership of a data lane to the named node. If that node has no replica of the
+// PinLeader pins the leadership of a data lane to the named node. If that node has no replica of the
 // lane, placement first creates one there.
-func (v *View) Move(id uint64, name string) (*Step, error) {
+func (v *View) PinLeader(id uint64, name string) (*Step, error) {
 	n, err := v.NodeByName(name)
 	switch {
 	case err != nil:
@@ -234,16 +234,16 @@ func (v *View) Move(id uint64, name string) (*Step, error) {
 		return nil, fmt.Errorf("lane %w: %d; `felix cluster lanes` lists them", ErrNotFound, id)
 	case n.State != Active:
 		return rejectf("%s is %s; choose an active node, or run `felix cluster undrain %[1]s`", name, n.State)
-	case v.Statuses[n.ID] == nil:
+	case v.NodeStatuses[n.ID] == nil:
 		return rejectf("%s is unreachable; start it, or choose another node", name)
-	case v.Statuses[n.ID].NoReplicaReason != "" && v.Lane(id).ReplicaOn(n.ID) == nil:
+	case v.NodeStatuses[n.ID].NoNewReplicaReason != "" && v.Lane(id).ReplicaOn(n.ID) == nil:
 		return rejectf("%s accepts no new replica because %s; choose another node",
-			name, v.Statuses[n.ID].NoReplicaReason)
-	case v.Lane(id).Leader == n.ID && v.Lane(id).Pinned:
+			name, v.NodeStatuses[n.ID].NoNewReplicaReason)
+	case v.Lane(id).PreferredLeader == n.ID && v.Lane(id).LeaderPinned:
 		return nil, nil
 	}
 	lane := *v.Lane(id)
-	lane.Leader, lane.Pinned = n.ID, true
+	lane.PreferredLeader, lane.LeaderPinned = n.ID, true
 	return laneStep(lane, name+" becomes the preferred leader, as requested by an operator"), nil
 }
 
@@ -278,7 +278,7 @@ func (v *View) SetPaused(paused bool) (*Step, error) {
 // A data lane continues from its longest surviving log. If no log survives, the lane restarts empty
 // on the coordinator node. The catalog's lane always restarts empty on that node, because every
 // node also has the catalog in its own journal.
-func (v *View) Recover(lost []string, self NodeID) (*Step, error) {
+func (v *View) Recover(lost []string, coordinator NodeID) (*Step, error) {
 	step := &Step{Reason: "recovery declares lost: " + cmp.Or(strings.Join(lost, ", "), "no node")}
 	var lostIDs []NodeID
 	for _, name := range lost {
@@ -288,7 +288,7 @@ func (v *View) Recover(lost []string, self NodeID) (*Step, error) {
 	}
 	for _, n := range v.CurrentNodes() {
 		named := slices.Contains(lost, n.Name)
-		reachable := v.Statuses[n.ID] != nil
+		reachable := v.NodeStatuses[n.ID] != nil
 		switch {
 		case named && reachable:
 			return rejectf("%s is not lost, it is running at %s; omit it from the lost nodes", n.Name, n.Addr)
@@ -303,14 +303,14 @@ func (v *View) Recover(lost []string, self NodeID) (*Step, error) {
 		}
 	}
 	for _, lane := range v.Lanes {
-		isOpening := func(c Replica) bool { return v.Replica(&lane, c.ID).Opening }
+		isOpening := func(c Replica) bool { return v.ReplicaStatus(&lane, c.ID).Opening }
 		switch {
 		case lane.ID != replicate.CatalogLane && slices.ContainsFunc(lane.Replicas, isOpening):
 			return rejectf("a replica of %s is being opened; try again in a moment", lane.Name())
 		case v.hasQuorum(&lane, lostIDs):
 			continue
 		case lane.ID == replicate.CatalogLane || !v.bootstrapFromLongestLog(&lane):
-			v.bootstrapLane(&lane, replicate.ReplicaID(v.Revision, self), true)
+			v.bootstrapLane(&lane, replicate.ReplicaID(v.NextRevision, coordinator), true)
 			lane.OffsetGeneration++
 		}
 		step.Lanes = append(step.Lanes, lane)

@@ -1,12 +1,12 @@
 // Package placement decides which nodes hold the replicas of each lane and which node leads it.
 //
 // It defines the Layout, which the catalog stores, and the rules that change it. The leader of the
-// catalog's lane calls Next and commits the resulting Step. The leader of each lane then changes its
-// Raft group to match the layout. Start reading at Next; the operator commands are in commands.go.
+// catalog's lane calls NextStep and commits the resulting Step. The leader of each lane then changes its
+// Raft group to match the layout. Start reading at NextStep; the operator commands are in commands.go.
 //
 // # Threading
 //
-// The package uses no network, disk or clock. Next and the commands are pure functions of a View, and
+// The package uses no network, disk or clock. NextStep and the commands are pure functions of a View, and
 // may be called from any goroutine.
 //
 // # Moving a replica
@@ -14,7 +14,7 @@
 //	step     change to the layout                           effect
 //	add      a learner names the voter that it replaces     the new node fetches the records
 //	promote  the learner is in sync and becomes a voter;    the lane's leader swaps the two
-//	         the old voter becomes Dropped                  replicas through joint consensus
+//	         the old voter gets RoleLeaving                 replicas through joint consensus
 //	finish   the lane's log has the new configuration;      the old node deletes the files
 //	         the old replica leaves the layout
 //
@@ -34,9 +34,9 @@
 //  2. A replica stays in the layout until it has left the lane's Raft configuration. Its ID is never
 //     reused.
 //  3. A node backfills one new replica at a time, and gets none while its disk is over 80 % full.
-//  4. The replicas of an unreachable node are rebuilt elsewhere after ReplaceAfter, and only while no
+//  4. The replicas of an unreachable node are rebuilt elsewhere after ReplaceUnreachableAfter, and only while no
 //     other node is unreachable.
-//  5. Next converges: every balancing step strictly improves the distribution of zones, replicas or
+//  5. NextStep converges: every balancing step strictly improves the distribution of zones, replicas or
 //     leaders.
 //
 // # Limits

@@ -52,9 +52,9 @@ type Role string
 
 // The roles of a replica.
 const (
-	Voter   Role = "voter"
-	Learner Role = "learner" // receives the log but does not vote
-	Dropped Role = "leaving" // is being removed from the Raft group
+	RoleVoter   Role = "voter"
+	RoleLearner Role = "learner" // receives the log but does not vote
+	RoleLeaving Role = "leaving" // is being removed from the Raft group
 )
 
 // A Replica assigns one replica of a lane to a node.
@@ -73,17 +73,17 @@ type Lane struct {
 	ID uint64 `json:"id"`
 	// CoreOrdinal selects the core that runs the lane on each node: CoreOrdinal modulo the number
 	// of cores.
-	Ordinal int `json:"ordinal"`
+	CoreOrdinal int `json:"ordinal"`
 	// HashSeed seeds the hash functions of the lane's state machines, identically on all replicas.
-	HashSeed uint64    `json:"hash_seed"`
-	Replicas []Replica `json:"replicas"`         // sorted by ID
-	Leader   NodeID    `json:"leader,omitempty"` // the preferred leader
-	Pinned   bool      `json:"pinned,omitempty"` // an operator chose Leader
-	Ready    bool      `json:"ready,omitempty"`  // new shards may be assigned to the lane
+	HashSeed        uint64    `json:"hash_seed"`
+	Replicas        []Replica `json:"replicas"`         // sorted by ID
+	PreferredLeader NodeID    `json:"leader,omitempty"` // the preferred leader
+	LeaderPinned    bool      `json:"pinned,omitempty"` // an operator chose PreferredLeader
+	AcceptsShards   bool      `json:"ready,omitempty"`  // new shards may be assigned to the lane
 
-	// Revision is the catalog revision at which the desired Raft configuration last changed.
-	Revision uint64 `json:"revision"`
-	// AppliedRevision is the latest Revision that the lane's Raft group is known to have reached.
+	// MembersRevision is the catalog revision at which the desired Raft configuration last changed.
+	MembersRevision uint64 `json:"revision"`
+	// AppliedRevision is the latest MembersRevision that the lane's Raft group is known to have reached.
 	AppliedRevision uint64 `json:"applied_revision"`
 
 	// BootstrapRevision is the catalog revision at which the lane was last forced to a single voter,
@@ -96,7 +96,7 @@ type Lane struct {
 	// log instead of its existing log.
 	BootstrapEmpty bool `json:"bootstrap_empty,omitempty"`
 	// OffsetGeneration counts how often the lane has lost all its records. Its shards restart at
-	// OffsetGeneration * record.GenerationOffsets, so that no offset is reused.
+	// OffsetGeneration * record.OffsetsPerGeneration, so that no offset is reused.
 	OffsetGeneration int `json:"offset_generation,omitempty"`
 }
 
@@ -122,11 +122,11 @@ func (l *Lane) ReplicaOn(node NodeID) *Replica {
 
 // Members returns the lane's desired Raft configuration.
 func (l *Lane) Members() replicate.Members {
-	m := replicate.Members{Revision: l.Revision}
+	m := replicate.Members{Revision: l.MembersRevision}
 	for _, c := range l.Replicas {
-		if c.Role == Voter {
+		if c.Role == RoleVoter {
 			m.Voters = append(m.Voters, c.ID)
-		} else if c.Role == Learner {
+		} else if c.Role == RoleLearner {
 			m.Learners = append(m.Learners, c.ID)
 		}
 	}
@@ -135,24 +135,24 @@ func (l *Lane) Members() replicate.Members {
 
 // IsMoving reports whether a change of the lane's replicas is in progress.
 func (l *Lane) IsMoving() bool {
-	return l.AppliedRevision < l.Revision ||
+	return l.AppliedRevision < l.MembersRevision ||
 		slices.ContainsFunc(l.Replicas, func(c Replica) bool { return c.Replaces != 0 })
 }
 
 // A Layout lists the nodes and lanes of a cluster. It is immutable; Apply returns a changed version.
 type Layout struct {
-	// ID identifies the cluster.
-	ID string `json:"id,omitempty"`
+	// ClusterID identifies the cluster.
+	ClusterID string `json:"id,omitempty"`
 	// Nodes holds every node that was ever admitted. Nodes[i] has ID i+1.
 	Nodes []Node `json:"nodes,omitempty"`
 	// Lanes is sorted by ID, so the catalog's lane is last.
 	Lanes []Lane `json:"lanes,omitempty"`
 	// Paused is a pointer so that a Step can leave it unchanged. Read it with IsPaused.
 	Paused *bool `json:"paused,omitempty"`
-	// Version is the highest peer protocol version that every node supports.
-	Version int `json:"version,omitempty"`
-	// Secrets holds the encrypted secrets with which access tokens are signed.
-	Secrets []byte `json:"secrets,omitempty"`
+	// ProtocolVersion is the highest peer protocol version that every node supports.
+	ProtocolVersion int `json:"version,omitempty"`
+	// TokenSecrets holds the encrypted secrets with which access tokens are signed.
+	TokenSecrets []byte `json:"secrets,omitempty"`
 	// AuditedRevision is the catalog revision up to which changes have been published to the audit
 	// stream.
 	AuditedRevision uint64 `json:"audited_revision,omitempty"`
@@ -160,7 +160,7 @@ type Layout struct {
 
 // A Step is one atomic change to a Layout, and is stored as one catalog entry. Its nodes and lanes
 // replace those with the same ID, and its other non-zero fields replace those of the layout.
-// Version and AuditedRevision never decrease.
+// ProtocolVersion and AuditedRevision never decrease.
 type Step struct {
 	Layout
 	Reason string `json:"reason,omitempty"` // describes the change to operators
@@ -169,21 +169,21 @@ type Step struct {
 // Apply returns the layout that results from s, and leaves l unchanged. l may be nil.
 func (l *Layout) Apply(s *Step) *Layout {
 	next := *cmp.Or(l, new(Layout))
-	next.ID = cmp.Or(s.ID, next.ID)
+	next.ClusterID = cmp.Or(s.ClusterID, next.ClusterID)
 	next.Paused = cmp.Or(s.Paused, next.Paused)
-	next.Version = max(s.Version, next.Version)
+	next.ProtocolVersion = max(s.ProtocolVersion, next.ProtocolVersion)
 	next.AuditedRevision = max(s.AuditedRevision, next.AuditedRevision)
-	if s.Secrets != nil {
-		next.Secrets = s.Secrets
+	if s.TokenSecrets != nil {
+		next.TokenSecrets = s.TokenSecrets
 	}
-	next.Nodes = merge(s.Nodes, next.Nodes, func(a, b Node) int { return cmp.Compare(a.ID, b.ID) })
-	next.Lanes = merge(s.Lanes, next.Lanes, func(a, b Lane) int { return cmp.Compare(a.ID, b.ID) })
+	next.Nodes = mergeSorted(s.Nodes, next.Nodes, func(a, b Node) int { return cmp.Compare(a.ID, b.ID) })
+	next.Lanes = mergeSorted(s.Lanes, next.Lanes, func(a, b Lane) int { return cmp.Compare(a.ID, b.ID) })
 	return &next
 }
 
 // mergeSorted returns the sorted union of two lists. If both lists have an equal element, the
 // element from the first list is kept.
-func merge[T any](newer, older []T, compare func(a, b T) int) []T {
+func mergeSorted[T any](newer, older []T, compare func(a, b T) int) []T {
 	all := slices.Concat(newer, older)
 	slices.SortStableFunc(all, compare)
 	return slices.CompactFunc(all, func(a, b T) bool { return compare(a, b) == 0 })
@@ -215,8 +215,8 @@ func (l *Layout) Lane(id uint64) *Lane {
 // DataLanes returns all lanes except the catalog's lane. The caller must not modify the result.
 func (l *Layout) DataLanes() []Lane { return l.Lanes[:len(l.Lanes)-1] }
 
-// NodesIn returns a new slice of the nodes that are in any of the given states, in ID order.
-func (l *Layout) NodesIn(states ...NodeState) []Node {
+// NodesInState returns a new slice of the nodes that are in any of the given states, in ID order.
+func (l *Layout) NodesInState(states ...NodeState) []Node {
 	nodes := make([]Node, 0, len(l.Nodes))
 	for _, n := range l.Nodes {
 		if slices.Contains(states, n.State) {
@@ -227,29 +227,29 @@ func (l *Layout) NodesIn(states ...NodeState) []Node {
 }
 
 // CurrentNodes returns all nodes that have not been removed, whether or not they are reachable.
-func (l *Layout) CurrentNodes() []Node { return l.NodesIn(Joining, Active, Draining, Leaving) }
+func (l *Layout) CurrentNodes() []Node { return l.NodesInState(Joining, Active, Draining, Leaving) }
 
 // AssignShards returns a lane ID for each shard of a new stream. It distributes the shards
 // round-robin over the preferred leaders, starting with the leader that has the fewest shards, and
 // likewise over the lanes of each leader. shardCounts maps each lane ID to its current number of
 // shards.
-func (l *Layout) AssignShards(shards int, load map[uint64]int) []uint64 {
-	ready := slices.DeleteFunc(slices.Clone(l.DataLanes()), func(lane Lane) bool { return !lane.Ready })
+func (l *Layout) AssignShards(shards int, shardCounts map[uint64]int) []uint64 {
+	ready := slices.DeleteFunc(slices.Clone(l.DataLanes()), func(lane Lane) bool { return !lane.AcceptsShards })
 	shardsByLeader, newByLeader, newByLane := map[NodeID]int{}, map[NodeID]int{}, map[uint64]int{}
 	for _, lane := range ready {
-		shardsByLeader[lane.Leader] += load[lane.ID]
+		shardsByLeader[lane.PreferredLeader] += shardCounts[lane.ID]
 	}
 	chosen := make([]uint64, shards)
 	for i := range chosen {
 		best := slices.MinFunc(ready, func(a, b Lane) int {
 			return cmp.Or(
-				newByLeader[a.Leader]-newByLeader[b.Leader],
-				shardsByLeader[a.Leader]-shardsByLeader[b.Leader],
+				newByLeader[a.PreferredLeader]-newByLeader[b.PreferredLeader],
+				shardsByLeader[a.PreferredLeader]-shardsByLeader[b.PreferredLeader],
 				newByLane[a.ID]-newByLane[b.ID],
-				load[a.ID]-load[b.ID])
+				shardCounts[a.ID]-shardCounts[b.ID])
 		})
 		chosen[i] = best.ID
-		newByLeader[best.Leader]++
+		newByLeader[best.PreferredLeader]++
 		newByLane[best.ID]++
 	}
 	return chosen
@@ -257,16 +257,16 @@ func (l *Layout) AssignShards(shards int, load map[uint64]int) []uint64 {
 
 // A NodeStatus is the state that a node reports about itself in its heartbeats.
 type NodeStatus struct {
-	Revision uint64 `json:"revision"` // latest catalog revision that the node has applied
-	Version  int    `json:"version"`  // peer protocol version of the node's binary
-	Addr     string `json:"addr"`     // host:port of the peer port
-	Zone     string `json:"zone,omitempty"`
+	CatalogRevision uint64 `json:"revision"` // latest catalog revision that the node has applied
+	ProtocolVersion int    `json:"version"`  // peer protocol version of the node's binary
+	Addr            string `json:"addr"`     // host:port of the peer port
+	Zone            string `json:"zone,omitempty"`
 	// ClientAddrs holds the client addresses: first the shared port, then the port of each core.
 	ClientAddrs []string `json:"client_addrs,omitempty"`
-	// NoLeadReason explains why the node should not lead any lane. It is empty if the node may lead.
-	NoLeadReason string `json:"no_lead_reason,omitempty"`
-	// NoReplicaReason explains why the node accepts no new replica. It is empty if the node does.
-	NoReplicaReason string `json:"no_replica_reason,omitempty"`
+	// CannotLeadReason explains why the node should not lead any lane. It is empty if the node may lead.
+	CannotLeadReason string `json:"no_lead_reason,omitempty"`
+	// NoNewReplicaReason explains why the node accepts no new replica. It is empty if the node does.
+	NoNewReplicaReason string `json:"no_replica_reason,omitempty"`
 	// ClockTrusted is set if the node's wall clock agrees with the clocks of a majority of the nodes.
 	ClockTrusted bool `json:"clock_trusted,omitempty"`
 	// Replicas holds the status of each replica on the node, by lane ID.
@@ -282,8 +282,8 @@ type ReplicaStatus struct {
 	Failure string `json:"failure,omitempty"`
 	// Opening is set while the replica's log is being opened. Only its ID is valid then.
 	Opening bool `json:"opening,omitempty"`
-	// Stalled is set if the replica is not in sync and its repair has made no progress for minutes.
-	Stalled bool `json:"stalled,omitempty"`
+	// RepairStalled is set if the replica is not in sync and its repair has made no progress for minutes.
+	RepairStalled bool `json:"stalled,omitempty"`
 	// MissingRecords is the number of records that the replica must still fetch from its peers.
 	MissingRecords uint64 `json:"missing_records,omitempty"`
 }
@@ -292,21 +292,21 @@ type ReplicaStatus struct {
 // the only input to placement decisions.
 type View struct {
 	*Layout
-	// Revision is the catalog revision that the next step will have.
-	Revision uint64
-	// Statuses holds the latest status of each reachable node.
-	Statuses map[NodeID]*NodeStatus
+	// NextRevision is the catalog revision that the next step will have.
+	NextRevision uint64
+	// NodeStatuses holds the latest status of each reachable node.
+	NodeStatuses map[NodeID]*NodeStatus
 	// UnreachableFor holds the time since the last heartbeat of each unreachable node that has not
 	// been removed.
-	Unreachable map[NodeID]time.Duration
+	UnreachableFor map[NodeID]time.Duration
 	// ShardCounts holds the number of shards in each lane, by lane ID.
 	ShardCounts map[uint64]int
 }
 
-// Replica returns the reported status of the replica with the given ID. It returns the zero status
+// ReplicaStatus returns the reported status of the replica with the given ID. It returns the zero status
 // if the replica's node is unreachable or does not run that replica.
-func (v *View) Replica(lane *Lane, id uint64) ReplicaStatus {
-	if status := v.Statuses[replicate.NodeOf(id)]; status != nil && status.Replicas[lane.ID].ID == id {
+func (v *View) ReplicaStatus(lane *Lane, id uint64) ReplicaStatus {
+	if status := v.NodeStatuses[replicate.NodeOf(id)]; status != nil && status.Replicas[lane.ID].ID == id {
 		return status.Replicas[lane.ID]
 	}
 	return ReplicaStatus{}
@@ -316,8 +316,8 @@ func (v *View) Replica(lane *Lane, id uint64) ReplicaStatus {
 // leader, the replica with the highest term is chosen. The result has ID 0 if the lane has no
 // leader.
 func (v *View) Leader(lane *Lane) (leader ReplicaStatus) {
-	for _, status := range v.Statuses {
-		if c := status.Replicas[lane.ID]; c.Serving && c.Term > leader.Term && c.Term >= lane.MinTerm {
+	for _, status := range v.NodeStatuses {
+		if c := status.Replicas[lane.ID]; c.ServingAsLeader && c.Term > leader.Term && c.Term >= lane.MinTerm {
 			leader = c
 		}
 	}

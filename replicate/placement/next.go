@@ -10,9 +10,9 @@ import (
 )
 
 const (
-	// ReplaceAfter is how long a node may be unreachable before its replicas are rebuilt on other
+	// ReplaceUnreachableAfter is how long a node may be unreachable before its replicas are rebuilt on other
 	// nodes.
-	ReplaceAfter = 5 * time.Minute
+	ReplaceUnreachableAfter = 5 * time.Minute
 	// cancelMoveAfter is how long the target node of a move may be unreachable before the move is
 	// cancelled.
 	cancelMoveAfter = 30 * time.Second
@@ -21,13 +21,13 @@ const (
 	joinTimeout = time.Hour
 )
 
-// Next returns the most urgent step towards a healthy and balanced cluster. It returns nil if no
+// NextStep returns the most urgent step towards a healthy and balanced cluster. It returns nil if no
 // step is needed, or if an earlier step has to take effect first. It does not modify v.
-func Next(v *View) *Step {
+func NextStep(v *View) *Step {
 	if s := v.updateNodes(); s != nil {
 		return s
 	}
-	rules := []func(*Lane) string{v.finishChange, v.promoteLearners, v.placePinnedLeader}
+	rules := []func(*Lane) string{v.finishMembershipChange, v.promoteLearners, v.placePinnedLeader}
 	if !v.IsPaused() {
 		rules = append(rules, v.replaceFailedVoter, v.addMissingReplica, v.balanceReplicas, v.chooseLeader)
 	}
@@ -63,12 +63,12 @@ func nodeStep(n Node, reason string) *Step {
 func (v *View) updateNodes() *Step {
 	version := 1 << 30
 	for _, n := range v.CurrentNodes() {
-		status := v.Statuses[n.ID]
+		status := v.NodeStatuses[n.ID]
 		switch {
 		case n.State == Joining && status != nil:
 			n.State = Active
 			return nodeStep(n, "has joined")
-		case n.State == Joining && v.Unreachable[n.ID] > joinTimeout,
+		case n.State == Joining && v.UnreachableFor[n.ID] > joinTimeout,
 			n.State == Leaving && v.replicaCount(n.ID) == 0:
 			n.State = Removed
 			return nodeStep(n, "is removed")
@@ -76,67 +76,67 @@ func (v *View) updateNodes() *Step {
 			n.Addr, n.Zone = status.Addr, status.Zone
 			return nodeStep(n, fmt.Sprintf("now has address %s and zone %q", n.Addr, n.Zone))
 		}
-		version = min(version, cmp.Or(status, new(NodeStatus)).Version)
+		version = min(version, cmp.Or(status, new(NodeStatus)).ProtocolVersion)
 	}
-	if version > v.Version {
-		return &Step{Layout{Version: version}, fmt.Sprintf("every node supports protocol version %d", version)}
+	if version > v.ProtocolVersion {
+		return &Step{Layout{ProtocolVersion: version}, fmt.Sprintf("every node supports protocol version %d", version)}
 	}
 	return nil
 }
 
-// The methods that Next lists as rules either modify the lane and return the reason, or return "".
+// The methods that NextStep lists as rules either modify the lane and return the reason, or return "".
 
 // finishMembershipChange deletes the leaving replicas from the layout once the lane's Raft group
 // has reached the desired configuration. If a new voter cannot catch up, it reverts the change
 // instead. It returns a description of the step, or "" if it changed nothing.
-func (v *View) finishChange(lane *Lane) string {
+func (v *View) finishMembershipChange(lane *Lane) string {
 	current := v.Leader(lane).Members
-	if lane.AppliedRevision == lane.Revision || len(current.Outgoing) > 0 {
+	if lane.AppliedRevision == lane.MembersRevision || len(current.OutgoingVoters) > 0 {
 		return ""
 	}
 	if current.Equal(lane.Members()) {
 		if slices.ContainsFunc(current.Voters, func(id uint64) bool {
-			c := v.Replica(lane, id)
+			c := v.ReplicaStatus(lane, id)
 			return c.InSync && !c.DiskFull && !c.Members.Equal(current)
 		}) {
-			// A voter that still has the old configuration needs the votes of the dropped replicas.
+			// A voter that still has the old configuration needs the votes of the leaving replicas.
 			return ""
 		}
-		lane.Replicas = slices.DeleteFunc(lane.Replicas, func(c Replica) bool { return c.Role == Dropped })
-		lane.AppliedRevision = lane.Revision
-		lane.Ready = lane.Ready || len(current.Voters) == ReplicationFactor
+		lane.Replicas = slices.DeleteFunc(lane.Replicas, func(c Replica) bool { return c.Role == RoleLeaving })
+		lane.AppliedRevision = lane.MembersRevision
+		lane.AcceptsShards = lane.AcceptsShards || len(current.Voters) == ReplicationFactor
 		return "replicas are now on " + v.nodeNames(current.All())
 	}
 	stuck := slices.IndexFunc(lane.Replicas, func(c Replica) bool {
-		return c.Role == Voter && !slices.Contains(current.Voters, c.ID) && v.isStuck(lane, c)
+		return c.Role == RoleVoter && !slices.Contains(current.Voters, c.ID) && v.isReplicaStuck(lane, c)
 	})
 	if stuck < 0 || current.Revision < lane.AppliedRevision {
 		return ""
 	}
 	for i := range lane.Replicas {
 		if c := &lane.Replicas[i]; slices.Contains(current.Voters, c.ID) {
-			c.Role = Voter
-		} else if c.Role == Voter {
-			c.Role = Learner
+			c.Role = RoleVoter
+		} else if c.Role == RoleVoter {
+			c.Role = RoleLearner
 		}
 	}
 	return v.cancelReplica(lane, &lane.Replicas[stuck])
 }
 
-// isStuck reports whether placement should stop waiting for a replica to catch up.
-func (v *View) isStuck(lane *Lane, c Replica) bool {
-	status := v.Replica(lane, c.ID)
-	return status.Failure != "" || status.Stalled ||
-		v.Unreachable[c.Node()] > cancelMoveAfter || v.Node(c.Node()).State == Leaving
+// isReplicaStuck reports whether placement should stop waiting for a replica to catch up.
+func (v *View) isReplicaStuck(lane *Lane, c Replica) bool {
+	status := v.ReplicaStatus(lane, c.ID)
+	return status.Failure != "" || status.RepairStalled ||
+		v.UnreachableFor[c.Node()] > cancelMoveAfter || v.Node(c.Node()).State == Leaving
 }
 
 // cancelReplica marks the new replica c as leaving, and returns a description of the step. If an
 // operator had pinned the lane's leadership to c's node, it also removes the pin.
 func (v *View) cancelReplica(lane *Lane, c *Replica) string {
-	c.Role = Dropped
+	c.Role = RoleLeaving
 	c.Replaces = 0
-	lane.Revision = v.Revision
-	lane.Pinned = lane.Pinned && lane.Leader != c.Node()
+	lane.MembersRevision = v.NextRevision
+	lane.LeaderPinned = lane.LeaderPinned && lane.PreferredLeader != c.Node()
 	return "the new replica on " + v.NodeName(c.Node()) + " is cancelled"
 }
 
@@ -144,7 +144,7 @@ func (v *View) cancelReplica(lane *Lane, c *Replica) string {
 // cannot catch up. A lane with one voter promotes two learners in the same step, so that it never
 // has two voters. It returns a description of the step, or "" if it changed nothing.
 func (v *View) promoteLearners(lane *Lane) string {
-	if lane.AppliedRevision < lane.Revision {
+	if lane.AppliedRevision < lane.MembersRevision {
 		return ""
 	}
 	singleVoter := len(lane.Members().Voters) == 1
@@ -152,25 +152,25 @@ func (v *View) promoteLearners(lane *Lane) string {
 	for i := range lane.Replicas {
 		c := &lane.Replicas[i]
 		// A small cluster has no other node for the learner of an unreachable node.
-		keepWaiting := c.Replaces == 0 && v.Unreachable[c.Node()] > 0 &&
+		keepWaiting := c.Replaces == 0 && v.UnreachableFor[c.Node()] > 0 &&
 			v.Node(c.Node()).State != Leaving && len(v.CurrentNodes()) <= ReplicationFactor
 		switch {
-		case c.Role != Learner || keepWaiting:
-		case v.isStuck(lane, *c):
+		case c.Role != RoleLearner || keepWaiting:
+		case v.isReplicaStuck(lane, *c):
 			return v.cancelReplica(lane, c)
-		case !v.Replica(lane, c.ID).InSync:
+		case !v.ReplicaStatus(lane, c.ID).InSync:
 		case c.Replaces == 0:
 			inSync = append(inSync, c)
 		default:
 			isReplaced := func(o Replica) bool { return o.ID == c.Replaces }
 			old := &lane.Replicas[slices.IndexFunc(lane.Replicas, isReplaced)]
-			c.Role = Voter
+			c.Role = RoleVoter
 			c.Replaces = 0
-			old.Role = Dropped
+			old.Role = RoleLeaving
 			if singleVoter {
-				old.Role = Learner
+				old.Role = RoleLearner
 			}
-			lane.Revision = v.Revision
+			lane.MembersRevision = v.NextRevision
 			return fmt.Sprintf("the replica on %s replaces the replica on %s",
 				v.NodeName(c.Node()), v.NodeName(old.Node()))
 		}
@@ -178,21 +178,21 @@ func (v *View) promoteLearners(lane *Lane) string {
 	if !singleVoter || len(inSync) < ReplicationFactor-1 || lane.IsMoving() {
 		return ""
 	}
-	inSync[0].Role, inSync[1].Role = Voter, Voter
-	lane.Revision = v.Revision
+	inSync[0].Role, inSync[1].Role = RoleVoter, RoleVoter
+	lane.MembersRevision = v.NextRevision
 	return "two learners are promoted, which makes three voters"
 }
 
 // placePinnedLeader starts moving a voter to the node that an operator has pinned as the leader,
 // unless that node already has a voter.
 func (v *View) placePinnedLeader(lane *Lane) string {
-	existing := lane.ReplicaOn(lane.Leader)
-	hasVoter := existing != nil && existing.Role == Voter
-	if !lane.Pinned || lane.IsMoving() || hasVoter || v.Node(lane.Leader).State != Active {
+	existing := lane.ReplicaOn(lane.PreferredLeader)
+	hasVoter := existing != nil && existing.Role == RoleVoter
+	if !lane.LeaderPinned || lane.IsMoving() || hasVoter || v.Node(lane.PreferredLeader).State != Active {
 		return ""
 	}
-	replaced := v.VoterToReplace(lane, lane.Leader)
-	return v.addLearner(lane, replaced, lane.Leader, "as requested by an operator")
+	replaced := v.VoterToReplace(lane, lane.PreferredLeader)
+	return v.addLearner(lane, replaced, lane.PreferredLeader, "as requested by an operator")
 }
 
 // VoterToReplace returns the voter that a lane should drop when it gains a replica on node. It
@@ -200,7 +200,7 @@ func (v *View) placePinnedLeader(lane *Lane) string {
 // replicas.
 func (v *View) VoterToReplace(lane *Lane, node NodeID) uint64 {
 	return slices.MaxFunc(lane.Members().Voters, func(a, b uint64) int {
-		return cmp.Or(v.zoneCount(lane, a, node)-v.zoneCount(lane, b, node),
+		return cmp.Or(v.zoneCountAfterMove(lane, a, node)-v.zoneCountAfterMove(lane, b, node),
 			v.replicaCount(replicate.NodeOf(a))-v.replicaCount(replicate.NodeOf(b)))
 	})
 }
@@ -212,18 +212,18 @@ func (v *View) addLearner(lane *Lane, voter uint64, node NodeID, reason string) 
 	if node == 0 {
 		return ""
 	}
-	if existing := lane.ReplicaOn(node); existing != nil && existing.Role == Learner {
+	if existing := lane.ReplicaOn(node); existing != nil && existing.Role == RoleLearner {
 		existing.Replaces = voter
 	} else {
-		learner := Replica{ID: replicate.ReplicaID(v.Revision, node), Role: Learner, Replaces: voter}
+		learner := Replica{ID: replicate.ReplicaID(v.NextRevision, node), Role: RoleLearner, Replaces: voter}
 		lane.Replicas = append(lane.Replicas, learner)
-		lane.Revision = v.Revision
+		lane.MembersRevision = v.NextRevision
 	}
 	return fmt.Sprintf("%s gets a replica, %s", v.NodeName(node), reason)
 }
 
 // replaceFailedVoter starts replacing a voter that has failed, or whose node is draining, leaving
-// or unreachable for longer than ReplaceAfter. The last case applies only while no other node is
+// or unreachable for longer than ReplaceUnreachableAfter. The last case applies only while no other node is
 // unreachable.
 func (v *View) replaceFailedVoter(lane *Lane) string {
 	if lane.IsMoving() {
@@ -234,18 +234,18 @@ func (v *View) replaceFailedVoter(lane *Lane) string {
 		n := v.Node(replicate.NodeOf(id))
 		var reason string
 		switch {
-		case v.Replica(lane, id).Failure != "":
+		case v.ReplicaStatus(lane, id).Failure != "":
 			reason = "has a failed replica"
 		case n.State != Active:
 			reason = "is " + string(n.State)
-		case v.Unreachable[n.ID] > ReplaceAfter && len(v.Unreachable) == 1:
+		case v.UnreachableFor[n.ID] > ReplaceUnreachableAfter && len(v.UnreachableFor) == 1:
 			reason = "is unreachable"
 		default:
 			continue
 		}
 		to := v.chooseNode(lane, id)
 		for _, spare := range members.Learners {
-			if v.Replica(lane, spare).InSync && v.Node(replicate.NodeOf(spare)).State == Active {
+			if v.ReplicaStatus(lane, spare).InSync && v.Node(replicate.NodeOf(spare)).State == Active {
 				to = replicate.NodeOf(spare)
 			}
 		}
@@ -253,7 +253,7 @@ func (v *View) replaceFailedVoter(lane *Lane) string {
 			return v.addLearner(lane, id, to, "because "+n.Name+" "+reason)
 		}
 		if n.State == Leaving && len(members.Voters) == ReplicationFactor &&
-			len(v.NodesIn(Joining, Active, Draining)) < ReplicationFactor {
+			len(v.NodesInState(Joining, Active, Draining)) < ReplicationFactor {
 			return v.shrinkToOneVoter(lane)
 		}
 	}
@@ -269,10 +269,10 @@ func (v *View) shrinkToOneVoter(lane *Lane) string {
 	}
 	for i := range lane.Replicas {
 		if c := &lane.Replicas[i]; c.ID != leader {
-			c.Role = Learner
+			c.Role = RoleLearner
 		}
 	}
-	lane.Revision = v.Revision
+	lane.MembersRevision = v.NextRevision
 	return "reduced to one voter, because fewer than three nodes remain"
 }
 
@@ -288,28 +288,28 @@ func (v *View) addMissingReplica(lane *Lane) string {
 // new replica replaces, or 0 if it is an addition. The choice spreads the lane over as many zones
 // as possible, and then prefers the node with the fewest replicas. The result is 0 if no node is
 // eligible, or if the best node is still copying records for another new replica.
-func (v *View) chooseNode(lane *Lane, replaced uint64) NodeID {
-	nodes := slices.DeleteFunc(v.NodesIn(Active), func(n Node) bool {
-		status := v.Statuses[n.ID]
-		if status == nil || status.NoReplicaReason != "" {
+func (v *View) chooseNode(lane *Lane, replacedID uint64) NodeID {
+	nodes := slices.DeleteFunc(v.NodesInState(Active), func(n Node) bool {
+		status := v.NodeStatuses[n.ID]
+		if status == nil || status.NoNewReplicaReason != "" {
 			return true
 		}
 		// A node that has a replica of the lane is eligible only to rebuild it after a failure.
 		existing := lane.ReplicaOn(n.ID)
-		return existing != nil && (existing.ID != replaced || v.Replica(lane, existing.ID).Failure == "")
+		return existing != nil && (existing.ID != replacedID || v.ReplicaStatus(lane, existing.ID).Failure == "")
 	})
 	if len(nodes) == 0 {
 		return 0
 	}
 	best := slices.MinFunc(nodes, func(a, b Node) int {
 		return cmp.Or(
-			v.zoneCount(lane, replaced, b.ID)-v.zoneCount(lane, replaced, a.ID),
+			v.zoneCountAfterMove(lane, replacedID, b.ID)-v.zoneCountAfterMove(lane, replacedID, a.ID),
 			v.replicaCount(a.ID)-v.replicaCount(b.ID))
 	}).ID
 	for i := range v.Lanes {
 		other := &v.Lanes[i]
 		c := other.ReplicaOn(best)
-		if c != nil && c.Role == Learner && !v.Replica(other, c.ID).InSync && v.Leader(other).ID != 0 {
+		if c != nil && c.Role == RoleLearner && !v.ReplicaStatus(other, c.ID).InSync && v.Leader(other).ID != 0 {
 			return 0
 		}
 	}
@@ -324,10 +324,10 @@ func (v *View) balanceReplicas(lane *Lane) string {
 	}
 	for _, c := range lane.Replicas {
 		to := v.chooseNode(lane, c.ID)
-		if to == 0 || lane.Pinned && c.Node() == lane.Leader {
+		if to == 0 || lane.LeaderPinned && c.Node() == lane.PreferredLeader {
 			continue
 		}
-		switch gain := v.zoneCount(lane, c.ID, to) - v.zoneCount(lane, c.ID, c.Node()); {
+		switch gain := v.zoneCountAfterMove(lane, c.ID, to) - v.zoneCountAfterMove(lane, c.ID, c.Node()); {
 		case gain > 0:
 			return v.addLearner(lane, c.ID, to, "to add a zone")
 		case gain == 0 && v.replicaCount(c.Node()) > v.replicaCount(to)+1:
@@ -340,7 +340,7 @@ func (v *View) balanceReplicas(lane *Lane) string {
 // isStable reports whether every node is reachable, and every lane has all its voters and is not
 // moving.
 func (v *View) isStable() bool {
-	return len(v.Unreachable) == 0 && !slices.ContainsFunc(v.Lanes, func(l Lane) bool {
+	return len(v.UnreachableFor) == 0 && !slices.ContainsFunc(v.Lanes, func(l Lane) bool {
 		return l.IsMoving() || len(l.Members().Voters) < ReplicationFactor
 	})
 }
@@ -350,19 +350,19 @@ func (v *View) isStable() bool {
 func (v *View) chooseLeader(lane *Lane) string {
 	eligible := v.eligibleLeaders(lane)
 	if lane.ID == replicate.CatalogLane || lane.IsMoving() || len(eligible) == 0 ||
-		slices.Contains(eligible, lane.Leader) {
+		slices.Contains(eligible, lane.PreferredLeader) {
 		return ""
 	}
 	lanes, _ := v.leaderCounts()
-	lane.Leader = slices.MinFunc(eligible, func(a, b NodeID) int { return lanes[a] - lanes[b] })
-	lane.Pinned = false
-	return v.NodeName(lane.Leader) + " becomes the preferred leader"
+	lane.PreferredLeader = slices.MinFunc(eligible, func(a, b NodeID) int { return lanes[a] - lanes[b] })
+	lane.LeaderPinned = false
+	return v.NodeName(lane.PreferredLeader) + " becomes the preferred leader"
 }
 
 // eligibleLeaders returns the active nodes that hold a voter of the lane.
 func (v *View) eligibleLeaders(lane *Lane) (nodes []NodeID) {
 	for _, c := range lane.Replicas {
-		if c.Role == Voter && v.Node(c.Node()).State == Active {
+		if c.Role == RoleVoter && v.Node(c.Node()).State == Active {
 			nodes = append(nodes, c.Node())
 		}
 	}
@@ -375,9 +375,9 @@ func (v *View) eligibleLeaders(lane *Lane) (nodes []NodeID) {
 func (v *View) leaderCounts() (lanes, shards map[NodeID]int) {
 	lanes, shards = map[NodeID]int{}, map[NodeID]int{}
 	for _, lane := range v.DataLanes() {
-		if !lane.Pinned {
-			lanes[lane.Leader]++
-			shards[lane.Leader] += v.ShardCounts[lane.ID]
+		if !lane.LeaderPinned {
+			lanes[lane.PreferredLeader]++
+			shards[lane.PreferredLeader] += v.ShardCounts[lane.ID]
 		}
 	}
 	return lanes, shards
@@ -393,11 +393,11 @@ func (v *View) balanceLeaders() (best *Step) {
 	lanes, shards := v.leaderCounts()
 	bestGain := 0
 	for _, lane := range v.DataLanes() {
-		from, load := lane.Leader, v.ShardCounts[lane.ID]
+		from, load := lane.PreferredLeader, v.ShardCounts[lane.ID]
 		for _, to := range v.eligibleLeaders(&lane) {
 			gain := load * (shards[from] - shards[to] - load)
-			if !lane.Pinned && lanes[from] > lanes[to]+1 && (best == nil || gain > bestGain) {
-				lane.Leader = to
+			if !lane.LeaderPinned && lanes[from] > lanes[to]+1 && (best == nil || gain > bestGain) {
+				lane.PreferredLeader = to
 				best = laneStep(lane, fmt.Sprintf("%s becomes the preferred leader, because %s leads more lanes",
 					v.NodeName(to), v.NodeName(from)))
 				bestGain = gain
@@ -412,11 +412,11 @@ func (v *View) balanceLeaders() (best *Step) {
 func (v *View) addLane() *Step {
 	all := v.DataLanes()
 	cores := 0
-	for _, n := range v.NodesIn(Active) {
+	for _, n := range v.NodesInState(Active) {
 		cores += n.Cores
 	}
-	nodes := slices.DeleteFunc(v.NodesIn(Active), func(n Node) bool {
-		return v.Statuses[n.ID] == nil || v.Statuses[n.ID].NoReplicaReason != ""
+	nodes := slices.DeleteFunc(v.NodesInState(Active), func(n Node) bool {
+		return v.NodeStatuses[n.ID] == nil || v.NodeStatuses[n.ID].NoNewReplicaReason != ""
 	})
 	if len(nodes) == 0 {
 		return nil
@@ -426,8 +426,8 @@ func (v *View) addLane() *Step {
 	lanes, _ := v.leaderCounts()
 	firstNode := slices.MaxFunc(nodes, func(a, b Node) int { return lanes[a.ID] - lanes[b.ID] })
 	for _, lane := range all {
-		if !lane.Ready && v.Leader(&lane).ID == 0 && v.isStuck(&lane, lane.Replicas[0]) {
-			v.bootstrapLane(&lane, replicate.ReplicaID(v.Revision, firstNode.ID), true)
+		if !lane.AcceptsShards && v.Leader(&lane).ID == 0 && v.isReplicaStuck(&lane, lane.Replicas[0]) {
+			v.bootstrapLane(&lane, replicate.ReplicaID(v.NextRevision, firstNode.ID), true)
 			return laneStep(lane, "recreated on "+firstNode.Name)
 		}
 	}
@@ -435,8 +435,8 @@ func (v *View) addLane() *Step {
 		return nil
 	}
 	last := all[len(all)-1]
-	lane := Lane{ID: last.ID + 1, Ordinal: len(all), HashSeed: last.HashSeed*0x9e3779b97f4a7c15 + 1}
-	v.bootstrapLane(&lane, replicate.ReplicaID(v.Revision, firstNode.ID), true)
+	lane := Lane{ID: last.ID + 1, CoreOrdinal: len(all), HashSeed: last.HashSeed*0x9e3779b97f4a7c15 + 1}
+	v.bootstrapLane(&lane, replicate.ReplicaID(v.NextRevision, firstNode.ID), true)
 	return laneStep(lane, "created on "+firstNode.Name)
 }
 
@@ -448,17 +448,17 @@ const bootstrapTermGap = 64
 // bootstrapLane forces a configuration in which the replica with the given ID is the lane's only
 // voter. If empty is true, the replica starts with an empty log.
 func (v *View) bootstrapLane(lane *Lane, id uint64, empty bool) {
-	for _, status := range v.Statuses {
+	for _, status := range v.NodeStatuses {
 		lane.MinTerm = max(lane.MinTerm, status.Replicas[lane.ID].Term)
 	}
 	if lane.BootstrapRevision != 0 {
 		lane.MinTerm += bootstrapTermGap
 	}
-	lane.Replicas = []Replica{{ID: id, Role: Voter}}
-	lane.Leader = replicate.NodeOf(id)
-	lane.Pinned = false
-	lane.Revision = v.Revision
-	lane.BootstrapRevision = v.Revision
+	lane.Replicas = []Replica{{ID: id, Role: RoleVoter}}
+	lane.PreferredLeader = replicate.NodeOf(id)
+	lane.LeaderPinned = false
+	lane.MembersRevision = v.NextRevision
+	lane.BootstrapRevision = v.NextRevision
 	lane.BootstrapEmpty = empty
 }
 
@@ -475,12 +475,12 @@ func (v *View) replicaCount(node NodeID) (n int) {
 // ZonesAfterMove returns the sorted, distinct zones that a lane would occupy if it lost the replica
 // replacedID and gained a replica on the given node. A zero ID means that no replica is lost or
 // gained, respectively.
-func (l *Layout) Zones(lane *Lane, replaced uint64, node NodeID) (zones []string) {
+func (l *Layout) ZonesAfterMove(lane *Lane, replacedID uint64, node NodeID) (zones []string) {
 	if node != 0 {
 		zones = append(zones, l.Node(node).Zone)
 	}
 	for _, c := range lane.Replicas {
-		if c.ID != replaced {
+		if c.ID != replacedID {
 			zones = append(zones, l.Node(c.Node()).Zone)
 		}
 	}
@@ -488,6 +488,6 @@ func (l *Layout) Zones(lane *Lane, replaced uint64, node NodeID) (zones []string
 	return slices.Compact(zones)
 }
 
-func (v *View) zoneCount(lane *Lane, replaced uint64, node NodeID) int {
-	return len(v.Zones(lane, replaced, node))
+func (v *View) zoneCountAfterMove(lane *Lane, replacedID uint64, node NodeID) int {
+	return len(v.ZonesAfterMove(lane, replacedID, node))
 }

@@ -30,7 +30,7 @@ func newModel(t *testing.T, zones string) *model {
 		if i == 0 {
 			m.apply(Bootstrap("cluster", 1, 4, n, []Lane{{ID: 0}}), nil)
 		} else {
-			m.apply(m.view().Admit(n))
+			m.apply(m.view().AdmitNode(n))
 		}
 		m.converge()
 	}
@@ -38,22 +38,22 @@ func newModel(t *testing.T, zones string) *model {
 }
 
 func (m *model) view() *View {
-	v := &View{Layout: m.layout, Revision: m.revision, Statuses: map[NodeID]*NodeStatus{}, Unreachable: m.down}
+	v := &View{Layout: m.layout, NextRevision: m.revision, NodeStatuses: map[NodeID]*NodeStatus{}, UnreachableFor: m.down}
 	for _, n := range m.layout.CurrentNodes() {
 		if m.down[n.ID] == 0 {
-			v.Statuses[n.ID] = &NodeStatus{Version: 4, Zone: n.Zone, Replicas: map[uint64]ReplicaStatus{}}
+			v.NodeStatuses[n.ID] = &NodeStatus{ProtocolVersion: 4, Zone: n.Zone, Replicas: map[uint64]ReplicaStatus{}}
 		}
 	}
 	for _, lane := range m.layout.Lanes {
 		hasLeader := false
 		for _, r := range lane.Replicas {
-			if status := v.Statuses[r.Node()]; status != nil {
+			if status := v.NodeStatuses[r.Node()]; status != nil {
 				var s ReplicaStatus
 				s.ID, s.Term, s.Members = r.ID, lane.MinTerm+1, lane.Members()
-				s.Last = wal.EntryID{Index: 1}
+				s.LastEntry = wal.EntryID{Index: 1}
 				s.Initialized, s.InSync = true, true
-				s.Serving = r.Role == Voter && !hasLeader
-				hasLeader = hasLeader || s.Serving
+				s.ServingAsLeader = r.Role == RoleVoter && !hasLeader
+				hasLeader = hasLeader || s.ServingAsLeader
 				status.Replicas[lane.ID] = s
 			}
 		}
@@ -78,7 +78,7 @@ func (m *model) apply(step *Step, err error) {
 func (m *model) converge() {
 	m.t.Helper()
 	for range 1000 {
-		step := Next(m.view())
+		step := NextStep(m.view())
 		if step == nil {
 			return
 		}
@@ -105,7 +105,7 @@ func TestNextBalancesCluster(t *testing.T) {
 			}
 			for _, lane := range l.Lanes {
 				if len(lane.Members().Voters) != test.voters || len(lane.Replicas) != test.replicas ||
-					len(l.Zones(&lane, 0, 0)) != test.spans || !lane.Ready || lane.IsMoving() {
+					len(l.ZonesAfterMove(&lane, 0, 0)) != test.spans || !lane.AcceptsShards || lane.IsMoving() {
 					t.Errorf("%s is %+v", lane.Name(), lane)
 				}
 			}
@@ -114,7 +114,7 @@ func TestNextBalancesCluster(t *testing.T) {
 			}
 			shardsByLeader := map[NodeID]int{}
 			for _, id := range l.AssignShards(6, nil) {
-				shardsByLeader[l.Lane(id).Leader]++
+				shardsByLeader[l.Lane(id).PreferredLeader]++
 			}
 			if fmt.Sprint(shardsByLeader) != "map[1:2 2:2 3:2]" {
 				t.Errorf("shards by leader: %v", shardsByLeader)
@@ -124,18 +124,18 @@ func TestNextBalancesCluster(t *testing.T) {
 }
 
 func TestNextMovesReplicasOffNode(t *testing.T) {
-	const tooLong = ReplaceAfter + time.Second
+	const tooLong = ReplaceUnreachableAfter + time.Second
 	for _, test := range []struct {
 		name  string
 		setup func(*model)
 		moved bool
 	}{
-		{"down briefly", func(m *model) { m.down[1] = ReplaceAfter }, false},
+		{"down briefly", func(m *model) { m.down[1] = ReplaceUnreachableAfter }, false},
 		{"down too long", func(m *model) { m.down[1] = tooLong }, true},
 		{"another node is down", func(m *model) { m.down[1], m.down[2] = tooLong, time.Second }, false},
 		{"paused", func(m *model) { m.apply(m.view().SetPaused(true)); m.down[1] = tooLong }, false},
-		{"drained", func(m *model) { m.apply(m.view().Drain("a")) }, true},
-		{"removed", func(m *model) { m.apply(m.view().Remove("a")) }, true},
+		{"drained", func(m *model) { m.apply(m.view().DrainNode("a")) }, true},
+		{"removed", func(m *model) { m.apply(m.view().RemoveNode("a")) }, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			m := newModel(t, "xxxxx")
@@ -157,14 +157,14 @@ func TestUnsafeCommandsAreRejected(t *testing.T) {
 		want    error
 		text    string
 	}{
-		{"xx", nil, func(v *View) (*Step, error) { return v.Drain("a") }, ErrRejected, "last 2 active"},
-		{"xx", nil, func(v *View) (*Step, error) { return v.Drain("q") }, ErrNotFound, "a, b"},
-		{"x", nil, func(v *View) (*Step, error) { return v.Remove("a") }, ErrRejected, "last replica"},
-		{"xxx", []NodeID{2}, func(v *View) (*Step, error) { return v.Remove("a") }, ErrRejected, "b is unreachable"},
-		{"xxx", []NodeID{2, 3}, func(v *View) (*Step, error) { return v.Remove("b") }, ErrRetryLater, "no quorum"},
-		{"xx", nil, func(v *View) (*Step, error) { return v.Admit(Node{Name: "b"}) }, ErrRetryLater, "running"},
-		{"xxx", nil, func(v *View) (*Step, error) { return v.Move(99, "a") }, ErrNotFound, "99"},
-		{"xxx", []NodeID{2}, func(v *View) (*Step, error) { return v.Move(0, "b") }, ErrRejected, "unreachable"},
+		{"xx", nil, func(v *View) (*Step, error) { return v.DrainNode("a") }, ErrRejected, "last 2 active"},
+		{"xx", nil, func(v *View) (*Step, error) { return v.DrainNode("q") }, ErrNotFound, "a, b"},
+		{"x", nil, func(v *View) (*Step, error) { return v.RemoveNode("a") }, ErrRejected, "last replica"},
+		{"xxx", []NodeID{2}, func(v *View) (*Step, error) { return v.RemoveNode("a") }, ErrRejected, "b is unreachable"},
+		{"xxx", []NodeID{2, 3}, func(v *View) (*Step, error) { return v.RemoveNode("b") }, ErrRetryLater, "no quorum"},
+		{"xx", nil, func(v *View) (*Step, error) { return v.AdmitNode(Node{Name: "b"}) }, ErrRetryLater, "running"},
+		{"xxx", nil, func(v *View) (*Step, error) { return v.PinLeader(99, "a") }, ErrNotFound, "99"},
+		{"xxx", []NodeID{2}, func(v *View) (*Step, error) { return v.PinLeader(0, "b") }, ErrRejected, "unreachable"},
 		{"xxx", nil, func(v *View) (*Step, error) { return v.CancelMove(0) }, ErrRejected, "not moving"},
 		{"xxx", nil, func(v *View) (*Step, error) { return v.Recover([]string{"b"}, 1) }, ErrRejected, "not lost"},
 		{"xxx", []NodeID{2, 3}, func(v *View) (*Step, error) { return v.Recover([]string{"b"}, 1) }, ErrRejected, "c is also"},
@@ -186,14 +186,14 @@ func TestMoveToUnreachableNodeIsCancelled(t *testing.T) {
 		m := newModel(t, "xxxx")
 		hasNoReplica := func(n Node) bool { return m.layout.Lane(0).ReplicaOn(n.ID) == nil }
 		target := m.layout.Nodes[slices.IndexFunc(m.layout.Nodes, hasNoReplica)]
-		m.apply(m.view().Move(0, target.Name))
-		m.apply(Next(m.view()), nil) // adds the learner
+		m.apply(m.view().PinLeader(0, target.Name))
+		m.apply(NextStep(m.view()), nil) // adds the learner
 		if fails {
 			m.down[target.ID] = cancelMoveAfter + time.Second
 		}
 		m.converge()
 		lane := m.layout.Lane(0)
-		if hasNoReplica(target) != fails || lane.Pinned == fails || (lane.Leader == target.ID) == fails {
+		if hasNoReplica(target) != fails || lane.LeaderPinned == fails || (lane.PreferredLeader == target.ID) == fails {
 			t.Errorf("target fails: %v; the lane is %+v", fails, lane)
 		}
 	}
@@ -216,11 +216,11 @@ func TestRecoverMakesSurvivorTheOnlyVoter(t *testing.T) {
 
 func TestFormats(t *testing.T) {
 	step := Step{Reason: "reason", Layout: Layout{
-		ID: "cluster", Paused: new(true), Version: 4, Secrets: []byte("sealed"), AuditedRevision: 9,
+		ClusterID: "cluster", Paused: new(true), ProtocolVersion: 4, TokenSecrets: []byte("sealed"), AuditedRevision: 9,
 		Lanes: []Lane{{
-			ID: 1, Ordinal: 2, HashSeed: 3, Leader: 1, Pinned: true, Ready: true, Revision: 8, AppliedRevision: 7,
+			ID: 1, CoreOrdinal: 2, HashSeed: 3, PreferredLeader: 1, LeaderPinned: true, AcceptsShards: true, MembersRevision: 8, AppliedRevision: 7,
 			BootstrapRevision: 6, MinTerm: 5, BootstrapEmpty: true, OffsetGeneration: 4,
-			Replicas: []Replica{{1, Voter, 0}, {2, Learner, 1}, {3, Dropped, 0}},
+			Replicas: []Replica{{1, RoleVoter, 0}, {2, RoleLearner, 1}, {3, RoleLeaving, 0}},
 		}},
 	}}
 	for i, state := range []NodeState{Joining, Active, Draining, Leaving, Removed} {
@@ -229,18 +229,18 @@ func TestFormats(t *testing.T) {
 	checkGoldenJSON(t, "step.json", step)
 
 	raftStatus := replicate.Status{
-		ID: 1, Term: 2, Last: wal.EntryID{Index: 4, Term: 2, Checksum: 5}, Applied: 3,
-		Members:  replicate.Members{Revision: 8, Voters: []uint64{1}, Outgoing: []uint64{3}, Learners: []uint64{2}},
-		SlowDisk: true, Campaigned: true, Uncertain: true, LagEntries: map[uint64]uint64{2: 1},
+		ID: 1, Term: 2, LastEntry: wal.EntryID{Index: 4, Term: 2, Checksum: 5}, AppliedIndex: 3,
+		Members:  replicate.Members{Revision: 8, Voters: []uint64{1}, OutgoingVoters: []uint64{3}, Learners: []uint64{2}},
+		SlowDisk: true, ElectedByFailover: true, TailUncertain: true, LagEntries: map[uint64]uint64{2: 1},
 	}
 	checkGoldenJSON(t, "node_status.json", NodeStatus{
-		Revision: 9, Version: 4, Addr: "host:5100", Zone: "zone", ClientAddrs: []string{"host:5000"},
-		NoLeadReason: "no lead", NoReplicaReason: "no replica", ClockTrusted: true,
+		CatalogRevision: 9, ProtocolVersion: 4, Addr: "host:5100", Zone: "zone", ClientAddrs: []string{"host:5000"},
+		CannotLeadReason: "no lead", NoNewReplicaReason: "no replica", ClockTrusted: true,
 		Replicas: map[uint64]ReplicaStatus{1: {
 			ReplicaStatus: replicate.ReplicaStatus{
-				Status: raftStatus, Core: 1, Serving: true, Initialized: true, InSync: true,
+				Status: raftStatus, Core: 1, ServingAsLeader: true, Initialized: true, InSync: true,
 			},
-			DiskFull: true, Failure: "failure", Opening: true, Stalled: true, MissingRecords: 6,
+			DiskFull: true, Failure: "failure", Opening: true, RepairStalled: true, MissingRecords: 6,
 		}},
 	})
 }

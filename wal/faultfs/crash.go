@@ -11,11 +11,11 @@ type CrashMode int
 
 // The crash modes.
 const (
-	DropAll  CrashMode = iota // nothing unsynced survives
-	KeepAll                   // all unsynced writes survive
-	Torn512                   // all survive, but a file's last write only up to a 512-byte boundary
-	Torn4K                    // like Torn512, with a 4 KiB boundary
-	Shuffled                  // a random subset of the unsynced sectors survives
+	DropUnsynced      CrashMode = iota // nothing unsynced survives
+	KeepUnsynced                       // all unsynced writes survive
+	TearAt512Bytes                     // all survive, but a file's last write only up to a 512-byte boundary
+	TearAt4KiB                         // like Torn512, with a 4 KiB boundary
+	KeepRandomSectors                  // a random subset of the unsynced sectors survives
 )
 
 // Crash returns a new Disk in a state that a power failure at this moment could leave. It does not
@@ -23,19 +23,19 @@ const (
 func (d *Disk) Crash(s CrashMode, rng *rand.Rand) *Disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	out := New(d.capacity)
-	out.externalBytes, out.NoAllocate = d.externalBytes, d.NoAllocate
-	names := maps.Clone(d.durable)
-	n := len(d.dirOps)
+	out := New(d.capacityBytes)
+	out.otherUsageBytes, out.DisablePreallocation = d.otherUsageBytes, d.DisablePreallocation
+	names := maps.Clone(d.durableFiles)
+	n := len(d.unsyncedDirOps)
 	switch s {
-	case DropAll:
+	case DropUnsynced:
 		n = 0
-	case Shuffled:
+	case KeepRandomSectors:
 		n = rng.IntN(n + 1)
 	}
-	for _, op := range d.dirOps[:n] {
-		if op.from != "" {
-			delete(names, op.from)
+	for _, op := range d.unsyncedDirOps[:n] {
+		if op.oldName != "" {
+			delete(names, op.oldName)
 		}
 		if op.ino == nil {
 			delete(names, op.name)
@@ -45,7 +45,7 @@ func (d *Disk) Crash(s CrashMode, rng *rand.Rand) *Disk {
 	}
 	for _, name := range slices.Sorted(maps.Keys(names)) {
 		c := names[name].crash(s, rng)
-		out.live[name], out.durable[name] = c, c
+		out.visibleFiles[name], out.durableFiles[name] = c, c
 	}
 	return out
 }
@@ -54,22 +54,22 @@ func (d *Disk) Crash(s CrashMode, rng *rand.Rand) *Disk {
 // and the rest are lost.
 func (ino *inode) crash(s CrashMode, rng *rand.Rand) *inode {
 	c := &inode{size: ino.durableSize, blocks: slices.Clone(ino.durableBlocks)}
-	if s != DropAll && (s != Shuffled || rng.IntN(2) == 0) {
+	if s != DropUnsynced && (s != KeepRandomSectors || rng.IntN(2) == 0) {
 		c.size = ino.size
 	}
-	for i, w := range ino.pending {
-		last := i == len(ino.pending)-1
+	for i, w := range ino.unsyncedWrites {
+		last := i == len(ino.unsyncedWrites)-1
 		switch {
-		case s == DropAll:
-		case s == Shuffled:
+		case s == DropUnsynced:
+		case s == KeepRandomSectors:
 			for from := 0; from < len(w.data); from += sectorSize {
 				if rng.IntN(2) == 0 {
 					writeBlocks(&c.blocks, w.off+int64(from), w.data[from:min(from+sectorSize, len(w.data))])
 				}
 			}
-		case last && s == Torn512:
+		case last && s == TearAt512Bytes:
 			writeBlocks(&c.blocks, w.off, w.data[:tornLength(len(w.data), sectorSize, rng)])
-		case last && s == Torn4K:
+		case last && s == TearAt4KiB:
 			writeBlocks(&c.blocks, w.off, w.data[:tornLength(len(w.data), blockSize, rng)])
 		default:
 			writeBlocks(&c.blocks, w.off, w.data)
@@ -87,31 +87,31 @@ func tornLength(n, unit int, rng *rand.Rand) int {
 	return min(rng.IntN(units+1)*unit, n)
 }
 
-// Kill returns a new Disk in the state that a process crash would leave: all writes are visible,
+// CrashProcess returns a new Disk in the state that a process crash would leave: all writes are visible,
 // unsynced writes are still not durable, and no lock is held.
-func (d *Disk) Kill() *Disk {
+func (d *Disk) CrashProcess() *Disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	out := New(d.capacity)
-	out.externalBytes, out.NoAllocate = d.externalBytes, d.NoAllocate
+	out := New(d.capacityBytes)
+	out.otherUsageBytes, out.DisablePreallocation = d.otherUsageBytes, d.DisablePreallocation
 	copies := map[*inode]*inode{nil: nil}
 	dup := func(ino *inode) *inode {
 		if c, ok := copies[ino]; ok {
 			return c
 		}
 		c := &inode{size: ino.size, blocks: slices.Clone(ino.blocks), durableSize: ino.durableSize,
-			durableBlocks: slices.Clone(ino.durableBlocks), pending: slices.Clone(ino.pending)}
+			durableBlocks: slices.Clone(ino.durableBlocks), unsyncedWrites: slices.Clone(ino.unsyncedWrites)}
 		copies[ino] = c
 		return c
 	}
-	for name, ino := range d.live {
-		out.live[name] = dup(ino)
+	for name, ino := range d.visibleFiles {
+		out.visibleFiles[name] = dup(ino)
 	}
-	for name, ino := range d.durable {
-		out.durable[name] = dup(ino)
+	for name, ino := range d.durableFiles {
+		out.durableFiles[name] = dup(ino)
 	}
-	for _, op := range d.dirOps {
-		out.dirOps = append(out.dirOps, dirOp{op.name, dup(op.ino), op.from})
+	for _, op := range d.unsyncedDirOps {
+		out.unsyncedDirOps = append(out.unsyncedDirOps, dirOp{op.name, dup(op.ino), op.oldName})
 	}
 	return out
 }

@@ -43,51 +43,51 @@ const (
 // OpAllocate and OpTruncate, Off is the new size.
 type Op struct {
 	Kind OpKind
-	Name string
+	Path string
 	Off  int64
 	Len  int
 }
 
 // A Disk is an in-memory file system that implements wal.FS. It is safe for concurrent use.
 type Disk struct {
-	mu            sync.Mutex
-	live          map[string]*inode
-	durable       map[string]*inode
-	dirOps        []dirOp
-	locks         map[string]bool
-	capacity      int64
-	externalBytes int64
-	ops           int
+	mu              sync.Mutex
+	visibleFiles    map[string]*inode
+	durableFiles    map[string]*inode
+	unsyncedDirOps  []dirOp
+	locks           map[string]bool
+	capacityBytes   int64
+	otherUsageBytes int64
+	opCount         int
 
-	onOp func(Op)
-	fail func(Op) error
-	// NoAllocate makes File.Allocate return wal.ErrPreallocateUnsupported.
-	NoAllocate bool
+	onOp      func(Op)
+	faultHook func(Op) error
+	// DisablePreallocation makes File.Allocate return wal.ErrPreallocateUnsupported.
+	DisablePreallocation bool
 }
 
 // A dirOp is an unsynced directory change. It binds name to ino, or removes name if ino is nil.
 type dirOp struct {
-	name string
-	ino  *inode
-	from string // old name of a renamed file, removed atomically
+	name    string
+	ino     *inode
+	oldName string // old name of a renamed file, removed atomically
 }
 
 type inode struct {
-	size          int64
-	blocks        []*block // content that reads see
-	durableSize   int64
-	durableBlocks []*block // content as of the last successful sync
-	pending       []write
+	size           int64
+	blocks         []*block // content that reads see
+	durableSize    int64
+	durableBlocks  []*block // content as of the last successful sync
+	unsyncedWrites []unsyncedWrite
 }
 
-type write struct {
+type unsyncedWrite struct {
 	off  int64
 	data []byte
 }
 
 // New returns an empty disk that can hold capacity bytes.
 func New(capacity int64) *Disk {
-	return &Disk{live: map[string]*inode{}, durable: map[string]*inode{}, locks: map[string]bool{}, capacity: capacity}
+	return &Disk{visibleFiles: map[string]*inode{}, durableFiles: map[string]*inode{}, locks: map[string]bool{}, capacityBytes: capacity}
 }
 
 // OnOp sets a hook that is called after each operation that changes the disk, without the disk's
@@ -104,40 +104,40 @@ func (d *Disk) OnOp(fn func(Op)) {
 func (d *Disk) InjectFaults(fn func(Op) error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.fail = fn
+	d.faultHook = fn
 }
 
 // ConsumeSpace simulates another program using n bytes of the disk. A negative n frees space.
 func (d *Disk) ConsumeSpace(n int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.externalBytes += n
+	d.otherUsageBytes += n
 }
 
 // OpCount returns the number of operations that have changed the disk.
 func (d *Disk) OpCount() int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.ops
+	return d.opCount
 }
 
-// Names returns the names of all files, sorted.
-func (d *Disk) Names() []string {
+// FileNames returns the names of all files, sorted.
+func (d *Disk) FileNames() []string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return slices.Sorted(maps.Keys(d.live))
+	return slices.Sorted(maps.Keys(d.visibleFiles))
 }
 
 // injectedError returns the error that the InjectFaults hook chooses for op, or nil.
 func (d *Disk) injectedError(op Op) error {
 	d.mu.Lock()
-	fn := d.fail
+	fn := d.faultHook
 	d.mu.Unlock()
 	if fn == nil {
 		return nil
 	}
 	if err := fn(op); err != nil {
-		return &os.PathError{Op: string(op.Kind), Path: op.Name, Err: err}
+		return &os.PathError{Op: string(op.Kind), Path: op.Path, Err: err}
 	}
 	return nil
 }
@@ -145,7 +145,7 @@ func (d *Disk) injectedError(op Op) error {
 // recordOp counts a completed operation and calls the OnOp hook.
 func (d *Disk) recordOp(op Op) {
 	d.mu.Lock()
-	d.ops++
+	d.opCount++
 	fn := d.onOp
 	d.mu.Unlock()
 	if fn != nil {
@@ -159,14 +159,14 @@ func notExist(op, name string) error {
 
 // Create implements wal.FS.
 func (d *Disk) Create(name string) (wal.File, error) {
-	op := Op{Kind: OpCreate, Name: name}
+	op := Op{Kind: OpCreate, Path: name}
 	if err := d.injectedError(op); err != nil {
 		return nil, err
 	}
 	d.mu.Lock()
 	ino := &inode{}
-	d.live[name] = ino
-	d.dirOps = append(d.dirOps, dirOp{name: name, ino: ino})
+	d.visibleFiles[name] = ino
+	d.unsyncedDirOps = append(d.unsyncedDirOps, dirOp{name: name, ino: ino})
 	d.mu.Unlock()
 	d.recordOp(op)
 	return &file{d, ino, name, false}, nil
@@ -176,7 +176,7 @@ func (d *Disk) Create(name string) (wal.File, error) {
 func (d *Disk) Open(name string, readOnly bool) (wal.File, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	ino := d.live[name]
+	ino := d.visibleFiles[name]
 	if ino == nil {
 		return nil, notExist("open", name)
 	}
@@ -185,19 +185,19 @@ func (d *Disk) Open(name string, readOnly bool) (wal.File, error) {
 
 // Rename implements wal.FS.
 func (d *Disk) Rename(from, to string) error {
-	op := Op{Kind: OpRename, Name: from}
+	op := Op{Kind: OpRename, Path: from}
 	if err := d.injectedError(op); err != nil {
 		return err
 	}
 	d.mu.Lock()
-	ino := d.live[from]
+	ino := d.visibleFiles[from]
 	if ino == nil {
 		d.mu.Unlock()
 		return notExist("rename", from)
 	}
-	delete(d.live, from)
-	d.live[to] = ino
-	d.dirOps = append(d.dirOps, dirOp{name: to, ino: ino, from: from})
+	delete(d.visibleFiles, from)
+	d.visibleFiles[to] = ino
+	d.unsyncedDirOps = append(d.unsyncedDirOps, dirOp{name: to, ino: ino, oldName: from})
 	d.mu.Unlock()
 	d.recordOp(op)
 	return nil
@@ -205,17 +205,17 @@ func (d *Disk) Rename(from, to string) error {
 
 // Remove implements wal.FS.
 func (d *Disk) Remove(name string) error {
-	op := Op{Kind: OpRemove, Name: name}
+	op := Op{Kind: OpRemove, Path: name}
 	if err := d.injectedError(op); err != nil {
 		return err
 	}
 	d.mu.Lock()
-	if d.live[name] == nil {
+	if d.visibleFiles[name] == nil {
 		d.mu.Unlock()
 		return notExist("remove", name)
 	}
-	delete(d.live, name)
-	d.dirOps = append(d.dirOps, dirOp{name: name})
+	delete(d.visibleFiles, name)
+	d.unsyncedDirOps = append(d.unsyncedDirOps, dirOp{name: name})
 	d.mu.Unlock()
 	d.recordOp(op)
 	return nil
@@ -226,13 +226,13 @@ func (d *Disk) MkdirAll(string) error { return nil }
 
 // ReadDir implements wal.FS.
 func (d *Disk) ReadDir(dir string) ([]string, error) {
-	if err := d.injectedError(Op{Kind: OpRead, Name: dir}); err != nil {
+	if err := d.injectedError(Op{Kind: OpRead, Path: dir}); err != nil {
 		return nil, err
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	var names []string
-	for name := range d.live {
+	for name := range d.visibleFiles {
 		if path.Dir(name) == dir {
 			names = append(names, strings.TrimPrefix(name, dir+"/"))
 		}
@@ -243,13 +243,13 @@ func (d *Disk) ReadDir(dir string) ([]string, error) {
 
 // SyncDir implements wal.FS. It syncs all directories, regardless of dir.
 func (d *Disk) SyncDir(dir string) error {
-	op := Op{Kind: OpSyncDir, Name: dir}
+	op := Op{Kind: OpSyncDir, Path: dir}
 	if err := d.injectedError(op); err != nil {
 		return err
 	}
 	d.mu.Lock()
-	d.durable = maps.Clone(d.live)
-	d.dirOps = nil
+	d.durableFiles = maps.Clone(d.visibleFiles)
+	d.unsyncedDirOps = nil
 	d.mu.Unlock()
 	d.recordOp(op)
 	return nil
@@ -259,12 +259,12 @@ func (d *Disk) SyncDir(dir string) error {
 func (d *Disk) FreeBytes(string) (int64, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return max(0, d.capacity-d.usedBytes()), nil
+	return max(0, d.capacityBytes-d.usedBytes()), nil
 }
 
 func (d *Disk) usedBytes() int64 {
-	n := d.externalBytes
-	for _, ino := range d.live {
+	n := d.otherUsageBytes
+	for _, ino := range d.visibleFiles {
 		n += ino.size
 	}
 	return n
@@ -298,7 +298,7 @@ func (l *lock) Close() error {
 func (d *Disk) FlipBit(name string, at int64, bit uint) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	ino := d.live[name]
+	ino := d.visibleFiles[name]
 	for _, blocks := range []*[]*block{&ino.blocks, &ino.durableBlocks} {
 		i := int(at / blockSize)
 		if i >= len(*blocks) {
@@ -320,14 +320,14 @@ func (d *Disk) WriteFile(name string, content []byte) {
 	ino := &inode{size: int64(len(content)), durableSize: int64(len(content))}
 	writeBlocks(&ino.blocks, 0, content)
 	ino.durableBlocks = slices.Clone(ino.blocks)
-	d.live[name], d.durable[name] = ino, ino
+	d.visibleFiles[name], d.durableFiles[name] = ino, ino
 }
 
 // ReadFile returns a copy of a file's visible content, or nil if the file does not exist.
 func (d *Disk) ReadFile(name string) []byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	ino := d.live[name]
+	ino := d.visibleFiles[name]
 	if ino == nil {
 		return nil
 	}

@@ -25,25 +25,25 @@ func TestCrashKeepsWhatWasSyncedAndInventsNothing(t *testing.T) {
 		}
 	}
 	write(one, 0)
-	if d.Crash(DropAll, rng).ReadFile("x/a") != nil {
+	if d.Crash(DropUnsynced, rng).ReadFile("x/a") != nil {
 		t.Error("a name survives without a directory sync")
 	}
-	if d.Crash(KeepAll, rng).ReadFile("x/a") == nil {
+	if d.Crash(KeepUnsynced, rng).ReadFile("x/a") == nil {
 		t.Error("a name is lost where everything survives")
 	}
 	if err := errors.Join(f.Datasync(), d.SyncDir("x")); err != nil {
 		t.Fatal(err)
 	}
 	write(two, 5000)
-	if got := d.Crash(DropAll, rng).ReadFile("x/a"); !bytes.Equal(got, one) {
+	if got := d.Crash(DropUnsynced, rng).ReadFile("x/a"); !bytes.Equal(got, one) {
 		t.Error("what was synced changed")
 	}
-	if got := d.Crash(KeepAll, rng).ReadFile("x/a"); !bytes.Equal(got[5000:], two) || !bytes.Equal(got[:5000], one[:5000]) {
+	if got := d.Crash(KeepUnsynced, rng).ReadFile("x/a"); !bytes.Equal(got[5000:], two) || !bytes.Equal(got[:5000], one[:5000]) {
 		t.Error("what was written is not all there")
 	}
 	torn := map[int]bool{}
 	for range 200 {
-		for _, s := range []CrashMode{Torn512, Torn4K, Shuffled} {
+		for _, s := range []CrashMode{TearAt512Bytes, TearAt4KiB, KeepRandomSectors} {
 			got := d.Crash(s, rng).ReadFile("x/a")
 			if !bytes.Equal(got[:5000], one[:5000]) {
 				t.Fatal("bytes outside the write changed")
@@ -88,7 +88,7 @@ func TestFailedSyncLosesItsWrites(t *testing.T) {
 	if got := d.ReadFile("x/a"); string(got) != "lost" {
 		t.Errorf("visible is %q", got)
 	}
-	if got := d.Crash(KeepAll, rand.New(rand.NewPCG(1, 1))).ReadFile("x/a"); bytes.Contains(got, []byte("lost")) {
+	if got := d.Crash(KeepUnsynced, rand.New(rand.NewPCG(1, 1))).ReadFile("x/a"); bytes.Contains(got, []byte("lost")) {
 		t.Error("a write whose sync failed is on disk")
 	}
 }

@@ -45,13 +45,13 @@ func (f *file) Writev(bufs [][]byte, off int64) error {
 		data = data[:len(data)/2]
 	}
 	f.d.mu.Lock()
-	if grow := off + int64(len(data)) - f.ino.size; err == nil && grow > 0 && f.d.usedBytes()+grow > f.d.capacity {
+	if grow := off + int64(len(data)) - f.ino.size; err == nil && grow > 0 && f.d.usedBytes()+grow > f.d.capacityBytes {
 		f.d.mu.Unlock()
 		return &os.PathError{Op: "write", Path: f.name, Err: errNoSpace}
 	}
 	f.ino.size = max(f.ino.size, off+int64(len(data)))
 	writeBlocks(&f.ino.blocks, off, data)
-	f.ino.pending = append(f.ino.pending, write{off, data})
+	f.ino.unsyncedWrites = append(f.ino.unsyncedWrites, unsyncedWrite{off, data})
 	f.d.mu.Unlock()
 	if err == nil {
 		f.d.recordOp(op)
@@ -60,18 +60,18 @@ func (f *file) Writev(bufs [][]byte, off int64) error {
 }
 
 func (f *file) Datasync() error {
-	op := Op{Kind: OpSync, Name: f.name}
+	op := Op{Kind: OpSync, Path: f.name}
 	err := f.d.injectedError(op)
 	f.d.mu.Lock()
 	if err == nil {
-		for _, w := range f.ino.pending {
+		for _, w := range f.ino.unsyncedWrites {
 			writeBlocks(&f.ino.durableBlocks, w.off, w.data)
 		}
 		f.ino.durableSize = f.ino.size
 	}
 	// After a failed sync, Linux marks the pages clean. They are never written, and the next sync
 	// succeeds.
-	f.ino.pending = nil
+	f.ino.unsyncedWrites = nil
 	f.d.mu.Unlock()
 	if err == nil {
 		f.d.recordOp(op)
@@ -80,14 +80,14 @@ func (f *file) Datasync() error {
 }
 
 func (f *file) Allocate(size int64) error {
-	if f.d.NoAllocate {
+	if f.d.DisablePreallocation {
 		return wal.ErrPreallocateUnsupported
 	}
-	return f.resize(Op{Kind: OpAllocate, Name: f.name, Off: size}, size, true)
+	return f.resize(Op{Kind: OpAllocate, Path: f.name, Off: size}, size, true)
 }
 
 func (f *file) Truncate(size int64) error {
-	return f.resize(Op{Kind: OpTruncate, Name: f.name, Off: size}, size, false)
+	return f.resize(Op{Kind: OpTruncate, Path: f.name, Off: size}, size, false)
 }
 
 func (f *file) resize(op Op, size int64, grow bool) error {
@@ -98,7 +98,7 @@ func (f *file) resize(op Op, size int64, grow bool) error {
 	if grow && size < f.ino.size {
 		size = f.ino.size
 	}
-	if size > f.ino.size && f.d.usedBytes()+size-f.ino.size > f.d.capacity {
+	if size > f.ino.size && f.d.usedBytes()+size-f.ino.size > f.d.capacityBytes {
 		f.d.mu.Unlock()
 		return &os.PathError{Op: string(op.Kind), Path: f.name, Err: errNoSpace}
 	}

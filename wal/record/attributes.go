@@ -18,8 +18,8 @@ import (
 // A record without attributes costs one extra byte, and only in a batch in which other records have
 // attributes. Lengths are big-endian.
 const (
-	hasKey     = 1
-	hasHeaders = 2
+	flagHasKey     = 1
+	flagHasHeaders = 2
 )
 
 const (
@@ -29,8 +29,8 @@ const (
 	// total size, which includes 3 bytes of overhead per header.
 	MaxHeaders      = 64
 	MaxHeadersBytes = 16 << 10
-	// MaxHeaderName is the maximum length of a header name in bytes. Names must be UTF-8.
-	MaxHeaderName = 255
+	// MaxHeaderNameBytes is the maximum length of a header name in bytes. Names must be UTF-8.
+	MaxHeaderNameBytes = 255
 )
 
 // Headers is the encoded list of a record's name-value pairs. It usually points into the record's
@@ -83,9 +83,9 @@ func (h Headers) next() (name, value []byte, rest Headers) {
 // AddHeader returns a copy of h with another header appended. It returns an error if the name is
 // invalid or the headers exceed a limit.
 func AddHeader(h Headers, name, value string) (Headers, error) {
-	if len(name) > MaxHeaderName || len(value) > MaxHeadersBytes {
+	if len(name) > MaxHeaderNameBytes || len(value) > MaxHeadersBytes {
 		return nil, fmt.Errorf("header %.64q has a %d-byte name and a %d-byte value; the limits are %d and %d bytes",
-			name, len(name), len(value), MaxHeaderName, MaxHeadersBytes)
+			name, len(name), len(value), MaxHeaderNameBytes, MaxHeadersBytes)
 	}
 	// Assigning the result to h would make h escape to the heap, along with the records of the
 	// caller's message.
@@ -135,33 +135,33 @@ func AppendWithAttributes(dst []byte, key string, keyed bool, headers Headers, p
 	at := len(dst)
 	dst = append(dst, 0)
 	if keyed {
-		dst[at] |= hasKey
+		dst[at] |= flagHasKey
 		dst = append(binary.BigEndian.AppendUint16(dst, uint16(len(key))), key...)
 	}
 	if len(headers) > 0 {
-		dst[at] |= hasHeaders
+		dst[at] |= flagHasHeaders
 		dst = append(binary.BigEndian.AppendUint16(dst, uint16(len(headers))), headers...)
 	}
 	return append(dst, payload...)
 }
 
-// Split decodes a record with an attribute prefix into its key, headers and payload, all of which
+// SplitAttributes decodes a record with an attribute prefix into its key, headers and payload, all of which
 // point into b. key is nil if the record has no key. If the prefix is malformed, all results are
 // nil.
-func Split(b []byte) (key []byte, headers Headers, payload []byte) {
-	if len(b) == 0 || b[0] > hasKey|hasHeaders {
+func SplitAttributes(b []byte) (key []byte, headers Headers, payload []byte) {
+	if len(b) == 0 || b[0] > flagHasKey|flagHasHeaders {
 		return nil, nil, nil
 	}
 	parts, ok := b[0], true
 	b = b[1:]
-	if parts&hasKey != 0 {
+	if parts&flagHasKey != 0 {
 		key, ok = cutLengthPrefixed(b)
 		if !ok {
 			return nil, nil, nil
 		}
 		b = b[2+len(key):]
 	}
-	if parts&hasHeaders != 0 {
+	if parts&flagHasHeaders != 0 {
 		headers, ok = cutLengthPrefixed(b)
 		if !ok || len(headers) == 0 {
 			return nil, nil, nil
@@ -173,11 +173,11 @@ func Split(b []byte) (key []byte, headers Headers, payload []byte) {
 
 // CheckAttributes validates the key and headers of each record in records. The records must have
 // passed CheckWithPrefix with the same prefixBytes. The error wraps ErrMalformed.
-func CheckAttributes(records []byte, extra uint64) error {
+func CheckAttributes(records []byte, prefixBytes uint64) error {
 	for i := 0; len(records) > 0; i++ {
 		var b []byte
-		b, records = Next(records[extra:])
-		key, headers, payload := Split(b)
+		b, records = Next(records[prefixBytes:])
+		key, headers, payload := SplitAttributes(b)
 		err := headers.validate()
 		switch {
 		case payload == nil:

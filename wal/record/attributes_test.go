@@ -42,7 +42,7 @@ func FuzzAttributes(f *testing.F) {
 	f.Add(AppendWithAttributes(nil, "k", true, h, []byte("payload"))[LengthPrefixBytes:])
 	f.Add([]byte{0})
 	f.Fuzz(func(t *testing.T, b []byte) {
-		key, headers, payload := Split(b)
+		key, headers, payload := SplitAttributes(b)
 		for name := range headers.All() {
 			if len(name) > len(headers) {
 				t.Fatal("a name from elsewhere")

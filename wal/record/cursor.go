@@ -1,16 +1,16 @@
 package record
 
-// CursorReason is the reason why a read cannot start at the requested offset. The values are sent
+// CursorErrorReason is the reason why a read cannot start at the requested offset. The values are sent
 // between brokers and must not change.
-type CursorReason uint8
+type CursorErrorReason uint8
 
 const (
-	CursorTooOld   CursorReason = 1 // the offset is below the oldest retained record
-	CursorInFuture CursorReason = 2 // the offset is beyond the end of the shard
+	CursorTooOld   CursorErrorReason = 1 // the offset is below the oldest retained record
+	CursorInFuture CursorErrorReason = 2 // the offset is beyond the end of the shard
 )
 
 // String returns the name of the reason in FLX1 messages.
-func (r CursorReason) String() string {
+func (r CursorErrorReason) String() string {
 	if r == CursorInFuture {
 		return "in_future"
 	}

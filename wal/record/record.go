@@ -22,11 +22,13 @@ type Incarnation uint64
 // generation begins when all replicas of the shard's log are lost. The shard then continues at the
 // next multiple of this value, so no offset is reused even though the last offset is unknown. A
 // generation lasts nine years at a million records per second.
-const GenerationOffsets Offset = 1 << 48
+const OffsetsPerGeneration Offset = 1 << 48
 
-// LostBetween reports whether two offsets of a shard belong to different generations, which means
+// CrossesGeneration reports whether two offsets of a shard belong to different generations, which means
 // that the log was lost between them. The number of records between such offsets is unknown.
-func LostBetween(from, to Offset) bool { return from/GenerationOffsets < to/GenerationOffsets }
+func CrossesGeneration(from, to Offset) bool {
+	return from/OffsetsPerGeneration < to/OffsetsPerGeneration
+}
 
 // LengthPrefixBytes is the size of the length that precedes each record's payload.
 const LengthPrefixBytes = 4
@@ -73,8 +75,8 @@ func Check(b []byte, count uint32) (sizeBytes int, err error) {
 
 // CheckWithPrefix is like Check for an encoding in which prefixBytes of other data precede each
 // record's length.
-func CheckWithPrefix(b []byte, count uint32, extra uint64) (int, error) {
-	head := extra + LengthPrefixBytes
+func CheckWithPrefix(b []byte, count uint32, prefixBytes uint64) (int, error) {
+	head := prefixBytes + LengthPrefixBytes
 	if uint64(count) > uint64(len(b))/head {
 		return 0, fmt.Errorf("%w: %d records declared, %d bytes left", ErrMalformed, count, len(b))
 	}
@@ -83,7 +85,7 @@ func CheckWithPrefix(b []byte, count uint32, extra uint64) (int, error) {
 		if size-at < head {
 			return 0, fmt.Errorf("%w: record %d of %d starts beyond the end of the data", ErrMalformed, i, count)
 		}
-		end := at + head + uint64(binary.BigEndian.Uint32(b[at+extra:]))
+		end := at + head + uint64(binary.BigEndian.Uint32(b[at+prefixBytes:]))
 		if end > size {
 			return 0, fmt.Errorf("%w: record %d of %d extends %d bytes beyond the end of the data",
 				ErrMalformed, i, count, end-size)

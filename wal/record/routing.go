@@ -12,10 +12,10 @@ const (
 var routingNames = []string{"modulo", "jump_hash"}
 
 // String returns the name of r in the FLX1 protocol.
-func (r Routing) String() string { return NameOf(routingNames, r) }
+func (r Routing) String() string { return EnumName(routingNames, r) }
 
 // ParseRouting returns the Routing with the given FLX1 name, and whether the name is valid.
-func ParseRouting(name string) (Routing, bool) { return ParseName[Routing](routingNames, name) }
+func ParseRouting(name string) (Routing, bool) { return ParseEnum[Routing](routingNames, name) }
 
 // KeyHash returns the routing hash of key: FNV-1a followed by a finalizer, because FNV-1a alone
 // distributes short keys poorly under a modulo. An empty key is hashed like any other key.

@@ -109,16 +109,16 @@ func (s *Server) runClusterCommand(ctx context.Context, c *api.ClusterCommand) (
 		return done, errStandalone
 	}
 	before := n.View()
-	step, err := n.Execute(ctx, c.DryRun, func(v *placement.View) (*placement.Step, error) {
+	step, err := n.ExecuteCommand(ctx, c.DryRun, func(v *placement.View) (*placement.Step, error) {
 		switch c.Verb {
 		case "drain":
-			return v.Drain(c.Node)
+			return v.DrainNode(c.Node)
 		case "undrain":
-			return v.Undrain(c.Node)
+			return v.UndrainNode(c.Node)
 		case "remove":
-			return v.Remove(c.Node)
+			return v.RemoveNode(c.Node)
 		case "move":
-			return v.Move(c.Lane, c.Node)
+			return v.PinLeader(c.Lane, c.Node)
 		case "pause", "resume":
 			return v.SetPaused(c.Verb == "pause")
 		}
@@ -156,8 +156,8 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 	for _, next := range step.Lanes {
 		lane, ends := s.laneDetail(v, next.ID), map[uint64]uint64{}
 		if !next.BootstrapEmpty || next.ID == replicate.CatalogLane {
-			lane.SourceNode = v.NodeName(next.Leader)
-			ends = n.EndOffsets(r.Context(), next.Leader, next.ID)
+			lane.SourceNode = v.NodeName(next.PreferredLeader)
+			ends = n.EndOffsets(r.Context(), next.PreferredLeader, next.ID)
 		}
 		lane.HostedShards = lane.HostedShards[:0]
 		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {

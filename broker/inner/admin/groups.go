@@ -427,7 +427,7 @@ func (c *groupHandler) listDeadLetters() {
 			item := api.DeadLetter{Shard: uint32(i), Offset: uint64(letter.Offset)}
 			if d, err := c.stream.Shards[i].DeadLetterOffCore(letter); err == nil {
 				item.Attempts = d.Attempts
-				item.Reason = record.NameOf(deadLetterReasons[:], d.Reason)
+				item.Reason = record.EnumName(deadLetterReasons[:], d.Reason)
 				item.Publisher = d.Publisher
 				item.Appended = time.UnixMicro(d.AppendedMicros).UTC()
 				if d.DeadLetteredMicros != 0 {

@@ -163,8 +163,8 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 		move.LaneShards = done.Lanes[0].HostedShards
 		move.Description = fmt.Sprintf("%s; all its %d shards move", done.Description, len(move.LaneShards))
 		if to, _ := v.NodeByName(m.Destination); to.Zone != "" && lane.ReplicaOn(to.ID) == nil {
-			move.ZonesBefore = v.Zones(lane, 0, 0)
-			move.ZonesAfter = v.Zones(lane, v.VoterToReplace(lane, to.ID), to.ID)
+			move.ZonesBefore = v.ZonesAfterMove(lane, 0, 0)
+			move.ZonesAfter = v.ZonesAfterMove(lane, v.VoterToReplace(lane, to.ID), to.ID)
 		}
 	}
 	writeResult(w, move, err)
@@ -174,7 +174,7 @@ func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, shard *shard
 	var step *placement.Step
 	err := errStandalone
 	if n := s.clusterNode(); n != nil {
-		step, err = n.Execute(r.Context(), false, func(v *placement.View) (*placement.Step, error) {
+		step, err = n.ExecuteCommand(r.Context(), false, func(v *placement.View) (*placement.Step, error) {
 			return v.CancelMove(shard.LaneID())
 		})
 	}

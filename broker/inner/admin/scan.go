@@ -189,7 +189,7 @@ func (c *recordScan) resolveRange(ctx context.Context, p *shardScan) error {
 // skipTrimmed advances p to start, the shard's oldest stored offset, and counts the skipped records that
 // the client had requested.
 func (c *recordScan) skipTrimmed(p *shardScan, start record.Offset) {
-	if p.clientChoseStart && p.unreadStart < start && !record.LostBetween(p.unreadStart, start) {
+	if p.clientChoseStart && p.unreadStart < start && !record.CrossesGeneration(p.unreadStart, start) {
 		c.page.TrimmedRecords += uint64(start - p.unreadStart)
 	}
 	p.unreadStart = min(max(p.unreadStart, start), p.unreadEnd)

@@ -211,7 +211,7 @@ func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error))
 	if e == nil || err != nil {
 		return nil, err
 	}
-	if layout, feature := c.state.layout, e.featureRequiringVersion2(); layout != nil && layout.Version < 2 && feature != "" {
+	if layout, feature := c.state.layout, e.featureRequiringVersion2(); layout != nil && layout.ProtocolVersion < 2 && feature != "" {
 		return nil, fmt.Errorf("%w: not all brokers support %s yet; finish upgrading the cluster first",
 			placement.ErrRejected, feature)
 	}
@@ -256,7 +256,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 // afterApply calls Config.OnAccessChange if e affects access, and closes the shards of the deleted
 // streams. It runs without c.mu, because posting to a busy event loop can block.
 func (c *Catalog) afterApply(ctx context.Context, e *entry, deleted []*shard.Stream) (err error) {
-	secretsChanged := e.LayoutStep != nil && e.LayoutStep.Secrets != nil
+	secretsChanged := e.LayoutStep != nil && e.LayoutStep.TokenSecrets != nil
 	if (e.Op == opChangeAccess || e.Op == opDeleteTenant || secretsChanged) && c.cfg.OnAccessChange != nil {
 		c.cfg.OnAccessChange(e.Tenant)
 	}

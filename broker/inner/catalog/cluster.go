@@ -106,7 +106,7 @@ func (c *Catalog) StreamByID(id uint64) *shard.Stream {
 
 // Lane returns the local shard.Lane for a lane of the cluster layout.
 func (c *Catalog) Lane(lane *placement.Lane) *shard.Lane {
-	return c.cfg.Hosts[lane.Ordinal%len(c.cfg.Hosts)].LaneOffCore(lane.ID, lane.HashSeed)
+	return c.cfg.Hosts[lane.CoreOrdinal%len(c.cfg.Hosts)].LaneOffCore(lane.ID, lane.HashSeed)
 }
 
 // ShardsIn returns the shards that are assigned to a lane of the cluster, including those of
@@ -188,7 +188,7 @@ func (c *Catalog) BootstrapCluster(clusterID string, version int, firstNode plac
 	}
 	e := &entry{Revision: st.revision + 1, Op: opChangeLayout}
 	e.LayoutStep = placement.Bootstrap(clusterID, e.Revision, version, firstNode, lanes)
-	e.LayoutStep.Secrets = secrets
+	e.LayoutStep.TokenSecrets = secrets
 	e.LayoutStep.AuditedRevision = st.revision
 	if pending := st.audit.pendingEntries(); len(pending) > 0 {
 		e.LayoutStep.AuditedRevision = pending[0].Audit.Revision - 1

@@ -78,9 +78,9 @@ func goldenEntries() []entry {
 		{Op: opDeleteTenant, Tenant: "u"},
 		{Op: opChangeAccess, Tenant: "t", AccessChange: &rbac.Change{DenySubject: "key:b"}},
 		{Op: opChangeLayout, LayoutStep: &placement.Step{Reason: "bootstrap", Layout: placement.Layout{
-			ID: "cluster", Version: 4, Secrets: []byte("sealed"), AuditedRevision: 4,
+			ClusterID: "cluster", ProtocolVersion: 4, TokenSecrets: []byte("sealed"), AuditedRevision: 4,
 			Nodes: []placement.Node{{ID: 1, Name: "a", Addr: "192.0.2.2:5100", Cores: 1, State: placement.Active}},
-			Lanes: []placement.Lane{{ID: 1, HashSeed: 4, Leader: 1, Ready: true, Revision: 11}},
+			Lanes: []placement.Lane{{ID: 1, HashSeed: 4, PreferredLeader: 1, AcceptsShards: true, MembersRevision: 11}},
 		}}},
 		{Op: opCreateStream, Config: inMemory, AutoCreated: true, ShardLanes: []uint64{1}, CreationTerms: []wal.Term{8}},
 	}

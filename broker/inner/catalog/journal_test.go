@@ -340,7 +340,7 @@ func TestNewFieldsWaitForVersion2(t *testing.T) {
 	} {
 		for _, version := range []int{1, 2} {
 			c := &Catalog{sharedState: &sharedState{state: new(State)}}
-			c.state.layout = &placement.Layout{Version: version}
+			c.state.layout = &placement.Layout{ProtocolVersion: version}
 			_, err := c.prepareEntry(t.Context(), func() (*entry, error) { return &e, nil })
 			if errors.Is(err, placement.ErrRejected) != (i > 0 && version == 1) {
 				t.Errorf("entry %d in version %d: %v", i, version, err)

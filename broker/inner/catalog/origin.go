@@ -11,7 +11,7 @@ import (
 // This file chooses the shard.Origin of streams and caches. Offsets jump by a different amount for
 // each kind of discontinuity:
 //
-//	multiples of 2^48   a lane was lost (record.GenerationOffsets)
+//	multiples of 2^48   a lane was lost (record.OffsetsPerGeneration)
 //	multiples of 2^40   an in-memory stream lost its records (shard.InMemoryOffsetsPerTerm)
 //	multiples of 2^32   a stream was deleted and created again (recreateOffsetGap)
 
@@ -60,7 +60,7 @@ func (e Entropy) cacheBaseVersion(minBase record.Offset) record.Offset {
 // newOrigin chooses the incarnation and the base offset of a stream or cache that is being created.
 // The caller holds c.mu.
 func (c *Catalog) newOrigin(cfg *shard.StreamConfig) shard.Origin {
-	if layout := c.state.layout; layout != nil && layout.Version < minVersionWithOrigins {
+	if layout := c.state.layout; layout != nil && layout.ProtocolVersion < minVersionWithOrigins {
 		return shard.Origin{} // A rolling upgrade is in progress, and older nodes would reject it.
 	}
 	o := shard.Origin{Incarnation: c.cfg.Entropy.newIncarnation()}

@@ -87,7 +87,7 @@ func (c *Catalog) normalizeStreamConfig(cfg *shard.StreamConfig) error {
 		reject("delivery is %d; use AtLeastOnce or AtMostOnce", uint8(cfg.Delivery))
 	}
 	if l := c.state.layout; l != nil {
-		nodes := len(l.NodesIn(placement.Active, placement.Draining))
+		nodes := len(l.NodesInState(placement.Active, placement.Draining))
 		if int(cfg.ReplicationFactor) > min(nodes, placement.ReplicationFactor) {
 			reject("replication_factor is %d, but the cluster has %d nodes and keeps at most %d replicas; "+
 				"omit it, or add nodes", cfg.ReplicationFactor, nodes, placement.ReplicationFactor)

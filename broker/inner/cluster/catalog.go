@@ -29,10 +29,10 @@ type recoveryEntry struct {
 // nodeWithNewestCatalog returns the reachable node with the highest catalog revision. A tie goes to
 // the local node.
 func (n *Node) nodeWithNewestCatalog(v *placement.View) NodeID {
-	best, revision := n.Self, v.Revision-1
-	for _, id := range slices.Sorted(maps.Keys(v.Statuses)) {
-		if v.Statuses[id].Revision > revision {
-			best, revision = id, v.Statuses[id].Revision
+	best, revision := n.Self, v.NextRevision-1
+	for _, id := range slices.Sorted(maps.Keys(v.NodeStatuses)) {
+		if v.NodeStatuses[id].CatalogRevision > revision {
+			best, revision = id, v.NodeStatuses[id].CatalogRevision
 		}
 	}
 	return best
@@ -44,10 +44,10 @@ func (n *Node) followCatalog() {
 	for n.ctx.Err() == nil {
 		revision, v := n.Catalog.Revision(), n.View()
 		entries := n.catalogEntriesAfter(revision)
-		for _, id := range slices.Sorted(maps.Keys(v.Statuses)) {
-			if len(entries) == 0 && id != n.Self && v.Statuses[id].Revision > revision {
+		for _, id := range slices.Sorted(maps.Keys(v.NodeStatuses)) {
+			if len(entries) == 0 && id != n.Self && v.NodeStatuses[id].CatalogRevision > revision {
 				// After a failure, the next heartbeat or connection triggers a retry.
-				entries, _ = n.call(n.ctx, id, rpcRequest{CatalogAfter: &revision}, nil)
+				entries, _ = n.call(n.ctx, id, rpcRequest{CatalogAfterRevision: &revision}, nil)
 			}
 		}
 		if len(entries) == 0 {
@@ -62,8 +62,8 @@ func (n *Node) followCatalog() {
 // applyCatalogEntries applies catalog entries that are encoded as a sequence of records. It stops
 // at the first error and raises it as a fault.
 func (n *Node) applyCatalogEntries(entries []byte) (err error) {
-	n.applyLock <- struct{}{}
-	defer func() { <-n.applyLock }()
+	n.catalogApplyLock <- struct{}{}
+	defer func() { <-n.catalogApplyLock }()
 	for entry := range record.All(entries) {
 		before := n.Catalog.Revision()
 		err = n.Catalog.Apply(entry)
@@ -98,14 +98,14 @@ func (n *Node) catalogEntriesAfter(revision uint64) (entries []byte) {
 // catalogWaitTimeout, and returns its result. For one catalogWaitTimeout after a wait has failed,
 // it returns false immediately, because each wait delays all later frames on the peer connection.
 func (n *Node) awaitCatalog(wait func(context.Context) bool) bool {
-	if n.Elapsed() < time.Duration(n.noCatalogWaitUntil.Load()) {
+	if n.Elapsed() < time.Duration(n.skipCatalogWaitUntil.Load()) {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(n.ctx, catalogWaitTimeout)
 	defer cancel()
 	arrived := wait(ctx)
 	if !arrived {
-		n.noCatalogWaitUntil.Store(int64(n.Elapsed() + catalogWaitTimeout))
+		n.skipCatalogWaitUntil.Store(int64(n.Elapsed() + catalogWaitTimeout))
 	}
 	return arrived
 }
@@ -114,10 +114,10 @@ func (n *Node) awaitCatalog(wait func(context.Context) bool) bool {
 // replica of the catalog's lane, because the lost quorum may have acknowledged them, and returns
 // the resulting catalog revision. The replica takes no further part in Raft.
 func (n *Node) salvageCatalog(context.Context) (uint64, error) {
-	n.filesLock <- struct{}{}
-	defer func() { <-n.filesLock }()
+	n.replicaFilesLock <- struct{}{}
+	defer func() { <-n.replicaFilesLock }()
 	lane := n.Catalog.Layout().Lane(replicate.CatalogLane)
-	c, _ := n.replicaState(lane.ID)
+	c, _ := n.lookupLocalReplica(lane.ID)
 	if !c.open {
 		return n.Catalog.Revision(), nil
 	}
@@ -134,7 +134,7 @@ func (n *Node) salvageCatalog(context.Context) (uint64, error) {
 	write := &wal.RaftWrite{ReplicaID: c.id, Term: recovered.Term + 1, Members: unreachableConfig.Encode()}
 	err = errors.Join(log.Store(write), log.Close())
 	if err == nil {
-		err = n.openReplica(n.View(), lane, placement.Replica{ID: c.id, Role: placement.Voter})
+		err = n.openReplica(n.View(), lane, placement.Replica{ID: c.id, Role: placement.RoleVoter})
 	}
 	n.recordOpenResult(lane, c.id, err)
 	if err != nil {

@@ -16,7 +16,7 @@ import (
 
 func TestHeartbeatFormat(t *testing.T) {
 	now := time.UnixMicro(1_700_000_000_000_000)
-	status := &placement.NodeStatus{Revision: 9, Version: 4, Addr: "b:5100", NoLeadReason: ReasonStopping}
+	status := &placement.NodeStatus{CatalogRevision: 9, ProtocolVersion: 4, Addr: "b:5100", CannotLeadReason: ReasonStopping}
 	frame := encodeHeartbeat(now, mustEncodeJSON(status), []byte("gossip"), map[NodeID]string{3: "c:5100"})
 	checkGolden(t, "no_lead_reasons.json", mustEncodeJSON([]string{ReasonStopping, reasonIsolated, reasonSlowDisk}))
 
@@ -24,14 +24,14 @@ func TestHeartbeatFormat(t *testing.T) {
 		Now:     func() time.Time { return now.Add(-time.Second) },
 		Elapsed: func() time.Duration { return 1 },
 	})
-	f := record.NewFields(checkGolden(t, "heartbeat.bin", frame))
-	f.Number() // the frame kind
+	f := record.NewDecoder(checkGolden(t, "heartbeat.bin", frame))
+	f.Uvarint() // the frame kind
 	if err := n.onHeartbeat(2, &f); err != nil {
 		t.Fatal(err)
 	}
 	p := n.peers[2]
 	if !reflect.DeepEqual(p.status, status) || string(p.gossip) != "gossip" || p.clockOffset != time.Second ||
-		!p.stopped || n.peers[3].addr != "c:5100" {
+		!p.announcedShutdown || n.peers[3].addr != "c:5100" {
 		t.Errorf("the heartbeat decodes to %+v", p)
 	}
 }
@@ -39,21 +39,21 @@ func TestHeartbeatFormat(t *testing.T) {
 // Package shard pins the content of rpcRequest.Shard.
 func TestRPCFormat(t *testing.T) {
 	request := rpcRequest{
-		Fetch:          &fetchRequest{1, []wal.MissingRange{{Shard: 2, From: 3, To: 4, Slot: 5}}, true},
-		SnapshotOfLane: new(uint64(6)),
-		CatalogAfter:   new(uint64(7)),
-		Recover:        &[]string{"b"},
-		SalvageCatalog: true,
-		Query:          json.RawMessage(`"query"`),
+		FetchRecords:         &fetchRequest{1, []wal.MissingRange{{Shard: 2, From: 3, To: 4, Slot: 5}}, true},
+		SnapshotOfLane:       new(uint64(6)),
+		CatalogAfterRevision: new(uint64(7)),
+		RecoverLostNodes:     &[]string{"b"},
+		SalvageCatalog:       true,
+		Query:                json.RawMessage(`"query"`),
 	}
-	head := record.AppendNumbers(nil, frameRPCRequest, 9)
+	head := record.AppendUvarints(nil, frameRPCRequest, 9)
 	golden := checkGolden(t, "rpc_request.bin", slices.Concat(head, mustEncodeJSON(request)))
 	var decoded rpcRequest
 	if err := json.Unmarshal(golden[len(head):], &decoded); err != nil || !reflect.DeepEqual(decoded, request) {
 		t.Errorf("the request decodes to %+v, %v", decoded, err)
 	}
 
-	head = record.AppendNumbers(nil, frameRPCResponse, 9)
+	head = record.AppendUvarints(nil, frameRPCResponse, 9)
 	body := slices.Concat(encodeRPCResponse([2]uint64{1, 2}, []byte("payload"), nil)...)
 	golden = checkGolden(t, "rpc_response.bin", slices.Concat(head, body))
 	var result [2]uint64
@@ -74,7 +74,7 @@ func TestCheckVersion(t *testing.T) {
 		cluster, binary int
 		ok              bool
 	}{{4, 4, true}, {4, 5, true}, {4, 6, false}, {5, 4, false}, {4, 3, false}, {3, 4, false}} {
-		if err := CheckVersion(&placement.Layout{Version: test.cluster}, test.binary); (err == nil) != test.ok {
+		if err := CheckVersion(&placement.Layout{ProtocolVersion: test.cluster}, test.binary); (err == nil) != test.ok {
 			t.Errorf("%+v: %v", test, err)
 		}
 	}

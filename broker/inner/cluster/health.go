@@ -35,27 +35,27 @@ func (n *Node) recordFailoversLocked(v *placement.View) {
 		}
 		n.leaders[v.Lanes[i].ID] = shard.Route{Node: replicate.NodeOf(leader.ID), Term: leader.Term}
 		p := n.peers[before.Node]
-		if p == nil || p.stopped || !leader.Campaigned || len(leader.Members.Voters) < placement.ReplicationFactor {
+		if p == nil || p.announcedShutdown || !leader.ElectedByFailover || len(leader.Members.Voters) < placement.ReplicationFactor {
 			continue
 		}
 		recent := p.recentFailovers(now)
 		if len(recent) == 0 || now-recent[len(recent)-1] > failoverMergeInterval {
-			p.failovers = append(recent, now)
+			p.failoverTimes = append(recent, now)
 		}
 	}
 }
 
 // recentFailovers returns the times of the node's failovers within failoverWindow, oldest first.
 func (p *peerState) recentFailovers(now time.Duration) []time.Duration {
-	first, _ := slices.BinarySearch(p.failovers, now-failoverWindow)
-	return p.failovers[first:]
+	first, _ := slices.BinarySearch(p.failoverTimes, now-failoverWindow)
+	return p.failoverTimes[first:]
 }
 
 // FillHealthStatus adds this node's view of all lanes and nodes to s. It keeps the data that
 // brokers have already reported in s, and adds the brokers that have not reported.
-func (n *Node) FillStatus(s *health.Status) {
+func (n *Node) FillHealthStatus(s *health.Status) {
 	v, reported := n.View(), s.Brokers
-	s.Cluster = v.ID
+	s.Cluster = v.ClusterID
 	s.PlacementPaused = v.IsPaused()
 	s.Brokers = nil
 	for _, node := range v.CurrentNodes() {
@@ -69,21 +69,21 @@ func (n *Node) FillStatus(s *health.Status) {
 		b.Zone = node.Zone
 		b.State = string(node.State)
 		b.LeaderLaneCount = reportNode(v, node).LeaderCount
-		b.UnreachableFor = health.SecondsOf(v.Unreachable[node.ID])
+		b.UnreachableFor = health.SecondsOf(v.UnreachableFor[node.ID])
 		n.mu.Lock()
 		p := n.peerLocked(node.ID)
-		b.StoppedCleanly = p.stopped
+		b.StoppedCleanly = p.announcedShutdown
 		b.RecentFailoverCount = len(p.recentFailovers(n.Elapsed()))
 		if b.RecentFailoverCount > 0 {
-			b.SinceLastFailover = health.SecondsOf(n.Elapsed() - slices.Max(p.failovers))
+			b.SinceLastFailover = health.SecondsOf(n.Elapsed() - slices.Max(p.failoverTimes))
 		}
 		n.mu.Unlock()
 		s.Brokers = append(s.Brokers, b)
 	}
 	slices.SortFunc(s.Brokers, func(a, b health.Broker) int { return strings.Compare(a.Name, b.Name) })
-	wanted := min(placement.ReplicationFactor, len(v.NodesIn(placement.Active, placement.Draining)))
+	wanted := min(placement.ReplicationFactor, len(v.NodesInState(placement.Active, placement.Draining)))
 	for _, lane := range v.Lanes {
-		if !lane.Ready {
+		if !lane.AcceptsShards {
 			continue // it has no shard yet
 		}
 		r := ReportLane(v, &lane)

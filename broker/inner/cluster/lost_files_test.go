@@ -32,7 +32,7 @@ func zeroNewestSegment(m *machine, lane uint64) {
 }
 
 func deleteLaneFiles(m *machine, lane uint64) {
-	for _, name := range m.disk.Names() {
+	for _, name := range m.disk.FileNames() {
 		if strings.HasPrefix(name, cluster.LaneDir("lanes", lane)+"/") {
 			m.disk.Remove(name)
 		}
@@ -125,7 +125,7 @@ func TestTruncatedReplicaIsRebuiltWithoutLostMarker(t *testing.T) {
 		w.boot(corrupt)
 		sleep(3 * time.Second)
 		w.kill(corrupt)
-		for _, name := range corrupt.disk.Names() {
+		for _, name := range corrupt.disk.FileNames() {
 			if strings.Contains(name, "/lost-") {
 				w.must(corrupt.disk.Remove(name))
 			}
@@ -169,7 +169,7 @@ func TestEmptyVoterIsReplacedUnderNewLeader(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		moveAll := func(m *machine) {
 			for _, lane := range w.layout().DataLanes() {
-				w.command(func(v *placement.View) (*placement.Step, error) { return v.Move(lane.ID, m.name) })
+				w.command(func(v *placement.View) (*placement.Step, error) { return v.PinLeader(lane.ID, m.name) })
 			}
 			sleep(10 * time.Second)
 		}

@@ -26,17 +26,17 @@ type NodeID = replicate.NodeID
 // CatalogLane is the ID of the lane that replicates the catalog.
 const CatalogLane = replicate.CatalogLane
 
-// Version is the version of the peer protocol and of the contents of replicated logs. During a rolling
+// ProtocolVersion is the version of the peer protocol and of the contents of replicated logs. During a rolling
 // upgrade a node also supports the previous version, and uses new features only once the layout shows
 // that every node supports them.
 //
 //	2  max_lag for streams, console clients for issuers, Node.Query
 //	3  tail requests of uncertain replicas, origins of streams and caches
 //	4  explicit snake_case JSON keys; not compatible with earlier versions
-const Version = 4
+const ProtocolVersion = 4
 
-// minVersion is the oldest version whose peers and data this binary can work with.
-const minVersion = 4
+// minProtocolVersion is the oldest version whose peers and data this binary can work with.
+const minProtocolVersion = 4
 
 // A Network sends frames to other nodes; peer.Mesh implements it and documents the methods.
 // Incoming frames reach the Node through the methods of peer.Host.
@@ -47,12 +47,12 @@ type Network interface {
 
 // Config configures a Node. Every field is required unless it is marked optional.
 type Config struct {
-	Self      NodeID
-	ProcessID uint64   // random, and different at each start
-	Version   int      // protocol version to announce; Version outside tests
-	Addr      string   // host:port at which peers reach this node
-	Seeds     []string // peer addresses to try besides those in the catalog; optional
-	Zone      string   // failure domain; optional
+	Self            NodeID
+	ProcessID       uint64   // random, and different at each start
+	ProtocolVersion int      // protocol version to announce; only tests override the constant
+	Addr            string   // host:port at which peers reach this node
+	SeedAddrs       []string // peer addresses to try besides those in the catalog; optional
+	Zone            string   // failure domain; optional
 
 	Hosts   []*shard.Host // one per core
 	Catalog *catalog.Catalog
@@ -91,35 +91,35 @@ type Node struct {
 	// Each of these wakes one worker goroutine; see Start.
 	wakeReconcile, wakeReplicas, wakeRepair, wakeCatalog, wakePlacement wakeup
 
-	rpcs rpcTable
-	sent sentState // owned by the reconcile worker
+	rpcs          rpcTable
+	lastHeartbeat heartbeatState // owned by the reconcile worker
 
 	// These locks are held across disk I/O. They are channels of capacity 1, because
 	// testing/synctest does not advance time while a goroutine waits for a mutex.
-	applyLock chan struct{} // serializes applying catalog entries
-	filesLock chan struct{} // serializes opening, closing and deleting replicas
+	catalogApplyLock chan struct{} // serializes applying catalog entries
+	replicaFilesLock chan struct{} // serializes opening, closing and deleting replicas
 
-	electionsWon, fetchedBytes, corruptionsFound, replicasLost atomic.Uint64 // see Metrics
+	electionsWon, fetchedBytes, corruptionsFound, replicasLost atomic.Uint64 // see EmitMetrics
 
-	stopping           atomic.Bool                   // TransferLeadership was called
-	lowOnDisk          atomic.Bool                   // latest result of Config.LowOnDisk
-	removed            atomic.Bool                   // a peer has reported that this node was removed
-	recovering         atomic.Bool                   // Recover is running
-	noCatalogWaitUntil atomic.Int64                  // see awaitCatalog
-	lastRepairAt       atomic.Int64                  // when corruption was last repaired
-	recoveryEntry      atomic.Pointer[recoveryEntry] // the latest, for peers that lack it
-	clientAddrs        atomic.Pointer[[]string]      // see SetClientAddrs
-	gossip             atomic.Pointer[[]byte]        // see ExchangeGossip
+	stopping             atomic.Bool                   // TransferLeadership was called
+	lowOnDisk            atomic.Bool                   // latest result of Config.LowOnDisk
+	removed              atomic.Bool                   // a peer has reported that this node was removed
+	recovering           atomic.Bool                   // Recover is running
+	skipCatalogWaitUntil atomic.Int64                  // see awaitCatalog
+	lastRepairAt         atomic.Int64                  // when corruption was last repaired
+	recoveryEntry        atomic.Pointer[recoveryEntry] // the latest, for peers that lack it
+	clientAddrs          atomic.Pointer[[]string]      // see SetClientAddrs
+	gossip               atomic.Pointer[[]byte]        // see ExchangeGossip
 
-	mu               sync.Mutex
-	peers            map[NodeID]*peerState   // includes the local node
-	replicas         map[uint64]localReplica // by lane ID
-	faults           map[string]health.Fault // by subject
-	leaders          map[uint64]shard.Route  // last known leader, by lane ID
-	startedAt        time.Duration
-	catalogCurrentAt time.Duration // when the catalog was last known to be up to date
-	diskFailedUntil  time.Duration // the node accepts no new replica until then
-	slowDiskUntil    time.Duration // the node avoids leadership until then
+	mu                sync.Mutex
+	peers             map[NodeID]*peerState   // includes the local node
+	replicas          map[uint64]localReplica // by lane ID
+	faults            map[string]health.Fault // by subject
+	leaders           map[uint64]shard.Route  // last known leader, by lane ID
+	startedAt         time.Duration
+	catalogUpToDateAt time.Duration // when the catalog was last known to be up to date
+	diskFailedUntil   time.Duration // the node accepts no new replica until then
+	slowDiskUntil     time.Duration // the node avoids leadership until then
 }
 
 // A peerState is the local node's knowledge of one node, from its handshakes and heartbeats.
@@ -127,16 +127,16 @@ type peerState struct {
 	processID uint64
 	addr      string // most recently learned peer address
 	// status is immutable. It is nil before the first heartbeat and after the process has died.
-	status         *placement.NodeStatus
-	gossip         []byte
-	lastHeard      time.Duration // arrival of the latest heartbeat
-	clockOffset    time.Duration // the node's wall clock minus the local wall clock
-	hasClockOffset bool
+	status          *placement.NodeStatus
+	gossip          []byte
+	lastHeartbeatAt time.Duration // arrival of the latest heartbeat
+	clockOffset     time.Duration // the node's wall clock minus the local wall clock
+	hasClockOffset  bool
 
 	// These fields are kept when status is cleared.
-	stopped    bool // the latest heartbeat announced a planned shutdown
-	clientAddr string
-	failovers  []time.Duration // see recordFailoversLocked
+	announcedShutdown bool // the latest heartbeat announced a planned shutdown
+	clientAddr        string
+	failoverTimes     []time.Duration // see recordFailoversLocked
 }
 
 // A wakeup wakes a worker goroutine. Notifications that arrive while the worker is busy are
@@ -154,25 +154,25 @@ func (a wakeup) notify() {
 // Start is called.
 func New(c Config) *Node {
 	n := &Node{
-		Config:        c,
-		wakeReconcile: make(wakeup, 1),
-		wakeReplicas:  make(wakeup, 1),
-		wakeRepair:    make(wakeup, 1),
-		wakeCatalog:   make(wakeup, 1),
-		wakePlacement: make(wakeup, 1),
-		applyLock:     make(chan struct{}, 1),
-		filesLock:     make(chan struct{}, 1),
-		peers:         map[NodeID]*peerState{},
-		replicas:      map[uint64]localReplica{},
-		faults:        map[string]health.Fault{},
-		leaders:       map[uint64]shard.Route{},
-		startedAt:     c.Elapsed(),
+		Config:           c,
+		wakeReconcile:    make(wakeup, 1),
+		wakeReplicas:     make(wakeup, 1),
+		wakeRepair:       make(wakeup, 1),
+		wakeCatalog:      make(wakeup, 1),
+		wakePlacement:    make(wakeup, 1),
+		catalogApplyLock: make(chan struct{}, 1),
+		replicaFilesLock: make(chan struct{}, 1),
+		peers:            map[NodeID]*peerState{},
+		replicas:         map[uint64]localReplica{},
+		faults:           map[string]health.Fault{},
+		leaders:          map[uint64]shard.Route{},
+		startedAt:        c.Elapsed(),
 		// A random first ID keeps responses to a previous process from matching new RPCs.
 		rpcs: rpcTable{pending: map[uint64]pendingRPC{}, lastID: c.ProcessID >> 1},
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	for _, h := range c.Hosts {
-		h.JoinOffCore(hostPeers{n, c.Network})
+		h.JoinOffCore(shardPeersAdapter{n, c.Network})
 	}
 	return n
 }
@@ -186,7 +186,7 @@ func (n *Node) Start() {
 	// The node received no heartbeats while it recovered its logs, so restart the peers' timeouts.
 	n.startedAt = n.Elapsed()
 	for _, p := range n.peers {
-		p.lastHeard = n.startedAt
+		p.lastHeartbeatAt = n.startedAt
 	}
 	n.mu.Unlock()
 	n.runWorker(n.wakeReconcile, n.reconcile)
@@ -250,7 +250,7 @@ func (n *Node) Close() error {
 // Hello returns this node's handshake message.
 func (n *Node) Hello() peer.Hello {
 	return peer.Hello{
-		ClusterID: n.Catalog.Layout().ID, Node: n.Self, ProcessID: n.ProcessID, Version: n.Version, Addr: n.Addr,
+		ClusterID: n.Catalog.Layout().ClusterID, Node: n.Self, ProcessID: n.ProcessID, ProtocolVersion: n.ProtocolVersion, Addr: n.Addr,
 	}
 }
 
@@ -263,16 +263,16 @@ func (n *Node) Admit(h peer.Hello, key string) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	switch {
-	case h.ClusterID != layout.ID:
+	case h.ClusterID != layout.ClusterID:
 		return fmt.Errorf("node at %s has the data of cluster %s, but this is cluster %s; "+
-			"start it with an empty data directory to join", h.Addr, h.ClusterID, layout.ID)
+			"start it with an empty data directory to join", h.Addr, h.ClusterID, layout.ClusterID)
 	case known == nil:
 		// A valid certificate is not enough, because a removed node still has the authority's key.
 		return fmt.Errorf("node at %s is %w", h.Addr, peer.ErrUnknownPeer)
 	case isRemoved(known) || known.KeyFingerprint != key:
 		return fmt.Errorf("node %s at %s %w", known.Name, h.Addr, peer.ErrRemoved)
 	}
-	if err := CheckVersion(layout, h.Version); err != nil {
+	if err := CheckVersion(layout, h.ProtocolVersion); err != nil {
 		return fmt.Errorf("node at %s: %w", h.Addr, err)
 	}
 	p := n.peerLocked(h.Node)
@@ -297,15 +297,15 @@ func (n *Node) Removed() bool { return n.removed.Load() || isRemoved(n.Catalog.L
 // cluster with the given layout. The version must equal the cluster's or be one higher.
 func CheckVersion(layout *placement.Layout, version int) error {
 	switch {
-	case layout.Version < minVersion:
+	case layout.ProtocolVersion < minProtocolVersion:
 		return fmt.Errorf("the cluster uses protocol version %d, and versions before %d are not supported; "+
-			"run the felix release that created it", layout.Version, minVersion)
-	case version < layout.Version:
+			"run the felix release that created it", layout.ProtocolVersion, minProtocolVersion)
+	case version < layout.ProtocolVersion:
 		return fmt.Errorf("protocol version %d would misread the logs, which the cluster has upgraded to "+
-			"version %d; start a newer felix", version, layout.Version)
-	case version > layout.Version+1:
+			"version %d; start a newer felix", version, layout.ProtocolVersion)
+	case version > layout.ProtocolVersion+1:
 		return fmt.Errorf("protocol version %d is too new for the cluster's version %d; "+
-			"upgrade all nodes one version at a time", version, layout.Version)
+			"upgrade all nodes one version at a time", version, layout.ProtocolVersion)
 	}
 	return nil
 }
@@ -313,7 +313,7 @@ func CheckVersion(layout *placement.Layout, version int) error {
 // peerLocked returns the state of a node, and creates it on first use. The caller holds n.mu.
 func (n *Node) peerLocked(id NodeID) *peerState {
 	if n.peers[id] == nil {
-		n.peers[id] = &peerState{lastHeard: n.Elapsed()}
+		n.peers[id] = &peerState{lastHeartbeatAt: n.Elapsed()}
 	}
 	return n.peers[id]
 }
@@ -321,7 +321,7 @@ func (n *Node) peerLocked(id NodeID) *peerState {
 // isReachable reports whether a node has sent a heartbeat within unreachableAfter and is not known
 // to be dead. The caller holds n.mu.
 func (n *Node) isReachable(p *peerState) bool {
-	return p.status != nil && n.Elapsed()-p.lastHeard < unreachableAfter
+	return p.status != nil && n.Elapsed()-p.lastHeartbeatAt < unreachableAfter
 }
 
 // Addrs returns the addresses at which a node may be listening, most likely first. It returns nil
@@ -336,7 +336,7 @@ func (n *Node) Addrs(id NodeID) (addrs []string) {
 		}
 		hints = append(hints, known.Addr)
 	}
-	for _, addr := range append(hints, n.Seeds...) {
+	for _, addr := range append(hints, n.SeedAddrs...) {
 		if addr != "" && addr != n.Addr && !slices.Contains(addrs, addr) {
 			addrs = append(addrs, addr)
 		}
@@ -353,7 +353,7 @@ func isRemoved(n *placement.Node) bool {
 // next heartbeat, because that node may have missed earlier messages.
 func (n *Node) OnConnect(id NodeID) {
 	n.OnRejected(id, nil)
-	n.sent.mustResend.Store(true)
+	n.lastHeartbeat.mustResendStatus.Store(true)
 	n.wakeAll()
 }
 
@@ -403,22 +403,22 @@ func (n *Node) SetFault(code health.Code, subject string, err error) {
 	n.faults[subject] = health.Fault{Code: code, Text: subject + ": " + err.Error(), Critical: critical}
 }
 
-// hostPeers adapts a Node to shard.Peers, which documents the methods.
-type hostPeers struct {
+// shardPeersAdapter adapts a Node to shard.Peers, which documents the methods.
+type shardPeersAdapter struct {
 	n *Node
 	Network
 }
 
-func (k hostPeers) Self() NodeID { return k.n.Self }
+func (k shardPeersAdapter) Self() NodeID { return k.n.Self }
 
-func (k hostPeers) NotifyChanged() {
+func (k shardPeersAdapter) NotifyChanged() {
 	k.n.wakeReconcile.notify()
 	k.n.wakeCatalog.notify()
 }
 
-func (k hostPeers) Warn(message string) { k.n.Log.Warn(message) }
+func (k shardPeersAdapter) Warn(message string) { k.n.Log.Warn(message) }
 
-func (k hostPeers) DeletedStream(id uint64) *shard.Stream {
+func (k shardPeersAdapter) DeletedStream(id uint64) *shard.Stream {
 	if s := k.n.Catalog.StreamByID(id); s != nil && s.Deleted() {
 		return s
 	}
@@ -427,7 +427,7 @@ func (k hostPeers) DeletedStream(id uint64) *shard.Stream {
 
 // Call sends an RPC to the leader of a shard. If the RPC fails but is safe to retry, Call returns a
 // NotLeader response instead of an error, so that the caller looks up the leader again.
-func (k hostPeers) Call(ctx context.Context, to NodeID, q *shard.RPCRequest) (*shard.RPCResponse, error) {
+func (k shardPeersAdapter) Call(ctx context.Context, to NodeID, q *shard.RPCRequest) (*shard.RPCResponse, error) {
 	a := new(shard.RPCResponse)
 	_, err := k.n.call(ctx, to, rpcRequest{Shard: q}, a)
 	if errors.Is(err, errNotConnected) || errors.Is(err, errNoResponse) && q.Retryable() && ctx.Err() == nil {
@@ -436,17 +436,17 @@ func (k hostPeers) Call(ctx context.Context, to NodeID, q *shard.RPCRequest) (*s
 	return a, err
 }
 
-// directory adapts a Node to shard.Directory, which documents the methods.
-type directory Node
+// shardDirectory adapts a Node to shard.Directory, which documents the methods.
+type shardDirectory Node
 
-func (d *directory) Lane(id uint64) *shard.Lane {
+func (d *shardDirectory) Lane(id uint64) *shard.Lane {
 	if lane := d.Catalog.Layout().Lane(id); lane != nil {
 		return d.Catalog.Lane(lane)
 	}
 	return nil
 }
 
-func (d *directory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outcome) {
+func (d *shardDirectory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outcome) {
 	// A stream's ID is the catalog revision that created it.
 	created := func(ctx context.Context) bool { return d.Catalog.WaitForRevision(ctx, stream) == nil }
 	if d.Catalog.Revision() < stream && !(*Node)(d).awaitCatalog(created) {
@@ -458,7 +458,7 @@ func (d *directory) Shard(stream uint64, index uint32) (*shard.Shard, shard.Outc
 	return nil, shard.StreamDeleted
 }
 
-func (d *directory) Authorize(caller []byte, of *shard.Stream, r *shard.CacheRequest) bool {
+func (d *shardDirectory) Authorize(caller []byte, of *shard.Stream, r *shard.CacheRequest) bool {
 	if d.Config.AuthorizeForwarded(caller, of, r) {
 		return true
 	}

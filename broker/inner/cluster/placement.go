@@ -29,17 +29,17 @@ const (
 // does nothing unless this node leads that lane.
 func (n *Node) runPlacement() {
 	catalogShard := n.Catalog.StreamByID(0).Shards[0]
-	next := func(v *placement.View) (*placement.Step, error) { return placement.Next(v), nil }
-	for catalogShard.ServedLocally() && placement.Next(n.View()) != nil {
-		step, err := n.Execute(n.ctx, false, next)
+	next := func(v *placement.View) (*placement.Step, error) { return placement.NextStep(v), nil }
+	for catalogShard.ServedLocally() && placement.NextStep(n.View()) != nil {
+		step, err := n.ExecuteCommand(n.ctx, false, next)
 		if step == nil || err != nil {
 			return // the next wakeup retries
 		}
 	}
-	if v := n.View(); catalogShard.ServedLocally() && len(v.Unreachable) == 0 {
-		minRevision := v.Revision
-		for _, status := range v.Statuses {
-			minRevision = min(minRevision, status.Revision)
+	if v := n.View(); catalogShard.ServedLocally() && len(v.UnreachableFor) == 0 {
+		minRevision := v.NextRevision
+		for _, status := range v.NodeStatuses {
+			minRevision = min(minRevision, status.CatalogRevision)
 		}
 		start, _, _ := n.laneLog(replicate.CatalogLane).RangeOffCore(0)
 		if minRevision > uint64(start)+2*retainedCatalogEntries {
@@ -50,17 +50,17 @@ func (n *Node) runPlacement() {
 }
 
 // A Command computes a placement step from a view, usually by calling an operator command such as
-// placement.View.Drain.
+// placement.View.DrainNode.
 type Command func(*placement.View) (*placement.Step, error)
 
-// Execute runs a command and blocks until its step is committed to the catalog. With dryRun it only
+// ExecuteCommand runs a command and blocks until its step is committed to the catalog. With dryRun it only
 // returns the step. The step is nil if the layout is already as requested.
-func (n *Node) Execute(ctx context.Context, dryRun bool, command Command) (*placement.Step, error) {
+func (n *Node) ExecuteCommand(ctx context.Context, dryRun bool, command Command) (*placement.Step, error) {
 	if dryRun {
 		return command(n.View())
 	}
 	step, err := n.Catalog.ChangeLayout(ctx, func(layout *placement.Layout, revision uint64) (*placement.Step, error) {
-		return command(n.viewOf(layout, revision))
+		return command(n.buildView(layout, revision))
 	})
 	if step != nil && err == nil {
 		n.Log.Info("cluster: " + step.Reason)
@@ -81,14 +81,14 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 	}
 	v := n.View()
 	// Only the reachable node with the lowest ID recovers. Two recoveries would fork the catalog.
-	coordinator := slices.Min(append(slices.Collect(maps.Keys(v.Statuses)), n.Self))
+	coordinator := slices.Min(append(slices.Collect(maps.Keys(v.NodeStatuses)), n.Self))
 	command := func(v *placement.View) (*placement.Step, error) { return v.Recover(lost, coordinator) }
 	step, err := command(v)
 	if err != nil || dryRun {
 		return step, v, err
 	}
 	if coordinator != n.Self {
-		_, err = n.call(ctx, coordinator, rpcRequest{Recover: new(append([]string{}, lost...))}, nil)
+		_, err = n.call(ctx, coordinator, rpcRequest{RecoverLostNodes: new(append([]string{}, lost...))}, nil)
 		if err != nil {
 			err = fmt.Errorf("%w: %w", placement.ErrRejected, err)
 		}
@@ -101,7 +101,7 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 	}
 	defer n.recovering.Store(false)
 	if step.Lanes[len(step.Lanes)-1].ID != replicate.CatalogLane {
-		step, err = n.Execute(ctx, false, command)
+		step, err = n.ExecuteCommand(ctx, false, command)
 		return step, v, err
 	}
 
@@ -110,14 +110,14 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 		return nil, v, err
 	}
 	v = n.View()
-	v.Revision += recoveryRevisionGap
+	v.NextRevision += recoveryRevisionGap
 	step, err = command(v)
 	if err == nil {
 		n.Log.Warn("cluster: " + step.Reason)
-		err = n.applyCatalogEntries(record.Append(nil, catalog.EncodeLayoutEntry(step, v.Revision)))
+		err = n.applyCatalogEntries(record.Append(nil, catalog.EncodeLayoutEntry(step, v.NextRevision)))
 	}
 	if err == nil {
-		err = n.awaitRevisionOnAll(ctx, v.Revision)
+		err = n.awaitRevisionOnAll(ctx, v.NextRevision)
 	}
 	return step, v, err
 }
@@ -126,7 +126,7 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 // holds, including uncommitted entries.
 func (n *Node) syncSurvivorCatalogs(ctx context.Context, v *placement.View) error {
 	lane := v.Lane(replicate.CatalogLane)
-	revision := v.Statuses[n.nodeWithNewestCatalog(v)].Revision
+	revision := v.NodeStatuses[n.nodeWithNewestCatalog(v)].CatalogRevision
 	if best := v.LongestLog(lane, false); best.ID != 0 {
 		var salvaged uint64
 		_, err := n.call(ctx, replicate.NodeOf(best.ID), rpcRequest{SalvageCatalog: true}, &salvaged)
@@ -146,7 +146,7 @@ func (n *Node) awaitRevisionOnAll(ctx context.Context, revision uint64) error {
 	for {
 		v := n.View()
 		lagging := slices.IndexFunc(v.Nodes, func(o placement.Node) bool {
-			return v.Statuses[o.ID] != nil && v.Statuses[o.ID].Revision < revision
+			return v.NodeStatuses[o.ID] != nil && v.NodeStatuses[o.ID].CatalogRevision < revision
 		})
 		if lagging < 0 {
 			return nil

@@ -23,14 +23,14 @@ const (
 	heartbeatInterval = 400 * time.Millisecond
 	// heartbeatOverdueAfter is the time without a heartbeat after which requests stop waiting for a
 	// node, provided that another node can serve them.
-	silentAfter = 900 * time.Millisecond
+	heartbeatOverdueAfter = 900 * time.Millisecond
 	// unreachableAfter is the time without a heartbeat after which a node counts as down.
 	unreachableAfter = 2 * time.Second
 	// statusCountersInterval is how often a heartbeat includes the node's status if only counters,
 	// such as log indexes, have changed.
-	countersInterval = 800 * time.Millisecond
-	// resendInterval is how often an unchanged status is resent, since a full connection may have dropped it.
-	resendInterval = 5 * time.Second
+	statusCountersInterval = 800 * time.Millisecond
+	// statusResendInterval is how often an unchanged status is resent, since a full connection may have dropped it.
+	statusResendInterval = 5 * time.Second
 
 	// maxClockOffset is the largest difference at which two wall clocks count as agreeing.
 	maxClockOffset = 10 * time.Second
@@ -38,35 +38,35 @@ const (
 	slowDiskCooldown = 10 * time.Minute
 )
 
-// A sentState records the latest heartbeat, so that an unchanged status need not be sent again.
-type sentState struct {
-	status        *placement.NodeStatus // the status as of the latest reconcile
-	encodedStatus []byte                // the status that was last sent
-	heartbeatAt   time.Duration         // when any heartbeat was last sent
-	encodedAt     time.Duration         // when the status was last encoded and compared
-	statusSentAt  time.Duration         // when a heartbeat last included the status
-	mustResend    atomic.Bool           // a peer has connected and needs the status
+// A heartbeatState records the latest heartbeat, so that an unchanged status need not be sent again.
+type heartbeatState struct {
+	status           *placement.NodeStatus // the status as of the latest reconcile
+	encodedStatus    []byte                // the status that was last sent
+	sentAt           time.Duration         // when any heartbeat was last sent
+	statusEncodedAt  time.Duration         // when the status was last encoded and compared
+	statusSentAt     time.Duration         // when a heartbeat last included the status
+	mustResendStatus atomic.Bool           // a peer has connected and needs the status
 }
 
 // View returns the current layout together with the latest known status of each node.
-func (n *Node) View() *placement.View { return n.viewOf(n.Catalog.Layout(), n.Catalog.Revision()+1) }
+func (n *Node) View() *placement.View { return n.buildView(n.Catalog.Layout(), n.Catalog.Revision()+1) }
 
-// viewOf is like View for a given layout. revision is the catalog revision of the next step.
-func (n *Node) viewOf(layout *placement.Layout, revision uint64) *placement.View {
+// buildView is like View for a given layout. revision is the catalog revision of the next step.
+func (n *Node) buildView(layout *placement.Layout, revision uint64) *placement.View {
 	v := &placement.View{
-		Layout: layout, Revision: revision, ShardCounts: n.Catalog.ShardCountByLane(),
-		Statuses: map[NodeID]*placement.NodeStatus{}, Unreachable: map[NodeID]time.Duration{},
+		Layout: layout, NextRevision: revision, ShardCounts: n.Catalog.ShardCountByLane(),
+		NodeStatuses: map[NodeID]*placement.NodeStatus{}, UnreachableFor: map[NodeID]time.Duration{},
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for id, p := range n.peers {
 		if (n.isReachable(p) || id == n.Self && p.status != nil) && !isRemoved(layout.Node(id)) {
-			v.Statuses[id] = p.status
+			v.NodeStatuses[id] = p.status
 		}
 	}
 	for _, node := range layout.CurrentNodes() {
-		if v.Statuses[node.ID] == nil {
-			v.Unreachable[node.ID] = max(n.Elapsed()-n.peerLocked(node.ID).lastHeard, 1)
+		if v.NodeStatuses[node.ID] == nil {
+			v.UnreachableFor[node.ID] = max(n.Elapsed()-n.peerLocked(node.ID).lastHeartbeatAt, 1)
 		}
 	}
 	return v
@@ -77,22 +77,22 @@ func (n *Node) viewOf(layout *placement.Layout, revision uint64) *placement.View
 func (n *Node) reconcile() {
 	v := n.View()
 	clock := n.checkClock(v)
-	local := n.ownStatus(v, clock)
+	local := n.buildOwnStatus(v, clock)
 	n.mu.Lock()
 	n.recordFailoversLocked(v)
 	replicas := maps.Clone(n.replicas)
 	var silent []NodeID
 	for id, p := range n.peers {
-		if p.status == nil || p.status.NoLeadReason == reasonIsolated && id != n.Self ||
-			n.Elapsed()-p.lastHeard > silentAfter {
+		if p.status == nil || p.status.CannotLeadReason == reasonIsolated && id != n.Self ||
+			n.Elapsed()-p.lastHeartbeatAt > heartbeatOverdueAfter {
 			silent = append(silent, id)
 		}
 	}
 	if v.Leader(v.Lane(replicate.CatalogLane)).ID != 0 && n.nodeWithNewestCatalog(v) == n.Self {
-		n.catalogCurrentAt = n.Elapsed()
+		n.catalogUpToDateAt = n.Elapsed()
 	}
 	n.mu.Unlock()
-	for id := range v.Unreachable {
+	for id := range v.UnreachableFor {
 		n.rpcs.failAll(id)
 	}
 
@@ -102,7 +102,7 @@ func (n *Node) reconcile() {
 		var directives []shard.LaneDirective
 		for i := range v.Lanes {
 			if lane := n.Catalog.Lane(&v.Lanes[i]); lane.Host() == h {
-				o := n.laneDirective(v, &v.Lanes[i], replicas[v.Lanes[i].ID], local.NoLeadReason != "", silent)
+				o := n.buildLaneDirective(v, &v.Lanes[i], replicas[v.Lanes[i].ID], local.CannotLeadReason != "", silent)
 				o.MustNotServe = clock.wrong
 				placed = append(placed, &v.Lanes[i])
 				lanes = append(lanes, lane)
@@ -113,15 +113,15 @@ func (n *Node) reconcile() {
 		all, _ := h.ReconcileOffCore(lanes, directives, clock.suspect)
 		for i, status := range all {
 			if c := replicas[placed[i].ID]; c.id != 0 {
-				local.Replicas[placed[i].ID] = n.replicaStatus(placed[i], c, status)
+				local.Replicas[placed[i].ID] = n.buildReplicaStatus(placed[i], c, status)
 			}
 		}
 	}
 	n.sendHeartbeat(v, local)
 }
 
-// A clockState is the result of comparing the local wall clock with the clocks of the other nodes.
-type clockState struct {
+// A clockCheckResult is the result of comparing the local wall clock with the clocks of the other nodes.
+type clockCheckResult struct {
 	trusted bool // a majority of the nodes agree with the local clock
 	suspect bool // not trusted, and a peer disagrees or the node has just started; expiry is suspended
 	wrong   bool // not trusted, and a trusted peer disagrees; the node must not serve
@@ -129,8 +129,8 @@ type clockState struct {
 
 // checkClock compares the local wall clock with the peers' clocks. It raises a fault if some peer's
 // clock differs and the local clock does not agree with a majority of the nodes.
-func (n *Node) checkClock(v *placement.View) (clock clockState) {
-	nodes := v.NodesIn(placement.Active, placement.Draining, placement.Leaving)
+func (n *Node) checkClock(v *placement.View) (clock clockCheckResult) {
+	nodes := v.NodesInState(placement.Active, placement.Draining, placement.Leaving)
 	agree, disagree := 0, 0
 	var fault error
 	n.mu.Lock()
@@ -158,51 +158,51 @@ func (n *Node) checkClock(v *placement.View) (clock clockState) {
 	return clock
 }
 
-// ownStatus returns the status that this node reports about itself. The caller adds the replicas.
-func (n *Node) ownStatus(v *placement.View, clock clockState) *placement.NodeStatus {
+// buildOwnStatus returns the status that this node reports about itself. The caller adds the replicas.
+func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placement.NodeStatus {
 	s := &placement.NodeStatus{
-		Revision: v.Revision - 1, Version: n.Version, Addr: n.Addr, Zone: n.Zone, ClockTrusted: clock.trusted,
+		CatalogRevision: v.NextRevision - 1, ProtocolVersion: n.ProtocolVersion, Addr: n.Addr, Zone: n.Zone, ClockTrusted: clock.trusted,
 		ClientAddrs: *cmp.Or(n.clientAddrs.Load(), new([]string)), Replicas: map[uint64]placement.ReplicaStatus{},
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	switch state := v.Node(n.Self).State; {
 	case n.stopping.Load():
-		s.NoLeadReason = ReasonStopping
+		s.CannotLeadReason = ReasonStopping
 	case s.ClientAddrs == nil:
-		s.NoLeadReason = "it is starting"
+		s.CannotLeadReason = "it is starting"
 	case len(v.CurrentNodes()) >= placement.ReplicationFactor && n.isIsolatedLocked():
-		s.NoLeadReason = reasonIsolated
+		s.CannotLeadReason = reasonIsolated
 	case clock.wrong:
-		s.NoLeadReason = "its clock is wrong"
+		s.CannotLeadReason = "its clock is wrong"
 	case state != placement.Active:
-		s.NoLeadReason = "it is " + string(state)
+		s.CannotLeadReason = "it is " + string(state)
 	case n.Elapsed() < n.slowDiskUntil:
-		s.NoLeadReason = reasonSlowDisk
+		s.CannotLeadReason = reasonSlowDisk
 	}
 	switch {
 	case n.Elapsed() < n.diskFailedUntil:
-		s.NoReplicaReason = "its disk has failed"
+		s.NoNewReplicaReason = "its disk has failed"
 	case n.hasDivergedReplicaLocked():
-		s.NoReplicaReason = "it holds a replica that conflicts with its leader"
+		s.NoNewReplicaReason = "it holds a replica that conflicts with its leader"
 	case n.lowOnDisk.Load():
-		s.NoReplicaReason = "its disk is more than 80 % full"
+		s.NoNewReplicaReason = "its disk is more than 80 % full"
 	}
 	return s
 }
 
-// isIsolatedLocked reports whether no other node has sent a heartbeat within clientsSilentAfter.
+// isIsolatedLocked reports whether no other node has sent a heartbeat within advertiseTimeout.
 // The caller holds n.mu.
 func (n *Node) isIsolatedLocked() bool {
 	for id, p := range n.peers {
-		if id != n.Self && n.Elapsed()-p.lastHeard <= clientsSilentAfter {
+		if id != n.Self && n.Elapsed()-p.lastHeartbeatAt <= advertiseTimeout {
 			return false
 		}
 	}
 	return true
 }
 
-// Values of placement.NodeStatus.NoLeadReason that other nodes act on. The texts are part of the peer
+// Values of placement.NodeStatus.CannotLeadReason that other nodes act on. The texts are part of the peer
 // protocol.
 const (
 	ReasonStopping = "it is shutting down"
@@ -213,63 +213,63 @@ const (
 // buildLaneDirective returns the instructions for a lane's event loop: the route to the leader and,
 // if this node has a replica, the desired Raft state. overdueNodes lists the nodes whose heartbeats
 // are overdue.
-func (n *Node) laneDirective(
-	v *placement.View, lane *placement.Lane, c localReplica, mustNotLead bool, silent []NodeID,
+func (n *Node) buildLaneDirective(
+	v *placement.View, lane *placement.Lane, c localReplica, mustNotLead bool, overdueNodes []NodeID,
 ) (o shard.LaneDirective) {
 	if leader := v.Leader(lane); replicate.NodeOf(leader.ID) != n.Self {
 		o.Route = shard.Route{Node: replicate.NodeOf(leader.ID), Core: leader.Core, Term: leader.Term}
 	}
-	o.Unreachable = slices.DeleteFunc(slices.Clone(silent), func(id NodeID) bool { return id == o.Route.Node })
+	o.Unreachable = slices.DeleteFunc(slices.Clone(overdueNodes), func(id NodeID) bool { return id == o.Route.Node })
 	if c.id == 0 {
 		return o
 	}
 	o.Members = lane.Members()
 	o.Unrecoverable = c.unrecoverable
-	o.Generation = c.generation
-	local := v.Replica(lane, c.id)
+	o.Generation = c.logGeneration
+	local := v.ReplicaStatus(lane, c.id)
 	votersWithSpace := 0
 	for _, id := range local.Members.All() {
-		other := v.Replica(lane, id)
-		if other.InSync && !slices.Contains(silent, replicate.NodeOf(id)) {
-			o.InSync = append(o.InSync, id)
+		other := v.ReplicaStatus(lane, id)
+		if other.InSync && !slices.Contains(overdueNodes, replicate.NodeOf(id)) {
+			o.InSyncReplicas = append(o.InSyncReplicas, id)
 		}
 		if other.DiskFull {
-			o.DiskFull = append(o.DiskFull, id)
+			o.DiskFullReplicas = append(o.DiskFullReplicas, id)
 		} else if other.ID != 0 && other.Failure == "" && other.Err == nil && slices.Contains(local.Members.Voters, id) {
 			votersWithSpace++
 		}
 	}
-	if local.Uncertain {
-		o.Retired = retiredReplicas(v, lane, slices.Concat(local.Members.All(), o.Members.Voters))
+	if local.TailUncertain {
+		o.RetiredLogEnds = retiredLogEnds(v, lane, slices.Concat(local.Members.All(), o.Members.Voters))
 	}
-	o.LowOnDisk = len(o.DiskFull) > 0 && 2*votersWithSpace <= len(local.Members.Voters)
-	o.Transferees = n.transferees(v, lane, mustNotLead || local.DiskFull || !local.InSync && !local.Serving)
+	o.LowOnDisk = len(o.DiskFullReplicas) > 0 && 2*votersWithSpace <= len(local.Members.Voters)
+	o.Transferees = n.chooseTransferees(v, lane, mustNotLead || local.DiskFull || !local.InSync && !local.ServingAsLeader)
 	return o
 }
 
-// replicaStatus combines a replica's Raft status with its open and repair state, for the heartbeat.
-func (n *Node) replicaStatus(
+// buildReplicaStatus combines a replica's Raft status with its open and repair state, for the heartbeat.
+func (n *Node) buildReplicaStatus(
 	lane *placement.Lane, c localReplica, status replicate.ReplicaStatus,
 ) placement.ReplicaStatus {
 	s := placement.ReplicaStatus{ReplicaStatus: status, Failure: c.failure}
 	if status.ID != c.id || c.failure != "" {
 		s.ReplicaStatus = replicate.ReplicaStatus{}
 		s.ID = c.id
-		s.Last = c.last
+		s.LastEntry = c.lastEntry
 		s.Opening = c.failure == "" && c.retryAt == 0
 		return s
 	}
 	s.DiskFull = n.Catalog.Lane(lane).Log().DiskFullOffCore()
 	if !s.InSync {
 		s.MissingRecords = c.missingRecords
-		s.Stalled = c.missingRecords > 0 && n.Elapsed()-c.lastProgressAt > stalledAfter
+		s.RepairStalled = c.missingRecords > 0 && n.Elapsed()-c.lastProgressAt > repairStalledAfter
 	}
 	// The catalog shows that the lane's log has had a newer configuration, so this disk is outdated.
-	if s.Members.IsSoleVoter(s.ID) && s.Applied == s.Last.Index && s.Members.Revision < lane.AppliedRevision {
+	if s.Members.IsSoleVoter(s.ID) && s.AppliedIndex == s.LastEntry.Index && s.Members.Revision < lane.AppliedRevision {
 		s.Err = errStaleSoleVoter
 	}
 	if s.Err != nil {
-		s.InSync, s.Serving = false, false
+		s.InSync, s.ServingAsLeader = false, false
 	}
 	if s.SlowDisk {
 		n.mu.Lock()
@@ -282,11 +282,11 @@ func (n *Node) replicaStatus(
 // sendHeartbeat records the local status and sends a heartbeat to all peers, if one is due or the
 // status has changed significantly. The heartbeat omits a status that the peers already have.
 func (n *Node) sendHeartbeat(v *placement.View, local *placement.NodeStatus) {
-	t, now := &n.sent, n.Elapsed()
+	t, now := &n.lastHeartbeat, n.Elapsed()
 	addrs := map[NodeID]string{}
 	n.mu.Lock()
 	self := n.peerLocked(n.Self)
-	self.status, self.lastHeard = local, now
+	self.status, self.lastHeartbeatAt = local, now
 	to := slices.Sorted(maps.Keys(n.peers))
 	for id, p := range n.peers {
 		if known := v.Node(id); n.isReachable(p) && known != nil && known.Addr != p.status.Addr {
@@ -295,22 +295,22 @@ func (n *Node) sendHeartbeat(v *placement.View, local *placement.NodeStatus) {
 	}
 	n.mu.Unlock()
 
-	changed := needsAttention(t.status, local)
+	changed := isSignificantChange(t.status, local)
 	if changed {
 		n.logStatusChanges(v, t.status, local)
 		n.wakeAll()
 	}
 	t.status = local
-	urgent := t.mustResend.Swap(false) || changed
-	if !urgent && now-t.heartbeatAt < heartbeatInterval/2 {
+	urgent := t.mustResendStatus.Swap(false) || changed
+	if !urgent && now-t.sentAt < heartbeatInterval/2 {
 		return
 	}
 	var text []byte
-	t.heartbeatAt = now
-	if urgent || now-t.encodedAt >= countersInterval {
+	t.sentAt = now
+	if urgent || now-t.statusEncodedAt >= statusCountersInterval {
 		encoded := mustEncodeJSON(local)
-		t.encodedAt = now
-		if urgent || !bytes.Equal(encoded, t.encodedStatus) || now-t.statusSentAt >= resendInterval {
+		t.statusEncodedAt = now
+		if urgent || !bytes.Equal(encoded, t.encodedStatus) || now-t.statusSentAt >= statusResendInterval {
 			text = encoded
 			t.encodedStatus = encoded
 			t.statusSentAt = now
@@ -328,7 +328,7 @@ func (n *Node) sendHeartbeat(v *placement.View, local *placement.NodeStatus) {
 // encodeHeartbeat returns a heartbeat frame. status is a JSON-encoded placement.NodeStatus, or empty if
 // it is unchanged. addrs holds the peer addresses that differ from those in the catalog.
 func encodeHeartbeat(now time.Time, status, gossip []byte, addrs map[NodeID]string) []byte {
-	frame := record.AppendNumbers(nil, frameHeartbeat, uint64(now.UnixMicro()))
+	frame := record.AppendUvarints(nil, frameHeartbeat, uint64(now.UnixMicro()))
 	frame = record.AppendBytes(frame, status)
 	frame = record.AppendBytes(frame, gossip)
 	if len(addrs) > 0 {
@@ -340,15 +340,15 @@ func encodeHeartbeat(now time.Time, status, gossip []byte, addrs map[NodeID]stri
 // isSignificantChange reports whether a node's change from status a to status b can require action
 // by any node. Changes to counters, such as log indexes, are not significant. The old status may be
 // nil.
-func needsAttention(a, b *placement.NodeStatus) bool {
+func isSignificantChange(a, b *placement.NodeStatus) bool {
 	sameReplica := func(a, b placement.ReplicaStatus) bool {
-		return a.ID == b.ID && a.Term == b.Term && a.Serving == b.Serving && a.InSync == b.InSync &&
-			a.DiskFull == b.DiskFull && a.Failure == b.Failure && a.Stalled == b.Stalled &&
-			a.Generation == b.Generation && a.Err == b.Err && a.Initialized == b.Initialized &&
-			a.Opening == b.Opening && a.Uncertain == b.Uncertain && a.Members.Equal(b.Members)
+		return a.ID == b.ID && a.Term == b.Term && a.ServingAsLeader == b.ServingAsLeader && a.InSync == b.InSync &&
+			a.DiskFull == b.DiskFull && a.Failure == b.Failure && a.RepairStalled == b.RepairStalled &&
+			a.LogGeneration == b.LogGeneration && a.Err == b.Err && a.Initialized == b.Initialized &&
+			a.Opening == b.Opening && a.TailUncertain == b.TailUncertain && a.Members.Equal(b.Members)
 	}
-	return a == nil || a.Revision != b.Revision || a.NoLeadReason != b.NoLeadReason ||
-		a.NoReplicaReason != b.NoReplicaReason || a.ClockTrusted != b.ClockTrusted ||
+	return a == nil || a.CatalogRevision != b.CatalogRevision || a.CannotLeadReason != b.CannotLeadReason ||
+		a.NoNewReplicaReason != b.NoNewReplicaReason || a.ClockTrusted != b.ClockTrusted ||
 		!maps.EqualFunc(a.Replicas, b.Replicas, sameReplica)
 }
 
@@ -358,16 +358,16 @@ func (n *Node) logStatusChanges(v *placement.View, before, now *placement.NodeSt
 	before = cmp.Or(before, new(placement.NodeStatus))
 	for _, lane := range v.Lanes {
 		prev, c := before.Replicas[lane.ID], now.Replicas[lane.ID]
-		if c.Serving && (!prev.Serving || prev.Term != c.Term) {
+		if c.ServingAsLeader && (!prev.ServingAsLeader || prev.Term != c.Term) {
 			n.electionsWon.Add(1)
 			n.Log.Info("cluster: this node leads "+lane.Name(), "term", c.Term)
 		}
-		if prev.Uncertain && !c.Uncertain && c.Initialized {
+		if prev.TailUncertain && !c.TailUncertain && c.Initialized {
 			n.Log.Info("cluster: this replica is no longer uncertain and takes part in elections again",
 				"lane", lane.ID)
 		}
 	}
-	if now.NoLeadReason == reasonSlowDisk && before.NoLeadReason != reasonSlowDisk {
+	if now.CannotLeadReason == reasonSlowDisk && before.CannotLeadReason != reasonSlowDisk {
 		n.Log.Warn("cluster: this node transfers leadership of its lanes, because "+reasonSlowDisk, "for", slowDiskCooldown)
 	}
 }
@@ -380,8 +380,8 @@ func (n *Node) wakeAll() {
 }
 
 // onHeartbeat records a peer's heartbeat. f is positioned after the frame kind.
-func (n *Node) onHeartbeat(from NodeID, f *record.Fields) error {
-	sent, text, gossip := time.UnixMicro(int64(f.Number())), f.Bytes(), f.Bytes()
+func (n *Node) onHeartbeat(from NodeID, f *record.Decoder) error {
+	sent, text, gossip := time.UnixMicro(int64(f.Uvarint())), f.Bytes(), f.Bytes()
 	var status *placement.NodeStatus
 	var addrs map[NodeID]string
 	if err := cmp.Or(decodeOptionalJSON(text, &status), decodeOptionalJSON(f.Rest(), &addrs)); err != nil {
@@ -390,7 +390,7 @@ func (n *Node) onHeartbeat(from NodeID, f *record.Fields) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.peerLocked(from)
-	if !n.isReachable(p) || status != nil && needsAttention(p.status, status) {
+	if !n.isReachable(p) || status != nil && isSignificantChange(p.status, status) {
 		n.wakeAll()
 	}
 	if status == nil && p.status == nil {
@@ -398,8 +398,8 @@ func (n *Node) onHeartbeat(from NodeID, f *record.Fields) error {
 	}
 	p.status = cmp.Or(status, p.status)
 	p.gossip = gossip
-	p.lastHeard = n.Elapsed()
-	p.stopped = p.status.NoLeadReason == ReasonStopping
+	p.lastHeartbeatAt = n.Elapsed()
+	p.announcedShutdown = p.status.CannotLeadReason == ReasonStopping
 	if len(p.status.ClientAddrs) > 0 {
 		p.clientAddr = p.status.ClientAddrs[0]
 	}
@@ -444,5 +444,5 @@ func (n *Node) ExchangeGossip(gossip []byte) (others [][]byte) {
 func (n *Node) CatalogStaleness() (d time.Duration, ever bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.Elapsed() - max(n.catalogCurrentAt, n.startedAt), n.catalogCurrentAt > 0
+	return n.Elapsed() - max(n.catalogUpToDateAt, n.startedAt), n.catalogUpToDateAt > 0
 }

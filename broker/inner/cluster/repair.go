@@ -15,9 +15,9 @@ import (
 )
 
 const (
-	// stalledAfter is how long the repair of a replica may make no progress before it is reported
+	// repairStalledAfter is how long the repair of a replica may make no progress before it is reported
 	// as stalled.
-	stalledAfter = 2 * time.Minute
+	repairStalledAfter = 2 * time.Minute
 	// maxRangesPerFetch limits the missing ranges that are requested in one RPC.
 	maxRangesPerFetch = 4096
 )
@@ -29,8 +29,8 @@ func (n *Node) repairReplicas() {
 		busy = false
 		v := n.View()
 		for _, lane := range slices.Backward(v.Lanes) {
-			c, _ := n.replicaState(lane.ID)
-			local := v.Replica(&lane, c.id)
+			c, _ := n.lookupLocalReplica(lane.ID)
+			local := v.ReplicaStatus(&lane, c.id)
 			if c.open && local.Initialized && (!local.InSync || c.unrecoverable || c.missingRecords > 0) {
 				busy = n.repairChunk(v, &lane, local) || busy
 			}
@@ -45,14 +45,14 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 	log, start := n.Catalog.Lane(lane).Log(), n.Elapsed()
 	missing, wasCorrupt := log.MissingRangesOffCore(), log.HasCorruptionOffCore()
 	at := log.AppliedIndexOffCore()
-	n.recordMissing(lane, local.Generation, missing, at)
+	n.updateMissingRanges(lane, local.LogGeneration, missing, at)
 	if len(missing) == 0 {
 		return false
 	}
 
 	others := slices.DeleteFunc(local.Members.All(), func(id uint64) bool { return id == local.ID })
 	for _, c := range lane.Replicas {
-		if lane.AppliedRevision < lane.BootstrapRevision && c.Role == placement.Dropped && c.ID != local.ID {
+		if lane.AppliedRevision < lane.BootstrapRevision && c.Role == placement.RoleLeaving && c.ID != local.ID {
 			others = append(others, c.ID) // survived a recovery; its log no longer grows
 		}
 	}
@@ -60,8 +60,8 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 	unavailable, asOf := true, at
 	for _, id := range others {
 		survivor := !slices.Contains(local.Members.All(), id)
-		if status := v.Replica(lane, id); !status.Initialized {
-			if survivor && status.Failure == "" && v.Unreachable[replicate.NodeOf(id)] < placement.ReplaceAfter {
+		if status := v.ReplicaStatus(lane, id); !status.Initialized {
+			if survivor && status.Failure == "" && v.UnreachableFor[replicate.NodeOf(id)] < placement.ReplaceUnreachableAfter {
 				unavailable = false
 			}
 			// Only a sole voter gives up without a response from this peer.
@@ -70,10 +70,10 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 		}
 		for ranges := range slices.Chunk(missing, maxRangesPerFetch) {
 			var settled [2]uint64
-			request := rpcRequest{Fetch: &fetchRequest{Lane: lane.ID, Ranges: ranges}}
+			request := rpcRequest{FetchRecords: &fetchRequest{Lane: lane.ID, Ranges: ranges}}
 			chunk, err := n.call(n.ctx, replicate.NodeOf(id), request, &settled)
 			if len(chunk) == 0 {
-				c, _ := n.replicaState(lane.ID)
+				c, _ := n.lookupLocalReplica(lane.ID)
 				unavailable = unavailable && err == nil
 				if !survivor {
 					// A lagging peer may still receive the records.
@@ -104,22 +104,22 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 		}
 	}
 	if unavailable {
-		n.markUnrecoverable(lane, local.Generation, at, asOf)
+		n.markUnrecoverable(lane, local.LogGeneration, at, asOf)
 	}
 	return false
 }
 
 // updateMissingRanges stores the ranges that a lane's local replica is missing as of the given Raft
 // index. Any change counts as progress of the repair, and clears the replica's unrecoverable flag.
-func (n *Node) recordMissing(lane *placement.Lane, generation uint64, missing []wal.MissingRange, at uint64) {
-	before, _ := n.replicaState(lane.ID)
-	if before.generation == generation && slices.Equal(before.missing, missing) {
+func (n *Node) updateMissingRanges(lane *placement.Lane, generation uint64, missing []wal.MissingRange, appliedIndex uint64) {
+	before, _ := n.lookupLocalReplica(lane.ID)
+	if before.logGeneration == generation && slices.Equal(before.missingRanges, missing) {
 		return
 	}
 	n.updateReplica(lane.ID, func(c *localReplica) {
-		c.generation = generation
-		c.missing = missing
-		c.missingSinceIndex = at
+		c.logGeneration = generation
+		c.missingRanges = missing
+		c.missingSinceIndex = appliedIndex
 		c.unavailableAtIndex = 0
 		c.unrecoverable = false
 		c.lastProgressAt = n.Elapsed()
@@ -141,13 +141,13 @@ var errNoIntactReplica = errors.New("corrupt on every replica; reads of them fai
 // without them. The peers may merely have trimmed those records. They therefore count as lost only
 // once the local replica has applied the log as far as the peers had, that is, once localIndex has
 // reached peerIndex.
-func (n *Node) markUnrecoverable(lane *placement.Lane, generation, at, asOf uint64) {
+func (n *Node) markUnrecoverable(lane *placement.Lane, generation, localIndex, peerIndex uint64) {
 	var lost uint64
 	n.updateReplica(lane.ID, func(c *localReplica) {
 		if c.unavailableAtIndex == 0 {
-			c.unavailableAtIndex = asOf
+			c.unavailableAtIndex = peerIndex
 		}
-		if c.generation == generation && at >= c.unavailableAtIndex && !c.unrecoverable {
+		if c.logGeneration == generation && localIndex >= c.unavailableAtIndex && !c.unrecoverable {
 			c.unrecoverable = true
 			lost = c.missingRecords
 		}
@@ -161,7 +161,7 @@ func (n *Node) markUnrecoverable(lane *placement.Lane, generation, at, asOf uint
 
 // FetchSnapshot requests the snapshot of a lane from the lane's leader. It also returns a function
 // that fetches the records listed in the snapshot from that leader.
-func (n *Node) Snapshot(ctx context.Context, id uint64) (*wal.Snapshot, Fetcher, error) {
+func (n *Node) FetchSnapshot(ctx context.Context, id uint64) (*wal.Snapshot, RangeFetcher, error) {
 	v := n.View()
 	from := replicate.NodeOf(v.Leader(v.Lane(id)).ID)
 	if from == 0 {
@@ -177,7 +177,7 @@ func (n *Node) Snapshot(ctx context.Context, id uint64) (*wal.Snapshot, Fetcher,
 	}
 	return s, func(missing wal.MissingRange, pauseCompaction bool) ([]byte, error) {
 		request := &fetchRequest{Lane: id, Ranges: []wal.MissingRange{missing}, PauseCompaction: pauseCompaction}
-		chunk, err := n.call(ctx, from, rpcRequest{Fetch: request}, nil)
+		chunk, err := n.call(ctx, from, rpcRequest{FetchRecords: request}, nil)
 		if err != nil {
 			err = fmt.Errorf("lane %d (%w): %w", id, err, shard.ErrNoLeader)
 		}
@@ -188,7 +188,7 @@ func (n *Node) Snapshot(ctx context.Context, id uint64) (*wal.Snapshot, Fetcher,
 // A RangeFetcher reads the first chunk of a range of records from a lane's leader, in the format of
 // wal.Lane.FetchOffCore. If pauseCompaction is true, the leader first pauses compaction so that the
 // range stays readable.
-type Fetcher func(missing wal.MissingRange, pauseCompaction bool) ([]byte, error)
+type RangeFetcher func(missing wal.MissingRange, pauseCompaction bool) ([]byte, error)
 
 // EndOffsets asks a node for the end offsets of a lane's shards, and returns them by shard ID. The
 // map is empty if the RPC fails.

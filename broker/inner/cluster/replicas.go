@@ -18,8 +18,8 @@ import (
 const (
 	// diskFailureCooldown is how long a node accepts no new replica after a disk failure.
 	diskFailureCooldown = time.Minute
-	// reopenAfter is the delay before another attempt to open a replica that failed to open.
-	reopenAfter = 5 * time.Second
+	// reopenRetryDelay is the delay before another attempt to open a replica that failed to open.
+	reopenRetryDelay = 5 * time.Second
 )
 
 var (
@@ -39,22 +39,22 @@ type localReplica struct {
 	bootstrapRevision uint64 // Lane.BootstrapRevision at the time the replica was opened
 	open              bool
 	failure           string        // why the replica is not running, or empty
-	last              wal.EntryID   // last log entry of a failed replica
+	lastEntry         wal.EntryID   // last log entry of a failed replica
 	retryAt           time.Duration // when to try opening it again, or 0 for never
 	diverged          bool          // it has failed with replicate.ErrDiverged
 
 	// repairReplicas maintains these fields.
-	generation         uint64 // the ReplicaStatus.LogGeneration that the fields below describe
+	logGeneration      uint64 // the ReplicaStatus.LogGeneration that the fields below describe
 	missingRecords     uint64
 	lastProgressAt     time.Duration
-	missing            []wal.MissingRange
+	missingRanges      []wal.MissingRange
 	missingSinceIndex  uint64 // log index at which missing was computed
 	unavailableAtIndex uint64 // log index at which no peer had the missing records, or 0
 	unrecoverable      bool   // no replica has the missing records
 }
 
-// replicaState returns the record of the local replica of a lane, and whether there is a record.
-func (n *Node) replicaState(lane uint64) (localReplica, bool) {
+// lookupLocalReplica returns the record of the local replica of a lane, and whether there is a record.
+func (n *Node) lookupLocalReplica(lane uint64) (localReplica, bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	c, known := n.replicas[lane]
@@ -73,13 +73,13 @@ func (n *Node) updateReplica(lane uint64, change func(*localReplica)) {
 // syncReplicas opens, creates, closes and deletes local replicas until they match the layout. It
 // blocks on the disk.
 func (n *Node) syncReplicas() {
-	n.filesLock <- struct{}{}
-	defer func() { <-n.filesLock }()
+	n.replicaFilesLock <- struct{}{}
+	defer func() { <-n.replicaFilesLock }()
 	n.lowOnDisk.Store(n.LowOnDisk())
 	v := n.View()
 	for _, lane := range slices.Backward(v.Lanes) {
 		want := lane.ReplicaOn(n.Self)
-		c, known := n.replicaState(lane.ID)
+		c, known := n.lookupLocalReplica(lane.ID)
 		switch {
 		case n.Removed():
 			_ = n.closeReplica(&lane) // a removed node leaves its files untouched
@@ -88,14 +88,14 @@ func (n *Node) syncReplicas() {
 			n.dropReplica(v, &lane)
 		case want == nil:
 			continue
-		case c.id != want.ID, c.bootstrapRevision != lane.BootstrapRevision && want.Role == placement.Voter,
+		case c.id != want.ID, c.bootstrapRevision != lane.BootstrapRevision && want.Role == placement.RoleVoter,
 			c.retryAt != 0 && n.Elapsed() >= c.retryAt:
 			// Unwritten data is either not needed, or its loss is detected on reopening.
 			_ = n.closeReplica(&lane)
 			n.recordOpenResult(&lane, want.ID, n.openReplica(v, &lane, *want))
-		case c.open && v.Replica(&lane, c.id).Err != nil:
+		case c.open && v.ReplicaStatus(&lane, c.id).Err != nil:
 			_ = n.closeReplica(&lane) // would only repeat the replica's error
-			n.recordOpenResult(&lane, c.id, v.Replica(&lane, c.id).Err)
+			n.recordOpenResult(&lane, c.id, v.ReplicaStatus(&lane, c.id).Err)
 		default:
 			continue
 		}
@@ -118,23 +118,23 @@ func (n *Node) recordOpenResult(lane *placement.Lane, id uint64, err error) {
 	case errors.Is(err, replicate.ErrDiverged):
 		c.failure = err.Error()
 		c.diverged = true
-		err = errors.Join(n.withDivergedAdvice(lane, err), n.createMarker(lane, divergedMarkerName(id)))
-		c.last = n.lastOnDisk(lane)
+		err = errors.Join(n.withDivergedAdvice(lane, err), n.createMarkerFile(lane, divergedMarkerName(id)))
+		c.lastEntry = n.lastEntryOnDisk(lane)
 	case errors.Is(err, replicate.ErrStateLost):
 		c.failure = err.Error()
-		c.last = n.lastOnDisk(lane)
+		c.lastEntry = n.lastEntryOnDisk(lane)
 		err = errors.Join(
 			fmt.Errorf("%w; the replica will be rebuilt once the lane has a leader", err),
-			n.createMarker(lane, lostMarkerName(id)))
+			n.createMarkerFile(lane, lostMarkerName(id)))
 		n.replicasLost.Add(1)
 	default:
 		c.failure = err.Error()
-		c.last = unreadableLogEnd
-		c.retryAt = n.Elapsed() + reopenAfter
+		c.lastEntry = unreadableLogEnd
+		c.retryAt = n.Elapsed() + reopenRetryDelay
 		if errors.Is(err, wal.ErrPoisoned) {
 			c.retryAt = 0
 		}
-		if before, _ := n.replicaState(lane.ID); before.id != id || before.failure == "" {
+		if before, _ := n.lookupLocalReplica(lane.ID); before.id != id || before.failure == "" {
 			n.mu.Lock()
 			n.diskFailedUntil = n.Elapsed() + diskFailureCooldown
 			n.mu.Unlock()
@@ -147,7 +147,7 @@ func (n *Node) recordOpenResult(lane *placement.Lane, id uint64, err error) {
 // closeReplica detaches the local replica from its lane and closes its log. It does nothing if the
 // replica is not open.
 func (n *Node) closeReplica(lane *placement.Lane) error {
-	if c, _ := n.replicaState(lane.ID); !c.open {
+	if c, _ := n.lookupLocalReplica(lane.ID); !c.open {
 		return nil
 	}
 	n.updateReplica(lane.ID, func(c *localReplica) { c.open = false })
@@ -175,8 +175,8 @@ func LaneDir(root string, lane uint64) string {
 	return fmt.Sprintf("%s/lane-%d", root, lane)
 }
 
-// laneFiles returns the directory and the options with which to open the log of a lane.
-func (n *Node) laneFiles(lane *placement.Lane) (dir string, opts wal.Options) {
+// laneDirAndOptions returns the directory and the options with which to open the log of a lane.
+func (n *Node) laneDirAndOptions(lane *placement.Lane) (dir string, opts wal.Options) {
 	return LaneDir(n.Dir, lane.ID), n.LogOptions(lane.ID, n.Catalog.Lane(lane).Host())
 }
 
@@ -188,8 +188,8 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	if hostLane.Log().IsStandaloneOffCore() {
 		return hostLane.BootstrapRaftOffCore(lane.Members())
 	}
-	dir, opts := n.laneFiles(lane)
-	bootstrapping := lane.AppliedRevision < lane.BootstrapRevision && want.Role == placement.Voter
+	dir, opts := n.laneDirAndOptions(lane)
+	bootstrapping := lane.AppliedRevision < lane.BootstrapRevision && want.Role == placement.RoleVoter
 	names, _ := opts.FS.ReadDir(dir)
 	if hasDivergedMarker(names) {
 		if !bootstrapping || !slices.Contains(names, divergedMarkerName(want.ID)) {
@@ -221,7 +221,7 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 					return n.attachWithSkippedOffsets(lane, log, recovered)
 				}
 			}
-			return n.attach(lane, log, recovered)
+			return n.attachReplica(lane, log, recovered)
 		}
 		err = errors.Join(err, log.Close())
 	}
@@ -235,7 +235,7 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 			{Snapshot: n.emptySnapshot(lane)},
 			{ReplicaID: want.ID, Term: lane.MinTerm + 1, Members: lane.Members().Encode()},
 		}
-	case err != nil && want.Role != placement.Learner:
+	case err != nil && want.Role != placement.RoleLearner:
 		// Only a learner may discard an unreadable log. The error is returned below.
 	case bootstrapping:
 		initialWrites[0].Term = max(recovered.Term, lane.MinTerm) + 1
@@ -262,12 +262,12 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	if err != nil {
 		return err
 	}
-	return n.attach(lane, log, recovered)
+	return n.attachReplica(lane, log, recovered)
 }
 
-// attach logs the findings of recovery and hands an open log to the lane's event loop. It closes
+// attachReplica logs the findings of recovery and hands an open log to the lane's event loop. It closes
 // the log if that fails.
-func (n *Node) attach(lane *placement.Lane, log *wal.Lane, recovered *wal.Recovered) error {
+func (n *Node) attachReplica(lane *placement.Lane, log *wal.Lane, recovered *wal.Recovered) error {
 	for _, notice := range recovered.Warnings {
 		n.Log.Warn("log: "+notice, "lane", lane.ID)
 	}
@@ -294,7 +294,7 @@ func (n *Node) emptySnapshot(lane *placement.Lane) []byte {
 	}
 	for _, shard := range n.Catalog.ShardsIn(lane.ID) {
 		if shard.Stream().Config.Durable {
-			at := record.Offset(lane.OffsetGeneration)*record.GenerationOffsets + shard.Stream().FirstOffset()
+			at := record.Offset(lane.OffsetGeneration)*record.OffsetsPerGeneration + shard.Stream().FirstOffset()
 			s.Shards = append(s.Shards, wal.SnapshotShard{ID: shard.ID(), Start: at, End: at})
 		}
 	}
@@ -305,8 +305,8 @@ func (n *Node) emptySnapshot(lane *placement.Lane) []byte {
 // is so low that a forced recovery chooses this log only if there is no other.
 var unreadableLogEnd = wal.EntryID{Index: 1}
 
-// lastOnDisk returns the last log entry of a closed replica, or unreadableLogEnd.
-func (n *Node) lastOnDisk(lane *placement.Lane) wal.EntryID {
+// lastEntryOnDisk returns the last log entry of a closed replica, or unreadableLogEnd.
+func (n *Node) lastEntryOnDisk(lane *placement.Lane) wal.EntryID {
 	log, recovered, err := n.openLog(lane)
 	if err != nil {
 		return unreadableLogEnd
@@ -325,9 +325,9 @@ const lostMarkerPrefix = "lost-"
 // lostMarkerName returns the name of the file that marks the given replica as lost.
 func lostMarkerName(id uint64) string { return fmt.Sprintf("%s%x", lostMarkerPrefix, id) }
 
-// createMarker durably creates an empty file in the directory of a lane.
-func (n *Node) createMarker(lane *placement.Lane, name string) error {
-	dir, opts := n.laneFiles(lane)
+// createMarkerFile durably creates an empty file in the directory of a lane.
+func (n *Node) createMarkerFile(lane *placement.Lane, name string) error {
+	dir, opts := n.laneDirAndOptions(lane)
 	if err := opts.FS.MkdirAll(dir); err != nil {
 		return err
 	}
@@ -341,7 +341,7 @@ func (n *Node) createMarker(lane *placement.Lane, name string) error {
 // deleteReplicaFiles deletes the files of a lane's local replica, and leaves files that felix did
 // not create. It fails with replicate.ErrDiverged for a diverged replica.
 func (n *Node) deleteReplicaFiles(lane *placement.Lane) error {
-	dir, opts := n.laneFiles(lane)
+	dir, opts := n.laneDirAndOptions(lane)
 	names, err := opts.FS.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(names) == 0 {
 		return nil

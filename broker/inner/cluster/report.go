@@ -19,18 +19,18 @@ import (
 // The public API repeats the ID of the catalog lane. This fails to compile if the two differ.
 var _ = [1]struct{}{}[api.CatalogLane-CatalogLane]
 
-// laggingEntries is the replica lag, in log entries, above which a lane is reported as lagging.
-const laggingEntries = 1000
+// lagThresholdEntries is the replica lag, in log entries, above which a lane is reported as lagging.
+const lagThresholdEntries = 1000
 
 // Report returns the state of the cluster as this node sees it. It uses only local knowledge and
 // sends no requests.
 func (n *Node) Report() *api.ClusterReport {
 	v := n.View()
 	r := &api.ClusterReport{
-		Cluster: v.ID, Self: v.NodeName(n.Self), Revision: v.Revision - 1, Version: v.Version, PlacementPaused: v.IsPaused(),
-		NextPlacementChange: cmp.Or(placement.Next(v), new(placement.Step)).Reason,
+		Cluster: v.ClusterID, Self: v.NodeName(n.Self), Revision: v.NextRevision - 1, Version: v.ProtocolVersion, PlacementPaused: v.IsPaused(),
+		NextPlacementChange: cmp.Or(placement.NextStep(v), new(placement.Step)).Reason,
 	}
-	r.Stable = r.NextPlacementChange == "" && len(v.Unreachable) == 0
+	r.Stable = r.NextPlacementChange == "" && len(v.UnreachableFor) == 0
 	n.mu.Lock()
 	r.Faults = []string{}
 	for _, subject := range slices.Sorted(maps.Keys(n.faults)) {
@@ -39,7 +39,7 @@ func (n *Node) Report() *api.ClusterReport {
 	n.mu.Unlock()
 	for _, node := range v.CurrentNodes() {
 		r.Nodes = append(r.Nodes, reportNode(v, node))
-		downFor := v.Unreachable[node.ID]
+		downFor := v.UnreachableFor[node.ID]
 		if downFor > 0 && node.State != placement.Joining {
 			verb := "remove"
 			if v.Leader(v.Lane(replicate.CatalogLane)).ID == 0 {
@@ -48,7 +48,7 @@ func (n *Node) Report() *api.ClusterReport {
 			r.Faults = append(r.Faults, fmt.Sprintf("node %s at %s has been unreachable for %v; start it, or "+
 				"if it is permanently lost, run `felix cluster %s %[1]s`",
 				node.Name, node.Addr, max(downFor.Round(time.Second), time.Second), verb))
-		} else if downFor == 0 && v.Statuses[node.ID].Revision != r.Revision {
+		} else if downFor == 0 && v.NodeStatuses[node.ID].CatalogRevision != r.Revision {
 			r.Stable = false
 		}
 	}
@@ -66,11 +66,11 @@ func (n *Node) Report() *api.ClusterReport {
 // reportNode returns the state of one node. Its counts cover only data lanes.
 func reportNode(v *placement.View, node placement.Node) api.NodeReport {
 	r := api.NodeReport{Name: node.Name, State: string(node.State), Zone: node.Zone, PeerAddr: node.Addr}
-	if status := v.Statuses[node.ID]; status == nil {
-		r.UnreachableMillis = max(v.Unreachable[node.ID].Milliseconds(), 1)
+	if status := v.NodeStatuses[node.ID]; status == nil {
+		r.UnreachableMillis = max(v.UnreachableFor[node.ID].Milliseconds(), 1)
 	} else {
-		r.Version = status.Version
-		r.IneligibleReason = cmp.Or(status.NoReplicaReason, status.NoLeadReason)
+		r.Version = status.ProtocolVersion
+		r.IneligibleReason = cmp.Or(status.NoNewReplicaReason, status.CannotLeadReason)
 		if len(status.ClientAddrs) > 0 {
 			r.ClientAddr = status.ClientAddrs[0]
 		}
@@ -91,48 +91,48 @@ func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 	leader := v.Leader(lane)
 	r := api.LaneReport{
 		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.NodeName(replicate.NodeOf(leader.ID)), Term: uint64(leader.Term),
-		CommitIndex: leader.Applied, Shards: v.ShardCounts[lane.ID], Health: api.LaneHealthy,
+		CommitIndex: leader.AppliedIndex, Shards: v.ShardCounts[lane.ID], Health: api.LaneHealthy,
 	}
-	preferred := v.Statuses[lane.Leader]
+	preferred := v.NodeStatuses[lane.PreferredLeader]
 	if lane.ID == replicate.CatalogLane {
 		r.Name = "catalog"
-	} else if v.NodeName(lane.Leader) != r.Leader && preferred != nil && preferred.NoLeadReason != reasonSlowDisk {
-		r.PreferredLeader = v.NodeName(lane.Leader)
+	} else if v.NodeName(lane.PreferredLeader) != r.Leader && preferred != nil && preferred.CannotLeadReason != reasonSlowDisk {
+		r.PreferredLeader = v.NodeName(lane.PreferredLeader)
 	}
 	inSync, stalled, lagging := 0, false, false
 	for _, c := range lane.Replicas {
-		status := v.Replica(lane, c.ID)
+		status := v.ReplicaStatus(lane, c.ID)
 		replica := api.ReplicaReport{
 			Node: v.NodeName(c.Node()), Role: string(c.Role), State: api.ReplicaInSync,
-			LastEntry: status.Last.Index, LagEntries: leader.LagEntries[c.ID], MissingRecords: status.MissingRecords,
+			LastEntry: status.LastEntry.Index, LagEntries: leader.LagEntries[c.ID], MissingRecords: status.MissingRecords,
 		}
 		switch {
-		case v.Statuses[c.Node()] == nil:
+		case v.NodeStatuses[c.Node()] == nil:
 			replica.State = api.ReplicaUnreachable
 		case status.Failure != "" || lane.ReplicaOn(c.Node()).ID != c.ID:
 			replica.State = api.ReplicaFailed
 		case status.DiskFull:
 			replica.State, stalled = api.ReplicaFull, true
-		case status.Stalled:
+		case status.RepairStalled:
 			replica.State, stalled = api.ReplicaStalled, true
-		case status.Uncertain:
+		case status.TailUncertain:
 			replica.State = api.ReplicaUncertain
 		case !status.InSync:
 			replica.State = api.ReplicaCatchingUp
 		default:
 			inSync++
-			lagging = lagging || replica.LagEntries > laggingEntries
+			lagging = lagging || replica.LagEntries > lagThresholdEntries
 		}
 		r.Replicas = append(r.Replicas, replica)
 	}
 	switch {
-	case !lane.Ready && len(v.NodesIn(placement.Active, placement.Draining)) >= placement.ReplicationFactor:
+	case !lane.AcceptsShards && len(v.NodesInState(placement.Active, placement.Draining)) >= placement.ReplicationFactor:
 		r.Health = api.LaneMoving // it has no shard yet
 	case leader.ID == 0:
 		r.Health = api.LaneLeaderless
 	case stalled:
 		r.Health = api.LaneStalled
-	case inSync < min(placement.ReplicationFactor, len(v.NodesIn(placement.Active, placement.Draining))):
+	case inSync < min(placement.ReplicationFactor, len(v.NodesInState(placement.Active, placement.Draining))):
 		r.Health = api.LaneUnderReplicated
 	case lagging:
 		r.Health = api.LaneLagging
@@ -162,10 +162,10 @@ func (n *Node) describeLaneProblem(lane *placement.Lane, r *api.LaneReport) stri
 // are omitted.
 const maxStreamMetrics = 100
 
-// Metrics calls emit for each cluster metric, with its Prometheus name and labels. The caller must
+// EmitMetrics calls emit for each cluster metric, with its Prometheus name and labels. The caller must
 // sum the values that have the same name and labels.
-func (n *Node) Metrics(emit func(name string, value float64)) {
-	boolValue := func(condition bool) float64 { return float64(record.Flags(condition)) }
+func (n *Node) EmitMetrics(emit func(name string, value float64)) {
+	boolValue := func(condition bool) float64 { return float64(record.PackFlags(condition)) }
 	emit("felix_cluster_elections_won_total", float64(n.electionsWon.Load()))
 	emit("felix_cluster_fetched_bytes_total", float64(n.fetchedBytes.Load()))
 	emit("felix_cluster_corruptions_total", float64(n.corruptionsFound.Load()))
@@ -207,7 +207,7 @@ func (n *Node) Metrics(emit func(name string, value float64)) {
 
 // advertiseTimeout is how long after a node's last heartbeat its address is still advertised to
 // clients.
-const clientsSilentAfter = 1200 * time.Millisecond
+const advertiseTimeout = 1200 * time.Millisecond
 
 // An Endpoint is a client-facing address of a node. Clients see each core that has its own port as
 // a separate broker.
@@ -216,18 +216,18 @@ type Endpoint struct {
 	Addr   string // host:port
 }
 
-// Broker returns the client endpoint of the core that serves a route. It returns the zero Endpoint
+// EndpointFor returns the client endpoint of the core that serves a route. It returns the zero Endpoint
 // if that node is unresponsive.
-func (n *Node) Broker(r shard.Route) Endpoint {
+func (n *Node) EndpointFor(r shard.Route) Endpoint {
 	if all := n.endpointsOf(r.Node, true); len(all) > 0 {
 		return all[int(r.Core)%len(all)]
 	}
 	return Endpoint{}
 }
 
-// Brokers returns the endpoints that clients should dial, starting with those of the local node.
-func (n *Node) Brokers() (all []Endpoint) {
-	for _, node := range n.Catalog.Layout().NodesIn(placement.Joining, placement.Active) {
+// ClientEndpoints returns the endpoints that clients should dial, starting with those of the local node.
+func (n *Node) ClientEndpoints() (all []Endpoint) {
+	for _, node := range n.Catalog.Layout().NodesInState(placement.Joining, placement.Active) {
 		at := len(all)
 		if node.ID == n.Self {
 			at = 0
@@ -245,8 +245,8 @@ func (n *Node) endpointsOf(id NodeID, includeStopping bool) (all []Endpoint) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := n.peers[id]
-	if p == nil || p.status == nil || n.Elapsed()-p.lastHeard > clientsSilentAfter ||
-		p.status.NoLeadReason == ReasonStopping && !includeStopping || p.status.NoLeadReason == reasonIsolated && id != n.Self {
+	if p == nil || p.status == nil || n.Elapsed()-p.lastHeartbeatAt > advertiseTimeout ||
+		p.status.CannotLeadReason == ReasonStopping && !includeStopping || p.status.CannotLeadReason == reasonIsolated && id != n.Self {
 		return nil
 	}
 	for i, addr := range p.status.ClientAddrs[min(1, max(len(p.status.ClientAddrs)-1, 0)):] {

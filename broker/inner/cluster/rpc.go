@@ -48,15 +48,15 @@ var (
 type rpcRequest struct {
 	// Shard is a request to the leader of a shard. The result is a shard.RPCResponse.
 	Shard *shard.RPCRequest `json:"shard,omitempty"`
-	// Fetch requests records. The response payload holds the records, and the JSON result is an
+	// FetchRecords requests records. The response payload holds the records, and the JSON result is an
 	// array of the lane's applied index before and after the read.
-	Fetch *fetchRequest `json:"fetch,omitempty"`
+	FetchRecords *fetchRequest `json:"fetch,omitempty"`
 	// SnapshotOfLane requests the wal.Snapshot of the lane with this ID, as the payload.
 	SnapshotOfLane *uint64 `json:"snapshot_of_lane,omitempty"`
-	// CatalogAfter requests the catalog entries after this revision, as the payload.
-	CatalogAfter *uint64 `json:"catalog_after,omitempty"`
-	// Recover runs Node.Recover with these nodes declared lost.
-	Recover *[]string `json:"recover,omitempty"`
+	// CatalogAfterRevision requests the catalog entries after this revision, as the payload.
+	CatalogAfterRevision *uint64 `json:"catalog_after,omitempty"`
+	// RecoverLostNodes runs Node.Recover with these nodes declared lost.
+	RecoverLostNodes *[]string `json:"recover,omitempty"`
 	// SalvageCatalog runs Node.salvageCatalog. The result is the node's catalog revision.
 	SalvageCatalog bool `json:"salvage_catalog,omitempty"`
 	// Query is passed to Config.HandleQuery.
@@ -73,10 +73,10 @@ type fetchRequest struct {
 
 // An rpcTable tracks the RPCs in flight.
 type rpcTable struct {
-	mu      sync.Mutex
-	lastID  uint64
-	pending map[uint64]pendingRPC // outbound RPCs, by ID
-	serving atomic.Int32          // number of inbound RPCs that are being handled
+	mu           sync.Mutex
+	lastID       uint64
+	pending      map[uint64]pendingRPC // outbound RPCs, by ID
+	inboundCount atomic.Int32          // number of inbound RPCs that are being handled
 }
 
 // A pendingRPC is an outbound RPC that awaits its response.
@@ -87,10 +87,10 @@ type pendingRPC struct {
 
 // complete delivers the response to a pending RPC, or fails the RPC if response is nil. It does
 // nothing if the RPC was sent to a node other than the given sender.
-func (c *rpcTable) complete(id uint64, from NodeID, response []byte) {
+func (c *rpcTable) complete(id uint64, sender NodeID, response []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if rpc, ok := c.pending[id]; ok && rpc.to == from {
+	if rpc, ok := c.pending[id]; ok && rpc.to == sender {
 		delete(c.pending, id)
 		rpc.response <- response
 	}
@@ -125,7 +125,7 @@ func (n *Node) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([
 	if to == n.Self {
 		c.complete(id, to, slices.Concat(n.handleRPC(ctx, &r)...))
 	} else {
-		head := record.AppendNumbers(nil, frameRPCRequest, id)
+		head := record.AppendUvarints(nil, frameRPCRequest, id)
 		if !n.send(to, replicate.ChannelBulk, head, mustEncodeJSON(r)) {
 			err = errNotConnected
 			c.complete(id, to, nil)
@@ -152,7 +152,7 @@ func encodeRPCResponse(result any, payload []byte, err error) [][]byte {
 
 // parseRPCResponse reverses encodeRPCResponse. It decodes the result into result, which may be nil.
 func parseRPCResponse(b []byte, result any) (payload []byte, err error) {
-	f := record.NewFields(b)
+	f := record.NewDecoder(b)
 	errorText, encodedResult := f.Bytes(), f.Bytes()
 	if len(errorText) > 0 {
 		return nil, errors.New(string(errorText))
@@ -184,16 +184,16 @@ func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 	if isRemoved(n.Catalog.Layout().Node(from)) {
 		return peer.ErrUnknownPeer
 	}
-	f := record.NewFields(frame)
-	switch kind := f.Number(); {
+	f := record.NewDecoder(frame)
+	switch kind := f.Uvarint(); {
 	case kind < shard.NumLaneFrameKinds:
-		return shard.ReceiveOffCore((*directory)(n), from, frame, more)
+		return shard.ReceiveOffCore((*shardDirectory)(n), from, frame, more)
 	case kind == frameHeartbeat:
 		return n.onHeartbeat(from, &f)
 	case kind == frameRPCRequest:
-		return n.onRPCRequest(from, f.Number(), f.Rest())
+		return n.onRPCRequest(from, f.Uvarint(), f.Rest())
 	case kind == frameRPCResponse:
-		n.rpcs.complete(f.Number(), from, f.Rest())
+		n.rpcs.complete(f.Uvarint(), from, f.Rest())
 		return nil
 	default:
 		return fmt.Errorf("receive from peer: unknown frame kind %d", kind)
@@ -206,15 +206,15 @@ func (n *Node) onRPCRequest(from NodeID, id uint64, text []byte) error {
 	if err := json.Unmarshal(text, &r); err != nil {
 		return err
 	}
-	head := record.AppendNumbers(nil, frameRPCResponse, id)
-	serving := n.rpcs.serving.Add(1)
+	head := record.AppendUvarints(nil, frameRPCResponse, id)
+	serving := n.rpcs.inboundCount.Add(1)
 	if serving > maxConcurrentRPCs {
-		n.rpcs.serving.Add(-1)
+		n.rpcs.inboundCount.Add(-1)
 		n.send(from, replicate.ChannelBulk, record.AppendBytes(head, "too many concurrent peer requests; retry"))
 		return nil
 	}
 	n.tasks.Go(func() {
-		defer n.rpcs.serving.Add(-1)
+		defer n.rpcs.inboundCount.Add(-1)
 		ctx, cancel := context.WithTimeout(n.ctx, rpcTimeout)
 		defer cancel()
 		response := n.handleRPC(ctx, &r)
@@ -236,16 +236,16 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 	switch {
 	case r.Shard != nil:
 		result = shard.RPCResponse{NotLeader: true}
-		if shard, _ := (*directory)(n).Shard(r.Shard.Stream, r.Shard.Shard); shard != nil {
+		if shard, _ := (*shardDirectory)(n).Shard(r.Shard.Stream, r.Shard.Shard); shard != nil {
 			result, err = shard.HandleRPCOffCore(ctx, r.Shard)
 		}
-	case r.Fetch != nil:
-		log := n.laneLog(r.Fetch.Lane)
-		if r.Fetch.PauseCompaction {
+	case r.FetchRecords != nil:
+		log := n.laneLog(r.FetchRecords.Lane)
+		if r.FetchRecords.PauseCompaction {
 			log.PauseCompactionOffCore()
 		}
 		from := log.AppliedIndexOffCore()
-		payload, err = log.FetchOffCore(r.Fetch.Ranges)
+		payload, err = log.FetchOffCore(r.FetchRecords.Ranges)
 		result = [2]uint64{from, log.AppliedIndexOffCore()}
 	case r.SnapshotOfLane != nil:
 		log := n.laneLog(*r.SnapshotOfLane)
@@ -256,10 +256,10 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 			}
 		}
 		payload, err = log.SnapshotOffCore().Append(nil), ctx.Err()
-	case r.CatalogAfter != nil:
-		payload = n.catalogEntriesAfter(*r.CatalogAfter)
-	case r.Recover != nil:
-		_, _, err = n.Recover(ctx, *r.Recover, false)
+	case r.CatalogAfterRevision != nil:
+		payload = n.catalogEntriesAfter(*r.CatalogAfterRevision)
+	case r.RecoverLostNodes != nil:
+		_, _, err = n.Recover(ctx, *r.RecoverLostNodes, false)
 	case r.Query != nil:
 		result, err = n.HandleQuery(ctx, r.Query)
 	case r.SalvageCatalog:
@@ -273,7 +273,7 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) [][]byte {
 // laneLog returns the local log of a lane, or an empty placeholder if this node has no replica of
 // it.
 func (n *Node) laneLog(id uint64) *wal.Lane {
-	if lane := (*directory)(n).Lane(id); lane != nil {
+	if lane := (*shardDirectory)(n).Lane(id); lane != nil {
 		return lane.Log()
 	}
 	return wal.NewPlaceholder()

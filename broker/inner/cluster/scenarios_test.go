@@ -70,7 +70,7 @@ func (w *world) recreate(name string) {
 
 func (w *world) moveTo(stream string, m *machine) {
 	lane := m.process.shard(stream, 0).LaneID()
-	w.command(func(v *placement.View) (*placement.Step, error) { return v.Move(lane, m.name) })
+	w.command(func(v *placement.View) (*placement.Step, error) { return v.PinLeader(lane, m.name) })
 }
 
 func (w *world) layout() *placement.Layout { return w.running()[0].catalog.Layout() }
@@ -89,7 +89,7 @@ func TestSlowLaneDoesNotBlockOtherForwardedPublishes(t *testing.T) {
 		w.awaitStable()
 		via := followers[0].process
 		leader.disk.InjectFaults(func(op faultfs.Op) error {
-			if op.Kind == faultfs.OpSync && strings.HasPrefix(op.Name, cluster.LaneDir("lanes", via.shard("long", 0).LaneID())) {
+			if op.Kind == faultfs.OpSync && strings.HasPrefix(op.Path, cluster.LaneDir("lanes", via.shard("long", 0).LaneID())) {
 				sleep(500 * time.Millisecond)
 			}
 			return nil
@@ -200,7 +200,7 @@ func TestAckDoesNotWaitForCatalog(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		for _, m := range w.machines {
 			m.disk.InjectFaults(func(op faultfs.Op) error {
-				if strings.Contains(op.Name, "catalog") && op.Kind == faultfs.OpSync {
+				if strings.Contains(op.Path, "catalog") && op.Kind == faultfs.OpSync {
 					sleep(time.Second)
 				}
 				return nil
@@ -244,7 +244,7 @@ func TestLeaderAuthorizesForwardedPublish(t *testing.T) {
 func TestReplicasSpanThreeZonesAndAreReplaced(t *testing.T) {
 	runScenario(t, 5, func(w *world, b *history) {
 		for _, lane := range w.layout().Lanes {
-			if zones := w.layout().Zones(&lane, 0, 0); len(zones) != 3 {
+			if zones := w.layout().ZonesAfterMove(&lane, 0, 0); len(zones) != 3 {
 				w.t.Errorf("%s is in %v", lane.Name(), zones)
 			}
 		}
@@ -252,7 +252,7 @@ func TestReplicasSpanThreeZonesAndAreReplaced(t *testing.T) {
 		b.startClients()
 		gone := w.machines[0]
 		start := w.powerCut(gone)
-		if sleep(placement.ReplaceAfter - 10*time.Second); !w.hasReplicas(gone) {
+		if sleep(placement.ReplaceUnreachableAfter - 10*time.Second); !w.hasReplicas(gone) {
 			w.t.Error("replicas are replaced early")
 		}
 		startOther := w.powerCut(w.machines[3]) // in the same zone
@@ -348,7 +348,7 @@ func TestRollingUpgrade(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
 		b.startClients()
 		for _, m := range w.machines {
-			if v := w.layout().Version; v != cluster.Version {
+			if v := w.layout().ProtocolVersion; v != cluster.ProtocolVersion {
 				w.t.Errorf("the cluster speaks version %d, and %s does not", v, m.name)
 			}
 			start := w.plannedStop(m)
@@ -357,7 +357,7 @@ func TestRollingUpgrade(t *testing.T) {
 			w.awaitStable()
 		}
 		old := w.machines[1].process.node.Hello()
-		old.Version--
+		old.ProtocolVersion--
 		if err := w.machines[0].process.node.Admit(old, "key2"); !strings.Contains(fmt.Sprint(err),
 			"would misread the logs") {
 			w.t.Errorf("admitting an older node returned: %v", err)
@@ -376,7 +376,7 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 		for i, s := range p.shard("wide", 0).Stream().Shards {
 			p.publish(s, singleRecord("before"))
 			if lane := w.layout().Lane(s.LaneID()); lane.ReplicaOn(others[0].id) == nil && lane.ReplicaOn(others[1].id) == nil {
-				next[i] = record.GenerationOffsets
+				next[i] = record.OffsetsPerGeneration
 			} else {
 				next[i] = 1
 			}
@@ -426,7 +426,7 @@ func TestRecoverCombinesRecordsOfSurvivors(t *testing.T) {
 		sleep(2 * time.Second)
 		w.kill(followers[0])
 		publish(300)
-		if sleep(time.Second); fresh.process.node.View().Statuses[fresh.id].Replicas[lane].MissingRecords == 0 {
+		if sleep(time.Second); fresh.process.node.View().NodeStatuses[fresh.id].Replicas[lane].MissingRecords == 0 {
 			w.t.Fatal("the new replica is in sync")
 		}
 		for _, m := range w.machines {
@@ -486,7 +486,7 @@ func TestSlowStartDoesNotMarkPeersUnreachable(t *testing.T) {
 		if time.Since(start) < 5*time.Second {
 			w.t.Fatal("the start was not slow")
 		}
-		for id, away := range p.node.View().Unreachable {
+		for id, away := range p.node.View().UnreachableFor {
 			if away > time.Second {
 				w.t.Errorf("node %d counts as silent for %v", id, away)
 			}

@@ -247,7 +247,7 @@ func (w *world) stepClock(m *machine) func() {
 func (w *world) move(m *machine) func() {
 	if p := w.randomProcess(w.rng); p != nil {
 		lane := p.shard([]string{"long", "short", "cache"}[w.rng.IntN(3)], 0).LaneID()
-		_, err := p.node.Execute(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Move(lane, m.name) })
+		_, err := p.node.ExecuteCommand(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.PinLeader(lane, m.name) })
 		w.logf("lane %d is to move to %s: %v", lane, m.name, err)
 		if w.waitUpTo(20 * time.Millisecond); w.rng.IntN(2) == 0 {
 			return w.powerCut(w.pickMachine())
@@ -276,7 +276,7 @@ func (w *world) changeAllAddrs(*machine) func() {
 func (w *world) restoreOldImage(_ *history, m *machine) {
 	var journal [][]byte
 	w.locked(func() { journal = m.journal })
-	disk := m.disk.Crash(faultfs.KeepAll, w.rng)
+	disk := m.disk.Crash(faultfs.KeepUnsynced, w.rng)
 	w.waitUpTo(5 * time.Second)
 	w.kill(m)
 	rejoin := w.rng.IntN(2) == 0
@@ -296,7 +296,7 @@ func (w *world) restoreOldImage(_ *history, m *machine) {
 func (w *world) corruptSegments(_ *history, m *machine) {
 	w.logf("the disk of %s is corrupted", m.name)
 	lane := cluster.LaneDir("lanes", m.process.shard("long", 0).LaneID()) + "/"
-	for _, name := range m.disk.Names() {
+	for _, name := range m.disk.FileNames() {
 		if strings.HasPrefix(name, lane) && strings.HasSuffix(name, ".seg") && w.rng.IntN(2) == 0 && w.corrupted == nil {
 			// corruption that is never read stays unrepaired
 			defer func() { w.corrupted = m }()
@@ -328,7 +328,7 @@ func (w *world) clone(_ *history, m *machine) {
 	w.logf("%s is cloned", m.name)
 	twin := w.newMachine(m.name + "'")
 	w.locked(func() { twin.id, twin.journal = m.id, m.journal })
-	twin.disk = m.disk.Crash(faultfs.KeepAll, w.rng)
+	twin.disk = m.disk.Crash(faultfs.KeepUnsynced, w.rng)
 	w.boot(twin)
 	w.waitUpTo(6 * time.Second)
 	w.stop(twin, true)
@@ -359,7 +359,7 @@ func (w *world) failingDisk(_ *history, m *machine) {
 // drain removes a node, or drains and undrains it.
 func (w *world) drain(_ *history, m *machine) {
 	if len(w.machines) > 3 && slices.Index(w.machines, m) > 2 {
-		w.command(func(v *placement.View) (*placement.Step, error) { return v.Remove(m.name) })
+		w.command(func(v *placement.View) (*placement.Step, error) { return v.RemoveNode(m.name) })
 		w.eventually(m.name+" is removed", func() bool {
 			return w.machines[0].process.catalog.Layout().Node(m.id).State == placement.Removed
 		})
@@ -367,17 +367,17 @@ func (w *world) drain(_ *history, m *machine) {
 		w.locked(func() { w.machines = slices.DeleteFunc(w.machines, func(o *machine) bool { return o == m }) })
 		return
 	}
-	w.command(func(v *placement.View) (*placement.Step, error) { return v.Drain(m.name) })
+	w.command(func(v *placement.View) (*placement.Step, error) { return v.DrainNode(m.name) })
 	w.waitUpTo(100 * time.Millisecond)
 	w.powerCut(w.pickMachine())()
-	w.command(func(v *placement.View) (*placement.Step, error) { return v.Undrain(m.name) })
+	w.command(func(v *placement.View) (*placement.Step, error) { return v.UndrainNode(m.name) })
 }
 
 // command retries an operator command until it succeeds.
 func (w *world) command(c cluster.Command) {
 	w.eventually("a command is taken", func() bool {
 		p := w.running()[0]
-		_, err := p.node.Execute(p.ctx, false, c)
+		_, err := p.node.ExecuteCommand(p.ctx, false, c)
 		return err == nil && p.catalog.CatchUp(p.ctx) == nil
 	})
 }

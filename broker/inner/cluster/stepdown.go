@@ -12,7 +12,7 @@ import (
 
 // This file decides to which replica a leader transfers leadership. A leader steps down in favor of
 // the preferred leader from the layout, and in favor of any healthy voter if its own node has a
-// NoLeadReason (see ownStatus), its disk is full, or it is not in sync. replicate/stepdown.go carries
+// CannotLeadReason (see buildOwnStatus), its disk is full, or it is not in sync. replicate/stepdown.go carries
 // out the transfer and lists the other cases in which a leader steps down.
 
 // TransferLeadership moves the leadership of all lanes off this node before a planned shutdown. It
@@ -25,33 +25,33 @@ func (n *Node) TransferLeadership(ctx context.Context) {
 		waiting = slices.ContainsFunc(v.Lanes, func(lane placement.Lane) bool {
 			leader := replicate.NodeOf(v.Leader(&lane).ID)
 			return lane.ReplicaOn(n.Self) != nil && (leader == n.Self || leader == 0) &&
-				len(n.transferees(v, &lane, true)) > 0
+				len(n.chooseTransferees(v, &lane, true)) > 0
 		})
 	}
 }
 
-// transferees returns the replicas to which this node should transfer the leadership of a lane, best
+// chooseTransferees returns the replicas to which this node should transfer the leadership of a lane, best
 // first. These are the preferred leader and, if mustStepDown is true, the other in-sync voters.
-func (n *Node) transferees(v *placement.View, lane *placement.Lane, mustStepDown bool) (targets []uint64) {
-	local := cmp.Or(v.Statuses[n.Self], new(placement.NodeStatus))
+func (n *Node) chooseTransferees(v *placement.View, lane *placement.Lane, mustStepDown bool) (targets []uint64) {
+	local := cmp.Or(v.NodeStatuses[n.Self], new(placement.NodeStatus))
 	own := local.Replicas[lane.ID]
 	voters := own.Members.Voters
 	var lastResort []uint64
 	for i := range voters {
 		// Each lane starts at a different voter, which spreads the transfers over the nodes.
 		id := voters[(lane.ID+uint64(i))%uint64(len(voters))]
-		node, c := replicate.NodeOf(id), v.Replica(lane, id)
-		switch status := v.Statuses[node]; {
-		case node == n.Self || !c.InSync || status.NoLeadReason == ReasonStopping ||
+		node, c := replicate.NodeOf(id), v.ReplicaStatus(lane, id)
+		switch status := v.NodeStatuses[node]; {
+		case node == n.Self || !c.InSync || status.CannotLeadReason == ReasonStopping ||
 			local.ClockTrusted && !status.ClockTrusted:
 			// Never a target.
-		case status.NoLeadReason != "" || c.DiskFull:
+		case status.CannotLeadReason != "" || c.DiskFull:
 			// A target only if the lane would otherwise be unavailable.
-			cannotServe := !own.Serving && (!own.InSync || !local.ClockTrusted && status.ClockTrusted)
+			cannotServe := !own.ServingAsLeader && (!own.InSync || !local.ClockTrusted && status.ClockTrusted)
 			if mustStepDown && (n.stopping.Load() || cannotServe) {
 				lastResort = append(lastResort, id)
 			}
-		case node == lane.Leader && lane.ID != replicate.CatalogLane:
+		case node == lane.PreferredLeader && lane.ID != replicate.CatalogLane:
 			targets = slices.Insert(targets, 0, id)
 		case mustStepDown:
 			targets = append(targets, id)

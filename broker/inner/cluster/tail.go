@@ -55,7 +55,7 @@ func mustSkipOffsets(lane *placement.Lane, recovered *wal.Recovered) bool {
 // The log continues in a new term and has no earlier entries to send. A learner therefore receives
 // a snapshot with the new offsets, or stops as diverged if it holds committed entries of the tail.
 func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, recovered *wal.Recovered) error {
-	dir, opts := n.laneFiles(lane)
+	dir, opts := n.laneDirAndOptions(lane)
 	id, term, members := recovered.ReplicaID, recovered.Term+1, log.SnapshotOffCore().Members
 	err := log.Close()
 	if err != nil {
@@ -90,7 +90,7 @@ func (n *Node) attachWithSkippedOffsets(lane *placement.Lane, log *wal.Lane, rec
 	if err != nil {
 		return err
 	}
-	return n.attach(lane, log, recovered)
+	return n.attachReplica(lane, log, recovered)
 }
 
 // skipOffsets moves the end of every shard in snapshot ahead by wal.LostOffsets. A durable shard that
@@ -105,7 +105,7 @@ func (n *Node) skipOffsets(lane *placement.Lane, snapshot *wal.Snapshot) {
 		if !shard.Stream().Config.Durable || stored[shard.ID()] {
 			continue
 		}
-		first := record.Offset(lane.OffsetGeneration)*record.GenerationOffsets + shard.Stream().FirstOffset()
+		first := record.Offset(lane.OffsetGeneration)*record.OffsetsPerGeneration + shard.Stream().FirstOffset()
 		at := first + wal.LostOffsets
 		snapshot.Shards = append(snapshot.Shards, wal.SnapshotShard{ID: shard.ID(), Start: at, End: at})
 	}
@@ -114,7 +114,7 @@ func (n *Node) skipOffsets(lane *placement.Lane, snapshot *wal.Snapshot) {
 
 // openLog opens the log of a lane's replica. It logs any tail that recovery discards.
 func (n *Node) openLog(lane *placement.Lane) (*wal.Lane, *wal.Recovered, error) {
-	log, recovered, err := wal.Open(n.laneFiles(lane))
+	log, recovered, err := wal.Open(n.laneDirAndOptions(lane))
 	if err == nil {
 		n.logDiscardedTail(lane.ID, recovered)
 	}
@@ -124,14 +124,14 @@ func (n *Node) openLog(lane *placement.Lane) (*wal.Lane, *wal.Recovered, error) 
 // retiredLogEnds returns the last remaining log entry of each given member that will never respond
 // again: replicas that are marked as lost, and replicas that the catalog has removed or replaced.
 // See replicate.DesiredState.RetiredLogEnds.
-func retiredReplicas(v *placement.View, lane *placement.Lane, members []uint64) map[uint64]wal.EntryID {
+func retiredLogEnds(v *placement.View, lane *placement.Lane, members []uint64) map[uint64]wal.EntryID {
 	ends := map[uint64]wal.EntryID{}
 	for _, id := range members {
 		current := lane.ReplicaOn(replicate.NodeOf(id))
-		inCatalog := id < replicate.ReplicaID(lane.Revision+1, 0) // false if this node's catalog is older
-		switch status := v.Replica(lane, id); {
-		case status.Failure != "" && status.Last != unreadableLogEnd:
-			ends[id] = status.Last
+		inCatalog := id < replicate.ReplicaID(lane.MembersRevision+1, 0) // false if this node's catalog is older
+		switch status := v.ReplicaStatus(lane, id); {
+		case status.Failure != "" && status.LastEntry != unreadableLogEnd:
+			ends[id] = status.LastEntry
 		case status.ID == 0 && inCatalog && (current == nil || current.ID > id):
 			ends[id] = wal.EntryID{}
 		}

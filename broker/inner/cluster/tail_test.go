@@ -32,7 +32,7 @@ type diskGroup struct {
 // groupsOf returns the groups of a lane on a machine's disk, oldest first.
 func groupsOf(m *machine, lane uint64) (groups []diskGroup) {
 	le := binary.LittleEndian
-	for _, name := range m.disk.Names() {
+	for _, name := range m.disk.FileNames() {
 		if !strings.HasPrefix(name, cluster.LaneDir("lanes", lane)+"/") || !strings.HasSuffix(name, ".seg") {
 			continue
 		}
@@ -84,7 +84,7 @@ func zeroLast(n int) tailFault {
 func (w *world) killTogether(machines ...*machine) {
 	disks := make([]*faultfs.Disk, len(machines))
 	for i, m := range machines {
-		disks[i] = m.disk.Kill()
+		disks[i] = m.disk.CrashProcess()
 	}
 	for i, m := range machines {
 		w.logf("%s is killed", m.name)
@@ -376,13 +376,13 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 				restored, lagging := followers[0], followers[1]
 				w.kill(lagging)
 				sleep(3 * time.Second)
-				image := restored.disk.Kill()
+				image := restored.disk.CrashProcess()
 				for range 4 {
 					w.expectPublish(holder, "long", singleRecord("the only instance"), shard.Appended)
 				}
 				sleep(time.Second)
 				w.killTogether(holder, restored)
-				for _, name := range image.Names() {
+				for _, name := range image.FileNames() {
 					if strings.HasPrefix(name, dir) {
 						restored.disk.WriteFile(name, image.ReadFile(name))
 					}
@@ -408,7 +408,7 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 					}) {
 						w.t.Fatalf("no critical problem is raised: %v", holder.process.node.Faults())
 					}
-					if !slices.ContainsFunc(holder.disk.Names(), func(name string) bool {
+					if !slices.ContainsFunc(holder.disk.FileNames(), func(name string) bool {
 						return bytes.Contains(holder.disk.ReadFile(name), []byte("the only instance"))
 					}) {
 						w.t.Fatal("the records were deleted")
@@ -417,7 +417,7 @@ func TestDivergedReplicaStopsAndKeepsItsFiles(t *testing.T) {
 				}
 
 				// The remedy that the problem names.
-				for _, name := range holder.disk.Names() {
+				for _, name := range holder.disk.FileNames() {
 					if strings.HasPrefix(name, dir) {
 						w.must(holder.disk.Remove(name))
 					}
@@ -463,7 +463,7 @@ func (w *world) restartAllUncertain() {
 	w.waitUpTo(100 * time.Millisecond)
 	for _, m := range w.machines {
 		w.powerCut(m)
-		for _, name := range m.disk.Names() {
+		for _, name := range m.disk.FileNames() {
 			if strings.HasSuffix(name, "/END") {
 				m.disk.FlipBit(name, 20, 0)
 			}

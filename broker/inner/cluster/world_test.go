@@ -127,7 +127,7 @@ func (w *world) newAddr() string {
 func (w *world) newMachine(name string) *machine {
 	m := &machine{
 		name: name, zone: fmt.Sprint("zone", name[0]%3), addr: w.newAddr(), cores: 1 + w.rng.IntN(5)/4,
-		version: cluster.Version,
+		version: cluster.ProtocolVersion,
 		disk:    faultfs.New(diskBytes), drift: w.rng.Int64N(5) - 2,
 	}
 	w.locked(func() { w.machines = append(w.machines, m) })
@@ -160,7 +160,7 @@ func (w *world) boot(m *machine) *process {
 		if op.Kind != faultfs.OpSync || p.ctx.Err() != nil {
 			return nil
 		}
-		sleep(50*time.Microsecond + w.jitter(m.name+op.Name, time.Millisecond) + time.Duration(m.syncDelay.Load()))
+		sleep(50*time.Microsecond + w.jitter(m.name+op.Path, time.Millisecond) + time.Duration(m.syncDelay.Load()))
 		if m.syncFails.Load() {
 			return syscall.EIO
 		}
@@ -223,7 +223,7 @@ func (p *process) startNode(first func()) {
 		return a
 	}
 	node := cluster.New(cluster.Config{
-		Self: m.id, ProcessID: w.rng.Uint64(), Version: m.version, Addr: m.addr, Seeds: seeds, Zone: m.zone, Hosts: p.hosts,
+		Self: m.id, ProcessID: w.rng.Uint64(), ProtocolVersion: m.version, Addr: m.addr, SeedAddrs: seeds, Zone: m.zone, Hosts: p.hosts,
 		Catalog: p.catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.disk), LowOnDisk: func() bool { return false },
 		RepairBytesPerSec: func() int64 { return cmp.Or(m.repairBytesPerSec.Load(), 64<<20) },
 		Rejoin:            m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(start) + 1000 },
@@ -261,7 +261,7 @@ func (w *world) join(m *machine) {
 			return false
 		}
 		m.id = cmp.Or(m.id, cluster.NodeID(len(p.catalog.Layout().Nodes)+1))
-		_, err := p.node.Execute(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.Admit(m.layoutNode()) })
+		_, err := p.node.ExecuteCommand(p.ctx, false, func(v *placement.View) (*placement.Step, error) { return v.AdmitNode(m.layoutNode()) })
 		m.journal = [][]byte{p.catalog.Snapshot()}
 		return err == nil
 	})
@@ -298,7 +298,7 @@ func (w *world) stop(m *machine, power bool) {
 	if power {
 		m.disk = m.disk.Crash(faultfs.CrashMode(w.rng.IntN(5)), w.rng)
 	} else {
-		m.disk = m.disk.Kill()
+		m.disk = m.disk.CrashProcess()
 		for _, other := range w.running() {
 			if other.node != nil && other.m.id != m.id {
 				sleep(w.jitter(other.m.name, time.Millisecond))
@@ -443,7 +443,7 @@ func (w *world) eventually(description string, condition func() bool) {
 		if time.Since(start) > 3*time.Minute {
 			for _, p := range w.running() {
 				w.logf("%s: %+v", p.m.name, p.node.Report())
-				w.logf("%s: %+v", p.m.name, p.node.View().Statuses[p.m.id])
+				w.logf("%s: %+v", p.m.name, p.node.View().NodeStatuses[p.m.id])
 			}
 			w.t.Fatalf("timed out waiting until %s", description)
 		}

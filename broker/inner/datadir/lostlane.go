@@ -17,7 +17,7 @@ import (
 
 // A lane is lost if its directory is missing or empty, or contains a different log. The broker then
 // starts only if StoreConfig.AcceptLostLane names the loss. The lane's shards continue in a new log,
-// at the first offset of their next generation (record.GenerationOffsets). The catalog counts the
+// at the first offset of their next generation (record.OffsetsPerGeneration). The catalog counts the
 // generations, so offsets are never reused even though the last offsets are unknown.
 
 // maxLossesPerLane limits how many times a lane can be lost and recreated. Each loss moves the lane's
@@ -89,7 +89,7 @@ func (noopDurabilityHandler) OnDurable(uint64, record.Offset, uint64, error) {}
 func (s *Store) recreateLostLane(root string, lane *catalog.Lane, state *catalog.State) error {
 	lane.LostLogIDs = append(slices.Clone(lane.LostLogIDs), lane.LogID)
 	lane.LogID = 0
-	start := record.Offset(len(lane.LostLogIDs)) * record.GenerationOffsets
+	start := record.Offset(len(lane.LostLogIDs)) * record.OffsetsPerGeneration
 	woken := make(chan struct{}, 1)
 	notify := func() {
 		select {
@@ -133,7 +133,7 @@ func (s *Store) reportLostLane(id uint64, shards []wal.ShardState, state *catalo
 	var names []string
 	for _, shard := range shards {
 		stream, index, isState := DecodeLogShardID(shard.Shard)
-		if shard.Start >= record.GenerationOffsets && !isState {
+		if shard.Start >= record.OffsetsPerGeneration && !isState {
 			names = append(names, state.ShardName(stream, index))
 		}
 	}

@@ -73,7 +73,7 @@ func RebuildCatalog(path string, dryRun bool) (*RebuildResult, error) {
 		// The offsets show how often the lane was lost, but the IDs of the lost logs are unknown.
 		losses := record.Offset(0)
 		for _, shard := range log.Shards {
-			losses = max(losses, shard.Start/record.GenerationOffsets)
+			losses = max(losses, shard.Start/record.OffsetsPerGeneration)
 		}
 		lanes = append(lanes, catalog.Lane{ID: id, LogID: log.LogID, LostLogIDs: make([]uint64, losses)})
 		descriptions = slices.AppendSeq(descriptions, maps.Values(slots))

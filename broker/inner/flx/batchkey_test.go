@@ -30,7 +30,7 @@ func TestBatchKeyReachesSubscribers(t *testing.T) {
 			for payload := range record.All(frame.Records) {
 				var key []byte
 				if frame.Flags.Has(wire.FlagEventAttributes) {
-					key, _, payload = record.Split(payload)
+					key, _, payload = record.SplitAttributes(payload)
 				}
 				got = append(got, string(key)+"="+string(payload))
 			}

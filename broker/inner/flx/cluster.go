@@ -17,10 +17,10 @@ import (
 
 // A Cluster is the other brokers as clients know them. Its methods may be called on a loop.
 type Cluster interface {
-	// Brokers returns the brokers that clients should dial, this one first.
-	Brokers() []cluster.Endpoint
-	// Broker returns the broker that serves a route, or the zero value if there is none or it is unresponsive.
-	Broker(shard.Route) cluster.Endpoint
+	// ClientEndpoints returns the brokers that clients should dial, this one first.
+	ClientEndpoints() []cluster.Endpoint
+	// EndpointFor returns the broker that serves a route, or the zero value if there is none or it is unresponsive.
+	EndpointFor(shard.Route) cluster.Endpoint
 }
 
 // SetCluster switches the server to cluster mode.
@@ -46,7 +46,7 @@ func (s *Server) Addrs(host string) []string {
 func (s *Server) topology() []wire.Broker {
 	if c := s.cluster.Load(); c != nil {
 		var brokers []wire.Broker
-		for _, endpoint := range (*c).Brokers() {
+		for _, endpoint := range (*c).ClientEndpoints() {
 			brokers = append(brokers, wire.Broker(endpoint))
 		}
 		return brokers
@@ -61,7 +61,7 @@ func (s *Server) leaderOf(shard *shard.Shard) (owner wire.ShardOwnerHint, ok boo
 	if !ok || c == nil {
 		return owner, false
 	}
-	b := (*c).Broker(route)
+	b := (*c).EndpointFor(route)
 	return wire.ShardOwnerHint{NodeID: b.NodeID, Addr: b.Addr, Generation: service.LeaderGeneration(shard, uint64(route.Term))}, true
 }
 

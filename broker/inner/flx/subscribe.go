@@ -353,7 +353,7 @@ func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 		default:
 			payloads = slices.Grow(payloads[:0], len(e.Records))
 			for r := range record.All(e.Records) {
-				_, _, payload := record.Split(r)
+				_, _, payload := record.SplitAttributes(r)
 				payloads = record.Append(payloads, payload)
 			}
 			e.Records = payloads

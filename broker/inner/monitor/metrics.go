@@ -91,7 +91,7 @@ func (m *Monitor) Collect() SampleSet {
 	m.emitBrokerMetrics(emit)
 	m.watchdog.emitMetrics(emit)
 	if n := config.Node(); n != nil {
-		n.Metrics(emit)
+		n.EmitMetrics(emit)
 	}
 	config.Server.Metrics(emit)
 	config.Slabs.Metrics(emit)

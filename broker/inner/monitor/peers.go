@@ -85,8 +85,8 @@ func queryPeers[R any](
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	view := n.View()
-	for id, status := range view.Statuses {
-		if id == n.Self || status.Version < 2 { // queries were added in peer protocol version 2
+	for id, status := range view.NodeStatuses {
+		if id == n.Self || status.ProtocolVersion < 2 { // queries were added in peer protocol version 2
 			continue
 		}
 		wg.Go(func() {
@@ -126,8 +126,8 @@ func (m *Monitor) pollPeers() {
 		return m.config.Elapsed()-r.receivedAt > peerReportTTL
 	})
 	view := n.View()
-	for _, node := range view.NodesIn(placement.Active, placement.Draining) {
-		unreachableFor := view.Unreachable[node.ID]
+	for _, node := range view.NodesInState(placement.Active, placement.Draining) {
+		unreachableFor := view.UnreachableFor[node.ID]
 		if unreachableFor == 0 {
 			m.nodesWithDataLoss.Delete(node.Name)
 		} else if unreachableFor > health.EvaluationInterval && !m.hasLostData(node.Name) &&
@@ -183,7 +183,7 @@ func (m *Monitor) mergeReports(local *health.Report) *health.Status {
 		s.Brokers[i].ClockSkew = health.SecondsOf(m.peerReports[s.Brokers[i].Name].clockOffset - medianOffset)
 	}
 	if n := m.config.Node(); n != nil {
-		n.FillStatus(s)
+		n.FillHealthStatus(s)
 	}
 	var reachable, leaderless, missingRecords float64
 	for i, b := range s.Brokers {

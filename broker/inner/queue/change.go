@@ -190,7 +190,7 @@ type DeadRecord struct {
 	AppendedMicros     int64         `json:"append_micros"`      // Unix microseconds
 	Key                []byte        `json:"key"`                // nil if the record has no key
 	Publisher          string        `json:"publisher"`          // empty if the publisher is unknown
-	HasAttributes      bool          `json:"attributed"`         // the payload starts with attributes; see record.Split
+	HasAttributes      bool          `json:"attributed"`         // the payload starts with attributes; see record.SplitAttributes
 	Payload            []byte        `json:"payload"`
 }
 

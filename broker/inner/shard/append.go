@@ -60,7 +60,7 @@ type Append struct {
 	Shard       *Shard // the target shard; lets the caller route the request to the owning core
 	Records     []byte // RecordCount validated records of (u32 length, payload); the shard copies them
 	RecordCount uint32 // number of records; 0 appends nothing and returns the end offset in Base
-	// HasAttributes reports whether each record starts with validated attributes. See record.Split.
+	// HasAttributes reports whether each record starts with validated attributes. See record.SplitAttributes.
 	HasAttributes bool
 	// Idempotent makes the shard append the batch at most once per ProducerID and Sequence.
 	Idempotent           bool

@@ -232,9 +232,9 @@ func TestCorruptCacheRejectsPossiblyStaleKeys(t *testing.T) {
 	b.on(s, func(*core.Loop) { s.ensureChangelog().writeFullCheckpoint() })
 	b.put(s, "before", "a change to break", 0)
 	b.put(s, "behind", "is well", 0)
-	disk = disk.Kill()
+	disk = disk.CrashProcess()
 	b.close()
-	for _, name := range disk.Names() {
+	for _, name := range disk.FileNames() {
 		for _, text := range []string{"bytes to break", "a change to break"} {
 			if at := bytes.Index(disk.ReadFile(name), []byte(text)); at >= 0 {
 				disk.FlipBit(name, int64(at), 1)
@@ -387,8 +387,8 @@ func TestCacheIsLinearizable(t *testing.T) {
 				}
 				// Every write acknowledged before this point must survive.
 				cutAt.Store(now.Add(1))
-				survival := []faultfs.CrashMode{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K,
-					faultfs.Shuffled}[seed%5]
+				survival := []faultfs.CrashMode{faultfs.DropUnsynced, faultfs.KeepUnsynced, faultfs.TearAt512Bytes, faultfs.TearAt4KiB,
+					faultfs.KeepRandomSectors}[seed%5]
 				cut.Store(disk.Crash(survival, rand.New(rand.NewPCG(seed, 12))))
 			})
 			var work sync.WaitGroup

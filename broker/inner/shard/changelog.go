@@ -184,7 +184,7 @@ func (s *Shard) ensureChangelog() *changelog {
 			cl.id |= ChangelogIDBit
 			// After the loss of a lane, start at the new generation's first offset so that no
 			// offset is reused.
-			first := s.log.startOffset - s.log.startOffset%record.GenerationOffsets
+			first := s.log.startOffset - s.log.startOffset%record.OffsetsPerGeneration
 			cl.resetOffsets(first, first)
 		}
 		cl.hashSeed = mix64(cl.lane.logID ^ mix64(cl.id))

@@ -323,14 +323,14 @@ func TestChangelogRandomHistories(t *testing.T) {
 			<-done
 			s.check(fmt.Sprintf("seed %d, before", seed))
 			if rng.IntN(2) == 0 && !failed {
-				d.wal.FS = disk.Kill() // simulates a crash of the process
+				d.wal.FS = disk.CrashProcess() // simulates a crash of the process
 				s.b.close()
 			} else {
 				if err := s.b.close(); err != nil && !failed {
 					t.Fatal(err)
 				}
 				disk.InjectFaults(nil)
-				d.wal.FS = disk.Kill()
+				d.wal.FS = disk.CrashProcess()
 			}
 			disk = d.wal.FS.(*faultfs.Disk)
 			open()
@@ -370,7 +370,7 @@ func TestChangelogSurvivesPowerCuts(t *testing.T) {
 		acked := uint64(0)
 		var left atomic.Int64
 		left.Store(int64(50 + rng.IntN(400)))
-		survival := []faultfs.CrashMode{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K, faultfs.Shuffled}[seed%5]
+		survival := []faultfs.CrashMode{faultfs.DropUnsynced, faultfs.KeepUnsynced, faultfs.TearAt512Bytes, faultfs.TearAt4KiB, faultfs.KeepRandomSectors}[seed%5]
 		disk.OnOp(func(faultfs.Op) {
 			if left.Add(-1) == 0 {
 				acked = s.acked.Load()
@@ -550,9 +550,9 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 	note(2)
 	note(3)
 	note(4)
-	disk = disk.Kill()
+	disk = disk.CrashProcess()
 	b.close()
-	for _, name := range disk.Names() {
+	for _, name := range disk.FileNames() {
 		if at := bytes.Index(disk.ReadFile(name), []byte("change of 3")); at >= 0 {
 			disk.FlipBit(name, int64(at), 1)
 		}
@@ -578,7 +578,7 @@ func TestSideLogStartsInShardGeneration(t *testing.T) {
 	b := openBroker(t, options{}, d)
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	b.on(s, func(*core.Loop) { // as at a startup that accepts the loss
-		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.GenerationOffsets, wal.OnCommit,
+		if err := s.log.lane.Log().SetStart(s.log.id, 3*record.OffsetsPerGeneration, wal.OnCommit,
 			s.log.lane.completionToken(s, tokenNoWaiter)); err != nil {
 			t.Error(err)
 		}
@@ -589,7 +589,7 @@ func TestSideLogStartsInShardGeneration(t *testing.T) {
 		s = b.stream(StreamConfig{Name: "s"}).Shards[0]
 		done := make(chan Outcome, 1)
 		b.on(s, func(l *core.Loop) {
-			check(t, "next", s.ensureChangelog().nextOffset(), 3*record.GenerationOffsets+record.Offset(run))
+			check(t, "next", s.ensureChangelog().nextOffset(), 3*record.OffsetsPerGeneration+record.Offset(run))
 			s.ensureChangelog().submit(l, &put{s.ensureChangelog(), 9, false, func(o Outcome) { done <- o }})
 		})
 		check(t, "outcome", <-done, Appended)

@@ -256,13 +256,13 @@ func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatu
 	log.SetQuorumLowOnDisk(o.LowOnDisk)
 	ln.replica.Reconcile(o.DesiredState)
 	return replicate.ReplicaStatus{
-		Status:      ln.replica.Status(),
-		Core:        l.ID(),
-		Serving:     ln.role == leading && ln.replica.LeaderTerm() == ln.term,
-		Generation:  ln.loadGeneration,
-		InSync:      ln.inSync && (len(ln.unloadedShards) == 0 || ln.role == leading),
-		Initialized: ln.replica.Initialized(),
-		Err:         ln.replica.Err(),
+		Status:          ln.replica.Status(),
+		Core:            l.ID(),
+		ServingAsLeader: ln.role == leading && ln.replica.LeaderTerm() == ln.term,
+		LogGeneration:   ln.loadGeneration,
+		InSync:          ln.inSync && (len(ln.unloadedShards) == 0 || ln.role == leading),
+		Initialized:     ln.replica.Initialized(),
+		Err:             ln.replica.Err(),
 	}
 }
 
@@ -329,8 +329,8 @@ var errBadFrame = errors.New("malformed frame from peer")
 // goroutine may briefly run the lane's loop itself. After an error the caller must close the
 // connection.
 func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err error) {
-	f := record.NewFields(frame)
-	kind, ln := f.Number(), d.Lane(f.Number())
+	f := record.NewDecoder(frame)
+	kind, ln := f.Uvarint(), d.Lane(f.Uvarint())
 	if ln == nil {
 		return nil // the local catalog does not know the lane yet
 	}

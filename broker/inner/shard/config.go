@@ -26,7 +26,7 @@ const (
 var kindNames = []string{"Stream", "Queue", "Cache"}
 
 // String returns the kind's name in the REST API.
-func (k Kind) String() string { return record.NameOf(kindNames, k) }
+func (k Kind) String() string { return record.EnumName(kindNames, k) }
 
 // Noun returns "stream" or "cache", for use in messages.
 func (k Kind) Noun() string {
@@ -39,7 +39,7 @@ func (k Kind) Noun() string {
 // ParseKind returns the kind named "Stream" or "Queue". It rejects "Cache", because caches are
 // created by a separate request.
 func ParseKind(name string) (Kind, bool) {
-	return record.ParseName[Kind](kindNames[:KindCache], name)
+	return record.ParseEnum[Kind](kindNames[:KindCache], name)
 }
 
 // Consistency is the acknowledgement level that was requested for a stream. It is informational:
@@ -55,11 +55,11 @@ const (
 var consistencyNames = []string{"Leader", "Quorum"}
 
 // String returns the level's name in the REST API.
-func (c Consistency) String() string { return record.NameOf(consistencyNames, c) }
+func (c Consistency) String() string { return record.EnumName(consistencyNames, c) }
 
 // ParseConsistency is the inverse of Consistency.String.
 func ParseConsistency(name string) (Consistency, bool) {
-	return record.ParseName[Consistency](consistencyNames, name)
+	return record.ParseEnum[Consistency](consistencyNames, name)
 }
 
 // Delivery is the delivery guarantee that was requested for a stream. It is informational and does
@@ -74,11 +74,11 @@ const (
 var deliveryNames = []string{"AtLeastOnce", "AtMostOnce"}
 
 // String returns the guarantee's name in the REST API.
-func (d Delivery) String() string { return record.NameOf(deliveryNames, d) }
+func (d Delivery) String() string { return record.EnumName(deliveryNames, d) }
 
 // ParseDelivery is the inverse of Delivery.String.
 func ParseDelivery(name string) (Delivery, bool) {
-	return record.ParseName[Delivery](deliveryNames, name)
+	return record.ParseEnum[Delivery](deliveryNames, name)
 }
 
 // Retention limits the records that a stream keeps. A zero field sets no limit. The size limits of

@@ -125,7 +125,7 @@
 // # Invariants
 //
 //  1. The offsets of a shard start at 0 and have no gaps, and a batch is never split. A shard whose
-//     log was lost continues at the next multiple of record.GenerationOffsets. A stream that replaces
+//     log was lost continues at the next multiple of record.OffsetsPerGeneration. A stream that replaces
 //     a deleted stream adds Origin.BaseOffset to both.
 //  2. ring start <= delivered <= committed <= appended. For an in-memory shard, the last three are
 //     equal at the end of each loop pass.

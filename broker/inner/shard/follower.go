@@ -66,7 +66,7 @@ func (m *raftStateMachine) Paused() bool { return m.inSync && len(m.unloadedShar
 // Send queues a Raft message for another node. It returns false if the node is unreachable.
 func (m *raftStateMachine) Send(message *replicate.Message) bool {
 	h := m.host
-	h.frameHeaderBuf = record.AppendNumbers(h.frameHeaderBuf[:0], frameConsensus, m.id)
+	h.frameHeaderBuf = record.AppendUvarints(h.frameHeaderBuf[:0], frameConsensus, m.id)
 	h.frameHeaderBuf, h.framePartsBuf = message.Append(h.frameHeaderBuf, h.framePartsBuf[:0])
 	defer clear(h.framePartsBuf)
 	return h.send(replicate.NodeOf(message.To), replicate.ChannelConsensus, h.frameHeaderBuf, h.framePartsBuf...)
@@ -115,7 +115,7 @@ func (ln *Lane) addShard(l *core.Loop, s *Shard) {
 // loadShards starts restoring the unloaded shards, if the replica is in sync. A separate goroutine
 // reads the disk and applies each piece of state on the loop.
 func (ln *Lane) loadShards() {
-	if ln.loadingShards || !ln.inSync || len(ln.unloadedShards) == 0 || !ln.replica.Settled() {
+	if ln.loadingShards || !ln.inSync || len(ln.unloadedShards) == 0 || !ln.replica.PollApplied() {
 		return
 	}
 	ln.loadingShards = true

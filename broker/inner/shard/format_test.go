@@ -298,9 +298,9 @@ func TestForwardFrameFormats(t *testing.T) {
 	ln.outboundRequests = []outboundRequest{{shard: s, append: &a}, {shard: s, cache: &r}}
 	ln.dispatchOutbound(h.loop)
 
-	fields := record.NewFields(checkGoldenBytes(t, "forward_frame.hex", peers.frame))
-	check(t, "frame kind", fields.Number(), frameForward)
-	check(t, "lane", fields.Number(), laneID)
+	fields := record.NewDecoder(checkGoldenBytes(t, "forward_frame.hex", peers.frame))
+	check(t, "frame kind", fields.Uvarint(), frameForward)
+	check(t, "lane", fields.Uvarint(), laneID)
 	task, err := ln.parseForwardFrame(oneShard{s}, follower, &fields)
 	if err != nil {
 		t.Fatal(err)
@@ -322,9 +322,9 @@ func TestForwardFrameFormats(t *testing.T) {
 	})
 	h.sendResponses()
 
-	fields = record.NewFields(checkGoldenBytes(t, "response_frame.hex", peers.frame))
-	check(t, "frame kind", fields.Number(), frameResponses)
-	check(t, "lane", fields.Number(), laneID)
+	fields = record.NewDecoder(checkGoldenBytes(t, "response_frame.hex", peers.frame))
+	check(t, "frame kind", fields.Uvarint(), frameResponses)
+	check(t, "lane", fields.Uvarint(), laneID)
 	ln.onResponses(h.loop, leader, fields.Rest())
 	check(t, "append response", fmt.Sprint(a.Outcome, a.BaseOffset, a.ExpectedSequence), "sequence_gap 31 32")
 	got := fmt.Sprintln(r.Outcome, r.CurrentVersion, r.ValueBytes, r.Counter, r.Applied, r.Found, string(r.Result))

@@ -21,7 +21,7 @@ import (
 // with NotLeader therefore rejects all later requests too. Nothing is sent to the next leader until
 // all requests to the previous leader are resolved.
 //
-// The frames consist of the numbers, flags and length-prefixed byte strings of record.Fields:
+// The frames consist of the numbers, flags and length-prefixed byte strings of record.Decoder:
 //
 //	forward frame   frameForward, lane, term, requests
 //	request         request ID, shard ID, flags(is append, has caller), [caller], append or cache request
@@ -228,14 +228,14 @@ func (f *forwardFrame) add(ln *Lane, req *outboundRequest) bool {
 		return false
 	}
 	if f.bytes == nil {
-		f.bytes = record.AppendNumbers(ln.host.frameHeaderBuf[:0], frameForward, ln.id, uint64(ln.forwardTarget.Term))
+		f.bytes = record.AppendUvarints(ln.host.frameHeaderBuf[:0], frameForward, ln.id, uint64(ln.forwardTarget.Term))
 		f.firstRequestIndex = ln.dispatchedCount
 	}
 	ln.lastRequestID++
 	req.id = ln.lastRequestID
 	caller := req.forwardState().CallerIdentity
 	newCaller := !slices.Equal(caller, f.caller)
-	f.bytes = record.AppendNumbers(f.bytes, req.id, req.shard.ID(), record.Flags(req.append != nil, newCaller))
+	f.bytes = record.AppendUvarints(f.bytes, req.id, req.shard.ID(), record.PackFlags(req.append != nil, newCaller))
 	f.caller = caller
 	if newCaller {
 		f.bytes = record.AppendBytes(f.bytes, caller)
@@ -264,11 +264,11 @@ func (f *forwardFrame) send(ln *Lane) bool {
 
 // appendEncoded appends the forwarded encoding of a to dst.
 func (a *Append) appendEncoded(dst []byte) []byte {
-	dst = record.AppendNumbers(dst,
-		record.Flags(a.HasAttributes, a.Idempotent, a.Key != nil, a.Deadline != 0, a.Commit != nil),
+	dst = record.AppendUvarints(dst,
+		record.PackFlags(a.HasAttributes, a.Idempotent, a.Key != nil, a.Deadline != 0, a.Commit != nil),
 		uint64(a.RecordCount), a.ProducerID, a.Sequence)
 	if a.Commit != nil {
-		dst = record.AppendNumbers(dst, uint64(a.Commit.ExpectedOffset))
+		dst = record.AppendUvarints(dst, uint64(a.Commit.ExpectedOffset))
 	}
 	return record.AppendBytes(record.AppendBytes(record.AppendBytes(dst, a.Key), a.Publisher), a.Records)
 }
@@ -276,10 +276,10 @@ func (a *Append) appendEncoded(dst []byte) []byte {
 // parseRequest decodes the output of appendRequest. The slices of a point into the frame, and
 // Deadline is set to a duration relative to now. If a.Publisher already holds the decoded name, the
 // string is reused.
-func (a *Append) parseRequest(f *record.Fields) {
+func (a *Append) parseRequest(f *record.Decoder) {
 	var keyed, timed, conditional bool
-	f.Flags(&a.HasAttributes, &a.Idempotent, &keyed, &timed, &conditional)
-	a.RecordCount, a.ProducerID, a.Sequence = uint32(f.Number()), f.Number(), f.Number()
+	f.UnpackFlags(&a.HasAttributes, &a.Idempotent, &keyed, &timed, &conditional)
+	a.RecordCount, a.ProducerID, a.Sequence = uint32(f.Uvarint()), f.Uvarint(), f.Uvarint()
 	if conditional {
 		a.Commit = &Commit{ExpectedOffset: f.Offset(), HasExpectedOffset: true}
 	}
@@ -297,23 +297,23 @@ func (a *Append) parseRequest(f *record.Fields) {
 
 // appendEncoded appends the forwarded encoding of r to dst.
 func (r *CacheRequest) appendEncoded(dst []byte) []byte {
-	dst = record.AppendNumbers(dst, record.Flags(r.Idempotent),
+	dst = record.AppendUvarints(dst, record.PackFlags(r.Idempotent),
 		uint64(r.Op), uint64(r.Condition), uint64(r.TTL), uint64(r.Version),
 		uint64(r.Delta), r.ProducerID, r.Sequence, uint64(r.MaxResultBytes))
 	return record.AppendBytes(record.AppendBytes(dst, r.Key), r.Value)
 }
 
 // parseRequest decodes the output of appendRequest. Key and Value point into the frame.
-func (r *CacheRequest) parseRequest(f *record.Fields) {
-	f.Flags(&r.Idempotent)
-	r.Op = CacheOp(f.Number())
-	r.Condition = CacheCondition(f.Number())
-	r.TTL = time.Duration(f.Number())
+func (r *CacheRequest) parseRequest(f *record.Decoder) {
+	f.UnpackFlags(&r.Idempotent)
+	r.Op = CacheOp(f.Uvarint())
+	r.Condition = CacheCondition(f.Uvarint())
+	r.TTL = time.Duration(f.Uvarint())
 	r.Version = f.Offset()
-	r.Delta = int64(f.Number())
-	r.ProducerID = f.Number()
-	r.Sequence = f.Number()
-	r.MaxResultBytes = int(f.Number())
+	r.Delta = int64(f.Uvarint())
+	r.ProducerID = f.Uvarint()
+	r.Sequence = f.Uvarint()
+	r.MaxResultBytes = int(f.Uvarint())
 	r.Key = f.Bytes()
 	r.Value = f.Bytes()
 }
@@ -330,16 +330,16 @@ type inboundRequest struct {
 
 // parseForwardFrame decodes, authorizes and validates the requests of a frame. It runs off the loop
 // and returns a task that executes the requests.
-func (ln *Lane) parseForwardFrame(d Directory, from NodeID, f *record.Fields) (core.Task, error) {
-	term := wal.Term(f.Number())
+func (ln *Lane) parseForwardFrame(d Directory, from NodeID, f *record.Decoder) (core.Task, error) {
+	term := wal.Term(f.Uvarint())
 	var caller []byte
 	var allowed *Stream // the last stream to which caller was authorized to publish
 	first := new(inboundRequest)
 	for last := first; len(f.Rest()) > 0; last = last.nextInFrame {
-		in := &inboundRequest{from: from, lane: ln, id: f.Number()}
-		id := f.Number()
+		in := &inboundRequest{from: from, lane: ln, id: f.Uvarint()}
+		id := f.Uvarint()
 		var publishes, newCaller bool
-		f.Flags(&publishes, &newCaller)
+		f.UnpackFlags(&publishes, &newCaller)
 		if newCaller {
 			caller, allowed = f.Bytes(), nil
 		}
@@ -421,13 +421,13 @@ func (in *inboundRequest) respond(l *core.Loop, r *CacheRequest) {
 	})
 	if i < 0 {
 		i = len(h.responses)
-		head := record.AppendNumbers(make([]byte, 0, 512), frameResponses, in.lane.id)
+		head := record.AppendUvarints(make([]byte, 0, 512), frameResponses, in.lane.id)
 		h.responses = append(h.responses, responseFrame{in.from, in.lane, head})
 		h.requestPoll(l)
 	}
 	f := &h.responses[i]
-	f.bytes = record.AppendNumbers(f.bytes, in.id, uint64(r.Outcome), uint64(r.CurrentVersion),
-		r.ExpectedSequence, uint64(r.ValueBytes), uint64(r.Counter), record.Flags(r.Applied, r.Found))
+	f.bytes = record.AppendUvarints(f.bytes, in.id, uint64(r.Outcome), uint64(r.CurrentVersion),
+		r.ExpectedSequence, uint64(r.ValueBytes), uint64(r.Counter), record.PackFlags(r.Applied, r.Found))
 	f.bytes = record.AppendBytes(f.bytes, r.Result)
 }
 
@@ -443,11 +443,11 @@ func (h *Host) sendResponses() {
 // onResponses completes the forwarded requests for which frame has a response.
 func (ln *Lane) onResponses(l *core.Loop, from NodeID, frame []byte) {
 	at := 0 // search position; responses arrive almost in request order
-	for f := record.NewFields(frame); len(f.Rest()) > 0 && from == ln.forwardTarget.Node && ln.dispatchedCount > 0; {
-		number, o, current, expected := f.Number(), Outcome(f.Number()), f.Offset(), f.Number()
-		size, sum := int(f.Number()), int64(f.Number())
+	for f := record.NewDecoder(frame); len(f.Rest()) > 0 && from == ln.forwardTarget.Node && ln.dispatchedCount > 0; {
+		number, o, current, expected := f.Uvarint(), Outcome(f.Uvarint()), f.Offset(), f.Uvarint()
+		size, sum := int(f.Uvarint()), int64(f.Uvarint())
 		var applied, found bool
-		f.Flags(&applied, &found)
+		f.UnpackFlags(&applied, &found)
 		result := f.Bytes()
 		if f.Failed() || int(o) >= len(outcomeNames) {
 			return // a malformed response is ignored, and its request times out

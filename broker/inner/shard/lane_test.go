@@ -186,7 +186,7 @@ func TestLaneFailure(t *testing.T) {
 		t.Fatal(err)
 	}
 	disk.InjectFaults(nil)
-	d.wal.FS = disk.Kill()
+	d.wal.FS = disk.CrashProcess()
 	b = openBroker(t, options{}, d)
 	s = b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	a := b.publish(s, &Append{Records: records(0, 1), RecordCount: 1})

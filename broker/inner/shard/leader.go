@@ -55,11 +55,11 @@ type clusterState struct {
 	unloadedShards     []*Shard // durable shards whose state has yet to be loaded from the log
 	loadWarnings       []string // warnings of the previous load, which are already logged
 	loadingShards      bool
-	inSync             bool              // the replica has every committed record that any replica still has
-	unrecoverable      atomic.Bool       // no other replica has the records that this replica is missing
-	loadGeneration     uint64            // incremented whenever the state derived from the log is discarded
-	mustNotServe       bool              // see LaneDirective.MustNotServe
-	lastReportedStatus replicate.Summary // the replica's state at the last Peers.NotifyChanged
+	inSync             bool                   // the replica has every committed record that any replica still has
+	unrecoverable      atomic.Bool            // no other replica has the records that this replica is missing
+	loadGeneration     uint64                 // incremented whenever the state derived from the log is discarded
+	mustNotServe       bool                   // see LaneDirective.MustNotServe
+	lastReportedStatus replicate.StatusDigest // the replica's state at the last Peers.NotifyChanged
 
 	outboundRequests []outboundRequest // requests queued for the leader; see forward.go
 	dispatchedCount  int               // length of the prefix of outbound that has been dispatched
@@ -97,12 +97,12 @@ func (ln *Lane) stepRaft(l *core.Loop) (progress int) {
 	}
 	ln.loadShards()
 	ready := ln.inSync && !ln.mustNotServe && len(ln.unloadedShards) == 0
-	if ln.role == following && term > ln.lastEndedTerm && ready && ln.replica.Settled() {
+	if ln.role == following && term > ln.lastEndedTerm && ready && ln.replica.PollApplied() {
 		ln.Log().BecomeLeader()
 		ln.becomeLeader(l, term)
 		progress++
 	}
-	if now := ln.replica.Summary(); now != ln.lastReportedStatus {
+	if now := ln.replica.StatusDigest(); now != ln.lastReportedStatus {
 		ln.lastReportedStatus = now
 		ln.host.peers.NotifyChanged()
 	}
@@ -332,7 +332,7 @@ func (ln *Lane) processPendingReads(l *core.Loop) (n int) {
 				ln.pendingReads[n+i].readIndexID = number
 			}
 		}
-		if ok && ln.pendingReads[n].readIndexID > ln.replica.ConfirmedReadIndex() {
+		if ok && ln.pendingReads[n].readIndexID > ln.replica.ConfirmedReadRequest() {
 			break
 		}
 		ln.pendingReads[n].waiter.OnLeadershipChecked(l, ok)

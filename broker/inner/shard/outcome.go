@@ -92,4 +92,4 @@ var outcomeNames = []string{
 }
 
 // String returns the outcome's name for log lines.
-func (o Outcome) String() string { return record.NameOf(outcomeNames, o) }
+func (o Outcome) String() string { return record.EnumName(outcomeNames, o) }

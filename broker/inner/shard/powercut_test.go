@@ -51,7 +51,7 @@ func TestPowerCuts(t *testing.T) {
 			for i := range seen {
 				seenAtCut[i] = seen[i].Load()
 			}
-			survival := []faultfs.CrashMode{faultfs.DropAll, faultfs.KeepAll, faultfs.Torn512, faultfs.Torn4K, faultfs.Shuffled}[seed%5]
+			survival := []faultfs.CrashMode{faultfs.DropUnsynced, faultfs.KeepUnsynced, faultfs.TearAt512Bytes, faultfs.TearAt4KiB, faultfs.KeepRandomSectors}[seed%5]
 			cut.Store(disk.Crash(survival, rand.New(rand.NewPCG(seed, 12))))
 		})
 		content := func(publisher int, sequence uint64) *Append {

@@ -560,18 +560,18 @@ func TestGroupRandomHistories(t *testing.T) {
 			}
 			switch rng.IntN(3) {
 			case 0:
-				d.wal.FS = disk.Kill()
+				d.wal.FS = disk.CrashProcess()
 				b.close()
 				killed = killed || !before.Exists
 			case 1: // power cut
-				d.wal.FS = disk.Crash([]faultfs.CrashMode{faultfs.DropAll, faultfs.Torn4K, faultfs.Shuffled}[rng.IntN(3)], rng)
+				d.wal.FS = disk.Crash([]faultfs.CrashMode{faultfs.DropUnsynced, faultfs.TearAt4KiB, faultfs.KeepRandomSectors}[rng.IntN(3)], rng)
 				b.close()
 				killed = killed || !before.Exists
 			default:
 				if err := b.close(); err != nil {
 					t.Fatal(err)
 				}
-				d.wal.FS = disk.Kill()
+				d.wal.FS = disk.CrashProcess()
 			}
 			disk = d.wal.FS.(*faultfs.Disk)
 			open()
@@ -610,7 +610,7 @@ func TestGroupsSkipCorruptRecords(t *testing.T) {
 		b.publish(s, &Append{Records: record.Append(nil, bytes.Repeat([]byte{n}, 10<<10)), RecordCount: 1})
 	}
 	b.close()
-	for _, name := range disk.Names() {
+	for _, name := range disk.FileNames() {
 		if at := bytes.Index(disk.ReadFile(name), bytes.Repeat([]byte{17}, 100)); at > 0 {
 			disk.FlipBit(name, int64(at), 3)
 		}

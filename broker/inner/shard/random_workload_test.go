@@ -572,7 +572,7 @@ func TestPowerCutsUnderMixedWorkload(t *testing.T) {
 			if err := m.b.close(); err != nil && !fails {
 				t.Fatal(err)
 			}
-			disk = disk.Kill()
+			disk = disk.CrashProcess()
 			d.wal.FS = disk
 		}
 	}

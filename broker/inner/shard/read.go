@@ -350,7 +350,7 @@ type Record struct {
 // Split returns the record's own key and headers, and its payload as it was published.
 func (r *Record) Split() (key []byte, headers record.Headers, payload []byte) {
 	if r.HasAttributes {
-		return record.Split(r.Payload)
+		return record.SplitAttributes(r.Payload)
 	}
 	return nil, nil, r.Payload
 }

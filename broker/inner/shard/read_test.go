@@ -323,7 +323,7 @@ func TestCorruptionEndsTheSubscription(t *testing.T) {
 	}
 	b.publish(other, &Append{Records: records(0, 5), RecordCount: 5})
 	b.close()
-	for _, name := range disk.Names() {
+	for _, name := range disk.FileNames() {
 		if content := disk.ReadFile(name); filepath.Ext(name) == ".seg" && len(content) > 300<<10 {
 			disk.FlipBit(name, 200<<10+5000, 3)
 			break

@@ -110,7 +110,7 @@ func (k *keySampler) sample(a *Append, end uint64) {
 			for ; at <= k.nextSampleIndex; at++ {
 				sampled, rest = record.Next(rest)
 			}
-			if recordKey, _, _ := record.Split(sampled); recordKey != nil {
+			if recordKey, _, _ := record.SplitAttributes(sampled); recordKey != nil {
 				key = recordKey
 			}
 		}
