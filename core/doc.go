@@ -79,7 +79,7 @@
 //   - A connection posts to its own core, which forwards the task to the core that owns the shard.
 //     Each connection thus uses one inbox, and one loop orders its responses. The extra hop is almost
 //     free for batches, but costs a single task two more wake-ups (BenchmarkHop).
-//   - Spin is 0 by default, because a spinning loop occupies a CPU that the producer may need. A round
+//   - SpinDuration is 0 by default, because a spinning loop occupies a CPU that the producer may need. A round
 //     trip to a pinned loop took 33 us without spinning and 101 us with it (BenchmarkWake).
 //   - A goroutine that is about to block runs an idle loop itself (RunOffCore, WakeInlineOffCore). When the
 //     Go runtime wakes a goroutine, it also wakes a second thread to look for more work. On a small

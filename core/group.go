@@ -49,8 +49,9 @@ type Config struct {
 	// Now returns the time on a monotonic clock. It is required and must be safe for concurrent
 	// use.
 	Now func() time.Duration
-	// CheckLoopOwnership enables AssertOwner and the check that a loop never calls an OffCore method. It is
-	// meant for tests, because each check costs about 1 us.
+	// CheckLoopOwnership makes calls from the wrong goroutine panic: AssertOwner panics outside the
+	// loop, and OffCore methods panic on a loop. It is meant for tests, because each check costs
+	// about 1 us.
 	CheckLoopOwnership bool
 	// Logger receives warnings about CPU pinning. If it is nil, they are discarded.
 	Logger *slog.Logger

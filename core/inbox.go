@@ -15,10 +15,10 @@ type inbox struct {
 	_      cacheLinePad
 
 	mu       sync.Mutex
-	pending  []Task // Invariant: len(pending) <= depth
+	pending  []Task // Invariant: len(pending) <= capacity
 	capacity int
-	// firstBlocked and last delimit the list of producers that are blocked on a full inbox, in arrival
-	// order. Invariant: if the list is not empty, len(pending) == depth.
+	// firstBlocked and lastBlocked delimit the list of producers that are blocked on a full inbox,
+	// in arrival order. Invariant: if the list is not empty, len(pending) == capacity.
 	firstBlocked, lastBlocked *blockedProducer
 	closed                    bool
 	blockedProducerPool       sync.Pool // reusable *blockedProducer values
@@ -38,8 +38,8 @@ func newInbox(depth int) *inbox {
 	return b
 }
 
-// put appends t. If the inbox is full, put waits for space if block is set, and returns false
-// otherwise. Tasks are enqueued in the order of the calls, including calls that block.
+// put appends t to the inbox. When the inbox is full, put waits for space if block is true, and
+// otherwise returns false. Tasks are enqueued in call order, including calls that block.
 func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 	b.mu.Lock()
 	if b.closed {
@@ -70,8 +70,8 @@ func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 	return err == nil, err
 }
 
-// swapPending returns all pending tasks and reuses the drained slice empty for new tasks. It then enqueues
-// the tasks of as many blocked producers as fit, and wakes these producers.
+// swapPending returns all pending tasks and takes the given empty slice as the buffer for new
+// tasks. It then enqueues the tasks of as many blocked producers as fit, and wakes these producers.
 func (b *inbox) swapPending(empty []Task) []Task {
 	b.mu.Lock()
 	full := b.pending
@@ -101,8 +101,8 @@ func (b *inbox) close() {
 	wakeProducers(woken, nil, ErrClosed)
 }
 
-// wakeProducers sends err to the producers from first up to, but not including, end. The caller
-// must have removed them from the inbox's list.
+// wakeProducers unblocks the producers in the linked list [first, end) and passes err to each of
+// them. The caller must have removed them from the inbox's list.
 func wakeProducers(first, end *blockedProducer, err error) {
 	for p := first; p != end; {
 		next := p.next

@@ -6,7 +6,7 @@ import "fmt"
 // and Varghese, SIGCOMM 1995).
 const roundRobinQuantumBytes = 64 << 10
 
-// An AdmitHandler is notified when its Waiter has been given a slot.
+// An AdmitHandler is notified when its SlotWaiter has been given a slot.
 type AdmitHandler interface {
 	// OnAdmit is called on the loop, from the call to Release that freed the slot. It may call
 	// Acquire, Release and Cancel on the same Slots.
@@ -42,8 +42,8 @@ type tenantQueue struct {
 // admitted fairly across tenants, and each released slot admits exactly one waiter. It must be used
 // only on its loop.
 //
-// Invariants: inUse <= size, reserved <= size-inUse, and reserved <= waiting. Outside Release,
-// reserved is 0 and waiters exist only while inUse == size.
+// Invariants: inUse <= size, reservedForWaiters <= size-inUse, and reservedForWaiters <= waiterCount.
+// Outside Release, reservedForWaiters is 0 and waiters exist only while inUse == size.
 type Slots struct {
 	size, inUse int
 	waiterCount int
@@ -116,8 +116,8 @@ func (s *Slots) Acquire(l *Loop, w *SlotWaiter) bool {
 	return false
 }
 
-// TryAcquire takes a slot for the tenant and returns true if Acquire would not have to queue.
-// Otherwise it returns false and changes nothing.
+// TryAcquire takes a slot for the tenant and returns true if a slot is free and the tenant has no
+// queued waiters. Otherwise it returns false and changes nothing.
 func (s *Slots) TryAcquire(l *Loop, tenant uint64) bool {
 	l.AssertOwner()
 	q := s.queues[tenant]

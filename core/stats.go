@@ -14,9 +14,9 @@ type loopCounters struct {
 	wakeups                      atomic.Uint64
 }
 
-// setBusy starts or stops measuring busy time. The lowest bit of stats.busyTime is set during a
-// measurement. The other bits then hold the accumulated time minus the start time, so a reader adds
-// the current time. Consecutive passes do not update the counter.
+// setBusy starts or stops the measurement of the loop's busy time. While a measurement runs, the
+// lowest bit of stats.busyTime is set and the other bits hold the accumulated time minus the start
+// time, so a reader must add the current time. Consecutive passes do not update the counter.
 func (l *Loop) setBusy(working bool, now time.Duration) {
 	l.measuringBusyTime = working
 	if working {
@@ -26,8 +26,8 @@ func (l *Loop) setBusy(working bool, now time.Duration) {
 	}
 }
 
-// recordProgress is called after task i of a batch. It lets the watchdog distinguish a long pass
-// from a stuck pass.
+// recordProgress increments the progress counter after every eighth task; i is the task's index in
+// its batch. The watchdog uses the counter to distinguish a long pass from a stuck pass.
 func (l *Loop) recordProgress(i int) {
 	if i%8 == 7 {
 		l.stats.progressTicks.Add(1)

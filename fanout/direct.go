@@ -6,15 +6,16 @@ import "felix/wal/record"
 // which subscriptions receive each frame. The offsets that a subscription sees therefore have gaps,
 // which Stats does not count as drops.
 
-// OpenSubscription prepares s for Deliver and sets its position to the offset next.
+// OpenSubscription initializes a subscription that belongs to no topic, so that Deliver can queue
+// frames for it. next is the subscription's start offset.
 func (c *CoreState) OpenSubscription(s *Subscription, next record.Offset) {
 	s.open(next)
 	s.state.Store(uint32(Live))
 }
 
 // Deliver queues f for each of the open subscriptions in subs. The caller keeps its own reference
-// to f. A subscription whose queue is full ends as Lagged after its queued frames, with its
-// position at f. Call Wake afterwards to wake the writers.
+// to f. If a subscription's queue is full, the subscription ends as Lagged after its queued frames,
+// and its next offset is that of f. Call WakeWriters afterwards.
 func (c *CoreState) Deliver(f *Frame, subs []*Subscription) {
 	f.Retain(int32(len(subs)))
 	unused, size := int32(0), f.Size()
@@ -40,7 +41,8 @@ func (c *CoreState) Deliver(f *Frame, subs []*Subscription) {
 	}
 }
 
-// WakeWriters wakes the writers of the subscriptions that Deliver or End has changed.
+// WakeWriters wakes the writer goroutines of the subscriptions that Deliver or EndSubscription has
+// changed.
 func (c *CoreState) WakeWriters() { c.wakeups.wake() }
 
 // EndSubscription ends s after its queued frames. If s has already ended, it keeps its original reason.

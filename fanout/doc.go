@@ -10,7 +10,7 @@
 //
 // A Ring, a Topic and a [CoreState] belong to one core's loop. A SlabPool is safe for concurrent use, and
 // any goroutine may release a Frame. Each subscription has one writer goroutine, which sends its
-// frames to the client and is the only caller of Take, NeedsRefill, Wait, End and Err. Any goroutine
+// frames to the client and is the only caller of TakeFrames, NeedsRefill, Wait, Finished and Err. Any goroutine
 // may call Stats. The loop never blocks on a writer or on an Archive.
 //
 // # Frames
@@ -63,7 +63,7 @@
 //     subscription reached by reading the Log.
 //  4. A push into the queue of a parked writer causes exactly one wake-up (wake.go). Each pause for
 //     lack of queue space causes NeedsRefill to return true exactly once.
-//  5. In a Ring, start <= offered <= sealed <= tail. The ring does not evict records that a
+//  5. In a Ring, start <= offeredEnd <= sealedEnd <= tail. The ring does not evict records that a
 //     subscription with the policy Block has not read until Limits.MaxBlockDuration has passed.
 //  6. SlabPool.InUseBytes counts each slab in use once, regardless of how many references it has.
 //

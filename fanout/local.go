@@ -11,9 +11,9 @@ import (
 
 // Limits holds the limits of a core's rings and topics. A zero field selects the default.
 type Limits struct {
-	// FrameRecords and FrameBytes limit how many batches of one pass are merged into a frame. The
-	// defaults are 64 records and 64 KiB, and the maximums are 65,536 records and 1 MiB. A larger
-	// batch gets its own frame.
+	// FrameRecords and FrameBytes limit the size of a frame into which the batches of one loop pass
+	// are merged. The defaults are 64 records and 64 KiB, and the maximums are 65,536 records and 1
+	// MiB. A larger batch gets its own frame.
 	FrameRecords, FrameBytes int
 	// RingRecords and RingBytes limit the records that a shard keeps in memory. The defaults are
 	// 65,536 records and 16 MiB of slabs. The oldest records are evicted at the limit, but the
@@ -23,9 +23,10 @@ type Limits struct {
 	// MinRingRecords is the number of records that a shard keeps while memory is over budget. The
 	// default is 1,024.
 	MinRingRecords int
-	// BudgetBytes limits SlabPool.BudgetUsedBytes across all cores. Above it, the oldest slabs are evicted
-	// until each shard has MinRingRecords left, and even further if the rings alone exceed the budget.
-	// The default is 512 MiB.
+	// BudgetBytes limits the memory that slabs and caches use on all cores together. Above the
+	// limit, the oldest slabs are evicted until each shard has only MinRingRecords records left. If
+	// the rings alone exceed the limit, eviction continues below that minimum. The default is 512
+	// MiB.
 	BudgetBytes int64
 	// Subscriptions is the largest number of subscriptions on one shard. Beyond it, Subscribe fails
 	// with ErrTooManySubscriptions. The default is 65,536.
@@ -48,7 +49,8 @@ func (l Limits) WithDefaults() Limits {
 	return l
 }
 
-// Counters are written by one core's loop and may be read from any goroutine.
+// Counters holds the fan-out metrics of one core. Only that core's loop writes them, and any
+// goroutine may read them.
 type Counters struct {
 	FramesSealed         atomic.Uint64 // frames built from appended batches
 	FramesEncoded        atomic.Uint64 // sealed frames, partial frames and frames read from disk
@@ -83,8 +85,8 @@ type CoreState struct {
 	limits Limits
 
 	// Each slab in this core's rings is in one of these two lists, oldest first. A slab moves from
-	// candidates to skipped if its ring could not shrink when the slab was due for eviction. It is
-	// evicted when a younger slab of the same ring becomes due.
+	// evictionCandidates to deferredEvictions if its ring could not shrink when the slab was due
+	// for eviction. It is then evicted when a younger slab of the same ring becomes due.
 	evictionCandidates, deferredEvictions slabList
 
 	// oldestSlabMicros is the creation time of the first candidate in Unix microseconds, or noEvictableSlab. Other
@@ -95,10 +97,10 @@ type CoreState struct {
 	wakeups  wakeList
 }
 
-// noEvictableSlab is the value of Local.oldestSlabMicros when a core has no slab to evict.
+// noEvictableSlab is the value of CoreState.oldestSlabMicros when a core has no slab to evict.
 const noEvictableSlab = math.MaxInt64
 
-// NewCoreState returns the Local for a loop. All cores share the same slab pool. The caller must have
+// NewCoreState returns the CoreState for a loop. All cores share the same slab pool. The caller must have
 // validated limits.
 func NewCoreState(loop *core.Loop, slabs *SlabPool, limits Limits) *CoreState {
 	c := &CoreState{loop: loop, slabs: slabs, limits: limits.WithDefaults()}
@@ -117,7 +119,7 @@ func (c *CoreState) Limits() Limits { return c.limits }
 func (c *CoreState) OverBudget() bool { return c.slabs.BudgetUsedBytes() > c.limits.BudgetBytes }
 
 // EvictToBudget evicts this core's oldest slabs while memory use exceeds the budget. If another core has an
-// older slab and the excess is at most a sixteenth of the budget, Trim wakes that core to evict
+// older slab and the excess is at most a sixteenth of the budget, it wakes that core to evict
 // instead.
 func (c *CoreState) EvictToBudget() {
 	budget := c.limits.BudgetBytes
@@ -143,8 +145,8 @@ func (c *CoreState) EvictToBudget() {
 	}
 }
 
-// evictSlabKeepingMinRecords evicts the oldest slab whose ring keeps MinRingRecords without it. It reports
-// whether it found such a slab.
+// evictSlabKeepingMinRecords evicts the oldest slab whose ring still has at least MinRingRecords
+// records afterwards. It reports whether it found such a slab.
 func (c *CoreState) evictSlabKeepingMinRecords() bool {
 	for s := c.evictionCandidates.first; s != nil; s = c.evictionCandidates.first {
 		// A ring always evicts its oldest slab, which may be in the skipped list.
@@ -157,8 +159,8 @@ func (c *CoreState) evictSlabKeepingMinRecords() bool {
 	return false
 }
 
-// evictAnySlab evicts the oldest slab whose frames have all been offered. It reports whether it found
-// such a slab.
+// evictAnySlab evicts the oldest slab that no subscription prevents from being evicted, regardless
+// of MinRingRecords. It reports whether it found such a slab.
 func (c *CoreState) evictAnySlab() bool {
 	for _, list := range []*slabList{&c.deferredEvictions, &c.evictionCandidates} {
 		for s := list.first; s != nil; s = s.next {
@@ -177,7 +179,7 @@ func (c *CoreState) deferEviction(s *slab) {
 	c.updateOldestSlabTime()
 }
 
-// updateOldestSlabTime updates c.oldest after the candidates have changed.
+// updateOldestSlabTime recomputes oldestSlabMicros after evictionCandidates has changed.
 func (c *CoreState) updateOldestSlabTime() {
 	createdMicros := int64(noEvictableSlab)
 	if s := c.evictionCandidates.first; s != nil {

@@ -15,19 +15,20 @@ type FrameBuilder struct {
 	frames       []*Frame
 	currentSlab  *slab
 	openFrame    *Frame // the last frame, while more records may be added to it
-	framesInSlab int32  // number of frames that are stored in cur
+	framesInSlab int32  // number of frames that are stored in currentSlab
 }
 
-// NewFrameBuilder returns a Packer that merges batches into frames of up to limits.FrameRecords and
+// NewFrameBuilder returns a FrameBuilder that merges batches into frames of up to limits.FrameRecords and
 // limits.FrameBytes.
 func NewFrameBuilder(slabs *SlabPool, limits Limits) *FrameBuilder {
 	return &FrameBuilder{slabs: slabs, limits: limits.WithDefaults()}
 }
 
-// Add copies count records, at least one, whose first offset is base. It extends the last frame if
-// the records follow that frame and fit the limits, and starts a new frame otherwise. hintBytes
-// estimates how much data will follow and determines the size of a new slab. A frame has the append
-// time and the publisher of its first batch. See Ring.Append for attributed.
+// Add copies a non-empty batch of count records that starts at the offset base. It extends the last
+// frame if the batch directly follows that frame and fits the limits, and starts a new frame
+// otherwise. A frame has the append time and the publisher of its first batch. attributed means
+// that every record starts with its attributes. hintBytes estimates how much data will follow, and
+// determines the size of a new slab.
 func (p *FrameBuilder) Add(
 	base record.Offset, records []byte, count uint32, micros int64, publisher string, attributed bool, hintBytes int,
 ) {
@@ -41,7 +42,8 @@ func (p *FrameBuilder) Add(
 	f.slab.extendFrame(f, records, count)
 }
 
-// CanExtendFrame reports whether Add would append such a batch to the last frame.
+// CanExtendFrame reports whether Add would append a batch with the given properties to the last
+// frame instead of starting a new frame.
 func (p *FrameBuilder) CanExtendFrame(base record.Offset, sizeBytes int, count uint32, attributed bool) bool {
 	f := p.openFrame
 	return f != nil && f.End() == base && f.HasAttributes() == attributed &&
@@ -70,7 +72,8 @@ func (p *FrameBuilder) AddEncoded(at record.Offset, frame []byte, hintBytes int)
 	p.appendFrame(f)
 }
 
-// ensureSpace seals the open frame and makes sure that p.cur has space for a frame of size bytes.
+// ensureSpace seals the open frame and starts a new slab unless the current slab has space for a
+// frame of size bytes.
 func (p *FrameBuilder) ensureSpace(size, hintBytes int) {
 	p.sealOpenFrame()
 	if s := p.currentSlab; s == nil || s.frameCount == len(s.frames) || s.freeBytes() < size {
@@ -92,7 +95,7 @@ func (p *FrameBuilder) sealOpenFrame() {
 	}
 }
 
-// finishSlab converts the Packer's single reference to the current slab into one reference per
+// finishSlab converts the FrameBuilder's single reference to the current slab into one reference per
 // frame.
 func (p *FrameBuilder) finishSlab() {
 	if p.currentSlab != nil {
@@ -106,7 +109,7 @@ func (p *FrameBuilder) finishSlab() {
 // FrameCount returns the number of frames built so far.
 func (p *FrameBuilder) FrameCount() int { return len(p.frames) }
 
-// TakeFrames returns the frames and resets the Packer. The caller must release each frame.
+// TakeFrames returns the frames and resets the FrameBuilder. The caller must release each frame.
 func (p *FrameBuilder) TakeFrames() []*Frame {
 	p.sealOpenFrame()
 	p.finishSlab()

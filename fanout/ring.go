@@ -15,13 +15,13 @@ import (
 //
 //	slabs[0]              slabs[1]            slabs[len-1]
 //	.  .  F  F  F  F      F  F  F  F  F       F  F  F  o
-//	      first: start                               open: [sealedEnd, tail)
+//	      firstFrameIndex: start                       openFrame: [sealedEnd, tail)
 //
-// Invariants: start <= offered <= sealed <= tail. The frames have contiguous offsets. open is the
-// last frame of the last slab, and it is nil exactly when sealed == tail.
+// Invariants: start <= offeredEnd <= sealedEnd <= tail. The frames have contiguous offsets.
+// openFrame is the last frame of the last slab, and it is nil exactly when sealedEnd == tail.
 type Ring struct {
 	coreState       *CoreState
-	topic           *Topic // its blocking subscriptions prevent eviction; may be nil
+	topic           *Topic // the topic whose blocking subscriptions prevent eviction; may be nil
 	slabs           []*slab
 	firstFrameIndex int    // index in slabs[0] of the oldest retained frame
 	openFrame       *Frame // receives the next batch; sealed at the end of the pass
@@ -32,8 +32,8 @@ type Ring struct {
 	memoryBytes  int64 // bytes of all slabs
 	encodedBytes int64 // bytes of the retained sealed frames
 
-	maxEncodedBytes int64 // limit on encoded
-	maxAgeMicros    int64 // microseconds
+	maxEncodedBytes int64 // retention limit for encodedBytes
+	maxAgeMicros    int64 // retention limit for the age of a frame
 }
 
 // Init prepares an empty ring whose first record will have the offset next. topic is the shard's
@@ -92,7 +92,7 @@ func (r *Ring) SizeAndTimeRange() (bytes, first, last int64) {
 }
 
 // NeedsNewSlab reports whether appending the batch would start a new slab. If so, the caller should
-// first offer the sealed frames, so that Trim can evict them.
+// first offer the sealed frames to the subscriptions, so that Trim can evict them.
 func (r *Ring) NeedsNewSlab(records []byte, count uint32, publisher string, attributed bool) bool {
 	if r.extendableFrame(len(records), count, publisher, attributed) != nil {
 		return false
@@ -179,7 +179,8 @@ func (r *Ring) ReadFrames(dst []*Frame, from record.Offset, maxFrames, maxBytes 
 	return r.ReadFramesTo(dst, from, r.sealedEnd, maxFrames, maxBytes)
 }
 
-// ReadFramesTo is like ReadFrames, but omits frames that end after the offset to.
+// ReadFramesTo is like ReadFrames, but returns only frames that lie entirely below the given end
+// offset.
 func (r *Ring) ReadFramesTo(dst []*Frame, from, to record.Offset, maxFrames, maxBytes int) []*Frame {
 	if from < r.start || from >= min(to, r.sealedEnd) {
 		return dst
@@ -242,8 +243,8 @@ func (r *Ring) MarkOffered(upTo record.Offset) {
 	r.offeredEnd = upTo
 }
 
-// evictableEnd returns the offset below which frames may be evicted. These frames have been
-// offered, and no blocking subscription needs them.
+// evictableEnd returns the offset below which frames may be evicted. These frames have been offered
+// to the subscriptions, and no subscription with the policy Block still needs them.
 func (r *Ring) evictableEnd() record.Offset {
 	if r.topic == nil {
 		return r.offeredEnd

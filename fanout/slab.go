@@ -16,13 +16,13 @@ import (
 // class gets a slab of exactly its size.
 const (
 	numSizeClasses = 6
-	// maxGrowthSizeClass (256 KiB) is the class up to which a ring's slabs grow. Only large batches use a
-	// larger class.
+	// maxGrowthSizeClass (256 KiB) is the largest size class to which the slabs of a busy ring
+	// grow. A larger class is used only for a batch that needs it.
 	maxGrowthSizeClass = 4
 	// unpooledSizeClass marks a slab that was allocated for a single batch. It is never pooled.
 	unpooledSizeClass = numSizeClasses
-	// minSlabBytes is all that a mostly idle stream holds. With its catalog entry, such a stream
-	// uses 2.4 KiB.
+	// minSlabBytes is the size of the smallest slab, which is the only slab that a mostly idle
+	// stream holds. Including its catalog entry, such a stream uses 2.4 KiB.
 	minSlabBytes = 1 << 10
 	maxSlabBytes = minSlabBytes << (2 * (numSizeClasses - 1)) // 1 MiB
 
@@ -38,13 +38,13 @@ const headerFlagsOffset = 6
 // frameStructBytes is the size of one entry of a slab's frame table.
 const frameStructBytes = int64(unsafe.Sizeof(Frame{}))
 
-// A Frame is an FLX1 event frame, in the shared layout with offsets, that is stored in a slab. It
-// is immutable once it is sealed. Each holder of a *Frame owns one reference to the slab and must
-// release it exactly once.
+// A Frame is an encoded FLX1 event frame that holds consecutive records of a shard. It is stored in
+// a slab and shared by all subscribers, and is immutable once it is sealed. Each holder of a *Frame
+// owns one reference to the slab and must release it exactly once.
 type Frame struct {
 	BaseOffset       record.Offset // offset of the first record
 	RecordCount      uint32        // number of records
-	bufStart, bufEnd uint32        // the frame is slab.buf[sliceFrameFrom:to]
+	bufStart, bufEnd uint32        // the frame is slab.buf[bufStart:bufEnd]
 	publisherPos     uint32        // position in slab.buf of the length-prefixed name, or 0
 	AppendMicros     int64         // append time of the first record, in Unix microseconds
 	slab             *slab
@@ -60,7 +60,7 @@ func (f *Frame) flags() wire.Flags {
 	return wire.Flags(binary.BigEndian.Uint16(f.slab.buf[f.bufStart+headerFlagsOffset:]))
 }
 
-// Records returns the frame without its header: Count records, each a 32-bit length and a payload.
+// Records returns the frame without its header: RecordCount records, each a 32-bit length and a payload.
 // The slice is valid until Release.
 func (f *Frame) Records() []byte {
 	return f.slab.buf[f.bufStart+wire.EventsHeadBytes : f.bufEnd : f.bufEnd]
@@ -125,9 +125,9 @@ func Coalesce(frames []*Frame) (bytes []byte, n int) {
 // change and new frames use only unread bytes.
 type slab struct {
 	buf                []byte  // frames grow from the start, publisher names from the end
-	frames             []Frame // fixed-size table; frames[:n] are in use
-	frameCount         int     // written by the owner only
-	usedBytes          uint32  // bytes of buf used by frames; equals frames[n-1].to
+	frames             []Frame // fixed-size table; frames[:frameCount] are in use
+	frameCount         int     // written only by the goroutine that fills the slab
+	usedBytes          uint32  // bytes of buf used by frames; equals the last frame's bufEnd
 	publisherNameBytes uint32  // bytes of buf used by publisher names
 
 	sizeClass uint8
@@ -180,8 +180,8 @@ type SlabPoolConfig struct {
 // It is safe for concurrent use.
 type SlabPool struct {
 	inUseBytes    atomic.Int64
-	ringBytes     atomic.Int64 // the part of held that is in rings
-	externalBytes atomic.Int64 // see Charge
+	ringBytes     atomic.Int64 // the part of inUseBytes that is in rings
+	externalBytes atomic.Int64 // see ChargeExternalBytes
 	// unused slabs by class; a slab is discarded if its channel is full
 	free [numSizeClasses]chan *slab
 
@@ -203,7 +203,7 @@ func NewSlabPool(cfg SlabPoolConfig) *SlabPool {
 	return p
 }
 
-// register adds a core's Local to the pool. Cores register at startup and never leave.
+// register adds a core's CoreState to the pool. Cores register at startup and never leave.
 func (p *SlabPool) register(c *CoreState) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -211,7 +211,7 @@ func (p *SlabPool) register(c *CoreState) {
 	p.coreStates.Store(&list)
 }
 
-// coreWithOldestSlab returns the Local that has the oldest eviction candidate, or nil if there is no candidate.
+// coreWithOldestSlab returns the CoreState that has the oldest eviction candidate, or nil if there is no candidate.
 func (p *SlabPool) coreWithOldestSlab() (found *CoreState) {
 	oldestMicros := int64(noEvictableSlab)
 	for _, c := range *p.coreStates.Load() {
@@ -226,7 +226,8 @@ func (p *SlabPool) coreWithOldestSlab() (found *CoreState) {
 // rings shrink. A negative value releases memory.
 func (p *SlabPool) ChargeExternalBytes(bytes int64) { p.externalBytes.Add(bytes) }
 
-// ExternalBytes returns the sum of all calls to Charge, in bytes.
+// ExternalBytes returns the memory other than slabs that ChargeExternalBytes has counted against
+// the budget.
 func (p *SlabPool) ExternalBytes() int64 { return p.externalBytes.Load() }
 
 // BudgetUsedBytes returns the bytes that count against Limits.BudgetBytes.
@@ -239,7 +240,7 @@ func (p *SlabPool) Cores() int { return len(*p.coreStates.Load()) }
 // once, and unused slabs in the pool do not count.
 func (p *SlabPool) InUseBytes() int64 { return p.inUseBytes.Load() }
 
-// RingBytes returns the part of Held that is in rings.
+// RingBytes returns the total size of the slabs that are in rings. It is included in InUseBytes.
 func (p *SlabPool) RingBytes() int64 { return p.ringBytes.Load() }
 
 // Metrics calls emit with the exported name and the value of each memory metric.
@@ -304,8 +305,9 @@ func (p *SlabPool) put(s *slab) {
 	s.buf = nil
 }
 
-// copyFrameSuffix returns a new frame with the records of f from the offset from onward. It is used when
-// a subscription starts in the middle of f. The caller owns the new frame's only reference.
+// copyFrameSuffix returns a new frame with the records of f that are at or after the given offset.
+// It is used when a subscription starts in the middle of f. The caller owns the new frame's only
+// reference.
 func (p *SlabPool) copyFrameSuffix(f *Frame, from record.Offset) *Frame {
 	skip := from - f.BaseOffset
 	if skip == 0 || skip >= record.Offset(f.RecordCount) {
@@ -323,8 +325,8 @@ func (p *SlabPool) copyFrameSuffix(f *Frame, from record.Offset) *Frame {
 	return c
 }
 
-// frameSize returns the most bytes that a frame with recordBytes of records and the given publisher
-// needs in a slab.
+// frameSize returns the maximum slab space for a frame with recordBytes of records and the given
+// publisher name.
 func frameSize(recordBytes int, publisher string) int {
 	size := wire.EventsHeadBytes + recordBytes
 	if publisher != "" {

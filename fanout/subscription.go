@@ -88,9 +88,10 @@ type Subscription struct {
 	QueueBytes int
 	// Policy is the stream's policy for slow subscribers.
 	Policy Policy
-	// EndOnDrop ends the subscription as Lagged, after its queued frames, when Policy would
-	// otherwise drop a record. It suits clients that can resubscribe and read the record from the
-	// log. Records that retention has removed do not end the subscription.
+	// EndOnDrop makes a full queue end the subscription instead of dropping records. The queued
+	// frames are still delivered, and the end reason is Lagged. It suits clients that can
+	// resubscribe and read the missed records from the log. Records that retention has removed do
+	// not end the subscription.
 	EndOnDrop bool
 	// OneBatchPerFrame prevents batches that are read from an archive from being merged into one frame,
 	// so that Frame.AppendMicros and Frame.Publisher are correct for every record.
@@ -100,42 +101,46 @@ type Subscription struct {
 	topic        *Topic        // nil when not registered
 	indexInTopic int           // index in topic.subs
 	startOffset  record.Offset // start offset, set by Subscribe
-	// Totals that were pushed into the queue, and totals that the loop removed again.
+	// pushedBytes and pushedRecords count all frames that were added to the queue. unsentBytes and
+	// unsentRecords count the frames that the loop removed again before the writer took them.
 	pushedBytes, pushedRecords uint64
 	unsentBytes, unsentRecords uint64
 	started                    bool
 	blocksAppends              bool // the subscription is blocking appends; implies that it is not Live
 	wasLive                    bool // it was live before and then lagged
-	blockTimedOut              bool // MaxBlockDuration expired; no blocking until a frame fits or it is live again
-	blockTimer                 core.Timer
-	onBlockTimeout             func(*core.Loop)
-	archiveReadInFlight        bool                              // an archive read is in flight
-	onArchiveRead              func(*core.Loop, []*Frame, error) // the callback for archive reads; allocated once
-	failure                    error                             // written before ended becomes Failed
+	// MaxBlockDuration has expired; s does not block again until it catches up
+	blockTimedOut       bool
+	blockTimer          core.Timer
+	onBlockTimeout      func(*core.Loop)
+	archiveReadInFlight bool                              // an archive read is in flight
+	onArchiveRead       func(*core.Loop, []*Frame, error) // the callback for archive reads; allocated once
+	failure             error                             // written before endReason becomes Failed
 
-	// Written by the loop, read from anywhere.
-	// Invariant, in records: next - from = taken + dropped + discarded + queued.
+	// The loop writes the following fields, and any goroutine may read them. Invariant, in records:
+	// nextOffset - startOffset = taken + dropped + discarded + queued.
 	nextOffset             atomic.Uint64 // next offset to offer
 	droppedRecords         atomic.Uint64
 	discardedAtUnsubscribe atomic.Uint64
 	state                  atomic.Uint32
 	endReason              atomic.Uint32 // EndReason; set after the last push
-	// wantsRefill is set when the loop has paused because the queue is full. The writer requests a
-	// refill once q.head reaches refillAtQueueHead and takenBytes reaches refillAtTakenBytes.
+	// wantsRefill is set when the loop has paused reading the log because the queue is full. The
+	// writer requests a refill once queue.head reaches refillAtQueueHead and takenBytes reaches
+	// refillAtTakenBytes.
 	wantsRefill        atomic.Bool
 	refillAtQueueHead  atomic.Uint64
 	refillAtTakenBytes atomic.Uint64
-	wakeSignal         chan struct{}    // wakeTreeChildren the writer; capacity 1; see wakeTreeRoots
+	wakeSignal         chan struct{}    // wakes the writer; capacity 1; see wakeTreeRoots
 	wakeTreeChildren   [2]*Subscription // the writers that this writer wakes in turn
 
 	queue frameQueue
 
-	// Written by the writer and read from anywhere. These fields share a cache line with q.head,
-	// which the writer also updates, so that the loop has only one cache miss.
+	// The writer writes the following fields, and any goroutine may read them. They share a cache
+	// line with queue.head, which the writer also updates, so that the loop has only one cache
+	// miss.
 	takenRecords   atomic.Uint64 // records
 	takenBytes     atomic.Uint64
 	takenEndOffset atomic.Uint64 // offset after the last record taken
-	writerParked   atomic.Bool   // the writer is waiting for a token
+	writerParked   atomic.Bool   // the writer is waiting on wakeSignal
 	_              [28]byte
 }
 
@@ -165,14 +170,15 @@ func (s *Subscription) open(from record.Offset) {
 // Stats is a snapshot of a subscription. The fields are read separately, so they are exactly
 // consistent only while the subscription is idle.
 type Stats struct {
-	State                  State
-	QueuedFrames           int           // frames queued
-	StartOffset            record.Offset // start offset
-	Next                   record.Offset // next offset to offer
-	Position               record.Offset // offset after the last record that the writer took; initially From
-	TakenRecords           uint64        // records that the writer took
-	DroppedRecords         uint64        // records lost because the subscriber lagged
-	DiscardedAtUnsubscribe uint64        // records that were still queued at Unsubscribe
+	State        State
+	QueuedFrames int           // frames queued
+	StartOffset  record.Offset // start offset
+	Next         record.Offset // next offset to offer
+	// offset after the last record that the writer took; initially StartOffset
+	Position               record.Offset
+	TakenRecords           uint64 // records that the writer took
+	DroppedRecords         uint64 // records lost because the subscriber lagged
+	DiscardedAtUnsubscribe uint64 // records that were still queued at Unsubscribe
 }
 
 // Stats returns a snapshot of s. It may be called from any goroutine after Topic.Subscribe has
@@ -190,7 +196,7 @@ func (s *Subscription) Stats() Stats {
 func (s *Subscription) QueuedBytes() int { return s.queuedBytes() }
 
 // TakeFrames moves queued frames to dst, oldest first, until the queue is empty or the frames total at
-// least maxBytes. The caller must release each frame. Take never blocks, and only the writer may
+// least maxBytes. The caller must release each frame. It never blocks, and only the writer may
 // call it.
 func (s *Subscription) TakeFrames(dst []*Frame, maxBytes int) []*Frame {
 	var size int
@@ -214,16 +220,17 @@ func (s *Subscription) TakeFrames(dst []*Frame, maxBytes int) []*Frame {
 	return dst
 }
 
-// NeedsRefill reports whether the loop paused because the queue was full and half of the queue is
-// now free. It returns true once per pause, and the writer must then arrange for Topic.Refill to
-// run on the loop. Call it after each Take and before Wait.
+// NeedsRefill reports whether the loop should resume reading the log for s. That is the case when
+// the loop paused on a full queue and half of the queue is now free. It returns true once per
+// pause, and the writer must then arrange for Topic.Refill to run on the loop. Call it after each
+// TakeFrames and before Wait.
 func (s *Subscription) NeedsRefill() bool {
 	return s.wantsRefill.Load() && s.queue.head.Load() >= s.refillAtQueueHead.Load() && s.takenBytes.Load() >= s.refillAtTakenBytes.Load() &&
 		s.wantsRefill.CompareAndSwap(true, false)
 }
 
-// Finished returns the reason why the subscription ended. The boolean is true once it has ended and its
-// queue is empty.
+// Finished returns the reason why the subscription ended. The boolean is true once the subscription
+// has ended and its queue is empty.
 func (s *Subscription) Finished() (EndReason, bool) {
 	// Load the reason first: nothing is pushed after it is set.
 	reason := EndReason(s.endReason.Load())
@@ -267,7 +274,8 @@ func (s *Subscription) push(f *Frame) {
 	s.queue.push(f)
 }
 
-// skipTo advances the cursor to the offset to, and counts and returns the skipped records as dropped.
+// skipTo advances the cursor to the given offset. It counts the skipped records as dropped and
+// returns their number.
 func (s *Subscription) skipTo(to record.Offset) (records uint64) {
 	records = uint64(to - s.loadNextOffset())
 	s.droppedRecords.Add(records)
@@ -275,9 +283,9 @@ func (s *Subscription) skipTo(to record.Offset) (records uint64) {
 	return records
 }
 
-// pauseRefill records that a frame of size bytes does not fit, so that the writer requests a refill
-// later. It returns true if the writer has already freed enough space; the caller must then
-// continue immediately.
+// pauseRefill stops reading the log for s because a frame of size bytes does not fit in its queue.
+// The writer requests a refill after it has freed space. pauseRefill returns true if the writer has
+// already done so; the caller must then continue reading immediately.
 func (s *Subscription) pauseRefill(size int) bool { return s.pauseRefillWithLimit(size, s.QueueBytes) }
 
 // pauseRefillWithLimit is like pauseRefill, but with the given limit on queued bytes.

@@ -15,9 +15,9 @@ type Log interface {
 	// Bounds returns the oldest retained offset and the high watermark. Readers see the offsets in
 	// [start, end).
 	Bounds() (start, end record.Offset)
-	// ReadFrames appends to dst consecutive frames, starting with the frame that contains the
-	// offset from. It appends at most maxFrames frames and about maxBytes bytes, but at least one
-	// frame if start <= from < end. The caller owns one reference to each frame.
+	// ReadFrames appends consecutive frames to dst, starting with the frame that contains the given
+	// offset. It appends at most maxFrames frames and about maxBytes bytes, but at least one frame
+	// if the offset is within Bounds. The caller owns one reference to each frame.
 	ReadFrames(dst []*Frame, from record.Offset, maxFrames, maxBytes int) []*Frame
 }
 
@@ -29,11 +29,11 @@ type Archive interface {
 	// "latest" starts. It may exceed the end that Bounds returns, which advances by whole frames.
 	// Offsets between the two are valid start offsets.
 	Committed() record.Offset
-	// ReadArchive is an asynchronous ReadFrames. It calls done on the loop exactly once, unless the
-	// loop closes first. done receives one reference to each frame and must not retain the slice.
-	// The first frame may start after from if records are missing. If from is no longer retained,
-	// err is a *CursorError; any other error ends the subscription. If wholeBatches is set, each
-	// frame holds a single batch.
+	// ReadArchive is an asynchronous ReadFrames that reads from disk. It calls done on the loop
+	// exactly once, unless the loop closes first. done receives one reference to each frame and
+	// must not retain the slice. If records are missing, the first frame may start after the
+	// requested offset. If that offset is no longer retained, err is a *CursorError; any other
+	// error ends the subscription. If wholeBatches is set, each frame holds a single batch.
 	ReadArchive(
 		l *core.Loop, from record.Offset, wholeBatches bool, maxFrames, maxBytes int,
 		done func(l *core.Loop, frames []*Frame, err error),
@@ -88,13 +88,13 @@ type Topic struct {
 	unsubscribedTotals RecordTotals // totals of the subscriptions that have been removed
 }
 
-// RecordTotals counts the records of all past and present subscriptions of a topic. Invariant: Offered =
-// Taken + Dropped + Discarded + Queued.
+// RecordTotals counts the records of all past and present subscriptions of a topic. Invariant:
+// Offered = TakenByWriters + Dropped + DiscardedAtUnsubscribe + Queued.
 type RecordTotals struct {
 	Offered, TakenByWriters, Dropped, DiscardedAtUnsubscribe, Queued uint64
 }
 
-// Init prepares a zero Topic for use. gate may be nil if no subscription uses the policy Block.
+// Init prepares a zero Topic for use. listener may be nil if no subscription uses the policy Block.
 func (t *Topic) Init(local *CoreState, log Log, listener BackpressureListener) {
 	t.coreState, t.log, t.backpressureListener = local, log, listener
 	t.archive, _ = log.(Archive)
@@ -167,9 +167,9 @@ func (t *Topic) Refill(l *core.Loop, s *Subscription) {
 	t.refill(l, s)
 }
 
-// refill queues frames from the log while the queue has space. When s reaches the high watermark,
-// it becomes live, and the next offered frame contains its next offset. If an archive read is in
-// flight, the read's callback continues instead.
+// refill reads frames from the log into the queue of s while the queue has space. When s reaches
+// the high watermark, it switches to live delivery. If an archive read is in flight, refill does
+// nothing, and the read's callback continues the work.
 func (t *Topic) refill(l *core.Loop, s *Subscription) {
 	if s.archiveReadInFlight || s.hasEnded() {
 		return
@@ -274,8 +274,8 @@ func (t *Topic) endLagged(l *core.Loop, s *Subscription) {
 	t.endSubscription(l, s, Lagged)
 }
 
-// endSubscription ends s after its queued frames. It remains registered, and counts as not live, until
-// Unsubscribe.
+// endSubscription ends s; the writer still receives the frames that are already queued. The
+// subscription stays registered, and counts as not live, until Unsubscribe.
 func (t *Topic) endSubscription(l *core.Loop, s *Subscription, reason EndReason) {
 	t.stopBlocking(l, s)
 	s.blockTimedOut = true
@@ -302,8 +302,8 @@ func (t *Topic) pushFrames(s *Subscription, frames []*Frame) (size int) {
 	return size
 }
 
-// sliceFrameFrom returns a frame with the records of f from the offset next onward. It consumes the
-// reference to f and returns a reference to the result.
+// sliceFrameFrom returns a frame with the records of f that are at or after the given offset. It
+// consumes the reference to f and returns a reference to the result.
 func (t *Topic) sliceFrameFrom(f *Frame, next record.Offset) *Frame {
 	if f.BaseOffset == next {
 		return f
@@ -353,8 +353,9 @@ func (t *Topic) wakeWriter(s *Subscription) {
 	t.coreState.wakeups.wake()
 }
 
-// offer offers f to every live subscription. If collectWriters is set, it also adds parked writers
-// to the wake list, which saves a second iteration.
+// offer queues f for every live subscription, subject to each subscription's policy. If
+// collectWriters is set, it also adds parked writers to the wake list, which saves a second
+// iteration over the subscriptions.
 func (t *Topic) offer(l *core.Loop, f *Frame, collectWriters bool) {
 	live := int32(len(t.subs) - t.notLiveCount)
 	if live == 0 {
@@ -512,8 +513,9 @@ func (t *Topic) onBlockTimeout(l *core.Loop, s *Subscription) {
 	s.blockTimedOut = true
 }
 
-// lowestPinnedOffset returns the lowest offset that a subscription with the policy Block prevents
-// the ring from evicting, or the largest offset if there is none.
+// lowestPinnedOffset returns the lowest offset that a lagging subscription with the policy Block
+// still has to read. The ring must not evict it. If there is no such subscription, the result is
+// the largest possible offset.
 func (t *Topic) lowestPinnedOffset() record.Offset {
 	lowest := record.Offset(math.MaxUint64)
 	if t.notLiveCount == 0 {
@@ -569,7 +571,7 @@ func (t *Topic) Unsubscribe(l *core.Loop, s *Subscription) {
 }
 
 // Close ends every subscription as Deleted after its queued frames. The topic stops blocking
-// appends without notifying the gate.
+// appends without notifying its BackpressureListener.
 func (t *Topic) Close(l *core.Loop) { t.EndAll(l, Deleted) }
 
 // EndAll ends every subscription after its queued frames. New subscriptions are accepted afterwards

@@ -2,21 +2,21 @@ package fanout
 
 import "context"
 
-// wakeTreeRoots is the number of writers that the loop wakes directly. Each woken writer wakes two more
-// writers, forming a tree. With 500 subscribers the loop pays for 8 wake-ups, and the last writer
-// is seven steps away.
+// wakeTreeRoots is the number of writer goroutines that the loop wakes directly. Each woken writer
+// wakes two more writers, forming a tree. With 500 subscribers the loop pays for 8 wake-ups, and
+// the last writer is seven steps away.
 //
 // The protocol is as follows:
 //
-//  1. The writer sets parked and checks its queue again. If the queue is empty, it waits for a
-//     token.
-//  2. The loop pushes a frame and then clears parked. If the flag was set, the loop has claimed the
-//     writer, and the loop or another writer will send it a token.
-//  3. A writer that stops waiting for another reason clears parked. If the flag was already clear,
-//     it has been claimed and must still receive the token.
-//  4. A writer that receives a token wakes its two children.
+//  1. The writer sets writerParked and checks its queue again. If the queue is empty, it waits on
+//     wakeSignal.
+//  2. The loop pushes a frame and then clears writerParked. If the flag was set, the loop has
+//     claimed the wake-up, and the loop or another writer will send the signal.
+//  3. A writer that stops waiting for another reason clears writerParked. If the flag was already
+//     clear, its wake-up has been claimed and it must still receive the signal.
+//  4. A writer that receives the signal wakes its two children.
 //
-// Each park is claimed at most once, and its token is received before the next park, so the token
+// Each wait is claimed at most once, and its signal is received before the next wait, so the
 // channel never overflows.
 const wakeTreeRoots = 8
 
@@ -42,8 +42,8 @@ func (s *Subscription) Wait(ctx context.Context) error {
 	return nil
 }
 
-// unpark ends a wait that received no token. If the writer was claimed concurrently, it consumes
-// the token.
+// unpark ends a wait of the writer that was not ended by wakeSignal. If the loop has concurrently
+// decided to wake the writer, unpark waits for that signal and consumes it.
 func (s *Subscription) unpark() {
 	if !s.writerParked.Swap(false) {
 		<-s.wakeSignal
@@ -61,7 +61,7 @@ func (s *Subscription) wakeChildren() {
 	}
 }
 
-// signalWriter wakes a writer that has been claimed.
+// signalWriter wakes the parked writer of s. claimWakeup must have returned true for it.
 func (s *Subscription) signalWriter() {
 	select {
 	case s.wakeSignal <- struct{}{}:
@@ -70,8 +70,8 @@ func (s *Subscription) signalWriter() {
 	}
 }
 
-// claimWakeup reports whether the writer was parked. If so, the caller is responsible for waking
-// it.
+// claimWakeup clears writerParked and reports whether it was set. If so, the caller is responsible
+// for waking the writer.
 func (s *Subscription) claimWakeup() bool { return s.writerParked.Load() && s.writerParked.Swap(false) }
 
 // A wakeList collects the writers to wake after frames have been pushed. It belongs to the loop and

@@ -148,7 +148,8 @@ func (a *arena) defragCandidate() (found uint32, ok bool) {
 	return found, ok
 }
 
-// decodeMetadata decodes an entry. due is the expiry second from the entry's slot.
+// decodeMetadata decodes the metadata of an arena entry. expiresSeconds is the whole-second part of
+// the expiry, which is stored in the entry's hash table slot.
 func decodeMetadata(entry []byte, expiresSeconds uint32) entryMetadata {
 	first, second, third := littleEndian.Uint64(entry[2:]), littleEndian.Uint64(entry[10:]), littleEndian.Uint64(entry[18:])
 	s := entryMetadata{offset: record.Offset(first >> 8), version: record.Offset(second >> 10), flags: uint8(first)}
@@ -163,7 +164,8 @@ func decodeMetadata(entry []byte, expiresSeconds uint32) entryMetadata {
 	return s
 }
 
-// encode encodes s into an entry and returns the expiry second, which belongs in the slot.
+// encode writes s to an arena entry. It returns the whole-second part of the expiry, which the
+// caller must store in the entry's hash table slot.
 func (s *entryMetadata) encode(entry []byte) (expiresSeconds uint32) {
 	third := uint64(s.valueBytes) | uint64(s.valueRef)<<32
 	if s.flags&flagCounter != 0 {

@@ -35,8 +35,8 @@ type Change struct {
 	HasVersion bool
 	// FromCompaction means that compaction wrote an existing value again. Readers observe no change.
 	FromCompaction bool
-	// PossiblyStale means that a later change to the key may have been lost (see Store.MarkPartitionStale). It is
-	// set only together with Rewritten.
+	// PossiblyStale means that a later change to the key may have been lost (see
+	// Store.MarkPartitionStale). It is set only together with FromCompaction.
 	PossiblyStale bool
 }
 

@@ -5,15 +5,15 @@ import (
 	"math/bits"
 )
 
-// A hashIndex is an extendible hash index over the arena. The leading bits of a key's tag (its
-// hash) select a table, and a full table splits without affecting other tables. A put therefore
+// A hashIndex finds the arena entry of a key by extendible hashing. The leading bits of the key's
+// hash select a table, and a full table splits without affecting other tables. A put therefore
 // copies at most one 6 KiB table, and occasionally the list of tables, which has 8 bytes per 300
 // keys.
 type hashIndex struct {
 	arena
 	hashSeeds   [2]uint64
-	globalDepth uint8    // number of leading tag bits that index tables
-	tables      []*table // each table appears 1<<(depth-table.localDepth) times
+	globalDepth uint8    // number of leading hash bits that index tables
+	tables      []*table // each table appears 1<<(globalDepth-localDepth) times
 	slotCount   int64    // total number of slots
 
 	prefetchSink byte // keeps the compiler from removing the loads in prefetch
@@ -23,7 +23,7 @@ type hashIndex struct {
 type table struct {
 	slots          []slot
 	keyCount       int
-	localDepth     uint8  // number of leading tag bits that all keys in the table share
+	localDepth     uint8  // number of leading hash bits that all keys in the table share
 	earliestExpiry uint32 // lower bound on the keys' expiry, in Unix seconds
 }
 
@@ -56,7 +56,7 @@ func newTable(depth uint8, keys int) *table {
 	return &table{slots: make([]slot, size), localDepth: depth, earliestExpiry: neverExpires}
 }
 
-// probeStart returns the index at which probing for a tag starts.
+// probeStart returns the index at which probing for a hash starts.
 func (t *table) probeStart(keyHash uint32) int {
 	return int(uint64(keyHash<<t.localDepth) * uint64(len(t.slots)) >> 32)
 }
@@ -98,8 +98,8 @@ func expandSeed(seed uint64) (seeds [2]uint64) {
 	return seeds
 }
 
-// hash returns the tag of a key. Counters and values with the same key have different tags. A
-// client that does not know the seed cannot construct collisions.
+// hash returns the 32-bit hash of a key. A counter and a value with the same key have different
+// hashes. A client that does not know the seed cannot construct collisions.
 func (d *hashIndex) hash(counter bool, key []byte) uint32 {
 	mix := func(a, b uint64) uint64 {
 		hi, lo := bits.Mul64(a^d.hashSeeds[1], b)
@@ -120,7 +120,7 @@ func (d *hashIndex) hash(counter bool, key []byte) uint32 {
 
 func (d *hashIndex) tableFor(keyHash uint32) *table { return d.tables[keyHash>>(32-d.globalDepth)] }
 
-// find returns the table and the slot index of a key. The table is nil if the directory is empty.
+// find returns the table and the slot index of a key. The table is nil if the index is empty.
 func (d *hashIndex) find(keyHash uint32, counter bool, key []byte) (t *table, i int, found bool) {
 	if len(d.tables) == 0 {
 		return nil, 0, false
@@ -161,7 +161,7 @@ func (d *hashIndex) insert(keyHash uint32, key []byte) (t *table, i int) {
 	return t, t.put(slot{keyHash: keyHash, arenaRef: d.add(key)})
 }
 
-// grow enlarges or splits t, which is the full table for tag.
+// grow enlarges or splits t, which is the full table for hash.
 func (d *hashIndex) grow(t *table, keyHash uint32) {
 	if len(t.slots) < tableSizes[len(tableSizes)-1] {
 		d.resize(t)
@@ -235,9 +235,9 @@ func (d *hashIndex) prefetch(t *table) {
 	}
 }
 
-// tablesFrom iterates over the tables in tag order, starting with the table that contains the tag
-// cursor. It yields each table once, with the first tag of the following table, which is 1<<32
-// after the last table.
+// tablesFrom iterates over the tables in hash order, starting with the table that covers the hash
+// value cursor. With each table it yields the cursor of the following table, or 1<<32 for the last
+// table.
 func (d *hashIndex) tablesFrom(cursor uint64) func(yield func(next uint64, t *table) bool) {
 	return func(yield func(uint64, *table) bool) {
 		for cursor < 1<<32 && len(d.tables) > 0 {
@@ -252,7 +252,7 @@ func (d *hashIndex) tablesFrom(cursor uint64) func(yield func(next uint64, t *ta
 	}
 }
 
-// memoryBytes returns the allocated bytes of the directory and its arena.
+// memoryBytes returns the allocated bytes of the index and its arena.
 func (d *hashIndex) memoryBytes() int64 {
 	return d.arena.allocatedBytes + d.slotCount*slotBytes + 8*int64(len(d.tables))
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // Partitions is the number of partitions in a store's snapshot. Each partition covers one range of
-// tags. The number is part of the on-disk format.
+// hashes. The number is part of the on-disk format.
 const Partitions = 120
 
 const snapshotVersion = 1
@@ -71,7 +71,7 @@ func (s *Store) AppendPartition(dst []byte, number int) []byte {
 	return dst
 }
 
-// firstHashOfPartition returns the lowest tag of a partition.
+// firstHashOfPartition returns the lowest hash of a partition.
 func firstHashOfPartition(number int) uint64 {
 	return (uint64(number)<<32 + Partitions - 1) / Partitions
 }

@@ -14,8 +14,8 @@ type Store struct {
 	// by compaction. The change and its slices are valid only during the call, which must not
 	// modify the store.
 	OnCommitted func(*Change)
-	// OnEvicted is called when a value of a volatile store is evicted from memory, which makes the
-	// value expire.
+	// OnEvicted is called when a memory-only store loses a value to eviction. The value then counts
+	// as expired.
 	OnEvicted func()
 
 	hashIndex
@@ -24,7 +24,7 @@ type Store struct {
 	memoryOnly        bool   // values are not on disk, so an evicted value expires
 
 	committedOffset  record.Offset
-	undoLog          []undoRecord // pending[firstUncommitted:] are the uncommitted changes, oldest first
+	undoLog          []undoRecord // undoLog[firstUncommitted:] covers the uncommitted changes, oldest first
 	firstUncommitted int
 
 	counts Counts
@@ -50,8 +50,8 @@ type Counts struct {
 }
 
 // New returns an empty store. seed must be random and must stay the same for the life of the
-// changelog. The stores of one core share values. A volatile store has no changelog on disk, so it
-// loses the values that are evicted from memory.
+// changelog. values is the value cache that all stores of the core share. A memory-only store has
+// no changelog on disk, so it loses the values that are evicted from that cache.
 func New(seed uint64, values *ValueCache, memoryOnly bool) *Store {
 	s := &Store{hashIndex: hashIndex{hashSeeds: expandSeed(seed)}, values: values, memoryOnly: memoryOnly}
 	values.register(s)
@@ -79,8 +79,8 @@ func (s *Store) KeyMemoryBytes() int64 {
 // undoRecordBytes is the approximate size of an undo.
 const undoRecordBytes = 128
 
-// MaxKeyMemoryBytes (14 GiB) is the largest Memory that a store supports. It follows from the
-// 32-bit arena references.
+// MaxKeyMemoryBytes (14 GiB) is the most memory that a store's keys and metadata can use. The limit
+// follows from the 32-bit arena references.
 const MaxKeyMemoryBytes = blockBytes << 16 * 7 / 8
 
 // Apply applies the encoded change at the given changelog offset and records how to undo it. A
@@ -201,7 +201,7 @@ func (s *Store) Commit(upTo record.Offset) {
 	}
 }
 
-// changeOf reconstructs the change that an undo belongs to.
+// changeOf reconstructs the uncommitted change for which u was recorded.
 func (s *Store) changeOf(u *undoRecord) *Change {
 	c := &Change{
 		Offset: u.offset, Op: Put, Key: keyOf(s.entryAt(u.arenaRef)),
@@ -218,7 +218,7 @@ func (s *Store) changeOf(u *undoRecord) *Change {
 	return c
 }
 
-// Rollback undoes the uncommitted changes at and above the changelog offset from, newest first.
+// Rollback undoes the uncommitted changes at or after the given changelog offset, newest first.
 func (s *Store) Rollback(from record.Offset) {
 	for n := len(s.undoLog); n > s.firstUncommitted && s.undoLog[n-1].offset >= from; n-- {
 		u := &s.undoLog[n-1]
@@ -256,8 +256,8 @@ type Entry struct {
 // IsCommitted reports whether the change at the given offset is committed.
 func (s *Store) IsCommitted(offset record.Offset) bool { return offset < s.committedOffset }
 
-// Lookup returns the counter or the value entry of a key. now is the current time in Unix
-// milliseconds.
+// Lookup returns the entry of a key: its counter if counter is true, and otherwise its value. now
+// is the current time in Unix milliseconds.
 func (s *Store) Lookup(counter bool, key []byte, now int64) Entry {
 	keyHash := s.hash(counter, key)
 	t, i, found := s.find(keyHash, counter, key)
@@ -333,7 +333,7 @@ func (s *Store) evict(keyHash, valueRef uint32, value []byte, read bool) {
 }
 
 // RewriteIfLive is called by compaction for a change that it is about to trim. If c still holds the key's
-// current value, Rewrite returns a change that writes the value again. Otherwise live is false.
+// current value, it returns a change that writes the value again. Otherwise live is false.
 func (s *Store) RewriteIfLive(c *Change) (rewrite Change, live bool) {
 	if c.Op != Put {
 		return Change{}, false
@@ -352,10 +352,11 @@ func (s *Store) RewriteIfLive(c *Change) (rewrite Change, live bool) {
 	}, true
 }
 
-// AppendExpiredKeys appends to dst, encoded as records, the keys of values that have expired at now (Unix
-// milliseconds). It stops after the table in which it reaches limit keys. cursor is 0 for the first
-// call, and next is the cursor for the following call, or 1<<32 at the end. earliest is a lower
-// bound, in Unix seconds, on the next expiry in the tables that were examined.
+// AppendExpiredKeys scans for values that have expired at now (Unix milliseconds) and appends their
+// keys to dst, each with a length prefix. The scan pauses at the end of a hash table once it has
+// found limit keys. Pass 0 as the first cursor and next as each following cursor; next is 1<<32
+// when the scan is complete. earliest is a lower bound, in Unix seconds, on the next expiry in the
+// scanned tables.
 func (s *Store) AppendExpiredKeys(dst []byte, cursor uint64, now int64, limit int) (keys []byte, next uint64, earliest int64) {
 	next, earliest = 1<<32, neverExpires
 	for after, t := range s.tablesFrom(cursor) {

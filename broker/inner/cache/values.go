@@ -7,7 +7,7 @@ package cache
 //
 // Each value is stored in this layout and padded to a multiple of 4 bytes:
 //
-//	u32 store number, u32 tag of the key, u32 length, u32 1 if it has been read, value
+//	u32 store number, u32 hash of the key, u32 length, u32 1 if it has been read, value
 type ValueCache struct {
 	budgetBytes      int64
 	allocatedBytes   int64
@@ -147,7 +147,8 @@ func (v *ValueCache) evictToBudget(newest uint32) {
 	}
 }
 
-// fitsInCurrentBlock reports whether n more bytes fit into the first 1/divisor of the block that is being filled.
+// fitsInCurrentBlock reports whether the block that is being filled would be at most 1/divisor full
+// after n more bytes were added.
 func (v *ValueCache) fitsInCurrentBlock(n, divisor int) bool {
 	if len(v.blocks) == 0 || n > largeValueBytes {
 		return false

@@ -40,10 +40,10 @@ const (
 	opRedrive            op = 6  // makes a dead letter available for delivery again
 	opDiscardDeadLetter  op = 7  // deletes a dead letter
 	opSeek               op = 8  // drops all records in flight and sets the next offset
-	opMarkLost           op = 9  // gives up records that the shard no longer has
+	opMarkLost           op = 9  // settles records that the shard no longer has, as lost
 	opDelete             op = 10 // deletes the group
 	opConfig             op = 11 // replaces the group's configuration
-	opClaimWithMode      op = 12 // like opClaim, with a Mode
+	opClaimWithMode      op = 12 // like opClaim, with a LeaseMode
 )
 
 // appendUvarints appends each number to dst as an unsigned varint.
@@ -60,9 +60,9 @@ func (g *Group) appendChange(dst []byte, o op, numbers ...uint64) []byte {
 	return appendUvarints(append(dst, g.Name...), numbers...)
 }
 
-// AppendClaim appends to dst a change that leases the runs to a member until due, in Unix
-// microseconds. The same change also extends an existing lease. runs must not be empty. delivery is
-// a unique ID for this delivery.
+// AppendClaim appends to dst a change that leases the given record ranges to a member until
+// deadlineMicros, a Unix time. The same change also extends an existing lease. runs must not be
+// empty. delivery is a unique ID for this delivery.
 func (g *Group) AppendClaim(dst []byte, runs []RecordRange, member uint32, deadlineMicros int64, delivery uint64) []byte {
 	return g.AppendLease(dst, runs, Claim{MemberID: member, DeadlineMicros: deadlineMicros, DeliveryID: delivery})
 }
@@ -82,8 +82,8 @@ func (g *Group) AppendLease(dst []byte, runs []RecordRange, c Claim) []byte {
 	return dst
 }
 
-// AppendRelease appends a change that ends the lease on r and sets its attempt count to r.Attempts.
-// The records become available at due, or immediately if due is 0.
+// AppendRelease appends a change that ends the lease on the records of r and sets their attempt
+// count to r.Attempts. The records become available at deadlineMicros, or immediately if it is 0.
 func (g *Group) AppendRelease(dst []byte, r RecordRange, deadlineMicros int64) []byte {
 	return g.appendChange(dst, opRelease, uint64(r.From), uint64(r.To-r.From),
 		uint64(r.Attempts), uint64(r.ChangelogCopyOffset), r.DeliveryID, uint64(deadlineMicros))
@@ -105,7 +105,7 @@ func (g *Group) AppendSettle(dst []byte, from, to record.Offset) []byte {
 // 0.
 func (g *Group) AppendRedrive(dst []byte, o record.Offset) []byte {
 	copyOffset := g.deadLetters.get(o).changelogCopyOffset
-	// A record at or above Next will be delivered from the stream anyway, so it needs no entry.
+	// A record at or above NextOffset will be delivered from the stream anyway, so it needs no entry.
 	if o >= g.NextOffset {
 		copyOffset = 0
 	}
@@ -123,8 +123,9 @@ func (g *Group) AppendSeek(dst []byte, next record.Offset) []byte {
 	return g.appendChange(dst, opSeek, uint64(next))
 }
 
-// CountLost returns how many unsettled records the group would lose if the offsets in [from, to)
-// were removed. Records that have a copy in the changelog count only if includeCopied is set.
+// CountLost returns how many unsettled records the group would lose if the shard deleted the
+// offsets [from, to). A redriven dead letter has its own copy in the changelog, so it counts only
+// if includeCopied is set.
 func (g *Group) CountLost(from, to record.Offset, includeCopied bool) (lost uint64) {
 	if from <= g.NextOffset {
 		lost = recordsBetween(g.NextOffset, to)
@@ -138,7 +139,8 @@ func (g *Group) CountLost(from, to record.Offset, includeCopied bool) (lost uint
 	return lost
 }
 
-// AppendMarkLost appends a change that gives up the records that CountLost counts.
+// AppendMarkLost appends a change that makes the group skip its unsettled records in [from, to) and
+// count them as lost. See CountLost for includeCopied.
 func (g *Group) AppendMarkLost(dst []byte, from, to record.Offset, includeCopied bool) []byte {
 	next, copies := g.NextOffset, uint64(0)
 	if includeCopied {
@@ -205,12 +207,12 @@ const (
 	ReasonTooLarge    Reason = 3 // the record exceeds the consumer's size limit
 )
 
-// minDeadLetterBytes is the smallest size that a dead letter is charged, which covers its
-// bookkeeping.
+// minDeadLetterBytes is the minimum size with which a dead letter counts against its group's size
+// limit. It covers the bookkeeping of small dead letters.
 const minDeadLetterBytes = 4 << 10
 
-// DeadLetterQuotaBytes returns how many bytes a dead letter with the given payload size counts against the
-// limit.
+// DeadLetterQuotaBytes returns the size with which a dead letter counts against its group's size
+// limit, given the size of its payload.
 func DeadLetterQuotaBytes(payload int) uint32 { return uint32(max(payload, minDeadLetterBytes)) }
 
 // AppendDeadLetter appends a change that makes d a dead letter.
@@ -242,8 +244,8 @@ func (g *Group) appendDeadRecord(dst []byte, o op, d *DeadRecord) []byte {
 // errMalformed reports a change or checkpoint that cannot be decoded.
 var errMalformed = errors.New("malformed consumer group data")
 
-// ParseDeadRecord decodes a change that AppendDeadLetter or AppendRelocateDeadLetter encoded. The key and the
-// payload of the result alias change.
+// ParseDeadRecord decodes a change that AppendDeadLetter or AppendRelocateDeadLetter encoded. The
+// key and the payload of the result point into the input slice.
 func ParseDeadRecord(change []byte) (group string, d *DeadRecord, err error) {
 	r := reader{rest: change}
 	o := op(r.byte())
@@ -363,7 +365,7 @@ func CheckChange(change []byte) error {
 	return nil
 }
 
-// checkLeaseMode rejects a stored Mode that has unknown bits.
+// checkLeaseMode rejects a stored LeaseMode that has unknown bits.
 func checkLeaseMode(mode uint64) error {
 	if mode&^uint64(LeaseUnstarted|LeaseDefaultBackoff) != 0 {
 		return fmt.Errorf("%w: lease mode %#x", ErrUnknownFormat, mode)
@@ -408,7 +410,7 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) {
 			e.attempts, e.changelogCopyOffset = uint16(r.uvarint()), r.offset()
 			for e.offset = from; e.offset < from+n; e.offset++ {
 				if e.offset >= g.NextOffset {
-					g.inFlight.put(e) // undoing the update of Next also removes this entry
+					g.inFlight.put(e) // undoing the update of NextOffset also removes this entry
 				} else {
 					s.putEntry(changeOffset, g, undoInFlight, e)
 				}
@@ -489,7 +491,8 @@ func (s *State) putEntry(changeOffset record.Offset, g *Group, kind undoKind, e 
 	s.undoLog = append(s.undoLog, undoRecord{changeOffset: changeOffset, group: g, kind: kind, entry: l.put(e)})
 }
 
-// setCounters sets a group's Next, Lost and Skipped, and records the previous values for undo.
+// setCounters sets a group's NextOffset, LostRecords and LostBeforeNext, and records the previous
+// values for undo.
 func (s *State) setCounters(changeOffset record.Offset, g *Group, next record.Offset, lost, skipped uint64) {
 	s.undoLog = append(s.undoLog, undoRecord{changeOffset: changeOffset, group: g, kind: undoCounters, entry: g.packCounters()})
 	g.NextOffset, g.LostRecords, g.LostBeforeNext = next, lost, skipped

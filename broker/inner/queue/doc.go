@@ -34,7 +34,7 @@
 //
 // # Invariants
 //
-//  1. Every record in flight is below Next and unsettled. Settled records use no memory.
+//  1. Every record in flight is below NextOffset and unsettled. Settled records use no memory.
 //  2. A change stores resulting values, such as the attempt count and the deadline, instead of
 //     increments. Replaying a suffix of the changelog onto any later state is therefore idempotent.
 //  3. Apply keeps an undo record for each change until Commit. A checkpoint contains only committed

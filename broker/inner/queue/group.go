@@ -14,9 +14,9 @@ type Config struct {
 	// each delivery is committed before the consumer receives it.
 	MaxInFlight uint32 `json:"max_in_flight"`
 	// RetryDelays lists how long a record waits after its first, second and later failed attempts.
-	// The last delay applies to all further attempts. An attempt fails when the consumer sends a nack
-	// without a delay, when the lease expires, or when the consumer closes. If the list is empty,
-	// leases with the mode Backoff use defaultBackoff, and other records do not wait.
+	// The last delay applies to all further attempts. An attempt fails when the consumer sends a
+	// nack without a delay, when the lease expires, or when the consumer closes. If the list is
+	// empty, leases with LeaseDefaultBackoff use defaultBackoff, and other records do not wait.
 	RetryDelays []time.Duration `json:"retry_delays_ns"`
 }
 
@@ -26,8 +26,9 @@ var defaultBackoff = []time.Duration{
 	time.Second, 2 * time.Second, 4 * time.Second, 8 * time.Second, 16 * time.Second, 32 * time.Second, time.Minute,
 }
 
-// RetryDelay returns the delay after a failed attempt, counted from 1. It is 0 after the last attempt, because the
-// record then becomes a dead letter.
+// RetryDelay returns how long a record waits for redelivery after the given attempt has failed.
+// Attempts are numbered from 1. The delay is 0 after the last attempt, because the record then
+// becomes a dead letter.
 func (g *Group) RetryDelay(attempt uint16, mode LeaseMode) time.Duration {
 	delays := g.Config.RetryDelays
 	if len(delays) == 0 && mode&LeaseDefaultBackoff != 0 {
@@ -44,25 +45,26 @@ type Group struct {
 	Name       string
 	Partition  int           // the checkpoint partition that stores the group
 	NextOffset record.Offset // the lowest offset that has never been delivered
-	// LostRecords counts records that were removed, for example by retention, before the group settled
-	// them. Skipped counts the lost records that directly precede Next.
+	// LostRecords counts records that were removed, for example by retention, before the group
+	// settled them. LostBeforeNext counts the lost records that directly precede NextOffset.
 	LostRecords, LostBeforeNext uint64
 	Config                      *Config // never nil; replaced instead of modified
 
 	state            *State
 	lastChangeOffset record.Offset // changelog offset of the last change
-	inFlight         entryList     // delivered but unsettled records, all below Next
+	inFlight         entryList     // delivered but unsettled records, all below NextOffset
 	deadLetters      entryList     // dead letters
 }
 
-// MaxInFlight returns the number of delivered but unsettled records, and how many of these are waiting
+// InFlight returns the number of delivered but unsettled records, and how many of these are waiting
 // for redelivery or for dead-lettering.
 func (g *Group) InFlight() (all, waiting int) {
 	n := &g.inFlight.countsByState
 	return g.inFlight.len(), n[stateReady] + n[stateReadySolo] + n[stateAttemptsExhausted]
 }
 
-// DeadLetterTotals returns the number of dead letters and the bytes that they are charged.
+// DeadLetterTotals returns the number of the group's dead letters and the bytes that they count
+// against its size limit.
 func (g *Group) DeadLetterTotals() (letters int, bytes int64) {
 	return g.deadLetters.len(), g.deadLetters.deadLetterBytes
 }
@@ -101,7 +103,7 @@ func (s *State) CommittedPosition(name string) (o record.Offset, ok bool) {
 // A Claim describes a record that has been delivered and is not settled.
 type Claim struct {
 	Attempts            uint16
-	Leased              bool          // a consumer holds a lease until Due
+	Leased              bool          // a consumer holds a lease until DeadlineMicros
 	DeadlineMicros      int64         // end of the lease or retry delay, in Unix microseconds
 	ChangelogCopyOffset record.Offset // changelog offset of the record's copy, or 0
 	MemberID            uint32        // the lease holder, or 0 for an anonymous consumer
@@ -120,7 +122,7 @@ func (g *Group) Claim(o record.Offset) (c Claim, ok bool) {
 type DeadLetter struct {
 	Offset              record.Offset `json:"offset"`
 	ChangelogCopyOffset record.Offset `json:"copy_offset"` // changelog offset of the record's copy
-	Bytes               uint32        `json:"bytes"`       // size that is charged against the limit
+	Bytes               uint32        `json:"bytes"`       // size that counts against the group's dead-letter limit
 }
 
 // DeadLetters returns the group's dead letters in offset order.
@@ -166,7 +168,7 @@ func (g *Group) ExpireLeases(now int64) int64 {
 	return l.nextDeadline
 }
 
-// hasDeadline reports whether e changes its state at e.due.
+// hasDeadline reports whether e has a lease or retry delay that ends at e.deadlineMicros.
 func (e *entry) hasDeadline() bool { return e.state == stateLeased || e.state == stateRetryDelay }
 
 // expireEntry ends the lease or the retry delay of e, which is due. A retry delay starts at the lease's deadline, not at
@@ -187,8 +189,9 @@ func (g *Group) expireEntry(e *entry, now int64) {
 	}
 }
 
-// AvailableCount returns how many records polls could receive now. The arguments correspond to the
-// fields End, MaxInFlight and Busy of Poll.
+// AvailableCount returns how many records polls could receive now. end is the offset after the
+// shard's last readable record, and maxInFlight is the group's in-flight limit. If busy is true,
+// records that must be delivered alone are not counted.
 func (g *Group) AvailableCount(end record.Offset, maxInFlight int, busy bool) int {
 	n := g.inFlight.countsByState[stateReady]
 	if !busy {
@@ -220,7 +223,8 @@ type RecordRange struct {
 	From     record.Offset `json:"from"`
 	To       record.Offset `json:"to"`
 	Attempts uint16        `json:"attempts"`
-	// ChangelogCopyOffset is the changelog offset of a redriven record's copy, or 0. Such a run has one record.
+	// ChangelogCopyOffset is 0 unless the range is a single redriven dead letter. It is then the
+	// changelog offset at which the record's copy is stored.
 	ChangelogCopyOffset record.Offset `json:"copy_offset"`
 	// LostBefore is the number of lost records that directly precede From.
 	LostBefore uint64 `json:"skipped"`
@@ -234,14 +238,16 @@ type Poll struct {
 	EndOffset         record.Offset // offset after the shard's last readable record
 	MaxInFlight       int           // limit on the group's records in flight
 	ReclaimMemberID   uint32        // a member whose existing leases are delivered first, or 0
-	HoldsOtherRecords bool          // the consumer holds other records and cannot take an isolated record
+	HoldsOtherRecords bool          // the consumer cannot take a record that must be delivered alone
 }
 
-// SoloDeliveryCount returns the number of available records that must be delivered in isolation.
+// SoloDeliveryCount returns the number of available records that are on their last attempt. Such a
+// record is delivered alone, because it may crash its consumer.
 func (g *Group) SoloDeliveryCount() int { return g.inFlight.countsByState[stateReadySolo] }
 
-// LeasedBy appends to dst the runs that a member has leased, up to max records. unstarted selects
-// either the unstarted or the started leases.
+// LeasedBy appends to dst the record ranges that a member has leased, up to max records. If
+// unstarted is true, it selects only prefetched records that the application has not received;
+// otherwise it selects only the other records.
 func (g *Group) LeasedBy(dst []RecordRange, member uint32, unstarted bool, max int) []RecordRange {
 	if g.inFlight.countsByState[stateLeased] == 0 {
 		return dst
@@ -265,10 +271,10 @@ func (g *Group) LeasedBy(dst []RecordRange, member uint32, unstarted bool, max i
 	return dst
 }
 
-// SelectRecords appends to dst the records that a poll should receive, without changing their state. It
-// selects the leases of p.Reclaim first, then records that await redelivery, and then new records,
-// each in offset order. The last attempt of a record that has failed before is delivered in
-// isolation, because the record may crash its consumer.
+// SelectRecords appends to dst the records that a poll should receive, without changing their
+// state. It selects the existing leases of p.ReclaimMemberID first, then records that await
+// redelivery, and then new records, each in offset order. The last attempt of a record that has
+// failed before is delivered alone, because the record may crash its consumer.
 func (g *Group) SelectRecords(dst []RecordRange, p Poll) []RecordRange {
 	firstRun := len(dst)
 	add := func(e entry) (more bool) {
@@ -323,9 +329,9 @@ type State struct {
 	groups             map[string]*Group
 	sharedGroupCount   *atomic.Int64 // see SetGroupCounter; may be nil
 	lastUsedGroup      *Group        // caches the last lookup; may be nil
-	undoLog            []undoRecord  // undos[firstUncommitted:] belong to uncommitted changes, in order
+	undoLog            []undoRecord  // undoLog[firstUncommitted:] covers the uncommitted changes, in order
 	firstUncommitted   int
-	oldestNeededOffset record.Offset // caches the result of OldestCopy; 0 if it must be recomputed
+	oldestNeededOffset record.Offset // caches the result of OldestNeededOffset; 0 if it must be recomputed
 }
 
 // An undoRecord records one value that a change replaced, so that the change can be rolled back.
@@ -355,8 +361,9 @@ func New(maxAttempts uint16) *State {
 	return &State{MaxAttempts: maxAttempts, groups: make(map[string]*Group)}
 }
 
-// SetGroupCounter moves the number of groups from the previous counter to total, and keeps total up to date
-// afterwards. Several states may share a counter. With nil, the groups are no longer counted.
+// SetGroupCounter makes s include its number of groups in total and keep it up to date. The groups
+// are subtracted from the previous counter, if any. Several states may share a counter. With nil,
+// the groups are no longer counted.
 func (s *State) SetGroupCounter(total *atomic.Int64) {
 	s.adjustGroupCount(-len(s.groups))
 	s.sharedGroupCount = total
@@ -412,7 +419,8 @@ func (s *State) stateAfterLease(attempts uint16) entryState {
 	return stateReady
 }
 
-// packCounters packs Next, Lost and Skipped into an entry, so that an undo needs no additional fields.
+// packCounters stores NextOffset, LostRecords and LostBeforeNext in an entry, so that an undoRecord
+// needs no additional fields for them.
 func (g *Group) packCounters() entry {
 	return entry{offset: g.NextOffset, deadlineMicros: int64(g.LostRecords), changelogCopyOffset: record.Offset(g.LostBeforeNext)}
 }
@@ -421,7 +429,7 @@ func (g *Group) restoreCounters(e entry) {
 	g.NextOffset, g.LostRecords, g.LostBeforeNext = e.offset, uint64(e.deadlineMicros), uint64(e.changelogCopyOffset)
 }
 
-// revert restores the replaced value in g, which is u.group or a clone of it.
+// revert restores in g the value that the change replaced. g is u.group or a clone of it.
 func (u *undoRecord) revert(g *Group) {
 	switch u.kind {
 	case undoInFlight:
@@ -460,7 +468,7 @@ func (s *State) Commit(upTo record.Offset) {
 	}
 }
 
-// Rollback undoes the uncommitted changes at and above the changelog offset from.
+// Rollback undoes the uncommitted changes at or after the given changelog offset.
 func (s *State) Rollback(from record.Offset) {
 	s.lastUsedGroup = nil
 	for n := len(s.undoLog) - 1; n >= s.firstUncommitted && s.undoLog[n].changeOffset >= from; n-- {
@@ -497,9 +505,9 @@ func (s *State) committedView(g *Group) *Group {
 	return &clone
 }
 
-// OldestNeededOffset returns the lowest changelog offset that holds a record copy which may still be
-// needed. The changelog must not be trimmed beyond it. It returns the largest possible offset if
-// there is no such copy.
+// OldestNeededOffset returns the changelog offset of the oldest dead-letter copy that a group may
+// still read. The changelog must not be trimmed beyond it. The result is the largest possible
+// offset if there is no such copy.
 func (s *State) OldestNeededOffset() record.Offset {
 	if s.oldestNeededOffset != 0 {
 		return s.oldestNeededOffset

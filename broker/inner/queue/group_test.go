@@ -379,7 +379,7 @@ func TestStateMatchesModel(t *testing.T) {
 	}
 }
 
-// checkBounds checks OldestCopy and CommittedPosition against the current model and against every
+// checkBounds checks OldestNeededOffset and CommittedPosition against the current model and against every
 // state to which a rollback could return.
 func (s *scenario) checkBounds(committed record.Offset) {
 	s.t.Helper()

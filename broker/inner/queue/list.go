@@ -12,10 +12,10 @@ type entry struct {
 	deliveryID          uint64        // ID of the latest delivery; 0 after a redrive
 	deadlineMicros      int64         // end of the lease or retry delay in Unix microseconds, or 0
 	changelogCopyOffset record.Offset // changelog offset of the record's copy, or 0
-	member              uint32        // the lease holder, or for a dead letter its charged bytes
+	member              uint32        // the lease holder; for a dead letter, its DeadLetterQuotaBytes
 	attempts            uint16        // number of deliveries so far
 	state               entryState
-	mode                LeaseMode // mode of the lease, in the state leased
+	mode                LeaseMode // mode of the lease, if the state is stateLeased
 }
 
 // A LeaseMode is a set of flags that control the effect of a lease's expiry. The values are stored on
@@ -23,8 +23,9 @@ type entry struct {
 type LeaseMode uint8
 
 const (
-	// LeaseUnstarted marks a record that was prefetched and that no program is known to have received. If the lease
-	// expires, the record is available at once and the delivery does not count as an attempt.
+	// LeaseUnstarted marks a record that the client has prefetched but is not known to have passed
+	// to the application. If the lease expires, the record is available at once and the delivery
+	// does not count as an attempt.
 	LeaseUnstarted LeaseMode = 1
 	// LeaseDefaultBackoff applies the default backoff to the record if its group has no retry delays.
 	LeaseDefaultBackoff LeaseMode = 2
@@ -53,11 +54,12 @@ type entryList struct {
 	countsByState   [numStates]int
 	firstReadyIndex int   // no entry before this index is ready or isolated
 	nextDeadline    int64 // lower bound on the entries' deadlines, or 0 if there are none
-	deadLetterBytes int64 // charged bytes of the dead letters
+	deadLetterBytes int64 // total DeadLetterQuotaBytes of the dead letters
 }
 
 const (
-	// tombstoneSlack is the number of tombstones that never cause a compaction.
+	// tombstoneSlack is the number by which tombstones may outnumber live entries before the list
+	// is compacted.
 	tombstoneSlack = 64
 	// spareCapacity is the unused capacity, in entries, that a list keeps after a compaction.
 	spareCapacity = 1024
@@ -89,7 +91,7 @@ func (l *entryList) find(o record.Offset) (index int, ok bool) {
 	return from, l.entries[from].offset == o
 }
 
-// get returns the entry for o, or an entry in the state removed if none exists.
+// get returns the entry for o, or an entry with stateRemoved if none exists.
 func (l *entryList) get(o record.Offset) entry {
 	if i, ok := l.find(o); ok {
 		return l.entries[i]
@@ -97,7 +99,7 @@ func (l *entryList) get(o record.Offset) entry {
 	return entry{offset: o}
 }
 
-// put stores e and returns the previous entry for its offset. Storing an entry in the state removed
+// put stores e and returns the previous entry for its offset. Storing an entry with stateRemoved
 // deletes it.
 func (l *entryList) put(e entry) (previous entry) {
 	i, ok := l.find(e.offset)
@@ -153,8 +155,8 @@ func (l *entryList) compact() {
 	}
 }
 
-// nextInState returns the first entry at or after the index from whose state is a or b, and its index. If
-// there is none, it returns an entry in the state removed.
+// nextInState returns the first entry whose state is a or b, and its index, searching from the
+// given index. If there is none, it returns an entry with stateRemoved.
 func (l *entryList) nextInState(a, b entryState, from int) (e entry, index int) {
 	for i := from; i < len(l.entries); i++ {
 		if state := l.entries[i].state; state == a || state == b {

@@ -24,9 +24,10 @@ func (a *Append) KeyExpansionBytes() int64 {
 	return int64(a.RecordCount) * int64(len(a.Key)+record.AttributesBytes("", true, nil))
 }
 
-// recordsToStore returns the records of a in the form that the shard stores, and whether they have
-// attributes. Published clients send one key per batch. It becomes an attribute of each record, so
-// that it reaches every reader. The result is valid until the next call.
+// recordsToStore returns the batch's records in the form that the shard stores, and whether they
+// have attributes. The Python and Rust clients send one key per batch. That key is copied into each
+// record as an attribute, so that every reader receives it. The result is valid until the next
+// call.
 func (h *Host) recordsToStore(a *Append) (records []byte, attributed bool) {
 	growth := int(a.KeyExpansionBytes())
 	if growth == 0 {
@@ -59,14 +60,14 @@ type AppendCompleter interface {
 type Append struct {
 	Shard       *Shard // the target shard; lets the caller route the request to the owning core
 	Records     []byte // RecordCount validated records of (u32 length, payload); the shard copies them
-	RecordCount uint32 // number of records; 0 appends nothing and returns the end offset in Base
+	RecordCount uint32 // number of records; 0 appends nothing and returns the end offset in BaseOffset
 	// HasAttributes reports whether each record starts with validated attributes. See record.SplitAttributes.
 	HasAttributes bool
 	// Idempotent makes the shard append the batch at most once per ProducerID and Sequence.
 	Idempotent           bool
 	ProducerID, Sequence uint64
-	// Key is the routing key of the batch, or nil. It has at most MaxKeyBytes. Unless the batch is
-	// Attributed, the shard stores the key with each record, and KeyExpansionBytes must not exceed
+	// Key is the routing key of the batch, or nil. It has at most MaxKeyBytes. Unless HasAttributes
+	// is set, the shard stores the key with each record, and KeyExpansionBytes must not exceed
 	// MaxKeyExpansionBytes.
 	Key []byte
 	// Publisher is the name of the publishing principal, or empty. It has at most
@@ -83,18 +84,20 @@ type Append struct {
 
 	// Response fields.
 	Outcome Outcome
-	// first offset; set with Appended, Duplicate, SequenceReused and OffsetMismatch
+	// BaseOffset is the offset of the batch's first record. It is set with the outcomes Appended,
+	// Duplicate, SequenceReused and OffsetMismatch.
 	BaseOffset       record.Offset
 	ExpectedSequence uint64 // the producer's next sequence number; set with SequenceGap
 
 	waitingShard *Shard  // the shard that is delaying the response
 	next         *Append // link in an appendQueue
-	// the outcome to report once the state that it depends on is committed
+	// deferredOutcome is the outcome to report once the state that it depends on is committed.
 	deferredOutcome Outcome
 }
 
-// endOffset returns the offset up to which the shard must be committed before a can complete: the
-// end of its records or, after an offset mismatch, the offset that the response reports.
+// endOffset returns the offset up to which the shard must be committed before the append can
+// complete. That is the end of its records or, after an offset mismatch, the offset that the
+// response reports.
 func (a *Append) endOffset() record.Offset {
 	if a.deferredOutcome == OffsetMismatch {
 		return a.BaseOffset

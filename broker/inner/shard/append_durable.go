@@ -20,13 +20,13 @@ type shardLog struct {
 	id   uint64 // the shard's ID in the lane; see walShardID
 
 	startOffset   record.Offset // oldest retained offset
-	durableOffset record.Offset // end of the records that the lane has completed
+	durableOffset record.Offset // end of the records that the lane has reported as durable
 	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
 
 	archiveReads []*archiveRead // reads in flight; at most one per subscription
 
 	failed            bool   // a write failed; no further record becomes durable before a restart
-	blockedByBusyLane bool   // the shard is in lane.blocked
+	blockedByBusyLane bool   // the shard is in lane.blockedShards
 	hasCompletions    bool   // the shard is in lane.completedShards
 	hasTokenIndex     bool   // tokenIndex is valid
 	tokenIndex        uint32 // index in lane.shardsByTokenIndex
@@ -45,8 +45,8 @@ func (log *shardLog) markBlocked(l *core.Loop, s *Shard) {
 	s.host.scheduleRetry(l)
 }
 
-// appendDurable appends a to the lane and the ring, or completes it with a rejection. If the lane
-// is busy, it changes nothing and returns false.
+// appendDurable writes a batch to the lane and the ring, or completes the request with a rejection.
+// If the lane is busy, it changes nothing and returns false.
 func (s *Shard) appendDurable(l *core.Loop, a *Append) (done bool) {
 	log := s.log
 	ln := log.lane
@@ -244,8 +244,8 @@ func (log *shardLog) close(l *core.Loop, s *Shard) {
 	s.host.scheduleCommit(l)
 }
 
-// scheduleCommit forces another loop pass, in which Host.Poll commits batches that were appended
-// outside a shard's regular work.
+// scheduleCommit wakes the loop for another pass, so that Host.Poll commits batches that were
+// appended outside Host.Poll, for example by a timer.
 func (h *Host) scheduleCommit(l *core.Loop) { l.WakeOffCore() }
 
 // advanceStartOffset advances the oldest retained offset to start, but not beyond the delivered offset. If it

@@ -6,10 +6,10 @@ import (
 	"felix/core"
 )
 
-// This file enforces the deadlines of held appends. A shard holds appends in Shard.blockedAppends while a
-// slow subscriber or a busy lane applies backpressure.
+// This file enforces the deadlines of blocked appends. An append waits in Shard.blockedAppends
+// while a slow subscriber or a busy lane applies backpressure.
 
-// trackDeadline arranges for a, which s holds, to be rejected at its deadline.
+// trackDeadline arranges for a blocked append of s to be rejected when its deadline passes.
 func (h *Host) trackDeadline(l *core.Loop, s *Shard, a *Append) {
 	if a.Deadline == 0 {
 		return
@@ -23,12 +23,12 @@ func (h *Host) trackDeadline(l *core.Loop, s *Shard, a *Append) {
 	}
 }
 
-// deadlineCheckInterval is the minimum time between two deadline checks. Each check visits all held
+// deadlineCheckInterval is the minimum time between two deadline checks. Each check visits all blocked
 // appends.
 const deadlineCheckInterval = 10 * time.Millisecond
 
-// expireBlockedAppends rejects the held appends of all shards whose deadline has passed, and rearms the
-// timer.
+// expireBlockedAppends rejects the blocked appends whose deadline has passed, in all shards, and
+// rearms the timer.
 func (h *Host) expireBlockedAppends(l *core.Loop) {
 	shards := h.shardsWithDeadlines
 	h.shardsWithDeadlines = nil
@@ -52,7 +52,7 @@ func (h *Host) expireBlockedAppends(l *core.Loop) {
 	}
 }
 
-// expireBlockedAppends rejects, in order, the held appends whose deadline has passed. It returns the earliest
+// expireBlockedAppends rejects, in order, the blocked appends whose deadline has passed. It returns the earliest
 // remaining deadline, or 0 if there is none.
 func (s *Shard) expireBlockedAppends(l *core.Loop) (earliest time.Duration) {
 	var expired appendQueue
@@ -70,7 +70,7 @@ func (s *Shard) expireBlockedAppends(l *core.Loop) (earliest time.Duration) {
 		s.blockedAppends.push(a)
 	}
 	for expired.length > 0 {
-		// the callback may append again, after the held appends
+		// the callback may append again, after the blocked appends
 		expired.pop().finish(l, Overloaded)
 	}
 	return earliest

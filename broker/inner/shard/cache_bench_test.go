@@ -70,7 +70,7 @@ func BenchmarkCache(b *testing.B) {
 // and read 4 KiB values, either without compaction or with compaction as soon as half of the log is
 // garbage. The p99 latencies, including the round trip to the loop, are 0.2 and 0.9 ms for a get,
 // and 3.6 and 7.8 ms for a put (2-vCPU EPYC, 2026-12-17). In production the log may grow by another
-// compactSlackBytes, so compaction copies less.
+// compactionThresholdBytes, so compaction copies less.
 func BenchmarkCompaction(b *testing.B) {
 	for _, compacts := range []bool{false, true} {
 		b.Run(fmt.Sprintf("compacts=%v", compacts), func(b *testing.B) {

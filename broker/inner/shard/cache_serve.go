@@ -143,8 +143,9 @@ func (r *cacheCall) Serve(l *core.Loop, o Outcome) {
 	c.changelog.waitForCommit(l, wait, r)
 }
 
-// respondOutOfSequence completes an idempotent write that does not have its producer's next
-// sequence number. A duplicate gets the saved result w, and any other write is rejected with o.
+// respondOutOfSequence completes an idempotent write whose sequence number is not the next expected
+// number. If o is Duplicate, the response is the saved result w. Otherwise the write is rejected
+// with o.
 func (r *cacheCall) respondOutOfSequence(l *core.Loop, w *writeResult, expected uint64, o Outcome) {
 	if o != Duplicate {
 		r.ExpectedSequence = expected
@@ -179,8 +180,8 @@ func (r *cacheCall) returnsValue() bool {
 	return r.Op == GetValue || r.Op == DeleteValue && r.Condition == Always && !r.Idempotent
 }
 
-// fetchValue copies the value of e to Result if it is in memory. Otherwise it pins the value in the
-// log, and OnCommitted starts the disk read.
+// fetchValue copies the value of e to Result if it is in memory. Otherwise it protects the value
+// from being trimmed from the log, and OnCommitted later starts the disk read.
 func (r *cacheCall) fetchValue(e *cache.Entry) {
 	if value, ok := r.store.Value(e); ok {
 		r.Result = append(r.Result, value...)

@@ -19,13 +19,14 @@ const (
 	// keyExpiryBatch is the approximate number of expired keys that one loop pass deletes.
 	keyExpiryBatch = 1024
 
-	// compactionThresholdBytes is the threshold for compaction. A log is compacted while its size exceeds
-	// twice its live data by this much.
+	// compactionThresholdBytes determines when compaction runs: while the log is larger than twice
+	// its live data plus this many bytes.
 	compactionThresholdBytes = 16 << 20
-	// compactReadBytes and compactReadKeys limit one read of compaction.
+	// compactReadBytes and compactReadKeys limit how much of the log one compaction step reads.
 	compactReadBytes = 128 << 10
 	compactReadKeys  = 512
-	// compactionCheckIntervalBytes is the amount of changes written between two checks of the log's size.
+	// compactionCheckIntervalBytes is the number of bytes written between two checks of whether the
+	// log needs compaction.
 	compactionCheckIntervalBytes = 1 << 20
 )
 
@@ -48,7 +49,8 @@ type cacheStore struct {
 
 	compactionThresholdBytes int64         // the constant of the same name; tests lower it
 	oldestLiveOffset         record.Offset // no live value is stored below this offset
-	// becomes oldestLiveOffset once the copies made by compaction are committed
+	// compactedUpTo is the end of the range that compaction has copied. It becomes oldestLiveOffset
+	// once the copies are committed.
 	compactedUpTo          record.Offset
 	compacting             bool         // a compaction read is in flight, or its copies are uncommitted
 	bytesSinceCompactCheck int          // see compactionCheckIntervalBytes
@@ -224,8 +226,8 @@ func (c *cacheStore) expireKeys(l *core.Loop) {
 	c.expiryCursor, c.nextExpirySeconds = 0, math.MaxInt64
 }
 
-// OldestNeededOffset implements stateMachine. It covers live values and the values that requests and watches
-// have pinned.
+// OldestNeededOffset implements stateMachine. It returns the offset of the oldest value that is
+// live or that a request or watch has yet to read.
 func (c *cacheStore) OldestNeededOffset() record.Offset {
 	if cl := c.changelog; c.Counts().Values == 0 && cl.committedOffset == cl.appendedOffset {
 		c.oldestLiveOffset = cl.committedOffset

@@ -22,9 +22,9 @@ const (
 	// initialValuesReadTimeout is how long a starting watch may keep its unread initial values from being
 	// trimmed.
 	initialValuesReadTimeout = time.Minute
-	// maxInitialValueCopyBytes limits the initial values that one watch copies from memory. All watches of
-	// a core may copy at most an eighth of the event frame budget. Further values are read from the
-	// log; for an in-memory cache, the watch fails with ErrTooManyKeys.
+	// maxInitialValueCopyBytes limits the initial values that one watch copies from memory. All
+	// watches of a core together may copy at most an eighth of the event frame budget. Further
+	// values are read from the log; for an in-memory cache, the watch fails with ErrTooManyKeys.
 	maxInitialValueCopyBytes = 16 << 20
 	// maxPendingEvents limits the events buffered in a loop pass, counted once per receiving watch.
 	// At the limit they are delivered early.
@@ -34,8 +34,9 @@ const (
 	// watchWriteBytes is the approximate size of one write of initial events. It is small so that
 	// the client can process one chunk while the next is encoded.
 	watchWriteBytes = 32 << 10
-	// maxConcurrentWatchReads limits the watches of a core that read the log at a time. Each read can bring a
-	// value of many megabytes, which is only accounted for once it is written. Further watches wait.
+	// maxConcurrentWatchReads limits how many watches of a core read the log at a time; further
+	// watches wait. The limit is small because one read can return a value of many megabytes, and
+	// that memory is not accounted for until it is written to the client.
 	maxConcurrentWatchReads = 2
 
 	// A scan for initial values serves up to maxWatchesPerScan prefix watches. Every
@@ -55,12 +56,13 @@ var (
 
 // A Watch subscribes to the changes of one key of a cache shard, or of all keys with a prefix. Live
 // changes arrive through a subscription queue. Initial events, which are the current values or the
-// changes since From, bypass the queue: the goroutine that drains the queue reads them first.
+// changes since FromVersion, bypass the queue: the goroutine that drains the queue reads them
+// first.
 //
-//	Shard.Watch                 changes from Resume on are sent to Queue
-//	OnWatching                  the initial events are determined and committed
-//	Watch.WriteInitialEventsOffCore  returns the initial events
-//	Queue                       delivers live changes; ends with Lagged on overflow
+//	Shard.Watch                      changes from FirstLiveOffset on are sent to Queue
+//	OnWatching                       the initial events are determined and committed
+//	Watch.WriteInitialEventsOffCore  writes the initial events
+//	Queue                            delivers live changes; ends with Lagged on overflow
 //
 // The caller sets the fields Queue to Done, and must not access the Watch again until OnWatching is
 // called.
@@ -70,7 +72,7 @@ type Watch struct {
 	IsPrefix          bool          // Key is a prefix
 	SendCurrentValues bool          // start with the current values
 	Encoder           EventEncoder  // encodes the events for the client's protocol; required
-	HasFromVersion    bool          // start with the changes since From
+	HasFromVersion    bool          // start with the changes since FromVersion
 	FromVersion       record.Offset // a version; 0 stands for the first change of the cache
 	Done              interface {
 		// OnWatching reports whether the watch has started. It is called once, on the shard's loop,
@@ -78,11 +80,11 @@ type Watch struct {
 		OnWatching(l *core.Loop, err error)
 	}
 
-	// VersionBase is the difference between a version and its offset in the log. Resume, the offsets of
+	// VersionBase is added to a log offset to form a version. FirstLiveOffset, the offsets of
 	// Queue and the offsets in errors of WriteInitialEventsOffCore are log offsets.
 	VersionBase       record.Offset
 	FirstLiveOffset   record.Offset // offset of the first change that is sent to Queue
-	HistoryTrimmed    bool          // changes since From were trimmed, so the current values are sent instead
+	HistoryTrimmed    bool          // the requested changes were trimmed; current values are sent instead
 	InitialValueCount uint64        // number of current values among the initial events
 
 	set       *watchSet
@@ -95,7 +97,8 @@ type Watch struct {
 	copiedBytes          int             // capacity of copiedValues
 	valueOffsets         []record.Offset // log offsets of the values that were not copied
 	requiredCommitOffset record.Offset   // the log must be committed up to here before the watch starts
-	// lowest unread offset in valueOffsets; MaxUint64 if there is none
+	// oldestNeededOffset is the lowest unread offset in valueOffsets, or MaxUint64 if there is
+	// none.
 	oldestNeededOffset     atomic.Uint64
 	trimProtectionDeadline time.Duration // loop time after which trimming ignores oldestNeededOffset
 	err                    error         // why the watch cannot start
@@ -133,7 +136,7 @@ type watchSet struct {
 // until Unwatch. It runs on the shard's loop.
 //
 // The errors are fanout.ErrDeleted, fanout.ErrTooManySubscriptions, ErrNotLeader, ErrLogFailed,
-// ErrPossiblyStale, ErrTooManyKeys, and a *fanout.CursorError if From is in the future.
+// ErrPossiblyStale, ErrTooManyKeys, and a *fanout.CursorError if FromVersion is in the future.
 func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	l.AssertOwner()
 	if err := s.unavailableErr(); err != nil {
@@ -173,7 +176,7 @@ func (s *Shard) Watch(l *core.Loop, w *Watch) {
 	}
 	s.cacheStore.OnCommitted = ws.onCommitted
 	w.FromVersion = cmp.Or(w.FromVersion, w.VersionBase)
-	w.HistoryTrimmed = w.HasFromVersion && w.FromVersion < w.VersionBase+start // also if From is of an earlier incarnation
+	w.HistoryTrimmed = w.HasFromVersion && w.FromVersion < w.VersionBase+start // also if FromVersion is of an earlier incarnation
 	w.FromVersion -= min(w.FromVersion, w.VersionBase)
 	if !w.SendCurrentValues && !w.HistoryTrimmed {
 		w.finishStart(l, nil)
@@ -238,8 +241,8 @@ func (w *Watch) releaseInitialValues() {
 	w.copiedValues, w.copiedBytes, w.valueOffsets = nil, 0, nil
 }
 
-// accountInitialValueBytes adds bytes, which may be negative, to the memory charged for copied initial
-// values.
+// accountInitialValueBytes counts memory for the initial values that watches have copied against
+// the memory budget. A negative value releases memory.
 func (h *Host) accountInitialValueBytes(bytes int) {
 	h.watchInitialValueBytes.Add(int64(bytes))
 	h.fanoutState.SlabPool().ChargeExternalBytes(int64(bytes))
@@ -327,8 +330,9 @@ func (w *Watch) copyValue(c *cache.Change) {
 	w.copiedValues[last] = b
 }
 
-// oldestNeededOffset returns the lowest offset that a starting watch has yet to read, or MaxUint64 if
-// there is none. The log must not be trimmed past it. A pin expires after initialValuesReadTimeout.
+// oldestNeededOffset returns the lowest offset that a starting watch has yet to read, or MaxUint64
+// if there is none. The log must not be trimmed past it. A watch is ignored after
+// initialValuesReadTimeout.
 func (ws *watchSet) oldestNeededOffset(now time.Duration) record.Offset {
 	least := uint64(math.MaxUint64)
 	for w := range ws.readingInitialValues {
@@ -443,7 +447,7 @@ func (ws *watchSet) close(l *core.Loop, reason fanout.EndReason) {
 // an event loop.
 //
 // It returns the first error of write, a *wal.CorruptionError, or a read error. If compaction has
-// trimmed changes since From, it returns a *fanout.CursorError; all changes below the error's
+// trimmed changes since FromVersion, it returns a *fanout.CursorError; all changes below the error's
 // Requested offset have been written.
 func (w *Watch) WriteInitialEventsOffCore(write func(events []byte) error) error {
 	var events []byte
@@ -526,8 +530,8 @@ func (w *Watch) initialChanges(yield func(*cache.Change, error) bool) {
 	}
 }
 
-// readValues reads the change at the first of the sorted offsets. If the following offsets are
-// close together, it reads a whole page of consecutive changes instead.
+// readValues reads the change at the first of the given sorted offsets. If the following offsets
+// are close together, it reads a whole page of consecutive changes instead.
 func (w *Watch) readValues(at []record.Offset) (page []Record, err error) {
 	const near = 64
 	semaphore := w.set.shard.host.watchReadSemaphore

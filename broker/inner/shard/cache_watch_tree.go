@@ -33,7 +33,7 @@ func hasPrefix(key []byte, prefix string) bool {
 	return len(key) >= len(prefix) && string(key[:len(prefix)]) == prefix
 }
 
-// child returns the index of the child whose label starts with the byte first. If there is no such
+// child returns the index of the child whose label starts with the given byte. If there is no such
 // child, ok is false and i is the insertion point.
 func (n *watchNode) child(first byte) (i int, ok bool) {
 	return slices.BinarySearchFunc(n.children, first, func(c *watchNode, first byte) int {
@@ -41,7 +41,7 @@ func (n *watchNode) child(first byte) (i int, ok bool) {
 	})
 }
 
-// listFor returns the list of n that holds w: prefixes or keys.
+// listFor returns the list of n in which w belongs: prefixWatches or exactWatches.
 func (n *watchNode) listFor(w *Watch) *[]*Watch {
 	if w.IsPrefix {
 		return &n.prefixWatches

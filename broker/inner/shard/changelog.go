@@ -29,7 +29,7 @@ type stateMachine interface {
 	// Commit marks the changes below upTo as committed. Their undo information can be dropped, and
 	// watches may see them. It is called before the responses that waited for the commit are sent.
 	Commit(upTo record.Offset)
-	// Rollback undoes the changes at and after from, newest first.
+	// Rollback undoes the changes at or after the given offset, newest first.
 	Rollback(from record.Offset)
 	// AppendPartition appends a snapshot of the committed state of a partition to dst. It appends
 	// nothing for an empty partition.
@@ -37,9 +37,9 @@ type stateMachine interface {
 	// RestorePartition loads a snapshot into an empty partition. After an error the partition is still
 	// empty.
 	RestorePartition(partition int, snapshot []byte) error
-	// MarkPartitionStale reports that corruption has destroyed changes of a partition below the given offset. Entries
-	// that have not changed since then are possibly stale, and AppendPartition must preserve that mark.
-	// Lose is called in log order with Apply.
+	// MarkPartitionStale reports that corruption has destroyed changes of a partition below the
+	// given offset. Entries that have not changed since then are possibly stale, and
+	// AppendPartition must save that fact. It is called in log order with Apply.
 	MarkPartitionStale(partition int, below record.Offset)
 	// OldestNeededOffset returns the lowest offset that the state machine may still read from the log,
 	// including after a Rollback. It may underestimate. math.MaxUint64 means that no change is
@@ -56,7 +56,7 @@ const partitionsPerMachine = 120
 type changeKind uint8
 
 const (
-	changeGroup           changeKind = 0 // consumer groups and their dead letters; only in side logs
+	changeGroup           changeKind = 0 // consumer groups and their dead letters; only for streams
 	changeCache           changeKind = 1 // cache values, counters, and state written by commits
 	changeIdempotentWrite changeKind = 2 // results of idempotent writes; uses only partition 0
 	numChangeKinds        changeKind = 3
@@ -77,10 +77,10 @@ type commitWaiter interface {
 // A changelogRequest reads or changes the state machines of a changelog. Requests are served in
 // submission order.
 type changelogRequest interface {
-	// SpaceNeeded returns the maximum bytes that Serve appends, including changeHeaderBytes per
-	// change, or 0 for a read. mayUseReserve allows the request to use the space that is reserved
-	// for a full disk. It is true for deliveries, settlements, deletes and copies, which help to
-	// free space, and false for puts and adds.
+	// SpaceNeeded returns the maximum number of bytes that Serve appends, including
+	// changeHeaderBytes per change, or 0 for a read. mayUseReserve allows the request to use the
+	// emergency reserve when the disk is full. It is true for deliveries, settlements, deletes and
+	// compaction copies, which help to free space, and false for puts and adds.
 	SpaceNeeded() (bytes int, mayUseReserve bool)
 	// Serve is called once, on the loop. If o is Pending, the space is reserved and the request may
 	// append changes. Otherwise o is the reason for the rejection, and Serve must not append:
@@ -89,8 +89,8 @@ type changelogRequest interface {
 }
 
 // A changelog is a log of changes together with the state machines derived from it. A cache shard
-// stores its changelog under the shard's own ID. A durable stream shard gets a changelog, called
-// its side log, in the same lane when it first uses a consumer group or a commit. The changelog of
+// stores its changelog under the shard's own ID. A durable stream shard gets a changelog next to
+// its records, in the same lane, when it first uses a consumer group or a commit. The changelog of
 // an in-memory cache has no lane and commits immediately.
 //
 // A request goes through these steps:
@@ -107,26 +107,28 @@ type changelog struct {
 	shard         *Shard
 	host          *Host
 	lane          *Lane  // nil for an in-memory cache
-	id            uint64 // shard ID in the lane; includes the ChangelogIDBit bit for a side log
+	id            uint64 // shard ID in the lane; includes ChangelogIDBit for a stream
 	stateMachines [numChangeKinds]stateMachine
 	// hashSeed seeds the hash that maps a key to its partition. It is random, hidden from clients, and
 	// constant for the lifetime of the log.
 	hashSeed uint64
 
-	// Invariant, unless failed is set: start <= committed <= committingUpTo <= appended.
+	// Invariant, unless failed is set: startOffset <= committedOffset <= committingUpTo <=
+	// appendedOffset.
 	startOffset     record.Offset // oldest retained change
 	committedOffset record.Offset // the commit offset known to the state machines
-	// end of the last non-lazy batch; its completion commits up to here
+	// committingUpTo is the end of the last batch that was written with a sync. The changelog
+	// commits up to this offset when that batch completes.
 	committingUpTo record.Offset
 	appendedOffset record.Offset // offset of the next change
 
 	buffer          []byte        // appended changes that have not been passed to the lane
 	bufferedChanges uint32        // number of changes in buffer
 	reservedBytes   int64         // space reserved in the lane for buffer
-	needsSync       bool          // buffer contains a change that is not lazy
+	needsSync       bool          // buffer contains a change that requires a sync
 	batchesInFlight int           // batches passed to the lane and not yet completed
-	durableOffset   record.Offset // end of the last completed non-lazy batch
-	completedOffset record.Offset // end of the last completed batch, lazy or not
+	durableOffset   record.Offset // end of the last completed batch that was synced
+	completedOffset record.Offset // end of the last completed batch, synced or not
 
 	waiters         []pendingCommit // sorted by upTo; entries before firstWaiter are done
 	firstWaiter     int
@@ -155,18 +157,20 @@ const (
 	// kept small because reading one change verifies the checksum of its whole batch.
 	changelogBatchBytes = 32 << 10
 	// maxBufferedBytes limits the changes buffered while the lane is busy. Further requests are
-	// held.
+	// blocked.
 	maxBufferedBytes = 4 << 20
-	// maxUnsyncedChanges limits the uncommitted lazy changes, for which the state machines keep undo
-	// information. At the limit, the next batch is synced.
+	// maxUnsyncedChanges limits the changes that were appended without a sync and are therefore
+	// uncommitted. The state machines keep undo information for each of them. At the limit, the
+	// next batch is synced.
 	maxUnsyncedChanges = 4096
 )
 
-// ChangelogIDBit is the bit that turns a shard's ID in a lane into the ID of the shard's side log.
+// ChangelogIDBit is set in a stream shard's ID to form the ID under which the lane stores that
+// shard's changelog.
 const ChangelogIDBit = 1 << 63
 
-// ensureChangelog returns the changelog of a cache shard or the side log of a durable stream shard,
-// creating it on first use.
+// ensureChangelog returns the changelog of a cache shard or a durable stream shard, creating it on
+// first use.
 func (s *Shard) ensureChangelog() *changelog {
 	if s.changelog != nil {
 		return s.changelog
@@ -212,8 +216,8 @@ func (cl *changelog) resetOffsets(start, end record.Offset) {
 	cl.committedOffset, cl.committingUpTo, cl.durableOffset, cl.appendedOffset = end, end, end, end
 }
 
-// submit reserves space for r and serves it. While the lane is busy, r is held after the earlier
-// requests.
+// submit reserves space for r and serves it. While the lane is busy, r waits in a queue behind the
+// earlier requests.
 func (cl *changelog) submit(l *core.Loop, r changelogRequest) {
 	if len(cl.blockedRequests) == 0 {
 		if o, busy := cl.reserveFor(l, r); !busy {
@@ -244,8 +248,7 @@ func (cl *changelog) reserveFor(l *core.Loop, r changelogRequest) (o Outcome, bu
 }
 
 // reserve reserves log space for the given bytes of changes. It returns Pending on success, or the
-// reason for the failure. busy reports that the failure is temporary and the request should be
-// held.
+// reason for the failure. busy reports that the failure is temporary and the request should wait.
 func (cl *changelog) reserve(l *core.Loop, bytes int, mayUseReserve bool) (o Outcome, busy bool) {
 	switch {
 	case cl.closed:
@@ -281,9 +284,9 @@ func (cl *changelog) append(l *core.Loop, kind changeKind, partition int, change
 	return cl.appendWithoutSync(l, kind, partition, change)
 }
 
-// appendWithoutSync is like append, but does not request a sync. It suits changes that normally have no
-// waiter, such as deliveries and compaction copies. The change is synced with the next non-lazy
-// change, or when a caller waits for it.
+// appendWithoutSync is like append, but does not request a sync. It suits changes for which
+// normally no request waits, such as deliveries and compaction copies. The change is synced with
+// the next change that requires a sync, or when a caller waits for it.
 func (cl *changelog) appendWithoutSync(l *core.Loop, kind changeKind, partition int, change []byte) record.Offset {
 	at := cl.appendedOffset
 	cl.bufferChange(slotOf(kind, partition), change)
@@ -348,7 +351,7 @@ func (cl *changelog) popWaiter() commitWaiter {
 	return w
 }
 
-// schedule makes Host.Poll call work at the end of the loop pass.
+// schedule makes Host.Poll call processPending at the end of the loop pass.
 func (cl *changelog) schedule(l *core.Loop) {
 	if cl.scheduled || cl.closed {
 		return
@@ -360,7 +363,7 @@ func (cl *changelog) schedule(l *core.Loop) {
 	}
 }
 
-// processPending flushes the buffered changes, serves the held requests, and writes a checkpoint partition if one
+// processPending flushes the buffered changes, serves the blocked requests, and writes a checkpoint partition if one
 // is due. Host.Poll calls it.
 func (cl *changelog) processPending(l *core.Loop) {
 	if cl.lane == nil {
@@ -397,7 +400,8 @@ func (cl *changelog) flush(l *core.Loop) bool {
 	}
 	if n := len(cl.waiters); n > cl.firstWaiter && cl.waiters[n-1].upTo > cl.committingUpTo {
 		if cl.bufferedChanges == 0 {
-			// A waiter needs lazy changes that are already written. Sync a no-op to commit them.
+			// A waiter needs changes that were already written without a sync. Sync a no-op to
+			// commit them.
 			if err := cl.lane.Log().Reserve(wal.MaxBatchOverheadBytes+changeHeaderBytes, true); err != nil {
 				return cl.handleWriteError(l, err)
 			}
@@ -455,8 +459,8 @@ func (cl *changelog) buildBatch(l *core.Loop) (*wal.Batch, error) {
 	return &ln.changelogBatch, nil
 }
 
-// onBatchWritten resets the buffer after the lane has accepted it. commits is false for a lazy
-// batch.
+// onBatchWritten resets the buffer after the lane has accepted it as a batch. commits is false if
+// the batch was written without a sync.
 func (cl *changelog) onBatchWritten(commits bool) {
 	cl.lane.appendedBytes += uint64(len(cl.buffer)) + batchOverheadBytes
 	if commits {
@@ -543,7 +547,7 @@ func (cl *changelog) close(l *core.Loop) {
 	}
 }
 
-// abortPending discards the buffered changes, fails all commit waiters, and rejects the held
+// abortPending discards the buffered changes, fails all commit waiters, and rejects the blocked
 // requests with o.
 func (cl *changelog) abortPending(l *core.Loop, o Outcome) {
 	cl.buffer, cl.bufferedChanges, cl.reservedBytes = nil, 0, 0
@@ -586,10 +590,10 @@ func (cl *changelog) displayName() string {
 	return name
 }
 
-// monotonicUnixMicros returns the Unix time in microseconds that lease deadlines and key expiry use. It
-// starts at the later of the wall clock and the last write to the host's lanes, and then advances
-// with the monotonic clock. A wall clock jump therefore expires nothing early while the broker
-// runs.
+// monotonicUnixMicros returns the Unix time in microseconds that lease deadlines and key expiry
+// use. This clock starts at the wall clock time, or at the time of the last write to the host's
+// lanes if that is later. It then advances with the monotonic clock, so a wall clock jump expires
+// nothing early while the broker runs.
 func (h *Host) monotonicUnixMicros(l *core.Loop) int64 {
 	if h.monotonicClockBaseMicros == 0 {
 		h.monotonicClockBaseMicros = max(h.appendMicros(l), h.lastWriteMicros) - l.Now().Microseconds()

@@ -10,13 +10,13 @@ import (
 	"felix/wal/record"
 )
 
-// A checkpoint tracks the incremental persistence of a changelog's state. Each partition that has ever
-// changed is saved in its own snapshot slot. A round writes the changed partitions one at a time while
-// changes continue. The writes are paced by the growth of the lane, which limits both their cost
-// and the log that recovery must replay. The slots are:
+// A checkpoint tracks the incremental saving of a changelog's state. Each partition of the state is
+// saved in its own snapshot slot. A checkpoint round writes the changed partitions one at a time
+// while new changes continue to arrive. The writes are paced by the growth of the lane, which
+// limits both their cost and the amount of log that recovery must replay. The slots are:
 //
 //	slotFirstPartition+n  the state of partition n at the slot's offset
-//	slotCheckpoint   no partition with an older slot has changed between that slot's offset and this one
+//	slotCheckpoint        an offset up to which the saved partitions include all changes
 type checkpoint struct {
 	partitions           []checkpointPartition // the partitions of all state machines; nil before the first change
 	completeUpTo         record.Offset         // the offset stored in slotCheckpoint
@@ -55,7 +55,8 @@ func slotOf(kind changeKind, partition int) uint8 {
 // this factor times n before the next partition is written.
 const checkpointSpacingFactor = 8
 
-// markChanged records that the partition with the given slot has a change that ends at end.
+// markChanged records that the partition with the given slot has changed. end is the offset after
+// the change.
 func (c *checkpoint) markChanged(slot uint8, end record.Offset) {
 	if slot < slotFirstPartition {
 		return
@@ -160,7 +161,7 @@ func (cl *changelog) writeFullCheckpoint() {
 }
 
 // restore loads the checkpoint and replays the changes after it. Unreadable data is reported to the
-// state machines with Lose, and to the operator as a warning.
+// state machines with MarkPartitionStale, and to the operator as a warning.
 func (cl *changelog) restore(state wal.ShardState, r restorer) {
 	warn := func(err error) {
 		r.warn(fmt.Sprintf("lane %d: %s: recent changes may be lost: %v",
@@ -292,9 +293,9 @@ func (cl *changelog) markLost(upTo record.Offset) {
 	}
 }
 
-// replay reads the batches in [from, to) of a shard and passes them to apply. It skips corrupt
-// ranges and calls lost with the end of each. It returns the read error that stopped it, or else
-// the last corruption error.
+// replay reads the batches in [from, to) of a shard and passes them to apply. It skips each corrupt
+// range and passes the range's end offset to the lost callback. It returns the read error that
+// stopped the replay, or else the last corruption error.
 func (rs restorer) replay(
 	shard uint64, from, to record.Offset, apply func(*wal.Batch), lost func(upTo record.Offset),
 ) (failed error) {

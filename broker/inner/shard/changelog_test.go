@@ -281,7 +281,7 @@ func (s *changelogScenario) check(when string) {
 	}
 }
 
-// In random histories of side logs and caches, the state after every restart, crash and disk
+// In random histories of changelogs and caches, the state after every restart, crash and disk
 // failure matches the surviving log, which includes all acknowledged changes.
 func TestChangelogRandomHistories(t *testing.T) {
 	rounds := uint64(40)
@@ -424,7 +424,7 @@ func (p *put) OnCommitted(_ *core.Loop, ok bool) {
 }
 
 // While the disk is stalled, requests beyond the lane's capacity are held, and requests beyond
-// MaxBlockedRequests are rejected. Afterwards the held requests are served in order.
+// MaxBlockedRequests are rejected. Afterwards the blocked requests are served in order.
 func TestChangelogHoldsRequestsWhileLaneIsBusy(t *testing.T) {
 	d := durable{dir: t.TempDir(), newMachines: useTally, wal: wal.Options{SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 	gate := stuck(&d.wal)
@@ -492,7 +492,7 @@ func TestChangelogOnFullDisk(t *testing.T) {
 	check(t, "outcome after", submit(false), Appended)
 }
 
-// A side log is deleted with its stream and does not become an orphan, even after a crash before
+// A changelog is deleted with its stream and does not become an orphan, even after a crash before
 // the lane has the deletion.
 func TestSideLogsAreDeleted(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, newMachines: useTally}
@@ -516,7 +516,7 @@ func TestSideLogsAreDeleted(t *testing.T) {
 		b.delete(s.Config.Name)
 		b.eventually(s.Shards[0], "the lane has nothing of it", func(*core.Loop) bool { return s.Purged() })
 		if _, _, known := lane.RangeOffCore(id | ChangelogIDBit); known {
-			t.Errorf("the side log of stream %q is still there", s.Config.Name)
+			t.Errorf("the changelog of stream %q is still there", s.Config.Name)
 		}
 		// the catalog has the deletion, but the lane does not
 		again := openBroker(t, options{}, killed)
@@ -572,7 +572,7 @@ func TestChangelogReportsCorruptChanges(t *testing.T) {
 	}
 }
 
-// After the loss of a lane, a side log starts in the same generation as its shard.
+// After the loss of a lane, a changelog starts in the same generation as its shard.
 func TestSideLogStartsInShardGeneration(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, newMachines: useTally}
 	b := openBroker(t, options{}, d)

@@ -17,8 +17,8 @@ import (
 // NodeID identifies a node of a cluster.
 type NodeID = replicate.NodeID
 
-// Frame kinds. A frame between nodes starts with its kind, and the kinds below continue with a lane
-// ID. The numbers are part of the peer protocol.
+// The kinds of frames that nodes exchange about a lane. Such a frame starts with its kind and the
+// lane ID. The numbers are part of the peer protocol.
 const (
 	frameConsensus    = 0
 	frameForward      = 1
@@ -172,8 +172,8 @@ func (ln *Lane) BootstrapRaftOffCore(members replicate.Members) (err error) {
 	return errors.Join(failed, err)
 }
 
-// AttachReplicaOffCore makes log the local replica of a lane that has none. log and found are the results
-// of wal.Open.
+// AttachReplicaOffCore makes the given log the local replica of a lane that has no replica yet. The
+// arguments are the results of wal.Open.
 func (ln *Lane) AttachReplicaOffCore(log *wal.Lane, found *wal.Recovered) (err error) {
 	failed := ln.host.runOnLoop(func(*core.Loop) {
 		var replica *replicate.Replica
@@ -210,8 +210,8 @@ type LaneDirective struct {
 	MustNotServe bool
 	// LowOnDisk makes the lane reject new records because a quorum of replicas is low on disk space.
 	LowOnDisk bool
-	// Unrecoverable reports that no other replica has the records that the local replica is missing.
-	// It applies only while the lane's generation equals Generation.
+	// Unrecoverable reports that no other replica has the records that the local replica is
+	// missing. It is ignored unless Generation equals the lane's current loadGeneration.
 	Unrecoverable bool
 	Generation    uint64
 }
@@ -324,10 +324,10 @@ type Directory interface {
 
 var errBadFrame = errors.New("malformed frame from peer")
 
-// ReceiveOffCore handles a frame from another node whose kind is below NumLaneFrameKinds. It takes
-// ownership of frame. more reports whether further frames are ready; if it is false, the calling
-// goroutine may briefly run the lane's loop itself. After an error the caller must close the
-// connection.
+// ReceiveOffCore handles a Raft message, forwarded requests or their responses from another node.
+// It takes ownership of frame. more reports whether further frames are ready; if it is false, the
+// calling goroutine may briefly run the lane's loop itself. After an error the caller must close
+// the connection.
 func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err error) {
 	f := record.NewDecoder(frame)
 	kind, ln := f.Uvarint(), d.Lane(f.Uvarint())

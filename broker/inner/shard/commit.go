@@ -14,8 +14,8 @@ import (
 // key-value state, or both. The records and changes are applied atomically. The FLX1 request
 // publish_if is a Commit with only a condition.
 type Commit struct {
-	// If HasExpectedOffset is set, the shard's next offset must equal Expected. Otherwise the Append
-	// fails with OffsetMismatch, and Base has the actual next offset.
+	// If HasExpectedOffset is set, the shard's next offset must equal ExpectedOffset. Otherwise the
+	// Append fails with OffsetMismatch, and its BaseOffset has the actual next offset.
 	ExpectedOffset    record.Offset
 	HasExpectedOffset bool
 	// Changes are applied together with the records, and are visible to every reader that has seen
@@ -34,17 +34,18 @@ type StateChange struct {
 	Delete     bool
 }
 
-// offsetMismatch reports whether c has a condition that fails at the next offset. c may be nil.
+// offsetMismatch reports whether c expects an offset other than next, the shard's next offset. c
+// may be nil.
 func (c *Commit) offsetMismatch(next record.Offset) bool {
 	return c != nil && c.HasExpectedOffset && c.ExpectedOffset != next
 }
 
 var errKeyMemoryFull = errors.New("key memory limit reached")
 
-// checkIdempotentCommit checks the sequence number and condition of an idempotent commit. It
-// returns proceed if the commit should be appended. Otherwise it takes over the response, or
-// returns done == false if the lane is busy and the caller must retry. A commit whose condition
-// fails still consumes its sequence number.
+// checkIdempotentCommit checks the sequence number and the expected offset of an idempotent commit.
+// If proceed is true, the caller must append the commit. Otherwise, if done is true, the response
+// has been sent or scheduled. If both are false, the lane is busy and the caller must retry. A
+// commit with the wrong expected offset still consumes its sequence number.
 func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bool) {
 	cl, digest := s.ensureChangelog(), a.digest()
 	w, expected, o := s.cacheStore.idempotentWriters.checkSequence(a.ProducerID, a.Sequence, digest)
@@ -86,8 +87,8 @@ func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 	a.finish(l, a.deferredOutcome)
 }
 
-// appendCommit appends the state changes of a and then its record batch b, both in one commit
-// group.
+// appendCommit writes the request's state changes and then its record batch b to the lane, both in
+// one commit group.
 func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	ln, c := s.log.lane, a.Commit
 	if len(c.Changes) == 0 && !a.Idempotent {

@@ -58,11 +58,11 @@
 // # Changelogs
 //
 // A changelog is a log of changes together with the state machines derived from it. A cache shard is
-// a changelog. A durable stream shard gets a changelog, its side log, when it first uses a consumer
-// group or a commit. The side log is a second shard in the same lane, with the top bit of its ID set.
+// a changelog. A durable stream shard gets a changelog, its changelog, when it first uses a consumer
+// group or a commit. The changelog is a second shard in the same lane, with the top bit of its ID set.
 // Both logs therefore share their fsyncs, and a torn write cannot keep an ack but lose its record.
 //
-//	submit              in order; held while the lane is busy              => Serve
+//	submit              in order; waits while the lane is busy             => Serve
 //	append              assign an offset and apply to the state machine    => appended
 //	waitForCommit       delay the response until its state is committed
 //	Host.Poll           write the changes of a loop pass as one batch
@@ -74,13 +74,13 @@
 // checkpoints and state machines allow, so offsets never change and a deleted value never
 // reappears.
 //
-//	lane busy     requests are held in order
+//	lane busy     requests wait in order
 //	disk full     requests that add data are rejected; settlements, deletes, checkpoints and
 //	              compaction continue in the rest of the segment
 //	disk failure  the state is rolled back to the last commit and stays readable; waiting writes
 //	              fail with OutcomeUnknown
 //	corruption    stateMachine.MarkPartitionStale reports the partitions that lost changes after their checkpoint
-//	deletion      the side log is deleted with its shard
+//	deletion      the changelog is deleted with its shard
 //
 // Cache entries and the state written by commits are held in a cache.Store. A commit is a pair of
 // batches in one commit group: first the changes, then the records.
@@ -96,7 +96,7 @@
 //
 // # Consumer groups
 //
-// The state of a shard's groups is derived from its side log by package queue. A poll leases records
+// The state of a shard's groups is derived from its changelog by package queue. A poll leases records
 // and receives shared frames for the records in memory; the caller reads the rest from the log. A
 // notification poll claims nothing and only learns how many records it should claim. A consumer can
 // therefore wait on many shards and claim from one shard at a time.
@@ -135,14 +135,14 @@
 //     LeaderLost are not rejections.
 //  5. After Stream.Close has returned nil, no append to the stream succeeds, its subscriptions end
 //     after their queued records, and its memory is released. A stream ID is never reused.
-//  6. A shard and its side log stay in one lane for their lifetime, under the ID
+//  6. A shard and its changelog stay in one lane for their lifetime, under the ID
 //     stream ID * 1024 + index. Data of an unknown stream is left untouched.
 //  7. A response from a changelog is sent only after all state that it depends on is committed.
 //     Deliveries and starts of deliveries are the only exceptions.
 //
 // # Limits
 //
-// HostConfig documents the limits and the behaviour at each: records and bytes per ring, held
+// HostConfig documents the limits and the behaviour at each: records and bytes per ring, blocked
 // appends, and producers per shard and per core. An idle stream with one shard takes less than 1 KiB,
 // because the ring, topic and producer table allocate nothing before their first use.
 //
@@ -153,7 +153,7 @@
 // after a crash the shard expects the same sequence number again.
 //
 // Producer snapshots are paced by the growth of the lane, not of the shard, because recovery scans
-// the lane from the shard's replay mark, including the batches of other shards. A shard whose
+// the lane from the shard's replay offset, including the batches of other shards. A shard whose
 // producer table has not changed is not read at startup at all.
 //
 // The digest that distinguishes a duplicate from a different batch with the same sequence number is

@@ -15,8 +15,8 @@ import (
 // raftStateMachine adapts a Lane to the state machine interface of package replicate.
 type raftStateMachine Lane
 
-// OnEntry handles a committed Raft entry. On the leader that proposed it, it completes the entry's
-// batches. Otherwise it applies the batches to the shards.
+// OnEntry handles a committed Raft entry. On the leader that proposed the entry, it completes the
+// appends in the entry. On other replicas, it applies the entry's batches to the shards.
 func (m *raftStateMachine) OnEntry(term wal.Term, data []byte) {
 	ln, l := (*Lane)(m), m.host.loop
 	if ln.id == replicate.CatalogLane {
@@ -150,7 +150,7 @@ func (ln *Lane) loadShards() {
 	})
 }
 
-// restoreFrom restores the shard and its side log from the lane while the loops are running.
+// restoreFrom restores the shard and its changelog from the lane while the loops are running.
 func (s *Shard) restoreFrom(r restorer) {
 	for _, id := range []uint64{s.log.id, s.log.id | ChangelogIDBit} {
 		t, known := r.log.ShardSnapshotOffCore(id)

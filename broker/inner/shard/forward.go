@@ -13,7 +13,7 @@ import (
 
 // This file forwards appends and cache requests to the leader of their shard.
 //
-//	Shard.Append, SubmitCache -> Lane.outbound -> one frame per loop pass -> leader authorizes and executes
+//	Shard.Append, SubmitCache -> Lane.outboundRequests -> one frame per loop pass -> leader authorizes and executes
 //	Done                      <- onResponses   <- one frame per loop pass <-
 //
 // Requests stay in order across leader changes. A frame carries the term of its target leader, and a
@@ -38,7 +38,8 @@ import (
 const (
 	// leaderWaitTimeout is how long a request waits for its lane to have a leader.
 	leaderWaitTimeout = 2500 * time.Millisecond
-	// forwardTimeout is how long a request waits for the leader's response, counted from its queueing.
+	// forwardTimeout is how long a forwarded request waits for the leader's response, including its
+	// time in the outbound queue.
 	forwardTimeout = 5500 * time.Millisecond
 	// forwardFrameBytes is the approximate size limit of a frame.
 	forwardFrameBytes = 256 << 10
@@ -64,7 +65,8 @@ type ForwardState struct {
 	// Forwarded is set in the response if another node served the request.
 	Forwarded bool
 
-	// for a request from another node: the term of the leader that it was sent to
+	// leaderTerm is set for a request from another node. It is the term of the leader to which that
+	// node sent the request.
 	leaderTerm   wal.Term
 	maybeApplied bool // an earlier attempt may have been applied
 }
@@ -109,9 +111,9 @@ func (req *outboundRequest) finish(l *core.Loop, o Outcome) {
 	r.Done.OnCacheResponse(l, r)
 }
 
-// forwardingLane returns the lane through whose outbound queue the shard's requests must go, or nil
-// if they can be served directly. A leader also uses the queue while it holds older requests, to
-// preserve their order.
+// forwardingLane returns the lane in whose outbound queue the shard's requests must wait, or nil if
+// this broker can serve them directly. A leader also uses the queue while older requests are still
+// in it, to preserve their order.
 func (s *Shard) forwardingLane() *Lane {
 	if ln := s.raftLane.Load(); ln != nil && (len(ln.outboundRequests) > 0 || !s.ServedLocally()) && !s.deleted {
 		return ln
@@ -217,7 +219,7 @@ func (req *outboundRequest) serveLocally(l *core.Loop) {
 // buffer.
 type forwardFrame struct {
 	bytes             []byte
-	firstRequestIndex int    // index of the frame's first request in Lane.outbound
+	firstRequestIndex int    // index of the frame's first request in Lane.outboundRequests
 	caller            []byte // the caller of the frame's last request
 }
 
@@ -273,8 +275,8 @@ func (a *Append) appendEncoded(dst []byte) []byte {
 	return record.AppendBytes(record.AppendBytes(record.AppendBytes(dst, a.Key), a.Publisher), a.Records)
 }
 
-// parseRequest decodes the output of appendRequest. The slices of a point into the frame, and
-// Deadline is set to a duration relative to now. If a.Publisher already holds the decoded name, the
+// parseRequest decodes the output of appendEncoded. The append's slices point into the frame, and
+// Deadline is set to a duration relative to now. If Publisher already holds the decoded name, the
 // string is reused.
 func (a *Append) parseRequest(f *record.Decoder) {
 	var keyed, timed, conditional bool
@@ -303,7 +305,7 @@ func (r *CacheRequest) appendEncoded(dst []byte) []byte {
 	return record.AppendBytes(record.AppendBytes(dst, r.Key), r.Value)
 }
 
-// parseRequest decodes the output of appendRequest. Key and Value point into the frame.
+// parseRequest decodes the output of appendEncoded. Key and Value point into the frame.
 func (r *CacheRequest) parseRequest(f *record.Decoder) {
 	f.UnpackFlags(&r.Idempotent)
 	r.Op = CacheOp(f.Uvarint())
@@ -397,7 +399,7 @@ func (in *inboundRequest) Run(l *core.Loop) {
 	}
 }
 
-// OnAppended implements Completer.
+// OnAppended implements AppendCompleter.
 func (in *inboundRequest) OnAppended(l *core.Loop, a *Append) {
 	in.respond(l, &CacheRequest{Outcome: a.Outcome, CurrentVersion: a.BaseOffset, ExpectedSequence: a.ExpectedSequence})
 }

@@ -25,10 +25,10 @@ type HostConfig struct {
 	// MaxBlockedRequests limits the requests that wait at one shard under backpressure. Further requests fail
 	// with Overloaded. Zero means 32,768, the number of publish slots of 64 cores.
 	MaxBlockedRequests int
-	// MaxProducersPerShard limits the idempotent producers tracked per shard, and MaxProducers
-	// the producers per lane (per core for in-memory shards). A producer takes about 1.3 KiB after 64
-	// batches. At either limit, the least recently active producer is evicted. Zero means 4,096 and
-	// 65,536.
+	// MaxProducersPerShard limits the idempotent producers that one shard tracks; zero means 4,096.
+	// MaxProducers limits the producers of a lane, or of all in-memory shards of a core; zero means
+	// 65,536. At either limit, the least recently active producer is evicted. A producer takes
+	// about 1.3 KiB after 64 batches.
 	MaxProducersPerShard, MaxProducers int
 	// LogRetention supplies the defaults for zero fields in the retention of durable streams. A
 	// zero field sets no limit.
@@ -54,7 +54,7 @@ type Host struct {
 	watchInitialValueBytes atomic.Int64    // memory of initial values that watches have copied and not yet sent
 	pendingWatches         []*watchSet     // watch sets with events to deliver at the end of the pass
 	dirtyShards            []*Shard        // shards with work to do at the end of the pass
-	spareDirtyShards       []*Shard        // the previous dirty list, kept for reuse
+	spareDirtyShards       []*Shard        // the previous dirtyShards, kept for reuse
 	producers              producerList    // idempotent producers of all in-memory shards
 	frameBuf               []*fanout.Frame // reused for ring reads
 	keyedRecordsBuf        []byte          // reused by recordsToStore
@@ -150,7 +150,7 @@ func (h *Host) FanoutCounters() *fanout.Counters { return &h.fanoutState.Counter
 // CacheCounters returns the host's cache metrics. Any goroutine may call it and read the result.
 func (h *Host) CacheCounters() *CacheCounters { return &h.cacheCounters }
 
-// Poll does the host's work at the end of a loop pass. It resumes held appends, delivers new
+// Poll does the host's work at the end of a loop pass. It resumes blocked appends, delivers new
 // records and watch events, flushes changelogs, evicts frames if the memory budget is exceeded, and
 // commits the lanes.
 func (h *Host) Poll(l *core.Loop) (progress int) {

@@ -35,8 +35,8 @@ const (
 	writeOverflowed = 0x04
 )
 
-// A idempotentWriteTable is the state machine that tracks each writer's last idempotent write. It has the
-// same size limits as the producer table.
+// An idempotentWriteTable is the state machine that remembers each client's last idempotent cache
+// write or commit, to detect retries. It has the same size limits as a producerTable.
 type idempotentWriteTable struct {
 	producerTable
 	committedOffset record.Offset
@@ -146,7 +146,8 @@ func (ws *idempotentWriteTable) MarkPartitionStale(int, record.Offset) { ws.rese
 // OldestNeededOffset implements stateMachine. The table never reads from the log.
 func (ws *idempotentWriteTable) OldestNeededOffset() record.Offset { return math.MaxUint64 }
 
-// digestOf extends the digest sum, which may be 0, with the fields of a request.
+// digestOf adds the fields of a request to a running checksum. sum is the checksum so far, or 0 at
+// the start.
 func digestOf(sum uint64, numbers [4]uint64, key, value []byte) uint64 {
 	var b [5 * 8]byte
 	for i, n := range numbers {

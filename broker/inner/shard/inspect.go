@@ -171,8 +171,8 @@ func (s *Stream) Groups(ctx context.Context, selection GroupSelection) (page []G
 	return page, next, err
 }
 
-// newGroupInfo returns the state of a group that has never polled the shard, or nil if the shard
-// cannot have groups.
+// newGroupInfo returns the state that a consumer group has before its first poll of the shard. It
+// returns nil for an in-memory shard, which cannot have groups.
 func (s *Shard) newGroupInfo() *GroupInfo {
 	if s.log == nil {
 		return nil

@@ -12,7 +12,8 @@ import (
 	"felix/wal/record"
 )
 
-// retryInterval is how often appends rejected with wal.ErrBusy are retried when the lane sends no Notify.
+// retryInterval is how often appends that a busy lane rejected are retried if the lane does not
+// wake the loop first.
 const retryInterval = 100 * time.Millisecond
 
 // A Lane connects a write-ahead log lane to the shards stored in it, and in a cluster to its Raft
@@ -22,19 +23,20 @@ type Lane struct {
 	currentLog atomic.Pointer[wal.Lane] // see Log
 	host       *Host
 	clusterState
-	// producers of all its shards; per lane, so eviction depends on no other log
+	// producers lists the idempotent producers of all shards in the lane. The list is per lane so
+	// that evictions depend only on this lane's log.
 	producers producerList
 
 	recoveredShards map[uint64]wal.ShardState // the shards found by wal.Open; cleared by Recover
 
-	// shardsByTokenIndex maps the slot in a completion token to its shard. A shard gets a slot with its
-	// first append and keeps it until its deletion completes.
+	// shardsByTokenIndex maps the index in a completion token to its shard. A shard gets an index
+	// with its first append and keeps it until its deletion completes.
 	shardsByTokenIndex []*Shard
 	freeTokenIndexes   []uint32
 
 	completedShards      []*Shard // shards with completions in the current Drain
 	blockedShards        []*Shard // shards whose append got wal.ErrBusy, oldest first, without duplicates
-	spareBlockedShards   []*Shard // the previous blocked list, kept for reuse
+	spareBlockedShards   []*Shard // the previous blockedShards, kept for reuse
 	pendingDeletes       []*Shard // shards whose deletion has not been written yet
 	pendingDescriptions  []pendingDescription
 	staleSnapshots       []*snapshotter          // snapshotters whose state is newer than their last snapshot
@@ -234,7 +236,8 @@ func (ln *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error
 	}
 }
 
-// completionToken returns the completion token for a batch of s, and assigns a slot to s if it has none.
+// completionToken returns the value that the log passes to OnDurable when a batch of s completes.
+// The token encodes its kind and the shard's token index, which is assigned here on first use.
 func (ln *Lane) completionToken(s *Shard, kind uint64) uint64 {
 	log := s.log
 	if !log.hasTokenIndex {
@@ -273,7 +276,7 @@ func (ln *Lane) retryBlocked(l *core.Loop) (progress int) {
 	return progress
 }
 
-// deleteShards writes the pending shard deletions to the lane, including the shards' side logs.
+// deleteShards writes the pending shard deletions to the lane, including the shards' changelogs.
 func (ln *Lane) deleteShards(l *core.Loop) (progress int) {
 	for len(ln.pendingDeletes) > 0 && ln.role <= leading {
 		s := ln.pendingDeletes[0]

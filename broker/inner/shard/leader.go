@@ -21,7 +21,7 @@ import (
 // A role is a lane's place in its Raft group, which determines whether its shards serve requests.
 // The code relies on the order of the constants.
 //
-//	standalone -> adopting -> leading -> steppingDown -> following -> leading
+//	standalone -> bootstrapping -> leading -> steppingDown -> following -> leading
 type role uint8
 
 const (
@@ -36,20 +36,21 @@ const (
 // requests then fail with LeaderLost or are retried.
 const stepDownTimeout = 2 * time.Second
 
-// InMemoryOffsetsPerTerm is the offset range that an in-memory shard gets for each term. Offsets wrap
-// after InMemoryTermsBeforeWrap terms, which keeps them below the values that FLX1 reserves.
+// InMemoryOffsetsPerTerm is the number of offsets that an in-memory shard can use in one Raft term;
+// each new leader starts at the next multiple. Offsets wrap after InMemoryTermsBeforeWrap terms,
+// which keeps them below the values that FLX1 reserves.
 const InMemoryOffsetsPerTerm, InMemoryTermsBeforeWrap = 1 << 40, 1<<12 - 1
 
 // clusterState holds the fields of a Lane that are used only in a cluster.
 type clusterState struct {
 	role               role
 	replica            *replicate.Replica // nil if this node has no replica
-	bootstrapReplicaID uint64             // the replica ID that the log gets by adoption
+	bootstrapReplicaID uint64             // the replica ID that BootstrapRaftOffCore assigned
 	shards             map[uint64]*Shard
 	route              atomic.Pointer[Route]
 	lastEndedTerm      wal.Term      // the newest term whose leader is known to have stopped serving
 	steppedDownAt      time.Duration // loop time of the last stepDown
-	// the outcome for requests that were uncommitted at the last step-down
+	// uncommittedOutcome is the outcome for requests that were uncommitted at the last step-down.
 	uncommittedOutcome Outcome
 
 	unloadedShards     []*Shard // durable shards whose state has yet to be loaded from the log
@@ -62,8 +63,8 @@ type clusterState struct {
 	lastReportedStatus replicate.StatusDigest // the replica's state at the last Peers.NotifyChanged
 
 	outboundRequests []outboundRequest // requests queued for the leader; see forward.go
-	dispatchedCount  int               // length of the prefix of outbound that has been dispatched
-	forwardTarget    Route             // the leader to which they were sent
+	dispatchedCount  int               // number of leading outboundRequests that have been dispatched
+	forwardTarget    Route             // the leader to which the dispatched requests were sent
 	needsResend      bool              // a dispatched request was rejected or abandoned and must be sent again
 	lastRequestID    uint64
 	pendingReads     []pendingRead
@@ -191,9 +192,9 @@ func (ln *Lane) stepDown(l *core.Loop) {
 	ln.host.peers.NotifyChanged()
 }
 
-// becomeFollower completes the step-down and rolls back to the committed state. outcome applies to
-// the uncommitted requests. It is NotLeader if they are known not to have been committed, in which
-// case they are forwarded to the next leader in order, and LeaderLost otherwise.
+// becomeFollower completes a step-down and rolls the shards back to the committed state. outcome
+// applies to the uncommitted requests. If they are known not to have been committed, it is
+// NotLeader, and they are forwarded to the next leader in order. Otherwise it is LeaderLost.
 func (ln *Lane) becomeFollower(l *core.Loop, outcome Outcome) {
 	if ln.role == following {
 		return
@@ -253,7 +254,8 @@ func (s *Shard) resetWatermarks(end record.Offset) {
 // discardUncommitted rolls back the uncommitted changes after a loss of leadership, and fails the
 // pending requests.
 func (cl *changelog) discardUncommitted(l *core.Loop) {
-	if cl.completedOffset > cl.committedOffset { // Raft has committed these lazy changes
+	// Raft has committed these changes, although they requested no sync
+	if cl.completedOffset > cl.committedOffset {
 		cl.commit(l, cl.completedOffset)
 	}
 	cl.lane.Log().Unreserve(cl.reservedBytes)
@@ -264,7 +266,7 @@ func (cl *changelog) discardUncommitted(l *core.Loop) {
 	cl.abortPending(l, NotLeader)
 }
 
-// rollbackBatch removes the uncommitted batch a, and all later batches of its producer, from the
+// rollbackBatch removes an uncommitted batch, and all later batches of its producer, from the
 // table.
 func (ps *producerTable) rollbackBatch(a *Append) {
 	p := ps.byID[a.ProducerID]

@@ -16,8 +16,8 @@ import (
 // This file lets the broker's own goroutines write to shards and read in-memory shards. Its
 // functions must not be called on an event loop.
 
-// AppendOffCore submits a to the shard and returns a channel that receives the outcome. The shard
-// owns a until then. The only error is core.ErrClosed.
+// AppendOffCore submits a batch to the shard and returns a channel that receives the outcome. The
+// caller must not access the Append until then. The only error is core.ErrClosed.
 func (s *Shard) AppendOffCore(a *Append) (<-chan Outcome, error) {
 	done := make(outcomeChan, 1)
 	return done, s.host.loop.PostOffCore(core.Func(func(l *core.Loop) {

@@ -13,9 +13,10 @@ type Origin struct {
 	// Incarnation is a random number that changes whenever offsets may be used for a second time.
 	// Clients send it with a position, and the broker rejects the request if it differs.
 	Incarnation record.Incarnation `json:"incarnation,omitempty"`
-	// BaseOffset keeps positions of different incarnations apart for clients that cannot send an
-	// incarnation. For a stream it is the offset of the first record of each shard. For a durable
-	// cache it is added to the offset of a change to form the version that clients see.
+	// BaseOffset keeps the offsets of a recreated stream apart from those of its predecessors, for
+	// clients that cannot send an incarnation. For a stream it is the offset of the first record of
+	// each shard. For a durable cache it is added to the offset of a change to form the version
+	// that clients see.
 	BaseOffset record.Offset `json:"base,omitempty"`
 }
 
@@ -24,8 +25,8 @@ func (s *Stream) Origin() Origin {
 	return Origin{record.Incarnation(s.incarnation.Load()), record.Offset(s.baseOffset.Load())}
 }
 
-// SetOrigin stores the origin. The Base of a stream must not change once its shards are open. A
-// shard of a cache adopts a new Base when it is next opened or gets a new leader.
+// SetOrigin stores the origin. The BaseOffset of a stream must not change once its shards are open.
+// A cache shard adopts a new BaseOffset when it is next opened or gets a new leader.
 func (s *Stream) SetOrigin(o Origin) {
 	s.incarnation.Store(uint64(o.Incarnation))
 	s.baseOffset.Store(uint64(o.BaseOffset))
@@ -53,19 +54,21 @@ func (s *Stream) versionBase() record.Offset {
 	return record.Offset(s.baseOffset.Load())
 }
 
-// deliveryIncarnationShift is the position of the bits of a delivery ID that depend only on the incarnation.
+// deliveryIncarnationShift selects the top 16 bits of a delivery ID, which depend only on the
+// stream's incarnation.
 const deliveryIncarnationShift = 48
 
-// deliveryID returns the ID of the delivery recorded at an offset of the side log in a term. It is
-// never 0. All of its bits depend on the incarnation, so an ID from another incarnation does not
-// match a claim even if offset and term are equal.
+// deliveryID derives a nonzero ID for a delivery from its changelog offset and the Raft term. The
+// stream's incarnation is mixed in, so an ID from a deleted stream of the same name does not match
+// a claim even if offset and term are equal.
 func (s *Stream) deliveryID(at record.Offset, term wal.Term) uint64 {
 	unique := uint64(uint32(at))<<16 | uint64(uint16(term))
 	return unique ^ (mix64(uint64(s.Incarnation())) | 1<<63)
 }
 
-// isDeliveryOfIncarnation reports whether id has the tag of the current incarnation. The tag rejects a resent
-// ack for a record that is already finished, where no claim is left to compare the ID with.
+// isDeliveryOfIncarnation reports whether a delivery ID was issued by the stream's current
+// incarnation. The check is needed for a resent ack of a settled record, which has no claim left to
+// compare the ID with.
 func (s *Stream) isDeliveryOfIncarnation(id uint64) bool {
 	return id>>deliveryIncarnationShift == s.deliveryID(0, 0)>>deliveryIncarnationShift
 }

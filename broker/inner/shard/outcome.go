@@ -9,10 +9,10 @@ type Outcome uint8
 const (
 	// Pending means that the request has not completed. Internally it also means "not rejected".
 	Pending Outcome = 0
-	// Appended means that the records have consecutive offsets from Base. For an empty batch, Base
+	// Appended means that the records have consecutive offsets from BaseOffset. For an empty batch, BaseOffset
 	// is the end offset.
 	Appended Outcome = 1
-	// Duplicate means that the batch was already appended at Base, and was not appended again.
+	// Duplicate means that the batch was already appended at BaseOffset, and was not appended again.
 	Duplicate Outcome = 2
 	// SequenceGap means that Sequence is greater than ExpectedSequence.
 	SequenceGap Outcome = 3
@@ -21,7 +21,7 @@ const (
 	// SequenceExpired means that the sequence number is too old to check for a duplicate.
 	SequenceExpired Outcome = 5
 	// SequenceReused means that the sequence number was already used for different contents, at
-	// Base. Nothing was appended.
+	// BaseOffset. Nothing was appended.
 	SequenceReused Outcome = 6
 	// StreamDeleted means that the stream or cache was deleted.
 	StreamDeleted Outcome = 7
@@ -41,7 +41,7 @@ const (
 	// OutcomeUnknown means that the disk failed after the log had accepted the write. Recovery at
 	// the next start determines whether the write survived.
 	OutcomeUnknown Outcome = 12
-	// OffsetMismatch means that the shard's next offset, returned in Base, differs from
+	// OffsetMismatch means that the shard's next offset, returned in BaseOffset, differs from
 	// Commit.ExpectedOffset.
 	OffsetMismatch Outcome = 13
 	// Succeeded means that a CacheRequest or GroupRequest was executed and its response fields are

@@ -16,7 +16,8 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // client that reuses a sequence number by mistake. It is not a cryptographic hash.
 func digest(records []byte) uint64 { return extendDigest(0, records) }
 
-// extendDigest returns the digest of the data with the digest before, followed by records.
+// extendDigest returns the digest of some earlier data followed by records. The first argument is
+// the digest of the earlier data.
 func extendDigest(before uint64, records []byte) uint64 {
 	crc := crc32.Update(uint32(before>>32), castagnoli, records)
 	length := uint32(before) + uint32(len(records))
@@ -28,12 +29,14 @@ func extendDigest(before uint64, records []byte) uint64 {
 type producer struct {
 	id           uint64
 	nextSequence uint64 // sequence number of the next batch
-	// batches below this sequence are unknown; nonzero after a gap in the log
+	// firstSequence is the lowest sequence number whose batch may be known. It is nonzero after a
+	// gap in the log.
 	firstSequence uint64
 	// batches is a ring of the newest batches, with sequence n at index n mod dedupWindowBatches.
 	// Sequences start at 0, so it grows by appending until it is full.
 	batches []dedupEntry
-	// lastWrite replaces batches for a producer in a idempotentWriteTable.
+	// lastWrite is the result of the last write. It is used instead of batches in an
+	// idempotentWriteTable.
 	lastWrite writeResult
 
 	table    *producerTable
@@ -88,15 +91,15 @@ func (list *producerList) remove(p *producer, link int) {
 // duplicate batches.
 type producerTable struct {
 	host *Host
-	// producers of the whole lane, or of the host for in-memory shards
+	// sharedLRU lists the producers of the whole lane, or of the host for in-memory shards.
 	sharedLRU *producerList
 	byID      map[uint64]*producer // nil until the first producer is added
 	shardLRU  producerList
 }
 
-// checkSequence returns Appended if a is its producer's next batch. Otherwise it returns the
-// outcome for a and sets its response fields. It compares the stored form of the records, because
-// recovery rebuilds the digests from the log.
+// checkSequence returns Appended if the batch has its producer's next sequence number. Otherwise it
+// returns Duplicate or a rejection, and sets the response fields. Duplicates are compared by the
+// stored form of their records, because recovery rebuilds the digests from the log.
 func (ps *producerTable) checkSequence(a *Append, stored []byte) Outcome {
 	p := ps.byID[a.ProducerID]
 	switch {

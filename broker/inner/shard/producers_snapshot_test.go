@@ -9,7 +9,7 @@ import (
 	"felix/wal/record"
 )
 
-// A crash loses no producer state, whatever the distance between snapshot and replay mark.
+// A crash loses no producer state, whatever the distance between snapshot and replay offset.
 func TestProducersSurviveCrashes(t *testing.T) {
 	d := durable{dir: t.TempDir(), streams: &fakeCatalog{}, wal: wal.Options{MaxGroupBytes: 64 << 10}}
 	base := record.Offset(0)

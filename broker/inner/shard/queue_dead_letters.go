@@ -13,24 +13,25 @@ import (
 	"felix/wal/record"
 )
 
-// This file creates dead letters. A dead letter is a change in the side log that includes a copy of
+// This file creates dead letters. A dead letter is a change in the changelog that includes a copy of
 // the record, so it survives the stream's retention. The record is first read off the loop.
 
 const (
 	// deadLettersFullDelay is the redelivery delay for a record that cannot be dead-lettered
 	// because its group is at the size limit. It applies if the group has no retry delays.
 	deadLettersFullDelay = time.Minute
-	// maxConcurrentDeadLetters limits the exhausted records that a shard dead-letters at a time.
+	// maxConcurrentDeadLetters limits how many records that have used all attempts a shard
+	// dead-letters at a time.
 	maxConcurrentDeadLetters = 16
 	// maxBlockedDeadLetterBytes limits the memory of dead-letter requests that wait for a busy log. A
-	// request is rejected with Overloaded if its record size times the number of held requests
+	// request is rejected with Overloaded if its record size times the number of blocked requests
 	// exceeds it.
 	maxBlockedDeadLetterBytes = 8 << 20
-	// deadLetterCompactBytes is the amount of side log after the oldest dead letter at which that
-	// dead letter is copied to the end, so that the log can be trimmed. If the dead letters
-	// themselves are larger, their total size is the threshold.
+	// deadLetterCompactBytes is how far the changelog may grow past its oldest dead letter. The
+	// dead letter is then copied to the end, so that the log can be trimmed. If all dead letters
+	// together are larger than this, their total size is the threshold instead.
 	deadLetterCompactBytes = 64 << 20
-	// meanChangeBytes is the approximate size of a delivery or settlement in the side log.
+	// meanChangeBytes is the approximate size of a delivery or settlement in the changelog.
 	meanChangeBytes = 32
 )
 
@@ -42,15 +43,15 @@ func (s *Shard) DeadLetterOffCore(letter DeadLetter) (*DeadRecord, error) {
 	return resp.DeadRecord, err
 }
 
-// readChangeOffCore reads the change at an offset of the side log. It blocks on the disk.
+// readChangeOffCore reads the change at an offset of the changelog. It blocks on the disk.
 func (s *Shard) readChangeOffCore(at record.Offset) ([]byte, error) {
 	// Use a temporary changelog, because only the loop may access s.changelog.
 	side := changelog{shard: s, host: s.host, lane: s.log.lane, id: s.log.id | ChangelogIDBit}
 	return side.ReadOffCore(at)
 }
 
-// readDeadRecordOffCore reads the record at offset o. If copied is not 0, it first tries the copy
-// at that offset of the side log.
+// readDeadRecordOffCore reads the record at offset o for a dead letter. If copied is not 0, it is
+// the changelog offset of a copy of the record, which is tried first.
 func (s *Shard) readDeadRecordOffCore(o, copied record.Offset) (*DeadRecord, error) {
 	if copied != 0 {
 		change, err := s.readChangeOffCore(copied)
@@ -89,7 +90,7 @@ func isRecordLost(err error) bool {
 }
 
 // readForDeadLetter reads the record of a GroupDeadLetter request off the loop, and then submits
-// the request. copied is the side log offset of an existing copy, or 0.
+// the request. copied is the changelog offset of an existing copy, or 0.
 func (gs *consumerGroups) readForDeadLetter(r *GroupRequest, copied record.Offset) {
 	s := gs.shard
 	s.host.readers.submit(func() {
@@ -114,8 +115,9 @@ func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *GroupRequest) {
 	side.submit(l, (*groupCall)(r))
 }
 
-// deadLetterChange returns the change that dead-letters the record of r. If that is impossible, it
-// returns nil and sets r.Outcome, or returns a change that skips or redelivers the record.
+// deadLetterChange returns the change that dead-letters the record of r. If the record is lost, the
+// change skips it instead. After a read error or at the size limit, it sets r.Outcome and returns
+// nil, except that a record with no attempts left is scheduled for redelivery at the size limit.
 func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *GroupRequest, attempts uint16) []byte {
 	buf, now := gs.changeBuf[:0], gs.nowMicros(l)
 	d := r.deadRecord
@@ -184,7 +186,7 @@ func (gs *consumerGroups) OnGroupResponse(l *core.Loop, r *GroupRequest) {
 	gs.scheduleExpiry(l, gs.nowMicros(l)+pause.Microseconds())
 }
 
-// compactDeadLetters copies the oldest dead letter to the end of the side log if it keeps too much
+// compactDeadLetters copies the oldest dead letter to the end of the changelog if it keeps too much
 // of the log from being trimmed. An unreadable dead letter blocks trimming until the broker
 // restarts.
 func (gs *consumerGroups) compactDeadLetters(l *core.Loop) {

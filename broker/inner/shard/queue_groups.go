@@ -15,19 +15,20 @@ const (
 	// leaseCheckInterval is the minimum time between two checks for expired leases. A check visits
 	// all records that a group has in flight.
 	leaseCheckInterval = 10 * time.Millisecond
-	// groupRetryInterval is the delay before the shard retries a change of its own that the side
-	// log rejected.
+	// groupRetryInterval is the delay before the shard retries background work, such as
+	// dead-lettering, that the changelog rejected.
 	groupRetryInterval = 500 * time.Millisecond
-	// maxTrackedReclaims limits the entries in consumerGroups.lastReclaimConnection. At the limit the map is
-	// cleared, and a member that asks to reclaim receives its own records again.
+	// maxTrackedReclaims limits the entries in consumerGroups.lastReclaimConnection. At the limit
+	// the map is cleared. A member that then asks to reclaim its leases may receive its records a
+	// second time.
 	maxTrackedReclaims = 4096
 	// groupChangeBytes is the maximum size of a group change, excluding the group name and any
 	// lists.
 	groupChangeBytes = 80
 )
 
-// consumerGroups serves the consumer groups of a shard. It combines the state machine of the side
-// log with state that is not persisted, such as waiting polls. It is owned by the shard's loop.
+// consumerGroups serves the consumer groups of a shard. It combines the changelog's group state
+// machine with state that is not persisted, such as waiting polls. It is owned by the shard's loop.
 //
 //	queue_poll.go          polls lease records, or wait until records become available
 //	queue_settle.go        acks, nacks and extensions end or renew leases
@@ -39,11 +40,12 @@ type consumerGroups struct {
 
 	waitingPolls          map[string][]*GroupRequest // by group, oldest first
 	lastReclaimConnection map[groupMember]uint64     // the connection on which each member last reclaimed its leases
-	// soloDeliveryMembers maps a group to the member that is finishing its current records in order to
-	// receive a solo delivery. See GroupRequest.SoloDeliveryPending.
+	// soloDeliveryMembers maps a group to the member that will receive the next record that must be
+	// delivered alone, once that member has finished its current records. See
+	// GroupRequest.SoloDeliveryPending.
 	soloDeliveryMembers map[string]uint32
-	// offeredRecordCounts counts, per group, the records that were offered to notification polls and have not
-	// been claimed yet. See GroupRequest.OfferedRecords.
+	// offeredRecordCounts counts, per group, the records that members were told to claim and have
+	// not claimed yet. See GroupRequest.OfferedRecords.
 	offeredRecordCounts map[string]int
 	watches             groupWatches
 
@@ -160,8 +162,8 @@ func (s *Shard) SubmitGroup(l *core.Loop, r *GroupRequest) {
 	side.submit(l, (*groupCall)(r))
 }
 
-// finish completes r with o. If this node is not the leader and r.Relay is set, it relays r to the
-// leader instead.
+// finish completes r with o. If this node is not the leader and r.ForwardToLeader is set, it
+// forwards r to the leader instead.
 func (r *GroupRequest) finish(l *core.Loop, o Outcome) {
 	r.deadRecord = nil
 	if r.ForwardToLeader && (o == NotLeader || o == LeaderLost) {
@@ -186,8 +188,8 @@ func (r *GroupRequest) markResent() {
 	}
 }
 
-// hasOnlyStartSettlements reports whether r consists only of GroupStartAttempt settlements. Like a delivery, a start
-// does not wait for a commit. If a crash loses it, one attempt goes uncounted.
+// hasOnlyStartSettlements reports whether r consists only of GroupStartAttempt settlements. Such a
+// request does not wait for a commit. If a crash loses it, one attempt goes uncounted.
 func (r *GroupRequest) hasOnlyStartSettlements() bool {
 	isOther := func(s GroupSettlement) bool { return s.Op != GroupStartAttempt }
 	return r.Op == GroupSettle && !slices.ContainsFunc(r.Settlements, isOther)
@@ -311,7 +313,7 @@ func (gs *consumerGroups) isActive() bool {
 // nowMicros returns the current time on the clock of lease deadlines.
 func (gs *consumerGroups) nowMicros(l *core.Loop) int64 { return gs.shard.host.monotonicUnixMicros(l) }
 
-// appendChange appends a change of g to the side log, applies it, and returns its offset. It keeps
+// appendChange appends a change of g to the changelog, applies it, and returns its offset. It keeps
 // the memory of change for reuse.
 func (gs *consumerGroups) appendChange(l *core.Loop, g *queue.Group, change []byte) record.Offset {
 	gs.changeBuf = nil

@@ -8,9 +8,9 @@ import (
 	"felix/core"
 )
 
-// tryClaim leases up to limit records to the poll r and responds to it. A notification poll gets an
-// offer of limit records instead. If no records are available, tryClaim returns false without
-// responding.
+// tryClaim leases up to limit records to the poll r and responds to it. If r only asks to be
+// notified (MaxRecords is 0), the response tells the member to claim limit records instead. If no
+// records are available, tryClaim returns false without responding.
 func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *GroupRequest, limit int) bool {
 	s, limits := gs.shard, &gs.shard.host.limits.Load().groups
 	if r.MaxRecords == 0 && g.AvailableCount(s.delivered, gs.maxInFlight(g), r.HoldsOtherRecords) > 0 {
@@ -130,8 +130,8 @@ func (gs *consumerGroups) waitOrRespond(l *core.Loop, r *GroupRequest) {
 }
 
 // servePolls divides the available records of a group evenly among its waiting polls, oldest first,
-// with at least one record per poll. Records offered to a notification poll are withheld from later
-// polls until the offer is released or expires.
+// with at least one record per poll. When a poll is only notified of its share, that share is
+// withheld from later polls until the member claims it or the offer expires.
 func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 	for len(gs.waitingPolls[name]) > 0 && gs.isActive() {
 		g := gs.Group(name)
@@ -175,7 +175,8 @@ func (gs *consumerGroups) serveAllPolls(l *core.Loop) {
 }
 
 // CancelPoll completes a waiting poll or watch immediately, without records. If r has already
-// completed with an offer, the offer is released to other polls. It runs on the shard's loop.
+// completed with OfferedRecords set, these records become available to other polls. It runs on the
+// shard's loop.
 func (s *Shard) CancelPoll(l *core.Loop, r *GroupRequest) {
 	r.Wait = false // r may still be held by the changelog, and must not wait afterwards
 	if r.cancelForward != nil {

@@ -18,7 +18,7 @@ import (
 type GroupRecord struct {
 	Record
 	Attempts uint16 `json:"attempts,omitzero"` // number of deliveries, including this delivery
-	// number of lost, unsettled records just before this record
+	// LostBefore is the number of lost, unsettled records that directly precede this record.
 	LostBefore uint64 `json:"skipped,omitzero"`
 }
 
@@ -80,8 +80,9 @@ func (r *GroupRequest) RecordsOffCore(dst []GroupRecord, maxBytes, recordBytes i
 	return dst, err
 }
 
-// recordsFromFrames finds the frame that contains offset at, and appends its records from at to the
-// end of the run to page. It also returns the remaining frames, starting with that frame.
+// recordsFromFrames finds the frame that contains the given offset and appends that frame's records
+// to page, from the offset up to the end of the claim. It also returns the remaining frames,
+// starting with that frame.
 func recordsFromFrames(
 	page []Record, frames []*fanout.Frame, at record.Offset, run GroupClaim,
 ) ([]Record, []*fanout.Frame) {
@@ -105,8 +106,8 @@ func recordsFromFrames(
 	return page, frames
 }
 
-// readClaimOffCore reads records of run from the log, starting at offset at, and appends them to
-// page. It appends at least one record or returns an error.
+// readClaimOffCore reads the claim's records from the log, starting at the given offset, and
+// appends them to page. It appends at least one record or returns an error.
 func (s *Shard) readClaimOffCore(page []Record, at record.Offset, run GroupClaim, maxBytes int) ([]Record, error) {
 	if run.ChangelogCopyOffset == 0 {
 		var read []Record

@@ -21,10 +21,12 @@ const (
 	GroupNack       GroupOp = 2 // redeliver the record after Delay
 	GroupExtend     GroupOp = 3 // renew the record's lease for Delay from now
 	GroupDeadLetter GroupOp = 4 // move the record to the dead letters
-	// take back Claims that never reached the consumer; no attempt is counted
+	// GroupReturnClaims takes back Claims that never reached the consumer, without counting an
+	// attempt.
 	GroupReturnClaims GroupOp = 5
 	GroupSettle       GroupOp = 6 // apply Settlements
-	// Member has closed: return its unstarted records and fail its started attempts
+	// GroupLeave reports that a member has closed. Its prefetched records are released, and the
+	// attempts that it had started fail.
 	GroupLeave             GroupOp = 7
 	GroupListDeadLetters   GroupOp = 8  // list the group's dead letters
 	GroupDiscardDeadLetter GroupOp = 9  // delete the dead letter at Offset
@@ -34,15 +36,18 @@ const (
 	GroupConfigure         GroupOp = 13 // set the group's configuration to Config
 	GroupDelete            GroupOp = 14 // delete the group and its dead letters
 	groupSkipLost          GroupOp = 15 // settle Claims whose records cannot be read
-	// copy the dead letter stored at Position to the end of the side log
+	// groupMoveDeadLetter copies the dead letter stored at Position to the end of the changelog.
 	groupMoveDeadLetter GroupOp = 16
-	// settlement only: the application received a prefetched record; counts an attempt
+	// GroupStartAttempt reports that the application has received a prefetched record, which counts
+	// an attempt. It is valid only in a GroupSettlement.
 	GroupStartAttempt GroupOp = 17
-	// settlement only: return a prefetched record without counting an attempt
+	// GroupReleasePrefetched gives back a prefetched record without counting an attempt. It is
+	// valid only in a GroupSettlement.
 	GroupReleasePrefetched GroupOp = 18
-	// return the unstarted records of Member without counting an attempt
+	// GroupReleaseAllPrefetched gives back all prefetched records of a member without counting
+	// attempts.
 	GroupReleaseAllPrefetched GroupOp = 19
-	GroupDisconnect           GroupOp = 20 // Member has lost its connection but keeps its leases
+	GroupDisconnect           GroupOp = 20 // the member has lost its connection but keeps its leases
 	GroupWatch                GroupOp = 21 // wait until a seek raises RevokedBelowSequence or the group is deleted
 )
 
@@ -63,8 +68,9 @@ type GroupRequest struct {
 	Op    GroupOp        `json:"op,omitzero"`
 	Group string         `json:"group,omitzero"` // must pass record.CheckName
 	Done  GroupCompleter `json:"-"`
-	// ForwardToLeader sends the request on to the leader if this node does not serve the shard. It may be set
-	// only for requests that are safe to repeat. A relayed poll with records has NeedsDiskRead set.
+	// ForwardToLeader forwards the request to the leader if this node does not serve the shard. It
+	// may be set only for requests that are safe to repeat. A forwarded poll with records has
+	// NeedsDiskRead set.
 	ForwardToLeader bool `json:"relay,omitzero"`
 
 	// Offset is the record to which a single-record operation applies.
@@ -77,28 +83,30 @@ type GroupRequest struct {
 	// Extend and DeadLetter succeed until the record is redelivered, and then fail with StaleClaim.
 	// If it is zero, Attempts applies instead.
 	DeliveryID uint64 `json:"delivery,omitzero"`
-	// Resent lets an Ack or DeadLetter with a Delivery succeed if the record is already settled or
-	// dead-lettered, because an earlier attempt may have done that. Otherwise it fails with StaleClaim.
+	// Resent marks a retry. A resent Ack or DeadLetter with a DeliveryID succeeds if the record is
+	// already settled or dead-lettered, because the first try may have done that. Without Resent it
+	// fails with StaleClaim.
 	Resent bool `json:"resent,omitzero"`
 	// Delay is the lease duration for Poll and Extend, and the redelivery delay for Nack. It is capped
 	// at GroupLimits.MaxVisibility. Zero means GroupLimits.Visibility for Poll, and the group's retry
 	// delay for Nack.
 	Delay time.Duration `json:"delay_ns,omitzero"`
 
-	// MaxRecords limits the records of a Poll, up to MaxPollRecords. Zero makes it a notification
-	// poll, which claims nothing and completes with an offer when records are available.
+	// MaxRecords limits the records of a Poll, up to MaxPollRecords. With zero, the Poll claims
+	// nothing and only notifies the member, in OfferedRecords, when records are available.
 	MaxRecords int `json:"max_records,omitzero"`
 	// Wait makes a Poll or Watch wait until it has a result or CancelPoll is called.
 	Wait bool `json:"wait,omitzero"`
 	// MaxBytes is the approximate size limit of a Poll's records. MaxReadBytes is the default and
 	// the maximum. A single larger record is still delivered.
 	MaxBytes int `json:"max_bytes,omitzero"`
-	// HoldsOtherRecords reports that the polling member holds other records, so it gets no solo delivery.
+	// HoldsOtherRecords reports that the polling member has unsettled records. It then does not
+	// receive a record's last attempt, which is delivered alone.
 	HoldsOtherRecords bool `json:"busy,omitzero"`
 	// MemberID is the consumer's ID from GroupMemberID, or 0 for an anonymous consumer. For Extend it is
 	// the new lease holder, and 0 keeps the current holder.
 	MemberID uint32 `json:"member,omitzero"`
-	// ReclaimLeases makes the member's first Poll on Connection receive the records that it leased on
+	// ReclaimLeases makes the member's first Poll on ConnectionID receive the records that it leased on
 	// earlier connections.
 	ReclaimLeases bool   `json:"reclaim,omitzero"`
 	ConnectionID  uint64 `json:"connection,omitzero"`
@@ -108,9 +116,9 @@ type GroupRequest struct {
 
 	// MustExist makes a Poll or Watch fail with GroupNotFound instead of creating a missing group.
 	MustExist bool `json:"must_exist,omitzero"`
-	// RevokedBelowSequence reports that a committed seek has revoked all deliveries with a lower Sequence. A
-	// Watch passes the value that its caller knows and returns the current value. With Wait, it
-	// waits for a higher value.
+	// RevokedBelowSequence reports that a committed seek has revoked all deliveries with a lower
+	// DeliverySequence. A Watch passes the last value that its caller has seen and returns the
+	// current value. With Wait, it waits for a higher value.
 	RevokedBelowSequence uint64 `json:"revoked_below,omitzero"`
 
 	Start          record.Start `json:"start,omitzero"`  // for Seek: the new position
@@ -126,17 +134,22 @@ type GroupRequest struct {
 	Outcome Outcome `json:"outcome,omitzero"`
 	// Claims lists the offsets that a Poll leased. RecordsInMemory and RecordsOffCore return the records.
 	Claims []GroupClaim `json:"claims,omitzero"`
-	// DeliverySequence is the side log offset of a Poll's delivery, which orders the delivery relative to seeks.
+	// DeliverySequence is the changelog offset of a Poll's delivery. Comparing it with
+	// RevokedBelowSequence shows whether a seek has revoked the delivery.
 	DeliverySequence uint64 `json:"sequence,omitzero"`
-	// FirstNewOffset separates a Poll's records: the records below this offset were delivered before.
+	// FirstNewOffset is the lowest offset that the group had not delivered before this Poll.
+	// Records below it are redeliveries.
 	FirstNewOffset record.Offset `json:"first_new,omitzero"`
-	// OfferedRecords is the number of records that a notification poll's member should claim. The Poll that
-	// claims them passes the number back, which releases the offer.
+	// OfferedRecords is set in the response to a Poll with MaxRecords 0. It is the number of
+	// records that are set aside for the member to claim. The Poll that claims them passes the
+	// number back, which ends the reservation.
 	OfferedRecords int `json:"offered,omitzero"`
-	// SoloDeliveryPending reports to a Busy member that a solo delivery is waiting. A record's last attempt is
-	// delivered solo, to a member with no other records, because it may crash the consumer.
+	// SoloDeliveryPending tells a member that holds other records that a record is waiting for its
+	// last attempt. That attempt is delivered alone, to a member with no other records, because the
+	// record may crash the consumer.
 	SoloDeliveryPending bool `json:"solo_pending,omitzero"`
-	// SoloDeliveryReserved asks the member to finish its records and then poll for the solo delivery.
+	// SoloDeliveryReserved asks the member to finish its records and then poll for the record that
+	// must be delivered alone.
 	SoloDeliveryReserved bool `json:"solo_reserved,omitzero"`
 	// DeadLetters is the result of GroupListDeadLetters, in offset order.
 	DeadLetters []DeadLetter `json:"dead_letters,omitzero"`
@@ -153,7 +166,8 @@ type GroupRequest struct {
 	OldestOffset record.Offset `json:"oldest,omitzero"`
 	Tail         record.Offset `json:"tail,omitzero"`
 
-	// GroupsPerCoreLimit is set with TooManyGroups: GroupLimits.MaxPerCore if the core is full, 0 if the shard is.
+	// GroupsPerCoreLimit is set with TooManyGroups. It is GroupLimits.MaxPerCore if the core's
+	// limit was reached, and 0 if the shard's limit was reached.
 	GroupsPerCoreLimit int `json:"core_limit,omitzero"`
 
 	// NeedsDiskRead reports that a Poll's records must be fetched with RecordsOffCore, because some are
@@ -161,10 +175,11 @@ type GroupRequest struct {
 	NeedsDiskRead bool `json:"needs_read,omitzero"`
 	MemoryBytes   int  `json:"memory_bytes,omitzero"`
 
-	shard              *Shard
-	forwardedRecords   []GroupRecord     // the records of a relayed poll, as read by the leader
-	holdsForwardPermit bool              // relayed occupies a slot of Host.forwardedPollSemaphore until Release
-	cancelForward      func()            // cancels a relayed poll that is waiting at the leader
+	shard            *Shard
+	forwardedRecords []GroupRecord // the records of a forwarded poll, as read by the leader
+	// the request holds a permit of Host.forwardedPollSemaphore until Release
+	holdsForwardPermit bool
+	cancelForward      func()            // cancels a forwarded poll that is waiting at the leader
 	frames             []*fanout.Frame   // hold the records of Claims until Release
 	deadRecord         *queue.DeadRecord // the record to dead-letter or move, once it has been read
 	readErr            error             // the error of reading deadRecord
@@ -173,7 +188,7 @@ type GroupRequest struct {
 // byteLimit returns the effective size limit for a poll's records.
 func (r *GroupRequest) byteLimit() int { return min(cmp.Or(r.MaxBytes, MaxReadBytes), MaxReadBytes) }
 
-// A GroupSettlement applies an Ack, Nack, Extend, Start or Release to the records [From, To) of one
+// A GroupSettlement applies an Ack, Nack, Extend, StartAttempt or ReleasePrefetched to the records [From, To) of one
 // delivery. Records for which the operation is invalid are skipped. The request fields have the
 // same meaning as in GroupRequest.
 type GroupSettlement struct {
@@ -197,19 +212,19 @@ type (
 	// A DeadLetter identifies a record that a group has stopped retrying. Shard.DeadLetterOffCore
 	// reads the record.
 	DeadLetter = queue.DeadLetter
-	// A DeadRecord is the copy of a dead letter's record that the side log stores.
+	// A DeadRecord is the copy of a dead letter's record that the changelog stores.
 	DeadRecord = queue.DeadRecord
 )
 
 // GroupInfo describes the progress of a consumer group in one shard.
 type GroupInfo struct {
 	Exists bool `json:"exists,omitzero"` // the group has a position in this shard
-	// all records below this offset are settled
+	// Position is the offset below which all records are settled.
 	Position   record.Offset `json:"position,omitzero"`
 	NextOffset record.Offset `json:"next,omitzero"`      // the first offset that was never delivered
 	Tail       record.Offset `json:"tail,omitzero"`      // the shard's commit offset
 	InFlight   uint64        `json:"in_flight,omitzero"` // records that are leased or in a retry delay
-	// records ready for redelivery or dead-lettering
+	// AwaitingRedelivery counts the records that are ready for redelivery or dead-lettering.
 	AwaitingRedelivery uint64      `json:"awaiting_redelivery,omitzero"`
 	DeadLetters        uint64      `json:"dead_letters,omitzero"`
 	DeadLetterBytes    uint64      `json:"dead_letter_bytes,omitzero"`

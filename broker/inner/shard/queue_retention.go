@@ -29,7 +29,7 @@ func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
 }
 
 // skipLost settles the unsettled records of g in [from, to) and counts them as lost. Records that
-// have a copy in the side log are included only if copied is true.
+// have a copy in the changelog are included only if copied is true.
 func (gs *consumerGroups) skipLost(l *core.Loop, g *queue.Group, from, to record.Offset, copied bool) {
 	gs.counters.Lost.Add(g.CountLost(from, to, copied))
 	gs.appendChange(l, g, g.AppendMarkLost(gs.changeBuf[:0], from, to, copied))

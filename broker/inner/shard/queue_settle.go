@@ -83,7 +83,7 @@ func (gs *consumerGroups) settle(
 	return outcome
 }
 
-// settleRun applies r to a run of records whose claim is c.
+// settleRun applies the operation of r to consecutive records that all have the claim c.
 func (gs *consumerGroups) settleRun(l *core.Loop, g *queue.Group, r *GroupRequest, run queue.RecordRange, c queue.Claim) {
 	buf := gs.changeBuf[:0]
 	r.GrantedDelay = min(r.Delay, gs.shard.GroupLimits().MaxVisibility)
@@ -191,7 +191,7 @@ func countAdjacentAcks(all []GroupSettlement) int {
 	return n
 }
 
-// endMemberLeases ends the unstarted leases of r.Member, and for GroupLeave also its started
+// endMemberLeases ends the unstarted leases of r.MemberID, and for GroupLeave also its started
 // leases. It handles MaxPollRecords records and submits a follow-up request for the rest.
 func (gs *consumerGroups) endMemberLeases(l *core.Loop, g *queue.Group, r *GroupRequest) {
 	held := g.LeasedBy(nil, r.MemberID, true, MaxPollRecords)
@@ -215,8 +215,8 @@ func (gs *consumerGroups) endMemberLeases(l *core.Loop, g *queue.Group, r *Group
 	gs.servePolls(l, r.Group)
 }
 
-// cancelSoloReservation cancels the reservation of a solo delivery if r.Member holds it, so that another
-// member can reserve the delivery.
+// cancelSoloReservation applies if the member of r was chosen to receive a record that must be
+// delivered alone. It cancels that choice, so that another member can receive the record.
 func (gs *consumerGroups) cancelSoloReservation(r *GroupRequest) {
 	if gs.soloDeliveryMembers[r.Group] == r.MemberID {
 		delete(gs.soloDeliveryMembers, r.Group)

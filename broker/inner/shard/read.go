@@ -225,8 +225,8 @@ func (s *Shard) onRead(l *core.Loop, r *archiveRead, frames []*fanout.Frame, err
 // Committed implements fanout.Archive.
 func (s *Shard) Committed() record.Offset { return s.visibleEnd() }
 
-// readFrames reads at least one record of [from, to) from the log and packs the records into
-// frames. It blocks on the disk.
+// readFrames reads records in [from, to) from the log, at least one, and encodes them as frames. It
+// blocks on the disk.
 func (s *Shard) readFrames(
 	from, to record.Offset, wholeBatches bool, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {
@@ -272,8 +272,8 @@ func (s *Shard) readFrames(
 	return p.TakeFrames(), nil
 }
 
-// readError converts the lane's error for a read at offset from into the error for the caller. It
-// also records any corruption.
+// readError converts the lane's error for a read at the given offset into the error for the caller.
+// It also records any corruption.
 func (s *Shard) readError(from record.Offset, err error) error {
 	if trimmed, ok := errors.AsType[*wal.TrimmedError](err); ok {
 		return &fanout.CursorError{Reason: record.CursorTooOld, Requested: from, Available: trimmed.Start}
@@ -284,9 +284,9 @@ func (s *Shard) readError(from record.Offset, err error) error {
 	return err
 }
 
-// corruptionError returns the error for a read that found corruption in the named log. Callers
-// treat a *wal.CorruptionError as permanent loss, so while another replica may still have the
-// records, it triggers a repair and returns a retryable error instead.
+// corruptionError returns the error for a read that found corruption in the named log. If another
+// replica may still have the records, it triggers a repair and returns a retryable error. Otherwise
+// it returns found, which callers treat as permanent loss.
 func (ln *Lane) corruptionError(found *wal.CorruptionError, name string) error {
 	if peers := ln.host.peersOffCore.Load(); peers != nil && !ln.unrecoverable.Load() {
 		(*peers).NotifyChanged()
@@ -341,9 +341,9 @@ type Record struct {
 	// published payload.
 	HasAttributes bool  `json:"attributed,omitzero"`
 	AppendMicros  int64 `json:"append_micros,omitzero"` // append time in Unix microseconds
-	// the batch's routing key; nil if it had none or was read from memory
+	// Key is the batch's routing key. It is nil if the batch had none or was read from memory.
 	Key []byte `json:"key,omitzero"`
-	// the batch's publisher; empty if it was not recorded
+	// Publisher is the name of the batch's publisher, or empty if it was not recorded.
 	Publisher string `json:"publisher,omitzero"`
 }
 

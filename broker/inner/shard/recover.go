@@ -50,11 +50,11 @@ func (h *Host) recover(stream func(id uint64) *Stream) (orphans []OrphanShard, w
 	warn := func(line string) { warnings = append(warnings, line) }
 	from := func(ln *Lane) restorer { return restorer{ln.Log(), warn, func(f func()) { f() }} }
 	for _, ln := range h.lanes {
-		for _, number := range slices.Sorted(maps.Keys(ln.recoveredShards)) { // side logs come last
+		for _, number := range slices.Sorted(maps.Keys(ln.recoveredShards)) { // changelogs come last
 			state, id := ln.recoveredShards[number], number&^ChangelogIDBit
 			s, index := stream(id/MaxShards), uint32(id%MaxShards)
 			if _, both := ln.recoveredShards[id]; both && number != id && (s == nil || s.Deleted()) {
-				continue // a side log is deleted or reported together with its shard
+				continue // a changelog is deleted or reported together with its shard
 			}
 			switch {
 			case s != nil && s.Deleted():

@@ -20,8 +20,8 @@ import (
 const (
 	rpcEndOffset      = "end"             // returns the confirmed commit offset in Offset
 	rpcRead           = "read"            // reads a Page of [From, To) up to MaxRecords and MaxBytes
-	rpcOffsetForTime  = "offset_for_time" // looks up Micros; returns Offset and Found
-	rpcTrim           = "trim"            // trims the records below To that are older than Micros
+	rpcOffsetForTime  = "offset_for_time" // looks up TimeMicros; returns Offset and Found
+	rpcTrim           = "trim"            // trims the records below To that are older than TimeMicros
 	rpcDeadLetter     = "dead_letter"     // reads the dead letter at From, whose copy is at To
 	rpcGroup          = "group"           // executes Group, which must not be repeated
 	rpcRetryableGroup = "relay"           // executes Group, which is safe to repeat
@@ -179,7 +179,8 @@ func (s *Shard) HandleRPCOffCore(ctx context.Context, q *RPCRequest) (resp *RPCR
 	return resp, err
 }
 
-// EndOffCore returns an offset past every record that any node acknowledged before the call.
+// EndOffCore returns the shard's end offset as confirmed by its leader. Every record that any node
+// acknowledged before the call is below that offset.
 func (s *Shard) EndOffCore(ctx context.Context) (record.Offset, error) {
 	resp, err := s.callLeader(ctx, RPCRequest{Method: rpcEndOffset})
 	return resp.Offset, err
@@ -235,20 +236,22 @@ func (s *Stream) inspectRemote(
 	return err
 }
 
-// forwardedPollTimeout is the longest time that a relayed poll waits at the leader. It then completes without
+// forwardedPollTimeout is the longest time that a forwarded poll waits at the leader. It then completes without
 // records.
 const forwardedPollTimeout = 5 * time.Second
 
 const (
-	// maxForwardedPolls limits the relayed polls of a core that fetch or hold records. Each has at most
+	// maxForwardedPolls limits the forwarded polls of a core that fetch or hold records. Each has at most
 	// MaxPollRecords records and MaxReadBytes bytes, or one larger record.
 	maxForwardedPolls = 16
-	// forwardPermitTimeout is how long a poll waits for a free slot. It then completes without records.
+	// forwardPermitTimeout is how long a poll waits while maxForwardedPolls other polls are being
+	// forwarded. It then completes without records.
 	forwardPermitTimeout = time.Second
 )
 
-// forwardGroupRequestOffCore sends r to the shard's leader. If the response has records, they occupy a slot of
-// Host.forwardedPollSemaphore, which the caller must free.
+// forwardGroupRequestOffCore sends r to the shard's leader and waits for the response. If hasSlot
+// is true, the returned records hold a permit of Host.forwardedPollSemaphore, which the caller must
+// release.
 func (s *Shard) forwardGroupRequestOffCore(ctx context.Context, r *GroupRequest) (resp *RPCResponse, hasSlot bool, err error) {
 	q := RPCRequest{Method: rpcRetryableGroup, Group: r}
 	if r.Op != GroupPoll || r.MaxRecords == 0 {

@@ -12,9 +12,8 @@ import (
 // retentionInterval is how often a host applies the retention limits of its shards.
 const retentionInterval = time.Second
 
-// needsRetentionCheck reports whether s needs periodic retention checks. That is the case for a
-// non-empty shard that is durable and has any retention limit, or is in memory and has an age
-// limit.
+// needsRetentionCheck reports whether s needs periodic retention checks. A non-empty durable shard
+// needs them if it has any retention limit, and a non-empty in-memory shard if it has an age limit.
 func (s *Shard) needsRetentionCheck() bool {
 	// false for a cache, whose start and appended stay 0; compaction trims it
 	if s.log != nil {

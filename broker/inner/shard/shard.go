@@ -19,7 +19,7 @@ type Shard struct {
 	index  uint32
 
 	watermarks
-	ring           fanout.Ring  // the records in memory; ring.Tail() == appended. Empty for a cache
+	ring           fanout.Ring  // the records in memory, up to the appended offset; empty for a cache
 	topic          fanout.Topic // the subscriptions. Empty for a cache
 	producers      producerTable
 	blockedAppends appendQueue     // appends blocked by backpressure
@@ -38,16 +38,17 @@ type Shard struct {
 	// on the shard's loop.
 	Attachment Attachment
 
-	// Cluster state.
-	// the lane whose leader serves the shard, even in memory; nil if standalone
+	// raftLane is the lane whose leader serves the shard. In a cluster, in-memory shards have one
+	// too. It is nil on a standalone broker.
 	raftLane   atomic.Pointer[Lane]
 	notServing atomic.Bool // this broker is not the leader, or is not ready yet
 	loaded     bool        // the shard's state reflects all entries that the lane has applied
-	// in memory: the term of raftLane in which offsets start at FirstOffset
+	// creationTerm is, for an in-memory shard, the term of raftLane in which its offsets start at
+	// FirstOffset.
 	creationTerm wal.Term
 
-	dirty             bool // listed in host.dirty
-	backpressureEnded bool // subscriber backpressure has ended, so held appends can proceed
+	dirty             bool // listed in host.dirtyShards
+	backpressureEnded bool // subscriber backpressure has ended, so blocked appends can proceed
 	hasDeadlines      bool // listed in host.shardsWithDeadlines
 	retentionTracked  bool // listed in host.retentionShards
 	deleted           bool // the stream was deleted
@@ -113,7 +114,7 @@ func (s *Shard) Stats() ShardStats {
 // Append assigns offsets to a batch and adds it to the log, or forwards it to the shard's leader.
 // It reports the outcome to a.Done; for a durable stream, that happens once the batch is as durable
 // as the stream's fsync mode requires. Append runs on the shard's loop and never blocks. While a
-// subscriber or a busy log applies backpressure, batches are held in order.
+// subscriber or a busy log applies backpressure, batches wait in order.
 func (s *Shard) Append(l *core.Loop, a *Append) {
 	l.AssertOwner()
 	a.Outcome, a.next = Pending, nil
@@ -139,7 +140,7 @@ func (s *Shard) appendLocal(l *core.Loop, a *Append) {
 	}
 }
 
-// tryAppend appends a, or puts it at the head of the held queue if the log is busy. If it calls
+// tryAppend appends a, or puts it at the head of the queue of blocked appends if the log is busy. If it calls
 // Done, that is its last action, because the callback may append again.
 func (s *Shard) tryAppend(l *core.Loop, a *Append) {
 	if s.log == nil {
@@ -218,13 +219,13 @@ func (s *Shard) ReadFrames(dst []*fanout.Frame, from record.Offset, maxFrames, m
 	return s.ring.ReadFrames(dst, from, maxFrames, maxBytes)
 }
 
-// OnBackpressureEnded implements fanout.BackpressureListener. It resumes the held appends when subscriber backpressure ends.
+// OnBackpressureEnded implements fanout.BackpressureListener. It resumes the blocked appends when subscriber backpressure ends.
 func (s *Shard) OnBackpressureEnded(l *core.Loop) {
 	s.backpressureEnded = true
 	s.markDirty(l)
 }
 
-// markDirty makes Host.Poll call work at the end of the loop pass.
+// markDirty makes Host.Poll call processPending at the end of the loop pass.
 func (s *Shard) markDirty(l *core.Loop) {
 	if !s.dirty {
 		s.dirty = true
@@ -232,7 +233,7 @@ func (s *Shard) markDirty(l *core.Loop) {
 	}
 }
 
-// processPending resumes the held appends and delivers new records to subscriptions and waiting polls.
+// processPending resumes the blocked appends and delivers new records to subscriptions and waiting polls.
 // Host.Poll calls it.
 func (s *Shard) processPending(l *core.Loop) {
 	s.dirty = false // new work from here on schedules another pass
@@ -248,7 +249,7 @@ func (s *Shard) processPending(l *core.Loop) {
 	}
 }
 
-// retryBlockedAppends retries the held appends in order until backpressure applies again.
+// retryBlockedAppends retries the blocked appends in order until backpressure applies again.
 func (s *Shard) retryBlockedAppends(l *core.Loop) {
 	for s.blockedAppends.length > 0 && s.ServedLocally() && !s.topic.BlocksAppends() && (s.log == nil || !s.log.blockedByBusyLane) {
 		s.tryAppend(l, s.blockedAppends.pop())

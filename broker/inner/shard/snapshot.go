@@ -24,7 +24,7 @@ type batchStateMachine interface {
 
 // A snapshotter persists a batchStateMachine as a snapshot in a slot of the lane, plus the batches
 // after the snapshot. Recovery should not have to read a shard whose batches left the state
-// unchanged. A replay mark in a second slot therefore records the offset of the first batch that
+// unchanged. A replay offset in a second slot therefore records the offset of the first batch that
 // changed the state after the snapshot:
 //
 //	mark at m, batches, snapshot up to s (m <= s)        nothing to replay
@@ -37,11 +37,11 @@ type batchStateMachine interface {
 type snapshotter struct {
 	batchStateMachine
 	shard *Shard
-	slot  uint8 // the snapshot's slot; the replay mark uses slot+1
+	slot  uint8 // the snapshot's slot; the replay offset uses slot+1
 
 	// staleListPosition is the 1-based index in lane.staleSnapshots, or 0 if the snapshot is current.
 	staleListPosition int
-	// the value of lane.appendedBytes at which the next snapshot is written
+	// nextSaveAtLaneBytes is the value of lane.appendedBytes at which the next snapshot is written.
 	nextSaveAtLaneBytes uint64
 	replayFrom          record.Offset // offset of the first batch that the snapshot does not include
 	fromPreviousLeader  bool          // taken over from another leader, so the snapshot's age is unknown
@@ -50,7 +50,7 @@ type snapshotter struct {
 // The snapshot slots of a shard. The numbers are part of the on-disk format. The slots of
 // changelogs are in changelog_checkpoint.go.
 const (
-	slotProducers   = 1 // and slot 2 for its replay mark
+	slotProducers   = 1 // and slot 2 for its replay offset
 	SlotDescription = 3 // only in a stream's first shard; see Stream.StoreDescription
 )
 
@@ -65,8 +65,9 @@ const (
 	maxScratchBytes = 1 << 20
 )
 
-// writeReplayOffset records in the lane that the snapshot is stale from the current offset on, unless
-// it is already stale. It must be called before appending a batch that changes the state.
+// writeReplayOffset records in the lane that recovery must replay the batches from the current
+// offset on. It does nothing if the snapshot is already stale. It must be called before appending a
+// batch that changes the state.
 func (sn *snapshotter) writeReplayOffset() error {
 	if sn.staleListPosition > 0 {
 		return nil
@@ -117,7 +118,7 @@ func (sn *snapshotter) saveBeforeTrim(start record.Offset) bool {
 	return !errors.Is(sn.save(wal.None), wal.ErrBusy)
 }
 
-// saveIfDue writes a snapshot if the lane has grown enough since the replay mark.
+// saveIfDue writes a snapshot if the lane has grown enough since the last snapshot became stale.
 func (sn *snapshotter) saveIfDue() {
 	if sn.shard.log.lane.appendedBytes >= sn.nextSaveAtLaneBytes {
 		_ = sn.save(wal.None) // if the lane is busy, the next batch retries
@@ -155,7 +156,8 @@ func (sn *snapshotter) writeSlot(slot uint8, value []byte, mode wal.Mode) error 
 type restorer struct {
 	log  *wal.Lane
 	warn func(string) // reports unreadable data to the operator
-	// runs a state change: directly at startup, otherwise on the shard's loop
+	// applyChange runs a function that modifies shard state: directly at startup, and otherwise on
+	// the shard's loop.
 	applyChange func(func())
 }
 

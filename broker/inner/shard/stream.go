@@ -53,7 +53,7 @@ func NewStream(id uint64, cfg StreamConfig) *Stream {
 
 // Open creates the shards of a stream on a standalone broker. It must be called before the stream
 // is shared with other goroutines. Shard i of a durable stream is stored in the lane with ID
-// lanes[i]. In-memory shards are spread over the hosts with Assign. An idle stream with one shard
+// lanes[i]. In-memory shards are spread over the hosts with AssignRoundRobin. An idle stream with one shard
 // takes less than 1 KiB.
 func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 	s.Shards = make([]*Shard, s.Config.Shards)
@@ -119,9 +119,9 @@ func findLane(hosts []*Host, id uint64) *Lane {
 	panic(fmt.Sprintf("BUG: shard: open shard: no host has lane %d", id))
 }
 
-// AssignRoundRobin maps shard index of a stream to a number in [0, n), such as a host or lane. It assigns
-// round-robin from a start that depends on the stream ID, which spreads both the shards of one
-// stream and the first shards of many streams evenly.
+// AssignRoundRobin picks one of n targets, such as hosts or lanes, for the shard with the given
+// index. The first shard's target depends on a hash of the stream ID. This spreads both the shards
+// of one stream and the first shards of many streams evenly.
 func AssignRoundRobin(stream uint64, index, n int) int {
 	return int((mix64(stream) + uint64(index)) % uint64(n))
 }

@@ -70,7 +70,7 @@ const (
 )
 
 // RecordPublishMetrics adds an appended batch and its acknowledgement latency to the shard's traffic metrics.
-// The batch may have been forwarded to another node. Observe runs on the shard's loop.
+// The batch may have been forwarded to another node. It runs on the shard's loop.
 func (s *Shard) RecordPublishMetrics(a *Append, took time.Duration) {
 	if s.traffic == nil {
 		s.traffic = new(trafficMeter) // allocated lazily to keep idle shards small
@@ -87,7 +87,8 @@ func (s *Shard) RecordPublishMetrics(a *Append, took time.Duration) {
 // A keySampler finds the most frequent keys in a random sample of records, with the Space-Saving
 // algorithm.
 type keySampler struct {
-	// index of the next record to sample, and the mean distance between samples
+	// nextSampleIndex is the index of the next record to sample, and meanSampleInterval is the mean
+	// number of records between two samples.
 	nextSampleIndex, meanSampleInterval uint64
 	samples                             int
 	counters                            [8]keyCounter
@@ -100,7 +101,8 @@ type keyCounter struct {
 	samplesUpperBound, samplesLowerBound int // upper and lower bound of the key's true sample count
 }
 
-// sample samples the keys of a batch. end is the meter's record count including the batch.
+// sample counts the keys of randomly chosen records of a batch. end is the number of records in the
+// current interval, including this batch.
 func (k *keySampler) sample(a *Append, end uint64) {
 	at, rest := end-uint64(a.RecordCount), a.Records
 	for ; k.nextSampleIndex < end; k.nextSampleIndex += 1 + rand.Uint64N(2*k.meanSampleInterval) {
@@ -181,7 +183,7 @@ type GroupSample struct {
 	GroupInfo
 	OldestWaitingOffset record.Offset // the first record that is waiting for a consumer
 	OldestWaitingMicros int64         // its append time; 0 if the record is not in memory
-	// LeaseRemaining and Delivery describe the lease on the record at Position. They are 0 if that
+	// LeaseRemaining and DeliveryID describe the lease on the record at Position. They are 0 if that
 	// record is not leased.
 	LeaseRemaining time.Duration
 	DeliveryID     uint64

@@ -14,7 +14,8 @@ import (
 // trimPollInterval is how often TrimOffCore checks whether the lane has completed the trim.
 const trimPollInterval = 5 * time.Millisecond
 
-// AnyTime is the micros argument that makes TrimOffCore trim by offset only.
+// AnyTime can be passed to TrimOffCore as the time limit, to trim by offset regardless of the
+// records' age.
 const AnyTime = math.MaxInt64
 
 // TrimOffCore deletes the records that are below the given offset and were appended before micros,
