@@ -67,8 +67,8 @@ func (b *Broker) initAuthentication(state *catalog.State) error {
 	return nil
 }
 
-// newTokenVerifyLimiter returns an auth.Config.AcquireVerifySlot function that allows slotCount concurrent
-// token verifications. That function returns nil if 1024 callers are already waiting.
+// newTokenVerifyLimiter returns an auth.Config.AcquireVerifySlot function that allows slotCount
+// concurrent token verifications. That function returns nil if 1024 callers are already waiting.
 //
 // After a failed verification, the slot stays occupied for 49 times as long as the verification
 // took, so forged tokens can use at most 2 % of the CPUs. A share of 1 % would disturb publish
@@ -213,8 +213,8 @@ func (b *Broker) retireExpiredSigningSecrets() {
 // RequiresAuth reports whether clients must authenticate.
 func (b *Broker) RequiresAuth() bool { return !b.authDisabled.Load() }
 
-// rotateSigningSecret creates a new secret for signing tokens. If leaked is true, tokens signed with the
-// older secrets become invalid immediately.
+// rotateSigningSecret creates a new secret for signing tokens. If leaked is true, tokens signed
+// with the older secrets become invalid immediately.
 func (b *Broker) rotateSigningSecret(ctx context.Context, leaked bool) error {
 	if len(b.keyring.Secrets()) == 0 {
 		return fmt.Errorf("%w: no signing secret exists yet; it is created with the first identity", rbac.ErrConflict)

@@ -60,7 +60,7 @@ type BackupFile struct {
 	Name   string `json:"name"`
 	Bytes  int64  `json:"bytes"`
 	SHA256 string `json:"sha256"`
-	// for a lane's file: index of the last log entry in the backup
+	// CommitIndex is the index of the last log entry in a lane's file.
 	CommitIndex uint64 `json:"commit,omitempty"`
 	// Records is the number of records in a lane's file, including changelog records.
 	Records uint64 `json:"records,omitempty"`
@@ -102,7 +102,10 @@ func (b *Broker) Backup(ctx context.Context, w io.Writer) error {
 		_ = writeBackupFrame(w, backupFrameFailure, []byte(err.Error())) // without a catalog the backup is rejected anyway
 		return err
 	}
-	return cmp.Or(writeBackupFrame(w, backupFrameFileStart, []byte(backupCatalogFile)), writeBackupFrame(w, backupFrameCatalog, snapshot))
+	return cmp.Or(
+		writeBackupFrame(w, backupFrameFileStart, []byte(backupCatalogFile)),
+		writeBackupFrame(w, backupFrameCatalog, snapshot),
+	)
 }
 
 // backUpLanes writes every data lane, including lanes that the cluster adds meanwhile. It returns a
@@ -156,7 +159,8 @@ func (b *Broker) backUpLaneWithRetries(ctx context.Context, w io.Writer, id uint
 	}
 }
 
-// errBackupDataUnavailable reports that data of a shard became unavailable before the backup had read it.
+// errBackupDataUnavailable reports that data of a shard became unavailable before the backup had
+// read it.
 var errBackupDataUnavailable = errors.New("is corrupt, or is compacted faster than the backup can read it; " +
 	"check /ready and try again")
 

@@ -69,7 +69,7 @@ type Broker struct {
 	log       *slog.Logger
 	startTime time.Time
 	systemNow func() time.Time // the system's wall clock; config.Now is the brokerClock
-	state     atomic.Int32     // holds a lifecycle
+	state     atomic.Int32     // holds a lifecycleState
 
 	dir          *datadir.Dir
 	identity     datadir.NodeIdentity

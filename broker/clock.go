@@ -27,7 +27,7 @@ type brokerClock struct {
 	startTime time.Time // system time at startup, without a monotonic reading
 
 	offsetNanos      atomic.Int64 // total correction so far
-	lastCompareNanos atomic.Int64 // value of elapsed at the last comparison
+	lastCompareNanos atomic.Int64 // value of uptime at the last comparison
 	skewLogged       atomic.Bool  // the current difference has been logged
 }
 

@@ -401,7 +401,8 @@ func (c Config) check() (checkedConfig, error) {
 	return checked, errors.Join(problems...)
 }
 
-// checkConflictingLimits reports limits that contradict each other. The defaults must already be filled in.
+// checkConflictingLimits reports limits that contradict each other. The defaults must already be
+// filled in.
 func (c Config) checkConflictingLimits() error {
 	var problems []error
 	ordered := func(low, high string, a, b int64) {

@@ -21,13 +21,14 @@ import (
 type ReadyInfo struct {
 	Listen string   `json:"listen"` // host:port of the shared port
 	Ports  []uint16 `json:"ports"`  // dedicated ports of the listening cores; may be empty
-	// host:port of the admin listener, or ""; uses TLS unless it is on loopback
+	// Admin is the host:port of the admin listener, or "" if it is disabled. The listener uses TLS
+	// unless it is on a loopback address.
 	Admin string `json:"admin"`
 	// AdminSocket is the path of the admin API's Unix socket, or "" if there is no socket.
 	AdminSocket string `json:"admin_socket,omitempty"`
 	CAFile      string `json:"ca_file"`
 	PID         int    `json:"pid"`
-	// absolute path of felixd's configuration file
+	// ConfigFile is the absolute path of felixd's configuration file.
 	ConfigFile string `json:"config_file,omitempty"`
 }
 
@@ -40,8 +41,8 @@ func (r ReadyInfo) WriteFile(file string) error {
 	return datadir.WriteFileAtomic(file, append(content, '\n'), 0o644)
 }
 
-// contextFilesDir returns the directory of this user's context files. A context file holds the ReadyInfo
-// of a running felixd, so that the CLI can find that broker.
+// contextFilesDir returns the directory of this user's context files. A context file holds the
+// ReadyInfo of a running felixd, so that the CLI can find that broker.
 func contextFilesDir() (string, error) {
 	base, err := os.UserConfigDir()
 	if err != nil {
@@ -93,8 +94,8 @@ func FindContexts() (found []ReadyInfo, err error) {
 // serviceRuntimeDir is the RuntimeDirectory of felixd.service. Tests change it.
 var serviceRuntimeDir = "/run/felix"
 
-// findSystemService returns the ReadyInfo of the system-wide felixd service, without the paths that this
-// user cannot access. A user who cannot read the service's data directory gets the exported
+// findSystemService returns the ReadyInfo of the system-wide felixd service, without the paths that
+// this user cannot access. A user who cannot read the service's data directory gets the exported
 // certificate and no admin socket.
 func findSystemService() []ReadyInfo {
 	// An unreadable context means that this user may not use the service.
@@ -111,8 +112,8 @@ func findSystemService() []ReadyInfo {
 	return found
 }
 
-// readContextFiles reads the context files in dir, newest first. It deletes the files of processes that
-// have exited.
+// readContextFiles reads the context files in dir, newest first. It deletes the files of processes
+// that have exited.
 func readContextFiles(dir string, alive func(pid int) bool) ([]ReadyInfo, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {

@@ -38,12 +38,13 @@ type certificate struct {
 	trustPEM []byte // the chain in PEM, without the key
 	file     string // absolute path of a file that contains pem
 	summary  string // see Broker.CertificateSummary
-	// certificate that the cluster's first node used while standalone, or nil
+	// preClusterCert is the certificate that the cluster's first node used while it was
+	// standalone, or nil.
 	preClusterCert *tls.Certificate
 }
 
-// selectForHandshake returns the certificate to present in a handshake. That is the certificate that the
-// cluster's first node used while it was standalone, if it covers the requested host name.
+// selectForHandshake returns the certificate to present in a handshake. That is the certificate
+// that the cluster's first node used while it was standalone, if it covers the requested host name.
 // Otherwise it is this broker's own certificate.
 func (c *certificate) selectForHandshake(hello *tls.ClientHelloInfo) *tls.Certificate {
 	if c.preClusterCert != nil &&
@@ -136,8 +137,8 @@ func certStoreError(dir string, err error) error {
 		"user, or set tls_cert and tls_key", dir, datadir.UnwrapPathError(err))
 }
 
-// isDevCertReusable reports whether a stored certificate has exactly the given names and stays valid for
-// at least devCertRenewalMargin.
+// isDevCertReusable reports whether a stored certificate has exactly the given names and stays
+// valid for at least devCertRenewalMargin.
 func isDevCertReusable(leaf *x509.Certificate, names devCertNames, now time.Time) bool {
 	if leaf == nil || leaf.IsCA || now.Before(leaf.NotBefore) || now.After(leaf.NotAfter.Add(-devCertRenewalMargin)) {
 		return false

@@ -38,7 +38,8 @@ import (
 // replicas to a node only after it has been reachable once.
 
 const (
-	// joinTokenPrefix begins a join token. The rest is a peer.JoinToken as JSON, in unpadded base64url.
+	// joinTokenPrefix begins a join token. The rest is a peer.JoinToken as JSON, in unpadded
+	// base64url.
 	joinTokenPrefix    = "fxj_"
 	invitationLifetime = time.Hour
 	maxInvitations     = 1024
@@ -197,8 +198,8 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, remoteAddr st
 	case request.Node.Zone != "" && !validDNSName(request.Node.Zone) || len(request.Node.Addr) > maxPeerAddrBytes:
 		response.RejectionReason = "the zone or the address of the new broker is too long or not valid"
 	case isLoopback(request.Node.Addr) && !isLoopback(remoteAddr):
-		response.RejectionReason = fmt.Sprintf("no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT",
-			request.Node.Addr)
+		response.RejectionReason = fmt.Sprintf(
+			"no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT", request.Node.Addr)
 	case ticket != "":
 		response.RetryReason, response.RejectionReason = h.claimInvitation(ticket, request.Node, remoteAddr)
 	}
@@ -453,7 +454,9 @@ func readJoinToken(file string) (token *peer.JoinToken, err error) {
 
 // requestJoin sends a join request. It returns the response if this broker was admitted, or else a
 // reason to retry or a permanent error.
-func (m *membership) requestJoin(ctx context.Context, token peer.JoinToken) (response *joinResponse, waitReason string, err error) {
+func (m *membership) requestJoin(
+	ctx context.Context, token peer.JoinToken,
+) (response *joinResponse, waitReason string, err error) {
 	if m.hasStandaloneData {
 		return nil, "", fmt.Errorf("join the cluster at %s: data directory %s already contains streams or identities, "+
 			"which joining would discard; use an empty data directory, or run `felix cluster invite` on this broker "+

@@ -22,7 +22,7 @@ import (
 // when it is reached. Start's validation, felixd's settings and docs/limits.md are all generated
 // from AllLimits.
 type Limit struct {
-	// path of the Config field, such as "Limits.QueueWait"; empty for a fixed limit
+	// Field is the path of the Config field, such as "Limits.QueueWait", or "" for a fixed limit.
 	Field      string
 	Key        string // name of felixd's setting; empty if only Config can set the limit
 	Reloadable bool   // Broker.Reload applies a change without a restart

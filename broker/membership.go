@@ -143,7 +143,8 @@ type membership struct {
 	denylistMu  sync.Mutex // serializes changes of denylist and guards denylistLen
 	denylistLen int
 
-	// set of [2]string{tenant, subject} that this broker rejects until it restarts
+	// denylist is the set of subjects that this broker rejects until it restarts. Its keys are
+	// [2]string{tenant, subject}.
 	denylist       sync.Map
 	catalogIsStale atomic.Bool // the catalog is older than ClusterConfig.MaxStaleness
 }
@@ -151,8 +152,8 @@ type membership struct {
 // Node returns the broker's cluster node, or nil while the broker is standalone.
 func (m *membership) Node() *cluster.Node { return m.node.Load() }
 
-// openPeerPort opens the peer port, unless it is already open. previousAddr is this node's last known peer
-// address. If it is empty, the node is new, and a missing node key is generated.
+// openPeerPort opens the peer port, unless it is already open. previousAddr is this node's last
+// known peer address. If it is empty, the node is new, and a missing node key is generated.
 func (m *membership) openPeerPort(previousAddr string) error {
 	c := &m.broker.config
 	if m.mesh != nil {
@@ -229,9 +230,9 @@ func (m *membership) loadIdentity() (err error) {
 	return err
 }
 
-// resumeAfterRestart prepares a restarted member to take part in its cluster. It checks the identity files
-// against the catalog's layout, opens the peer port and issues the client-facing certificate.
-// layout is nil for a standalone broker.
+// resumeAfterRestart prepares a restarted member to take part in its cluster. It checks the
+// identity files against the catalog's layout, opens the peer port and issues the client-facing
+// certificate. layout is nil for a standalone broker.
 func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
 	b := m.broker
 	switch {
@@ -403,8 +404,8 @@ func (m *membership) issueCertificate() error {
 	return exportCertificate(c.TLSCertExport, cert.trustPEM)
 }
 
-// runMaintenance runs every second. It detects this node's removal, saves the peer addresses, exchanges
-// quota usage with the peers, and checks whether the catalog is stale.
+// runMaintenance runs every second. It detects this node's removal, saves the peer addresses,
+// exchanges quota usage with the peers, and checks whether the catalog is stale.
 func (m *membership) runMaintenance() {
 	n, limit := m.Node(), m.broker.currentConfig().Cluster.MaxStaleness
 	if n == nil {
@@ -461,8 +462,8 @@ func (m *membership) checkCredential(c *auth.Credential) error {
 	return nil
 }
 
-// maxLocalDenylistEntries limits the entries of the broker-local denylist, over all tenants. A subject has
-// at most rbac.MaxSubjectBytes, so the list uses about 1 MiB at most.
+// maxLocalDenylistEntries limits the entries of the broker-local denylist, over all tenants. A
+// subject has at most rbac.MaxSubjectBytes, so the list uses about 1 MiB at most.
 const maxLocalDenylistEntries = 1000
 
 // SetDenied adds a subject to this broker's in-memory denylist, or removes it. It needs no quorum.

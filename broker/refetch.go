@@ -31,10 +31,11 @@ const (
 	// catalogRefetchTicket is sent in place of an invitation ID to request the catalog from a peer. It
 	// cannot collide with an invitation ID, because those are upper case.
 	catalogRefetchTicket = "catalog"
-	// catalogRefetchTimeout is how long a starting broker tries to fetch the catalog from its peers before
-	// the start fails.
+	// catalogRefetchTimeout is how long a starting broker tries to fetch the catalog from its peers
+	// before the start fails.
 	catalogRefetchTimeout = time.Minute
-	// catalogRevisionWaitTimeout limits how long a peer waits for the required revision before it responds.
+	// catalogRevisionWaitTimeout limits how long a peer waits for the required revision before it
+	// responds.
 	catalogRevisionWaitTimeout = time.Second
 )
 
@@ -126,8 +127,8 @@ func (m *membership) knownPeerAddrs() (own string, others []string) {
 }
 
 // recoverCatalog checks the catalog of a cluster member and, if it is corrupt, fetches a new copy
-// from a peer, which blocks for up to catalogRefetchTimeout. It reports whether the data directory belongs
-// to a cluster member.
+// from a peer, which blocks for up to catalogRefetchTimeout. It reports whether the data directory
+// belongs to a cluster member.
 func (m *membership) recoverCatalog(ctx context.Context) (isMember bool, err error) {
 	dir := m.broker.dir
 	if _, err := os.Stat(dir.MetaPath(datadir.ClusterIdentityFile)); errors.Is(err, fs.ErrNotExist) {
@@ -150,7 +151,7 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 		return m.metaFileError(datadir.ClusterIdentityFile, err)
 	}
 	if _, err := os.Stat(dir.MetaPath(datadir.NodeKeyFile)); err != nil {
-		return m.metaFileError(datadir.NodeKeyFile, err) // listen must not generate another key
+		return m.metaFileError(datadir.NodeKeyFile, err) // openPeerPort must not generate another key
 	}
 	own, addrs := m.knownPeerAddrs()
 	if len(addrs) == 0 {
@@ -188,8 +189,8 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 	return nil
 }
 
-// fetchCatalogFromAnyPeer tries each address once. It returns a catalog, a reason to retry, or a permanent
-// error.
+// fetchCatalogFromAnyPeer tries each address once. It returns a catalog, a reason to retry, or a
+// permanent error.
 func (m *membership) fetchCatalogFromAnyPeer(
 	ctx context.Context, addrs []string, minRevision uint64,
 ) (state *catalog.State, waitReason string, err error) {

@@ -95,7 +95,8 @@ func (b *Broker) Reload() (ReloadResult, error) {
 			"pending_restart", plan.PendingRestart, "notes", plan.Notes)
 	}
 	for _, c := range plan.PendingRestart {
-		u.pendingRestart = append(u.pendingRestart, fmt.Sprintf("%s needs a restart to change from %s to %s", c.Key, c.From, c.To))
+		u.pendingRestart = append(u.pendingRestart,
+			fmt.Sprintf("%s needs a restart to change from %s to %s", c.Key, c.From, c.To))
 	}
 	b.reloads.unappliedChanges.Store(&u)
 	return plan.ReloadResult, err
@@ -194,8 +195,8 @@ func (c *Config) checkWritable(key, path, currentPath string) error {
 	return nil
 }
 
-// mergeSettings compares the plan's configuration with newConfig. It copies the changed settings that are
-// reloadable into the plan, and marks the other changed settings as pending a restart.
+// mergeSettings compares the plan's configuration with newConfig. It copies the changed settings
+// that are reloadable into the plan, and marks the other changed settings as pending a restart.
 func (p *reloadPlan) mergeSettings(newConfig *Config) {
 	settings := slices.Clone(newConfig.Source.Settings)
 	for i, have := range p.config.Source.Settings {

@@ -37,12 +37,13 @@ const (
 	// journaled event evicts the oldest pending event. Other events are already dropped at half the
 	// limit. Both cases count as dropped events.
 	maxPendingAuditEvents = 32_768
-	// maxPendingAuditBytes limits the text of pending events, with the same rules as maxPendingAuditEvents.
+	// maxPendingAuditBytes limits the text of pending events, with the same rules as
+	// maxPendingAuditEvents.
 	maxPendingAuditBytes = 16 << 20
 	// auditBatchBytes is the approximate size of one append to the audit stream.
 	auditBatchBytes = 128 << 10
-	// maxAuditEventsPerKeyPerMinute is how many events with the same rateLimitKey are recorded in a minute.
-	// AuditRateLimited only counts further events.
+	// maxAuditEventsPerKeyPerMinute is how many events with the same rateLimitKey are recorded in a
+	// minute. AuditRateLimited only counts further events.
 	maxAuditEventsPerKeyPerMinute = 10
 	// maxAuditRateLimitKeys limits how many keys AuditRateLimited counts separately. Beyond it, events
 	// with new keys are counted together, by action.
@@ -217,8 +218,8 @@ func (t *auditBuffer) addLocked(v AuditEvent) {
 	t.pending = append(t.pending, &v)
 }
 
-// discardThroughRevision removes the journaled events up to and including revision, because a node of the
-// cluster has flushed them.
+// discardThroughRevision removes the journaled events up to and including revision, because a node
+// of the cluster has flushed them.
 func (t *auditBuffer) discardThroughRevision(revision uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -310,7 +311,8 @@ func (c *Catalog) AuditRateLimited(v AuditEvent) {
 }
 
 // SummarizeSuppressedEvents closes the one-minute windows of AuditRateLimited that have ended by
-// now. For each window that suppressed events, it records one event with their number in Count.
+// now. For each window that suppressed events, it records one event with their number in
+// SuppressedCount.
 func (c *Catalog) SummarizeSuppressedEvents(now time.Time) {
 	t := c.state.audit
 	t.mu.Lock()
@@ -356,7 +358,8 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 			if err != nil {
 				return err
 			}
-			// Every node has the journaled events, so only the node that serves the shard flushes them.
+			// Every node has the journaled events, so only the node that serves the shard flushes
+			// them.
 			a := t.nextBatch(shard.ServedLocally())
 			if a.RecordCount == 0 {
 				return c.replicateAuditFlushProgress(ctx)

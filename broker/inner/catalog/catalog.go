@@ -73,7 +73,7 @@ func (c *Catalog) Caches() *Catalog { return &Catalog{c.sharedState, shard.KindC
 // sharedState holds the data that a Catalog shares with its Caches view.
 type sharedState struct {
 	// OrphanShards lists the shards that New found in the lanes but that belong to no known stream.
-	// Notices holds messages for the operator from the recovery of the lanes.
+	// RecoveryWarnings holds messages for the operator from the recovery of the lanes.
 	OrphanShards     []shard.OrphanShard
 	RecoveryWarnings []string
 
@@ -92,7 +92,8 @@ type sharedState struct {
 	// stateMu is locked, after mu, while an entry is applied to state. Readers that must not wait for
 	// the disk, such as ViewAccess, lock only stateMu.
 	stateMu sync.RWMutex
-	// deletedStreamsPruneThreshold is the size of state.deleted above which pruneDeletedStreams runs next.
+	// deletedStreamsPruneThreshold is the size of state.deletedStreams above which
+	// pruneDeletedStreams runs next.
 	deletedStreamsPruneThreshold int
 
 	// descriptionMu serializes storeStreamDescription, so that an older description of a stream cannot
@@ -103,7 +104,7 @@ type sharedState struct {
 	layout          atomic.Pointer[placement.Layout]
 	appliedRevision atomic.Pointer[appliedRevision]
 	streamsByID     *xsync.MapOf[uint64, *shard.Stream]
-	proposalLock    chan struct{} // capacity 1; held by the command that owns proposal
+	proposalLock    chan struct{} // capacity 1; held by the command that owns pendingProposal
 	pendingProposal *proposal     // guarded by mu
 }
 
@@ -174,8 +175,8 @@ func setDefault[T int | uint32](field *T, value T) {
 //
 // plan validates the command against the current state and returns the entry that implements it, or
 // nil if nothing needs to change. execute writes the entry to the journal and applies it. If the
-// command succeeds and observe is not nil, observe is then called to read the resulting state. Both
-// callbacks run with c.mu held.
+// command succeeds and onApplied is not nil, onApplied is then called to read the resulting state.
+// Both callbacks run with c.mu held.
 //
 // execute returns the entry's revision, or 0 if there was no entry. It blocks until the shards of
 // any deleted streams are closed.
@@ -221,7 +222,8 @@ func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error))
 	e.Revision = c.state.revision + 1
 	// Access changes other than quotas are always audited. This covers the change that enables
 	// access control, which is made while auditing is still disabled.
-	if actor, ok := ctx.Value(actorContextKey{}).(Actor); ok && (c.auditEnabled() || e.Op == opChangeAccess && e.AccessChange.Quota == nil) {
+	actor, hasActor := ctx.Value(actorContextKey{}).(Actor)
+	if hasActor && (c.auditEnabled() || e.Op == opChangeAccess && e.AccessChange.Quota == nil) {
 		e.Audit = c.state.newAuditEvent(e, actor)
 	}
 	return e, nil
@@ -324,8 +326,8 @@ func (c *Catalog) unregisterStream(s *shard.Stream) {
 	}
 }
 
-// pruneDeletedStreams removes from state.deleted the streams whose data every lane has purged. In a
-// cluster it removes only the oldest streams; see pruneOldestDeletedStreams.
+// pruneDeletedStreams removes from state.deletedStreams the streams whose data every lane has
+// purged. In a cluster it removes only the oldest streams; see pruneOldestDeletedStreams.
 func (c *Catalog) pruneDeletedStreams() {
 	if c.state.layout != nil {
 		c.pruneOldestDeletedStreams()
@@ -337,7 +339,8 @@ func (c *Catalog) pruneDeletedStreams() {
 // Resolve returns the stream with the given name, or nil if there is none. It does not lock,
 // allocate or retain its arguments, and may be called on an event loop.
 func (c *Catalog) Resolve(tenant, namespace, stream []byte) *shard.Stream {
-	h := combineHashes(maphash.Bytes(c.nameHashSeed, tenant), maphash.Bytes(c.nameHashSeed, namespace), maphash.Bytes(c.nameHashSeed, stream))
+	h := combineHashes(maphash.Bytes(c.nameHashSeed, tenant), maphash.Bytes(c.nameHashSeed, namespace),
+		maphash.Bytes(c.nameHashSeed, stream))
 	list, _ := c.streamsByNameHash.Load(h)
 	for _, s := range list {
 		cfg := &s.Config

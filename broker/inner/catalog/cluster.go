@@ -243,7 +243,8 @@ func (c *Catalog) Apply(encoded []byte) error {
 	return nil
 }
 
-// CatchUp is a read barrier: it returns once this node has applied every change acknowledged before the call.
+// CatchUp is a read barrier: it returns once this node has applied every change acknowledged before
+// the call.
 func (c *Catalog) CatchUp(ctx context.Context) error {
 	if c.Layout() == nil {
 		return nil

@@ -147,8 +147,8 @@ func (c *Catalog) newCreateStreamEntry(cfg *shard.StreamConfig) *entry {
 }
 
 // assignStandaloneLanes chooses a lane for each shard of a new durable stream. It distributes the
-// shards with shard.AssignRoundRobin over the hosts that have lanes, and picks the lane with the fewest
-// shards on each host.
+// shards with shard.AssignRoundRobin over the hosts that have lanes, and picks the lane with the
+// fewest shards on each host.
 func (c *Catalog) assignStandaloneLanes(shards uint32) []uint64 {
 	lanes, added := make([]uint64, shards), make(map[uint64]int)
 	for i := range lanes {

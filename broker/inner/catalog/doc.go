@@ -53,7 +53,7 @@
 //  3. A stream's ID is the revision that created it. IDs are never reused, including IDs that are
 //     found only in a lane.
 //  4. A lane deletes a shard only because an entry deleted its stream. Shards of unknown streams are
-//     left untouched and reported in Catalog.Orphans.
+//     left untouched and reported in Catalog.OrphanShards.
 //  5. Startup requires exactly the lanes recorded by SetLanes, each with its recorded log. The
 //     number of lanes does not change with the number of cores. A lane that is recreated after a
 //     loss keeps its ID, its shards and the IDs of its earlier logs.

@@ -28,7 +28,7 @@ func (c *Catalog) InternalShard(ctx context.Context, cfg shard.StreamConfig) (*s
 		if c.state.internalStreams[cfg.Name] != nil {
 			return nil, nil
 		}
-		// normalize would reject internalTenant, so validate under a placeholder name.
+		// Validation would reject internalTenant, so use a placeholder name.
 		cfg.Tenant, cfg.Namespace = "felix", "felix"
 		cfg.Durable = true
 		cfg.HasFsyncMode = true

@@ -36,7 +36,8 @@ type Compactor interface {
 	Compact(snapshot iter.Seq[[]byte])
 }
 
-// maxDeletedNamesPerEntry is the maximum number of deleted names in one entry of State.SnapshotEntries.
+// maxDeletedNamesPerEntry is the maximum number of deleted names in one entry of
+// State.SnapshotEntries.
 const maxDeletedNamesPerEntry = 1024
 
 // ErrJournalWrite is wrapped by the error of a command whose entry could not be written. The running
@@ -81,7 +82,8 @@ type entry struct {
 	AutoCreated bool                `json:"auto_created,omitempty"` // create_stream
 	ShardLanes  []uint64            `json:"shard_lanes,omitempty"`  // create_stream: see stream.shardLaneIDs
 	Origin      shard.Origin        `json:"origin,omitzero"`        // create_stream
-	// create_stream: see stream.laneTermsAtCreation
+	// CreationTerms holds the Raft term of each shard's lane. Only a create_stream entry for an
+	// in-memory stream in a cluster uses it.
 	CreationTerms []wal.Term `json:"creation_terms,omitempty"`
 
 	Settings         *shard.Settings `json:"settings,omitempty"`      // patch_stream
@@ -92,8 +94,8 @@ type entry struct {
 	Entries          []entry         `json:"entries,omitempty"`       // snapshot, snapshot_part, layout
 	HasAccessControl bool            `json:"secured,omitempty"`       // snapshot
 
-	// DeletedNames lists deleted names, oldest first, and NextBaseOffsets holds the base offset for the
-	// next object with each name. Only deleted_names entries use them.
+	// DeletedNames lists deleted names, oldest first, and NextBaseOffsets holds the base offset for
+	// the next object with each name. Only deleted_names entries use them.
 	DeletedNames    []string                 `json:"deleted_names,omitempty"`
 	NextBaseOffsets map[string]record.Offset `json:"next_bases,omitempty"`
 
@@ -103,8 +105,8 @@ type entry struct {
 	skipJournal bool // the entry concerns a volatile stream and is not written to the journal
 }
 
-// featureRequiringVersion2 returns the name of a feature in e that requires cluster version 2, or "" if e
-// uses no such feature.
+// featureRequiringVersion2 returns the name of a feature in e that requires cluster version 2, or
+// "" if e uses no such feature.
 func (e *entry) featureRequiringVersion2() string {
 	switch {
 	case e.Config != nil && e.Config.MaxLag != 0, e.Settings != nil && e.Settings.MaxLag != 0:
@@ -316,7 +318,9 @@ func (st *State) snapshot() *entry {
 	for _, id := range slices.Sorted(maps.Keys(st.deletedStreams)) {
 		all = append(all, entry{Op: opDeleteStream, StreamID: id})
 	}
-	all = append(all, entry{Op: opDeletedNames, DeletedNames: st.tombstones.names(), NextBaseOffsets: st.tombstones.nextBaseOffsets})
+	all = append(all, entry{
+		Op: opDeletedNames, DeletedNames: st.tombstones.names(), NextBaseOffsets: st.tombstones.nextBaseOffsets,
+	})
 	return &entry{Revision: st.revision, Op: opSnapshot, Entries: all, HasAccessControl: st.hasAccessControl}
 }
 

@@ -64,8 +64,8 @@ func streamTextBytes(cfg *shard.StreamConfig, settings shard.Settings) int {
 	return encodedTextBytes(cfg.Region, settings.DisplayName, settings.Retention.SettledGroups)
 }
 
-// checkSizeLimits returns a *LimitError if e would take the catalog over a limit in bytes. An entry that
-// adds nothing always passes.
+// checkSizeLimits returns a *LimitError if e would take the catalog over a limit in bytes. An entry
+// that adds nothing always passes.
 func (st *State) checkSizeLimits(e *entry) error {
 	added := 0
 	switch e.Op {
@@ -96,12 +96,13 @@ type accessStateSize struct {
 	isExact bool
 }
 
-// estimateAccessChangeBytes returns an upper bound on the growth of a tenant's access state caused by c.
+// estimateAccessChangeBytes returns an upper bound on the growth of a tenant's access state caused
+// by c.
 func estimateAccessChangeBytes(c *rbac.Change) int {
 	return len(mustMarshalJSON(c)) + accessChangeOverheadBytes
 }
 
-// recomputeAccessStateSize replaces the upper bound in t.accessSize with the exact size.
+// recomputeAccessStateSize replaces the upper bound in t.accessStateSize with the exact size.
 func (t *tenant) recomputeAccessStateSize() {
 	if t.access != nil && !t.accessStateSize.isExact {
 		t.accessStateSize = accessStateSize{bytes: len(mustMarshalJSON(t.access)), isExact: true}
@@ -116,8 +117,8 @@ func (st *State) totalAccessStateBytes() (n int) {
 	return n
 }
 
-// checkAccessStateSize implements checkSizeLimits for an access change. It may replace cached upper bounds
-// with exact sizes.
+// checkAccessStateSize implements checkSizeLimits for an access change. It may replace cached upper
+// bounds with exact sizes.
 func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
 	if c.Remove || c.DenySubject == "*" || c.Quota != nil || c.SigningKeyGeneration != nil {
 		return nil // these changes add at most a few numbers to a tenant

@@ -53,9 +53,9 @@ func Rebuild(
 	return st.snapshot().encode(), streams, nil
 }
 
-// parseStreamDescription decodes a stream description. It must reject unknown keys: encoding/json matches
-// keys case-insensitively, so a description from before format 4 would otherwise decode partially,
-// with zero values for its retention, fsync mode and other renamed keys.
+// parseStreamDescription decodes a stream description. It must reject unknown keys: encoding/json
+// matches keys case-insensitively, so a description from before format 4 would otherwise decode
+// partially, with zero values for its retention, fsync mode and other renamed keys.
 func parseStreamDescription(text []byte) (*entry, error) {
 	e, err := parseEntry(text)
 	if err != nil {

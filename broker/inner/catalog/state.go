@@ -72,8 +72,8 @@ type State struct {
 	totalTextBytes             int            // see maxTotalTextBytes
 }
 
-// tenant, namespace and stream are the catalog's records of these objects. autoCreatedCount is true from
-// an object's creation on first use until it is created explicitly.
+// tenant, namespace and stream are the catalog's records of these objects. autoCreatedCount is true
+// from an object's creation on first use until it is created explicitly.
 type (
 	tenant struct {
 		Tenant
@@ -157,8 +157,8 @@ func (st *State) FirstOffset(stream uint64) record.Offset { return st.streams[st
 // Revision returns the revision of the last applied entry.
 func (st *State) Revision() uint64 { return st.revision }
 
-// HasAccessControl reports whether access control was ever configured, that is, whether any access change
-// other than a quota was applied. A secured broker never again accepts arbitrary tokens.
+// HasAccessControl reports whether access control was ever configured, that is, whether any access
+// change other than a quota was applied. A secured broker never again accepts arbitrary tokens.
 func (st *State) HasAccessControl() bool { return st.hasAccessControl }
 
 // HasStreamID reports whether id belongs to an existing stream, or to a deleted stream whose shards
@@ -232,7 +232,8 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		if s := st.streams[e.StreamID]; s != nil {
 			return nil, st.deleteStream(s, nil), nil
 		}
-		// The stream is unknown, as when a snapshot lists a deletion that a lane may not have completed.
+		// The stream is unknown, as when a snapshot lists a deletion that a lane may not have
+		// completed.
 		s := shard.NewStream(e.StreamID, shard.StreamConfig{})
 		s.MarkDeleted()
 		st.deletedStreams[s.ID] = s
@@ -276,7 +277,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 	return nil, deleted, err
 }
 
-// setDisplayName sets *field to name and updates st.textBytes.
+// setDisplayName sets *field to name and updates st.totalTextBytes.
 func (st *State) setDisplayName(field *string, name string) {
 	st.totalTextBytes += encodedTextBytes(name) - encodedTextBytes(*field)
 	*field = name
@@ -462,7 +463,8 @@ type tombstones struct {
 	seqByName   map[string]uint64 // sequence number of each name's latest add
 	oldestFirst []tombstone       // oldest first; an element is stale if its seq differs from seqByName
 	lastSeq     uint64
-	// nextBaseOffsets maps the key of a deleted stream or cache to the Origin.BaseOffset of its successor.
+	// nextBaseOffsets maps the key of a deleted stream or cache to the Origin.BaseOffset of its
+	// successor.
 	nextBaseOffsets map[string]record.Offset
 }
 

@@ -13,7 +13,7 @@ const (
 
 // A Page selects part of a list that is sorted by name.
 type Page struct {
-	// maximum number of items; 0 or less means DefaultPageSize; capped at MaxPageSize
+	// Limit is the maximum number of items, at most MaxPageSize. Zero or less means DefaultPageSize.
 	Limit int
 	After string // cursor returned with the previous page; empty for the first page
 }

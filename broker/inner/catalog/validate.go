@@ -51,8 +51,8 @@ func checkNames(kind shard.Kind, tenant, namespace, name string) error {
 	return errors.Join(checkName("tenant", tenant), checkName("namespace", namespace), checkName(kind.Noun(), name))
 }
 
-// normalizeStreamConfig fills in the defaults of cfg and validates it. The returned error lists every problem
-// and wraps ErrInvalid.
+// normalizeStreamConfig fills in the defaults of cfg and validates it. The returned error lists
+// every problem and wraps ErrInvalid.
 func (c *Catalog) normalizeStreamConfig(cfg *shard.StreamConfig) error {
 	setDefault(&cfg.Shards, 1)
 	setDefault(&cfg.ReplicationFactor, 1)
@@ -183,7 +183,9 @@ func checkConfigConflict(object string, existing, requested shard.StreamConfig) 
 		{"display name", existing.DisplayName, cmp.Or(requested.DisplayName, existing.DisplayName)},
 	} {
 		if f.existing != f.requested {
-			return &ConflictError{Object: object, Field: f.name, Existing: fmt.Sprint(f.existing), Requested: fmt.Sprint(f.requested)}
+			return &ConflictError{
+				Object: object, Field: f.name, Existing: fmt.Sprint(f.existing), Requested: fmt.Sprint(f.requested),
+			}
 		}
 	}
 	return nil

@@ -132,8 +132,8 @@ func removeTemporaryFiles(path string) {
 	}
 }
 
-// linkBackupCopy hard-links a file to the first unused name of the form path.old-N, so that its content
-// survives a replacement. It returns that name, or "" if the file does not exist.
+// linkBackupCopy hard-links a file to the first unused name of the form path.old-N, so that its
+// content survives a replacement. It returns that name, or "" if the file does not exist.
 func linkBackupCopy(path string) (oldPath string, err error) {
 	for n := 1; ; n++ {
 		oldPath = fmt.Sprintf("%s.old-%d", path, n)

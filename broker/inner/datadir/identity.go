@@ -96,8 +96,8 @@ type ClusterIdentity struct {
 	PreClusterCertPEM []byte `json:"standalone_pem,omitempty"`
 }
 
-// CatalogRefetchSecret returns the secret that authenticates a member when it fetches the catalog from a
-// peer to replace its own corrupt copy.
+// CatalogRefetchSecret returns the secret that authenticates a member when it fetches the catalog
+// from a peer to replace its own corrupt copy.
 func (c *ClusterIdentity) CatalogRefetchSecret() []byte {
 	secret := deriveKey(c.Secret, "refetch catalog")
 	return secret[:]

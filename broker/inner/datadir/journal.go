@@ -137,7 +137,8 @@ func (d *Dir) CheckMemberCatalog() (isMember bool, err error) {
 	return state.Layout() != nil, nil
 }
 
-// LastCatalogRevision returns the catalog revision in catalog.end, or 0 if that file is missing or corrupt.
+// LastCatalogRevision returns the catalog revision in catalog.end, or 0 if that file is missing or
+// corrupt.
 func (d *Dir) LastCatalogRevision() uint64 {
 	revision, _ := (&Journal{path: d.MetaPath(JournalFile)}).readRevisionFile()
 	return revision
@@ -270,8 +271,8 @@ func journalLineBytes(entry []byte) (int64, error) {
 	return int64(n), nil
 }
 
-// checkNotTruncated returns an error if the journal ends before the revision in catalog.end. lastRevision is
-// the revision of the journal's last entry.
+// checkNotTruncated returns an error if the journal ends before the revision in catalog.end.
+// lastRevision is the revision of the journal's last entry.
 func (j *Journal) checkNotTruncated(lastRevision uint64) error {
 	j.lastRevision = lastRevision
 	committed, err := j.readRevisionFile()
@@ -309,8 +310,8 @@ func (j *Journal) revisionFilePath() string {
 	return filepath.Join(filepath.Dir(j.path), lastRevisionFile)
 }
 
-// encodeRevisionFile returns the content of catalog.end. Its length is the same for every revision, so it can
-// be overwritten in place on a full disk.
+// encodeRevisionFile returns the content of catalog.end. Its length is the same for every revision,
+// so it can be overwritten in place on a full disk.
 func encodeRevisionFile(revision uint64) []byte {
 	return appendChecksummedLine(nil, fmt.Appendf(nil, "%020d", revision))
 }
@@ -335,8 +336,8 @@ func (j *Journal) openRevisionFile() error {
 	return nil
 }
 
-// syncRevisionFile writes the last revision to catalog.end at startup, because a crash may have left the
-// journal ahead of that file.
+// syncRevisionFile writes the last revision to catalog.end at startup, because a crash may have
+// left the journal ahead of that file.
 func (j *Journal) syncRevisionFile() error {
 	err := j.openRevisionFile()
 	if err == nil {
@@ -395,8 +396,8 @@ func (j *Journal) Append(revision uint64, entry []byte) error {
 	return nil
 }
 
-// rollBackAppend handles a failed write in Append. If the disk is full, it removes the new line so that
-// later appends can succeed. Otherwise it fails the journal.
+// rollBackAppend handles a failed write in Append. If the disk is full, it removes the new line so
+// that later appends can succeed. Otherwise it fails the journal.
 func (j *Journal) rollBackAppend(err error) error {
 	if isOutOfSpace(err) && j.file.Truncate(j.sizeBytes) == nil {
 		// A crash can still leave a torn tail, which the next start discards.
@@ -410,7 +411,8 @@ func isOutOfSpace(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
-// failPermanently makes all later appends return an error that wraps the cause of err, and returns that error.
+// failPermanently makes all later appends return an error that wraps the cause of err, and returns
+// that error.
 func (j *Journal) failPermanently(err error) error {
 	j.err = fmt.Errorf("%s: %w; streams cannot be changed until the broker is restarted", j.path, UnwrapPathError(err))
 	return j.err

@@ -53,8 +53,8 @@ func (m *diskMeter) takeSyncLatencies() shard.LatencyHistogram {
 	return latencies
 }
 
-// backendWrapper returns a wal.Options.WrapBackend function that meters a lane. The backend keeps the number
-// of bytes written since the last sync in unsyncedBytes.
+// backendWrapper returns a wal.Options.WrapBackend function that meters a lane. The backend keeps
+// the number of bytes written since the last sync in unsyncedBytes.
 func (m *diskMeter) backendWrapper(unsyncedBytes *atomic.Int64) func(wal.Backend) wal.Backend {
 	return func(b wal.Backend) wal.Backend { return &meteredBackend{b, m, unsyncedBytes} }
 }

@@ -92,8 +92,8 @@ func (k *Keyring) Rotate(now time.Time, leaked bool) error {
 	return k.persistAndActivate(k.withNewSecret(now, leaked))
 }
 
-// EncryptRotatedSecrets returns the encrypted secrets that Rotate would produce, for a cluster's catalog.
-// The keyring changes only when the committed result is passed to ImportEncryptedSecrets.
+// EncryptRotatedSecrets returns the encrypted secrets that Rotate would produce, for a cluster's
+// catalog. The keyring changes only when the committed result is passed to ImportEncryptedSecrets.
 func (k *Keyring) EncryptRotatedSecrets(clusterSecret []byte, now time.Time, leaked bool) []byte {
 	return k.withNewSecret(now, leaked).encrypt(clusterSecret)
 }
@@ -125,8 +125,8 @@ func (k *Keyring) BootstrapCluster(clusterSecret []byte, commit func(encrypted [
 	return commit(k.current.Load().encrypt(clusterSecret))
 }
 
-// ImportEncryptedSecrets decrypts the signing secrets that a cluster's catalog contains. If they are newer
-// than the current secrets, it starts to use them and writes them to disk.
+// ImportEncryptedSecrets decrypts the signing secrets that a cluster's catalog contains. If they
+// are newer than the current secrets, it starts to use them and writes them to disk.
 func (k *Keyring) ImportEncryptedSecrets(clusterSecret, encrypted []byte) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -171,8 +171,8 @@ func (k *Keyring) RetireExpired(now time.Time) error {
 	return k.write(next)
 }
 
-// persistAndActivate writes next to disk and, if that succeeds, makes it the current set of secrets. The
-// caller holds mu.
+// persistAndActivate writes next to disk and, if that succeeds, makes it the current set of
+// secrets. The caller holds mu.
 func (k *Keyring) persistAndActivate(next *secretSet) error {
 	if err := k.write(next); err != nil {
 		return err
@@ -189,7 +189,8 @@ func (k *Keyring) write(set *secretSet) error {
 	return nil
 }
 
-// newSecretsCipher returns the AES-GCM cipher that protects the signing secrets in a cluster's catalog.
+// newSecretsCipher returns the AES-GCM cipher that protects the signing secrets in a cluster's
+// catalog.
 func newSecretsCipher(clusterSecret []byte) cipher.AEAD {
 	key := deriveKey(clusterSecret, "seal")
 	block, _ := aes.NewCipher(key[:]) // neither call fails with a 32-byte key

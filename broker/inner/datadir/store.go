@@ -449,8 +449,8 @@ func (s *Store) LaneErrors() (texts []string) {
 	return texts
 }
 
-// LostLaneFaults returns a fault for each lane that was lost, for as long as AcceptLostLane is set. The
-// caller must not modify the result.
+// LostLaneFaults returns a fault for each lane that was lost, for as long as AcceptLostLane is set.
+// The caller must not modify the result.
 func (s *Store) LostLaneFaults() []health.Fault { return s.lostLaneFaults }
 
 // Corruptions describes the corruption that recovery and reads have found. An item disappears once

@@ -1,6 +1,6 @@
 // Package monitor observes a running broker. It measures traffic, disks and CPUs, detects stalls,
 // evaluates the rules of package health for the whole cluster, and writes the Prometheus metrics.
-// It reads the broker's components through Sources. Its only intervention is to enlarge UDP receive
+// It reads the broker's components through Config. Its only intervention is to enlarge UDP receive
 // buffers that are dropping datagrams.
 //
 // # Threading

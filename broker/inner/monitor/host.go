@@ -31,7 +31,7 @@ type hostSampler struct {
 	cpuStealFraction    float64   // CPU time taken by the hypervisor; a moving average over a minute
 
 	maxSyncLatency recentMax
-	// the first five p99 latencies; their median is the initial baseline
+	// initialSyncLatencies holds the first five p99 samples. Their median is the initial baseline.
 	initialSyncLatencies []health.Seconds
 	baselineSyncLatency  health.Seconds // the normal p99 sync latency of this disk
 	lastSyncStats        health.Disk    // latencies from the last sample that saw a sync
@@ -48,8 +48,8 @@ func (h *hostSampler) init(m *Monitor, baselineSync health.Seconds) {
 	h.schedLatency[0].Name = "/sched/latencies:seconds"
 }
 
-// updateCounterRate records the value of the named counter and returns its increase per second since the
-// previous sample.
+// updateCounterRate records the value of the named counter and returns its increase per second
+// since the previous sample.
 func (h *hostSampler) updateCounterRate(name string, value float64) float64 {
 	if h.counterTrends[name] == nil {
 		h.counterTrends[name] = new(trend)
@@ -160,9 +160,9 @@ func (h *hostSampler) sampleDisk(t *trafficSnapshot, lanes []datadir.LaneStats, 
 	return d
 }
 
-// nonLogDiskGrowthRate returns how fast files outside the log are filling the disk, in bytes per second.
-// It takes the lowest rate among the last five 2-minute periods, so that copying a single large
-// file does not count as growth.
+// nonLogDiskGrowthRate returns how fast files outside the log are filling the disk, in bytes per
+// second. It takes the lowest rate among the last five 2-minute periods, so that copying a single
+// large file does not count as growth.
 func (h *hostSampler) nonLogDiskGrowthRate(nonLogBytes float64) float64 {
 	samples := &h.nonLogDiskBytes
 	if samples.sampleCount == 0 || h.sampleTime-samples.times[0] >= 2*time.Minute {
@@ -341,5 +341,6 @@ func (f procFields) numberAt(i int) (n float64) {
 	return n
 }
 
-// numberAfterKey returns the number that follows key in a file of key-value lines, or 0 if key is missing.
+// numberAfterKey returns the number that follows key in a file of key-value lines, or 0 if key is
+// missing.
 func (f procFields) numberAfterKey(key string) float64 { return f.numberAt(slices.Index(f, key) + 1) }

@@ -116,7 +116,7 @@ func (m *Monitor) Collect() SampleSet {
 	return set
 }
 
-// withLabel returns an emitter that prepends label="id" to the labels of each series.
+// withLabel returns an emitFunc that prepends label="id" to the labels of each series.
 func withLabel(emit emitFunc, label string, id uint64) emitFunc {
 	return func(series string, value float64) {
 		name, rest, hasLabels := strings.Cut(series, "{")
@@ -213,8 +213,8 @@ func (m *Monitor) emitHealthMetrics(emit emitFunc) {
 	emitTrafficMetrics(report.Streams, emit)
 }
 
-// emitHistogramAndProcessMetrics emits the histograms and process metrics of the metrics library. It has to
-// parse them, because the library exposes them only as text.
+// emitHistogramAndProcessMetrics emits the histograms and process metrics of the metrics library.
+// It has to parse them, because the library exposes them only as text.
 func (m *Monitor) emitHistogramAndProcessMetrics(emit emitFunc) {
 	var text strings.Builder
 	m.config.Metrics.WritePrometheus(&text)

@@ -185,8 +185,8 @@ func (m *Monitor) evaluateLoop(sampleRequests chan<- chan struct{}, statuses cha
 	}
 }
 
-// evaluateHealth publishes this broker's report and the cluster's status, and logs the problems that have
-// begun or ended.
+// evaluateHealth publishes this broker's report and the cluster's status, and logs the problems
+// that have begun or ended.
 func (m *Monitor) evaluateHealth() *health.Status {
 	traffic := m.latestTraffic.Load()
 	local := &health.Report{
@@ -266,7 +266,7 @@ func (m *Monitor) historyLoop(statuses <-chan *health.Status) {
 // A udpProbeFailure is a client's report that its UDP datagrams to this broker get no response.
 type udpProbeFailure struct {
 	clientAddr string
-	expiresAt  time.Duration // on the Sources.Elapsed clock
+	expiresAt  time.Duration // on the Config.Elapsed clock
 }
 
 // RecordUDPProbe records whether a client can reach this broker over UDP. A failure is reported for an

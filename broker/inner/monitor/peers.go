@@ -205,8 +205,8 @@ func (m *Monitor) mergeReports(local *health.Report) *health.Status {
 }
 
 // Status returns the cluster's status with all streams and subscribers. It fetches the peers' full
-// reports on demand, at most once per evaluation, which can take up to peerQueryTimeout. The caller must
-// not modify the result. It implements admin.Health.
+// reports on demand, at most once per evaluation, which can take up to peerQueryTimeout. The caller
+// must not modify the result. It implements admin.Health.
 func (m *Monitor) Status(ctx context.Context) *health.Status {
 	n := m.config.Node()
 	if n == nil {

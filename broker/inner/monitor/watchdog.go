@@ -27,7 +27,7 @@ const watchdogInterval = 2 * time.Second
 // is waiting for its disk, and a stalled queue is waiting for the publishes in flight.
 type watchdog struct {
 	snapshotProgress func() progressSnapshot
-	onStall          func()   // see Sources.OnStall
+	onStall          func()   // see Config.OnStall
 	periodicChecks   []func() // called after each snapshot
 	logger           *slog.Logger
 	quit             chan struct{}
@@ -39,7 +39,8 @@ type watchdog struct {
 	mu                sync.Mutex
 	stallsByComponent map[string]stall // current stalls by component name; guarded by mu
 
-	// deferredNotifications holds the log lines and callbacks that compare runs after it has released mu.
+	// deferredNotifications holds the log lines and callbacks that detectStalls runs after it has
+	// released mu.
 	deferredNotifications []func()
 }
 
@@ -189,8 +190,8 @@ func findLane(lanes []datadir.LaneStats, id uint64) (_ datadir.LaneStats, ok boo
 	return datadir.LaneStats{}, false
 }
 
-// updateComponentStall updates the state of the named component. It logs and counts a stall once when it begins,
-// and logs once when it ends. The caller holds mu.
+// updateComponentStall updates the state of the named component. It logs and counts a stall once
+// when it begins, and logs once when it ends. The caller holds mu.
 func (w *watchdog) updateComponentStall(name string, isStalled bool, count *atomic.Uint64, s stall, logArgs ...any) {
 	previous, wasStalled := w.stallsByComponent[name]
 	s.duration = previous.duration + watchdogInterval

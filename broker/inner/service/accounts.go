@@ -15,9 +15,11 @@ import (
 
 const (
 	// maxAccounts limits the tenants that have their own account. It equals the catalog's limit on
-	// tenants, so only a broker that accepts any token can reach it. Further tenants share one account.
+	// tenants, so only a broker that accepts any token can reach it. Further tenants share one
+	// account.
 	maxAccounts = 4096
-	// maxTenantLabels limits the tenants that Stats reports by name, and so the number of metric series.
+	// maxTenantLabels limits the tenants that Stats reports by name, and so the number of metric
+	// series.
 	maxTenantLabels = 100
 	// OverflowTenant is the name under which Stats reports the sum of all other tenants.
 	OverflowTenant = "_overflow"
@@ -177,8 +179,9 @@ func (t *accountTable) applyQuota(a *Account) {
 	}
 }
 
-// setRateLimit installs a full token bucket for a new rate and wakes the waiters of the old one. It keeps
-// the bucket if the rate is unchanged, so that a tenant cannot refill it by changing another limit.
+// setRateLimit installs a full token bucket for a new rate and wakes the waiters of the old one. It
+// keeps the bucket if the rate is unchanged, so that a tenant cannot refill it by changing another
+// limit.
 func (t *accountTable) setRateLimit(rate *atomic.Pointer[flow.Quota], perSecond flow.Volume) {
 	old := rate.Load()
 	if old != nil && old.PerSecond() == perSecond && old.Burst() == t.config.Burst {

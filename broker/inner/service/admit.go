@@ -37,8 +37,8 @@ func (s *Service) admitPublish(account *Account, p *Publish, requestBytes int) e
 	return account.ChargePublish(requestBytes+int(keyBytes), p.RecordCount)
 }
 
-// AdmitCacheWrite checks the tenant's storage quota for a write to a cache, and charges the write to the
-// publish quota as one record. It never blocks. The error has KindQuotaExceeded.
+// AdmitCacheWrite checks the tenant's storage quota for a write to a cache, and charges the write
+// to the publish quota as one record. It never blocks. The error has KindQuotaExceeded.
 func (s *Session) AdmitCacheWrite(cache *shard.Stream, valueBytes int) error {
 	if err := s.Account.checkStorageQuota(cache); err != nil {
 		return err
@@ -146,7 +146,8 @@ func (a *Account) ChargePublish(bytes int, records uint32) error {
 		"unlimited) exceeded; nothing was stored, try again later", limit.Bytes, limit.Records).retryAfter(wait)
 }
 
-// checkStorageQuota returns an error if target is durable and the tenant has reached its storage quota.
+// checkStorageQuota returns an error if target is durable and the tenant has reached its storage
+// quota.
 func (a *Account) checkStorageQuota(target *shard.Stream) error {
 	if !a.storageQuotaReached.Load() || !target.Config.Durable {
 		return nil

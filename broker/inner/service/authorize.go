@@ -111,7 +111,8 @@ func KeySubresource(key string, isPrefix bool) Subresource {
 	}
 }
 
-// PermissionObject returns the permission object of a stream or cache, or of a consumer group of the stream.
+// PermissionObject returns the permission object of a stream or cache, or of a consumer group of
+// the stream.
 func PermissionObject(s *shard.Stream, group ...string) rbac.Object {
 	c := &s.Config
 	return rbac.ObjectAt(append([]string{c.Tenant, c.Namespace, c.Name}, group...)...)

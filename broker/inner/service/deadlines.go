@@ -22,7 +22,7 @@ type deadlineLink[T any] struct {
 	linked     bool
 }
 
-// push appends item to the list. The caller then calls arm.
+// push appends item to the list. The caller then calls armTimer.
 func (d *deadlineList[T]) push(l *core.Loop, link *deadlineLink[T], item T) {
 	*link = deadlineLink[T]{prev: d.last, item: item, addedAt: l.Now(), linked: true}
 	if d.last == nil {

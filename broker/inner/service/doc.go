@@ -64,7 +64,7 @@
 //
 // # Decisions
 //
-//   - All publishes that one pass of a loop has for another core cross in one ring entry, and return
+//   - All publishes that one loop iteration has for another core cross in one ring entry, and return
 //     in one. Other requests cross individually, because a poll must be cancelable in order.
 //   - Requests join a deadline list in arrival order and share one timeout, so a core needs one timer
 //     per list instead of one per request. Publishes join as a whole Batch.

@@ -10,8 +10,8 @@ import (
 	"felix/wal/record"
 )
 
-// A ErrorKind classifies an Error, so that a protocol can map it to one of its codes. Unless its comment
-// states otherwise, a kind means that the request had no effect.
+// A ErrorKind classifies an Error, so that a protocol can map it to one of its codes. Unless its
+// comment states otherwise, a kind means that the request had no effect.
 type ErrorKind uint8
 
 // The kinds of Error.

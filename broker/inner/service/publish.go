@@ -10,7 +10,7 @@ import (
 )
 
 // A Publish is a request to append records to a shard. The caller starts with a zero value and fills
-// in Acked and the Append, except for Done and Deadline.
+// in WantsAck and the Append, except for Done and Deadline.
 type Publish struct {
 	shard.Append
 	// WantsAck is true if the client waits for a response. An unacknowledged publish never times out.
@@ -214,7 +214,8 @@ func (d *Dispatcher) expirePublishes(l *core.Loop) {
 	d.inFlightBatches.armTimer(l, timeout)
 }
 
-// rejectQueuedPublishes rejects the acknowledged publishes that have waited Limits.QueueWait for a slot.
+// rejectQueuedPublishes rejects the acknowledged publishes that have waited Limits.QueueWait for a
+// slot.
 func (d *Dispatcher) rejectQueuedPublishes(l *core.Loop) {
 	timeout := d.service.limits.Load().QueueWait
 	for b := d.queuedBatches.popExpired(l, timeout); b != nil; b = d.queuedBatches.popExpired(l, timeout) {

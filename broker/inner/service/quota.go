@@ -235,8 +235,8 @@ func (s *Service) updateStorageQuotaState(accounts ...*Account) {
 	}
 }
 
-// ExchangeUsageWithPeers makes quotas apply to the cluster as a whole. exchange sends this broker's usage report
-// to the other brokers and returns their reports. Call it after MeasureUsage.
+// ExchangeUsageWithPeers makes quotas apply to the cluster as a whole. exchange sends this broker's
+// usage report to the other brokers and returns their reports. Call it after MeasureUsage.
 func (s *Service) ExchangeUsageWithPeers(exchange func(report []byte) [][]byte) {
 	t := &s.accounts
 	local := map[string]*Usage{}
@@ -261,7 +261,8 @@ func (s *Service) ExchangeUsageWithPeers(exchange func(report []byte) [][]byte) 
 		for tenant, used := range byTenant {
 			remote[tenant] = remote[tenant].plus(used)
 			if local[tenant] == nil {
-				// Create the account, so that future reports include the tenant's storage on this broker.
+				// Create the account, so that future reports include the tenant's storage on this
+				// broker.
 				t.release(t.acquire(tenant))
 			}
 		}

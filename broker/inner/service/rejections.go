@@ -12,7 +12,8 @@ const (
 	// maxRejectedClients limits the clients whose rejections are tracked separately. Further clients
 	// share one entry.
 	maxRejectedClients = 256
-	// maxRejectionReasonRunes limits the stored reason of a rejection, which may quote a client's text.
+	// maxRejectionReasonRunes limits the stored reason of a rejection, which may quote a client's
+	// text.
 	maxRejectionReasonRunes = 256
 	// Rejections are counted over a sliding window of one minute, which is divided into
 	// rejectionBucketCount buckets of equal length.

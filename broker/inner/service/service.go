@@ -22,14 +22,15 @@ type Config struct {
 	Now func() time.Time
 	// Limits are the initial limits. Service.SetLimits replaces them.
 	Limits Limits
-	// Quotas apply to tenants that have no publish rate in the catalog. Service.SetQuotas replaces them.
+	// Quotas apply to tenants that have no publish rate in the catalog. Service.SetQuotas replaces
+	// them.
 	Quotas QuotaConfig
 }
 
 // Limits restricts the requests in flight. There are no defaults: the caller sets every field.
 type Limits struct {
-	// PublishSlotsPerCore is the number of publishes that one core may have in flight. Further publishes wait in a
-	// queue that is fair between tenants. SetLimits does not change it.
+	// PublishSlotsPerCore is the number of publishes that one core may have in flight. Further
+	// publishes wait in a queue that is fair between tenants. SetLimits does not change it.
 	PublishSlotsPerCore int
 	// MaxBatchBytes limits the size of the records of one publish. A larger publish is rejected.
 	MaxBatchBytes int

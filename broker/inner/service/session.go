@@ -21,7 +21,8 @@ import (
 // maxClientNameRunes limits the name that a client gives itself. The rest is cut off.
 const maxClientNameRunes = 128
 
-// A Conn is the connection on which a client authenticates. Its methods must be safe for concurrent use.
+// A Conn is the connection on which a client authenticates. Its methods must be safe for concurrent
+// use.
 type Conn interface {
 	// Context returns a context that ends with the connection.
 	Context() context.Context

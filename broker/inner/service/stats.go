@@ -99,7 +99,10 @@ func (s *Service) QueueStats() []QueueStats {
 	for i, d := range s.dispatchers {
 		c := &d.sharedCounters
 		queues[i] = QueueStats{
-			Core: d.core, SlotsInUse: c.slotsInUse.Load(), WaitingPublishes: c.slotsWaiting.Load(), SlotsFreed: c.slotsFreed.Load(),
+			Core:             d.core,
+			SlotsInUse:       c.slotsInUse.Load(),
+			WaitingPublishes: c.slotsWaiting.Load(),
+			SlotsFreed:       c.slotsFreed.Load(),
 		}
 	}
 	return queues

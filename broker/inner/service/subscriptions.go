@@ -74,12 +74,13 @@ type SubscriptionInfo struct {
 
 	NextOffset record.Offset `json:"position"`    // offset of the next record to send
 	TailOffset record.Offset `json:"tail"`        // the shard's next offset
-	LagRecords uint64        `json:"lag_records"` // records from Position to Tail
+	LagRecords uint64        `json:"lag_records"` // records from NextOffset to TailOffset
 	LagBytes   uint64        `json:"lag_bytes"`   // their size, estimated for records that are not queued
 	Age        time.Duration `json:"age_nanos"`   // time since the subscription began
-	// NextRecordAppendMicros is the append time of the record at Position in Unix microseconds, or 0 if unknown.
+	// NextRecordAppendMicros is the append time of the record at NextOffset in Unix microseconds,
+	// or 0 if unknown.
 	NextRecordAppendMicros int64 `json:"append_micros"`
-	// LagDuration is the age of the record at Position. It is set only in the pages of a query.
+	// LagDuration is the age of the record at NextOffset. It is set only in the pages of a query.
 	LagDuration time.Duration `json:"lag_nanos"`
 }
 
