@@ -34,7 +34,7 @@ func testAttributes(t *testing.T, transport client.Option) {
 		t.Run(fmt.Sprintf("durable=%v", durable), func(t *testing.T) {
 			config := broker.Config{DataDir: t.TempDir(), Listen: stableAddress(t), AutoCreateMemory: !durable}
 			// Older records are read from the log.
-			config.Delivery.RingRecords, config.Delivery.MinRingRecords = 256, 1
+			config.Delivery.RingRecords, config.Delivery.MinRecords = 256, 1
 			if !durable {
 				config.Delivery.RingRecords = 0
 			}

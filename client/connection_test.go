@@ -333,7 +333,7 @@ func TestBrokerClosesTheConnectionsOfASilentClient(t *testing.T) {
 func TestBackpressureIsNotSilence(t *testing.T) {
 	t.Parallel()
 	var config broker.Config
-	config.Delivery.MaxBlockDuration = 20 * time.Second // so that no record is dropped on a slow machine
+	config.Delivery.MaxBlock = 20 * time.Second // so that no record is dropped on a slow machine
 	b := startBroker(t, config)
 	check(t, b.CreateStream(within(t), broker.StreamConfig{Name: "orders", Shards: 1, OnSlow: broker.Block}))
 	const timeout = 2 * time.Second

@@ -112,7 +112,7 @@ func TestArchiveInterleavings(t *testing.T) {
 	}
 	for seed := range seeds {
 		rng := rand.New(rand.NewPCG(seed, 3))
-		g := newArchiveLog(t, Limits{RingRecords: 5 + rng.IntN(200), MinRingRecords: 1, RingBytes: 1 << (12 + rng.IntN(6)),
+		g := newArchiveLog(t, Limits{RingRecords: 5 + rng.IntN(200), MinRecords: 1, RingBytes: 1 << (12 + rng.IntN(6)),
 			FrameRecords: 1 + rng.IntN(30), FrameBytes: 100 + rng.IntN(2000)})
 		retention := seed%4 == 0
 		type reader struct {
@@ -224,7 +224,7 @@ func TestArchiveInterleavings(t *testing.T) {
 }
 
 func TestFailedArchive(t *testing.T) {
-	g := newArchiveLog(t, Limits{RingRecords: 4, MinRingRecords: 1})
+	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1})
 	for range 20 {
 		g.add(2)
 		g.deliver(g.Tail())
@@ -260,7 +260,7 @@ func TestFailedArchive(t *testing.T) {
 
 // Records that are missing before the first frame of an archive read are counted as dropped.
 func TestArchiveGapIsCountedAsDropped(t *testing.T) {
-	g := newArchiveLog(t, Limits{RingRecords: 4, MinRingRecords: 1})
+	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1})
 	for range 20 {
 		g.add(2)
 		g.deliver(g.Tail())
@@ -280,7 +280,7 @@ func TestArchiveGapIsCountedAsDropped(t *testing.T) {
 
 // A slow subscriber that reads from the archive holds a limited amount of memory.
 func TestArchiveQueueIsBounded(t *testing.T) {
-	g := newArchiveLog(t, Limits{RingRecords: 4, MinRingRecords: 1, RingBytes: 1 << 12})
+	g := newArchiveLog(t, Limits{RingRecords: 4, MinRecords: 1, RingBytes: 1 << 12})
 	for range 3000 {
 		g.add(50)
 		g.deliver(g.Tail())

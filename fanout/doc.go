@@ -64,7 +64,7 @@
 //  4. A push into the queue of a parked writer causes exactly one wake-up (wake.go). Each pause for
 //     lack of queue space causes NeedsRefill to return true exactly once.
 //  5. In a Ring, start <= offeredEnd <= sealedEnd <= tail. The ring does not evict records that a
-//     subscription with the policy Block has not read until Limits.MaxBlockDuration has passed.
+//     subscription with the policy Block has not read until Limits.MaxBlock has passed.
 //  6. SlabPool.InUseBytes counts each slab in use once, regardless of how many references it has.
 //
 // # Limits
@@ -88,7 +88,7 @@
 // concurrently with the writer under the policy DropOld. A queue starts with 16 slots, and an idle
 // subscription uses 1 KiB.
 //
-// If a subscription with the policy Block is still lagging after MaxBlockDuration, it skips the records that
+// If a subscription with the policy Block is still lagging after MaxBlock, it skips the records that
 // it missed and becomes live. Otherwise it would lag for as long as publishers are faster, and it
 // would never apply backpressure again. A subscription that is still reading its initial history
 // continues to read.

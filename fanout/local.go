@@ -20,20 +20,20 @@ type Limits struct {
 	// newest batch is always kept.
 	RingRecords int
 	RingBytes   int64
-	// MinRingRecords is the number of records that a shard keeps while memory is over budget. The
+	// MinRecords is the number of records that a shard keeps while memory is over budget. The
 	// default is 1,024.
-	MinRingRecords int
+	MinRecords int
 	// BudgetBytes limits the memory that slabs and caches use on all cores together. Above the
-	// limit, the oldest slabs are evicted until each shard has only MinRingRecords records left. If
+	// limit, the oldest slabs are evicted until each shard has only MinRecords records left. If
 	// the rings alone exceed the limit, eviction continues below that minimum. The default is 512
 	// MiB.
 	BudgetBytes int64
 	// Subscriptions is the largest number of subscriptions on one shard. Beyond it, Subscribe fails
 	// with ErrTooManySubscriptions. The default is 65,536.
 	Subscriptions int
-	// MaxBlockDuration is the longest time for which a lagging subscription with the policy Block may block
+	// MaxBlock is the longest time for which a lagging subscription with the policy Block may block
 	// appends. The default is 5 s.
-	MaxBlockDuration time.Duration
+	MaxBlock time.Duration
 }
 
 // WithDefaults returns l with each zero field set to its default.
@@ -42,10 +42,10 @@ func (l Limits) WithDefaults() Limits {
 	l.FrameBytes = cmp.Or(l.FrameBytes, 64<<10)
 	l.RingRecords = cmp.Or(l.RingRecords, 65536)
 	l.RingBytes = cmp.Or(l.RingBytes, 16<<20)
-	l.MinRingRecords = cmp.Or(l.MinRingRecords, 1024)
+	l.MinRecords = cmp.Or(l.MinRecords, 1024)
 	l.BudgetBytes = cmp.Or(l.BudgetBytes, 512<<20)
 	l.Subscriptions = cmp.Or(l.Subscriptions, 65536)
-	l.MaxBlockDuration = cmp.Or(l.MaxBlockDuration, 5*time.Second)
+	l.MaxBlock = cmp.Or(l.MaxBlock, 5*time.Second)
 	return l
 }
 
@@ -59,7 +59,7 @@ type Counters struct {
 	FramesDropped        atomic.Uint64 // frames skipped or removed from a full queue
 	EventsDropped        atomic.Uint64 // records dropped, or evicted before they were read
 	BackpressureStalls   atomic.Uint64 // times that a subscription started to block appends
-	BackpressureTimeouts atomic.Uint64 // times that such blocking lasted for MaxBlockDuration
+	BackpressureTimeouts atomic.Uint64 // times that such blocking lasted for MaxBlock
 	LaggedSubscriptions  atomic.Uint64 // subscriptions ended by EndOnDrop
 }
 
@@ -136,7 +136,7 @@ func (c *CoreState) EvictToBudget() {
 			break
 		}
 	}
-	// Go below MinRingRecords only if the rings alone exceed the budget, because only then does
+	// Go below MinRecords only if the rings alone exceed the budget, because only then does
 	// eviction help.
 	for c.slabs.ringBytes.Load() > budget {
 		if !c.evictAnySlab() {
@@ -145,7 +145,7 @@ func (c *CoreState) EvictToBudget() {
 	}
 }
 
-// evictSlabKeepingMinRecords evicts the oldest slab whose ring still has at least MinRingRecords
+// evictSlabKeepingMinRecords evicts the oldest slab whose ring still has at least MinRecords
 // records afterwards. It reports whether it found such a slab.
 func (c *CoreState) evictSlabKeepingMinRecords() bool {
 	for s := c.evictionCandidates.first; s != nil; s = c.evictionCandidates.first {
@@ -160,7 +160,7 @@ func (c *CoreState) evictSlabKeepingMinRecords() bool {
 }
 
 // evictAnySlab evicts the oldest slab that no subscription prevents from being evicted, regardless
-// of MinRingRecords. It reports whether it found such a slab.
+// of MinRecords. It reports whether it found such a slab.
 func (c *CoreState) evictAnySlab() bool {
 	for _, list := range []*slabList{&c.deferredEvictions, &c.evictionCandidates} {
 		for s := list.first; s != nil; s = s.next {

@@ -268,7 +268,7 @@ func (r *Ring) Trim(nowMicros int64) (overLimit bool) {
 		f := &r.slabs[0].frames[r.firstFrameIndex]
 		left := uint64(r.tail - f.End())
 		tooManyRecords := uint64(r.tail-r.start) > uint64(limits.RingRecords) &&
-			left >= uint64(min(limits.MinRingRecords, limits.RingRecords))
+			left >= uint64(min(limits.MinRecords, limits.RingRecords))
 		tooManyBytes := r.encodedBytes > r.maxEncodedBytes && left > 0
 		over := tooManyRecords || tooManyBytes
 		if !over && nowMicros-f.AppendMicros <= r.maxAgeMicros {
@@ -311,10 +311,10 @@ func (r *Ring) canEvictOldestSlab() bool {
 	return s.frames[s.frameCount-1].End() <= r.evictableEnd()
 }
 
-// canEvictKeepingMinRecords reports whether the ring can evict its oldest slab and still keep MinRingRecords.
+// canEvictKeepingMinRecords reports whether the ring can evict its oldest slab and still keep MinRecords.
 func (r *Ring) canEvictKeepingMinRecords() bool {
 	s := r.slabs[0]
-	return r.canEvictOldestSlab() && uint64(r.tail-s.frames[s.frameCount-1].End()) >= uint64(r.coreState.limits.MinRingRecords)
+	return r.canEvictOldestSlab() && uint64(r.tail-s.frames[s.frameCount-1].End()) >= uint64(r.coreState.limits.MinRecords)
 }
 
 // evictOldestSlab evicts the oldest slab.

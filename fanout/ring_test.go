@@ -94,7 +94,7 @@ func TestRingTableRunsOutBeforeTheBytes(t *testing.T) {
 }
 
 func TestRingReadsFromEveryOffset(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 700, MinRingRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 700, MinRecords: 1})
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 400 {
 		for range 1 + rng.IntN(3) {
@@ -145,7 +145,7 @@ func TestRingReadsFromEveryOffset(t *testing.T) {
 
 func TestRingBounds(t *testing.T) {
 	t.Run("records", func(t *testing.T) {
-		g := newTestLog(t, Limits{RingRecords: 100, MinRingRecords: 10})
+		g := newTestLog(t, Limits{RingRecords: 100, MinRecords: 10})
 		for range 300 {
 			g.publish(1, 7)
 			if kept := g.Tail() - g.Start(); kept > 100 || kept < 94 && g.Tail() > 100 {
@@ -155,7 +155,7 @@ func TestRingBounds(t *testing.T) {
 		g.close()
 	})
 	t.Run("one batch beyond the bound stays", func(t *testing.T) {
-		g := newTestLog(t, Limits{RingRecords: 100, MinRingRecords: 10})
+		g := newTestLog(t, Limits{RingRecords: 100, MinRecords: 10})
 		g.publish(3, 7)
 		g.publish(1, 500)
 		check(t, "start", g.Start(), 21)
@@ -211,7 +211,7 @@ func TestRingBounds(t *testing.T) {
 }
 
 func TestRingKeepsUnofferedFrames(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 10, RingBytes: 1, MinRingRecords: 1, BudgetBytes: 1})
+	g := newTestLog(t, Limits{RingRecords: 10, RingBytes: 1, MinRecords: 1, BudgetBytes: 1})
 	for range 50 {
 		g.Append(batchOf(2, 100), 2, 0, "", false)
 		g.Seal()
@@ -268,11 +268,11 @@ func (r *Ring) put(size int, micros int64) {
 func TestBudgetEvictsOldestAndKeepsMinRecords(t *testing.T) {
 	const budget = 2 << 20
 	slabs := NewSlabPool(SlabPoolConfig{})
-	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: budget, MinRingRecords: 64})
+	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: budget, MinRecords: 64})
 	all := rings(local, 5)
 	quiet, busy := all[:4], all[4]
 	for i, r := range quiet {
-		for range 30 + 40*i { // the first two rings stay below MinRingRecords
+		for range 30 + 40*i { // the first two rings stay below MinRecords
 			r.put(1000, 1)
 		}
 	}
@@ -311,7 +311,7 @@ func TestBudgetEvictsOldestAndKeepsMinRecords(t *testing.T) {
 // A ring that eviction skipped is evicted from once it has grown.
 func TestBudgetRevisitsSkippedRings(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
-	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRingRecords: 100})
+	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRecords: 100})
 	all := rings(local, 2)
 	small, big := all[0], all[1]
 	for range 90 {
@@ -339,7 +339,7 @@ func TestBudgetRevisitsSkippedRings(t *testing.T) {
 	big.Free()
 }
 
-// If the rings alone exceed the budget, they shrink below MinRingRecords.
+// If the rings alone exceed the budget, they shrink below MinRecords.
 func TestBudgetOverridesMinRecords(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
 	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20})
@@ -358,11 +358,11 @@ func TestBudgetOverridesMinRecords(t *testing.T) {
 	}
 }
 
-// Memory that subscribers hold shrinks the rings only to MinRingRecords, because further eviction would
+// Memory that subscribers hold shrinks the rings only to MinRecords, because further eviction would
 // free nothing.
 func TestMemoryHeldByReadersKeepsMinRecords(t *testing.T) {
 	slabs := NewSlabPool(SlabPoolConfig{})
-	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRingRecords: 100})
+	local := NewCoreState(testLoop(t), slabs, Limits{BudgetBytes: 1 << 20, MinRecords: 100})
 	r := rings(local, 1)[0]
 	var held []*Frame
 	for i := range 4000 {
@@ -392,7 +392,7 @@ func TestBudgetIsSharedByCores(t *testing.T) {
 	t.Cleanup(g.Close)
 	const budget = 4 << 20
 	slabs := NewSlabPool(SlabPoolConfig{})
-	limits := Limits{BudgetBytes: budget, MinRingRecords: 10}
+	limits := Limits{BudgetBytes: budget, MinRecords: 10}
 	old, young := NewCoreState(g.Loop(0), slabs, limits), NewCoreState(g.Loop(1), slabs, limits)
 	a, b := rings(old, 1)[0], rings(young, 1)[0]
 	for slabs.InUseBytes() <= budget*7/8 {

@@ -25,7 +25,7 @@ const (
 	// DropOld drops the oldest queued frame.
 	DropOld Policy = 1
 	// Block makes the subscription catch up from the log, and blocks appends to its shard until it
-	// is live again. After Limits.MaxBlockDuration, appends resume and frames are skipped until a frame
+	// is live again. After Limits.MaxBlock, appends resume and frames are skipped until a frame
 	// fits.
 	Block Policy = 2
 	// CatchUp makes the subscription catch up from the log at its own pace, without affecting
@@ -108,7 +108,7 @@ type Subscription struct {
 	started                    bool
 	blocksAppends              bool // the subscription is blocking appends; implies that it is not Live
 	wasLive                    bool // it was live before and then lagged
-	// MaxBlockDuration has expired; s does not block again until it catches up
+	// MaxBlock has expired; s does not block again until it catches up
 	blockTimedOut       bool
 	blockTimer          core.Timer
 	onBlockTimeout      func(*core.Loop)

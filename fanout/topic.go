@@ -463,7 +463,7 @@ func (t *Topic) startCatchUp(l *core.Loop, s *Subscription, size int) {
 	}
 }
 
-// startBlocking makes s block appends until it is live again or MaxBlockDuration expires.
+// startBlocking makes s block appends until it is live again or MaxBlock expires.
 func (t *Topic) startBlocking(l *core.Loop, s *Subscription) {
 	s.blocksAppends = true
 	s.state.Store(uint32(Blocked))
@@ -472,7 +472,7 @@ func (t *Topic) startBlocking(l *core.Loop, s *Subscription) {
 	if s.onBlockTimeout == nil {
 		s.onBlockTimeout = func(l *core.Loop) { t.onBlockTimeout(l, s) }
 	}
-	l.Arm(&s.blockTimer, t.coreState.limits.MaxBlockDuration, s.onBlockTimeout)
+	l.Arm(&s.blockTimer, t.coreState.limits.MaxBlock, s.onBlockTimeout)
 }
 
 func (t *Topic) stopBlocking(l *core.Loop, s *Subscription) {
@@ -530,7 +530,7 @@ func (t *Topic) lowestPinnedOffset() record.Offset {
 }
 
 // BlockAppends is called when Ring.Trim could not get below its limits. It makes the subscriptions
-// that prevent eviction block appends for up to MaxBlockDuration, so that the ring stops growing.
+// that prevent eviction block appends for up to MaxBlock, so that the ring stops growing.
 func (t *Topic) BlockAppends(l *core.Loop) {
 	for _, s := range t.subs {
 		if s.preventsEviction() && !s.blocksAppends {

@@ -10,7 +10,7 @@ import (
 )
 
 func TestStartPositions(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 50, MinRingRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 50, MinRecords: 1})
 	g.publish(10, 10) // [0, 100), [50, 100) kept
 	g.add(5)          // and five in the open frame
 	for _, c := range []struct {
@@ -141,7 +141,7 @@ func TestDropOldDropsQueuedFrames(t *testing.T) {
 func TestEndOnDrop(t *testing.T) {
 	for _, tt := range []struct {
 		policy Policy
-		expire bool // MaxBlockDuration passes
+		expire bool // MaxBlock passes
 		resume record.Offset
 		frames string
 	}{
@@ -183,7 +183,7 @@ func TestEndOnDrop(t *testing.T) {
 // Records removed by retention cause a gap even with EndOnDrop, because resubscribing could not
 // recover them.
 func TestEndOnDropIsNotForRetention(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 4, MinRingRecords: 1, FrameRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 4, MinRecords: 1, FrameRecords: 1})
 	s := &Subscription{EndOnDrop: true}
 	if _, _, err := g.topic.Subscribe(g.l, s, latest); err != nil {
 		t.Fatal(err)
@@ -327,7 +327,7 @@ func TestBlockGivesUpAfterMaxBlock(t *testing.T) {
 // evict its records.
 func TestBlockWhileReadingHistory(t *testing.T) {
 	for _, budget := range []int64{0, 1} {
-		g := newTestLog(t, Limits{RingRecords: 100, MinRingRecords: 1, BudgetBytes: budget})
+		g := newTestLog(t, Limits{RingRecords: 100, MinRecords: 1, BudgetBytes: budget})
 		g.publish(40, 1)
 		s := g.subscribe(&Subscription{QueueFrames: 4, Policy: Block}, earliest)
 		check(t, "state", s.Stats().State, CatchingUp)
@@ -366,7 +366,7 @@ func TestBlockWhileReadingHistory(t *testing.T) {
 }
 
 func TestRingOvertakesASlowReader(t *testing.T) {
-	g := newTestLog(t, Limits{RingRecords: 20, MinRingRecords: 1})
+	g := newTestLog(t, Limits{RingRecords: 20, MinRecords: 1})
 	s := g.subscribe(&Subscription{QueueFrames: 4, Policy: CatchUp}, latest)
 	g.publish(50, 2)
 	// The last two of the first four are still queued when half of the queue is free.
@@ -455,7 +455,7 @@ func TestRandomInterleavings(t *testing.T) {
 	}
 	for seed := range seeds {
 		rng := rand.New(rand.NewPCG(seed, 7))
-		g := newTestLog(t, Limits{RingRecords: 20 + rng.IntN(500), MinRingRecords: 1 + rng.IntN(50), RingBytes: 1 << (14 + rng.IntN(6)),
+		g := newTestLog(t, Limits{RingRecords: 20 + rng.IntN(500), MinRecords: 1 + rng.IntN(50), RingBytes: 1 << (14 + rng.IntN(6)),
 			BudgetBytes: 1 << (15 + rng.IntN(6)), FrameRecords: 1 + rng.IntN(30), FrameBytes: 100 + rng.IntN(2000)})
 		type reader struct {
 			*Subscription

@@ -332,7 +332,7 @@ func TestTrimmedClaims(t *testing.T) {
 // TestPollResponsesFitAFrame polls records that are in memory and in the log, larger together than an answer, and one that no answer
 // can have.
 func TestPollResponsesFitAFrame(t *testing.T) {
-	f, p := startGroups(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 10, RingRecords: 100, MinRingRecords: 1},
+	f, p := startGroups(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 10, RingRecords: 100, MinRecords: 1},
 		change: func(c *testConfig) {
 			c.Limits.FrameBytes = 1 << 20
 			c.Sessions = tokenSessions("me")

@@ -132,7 +132,7 @@ func TestSubscriptionLagged(t *testing.T) {
 // A subscriber of a deleted stream gets stream_deleted: also one that is in the middle of the log, after what it has been promised by then,
 // without a hole.
 func TestDeletedStreamWhileCatchingUp(t *testing.T) {
-	f := startServer(t, fixtureOptions{log: true, ring: fanout.Limits{RingRecords: 64, MinRingRecords: 1, FrameRecords: 8}})
+	f := startServer(t, fixtureOptions{log: true, ring: fanout.Limits{RingRecords: 64, MinRecords: 1, FrameRecords: 8}})
 	f.createDurable("orders", 1)
 	p := f.connect()
 	k := p.openAuthenticated()

@@ -158,7 +158,7 @@ func TestDeliveryWithEveryPolicy(t *testing.T) {
 	for _, cores := range []int{1, 2, 4} {
 		for _, policy := range []fanout.Policy{fanout.DropNew, fanout.DropOld, fanout.Block, fanout.CatchUp} {
 			t.Run(fmt.Sprintf("cores=%d/%v", cores, policy), func(t *testing.T) {
-				b := newBroker(t, options{cores: cores, host: HostConfig{Limits: fanout.Limits{RingRecords: 4000, MinRingRecords: 100, RingBytes: 1 << 20}}})
+				b := newBroker(t, options{cores: cores, host: HostConfig{Limits: fanout.Limits{RingRecords: 4000, MinRecords: 100, RingBytes: 1 << 20}}})
 				stream := b.stream(StreamConfig{Name: "s", Shards: 4})
 				var publishers, readers sync.WaitGroup
 				totals := make([]atomic.Uint64, len(stream.Shards))

@@ -29,7 +29,7 @@ func TestPowerCuts(t *testing.T) {
 		mode := []wal.Mode{wal.OnCommit, wal.OnCommit, wal.Periodic}[seed%3]
 		disk := faultfs.New(256 << 20)
 		d := durable{dir: "d", streams: &fakeCatalog{}, wal: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
-		o := options{cores: 1 + int(seed%2), skipOwnerChecks: true, host: HostConfig{Limits: fanout.Limits{RingRecords: 200, MinRingRecords: 1}}}
+		o := options{cores: 1 + int(seed%2), skipOwnerChecks: true, host: HostConfig{Limits: fanout.Limits{RingRecords: 200, MinRecords: 1}}}
 		b := openBroker(t, o, d)
 		const shards, perShard = 4, 2
 		stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: shards, FsyncMode: mode})

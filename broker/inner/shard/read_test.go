@@ -67,7 +67,7 @@ func TestSubscriptionsJoinFromLog(t *testing.T) {
 	for _, cores := range []int{1, 2, 4} {
 		t.Run(fmt.Sprint("cores=", cores), func(t *testing.T) {
 			// The subscriptions start before the ring's oldest record.
-			limits := fanout.Limits{RingRecords: 300, MinRingRecords: 1, RingBytes: 64 << 10}
+			limits := fanout.Limits{RingRecords: 300, MinRecords: 1, RingBytes: 64 << 10}
 			d := durable{dir: t.TempDir(), wal: wal.Options{SegmentBytes: 8 << 20}}
 			b := openBroker(t, options{cores: cores, skipOwnerChecks: true, host: HostConfig{Limits: limits}}, d)
 			stream := b.stream(StreamConfig{Name: "s", Durable: true, Shards: uint32(cores)})
@@ -133,7 +133,7 @@ func TestSubscriptionsJoinFromLog(t *testing.T) {
 // A stalled live subscription drops out of the ring, catches up from the log, and loses no records.
 func TestStalledSubscriberCatchesUp(t *testing.T) {
 	for _, policy := range []fanout.Policy{fanout.CatchUp, fanout.Block} {
-		limits := fanout.Limits{RingRecords: 100, MinRingRecords: 1, RingBytes: 32 << 10}
+		limits := fanout.Limits{RingRecords: 100, MinRecords: 1, RingBytes: 32 << 10}
 		b := openBroker(t, options{host: HostConfig{Limits: limits}}, durable{dir: t.TempDir()})
 		s := b.stream(StreamConfig{Name: "s", Durable: true, OnSlow: policy}).Shards[0]
 		r := &reader{shard: s}
@@ -184,7 +184,7 @@ func TestStalledSubscriberCatchesUp(t *testing.T) {
 // If a subscription leaves or its stream is deleted during a log read, the frames of that read are
 // released.
 func TestLeavingWhileReading(t *testing.T) {
-	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRingRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
+	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	for n := record.Offset(0); n < 3000; n += 30 {
 		b.publish(s, &Append{Records: records(n, 30), RecordCount: 30})
@@ -235,7 +235,7 @@ func TestLogRetention(t *testing.T) {
 			if c.name == "default" {
 				defaults = Retention{MaxAge: time.Second, MaxSizeBytes: 1 << 20}
 			}
-			o := options{host: HostConfig{NowMicros: now.Load, LogRetention: defaults, Limits: fanout.Limits{RingRecords: 50, MinRingRecords: 1, RingBytes: 4096}}}
+			o := options{host: HostConfig{NowMicros: now.Load, LogRetention: defaults, Limits: fanout.Limits{RingRecords: 50, MinRecords: 1, RingBytes: 4096}}}
 			b := openBroker(t, o, d)
 			s := b.stream(StreamConfig{Name: "s", Durable: true, Retention: c.r}).Shards[0]
 			slow := &fanout.Subscription{Policy: fanout.CatchUp, QueueFrames: 1}
@@ -408,7 +408,7 @@ func TestOffsetForTime(t *testing.T) {
 
 // Subscriptions at the same offset share a read and its frames.
 func TestReadersShareReads(t *testing.T) {
-	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRingRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
+	b := openBroker(t, options{host: HostConfig{Limits: fanout.Limits{RingRecords: 10, MinRecords: 1, RingBytes: 4096}}}, durable{dir: t.TempDir()})
 	s := b.stream(StreamConfig{Name: "s", Durable: true}).Shards[0]
 	for n := record.Offset(0); n < 300; n += 30 {
 		b.publish(s, &Append{Records: records(n, 30), RecordCount: 30})

@@ -176,7 +176,7 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"subscriber_queue_capacity":     {"9", func(c broker.Config) bool { return c.Limits.SubscriberQueue == 9 }},
 		"subscriber_queue_capacity_max": {"1000", func(c broker.Config) bool { return c.Limits.SubscriberQueueMax == 1000 }},
 		"sub_queue_policy":              {"block", func(c broker.Config) bool { return c.SubQueuePolicy == broker.Block }},
-		"max_block_ms":                  {"9", func(c broker.Config) bool { return c.Delivery.MaxBlockDuration == 9*time.Millisecond }},
+		"max_block_ms":                  {"9", func(c broker.Config) bool { return c.Delivery.MaxBlock == 9*time.Millisecond }},
 		"publish_queue_wait_ms":         {"900", func(c broker.Config) bool { return c.Limits.QueueWait == 900*time.Millisecond }},
 		"ack_wait_timeout_ms":           {"9000", func(c broker.Config) bool { return c.Limits.AckWait == 9*time.Second }},
 		"publish_window":                {"0", func(c broker.Config) bool { return c.Limits.PublishWindow == -1 }},
