@@ -25,11 +25,11 @@
 //	                          +---> Send                                     +-> committed -> OnEntry
 //	follower                        Step -> Lane.Store -> synced -> Send ----+
 //
-// The leader proposes the next commit group when its own disk is idle, and has at most wal.MaxProposedGroups
-// groups in flight. Raft sees only the entries in memory. A follower that needs older entries
-// receives a wal.Snapshot, which describes the shards but holds no records. The follower resumes
-// replication from the snapshot at once, while broker/internal/cluster backfills the records. It
-// therefore catches up no matter how fast the lane grows.
+// The leader proposes the next commit group when its own disk is idle, and has at most
+// wal.MaxProposedGroups groups in flight. Raft sees only the entries in memory. A follower that
+// needs older entries receives a wal.Snapshot, which describes the shards but holds no records. The
+// follower resumes replication from the snapshot at once, while broker/internal/cluster backfills
+// the records. It therefore catches up no matter how fast the lane grows.
 //
 // # Recovery of a discarded tail
 //

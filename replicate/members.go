@@ -15,8 +15,8 @@ type Members struct {
 	// towards which this one is a step.
 	Revision uint64   `json:"revision"`
 	Voters   []uint64 `json:"voters"`
-	// OutgoingVoters holds the previous voters during joint consensus, in which both Voters and OutgoingVoters
-	// must reach a quorum. It is empty otherwise.
+	// OutgoingVoters holds the previous voters during joint consensus, in which both Voters and
+	// OutgoingVoters must reach a quorum. It is empty otherwise.
 	OutgoingVoters []uint64 `json:"outgoing,omitempty"`
 	Learners       []uint64 `json:"learners,omitempty"`
 }

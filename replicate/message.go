@@ -51,8 +51,9 @@ var errMalformedMessage = errors.New("replicate: Raft message is malformed or fa
 func ParseMessage(b []byte, m *Message) error {
 	f := record.NewDecoder(b)
 	*m = Message{Message: raftpb.Message{
-		Type: raftpb.MessageType(f.Uvarint()), To: f.Uvarint(), From: f.Uvarint(), Term: f.Uvarint(), LogTerm: f.Uvarint(),
-		Index: f.Uvarint(), Commit: f.Uvarint(), RejectHint: f.Uvarint(),
+		Type: raftpb.MessageType(f.Uvarint()), To: f.Uvarint(), From: f.Uvarint(), Term: f.Uvarint(),
+		LogTerm: f.Uvarint(),
+		Index:   f.Uvarint(), Commit: f.Uvarint(), RejectHint: f.Uvarint(),
 	}}
 	f.UnpackFlags(&m.Reject, &m.hasCommitChecksum)
 	m.baseChecksum = uint32(f.Uvarint())

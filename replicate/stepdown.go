@@ -18,8 +18,8 @@ import (
 // lane, in broker/internal/shard, then stops serving and resolves the requests in flight.
 
 const (
-	// minTicksBetweenTransfers is the minimum number of ticks between two attempts to transfer leadership.
-	// A failed attempt blocks proposals for an election timeout, which is one second.
+	// minTicksBetweenTransfers is the minimum number of ticks between two attempts to transfer
+	// leadership. A failed attempt blocks proposals for an election timeout, which is one second.
 	minTicksBetweenTransfers = 3 * electionTicks
 
 	// slowDiskThreshold is the value of Replica.diskLagScore at which a leader reports

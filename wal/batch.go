@@ -91,8 +91,8 @@ const (
 	ExtTrace     uint8 = 2 // trace context as the publisher sent it
 	ExtExpiry    uint8 = 3 // i64 little-endian, milliseconds since 1970
 	ExtKey       uint8 = 4 // routing key; an empty key differs from an absent extension
-	// ExtAttributes indicates that every record starts with its attributes (see record.SplitAttributes). It
-	// has no value.
+	// ExtAttributes indicates that every record starts with its attributes (see
+	// record.SplitAttributes). It has no value.
 	ExtAttributes uint8 = 5
 )
 
@@ -187,7 +187,8 @@ func parseBatch(p []byte, b *Batch) error {
 	if b.Kind == KindSnapshotSlot {
 		b.Slot, b.Count = uint8(b.Count>>24), b.Count&(1<<24-1)
 	}
-	if b.Kind == 0 || f&^(flagHasProducer|flagRelocated) != 0 || b.Kind.hasOffsets() != (b.Count > 0) || b.End() < b.Base {
+	if b.Kind == 0 || f&^(flagHasProducer|flagRelocated) != 0 || b.Kind.hasOffsets() != (b.Count > 0) ||
+		b.End() < b.Base {
 		return errBadBatch
 	}
 	p = p[batchHeaderSize:]

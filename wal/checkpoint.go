@@ -165,8 +165,9 @@ func parseOffsetRuns(p []byte) ([]offsetRun, error) {
 	for i := range runs {
 		r := &runs[i]
 		*r = offsetRun{shard: le.Uint64(p), from: record.Offset(le.Uint64(p[8:])), to: record.Offset(le.Uint64(p[16:])),
-			encodedBytes: int64(le.Uint64(p[24:])), minTimeMicros: int64(le.Uint64(p[32:])), maxTimeMicros: int64(le.Uint64(p[40:])),
-			relocated: le.Uint32(p[48:]) == 1, indexEntryCount: le.Uint32(p[52:])}
+			encodedBytes: int64(le.Uint64(p[24:])), minTimeMicros: int64(le.Uint64(p[32:])),
+			maxTimeMicros: int64(le.Uint64(p[40:])),
+			relocated:     le.Uint32(p[48:]) == 1, indexEntryCount: le.Uint32(p[52:])}
 		if r.from >= r.to || le.Uint32(p[48:]) > 1 || r.encodedBytes < 0 {
 			return nil, errBadMetadata
 		}

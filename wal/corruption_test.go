@@ -49,7 +49,8 @@ func TestLostGroupIsAttributedByNextGroup(t *testing.T) {
 		t.Fatalf("corruption %v, cut %v, unknown ends %v", o.rec.Corruption, o.rec.DiscardedTail, o.rec.UnknownEndShards)
 	}
 	corruption := o.rec.Corruption[0]
-	if len(corruption.Shards) != 1 || corruption.Shards[0].Shard != 2 || corruption.Shards[0].From != 0 || corruption.Shards[0].To != 2 ||
+	if len(corruption.Shards) != 1 || corruption.Shards[0].Shard != 2 ||
+		corruption.Shards[0].From != 0 || corruption.Shards[0].To != 2 ||
 		corruption.Segment == "" || corruption.Position == 0 || corruption.Lane != 9 {
 		t.Errorf("corruption %v", corruption)
 	}
@@ -112,7 +113,7 @@ func TestTornTailIsNotCorruption(t *testing.T) {
 	o := openOwner(t, "l", diskOptions(d))
 	o.mustPublish(1, 2, 100)
 	o.mustPublish(1, 2, 5000)
-	image := d.Crash(faultfs.KeepUnsynced, nil) // before Close writes a mark
+	image := d.Crash(faultfs.KeepUnsynced, nil) // before Close writes a sync marker
 	o.mustClose()
 	var last wal.DataRange
 	for _, r := range wal.DataRanges(image, "l") {

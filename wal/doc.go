@@ -112,8 +112,8 @@
 // write: recovery discards that group and all later groups, and syncs before accepting appends.
 //
 // Corruption of the last synced group is therefore indistinguishable from a torn write until
-// another group follows. To shorten that window, a lane writes a sync marker after Options.SyncMarkerDelay
-// without appends, and when it closes. Every discarded tail is reported in
+// another group follows. To shorten that window, a lane writes a sync marker after
+// Options.SyncMarkerDelay without appends, and when it closes. Every discarded tail is reported in
 // Recovered.DiscardedTail, even if the group header is unreadable.
 //
 // A segment is created before its predecessor is sealed, and no further segment is created until
@@ -131,10 +131,11 @@
 // writes for itself (sync markers, checkpoints, footers, moved batches and segment releases) are local.
 // A local group repeats the index and term of the last entry.
 //
-// An entry's checksum (its "sum" in the layouts) covers its index, its term, its directory (which contains the checksums
-// of its batches) and the previous entry's sum. It covers the whole log up to that entry and is the
-// same on every replica. Every group stores the sum of the last entry before it. A mismatch during
-// recovery reveals a write that the disk lost, or a segment restored from an older backup.
+// An entry's checksum (its "sum" in the layouts) covers its index, its term, its directory (which
+// contains the checksums of its batches) and the previous entry's sum. It covers the whole log up
+// to that entry and is the same on every replica. Every group stores the sum of the last entry
+// before it. A mismatch during recovery reveals a write that the disk lost, or a segment restored
+// from an older backup.
 //
 // A standalone lane never votes, treats every synced entry as committed, and starts a new term each
 // time it is opened.

@@ -62,7 +62,8 @@ func CheckBatches(data []byte) error {
 	for raw := range slices.Chunk(dir, dirEntrySize) {
 		e, ok := parseDirEntry(raw)
 		if !ok || int(e.size) > len(body) || checksum(body[:e.size]) != e.crc || parseBatch(body[:e.size], &b) != nil ||
-			b.Kind > kindDelete || b.Kind != e.kind || b.Shard != e.shard || b.Base != e.baseOffset || b.Count != e.recordCount {
+			b.Kind > kindDelete || b.Kind != e.kind || b.Shard != e.shard || b.Base != e.baseOffset ||
+			b.Count != e.recordCount {
 			return errBadEntry
 		}
 		body = body[e.size:]

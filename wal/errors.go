@@ -94,7 +94,8 @@ func defaultShardName(shard uint64) string { return fmt.Sprintf("shard %d", shar
 // Describe returns a description of the corruption for operators, using name to format shard IDs.
 func (d Corruption) Describe(name func(shard uint64) string) string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "lane %d: %s byte %d, %d bytes: %s", d.Lane, cmp.Or(d.Segment, "(missing segment)"), d.Position, d.Bytes,
+	fmt.Fprintf(&b, "lane %d: %s byte %d, %d bytes: %s", d.Lane, cmp.Or(d.Segment, "(missing segment)"),
+		d.Position, d.Bytes,
 		d.Reason)
 	for _, s := range d.Shards {
 		fmt.Fprintf(&b, "; %s offsets %s", name(s.Shard), s.OffsetsText)

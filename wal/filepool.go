@@ -100,7 +100,8 @@ func (f *pooledFile) release() {
 	}
 }
 
-// markRecentlyUsed marks f as the most recently used file and closes idle files in excess of maxOpenSegments.
+// markRecentlyUsed marks f as the most recently used file and closes idle files in excess of
+// maxOpenSegments.
 func (p *filePool) markRecentlyUsed(f *pooledFile) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

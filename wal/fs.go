@@ -37,8 +37,8 @@ type File interface {
 	Writev(bufs [][]byte, off int64) error
 	// Datasync makes written data and the metadata needed to read it durable.
 	Datasync() error
-	// Allocate reserves blocks for [0, size) and sets the file size. It returns ErrPreallocateUnsupported if
-	// the file system does not support preallocation.
+	// Allocate reserves blocks for [0, size) and sets the file size. It returns
+	// ErrPreallocateUnsupported if the file system does not support preallocation.
 	Allocate(size int64) error
 	// Truncate sets the size.
 	Truncate(size int64) error
@@ -58,5 +58,6 @@ type LockedError struct {
 }
 
 func (e *LockedError) Error() string {
-	return "wal: " + e.Path + " is in use by process " + cmp.Or(e.PID, "unknown") + "; stop it or choose another directory"
+	return "wal: " + e.Path + " is in use by process " + cmp.Or(e.PID,
+		"unknown") + "; stop it or choose another directory"
 }

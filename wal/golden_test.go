@@ -189,7 +189,8 @@ func TestGoldenFooter(t *testing.T) {
 }
 
 func TestGoldenSparseIndex(t *testing.T) {
-	want := []indexEntry{{offset: 1, timeMicros: 2, groupBlock: 3, runBytesBefore: 4}, {offset: 5, timeMicros: 6, groupBlock: 7, runBytesBefore: 8}}
+	want := []indexEntry{{offset: 1, timeMicros: 2, groupBlock: 3, runBytesBefore: 4},
+		{offset: 5, timeMicros: 6, groupBlock: 7, runBytesBefore: 8}}
 	got, err := parseIndexEntries(golden(t, "sparse_index", appendIndexEntries(nil, want)))
 	checkDecoded(t, got, want, err)
 }
@@ -208,7 +209,8 @@ func TestGoldenSnapshot(t *testing.T) {
 
 func TestGoldenEndFile(t *testing.T) {
 	for name, flags := range map[string]uint32{"end_standalone": endFlagStandalone, "end_replica": endFlagOffsetsSkipped} {
-		want := &endFileRecord{logID: 1, syncedSequence: 2, term: 3, vote: 4, lostTailLimit: EntryID{Index: 6, Term: 5}, flags: flags}
+		want := &endFileRecord{logID: 1, syncedSequence: 2, term: 3, vote: 4,
+			lostTailLimit: EntryID{Index: 6, Term: 5}, flags: flags}
 		var encoded [endFileSize]byte
 		want.encode(&encoded)
 		dir := t.TempDir()

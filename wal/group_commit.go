@@ -48,7 +48,8 @@ func (l *Lane) writeAndSyncGroup(dir []dirEntry, body []byte, sync, localOnly bo
 	switch {
 	case localOnly:
 	case h.replicated:
-		h.entryIndex, h.entryTerm, h.prevEntryChecksum = w.currentEntry.Index, w.currentEntry.Term, l.idx.checksumBefore(w.currentEntry.Index)
+		h.entryIndex, h.entryTerm, h.prevEntryChecksum =
+			w.currentEntry.Index, w.currentEntry.Term, l.idx.checksumBefore(w.currentEntry.Index)
 	default:
 		h.entryIndex, h.entryTerm = h.entryIndex+1, w.term
 	}
@@ -143,8 +144,8 @@ func (l *Lane) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) err
 	return nil
 }
 
-// syncActiveSegment syncs the groups that were written without a sync, in Periodic or None mode. A failure
-// poisons the lane.
+// syncActiveSegment syncs the groups that were written without a sync, in Periodic or None mode. A
+// failure poisons the lane.
 func (l *Lane) syncActiveSegment() {
 	w := &l.w
 	if l.Err() != nil || w.durableSequence == w.lastSequence {

@@ -340,7 +340,8 @@ func (x *index) buildFooter(seg *segment) (runs []offsetRun, entries []indexEntr
 			if e.seg != seg || e.sparseIndex == nil {
 				continue
 			}
-			runs = append(runs, offsetRun{id, e.from, e.to, e.encodedBytes, e.minTimeMicros, e.maxTimeMicros, e.relocated, uint32(len(e.sparseIndex))})
+			runs = append(runs, offsetRun{id, e.from, e.to, e.encodedBytes, e.minTimeMicros,
+				e.maxTimeMicros, e.relocated, uint32(len(e.sparseIndex))})
 			entries = append(entries, e.sparseIndex...)
 		}
 	}

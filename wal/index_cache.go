@@ -118,7 +118,8 @@ func (l *Lane) rebuildIndex(s *segment) (*segmentIndex, error) {
 		pos = g.pos + g.diskLen()
 		for i := range g.directory {
 			if e := &g.directory[i]; e.kind.hasOffsets() {
-				entry := indexEntry{offset: e.baseOffset, timeMicros: g.writtenMicros, groupBlock: uint32(g.pos / blockSize)}
+				entry := indexEntry{offset: e.baseOffset, timeMicros: g.writtenMicros,
+					groupBlock: uint32(g.pos / blockSize)}
 				ix.runs[e.shard] = append(ix.runs[e.shard],
 					indexedRun{offsetRun{shard: e.shard, from: e.baseOffset, to: e.end()}, []indexEntry{entry}})
 			}

@@ -41,7 +41,8 @@ func Inspect(fsys FS, dir string) (*Inspection, error) {
 		return nil, err
 	}
 	defer done()
-	out := &Inspection{Dir: dir, Lane: r.lane, FormatVersion: formatVersion, SpareSegmentCount: len(r.spareFiles), Recovered: &r.result}
+	out := &Inspection{Dir: dir, Lane: r.lane, FormatVersion: formatVersion,
+		SpareSegmentCount: len(r.spareFiles), Recovered: &r.result}
 	for _, s := range r.segments {
 		size, err := s.file.Size()
 		if err != nil {
@@ -149,7 +150,8 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 		chained := g.prevEntryChecksum == newest.Checksum || g.replacesEntry(newest.Index)
 		if sequence > 0 && g.skippedBytes == 0 && (g.sequence != sequence+1 || !chained) {
 			v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: g.pos,
-				Reason: fmt.Sprintf("commit group %d is not the successor of the preceding group %d", g.sequence, sequence)})
+				Reason: fmt.Sprintf("commit group %d is not the successor of the preceding group %d",
+					g.sequence, sequence)})
 		}
 		sequence, newest = g.sequence, g.lastEntry()
 		if g.resetsLastEntry() {
@@ -254,7 +256,8 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 			_, err = fmt.Fprintf(w, "%s byte %d group %d: %s\n", d.Segment, d.Position, d.GroupSequence, d.Corruption)
 			return err
 		}
-		_, err = fmt.Fprintf(w, "%s byte %d group %d %s shard %d [%d, %d) %d bytes %s\n", d.Segment, d.Position, d.GroupSequence,
+		_, err = fmt.Fprintf(w, "%s byte %d group %d %s shard %d [%d, %d) %d bytes %s\n", d.Segment,
+			d.Position, d.GroupSequence,
 			d.Kind, d.Shard, d.BaseOffset, d.BaseOffset+uint64(d.RecordCount), d.Bytes, d.Time)
 		if err == nil && o.IncludePayloads {
 			_, err = fmt.Fprintf(w, "%q\n", d.Records)
@@ -276,12 +279,14 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 			}
 			if g.skippedBytes > 0 {
 				if err := put(dumpLine{Segment: s.name, Position: pos, GroupSequence: g.sequence,
-					Corruption: fmt.Sprintf("preceded by %d bytes without a readable commit group", g.skippedBytes)}); err != nil {
+					Corruption: fmt.Sprintf("preceded by %d bytes without a readable commit group",
+						g.skippedBytes)}); err != nil {
 					return err
 				}
 			}
 			pos = g.pos + g.diskLen()
-			line := dumpLine{Segment: s.name, Position: g.pos, GroupSequence: g.sequence, DurableSequence: g.durableSequence}
+			line := dumpLine{Segment: s.name, Position: g.pos, GroupSequence: g.sequence,
+				DurableSequence: g.durableSequence}
 			if !g.localOnly {
 				line.EntryIndex, line.Term = g.entryIndex, g.entryTerm
 			}
@@ -296,7 +301,8 @@ func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 					return nil
 				}
 				d := line
-				d.Kind, d.Shard, d.BaseOffset, d.RecordCount, d.Bytes = b.Kind.String(), b.Shard, uint64(b.Base), b.Count, int(size)
+				d.Kind, d.Shard, d.BaseOffset, d.RecordCount, d.Bytes =
+					b.Kind.String(), b.Shard, uint64(b.Base), b.Count, int(size)
 				d.Time = time.UnixMicro(b.Time).UTC().Format(time.RFC3339Nano)
 				d.Producer, d.ProducerSequence, d.Relocated = b.Producer, b.Sequence, b.relocated
 				if o.IncludePayloads {

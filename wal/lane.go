@@ -91,7 +91,8 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	l := &Lane{opts: opts, dir: dir, fs: opts.FS, lock: lock, shardTails: map[uint64]*shardTail{}, stop: make(chan struct{}),
+	l := &Lane{opts: opts, dir: dir, fs: opts.FS, lock: lock, shardTails: map[uint64]*shardTail{},
+		stop:     make(chan struct{}),
 		toWriter: make(chan *groupBuffer, maxQueuedWrites), fromWriter: make(chan *groupBuffer, maxQueuedWrites)}
 	l.endFile.dirtySignal = make(chan struct{}, 1)
 	l.endFile.uncertaintyResolved = make(chan struct{}, 1)

@@ -132,7 +132,8 @@ func (l *Lane) discardTail(r *recovery) error {
 	}
 	if s := r.lastSegment; s != nil && r.lastGroupIsFooter && s.footerPos > 0 {
 		// Rewrite the seal, because power may have failed after the footer was written.
-		last := appendSeal(nil, &segmentSeal{epoch: s.epoch, salt: s.salt, footerPos: s.footerPos, lastSequence: r.lastSequence})
+		last := appendSeal(nil, &segmentSeal{epoch: s.epoch, salt: s.salt, footerPos: s.footerPos,
+			lastSequence: r.lastSequence})
 		last = append(last, l.w.zeroPadding[:blockSize-len(last)]...)
 		if err := s.file.Writev([][]byte{last}, s.size-blockSize); err != nil {
 			return fmt.Errorf("wal: seal %s: %w", s.name, err)

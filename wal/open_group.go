@@ -21,7 +21,8 @@ func (g *groupBuffer) reset(maxBody int) {
 	if cap(g.body) > 2*maxBody {
 		g.body = nil // do not keep the memory of an oversized batch
 	}
-	g.body, g.directory, g.completionTokens, g.endOffsets = g.body[:0], g.directory[:0], g.completionTokens[:0], g.endOffsets[:0]
+	g.body, g.directory, g.completionTokens, g.endOffsets =
+		g.body[:0], g.directory[:0], g.completionTokens[:0], g.endOffsets[:0]
 	g.needsSync, g.hasPeriodicBatch = false, false
 	g.reservedBytes = 0
 	g.err = nil
@@ -35,7 +36,8 @@ func (g *groupBuffer) add(b *Batch, mode Mode, token uint64) {
 		upTo = b.End()
 	}
 	g.body = appendBatch(g.body, b)
-	g.directory = append(g.directory, dirEntry{shard: b.Shard, baseOffset: b.Base, recordCount: b.Count, size: uint32(len(g.body) - from),
+	g.directory = append(g.directory, dirEntry{shard: b.Shard, baseOffset: b.Base, recordCount: b.Count,
+		size: uint32(len(g.body) - from),
 		kind: b.Kind, flags: b.diskFlags()})
 	g.completionTokens = append(g.completionTokens, token)
 	g.endOffsets = append(g.endOffsets, upTo)

@@ -105,9 +105,9 @@ type Options struct {
 	// ReserveBytes is the disk space that segments leave free, so that deletions and catalog writes
 	// still work on a full disk. Zero means 1/64 of the free space at Open, up to 64 MiB.
 	ReserveBytes int64
-	// CompactBelowLivePercent is the compaction threshold. When less than this percentage of a sealed segment
-	// is live, its live batches are moved to the end of the log and the segment is freed. Zero
-	// means 12, and a negative value disables compaction.
+	// CompactBelowLivePercent is the compaction threshold. When less than this percentage of a
+	// sealed segment is live, its live batches are moved to the end of the log and the segment is
+	// freed. Zero means 12, and a negative value disables compaction.
 	CompactBelowLivePercent int
 	// IndexCacheSegments limits the number of sealed segments whose sparse index is cached in
 	// memory. Zero means 64.

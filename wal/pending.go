@@ -228,7 +228,8 @@ func (x *index) appendReplicaState(dst []byte) []byte {
 	dst = record.AppendBytes(appendTermEnds(record.AppendUvarints(dst, x.replicaID), x.termEnds), x.members)
 	dst = record.AppendUvarints(dst, uint64(len(x.pendingEntries)))
 	for _, p := range x.pendingEntries {
-		dst = record.AppendUvarints(dst, p.Index, uint64(p.Term), uint64(p.Checksum), p.segmentEpoch, uint64(p.groupPos), uint64(len(p.prevShardEnds)))
+		dst = record.AppendUvarints(dst, p.Index, uint64(p.Term), uint64(p.Checksum), p.segmentEpoch,
+			uint64(p.groupPos), uint64(len(p.prevShardEnds)))
 		for _, prev := range p.prevShardEnds {
 			dst = record.AppendUvarints(dst, prev.shard, uint64(prev.end))
 		}
@@ -258,13 +259,15 @@ func (r *recovery) restoreReplicaState(b []byte) {
 	x.pendingEntries = nil
 	r.result.RaftStateLost = false // the checkpoint supersedes the state in older segments
 	for range f.ListLen() {
-		p := &pendingEntry{EntryID: EntryID{f.Uvarint(), Term(f.Uvarint()), uint32(f.Uvarint())}, segmentEpoch: f.Uvarint()}
+		p := &pendingEntry{EntryID: EntryID{f.Uvarint(), Term(f.Uvarint()), uint32(f.Uvarint())},
+			segmentEpoch: f.Uvarint()}
 		p.seg, p.groupPos = r.segmentsByEpoch[p.segmentEpoch], int64(f.Uvarint())
 		for range f.ListLen() {
 			p.prevShardEnds = append(p.prevShardEnds, shardEnd{f.Uvarint(), f.Offset()})
 		}
 		for range f.ListLen() {
-			b := Batch{Kind: Kind(f.Uvarint()), Slot: uint8(f.Uvarint()), Shard: f.Uvarint(), Base: f.Offset(), Records: f.Bytes()}
+			b := Batch{Kind: Kind(f.Uvarint()), Slot: uint8(f.Uvarint()), Shard: f.Uvarint(),
+				Base: f.Offset(), Records: f.Bytes()}
 			p.deferredBatches = append(p.deferredBatches, deferredBatch{b, uint32(f.Uvarint()), int(f.Uvarint())})
 		}
 		x.pendingEntries = append(x.pendingEntries, p)
@@ -278,7 +281,8 @@ func (r *recovery) restoreReplicaState(b []byte) {
 // Recovered.RaftStateLost and returns nil.
 func (r *recovery) readPendingGroup(seg *segment, pos int64) (*scannedGroup, error) {
 	if seg != nil {
-		sc := &scanner{file: seg.file, header: &seg.segmentHeader, endPos: seg.size - blockSize, buf: make([]byte, blockSize)}
+		sc := &scanner{file: seg.file, header: &seg.segmentHeader, endPos: seg.size - blockSize,
+			buf: make([]byte, blockSize)}
 		if g, ok, err := sc.readGroup(pos); err != nil || ok && g.corruptBatchCount == 0 {
 			return g, err
 		}

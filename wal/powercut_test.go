@@ -168,7 +168,8 @@ func (c *crashChecker) rand() *rand.Rand {
 	return rand.New(rand.NewPCG(c.rng.Uint64(), c.rng.Uint64()))
 }
 
-var survivals = []faultfs.CrashMode{faultfs.DropUnsynced, faultfs.KeepUnsynced, faultfs.TearAt512Bytes, faultfs.TearAt4KiB, faultfs.KeepRandomSectors}
+var survivals = []faultfs.CrashMode{faultfs.DropUnsynced, faultfs.KeepUnsynced, faultfs.TearAt512Bytes,
+	faultfs.TearAt4KiB, faultfs.KeepRandomSectors}
 
 // hook simulates a power cut at an operation of d. acked is the acknowledged state before the
 // operation, since the lane's other goroutines may make progress in the meantime.
@@ -448,7 +449,8 @@ func powerCut(t *testing.T, ops int, zero int64) {
 	t.Logf("%d operations, %d disk operations, %d cuts, %d cuts during recovery",
 		ops, disk.OpCount(), c.cuts.Load(), c.again.Load())
 	t.Logf("%d groups, %d rolls, %d released, %d recycled, %d batches moved, %d marks",
-		stats.Groups, stats.SegmentRolls, stats.ReleasedSegments, stats.RecycledSegments, stats.RelocatedBatches, stats.SyncMarkers)
+		stats.Groups, stats.SegmentRolls, stats.ReleasedSegments, stats.RecycledSegments,
+		stats.RelocatedBatches, stats.SyncMarkers)
 	if c.cuts.Load() == 0 || c.again.Load() == 0 {
 		t.Error("no cuts were made")
 	}

@@ -315,7 +315,8 @@ func (r *Reader) seekToGroup(at record.Offset) error {
 	if !ok {
 		from, to := s.holeAt(at)
 		x.mu.RUnlock()
-		return &CorruptionError{Shard: r.shard, From: max(from, at), To: to, Reason: "see the corruption reported at startup"}
+		return &CorruptionError{Shard: r.shard, From: max(from, at), To: to,
+			Reason: "see the corruption reported at startup"}
 	}
 	seg, limit := e.seg, e.to
 	entry, inMemory := findIndexEntry(e.sparseIndex, at)
@@ -383,7 +384,8 @@ func (r *Reader) readGroup(at record.Offset) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("wal: read %s at byte %d: %w", r.seg.name, r.nextGroupPos, err)
 	}
-	if len(b) < total || parseGroupHeader(b, &r.header) != nil || r.header.segmentEpoch != r.seg.epoch || r.header.salt != r.seg.salt {
+	if len(b) < total || parseGroupHeader(b, &r.header) != nil ||
+		r.header.segmentEpoch != r.seg.epoch || r.header.salt != r.seg.salt {
 		return nil, corruption("commit group header checksum mismatch")
 	}
 	return b[headLen:], nil
@@ -439,7 +441,8 @@ func (r *Reader) decodeBatches(at record.Offset, lim ReadLimits) ([]Batch, error
 				r.releaseSegment() // the next Read reports the error
 				break
 			}
-			d := &CorruptionError{Shard: r.shard, From: f.fromOffset, To: f.toOffset, Position: r.nextGroupPos, Reason: "malformed batch"}
+			d := &CorruptionError{Shard: r.shard, From: f.fromOffset, To: f.toOffset,
+				Position: r.nextGroupPos, Reason: "malformed batch"}
 			if r.seg != nil {
 				d.Segment = r.seg.name
 			}

@@ -121,7 +121,8 @@ func estimatePosition(entries []indexEntry, offset record.Offset) (indexedPos, e
 	if i == len(entries) {
 		return indexedPos, indexedPos
 	}
-	blocks, part := float64(entries[i].groupBlock-e.groupBlock), float64(offset-e.offset)/float64(entries[i].offset-e.offset)
+	blocks, part := float64(entries[i].groupBlock-e.groupBlock),
+		float64(offset-e.offset)/float64(entries[i].offset-e.offset)
 	return indexedPos, indexedPos + int64(blocks*part)*blockSize
 }
 
@@ -191,7 +192,8 @@ func (s *scanner) readRawHeader(pos int64) (head []byte, bodyLen uint32, err err
 func (s *scanner) readBatch(pos int64, i int) (b Batch, ok bool, err error) {
 	head, _, err := s.readRawHeader(pos)
 	g := &s.group
-	if head == nil || parseGroupHeader(head, &g.groupHeader) != nil || g.segmentEpoch != s.header.epoch || g.salt != s.header.salt ||
+	if head == nil || parseGroupHeader(head, &g.groupHeader) != nil ||
+		g.segmentEpoch != s.header.epoch || g.salt != s.header.salt ||
 		i >= len(g.directory) {
 		return b, false, err
 	}

@@ -57,7 +57,8 @@ func TestReadRecord(t *testing.T) {
 			want := testRecord(shard, at, size(shard, at))[record.LengthPrefixBytes:]
 			found, err := r.lane.ReadRecordOffCore(shard, at)
 			if err != nil || !bytes.Equal(found, want) {
-				t.Fatalf("shard %d offset %d: %d bytes %.20q, %v, want %d %.20q", shard, at, len(found), found, err, len(want), want)
+				t.Fatalf("shard %d offset %d: %d bytes %.20q, %v, want %d %.20q", shard, at, len(found),
+					found, err, len(want), want)
 			}
 			all++
 			if r.lane.tryPointRead(shard, at) == nil {

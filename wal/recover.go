@@ -332,7 +332,8 @@ func (r *recovery) replayBeforeCheckpoint(base int) error {
 	live := map[uint64]bool{}
 	for _, e := range r.checkpoint.segmentEpochs {
 		live[e] = true
-		if e != r.segments[base].epoch && r.segmentsByEpoch[e] == nil && !slices.Contains(r.missingSegments, segmentName(e)) {
+		if e != r.segments[base].epoch && r.segmentsByEpoch[e] == nil &&
+			!slices.Contains(r.missingSegments, segmentName(e)) {
 			r.missingSegments = append(r.missingSegments, segmentName(e))
 		}
 	}
@@ -446,7 +447,8 @@ func (r *recovery) replayFromCheckpoint(base int) error {
 				pos = g.pos + g.diskLen()
 				continue
 			}
-			ref := groupSummary{s, g.pos, g.diskLen(), g.sequence, g.durableSequence, g.prevEntryChecksum, g.corruptBatchCount > 0, 0}
+			ref := groupSummary{s, g.pos, g.diskLen(), g.sequence, g.durableSequence,
+				g.prevEntryChecksum, g.corruptBatchCount > 0, 0}
 			if g.replicated && !g.localOnly {
 				ref.entryIndex = g.entryIndex
 			}
@@ -493,7 +495,8 @@ var errOutdatedGroup = errors.New("wal: commit group does not match the chained 
 // stale data that was never acknowledged. checkPredecessor then returns errOutdatedGroup, and
 // recovery restarts and treats the stale group as corrupt.
 func (r *recovery) checkPredecessor(ref *groupSummary) error {
-	if r.lastSegment == nil || ref.prevEntryChecksum == r.lastEntry.Checksum || ref.entryIndex > 0 && ref.entryIndex <= r.lastEntry.Index {
+	if r.lastSegment == nil || ref.prevEntryChecksum == r.lastEntry.Checksum ||
+		ref.entryIndex > 0 && ref.entryIndex <= r.lastEntry.Index {
 		return nil
 	}
 	r.outdatedGroups[groupPosition{r.lastSegment.epoch, r.lastGroupPos}] = true

@@ -5,11 +5,11 @@ import (
 	"time"
 )
 
-// checkSegmentContinuity fails if a segment does not continue the preceding segment, which happens when a file
-// is restored from an older backup of the same log. Replaying such a file would trust its
-// checkpoint and free the segments that the checkpoint does not list. checkSegmentContinuity reads the seal and
-// the first and last group header of each segment, and leaves unreadable data to the later stages
-// of recovery.
+// checkSegmentContinuity fails if a segment does not continue the preceding segment, which happens
+// when a file is restored from an older backup of the same log. Replaying such a file would trust
+// its checkpoint and free the segments that the checkpoint does not list. checkSegmentContinuity
+// reads the seal and the first and last group header of each segment, and leaves unreadable data to
+// the later stages of recovery.
 func (r *recovery) checkSegmentContinuity() error {
 	var last, first, footer groupHeader
 	var prev *segment // newest segment so far with a readable footer header
@@ -36,7 +36,8 @@ func (r *recovery) checkSegmentContinuity() error {
 		}
 		if r.readHeaderAt(s, end.footerPos, &footer) && footer.sequence == end.lastSequence {
 			prev = s
-			last.sequence, last.writtenMicros, last.prevEntryChecksum = footer.sequence, footer.writtenMicros, footer.prevEntryChecksum
+			last.sequence, last.writtenMicros, last.prevEntryChecksum =
+				footer.sequence, footer.writtenMicros, footer.prevEntryChecksum
 		}
 	}
 	return nil

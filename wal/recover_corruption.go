@@ -164,7 +164,8 @@ func (r *recovery) confirmShardEnds(g *scannedGroup) {
 // g. The header of g lists the shards of the preceding group and their end offsets.
 // corruptionBefore advances those shards to these ends, so that the lost offsets are never reused.
 func (r *recovery) corruptionBefore(s *segment, startPos int64, g *scannedGroup) Corruption {
-	d := Corruption{Lane: r.lane, Segment: s.name, Position: startPos, Bytes: g.pos - startPos, Reason: "no readable commit group"}
+	d := Corruption{Lane: r.lane, Segment: s.name, Position: startPos, Bytes: g.pos - startPos,
+		Reason: "no readable commit group"}
 	for _, p := range g.prevShardEnds {
 		sh := r.idx.ensureShard(p.shard)
 		if p.end > sh.end {
@@ -227,14 +228,16 @@ func (r *recovery) buildResult() {
 		}
 		for k, reg := range s.slots {
 			if reg.seg == nil {
-				r.result.Corruption = append(r.result.Corruption, Corruption{Lane: r.lane, Segment: segment, Position: reg.groupPos,
-					Reason: fmt.Sprintf("snapshot slot %d is in a missing segment", reg.slot),
-					Shards: []ShardRange{newShardRange(id, reg.offset, reg.offset)}})
+				r.result.Corruption = append(r.result.Corruption,
+					Corruption{Lane: r.lane, Segment: segment, Position: reg.groupPos,
+						Reason: fmt.Sprintf("snapshot slot %d is in a missing segment", reg.slot),
+						Shards: []ShardRange{newShardRange(id, reg.offset, reg.offset)}})
 				s.slots[k].seg = nil
 			}
 		}
 		state := ShardState{Shard: id, Start: s.start, End: s.end,
-			OffsetsText: fmt.Sprintf("[%d, %d)", s.start, s.end), RecordCount: s.recordCount(), LastTimeMicros: s.lastAppendMicros}
+			OffsetsText: fmt.Sprintf("[%d, %d)", s.start, s.end), RecordCount: s.recordCount(),
+			LastTimeMicros: s.lastAppendMicros}
 		for i := range s.extents {
 			state.Bytes += s.extents[i].encodedBytes
 		}
@@ -252,7 +255,8 @@ func (r *recovery) buildResult() {
 		}
 		if len(r.missingSegments) > 0 {
 			d.Segment, d.Position, d.Bytes = segment, 0, 0
-			d.Reason = fmt.Sprintf("%d segment(s) of the lane are missing or unreadable: %v", len(r.missingSegments), r.missingSegments)
+			d.Reason = fmt.Sprintf("%d segment(s) of the lane are missing or unreadable: %v",
+				len(r.missingSegments), r.missingSegments)
 		}
 		for _, s := range r.incompleteSegments {
 			s.corrupt.Store(true)

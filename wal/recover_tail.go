@@ -20,8 +20,8 @@ type UncertainTail struct {
 	Nonce uint64
 }
 
-// UnknownIndex is the Index of UncertainTail.MaxLastEntry if the lost tail may have reached any index in the
-// term.
+// UnknownIndex is the Index of UncertainTail.MaxLastEntry if the lost tail may have reached any
+// index in the term.
 const UnknownIndex = math.MaxUint64
 
 // UnknownTerm is the Term of UncertainTail.MaxLastEntry if the lost tail may have reached any term.

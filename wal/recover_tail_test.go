@@ -19,7 +19,7 @@ const (
 	replicaEnd = replicaDir + "/END"
 )
 
-// openReplica opens the replica in replicaDir. It writes no marks, so the last group stays last.
+// openReplica opens the replica in replicaDir. It writes no sync markers, so the last group stays last.
 func openReplica(t *testing.T, d *faultfs.Disk) (*wal.Lane, *wal.Recovered) {
 	t.Helper()
 	l, found, err := wal.Open(replicaDir, diskOptions(d))
@@ -122,7 +122,8 @@ func TestDiscardedTailMakesReplicaUncertain(t *testing.T) {
 				l, found := openReplica(t, d)
 				synctest.Wait()
 				recovering.Store(false)
-				if (found.DiscardedTail != nil) != test.cut || found.UncertainTail == nil || found.UncertainTail.MaxLastEntry != test.limit {
+				if (found.DiscardedTail != nil) != test.cut || found.UncertainTail == nil ||
+					found.UncertainTail.MaxLastEntry != test.limit {
 					t.Fatalf("cut %+v, uncertain %+v, want limit %+v", found.DiscardedTail, found.UncertainTail, test.limit)
 				}
 				for i, image := range images {

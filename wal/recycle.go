@@ -62,7 +62,8 @@ func (l *Lane) recycleSegments() {
 		s.file.Close()
 		from := l.dir + "/" + s.name
 		var err error
-		if len(k.spareFiles) < l.opts.SpareSegments && s.size == l.opts.SegmentBytes && !k.cannotPreallocate && s.fullyWritten() {
+		if len(k.spareFiles) < l.opts.SpareSegments && s.size == l.opts.SegmentBytes &&
+			!k.cannotPreallocate && s.fullyWritten() {
 			spare := fmt.Sprintf("%016x%s", s.epoch, spareSuffix)
 			err = l.fs.Rename(from, l.dir+"/"+spare)
 			if err == nil {

@@ -173,7 +173,8 @@ func (l *Lane) AcceptsSnapshot(snapshot []byte) bool {
 	sealed := l.reclaimCandidates()
 	liveNow, liveAfter := l.liveBytes(sealed, nil), l.liveBytes(sealed, starts)
 	for i, s := range sealed {
-		if liveNow[i] > 0 && liveAfter[i] == 0 || !l.needsCompaction(s, liveNow[i]) && l.needsCompaction(s, liveAfter[i]) {
+		if liveNow[i] > 0 && liveAfter[i] == 0 ||
+			!l.needsCompaction(s, liveNow[i]) && l.needsCompaction(s, liveAfter[i]) {
 			return true
 		}
 	}

@@ -162,7 +162,8 @@ func (g *scannedGroup) forEachBatch(fn func(i int, b *Batch, size uint32) error,
 		e := &g.directory[i]
 		from := off
 		off += int(e.size)
-		if g.corruptBatchCount > 0 && !g.isBatchValid(i, from) || off > len(g.body) || parseBatch(g.body[from:off], &b) != nil ||
+		if g.corruptBatchCount > 0 && !g.isBatchValid(i, from) || off > len(g.body) ||
+			parseBatch(g.body[from:off], &b) != nil ||
 			b.Shard != e.shard || b.Base != e.baseOffset || b.Count != e.recordCount || b.Kind != e.kind {
 			if err := onCorrupt(i); err != nil {
 				return err

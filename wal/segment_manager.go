@@ -232,8 +232,8 @@ func (l *Lane) needsNextSegment() bool {
 		// nextSegmentFreeBytes and then reads reservedBytes. Either the append sees that the capacity is
 		// gone, or this code sees the reservation.
 		l.nextSegmentFreeBytes.Store(0)
-		// activeSegmentFreeBytes is negative if control batches have used the reserve. The next segment is
-		// still unneeded then, provided that nothing is reserved.
+		// activeSegmentFreeBytes is negative if control batches have used the reserve. The next
+		// segment is still unneeded then, provided that nothing is reserved.
 		if reserved := l.reservedBytes.Load(); reserved <= max(0, l.activeSegmentFreeBytes.Load()) {
 			k.recycleQueue = append(k.recycleQueue, k.nextSegment)
 			k.nextSegment = nil

@@ -71,11 +71,14 @@ type Stats struct {
 func (l *Lane) StatsOffCore() Stats {
 	s := &l.stats
 	out := Stats{Batches: s.batches.Load(), BatchBytes: s.batchBytes.Load(), Groups: s.groups.Load(),
-		Syncs: s.syncs.Load(), SyncMarkers: s.syncMarkers.Load(), SegmentRolls: s.segmentRolls.Load(), LogBytes: s.logBytes.Load(),
-		PrezeroedGroups: s.prezeroedGroups.Load(), ZeroedBytes: s.zeroedBytes.Load(), RecycledSegments: s.recycledSegments.Load(),
-		ReleasedSegments: s.releasedSegments.Load(), RelocatedBatches: s.relocatedBatches.Load(), DiskFullErrors: s.diskFullErrors.Load(),
-		IsDiskFull: l.diskFull.Load() || l.minRejectedBytes.Load() > 0,
-		Failure:    l.Err(), ReservedBytes: l.reservedBytes.Load()}
+		Syncs: s.syncs.Load(), SyncMarkers: s.syncMarkers.Load(), SegmentRolls: s.segmentRolls.Load(),
+		LogBytes:        s.logBytes.Load(),
+		PrezeroedGroups: s.prezeroedGroups.Load(), ZeroedBytes: s.zeroedBytes.Load(),
+		RecycledSegments: s.recycledSegments.Load(),
+		ReleasedSegments: s.releasedSegments.Load(), RelocatedBatches: s.relocatedBatches.Load(),
+		DiskFullErrors: s.diskFullErrors.Load(),
+		IsDiskFull:     l.diskFull.Load() || l.minRejectedBytes.Load() > 0,
+		Failure:        l.Err(), ReservedBytes: l.reservedBytes.Load()}
 	if p := s.backendName.Load(); p != nil {
 		out.Backend = *p
 	}

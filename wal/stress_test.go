@@ -67,7 +67,8 @@ func TestConcurrentReaders(t *testing.T) {
 		}
 		s := r.lane.StatsOffCore()
 		if s.ReleasedSegments == 0 || s.RecycledSegments == 0 || s.RelocatedBatches == 0 {
-			t.Errorf("%d segments released, %d recycled, %d batches moved", s.ReleasedSegments, s.RecycledSegments, s.RelocatedBatches)
+			t.Errorf("%d segments released, %d recycled, %d batches moved", s.ReleasedSegments,
+				s.RecycledSegments, s.RelocatedBatches)
 		}
 		r.close()
 	}

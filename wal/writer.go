@@ -198,7 +198,8 @@ func (l *Lane) rollIfNeeded(dir []dirEntry, body []byte) error {
 // publishFreeBytes stores the active segment's free space in activeSegmentFreeBytes, where the
 // lane's event loop can read it.
 func (l *Lane) publishFreeBytes() {
-	l.activeSegmentFreeBytes.Store(l.w.activeSegment.freeBytes(0) - int64(len(l.w.prevShardEnds))*shardEndSize - l.controlReserveBytes())
+	l.activeSegmentFreeBytes.Store(l.w.activeSegment.freeBytes(0) -
+		int64(len(l.w.prevShardEnds))*shardEndSize - l.controlReserveBytes())
 }
 
 // rollSegment seals the active segment and makes the next segment active. The sealed segment is synced
@@ -224,8 +225,8 @@ func (l *Lane) rollSegment() error {
 	return l.writeCheckpoint(false)
 }
 
-// sealActiveSegment writes the active segment's footer and seal, and syncs the segment. If the footer does
-// not fit, both are omitted, since a scan can reconstruct them.
+// sealActiveSegment writes the active segment's footer and seal, and syncs the segment. If the
+// footer does not fit, both are omitted, since a scan can reconstruct them.
 func (l *Lane) sealActiveSegment() error {
 	w, seg := &l.w, l.w.activeSegment
 	l.idx.mu.RLock()
@@ -243,7 +244,8 @@ func (l *Lane) sealActiveSegment() error {
 		if err := l.writeAndSyncGroup(dir, body, false, true); err != nil {
 			return err
 		}
-		last := appendSeal(nil, &segmentSeal{epoch: seg.epoch, salt: seg.salt, footerPos: pos, lastSequence: w.lastSequence})
+		last := appendSeal(nil, &segmentSeal{epoch: seg.epoch, salt: seg.salt, footerPos: pos,
+			lastSequence: w.lastSequence})
 		last = append(last, w.zeroPadding[:blockSize-len(last)]...)
 		if err := w.backend.Write(seg.file, [][]byte{last}, seg.size-blockSize, true); err != nil {
 			return fmt.Errorf("seal %s: %w", seg.name, err)

@@ -14,7 +14,7 @@ type PublishIf struct {
 	HasShard       bool // if set, Shard overrides routing by key
 	ExpectedOffset record.Offset
 	RequestID      uint64
-	// HasAttributes is set if every record starts with its key and headers (see record.Split). It
+	// HasAttributes is set if every record starts with its key and headers (see record.SplitAttributes). It
 	// needs FeatureRecordAttributes.
 	HasAttributes bool
 	IdempotencyKey

@@ -25,8 +25,8 @@ import (
 const (
 	// alpnPeer and alpnJoin are the TLS ALPN protocol names for connections between members and for
 	// join requests. The number in them is the oldest peer protocol version with the current
-	// handshake format. It must stay the same across a rolling upgrade, during which Hello.ProtocolVersion
-	// identifies the protocol version.
+	// handshake format. It must stay the same across a rolling upgrade, during which
+	// Hello.ProtocolVersion identifies the protocol version.
 	alpnPeer = "felix-peer/4"
 	alpnJoin = "felix-join/4"
 

@@ -6,8 +6,8 @@
 //
 // # Threading
 //
-// The package uses no network, disk or clock. NextStep and the commands are pure functions of a View, and
-// may be called from any goroutine.
+// The package uses no network, disk or clock. NextStep and the commands are pure functions of a
+// View, and may be called from any goroutine.
 //
 // # Moving a replica
 //

@@ -282,7 +282,8 @@ type ReplicaStatus struct {
 	Failure string `json:"failure,omitempty"`
 	// Opening is set while the replica's log is being opened. Only its ID is valid then.
 	Opening bool `json:"opening,omitempty"`
-	// RepairStalled is set if the replica is not in sync and its repair has made no progress for minutes.
+	// RepairStalled is set if the replica is not in sync and its repair has made no progress for
+	// minutes.
 	RepairStalled bool `json:"stalled,omitempty"`
 	// MissingRecords is the number of records that the replica must still fetch from its peers.
 	MissingRecords uint64 `json:"missing_records,omitempty"`

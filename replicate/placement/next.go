@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	// ReplaceUnreachableAfter is how long a node may be unreachable before its replicas are rebuilt on other
-	// nodes.
+	// ReplaceUnreachableAfter is how long a node may be unreachable before its replicas are rebuilt
+	// on other nodes.
 	ReplaceUnreachableAfter = 5 * time.Minute
 	// cancelMoveAfter is how long the target node of a move may be unreachable before the move is
 	// cancelled.
@@ -223,8 +223,8 @@ func (v *View) addLearner(lane *Lane, voter uint64, node NodeID, reason string) 
 }
 
 // replaceFailedVoter starts replacing a voter that has failed, or whose node is draining, leaving
-// or unreachable for longer than ReplaceUnreachableAfter. The last case applies only while no other node is
-// unreachable.
+// or unreachable for longer than ReplaceUnreachableAfter. The last case applies only while no other
+// node is unreachable.
 func (v *View) replaceFailedVoter(lane *Lane) string {
 	if lane.IsMoving() {
 		return ""

@@ -218,7 +218,8 @@ func TestFormats(t *testing.T) {
 	step := Step{Reason: "reason", Layout: Layout{
 		ClusterID: "cluster", Paused: new(true), ProtocolVersion: 4, TokenSecrets: []byte("sealed"), AuditedRevision: 9,
 		Lanes: []Lane{{
-			ID: 1, CoreOrdinal: 2, HashSeed: 3, PreferredLeader: 1, LeaderPinned: true, AcceptsShards: true, MembersRevision: 8, AppliedRevision: 7,
+			ID: 1, CoreOrdinal: 2, HashSeed: 3, PreferredLeader: 1, LeaderPinned: true,
+			AcceptsShards: true, MembersRevision: 8, AppliedRevision: 7,
 			BootstrapRevision: 6, MinTerm: 5, BootstrapEmpty: true, OffsetGeneration: 4,
 			Replicas: []Replica{{1, RoleVoter, 0}, {2, RoleLearner, 1}, {3, RoleLeaving, 0}},
 		}},

@@ -87,7 +87,8 @@ type unsyncedWrite struct {
 
 // New returns an empty disk that can hold capacity bytes.
 func New(capacity int64) *Disk {
-	return &Disk{visibleFiles: map[string]*inode{}, durableFiles: map[string]*inode{}, locks: map[string]bool{}, capacityBytes: capacity}
+	return &Disk{visibleFiles: map[string]*inode{}, durableFiles: map[string]*inode{},
+		locks: map[string]bool{}, capacityBytes: capacity}
 }
 
 // OnOp sets a hook that is called after each operation that changes the disk, without the disk's

@@ -145,9 +145,9 @@ func AppendWithAttributes(dst []byte, key string, keyed bool, headers Headers, p
 	return append(dst, payload...)
 }
 
-// SplitAttributes decodes a record with an attribute prefix into its key, headers and payload, all of which
-// point into b. key is nil if the record has no key. If the prefix is malformed, all results are
-// nil.
+// SplitAttributes decodes a record with an attribute prefix into its key, headers and payload, all
+// of which point into b. key is nil if the record has no key. If the prefix is malformed, all
+// results are nil.
 func SplitAttributes(b []byte) (key []byte, headers Headers, payload []byte) {
 	if len(b) == 0 || b[0] > flagHasKey|flagHasHeaders {
 		return nil, nil, nil

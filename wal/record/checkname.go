@@ -5,7 +5,8 @@ import (
 	"math"
 )
 
-// MaxNameBytes is the maximum length of the name of a tenant, namespace, stream, cache or consumer group.
+// MaxNameBytes is the maximum length of the name of a tenant, namespace, stream, cache or consumer
+// group.
 const MaxNameBytes = 128
 
 // MaxPublisherBytes is the maximum length of the publisher name that is stored with a batch.

@@ -49,8 +49,8 @@ func jumpHash(h uint64, shards uint32) uint32 {
 	for j < int64(shards) {
 		b = j
 		h = h*2862933555777941757 + 1
-		// The rounding of the quotient and of the product is part of the mapping: do not reorder. b+1 <= 2^32 and the
-		// quotient is at most 2^31, so the product fits an int64.
+		// The rounding of the quotient and of the product is part of the mapping: do not reorder.
+		// b+1 <= 2^32 and the quotient is at most 2^31, so the product fits an int64.
 		j = int64(float64(b+1) * (float64(1<<31) / float64((h>>33)+1)))
 	}
 	return uint32(b)

@@ -35,7 +35,8 @@ func (n *Node) recordFailoversLocked(v *placement.View) {
 		}
 		n.leaders[v.Lanes[i].ID] = shard.Route{Node: replicate.NodeOf(leader.ID), Term: leader.Term}
 		p := n.peers[before.Node]
-		if p == nil || p.announcedShutdown || !leader.ElectedByFailover || len(leader.Members.Voters) < placement.ReplicationFactor {
+		if p == nil || p.announcedShutdown || !leader.ElectedByFailover ||
+			len(leader.Members.Voters) < placement.ReplicationFactor {
 			continue
 		}
 		recent := p.recentFailovers(now)

@@ -26,9 +26,9 @@ type NodeID = replicate.NodeID
 // CatalogLane is the ID of the lane that replicates the catalog.
 const CatalogLane = replicate.CatalogLane
 
-// ProtocolVersion is the version of the peer protocol and of the contents of replicated logs. During a rolling
-// upgrade a node also supports the previous version, and uses new features only once the layout shows
-// that every node supports them.
+// ProtocolVersion is the version of the peer protocol and of the contents of replicated logs.
+// During a rolling upgrade a node also supports the previous version, and uses new features only
+// once the layout shows that every node supports them.
 //
 //	2  max_lag for streams, console clients for issuers, Node.Query
 //	3  tail requests of uncertain replicas, origins of streams and caches
@@ -250,7 +250,8 @@ func (n *Node) Close() error {
 // Hello returns this node's handshake message.
 func (n *Node) Hello() peer.Hello {
 	return peer.Hello{
-		ClusterID: n.Catalog.Layout().ClusterID, Node: n.Self, ProcessID: n.ProcessID, ProtocolVersion: n.ProtocolVersion, Addr: n.Addr,
+		ClusterID: n.Catalog.Layout().ClusterID, Node: n.Self, ProcessID: n.ProcessID,
+		ProtocolVersion: n.ProtocolVersion, Addr: n.Addr,
 	}
 }
 

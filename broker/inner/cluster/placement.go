@@ -53,8 +53,8 @@ func (n *Node) runPlacement() {
 // placement.View.DrainNode.
 type Command func(*placement.View) (*placement.Step, error)
 
-// ExecuteCommand runs a command and blocks until its step is committed to the catalog. With dryRun it only
-// returns the step. The step is nil if the layout is already as requested.
+// ExecuteCommand runs a command and blocks until its step is committed to the catalog. With dryRun
+// it only returns the step. The step is nil if the layout is already as requested.
 func (n *Node) ExecuteCommand(ctx context.Context, dryRun bool, command Command) (*placement.Step, error) {
 	if dryRun {
 		return command(n.View())

@@ -29,7 +29,8 @@ const (
 	// statusCountersInterval is how often a heartbeat includes the node's status if only counters,
 	// such as log indexes, have changed.
 	statusCountersInterval = 800 * time.Millisecond
-	// statusResendInterval is how often an unchanged status is resent, since a full connection may have dropped it.
+	// statusResendInterval is how often an unchanged status is resent, since a full connection may
+	// have dropped it.
 	statusResendInterval = 5 * time.Second
 
 	// maxClockOffset is the largest difference at which two wall clocks count as agreeing.
@@ -161,7 +162,8 @@ func (n *Node) checkClock(v *placement.View) (clock clockCheckResult) {
 // buildOwnStatus returns the status that this node reports about itself. The caller adds the replicas.
 func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placement.NodeStatus {
 	s := &placement.NodeStatus{
-		CatalogRevision: v.NextRevision - 1, ProtocolVersion: n.ProtocolVersion, Addr: n.Addr, Zone: n.Zone, ClockTrusted: clock.trusted,
+		CatalogRevision: v.NextRevision - 1, ProtocolVersion: n.ProtocolVersion, Addr: n.Addr,
+		Zone: n.Zone, ClockTrusted: clock.trusted,
 		ClientAddrs: *cmp.Or(n.clientAddrs.Load(), new([]string)), Replicas: map[uint64]placement.ReplicaStatus{},
 	}
 	n.mu.Lock()
@@ -202,8 +204,8 @@ func (n *Node) isIsolatedLocked() bool {
 	return true
 }
 
-// Values of placement.NodeStatus.CannotLeadReason that other nodes act on. The texts are part of the peer
-// protocol.
+// Values of placement.NodeStatus.CannotLeadReason that other nodes act on. The texts are part of
+// the peer protocol.
 const (
 	ReasonStopping = "it is shutting down"
 	reasonIsolated = "it receives no heartbeats"
@@ -368,7 +370,8 @@ func (n *Node) logStatusChanges(v *placement.View, before, now *placement.NodeSt
 		}
 	}
 	if now.CannotLeadReason == reasonSlowDisk && before.CannotLeadReason != reasonSlowDisk {
-		n.Log.Warn("cluster: this node transfers leadership of its lanes, because "+reasonSlowDisk, "for", slowDiskCooldown)
+		n.Log.Warn("cluster: this node transfers leadership of its lanes, because "+reasonSlowDisk,
+			"for", slowDiskCooldown)
 	}
 }
 

@@ -61,7 +61,8 @@ func (n *Node) repairChunk(v *placement.View, lane *placement.Lane, local placem
 	for _, id := range others {
 		survivor := !slices.Contains(local.Members.All(), id)
 		if status := v.ReplicaStatus(lane, id); !status.Initialized {
-			if survivor && status.Failure == "" && v.UnreachableFor[replicate.NodeOf(id)] < placement.ReplaceUnreachableAfter {
+			if survivor && status.Failure == "" &&
+				v.UnreachableFor[replicate.NodeOf(id)] < placement.ReplaceUnreachableAfter {
 				unavailable = false
 			}
 			// Only a sole voter gives up without a response from this peer.

@@ -27,7 +27,8 @@ const lagThresholdEntries = 1000
 func (n *Node) Report() *api.ClusterReport {
 	v := n.View()
 	r := &api.ClusterReport{
-		Cluster: v.ClusterID, Self: v.NodeName(n.Self), Revision: v.NextRevision - 1, Version: v.ProtocolVersion, PlacementPaused: v.IsPaused(),
+		Cluster: v.ClusterID, Self: v.NodeName(n.Self), Revision: v.NextRevision - 1,
+		Version: v.ProtocolVersion, PlacementPaused: v.IsPaused(),
 		NextPlacementChange: cmp.Or(placement.NextStep(v), new(placement.Step)).Reason,
 	}
 	r.Stable = r.NextPlacementChange == "" && len(v.UnreachableFor) == 0
@@ -90,13 +91,15 @@ func reportNode(v *placement.View, node placement.Node) api.NodeReport {
 func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 	leader := v.Leader(lane)
 	r := api.LaneReport{
-		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.NodeName(replicate.NodeOf(leader.ID)), Term: uint64(leader.Term),
+		ID: lane.ID, Name: fmt.Sprint(lane.ID), Leader: v.NodeName(replicate.NodeOf(leader.ID)),
+		Term:        uint64(leader.Term),
 		CommitIndex: leader.AppliedIndex, Shards: v.ShardCounts[lane.ID], Health: api.LaneHealthy,
 	}
 	preferred := v.NodeStatuses[lane.PreferredLeader]
 	if lane.ID == replicate.CatalogLane {
 		r.Name = "catalog"
-	} else if v.NodeName(lane.PreferredLeader) != r.Leader && preferred != nil && preferred.CannotLeadReason != reasonSlowDisk {
+	} else if v.NodeName(lane.PreferredLeader) != r.Leader && preferred != nil &&
+		preferred.CannotLeadReason != reasonSlowDisk {
 		r.PreferredLeader = v.NodeName(lane.PreferredLeader)
 	}
 	inSync, stalled, lagging := 0, false, false
@@ -149,7 +152,8 @@ func (n *Node) describeLaneProblem(lane *placement.Lane, r *api.LaneReport) stri
 	for _, c := range r.Replicas {
 		replicas = append(replicas, c.Node+" "+c.State)
 	}
-	text := fmt.Sprintf("%s is %s (%s)", lane.Name(), strings.ReplaceAll(r.Health, "_", "-"), strings.Join(replicas, ", "))
+	text := fmt.Sprintf("%s is %s (%s)", lane.Name(), strings.ReplaceAll(r.Health, "_", "-"),
+		strings.Join(replicas, ", "))
 	if r.Health == api.LaneLeaderless {
 		text += "; if this persists and the missing brokers cannot be started, run `felix cluster recover --dry-run`"
 	} else if r.Shards > 0 {
@@ -184,7 +188,8 @@ func (n *Node) EmitMetrics(emit func(name string, value float64)) {
 		labels := fmt.Sprintf("{lane=%q", lane.Name)
 		emit("felix_cluster_lane_term"+labels+"}", float64(lane.Term))
 		for _, health := range []string{api.LaneLeaderless, api.LaneStalled, api.LaneUnderReplicated, api.LaneLagging} {
-			emit(fmt.Sprintf("felix_cluster_lane_unhealthy%s,health=%q}", labels, health), boolValue(lane.Health == health))
+			emit(fmt.Sprintf("felix_cluster_lane_unhealthy%s,health=%q}", labels, health),
+				boolValue(lane.Health == health))
 		}
 		for _, c := range lane.Replicas {
 			labels := fmt.Sprintf("%s,node=%q}", labels, c.Node)
@@ -246,7 +251,8 @@ func (n *Node) endpointsOf(id NodeID, includeStopping bool) (all []Endpoint) {
 	defer n.mu.Unlock()
 	p := n.peers[id]
 	if p == nil || p.status == nil || n.Elapsed()-p.lastHeartbeatAt > advertiseTimeout ||
-		p.status.CannotLeadReason == ReasonStopping && !includeStopping || p.status.CannotLeadReason == reasonIsolated && id != n.Self {
+		p.status.CannotLeadReason == ReasonStopping && !includeStopping ||
+		p.status.CannotLeadReason == reasonIsolated && id != n.Self {
 		return nil
 	}
 	for i, addr := range p.status.ClientAddrs[min(1, max(len(p.status.ClientAddrs)-1, 0)):] {

@@ -37,7 +37,8 @@ func simulate(t *testing.T, seed uint64, scenario func(*world, *history)) (trace
 	runtime.GC()
 	cryptotest.SetGlobalRandom(t, seed) // Raft draws its election timeouts from crypto/rand
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{t: t, seed: seed, rng: rand.New(rand.NewPCG(seed, 0)), startedAt: time.Now(), partitioned: map[[2]*machine]bool{}}
+		w := &world{t: t, seed: seed, rng: rand.New(rand.NewPCG(seed, 0)), startedAt: time.Now(),
+			partitioned: map[[2]*machine]bool{}}
 		w.publishing = make(chan struct{})
 		b := &history{w: w, records: map[position]string{}, rejected: map[string]bool{}, finished: map[record.Offset]bool{}}
 		defer func() {
@@ -87,7 +88,8 @@ func randomFaults(w *world, b *history) {
 	for range 4 {
 		if w.rng.IntN(3) == 0 {
 			losses := []func(*history, *machine){
-				w.restoreOldImage, w.corruptSegments, w.emptyDisk, w.clone, w.setClockYearAhead, w.failingDisk, w.drain, w.corruptTail, w.corruptTail,
+				w.restoreOldImage, w.corruptSegments, w.emptyDisk, w.clone, w.setClockYearAhead,
+				w.failingDisk, w.drain, w.corruptTail, w.corruptTail,
 			}
 			w.awaitStable() // three replicas tolerate one loss of data at a time
 			losses[w.rng.IntN(len(losses))](b, w.pickMachine())
@@ -97,7 +99,8 @@ func randomFaults(w *world, b *history) {
 		var undos []func()
 		for range 1 + w.rng.IntN(3) {
 			faults := []func(*machine) func(){
-				w.kill, w.powerCut, w.plannedStop, w.isolate, w.partitionRandomly, w.makeNetworkFlaky, w.slowDisk, w.fillDisk, w.stepClock, w.move, w.changeAllAddrs,
+				w.kill, w.powerCut, w.plannedStop, w.isolate, w.partitionRandomly, w.makeNetworkFlaky,
+				w.slowDisk, w.fillDisk, w.stepClock, w.move, w.changeAllAddrs,
 			}
 			undos = append(undos, faults[w.rng.IntN(len(faults))](w.pickMachine()))
 			w.waitUpTo(4 * time.Second)

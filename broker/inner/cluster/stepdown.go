@@ -12,8 +12,9 @@ import (
 
 // This file decides to which replica a leader transfers leadership. A leader steps down in favor of
 // the preferred leader from the layout, and in favor of any healthy voter if its own node has a
-// CannotLeadReason (see buildOwnStatus), its disk is full, or it is not in sync. replicate/stepdown.go carries
-// out the transfer and lists the other cases in which a leader steps down.
+// CannotLeadReason (see buildOwnStatus), its disk is full, or it is not in sync.
+// replicate/stepdown.go carries out the transfer and lists the other cases in which a leader steps
+// down.
 
 // TransferLeadership moves the leadership of all lanes off this node before a planned shutdown. It
 // returns when that is done, no other node can take over, or ctx ends.
@@ -30,8 +31,9 @@ func (n *Node) TransferLeadership(ctx context.Context) {
 	}
 }
 
-// chooseTransferees returns the replicas to which this node should transfer the leadership of a lane, best
-// first. These are the preferred leader and, if mustStepDown is true, the other in-sync voters.
+// chooseTransferees returns the replicas to which this node should transfer the leadership of a
+// lane, best first. These are the preferred leader and, if mustStepDown is true, the other in-sync
+// voters.
 func (n *Node) chooseTransferees(v *placement.View, lane *placement.Lane, mustStepDown bool) (targets []uint64) {
 	local := cmp.Or(v.NodeStatuses[n.Self], new(placement.NodeStatus))
 	own := local.Replicas[lane.ID]

@@ -202,8 +202,9 @@ func (p *process) now() time.Time {
 func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Options {
 	return func(lane uint64, h *shard.Host) wal.Options {
 		return wal.Options{
-			Lane: lane, Now: p.now, FS: disk, Backend: wal.BackendSync, Notify: h.Loop().WakeOffCore, RunOwnerInline: h.Loop().WakeInlineOffCore,
-			SegmentBytes: 256 << 10, ZeroAheadBytes: -1, SpareSegments: 1, ReserveBytes: 1, CheckpointBytes: 64 << 10,
+			Lane: lane, Now: p.now, FS: disk, Backend: wal.BackendSync, Notify: h.Loop().WakeOffCore,
+			RunOwnerInline: h.Loop().WakeInlineOffCore,
+			SegmentBytes:   256 << 10, ZeroAheadBytes: -1, SpareSegments: 1, ReserveBytes: 1, CheckpointBytes: 64 << 10,
 			SyncMarkerDelay: 250*time.Millisecond + time.Duration(lane+1),
 		}
 	}
@@ -223,7 +224,8 @@ func (p *process) startNode(first func()) {
 		return a
 	}
 	node := cluster.New(cluster.Config{
-		Self: m.id, ProcessID: w.rng.Uint64(), ProtocolVersion: m.version, Addr: m.addr, SeedAddrs: seeds, Zone: m.zone, Hosts: p.hosts,
+		Self: m.id, ProcessID: w.rng.Uint64(), ProtocolVersion: m.version, Addr: m.addr,
+		SeedAddrs: seeds, Zone: m.zone, Hosts: p.hosts,
 		Catalog: p.catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.disk), LowOnDisk: func() bool { return false },
 		RepairBytesPerSec: func() int64 { return cmp.Or(m.repairBytesPerSec.Load(), 64<<20) },
 		Rejoin:            m.rejoin, Now: p.now, Elapsed: func() time.Duration { return time.Since(start) + 1000 },
