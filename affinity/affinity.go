@@ -7,9 +7,9 @@ import (
 	"strings"
 )
 
-// Allowed returns, in ascending order, the CPU numbers in the affinity mask that the process had
+// AllowedCPUs returns, in ascending order, the CPU numbers in the affinity mask that the process had
 // when it started. The caller owns the slice. It fails only if the mask could not be read.
-func Allowed() ([]int, error) {
+func AllowedCPUs() ([]int, error) {
 	if initialMask.err != nil {
 		return nil, fmt.Errorf("affinity: read the CPU mask: %w", initialMask.err)
 	}
@@ -17,9 +17,9 @@ func Allowed() ([]int, error) {
 }
 
 // Pin restricts the calling OS thread to one CPU. The caller must have called runtime.LockOSThread.
-// If the CPU is not in the set that Allowed returns, Pin returns an error and changes nothing.
+// If the CPU is not in the set that AllowedCPUs returns, Pin returns an error and changes nothing.
 func Pin(cpu int) error {
-	allowed, err := Allowed()
+	allowed, err := AllowedCPUs()
 	if err != nil {
 		return err
 	}

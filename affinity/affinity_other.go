@@ -10,7 +10,7 @@ import (
 
 var errNoAffinity = platform.Unsupported("CPU affinity")
 
-// initialMask holds only an error, so Allowed and Pin always fail.
+// initialMask holds only an error, so AllowedCPUs and Pin always fail.
 var initialMask = struct {
 	cpus []int
 	err  error

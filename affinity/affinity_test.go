@@ -8,7 +8,7 @@ import (
 )
 
 func TestAllowedBelongsToTheCaller(t *testing.T) {
-	a, err := Allowed()
+	a, err := AllowedCPUs()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -16,7 +16,7 @@ func TestAllowedBelongsToTheCaller(t *testing.T) {
 		t.Fatalf("allowed CPUs %v: want at least one, ascending", a)
 	}
 	a[0] = -1
-	b, err := Allowed()
+	b, err := AllowedCPUs()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,7 +1,7 @@
 // Package affinity reports which CPUs the process may use, pins threads to CPUs, and sets the timer
 // slack of the process.
 //
-//	Allowed                lists the usable CPUs           sched_getaffinity at process start
+//	AllowedCPUs            lists the usable CPUs           sched_getaffinity at process start
 //	Pin                    pins the calling OS thread      sched_setaffinity
 //	RestartWithTimerSlack  sets the slack of all threads   prctl, execve
 //
@@ -14,7 +14,7 @@
 //
 // # Invariants
 //
-//  1. The result of Allowed does not depend on the calling thread, because the mask is read before
+//  1. The result of AllowedCPUs does not depend on the calling thread, because the mask is read before
 //     main runs. The Go runtime starts new threads from unlocked threads, so pinning a locked
 //     thread affects no other thread.
 //  2. Pin changes nothing if it returns an error.

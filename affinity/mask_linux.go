@@ -14,14 +14,14 @@ const maxCPUs = 65536
 // is never modified.
 var initialMask = currentMask()
 
-// A mask is the result of reading an affinity mask.
-type mask struct {
+// A cpuMaskResult is the result of reading an affinity mask.
+type cpuMaskResult struct {
 	cpus []int // ascending
 	err  error
 }
 
 // currentMask reads the affinity mask of the calling thread.
-func currentMask() mask {
+func currentMask() cpuMaskResult {
 	// The kernel rejects a set that is smaller than its own mask with EINVAL, so double the size
 	// until it fits.
 	for n := 1024; n <= maxCPUs; n *= 2 {
@@ -31,9 +31,9 @@ func currentMask() mask {
 			continue
 		}
 		if err != nil {
-			return mask{err: err}
+			return cpuMaskResult{err: err}
 		}
-		var m mask
+		var m cpuMaskResult
 		for cpu := range n {
 			if set.IsSet(cpu) {
 				m.cpus = append(m.cpus, cpu)

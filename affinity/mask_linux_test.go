@@ -20,7 +20,7 @@ func onThread(f func()) {
 }
 
 func TestPin(t *testing.T) {
-	allowed, err := Allowed()
+	allowed, err := AllowedCPUs()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -33,8 +33,8 @@ func TestPin(t *testing.T) {
 			if m := currentMask(); m.err != nil || !slices.Equal(m.cpus, []int{cpu}) {
 				t.Errorf("pinned to %d: the thread's mask is %v, %v", cpu, m.cpus, m.err)
 			}
-			if again, _ := Allowed(); !slices.Equal(again, allowed) {
-				t.Errorf("on a pinned thread Allowed() = %v, want %v", again, allowed)
+			if again, _ := AllowedCPUs(); !slices.Equal(again, allowed) {
+				t.Errorf("on a pinned thread AllowedCPUs() = %v, want %v", again, allowed)
 			}
 		}
 	})

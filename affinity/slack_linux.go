@@ -9,9 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// restartedEnv marks a process that RestartWithTimerSlack has re-executed. It prevents an endless
+// restartedEnvVar marks a process that RestartWithTimerSlack has re-executed. It prevents an endless
 // restart loop on systems that do not preserve the slack across execve.
-const restartedEnv = "FELIXD_RESTARTED"
+const restartedEnvVar = "FELIXD_RESTARTED"
 
 // RestartWithTimerSlack sets the timer slack of every thread in the process to d. Timer slack is
 // the amount by which the kernel may delay the end of a sleep; the default is 50 us.
@@ -30,8 +30,8 @@ func RestartWithTimerSlack(d time.Duration) error {
 	// The new program inherits the slack of the thread that calls execve.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	restarted := os.Getenv(restartedEnv) != ""
-	if err := os.Unsetenv(restartedEnv); err != nil {
+	restarted := os.Getenv(restartedEnvVar) != ""
+	if err := os.Unsetenv(restartedEnvVar); err != nil {
 		return fmt.Errorf("affinity: timer slack of %v: %w", d, err)
 	}
 	slack, err := timerSlack()
@@ -48,7 +48,7 @@ func RestartWithTimerSlack(d time.Duration) error {
 	if err != nil {
 		return fmt.Errorf("affinity: timer slack of %v: restart: %w", d, err)
 	}
-	err = unix.Exec(program, os.Args, append(os.Environ(), restartedEnv+"=1"))
+	err = unix.Exec(program, os.Args, append(os.Environ(), restartedEnvVar+"=1"))
 	return fmt.Errorf("affinity: timer slack of %v: restart %s: %w", d, program, err)
 }
 

@@ -47,7 +47,7 @@ func printSlacks() {
 		fmt.Println("slack:", <-all)
 	}
 	close(release)
-	fmt.Println("pid:", os.Getpid(), "mark:", os.Getenv(restartedEnv))
+	fmt.Println("pid:", os.Getpid(), "mark:", os.Getenv(restartedEnvVar))
 }
 
 // After the restart, every thread has the new slack, the process ID is unchanged, and the marker
@@ -76,7 +76,7 @@ func TestRestartWithTimerSlack(t *testing.T) {
 		t.Errorf("output with a slack of 0:\n%s", out)
 	}
 	// The process does not restart a second time if the first restart had no effect.
-	out := run(300*time.Microsecond, restartedEnv+"=1")
+	out := run(300*time.Microsecond, restartedEnvVar+"=1")
 	if !strings.Contains(out, "this system does not preserve it across a restart") || strings.Contains(out, "slack: 300") {
 		t.Errorf("output after an ineffective restart:\n%s", out)
 	}

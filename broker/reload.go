@@ -167,7 +167,7 @@ func (b *Broker) checkStartable(c *Config, now time.Time) error {
 		c.Validate(), tooLarge, unusable, c.checkWritable("admin_socket", c.AdminSocket, b.config.AdminSocket),
 		c.checkWritable("tls_cert_export", c.TLSCertExport, b.config.TLSCertExport),
 	}
-	allowed, err := affinity.Allowed()
+	allowed, err := affinity.AllowedCPUs()
 	unavailable := func(cpu int) bool {
 		return !slices.Contains(allowed, cpu) && !slices.Contains(b.config.CoreCPUs, cpu)
 	}

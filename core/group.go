@@ -103,7 +103,7 @@ func NewGroup(cfg Config) (*Group, error) {
 		return nil, err
 	}
 	if cfg.allowedCPUs == nil {
-		cfg.allowedCPUs = affinity.Allowed
+		cfg.allowedCPUs = affinity.AllowedCPUs
 	}
 	if cfg.pinThread == nil {
 		cfg.pinThread = affinity.Pin

@@ -37,7 +37,7 @@ func eachMode(t *testing.T, f func(t *testing.T, cfg Config)) {
 	for _, m := range modes {
 		for _, cores := range []int{1, 2, 4} {
 			t.Run(m.name+"/"+string(rune('0'+cores)), func(t *testing.T) {
-				if _, err := affinity.Allowed(); err != nil && m.name == "pinned" {
+				if _, err := affinity.AllowedCPUs(); err != nil && m.name == "pinned" {
 					t.Skipf("this system does not pin: %v", err)
 				}
 				cfg := Config{Cores: cores, Now: clock()}

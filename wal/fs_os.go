@@ -131,7 +131,7 @@ func (f *osFile) Datasync() error {
 
 func (f *osFile) Allocate(size int64) error {
 	for {
-		err := platform.Allocate(f.File, size)
+		err := platform.Preallocate(f.File, size)
 		switch {
 		case err == nil:
 			return nil

@@ -8,16 +8,16 @@ import (
 
 // checkKernel tests whether the kernel supports the socket options that package udp uses.
 func (e *Inspector) checkKernel() Check {
-	c := Check{Name: "kernel", Value: e.read("/proc/sys/kernel/osrelease"), Limit: "GRO, GSO, reuseport BPF"}
+	c := Check{Name: "kernel", Observed: e.readSystemFile("/proc/sys/kernel/osrelease"), Recommended: "GRO, GSO, reuseport BPF"}
 	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
-		return c.unknown(err.Error())
+		return c.withUnknownStatus(err.Error())
 	}
 	defer unix.Close(fd)
 	met := true
 	try := func(feature string, errs ...error) {
 		if cmp.Or(errs...) != nil {
-			c.Value, met = c.Value+", no "+feature, false
+			c.Observed, met = c.Observed+", no "+feature, false
 		}
 	}
 	try("GRO", unix.SetsockoptInt(fd, unix.IPPROTO_UDP, unix.UDP_GRO, 1))

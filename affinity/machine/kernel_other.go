@@ -6,5 +6,5 @@ import "runtime"
 
 // checkKernel warns that the host does not run Linux.
 func (e *Inspector) checkKernel() Check {
-	return Check{Name: "kernel", Value: runtime.GOOS, Limit: "Linux"}.Evaluate(false, "Run production brokers on Linux.")
+	return Check{Name: "kernel", Observed: runtime.GOOS, Recommended: "Linux"}.Evaluate(false, "Run production brokers on Linux.")
 }

@@ -30,20 +30,20 @@ const (
 
 // A Check is the result of inspecting one property of the host.
 type Check struct {
-	Name   string `json:"name"`
-	Status Status `json:"status"`
-	Value  string `json:"value"`
-	Limit  string `json:"limit"`            // the recommended value
-	Remedy string `json:"remedy,omitempty"` // set if the status is Warn
-	Sysctl string `json:"sysctl,omitempty"` // name=value, if a sysctl is the remedy
+	Name        string `json:"name"`
+	Status      Status `json:"status"`
+	Observed    string `json:"value"`
+	Recommended string `json:"limit"`            // the recommended value
+	Remedy      string `json:"remedy,omitempty"` // set if the status is Warn
+	SysctlFix   string `json:"sysctl,omitempty"` // name=value, if a sysctl is the remedy
 }
 
 // Evaluate returns c with the status OK if met is true, and with the status Warn and the given
 // remedy otherwise. A check without a value gets the status Unknown.
 func (c Check) Evaluate(met bool, remedy string) Check {
 	switch {
-	case c.Value == "":
-		return c.unknown("not available")
+	case c.Observed == "":
+		return c.withUnknownStatus("not available")
 	case met:
 		c.Status = OK
 	default:
@@ -52,8 +52,8 @@ func (c Check) Evaluate(met bool, remedy string) Check {
 	return c
 }
 
-func (c Check) unknown(value string) Check {
-	c.Status, c.Value = Unknown, value
+func (c Check) withUnknownStatus(value string) Check {
+	c.Status, c.Observed = Unknown, value
 	return c
 }
 
@@ -66,16 +66,16 @@ type Report struct {
 
 // An Inspector checks the host on which this process runs. It is safe for concurrent use.
 type Inspector struct {
-	root, dataDir string
-	now           func() time.Time
-	// syncing is held while syncs are timed, so that a hung disk blocks at most one goroutine.
-	syncing chan struct{}
+	systemPathPrefix, dataDir string
+	now                       func() time.Time
+	// syncTestSemaphore is held while syncs are timed, so that a hung disk blocks at most one goroutine.
+	syncTestSemaphore chan struct{}
 }
 
 // NewInspector returns an Inspector that reads /proc and /sys below root, which is empty except in
 // tests. If the data directory is empty, the disk checks are skipped.
-func NewInspector(root, data string, now func() time.Time) *Inspector {
-	return &Inspector{root, data, now, make(chan struct{}, 1)}
+func NewInspector(root, dataDir string, now func() time.Time) *Inspector {
+	return &Inspector{root, dataDir, now, make(chan struct{}, 1)}
 }
 
 // Inspect runs all checks. It blocks for up to 2 s while it times disk syncs. backend names the
@@ -84,82 +84,82 @@ func (e *Inspector) Inspect(backend string) *Report {
 	checks := append(e.checkDisk(),
 		e.checkSocketBuffer("receive buffer", "rmem_max"),
 		e.checkSocketBuffer("send buffer", "wmem_max"),
-		e.checkOpenFiles(),
-		e.checkGovernor(),
+		e.checkOpenFileLimit(),
+		e.checkCPUGovernor(),
 		e.checkNUMA(),
 		checkAES(),
 		e.checkCgroup(),
 		e.checkKernel(),
 		checkIOBackend(backend),
 	)
-	return &Report{e.read("/proc/sys/kernel/hostname"), e.read("/proc/sys/kernel/random/boot_id"), checks}
+	return &Report{e.readSystemFile("/proc/sys/kernel/hostname"), e.readSystemFile("/proc/sys/kernel/random/boot_id"), checks}
 }
 
-// read returns the trimmed content of a small file, or "" if the file cannot be read.
-func (e *Inspector) read(path ...string) string {
-	content, _ := os.ReadFile(e.root + filepath.Join(path...))
+// readSystemFile returns the trimmed content of a small file, or "" if the file cannot be read.
+func (e *Inspector) readSystemFile(path ...string) string {
+	content, _ := os.ReadFile(e.systemPathPrefix + filepath.Join(path...))
 	return strings.TrimSpace(string(content))
 }
 
 func (e *Inspector) glob(pattern string) []string {
-	paths, _ := filepath.Glob(e.root + pattern) // the patterns are valid
+	paths, _ := filepath.Glob(e.systemPathPrefix + pattern) // the patterns are valid
 	for i := range paths {
-		paths[i] = strings.TrimPrefix(paths[i], e.root)
+		paths[i] = strings.TrimPrefix(paths[i], e.systemPathPrefix)
 	}
 	return paths
 }
 
 func (e *Inspector) checkDisk() []Check {
 	if e.dataDir == "" {
-		return []Check{Check{Name: "disk"}.unknown("pass --data DIRECTORY")}
+		return []Check{Check{Name: "disk"}.withUnknownStatus("pass --data DIRECTORY")}
 	}
 	dir, _ := filepath.Abs(e.dataDir) // an invalid path is reported below
 	dir, err := filepath.EvalSymlinks(dir)
 	space, statErr := platform.StatDisk(dir)
 	if err := cmp.Or(err, statErr); err != nil {
-		return []Check{Check{Name: "disk", Value: err.Error()}.Evaluate(false, "Check that the disk is mounted.")}
+		return []Check{Check{Name: "disk", Observed: err.Error()}.Evaluate(false, "Check that the disk is mounted.")}
 	}
 	size := func(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 	usable := space.TotalBytes()
-	free := Check{Name: "free", Value: size(space.FreeBytes) + " of " + size(usable), Limit: "at least 10 %"}
+	free := Check{Name: "free", Observed: size(space.FreeBytes) + " of " + size(usable), Recommended: "at least 10 %"}
 	m := e.mountOf(dir)
-	system := Check{Name: "file system", Value: strings.TrimSpace(m.fsType + " " + m.point), Limit: "ext4 or xfs"}
+	system := Check{Name: "file system", Observed: strings.TrimSpace(m.fsType + " " + m.mountPoint), Recommended: "ext4 or xfs"}
 	remedy := "Put " + dir + " on ext4 or xfs, which overwrite the log's files in place."
 	if m.fsType == "tmpfs" || m.fsType == "overlay" {
 		remedy = "Records are lost when the host reboots or the container is replaced. Put " + dir + " on a disk or a volume."
 	}
 	return []Check{
-		e.checkDevice(m.device), system.Evaluate(m.fsType == "ext4" || m.fsType == "xfs", remedy), m.check(),
+		e.checkDevice(m.device), system.Evaluate(m.fsType == "ext4" || m.fsType == "xfs", remedy), m.checkOptions(),
 		free.Evaluate(space.FreeBytes >= usable/10, "Enlarge the disk, or set retention limits on streams."), e.checkSyncLatency(),
 	}
 }
 
 // A mount is a parsed line of /proc/self/mountinfo; see proc_pid_mountinfo(5).
 type mount struct {
-	device, point, fsType      string
-	mountOptions, superOptions string // per-mount and per-superblock options
+	device, mountPoint, fsType      string
+	mountOptions, superblockOptions string // per-mount and per-superblock options
 }
 
 // mountOf returns the innermost mount that contains dir. If several mounts share a mount point, it
 // returns the last.
 func (e *Inspector) mountOf(dir string) (m mount) {
-	for line := range strings.Lines(e.read("/proc/self/mountinfo")) {
+	for line := range strings.Lines(e.readSystemFile("/proc/self/mountinfo")) {
 		before, after, _ := strings.Cut(line, " - ")
 		own, super := strings.Fields(before), strings.Fields(after)
 		if len(own) < 6 || len(super) < 3 {
 			continue
 		}
 		point := strings.ReplaceAll(own[4], `\040`, " ")
-		if strings.HasPrefix(dir+"/", strings.TrimSuffix(point, "/")+"/") && len(point) >= len(m.point) {
+		if strings.HasPrefix(dir+"/", strings.TrimSuffix(point, "/")+"/") && len(point) >= len(m.mountPoint) {
 			m = mount{own[2], point, super[0], own[5], super[2]}
 		}
 	}
 	return m
 }
 
-// harmfulOptions lists mount options that harm durability or latency, with their remedies, most
+// harmfulMountOptions lists mount options that harm durability or latency, with their remedies, most
 // severe first.
-var harmfulOptions = [][2]string{
+var harmfulMountOptions = [][2]string{
 	{"ro", "The file system is read-only. Check dmesg for a disk error."},
 	{"nobarrier", "A power cut can lose acknowledged records. Mount without it."},
 	{"barrier=0", "A power cut can lose acknowledged records. Mount without it."},
@@ -168,62 +168,62 @@ var harmfulOptions = [][2]string{
 	{"discard", "Syncs can be delayed by file deletions. Mount without it, and enable fstrim.timer."},
 }
 
-func (m mount) check() Check {
-	c := Check{Name: "mount options", Limit: "no harmful options"}
-	for _, harmful := range harmfulOptions {
-		c.Value = harmful[0]
-		if slices.Contains(strings.Split(m.mountOptions+","+m.superOptions, ","), c.Value) {
+func (m mount) checkOptions() Check {
+	c := Check{Name: "mount options", Recommended: "no harmful options"}
+	for _, harmful := range harmfulMountOptions {
+		c.Observed = harmful[0]
+		if slices.Contains(strings.Split(m.mountOptions+","+m.superblockOptions, ","), c.Observed) {
 			return c.Evaluate(false, harmful[1])
 		}
 	}
-	c.Value = m.mountOptions
+	c.Observed = m.mountOptions
 	return c.Evaluate(true, "")
 }
 
 func (e *Inspector) checkDevice(device string) Check {
-	c := Check{Name: "disk", Limit: "SSD, ideally local NVMe"}
-	path, err := filepath.EvalSymlinks(e.root + "/sys/dev/block/" + device)
+	c := Check{Name: "disk", Recommended: "SSD, ideally local NVMe"}
+	path, err := filepath.EvalSymlinks(e.systemPathPrefix + "/sys/dev/block/" + device)
 	if err != nil || device == "" {
-		return c.unknown("no block device")
+		return c.withUnknownStatus("no block device")
 	}
-	path = strings.TrimPrefix(path, e.root)
-	if e.read(path, "partition") != "" {
+	path = strings.TrimPrefix(path, e.systemPathPrefix)
+	if e.readSystemFile(path, "partition") != "" {
 		path = filepath.Dir(path)
 	}
-	name := strings.TrimSpace(filepath.Base(path) + " " + e.read(path, "device/model"))
-	rotational := e.read(path, "queue/rotational") == "1"
+	name := strings.TrimSpace(filepath.Base(path) + " " + e.readSystemFile(path, "device/model"))
+	rotational := e.readSystemFile(path, "queue/rotational") == "1"
 	if rotational && (strings.Contains(path, "/virt") || strings.Contains(name, "Virtual")) {
-		return c.unknown(name + ", virtual") // virtual disks always claim to be rotational
+		return c.withUnknownStatus(name + ", virtual") // virtual disks always claim to be rotational
 	}
-	c.Value = name + ", SSD"
+	c.Observed = name + ", SSD"
 	if rotational {
-		c.Value = name + ", spinning"
+		c.Observed = name + ", spinning"
 	}
 	return c.Evaluate(!rotational, "Every durable ack waits for a rotating disk. Move the data directory to an SSD.")
 }
 
 // Limits of the sync measurement, which competes with the log for the disk.
 const (
-	syncRounds  = 15
-	syncBudget  = 200 * time.Millisecond // no round starts after this time
-	syncTimeout = 2 * time.Second
+	syncTestRounds     = 15
+	syncTestTimeBudget = 200 * time.Millisecond // no round starts after this time
+	syncTestTimeout    = 2 * time.Second
 )
 
 func (e *Inspector) checkSyncLatency() Check {
-	c := Check{Name: "sync", Value: "no response in " + syncTimeout.String(), Limit: "at most 2 ms"}
+	c := Check{Name: "sync", Observed: "no response in " + syncTestTimeout.String(), Recommended: "at most 2 ms"}
 	const remedy = "Every durable ack takes this long. Stop other writers on this disk, or use a faster disk."
-	done, timeout := make(chan Check, 1), time.After(syncTimeout)
+	done, timeout := make(chan Check, 1), time.After(syncTestTimeout)
 	select {
-	case e.syncing <- struct{}{}:
+	case e.syncTestSemaphore <- struct{}{}:
 	case <-timeout:
 		return c.Evaluate(false, remedy)
 	}
 	go func(c Check) {
-		median, err := e.timeSyncs()
-		<-e.syncing
-		c.Value = fmt.Sprintf("%.2f ms for 4 KiB, median", median.Seconds()*1000)
+		median, err := e.measureSyncLatency()
+		<-e.syncTestSemaphore
+		c.Observed = fmt.Sprintf("%.2f ms for 4 KiB, median", median.Seconds()*1000)
 		if err != nil {
-			done <- c.unknown(cmp.Or(errors.Unwrap(err), err).Error())
+			done <- c.withUnknownStatus(cmp.Or(errors.Unwrap(err), err).Error())
 		} else {
 			done <- c.Evaluate(median <= 2*time.Millisecond, remedy)
 		}
@@ -236,9 +236,9 @@ func (e *Inspector) checkSyncLatency() Check {
 	}
 }
 
-// timeSyncs returns the median time to overwrite and sync a 4 KiB block, which resembles a log
+// measureSyncLatency returns the median time to overwrite and sync a 4 KiB block, which resembles a log
 // write.
-func (e *Inspector) timeSyncs() (median time.Duration, err error) {
+func (e *Inspector) measureSyncLatency() (median time.Duration, err error) {
 	file, err := os.CreateTemp(e.dataDir, ".sync-*")
 	if err != nil {
 		return 0, err
@@ -248,7 +248,7 @@ func (e *Inspector) timeSyncs() (median time.Duration, err error) {
 		return 0, err
 	}
 	var durations []time.Duration
-	for first := e.now(); len(durations) < 2 || len(durations) <= syncRounds && e.now().Sub(first) < syncBudget; {
+	for first := e.now(); len(durations) < 2 || len(durations) <= syncTestRounds && e.now().Sub(first) < syncTestTimeBudget; {
 		start := e.now()
 		_, err := file.WriteAt(make([]byte, 4096), 0)
 		if err := cmp.Or(err, platform.Datasync(file)); err != nil {
@@ -263,51 +263,51 @@ func (e *Inspector) timeSyncs() (median time.Duration, err error) {
 func (e *Inspector) checkSocketBuffer(name, key string) Check {
 	// Package udp and quic-go request 7 MiB. The recommendation leaves a margin.
 	const requested, recommended = 7 << 20, 16 << 20
-	c, setting := Check{Name: name, Limit: "at least 7 MiB"}, fmt.Sprintf("net.core.%s=%d", key, recommended)
-	limit, err := strconv.ParseUint(e.read("/proc/sys/net/core", key), 10, 64)
+	c, setting := Check{Name: name, Recommended: "at least 7 MiB"}, fmt.Sprintf("net.core.%s=%d", key, recommended)
+	limit, err := strconv.ParseUint(e.readSystemFile("/proc/sys/net/core", key), 10, 64)
 	if err == nil {
-		c.Value = humanize.IBytes(limit)
+		c.Observed = humanize.IBytes(limit)
 	}
 	c = c.Evaluate(limit >= requested, "To set "+setting+", run as root: felix doctor --fix")
 	if c.Status == Warn {
-		c.Sysctl = setting
+		c.SysctlFix = setting
 	}
 	return c
 }
 
-func (e *Inspector) checkOpenFiles() Check {
-	c, limit := Check{Name: "open files", Limit: "at least 65,535"}, int64(0)
-	_, limits, _ := strings.Cut(e.read("/proc/self/limits"), "Max open files")
+func (e *Inspector) checkOpenFileLimit() Check {
+	c, limit := Check{Name: "open files", Recommended: "at least 65,535"}, int64(0)
+	_, limits, _ := strings.Cut(e.readSystemFile("/proc/self/limits"), "Max open files")
 	if _, err := fmt.Sscan(limits, &limit); err == nil {
-		c.Value = humanize.Comma(limit) + " allowed"
+		c.Observed = humanize.Comma(limit) + " allowed"
 	}
 	return c.Evaluate(limit >= 65535,
 		"Each connection and segment needs a file descriptor. In a shell: ulimit -n 1048576. In the unit: LimitNOFILE=1048576")
 }
 
-func (e *Inspector) checkGovernor() Check {
+func (e *Inspector) checkCPUGovernor() Check {
 	var all []string
 	for _, file := range e.glob("/sys/devices/system/cpu/cpufreq/policy*/scaling_governor") {
-		all = append(all, e.read(file))
+		all = append(all, e.readSystemFile(file))
 	}
 	slices.Sort(all)
-	c := Check{Name: "CPU governor", Value: strings.Join(slices.Compact(all), ", "), Limit: "performance"}
-	return c.Evaluate(c.Value == c.Limit, "An idle CPU responds slowly. As root: cpupower frequency-set -g performance")
+	c := Check{Name: "CPU governor", Observed: strings.Join(slices.Compact(all), ", "), Recommended: "performance"}
+	return c.Evaluate(c.Observed == c.Recommended, "An idle CPU responds slowly. As root: cpupower frequency-set -g performance")
 }
 
 // checkNUMA counts the NUMA nodes on whose CPUs the process may run.
 func (e *Inspector) checkNUMA() Check {
-	_, list, _ := strings.Cut(e.read("/proc/self/status"), "Cpus_allowed_list:")
+	_, list, _ := strings.Cut(e.readSystemFile("/proc/self/status"), "Cpus_allowed_list:")
 	list, _, _ = strings.Cut(list, "\n")
 	allowed, nodes, used := parseCPUList(list), e.glob("/sys/devices/system/node/node*/cpulist"), 0
 	for _, file := range nodes {
-		if slices.ContainsFunc(parseCPUList(e.read(file)), func(cpu int) bool { return slices.Contains(allowed, cpu) }) {
+		if slices.ContainsFunc(parseCPUList(e.readSystemFile(file)), func(cpu int) bool { return slices.Contains(allowed, cpu) }) {
 			used++
 		}
 	}
-	c := Check{Name: "NUMA", Limit: "one node"}
+	c := Check{Name: "NUMA", Recommended: "one node"}
 	if used > 0 {
-		c.Value = fmt.Sprintf("runs on %d of %d nodes", used, len(nodes))
+		c.Observed = fmt.Sprintf("runs on %d of %d nodes", used, len(nodes))
 	}
 	return c.Evaluate(used == 1,
 		"Memory access across NUMA nodes is slow. In the unit: NUMAPolicy=bind, NUMAMask=0, CPUAffinity=numa")
@@ -326,44 +326,44 @@ func parseCPUList(text string) (cpus []int) {
 }
 
 func checkAES() Check {
-	c := Check{Name: "AES", Value: "in software on " + runtime.GOARCH, Limit: "in hardware"}
+	c := Check{Name: "AES", Observed: "in software on " + runtime.GOARCH, Recommended: "in hardware"}
 	if cpu.X86.HasAES && cpu.X86.HasPCLMULQDQ || cpu.ARM64.HasAES && cpu.ARM64.HasPMULL {
-		c.Value = c.Limit
+		c.Observed = c.Recommended
 	}
-	return c.Evaluate(c.Value == c.Limit, "TLS needs several times more CPU. Give a VM the CPU model of its host.")
+	return c.Evaluate(c.Observed == c.Recommended, "TLS needs several times more CPU. Give a VM the CPU model of its host.")
 }
 
 func (e *Inspector) checkCgroup() Check {
-	c := Check{Name: "cgroup", Value: "no CPU limit", Limit: "no CPU limit"}
+	c := Check{Name: "cgroup", Observed: "no CPU limit", Recommended: "no CPU limit"}
 	cpus := e.cgroupLimit("cpu", func(dir string) (quota float64) {
 		period := 1.0
-		version1 := e.read(dir, "cpu.cfs_quota_us") + " " + e.read(dir, "cpu.cfs_period_us")
-		fmt.Sscan(cmp.Or(e.read(dir, "cpu.max"), version1), &quota, &period)
+		version1 := e.readSystemFile(dir, "cpu.cfs_quota_us") + " " + e.readSystemFile(dir, "cpu.cfs_period_us")
+		fmt.Sscan(cmp.Or(e.readSystemFile(dir, "cpu.max"), version1), &quota, &period)
 		return quota / period
 	})
 	memory := e.cgroupLimit("memory", func(dir string) (bytes float64) {
-		fmt.Sscan(e.read(dir, "memory.max")+e.read(dir, "memory.limit_in_bytes"), &bytes)
+		fmt.Sscan(e.readSystemFile(dir, "memory.max")+e.readSystemFile(dir, "memory.limit_in_bytes"), &bytes)
 		return bytes
 	})
-	if cpus < noLimit {
-		c.Value = fmt.Sprintf("%.3g CPUs", cpus)
+	if cpus < noCgroupLimit {
+		c.Observed = fmt.Sprintf("%.3g CPUs", cpus)
 	}
-	if memory < noLimit {
-		c.Value += ", " + humanize.IBytes(uint64(memory)) + " of memory"
+	if memory < noCgroupLimit {
+		c.Observed += ", " + humanize.IBytes(uint64(memory)) + " of memory"
 	}
-	return c.Evaluate(cpus == noLimit,
+	return c.Evaluate(cpus == noCgroupLimit,
 		"An exhausted quota throttles all threads. Remove CPUQuota from the unit, or limits.cpu from the pod.")
 }
 
-// noLimit means that a cgroup has no limit. It is below the value that cgroup v1 reports in that
+// noCgroupLimit means that a cgroup has no limit. It is below the value that cgroup v1 reports in that
 // case.
-const noLimit = 1 << 62
+const noCgroupLimit = 1 << 62
 
 // cgroupLimit returns the smallest positive limit among the process's cgroup and its ancestors. It
 // supports cgroup v1 and v2.
 func (e *Inspector) cgroupLimit(controller string, limitOf func(dir string) float64) float64 {
-	least := float64(noLimit)
-	for _, dir := range CgroupDirs("/sys/fs/cgroup", e.read("/proc/self/cgroup"), controller) {
+	least := float64(noCgroupLimit)
+	for _, dir := range CgroupDirs("/sys/fs/cgroup", e.readSystemFile("/proc/self/cgroup"), controller) {
 		if limit := limitOf(dir); limit > 0 {
 			least = min(least, limit)
 		}
@@ -394,6 +394,6 @@ func CgroupDirs(root, cgroups, controller string) (dirs []string) {
 // checkIOBackend evaluates the backend that the broker reports. It does not probe io_uring itself,
 // because a seccomp filter may kill a process that tries.
 func checkIOBackend(backend string) Check {
-	return Check{Name: "log writes", Value: backend, Limit: "io_uring"}.Evaluate(backend != "sync",
+	return Check{Name: "log writes", Observed: backend, Recommended: "io_uring"}.Evaluate(backend != "sync",
 		"Each sync blocks a thread. Check storage_backend, kernel.io_uring_disabled and the seccomp profile.")
 }

@@ -76,7 +76,7 @@ func TestChecks(t *testing.T) {
 			clock := func() time.Time { now = now.Add(100 * time.Millisecond); return now }
 			checks := NewInspector(root, data, clock).Inspect("sync").Checks
 			c := checks[slices.IndexFunc(checks, func(c Check) bool { return c.Name == tt.name })]
-			if string(c.Status)+" "+strings.ReplaceAll(c.Value, data, "DATA") != tt.want || (c.Status == Warn) != (c.Remedy != "") {
+			if string(c.Status)+" "+strings.ReplaceAll(c.Observed, data, "DATA") != tt.want || (c.Status == Warn) != (c.Remedy != "") {
 				t.Errorf("%+v, want %s", c, tt.want)
 			}
 			if left, _ := os.ReadDir(data); len(left) > 0 {
@@ -92,7 +92,7 @@ func TestHungDiskHoldsOneGoroutine(t *testing.T) {
 		defer close(hung)
 		e := NewInspector("", t.TempDir(), func() time.Time { entered <- true; <-hung; return time.Now() })
 		for range 3 {
-			if c := e.checkSyncLatency(); c.Status != Warn || c.Value != "no response in 2s" || len(entered) != 1 {
+			if c := e.checkSyncLatency(); c.Status != Warn || c.Observed != "no response in 2s" || len(entered) != 1 {
 				t.Errorf("%+v, and %d wait for the disk", c, len(entered))
 			}
 		}

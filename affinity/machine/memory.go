@@ -18,17 +18,17 @@ func AvailableMemory() int64 {
 		available = total
 	}
 	cgroups, _ := os.ReadFile("/proc/self/cgroup") // missing outside Linux and in some sandboxes
-	available = min(available, cgroupMemory("/sys/fs/cgroup", string(cgroups)))
+	available = min(available, cgroupMemoryLimit("/sys/fs/cgroup", string(cgroups)))
 	if available == math.MaxInt64 {
 		return 0
 	}
 	return available
 }
 
-// cgroupMemory returns the smallest memory limit, in bytes, of the process's cgroup and its
+// cgroupMemoryLimit returns the smallest memory limit, in bytes, of the process's cgroup and its
 // ancestors under root, or math.MaxInt64 if there is no limit. cgroups is the content of
 // /proc/self/cgroup. cgroup v2 stores the limit in memory.max, and v1 in memory.limit_in_bytes.
-func cgroupMemory(root, cgroups string) int64 {
+func cgroupMemoryLimit(root, cgroups string) int64 {
 	limit := int64(math.MaxInt64)
 	for _, dir := range CgroupDirs(root, cgroups, "memory") {
 		for _, file := range []string{"memory.max", "memory.limit_in_bytes"} {

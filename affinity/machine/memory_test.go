@@ -38,7 +38,7 @@ func TestCgroupMemory(t *testing.T) {
 		{"nonsense", "x\n::\n3:memoryish:/docker\n", math.MaxInt64},
 	}
 	for _, test := range tests {
-		if got := cgroupMemory(root, test.cgroups); got != test.want {
+		if got := cgroupMemoryLimit(root, test.cgroups); got != test.want {
 			t.Errorf("%s: %d, want %d", test.name, got, test.want)
 		}
 	}

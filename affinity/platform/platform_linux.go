@@ -16,12 +16,12 @@ const MaxSocketPathBytes = 107
 // Datasync makes the data of f durable with fdatasync. It returns the bare errno, including EINTR.
 func Datasync(f *os.File) error { return unix.Fdatasync(int(f.Fd())) }
 
-// Allocate reserves disk blocks for the first size bytes of f, and extends f to that size. The
+// Preallocate reserves disk blocks for the first size bytes of f, and extends f to that size. The
 // error matches errors.ErrUnsupported if the file system cannot preallocate.
-func Allocate(f *os.File, size int64) error { return unix.Fallocate(int(f.Fd()), 0, 0, size) }
+func Preallocate(f *os.File, size int64) error { return unix.Fallocate(int(f.Fd()), 0, 0, size) }
 
-// Reserve reserves disk blocks for length bytes of f from offset on, without changing its size.
-func Reserve(f *os.File, offset, length int64) error {
+// ReserveBlocks reserves disk blocks for length bytes of f from offset on, without changing its size.
+func ReserveBlocks(f *os.File, offset, length int64) error {
 	return unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_KEEP_SIZE, offset, length)
 }
 

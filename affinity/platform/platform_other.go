@@ -16,11 +16,11 @@ const MaxSocketPathBytes = 103
 // os.File.Sync uses fcntl(F_FULLFSYNC), which does.
 func Datasync(f *os.File) error { return f.Sync() }
 
-// Allocate is supported only on Linux.
-func Allocate(f *os.File, size int64) error { return Unsupported("fallocate") }
+// Preallocate is supported only on Linux.
+func Preallocate(f *os.File, size int64) error { return Unsupported("fallocate") }
 
-// Reserve is supported only on Linux.
-func Reserve(f *os.File, offset, length int64) error { return Unsupported("fallocate") }
+// ReserveBlocks is supported only on Linux.
+func ReserveBlocks(f *os.File, offset, length int64) error { return Unsupported("fallocate") }
 
 // Prefetch is supported only on Linux.
 func Prefetch(fd int, offset, length int64) error { return Unsupported("fadvise") }

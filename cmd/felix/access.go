@@ -16,22 +16,22 @@ import (
 	"felix/broker/rbac"
 )
 
-// standardRoles lists the built-in roles for help texts and error messages.
-const standardRoles = "admin, developer, publisher, subscriber, viewer, operator"
+// standardRoleList lists the built-in roles for help texts and error messages.
+const standardRoleList = "admin, developer, publisher, subscriber, viewer, operator"
 
 func (a *app) accessCommand() *cobra.Command {
 	cmd := parentCommand("access", "Manage permissions",
-		a.grantCommand("grant", "Grant a role or an action to a subject", http.MethodPost, "%s has %s\n"),
-		a.grantCommand("revoke", "Revoke a role or an action; takes effect within a second",
+		a.grantOrRevokeCommand("grant", "Grant a role or an action to a subject", http.MethodPost, "%s has %s\n"),
+		a.grantOrRevokeCommand("revoke", "Revoke a role or an action; takes effect within a second",
 			http.MethodDelete, "%s no longer has %s\n"),
-		listCommand("List the tenant's permissions", a.listAccess), a.whyCommand(),
+		listCommand("List the tenant's permissions", a.listPermissions), a.accessWhyCommand(),
 		a.denylistCommand("deny", "Add a principal to the denylist; * revokes all felix tokens and logins",
 			http.MethodPost, "/refresh-tokens/revoke"),
 		a.denylistCommand("undeny", "Remove a principal from the denylist", http.MethodDelete, "/denylist"))
 	cmd.Long = "Manage the permissions of a tenant.\n\n" +
 		"SUBJECT is the name of an API key, a principal as shown by felix whoami, group:ISSUER#NAME,\n" +
 		"cert:SAN or role:NAME.\n\n" +
-		"PERMISSION is a standard role (" + standardRoles + "),\n" +
+		"PERMISSION is a standard role (" + standardRoleList + "),\n" +
 		"a custom role (role:NAME), or an action such as stream.publish, cache.write, group.consume or\n" +
 		"cluster.manage."
 	return cmd
@@ -42,44 +42,44 @@ var idpPrincipalPattern = regexp.MustCompile(`^[0-9a-f]{64}$`)
 
 // parseSubject converts a command-line argument to an RBAC subject. A bare name refers to an API
 // key.
-func parseSubject(who string) string {
-	if who == "*" || strings.Contains(who, ":") || idpPrincipalPattern.MatchString(who) {
-		return who
+func parseSubject(arg string) string {
+	if arg == "*" || strings.Contains(arg, ":") || idpPrincipalPattern.MatchString(arg) {
+		return arg
 	}
-	return "key:" + who
+	return "key:" + arg
 }
 
-// objectOptions holds the flags that restrict a permission to a single object.
-type objectOptions struct{ stream, cache, object string }
+// permissionScopeFlags holds the flags that restrict a permission to a single object.
+type permissionScopeFlags struct{ stream, cache, object string }
 
-func (o *objectOptions) addFlags(cmd *cobra.Command) {
+func (o *permissionScopeFlags) addFlags(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&o.stream, "stream", "", "restrict the permission to this stream")
 	cmd.Flags().StringVar(&o.cache, "cache", "", "restrict the permission to this cache, or to CACHE/KEY or CACHE/PREFIX*")
 	cmd.Flags().StringVar(&o.object, "object", "", "restrict the permission to this object, such as namespace:TENANT/NAME")
 	cmd.MarkFlagsMutuallyExclusive("stream", "cache", "object")
 }
 
-// objectName returns the RBAC object name of a stream, cache or group in the current namespace.
-func (a *app) objectName(kind, name string) string {
+// rbacObjectName returns the RBAC object name of a stream, cache or group in the current namespace.
+func (a *app) rbacObjectName(kind, name string) string {
 	return kind + ":" + a.tenant + "/" + a.namespace + "/" + name
 }
 
 // A grant is an RBAC rule or role assignment to add or remove. It holds the REST path below the
 // tenant, a description for the user, and the request body.
 type grant struct {
-	path, description string
-	body              any
+	restPath, description string
+	requestBody           any
 }
 
 // resolveGrants converts a role or an action to the grants that give it to subject. A standard role
 // that is restricted to an object expands to the role's actions that apply to that object.
-func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *objectOptions) (list []grant, err error) {
+func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *permissionScopeFlags) (list []grant, err error) {
 	object := o.object
 	switch {
 	case o.stream != "":
-		object = a.objectName("stream", o.stream)
+		object = a.rbacObjectName("stream", o.stream)
 	case o.cache != "":
-		object = a.objectName("cache", o.cache)
+		object = a.rbacObjectName("cache", o.cache)
 	case object == "" && cmd.Flags().Changed("namespace"):
 		object = "namespace:" + a.tenant + "/" + a.namespace
 	}
@@ -93,7 +93,7 @@ func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *o
 		object, permissions = cmp.Or(object, "tenant:"+a.tenant), []rbac.Permission{rbac.Permission(permission)}
 	case permissions == nil && (!isCustomRole || object != ""):
 		return nil, usageError(cmd, fmt.Sprintf("%q is neither an action nor a standard role (%s); "+
-			"a custom role is written role:NAME and cannot be restricted to an object", permission, standardRoles))
+			"a custom role is written role:NAME and cannot be restricted to an object", permission, standardRoleList))
 	case object == "":
 		return []grant{{"/rbac/groupings", "role:" + name, rbac.RoleBinding{User: subject, Role: "role:" + name}}}, nil
 	case name == "admin" || name == "operator":
@@ -117,27 +117,27 @@ func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *o
 // applyGrants adds (POST) or removes (DELETE) each grant. It stops at the first error.
 func (a *app) applyGrants(cmd *cobra.Command, method string, list []grant) error {
 	for _, r := range list {
-		if err := a.callAdmin(cmd, method, a.tenantPath(r.path), r.body, nil); err != nil {
+		if err := a.callAdmin(cmd, method, a.tenantPath(r.restPath), r.requestBody, nil); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// grantCommand returns the grant or the revoke command. done is the format of the success message.
-func (a *app) grantCommand(name, short, method, done string) *cobra.Command {
-	var on objectOptions
+// grantOrRevokeCommand returns the grant or the revoke command. done is the format of the success message.
+func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *cobra.Command {
+	var on permissionScopeFlags
 	cmd := simpleCommand(name+" SUBJECT PERMISSION", short, 2, func(cmd *cobra.Command, args []string) error {
 		list, err := a.resolveGrants(cmd, parseSubject(args[0]), args[1], &on)
 		if err == nil {
-			err = a.checkLockout(cmd)
+			err = a.checkCallerNotLockedOut(cmd)
 		}
 		if err != nil {
 			return err
 		}
 		if who := parseSubject(args[0]); who != args[0] && method == http.MethodPost {
 			// The check is skipped if the caller may not list keys.
-			keys, err := listInTenant[api.Key](a, cmd, "/keys")
+			keys, err := fetchTenantList[api.Key](a, cmd, "/keys")
 			if err == nil && !slices.ContainsFunc(keys, func(k api.Key) bool { return k.Principal == who }) {
 				return &userError{exitNotFound, "nothing was granted", "tenant " + a.tenant + " has no " + who, "`felix key ls`"}
 			}
@@ -146,9 +146,9 @@ func (a *app) grantCommand(name, short, method, done string) *cobra.Command {
 		var bodies []any
 		for _, r := range list {
 			texts = append(texts, r.description)
-			bodies = append(bodies, r.body)
+			bodies = append(bodies, r.requestBody)
 		}
-		return a.printResult(a.applyGrants(cmd, method, list), bodies, done, parseSubject(args[0]), strings.Join(texts, " and "))
+		return a.printUnlessError(a.applyGrants(cmd, method, list), bodies, successFormat, parseSubject(args[0]), strings.Join(texts, " and "))
 	})
 	cmd.Example = strings.ReplaceAll("  felix access % shop publisher --stream orders\n"+
 		"  felix access % 'group:https://id.example.org#payments' developer --namespace payments\n"+
@@ -161,21 +161,21 @@ func (a *app) grantCommand(name, short, method, done string) *cobra.Command {
 func (a *app) denylistCommand(name, short, method, path string) *cobra.Command {
 	return simpleCommand(name+" SUBJECT", short, 1, func(cmd *cobra.Command, args []string) error {
 		body := api.DenylistEntry{PrincipalID: parseSubject(args[0])}
-		return a.printResult(a.callAdmin(cmd, method, a.tenantPath(path), body, nil), body,
+		return a.printUnlessError(a.callAdmin(cmd, method, a.tenantPath(path), body, nil), body,
 			"%sied %s in tenant %s\n", strings.TrimSuffix(name, "y"), body.PrincipalID, a.tenant)
 	})
 }
 
-func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
-	rules, err := listInTenant[rbac.Rule](a, cmd, "/rbac/policies")
+func (a *app) listPermissions(cmd *cobra.Command, _ []string) error {
+	rules, err := fetchTenantList[rbac.Rule](a, cmd, "/rbac/policies")
 	if err != nil {
 		return err
 	}
-	groupings, err := listInTenant[rbac.RoleBinding](a, cmd, "/rbac/groupings")
+	groupings, err := fetchTenantList[rbac.RoleBinding](a, cmd, "/rbac/groupings")
 	if err != nil {
 		return err
 	}
-	denied, err := listInTenant[api.DenylistEntry](a, cmd, "/denylist")
+	denied, err := fetchTenantList[api.DenylistEntry](a, cmd, "/denylist")
 	// A caller with restricted permissions may not read the denylist, but still sees the rules.
 	if r, ok := err.(*api.Error); err != nil && (!ok || r.Status != http.StatusForbidden) {
 		return err
@@ -189,7 +189,7 @@ func (a *app) listAccess(cmd *cobra.Command, _ []string) error {
 		}
 	}
 	slices.SortStableFunc(rules, func(x, y rbac.Rule) int { return cmp.Compare(x.Subject, y.Subject) })
-	return printRows(a, cmd, rules, "No rules are visible to you. To add a rule, see `felix access grant --help`",
+	return printListOrEmptyMessage(a, cmd, rules, "No rules are visible to you. To add a rule, see `felix access grant --help`",
 		"SUBJECT PERMISSION OBJECT",
 		func(r rbac.Rule) []string { return []string{r.Subject, r.Action, r.Object} })
 }
@@ -200,7 +200,7 @@ var actionAliases = map[string]string{
 	"read": "cache.read", "write": "cache.write",
 }
 
-func (a *app) whyCommand() *cobra.Command {
+func (a *app) accessWhyCommand() *cobra.Command {
 	var groups []string
 	cmd := simpleCommand("why SUBJECT ACTION NAME", "Explain why an action is allowed or denied", 3,
 		func(cmd *cobra.Command, args []string) error {
@@ -208,9 +208,9 @@ func (a *app) whyCommand() *cobra.Command {
 			switch kind, _, _ := strings.Cut(action, "."); {
 			case strings.Contains(strings.Split(object, "/")[0], ":"):
 			case kind == "cache" || kind == "group" && strings.Contains(object, "/"):
-				object = a.objectName(kind, object)
+				object = a.rbacObjectName(kind, object)
 			default:
-				object = a.objectName("stream", object)
+				object = a.rbacObjectName("stream", object)
 			}
 			var v api.AccessCheck
 			query := url.Values{"subject": append([]string{who}, groups...), "action": {action}, "object": {object}}
@@ -231,7 +231,7 @@ func (a *app) whyCommand() *cobra.Command {
 				text = fmt.Sprintf("no: %s expired at %s\nto renew it: `felix key rotate %s`",
 					who, v.KeyExpiredAt.Format(time.RFC3339), shellQuote(strings.TrimPrefix(who, "key:")))
 			}
-			return a.printResult(err, v, "%s\n", a.addGlobalFlags(cmd, text))
+			return a.printUnlessError(err, v, "%s\n", a.addGlobalFlagsToHint(cmd, text))
 		})
 	cmd.Example = "  felix access why shop publish orders\n  felix access why web write sessions/eu-7\n" +
 		"  felix access why ann node.view 'cluster:*'"

@@ -19,42 +19,42 @@ import (
 	"felix/wal/record"
 )
 
-// adminTimeout limits each request to the admin listener.
-const adminTimeout = 10 * time.Second
+// adminRequestTimeout limits each request to the admin listener.
+const adminRequestTimeout = 10 * time.Second
 
-// An adminClient wraps an api.Client and converts connection failures to user errors.
+// An newAdminClient wraps an api.Client and converts connection failures to user errors.
 type adminClient struct {
 	client     api.Client
 	transport  http.Transport // used by client
 	endpoint   string         // the base URL or the socket path, for error messages
 	brokerAddr string         // the broker's client address if it is known, or else its admin address
-	err        error          // why no admin listener was found; every request returns it
+	resolveErr error          // why no admin listener was found; every request returns it
 }
 
-// adminClient returns a client for the broker's admin listener. Keep-alives are disabled, so the
+// newAdminClient returns a client for the broker's admin listener. Keep-alives are disabled, so the
 // client does not need to be closed. If no listener is found, the error is stored in the client's
 // err field.
-func (a *app) adminClient(cmd *cobra.Command, mode accessMode) *adminClient {
+func (a *app) newAdminClient(cmd *cobra.Command, mode accessMode) *adminClient {
 	c := &adminClient{transport: http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
 	c.client = api.Client{
 		Token:     func(ctx context.Context) (string, error) { return a.tokenFor(ctx, api.AudienceControlPlane) },
 		Transport: &c.transport,
-		Timeout:   adminTimeout,
+		Timeout:   adminRequestTimeout,
 	}
-	c.err = a.resolveAdmin(cmd, mode, c)
+	c.resolveErr = a.resolveAdminEndpoint(cmd, mode, c)
 	return c
 }
 
-// resolveAdmin sets the address and TLS configuration of c. A user without a credential connects to
+// resolveAdminEndpoint sets the address and TLS configuration of c. A user without a credential connects to
 // a local broker through its Unix socket.
-func (a *app) resolveAdmin(cmd *cobra.Command, mode accessMode, c *adminClient) error {
+func (a *app) resolveAdminEndpoint(cmd *cobra.Command, mode accessMode, c *adminClient) error {
 	ready, _, err := a.findLocalBroker(mode)
 	if err != nil {
 		return err
 	}
-	address, ca := cmp.Or(a.admin, ready.Admin), cmp.Or(a.ca, ready.CAFile)
-	c.brokerAddr = cmp.Or(a.admin, ready.Listen)
-	if a.admin == "" && !a.hasCredential() {
+	address, ca := cmp.Or(a.adminAddr, ready.Admin), cmp.Or(a.caFile, ready.CAFile)
+	c.brokerAddr = cmp.Or(a.adminAddr, ready.Listen)
+	if a.adminAddr == "" && !a.hasCredential() {
 		address = cmp.Or(ready.AdminSocket, address)
 	}
 	switch host, _, _ := net.SplitHostPort(address); {
@@ -110,9 +110,9 @@ func rejectionError(r *api.Error, summary string) *userError {
 	case http.StatusBadRequest:
 		p.exitCode = exitUsage
 	case http.StatusUnauthorized:
-		p.exitCode, p.hint = exitDenied, hintCredential
+		p.exitCode, p.hint = exitDenied, hintProvideCredential
 	case http.StatusForbidden:
-		p.exitCode, p.hint = exitDenied, hintWhoami
+		p.exitCode, p.hint = exitDenied, hintCheckPermissions
 	case http.StatusNotFound:
 		p.exitCode = exitNotFound
 	case http.StatusConflict:
@@ -125,16 +125,16 @@ func rejectionError(r *api.Error, summary string) *userError {
 
 // do is like api.Client.Do, but returns failures other than an *api.Error as a *userError.
 func (c *adminClient) do(ctx context.Context, method, path string, body, out any) (status int, err error) {
-	if c.err != nil {
-		return 0, c.err
+	if c.resolveErr != nil {
+		return 0, c.resolveErr
 	}
 	status, err = c.client.Do(ctx, method, path, body, out)
-	return status, c.explainFailure(ctx, err)
+	return status, c.explainRequestError(ctx, err)
 }
 
-// explainFailure converts an error from the api.Client to a *userError. It returns nil and an
+// explainRequestError converts an error from the api.Client to a *userError. It returns nil and an
 // *api.Error unchanged.
-func (c *adminClient) explainFailure(ctx context.Context, err error) error {
+func (c *adminClient) explainRequestError(ctx context.Context, err error) error {
 	var unexpected *api.UnexpectedResponseError
 	switch {
 	case err == nil, errors.As(err, new(*api.Error)):
@@ -152,10 +152,10 @@ func (c *adminClient) explainFailure(ctx context.Context, err error) error {
 	case !errors.As(err, &unexpected):
 		return c.unreachableError(ctx, err)
 	case unexpected.Status < http.StatusMultipleChoices:
-		return c.notFelixError("the response to " + unexpected.Path + " is not the expected JSON")
+		return c.notFelixBrokerError("the response to " + unexpected.Path + " is not the expected JSON")
 	}
 	status := unexpected.Status
-	return c.notFelixError(fmt.Sprintf("it returned %d %s for %s", status, http.StatusText(status), unexpected.Path))
+	return c.notFelixBrokerError(fmt.Sprintf("it returned %d %s for %s", status, http.StatusText(status), unexpected.Path))
 }
 
 // unreachableError describes a request that received no HTTP response.
@@ -169,13 +169,13 @@ func (c *adminClient) unreachableError(ctx context.Context, err error) error {
 	switch {
 	case errors.As(err, new(*userError)), errors.As(err, new(*fs.PathError)):
 		return err // the token could not be loaded
-	case certificateFailure(err) != "":
+	case describeCertificateError(err) != "":
 		return &userError{exitUnavailable, "the admin listener is not trusted",
-			c.endpoint + ": " + certificateFailure(err), hintSetCA}
+			c.endpoint + ": " + describeCertificateError(err), hintSetCA}
 	case errors.As(err, &operation):
 		why = rootCause(operation).Error()
 	case errors.As(err, &timeout) && timeout.Timeout():
-		why = fmt.Sprintf("no response within %v", adminTimeout)
+		why = fmt.Sprintf("no response within %v", adminRequestTimeout)
 	}
 	return &userError{
 		exitUnavailable, "the admin listener cannot be reached", c.endpoint + ": " + why,
@@ -183,8 +183,8 @@ func (c *adminClient) unreachableError(ctx context.Context, err error) error {
 	}
 }
 
-// notFelixError reports that the server at the admin address is not a felix broker.
-func (c *adminClient) notFelixError(why string) error {
+// notFelixBrokerError reports that the server at the admin address is not a felix broker.
+func (c *adminClient) notFelixBrokerError(why string) error {
 	return &userError{
 		exitUnavailable, "the admin listener does not belong to a felix broker", c.endpoint + ": " + why,
 		"set --admin to the address that felixd prints at startup",
@@ -228,16 +228,16 @@ func (a *app) resourcePath(kind string, name ...string) string {
 	return path
 }
 
-// listAll reads every page of a list.
-func listAll[T any](ctx context.Context, c *adminClient, path string, query url.Values) ([]T, error) {
-	if c.err != nil {
-		return nil, c.err
+// fetchAllPages reads every page of a list.
+func fetchAllPages[T any](ctx context.Context, c *adminClient, path string, query url.Values) ([]T, error) {
+	if c.resolveErr != nil {
+		return nil, c.resolveErr
 	}
 	all, err := api.ListAll[T](ctx, &c.client, path, query)
-	return all, c.explainFailure(ctx, err)
+	return all, c.explainRequestError(ctx, err)
 }
 
 func (a *app) listStreams(ctx context.Context, c *adminClient) ([]api.Stream, error) {
-	all, err := listAll[api.Stream](ctx, c, a.streamsPath(), url.Values{})
+	all, err := fetchAllPages[api.Stream](ctx, c, a.streamsPath(), url.Values{})
 	return all, explainRejection(err, "cannot list streams", "stream", "")
 }

@@ -19,15 +19,15 @@ import (
 
 // simpleCommand returns a command that takes at least minArgs arguments, and at most as many as use
 // lists.
-func simpleCommand(use, short string, args int, run func(*cobra.Command, []string) error) *cobra.Command {
+func simpleCommand(use, short string, minArgs int, run func(*cobra.Command, []string) error) *cobra.Command {
 	_, names, _ := strings.Cut(use, " ")
 	return &cobra.Command{
-		Use: use, Short: short, Args: withArgs(args, len(strings.Fields(names)), cmp.Or(names, "no arguments")),
-		Annotations: map[string]string{outputsAnnotation: "table json yaml"}, RunE: run,
+		Use: use, Short: short, Args: requireArgCount(minArgs, len(strings.Fields(names)), cmp.Or(names, "no arguments")),
+		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"}, RunE: run,
 	}
 }
 
-// listCommand returns an ls command with the --no-headers flag that printRows reads.
+// listCommand returns an ls command with the --no-headers flag that printListOrEmptyMessage reads.
 func listCommand(short string, run func(*cobra.Command, []string) error) *cobra.Command {
 	cmd := simpleCommand("ls", short, 0, run)
 	cmd.Aliases = []string{"list"}
@@ -35,30 +35,30 @@ func listCommand(short string, run func(*cobra.Command, []string) error) *cobra.
 	return cmd
 }
 
-// printRows prints list below the space-separated headers in head. If list is empty and the output
+// printListOrEmptyMessage prints list below the space-separated headers in head. If list is empty and the output
 // is a table, it prints the message empty to standard error instead. Cells are sanitized, because
 // they may contain untrusted text.
-func printRows[T any](a *app, cmd *cobra.Command, list []T, empty, head string, row func(T) []string) error {
+func printListOrEmptyMessage[T any](a *app, cmd *cobra.Command, list []T, emptyMessage, headers string, row func(T) []string) error {
 	if len(list) == 0 && !a.isStructuredOutput() {
-		_, err := fmt.Fprintln(a.stderr, empty)
+		_, err := fmt.Fprintln(a.stderr, emptyMessage)
 		return err
 	}
 	noHeaders, _ := cmd.Flags().GetBool("no-headers")
-	return printList(a, list, strings.Fields(head), 0, noHeaders, func(one T) []string {
+	return printList(a, list, strings.Fields(headers), 0, noHeaders, func(one T) []string {
 		cells := row(one)
 		for i := range cells {
-			cells[i] = cmp.Or(oneLine(cells[i]), "-")
+			cells[i] = cmp.Or(replaceControlChars(cells[i]), "-")
 		}
 		return cells
 	})
 }
 
-// printResult returns err if it is not nil, and otherwise calls print.
-func (a *app) printResult(err error, value any, format string, args ...any) error {
+// printUnlessError returns err if it is not nil, and otherwise calls print.
+func (a *app) printUnlessError(err error, value any, format string, args ...any) error {
 	if err != nil {
 		return err
 	}
-	return a.print(value, format, args...)
+	return a.printDataOrText(value, format, args...)
 }
 
 // tenantPath returns the REST path for path below the current tenant.
@@ -67,13 +67,13 @@ func (a *app) tenantPath(path string) string { return "/v1/tenants/" + url.PathE
 // callAdmin sends a request to the admin listener and decodes the response into out, unless out is
 // nil.
 func (a *app) callAdmin(cmd *cobra.Command, method, path string, body, out any) error {
-	_, err := a.adminClient(cmd, method != http.MethodGet).do(cmd.Context(), method, path, body, out)
+	_, err := a.newAdminClient(cmd, method != http.MethodGet).do(cmd.Context(), method, path, body, out)
 	return err
 }
 
-// listInTenant fetches all pages of the list at path below the current tenant.
-func listInTenant[T any](a *app, cmd *cobra.Command, path string) ([]T, error) {
-	return listAll[T](cmd.Context(), a.adminClient(cmd, readAccess), a.tenantPath(path), url.Values{})
+// fetchTenantList fetches all pages of the list at path below the current tenant.
+func fetchTenantList[T any](a *app, cmd *cobra.Command, path string) ([]T, error) {
+	return fetchAllPages[T](cmd.Context(), a.newAdminClient(cmd, readAccess), a.tenantPath(path), url.Values{})
 }
 
 // explainAdminError converts an *api.Error that the command has not handled to a userError. It
@@ -91,8 +91,8 @@ func explainAdminError(err error, cmd *cobra.Command) *userError {
 	return p
 }
 
-// expiryText formats an expiry time in UTC. The zero time is "never".
-func expiryText(t time.Time) string {
+// formatExpiry formats an expiry time in UTC. The zero time is "never".
+func formatExpiry(t time.Time) string {
 	if t.IsZero() {
 		return "never"
 	}

@@ -20,11 +20,11 @@ func (a *app) auditCommand() *cobra.Command {
 			path = "/v1/audit"
 		}
 		query := url.Values{"since": {time.Now().Add(-since).Format(time.RFC3339)}}
-		events, err := listAll[api.AuditEvent](cmd.Context(), a.adminClient(cmd, readAccess), path, query)
+		events, err := fetchAllPages[api.AuditEvent](cmd.Context(), a.newAdminClient(cmd, readAccess), path, query)
 		if err != nil {
 			return err
 		}
-		return printRows(a, cmd, events,
+		return printListOrEmptyMessage(a, cmd, events,
 			fmt.Sprintf("No events in the last %v. To search further back: `felix audit --since 720h`", since),
 			"TIME TENANT PRINCIPAL FROM ACTION OBJECT DETAIL", func(v api.AuditEvent) []string {
 				detail := cmp.Or(v.Reason, string(v.After), string(v.Before))

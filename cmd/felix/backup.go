@@ -14,20 +14,20 @@ func (a *app) backupCommand() *cobra.Command {
 	return simpleCommand("backup DIR",
 		"Back up durable streams, caches, groups and permissions of a running broker", 1,
 		func(cmd *cobra.Command, args []string) error {
-			c := a.adminClient(cmd, readAccess)
-			if c.err != nil {
-				return c.err
+			c := a.newAdminClient(cmd, readAccess)
+			if c.resolveErr != nil {
+				return c.resolveErr
 			}
 			body, err := c.client.Open(cmd.Context(), "/v1/backup")
 			if err != nil {
-				return c.explainFailure(cmd.Context(), err)
+				return c.explainRequestError(cmd.Context(), err)
 			}
 			defer body.Close()
 			m, err := broker.SaveBackup(args[0], body)
 			if err != nil {
 				return backupError("the backup failed", err)
 			}
-			return a.print(m, "%s contains %s\n", args[0], manifestText(m))
+			return a.printDataOrText(m, "%s contains %s\n", args[0], formatBackupManifest(m))
 		})
 }
 
@@ -40,13 +40,13 @@ func (a *app) restoreCommand() *cobra.Command {
 			case err != nil:
 				return backupError("nothing was restored", err)
 			case data == "":
-				return a.print(m, "%s is intact: %s\nto restore it, also specify a data directory\n", args[0], manifestText(m))
+				return a.printDataOrText(m, "%s is intact: %s\nto restore it, also specify a data directory\n", args[0], formatBackupManifest(m))
 			}
-			return a.print(m, "%s contains %s\n"+
+			return a.printDataOrText(m, "%s contains %s\n"+
 				"Start a standalone broker with `felixd --data %[1]s`; other brokers can then join it.\n"+
 				"API keys remain valid, but tokens and certificates do not.\n"+
 				"Restart all clients, because their offsets may be beyond the restored data.\n",
-				data, manifestText(m))
+				data, formatBackupManifest(m))
 		})
 }
 
@@ -56,12 +56,12 @@ func backupError(summary string, err error) error {
 	return &userError{exitFailure, summary, why, cmp.Or(next, "retry the command")}
 }
 
-func manifestText(m *broker.BackupManifest) string {
+func formatBackupManifest(m *broker.BackupManifest) string {
 	records, bytes := 0, int64(0)
 	for _, f := range m.Files {
 		records += int(f.Records)
 		bytes += f.Bytes
 	}
 	return fmt.Sprintf("%d records and changes in %s, %s, as of %s", records, pluralize(len(m.Files)-1, "lane"),
-		bytesText(bytes), expiryText(m.CreatedAt))
+		formatBytes(bytes), formatExpiry(m.CreatedAt))
 }

@@ -19,7 +19,7 @@ import (
 // benchOptions holds the flags of `felix bench`.
 type benchOptions struct {
 	load.Config
-	acks, data, profile string
+	ackMode, dataDir, profileDir string
 }
 
 func (a *app) benchCommand() *cobra.Command {
@@ -41,8 +41,8 @@ If the record counts do not match, the run is invalid: bench prints the reason a
   felix bench cache --get --clients 1
   felix bench e2e --rate 20000 --durability on_commit
   felix bench fanout --subscribers 50 --slow 10 --durability on_commit -o json`,
-		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
-		Args:        unknownCommand,
+		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
+		Args:        rejectUnknownSubcommand,
 		RunE:        func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	for _, s := range []struct {
@@ -81,14 +81,14 @@ If the record counts do not match, the run is invalid: bench prints the reason a
 
 // benchScenarioCommand returns the subcommand of `felix bench` that runs scenario.
 func (a *app) benchScenarioCommand(scenario load.Scenario, short, long string) *cobra.Command {
-	o := benchOptions{Config: load.Defaults(scenario), acks: "batch"}
+	o := benchOptions{Config: load.Defaults(scenario), ackMode: "batch"}
 	cmd := &cobra.Command{
 		Use:         string(scenario),
 		Short:       short,
 		Long:        long,
-		Args:        withArgs(0, 0, "no arguments"),
-		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
-		RunE:        func(cmd *cobra.Command, _ []string) error { return a.bench(cmd, &o) },
+		Args:        requireArgCount(0, 0, "no arguments"),
+		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
+		RunE:        func(cmd *cobra.Command, _ []string) error { return a.runBench(cmd, &o) },
 	}
 	f := cmd.Flags()
 	f.SortFlags = false
@@ -103,7 +103,7 @@ func (a *app) benchScenarioCommand(scenario load.Scenario, short, long string) *
 		keys = "number of counters, shared by all clients"
 	}
 	f.Float64Var(&o.Rate, "rate", o.Rate,
-		benchUnit(o.Config)+" per second across all "+scenario.SenderNoun()+"; 0 runs a closed loop")
+		benchOperationNoun(o.Config)+" per second across all "+scenario.SenderNoun()+"; 0 runs a closed loop")
 	f.IntVar(&o.Publishers, scenario.SenderNoun(), o.Publishers, "number of "+scenario.SenderNoun())
 	f.IntVar(&o.Keys, "keys", o.Keys, keys)
 	if scenario != load.Count {
@@ -137,18 +137,18 @@ func (a *app) benchScenarioCommand(scenario load.Scenario, short, long string) *
 		f.IntVar(&o.Slow, "slow", 0, "number of subscribers that never read")
 		fallthrough
 	case load.Pub:
-		f.StringVar(&o.acks, "acks", o.acks, "acknowledgement mode, as in felix pub: none, each or batch")
+		f.StringVar(&o.ackMode, "acks", o.ackMode, "acknowledgement mode, as in felix pub: none, each or batch")
 		f.StringVar(&o.Stream, "stream", "", "use this existing stream instead of creating a stream")
 		complete := func(cmd *cobra.Command, _ []string, toComplete string) ([]string, cobra.ShellCompDirective) {
-			return a.completeStream(cmd, nil, toComplete)
+			return a.completeStreamName(cmd, nil, toComplete)
 		}
 		_ = cmd.RegisterFlagCompletionFunc("stream", complete)
 	}
 	f.DurationVar(&o.Duration, "duration", o.Duration, "duration of the measurement")
 	f.DurationVar(&o.Warmup, "warmup", o.Warmup, "duration of the warm-up before the measurement")
 	f.IntVar(&o.Runs, "runs", o.Runs, "number of runs; if above 1, an extra first run is discarded and medians are reported")
-	f.StringVar(&o.data, "data", "", "data directory of the temporary broker (default: a temporary directory)")
-	f.StringVar(&o.profile, "profile", "", "write the broker's CPU, allocation, mutex and block profiles to this directory")
+	f.StringVar(&o.dataDir, "data", "", "data directory of the temporary broker (default: a temporary directory)")
+	f.StringVar(&o.profileDir, "profile", "", "write the broker's CPU, allocation, mutex and block profiles to this directory")
 	return cmd
 }
 
@@ -164,7 +164,7 @@ func (o *benchOptions) validate(cmd *cobra.Command) error {
 		return nil
 	}
 	var err error
-	switch o.acks {
+	switch o.ackMode {
 	case "batch":
 	case "none":
 		o.Unacked = true
@@ -175,7 +175,7 @@ func (o *benchOptions) validate(cmd *cobra.Command) error {
 			o.InFlight, o.Batch = 1, 1
 		}
 	default:
-		err = usageError(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", o.acks))
+		err = usageError(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", o.ackMode))
 	}
 	if err == nil && o.Stream != "" {
 		err = rejectFlags(fmt.Sprintf("the existing stream %q is not modified", o.Stream), "shards", "durability")
@@ -189,8 +189,8 @@ func (o *benchOptions) validate(cmd *cobra.Command) error {
 	return nil
 }
 
-// bench runs the load and prints the report.
-func (a *app) bench(cmd *cobra.Command, o *benchOptions) (err error) {
+// runBench runs the load and prints the report.
+func (a *app) runBench(cmd *cobra.Command, o *benchOptions) (err error) {
 	ctx := cmd.Context()
 	if err := o.validate(cmd); err != nil {
 		return err
@@ -213,23 +213,23 @@ func (a *app) bench(cmd *cobra.Command, o *benchOptions) (err error) {
 	var profileErr error
 	profiled := false
 	c.Progress = func(p load.Progress) {
-		if o.profile != "" && p.Measuring && p.Run == 1 && !profiled {
+		if o.profileDir != "" && p.Measuring && p.Run == 1 && !profiled {
 			profiled = true
 			took := min(p.Total-p.Elapsed, time.Minute)
-			profiling.Go(func() { profileErr = broker.felix.Profile(ctx, o.profile, took) })
+			profiling.Go(func() { profileErr = broker.loadTarget.Profile(ctx, o.profileDir, took) })
 		}
 		view.showProgress(p)
 	}
-	report, err := load.Run(ctx, broker.felix, c)
+	report, err := load.Run(ctx, broker.loadTarget, c)
 	profiling.Wait()
 	view.clearProgress()
 	if err != nil {
-		return explainBench(cmd, err, o.Stream)
+		return explainBenchError(cmd, err, o.Stream)
 	}
 	if a.isStructuredOutput() {
-		err = a.printData(report)
+		err = a.printStructured(report)
 	} else {
-		err = printBench(a.stdout, report)
+		err = printBenchReport(a.stdout, report)
 	}
 	if err != nil {
 		return err
@@ -265,9 +265,9 @@ func benchRunError(ctx context.Context, report *load.Report) error {
 	return nil
 }
 
-// explainBench converts an error that prevented a run from starting to a *userError, if the cause
+// explainBenchError converts an error that prevented a run from starting to a *userError, if the cause
 // is known.
-func explainBench(cmd *cobra.Command, err error, stream string) error {
+func explainBenchError(cmd *cobra.Command, err error, stream string) error {
 	switch {
 	case errors.Is(err, load.ErrInvalid):
 		return usageError(cmd, strings.ReplaceAll(err.Error(), "\n", "; "))
@@ -290,10 +290,10 @@ func brokerExitError(err error) error {
 
 // A openBenchBroker is the broker under test.
 type benchBroker struct {
-	felix       load.Felix
+	loadTarget  load.Felix
 	description string        // shown in the report header
 	process     *load.Process // nil if the broker was already running
-	dir         string        // data directory, or "" if unknown
+	dataDir     string        // data directory, or "" if unknown
 }
 
 func (b *benchBroker) stop() error {
@@ -305,10 +305,10 @@ func (b *benchBroker) stop() error {
 
 // openBenchBroker returns the running broker that the flags select, or starts a temporary broker.
 func (a *app) openBenchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker, error) {
-	if a.server == "" && o.Stream == "" {
+	if a.serverAddrList == "" && o.Stream == "" {
 		return a.startBenchBroker(cmd.Context(), o)
 	}
-	if o.data != "" {
+	if o.dataDir != "" {
 		return nil, usageError(cmd, "--data applies only to a temporary broker and cannot be combined with --server or --stream")
 	}
 	token, err := a.tokenFor(cmd.Context(), api.AudienceBroker)
@@ -316,7 +316,7 @@ func (a *app) openBenchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker
 		return nil, err
 	}
 	c := load.Felix{
-		Addr: a.server, Admin: a.admin, CAFile: a.ca, Tenant: a.tenant, Namespace: a.namespace,
+		Addr: a.serverAddrList, Admin: a.adminAddr, CAFile: a.caFile, Tenant: a.tenant, Namespace: a.namespace,
 		Token: token, Transport: a.clientTransport,
 	}
 	ready, ok, err := a.findLocalBroker(writeAccess)
@@ -328,9 +328,9 @@ func (a *app) openBenchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker
 		c.CAFile, c.Admin = cmp.Or(c.CAFile, ready.CAFile), cmp.Or(c.Admin, ready.Admin)
 	}
 	if c.Admin != "" {
-		admin := a.adminClient(cmd, writeAccess)
-		if admin.err != nil {
-			return nil, admin.err
+		admin := a.newAdminClient(cmd, writeAccess)
+		if admin.resolveErr != nil {
+			return nil, admin.resolveErr
 		}
 		c.Admin, c.AdminTransport, c.AdminToken = admin.client.BaseURL, admin.client.Transport, admin.client.Token
 	} else if o.Stream == "" {
@@ -340,7 +340,7 @@ func (a *app) openBenchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker
 			"add `--admin HOST:PORT` (felixd prints HOST:PORT at startup), or select an existing stream with --stream",
 		}
 	}
-	if o.profile != "" && c.Admin == "" {
+	if o.profileDir != "" && c.Admin == "" {
 		return nil, usageError(cmd, "--profile needs the broker's admin address; set --admin")
 	}
 	// Connect once before the run, so that a connection failure is reported with a helpful message.
@@ -349,7 +349,7 @@ func (a *app) openBenchBroker(cmd *cobra.Command, o *benchOptions) (*benchBroker
 		return nil, err
 	}
 	description := fmt.Sprintf("%s, already running, over %v", c.Addr, probe.Stats()[0].Transport)
-	return &benchBroker{felix: c, description: description}, probe.Close()
+	return &benchBroker{loadTarget: c, description: description}, probe.Close()
 }
 
 // startBenchBroker starts a temporary broker by running this executable as a child process.
@@ -358,8 +358,8 @@ func (a *app) startBenchBroker(ctx context.Context, o *benchOptions) (*benchBrok
 	if err != nil {
 		return nil, err
 	}
-	c := load.ProcessConfig{Command: []string{program, benchBrokerName}, DataDir: o.data}
-	if o.profile != "" {
+	c := load.ProcessConfig{Command: []string{program, benchBrokerCommandName}, DataDir: o.dataDir}
+	if o.profileDir != "" {
 		c.Args = append(c.Args, "--profile-rates")
 	}
 	for _, entry := range a.environ {
@@ -377,9 +377,9 @@ func (a *app) startBenchBroker(ctx context.Context, o *benchOptions) (*benchBrok
 			"fix the cause and retry, or select a running broker with --server and --admin",
 		}
 	}
-	b := &benchBroker{felix: process.Felix(), process: process, dir: cmp.Or(o.data, os.TempDir())}
-	b.felix.Tenant, b.felix.Namespace, b.felix.Token, b.felix.Transport = a.tenant, a.namespace, a.token, a.clientTransport
-	probe, err := b.felix.Dial(ctx)
+	b := &benchBroker{loadTarget: process.Felix(), process: process, dataDir: cmp.Or(o.dataDir, os.TempDir())}
+	b.loadTarget.Tenant, b.loadTarget.Namespace, b.loadTarget.Token, b.loadTarget.Transport = a.tenant, a.namespace, a.token, a.clientTransport
+	probe, err := b.loadTarget.Dial(ctx)
 	if err != nil {
 		return nil, errors.Join(err, b.stop())
 	}

@@ -14,9 +14,9 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// benchBrokerName is the name of the hidden command that runs the temporary broker of `felix
+// benchBrokerCommandName is the name of the hidden command that runs the temporary broker of `felix
 // bench`.
-const benchBrokerName = "bench-broker"
+const benchBrokerCommandName = "bench-broker"
 
 // Sampling rates that --profile-rates enables: one in mutexProfileFraction contended locks, and one
 // blocking event per blockProfileRateNanos of waiting.
@@ -31,9 +31,9 @@ func (a *app) benchBrokerCommand() *cobra.Command {
 	var listen, admin, data, readyFile string
 	var rates bool
 	cmd := &cobra.Command{
-		Use:    benchBrokerName,
+		Use:    benchBrokerCommandName,
 		Hidden: true,
-		Args:   withArgs(0, 0, "no arguments"),
+		Args:   requireArgCount(0, 0, "no arguments"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			loaded, err := settings.Load(settings.Input{
 				Flags: map[string]string{"listen": listen, "admin": admin, "data": data}, Environ: a.environ,

@@ -237,12 +237,12 @@ func TestPrintBench(t *testing.T) {
 		Runs: []load.RunReport{{Metrics: metrics, Discarded: true, Notes: []string{"one note"}}, {Metrics: metrics, CountedAt: "broker", Notes: []string{"one note", "another\nnote"}, VoidReasons: []string{"it is only a test"}}},
 	}
 	var all strings.Builder
-	if err := printBench(&all, report); err != nil {
+	if err := printBenchReport(&all, report); err != nil {
 		t.Fatal(err)
 	}
 	all.WriteString("----\n")
 	small := &load.Report{Metrics: load.Metrics{Offered: 5, Acked: 5, AckedPerSec: 5, Ack: l}, Runs: []load.RunReport{{CountedAt: "generator"}}}
-	if err := printBench(&all, small); err != nil {
+	if err := printBenchReport(&all, small); err != nil {
 		t.Fatal(err)
 	}
 	checkGolden(t, "bench.txt", all.String())
@@ -255,12 +255,12 @@ func TestBenchProgressLine(t *testing.T) {
 		"first run warm-up 1/2 s  950/s in, 12.3k/s out  p99 4 ms ▃▅█":        {TotalRuns: 5, Elapsed: time.Second, Total: 2 * time.Second, AckedRate: 950, DeliveredRate: 12_345},
 		"run 2/3 3/10 s  0/s  p99 4 ms ▃▅█  17 failed  broker not responding": {Run: 2, TotalRuns: 3, Measuring: true, Elapsed: 3 * time.Second, Total: 10 * time.Second, Failed: 17, BrokerUnreachable: true},
 	} {
-		if got := progressText(p, []time.Duration{ms, 2 * ms, 4 * ms}); got != want {
+		if got := formatProgress(p, []time.Duration{ms, 2 * ms, 4 * ms}); got != want {
 			t.Errorf("got  %q\nwant %q", got, want)
 		}
 	}
 	for n, want := range map[float64]string{0: "0", 999: "999", 1000: "1.00k", 12_345: "12.3k", 999_400: "999k", 1e6: "1.00M", 2.5e9: "2.50G", 5e13: "50T", math.Pi: "3"} {
-		if got := shortCount(n); got != want && !(n == 5e13 && strings.HasSuffix(got, "T")) {
+		if got := formatShortCount(n); got != want && !(n == 5e13 && strings.HasSuffix(got, "T")) {
 			t.Errorf("%v is %q, want %q", n, got, want)
 		}
 	}

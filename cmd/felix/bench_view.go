@@ -16,25 +16,25 @@ import (
 
 // A benchView prints the configuration and the live progress of a benchmark.
 type benchView struct {
-	app           *app
-	config        load.Config
-	broker        *benchBroker
-	tty           bool
-	p99           []time.Duration // most recent samples, for the sparkline
-	progressShown bool            // whether a progress line is on the terminal
+	app              *app
+	config           load.Config
+	broker           *benchBroker
+	stderrIsTerminal bool
+	recentP99s       []time.Duration // most recent samples, for the sparkline
+	progressShown    bool            // whether a progress line is on the terminal
 }
 
-// sparkWidth is the number of samples in the sparkline.
-const sparkWidth = 20
+// sparklineSamples is the number of samples in the sparkline.
+const sparklineSamples = 20
 
 func newBenchView(a *app, c load.Config, broker *benchBroker) *benchView {
-	return &benchView{app: a, config: c, broker: broker, tty: isTerminal(a.stderr)}
+	return &benchView{app: a, config: c, broker: broker, stderrIsTerminal: isTerminal(a.stderr)}
 }
 
 // printHeader prints the machine and the benchmark configuration. It prints nothing for JSON
 // output, where the report contains this information.
 func (v *benchView) printHeader(ctx context.Context) error {
-	if v.app.output == "json" {
+	if v.app.outputFormat == "json" {
 		return nil
 	}
 	m, c, w := load.ThisMachine(), v.config, v.app.stdout
@@ -42,15 +42,15 @@ func (v *benchView) printHeader(ctx context.Context) error {
 		{"felix", broker.Version()},
 		{"broker", v.broker.description},
 		{"machine", fmt.Sprintf("%s, %s, %s, %s, GOMAXPROCS %d, load %s",
-			pluralize(m.CPUs, "CPU"), cmp.Or(m.CPU, "unknown"), bytesText(m.MemoryMB*1e6), m.Kernel,
+			pluralize(m.CPUs, "CPU"), cmp.Or(m.CPU, "unknown"), formatBytes(m.MemoryMB*1e6), m.Kernel,
 			m.GOMAXPROCS, cmp.Or(m.LoadAverage, "unknown"))},
-		{"sockets", fmt.Sprintf("rmem_max %s, wmem_max %s", bytesText(m.RmemMax), bytesText(m.WmemMax))},
-		{map[bool]string{true: "cache", false: "stream"}[c.Scenario.UsesCache()], v.streamText()},
-		{"load", v.loadText()},
+		{"sockets", fmt.Sprintf("rmem_max %s, wmem_max %s", formatBytes(m.RmemMax), formatBytes(m.WmemMax))},
+		{map[bool]string{true: "cache", false: "stream"}[c.Scenario.UsesCache()], v.describeStream()},
+		{"load", v.describeLoad()},
 	}
-	if c.Stream == "" && c.Durability != load.Memory && v.broker.dir != "" {
-		took, err := load.SyncTime(ctx, v.broker.dir, 4<<10, 64)
-		text := "a sync of 4 KiB takes " + durationText(took) + " in " + v.broker.dir
+	if c.Stream == "" && c.Durability != load.Memory && v.broker.dataDir != "" {
+		took, err := load.SyncTime(ctx, v.broker.dataDir, 4<<10, 64)
+		text := "a sync of 4 KiB takes " + formatDuration(took) + " in " + v.broker.dataDir
 		if err != nil {
 			text = "cannot measure the sync latency: " + rootCause(err).Error()
 		}
@@ -61,7 +61,7 @@ func (v *benchView) printHeader(ctx context.Context) error {
 		loop = "closed loop: each client has one request in flight"
 	}
 	if c.Rate > 0 {
-		noun := benchUnit(c)
+		noun := benchOperationNoun(c)
 		loop = fmt.Sprintf("open loop, %s %s/s; corrected latencies are measured from each %s's scheduled time",
 			humanize.Comma(int64(c.Rate)), noun, strings.TrimSuffix(noun, "s"))
 	}
@@ -73,7 +73,7 @@ func (v *benchView) printHeader(ctx context.Context) error {
 	return err
 }
 
-func (v *benchView) streamText() string {
+func (v *benchView) describeStream() string {
 	c := v.config
 	if c.Stream != "" {
 		return c.Stream + ", existing"
@@ -84,8 +84,8 @@ func (v *benchView) streamText() string {
 	}[c.Durability]
 }
 
-// benchUnit returns the plural noun for the operations of a scenario, such as "records" or "puts".
-func benchUnit(c load.Config) string {
+// benchOperationNoun returns the plural noun for the operations of a scenario, such as "records" or "puts".
+func benchOperationNoun(c load.Config) string {
 	switch {
 	case c.Get:
 		return "gets"
@@ -99,20 +99,20 @@ func benchUnit(c load.Config) string {
 	return "records"
 }
 
-func (v *benchView) loadText() string {
+func (v *benchView) describeLoad() string {
 	c := v.config
 	if c.Scenario == load.Count {
 		return pluralize(c.Publishers, "client") + ", " + pluralize(c.Keys, "counter")
 	}
 	if c.Scenario.UsesCache() {
 		text := fmt.Sprintf("%s with %s each, %s of %s",
-			pluralize(c.Publishers, "client"), pluralize(c.Keys, "key"), benchUnit(c), bytesText(int64(c.Size)))
+			pluralize(c.Publishers, "client"), pluralize(c.Keys, "key"), benchOperationNoun(c), formatBytes(int64(c.Size)))
 		if c.Scenario == load.Watch {
 			text += ", " + pluralize(c.Subscribers, "watcher")
 		}
 		return text
 	}
-	text := fmt.Sprintf("%s x %s x %d", pluralize(c.Publishers, "publisher"), bytesText(int64(c.Size)), c.Batch)
+	text := fmt.Sprintf("%s x %s x %d", pluralize(c.Publishers, "publisher"), formatBytes(int64(c.Size)), c.Batch)
 	switch {
 	case c.Unacked:
 		text += ", without acks"
@@ -143,19 +143,19 @@ func (v *benchView) loadText() string {
 
 // showProgress overwrites the progress line. It does nothing unless standard error is a terminal.
 func (v *benchView) showProgress(p load.Progress) {
-	if !v.tty {
+	if !v.stderrIsTerminal {
 		return
 	}
-	v.p99 = append(v.p99, p.P99)
-	if len(v.p99) > sparkWidth {
-		v.p99 = v.p99[1:]
+	v.recentP99s = append(v.recentP99s, p.P99)
+	if len(v.recentP99s) > sparklineSamples {
+		v.recentP99s = v.recentP99s[1:]
 	}
-	fmt.Fprint(v.app.stderr, "\r\x1b[K"+progressText(p, v.p99))
+	fmt.Fprint(v.app.stderr, "\r\x1b[K"+formatProgress(p, v.recentP99s))
 	v.progressShown = true
 }
 
-// progressText formats the progress line, which fits in 80 columns except for very long runs.
-func progressText(p load.Progress, p99 []time.Duration) string {
+// formatProgress formats the progress line, which fits in 80 columns except for very long runs.
+func formatProgress(p load.Progress, p99 []time.Duration) string {
 	name := fmt.Sprintf("run %d/%d", p.Run, p.TotalRuns)
 	if p.Run == 0 {
 		name = "first run"
@@ -163,15 +163,15 @@ func progressText(p load.Progress, p99 []time.Duration) string {
 	if !p.Measuring {
 		name += " warm-up"
 	}
-	text := fmt.Sprintf("%s %.0f/%.0f s  %s/s", name, p.Elapsed.Seconds(), p.Total.Seconds(), shortCount(p.AckedRate))
+	text := fmt.Sprintf("%s %.0f/%.0f s  %s/s", name, p.Elapsed.Seconds(), p.Total.Seconds(), formatShortCount(p.AckedRate))
 	if p.DeliveredRate > 0 {
-		text += fmt.Sprintf(" in, %s/s out", shortCount(p.DeliveredRate))
+		text += fmt.Sprintf(" in, %s/s out", formatShortCount(p.DeliveredRate))
 	}
 	if last := p99[len(p99)-1]; last > 0 {
-		text += fmt.Sprintf("  p99 %s %s", durationText(last), sparkline(p99))
+		text += fmt.Sprintf("  p99 %s %s", formatDuration(last), sparkline(p99))
 	}
 	if p.Failed > 0 {
-		text += fmt.Sprintf("  %s failed", shortCount(float64(p.Failed)))
+		text += fmt.Sprintf("  %s failed", formatShortCount(float64(p.Failed)))
 	}
 	if p.BrokerUnreachable {
 		text += "  broker not responding"
@@ -179,8 +179,8 @@ func progressText(p load.Progress, p99 []time.Duration) string {
 	return text
 }
 
-// shortCount formats n in at most 5 columns, such as 950, 12.3k or 1.20M.
-func shortCount(n float64) string {
+// formatShortCount formats n in at most 5 columns, such as 950, 12.3k or 1.20M.
+func formatShortCount(n float64) string {
 	for _, unit := range []string{"", "k", "M", "G"} {
 		switch {
 		case n < 1000 && unit == "":
@@ -219,11 +219,11 @@ func (v *benchView) clearProgress() {
 	}
 }
 
-// printBench prints the final report as tables.
-func printBench(w io.Writer, r *load.Report) error {
+// printBenchReport prints the final report as tables.
+func printBenchReport(w io.Writer, r *load.Report) error {
 	comma := func(n int64) string { return humanize.Comma(n) }
 	rate := func(n float64) string { return humanize.Comma(int64(n + 0.5)) }
-	noun := benchUnit(r.Config)
+	noun := benchOperationNoun(r.Config)
 	rows := [][]string{
 		{"offered", comma(r.Offered) + " " + noun},
 		{"results", fmt.Sprintf("%s acknowledged, %s rejected, %s unknown", comma(r.Acked), comma(r.Rejected), comma(r.Unknown))},
@@ -272,7 +272,7 @@ func printBench(w io.Writer, r *load.Report) error {
 	if r.PacketBytes != nil {
 		text := fmt.Sprintf("mean packet size %.0f B", *r.PacketBytes)
 		if r.SocketMB != nil {
-			text += ", socket buffers of " + bytesText(int64(*r.SocketMB*1e6))
+			text += ", socket buffers of " + formatBytes(int64(*r.SocketMB*1e6))
 		}
 		if r.KernelDrops != nil {
 			text += fmt.Sprintf(", %s dropped by the kernel", rate(*r.KernelDrops))
@@ -297,7 +297,7 @@ func printLatencies(w io.Writer, r *load.Report) error {
 		}
 		row := []string{name}
 		for _, micros := range []float64{l.Min, l.P50, l.P90, l.P99, l.P999, l.P9999, l.Max} {
-			row = append(row, durationText(time.Duration(micros*float64(time.Microsecond))))
+			row = append(row, formatDuration(time.Duration(micros*float64(time.Microsecond))))
 		}
 		rows = append(rows, row)
 	}
@@ -330,7 +330,7 @@ func printRuns(w io.Writer, r *load.Report) error {
 			}
 			p99 := "-"
 			if run.Ack != nil {
-				p99 = durationText(time.Duration(run.Ack.P99 * float64(time.Microsecond)))
+				p99 = formatDuration(time.Duration(run.Ack.P99 * float64(time.Microsecond)))
 			}
 			rows = append(rows, []string{name, humanize.Comma(int64(run.AckedPerSec + 0.5)), p99})
 		}
@@ -339,23 +339,23 @@ func printRuns(w io.Writer, r *load.Report) error {
 			return err
 		}
 	}
-	var localBrokers []string
+	var notes []string
 	for _, run := range r.Runs {
-		localBrokers = append(localBrokers, run.Notes...)
+		notes = append(notes, run.Notes...)
 	}
 	seen := map[string]bool{}
-	for _, ready := range localBrokers {
-		if !seen[ready] {
-			fmt.Fprintf(w, "\nnote: %s", oneLine(ready))
-			seen[ready] = true
+	for _, note := range notes {
+		if !seen[note] {
+			fmt.Fprintf(w, "\nnote: %s", replaceControlChars(note))
+			seen[note] = true
 		}
 	}
-	if len(localBrokers) > 0 {
+	if len(notes) > 0 {
 		fmt.Fprintln(w)
 	}
 	for _, run := range r.Runs {
 		for _, reason := range run.VoidReasons {
-			fmt.Fprintf(w, "INVALID: %s\n", oneLine(reason))
+			fmt.Fprintf(w, "INVALID: %s\n", replaceControlChars(reason))
 		}
 	}
 	return nil

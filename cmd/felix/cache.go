@@ -18,14 +18,14 @@ import (
 	"felix/netio/wire"
 )
 
-// cacheCells returns the table cells of a cache: name, shards, values, counters, size, storage and
+// cacheTableCells returns the table cells of a cache: name, shards, values, counters, size, storage and
 // display name.
-func cacheCells(c api.Cache) []string {
+func cacheTableCells(c api.Cache) []string {
 	contents := []string{"-", "-", "-"}
 	if h := c.Contents; h != nil {
-		contents = []string{humanize.Comma(int64(h.Values)), humanize.Comma(int64(h.Counters)), bytesText(h.Bytes)}
+		contents = []string{humanize.Comma(int64(h.Values)), humanize.Comma(int64(h.Counters)), formatBytes(h.Bytes)}
 	}
-	storage := storageText(api.Stream{Durable: c.Durable, FsyncMode: c.FsyncMode})
+	storage := formatStorage(api.Stream{Durable: c.Durable, FsyncMode: c.FsyncMode})
 	return append(append([]string{c.Cache, strconv.Itoa(int(c.Shards))}, contents...), storage, c.DisplayName)
 }
 
@@ -33,7 +33,7 @@ func (a *app) cacheCommand() *cobra.Command {
 	return parentCommand("cache", "Read, write, watch and manage caches",
 		a.cacheGetCommand(), a.cachePutCommand(), a.cacheDeleteCommand(), a.cacheKeysCommand(),
 		a.cacheWatchCommand(), a.cacheCreateCommand(), a.cacheListCommand(), a.cacheInfoCommand(),
-		a.removeCommand("cache", "values and counters"))
+		a.removeResourceCommand("cache", "values and counters"))
 }
 
 func (a *app) cacheCreateCommand() *cobra.Command {
@@ -46,11 +46,11 @@ func (a *app) cacheCreateCommand() *cobra.Command {
 			body["fsync_mode"] = fsync
 		}
 		var created api.Cache
-		text, err := a.createResource(cmd.Context(), a.adminClient(cmd, writeAccess), "cache", name, body, &created)
+		text, err := a.createResource(cmd.Context(), a.newAdminClient(cmd, writeAccess), "cache", name, body, &created)
 		if err != nil {
 			return err
 		}
-		return a.print(created, "%s (%s, %s)\n", text, pluralize(int(created.Shards), "shard"), cacheCells(created)[5])
+		return a.printDataOrText(created, "%s (%s, %s)\n", text, pluralize(int(created.Shards), "shard"), cacheTableCells(created)[5])
 	})
 	flags := cmd.Flags()
 	flags.Uint32Var(&shards, "shards", 1, "number of shards; cannot be changed later")
@@ -67,11 +67,11 @@ func (a *app) cacheListCommand() *cobra.Command {
 		Use:         "ls",
 		Aliases:     []string{"list"},
 		Short:       "List the caches in the namespace",
-		Args:        withArgs(0, 0, "no arguments"),
-		Annotations: map[string]string{outputsAnnotation: listFormats},
+		Args:        requireArgCount(0, 0, "no arguments"),
+		Annotations: map[string]string{outputFormatsAnnotation: listOutputFormats},
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			c := a.adminClient(cmd, readAccess)
-			all, err := listAll[api.Cache](cmd.Context(), c, a.resourcePath("cache"), url.Values{})
+			c := a.newAdminClient(cmd, readAccess)
+			all, err := fetchAllPages[api.Cache](cmd.Context(), c, a.resourcePath("cache"), url.Values{})
 			if err != nil {
 				return explainRejection(err, "cannot list caches", "cache", "")
 			}
@@ -81,7 +81,7 @@ func (a *app) cacheListCommand() *cobra.Command {
 				return err
 			}
 			head := []string{"CACHE", "SHARDS", "VALUES", "COUNTERS", "SIZE", "STORAGE", "DISPLAY NAME"}
-			return printList(a, all, head, 1, noHeaders, cacheCells)
+			return printList(a, all, head, 1, noHeaders, cacheTableCells)
 		},
 	}
 	cmd.Flags().BoolVar(&noHeaders, "no-headers", false, "omit the header row")
@@ -91,15 +91,15 @@ func (a *app) cacheListCommand() *cobra.Command {
 func (a *app) cacheInfoCommand() *cobra.Command {
 	const short = "Show a cache's settings and size"
 	return a.resourceSubcommand("cache", "info NAME", short, func(cmd *cobra.Command, name string) error {
-		c := a.adminClient(cmd, readAccess)
+		c := a.newAdminClient(cmd, readAccess)
 		var found api.Cache
 		if err := a.getResource(cmd.Context(), c, "cache", name, &found); err != nil {
 			return err
 		}
 		if a.isStructuredOutput() {
-			return a.printData(found)
+			return a.printStructured(found)
 		}
-		t := cacheCells(found)
+		t := cacheTableCells(found)
 		return printTable(a.stdout, nil, [][]string{
 			{"cache", t[0]}, {"broker", c.brokerAddr}, {"namespace", a.namespace}, {"tenant", a.tenant},
 			{"shards", t[1]}, {"values", t[2]}, {"counters", t[3]}, {"size", t[4]},
@@ -133,15 +133,15 @@ func newCacheEntry(cache, key string, value []byte, version client.Offset) cache
 	return v
 }
 
-// cacheDataCommand returns a command that connects to the broker's client port and calls run with
+// cacheClientCommand returns a command that connects to the broker's client port and calls run with
 // the cache named by the first argument. formats lists the supported output formats, the default
 // first.
-func (a *app) cacheDataCommand(use, short string, args cobra.PositionalArgs, formats string,
+func (a *app) cacheClientCommand(use, short string, args cobra.PositionalArgs, formats string,
 	run func(cmd *cobra.Command, c *client.Cache, args []string) error,
 ) *cobra.Command {
 	return &cobra.Command{
 		Use: use, Short: short, Args: args,
-		Annotations: map[string]string{outputsAnnotation: formats}, ValidArgsFunction: a.completeNames("cache"),
+		Annotations: map[string]string{outputFormatsAnnotation: formats}, ValidArgsFunction: a.resourceNameCompleter("cache"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c, err := a.dial(cmd.Context())
 			if err != nil {
@@ -162,7 +162,7 @@ func (a *app) cacheDataCommand(use, short string, args cobra.PositionalArgs, for
 }
 
 func (a *app) cacheGetCommand() *cobra.Command {
-	return a.cacheDataCommand("get CACHE KEY", "Print the value of a key", withArgs(2, 2, "a cache and a key"), "raw json yaml",
+	return a.cacheClientCommand("get CACHE KEY", "Print the value of a key", requireArgCount(2, 2, "a cache and a key"), "raw json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			value, version, err := c.Get(cmd.Context(), args[1])
 			switch {
@@ -174,8 +174,8 @@ func (a *app) cacheGetCommand() *cobra.Command {
 					fmt.Sprintf("it was never written to cache %q, or it was deleted or has expired", args[0]),
 					"`felix cache keys " + args[0] + "`",
 				}
-			case a.output != "raw":
-				return a.printData(newCacheEntry(args[0], args[1], value, version))
+			case a.outputFormat != "raw":
+				return a.printStructured(newCacheEntry(args[0], args[1], value, version))
 			}
 			return a.printRaw(value)
 		})
@@ -185,8 +185,8 @@ func (a *app) cachePutCommand() *cobra.Command {
 	var ttl time.Duration
 	var absent bool
 	var version uint64
-	cmd := a.cacheDataCommand("put CACHE KEY [VALUE]", "Set the value of a key",
-		withArgs(2, 3, "a cache, a key and a value"), "table json yaml",
+	cmd := a.cacheClientCommand("put CACHE KEY [VALUE]", "Set the value of a key",
+		requireArgCount(2, 3, "a cache, a key and a value"), "table json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			conditional := cmd.Flags().Changed("if-version")
 			if absent && conditional {
@@ -223,7 +223,7 @@ func (a *app) cachePutCommand() *cobra.Command {
 			} else if err := c.Put(ctx, key, value, ttl); err != nil {
 				return err
 			}
-			return a.print(result, "put %s under %s in cache %s\n", bytesText(int64(len(value))), key, args[0])
+			return a.printDataOrText(result, "put %s under %s in cache %s\n", formatBytes(int64(len(value))), key, args[0])
 		})
 	cmd.Long = "Set a key to VALUE, or to all of standard input if VALUE is omitted. An existing value is replaced."
 	cmd.Example = "  felix cache put sessions alice '{\"cart\":3}' --ttl 30m\n" +
@@ -250,7 +250,7 @@ func putConflictError(args []string, currentVersion client.Offset) error {
 }
 
 func (a *app) cacheDeleteCommand() *cobra.Command {
-	cmd := a.cacheDataCommand("del CACHE KEY", "Delete a key", withArgs(2, 2, "a cache and a key"), "table json yaml",
+	cmd := a.cacheClientCommand("del CACHE KEY", "Delete a key", requireArgCount(2, 2, "a cache and a key"), "table json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			old, err := c.Delete(cmd.Context(), args[1])
 			if err != nil {
@@ -260,7 +260,7 @@ func (a *app) cacheDeleteCommand() *cobra.Command {
 			if old == nil {
 				text = "key %s does not exist in cache %s\n"
 			}
-			return a.print(struct {
+			return a.printDataOrText(struct {
 				Deleted bool `json:"deleted"`
 			}{old != nil}, text, args[1], args[0])
 		})
@@ -270,11 +270,11 @@ func (a *app) cacheDeleteCommand() *cobra.Command {
 
 func (a *app) cacheKeysCommand() *cobra.Command {
 	var prefix string
-	cmd := a.cacheDataCommand("keys CACHE", "List the keys of a cache", withArgs(1, 1, "a cache"), "raw json",
+	cmd := a.cacheClientCommand("keys CACHE", "List the keys of a cache", requireArgCount(1, 1, "a cache"), "raw json",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
-			return a.streamOutput(cmd.Context(), func(ctx context.Context, out *autoFlushWriter) error {
+			return a.runWithBufferedOutput(cmd.Context(), func(ctx context.Context, out *autoFlushWriter) error {
 				for key, err := range c.Keys(ctx, prefix) {
-					if err == nil && a.output == "json" {
+					if err == nil && a.outputFormat == "json" {
 						err = newJSONEncoder(out).Encode(struct {
 							Key string `json:"key"`
 						}{key})
@@ -295,13 +295,13 @@ func (a *app) cacheKeysCommand() *cobra.Command {
 func (a *app) cacheWatchCommand() *cobra.Command {
 	var o client.WatchOptions
 	var maxChanges int
-	cmd := a.cacheDataCommand("watch CACHE [KEY]", "Print changes to a cache as they happen",
-		withArgs(1, 2, "a cache and a key"), "raw json",
+	cmd := a.cacheClientCommand("watch CACHE [KEY]", "Print changes to a cache as they happen",
+		requireArgCount(1, 2, "a cache and a key"), "raw json",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			if len(args) == 2 {
 				o.Key = args[1]
 			}
-			return a.streamOutput(cmd.Context(), func(ctx context.Context, out *autoFlushWriter) error {
+			return a.runWithBufferedOutput(cmd.Context(), func(ctx context.Context, out *autoFlushWriter) error {
 				printed := 0
 				for change, err := range c.Watch(ctx, o) {
 					if gap, ok := errors.AsType[*client.GapError](err); ok {
@@ -313,7 +313,7 @@ func (a *app) cacheWatchCommand() *cobra.Command {
 					case err != nil:
 					case change.Synced:
 						continue
-					case a.output == "json":
+					case a.outputFormat == "json":
 						v := newCacheEntry(args[0], change.Key, change.Value, change.Offset)
 						v.Expires = change.Expires
 						err = newJSONEncoder(out).Encode(v)
@@ -342,7 +342,7 @@ func (a *app) cacheWatchCommand() *cobra.Command {
 }
 
 func (a *app) counterCommand() *cobra.Command {
-	get := a.cacheDataCommand("get CACHE KEY", "Print a counter", withArgs(2, 2, "a cache and a key"), "raw json yaml",
+	get := a.cacheClientCommand("get CACHE KEY", "Print a counter", requireArgCount(2, 2, "a cache and a key"), "raw json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			sum, ok, err := c.Counter(cmd.Context(), args[1])
 			if err == nil && !ok {
@@ -357,8 +357,8 @@ func (a *app) counterCommand() *cobra.Command {
 			}
 			return a.printCounter(args, sum)
 		})
-	add := a.cacheDataCommand("add CACHE KEY [NUMBER]", "Add to a counter and print its new value",
-		withArgs(2, 3, "a cache, a key and a number"), "raw json yaml",
+	add := a.cacheClientCommand("add CACHE KEY [NUMBER]", "Add to a counter and print its new value",
+		requireArgCount(2, 3, "a cache, a key and a number"), "raw json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			delta := int64(1)
 			if len(args) == 3 {
@@ -379,11 +379,11 @@ func (a *app) counterCommand() *cobra.Command {
 }
 
 func (a *app) printCounter(args []string, sum int64) error {
-	if a.output == "raw" {
+	if a.outputFormat == "raw" {
 		_, err := fmt.Fprintln(a.stdout, sum)
 		return err
 	}
-	return a.printData(struct {
+	return a.printStructured(struct {
 		Cache string `json:"cache"`
 		Key   string `json:"key"`
 		Value int64  `json:"value"`

@@ -25,23 +25,23 @@ const clusterPollInterval = 100 * time.Millisecond
 
 func (a *app) clusterCommand() *cobra.Command {
 	return parentCommand("cluster", "Manage the cluster",
-		a.clusterStatusCommand(), a.nodesCommand(), a.lanesCommand(), a.inviteCommand(),
+		a.clusterStatusCommand(), a.clusterNodesCommand(), a.clusterLanesCommand(), a.clusterInviteCommand(),
 		a.placementCommand("drain NODE", "Move leadership off a broker, and its replicas too if other brokers can take them"),
 		a.placementCommand("undrain NODE", "Return a drained broker to service"),
 		a.placementCommand("remove NODE", "Remove a broker permanently, after moving its replicas to other brokers"),
 		a.placementCommand("move LANE NODE", "Transfer leadership of a lane and all its shards to a broker"),
 		a.placementCommand("pause", "Pause automatic replica and leader moves; moves in progress still complete"),
 		a.placementCommand("resume", "Resume automatic replica repair and rebalancing"),
-		a.recoverCommand(), a.localDenyCommand(), a.rotateSecretCommand())
+		a.clusterRecoverCommand(), a.clusterDenyCommand(), a.rotateSecretCommand())
 }
 
-func (a *app) clusterReport(cmd *cobra.Command) (r api.ClusterReport, err error) {
+func (a *app) fetchClusterReport(cmd *cobra.Command) (r api.ClusterReport, err error) {
 	err = a.callAdmin(cmd, http.MethodGet, "/v1/cluster", nil, &r)
 	return r, err
 }
 
-// waitPollInterval sleeps for clusterPollInterval or until ctx ends, and returns ctx.Err().
-func waitPollInterval(ctx context.Context) error {
+// sleepClusterPollInterval sleeps for clusterPollInterval or until ctx ends, and returns ctx.Err().
+func sleepClusterPollInterval(ctx context.Context) error {
 	select {
 	case <-time.After(clusterPollInterval):
 	case <-ctx.Done():
@@ -53,15 +53,15 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 	var wait time.Duration
 	var brokers int
 	cmd := simpleCommand("status", "Show the health of all brokers and replicas", 0, func(cmd *cobra.Command, _ []string) error {
-		r, err := a.clusterReport(cmd)
+		r, err := a.fetchClusterReport(cmd)
 		isHealthy := func() bool { return r.Stable && len(r.Nodes) >= brokers }
 		for end := time.Now().Add(wait); err == nil && !isHealthy() && time.Now().Before(end); {
-			err = waitPollInterval(cmd.Context())
+			err = sleepClusterPollInterval(cmd.Context())
 			if err == nil {
-				r, err = a.clusterReport(cmd)
+				r, err = a.fetchClusterReport(cmd)
 			}
 		}
-		err = a.printResult(err, r, "%s", statusText(&r))
+		err = a.printUnlessError(err, r, "%s", formatClusterStatus(&r))
 		if err == nil && (wait > 0 || brokers > 0) && !isHealthy() {
 			return &userError{
 				exitFailure, "the cluster is not stable, or has too few brokers", "timed out after " + wait.String(),
@@ -75,7 +75,7 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 	return cmd
 }
 
-func statusText(r *api.ClusterReport) string {
+func formatClusterStatus(r *api.ClusterReport) string {
 	if r.Cluster == "" {
 		return r.Self + " is standalone; add a broker with `felix cluster invite`\n"
 	}
@@ -97,7 +97,7 @@ func statusText(r *api.ClusterReport) string {
 		r.Cluster, r.Self, up, pluralize(len(r.Nodes), "broker"),
 		pluralize(len(r.Lanes)-1, "lane"), state)
 	for _, fault := range r.Faults {
-		text += "  " + oneLine(fault) + "\n"
+		text += "  " + replaceControlChars(fault) + "\n"
 	}
 	if r.PlacementPaused {
 		text += "  placement is paused, so lost replicas are not replaced; run `felix cluster resume`\n"
@@ -105,13 +105,13 @@ func statusText(r *api.ClusterReport) string {
 	return text
 }
 
-func (a *app) nodesCommand() *cobra.Command {
+func (a *app) clusterNodesCommand() *cobra.Command {
 	cmd := listCommand("List the brokers", func(cmd *cobra.Command, _ []string) error {
-		r, err := a.clusterReport(cmd)
+		r, err := a.fetchClusterReport(cmd)
 		if err != nil {
 			return err
 		}
-		return printRows(a, cmd, r.Nodes, "", "NODE STATE ZONE CLIENTS PEERS LEADERS REPLICAS NOTE",
+		return printListOrEmptyMessage(a, cmd, r.Nodes, "", "NODE STATE ZONE CLIENTS PEERS LEADERS REPLICAS NOTE",
 			func(n api.NodeReport) []string {
 				if n.UnreachableMillis > 0 {
 					n.IneligibleReason = fmt.Sprint("unreachable for ",
@@ -127,24 +127,24 @@ func (a *app) nodesCommand() *cobra.Command {
 	return cmd
 }
 
-func (a *app) lanesCommand() *cobra.Command {
+func (a *app) clusterLanesCommand() *cobra.Command {
 	cmd := simpleCommand("lanes [LANE]", "List the lanes and their replicas, or the shards of one lane", 0,
 		func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
 				var lane api.LaneDetail
 				err := a.callAdmin(cmd, http.MethodGet, "/v1/cluster/lanes/"+url.PathEscape(args[0]), nil, &lane)
-				return a.printResult(err, lane, "lane %s: %s, led by %s, on %s\n%s", lane.Name, lane.Health,
-					cmp.Or(lane.Leader, "no broker"), replicasText(lane.Replicas), shardsText(lane.HostedShards))
+				return a.printUnlessError(err, lane, "lane %s: %s, led by %s, on %s\n%s", lane.Name, lane.Health,
+					cmp.Or(lane.Leader, "no broker"), formatReplicas(lane.Replicas), formatLaneShards(lane.HostedShards))
 			}
-			r, err := a.clusterReport(cmd)
+			r, err := a.fetchClusterReport(cmd)
 			if err != nil {
 				return err
 			}
-			return printRows(a, cmd, r.Lanes, strings.TrimSpace(statusText(&r)), "LANE HEALTH LEADER TERM COMMIT SHARDS REPLICAS",
+			return printListOrEmptyMessage(a, cmd, r.Lanes, strings.TrimSpace(formatClusterStatus(&r)), "LANE HEALTH LEADER TERM COMMIT SHARDS REPLICAS",
 				func(l api.LaneReport) []string {
 					return []string{
 						l.Name, l.Health, l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.CommitIndex),
-						fmt.Sprint(l.Shards), replicasText(l.Replicas),
+						fmt.Sprint(l.Shards), formatReplicas(l.Replicas),
 					}
 				})
 		})
@@ -152,9 +152,9 @@ func (a *app) lanesCommand() *cobra.Command {
 	return cmd
 }
 
-// replicasText lists the nodes of the replicas, with a status for each replica that is not an
+// formatReplicas lists the nodes of the replicas, with a status for each replica that is not an
 // in-sync voter.
-func replicasText(replicas []api.ReplicaReport) string {
+func formatReplicas(replicas []api.ReplicaReport) string {
 	var all []string
 	for _, c := range replicas {
 		switch {
@@ -171,7 +171,7 @@ func replicasText(replicas []api.ReplicaReport) string {
 	return strings.Join(all, ", ")
 }
 
-func shardsText(shards []api.LaneShard) (text string) {
+func formatLaneShards(shards []api.LaneShard) (text string) {
 	for _, s := range shards {
 		text += "  " + s.Name
 		if s.IntactBelowOffset != nil {
@@ -183,8 +183,8 @@ func shardsText(shards []api.LaneShard) (text string) {
 }
 
 const (
-	dryRunHelp = "show the planned changes without applying them"
-	dryRunText = "dry run: nothing was changed\n"
+	dryRunFlagHelp = "show the planned changes without applying them"
+	dryRunNotice   = "dry run: nothing was changed\n"
 )
 
 // placementCommand returns a command that asks the cluster to change replica or leader placement.
@@ -206,18 +206,18 @@ func (a *app) placementCommand(use, short string) *cobra.Command {
 		err = a.callAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
 		text := cmp.Or(done.Description, "no change is needed") + "\n"
 		if c.Verb == "move" && len(done.Lanes) > 0 {
-			text += shardsText(done.Lanes[0].HostedShards)
+			text += formatLaneShards(done.Lanes[0].HostedShards)
 		} else if len(done.Lanes) > 0 {
 			text += fmt.Sprintf("the broker has replicas of %s\n", pluralize(len(done.Lanes), "lane"))
 		}
 		if c.DryRun {
-			text += dryRunText
+			text += dryRunNotice
 		} else if len(done.Lanes) > 0 {
 			text += "to wait for completion, run `felix cluster status --wait 10m`\n"
 		}
-		return a.printResult(err, done, "%s", text)
+		return a.printUnlessError(err, done, "%s", text)
 	})
-	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunHelp)
+	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunFlagHelp)
 	return cmd
 }
 
@@ -237,7 +237,7 @@ func (a *app) confirmYesNo(ctx context.Context, question string) bool {
 	}
 }
 
-func (a *app) recoverCommand() *cobra.Command {
+func (a *app) clusterRecoverCommand() *cobra.Command {
 	var c api.ClusterCommand
 	var yes bool
 	cmd := simpleCommand("recover", "Recover from a permanent loss of quorum; acknowledged records may be lost", 0,
@@ -254,25 +254,25 @@ func (a *app) recoverCommand() *cobra.Command {
 				if err := send(api.ClusterCommand{LostNodes: c.LostNodes, DryRun: true}); err != nil {
 					return err
 				}
-				if !a.confirmYesNo(cmd.Context(), recoveryText(&done)+"The lost brokers must never run again. Continue?") {
+				if !a.confirmYesNo(cmd.Context(), formatRecoveryResult(&done)+"The lost brokers must never run again. Continue?") {
 					return errors.New("nothing was changed")
 				}
 			}
 			err := send(c)
 			last := "the lost brokers are denylisted; add new brokers with `felix cluster invite`\n"
 			if c.DryRun {
-				last = dryRunText
+				last = dryRunNotice
 			}
-			return a.printResult(err, done, "%s%s", recoveryText(&done), last)
+			return a.printUnlessError(err, done, "%s%s", formatRecoveryResult(&done), last)
 		})
 	cmd.Flags().StringSliceVar(&c.LostNodes, "lost", nil, "comma-separated names of the permanently lost brokers")
-	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunHelp)
+	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunFlagHelp)
 	cmd.Flags().BoolVar(&yes, "yes", false, "skip the confirmation prompt")
 	return cmd
 }
 
-// recoveryText describes the surviving replicas of each lane and the data that recovery may lose.
-func recoveryText(done *api.CommandResult) (text string) {
+// formatRecoveryResult describes the surviving replicas of each lane and the data that recovery may lose.
+func formatRecoveryResult(done *api.CommandResult) (text string) {
 	for _, lane := range done.Lanes {
 		text += "lane " + lane.Name + ":"
 		for _, c := range lane.Replicas {
@@ -288,12 +288,12 @@ func recoveryText(done *api.CommandResult) (text string) {
 		} else {
 			text += " the lane continues from the replica on " + lane.SourceNode + "\n"
 		}
-		text += shardsText(lane.HostedShards)
+		text += formatLaneShards(lane.HostedShards)
 	}
 	return text + done.Description + "\n"
 }
 
-func (a *app) inviteCommand() *cobra.Command {
+func (a *app) clusterInviteCommand() *cobra.Command {
 	var auto, noWait bool
 	cmd := simpleCommand("invite [FILE]", "Write a single-use join token (default felix.join) and wait for the new broker", 0,
 		func(cmd *cobra.Command, args []string) error {
@@ -324,11 +324,11 @@ func (a *app) inviteCommand() *cobra.Command {
 				"    felixd --join %[1]s\n\n",
 				file, invitation.Addr)
 			if noWait || err != nil {
-				return a.printResult(err, invitation, "%s", text)
+				return a.printUnlessError(err, invitation, "%s", text)
 			}
 			fmt.Fprint(a.stderr, text)
-			err = a.awaitJoin(cmd, &invitation)
-			return a.printResult(err, invitation, "%s has joined; `felix cluster status` shows when its replicas are in sync\n",
+			err = a.awaitBrokerJoin(cmd, &invitation)
+			return a.printUnlessError(err, invitation, "%s has joined; `felix cluster status` shows when its replicas are in sync\n",
 				invitation.JoinerName)
 		})
 	cmd.Flags().BoolVar(&auto, "auto", false, "admit the first broker that presents the token, without a prompt")
@@ -338,9 +338,9 @@ func (a *app) inviteCommand() *cobra.Command {
 
 const invitationsPath = "/v1/cluster/invitations"
 
-// awaitJoin polls the invitation until a broker has joined or the invitation is declined or
+// awaitBrokerJoin polls the invitation until a broker has joined or the invitation is declined or
 // expires. It prompts the user to approve a pending join request.
-func (a *app) awaitJoin(cmd *cobra.Command, v *api.Invitation) error {
+func (a *app) awaitBrokerJoin(cmd *cobra.Command, v *api.Invitation) error {
 	path, lastError := invitationsPath+"/"+v.ID, ""
 	for v.State != api.InvitationJoined {
 		method, body := http.MethodGet, any(nil)
@@ -363,16 +363,16 @@ func (a *app) awaitJoin(cmd *cobra.Command, v *api.Invitation) error {
 			}
 		case v.Error != lastError:
 			lastError = v.Error
-			fmt.Fprintf(a.stderr, "%s cannot join yet: %s\n", v.JoinerName, oneLine(lastError))
+			fmt.Fprintf(a.stderr, "%s cannot join yet: %s\n", v.JoinerName, replaceControlChars(lastError))
 		}
-		if err := cmp.Or(waitPollInterval(cmd.Context()), a.callAdmin(cmd, method, path, body, v)); err != nil {
+		if err := cmp.Or(sleepClusterPollInterval(cmd.Context()), a.callAdmin(cmd, method, path, body, v)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (a *app) localDenyCommand() *cobra.Command {
+func (a *app) clusterDenyCommand() *cobra.Command {
 	var remove bool
 	cmd := simpleCommand("deny SUBJECT", "Deny a subject (key:NAME) on this broker until it stops; needs no quorum", 1,
 		func(cmd *cobra.Command, args []string) error {
@@ -386,7 +386,7 @@ func (a *app) localDenyCommand() *cobra.Command {
 				text += fmt.Sprintf("\nwarning: this broker knows no %s in tenant %s; check the name",
 					args[0], a.tenant)
 			}
-			return a.printResult(err, result, "%s is denied on this broker %s\n", args[0], text)
+			return a.printUnlessError(err, result, "%s is denied on this broker %s\n", args[0], text)
 		})
 	cmd.Flags().BoolVar(&remove, "remove", false, "remove the subject from this broker's denylist")
 	return cmd

@@ -39,8 +39,8 @@ func (a *app) findLocalBroker(mode accessMode) (ready broker.ReadyInfo, ok bool,
 	for i := range localBrokers {
 		localBrokers[i].Listen = dialableAddr(localBrokers[i].Listen)
 	}
-	if a.server != "" {
-		for _, server := range a.servers() {
+	if a.serverAddrList != "" {
+		for _, server := range a.serverAddrs() {
 			i := slices.IndexFunc(localBrokers, func(n broker.ReadyInfo) bool { return sameAddress(server, n.Listen) })
 			if i >= 0 {
 				return localBrokers[i], true, nil
@@ -48,9 +48,9 @@ func (a *app) findLocalBroker(mode accessMode) (ready broker.ReadyInfo, ok bool,
 		}
 		return broker.ReadyInfo{}, false, nil
 	}
-	if a.admin != "" {
+	if a.adminAddr != "" {
 		i := slices.IndexFunc(localBrokers, func(n broker.ReadyInfo) bool {
-			return sameAddress(a.admin, n.Admin) || a.admin == n.AdminSocket
+			return sameAddress(a.adminAddr, n.Admin) || a.adminAddr == n.AdminSocket
 		})
 		if i < 0 {
 			return broker.ReadyInfo{}, false, nil
@@ -72,7 +72,7 @@ func (a *app) findLocalBroker(mode accessMode) (ready broker.ReadyInfo, ok bool,
 				"select a broker, for example with `--server " + addresses[0] + "`",
 			}
 		}
-		a.brokerNoticeOnce.Do(func() {
+		a.chosenBrokerNoticeOnce.Do(func() {
 			fmt.Fprintf(a.stderr, "felix: using the most recently started broker at %s; others run at %s\n",
 				addresses[0], strings.Join(addresses[1:], ", "))
 		})
@@ -80,10 +80,10 @@ func (a *app) findLocalBroker(mode accessMode) (ready broker.ReadyInfo, ok bool,
 	return localBrokers[0], true, nil
 }
 
-// servers returns the addresses in the comma-separated value of --server. It has at least one
+// serverAddrs returns the addresses in the comma-separated value of --server. It has at least one
 // element, which is empty if the flag is not set.
-func (a *app) servers() []string {
-	servers := strings.Split(a.server, ",")
+func (a *app) serverAddrs() []string {
+	servers := strings.Split(a.serverAddrList, ",")
 	for i := range servers {
 		servers[i] = strings.TrimSpace(servers[i])
 	}
@@ -116,7 +116,7 @@ func sameAddress(a, b string) bool {
 
 // dial connects to the broker and sets a.server to the address that it connected to.
 func (a *app) dial(ctx context.Context) (*client.Client, error) {
-	server, ca := a.server, a.ca
+	server, ca := a.serverAddrList, a.caFile
 	ready, ok, err := a.findLocalBroker(writeAccess) // even a subscription may create its stream
 	if err != nil {
 		return nil, err
@@ -124,7 +124,7 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	if ok {
 		ca = cmp.Or(ca, ready.CAFile)
 	}
-	if ok && len(a.servers()) == 1 {
+	if ok && len(a.serverAddrs()) == 1 {
 		server = ready.Listen
 	}
 	if server == "" {
@@ -135,8 +135,8 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 				"where HOST:PORT is a broker's address and FILE its certificate",
 		}
 	}
-	a.server = server
-	for _, address := range a.servers() {
+	a.serverAddrList = server
+	for _, address := range a.serverAddrs() {
 		if _, _, err := net.SplitHostPort(address); err != nil {
 			return nil, &userError{
 				exitUsage, "invalid broker address",
@@ -158,11 +158,11 @@ func (a *app) dial(ctx context.Context) (*client.Client, error) {
 	dialCtx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
 	c, err := client.Dial(dialCtx, server, options...)
-	if err == nil && len(a.servers()) > 1 {
-		a.server = c.Stats()[0].Addr
+	if err == nil && len(a.serverAddrs()) > 1 {
+		a.serverAddrList = c.Stats()[0].Addr
 	}
 	if err != nil && ctx.Err() == nil {
-		if p := explainClient(err); p != nil && p.exitCode == exitUnavailable && certificateFailure(err) == "" {
+		if p := explainClientError(err); p != nil && p.exitCode == exitUnavailable && describeCertificateError(err) == "" {
 			p.cause = server + " does not respond: " + strings.TrimPrefix(p.cause, server+": ")
 			p.hint = "start a broker with `felixd`, or retry with a different --server"
 			return nil, p

@@ -23,12 +23,12 @@ const settleTimeout = 30 * time.Second
 // A consumer holds the state of `felix consume` or `felix group poll`.
 type consumer struct {
 	*app
-	stream, group string
-	command       []string      // handler to run for each record; if empty, records are printed
-	concurrency   int           // maximum number of records in flight
-	maxRecords    int           // 0 means no limit
-	idleTimeout   time.Duration // how long to wait for the next record
-	skipAck       bool          // leave the records unacknowledged
+	stream, group  string
+	handlerCommand []string      // handler to run for each record; if empty, records are printed
+	concurrency    int           // maximum number of records in flight
+	maxRecords     int           // 0 means no limit
+	idleTimeout    time.Duration // how long to wait for the next record
+	skipAck        bool          // leave the records unacknowledged
 
 	*client.Group
 	outputMu sync.Mutex // serializes writes to standard output and standard error
@@ -43,9 +43,9 @@ func (a *app) groupPollCommand() *cobra.Command {
 			"acknowledged: each uses a delivery attempt and is redelivered after the group's retry delay.\n" +
 			"To consume continuously, use `felix consume`.",
 		Example:           "  felix group poll orders mail --count 10\n  felix group poll orders mail --keep -o json",
-		Args:              withArgs(2, 2, "a stream and a group"),
-		Annotations:       map[string]string{outputsAnnotation: "raw json"},
-		ValidArgsFunction: a.completeStream,
+		Args:              requireArgCount(2, 2, "a stream and a group"),
+		Annotations:       map[string]string{outputFormatsAnnotation: "raw json"},
+		ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			o.stream, o.group, o.concurrency = args[0], args[1], o.maxRecords
 			return o.run(cmd)
@@ -79,18 +79,18 @@ environment, the key in FELIX_KEY and FELIX_KEY_BASE64, each header in FELIX_HEA
 headers URL-encoded in FELIX_HEADERS.`,
 		Example: "  felix consume orders --group mail -- ./send-mail\n" +
 			"  felix consume orders --group audit >> audit.log",
-		Args:              withArgs(1, -1, "a stream and a command"),
-		Annotations:       map[string]string{outputsAnnotation: "raw json"},
-		ValidArgsFunction: a.completeStream,
+		Args:              requireArgCount(1, -1, "a stream and a command"),
+		Annotations:       map[string]string{outputFormatsAnnotation: "raw json"},
+		ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.group == "" {
 				return usageError(cmd, "--group is required; consumers in the same group share the records")
 			}
-			o.stream, o.command = args[0], args[1:]
-			if len(o.command) == 0 {
+			o.stream, o.handlerCommand = args[0], args[1:]
+			if len(o.handlerCommand) == 0 {
 				o.concurrency = 64
-			} else if _, err := exec.LookPath(o.command[0]); err != nil {
-				return usageError(cmd, fmt.Sprintf("command %q cannot be run: %v", o.command[0], rootCause(err)))
+			} else if _, err := exec.LookPath(o.handlerCommand[0]); err != nil {
+				return usageError(cmd, fmt.Sprintf("command %q cannot be run: %v", o.handlerCommand[0], rootCause(err)))
 			}
 			return o.run(cmd)
 		},
@@ -116,7 +116,7 @@ func (o *consumer) run(cmd *cobra.Command) error {
 		return err
 	}
 	defer o.Close() // runs after the last record is settled
-	return o.streamOutput(cmd.Context(), func(ctx context.Context, _ *autoFlushWriter) error {
+	return o.runWithBufferedOutput(cmd.Context(), func(ctx context.Context, _ *autoFlushWriter) error {
 		return o.consume(ctx, reportCreated)
 	})
 }
@@ -143,15 +143,15 @@ func (o *consumer) consume(ctx context.Context, reportCreated func()) error {
 			break
 		}
 		reportCreated()
-		if len(o.command) == 0 {
+		if len(o.handlerCommand) == 0 {
 			if err := o.printRecord(&m); err != nil {
-				fail(lostOutputError(&m, err))
+				fail(recordOutputError(&m, err))
 				break
 			}
 		}
 		if !o.skipAck {
 			working.Go(func() {
-				if err := o.settle(context.WithoutCancel(ctx), m); err != nil {
+				if err := o.handleAndSettle(context.WithoutCancel(ctx), m); err != nil {
 					fail(err)
 				}
 			})
@@ -169,9 +169,9 @@ func (o *consumer) consume(ctx context.Context, reportCreated func()) error {
 	return nil
 }
 
-// lostOutputError describes a record whose output could not be written. The record is not
+// recordOutputError describes a record whose output could not be written. The record is not
 // acknowledged.
-func lostOutputError(m *client.Claim, err error) *userError {
+func recordOutputError(m *client.Claim, err error) *userError {
 	return &userError{
 		exitFailure, fmt.Sprintf("record %d of shard %d was not acknowledged", m.Offset, m.Shard),
 		"standard output cannot be written: " + rootCause(err).Error(),
@@ -183,28 +183,28 @@ func lostOutputError(m *client.Claim, err error) *userError {
 func (o *consumer) printRecord(m *client.Claim) error {
 	o.outputMu.Lock()
 	defer o.outputMu.Unlock()
-	if o.output == "json" {
+	if o.outputFormat == "json" {
 		return newJSONEncoder(o.stdout).Encode(struct {
 			receivedRecord
 			Attempts int `json:"attempts"`
-		}{newRecord(&m.Msg), m.Attempts})
+		}{newReceivedRecord(&m.Msg), m.Attempts})
 	}
 	_, err := fmt.Fprintf(o.stdout, "%s\n", m.Data)
 	return err
 }
 
-// settle runs the command on a record, writes its output, and then acknowledges the record. It
+// handleAndSettle runs the command on a record, writes its output, and then acknowledges the record. It
 // returns an error if the run must stop: the output is lost, or an ack of group poll has failed.
-func (o *consumer) settle(ctx context.Context, m client.Claim) error {
+func (o *consumer) handleAndSettle(ctx context.Context, m client.Claim) error {
 	var failed error
-	if len(o.command) > 0 {
+	if len(o.handlerCommand) > 0 {
 		var output []byte
-		output, failed = runHandler(m.Context(), o.command, handlerEnviron(os.Environ(), o.group, &m), m.Data)
+		output, failed = runHandlerCommand(m.Context(), o.handlerCommand, handlerEnviron(os.Environ(), o.group, &m), m.Data)
 		o.outputMu.Lock()
 		_, err := o.stdout.Write(output)
 		o.outputMu.Unlock()
 		if err != nil {
-			return lostOutputError(&m, err) // closing the group releases the record
+			return recordOutputError(&m, err) // closing the group releases the record
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, settleTimeout)
@@ -225,6 +225,6 @@ func (o *consumer) settle(ctx context.Context, m client.Claim) error {
 	o.outputMu.Lock()
 	defer o.outputMu.Unlock()
 	fmt.Fprintf(o.stderr, "felix: record %d of shard %d failed on attempt %d: %s\n",
-		m.Offset, m.Shard, m.Attempts, oneLine(rootCause(failed).Error()))
+		m.Offset, m.Shard, m.Attempts, replaceControlChars(rootCause(failed).Error()))
 	return nil
 }

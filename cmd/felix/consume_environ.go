@@ -39,15 +39,15 @@ func handlerEnviron(inherited []string, group string, m *client.Claim) []string 
 	for name, value := range m.Headers.All() {
 		encoded = append(encoded, url.QueryEscape(name)+"="+url.QueryEscape(value))
 		if strings.IndexByte(value, 0) < 0 {
-			environ = append(environ, "FELIX_HEADER_"+headerVariableName(name)+"="+value)
+			environ = append(environ, "FELIX_HEADER_"+headerEnvVarName(name)+"="+value)
 		}
 	}
 	return append(environ, "FELIX_HEADERS="+strings.Join(encoded, "&"))
 }
 
-// headerVariableName converts a header name to upper case, and replaces every character other than an
+// headerEnvVarName converts a header name to upper case, and replaces every character other than an
 // ASCII letter or digit with an underscore.
-func headerVariableName(header string) string {
+func headerEnvVarName(header string) string {
 	return strings.Map(func(r rune) rune {
 		switch {
 		case 'a' <= r && r <= 'z':

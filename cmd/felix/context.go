@@ -21,25 +21,25 @@ import (
 // A savedContext holds a broker's addresses and the user's credential for it. Flags and environment
 // variables override its values.
 type savedContext struct {
-	Server    string `json:"server,omitempty"`
-	Admin     string `json:"admin,omitempty"`
-	CA        string `json:"ca,omitempty"`
-	Tenant    string `json:"tenant,omitempty"`
-	Namespace string `json:"namespace,omitempty"`
-	KeyFile   string `json:"key_file,omitempty"`
-	Login     *login `json:"login,omitempty"`
+	ServerAddr string      `json:"server,omitempty"`
+	AdminAddr  string      `json:"admin,omitempty"`
+	CAFile     string      `json:"ca,omitempty"`
+	Tenant     string      `json:"tenant,omitempty"`
+	Namespace  string      `json:"namespace,omitempty"`
+	KeyFile    string      `json:"key_file,omitempty"`
+	Login      *savedLogin `json:"login,omitempty"`
 }
 
 // savedContexts is the content of felix/contexts.json in the user's configuration directory. The
 // file has mode 0600, because it contains refresh tokens.
 type savedContexts struct {
-	Current string                   `json:"current,omitempty"`
-	All     map[string]*savedContext `json:"contexts"`
+	CurrentName string                   `json:"current,omitempty"`
+	ByName      map[string]*savedContext `json:"contexts"`
 }
 
-// localContext is the reserved context name that selects the user's local broker instead of a saved
+// localContextName is the reserved context name that selects the user's local broker instead of a saved
 // context.
-const localContext = "local"
+const localContextName = "local"
 
 func (a *app) contextsFile() (string, error) {
 	dir, err := os.UserConfigDir()
@@ -50,7 +50,7 @@ func (a *app) contextsFile() (string, error) {
 }
 
 func (a *app) readContexts() (*savedContexts, error) {
-	saved := &savedContexts{All: map[string]*savedContext{}}
+	saved := &savedContexts{ByName: map[string]*savedContext{}}
 	file, err := a.contextsFile()
 	if err != nil {
 		return saved, nil // without a home directory there are no saved contexts
@@ -60,8 +60,8 @@ func (a *app) readContexts() (*savedContexts, error) {
 	case errors.Is(err, fs.ErrNotExist):
 	case err != nil:
 		return nil, err
-	case json.Unmarshal(content, saved) != nil || saved.All == nil ||
-		slices.Contains(slices.Collect(maps.Values(saved.All)), nil):
+	case json.Unmarshal(content, saved) != nil || saved.ByName == nil ||
+		slices.Contains(slices.Collect(maps.Values(saved.ByName)), nil):
 		return nil, &userError{
 			exitFailure, "cannot read the saved contexts", file + " is corrupt",
 			"run `rm " + shellQuote(file) + "` and add the contexts again",
@@ -118,7 +118,7 @@ func writeSecretFile(file string, content func() ([]byte, error)) error {
 }
 
 func (s *savedContexts) find(name string) (*savedContext, error) {
-	if c := s.All[name]; c != nil {
+	if c := s.ByName[name]; c != nil {
 		return c, nil
 	}
 	return nil, &userError{
@@ -126,29 +126,29 @@ func (s *savedContexts) find(name string) (*savedContext, error) {
 	}
 }
 
-// applyContext fills in the settings that flags and environment variables left unset. The current
+// applySavedContext fills in the settings that flags and environment variables left unset. The current
 // context is ignored if --server or --admin is set, so that its credential is never sent to a
 // different broker.
-func (a *app) applyContext() error {
-	if a.context == localContext || a.context == "" && (a.server != "" || a.admin != "") {
-		a.context = ""
+func (a *app) applySavedContext() error {
+	if a.contextName == localContextName || a.contextName == "" && (a.serverAddrList != "" || a.adminAddr != "") {
+		a.contextName = ""
 		return nil
 	}
 	saved, err := a.readContexts()
 	if err != nil {
 		return err
 	}
-	a.context = cmp.Or(a.context, saved.Current)
-	if a.context == "" {
+	a.contextName = cmp.Or(a.contextName, saved.CurrentName)
+	if a.contextName == "" {
 		return nil
 	}
-	c, err := saved.find(a.context)
+	c, err := saved.find(a.contextName)
 	if err != nil {
 		return err
 	}
-	a.server = cmp.Or(a.server, c.Server)
-	a.admin = cmp.Or(a.admin, c.Admin)
-	a.ca = cmp.Or(a.ca, c.CA)
+	a.serverAddrList = cmp.Or(a.serverAddrList, c.ServerAddr)
+	a.adminAddr = cmp.Or(a.adminAddr, c.AdminAddr)
+	a.caFile = cmp.Or(a.caFile, c.CAFile)
 	a.tenant = cmp.Or(a.tenant, c.Tenant)
 	a.namespace = cmp.Or(a.namespace, c.Namespace)
 	if a.token == "" && a.keyFile == "" {
@@ -171,18 +171,18 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 	switch err := record.CheckName("context", args[0]); {
 	case err != nil:
 		return usageError(cmd, err.Error())
-	case args[0] == localContext:
+	case args[0] == localContextName:
 		return usageError(cmd, "the name \"local\" is reserved for the broker on this machine")
-	case a.server == "" && a.admin == "":
+	case a.serverAddrList == "" && a.adminAddr == "":
 		return usageError(cmd, "a context needs a broker address; set --server, --admin or both")
 	case cmd.Flags().Changed("token"):
 		return usageError(cmd, "a context cannot store --token; save the token in a file and use --key-file")
 	}
 	c := &savedContext{
-		Server: a.server, Admin: a.admin, CA: a.ca, Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile,
+		ServerAddr: a.serverAddrList, AdminAddr: a.adminAddr, CAFile: a.caFile, Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile,
 	}
-	for _, file := range []*string{&c.CA, &c.KeyFile, &c.Admin} {
-		if *file == "" || file == &c.Admin && !strings.HasSuffix(c.Admin, ".sock") {
+	for _, file := range []*string{&c.CAFile, &c.KeyFile, &c.AdminAddr} {
+		if *file == "" || file == &c.AdminAddr && !strings.HasSuffix(c.AdminAddr, ".sock") {
 			continue
 		}
 		*file, err = filepath.Abs(*file)
@@ -191,35 +191,35 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 		}
 	}
 	err = a.updateContexts(func(s *savedContexts) error {
-		s.All[args[0]] = c
-		s.Current = args[0]
+		s.ByName[args[0]] = c
+		s.CurrentName = args[0]
 		return nil
 	})
-	return a.printResult(err, c, "context %s is saved and in use\n", args[0])
+	return a.printUnlessError(err, c, "context %s is saved and in use\n", args[0])
 }
 
 func (a *app) useContext(_ *cobra.Command, args []string) error {
 	err := a.updateContexts(func(s *savedContexts) (err error) {
-		s.Current = ""
-		if args[0] != localContext {
-			s.Current = args[0]
+		s.CurrentName = ""
+		if args[0] != localContextName {
+			s.CurrentName = args[0]
 			_, err = s.find(args[0])
 		}
 		return err
 	})
-	return a.printResult(err, map[string]string{"current": args[0]}, "context %s is in use\n", args[0])
+	return a.printUnlessError(err, map[string]string{"current": args[0]}, "context %s is in use\n", args[0])
 }
 
 func (a *app) removeContext(_ *cobra.Command, args []string) error {
 	err := a.updateContexts(func(s *savedContexts) error {
 		_, err := s.find(args[0])
-		delete(s.All, args[0])
-		if s.Current == args[0] {
-			s.Current = ""
+		delete(s.ByName, args[0])
+		if s.CurrentName == args[0] {
+			s.CurrentName = ""
 		}
 		return err
 	})
-	return a.printResult(err, map[string]string{"removed": args[0]}, "removed context %s\n", args[0])
+	return a.printUnlessError(err, map[string]string{"removed": args[0]}, "removed context %s\n", args[0])
 }
 
 func (a *app) listContexts(cmd *cobra.Command, _ []string) error {
@@ -235,15 +235,15 @@ func (a *app) listContexts(cmd *cobra.Command, _ []string) error {
 		Credential string `json:"credential"`
 	}
 	rows := []row{}
-	for _, name := range slices.Sorted(maps.Keys(saved.All)) {
-		c := saved.All[name]
-		r := row{name, name == saved.Current, cmp.Or(c.Server, c.Admin), c.Tenant, c.KeyFile}
+	for _, name := range slices.Sorted(maps.Keys(saved.ByName)) {
+		c := saved.ByName[name]
+		r := row{name, name == saved.CurrentName, cmp.Or(c.ServerAddr, c.AdminAddr), c.Tenant, c.KeyFile}
 		if c.Login != nil {
 			r.Credential = "login at " + c.Login.Issuer
 		}
 		rows = append(rows, r)
 	}
-	return printRows(a, cmd, rows, "No contexts. Add one: `felix context add prod --server HOST:PORT --ca FILE`",
+	return printListOrEmptyMessage(a, cmd, rows, "No contexts. Add one: `felix context add prod --server HOST:PORT --ca FILE`",
 		"NAME SERVER TENANT CREDENTIAL", func(r row) []string {
 			if r.Current {
 				r.Name += " (in use)"

@@ -25,21 +25,21 @@ import (
 // from many publishers at once to measure throughput. Each publisher has its own keys, so the
 // expected order within a key is that publisher's send order.
 const (
-	demoStream        = "demo"
-	demoShards        = 48
-	demoSerialRecords = 1000 // records published one at a time, before the load phase
-	demoRecords       = 500_000
-	demoPublishers    = 64
-	demoInFlight      = 64 // unacknowledged records per publisher
-	demoKeys          = 16 // keys per publisher
-	demoPayloadBytes  = 256
-	demoIdleTimeout   = 30 * time.Second // the demo fails if no record arrives for this long
-	demoEndMarker     = "end"            // payload of the last record of each shard
-	maxDemoRecords    = 10_000_000
-	// demoHeaderBytes covers the checksum, record number, sequence number and send time.
-	demoHeaderBytes = 4 + 8 + 8 + 4
-	maxLatencyNanos = int64(10 * time.Minute)
-	latencyDigits   = 3 // significant digits of the latency histograms
+	demoStreamName           = "demo"
+	demoShardCount           = 48
+	demoSerialRecordCount    = 1000 // records published one at a time, before the load phase
+	defaultDemoRecordCount   = 500_000
+	demoPublisherCount       = 64
+	demoInFlightPerPublisher = 64 // unacknowledged records per publisher
+	demoKeysPerPublisher     = 16 // keys per publisher
+	demoPayloadBytes         = 256
+	demoIdleTimeout          = 30 * time.Second // the demo fails if no record arrives for this long
+	demoEndMarker            = "end"            // payload of the last record of each shard
+	maxDemoRecords           = 10_000_000
+	// demoPayloadHeaderBytes covers the checksum, record number, sequence number and send time.
+	demoPayloadHeaderBytes     = 4 + 8 + 8 + 4
+	histogramMaxLatencyNanos   = int64(10 * time.Minute)
+	histogramSignificantDigits = 3 // significant digits of the latency histograms
 )
 
 func (a *app) demoCommand() *cobra.Command {
@@ -56,17 +56,17 @@ the remaining jobs and that no acknowledged job is redelivered. It exits with 1 
 
 The stream is stored in a temporary directory, and records are acknowledged after they are on disk.
 Use --memory for an in-memory stream.`,
-		Args:        withArgs(0, 0, "no arguments"),
-		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
+		Args:        requireArgCount(0, 0, "no arguments"),
+		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if records < demoPublishers || records > maxDemoRecords {
+			if records < demoPublisherCount || records > maxDemoRecords {
 				return usageError(cmd, fmt.Sprintf("--records is %d; it must be between %d and %d",
-					records, demoPublishers, maxDemoRecords))
+					records, demoPublisherCount, maxDemoRecords))
 			}
-			return a.demo(cmd.Context(), records/demoPublishers, memory)
+			return a.runDemo(cmd.Context(), records/demoPublisherCount, memory)
 		},
 	}
-	cmd.Flags().IntVar(&records, "records", demoRecords, "number of records to publish under load")
+	cmd.Flags().IntVar(&records, "records", defaultDemoRecordCount, "number of records to publish under load")
 	cmd.Flags().BoolVar(&memory, "memory", false, "keep the stream in memory")
 	cmd.AddCommand(a.demoClusterCommand())
 	return cmd
@@ -74,44 +74,44 @@ Use --memory for an in-memory stream.`,
 
 // demoResult is the result of `felix demo`. The field order defines the JSON output.
 type demoResult struct {
-	PayloadBytes  int            `json:"payload_bytes"`
-	Shards        int            `json:"shards"`
-	Storage       string         `json:"storage"`         // disk or memory
-	Fsync         string         `json:"fsync,omitempty"` // fsync mode of a durable stream
-	Cores         int            `json:"cores"`
-	SerialRecords int            `json:"serial_records"`           // records published one at a time
-	Ack           latencySummary `json:"serial_ack_micros"`        // ack latency of the serial records
-	EndToEnd      latencySummary `json:"serial_end_to_end_micros"` // their latency from publisher to subscriber
-	Records       int            `json:"records"`                  // records published under load
-	Publishers    int            `json:"publishers"`
-	InFlight      int            `json:"in_flight"`
-	Seconds       float64        `json:"seconds"` // from the first publish under load to the last record at the subscriber
-	PerSecond     float64        `json:"records_per_second"`
-	Acknowledged  int            `json:"acknowledged"` // this and the following counts cover both phases
-	Rejected      int            `json:"rejected"`
-	Delivered     int            `json:"delivered"`
-	Lost          int            `json:"lost"`
-	Duplicated    int            `json:"duplicated"`
-	OutOfOrder    int            `json:"out_of_order"`
-	Corrupt       int            `json:"corrupt"` // payload, shard or offset differs from the publish
+	PayloadBytes          int            `json:"payload_bytes"`
+	Shards                int            `json:"shards"`
+	StorageKind           string         `json:"storage"`         // disk or memory
+	FsyncMode             string         `json:"fsync,omitempty"` // fsync mode of a durable stream
+	Cores                 int            `json:"cores"`
+	SerialRecords         int            `json:"serial_records"`           // records published one at a time
+	SerialAckLatency      latencySummary `json:"serial_ack_micros"`        // ack latency of the serial records
+	SerialEndToEndLatency latencySummary `json:"serial_end_to_end_micros"` // their latency from publisher to subscriber
+	LoadPhaseRecords      int            `json:"records"`                  // records published under load
+	Publishers            int            `json:"publishers"`
+	InFlightPerPublisher  int            `json:"in_flight"`
+	LoadPhaseSeconds      float64        `json:"seconds"` // from the first publish under load to the last record at the subscriber
+	RecordsPerSecond      float64        `json:"records_per_second"`
+	AckedRecords          int            `json:"acknowledged"` // this and the following counts cover both phases
+	RejectedRecords       int            `json:"rejected"`
+	DeliveredRecords      int            `json:"delivered"`
+	LostRecords           int            `json:"lost"`
+	DuplicatedRecords     int            `json:"duplicated"`
+	OutOfOrderRecords     int            `json:"out_of_order"`
+	CorruptRecords        int            `json:"corrupt"` // payload, shard or offset differs from the publish
 
-	Queue *queueResult `json:"queue"`
+	QueueDemo *queueDemoResult `json:"queue"`
 }
 
 // failureCount returns the number of records that failed a check.
 func (r *demoResult) failureCount() int {
-	n := r.Rejected + r.Lost + r.Duplicated + r.OutOfOrder + r.Corrupt
-	if r.Queue != nil {
-		n += r.Queue.Lost + r.Queue.RedeliveredAfterAck
+	n := r.RejectedRecords + r.LostRecords + r.DuplicatedRecords + r.OutOfOrderRecords + r.CorruptRecords
+	if r.QueueDemo != nil {
+		n += r.QueueDemo.LostJobs + r.QueueDemo.RedeliveredAfterAck
 	}
 	return n
 }
 
 // A latencySummary summarizes a latency distribution in microseconds.
 type latencySummary struct {
-	P50 float64 `json:"p50"`
-	P99 float64 `json:"p99"`
-	Max float64 `json:"max"`
+	P50Micros float64 `json:"p50"`
+	P99Micros float64 `json:"p99"`
+	MaxMicros float64 `json:"max"`
 }
 
 func newLatencySummary(h *hdrhistogram.Histogram) latencySummary {
@@ -120,12 +120,12 @@ func newLatencySummary(h *hdrhistogram.Histogram) latencySummary {
 }
 
 func (s latencySummary) String() string {
-	text := func(micros float64) string { return durationText(time.Duration(micros * float64(time.Microsecond))) }
-	return fmt.Sprintf("p50 %s, p99 %s, max %s", text(s.P50), text(s.P99), text(s.Max))
+	text := func(micros float64) string { return formatDuration(time.Duration(micros * float64(time.Microsecond))) }
+	return fmt.Sprintf("p50 %s, p99 %s, max %s", text(s.P50Micros), text(s.P99Micros), text(s.MaxMicros))
 }
 
-// demo runs the demo with perPublisher records from each publisher.
-func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
+// runDemo runs the demo with recordsPerPublisher records from each publisher.
+func (a *app) runDemo(ctx context.Context, perPublisher int, memory bool) error {
 	server, err := broker.Start(ctx, broker.Config{})
 	if err != nil {
 		return &userError{
@@ -135,10 +135,10 @@ func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
 	}
 	defer server.Close()
 	config := broker.StreamConfig{
-		Name: demoStream, Shards: demoShards, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true,
+		Name: demoStreamName, Shards: demoShardCount, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true,
 	}
 	if memory {
-		config = broker.StreamConfig{Name: demoStream, Shards: demoShards, OnSlow: broker.Block}
+		config = broker.StreamConfig{Name: demoStreamName, Shards: demoShardCount, OnSlow: broker.Block}
 	}
 	if err := server.CreateStream(ctx, config); err != nil {
 		return &userError{exitFailure, "cannot create the demo stream", err.Error(), "retry the command"}
@@ -148,19 +148,19 @@ func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
 	if err != nil {
 		return err
 	}
-	result.Queue, err = run.runQueueDemo(ctx)
+	result.QueueDemo, err = run.runQueueDemo(ctx)
 	if err != nil {
 		return err
 	}
 	result.Cores, _ = server.Cores()
-	result.Storage = "memory"
+	result.StorageKind = "memory"
 	if !memory {
-		result.Storage, result.Fsync = "disk", config.FsyncMode.String()
+		result.StorageKind, result.FsyncMode = "disk", config.FsyncMode.String()
 	}
 	if a.isStructuredOutput() {
-		err = a.printData(result)
+		err = a.printStructured(result)
 	} else {
-		err = a.printDemo(result)
+		err = a.printDemoResult(result)
 	}
 	if err != nil {
 		return err
@@ -170,8 +170,8 @@ func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
 			exitFailure, fmt.Sprintf("%s failed verification", pluralize(n, "record")),
 			fmt.Sprintf("%d rejected, %d lost, %d duplicated, %d out of order, %d corrupt; "+
 				"work queue: %d lost, %d redelivered after their ack",
-				result.Rejected, result.Lost, result.Duplicated, result.OutOfOrder, result.Corrupt,
-				result.Queue.Lost, result.Queue.RedeliveredAfterAck),
+				result.RejectedRecords, result.LostRecords, result.DuplicatedRecords, result.OutOfOrderRecords, result.CorruptRecords,
+				result.QueueDemo.LostJobs, result.QueueDemo.RedeliveredAfterAck),
 			hintReportBug,
 		}
 	}
@@ -180,57 +180,57 @@ func (a *app) demo(ctx context.Context, perPublisher int, memory bool) error {
 
 // A demoRun tracks the records that the demo has published, had acknowledged and received.
 type demoRun struct {
-	broker       *broker.Broker
-	perPublisher int
-	started      time.Time // origin of the timestamps in payloads
-	loadStarted  time.Time // time of the first publish under load
-	lastReceived time.Time // time at which the subscriber received the last record
+	broker              *broker.Broker
+	recordsPerPublisher int
+	startTime           time.Time // origin of the timestamps in payloads
+	loadPhaseStartTime  time.Time // time of the first publish under load
+	lastReceiveTime     time.Time // time at which the subscriber received the last record
 
 	// The first three slices are indexed by record number: the serial records come first, then one
 	// range per publisher. Publishers write acked, and the subscriber writes the other slices. They
 	// are compared after all goroutines have finished.
-	acked []demoPosition
-	seen  []bool // whether the subscriber received the record
-	// receivedAt is the position at which the subscriber received the record.
-	receivedAt   []demoPosition
-	nextSequence []uint64 // next expected sequence number, by key
+	ackedPositions []recordPosition
+	wasReceived    []bool // whether the subscriber received the record
+	// receivedPositions is the position at which the subscriber received the record.
+	receivedPositions []recordPosition
+	nextSequenceByKey []uint64 // next expected sequence number, by key
 
-	acks, endToEnd *hdrhistogram.Histogram
-	result         demoResult
+	ackLatencies, endToEndLatencies *hdrhistogram.Histogram
+	result                          demoResult
 }
 
-// A demoPosition is the shard and offset of a record.
-type demoPosition struct {
-	known  bool
+// A recordPosition is the shard and offset of a record.
+type recordPosition struct {
+	isSet  bool
 	shard  uint32
 	offset uint64
 }
 
 func newDemoRun(broker *broker.Broker, perPublisher int) *demoRun {
-	n := demoSerialRecords + perPublisher*demoPublishers
+	n := demoSerialRecordCount + perPublisher*demoPublisherCount
 	return &demoRun{
-		broker: broker, perPublisher: perPublisher,
-		acked: make([]demoPosition, n), seen: make([]bool, n), receivedAt: make([]demoPosition, n),
-		nextSequence: make([]uint64, (1+demoPublishers)*demoKeys),
-		acks:         newHistogram(), endToEnd: newHistogram(),
+		broker: broker, recordsPerPublisher: perPublisher,
+		ackedPositions: make([]recordPosition, n), wasReceived: make([]bool, n), receivedPositions: make([]recordPosition, n),
+		nextSequenceByKey: make([]uint64, (1+demoPublisherCount)*demoKeysPerPublisher),
+		ackLatencies:      newLatencyHistogram(), endToEndLatencies: newLatencyHistogram(),
 		result: demoResult{
-			PayloadBytes: demoPayloadBytes, Shards: demoShards, SerialRecords: demoSerialRecords,
-			Records: n - demoSerialRecords, Publishers: demoPublishers, InFlight: demoInFlight,
+			PayloadBytes: demoPayloadBytes, Shards: demoShardCount, SerialRecords: demoSerialRecordCount,
+			LoadPhaseRecords: n - demoSerialRecordCount, Publishers: demoPublisherCount, InFlightPerPublisher: demoInFlightPerPublisher,
 		},
 	}
 }
 
-func newHistogram() *hdrhistogram.Histogram {
-	return hdrhistogram.New(1, maxLatencyNanos, latencyDigits)
+func newLatencyHistogram() *hdrhistogram.Histogram {
+	return hdrhistogram.New(1, histogramMaxLatencyNanos, histogramSignificantDigits)
 }
 
 // keyAndSequence returns the key index of a record and its sequence number within that key.
 func (d *demoRun) keyAndSequence(number int) (key int, sequence uint64) {
 	group, n := 0, number
-	if number >= demoSerialRecords {
-		group, n = 1+(number-demoSerialRecords)/d.perPublisher, (number-demoSerialRecords)%d.perPublisher
+	if number >= demoSerialRecordCount {
+		group, n = 1+(number-demoSerialRecordCount)/d.recordsPerPublisher, (number-demoSerialRecordCount)%d.recordsPerPublisher
 	}
-	return group*demoKeys + n%demoKeys, uint64(n / demoKeys)
+	return group*demoKeysPerPublisher + n%demoKeysPerPublisher, uint64(n / demoKeysPerPublisher)
 }
 
 // dial connects a new client to the demo broker.
@@ -248,7 +248,7 @@ func (d *demoRun) publishAndVerify(ctx context.Context) (*demoResult, error) {
 		return nil, err
 	}
 	defer reader.Close()
-	sub, err := reader.Subscribe(ctx, demoStream, client.FromEarliest())
+	sub, err := reader.Subscribe(ctx, demoStreamName, client.FromEarliest())
 	if err != nil {
 		return nil, err
 	}
@@ -259,7 +259,7 @@ func (d *demoRun) publishAndVerify(ctx context.Context) (*demoResult, error) {
 	}
 	defer writer.Close()
 
-	d.started = time.Now()
+	d.startTime = time.Now()
 	published := make(chan error, 1)
 	go func() {
 		err := d.publish(ctx, writer)
@@ -268,7 +268,7 @@ func (d *demoRun) publishAndVerify(ctx context.Context) (*demoResult, error) {
 		}
 		published <- err
 	}()
-	readErr := d.receive(ctx, sub)
+	readErr := d.receiveRecords(ctx, sub)
 	if readErr != nil {
 		cancel() // otherwise backpressure would block the publishers forever
 	}
@@ -280,42 +280,42 @@ func (d *demoRun) publishAndVerify(ctx context.Context) (*demoResult, error) {
 	if readErr != nil {
 		return nil, readErr
 	}
-	d.compare()
+	d.compareAckedWithReceived()
 	return &d.result, nil
 }
 
 // publish sends the serial records, then runs all publishers concurrently, and finally writes an
 // end marker to each shard. A record that has not arrived before the marker is lost.
 func (d *demoRun) publish(ctx context.Context, c *client.Client) error {
-	keys := make([]string, len(d.nextSequence))
+	keys := make([]string, len(d.nextSequenceByKey))
 	for i := range keys {
 		keys[i] = fmt.Sprintf("key-%d", i)
 	}
 	payload := make([]byte, demoPayloadBytes)
-	for number := range demoSerialRecords {
+	for number := range demoSerialRecordCount {
 		sentAt := time.Now()
 		key := d.fillPayload(payload, number, sentAt)
-		ack, err := c.Publish(ctx, demoStream, payload, client.Key(keys[key]))
+		ack, err := c.Publish(ctx, demoStreamName, payload, client.Key(keys[key]))
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
 		if err == nil { // compare counts a record without an ack as rejected
-			d.acks.RecordValue(int64(time.Since(sentAt)))
-			d.acked[number] = demoPosition{true, ack.Shard, uint64(ack.Offset)}
+			d.ackLatencies.RecordValue(int64(time.Since(sentAt)))
+			d.ackedPositions[number] = recordPosition{true, ack.Shard, uint64(ack.Offset)}
 		}
 	}
-	d.loadStarted = time.Now()
+	d.loadPhaseStartTime = time.Now()
 	var publishers sync.WaitGroup
-	var failures [demoPublishers]error
-	for i := range demoPublishers {
+	var failures [demoPublisherCount]error
+	for i := range demoPublisherCount {
 		publishers.Go(func() { failures[i] = d.runPublisher(ctx, c, i, keys) })
 	}
 	publishers.Wait()
 	if err := errors.Join(failures[:]...); err != nil {
 		return err
 	}
-	for shard := range uint32(demoShards) {
-		if _, err := c.Publish(ctx, demoStream, []byte(demoEndMarker), client.ToShard(shard)); err != nil {
+	for shard := range uint32(demoShardCount) {
+		if _, err := c.Publish(ctx, demoStreamName, []byte(demoEndMarker), client.ToShard(shard)); err != nil {
 			return err
 		}
 	}
@@ -324,23 +324,23 @@ func (d *demoRun) publish(ctx context.Context, c *client.Client) error {
 
 // runPublisher sends the records of publisher i and waits for all their acks.
 func (d *demoRun) runPublisher(ctx context.Context, c *client.Client, i int, keys []string) error {
-	p, err := c.Publisher(demoStream)
+	p, err := c.Publisher(demoStreamName)
 	if err != nil {
 		return err
 	}
-	inFlightSlots := make(chan struct{}, demoInFlight)
+	inFlightSlots := make(chan struct{}, demoInFlightPerPublisher)
 	payload := make([]byte, demoPayloadBytes)
-	for n := range d.perPublisher {
+	for n := range d.recordsPerPublisher {
 		select {
 		case inFlightSlots <- struct{}{}:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
-		number := demoSerialRecords + i*d.perPublisher + n
+		number := demoSerialRecordCount + i*d.recordsPerPublisher + n
 		key := d.fillPayload(payload, number, time.Now())
 		p.PublishAsync(ctx, payload, func(ack client.Ack, err error) {
 			if err == nil {
-				d.acked[number] = demoPosition{true, ack.Shard, uint64(ack.Offset)}
+				d.ackedPositions[number] = recordPosition{true, ack.Shard, uint64(ack.Offset)}
 			}
 			<-inFlightSlots
 		}, client.Key(keys[key]))
@@ -351,7 +351,7 @@ func (d *demoRun) runPublisher(ctx context.Context, c *client.Client, i int, key
 // fillPayload writes the payload of a record and returns its key.
 func (d *demoRun) fillPayload(payload []byte, number int, sentAt time.Time) (key int) {
 	key, sequence := d.keyAndSequence(number)
-	fillDemoPayload(payload, number, sequence, sentAt.Sub(d.started))
+	fillDemoPayload(payload, number, sequence, sentAt.Sub(d.startTime))
 	return key
 }
 
@@ -361,7 +361,7 @@ func fillDemoPayload(payload []byte, number int, sequence uint64, sentAt time.Du
 	binary.BigEndian.PutUint32(payload[4:], uint32(number))
 	binary.BigEndian.PutUint64(payload[8:], sequence)
 	binary.BigEndian.PutUint64(payload[16:], uint64(sentAt))
-	for i := demoHeaderBytes; i < len(payload); i++ {
+	for i := demoPayloadHeaderBytes; i < len(payload); i++ {
 		payload[i] = byte(number + i)
 	}
 	binary.BigEndian.PutUint32(payload, crc32.ChecksumIEEE(payload[4:]))
@@ -379,9 +379,9 @@ func readDemoPayload(payload []byte) (number int, sequence uint64, sentAt time.D
 	return number, sequence, sentAt, true
 }
 
-// receive checks records until it has seen every shard's end marker. It fails if no record arrives
+// receiveRecords checks records until it has seen every shard's end marker. It fails if no record arrives
 // for demoIdleTimeout.
-func (d *demoRun) receive(ctx context.Context, sub *client.Subscription) error {
+func (d *demoRun) receiveRecords(ctx context.Context, sub *client.Subscription) error {
 	reading, stop := context.WithCancel(ctx)
 	defer stop()
 	idleTimer := time.AfterFunc(demoIdleTimeout, stop)
@@ -400,11 +400,11 @@ func (d *demoRun) receive(ctx context.Context, sub *client.Subscription) error {
 		idleTimer.Reset(demoIdleTimeout)
 		if string(m.Data) != demoEndMarker {
 			d.checkRecord(m.Shard, uint64(m.Offset), m.Data)
-			d.lastReceived = time.Now()
+			d.lastReceiveTime = time.Now()
 			continue
 		}
 		ended++
-		if ended == demoShards {
+		if ended == demoShardCount {
 			return nil
 		}
 	}
@@ -413,7 +413,7 @@ func (d *demoRun) receive(ctx context.Context, sub *client.Subscription) error {
 	}
 	return &userError{
 		exitUnavailable, "the demo timed out",
-		fmt.Sprintf("%d of %d records arrived, and then none for %v", d.result.Delivered, len(d.seen), demoIdleTimeout),
+		fmt.Sprintf("%d of %d records arrived, and then none for %v", d.result.DeliveredRecords, len(d.wasReceived), demoIdleTimeout),
 		hintReportBug,
 	}
 }
@@ -421,96 +421,96 @@ func (d *demoRun) receive(ctx context.Context, sub *client.Subscription) error {
 // checkRecord checks a received record for corruption, duplication and order.
 func (d *demoRun) checkRecord(shard uint32, offset uint64, payload []byte) {
 	number, sequence, sentAt, ok := readDemoPayload(payload)
-	if !ok || number >= len(d.seen) {
-		d.result.Corrupt++
+	if !ok || number >= len(d.wasReceived) {
+		d.result.CorruptRecords++
 		return
 	}
-	if number < demoSerialRecords {
-		d.endToEnd.RecordValue(int64(time.Since(d.started) - sentAt))
+	if number < demoSerialRecordCount {
+		d.endToEndLatencies.RecordValue(int64(time.Since(d.startTime) - sentAt))
 	}
-	if d.seen[number] {
-		d.result.Duplicated++
+	if d.wasReceived[number] {
+		d.result.DuplicatedRecords++
 		return
 	}
-	d.seen[number] = true
-	d.receivedAt[number] = demoPosition{true, shard, offset}
-	d.result.Delivered++
+	d.wasReceived[number] = true
+	d.receivedPositions[number] = recordPosition{true, shard, offset}
+	d.result.DeliveredRecords++
 	key, _ := d.keyAndSequence(number)
-	if sequence < d.nextSequence[key] {
-		d.result.OutOfOrder++
+	if sequence < d.nextSequenceByKey[key] {
+		d.result.OutOfOrderRecords++
 		return
 	}
-	d.nextSequence[key] = sequence + 1
+	d.nextSequenceByKey[key] = sequence + 1
 }
 
-// compare matches the received records against the acks and completes the result.
-func (d *demoRun) compare() {
+// compareAckedWithReceived matches the received records against the acks and completes the result.
+func (d *demoRun) compareAckedWithReceived() {
 	r := &d.result
-	for number, ack := range d.acked {
+	for number, ack := range d.ackedPositions {
 		switch {
-		case !ack.known:
-			r.Rejected++
-		case !d.seen[number]:
-			r.Acknowledged++
-			r.Lost++
+		case !ack.isSet:
+			r.RejectedRecords++
+		case !d.wasReceived[number]:
+			r.AckedRecords++
+			r.LostRecords++
 		default:
-			r.Acknowledged++
-			if d.receivedAt[number] != ack {
-				r.Corrupt++
+			r.AckedRecords++
+			if d.receivedPositions[number] != ack {
+				r.CorruptRecords++
 			}
 		}
 	}
-	r.Seconds = d.lastReceived.Sub(d.loadStarted).Seconds()
-	r.PerSecond = math.Floor(float64(r.Records) / r.Seconds)
-	r.Ack, r.EndToEnd = newLatencySummary(d.acks), newLatencySummary(d.endToEnd)
+	r.LoadPhaseSeconds = d.lastReceiveTime.Sub(d.loadPhaseStartTime).Seconds()
+	r.RecordsPerSecond = math.Floor(float64(r.LoadPhaseRecords) / r.LoadPhaseSeconds)
+	r.SerialAckLatency, r.SerialEndToEndLatency = newLatencySummary(d.ackLatencies), newLatencySummary(d.endToEndLatencies)
 }
 
-// printDemo prints the result tables and suggests commands to try next.
-func (a *app) printDemo(r *demoResult) error {
+// printDemoResult prints the result tables and suggests commands to try next.
+func (a *app) printDemoResult(r *demoResult) error {
 	stored := "An in-memory stream"
-	if r.Storage == "disk" {
-		stored = "A durable stream (" + r.Fsync + ": an ack means on disk)"
+	if r.StorageKind == "disk" {
+		stored = "A durable stream (" + r.FsyncMode + ": an ack means on disk)"
 	}
 	fmt.Fprintf(a.stdout, "%s, %s, %s, TLS\n", stored, pluralize(r.Shards, "shard"), pluralize(r.Cores, "core"))
-	size, all := bytesText(int64(r.PayloadBytes)), humanize.Comma(int64(r.SerialRecords+r.Records))
+	size, all := formatBytes(int64(r.PayloadBytes)), humanize.Comma(int64(r.SerialRecords+r.LoadPhaseRecords))
 	number := func(n int) string { return humanize.Comma(int64(n)) }
 	for _, part := range []struct {
 		title string
 		rows  [][]string
 	}{
 		{fmt.Sprintf("One at a time: %s of %s", pluralize(r.SerialRecords, "record"), size), [][]string{
-			{"  ack", r.Ack.String()},
-			{"  end to end", r.EndToEnd.String()},
+			{"  ack", r.SerialAckLatency.String()},
+			{"  end to end", r.SerialEndToEndLatency.String()},
 		}},
 		{fmt.Sprintf("Under load: %s of %s from %d publishers with %d in flight each",
-			pluralize(r.Records, "record"), size, r.Publishers, r.InFlight), [][]string{
+			pluralize(r.LoadPhaseRecords, "record"), size, r.Publishers, r.InFlightPerPublisher), [][]string{
 			{"  rate", fmt.Sprintf("%s records/s, %s/s",
-				number(int(r.PerSecond)), bytesText(int64(r.PerSecond)*int64(r.PayloadBytes)))},
+				number(int(r.RecordsPerSecond)), formatBytes(int64(r.RecordsPerSecond)*int64(r.PayloadBytes)))},
 		}},
 		{fmt.Sprintf("Checked: all %s records", all), [][]string{
-			{"  acknowledged", number(r.Acknowledged)},
-			{"  delivered", number(r.Delivered)},
-			{"  lost", number(r.Lost)},
-			{"  duplicated", number(r.Duplicated)},
-			{"  out of order", number(r.OutOfOrder)},
+			{"  acknowledged", number(r.AckedRecords)},
+			{"  delivered", number(r.DeliveredRecords)},
+			{"  lost", number(r.LostRecords)},
+			{"  duplicated", number(r.DuplicatedRecords)},
+			{"  out of order", number(r.OutOfOrderRecords)},
 		}},
 		{fmt.Sprintf("A work queue: %s, one worker killed on its job number %d",
-			pluralize(r.Queue.Jobs, "job"), r.Queue.AckedByKilled+1), r.Queue.rows()},
+			pluralize(r.QueueDemo.JobCount, "job"), r.QueueDemo.AckedByKilledWorker+1), r.QueueDemo.tableRows()},
 	} {
 		fmt.Fprintf(a.stdout, "\n%s\n", part.title)
 		if err := printTable(a.stdout, nil, part.rows); err != nil {
 			return err
 		}
 	}
-	felixd, tool := commandNames()
+	felixd, tool := shellCommandNames()
 	_, err := fmt.Fprintf(a.stdout, "\nNext, run each of these in its own terminal:\n\n"+
 		"  %s\n  %s sub orders --from earliest\n  %s pub orders hello\n", felixd, tool, tool)
 	return err
 }
 
-// commandNames returns the shell commands that run felixd and felix. Under "go run" they are "go
+// shellCommandNames returns the shell commands that run felixd and felix. Under "go run" they are "go
 // run" commands too, because the binary is in a temporary directory.
-func commandNames() (felixd, felix string) {
+func shellCommandNames() (felixd, felix string) {
 	executable, err := os.Executable()
 	if err == nil && strings.Contains(executable, string(filepath.Separator)+"go-build") {
 		return "go run ./cmd/felixd", "go run ./cmd/felix"

@@ -24,34 +24,34 @@ import (
 // Parameters of the work queue demo. The first worker runs in a child process and is killed in the
 // middle of a job. Other workers then finish the queue.
 const (
-	demoQueue           = "demo-jobs" // name of both the stream and the consumer group
-	demoJobs            = 2000
-	demoQueueShards     = 4
-	demoJobsBeforeKill  = 500 // jobs that the first worker acks before it is killed
-	demoSurvivors       = 2   // consumers that finish the queue
-	demoJobsPerSurvivor = 8   // concurrent jobs per surviving consumer
-	demoWorkerName      = "demo-worker"
-	demoBusyMarker      = "busy" // printed by the first worker when it is ready to be killed
+	demoQueueName          = "demo-jobs" // name of both the stream and the consumer group
+	demoJobCount           = 2000
+	demoQueueShards        = 4
+	demoJobsBeforeKill     = 500 // jobs that the first worker acks before it is killed
+	demoSurvivingConsumers = 2   // consumers that finish the queue
+	demoWorkersPerConsumer = 8   // concurrent jobs per surviving consumer
+	demoWorkerCommandName  = "demo-worker"
+	demoReadyForKillMarker = "busy" // printed by the first worker when it is ready to be killed
 )
 
-// queueResult is the result of the work queue demo. The field order defines the JSON output.
-type queueResult struct {
-	Jobs                int     `json:"jobs"`
-	AckedByKilled       int     `json:"finished_by_killed"`
-	AckedByOthers       int     `json:"finished_by_others"`
-	Redelivered         int     `json:"redelivered"` // jobs that the killed worker had in flight
-	Seconds             float64 `json:"seconds"`     // from the kill to the end of the last job
-	Lost                int     `json:"lost"`        // jobs that no worker finished
-	RedeliveredAfterAck int     `json:"redelivered_after_ack"`
+// queueDemoResult is the result of the work queue demo. The field order defines the JSON output.
+type queueDemoResult struct {
+	JobCount                int     `json:"jobs"`
+	AckedByKilledWorker     int     `json:"finished_by_killed"`
+	AckedByOtherWorkers     int     `json:"finished_by_others"`
+	RedeliveredJobs         int     `json:"redelivered"` // jobs that the killed worker had in flight
+	SecondsFromKillToFinish float64 `json:"seconds"`     // from the kill to the end of the last job
+	LostJobs                int     `json:"lost"`        // jobs that no worker finished
+	RedeliveredAfterAck     int     `json:"redelivered_after_ack"`
 }
 
 // demoWorkerCommand returns the hidden command for the worker that gets killed. The worker prints
 // each job that it has acknowledged.
 func (a *app) demoWorkerCommand() *cobra.Command {
 	return &cobra.Command{
-		Use:    demoWorkerName,
+		Use:    demoWorkerCommandName,
 		Hidden: true,
-		Args:   withArgs(0, 0, "no arguments"),
+		Args:   requireArgCount(0, 0, "no arguments"),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx := cmd.Context()
 			c, err := a.dial(ctx)
@@ -59,7 +59,7 @@ func (a *app) demoWorkerCommand() *cobra.Command {
 				return err
 			}
 			defer c.Close()
-			g, err := c.Group(demoQueue, demoQueue, client.Visibility(time.Second))
+			g, err := c.Group(demoQueueName, demoQueueName, client.Visibility(time.Second))
 			if err != nil {
 				return err
 			}
@@ -74,7 +74,7 @@ func (a *app) demoWorkerCommand() *cobra.Command {
 					if err := g.Extend(ctx, m, time.Second); err != nil {
 						return err
 					}
-					fmt.Fprintln(a.stdout, demoBusyMarker)
+					fmt.Fprintln(a.stdout, demoReadyForKillMarker)
 					<-ctx.Done()
 					return ctx.Err()
 				}
@@ -91,9 +91,9 @@ func (a *app) demoWorkerCommand() *cobra.Command {
 
 // runQueueDemo publishes jobs, kills a worker partway through them, and lets other workers finish
 // the rest.
-func (d *demoRun) runQueueDemo(ctx context.Context) (*queueResult, error) {
+func (d *demoRun) runQueueDemo(ctx context.Context) (*queueDemoResult, error) {
 	config := broker.StreamConfig{
-		Name: demoQueue, Shards: demoQueueShards, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true,
+		Name: demoQueueName, Shards: demoQueueShards, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true,
 	}
 	if err := d.broker.CreateStream(ctx, config); err != nil {
 		return nil, err
@@ -103,35 +103,35 @@ func (d *demoRun) runQueueDemo(ctx context.Context) (*queueResult, error) {
 		return nil, err
 	}
 	defer c.Close()
-	jobs := make([][]byte, demoJobs)
+	jobs := make([][]byte, demoJobCount)
 	for i := range jobs {
 		jobs[i] = strconv.AppendInt(nil, int64(i), 10)
 	}
 	for shard := range uint32(demoQueueShards) {
-		part := jobs[int(shard)*demoJobs/demoQueueShards : int(shard+1)*demoJobs/demoQueueShards]
-		if _, err := c.PublishBatch(ctx, demoQueue, part, client.ToShard(shard)); err != nil {
+		part := jobs[int(shard)*demoJobCount/demoQueueShards : int(shard+1)*demoJobCount/demoQueueShards]
+		if _, err := c.PublishBatch(ctx, demoQueueName, part, client.ToShard(shard)); err != nil {
 			return nil, err
 		}
 	}
-	r := &queueResult{Jobs: demoJobs}
-	finished := make([]int, demoJobs) // number of acks per job
-	if err := d.killWorker(ctx, finished); err != nil {
+	r := &queueDemoResult{JobCount: demoJobCount}
+	finished := make([]int, demoJobCount) // number of acks per job
+	if err := d.startAndKillWorker(ctx, finished); err != nil {
 		return nil, err
 	}
 	for _, n := range finished {
-		r.AckedByKilled += n
+		r.AckedByKilledWorker += n
 	}
 	killed := time.Now()
 	if err := finishRemainingJobs(ctx, c, finished, r); err != nil {
 		return nil, err
 	}
-	r.Seconds = time.Since(killed).Seconds()
+	r.SecondsFromKillToFinish = time.Since(killed).Seconds()
 	for _, n := range finished {
 		if n == 0 {
-			r.Lost++
+			r.LostJobs++
 		}
 	}
-	g, err := c.Group(demoQueue, demoQueue)
+	g, err := c.Group(demoQueueName, demoQueueName)
 	if err != nil {
 		return nil, err
 	}
@@ -143,14 +143,14 @@ func (d *demoRun) runQueueDemo(ctx context.Context) (*queueResult, error) {
 	return r, err
 }
 
-// killWorker starts a worker process and kills it while it holds a job, after it has acked
+// startAndKillWorker starts a worker process and kills it while it holds a job, after it has acked
 // demoJobsBeforeKill jobs. It counts the worker's acks in finished.
-func (d *demoRun) killWorker(ctx context.Context, finished []int) error {
+func (d *demoRun) startAndKillWorker(ctx context.Context, acksPerJob []int) error {
 	program, err := os.Executable()
 	if err != nil {
 		return err
 	}
-	worker := exec.CommandContext(ctx, program, demoWorkerName, "--server", d.broker.Addr().String(), "--ca", d.broker.CAFile())
+	worker := exec.CommandContext(ctx, program, demoWorkerCommandName, "--server", d.broker.Addr().String(), "--ca", d.broker.CAFile())
 	worker.Env = []string{"HOME=" + os.TempDir()} // ignore the user's settings
 	platform.SetParentDeathSignal(worker, syscall.SIGKILL)
 	var stderr strings.Builder
@@ -164,15 +164,15 @@ func (d *demoRun) killWorker(ctx context.Context, finished []int) error {
 	}
 	busy := false
 	for lines := bufio.NewScanner(out); !busy && lines.Scan(); {
-		busy = lines.Text() == demoBusyMarker
+		busy = lines.Text() == demoReadyForKillMarker
 		if busy {
 			break
 		}
 		job, err := strconv.Atoi(lines.Text())
-		if err != nil || job < 0 || job >= len(finished) {
+		if err != nil || job < 0 || job >= len(acksPerJob) {
 			return fmt.Errorf("demo worker printed unexpected line %q", lines.Text())
 		}
-		finished[job]++
+		acksPerJob[job]++
 	}
 	_ = worker.Process.Kill()
 	if err := worker.Wait(); !busy {
@@ -183,18 +183,18 @@ func (d *demoRun) killWorker(ctx context.Context, finished []int) error {
 
 // finishRemainingJobs runs the surviving workers until every job is acknowledged or demoIdleTimeout
 // has passed.
-func finishRemainingJobs(ctx context.Context, c *client.Client, finished []int, r *queueResult) error {
+func finishRemainingJobs(ctx context.Context, c *client.Client, acksPerJob []int, r *queueDemoResult) error {
 	ctx, stop := context.WithTimeout(ctx, demoIdleTimeout)
 	defer stop()
 	var mu sync.Mutex // guards finished and r
-	left := demoJobs - r.AckedByKilled
+	left := demoJobCount - r.AckedByKilledWorker
 	work := func(g *client.Group) error {
 		for m, err := range g.Messages(ctx) {
 			if err != nil {
 				return err
 			}
 			job, err := strconv.Atoi(string(m.Data))
-			if err != nil || job < 0 || job >= len(finished) {
+			if err != nil || job < 0 || job >= len(acksPerJob) {
 				return fmt.Errorf("invalid demo job %q", m.Data)
 			}
 			if err := g.Ack(ctx, m); errors.Is(err, client.ErrStaleClaim) {
@@ -204,14 +204,14 @@ func finishRemainingJobs(ctx context.Context, c *client.Client, finished []int, 
 			}
 			mu.Lock()
 			if m.Attempts > 1 {
-				r.Redelivered++
+				r.RedeliveredJobs++
 			}
-			finished[job]++
-			if finished[job] > 1 {
+			acksPerJob[job]++
+			if acksPerJob[job] > 1 {
 				r.RedeliveredAfterAck++
 			} else {
-				r.AckedByOthers++
-				if r.AckedByOthers == left {
+				r.AckedByOtherWorkers++
+				if r.AckedByOtherWorkers == left {
 					stop()
 				}
 			}
@@ -220,15 +220,15 @@ func finishRemainingJobs(ctx context.Context, c *client.Client, finished []int, 
 		return nil
 	}
 	var working sync.WaitGroup
-	errs := make(chan error, demoSurvivors*demoJobsPerSurvivor)
+	errs := make(chan error, demoSurvivingConsumers*demoWorkersPerConsumer)
 	var groups []*client.Group
-	for range demoSurvivors {
-		g, err := c.Group(demoQueue, demoQueue)
+	for range demoSurvivingConsumers {
+		g, err := c.Group(demoQueueName, demoQueueName)
 		if err != nil {
 			return err
 		}
 		groups = append(groups, g)
-		for range demoJobsPerSurvivor {
+		for range demoWorkersPerConsumer {
 			working.Go(func() { errs <- work(g) })
 		}
 	}
@@ -245,14 +245,14 @@ func finishRemainingJobs(ctx context.Context, c *client.Client, finished []int, 
 	return nil
 }
 
-func (r *queueResult) rows() [][]string {
+func (r *queueDemoResult) tableRows() [][]string {
 	number := func(n int) string { return humanize.Comma(int64(n)) }
 	return [][]string{
-		{"  acked by the killed worker", number(r.AckedByKilled)},
+		{"  acked by the killed worker", number(r.AckedByKilledWorker)},
 		{"  acked by other workers", fmt.Sprintf("%s, in %s",
-			number(r.AckedByOthers), durationText(time.Duration(r.Seconds*float64(time.Second))))},
-		{"  redelivered after the kill", number(r.Redelivered)},
-		{"  lost", number(r.Lost)},
+			number(r.AckedByOtherWorkers), formatDuration(time.Duration(r.SecondsFromKillToFinish*float64(time.Second))))},
+		{"  redelivered after the kill", number(r.RedeliveredJobs)},
+		{"  lost", number(r.LostJobs)},
 		{"  redelivered after an ack", number(r.RedeliveredAfterAck)},
 	}
 }

@@ -27,14 +27,14 @@ func TestDemo(t *testing.T) {
 	if err := json.Unmarshal([]byte(f.mustRun("", "demo", "--records", "4032", "--memory", "-o", "json")), &r); err != nil {
 		t.Fatal(err)
 	}
-	if r.Storage != "memory" || r.Fsync != "" || r.Records != 4032 || r.Acknowledged != 5032 || r.Delivered != 5032 || r.failureCount() != 0 || r.PerSecond <= 0 || r.Ack.P50 <= 0 || r.EndToEnd.Max < r.EndToEnd.P50 || r.Queue == nil || r.Queue.AckedByKilled != demoJobsBeforeKill || r.Queue.Redelivered == 0 {
+	if r.StorageKind != "memory" || r.FsyncMode != "" || r.LoadPhaseRecords != 4032 || r.AckedRecords != 5032 || r.DeliveredRecords != 5032 || r.failureCount() != 0 || r.RecordsPerSecond <= 0 || r.SerialAckLatency.P50Micros <= 0 || r.SerialEndToEndLatency.MaxMicros < r.SerialEndToEndLatency.P50Micros || r.QueueDemo == nil || r.QueueDemo.AckedByKilledWorker != demoJobsBeforeKill || r.QueueDemo.RedeliveredJobs == 0 {
 		t.Errorf("%+v", r)
 	}
 }
 
 // TestDemoDetectsFaults feeds each kind of faulty record to the demo's checks.
 func TestDemoDetectsFaults(t *testing.T) {
-	const perPublisher = 4 * demoKeys
+	const perPublisher = 4 * demoKeysPerPublisher
 	type got struct {
 		number int
 		shard  uint32
@@ -43,9 +43,9 @@ func TestDemoDetectsFaults(t *testing.T) {
 	// correctRun returns a run without faults, with all records on shard 0.
 	correctRun := func() (d *demoRun, records []got) {
 		d = newDemoRun(nil, perPublisher)
-		d.started = time.Now()
-		for n := range d.acked {
-			d.acked[n] = demoPosition{true, 0, uint64(n)}
+		d.startTime = time.Now()
+		for n := range d.ackedPositions {
+			d.ackedPositions[n] = recordPosition{true, 0, uint64(n)}
 			records = append(records, got{n, 0, uint64(n)})
 		}
 		return d, records
@@ -53,39 +53,39 @@ func TestDemoDetectsFaults(t *testing.T) {
 	feed := func(d *demoRun, records []got) *demoResult {
 		payload := make([]byte, demoPayloadBytes)
 		for _, r := range records {
-			d.fillPayload(payload, r.number, d.started)
+			d.fillPayload(payload, r.number, d.startTime)
 			d.checkRecord(r.shard, r.offset, payload)
 		}
-		d.compare()
+		d.compareAckedWithReceived()
 		return &d.result
 	}
 	check := func(name string, r *demoResult, want demoResult) {
 		t.Helper()
-		if r.Lost != want.Lost || r.Duplicated != want.Duplicated || r.OutOfOrder != want.OutOfOrder || r.Rejected != want.Rejected || r.Corrupt != want.Corrupt {
-			t.Errorf("%s: lost %d, duplicated %d, out of order %d, rejected %d, corrupt %d", name, r.Lost, r.Duplicated, r.OutOfOrder, r.Rejected, r.Corrupt)
+		if r.LostRecords != want.LostRecords || r.DuplicatedRecords != want.DuplicatedRecords || r.OutOfOrderRecords != want.OutOfOrderRecords || r.RejectedRecords != want.RejectedRecords || r.CorruptRecords != want.CorruptRecords {
+			t.Errorf("%s: lost %d, duplicated %d, out of order %d, rejected %d, corrupt %d", name, r.LostRecords, r.DuplicatedRecords, r.OutOfOrderRecords, r.RejectedRecords, r.CorruptRecords)
 		}
 	}
 	d, records := correctRun()
 	check("all right", feed(d, records), demoResult{})
 	d, records = correctRun()
-	check("one lost", feed(d, records[1:]), demoResult{Lost: 1})
+	check("one lost", feed(d, records[1:]), demoResult{LostRecords: 1})
 	d, records = correctRun()
-	check("one twice", feed(d, append(records, records[7])), demoResult{Duplicated: 1})
+	check("one twice", feed(d, append(records, records[7])), demoResult{DuplicatedRecords: 1})
 	d, records = correctRun()
-	records[3], records[3+demoKeys] = records[3+demoKeys], records[3]
-	check("two of a key swapped", feed(d, records), demoResult{OutOfOrder: 1})
+	records[3], records[3+demoKeysPerPublisher] = records[3+demoKeysPerPublisher], records[3]
+	check("two of a key swapped", feed(d, records), demoResult{OutOfOrderRecords: 1})
 	d, records = correctRun()
 	records[3], records[4] = records[4], records[3]
 	check("two of different keys swapped", feed(d, records), demoResult{})
 	d, records = correctRun()
-	d.acked[5] = demoPosition{}
-	check("one rejected", feed(d, append(records[:5:5], records[6:]...)), demoResult{Rejected: 1})
+	d.ackedPositions[5] = recordPosition{}
+	check("one rejected", feed(d, append(records[:5:5], records[6:]...)), demoResult{RejectedRecords: 1})
 	d, records = correctRun()
 	records[9].offset++
-	check("one elsewhere", feed(d, records), demoResult{Corrupt: 1})
+	check("one elsewhere", feed(d, records), demoResult{CorruptRecords: 1})
 	d, records = correctRun()
 	d.checkRecord(0, 0, []byte("nonsense"))
-	check("one unreadable", feed(d, records), demoResult{Corrupt: 1})
+	check("one unreadable", feed(d, records), demoResult{CorruptRecords: 1})
 
 	payload := make([]byte, demoPayloadBytes)
 	fillDemoPayload(payload, 12, 3, 45)

@@ -20,41 +20,41 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// maxDescribedPerCode limits how many problems with the same code are described on a terminal.
+// maxProblemsShownPerCode limits how many problems with the same code are described on a terminal.
 // Redirected output includes all problems.
-const maxDescribedPerCode = 3
+const maxProblemsShownPerCode = 3
 
-// maxEarlierProblems limits how many past problems are listed for a broker that does not respond. A
+// maxPastProblemsShown limits how many past problems are listed for a broker that does not respond. A
 // support bundle includes all of them.
-const maxEarlierProblems = 5
+const maxPastProblemsShown = 5
 
 // A doctor holds the state of `felix doctor`.
 type doctor struct {
 	*app
-	onlyCodes           []string
+	problemCodeFilter   []string
 	dataDir, bundlePath string
-	fix                 bool
+	shouldFixSysctls    bool
 
-	cmd       *cobra.Command
-	broker    *adminClient
-	status    *health.Status // empty if statusErr is set
-	statusErr error          // error from the status request
+	cmd         *cobra.Command
+	brokerAdmin *adminClient
+	status      *health.Status // empty if statusErr is set
+	statusErr   error          // error from the status request
 	diagnosis
 }
 
 // A diagnosis holds the findings of `felix doctor`. The field order defines the JSON output.
 type diagnosis struct {
-	Broker   string           `json:"broker,omitempty"`
-	Time     time.Time        `json:"time"`
-	Problems []health.Problem `json:"problems"` // null if unknown
-	Network  []machine.Check  `json:"network,omitempty"`
-	Machine  *machine.Report  `json:"machine,omitempty"` // host checks run by the broker
-	// Local holds the checks of this machine, which are run if the broker does not respond.
-	Local *machine.Report `json:"local_machine,omitempty"`
-	// Earlier holds past problems from the data directory of a broker that does not respond.
-	Earlier []health.Problem `json:"earlier_problems,omitempty"`
-	// Skipped lists the checks that could not be run, with the reasons.
-	Skipped []string `json:"unknown,omitempty"`
+	BrokerName    string           `json:"broker,omitempty"`
+	Time          time.Time        `json:"time"`
+	Problems      []health.Problem `json:"problems"` // null if unknown
+	NetworkChecks []machine.Check  `json:"network,omitempty"`
+	BrokerMachine *machine.Report  `json:"machine,omitempty"` // host checks run by the broker
+	// LocalMachine holds the checks of this machine, which are run if the broker does not respond.
+	LocalMachine *machine.Report `json:"local_machine,omitempty"`
+	// PastProblems holds past problems from the data directory of a broker that does not respond.
+	PastProblems []health.Problem `json:"earlier_problems,omitempty"`
+	// SkippedChecks lists the checks that could not be run, with the reasons.
+	SkippedChecks []string `json:"unknown,omitempty"`
 }
 
 func (a *app) doctorCommand() *cobra.Command {
@@ -65,10 +65,10 @@ func (a *app) doctorCommand() *cobra.Command {
 		"broker's host. Exits with 1 if a problem has severity \"act now\", and with 5 if the broker does\n" +
 		"not respond."
 	cmd.Example = "  felix doctor\n  felix doctor --only subscriber-lag -o json\n  felix doctor --bundle felix-bundle.tar.gz"
-	cmd.Annotations[outputsAnnotation] = "table wide json yaml"
+	cmd.Annotations[outputFormatsAnnotation] = "table wide json yaml"
 	flags := cmd.Flags()
-	flags.StringSliceVar(&d.onlyCodes, "only", nil, "show only problems with these `codes`; prints nothing if there are none")
-	flags.BoolVar(&d.fix, "fix", false, "show the recommended sysctls and apply them on this machine")
+	flags.StringSliceVar(&d.problemCodeFilter, "only", nil, "show only problems with these `codes`; prints nothing if there are none")
+	flags.BoolVar(&d.shouldFixSysctls, "fix", false, "show the recommended sysctls and apply them on this machine")
 	flags.StringVar(&d.bundlePath, "bundle", "", "write a support bundle to this new tar.gz `file`, or to standard output for -")
 	flags.StringVar(&d.dataDir, "data", "", "data `directory` to inspect if the broker does not respond")
 	cmd.RegisterFlagCompletionFunc("only", cobra.FixedCompletions(problemCodes(), cobra.ShellCompDirectiveNoFileComp))
@@ -76,24 +76,24 @@ func (a *app) doctorCommand() *cobra.Command {
 }
 
 func (d *doctor) run(cmd *cobra.Command, _ []string) error {
-	for _, code := range d.onlyCodes {
+	for _, code := range d.problemCodeFilter {
 		if health.KindOf(health.Code(code)) == nil {
-			return unknownCodeError(code)
+			return unknownProblemCodeError(code)
 		}
 	}
-	if d.fix && d.bundlePath != "" || len(d.onlyCodes) > 0 && (d.fix || d.bundlePath != "") {
+	if d.shouldFixSysctls && d.bundlePath != "" || len(d.problemCodeFilter) > 0 && (d.shouldFixSysctls || d.bundlePath != "") {
 		return usageError(cmd, "--only, --fix and --bundle cannot be combined")
 	}
 	ctx := cmd.Context()
 	d.cmd = cmd
-	d.broker = d.adminClient(cmd, readAccess)
-	if d.dataDir == "" && filepath.Base(d.broker.endpoint) == "admin.sock" {
-		d.dataDir = filepath.Dir(d.broker.endpoint)
+	d.brokerAdmin = d.newAdminClient(cmd, readAccess)
+	if d.dataDir == "" && filepath.Base(d.brokerAdmin.endpoint) == "admin.sock" {
+		d.dataDir = filepath.Dir(d.brokerAdmin.endpoint)
 	}
-	if d.fix {
+	if d.shouldFixSysctls {
 		return d.fixSysctls(ctx)
 	}
-	d.examine(ctx)
+	d.runChecks(ctx)
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -101,68 +101,68 @@ func (d *doctor) run(cmd *cobra.Command, _ []string) error {
 	case d.bundlePath != "":
 		return d.writeBundle(ctx)
 	case d.isStructuredOutput():
-		return cmp.Or(d.printData(d.diagnosis), d.exitError())
+		return cmp.Or(d.printStructured(d.diagnosis), d.exitError())
 	}
-	err := d.outputTerminal().Print(d.stdout, d.lines(d.outputTerminal())...)
+	err := d.outputTerminal().Print(d.stdout, d.formatDiagnosis(d.outputTerminal())...)
 	return cmp.Or(d.exitError(), err) // the diagnosis takes precedence over a closed pipe
 }
 
-// includesCode reports whether problems with code pass the --only filter.
-func (d *doctor) includesCode(code health.Code) bool {
-	return len(d.onlyCodes) == 0 || slices.Contains(d.onlyCodes, string(code))
+// includesProblemCode reports whether problems with code pass the --only filter.
+func (d *doctor) includesProblemCode(code health.Code) bool {
+	return len(d.problemCodeFilter) == 0 || slices.Contains(d.problemCodeFilter, string(code))
 }
 
-// examine fills in the diagnosis. A failed step does not prevent the other steps.
-func (d *doctor) examine(ctx context.Context) {
-	slow := time.AfterFunc(probeTimeout, func() {
+// runChecks fills in the diagnosis. A failed step does not prevent the other steps.
+func (d *doctor) runChecks(ctx context.Context) {
+	slow := time.AfterFunc(portProbeTimeout, func() {
 		if d.interactive {
-			fmt.Fprintf(d.stderr, "felix: %s has not responded yet; waiting up to %v\n", d.broker.endpoint, adminTimeout)
+			fmt.Fprintf(d.stderr, "felix: %s has not responded yet; waiting up to %v\n", d.brokerAdmin.endpoint, adminRequestTimeout)
 		}
 	})
-	d.status, d.statusErr = d.broker.status(ctx, top.Request{})
+	d.status, d.statusErr = d.brokerAdmin.fetchStatus(ctx, top.StatusRequest{})
 	slow.Stop()
-	if d.includesCode(health.UDPBlocked) {
+	if d.includesProblemCode(health.UDPBlocked) {
 		d.probeNetwork(ctx)
 	}
-	d.Broker = d.status.ReportingBroker
+	d.BrokerName = d.status.ReportingBroker
 	d.Time = cmp.Or(d.status.Time, time.Now()).UTC()
 	d.Problems = d.status.Problems
 	if d.statusErr != nil {
-		d.Problems = d.publicProblems(ctx)
+		d.Problems = d.fetchProblemsAnonymously(ctx)
 		if d.Problems == nil {
-			d.recordSkipped("problems", d.statusErr)
+			d.recordSkippedCheck("problems", d.statusErr)
 		} else {
-			d.recordSkipped("problem details", d.statusErr)
+			d.recordSkippedCheck("problem details", d.statusErr)
 		}
 	}
-	d.Problems = slices.DeleteFunc(d.Problems, func(p health.Problem) bool { return !d.includesCode(p.Code) })
+	d.Problems = slices.DeleteFunc(d.Problems, func(p health.Problem) bool { return !d.includesProblemCode(p.Code) })
 	switch {
-	case len(d.onlyCodes) > 0:
+	case len(d.problemCodeFilter) > 0:
 	case d.statusErr == nil:
-		_, err := d.broker.do(ctx, http.MethodGet, "/v1/machine", nil, &d.Machine)
-		d.recordSkipped("the broker's machine", err)
+		_, err := d.brokerAdmin.do(ctx, http.MethodGet, "/v1/machine", nil, &d.BrokerMachine)
+		d.recordSkippedCheck("the broker's machine", err)
 	case d.Problems == nil:
-		d.Local = d.inspectLocalMachine(d.dataDir)
-		if history, err := readHistory(d.dataDir); err == nil {
+		d.LocalMachine = d.inspectLocalMachine(d.dataDir)
+		if history, err := readHealthHistory(d.dataDir); err == nil {
 			problems := history.QueryRange(d.Time.AddDate(0, 0, -1), d.Time, 1).Problems
-			d.Earlier = problems[:min(len(problems), maxEarlierProblems)]
+			d.PastProblems = problems[:min(len(problems), maxPastProblemsShown)]
 		} else {
-			d.recordSkipped("earlier problems", err)
+			d.recordSkippedCheck("earlier problems", err)
 		}
 	}
 }
 
-// recordSkipped records that the named check could not be run. It does nothing if err is nil.
-func (d *doctor) recordSkipped(check string, err error) {
+// recordSkippedCheck records that the named check could not be run. It does nothing if err is nil.
+func (d *doctor) recordSkippedCheck(check string, err error) {
 	if err != nil {
-		d.Skipped = append(d.Skipped, check+": "+explain(d.cmd.Context(), err, d.cmd).cause)
+		d.SkippedChecks = append(d.SkippedChecks, check+": "+explainError(d.cmd.Context(), err, d.cmd).cause)
 	}
 }
 
 // inspectLocalMachine runs the host checks on this machine. data is the data directory, or "" if
 // unknown.
-func (d *doctor) inspectLocalMachine(data string) *machine.Report {
-	return machine.NewInspector(d.systemRoot, data, time.Now).Inspect("")
+func (d *doctor) inspectLocalMachine(dataDir string) *machine.Report {
+	return machine.NewInspector(d.systemPathPrefix, dataDir, time.Now).Inspect("")
 }
 
 // exitError returns the error that determines the exit code, or nil. It repeats the most urgent
@@ -179,7 +179,7 @@ func (d *doctor) exitError() error {
 			"follow the advice for the first problem above; for details, run `felix explain " +
 				string(d.Problems[0].Code) + "`",
 		}
-	case d.broker.err != nil && d.admin == "" && d.server == "":
+	case d.brokerAdmin.resolveErr != nil && d.adminAddr == "" && d.serverAddrList == "":
 		return &userError{
 			exitUnavailable, "no broker was found", "no broker address is set, and no local broker is running",
 			"start a broker with `felixd`, check `journalctl -u felixd` for why it stopped, or add " +
@@ -189,10 +189,10 @@ func (d *doctor) exitError() error {
 	return d.statusErr
 }
 
-// lines formats the diagnosis as text.
-func (d *doctor) lines(t top.Terminal) []string {
-	lines := d.problemLines(t)
-	if len(d.onlyCodes) > 0 {
+// formatDiagnosis formats the diagnosis as text.
+func (d *doctor) formatDiagnosis(t top.Terminal) []string {
+	lines := d.formatProblems(t)
+	if len(d.problemCodeFilter) > 0 {
 		return lines
 	}
 	summary := pluralize(len(d.Problems), "problem")
@@ -201,54 +201,54 @@ func (d *doctor) lines(t top.Terminal) []string {
 	} else if len(d.Problems) == 0 {
 		summary = "no problems"
 	}
-	name := health.Sanitize(cmp.Or(d.context, d.Broker, d.broker.brokerAddr, "broker"))
+	name := health.Sanitize(cmp.Or(d.contextName, d.BrokerName, d.brokerAdmin.brokerAddr, "broker"))
 	lines = append([]string{name + ": " + summary + " at " + d.Time.Format("15:04:05 UTC"), ""}, lines...)
-	if len(d.Earlier) > 0 {
+	if len(d.PastProblems) > 0 {
 		lines = append(lines, "Most recent problems recorded in "+d.dataDir)
-		for _, p := range d.Earlier {
+		for _, p := range d.PastProblems {
 			lines = append(lines, t.Wrap(2, p.Since.UTC().Format("15:04 UTC  ")+health.Sanitize(p.Description))...)
 		}
 		lines = append(lines, "")
 	}
-	lines = append(lines, d.checkLines(t, "Connectivity to the broker", d.Network)...)
-	if m := d.Machine; m != nil {
-		lines = append(lines, d.checkLines(t, "Machine of broker "+d.Broker+", host "+m.Host, m.Checks)...)
+	lines = append(lines, d.formatChecks(t, "Connectivity to the broker", d.NetworkChecks)...)
+	if m := d.BrokerMachine; m != nil {
+		lines = append(lines, d.formatChecks(t, "Machine of broker "+d.BrokerName+", host "+m.Host, m.Checks)...)
 	}
-	if m := d.Local; m != nil {
+	if m := d.LocalMachine; m != nil {
 		title := "This machine and shell, host " + m.Host + ", which may NOT be the broker's"
-		lines = append(lines, d.checkLines(t, title, m.Checks)...)
+		lines = append(lines, d.formatChecks(t, title, m.Checks)...)
 	}
-	for _, text := range d.Skipped {
+	for _, text := range d.SkippedChecks {
 		lines = append(append(lines, t.Wrap(0, "Not checked: "+health.Sanitize(text))...), "")
 	}
 	return lines[:len(lines)-1]
 }
 
-func (d *doctor) problemLines(t top.Terminal) (lines []string) {
-	for _, problems := range top.ByCode(d.Problems) {
+func (d *doctor) formatProblems(t top.Terminal) (lines []string) {
+	for _, problems := range top.GroupProblemsByCode(d.Problems) {
 		for i, p := range problems {
-			if i == maxDescribedPerCode && t.Width > 0 && len(d.onlyCodes) == 0 {
+			if i == maxProblemsShownPerCode && t.Width > 0 && len(d.problemCodeFilter) == 0 {
 				rest := pluralize(len(problems)-i, "more problem")
 				lines = append(lines, health.Sanitize("  "+rest+" like these: felix doctor --only "+string(p.Code)), "")
 				break
 			}
-			lines = append(append(lines, t.Describe(&p, d.Time)...), "")
+			lines = append(append(lines, t.DescribeProblem(&p, d.Time)...), "")
 		}
 	}
 	// The broker generates the suggested commands, but does not know which flags select it.
-	if flags := strings.TrimSpace(strings.TrimPrefix(d.addGlobalFlags(d.cmd, "`felix "), "`felix")); flags != "" && lines != nil {
+	if flags := strings.TrimSpace(strings.TrimPrefix(d.addGlobalFlagsToHint(d.cmd, "`felix "), "`felix")); flags != "" && lines != nil {
 		lines = append(lines, "Add these flags to each felix command above: "+flags, "")
 	}
 	return lines
 }
 
-// checkLines returns a row for each check, with the remedy below each failed check. On a terminal
+// formatChecks returns a row for each check, with the remedy below each failed check. On a terminal
 // that also shows problems, it returns only a summary, so that the problems stay visible.
-func (d *doctor) checkLines(t top.Terminal, title string, checks []machine.Check) []string {
+func (d *doctor) formatChecks(t top.Terminal, title string, checks []machine.Check) []string {
 	if len(checks) == 0 {
 		return nil
 	}
-	if t.Width > 0 && len(d.Problems) > 0 && d.statusErr == nil && d.output != "wide" {
+	if t.Width > 0 && len(d.Problems) > 0 && d.statusErr == nil && d.outputFormat != "wide" {
 		var unmet []string
 		for _, c := range checks {
 			if c.Status == machine.Warn {
@@ -263,7 +263,7 @@ func (d *doctor) checkLines(t top.Terminal, title string, checks []machine.Check
 	}
 	lines := t.Wrap(0, health.Sanitize(title))
 	for _, c := range checks {
-		lines = append(lines, health.Sanitize(fmt.Sprintf("  %-4s  %-14s %-32s  %s", c.Status, c.Name, c.Value, c.Limit)))
+		lines = append(lines, health.Sanitize(fmt.Sprintf("  %-4s  %-14s %-32s  %s", c.Status, c.Name, c.Observed, c.Recommended)))
 		lines = append(lines, t.Wrap(8, health.Sanitize(c.Remedy))...)
 	}
 	return append(lines, "")
@@ -278,7 +278,7 @@ const sysctlFile = "/etc/sysctl.d/99-felix-doctor.conf"
 func (d *doctor) fixSysctls(ctx context.Context) error {
 	local := d.inspectLocalMachine("")
 	var remote machine.Report
-	if _, err := d.broker.do(ctx, http.MethodGet, "/v1/machine", nil, &remote); err == nil && remote.BootID != local.BootID {
+	if _, err := d.brokerAdmin.do(ctx, http.MethodGet, "/v1/machine", nil, &remote); err == nil && remote.BootID != local.BootID {
 		return &userError{
 			exitFailure, "nothing was changed", "the broker runs on another machine, " + remote.Host,
 			"run the command as root on that machine, or add `--context local` to change this machine",
@@ -286,9 +286,9 @@ func (d *doctor) fixSysctls(ctx context.Context) error {
 	}
 	var fixes []string
 	for _, c := range local.Checks {
-		if c.Sysctl != "" {
-			fixes = append(fixes, c.Sysctl)
-			fmt.Fprintf(d.stdout, "%s   # currently %s\n", c.Sysctl, c.Value)
+		if c.SysctlFix != "" {
+			fixes = append(fixes, c.SysctlFix)
+			fmt.Fprintf(d.stdout, "%s   # currently %s\n", c.SysctlFix, c.Observed)
 		}
 	}
 	if fixes == nil {
@@ -299,7 +299,7 @@ func (d *doctor) fixSysctls(ctx context.Context) error {
 		return &userError{exitFailure, "nothing was changed", "the change was not confirmed", "run the command again and enter y"}
 	}
 	for _, fix := range fixes {
-		if err := cmp.Or(ctx.Err(), writeSysctl(d.systemRoot, fix)); err != nil {
+		if err := cmp.Or(ctx.Err(), writeSysctl(d.systemPathPrefix, fix)); err != nil {
 			return &userError{exitFailure, fix + " was not written", err.Error(), "run the command as root on the host"}
 		}
 	}
@@ -328,13 +328,13 @@ func writeSysctl(root, setting string) error {
 }
 
 func (a *app) explainCommand() *cobra.Command {
-	cmd := simpleCommand("explain [CODE]", "Explain a problem code, or list all codes; needs no broker", 0, a.explainCode)
-	cmd.Annotations[outputsAnnotation] = "table"
+	cmd := simpleCommand("explain [CODE]", "Explain a problem code, or list all codes; needs no broker", 0, a.explainProblemCode)
+	cmd.Annotations[outputFormatsAnnotation] = "table"
 	cmd.ValidArgs = problemCodes()
 	return cmd
 }
 
-func (a *app) explainCode(_ *cobra.Command, args []string) error {
+func (a *app) explainProblemCode(_ *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		var rows [][]string
 		for _, k := range health.ProblemKinds {
@@ -344,7 +344,7 @@ func (a *app) explainCode(_ *cobra.Command, args []string) error {
 	}
 	kind := health.KindOf(health.Code(args[0]))
 	if kind == nil {
-		return unknownCodeError(args[0])
+		return unknownProblemCodeError(args[0])
 	}
 	_, err := fmt.Fprintf(a.stdout, "%s: %s", kind.Code, kind.HelpPage())
 	return err
@@ -357,9 +357,9 @@ func problemCodes() (codes []string) {
 	return codes
 }
 
-func unknownCodeError(code string) error {
+func unknownProblemCodeError(code string) error {
 	why := fmt.Sprintf("%q is not among the %d problem codes", code, len(health.ProblemKinds))
-	if near := settings.Nearest(code, problemCodes()); near != "" {
+	if near := settings.MostSimilar(code, problemCodes()); near != "" {
 		why += "; did you mean " + near + "?"
 	}
 	return &userError{exitUsage, "unknown problem code", why, "list the codes with `felix explain`"}

@@ -21,16 +21,16 @@ import (
 	"felix/cmd/felix/top"
 )
 
-// A bundle is a support bundle that is being written as a tar archive. Parts that cannot be
+// A supportBundle is a support bundle that is being written as a tar archive. Parts that cannot be
 // collected are skipped, because bundles are mostly taken from unhealthy brokers.
-type bundle struct {
-	archive *tar.Writer
-	time    time.Time
-	err     error // first error from writing the archive
+type supportBundle struct {
+	archive   *tar.Writer
+	createdAt time.Time
+	writeErr  error // first error from writing the archive
 
-	File    string   `json:"file"`
-	Parts   []string `json:"parts"`
-	Missing []string `json:"missing"` // skipped parts, each with the reason
+	Path          string   `json:"file"`
+	IncludedFiles []string `json:"parts"`
+	MissingFiles  []string `json:"missing"` // skipped parts, each with the reason
 }
 
 const bundleReadme = `Created by felix doctor --bundle, version %s. Start with doctor.txt.
@@ -63,31 +63,31 @@ func (d *doctor) writeBundle(ctx context.Context) error {
 		os.Remove(d.bundlePath)
 		return err
 	}
-	return d.print(b, "wrote %s: %s with names and addresses, and no credentials, payloads or record keys\n%s",
-		d.bundlePath, pluralize(len(b.Parts), "file"), b.missingText())
+	return d.printDataOrText(b, "wrote %s: %s with names and addresses, and no credentials, payloads or record keys\n%s",
+		d.bundlePath, pluralize(len(b.IncludedFiles), "file"), b.formatMissingFiles())
 }
 
 // writeArchive collects the parts of the bundle and writes them as a gzipped tar archive.
-func (d *doctor) writeArchive(ctx context.Context, to io.Writer) (*bundle, error) {
+func (d *doctor) writeArchive(ctx context.Context, to io.Writer) (*supportBundle, error) {
 	packed := gzip.NewWriter(to)
-	b := &bundle{archive: tar.NewWriter(packed), time: d.Time, File: d.bundlePath, Missing: []string{}}
+	b := &supportBundle{archive: tar.NewWriter(packed), createdAt: d.Time, Path: d.bundlePath, MissingFiles: []string{}}
 	var text strings.Builder
 	redactRecordKeys(&health.Status{Problems: d.Problems})
-	err := top.Terminal{}.Print(&text, d.lines(top.Terminal{})...)
-	b.add("doctor.txt", []byte(text.String()), err)
+	err := top.Terminal{}.Print(&text, d.formatDiagnosis(top.Terminal{})...)
+	b.addFile("doctor.txt", []byte(text.String()), err)
 	if d.statusErr == nil {
-		b.collectFromBroker(ctx, d.broker)
+		b.collectFromBroker(ctx, d.brokerAdmin)
 	} else {
-		b.add("data from the running broker", nil, d.statusErr)
+		b.addFile("data from the running broker", nil, d.statusErr)
 		b.collectFromDataDir(d.dataDir)
 	}
-	b.add("README.txt", fmt.Appendf(nil, bundleReadme, broker.Version(), "\n"+b.missingText()), nil)
-	return b, cmp.Or(ctx.Err(), b.err, b.archive.Close(), packed.Close())
+	b.addFile("README.txt", fmt.Appendf(nil, bundleReadme, broker.Version(), "\n"+b.formatMissingFiles()), nil)
+	return b, cmp.Or(ctx.Err(), b.writeErr, b.archive.Close(), packed.Close())
 }
 
-// missingText returns a line for each part that could not be collected.
-func (b *bundle) missingText() (lines string) {
-	for _, why := range b.Missing {
+// formatMissingFiles returns a line for each part that could not be collected.
+func (b *supportBundle) formatMissingFiles() (lines string) {
+	for _, why := range b.MissingFiles {
 		lines += "  missing " + health.Sanitize(why) + "\n"
 	}
 	return lines
@@ -96,12 +96,14 @@ func (b *bundle) missingText() (lines string) {
 // collectFromBroker adds the parts that a running broker serves. It deliberately omits two pprof
 // endpoints that could expose secrets: the command line, and goroutine?debug=2, which prints
 // function arguments.
-func (b *bundle) collectFromBroker(ctx context.Context, c *adminClient) {
-	status, err := c.fullStatus(ctx, top.Request{})
+func (b *supportBundle) collectFromBroker(ctx context.Context, c *adminClient) {
+	status, err := c.fetchFullStatus(ctx, top.StatusRequest{})
 	redactRecordKeys(status)
-	b.addJSON("status.json", status, err)
+	b.addJSONFile("status.json", status, err)
 
-	history := func(days int) string { return "/v1/history?from=" + b.time.AddDate(0, 0, -days).Format(time.RFC3339) }
+	history := func(days int) string {
+		return "/v1/history?from=" + b.createdAt.AddDate(0, 0, -days).Format(time.RFC3339)
+	}
 	parts := [][2]string{
 		{"series.json", fmt.Sprint(history(1), "&points=", health.MaxPointsPerSeries)},
 		{"problems.json", history(30) + "&points=1&series=problems"},
@@ -122,30 +124,30 @@ func (b *bundle) collectFromBroker(ctx context.Context, c *adminClient) {
 		var content []byte
 		code, err := c.do(ctx, http.MethodGet, part[1], nil, &content)
 		if code != http.StatusNoContent {
-			b.add(part[0], content, err)
+			b.addFile(part[0], content, err)
 		}
 	}
 }
 
 // collectFromDataDir adds the history and stall diagnostics from the data directory of a broker
 // that does not respond.
-func (b *bundle) collectFromDataDir(dir string) {
-	history, err := readHistory(dir)
-	b.addJSON("series.json", history.QueryRange(b.time.AddDate(0, 0, -1), b.time, health.MaxPointsPerSeries), err)
-	b.addJSON("problems.json", history.QueryRange(b.time.AddDate(0, 0, -30), b.time, 1), err)
+func (b *supportBundle) collectFromDataDir(dir string) {
+	history, err := readHealthHistory(dir)
+	b.addJSONFile("series.json", history.QueryRange(b.createdAt.AddDate(0, 0, -1), b.createdAt, health.MaxPointsPerSeries), err)
+	b.addJSONFile("problems.json", history.QueryRange(b.createdAt.AddDate(0, 0, -30), b.createdAt, 1), err)
 	if dir == "" {
 		return
 	}
 	for _, name := range api.StallDumpFiles() {
 		if content, err := os.ReadFile(filepath.Join(dir, broker.StallDir, name)); !errors.Is(err, os.ErrNotExist) {
-			b.add("stall/"+name, content, err)
+			b.addFile("stall/"+name, content, err)
 		}
 	}
 }
 
-// readHistory reads the health history in a data directory without modifying it. On error it also
+// readHealthHistory reads the health history in a data directory without modifying it. On error it also
 // returns an empty history.
-func readHistory(dir string) (*health.History, error) {
+func readHealthHistory(dir string) (*health.History, error) {
 	if dir == "" {
 		return health.OpenHistory(nil, discardWriterAt{}), errors.New("run with --data DIRECTORY on the broker's machine")
 	}
@@ -158,23 +160,23 @@ type discardWriterAt struct{}
 
 func (discardWriterAt) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
 
-func (b *bundle) addJSON(name string, value any, missing error) {
+func (b *supportBundle) addJSONFile(name string, value any, collectErr error) {
 	content, err := json.Marshal(value)
-	b.add(name, content, cmp.Or(missing, err))
+	b.addFile(name, content, cmp.Or(collectErr, err))
 }
 
-// add writes a part to the archive or, if missing is not nil, records why the part was skipped.
-func (b *bundle) add(name string, content []byte, missing error) {
-	if missing != nil {
-		b.Missing = append(b.Missing, name+": "+missing.Error())
+// addFile writes a part to the archive or, if missing is not nil, records why the part was skipped.
+func (b *supportBundle) addFile(name string, content []byte, collectErr error) {
+	if collectErr != nil {
+		b.MissingFiles = append(b.MissingFiles, name+": "+collectErr.Error())
 		return
 	}
-	header := &tar.Header{Name: "felix-bundle/" + name, Size: int64(len(content)), Mode: 0o600, ModTime: b.time}
-	b.err = cmp.Or(b.err, b.archive.WriteHeader(header))
-	if b.err == nil {
-		_, b.err = b.archive.Write(content)
+	header := &tar.Header{Name: "felix-bundle/" + name, Size: int64(len(content)), Mode: 0o600, ModTime: b.createdAt}
+	b.writeErr = cmp.Or(b.writeErr, b.archive.WriteHeader(header))
+	if b.writeErr == nil {
+		_, b.writeErr = b.archive.Write(content)
 	}
-	b.Parts = append(b.Parts, name)
+	b.IncludedFiles = append(b.IncludedFiles, name)
 }
 
 // redactRecordKeys removes all record keys from s. Package health stores them only in these two

@@ -25,35 +25,35 @@ import (
 // This file contains the checks that only a client can run: whether the broker is reachable over
 // TCP and UDP, and whether its certificate is trusted.
 
-// probeTimeout limits each handshake. It is long enough for QUIC to send its first packet four
+// portProbeTimeout limits each handshake. It is long enough for QUIC to send its first packet four
 // times.
-const probeTimeout = 2 * time.Second
+const portProbeTimeout = 2 * time.Second
 
 // A portProbe performs a TCP and a QUIC handshake with one port. It sends no credential, so it
 // accepts any certificate.
 type portProbe struct {
-	address          string
-	tcpErr, udpErr   error
-	tcpTime, udpTime time.Duration
-	chain            []*x509.Certificate
+	address                            string
+	tcpErr, udpErr                     error
+	tcpHandshakeTime, udpHandshakeTime time.Duration
+	certChain                          []*x509.Certificate
 }
 
 func (t *portProbe) run(ctx context.Context) {
 	config := &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"felix/1"}}
-	dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: probeTimeout}, Config: config}
+	dialer := tls.Dialer{NetDialer: &net.Dialer{Timeout: portProbeTimeout}, Config: config}
 	start := time.Now()
-	address, timeout := t.address, probeTimeout
+	address, timeout := t.address, portProbeTimeout
 	conn, err := dialer.DialContext(ctx, "tcp", address)
-	t.tcpErr, t.tcpTime = err, time.Since(start)
+	t.tcpErr, t.tcpHandshakeTime = err, time.Since(start)
 	if err == nil {
-		t.chain = conn.(*tls.Conn).ConnectionState().PeerCertificates
+		t.certChain = conn.(*tls.Conn).ConnectionState().PeerCertificates
 		address = conn.RemoteAddr().String()
-		timeout += 4 * t.tcpTime // do not mistake a distant or busy broker for a firewall
+		timeout += 4 * t.tcpHandshakeTime // do not mistake a distant or busy broker for a firewall
 		conn.Close()
 	}
 	start = time.Now()
 	t.udpErr = t.probeUDP(ctx, address, config, timeout)
-	t.udpTime = time.Since(start)
+	t.udpHandshakeTime = time.Since(start)
 }
 
 func (t *portProbe) probeUDP(ctx context.Context, address string, config *tls.Config, timeout time.Duration) error {
@@ -72,7 +72,7 @@ func (t *portProbe) probeUDP(ctx context.Context, address string, config *tls.Co
 	} else if err != nil {
 		return err
 	}
-	t.chain = conn.ConnectionState().TLS.PeerCertificates
+	t.certChain = conn.ConnectionState().TLS.PeerCertificates
 	return conn.CloseWithError(0, "")
 }
 
@@ -90,13 +90,13 @@ func (t portProbe) udpBlocked() bool { return t.tcpErr == nil && t.udpErr != nil
 // TCP works.
 func (d *doctor) probeNetwork(ctx context.Context) {
 	ready, _, _ := d.findLocalBroker(readAccess)
-	address := cmp.Or(d.servers()[0], ready.Listen)
+	address := cmp.Or(d.serverAddrs()[0], ready.Listen)
 	if address == "" && d.statusErr == nil {
-		address = d.advertisedAddr(ctx)
+		address = d.fetchAdvertisedAddr(ctx)
 	}
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
-		d.recordSkipped("whether TCP and UDP reach the broker", errors.New("set --server HOST:PORT"))
+		d.recordSkippedCheck("whether TCP and UDP reach the broker", errors.New("set --server HOST:PORT"))
 		return
 	}
 	probes := []portProbe{{address: address}}
@@ -115,40 +115,40 @@ func (d *doctor) probeNetwork(ctx context.Context) {
 	}
 	running.Wait()
 	t := probes[max(slices.IndexFunc(probes, portProbe.udpBlocked), 0)]
-	d.Network = []machine.Check{
-		handshakeCheck("TCP", t.address, t.tcpTime, t.tcpErr), handshakeCheck("UDP", t.address, t.udpTime, t.udpErr),
+	d.NetworkChecks = []machine.Check{
+		handshakeCheck("TCP", t.address, t.tcpHandshakeTime, t.tcpErr), handshakeCheck("UDP", t.address, t.udpHandshakeTime, t.udpErr),
 	}
 	if t.tcpErr != nil && t.udpErr != nil {
-		d.Network[0].Remedy = ""
-		d.Network[1].Remedy = "The broker is stopped, hung or unreachable. On its machine, run: systemctl status felixd"
+		d.NetworkChecks[0].Remedy = ""
+		d.NetworkChecks[1].Remedy = "The broker is stopped, hung or unreachable. On its machine, run: systemctl status felixd"
 	}
-	if len(t.chain) > 0 {
-		d.Network = append(d.Network, certificateCheck(t.chain, host, cmp.Or(d.ca, ready.CAFile)))
+	if len(t.certChain) > 0 {
+		d.NetworkChecks = append(d.NetworkChecks, certificateCheck(t.certChain, host, cmp.Or(d.caFile, ready.CAFile)))
 	}
 	if d.statusErr == nil && t.tcpErr == nil {
-		d.recordSkipped("reporting the UDP result to the broker", d.reportUDP(ctx, t.udpBlocked()))
+		d.recordSkippedCheck("reporting the UDP result to the broker", d.reportUDPProbeResult(ctx, t.udpBlocked()))
 	}
 }
 
-// advertisedAddr returns the client address that the broker advertises, or "" if it is unavailable.
-func (d *doctor) advertisedAddr(ctx context.Context) string {
+// fetchAdvertisedAddr returns the client address that the broker advertises, or "" if it is unavailable.
+func (d *doctor) fetchAdvertisedAddr(ctx context.Context) string {
 	var view api.NodeView
-	if _, err := d.broker.do(ctx, http.MethodGet, "/v1/nodes/"+url.PathEscape(d.status.ReportingBroker), nil, &view); err != nil {
+	if _, err := d.brokerAdmin.do(ctx, http.MethodGet, "/v1/nodes/"+url.PathEscape(d.status.ReportingBroker), nil, &view); err != nil {
 		return ""
 	}
 	host, port, _ := net.SplitHostPort(view.Node.Spec.ClientAddr)
-	if base, err := url.Parse(d.broker.client.BaseURL); err == nil && net.ParseIP(host).IsUnspecified() {
+	if base, err := url.Parse(d.brokerAdmin.client.BaseURL); err == nil && net.ParseIP(host).IsUnspecified() {
 		return net.JoinHostPort(base.Hostname(), port)
 	}
 	return view.Node.Spec.ClientAddr
 }
 
 func handshakeCheck(transport, address string, took time.Duration, err error) machine.Check {
-	c := machine.Check{Name: transport, Value: address + " in " + health.SecondsOf(took).String(), Limit: "a handshake"}
+	c := machine.Check{Name: transport, Observed: address + " in " + health.SecondsOf(took).String(), Recommended: "a handshake"}
 	if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
-		c.Value = address + ": no response"
+		c.Observed = address + ": no response"
 	} else if err != nil {
-		c.Value = address + ": " + rootCause(err).Error()
+		c.Observed = address + ": " + rootCause(err).Error()
 	}
 	return c.Evaluate(err == nil, "Open the port for "+transport+" in every firewall on the path.")
 }
@@ -156,7 +156,7 @@ func handshakeCheck(transport, address string, took time.Duration, err error) ma
 // certificateCheck verifies a certificate chain in the same way as a client on this machine.
 func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check {
 	leaf, options := chain[0], x509.VerifyOptions{DNSName: host, Intermediates: x509.NewCertPool()}
-	c := machine.Check{Name: "certificate", Value: leaf.NotAfter.Format("until 2 Jan 2006 15:04 UTC"), Limit: "trusted"}
+	c := machine.Check{Name: "certificate", Observed: leaf.NotAfter.Format("until 2 Jan 2006 15:04 UTC"), Recommended: "trusted"}
 	for _, cert := range chain[1:] {
 		options.Intermediates.AddCert(cert)
 	}
@@ -173,15 +173,15 @@ func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check 
 	}
 	_, err = leaf.Verify(options)
 	if err != nil {
-		remedy = "Clients cannot connect from this machine: " + cmp.Or(certificateFailure(err), err.Error()) + ". " + remedy
+		remedy = "Clients cannot connect from this machine: " + cmp.Or(describeCertificateError(err), err.Error()) + ". " + remedy
 	}
 	return c.Evaluate(err == nil, remedy)
 }
 
-// reportUDP sends the probe result to the broker and waits up to three health intervals for the
+// reportUDPProbeResult sends the probe result to the broker and waits up to three health intervals for the
 // status to reflect it. The status may never do so if UDP is blocked for another client.
-func (d *doctor) reportUDP(ctx context.Context, blocked bool) error {
-	code, err := d.broker.do(ctx, http.MethodPost, "/v1/udp-probes", api.UDPProbe{Reachable: !blocked}, nil)
+func (d *doctor) reportUDPProbeResult(ctx context.Context, blocked bool) error {
+	code, err := d.brokerAdmin.do(ctx, http.MethodPost, "/v1/udp-probes", api.UDPProbe{Reachable: !blocked}, nil)
 	if code == http.StatusForbidden && !blocked {
 		return nil
 	}
@@ -192,7 +192,7 @@ func (d *doctor) reportUDP(ctx context.Context, blocked bool) error {
 	ticks := time.Tick(health.EvaluationInterval / 10)
 	for err == nil && slices.ContainsFunc(d.status.Problems, isUDPProblem) != blocked && (<-ticks).Before(end) {
 		var status *health.Status
-		status, err = d.broker.status(ctx, top.Request{})
+		status, err = d.brokerAdmin.fetchStatus(ctx, top.StatusRequest{})
 		if err == nil {
 			d.status = status
 		}
@@ -200,14 +200,14 @@ func (d *doctor) reportUDP(ctx context.Context, blocked bool) error {
 	return err
 }
 
-// publicProblems returns the problems that /ready reports to anonymous callers, or nil if the
+// fetchProblemsAnonymously returns the problems that /ready reports to anonymous callers, or nil if the
 // request fails. It sends no credential, so it can safely accept a certificate that has expired but
 // is otherwise valid.
-func (d *doctor) publicProblems(ctx context.Context) []health.Problem {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+func (d *doctor) fetchProblemsAnonymously(ctx context.Context) []health.Problem {
+	ctx, cancel := context.WithTimeout(ctx, portProbeTimeout)
 	defer cancel()
-	transport := d.broker.transport.Clone()
-	anonymous := api.Client{BaseURL: d.broker.client.BaseURL, Transport: transport}
+	transport := d.brokerAdmin.transport.Clone()
+	anonymous := api.Client{BaseURL: d.brokerAdmin.client.BaseURL, Transport: transport}
 	ready, err := anonymous.Readiness(ctx)
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); ok && invalid.Reason == x509.Expired {
 		transport.TLSClientConfig = cmp.Or(transport.TLSClientConfig, new(tls.Config))

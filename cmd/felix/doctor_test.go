@@ -182,7 +182,7 @@ func TestDoctorFix(t *testing.T) {
 		var out syncBuffer
 		code := run(t.Context(), processEnv{
 			args: []string{"doctor", "--fix"}, environ: environ, stdin: strings.NewReader(typed), stdout: &out, stderr: &out,
-			interactive: true, systemRoot: root,
+			interactive: true, systemPathPrefix: root,
 		})
 		wantAll(t, out.String(), wantText)
 		if code != wantCode || fileText(rmem) != wantValue {
@@ -225,7 +225,7 @@ func TestBundle(t *testing.T) {
 	loaded, err := settings.Load(settings.Input{Flags: map[string]string{"admin_key_file": dir + "/admin.key"}})
 	must(t, err)
 	f := newFixture(t, broker.Config{
-		Auth: broker.AuthTokens, Source: loaded.Source(),
+		Auth: broker.AuthTokens, Source: loaded.ConfigSource(),
 		AdminKeyFile: dir + "/admin.key", RecentLog: func() []byte { return []byte(logged.String()) },
 		Logger: slog.New(slog.NewTextHandler(&logged, &slog.HandlerOptions{Level: slog.LevelDebug})),
 	})

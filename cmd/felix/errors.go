@@ -32,13 +32,13 @@ const (
 
 // Hints that several errors share.
 const (
-	hintCheckNamespace = "check --tenant and --namespace; creating a stream also creates its tenant and namespace"
-	hintReportBug      = "retry; if the error persists, report it with this output and the output of `felix version`"
-	hintSetCA          = "retry with `--ca FILE`, where FILE is the certificate that the broker exports (tls_cert_export)"
-	hintDataDir        = "specify a broker's data directory, which felixd prints at startup"
-	hintCredential     = "retry with `--key-file FILE`, where FILE holds an API key for this tenant, or run felix login first"
-	hintWhoami         = "check your permissions with `felix whoami`"
-	hintRemoveStream   = "find an unused stream NAME with `felix stream ls`, and remove it with `felix stream rm NAME`"
+	hintCheckNamespace    = "check --tenant and --namespace; creating a stream also creates its tenant and namespace"
+	hintReportBug         = "retry; if the error persists, report it with this output and the output of `felix version`"
+	hintSetCA             = "retry with `--ca FILE`, where FILE is the certificate that the broker exports (tls_cert_export)"
+	hintSpecifyDataDir    = "specify a broker's data directory, which felixd prints at startup"
+	hintProvideCredential = "retry with `--key-file FILE`, where FILE holds an API key for this tenant, or run felix login first"
+	hintCheckPermissions  = "check your permissions with `felix whoami`"
+	hintRemoveStream      = "find an unused stream NAME with `felix stream ls`, and remove it with `felix stream rm NAME`"
 )
 
 // A userError is an error that is shown to the user as three lines, and that determines the exit
@@ -53,12 +53,12 @@ type userError struct {
 func (p *userError) Error() string { return p.summary + ": " + p.cause }
 
 func (p *userError) print(w io.Writer) {
-	fmt.Fprintf(w, "felix: %s\n  why:  %s\n  next: %s\n", oneLine(p.summary), oneLine(p.cause), oneLine(p.hint))
+	fmt.Fprintf(w, "felix: %s\n  why:  %s\n  next: %s\n", replaceControlChars(p.summary), replaceControlChars(p.cause), replaceControlChars(p.hint))
 }
 
-// oneLine replaces control characters with spaces, so that untrusted text cannot add lines or
+// replaceControlChars replaces control characters with spaces, so that untrusted text cannot add lines or
 // terminal escape sequences to the output.
-func oneLine(text string) string {
+func replaceControlChars(text string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsControl(r) {
 			return ' '
@@ -84,8 +84,8 @@ func usageError(cmd *cobra.Command, why string) *userError {
 	return &userError{exitUsage, "invalid command line", why, "`" + cmd.CommandPath() + " --help`"}
 }
 
-// explain converts any error to a userError.
-func explain(ctx context.Context, err error, cmd *cobra.Command) *userError {
+// explainError converts any error to a userError.
+func explainError(ctx context.Context, err error, cmd *cobra.Command) *userError {
 	var p *userError
 	if errors.As(err, &p) {
 		return p
@@ -96,7 +96,7 @@ func explain(ctx context.Context, err error, cmd *cobra.Command) *userError {
 			"run the command again to start over",
 		}
 	}
-	if p := cmp.Or(explainAdminError(err, cmd), explainClient(err)); p != nil {
+	if p := cmp.Or(explainAdminError(err, cmd), explainClientError(err)); p != nil {
 		return p
 	}
 	var pathErr *fs.PathError
@@ -109,12 +109,12 @@ func explain(ctx context.Context, err error, cmd *cobra.Command) *userError {
 	return &userError{exitFailure, cmd.CommandPath() + " failed", rootCause(err).Error(), "`" + cmd.CommandPath() + " --help`"}
 }
 
-// explainClient converts an error from package client to a userError. It returns nil for other
+// explainClientError converts an error from package client to a userError. It returns nil for other
 // errors.
-func explainClient(err error) *userError {
+func explainClientError(err error) *userError {
 	var cursor *client.CursorError
 	if errors.As(err, &cursor) {
-		summary := fmt.Sprintf("%s cannot be read from offset %d", quoteStream(cursor.Stream), cursor.Requested)
+		summary := fmt.Sprintf("%s cannot be read from offset %d", quoteStreamName(cursor.Stream), cursor.Requested)
 		p := &userError{exitFailure, summary, "", ""}
 		if cursor.InFuture {
 			p.cause = fmt.Sprintf("the next offset of shard %d is %d", cursor.Shard, cursor.Available)
@@ -141,7 +141,7 @@ func explainClient(err error) *userError {
 	var handlerErr *client.HandlerError
 	if errors.As(err, &handlerErr) {
 		return &userError{
-			exitFailure, "no reply from " + quoteStream(handlerErr.Stream), handlerErr.Message,
+			exitFailure, "no reply from " + quoteStreamName(handlerErr.Stream), handlerErr.Message,
 			"check the request data; this error comes from the program that serves the stream",
 		}
 	}
@@ -149,7 +149,7 @@ func explainClient(err error) *userError {
 	if !errors.As(err, &clientErr) {
 		return nil
 	}
-	p := &userError{exitFailure, failureSummary(clientErr), failureCause(clientErr), ""}
+	p := &userError{exitFailure, clientErrorSummary(clientErr), clientErrorCause(clientErr), ""}
 	switch {
 	case errors.Is(err, client.ErrNoServer):
 		p.exitCode = exitUnavailable
@@ -161,10 +161,10 @@ func explainClient(err error) *userError {
 		p.exitCode = exitNotFound
 		p.hint = fmt.Sprintf("`felix %s ls`, or `felix %[1]s create %s`", resourceKind(clientErr), clientErr.Stream)
 	case errors.Is(err, client.ErrUnauthenticated):
-		p.exitCode, p.summary, p.hint = exitDenied, "authentication failed", hintCredential
+		p.exitCode, p.summary, p.hint = exitDenied, "authentication failed", hintProvideCredential
 	case errors.Is(err, client.ErrForbidden):
-		p.exitCode, p.hint = exitDenied, hintWhoami
-	case certificateFailure(err) != "":
+		p.exitCode, p.hint = exitDenied, hintCheckPermissions
+	case describeCertificateError(err) != "":
 		p.exitCode = exitUnavailable
 		p.hint = hintSetCA
 	case clientErr.Reason == wire.ReasonTenantQuota:
@@ -206,15 +206,15 @@ func resourceKind(e *client.Error) string {
 	return "stream"
 }
 
-// failureSummary returns the summary line for a failed client operation.
-func failureSummary(e *client.Error) string {
+// clientErrorSummary returns the summary line for a failed client operation.
+func clientErrorSummary(e *client.Error) string {
 	switch e.Op {
 	case "request":
-		return "no reply from " + quoteStream(e.Stream)
+		return "no reply from " + quoteStreamName(e.Stream)
 	case "publish":
-		return "nothing was published to " + quoteStream(e.Stream)
+		return "nothing was published to " + quoteStreamName(e.Stream)
 	case "subscribe":
-		return "the subscription to " + quoteStream(e.Stream) + " failed"
+		return "the subscription to " + quoteStreamName(e.Stream) + " failed"
 	case "dial", "connect":
 		return "the broker cannot be reached"
 	}
@@ -222,15 +222,15 @@ func failureSummary(e *client.Error) string {
 		return fmt.Sprintf("%s failed in cache %q", e.Op, e.Stream)
 	}
 	if e.Stream != "" {
-		return fmt.Sprintf("%s of %s failed", e.Op, quoteStream(e.Stream))
+		return fmt.Sprintf("%s of %s failed", e.Op, quoteStreamName(e.Stream))
 	}
 	return e.Op + " failed"
 }
 
-// failureCause returns the broker's error message, or the network error if the broker did not
+// clientErrorCause returns the broker's error message, or the network error if the broker did not
 // respond.
-func failureCause(e *client.Error) string {
-	if why := certificateFailure(e); why != "" {
+func clientErrorCause(e *client.Error) string {
+	if why := describeCertificateError(e); why != "" {
 		return why
 	}
 	text := strings.TrimPrefix(e.Message, e.Code.String()+": ")
@@ -261,9 +261,9 @@ func rootCause(err error) error {
 	}
 }
 
-// certificateFailure explains why the broker's certificate was rejected. It returns "" if err is
+// describeCertificateError explains why the broker's certificate was rejected. It returns "" if err is
 // not a certificate error.
-func certificateFailure(err error) string {
+func describeCertificateError(err error) string {
 	var host x509.HostnameError
 	var invalid x509.CertificateInvalidError
 	switch {
@@ -279,7 +279,7 @@ func certificateFailure(err error) string {
 	return ""
 }
 
-func quoteStream(name string) string {
+func quoteStreamName(name string) string {
 	if name == "" {
 		return "the stream"
 	}
@@ -297,20 +297,20 @@ func shellQuote(path string) string {
 // adminCommandPattern matches suggested commands that need the admin listener.
 var adminCommandPattern = regexp.MustCompile("`felix (stream |group |whoami|tenant |cache (?:ls|info|create))")
 
-// addGlobalFlags adds the global flags of the current command line, except --token and --output, to
+// addGlobalFlagsToHint adds the global flags of the current command line, except --token and --output, to
 // every felix command suggested in text. The suggested commands then address the same broker,
 // tenant and namespace.
-func (a *app) addGlobalFlags(cmd *cobra.Command, text string) string {
+func (a *app) addGlobalFlagsToHint(cmd *cobra.Command, text string) string {
 	if strings.HasSuffix(text, " --help`") {
 		return text
 	}
 	flags := ""
 	for _, g := range a.globalFlags() {
 		if g.name != "token" && g.name != "output" && cmd.Flags().Changed(g.name) {
-			flags += " --" + g.name + " " + shellQuote(*g.field)
+			flags += " --" + g.name + " " + shellQuote(*g.value)
 		}
 	}
-	if a.server != "" && a.admin == "" && adminCommandPattern.MatchString(text) {
+	if a.serverAddrList != "" && a.adminAddr == "" && adminCommandPattern.MatchString(text) {
 		if ready, _, _ := a.findLocalBroker(readAccess); ready.Admin == "" {
 			text = adminCommandPattern.ReplaceAllString(text, "`felix --admin HOST:PORT $1") +
 				"; HOST:PORT is the broker's admin address"

@@ -39,10 +39,10 @@ func (a *app) groupSubcommand(use, short string, mode accessMode,
 	run func(cmd *cobra.Command, c *adminClient, path, stream, group string) error,
 ) *cobra.Command {
 	return &cobra.Command{
-		Use: use + " STREAM GROUP", Short: short, Args: withArgs(2, 2, "a stream and a group"),
-		Annotations: map[string]string{outputsAnnotation: "table json yaml"}, ValidArgsFunction: a.completeStream,
+		Use: use + " STREAM GROUP", Short: short, Args: requireArgCount(2, 2, "a stream and a group"),
+		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"}, ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return run(cmd, a.adminClient(cmd, mode), a.streamsPath(args[0])+"/groups/"+url.PathEscape(args[1]), args[0], args[1])
+			return run(cmd, a.newAdminClient(cmd, mode), a.streamsPath(args[0])+"/groups/"+url.PathEscape(args[1]), args[0], args[1])
 		},
 	}
 }
@@ -53,7 +53,7 @@ func (a *app) groupCreateCommand() *cobra.Command {
 	var delays []string
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{"group": name}
-		if err := setPosition(cmd, "from", from, body); err != nil {
+		if err := addPositionToRequest(cmd, "from", from, body); err != nil {
 			return err
 		}
 		if cmd.Flags().Changed("max-in-flight") {
@@ -71,7 +71,7 @@ func (a *app) groupCreateCommand() *cobra.Command {
 		if status == http.StatusOK {
 			text = "group %s of stream %s already exists at %s (%s)\n"
 		}
-		return a.print(created, text, name, stream, c.brokerAddr, groupSettingsText(created))
+		return a.printDataOrText(created, text, name, stream, c.brokerAddr, formatGroupSettings(created))
 	}
 	cmd := a.groupSubcommand("create", "Create a consumer group, or change its settings", writeAccess, run)
 	cmd.Long = "Create a consumer group that starts at the position given by --from. A group is also created\n" +
@@ -89,15 +89,15 @@ func (a *app) groupCreateCommand() *cobra.Command {
 	return cmd
 }
 
-// setPosition parses text, the value of the named flag, as a stream position and adds it to a
+// addPositionToRequest parses text, the value of the named flag, as a stream position and adds it to a
 // request body.
-func setPosition(cmd *cobra.Command, flag, text string, body map[string]any) error {
-	o := subOptions{from: text}
-	switch ok := o.parseFrom(time.Now()); {
+func addPositionToRequest(cmd *cobra.Command, flag, text string, body map[string]any) error {
+	o := subOptions{startPosition: text}
+	switch ok := o.parseStartPosition(time.Now()); {
 	case !ok:
-		return usageError(cmd, fmt.Sprintf("invalid --%s %q; use %s", flag, text, positionSyntax))
-	case o.hasOffset:
-		body["offset"] = o.offset
+		return usageError(cmd, fmt.Sprintf("invalid --%s %q; use %s", flag, text, streamPositionSyntax))
+	case o.hasStartOffset:
+		body["offset"] = o.startOffset
 	case !o.startTime.IsZero():
 		body["time"] = o.startTime
 	default:
@@ -106,7 +106,7 @@ func setPosition(cmd *cobra.Command, flag, text string, body map[string]any) err
 	return nil
 }
 
-func groupSettingsText(g api.Group) string {
+func formatGroupSettings(g api.Group) string {
 	var parts []string
 	if g.MaxInFlight > 0 {
 		parts = append(parts, fmt.Sprintf("at most %d in flight", g.MaxInFlight))
@@ -117,17 +117,17 @@ func groupSettingsText(g api.Group) string {
 	return cmp.Or(strings.Join(parts, "; "), "broker defaults")
 }
 
-// groupCountCells returns the table cells for the columns in groupCountHeaders.
-func groupCountCells(g api.GroupCounts) []string {
+// groupStatsCells returns the table cells for the columns in groupStatsHeaders.
+func groupStatsCells(g api.GroupCounts) []string {
 	age := "-"
 	if at := g.OldestUnprocessedTime; !at.IsZero() {
-		age = durationText(time.Since(at))
+		age = formatDuration(time.Since(at))
 	}
 	number := func(n uint64) string { return humanize.Comma(int64(n)) }
 	return []string{number(g.Lag), number(g.InFlight), number(g.AwaitingRedelivery), age, number(g.DeadLetters), number(g.LostRecords)}
 }
 
-var groupCountHeaders = []string{"LAG", "IN FLIGHT", "TO REDELIVER", "OLDEST", "DEAD LETTERS", "LOST"}
+var groupStatsHeaders = []string{"LAG", "IN FLIGHT", "TO REDELIVER", "OLDEST", "DEAD LETTERS", "LOST"}
 
 func (a *app) groupListCommand() *cobra.Command {
 	var noHeaders bool
@@ -143,12 +143,12 @@ func (a *app) groupListCommand() *cobra.Command {
   OLDEST        age of the oldest unacknowledged record
   DEAD LETTERS  records that were dead-lettered
   LOST          records lost to retention or corruption before they were acknowledged`,
-		Args:              withArgs(1, 1, "the name of a stream"),
-		Annotations:       map[string]string{outputsAnnotation: listFormats},
-		ValidArgsFunction: a.completeStream,
+		Args:              requireArgCount(1, 1, "the name of a stream"),
+		Annotations:       map[string]string{outputFormatsAnnotation: listOutputFormats},
+		ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			c := a.adminClient(cmd, readAccess)
-			all, err := listAll[api.Group](cmd.Context(), c, a.streamsPath(args[0])+"/groups", url.Values{})
+			c := a.newAdminClient(cmd, readAccess)
+			all, err := fetchAllPages[api.Group](cmd.Context(), c, a.streamsPath(args[0])+"/groups", url.Values{})
 			if err != nil {
 				return explainRejection(err, "cannot list groups", "stream", args[0])
 			}
@@ -157,8 +157,8 @@ func (a *app) groupListCommand() *cobra.Command {
 					"No groups of stream %s at %s. Create one: `felix group create %[1]s mail`\n", args[0], c.brokerAddr)
 				return err
 			}
-			return printList(a, all, append([]string{"GROUP"}, groupCountHeaders...), 0, noHeaders, func(g api.Group) []string {
-				return append([]string{g.Group}, groupCountCells(g.GroupCounts)...)
+			return printList(a, all, append([]string{"GROUP"}, groupStatsHeaders...), 0, noHeaders, func(g api.Group) []string {
+				return append([]string{g.Group}, groupStatsCells(g.GroupCounts)...)
 			})
 		},
 	}
@@ -170,13 +170,13 @@ func (a *app) groupDescribeCommand() *cobra.Command {
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		var g api.Group
 		if _, err := c.do(cmd.Context(), http.MethodGet, path, nil, &g); err != nil {
-			return explainGroup(err, "was not found", stream, name)
+			return explainGroupRejection(err, "was not found", stream, name)
 		}
 		if a.isStructuredOutput() {
-			return a.printData(g)
+			return a.printStructured(g)
 		}
 		summary := [][]string{
-			{"group", g.Group}, {"stream", stream}, {"broker", c.brokerAddr}, {"settings", groupSettingsText(g)},
+			{"group", g.Group}, {"stream", stream}, {"broker", c.brokerAddr}, {"settings", formatGroupSettings(g)},
 		}
 		if err := printTable(a.stdout, nil, summary); err != nil {
 			return err
@@ -186,20 +186,20 @@ func (a *app) groupDescribeCommand() *cobra.Command {
 			row := []string{
 				strconv.Itoa(int(s.Shard)), strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10),
 			}
-			rows = append(rows, append(row, groupCountCells(s.GroupCounts)...))
+			rows = append(rows, append(row, groupStatsCells(s.GroupCounts)...))
 		}
 		if len(rows) > 1 {
-			rows = append(rows, append([]string{"all", "", ""}, groupCountCells(g.GroupCounts)...))
+			rows = append(rows, append([]string{"all", "", ""}, groupStatsCells(g.GroupCounts)...))
 		}
 		fmt.Fprintln(a.stdout)
-		return printTable(a.stdout, append([]string{"SHARD", "POSITION", "TAIL"}, groupCountHeaders...), rows)
+		return printTable(a.stdout, append([]string{"SHARD", "POSITION", "TAIL"}, groupStatsHeaders...), rows)
 	}
 	return a.groupSubcommand("describe", "Show a consumer group's position and lag in each shard", readAccess, run)
 }
 
-// explainGroup is like explainRejection for a consumer group. outcome completes the summary, as in
+// explainGroupRejection is like explainRejection for a consumer group. outcome completes the summary, as in
 // "was not removed".
-func explainGroup(err error, outcome, stream, group string) error {
+func explainGroupRejection(err error, outcome, stream, group string) error {
 	err = explainRejection(err, fmt.Sprintf("group %q of stream %q %s", group, stream, outcome), "stream", stream)
 	if p, ok := errors.AsType[*userError](err); ok && strings.HasPrefix(p.cause, "group ") {
 		p.hint = "`felix group ls " + stream + "`"
@@ -212,7 +212,7 @@ func (a *app) groupSeekCommand() *cobra.Command {
 	var shard uint32
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{}
-		if err := setPosition(cmd, "to", to, body); err != nil {
+		if err := addPositionToRequest(cmd, "to", to, body); err != nil {
 			return err
 		}
 		if cmd.Flags().Changed("shard") {
@@ -220,14 +220,14 @@ func (a *app) groupSeekCommand() *cobra.Command {
 		}
 		var g api.Group
 		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/seek", body, &g); err != nil {
-			return explainGroup(err, "was not moved", stream, name)
+			return explainGroupRejection(err, "was not moved", stream, name)
 		}
-		return a.print(g, "moved group %s of stream %s to %s; lag: %s\n", name, stream, to, humanize.Comma(int64(g.Lag)))
+		return a.printDataOrText(g, "moved group %s of stream %s to %s; lag: %s\n", name, stream, to, humanize.Comma(int64(g.Lag)))
 	}
 	cmd := a.groupSubcommand("seek", "Move a consumer group to another position", writeAccess, run)
 	cmd.Long = "Move a consumer group to another position. Its consumers lose their leases; dead letters are kept."
 	cmd.Example = "  felix group seek orders mail --to latest\n  felix group seek orders mail --to -2h"
-	cmd.Flags().StringVar(&to, "to", "", "new position: "+positionHelp)
+	cmd.Flags().StringVar(&to, "to", "", "new position: "+streamPositionHelp)
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "only this shard (default all)")
 	return cmd
 }
@@ -242,9 +242,9 @@ func (a *app) groupRemoveCommand() *cobra.Command {
 			}
 		}
 		if _, err := c.do(cmd.Context(), http.MethodDelete, path, nil, nil); err != nil {
-			return explainGroup(err, "was not removed", stream, name)
+			return explainGroupRejection(err, "was not removed", stream, name)
 		}
-		return a.print(struct {
+		return a.printDataOrText(struct {
 			Removed string `json:"removed"`
 			Broker  string `json:"broker"`
 		}{name, c.brokerAddr}, "removed group %s of stream %s at %s\n", name, stream, c.brokerAddr)
@@ -256,9 +256,9 @@ func (a *app) groupRemoveCommand() *cobra.Command {
 
 func (a *app) deadLettersCommand() *cobra.Command {
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		all, err := listAll[deadLetter](cmd.Context(), c, path+"/dead-letters", url.Values{})
+		all, err := fetchAllPages[deadLetter](cmd.Context(), c, path+"/dead-letters", url.Values{})
 		if err != nil {
-			return explainGroup(err, "could not be read", stream, name)
+			return explainGroupRejection(err, "could not be read", stream, name)
 		}
 		if len(all) == 0 && !a.isStructuredOutput() {
 			_, err := fmt.Fprintf(a.stderr, "No dead letters of group %s of stream %s at %s\n", name, stream, c.brokerAddr)
@@ -273,28 +273,28 @@ func (a *app) deadLettersCommand() *cobra.Command {
 		})
 	}
 	ls := a.groupSubcommand("ls", "List a consumer group's dead letters", readAccess, run)
-	ls.Annotations[outputsAnnotation] = listFormats
+	ls.Annotations[outputFormatsAnnotation] = listOutputFormats
 	return parentCommand("dead-letters", "List, redrive or discard a consumer group's dead letters", ls,
-		a.resolveDeadLettersCommand("redrive", "Redeliver dead letters to the group", "redrove"),
-		a.resolveDeadLettersCommand("discard", "Discard dead letters", "discarded"))
+		a.redriveOrDiscardCommand("redrive", "Redeliver dead letters to the group", "redrove"),
+		a.redriveOrDiscardCommand("discard", "Discard dead letters", "discarded"))
 }
 
 // payloadPreview returns the payload, truncated to fit a table cell.
 func (d *deadLetter) payloadPreview() string {
 	const maxRunes = 60
 	if d.Payload == nil {
-		return fmt.Sprintf("(%s, not text)", bytesText(int64(len(d.PayloadBase64))))
+		return fmt.Sprintf("(%s, not text)", formatBytes(int64(len(d.PayloadBase64))))
 	}
-	text := []rune(oneLine(*d.Payload))
+	text := []rune(replaceControlChars(*d.Payload))
 	if len(text) > maxRunes {
 		return string(text[:maxRunes]) + "..."
 	}
 	return string(text)
 }
 
-// resolveDeadLettersCommand returns the redrive or the discard command. done is the verb for the
+// redriveOrDiscardCommand returns the redrive or the discard command. done is the verb for the
 // success message.
-func (a *app) resolveDeadLettersCommand(verb, short, done string) *cobra.Command {
+func (a *app) redriveOrDiscardCommand(verb, short, pastTense string) *cobra.Command {
 	var all bool
 	var shard uint32
 	var offset uint64
@@ -311,9 +311,9 @@ func (a *app) resolveDeadLettersCommand(verb, short, done string) *cobra.Command
 			Changed int `json:"changed"`
 		}
 		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/dead-letters/"+verb, body, &changed); err != nil {
-			return explainGroup(err, "was not changed", stream, name)
+			return explainGroupRejection(err, "was not changed", stream, name)
 		}
-		return a.print(changed, "%s %s of group %s\n", done, pluralize(changed.Changed, "dead letter"), name)
+		return a.printDataOrText(changed, "%s %s of group %s\n", pastTense, pluralize(changed.Changed, "dead letter"), name)
 	})
 	flags := cmd.Flags()
 	flags.BoolVar(&all, "all", false, "select all dead letters")

@@ -42,11 +42,11 @@ func (a *app) issuerAddCommand() *cobra.Command {
 				return usageError(cmd, fmt.Sprintf("--jwks-file %q does not contain valid JSON", keysFile))
 			}
 		}
-		if err := a.checkLockout(cmd); err != nil {
+		if err := a.checkCallerNotLockedOut(cmd); err != nil {
 			return err
 		}
-		return a.printResult(a.callAdmin(cmd, http.MethodPost, a.tenantPath("/idp-issuers"), i, nil), i, "%s\n",
-			a.addGlobalFlags(cmd, fmt.Sprintf("tenant %s trusts %s; try it: `felix issuer test %s`",
+		return a.printUnlessError(a.callAdmin(cmd, http.MethodPost, a.tenantPath("/idp-issuers"), i, nil), i, "%s\n",
+			a.addGlobalFlagsToHint(cmd, fmt.Sprintf("tenant %s trusts %s; try it: `felix issuer test %s`",
 				a.tenant, i.URL, shellQuote(i.URL))))
 	})
 	cmd.Example = "  felix issuer add https://id.example.org/realms/staff --audience felix --groups-claim groups"
@@ -74,20 +74,20 @@ func (a *app) testIssuer(cmd *cobra.Command, args []string) (err error) {
 	var result api.IssuerTestResult
 	err = a.callAdmin(cmd, http.MethodPost, a.issuerPath(args[0])+"/test",
 		map[string]string{"token": strings.TrimSpace(string(token))}, &result)
-	text := oneLine(fmt.Sprintf("%s publishes %s: %s",
+	text := replaceControlChars(fmt.Sprintf("%s publishes %s: %s",
 		args[0], pluralize(len(result.KeyIDs), "key"), strings.Join(result.KeyIDs, ", "))) + "\n"
 	if result.Caller != nil {
-		text += callerText(result.Caller)
+		text += formatCaller(result.Caller)
 	}
-	return a.printResult(err, result, "%s", text)
+	return a.printUnlessError(err, result, "%s", text)
 }
 
 func (a *app) listIssuers(cmd *cobra.Command, _ []string) error {
-	all, err := listInTenant[rbac.Issuer](a, cmd, "/idp-issuers")
+	all, err := fetchTenantList[rbac.Issuer](a, cmd, "/idp-issuers")
 	if err != nil {
 		return err
 	}
-	return printRows(a, cmd, all, "No issuers in tenant "+a.tenant+". Add one: `felix issuer add --help`",
+	return printListOrEmptyMessage(a, cmd, all, "No issuers in tenant "+a.tenant+". Add one: `felix issuer add --help`",
 		"ISSUER AUDIENCES SUBJECT GROUPS", func(i rbac.Issuer) []string {
 			return []string{i.URL, strings.Join(i.Audiences, ","), cmp.Or(i.Claims.Subject, "sub"), i.Claims.Groups}
 		})
@@ -95,5 +95,5 @@ func (a *app) listIssuers(cmd *cobra.Command, _ []string) error {
 
 func (a *app) removeIssuer(cmd *cobra.Command, args []string) error {
 	err := a.callAdmin(cmd, http.MethodDelete, a.issuerPath(args[0]), nil, nil)
-	return a.printResult(err, map[string]string{"removed": args[0]}, "tenant %s no longer trusts %s\n", a.tenant, args[0])
+	return a.printUnlessError(err, map[string]string{"removed": args[0]}, "tenant %s no longer trusts %s\n", a.tenant, args[0])
 }

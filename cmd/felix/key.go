@@ -21,53 +21,53 @@ func (a *app) keyCommand() *cobra.Command {
 		simpleCommand("rm NAME", "Remove a key and its permissions; its clients lose access immediately", 1, a.removeKey))
 }
 
-// keyOptions holds the flags that `key create` and `key rotate` share.
-type keyOptions struct {
-	out  string
-	days uint16
+// apiKeyOptions holds the flags that `key create` and `key rotate` share.
+type apiKeyOptions struct {
+	outputFile string
+	validDays  uint16
 }
 
-func (o *keyOptions) addFlags(cmd *cobra.Command) {
-	cmd.Flags().StringVar(&o.out, "out", "", "write the key to this file, readable only by you (default: standard output)")
-	cmd.Flags().Uint16Var(&o.days, "days", 90, "days until the key expires; 0 means never")
+func (o *apiKeyOptions) addFlags(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&o.outputFile, "out", "", "write the key to this file, readable only by you (default: standard output)")
+	cmd.Flags().Uint16Var(&o.validDays, "days", 90, "days until the key expires; 0 means never")
 }
 
-// issueKey requests a new secret from the broker and prints it or writes it to a file. The secret
+// issueAPIKey requests a new secret from the broker and prints it or writes it to a file. The secret
 // cannot be retrieved later. finish runs before the secret is output; if it fails, the secret is
 // discarded.
-func (a *app) issueKey(cmd *cobra.Command, o *keyOptions, body map[string]any, finish func() error) error {
+func (a *app) issueAPIKey(cmd *cobra.Command, o *apiKeyOptions, body map[string]any, afterIssue func() error) error {
 	var key api.Key
-	body["expires_in_seconds"] = int64(o.days) * 24 * 3600
+	body["expires_in_seconds"] = int64(o.validDays) * 24 * 3600
 	issue := func() ([]byte, error) {
 		if err := a.callAdmin(cmd, http.MethodPost, a.tenantPath("/keys"), body, &key); err != nil {
 			return nil, err
 		}
 		if !key.OldSecretExpiresAt.IsZero() {
-			fmt.Fprintf(a.stderr, "felix: the old secret is accepted until %s\n", expiryText(key.OldSecretExpiresAt))
+			fmt.Fprintf(a.stderr, "felix: the old secret is accepted until %s\n", formatExpiry(key.OldSecretExpiresAt))
 		}
-		return []byte(key.Key), finish()
+		return []byte(key.Key), afterIssue()
 	}
-	if o.out == "" {
+	if o.outputFile == "" {
 		_, err := issue()
-		return a.printResult(err, key, "%s\n", key.Key)
+		return a.printUnlessError(err, key, "%s\n", key.Key)
 	}
-	if info, err := os.Lstat(o.out); err == nil && !info.Mode().IsRegular() {
-		return usageError(cmd, fmt.Sprintf("--out %q is not a regular file", o.out))
+	if info, err := os.Lstat(o.outputFile); err == nil && !info.Mode().IsRegular() {
+		return usageError(cmd, fmt.Sprintf("--out %q is not a regular file", o.outputFile))
 	}
-	if old, _ := os.ReadFile(o.out); len(old) > 0 {
+	if old, _ := os.ReadFile(o.outputFile); len(old) > 0 {
 		if tenant, name, _, _ := api.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
-			return usageError(cmd, fmt.Sprintf("--out %q exists and does not contain this key; choose another file", o.out))
+			return usageError(cmd, fmt.Sprintf("--out %q exists and does not contain this key; choose another file", o.outputFile))
 		}
 	}
-	err := writeSecretFile(o.out, issue)
+	err := writeSecretFile(o.outputFile, issue)
 	key.Key = ""
-	return a.printResult(err, key, "%s of tenant %s is in %s; it expires: %s\n",
-		key.Principal, a.tenant, o.out, expiryText(key.ExpiresAt))
+	return a.printUnlessError(err, key, "%s of tenant %s is in %s; it expires: %s\n",
+		key.Principal, a.tenant, o.outputFile, formatExpiry(key.ExpiresAt))
 }
 
 func (a *app) keyCreateCommand() *cobra.Command {
-	var o keyOptions
-	var on objectOptions
+	var o apiKeyOptions
+	var on permissionScopeFlags
 	var roles []string
 	cmd := simpleCommand("create NAME", "Create an API key; the first key turns on authentication for all clients", 1,
 		func(cmd *cobra.Command, args []string) error {
@@ -79,13 +79,13 @@ func (a *app) keyCreateCommand() *cobra.Command {
 				}
 				all = append(all, more...)
 			}
-			if len(roles) == 0 && on != (objectOptions{}) {
+			if len(roles) == 0 && on != (permissionScopeFlags{}) {
 				return usageError(cmd, "--stream, --cache and --object require --role")
 			}
-			if err := a.checkLockout(cmd); err != nil {
+			if err := a.checkCallerNotLockedOut(cmd); err != nil {
 				return err
 			}
-			return a.issueKey(cmd, &o, map[string]any{"name": args[0]}, func() error {
+			return a.issueAPIKey(cmd, &o, map[string]any{"name": args[0]}, func() error {
 				if err := a.applyGrants(cmd, http.MethodPost, all); err != nil {
 					return errors.Join(err, a.callAdmin(cmd, http.MethodDelete, a.keyPath(args[0]), nil, nil))
 				}
@@ -94,15 +94,15 @@ func (a *app) keyCreateCommand() *cobra.Command {
 		})
 	cmd.Example = "  felix key create shop --role publisher --stream orders --out shop.key\n" +
 		"  felix key create ann --role admin --out ann.key"
-	cmd.Flags().StringSliceVar(&roles, "role", nil, "roles or actions to grant, as in felix access grant: "+standardRoles)
+	cmd.Flags().StringSliceVar(&roles, "role", nil, "roles or actions to grant, as in felix access grant: "+standardRoleList)
 	o.addFlags(cmd)
 	on.addFlags(cmd)
 	return cmd
 }
 
-// checkLockout returns an error if the caller is anonymous. Creating the first identity turns on
+// checkCallerNotLockedOut returns an error if the caller is anonymous. Creating the first identity turns on
 // authentication, which would lock such a caller out of the next request.
-func (a *app) checkLockout(cmd *cobra.Command) error {
+func (a *app) checkCallerNotLockedOut(cmd *cobra.Command) error {
 	var who api.Caller
 	err := a.callAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
 	if err != nil || who.Principal != "" {
@@ -116,12 +116,12 @@ func (a *app) checkLockout(cmd *cobra.Command) error {
 }
 
 func (a *app) keyRotateCommand() *cobra.Command {
-	var o keyOptions
+	var o apiKeyOptions
 	var overlap time.Duration
 	cmd := simpleCommand("rotate NAME", "Replace a key's secret and keep its permissions", 1,
 		func(cmd *cobra.Command, args []string) error {
 			body := map[string]any{"name": args[0], "old_expires_in_seconds": int64(overlap.Seconds())}
-			return a.issueKey(cmd, &o, body, func() error { return nil })
+			return a.issueAPIKey(cmd, &o, body, func() error { return nil })
 		})
 	cmd.Flags().DurationVar(&overlap, "overlap", time.Hour,
 		"how long the old secret is still accepted; 0 revokes it immediately")
@@ -133,14 +133,14 @@ func (a *app) keyPath(name string) string { return a.tenantPath("/keys/" + url.P
 
 func (a *app) removeKey(cmd *cobra.Command, args []string) error {
 	err := a.callAdmin(cmd, http.MethodDelete, a.keyPath(args[0]), nil, nil)
-	return a.printResult(err, map[string]string{"removed": args[0]}, "removed key %s of tenant %s\n", args[0], a.tenant)
+	return a.printUnlessError(err, map[string]string{"removed": args[0]}, "removed key %s of tenant %s\n", args[0], a.tenant)
 }
 
 func (a *app) listKeys(cmd *cobra.Command, _ []string) error {
-	keys, err := listInTenant[api.Key](a, cmd, "/keys")
+	keys, err := fetchTenantList[api.Key](a, cmd, "/keys")
 	if err != nil {
 		return err
 	}
-	return printRows(a, cmd, keys, "No keys in tenant "+a.tenant+". Create one: `felix key create shop --role publisher`",
-		"NAME PRINCIPAL EXPIRES", func(k api.Key) []string { return []string{k.Name, k.Principal, expiryText(k.ExpiresAt)} })
+	return printListOrEmptyMessage(a, cmd, keys, "No keys in tenant "+a.tenant+". Create one: `felix key create shop --role publisher`",
+		"NAME PRINCIPAL EXPIRES", func(k api.Key) []string { return []string{k.Name, k.Principal, formatExpiry(k.ExpiresAt)} })
 }

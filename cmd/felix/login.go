@@ -21,35 +21,37 @@ import (
 	"felix/broker/rbac"
 )
 
-// maxDiscoveryBytes limits the discovery document that is read from an identity provider.
-const maxDiscoveryBytes = 256 << 20
+// maxOIDCDiscoveryBytes limits the discovery document that is read from an identity provider.
+const maxOIDCDiscoveryBytes = 256 << 20
 
-// A login holds the identity provider settings and the tokens that `felix login` saves in a
+// A savedLogin holds the identity provider settings and the tokens that `felix login` saves in a
 // context.
-type login struct {
-	Issuer       string                `json:"issuer"`
-	ClientID     string                `json:"client_id"`
-	Scopes       string                `json:"scopes"`
-	RefreshToken string                `json:"refresh_token"` // issued by felix, not by the provider
-	Tokens       map[string]savedToken `json:"tokens"`        // by audience
+type savedLogin struct {
+	Issuer           string                `json:"issuer"`
+	ClientID         string                `json:"client_id"`
+	Scopes           string                `json:"scopes"`
+	RefreshToken     string                `json:"refresh_token"` // issued by felix, not by the provider
+	TokensByAudience map[string]savedToken `json:"tokens"`        // by audience
 }
 
 type savedToken struct {
-	Text    string    `json:"token"`
-	RenewAt time.Time `json:"renew_at"`
+	AccessToken string    `json:"token"`
+	RenewAt     time.Time `json:"renew_at"`
 }
 
 // storeTokens saves a token response. The access token is due for renewal after half of its
 // lifetime.
-func (l *login) storeTokens(audience string, t *api.Tokens) {
+func (l *savedLogin) storeTokens(audience string, t *api.Tokens) {
 	l.RefreshToken = t.RefreshToken
-	if l.Tokens == nil {
-		l.Tokens = map[string]savedToken{}
+	if l.TokensByAudience == nil {
+		l.TokensByAudience = map[string]savedToken{}
 	}
-	l.Tokens[audience] = savedToken{t.FelixToken, time.Now().Add(time.Duration(t.ExpiresIn) * time.Second / 2)}
+	l.TokensByAudience[audience] = savedToken{t.FelixToken, time.Now().Add(time.Duration(t.ExpiresIn) * time.Second / 2)}
 }
 
-func (l *login) isFresh(audience string) bool { return time.Now().Before(l.Tokens[audience].RenewAt) }
+func (l *savedLogin) hasFreshToken(audience string) bool {
+	return time.Now().Before(l.TokensByAudience[audience].RenewAt)
+}
 
 func (a *app) hasCredential() bool { return a.token != "" || a.keyFile != "" || a.login.Load() != nil }
 
@@ -63,20 +65,20 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 		return strings.TrimSpace(string(content)), err
 	case l == nil:
 		return a.token, nil
-	case l.isFresh(audience):
-		return l.Tokens[audience].Text, nil
+	case l.hasFreshToken(audience):
+		return l.TokensByAudience[audience].AccessToken, nil
 	}
 	err := a.updateContexts(func(s *savedContexts) error {
 		ended := &userError{
-			exitDenied, "you are not logged in", "the login of context " + a.context + " has expired or was revoked",
+			exitDenied, "you are not logged in", "the login of context " + a.contextName + " has expired or was revoked",
 			"`felix login`",
 		}
-		c := s.All[a.context]
+		c := s.ByName[a.contextName]
 		if c == nil || c.Login == nil {
 			return ended
 		}
 		l = c.Login
-		if l.isFresh(audience) { // another process has already refreshed it
+		if l.hasFreshToken(audience) { // another process has already refreshed it
 			return nil
 		}
 		// Wait for the response even if ctx ends, because the refresh token can be used only once.
@@ -92,22 +94,22 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 		return "", err
 	}
 	a.login.Store(l)
-	return l.Tokens[audience].Text, nil
+	return l.TokensByAudience[audience].AccessToken, nil
 }
 
 // requestTokens calls the tenant's token endpoint. operation is "exchange" or "refresh".
 func (a *app) requestTokens(ctx context.Context, tenant, operation, bearer string, body any) (*api.Tokens, error) {
-	c, tokens := a.adminClient(a.root, writeAccess), new(api.Tokens)
+	c, tokens := a.newAdminClient(a.rootCmd, writeAccess), new(api.Tokens)
 	c.client.Token = api.StaticToken(bearer)
 	_, err := c.do(ctx, http.MethodPost, "/v1/tenants/"+url.PathEscape(tenant)+"/token/"+operation, body, tokens)
 	return tokens, err
 }
 
 func (a *app) loginCommand() *cobra.Command {
-	var requested login
+	var requested savedLogin
 	cmd := simpleCommand("login", "Log in to the current context with an identity provider or a key file", 0,
 		func(cmd *cobra.Command, _ []string) (err error) {
-			if a.context == "" {
+			if a.contextName == "" {
 				return &userError{
 					exitUsage, "login requires a context", "no context is in use, or --server or --admin overrides it",
 					"`felix context add --help`",
@@ -129,14 +131,14 @@ func (a *app) loginCommand() *cobra.Command {
 				c.Close()
 			}
 			err = a.updateContexts(func(s *savedContexts) error {
-				c, err := s.find(a.context)
+				c, err := s.find(a.contextName)
 				if err == nil {
 					c.Tenant, c.KeyFile, c.Login = a.tenant, a.keyFile, a.login.Load()
 				}
 				return err
 			})
-			return a.printResult(err, map[string]string{"context": a.context, "tenant_id": a.tenant},
-				"logged in to tenant %s of context %s; `felix whoami` shows your identity\n", a.tenant, a.context)
+			return a.printUnlessError(err, map[string]string{"context": a.contextName, "tenant_id": a.tenant},
+				"logged in to tenant %s of context %s; `felix whoami` shows your identity\n", a.tenant, a.contextName)
 		})
 	cmd.Example = "  felix login --issuer https://id.example.org/realms/staff --client-id felix-cli\n" +
 		"  felix login                      # reuse the previous provider\n  felix login --key-file shop.key"
@@ -147,17 +149,17 @@ func (a *app) loginCommand() *cobra.Command {
 }
 
 // logIn runs the provider's device flow and exchanges the resulting token for felix tokens.
-func (a *app) logIn(cmd *cobra.Command, l *login) error {
-	last := cmp.Or(a.login.Load(), new(login))
+func (a *app) logIn(cmd *cobra.Command, l *savedLogin) error {
+	last := cmp.Or(a.login.Load(), new(savedLogin))
 	l.Issuer, l.ClientID = cmp.Or(l.Issuer, last.Issuer), cmp.Or(l.ClientID, last.ClientID)
 	l.Scopes = cmp.Or(l.Scopes, last.Scopes, "openid")
 	if l.Issuer == "" || l.ClientID == "" {
 		return usageError(cmd, "specify either --issuer and --client-id, or --key-file")
 	}
-	if err := a.adminClient(cmd, writeAccess).err; err != nil {
+	if err := a.newAdminClient(cmd, writeAccess).resolveErr; err != nil {
 		return err
 	}
-	given, err := a.deviceFlow(cmd.Context(), l)
+	given, err := a.runOAuthDeviceFlow(cmd.Context(), l)
 	if err != nil {
 		return &userError{
 			exitDenied, "the identity provider did not issue a token", err.Error(),
@@ -183,11 +185,11 @@ func (a *app) logIn(cmd *cobra.Command, l *login) error {
 	return err
 }
 
-// deviceFlow obtains a token through the OAuth device authorization grant (RFC 8628). It blocks
+// runOAuthDeviceFlow obtains a token through the OAuth device authorization grant (RFC 8628). It blocks
 // until the user approves the request or the provider's code expires.
-func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
+func (a *app) runOAuthDeviceFlow(ctx context.Context, l *savedLogin) (*oauth2.Token, error) {
 	web := &http.Client{
-		Timeout:   adminTimeout,
+		Timeout:   adminRequestTimeout,
 		Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true},
 	}
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, web)
@@ -205,7 +207,7 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 		Device string `json:"device_authorization_endpoint"`
 		Token  string `json:"token_endpoint"`
 	}
-	if json.NewDecoder(io.LimitReader(response.Body, maxDiscoveryBytes)).Decode(&document) != nil || document.Device == "" {
+	if json.NewDecoder(io.LimitReader(response.Body, maxOIDCDiscoveryBytes)).Decode(&document) != nil || document.Device == "" {
 		return nil, fmt.Errorf("%s (%s) has no device_authorization_endpoint", discoveryURL, response.Status)
 	}
 	if err := cmp.Or(rbac.CheckProviderURL(document.Device), rbac.CheckProviderURL(document.Token)); err != nil {
@@ -219,7 +221,7 @@ func (a *app) deviceFlow(ctx context.Context, l *login) (*oauth2.Token, error) {
 		return nil, err
 	}
 	fmt.Fprintf(a.stderr, "Open %s and confirm the code %s\n",
-		oneLine(cmp.Or(code.VerificationURIComplete, code.VerificationURI)), oneLine(code.UserCode))
+		replaceControlChars(cmp.Or(code.VerificationURIComplete, code.VerificationURI)), replaceControlChars(code.UserCode))
 	return flow.DeviceAccessToken(ctx, code)
 }
 
@@ -228,19 +230,19 @@ func (a *app) whoamiCommand() *cobra.Command {
 		func(cmd *cobra.Command, _ []string) error {
 			var who api.Caller
 			err := a.callAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
-			return a.printResult(err, who, "%s", callerText(&who))
+			return a.printUnlessError(err, who, "%s", formatCaller(&who))
 		})
 }
 
-func callerText(who *api.Caller) string {
+func formatCaller(who *api.Caller) string {
 	var text strings.Builder
-	line := func(name, value string) { fmt.Fprintf(&text, "%-11s %s\n", name, oneLine(value)) }
+	line := func(name, value string) { fmt.Fprintf(&text, "%-11s %s\n", name, replaceControlChars(value)) }
 	line("principal", cmp.Or(who.Principal, "anonymous (authentication is off)"))
 	line("tenant", cmp.Or(who.TenantID, "all"))
 	for _, group := range who.Groups {
 		line("group", group)
 	}
-	line("expires", expiryText(who.ExpiresAt))
+	line("expires", formatExpiry(who.ExpiresAt))
 	for _, r := range who.Rules {
 		line("permission", fmt.Sprintf("%s on %s, as %s", r.Action, r.Object, cmp.Or(r.Subject, "anonymous")))
 	}

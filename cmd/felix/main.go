@@ -45,18 +45,18 @@ type processEnv struct {
 	interactive    bool // stdin and stderr are terminals, so prompts are possible
 	// restartWithTimerSlack is affinity.RestartWithTimerSlack, except in tests.
 	restartWithTimerSlack func(timerSlack time.Duration) error
-	systemRoot            string // prefix for /proc, /sys and /etc; set only in tests
+	systemPathPrefix      string // prefix for /proc, /sys and /etc; set only in tests
 }
 
 // An app holds the state of one invocation: the process environment and the global flags.
 type app struct {
 	processEnv
-	context, server, admin, ca, transport, tenant, namespace, token, keyFile, output string
+	contextName, serverAddrList, adminAddr, caFile, transportName, tenant, namespace, token, keyFile, outputFormat string
 
-	root             *cobra.Command
-	brokerNoticeOnce sync.Once             // reports once which of several local brokers was chosen
-	login            atomic.Pointer[login] // the context's login, if that is the credential in use
-	clientTransport  client.Transport      // parsed value of --transport
+	rootCmd                *cobra.Command
+	chosenBrokerNoticeOnce sync.Once                  // reports once which of several local brokers was chosen
+	login                  atomic.Pointer[savedLogin] // the context's login, if that is the credential in use
+	clientTransport        client.Transport           // parsed value of --transport
 
 	// allowClosedPipe is set by commands that print until they are stopped. They exit normally if
 	// the reader closes the pipe.
@@ -65,7 +65,7 @@ type app struct {
 
 // run executes the command line and returns the exit code.
 func run(ctx context.Context, s processEnv) int {
-	stdout := &checkedWriter{w: s.stdout}
+	stdout := &stickyErrorWriter{w: s.stdout}
 	s.stdout = stdout
 	a := &app{processEnv: s}
 	root := a.rootCommand()
@@ -78,13 +78,13 @@ func run(ctx context.Context, s processEnv) int {
 		if a.allowClosedPipe && isClosedPipe(writeErr) {
 			return exitOK
 		}
-		err = outputError(writeErr)
+		err = stdoutWriteError(writeErr)
 	}
 	if err == nil {
 		return exitOK
 	}
-	p := explain(ctx, err, cmd)
-	p.hint = a.addGlobalFlags(cmd, p.hint)
+	p := explainError(ctx, err, cmd)
+	p.hint = a.addGlobalFlagsToHint(cmd, p.hint)
 	p.print(s.stderr)
 	return p.exitCode
 }
@@ -92,27 +92,27 @@ func run(ctx context.Context, s processEnv) int {
 // A globalFlag is a flag that every command accepts. If the flag is absent, the first variable in
 // env that is set provides its value.
 type globalFlag struct {
-	name, short, help string
-	env               []string
-	field             *string
+	name, shorthand, help string
+	envVars               []string
+	value                 *string
 }
 
 func (a *app) globalFlags() []globalFlag {
 	return []globalFlag{
-		{"context", "", "saved context to use instead of the current context", []string{"FELIX_CLI_CONTEXT"}, &a.context},
+		{"context", "", "saved context to use instead of the current context", []string{"FELIX_CLI_CONTEXT"}, &a.contextName},
 		{"server", "", "broker address as HOST:PORT, or a comma-separated list for a cluster",
-			[]string{"FELIX_SERVER", "FELIX_BROKERS"}, &a.server},
+			[]string{"FELIX_SERVER", "FELIX_BROKERS"}, &a.serverAddrList},
 		{"admin", "", "broker's admin address: HOST:PORT, a URL or a socket path",
-			[]string{"FELIX_ADMIN"}, &a.admin},
-		{"ca", "", "PEM file with the CA certificates to trust", []string{"FELIX_CA_FILE"}, &a.ca},
-		{"transport", "", "transport to the broker: auto, tcp or quic", []string{"FELIX_TRANSPORT"}, &a.transport},
+			[]string{"FELIX_ADMIN"}, &a.adminAddr},
+		{"ca", "", "PEM file with the CA certificates to trust", []string{"FELIX_CA_FILE"}, &a.caFile},
+		{"transport", "", "transport to the broker: auto, tcp or quic", []string{"FELIX_TRANSPORT"}, &a.transportName},
 		{"tenant", "", "tenant (default \"default\")", []string{"FELIX_AUTH_TENANT"}, &a.tenant},
 		{"namespace", "n", "namespace (default \"default\")", []string{"FELIX_NAMESPACE"}, &a.namespace},
 		{"token", "", "API key or token; visible to other users in the process list",
 			[]string{"FELIX_AUTH_TOKEN"}, &a.token},
 		{"key-file", "", "file with an API key or token", []string{"FELIX_AUTH_TOKEN_FILE"}, &a.keyFile},
 		{"output", "o", "output format: table, json or yaml; lists also support wide and csv; sub uses raw or json",
-			[]string{"FELIX_OUTPUT"}, &a.output},
+			[]string{"FELIX_OUTPUT"}, &a.outputFormat},
 	}
 }
 
@@ -126,7 +126,7 @@ func (a *app) rootCommand() *cobra.Command {
 		Version:       broker.Version(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
-		Args:          unknownCommand,
+		Args:          rejectUnknownSubcommand,
 		RunE:          func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	root.SetVersionTemplate("felix {{.Version}}\n")
@@ -134,23 +134,23 @@ func (a *app) rootCommand() *cobra.Command {
 	root.CompletionOptions.HiddenDefaultCmd = true
 	globals := a.globalFlags()
 	for _, g := range globals {
-		root.PersistentFlags().StringVarP(g.field, g.name, g.short, "", g.help+" ("+g.env[0]+")")
+		root.PersistentFlags().StringVarP(g.value, g.name, g.shorthand, "", g.help+" ("+g.envVars[0]+")")
 	}
 	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
 		for _, g := range globals {
 			if !cmd.Flags().Changed(g.name) {
-				*g.field = a.lookupEnv(g.env)
+				*g.value = a.lookupEnv(g.envVars)
 			}
 		}
-		err := a.resolveIdentity(cmd)
+		err := a.resolveConnectionSettings(cmd)
 		if err != nil {
 			return err
 		}
-		a.clientTransport, err = client.ParseTransport(cmp.Or(a.transport, "auto"))
+		a.clientTransport, err = client.ParseTransport(cmp.Or(a.transportName, "auto"))
 		if err != nil {
 			return usageError(cmd, err.Error())
 		}
-		return a.chooseOutput(cmd)
+		return a.chooseOutputFormat(cmd)
 	}
 	root.AddCommand(
 		a.pubCommand(), a.subCommand(), a.requestCommand(), a.serveCommand(), a.streamCommand(),
@@ -161,13 +161,13 @@ func (a *app) rootCommand() *cobra.Command {
 		a.issuerCommand(), a.auditCommand(), a.clusterCommand(), a.backupCommand(), a.restoreCommand(),
 		a.topCommand(), a.doctorCommand(), a.explainCommand(),
 	)
-	a.root = root
+	a.rootCmd = root
 	return root
 }
 
-// resolveIdentity determines the broker, credential and tenant. The order of precedence is flags,
+// resolveConnectionSettings determines the broker, credential and tenant. The order of precedence is flags,
 // environment variables, the tenant named in the token, and the saved context.
-func (a *app) resolveIdentity(cmd *cobra.Command) error {
+func (a *app) resolveConnectionSettings(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("token") {
 		a.keyFile = ""
 	}
@@ -178,10 +178,10 @@ func (a *app) resolveIdentity(cmd *cobra.Command) error {
 	a.tenant = cmp.Or(a.tenant, api.TenantOf(token))
 	// These commands need no broker or start their own. They ignore the current context, so that a
 	// benchmark never loads a production broker by accident.
-	contextFree := []string{"context", "wal", "version", "explain", "demo", "bench", demoWorkerName, benchBrokerName}
+	contextFree := []string{"context", "wal", "version", "explain", "demo", "bench", demoWorkerCommandName, benchBrokerCommandName}
 	path := strings.Fields(cmd.CommandPath())
 	if len(path) > 1 && !slices.Contains(contextFree, path[1]) || cmd.Flags().Changed("context") {
-		err = a.applyContext()
+		err = a.applySavedContext()
 	}
 	a.tenant, a.namespace = cmp.Or(a.tenant, broker.DefaultName), cmp.Or(a.namespace, broker.DefaultName)
 	return err
@@ -200,37 +200,37 @@ func (a *app) lookupEnv(names []string) string {
 	return ""
 }
 
-// outputsAnnotation is the key of the command annotation that lists the supported output formats,
+// outputFormatsAnnotation is the key of the command annotation that lists the supported output formats,
 // the default first.
-const outputsAnnotation = "outputs"
+const outputFormatsAnnotation = "outputs"
 
-// chooseOutput validates --output against the formats that cmd supports. An unsupported format in
+// chooseOutputFormat validates --output against the formats that cmd supports. An unsupported format in
 // FELIX_OUTPUT falls back to the command's default, because the variable applies to all commands.
-func (a *app) chooseOutput(cmd *cobra.Command) error {
-	supported := strings.Fields(cmd.Annotations[outputsAnnotation])
-	if len(supported) == 0 || slices.Contains(supported, a.output) {
+func (a *app) chooseOutputFormat(cmd *cobra.Command) error {
+	supported := strings.Fields(cmd.Annotations[outputFormatsAnnotation])
+	if len(supported) == 0 || slices.Contains(supported, a.outputFormat) {
 		return nil
 	}
 	if cmd.Flags().Changed("output") {
-		return usageError(cmd, fmt.Sprintf("invalid --output %q; use one of %s", a.output, strings.Join(supported, ", ")))
+		return usageError(cmd, fmt.Sprintf("invalid --output %q; use one of %s", a.outputFormat, strings.Join(supported, ", ")))
 	}
-	a.output = supported[0]
+	a.outputFormat = supported[0]
 	return nil
 }
 
 // parentCommand returns a command that only groups subcommands.
 func parentCommand(use, short string, subcommands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: use, Short: short, Args: unknownCommand,
+		Use: use, Short: short, Args: rejectUnknownSubcommand,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	cmd.AddCommand(subcommands...)
 	return cmd
 }
 
-// unknownCommand validates the arguments of a parent command. It rejects any argument and suggests
+// rejectUnknownSubcommand validates the arguments of a parent command. It rejects any argument and suggests
 // the most similar subcommand.
-func unknownCommand(cmd *cobra.Command, args []string) error {
+func rejectUnknownSubcommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
 	}
@@ -242,12 +242,12 @@ func unknownCommand(cmd *cobra.Command, args []string) error {
 	return p
 }
 
-// withArgs returns a validator for the number of arguments. A negative maxArgs means no limit.
+// requireArgCount returns a validator for the number of arguments. A negative maxArgs means no limit.
 // names describes the expected arguments in the error message.
-func withArgs(minArgs, maxArgs int, names string) cobra.PositionalArgs {
+func requireArgCount(minArgs, maxArgs int, description string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) < minArgs || maxArgs >= 0 && len(args) > maxArgs {
-			return usageError(cmd, fmt.Sprintf("expected %s, but got %s", names, pluralize(len(args), "argument")))
+			return usageError(cmd, fmt.Sprintf("expected %s, but got %s", description, pluralize(len(args), "argument")))
 		}
 		return nil
 	}
@@ -257,10 +257,10 @@ func (a *app) versionCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:         "version",
 		Short:       "Print the version",
-		Args:        withArgs(0, 0, "no arguments"),
-		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
+		Args:        requireArgCount(0, 0, "no arguments"),
+		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
 		RunE: func(*cobra.Command, []string) error {
-			return a.print(struct {
+			return a.printDataOrText(struct {
 				Version string `json:"version"`
 			}{broker.Version()}, "felix %s\n", broker.Version())
 		},

@@ -28,7 +28,7 @@ var update = flag.Bool("update", false, "rewrite the golden files")
 const testTimeout = 60 * time.Second
 
 func TestMain(m *testing.M) {
-	if os.Args[0] == felixArgv0 || len(os.Args) > 1 && (os.Args[1] == benchBrokerName || os.Args[1] == demoWorkerName) {
+	if os.Args[0] == felixArgv0 || len(os.Args) > 1 && (os.Args[1] == benchBrokerCommandName || os.Args[1] == demoWorkerCommandName) {
 		// A test started this binary as the felix command, a bench broker or a demo worker.
 		main()
 		return
@@ -326,7 +326,7 @@ func matchesPattern(pattern, text string) bool {
 }
 
 func TestExplainHidesRawGoErrors(t *testing.T) {
-	p := explain(t.Context(), &client.Error{
+	p := explainError(t.Context(), &client.Error{
 		Op: "publish", Stream: "s", Retry: client.RetryRetry, Err: &net.OpError{Op: "dial", Net: "udp", Err: os.NewSyscallError("sendmsg", os.ErrPermission)},
 	}, (&app{}).rootCommand())
 	if p.exitCode != exitUnavailable || strings.Contains(p.cause, "sendmsg") || strings.Contains(p.cause, "client:") {
@@ -334,14 +334,14 @@ func TestExplainHidesRawGoErrors(t *testing.T) {
 	}
 	cancelled, cancel := context.WithCancel(t.Context())
 	cancel()
-	if p := explain(cancelled, errors.New("x"), (&app{}).rootCommand()); p.summary != "interrupted" || p.exitCode != exitFailure {
+	if p := explainError(cancelled, errors.New("x"), (&app{}).rootCommand()); p.summary != "interrupted" || p.exitCode != exitFailure {
 		t.Errorf("%+v", p)
 	}
 	lost := &client.CursorError{Op: "subscribe", Stream: "s", Requested: 5, Available: record.OffsetsPerGeneration}
-	if p := explain(t.Context(), lost, (&app{}).rootCommand()); !strings.Contains(p.cause, "has lost the log of shard 0") {
+	if p := explainError(t.Context(), lost, (&app{}).rootCommand()); !strings.Contains(p.cause, "has lost the log of shard 0") {
 		t.Errorf("%+v", p)
 	}
-	if text := oneLine("a\nb\x1b[31m"); strings.ContainsAny(text, "\n\x1b") {
+	if text := replaceControlChars("a\nb\x1b[31m"); strings.ContainsAny(text, "\n\x1b") {
 		t.Errorf("%q", text)
 	}
 }

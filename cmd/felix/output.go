@@ -22,12 +22,12 @@ import (
 )
 
 // isStructuredOutput reports whether the output format is machine-readable rather than a table.
-func (a *app) isStructuredOutput() bool { return a.output != "table" && a.output != "wide" }
+func (a *app) isStructuredOutput() bool { return a.outputFormat != "table" && a.outputFormat != "wide" }
 
-// printData writes value as a line of JSON or, for --output yaml, as YAML with the same fields in
+// printStructured writes value as a line of JSON or, for --output yaml, as YAML with the same fields in
 // the same order.
-func (a *app) printData(value any) error {
-	if a.output != "yaml" {
+func (a *app) printStructured(value any) error {
+	if a.outputFormat != "yaml" {
 		return newJSONEncoder(a.stdout).Encode(value)
 	}
 	text, err := json.Marshal(value)
@@ -40,7 +40,7 @@ func (a *app) printData(value any) error {
 	}
 	var plain func(n *yaml.Node)
 	plain = func(n *yaml.Node) {
-		if !needsQuotes(n.Value) {
+		if !needsYAMLQuotes(n.Value) {
 			n.Style = 0
 		}
 		for _, inner := range n.Content {
@@ -67,49 +67,49 @@ func escapeForYAML(text []byte) []byte {
 	return escaped
 }
 
-// yaml11Scalar matches the booleans and base-60 numbers that exist only in YAML 1.1.
-var yaml11Scalar = regexp.MustCompile(`^((?i:y|yes|n|no|on|off)|[-+]?\d[\d_]*(:[0-5]?\d)+(\.[\d_]*)?)$`)
+// yaml11ScalarPattern matches the booleans and base-60 numbers that exist only in YAML 1.1.
+var yaml11ScalarPattern = regexp.MustCompile(`^((?i:y|yes|n|no|on|off)|[-+]?\d[\d_]*(:[0-5]?\d)+(\.[\d_]*)?)$`)
 
-// needsQuotes reports whether a string must stay in double quotes for every YAML reader to get it
+// needsYAMLQuotes reports whether a string must stay in double quotes for every YAML reader to get it
 // back unchanged. The encoder quotes the other ambiguous strings by itself.
-func needsQuotes(s string) bool {
+func needsYAMLQuotes(s string) bool {
 	unprintable := func(r rune) bool { return r != '\n' && !unicode.IsPrint(r) }
-	return strings.ContainsFunc(s, unprintable) || yaml11Scalar.MatchString(s)
+	return strings.ContainsFunc(s, unprintable) || yaml11ScalarPattern.MatchString(s)
 }
 
-// print writes value if the output format is machine-readable, and the formatted message otherwise.
-func (a *app) print(value any, format string, args ...any) error {
+// printDataOrText writes value if the output format is machine-readable, and the formatted message otherwise.
+func (a *app) printDataOrText(value any, format string, args ...any) error {
 	if a.isStructuredOutput() {
-		return a.printData(value)
+		return a.printStructured(value)
 	}
 	_, err := fmt.Fprintf(a.stdout, format, args...)
 	return err
 }
 
-// listFormats are the output formats that printList supports.
-const listFormats = "table wide json yaml csv"
+// listOutputFormats are the output formats that printList supports.
+const listOutputFormats = "table wide json yaml csv"
 
 // printList writes list as JSON, YAML, CSV or a table. CSV has the same fields as JSON. The last
 // wideColumns columns of the table appear only with --output wide.
 func printList[T any](a *app, list []T, head []string, wideColumns int, noHeaders bool, row func(T) []string) error {
-	if a.output == "csv" {
+	if a.outputFormat == "csv" {
 		w := csv.NewWriter(a.stdout)
 		if !noHeaders {
-			names, _ := flatten("", reflect.TypeFor[T](), reflect.Value{})
+			names, _ := flattenToCSVColumns("", reflect.TypeFor[T](), reflect.Value{})
 			w.Write(names)
 		}
 		for _, one := range list {
-			_, values := flatten("", reflect.TypeFor[T](), reflect.ValueOf(one))
+			_, values := flattenToCSVColumns("", reflect.TypeFor[T](), reflect.ValueOf(one))
 			w.Write(values)
 		}
 		w.Flush()
 		return w.Error() // includes errors from earlier writes
 	}
 	if a.isStructuredOutput() {
-		return a.printData(list)
+		return a.printStructured(list)
 	}
 	shown := len(head)
-	if a.output != "wide" {
+	if a.outputFormat != "wide" {
 		shown -= wideColumns
 	}
 	var rows [][]string
@@ -123,10 +123,10 @@ func printList[T any](a *app, list []T, head []string, wideColumns int, noHeader
 	return printTable(a.stdout, head, rows)
 }
 
-// flatten returns the CSV column names and values for type t. Names come from JSON tags, and the
+// flattenToCSVColumns returns the CSV column names and values for type t. Names come from JSON tags, and the
 // fields of a nested struct are prefixed with that struct's name. If v is the zero Value, all
 // values are empty.
-func flatten(name string, t reflect.Type, v reflect.Value) (names, values []string) {
+func flattenToCSVColumns(name string, t reflect.Type, v reflect.Value) (names, values []string) {
 	if t.Kind() == reflect.Pointer {
 		t = t.Elem()
 		if v.IsValid() {
@@ -159,7 +159,7 @@ func flatten(name string, t reflect.Type, v reflect.Value) (names, values []stri
 		if v.IsValid() {
 			inner = v.Field(i)
 		}
-		n, x := flatten(field, t.Field(i).Type, inner)
+		n, x := flattenToCSVColumns(field, t.Field(i).Type, inner)
 		names, values = append(names, n...), append(values, x...)
 	}
 	return names, values
@@ -196,11 +196,11 @@ func pluralizeIrregular(n int, singular, plural string) string {
 	return humanize.Comma(int64(n)) + " " + plural
 }
 
-// bytesText formats a size with a binary unit, such as "1.5 MiB".
-func bytesText(n int64) string { return humanize.IBytes(uint64(n)) }
+// formatBytes formats a size with a binary unit, such as "1.5 MiB".
+func formatBytes(n int64) string { return humanize.IBytes(uint64(n)) }
 
-// durationText formats a duration with three significant digits.
-func durationText(d time.Duration) string {
+// formatDuration formats a duration with three significant digits.
+func formatDuration(d time.Duration) string {
 	switch {
 	case d >= 100*time.Second:
 		return d.Round(time.Second).String()
@@ -220,6 +220,6 @@ type receivedRecord struct {
 	api.RecordContent
 }
 
-func newRecord(m *client.Msg) receivedRecord {
+func newReceivedRecord(m *client.Msg) receivedRecord {
 	return receivedRecord{m.Stream, m.Shard, m.Offset, api.NewRecordContent(m.Key, m.Headers.All(), m.Data)}
 }

@@ -14,8 +14,8 @@ func TestYAMLOutputKeepsEveryString(t *testing.T) {
 	} {
 		var out bytes.Buffer
 		a := &app{processEnv: processEnv{stdout: &out}}
-		a.output = "yaml"
-		if err := a.printData(map[string]string{"value": value}); err != nil {
+		a.outputFormat = "yaml"
+		if err := a.printStructured(map[string]string{"value": value}); err != nil {
 			t.Errorf("print %q: %v", value, err)
 			continue
 		}
@@ -31,8 +31,8 @@ func TestYAMLOutputKeepsEveryString(t *testing.T) {
 func TestYAMLOutputQuotesOldBooleans(t *testing.T) {
 	var out bytes.Buffer
 	a := &app{processEnv: processEnv{stdout: &out}}
-	a.output = "yaml"
-	err := a.printData([]string{"NO", "on", "north"})
+	a.outputFormat = "yaml"
+	err := a.printStructured([]string{"NO", "on", "north"})
 	if want := "- \"NO\"\n- \"on\"\n- north\n"; err != nil || out.String() != want {
 		t.Errorf("got %q, %v; want %q", &out, err, want)
 	}

@@ -29,9 +29,9 @@ const maxBatchesInFlight = 256
 // batchLinger is how long the first line of an incomplete batch waits for further lines.
 const batchLinger = 100 * time.Millisecond
 
-// interruptAckTimeout is how long an interrupted pub waits for outstanding acks, so that it can
+// ackTimeoutAfterInterrupt is how long an interrupted pub waits for outstanding acks, so that it can
 // report which records were stored.
-const interruptAckTimeout = 5 * time.Second
+const ackTimeoutAfterInterrupt = 5 * time.Second
 
 // An ackMode is a value of --acks. It selects which acknowledgements pub waits for.
 type ackMode string
@@ -44,15 +44,15 @@ const (
 
 // pubOptions holds the flags and arguments of `felix pub`.
 type pubOptions struct {
-	stream   string
-	key      string
-	keyed    bool
-	headers  []string // name=value
-	count    int
-	batch    int
-	acks     ackMode
-	messages []string
-	file     string // published as one record; "-" is standard input
+	stream       string
+	key          string
+	hasKey       bool
+	headers      []string // name=value
+	messageCount int
+	batchSize    int
+	acks         ackMode
+	messages     []string
+	file         string // published as one record; "-" is standard input
 }
 
 func (a *app) pubCommand() *cobra.Command {
@@ -73,9 +73,9 @@ file as one record. An incomplete --batch is sent after 100 ms, and on Ctrl-C or
 		Example: `  felix pub orders hello
   felix pub orders --key customer-1 --header source=shop --batch 64 < orders.jsonl
   felix pub photos --file cat.jpg`,
-		Args:              withArgs(1, -1, "a stream and messages"),
-		Annotations:       map[string]string{outputsAnnotation: "table json"},
-		ValidArgsFunction: a.completeStream,
+		Args:              requireArgCount(1, -1, "a stream and messages"),
+		Annotations:       map[string]string{outputFormatsAnnotation: "table json"},
+		ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			o.stream, o.messages = args[0], args[1:]
 			if slices.Contains(o.messages, "-") {
@@ -84,7 +84,7 @@ file as one record. An incomplete --batch is sent after 100 ms, and on Ctrl-C or
 				}
 				o.messages = nil
 			}
-			o.keyed = cmd.Flags().Changed("key")
+			o.hasKey = cmd.Flags().Changed("key")
 			o.acks = ackMode(acks)
 			if i := slices.IndexFunc(o.headers, func(h string) bool { return !strings.Contains(h, "=") }); i >= 0 {
 				return usageError(cmd, fmt.Sprintf("header %q has no value; use name=value", o.headers[i]))
@@ -92,18 +92,18 @@ file as one record. An incomplete --batch is sent after 100 ms, and on Ctrl-C or
 			switch {
 			case o.acks != acksNone && o.acks != acksEach && o.acks != acksBatch:
 				return usageError(cmd, fmt.Sprintf("invalid --acks %q; use none, each or batch", acks))
-			case o.batch < 1 || o.batch > 65536:
-				return usageError(cmd, fmt.Sprintf("--batch is %d; it must be between 1 and 65536", o.batch))
-			case o.acks == acksEach && o.batch > 1:
-				return usageError(cmd, fmt.Sprintf("--acks each cannot be combined with --batch %d", o.batch))
-			case cmd.Flags().Changed("count") && o.count < 1:
-				return usageError(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.count))
+			case o.batchSize < 1 || o.batchSize > 65536:
+				return usageError(cmd, fmt.Sprintf("--batch is %d; it must be between 1 and 65536", o.batchSize))
+			case o.acks == acksEach && o.batchSize > 1:
+				return usageError(cmd, fmt.Sprintf("--acks each cannot be combined with --batch %d", o.batchSize))
+			case cmd.Flags().Changed("count") && o.messageCount < 1:
+				return usageError(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.messageCount))
 			}
 			if cmd.Flags().Changed("file") {
 				if len(args) > 1 {
 					return usageError(cmd, "--file cannot be combined with message arguments")
 				}
-				content, err := a.readRecord(cmd.Context(), o.file)
+				content, err := a.readFileAsRecord(cmd.Context(), o.file)
 				if err != nil {
 					return err
 				}
@@ -116,8 +116,8 @@ file as one record. An incomplete --batch is sent after 100 ms, and on Ctrl-C or
 	flags.StringVar(&o.key, "key", "", "record key; records with the same key go to the same shard, in order")
 	flags.StringArrayVar(&o.headers, "header", nil, "record header as name=value; may be repeated")
 	flags.StringVar(&o.file, "file", "", "publish this file as one record; - is standard input")
-	flags.IntVar(&o.count, "count", 0, "publish the messages this many times, or at most this many lines of standard input")
-	flags.IntVar(&o.batch, "batch", 1, "number of records per batch")
+	flags.IntVar(&o.messageCount, "count", 0, "publish the messages this many times, or at most this many lines of standard input")
+	flags.IntVar(&o.batchSize, "batch", 1, "number of records per batch")
 	flags.StringVar(&acks, "acks", string(acksBatch), "acknowledgement mode: none, each or batch")
 	return cmd
 }
@@ -135,8 +135,8 @@ type pubSummary struct {
 	// LastOffset is the offset of the last record. Other publishers' records may lie in between.
 	LastOffset *uint64 `json:"last_offset,omitempty"`
 
-	storedAfterFailure int // records that were stored although an earlier record failed
-	unknown            int // records whose outcome is unknown
+	recordsStoredAfterFailure int // records that were stored although an earlier record failed
+	unknownOutcomeRecords     int // records whose outcome is unknown
 }
 
 // recordAck adds the ack of a batch of n records to the summary.
@@ -155,9 +155,9 @@ func (p *pubSummary) recordAck(ack client.Ack, n int) {
 
 // A pendingBatch is a batch that has been sent and awaits its result.
 type pendingBatch struct {
-	result  chan batchResult // capacity 1
-	records int
-	bytes   int64
+	result      chan batchResult // capacity 1
+	recordCount int
+	bytes       int64
 }
 
 // A batchResult is the ack or the error for a batch.
@@ -191,7 +191,7 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 		name, value, _ := strings.Cut(header, "=")
 		options = append(options, client.Header(name, value))
 	}
-	if o.keyed {
+	if o.hasKey {
 		options = append(options, client.Key(o.key))
 	}
 	if o.acks == acksNone {
@@ -204,9 +204,9 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 
 	sending, cancelSending := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancelSending()
-	defer context.AfterFunc(ctx, func() { time.AfterFunc(interruptAckTimeout, cancelSending) })()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(ackTimeoutAfterInterrupt, cancelSending) })()
 
-	summary := pubSummary{Stream: o.stream, Broker: a.server, Acks: o.acks}
+	summary := pubSummary{Stream: o.stream, Broker: a.serverAddrList, Acks: o.acks}
 	var sent []pendingBatch // oldest first, at most maxBatchesInFlight
 	var failed error        // error of the first failed batch
 	awaitOldest := func() error {
@@ -229,23 +229,23 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 				failed = err
 			}
 			if errors.Is(err, client.ErrOutcomeUnknown) || sending.Err() != nil {
-				summary.unknown += unit.records
+				summary.unknownOutcomeRecords += unit.recordCount
 			}
 			return err
 		case failed != nil:
-			summary.storedAfterFailure += unit.records
+			summary.recordsStoredAfterFailure += unit.recordCount
 			return nil
 		}
 		reportCreated()
 		if o.acks != acksNone {
-			summary.recordAck(ack, unit.records)
+			summary.recordAck(ack, unit.recordCount)
 		} else {
-			summary.Records += unit.records
+			summary.Records += unit.recordCount
 		}
 		summary.Bytes += unit.bytes
 		if o.acks == acksEach {
 			if err := a.printAck(ack); err != nil {
-				return outputError(err)
+				return stdoutWriteError(err)
 			}
 		}
 		return nil
@@ -254,7 +254,7 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 		if sending.Err() != nil {
 			return sending.Err()
 		}
-		unit := pendingBatch{result: make(chan batchResult, 1), records: len(batch)}
+		unit := pendingBatch{result: make(chan batchResult, 1), recordCount: len(batch)}
 		for _, record := range batch {
 			unit.bytes += int64(len(record))
 		}
@@ -272,7 +272,7 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 		}
 	}
 	if err != nil {
-		return summary.explainPartial(explain(ctx, err, cmd), err)
+		return summary.explainPartialPublish(explainError(ctx, err, cmd), err)
 	}
 	if err := p.Close(ctx); err != nil {
 		return err
@@ -280,18 +280,18 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 	return a.printPubSummary(summary)
 }
 
-// explainPartial extends the error that stopped pub with the number of stored records and a hint on
+// explainPartialPublish extends the error that stopped pub with the number of stored records and a hint on
 // how to resume.
-func (p *pubSummary) explainPartial(userErr *userError, err error) error {
-	if p.Records+p.storedAfterFailure+p.unknown == 0 {
+func (p *pubSummary) explainPartialPublish(userErr *userError, err error) error {
+	if p.Records+p.recordsStoredAfterFailure+p.unknownOutcomeRecords == 0 {
 		return userErr
 	}
 	next := p.Records + 1
 	if errors.As(err, new(*client.Error)) {
-		userErr.summary = fmt.Sprintf("record %s was not published to %s", humanize.Comma(int64(next)), quoteStream(p.Stream))
+		userErr.summary = fmt.Sprintf("record %s was not published to %s", humanize.Comma(int64(next)), quoteStreamName(p.Stream))
 		if errors.Is(err, client.ErrOutcomeUnknown) {
 			userErr.summary = fmt.Sprintf("it is unknown whether record %s was published to %s",
-				humanize.Comma(int64(next)), quoteStream(p.Stream))
+				humanize.Comma(int64(next)), quoteStreamName(p.Stream))
 		}
 	}
 	stored := "stored"
@@ -299,15 +299,15 @@ func (p *pubSummary) explainPartial(userErr *userError, err error) error {
 		stored = "sent"
 	}
 	userErr.cause += fmt.Sprintf("; %s before that: %s", stored, pluralize(p.Records, "record"))
-	if p.storedAfterFailure > 0 {
-		userErr.cause += fmt.Sprintf(", and %s after it", humanize.Comma(int64(p.storedAfterFailure)))
+	if p.recordsStoredAfterFailure > 0 {
+		userErr.cause += fmt.Sprintf(", and %s after it", humanize.Comma(int64(p.recordsStoredAfterFailure)))
 	}
-	if p.unknown > 0 {
-		userErr.cause += fmt.Sprintf(", and possibly %s more", humanize.Comma(int64(p.unknown)))
+	if p.unknownOutcomeRecords > 0 {
+		userErr.cause += fmt.Sprintf(", and possibly %s more", humanize.Comma(int64(p.unknownOutcomeRecords)))
 	}
 	rest := fmt.Sprintf("from record %d; for an input FILE, use `tail -n +%d FILE`", next, next)
 	switch {
-	case p.storedAfterFailure+p.unknown > 0:
+	case p.recordsStoredAfterFailure+p.unknownOutcomeRecords > 0:
 		userErr.hint = fmt.Sprintf("check which records were stored with `felix sub %s --from earliest`", p.Stream)
 	case errors.Is(err, context.Canceled):
 		userErr.hint = "resume " + rest
@@ -319,7 +319,7 @@ func (p *pubSummary) explainPartial(userErr *userError, err error) error {
 
 // printAck prints the ack of a single record. Some brokers do not return an offset.
 func (a *app) printAck(ack client.Ack) error {
-	if a.output == "json" {
+	if a.outputFormat == "json" {
 		result := struct {
 			Shard  uint32         `json:"shard"`
 			Offset *client.Offset `json:"offset,omitempty"`
@@ -327,7 +327,7 @@ func (a *app) printAck(ack client.Ack) error {
 		if ack.HasOffset {
 			result.Offset = &ack.Offset
 		}
-		return a.printData(result)
+		return a.printStructured(result)
 	}
 	offset := ""
 	if ack.HasOffset {
@@ -342,8 +342,8 @@ func (a *app) printPubSummary(p pubSummary) error {
 	if p.Acks == acksEach {
 		return nil // every ack has already been printed
 	}
-	if a.output == "json" {
-		return a.printData(p)
+	if a.outputFormat == "json" {
+		return a.printStructured(p)
 	}
 	where := ""
 	switch {
@@ -359,21 +359,21 @@ func (a *app) printPubSummary(p pubSummary) error {
 		}
 	}
 	_, err := fmt.Fprintf(a.stdout, "published %s (%s) to %s at %s%s\n",
-		pluralize(p.Records, "record"), bytesText(p.Bytes), p.Stream, p.Broker, where)
+		pluralize(p.Records, "record"), formatBytes(p.Bytes), p.Stream, p.Broker, where)
 	return err
 }
 
 // A batcher collects records and sends them in batches of a given size.
 type batcher struct {
-	size    int
-	send    func([][]byte) error
-	records [][]byte
+	recordsPerBatch int
+	send            func([][]byte) error
+	records         [][]byte
 }
 
 // add adds a record, which must not change afterwards, and sends the batch if it is full.
 func (b *batcher) add(record []byte) error {
 	b.records = append(b.records, record)
-	if len(b.records) < b.size {
+	if len(b.records) < b.recordsPerBatch {
 		return nil
 	}
 	return b.flush()
@@ -391,12 +391,12 @@ func (b *batcher) flush() error {
 
 // forEachBatch calls send with batches of the records to publish.
 func (a *app) forEachBatch(ctx context.Context, o pubOptions, send func([][]byte) error) error {
-	b := &batcher{size: o.batch, send: send}
+	b := &batcher{recordsPerBatch: o.batchSize, send: send}
 	if len(o.messages) == 0 {
-		err := batchLines(ctx, a.stdin, o.count, b)
+		err := batchLines(ctx, a.stdin, o.messageCount, b)
 		return cmp.Or(b.flush(), err) // lines that were read before a signal or an error are published
 	}
-	for range max(o.count, 1) {
+	for range max(o.messageCount, 1) {
 		for _, message := range o.messages {
 			if ctx.Err() != nil {
 				return ctx.Err()
@@ -439,7 +439,7 @@ func batchLines(ctx context.Context, r io.Reader, limit int, b *batcher) error {
 			}
 			n++
 			if l.err != nil {
-				return lineError(n, l.err)
+				return inputLineError(n, l.err)
 			}
 			if err := b.add(l.text); err != nil {
 				return err
@@ -452,15 +452,15 @@ func batchLines(ctx context.Context, r io.Reader, limit int, b *batcher) error {
 	return nil
 }
 
-// lineError describes why line n, counted from 1, could not be read.
-func lineError(n int, err error) error {
+// inputLineError describes why line n, counted from 1, could not be read.
+func inputLineError(n int, err error) error {
 	switch {
 	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
 		return err
 	case errors.Is(err, bufio.ErrTooLong):
 		return &userError{
 			exitFailure, fmt.Sprintf("line %d of standard input was not published", n),
-			fmt.Sprintf("it is longer than %s, the limit for one record", bytesText(maxRecordBytes)),
+			fmt.Sprintf("it is longer than %s, the limit for one record", formatBytes(maxRecordBytes)),
 			"retry with shorter lines",
 		}
 	}
@@ -480,7 +480,7 @@ func readLines(ctx context.Context, r io.Reader, done <-chan struct{}) <-chan in
 	lines := make(chan inputLine)
 	go func() {
 		defer close(lines)
-		input := &inputReader{ctx: ctx, r: r}
+		input := &cancelableReader{ctx: ctx, r: r}
 		scanner := bufio.NewScanner(input)
 		scanner.Buffer(make([]byte, 64<<10), maxRecordBytes)
 		// Unlike bufio.ScanLines, this keeps a carriage return, and drops a line that an error has cut.
@@ -510,14 +510,14 @@ func readLines(ctx context.Context, r io.Reader, done <-chan struct{}) <-chan in
 	return lines
 }
 
-// An inputReader starts no read after its context has ended, and records whether the input is complete.
-type inputReader struct {
+// An cancelableReader starts no read after its context has ended, and records whether the input is complete.
+type cancelableReader struct {
 	ctx   context.Context
 	r     io.Reader
 	atEOF bool
 }
 
-func (in *inputReader) Read(b []byte) (int, error) {
+func (in *cancelableReader) Read(b []byte) (int, error) {
 	if err := in.ctx.Err(); err != nil {
 		return 0, err
 	}
@@ -526,8 +526,8 @@ func (in *inputReader) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// readRecord returns the content of a file, or of standard input for "-", as one record.
-func (a *app) readRecord(ctx context.Context, path string) ([]byte, error) {
+// readFileAsRecord returns the content of a file, or of standard input for "-", as one record.
+func (a *app) readFileAsRecord(ctx context.Context, path string) ([]byte, error) {
 	type result struct {
 		content []byte
 		err     error
@@ -554,7 +554,7 @@ func (a *app) readRecord(ctx context.Context, path string) ([]byte, error) {
 		if len(r.content) > maxRecordBytes {
 			return nil, &userError{
 				exitFailure, fmt.Sprintf("file %q was not published", path),
-				fmt.Sprintf("it is larger than %s, the limit for one record", bytesText(maxRecordBytes)),
+				fmt.Sprintf("it is larger than %s, the limit for one record", formatBytes(maxRecordBytes)),
 				"retry with a smaller file",
 			}
 		}

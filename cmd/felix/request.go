@@ -26,8 +26,8 @@ func (a *app) requestCommand() *cobra.Command {
 		Long: "Send DATA, or all of standard input if DATA is omitted, to one of the programs that serve the\n" +
 			"stream, and print the reply unchanged. Requests and replies are not stored.",
 		Example:           "  felix request prices coffee\n  felix request thumbnails < photo.jpg > small.jpg",
-		Args:              withArgs(1, 2, "a stream and data"),
-		ValidArgsFunction: a.completeStream,
+		Args:              requireArgCount(1, 2, "a stream and data"),
+		ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var data []byte
 			if len(args) == 2 {
@@ -81,8 +81,8 @@ func (a *app) serveCommand() *cobra.Command {
 			"reply. If it fails, the caller receives its standard error. When several programs serve a stream,\n" +
 			"requests are distributed round-robin. Ctrl-C exits after the requests in progress are done.",
 		Example:           "  felix serve lengths -- wc -c",
-		Args:              withArgs(2, -1, "a stream and a command"),
-		ValidArgsFunction: a.completeStream,
+		Args:              requireArgCount(2, -1, "a stream and a command"),
+		ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			stream, command := args[0], args[1:]
 			if _, err := exec.LookPath(command[0]); err != nil {
@@ -102,9 +102,9 @@ func (a *app) serveCommand() *cobra.Command {
 				return err
 			}
 			reportCreated()
-			fmt.Fprintf(a.stderr, "felix: serving requests to %s at %s with %s\n", stream, a.server, strings.Join(command, " "))
+			fmt.Fprintf(a.stderr, "felix: serving requests to %s at %s with %s\n", stream, a.serverAddrList, strings.Join(command, " "))
 			return c.Serve(cmd.Context(), stream, func(ctx context.Context, request []byte) ([]byte, error) {
-				return runHandler(ctx, command, nil, request)
+				return runHandlerCommand(ctx, command, nil, request)
 			}, client.Concurrency(concurrency))
 		},
 	}
@@ -112,10 +112,10 @@ func (a *app) serveCommand() *cobra.Command {
 	return cmd
 }
 
-// runHandler runs command with request on its standard input and returns its standard output. If
+// runHandlerCommand runs command with request on its standard input and returns its standard output. If
 // the command fails, the error contains its standard error. A nil environ inherits this process's
 // environment.
-func runHandler(ctx context.Context, command, environ []string, request []byte) ([]byte, error) {
+func runHandlerCommand(ctx context.Context, command, environ []string, request []byte) ([]byte, error) {
 	run := exec.CommandContext(ctx, command[0], command[1:]...)
 	platform.SetProcessGroup(run) // keeps Ctrl-C from reaching the handler
 	// Cancellation kills the whole process group, because a shell leaves the work to its children.

@@ -6,17 +6,17 @@ import (
 	"sync"
 )
 
-// A checkedWriter wraps standard output. It remembers the first failed write, so that run can
+// A stickyErrorWriter wraps standard output. It remembers the first failed write, so that run can
 // report it even if the command has ignored the error. Later writes fail too, so that the output
 // never has a gap. It is safe for concurrent use.
-type checkedWriter struct {
+type stickyErrorWriter struct {
 	w io.Writer
 
 	mu  sync.Mutex
 	err error // guarded by mu
 }
 
-func (c *checkedWriter) Write(b []byte) (int, error) {
+func (c *stickyErrorWriter) Write(b []byte) (int, error) {
 	if err := c.firstError(); err != nil || len(b) == 0 {
 		return 0, err
 	}
@@ -31,23 +31,23 @@ func (c *checkedWriter) Write(b []byte) (int, error) {
 	return n, err
 }
 
-func (c *checkedWriter) firstError() error {
+func (c *stickyErrorWriter) firstError() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.err
 }
 
-// fileOf returns the *os.File that underlies a standard stream, if there is such a file.
-func fileOf(stream any) (*os.File, bool) {
-	if checked, ok := stream.(*checkedWriter); ok {
+// underlyingFile returns the *os.File that underlies a standard stream, if there is such a file.
+func underlyingFile(stream any) (*os.File, bool) {
+	if checked, ok := stream.(*stickyErrorWriter); ok {
 		stream = checked.w
 	}
 	f, ok := stream.(*os.File)
 	return f, ok
 }
 
-// outputError describes a failed write to standard output.
-func outputError(err error) *userError {
+// stdoutWriteError describes a failed write to standard output.
+func stdoutWriteError(err error) *userError {
 	return &userError{
 		exitFailure, "standard output cannot be written", rootCause(err).Error(),
 		"retry with a writable output; changes that the command has already made remain in effect",

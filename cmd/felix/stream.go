@@ -24,25 +24,25 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// onSlowPolicies maps the values of --on-slow to their names in the admin API.
-var onSlowPolicies = [...]struct{ flag, catalog string }{
+// slowSubscriberPolicies maps the values of --on-slow to their names in the admin API.
+var slowSubscriberPolicies = [...]struct{ flag, catalog string }{
 	{"catch-up", "catch_up"}, {"drop", "drop_new"}, {"drop-oldest", "drop_old"}, {"block", "block"},
 }
 
-// onSlowFlag returns the --on-slow value for a policy name from the admin API.
-func onSlowFlag(catalog string) string {
-	for _, o := range onSlowPolicies {
-		if o.catalog == catalog {
+// slowPolicyFlagValue returns the --on-slow value for a policy name from the admin API.
+func slowPolicyFlagValue(apiName string) string {
+	for _, o := range slowSubscriberPolicies {
+		if o.catalog == apiName {
 			return o.flag
 		}
 	}
-	return catalog
+	return apiName
 }
 
 func (a *app) streamCommand() *cobra.Command {
 	return parentCommand("stream", "Manage streams",
 		a.streamCreateCommand(), a.streamListCommand(), a.streamInfoCommand(), a.streamSetCommand(),
-		a.streamTrimCommand(), a.streamPurgeCommand(), a.removeCommand("stream", "records"))
+		a.streamTrimCommand(), a.streamPurgeCommand(), a.removeResourceCommand("stream", "records"))
 }
 
 // streamSubcommand returns a command that takes a stream name as its only argument.
@@ -55,25 +55,25 @@ func (a *app) resourceSubcommand(kind, use, short string, run func(cmd *cobra.Co
 	return &cobra.Command{
 		Use:               use,
 		Short:             short,
-		Args:              withArgs(1, 1, "the name of a "+kind),
-		Annotations:       map[string]string{outputsAnnotation: "table json yaml"},
-		ValidArgsFunction: a.completeNames(kind),
+		Args:              requireArgCount(1, 1, "the name of a "+kind),
+		Annotations:       map[string]string{outputFormatsAnnotation: "table json yaml"},
+		ValidArgsFunction: a.resourceNameCompleter(kind),
 		RunE:              func(cmd *cobra.Command, args []string) error { return run(cmd, args[0]) },
 	}
 }
 
-// streamSettings holds the flags that `stream create` and `stream set` share. An empty string means
+// streamSettingFlags holds the flags that `stream create` and `stream set` share. An empty string means
 // that the flag was not set.
-type streamSettings struct{ fsync, onSlow, retentionBytes, retentionAge, retentionSettled, maxLag string }
+type streamSettingFlags struct{ fsyncMode, slowSubscriberPolicy, retentionBytes, retentionAge, retainUntilSettledBy, maxLag string }
 
-func (p *streamSettings) addFlags(cmd *cobra.Command) {
+func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
 	flags := cmd.Flags()
-	flags.StringVar(&p.fsync, "fsync", "",
+	flags.StringVar(&p.fsyncMode, "fsync", "",
 		"when records are synced to disk: on_commit, periodic or none (default for a new stream: the broker's fsync_mode)")
-	flags.StringVar(&p.onSlow, "on-slow", "", "policy when a subscriber's queue is full: catch-up, drop, drop-oldest or block "+
+	flags.StringVar(&p.slowSubscriberPolicy, "on-slow", "", "policy when a subscriber's queue is full: catch-up, drop, drop-oldest or block "+
 		"(default for a new stream: catch-up, or drop with --memory)")
 	flags.StringVar(&p.retentionAge, "retention", "", "maximum age of records, such as 12h or 7d; 0 uses the broker's setting")
-	flags.StringVar(&p.retentionSettled, "retention-settled", "",
+	flags.StringVar(&p.retainUntilSettledBy, "retention-settled", "",
 		"delete records once all of these consumer groups have settled them, such as mail,audit; 0 turns this off")
 	flags.StringVar(&p.maxLag, "max-lag", "", "subscriber lag above which a problem is reported; 0 uses the default of 1m")
 	flags.StringVar(&p.retentionBytes, "retention-bytes", "",
@@ -82,21 +82,21 @@ func (p *streamSettings) addFlags(cmd *cobra.Command) {
 
 // addToRequest validates the flags that were set and adds them to a request body. The API replaces
 // retention as a whole, so limits without a flag are taken from currentRetention.
-func (p *streamSettings) addToRequest(
+func (p *streamSettingFlags) addToRequest(
 	cmd *cobra.Command, body map[string]any, currentRetention func() (*api.Retention, error),
 ) error {
-	if p.onSlow != "" {
-		i := slices.IndexFunc(onSlowPolicies[:], func(o struct{ flag, catalog string }) bool { return o.flag == p.onSlow })
+	if p.slowSubscriberPolicy != "" {
+		i := slices.IndexFunc(slowSubscriberPolicies[:], func(o struct{ flag, catalog string }) bool { return o.flag == p.slowSubscriberPolicy })
 		if i < 0 {
-			return usageError(cmd, fmt.Sprintf("invalid --on-slow %q; use catch-up, drop, drop-oldest or block", p.onSlow))
+			return usageError(cmd, fmt.Sprintf("invalid --on-slow %q; use catch-up, drop, drop-oldest or block", p.slowSubscriberPolicy))
 		}
-		body["on_slow"] = onSlowPolicies[i].catalog
+		body["on_slow"] = slowSubscriberPolicies[i].catalog
 	}
-	if p.fsync != "" {
-		if p.fsync != "on_commit" && p.fsync != "periodic" && p.fsync != "none" {
-			return usageError(cmd, fmt.Sprintf("invalid --fsync %q; use on_commit, periodic or none", p.fsync))
+	if p.fsyncMode != "" {
+		if p.fsyncMode != "on_commit" && p.fsyncMode != "periodic" && p.fsyncMode != "none" {
+			return usageError(cmd, fmt.Sprintf("invalid --fsync %q; use on_commit, periodic or none", p.fsyncMode))
 		}
-		body["fsync_mode"] = p.fsync
+		body["fsync_mode"] = p.fsyncMode
 	}
 	if lag, ok := parseAge(p.maxLag); ok {
 		body["max_lag_seconds"] = int64(lag.Seconds())
@@ -113,7 +113,7 @@ func (p *streamSettings) addToRequest(
 		return usageError(cmd, fmt.Sprintf("invalid --retention %q; use a duration in whole seconds, such as 90m, 12h or 7d",
 			p.retentionAge))
 	}
-	if p.retentionBytes == "" && p.retentionAge == "" && p.retentionSettled == "" {
+	if p.retentionBytes == "" && p.retentionAge == "" && p.retainUntilSettledBy == "" {
 		return nil
 	}
 	retention := api.Retention{}
@@ -128,10 +128,10 @@ func (p *streamSettings) addToRequest(
 	if p.retentionAge != "" {
 		retention.MaxAgeSeconds = uint64(age / time.Second)
 	}
-	if p.retentionSettled != "" {
+	if p.retainUntilSettledBy != "" {
 		retention.SettledByGroups = nil
-		if p.retentionSettled != "0" {
-			retention.SettledByGroups = strings.Split(p.retentionSettled, ",")
+		if p.retainUntilSettledBy != "0" {
+			retention.SettledByGroups = strings.Split(p.retainUntilSettledBy, ",")
 		}
 	}
 	body["retention"] = retention
@@ -152,7 +152,7 @@ func (a *app) streamCreateCommand() *cobra.Command {
 	var shards uint32
 	var memory, durable bool
 	var routing string
-	var p streamSettings
+	var p streamSettingFlags
 	cmd := &cobra.Command{
 		Use:   "create NAME",
 		Short: "Create a stream",
@@ -165,18 +165,18 @@ For a stream on disk, --fsync selects the durability of an acknowledged record:
 In all three modes, acknowledged records survive a crash of the broker process.`,
 		Example: "  felix stream create orders --shards 8 --retention 7d\n" +
 			"  felix stream create prices --shards 8 --memory --on-slow drop-oldest",
-		Args:        withArgs(1, 1, "the name of a stream"),
-		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
+		Args:        requireArgCount(1, 1, "the name of a stream"),
+		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case memory && durable:
 				return usageError(cmd, "--memory and --durable cannot be combined")
-			case memory && p.onSlow == "catch-up":
+			case memory && p.slowSubscriberPolicy == "catch-up":
 				return usageError(cmd,
 					"an in-memory stream has no log to catch up from; set --on-slow to drop, drop-oldest or block")
-			case memory && p.retentionSettled != "":
+			case memory && p.retainUntilSettledBy != "":
 				return usageError(cmd, "an in-memory stream has no consumer groups; omit --retention-settled or --memory")
-			case memory && p.fsync != "":
+			case memory && p.fsyncMode != "":
 				return usageError(cmd, "an in-memory stream is never synced to disk; omit --fsync or --memory")
 			case routing != "" && routing != "modulo" && routing != "jump_hash":
 				return usageError(cmd, fmt.Sprintf("invalid --routing %q; use modulo or jump_hash", routing))
@@ -188,14 +188,14 @@ In all three modes, acknowledged records survive a crash of the broker process.`
 			if err := p.addToRequest(cmd, body, func() (*api.Retention, error) { return nil, nil }); err != nil {
 				return err
 			}
-			c := a.adminClient(cmd, writeAccess)
+			c := a.newAdminClient(cmd, writeAccess)
 			var created api.Stream
 			text, err := a.createResource(cmd.Context(), c, "stream", args[0], body, &created)
 			if err != nil {
 				return err
 			}
-			return a.print(created, "%s (%s, %s, on slow subscribers: %s)\n",
-				text, pluralize(int(created.Shards), "shard"), storageText(created), onSlowFlag(created.OnSlow))
+			return a.printDataOrText(created, "%s (%s, %s, on slow subscribers: %s)\n",
+				text, pluralize(int(created.Shards), "shard"), formatStorage(created), slowPolicyFlagValue(created.OnSlow))
 		},
 	}
 	flags := cmd.Flags()
@@ -246,10 +246,10 @@ func (a *app) streamListCommand() *cobra.Command {
 		Use:         "ls",
 		Aliases:     []string{"list"},
 		Short:       "List the streams in the namespace",
-		Args:        withArgs(0, 0, "no arguments"),
-		Annotations: map[string]string{outputsAnnotation: listFormats},
+		Args:        requireArgCount(0, 0, "no arguments"),
+		Annotations: map[string]string{outputFormatsAnnotation: listOutputFormats},
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			c := a.adminClient(cmd, readAccess)
+			c := a.newAdminClient(cmd, readAccess)
 			all, err := a.listStreams(cmd.Context(), c)
 			if err != nil {
 				return err
@@ -262,10 +262,10 @@ func (a *app) streamListCommand() *cobra.Command {
 			head := []string{"STREAM", "SHARDS", "RECORDS", "SIZE", "STORAGE", "FSYNC", "ON SLOW", "ROUTING", "RETENTION",
 				"FIRST", "LAST", "OLDEST", "NEWEST", "KIND", "CONSISTENCY", "DELIVERY"}
 			return printList(a, all, head, 7, noHeaders, func(s api.Stream) []string {
-				contents := contentsCells(s.Contents)
+				contents := streamContentsCells(s.Contents)
 				row := append([]string{s.Stream, strconv.Itoa(int(s.Shards))}, contents[:2]...)
-				row = append(row, storageKind(s), cmp.Or(s.FsyncMode, "-"), onSlowFlag(s.OnSlow),
-					routingText(s), retentionText(s))
+				row = append(row, storageKind(s), cmp.Or(s.FsyncMode, "-"), slowPolicyFlagValue(s.OnSlow),
+					formatRouting(s), formatRetention(s))
 				return append(append(row, contents[2:]...), s.Kind, s.Consistency, s.Delivery)
 			})
 		},
@@ -276,13 +276,13 @@ func (a *app) streamListCommand() *cobra.Command {
 
 func (a *app) streamInfoCommand() *cobra.Command {
 	return a.streamSubcommand("info NAME", "Show a stream's settings and shards", func(cmd *cobra.Command, name string) error {
-		c := a.adminClient(cmd, readAccess)
+		c := a.newAdminClient(cmd, readAccess)
 		s, err := a.getStream(cmd.Context(), c, name)
 		if err != nil {
 			return err
 		}
 		if a.isStructuredOutput() {
-			return a.printData(s)
+			return a.printStructured(s)
 		}
 		err = printTable(a.stdout, nil, [][]string{
 			{"stream", s.Stream},
@@ -292,9 +292,9 @@ func (a *app) streamInfoCommand() *cobra.Command {
 			{"shards", strconv.Itoa(int(s.Shards))},
 			{"storage", storageKind(s)},
 			{"fsync", cmp.Or(s.FsyncMode, "-")},
-			{"on slow", onSlowFlag(s.OnSlow)},
-			{"routing", routingText(s)},
-			{"retention", retentionText(s)},
+			{"on slow", slowPolicyFlagValue(s.OnSlow)},
+			{"routing", formatRouting(s)},
+			{"retention", formatRetention(s)},
 			{"max lag", effectiveMaxLag(s).String()},
 			{"kind", s.Kind},
 			{"consistency", s.Consistency},
@@ -305,30 +305,30 @@ func (a *app) streamInfoCommand() *cobra.Command {
 		}
 		var rows [][]string
 		for i, h := range s.ShardContents {
-			rows = append(rows, append([]string{strconv.Itoa(i)}, contentsCells(&h)...))
+			rows = append(rows, append([]string{strconv.Itoa(i)}, streamContentsCells(&h)...))
 		}
 		if len(rows) > 1 {
-			rows = append(rows, append([]string{"all"}, contentsCells(s.Contents)...))
+			rows = append(rows, append([]string{"all"}, streamContentsCells(s.Contents)...))
 		}
 		fmt.Fprintln(a.stdout)
 		return printTable(a.stdout, []string{"SHARD", "RECORDS", "SIZE", "FIRST", "LAST", "OLDEST", "NEWEST"}, rows)
 	})
 }
 
-// contentsCells returns records, size, first and last offset, and first and last time for a table.
-func contentsCells(h *api.StreamContents) []string {
+// streamContentsCells returns records, size, first and last offset, and first and last time for a table.
+func streamContentsCells(h *api.StreamContents) []string {
 	switch {
 	case h == nil:
 		return []string{"-", "-", "-", "-", "-", "-"}
 	case h.Records == 0:
 		return []string{"0", "0 B", "-", "-", "-", "-"}
 	}
-	return []string{humanize.Comma(int64(h.Records)), bytesText(h.Bytes), strconv.FormatUint(h.FirstOffset, 10),
-		strconv.FormatUint(h.NextOffset-1, 10), appendTimeText(h.FirstTime), appendTimeText(h.LastTime)}
+	return []string{humanize.Comma(int64(h.Records)), formatBytes(h.Bytes), strconv.FormatUint(h.FirstOffset, 10),
+		strconv.FormatUint(h.NextOffset-1, 10), formatAppendTime(h.FirstTime), formatAppendTime(h.LastTime)}
 }
 
-// appendTimeText formats the append time of a record for a table.
-func appendTimeText(t time.Time) string {
+// formatAppendTime formats the append time of a record for a table.
+func formatAppendTime(t time.Time) string {
 	if t.IsZero() {
 		return "-"
 	}
@@ -348,13 +348,13 @@ func (a *app) getResource(ctx context.Context, c *adminClient, kind, name string
 }
 
 func (a *app) streamSetCommand() *cobra.Command {
-	var p streamSettings
+	var p streamSettingFlags
 	cmd := a.streamSubcommand("set NAME", "Change a stream's settings", func(cmd *cobra.Command, name string) error {
-		if p == (streamSettings{}) {
+		if p == (streamSettingFlags{}) {
 			return usageError(cmd, "no setting to change; specify --fsync, --on-slow, --max-lag, --retention, "+
 				"--retention-bytes or --retention-settled")
 		}
-		c := a.adminClient(cmd, writeAccess)
+		c := a.newAdminClient(cmd, writeAccess)
 		body := map[string]any{}
 		err := p.addToRequest(cmd, body, func() (*api.Retention, error) {
 			s, err := a.getStream(cmd.Context(), c, name)
@@ -367,10 +367,10 @@ func (a *app) streamSetCommand() *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodPatch, a.streamsPath(name), body, &changed); err != nil {
 			return explainRejection(err, fmt.Sprintf("stream %q was not changed", name), "stream", name)
 		}
-		return a.print(changed, "changed stream %s at %s (%s, %s, on slow subscribers: %s, max lag: %v, retention: %s)\n",
+		return a.printDataOrText(changed, "changed stream %s at %s (%s, %s, on slow subscribers: %s, max lag: %v, retention: %s)\n",
 			changed.Stream, c.brokerAddr, pluralize(int(changed.Shards), "shard"),
-			storageText(changed), onSlowFlag(changed.OnSlow),
-			effectiveMaxLag(changed), retentionText(changed))
+			formatStorage(changed), slowPolicyFlagValue(changed.OnSlow),
+			effectiveMaxLag(changed), formatRetention(changed))
 	})
 	cmd.Long = "Change a stream's settings. --fsync applies to new records and --on-slow to new subscriptions.\n" +
 		"Retention applies immediately: records beyond the new limits are deleted."
@@ -379,13 +379,13 @@ func (a *app) streamSetCommand() *cobra.Command {
 	return cmd
 }
 
-// removeCommand returns the rm command for streams or caches. contents names the data that is
+// removeResourceCommand returns the rm command for streams or caches. contents names the data that is
 // deleted with the resource.
-func (a *app) removeCommand(kind, contents string) *cobra.Command {
+func (a *app) removeResourceCommand(kind, contents string) *cobra.Command {
 	var yes, dryRun bool
 	short := "Remove a " + kind + " and its " + contents
 	cmd := a.resourceSubcommand(kind, "rm NAME", short, func(cmd *cobra.Command, name string) error {
-		c := a.adminClient(cmd, writeAccess)
+		c := a.newAdminClient(cmd, writeAccess)
 		if dryRun || !yes {
 			var s api.Stream // a cache also has the fields that are shown
 			if err := a.getResource(cmd.Context(), c, kind, name, &s); err != nil {
@@ -406,7 +406,7 @@ func (a *app) removeCommand(kind, contents string) *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodDelete, a.resourcePath(kind, name), nil, nil); err != nil {
 			return explainRejection(err, fmt.Sprintf("%s %q was not removed", kind, name), kind, name)
 		}
-		return a.print(struct {
+		return a.printDataOrText(struct {
 			Removed string `json:"removed"`
 			Broker  string `json:"broker"`
 		}{name, c.brokerAddr}, "removed %s %s at %s\n", kind, name, c.brokerAddr)
@@ -434,7 +434,7 @@ func (a *app) streamTrimCommand() *cobra.Command {
 		if cmd.Flags().Changed("shard") {
 			body["shard"] = shard
 		}
-		c := a.adminClient(cmd, writeAccess)
+		c := a.newAdminClient(cmd, writeAccess)
 		return a.trimStream(cmd, c, name, body)
 	}
 	cmd := a.streamSubcommand("trim NAME --before AGE|OFFSET", "Delete the oldest records of a stream", run)
@@ -450,11 +450,11 @@ func (a *app) streamTrimCommand() *cobra.Command {
 func (a *app) streamPurgeCommand() *cobra.Command {
 	var yes bool
 	run := func(cmd *cobra.Command, name string) error {
-		c := a.adminClient(cmd, writeAccess)
+		c := a.newAdminClient(cmd, writeAccess)
 		if !yes {
 			s, err := a.getStream(cmd.Context(), c, name)
 			if err == nil {
-				target := fmt.Sprintf("all records (%s) of stream %s at %s", contentsCells(s.Contents)[0], name, c.brokerAddr)
+				target := fmt.Sprintf("all records (%s) of stream %s at %s", streamContentsCells(s.Contents)[0], name, c.brokerAddr)
 				err = a.confirmRemoval(cmd, name, target)
 			}
 			if err != nil {
@@ -474,8 +474,8 @@ func (a *app) trimStream(cmd *cobra.Command, c *adminClient, name string, body m
 	if _, err := c.do(cmd.Context(), http.MethodPost, a.streamsPath(name)+"/trim", body, &s); err != nil {
 		return explainRejection(err, fmt.Sprintf("stream %q was not trimmed", name), "stream", name)
 	}
-	left := contentsCells(s.Contents)
-	return a.print(s, "trimmed stream %s at %s; records left: %s (%s)\n", name, c.brokerAddr, left[0], left[1])
+	left := streamContentsCells(s.Contents)
+	return a.printDataOrText(s, "trimmed stream %s at %s; records left: %s (%s)\n", name, c.brokerAddr, left[0], left[1])
 }
 
 // confirmRemoval requires the user to type name before target is removed. Without a terminal it
@@ -514,12 +514,12 @@ func (a *app) prompt(question string) string {
 func (a *app) checkAutoCreate(cmd *cobra.Command, kind, name string) (reportCreated func(), err error) {
 	ctx, cancel := context.WithTimeout(cmd.Context(), time.Second)
 	defer cancel()
-	c := a.adminClient(cmd, writeAccess)
+	c := a.newAdminClient(cmd, writeAccess)
 	if status, _ := c.do(ctx, http.MethodGet, a.resourcePath(kind, name), nil, nil); status != http.StatusNotFound {
 		return func() {}, nil
 	}
 	if a.interactive {
-		near := settings.Nearest(name, a.listNames(ctx, c, kind))
+		near := settings.MostSimilar(name, a.listResourceNames(ctx, c, kind))
 		question := fmt.Sprintf("There is no %s %s at %s, but %s exists. Continue with %s? [y/N] ",
 			kind, name, c.brokerAddr, near, name)
 		if near != "" && !strings.HasPrefix(strings.ToLower(a.prompt(question)), "y") {
@@ -533,44 +533,44 @@ func (a *app) checkAutoCreate(cmd *cobra.Command, kind, name string) (reportCrea
 		var s api.Stream // a cache also has the fields that are shown
 		if a.getResource(cmd.Context(), c, kind, name, &s) == nil {
 			fmt.Fprintf(a.stderr, "felix: created %s %s (%s, %s)\n",
-				kind, name, pluralize(int(s.Shards), "shard"), storageText(s))
+				kind, name, pluralize(int(s.Shards), "shard"), formatStorage(s))
 		}
 	}), nil
 }
 
 // isTerminal reports whether a standard stream is a terminal.
 func isTerminal(r any) bool {
-	f, ok := fileOf(r)
+	f, ok := underlyingFile(r)
 	if !ok {
 		return false
 	}
 	return term.IsTerminal(f.Fd())
 }
 
-// completeStream provides shell completion for stream names.
-func (a *app) completeStream(cmd *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
-	return a.completeNames("stream")(cmd, args, prefix)
+// completeStreamName provides shell completion for stream names.
+func (a *app) completeStreamName(cmd *cobra.Command, args []string, prefix string) ([]string, cobra.ShellCompDirective) {
+	return a.resourceNameCompleter("stream")(cmd, args, prefix)
 }
 
-// completeNames returns a shell completion function for stream or cache names. The function ignores
+// resourceNameCompleter returns a shell completion function for stream or cache names. The function ignores
 // all errors.
-func (a *app) completeNames(kind string) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
+func (a *app) resourceNameCompleter(kind string) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
 	return func(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 		const nothing = cobra.ShellCompDirectiveNoFileComp
 		if len(args) > 0 || cmd.Root().PersistentPreRunE(cmd, nil) != nil {
 			return nil, nothing
 		}
 		a.stderr = io.Discard
-		c := a.adminClient(cmd, readAccess)
+		c := a.newAdminClient(cmd, readAccess)
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		return a.listNames(ctx, c, kind), nothing
+		return a.listResourceNames(ctx, c, kind), nothing
 	}
 }
 
-// listNames returns the names of all streams or caches in the namespace, or nil on error.
-func (a *app) listNames(ctx context.Context, c *adminClient, kind string) (names []string) {
-	all, _ := listAll[map[string]any](ctx, c, a.resourcePath(kind), url.Values{})
+// listResourceNames returns the names of all streams or caches in the namespace, or nil on error.
+func (a *app) listResourceNames(ctx context.Context, c *adminClient, kind string) (names []string) {
+	all, _ := fetchAllPages[map[string]any](ctx, c, a.resourcePath(kind), url.Values{})
 	for _, one := range all {
 		// The JSON key of the name is "stream" or "cache".
 		names = append(names, fmt.Sprint(one[kind]))
@@ -585,17 +585,17 @@ func storageKind(s api.Stream) string {
 	return "memory"
 }
 
-// storageText is like storageKind, but includes the fsync mode of a durable stream.
-func storageText(s api.Stream) string {
+// formatStorage is like storageKind, but includes the fsync mode of a durable stream.
+func formatStorage(s api.Stream) string {
 	if s.Durable {
 		return "disk, fsync " + s.FsyncMode
 	}
 	return "memory"
 }
 
-func routingText(s api.Stream) string { return cmp.Or(s.Routing, "modulo") }
+func formatRouting(s api.Stream) string { return cmp.Or(s.Routing, "modulo") }
 
-func retentionText(s api.Stream) string {
+func formatRetention(s api.Stream) string {
 	if s.Retention == nil {
 		return "broker default"
 	}

@@ -17,34 +17,34 @@ import (
 	"felix/client"
 )
 
-// flushDelay is the longest time that output stays buffered. It batches writes without a noticeable
+// outputFlushDelay is the longest time that output stays buffered. It batches writes without a noticeable
 // delay.
-const flushDelay = 2 * time.Millisecond
+const outputFlushDelay = 2 * time.Millisecond
 
-// waitingNoticeDelay is how long sub waits for its first record before it prints a notice to an
+// waitingForRecordsNoticeDelay is how long sub waits for its first record before it prints a notice to an
 // interactive user.
-const waitingNoticeDelay = time.Second
+const waitingForRecordsNoticeDelay = time.Second
 
-// Descriptions of the stream positions that parseFrom accepts, for flag help and for errors.
+// Descriptions of the stream positions that parseStartPosition accepts, for flag help and for errors.
 const (
-	positionHelp = "latest, earliest, an offset (needs --shard if there are several shards), " +
+	streamPositionHelp = "latest, earliest, an offset (needs --shard if there are several shards), " +
 		"a time (RFC 3339), or a relative time such as -10m"
-	positionSyntax = "latest, earliest, an offset, a time such as 2026-01-31T12:00:00Z, " +
+	streamPositionSyntax = "latest, earliest, an offset, a time such as 2026-01-31T12:00:00Z, " +
 		"or a relative time such as -10m"
 )
 
 // subOptions holds the flags and arguments of `felix sub`.
 type subOptions struct {
-	stream    string
-	from      string
-	offset    uint64
-	hasOffset bool
-	startTime time.Time // zero unless --from is a time
-	shard     uint32
-	hasShard  bool
-	count     int
-	last      int
-	untilEnd  bool
+	stream              string
+	startPosition       string
+	startOffset         uint64
+	hasStartOffset      bool
+	startTime           time.Time // zero unless --from is a time
+	shard               uint32
+	hasShard            bool
+	maxRecords          int
+	lastRecordsPerShard int
+	stopAtEnd           bool
 }
 
 func (a *app) subCommand() *cobra.Command {
@@ -61,55 +61,55 @@ If a slow subscriber misses records, the gap is reported on standard error.`,
   felix sub orders --from -10m
   felix sub orders --last 10 --until-end
   felix sub orders --shard 3 --from 42 --count 10 -o json`,
-		Args:              withArgs(1, 1, "the name of a stream"),
-		Annotations:       map[string]string{outputsAnnotation: "raw json"},
-		ValidArgsFunction: a.completeStream,
+		Args:              requireArgCount(1, 1, "the name of a stream"),
+		Annotations:       map[string]string{outputFormatsAnnotation: "raw json"},
+		ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			o.stream = args[0]
 			o.hasShard = cmd.Flags().Changed("shard")
-			if !o.parseFrom(time.Now()) {
-				return usageError(cmd, fmt.Sprintf("invalid --from %q; use %s", o.from, positionSyntax))
+			if !o.parseStartPosition(time.Now()) {
+				return usageError(cmd, fmt.Sprintf("invalid --from %q; use %s", o.startPosition, streamPositionSyntax))
 			}
-			if cmd.Flags().Changed("count") && o.count < 1 {
-				return usageError(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.count))
+			if cmd.Flags().Changed("count") && o.maxRecords < 1 {
+				return usageError(cmd, fmt.Sprintf("--count is %d; it must be at least 1", o.maxRecords))
 			}
-			if cmd.Flags().Changed("last") && o.last < 1 {
-				return usageError(cmd, fmt.Sprintf("--last is %d; it must be at least 1", o.last))
+			if cmd.Flags().Changed("last") && o.lastRecordsPerShard < 1 {
+				return usageError(cmd, fmt.Sprintf("--last is %d; it must be at least 1", o.lastRecordsPerShard))
 			}
 			if cmd.Flags().Changed("from") {
-				if o.last > 0 {
+				if o.lastRecordsPerShard > 0 {
 					return usageError(cmd, "--last and --from cannot be combined")
 				}
-			} else if o.untilEnd {
-				o.from = "earliest"
+			} else if o.stopAtEnd {
+				o.startPosition = "earliest"
 			}
 			return a.subscribe(cmd, o)
 		},
 	}
 	flags := cmd.Flags()
-	flags.StringVar(&o.from, "from", "latest", "start position: "+positionHelp)
+	flags.StringVar(&o.startPosition, "from", "latest", "start position: "+streamPositionHelp)
 	flags.Uint32Var(&o.shard, "shard", 0, "only this shard")
-	flags.IntVar(&o.last, "last", 0, "start this many records before the end of each shard")
-	flags.IntVar(&o.count, "count", 0, "exit after this many records")
-	flags.BoolVar(&o.untilEnd, "until-end", false, "exit at the current end of the stream; --from then defaults to earliest")
+	flags.IntVar(&o.lastRecordsPerShard, "last", 0, "start this many records before the end of each shard")
+	flags.IntVar(&o.maxRecords, "count", 0, "exit after this many records")
+	flags.BoolVar(&o.stopAtEnd, "until-end", false, "exit at the current end of the stream; --from then defaults to earliest")
 	return cmd
 }
 
-// parseFrom parses o.from into the other fields of o and reports whether it is valid. A relative
+// parseStartPosition parses o.from into the other fields of o and reports whether it is valid. A relative
 // time is measured from now.
-func (o *subOptions) parseFrom(now time.Time) bool {
-	if o.from == "latest" || o.from == "earliest" {
+func (o *subOptions) parseStartPosition(now time.Time) bool {
+	if o.startPosition == "latest" || o.startPosition == "earliest" {
 		return true
 	}
-	if offset, err := strconv.ParseUint(o.from, 10, 64); err == nil {
-		o.offset, o.hasOffset = offset, true
+	if offset, err := strconv.ParseUint(o.startPosition, 10, 64); err == nil {
+		o.startOffset, o.hasStartOffset = offset, true
 		return true
 	}
-	if ago, err := time.ParseDuration(o.from); err == nil && ago < 0 {
+	if ago, err := time.ParseDuration(o.startPosition); err == nil && ago < 0 {
 		o.startTime = now.Add(ago)
 		return true
 	}
-	at, err := time.Parse(time.RFC3339, o.from)
+	at, err := time.Parse(time.RFC3339, o.startPosition)
 	o.startTime = at
 	return err == nil && !at.IsZero()
 }
@@ -131,7 +131,7 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 		return err
 	}
 	var ends map[uint32]client.Offset
-	if o.last > 0 || o.untilEnd {
+	if o.lastRecordsPerShard > 0 || o.stopAtEnd {
 		ends, err = o.fetchEndOffsets(ctx, c)
 		if err != nil {
 			return err
@@ -140,7 +140,7 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	sub, err := o.openSubscription(ctx, c, options, ends)
 	if err != nil {
 		if !o.startTime.IsZero() && errors.Is(err, client.ErrInvalid) {
-			if p := explainClient(err); p != nil {
+			if p := explainClientError(err); p != nil {
 				p.hint = fmt.Sprintf("`felix sub %s --from earliest`", o.stream)
 				return p
 			}
@@ -150,14 +150,14 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	defer sub.Close()
 	reportCreated()
 
-	return a.streamOutput(ctx, func(ctx context.Context, out *autoFlushWriter) error {
+	return a.runWithBufferedOutput(ctx, func(ctx context.Context, out *autoFlushWriter) error {
 		return a.printRecords(ctx, sub, o, ends, out)
 	})
 }
 
-// streamOutput calls print with a buffered standard output. It cancels print's context on Ctrl-C or
+// runWithBufferedOutput calls print with a buffered standard output. It cancels print's context on Ctrl-C or
 // when the reader closes the pipe, and treats both as a normal exit.
-func (a *app) streamOutput(ctx context.Context, print func(ctx context.Context, out *autoFlushWriter) error) error {
+func (a *app) runWithBufferedOutput(ctx context.Context, print func(ctx context.Context, out *autoFlushWriter) error) error {
 	a.allowClosedPipe = true
 	reading, stop := context.WithCancel(ctx)
 	defer stop()
@@ -182,24 +182,24 @@ func (o subOptions) subscribeOptions(ctx context.Context, c *client.Client) ([]c
 		options = append(options, client.Shard(o.shard))
 	}
 	switch {
-	case o.hasOffset && !o.hasShard:
+	case o.hasStartOffset && !o.hasShard:
 		info, err := c.StreamInfo(ctx, o.stream)
 		if err != nil {
 			return nil, err
 		}
 		if info.Shards > 1 {
 			return nil, &userError{
-				exitUsage, fmt.Sprintf("offset %d is ambiguous without --shard", o.offset),
+				exitUsage, fmt.Sprintf("offset %d is ambiguous without --shard", o.startOffset),
 				fmt.Sprintf("stream %q has %d shards, each with its own offsets", o.stream, info.Shards),
-				fmt.Sprintf("`felix sub %s --from %d --shard 0`", o.stream, o.offset),
+				fmt.Sprintf("`felix sub %s --from %d --shard 0`", o.stream, o.startOffset),
 			}
 		}
-		options = append(options, client.Shard(0), client.FromOffset(client.Offset(o.offset)))
-	case o.hasOffset:
-		options = append(options, client.FromOffset(client.Offset(o.offset)))
+		options = append(options, client.Shard(0), client.FromOffset(client.Offset(o.startOffset)))
+	case o.hasStartOffset:
+		options = append(options, client.FromOffset(client.Offset(o.startOffset)))
 	case !o.startTime.IsZero():
 		options = append(options, client.FromTime(o.startTime))
-	case o.from == "earliest":
+	case o.startPosition == "earliest":
 		options = append(options, client.FromEarliest())
 	}
 	return options, nil
@@ -224,15 +224,15 @@ func (o subOptions) openSubscription(
 	ctx context.Context, c *client.Client, options []client.SubscribeOption, ends map[uint32]client.Offset,
 ) (*client.Subscription, error) {
 	starts := map[uint32]client.Offset{}
-	if o.last > 0 {
+	if o.lastRecordsPerShard > 0 {
 		for shard, end := range ends {
-			starts[shard] = end - min(end, client.Offset(o.last))
+			starts[shard] = end - min(end, client.Offset(o.lastRecordsPerShard))
 		}
 	}
 	for {
 		sub, err := c.Subscribe(ctx, o.stream, append(options, client.FromOffsets(starts))...)
 		var cursor *client.CursorError
-		if o.last == 0 || !errors.As(err, &cursor) || cursor.Available <= starts[cursor.Shard] {
+		if o.lastRecordsPerShard == 0 || !errors.As(err, &cursor) || cursor.Available <= starts[cursor.Shard] {
 			return sub, err
 		}
 		starts[cursor.Shard] = cursor.Available
@@ -248,15 +248,15 @@ func (a *app) printRecords(
 		if next >= ends[shard] {
 			delete(ends, shard)
 		}
-		return o.untilEnd && len(ends) == 0
+		return o.stopAtEnd && len(ends) == 0
 	}
 	for shard, next := range sub.Positions() {
 		if reached(shard, next) {
 			return nil
 		}
 	}
-	waitingNotice := time.AfterFunc(waitingNoticeDelay, func() {
-		fmt.Fprintf(a.stderr, "felix: waiting for records of %s at %s; press Ctrl-C to stop\n", o.stream, a.server)
+	waitingNotice := time.AfterFunc(waitingForRecordsNoticeDelay, func() {
+		fmt.Fprintf(a.stderr, "felix: waiting for records of %s at %s; press Ctrl-C to stop\n", o.stream, a.serverAddrList)
 	})
 	defer waitingNotice.Stop()
 	if !a.interactive {
@@ -285,8 +285,8 @@ func (a *app) printRecords(
 		if err != nil {
 			return err
 		}
-		if a.output == "json" {
-			err = asJSON.Encode(newRecord(&m))
+		if a.outputFormat == "json" {
+			err = asJSON.Encode(newReceivedRecord(&m))
 		} else {
 			line = append(append(line[:0], m.Data...), '\n')
 			_, err = out.Write(line)
@@ -298,21 +298,21 @@ func (a *app) printRecords(
 			waitingNotice.Stop()
 		}
 		printed++
-		if printed == o.count || reached(m.Shard, m.Offset+1) {
+		if printed == o.maxRecords || reached(m.Shard, m.Offset+1) {
 			return nil
 		}
 	}
 	return nil
 }
 
-// An autoFlushWriter buffers writes and flushes them within flushDelay. After a write has failed,
+// An autoFlushWriter buffers writes and flushes them within outputFlushDelay. After a write has failed,
 // all later writes return the same error. It is safe for concurrent use.
 type autoFlushWriter struct {
-	mu    sync.Mutex
-	buf   *bufio.Writer // guarded by mu
-	timer *time.Timer   // armed while buf holds data; guarded by mu
-	armed bool          // guarded by mu
-	err   error         // first write error; guarded by mu
+	mu             sync.Mutex
+	buf            *bufio.Writer // guarded by mu
+	timer          *time.Timer   // flushScheduled while buf holds data; guarded by mu
+	flushScheduled bool          // guarded by mu
+	err            error         // first write error; guarded by mu
 	// onError is called when a timed flush fails.
 	onError func()
 }
@@ -332,17 +332,17 @@ func (l *autoFlushWriter) Write(text []byte) (int, error) {
 	if err != nil && l.err == nil {
 		l.err = err
 	}
-	if !l.armed {
-		l.armed = true
-		l.timer.Reset(flushDelay)
+	if !l.flushScheduled {
+		l.flushScheduled = true
+		l.timer.Reset(outputFlushDelay)
 	}
 	return n, l.err
 }
 
-// onFlushTimer flushes the buffer when flushDelay has passed.
+// onFlushTimer flushes the buffer when outputFlushDelay has passed.
 func (l *autoFlushWriter) onFlushTimer() {
 	l.mu.Lock()
-	l.armed = false
+	l.flushScheduled = false
 	err := l.flush()
 	l.mu.Unlock()
 	if err != nil {
@@ -370,7 +370,7 @@ func (l *autoFlushWriter) close() error {
 // or immediately if w is not a pipe.
 func watchPipeClose(ctx context.Context, w io.Writer, onClose func()) (done <-chan struct{}) {
 	ended := make(chan struct{})
-	f, ok := fileOf(w)
+	f, ok := underlyingFile(w)
 	if ok {
 		info, err := f.Stat()
 		ok = err == nil && info.Mode()&os.ModeNamedPipe != 0

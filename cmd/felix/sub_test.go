@@ -222,20 +222,20 @@ func TestParseFrom(t *testing.T) {
 	for from, want := range map[string]subOptions{
 		"latest":                    {},
 		"earliest":                  {},
-		"0":                         {hasOffset: true},
-		"42":                        {hasOffset: true, offset: 42},
+		"0":                         {hasStartOffset: true},
+		"42":                        {hasStartOffset: true, startOffset: 42},
 		"-10m":                      {startTime: now.Add(-10 * time.Minute)},
 		"-1h30m":                    {startTime: now.Add(-90 * time.Minute)},
 		"2026-01-31T11:00:00Z":      {startTime: now.Add(-time.Hour)},
 		"2026-01-31T13:00:00+01:00": {startTime: now},
 	} {
-		o := subOptions{from: from}
-		if !o.parseFrom(now) || o.offset != want.offset || o.hasOffset != want.hasOffset || !o.startTime.Equal(want.startTime) {
+		o := subOptions{startPosition: from}
+		if !o.parseStartPosition(now) || o.startOffset != want.startOffset || o.hasStartOffset != want.hasStartOffset || !o.startTime.Equal(want.startTime) {
 			t.Errorf("%s: %+v", from, o)
 		}
 	}
 	for _, from := range []string{"", "10m", "-10", "-0s", "yesterday", "2026-01-31", "1.5", "0001-01-01T00:00:00Z"} {
-		if o := (subOptions{from: from}); o.parseFrom(now) {
+		if o := (subOptions{startPosition: from}); o.parseStartPosition(now) {
 			t.Errorf("%q was accepted: %+v", from, o)
 		}
 	}
@@ -255,7 +255,7 @@ func TestAutoFlushWriter(t *testing.T) {
 		if out.String() != "" {
 			t.Errorf("written at once: %q", out.String())
 		}
-		<-time.After(2 * flushDelay)
+		<-time.After(2 * outputFlushDelay)
 		synctest.Wait()
 		if out.String() != "a\nb\n" {
 			t.Errorf("after a while: %q", out.String())
@@ -269,7 +269,7 @@ func TestAutoFlushWriter(t *testing.T) {
 		errorCalls := 0
 		l := newAutoFlushWriter(failingWriter{syscall.EPIPE}, func() { errorCalls++ })
 		io.WriteString(l, "a\n")
-		<-time.After(2 * flushDelay)
+		<-time.After(2 * outputFlushDelay)
 		synctest.Wait()
 		if _, err := io.WriteString(l, "b"); errorCalls != 1 || !errors.Is(err, syscall.EPIPE) {
 			t.Errorf("onError was called %d times, %v", errorCalls, err)

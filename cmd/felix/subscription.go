@@ -39,11 +39,11 @@ LAG is the number of records not yet sent to the client, LAG TIME the age of the
 SIZE their estimated size. QUEUE is the number of queued frames and the queue's capacity. DROPPED is
 the number of records that the client has missed.`,
 		Example:           "  felix subscription ls\n  felix subscription ls orders -o json",
-		Args:              withArgs(0, 1, "the name of a stream, or nothing"),
-		Annotations:       map[string]string{outputsAnnotation: listFormats},
-		ValidArgsFunction: a.completeStream,
+		Args:              requireArgCount(0, 1, "the name of a stream, or nothing"),
+		Annotations:       map[string]string{outputFormatsAnnotation: listOutputFormats},
+		ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			c := a.adminClient(cmd, readAccess)
+			c := a.newAdminClient(cmd, readAccess)
 			name := ""
 			if len(args) > 0 {
 				name = args[0]
@@ -68,9 +68,9 @@ the number of records that the client has missed.`,
 				"QUEUE", "DROPPED", "AGE", "POSITION", "TAIL"}
 			return printList(a, all, head, 2, noHeaders, func(s api.Subscription) []string {
 				return []string{
-					s.Stream, strconv.Itoa(int(s.Shard)), s.Name, s.Peer, s.State, onSlowFlag(s.Policy), s.Lag.String(),
-					humanize.Comma(int64(s.LagRecords)), bytesText(int64(s.LagBytes)), fmt.Sprintf("%d/%d", s.QueueDepth, s.QueueCapacity),
-					humanize.Comma(int64(s.DroppedRecords)), durationText(time.Duration(s.AgeMillis) * time.Millisecond),
+					s.Stream, strconv.Itoa(int(s.Shard)), s.Name, s.Peer, s.State, slowPolicyFlagValue(s.Policy), s.Lag.String(),
+					humanize.Comma(int64(s.LagRecords)), formatBytes(int64(s.LagBytes)), fmt.Sprintf("%d/%d", s.QueueDepth, s.QueueCapacity),
+					humanize.Comma(int64(s.DroppedRecords)), formatDuration(time.Duration(s.AgeMillis) * time.Millisecond),
 					strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10),
 				}
 			})
@@ -83,15 +83,15 @@ the number of records that the client has missed.`,
 
 // listSubscriptions returns the subscriptions of the named stream, or of the whole namespace if
 // name is empty.
-func (a *app) listSubscriptions(ctx context.Context, c *adminClient, name string, dropping bool) ([]api.Subscription, error) {
+func (a *app) listSubscriptions(ctx context.Context, c *adminClient, name string, onlyDropping bool) ([]api.Subscription, error) {
 	path := a.namespacesPath() + "/" + url.PathEscape(a.namespace) + "/subscriptions"
 	if name != "" {
 		path = a.streamsPath(name) + "/subscriptions"
 	}
 	query := url.Values{}
-	if dropping {
+	if onlyDropping {
 		query.Set("dropping", "true")
 	}
-	all, err := listAll[api.Subscription](ctx, c, path, query)
+	all, err := fetchAllPages[api.Subscription](ctx, c, path, query)
 	return all, explainRejection(err, "cannot list subscriptions", "stream", name)
 }

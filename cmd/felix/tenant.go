@@ -14,37 +14,37 @@ import (
 )
 
 func (a *app) tenantCommand() *cobra.Command {
-	quota := simpleCommand("quota [NAME]", "Set and show a tenant's quota; 0 means unlimited", 0, a.tenantQuota)
+	quota := simpleCommand("quota [NAME]", "Set and show a tenant's quota; 0 means unlimited", 0, a.updateAndShowQuota)
 	quota.Example = "  felix tenant quota acme --publish-bytes 50MiB --streams 100 --stored-bytes 1TiB"
 	for _, q := range quotaRows(new(api.Quota)) {
-		quota.Flags().String(q.flag, "", "limit on "+q.label)
+		quota.Flags().String(q.flagName, "", "limit on "+q.label)
 	}
 	return parentCommand("tenant", "Manage tenants and their quotas",
 		simpleCommand("create NAME", "Create a tenant", 1, a.createTenant), listCommand("List the tenants", a.listTenants),
-		simpleCommand("describe [NAME]", "Show a tenant's usage and quota", 0, a.tenantQuota), quota)
+		simpleCommand("describe [NAME]", "Show a tenant's usage and quota", 0, a.updateAndShowQuota), quota)
 }
 
 func (a *app) createTenant(cmd *cobra.Command, args []string) error {
 	var t api.Tenant
 	err := a.callAdmin(cmd, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": args[0]}, &t)
-	return a.printResult(err, t, "tenant %s is ready; a cluster administrator can create its first key with %s\n", args[0],
-		a.addGlobalFlags(cmd, "`felix key create admin --role admin --tenant "+args[0]+"`"))
+	return a.printUnlessError(err, t, "tenant %s is ready; a cluster administrator can create its first key with %s\n", args[0],
+		a.addGlobalFlagsToHint(cmd, "`felix key create admin --role admin --tenant "+args[0]+"`"))
 }
 
 func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
-	all, err := listAll[api.Tenant](cmd.Context(), a.adminClient(cmd, readAccess), "/v1/tenants", url.Values{})
+	all, err := fetchAllPages[api.Tenant](cmd.Context(), a.newAdminClient(cmd, readAccess), "/v1/tenants", url.Values{})
 	if err != nil {
 		return err
 	}
-	return printRows(a, cmd, all, "No tenants. Create one: `felix tenant create acme`", "TENANT NAME",
+	return printListOrEmptyMessage(a, cmd, all, "No tenants. Create one: `felix tenant create acme`", "TENANT NAME",
 		func(t api.Tenant) []string { return []string{t.TenantID, t.DisplayName} })
 }
 
 // A quotaRow describes one limit of a tenant's quota and its current usage.
 type quotaRow struct {
-	flag, label string
-	limit       *int64
-	used        int64
+	flagName, label string
+	limit           *int64
+	used            int64
 }
 
 func quotaRows(q *api.Quota) []quotaRow {
@@ -60,14 +60,14 @@ func quotaRows(q *api.Quota) []quotaRow {
 	}
 }
 
-func (r quotaRow) text(n int64) string {
-	if strings.HasSuffix(r.flag, "-bytes") {
-		return bytesText(n)
+func (r quotaRow) formatAmount(n int64) string {
+	if strings.HasSuffix(r.flagName, "-bytes") {
+		return formatBytes(n)
 	}
 	return humanize.Comma(n)
 }
 
-func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
+func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 {
 		a.tenant = args[0]
 	}
@@ -77,10 +77,10 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 	}
 	changed := false
 	for _, r := range quotaRows(&q) {
-		if f := cmd.Flags().Lookup(r.flag); f != nil && f.Changed {
+		if f := cmd.Flags().Lookup(r.flagName); f != nil && f.Changed {
 			n, err := humanize.ParseBytes(f.Value.String())
 			if err != nil || n > math.MaxInt64 {
-				return usageError(cmd, fmt.Sprintf("invalid --%s %q; use a number such as 100, 50k or 10MiB", r.flag, f.Value))
+				return usageError(cmd, fmt.Sprintf("invalid --%s %q; use a number such as 100, 50k or 10MiB", r.flagName, f.Value))
 			}
 			*r.limit = int64(n)
 			changed = true
@@ -92,13 +92,13 @@ func (a *app) tenantQuota(cmd *cobra.Command, args []string) error {
 		}
 	}
 	if a.isStructuredOutput() {
-		return a.printData(q)
+		return a.printStructured(q)
 	}
 	var rows [][]string
 	for _, r := range quotaRows(&q) {
-		used, limit := r.text(r.used), "none"
+		used, limit := r.formatAmount(r.used), "none"
 		if *r.limit > 0 {
-			limit = r.text(*r.limit)
+			limit = r.formatAmount(*r.limit)
 		} else if strings.HasSuffix(r.label, "per second") {
 			used = "-" // rates are measured only if they have a limit
 		}
@@ -115,7 +115,7 @@ func (a *app) rotateSecretCommand() *cobra.Command {
 			if leaked {
 				old = "revoked"
 			}
-			return a.printResult(a.callAdmin(cmd, http.MethodPost, "/v1/cluster/rotate-secret", body, nil), body,
+			return a.printUnlessError(a.callAdmin(cmd, http.MethodPost, "/v1/cluster/rotate-secret", body, nil), body,
 				"tokens are now signed with a new secret; existing tokens are %s\n", old)
 		})
 	rotate.Flags().BoolVar(&leaked, "leaked", false, "revoke all existing tokens immediately and close their client streams")

@@ -29,7 +29,7 @@ func TestIncompleteChangeIsNotReportedAsNoChange(t *testing.T) {
 	r := &api.Error{
 		Status: http.StatusServiceUnavailable, Code: api.CodeIncomplete, Message: "1 of 2 shards have the new position",
 	}
-	text := explainGroup(r, "was not moved", "jobs", "mail").Error()
+	text := explainGroupRejection(r, "was not moved", "jobs", "mail").Error()
 	if strings.Contains(text, "not moved") || !strings.Contains(text, "1 of 2") {
 		t.Errorf("got %q", text)
 	}

@@ -19,49 +19,49 @@ import (
 )
 
 type topOptions struct {
-	top.Request
-	at   string
-	once bool
+	top.StatusRequest
+	pastTime  string
+	printOnce bool
 }
 
 func (a *app) topCommand() *cobra.Command {
 	var o topOptions
 	const short = "Monitor problems, streams, subscribers and brokers"
 	cmd := simpleCommand("top", short, 0, func(cmd *cobra.Command, _ []string) error {
-		return a.top(cmd, o)
+		return a.runTop(cmd, o)
 	})
 	cmd.Example = "  felix top\n  felix top --at 02:50\n  felix top --once --sort lag -o json"
 	flags := cmd.Flags()
-	flags.BoolVar(&o.once, "once", false, "print the overview and exit (the default without a terminal)")
-	flags.StringVar(&o.at, "at", "", "show a past time, such as 02:50 (UTC), -20m or 2026-01-31T02:50:00+01:00")
+	flags.BoolVar(&o.printOnce, "once", false, "print the overview and exit (the default without a terminal)")
+	flags.StringVar(&o.pastTime, "at", "", "show a past time, such as 02:50 (UTC), -20m or 2026-01-31T02:50:00+01:00")
 	flags.StringVar(&o.NameSubstring, "find", "", "show only streams and subscribers whose name contains this text")
 	flags.StringVar(&o.SortBy, "sort", "", "sort order: "+strings.Join(health.SortOrders, ", "))
 	return cmd
 }
 
-func (a *app) top(cmd *cobra.Command, o topOptions) (err error) {
-	if o.at != "" {
-		o.At, err = parsePastTime(o.at, time.Now())
+func (a *app) runTop(cmd *cobra.Command, o topOptions) (err error) {
+	if o.pastTime != "" {
+		o.HistoricalTime, err = parsePastTime(o.pastTime, time.Now())
 	}
 	if err := cmp.Or(err, o.Validate()); err != nil {
 		return usageError(cmd, err.Error())
 	}
-	ctx, c := cmd.Context(), a.adminClient(cmd, readAccess)
+	ctx, c := cmd.Context(), a.newAdminClient(cmd, readAccess)
 	if a.isStructuredOutput() {
-		status, err := c.fullStatus(ctx, o.Request)
+		status, err := c.fetchFullStatus(ctx, o.StatusRequest)
 		if err != nil {
 			return err
 		}
-		return a.printData(status)
+		return a.printStructured(status)
 	}
 	config := top.Config{
-		Terminal: a.outputTerminal(), Name: a.context, Find: o.NameSubstring, Sort: o.SortBy, At: o.At,
-		Fetch: c.statusWithHistory,
+		Terminal: a.outputTerminal(), ContextName: a.contextName, SearchText: o.NameSubstring, SortOrder: o.SortBy, HistoricalTime: o.HistoricalTime,
+		FetchStatus: c.fetchStatusWithHistory,
 	}
-	if o.once || config.Width == 0 || !isTerminal(a.stdin) {
-		return top.Once(ctx, config, a.stdout)
+	if o.printOnce || config.Width == 0 || !isTerminal(a.stdin) {
+		return top.PrintOnce(ctx, config, a.stdout)
 	}
-	terminal, _ := fileOf(a.stdout) // a terminal width is known only for a file
+	terminal, _ := underlyingFile(a.stdout) // a terminal width is known only for a file
 	return top.Run(ctx, config, a.stdin, terminal, a.environ)
 }
 
@@ -90,46 +90,46 @@ func parsePastTime(text string, now time.Time) (time.Time, error) {
 // outputTerminal returns the capabilities of standard output. It uses only the kernel and the
 // environment, and never sends queries to the terminal.
 func (a *app) outputTerminal() (t top.Terminal) {
-	if f, ok := fileOf(a.stdout); ok && a.lookupEnv([]string{"TERM"}) != "dumb" {
+	if f, ok := underlyingFile(a.stdout); ok && a.lookupEnv([]string{"TERM"}) != "dumb" {
 		if width, height, err := term.GetSize(f.Fd()); err == nil {
 			t.Width, t.Height = cmp.Or(width, 80), cmp.Or(height, 24) // a serial line has no size
-			t.Colour = a.lookupEnv([]string{"NO_COLOR"}) == ""
+			t.SupportsColour = a.lookupEnv([]string{"NO_COLOR"}) == ""
 		}
 	}
 	locale := strings.ToLower(a.lookupEnv([]string{"LC_ALL", "LC_CTYPE", "LANG"}))
-	t.ASCII = isTerminal(a.stdout) && !strings.Contains(locale, "utf")
+	t.ASCIIOnly = isTerminal(a.stdout) && !strings.Contains(locale, "utf")
 	return t
 }
 
-func (c *adminClient) status(ctx context.Context, r top.Request) (*health.Status, error) {
+func (c *adminClient) fetchStatus(ctx context.Context, r top.StatusRequest) (*health.Status, error) {
 	query := url.Values{
 		"tenant_id": {r.Tenant}, "namespace": {r.Namespace}, "stream": {r.Stream}, "find": {r.NameSubstring}, "sort": {r.SortBy},
 		"offset": {strconv.Itoa(r.Offset)}, "limit": {strconv.Itoa(r.Limit)},
 	}
-	if !r.At.IsZero() {
-		query.Set("at", r.At.Format(time.RFC3339))
+	if !r.HistoricalTime.IsZero() {
+		query.Set("at", r.HistoricalTime.Format(time.RFC3339))
 	}
 	status := new(health.Status)
 	_, err := c.do(ctx, http.MethodGet, "/v1/status?"+query.Encode(), nil, status)
 	return status, err
 }
 
-// fullStatus returns the status with all pages of streams and subscribers.
-func (c *adminClient) fullStatus(ctx context.Context, r top.Request) (*health.Status, error) {
+// fetchFullStatus returns the status with all pages of streams and subscribers.
+func (c *adminClient) fetchFullStatus(ctx context.Context, r top.StatusRequest) (*health.Status, error) {
 	r.Limit = api.MaxPageSize
-	all, err := c.status(ctx, r)
+	all, err := c.fetchStatus(ctx, r)
 	for r.Offset = r.Limit; err == nil && r.Offset < max(all.StreamCount, all.SubscriberCount); r.Offset += r.Limit {
 		var page *health.Status
-		page, err = c.status(ctx, r)
+		page, err = c.fetchStatus(ctx, r)
 		all.Streams = append(all.Streams, page.Streams...)
 		all.Subscribers = append(all.Subscribers, page.Subscribers...)
 	}
 	return all, err
 }
 
-// statusWithHistory returns a status and the 15 minutes of history before it.
-func (c *adminClient) statusWithHistory(ctx context.Context, r top.Request) (*health.Status, *health.HistoryRange, error) {
-	status, err := c.status(ctx, r)
+// fetchStatusWithHistory returns a status and the 15 minutes of history before it.
+func (c *adminClient) fetchStatusWithHistory(ctx context.Context, r top.StatusRequest) (*health.Status, *health.HistoryRange, error) {
+	status, err := c.fetchStatus(ctx, r)
 	if err != nil {
 		return nil, nil, err
 	}

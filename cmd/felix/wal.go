@@ -23,7 +23,7 @@ import (
 // File and directory names in a data directory. segmentSuffix must match package wal.
 const (
 	lanesDir      = "lanes"
-	lanePrefix    = "lane-"
+	laneDirPrefix = "lane-"
 	lockFile      = "LOCK"
 	segmentSuffix = ".seg"
 )
@@ -59,14 +59,14 @@ func findLanes(dir string) ([]laneDir, error) {
 		root = dir
 	}
 	if err != nil {
-		return nil, &userError{exitFailure, "cannot read the log", fmt.Sprintf("%s: %v", dir, rootCause(err)), hintDataDir}
+		return nil, &userError{exitFailure, "cannot read the log", fmt.Sprintf("%s: %v", dir, rootCause(err)), hintSpecifyDataDir}
 	}
 	var lanes []laneDir
 	for _, e := range entries {
 		if root == dir && strings.HasSuffix(e.Name(), segmentSuffix) {
 			return []laneDir{{path: dir}}, nil
 		}
-		digits, ok := strings.CutPrefix(e.Name(), lanePrefix)
+		digits, ok := strings.CutPrefix(e.Name(), laneDirPrefix)
 		id, err := strconv.ParseUint(digits, 10, 32)
 		if ok && err == nil && e.IsDir() {
 			lanes = append(lanes, laneDir{id, filepath.Join(root, e.Name())})
@@ -76,7 +76,7 @@ func findLanes(dir string) ([]laneDir, error) {
 	}
 	if len(lanes) == 0 {
 		return nil, &userError{exitNotFound, "no log was found",
-			fmt.Sprintf("%s has neither lanes nor segments", dir), hintDataDir}
+			fmt.Sprintf("%s has neither lanes nor segments", dir), hintSpecifyDataDir}
 	}
 	slices.SortFunc(lanes, func(a, b laneDir) int { return int(a.id) - int(b.id) })
 	return lanes, nil
@@ -85,7 +85,7 @@ func findLanes(dir string) ([]laneDir, error) {
 // lockLanes locks every lane that has a lock file, so that no broker can open it. If a broker
 // already holds a lock, lockLanes locks nothing and returns that broker's PID, or "unknown", as
 // holder.
-func lockLanes(lanes []laneDir) (release func(), holder string) {
+func lockLanes(lanes []laneDir) (release func(), holderPID string) {
 	var held []*os.File
 	release = func() {
 		for _, f := range held {
@@ -102,11 +102,11 @@ func lockLanes(lanes []laneDir) (release func(), holder string) {
 			n, _ := f.Read(pid)
 			f.Close()
 			release()
-			holder = strings.TrimSpace(string(pid[:n]))
-			if holder == "" {
-				holder = "unknown"
+			holderPID = strings.TrimSpace(string(pid[:n]))
+			if holderPID == "" {
+				holderPID = "unknown"
 			}
-			return func() {}, holder
+			return func() {}, holderPID
 		}
 		held = append(held, f)
 	}
@@ -122,10 +122,10 @@ func (a *app) warnIfInUse(lanes []laneDir) {
 	}
 }
 
-// inUseError reports that an operation needs exclusive access to dir, which the broker with PID
+// dataDirInUseError reports that an operation needs exclusive access to dir, which the broker with PID
 // holder is using.
-func inUseError(summary, holder, dir string) error {
-	return &userError{exitConflict, summary, fmt.Sprintf("a broker (pid %s) is using %s", holder, dir),
+func dataDirInUseError(summary, holderPID, dir string) error {
+	return &userError{exitConflict, summary, fmt.Sprintf("a broker (pid %s) is using %s", holderPID, dir),
 		"stop the broker or copy the directory first; `felix wal inspect " + shellQuote(dir) + "` works while it runs"}
 }
 
@@ -151,8 +151,8 @@ func (a *app) walInspectCommand() *cobra.Command {
 		Use:         "inspect DIR",
 		Short:       "Show a log's segments, shards and known corruption",
 		Example:     "  felix wal inspect ./felix-data\n  felix wal inspect ./felix-data/lanes/lane-0 -o json",
-		Args:        withArgs(1, 1, "a directory"),
-		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
+		Args:        requireArgCount(1, 1, "a directory"),
+		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
 		RunE: func(_ *cobra.Command, args []string) error {
 			lanes, err := findLanes(args[0])
 			if err != nil {
@@ -172,9 +172,9 @@ func (a *app) walInspectCommand() *cobra.Command {
 				found.Lanes = append(found.Lanes, i)
 			}
 			if a.isStructuredOutput() {
-				err = a.printData(found)
+				err = a.printStructured(found)
 			} else {
-				err = a.printInspections(found.Lanes)
+				err = a.printLaneInspections(found.Lanes)
 			}
 			if err == nil && regions > 0 {
 				err = corruptionError(regions)
@@ -184,7 +184,7 @@ func (a *app) walInspectCommand() *cobra.Command {
 	}
 }
 
-func (a *app) printInspections(lanes []*wal.Inspection) error {
+func (a *app) printLaneInspections(lanes []*wal.Inspection) error {
 	for n, i := range lanes {
 		if n > 0 {
 			fmt.Fprintln(a.stdout)
@@ -202,9 +202,9 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 			}
 			used := "-" // unknown for a sealed segment that recovery did not scan
 			if s.UsedBytes > 0 {
-				used = bytesText(s.UsedBytes)
+				used = formatBytes(s.UsedBytes)
 			}
-			rows = append(rows, []string{"  " + s.Name, bytesText(s.Bytes), used, state, s.CreatedAt})
+			rows = append(rows, []string{"  " + s.Name, formatBytes(s.Bytes), used, state, s.CreatedAt})
 		}
 		if len(rows) > 0 {
 			if err := printTable(a.stdout, []string{"  SEGMENT", "SIZE", "USED", "STATE", "CREATED"}, rows); err != nil {
@@ -224,7 +224,7 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 			}
 			rows = append(rows, []string{
 				"  " + strconv.FormatUint(s.Shard, 10), strconv.FormatUint(stream, 10), index,
-				s.OffsetsText, bytesText(s.Bytes), last,
+				s.OffsetsText, formatBytes(s.Bytes), last,
 			})
 		}
 		if len(rows) > 0 {
@@ -233,15 +233,15 @@ func (a *app) printInspections(lanes []*wal.Inspection) error {
 				return err
 			}
 		}
-		a.printFindings(i.Corruption, i.Warnings, i.DiscardedTail)
+		a.printLaneFindings(i.Corruption, i.Warnings, i.DiscardedTail)
 	}
 	return nil
 }
 
-// printFindings prints a lane's corrupt regions, torn tail and warnings.
-func (a *app) printFindings(corruption []wal.Corruption, warnings []string, tail *wal.DiscardedTail) {
+// printLaneFindings prints a lane's corrupt regions, torn tail and warnings.
+func (a *app) printLaneFindings(corruption []wal.Corruption, warnings []string, tail *wal.DiscardedTail) {
 	for _, d := range corruption {
-		fmt.Fprintf(a.stdout, "  corruption: %s\n", oneLine(d.String()))
+		fmt.Fprintf(a.stdout, "  corruption: %s\n", replaceControlChars(d.String()))
 	}
 	if tail != nil {
 		fmt.Fprintf(a.stdout, "  torn tail: %s byte %d; an interrupted write or corruption, which the next start discards\n",
@@ -251,7 +251,7 @@ func (a *app) printFindings(corruption []wal.Corruption, warnings []string, tail
 		}
 	}
 	for _, n := range warnings {
-		fmt.Fprintf(a.stdout, "  warning: %s\n", oneLine(n))
+		fmt.Fprintf(a.stdout, "  warning: %s\n", replaceControlChars(n))
 	}
 }
 
@@ -262,8 +262,8 @@ func (a *app) walVerifyCommand() *cobra.Command {
 		Long: `Read every segment completely. Verify checks headers, commit groups, batches and footers, and that
 no shard has missing offsets. It changes nothing, but needs a directory that no broker is using and
 locks the directory while it runs. It exits with 1 if it finds corruption.`,
-		Args:        withArgs(1, 1, "a directory"),
-		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
+		Args:        requireArgCount(1, 1, "a directory"),
+		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			lanes, err := findLanes(args[0])
 			if err != nil {
@@ -272,7 +272,7 @@ locks the directory while it runs. It exits with 1 if it finds corruption.`,
 			release, holder := lockLanes(lanes)
 			defer release()
 			if holder != "" {
-				return inUseError("the log was not verified", holder, args[0])
+				return dataDirInUseError("the log was not verified", holder, args[0])
 			}
 			found := struct {
 				Lanes []*wal.Verification `json:"lanes"`
@@ -290,7 +290,7 @@ locks the directory while it runs. It exits with 1 if it finds corruption.`,
 				found.Lanes = append(found.Lanes, v)
 			}
 			if a.isStructuredOutput() {
-				if err := a.printData(found); err != nil {
+				if err := a.printStructured(found); err != nil {
 					return err
 				}
 			} else {
@@ -301,8 +301,8 @@ locks the directory while it runs. It exits with 1 if it finds corruption.`,
 					}
 					fmt.Fprintf(a.stdout, "lane %d in %s: %s, %s, %s, %s read: %s\n", v.Lane, v.Dir,
 						pluralize(v.SegmentCount, "segment"), pluralize(v.GroupCount, "commit group"),
-						pluralizeIrregular(v.BatchCount, "batch", "batches"), bytesText(v.BytesRead), verdict)
-					a.printFindings(v.Corruption, v.Warnings, v.DiscardedTail)
+						pluralizeIrregular(v.BatchCount, "batch", "batches"), formatBytes(v.BytesRead), verdict)
+					a.printLaneFindings(v.Corruption, v.Warnings, v.DiscardedTail)
 				}
 			}
 			if regions > 0 {
@@ -320,8 +320,8 @@ func (a *app) walDumpCommand() *cobra.Command {
 		Use:         "dump DIR",
 		Short:       "Print every batch in a log, in write order",
 		Example:     "  felix wal dump ./felix-data/lanes/lane-0 --shard 1024 --payloads",
-		Args:        withArgs(1, 1, "a directory"),
-		Annotations: map[string]string{outputsAnnotation: "table json"},
+		Args:        requireArgCount(1, 1, "a directory"),
+		Annotations: map[string]string{outputFormatsAnnotation: "table json"},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.Shard == 0 && (from != 0 || to != 0) {
 				return usageError(cmd,
@@ -332,7 +332,7 @@ func (a *app) walDumpCommand() *cobra.Command {
 				return err
 			}
 			a.warnIfInUse(lanes)
-			o.From, o.To, o.JSON = record.Offset(from), record.Offset(to), a.output == "json"
+			o.From, o.To, o.JSON = record.Offset(from), record.Offset(to), a.outputFormat == "json"
 			out := newAutoFlushWriter(a.stdout, func() {})
 			defer out.close()
 			for _, lane := range lanes {

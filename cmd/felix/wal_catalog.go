@@ -20,8 +20,8 @@ log. Deleted streams stay deleted. In-memory streams, empty tenants and namespac
 names cannot be recovered, because they are not in the log. The old catalog is kept next to the new
 catalog. No broker may be using the directory.`,
 		Example:     "  felix wal catalog rebuild ./felix-data --dry-run\n  felix wal catalog rebuild ./felix-data",
-		Args:        withArgs(1, 1, "a data directory"),
-		Annotations: map[string]string{outputsAnnotation: "table json yaml"},
+		Args:        requireArgCount(1, 1, "a data directory"),
+		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
 		RunE: func(_ *cobra.Command, args []string) error {
 			lanes, err := findLanes(args[0])
 			if err != nil {
@@ -30,14 +30,14 @@ catalog. No broker may be using the directory.`,
 			release, holder := lockLanes(lanes)
 			release()
 			if holder != "" {
-				return inUseError("the catalog was not rebuilt", holder, args[0])
+				return dataDirInUseError("the catalog was not rebuilt", holder, args[0])
 			}
 			r, err := broker.RebuildCatalog(args[0], dryRun)
 			if err != nil {
 				return &userError{exitFailure, "the catalog was not rebuilt", err.Error(), "fix the cause and retry"}
 			}
 			if a.isStructuredOutput() {
-				return a.printData(r)
+				return a.printStructured(r)
 			}
 			var rows [][]string
 			for _, s := range append(r.Streams, r.UnnamedStreams...) {

@@ -13,7 +13,7 @@ import (
 
 // configCommand returns "felixd config", which inspects the configuration without starting a
 // broker.
-func configCommand(p process, load func() (*settings.Result, error)) *cobra.Command {
+func configCommand(p processEnv, load func() (*settings.LoadResult, error)) *cobra.Command {
 	config := &cobra.Command{
 		Use:   "config",
 		Short: "Inspect the configuration without starting a broker",
@@ -30,7 +30,7 @@ func configCommand(p process, load func() (*settings.Result, error)) *cobra.Comm
 		Args:  cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			loaded, err := load()
-			printValues(p, loaded, effective)
+			printSettingValues(p, loaded, effective)
 			return err
 		},
 	}
@@ -46,8 +46,8 @@ func configCommand(p process, load func() (*settings.Result, error)) *cobra.Comm
 				fmt.Fprintf(p.stderr, "felixd: warning: %s\n", warning)
 			}
 			brokers := localBrokers(p)
-			if loaded.File == "" && len(loaded.Explicit()) == 0 && len(brokers) > 0 {
-				return checkRunningBrokers(p, brokers)
+			if loaded.ConfigFile == "" && len(loaded.ExplicitValues()) == 0 && len(brokers) > 0 {
+				return checkRunningBrokerConfigs(p, brokers)
 			}
 			if err != nil {
 				return err
@@ -61,15 +61,15 @@ func configCommand(p process, load func() (*settings.Result, error)) *cobra.Comm
 		Use:   "example",
 		Short: "Print a sample file for --config that lists every setting and its default",
 		Args:  cobra.NoArgs,
-		Run:   func(*cobra.Command, []string) { printExample(p) },
+		Run:   func(*cobra.Command, []string) { printExampleConfig(p) },
 	}
 	config.AddCommand(show, check, example)
 	return config
 }
 
-// printExample prints a configuration file in which every setting is commented out. A setting whose
+// printExampleConfig prints a configuration file in which every setting is commented out. A setting whose
 // default is a description, such as "one per core", is printed without a value.
-func printExample(p process) {
+func printExampleConfig(p processEnv) {
 	fmt.Fprintln(p.stdout, "# felixd settings with their defaults. Uncomment a setting to change it.")
 	for _, s := range settings.All() {
 		fmt.Fprintf(p.stdout, "\n# %s (%s; default %s)\n", s.Help, s.AllowedValues, s.Default)
@@ -77,14 +77,14 @@ func printExample(p process) {
 	}
 }
 
-// printValues prints the key, value and origin of each setting. It omits settings that have their
+// printSettingValues prints the key, value and origin of each setting. It omits settings that have their
 // default unless effective is true.
-func printValues(p process, loaded *settings.Result, effective bool) {
+func printSettingValues(p processEnv, loaded *settings.LoadResult, includeDefaults bool) {
 	table := tabwriter.NewWriter(p.stdout, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(table, "KEY\tVALUE\tORIGIN")
 	shown := 0
 	for _, v := range loaded.Values {
-		if v.Origin == settings.OriginDefault && !effective {
+		if v.Origin == settings.OriginDefault && !includeDefaults {
 			continue
 		}
 		shown++
@@ -99,7 +99,7 @@ func printValues(p process, loaded *settings.Result, effective bool) {
 		return
 	}
 	table.Flush()
-	if !effective {
+	if !includeDefaults {
 		fmt.Fprintf(p.stdout, "%d other settings have their default values; --effective shows them.\n", len(loaded.Values)-shown)
 	}
 }

@@ -13,13 +13,13 @@ import (
 
 // Limits of log rate limiting.
 const (
-	// maxRepeats is how often the same message is logged per repeatWindow. Further repeats are
+	// maxLogRepeatsPerWindow is how often the same message is logged per logRepeatWindow. Further repeats are
 	// suppressed, and their count is added to the first line of the next window.
-	maxRepeats   = 10
-	repeatWindow = 10 * time.Second
-	// maxTrackedMessages limits the number of distinct messages that are counted. At the limit, all
+	maxLogRepeatsPerWindow = 10
+	logRepeatWindow        = 10 * time.Second
+	// maxTrackedLogMessages limits the number of distinct messages that are counted. At the limit, all
 	// counts are reset.
-	maxTrackedMessages = 1024
+	maxTrackedLogMessages = 1024
 )
 
 // newLogger returns a rate-limited logger that writes text if w is a terminal, and JSON otherwise.
@@ -30,7 +30,7 @@ func newLogger(w io.Writer, terminal bool, level slog.Leveler) *slog.Logger {
 	} else {
 		handler = slog.NewJSONHandler(w, &slog.HandlerOptions{Level: level})
 	}
-	limiter := &messageLimiter{windows: map[string]*messageWindow{}}
+	limiter := &logRateLimiter{windowByMessage: map[string]*logMessageWindow{}}
 	return slog.New(&rateLimitHandler{next: handler, limiter: limiter})
 }
 
@@ -43,44 +43,44 @@ func isTerminal(f *os.File) bool {
 // all others to next.
 type rateLimitHandler struct {
 	next    slog.Handler
-	limiter *messageLimiter // shared with the handlers derived from this one
+	limiter *logRateLimiter // shared with the handlers derived from this one
 }
 
-// A messageLimiter counts log messages by their text. It is safe for concurrent use.
-type messageLimiter struct {
-	mu      sync.Mutex
-	windows map[string]*messageWindow
+// A logRateLimiter counts log messages by their text. It is safe for concurrent use.
+type logRateLimiter struct {
+	mu              sync.Mutex
+	windowByMessage map[string]*logMessageWindow
 }
 
-// A messageWindow holds the counts of one message in its current repeatWindow.
-type messageWindow struct {
-	start      time.Time
-	logged     int
-	suppressed int
+// A logMessageWindow holds the counts of one message in its current logRepeatWindow.
+type logMessageWindow struct {
+	start           time.Time
+	loggedCount     int
+	suppressedCount int
 }
 
 // allow reports whether a message with the given text may be logged at now. For the first message
 // of a window, it also returns the number of repeats suppressed in the previous window.
-func (r *messageLimiter) allow(text string, now time.Time) (suppressed int, ok bool) {
+func (r *logRateLimiter) allow(text string, now time.Time) (suppressed int, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	entry := r.windows[text]
+	entry := r.windowByMessage[text]
 	if entry == nil {
-		if len(r.windows) >= maxTrackedMessages {
-			clear(r.windows)
+		if len(r.windowByMessage) >= maxTrackedLogMessages {
+			clear(r.windowByMessage)
 		}
-		entry = &messageWindow{start: now}
-		r.windows[text] = entry
+		entry = &logMessageWindow{start: now}
+		r.windowByMessage[text] = entry
 	}
-	if now.Sub(entry.start) >= repeatWindow {
-		suppressed = entry.suppressed
-		*entry = messageWindow{start: now}
+	if now.Sub(entry.start) >= logRepeatWindow {
+		suppressed = entry.suppressedCount
+		*entry = logMessageWindow{start: now}
 	}
-	if entry.logged == maxRepeats {
-		entry.suppressed++
+	if entry.loggedCount == maxLogRepeatsPerWindow {
+		entry.suppressedCount++
 		return 0, false
 	}
-	entry.logged++
+	entry.loggedCount++
 	return suppressed, true
 }
 

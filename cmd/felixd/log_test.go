@@ -31,10 +31,10 @@ func TestRepeatedMessagesAreRateLimited(t *testing.T) {
 			log.With("i", i).WithGroup("g").Warn("again")
 			log.Info("other")
 		}
-		if again, other := strings.Count(out.String(), "again"), strings.Count(out.String(), "other"); again != maxRepeats || other != maxRepeats {
-			t.Errorf("%d and %d lines, want %d each", again, other, maxRepeats)
+		if again, other := strings.Count(out.String(), "again"), strings.Count(out.String(), "other"); again != maxLogRepeatsPerWindow || other != maxLogRepeatsPerWindow {
+			t.Errorf("%d and %d lines, want %d each", again, other, maxLogRepeatsPerWindow)
 		}
-		<-time.After(repeatWindow)
+		<-time.After(logRepeatWindow)
 		out.Reset()
 		log.Warn("again")
 		if text := out.String(); !strings.Contains(text, "suppressed=15") {
@@ -44,12 +44,12 @@ func TestRepeatedMessagesAreRateLimited(t *testing.T) {
 }
 
 func TestMessageLimiterSizeIsBounded(t *testing.T) {
-	r := &messageLimiter{windows: map[string]*messageWindow{}}
+	r := &logRateLimiter{windowByMessage: map[string]*logMessageWindow{}}
 	now := time.Unix(0, 0)
-	for i := range 10 * maxTrackedMessages {
+	for i := range 10 * maxTrackedLogMessages {
 		r.allow(fmt.Sprint(i), now)
-		if len(r.windows) > maxTrackedMessages {
-			t.Fatalf("%d messages are tracked", len(r.windows))
+		if len(r.windowByMessage) > maxTrackedLogMessages {
+			t.Fatalf("%d messages are tracked", len(r.windowByMessage))
 		}
 	}
 }

@@ -41,39 +41,39 @@ func main() {
 		defer signal.Notify(hangups, syscall.SIGHUP)
 		return affinity.RestartWithTimerSlack(timerSlack)
 	}
-	os.Exit(run(process{
-		args:             os.Args[1:],
-		environ:          os.Environ(),
-		stdout:           os.Stdout,
-		stderr:           os.Stderr,
-		stderrIsTerminal: isTerminal(os.Stderr),
-		stopSignals:      signals,
-		hangups:          hangups,
-		findBrokers:      broker.FindContexts,
-		exit:             os.Exit,
-		restart:          restart,
+	os.Exit(run(processEnv{
+		args:                  os.Args[1:],
+		environ:               os.Environ(),
+		stdout:                os.Stdout,
+		stderr:                os.Stderr,
+		stderrIsTerminal:      isTerminal(os.Stderr),
+		stopSignals:           signals,
+		hangupSignals:         hangups,
+		findLocalBrokers:      broker.FindContexts,
+		exit:                  os.Exit,
+		restartWithTimerSlack: restart,
 	}))
 }
 
-// A process holds the command's dependencies on the operating system, so that tests can replace
+// A processEnv holds the command's dependencies on the operating system, so that tests can replace
 // them.
-type process struct {
-	args, environ    []string
-	stdout, stderr   io.Writer
-	stderrIsTerminal bool
-	stopSignals      <-chan os.Signal                     // SIGTERM and SIGINT
-	hangups          <-chan os.Signal                     // SIGHUP
-	findBrokers      func() ([]broker.ReadyInfo, error)   // see broker.FindContexts
-	exit             func(code int)                       // terminates the process immediately
-	restart          func(timerSlack time.Duration) error // see affinity.RestartWithTimerSlack
+type processEnv struct {
+	args, environ         []string
+	stdout, stderr        io.Writer
+	stderrIsTerminal      bool
+	stopSignals           <-chan os.Signal                     // SIGTERM and SIGINT
+	hangupSignals         <-chan os.Signal                     // SIGHUP
+	findLocalBrokers      func() ([]broker.ReadyInfo, error)   // see broker.FindContexts
+	exit                  func(code int)                       // terminates the process immediately
+	restartWithTimerSlack func(timerSlack time.Duration) error // see affinity.RestartWithTimerSlack
 }
 
-// A runtimeError marks an error that is not a usage error. It makes run return exitFailure instead
+// A nonUsageError marks an error that is not a usage error. It makes run return exitFailure instead
 // of exitUsage.
-type runtimeError struct{ error }
+type nonUsageError struct{ error }
 
 // run executes the command line and returns the exit code.
-func run(p process) int {
+func run(p processEnv) int {
 	root := rootCommand(p)
 	root.SetArgs(p.args)
 	root.SetOut(p.stdout)
@@ -87,7 +87,7 @@ func run(p process) int {
 		// Package prefixes mean nothing to an operator.
 		fmt.Fprintf(p.stderr, "felixd: %s\n", strings.NewReplacer("udp: ", "", "wal: ", "").Replace(line))
 	}
-	if errors.As(err, new(runtimeError)) {
+	if errors.As(err, new(nonUsageError)) {
 		return exitFailure
 	}
 	fmt.Fprintf(p.stderr, "felixd: run `felixd --help` for usage\n")
@@ -96,7 +96,7 @@ func run(p process) int {
 
 // serve starts a broker, announces that it is ready, and blocks until the broker has shut down
 // after a stop signal or after its removal from the cluster.
-func serve(p process, loaded *settings.Result, readyFile string) error {
+func serve(p processEnv, loaded *settings.LoadResult, readyFile string) error {
 	var level slog.LevelVar
 	level.Set(loaded.Config.LogLevel)
 	recorder := newStallRecorder()
@@ -106,17 +106,17 @@ func serve(p process, loaded *settings.Result, readyFile string) error {
 	}
 	config := loaded.Config
 	config.Logger = log
-	config.Source = loaded.Source()
+	config.Source = loaded.ConfigSource()
 	config.Source.Applied = func(c broker.Config) { level.Set(c.LogLevel) }
 	config.RecentLog = recorder.recentLog
 	config.OnStall = recorder.onStall
-	if err := p.restart(config.TimerSlack); err != nil {
+	if err := p.restartWithTimerSlack(config.TimerSlack); err != nil {
 		log.Warn("cannot apply timer_slack_us; continuing with the current timer slack", "error", err)
 	}
 	if readyFile != "" {
 		// A ready file from an earlier run would describe a broker that no longer exists.
 		if err := os.Remove(readyFile); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return runtimeError{readyFileError(readyFile, err)}
+			return nonUsageError{readyFileError(readyFile, err)}
 		}
 	}
 	ctx, stop := context.WithCancelCause(context.Background())
@@ -137,7 +137,7 @@ func serve(p process, loaded *settings.Result, readyFile string) error {
 	systemd.notifyStarting()
 	server, err := broker.Start(startCtx, config)
 	if err != nil {
-		return runtimeError{err}
+		return nonUsageError{err}
 	}
 	stopRecorder := recorder.start(filepath.Join(server.DataDir(), broker.StallDir), config.FlightRecorder, log)
 	defer stopRecorder()
@@ -148,11 +148,11 @@ func serve(p process, loaded *settings.Result, readyFile string) error {
 
 	go reloadOnHangup(ctx, p, server)
 	ready := server.ReadyInfo()
-	ready.ConfigFile = loaded.File
+	ready.ConfigFile = loaded.ConfigFile
 	if readyFile != "" {
 		if err := ready.WriteFile(readyFile); err != nil {
 			server.Close()
-			return runtimeError{readyFileError(readyFile, err)}
+			return nonUsageError{readyFileError(readyFile, err)}
 		}
 	}
 	removeContext, contextErr := broker.WriteContext(ready)
@@ -177,7 +177,7 @@ func serve(p process, loaded *settings.Result, readyFile string) error {
 	select {
 	case err := <-finished:
 		if err != nil {
-			return runtimeError{err}
+			return nonUsageError{err}
 		}
 		log.Info("drained")
 		return nil
@@ -206,7 +206,7 @@ func drainAndClose(server *broker.Broker) error {
 }
 
 // rootCommand returns the felixd command with its flags and subcommands.
-func rootCommand(p process) *cobra.Command {
+func rootCommand(p processEnv) *cobra.Command {
 	var readyFile, configFile string
 	var helpAll, insecureOpen, rejoin bool
 	root := &cobra.Command{
@@ -224,7 +224,7 @@ func rootCommand(p process) *cobra.Command {
 	root.CompletionOptions.HiddenDefaultCmd = true
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error {
 		if flag, ok := strings.CutPrefix(err.Error(), "unknown flag: --"); ok {
-			if near := settings.NearestFlag(flag); near != "" {
+			if near := settings.MostSimilarFlag(flag); near != "" {
 				return fmt.Errorf("%w; did you mean --%s?", err, near)
 			}
 		}
@@ -232,7 +232,7 @@ func rootCommand(p process) *cobra.Command {
 	})
 	explicit := addSettingFlags(root)
 	root.PersistentFlags().StringVar(&configFile, "config", "",
-		"YAML configuration file with one key per setting ("+settings.FileEnv+")")
+		"YAML configuration file with one key per setting ("+settings.ConfigFileEnvVar+")")
 	root.Flags().StringVar(&readyFile, "ready-file", "",
 		"write JSON {listen, ports, admin, ca_file, pid} to this file when clients can connect")
 	root.Flags().BoolVar(&helpAll, "help-all", false, "show help for every setting")
@@ -242,12 +242,12 @@ func rootCommand(p process) *cobra.Command {
 	root.Flags().BoolVar(&rejoin, "rejoin", false,
 		"refetch all replicas from peers; use once after restoring a disk image (command line only)")
 
-	load := func() (*settings.Result, error) {
+	load := func() (*settings.LoadResult, error) {
 		loaded, err := settings.Load(settings.Input{
-			Flags: explicit(), Environ: p.environ, File: configFile, InsecureOpen: insecureOpen, Rejoin: rejoin,
+			Flags: explicit(), Environ: p.environ, ConfigFile: configFile, InsecureOpen: insecureOpen, Rejoin: rejoin,
 		})
 		if err != nil {
-			return loaded, runtimeError{err}
+			return loaded, nonUsageError{err}
 		}
 		return loaded, nil
 	}
@@ -271,8 +271,8 @@ func rootCommand(p process) *cobra.Command {
 	return root
 }
 
-// commonSettings lists the keys of the settings that --help shows. --help-all shows all settings.
-var commonSettings = []string{
+// settingsShownInHelp lists the keys of the settings that --help shows. --help-all shows all settings.
+var settingsShownInHelp = []string{
 	"listen", "advertise", "admin", "data", "auth", "fsync_mode", "retention_seconds", "retention_bytes", "tls_cert", "tls_key",
 	"join", "node_name", "zone",
 }
@@ -284,9 +284,9 @@ func addSettingFlags(cmd *cobra.Command) (explicit func() map[string]string) {
 	flags.SortFlags = false // the table's order groups related settings
 	cmd.Flags().SortFlags = false
 	for _, s := range settings.All() {
-		help := fmt.Sprintf("%s (%s; default %s; %s)", s.Help, s.AllowedValues, s.Default, s.Env[0])
+		help := fmt.Sprintf("%s (%s; default %s; %s)", s.Help, s.AllowedValues, s.Default, s.EnvVars[0])
 		flags.String(s.FlagName(), "", help)
-		flags.Lookup(s.FlagName()).Hidden = !slices.Contains(commonSettings, s.Key)
+		flags.Lookup(s.FlagName()).Hidden = !slices.Contains(settingsShownInHelp, s.Key)
 		if s.IsBool {
 			flags.Lookup(s.FlagName()).NoOptDefVal = "true"
 		}

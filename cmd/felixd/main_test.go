@@ -291,11 +291,11 @@ func TestSecondSignalExitsImmediately(t *testing.T) {
 	var stdout, stderr syncBuffer
 	home := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", home)
-	p := process{
+	p := processEnv{
 		args:    []string{"--listen", "127.0.0.1:0", "--admin", "off", "--data", filepath.Join(home, "data")},
 		environ: []string{}, stdout: &stdout, stderr: &stderr, stopSignals: signals,
-		exit:    func(code int) { exited <- code },
-		restart: func(time.Duration) error { return errors.New("not in a test") },
+		exit:                  func(code int) { exited <- code },
+		restartWithTimerSlack: func(time.Duration) error { return errors.New("not in a test") },
 	}
 	// Queue both signals before the drain can finish.
 	signals <- syscall.SIGTERM
@@ -504,10 +504,10 @@ func TestTimerSlack(t *testing.T) {
 	signals <- syscall.SIGTERM
 	home := t.TempDir()
 	t.Setenv("XDG_CONFIG_HOME", home)
-	code := run(process{
+	code := run(processEnv{
 		args:   []string{"--listen", "127.0.0.1:0", "--admin", "off", "--data", filepath.Join(home, "data")},
 		stdout: &out, stderr: &errs, stopSignals: signals,
-		restart: func(d time.Duration) error {
+		restartWithTimerSlack: func(d time.Duration) error {
 			asked = d
 			return errors.New("no such call here")
 		},
@@ -520,7 +520,7 @@ func TestTimerSlack(t *testing.T) {
 // runInProcess runs the command in the test's process.
 func runInProcess(environ []string, args ...string) (code int, stdout, stderr string) {
 	var out, errs syncBuffer
-	code = run(process{args: args, environ: environ, stdout: &out, stderr: &errs, findBrokers: noBrokers})
+	code = run(processEnv{args: args, environ: environ, stdout: &out, stderr: &errs, findLocalBrokers: noBrokers})
 	return code, out.String(), errs.String()
 }
 
@@ -582,7 +582,7 @@ func TestConfigExample(t *testing.T) {
 }
 
 func TestHelp(t *testing.T) {
-	for flag, want := range map[string]int{"--help": len(commonSettings), "--help-all": len(settings.All())} {
+	for flag, want := range map[string]int{"--help": len(settingsShownInHelp), "--help-all": len(settings.All())} {
 		code, stdout, _ := runInProcess(nil, flag)
 		if got := strings.Count(stdout, "; default "); code != exitOK || got != want {
 			t.Errorf("%s: exit code %d, %d settings, want %d", flag, code, got, want)

@@ -192,10 +192,10 @@ func TestProvokedErrors(t *testing.T) {
 		signals := make(chan os.Signal, 1)
 		signals <- syscall.SIGTERM
 		var stdout, stderr syncBuffer
-		code = run(process{
-			args: args[1:], stdout: &stdout, stderr: &stderr, stopSignals: signals, findBrokers: noBrokers,
-			restart: func(time.Duration) error { return nil },
-			environ: []string{"GOMEMLIMIT=off", "FELIX_QUIC_BIND=127.0.0.1:0", "FELIX_BROKER_METRICS_BIND=off", "FELIX_DURABLE_STORAGE_DIR=" + in("data")},
+		code = run(processEnv{
+			args: args[1:], stdout: &stdout, stderr: &stderr, stopSignals: signals, findLocalBrokers: noBrokers,
+			restartWithTimerSlack: func(time.Duration) error { return nil },
+			environ:               []string{"GOMEMLIMIT=off", "FELIX_QUIC_BIND=127.0.0.1:0", "FELIX_BROKER_METRICS_BIND=off", "FELIX_DURABLE_STORAGE_DIR=" + in("data")},
 		})
 		return code, toGolden.Replace(stderr.String())
 	}

@@ -16,10 +16,10 @@ const (
 	// during startup. Startup has no time limit, because log recovery grows with the size of the
 	// log, peers may be unavailable, and a restart would help in neither case.
 	startTimeoutExtension = 20 * time.Second
-	// heartbeatsPerTimeout is the number of heartbeats sent during each systemd timeout period.
-	heartbeatsPerTimeout = 4
-	// notifyTimeout limits how long a notification blocks if systemd does not read its socket.
-	notifyTimeout = 5 * time.Second
+	// heartbeatsPerSystemdTimeout is the number of heartbeats sent during each systemd timeout period.
+	heartbeatsPerSystemdTimeout = 4
+	// systemdNotifyTimeout limits how long a notification blocks if systemd does not read its socket.
+	systemdNotifyTimeout = 5 * time.Second
 )
 
 // A systemdNotifier reports the broker's state to systemd with the sd_notify(3) protocol. It does
@@ -84,7 +84,7 @@ func (n *systemdNotifier) notifyStopping() {
 
 func (n *systemdNotifier) close() { n.stopHeartbeat() }
 
-// startHeartbeat starts a goroutine that calls beat immediately, and then heartbeatsPerTimeout
+// startHeartbeat starts a goroutine that calls beat immediately, and then heartbeatsPerSystemdTimeout
 // times per timeout until stopHeartbeat is called.
 func (n *systemdNotifier) startHeartbeat(timeout time.Duration, beat func()) {
 	quit := make(chan struct{})
@@ -93,7 +93,7 @@ func (n *systemdNotifier) startHeartbeat(timeout time.Duration, beat func()) {
 		for {
 			beat()
 			select {
-			case <-time.After(timeout / heartbeatsPerTimeout):
+			case <-time.After(timeout / heartbeatsPerSystemdTimeout):
 			case <-quit:
 				return
 			}
@@ -113,7 +113,7 @@ func sendDatagram(socket, message string) error {
 		return err
 	}
 	defer conn.Close()
-	conn.SetWriteDeadline(time.Now().Add(notifyTimeout))
+	conn.SetWriteDeadline(time.Now().Add(systemdNotifyTimeout))
 	_, err = conn.Write([]byte(message))
 	return err
 }

@@ -38,7 +38,7 @@ func TestStallDiagnosticsAreSaved(t *testing.T) {
 		fmt.Fprintln(r, "core 0 is stalled")
 		stop := r.start(filepath.Join(data, broker.StallDir), always, slog.New(slog.DiscardHandler))
 		trace.Log(t.Context(), "", "before the stall")
-		r.stalls <- struct{}{}
+		r.stallDetected <- struct{}{}
 		r.onStall() // must not block during the first capture
 		stop()
 		if trace.IsEnabled() {

@@ -25,10 +25,10 @@ const reloadTimeout = 15 * time.Second
 
 // reloadOnHangup reloads the configuration on each SIGHUP until ctx is done. Signals that arrive
 // during a reload are coalesced into one further reload.
-func reloadOnHangup(ctx context.Context, p process, server *broker.Broker) {
+func reloadOnHangup(ctx context.Context, p processEnv, server *broker.Broker) {
 	for {
 		select {
-		case <-p.hangups:
+		case <-p.hangupSignals:
 			// Reload logs the result, and reports a failure as a health problem
 			_, _ = server.Reload()
 		case <-ctx.Done():
@@ -38,7 +38,7 @@ func reloadOnHangup(ctx context.Context, p process, server *broker.Broker) {
 }
 
 // reloadCommand returns "felixd reload", which asks a running broker to reload its configuration.
-func reloadCommand(p process, load func() (*settings.Result, error)) *cobra.Command {
+func reloadCommand(p processEnv, load func() (*settings.LoadResult, error)) *cobra.Command {
 	return &cobra.Command{
 		Use:   "reload",
 		Short: "Reload the running broker's configuration file and certificates",
@@ -72,9 +72,9 @@ func reloadCommand(p process, load func() (*settings.Result, error)) *cobra.Comm
 	}
 }
 
-// checkRunningBrokers asks each broker to validate its own configuration, because only the broker
+// checkRunningBrokerConfigs asks each broker to validate its own configuration, because only the broker
 // knows its flags and the files that its user can read.
-func checkRunningBrokers(p process, brokers []broker.ReadyInfo) error {
+func checkRunningBrokerConfigs(p processEnv, brokers []broker.ReadyInfo) error {
 	var errs []error
 	for _, info := range brokers {
 		preview, err := requestReload(p, http.MethodGet, info.AdminSocket)
@@ -103,8 +103,8 @@ func printReloadResult(w io.Writer, changedLabel string, r broker.ReloadResult) 
 
 // localBrokers returns the local broker that FELIX_SERVER or FELIX_ADMIN selects, or all local
 // brokers if neither selects one.
-func localBrokers(p process) []broker.ReadyInfo {
-	all, _ := p.findBrokers() // unreadable context files are treated as no brokers
+func localBrokers(p processEnv) []broker.ReadyInfo {
+	all, _ := p.findLocalBrokers() // unreadable context files are treated as no brokers
 	for _, b := range all {
 		if slices.Contains(p.environ, "FELIX_SERVER="+b.Listen) || slices.Contains(p.environ, "FELIX_ADMIN="+b.AdminSocket) {
 			return []broker.ReadyInfo{b}
@@ -116,17 +116,17 @@ func localBrokers(p process) []broker.ReadyInfo {
 // findAdminSocket returns the admin socket of the broker that the command line selects. loadErr is
 // the error from loading the configuration. It is returned only if no broker can be identified,
 // because an invalid configuration may still identify one.
-func findAdminSocket(p process, loaded *settings.Result, loadErr error) (string, error) {
+func findAdminSocket(p processEnv, loaded *settings.LoadResult, loadErr error) (string, error) {
 	configured := cmp.Or(loaded.Config.AdminSocket, filepath.Join(loaded.Config.DataDir, "admin.sock"))
 	var sockets []string
 	for _, b := range localBrokers(p) {
-		if loaded.File == "" || loaded.File == b.ConfigFile {
+		if loaded.ConfigFile == "" || loaded.ConfigFile == b.ConfigFile {
 			sockets = append(sockets, b.AdminSocket)
 		}
 	}
 	explicit := false
-	matchedByFile := loaded.File != "" && len(sockets) == 1
-	for _, v := range loaded.Explicit() {
+	matchedByFile := loaded.ConfigFile != "" && len(sockets) == 1
+	for _, v := range loaded.ExplicitValues() {
 		if v.Key == "data" || v.Key == "admin_socket" {
 			// Prefer the broker that uses this file to a path in the file. The path may be relative
 			// to the broker's working directory, or may be a change that has not been applied yet.
@@ -147,9 +147,9 @@ func findAdminSocket(p process, loaded *settings.Result, loadErr error) (string,
 
 // requestReload sends a request for /v1/reload to an admin socket. POST reloads the configuration,
 // and GET only previews the result. A stop signal cancels the request.
-func requestReload(p process, method, socket string) (broker.ReloadResult, error) {
+func requestReload(p processEnv, method, socket string) (broker.ReloadResult, error) {
 	fail := func(format string, args ...any) (broker.ReloadResult, error) {
-		return broker.ReloadResult{}, runtimeError{fmt.Errorf(format, args...)}
+		return broker.ReloadResult{}, nonUsageError{fmt.Errorf(format, args...)}
 	}
 	if socket == "" {
 		return fail("this user cannot access the broker's admin socket; " +

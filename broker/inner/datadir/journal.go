@@ -196,7 +196,7 @@ func (j *Journal) preallocate() {
 	if j.allocatedBytes-j.sizeBytes >= journalReserveBytes/2 {
 		return
 	}
-	if platform.Reserve(j.file, j.sizeBytes, journalReserveBytes) == nil {
+	if platform.ReserveBlocks(j.file, j.sizeBytes, journalReserveBytes) == nil {
 		j.allocatedBytes = j.sizeBytes + journalReserveBytes
 	}
 }

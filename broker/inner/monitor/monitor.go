@@ -244,7 +244,7 @@ func (m *Monitor) openHistory() {
 		// Both errors are harmless: unreadable data is a gap in the history, and a file that was
 		// not preallocated grows as it is written.
 		content, _ = io.ReadAll(io.LimitReader(file, health.HistoryFileBytes))
-		_ = platform.Allocate(file, health.HistoryFileBytes)
+		_ = platform.Preallocate(file, health.HistoryFileBytes)
 	}
 	m.history = health.OpenHistory(content, file)
 }

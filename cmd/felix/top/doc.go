@@ -10,7 +10,7 @@
 //
 // # Threading
 //
-// The Bubble Tea event loop owns the model. Config.Fetch runs in another goroutine, and a new request
+// The Bubble Tea event loop owns the model. Config.FetchStatus runs in another goroutine, and a new request
 // cancels the previous request.
 //
 // # Invariants
@@ -31,5 +31,5 @@
 //   - The colours are the terminal's own red and yellow. They suit its background, so the package
 //     does not need to query the terminal.
 //
-// Start reading at Run in model.go, then screenLines in view.go.
+// Start reading at Run in model.go, then renderScreen in view.go.
 package top

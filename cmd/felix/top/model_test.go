@@ -41,10 +41,10 @@ func hostileStatus(n int) *health.Status {
 }
 
 func newTestModel(t *testing.T, s *health.Status, width, height int) *model {
-	fetch := func(_ context.Context, r Request) (*health.Status, *health.HistoryRange, error) {
+	fetch := func(_ context.Context, r StatusRequest) (*health.Status, *health.HistoryRange, error) {
 		return s.SelectPage(r.Query), new(health.HistoryRange), nil
 	}
-	m, _ := newModel(t.Context(), Config{Terminal: Terminal{Width: width, Height: height}, Fetch: fetch})
+	m, _ := newModel(t.Context(), Config{Terminal: Terminal{Width: width, Height: height}, FetchStatus: fetch})
 	return m
 }
 
@@ -64,22 +64,22 @@ func TestAnyKeysAtAnySize(t *testing.T) {
 	for step := range 4000 {
 		switch n := random.IntN(20); {
 		case n == 0:
-			m.Update(responseMsg{seq: m.requestSeq, err: errors.New(m.status.ReportingBroker)})
+			m.Update(responseMsg{requestSeq: m.requestSeq, err: errors.New(m.status.ReportingBroker)})
 		case n < 3:
-			m.ASCII = n == 1
+			m.ASCIIOnly = n == 1
 			m.Update(tea.WindowSizeMsg{Width: random.IntN(170), Height: random.IntN(30)})
 		case n < 9:
-			s := statuses[n%3].SelectPage(m.requested.Query)
-			s.Historical = !m.At.IsZero()
+			s := statuses[n%3].SelectPage(m.lastSentRequest.Query)
+			s.Historical = !m.HistoricalTime.IsZero()
 			m.Update(responseMsg{m.requestSeq, s, m.history, nil})
 		default:
 			m.Update(key(keys[random.IntN(len(keys))]))
 		}
 		seen[m.page] = true
 		lines := strings.Split(styles.ReplaceAllString(m.View().Content, ""), "\n")
-		bad := func(r rune) bool { return !unicode.IsGraphic(r) || m.ASCII && r > unicode.MaxASCII }
+		bad := func(r rune) bool { return !unicode.IsGraphic(r) || m.ASCIIOnly && r > unicode.MaxASCII }
 		for _, line := range lines {
-			if len(lines) != m.Height || widthOf(line) > m.Width || strings.ContainsFunc(line, bad) {
+			if len(lines) != m.Height || displayWidth(line) > m.Width || strings.ContainsFunc(line, bad) {
 				t.Fatalf("step %d, page %d at %dx%d: %d lines, one is %q", step, m.page, m.Width, m.Height, len(lines), line)
 			}
 		}
@@ -108,9 +108,9 @@ func TestNoProblemIsHidden(t *testing.T) {
 func TestNamesKeepColumnsInLine(t *testing.T) {
 	m := newTestModel(t, hostileStatus(6), 80, 24)
 	m.Update(key('s'))
-	for _, line := range m.body()[1:] {
-		if before, _, _ := strings.Cut(ansi.Strip(line), "▁"); widthOf(before) != 80-minTailWidth {
-			t.Errorf("the bars start at column %d: %s", widthOf(before), line)
+	for _, line := range m.renderBody()[1:] {
+		if before, _, _ := strings.Cut(ansi.Strip(line), "▁"); displayWidth(before) != 80-minLastColumnWidth {
+			t.Errorf("the bars start at column %d: %s", displayWidth(before), line)
 		}
 	}
 }
@@ -119,7 +119,7 @@ func TestRefreshAndResizeTiming(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newTestModel(t, hostileStatus(1), 80, 24)
 		update := func(msg tea.Msg) tea.Cmd {
-			_, cmd := m.Update(m.delayResize(m, msg))
+			_, cmd := m.Update(m.debounceResize(m, msg))
 			return cmd
 		}
 		waits := func(fetch tea.Cmd, want time.Duration) tea.Msg {
@@ -133,7 +133,7 @@ func TestRefreshAndResizeTiming(t *testing.T) {
 		}
 		next := waits(update(m.Init()()), health.EvaluationInterval)
 		update(tea.BlurMsg{})
-		stale := waits(update(next), unfocusedInterval)
+		stale := waits(update(next), unfocusedRefreshInterval)
 		next = waits(update(tea.FocusMsg{}), health.EvaluationInterval)
 		if update(stale) != nil || update(key('p')) != nil || update(next) != nil {
 			t.Error("an old timer, or one in a pause, makes a request")
@@ -156,7 +156,7 @@ func TestLongTableRefreshesLessOften(t *testing.T) {
 	for height, want := range map[int]string{24: "123456", 60: "003356"} {
 		m, shown := newTestModel(t, hostileStatus(100), 200, height), ""
 		for round := 1; round <= 6; round++ {
-			s := hostileStatus(100).SelectPage(m.requested.Query)
+			s := hostileStatus(100).SelectPage(m.lastSentRequest.Query)
 			s.Streams[0].InRecordsPerSec = float64(round)
 			if round >= 5 {
 				s.Problems = s.Problems[round:]
@@ -173,7 +173,7 @@ func TestLongTableRefreshesLessOften(t *testing.T) {
 func TestSingleHotShardStaysVisible(t *testing.T) {
 	rates := make([]float64, 1024)
 	rates[700] = 1
-	if got := ansi.Strip(renderBars(rates, barScale(rates), 4, func(int) style { return normal })); got != "▁▁█▁" {
+	if got := ansi.Strip(renderBars(rates, fullBarValue(rates), 4, func(int) style { return normal })); got != "▁▁█▁" {
 		t.Error(got)
 	}
 }

@@ -12,7 +12,7 @@ import (
 	"felix/broker/health"
 )
 
-func colourOf(p *health.Problem) style {
+func severityColour(p *health.Problem) style {
 	if p.Severity == health.SeverityActNow {
 		return red
 	}
@@ -27,12 +27,12 @@ func severityMarker(p *health.Problem) string {
 	return amber.render("▲") + " "
 }
 
-// colourFor returns the colour of the most severe problem that has one of the codes and satisfies
+// worstProblemColour returns the colour of the most severe problem that has one of the codes and satisfies
 // matches.
-func (m *model) colourFor(codes []health.Code, matches func(*health.Problem) bool) (colour style) {
+func (m *model) worstProblemColour(codes []health.Code, matches func(*health.Problem) bool) (colour style) {
 	for i := range m.status.Problems {
 		if p := &m.status.Problems[i]; colour != red && slices.Contains(codes, p.Code) && matches(p) {
-			colour = colourOf(p)
+			colour = severityColour(p)
 		}
 	}
 	return colour
@@ -40,30 +40,30 @@ func (m *model) colourFor(codes []health.Code, matches func(*health.Problem) boo
 
 var measurementPattern = regexp.MustCompile(`( -?\d[\d.,]* (%|(ms|s|min|h|d|[KMGT]iB)\b))+`)
 
-// highlightedText returns the text of a problem with its first measurement in colour.
-func highlightedText(p *health.Problem) string {
+// highlightMeasurement returns the text of a problem with its first measurement in colour.
+func highlightMeasurement(p *health.Problem) string {
 	text := health.Sanitize(p.Description)
 	if at := measurementPattern.FindStringIndex(text); at != nil {
-		return text[:at[0]] + colourOf(p).render(text[at[0]:at[1]]) + text[at[1]:]
+		return text[:at[0]] + severityColour(p).render(text[at[0]:at[1]]) + text[at[1]:]
 	}
 	return text
 }
 
-func formatPeriod(p *health.Problem, now time.Time) string {
+func formatProblemPeriod(p *health.Problem, now time.Time) string {
 	if p.Until.IsZero() {
-		return "since " + formatClock(p.Since, now)
+		return "since " + formatTimeOfDay(p.Since, now)
 	}
-	return formatClock(p.Since, now) + " to " + formatClock(p.Until, now)
+	return formatTimeOfDay(p.Since, now) + " to " + formatTimeOfDay(p.Until, now)
 }
 
-// Describe formats all details of a problem. The last line is the suggested command, which is never
+// DescribeProblem formats all details of a problem. The last line is the suggested command, which is never
 // wrapped.
-func (t Terminal) Describe(p *health.Problem, now time.Time) []string {
-	about := fmt.Sprintf("%s, %s, %s UTC", p.Code, strings.ReplaceAll(string(p.Severity), "-", " "), formatPeriod(p, now))
+func (t Terminal) DescribeProblem(p *health.Problem, now time.Time) []string {
+	about := fmt.Sprintf("%s, %s, %s UTC", p.Code, strings.ReplaceAll(string(p.Severity), "-", " "), formatProblemPeriod(p, now))
 	if p.Cause != "" {
 		about += "; possibly caused by " + string(p.Cause)
 	}
-	lines := strings.Split(severityMarker(p)+strings.TrimSpace(strings.Join(t.Wrap(2, highlightedText(p)), "\n")), "\n")
+	lines := strings.Split(severityMarker(p)+strings.TrimSpace(strings.Join(t.Wrap(2, highlightMeasurement(p)), "\n")), "\n")
 	add := func(look style, indent int, text string) {
 		for _, line := range t.Wrap(indent, health.Sanitize(text)) {
 			lines = append(lines, look.render(line))
@@ -75,13 +75,13 @@ func (t Terminal) Describe(p *health.Problem, now time.Time) []string {
 		add(dim, 2, "- "+evidence)
 	}
 	if len(p.HotKeys) > 0 {
-		add(normal, 2, "Hottest keys: "+keysText(p.HotKeys))
+		add(normal, 2, "Hottest keys: "+formatHotKeys(p.HotKeys))
 	}
 	add(normal, 2, p.Advice)
 	return append(lines, spaces(4)+bold.render(health.Sanitize(p.SuggestedCommand)))
 }
 
-func keysText(keys []health.HotKey) string {
+func formatHotKeys(keys []health.HotKey) string {
 	var texts []string
 	for _, k := range keys {
 		texts = append(texts, fmt.Sprintf("%q %s", k.Key, formatPercent(k.RecordFraction)))
@@ -89,9 +89,9 @@ func keysText(keys []health.HotKey) string {
 	return strings.Join(texts, ", ")
 }
 
-// ByCode splits problems into runs of consecutive problems with the same code. The results share
+// GroupProblemsByCode splits problems into runs of consecutive problems with the same code. The results share
 // memory with problems.
-func ByCode(problems []health.Problem) (groups [][]health.Problem) {
+func GroupProblemsByCode(problems []health.Problem) (groups [][]health.Problem) {
 	start := 0
 	for i, p := range problems {
 		if i+1 == len(problems) || problems[i+1].Code != p.Code {
@@ -109,34 +109,34 @@ func (m *model) problemRows() [][]health.Problem {
 	if m.printOnce || len(problems) <= height {
 		return slices.Collect(slices.Chunk(problems, 1))
 	}
-	rows := ByCode(problems)
+	rows := GroupProblemsByCode(problems)
 	if len(rows) > height {
 		rows = append(rows[:height-1], slices.Concat(rows[height-1:]...))
 	}
 	return rows
 }
 
-// problemLine formats the first of problems and counts the others. The time and the code are
+// formatProblemLine formats the first of problems and counts the others. The time and the code are
 // dropped if the text needs their space.
-func (m *model) problemLine(problems []health.Problem) string {
+func (m *model) formatProblemLine(problems []health.Problem) string {
 	p, mark := &problems[0], severityMarker(&problems[0])
 	if i := slices.IndexFunc(problems, func(p health.Problem) bool { return p.Severity == health.SeverityActNow }); i >= 0 {
 		mark = severityMarker(&problems[i])
 	}
-	text, when := mark+highlightedText(p), formatPeriod(p, m.status.Time)
+	text, when := mark+highlightMeasurement(p), formatProblemPeriod(p, m.status.Time)
 	if others := len(problems) - 1; others > 0 {
 		more := " +" + formatNumber(others)
-		if m.Width >= narrowWidth && problems[others].Code == p.Code {
+		if m.Width >= narrowTerminalWidth && problems[others].Code == p.Code {
 			more += " similar"
-		} else if m.Width >= narrowWidth {
+		} else if m.Width >= narrowTerminalWidth {
 			more += " others"
 		}
 		text = truncate(text, m.Width-len(more)) + bold.render(more)
 	}
-	if m.printOnce || m.Width >= wideWidth {
+	if m.printOnce || m.Width >= wideTerminalWidth {
 		when = health.Sanitize(string(p.Code)) + "   " + when
 	}
-	if line := justify(text, dim.render(when), m.Width); m.printOnce || widthOf(line) <= m.Width {
+	if line := justify(text, dim.render(when), m.Width); m.printOnce || displayWidth(line) <= m.Width {
 		return line
 	}
 	return text
@@ -153,30 +153,30 @@ func (m *model) noProblemsText() string {
 	}
 	for _, p := range m.history.Problems {
 		if !p.Until.IsZero() {
-			return dim.render("No problems. Resolved at " + formatClock(p.Until, m.status.Time) + ": " + health.Sanitize(p.Description))
+			return dim.render("No problems. Resolved at " + formatTimeOfDay(p.Until, m.status.Time) + ": " + health.Sanitize(p.Description))
 		}
 	}
 	return dim.render("No problems.")
 }
 
-// selectedProblem returns the current state of the problem on problemPage, or nil if it has been
+// selectedProblem returns the current state of the problem on problemDetailPage, or nil if it has been
 // resolved.
 func (m *model) selectedProblem() *health.Problem {
 	for i, p := range m.status.Problems {
-		if p.Code == m.problem.Code && p.Subject == m.problem.Subject {
+		if p.Code == m.openedProblem.Code && p.Subject == m.openedProblem.Subject {
 			return &m.status.Problems[i]
 		}
 	}
 	return nil
 }
 
-// problemText returns the lines of problemPage.
-func (m *model) problemText() []string {
+// problemDetailLines returns the lines of problemDetailPage.
+func (m *model) problemDetailLines() []string {
 	p := m.selectedProblem()
 	if p == nil {
-		return m.Wrap(0, "Resolved: "+health.Sanitize(m.problem.Description))
+		return m.Wrap(0, "Resolved: "+health.Sanitize(m.openedProblem.Description))
 	}
-	lines := m.Describe(p, m.status.Time)
+	lines := m.DescribeProblem(p, m.status.Time)
 	lines[len(lines)-1] = "" // the command is added below, wrapped to the screen width
 	for line := range strings.SplitSeq(ansi.HardwrapWc(spaces(4)+health.Sanitize(p.SuggestedCommand), m.Width, true), "\n") {
 		lines = append(lines, bold.render(line))

@@ -12,87 +12,87 @@ import (
 
 // Terminal widths at which additional columns appear.
 const (
-	narrowWidth   = 50
-	standardWidth = 72
-	wideWidth     = 110
-	widestWidth   = 150
+	narrowTerminalWidth   = 50
+	standardTerminalWidth = 72
+	wideTerminalWidth     = 110
+	widestTerminalWidth   = 150
 )
 
-type codes = []health.Code
+type problemCodes = []health.Code
 
 // A column describes a table column. Numeric columns have a positive width and are right-aligned.
 // Text columns have a negative width and are left-aligned.
 type column struct {
 	header           string
-	width            int   // includes the gap before the column
-	minTerminalWidth int   // the column is hidden on narrower terminals
-	codes            codes // problems with these codes colour the column's cells
+	width            int          // includes the gap before the column
+	minTerminalWidth int          // the column is hidden on narrower terminals
+	highlightCodes   problemCodes // problems with these codes colour the column's cells
 }
 
 // A table has a name column on the left, fixed-width columns, and a tail of bars or text that fills
 // the remaining width.
 type table struct {
-	name    column
-	columns []column
-	tail    string
+	nameColumn       column
+	columns          []column
+	lastColumnHeader string
 }
 
 // A row holds the cells for one object, such as a stream or a broker.
 type row struct {
 	name  string
 	cells []string
-	// tail renders the last column in the given width. It may be nil.
-	tail func(width int) string
-	// matches reports whether a problem concerns this row's object.
-	matches func(*health.Problem) bool
+	// renderLastColumn renders the last column in the given width. It may be nil.
+	renderLastColumn func(width int) string
+	// matchesProblem reports whether a problem concerns this row's object.
+	matchesProblem func(*health.Problem) bool
 }
 
 const (
-	maxNameWidth = 48
-	minTailWidth = 8
-	tailGap      = 3
+	maxNameColumnWidth = 48
+	minLastColumnWidth = 8
+	lastColumnGap      = 3
 )
 
-// nameWidth returns the width of the name column. Long names take space from the tail.
-func (m *model) nameWidth(t *table, rows []row) int {
-	longest, left := t.name.width, m.Width
+// nameColumnWidth returns the width of the name column. Long names take space from the tail.
+func (m *model) nameColumnWidth(t *table, rows []row) int {
+	longest, left := t.nameColumn.width, m.Width
 	for _, r := range rows {
-		longest = max(longest, widthOf(health.Sanitize(r.name)))
+		longest = max(longest, displayWidth(health.Sanitize(r.name)))
 	}
 	for _, c := range t.columns {
 		if m.Width >= c.minTerminalWidth {
 			left -= max(c.width, -c.width)
 		}
 	}
-	if m.Width >= standardWidth && t.tail != "" {
-		left -= tailGap + minTailWidth
+	if m.Width >= standardTerminalWidth && t.lastColumnHeader != "" {
+		left -= lastColumnGap + minLastColumnWidth
 	}
 	if m.printOnce {
 		return longest
 	}
-	return max(min(longest, left, maxNameWidth), 1)
+	return max(min(longest, left, maxNameColumnWidth), 1)
 }
 
 // renderTable returns the header line and a line for each row.
 func (m *model) renderTable(t *table, rows []row, nameWidth int) []string {
 	line := func(r row) string {
 		name := truncateMiddle(health.Sanitize(r.name), nameWidth)
-		text := alignLeft(m.colourFor(t.name.codes, r.matches).render(name), nameWidth)
+		text := alignLeft(m.worstProblemColour(t.nameColumn.highlightCodes, r.matchesProblem).render(name), nameWidth)
 		for i, c := range t.columns {
 			switch cell := health.Sanitize(r.cells[i]); {
 			case m.Width < c.minTerminalWidth:
 			case c.width < 0:
 				text += "  " + alignLeft(truncateMiddle(cell, -c.width-2), -c.width-2)
 			default:
-				text += " " + alignRight(m.colourFor(c.codes, r.matches).render(dimUnit(cell)), c.width-1)
+				text += " " + alignRight(m.worstProblemColour(c.highlightCodes, r.matchesProblem).render(dimUnitSuffix(cell)), c.width-1)
 			}
 		}
-		if left := m.Width - widthOf(text) - tailGap; r.tail != nil && (left >= minTailWidth || m.printOnce) {
-			text += spaces(tailGap) + r.tail(max(left, minTailWidth))
+		if left := m.Width - displayWidth(text) - lastColumnGap; r.renderLastColumn != nil && (left >= minLastColumnWidth || m.printOnce) {
+			text += spaces(lastColumnGap) + r.renderLastColumn(max(left, minLastColumnWidth))
 		}
 		return text
 	}
-	head := row{name: t.name.header, tail: func(int) string { return t.tail }, matches: anyProblem}
+	head := row{name: t.nameColumn.header, renderLastColumn: func(int) string { return t.lastColumnHeader }, matchesProblem: matchAnyProblem}
 	for _, c := range t.columns {
 		head.cells = append(head.cells, c.header)
 	}
@@ -103,18 +103,18 @@ func (m *model) renderTable(t *table, rows []row, nameWidth int) []string {
 	return lines
 }
 
-func anyProblem(*health.Problem) bool { return true }
+func matchAnyProblem(*health.Problem) bool { return true }
 
 func concernsShard(p *health.Problem, stream health.StreamName, shard int) bool {
 	return p.Shard != nil && int(*p.Shard) == shard && p.StreamName == stream
 }
 
-var lagCodes = codes{health.SubscriberLag, health.RetentionOverrun}
+var lagProblemCodes = problemCodes{health.SubscriberLag, health.RetentionOverrun}
 
 // The stream and broker tables use the same column widths, so that they line up in the overview.
 var trafficColumns = []column{
-	{"IN/S", 10, 0, nil}, {"OUT/S", 10, standardWidth, nil}, {"ACK P99", 10, narrowWidth, nil}, {"LAG", 12, 32, lagCodes},
-	{"STORED", 9, standardWidth, nil}, {"BYTES IN", 12, wideWidth, nil},
+	{"IN/S", 10, 0, nil}, {"OUT/S", 10, standardTerminalWidth, nil}, {"ACK P99", 10, narrowTerminalWidth, nil}, {"LAG", 12, 32, lagProblemCodes},
+	{"STORED", 9, standardTerminalWidth, nil}, {"BYTES IN", 12, wideTerminalWidth, nil},
 }
 
 // trafficCells returns the cells for trafficColumns, followed by more. Lag and stored size are
@@ -132,10 +132,10 @@ func (m *model) trafficCells(t health.Traffic, shards []health.Shard, more ...st
 }
 
 var streamTable = table{
-	name: column{header: "STREAM", width: 10, codes: codes{health.GroupStuck}}, tail: "BY SHARD",
+	nameColumn: column{header: "STREAM", width: 10, highlightCodes: problemCodes{health.GroupStuck}}, lastColumnHeader: "BY SHARD",
 	columns: slices.Concat(trafficColumns, []column{
-		{"RETENTION", 13, wideWidth, codes{health.RetentionOverrun}}, {"SHARDS", 12, widestWidth, nil},
-		{"SLOWEST SUBSCRIBER", -26, widestWidth, nil},
+		{"RETENTION", 13, wideTerminalWidth, problemCodes{health.RetentionOverrun}}, {"SHARDS", 12, widestTerminalWidth, nil},
+		{"SLOWEST SUBSCRIBER", -26, widestTerminalWidth, nil},
 	}),
 }
 
@@ -158,47 +158,47 @@ func (m *model) streamRows() (rows []row) {
 			hot := map[int]style{}
 			for i := range m.status.Problems {
 				if p := &m.status.Problems[i]; p.Code == health.ShardHot && p.StreamName == s.StreamName && p.Shard != nil {
-					hot[int(*p.Shard)] = colourOf(p)
+					hot[int(*p.Shard)] = severityColour(p)
 				}
 			}
-			return renderBars(rates, barScale(rates), width, func(i int) style { return hot[i] })
+			return renderBars(rates, fullBarValue(rates), width, func(i int) style { return hot[i] })
 		}
 		rows = append(rows, row{
-			name: s.StreamName.String(), tail: byShard,
-			cells:   m.trafficCells(s.Traffic, s.Shards, retention, formatNumber(len(s.Shards)), s.SlowestSubscriber),
-			matches: func(p *health.Problem) bool { return p.StreamName == s.StreamName },
+			name: s.StreamName.String(), renderLastColumn: byShard,
+			cells:          m.trafficCells(s.Traffic, s.Shards, retention, formatNumber(len(s.Shards)), s.SlowestSubscriber),
+			matchesProblem: func(p *health.Problem) bool { return p.StreamName == s.StreamName },
 		})
 	}
 	return rows
 }
 
 var shardTable = table{
-	name: column{header: "SHARD", width: 5, codes: codes{health.ShardHot}}, tail: "BROKER, HOTTEST KEYS",
-	columns: slices.Concat(trafficColumns, []column{{"LANE", 6, wideWidth, nil}, {"CORE", 6, wideWidth, nil}}),
+	nameColumn: column{header: "SHARD", width: 5, highlightCodes: problemCodes{health.ShardHot}}, lastColumnHeader: "BROKER, HOTTEST KEYS",
+	columns: slices.Concat(trafficColumns, []column{{"LANE", 6, wideTerminalWidth, nil}, {"CORE", 6, wideTerminalWidth, nil}}),
 }
 
 func (m *model) shardRows() (rows []row) {
-	at := slices.IndexFunc(m.status.Streams, func(s health.Stream) bool { return s.StreamName == m.stream })
+	at := slices.IndexFunc(m.status.Streams, func(s health.Stream) bool { return s.StreamName == m.openedStream })
 	if at < 0 {
 		return nil
 	}
 	for i, s := range m.status.Streams[at].Shards {
 		rows = append(rows, row{
 			name: fmt.Sprint(i), cells: m.trafficCells(s.Traffic, []health.Shard{s}, fmt.Sprint(s.Lane), fmt.Sprint(s.Core)),
-			tail:    func(int) string { return health.Sanitize(s.Broker + " " + keysText(s.HotKeys)) },
-			matches: func(p *health.Problem) bool { return concernsShard(p, m.stream, i) },
+			renderLastColumn: func(int) string { return health.Sanitize(s.Broker + " " + formatHotKeys(s.HotKeys)) },
+			matchesProblem:   func(p *health.Problem) bool { return concernsShard(p, m.openedStream, i) },
 		})
 	}
 	return rows
 }
 
 var subscriberTable = table{
-	name: column{header: "SUBSCRIBER", width: 12, codes: codes{health.GroupStuck}},
+	nameColumn: column{header: "SUBSCRIBER", width: 12, highlightCodes: problemCodes{health.GroupStuck}},
 	columns: []column{
-		{"STREAM", -14, narrowWidth, nil}, {"SHARD", 6, narrowWidth, nil}, {"IN/S", 10, standardWidth, nil},
-		{"OUT/S", 10, standardWidth, nil}, {"LAG", 12, 0, lagCodes}, {"RECORDS", 12, 80, nil},
-		{"LOSS IN", 12, wideWidth, codes{health.RetentionOverrun}}, {"DEAD", 8, widestWidth, codes{health.GroupStuck}},
-		{"STATE", -13, wideWidth, nil}, {"BROKER", -16, widestWidth, nil}, {"FROM", -23, widestWidth, nil},
+		{"STREAM", -14, narrowTerminalWidth, nil}, {"SHARD", 6, narrowTerminalWidth, nil}, {"IN/S", 10, standardTerminalWidth, nil},
+		{"OUT/S", 10, standardTerminalWidth, nil}, {"LAG", 12, 0, lagProblemCodes}, {"RECORDS", 12, 80, nil},
+		{"LOSS IN", 12, wideTerminalWidth, problemCodes{health.RetentionOverrun}}, {"DEAD", 8, widestTerminalWidth, problemCodes{health.GroupStuck}},
+		{"STATE", -13, wideTerminalWidth, nil}, {"BROKER", -16, widestTerminalWidth, nil}, {"FROM", -23, widestTerminalWidth, nil},
 	},
 }
 
@@ -212,7 +212,7 @@ func (m *model) subscriberRows() (rows []row) {
 				s.State, s.Broker, cmp.Or(s.ClientAddr, "group"),
 			},
 			// Two clients can share a name, so also compare the address.
-			matches: func(p *health.Problem) bool {
+			matchesProblem: func(p *health.Problem) bool {
 				return p.Subscriber == s.DisplayName && concernsShard(p, s.StreamName, int(s.Shard)) &&
 					strings.HasSuffix(p.Subject, s.ClientAddr)
 			},
@@ -221,18 +221,18 @@ func (m *model) subscriberRows() (rows []row) {
 	return rows
 }
 
-var diskSpaceCodes = codes{health.DiskFull, health.DiskFilling}
+var diskSpaceProblemCodes = problemCodes{health.DiskFull, health.DiskFilling}
 
 var brokerTable = table{
-	name: column{header: "BROKER", width: 10, codes: codes{
+	nameColumn: column{header: "BROKER", width: 10, highlightCodes: problemCodes{
 		health.NodeDown, health.DiskLost, health.DiskCorrupt, health.CoreStalled, health.CPUStarved,
 	}},
-	tail: "BY CORE",
+	lastColumnHeader: "BY CORE",
 	columns: []column{
-		{"MEMORY", 10, standardWidth, codes{health.MemoryFull}}, {"DISK", 10, 0, diskSpaceCodes},
-		{"SYNC P99", 10, narrowWidth, codes{health.DiskSlow}}, {"CLOCK", 12, 32, codes{health.ClockSkew}},
-		{"LEADERS", 9, standardWidth, codes{health.LeaderFlapping}}, {"DISK FREE", 12, wideWidth, diskSpaceCodes},
-		{"USUAL SYNC", 13, wideWidth, nil}, {"UP", 12, widestWidth, nil}, {"VERSION, ZONE", -26, widestWidth, nil},
+		{"MEMORY", 10, standardTerminalWidth, problemCodes{health.MemoryFull}}, {"DISK", 10, 0, diskSpaceProblemCodes},
+		{"SYNC P99", 10, narrowTerminalWidth, problemCodes{health.DiskSlow}}, {"CLOCK", 12, 32, problemCodes{health.ClockSkew}},
+		{"LEADERS", 9, standardTerminalWidth, problemCodes{health.LeaderFlapping}}, {"DISK FREE", 12, wideTerminalWidth, diskSpaceProblemCodes},
+		{"USUAL SYNC", 13, wideTerminalWidth, nil}, {"UP", 12, widestTerminalWidth, nil}, {"VERSION, ZONE", -26, widestTerminalWidth, nil},
 	},
 }
 
@@ -243,7 +243,7 @@ func (m *model) brokerRows() (rows []row) {
 		if max(b.ClockSkew, -b.ClockSkew) >= 1 {
 			offset = b.ClockSkew.String()
 		}
-		r := row{name: b.Name, matches: func(p *health.Problem) bool { return p.Broker == b.Name }, cells: []string{
+		r := row{name: b.Name, matchesProblem: func(p *health.Problem) bool { return p.Broker == b.Name }, cells: []string{
 			share(b.Memory.UsedBytes, b.Memory.BudgetBytes), share(b.Disk.CapacityBytes-b.Disk.FreeBytes, b.Disk.CapacityBytes),
 			formatDuration(b.Disk.SyncP99), offset, formatNumber(b.LeaderLaneCount),
 			formatSize(b.Disk.FreeBytes), formatDuration(b.Disk.BaselineSyncLatency),
@@ -252,7 +252,7 @@ func (m *model) brokerRows() (rows []row) {
 		if b.Version == "" { // the broker has not reported its status
 			r.cells = slices.Repeat([]string{"-"}, len(r.cells))
 		}
-		r.tail = func(width int) string {
+		r.renderLastColumn = func(width int) string {
 			switch {
 			case b.UnreachableFor > 0:
 				return "down " + b.UnreachableFor.String()
@@ -263,7 +263,7 @@ func (m *model) brokerRows() (rows []row) {
 				if b.CoreLoads[i] < slices.Max(b.CoreLoads) {
 					return normal
 				}
-				return m.colourFor(codes{health.CoreHot}, r.matches)
+				return m.worstProblemColour(problemCodes{health.CoreHot}, r.matchesProblem)
 			})
 		}
 		rows = append(rows, r)
@@ -271,17 +271,17 @@ func (m *model) brokerRows() (rows []row) {
 	return rows
 }
 
-// seriesCodes maps the name of a metric series to the problem codes that colour it.
-var seriesCodes = map[string]codes{
-	"ack_p99": {health.DiskSlow, health.MemoryFull}, "lag": lagCodes, "sync_p99": {health.DiskSlow},
-	"disk_free": diskSpaceCodes, "busiest_core": {health.CoreHot}, "starved": {health.CPUStarved},
+// problemCodesByMetric maps the name of a metric series to the problem codes that colour it.
+var problemCodesByMetric = map[string]problemCodes{
+	"ack_p99": {health.DiskSlow, health.MemoryFull}, "lag": lagProblemCodes, "sync_p99": {health.DiskSlow},
+	"disk_free": diskSpaceProblemCodes, "busiest_core": {health.CoreHot}, "starved": {health.CPUStarved},
 	"udp_drops": {health.UDPDrops}, "brokers": {health.NodeDown}, "leaderless": {health.NoQuorum},
 }
 
 var metricTable = table{
-	name: column{header: "METRIC", width: 11}, tail: "15 MINUTES",
+	nameColumn: column{header: "METRIC", width: 11}, lastColumnHeader: "15 MINUTES",
 	columns: []column{
-		{"VALUE", 12, 0, slices.Concat(slices.Collect(maps.Values(seriesCodes))...)}, {"BASELINE", 12, narrowWidth, nil},
+		{"VALUE", 12, 0, slices.Concat(slices.Collect(maps.Values(problemCodesByMetric))...)}, {"BASELINE", 12, narrowTerminalWidth, nil},
 	},
 }
 
@@ -289,8 +289,8 @@ func (m *model) metricRows() (rows []row) {
 	for _, s := range health.AllSeries {
 		rows = append(rows, row{
 			name: s.Title, cells: []string{formatMetric(m.status.Metrics, s), formatMetric(m.status.BaselineMetrics, s)},
-			tail:    func(width int) string { return m.sparkline(s.Name, width) },
-			matches: func(p *health.Problem) bool { return slices.Contains(seriesCodes[s.Name], p.Code) },
+			renderLastColumn: func(width int) string { return m.renderSparkline(s.Name, width) },
+			matchesProblem:   func(p *health.Problem) bool { return slices.Contains(problemCodesByMetric[s.Name], p.Code) },
 		})
 	}
 	return rows

@@ -18,19 +18,19 @@ import (
 // A Terminal describes the capabilities of the output. The zero value describes a file: no size
 // limit, no colour, and UTF-8.
 type Terminal struct {
-	Width, Height int
-	Colour        bool
-	ASCII         bool
+	Width, Height  int
+	SupportsColour bool
+	ASCIIOnly      bool
 }
 
 // Print writes lines to w, removing colours and non-ASCII characters if t does not support them.
 func (t Terminal) Print(w io.Writer, lines ...string) error {
 	var text strings.Builder
 	for _, line := range lines {
-		if !t.Colour {
+		if !t.SupportsColour {
 			line = ansi.Strip(line)
 		}
-		text.WriteString(strings.TrimRight(t.encode(line), " ") + "\n")
+		text.WriteString(strings.TrimRight(t.replaceUnsupportedGlyphs(line), " ") + "\n")
 	}
 	_, err := io.WriteString(w, text.String())
 	return err
@@ -38,25 +38,25 @@ func (t Terminal) Print(w io.Writer, lines ...string) error {
 
 // The non-ASCII glyphs that the screens use, and their ASCII replacements in the same order.
 const (
-	barGlyphs   = "▁▂▃▄▅▆▇█"
-	glyphs      = barGlyphs + "●▲…"
-	asciiGlyphs = "_.:-=+*#" + "!^~"
+	barGlyphs     = "▁▂▃▄▅▆▇█"
+	unicodeGlyphs = barGlyphs + "●▲…"
+	asciiGlyphs   = "_.:-=+*#" + "!^~"
 )
 
-// encode replaces non-ASCII characters if t is limited to ASCII. It preserves the display width of
+// replaceUnsupportedGlyphs replaces non-ASCII characters if t is limited to ASCII. It preserves the display width of
 // text.
-func (t Terminal) encode(text string) string {
-	if !t.ASCII {
+func (t Terminal) replaceUnsupportedGlyphs(text string) string {
+	if !t.ASCIIOnly {
 		return text
 	}
 	var out strings.Builder
 	for _, r := range text {
 		if r <= unicode.MaxASCII {
 			out.WriteRune(r)
-		} else if i := slices.Index([]rune(glyphs), r); i >= 0 {
+		} else if i := slices.Index([]rune(unicodeGlyphs), r); i >= 0 {
 			out.WriteByte(asciiGlyphs[i])
 		} else {
-			out.WriteString(strings.Repeat("?", widthOf(string(r))))
+			out.WriteString(strings.Repeat("?", displayWidth(string(r))))
 		}
 	}
 	return out.String()
@@ -78,12 +78,12 @@ func (t Terminal) Wrap(indent int, text string) (lines []string) {
 type style string
 
 const (
-	normal   style = ""
-	bold     style = "1"
-	dim      style = "2"
-	selected style = "7"
-	red      style = "31"
-	amber    style = "33"
+	normal       style = ""
+	bold         style = "1"
+	dim          style = "2"
+	reverseVideo style = "7"
+	red          style = "31"
+	amber        style = "33"
 )
 
 func (s style) render(text string) string {
@@ -93,7 +93,7 @@ func (s style) render(text string) string {
 	return "\x1b[" + string(s) + "m" + ansi.Strip(text) + "\x1b[m"
 }
 
-func widthOf(text string) int { return ansi.StringWidthWc(text) }
+func displayWidth(text string) int { return ansi.StringWidthWc(text) }
 
 func spaces(n int) string { return strings.Repeat(" ", max(n, 0)) }
 
@@ -102,39 +102,39 @@ func truncate(text string, width int) string { return ansi.TruncateWc(text, max(
 // truncateMiddle shortens name to width by removing its middle, because long names often differ
 // only at the end.
 func truncateMiddle(name string, width int) string {
-	if widthOf(name) <= width {
+	if displayWidth(name) <= width {
 		return name
 	}
-	end := ansi.TruncateLeftWc(name, widthOf(name)-width/2, "")
-	return truncate(name, width-widthOf(end)) + end
+	end := ansi.TruncateLeftWc(name, displayWidth(name)-width/2, "")
+	return truncate(name, width-displayWidth(end)) + end
 }
 
 func alignLeft(text string, width int) string {
 	text = truncate(text, width)
-	return text + spaces(width-widthOf(text))
+	return text + spaces(width-displayWidth(text))
 }
 
 func alignRight(text string, width int) string {
 	text = truncate(text, width)
-	return spaces(width-widthOf(text)) + text
+	return spaces(width-displayWidth(text)) + text
 }
 
 // justify places left and right at the two ends of a line, at least two columns apart.
 func justify(left, right string, width int) string {
-	return left + spaces(max(width-widthOf(left)-widthOf(right), 2)) + right
+	return left + spaces(max(width-displayWidth(left)-displayWidth(right), 2)) + right
 }
 
 // renderBars draws values as bars on a scale from 0 to full, and NaN as a gap. If there are more
 // values than width, each bar shows the maximum of several values, so that a single peak stays
 // visible.
-func renderBars(values []float64, full float64, width int, styleOf func(i int) style) string {
+func renderBars(values []float64, fullScale float64, width int, styleOf func(i int) style) string {
 	var text strings.Builder
 	steps, n := []rune(barGlyphs), min(len(values), width)
 	for bar := range n {
 		glyph, look := ' ', dim
 		for i := bar * len(values) / n; i < (bar+1)*len(values)/n; i++ {
 			if !math.IsNaN(values[i]) {
-				share := min(max(values[i]/max(full, 1e-9), 0), 1)
+				share := min(max(values[i]/max(fullScale, 1e-9), 0), 1)
 				glyph = max(glyph, steps[int(math.Round(share*float64(len(steps)-1)))])
 			}
 			if s := styleOf(i); s != normal {
@@ -146,9 +146,9 @@ func renderBars(values []float64, full float64, width int, styleOf func(i int) s
 	return text.String()
 }
 
-// barScale returns the value of a full-height bar. Uniform values are drawn at about half height,
+// fullBarValue returns the value of a full-height bar. Uniform values are drawn at about half height,
 // so that adjacent rows do not touch.
-func barScale(values []float64) float64 {
+func fullBarValue(values []float64) float64 {
 	known := slices.DeleteFunc(slices.Clone(values), math.IsNaN)
 	if len(known) == 0 {
 		return 0
@@ -192,14 +192,14 @@ func formatMetric(metrics health.Metrics, s health.Series) string {
 	return formatNumber(value) + s.Unit
 }
 
-// dimUnit dims the unit that follows the last digit of text.
-func dimUnit(text string) string {
+// dimUnitSuffix dims the unit that follows the last digit of text.
+func dimUnitSuffix(text string) string {
 	end := strings.LastIndexAny(text, "0123456789") + 1
 	return text[:end] + dim.render(text[end:])
 }
 
-// formatClock formats t as a UTC time of day, and adds the date if t is at least 24 hours from now.
-func formatClock(t, now time.Time) string {
+// formatTimeOfDay formats t as a UTC time of day, and adds the date if t is at least 24 hours from now.
+func formatTimeOfDay(t, now time.Time) string {
 	if now.Sub(t).Abs() >= 24*time.Hour {
 		return t.UTC().Format("2 Jan 15:04")
 	}

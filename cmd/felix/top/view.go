@@ -13,26 +13,26 @@ import (
 	"felix/broker/health"
 )
 
-// minSpacedHeight is the smallest terminal height at which blank lines separate the sections.
-const minSpacedHeight = 12
+// minHeightForBlankLines is the smallest terminal height at which blank lines separate the sections.
+const minHeightForBlankLines = 12
 
 func (m *model) View() tea.View {
-	lines := m.screenLines()
+	lines := m.renderScreen()
 	for i := range lines {
-		lines[i] = m.encode(truncate(lines[i], m.Width))
+		lines[i] = m.replaceUnsupportedGlyphs(truncate(lines[i], m.Width))
 	}
 	view := tea.NewView(strings.Join(lines, "\n"))
 	view.AltScreen, view.ReportFocus = true, true
 	return view
 }
 
-// screenLines returns the whole screen: the header, the page body and the key hints.
-func (m *model) screenLines() []string {
-	lines := []string{m.header()}
-	if m.Height >= minSpacedHeight {
+// renderScreen returns the whole screen: the header, the page body and the key hints.
+func (m *model) renderScreen() []string {
+	lines := []string{m.renderHeader()}
+	if m.Height >= minHeightForBlankLines {
 		lines = append(lines, health.Sanitize(m.fetchError))
 	}
-	body := m.body()
+	body := m.renderBody()
 	for _, line := range body[:min(len(body), m.bodyHeight())] {
 		if m.fetchError != "" {
 			line = dim.render(line)
@@ -42,18 +42,18 @@ func (m *model) screenLines() []string {
 	for len(lines) < m.Height-1 {
 		lines = append(lines, "")
 	}
-	return append(lines, m.footer())[:m.Height]
+	return append(lines, m.renderFooter())[:m.Height]
 }
 
 // bodyHeight returns the number of lines available to the page body.
 func (m *model) bodyHeight() int {
-	if m.Height >= minSpacedHeight {
+	if m.Height >= minHeightForBlankLines {
 		return m.Height - 4
 	}
 	return max(m.Height-2, 1)
 }
 
-func (m *model) header() string {
+func (m *model) renderHeader() string {
 	s, state := m.status, ""
 	notes := []string{dim.render(s.Time.UTC().Format("15:04:05 UTC"))}
 	switch {
@@ -70,42 +70,42 @@ func (m *model) header() string {
 				up--
 			}
 		}
-		colour := cmp.Or(m.colourFor(seriesCodes["brokers"], anyProblem), dim)
+		colour := cmp.Or(m.worstProblemColour(problemCodesByMetric["brokers"], matchAnyProblem), dim)
 		notes = append(notes, colour.render(fmt.Sprintf("%d of %d brokers", up, len(s.Brokers))))
 	}
 	if len(s.Problems) > 0 && m.page != overviewPage {
 		worst := slices.MinFunc(s.Problems, func(a, b health.Problem) int { return cmp.Compare(a.Severity, b.Severity) })
 		notes = slices.Insert(notes, 1, severityMarker(&worst)+formatNumber(len(s.Problems)))
 	}
-	left := bold.render(truncateMiddle(health.Sanitize(cmp.Or(m.Name, s.ReportingBroker)), m.Width/2))
+	left := bold.render(truncateMiddle(health.Sanitize(cmp.Or(m.ContextName, s.ReportingBroker)), m.Width/2))
 	if state != "" {
-		left += " " + selected.render(state)
+		left += " " + reverseVideo.render(state)
 	}
 	if m.page == shardsPage {
-		left += "   " + truncateMiddle(health.Sanitize(m.stream.String()), m.Width/3)
+		left += "   " + truncateMiddle(health.Sanitize(m.openedStream.String()), m.Width/3)
 	}
 	line, right := left, ""
 	for _, note := range notes {
 		right = strings.TrimSpace(note + "   " + right)
-		if widthOf(left)+2+widthOf(right) <= m.Width {
+		if displayWidth(left)+2+displayWidth(right) <= m.Width {
 			line = justify(left, right, m.Width)
 		}
 	}
 	return line
 }
 
-// footer returns the last line, which shows the scroll position and as many key hints as fit.
-func (m *model) footer() string {
-	if m.editingFind {
-		return "find: " + health.Sanitize(m.Find) + selected.render(" ")
+// renderFooter returns the last line, which shows the scroll position and as many key hints as fit.
+func (m *model) renderFooter() string {
+	if m.editingSearch {
+		return "find: " + health.Sanitize(m.SearchText) + reverseVideo.render(" ")
 	}
 	enter := "↵"
-	if m.ASCII {
+	if m.ASCIIOnly {
 		enter = "ret"
 	}
 	hints := []string{"esc back"}
 	switch {
-	case m.page == problemPage:
+	case m.page == problemDetailPage:
 		hints = append(hints, "q quit and keep the command")
 	case m.status.Historical:
 		hints = []string{", earlier", ". later", "n now", "f metrics"}
@@ -116,7 +116,7 @@ func (m *model) footer() string {
 	case m.page == subscribersPage:
 		hints = append(hints, "o sort", "/ find")
 	}
-	if (m.page == overviewPage || m.page == problemsPage) && len(m.status.Problems) > 0 {
+	if (m.page == overviewPage || m.page == problemListPage) && len(m.status.Problems) > 0 {
 		hints = slices.Insert(hints, 0, enter+" details")
 	}
 	hint := func(text string) string {
@@ -124,28 +124,28 @@ func (m *model) footer() string {
 		return bold.render(key) + " " + dim.render(does)
 	}
 	line, last := "", hint("? help")
-	if position := m.positionText(); position != "" {
+	if position := m.scrollAndFilterText(); position != "" {
 		line = position + "   "
 	}
 	for _, text := range hints {
-		if longer := line + hint(text) + "   "; widthOf(longer+last) <= m.Width {
+		if longer := line + hint(text) + "   "; displayWidth(longer+last) <= m.Width {
 			line = longer
 		}
 	}
 	return line + last
 }
 
-func (m *model) positionText() string {
+func (m *model) scrollAndFilterText() string {
 	var parts []string
-	if n := m.rowCount(); m.page != overviewPage && n > m.visibleRows() {
-		parts = append(parts, formatNumber(m.firstRow+1)+"-"+formatNumber(min(m.firstRow+m.visibleRows(), n))+
+	if n := m.rowCount(); m.page != overviewPage && n > m.visibleRowCount() {
+		parts = append(parts, formatNumber(m.firstRow+1)+"-"+formatNumber(min(m.firstRow+m.visibleRowCount(), n))+
 			" of "+formatNumber(n))
 	}
-	if (m.page == overviewPage || m.page.isPaged()) && m.Sort != "" {
-		parts = append(parts, "by "+m.Sort)
+	if (m.page == overviewPage || m.page.isPaginatedByBroker()) && m.SortOrder != "" {
+		parts = append(parts, "by "+m.SortOrder)
 	}
-	if (m.page == overviewPage || m.page.isPaged()) && m.Find != "" {
-		parts = append(parts, fmt.Sprintf("matching %.20q", m.Find))
+	if (m.page == overviewPage || m.page.isPaginatedByBroker()) && m.SearchText != "" {
+		parts = append(parts, fmt.Sprintf("matching %.20q", m.SearchText))
 	}
 	return strings.Join(parts, " ")
 }
@@ -173,54 +173,54 @@ func (m *model) rowCount() int {
 	switch m.page {
 	case overviewPage:
 		return len(m.problemRows())
-	case problemsPage:
+	case problemListPage:
 		return len(m.status.Problems)
 	case streamsPage:
 		return m.status.StreamCount
 	case subscribersPage:
 		return m.status.SubscriberCount
-	case problemPage, helpPage:
+	case problemDetailPage, helpPage:
 		return len(m.textPageLines())
 	}
 	_, rows := m.currentTable()
 	return len(rows)
 }
 
-// visibleRows returns the number of rows that fit below a table header.
-func (m *model) visibleRows() int { return max(m.bodyHeight()-1, 1) }
+// visibleRowCount returns the number of rows that fit below a table header.
+func (m *model) visibleRowCount() int { return max(m.bodyHeight()-1, 1) }
 
-// window returns up to n items of all, starting at index first.
-func window[T any](all []T, first, n int) []T {
+// sliceWindow returns up to n items of all, starting at index first.
+func sliceWindow[T any](all []T, first, n int) []T {
 	if first < 0 || first > len(all) {
 		return nil
 	}
 	return all[first:min(first+n, len(all))]
 }
 
-func (m *model) body() (lines []string) {
+func (m *model) renderBody() (lines []string) {
 	cursor := m.cursor - m.firstRow + 1
 	switch m.page {
-	case problemPage, helpPage:
-		return window(m.textPageLines(), m.firstRow, m.visibleRows())
+	case problemDetailPage, helpPage:
+		return sliceWindow(m.textPageLines(), m.firstRow, m.visibleRowCount())
 	case overviewPage:
-		lines, cursor = m.overview(), m.cursor
-	case problemsPage:
+		lines, cursor = m.renderOverview(), m.cursor
+	case problemListPage:
 		lines = []string{dim.render("PROBLEM")}
-		for one := range slices.Chunk(window(m.status.Problems, m.firstRow, m.visibleRows()), 1) {
-			lines = append(lines, m.problemLine(one))
+		for one := range slices.Chunk(sliceWindow(m.status.Problems, m.firstRow, m.visibleRowCount()), 1) {
+			lines = append(lines, m.formatProblemLine(one))
 		}
 	default:
 		t, rows := m.currentTable()
 		first := m.firstRow
-		if m.page.isPaged() {
-			first -= m.loaded.Offset
+		if m.page.isPaginatedByBroker() {
+			first -= m.loadedRequest.Offset
 		}
-		lines = m.renderTable(t, window(rows, first, m.visibleRows()), m.nameWidth(t, rows))
+		lines = m.renderTable(t, sliceWindow(rows, first, m.visibleRowCount()), m.nameColumnWidth(t, rows))
 	}
 	if empty := m.rowCount() == 0; empty && m.page != overviewPage {
 		return m.Wrap(0, m.emptyPageText())
 	} else if !empty && m.page.hasCursor() && m.cursorVisible && cursor < len(lines) {
-		lines[cursor] = selected.render(alignLeft(lines[cursor], m.Width))
+		lines[cursor] = reverseVideo.render(alignLeft(lines[cursor], m.Width))
 	}
 	return lines
 }
@@ -228,7 +228,7 @@ func (m *model) body() (lines []string) {
 // emptyPageText returns the message for a page without rows.
 func (m *model) emptyPageText() string {
 	switch {
-	case m.page == problemsPage:
+	case m.page == problemListPage:
 		return m.noProblemsText()
 	case m.status.Historical:
 		return "The history contains only problems and metrics. Press n to return to the present."
@@ -236,19 +236,19 @@ func (m *model) emptyPageText() string {
 		return "You lack permission to view brokers. See: felix whoami"
 	case m.page == shardsPage:
 		return "The stream no longer exists."
-	case m.Find != "":
-		return fmt.Sprintf("No name contains %.40q.", m.Find)
+	case m.SearchText != "":
+		return fmt.Sprintf("No name contains %.40q.", m.SearchText)
 	case m.page == subscribersPage:
 		return "No subscribers are visible to you. To start one: felix sub STREAM"
 	}
 	return "No streams are visible to you. To create one: felix stream create orders"
 }
 
-// overview returns the lines of the start page. Space goes first to problems, then to metrics,
+// renderOverview returns the lines of the start page. Space goes first to problems, then to metrics,
 // brokers and streams.
-func (m *model) overview() (lines []string) {
+func (m *model) renderOverview() (lines []string) {
 	for _, problems := range m.problemRows() {
-		lines = append(lines, m.problemLine(problems))
+		lines = append(lines, m.formatProblemLine(problems))
 	}
 	if lines == nil {
 		lines = []string{m.noProblemsText()}
@@ -261,31 +261,31 @@ func (m *model) overview() (lines []string) {
 	}
 	if m.status.Historical {
 		rows := m.metricRows()
-		return append(lines, m.tableExcerpt(&metricTable, rows, len(rows), m.nameWidth(&metricTable, rows), left(), "f")...)
+		return append(lines, m.renderTableExcerpt(&metricTable, rows, len(rows), m.nameColumnWidth(&metricTable, rows), left(), "f")...)
 	}
-	if m.Height >= minSpacedHeight {
+	if m.Height >= minHeightForBlankLines {
 		lines = append(lines, "")
 	}
-	lines = append(lines, m.mainMetrics()...)
+	lines = append(lines, m.renderMainMetrics()...)
 	streams, brokers := m.streamRows(), m.brokerRows()
-	nameWidth := m.nameWidth(&streamTable, slices.Concat(streams, brokers))
-	below := m.tableExcerpt(&brokerTable, brokers, len(brokers), nameWidth, max(left()/2, left()-len(streams)-2), "b")
+	nameWidth := m.nameColumnWidth(&streamTable, slices.Concat(streams, brokers))
+	below := m.renderTableExcerpt(&brokerTable, brokers, len(brokers), nameWidth, max(left()/2, left()-len(streams)-2), "b")
 	if len(streams) == 0 {
 		lines = append(lines, "", dim.render(m.emptyPageText()))
 	}
-	above := m.tableExcerpt(&streamTable, streams, m.status.StreamCount, nameWidth, left()-len(below), "s")
+	above := m.renderTableExcerpt(&streamTable, streams, m.status.StreamCount, nameWidth, left()-len(below), "s")
 	return slices.Concat(lines, above, below)
 }
 
-// tableExcerpt draws the first rows of a table with total rows in at most height lines. If rows are
+// renderTableExcerpt draws the first rows of a table with total rows in at most height lines. If rows are
 // left out, the last line names the key that shows them.
-func (m *model) tableExcerpt(t *table, rows []row, total, nameWidth, height int, key string) []string {
+func (m *model) renderTableExcerpt(t *table, rows []row, total, nameWidth, height int, key string) []string {
 	height -= 2 // the blank line and the header
 	if height < 1 || total == 0 {
 		return nil
 	}
 	if total > height {
-		rows = window(rows, 0, height-1)
+		rows = sliceWindow(rows, 0, height-1)
 	}
 	lines := append([]string{""}, m.renderTable(t, rows, nameWidth)...)
 	if m.printOnce {
@@ -297,36 +297,36 @@ func (m *model) tableExcerpt(t *table, rows []row, total, nameWidth, height int,
 	return lines
 }
 
-// mainMetrics returns the publish rate, delivery rate, ack latency and lag, each with a sparkline
+// renderMainMetrics returns the publish rate, delivery rate, ack latency and lag, each with a sparkline
 // of its recent history.
-func (m *model) mainMetrics() (lines []string) {
+func (m *model) renderMainMetrics() (lines []string) {
 	// widths holds the width of each label and value. At 80 columns they line up with the tables.
 	widths, share := []int{20}, m.Width
-	if m.Width >= standardWidth {
+	if m.Width >= standardTerminalWidth {
 		widths, share = []int{20, 19}, (m.Width-2)/2
 	}
 	for i, s := range health.AllSeries[:4] {
 		label := dim.render(strings.ReplaceAll(s.Name, "_", " "))
-		value := cmp.Or(m.colourFor(seriesCodes[s.Name], anyProblem), bold).render(formatMetric(m.status.Metrics, s))
+		value := cmp.Or(m.worstProblemColour(problemCodesByMetric[s.Name], matchAnyProblem), bold).render(formatMetric(m.status.Metrics, s))
 		text, baseline := justify(label, value, widths[i%len(widths)]), ""
-		if m.Width >= wideWidth {
+		if m.Width >= wideTerminalWidth {
 			baseline = dim.render(alignLeft("  usually "+formatMetric(m.status.BaselineMetrics, s), 21))
 		}
-		if left := share - widths[0] - widthOf(baseline) - tailGap; left > 0 {
-			text += baseline + spaces(tailGap) + alignLeft(m.sparkline(s.Name, left), left)
+		if left := share - widths[0] - displayWidth(baseline) - lastColumnGap; left > 0 {
+			text += baseline + spaces(lastColumnGap) + alignLeft(m.renderSparkline(s.Name, left), left)
 		}
 		if i%len(widths) == 0 {
 			lines = append(lines, text)
 		} else {
-			lines[len(lines)-1] += spaces(tailGap) + text
+			lines[len(lines)-1] += spaces(lastColumnGap) + text
 		}
 	}
 	return lines
 }
 
-// sparkline draws the history of the named series. Bars are coloured from the time at which a
+// renderSparkline draws the history of the named series. Bars are coloured from the time at which a
 // related problem began.
-func (m *model) sparkline(name string, width int) string {
+func (m *model) renderSparkline(name string, width int) string {
 	at := slices.IndexFunc(m.history.Series, func(l health.SeriesValues) bool { return l.Name == name })
 	if at < 0 {
 		return ""
@@ -339,15 +339,15 @@ func (m *model) sparkline(name string, width int) string {
 			values = append(values, float64(*value))
 		}
 	}
-	return renderBars(values, max(barScale(values), m.status.BaselineMetrics[name]), width, func(i int) style {
+	return renderBars(values, max(fullBarValue(values), m.status.BaselineMetrics[name]), width, func(i int) style {
 		end := m.history.From.Add(time.Duration(i+1) * m.history.Step.Duration())
-		return m.colourFor(seriesCodes[name], func(p *health.Problem) bool { return p.Since.Before(end) })
+		return m.worstProblemColour(problemCodesByMetric[name], func(p *health.Problem) bool { return p.Since.Before(end) })
 	})
 }
 
 func (m *model) textPageLines() []string {
-	if m.page == problemPage {
-		return m.problemText()
+	if m.page == problemDetailPage {
+		return m.problemDetailLines()
 	}
 	return m.Wrap(0, red.render("●")+" act now: users are affected   "+amber.render("▲")+" soon: they will be\n"+helpText)
 }

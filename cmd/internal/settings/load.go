@@ -21,57 +21,57 @@ import (
 
 // Input holds the sources from which Load reads settings.
 type Input struct {
-	Flags   map[string]string // values of the flags that were set, by setting key
-	Environ []string          // NAME=value entries, as returned by os.Environ
-	File    string            // path of the YAML file; if empty, FileEnv names the file, if any
+	Flags      map[string]string // values of the flags that were set, by setting key
+	Environ    []string          // NAME=value entries, as returned by os.Environ
+	ConfigFile string            // path of the YAML file; if empty, ConfigFileEnvVar names the file, if any
 	// InsecureOpen and Rejoin set the broker.Config fields of the same names. They are available
 	// only as flags, so that a broker cannot inherit them by accident from a file or the
 	// environment.
 	InsecureOpen, Rejoin bool
 }
 
-// FileEnv is the environment variable that names the configuration file if --config is not set.
-const FileEnv = "FELIX_BROKER_CONFIG"
+// ConfigFileEnvVar is the environment variable that names the configuration file if --config is not set.
+const ConfigFileEnvVar = "FELIX_BROKER_CONFIG"
 
 // OriginDefault is the Origin of a Value that no flag, environment variable or file sets.
 const OriginDefault = "default"
 
-// A Value is a setting together with its effective value and the origin of that value.
-type Value struct {
+// A ResolvedSetting is a setting together with its effective value and the origin of that value.
+type ResolvedSetting struct {
 	Setting
 	Text string // the value as the user wrote it, or the default
 	// such as "default", "felix.yaml:3", "environment FELIX_AUTH" or "flag --auth"
 	Origin string
 }
 
-// A Result is the configuration that Load produced, with the origin of each value.
-type Result struct {
-	Config   broker.Config
-	Values   []Value  // one per setting, in the order of All
-	Warnings []string // messages about FELIX_ environment variables that have no effect
-	File     string   // absolute path of the configuration file, or "" if there is none
+// A LoadResult is the configuration that Load produced, with the origin of each value.
+type LoadResult struct {
+	Config     broker.Config
+	Values     []ResolvedSetting // one per setting, in the order of All
+	Warnings   []string          // messages about FELIX_ environment variables that have no effect
+	ConfigFile string            // absolute path of the configuration file, or "" if there is none
 
-	input       Input    // for reloading; its File includes a path from FileEnv
-	notes       []string // becomes broker.ConfigSource.Notes
-	fileIsBlank bool     // the file contains only whitespace
+	input             Input    // for reloading; its File includes a path from ConfigFileEnvVar
+	configSourceNotes []string // becomes broker.ConfigSource.Notes
+	fileIsBlank       bool     // the file contains only whitespace
 }
 
-// Explicit returns the values that a flag, an environment variable or the file sets.
-func (s *Result) Explicit() []Value {
-	return slices.DeleteFunc(slices.Clone(s.Values), func(v Value) bool { return v.Origin == OriginDefault })
+// ExplicitValues returns the values that a flag, an environment variable or the file sets.
+func (s *LoadResult) ExplicitValues() []ResolvedSetting {
+	return slices.DeleteFunc(slices.Clone(s.Values), func(v ResolvedSetting) bool { return v.Origin == OriginDefault })
 }
 
-// Source returns the broker.ConfigSource with which a broker reports this configuration, and
+// ConfigSource returns the broker.ConfigSource with which a broker reports this configuration, and
 // reloads it with the same flags and environment.
-func (s *Result) Source() broker.ConfigSource {
-	source := broker.ConfigSource{Notes: s.notes, Read: s.input.reload}
+func (s *LoadResult) ConfigSource() broker.ConfigSource {
+	source := broker.ConfigSource{Notes: s.configSourceNotes, Read: s.input.reload}
 	for _, v := range s.Values {
 		text := cmp.Or(v.Text, "none")
 		// normalize, so that a new spelling is not a change
 		if on, err := parseBool(text); v.IsBool && err == nil {
 			text = strconv.FormatBool(on)
-		} else if v.format != nil && v.Origin != OriginDefault {
-			text = v.format(&s.Config)
+		} else if v.formatValue != nil && v.Origin != OriginDefault {
+			text = v.formatValue(&s.Config)
 		}
 		source.Settings = append(source.Settings,
 			broker.Setting{Key: v.Key, Value: text, Origin: v.Origin, Default: v.Default, Help: v.Help})
@@ -84,12 +84,12 @@ func (s *Result) Source() broker.ConfigSource {
 // accepting it would reset all its settings, including quotas.
 func (in Input) reload(current []broker.Setting) (broker.Config, error) {
 	next, err := Load(in)
-	i := slices.IndexFunc(current, func(s broker.Setting) bool { return strings.HasPrefix(s.Origin, in.File+":") })
+	i := slices.IndexFunc(current, func(s broker.Setting) bool { return strings.HasPrefix(s.Origin, in.ConfigFile+":") })
 	if next.fileIsBlank && i >= 0 {
 		err = fmt.Errorf("%s is empty, but previously set %s; restore it, or add a comment line to use the defaults",
-			in.File, current[i].Key)
+			in.ConfigFile, current[i].Key)
 	}
-	next.Config.Source = next.Source()
+	next.Config.Source = next.ConfigSource()
 	return next.Config, err
 }
 
@@ -102,9 +102,9 @@ var clientEnvNames = []string{
 	"FELIX_SERVER", "FELIX_SERVER_NAME", "FELIX_TRANSPORT", "FELIX_UDP_RECV_BUFFER", "FELIX_UDP_SEND_BUFFER",
 }
 
-// ackOnCommitEnv is the variable with which other FLX1 brokers choose whether to acknowledge a
+// ackOnCommitEnvVar is the variable with which other FLX1 brokers choose whether to acknowledge a
 // publish only after writing it. felix always does, so an attempt to disable this causes a warning.
-const ackOnCommitEnv = "FELIX_ACK_ON_COMMIT"
+const ackOnCommitEnvVar = "FELIX_ACK_ON_COMMIT"
 
 // These patterns detect a secret that was supplied in place of a file path.
 var (
@@ -117,24 +117,24 @@ var (
 // Load builds a configuration from in and validates it. The error joins all failures: unknown keys,
 // invalid values and the errors of Config.Validate. The Result is never nil, and is filled in as
 // far as possible even if there is an error.
-func Load(in Input) (*Result, error) {
+func Load(in Input) (*LoadResult, error) {
 	var errs []error
-	environ := felixVariables(in.Environ)
-	in.File = cmp.Or(in.File, environ[FileEnv])
-	delete(environ, FileEnv)
-	result := &Result{input: in}
+	environ := felixEnvVars(in.Environ)
+	in.ConfigFile = cmp.Or(in.ConfigFile, environ[ConfigFileEnvVar])
+	delete(environ, ConfigFileEnvVar)
+	result := &LoadResult{input: in}
 	result.Config.InsecureOpen = in.InsecureOpen
 	result.Config.Cluster.Rejoin = in.Rejoin
-	fromFile, err := result.readFile(in.File)
+	fromFile, err := result.readFile(in.ConfigFile)
 	errs = append(errs, err)
 
 	for _, s := range allSettings {
-		value := Value{Setting: s, Text: s.Default, Origin: OriginDefault}
+		value := ResolvedSetting{Setting: s, Text: s.Default, Origin: OriginDefault}
 		if given, ok := fromFile[s.Key]; ok {
 			value.Text, value.Origin = given.text, given.origin
 		}
 		name, fromEnv := "", ""
-		for _, candidate := range s.Env {
+		for _, candidate := range s.EnvVars {
 			if fromEnv == "" && environ[candidate] != "" {
 				name, fromEnv = candidate, environ[candidate]
 				delete(environ, candidate)
@@ -147,7 +147,7 @@ func Load(in Input) (*Result, error) {
 			value.Text, value.Origin = given, "flag --"+s.FlagName()
 		}
 		if given, ok := fromFile[s.Key]; ok && given.text != value.Text {
-			result.notes = append(result.notes,
+			result.configSourceNotes = append(result.configSourceNotes,
 				fmt.Sprintf("%s in %s has no effect: %s overrides it", s.Key, given.origin, value.Origin))
 		}
 		isFileSetting := strings.HasSuffix(s.Key, "_file")
@@ -158,10 +158,10 @@ func Load(in Input) (*Result, error) {
 			value.Text = "(not shown)"
 		}
 		result.Values = append(result.Values, value)
-		if value.Origin == OriginDefault && !s.applyDefault {
+		if value.Origin == OriginDefault && !s.setsDefaultExplicitly {
 			continue
 		}
-		if err := s.set(&result.Config, value.Text); err != nil {
+		if err := s.parseAndSet(&result.Config, value.Text); err != nil {
 			errs = append(errs, fmt.Errorf("%s is %q (%s); %w", s.Key, value.Text, value.Origin, err))
 		}
 	}
@@ -170,9 +170,9 @@ func Load(in Input) (*Result, error) {
 	return result, errors.Join(errs...)
 }
 
-// felixVariables returns the environment variables whose names start with FELIX_. A blank variable
+// felixEnvVars returns the environment variables whose names start with FELIX_. A blank variable
 // is treated as unset.
-func felixVariables(environ []string) map[string]string {
+func felixEnvVars(environ []string) map[string]string {
 	picked := map[string]string{}
 	for _, entry := range environ {
 		name, value, _ := strings.Cut(entry, "=")
@@ -188,7 +188,7 @@ func felixVariables(environ []string) map[string]string {
 func unusedEnvWarnings(environ map[string]string) []string {
 	var known []string
 	for _, s := range allSettings {
-		known = append(known, s.Env...)
+		known = append(known, s.EnvVars...)
 	}
 	var warnings []string
 	for name := range environ {
@@ -197,7 +197,7 @@ func unusedEnvWarnings(environ map[string]string) []string {
 		case slices.Contains(known, name):
 			warnings = append(warnings, fmt.Sprintf(
 				"environment variable %s is ignored: another variable for the same setting takes precedence", name))
-		case name == ackOnCommitEnv:
+		case name == ackOnCommitEnvVar:
 			if on, err := parseBool(environ[name]); err != nil || !on {
 				warnings = append(warnings, fmt.Sprintf("environment variable %s=%s is not supported: "+
 					"publishes are always acknowledged after the write; "+
@@ -205,7 +205,7 @@ func unusedEnvWarnings(environ map[string]string) []string {
 			}
 		default:
 			warnings = append(warnings,
-				"unknown environment variable "+name+didYouMean(name, append(known, FileEnv)))
+				"unknown environment variable "+name+didYouMean(name, append(known, ConfigFileEnvVar)))
 		}
 	}
 	slices.Sort(warnings)
@@ -217,12 +217,12 @@ type fileValue struct{ text, origin string }
 
 // readFile reads and parses the configuration file, if there is one, and records its path in s. It
 // returns the valid entries even if other entries cause an error.
-func (s *Result) readFile(file string) (map[string]fileValue, error) {
+func (s *LoadResult) readFile(file string) (map[string]fileValue, error) {
 	if file == "" {
-		s.notes = append(s.notes, "this broker has no configuration file; restart it with --config FILE to use one")
+		s.configSourceNotes = append(s.configSourceNotes, "this broker has no configuration file; restart it with --config FILE to use one")
 		return nil, nil
 	}
-	s.File, _ = filepath.Abs(file) // if the working directory is missing, ReadFile fails too
+	s.ConfigFile, _ = filepath.Abs(file) // if the working directory is missing, ReadFile fails too
 	content, err := os.ReadFile(file)
 	if err != nil {
 		if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
@@ -275,7 +275,7 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 			reject(key, "%s is set twice; remove one", key.Value)
 			continue
 		}
-		text, ok := scalarText(node)
+		text, ok := yamlScalarText(node)
 		if !ok {
 			reject(node, "%s must be a scalar or a list of scalars; write \"%s: value\"", key.Value, key.Value)
 			continue
@@ -285,9 +285,9 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 	return values, errors.Join(errs...)
 }
 
-// scalarText returns the text of a scalar node, or the comma-separated items of a non-empty list of
+// yamlScalarText returns the text of a scalar node, or the comma-separated items of a non-empty list of
 // scalars. ok is false for null and for any other node.
-func scalarText(node *yaml.Node) (text string, ok bool) {
+func yamlScalarText(node *yaml.Node) (text string, ok bool) {
 	switch {
 	case node.Kind == yaml.ScalarNode && node.Tag != "!!null":
 		return node.Value, true
@@ -304,28 +304,28 @@ func scalarText(node *yaml.Node) (text string, ok bool) {
 	return "", false
 }
 
-// NearestFlag returns the setting flag that is most similar to a misspelled flag name, or "" if
+// MostSimilarFlag returns the setting flag that is most similar to a misspelled flag name, or "" if
 // none is similar.
-func NearestFlag(flag string) string {
+func MostSimilarFlag(flag string) string {
 	var flags []string
 	for _, s := range allSettings {
 		flags = append(flags, s.FlagName())
 	}
-	return Nearest(flag, flags)
+	return MostSimilar(flag, flags)
 }
 
 // didYouMean returns an error message suffix that suggests the candidate most similar to word, or
 // "" if none is similar.
 func didYouMean(word string, candidates []string) string {
-	if best := Nearest(word, candidates); best != "" {
+	if best := MostSimilar(word, candidates); best != "" {
 		return "; did you mean " + best + "?"
 	}
 	return ""
 }
 
-// Nearest returns the candidate with the smallest edit distance to word, or "" if that distance
+// MostSimilar returns the candidate with the smallest edit distance to word, or "" if that distance
 // exceeds a third of the length of word.
-func Nearest(word string, candidates []string) string {
+func MostSimilar(word string, candidates []string) string {
 	best, distance := "", len(word)/3+1
 	for _, candidate := range candidates {
 		if d := editDistance(word, candidate); d < distance {

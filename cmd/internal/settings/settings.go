@@ -16,19 +16,19 @@ import (
 // and documentation are all derived from the table of Settings.
 type Setting struct {
 	Key           string   // key in the configuration file
-	Env           []string // environment variable names, in order of precedence
+	EnvVars       []string // environment variable names, in order of precedence
 	Default       string   // a literal value, a description such as "one per core", or "none"
 	AllowedValues string   // describes the valid values in help texts
 	Help          string   // one-line description
 	IsBool        bool     // the flag may be used without a value
 
-	// applyDefault makes Load set Default explicitly, because the zero value of the Config field has
+	// setsDefaultExplicitly makes Load set Default explicitly, because the zero value of the Config field has
 	// a different meaning.
-	applyDefault bool
-	// set parses text and stores it in c. Its error describes the valid values.
-	set func(c *broker.Config, text string) error
-	// format returns the value in c in canonical form. It is nil except for numeric settings.
-	format func(c *broker.Config) string
+	setsDefaultExplicitly bool
+	// parseAndSet parses text and stores it in c. Its error describes the valid values.
+	parseAndSet func(c *broker.Config, text string) error
+	// formatValue returns the value in c in canonical form. It is nil except for numeric settings.
+	formatValue func(c *broker.Config) string
 }
 
 // FlagName returns the name of the setting's command-line flag, which is Key with dashes for
@@ -38,15 +38,15 @@ func (s Setting) FlagName() string { return strings.ReplaceAll(s.Key, "_", "-") 
 // DefaultValue returns Default if it is a valid value of the setting, or "" if it is "none" or a
 // description.
 func (s Setting) DefaultValue() string {
-	if s.Default == "none" || s.set(new(broker.Config), s.Default) != nil {
+	if s.Default == "none" || s.parseAndSet(new(broker.Config), s.Default) != nil {
 		return ""
 	}
 	return s.Default
 }
 
-// envOverrides lists, by setting key, the environment variable names that differ from the usual
+// customEnvVarsByKey lists, by setting key, the environment variable names that differ from the usual
 // FELIX_ followed by the upper-case key.
-var envOverrides = map[string][]string{
+var customEnvVarsByKey = map[string][]string{
 	"listen":                      {"FELIX_QUIC_BIND"},
 	"listeners":                   {"FELIX_QUIC_LISTENERS"},
 	"advertise":                   {"FELIX_CLIENT_ADVERTISE_ADDR"},
@@ -88,8 +88,8 @@ func buildSettings() []Setting {
 				Default:       l.DefaultText(),
 				AllowedValues: l.RangeText(),
 				Help:          l.Description,
-				set:           l.Set,
-				format:        l.ValueText,
+				parseAndSet:   l.Set,
+				formatValue:   l.ValueText,
 			}
 			keys = append(keys, l.Key)
 		}
@@ -101,10 +101,10 @@ func buildSettings() []Setting {
 	}
 	slack := number("timer_slack_us")
 	slack.Default = "200"
-	slack.applyDefault = true
+	slack.setsDefaultExplicitly = true
 	segment := number("segment_bytes")
 	// otherwise a broker without a data directory would use smaller segments
-	segment.applyDefault = true
+	segment.setsDefaultExplicitly = true
 
 	rows := []Setting{
 		stringSetting("listen", "127.0.0.1:5000", "IP:port",
@@ -112,15 +112,15 @@ func buildSettings() []Setting {
 			func(c *broker.Config) *string { return &c.Listen }),
 		number("listeners"),
 		{Key: "listener_ports", Default: "listen + 1, + 2, ...", AllowedValues: "0 to 65535 each",
-			Help: "dedicated port of each listening core",
-			set:  listSetter(0, 65535, func(c *broker.Config) *[]uint16 { return &c.ListenerPorts })},
+			Help:        "dedicated port of each listening core",
+			parseAndSet: numberListSetter(0, 65535, func(c *broker.Config) *[]uint16 { return &c.ListenerPorts })},
 		stringSetting("advertise", "", "host or host:port",
 			"address advertised to clients; required to advertise per-core ports if listen is a wildcard address",
 			func(c *broker.Config) *string { return &c.Advertise }),
 		number("core_shards"),
 		{Key: "core_cpus", Default: "all allowed CPUs", AllowedValues: "0 to 4095 each",
-			Help: "CPUs to which the cores are pinned, in order",
-			set:  listSetter(0, 4095, func(c *broker.Config) *[]int { return &c.CoreCPUs })},
+			Help:        "CPUs to which the cores are pinned, in order",
+			parseAndSet: numberListSetter(0, 4095, func(c *broker.Config) *[]int { return &c.CoreCPUs })},
 		number("core_spin_us"),
 		slack,
 		boolSetting("flight_recorder", false,
@@ -141,8 +141,8 @@ func buildSettings() []Setting {
 		number("memory_budget"),
 		enumSetting("log_level", "info", "minimum level of log messages",
 			func(c *broker.Config) *slog.Level { return &c.LogLevel },
-			option("debug", slog.LevelDebug), option("info", slog.LevelInfo),
-			option("warn", slog.LevelWarn), option("error", slog.LevelError)),
+			newEnumOption("debug", slog.LevelDebug), newEnumOption("info", slog.LevelInfo),
+			newEnumOption("warn", slog.LevelWarn), newEnumOption("error", slog.LevelError)),
 		stringSetting("join", "", "file",
 			"file with a token from `felix cluster invite`; ignored after the broker has joined",
 			func(c *broker.Config) *string { return &c.Cluster.Join }),
@@ -172,7 +172,7 @@ func buildSettings() []Setting {
 			"tokens = authenticate clients by API key, token or certificate, and enforce their permissions; "+
 				"any = grant every client all permissions",
 			func(c *broker.Config) *broker.AuthMode { return &c.Auth },
-			option("tokens", broker.AuthTokens), option("any", broker.AuthAny)),
+			newEnumOption("tokens", broker.AuthTokens), newEnumOption("any", broker.AuthAny)),
 		number("session_max_age_seconds"),
 		number("exchange_token_ttl_seconds"),
 		stringSetting("oidc_algorithms", "RS256,ES256", "RS*, PS*, ES*, EdDSA",
@@ -196,19 +196,19 @@ func buildSettings() []Setting {
 			"default for durable streams: on_commit = ack after fsync; periodic = ack after the write, fsync later; "+
 				"none = ack after the write",
 			func(c *broker.Config) *broker.FsyncMode { return &c.Log.FsyncMode },
-			option("on_commit", broker.OnCommit), option("periodic", broker.Periodic), option("none", broker.NoSync)),
+			newEnumOption("on_commit", broker.OnCommit), newEnumOption("periodic", broker.Periodic), newEnumOption("none", broker.NoSync)),
 		number("fsync_interval_ms"),
 		segment,
 		number("retention_seconds"),
 		number("retention_bytes"),
 		enumSetting("storage_backend", "auto", "I/O backend of the log; 1 is an alias for io_uring, and 0 for sync",
 			func(c *broker.Config) *broker.StorageBackend { return &c.Log.Backend },
-			option("auto", broker.StorageAuto), option("sync", broker.StorageSync),
-			option("io_uring", broker.StorageURing), option("1", broker.StorageURing), option("0", broker.StorageSync)),
+			newEnumOption("auto", broker.StorageAuto), newEnumOption("sync", broker.StorageSync),
+			newEnumOption("io_uring", broker.StorageURing), newEnumOption("1", broker.StorageURing), newEnumOption("0", broker.StorageSync)),
 		{Key: "accept_lost_lane", Default: "none", AllowedValues: "lane:log, ...",
 			Help: "start without the records of these lost lanes; copy the value from the startup error, " +
 				"which is valid for that loss only",
-			set: func(c *broker.Config, value string) error {
+			parseAndSet: func(c *broker.Config, value string) error {
 				if !lostLanesPattern.MatchString(value) {
 					return errors.New("give the value from the startup error, such as 0:9f86d081884c7d65")
 				}
@@ -229,7 +229,7 @@ func buildSettings() []Setting {
 			func(c *broker.Config, on bool) { c.RequireALPN = on }),
 		enumSetting("sub_queue_policy", "drop_new", "default policy of in-memory streams for a full subscriber queue",
 			func(c *broker.Config) *broker.OverflowPolicy { return &c.SubQueuePolicy },
-			option("drop_new", broker.DropNew), option("drop_old", broker.DropOld), option("block", broker.Block)),
+			newEnumOption("drop_new", broker.DropNew), newEnumOption("drop_old", broker.DropOld), newEnumOption("block", broker.Block)),
 		boolSetting("pub_ingress_wait", true,
 			"make publishes that request no ack wait for a slot, memory and quota; "+
 				"if false, drop them immediately and count the drops by tenant and stream",
@@ -237,7 +237,7 @@ func buildSettings() []Setting {
 		{Key: "tenant_publish_quotas", Default: "none", AllowedValues: "tenant=bytes/records, ...",
 			Help: "per-second quotas that override the default quota for individual tenants; " +
 				"a quota set with PUT /v1/tenants/T/quota takes precedence",
-			set: setQuotas},
+			parseAndSet: setTenantQuotas},
 	}
 	for _, key := range keys {
 		if _, left := numbers[key]; left {
@@ -246,9 +246,9 @@ func buildSettings() []Setting {
 	}
 	for i := range rows {
 		s := &rows[i]
-		s.Env = envOverrides[s.Key]
-		if s.Env == nil {
-			s.Env = []string{"FELIX_" + strings.ToUpper(s.Key)}
+		s.EnvVars = customEnvVarsByKey[s.Key]
+		if s.EnvVars == nil {
+			s.EnvVars = []string{"FELIX_" + strings.ToUpper(s.Key)}
 		}
 	}
 	return rows
@@ -261,11 +261,11 @@ var lostLanesPattern = regexp.MustCompile(`^([0-9]+:[0-9a-f]{16}(, *|$))+$`)
 // stringSetting returns a Setting that stores any string in field. For the admin setting, "off"
 // means the empty string, because an empty environment variable counts as unset.
 func stringSetting(key, defaultValue, allowed, help string, field func(*broker.Config) *string) Setting {
-	s := Setting{Key: key, Default: defaultValue, AllowedValues: allowed, Help: help, applyDefault: defaultValue != ""}
+	s := Setting{Key: key, Default: defaultValue, AllowedValues: allowed, Help: help, setsDefaultExplicitly: defaultValue != ""}
 	if defaultValue == "" {
 		s.Default = "none"
 	}
-	s.set = func(c *broker.Config, value string) error {
+	s.parseAndSet = func(c *broker.Config, value string) error {
 		if value == "off" && key == "admin" {
 			value = ""
 		}
@@ -275,9 +275,9 @@ func stringSetting(key, defaultValue, allowed, help string, field func(*broker.C
 	return s
 }
 
-// listSetter returns a set function that parses comma-separated numbers from low to high inclusive.
+// numberListSetter returns a set function that parses comma-separated numbers from low to high inclusive.
 // Only 0 may appear more than once.
-func listSetter[T int | uint16](low, high int, field func(*broker.Config) *[]T) func(*broker.Config, string) error {
+func numberListSetter[T int | uint16](low, high int, field func(*broker.Config) *[]T) func(*broker.Config, string) error {
 	return func(c *broker.Config, value string) error {
 		var numbers []T
 		for word := range strings.SplitSeq(value, ",") {
@@ -299,7 +299,7 @@ func listSetter[T int | uint16](low, high int, field func(*broker.Config) *[]T) 
 // result to apply.
 func boolSetting(key string, defaultValue bool, help string, apply func(c *broker.Config, on bool)) Setting {
 	return Setting{Key: key, Default: strconv.FormatBool(defaultValue), AllowedValues: "true, false", Help: help, IsBool: true,
-		set: func(c *broker.Config, value string) error {
+		parseAndSet: func(c *broker.Config, value string) error {
 			on, err := parseBool(value)
 			if err == nil {
 				apply(c, on)
@@ -318,27 +318,27 @@ func parseBool(value string) (bool, error) {
 	return false, errors.New("give true or false")
 }
 
-// An enumValue pairs the name of an option with the value that it selects.
-type enumValue[T any] struct {
-	text  string
+// An enumOption pairs the name of an option with the value that it selects.
+type enumOption[T any] struct {
+	name  string
 	value T
 }
 
-func option[T any](text string, value T) enumValue[T] { return enumValue[T]{text, value} }
+func newEnumOption[T any](text string, value T) enumOption[T] { return enumOption[T]{text, value} }
 
 // enumSetting returns a Setting that accepts one of the given options and stores its value in
 // field.
 func enumSetting[T any](
-	key, defaultValue, help string, field func(*broker.Config) *T, options ...enumValue[T],
+	key, defaultValue, help string, field func(*broker.Config) *T, options ...enumOption[T],
 ) Setting {
 	var texts []string
 	for _, w := range options {
-		texts = append(texts, w.text)
+		texts = append(texts, w.name)
 	}
 	return Setting{Key: key, Default: defaultValue, AllowedValues: strings.Join(texts, ", "), Help: help,
-		set: func(c *broker.Config, value string) error {
+		parseAndSet: func(c *broker.Config, value string) error {
 			for _, w := range options {
-				if w.text == value {
+				if w.name == value {
 					*field(c) = w.value
 					return nil
 				}
@@ -347,9 +347,9 @@ func enumSetting[T any](
 		}}
 }
 
-// setQuotas parses a comma-separated list of tenant=bytes/records quotas, each per second, and
+// setTenantQuotas parses a comma-separated list of tenant=bytes/records quotas, each per second, and
 // replaces the per-tenant quotas in c.
-func setQuotas(c *broker.Config, value string) error {
+func setTenantQuotas(c *broker.Config, value string) error {
 	c.Quotas.Tenants = nil
 	if value == "" {
 		return nil

@@ -17,12 +17,12 @@ import (
 )
 
 // load calls Load without a configuration file.
-func load(environ []string, flags map[string]string) (*Result, error) {
+func load(environ []string, flags map[string]string) (*LoadResult, error) {
 	return Load(Input{Environ: environ, Flags: flags})
 }
 
 // findValue returns the Value in s with the given key.
-func findValue(t *testing.T, s *Result, key string) Value {
+func findValue(t *testing.T, s *LoadResult, key string) ResolvedSetting {
 	t.Helper()
 	for _, v := range s.Values {
 		if v.Key == key {
@@ -30,7 +30,7 @@ func findValue(t *testing.T, s *Result, key string) Value {
 		}
 	}
 	t.Fatalf("there is no setting %s", key)
-	return Value{}
+	return ResolvedSetting{}
 }
 
 func writeFile(t *testing.T, content string) string {
@@ -55,10 +55,10 @@ func TestSettingsPrecedence(t *testing.T) {
 		shardsOrigin string
 	}{
 		{"default", Input{}, "127.0.0.1:5000", "default", 0, "default"},
-		{"file", Input{File: file}, "127.0.0.1:7001", file + ":2", 3, file + ":3"},
-		{"environment over file", Input{File: file, Environ: environ}, "127.0.0.1:7101", "environment FELIX_QUIC_BIND", 4, "environment FELIX_DEV_SHARDS"},
-		{"flag over all", Input{File: file, Environ: environ, Flags: flags}, "127.0.0.1:7201", "flag --listen", 4, "environment FELIX_DEV_SHARDS"},
-		{"file named by the environment", Input{Environ: []string{FileEnv + "=" + file}}, "127.0.0.1:7001", file + ":2", 3, file + ":3"},
+		{"file", Input{ConfigFile: file}, "127.0.0.1:7001", file + ":2", 3, file + ":3"},
+		{"environment over file", Input{ConfigFile: file, Environ: environ}, "127.0.0.1:7101", "environment FELIX_QUIC_BIND", 4, "environment FELIX_DEV_SHARDS"},
+		{"flag over all", Input{ConfigFile: file, Environ: environ, Flags: flags}, "127.0.0.1:7201", "flag --listen", 4, "environment FELIX_DEV_SHARDS"},
+		{"file named by the environment", Input{Environ: []string{ConfigFileEnvVar + "=" + file}}, "127.0.0.1:7001", file + ":2", 3, file + ":3"},
 	}
 	for _, test := range tests {
 		result, err := Load(test.in)
@@ -76,7 +76,7 @@ func TestSettingsPrecedence(t *testing.T) {
 			t.Errorf("%s: warnings %q", test.name, result.Warnings)
 		}
 	}
-	result, _ := Load(Input{File: file})
+	result, _ := Load(Input{ConfigFile: file})
 	if got := result.Config.ListenerPorts; !slices.Equal(got, []uint16{7002, 7003}) {
 		t.Errorf("listener_ports is %v", got)
 	}
@@ -87,13 +87,13 @@ func TestSettingsPrecedence(t *testing.T) {
 func TestSettingsNames(t *testing.T) {
 	seen := map[string]bool{}
 	for _, s := range allSettings {
-		for _, name := range append([]string{s.Key, s.FlagName()}, s.Env...) {
+		for _, name := range append([]string{s.Key, s.FlagName()}, s.EnvVars...) {
 			if seen[name] && name != s.Key {
 				t.Errorf("%s: the name %s is taken", s.Key, name)
 			}
 			seen[name] = true
 		}
-		for _, name := range s.Env {
+		for _, name := range s.EnvVars {
 			if !strings.HasPrefix(name, "FELIX_") {
 				t.Errorf("%s: environment name %s", s.Key, name)
 			}
@@ -256,7 +256,7 @@ func TestInvalidValuesAreRejected(t *testing.T) {
 			"admin_key_file", "join", "cluster_secret_file"}, s.Key) {
 			continue // any text is a path
 		}
-		_, err := load([]string{s.Env[0] + "=no such value!"}, nil)
+		_, err := load([]string{s.EnvVars[0] + "=no such value!"}, nil)
 		if err == nil {
 			t.Errorf("%s: an invalid value was accepted", s.Key)
 			continue
@@ -296,7 +296,7 @@ func TestInvalidValuesAreRejected(t *testing.T) {
 func TestLoadReportsAllErrors(t *testing.T) {
 	file := writeFile(t, "dev_shards: 0\nlissten: x\ntls_cert: a.pem\n")
 	_, err := Load(Input{
-		File: file, Environ: []string{"FELIX_CORE_SHARDS=many"}, Flags: map[string]string{"listen": "0.0.0.0:5000", "auth": "any"},
+		ConfigFile: file, Environ: []string{"FELIX_CORE_SHARDS=many"}, Flags: map[string]string{"listen": "0.0.0.0:5000", "auth": "any"},
 	})
 	if err == nil {
 		t.Fatal("accepted")
@@ -338,7 +338,7 @@ func TestSettingsFile(t *testing.T) {
 			t.Errorf("%s: %v, want %q in it", test.name, err, test.want)
 		}
 	}
-	_, err := Load(Input{File: "/no/such/felix.yaml"})
+	_, err := Load(Input{ConfigFile: "/no/such/felix.yaml"})
 	if err == nil || !strings.Contains(err.Error(), `read configuration file "/no/such/felix.yaml": no such file`) {
 		t.Errorf("missing file: %v", err)
 	}
@@ -358,7 +358,7 @@ func FuzzSettingsFile(f *testing.F) {
 		for key, v := range values {
 			for _, s := range allSettings {
 				if s.Key == key {
-					s.set(&broker.Config{}, v.text)
+					s.parseAndSet(&broker.Config{}, v.text)
 				}
 			}
 		}
@@ -441,7 +441,7 @@ retention deletes records. Without flags, ` + "`felixd config check`" + ` asks t
 			by = "reload"
 		}
 		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s | %s |\n",
-			s.Key, strings.Join(s.Env, "`, `"), s.Default, s.AllowedValues, by, s.Help)
+			s.Key, strings.Join(s.EnvVars, "`, `"), s.Default, s.AllowedValues, by, s.Help)
 	}
 	const file = "../../../docs/settings.md"
 	if *update {
@@ -468,7 +468,7 @@ func TestFileRejectsExtraDocumentsAndInlineSecrets(t *testing.T) {
 		if err := os.WriteFile(file, []byte(content), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		result, err := Load(Input{File: file})
+		result, err := Load(Input{ConfigFile: file})
 		if !strings.Contains(fmt.Sprint(err), want) || strings.Contains(fmt.Sprint(err, result), hidden) {
 			t.Errorf("%q: %v", content, err)
 		}
