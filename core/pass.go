@@ -46,7 +46,8 @@ func (l *Loop) runPass() {
 	l.workedSinceIdleProbe = l.workedSinceIdleProbe || tasks > 0 || polled > 0 || sent > 0
 	if probed {
 		l.idleProbeRequested.Store(false)
-		l.group.idleProbeResponses <- !l.workedSinceIdleProbe && l.fullRingMask == 0 && l.selfSentTasks.len() == 0 && l.inboxBatchIndex == len(l.inboxBatch)
+		l.group.idleProbeResponses <- !l.workedSinceIdleProbe && l.fullRingMask == 0 &&
+			l.selfSentTasks.len() == 0 && l.inboxBatchIndex == len(l.inboxBatch)
 		l.workedSinceIdleProbe = false
 	}
 }

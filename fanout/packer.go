@@ -52,7 +52,9 @@ func (p *FrameBuilder) CanExtendFrame(base record.Offset, sizeBytes int, count u
 		p.currentSlab.freeBytes() >= sizeBytes
 }
 
-func (p *FrameBuilder) beginFrame(base record.Offset, size int, micros int64, publisher string, attributed bool, hintBytes int) *Frame {
+func (p *FrameBuilder) beginFrame(
+	base record.Offset, size int, micros int64, publisher string, attributed bool, hintBytes int,
+) *Frame {
 	p.ensureSpace(frameSize(size, publisher), hintBytes)
 	p.openFrame = p.currentSlab.beginFrame(base, micros, publisher, attributed)
 	p.appendFrame(p.openFrame)

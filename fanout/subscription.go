@@ -187,7 +187,8 @@ func (s *Subscription) Stats() Stats {
 	return Stats{
 		State: State(s.state.Load()), QueuedFrames: s.queue.depth(),
 		StartOffset: s.startOffset, Next: record.Offset(s.nextOffset.Load()), Position: record.Offset(s.takenEndOffset.Load()),
-		TakenRecords: s.takenRecords.Load(), DroppedRecords: s.droppedRecords.Load(), DiscardedAtUnsubscribe: s.discardedAtUnsubscribe.Load(),
+		TakenRecords: s.takenRecords.Load(), DroppedRecords: s.droppedRecords.Load(),
+		DiscardedAtUnsubscribe: s.discardedAtUnsubscribe.Load(),
 	}
 }
 
@@ -225,7 +226,8 @@ func (s *Subscription) TakeFrames(dst []*Frame, maxBytes int) []*Frame {
 // pause, and the writer must then arrange for Topic.Refill to run on the loop. Call it after each
 // TakeFrames and before Wait.
 func (s *Subscription) NeedsRefill() bool {
-	return s.wantsRefill.Load() && s.queue.head.Load() >= s.refillAtQueueHead.Load() && s.takenBytes.Load() >= s.refillAtTakenBytes.Load() &&
+	return s.wantsRefill.Load() && s.queue.head.Load() >= s.refillAtQueueHead.Load() &&
+		s.takenBytes.Load() >= s.refillAtTakenBytes.Load() &&
 		s.wantsRefill.CompareAndSwap(true, false)
 }
 

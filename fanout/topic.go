@@ -226,7 +226,8 @@ func (t *Topic) readArchive(l *core.Loop, s *Subscription) bool {
 		s.onArchiveRead = func(l *core.Loop, frames []*Frame, err error) { t.onArchiveRead(l, s, frames, err) }
 	}
 	s.archiveReadInFlight = true
-	t.archive.ReadArchive(l, s.loadNextOffset(), s.OneBatchPerFrame, max(frames, 1), min(max(bytes, 1), archiveReadBytes), s.onArchiveRead)
+	t.archive.ReadArchive(l, s.loadNextOffset(), s.OneBatchPerFrame,
+		max(frames, 1), min(max(bytes, 1), archiveReadBytes), s.onArchiveRead)
 	return true
 }
 

@@ -95,8 +95,9 @@ func (s *Store) Apply(offset record.Offset, b []byte) {
 	}
 	counter := c.Op == SetCounter
 	keyHash := s.hash(counter, c.Key)
-	updated := entryMetadata{offset: offset, version: c.Version, flags: flagIf(counter, flagCounter) | flagIf(c.FromCompaction, flagRewritten) |
-		flagIf(c.PossiblyStale, flagPossiblyStale) | flagIf(c.Op == Delete, flagDeleted)}
+	updated := entryMetadata{offset: offset, version: c.Version,
+		flags: flagIf(counter, flagCounter) | flagIf(c.FromCompaction, flagRewritten) |
+			flagIf(c.PossiblyStale, flagPossiblyStale) | flagIf(c.Op == Delete, flagDeleted)}
 	u := undoRecord{offset: offset, keyHash: keyHash, old: entryMetadata{flags: flagAbsent}}
 	switch {
 	case counter:
@@ -272,7 +273,8 @@ func (s *Store) entryForSlot(slot slot, now int64) Entry {
 	found := Entry{
 		Found:         e.flags&flagDeleted == 0 && (e.expiresMillis == 0 || e.expiresMillis > now),
 		PossiblyStale: e.flags&flagPossiblyStale != 0,
-		Offset:        e.offset, Version: e.version, ExpiresMillis: e.expiresMillis, ValueBytes: int(e.valueBytes), Counter: e.counter, valueRef: e.valueRef,
+		Offset:        e.offset, Version: e.version, ExpiresMillis: e.expiresMillis,
+		ValueBytes: int(e.valueBytes), Counter: e.counter, valueRef: e.valueRef,
 	}
 	// compaction rewrites only committed values
 	if e.offset >= s.committedOffset && e.flags&flagRewritten == 0 {
@@ -347,7 +349,8 @@ func (s *Store) RewriteIfLive(c *Change) (rewrite Change, live bool) {
 		return Change{}, false
 	}
 	return Change{
-		Op: Put, Key: c.Key, Value: c.Value, ExpiresMillis: e.ExpiresMillis, Version: e.Version, HasVersion: true, FromCompaction: true,
+		Op: Put, Key: c.Key, Value: c.Value, ExpiresMillis: e.ExpiresMillis,
+		Version: e.Version, HasVersion: true, FromCompaction: true,
 		PossiblyStale: e.PossiblyStale,
 	}, true
 }

@@ -134,7 +134,8 @@ func (v *ValueCache) evictToBudget(newest uint32) {
 			head := b.buf[offset:]
 			size := int(littleEndian.Uint32(head[8:]))
 			if s := v.stores[littleEndian.Uint32(head)]; s != nil {
-				s.evict(littleEndian.Uint32(head[4:]), number<<16|uint32(offset>>2), head[valueHeaderBytes:valueHeaderBytes+size], head[12] != 0)
+				s.evict(littleEndian.Uint32(head[4:]), number<<16|uint32(offset>>2),
+					head[valueHeaderBytes:valueHeaderBytes+size], head[12] != 0)
 			}
 			offset += (valueHeaderBytes + size + 3) &^ 3
 		}

@@ -93,7 +93,10 @@ func (g *Group) AppendRelease(dst []byte, r RecordRange, deadlineMicros int64) [
 // an attempt.
 func (g *Group) AppendReleaseWithoutAttempt(dst []byte, o record.Offset, deadlineMicros int64) []byte {
 	e := g.inFlight.get(o)
-	return g.AppendRelease(dst, RecordRange{From: o, To: o + 1, Attempts: max(e.attempts, 1) - 1, ChangelogCopyOffset: e.changelogCopyOffset}, deadlineMicros)
+	return g.AppendRelease(dst, RecordRange{
+		From: o, To: o + 1, Attempts: max(e.attempts, 1) - 1,
+		ChangelogCopyOffset: e.changelogCopyOffset,
+	}, deadlineMicros)
 }
 
 // AppendSettle appends a change that acknowledges the records in [from, to).
@@ -404,7 +407,10 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) {
 			mode = LeaseMode(r.uvarint())
 		}
 		next := r.offset()
-		e := entry{member: uint32(r.uvarint()), deadlineMicros: int64(r.uvarint()), deliveryID: r.uvarint(), state: stateLeased, mode: mode}
+		e := entry{
+			member: uint32(r.uvarint()), deadlineMicros: int64(r.uvarint()), deliveryID: r.uvarint(),
+			state: stateLeased, mode: mode,
+		}
 		for len(r.rest) > 0 {
 			from, n := r.offset(), r.offset()
 			e.attempts, e.changelogCopyOffset = uint16(r.uvarint()), r.offset()
@@ -422,7 +428,10 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) {
 	case opRelease:
 		e := entry{offset: r.offset(), state: stateRetryDelay}
 		to := e.offset + r.offset()
-		e.attempts, e.changelogCopyOffset, e.deliveryID, e.deadlineMicros = uint16(r.uvarint()), r.offset(), r.uvarint(), int64(r.uvarint())
+		e.attempts = uint16(r.uvarint())
+		e.changelogCopyOffset = r.offset()
+		e.deliveryID = r.uvarint()
+		e.deadlineMicros = int64(r.uvarint())
 		if e.deadlineMicros == 0 {
 			e.state = s.stateAfterLease(e.attempts)
 		}
@@ -438,7 +447,8 @@ func (s *State) Apply(changeOffset record.Offset, change []byte) {
 		d := r.deadRecord()
 		s.putEntry(changeOffset, g, undoInFlight, entry{offset: d.Offset})
 		s.putEntry(changeOffset, g, undoDeadLetter, entry{
-			offset: d.Offset, changelogCopyOffset: changeOffset, member: DeadLetterQuotaBytes(len(d.Payload)), attempts: d.Attempts, state: stateDeadLetter,
+			offset: d.Offset, changelogCopyOffset: changeOffset,
+			member: DeadLetterQuotaBytes(len(d.Payload)), attempts: d.Attempts, state: stateDeadLetter,
 		})
 		if s.oldestNeededOffset != 0 {
 			s.oldestNeededOffset = min(s.oldestNeededOffset, changeOffset)

@@ -115,7 +115,11 @@ type Claim struct {
 // never been delivered.
 func (g *Group) Claim(o record.Offset) (c Claim, ok bool) {
 	e := g.inFlight.get(o)
-	return Claim{e.attempts, e.state == stateLeased, e.deadlineMicros, e.changelogCopyOffset, e.member, e.deliveryID, e.mode}, e.state != stateRemoved
+	c = Claim{
+		Attempts: e.attempts, Leased: e.state == stateLeased, DeadlineMicros: e.deadlineMicros,
+		ChangelogCopyOffset: e.changelogCopyOffset, MemberID: e.member, DeliveryID: e.deliveryID, Mode: e.mode,
+	}
+	return c, e.state != stateRemoved
 }
 
 // A DeadLetter locates a dead-lettered record.
@@ -263,7 +267,8 @@ func (g *Group) LeasedBy(dst []RecordRange, member uint32, unstarted bool, max i
 			dst[n].To++
 		default:
 			dst = append(dst, RecordRange{
-				From: e.offset, To: e.offset + 1, Attempts: e.attempts, ChangelogCopyOffset: e.changelogCopyOffset, DeliveryID: e.deliveryID,
+				From: e.offset, To: e.offset + 1, Attempts: e.attempts,
+				ChangelogCopyOffset: e.changelogCopyOffset, DeliveryID: e.deliveryID,
 			})
 		}
 		max--
@@ -288,7 +293,10 @@ func (g *Group) SelectRecords(dst []RecordRange, p Poll) []RecordRange {
 		if contiguous && dst[n].ChangelogCopyOffset == 0 && e.changelogCopyOffset == 0 {
 			dst[n].To++
 		} else {
-			dst = append(dst, RecordRange{From: e.offset, To: e.offset + 1, Attempts: attempts, ChangelogCopyOffset: e.changelogCopyOffset})
+			dst = append(dst, RecordRange{
+				From: e.offset, To: e.offset + 1, Attempts: attempts,
+				ChangelogCopyOffset: e.changelogCopyOffset,
+			})
 		}
 		p.MaxRecords--
 		return !last && p.MaxRecords > 0

@@ -179,7 +179,8 @@ func (c *cacheStore) updateMemoryUsage() {
 // event frames share is reserved for frames.
 func (c *cacheStore) keyMemoryFull() bool {
 	h := c.shard.host
-	return h.fanoutState.SlabPool().ExternalBytes() > h.fanoutState.Limits().BudgetBytes/4*3 || c.KeyMemoryBytes() > cache.MaxKeyMemoryBytes
+	return h.fanoutState.SlabPool().ExternalBytes() > h.fanoutState.Limits().BudgetBytes/4*3 ||
+		c.KeyMemoryBytes() > cache.MaxKeyMemoryBytes
 }
 
 // scheduleExpiry ensures that an expiry scan starts after the given delay or earlier. The delay is

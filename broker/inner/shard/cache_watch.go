@@ -547,7 +547,8 @@ func (w *Watch) readValues(at []record.Offset) (page []Record, err error) {
 		page[0].Payload, err = w.set.changelog.ReadOffCore(at[0])
 	}
 	if errors.As(err, new(*wal.TrimmedError)) || errors.As(err, new(*fanout.CursorError)) {
-		err = fmt.Errorf("initial values were not read within %s and have been compacted; start the watch again", initialValuesReadTimeout)
+		err = fmt.Errorf("initial values were not read within %s and have been compacted; start the watch again",
+			initialValuesReadTimeout)
 	}
 	return page, err
 }

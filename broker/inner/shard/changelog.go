@@ -202,7 +202,8 @@ func (s *Shard) ensureChangelog() *changelog {
 // newStateMachines creates the state machines of a new changelog.
 func newStateMachines(cl *changelog) {
 	cl.shard.cacheStore = newCacheStore(cl)
-	cl.stateMachines[changeCache], cl.stateMachines[changeIdempotentWrite] = cl.shard.cacheStore, cl.shard.cacheStore.idempotentWriters
+	cl.stateMachines[changeCache] = cl.shard.cacheStore
+	cl.stateMachines[changeIdempotentWrite] = cl.shard.cacheStore.idempotentWriters
 	if cl.id&ChangelogIDBit != 0 {
 		cl.shard.releaseGroupCount()
 		cl.shard.groups = newConsumerGroups(cl.shard)

@@ -123,7 +123,8 @@ func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
 	}
 	changes, err := cl.buildBatch(l)
 	if err == nil {
-		err = ln.Log().AppendPair(changes, b, wal.OnCommit, ln.completionToken(s, tokenChangelog), ln.completionToken(s, tokenAppend))
+		err = ln.Log().AppendPair(changes, b, wal.OnCommit,
+			ln.completionToken(s, tokenChangelog), ln.completionToken(s, tokenAppend))
 	}
 	if err != nil {
 		cl.buffer, cl.bufferedChanges, cl.appendedOffset = cl.buffer[:bytes], count, first

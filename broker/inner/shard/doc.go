@@ -12,7 +12,7 @@
 //	the work of a loop pass       host.go
 //	idempotence                   producers*.go, snapshot.go, idempotent_writes.go
 //	reads and retention           read.go, retention.go, trim.go
-//	groups' and caches' log       changelog*.go
+//	the log of groups and caches  changelog*.go
 //	consumer groups               queue_*.go; a lease expires in queue_lease_expiry.go
 //	caches, counters and watches  cache_*.go
 //	leader changes                leader.go (a leader steps down in Lane.stepDown), follower.go
@@ -58,7 +58,7 @@
 // # Changelogs
 //
 // A changelog is a log of changes together with the state machines derived from it. A cache shard is
-// a changelog. A durable stream shard gets a changelog, its changelog, when it first uses a consumer
+// a changelog. A durable stream shard gets a changelog of its own when it first uses a consumer
 // group or a commit. The changelog is a second shard in the same lane, with the top bit of its ID set.
 // Both logs therefore share their fsyncs, and a torn write cannot keep an ack but lose its record.
 //

@@ -122,7 +122,10 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	cfg.MaxBlockedRequests = cmp.Or(cfg.MaxBlockedRequests, 32768)
 	cfg.MaxProducersPerShard = cmp.Or(cfg.MaxProducersPerShard, 4096)
 	cfg.MaxProducers = cmp.Or(cfg.MaxProducers, 65536)
-	h := &Host{loop: l, cfg: cfg, fanoutState: fanout.NewCoreState(l, cfg.Slabs, cfg.Limits), appendMicrosCachedAt: -1, lastPollTime: -1}
+	h := &Host{
+		loop: l, cfg: cfg, fanoutState: fanout.NewCoreState(l, cfg.Slabs, cfg.Limits),
+		appendMicrosCachedAt: -1, lastPollTime: -1,
+	}
 	h.SetLimitsOffCore(cfg.LogRetention, cfg.Groups)
 	h.watchReadSemaphore = make(chan struct{}, maxConcurrentWatchReads)
 	h.forwardedPollSemaphore = make(chan struct{}, maxForwardedPolls)

@@ -212,7 +212,8 @@ func (ln *Lane) becomeFollower(l *core.Loop, outcome Outcome) {
 		s.stopServing(l, outcome)
 	}
 	ln.outboundRequests = append(ln.outboundRequests, later...)
-	ln.shardsByTokenIndex, ln.freeTokenIndexes, ln.blockedShards, ln.pendingDeletes, ln.pendingDescriptions = nil, nil, nil, nil, nil
+	ln.shardsByTokenIndex, ln.freeTokenIndexes = nil, nil
+	ln.blockedShards, ln.pendingDeletes, ln.pendingDescriptions = nil, nil, nil
 	ln.processPendingReads(l)
 }
 

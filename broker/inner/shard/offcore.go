@@ -91,7 +91,10 @@ func (s *Shard) readRing(from, end record.Offset, maxRecords, maxBytes int) ([]R
 	end = min(cmp.Or(end, contents.End), contents.End, from+record.Offset(maxRecords))
 	var page []Record
 	for _, f := range frames {
-		r := Record{Offset: f.BaseOffset, HasAttributes: f.HasAttributes(), AppendMicros: f.AppendMicros, Publisher: string(f.Publisher())}
+		r := Record{
+			Offset: f.BaseOffset, HasAttributes: f.HasAttributes(),
+			AppendMicros: f.AppendMicros, Publisher: string(f.Publisher()),
+		}
 		for rest := f.Records(); r.Offset < min(f.End(), end); r.Offset++ {
 			r.Payload, rest = record.Next(rest)
 			if r.Offset >= from {

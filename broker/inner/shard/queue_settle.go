@@ -74,7 +74,10 @@ func (gs *consumerGroups) settle(
 		if o != run.To || c.ChangelogCopyOffset != 0 || c.Attempts != run.Attempts || c.DeliveryID != run.DeliveryID ||
 			r.Op != GroupAck && c != held {
 			flushRun()
-			run = queue.RecordRange{From: o, Attempts: c.Attempts, ChangelogCopyOffset: c.ChangelogCopyOffset, DeliveryID: c.DeliveryID}
+			run = queue.RecordRange{
+				From: o, Attempts: c.Attempts,
+				ChangelogCopyOffset: c.ChangelogCopyOffset, DeliveryID: c.DeliveryID,
+			}
 			held = c
 		}
 		run.To = o + 1

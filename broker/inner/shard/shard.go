@@ -98,7 +98,8 @@ type ShardStats struct {
 func (s *Shard) Stats() ShardStats {
 	st := ShardStats{
 		Appended: s.appended, Committed: s.committed, Delivered: s.delivered,
-		BlockedAppends: s.blockedAppends.length, Producers: s.producers.shardLRU.length, Subscriptions: len(s.topic.Subscriptions()),
+		BlockedAppends: s.blockedAppends.length, Producers: s.producers.shardLRU.length,
+		Subscriptions: len(s.topic.Subscriptions()),
 	}
 	if s.log != nil {
 		st.AppendsAwaitingDisk = s.log.awaitingDisk.length
@@ -251,7 +252,8 @@ func (s *Shard) processPending(l *core.Loop) {
 
 // retryBlockedAppends retries the blocked appends in order until backpressure applies again.
 func (s *Shard) retryBlockedAppends(l *core.Loop) {
-	for s.blockedAppends.length > 0 && s.ServedLocally() && !s.topic.BlocksAppends() && (s.log == nil || !s.log.blockedByBusyLane) {
+	for s.blockedAppends.length > 0 && s.ServedLocally() && !s.topic.BlocksAppends() &&
+		(s.log == nil || !s.log.blockedByBusyLane) {
 		s.tryAppend(l, s.blockedAppends.pop())
 	}
 }

@@ -102,7 +102,9 @@ func (sn *snapshotter) markCurrent() {
 	}
 	ln := sn.shard.log.lane
 	last := len(ln.staleSnapshots) - 1
-	ln.staleSnapshots[sn.staleListPosition-1], ln.staleSnapshots[last].staleListPosition = ln.staleSnapshots[last], sn.staleListPosition
+	moved := ln.staleSnapshots[last]
+	ln.staleSnapshots[sn.staleListPosition-1] = moved
+	moved.staleListPosition = sn.staleListPosition
 	ln.staleSnapshots[last], sn.staleListPosition = nil, 0
 	ln.staleSnapshots = ln.staleSnapshots[:last]
 }
