@@ -44,7 +44,8 @@ func (c *Client) Cache(name string) *Cache { return &Cache{client: c, name: name
 // name.
 func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offset, err error) {
 	m := &wire.CacheGet{CacheKey: k.wireKey(key), HasRequestID: true}
-	v, err := sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m, requestID: &m.RequestID, retryMode: retryIdempotent})
+	v, err := sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m,
+		requestID: &m.RequestID, retryMode: retryIdempotent})
 	if err != nil || !v.HasValue {
 		return nil, Absent, err
 	}

@@ -79,7 +79,8 @@ func (c *Client) detectStalledNodes() {
 			}
 			// Ask less often once the stall has lasted a while, because the cause is then probably
 			// a slow request.
-			if conn.failureSuspected.Swap(false) || now.same >= stallCheckThreshold && (now.same < 3*stallCheckThreshold || now.same%25 == 0) {
+			if conn.failureSuspected.Swap(false) || now.same >= stallCheckThreshold &&
+				(now.same < 3*stallCheckThreshold || now.same%25 == 0) {
 				stalled = append(stalled, conn.node)
 			}
 			observations[b] = now

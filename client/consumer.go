@@ -210,7 +210,8 @@ func (g *Group) sendAndWait(ctx context.Context, op string, s *settleRequest) er
 			return err
 		}
 		g.enqueueSettle(s)
-		g.unlockAndFlush(len(g.pendingSettles) == 1+g.attemptReportsInFlight && !g.hasConcurrentCallers && len(s.leases) <= maxInlineSettles)
+		g.unlockAndFlush(len(g.pendingSettles) == 1+g.attemptReportsInFlight &&
+			!g.hasConcurrentCallers && len(s.leases) <= maxInlineSettles)
 		select {
 		case err = <-s.response:
 		case <-ctx.Done():
@@ -359,7 +360,8 @@ func (g *Group) handleBrokerError(cs *consumerStream, op string, m *wire.Error) 
 		return e, nil
 	}
 	if m.RequestID != cs.settleResponses+1 { // only the reader writes responses
-		return nil, fmt.Errorf("%w: error for settle frame %d, expected %d", errUnexpectedResponse, m.RequestID, cs.settleResponses+1)
+		return nil, fmt.Errorf("%w: error for settle frame %d, expected %d", errUnexpectedResponse,
+			m.RequestID, cs.settleResponses+1)
 	}
 	return nil, g.completeSettles(cs, 1, e)
 }
@@ -535,14 +537,16 @@ func (g *Group) readLoop(cs *consumerStream, op string) error {
 func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.Events, publisher string) {
 	now, n := g.client.elapsed(), int(e.Count)
 	out := &groupDelivery{
-		shard: h.Shard, id: h.DeliveryID, attempts: int(h.Attempts), baseOffset: e.BaseOffset, unreadEvents: *e, publisher: publisher, openLeases: n,
+		shard: h.Shard, id: h.DeliveryID, attempts: int(h.Attempts), baseOffset: e.BaseOffset,
+		unreadEvents: *e, publisher: publisher, openLeases: n,
 		group: g, leases: make([]lease, n), recordBytes: int64(len(e.Records)), arrivedAt: now, redelivered: h.Redelivered,
 		sequence: h.Sequence,
 	}
 	for i := range out.leases {
 		out.leases[i] = lease{
-			delivery: out, offset: e.BaseOffset + Offset(i), expiresAt: now + g.visibilityTimeout, renewUntil: now + maxAutoRenewDuration,
-			memberID: cs.memberID, open: true,
+			delivery: out, offset: e.BaseOffset + Offset(i), expiresAt: now + g.visibilityTimeout,
+			renewUntil: now + maxAutoRenewDuration,
+			memberID:   cs.memberID, open: true,
 		}
 	}
 	g.mu.Lock()

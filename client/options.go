@@ -134,7 +134,8 @@ func WithTuning(t Tuning) Option {
 		overrideIfSet(&problems, "Attempts", &to.Attempts, t.Attempts, 1, math.MaxInt)
 		overrideIfSet(&problems, "RetryTimeout", &to.RetryTimeout, t.RetryTimeout, 1, forever)
 		overrideIfSet(&problems, "ResumeTimeout", &to.ResumeTimeout, t.ResumeTimeout, 1, forever)
-		overrideIfSet(&problems, "NotFoundRetryTimeout", &to.NotFoundRetryTimeout, t.NotFoundRetryTimeout, 1, maxNotFoundRetryTimeout)
+		overrideIfSet(&problems, "NotFoundRetryTimeout", &to.NotFoundRetryTimeout,
+			t.NotFoundRetryTimeout, 1, maxNotFoundRetryTimeout)
 		overrideIfSet(&problems, "CloseTimeout", &to.CloseTimeout, t.CloseTimeout, 1, forever)
 		overrideIfSet(&problems, "HeartbeatTimeout", &to.HeartbeatTimeout, t.HeartbeatTimeout,
 			wire.MaxMissedHeartbeats*wire.MinHeartbeatInterval, wire.MaxMissedHeartbeats*wire.MaxHeartbeatInterval)

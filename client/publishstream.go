@@ -237,7 +237,8 @@ var errStreamClosed = errors.New("the broker closed the publish stream")
 
 func newPublishStream(conn *conn, io *frameStream) *publishStream {
 	s := &publishStream{
-		conn: conn, transport: io, maxFramesInFlight: uint64(conn.publishWindow), inFlightFrames: make([]*publishFrame, conn.publishWindow), oldestUnackedRequestID: 1, nextRequestID: 1,
+		conn: conn, transport: io, maxFramesInFlight: uint64(conn.publishWindow),
+		inFlightFrames: make([]*publishFrame, conn.publishWindow), oldestUnackedRequestID: 1, nextRequestID: 1,
 		done: make(chan struct{}), lastProgressAt: time.Now(),
 	}
 	s.writerCond.L = &s.mu

@@ -193,7 +193,8 @@ func (b *remoteBroker) openRequestStream(ctx context.Context, v *callServer) (*r
 		return nil, err
 	}
 	s := &requestStream{outbox: outbox{transport: st}, conn: conn, server: v, pendingReplies: make(map[uint64]chan<- reply)}
-	s.readHandoff = newReadHandoff(b.client, st, &s.mu, func() bool { return s.pendingReplies != nil && len(s.pendingReplies) == 0 })
+	s.readHandoff = newReadHandoff(b.client, st, &s.mu,
+		func() bool { return s.pendingReplies != nil && len(s.pendingReplies) == 0 })
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 	if !b.client.spawn(s.readLoop) || v != nil && v.concurrency == 1 && !b.client.spawn(s.abortOnConnClose) {
 		st.abort()

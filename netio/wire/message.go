@@ -170,7 +170,8 @@ func (e *MessageError) Unwrap() error { return ErrMalformed }
 // messageConstructors maps each known message type to a function that returns an empty message of
 // that type.
 var messageConstructors = indexByType(
-	newMessageOf[Auth], newMessageOf[AuthOK], newMessageOf[OK], newMessageOf[Error], newMessageOf[Unsupported], newMessageOf[Extension],
+	newMessageOf[Auth], newMessageOf[AuthOK], newMessageOf[OK], newMessageOf[Error],
+	newMessageOf[Unsupported], newMessageOf[Extension],
 	newMessageOf[Topology], newMessageOf[TopologyView], newMessageOf[NotLeader], newMessageOf[Goodbye],
 
 	newMessageOf[PublishMessage], newMessageOf[PublishBatch], newMessageOf[PublishWidth], newMessageOf[PublishIdempotent],
@@ -184,7 +185,8 @@ var messageConstructors = indexByType(
 	newMessageOf[StreamCreate], newMessageOf[StreamDelete], newMessageOf[StreamShards], newMessageOf[StreamShardsView],
 	newMessageOf[ShardOwners], newMessageOf[ShardOwnersView],
 	newMessageOf[StreamRead], newMessageOf[StreamRecords], newMessageOf[OffsetForTime], newMessageOf[OffsetValue],
-	newMessageOf[ShardInspect], newMessageOf[ShardInspectInfo], newMessageOf[SubscriptionsList], newMessageOf[SubscriptionsListInfo],
+	newMessageOf[ShardInspect], newMessageOf[ShardInspectInfo], newMessageOf[SubscriptionsList],
+	newMessageOf[SubscriptionsListInfo],
 
 	newMessageOf[CachePut], newMessageOf[CacheOK], newMessageOf[CacheGet], newMessageOf[CacheDelete], newMessageOf[CacheValue],
 	newMessageOf[CachePutIf], newMessageOf[CacheDeleteIf], newMessageOf[CacheConditionResult],

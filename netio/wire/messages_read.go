@@ -55,7 +55,8 @@ type StreamRecord struct {
 func (m *StreamRecords) MessageType() string { return TypeStreamRecords }
 
 func (m *StreamRecords) encodeOrDecode(f *fieldCodec) {
-	objectArrayField(f, "records", &m.Records, len(`{"offset":0,"payload":"","timestamp_micros":0}`), (*StreamRecord).encodeOrDecode)
+	objectArrayField(f, "records", &m.Records,
+		len(`{"offset":0,"payload":"","timestamp_micros":0}`), (*StreamRecord).encodeOrDecode)
 	uintField(f, "next_offset", &m.NextOffset)
 	uintField(f, "request_id", &m.RequestID)
 	omitZeroUintField(f, "incarnation", &m.Incarnation)
