@@ -12,26 +12,31 @@ import (
 )
 
 const (
-	// serverFlags are the frame layouts this broker writes and reads (WIRE section 19).
-	serverFlags = wire.FlagPublishBatch | wire.FlagEventBatch | wire.FlagEventBatchShared | wire.FlagPublishAcked | wire.FlagPublishAck |
-		wire.FlagEventOffsets | wire.FlagPublishKeyed | wire.FlagPublishIdempotent | wire.FlagAckCode | wire.FlagAckDetail | wire.FlagAckOffset |
+	// serverFlags are the frame layouts that this broker can read and write.
+	serverFlags = wire.FlagPublishBatch | wire.FlagEventBatch | wire.FlagEventBatchShared |
+		wire.FlagPublishAcked | wire.FlagPublishAck | wire.FlagEventOffsets | wire.FlagPublishKeyed |
+		wire.FlagPublishIdempotent | wire.FlagAckCode | wire.FlagAckDetail | wire.FlagAckOffset |
 		wire.FlagAckOwner | wire.FlagEventPublisher | wire.FlagEventTimestamps
 
-	// serverFeatures are the requests and behaviours this broker serves.
-	serverFeatures = wire.FeatureTopology | wire.FeatureStreamShards | wire.FeatureIdempotentProducer | wire.FeatureErrorCodes |
-		wire.FeatureUnsupported | wire.FeatureSequenceReused | wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow |
-		wire.FeatureCacheShards | wire.FeatureCacheDelete | wire.FeatureCacheConditional | wire.FeatureCounters |
-		wire.FeatureCacheWatch | wire.FeatureCacheWatchRetained |
-		wire.FeatureShardOwners | wire.FeatureAckOnCommit | wire.FeatureSubscribeQueue | wire.FeatureStreamRead |
-		wire.FeatureRecordTimestamps | wire.FeaturePublishConditional | wire.FeatureAtomicCommit |
-		wire.FeatureConsumerGroup | wire.FeatureGroupDeadLetters | wire.FeatureGroupConsumer | wire.FeatureGroupSkipped |
-		wire.FeatureGroupPublisher | wire.FeatureGroupAdmin | wire.FeatureGroupClaimControl |
-		wire.FeatureInspect | wire.FeatureSubscriptionLagged | wire.FeatureStreamDeleted | wire.FeaturePublishWidth | wire.FeatureExplicitShard |
-		wire.FeatureRedirect | wire.FeatureShardMoved | extensionFeatures
+	// serverFeatures are the protocol features that this broker supports.
+	serverFeatures = wire.FeatureTopology | wire.FeatureStreamShards | wire.FeatureIdempotentProducer |
+		wire.FeatureErrorCodes | wire.FeatureUnsupported | wire.FeatureSequenceReused |
+		wire.FeaturePublishPipeline | wire.FeatureStreamPublishWindow |
+		wire.FeatureCacheShards | wire.FeatureCacheDelete | wire.FeatureCacheConditional |
+		wire.FeatureCounters | wire.FeatureCacheWatch | wire.FeatureCacheWatchRetained |
+		wire.FeatureShardOwners | wire.FeatureAckOnCommit | wire.FeatureSubscribeQueue |
+		wire.FeatureStreamRead | wire.FeatureRecordTimestamps | wire.FeaturePublishConditional |
+		wire.FeatureAtomicCommit | wire.FeatureConsumerGroup | wire.FeatureGroupDeadLetters |
+		wire.FeatureGroupConsumer | wire.FeatureGroupSkipped | wire.FeatureGroupPublisher |
+		wire.FeatureGroupAdmin | wire.FeatureGroupClaimControl | wire.FeatureInspect |
+		wire.FeatureSubscriptionLagged | wire.FeatureStreamDeleted | wire.FeaturePublishWidth |
+		wire.FeatureExplicitShard | wire.FeatureRedirect | wire.FeatureShardMoved | extensionFeatures
 
-	// extensionFeatures are felix's, and announced only to clients that offer them.
-	extensionFeatures = wire.FeatureGracefulPublishClose | wire.FeatureBinaryPublishShard | wire.FeatureRequestReply | wire.FeatureMultiplexedRequests |
-		wire.FeatureIdempotentWrites | wire.FeaturePushConsumers | wire.FeatureRecordAttributes | wire.FeatureInlineEvents | wire.FeatureTokenRenewal |
+	// extensionFeatures are felix's extensions to FLX1. The broker advertises each of them only to
+	// clients that offer it.
+	extensionFeatures = wire.FeatureGracefulPublishClose | wire.FeatureBinaryPublishShard | wire.FeatureRequestReply |
+		wire.FeatureMultiplexedRequests | wire.FeatureIdempotentWrites | wire.FeaturePushConsumers |
+		wire.FeatureRecordAttributes | wire.FeatureInlineEvents | wire.FeatureTokenRenewal |
 		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations |
 		wire.FeatureExactResults
 
@@ -44,7 +49,8 @@ type authenticator struct {
 	stream *clientStream
 }
 
-// authenticate takes the first frame of a stream. Any other frame than auth ends it.
+// authenticate handles the first frame of a stream, which must be an auth message. It returns an
+// error if the stream must end.
 func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 	st := a.stream
 	server := st.conn.server
@@ -63,7 +69,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 		return a.failStream(wire.CodeUnauthenticated,
 			fmt.Sprintf("a stream begins with auth, not with %s", service.TruncateName(m.MessageType())))
 	}
-	// Read the offer before anything is refused: it says which errors the client can read.
+	// Record the client's features before any rejection, because they determine the error format.
 	st.flags = auth.OfferedFlags()
 	if auth.HasClientFeatures {
 		st.features = auth.ClientFeatures
@@ -121,8 +127,8 @@ func (s *Server) checkIdentity(auth *wire.Auth) *rejection {
 	}
 }
 
-// maxAuthFailures is how many tokens of a connection may be refused before it is closed, unless it has shown a good
-// one.
+// maxAuthFailures is the number of rejected tokens after which a connection is closed, unless it
+// has also presented a valid token.
 const maxAuthFailures = 3
 
 // verifyCredentials opens the stream's session with the credentials in auth, or renews the session if the
@@ -172,8 +178,9 @@ type sessionConn struct {
 // OnSessionExpired closes the connection soon, so that the client reconnects with new credentials.
 func (c sessionConn) OnSessionExpired() { c.conn.scheduleReconnect() }
 
-// renewSession takes another token for the stream, which goes on with it. What was allowed for the one before is judged again.
-// Nothing is answered: after a bad token the stream goes on as it was, and the log says why.
+// renewSession handles an auth message on an authenticated stream. The stream continues with the
+// new token, and its running operations are authorized again. The client gets no response. If the
+// token is invalid, the stream keeps its old session and the failure is logged.
 func (a *authenticator) renewSession(auth *wire.Auth) error {
 	if !a.stream.features.Has(wire.FeatureTokenRenewal) {
 		a.stream.outbox.reject(wire.CodeInvalidRequest, "this stream has authenticated already; open another one for another identity")
@@ -183,13 +190,13 @@ func (a *authenticator) renewSession(auth *wire.Auth) error {
 	return nil
 }
 
-// failStream refuses the stream.
+// failStream sends an authentication error to the client and returns errEndStream.
 func (a *authenticator) failStream(code wire.Code, cause string) error {
 	a.stream.outbox.rejectWith(a.reject(code, "%s", cause))
 	return errEndStream
 }
 
-// reject counts and logs a refused authentication.
+// reject counts and logs a failed authentication, and returns the error for the client.
 func (a *authenticator) reject(code wire.Code, format string, args ...any) *rejection {
 	rejected := rejectf(code, format, args...)
 	a.stream.conn.server.counters.authFailures.Add(1)
@@ -197,7 +204,8 @@ func (a *authenticator) reject(code wire.Code, format string, args ...any) *reje
 	return rejected
 }
 
-// newAuthOK says what is served, and nothing that the client did not offer to read.
+// newAuthOK builds the response to a successful auth message. It advertises the broker's flags and
+// features, restricted to the layouts and extensions that the client has offered.
 func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
 	server := a.stream.conn.server
 	m := &wire.AuthOK{ServerFlags: serverFlags & auth.ClientFlags}
@@ -221,7 +229,8 @@ func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
 	return m
 }
 
-// readAuthFrame reads and takes exactly one frame, so that what follows is read with chunks.
+// readAuthFrame reads and handles the first frame of a stream. It reads no further, so that all
+// later frames are read into chunks that count towards the ingress budget.
 func (a *authenticator) readAuthFrame() error {
 	st := a.stream
 	var head [wire.HeaderBytes]byte
@@ -241,7 +250,7 @@ func (a *authenticator) readAuthFrame() error {
 	if err != nil {
 		return err
 	}
-	// Grown as bytes arrive, not by what the header declares.
+	// The buffer grows as bytes arrive, so a false length in the header allocates nothing.
 	body, err := io.ReadAll(io.LimitReader(st.recv, int64(h.Length)))
 	release()
 	if err != nil {

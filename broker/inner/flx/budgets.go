@@ -11,10 +11,10 @@ import (
 // pending polls times the size of their records, and unauthenticated streams times their frames.
 
 const (
-	// minShardWaits is the least number of waits for records that a broker admits: one for each shard
-	// of each consumer, and one for each poll that may wait. A wait takes less than 1 KiB. The broker
-	// admits one per budgetBytesPerShardWait bytes of its memory budget if that is more. One connection may
-	// have maxShardWaitsPerConn. At the limit the request is rejected as overloaded.
+	// A shard wait is a pending request for records. A consumer has one per shard, and a long poll
+	// has one. Each uses less than 1 KiB. The broker admits one per budgetBytesPerShardWait bytes
+	// of its memory budget, but at least minShardWaits, and a connection may have
+	// maxShardWaitsPerConn. At either limit the request is rejected as overloaded.
 	minShardWaits           = 1 << 16
 	maxShardWaitsPerConn    = 1 << 14
 	budgetBytesPerShardWait = 8 << 10
@@ -29,7 +29,8 @@ const (
 	largeAuthBudgetBytes = 16 << 20
 )
 
-// reserveShardWaits admits n waits for records until releaseShardWaits.
+// reserveShardWaits reserves n shard waits from the budgets of the connection and the broker. The
+// caller returns them with releaseShardWaits.
 func (c *conn) reserveShardWaits(n int) *rejection {
 	if tryReserveBoth(c.shardWaits, c.server.shardWaits, int64(n)) {
 		return nil
@@ -44,8 +45,9 @@ func (c *conn) releaseShardWaits(n int) {
 	c.server.shardWaits.Release(int64(n))
 }
 
-// beginFetch waits for a turn to build a response and reserves an estimate of its size. It returns
-// the bytes that it reserved: none once ctx has ended, since that response is dropped at once.
+// beginFetch blocks until fewer than maxFetches responses are being built, and then reserves the
+// estimated size of the response. It returns the reserved bytes. The result is 0 if ctx has ended,
+// because that response is dropped immediately. The caller must call endFetch.
 func (s *Server) beginFetch(ctx context.Context, estimateBytes int64) int64 {
 	s.fetches <- struct{}{}
 	if s.pageBytes.Reserve(ctx, estimateBytes) != nil {
@@ -54,7 +56,8 @@ func (s *Server) beginFetch(ctx context.Context, estimateBytes int64) int64 {
 	return estimateBytes
 }
 
-// endFetch ends the turn of beginFetch and replaces its reservation by the actual size.
+// endFetch releases the semaphore of beginFetch and replaces the estimated reservation with the
+// actual size of the response.
 func (s *Server) endFetch(reservedBytes, actualBytes int64) {
 	s.pageBytes.ForceReserve(actualBytes)
 	s.pageBytes.Release(reservedBytes)

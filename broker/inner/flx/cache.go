@@ -13,36 +13,39 @@ import (
 	"felix/netio/wire"
 )
 
-// This file serves requests to caches and counters, and state_get. Any number may be on its way on a stream: each is carried out as it
-// arrives and answered when it is done, also before an earlier one that waits for the disk.
+// This file serves cache requests, counter requests and state_get. A stream may have many of them
+// in flight. Each is executed on arrival and gets its response on completion, so it can overtake an
+// earlier request that waits for the disk.
 //
-//	reader            rights, bounds, shard; those of one read cross to the loop together
-//	owner's loop      replicate.Shard.SubmitCache, which calls cacheRequest.OnAnswered
-//	session's loop    the answer leaves with what the pass writes
-//	a goroutine       for a value above smallValueBytes: waits for memory, asks again, and encodes the answer
+//	stream's reader     authorizes, validates and routes; the requests of one read are posted together
+//	shard's loop        executes the request
+//	connection's loop   encodes the response, which is written at the end of the pass
+//	a goroutine         for a value above smallValueBytes: reserves memory, resubmits and encodes
 //
-// A refusal is an error with a code, and the stream goes on. Nothing here counts as one of the requests of which a
-// connection may make so many in a second: a client has one connection for all that it does with a cache.
+// A rejected request gets an error with a code, and the stream stays open. These requests are
+// exempt from Limits.RequestsPerSecond, because a client sends all its cache traffic over one
+// connection.
 
-// smallValueBytes is the size up to which a loop copies and encodes a value itself.
+// smallValueBytes is the largest value that an event loop copies and encodes itself.
 const smallValueBytes = 4 << 10
 
-// smallKeyBytes is the size up to which Limits.PendingRequests alone limits the keys of pending requests. A request
-// with a longer key keeps its chunk, which counts towards the byte budgets.
+// smallKeyBytes is the largest key whose memory is limited only by Limits.PendingRequests. A
+// request with a longer key retains its chunk, which counts towards the ingress budget.
 const smallKeyBytes = 512
 
-// A cacheRequest is a request to a cache on its way. Whoever runs it owns it.
+// A cacheRequest is an in-flight request for a cache, a counter or keyed state. It belongs to the
+// goroutine or event loop that is currently processing it.
 type cacheRequest struct {
 	service.CacheOperation
 	stream    *clientStream
-	request   wire.Message // whose names the answer repeats
+	request   wire.Message // the response repeats its names and key
 	id        uint64
 	hasID     bool
-	chunk     *flow.Chunk // its memory stands for that of a value or a long key; nil when there is none
+	chunk     *flow.Chunk // retained to account for a value or a long key; otherwise nil
 	rejected  *rejection
-	hideValue bool // whoever deletes the value may not read it
+	hideValue bool // the client may delete the value but not read it
 
-	next *cacheRequest // behind it in what one read has brought
+	next *cacheRequest // the next request from the same read
 }
 
 // A cacheHandler serves requests for caches, counters and keyed state.
@@ -50,7 +53,7 @@ type cacheHandler struct {
 	stream *clientStream
 }
 
-// handle takes a request to a cache, which lies in c.
+// handle validates and routes a cache request that was read into c, and queues it in the outbox.
 func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 	st := h.stream
 	req, _ := st.conn.server.cacheRequests.Get().(*cacheRequest)
@@ -109,10 +112,10 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 	st.outbox.lastCacheRequest = req
 }
 
-// route finds the shard for a request, or says why it is not asked.
+// route validates and authorizes the request, and sets req.Shard. It returns nil on success.
 func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 	st := req.stream
-	// What is put must fit the answer to a get.
+	// A stored value must fit into the response to a later get.
 	names := len(key.TenantID) + len(key.Namespace) + len(key.Cache) + len(key.Key)
 	availableBytes := st.conn.server.limits.Load().FrameBytes - responseOverheadBytes - maxJSONBytesPerByte*names
 	maxValueBytes := base64.StdEncoding.DecodedLen(max(availableBytes, 0))
@@ -125,8 +128,10 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 		return invalidRequest("the value has %d bytes; give at most %d with this key", len(req.Value), maxValueBytes)
 	}
 	if m, ok := req.request.(*wire.StateGet); ok {
-		shard, rejected := st.router.route(&st.request.required, nil, newRouteTarget(m.Scope, m.EntityKey, true, m.Shard, m.HasShard))
-		if req.Shard = shard; rejected != nil {
+		to := newRouteTarget(m.Scope, m.EntityKey, true, m.Shard, m.HasShard)
+		shard, rejected := st.router.route(&st.request.required, nil, to)
+		req.Shard = shard
+		if rejected != nil {
 			return rejected
 		}
 		return cmp.Or(requireDurableForCommit(shard), st.router.requireLeader(shard))
@@ -147,10 +152,12 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 	return nil
 }
 
-// responseOverheadBytes is more than an answer has besides names, key and value.
+// responseOverheadBytes is an upper limit on the size of a cache response without its names, key
+// and value.
 const responseOverheadBytes = 256
 
-// Run implements core.Task. It submits a and the requests that are linked to it, on the connection's loop.
+// Run implements core.Task. It submits req and the requests that are linked to it, on the
+// connection's loop.
 func (req *cacheRequest) Run(l *core.Loop) {
 	for req != nil {
 		next := req.next
@@ -172,7 +179,7 @@ func (req *cacheRequest) OnComplete(*core.Loop) {
 		return
 	}
 	if req.rejected == nil && req.Outcome == shard.TooLarge && req.ValueBytes > req.MaxResultBytes && !st.writer.broken {
-		st.conn.goroutines.Go(req.fetchLargeValue) // the stream's reader is there, or waits for the answer
+		st.conn.goroutines.Go(req.fetchLargeValue) // safe: the reader does not exit before this response
 		return
 	}
 	before := len(st.writer.encoded)
@@ -188,7 +195,9 @@ func (req *cacheRequest) OnTimeout(_ *core.Loop, err error) {
 	req.stream.writer.respondTimeout(req.id, req.hasID, req.Op == shard.GetValue || req.Op == shard.GetCounter, err)
 }
 
-// fetch answers a request whose value is large. It waits for memory first, and asks again: nothing was done yet.
+// fetchLargeValue completes a request whose value was too large to copy on the loop. The shard has
+// not applied the request, so it is resubmitted once memory for the value is reserved. It runs on a
+// goroutine of its own.
 func (req *cacheRequest) fetchLargeValue() {
 	st := req.stream
 	server, connCtx := st.conn.server, st.conn.transport.Context()
@@ -199,7 +208,7 @@ func (req *cacheRequest) fetchLargeValue() {
 	for size := 0; req.Outcome == shard.TooLarge && req.ValueBytes > size; {
 		server.pageBytes.Release(reservedBytes)
 		size = req.ValueBytes
-		reservedBytes = 3 * int64(size) // as read and, with a third more, as JSON
+		reservedBytes = 3 * int64(size) // the value and its base64 encoding
 		err := server.pageBytes.Reserve(connCtx, reservedBytes)
 		if err != nil {
 			reservedBytes = 0
@@ -213,7 +222,7 @@ func (req *cacheRequest) fetchLargeValue() {
 			}
 		}
 		if err != nil {
-			req.rejected = errDraining // nobody will read it
+			req.rejected = errDraining // the connection or the loop is gone
 			break
 		}
 	}
@@ -242,7 +251,7 @@ func (req *cacheRequest) abandon(connected bool, waited time.Duration) {
 	}))
 }
 
-// answer is the message that answers the request.
+// buildResponse returns the response message for the completed or rejected request.
 func (req *cacheRequest) buildResponse() wire.Message {
 	if req.rejected == nil {
 		req.rejected = req.outcomeRejection()
@@ -261,29 +270,32 @@ func (req *cacheRequest) buildResponse() wire.Message {
 		return &wire.CacheOK{RequestID: req.id}
 	case *wire.CacheGet:
 		return &wire.CacheValue{
-			CacheKey: m.CacheKey, Value: req.Result, HasValue: req.Found, RequestID: req.id, HasRequestID: req.hasID,
-			Version: req.CurrentVersion, HasVersion: req.Found && req.stream.features.Has(wire.FeatureCacheConditional),
+			CacheKey: m.CacheKey, Value: req.Result, HasValue: req.Found,
+			RequestID: req.id, HasRequestID: req.hasID, Version: req.CurrentVersion,
+			HasVersion: req.Found && req.stream.features.Has(wire.FeatureCacheConditional),
 		}
 	case *wire.CacheDelete:
 		return &wire.CacheValue{
-			CacheKey: m.CacheKey, Value: req.Result, HasValue: req.Found && !req.hideValue, RequestID: req.id, HasRequestID: req.hasID,
+			CacheKey: m.CacheKey, Value: req.Result, HasValue: req.Found && !req.hideValue,
+			RequestID: req.id, HasRequestID: req.hasID,
 		}
 	case *wire.StateGet:
 		return &wire.StateValue{
-			Value: req.Result, HasValue: req.Found, Version: req.CurrentVersion, HasVersion: req.Found, AsOf: req.CommittedOffset - 1, HasAsOf: req.CommittedOffset > 0,
-			RequestID: req.id,
+			Value: req.Result, HasValue: req.Found, Version: req.CurrentVersion, HasVersion: req.Found,
+			AsOf: req.CommittedOffset - 1, HasAsOf: req.CommittedOffset > 0, RequestID: req.id,
 		}
 	case *wire.CounterGet, *wire.CounterAdd:
 		return &wire.CounterValue{Value: req.Counter, HasValue: req.Found || req.Applied, RequestID: req.id}
 	}
-	exists := req.Found // as it was; a put has made it so, a delete has ended it
+	exists := req.Found // before the request; an applied put or delete changes it
 	if req.Applied {
 		exists = req.Op == shard.PutValue
 	}
 	return &wire.CacheConditionResult{Applied: req.Applied, Version: req.CurrentVersion, HasVersion: exists, RequestID: req.id}
 }
 
-// outcome says why the shard has not done what was asked; nil when it has.
+// outcomeRejection converts the shard's outcome to an error for the client. It returns nil if the
+// request succeeded.
 func (req *cacheRequest) outcomeRejection() *rejection {
 	if rejected := sequenceRejection(req.Outcome, req.ProducerID, req.Sequence, req.ExpectedSequence); rejected != nil {
 		return rejected
@@ -291,7 +303,8 @@ func (req *cacheRequest) outcomeRejection() *rejection {
 	return rejectionFor(service.CacheError(&req.CacheRequest))
 }
 
-// release forgets the request. The memory of small values is kept for the next one.
+// release releases the request's chunk and returns the request to the pool. A small result buffer
+// is kept for reuse.
 func (req *cacheRequest) release() {
 	if req.chunk != nil {
 		req.chunk.Release()

@@ -12,12 +12,15 @@ import (
 	"felix/netio/wire"
 )
 
-// This file serves watches of caches. A watch is a subscription whose queue the shard's watches fill.
+// This file serves cache watches. A watch is a subscription whose queue receives the changes of a
+// key or a key prefix.
 
-// watchQueueFrames is how many changes wait for a watcher. Each is a frame of its own, and there are as many as keys change.
+// watchQueueFrames is the capacity of a watcher's queue. It is the maximum, because every changed
+// key takes a frame of its own.
 const watchQueueFrames = fanout.MaxQueueFrames
 
-// handleWatch serves a cache_watch request: register, open the event stream, answer, deliver.
+// handleWatch serves a cache_watch request. It registers the watch, opens its event stream, sends
+// the response and starts delivery.
 func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 	st := h.stream
 	server := st.conn.server
@@ -56,15 +59,16 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 		response.Shards = sh.Stream().Config.Shards
 	}
 	if sub.watch.HasFromVersion {
-		response.ResumeOffset = m.FromOffset // a client that has no change yet goes on there
+		// the client resumes here if it has received no change
+		response.ResumeOffset = m.FromOffset
 	}
-	err = st.outbox.reply(response) // first, as that to a subscribe
+	err = st.outbox.reply(response) // must precede the events
 	st.session.Retain()
 	st.conn.goroutines.Go(sub.writeLoop)
 	return err
 }
 
-// routeWatch returns the shard that a cache_watch is for.
+// routeWatch validates and authorizes a cache_watch request, and returns its shard.
 func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *rejection) {
 	invalid := func(format string, args ...any) (*shard.Shard, *rejection) {
 		return nil, &rejection{code: wire.CodeInvalidRequest, message: fmt.Sprintf(format, args...)}
@@ -83,7 +87,8 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *reject
 	if isPrefix {
 		key = m.Prefix
 	}
-	s, rejected := h.stream.router.resolve(&h.stream.request.required, service.KeySubresource(key, isPrefix), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
+	s, rejected := h.stream.router.resolve(&h.stream.request.required, service.KeySubresource(key, isPrefix),
+		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Cache))
 	switch {
 	case rejected != nil:
 		return nil, rejected
@@ -98,12 +103,13 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *reject
 	return s.Shards[m.Shard], nil
 }
 
-// watchResult receives the outcome of Shard.Watch.
+// A watchResult is a channel that receives the result of Shard.Watch.
 type watchResult chan error
 
 func (w watchResult) OnWatching(_ *core.Loop, err error) { w <- err }
 
-// startWatch registers the watch, and waits until it is known what comes first.
+// startWatch registers the watch with its shard, and blocks until the shard has determined the
+// initial events or the connection ends.
 func (sub *subscription) startWatch() error {
 	ctx, done := sub.conn.transport.Context(), make(watchResult, 1)
 	sub.watch.Done = done
@@ -123,13 +129,15 @@ func (sub *subscription) startWatch() error {
 	return err
 }
 
-// writeInitialEvents writes what comes before the changes in the queue. finished says that the watch has ended there.
+// writeInitialEvents writes the retained values or the history that precede a watch's live changes.
+// finished reports that reading them failed and that the event stream has been closed.
 func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool, err error) {
 	failed := sub.watch.WriteInitialEventsOffCore(func(events []byte) error {
-		if err = ctx.Err(); err != nil {
+		err = ctx.Err()
+		if err != nil {
 			return err
 		}
-		reservedBytes := 2 * len(events) // the page that they were encoded from is in memory too
+		reservedBytes := 2 * len(events) // the events and the page that they were encoded from
 		sub.conn.server.memory.AddEncodedEvents(int64(reservedBytes))
 		sub.conn.transport.BeginWrite(reservedBytes)
 		sub.beginWrite()
@@ -143,7 +151,7 @@ func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool,
 		return false, err
 	}
 	if cursor := (*fanout.CursorError)(nil); errors.As(failed, &cursor) {
-		// A watch from there begins with the live values.
+		// The history is gone. A watch that resumes at this offset starts with the current values.
 		sub.close(&wire.CacheWatchLagged{ResumeFrom: sub.watch.VersionBase + cursor.Requested})
 	} else {
 		sub.close(sub.client.errorFor(logReadRejection(failed)))
@@ -151,7 +159,7 @@ func (sub *subscription) writeInitialEvents(ctx context.Context) (finished bool,
 	return true, nil
 }
 
-// finishWatch ends the event stream of a watch behind what was queued.
+// finishWatch closes the event stream of a watch, with a final message that depends on reason.
 func (sub *subscription) finishWatch(reason fanout.EndReason) {
 	switch c := &sub.shard.Stream().Config; reason {
 	case fanout.Lagged:

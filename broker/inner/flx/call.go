@@ -13,88 +13,96 @@ import (
 	"felix/netio/wire"
 )
 
-// This file carries requests from a client to one that serves their stream, and the replies back (wire.Call). Nothing
-// is stored. The loop that owns the first shard of a stream owns its service, too:
+// This file relays request-reply calls (wire.Call) from a caller to a responder, which is a client
+// that serves the stream, and relays the replies back. Nothing is stored. The responders of a
+// stream form a pool, which belongs to the loop that owns the stream's first shard.
 //
-//	caller's reader       rights, quota, size; one post
-//	service's loop        the next responder with a free place, and an pendingCall under a number of the service
-//	responder's loop      the request leaves with what the pass writes
-//	responder's reader    the reply; one post
-//	service's loop        the pendingCall of the number says who has asked
-//	caller's loop         the reply leaves with what the pass writes
+//	caller's reader      checks permission, size and quota, and posts the request
+//	pool's loop          picks a responder with capacity, and records a pendingCall under a new ID
+//	responder's loop     writes the request at the end of the pass
+//	responder's reader   reads the reply and posts it
+//	pool's loop          finds the caller by the ID of the pendingCall
+//	caller's loop        writes the reply at the end of the pass
 //
-// Clients connect to the port of the shard's owner, so the three loops are mostly one; others are a ring apart. Ids
-// belong to one connection each: an pendingCall could as well lead to another broker.
+// Clients connect to the port of the shard's owner, so the three loops are usually the same.
+// Otherwise the frame crosses between cores through a ring. Call IDs are local to a connection, so
+// a pendingCall could also refer to another broker.
 //
-// Who is told what:
+// Failures are reported as follows:
 //
-//	nobody serves the stream           caller: shard_unavailable, no_server
-//	every responder has all it takes   caller: overloaded
-//	the responder's stream ends        caller: unacknowledged, at once
-//	no reply in the caller's time      caller: unacknowledged; the place stays taken until the reply comes
-//	the caller has left                nobody; the reply is dropped
-//	the broker drains                  both: draining. Responders reply to what they hold, and callers wait for that
-//	the stream is deleted              responders: not_found, likewise
+//	the stream has no responder        caller: shard_unavailable, no_server
+//	all responders are at capacity     caller: overloaded
+//	the responder's stream ends        caller: unacknowledged, immediately
+//	the caller's timeout expires       caller: unacknowledged; the call uses capacity until the reply
+//	the caller has disconnected        no error; the reply is dropped
+//	the broker drains                  both: draining; calls in flight are completed
+//	the stream is deleted              responders: not_found; calls in flight are completed
 
 const (
-	// maxCallWait is how long a request waits for its reply when its caller has set no earlier end.
+	// maxCallWait is how long a call waits for its reply unless the caller sets a shorter timeout.
 	maxCallWait = 10 * time.Minute
-	// maxResponders bounds those of one stream: a busy service looks at each for every request.
+	// maxResponders limits the responders of one stream, because dispatching a call may scan all of
+	// them. A further responder is rejected.
 	maxResponders = 1024
-	// callBudgetBytes bounds the requests and replies that wait until their client reads, maxCallBytesPerStream those of one
-	// stream.
+	// callBudgetBytes limits the payloads of requests and replies that wait to be written to
+	// clients, and maxCallBytesPerStream limits them for one client stream. A call fails at either
+	// limit.
 	callBudgetBytes       = 32 << 20
 	maxCallBytesPerStream = 4 << 20
 )
 
-// A responderPool is the responders of a stream. It is attached to the stream's first shard while there are any.
+// A responderPool holds the responders of a stream. It is attached to the stream's first shard for
+// as long as it is not empty.
 type responderPool struct {
 	responders    []*responder
-	nextIndex     int           // whose turn it is
-	lastCallID    uint64        // of the last request
-	timer         core.Timer    // for the earliest end of an pendingCall, or earlier
-	timerDeadline time.Duration // when it fires
-	nextScanTime  time.Duration // it does not fire before: see onTimer
+	nextIndex     int           // where the next round-robin scan starts
+	lastCallID    uint64        // ID of the most recently dispatched call
+	timer         core.Timer    // fires no later than needed for the earliest call deadline
+	timerDeadline time.Duration // when timer fires
+	nextScanTime  time.Duration // timer does not fire before this time; see onTimer
 	onTimerFunc   func(*core.Loop)
 }
 
-// A responder is a client's stream that answers requests. The service's loop owns it, but for what is fixed.
+// A responder is a client stream that replies to calls. Its immutable fields may be read anywhere.
+// The other fields belong to the pool's loop, except for authorizedEpoch.
 type responder struct {
-	shard           *shard.Shard  // first of the stream that it serves; fixed
-	stream          *clientStream // fixed
-	serveID         uint64        // of the serve; fixed
-	maxInFlight     int           // requests that it takes at a time; fixed
-	authorizedEpoch uint64        // epoch of its session for which it may serve; owned by Server.reauthorizeLoop
+	shard       *shard.Shard  // first shard of the served stream; immutable
+	stream      *clientStream // immutable
+	serveID     uint64        // ID of the client's serve frame; immutable
+	maxInFlight int           // limit on concurrent calls; immutable
+	// session epoch of the last permission check; owned by Server.reauthorizeLoop
+	authorizedEpoch uint64
 	inFlight        map[uint64]pendingCall
-	stalled         bool // it does not read, and gets nothing until it has replied
-	hasLeft         bool // it gets no more requests, and has been told
+	stalled         bool // the client is not reading, and gets no calls until it replies
+	hasLeft         bool // the client gets no more calls and has been notified
 }
 
-// An pendingCall is a request that a responder holds.
+// A pendingCall is a call that was dispatched to a responder and has no reply yet.
 type pendingCall struct {
-	caller   *clientStream // nil once it has been told something else than the reply
-	callerID uint64        // that the caller has given
+	caller   *clientStream // nil once the caller has received a failure
+	callerID uint64        // the ID that the caller chose for the call
 	deadline time.Duration
 }
 
-// A callFrame is a frame on its way from client to client. Whoever runs it owns it.
+// A callFrame is a request, reply or failure in transit between two clients. It belongs to the
+// goroutine or event loop that is currently processing it.
 type callFrame struct {
 	wire.Call
 	server      *Server
-	chunk       *flow.Chunk   // holds Payload; nil for a frame of the broker
-	caller      *clientStream // who waits for the answer; nil for the end of a serve
-	shard       *shard.Shard  // first of the stream that a request is for
-	responder   *responder    // who has the request, or answers it
-	destination *clientStream // who gets the frame; nil until the service has said
+	chunk       *flow.Chunk   // holds Payload; nil if the broker created the frame
+	caller      *clientStream // waits for the reply; nil when the frame ends a serve
+	shard       *shard.Shard  // first shard of the stream that a request addresses
+	responder   *responder    // receives the request or has sent the reply
+	destination *clientStream // receives the frame; nil until the pool has routed it
 }
 
-// What becomes of requests, as a coreState counts it.
+// Call results, which index coreCounters.calls.
 const (
-	callNoResponder = iota // nobody serves the stream
-	callBusy
-	callDispatched
-	callReplied // of those held
-	callLost    // of those held: the caller knows no outcome
+	callNoResponder = iota // the stream has no responder
+	callBusy               // all responders are at capacity
+	callDispatched         // passed to a responder
+	callReplied            // dispatched, and the caller got the response
+	callLost               // dispatched, and the outcome is unknown to the caller
 	numCallResults
 )
 
@@ -109,7 +117,7 @@ func (s *Server) newCallFrame() *callFrame {
 	return f
 }
 
-// release ends the use of f and of the chunk that it was read into.
+// release releases the chunk of f and returns f to the pool.
 func (f *callFrame) release() {
 	if f.chunk != nil {
 		f.chunk.Release()
@@ -119,7 +127,7 @@ func (f *callFrame) release() {
 	s.callFrames.Put(f)
 }
 
-// setFailure makes f the answer that there is no reply.
+// setFailure turns f into a failure frame with the same ID, and releases its chunk.
 func (f *callFrame) setFailure(cause *rejection) {
 	if f.chunk != nil {
 		f.chunk.Release()
@@ -138,7 +146,7 @@ type callHandler struct {
 	responder atomic.Pointer[responder] // nil unless the stream serves calls
 }
 
-// handleFrame takes a frame of request and reply, which lies in c.
+// handleFrame handles a serve, request or reply frame that was read into c.
 func (h *callHandler) handleFrame(c *flow.Chunk, body []byte) error {
 	st := h.stream
 	if st.send == nil {
@@ -150,13 +158,14 @@ func (h *callHandler) handleFrame(c *flow.Chunk, body []byte) error {
 		return st.outbox.reject(wire.CodeInvalidRequest, err.Error())
 	}
 	if st.outbox.run != nil || st.outbox.firstCacheRequest != nil || f.Kind == wire.CallServe {
-		st.outbox.flush() // in the order in which they came
+		st.outbox.flush() // preserves the order of arrival
 	}
-	st.outbox.usesLoop = true // from now on the loop writes
+	st.outbox.usesLoop = true // the loop writes all further responses
 	var rejected *rejection
 	switch f.Kind {
 	case wire.CallServe:
-		if rejected = h.handleServe(f); rejected == nil {
+		rejected = h.handleServe(f)
+		if rejected == nil {
 			f.release()
 			return nil
 		}
@@ -165,14 +174,17 @@ func (h *callHandler) handleFrame(c *flow.Chunk, body []byte) error {
 	case wire.CallRequest:
 		st.pending.addRequest()
 		f.caller = st
-		if rejected = h.routeRequest(f); rejected != nil {
+		rejected = h.routeRequest(f)
+		if rejected != nil {
 			f.destination = st
 		}
 	default:
-		if f.responder = h.responder.Load(); f.responder == nil {
+		f.responder = h.responder.Load()
+		if f.responder == nil {
 			return st.outbox.reject(wire.CodeInvalidRequest, "a reply on a stream that serves nothing")
 		}
-		f.Code, f.RetryAfterMillis, f.Reason = 0, 0, nil // a client speaks for itself alone
+		// only the broker may set these fields
+		f.Code, f.RetryAfterMillis, f.Reason = 0, 0, nil
 		rejected = checkCallSize(f)
 	}
 	if rejected != nil {
@@ -196,7 +208,7 @@ func checkCallSize(f *callFrame) *rejection {
 	}
 }
 
-// routeRequest finds the service that a request is for.
+// routeRequest authorizes and validates a call, sets f.shard and charges the tenant's quota.
 func (h *callHandler) routeRequest(f *callFrame) *rejection {
 	st := h.stream
 	if st.draining.Load() {
@@ -207,13 +219,15 @@ func (h *callHandler) routeRequest(f *callFrame) *rejection {
 		return rejected
 	}
 	f.shard = s.Shards[0]
-	if rejected = cmp.Or(checkCallSize(f), st.router.requireLeader(f.shard)); rejected != nil {
+	rejected = cmp.Or(checkCallSize(f), st.router.requireLeader(f.shard))
+	if rejected != nil {
 		return rejected
 	}
 	return rejectionFor(st.session.Account.ChargePublish(len(f.Payload), 1))
 }
 
-// handleServe makes the stream a responder, or lets it leave.
+// handleServe registers the client stream as a responder. A second serve frame with the same ID and
+// a limit of 0 unregisters it.
 func (h *callHandler) handleServe(f *callFrame) *rejection {
 	st := h.stream
 	r := h.responder.Load()
@@ -236,17 +250,18 @@ func (h *callHandler) handleServe(f *callFrame) *rejection {
 	}
 	maxInFlight := int(min(int64(f.Limit), int64(st.conn.server.limits.Load().PendingRequests)))
 	r = &responder{
-		shard: s.Shards[0], stream: st, serveID: f.ID, maxInFlight: maxInFlight, authorizedEpoch: st.session.LastAuthorizedEpoch(), inFlight: make(map[uint64]pendingCall),
+		shard: s.Shards[0], stream: st, serveID: f.ID, maxInFlight: maxInFlight,
+		authorizedEpoch: st.session.LastAuthorizedEpoch(), inFlight: make(map[uint64]pendingCall),
 	}
-	h.responder.Store(r) // before the post: a broker that drains from now on tells it
+	h.responder.Store(r) // before the post, so that a concurrent drain notifies the responder
 	r.post(r.join)
 	return nil
 }
 
-// post runs f on the loop of the service, which outlives every connection.
+// post runs f on the pool's loop. Errors are ignored because the loop outlives every connection.
 func (r *responder) post(f core.Func) { _ = r.stream.conn.postTo(r.shard.Owner(), f) }
 
-// join makes the responder known to its service.
+// join adds the responder to its stream's pool, and creates the pool if necessary.
 func (r *responder) join(l *core.Loop) {
 	config := &r.shard.Stream().Config
 	pool, _ := r.shard.Attachment.(*responderPool)
@@ -268,7 +283,8 @@ func (r *responder) join(l *core.Loop) {
 	pool.responders = append(pool.responders, r)
 }
 
-// leave ends the requests for the responder and answers its serve: with a reply when there is nothing to say.
+// leave stops dispatching calls to the responder and responds to its serve frame. The response is a
+// failure with the given cause, or an empty reply if cause is nil.
 func (r *responder) leave(l *core.Loop, cause *rejection) {
 	if r.hasLeft {
 		return
@@ -282,7 +298,8 @@ func (r *responder) leave(l *core.Loop, cause *rejection) {
 	f.Run(l)
 }
 
-// disconnect is called when nothing more is read from the responder.
+// disconnect fails the responder's calls in flight and removes it from the pool. It is called after
+// the responder's reader has stopped.
 func (r *responder) disconnect(l *core.Loop) {
 	r.leave(l, nil)
 	for _, call := range r.inFlight {
@@ -291,7 +308,7 @@ func (r *responder) disconnect(l *core.Loop) {
 	clear(r.inFlight)
 	pool, _ := r.shard.Attachment.(*responderPool)
 	if pool == nil {
-		return // it was refused
+		return // the responder never joined
 	}
 	pool.responders = slices.DeleteFunc(pool.responders, func(other *responder) bool { return other == r })
 	if len(pool.responders) == 0 {
@@ -300,14 +317,14 @@ func (r *responder) disconnect(l *core.Loop) {
 	}
 }
 
-// OnDetached implements replicate.Attachment.
+// OnDetached implements shard.Attachment. It evicts all responders.
 func (pool *responderPool) OnDetached(l *core.Loop) {
 	for _, r := range pool.responders {
 		r.evict(l)
 	}
 }
 
-// evict has a responder leave whose stream is deleted, or served by another broker.
+// evict makes the responder leave because its stream was deleted or has moved to another broker.
 func (r *responder) evict(l *core.Loop) {
 	cause := shard.NotLeader
 	if r.shard.Stream().Deleted() {
@@ -316,7 +333,8 @@ func (r *responder) evict(l *core.Loop) {
 	r.leave(l, shardRejection(cause, r.shard))
 }
 
-// Run does with the frame what is next, or sends it to the loop that does.
+// Run implements core.Task. It performs the frame's next routing step, or sends the frame to the
+// loop that must perform it.
 func (f *callFrame) Run(l *core.Loop) {
 	owner, next := core.ID(0), dispatchCall
 	switch {
@@ -334,7 +352,7 @@ func (f *callFrame) Run(l *core.Loop) {
 	next(l, f)
 }
 
-// dispatchCall gives a request to a responder.
+// dispatchCall passes a request to a responder, or fails it if no responder is available.
 func dispatchCall(l *core.Loop, f *callFrame) {
 	pool, _ := f.shard.Attachment.(*responderPool)
 	r, result := pool.pickResponder()
@@ -345,7 +363,7 @@ func dispatchCall(l *core.Loop, f *callFrame) {
 		}
 		switch {
 		case f.server.draining.Load():
-			cause = errDraining // they have left before this caller was told
+			cause = errDraining // the responders left because of the drain
 		case result == callBusy:
 			cause = &rejection{code: wire.CodeOverloaded, message: "all clients that serve the stream are busy"}
 		}
@@ -366,8 +384,8 @@ func dispatchCall(l *core.Loop, f *callFrame) {
 	f.Run(l)
 }
 
-// pick returns the responder for the next request: of those that hold the fewest, the one whose turn it is. Without
-// one it says why.
+// pickResponder returns the available responder with the fewest calls in flight, and breaks ties
+// round-robin. result is callDispatched, or the reason why best is nil. pool may be nil.
 func (pool *responderPool) pickResponder() (best *responder, result int) {
 	if pool == nil {
 		return nil, callNoResponder
@@ -390,13 +408,15 @@ func (pool *responderPool) pickResponder() (best *responder, result int) {
 	return best, result
 }
 
-// routeReply takes what a responder says to a request, or the broker in its place.
+// routeReply passes a responder's reply to the caller. It also handles the failure that the broker
+// generates when it cannot deliver a request.
 func routeReply(l *core.Loop, f *callFrame) {
 	r := f.responder
 	call := r.inFlight[f.ID]
 	delete(r.inFlight, f.ID)
-	r.stalled = f.Code == wire.CodeOverloaded && len(r.inFlight) > 0 // deliver says so; a client gives no codes
-	if call.caller == nil {                                          // who has asked waits no more, or nobody has
+	// only deliverCallFrame sets a code
+	r.stalled = f.Code == wire.CodeOverloaded && len(r.inFlight) > 0
+	if call.caller == nil { // the call has timed out, or the ID is unknown
 		f.release()
 		return
 	}
@@ -405,7 +425,7 @@ func routeReply(l *core.Loop, f *callFrame) {
 	f.Run(l)
 }
 
-// lose tells the caller that the outcome of its request is not known.
+// failOutcomeUnknown sends the caller an unacknowledged error, unless the call has already failed.
 func (call *pendingCall) failOutcomeUnknown(l *core.Loop, cause string) {
 	if call.caller == nil {
 		return
@@ -418,7 +438,8 @@ func (call *pendingCall) failOutcomeUnknown(l *core.Loop, cause string) {
 	f.Run(l)
 }
 
-// watch makes sure that the timer fires at until, or before, or at the end of its rest.
+// armTimer ensures that the pool's timer fires no later than until, or at nextScanTime if that is
+// later.
 func (pool *responderPool) armTimer(l *core.Loop, until time.Duration) {
 	until = max(until, pool.nextScanTime)
 	if !pool.timer.Armed() || until < pool.timerDeadline {
@@ -427,8 +448,9 @@ func (pool *responderPool) armTimer(l *core.Loop, until time.Duration) {
 	}
 }
 
-// onTimer gives up the requests whose time is over. The responders hold them on. It looks at every request, and rests
-// for a microsecond for each, so that it takes a small part of the loop's time however many there are.
+// onTimer fails the calls whose deadline has passed. They still count as in flight at their
+// responders. Because it scans every call, it delays the next scan by one microsecond per call,
+// which keeps its share of the loop's time small.
 func (pool *responderPool) onTimer(l *core.Loop) {
 	pool.nextScanTime = l.Now()
 	for _, r := range pool.responders {
@@ -448,7 +470,8 @@ func (pool *responderPool) onTimer(l *core.Loop) {
 	}
 }
 
-// deliverCallFrame puts the frame behind what is written to its stream next.
+// deliverCallFrame appends f to the output of its destination stream. If the payload exceeds a byte
+// limit, the call fails instead.
 func deliverCallFrame(l *core.Loop, f *callFrame) {
 	st, isRequest := f.destination, f.Kind == wire.CallRequest
 	w := &st.writer
@@ -457,7 +480,7 @@ func deliverCallFrame(l *core.Loop, f *callFrame) {
 		switch {
 		case int64(len(w.encoded))+n <= maxCallBytesPerStream && f.server.callBytes.TryReserve(n):
 			w.reserved.callBytes += n
-		case isRequest: // back to the service, as if it were the answer
+		case isRequest: // return the failure to the pool in place of a reply
 			f.setFailure(&rejection{code: wire.CodeOverloaded, message: "the client that serves the stream does not read"})
 			f.destination = nil
 			f.Run(l)
@@ -473,7 +496,7 @@ func deliverCallFrame(l *core.Loop, f *callFrame) {
 	}
 	w.encoded = wire.AppendCall(w.encoded, &f.Call)
 	f.release()
-	if w.closed { // nobody is there to read it
+	if w.closed { // the stream is closed, so drop the frame
 		st.writer.releaseWritten()
 		return
 	}

@@ -12,10 +12,11 @@ import (
 	"felix/netio/wire"
 )
 
-// This file is what clients are told where another broker serves a shard. Publishes and requests to caches need nothing
-// of it but the owner in their answer: the shard forwards them.
+// This file provides the addresses that clients need when another broker leads a shard. Shards
+// forward publishes and cache requests themselves, so these only name the leader in their response.
 
-// A Cluster is the other brokers as clients know them. Its methods may be called on a loop.
+// A Cluster provides the client-facing addresses of the cluster's brokers. Its methods must not
+// block, because event loops call them.
 type Cluster interface {
 	// ClientEndpoints returns the brokers that clients should dial, this one first.
 	ClientEndpoints() []cluster.Endpoint
@@ -23,11 +24,12 @@ type Cluster interface {
 	EndpointFor(shard.Route) cluster.Endpoint
 }
 
-// SetCluster switches the server to cluster mode.
+// SetCluster switches the server from standalone to cluster mode.
 func (s *Server) SetCluster(c Cluster) { s.cluster.Store(&c) }
 
-// Addrs returns where clients reach this broker: the shared port, then those of the listening cores. host is for a
-// broker that has not been told its own.
+// Addrs returns the addresses at which clients reach this broker: first the shared port, then the
+// dedicated port of each listening core. host is used only if neither Config.Advertise nor the bind
+// address names a host.
 func (s *Server) Addrs(host string) []string {
 	if !s.listener.Addr().Addr().IsUnspecified() {
 		host = s.listener.Addr().Addr().String()
@@ -43,6 +45,8 @@ func (s *Server) Addrs(host string) []string {
 	return addrs
 }
 
+// topology returns the brokers for a topology response. A standalone broker lists its listening
+// cores.
 func (s *Server) topology() []wire.Broker {
 	if c := s.cluster.Load(); c != nil {
 		var brokers []wire.Broker
@@ -54,7 +58,8 @@ func (s *Server) topology() []wire.Broker {
 	return s.coreEndpoints
 }
 
-// leaderOf returns who serves a shard in a cluster, without a NodeID while nobody does; ok is false outside one.
+// leaderOf returns the broker that leads a shard. owner.NodeID is empty while the shard has no
+// reachable leader. ok is false on a standalone broker.
 func (s *Server) leaderOf(shard *shard.Shard) (owner wire.ShardOwnerHint, ok bool) {
 	route, ok := shard.Route()
 	c := s.cluster.Load()
@@ -65,12 +70,13 @@ func (s *Server) leaderOf(shard *shard.Shard) (owner wire.ShardOwnerHint, ok boo
 	return wire.ShardOwnerHint{NodeID: b.NodeID, Addr: b.Addr, Generation: service.LeaderGeneration(shard, uint64(route.Term))}, true
 }
 
-// cachedLeaderOf is leaderOf for the answers of a loop, which come many at a time.
+// cachedLeaderOf is Server.leaderOf with a per-core cache, for the acks of forwarded publishes.
 func (cs *coreState) cachedLeaderOf(sh *shard.Shard) wire.ShardOwnerHint {
 	route, _ := sh.Route()
 	owner := cs.owners[route]
 	if owner.NodeID == "" {
-		if owner, _ = cs.server.leaderOf(sh); len(cs.owners) > maxCachedOwners || cs.owners == nil {
+		owner, _ = cs.server.leaderOf(sh)
+		if len(cs.owners) > maxCachedOwners || cs.owners == nil {
 			cs.owners = make(map[shard.Route]wire.ShardOwnerHint)
 		}
 		cs.owners[route] = owner
@@ -79,12 +85,15 @@ func (cs *coreState) cachedLeaderOf(sh *shard.Shard) wire.ShardOwnerHint {
 	return owner
 }
 
-// maxCachedOwners bounds the shard owners that a loop caches.
+// maxCachedOwners limits the cache of cachedLeaderOf. The cache is cleared when it exceeds the
+// limit.
 const maxCachedOwners = 1024
 
-// finishMoved ends the events of a shard that another broker serves now.
+// finishMoved closes the event stream of a subscription whose shard has moved to another broker,
+// and sends the client the new leader if it is known.
 func (sub *subscription) finishMoved() {
-	_, _ = sub.shard.AwaitLeaderOffCore(sub.events.Context()) // else the client asks
+	// on failure the client looks the leader up itself
+	_, _ = sub.shard.AwaitLeaderOffCore(sub.events.Context())
 	if !sub.client.features.Has(wire.FeatureShardMoved) {
 		sub.close(sub.client.errorFor(shardRejection(shard.NotLeader, sub.shard)))
 		return

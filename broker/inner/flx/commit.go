@@ -10,13 +10,14 @@ import (
 	"felix/wal/record"
 )
 
-// This file takes commits and conditional publishes. They are publishes: they wait for a slot, count for the tenant's
-// quota, and are answered in the order of the stream's requests.
+// This file handles commits and conditional publishes. Like other publishes, they wait for a slot,
+// count towards the tenant's quota, and get their responses in request order.
 
 // maxCommitChanges limits the changes of one commit, which a core applies without interruption.
 const maxCommitChanges = 10_000
 
-// handlePublishIf takes a batch that is appended only where the client expects it to be.
+// handlePublishIf handles a batch that is appended only if the shard's next offset equals the
+// expected offset.
 func (h *publishHandler) handlePublishIf(c *flow.Chunk, m *wire.PublishIf) error {
 	condition := &shard.Commit{ExpectedOffset: m.ExpectedOffset, HasExpectedOffset: true}
 	p, err := h.newCommit(c, m.RequestID, &m.IdempotencyKey, condition)
@@ -28,8 +29,9 @@ func (h *publishHandler) handlePublishIf(c *flow.Chunk, m *wire.PublishIf) error
 	return nil
 }
 
-// handleCommit takes an event with the changes of keyed state that are made with it. The entity is the event's key.
-// Nothing is built from the request before it is authorized and within its limits.
+// handleCommit handles an event that is appended atomically with changes to keyed state. The entity
+// key becomes the event's key. Nothing is built from the request until it is authorized and within
+// its limits.
 func (h *publishHandler) handleCommit(c *flow.Chunk, m *wire.Commit) error {
 	commit := &shard.Commit{
 		ExpectedOffset: m.ExpectedOffset, HasExpectedOffset: m.HasExpectedOffset, Changes: []shard.StateChange{},
@@ -98,7 +100,8 @@ func (h *publishHandler) newCommit(
 	return p, nil
 }
 
-// admitCommit routes p and charges so many bytes to the tenant's quota.
+// admitCommit routes and validates p, and charges bytes to the tenant's quota. It sets p.rejected
+// on failure.
 func (h *publishHandler) admitCommit(p *publish, to routeTarget, bytes int) {
 	h.admit(p, &h.stream.request.required, to, bytes)
 	if p.rejected == nil {
@@ -106,12 +109,14 @@ func (h *publishHandler) admitCommit(p *publish, to routeTarget, bytes int) {
 	}
 }
 
-// stateKey is what a key of an entity is called in its shard, which may have many entities.
+// stateKey returns the key under which a shard stores an entity's state entry: the length of entity
+// as a uvarint, then entity, then key.
 func stateKey(entity []byte, key string) []byte {
 	return append(append(binary.AppendUvarint(nil, uint64(len(entity))), entity...), key...)
 }
 
-// requireDurableForCommit says why a shard has no keyed state and takes no conditions; nil when it does.
+// requireDurableForCommit rejects commits, state reads and conditional publishes on an in-memory
+// stream. It returns nil if s is nil or durable.
 func requireDurableForCommit(s *shard.Shard) *rejection {
 	if s == nil || s.Stream().Config.Durable {
 		return nil
@@ -120,7 +125,8 @@ func requireDurableForCommit(s *shard.Shard) *rejection {
 		"memory", s.Stream().Config.Name)
 }
 
-// validateCommit says what no shard can do; nil when one can.
+// validateCommit rejects a commit or conditional publish that is empty, has invalid attributes or
+// addresses an in-memory stream.
 func validateCommit(p *publish) *rejection {
 	if p.RecordCount == 0 {
 		return invalidRequest("a conditional publish without records; give at least one")

@@ -15,11 +15,11 @@ import (
 	"felix/netio/wire"
 )
 
-// Config is what a Server is built from. It is copied by Listen and fixed from then on, but for SetLimits.
-// Fields that broker.Config has, too, are explained there.
+// Config configures a Server. Listen copies it, and only the limits can be changed afterwards, with
+// SetLimits. Fields that also exist in broker.Config are documented there.
 type Config struct {
-	// Group holds the cores. Listen runs before Group.Start, and the caller gives each loop the server's Poller in
-	// between.
+	// Group holds the cores' event loops. The caller calls Listen, adds Server.Poller to each loop,
+	// and then calls Group.Start.
 	Group *core.Group
 	// Service admits the requests and dispatches them to their shards.
 	Service *service.Service
@@ -36,66 +36,89 @@ type Config struct {
 	// TLS holds the certificate. NextProtos is set per ClientHello and need not be given.
 	TLS            *tls.Config
 	RequireALPN    bool
-	MaxPacketBytes int // udp.PacketSizes says how packets get there
-	// ResetSecret derives the stateless reset key of each socket; TokenKey seals Retry tokens. Both last as long
-	// as the data directory, so that clients of an earlier process notice a restart at once.
+	MaxPacketBytes int // largest UDP payload; see udp.PacketSizes
+	// ResetSecret derives the QUIC stateless reset key of each socket, and TokenKey encrypts Retry
+	// tokens. Both are stored in the data directory, so that clients of an earlier process notice a
+	// restart immediately.
 	ResetSecret, TokenKey [32]byte
 
-	Now func() time.Time // wall clock, for the lag of subscriptions
+	Now func() time.Time // wall clock, used to compute the lag of subscriptions
 
 	Limits Limits
 	Memory netio.MemoryConfig
 
-	Rand        io.Reader // for producer ids; nil means crypto/rand
+	Rand        io.Reader // source of producer IDs and client secrets; nil means crypto/rand
 	DrainLinger time.Duration
 	Logger      *slog.Logger
 }
 
-// Limits bounds what peers can make the server hold. A zero field has the default of WithDefaults; -1 switches a limit
-// off where the field says so. The bounds of each, and what happens there, are in felix's table of limits.
+// Limits restricts the resources that clients can make the server use. A zero field selects the
+// default from WithDefaults, and -1 disables a limit where the field's comment allows it.
+// docs/limits.md lists the valid range of each limit and the behaviour when it is reached.
 type Limits struct {
-	// Connections are clients, ConnectionsPerIP those of one source address; -1 means no limit. See
-	// netio.Conn.Authenticate for the definition of a client.
+	// Connections limits the number of clients, and ConnectionsPerIP the number from one source
+	// address. -1 means no limit. See netio.Conn.Authenticate for the definition of a client.
 	Connections, ConnectionsPerIP int
-	// UnauthenticatedPerIP and Unauthenticated are connections without an authenticated stream.
+	// UnauthenticatedPerIP and Unauthenticated limit the connections that have no authenticated
+	// stream, per source address and in total.
 	UnauthenticatedPerIP, Unauthenticated int
-	// HandshakesPerSecond may begin at a listening core before peers must show by a Retry that they are where they say;
-	// -1 means no limit. Those who have shown it are not held back by it.
+	// HandshakesPerSecond is the handshake rate per listening core above which clients must validate
+	// their address with a QUIC Retry. Validated clients are exempt. -1 means no limit.
 	HandshakesPerSecond int
-	AuthTimeout         time.Duration // for a connection to authenticate a stream; -1 means no limit
-	PreauthFrameBytes   int           // of a frame's payload on an unauthenticated stream
-	PreauthStreams      int           // unauthenticated streams of a connection that are read at a time
-	FrameBytes          int           // of a frame's payload
-	Subscriptions       int           // of a connection
-	RequestsPerSecond   int           // of a connection in a second, other than publishes; -1 means no limit
-	// PendingRequests are unanswered requests of a connection to clients that serve a stream, and those that such a client takes at
-	// a time.
-	PendingRequests   int
-	LogLinesPerMinute int // a minute, about each thing that clients do wrong
-	// SubscriberQueue is the depth of a subscriber's queue in frames, SubscriberQueueMax what a client may ask for.
+	// AuthTimeout is how long a connection has to authenticate its first stream. -1 means no limit.
+	AuthTimeout time.Duration
+	// PreauthFrameBytes is the largest frame payload on an unauthenticated stream.
+	PreauthFrameBytes int
+	// PreauthStreams limits the unauthenticated streams of a connection that are read concurrently.
+	PreauthStreams int
+	// FrameBytes is the largest frame payload on an authenticated stream.
+	FrameBytes int
+	// Subscriptions limits the subscriptions and cache watches of a connection.
+	Subscriptions int
+	// RequestsPerSecond limits the rate of a connection's control requests, such as subscribes and
+	// metadata requests. Publishes, cache and group requests are exempt. -1 means no limit.
+	RequestsPerSecond int
+	// PendingRequests limits a connection's calls, cache requests and group requests that await a
+	// response. It also limits the calls in flight at one responder.
+	PendingRequests int
+	// LogLinesPerMinute limits the log lines for each kind of client error.
+	LogLinesPerMinute int
+	// SubscriberQueue is the default capacity of a subscriber's queue in frames, and
+	// SubscriberQueueMax is the largest capacity that a client may request.
 	SubscriberQueue, SubscriberQueueMax int
-	// ResponseTimeout is for a peer to make room for its answers. Published clients have given up by themselves after the
-	// default.
+	// ResponseTimeout is how long a write of responses may block before the stream is reset. The
+	// published clients time out by themselves within the default.
 	ResponseTimeout time.Duration
-	// FrameTimeout is for the rest of a frame, with a second for every 64 KiB of it besides: its first part holds memory
-	// that others may wait for. When they do, less than 64 KiB a second for 5 s is enough to end the stream.
+	// FrameTimeout is how long the rest of a partly received frame may take to arrive, plus one
+	// second per 64 KiB of the frame. While other streams wait for the frame's memory, its stream
+	// is also ended if it sends less than 64 KiB per second for 5 s.
 	FrameTimeout time.Duration
-	QueueWait    time.Duration // of an acked publish, for a slot and for room at its shard together
-	AckWait      time.Duration // of an acked publish at its shard: longer than a subscriber may hold a shard back
-	ReadRecords  int           // of a page that stream_read answers with
-	// PublishWindow is how many acked publishes of a stream may be unanswered. -1 grants no pipelining to clients; the
-	// default stays the bound.
+	// QueueWait limits the total time that an acknowledged publish waits for a slot and for
+	// capacity at its shard.
+	QueueWait time.Duration
+	// AckWait is how long a request waits for its shard's response. It must be longer than the time
+	// for which a slow subscriber may block a shard.
+	AckWait time.Duration
+	// ReadRecords limits the records in a stream_read response.
+	ReadRecords int
+	// PublishWindow limits the acknowledged publishes of a stream that await a response. With -1
+	// the broker does not advertise pipelining, but still enforces the default window.
 	PublishWindow int
-	UnackedWindow int // publishes without ack of a stream that wait for a slot
-	// ShedUnacked drops publishes without ack that find no slot, no bytes or no room in their tenant's quota, at once
-	// and counted. The default is that they wait, and their stream with them: QUIC flow control paces the publisher.
+	// UnackedWindow limits the unacknowledged publishes in flight on a stream.
+	UnackedWindow int
+	// ShedUnacked drops and counts unacknowledged publishes that would have to wait for a slot, for
+	// memory or for their tenant's quota. By default their stream waits, and the transport's flow
+	// control slows the publisher down.
 	ShedUnacked bool
-	// ConnectionBytes and IngressBytes are publish bytes held for one connection and in all, a quarter of these for frames
-	// above 64 KiB and another for those above 1 MiB.
+	// ConnectionBytes and IngressBytes limit the memory for received publishes, per connection and
+	// in total. Frames above 64 KiB may use a quarter of IngressBytes, and frames above 1 MiB
+	// another quarter.
 	ConnectionBytes, IngressBytes int64
-	Slots                         int // publish frames in work on a core
-	Streams, UniStreams           int // open ones of a client's connection
-	// Receive windows in bytes, at first and at most.
+	// Slots limits the publish frames in flight per core.
+	Slots int
+	// Streams and UniStreams limit the open bidirectional and unidirectional streams of a connection.
+	Streams, UniStreams int
+	// The initial and maximum receive windows of a stream and of a connection, in bytes.
 	InitialStreamWindow, InitialConnectionWindow, MaxStreamWindow, MaxConnectionWindow int
 }
 
@@ -137,9 +160,10 @@ func (l Limits) WithDefaults() Limits {
 	return l
 }
 
-// SetLimits puts other limits in force, for open connections too. Publishes that wait for bytes go on if they fit now.
-// A lower limit ends nothing that exists. Only the fields that reload in felix's table of limits, and ShedUnacked, may
-// differ from those before. Calls must not overlap.
+// SetLimits changes the limits, also for open connections. Publishes that wait for memory proceed
+// if they now fit. Lowering a limit does not close existing connections or subscriptions. Only
+// ShedUnacked and the fields that package broker marks as reloadable may change. SetLimits must not
+// be called concurrently with itself.
 func (s *Server) SetLimits(l Limits) {
 	l = l.WithDefaults()
 	s.limits.Store(&l)

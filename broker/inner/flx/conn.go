@@ -19,34 +19,34 @@ import (
 // ends and every goroutine of its streams has returned.
 type conn struct {
 	server    *Server
-	id        uint64 // from 1
+	id        uint64 // unique within the server, starting at 1
 	transport *netio.Conn
-	core      core.ID    // whose socket accepted it
-	loop      *core.Loop // of core
-	coreState *coreState // of core
+	core      core.ID    // the core whose socket accepted the connection
+	loop      *core.Loop // that core's event loop
+	coreState *coreState // the server's state on that core
 
-	requestRate        flow.RequestRateLimiter // of what is no publish
-	reconnectScheduled atomic.Bool             // see renew
-	authMu             sync.Mutex              // held while what its client shows is verified
-	authFailures       int                     // tokens that were refused; guarded by identifying
+	requestRate        flow.RequestRateLimiter // enforces Limits.RequestsPerSecond
+	reconnectScheduled atomic.Bool             // see scheduleReconnect
+	authMu             sync.Mutex              // held while credentials are verified
+	authFailures       int                     // number of rejected tokens; guarded by authMu
 
-	ingressBytes     *flow.Budget  // publish bytes in chunks of this connection
-	pendingResponses *flow.Budget  // its requests to clients that serve, until their answers are written
-	settleRanges     *flow.Budget  // its settle ranges that wait for their shards
-	preauthSlots     chan struct{} // one place per unauthenticated stream that is read
+	ingressBytes     *flow.Budget  // bytes in this connection's chunks
+	pendingResponses *flow.Budget  // enforces Limits.PendingRequests
+	settleRanges     *flow.Budget  // settle ranges that wait for their shards
+	preauthSlots     chan struct{} // semaphore for Limits.PreauthStreams
 
-	shardWaits *flow.Budget // waits of its consumers and polls for records
+	shardWaits *flow.Budget // consumers and polls that wait for records
 
 	mu                   sync.Mutex
 	streams              map[*clientStream]struct{}  // every stream with a reader; guarded by mu
-	draining             bool                        // streams finish what they hold; guarded by mu
-	drainDone            chan struct{}               // closed when draining and no stream that had authenticated is left
-	drainDoneClosed      bool                        // quiet is closed; guarded by mu
-	subscriptions        int                         // open ones; guarded by mu
-	subscriptionAccounts map[uint64]*service.Account // by their ids, whose they are; guarded by mu
+	draining             bool                        // no new requests are accepted; guarded by mu
+	drainDone            chan struct{}               // closed when draining and no authenticated stream is left
+	drainDoneClosed      bool                        // guarded by mu
+	subscriptions        int                         // number of open subscriptions; guarded by mu
+	subscriptionAccounts map[uint64]*service.Account // the tenant's account by subscription ID; guarded by mu
 	lastSubscriptionID   uint64                      // guarded by mu
 
-	goroutines sync.WaitGroup // readers, event writers, blocked answers
+	goroutines sync.WaitGroup // stream readers, event writers and background writes
 }
 
 // connHandler implements netio.Handler for a Server.
@@ -89,7 +89,8 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 	c.goroutines.Wait()
 }
 
-// tryReserveBoth reserves n from a connection's budget and from the broker's, or from neither.
+// tryReserveBoth reserves n from both the connection's and the broker's budget, or from neither. It
+// does not block, and reports whether it succeeded.
 func tryReserveBoth(conn, broker *flow.Budget, n int64) bool {
 	if !conn.TryReserve(n) {
 		return false
@@ -101,9 +102,9 @@ func tryReserveBoth(conn, broker *flow.Budget, n int64) bool {
 	return true
 }
 
-// acquirePreauthSlot waits for a place among the unauthenticated streams, which the stream's reader gives back. It is the accept
-// loop that waits, so that a thousand streams of a peer that shows no token are not a thousand goroutines. False means
-// that the connection has ended.
+// acquirePreauthSlot blocks until the connection may have another unauthenticated stream. The
+// stream's reader releases the slot. Blocking the accept loop keeps an unauthenticated client from
+// starting a goroutine per stream. It returns false if the connection has ended.
 func (c *conn) acquirePreauthSlot() bool {
 	select {
 	case c.preauthSlots <- struct{}{}:
@@ -113,7 +114,8 @@ func (c *conn) acquirePreauthSlot() bool {
 	}
 }
 
-// startStream reads a new stream in a goroutine of its own. While the broker drains, its auth is refused.
+// startStream starts the reader goroutine of a new stream. If the connection is draining, the
+// stream's auth message is rejected.
 func (c *conn) startStream(st *clientStream) {
 	c.mu.Lock()
 	c.streams[st] = struct{}{}
@@ -132,7 +134,7 @@ func (c *conn) startStream(st *clientStream) {
 	})
 }
 
-// drain makes every stream finish what it has accepted and refuses new ones.
+// drain makes every stream finish the requests that it has accepted, and rejects new streams.
 func (c *conn) drain() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -143,7 +145,8 @@ func (c *conn) drain() {
 	c.checkDrainDoneLocked()
 }
 
-// checkDrainDoneLocked notes when a draining connection owes nothing more. The caller holds mu.
+// checkDrainDoneLocked closes drainDone if the connection is draining and has no authenticated
+// stream left. The caller holds mu.
 func (c *conn) checkDrainDoneLocked() {
 	if !c.draining || c.drainDoneClosed {
 		return
@@ -162,8 +165,9 @@ var (
 	errSubscriptionID    = errors.New("subscription id is in use on this connection")
 )
 
-// reserveSubscription takes a place and an id for a subscription, which its tenant has counted. want 0 lets the broker
-// choose the id.
+// reserveSubscription registers a subscription under requestedID, or under an unused ID if hasID is
+// false, and returns the ID. The caller has already charged the subscription to account, and
+// releaseSubscription undoes that charge.
 func (c *conn) reserveSubscription(requestedID uint64, hasID bool, account *service.Account) (uint64, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -197,8 +201,9 @@ func (c *conn) releaseSubscription(id uint64) {
 	c.server.counters.subscriptions.Add(-1)
 }
 
-// postTo runs t on the loop of core to. It goes through the inbox of the connection's core, so that every inbox has the
-// goroutines of one core as its producers and every other crossing is a ring's.
+// postTo runs t on the loop of core to. The task passes through the inbox of the connection's core,
+// so that each inbox is fed only by the goroutines of its own core and all traffic between cores
+// uses the rings.
 func (c *conn) postTo(to core.ID, t core.Task) error {
 	if to == c.core {
 		return c.loop.PostOffCore(t)
@@ -206,16 +211,16 @@ func (c *conn) postTo(to core.ID, t core.Task) error {
 	return c.loop.PostOffCore(core.Func(func(l *core.Loop) { l.Send(to, t) }))
 }
 
-// shutdown makes every stream finish what it has accepted, gives the peer a moment to read what was written, and
-// closes the connection. CloseWithError throws away what is written and not yet sent, hence the moment. A peer that
-// does not read its answers gets no more than that; publishes that wait for their shard get all the time ctx has.
+// shutdown drains the connection and then closes it. Closing discards data that has not been sent
+// yet, so the client first gets linger to read its last responses. Requests that wait for their
+// shard may take until ctx ends, but a client that does not read gets no extra time.
 func (c *conn) shutdown(ctx context.Context, linger time.Duration) {
 	c.drain()
 	quiet := c.drainDone
 	for pause := time.NewTimer(linger); ; pause.Reset(linger) {
 		select {
 		case <-quiet:
-			quiet = nil // then one linger more
+			quiet = nil // wait for one more linger period
 			continue
 		case <-pause.C:
 			if quiet != nil && c.hasPendingWork(ctx) {
@@ -230,7 +235,8 @@ func (c *conn) shutdown(ctx context.Context, linger time.Duration) {
 	c.transport.Close(netio.CloseShutdown, "broker shutting down")
 }
 
-// hasPendingWork reports whether a publish or a request of the connection is still on its way.
+// hasPendingWork reports whether the connection has a publish or another request in flight. It
+// blocks until the loop has checked or ctx ends.
 func (c *conn) hasPendingWork(ctx context.Context) bool {
 	c.mu.Lock()
 	streams := make([]*clientStream, 0, len(c.streams))
@@ -242,8 +248,9 @@ func (c *conn) hasPendingWork(ctx context.Context) bool {
 	err := c.loop.PostOffCore(core.Func(func(*core.Loop) {
 		result <- slices.ContainsFunc(streams, func(st *clientStream) bool {
 			w := &st.writer
-			// A client that confirms the end is waited for, unless answers are held up because it does not read.
-			return w.oldest != nil || st.outbox.unackedWindow.InFlight() > 0 || st.pending.keepsStreamOpen() || st.confirmsClose() && w.readerDone == w.closed
+			// Wait for a client that confirms the close, unless it has stopped reading its responses.
+			return w.oldest != nil || st.outbox.unackedWindow.InFlight() > 0 || st.pending.keepsStreamOpen() ||
+				st.confirmsClose() && w.readerDone == w.closed
 		})
 	}))
 	if err != nil {
@@ -262,12 +269,13 @@ func (c *conn) warn(cause netio.LogCause, format string, args ...any) {
 	c.server.listener.PeerLog().Warn(cause, c.transport.RemoteAddr(), format, args...)
 }
 
-// reconnectDelay is how long a connection goes on after the first refusal for an identity that has ended: time for what is
-// on its way to be answered, and less than clients go on trying.
+// reconnectDelay is how long a connection stays open after scheduleReconnect. It is long enough for
+// requests in flight to complete, and shorter than the time for which clients retry.
 const reconnectDelay = time.Second
 
-// scheduleReconnect closes the connection after reconnectDelay, as a broker does that drains. Clients keep their streams for as long as
-// these live, however often one refuses them. It is called by the readers of streams and by Server.reauthorizeLoop.
+// scheduleReconnect drains and closes the connection after reconnectDelay, which forces the client
+// to reconnect and authenticate again. This is necessary because clients keep using an open stream
+// however often it rejects their requests. It may be called from any goroutine other than the loop.
 func (c *conn) scheduleReconnect() {
 	if c.reconnectScheduled.Swap(true) {
 		return
@@ -277,12 +285,13 @@ func (c *conn) scheduleReconnect() {
 		l.Arm(new(core.Timer), reconnectDelay, func(*core.Loop) { close(due) })
 	}))
 	if err != nil {
-		return // the broker ends
+		return // the broker is shutting down
 	}
 	c.server.goroutines.Go(func() {
 		select {
 		case <-due:
-			ctx, cancel := context.WithTimeout(ctx, c.server.limits.Load().AckWait) // a shard may wait for its disk for ever
+			// a shard can wait for its disk indefinitely
+			ctx, cancel := context.WithTimeout(ctx, c.server.limits.Load().AckWait)
 			defer cancel()
 			c.shutdown(ctx, c.server.config.DrainLinger)
 		case <-ctx.Done():

@@ -12,72 +12,78 @@ import (
 	"felix/wal/record"
 )
 
-// This file serves felix's own consumers of groups (wire/consumer.go): a stream each, with the records of all shards.
+// This file serves streaming consumers, a felix extension to FLX1 (see wire.GroupConsume). Each
+// consumer has one client stream that carries the records of all shards.
 //
-//	shard's loop      a wait that is over says that the shard has work, and what the consumer's part of it is
-//	session's loop    claims from one such shard after the other, as long as the client may hold more
-//	a goroutine       reads what is in the log, or large
-//	reader            settles of one read go on together
-//	session's loop    shares them out to the shards, and answers them in order
+//	shard's loop        completes a shardWait when it has records, and offers the consumer a share
+//	connection's loop   claims records from each ready shard in turn, while the client has capacity
+//	a goroutine         reads claimed records that are large or only in the log
+//	stream's reader     collects the settle frames of one read in a settleBatch
+//	connection's loop   distributes the settles to the shards, and responds to the frames in order
 //
-// Leases outlive the stream, because the program may still be working on the records. Only a consumer that has sent
-// wire.SettleClose releases them when its stream ends.
+// Leases outlive the stream, because the application may still be processing the records. They are
+// released at the end of the stream only if the consumer has sent wire.SettleClose.
 
 const (
-	// maxConsumerRecords bounds what a consumer may hold.
+	// maxConsumerRecords is the largest max_records that a consumer may request.
 	maxConsumerRecords = 10_000
-	// claimBytes is about what one claim brings, and what a loop encodes by itself.
+	// claimBytes is the target size of one claim. A claim of more than twice this size is encoded
+	// by a goroutine instead of the event loop.
 	claimBytes = 256 << 10
 	// maxRecordBytes is the largest record that fits an event frame of a consumer.
 	maxRecordBytes = wire.MaxFrameBytes - 1024
 )
 
-// A consumer is a client's stream that works off a group. Its session's loop owns it, but for what is fixed and for
-// settling.
+// A consumer is a client stream that receives the records of a consumer group. It belongs to the
+// connection's loop, except for the immutable fields, authorizedEpoch and openSettles.
 type consumer struct {
-	stream          *clientStream  // fixed, as is what follows
-	shards          []*shard.Shard // of the stream that it works off
-	group           string
-	member          uint32 // random: whatever has this number is held over this stream
-	maxRecords      int    // records that the client holds at a time
-	visibility      time.Duration
-	groupExists     bool   // the client has been attached to the group, so the group is not created
-	authorizedEpoch uint64 // epoch of its session for which it may consume; owned by Server.reauthorizeLoop once it has begun
+	stream      *clientStream  // this field and those up to groupExists are immutable
+	shards      []*shard.Shard // all shards of the consumed stream
+	group       string
+	member      uint32 // identifies this consumer's leases; random unless the client chose it
+	maxRecords  int    // limit on the records that the client holds at once
+	visibility  time.Duration
+	groupExists bool // the client has attached before, so the group is not created
+	// session epoch of the last permission check; owned by Server.reauthorizeLoop
+	authorizedEpoch uint64
 
-	openSettles *settleBatch // of the present read; the reader's
+	openSettles *settleBatch // settles of the current read; owned by the stream's reader
 
 	waits            []shardWait  // one for each shard
-	ready            []*shardWait // shards that have work, in turn
-	claim            groupClaim   // at most one is on its way
-	deliveredRecords uint64       // records, with those that the client held before
-	finishedRecords  uint64       // of these the client has done with
-	started          bool         // it gets records
-	soloMode         bool         // it gets nothing before it has done with all
-	stopped          bool         // it gets nothing more
-	needsLeave       bool         // nothing more is read, and the shards have not been notified yet
-	pendingLeaves    int          // shards that have not taken back what it holds
+	ready            []*shardWait // shards that have records, in round-robin order
+	claim            groupClaim   // at most one claim is in flight
+	deliveredRecords uint64       // includes records that the client held before it reconnected
+	finishedRecords  uint64       // delivered records that the client has finished
+	started          bool         // delivery has started
+	soloMode         bool         // deliver nothing more until the client has finished all its records
+	stopped          bool         // delivery has ended permanently
+	needsLeave       bool         // the reader has stopped, and the shards have not been notified yet
+	pendingLeaves    int          // shards that have not released the consumer's leases yet
 	releaseOnClose   bool         // the client has sent wire.SettleClose
 	previousReleased bool         // the client has sent wire.SettleLeave
 
-	sentBytes       uint64 // of records in event frames
+	sentBytes       uint64 // total size of the records in event frames
 	windowBytes     uint64 // no claim starts once sentBytes has reached this value
 	settleResponses uint64 // number of settle frames that have received a response
 
 	pendingCreates int             // shards that have not created the group yet
 	watches        []*shardRequest // the current watch of each shard; nil until the group exists
 
-	pendingSettles []*settleBatch // that have no answer, oldest first
+	pendingSettles []*settleBatch // batches without a response, oldest first
 }
 
-// A shardWait waits until a shard has work. Its shard's loop has it while it waits.
+// A shardWait is a request that completes when a shard has records for a consumer. It claims no
+// records itself. The shard's loop owns the GroupOperation while it is in flight, and the
+// connection's loop owns the other fields.
 type shardWait struct {
 	service.GroupOperation
 	consumer      *consumer
-	skipsSolo     bool // it is not for records that are handed out alone; the session's
-	offerDeclined bool // the client has no room, and the shard has been told; the session's
+	skipsSolo     bool // the wait ignores records that must be delivered alone
+	offerDeclined bool // the client has no capacity, so the shard's offer was declined
 }
 
-// handleConsume makes the stream that of a consumer.
+// handleConsume serves a group_consume request, which turns the client stream into a consumer.
+// Delivery starts when the client sends an empty settle frame.
 func (h *groupHandler) handleConsume(m *wire.GroupConsume) error {
 	st := h.stream
 	c := &consumer{
@@ -96,7 +102,7 @@ func (h *groupHandler) handleConsume(m *wire.GroupConsume) error {
 	return st.outbox.reply(&wire.OK{})
 }
 
-// start has records come.
+// start begins delivery, after creating the group if necessary. Later calls have no effect.
 func (c *consumer) start(l *core.Loop) {
 	if c.started || c.stopped {
 		return
@@ -109,7 +115,8 @@ func (c *consumer) start(l *core.Loop) {
 	}
 }
 
-// route finds the shards, or says why the client cannot consume.
+// route validates and authorizes a group_consume request, reserves its shard waits and sets
+// c.shards. It returns nil on success.
 func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	st := c.stream
 	if other := st.groups.consumer.Load(); other != nil {
@@ -124,7 +131,8 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	if c.maxRecords < 1 || c.maxRecords > maxConsumerRecords {
 		return invalidRequest("max_records is %d; a consumer may hold 1 to %d records", m.MaxRecords, maxConsumerRecords)
 	}
-	s, rejected := st.router.resolve(&st.request.required, service.GroupSubresource(m.Group), []byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
+	s, rejected := st.router.resolve(&st.request.required, service.GroupSubresource(m.Group),
+		[]byte(m.TenantID), []byte(m.Namespace), []byte(m.Stream))
 	if rejected != nil {
 		return rejected
 	}
@@ -135,16 +143,19 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 		return rejected
 	}
 	if rejected := st.conn.reserveShardWaits(len(s.Shards)); rejected != nil {
-		return rejected // after a successful reservation, stream.read releases the waits
+		return rejected // after a successful reservation, clientStream.serve releases the waits
 	}
-	c.shards, c.waits, c.authorizedEpoch = s.Shards, make([]shardWait, len(s.Shards)), st.session.LastAuthorizedEpoch()
+	c.shards = s.Shards
+	c.waits = make([]shardWait, len(s.Shards))
+	c.authorizedEpoch = st.session.LastAuthorizedEpoch()
 	for i, shard := range s.Shards {
 		c.waits[i].consumer, c.waits[i].Shard = c, shard
 	}
 	return nil
 }
 
-// checkDelay refuses a time that is below the least one or above what groups allow.
+// checkDelay rejects a visibility timeout or redelivery delay that is below minDelay or above the
+// shard's maximum.
 func checkDelay(s *shard.Shard, group string, d, minDelay time.Duration) *rejection {
 	if maxDelay := s.GroupLimits().MaxVisibility; d < minDelay || d > maxDelay {
 		return invalidRequest("group %s: records may be held or delayed for up to %v, not for %v", group, maxDelay, d)
@@ -152,7 +163,8 @@ func checkDelay(s *shard.Shard, group string, d, minDelay time.Duration) *reject
 	return nil
 }
 
-// submit asks the shard to say when it has work.
+// submit sends the wait to its shard. If skipsSolo is true, records that must be delivered alone do
+// not complete the wait.
 func (w *shardWait) submit(l *core.Loop, skipsSolo bool) {
 	c := w.consumer
 	w.GroupRequest = shard.GroupRequest{
@@ -176,13 +188,15 @@ func (w *shardWait) OnComplete(l *core.Loop) {
 	}
 }
 
-// cancel cancels the wait, or passes the records that the shard has offered to other consumers.
+// cancel cancels the wait. If the wait has already completed, the records that the shard offered
+// pass to other consumers.
 func (w *shardWait) cancel(l *core.Loop) { w.consumer.dispatcher().CancelPoll(l, &w.GroupOperation) }
 
 // dispatcher returns the dispatcher of the consumer's core.
 func (c *consumer) dispatcher() *service.Dispatcher { return c.stream.conn.coreState.dispatcher }
 
-// claimNext claims records, if there are some and the client may hold more.
+// claimNext claims records from the next ready shard if the client has capacity for them. Otherwise
+// it declines the shards' offers, so that other consumers get the records.
 func (c *consumer) claimNext(l *core.Loop) {
 	heldRecords := int(c.deliveredRecords - c.finishedRecords)
 	if heldRecords == 0 {
@@ -220,14 +234,15 @@ func (c *consumer) claimNext(l *core.Loop) {
 	}
 }
 
-// A groupClaim is records on their way from a shard to a consumer.
+// A groupClaim is a request that leases records from a shard for a consumer. Each consumer reuses a
+// single groupClaim.
 type groupClaim struct {
 	service.GroupOperation
 	wait         *shardWait
-	inFlight     bool // it is on its way; the session's
+	inFlight     bool // owned by the connection's loop
 	records      []shard.GroupRecord
-	scratch      []byte // scratch
-	encodedBytes uint64 // of the records that append has encoded and arrived has not counted yet
+	scratch      []byte // reused buffer for records with timestamps
+	encodedBytes uint64 // encoded by appendFrames and not yet counted by finishClaim
 }
 
 // OnComplete implements service.Completer. It encodes the claimed records for the client.
@@ -249,7 +264,8 @@ func (claim *groupClaim) OnComplete(l *core.Loop) {
 			}
 		}
 		if claim.NeedsDiskRead || size > 2*claimBytes {
-			c.stream.conn.goroutines.Go(claim.fetchRecords) // the stream's reader is there, or waits for the consumer to leave
+			// safe: the reader does not exit before the consumer has left
+			c.stream.conn.goroutines.Go(claim.fetchRecords)
 			return
 		}
 		out.encoded = claim.appendFrames(out.encoded, claim.records)
@@ -260,7 +276,8 @@ func (claim *groupClaim) OnComplete(l *core.Loop) {
 	claim.records = claim.records[:0]
 }
 
-// arrived goes on when the client has n records more.
+// finishClaim accounts for n records that were encoded for the client, waits for the shard again
+// and starts the next claim.
 func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
 	c := claim.wait.consumer
 	claim.inFlight = false
@@ -268,7 +285,8 @@ func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
 	c.sentBytes += claim.encodedBytes
 	claim.encodedBytes = 0
 	maxAttempts := c.shards[0].GroupLimits().MaxAttempts
-	c.soloMode = c.soloMode || claim.SoloDeliveryReserved || n == 1 && claim.Claims[0].Attempts > 1 && int(claim.Claims[0].Attempts) >= maxAttempts
+	lastAttempt := n == 1 && claim.Claims[0].Attempts > 1 && int(claim.Claims[0].Attempts) >= maxAttempts
+	c.soloMode = c.soloMode || claim.SoloDeliveryReserved || lastAttempt
 	if n > 0 {
 		c.stream.conn.coreState.queueResponses(c.stream)
 		if len(c.stream.writer.encoded) > claimBytes {
@@ -283,7 +301,8 @@ func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
 	c.claimNext(l)
 }
 
-// append appends the frames for records that the claim has brought to dst.
+// appendFrames encodes claimed records and appends them to dst. Consecutive records with the same
+// metadata share one consumer header and one event frame.
 func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) []byte {
 	for len(records) > 0 {
 		first, n := &records[0], 0
@@ -317,7 +336,8 @@ func (claim *groupClaim) appendFrames(dst []byte, records []shard.GroupRecord) [
 	return dst
 }
 
-// fetch brings records that are large or in the log.
+// fetchRecords reads and encodes claimed records that are large or only in the log, and passes the
+// frames to the connection's loop. It runs on a goroutine of its own.
 func (claim *groupClaim) fetchRecords() {
 	st := claim.wait.consumer.stream
 	reservedBytes := st.conn.server.beginFetch(st.send.Context(), 2*claimBytes)
@@ -341,7 +361,7 @@ func (claim *groupClaim) fetchRecords() {
 	}))
 }
 
-// fail ends the stream with an error.
+// fail stops delivery, sends the client an error and stops reading the stream.
 func (c *consumer) fail(cause *rejection) {
 	if c.stopped {
 		return
@@ -350,11 +370,13 @@ func (c *consumer) fail(cause *rejection) {
 	out := &c.stream.writer
 	out.encoded = wire.AppendMessage(out.encoded, c.stream.errorFor(cause))
 	c.stream.conn.coreState.queueResponses(c.stream)
-	c.stream.conn.loop.WakeOffCore() // answers of this pass may have left
+	// the responses of this pass may have been written already
+	c.stream.conn.loop.WakeOffCore()
 	c.stream.recv.CancelRead()
 }
 
-// onReaderDone is called when nothing more is read from the client.
+// onReaderDone stops the consumer and cancels its waiting requests. The stream's reader calls it
+// when it has stopped reading.
 func (c *consumer) onReaderDone() {
 	c.stream.pending.addRequest()
 	c.stream.outbox.enqueue(core.Func(func(l *core.Loop) {
@@ -368,8 +390,8 @@ func (c *consumer) onReaderDone() {
 	}))
 }
 
-// leaveIfIdle notifies the shards that the consumer is gone, once nothing more is read and no claim or settle is in flight.
-// It waits for them only if they have leases to release.
+// leaveIfIdle notifies the shards that the consumer is gone, provided that the reader has stopped
+// and no claim or settle is in flight. It waits for the shards only if they have leases to release.
 func (c *consumer) leaveIfIdle(l *core.Loop) {
 	if !c.needsLeave || c.claim.inFlight || len(c.pendingSettles) > 0 {
 		return
@@ -384,8 +406,8 @@ func (c *consumer) leaveIfIdle(l *core.Loop) {
 	c.finishLeave()
 }
 
-// sendToAllShards sends a request about a member to every shard. done is nil if a failure would only delay
-// a redelivery.
+// sendToAllShards sends a request about a group member to every shard. done may be nil if a failure
+// would only delay a redelivery.
 func (c *consumer) sendToAllShards(l *core.Loop, op shard.GroupOp, member uint32, done service.Completer) {
 	for _, sh := range c.shards {
 		request := shard.GroupRequest{Op: op, Group: c.group, MemberID: member, ForwardToLeader: true}
@@ -401,32 +423,34 @@ func (c *consumer) onShardLeft(*core.Loop) {
 	}
 }
 
-// finishLeave lets the stream end.
+// finishLeave completes the pending request that onReaderDone added, so that the stream can close.
 func (c *consumer) finishLeave() {
 	c.stream.pending.release(writeReservation{responses: 1})
 	c.stream.conn.coreState.queueResponses(c.stream)
 	c.stream.conn.loop.WakeOffCore()
 }
 
-// A settleBatch is what one read has brought of a consumer's settles. The session's loop owns it once it is posted.
+// A settleBatch holds the settle frames that one read of a consumer's stream returned. The reader
+// builds it, and the connection's loop owns it once it is posted.
 type settleBatch struct {
 	consumer        *consumer
-	rejections      []*rejection // by frame; nil for what is carried out
-	finishedRecords uint64       // what the last frame says
-	startsDelivery  bool         // the client has said what it had to of earlier records
+	rejections      []*rejection // one per frame; nil if the frame succeeded
+	finishedRecords uint64       // the client's count of finished records, from the last frame
+	startsDelivery  bool         // an empty frame signalled that the client is ready for records
 	controls        settleControls
 	parts           []*shardSettle
-	pendingParts    int // parts without an answer
+	pendingParts    int // parts that their shard has not completed yet
 
-	records        int   // named by the admitted frames
+	records        int   // total number of records in the admitted frames
 	reservedRanges int64 // ranges charged to the connection and the broker; see admit
 }
 
-// A shardSettle is what goes to one shard: settles, or one dead letter.
+// A shardSettle is the part of a settleBatch that goes to one shard. It holds either a list of
+// settlements or a single dead letter.
 type shardSettle struct {
 	service.GroupOperation
 	batch        *settleBatch
-	frameIndexes []int // of each settle
+	frameIndexes []int // for each settlement, the index of its frame in the batch
 }
 
 var settleOps = [...]shard.GroupOp{
@@ -462,8 +486,9 @@ func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
 	return rest
 }
 
-// applyControls applies the control operations of a settleBatch. A client has one earlier member per reconnection, and only
-// the first wire.SettleLeave of a stream has an effect, which limits the requests to the shards.
+// applyControls applies the control operations of a settleBatch. Only the first wire.SettleLeave of
+// a stream has an effect, because a client has one previous member per reconnection. This limits
+// the requests to the shards.
 func (c *consumer) applyControls(l *core.Loop, s *settleControls) {
 	if s.hasWindow {
 		c.windowBytes = s.windowBytes
@@ -475,7 +500,7 @@ func (c *consumer) applyControls(l *core.Loop, s *settleControls) {
 	c.releaseOnClose = c.releaseOnClose || s.releaseOnClose
 }
 
-// handleSettle takes a frame of settles.
+// handleSettle parses and validates a settle frame, and adds it to the consumer's open batch.
 func (h *groupHandler) handleSettle(body []byte) error {
 	st := h.stream
 	c := h.consumer.Load()
@@ -519,7 +544,7 @@ func (h *groupHandler) handleSettle(body []byte) error {
 	return nil
 }
 
-// validateSettles refuses settles that cannot be meant.
+// validateSettles rejects a frame that has an invalid shard, range, delivery ID or delay.
 func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 	for i := range settles {
 		s := &settles[i]
@@ -546,7 +571,8 @@ func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 	return nil
 }
 
-// add adds a settle of a frame to the part of its shard.
+// add appends a settle to the batch's part for its shard. frame is the index of the settle's frame
+// in the batch.
 func (s *settleBatch) add(m *wire.Settle, frame int) {
 	c, op, sh := s.consumer, settleOps[m.Op], s.consumer.shards[m.Shard]
 	part := func(o shard.GroupOp) *shardSettle {
@@ -563,7 +589,7 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 		p.Resent = m.Resent
 		return
 	}
-	var p *shardSettle // the newest of the shard, so that its settles stay in order
+	var p *shardSettle // only the shard's newest part may be extended, to preserve order
 	for i := len(s.parts) - 1; i >= max(len(s.parts)-len(c.shards), 0) && p == nil; i-- {
 		if s.parts[i].Shard == sh {
 			p = s.parts[i]
@@ -579,7 +605,7 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 	})
 }
 
-// Run takes the settles over on the session's loop.
+// Run implements core.Task. It submits the batch's parts to their shards, on the connection's loop.
 func (s *settleBatch) Run(l *core.Loop) {
 	c := s.consumer
 	c.finishedRecords = min(max(c.finishedRecords, s.finishedRecords), c.deliveredRecords)
@@ -617,7 +643,8 @@ func (p *shardSettle) OnComplete(l *core.Loop) {
 	s.consumer.leaveIfIdle(l)
 }
 
-// respondToSettles answers the settles that are carried out, in order.
+// respondToSettles encodes the responses for the completed batches at the head of the queue.
+// Consecutive successful frames share one response.
 func (c *consumer) respondToSettles() {
 	n := 0
 	out := &c.stream.writer

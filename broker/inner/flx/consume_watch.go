@@ -11,11 +11,12 @@ import (
 // This file attaches a consumer to its group, and reports seeks and deletions to it. A consumer
 // creates its group once, in every shard. All its later requests need the group to exist.
 
-// A shardRequest is a request of a consumer whose response is handled on the session's loop.
+// A shardRequest is a consumer's request to create or watch its group on one shard. Its response is
+// handled on the connection's loop.
 type shardRequest struct {
 	service.GroupOperation
 	consumer  *consumer
-	onSuccess func(*core.Loop) // runs after success, unless the consumer has ended
+	onSuccess func(*core.Loop) // not called if the consumer has stopped
 }
 
 func (r *shardRequest) send(l *core.Loop) {
@@ -35,7 +36,7 @@ func (r *shardRequest) OnComplete(l *core.Loop) {
 	}
 }
 
-// cancel ends the request if it is waiting.
+// cancel cancels the request if it is waiting at its shard.
 func (r *shardRequest) cancel(l *core.Loop) { r.consumer.dispatcher().CancelPoll(l, &r.GroupOperation) }
 
 // createGroup creates the group in every shard that does not have it, and then attaches c.
@@ -67,7 +68,8 @@ func (c *consumer) attach(l *core.Loop) {
 	}
 }
 
-// watchGroup waits until the group is deleted, or a seek revokes more deliveries than the client knows of.
+// watchGroup waits for the group to be deleted, or for a seek to raise the shard's RevokedBelow
+// above known. It notifies the client and, after a seek, watches again.
 func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, known uint64) {
 	r := &shardRequest{consumer: c}
 	r.Shard = sh
@@ -84,6 +86,8 @@ func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, known uint64) {
 	r.send(l)
 }
 
+// sendNotice notifies the client that a shard's deliveries with IDs below revokedBelow are revoked.
+// A notice with both arguments zero reports that the group has been created.
 func (c *consumer) sendNotice(shard uint32, revokedBelow uint64) {
 	out := &c.stream.writer
 	if out.closed || out.broken {

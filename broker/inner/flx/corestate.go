@@ -9,7 +9,7 @@ import (
 	"felix/netio/wire"
 )
 
-// An coreState is the server's state on one core. It is a poller of the core's loop, which owns it,
+// A coreState is the server's state on one core. It is a poller of the core's loop, which owns it,
 // and writes the responses of each pass.
 type coreState struct {
 	server     *Server
@@ -25,7 +25,7 @@ type coreState struct {
 
 // coreCounters are the private counters of a coreState.
 type coreCounters struct {
-	jsonPublishes uint64                 // publishes that are answered in JSON
+	jsonPublishes uint64                 // publishes that get a JSON response
 	calls         [numCallResults]uint64 // request-reply calls, by result
 }
 
@@ -39,7 +39,8 @@ func newCoreState(s *Server, id core.ID) *coreState {
 	return &coreState{server: s, dispatcher: s.service.Dispatcher(id)}
 }
 
-// queueResponses encodes the answers at the front of the stream's order that are ready.
+// queueResponses encodes the publish responses that are ready at the head of the stream's queue. It
+// schedules the stream for the next Poll if there is output to write or the stream can be closed.
 func (cs *coreState) queueResponses(st *clientStream) {
 	w := &st.writer
 	for p := w.oldest; p != nil && p.responseReady; p = w.oldest {

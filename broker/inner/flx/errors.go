@@ -11,25 +11,27 @@ import (
 	"felix/netio/wire"
 )
 
-// A rejection is why a publish is not appended, or another request not served.
+// A rejection is an FLX1 error before it is encoded for a particular client. Functions return a nil
+// *rejection on success.
 type rejection struct {
 	code          wire.Code
-	retryOverride wire.Retry // what the client may do; 0 means what goes with the code
+	retryOverride wire.Retry // 0 selects the default retry class of code
 	message       string
-	reason        string // detail of the code; empty when there is none
-	// retryAfterMillis is a detail, too: the least wait before another try; 0 when there is none.
+	reason        string // machine-readable detail; may be empty
+	// retryAfterMillis is the minimum wait before a retry, or 0 if there is none.
 	retryAfterMillis uint64
-	// producerReason is the reason of a publish_refused, for idempotent producers; Kind 0 when it is none.
+	// producerReason makes the response a publish_refused message if its Kind is not 0.
 	producerReason wire.RefusalReason
-	movedShard     *shard.Shard // of not_leader
+	movedShard     *shard.Shard // for not_leader, the shard whose leader the response names
 }
 
-// rejectf returns a refusal with a message and what goes with its code.
+// rejectf returns a rejection with a formatted message and the default retry class of code.
 func rejectf(code wire.Code, format string, args ...any) *rejection {
 	return &rejection{code: code, message: fmt.Sprintf(format, args...)}
 }
 
-// producerRejection refuses a batch of an idempotent producer for its sequence.
+// producerRejection returns a rejection that is sent as publish_refused, for a wrong sequence
+// number or expected offset.
 func producerRejection(cause wire.RefusalReason, format string, args ...any) *rejection {
 	return &rejection{producerReason: cause, message: fmt.Sprintf(format, args...)}
 }
@@ -41,12 +43,13 @@ func (r *rejection) retryClass() wire.Retry {
 	return r.retryOverride
 }
 
-// isAccessDenied reports that the request was not judged by what it asks for, but by who asks.
+// isAccessDenied reports whether the cause is the client's permissions or session, rather than the
+// content of the request.
 func (r *rejection) isAccessDenied() bool {
 	return r.code == wire.CodeForbidden || r.code == wire.CodeRevoked || r.code == wire.CodeDraining
 }
 
-// Error makes a refusal an error, so that it can be the cause with which a context ends.
+// Error implements error, so that a rejection can be the cause of a context's cancellation.
 func (r *rejection) Error() string { return r.message }
 
 func (r *rejection) hasDetail() bool { return r.reason != "" || r.retryAfterMillis != 0 }
@@ -124,14 +127,15 @@ func catalogRejection(err error) *rejection {
 	case errors.Is(err, catalog.ErrNoQuorum):
 		return &rejection{code: wire.CodeShardUnavailable, reason: wire.ReasonNotAssigned, message: err.Error()}
 	case errors.Is(err, catalog.ErrJournalWrite):
-		// The stream may be there after a restart; the request that would have made it has done nothing.
+		// The stream may exist after a restart, but the request that tried to create it had no
+		// other effect.
 		return &rejection{code: wire.CodeStorage, retryOverride: wire.RetryRetry, message: err.Error()}
 	}
 	return &rejection{code: wire.CodeInternal, retryOverride: wire.RetryRetry, message: err.Error()}
 }
 
-// rejectionMessage is the answer that refuses a request with an id: a redirect where the client
-// follows one, else an error.
+// rejectionMessage returns the response for the rejected request with the given ID. It is a
+// redirect if the shard has another leader and the client can follow one, and otherwise an error.
 func (st *clientStream) rejectionMessage(r *rejection, id uint64) wire.Message {
 	shared := st.features.Has(wire.FeatureMultiplexedRequests)
 	if r.movedShard != nil {
@@ -147,7 +151,8 @@ func (st *clientStream) rejectionMessage(r *rejection, id uint64) wire.Message {
 	return e
 }
 
-// errorFor is the JSON error for the stream's client, without the parts it did not offer to read.
+// errorFor converts r to a JSON error. It omits the code and details if the client does not support
+// them.
 func (st *clientStream) errorFor(r *rejection) *wire.Error {
 	hasCode := st.features.Has(wire.FeatureErrorCodes)
 	return &wire.Error{

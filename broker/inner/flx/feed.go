@@ -9,24 +9,27 @@ import (
 	"felix/netio/wire"
 )
 
-// maxCoalescedBytes is the size up to which events are copied behind their marker, which saves a system call.
+// maxCoalescedBytes is the largest write of events that is copied into one buffer with its marker,
+// which saves a system call.
 const maxCoalescedBytes = 16 << 10
 
-// A eventMux carries the events of the subscriptions that were made on a stream, among its answers: always over TCP, and over
-// QUIC for clients that offer wire.FeatureInlineEvents. Others get the events of each subscription on a stream of its own.
+// An eventMux interleaves the events of a client stream's subscriptions with the stream's
+// responses. It is always used over TCP, and over QUIC if the client offers
+// wire.FeatureInlineEvents. Other clients get a separate stream for each subscription.
 type eventMux struct {
 	send            netio.SendStream
-	ctx             context.Context // ends with the stream
+	ctx             context.Context // canceled when the stream ends
 	cancel          context.CancelFunc
-	deliveryStarted chan struct{} // closed by the stream's reader when the client takes events
-	subscriptions   atomic.Int32  // that send their events here
+	deliveryStarted chan struct{} // closed when the client has sent a deliver message
+	subscriptions   atomic.Int32  // number of open inlineEventStreams
 
-	writeMu    sync.Mutex         // held while events are written: subscriptions take turns
-	lastWriter *inlineEventStream // whose events were written last; guarded by turn
-	scratch    []byte             // guarded by turn
+	writeMu    sync.Mutex         // serializes the writes of the subscriptions
+	lastWriter *inlineEventStream // wrote the most recent events; guarded by writeMu
+	scratch    []byte             // guarded by writeMu
 }
 
-// inlineEventMux returns the stream's feed, which is made on first use; nil where events come on streams of their own.
+// inlineEventMux returns the stream's eventMux, and creates it on first use. It returns nil if each
+// subscription gets a separate stream.
 func (h *subscribeHandler) inlineEventMux() *eventMux {
 	st := h.stream
 	_, ok := st.conn.transport.Transport.(netio.StreamOpener)
@@ -37,7 +40,8 @@ func (h *subscribeHandler) inlineEventMux() *eventMux {
 	return h.mux
 }
 
-// openEventStream opens a way for the events of a subscription that was made on the stream.
+// openEventStream returns the destination for a subscription's events: a new transport stream, or a
+// share of the client stream if events are inline.
 func (h *subscribeHandler) openEventStream(ctx context.Context, id uint64) (netio.PushStream, error) {
 	f := h.inlineEventMux()
 	if f == nil {
@@ -53,7 +57,7 @@ func (h *subscribeHandler) openEventStream(ctx context.Context, id uint64) (neti
 	return &inlineEventStream{f, id, wire.AppendMessage(nil, &wire.EventStreamHello{SubscriptionID: id})}, nil
 }
 
-// startDelivery lets events go to the client. Only the stream's reader calls it.
+// startDelivery unblocks the subscriptions' writes. Only the stream's reader calls it.
 func (f *eventMux) startDelivery() {
 	select {
 	case <-f.deliveryStarted:
@@ -62,16 +66,18 @@ func (f *eventMux) startDelivery() {
 	}
 }
 
-// A inlineEventStream carries the events of one subscription.
+// An inlineEventStream is the netio.PushStream of a subscription whose events go through an
+// eventMux.
 type inlineEventStream struct {
 	mux    *eventMux
 	id     uint64
-	marker []byte // stands before its events when the last ones were another subscription's
+	marker []byte // hello frame that precedes the events after a switch of subscription
 }
 
 func (e *inlineEventStream) Context() context.Context { return e.mux.ctx }
 
-// Write waits until the client takes events, and then for its turn.
+// Write writes event frames. It blocks until the client has started delivery and no other
+// subscription is writing.
 func (e *inlineEventStream) Write(b []byte) (int, error) {
 	f := e.mux
 	select {
@@ -95,7 +101,7 @@ func (e *inlineEventStream) Write(b []byte) (int, error) {
 	return f.send.Write(b)
 }
 
-// Close says that no event of the subscription follows.
+// Close sends subscription_ended. The client stream stays open.
 func (e *inlineEventStream) Close() error {
 	e.mux.subscriptions.Add(-1)
 	if e.mux.ctx.Err() != nil {

@@ -16,43 +16,44 @@ import (
 	"felix/wal/record"
 )
 
-// This file serves the requests about consumer groups. Any number may be on its way on a stream: each is carried out as
-// it arrives and answered when it is done, also before an earlier poll that waits.
+// This file serves consumer group requests. A stream may have many of them in flight. Each is
+// executed on arrival and gets its response on completion, so it can overtake an earlier long poll.
 //
-//	reader            rights, bounds, shard
-//	session's loop    a poll that may wait gets its timer
-//	owner's loop      replicate.Shard.SubmitGroup, which calls groupRequest.OnGroup
-//	session's loop    the answer leaves with what the pass writes
-//	a goroutine       for records of more than smallPollBytes bytes, or in the log: reads them, and writes the answer while it
-//	                  is made, if the stream has no other one to write
+//	stream's reader     authorizes, validates and routes
+//	connection's loop   arms the timer of a long poll, and submits the request
+//	shard's loop        executes the request
+//	connection's loop   encodes the response, which is written at the end of the pass
+//	a goroutine         for records above smallPollBytes or only in the log: reads and encodes them,
+//	                    directly to the stream if no other response is queued
 //
-// A poll ends without records when its time is over, when the broker drains, and with its client. What it has got goes
-// back when the answer cannot be written.
+// A poll completes without records when it times out, when the broker drains, or when its client
+// disconnects. If the response cannot be written, the claimed records are returned to the group.
 
-// smallPollBytes is up to how many bytes of records a loop encodes by itself.
+// smallPollBytes is the largest poll response that an event loop encodes itself.
 const smallPollBytes = 8 << 10
 
-// A list of more than smallDeadLetterList dead letters reserves deadLetterEntryBytes for each from the
-// pages, and is rejected as overloaded if they are used up.
+// A response that lists more than smallDeadLetterList dead letters reserves deadLetterEntryBytes
+// for each from Server.pageBytes. It is rejected as overloaded if that budget is exhausted.
 const smallDeadLetterList, deadLetterEntryBytes = 256, len("18446744073709551615,")
 
-// A groupRequest is a request about a group on its way. Whoever runs it owns it.
+// A groupRequest is an in-flight request for a consumer group. It belongs to the goroutine or event
+// loop that is currently processing it.
 type groupRequest struct {
 	service.GroupOperation
 	stream          *clientStream
 	id              uint64
-	maxWait         time.Duration // of a poll
-	authorizedEpoch uint64        // epoch of its session for which it was allowed
-	timer           core.Timer    // its end
+	maxWait         time.Duration // how long a poll may wait for records
+	authorizedEpoch uint64        // session epoch in which the request was authorized
+	timer           core.Timer    // cancels a poll after maxWait
 	rejected        *rejection
 
-	holdsShardWait bool // it holds one of the connection's shard waits
+	holdsShardWait bool // see conn.reserveShardWaits
 
-	incarnation record.Incarnation // of the stream when the request was routed
+	incarnation record.Incarnation // the stream's incarnation when the request was routed
 	mustExist   bool               // a discard fails if there is no such dead letter
 }
 
-// groupOps are the requests about one record or a whole group, by type.
+// groupOps maps the message types of wire.GroupSettle and wire.GroupRequest to shard operations.
 var groupOps = map[string]shard.GroupOp{
 	wire.TypeGroupAck:         shard.GroupAck,
 	wire.TypeGroupNack:        shard.GroupNack,
@@ -72,7 +73,7 @@ type groupHandler struct {
 	consumer atomic.Pointer[consumer]   // nil unless the stream consumes a group
 }
 
-// handle takes a request about a group.
+// handle validates and routes a consumer group request, and queues it in the outbox.
 func (h *groupHandler) handle(m wire.Message) {
 	st := h.stream
 	req := &groupRequest{stream: st, id: st.request.id}
@@ -93,7 +94,8 @@ func (h *groupHandler) handle(m wire.Message) {
 		req.mustExist = m.MustExist && st.features.Has(wire.FeatureExactResults)
 	case *wire.GroupExtend:
 		g, req.Op, req.Offset, req.Attempts = &m.GroupScope, shard.GroupExtend, m.Offset, m.Attempts
-		if req.Delay = durationFromMillis(m.ExtendMillis); req.Delay == 0 {
+		req.Delay = durationFromMillis(m.ExtendMillis)
+		if req.Delay == 0 {
 			req.rejected = invalidRequest("extend_ms is 0; say for how long the claim is to stand, or give the record back with nack")
 		}
 	case *wire.GroupSeek:
@@ -105,17 +107,20 @@ func (h *groupHandler) handle(m wire.Message) {
 	if req.rejected == nil {
 		req.rejected = req.route(g)
 	}
-	if req.rejected == nil && st.request.required.Actions == rbac.GroupManage { // the outcome is known on a loop, which takes no lock
+	// Audit the request instead of its outcome, which is known only on a loop that must not take locks.
+	if req.rejected == nil && st.request.required.Actions == rbac.GroupManage {
 		st.session.Audit(catalog.AuditEvent{
-			Tenant: st.session.Tenant, Action: "ask_" + m.MessageType(), Object: service.PermissionObject(req.Shard.Stream(), req.Group).String(),
-			After: wire.AppendMessage(nil, m)[wire.HeaderBytes:],
+			Tenant: st.session.Tenant,
+			Action: "request_" + m.MessageType(),
+			Object: service.PermissionObject(req.Shard.Stream(), req.Group).String(),
+			After:  wire.AppendMessage(nil, m)[wire.HeaderBytes:],
 		})
 	}
 	st.pending.addRequest()
 	st.outbox.enqueue(req)
 }
 
-// route finds the shard for a request, or says why it is not asked.
+// route validates and authorizes the request, and sets req.Shard. It returns nil on success.
 func (req *groupRequest) route(g *wire.GroupScope) *rejection {
 	st := req.stream
 	if st.draining.Load() {
@@ -124,11 +129,13 @@ func (req *groupRequest) route(g *wire.GroupScope) *rejection {
 	if err := record.CheckName("group", g.Group); err != nil {
 		return invalidRequest("%v", err)
 	}
-	sh, rejected := st.router.route(&st.request.required, service.GroupSubresource(g.Group), newRouteTarget(g.Scope, nil, false, g.Shard, true))
+	to := newRouteTarget(g.Scope, nil, false, g.Shard, true)
+	sh, rejected := st.router.route(&st.request.required, service.GroupSubresource(g.Group), to)
 	if rejected == nil && !sh.Stream().Config.Durable {
 		rejected = groupNeedsDurableStream(g.Stream)
 	}
-	if rejected == nil && req.Op != shard.GroupExtend { // whose answer says how much it has got
+	// the shard caps an extension and reports the result
+	if rejected == nil && req.Op != shard.GroupExtend {
 		rejected = checkDelay(sh, g.Group, req.Delay, 0)
 	}
 	if rejected == nil {
@@ -139,8 +146,10 @@ func (req *groupRequest) route(g *wire.GroupScope) *rejection {
 		req.holdsShardWait = rejected == nil
 	}
 	if rejected == nil {
-		req.Shard, req.maxWait = sh, min(req.maxWait, sh.GroupLimits().MaxWait)
-		req.Wait, req.authorizedEpoch = req.maxWait > 0, st.session.LastAuthorizedEpoch()
+		req.Shard = sh
+		req.maxWait = min(req.maxWait, sh.GroupLimits().MaxWait)
+		req.Wait = req.maxWait > 0
+		req.authorizedEpoch = st.session.LastAuthorizedEpoch()
 		req.incarnation = sh.Stream().Incarnation()
 	}
 	return rejected
@@ -151,12 +160,13 @@ func groupNeedsDurableStream(stream string) *rejection {
 		"subscribe", stream)
 }
 
-// durationFromMillis is a time that a client names; it is cut to what fits.
+// durationFromMillis converts milliseconds to a Duration, and saturates instead of overflowing.
 func durationFromMillis(n uint64) time.Duration {
 	return time.Duration(min(n, math.MaxInt64/uint64(time.Millisecond))) * time.Millisecond
 }
 
-// clientID tells connections of different clients apart, those of one client over TCP not.
+// clientID returns a number that identifies the connection's client. All TCP connections of one
+// client have the same number.
 func (c *conn) clientID() uint64 {
 	if secret := c.transport.ClientSecret(); secret != "" {
 		return record.KeyHash([]byte(secret))
@@ -183,12 +193,12 @@ func (req *groupRequest) Run(l *core.Loop) {
 	st.conn.coreState.dispatcher.SubmitGroup(l, &req.GroupOperation, req)
 }
 
-// end makes a waiting poll complete.
+// cancelPoll makes a waiting poll complete.
 func (req *groupRequest) cancelPoll(l *core.Loop) {
 	req.stream.conn.coreState.dispatcher.CancelPoll(l, &req.GroupOperation)
 }
 
-// cancelPolls ends the polls of the stream that wait.
+// cancelPolls makes all waiting polls of the stream complete.
 func (h *groupHandler) cancelPolls(l *core.Loop) {
 	for poll := range h.polls {
 		poll.cancelPoll(l)
@@ -228,7 +238,7 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 	case out.closed || out.broken:
 		req.ReturnClaims(l)
 	case !req.isSmall():
-		st.conn.goroutines.Go(req.fetchRecords) // the stream's reader is there, or waits for the answer
+		st.conn.goroutines.Go(req.fetchRecords) // safe: the reader does not exit before this response
 		return
 	default:
 		out.encoded = wire.AppendMessage(out.encoded, req.buildPollResponse(req.RecordsInMemory(nil)))
@@ -237,12 +247,13 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 	st.writer.responseQueued(reservedBytes)
 }
 
-// answer is the message that answers the request when it brings no records.
+// buildResponse returns the response message for a request that returns no records.
 func (req *groupRequest) buildResponse() wire.Message {
 	if req.mustExist && req.Outcome == shard.Succeeded && !req.Applied {
 		req.Outcome = shard.DeadLetterNotFound
 	}
-	moved := req.Op == shard.GroupPoll && req.Outcome == shard.NotLeader // while it waited: the next one is redirected
+	// the next poll gets the redirect
+	moved := req.Op == shard.GroupPoll && req.Outcome == shard.NotLeader
 	if req.rejected == nil && req.Outcome != shard.Succeeded && !moved {
 		req.rejected = groupRejection(req.Shard, &req.GroupRequest)
 	}
@@ -274,14 +285,15 @@ func (req *groupRequest) buildResponse() wire.Message {
 	case shard.GroupDescribe:
 		i := &req.Info
 		return &wire.GroupInfo{
-			Committed: i.Position, HasCommitted: i.Exists, Tail: i.Tail, InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
-			DeadLetters: i.DeadLetters, RequestID: req.id,
+			Committed: i.Position, HasCommitted: i.Exists, Tail: i.Tail, InFlight: i.InFlight,
+			AwaitingRedelivery: i.AwaitingRedelivery, DeadLetters: i.DeadLetters, RequestID: req.id,
 		}
 	}
 	return &wire.CacheOK{RequestID: req.id}
 }
 
-// shown is the answer to a poll that has claimed records. They are good until Release.
+// buildPollResponse returns the response to a poll that has claimed records. The response refers to
+// the records' payloads, which are valid until req.Release.
 func (req *groupRequest) buildPollResponse(records []shard.GroupRecord) *wire.GroupRecords {
 	features := req.stream.features
 	response := &wire.GroupRecords{Records: make([]wire.GroupRecord, len(records)), RequestID: req.id}
@@ -302,7 +314,8 @@ func (req *groupRequest) buildPollResponse(records []shard.GroupRecord) *wire.Gr
 	return response
 }
 
-// isSmall reports that a loop may encode the answer to a poll.
+// isSmall reports whether the claimed records are in memory and small enough to encode on the event
+// loop.
 func (req *groupRequest) isSmall() bool {
 	bytes := req.MemoryBytes
 	for _, run := range req.Claims {
@@ -311,7 +324,8 @@ func (req *groupRequest) isSmall() bool {
 	return !req.NeedsDiskRead && bytes <= min(smallPollBytes, req.stream.conn.server.limits.Load().FrameBytes/2)
 }
 
-// fetch answers a poll whose records are many, large or in the log.
+// fetchRecords reads and encodes the response to a poll whose records are large or only in the log.
+// It runs on a goroutine of its own.
 func (req *groupRequest) fetchRecords() {
 	st, server := req.stream, req.stream.conn.server
 	reservedBytes, maxFrameBytes := int64(0), server.limits.Load().FrameBytes
@@ -319,12 +333,12 @@ func (req *groupRequest) fetchRecords() {
 		reservedBytes = server.beginFetch(st.send.Context(), pageBuildBytes/2)
 	}
 	records, err := req.RecordsOffCore(nil, min(shard.MaxReadBytes, maxFrameBytes/4*3), recordOverheadBytes)
-	size := int64(0) // of the records as JSON
+	size := int64(0) // size of the records as JSON
 	for i := range records {
 		size += int64(base64.StdEncoding.EncodedLen(len(records[i].Payload)) + recordOverheadBytes)
 	}
 	if req.NeedsDiskRead {
-		server.endFetch(reservedBytes, 2*size) // as read and as encoded
+		server.endFetch(reservedBytes, 2*size) // the records and their encoding
 		reservedBytes = 2 * size
 	}
 	if st.features.Has(wire.FeatureExtendedResponses) {
@@ -355,7 +369,7 @@ func (req *groupRequest) fetchRecords() {
 		req.rejected = logReadRejection(err)
 		message = req.buildResponse()
 	}
-	if !req.NeedsDiskRead { // until here the records were shared with the ring
+	if !req.NeedsDiskRead { // until now the records used only the shard's memory
 		reservedBytes = server.beginFetch(st.send.Context(), size)
 	}
 	frame := wire.AppendMessage(nil, message)

@@ -18,22 +18,26 @@ import (
 	"felix/wal/record"
 )
 
-// This file answers who subscribes to what, and how far behind they are.
+// This file reports the state and lag of subscriptions, and the state of shards.
 
 const (
-	// subscriptionsPerInspectTask is how many subscriptions a loop looks at in one task, so that its shards go on in between.
+	// subscriptionsPerInspectTask limits the subscriptions that a loop inspects in one task, so
+	// that its shards can make progress between tasks.
 	subscriptionsPerInspectTask = 256
-	// inspectEntryBytes is at least what an entry of a list takes in JSON, with three names of the greatest length.
+	// inspectEntryBytes is an upper limit on the JSON size of one entry in a list of subscriptions,
+	// with three names of maximum length.
 	inspectEntryBytes = 1 << 10
 )
 
-// subscriptionRegistry are the open subscriptions of a server. It may be used from any goroutine, and is on no record's way.
+// A subscriptionRegistry holds the open subscriptions of a server. It is safe for concurrent use,
+// and the data path does not use it.
 type subscriptionRegistry struct {
-	byID   sync.Map // uint64 to *subscription; bounded by Limits.Connections and Limits.Subscriptions
+	// subscriber ID to *subscription; limited by Limits.Subscriptions per connection
+	byID   sync.Map
 	lastID atomic.Uint64
 }
 
-// add gives sub its number.
+// add assigns sub its subscriber ID and registers it.
 func (r *subscriptionRegistry) add(sub *subscription) {
 	sub.subscriberID = r.lastID.Add(1)
 	r.byID.Store(sub.subscriberID, sub)
@@ -41,7 +45,8 @@ func (r *subscriptionRegistry) add(sub *subscription) {
 
 func (r *subscriptionRegistry) remove(sub *subscription) { r.byID.Delete(sub.subscriberID) }
 
-// list returns those that are chosen, in no order. Others come and go meanwhile: a walk over very many holds nobody up.
+// list returns the subscriptions for which match is true, in no particular order. It does not block
+// concurrent adds and removes.
 func (r *subscriptionRegistry) list(match func(*subscription) bool) []*subscription {
 	var list []*subscription
 	for _, sub := range r.byID.Range {
@@ -52,15 +57,18 @@ func (r *subscriptionRegistry) list(match func(*subscription) bool) []*subscript
 	return list
 }
 
-// Subscriptions returns a page of the subscriptions that the query chooses, in order of scope, shard and number; more
-// says that others follow. It asks the loops of their shards, a few at a time, and waits for them until ctx ends.
-func (s *Server) Subscriptions(ctx context.Context, q service.SubscriptionQuery) (page []service.SubscriptionInfo, more bool, err error) {
+// Subscriptions returns a page of the subscriptions that match q, sorted by stream, shard and
+// subscriber ID. more reports whether further pages follow. It blocks until the shards' loops have
+// responded or ctx ends.
+func (s *Server) Subscriptions(
+	ctx context.Context, q service.SubscriptionQuery,
+) (page []service.SubscriptionInfo, more bool, err error) {
 	limit := q.Limit
 	if limit <= 0 {
 		limit = wire.DefaultSubscriptionsPageSize
 	}
 	limit = min(limit, wire.MaxSubscriptionsPageSize)
-	// One at a time: a list of very many takes memory and a processor.
+	// Build one list at a time, because a long list is expensive in memory and CPU time.
 	select {
 	case s.listSemaphore <- struct{}{}:
 		defer func() { <-s.listSemaphore }()
@@ -88,8 +96,8 @@ func (s *Server) Subscriptions(ctx context.Context, q service.SubscriptionQuery)
 	return page, more, nil
 }
 
-// EachSubscription calls see for every subscription, in no order, on the caller's goroutine. It waits for the loops,
-// for a few tasks at a time, until ctx ends.
+// EachSubscription calls visit for every subscription, in no particular order, on the caller's
+// goroutine. It queries the shards' loops in batches, and returns an error if ctx ends first.
 func (s *Server) EachSubscription(ctx context.Context, visit func(*shard.Shard, service.SubscriptionInfo)) error {
 	all := s.subscribers.list(func(*subscription) bool { return true })
 	infos := make([]service.SubscriptionInfo, min(len(all), 8*subscriptionsPerInspectTask))
@@ -119,16 +127,17 @@ func (sub *subscription) matches(q *service.SubscriptionQuery) bool {
 	return !q.HasAfter || sub.cursor().Compare(q.After) > 0
 }
 
-// firstSubscriptions returns the first limit of subs in order; more says that there were others. It changes subs.
+// firstSubscriptions returns the first limit elements of subs in cursor order, and reports whether
+// there were more. It overwrites subs.
 func firstSubscriptions(subs []*subscription, limit int) (first []*subscription, more bool) {
 	order := func(a, b *subscription) int { return a.cursor().Compare(b.cursor()) }
 	kept := subs[:0]
 	for _, sub := range subs {
 		if len(kept) >= limit && more && order(sub, kept[limit-1]) > 0 {
-			continue // behind a full page already
+			continue // sorts after a full page
 		}
 		kept = append(kept, sub)
-		if len(kept) == 2*limit { // sorted once per limit entries that could be on the page
+		if len(kept) == 2*limit { // amortizes each sort over limit candidates
 			slices.SortFunc(kept, order)
 			kept, more = kept[:limit], true
 		}
@@ -148,7 +157,7 @@ func (sub *subscription) cursor() service.SubscriptionCursor {
 	}
 }
 
-// info is for use on the loop of the shard.
+// info describes the subscription. It must be called on the shard's loop.
 func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) service.SubscriptionInfo {
 	return service.SubscriptionInfo{
 		SubscriptionCursor: sub.cursor(),
@@ -159,8 +168,8 @@ func (sub *subscription) info(now time.Duration, v shard.SubscriptionView) servi
 	}
 }
 
-// inspectSubscriptions calls see for each of subs on the loop of its shard, with the loop's time. When it returns with an error,
-// loops may still be calling it.
+// inspectSubscriptions calls visit for each element of subs on the loop of its shard, with its
+// index and the loop's time. If it returns an error, the loops may still be calling visit.
 func (s *Server) inspectSubscriptions(ctx context.Context, subs []*subscription,
 	visit func(i int, now time.Duration, v shard.SubscriptionView)) error {
 	byCore := make([][]int, len(s.group.Loops()))
@@ -194,10 +203,11 @@ func (s *Server) inspectSubscriptions(ctx context.Context, subs []*subscription,
 	return nil
 }
 
-// postRetryInterval is how long post lets a full inbox be before it tries again.
+// postRetryInterval is how long postWithContext waits before it retries a full inbox.
 const postRetryInterval = 5 * time.Millisecond
 
-// postWithContext is PostOffCore that gives up with ctx: a loop that has stopped must not hold up those who ask how it is.
+// postWithContext is like Loop.PostOffCore but gives up when ctx ends, so that a stalled loop
+// cannot block monitoring requests.
 func (s *Server) postWithContext(ctx context.Context, to core.ID, t core.Task) error {
 	loop := s.group.Loop(to)
 	for !loop.TryPostOffCore(t) {
@@ -242,7 +252,8 @@ func (s *Server) SubscriptionStates() map[string]int64 {
 	return states
 }
 
-// listSubscriptions answers with a page of the subscriptions of this broker, of every tenant.
+// listSubscriptions serves a subscriptions_list request. The page covers all tenants of this
+// broker.
 func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	st := h.stream
 	if err := st.session.Authorize(&st.request.required, rbac.ClusterObject); err != nil {
@@ -270,7 +281,7 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	}
 	q.Limit = max(min(q.Limit, server.limits.Load().FrameBytes/inspectEntryBytes-1), 1)
 	ctx := st.conn.transport.Context()
-	reservedBytes := int64(q.Limit * 2 * inspectEntryBytes) // as entries and as JSON
+	reservedBytes := int64(q.Limit * 2 * inspectEntryBytes) // the entries and their JSON encoding
 	if err := server.pageBytes.Reserve(ctx, reservedBytes); err != nil {
 		return err
 	}
@@ -311,7 +322,8 @@ func subscriptionEntry(i *service.SubscriptionInfo) wire.SubscriptionEntry {
 	}
 }
 
-// inspectShard answers where a shard of this broker, which is alone, stands. It creates nothing.
+// inspectShard serves a shard_inspect request with this broker's view of a shard. It never creates
+// the stream.
 func (h *metadataHandler) inspectShard(m *wire.ShardInspect) error {
 	st := h.stream
 	found, err := st.session.LookupAnyTenant(&st.request.required, m.Kind == wire.ShardKindCache, m.TenantID, m.Namespace, m.Name)
@@ -336,7 +348,7 @@ func (h *metadataHandler) inspectShard(m *wire.ShardInspect) error {
 	select {
 	case tail = <-result:
 	case <-ctx.Done():
-		return context.Cause(ctx) // a loop that is stalled must not keep the goroutine of a client that is gone
+		return context.Cause(ctx) // a stalled loop must not leak this goroutine
 	}
 	view := wire.ShardView{NodeID: st.conn.server.config.NodeID, Shards: uint32(len(found.Shards)), Role: "leader",
 		Phase: "active", Serving: true, Tail: tail, HasTail: true}

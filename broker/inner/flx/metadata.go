@@ -41,7 +41,7 @@ func (h *metadataHandler) streamShards(m *wire.StreamShards) error {
 	case st.features.Has(wire.FeatureExtendedResponses):
 		view.Rejection = *st.errorFor(rejected)
 	}
-	return st.outbox.reply(view) // 0 shards: not known here
+	return st.outbox.reply(view) // 0 shards means that the stream was not found
 }
 
 func (h *metadataHandler) cacheShards(m *wire.CacheShards) error {
@@ -57,8 +57,9 @@ func (h *metadataHandler) cacheShards(m *wire.CacheShards) error {
 	return st.outbox.reply(view)
 }
 
-// shardOwners names the core that owns each shard as if it were a broker, so that clients which know clusters dial the
-// owner's port. In a cluster the owner is on the node that leads the shard's lane.
+// shardOwners serves a shard_owners request. A standalone broker presents each core as a broker, so
+// that cluster-aware clients connect to the port of the core that owns the shard. In a cluster, the
+// owner is on the node that leads the shard's lane.
 func (h *metadataHandler) shardOwners(m *wire.ShardOwners) error {
 	st := h.stream
 	view := &wire.ShardOwnersView{RequestID: m.RequestID}

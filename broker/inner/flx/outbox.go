@@ -20,7 +20,7 @@ type outbox struct {
 	lastTask                            core.Task     // the latest task of enqueue, which flush posts
 	usesLoop                            bool          // a task was posted, so all further responses go through the loop
 
-	ackedWindow   flow.Window // limits the responses that are owed to publishes
+	ackedWindow   flow.Window // limits the pending responses in the publish queue
 	unackedWindow flow.Window // limits the unacknowledged publishes in flight
 }
 
@@ -32,8 +32,8 @@ func (o *outbox) replyStatus(err error) error {
 	return o.reply(&wire.OK{})
 }
 
-// requireOwnStream refuses a request whose answer is too large to wait among those to publishes, which are bounded in number
-// and not in size.
+// requireOwnStream rejects a request with a large response on a stream whose responses go through
+// the loop. The queue of such a stream is limited only by count, not by size.
 func (o *outbox) requireOwnStream(request string) *rejection {
 	if o.usesLoop || o.run != nil {
 		return rejectf(wire.CodeInvalidRequest,
@@ -42,7 +42,9 @@ func (o *outbox) requireOwnStream(request string) *rejection {
 	return nil
 }
 
-// writePage writes an answer for which bytes of the pages are held, on a stream that does not publish.
+// writePage writes a large response whose memory the caller has reserved from Server.pageBytes. It
+// blocks, and resets the stream after pageWriteTimeout. The caller must have checked
+// requireOwnStream.
 func (o *outbox) writePage(frame []byte) error {
 	st := o.stream
 	timeout := time.AfterFunc(pageWriteTimeout, func() { st.send.CancelWrite() })
@@ -52,18 +54,19 @@ func (o *outbox) writePage(frame []byte) error {
 	return err
 }
 
-// reject answers with a JSON error. The stream goes on.
+// reject responds to the current request with a JSON error. The stream stays open.
 func (o *outbox) reject(code wire.Code, message string) error {
 	return o.rejectWith(&rejection{code: code, message: message})
 }
 
-// rejectWith is reject with a class and details. It is for the message that is being served.
+// rejectWith is like reject, but takes a complete rejection.
 func (o *outbox) rejectWith(r *rejection) error {
 	return o.reply(o.stream.rejectionMessage(r, o.stream.request.id))
 }
 
-// reply sends an answer that is no publish's. Once the stream has published it goes through the loop, behind the
-// answers owed before it; until then the reader writes it and waits for the peer to take it.
+// reply sends a response that the reader has produced. If the stream uses the loop, the response is
+// queued after the pending publish responses. Otherwise reply writes it directly and blocks until
+// the transport has accepted it.
 func (o *outbox) reply(m wire.Message) error {
 	if o.stream.send == nil {
 		return errEndStream
@@ -80,7 +83,8 @@ func (o *outbox) reply(m wire.Message) error {
 	return o.stream.writer.writeBlocking(frame)
 }
 
-// awaitWindow waits until the window has a place. What was parsed so far goes to the loop first.
+// awaitWindow blocks until window has credit. Before it blocks, it flushes the outbox so that
+// credit can return.
 func (o *outbox) awaitWindow(window *flow.Window) error {
 	if !window.Full() {
 		return nil
@@ -89,6 +93,8 @@ func (o *outbox) awaitWindow(window *flow.Window) error {
 	return window.Wait(o.stream.conn.transport.Context())
 }
 
+// openRun returns the run to which the next publish is added. It starts a new run if there is none
+// or the current run is full.
 func (o *outbox) openRun() *publishRun {
 	if r := o.run; r != nil && len(r.publishes) >= maxRunPublishes {
 		o.run = nil
@@ -100,8 +106,9 @@ func (o *outbox) openRun() *publishRun {
 	return o.run
 }
 
-// flush hands what was parsed so far to the session's loop. Its caller reads or waits next. For a request that is alone
-// its goroutine runs the loop first, if that is idle. With more under way it would make many small passes.
+// flush posts all queued work to the connection's loop. If at most one request is in flight and the
+// loop is idle, the calling goroutine runs the loop itself, since it is about to block anyway. With
+// more requests in flight, that would cause many small passes.
 func (o *outbox) flush() {
 	st := o.stream
 	if req := o.firstCacheRequest; req != nil {
@@ -127,8 +134,8 @@ func (o *outbox) flush() {
 	}
 }
 
-// enqueue hands a task to the session's loop, which writes the stream's answers from then on. The last one goes with
-// flush.
+// enqueue queues a task for the connection's loop, which from then on writes all responses of the
+// stream. The most recent task is held back until flush or the next enqueue.
 func (o *outbox) enqueue(t core.Task) {
 	o.usesLoop = true
 	if o.lastTask != nil {

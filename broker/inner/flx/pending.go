@@ -3,25 +3,28 @@ package flx
 import "sync/atomic"
 
 // pendingRequests counts a stream's requests, other than publishes, whose responses have not been
-// written yet. The reader adds to the count and pauses at Limits.PendingRequests, and the loop subtracts from it.
+// written yet. The reader adds to the count and pauses at Limits.PendingRequests, and the loop
+// subtracts from it.
 type pendingRequests struct {
 	stream *clientStream
 
 	count atomic.Int32
 }
 
-// A writeReservation is what encoded frames of requests and replies hold until they are written.
+// A writeReservation records the budgets that encoded frames occupy until they are written.
 type writeReservation struct {
-	responses int32 // to requests of the stream
-	callBytes int64 // in Server.callBytes
-	pageBytes int64 // in Server.pageBytes
+	responses int32 // number of pending requests that the frames complete
+	callBytes int64 // reserved from Server.callBytes
+	pageBytes int64 // reserved from Server.pageBytes
 }
 
+// release returns a reservation after its frames have been written or dropped.
 func (p *pendingRequests) release(d writeReservation) {
 	st := p.stream
 	if d.responses > 0 {
 		st.conn.pendingResponses.Release(int64(d.responses))
-		if p.count.Add(-d.responses); st.draining.Load() && !p.keepsStreamOpen() {
+		p.count.Add(-d.responses)
+		if st.draining.Load() && !p.keepsStreamOpen() {
 			st.wakeReader()
 		}
 	}
@@ -33,25 +36,29 @@ func (p *pendingRequests) release(d writeReservation) {
 	}
 }
 
-// keepsStreamOpen reports that the stream is read although the broker drains: replies still come on it, or requests are refused
-// so that they go elsewhere while earlier ones are answered.
+// keepsStreamOpen reports whether the stream must still be read while it drains. That is the case
+// for a responder, whose replies still arrive, and for a stream with pending requests, whose new
+// requests are rejected so that the client sends them elsewhere.
 func (p *pendingRequests) keepsStreamOpen() bool {
-	return p.stream.abortReason.Load() == nil && (p.stream.calls.responder.Load() != nil || p.count.Load() > 0)
+	st := p.stream
+	return st.abortReason.Load() == nil && (st.calls.responder.Load() != nil || p.count.Load() > 0)
 }
 
-// addRequest counts an answer among those that the stream waits for. Whoever does not read them is not read either.
+// addRequest counts a request until its response is written. It never blocks; the reader applies
+// backpressure later, in awaitCapacity.
 func (p *pendingRequests) addRequest() {
 	p.stream.conn.pendingResponses.ForceReserve(1)
 	p.count.Add(1)
 }
 
-// atLimit reports that the stream waits for answers and that its connection is owed as many as it may, or more by what
-// was read at once.
+// atLimit reports whether the stream has pending requests and its connection has reached
+// Limits.PendingRequests. The requests of a single read can exceed the limit.
 func (p *pendingRequests) atLimit() bool {
 	return p.count.Load() > 0 && p.stream.conn.pendingResponses.Held() >= int64(p.stream.conn.server.limits.Load().PendingRequests)
 }
 
-// awaitCapacity waits until the stream is not crowded. The caller holds no chunk: replies need some, too.
+// awaitCapacity blocks while the stream is at its limit. The caller must not hold a chunk, because
+// the replies that free capacity need chunks too.
 func (p *pendingRequests) awaitCapacity() error {
 	st := p.stream
 	if !p.atLimit() {

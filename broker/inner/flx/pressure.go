@@ -6,20 +6,23 @@ import (
 	"felix/netio/udp"
 )
 
-// This file tells who is held back or refused, by name.
+// This file reports which limits and quotas are slowing down or rejecting clients.
 
-// Pressure is where a server's clients meet its bounds.
+// Pressure is a snapshot of the server's resource use relative to its limits, for health checks.
 type Pressure struct {
 	Memory     health.Memory
 	Limits     []health.ResourceLimit
 	Rejections []health.AuthRejection
-	QuotaHits  map[string]uint64 // by tenant: times that its quota has held it back since the last call
+	// by tenant, how often a quota was hit since the previous snapshot
+	QuotaHits map[string]uint64
 
-	UDP                                    health.UDP // its buffers
-	Datagrams, DroppedDatagrams, SentBytes uint64     // since the start; the last is of payloads, to subscriptions
+	UDP health.UDP // sizes of the receive buffers
+	// totals since start; SentBytes counts payloads sent to subscribers
+	Datagrams, DroppedDatagrams, SentBytes uint64
 }
 
-// Pressure returns the pressure now. One goroutine calls it. It waits for nobody.
+// Pressure returns the current resource use. It does not wait for the event loops. Only one
+// goroutine may call it, because each call resets QuotaHits.
 func (s *Server) Pressure() Pressure {
 	limits, conns, memory := s.limits.Load(), s.listener.Stats(), s.memory.Stats()
 	p := Pressure{
@@ -38,10 +41,12 @@ func (s *Server) Pressure() Pressure {
 	}
 	if p.Memory.WaitingPublishers > 0 {
 		p.Memory.TopClient, p.Memory.TopClientBytes = s.topIngressClient()
-		p.Memory.TopClientBytes = min(p.Memory.TopClientBytes, s.ingressBytes.Held()) // a connection is charged while it waits
+		// A connection's budget is charged even while it waits for the broker's budget.
+		p.Memory.TopClientBytes = min(p.Memory.TopClientBytes, s.ingressBytes.Held())
 	}
 	for _, u := range s.listener.UDPStats() {
-		p.Datagrams, p.DroppedDatagrams = p.Datagrams+u.PacketsReceived, p.DroppedDatagrams+u.KernelDrops
+		p.Datagrams += u.PacketsReceived
+		p.DroppedDatagrams += u.KernelDrops
 		p.UDP = health.UDP{BufferBytes: u.ReadBufferBytes / 2, RequestedBufferBytes: udp.DefaultBufferBytes}
 	}
 	for i := range s.counters.events {
@@ -50,15 +55,18 @@ func (s *Server) Pressure() Pressure {
 	return p
 }
 
-// topIngressClient returns the client whose connections hold most publish bytes.
+// topIngressClient returns the client whose connections hold the most ingress bytes, and that
+// amount.
 func (s *Server) topIngressClient() (name string, bytes int64) {
 	held := map[string]int64{}
 	for _, c := range s.connections() {
 		c.mu.Lock()
 		for st := range c.streams {
 			if st.authenticated.Load() {
-				if held[st.session.ClientName] += c.ingressBytes.Held(); held[st.session.ClientName] > bytes {
-					name, bytes = st.session.ClientName, held[st.session.ClientName]
+				client := st.session.ClientName
+				held[client] += c.ingressBytes.Held()
+				if held[client] > bytes {
+					name, bytes = client, held[client]
 				}
 				break
 			}
@@ -68,7 +76,8 @@ func (s *Server) topIngressClient() (name string, bytes int64) {
 	return name, bytes
 }
 
-// GrowUDPBuffers asks the kernel again for the receive buffers of the UDP sockets: its limit may have been raised.
+// GrowUDPBuffers requests the configured UDP receive buffer sizes again, in case the kernel's limit
+// has been raised.
 func (s *Server) GrowUDPBuffers() {
 	s.listener.GrowUDPBuffers()
 }

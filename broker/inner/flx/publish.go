@@ -17,31 +17,34 @@ type publish struct {
 	run           *publishRun
 	requestID     uint64
 	respondInJSON bool // the response is a JSON message instead of a binary ack
-	responseReady bool // the response is known and may be written in its turn
+	responseReady bool // the response may be written once all earlier responses are
 
-	// rejected is the reason for the rejection, unless the reason is the shard's outcome.
+	// rejected is the error for the client, unless the error follows from the shard's outcome.
 	rejected *rejection
-	// encodedResponse is a complete response that the reader has encoded. Such an entry is not a publish.
+	// encodedResponse is a complete response that the reader has encoded. Such an entry is not a
+	// publish.
 	encodedResponse []byte
 
 	next *publish // next in the stream's queue of pending responses
 }
 
-// A publishRun is the publishes of one read of one stream: they cross to the session's loop together. It is recycled, with
-// its chunk, when the last of them is finished and answered.
+// A publishRun holds the publishes from one read of a stream, which are posted to the connection's
+// loop together. The run is recycled and its chunk released when all of them have completed and
+// their responses are encoded.
 type publishRun struct {
 	stream    *clientStream
-	chunk     *flow.Chunk // what they were read into; nil when all of them are answers made by the reader
+	chunk     *flow.Chunk // holds the records; nil if the run has only ready-made responses
 	publishes []publish
-	refs      int // publishes not yet finished or not yet answered; owned by the session's loop
+	refs      int // publishes that are incomplete or await encoding; owned by the connection's loop
 
 	batch service.Batch
 }
 
-// maxRunPublishes bounds a run, so that one stream's backlog leaves the loop to others in between.
+// maxRunPublishes limits the length of a publishRun, so that one stream's backlog cannot monopolize
+// the loop.
 const maxRunPublishes = 256
 
-// A runPool recycles runs with the memory of their publishes. It may be used from any goroutine.
+// A runPool recycles publishRuns together with their slices. It is safe for concurrent use.
 type runPool struct{ sync.Pool }
 
 func (p *runPool) get(st *clientStream) *publishRun {
@@ -53,8 +56,8 @@ func (p *runPool) get(st *clientStream) *publishRun {
 	return r
 }
 
-// add returns a zero publish at the end of r. Pointers to earlier ones may move until r is posted.
-// Invariant: what lies between the length and the capacity of pubs is zero.
+// add appends a zero publish to r and returns it. It may invalidate pointers to earlier publishes.
+// It relies on the elements between the length and the capacity of r.publishes being zero.
 func (r *publishRun) add() *publish {
 	if len(r.publishes) < cap(r.publishes) {
 		r.publishes = r.publishes[:len(r.publishes)+1]
@@ -94,7 +97,8 @@ func (r *publishRun) Run(l *core.Loop) {
 	r.unref()
 }
 
-// OnComplete implements service.Handler. The response may now be written in its turn.
+// OnComplete implements service.Handler. It marks the response as ready, to be written in request
+// order.
 func (p *publish) OnComplete(l *core.Loop) {
 	st := p.run.stream
 	cs := st.conn.coreState
@@ -131,7 +135,7 @@ func (p *publish) OnTimeout(_ *core.Loop, err error) {
 	st.conn.coreState.queueResponses(st)
 }
 
-// unref is called when a publish has had its answer, or owes none any more.
+// unref drops one reference to the run. The last reference releases the chunk and recycles the run.
 func (r *publishRun) unref() {
 	r.refs--
 	if r.refs > 0 {
@@ -143,6 +147,6 @@ func (r *publishRun) unref() {
 	}
 	r.chunk, r.stream, r.batch = nil, nil, service.Batch{}
 	clear(r.publishes)
-	r.publishes = r.publishes[:0] // of a run that was never longer than maxRunPublishes, so its memory is bounded
+	r.publishes = r.publishes[:0] // maxRunPublishes limits the retained capacity
 	server.runs.Put(r)
 }

@@ -6,15 +6,13 @@ import (
 	"felix/netio/wire"
 )
 
-// This file is the publish intake: parsed frames become entries of a run, or refusals in their place.
-
 // A publishHandler turns publish frames, publish messages and commits into entries of a run. It
 // runs on the stream's reader goroutine.
 type publishHandler struct {
 	stream *clientStream
 }
 
-// handleFrame takes a binary publish, whose bytes lie in c.
+// handleFrame handles a binary publish frame that was read into c.
 func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byte) error {
 	st := h.stream
 	var f wire.Publish
@@ -23,7 +21,7 @@ func (h *publishHandler) handleFrame(c *flow.Chunk, flags wire.Flags, body []byt
 		return h.rejectFrame(flags, body, err.Error())
 	}
 	if st.send == nil && f.Acked() {
-		return errEndStream // there is nowhere to answer
+		return errEndStream // a unidirectional stream cannot carry the ack
 	}
 	if !f.Acked() && !st.session.ChargeUnacked(len(body), f.Count) {
 		h.countShed(f.Tenant, f.Namespace, f.Stream, f.Count)
@@ -59,7 +57,8 @@ func (h *publishHandler) countShed(tenant, namespace, name []byte, records uint3
 	h.stream.session.CountShedForQuota(target, records)
 }
 
-// newPublish returns the next place in the run, once the window has room.
+// newPublish adds an entry to the open run and returns it. It blocks while the stream's publish
+// window is full.
 func (h *publishHandler) newPublish(c *flow.Chunk, acked bool) (*publish, error) {
 	st := h.stream
 	w := &st.outbox.unackedWindow
@@ -80,11 +79,12 @@ func (h *publishHandler) newPublish(c *flow.Chunk, acked bool) (*publish, error)
 	return p, nil
 }
 
-// rejectFrame answers a publish frame that is not taken, by the request id at the front of its body. An acked one that
-// is too short for an id ends the stream, since its client waits for an answer that cannot be given.
+// rejectFrame rejects a publish frame, using the request ID at the start of its body. If an
+// acknowledged publish is too short to contain an ID, the stream ends, because the client would
+// wait for its ack forever.
 func (h *publishHandler) rejectFrame(flags wire.Flags, body []byte, reason string) error {
 	if !flags.Has(wire.FlagPublishAcked) {
-		return nil // nobody waits for an answer
+		return nil // the client expects no response
 	}
 	id, ok := wire.PublishRequestID(body)
 	if !ok {
@@ -94,7 +94,7 @@ func (h *publishHandler) rejectFrame(flags wire.Flags, body []byte, reason strin
 	return h.rejectPublish(id, flags.Has(wire.FlagPublishIdempotent) && !h.stream.features.Has(wire.FeatureBinaryPublishShard), cause)
 }
 
-// rejectPublish puts a failed answer in the place of a publish that could not be read.
+// rejectPublish queues an error response for a publish that could not be parsed, in request order.
 func (h *publishHandler) rejectPublish(requestID uint64, asJSON bool, cause *rejection) error {
 	st := h.stream
 	if st.send == nil {
@@ -109,7 +109,8 @@ func (h *publishHandler) rejectPublish(requestID uint64, asJSON bool, cause *rej
 	return nil
 }
 
-// handleBatch takes a publish in JSON. Its records were made from the message and lie in memory of their own.
+// handleBatch handles a JSON publish. Its records were decoded into new memory and do not refer to
+// c.
 func (h *publishHandler) handleBatch(c *flow.Chunk, m *wire.PublishBatch) error {
 	st := h.stream
 	acked := m.Ack != wire.AckNone

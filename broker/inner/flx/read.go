@@ -14,21 +14,23 @@ import (
 	"felix/wal"
 )
 
-// This file serves reads of a log without a subscription. They wait for the disk in the stream's own goroutine, never
-// on a loop.
+// This file serves stream_read and offset_for_time. They wait for the disk on the stream's reader
+// goroutine, never on an event loop.
 
 const (
-	// pageBudgetBytes bounds the memory of pages in all, from the read until the client has taken the answer. Beyond it
-	// requests wait, in order.
+	// pageBudgetBytes limits the total memory of pages and other large responses, from the read
+	// until the response is written. At the limit, requests wait in order.
 	pageBudgetBytes = 64 << 20
-	// pageBuildBytes is reserved while a page is made, whatever was asked for: as read, as records and as JSON with a
-	// third more it is in memory nearly four times, and one large record comes alone.
+	// pageBuildBytes is reserved while a page is built, regardless of the requested size. The data
+	// is in memory nearly four times: as read, as records, and as base64 in JSON. A page may also
+	// consist of a single record that exceeds the requested size.
 	pageBuildBytes = 4 * shard.MaxReadBytes
-	// recordOverheadBytes is at least what a record takes in the JSON of a page besides its payload, attributes and publisher.
+	// recordOverheadBytes is an upper limit on the JSON size of a record without its payload,
+	// attributes and publisher.
 	recordOverheadBytes = 128
-	// maxJSONBytesPerByte is the most that JSON makes of a byte of text.
+	// maxJSONBytesPerByte is the longest JSON escape sequence for one byte of text.
 	maxJSONBytesPerByte = 6
-	// pageWriteTimeout is how long a client may take to read a page; then its stream is reset.
+	// pageWriteTimeout is how long a client has to read a page before its stream is reset.
 	pageWriteTimeout = 10 * time.Second
 )
 
@@ -37,7 +39,7 @@ type readHandler struct {
 	stream *clientStream
 }
 
-// handleRead answers with a page of committed records.
+// handleRead serves a stream_read request with a page of committed records.
 func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	st := h.stream
 	if rejected := st.outbox.requireOwnStream("stream_read"); rejected != nil {
@@ -108,15 +110,15 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	frame := wire.AppendMessage(nil, response)
 	if spare := reservedBytes - int64(len(frame)); spare > 0 {
 		reservedBytes -= spare
-		server.pageBytes.Release(spare) // what the client takes its time for is the frame
+		server.pageBytes.Release(spare) // only the frame stays in memory during the write
 	}
 	return st.outbox.writePage(frame)
 }
 
-// fitPage returns how many records of a page fit a frame as JSON; ok is false when there are some and not even the
-// first does.
+// fitPage returns how many records of page fit into one JSON frame. ok is false if even the first
+// record is too large.
 func fitPage(page []shard.Record, frameBytes int) (n int, ok bool) {
-	size := recordOverheadBytes // of the message around them
+	size := recordOverheadBytes // for the enclosing message
 	for i, r := range page {
 		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) + maxJSONBytesPerByte*len(r.Publisher) + recordOverheadBytes
 		// Each record repeats the key of its batch, which was read once.
@@ -127,7 +129,7 @@ func fitPage(page []shard.Record, frameBytes int) (n int, ok bool) {
 	return len(page), true
 }
 
-// handleOffsetForTime answers where a time is in a shard.
+// handleOffsetForTime serves an offset_for_time request, which looks up an offset by append time.
 func (h *readHandler) handleOffsetForTime(m *wire.OffsetForTime) error {
 	shard, rejected := h.routeRead("offset_for_time", m.Scope, m.Shard)
 	if rejected != nil {
@@ -140,7 +142,7 @@ func (h *readHandler) handleOffsetForTime(m *wire.OffsetForTime) error {
 	return h.stream.outbox.reply(&wire.OffsetValue{Offset: offset, HasOffset: ok, RequestID: m.RequestID})
 }
 
-// routeRead resolves a shard whose log is to be read.
+// routeRead authorizes a read and returns its shard, which must be durable and led by this broker.
 func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*shard.Shard, *rejection) {
 	st := h.stream
 	found, rejected := st.router.route(&st.request.required, nil, newRouteTarget(s, nil, false, shardID, true))
@@ -151,7 +153,8 @@ func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*
 	if rejected != nil {
 		return nil, rejected
 	}
-	if _, clustered := found.Route(); clustered && found.ServedLocally() { // where the log ends is for the present leader to say
+	// Confirm the leadership first, because only the current leader knows where the log ends.
+	if _, clustered := found.Route(); clustered && found.ServedLocally() {
 		if _, err := found.EndOffCore(st.conn.transport.Context()); err != nil {
 			return nil, shardRejection(shard.NoLeader, found)
 		}
@@ -159,7 +162,7 @@ func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*
 	return found, st.router.requireLeader(found)
 }
 
-// replyFailure answers a read that brought nothing.
+// replyFailure responds to a read that failed with err, or whose stream was deleted.
 func (h *readHandler) replyFailure(shard *shard.Shard, err error) error {
 	st := h.stream
 	if s := shard.Stream(); s.Deleted() {
@@ -173,7 +176,8 @@ func (h *readHandler) replyFailure(shard *shard.Shard, err error) error {
 	return st.outbox.rejectWith(logReadRejection(err))
 }
 
-// logReadRejection is the refusal of a read that the disk failed. Damage stays; what else went wrong may pass.
+// logReadRejection converts an error from reading the log. Corruption is fatal, and other errors
+// may be retried.
 func logReadRejection(err error) *rejection {
 	r := &rejection{code: wire.CodeStorage, retryOverride: wire.RetryRetry,
 		message: "the log cannot be read: " + strings.TrimPrefix(err.Error(), "wal: ")}

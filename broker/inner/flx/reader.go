@@ -13,9 +13,8 @@ import (
 	"felix/netio/wire"
 )
 
-// This file reads a stream: bytes become frames in place.
-
-// maxCarryBytes is how much of an unfinished frame a stream keeps between reads without a chunk.
+// maxCarryBytes is the largest part of an incomplete frame that a reader copies aside, so that it
+// can release its chunk between reads.
 const maxCarryBytes = 4 << 10
 
 // A frameReader reads a stream into memory chunks, splits the bytes into frames, and passes each
@@ -28,13 +27,13 @@ type frameReader struct {
 	expectsHeartbeats bool // the client sends heartbeat frames
 }
 
-// readFrames reads frames until the stream is over.
+// readFrames reads and handles frames until the stream ends, and returns the reason.
 func (fr *frameReader) readFrames() error {
 	st := fr.stream
 	var (
 		c         *flow.Chunk
-		filled    int // c.Buf[:have] has not been parsed
-		readLimit int // end of the part of c.Buf that is read into
+		filled    int // c.Buf[:filled] has not been parsed
+		readLimit int // the next read fills c.Buf up to this index
 		size      = flow.MinChunkBytes
 		timer     = &fr.frameTimer
 	)
@@ -52,7 +51,7 @@ func (fr *frameReader) readFrames() error {
 			return errEndStream
 		}
 		if c == nil {
-			// At a frame boundary, or within the carried start of a frame: whoever waits here holds no chunk.
+			// The reader holds no chunk here, so it may block without tying up memory.
 			st.session.Throttle(st.drainStarted)
 			err := st.pending.awaitCapacity()
 			if err == nil {
@@ -61,13 +60,15 @@ func (fr *frameReader) readFrames() error {
 			if err != nil {
 				return fr.translateReadError(err, len(fr.carry))
 			}
-			if c, err = fr.borrowChunk(size); err != nil {
+			c, err = fr.borrowChunk(size)
+			if err != nil {
 				return err
 			}
 			if c == nil {
 				continue
 			}
-			readLimit = min(len(c.Buf), flow.MaxReadChunkBytes) // until it is known what begins here
+			// the size of the next frame is not known yet
+			readLimit = min(len(c.Buf), flow.MaxReadChunkBytes)
 			filled = copy(c.Buf, fr.carry)
 			fr.carry = fr.carry[:0]
 		}
@@ -82,7 +83,7 @@ func (fr *frameReader) readFrames() error {
 		if readErr != nil {
 			if timer.expired.Load() {
 				fr.carry = append(fr.carry[:0], rest[:min(len(rest), maxCarryBytes)]...)
-				c.Release() // the peer may be as slow to read
+				c.Release() // first, because writing the error may block too
 				c = nil
 				return fr.rejectSlowFrame(fr.carry)
 			}
@@ -100,7 +101,7 @@ func (fr *frameReader) readFrames() error {
 			continue
 		case fits:
 			filled = len(rest)
-			if &rest[0] != &c.Buf[0] { // else it is a large frame that arrives in many reads
+			if &rest[0] != &c.Buf[0] { // a large frame is already in place
 				copy(c.Buf, rest)
 			}
 		default:
@@ -111,10 +112,12 @@ func (fr *frameReader) readFrames() error {
 				c = next
 				break
 			}
-			// Never wait for bytes while holding some: the frame may need the whole budget.
+			// Release the chunk before waiting for another, because the frame may need the whole
+			// budget.
 			fr.carry = append(fr.carry[:0], rest...)
 			c.Release()
-			if c, err = fr.borrowChunk(size); err != nil {
+			c, err = fr.borrowChunk(size)
+			if err != nil {
 				return err
 			}
 			if c == nil {
@@ -126,34 +129,37 @@ func (fr *frameReader) readFrames() error {
 		}
 		readLimit = len(c.Buf)
 		if throttled || need > flow.MaxReadChunkBytes {
-			// To the end of the frame: there a stream can be throttled, and what comes behind a large one would have to
-			// be copied out of its chunk, which goes with it.
+			// Stop reading at the end of this frame. A stream can be throttled only at a frame
+			// boundary, and data after a large frame would have to be copied out of that frame's
+			// chunk.
 			readLimit = need
 		}
 		fr.startFrameTimer(need)
 	}
 }
 
-// awaitData waits for a byte.
+// awaitData blocks until the stream has a byte to read, without consuming it.
 func (fr *frameReader) awaitData() error {
 	var one [1]byte
 	_, err := fr.stream.recv.Peek(one[:])
 	return err
 }
 
-// nextChunkSize returns the size of the next chunk, after a read that filled have bytes of one: larger when it was full,
-// smaller when it was nearly empty, and never too small for the frame that has begun, which needs need bytes.
+// nextChunkSize returns the size of the next chunk, given how many bytes of the current one were
+// filled. The size doubles after a full chunk and halves after a nearly empty one. It is at least
+// need, the size of the incomplete frame.
 func nextChunkSize(size, filled, need int) int {
 	switch {
 	case filled >= size && size < flow.MaxReadChunkBytes:
-		size = min(2*size, flow.MaxReadChunkBytes) // larger chunks are for large frames and have a bound of their own
+		size = min(2*size, flow.MaxReadChunkBytes) // larger chunks have separate budgets
 	case filled < size/4 && size > flow.MinChunkBytes:
 		size /= 2
 	}
 	return max(min(size, flow.MaxPooledBytes), need)
 }
 
-// borrowChunk waits for a chunk. It returns nil when it has dropped the next frame instead.
+// borrowChunk blocks until a chunk is available. With Limits.ShedUnacked it may drop the next frame
+// instead, and then returns a nil chunk.
 func (fr *frameReader) borrowChunk(size int) (*flow.Chunk, error) {
 	c := fr.stream.conn
 	if c.server.limits.Load().ShedUnacked {
@@ -167,44 +173,51 @@ func (fr *frameReader) borrowChunk(size int) (*flow.Chunk, error) {
 	return c.server.chunks.Borrow(c.transport.Context(), c.chunkBudgets(), size)
 }
 
-// tryBorrowChunk returns a chunk, nil when there is no room for one now.
+// tryBorrowChunk returns a chunk without blocking, or nil if the budgets are exhausted.
 func (fr *frameReader) tryBorrowChunk(size int) *flow.Chunk {
 	return fr.stream.conn.server.chunks.TryBorrow(fr.stream.conn.chunkBudgets(), size)
 }
 
-// chunkBudgets returns what the connection's chunks are charged to.
+// chunkBudgets returns the budgets to which the connection's chunks are charged.
 func (c *conn) chunkBudgets() flow.Budgets {
-	return flow.Budgets{Conn: c.ingressBytes, UnpooledChunks: c.server.hugeFrameBytes, LargeChunks: c.server.largeFrameBytes, AllChunks: c.server.ingressBytes}
+	return flow.Budgets{
+		Conn:           c.ingressBytes,
+		UnpooledChunks: c.server.hugeFrameBytes,
+		LargeChunks:    c.server.largeFrameBytes,
+		AllChunks:      c.server.ingressBytes,
+	}
 }
 
-// A frameTimer ends a stream that keeps part of a frame in a chunk for too long, which is memory that others wait for.
-// The stream's reader owns it; checkFrameProgress runs beside it.
+// A frameTimer ends a stream whose incomplete frame occupies a chunk for too long. The stream's
+// reader owns it, but checkFrameProgress runs concurrently on the timer's goroutine.
 type frameTimer struct {
 	timer            *time.Timer  // nil until it is needed
-	frameBytes       atomic.Int64 // bytes of the frame it runs for; 0 when it does not run
-	deadline         atomic.Int64 // end of that frame's time, on the clock of the loops
-	bytesRead        atomic.Int64 // bytes that the stream has read
-	bytesAtLastCheck atomic.Int64 // of them, when the frame began or was last checked
-	expired          atomic.Bool  // the frame was given up
+	frameBytes       atomic.Int64 // size of the frame being timed; 0 when stopped
+	deadline         atomic.Int64 // for the frame, on the clock of the event loops
+	bytesRead        atomic.Int64 // total bytes read from the stream
+	bytesAtLastCheck atomic.Int64 // bytesRead at the start of the frame or the last check
+	expired          atomic.Bool  // the frame has timed out
 }
 
 const (
-	// minFrameBytesPerSecond is the rate in bytes per second below which a frame that has begun is given up, once
-	// Limits.FrameTimeout has passed, or at the next check when others wait for its memory.
+	// minFrameBytesPerSecond is the slowest accepted arrival rate of a frame. A slower frame times
+	// out after Limits.FrameTimeout, or at the next check if other streams wait for its memory.
 	minFrameBytesPerSecond = 64 << 10
-	// frameCheckInterval is the time between two checks of a frame that has begun: longer than a path that loses packets is
-	// silent.
+	// frameCheckInterval is the time between progress checks of an incomplete frame. It is longer
+	// than the pauses that packet loss causes.
 	frameCheckInterval = 5 * time.Second
 )
 
-// startFrameTimer bounds the time that a frame of need bytes takes to arrive.
+// startFrameTimer starts the timeout for an incomplete frame of need bytes, unless it is already
+// running.
 func (fr *frameReader) startFrameTimer(need int) {
 	p := &fr.frameTimer
 	if p.frameBytes.Load() != 0 {
 		return
 	}
 	limit := fr.stream.conn.server.limits.Load().FrameTimeout
-	p.deadline.Store(int64(fr.stream.conn.server.group.NowOffCore() + limit + time.Duration(need)*time.Second/minFrameBytesPerSecond))
+	timeout := limit + time.Duration(need)*time.Second/minFrameBytesPerSecond
+	p.deadline.Store(int64(fr.stream.conn.server.group.NowOffCore() + timeout))
 	p.bytesAtLastCheck.Store(p.bytesRead.Load())
 	if p.timer == nil {
 		p.timer = time.AfterFunc(min(frameCheckInterval, limit), fr.checkFrameProgress)
@@ -214,7 +227,9 @@ func (fr *frameReader) startFrameTimer(need int) {
 	p.frameBytes.Store(int64(need))
 }
 
-// recordRead notes n bytes, with which there are have of the frame. A whole one may wait for its place without a bound.
+// recordRead counts a read of n bytes, after which filled bytes of the frame are present. It stops
+// the timer once the frame is complete, because a complete frame may wait for the publish window
+// indefinitely.
 func (p *frameTimer) recordRead(n, filled int) {
 	p.bytesRead.Add(int64(n))
 	if need := p.frameBytes.Load(); need != 0 && int64(filled) >= need {
@@ -222,9 +237,10 @@ func (p *frameTimer) recordRead(n, filled int) {
 	}
 }
 
-func (p *frameTimer) stop() { p.frameBytes.Store(0) } // a check that comes later does nothing
+func (p *frameTimer) stop() { p.frameBytes.Store(0) } // a later check does nothing
 
-// checkFrameProgress ends the reading when the frame that has begun is too slow.
+// checkFrameProgress cancels the stream's read if the incomplete frame is arriving too slowly.
+// Otherwise it schedules the next check.
 func (fr *frameReader) checkFrameProgress() {
 	st := fr.stream
 	p, server := &fr.frameTimer, st.conn.server
@@ -244,7 +260,8 @@ func (fr *frameReader) checkFrameProgress() {
 	st.recv.CancelRead()
 }
 
-// rejectSlowFrame answers the frame that begins with part and was given up, and ends the stream.
+// rejectSlowFrame sends an error for a frame that has timed out, and returns errEndStream. part is
+// the start of that frame.
 func (fr *frameReader) rejectSlowFrame(part []byte) error {
 	st := fr.stream
 	const cause = "the rest of a frame did not come in time, and nothing of it was kept; send smaller ones"
@@ -261,7 +278,8 @@ func (fr *frameReader) rejectSlowFrame(part []byte) error {
 	return errEndStream
 }
 
-// translateReadError turns a read error into the stream's end. left are the bytes of an unfinished frame.
+// translateReadError converts a read error to the reason why the stream ends. left is nonzero if a
+// frame is incomplete, which makes an EOF unexpected.
 func (fr *frameReader) translateReadError(err error, left int) error {
 	if fr.stream.draining.Load() && isTimeout(err) {
 		return errEndStream
@@ -278,8 +296,8 @@ func isTimeout(err error) bool {
 	return errors.As(err, &timeout) && timeout.Timeout()
 }
 
-// parseFrames takes every whole frame from b, which lies in c. rest is what is left, need the bytes that rest must grow to
-// before it can be parsed further.
+// parseFrames handles every complete frame in b, which is part of c. It returns the unparsed
+// remainder, and the length that the remainder must reach before parsing can continue.
 func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need int, err error) {
 	st := fr.stream
 	for {
@@ -318,12 +336,13 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 	}
 }
 
-// rejectUnreadable ends a stream on which no further frame can be found: b begins with one whose header is h.
+// rejectUnreadable ends a stream after an invalid or oversized frame header h, because the next
+// frame boundary cannot be found. b starts with that frame.
 func (fr *frameReader) rejectUnreadable(h wire.Header, b []byte, err error) error {
 	if errors.Is(err, wire.ErrFrameTooLarge) {
 		fr.reportOversized(h)
-		// The body is not read, so nothing after it can be. The client still learns the reason: a publish by its id, which
-		// comes with the header unless the packet ends between them.
+		// The body is never read. A publish is still rejected by its request ID, which arrives with
+		// the header unless a packet boundary separates them.
 		reason := strings.TrimPrefix(err.Error(), "wire: ")
 		if h.Flags.Has(wire.FlagPublishBatch) {
 			fr.stream.publishes.rejectFrame(h.Flags, b[wire.HeaderBytes:], reason)
@@ -336,18 +355,19 @@ func (fr *frameReader) rejectUnreadable(h wire.Header, b []byte, err error) erro
 	return errEndStream
 }
 
-// reportMalformed and sawOversized count what a peer sent, and log it within the bound of its cause.
+// reportMalformed counts a malformed frame and writes a rate-limited log line.
 func (fr *frameReader) reportMalformed(err error) {
 	fr.stream.conn.server.counters.malformed.Add(1)
 	fr.stream.conn.warn(netio.LogMalformedFrame, "%v", err)
 }
 
+// reportOversized counts a frame that exceeds the size limit and writes a rate-limited log line.
 func (fr *frameReader) reportOversized(h wire.Header) {
 	fr.stream.conn.server.counters.oversized.Add(1)
 	fr.stream.conn.warn(netio.LogOversizedFrame, "a frame of %d bytes", h.Length)
 }
 
-// rejectUnknownFlags refuses a whole frame of a kind that the broker does not take.
+// rejectUnknownFlags rejects a complete frame whose flags are unknown or were not negotiated.
 func (fr *frameReader) rejectUnknownFlags(h wire.Header, body []byte) error {
 	st := fr.stream
 	st.conn.server.counters.unknownFlags.Add(1)

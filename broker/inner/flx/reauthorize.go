@@ -13,10 +13,11 @@ import (
 // This file ends the operations that outlive their request once the client has lost the permission
 // for them: streams, subscriptions, watches, polls, consumers and responders.
 
-// reauthorizeInterval is how long something may go on that its client may do no more.
+// reauthorizeInterval is the time between permission checks of long-running operations.
 const reauthorizeInterval = 500 * time.Millisecond
 
-// reauthorizeLoop ends what goes on by itself and is allowed no more.
+// reauthorizeLoop periodically ends the operations whose client has lost the permission for them.
+// It returns when the server closes.
 func (s *Server) reauthorizeLoop() {
 	ticker := time.NewTicker(reauthorizeInterval)
 	defer ticker.Stop()
@@ -38,7 +39,7 @@ func (s *Server) reauthorizeLoop() {
 	}
 }
 
-// streamsToReauthorize returns the streams whose session's epoch has moved.
+// streamsToReauthorize returns the streams whose session epoch has changed since their last check.
 func (c *conn) streamsToReauthorize() (list []*clientStream) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -47,7 +48,8 @@ func (c *conn) streamsToReauthorize() (list []*clientStream) {
 			continue
 		}
 		epoch, r, g := st.session.PermissionEpoch(), st.calls.responder.Load(), st.groups.consumer.Load()
-		if st.reauthorizer.checkedEpoch != epoch || r != nil && r.authorizedEpoch != epoch || g != nil && g.authorizedEpoch != epoch {
+		if st.reauthorizer.checkedEpoch != epoch || r != nil && r.authorizedEpoch != epoch ||
+			g != nil && g.authorizedEpoch != epoch {
 			list = append(list, st)
 		}
 	}
@@ -62,7 +64,8 @@ type reauthorizer struct {
 	checkedEpoch uint64 // session epoch for which the stream was last checked
 }
 
-// checkStream ends the stream when its session is revoked, and what it serves, consumes or polls without the right to.
+// checkStream aborts the stream if its session is revoked. Otherwise it ends the stream's
+// responder, consumer and polls if they are no longer permitted.
 func (z *reauthorizer) checkStream() {
 	st := z.stream
 	grants, epoch, err := st.session.Grants()
@@ -74,31 +77,34 @@ func (z *reauthorizer) checkStream() {
 	}
 	z.checkedEpoch = epoch
 	if r := st.calls.responder.Load(); r != nil {
-		if cause := z.checkOperation(&r.authorizedEpoch, "serve", service.PermissionObject(r.shard.Stream())); cause != nil {
+		object := service.PermissionObject(r.shard.Stream())
+		if cause := z.checkOperation(&r.authorizedEpoch, "serve", object); cause != nil {
 			r.post(func(l *core.Loop) { r.leave(l, cause) })
 		}
 	}
 	if c := st.groups.consumer.Load(); c != nil {
-		if cause := z.checkOperation(&c.authorizedEpoch, wire.TypeGroupConsume, service.PermissionObject(c.shards[0].Stream(), c.group)); cause != nil {
+		object := service.PermissionObject(c.shards[0].Stream(), c.group)
+		if cause := z.checkOperation(&c.authorizedEpoch, wire.TypeGroupConsume, object); cause != nil {
 			_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) { c.fail(cause) }))
 		}
 	}
 	if st.pending.count.Load() > 0 {
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			for poll := range st.groups.polls {
-				if grants.Authorize(requestRequirements[wire.TypeGroupPoll], service.PermissionObject(poll.Shard.Stream(), poll.Group)) != nil {
-					poll.cancelPoll(l) // the next one is refused
+				object := service.PermissionObject(poll.Shard.Stream(), poll.Group)
+				if grants.Authorize(requestRequirements[wire.TypeGroupPoll], object) != nil {
+					poll.cancelPoll(l) // the client's next poll is rejected
 				}
 			}
 		}))
 	}
 }
 
-// reauthorize ends the subscription when its client may not read any more what it brings.
+// reauthorize ends the subscription if its client has lost the permission to read it.
 func (sub *subscription) reauthorize() {
 	stop, st := sub.cancel.Load(), sub.client
 	if stop == nil || sub.authorizedEpoch == st.session.PermissionEpoch() {
-		return // or it is about to begin, and will be judged then
+		return // a subscription that has not started is checked in a later round
 	}
 	request, object := wire.TypeSubscribe, service.PermissionObject(sub.shard.Stream())
 	if w := sub.watch; w != nil {
@@ -109,8 +115,9 @@ func (sub *subscription) reauthorize() {
 	}
 }
 
-// checkOperation says why the client may not go on with what it once asked for; nil when it may, and judged is then the epoch for
-// which it may. A session that has ended takes its connection along, and its client goes on elsewhere.
+// checkOperation authorizes a running operation again, and returns the rejection if it is no longer
+// permitted. On success it updates *authorizedEpoch. An expired session instead closes the whole
+// connection, so that the client reconnects.
 func (z *reauthorizer) checkOperation(authorizedEpoch *uint64, request string, object rbac.Object) *rejection {
 	epoch, err := z.stream.session.Reauthorize(requestRequirements[request], object)
 	if epoch != 0 {

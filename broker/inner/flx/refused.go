@@ -10,33 +10,33 @@ import (
 )
 
 const (
-	// maxRejectedBatches bounds the refusals that a stream remembers, besides the publishes that it may have on their
-	// way: what was sent behind a refused one, before its answer arrived, is among these. Beyond it the oldest is
-	// forgotten, and batches behind that one are answered as the shard does.
+	// maxRejectedBatches limits the rejections that a stream remembers. The publish window limits
+	// them too, because only batches in that window can follow a rejected batch. At the limit the
+	// oldest rejection is forgotten, and the batches after it get the shard's own error.
 	maxRejectedBatches = 1024
-	// rejectedBatchTTL is how long a refusal is remembered, besides the time that a batch may wait: longer than what was sent
-	// before its answer arrived is on its way.
+	// rejectedBatchTTL is how long a rejection is remembered in addition to Limits.QueueWait. It
+	// outlasts the batches that the client sent before it received the rejection.
 	rejectedBatchTTL = 5 * time.Second
 )
 
-// A rejectedBatch is a batch of an idempotent producer that was refused for now, wherever that was: by the stream's
-// reader, for want of a slot, or by the shard. Until it comes again, the shard finds a gap in front of those sent
-// behind it.
+// A rejectedBatch records that an idempotent producer's batch was rejected with a retryable error.
+// Until the client resends it, the shard sees a sequence gap before the producer's later batches.
 type rejectedBatch struct {
 	producerID uint64
-	shard      *shard.Shard // nil when none was found: then it stands for all
+	shard      *shard.Shard // nil if the batch was not routed; matches every shard
 	reason     *rejection
-	expiresAt  time.Duration // on the clock of the loops; then it is forgotten
+	expiresAt  time.Duration // on the clock of the event loops
 }
 
-// propagateRejection is called on the session's loop with an idempotent batch that was not appended. One that the shard finds
-// out of order behind a refused batch is refused in the same way: sequence_gap and unknown_producer would end the
-// producer, which has done nothing wrong.
+// propagateRejection handles an idempotent batch that was not appended. It remembers a retryable
+// rejection, and gives the same error to later batches that the shard finds out of sequence.
+// Otherwise they would fail with sequence_gap or unknown_producer, which stop the producer although
+// it did nothing wrong. It runs on the connection's loop.
 func (w *responseWriter) propagateRejection(l *core.Loop, p *publish) {
 	st := p.run.stream
 	cause := p.rejected
 	if p.Outcome != shard.Pending {
-		cause = p.outcomeRejection(st.features) // also of a batch that was answered as unacknowledged before
+		cause = p.outcomeRejection(st.features) // even if the batch has already timed out
 	}
 	if cause == nil {
 		return

@@ -27,7 +27,8 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 		return h.rejectMalformed(err)
 	}
 	var known bool
-	if st.request.required, known = requestRequirements[m.MessageType()]; st.send == nil {
+	st.request.required, known = requestRequirements[m.MessageType()]
+	if st.send == nil {
 		return h.handleUnidirectional(c, m)
 	}
 	if !known {
@@ -99,7 +100,7 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 	return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("%s is not served here", m.MessageType()))
 }
 
-// handleUnlisted answers a message that has no row in rights.Requests.
+// handleUnlisted handles a message whose type has no entry in requestRequirements.
 func (h *messageHandler) handleUnlisted(m wire.Message) error {
 	st := h.stream
 	if auth, ok := m.(*wire.Auth); ok {
@@ -114,7 +115,8 @@ func (h *messageHandler) handleUnlisted(m wire.Message) error {
 	return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("%s is not a request", m.MessageType()))
 }
 
-// checkRequestRate counts a request that is no publish against what a connection may ask in a second.
+// checkRequestRate counts a control request, and rejects it if the connection exceeds
+// Limits.RequestsPerSecond.
 func (h *messageHandler) checkRequestRate() *rejection {
 	st := h.stream
 	server := st.conn.server
@@ -136,7 +138,8 @@ func (h *messageHandler) checkRequestRate() *rejection {
 	}
 }
 
-// handleUnidirectional serves the one thing a client's unidirectional stream may carry: publishes without ack.
+// handleUnidirectional handles a message on a unidirectional stream. Anything other than an
+// unacknowledged publish or publish_width ends the stream.
 func (h *messageHandler) handleUnidirectional(c *flow.Chunk, m wire.Message) error {
 	st := h.stream
 	switch m := m.(type) {
@@ -165,7 +168,7 @@ func (h *messageHandler) rejectMalformed(err error) error {
 	if errors.As(err, &bad) {
 		switch bad.Type {
 		case wire.TypePublishWidth:
-			return nil // never answered: an error would end the client's publish stream
+			return nil // no response, because an error would end the client's publish stream
 		case wire.TypePublish, wire.TypePublishBatch, wire.TypePublishIdempotent, wire.TypePublishIf:
 			if bad.HasRequestID {
 				return st.publishes.rejectPublish(bad.RequestID, true,
@@ -180,7 +183,8 @@ func (h *messageHandler) rejectMalformed(err error) error {
 	return st.outbox.reply(e)
 }
 
-// maxEchoBytes bounds the type and the name that unsupported repeats; every type that there is takes less than 32.
+// maxEchoBytes limits the request type and extension name that an unsupported response repeats. All
+// known types are shorter than 32 bytes.
 const maxEchoBytes = 256
 
 func (h *messageHandler) replyUnsupported(m *wire.Unsupported) error {
@@ -194,7 +198,7 @@ func (h *messageHandler) replyUnsupported(m *wire.Unsupported) error {
 	return st.outbox.reply(m)
 }
 
-// singleRecordBatch is a publish of one record as a batch.
+// singleRecordBatch converts a publish message to a batch with one record.
 func singleRecordBatch(m *wire.PublishMessage) *wire.PublishBatch {
 	return &wire.PublishBatch{
 		Scope: m.Scope, Count: 1, Records: record.Append(nil, m.Payload),
@@ -203,11 +207,13 @@ func singleRecordBatch(m *wire.PublishMessage) *wire.PublishBatch {
 	}
 }
 
-// ownerOf is the announcement of a shard's owner; without announced ports only its number.
+// ownerOf returns a shard's entry for a shard_owners response. On a standalone broker that
+// advertises no core ports, the entry has only the shard's index.
 func (s *Server) ownerOf(shard *shard.Shard) wire.ShardOwner {
 	owner := wire.ShardOwner{Shard: shard.Index()}
 	if leader, ok := s.leaderOf(shard); ok {
-		if owner.NodeID, owner.Addr, owner.Generation = leader.NodeID, leader.Addr, leader.Generation; leader.NodeID == "" {
+		owner.NodeID, owner.Addr, owner.Generation = leader.NodeID, leader.Addr, leader.Generation
+		if leader.NodeID == "" {
 			owner.Unavailable = wire.ReasonOwnerUnavailable
 		}
 	} else if s.advertisesCorePorts() {

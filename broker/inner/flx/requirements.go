@@ -29,7 +29,11 @@ var requestRequirements = map[string]rbac.Requirement{
 
 	wire.TypeStreamShards: {Actions: rbac.AllStreamActions | rbac.NamespaceView, ObjectKind: "stream", AnyActionSuffices: true},
 	wire.TypeCacheShards:  {Actions: rbac.AllCacheActions | rbac.NamespaceView, ObjectKind: "cache", AnyActionSuffices: true},
-	wire.TypeShardOwners:  {Actions: rbac.AllStreamActions | rbac.AllCacheActions | rbac.NamespaceView, ObjectKind: "stream", AnyActionSuffices: true}, // or cache
+	wire.TypeShardOwners: { // the handler selects the requirement for a stream or for a cache
+		Actions:           rbac.AllStreamActions | rbac.AllCacheActions | rbac.NamespaceView,
+		ObjectKind:        "stream",
+		AnyActionSuffices: true,
+	},
 
 	// The object of these requests is a cache entry (Object.CacheKey), or a key prefix for a watch.
 	wire.TypeCacheGet:      {Actions: rbac.CacheRead, ObjectKind: "cache"},
@@ -60,7 +64,8 @@ var requestRequirements = map[string]rbac.Requirement{
 
 // These requirements are looked up once, because binary frames have no message type to look up.
 var (
-	publishRequirement   = requestRequirements[wire.TypePublish]
-	serveRequirement     = requestRequirements["serve"]
-	cacheReadRequirement = requestRequirements[wire.TypeCacheGet] // for the answer to cache_delete
+	publishRequirement = requestRequirements[wire.TypePublish]
+	serveRequirement   = requestRequirements["serve"]
+	// to see the value that cache_delete returns
+	cacheReadRequirement = requestRequirements[wire.TypeCacheGet]
 )

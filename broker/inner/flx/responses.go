@@ -6,7 +6,8 @@ import (
 	"felix/netio/wire"
 )
 
-// appendResponse appends the frame that answers p.
+// appendResponse appends the response frame for p to dst, in the format that the client has
+// negotiated.
 func (p *publish) appendResponse(dst []byte) []byte {
 	if p.encodedResponse != nil {
 		return append(dst, p.encodedResponse...)
@@ -53,7 +54,7 @@ func (p *publish) appendResponse(dst []byte) []byte {
 	})
 }
 
-// finalRejection says why p was not appended; nil when it was, or had been before.
+// finalRejection returns the error for the client, or nil if p was appended or is a duplicate.
 func (p *publish) finalRejection(client wire.Features) *rejection {
 	if p.rejected != nil {
 		return p.rejected
@@ -61,7 +62,8 @@ func (p *publish) finalRejection(client wire.Features) *rejection {
 	return p.outcomeRejection(client)
 }
 
-// outcomeRejection is refusal for what the shard has said.
+// outcomeRejection converts the shard's outcome to an error for a client with the given features.
+// It returns nil on success.
 func (p *publish) outcomeRejection(client wire.Features) *rejection {
 	switch p.Outcome {
 	case shard.Appended, shard.Duplicate:
@@ -78,7 +80,8 @@ func (p *publish) outcomeRejection(client wire.Features) *rejection {
 	return rejectionFor(service.AppendError(&p.Append))
 }
 
-// sequenceRejection says why a shard has not taken a batch or a write for its number; nil for other outcomes.
+// sequenceRejection returns the error for an idempotent write whose producer or sequence number the
+// shard did not accept. It returns nil for all other outcomes.
 func sequenceRejection(o shard.Outcome, producer, sequence, expected uint64) *rejection {
 	switch o {
 	case shard.SequenceGap:

@@ -13,29 +13,31 @@ import (
 type shardRouter struct {
 	stream *clientStream
 
-	layouts    map[string]shardLayout // shard counts from publish_width messages, by scopeKey
+	layouts    map[string]shardLayout // from publish_width messages, by scopeKey
 	lastStream *shard.Stream          // the stream of the previous request
-	lastLayout shardLayout            // the entry of widths for lastStream
+	lastLayout shardLayout            // the entry of layouts for lastStream
 }
 
-// maxShardLayouts bounds the widths a stream remembers; beyond it they are forgotten, and keyed batches are routed by what
-// the broker knows.
+// maxShardLayouts limits the layouts that a client stream remembers. At the limit all are
+// forgotten, and keyed batches are routed without a check for a stale shard count.
 const maxShardLayouts = 1024
 
+// A shardLayout is the shard count and routing function that a client assumes for a stream. FLX1
+// calls it the width.
 type shardLayout struct {
 	shards  uint32
 	routing record.Routing
 }
 
-// A routeTarget is what a request says about the shard it is for.
+// A routeTarget holds the fields of a request that select its shard.
 type routeTarget struct {
 	tenant, namespace, stream []byte
 	key                       []byte
-	hasKey                    bool // an empty key is a key
+	hasKey                    bool // distinguishes an empty key from no key
 	shard                     uint32
 	hasShard                  bool
-	layout                    shardLayout        // by which shard was chosen; zero when it is not known
-	incarnation               record.Incarnation // that the client expects; zero accepts any
+	layout                    shardLayout        // the layout by which the client chose shard; zero if unknown
+	incarnation               record.Incarnation // expected by the client; zero accepts any
 }
 
 func newRouteTarget(s wire.Scope, key []byte, hasKey bool, shard uint32, hasShard bool) routeTarget {
@@ -60,7 +62,8 @@ func shardOutOfRange(s *shard.Stream, shard uint32) *rejection {
 		len(s.Shards))
 }
 
-// scopeKey joins a scope; names hold no NUL where they name something that exists.
+// scopeKey joins three names into a map key. The separator is NUL, which valid names cannot
+// contain.
 func scopeKey[S ~string | ~[]byte](tenant, namespace, name S) string {
 	return string(tenant) + "\x00" + string(namespace) + "\x00" + string(name)
 }
@@ -78,7 +81,8 @@ func (sr *shardRouter) requireLeader(sh *shard.Shard) *rejection {
 	return rejectionFor(service.RequireLeader(sr.stream.conn.transport.Context(), sh))
 }
 
-// route picks the shard. An explicit shard beats the key; no key is shard 0.
+// route authorizes a request and returns its shard. An explicit shard takes precedence over the
+// key, and a request with neither goes to shard 0.
 func (sr *shardRouter) route(need *rbac.Requirement, subresource service.Subresource, to routeTarget) (*shard.Shard, *rejection) {
 	s, rejected := sr.resolve(need, subresource, to.tenant, to.namespace, to.stream)
 	if rejected == nil {
@@ -117,14 +121,15 @@ func (sr *shardRouter) route(need *rbac.Requirement, subresource service.Subreso
 	return s.ShardFor(to.key, true), nil
 }
 
-// setShardLayout remembers the width that the client routes the keyed batches of this stream by. It is not answered.
+// setShardLayout handles a publish_width message, which declares the layout by which the client
+// routes keyed batches. The message has no response.
 func (sr *shardRouter) setShardLayout(m *wire.PublishWidth) {
 	if m.TenantID != sr.stream.session.Tenant || len(m.Namespace) > wire.MaxNameBytes || len(m.Stream) > wire.MaxNameBytes {
-		return // no batch of this stream reaches such a name
+		return // no valid publish can use this name
 	}
 	if sr.layouts == nil || len(sr.layouts) >= maxShardLayouts {
 		sr.layouts = make(map[string]shardLayout)
 	}
 	sr.layouts[scopeKey(m.TenantID, m.Namespace, m.Stream)] = shardLayout{m.Shards, m.Routing}
-	sr.lastStream = nil // the next request looks its width up again
+	sr.lastStream = nil // invalidates lastLayout
 }

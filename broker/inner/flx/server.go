@@ -24,11 +24,11 @@ import (
 // ALPN names FLX1 in the TLS handshake.
 const ALPN = "felix/1"
 
-// Server is the client side of a broker: its sockets, connections and streams. Its methods may be called from any
-// goroutine.
+// A Server serves FLX1 clients. It owns their sockets, connections and streams. Its methods are
+// safe for concurrent use unless their comments state otherwise.
 type Server struct {
 	config  Config
-	limits  atomic.Pointer[Limits] // in force; see SetLimits
+	limits  atomic.Pointer[Limits] // current limits; see SetLimits
 	group   *core.Group
 	service *service.Service
 	rand    io.Reader
@@ -37,15 +37,15 @@ type Server struct {
 	cores           []*coreState // by core
 	listener        *netio.Server
 	memory          *netio.Memory
-	ingressBytes    *flow.Budget // publish bytes in chunks of all connections
-	largeFrameBytes *flow.Budget // of them, in chunks for large frames
-	hugeFrameBytes  *flow.Budget // of them, in chunks for the largest frames
-	pageBytes       *flow.Budget // bytes of pages that are read and not yet taken
-	callBytes       *flow.Budget // bytes of requests and replies that are not yet written
+	ingressBytes    *flow.Budget // bytes in the chunks of all connections
+	largeFrameBytes *flow.Budget // the part of ingressBytes used by frames above 64 KiB
+	hugeFrameBytes  *flow.Budget // the part of ingressBytes used by frames above 1 MiB
+	pageBytes       *flow.Budget // bytes of read, cache and poll responses that are not yet written
+	callBytes       *flow.Budget // bytes of call payloads that are not yet written
 	settleRanges    *flow.Budget // settle ranges that wait for their shards
 	chunks          flow.ChunkPool
 
-	shardWaits     *flow.Budget  // waits of consumers and polls for records
+	shardWaits     *flow.Budget  // consumers and polls that wait for records
 	authFrameBytes *flow.Budget  // bytes of large auth frames that are being read
 	fetches        chan struct{} // semaphore of beginFetch
 	encodings      sharedEncodings
@@ -54,12 +54,12 @@ type Server struct {
 	callFrames    sync.Pool
 	cacheRequests sync.Pool
 
-	subscribers   subscriptionRegistry // who subscribes
-	listSemaphore chan struct{}        // the place of the one list of them that is made at a time
+	subscribers   subscriptionRegistry // all open subscriptions
+	listSemaphore chan struct{}        // allows one call of Subscriptions at a time
 
-	coreEndpoints []wire.Broker // what clients are told about the listening cores; empty when not announced
+	coreEndpoints []wire.Broker // advertised address of each listening core; may be empty
 
-	cluster atomic.Pointer[Cluster] // nil outside one
+	cluster atomic.Pointer[Cluster] // nil on a standalone broker
 
 	instanceID string // see wire.BrokerIdentity
 
@@ -74,8 +74,9 @@ type Server struct {
 	counters serverCounters
 }
 
-// Listen binds every socket. It reports each address that cannot be bound, with what to do. Nothing is accepted before
-// Start, and nothing answered before every loop has its Poller.
+// Listen creates a server and binds its sockets. The error names each address that cannot be bound,
+// with a remedy. The server accepts connections after Start, and responds only once every loop has
+// its Poller.
 func Listen(config Config) (*Server, error) {
 	s := &Server{
 		config:  config,
@@ -144,8 +145,9 @@ func Listen(config Config) (*Server, error) {
 // after the service's dispatcher.
 func (s *Server) Poller(c core.ID) core.Poller { return s.cores[c] }
 
-// initCoreEndpoints decides what clients are told about the cores' own ports. An address that a client cannot reach costs it six
-// seconds, so nothing is said unless the bind address, or advertise, names a host.
+// initCoreEndpoints computes the addresses of the cores' dedicated ports for clients. An
+// unreachable address costs a client six seconds, so none are advertised unless the bind address or
+// Config.Advertise names a host.
 func (s *Server) initCoreEndpoints() {
 	if len(s.listener.DedicatedPorts()) == 0 {
 		return
@@ -209,8 +211,9 @@ func (s *Server) connections() []*conn {
 	return list
 }
 
-// Drain stops taking new streams (their auth is answered with draining), finishes what was accepted, closes every
-// connection with code 0 and returns. It ends early with the context's error; Close must follow in either case.
+// Drain shuts down gracefully. It rejects new streams with the code draining, completes the
+// accepted requests, and closes every connection with code 0. If ctx ends first, it returns the
+// context's error. Close must be called in either case.
 func (s *Server) Drain(ctx context.Context) error {
 	s.mu.Lock()
 	s.draining.Store(true)
@@ -234,10 +237,12 @@ func (s *Server) Close() error {
 // Addr is the address of the shared port.
 func (s *Server) Addr() netip.AddrPort { return s.listener.Addr() }
 
-// Ports are the own ports of the listening cores, in order; empty when there is only the shared port.
+// Ports returns the dedicated ports of the listening cores, in core order. It is empty if there is
+// only the shared port.
 func (s *Server) Ports() []uint16 { return s.listener.DedicatedPorts() }
 
-// publishWindow is the bound on unanswered publishes of a stream, whether it is granted or not.
+// publishWindow returns the limit on a stream's pending publish responses. It applies even if
+// pipelining is not advertised.
 func (s *Server) publishWindow() int {
 	if s.limits.Load().PublishWindow < 0 {
 		return defaultPublishWindow
@@ -245,16 +250,17 @@ func (s *Server) publishWindow() int {
 	return s.limits.Load().PublishWindow
 }
 
-// newClientSecret returns 128 random bits as text.
+// newClientSecret returns 128 random bits in hexadecimal. The TCP connections of one client share
+// such a secret.
 func (s *Server) newClientSecret() string {
 	return fmt.Sprintf("%016x%016x", s.randomUint64(), s.randomUint64())
 }
 
-// randomUint64 returns 64 random bits for a producer id.
+// randomUint64 returns 64 random bits. It panics if the source of randomness fails.
 func (s *Server) randomUint64() uint64 {
 	var b [8]byte
 	if _, err := io.ReadFull(s.rand, b[:]); err != nil {
-		panic(fmt.Sprintf("flx: no randomness: %v", err)) // the machine is wrong: ids could repeat
+		panic(fmt.Sprintf("flx: no randomness: %v", err)) // continuing could repeat IDs
 	}
 	return binary.BigEndian.Uint64(b[:])
 }

@@ -11,8 +11,9 @@ const (
 	// maxSettleRecords limits the records that one frame names. No consumer holds more.
 	maxSettleRecords = maxConsumerRecords
 	// maxPendingRanges limits the ranges that wait for their shards in the whole broker, and
-	// maxPendingRangesPerConn those of one connection. At the limit a frame is rejected as
-	// overloaded. The first range of a frame is exempt, because Limits.PendingRequests counts frames.
+	// maxPendingRangesPerConn limits them per connection. At the limit a frame is rejected as
+	// overloaded. The first range of a frame is exempt, because Limits.PendingRequests counts
+	// frames.
 	maxPendingRanges        = 1 << 15
 	maxPendingRangesPerConn = maxPendingRanges / 2
 )

@@ -5,10 +5,11 @@ import (
 	"felix/netio/wire"
 )
 
-// This file drops publishes without ack that would have to wait, where Limits.ShedUnacked says so.
+// This file implements load shedding for Limits.ShedUnacked: it drops unacknowledged publishes that
+// would have to wait for memory.
 
-// nextHeader returns the header of the frame that the stream goes on with. It waits until all of it has come, in the
-// carry.
+// nextHeader returns the header of the next frame without consuming it. It blocks until the whole
+// header is in fr.carry.
 func (fr *frameReader) nextHeader() (wire.Header, error) {
 	for len(fr.carry) < wire.HeaderBytes {
 		var b [wire.HeaderBytes]byte
@@ -25,15 +26,18 @@ func (fr *frameReader) nextHeader() (wire.Header, error) {
 	return h, nil
 }
 
-// shedPrefixBytes is how much of a dropped frame is parsed: enough for three names of the longest kind and a short key.
+// shedPrefixBytes is how much of a dropped frame is parsed to attribute it to a stream. It covers
+// three names of maximum length and a short key.
 const shedPrefixBytes = 1 << 10
 
-// shedNextFrame drops the next frame of a stream that gets no chunk for it, if it is a publish without ack; it is read off
-// the stream without being kept. Others have to wait: each of them has an answer.
+// shedNextFrame reads and discards the next frame if it is an unacknowledged publish or a
+// heartbeat, and reports whether it did. Other frames need a response, so they must wait for a
+// chunk.
 func (fr *frameReader) shedNextFrame() (shed bool, err error) {
 	st := fr.stream
 	h, err := fr.nextHeader()
-	if err == nil && fr.expectsHeartbeats && h.IsHeartbeat() { // it must not wait for a chunk either
+	// a heartbeat must not wait for a chunk either
+	if err == nil && fr.expectsHeartbeats && h.IsHeartbeat() {
 		fr.carry = append(fr.carry[:0], fr.carry[wire.HeaderBytes:]...)
 		return true, nil
 	}
@@ -49,7 +53,8 @@ func (fr *frameReader) shedNextFrame() (shed bool, err error) {
 	left := frame - carried
 	for n := min(left, len(buf)-len(head)); n > 0; n = min(left, len(buf)-len(head)) {
 		got, err := st.recv.Read(buf[len(head) : len(head)+n])
-		head, left = buf[:len(head)+got], left-got
+		head = buf[:len(head)+got]
+		left -= got
 		if err != nil && left > 0 {
 			return false, fr.translateReadError(err, left)
 		}
@@ -62,9 +67,10 @@ func (fr *frameReader) shedNextFrame() (shed bool, err error) {
 	st.session.CountShedForMemory(target, p.Count)
 	for left > 0 {
 		got, err := st.recv.Read(buf[:min(left, len(buf))])
-		if left -= got; err != nil && left > 0 {
+		left -= got
+		if err != nil && left > 0 {
 			return false, fr.translateReadError(err, left)
 		}
 	}
-	return true, nil // the next Read returns an end of the stream that came with the last byte
+	return true, nil // if EOF came with the last byte, the next Read returns it again
 }

@@ -10,21 +10,21 @@ import (
 	"felix/netio"
 )
 
-// serverCounters are what goroutines off the loops count.
+// serverCounters holds the counters that are updated outside the event loops.
 type serverCounters struct {
-	events []eventCounters // by session core
+	events []eventCounters // indexed by the connection's core
 
 	streams, subscriptions                         atomic.Int64
 	authFailures                                   atomic.Uint64
 	malformed, unknownFlags, oversized, slowFrames atomic.Uint64
 	subscribes, subscribesRejected                 atomic.Uint64
-	streamsAbandoned                               atomic.Uint64 // streams given up by Close
+	streamsAbandoned                               atomic.Uint64 // streams that Close did not wait for
 
 	subscriberStalls, requestsRejected atomic.Uint64
-	lastConnID                         atomic.Uint64 // of the last connection
+	lastConnID                         atomic.Uint64 // ID of the most recent connection
 }
 
-// eventCounters are the deliveries of one core's sessions, on a cache line of their own.
+// eventCounters counts the events sent on one core's connections. It is padded to a cache line.
 type eventCounters struct {
 	frames, records, bytes atomic.Uint64
 	_                      [40]byte
@@ -38,33 +38,41 @@ func (s *Server) countDelivered(session core.ID, f *fanout.Frame) {
 	c.bytes.Add(uint64(len(f.Records()) - 4*int(f.RecordCount)))
 }
 
-// Stats counts what a server has seen. Gauges: Connections, Unauthenticated, Streams, Subscriptions, IngressBytes,
-// SlotsInUse, SlotsWaiting.
+// Stats is a snapshot of a server's metrics. The int64 fields are gauges, and the uint64 fields are
+// counters that only increase.
 type Stats struct {
 	Connections, Unauthenticated, Streams, Subscriptions int64
 	IngressBytes, SlotsInUse, SlotsWaiting               int64
 
-	ConnectionsAccepted                                             uint64
-	ConnectionsPerCore                                              []uint64 // accepted, by the core whose socket took them
-	RejectedTotalLimit, RejectedPerIPLimit, RejectedUnauthenticated uint64   // connections refused in the handshake
-	RetriesSent                                                     uint64   // first packets that were answered with a Retry
-	AuthTimeouts                                                    uint64
-	PublishFrames, PublishRecords, PublishBytes                     uint64 // appended
-	PublishAcked, PublishRejected, PublishDropped                   uint64 // frames answered ok, answered with an error, unacked and not appended
-	PublishShed                                                     uint64 // frames without ack dropped because of Limits.ShedUnacked; in PublishDropped, too
-	MalformedFrames, UnknownFlags, OversizedFrames, SlowFrames      uint64
-	WaitersAdmitted, SlotsFreedWhileWaiting                         uint64
-	Subscribes                                                      uint64
-	StreamsAbandoned                                                uint64 // by Close, with publishes that had not ended after Limits.AckWait
-	SubscriberStalls                                                uint64 // subscriptions that CheckSubscribers found stalled
-	RequestsRejected                                                uint64 // for their rate
-	LogLinesSuppressed                                              uint64 // about clients, beyond the bound of their cause
+	ConnectionsAccepted     uint64
+	ConnectionsPerCore      []uint64 // accepted connections, by core
+	RejectedTotalLimit      uint64   // connections rejected by Limits.Connections
+	RejectedPerIPLimit      uint64   // connections rejected by a limit per source address
+	RejectedUnauthenticated uint64   // connections rejected by a limit on unauthenticated connections
+	RetriesSent             uint64   // QUIC Retry packets
+	AuthTimeouts            uint64
+
+	PublishFrames, PublishRecords, PublishBytes uint64 // appended to a shard
+
+	PublishAcked    uint64 // frames that were acknowledged as successful
+	PublishRejected uint64 // frames that got an error response
+	PublishDropped  uint64 // unacknowledged frames that were not appended
+	PublishShed     uint64 // the part of PublishDropped caused by Limits.ShedUnacked
+
+	MalformedFrames, UnknownFlags, OversizedFrames, SlowFrames uint64
+	WaitersAdmitted, SlotsFreedWhileWaiting                    uint64
+
+	Subscribes         uint64
+	StreamsAbandoned   uint64 // streams with requests still in flight Limits.AckWait after Close
+	SubscriberStalls   uint64 // subscriptions that CheckSubscribers found stalled
+	RequestsRejected   uint64 // requests rejected by Limits.RequestsPerSecond
+	LogLinesSuppressed uint64 // log lines suppressed by Limits.LogLinesPerMinute
 
 	Memory  netio.MemoryStats
-	Tenants []service.TenantStats // those that have counted something, by name
+	Tenants []service.TenantStats // tenants with a nonzero counter, sorted by name
 }
 
-// Stats is a snapshot of the server's counters. The counters rise only; gauges are named in Stats.
+// Stats returns a snapshot of the server's counters and gauges.
 func (s *Server) Stats() Stats {
 	c, conns := &s.counters, s.listener.Stats()
 	st := Stats{
@@ -109,8 +117,8 @@ func (s *Server) Stats() Stats {
 	return st
 }
 
-// Metrics calls emit for everything that the server counts, with the name that users see. Samples of one
-// name, such as those of each core, add up.
+// Metrics calls emit for each of the server's metrics, with its Prometheus name and labels. It may
+// emit a name several times, such as once per core, and the caller must sum those values.
 func (s *Server) Metrics(emit func(name string, value float64)) {
 	count := func(name string, value uint64) { emit(name, float64(value)) }
 	gauge := func(name string, value int64) { emit(name, float64(max(value, 0))) }
@@ -143,7 +151,8 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	}
 	tenants := st.Tenants
 	if n := len(tenants); n == 0 || tenants[n-1].Tenant != service.OverflowTenant {
-		tenants = append(tenants, service.TenantStats{Tenant: service.OverflowTenant}) // so that every series exists from the start
+		// Always emit the overflow tenant, so that every series exists from the start.
+		tenants = append(tenants, service.TenantStats{Tenant: service.OverflowTenant})
 	}
 	for _, t := range tenants {
 		tenant := func(name, action string, value uint64) {

@@ -16,8 +16,9 @@ import (
 	"felix/netio/wire"
 )
 
-// A clientStream is one client stream. It holds the state that its components share, and manages their
-// lifetime. Its reader goroutine runs read; each component documents which goroutine owns it.
+// A clientStream is a transport stream that a client has opened. It holds the state that its
+// components share, and manages their lifetime. Its reader goroutine runs serve. Each component
+// documents which goroutine owns it.
 type clientStream struct {
 	conn *conn
 	recv netio.ReceiveStream
@@ -30,7 +31,7 @@ type clientStream struct {
 	features      wire.Features    // protocol features that the client supports
 
 	draining     atomic.Bool               // the reader must stop at the next frame boundary
-	drainStarted chan struct{}             // closed when drained is set
+	drainStarted chan struct{}             // closed when draining is set
 	abortReason  atomic.Pointer[rejection] // the error that ends the stream immediately; nil for a normal drain
 
 	request currentRequest
@@ -63,7 +64,8 @@ type currentRequest struct {
 	required rbac.Requirement // the permissions that the message needs
 }
 
-// errEndStream ends a stream after its answers; the peer has been told why if it could be.
+// errEndStream makes the reader stop. The stream closes after its pending responses, which include
+// the error for the client if one could be sent.
 var errEndStream = errors.New("flx: stream is over")
 
 func newClientStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *clientStream {
@@ -100,38 +102,41 @@ func (st *clientStream) drain() {
 	if st.pending.count.Load() > 0 {
 		_ = st.conn.loop.PostOffCore(core.Func(st.groups.cancelPolls))
 	}
-	// A stream that has not authenticated goes on, to be told that the broker drains; when it authenticates at this
-	// moment, it sees drained.
+	// An unauthenticated stream keeps reading, so that its auth message can be rejected with
+	// draining. If it authenticates concurrently, its reader sees the draining flag.
 	if st.authenticated.Load() && !st.pending.keepsStreamOpen() {
 		st.wakeReader()
 	}
 }
 
-// wakeReader makes a reader that waits see that the stream is drained.
+// wakeReader interrupts a blocked read, so that the reader notices that the stream is draining.
 func (st *clientStream) wakeReader() { st.recv.SetReadDeadline(time.Unix(1, 0)) }
 
-// serve is the stream's goroutine: it reads until the stream is over and then waits until every answer is out.
+// serve is the stream's reader goroutine. It handles frames until the stream ends, and then waits
+// until all responses are written.
 func (st *clientStream) serve() {
 	defer st.conn.server.counters.streams.Add(-1)
 	err := st.authenticator.readAuthFrame()
-	<-st.conn.preauthSlots // the place that conn.acquirePreauthSlot took
+	<-st.conn.preauthSlots // releases the slot from conn.acquirePreauthSlot
 	if err == nil {
 		err = st.reader.readFrames()
 	}
 	cause := st.abortReason.Load()
 	if cause != nil && st.send != nil && errors.Is(err, errEndStream) {
-		defer time.AfterFunc(confirmTimeout, st.send.CancelWrite).Stop() // it may wait for replies
+		// the write below may block
+		defer time.AfterFunc(confirmTimeout, st.send.CancelWrite).Stop()
 		st.request.id = 0
 		st.outbox.rejectWith(cause)
 	}
 	confirms := errors.Is(err, errEndStream) && st.draining.Load() && st.confirmsClose()
 	if err != nil && !errors.Is(err, io.EOF) && !confirms {
-		// The peer may go on sending; nobody reads it.
+		// Stop the client from sending data that will never be read.
 		st.recv.CancelRead()
 	}
 	st.outbox.flush()
 	if st.session != nil {
-		st.session.Throttle(st.drainStarted) // at its end, too: a client may open a stream for each publish
+		// a client could otherwise evade its quota with a stream per publish
+		st.session.Throttle(st.drainStarted)
 	}
 	if r := st.calls.responder.Load(); r != nil {
 		r.post(r.disconnect)
@@ -151,26 +156,28 @@ func (st *clientStream) serve() {
 	}
 }
 
-// confirmTimeout bounds how long a draining broker waits for a client to have read its answers.
+// confirmTimeout is how long a draining broker waits for a client to read its last responses.
 const confirmTimeout = 2 * time.Second
 
-// confirmsClose says whether the client tells when it has read the end of the answers.
+// confirmsClose reports whether the client closes its side of the stream after it has read the last
+// response.
 func (st *clientStream) confirmsClose() bool {
 	return st.authenticated.Load() && st.features.Has(wire.FeatureGracefulPublishClose) && st.send != nil
 }
 
-// awaitConfirmation waits until the client gives up its side of the stream, which it does at the end of the answers.
-// Until then closing the connection would throw away what is on its way. What the client sends meanwhile is not
-// applied.
+// awaitConfirmation blocks until the client closes its side of the stream, or for confirmTimeout.
+// Closing the connection earlier could discard responses in flight. Data that the client sends
+// meanwhile is discarded.
 func (st *clientStream) awaitConfirmation() {
 	timer := time.AfterFunc(confirmTimeout, st.recv.CancelRead)
 	defer timer.Stop()
-	st.recv.SetReadDeadline(time.Time{}) // which drain has set
+	st.recv.SetReadDeadline(time.Time{}) // clears the deadline that wakeReader set
 	io.Copy(io.Discard, st.recv)
 }
 
-// finish waits until everything owed is answered, and closes the sending side. When the server closes it waits for
-// AckWait at most: a shard may wait for a disk that never answers.
+// finish blocks until all pending responses are written, and closes the sending side. Once the
+// server is closing, it waits for at most Limits.AckWait, because a shard can wait for its disk
+// indefinitely.
 func (st *clientStream) finish() {
 	st.outbox.flush()
 	if !st.outbox.usesLoop {
@@ -187,7 +194,7 @@ func (st *clientStream) finish() {
 		return
 	}
 	if st.pending.count.Load() > 0 {
-		// Nobody waits for replies once the client has given up the stream.
+		// Stop waiting for responses if the client abandons the stream.
 		defer context.AfterFunc(st.send.Context(), func() {
 			_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 				st.writer.broken = true
@@ -207,13 +214,18 @@ func (st *clientStream) finish() {
 	case <-st.writer.done:
 	case <-timeout.C:
 		st.conn.server.counters.streamsAbandoned.Add(1)
-		// From here on no goroutine may start for the stream: its connection is about to be gone.
+		// Mark the writer as broken, so that no more goroutines start for the closing connection.
 		broken := make(chan struct{})
-		if st.conn.loop.PostOffCore(core.Func(func(*core.Loop) { st.writer.broken = true; close(broken) })) == nil {
+		markBroken := core.Func(func(*core.Loop) {
+			st.writer.broken = true
+			close(broken)
+		})
+		if st.conn.loop.PostOffCore(markBroken) == nil {
 			<-broken
 		}
 		if st.send != nil {
-			st.send.CancelWrite() // a clean end would say that what has no answer was not applied
+			// a clean close would imply that pending requests were not applied
+			st.send.CancelWrite()
 		}
 	}
 }
@@ -225,7 +237,7 @@ func (st *clientStream) chargeResponse(bytes int) {
 	}
 }
 
-// abort ends the stream, and tells its client why.
+// abort ends the stream and sends cause to the client. Only the first call has an effect.
 func (st *clientStream) abort(cause *rejection) {
 	if st.abortReason.CompareAndSwap(nil, cause) {
 		st.drain()

@@ -17,49 +17,52 @@ import (
 )
 
 const (
-	// openEventStreamTimeout bounds the wait for stream credit. A client allows 1,024 open event streams at once.
+	// openEventStreamTimeout limits the wait for QUIC stream credit. A client allows 1,024 open
+	// event streams at once.
 	openEventStreamTimeout = 10 * time.Second
-	// eventWriteBytes is how much an event writer takes from its queue at a time, and the size of one write to the
-	// stream when the frames lie side by side.
+	// eventWriteBytes is how much a subscription dequeues at a time. Frames that are adjacent in
+	// memory are sent in one write of up to this size.
 	eventWriteBytes = 256 << 10
 )
 
-// A subscription is a client's cursor on one shard and the event stream that carries it. Its goroutine is the writer
-// of fanout's queue.
+// A subscription is a client's position in one shard, together with the event stream that carries
+// the records. Its goroutine runs writeLoop, which drains the fanout queue.
 type subscription struct {
 	fanout.Subscription
 	conn   *conn
 	shard  *shard.Shard
-	watch  *shard.Watch  // that it carries; nil for records
-	client *clientStream // on which it was made
+	watch  *shard.Watch  // nil unless this is a cache watch
+	client *clientStream // the stream on which the client subscribed
 	events netio.PushStream
 	refill refillTask
-	frames []*fanout.Frame // taken and not yet written
-	buffer []byte          // frames in another layout than the stored one
-	layout wire.Flags      // that the client reads
-	// readsAttributes says that it reads those of records, too.
+	frames []*fanout.Frame // dequeued and not yet written
+	buffer []byte          // reused for frames that are encoded again
+	layout wire.Flags      // the event frame layout that the client reads
+	// readsAttributes is true if the client supports record attributes.
 	readsAttributes bool
 
-	authorizedEpoch uint64                                  // epoch of its session for which it is allowed; owned by Server.reauthorizeLoop
-	cancel          atomic.Pointer[context.CancelCauseFunc] // ends it; the cause is a refusal
+	// session epoch of the last permission check; owned by Server.reauthorizeLoop
+	authorizedEpoch uint64
+	cancel          atomic.Pointer[context.CancelCauseFunc] // stops writeLoop; the cause is a *rejection
 
-	subscriberID uint64             // the server's number for it
-	registeredAt time.Duration      // when it was registered, on the clock of the shard's loop; written there
-	lastSnapshot subscriberSnapshot // by the last check; owned by CheckSubscribers
+	subscriberID uint64             // unique within the server
+	registeredAt time.Duration      // set by the shard's loop, on its clock
+	lastSnapshot subscriberSnapshot // owned by CheckSubscribers
 
-	phase        atomic.Uint32 // of the writer; written by it
-	writes       atomic.Uint64 // to the event stream, the one at work included; written by the writer
-	blockedWrite atomic.Uint64 // the write that a second check found unfinished; written by CheckSubscribers
+	phase        atomic.Uint32 // writerOpening, writerWaiting, ...; set by writeLoop
+	writes       atomic.Uint64 // number of writes started; set by writeLoop
+	blockedWrite atomic.Uint64 // value of writes when CheckSubscribers found a write blocked
 }
 
 // A subscribeHandler starts subscriptions and cache watches. It runs on the stream's reader goroutine.
 type subscribeHandler struct {
 	stream *clientStream
 
-	mux *eventMux // carries their events on this stream; nil until it is needed
+	mux *eventMux // carries inline events; nil until it is needed
 }
 
-// handleSubscribe serves a subscribe request: register, open the event stream, answer, deliver.
+// handleSubscribe serves a subscribe request. It registers the subscription, opens its event
+// stream, sends the response and starts delivery.
 func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	st := h.stream
 	server := st.conn.server
@@ -83,7 +86,8 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 		return st.outbox.rejectWith(rejected)
 	}
 	if start.Kind == record.StartOffset && start.Offset >= wire.LiveOffsetBias {
-		start.Offset -= wire.LiveOffsetBias // a client that resumes at the live_offset it was told
+		// the client resumes at the live_offset that it received
+		start.Offset -= wire.LiveOffsetBias
 	}
 
 	id, rejected := h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
@@ -127,15 +131,16 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	if m.HasQueueCapacity {
 		response.QueueCapacity, response.HasQueueCapacity = uint64(sub.QueueFrames), true
 	}
-	// The answer first: over TCP events share its connection. The subscription lives on whatever becomes of the stream
-	// that asked for it.
+	// The response must precede the events, which may share its stream. The subscription outlives
+	// the requesting stream, so it starts even if the response fails.
 	err = st.outbox.reply(response)
 	st.session.Retain()
 	st.conn.goroutines.Go(sub.writeLoop)
 	return err
 }
 
-// reserveID takes a place and an id for a subscription or a watch of the connection.
+// reserveID charges a subscription or watch to the limits of its tenant and connection, and returns
+// its ID.
 func (h *subscribeHandler) reserveID(requestedID uint64, hasID bool) (uint64, *rejection) {
 	st := h.stream
 	if err := st.session.Account.AcquireSubscription(); err != nil {
@@ -155,12 +160,14 @@ func (h *subscribeHandler) reserveID(requestedID uint64, hasID bool) (uint64, *r
 	return id, nil
 }
 
-// register makes the subscription known to its shard. Nothing is queued before open.
+// register adds the subscription to its shard, and returns its start offset and the shard's tail.
+// No records are queued until open is called.
 func (sub *subscription) register(start record.Start) (from, tail record.Offset, err error) {
 	ctx := sub.conn.transport.Context()
 	done := make(chan struct{})
 	postErr := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
-		if err = shard.ErrNotLeader; sub.shard.ServedLocally() {
+		err = shard.ErrNotLeader
+		if sub.shard.ServedLocally() {
 			from, tail, err = sub.shard.Topic().Subscribe(l, &sub.Subscription, start)
 		}
 		sub.registeredAt = l.Now()
@@ -169,7 +176,8 @@ func (sub *subscription) register(start record.Start) (from, tail record.Offset,
 	if postErr != nil {
 		return 0, 0, postErr
 	}
-	// A loop answers within a pass; waiting for it keeps registering and unregistering in order.
+	// The loop responds within one pass. Waiting unconditionally keeps register and unregister in
+	// order.
 	<-done
 	if err == nil && ctx.Err() != nil {
 		sub.unregister()
@@ -178,7 +186,8 @@ func (sub *subscription) register(start record.Start) (from, tail record.Offset,
 	return from, tail, err
 }
 
-// open lists the subscription, opens its event stream and lets the shard deliver.
+// open adds the subscription to the server's registry, opens its event stream and starts delivery.
+// It unregisters the subscription on failure.
 func (sub *subscription) open() error {
 	sub.conn.server.subscribers.add(sub)
 	ctx, cancel := context.WithTimeout(sub.conn.transport.Context(), openEventStreamTimeout)
@@ -199,7 +208,8 @@ func (sub *subscription) open() error {
 	return err
 }
 
-// unregister takes the subscription off its shard. It may be called when the shard has ended it already.
+// unregister removes the subscription from its shard and waits for the removal. It is safe to call
+// after the shard has ended the subscription.
 func (sub *subscription) unregister() {
 	done := make(chan struct{})
 	err := sub.conn.postTo(sub.shard.Owner(), core.Func(func(l *core.Loop) {
@@ -215,7 +225,7 @@ func (sub *subscription) unregister() {
 	}
 }
 
-// replyFailure answers a subscribe that was not granted.
+// replyFailure responds to a subscribe or cache_watch request that failed with err.
 func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
 	st := h.stream
 	var cursor *fanout.CursorError
@@ -243,9 +253,10 @@ func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
 	return err // the connection is going away
 }
 
-// writeLoop is the subscription's goroutine: it moves frames from the queue to the event stream until either ends.
+// writeLoop is the subscription's goroutine. It copies frames from the queue to the event stream
+// until either ends, and then releases the subscription.
 func (sub *subscription) writeLoop() {
-	// It ends when the client stops the stream, the connection ends, or the client may read no more.
+	// ctx ends when the client stops the stream, disconnects or loses its permission.
 	ctx, stop := context.WithCancelCause(sub.events.Context())
 	defer stop(nil)
 	sub.cancel.Store(&stop)
@@ -262,11 +273,13 @@ func (sub *subscription) writeLoop() {
 		if sub.NeedsRefill() && sub.conn.postTo(sub.shard.Owner(), &sub.refill) != nil {
 			break
 		}
-		if err = sub.writeFrames(); err != nil {
+		err = sub.writeFrames()
+		if err != nil {
 			break
 		}
 		if reason, ended := sub.Finished(); ended {
-			sub.phase.Store(writerClosing) // it may wait for the next leader, which is no stall
+			// waiting for a new leader must not count as a stall
+			sub.phase.Store(writerClosing)
 			sub.finish(reason)
 			finished = true
 		}
@@ -286,7 +299,8 @@ func (sub *subscription) writeLoop() {
 	sub.client.session.Release()
 }
 
-// writeFrames writes what was taken, in as few writes as the frames' places in memory allow.
+// writeFrames writes and releases the dequeued frames. It combines frames that are adjacent in
+// memory into one write.
 func (sub *subscription) writeFrames() error {
 	frames := sub.frames
 	for len(frames) > 0 {
@@ -302,7 +316,8 @@ func (sub *subscription) writeFrames() error {
 		}
 		sub.beginWrite()
 		sub.conn.transport.BeginWrite(len(b))
-		sub.client.session.Account.AwaitDeliveryQuota(sub.events.Context(), len(b)) // while it waits, the peer counts as one that does not read
+		// A wait for the delivery quota counts as a write that the client blocks.
+		sub.client.session.Account.AwaitDeliveryQuota(sub.events.Context(), len(b))
 		_, err := sub.events.Write(b)
 		sub.endWrite()
 		sub.conn.transport.EndWrite(len(b))
@@ -323,7 +338,8 @@ func (sub *subscription) writeFrames() error {
 	return nil
 }
 
-// countPassthroughFrames returns how many of the first frames the client can read as they are stored.
+// countPassthroughFrames returns how many leading frames can be sent as they are stored, without
+// encoding them again.
 func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
 	switch {
 	case sub.layout != wire.EventsHeadFlags:
@@ -337,7 +353,7 @@ func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
 	return len(frames)
 }
 
-// encode appends the frames to b, for a client that reads another layout than the stored one.
+// encode appends frames to b in the client's layout, which differs from the stored layout.
 func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 	var payloads []byte
 	for _, f := range frames {
@@ -367,8 +383,9 @@ func (sub *subscription) encode(b []byte, frames []*fanout.Frame) []byte {
 	return b
 }
 
-// appendTimestampedEvents appends e with a time before each record: as several frames, since one with as many small records as a
-// publish can hold would be larger than a client takes.
+// appendTimestampedEvents appends e to b with a timestamp before each record. It splits e into
+// several frames, because the timestamps of many small records could exceed the client's frame
+// limit.
 func appendTimestampedEvents(b []byte, e wire.Events, micros uint64) []byte {
 	var timed []byte
 	for left := e.Records; len(left) > 0; e.BaseOffset += record.Offset(e.Count) {
@@ -385,7 +402,7 @@ func appendTimestampedEvents(b []byte, e wire.Events, micros uint64) []byte {
 	return b
 }
 
-// finish ends the event stream the way the client can read.
+// finish closes the event stream, with a final message for reason if the client supports one.
 func (sub *subscription) finish(reason fanout.EndReason) {
 	switch {
 	case reason == fanout.LeaderMoved:
@@ -403,7 +420,7 @@ func (sub *subscription) finish(reason fanout.EndReason) {
 	}
 }
 
-// close ends the event stream behind a last message, if there is one.
+// close writes last, unless it is nil, and closes the event stream.
 func (sub *subscription) close(last wire.Message) {
 	sub.beginWrite()
 	if last != nil {
@@ -412,8 +429,8 @@ func (sub *subscription) close(last wire.Message) {
 	sub.events.Close()
 }
 
-// refillTask asks the owner's loop to go on reading the log for a subscription. There is at most one on its way: the
-// queue says once per stop that it wants to be fed.
+// A refillTask makes the shard's loop read more of the log for a subscription that is catching up.
+// At most one is in flight per subscription, because NeedsRefill reports each pause only once.
 type refillTask struct{ sub *subscription }
 
 func (t *refillTask) Run(l *core.Loop) {

@@ -8,18 +8,19 @@ import (
 	"felix/wal/record"
 )
 
-// What the writer of a subscription is doing, as subscription.phase says it.
+// Values of subscription.phase, which describe the state of the subscription's goroutine.
 const (
-	writerOpening uint32 = iota // the event stream is not there yet
-	writerWaiting               // for something to take
-	writerWriting               // in a write to the event stream: the peer's windows decide how long
-	writerClosing               // the subscription is over
+	writerOpening uint32 = iota // the event stream is not open yet
+	writerWaiting               // waiting for frames in the queue
+	writerWriting               // in a write, which the client's flow control can block
+	writerClosing               // the subscription has ended
 )
 
-// statePeerBlocked is a subscription whose client does not read.
+// statePeerBlocked is the reported state of a subscription whose client does not read.
 const statePeerBlocked = "blocked_by_peer"
 
-// stateName is a fanout state, or statePeerBlocked when two checks found the writer in the same write.
+// stateName returns the name of state, or statePeerBlocked if two consecutive checks found the
+// subscription in the same write.
 func (sub *subscription) stateName(state fanout.State) string {
 	if at := sub.blockedWrite.Load(); at != 0 && at == sub.writes.Load() && sub.phase.Load() == writerWriting {
 		return statePeerBlocked
@@ -27,7 +28,8 @@ func (sub *subscription) stateName(state fanout.State) string {
 	return state.String()
 }
 
-// beginWrite and endWrite are around every write to the event stream.
+// beginWrite marks the start of a write to the event stream, for stall detection. endWrite marks
+// its end.
 func (sub *subscription) beginWrite() {
 	sub.writes.Add(1)
 	sub.phase.Store(writerWriting)
@@ -35,7 +37,7 @@ func (sub *subscription) beginWrite() {
 
 func (sub *subscription) endWrite() { sub.phase.Store(writerWaiting) }
 
-// subscriberSnapshot is what a check found of a subscription.
+// A subscriberSnapshot is the state of a subscription at one call of CheckSubscribers.
 type subscriberSnapshot struct {
 	valid           bool
 	phase           uint32
@@ -44,32 +46,32 @@ type subscriberSnapshot struct {
 	next            record.Offset
 	taken           uint64
 	hasQueuedFrames bool
-	stalled         bool // reported
+	stalled         bool // the check reported the subscription as stalled
 }
 
-// A StalledSubscriber is a subscription that has records to send, whose client reads, and that sends nothing: a fault
-// of ours.
+// A StalledSubscriber describes a subscription that makes no progress although it has records to
+// send and its client is reading. This indicates a bug in the broker.
 type StalledSubscriber struct {
 	service.SubscriptionCursor
 	Peer            string
 	State           string
 	QueuedFrames    int
 	NextOffset      record.Offset // next offset to be queued
-	DequeuedRecords uint64        // records
-	NewlyStalled    bool          // it was not stalled at the last check
+	DequeuedRecords uint64        // total records taken from the queue
+	NewlyStalled    bool          // the previous check did not report it
 }
 
-// String says which it is and what it waits for.
+// String describes the subscription and its queue for a log line.
 func (s StalledSubscriber) String() string {
 	return fmt.Sprintf("subscriber %d of %s shard %d, of client %s, is stalled: "+
 		"%s, %d frames queued, %d records taken, offset %d comes next",
 		s.SubscriberID, s.Path(), s.Shard, s.Peer, s.State, s.QueuedFrames, s.DequeuedRecords, s.NextOffset)
 }
 
-// CheckSubscribers compares every subscription with its snapshot of the last check. It returns those that had work at
-// both and did none of it in between. One goroutine calls it, at intervals of its own in which any subscription gets
-// something done. A subscription whose client does not read is not stalled: from the second check on it is listed and
-// counted as blocked by its peer.
+// CheckSubscribers returns the subscriptions that had work at both this call and the previous one,
+// but made no progress in between. Only one goroutine may call it, at intervals long enough for any
+// healthy subscription to make progress. A subscription whose client does not read is not stalled;
+// from the second check on, its state is reported as blocked_by_peer.
 func (s *Server) CheckSubscribers() (stalled []StalledSubscriber) {
 	s.subscribers.list(func(sub *subscription) bool {
 		st := sub.Stats()
@@ -99,12 +101,12 @@ func (s *Server) CheckSubscribers() (stalled []StalledSubscriber) {
 	return stalled
 }
 
-// FlushLog logs how many lines about clients were left out in the last minute or longer. It is called every few
-// seconds.
+// FlushLog logs the number of client-related lines that rate limiting has suppressed, at most once
+// a minute. Call it every few seconds.
 func (s *Server) FlushLog() { s.listener.PeerLog().Flush() }
 
-// hasWork reports that something should happen: there is something to take, or the log is to be read, or the writer is
-// to leave.
+// hasWork reports whether the subscription should be making progress: it has queued frames, must
+// read the log, or must close.
 func (l *subscriberSnapshot) hasWork() bool {
 	return l.hasQueuedFrames || l.state == fanout.CatchingUp || l.state == fanout.Blocked || l.state == fanout.Ended
 }

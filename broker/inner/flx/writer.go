@@ -14,25 +14,27 @@ import (
 type responseWriter struct {
 	stream *clientStream
 
-	oldest, newest *publish         // owed; linked by after
-	encoded        []byte           // answers that may leave
-	windowCredits  int32            // how many they are, but for those to requests
-	reserved       writeReservation // of encoded
-	flushQueued    bool             // in coreState.streamsToFlush
-	writeBlocked   bool             // a goroutine waits in Write; encoded grows behind it
-	broken         bool             // the peer or the connection ended the sending side: answers are dropped
+	oldest, newest *publish         // queue of publishes that await a response; linked by next
+	encoded        []byte           // responses that are ready to be written
+	windowCredits  int32            // ackedWindow credits that encoded holds
+	reserved       writeReservation // other budgets that encoded holds
+	flushQueued    bool             // the stream is in coreState.streamsToFlush
+	writeBlocked   bool             // a goroutine is writing, so encoded must wait
+	broken         bool             // the sending side has failed, so responses are dropped
 
-	rejectedBatches []rejectedBatch // of idempotent producers, oldest first; at most maxRejectedBatches
+	rejectedBatches []rejectedBatch // oldest first; at most maxRejectedBatches
 
-	readerDone bool          // nothing is read any more
-	done       chan struct{} // closed when readerDone and everything owed has been written or dropped
-	closed     bool          // ended is closed
+	readerDone bool // the reader has stopped
+	// closed when readerDone is set and all responses are written or dropped
+	done   chan struct{}
+	closed bool // done has been closed
 }
 
-// maxIdleBufferBytes bounds the buffer a stream keeps between writes, maxIdleConsumerBufferBytes that of a consumer.
+// A stream keeps its response buffer between writes if the capacity is at most maxIdleBufferBytes,
+// or maxIdleConsumerBufferBytes for a consumer.
 const maxIdleBufferBytes, maxIdleConsumerBufferBytes = 16 << 10, 128 << 10
 
-// enqueuePublish puts p at the end of the stream's order.
+// enqueuePublish appends p to the queue of publishes that await a response.
 func (w *responseWriter) enqueuePublish(p *publish) {
 	if w.newest == nil {
 		w.oldest = p
@@ -42,16 +44,17 @@ func (w *responseWriter) enqueuePublish(p *publish) {
 	w.newest = p
 }
 
-// canClose reports that the sending side can be closed: nothing is read any more, everything accepted is finished, also
-// what owes no answer, and every answer has been written.
+// canClose reports whether the sending side can be closed: the reader has stopped, all accepted
+// requests have completed, including unacknowledged publishes, and all responses are written.
 func (w *responseWriter) canClose() bool {
 	return w.readerDone && w.oldest == nil && len(w.encoded) == 0 && !w.writeBlocked && !w.closed &&
 		w.stream.outbox.unackedWindow.InFlight() == 0 &&
 		(w.stream.pending.count.Load() == 0 || w.broken)
 }
 
-// flush hands the encoded answers to the stream in one write that does not block. When there is no room for them a
-// goroutine waits in its place; the stream's window keeps the answers behind it bounded.
+// flush writes the encoded responses without blocking, and closes the stream if it is finished. If
+// the transport has no buffer space, a goroutine takes over the write. The stream's window limits
+// the responses that accumulate meanwhile.
 func (w *responseWriter) flush() {
 	if w.writeBlocked {
 		return
@@ -78,7 +81,8 @@ func (w *responseWriter) flush() {
 	}
 }
 
-// releaseWritten forgets the encoded answers and gives their places in the window back.
+// releaseWritten empties the response buffer and releases the window credits and budgets that it
+// held.
 func (w *responseWriter) releaseWritten() {
 	st := w.stream
 	st.chargeResponse(len(w.encoded))
@@ -91,8 +95,8 @@ func (w *responseWriter) releaseWritten() {
 	w.encoded = w.encoded[:0]
 }
 
-// flushInBackground writes what is encoded from a goroutine of its own. The stream's reader is still there, or waits for
-// ended, so that the connection outlives the goroutine.
+// flushInBackground writes the encoded responses on a new goroutine. The stream's reader is still
+// running or waits for done, so the connection outlives that goroutine.
 func (w *responseWriter) flushInBackground() {
 	st := w.stream
 	buf, count, reserved := w.encoded, w.windowCredits, w.reserved
@@ -127,8 +131,9 @@ func (w *responseWriter) respondTimeout(id uint64, hasID, isRead bool, err error
 	w.responseQueued(0)
 }
 
-// acquireStream has the caller write to the stream in the loop's place, behind which further answers wait. False: there
-// are others to be written first.
+// acquireStream gives the calling goroutine exclusive use of the sending side until releaseStream.
+// It blocks until the loop has decided, and returns false if other responses must be written first
+// or the stream is broken.
 func (w *responseWriter) acquireStream() bool {
 	acquired := make(chan bool, 1)
 	err := w.stream.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
@@ -139,7 +144,8 @@ func (w *responseWriter) acquireStream() bool {
 	return err == nil && <-acquired
 }
 
-// releaseStream ends what acquireStream has begun, with one answer written or err.
+// releaseStream returns the sending side to the loop after the caller has written one response. err
+// is the result of that write.
 func (w *responseWriter) releaseStream(err error) {
 	st := w.stream
 	_ = st.conn.loop.PostOffCore(core.Func(func(*core.Loop) {
@@ -150,19 +156,21 @@ func (w *responseWriter) releaseStream(err error) {
 	}))
 }
 
-// responseQueued accounts for an answer of so many bytes that was encoded.
+// responseQueued accounts for a response that was appended to w.encoded, and schedules its write.
+// pageBytes is the amount that the response has reserved from Server.pageBytes.
 func (w *responseWriter) responseQueued(pageBytes int64) {
 	w.reserved.responses++
 	w.reserved.pageBytes += pageBytes
-	if w.closed { // nobody is there to read it
+	if w.closed { // the stream is closed, so drop the response
 		w.releaseWritten()
 		return
 	}
 	w.stream.conn.coreState.queueResponses(w.stream)
 }
 
-// writeBlocking writes answers and waits until the peer has room for them. A peer that makes none for ResponseTimeout
-// loses the stream: what waits behind its answers holds a chunk of everybody's budget.
+// writeBlocking writes b and blocks until the transport has accepted it. It resets the stream after
+// Limits.ResponseTimeout, because the requests that wait meanwhile hold chunks of the shared
+// ingress budget.
 func (w *responseWriter) writeBlocking(b []byte) error {
 	st := w.stream
 	timeout := time.AfterFunc(st.conn.server.limits.Load().ResponseTimeout, func() {
@@ -177,14 +185,16 @@ func (w *responseWriter) writeBlocking(b []byte) error {
 	return err
 }
 
-// closeStream ends what the client gets on the stream. Subscriptions have a moment to send what they have.
+// closeStream closes the sending side. If the stream carries inline events, its subscriptions first
+// get Config.DrainLinger to send their queued frames.
 func (w *responseWriter) closeStream() {
 	st := w.stream
 	f := st.subscriptions.mux
 	switch {
 	case f == nil || f.subscriptions.Load() == 0:
 		st.send.Close()
-	case !st.draining.Load() || st.abortReason.Load() != nil: // else the end of the connection follows
+	// a normal drain closes the whole connection instead
+	case !st.draining.Load() || st.abortReason.Load() != nil:
 		time.AfterFunc(st.conn.server.config.DrainLinger, func() {
 			f.cancel()
 			st.send.Close()
