@@ -18,7 +18,8 @@ import (
 	"felix/wal/record"
 )
 
-// requestsByType returns a request of each type that names something, by type, for things of a tenant.
+// requestsByType returns one request of each type that names an object, addressed to the given
+// tenant.
 func requestsByType(tenant string) map[string]wire.Message {
 	scope := wire.Scope{TenantID: tenant, Namespace: "default", Stream: "orders"}
 	key := wire.CacheKey{CacheScope: wire.CacheScope{TenantID: tenant, Namespace: "default", Cache: "orders"}, Key: "k"}
@@ -56,7 +57,7 @@ func requestsByType(tenant string) map[string]wire.Message {
 
 var latest = record.Start{Kind: record.StartLatest}
 
-// codeOf is the code of an answer that refuses a request, 0 of others.
+// codeOf returns the error code of a response, or 0 if the response is not an error.
 func codeOf(response wire.Message) wire.Code {
 	switch m := response.(type) {
 	case *wire.Error:
@@ -67,8 +68,9 @@ func codeOf(response wire.Message) wire.Code {
 	return 0
 }
 
-// TestEveryRequestIsAuthorized sends each request that needs a right without one, for another tenant, and when its session has
-// ended: on a broker like any other, on one whose disk is broken, and on one that drains.
+// TestEveryRequestIsAuthorized sends each request that needs a permission without that permission,
+// for another tenant, and with an expired session. It does so on a healthy broker, a broker with a
+// failed disk, and a draining broker.
 func TestEveryRequestIsAuthorized(t *testing.T) {
 	for name, need := range requestRequirements {
 		if _, ok := requestsByType("t1")[name]; !ok && need.Actions != 0 && name != "serve" {
@@ -95,7 +97,7 @@ func TestEveryRequestIsAuthorized(t *testing.T) {
 				}
 				old[who] = p.openCaller()
 			}
-			binary := p.openAuthenticated() // the boss
+			binary := p.openAuthenticated() // has all permissions
 			broken.Store(state == "broken disk")
 			f.server.draining.Store(state == "draining")
 			check := func(who, tenant string, want wire.Code) {
@@ -128,12 +130,12 @@ func TestEveryRequestIsAuthorized(t *testing.T) {
 			for _, tenant := range []string{"t1", "t2"} {
 				for _, c := range []*catalog.Catalog{f.catalog, f.catalog.Caches()} {
 					if c.Resolve([]byte(tenant), []byte("default"), []byte("orders")) != nil {
-						t.Errorf("a request that was refused has created something in %s", tenant)
+						t.Errorf("a request that was rejected has created something in %s", tenant)
 					}
 				}
 			}
 			if s := f.server.Stats(); s.Subscriptions != 0 || s.PublishFrames != 0 || s.PublishDropped != 0 {
-				t.Errorf("what was refused has changed the books: %+v", s)
+				t.Errorf("what was rejected has changed the books: %+v", s)
 			}
 			if state == "" {
 				publish("t1", 0)
@@ -143,10 +145,11 @@ func TestEveryRequestIsAuthorized(t *testing.T) {
 			sessions.SweepExpired(wall())
 			check("boss", "t1", wire.CodeDraining)
 			publish("t1", wire.CodeDraining)
-			if state != "" || f.tcp { // where the next stream is another connection
+			if state != "" || f.tcp { // over TCP, the next stream is a new connection
 				return
 			}
-			// Clients stay on a stream that refuses them, so they are made to connect again.
+			// Clients keep using a stream that rejects them, so the broker forces them to
+			// reconnect.
 			f.token = issueToken(t, "boss", wall(), time.Hour)
 			k := p.open()
 			k.send(authMessage())
@@ -161,7 +164,8 @@ func TestEveryRequestIsAuthorized(t *testing.T) {
 	}
 }
 
-// TestEveryMessageNeedsAToken sends each type of message first, and behind a dead token.
+// TestEveryMessageNeedsAToken sends each type of message as the first frame of a stream, and after
+// an invalid token.
 func TestEveryMessageNeedsAToken(t *testing.T) {
 	f := startServer(t, fixtureOptions{auto: true, change: func(c *testConfig) { c.Sessions = tokenSessions() }})
 	dead := issueToken(t, "ann", time.Now(), -time.Second)
@@ -177,7 +181,7 @@ func TestEveryMessageNeedsAToken(t *testing.T) {
 		p := f.connect()
 		k := p.open()
 		k.send(m)
-		if e, ok := k.readMessage().(*wire.Error); !ok || !strings.Contains(e.Message, "begins with auth") {
+		if e, ok := k.readMessage().(*wire.Error); !ok || !strings.Contains(e.Message, "must be auth") {
 			t.Errorf("%s: %+v", name, e)
 		}
 		k.mustEnd()
@@ -189,11 +193,11 @@ func TestEveryMessageNeedsAToken(t *testing.T) {
 		k.mustEnd()
 	}
 	if s := f.server.Stats(); s.PublishFrames+s.PublishDropped != 0 || f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("orders")) != nil {
-		t.Errorf("strangers have changed the books: %+v", s)
+		t.Errorf("unauthenticated clients changed the counters: %+v", s)
 	}
 }
 
-// TestRevokedPermissionEndsRunningOperations has everything that goes on by itself end when its client may do it no more.
+// Every long-running operation ends when its client loses the permission for it.
 func TestRevokedPermissionEndsRunningOperations(t *testing.T) {
 	for _, want := range []wire.Code{wire.CodeForbidden, wire.CodeRevoked} {
 		t.Run(want.String(), func(t *testing.T) {
@@ -215,7 +219,7 @@ func TestRevokedPermissionEndsRunningOperations(t *testing.T) {
 			asked.readMessage()
 			subscription := p.acceptEvents()
 			if !f.tcp {
-				asked.s.Close() // the subscription goes on
+				asked.s.Close() // the subscription stays open
 			}
 			watch, feed := p.watch(&wire.CacheWatch{HasPrefix: true}), p.openWithFeatures(wire.FeatureInlineEvents)
 			feed.send(subscribeTo("updates", 0, latest))
@@ -254,7 +258,8 @@ func TestRevokedPermissionEndsRunningOperations(t *testing.T) {
 			for name, s := range map[string]deadlineReader{
 				"subscription": subscription.s, "watch": watch.s, "consumer": consumer.s, "feed": feed.s, "service": server.s,
 			} {
-				for code := wire.Code(0); code != want; { // the feed gets a marker before
+				// inline events are preceded by a marker
+				for code := wire.Code(0); code != want; {
 					var m wire.Message
 					var c wire.Call
 					h, body, err := readFrame(s)
@@ -272,7 +277,7 @@ func TestRevokedPermissionEndsRunningOperations(t *testing.T) {
 			if want == wire.CodeRevoked {
 				publisher.wantError(want)
 				publisher.mustEnd()
-				poller.readMessage() // the answer and the error come in any order
+				poller.readMessage() // the response and the error arrive in either order
 				poller.readMessage()
 				poller.mustEnd()
 			} else {
@@ -287,7 +292,7 @@ func TestRevokedPermissionEndsRunningOperations(t *testing.T) {
 	}
 }
 
-// TestPermissionsOnSubresources holds those who may do something with a part to it.
+// A permission on a key or a group grants access to only that key or group.
 func TestPermissionsOnSubresources(t *testing.T) {
 	r := tenantWithRules("ann cache.write cache:t1/default/people/a*", "ann cache.read cache:t1/default/people/ab",
 		"ann group.consume group:t1/default/updates/g", "ann ns.view namespace:t1/*")
@@ -310,7 +315,7 @@ func TestPermissionsOnSubresources(t *testing.T) {
 		{&wire.CacheWatch{CacheScope: people, Prefix: "ab", HasPrefix: true}, wire.CodeForbidden},
 		{&wire.GroupPoll{GroupScope: groupScope()}, 0},
 		{&wire.GroupPoll{GroupScope: other}, wire.CodeForbidden},
-		{&wire.StreamShards{Scope: scopeOf("new")}, 0}, // which creates nothing
+		{&wire.StreamShards{Scope: scopeOf("new")}, 0}, // must not create the stream
 	} {
 		k.send(tt.request)
 		if m := k.readMessage(); codeOf(m) != tt.want {
@@ -318,7 +323,7 @@ func TestPermissionsOnSubresources(t *testing.T) {
 		}
 	}
 	if f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("new")) != nil {
-		t.Error("somebody who may only look has created a stream")
+		t.Error("a view-only principal created a stream")
 	}
 	for name, want := range map[string]bool{"ab": true, "ac": false} {
 		k.send(&wire.CachePut{CacheKey: key(name), Value: []byte("v")})
@@ -364,8 +369,8 @@ func TestHandlersDoNotUseTheCatalogDirectly(t *testing.T) {
 	}
 }
 
-// TestCachesHaveTheirOwnNames asks about a cache and a stream of one name in turn, on one stream, which remembers what it
-// has found.
+// A cache and a stream with the same name are distinct, even when one client stream alternates
+// between them and caches its lookups.
 func TestCachesHaveTheirOwnNames(t *testing.T) {
 	f := startServer(t, fixtureOptions{auto: true})
 	if err := f.catalog.CreateStreamWithParents(t.Context(), shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "x",

@@ -17,8 +17,8 @@ import (
 	"felix/wal/record"
 )
 
-// publishPath is a stream and the parts behind it on cores whose loops never run: the caller owns them and calls what a pass
-// would.
+// A publishPath is a client stream and the components after it, on cores whose loops never run. The
+// test makes the calls that a pass of the loop would make.
 type publishPath struct {
 	t      testing.TB
 	stream *clientStream
@@ -58,14 +58,14 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 		t.Fatal(err)
 	}
 	d.stream.session.Principal = principal
-	d.stream.writer.broken = true // there is no peer: answers are encoded and dropped
+	d.stream.writer.broken = true // there is no client, so responses are encoded and dropped
 	if _, err := streams.EnsureStream(t.Context(), "default", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
 	return d
 }
 
-// pass is one read of a stream and the pass of the loop that takes it over.
+// pass simulates one read of the stream and the loop pass that processes it.
 func (d *publishPath) pass(frames []byte) {
 	c, err := d.stream.conn.server.chunks.Borrow(context.Background(), d.stream.conn.chunkBudgets(), len(frames))
 	if err != nil {
@@ -84,7 +84,7 @@ func (d *publishPath) pass(frames []byte) {
 	d.ins[0].Poll(l)
 }
 
-// publishFrames are frames of batch records of 256 bytes each, with keys in turn.
+// publishFrames returns encoded publish frames with rotating keys and records of 256 bytes.
 func publishFrames(frames, records int, acked bool) []byte {
 	p := wire.Publish{Flags: wire.FlagPublishBatch | wire.FlagPublishKeyed, Tenant: []byte("default"), Namespace: []byte("default"), Stream: []byte("updates"), Count: uint32(records)}
 	if acked {
@@ -102,8 +102,8 @@ func publishFrames(frames, records int, acked bool) []byte {
 	return b
 }
 
-// TestAllocations holds the way of a publish from the stream to its answer to nothing per frame and per record: parse,
-// route, run, slot, append, answer.
+// TestAllocations checks that the path of a publish, from parsing to the encoded response,
+// allocates nothing per frame or per record.
 func TestAllocations(t *testing.T) {
 	if raceEnabled {
 		t.Skip("the race detector allocates")
@@ -114,7 +114,7 @@ func TestAllocations(t *testing.T) {
 		publisher       string
 	}{
 		"acked": {64, 1, true, ""}, "acked batches": {8, 64, true, ""}, "unacked": {64, 1, false, ""}, "lone": {1, 1, true, ""},
-		"of somebody": {64, 1, true, strings.Repeat("ann", 20)},
+		"with a principal": {64, 1, true, strings.Repeat("ann", 20)},
 	} {
 		d := newPublishPath(t, tt.publisher)
 		frames := publishFrames(tt.frames, tt.records, tt.acked)
@@ -123,7 +123,8 @@ func TestAllocations(t *testing.T) {
 			pass()
 		}
 		before := d.stream.conn.server.service.Stats().Records
-		// Chunks and runs come from pools that a garbage collection empties: a pass may now and then make one anew.
+		// Garbage collection empties the pools of chunks and runs, so a pass occasionally
+		// allocates.
 		if n := testing.AllocsPerRun(2000, pass); n > 0.05 {
 			t.Errorf("%s: %.2f allocations in a pass of %d frames", name, n, tt.frames)
 		}
@@ -133,8 +134,8 @@ func TestAllocations(t *testing.T) {
 	}
 }
 
-// BenchmarkIntake is the way of publishes from the bytes of a read to the encoded answers, without QUIC: 32 keyed
-// frames per read.
+// BenchmarkIntake measures publishes from the bytes of a read to the encoded responses, without
+// QUIC. Each read has 32 keyed frames.
 func BenchmarkIntake(b *testing.B) {
 	for _, records := range []int{1, 64} {
 		b.Run(map[int]string{1: "batch=1", 64: "batch=64"}[records], func(b *testing.B) {

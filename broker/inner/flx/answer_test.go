@@ -13,7 +13,7 @@ import (
 	"felix/netio/wire"
 )
 
-// onlyStream is a stream that the server reads, where there is one.
+// onlyStream returns the server's single client stream.
 func (f *fixture) onlyStream() *clientStream {
 	f.t.Helper()
 	var found *clientStream
@@ -30,7 +30,7 @@ func (f *fixture) onlyStream() *clientStream {
 	return found
 }
 
-// queueResponseBytes gives st answers of n bytes, as if it owed them, and reports whether they wait for the peer.
+// queueResponseBytes queues n bytes of responses on st, and reports whether the write blocks.
 func (f *fixture) queueResponseBytes(st *clientStream, n int) (waiting bool) {
 	f.t.Helper()
 	result := make(chan bool, 1)
@@ -45,8 +45,8 @@ func (f *fixture) queueResponseBytes(st *clientStream, n int) (waiting bool) {
 	return <-result
 }
 
-// TestResponsesDoNotAccumulate shows that the broker waits for answers to be in packets before it queues more of them, however large the
-// window of the peer is.
+// The broker waits until earlier responses are in packets before it hands more to the transport,
+// however large the client's receive window is.
 func TestResponsesDoNotAccumulate(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)
@@ -55,10 +55,10 @@ func TestResponsesDoNotAccumulate(t *testing.T) {
 	k.readAck()
 	st := f.onlyStream()
 	if f.queueResponseBytes(st, 64<<10) {
-		t.Error("the first answers wait although the peer has room for them")
+		t.Error("the first responses wait although the peer has room for them")
 	}
 	if !f.queueResponseBytes(st, 1) {
-		t.Error("more answers are queued behind those that may not be sent yet")
+		t.Error("more responses are queued while earlier responses are unsent")
 	}
 	waitFor(t, "all of them to be sent", func() bool { return !f.queueResponseBytes(st, 0) })
 }
@@ -71,7 +71,8 @@ func TestUnreadResponsesResetTheStream(t *testing.T) {
 	var reset *quic.StreamError
 	for i := uint64(1); ; i++ { // never reads
 		k.s.SetWriteDeadline(time.Now().Add(testTimeout))
-		_, err := k.s.Write(wire.AppendPublish(nil, batch(i, strings.Repeat("n", 250), "", "x"))) // refused by name
+		// rejected because of its name
+		_, err := k.s.Write(wire.AppendPublish(nil, batch(i, strings.Repeat("n", 250), "", "x")))
 		if errors.As(err, &reset) || f.tcp && err != nil {
 			break
 		}

@@ -10,8 +10,8 @@ import (
 	"felix/wal/record"
 )
 
-// Clients that know nothing of attributes get the same bytes, whether others have published the records with attributes
-// or without: live, from the log, as a page and as a group.
+// A client without support for attributes receives the same bytes whether or not the records have
+// attributes. This holds for live events, catch-up, pages and polls.
 func TestAttributesAreHiddenFromOlderClients(t *testing.T) {
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
 	f := startServer(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}})
@@ -21,7 +21,7 @@ func TestAttributesAreHiddenFromOlderClients(t *testing.T) {
 	hello.ClientFeatures |= wire.FeatureBinaryPublishShard | wire.FeatureRecordAttributes
 	own.send(hello)
 	if m, ok := own.readMessage().(*wire.AuthOK); !ok || !m.ServerFeatures.Has(wire.FeatureRecordAttributes) {
-		t.Fatalf("answer to auth: %+v", m)
+		t.Fatalf("response to auth: %+v", m)
 	}
 	headers, err := record.AddHeader(nil, "trace", "7")
 	if err != nil {
@@ -34,7 +34,7 @@ func TestAttributesAreHiddenFromOlderClients(t *testing.T) {
 		k := p.open()
 		k.send(hello)
 		if m, ok := k.readMessage().(*wire.AuthOK); !ok || m.ServerFeatures.Has(wire.FeatureRecordAttributes) {
-			t.Fatalf("answer to auth: %+v", m)
+			t.Fatalf("response to auth: %+v", m)
 		}
 		k.send(subscribeTo(stream, 0, record.Start{Kind: record.StartEarliest}))
 		if m, ok := k.readMessage().(*wire.Subscribed); !ok {

@@ -56,7 +56,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 	server := st.conn.server
 	if h.Flags != 0 {
 		return a.failStream(wire.CodeUnauthenticated,
-			fmt.Sprintf("a stream begins with auth, not with a frame with flags %#04x", uint16(h.Flags)))
+			fmt.Sprintf("the first frame of a stream must be auth, got a frame with flags %#04x", uint16(h.Flags)))
 	}
 	m, err := wire.ParseMessage(body)
 	if err != nil {
@@ -67,7 +67,7 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 	auth, ok := m.(*wire.Auth)
 	if !ok {
 		return a.failStream(wire.CodeUnauthenticated,
-			fmt.Sprintf("a stream begins with auth, not with %s", service.TruncateName(m.MessageType())))
+			fmt.Sprintf("the first frame of a stream must be auth, got %s", service.TruncateName(m.MessageType())))
 	}
 	// Record the client's features before any rejection, because they determine the error format.
 	st.flags = auth.OfferedFlags()
@@ -123,7 +123,7 @@ func (s *Server) checkIdentity(auth *wire.Auth) *rejection {
 	}
 	return &rejection{
 		code: wire.CodeShardUnavailable, reason: wire.ReasonWrongBroker,
-		message: "this is not the broker that the client expects",
+		message: "this broker does not have the cluster ID or instance ID that the client expects",
 	}
 }
 
@@ -141,9 +141,9 @@ func (a *authenticator) verifyCredentials(auth *wire.Auth) *rejection {
 	defer c.authMu.Unlock()
 	switch {
 	case c.server.draining.Load():
-		return rejectf(wire.CodeDraining, "broker is shutting down; connect to another one")
+		return rejectf(wire.CodeDraining, "broker is shutting down; connect to another broker")
 	case c.reconnectScheduled.Load() || c.transport.Context().Err() != nil:
-		return rejectf(wire.CodeDraining, "this connection is about to be closed; open another one")
+		return rejectf(wire.CodeDraining, "this connection is closing; open a new connection")
 	}
 	credentials := service.Credentials{Tenant: auth.TenantID, Token: auth.Token, ClientName: auth.ClientName}
 	var err error
@@ -183,7 +183,8 @@ func (c sessionConn) OnSessionExpired() { c.conn.scheduleReconnect() }
 // token is invalid, the stream keeps its old session and the failure is logged.
 func (a *authenticator) renewSession(auth *wire.Auth) error {
 	if !a.stream.features.Has(wire.FeatureTokenRenewal) {
-		a.stream.outbox.reject(wire.CodeInvalidRequest, "this stream has authenticated already; open another one for another identity")
+		a.stream.outbox.reject(wire.CodeInvalidRequest,
+			"stream is already authenticated; open a new stream to use other credentials")
 		return errEndStream
 	}
 	a.verifyCredentials(auth)

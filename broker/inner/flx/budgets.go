@@ -35,8 +35,8 @@ func (c *conn) reserveShardWaits(n int) *rejection {
 	if tryReserveBoth(c.shardWaits, c.server.shardWaits, int64(n)) {
 		return nil
 	}
-	return rejectf(wire.CodeOverloaded, "too many consumers and polls wait for records: each counts once "+
-		"per shard, %d at most on a connection; close some, use another connection or raise memory_budget",
+	return rejectf(wire.CodeOverloaded, "too many consumers and polls are waiting for records (each counts "+
+		"once per shard, limit %d per connection); close some, use another connection or raise memory_budget",
 		maxShardWaitsPerConn)
 }
 

@@ -117,7 +117,7 @@ func TestLargeAuthFramesShareABudget(t *testing.T) {
 	waitFor(t, "the memory to be released", func() bool { return f.server.authFrameBytes.Held() == 0 })
 }
 
-// The outcome of a forwarded request is a number that another broker has sent.
+// The outcome of a forwarded request comes from another broker, so it can have any value.
 func TestUnexpectedOutcomeIsAnError(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	sh := f.createStream("s", 1, 0).Shards[0]

@@ -61,7 +61,8 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 		req = new(cacheRequest)
 	}
 	req.stream, req.request, req.hasID = st, m, true
-	req.MaxResultBytes, req.CallerIdentity = smallValueBytes, st.session.EncodedIdentity()
+	req.MaxResultBytes = smallValueBytes
+	req.CallerIdentity = st.session.EncodedIdentity()
 	var key *wire.CacheKey
 	var ttl uint64
 	var expires bool
@@ -74,13 +75,15 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 		req.Op, key, req.id, req.hasID = shard.PutValue, &m.CacheKey, m.RequestID, m.HasRequestID
 		req.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
 	case *wire.CachePutIf:
-		req.Op, key, req.id, req.Condition, req.Version = shard.PutValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
+		req.Op, key, req.id = shard.PutValue, &m.CacheKey, m.RequestID
+		req.Condition, req.Version = shard.IfVersion, m.Version
 		req.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
 		if m.IfAbsent {
 			req.Condition = shard.IfAbsent
 		}
 	case *wire.CacheDeleteIf:
-		req.Op, key, req.id, req.Condition, req.Version = shard.DeleteValue, &m.CacheKey, m.RequestID, shard.IfVersion, m.Version
+		req.Op, key, req.id = shard.DeleteValue, &m.CacheKey, m.RequestID
+		req.Condition, req.Version = shard.IfVersion, m.Version
 	case *wire.CounterGet:
 		req.Op, key, req.id = shard.GetCounter, &m.CacheKey, m.RequestID
 	case *wire.CounterAdd:
@@ -92,10 +95,12 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message) {
 		n := m.Idempotency()
 		req.Idempotent, req.ProducerID, req.Sequence = n.HasSequence, n.ProducerID, n.Sequence
 	}
-	req.Key, req.TTL = []byte(key.Key), time.Duration(ttl)*time.Millisecond
+	req.Key = []byte(key.Key)
+	req.TTL = time.Duration(ttl) * time.Millisecond
 	const maxTTLMillis = uint64(shard.MaxTTL / time.Millisecond)
 	if expires && (ttl == 0 || ttl > maxTTLMillis) {
-		req.rejected = invalidRequest("ttl_ms is %d; give 1 to %d, or leave it out for a value that does not expire", ttl, maxTTLMillis)
+		req.rejected = invalidRequest("ttl_ms is %d; it must be 1 to %d, or omitted for a value that does not expire",
+			ttl, maxTTLMillis)
 	} else {
 		req.rejected = req.route(key)
 	}
@@ -123,9 +128,9 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 	case st.draining.Load():
 		return errDraining
 	case len(req.Key) > shard.MaxKeyBytes:
-		return invalidRequest("the key has %d bytes; give at most %d", len(req.Key), shard.MaxKeyBytes)
+		return invalidRequest("the key has %d bytes; the limit is %d", len(req.Key), shard.MaxKeyBytes)
 	case len(req.Value) > maxValueBytes:
-		return invalidRequest("the value has %d bytes; give at most %d with this key", len(req.Value), maxValueBytes)
+		return invalidRequest("the value has %d bytes; the limit for this key is %d", len(req.Value), maxValueBytes)
 	}
 	if m, ok := req.request.(*wire.StateGet); ok {
 		to := newRouteTarget(m.Scope, m.EntityKey, true, m.Shard, m.HasShard)
@@ -178,7 +183,8 @@ func (req *cacheRequest) OnComplete(*core.Loop) {
 		req.release()
 		return
 	}
-	if req.rejected == nil && req.Outcome == shard.TooLarge && req.ValueBytes > req.MaxResultBytes && !st.writer.broken {
+	needsFetch := req.Outcome == shard.TooLarge && req.ValueBytes > req.MaxResultBytes
+	if req.rejected == nil && needsFetch && !st.writer.broken {
 		st.conn.goroutines.Go(req.fetchLargeValue) // safe: the reader does not exit before this response
 		return
 	}
@@ -291,7 +297,9 @@ func (req *cacheRequest) buildResponse() wire.Message {
 	if req.Applied {
 		exists = req.Op == shard.PutValue
 	}
-	return &wire.CacheConditionResult{Applied: req.Applied, Version: req.CurrentVersion, HasVersion: exists, RequestID: req.id}
+	return &wire.CacheConditionResult{
+		Applied: req.Applied, Version: req.CurrentVersion, HasVersion: exists, RequestID: req.id,
+	}
 }
 
 // outcomeRejection converts the shard's outcome to an error for the client. It returns nil if the

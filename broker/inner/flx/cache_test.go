@@ -18,7 +18,7 @@ func cacheKey(key string) wire.CacheKey {
 // createCache makes the durable cache c with two shards.
 func (f *fixture) createCache() {
 	f.t.Helper()
-	f.createStream("c", 1, 0) // of the same name, which is another thing
+	f.createStream("c", 1, 0) // a stream with the same name is a different object
 	_, _, err := f.catalog.Caches().CreateStream(f.t.Context(),
 		shard.StreamConfig{Tenant: "t1", Namespace: "default", Name: "c", Kind: shard.KindCache, Shards: 2, Durable: true})
 	if err != nil {
@@ -26,10 +26,11 @@ func (f *fixture) createCache() {
 	}
 }
 
-// messageJSON is a message as it is sent.
+// messageJSON returns the JSON encoding of m.
 func messageJSON(m wire.Message) string { return string(wire.AppendMessage(nil, m)[wire.HeaderBytes:]) }
 
-// TestCacheRequests sends every request about a cache, and the wrong ones, on one stream, which stays open.
+// TestCacheRequests sends every kind of cache request, valid and invalid, on one stream that stays
+// open.
 func TestCacheRequests(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.RequestsPerSecond = 1 }})
 	f.createCache()
@@ -51,11 +52,11 @@ func TestCacheRequests(t *testing.T) {
 		{`"counter_add",%s,"key":"k","delta":-3,"request_id":11`, `{"type":"counter_value","value":-3,"request_id":11}`},
 		{`"counter_add",%s,"key":"k","delta":-9223372036854775807,"request_id":12`, `error 4: adding -9223372036854775807`},
 		{`"counter_get",%s,"key":"k","request_id":13`, `{"type":"counter_value","value":-3,"request_id":13}`},
-		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":0`, `error 4: ttl_ms is 0; give 1 to`},
-		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":1000000000000000`, `error 4: ttl_ms is 1000000000000000; give 1 to`},
+		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":0`, `error 4: ttl_ms is 0; it must be 1 to`},
+		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":1000000000000000`, `error 4: ttl_ms is 1000000000000000; it must be 1 to`},
 		{`"cache_put",%s,"key":"t","value":"YQ==","request_id":14,"ttl_ms":-1`, `error 4: `},
 		{`"cache_get",%s,"key":"t","request_id":15`, `{"type":"cache_value",%s,"key":"t","value":null,"request_id":15}`},
-		{`"cache_get",%s,"key":"` + strings.Repeat("k", 64<<10) + `","request_id":16`, `error 4: the key has 65536 bytes; give at most 32768`},
+		{`"cache_get",%s,"key":"` + strings.Repeat("k", 64<<10) + `","request_id":16`, `error 4: the key has 65536 bytes; the limit is 32768`},
 		{`"cache_get",%s,"request_id":17`, `error 4: `},
 		{`"cache_get","tenant_id":"t2","namespace":"default","cache":"c","key":"k","request_id":18`, `error 2: the request names tenant "t2"`},
 		{`"cache_get","tenant_id":"t1","namespace":"default","cache":"d","key":"k","request_id":19`, `error 3: cache not found`},
@@ -74,13 +75,13 @@ func TestCacheRequests(t *testing.T) {
 		}
 	}
 
-	// Values that a goroutine answers, up to the largest that fits a frame.
+	// Large values are encoded by a goroutine. Test up to the largest value that fits a frame.
 	k.s.Write(wire.AppendMessage(nil, &wire.CachePut{CacheKey: key, Value: make([]byte, 13<<20), RequestID: 1,
-		HasRequestID: true})) // which the broker does not read to its end
+		HasRequestID: true})) // the broker does not read all of it
 	if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != wire.CodeInvalidRequest {
 		t.Errorf("a value beyond the frame: %.200s", messageJSON(e))
 	}
-	k = f.connect().openAuthenticated() // an answer to a frame that is too large ends its stream
+	k = f.connect().openAuthenticated() // an oversized frame ends its stream
 	for _, size := range []int{smallValueBytes, smallValueBytes + 1, 300_000, 12_582_000} {
 		value := []byte(strings.Repeat(long, size/len(long)+1)[:size])
 		k.send(&wire.CachePut{CacheKey: key, Value: value, RequestID: 1, HasRequestID: true})
@@ -102,8 +103,8 @@ func TestCacheRequests(t *testing.T) {
 	}
 }
 
-// TestCacheRequestsSharedStream has many requests on their way on one stream: each is answered, and a refusal names its
-// request.
+// With many requests in flight on one stream, each gets a response, and an error carries the ID of
+// its request.
 func TestCacheRequestsSharedStream(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})
 	f.createCache()
@@ -132,7 +133,7 @@ func TestCacheRequestsSharedStream(t *testing.T) {
 		}
 		k.s.Write(b)
 	}()
-	answered := make([]bool, requests)
+	responded := make([]bool, requests)
 	for range requests {
 		id := uint64(math.MaxUint64)
 		switch m := k.readMessage().(type) {
@@ -147,10 +148,10 @@ func TestCacheRequestsSharedStream(t *testing.T) {
 				t.Fatalf("%+v", m)
 			}
 		}
-		if id >= requests || answered[id] {
-			t.Fatalf("an answer to request %d", id)
+		if id >= requests || responded[id] {
+			t.Fatalf("a response to request %d", id)
 		}
-		answered[id] = true
+		responded[id] = true
 	}
 	<-sent
 	sum := int64(0)
@@ -163,7 +164,8 @@ func TestCacheRequestsSharedStream(t *testing.T) {
 	}
 }
 
-// TestIdempotentWriteSequences sends writes again under their numbers, and under wrong ones.
+// TestIdempotentWriteSequences resends writes with their original sequence numbers and with invalid
+// ones.
 func TestIdempotentWriteSequences(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})
 	f.createCache()

@@ -36,7 +36,10 @@ func (h *subscribeHandler) handleWatch(m *wire.CacheWatch) error {
 		server.counters.subscribesRejected.Add(1)
 		return st.outbox.rejectWith(rejected)
 	}
-	sub := &subscription{conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags, authorizedEpoch: st.session.LastAuthorizedEpoch()}
+	sub := &subscription{
+		conn: st.conn, shard: sh, client: st, layout: wire.EventsHeadFlags,
+		authorizedEpoch: st.session.LastAuthorizedEpoch(),
+	}
 	sub.ID, sub.QueueFrames = id, watchQueueFrames
 	sub.watch = &shard.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
 		SendCurrentValues: m.Retained, Encoder: cacheEventEncoder{binary: st.features.Has(wire.FeatureBinaryCacheEvents)}}
@@ -75,12 +78,12 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *reject
 	}
 	switch {
 	case m.HasKey == m.HasPrefix:
-		return invalid("a watch is of one key or of one prefix: give either key or prefix, where \"\" is all keys")
+		return invalid("cache_watch needs exactly one of key and prefix; use the prefix \"\" to watch all keys")
 	case m.Retained && m.HasFromOffset:
-		return invalid("a watch begins with the values that there are (retained) or with the changes since an offset " +
-			"(from_offset): give one of them")
+		return invalid("cache_watch cannot combine retained (start with the current values) and from_offset " +
+			"(replay the changes since an offset)")
 	case max(len(m.Key), len(m.Prefix)) > shard.MaxKeyBytes:
-		return invalid("the key or prefix has %d bytes; give at most %d", max(len(m.Key), len(m.Prefix)),
+		return invalid("the key or prefix has %d bytes; the limit is %d", max(len(m.Key), len(m.Prefix)),
 			shard.MaxKeyBytes)
 	}
 	key, isPrefix := m.Key, m.HasPrefix
@@ -95,10 +98,10 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *reject
 	case m.HasKey:
 		return s.ShardFor([]byte(m.Key), true), nil
 	case !m.HasShard && len(s.Shards) > 1:
-		return invalid("cache %s has %d shards, and a prefix is watched in one: name the shard, and watch each for all keys",
+		return invalid("cache %s has %d shards, so a prefix watch must name its shard; watch every shard to see all keys",
 			m.Cache, len(s.Shards))
 	case m.Shard >= uint32(len(s.Shards)):
-		return invalid("shard %d is out of range: cache %s has %d", m.Shard, m.Cache, len(s.Shards))
+		return invalid("shard %d is out of range: cache %s has %d shards", m.Shard, m.Cache, len(s.Shards))
 	}
 	return s.Shards[m.Shard], nil
 }

@@ -12,10 +12,10 @@ import (
 	"felix/wal/record"
 )
 
-// createPeopleCache creates a durable cache of tenant t1.
+// createPeopleCache creates the durable cache people in tenant t1.
 func (f *fixture) createPeopleCache(shards uint32) {
 	f.t.Helper()
-	f.createStream("people", 1, 0) // with tenant and namespace
+	f.createStream("people", 1, 0) // also creates the tenant and the namespace
 	_, _, err := f.catalog.CreateStream(f.t.Context(), shard.StreamConfig{Tenant: "t1", Namespace: "default",
 		Name: people.Cache, Kind: shard.KindCache, Shards: shards, Durable: true})
 	if err != nil {
@@ -25,20 +25,20 @@ func (f *fixture) createPeopleCache(shards uint32) {
 
 var people = wire.CacheScope{TenantID: "t1", Namespace: "default", Cache: "people"}
 
-// put writes a value, or deletes it when there is none, and waits for the answer.
+// put writes a value, or deletes the key if value is nil, and waits for the response.
 func (k *testStream) put(key string, value []byte, ttlMillis uint64) {
 	k.t.Helper()
 	id := wire.CacheKey{CacheScope: people, Key: key}
 	if value == nil {
 		k.send(&wire.CacheDelete{CacheKey: id, RequestID: 1, HasRequestID: true})
 		if m, ok := k.readMessage().(*wire.CacheValue); !ok {
-			k.t.Fatalf("answer to a delete: %+v", m)
+			k.t.Fatalf("response to a delete: %+v", m)
 		}
 		return
 	}
 	k.send(&wire.CachePut{CacheKey: id, Value: value, RequestID: 1, HasRequestID: true, TTLMillis: ttlMillis, HasTTL: ttlMillis > 0})
 	if m, ok := k.readMessage().(*wire.CacheOK); !ok {
-		k.t.Fatalf("answer to a put: %+v", m)
+		k.t.Fatalf("response to a put: %+v", m)
 	}
 }
 
@@ -60,7 +60,7 @@ func (p *peer) watchWith(more wire.Features, m *wire.CacheWatch) watcher {
 	response := k.readMessage()
 	started, ok := response.(*wire.CacheWatchStarted)
 	if !ok {
-		p.f.t.Fatalf("answer to a watch: %+v", response)
+		p.f.t.Fatalf("response to a watch: %+v", response)
 	}
 	e := p.acceptEvents()
 	if e.id != started.SubscriptionID {
@@ -89,7 +89,7 @@ func (w watcher) next() wire.Message {
 	return m
 }
 
-// want reads events, each as key=value, or as key when the value is gone.
+// want reads and checks events, written as key=value, or as key for a deletion.
 func (w watcher) want(events string) (last *wire.CacheEvent) {
 	w.t.Helper()
 	for _, want := range strings.Fields(events) {
@@ -110,7 +110,8 @@ func (w watcher) want(events string) (last *wire.CacheEvent) {
 	return last
 }
 
-// Each watch gets the changes of its keys, in order, and no others. An empty value is one, a deleted one is none.
+// Each watch receives exactly the changes of its keys, in order. An empty value is distinct from a
+// deletion.
 func TestWatches(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})
 	f.createPeopleCache(1)
@@ -144,13 +145,13 @@ func TestWatches(t *testing.T) {
 	}
 	binary.want("a/1 b=b a/1=1")
 
-	// Over again, from behind the second change of all; then live.
+	// Replay from after the second change, and then continue live.
 	again := p.watch(&wire.CacheWatch{HasPrefix: true, FromOffset: all.started.ResumeOffset + 2, HasFromOffset: true})
 	k.put("c", []byte("c"), 0)
 	again.want("a/12=12 a/1 b=b a/1=1 c=c")
 	all.want("c=c")
 
-	// The live values first, which are no changes in order, then what follows.
+	// A retained watch first receives the current values in any order, and then the later changes.
 	for _, tt := range []struct {
 		watch wire.CacheWatch
 		want  string
@@ -181,7 +182,7 @@ func TestWatches(t *testing.T) {
 		}
 	}
 
-	// A watch ends with its cache, behind what there was.
+	// Deleting the cache ends a watch after its queued events.
 	if err := f.catalog.Caches().DeleteStream(t.Context(), "t1", "default", "people"); err != nil {
 		t.Fatal(err)
 	}
@@ -191,13 +192,13 @@ func TestWatches(t *testing.T) {
 	}
 }
 
-// A watcher that does not read is told where to go on, and misses nothing there.
+// A watcher that does not read receives a resume offset, and misses no change if it resumes there.
 func TestWatchLagged(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})
 	f.createPeopleCache(1)
 	p, k := f.connect(), f.connect().openAuthenticated()
 	const before, after = 5, 180
-	value := make([]byte, 256<<10) // so many are more than queue and windows hold
+	value := make([]byte, 256<<10) // enough to overflow the queue and the receive windows
 	for i := range before {
 		k.put(fmt.Sprint("before", i), value, 0)
 	}
@@ -238,7 +239,7 @@ func TestWatchLagged(t *testing.T) {
 	waitFor(t, "the watch that lagged to go", func() bool { return f.server.Stats().Subscriptions == 1 })
 }
 
-// Watches that begin while values are written have every change from then on, or from the first one on, once.
+// A watch that starts during writes receives every change after its start position exactly once.
 func TestWatchJoinsWithoutGap(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})
 	f.createPeopleCache(1)
@@ -259,7 +260,8 @@ func TestWatchJoinsWithoutGap(t *testing.T) {
 	var watchers []watcher
 	for range turn {
 		fromFirst := len(watchers)%2 == 1
-		watchers = append(watchers, f.connect().watch( // of their own, since nothing is read before all are there
+		// separate connections, because reading starts only at the end
+		watchers = append(watchers, f.connect().watch(
 			&wire.CacheWatch{HasPrefix: true, Retained: !fromFirst, HasFromOffset: fromFirst}))
 	}
 	for i, w := range watchers {
@@ -288,7 +290,7 @@ func TestWatchJoinsWithoutGap(t *testing.T) {
 		for last := w.started.ResumeOffset; finished < keys; {
 			e, round := read()
 			want, had := next[e.Key]
-			// A value that was written since Resume says nothing about the first change to come.
+			// A value that was written after the resume offset does not predict the first change.
 			if e.Offset < last || round != want && (had || !live[e.Key]) {
 				t.Fatalf("watch %d: %s has round %d at %d; %d was to come, at %d at the earliest", i, e.Key, round,
 					e.Offset, want, last)
@@ -301,20 +303,20 @@ func TestWatchJoinsWithoutGap(t *testing.T) {
 	}
 }
 
-// Whatever is wrong with a watch is refused by name, and leaves nothing behind.
+// An invalid watch gets an error that names the problem, and leaks no subscription.
 func TestInvalidWatchesAreRejected(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.Subscriptions = 2 }})
 	f.createPeopleCache(4)
 	p := f.connect()
 	k := p.openAuthenticated()
 	for want, m := range map[string]*wire.CacheWatch{
-		"either key or prefix":    {CacheScope: people},
-		"key or prefix, where":    {CacheScope: people, HasKey: true, HasPrefix: true},
-		"people has 4 shards":     {CacheScope: people, HasPrefix: true},
-		"shard 4 is out of range": {CacheScope: people, HasPrefix: true, Shard: 4, HasShard: true},
-		"(retained) or with":      {CacheScope: people, HasKey: true, Retained: true, HasFromOffset: true},
-		"65537 bytes":             {CacheScope: people, Key: strings.Repeat("k", 65537), HasKey: true},
-		"cache not found":         {CacheScope: wire.CacheScope{TenantID: "t1", Namespace: "default", Cache: "none"}, HasKey: true},
+		"exactly one of key and prefix": {CacheScope: people},
+		"use the prefix":                {CacheScope: people, HasKey: true, HasPrefix: true},
+		"people has 4 shards":           {CacheScope: people, HasPrefix: true},
+		"shard 4 is out of range":       {CacheScope: people, HasPrefix: true, Shard: 4, HasShard: true},
+		"cannot combine retained":       {CacheScope: people, HasKey: true, Retained: true, HasFromOffset: true},
+		"65537 bytes":                   {CacheScope: people, Key: strings.Repeat("k", 65537), HasKey: true},
+		"cache not found":               {CacheScope: wire.CacheScope{TenantID: "t1", Namespace: "default", Cache: "none"}, HasKey: true},
 	} {
 		k.send(m)
 		e, ok := k.readMessage().(*wire.Error)

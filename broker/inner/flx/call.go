@@ -106,7 +106,7 @@ const (
 	numCallResults
 )
 
-var errDraining = &rejection{code: wire.CodeDraining, message: "broker is shutting down; go to another one"}
+var errDraining = &rejection{code: wire.CodeDraining, message: "broker is shutting down; connect to another broker"}
 
 func (s *Server) newCallFrame() *callFrame {
 	f, _ := s.callFrames.Get().(*callFrame)
@@ -134,8 +134,9 @@ func (f *callFrame) setFailure(cause *rejection) {
 		f.chunk = nil
 	}
 	f.Call = wire.Call{
-		Kind: wire.CallFailure, ID: f.ID, Code: cause.code, Retry: cause.retryClass(), RetryAfterMillis: uint32(cause.retryAfterMillis),
-		Reason: []byte(cause.reason), Payload: []byte(cause.message),
+		Kind: wire.CallFailure, ID: f.ID, Code: cause.code, Retry: cause.retryClass(),
+		RetryAfterMillis: uint32(cause.retryAfterMillis),
+		Reason:           []byte(cause.reason), Payload: []byte(cause.message),
 	}
 }
 
@@ -181,7 +182,8 @@ func (h *callHandler) handleFrame(c *flow.Chunk, body []byte) error {
 	default:
 		f.responder = h.responder.Load()
 		if f.responder == nil {
-			return st.outbox.reject(wire.CodeInvalidRequest, "a reply on a stream that serves nothing")
+			return st.outbox.reject(wire.CodeInvalidRequest,
+				"received a reply on a client stream that has not registered as a responder")
 		}
 		// only the broker may set these fields
 		f.Code, f.RetryAfterMillis, f.Reason = 0, 0, nil
@@ -203,7 +205,7 @@ func checkCallSize(f *callFrame) *rejection {
 	}
 	return &rejection{
 		code: wire.CodeInvalidRequest,
-		message: fmt.Sprintf("a request or a reply may have %d bytes, and this one has %d", wire.MaxCallBytes,
+		message: fmt.Sprintf("a request or reply is limited to %d bytes, got %d", wire.MaxCallBytes,
 			len(f.Payload)),
 	}
 }
@@ -236,7 +238,8 @@ func (h *callHandler) handleServe(f *callFrame) *rejection {
 		r.post(func(l *core.Loop) { r.leave(l, nil) })
 		return nil
 	case r != nil || f.Limit == 0:
-		return &rejection{code: wire.CodeInvalidRequest, message: "a stream serves once, and at least a request at a time"}
+		return invalidRequest("invalid serve frame: a client stream can register only once, " +
+			"with a limit of at least 1")
 	}
 	if rejected := st.messages.checkRequestRate(); rejected != nil {
 		return rejected
@@ -276,7 +279,7 @@ func (r *responder) join(l *core.Loop) {
 	case len(pool.responders) >= maxResponders:
 		r.leave(l, &rejection{
 			code:    wire.CodeLimitExceeded,
-			message: fmt.Sprintf("%d clients serve stream %s, and no more can", maxResponders, config.Name),
+			message: fmt.Sprintf("limit of %d responders reached for stream %s", maxResponders, config.Name),
 		})
 		return
 	}
@@ -303,7 +306,7 @@ func (r *responder) leave(l *core.Loop, cause *rejection) {
 func (r *responder) disconnect(l *core.Loop) {
 	r.leave(l, nil)
 	for _, call := range r.inFlight {
-		call.failOutcomeUnknown(l, "the client that had the request has gone without a reply")
+		call.failOutcomeUnknown(l, "the responder disconnected before it replied")
 	}
 	clear(r.inFlight)
 	pool, _ := r.shard.Attachment.(*responderPool)
@@ -359,13 +362,13 @@ func dispatchCall(l *core.Loop, f *callFrame) {
 	f.server.cores[l.ID()].countCall(result)
 	if r == nil {
 		cause := &rejection{
-			code: wire.CodeShardUnavailable, reason: wire.ReasonNoServer, message: "no client serves the stream now",
+			code: wire.CodeShardUnavailable, reason: wire.ReasonNoServer, message: "the stream has no responder",
 		}
 		switch {
 		case f.server.draining.Load():
 			cause = errDraining // the responders left because of the drain
 		case result == callBusy:
-			cause = &rejection{code: wire.CodeOverloaded, message: "all clients that serve the stream are busy"}
+			cause = &rejection{code: wire.CodeOverloaded, message: "all responders of the stream are busy"}
 		}
 		f.destination = f.caller
 		f.setFailure(cause)
@@ -399,7 +402,8 @@ func (pool *responderPool) pickResponder() (best *responder, result int) {
 		}
 		result = max(result, callBusy)
 		if len(r.inFlight) < r.maxInFlight && !r.stalled && (best == nil || len(r.inFlight) < len(best.inFlight)) {
-			best, pool.nextIndex, result = r, index+1, callDispatched
+			best, result = r, callDispatched
+			pool.nextIndex = index + 1
 			if len(r.inFlight) == 0 {
 				break
 			}
@@ -461,7 +465,7 @@ func (pool *responderPool) onTimer(l *core.Loop) {
 			switch {
 			case call.caller == nil:
 			case call.deadline <= l.Now():
-				call.failOutcomeUnknown(l, "there was no reply in time")
+				call.failOutcomeUnknown(l, "timed out waiting for the responder's reply")
 				r.inFlight[number] = call
 			default:
 				pool.armTimer(l, call.deadline)
@@ -481,13 +485,13 @@ func deliverCallFrame(l *core.Loop, f *callFrame) {
 		case int64(len(w.encoded))+n <= maxCallBytesPerStream && f.server.callBytes.TryReserve(n):
 			w.reserved.callBytes += n
 		case isRequest: // return the failure to the pool in place of a reply
-			f.setFailure(&rejection{code: wire.CodeOverloaded, message: "the client that serves the stream does not read"})
+			f.setFailure(&rejection{code: wire.CodeOverloaded, message: "the responder is not reading its requests"})
 			f.destination = nil
 			f.Run(l)
 			return
 		default:
 			f.setFailure(&rejection{
-				code: wire.CodeUnacknowledged, message: "there was no room for the reply: earlier ones are not read",
+				code: wire.CodeUnacknowledged, message: "reply dropped: too many earlier replies are still unread",
 			})
 		}
 	}

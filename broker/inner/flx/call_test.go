@@ -12,7 +12,7 @@ import (
 	"felix/netio/wire"
 )
 
-// callsInFlight is how many requests the broker has handed on and not answered.
+// callsInFlight returns the number of dispatched calls that have no result yet.
 func (f *fixture) callsInFlight() (n int64) {
 	for _, cs := range f.server.cores {
 		c := &cs.shared.calls
@@ -21,7 +21,7 @@ func (f *fixture) callsInFlight() (n int64) {
 	return n
 }
 
-// openCaller opens a stream of a client that knows requests and replies.
+// openCaller opens a stream that offers request-reply calls.
 func (p *peer) openCaller() *testStream {
 	p.f.t.Helper()
 	k, a := p.open(), authMessage()
@@ -44,7 +44,7 @@ func (k *testStream) sendCall(c wire.Call) {
 	k.writeRaw(wire.AppendCall(nil, &c))
 }
 
-// readCall reads a frame of the kind and returns it.
+// readCall reads a call frame of the given kind.
 func (k *testStream) readCall(kind wire.CallKind) wire.Call {
 	k.t.Helper()
 	h, body, err := readFrame(k.s)
@@ -61,11 +61,12 @@ func (k *testStream) readCall(kind wire.CallKind) wire.Call {
 func (k *testStream) wantCallFailure(id uint64, code wire.Code, reason string) {
 	k.t.Helper()
 	if c := k.readCall(wire.CallFailure); c.ID != id || c.Code != code || string(c.Reason) != reason || c.Retry != code.DefaultRetry() {
-		k.t.Errorf("refusal %+v %s, want request %d, %v %s", c, c.Payload, id, code, reason)
+		k.t.Errorf("rejection %+v %s, want request %d, %v %s", c, c.Payload, id, code, reason)
 	}
 }
 
-// startResponder returns a stream of a connection of its own, once the broker knows that it serves.
+// startResponder opens a responder on a new connection, and waits until the broker has registered
+// it.
 func (f *fixture) startResponder(places uint32) *testStream {
 	f.t.Helper()
 	before := f.responders()
@@ -75,7 +76,7 @@ func (f *fixture) startResponder(places uint32) *testStream {
 	return k
 }
 
-// responders counts those of the stream.
+// responders returns the number of responders in the stream's pool.
 func (f *fixture) responders() (n int) {
 	shard := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("prices")).Shards[0]
 	f.onLoop(shard.Owner(), func(*core.Loop) {
@@ -86,7 +87,7 @@ func (f *fixture) responders() (n int) {
 	return n
 }
 
-// Requests go to those who serve in turn, wherever the three clients are connected.
+// Calls are distributed round-robin, whichever cores the three clients are connected to.
 func TestCallsAreDistributedRoundRobin(t *testing.T) {
 	for _, cores := range []int{1, 3} {
 		t.Run(fmt.Sprintf("cores=%d", cores), func(t *testing.T) {
@@ -127,15 +128,16 @@ func TestCallsThatFail(t *testing.T) {
 	caller.sendCall(wire.Call{Kind: wire.CallReply, ID: 1})
 	caller.wantError(wire.CodeInvalidRequest)
 
-	// In its own words, and not in those of the broker.
+	// A responder's failure keeps its message, but cannot carry a broker error code.
 	caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: 2})
 	q := server.readCall(wire.CallRequest)
 	server.sendCall(wire.Call{Kind: wire.CallFailure, ID: q.ID, Code: wire.CodeNotFound, Reason: []byte("x"), Payload: []byte("no such thing")})
 	if a := caller.readCall(wire.CallFailure); a.Code != 0 || len(a.Reason) != 0 || string(a.Payload) != "no such thing" {
-		t.Errorf("the server's refusal is %+v", a)
+		t.Errorf("the server's rejection is %+v", a)
 	}
 
-	// Whoever has waited long enough learns it; the place stays taken until the reply, which nobody gets.
+	// The caller is notified of a timeout. The call uses capacity until its reply, which is
+	// dropped.
 	caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: 3, Limit: 1})
 	timeout := server.readCall(wire.CallRequest)
 	caller.wantCallFailure(3, wire.CodeUnacknowledged, "")
@@ -149,7 +151,7 @@ func TestCallsThatFail(t *testing.T) {
 		t.Errorf("reply to %d, want 4", a.ID)
 	}
 
-	// A server that goes leaves nobody waiting.
+	// When a responder disconnects, its callers get an error.
 	caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: 6})
 	server.readCall(wire.CallRequest)
 	server.s.Close()
@@ -157,7 +159,7 @@ func TestCallsThatFail(t *testing.T) {
 	caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: 7})
 	caller.wantCallFailure(7, wire.CodeShardUnavailable, wire.ReasonNoServer)
 
-	// Nor does a caller that goes hold anything up.
+	// A caller that disconnects does not block the responder.
 	server = f.startResponder(2)
 	gone := f.connect()
 	gone.openCaller().sendCall(wire.Call{Kind: wire.CallRequest, ID: 1})
@@ -170,7 +172,8 @@ func TestCallsThatFail(t *testing.T) {
 	caller.readCall(wire.CallReply)
 }
 
-// Who serves a stream that is deleted, or a broker that ends, is told, and its replies still arrive.
+// A responder is notified when its stream is deleted or the broker drains, and its replies are
+// still delivered.
 func TestRespondersLeaveOnDeleteAndDrain(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 2})
 	f.createStream("prices", 1, fanout.Block)
@@ -217,14 +220,15 @@ func TestRespondersLeaveOnDeleteAndDrain(t *testing.T) {
 	}
 }
 
-// What waits for a server that does not read is bounded; who asks for more is told, and nothing of it is kept.
+// The requests queued for a responder that does not read are limited. Further calls fail and are
+// not retained.
 func TestCallsToStalledResponderAreLimited(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1})
 	f.createStream("prices", 1, fanout.Block)
 	caller := f.connect().openCaller()
 	f.startResponder(1024)
 	data := bytes.Repeat([]byte("x"), wire.MaxCallBytes)
-	const n = 16 // of 1 MiB each, where its window, a write under way and 4 MiB are taken
+	const n = 16 // 1 MiB each: more than the window, a blocked write and the 4 MiB limit
 	for i := range uint64(n) {
 		caller.sendCall(wire.Call{Kind: wire.CallRequest, ID: i, Payload: data})
 	}
@@ -234,7 +238,7 @@ func TestCallsToStalledResponderAreLimited(t *testing.T) {
 	}
 }
 
-// TestTooManyCalls asks for more than a connection may: the rest waits and holds no memory, which replies need.
+// Calls beyond the connection's limit wait without holding chunks, which the replies need.
 func TestTooManyCalls(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.PendingRequests = 2 }})
 	f.createStream("prices", 1, fanout.Block)
@@ -259,7 +263,7 @@ func TestTooManyCalls(t *testing.T) {
 	}
 }
 
-// TestRejectedResponderGetsBackpressure has a client refused on and on that reads no answer: it is not read either.
+// The broker stops reading from a client that does not read the errors for its serve frames.
 func TestRejectedResponderGetsBackpressure(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	p := f.connect()
@@ -279,7 +283,7 @@ func TestRejectedResponderGetsBackpressure(t *testing.T) {
 	<-stopped
 }
 
-// TestCallExpiryScanIsRateLimited has the loop look for requests whose time is over while there are many: not without end.
+// With many calls in flight, the scan for expired calls must not monopolize the loop.
 func TestCallExpiryScanIsRateLimited(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1})
 	f.onLoop(0, func(l *core.Loop) {

@@ -9,8 +9,8 @@ import (
 	"felix/netio/wire"
 )
 
-// A peer that begins the largest frames and does not go on stops those who send such frames, and nobody else, also where all may hold
-// only two of them.
+// A client that stalls in the middle of maximum-size frames blocks only other frames of that size,
+// even if the budget holds just two of them.
 func TestPartialLargeFramesDoNotBlockSmallFrames(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.IngressBytes = 32 << 20 }})
 	f.createStream("updates", 1, fanout.DropNew)
@@ -33,11 +33,11 @@ func TestPartialLargeFramesDoNotBlockSmallFrames(t *testing.T) {
 	}
 }
 
-// Frames that were begun and do not go on give way to one that waits for their memory, long before their time is over.
+// Stalled frames are dropped long before their timeout if another frame waits for their memory.
 func TestStalledFramesYieldMemoryToWaiters(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
-		c.Limits.IngressBytes = 32 << 20              // 8 MiB of it for frames of this size
-		c.Limits.FrameTimeout = 50 * time.Millisecond // and 15 s for their size
+		c.Limits.IngressBytes = 32 << 20              // 8 MiB of it is for frames of this size
+		c.Limits.FrameTimeout = 50 * time.Millisecond // plus 15 s for their size
 	}})
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()

@@ -67,14 +67,14 @@ func (h *publishHandler) handleCommit(c *flow.Chunk, m *wire.Commit) error {
 // prefixBytes, or the limit that the commit exceeds.
 func (h *publishHandler) commitBytes(m *wire.Commit, prefixBytes int) (int, *rejection) {
 	if len(m.Changes) > maxCommitChanges {
-		return 0, invalidRequest("the commit has %d changes; give at most %d", len(m.Changes),
+		return 0, invalidRequest("the commit has %d changes; the limit is %d", len(m.Changes),
 			maxCommitChanges)
 	}
 	bytes := 0
 	for i := range m.Changes {
 		keyBytes := prefixBytes + len(m.Changes[i].Key)
 		if keyBytes > shard.MaxKeyBytes {
-			return 0, invalidRequest("key %d of the commit and its entity_key have %d bytes; give at most %d",
+			return 0, invalidRequest("key %d of the commit and its entity_key have %d bytes; the limit is %d",
 				i, keyBytes, shard.MaxKeyBytes)
 		}
 		bytes += keyBytes + len(m.Changes[i].Value)
@@ -121,15 +121,15 @@ func requireDurableForCommit(s *shard.Shard) *rejection {
 	if s == nil || s.Stream().Config.Durable {
 		return nil
 	}
-	return invalidRequest("commits, their state and conditional publishes need the log of a durable stream, and stream %s is in "+
-		"memory", s.Stream().Config.Name)
+	return invalidRequest("commits, keyed state and conditional publishes require a durable stream, "+
+		"but stream %s is in memory", s.Stream().Config.Name)
 }
 
 // validateCommit rejects a commit or conditional publish that is empty, has invalid attributes or
 // addresses an in-memory stream.
 func validateCommit(p *publish) *rejection {
 	if p.RecordCount == 0 {
-		return invalidRequest("a conditional publish without records; give at least one")
+		return invalidRequest("a conditional publish needs at least one record")
 	}
 	if p.HasAttributes {
 		if err := record.CheckAttributes(p.Records, 0); err != nil {

@@ -37,7 +37,7 @@ const (
 // A consumer is a client stream that receives the records of a consumer group. It belongs to the
 // connection's loop, except for the immutable fields, authorizedEpoch and openSettles.
 type consumer struct {
-	stream      *clientStream  // this field and those up to groupExists are immutable
+	stream      *clientStream  // this field and the fields up to groupExists are immutable
 	shards      []*shard.Shard // all shards of the consumed stream
 	group       string
 	member      uint32 // identifies this consumer's leases; random unless the client chose it
@@ -120,7 +120,7 @@ func (c *consumer) start(l *core.Loop) {
 func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	st := c.stream
 	if other := st.groups.consumer.Load(); other != nil {
-		return invalidRequest("the stream consumes group %s already; open another one", other.group)
+		return invalidRequest("this client stream already consumes group %s; open a new stream", other.group)
 	}
 	if st.draining.Load() {
 		return errDraining
@@ -158,7 +158,7 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 // shard's maximum.
 func checkDelay(s *shard.Shard, group string, d, minDelay time.Duration) *rejection {
 	if maxDelay := s.GroupLimits().MaxVisibility; d < minDelay || d > maxDelay {
-		return invalidRequest("group %s: records may be held or delayed for up to %v, not for %v", group, maxDelay, d)
+		return invalidRequest("group %s: a visibility timeout or delay may be up to %v, got %v", group, maxDelay, d)
 	}
 	return nil
 }
@@ -505,7 +505,7 @@ func (h *groupHandler) handleSettle(body []byte) error {
 	st := h.stream
 	c := h.consumer.Load()
 	if c == nil {
-		return st.outbox.reject(wire.CodeInvalidRequest, "a settle on a stream that consumes no group")
+		return st.outbox.reject(wire.CodeInvalidRequest, "received a settle frame before group_consume")
 	}
 	rejected := c.checkSettleBytes(len(body))
 	if rejected != nil {
@@ -550,21 +550,23 @@ func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 		s := &settles[i]
 		switch {
 		case int(s.Shard) >= len(c.shards):
-			return invalidRequest("group %s: shard %d is out of range: there are %d", c.group, s.Shard, len(c.shards))
+			return invalidRequest("group %s: shard %d is out of range: the stream has %d shards",
+				c.group, s.Shard, len(c.shards))
 		case s.RecordCount == 0 || s.RecordCount > shard.MaxPollRecords:
-			return invalidRequest("group %s: a settle of %d records; no delivery has more than %d", c.group, s.RecordCount,
+			return invalidRequest("group %s: a settle names %d records; it must name 1 to %d", c.group, s.RecordCount,
 				shard.MaxPollRecords)
 		case s.From > math.MaxUint64-record.Offset(s.RecordCount):
 			return invalidRequest("group %s: a settle of %d records from offset %d ends beyond the largest offset",
 				c.group, s.RecordCount, s.From)
 		case s.DeliveryID == 0:
-			return invalidRequest("group %s: a settle of offset %d without its delivery", c.group, s.From)
+			return invalidRequest("group %s: the settle of offset %d has no delivery ID", c.group, s.From)
 		}
 		minDelay := time.Duration(0)
 		if s.Op == wire.SettleExtend {
 			minDelay = time.Millisecond
 		}
-		if rejected := checkDelay(c.shards[0], c.group, durationFromMillis(uint64(s.DelayMillis)), minDelay); rejected != nil {
+		delay := durationFromMillis(uint64(s.DelayMillis))
+		if rejected := checkDelay(c.shards[0], c.group, delay, minDelay); rejected != nil {
 			return rejected
 		}
 	}
@@ -600,8 +602,8 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 	}
 	p.frameIndexes = append(p.frameIndexes, frame)
 	p.Settlements = append(p.Settlements, shard.GroupSettlement{
-		Op: op, MemberID: c.member, DeliveryID: m.DeliveryID, From: m.From, To: to, Delay: durationFromMillis(uint64(m.DelayMillis)),
-		Resent: m.Resent,
+		Op: op, MemberID: c.member, DeliveryID: m.DeliveryID, From: m.From, To: to,
+		Delay: durationFromMillis(uint64(m.DelayMillis)), Resent: m.Resent,
 	})
 }
 

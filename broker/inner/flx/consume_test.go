@@ -18,12 +18,12 @@ func consumeRequest(more func(*wire.GroupConsume)) *wire.GroupConsume {
 	return m
 }
 
-// readDelivery reads a hand-out with its records.
+// readDelivery reads a delivery header and its records.
 func (k *testStream) readDelivery() (h wire.ConsumerHeader, e wire.Events) {
 	k.t.Helper()
 	head, body, err := readFrame(k.s)
 	if err == nil && head.Flags != wire.FlagConsumer {
-		k.t.Fatalf("%s where a hand-out was due", body)
+		k.t.Fatalf("%s where a delivery was due", body)
 	}
 	if err = errors.Join(err, h.Parse(body)); err == nil && h.DeliveryID != 0 {
 		if head, body, err = readFrame(k.s); err == nil {
@@ -39,7 +39,8 @@ func (k *testStream) readDelivery() (h wire.ConsumerHeader, e wire.Events) {
 	return h, e
 }
 
-// TestInvalidConsumerRequestsAreRejected says what cannot be meant. Each refusal has a code and names the thing, and nothing has changed.
+// Each invalid consumer request gets an error with a code and the offending value, and has no
+// effect.
 func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	f.createStream("memory", 1, 0)
@@ -66,7 +67,7 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 		wants(k, wire.CodeInvalidRequest, test.text)
 	}
 	k.writeRaw(wire.AppendSettles(nil, 0, nil))
-	wants(k, wire.CodeInvalidRequest, "consumes no group")
+	wants(k, wire.CodeInvalidRequest, "before group_consume")
 
 	k.send(consumeRequest(nil))
 	if m, ok := k.readMessage().(*wire.OK); !ok {
@@ -89,9 +90,9 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 		{func(s *wire.Settle) { s.From = 1 << 50 }, wire.CodeInvalidRequest, "offset 1125899906842624 is outside of the log"},
 		{func(s *wire.Settle) { s.From = 3 }, wire.CodeStaleClaim, "offset 3 has not been delivered; the next delivery starts at 2"},
 		{func(s *wire.Settle) { s.DeliveryID++ }, wire.CodeStaleClaim, "of offset 0 is no longer current"},
-		{func(s *wire.Settle) { s.DeliveryID = 0 }, wire.CodeInvalidRequest, "without its delivery"},
+		{func(s *wire.Settle) { s.DeliveryID = 0 }, wire.CodeInvalidRequest, "has no delivery ID"},
 		{func(s *wire.Settle) { s.Shard = 1 }, wire.CodeInvalidRequest, "shard 1 is out of range"},
-		{func(s *wire.Settle) { s.RecordCount = 1 << 31 }, wire.CodeInvalidRequest, "no delivery has more than 1000"},
+		{func(s *wire.Settle) { s.RecordCount = 1 << 31 }, wire.CodeInvalidRequest, "it must name 1 to 1000"},
 		{func(s *wire.Settle) { s.Op, s.DelayMillis = wire.SettleExtend, 1<<32-1 }, wire.CodeInvalidRequest, "up to 12h"},
 		{func(s *wire.Settle) { s.Op = wire.SettleExtend }, wire.CodeInvalidRequest, "not for 0s"},
 	} {
@@ -101,12 +102,12 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 		wants(k, test.code, test.text)
 	}
 	if i := p.info(); i.Committed != 0 || i.InFlight != 2 {
-		t.Errorf("refused settles have changed the group: %+v", i)
+		t.Errorf("rejected settles have changed the group: %+v", i)
 	}
 	k.send(consumeRequest(nil))
 	wants(k, wire.CodeInvalidRequest, "consumes group g already")
 
-	// Answers come in the order of what was asked, and room is there at once.
+	// Responses arrive in request order, and freed capacity is used immediately.
 	k.writeRaw(wire.AppendSettles(wire.AppendSettles(wire.AppendSettles(nil, 0, []wire.Settle{good}), 0,
 		[]wire.Settle{{Op: wire.SettleAck, DeliveryID: h.DeliveryID + 1, From: 1, RecordCount: 1}}), 1, nil))
 	settled := uint32(0)
@@ -123,7 +124,7 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 				t.Errorf("the error does not name settle frame 11: %s", body)
 			}
 			if settled != 1 {
-				t.Errorf("a refusal behind %d answers, want 1: %s", settled, body)
+				t.Errorf("an error after %d responses, want 1: %s", settled, body)
 			}
 		case wire.FlagConsumer:
 			if err := h.Parse(body); err != nil {
@@ -146,7 +147,8 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 	}
 }
 
-// TestConsumerReadsTheLog has a consumer take records that are not in memory any more, and larger ones than a claim brings.
+// TestConsumerReadsTheLog consumes records that are no longer in memory, and records that are
+// larger than a claim.
 func TestConsumerReadsTheLog(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{})
 	const records = 40
@@ -175,8 +177,8 @@ func TestConsumerReadsTheLog(t *testing.T) {
 	waitFor(t, "everything is finished", func() bool { return p.info().Committed == records })
 }
 
-// A stale claim tells the client that the other records of the frame are settled, so it must not
-// hide another failure.
+// A stale claim implies that the other records of the frame are settled, so it must not hide
+// another failure.
 func TestStaleClaimDoesNotHideAnotherFailure(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{})
 	p.publish("a")

@@ -86,7 +86,8 @@ func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, known uint64) {
 	r.send(l)
 }
 
-// sendNotice notifies the client that a shard's deliveries with IDs below revokedBelow are revoked.
+// sendNotice notifies the client that a shard's deliveries with a sequence below
+// revokedBelow are revoked.
 // A notice with both arguments zero reports that the group has been created.
 func (c *consumer) sendNotice(shard uint32, revokedBelow uint64) {
 	out := &c.stream.writer

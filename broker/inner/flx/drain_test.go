@@ -16,8 +16,7 @@ import (
 )
 
 func TestDrainRespondsToAcceptedPublishes(t *testing.T) {
-	// The last answers have half a second to arrive, since the client reads them on a machine that is busy with
-	// sending.
+	// Allow half a second for the last responses, because the client is also busy sending.
 	f := startServer(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.DrainLinger = 500 * time.Millisecond }})
 	f.createStream("updates", 8, fanout.DropNew)
 	p := f.connect()
@@ -61,7 +60,7 @@ func TestDrainRespondsToAcceptedPublishes(t *testing.T) {
 	close(stop)
 	<-sending
 	<-read
-	// What was appended was answered, and nothing else.
+	// Exactly the appended publishes were acknowledged.
 	if s := f.server.Stats(); int64(s.PublishFrames) != acked.Load() {
 		t.Errorf("%d frames appended, %d acknowledged", s.PublishFrames, acked.Load())
 	}
@@ -71,7 +70,7 @@ func TestDrainRespondsToAcceptedPublishes(t *testing.T) {
 		t.Error("an idle stream outlived the drain")
 	}
 	if f.tcp {
-		return // TestGoodbye
+		return // TestGoodbye covers TCP
 	}
 	if err := context.Cause(p.conn.Context()); !errors.As(err, &closed) || netio.CloseCode(closed.ErrorCode) != netio.CloseShutdown {
 		t.Errorf("connection closed with %v, want code 0", err)
@@ -94,12 +93,12 @@ func TestDrainDoesNotWaitForAPeerThatDoesNotRead(t *testing.T) {
 	f.createStream("updates", 1, fanout.DropNew)
 	p := f.connect()
 	k := p.openAuthenticated()
-	// Answers beyond the client's window, never read: a writer waits for the peer.
+	// The responses exceed the client's window and are never read, so the writer blocks.
 	st := f.onlyStream()
 	go func() {
 		for i := uint64(1); ; i++ {
 			b := batch(i, "updates", "", "x")
-			b.Stream = bytes.Repeat([]byte("n"), 100) // refused with a message that names it
+			b.Stream = bytes.Repeat([]byte("n"), 100) // the error message repeats the name
 			if _, err := k.s.Write(wire.AppendPublish(nil, b)); err != nil {
 				return
 			}

@@ -35,13 +35,14 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// testTimeout bounds every wait of these tests; it is far beyond what a loaded machine needs.
+// testTimeout limits every wait in these tests. It is far longer than a loaded machine needs.
 const testTimeout = 30 * time.Second
 
-// fixture is a server on loopback with its cores and catalog, without package felix.
+// A fixture is a server on the loopback interface with its cores and catalog, without package
+// broker.
 type fixture struct {
-	token       string            // of its clients, where it matters
-	clientCerts []tls.Certificate // by its clients
+	token       string            // replaces the default token of clients if set
+	clientCerts []tls.Certificate // presented by clients
 	t           *testing.T
 	server      *Server
 	service     *service.Service
@@ -64,9 +65,9 @@ type fixtureOptions struct {
 	cores  int
 	pinned bool
 	auto   bool
-	log    bool                          // durable streams can be made
-	disk   func(wal.Backend) wal.Backend // what they are written with; nil is the ordinary one
-	ring   fanout.Limits                 // of memory; zero fields are defaults
+	log    bool                          // enables durable streams
+	disk   func(wal.Backend) wal.Backend // wraps the log's backend; may be nil
+	ring   fanout.Limits                 // limits of the in-memory ring; zero fields are defaults
 	now    func() time.Duration          // the clock of the loops; nil is the real one
 	groups shard.GroupLimits
 	change func(*testConfig)
@@ -104,7 +105,7 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 		TLS:    &tls.Config{Certificates: []tls.Certificate{cert}},
 		Now:    time.Now,
 	}
-	config.Limits.AckWait = testTimeout // a busy disk is no fault
+	config.Limits.AckWait = testTimeout // a slow disk must not fail a test
 	rand.Read(config.ResetSecret[:])
 	if o.change != nil {
 		o.change(&config)
@@ -133,7 +134,7 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 	return f
 }
 
-// errDisk is how the disks of tests fail.
+// errDisk is the error that failing test disks return.
 var errDisk = errors.New("the disk is broken")
 
 // addLane gives a host a lane in a temporary directory.
@@ -163,8 +164,8 @@ func (f *fixture) close() {
 		}
 	}
 	f.group.Close()
-	// A connection's slot comes back with its context, which a goroutine of its own sees.
-	waitFor(f.t, "the books to balance after Close", func() bool {
+	// A connection's slot is released asynchronously, after its context ends.
+	waitFor(f.t, "all resources to be released after Close", func() bool {
 		s := f.server.Stats()
 		return s.Connections == 0 && s.Unauthenticated == 0 && s.Streams == 0 && s.Subscriptions == 0 && f.server.SubscriptionStates()["live"] == 0 && s.IngressBytes == 0 && s.SlotsInUse == 0 && s.SlotsWaiting == 0 &&
 			f.server.callBytes.Held() == 0 && f.callsInFlight() == 0
@@ -243,14 +244,14 @@ func (d *dialer) dialTo(addr netip.AddrPort, protos ...string) (*quic.Conn, erro
 		&quic.Config{MaxIdleTimeout: 6 * time.Second, KeepAlivePeriod: 2 * time.Second, MaxIncomingUniStreams: 1024, InitialPacketSize: 1452, DisablePathMTUDiscovery: true})
 }
 
-// peer is a client that speaks frames by hand, over QUIC or over TCP.
+// A peer is a client that writes raw frames, over QUIC or over TCP.
 type peer struct {
 	f    *fixture
 	conn *quic.Conn // nil over TCP
 
 	links          []tcpLink   // one for each stream
-	secret         string      // which joins them
-	lastSubscriber *testStream // on which the last subscription was made
+	secret         string      // identifies the TCP connections as one client
+	lastSubscriber *testStream // the stream of the most recent subscription
 }
 
 func (f *fixture) connect() *peer {
@@ -260,7 +261,7 @@ func (f *fixture) connect() *peer {
 	return f.dialer().connect()
 }
 
-// close ends the peer without a word.
+// close closes the peer's connections without a goodbye.
 func (p *peer) close() {
 	for _, l := range p.links {
 		l.Conn.Close()
@@ -270,7 +271,8 @@ func (p *peer) close() {
 	}
 }
 
-// awaitEnd waits until the broker has ended the connections of the peer, which over TCP is the only one.
+// awaitEnd waits until the broker has closed the peer's connections. Over TCP, there must be no
+// other peer.
 func (p *peer) awaitEnd() {
 	p.f.t.Helper()
 	if p.conn != nil {
@@ -296,7 +298,7 @@ func (d *dialer) connect() *peer {
 	return &peer{f: d.f, conn: conn}
 }
 
-// testStream is a bidirectional stream of a peer.
+// A testStream is a bidirectional stream of a peer.
 type testStream struct {
 	t *testing.T
 	s interface {
@@ -305,7 +307,7 @@ type testStream struct {
 		SetWriteDeadline(time.Time) error
 	}
 	p  *peer
-	id uint64 // of the subscription that was made on it last
+	id uint64 // ID of the most recent subscription on this stream
 }
 
 func (p *peer) open() *testStream {
@@ -319,7 +321,7 @@ func (p *peer) open() *testStream {
 			p.f.t.Fatal(err)
 		}
 		p.f.t.Cleanup(func() { c.Close() })
-		c.SetBuffers(64<<10, 64<<10) // so that a peer that does not read is soon noticed
+		c.SetBuffers(64<<10, 64<<10) // small buffers fill quickly if the peer does not read
 		p.links = append(p.links, tcpLink{c})
 		return &testStream{t: p.f.t, s: tcpLink{c}, p: p}
 	}
@@ -330,7 +332,7 @@ func (p *peer) open() *testStream {
 	return &testStream{t: p.f.t, s: s, p: p}
 }
 
-// allFeatures is what a 0.6.2 client offers.
+// allFeatures are the features that a published 0.6.2 client offers.
 const allFeatures = wire.Features(0xF_FB77FFFF)
 
 func authMessage() *wire.Auth {
@@ -399,7 +401,8 @@ func readFrame(r deadlineReader) (wire.Header, []byte, error) {
 	}
 	body := make([]byte, h.Length)
 	_, err = io.ReadFull(r, body)
-	if _, ok := r.(tcpLink); ok && h.Flags == 0 && err == nil { // what QUIC says without frames
+	// TCP needs frames for events that QUIC signals itself
+	if _, ok := r.(tcpLink); ok && h.Flags == 0 && err == nil {
 		switch m, _ := wire.ParseMessage(body); m.(type) {
 		case *wire.EventStreamHello, *wire.Goodbye:
 			return readFrame(r)
@@ -484,7 +487,7 @@ type events struct {
 
 func (p *peer) acceptEvents() *events {
 	p.f.t.Helper()
-	if p.conn == nil { // they come where the subscription was made
+	if p.conn == nil { // over TCP, events are inline
 		p.lastSubscriber.send(&wire.Deliver{})
 		return &events{p.f.t, p.lastSubscriber.s, p.lastSubscriber.id}
 	}
@@ -523,7 +526,7 @@ func subscribeTo(stream string, shard uint32, start record.Start) *wire.Subscrib
 	return &wire.Subscribe{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: stream}, Shard: shard, HasShard: true, Start: start}
 }
 
-// waitFor polls a condition that another goroutine brings about and that nothing signals to a test.
+// waitFor polls done until it returns true, and fails the test after testTimeout.
 func waitFor(t *testing.T, what string, done func() bool) {
 	t.Helper()
 	tick := time.NewTicker(time.Millisecond)

@@ -20,10 +20,11 @@ import (
 	"felix/fanout"
 )
 
-// floodPackets is how many first packets each flood sends. FELIX_FLOOD_PACKETS replaces it.
+// floodPackets is the number of Initial packets in each flood. FELIX_FLOOD_PACKETS overrides it.
 const floodPackets = 2000
 
-// A captureConn is a socket that sends nothing and hears nothing: it keeps what a transport would have sent.
+// A captureConn is a socket that records outgoing packets instead of sending them, and never
+// receives any.
 type captureConn struct {
 	sent chan []byte
 	stop chan struct{}
@@ -47,7 +48,7 @@ func (m *captureConn) ReadFrom([]byte) (int, net.Addr, error) {
 	return 0, nil, os.ErrDeadlineExceeded
 }
 
-// SetReadDeadline is how a transport that closes ends its read.
+// SetReadDeadline unblocks ReadFrom. A transport calls it when it closes.
 func (m *captureConn) SetReadDeadline(time.Time) error {
 	m.once.Do(func() { close(m.stop) })
 	return nil
@@ -60,7 +61,7 @@ func (m *captureConn) LocalAddr() net.Addr              { return &net.UDPAddr{IP
 func (m *captureConn) SetDeadline(time.Time) error      { return nil }
 func (m *captureConn) SetWriteDeadline(time.Time) error { return nil }
 
-// initialPackets makes n Initial packets of clients that dial, each with connection IDs and keys of its own.
+// initialPackets returns n QUIC Initial packets, each with its own connection IDs and keys.
 func initialPackets(t *testing.T, n int) [][]byte {
 	t.Helper()
 	m := newCaptureConn()
@@ -78,7 +79,8 @@ func initialPackets(t *testing.T, n int) [][]byte {
 			transport.Dial(ctx, &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 2}, config, &quic.Config{InitialPacketSize: 1200, DisablePathMTUDiscovery: true})
 		}()
 		var b []byte
-		for b = <-m.sent; !isInitial(b) || seen[destination(b)]; b = <-m.sent { // the end of the one before
+		// skip leftovers of the previous dial
+		for b = <-m.sent; !isInitial(b) || seen[destination(b)]; b = <-m.sent {
 		}
 		seen[destination(b)] = true
 		packets = append(packets, b)
@@ -93,14 +95,14 @@ func isInitial(b []byte) bool     { return len(b) > 6 && b[0]&0xf0 == 0xc0 }
 func isRetry(b []byte) bool       { return len(b) > 6 && b[0]&0xf0 == 0xf0 }
 func destination(b []byte) string { return string(b[6 : 6+int(b[5])]) }
 
-// A floodSource is a peer that sends first packets and never answers.
+// A floodSource sends Initial packets and never completes a handshake.
 type floodSource struct {
 	conn                   *net.UDPConn
 	sent                   uint64
 	bytesReceived, retries atomic.Uint64 // bytes; packets
 }
 
-// flood has sources, which send round after round. Each is an address of its own.
+// A flood sends packets from many sources, each with its own address.
 type flood struct {
 	t       *testing.T
 	to      netip.AddrPort
@@ -155,7 +157,8 @@ func (f *flood) send(i int, packet []byte) {
 	s.sent += uint64(len(packet))
 }
 
-// TestFloods sends first packets that are never completed from many addresses, while a client publishes.
+// TestFloods starts handshakes from many addresses without completing them, while a client
+// publishes.
 func TestFloods(t *testing.T) {
 	total := floodPackets
 	if s := os.Getenv("FELIX_FLOOD_PACKETS"); s != "" {
@@ -169,16 +172,17 @@ func TestFloods(t *testing.T) {
 		total /= 10
 	}
 	packets := initialPackets(t, total)
-	// The two cores have two sockets each, and each socket asks before it counts.
+	// The two cores have two sockets each, and each socket checks the limit before it counts.
 	const slack = 4
-	// A core begins a second's worth of handshakes at once, and more until the first have been given up, within 10 s.
+	// A core starts one second's allowance of handshakes at once, and more until the first time out
+	// after 10 s.
 	const rate, begun = 4, 2 * (4 + 10*4)
 	for _, tt := range []struct {
 		name     string
 		limits   Limits
 		oneIP    bool
-		retries  bool  // the broker must ask for some
-		most     int64 // connections that have not authenticated at a time
+		retries  bool  // the broker must send Retry packets
+		most     int64 // limit on concurrent unauthenticated connections
 		rejected func(s Stats) uint64
 	}{
 		{name: "rate", limits: Limits{HandshakesPerSecond: rate}, retries: true, most: begun + slack},
@@ -217,7 +221,7 @@ func TestFloods(t *testing.T) {
 				t.Errorf("%d connections have not authenticated, want %d at most", s.Unauthenticated, tt.most)
 			}
 			if tt.rejected != nil && tt.rejected(s) == 0 {
-				t.Errorf("no connection was refused: %+v", s)
+				t.Errorf("no connection was rejected: %+v", s)
 			}
 			waitFor(t, "the connections of the flood to be given up", func() bool {
 				s := f.server.Stats()
@@ -237,12 +241,12 @@ func TestFloods(t *testing.T) {
 				retries += s.retries.Load()
 			}
 			if heard == 0 {
-				t.Error("the broker answered nothing: the flood did not reach it")
+				t.Error("the broker sent nothing: the flood did not reach it")
 			}
 			if s := f.server.Stats(); tt.retries != (s.RetriesSent > 0) || tt.retries != (retries > 0) {
 				t.Errorf("the broker asked for %d retries and %d arrived, want some: %v", s.RetriesSent, retries, tt.retries)
 			}
-			t.Logf("%d packets: %d bytes came back, %d retries, refused: limit %d, per IP %d, unauthenticated %d",
+			t.Logf("%d packets: %d bytes came back, %d retries, rejected: limit %d, per IP %d, unauthenticated %d",
 				len(packets), heard, retries, s.RejectedTotalLimit, s.RejectedPerIPLimit, s.RejectedUnauthenticated)
 		})
 	}

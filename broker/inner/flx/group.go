@@ -81,22 +81,25 @@ func (h *groupHandler) handle(m wire.Message) {
 	switch m := m.(type) {
 	case *wire.GroupPoll:
 		g, req.maxWait = &m.GroupScope, durationFromMillis(m.WaitMillis)
-		req.MaxRecords, req.Delay = int(min(m.MaxRecords, shard.MaxPollRecords)), durationFromMillis(m.VisibilityMillis)
+		req.MaxRecords = int(min(m.MaxRecords, shard.MaxPollRecords))
+		req.Delay = durationFromMillis(m.VisibilityMillis)
 		if n := len(m.Consumer); m.HasConsumer && (n == 0 || n > wire.MaxNameBytes) {
-			req.rejected = invalidRequest("consumer has %d bytes; give a name of 1 to %d, or leave it out", n, wire.MaxNameBytes)
+			req.rejected = invalidRequest("the consumer name has %d bytes; it must have 1 to %d, or be omitted",
+				n, wire.MaxNameBytes)
 		} else if m.HasConsumer {
 			req.MemberID, req.ReclaimLeases = shard.GroupMemberID(st.session.Principal, m.Consumer), m.Reclaim
 			req.ConnectionID = st.conn.clientID()
 		}
 	case *wire.GroupSettle:
-		g, req.Offset, req.Delay, req.Attempts = &m.GroupScope, m.Offset, durationFromMillis(m.DelayMillis), m.Attempts
+		g, req.Offset, req.Attempts = &m.GroupScope, m.Offset, m.Attempts
+		req.Delay = durationFromMillis(m.DelayMillis)
 		req.Op = groupOps[m.Type]
 		req.mustExist = m.MustExist && st.features.Has(wire.FeatureExactResults)
 	case *wire.GroupExtend:
 		g, req.Op, req.Offset, req.Attempts = &m.GroupScope, shard.GroupExtend, m.Offset, m.Attempts
 		req.Delay = durationFromMillis(m.ExtendMillis)
 		if req.Delay == 0 {
-			req.rejected = invalidRequest("extend_ms is 0; say for how long the claim is to stand, or give the record back with nack")
+			req.rejected = invalidRequest("extend_ms is 0; it must be positive, or use group_nack to release the record")
 		}
 	case *wire.GroupSeek:
 		g, req.Op, req.Start, req.OnlyIfNewGroup = &m.GroupScope, shard.GroupSeek, m.Start, m.OnlyIfNewGroup
@@ -156,8 +159,8 @@ func (req *groupRequest) route(g *wire.GroupScope) *rejection {
 }
 
 func groupNeedsDurableStream(stream string) *rejection {
-	return invalidRequest("consumer groups need the log of a durable stream, and stream %s is in memory; create a durable one, or "+
-		"subscribe", stream)
+	return invalidRequest("consumer groups require a durable stream, but stream %s is in memory; "+
+		"create a durable stream, or subscribe", stream)
 }
 
 // durationFromMillis converts milliseconds to a Duration, and saturates instead of overflowing.
@@ -228,7 +231,7 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 		if !st.conn.server.pageBytes.TryReserve(reservedBytes) {
 			reservedBytes = 0
 			req.rejected = rejectf(wire.CodeOverloaded,
-				"group %s: no memory to list %d dead letters now; try again", req.Group, len(req.DeadLetters))
+				"group %s: not enough memory to list %d dead letters; try again", req.Group, len(req.DeadLetters))
 		}
 	}
 	switch {

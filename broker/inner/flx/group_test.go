@@ -16,7 +16,8 @@ import (
 	"felix/wal/record"
 )
 
-// A groupPeer asks about group g of shard 0 of the stream updates, each time on a stream of its own.
+// A groupPeer sends requests for group g on shard 0 of the stream updates, each on a new client
+// stream.
 type groupPeer struct{ *peer }
 
 func groupScope() wire.GroupScope { return wire.GroupScope{Scope: scopeOf("updates"), Group: "g"} }
@@ -30,12 +31,12 @@ func (p groupPeer) poll(m wire.GroupPoll) string {
 	return p.records(p.request(&m))
 }
 
-// records shows the answer to a poll as offset/attempts=payload.
+// records formats the response to a poll as offset/attempts=payload.
 func (p groupPeer) records(response wire.Message) string {
 	p.f.t.Helper()
 	a, ok := response.(*wire.GroupRecords)
 	if !ok || a.RequestID != 9 {
-		p.f.t.Fatalf("a poll is answered with %#v", response)
+		p.f.t.Fatalf("a poll got the response %#v", response)
 	}
 	var all []string
 	for _, r := range a.Records {
@@ -87,7 +88,7 @@ func startGroups(t *testing.T, o fixtureOptions) (*fixture, groupPeer) {
 	return f, groupPeer{f.connect()}
 }
 
-// TestGroupRequests asks everything that can be asked about a group.
+// TestGroupRequests sends every kind of group request.
 func TestGroupRequests(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	check := func(what string, got, want any) {
@@ -158,7 +159,7 @@ func TestGroupRequests(t *testing.T) {
 	waitFor(t, "no pages to be held", func() bool { return f.server.pageBytes.Held() == 0 })
 }
 
-// TestGroupBadInput sends what cannot be served. Nothing changes.
+// Invalid group requests are rejected and have no effect.
 func TestGroupBadInput(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	f.createStream("memory", 1, fanout.DropNew)
@@ -205,7 +206,7 @@ func TestGroupBadInput(t *testing.T) {
 	}
 }
 
-// TestGroupsPerShardAreLimited makes as many groups as a shard may have.
+// TestGroupsPerShardAreLimited creates groups up to the limit of a shard.
 func TestGroupsPerShardAreLimited(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{groups: shard.GroupLimits{MaxPerShard: 2}})
 	p.publish("a")
@@ -222,7 +223,7 @@ func TestGroupsPerShardAreLimited(t *testing.T) {
 	}
 }
 
-// TestGroupPollWaits has polls wait for what makes records available, and gives them up with their clients.
+// A long poll completes when records become available, and is canceled when its client disconnects.
 func TestGroupPollWaits(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	waiting := func() *testStream {
@@ -264,9 +265,8 @@ func TestGroupPollWaits(t *testing.T) {
 	}
 }
 
-// TestClaimsOfDeadConsumersAreRedelivered kills consumers that hold records: a named one gets its own back over the next connection at
-// once (nats-server 4627), and those of others are handed out again in their time, whoever held them (rabbitmq-server
-// 15473).
+// A named consumer that reconnects reclaims its records immediately (nats-server 4627). The records
+// of other dead consumers are redelivered when their leases expire (rabbitmq-server 15473).
 func TestClaimsOfDeadConsumersAreRedelivered(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	p.publish("a", "b", "c")
@@ -287,12 +287,12 @@ func TestClaimsOfDeadConsumersAreRedelivered(t *testing.T) {
 		t.Errorf("over another connection it gets %q", got)
 	}
 	if got := p.poll(wire.GroupPoll{WaitMillis: 30_000}); got != "2/2=c" {
-		t.Errorf("what nobody holds comes as %q", got)
+		t.Errorf("the expired records were redelivered as %q", got)
 	}
 }
 
-// TestLateAck acknowledges a record that was handed to somebody else meanwhile: their work is not finished by it
-// (nats-server 4786).
+// A late ack does not settle a record that has been redelivered to another consumer (nats-server
+// 4786).
 func TestLateAck(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{})
 	p.publish("a")
@@ -310,8 +310,8 @@ func TestLateAck(t *testing.T) {
 	p.settle(ack)
 }
 
-// TestTrimmedClaims takes records away that a group has not finished: it goes on behind them, without empty ones, and says
-// how many there were (redis 6199).
+// When retention deletes unfinished records, the group skips them and reports their number instead
+// of delivering empty records (redis 6199).
 func TestTrimmedClaims(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	p.publish("a", "b", "c", "d", "e")
@@ -329,8 +329,8 @@ func TestTrimmedClaims(t *testing.T) {
 	}
 }
 
-// TestPollResponsesFitAFrame polls records that are in memory and in the log, larger together than an answer, and one that no answer
-// can have.
+// TestPollResponsesFitAFrame polls records from memory and from the log that exceed one response
+// together, and a record that is too large for any response.
 func TestPollResponsesFitAFrame(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 10, RingRecords: 100, MinRecords: 1},
 		change: func(c *testConfig) {
@@ -366,7 +366,7 @@ func TestPollResponsesFitAFrame(t *testing.T) {
 		}
 	}
 	if _, ok := want[30]; !ok || responses < 2 {
-		t.Errorf("after %d answers %d records are left", responses, len(want))
+		t.Errorf("after %d responses %d records are left", responses, len(want))
 	}
 	waitFor(t, "the one that is too large to be a dead letter", func() bool { return p.info().DeadLetters == 1 })
 	knows := p.open()
@@ -382,7 +382,8 @@ func TestPollResponsesFitAFrame(t *testing.T) {
 	waitFor(t, "no pages to be held", func() bool { return f.server.pageBytes.Held() == 0 })
 }
 
-// A request that waits does not hold up those that share its stream, and an error says which one it refuses.
+// A waiting request does not block other requests on its stream, and an error carries the ID of its
+// request.
 func TestSharedStream(t *testing.T) {
 	_, p := startGroups(t, fixtureOptions{})
 	k := p.open()
@@ -394,7 +395,8 @@ func TestSharedStream(t *testing.T) {
 	}
 	scope := groupScope()
 	k.send(&wire.GroupPoll{GroupScope: scope, MaxRecords: 5, WaitMillis: 30_000, RequestID: 1})
-	k.send(&wire.GroupPoll{GroupScope: scope, WaitMillis: 30_000, RequestID: 2}) // for none: until there are some
+	// no records are available, so it waits
+	k.send(&wire.GroupPoll{GroupScope: scope, WaitMillis: 30_000, RequestID: 2})
 	k.send(&wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: scope, RequestID: 3})
 	if a, ok := k.readMessage().(*wire.GroupInfo); !ok || a.RequestID != 3 {
 		t.Fatalf("%#v", a)

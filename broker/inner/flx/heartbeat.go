@@ -19,7 +19,7 @@ func checkHeartbeat(auth *wire.Auth) *rejection {
 	if !requested || interval >= wire.MinHeartbeatInterval && interval <= wire.MaxHeartbeatInterval {
 		return nil
 	}
-	return rejectf(wire.CodeInvalidRequest, "heartbeat_ms is %d; give %d to %d", auth.HeartbeatMillis,
+	return rejectf(wire.CodeInvalidRequest, "heartbeat_ms is %d; it must be %d to %d", auth.HeartbeatMillis,
 		wire.MinHeartbeatInterval.Milliseconds(), wire.MaxHeartbeatInterval.Milliseconds())
 }
 

@@ -264,7 +264,7 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	}
 	if m.HasLimit && (m.Limit < 1 || m.Limit > wire.MaxSubscriptionsPageSize) {
 		return st.outbox.reject(wire.CodeInvalidRequest,
-			fmt.Sprintf("limit is %d; give a number from 1 to %d", m.Limit, wire.MaxSubscriptionsPageSize))
+			fmt.Sprintf("limit is %d; it must be 1 to %d", m.Limit, wire.MaxSubscriptionsPageSize))
 	}
 	server := st.conn.server
 	q := service.SubscriptionQuery{
@@ -288,7 +288,7 @@ func (h *metadataHandler) listSubscriptions(m *wire.SubscriptionsList) error {
 	defer server.pageBytes.Release(reservedBytes)
 	page, more, err := server.Subscriptions(ctx, q)
 	if errors.Is(err, core.ErrClosed) {
-		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; ask another one")
+		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; connect to another broker")
 	}
 	if err != nil {
 		return err // the connection is going away
@@ -342,7 +342,7 @@ func (h *metadataHandler) inspectShard(m *wire.ShardInspect) error {
 	ctx := st.conn.transport.Context()
 	if st.conn.server.postWithContext(ctx, shard.Owner(),
 		core.Func(func(*core.Loop) { result <- shard.Stats().Appended })) != nil {
-		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; ask another one")
+		return st.outbox.reject(wire.CodeDraining, "broker is shutting down; connect to another broker")
 	}
 	var tail record.Offset
 	select {

@@ -69,7 +69,7 @@ func TestSubscriptionsList(t *testing.T) {
 		t.Errorf("%+v", all.Subscriptions)
 	}
 
-	// Pages of every size bring the same.
+	// Every page size yields the same list.
 	for limit := uint32(1); limit <= 4; limit++ {
 		var got []string
 		m := &wire.SubscriptionsList{Limit: limit, HasLimit: true}
@@ -110,7 +110,7 @@ func TestSubscriptionsList(t *testing.T) {
 	waitFor(t, "the subscriptions to go", func() bool { return len(list(&wire.SubscriptionsList{}).Subscriptions) == 1 })
 }
 
-// The first of many in order are found without sorting all.
+// firstSubscriptions selects the first page without sorting the whole list.
 func TestFirstSubscriptions(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	stream := f.createStream("s", 1, fanout.DropNew)
@@ -154,7 +154,7 @@ func TestShardInspect(t *testing.T) {
 	p.wantError(ask, wire.CodeNotFound, wire.RetryAfter)
 }
 
-// Whoever looks at all subscriptions holds up none that begins or ends.
+// Listing the subscriptions does not block adding or removing a subscription.
 func TestListingDoesNotBlockSubscriptionChanges(t *testing.T) {
 	var r subscriptionRegistry
 	stays, leaves := new(subscription), new(subscription)

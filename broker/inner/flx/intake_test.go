@@ -41,13 +41,13 @@ func TestAuthOK(t *testing.T) {
 			m := k.readMessage()
 			if tt.ok {
 				if _, isOK := m.(*wire.OK); !isOK {
-					t.Fatalf("answer %#v, want ok", m)
+					t.Fatalf("response %#v, want ok", m)
 				}
 				return
 			}
 			got, isOK := m.(*wire.AuthOK)
 			if !isOK || got.ServerFlags != tt.flags || got.ServerFeatures != tt.features {
-				t.Fatalf("answer %#v, want flags %#x and features %#x", m, tt.flags, tt.features)
+				t.Fatalf("response %#v, want flags %#x and features %#x", m, tt.flags, tt.features)
 			}
 			if offered := tt.auth.ClientFeatures.Has(wire.FeaturePublishPipeline); got.HasPublishWindow != offered || offered && got.PublishWindow != 256 {
 				t.Errorf("publish_window %d (%v)", got.PublishWindow, got.HasPublishWindow)
@@ -64,12 +64,12 @@ func (k *testStream) wantError(code wire.Code) *wire.Error {
 	k.t.Helper()
 	e, ok := k.readMessage().(*wire.Error)
 	if !ok || e.Code != code || e.Retry != code.DefaultRetry() {
-		k.t.Fatalf("answer %#v, want error %s", e, code)
+		k.t.Fatalf("response %#v, want error %s", e, code)
 	}
 	return e
 }
 
-// assertAlive shows that the connection and another stream did not notice.
+// assertAlive checks that the connection still serves a new stream.
 func (p *peer) assertAlive() {
 	p.f.t.Helper()
 	k := p.openAuthenticated()
@@ -93,11 +93,11 @@ func TestBadInput(t *testing.T) {
 	}{
 		{"request before auth", func(k *testStream) {
 			k.send(&wire.Topology{})
-			k.wantPlainError("begins with auth")
+			k.wantPlainError("must be auth")
 		}, true},
 		{"publish before auth", func(k *testStream) {
 			k.publish(batch(1, "updates", "", "x"))
-			k.wantPlainError("begins with auth")
+			k.wantPlainError("must be auth")
 		}, true},
 		{"second auth", func(k *testStream) {
 			k.login()
@@ -158,7 +158,7 @@ func TestBadInput(t *testing.T) {
 				t.Errorf("ack %+v", a)
 			}
 		}, false},
-		{"broken unacked publish is not answered", func(k *testStream) {
+		{"broken unacked publish gets no response", func(k *testStream) {
 			k.login()
 			k.writeRaw(withFlags(0x0001, "\xff"))
 			k.publish(batch(1, "updates", "", "x"))
@@ -193,7 +193,7 @@ func TestBadInput(t *testing.T) {
 			k.send(&wire.PublishBatch{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: "updates"}, Count: 1, Records: record.Append(nil, nil),
 				Shard: 9, HasShard: true, RequestID: 4, HasRequestID: true, Ack: wire.AckPerBatch})
 			if e, ok := k.readMessage().(*wire.PublishError); !ok || e.RequestID != 4 || e.Code != wire.CodeInvalidRequest {
-				t.Errorf("answer %+v", e)
+				t.Errorf("response %+v", e)
 			}
 		}, false},
 		{"ack without request_id", func(k *testStream) {
@@ -210,14 +210,14 @@ func TestBadInput(t *testing.T) {
 			k.login()
 			k.writeRaw(withFlags(0, `{"type":"widget_get","request_id":5}`))
 			if u, ok := k.readMessage().(*wire.Unsupported); !ok || u.RequestType != "widget_get" || u.RequestID != 5 {
-				t.Errorf("answer %#v", u)
+				t.Errorf("response %#v", u)
 			}
 		}, false},
 		{"extension", func(k *testStream) {
 			k.login()
 			k.writeRaw(withFlags(0, `{"type":"extension","name":"vendor","request_id":6}`))
 			if u, ok := k.readMessage().(*wire.Unsupported); !ok || u.RequestType != "extension" || u.Extension != "vendor" || u.RequestID != 6 {
-				t.Errorf("answer %#v", u)
+				t.Errorf("response %#v", u)
 			}
 		}, false},
 		{"cache requests", func(k *testStream) {
@@ -237,7 +237,7 @@ func TestBadInput(t *testing.T) {
 			k.send(subscribeTo("updates", 3, record.Start{Kind: record.StartOffset, Offset: 77}))
 			e, ok := k.readMessage().(*wire.SubscribeCursorError)
 			if !ok || e.Reason != record.CursorInFuture || e.RequestedOffset != 77 || e.AvailableOffset != 0 {
-				t.Errorf("answer %+v", e)
+				t.Errorf("response %+v", e)
 			}
 		}, false},
 	} {
@@ -264,16 +264,16 @@ func (k *testStream) login() {
 	k.t.Helper()
 	k.send(authMessage())
 	if m, ok := k.readMessage().(*wire.AuthOK); !ok {
-		k.t.Fatalf("answer %#v, want auth_ok", m)
+		k.t.Fatalf("response %#v, want auth_ok", m)
 	}
 }
 
-// wantPlainError reads an error for a client whose offer is not known.
+// wantPlainError reads an error without a code, as sent before features are negotiated.
 func (k *testStream) wantPlainError(part string) {
 	k.t.Helper()
 	e, ok := k.readMessage().(*wire.Error)
 	if !ok || e.HasCode || !strings.Contains(e.Message, part) {
-		k.t.Fatalf("answer %#v, want an error without code that says %q", e, part)
+		k.t.Fatalf("response %#v, want an error without code that says %q", e, part)
 	}
 }
 
@@ -295,11 +295,11 @@ func TestUnidirectionalStream(t *testing.T) {
 		t.Fatal(err)
 	}
 	waitFor(t, "three records", func() bool { return f.server.Stats().PublishRecords == 3 })
-	// A request that would need an answer closes it.
+	// A request that needs a response closes the stream.
 	if _, err := u.Write(wire.AppendMessage(nil, &wire.Topology{})); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "the stream to be refused", func() bool {
+	waitFor(t, "the stream to be rejected", func() bool {
 		_, err := u.Write([]byte("more"))
 		var reset *quic.StreamError
 		return errors.As(err, &reset)
@@ -329,8 +329,8 @@ func TestALPN(t *testing.T) {
 }
 
 func TestConnectionsOfOneSourcePortSpread(t *testing.T) {
-	// One source port per kind, as published plain clients open their 20 connections: one client on 2 cores, four on 4, so that a
-	// core is left out by chance once in a million runs.
+	// The published plain clients open their 20 connections from one source port per kind. With one
+	// client on 2 cores and four clients on 4, a core stays empty by chance once in a million runs.
 	for cores, clients := range map[int]int{2: 1, 4: 4} {
 		f := startServer(t, fixtureOptions{cores: cores})
 		for kind, n := range map[string]int{"publish": 4 * clients, "cache": 8 * clients, "event": 8 * clients} {
@@ -401,14 +401,15 @@ func TestConnectionLimitsRejectDuringHandshake(t *testing.T) {
 	if !errors.As(err, &rejected) || rejected.ErrorCode != quic.ConnectionRefused {
 		t.Fatalf("third connection of one address: %v, want CONNECTION_REFUSED", err)
 	}
-	// The hello takes two packets. The second may be looked at when the first has been refused, and counts meanwhile.
-	waitFor(t, "the refusal to leave no place taken", func() bool { s := f.server.Stats(); return s.RejectedPerIPLimit > 0 && s.Connections == 2 })
+	// The ClientHello takes two packets. The second can briefly take a slot after the first was
+	// rejected.
+	waitFor(t, "the rejection to leave no place taken", func() bool { s := f.server.Stats(); return s.RejectedPerIPLimit > 0 && s.Connections == 2 })
 }
 
 func TestAuthTimeout(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.AuthTimeout = 50 * time.Millisecond }})
 	conn, err := f.dialer().dial("felix/1")
-	if err == nil { // the time may be over while the client is still dialling
+	if err == nil { // the timeout can expire while the client is still dialing
 		<-conn.Context().Done()
 		err = context.Cause(conn.Context())
 	}
@@ -426,7 +427,8 @@ func TestFullPublishWindowPausesTheReader(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.PublishWindow = 4 }})
 	f.createStream("updates", 1, fanout.DropNew)
 	k := f.connect().openAuthenticated()
-	// The peer reads no answer until all are sent: the broker stops at its window and goes on as answers leave.
+	// The peer reads no ack until it has sent everything. The broker pauses at its window and
+	// resumes as acks are written.
 	const n = 3000
 	sent := make(chan struct{})
 	go func() {
@@ -444,7 +446,8 @@ func TestFullPublishWindowPausesTheReader(t *testing.T) {
 }
 
 func TestLargeFrames(t *testing.T) {
-	f := startServer(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 20}}) // for all of them
+	// large enough for all frames
+	f := startServer(t, fixtureOptions{ring: fanout.Limits{RingBytes: 64 << 20}})
 	f.createStream("updates", 1, fanout.Block)
 	p := f.connect()
 	k := p.openAuthenticated()
@@ -477,7 +480,7 @@ func TestLargeFrames(t *testing.T) {
 	}
 }
 
-// A frame that has begun holds memory that others wait for: its stream ends when the rest does not come.
+// An incomplete frame holds shared memory, so its stream ends if the rest does not arrive.
 func TestIncompleteFrameTimesOut(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.FrameTimeout = 50 * time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
@@ -485,11 +488,11 @@ func TestIncompleteFrameTimesOut(t *testing.T) {
 	k := p.openAuthenticated()
 	k.publish(batch(1, "updates", "", "whole"))
 	begun := wire.AppendPublish(nil, batch(2, "updates", "", strings.Repeat("x", 70<<10)))[:5<<10]
-	k.s.Write(begun) // fails when the broker has given up before all is sent
+	k.s.Write(begun) // fails if the broker has already timed out
 	if a := k.readAck(); a.Failed || a.RequestID != 1 {
 		t.Fatalf("ack %+v", a)
 	}
-	if a := k.readAck(); !a.Failed || a.RequestID != 2 || !strings.Contains(a.Message, "did not come in time") {
+	if a := k.readAck(); !a.Failed || a.RequestID != 2 || !strings.Contains(a.Message, "timed out waiting for the rest of a frame") {
 		t.Fatalf("ack %+v", a)
 	}
 	k.mustEnd()
@@ -505,7 +508,7 @@ func TestPartialFrames(t *testing.T) {
 	for i := range uint64(20) {
 		b = wire.AppendPublish(b, batch(i+1, "updates", "", "payload"))
 	}
-	for i := range b { // a write per byte: frames arrive in any piece
+	for i := range b { // one write per byte, so frames are split at every position
 		k.writeRaw(b[i : i+1])
 	}
 	for i := range uint64(20) {
@@ -513,7 +516,7 @@ func TestPartialFrames(t *testing.T) {
 			t.Fatalf("ack %+v", a)
 		}
 	}
-	// A half-closed stream in the middle of a frame ends without an answer for it.
+	// A stream that is half-closed within a frame ends without a response to that frame.
 	k.writeRaw(b[:len(b)/40])
 	k.s.Close()
 	k.mustEnd()
@@ -571,7 +574,8 @@ func TestStreamDeletedEndsSubscription(t *testing.T) {
 	}
 }
 
-// A batch refused at the intake takes those behind it with it, so that none is answered with sequence_gap.
+// When the reader rejects an idempotent batch, the later batches get the same error instead of
+// sequence_gap.
 func TestReaderRejectionPropagatesToLaterBatches(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 4, fanout.DropNew)
@@ -611,7 +615,8 @@ func TestReaderRejectionPropagatesToLaterBatches(t *testing.T) {
 	}
 }
 
-// A client that offers it names the shard of a publish and the width by which it chose, and has binary acks only.
+// With FeatureNamedShard, a publish names its shard and the shard count that the client assumed,
+// and all acks are binary.
 func TestNamedShard(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 4, fanout.DropNew)
@@ -620,7 +625,7 @@ func TestNamedShard(t *testing.T) {
 	a.ClientFeatures |= wire.FeatureBinaryPublishShard
 	k.send(a)
 	if m, ok := k.readMessage().(*wire.AuthOK); !ok || !m.ServerFeatures.Has(wire.FeatureBinaryPublishShard) {
-		t.Fatalf("answer to auth: %+v", m)
+		t.Fatalf("response to auth: %+v", m)
 	}
 	id := uint64(0)
 	publish := func(key string, shard, shards uint32, routing record.Routing) wire.Ack {
@@ -650,7 +655,7 @@ func TestNamedShard(t *testing.T) {
 		got.Message != "shard 4 is out of range: stream updates has 4" {
 		t.Errorf("shard 4 of 4: %+v", got)
 	}
-	// What breaks a producer's order has an answer of its own.
+	// A sequence error is still sent as publish_refused.
 	b := batch(99, "updates", "", "x")
 	b.Flags |= wire.FlagPublishIdempotent
 	b.ProducerID, b.Sequence = 99, 5
@@ -660,7 +665,7 @@ func TestNamedShard(t *testing.T) {
 	}
 }
 
-// What the catalog could not do is not the client's mistake, and the client may try again.
+// A failure of the catalog is not the client's fault, so the client may retry.
 func TestCatalogErrorCodes(t *testing.T) {
 	for _, tt := range []struct {
 		err  error

@@ -7,8 +7,8 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// TestForgedAddressesDoNotFillTheLimiter connects beyond half the slots for unauthenticated connections, where peers
-// must show by a Retry that they are where they say.
+// Once half of the slots for unauthenticated connections are in use, clients must validate their
+// address with a Retry.
 func TestForgedAddressesDoNotFillTheLimiter(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Unauthenticated = 4 }})
 	d := f.dialer()
@@ -30,7 +30,8 @@ func TestForgedAddressesDoNotFillTheLimiter(t *testing.T) {
 	}
 }
 
-// A peer that answers a Retry is let in whatever the rate, and none is asked for one while there is an allowance.
+// A client that completes a Retry is admitted at any handshake rate, and no Retry is sent below the
+// rate limit.
 func TestHandshakeRateTriggersRetry(t *testing.T) {
 	for _, tt := range []struct {
 		rate    int

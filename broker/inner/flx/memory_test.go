@@ -16,7 +16,8 @@ import (
 	"felix/netio/wire"
 )
 
-// startWithSmallBudget starts a broker with a budget of 16 MiB: 8 for frames, 4 for publishes, 2 for windows.
+// startWithSmallBudget starts a broker with a memory budget of 16 MiB: 8 for frames, 4 for
+// publishes and 2 for windows.
 func startWithSmallBudget(t *testing.T, frames func() int64) *fixture {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
 		c.Limits.FrameBytes, c.Limits.ConnectionBytes, c.Limits.IngressBytes = 1<<20, 1<<20, 4<<20
@@ -26,8 +27,8 @@ func startWithSmallBudget(t *testing.T, frames func() int64) *fixture {
 	return f
 }
 
-// Whatever peers send and however many streams they open, windows and publishes stay within their parts of the budget: at first while
-// the broker reads all it can, then while it reads nothing.
+// Receive windows and publishes stay within their shares of the budget, whatever clients send and
+// however many streams they open. The broker first reads at full speed, and then not at all.
 func TestMemoryIsBounded(t *testing.T) {
 	f := startWithSmallBudget(t, nil)
 	const peers, streams, each = 6, 6, 20
@@ -87,7 +88,8 @@ func TestMemoryIsBounded(t *testing.T) {
 	}
 }
 
-// Above the budget connections are refused and those with the largest windows closed, as many as it takes.
+// Above the budget, the broker rejects new connections and closes as many of those with the largest
+// windows as necessary.
 func TestMemoryHardLimit(t *testing.T) {
 	var frames atomic.Int64
 	f := startWithSmallBudget(t, frames.Load)
@@ -95,7 +97,8 @@ func TestMemoryHardLimit(t *testing.T) {
 	for i := range 3 {
 		p := f.connect()
 		k := p.openAuthenticated()
-		for n := 0; f.server.Stats().Memory.Windows < int64(i+1)*(160<<10); n++ { // the first frames make it grow
+		// the first frames grow the window
+		for n := 0; f.server.Stats().Memory.Windows < int64(i+1)*(160<<10); n++ {
 			if n == 1000 {
 				t.Fatalf("memory %+v", f.server.Stats().Memory)
 			}
@@ -107,9 +110,9 @@ func TestMemoryHardLimit(t *testing.T) {
 	small := f.connect()
 	waitFor(t, "windows alone to be held", func() bool { m := f.server.Stats().Memory; return m.Held() == m.Windows })
 	held := f.server.Stats().Memory.Held()
-	frames.Store(16<<20 - held + 1) // one connection's worth too much
+	frames.Store(16<<20 - held + 1) // exceeds the budget by less than one connection
 	look := small.openAuthenticated()
-	look.publish(batch(1, "updates", "", "x")) // a pass
+	look.publish(batch(1, "updates", "", "x")) // triggers a pass of the loop
 	waitFor(t, "a connection to be closed", func() bool { return f.server.Stats().Memory.ConnectionsClosed == 1 })
 	waitFor(t, "its memory", func() bool { m := f.server.memory.Stats(); return m.Held() <= m.Budget })
 	closed := 0
@@ -124,7 +127,7 @@ func TestMemoryHardLimit(t *testing.T) {
 		default:
 		}
 	}
-	frames.Store(32 << 20) // more than all of them
+	frames.Store(32 << 20) // more than closing all connections can free
 	k := small.openAuthenticated()
 	k.publish(batch(1, "updates", "", "x"))
 	if a := k.readAck(); a.Failed {
@@ -142,11 +145,11 @@ func TestMemoryHardLimit(t *testing.T) {
 	}
 	frames.Store(0)
 	f.connect().assertAlive()
-	small.assertAlive() // its window is not worth it
+	small.assertAlive() // its window is too small to be worth closing
 	small.conn.CloseWithError(0, "")
 }
 
-// What a connection is granted comes back when it ends, once.
+// A connection's receive window is released exactly once, when the connection ends.
 func TestReceiveWindowsAreReleased(t *testing.T) {
 	f := startWithSmallBudget(t, nil)
 	for range 3 {

@@ -23,7 +23,8 @@ import (
 // nightly run).
 const mutatedFrames = 20_000
 
-// frameSeeds are the published vectors: every kind of frame, those that only a broker sends included.
+// frameSeeds returns the published test vectors, which cover every kind of frame in both
+// directions.
 func frameSeeds(t *testing.T) [][]byte {
 	t.Helper()
 	files, err := filepath.Glob("../../../netio/wire/testdata/vectors/*.hex")
@@ -56,7 +57,7 @@ func frameSeeds(t *testing.T) [][]byte {
 	return append(seeds, wire.AppendPublish(nil, batch(7, "updates", "key", "one", "two", "three")))
 }
 
-// mutate changes 0 to 8 bytes, mostly behind the magic, so that frames get past the first check.
+// mutate changes 0 to 8 bytes, mostly after the magic number, so that frames pass the first check.
 func mutate(r *rand.Rand, seed []byte) []byte {
 	b := append([]byte(nil), seed...)
 	for range r.IntN(9) {
@@ -65,7 +66,7 @@ func mutate(r *rand.Rand, seed []byte) []byte {
 			continue
 		}
 		if at >= 8 && at < 10 && r.IntN(10) > 0 {
-			continue // lengths that the stream would wait for forever teach little
+			continue // a huge length would only make the stream wait
 		}
 		b[at] = byte(r.Uint32())
 	}
@@ -92,13 +93,13 @@ func TestMutatedFrames(t *testing.T) {
 	seeds := frameSeeds(t)
 	r := rand.New(rand.NewPCG(1, 2))
 	d := f.dialer()
-	d.connect().conn.CloseWithError(0, "") // starts what a transport keeps
+	d.connect().conn.CloseWithError(0, "") // starts the transport's long-lived goroutines
 	before := runtime.NumGoroutine()
 
 	const perStream, perConnection = 40, 2000
 	for sent := 0; sent < total; {
 		p := d.connect()
-		go func() { // event streams of subscriptions that the frames happen to make
+		go func() { // drains the event streams of accidental subscriptions
 			for {
 				s, err := p.conn.AcceptUniStream(t.Context())
 				if err != nil {
@@ -117,7 +118,8 @@ func TestMutatedFrames(t *testing.T) {
 			}
 			k.s.Write(b)
 			k.s.Close()
-			// The broker ends every stream: with answers, after a frame it cannot read, or at our end.
+			// The broker must end every stream, either after an unreadable frame or after the
+			// client's FIN.
 			if _, err := io.Copy(io.Discard, k.s); err != nil && !isReset(err) {
 				t.Fatalf("after %d frames: %v", sent, err)
 			}
@@ -138,7 +140,7 @@ func TestMutatedFrames(t *testing.T) {
 	}
 }
 
-// isReset reports that the broker gave the stream up.
+// isReset reports whether the broker reset the stream.
 func isReset(err error) bool {
 	var reset *quic.StreamError
 	return errors.As(err, &reset)

@@ -7,8 +7,8 @@ import (
 	"felix/netio/wire"
 )
 
-// A name that can be none is refused with invalid_request and a message that says what is wrong with it, whatever asks for it and in
-// whichever place it stands; the connection goes on.
+// An invalid name is rejected with invalid_request and a message that explains the problem, in
+// every request and every field. The connection stays open.
 func TestBadNames(t *testing.T) {
 	f := startServer(t, fixtureOptions{auto: true})
 	p := f.connect()

@@ -37,7 +37,7 @@ func (o *outbox) replyStatus(err error) error {
 func (o *outbox) requireOwnStream(request string) *rejection {
 	if o.usesLoop || o.run != nil {
 		return rejectf(wire.CodeInvalidRequest,
-			"%s needs a stream of its own, and this one publishes; open another one", request)
+			"%s cannot share a client stream with publishes or pipelined requests; open a new stream", request)
 	}
 	return nil
 }
@@ -146,6 +146,6 @@ func (o *outbox) enqueue(t core.Task) {
 
 func (o *outbox) checkPosted(err error) {
 	if err != nil {
-		panic(fmt.Sprintf("BUG: flx: loop of core %d is closed while its sessions run: %v", o.stream.conn.core, err))
+		panic(fmt.Sprintf("BUG: flx: loop of core %d was closed before its connections: %v", o.stream.conn.core, err))
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"felix/netio/wire"
 )
 
-// lockedBuffer is a buffer that a logger may write to from anywhere.
+// A lockedBuffer is a buffer that is safe for concurrent use.
 type lockedBuffer struct {
 	mu sync.Mutex
 	b  bytes.Buffer
@@ -37,11 +37,12 @@ func (b *lockedBuffer) lines() []string {
 // logLines is the default of Limits.LogLinesPerMinute.
 const logLines = 10
 
-// Whatever a peer does over and over, the log grows by a few lines.
+// A client that repeats an error adds only a few lines to the log.
 func TestPeersDoNotFillTheLog(t *testing.T) {
 	var out lockedBuffer
 	f := startServer(t, fixtureOptions{
-		now:    func() time.Duration { return 0 }, // all within one window, however long it takes
+		// a frozen clock keeps everything in one interval
+		now:    func() time.Duration { return 0 },
 		change: func(c *testConfig) { c.Logger = slog.New(slog.NewTextHandler(&out, nil)) },
 	})
 	p := f.connect()

@@ -54,7 +54,8 @@ func (p *pendingRequests) addRequest() {
 // atLimit reports whether the stream has pending requests and its connection has reached
 // Limits.PendingRequests. The requests of a single read can exceed the limit.
 func (p *pendingRequests) atLimit() bool {
-	return p.count.Load() > 0 && p.stream.conn.pendingResponses.Held() >= int64(p.stream.conn.server.limits.Load().PendingRequests)
+	c := p.stream.conn
+	return p.count.Load() > 0 && c.pendingResponses.Held() >= int64(c.server.limits.Load().PendingRequests)
 }
 
 // awaitCapacity blocks while the stream is at its limit. The caller must not hold a chunk, because

@@ -33,7 +33,7 @@ func (s *Server) Pressure() Pressure {
 		Limits: []health.ResourceLimit{
 			{Resource: "clients", Setting: "max_client_connections", Used: conns.Clients,
 				Max: int64(limits.Connections)},
-			{Resource: "clients of one address", Setting: "max_connections_per_ip", Used: s.listener.MaxClientsFromOneIP(),
+			{Resource: "clients from one address", Setting: "max_connections_per_ip", Used: s.listener.MaxClientsFromOneIP(),
 				Max: int64(limits.ConnectionsPerIP)},
 			{Resource: "TCP connections", Setting: health.OpenFilesSetting, Used: conns.TCPConnections, Max: netio.MaxTCPConnections()},
 		},

@@ -91,7 +91,8 @@ func (h *publishHandler) rejectFrame(flags wire.Flags, body []byte, reason strin
 		return errEndStream
 	}
 	cause := &rejection{code: wire.CodeInvalidRequest, message: reason}
-	return h.rejectPublish(id, flags.Has(wire.FlagPublishIdempotent) && !h.stream.features.Has(wire.FeatureBinaryPublishShard), cause)
+	asJSON := flags.Has(wire.FlagPublishIdempotent) && !h.stream.features.Has(wire.FeatureBinaryPublishShard)
+	return h.rejectPublish(id, asJSON, cause)
 }
 
 // rejectPublish queues an error response for a publish that could not be parsed, in request order.

@@ -14,7 +14,7 @@ func TestPublishAndSubscribe(t *testing.T) {
 	for _, cores := range []int{1, 2, 4} {
 		for mode, o := range map[string]fixtureOptions{"unpinned": {}, "pinned": {pinned: true}} {
 			if strings.HasPrefix(t.Name(), "TestOverTCP/") && (cores != 2 || mode != "unpinned") {
-				continue // the way behind the transport is the same
+				continue // the path after the transport is the same
 			}
 			t.Run(fmt.Sprintf("cores=%d/%s", cores, mode), func(t *testing.T) {
 				o.cores = cores
@@ -68,7 +68,7 @@ func TestPublishAndSubscribe(t *testing.T) {
 	}
 }
 
-// TestRecycledRunsDoNotAllocate fills a run as a busy reader does. The next one like it needs no memory.
+// A recycled run of the same size as its predecessor allocates nothing.
 func TestRecycledRunsDoNotAllocate(t *testing.T) {
 	r := new(publishRun)
 	for range 2 {

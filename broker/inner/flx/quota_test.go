@@ -14,7 +14,7 @@ import (
 	"felix/wal/record"
 )
 
-// startWithQuota starts a broker whose tenant t1 may publish a record per second, and has published one.
+// startWithQuota starts a broker with the quota q and the stream updates.
 func startWithQuota(t *testing.T, q service.Quota, change func(*testConfig)) *fixture {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) {
 		c.Quotas = service.QuotaConfig{Tenants: map[string]service.Quota{"t1": q}, Burst: time.Millisecond}
@@ -26,7 +26,7 @@ func startWithQuota(t *testing.T, q service.Quota, change func(*testConfig)) *fi
 	return f
 }
 
-// setQuota has the catalog bound the tenant t1.
+// setQuota sets the quota of tenant t1 in the catalog.
 func (f *fixture) setQuota(q rbac.Quota) {
 	f.t.Helper()
 	if _, err := f.catalog.ChangeAccess(f.t.Context(), rbac.Identity{Root: true}, "t1", rbac.Change{Quota: &q}); err != nil {
@@ -38,11 +38,13 @@ func (f *fixture) setQuota(q rbac.Quota) {
 func TestQuotaRejectsAckedPublishes(t *testing.T) {
 	f := startWithQuota(t, service.Quota{MsgsPerSec: 1}, nil)
 	k := f.connect().openAuthenticated()
-	all := wire.AppendPublish(nil, batch(1, "updates", "", "a", "b", "c")) // in one write, so that no second passes in between
+	// one write, so that the quota cannot refill in between
+	all := wire.AppendPublish(nil, batch(1, "updates", "", "a", "b", "c"))
 	all = wire.AppendPublish(all, batch(2, "updates", "", "x"))
 	all = wire.AppendMessage(all, &wire.PublishBatch{Scope: wire.Scope{TenantID: "t1", Namespace: "default", Stream: "updates"}, Count: 1, Records: record.Append(nil, nil), RequestID: 3, HasRequestID: true, Ack: wire.AckPerBatch})
 	all = wire.AppendPublish(all, idempotent(4, 7, 0))
-	all = wire.AppendPublish(all, idempotent(5, 7, 1)) // goes with the one before
+	// rejected together with its predecessor
+	all = wire.AppendPublish(all, idempotent(5, 7, 1))
 	k.writeRaw(all)
 	if a := k.readAck(); a.Failed {
 		t.Fatalf("ack %+v", a)
@@ -58,10 +60,10 @@ func TestQuotaRejectsAckedPublishes(t *testing.T) {
 	f.setQuota(rbac.Quota{PublishRecordsPerSec: service.MaxQuotaRate})
 	k.publish(idempotent(6, 7, 2))
 	if e, ok := k.readMessage().(*wire.PublishError); !ok || e.RequestID != 6 || e.Reason != wire.ReasonTenantQuota {
-		t.Fatalf("%+v, want the refusal of the batch before", e)
+		t.Fatalf("%+v, want the rejection of the batch before", e)
 	}
 	for sequence := range uint64(3) {
-		if sequence == 1 { // the one behind it cannot pass
+		if sequence == 1 { // the next batch must not overtake it
 			k.publish(idempotent(20, 7, 2))
 			if e, ok := k.readMessage().(*wire.PublishError); !ok || e.RequestID != 20 || e.Reason != wire.ReasonTenantQuota {
 				t.Fatalf("%+v", e)
@@ -84,7 +86,8 @@ func TestQuotaRejectsAckedPublishes(t *testing.T) {
 	}
 }
 
-// A reader of publishes without ack pauses: nothing is lost or overtaken, no memory is held meanwhile, and other tenants go on.
+// A stream of unacknowledged publishes pauses at the quota. Nothing is lost or reordered, no memory
+// is held during the pause, and other tenants are unaffected.
 func TestQuotaThrottlesReaders(t *testing.T) {
 	f := startWithQuota(t, service.Quota{MsgsPerSec: 1}, nil)
 	p := f.connect()
@@ -110,7 +113,8 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 		s := f.server.Stats()
 		return s.PublishRecords >= 1 && s.IngressBytes == 0 && len(s.Tenants) == 1 && s.Tenants[0].QuotaWaits > 0
 	})
-	// Another stream of the connection, whose acked publishes are refused and not held up; and another tenant.
+	// On another stream of the connection, acknowledged publishes are rejected without delay.
+	// Another tenant is unaffected.
 	other := p.openAuthenticated()
 	other.publish(batch(1, "updates", "", "x"))
 	other.readAck()
@@ -128,7 +132,8 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 	if n := f.server.Stats().PublishRecords; n >= uint64(len(payloads)) {
 		t.Fatalf("%d records went through", n)
 	}
-	f.setQuota(rbac.Quota{PublishBytesPerSec: 16 << 20, PublishRecordsPerSec: 1 << 30}) // a few waits more
+	// still causes a few waits
+	f.setQuota(rbac.Quota{PublishBytesPerSec: 16 << 20, PublishRecordsPerSec: 1 << 30})
 	if err := <-wrote; err != nil {
 		t.Fatal(err)
 	}
@@ -140,7 +145,7 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 		ev := e.next()
 		for payload := range record.All(ev.Records) {
 			if string(payload) == "x" {
-				continue // the acked one, where there was room
+				continue // the acknowledged publish, if the quota admitted it
 			}
 			if i == len(payloads) || string(payload) != payloads[i] {
 				t.Fatalf("a record of the frame at %d has %d bytes, want payload %d", ev.BaseOffset, len(payload), i)
@@ -151,7 +156,7 @@ func TestQuotaThrottlesReaders(t *testing.T) {
 	waitFor(t, "the books to balance", func() bool { return f.server.Stats().IngressBytes == 0 })
 }
 
-// What was read is published, also when the broker drains while the reader pauses.
+// Publishes that were read are appended even if the broker drains while the reader is paused.
 func TestQuotaDrain(t *testing.T) {
 	f := startWithQuota(t, service.Quota{MsgsPerSec: 1}, nil)
 	k := f.connect().openAuthenticated()
@@ -177,7 +182,7 @@ func TestQuotaSheds(t *testing.T) {
 		all = wire.AppendPublish(all, unackedBatch("updates", "", "a", "b", "c"))
 	}
 	k.writeRaw(all)
-	// The dropped ones are counted by the reader, the other one by its loop.
+	// The reader counts the dropped publishes, and the loop counts the appended one.
 	waitFor(t, "two to be dropped and one to be published", func() bool { s := f.server.Stats(); return s.PublishShed == 2 && s.PublishRecords == 3 })
 	s := f.server.Stats()
 	if frames, records := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShedTotals(); frames != 2 || records != 6 || s.PublishRecords != 3 || s.Tenants[0].QuotaShed != 2 {
@@ -185,8 +190,7 @@ func TestQuotaSheds(t *testing.T) {
 	}
 }
 
-// TestConnectionAndSubscriptionQuotas bounds the connections and subscriptions of a tenant, and lets others take the places of those that
-// are gone.
+// A tenant's connections and subscriptions are limited, and closing them frees the quota.
 func TestConnectionAndSubscriptionQuotas(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)
@@ -221,7 +225,7 @@ func TestConnectionAndSubscriptionQuotas(t *testing.T) {
 	}
 }
 
-// TestDeliveryQuota has a subscriber wait, and a reader's next request.
+// The delivery quota delays a subscriber's events and a reading client's next request.
 func TestDeliveryQuota(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Quotas.Burst = time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
@@ -238,7 +242,8 @@ func TestDeliveryQuota(t *testing.T) {
 		k.readAck()
 		e.next()
 	}
-	if took, least := time.Since(began), 3*(time.Second*size/perSec-time.Millisecond); took < least { // a burst each
+	// each starts with a burst
+	if took, least := time.Since(began), 3*(time.Second*size/perSec-time.Millisecond); took < least {
 		t.Errorf("4 records came within %v, want %v", took, least)
 	}
 	f.service.MeasureUsage()
@@ -247,7 +252,7 @@ func TestDeliveryQuota(t *testing.T) {
 	}
 }
 
-// TestStorageQuota stops a tenant that stores as much as it may, in logs only, until something is trimmed.
+// A tenant at its storage quota cannot publish to durable streams until data is trimmed.
 func TestStorageQuota(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true})
 	stored := f.createDurable("stored", 1)

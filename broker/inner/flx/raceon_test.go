@@ -2,5 +2,5 @@
 
 package netio
 
-// raceEnabled: the race detector allocates, so budgets do not hold.
+// raceEnabled disables allocation budgets, because the race detector allocates.
 const raceEnabled = true

@@ -6,7 +6,8 @@ import (
 	"felix/netio/wire"
 )
 
-// A connection that asks without end is refused, told when to ask again, and goes on; its publishes and other connections do not notice.
+// A connection above the request rate gets errors with a retry delay and stays open. Its publishes
+// and other connections are unaffected.
 func TestRequestsPerConnection(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.RequestsPerSecond = 1 }})
 	f.createStream("orders", 1, 0)

@@ -120,7 +120,8 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 func fitPage(page []shard.Record, frameBytes int) (n int, ok bool) {
 	size := recordOverheadBytes // for the enclosing message
 	for i, r := range page {
-		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) + maxJSONBytesPerByte*len(r.Publisher) + recordOverheadBytes
+		size += base64.StdEncoding.EncodedLen(len(r.Payload)+len(r.Key)) +
+			maxJSONBytesPerByte*len(r.Publisher) + recordOverheadBytes
 		// Each record repeats the key of its batch, which was read once.
 		if size > frameBytes || i > 0 && size > pageBuildBytes/2 {
 			return i, i > 0
@@ -147,7 +148,7 @@ func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*
 	st := h.stream
 	found, rejected := st.router.route(&st.request.required, nil, newRouteTarget(s, nil, false, shardID, true))
 	if rejected == nil && !found.Stream().Config.Durable {
-		rejected = rejectf(wire.CodeInvalidRequest, "%s needs the log of a durable stream, and stream %s is in memory; "+
+		rejected = rejectf(wire.CodeInvalidRequest, "%s requires a durable stream, but stream %s is in memory; "+
 			"subscribe from the earliest record or from an offset", request, s.Stream)
 	}
 	if rejected != nil {

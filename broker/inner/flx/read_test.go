@@ -34,7 +34,7 @@ func (f *fixture) createDurable(name string, shards uint32) *shard.Stream {
 
 func errorOnly[T any](_ T, _ bool, err error) error { return err }
 
-// request asks on a stream of its own and returns the answer.
+// request sends m on a new stream and returns the response.
 func (p *peer) request(m wire.Message) wire.Message {
 	p.f.t.Helper()
 	k := p.openAuthenticated()
@@ -125,13 +125,14 @@ func TestStreamRead(t *testing.T) {
 	p.wantError(&wire.StreamRead{Scope: scopeOf("none")}, wire.CodeNotFound, wire.RetryAfter, "stream not found")
 	p.wantError(&wire.StreamRead{Scope: wire.Scope{TenantID: "t2", Namespace: "default", Stream: "updates"}}, wire.CodeForbidden, wire.RetryFatal)
 	k.send(&wire.StreamRead{Scope: scopeOf("updates")})
-	if e := k.wantError(wire.CodeInvalidRequest); !strings.Contains(e.Message, "a stream of its own") {
+	if e := k.wantError(wire.CodeInvalidRequest); !strings.Contains(e.Message, "cannot share a client stream") {
 		t.Errorf("%q", e.Message)
 	}
 	waitFor(t, "no pages to be held", func() bool { return f.server.pageBytes.Held() == 0 })
 }
 
-// TestStreamReadFitsTheFrame reads records whose JSON is too much for one frame, and one that is too much for any.
+// TestStreamReadFitsTheFrame reads records that exceed one JSON frame together, and a record that
+// exceeds it alone.
 func TestStreamReadFitsTheFrame(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true, change: func(c *testConfig) { c.Limits.FrameBytes = 64 << 10; c.Limits.ReadRecords = 100 }})
 	f.createDurable("updates", 1)
@@ -218,16 +219,16 @@ func TestOffsetForTime(t *testing.T) {
 	}
 }
 
-// TestReadsInMemory refuses what needs a log.
+// Reads that need a log are rejected on an in-memory stream.
 func TestReadsInMemory(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, 0)
 	p := f.connect()
-	p.wantError(&wire.StreamRead{Scope: scopeOf("updates")}, wire.CodeInvalidRequest, wire.RetryFatal, "stream_read needs the log", "updates is in memory")
-	p.wantError(&wire.OffsetForTime{Scope: scopeOf("updates")}, wire.CodeInvalidRequest, wire.RetryFatal, "offset_for_time needs the log", "updates is in memory")
+	p.wantError(&wire.StreamRead{Scope: scopeOf("updates")}, wire.CodeInvalidRequest, wire.RetryFatal, "stream_read requires a durable stream", "updates is in memory")
+	p.wantError(&wire.OffsetForTime{Scope: scopeOf("updates")}, wire.CodeInvalidRequest, wire.RetryFatal, "offset_for_time requires a durable stream", "updates is in memory")
 }
 
-// brokenDisk fails every write and sync once it is told to.
+// A brokenDisk fails every write and sync once its flag is set.
 type brokenDisk struct {
 	wal.Backend
 	broken *atomic.Bool
@@ -247,7 +248,8 @@ func (d brokenDisk) Sync(file wal.File) error {
 	return d.Backend.Sync(file)
 }
 
-// TestDiskFails breaks the disk under a publish: its outcome is not known, later ones are refused, and what was acknowledged can be read.
+// When the disk fails during a publish, its outcome is unknown, later publishes are rejected, and
+// acknowledged records stay readable.
 func TestDiskFails(t *testing.T) {
 	broken := new(atomic.Bool)
 	f := startServer(t, fixtureOptions{cores: 1, log: true, disk: func(b wal.Backend) wal.Backend { return brokenDisk{b, broken} }})
@@ -263,7 +265,7 @@ func TestDiskFails(t *testing.T) {
 	if a := k.readAck(); !a.Failed || a.Code != wire.CodeStorage || a.Retry != wire.RetryOutcomeUnknown {
 		t.Errorf("while it broke: %+v", a)
 	}
-	k.publish(batch(3, "updates", "", "refused"))
+	k.publish(batch(3, "updates", "", "rejected"))
 	if a := k.readAck(); !a.Failed || a.Code != wire.CodeStorage || a.Retry != wire.RetryRetry {
 		t.Errorf("after it broke: %+v", a)
 	}
@@ -273,7 +275,7 @@ func TestDiskFails(t *testing.T) {
 	}
 }
 
-// TestLogFailureEncodings encodes each way in which a log refuses, as a binary ack and as JSON.
+// TestLogFailureEncodings encodes each kind of log failure as a binary ack and as JSON.
 func TestLogFailureEncodings(t *testing.T) {
 	for outcome, want := range map[shard.Outcome]struct {
 		code   wire.Code
@@ -305,7 +307,7 @@ func TestLogFailureEncodings(t *testing.T) {
 		if err != nil || !ok || e.Code != want.code || e.Retry != want.retry || e.RetryAfterMillis != want.millis || e.Message != a.Message {
 			t.Errorf("%v: %+v, %v", outcome, m, err)
 		}
-		// A client that reads no codes gets the text only.
+		// A client without support for error codes gets only the message.
 		st.features, p.respondInJSON = 0, false
 		h, body, _, _, err = wire.SplitFrame(p.appendResponse(nil), wire.MaxFrameBytes)
 		a = wire.Ack{}

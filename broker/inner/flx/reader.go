@@ -264,7 +264,7 @@ func (fr *frameReader) checkFrameProgress() {
 // the start of that frame.
 func (fr *frameReader) rejectSlowFrame(part []byte) error {
 	st := fr.stream
-	const cause = "the rest of a frame did not come in time, and nothing of it was kept; send smaller ones"
+	const cause = "timed out waiting for the rest of a frame, which was discarded; send smaller frames"
 	st.conn.server.counters.slowFrames.Add(1)
 	st.conn.warn(netio.LogSlowFrame, cause)
 	if len(part) < wire.HeaderBytes {
@@ -364,7 +364,7 @@ func (fr *frameReader) reportMalformed(err error) {
 // reportOversized counts a frame that exceeds the size limit and writes a rate-limited log line.
 func (fr *frameReader) reportOversized(h wire.Header) {
 	fr.stream.conn.server.counters.oversized.Add(1)
-	fr.stream.conn.warn(netio.LogOversizedFrame, "a frame of %d bytes", h.Length)
+	fr.stream.conn.warn(netio.LogOversizedFrame, "frame of %d bytes exceeds the size limit", h.Length)
 }
 
 // rejectUnknownFlags rejects a complete frame whose flags are unknown or were not negotiated.
@@ -375,7 +375,7 @@ func (fr *frameReader) rejectUnknownFlags(h wire.Header, body []byte) error {
 	if st.send == nil {
 		return errEndStream
 	}
-	reason := fmt.Sprintf("frame flags %#04x are not taken here", uint16(h.Flags))
+	reason := fmt.Sprintf("frame flags %#04x are not supported on this stream", uint16(h.Flags))
 	if err := h.Flags.Err(); err != nil {
 		reason = err.Error()
 	}

@@ -116,7 +116,8 @@ func (sub *subscription) reauthorize() {
 }
 
 // checkOperation authorizes a running operation again, and returns the rejection if it is no longer
-// permitted. On success it updates *authorizedEpoch. An expired session instead closes the whole
+// permitted. It stores the checked
+// epoch in *authorizedEpoch. An expired session instead closes the whole
 // connection, so that the client reconnects.
 func (z *reauthorizer) checkOperation(authorizedEpoch *uint64, request string, object rbac.Object) *rejection {
 	epoch, err := z.stream.session.Reauthorize(requestRequirements[request], object)

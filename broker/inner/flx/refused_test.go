@@ -10,8 +10,8 @@ import (
 	"felix/netio/wire"
 )
 
-// The refusals that a stream remembers are bounded in number, by as many as it may have on their way, and in time. Then
-// the shard's own answer comes through.
+// A stream remembers at most a publish window of rejections, and only for a limited time. After
+// that, later batches get the shard's own error.
 func TestRejectedBatchesExpire(t *testing.T) {
 	var clock atomic.Int64
 	f := startServer(t, fixtureOptions{cores: 1, now: func() time.Duration { return time.Duration(clock.Load()) }, change: func(c *testConfig) {
@@ -19,7 +19,7 @@ func TestRejectedBatchesExpire(t *testing.T) {
 	}})
 	f.createStream("updates", 1, 0)
 	k := f.connect().openAuthenticated()
-	k.publish(batch(0, "updates", "", "x", "y", "z")) // uses the quota up
+	k.publish(batch(0, "updates", "", "x", "y", "z")) // exhausts the quota
 	k.readAck()
 	producers := uint64(f.server.publishWindow() + 1)
 	for id := range producers {

@@ -97,7 +97,7 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 	case *wire.Extension:
 		return h.replyUnsupported(m.Unsupported())
 	}
-	return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("%s is not served here", m.MessageType()))
+	return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("%s is not supported on this stream", m.MessageType()))
 }
 
 // handleUnlisted handles a message whose type has no entry in requestRequirements.
@@ -129,7 +129,7 @@ func (h *messageHandler) checkRequestRate() *rejection {
 		return nil
 	}
 	server.counters.requestsRejected.Add(1)
-	cause := fmt.Sprintf("more than %d requests a second on one connection; ask less often, or over more connections",
+	cause := fmt.Sprintf("connection exceeded %d requests per second; reduce the rate or use more connections",
 		limit)
 	st.conn.warn(netio.LogRequestRate, "%s", cause)
 	return &rejection{
@@ -193,7 +193,7 @@ func (h *messageHandler) replyUnsupported(m *wire.Unsupported) error {
 		return errEndStream
 	}
 	if n := len(m.RequestType) + len(m.Extension); n > maxEchoBytes {
-		return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("a request type of %d bytes is not known", n))
+		return st.outbox.reject(wire.CodeInvalidRequest, fmt.Sprintf("unknown request type of %d bytes", n))
 	}
 	return st.outbox.reply(m)
 }

@@ -86,16 +86,16 @@ func sequenceRejection(o shard.Outcome, producer, sequence, expected uint64) *re
 	switch o {
 	case shard.SequenceGap:
 		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceGap, ExpectedSequence: expected},
-			"sequence %d is ahead: %d comes next", sequence, expected)
+			"sequence gap: got sequence %d, expected %d", sequence, expected)
 	case shard.UnknownProducer:
 		return producerRejection(wire.RefusalReason{Kind: wire.RefusalUnknownProducer},
-			"producer %d is not known here: start again at sequence 0 with a new id", producer)
+			"unknown producer %d; restart at sequence 0 with a new producer ID", producer)
 	case shard.SequenceExpired:
 		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceExpired},
-			"sequence %d is older than what is remembered", sequence)
+			"sequence %d is too old to be checked for duplicates", sequence)
 	case shard.SequenceReused:
 		return producerRejection(wire.RefusalReason{Kind: wire.RefusalSequenceReused},
-			"sequence %d was used for other payloads", sequence)
+			"sequence %d was already used for different payloads", sequence)
 	}
 	return nil
 }

@@ -41,8 +41,10 @@ type routeTarget struct {
 }
 
 func newRouteTarget(s wire.Scope, key []byte, hasKey bool, shard uint32, hasShard bool) routeTarget {
-	return routeTarget{[]byte(s.TenantID), []byte(s.Namespace), []byte(s.Stream), key, hasKey, shard, hasShard, shardLayout{},
-		s.Incarnation}
+	return routeTarget{
+		tenant: []byte(s.TenantID), namespace: []byte(s.Namespace), stream: []byte(s.Stream),
+		key: key, hasKey: hasKey, shard: shard, hasShard: hasShard, incarnation: s.Incarnation,
+	}
 }
 
 // checkIncarnation rejects a request whose offsets belong to another incarnation of s.
@@ -58,7 +60,7 @@ func checkIncarnation(s *shard.Stream, expected record.Incarnation) *rejection {
 }
 
 func shardOutOfRange(s *shard.Stream, shard uint32) *rejection {
-	return rejectf(wire.CodeInvalidRequest, "shard %d is out of range: stream %s has %d", shard, s.Config.Name,
+	return rejectf(wire.CodeInvalidRequest, "shard %d is out of range: stream %s has %d shards", shard, s.Config.Name,
 		len(s.Shards))
 }
 
@@ -83,7 +85,9 @@ func (sr *shardRouter) requireLeader(sh *shard.Shard) *rejection {
 
 // route authorizes a request and returns its shard. An explicit shard takes precedence over the
 // key, and a request with neither goes to shard 0.
-func (sr *shardRouter) route(need *rbac.Requirement, subresource service.Subresource, to routeTarget) (*shard.Shard, *rejection) {
+func (sr *shardRouter) route(
+	need *rbac.Requirement, subresource service.Subresource, to routeTarget,
+) (*shard.Shard, *rejection) {
 	s, rejected := sr.resolve(need, subresource, to.tenant, to.namespace, to.stream)
 	if rejected == nil {
 		rejected = checkIncarnation(s, to.incarnation)
@@ -105,11 +109,11 @@ func (sr *shardRouter) route(need *rbac.Requirement, subresource service.Subreso
 	stale := w.shards != 0 && (w.shards != shards || w.routing != s.Config.Routing)
 	switch {
 	case len(to.key) > shard.MaxKeyBytes:
-		return nil, rejectf(wire.CodeInvalidRequest, "the key has %d bytes; give at most %d", len(to.key),
+		return nil, rejectf(wire.CodeInvalidRequest, "the key has %d bytes; the limit is %d", len(to.key),
 			shard.MaxKeyBytes)
 	case stale && (to.hasShard || to.hasKey):
 		return nil, rejectf(wire.CodeStaleWidth,
-			"stream %s has %d shards (%s), the client routed by %d (%s); ask the width again",
+			"stream %s has %d shards (%s), but the client routed by %d (%s); refresh the shard count",
 			to.stream, shards, s.Config.Routing, w.shards, w.routing)
 	case to.hasShard && to.shard >= shards:
 		return nil, shardOutOfRange(s, to.shard)

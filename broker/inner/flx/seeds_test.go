@@ -14,15 +14,17 @@ import (
 	"felix/wal/record"
 )
 
-// Tests named after faults that brokers of this kind have had.
+// These tests cover bugs that other message brokers have had.
 
-// Herd wake-up: k slots that come back admit k publishes and touch no other, in the pass that frees them.
+// Freeing k slots admits exactly k publishes in the same pass and wakes no others (no thundering
+// herd).
 func TestFreedSlotsWakeNoExtraWaiters(t *testing.T) {
 	for _, k := range []int{1, 3, 50} {
 		f := startServer(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.Limits.QueueWait = time.Minute }})
 		stream := f.createStream("updates", 2, fanout.DropNew)
 		key := ""
-		for i := 0; key == ""; i++ { // of a shard on core 1: what core 0 admits ends in a later pass
+		// pick a shard on core 1, so that publishes complete in a later pass
+		for i := 0; key == ""; i++ {
 			if text := fmt.Sprint(i); stream.ShardFor([]byte(text), true).Owner() == 1 {
 				key = text
 			}
@@ -52,7 +54,7 @@ func TestFreedSlotsWakeNoExtraWaiters(t *testing.T) {
 				t.Errorf("%d slots freed: %+v, then %+v", k, before, after)
 			}
 		})
-		for _, talk := range talks { // each that ends lets one in
+		for _, talk := range talks { // each completed publish admits one more
 			for i := range uint64(each) {
 				if a := talk.readAck(); a.Failed || a.RequestID != i+1 {
 					t.Fatalf("ack %+v, want %d", a, i+1)
@@ -64,14 +66,15 @@ func TestFreedSlotsWakeNoExtraWaiters(t *testing.T) {
 		}
 		f.runOnCore(0, func(l *core.Loop) {
 			for range k {
-				slots().Acquire(l, &core.SlotWaiter{}) // free gives back as many as fill took
+				// free releases as many slots as occupySlots took
+				slots().Acquire(l, &core.SlotWaiter{})
 			}
 		})
 		free()
 	}
 }
 
-// Stalled control stream: a stream that waits with all it may hold holds up no other stream of its connection.
+// A stream whose publish window is full does not block the other streams of its connection.
 func TestStalledStreamDoesNotBlockItsConnection(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1})
 	f.createStream("updates", 2, fanout.DropNew)
@@ -97,7 +100,7 @@ func TestStalledStreamDoesNotBlockItsConnection(t *testing.T) {
 		t.Fatal("not subscribed")
 	}
 	e := p.acceptEvents()
-	other := p.openAuthenticated() // a full queue on one stream is not one on another: this one waits for itself
+	other := p.openAuthenticated() // each stream has its own window
 	other.publish(unackedBatch("updates", "", "other"))
 	waitFor(t, "the other stream's", func() bool { return f.server.Stats().SlotsWaiting == window+1 })
 	if s := f.server.Stats(); s.SlotsWaiting != window+1 || s.PublishRecords != 0 {
@@ -114,7 +117,7 @@ func TestStalledStreamDoesNotBlockItsConnection(t *testing.T) {
 	}
 }
 
-// Unbounded finish on shutdown: neither Drain nor Close waits for ever for publishes that nothing ends.
+// Neither Drain nor Close waits forever for publishes that never complete.
 func TestShutdownDoesNotWaitForever(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) {
 		c.Limits.QueueWait, c.Limits.AckWait = time.Hour, 50*time.Millisecond
@@ -136,14 +139,15 @@ func TestShutdownDoesNotWaitForever(t *testing.T) {
 	if s := f.server.Stats(); s.StreamsAbandoned != 1 {
 		t.Errorf("stats %+v", s)
 	}
-	free() // what ends after all finds nobody, and all books balance
+	free() // late completions must still release their resources
 	waitFor(t, "balanced books", func() bool {
 		s := f.server.Stats()
 		return s.PublishRecords == 2 && s.SlotsWaiting == 0 && s.SlotsInUse == 0 && s.IngressBytes == 0
 	})
 }
 
-// A publish to a stream that was deleted and made again goes to the new one, and none that was for the old one does.
+// After a stream is recreated, new publishes go to the new stream, and publishes for the old stream
+// do not.
 func TestPublishToRecreatedStream(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1})
 	f.createStream("updates", 1, fanout.DropNew)
@@ -174,7 +178,7 @@ func TestPublishToRecreatedStream(t *testing.T) {
 	if a := k.readAck(); a.RequestID != 6 || a.Failed || a.Offset != 1<<32 {
 		t.Fatalf("ack %+v, want the first offset of the new stream", a)
 	}
-	k.publish(idempotent(7, 7, 1)) // the producer's first batch was the old stream's
+	k.publish(idempotent(7, 7, 1)) // the producer's first batch went to the old stream
 	if m, ok := k.readMessage().(*wire.PublishRefused); !ok || m.Reason.Kind != wire.RefusalUnknownProducer {
 		t.Fatalf("%+v", m)
 	}

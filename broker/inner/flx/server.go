@@ -158,7 +158,7 @@ func (s *Server) initCoreEndpoints() {
 	}
 	if host == "" {
 		if s.listener.Addr().Addr().IsUnspecified() {
-			s.log.Info("netio: the own ports of the cores are not announced: the bind address names no host; set advertise",
+			s.log.Info("flx: per-core ports are not advertised because the listen address is a wildcard; set advertise",
 				"listen", s.listener.Addr())
 			return
 		}
@@ -260,7 +260,7 @@ func (s *Server) newClientSecret() string {
 func (s *Server) randomUint64() uint64 {
 	var b [8]byte
 	if _, err := io.ReadFull(s.rand, b[:]); err != nil {
-		panic(fmt.Sprintf("flx: no randomness: %v", err)) // continuing could repeat IDs
+		panic(fmt.Sprintf("flx: read random bytes: %v", err)) // continuing could repeat IDs
 	}
 	return binary.BigEndian.Uint64(b[:])
 }

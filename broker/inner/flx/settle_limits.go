@@ -38,7 +38,7 @@ func (s *settleBatch) admit(settles []wire.Settle) *rejection {
 	for i := range settles {
 		m := &settles[i]
 		if m.Op == wire.SettleDeadLetter && m.RecordCount != 1 {
-			return invalidRequest("group %s: a dead letter of %d records; send one range per record",
+			return invalidRequest("group %s: a dead-letter range names %d records; send one range per record",
 				c.group, m.RecordCount)
 		}
 		records += int(m.RecordCount)

@@ -30,7 +30,7 @@ func TestOversizedSettleFramesAreRejected(t *testing.T) {
 	}
 
 	send(wire.SettleDeadLetter, 1100, 1000)
-	k.mustReject(wire.CodeInvalidRequest, "dead letter of 1000 records")
+	k.mustReject(wire.CodeInvalidRequest, "dead-letter range names 1000 records")
 	send(wire.SettleAck, 1100, 1000)
 	k.mustReject(wire.CodeInvalidRequest, "more than 10000 records")
 	send(wire.SettleDeadLetter, 10_001, 1)

@@ -10,14 +10,15 @@ import (
 	"felix/netio/wire"
 )
 
-// unackedBatch is a publish without ack.
+// unackedBatch returns a publish that requests no ack.
 func unackedBatch(stream, key string, payloads ...string) *wire.Publish {
 	b := batch(0, stream, key, payloads...)
 	b.Flags &^= wire.FlagPublishAcked
 	return b
 }
 
-// Without a slot publishes without ack are dropped and counted, and acked ones wait as ever.
+// Without a free slot, unacknowledged publishes are dropped and counted, and acknowledged publishes
+// still wait.
 func TestShedWithoutASlot(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.ShedUnacked = 1, true }})
 	stream := f.createStream("updates", 1, fanout.DropNew)
@@ -43,7 +44,8 @@ func TestShedWithoutASlot(t *testing.T) {
 	}
 }
 
-// Without bytes they are read off the stream and dropped, whatever their size; acked ones are not read.
+// Without free memory, unacknowledged publishes of any size are read and discarded, and
+// acknowledged publishes are not read.
 func TestShedWithoutBytes(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.ShedUnacked = true }})
 	stream := f.createStream("updates", 1, fanout.DropNew)

@@ -47,7 +47,7 @@ type Stats struct {
 	ConnectionsAccepted     uint64
 	ConnectionsPerCore      []uint64 // accepted connections, by core
 	RejectedTotalLimit      uint64   // connections rejected by Limits.Connections
-	RejectedPerIPLimit      uint64   // connections rejected by a limit per source address
+	RejectedPerIPLimit      uint64   // connections rejected by Limits.ConnectionsPerIP
 	RejectedUnauthenticated uint64   // connections rejected by a limit on unauthenticated connections
 	RetriesSent             uint64   // QUIC Retry packets
 	AuthTimeouts            uint64
@@ -185,9 +185,9 @@ func (s *Server) Metrics(emit func(name string, value float64)) {
 	inFlight := int64(0)
 	for _, cs := range s.cores {
 		calls := &cs.shared.calls
-		answered, lost := calls[callReplied].Load(), calls[callLost].Load()
-		inFlight += int64(calls[callDispatched].Load() - answered - lost)
-		count(`felix_service_requests_total{result="ok"}`, answered)
+		replied, lost := calls[callReplied].Load(), calls[callLost].Load()
+		inFlight += int64(calls[callDispatched].Load() - replied - lost)
+		count(`felix_service_requests_total{result="ok"}`, replied)
 		count(`felix_service_requests_total{result="lost"}`, lost)
 		count(`felix_service_requests_total{result="busy"}`, calls[callBusy].Load())
 		count(`felix_service_requests_total{result="no_server"}`, calls[callNoResponder].Load())

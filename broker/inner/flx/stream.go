@@ -66,7 +66,7 @@ type currentRequest struct {
 
 // errEndStream makes the reader stop. The stream closes after its pending responses, which include
 // the error for the client if one could be sent.
-var errEndStream = errors.New("flx: stream is over")
+var errEndStream = errors.New("flx: client stream ended")
 
 func newClientStream(c *conn, recv netio.ReceiveStream, send netio.SendStream) *clientStream {
 	st := &clientStream{conn: c, recv: recv, send: send, drainStarted: make(chan struct{})}

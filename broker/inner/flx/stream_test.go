@@ -10,8 +10,8 @@ import (
 	"felix/netio/wire"
 )
 
-// TestEndedStreamsReturnStreamCredit opens more streams than may be open at a time. Each ends while its reader waits at a
-// frame boundary.
+// TestEndedStreamsReturnStreamCredit opens more streams in sequence than may be open at once. Each
+// ends while its reader waits at a frame boundary.
 func TestEndedStreamsReturnStreamCredit(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.Streams = 41 }})
 	f.createStream("updates", 1, fanout.DropNew)
@@ -22,7 +22,7 @@ func TestEndedStreamsReturnStreamCredit(t *testing.T) {
 		if a := k.readAck(); a.Failed {
 			t.Fatalf("stream %d: %+v", i, a)
 		}
-		k.s.Close() // behind the answer, so the FIN comes by itself
+		k.s.Close() // after the response, so the FIN arrives alone
 		k.mustEnd()
 	}
 }
@@ -49,12 +49,12 @@ func TestUnauthenticatedStreamsWait(t *testing.T) {
 		k.s.Close()
 	}
 	if m, ok := last.readMessage().(*wire.AuthOK); !ok {
-		t.Errorf("the last stream was answered with %#v", m)
+		t.Errorf("the last stream got the response %#v", m)
 	}
 }
 
-// TestLongNamesAreNotRepeated sends names that no stream can have: a peer that does not read its answers must not be able to make
-// the broker hold what it sent.
+// Errors do not repeat overlong names. Otherwise a client that does not read could make the broker
+// buffer everything that it sent.
 func TestLongNamesAreNotRepeated(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	p := f.connect()
@@ -64,13 +64,13 @@ func TestLongNamesAreNotRepeated(t *testing.T) {
 	b.Stream = long
 	k.publish(b)
 	if a := k.readAck(); !a.Failed || a.Code != wire.CodeInvalidRequest || len(a.Message) > 1024 {
-		t.Errorf("%s answered with %d bytes", a.Code, len(a.Message))
+		t.Errorf("%s response has %d bytes", a.Code, len(a.Message))
 	}
 	b = batch(2, "updates", "", "x")
 	b.Tenant = long
 	k.publish(b)
 	if a := k.readAck(); !a.Failed || a.Code != wire.CodeForbidden || len(a.Message) > 1024 {
-		t.Errorf("%s answered with %d bytes", a.Code, len(a.Message))
+		t.Errorf("%s response has %d bytes", a.Code, len(a.Message))
 	}
 	k.writeRaw(jsonFrame(`{"type":"` + string(long) + `"}`))
 	if e := k.wantError(wire.CodeInvalidRequest); len(e.Message) > 1024 {
@@ -98,7 +98,7 @@ func jsonFrame(body string) []byte {
 	return append(wire.AppendHeader(nil, wire.Header{Length: uint32(len(body))}), body...)
 }
 
-// TestPublishStreamReceivesOnlyAcks sends what a publish stream may not be answered for.
+// A publish stream receives no response that its client would not expect.
 func TestPublishStreamReceivesOnlyAcks(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 4, fanout.DropNew)
@@ -109,7 +109,8 @@ func TestPublishStreamReceivesOnlyAcks(t *testing.T) {
 	if a := k.readAck(); a.Failed || a.RequestID != 1 {
 		t.Errorf("ack %+v", a)
 	}
-	// An acked publish without a whole request id: the answer that is owed cannot be given.
+	// An acknowledged publish with a truncated request ID cannot be acknowledged, so the stream
+	// ends.
 	for _, flags := range []wire.Flags{0x0009, 0x8009} {
 		k := p.openAuthenticated()
 		k.writeRaw(append(wire.AppendHeader(nil, wire.Header{Flags: flags, Length: 2}), 0, 0))

@@ -76,7 +76,7 @@ func (h *subscribeHandler) handleSubscribe(m *wire.Subscribe) error {
 	offsets := st.flags.Has(wire.FlagEventOffsets)
 	start := m.Start
 	if rejected == nil && !offsets && start.Kind == record.StartOffset {
-		rejected = rejectf(wire.CodeInvalidRequest, "a start offset needs a client that reads offsets on events")
+		rejected = rejectf(wire.CodeInvalidRequest, "a start offset requires a client that has negotiated event offsets")
 	}
 	if rejected == nil {
 		rejected = st.router.requireLeader(s.Shards[m.Shard])
@@ -248,7 +248,8 @@ func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
 		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
 	case errors.Is(err, context.DeadlineExceeded):
 		return st.outbox.reject(wire.CodeLimitExceeded,
-			fmt.Sprintf("no event stream within %s: the client has as many open as it allows", openEventStreamTimeout))
+			fmt.Sprintf("could not open an event stream within %s: the client's stream limit is reached",
+				openEventStreamTimeout))
 	}
 	return err // the connection is going away
 }

@@ -17,7 +17,7 @@ import (
 	"felix/wal/record"
 )
 
-// setOnSlow changes the rule of a stream for a full queue, for subscriptions from now on.
+// setOnSlow sets a stream's slow-subscriber policy for future subscriptions.
 func (f *fixture) setOnSlow(name string, policy fanout.Policy) {
 	f.t.Helper()
 	if _, err := f.catalog.PatchStream(f.t.Context(), "t1", "default", name,
@@ -26,8 +26,8 @@ func (f *fixture) setOnSlow(name string, policy fanout.Policy) {
 	}
 }
 
-// readToEnd reads an event stream to its end and returns the offset behind its last record, how many offsets were left out on the way, and the
-// message that ended it, nil for none.
+// readToEnd reads an event stream to its end. It returns the offset after the last record, the
+// number of skipped offsets, and the final message, if any.
 func (e *events) readToEnd(next record.Offset) (end record.Offset, missed uint64, m wire.Message) {
 	e.t.Helper()
 	for {
@@ -59,8 +59,8 @@ func (e *events) readToEnd(next record.Offset) (end record.Offset, missed uint64
 	}
 }
 
-// A subscriber of a durable stream that drops is told where it lagged, after what was queued, and finds the rest in the log. One that cannot
-// read that sees a hole.
+// A slow subscriber of a durable stream receives its queued events and then the offset at which it
+// lagged, and can read the rest from the log. A client without support for that message sees a gap.
 func TestSubscriptionLagged(t *testing.T) {
 	for _, tt := range []struct {
 		policy fanout.Policy
@@ -84,7 +84,7 @@ func TestSubscriptionLagged(t *testing.T) {
 			k.readMessage()
 			e := p.acceptEvents()
 
-			// More than the peer's windows and the queue hold.
+			// Publish more than the peer's windows and the queue can hold.
 			pub := p.openAuthenticated()
 			payload := string(make([]byte, 64<<10))
 			const records = 64
@@ -129,8 +129,8 @@ func TestSubscriptionLagged(t *testing.T) {
 	}
 }
 
-// A subscriber of a deleted stream gets stream_deleted: also one that is in the middle of the log, after what it has been promised by then,
-// without a hole.
+// A subscriber of a deleted stream receives stream_deleted. During catch-up, it first receives its
+// queued records without a gap.
 func TestDeletedStreamWhileCatchingUp(t *testing.T) {
 	f := startServer(t, fixtureOptions{log: true, ring: fanout.Limits{RingRecords: 64, MinRecords: 1, FrameRecords: 8}})
 	f.createDurable("orders", 1)
@@ -156,7 +156,7 @@ func TestDeletedStreamWhileCatchingUp(t *testing.T) {
 	if deleted, ok := m.(*wire.StreamDeleted); !ok || deleted.SubscriptionID != e.id || missed != 0 || end >= records {
 		t.Fatalf("read up to %d, missed %d, ended by %#v", end, missed, m)
 	}
-	// One that cannot read the message sees a clean end.
+	// A client without support for the message sees a clean end.
 	f.createDurable("orders", 1)
 	old := p.open()
 	offer := authMessage()
@@ -174,7 +174,8 @@ func TestDeletedStreamWhileCatchingUp(t *testing.T) {
 	}
 }
 
-// Who published a record, when and with which key comes back to those who can read it; others get the frames that they always got.
+// Clients that offer the features receive a record's publisher, append time and key. Other clients
+// receive unchanged frames.
 func TestPublisherTimeAndKeyAreDelivered(t *testing.T) {
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
 	f := startServer(t, fixtureOptions{log: true, ring: fanout.Limits{RingBytes: 1}, change: func(c *testConfig) {
@@ -214,7 +215,8 @@ func TestPublisherTimeAndKeyAreDelivered(t *testing.T) {
 		}
 	}
 	live, plain := subscribe("memory", exact), subscribe("memory", 0)
-	payload := strings.Repeat("p", 3000) // a slab of its own, so that the ring lets go of those before
+	// fills a slab, so that the ring evicts earlier records
+	payload := strings.Repeat("p", 3000)
 	for i, tt := range publishes {
 		for _, stream := range []string{"memory", "durable"} {
 			talks[tt.publisher].publish(batch(uint64(i), stream, tt.key, payload, "second"))

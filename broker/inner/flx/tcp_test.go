@@ -23,70 +23,70 @@ import (
 // TestOverTCP runs tests that are not about QUIC itself a second time, with peers that connect over TCP.
 func TestOverTCP(t *testing.T) {
 	for name, test := range map[string]func(*testing.T){
-		"BadInput":                          TestBadInput,
-		"Certificate":                       TestClientCertificateAuthentication,
-		"PublishAndSubscribe":               TestPublishAndSubscribe,
-		"LargeFrames":                       TestLargeFrames,
-		"PartialFrames":                     TestPartialFrames,
-		"SlowFrames":                        TestIncompleteFrameTimesOut,
-		"HalfSentFrames":                    TestPartialLargeFramesDoNotBlockSmallFrames,
-		"Windows":                           TestFullPublishWindowPausesTheReader,
-		"NoRoomForAnswers":                  TestUnreadResponsesResetTheStream,
-		"Churn":                             TestVanishedPeerLeaksNothing,
-		"Lagged":                            TestSubscriptionLagged,
-		"Watches":                           TestWatches,
-		"LaggedWatch":                       TestWatchLagged,
-		"Calls":                             TestCallsThatFail,
-		"DismissedServers":                  TestRespondersLeaveOnDeleteAndDrain,
-		"UnreadCalls":                       TestCallsToStalledResponderAreLimited,
-		"BlockedSubscriber":                 TestPeerThatDoesNotReadIsNoStall,
-		"QueueWaitAtTheShard":               TestQueueWaitAtTheShard,
-		"Quota":                             TestQuotaThrottlesReaders,
-		"Memory":                            TestMemoryIsBounded,
-		"MemoryComesBack":                   TestReceiveWindowsAreReleased,
-		"Drain":                             TestDrainRespondsToAcceptedPublishes,
-		"DrainRefuses":                      TestDrainRejectsNewStreams,
-		"DrainUnread":                       TestDrainDoesNotWaitForAPeerThatDoesNotRead,
-		"EveryRequestIsJudged":              TestEveryRequestIsAuthorized,
-		"EveryMessageNeedsAToken":           TestEveryMessageNeedsAToken,
-		"RightsAreTaken":                    TestRevokedPermissionEndsRunningOperations,
-		"RightsToAPart":                     TestPermissionsOnSubresources,
-		"WriteNumbers":                      TestIdempotentWriteSequences,
-		"CallsInTurn":                       TestCallsAreDistributedRoundRobin,
-		"TooManyCalls":                      TestTooManyCalls,
-		"RefusedServersThatDoNotRead":       TestRejectedResponderGetsBackpressure,
-		"ManyOpenCalls":                     TestCallExpiryScanIsRateLimited,
-		"HalfSentFramesGiveWay":             TestStalledFramesYieldMemoryToWaiters,
-		"CommitRequests":                    TestCommitRequests,
-		"ConsumerIsRefused":                 TestInvalidConsumerRequestsAreRejected,
-		"ConsumerReadsTheLog":               TestConsumerReadsTheLog,
-		"GroupRequests":                     TestGroupRequests,
-		"GroupBadInput":                     TestGroupBadInput,
-		"LateAck":                           TestLateAck,
-		"StreamDeletedEndsSubscription":     TestStreamDeletedEndsSubscription,
-		"IdempotentBatchRefusedAtTheIntake": TestReaderRejectionPropagatesToLaterBatches,
-		"MutatedFrames":                     TestMutatedFrames,
-		"QuotaRefusesAckedPublishes":        TestQuotaRejectsAckedPublishes,
-		"QuotaDrain":                        TestQuotaDrain,
-		"QuotaSheds":                        TestQuotaSheds,
-		"QuotaOfWhatIsOpen":                 TestConnectionAndSubscriptionQuotas,
-		"QuotaOfDeliveries":                 TestDeliveryQuota,
-		"QuotaOfStoredBytes":                TestStorageQuota,
-		"RequestsPerConnection":             TestRequestsPerConnection,
-		"DiskFails":                         TestDiskFails,
-		"SeedHerdWakeUp":                    TestFreedSlotsWakeNoExtraWaiters,
-		"SeedStalledControlStream":          TestStalledStreamDoesNotBlockItsConnection,
-		"SeedUnboundedFinishOnShutdown":     TestShutdownDoesNotWaitForever,
-		"SeedDeletedAndRecreatedStream":     TestPublishToRecreatedStream,
-		"ShedWithoutASlot":                  TestShedWithoutASlot,
-		"ShedWithoutBytes":                  TestShedWithoutBytes,
-		"Renewal":                           TestTokenRenewal,
-		"Unacknowledged":                    TestBlockedPublishTimesOutAsUnacknowledged,
-		"HungDisk":                          TestHungDisk,
-		"QueueWait":                         TestQueueWait,
-		"QueueStalled":                      TestQueueStalled,
-		"QueueWaitKeepsSequences":           TestQueueWaitKeepsSequences,
-		"StalledSubscriber":                 TestStalledSubscriber,
+		"BadInput":                                TestBadInput,
+		"ClientCertificateAuthentication":         TestClientCertificateAuthentication,
+		"PublishAndSubscribe":                     TestPublishAndSubscribe,
+		"LargeFrames":                             TestLargeFrames,
+		"PartialFrames":                           TestPartialFrames,
+		"IncompleteFrameTimesOut":                 TestIncompleteFrameTimesOut,
+		"PartialLargeFramesDoNotBlockSmallFrames": TestPartialLargeFramesDoNotBlockSmallFrames,
+		"FullPublishWindowPausesTheReader":        TestFullPublishWindowPausesTheReader,
+		"UnreadResponsesResetTheStream":           TestUnreadResponsesResetTheStream,
+		"VanishedPeerLeaksNothing":                TestVanishedPeerLeaksNothing,
+		"SubscriptionLagged":                      TestSubscriptionLagged,
+		"Watches":                                 TestWatches,
+		"WatchLagged":                             TestWatchLagged,
+		"CallsThatFail":                           TestCallsThatFail,
+		"RespondersLeaveOnDeleteAndDrain":         TestRespondersLeaveOnDeleteAndDrain,
+		"CallsToStalledResponderAreLimited":       TestCallsToStalledResponderAreLimited,
+		"PeerThatDoesNotReadIsNoStall":            TestPeerThatDoesNotReadIsNoStall,
+		"QueueWaitAtTheShard":                     TestQueueWaitAtTheShard,
+		"QuotaThrottlesReaders":                   TestQuotaThrottlesReaders,
+		"MemoryIsBounded":                         TestMemoryIsBounded,
+		"ReceiveWindowsAreReleased":               TestReceiveWindowsAreReleased,
+		"DrainRespondsToAcceptedPublishes":        TestDrainRespondsToAcceptedPublishes,
+		"DrainRejectsNewStreams":                  TestDrainRejectsNewStreams,
+		"DrainDoesNotWaitForAPeerThatDoesNotRead": TestDrainDoesNotWaitForAPeerThatDoesNotRead,
+		"EveryRequestIsAuthorized":                TestEveryRequestIsAuthorized,
+		"EveryMessageNeedsAToken":                 TestEveryMessageNeedsAToken,
+		"RevokedPermissionEndsRunningOperations":  TestRevokedPermissionEndsRunningOperations,
+		"PermissionsOnSubresources":               TestPermissionsOnSubresources,
+		"IdempotentWriteSequences":                TestIdempotentWriteSequences,
+		"CallsAreDistributedRoundRobin":           TestCallsAreDistributedRoundRobin,
+		"TooManyCalls":                            TestTooManyCalls,
+		"RejectedResponderGetsBackpressure":       TestRejectedResponderGetsBackpressure,
+		"CallExpiryScanIsRateLimited":             TestCallExpiryScanIsRateLimited,
+		"StalledFramesYieldMemoryToWaiters":       TestStalledFramesYieldMemoryToWaiters,
+		"CommitRequests":                          TestCommitRequests,
+		"InvalidConsumerRequestsAreRejected":      TestInvalidConsumerRequestsAreRejected,
+		"ConsumerReadsTheLog":                     TestConsumerReadsTheLog,
+		"GroupRequests":                           TestGroupRequests,
+		"GroupBadInput":                           TestGroupBadInput,
+		"LateAck":                                 TestLateAck,
+		"StreamDeletedEndsSubscription":           TestStreamDeletedEndsSubscription,
+		"ReaderRejectionPropagatesToLaterBatches": TestReaderRejectionPropagatesToLaterBatches,
+		"MutatedFrames":                           TestMutatedFrames,
+		"QuotaRejectsAckedPublishes":              TestQuotaRejectsAckedPublishes,
+		"QuotaDrain":                              TestQuotaDrain,
+		"QuotaSheds":                              TestQuotaSheds,
+		"ConnectionAndSubscriptionQuotas":         TestConnectionAndSubscriptionQuotas,
+		"DeliveryQuota":                           TestDeliveryQuota,
+		"StorageQuota":                            TestStorageQuota,
+		"RequestsPerConnection":                   TestRequestsPerConnection,
+		"DiskFails":                               TestDiskFails,
+		"FreedSlotsWakeNoExtraWaiters":            TestFreedSlotsWakeNoExtraWaiters,
+		"StalledStreamDoesNotBlockItsConnection":  TestStalledStreamDoesNotBlockItsConnection,
+		"ShutdownDoesNotWaitForever":              TestShutdownDoesNotWaitForever,
+		"PublishToRecreatedStream":                TestPublishToRecreatedStream,
+		"ShedWithoutASlot":                        TestShedWithoutASlot,
+		"ShedWithoutBytes":                        TestShedWithoutBytes,
+		"TokenRenewal":                            TestTokenRenewal,
+		"BlockedPublishTimesOutAsUnacknowledged":  TestBlockedPublishTimesOutAsUnacknowledged,
+		"HungDisk":                                TestHungDisk,
+		"QueueWait":                               TestQueueWait,
+		"QueueStalled":                            TestQueueStalled,
+		"QueueWaitKeepsSequences":                 TestQueueWaitKeepsSequences,
+		"StalledSubscriber":                       TestStalledSubscriber,
 	} {
 		t.Run(name, test)
 	}
@@ -99,10 +99,11 @@ func startOverTCP(t *testing.T, change func(*testConfig)) *fixture {
 	return f
 }
 
-// wantGoodbye reads the last frame of a connection and its end.
+// wantGoodbye reads a connection to its end, and checks that the last frame is a goodbye with the
+// given code.
 func (k *testStream) wantGoodbye(want netio.CloseCode) {
 	k.t.Helper()
-	b, err := io.ReadAll(k.s) // an error would be a lost connection
+	b, err := io.ReadAll(k.s) // an error would mean that the connection was reset
 	var h wire.Header
 	if err == nil && len(b) > wire.HeaderBytes {
 		h, err = wire.ParseHeader(b)
@@ -125,7 +126,7 @@ func TestGoodbye(t *testing.T) {
 	subscriber := p.lastSubscriber
 	drained := make(chan error, 1)
 	go func() { drained <- f.server.Drain(t.Context()) }()
-	idle.mustEnd() // in order: it has every answer
+	idle.mustEnd() // a clean end, since no response is pending
 	subscriber.wantGoodbye(netio.CloseShutdown)
 	if err := <-drained; err != nil {
 		t.Error(err)
@@ -139,13 +140,13 @@ func TestGoodbye(t *testing.T) {
 	defer silent.Close()
 	f.connect().open().wantGoodbye(netio.CloseAuthTimeout)
 	if _, err := silent.Read(make([]byte, 1)); err == nil {
-		t.Error("a connection without a handshake was answered")
+		t.Error("a connection without a handshake got a response")
 	}
 	waitFor(t, "both to be counted", func() bool { s := f.server.Stats(); return s.AuthTimeouts == 2 && s.Unauthenticated == 0 })
 }
 
-// TestAbandonedStreamIsLost closes a broker that owes an answer. A clean end would say that the publish was not
-// applied.
+// A broker that closes with a pending response resets the stream. A clean end would imply that the
+// publish was not applied.
 func TestAbandonedStreamIsLost(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) {
 		c.Limits.QueueWait, c.Limits.AckWait = time.Hour, 10*time.Millisecond
@@ -165,7 +166,7 @@ func TestAbandonedStreamIsLost(t *testing.T) {
 	}
 }
 
-// TestRejectedPeerCanReadTheError sends on and on behind a frame that is refused.
+// A client that keeps sending after a rejected frame can still read the error.
 func TestRejectedPeerCanReadTheError(t *testing.T) {
 	k := startOverTCP(t, nil).connect().openAuthenticated()
 	k.writeRaw(wire.AppendHeader(nil, wire.Header{Length: 16<<20 + 1}))
@@ -183,7 +184,7 @@ type zeros struct{}
 
 func (zeros) Read(b []byte) (int, error) { return len(b), nil }
 
-// TestHandshakesThatFail has peers on the port that do not belong there. The log names each.
+// TestHandshakesThatFail connects with other protocols and invalid handshakes. Each is logged.
 func TestHandshakesThatFail(t *testing.T) {
 	var log bytes.Buffer
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) }})
@@ -198,7 +199,7 @@ func TestHandshakesThatFail(t *testing.T) {
 			return // a port scan
 		}
 		if b, _ := io.ReadAll(c); !bytes.Contains(b, []byte("requires TLS")) {
-			t.Errorf("%q was answered with %q", first, b)
+			t.Errorf("%q got the response %q", first, b)
 		}
 	}
 	dial("")
@@ -220,7 +221,7 @@ func TestHandshakesThatFail(t *testing.T) {
 	}
 }
 
-// TestConnectionLimitsCountClients opens many connections for few clients: the limits hold for clients.
+// The connection limits count clients, each of which may have many TCP connections.
 func TestConnectionLimitsCountClients(t *testing.T) {
 	f := startOverTCP(t, func(c *testConfig) { c.Limits.Connections, c.Limits.ConnectionsPerIP = 3, 2 })
 	first, second := f.connect(), f.connect()
@@ -233,13 +234,13 @@ func TestConnectionLimitsCountClients(t *testing.T) {
 	k := second.open()
 	k.send(authMessage())
 	if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != wire.CodeOverloaded || e.Retry != wire.RetryAfter {
-		t.Fatalf("a third client was answered with %#v", e)
+		t.Fatalf("a third client got the response %#v", e)
 	}
 	k.mustEnd()
 	secret := first.secret
 	first.close()
 	waitFor(t, "the clients to go", func() bool { return f.server.Stats().Connections == 0 })
-	second.secret = secret // which is good no more
+	second.secret = secret // no longer valid
 	if second.openAuthenticated(); second.secret == secret {
 		t.Error("a secret outlived its client")
 	}
@@ -255,12 +256,13 @@ func TestConnectionLimitsCountClients(t *testing.T) {
 	}
 }
 
-// TestConnectionFlood opens connections that say nothing, more than may be without authentication.
+// TestConnectionFlood opens more silent connections than the limit on unauthenticated connections.
 func TestConnectionFlood(t *testing.T) {
 	f := startOverTCP(t, func(c *testConfig) { c.Limits.Unauthenticated, c.Limits.AuthTimeout = 20, 10*time.Minute })
 	var open []net.Conn
 	for n := uint64(1); n <= 10_000; n++ {
-		if c, err := net.Dial("tcp", f.server.Addr().String()); err == nil { // some are refused at once
+		// some are rejected immediately
+		if c, err := net.Dial("tcp", f.server.Addr().String()); err == nil {
 			c.(*net.TCPConn).SetLinger(0) // so that other tests find ports
 			open = append(open, c)
 		}
@@ -268,7 +270,7 @@ func TestConnectionFlood(t *testing.T) {
 			waitFor(t, "the first to be held", func() bool { return f.server.Stats().Unauthenticated == 20 })
 		}
 		if n%250 == 0 {
-			waitFor(t, "the others to be refused", func() bool { return f.server.Stats().RejectedUnauthenticated == n-20 })
+			waitFor(t, "the others to be rejected", func() bool { return f.server.Stats().RejectedUnauthenticated == n-20 })
 			for _, c := range open[20:] {
 				c.Close()
 			}
@@ -286,7 +288,8 @@ func TestConnectionFlood(t *testing.T) {
 
 }
 
-// TestTruncatedFrames ends connections behind every byte of a frame, half of them in order.
+// TestTruncatedFrames ends a connection after each byte of a frame, half of the time with a clean
+// close.
 func TestTruncatedFrames(t *testing.T) {
 	f := startOverTCP(t, nil)
 	f.createStream("updates", 1, fanout.DropNew)
@@ -311,8 +314,8 @@ func TestTruncatedFrames(t *testing.T) {
 	}
 }
 
-// TestSharedEvents has two subscriptions on one connection: they wait for deliver, say whose events follow, and end
-// with it.
+// Two subscriptions share a connection. Their events wait for the deliver message, are marked with
+// their subscription, and end with the connection.
 func TestSharedEvents(t *testing.T) {
 	f := startOverTCP(t, nil)
 	f.createStream("updates", 2, fanout.DropNew)
@@ -346,7 +349,7 @@ func TestSharedEvents(t *testing.T) {
 	for shard := range uint32(2) {
 		publish(shard)
 		k.send(subscribeTo("updates", shard, record.Start{Kind: record.StartEarliest}))
-		m, ok := next().(*wire.Subscribed) // in front of every event
+		m, ok := next().(*wire.Subscribed) // precedes every event
 		if !ok {
 			t.Fatalf("%#v", m)
 		}
@@ -368,7 +371,8 @@ func TestSharedEvents(t *testing.T) {
 	waitFor(t, "the subscriptions to end", func() bool { return f.server.Stats().Subscriptions == 0 })
 }
 
-// TestTCPConnectionsSpreadOverCores has connections to the shared port go to every core, and those to a core's own port to that one.
+// Connections to the shared port are spread over all cores, and connections to a dedicated port go
+// to its core.
 func TestTCPConnectionsSpreadOverCores(t *testing.T) {
 	f := startOverTCP(t, nil)
 	config := &tls.Config{RootCAs: f.roots, ServerName: "localhost"}
@@ -390,8 +394,8 @@ func TestTCPConnectionsSpreadOverCores(t *testing.T) {
 	}
 }
 
-// TestResponsesInterleaveWithEvents publishes and subscribes on one connection: answers and the events of two subscriptions take
-// turns, frame by frame.
+// On one connection, publish acks and the events of two subscriptions interleave only at frame
+// boundaries.
 func TestResponsesInterleaveWithEvents(t *testing.T) {
 	f := startOverTCP(t, nil)
 	f.createStream("updates", 2, fanout.Block)

@@ -14,7 +14,7 @@ import (
 	"felix/netio/wire"
 )
 
-// signingConfig is what the tokens of tests are signed with.
+// signingConfig holds the secret that signs test tokens.
 var signingConfig = auth.Config{SigningSecrets: func() map[uint32][]byte { return map[uint32][]byte{1: make([]byte, 32)} }}
 
 func tenantOf(name string) *rbac.Tenant {
@@ -23,13 +23,14 @@ func tenantOf(name string) *rbac.Tenant {
 	return t
 }
 
-// anonymousSessions returns sessions for whoever comes.
+// anonymousSessions returns sessions that accept any token.
 func anonymousSessions() *auth.Sessions {
 	return auth.NewSessions(auth.Config{IsAuthDisabled: func() bool { return true }},
 		func(tenant string, look func(*rbac.Tenant)) { look(tenantOf(tenant)) })
 }
 
-// tokenSessions returns sessions for those who have a token of issueToken. The named ones may do everything with streams and caches.
+// tokenSessions returns sessions that require a token from issueToken. The given principals have
+// all stream and cache permissions.
 func tokenSessions(principals ...string) *auth.Sessions {
 	r := tenantWithRules()
 	for _, p := range principals {
@@ -48,14 +49,14 @@ func issueToken(t *testing.T, principal string, now time.Time, lasts time.Durati
 	return token
 }
 
-// A testTenant tenant is t1, and its rules can be changed.
+// A testTenant is tenant t1 with rules that a test can change.
 type testTenant struct {
 	mu     sync.RWMutex
 	tenant *rbac.Tenant
 	*auth.Sessions
 }
 
-// tenantWithRules returns the tenant with rules, each as subject, action and object.
+// tenantWithRules returns a testTenant. Each rule has the form "subject action object".
 func tenantWithRules(rules ...string) *testTenant {
 	r := &testTenant{tenant: tenantOf("t1")}
 	r.Sessions = auth.NewSessions(signingConfig, func(tenant string, look func(*rbac.Tenant)) {
@@ -116,7 +117,7 @@ func TestTokensAreVerified(t *testing.T) {
 	f.connect().openAuthenticated()
 }
 
-// TestTokenRenewal has a stream go on with another token when the first has ended.
+// A stream continues with a new token after its first token has expired.
 func TestTokenRenewal(t *testing.T) {
 	begin := time.Now()
 	var now atomic.Int64
@@ -145,7 +146,7 @@ func TestTokenRenewal(t *testing.T) {
 	again(k, "bad")
 	k.send(&wire.Topology{})
 	if m, ok := k.readMessage().(*wire.TopologyView); !ok {
-		t.Fatalf("a renewal is answered with %+v", m)
+		t.Fatalf("a renewal got the response %+v", m)
 	}
 	now.Store(int64(2 * time.Minute))
 	r.SweepExpired(wall())

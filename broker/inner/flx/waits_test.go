@@ -15,7 +15,7 @@ import (
 	"felix/wal/record"
 )
 
-// A publish that its shard holds back for too long is answered as unacknowledged, and written all the same.
+// A publish that its shard blocks for too long fails as unacknowledged, but is still appended.
 func TestBlockedPublishTimesOutAsUnacknowledged(t *testing.T) {
 	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.AckWait = 100 * time.Millisecond }})
 	f.createStream("updates", 1, fanout.Block)
@@ -25,7 +25,7 @@ func TestBlockedPublishTimesOutAsUnacknowledged(t *testing.T) {
 	m.QueueCapacity, m.HasQueueCapacity = 1, true
 	sub.send(m)
 	sub.readMessage()
-	e := p.acceptEvents() // and not read
+	e := p.acceptEvents() // never read
 	k := p.openAuthenticated()
 	payload := strings.Repeat("x", 64<<10)
 	sent, timeout := uint64(0), false
@@ -57,7 +57,7 @@ func TestBlockedPublishTimesOutAsUnacknowledged(t *testing.T) {
 		s := f.server.Stats()
 		return s.SlotsInUse == 0 && s.IngressBytes == 0 && s.PublishRejected == 1
 	})
-	for next := sent; ; next++ { // one may be late again where the machine is
+	for next := sent; ; next++ { // another may time out on a slow machine
 		k.publish(batch(next+1, "updates", "", "after"))
 		a := k.readAck()
 		if !a.Failed && a.Offset == record.Offset(next) {
@@ -69,7 +69,7 @@ func TestBlockedPublishTimesOutAsUnacknowledged(t *testing.T) {
 	}
 }
 
-// hungDisk holds every write up while its gate is there.
+// A hungDisk blocks every write while its gate is set.
 type hungDisk struct {
 	wal.Backend
 	gate *atomic.Pointer[chan struct{}]
@@ -82,8 +82,8 @@ func (d hungDisk) Write(file wal.File, bufs [][]byte, off int64, sync bool) erro
 	return d.Backend.Write(file, bufs, off, sync)
 }
 
-// Requests to a cache, a group or a commit whose disk hangs are answered in time, with the name of what hangs. What they
-// have changed is there later.
+// Cache, group and commit requests time out on a hung disk, with an error that names the affected
+// object. Their changes are applied later.
 func TestHungDisk(t *testing.T) {
 	var gate atomic.Pointer[chan struct{}]
 	f := startServer(t, fixtureOptions{log: true, cores: 1, disk: func(b wal.Backend) wal.Backend { return hungDisk{b, &gate} },
@@ -128,7 +128,7 @@ func TestHungDisk(t *testing.T) {
 	})
 }
 
-// occupySlots takes every slot of core 0 away. The function returned gives them back.
+// occupySlots takes every slot of core 0, and returns a function that frees them.
 func (f *fixture) occupySlots() (free func()) { return f.occupyCoreSlots(0) }
 
 func (f *fixture) occupyCoreSlots(id int) (free func()) {
@@ -143,11 +143,11 @@ func (f *fixture) occupyCoreSlots(id int) (free func()) {
 		}
 	})
 	free = sync.OnceFunc(func() { f.runOnCore(loop, func(l *core.Loop) { slots().Release(l, n) }) })
-	f.t.Cleanup(free) // before the broker closes, which would wait for those who wait
+	f.t.Cleanup(free) // before Close, which would wait for the blocked publishes
 	return free
 }
 
-// runOnCore runs a function on the loop of a core and waits for it.
+// runOnCore runs a function on a core's loop and waits for it.
 func (f *fixture) runOnCore(id core.ID, run func(*core.Loop)) {
 	f.t.Helper()
 	done := make(chan struct{})
@@ -169,7 +169,8 @@ func idempotent(id, producer, sequence uint64) *wire.Publish {
 	return b
 }
 
-// Acked publishes wait for a slot for QueueWait and are then refused with nothing kept. Those without ack go on waiting.
+// Acknowledged publishes wait for a slot for QueueWait and are then rejected without being stored.
+// Unacknowledged publishes keep waiting.
 func TestQueueWait(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.QueueWait = 2, 50*time.Millisecond }})
 	f.createStream("updates", 1, fanout.DropNew)
@@ -205,7 +206,7 @@ func TestQueueWait(t *testing.T) {
 	free()
 }
 
-// A queue that moves is told from one that does not.
+// The error distinguishes a stalled queue from a queue that is making progress.
 func TestQueueStalled(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1})
 	f.createStream("updates", 1, fanout.DropNew)
@@ -225,8 +226,8 @@ func TestQueueStalled(t *testing.T) {
 	}
 }
 
-// A batch of an idempotent producer that is refused for want of a slot takes those behind it along, and those that come until it
-// is there again. None is answered with sequence_gap.
+// When an idempotent batch is rejected for lack of a slot, all later batches get the same error
+// until it is resent. None gets sequence_gap.
 func TestQueueWaitKeepsSequences(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1, change: func(c *testConfig) { c.Limits.Slots, c.Limits.QueueWait = 1, time.Second }})
 	f.createStream("updates", 1, fanout.DropNew)
@@ -247,7 +248,7 @@ func TestQueueWaitKeepsSequences(t *testing.T) {
 	k.publish(idempotent(1, 7, 0))
 	waitFor(t, "the first to wait, or to have waited", func() bool { s := f.server.Stats(); return s.SlotsWaiting == 1 || s.PublishRejected == 1 })
 	k.publish(idempotent(2, 7, 1))
-	k.publish(idempotent(3, 8, 0)) // another producer: it waits for itself
+	k.publish(idempotent(3, 8, 0)) // another producer is unaffected
 	k.publish(idempotent(4, 7, 2))
 	for id := range uint64(4) {
 		rejected(id + 1)
@@ -259,7 +260,7 @@ func TestQueueWaitKeepsSequences(t *testing.T) {
 	appended(6, 0)
 	k.publish(idempotent(7, 7, 0))
 	appended(7, 1)
-	k.publish(idempotent(20, 7, 2)) // on its way before 1 was refused
+	k.publish(idempotent(20, 7, 2)) // sent before the client saw the rejection of 1
 	rejected(20)
 	for i := uint64(1); i < 4; i++ {
 		k.publish(idempotent(7+i, 7, i))
@@ -270,10 +271,11 @@ func TestQueueWaitKeepsSequences(t *testing.T) {
 	}
 }
 
-// What a subscriber holds back is refused after QueueWait, too, and so is what is on its way from another core behind it.
+// A batch that a slow subscriber blocks is also rejected after QueueWait, as are later batches in
+// flight from another core.
 func TestQueueWaitAtTheShard(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.Limits.QueueWait = 50 * time.Millisecond }})
-	f.createStream("updates", 2, fanout.Block) // one of the shards is not the session's
+	f.createStream("updates", 2, fanout.Block) // one shard is not on the connection's core
 	p := f.connect()
 	for shard := range uint32(2) {
 		sub := p.openAuthenticated()
@@ -281,7 +283,7 @@ func TestQueueWaitAtTheShard(t *testing.T) {
 		m.QueueCapacity, m.HasQueueCapacity = 1, true
 		sub.send(m)
 		sub.readMessage()
-		e := p.acceptEvents() // and not read until a batch was refused
+		e := p.acceptEvents() // not read until a batch is rejected
 		k := p.openAuthenticated()
 		payload := strings.Repeat("x", 64<<10)
 		key := ""
@@ -300,7 +302,8 @@ func TestQueueWaitAtTheShard(t *testing.T) {
 			publish(sent)
 		}
 		responses := 0
-		for held := true; held; responses++ { // the broker holds what flow control leaves it with
+		// flow control determines how many the broker has received
+		for held := true; held; responses++ {
 			switch m := k.readMessage().(type) {
 			case *wire.PublishOK:
 				if next++; sent > 5000 {
@@ -310,14 +313,14 @@ func TestQueueWaitAtTheShard(t *testing.T) {
 				sent++
 			case *wire.PublishError:
 				if m.Code != wire.CodeOverloaded || m.Reason != wire.ReasonPublishQueueFull || m.RequestID != next {
-					t.Fatalf("%+v, want a refusal of %d", m, next)
+					t.Fatalf("%+v, want a rejection of %d", m, next)
 				}
 				first, held = next, false
 			default:
 				t.Fatalf("%#v", m)
 			}
 		}
-		// From here on there is room, and what was sent behind the refused one must not take its place.
+		// The shard has capacity again, but later batches must not overtake the rejected batch.
 		read := make(chan record.Offset, 1)
 		go func() {
 			at := record.Offset(0)
@@ -336,7 +339,7 @@ func TestQueueWaitAtTheShard(t *testing.T) {
 				t.Fatalf("request %d: %#v", id, m)
 			}
 		}
-		for id := first; id < sent; { // one at a time: each is the first until it is taken
+		for id := first; id < sent; { // resend one at a time, until each is accepted
 			publish(id)
 			switch m := k.readMessage().(type) {
 			case *wire.PublishOK:
@@ -358,12 +361,13 @@ func TestQueueWaitAtTheShard(t *testing.T) {
 	}
 }
 
-// shardOfKey is the shard of a key in the stream updates.
+// shardOfKey returns the shard of a key in the stream updates.
 func shardOfKey(f *fixture, key string) uint32 {
 	return f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShardFor([]byte(key), true).Index()
 }
 
-// A publish that waits for bytes goes on as soon as its limit is raised, although nothing is released.
+// A publish that waits for memory proceeds as soon as the limit is raised, even though nothing is
+// released.
 func TestRaisedLimitEndsTheWait(t *testing.T) {
 	f := startServer(t, fixtureOptions{})
 	f.createStream("updates", 1, fanout.DropNew)

@@ -64,7 +64,7 @@ type StalledSubscriber struct {
 // String describes the subscription and its queue for a log line.
 func (s StalledSubscriber) String() string {
 	return fmt.Sprintf("subscriber %d of %s shard %d, of client %s, is stalled: "+
-		"%s, %d frames queued, %d records taken, offset %d comes next",
+		"%s, %d frames queued, %d records dequeued, next offset %d",
 		s.SubscriberID, s.Path(), s.Shard, s.Peer, s.State, s.QueuedFrames, s.DequeuedRecords, s.NextOffset)
 }
 

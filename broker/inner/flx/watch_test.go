@@ -20,14 +20,14 @@ func (f *fixture) onLoop(id core.ID, run func(*core.Loop)) {
 	<-done
 }
 
-// A subscription that has something to take, or a log to read, and sends nothing is found by every check until it does.
+// Every check reports a subscription that has work but sends nothing, until it makes progress.
 func TestStalledSubscriber(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1})
 	stream := f.createStream("orders", 1, fanout.DropNew)
 	p := f.connect()
 	k := p.openAuthenticated()
 	waitFor(t, "the connection", func() bool { return len(f.server.connections()) == 1 })
-	// A subscription whose writer has gone to sleep for ever.
+	// This subscription has no goroutine, so it never makes progress.
 	sub := &subscription{conn: f.server.connections()[0], shard: stream.Shards[0]}
 	sub.phase.Store(writerWaiting)
 	f.onLoop(0, func(l *core.Loop) {
@@ -56,7 +56,7 @@ func TestStalledSubscriber(t *testing.T) {
 	k.publish(batch(1, "orders", "", "a"))
 	k.readAck()
 	waitFor(t, "the record to be queued", func() bool { return sub.Stats().QueuedFrames > 0 })
-	check(0, false) // the first that sees it
+	check(0, false) // the first check only takes a snapshot
 	check(1, true)
 	check(1, false)
 	fanout.ReleaseAll(sub.TakeFrames(nil, 1<<20))
@@ -72,7 +72,7 @@ func TestStalledSubscriber(t *testing.T) {
 	}
 }
 
-// A client that does not read blocks its subscription, which is no stall.
+// A subscription whose client does not read is blocked, not stalled.
 func TestPeerThatDoesNotReadIsNoStall(t *testing.T) {
 	f := startServer(t, fixtureOptions{cores: 1})
 	f.createStream("orders", 1, fanout.DropNew)
@@ -95,8 +95,8 @@ func TestPeerThatDoesNotReadIsNoStall(t *testing.T) {
 	if got := state(); got != "live" {
 		t.Fatalf("state %s before a look", got)
 	}
-	// Between looks this close the writer may just not have had the processor, and then counts as blocked, or as stalled. It is blocked for
-	// good when it has moved no further.
+	// With checks this close together, a writer that was merely not scheduled can look blocked or
+	// stalled. It is really blocked once it stops advancing.
 	var page []service.SubscriptionInfo
 	for at, same := record.Offset(0), 0; same < 100; {
 		waitFor(t, "the writer to be blocked", func() bool {

@@ -8,7 +8,7 @@ import (
 	"felix/netio/wire"
 )
 
-// A responseWriter writes a stream's responses: those to publishes in request order, and all others
+// A responseWriter writes a stream's responses: publish acks in request order, and all others
 // as they become ready. It belongs to the connection's loop, except for writeBlocking, and for
 // closeStream on a stream that never used the loop.
 type responseWriter struct {
