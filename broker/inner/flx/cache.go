@@ -45,6 +45,10 @@ type cacheRequest struct {
 	rejected  *rejection
 	hideValue bool // the client may delete the value but not read it
 
+	// These fields belong to the connection's loop.
+	resubmitted bool // resubmit has sent the request, and the shard has not responded yet
+	abandoned   bool // the fetch has given up, so the shard's response must release the request
+
 	next *cacheRequest // the next request from the same read
 }
 
@@ -220,7 +224,7 @@ func (req *cacheRequest) fetchLargeValue() {
 			reservedBytes = 0
 		} else {
 			req.MaxResultBytes = size
-			err = st.conn.coreState.dispatcher.DoCacheOffCore(ctx, &req.CacheOperation)
+			err = req.resubmit(ctx)
 			if err != nil && err == ctx.Err() {
 				server.pageBytes.Release(reservedBytes)
 				req.abandon(connCtx.Err() == nil, limit)
@@ -245,14 +249,46 @@ func (req *cacheRequest) fetchLargeValue() {
 	}))
 }
 
-// abandon ends a fetch whose request the shard still has, so a is not released. If the client is
-// still connected, it receives a timeout.
+// resubmit sends the request to its shard again, and blocks until the shard has responded or ctx
+// ends. If it returns ctx.Err(), the shard may still own the request, and the caller must call abandon.
+func (req *cacheRequest) resubmit(ctx context.Context) error {
+	c := req.stream.conn
+	done := make(chan struct{})
+	onComplete := service.CompleterFunc(func(*core.Loop) {
+		req.resubmitted = false
+		if req.abandoned {
+			req.release()
+		}
+		close(done)
+	})
+	err := c.loop.PostOffCore(core.Func(func(l *core.Loop) {
+		req.resubmitted = true
+		c.coreState.dispatcher.SubmitCacheWithoutTimeout(l, &req.CacheOperation, onComplete)
+	}))
+	if err != nil {
+		return err
+	}
+	select {
+	case <-done:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// abandon ends a fetch that has stopped waiting for its shard. If the client is still connected, it
+// receives a timeout. The request is released as soon as the shard has responded.
 func (req *cacheRequest) abandon(connected bool, waited time.Duration) {
 	_ = req.stream.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 		if connected {
 			req.OnTimeout(l, service.TimeoutError(req.Shard, waited))
 		} else {
 			req.stream.writer.responseQueued(0)
+		}
+		if req.resubmitted {
+			req.abandoned = true
+		} else {
+			req.release()
 		}
 	}))
 }

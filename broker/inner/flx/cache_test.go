@@ -4,9 +4,12 @@ import (
 	"fmt"
 	"math"
 	"strings"
+	"sync"
 	"testing"
+	"time"
 
 	"felix/broker/inner/shard"
+	"felix/core"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -204,4 +207,72 @@ func TestIdempotentWriteSequences(t *testing.T) {
 			t.Errorf("step %d:\ngot  %s\nwant %s", i, got, step.want)
 		}
 	}
+}
+
+// A fetch of a large value that ends before its shard has responded must still release the request.
+// The key is long, so the request holds a chunk of the ingress budget. The fetch is tried on both
+// shards, because the shard's response can reach the connection's loop before or after the timeout.
+func TestAbandonedCacheFetchReleasesItsChunk(t *testing.T) {
+	for _, cause := range []string{"timeout", "disconnect"} {
+		for shardIndex := range uint32(2) {
+			t.Run(fmt.Sprintf("%s/shard=%d", cause, shardIndex), func(t *testing.T) {
+				f := startServer(t, fixtureOptions{log: true})
+				f.createCache()
+				cache := f.catalog.Caches().Resolve([]byte("t1"), []byte("default"), []byte("c"))
+				key := strings.Repeat("k", smallKeyBytes+1)
+				for cache.ShardFor([]byte(key), true).Index() != shardIndex {
+					key += "k"
+				}
+				p := f.connect()
+				k := p.openAuthenticated()
+				k.send(&wire.CachePut{CacheKey: cacheKey(key), Value: make([]byte, 2*smallValueBytes)})
+				if m, ok := k.readMessage().(*wire.OK); !ok {
+					t.Fatalf("put: %+v", m)
+				}
+				if cause == "timeout" {
+					f.server.SetLimits(Limits{AckWait: time.Millisecond}) // the service keeps its own timeout
+				}
+
+				// Hold the fetch at its memory reservation, and stall the loops before it resubmits.
+				pages := f.server.pageBytes
+				pages.ForceReserve(pageBudgetBytes)
+				k.send(&wire.CacheGet{CacheKey: cacheKey(key), RequestID: 1, HasRequestID: true})
+				waitFor(t, "the fetch to wait for memory", func() bool { return pages.Waiting() == 1 })
+				resume := f.stallLoops()
+				pages.Release(pageBudgetBytes)
+				if cause == "disconnect" {
+					waitFor(t, "the fetch to get its memory", func() bool { return pages.Waiting() == 0 })
+					p.close()
+				}
+				waitFor(t, "the fetch to give up", func() bool { return pages.Waiting() == 0 && pages.Held() == 0 })
+				if f.server.Stats().IngressBytes == 0 {
+					t.Error("the chunk was released while the request was still in flight")
+				}
+
+				resume()
+				if cause == "timeout" {
+					k.wantError(wire.CodeUnacknowledged)
+				}
+				waitFor(t, "the chunk to be released", func() bool { return f.server.Stats().IngressBytes == 0 })
+			})
+		}
+	}
+}
+
+// stallLoops blocks every event loop until the returned function is called or the test ends.
+func (f *fixture) stallLoops() (resume func()) {
+	stalled, gate := make(chan struct{}), make(chan struct{})
+	resume = sync.OnceFunc(func() { close(gate) })
+	f.t.Cleanup(resume)
+	for _, l := range f.group.Loops() {
+		err := l.PostOffCore(core.Func(func(*core.Loop) {
+			stalled <- struct{}{}
+			<-gate
+		}))
+		if err != nil {
+			f.t.Fatal(err)
+		}
+		<-stalled
+	}
+	return resume
 }

@@ -115,9 +115,7 @@ func (s *Service) DoCache(ctx context.Context, r *shard.CacheRequest) error {
 // operation has completed or ctx ends.
 func (d *Dispatcher) DoCacheOffCore(ctx context.Context, c *CacheOperation) error {
 	done := make(completionChan, 1)
-	err := d.loop.PostOffCore(core.Func(func(l *core.Loop) {
-		d.dispatch(l, &c.op.roundTrip, c.Shard.Owner(), sendDirect, c, done)
-	}))
+	err := d.loop.PostOffCore(core.Func(func(l *core.Loop) { d.SubmitCacheWithoutTimeout(l, c, done) }))
 	if err != nil {
 		return err
 	}

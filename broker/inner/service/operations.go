@@ -58,6 +58,11 @@ func (d *Dispatcher) SubmitCache(l *core.Loop, c *CacheOperation, h Handler) {
 	d.submitWithTimeout(l, &c.op, c.Shard, c, h)
 }
 
+// SubmitCacheWithoutTimeout is like SubmitCache for a caller that enforces its own timeout.
+func (d *Dispatcher) SubmitCacheWithoutTimeout(l *core.Loop, c *CacheOperation, done Completer) {
+	d.dispatch(l, &c.op.roundTrip, c.Shard.Owner(), sendDirect, c, done)
+}
+
 // TimedOut reports whether OnTimeout has been called. Call it on the core that submitted c.
 func (c *CacheOperation) TimedOut() bool { return c.op.timedOut }
 
