@@ -237,21 +237,23 @@ func TestAbandonedCacheFetchReleasesItsChunk(t *testing.T) {
 				pages := f.server.pageBytes
 				pages.ForceReserve(pageBudgetBytes)
 				k.send(&wire.CacheGet{CacheKey: cacheKey(key), RequestID: 1, HasRequestID: true})
-				waitFor(t, "the fetch to wait for memory", func() bool { return pages.Waiting() == 1 })
+				waitFor(t, "the fetch to wait for memory", func() bool { return pages.WaiterCount() == 1 })
 				resume := f.stallLoops()
 				pages.Release(pageBudgetBytes)
 				if cause == "disconnect" {
-					waitFor(t, "the fetch to get its memory", func() bool { return pages.Waiting() == 0 })
+					waitFor(t, "the fetch to get its memory", func() bool { return pages.WaiterCount() == 0 })
 					p.close()
 				}
-				waitFor(t, "the fetch to give up", func() bool { return pages.Waiting() == 0 && pages.Held() == 0 })
+				waitFor(t, "the fetch to give up", func() bool { return pages.WaiterCount() == 0 && pages.Held() == 0 })
 				if f.server.Stats().IngressBytes == 0 {
 					t.Error("the chunk was released while the request was still in flight")
 				}
 
 				resume()
 				if cause == "timeout" {
-					k.wantError(wire.CodeUnacknowledged)
+					if e, ok := k.readMessage().(*wire.Error); !ok || e.Code != wire.CodeUnacknowledged {
+						t.Errorf("response %+v, want unacknowledged", e)
+					}
 				}
 				waitFor(t, "the chunk to be released", func() bool { return f.server.Stats().IngressBytes == 0 })
 			})

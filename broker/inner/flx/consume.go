@@ -158,7 +158,8 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 // shard's maximum.
 func checkDelay(s *shard.Shard, group string, d, minDelay time.Duration) *rejection {
 	if maxDelay := s.GroupLimits().MaxVisibility; d < minDelay || d > maxDelay {
-		return invalidRequest("group %s: a visibility timeout or delay may be up to %v, got %v", group, maxDelay, d)
+		return invalidRequest("group %s: a visibility timeout or delay must be from %v up to %v, got %v",
+			group, minDelay, maxDelay, d)
 	}
 	return nil
 }

@@ -61,7 +61,7 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 		{func(m *wire.GroupConsume) { m.MaxRecords = 0 }, "max_records is 0"},
 		{func(m *wire.GroupConsume) { m.MaxRecords = 1 << 63 }, "max_records is 9223372036854775808"},
 		{func(m *wire.GroupConsume) { m.VisibilityMillis = 1 << 40 }, "up to 12h"},
-		{func(m *wire.GroupConsume) { m.VisibilityMillis = 0 }, "not for 0s"},
+		{func(m *wire.GroupConsume) { m.VisibilityMillis = 0 }, "got 0s"},
 	} {
 		k.send(consumeRequest(test.change))
 		wants(k, wire.CodeInvalidRequest, test.text)
@@ -94,7 +94,7 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 		{func(s *wire.Settle) { s.Shard = 1 }, wire.CodeInvalidRequest, "shard 1 is out of range"},
 		{func(s *wire.Settle) { s.RecordCount = 1 << 31 }, wire.CodeInvalidRequest, "it must name 1 to 1000"},
 		{func(s *wire.Settle) { s.Op, s.DelayMillis = wire.SettleExtend, 1<<32-1 }, wire.CodeInvalidRequest, "up to 12h"},
-		{func(s *wire.Settle) { s.Op = wire.SettleExtend }, wire.CodeInvalidRequest, "not for 0s"},
+		{func(s *wire.Settle) { s.Op = wire.SettleExtend }, wire.CodeInvalidRequest, "got 0s"},
 	} {
 		bad := good
 		test.change(&bad)
@@ -105,7 +105,7 @@ func TestInvalidConsumerRequestsAreRejected(t *testing.T) {
 		t.Errorf("rejected settles have changed the group: %+v", i)
 	}
 	k.send(consumeRequest(nil))
-	wants(k, wire.CodeInvalidRequest, "consumes group g already")
+	wants(k, wire.CodeInvalidRequest, "already consumes group g")
 
 	// Responses arrive in request order, and freed capacity is used immediately.
 	k.writeRaw(wire.AppendSettles(wire.AppendSettles(wire.AppendSettles(nil, 0, []wire.Settle{good}), 0,

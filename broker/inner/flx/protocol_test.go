@@ -652,7 +652,7 @@ func TestNamedShard(t *testing.T) {
 		}
 	}
 	if got := publish("", 4, 4, record.RoutingModulo); !got.Failed || got.Code != wire.CodeInvalidRequest ||
-		got.Message != "shard 4 is out of range: stream updates has 4" {
+		got.Message != "shard 4 is out of range: stream updates has 4 shards" {
 		t.Errorf("shard 4 of 4: %+v", got)
 	}
 	// A sequence error is still sent as publish_refused.
