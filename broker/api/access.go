@@ -60,10 +60,10 @@ type RotateSecretRequest struct {
 }
 
 // An ExchangeRequest exchanges the caller's API key or identity provider token for a felix token
-// (POST /v1/tenants/{tenant}/token/exchange). All fields are optional. Requested, Resources and
+// (POST /v1/tenants/{tenant}/token/exchange). All fields are optional. Actions, Resources and
 // Permissions restrict the new token to a subset of the caller's permissions.
 type ExchangeRequest struct {
-	Actions     []string          `json:"requested,omitzero"` // actions, such as "stream.publish"
+	Actions     []string          `json:"requested,omitzero"` // such as "stream.publish"
 	Resources   []string          `json:"resources,omitzero"` // objects, such as "stream:acme/default/orders"
 	Permissions []rbac.Permission `json:"permissions,omitzero"`
 	Audience    string            `json:"audience,omitempty"` // the default is [AudienceBroker]

@@ -37,7 +37,8 @@ type ReloadResult struct {
 	Notes []string `json:"notes,omitempty"`
 }
 
-// A SettingChange describes a setting whose value has changed, or a credentials file whose content has.
+// A SettingChange describes a change in the value of a setting or in the content of a credentials
+// file.
 type SettingChange struct {
 	Key  string `json:"key"`
 	From string `json:"from"`

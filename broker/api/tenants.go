@@ -30,9 +30,9 @@ type Quota struct {
 // Usage is a tenant's current use of the resources that a [Quota] limits.
 type Usage struct {
 	// The rates are per second and cover the last second. A rate is measured only if it has a limit.
-	PublishBytes   int64 `json:"bytes_per_sec,omitempty"`
-	PublishRecords int64 `json:"msgs_per_sec,omitempty"`
-	DeliverBytes   int64 `json:"delivered_bytes_per_sec,omitempty"`
+	PublishBytesPerSec   int64 `json:"bytes_per_sec,omitempty"`
+	PublishRecordsPerSec int64 `json:"msgs_per_sec,omitempty"`
+	DeliverBytesPerSec   int64 `json:"delivered_bytes_per_sec,omitempty"`
 
 	Connections   int64 `json:"connections"`
 	Subscriptions int64 `json:"subscriptions"`

@@ -13,7 +13,7 @@
 // # Threading
 //
 // An [Evaluator] belongs to a single goroutine. One goroutine records a History, and any may read
-// it. A Report or [Status] is immutable once shared, so VisibleTo and Select return copies.
+// it. A Report or [Status] is immutable once shared, so VisibleTo and SelectPage return copies.
 //
 // # Formats
 //
@@ -23,11 +23,11 @@
 //
 // # Invariants
 //
-//  1. A problem begins when its condition has held for Kind.RaiseAfter, and ends when a weaker
-//     condition has been false for Kind.ClearAfter. Both use the monotonic clock. A subscriber's
+//  1. A problem begins when its condition has held for RaiseAfter, and ends when a weaker
+//     condition has been false for ClearAfter. Both use the monotonic clock. A subscriber's
 //     problem stays open while any lane has no leader.
 //  2. A cause is listed before its effects.
-//  3. Record keys appear only in fields named Keys, never in text. VisibleTo removes them for callers
+//  3. Record keys appear only in fields named HotKeys, never in text. VisibleTo removes them for callers
 //     that cannot read the stream, and the history never stores them.
 //  4. Problem texts contain no control characters, and commands are quoted for a shell.
 //
@@ -46,5 +46,5 @@
 //   - Disk growth is forecast per stream, up to each stream's retention. Extrapolating free space
 //     alone raises a false alarm for every new stream and keeps alerting after retention is set.
 //
-// Start reading at Kinds in kinds.go, then the rules_*.go files.
+// Start reading at ProblemKinds in kinds.go, then the rules_*.go files.
 package health

@@ -15,18 +15,21 @@ const (
 	SeveritySoon   Severity = "soon"    // users will be affected unless the problem is fixed
 )
 
-// A Problem is an occurrence of a Kind, with its details and remediation.
+// A Problem is a specific occurrence of a ProblemKind, with its details and remediation.
 type Problem struct {
-	Code     Code      `json:"code"`
-	Severity Severity  `json:"severity"`
-	Subject  string    `json:"subject,omitempty"` // distinguishes problems with the same code
-	Since    time.Time `json:"since"`
-	Until    time.Time `json:"until,omitzero"`  // zero while the problem is open
-	Cause    Code      `json:"cause,omitempty"` // another open problem that probably caused it
+	Code     Code     `json:"code"`
+	Severity Severity `json:"severity"`
+	// identifies the affected object among problems with the same code
+	Subject string    `json:"subject,omitempty"`
+	Since   time.Time `json:"since"`
+	Until   time.Time `json:"until,omitzero"` // zero while the problem is open
+	// code of another open problem that probably caused this problem
+	Cause Code `json:"cause,omitempty"`
 
-	Description      string   `json:"text"`             // one-line description without a final period
-	Impact           string   `json:"impact,omitempty"` // consequences for users
-	Advice           string   `json:"advice,omitempty"` // remediation, including where to run Command
+	Description string `json:"text"`             // one-line description without a final period
+	Impact      string `json:"impact,omitempty"` // consequences for users
+	// how to fix the problem, and where to run SuggestedCommand
+	Advice           string   `json:"advice,omitempty"`
 	SuggestedCommand string   `json:"command"`
 	Evidence         []string `json:"evidence,omitempty"`
 
@@ -48,21 +51,23 @@ type problemID struct {
 
 func (p *Problem) id() problemID { return problemID{p.Code, p.Subject} }
 
-// timerJitterTolerance is the tolerance for evaluations that run slightly early. Without it, timer noise could
-// delay a problem by a full Interval.
+// timerJitterTolerance is added to elapsed times before they are compared with RaiseAfter and
+// ClearAfter. Without it, an evaluation that runs slightly early could delay a problem by a full
+// EvaluationInterval.
 const timerJitterTolerance = EvaluationInterval / 4
 
-// An Evaluator applies the rules in Kinds to successive statuses and tracks when problems begin and
-// end. The zero value is ready to use. It is not safe for concurrent use.
+// An Evaluator applies the rules in ProblemKinds to successive statuses and tracks when problems
+// begin and end. The zero value is ready to use. It is not safe for concurrent use.
 type Evaluator struct {
 	alerts map[problemID]*alertState
 }
 
-// A alertState tracks a rule that matches a subject now or matched it recently.
+// An alertState tracks one rule for one subject, from the first evaluation in which the rule
+// matches until the problem clears.
 type alertState struct {
 	Problem
 	firstSeen, lastSeen time.Duration // on the monotonic clock
-	raised              bool          // it has been raised as a problem
+	raised              bool          // the rule has matched for long enough to open a problem
 }
 
 // Evaluate applies all rules to s and sets s.Problems. It returns the problems that have begun or
@@ -98,7 +103,7 @@ func (j *Evaluator) Evaluate(s *Status, now time.Duration) (begun, ended []Probl
 }
 
 // rankProblems sets each problem's Cause and sorts the problems by urgency, then in the order of
-// Kinds. A cause inherits the urgency of its effects, so it is always listed before them.
+// ProblemKinds. A cause inherits the urgency of its effects, so it is always listed before them.
 func rankProblems(problems []Problem) {
 	present := map[Code]bool{}
 	urgent := map[Code]bool{}
@@ -129,7 +134,7 @@ func rankProblems(problems []Problem) {
 	})
 }
 
-// An ruleEvaluation is the context in which a single rule examines a status.
+// A ruleEvaluation holds the state of a single alert rule while it examines a Status.
 type ruleEvaluation struct {
 	*Status
 	problemKind    *ProblemKind
@@ -138,8 +143,9 @@ type ruleEvaluation struct {
 	raisedProblems []Problem
 }
 
-// meetsThreshold applies hysteresis. It returns true if the threshold for beginning is met, or if the
-// subject's problem is already open and the weaker threshold for lasting is met.
+// meetsThreshold reports whether the rule matches the subject, with hysteresis. A new problem
+// requires aboveRaiseThreshold. A problem that is already open continues as long as
+// aboveClearThreshold is true.
 func (c *ruleEvaluation) meetsThreshold(subject string, aboveRaiseThreshold, aboveClearThreshold bool) bool {
 	if aboveRaiseThreshold || !aboveClearThreshold {
 		return aboveRaiseThreshold
@@ -148,9 +154,9 @@ func (c *ruleEvaluation) meetsThreshold(subject string, aboveRaiseThreshold, abo
 	return t != nil && t.raised
 }
 
-// raise records that the rule matches the subject of p. Only the first call per subject and
-// evaluation counts. The problem opens after Kind.RaiseAfter, or immediately if the rule has
-// escalated it from Soon to SeverityActNow.
+// raise records that the rule matches the subject of p. Further calls for the same subject in one
+// evaluation are ignored. The problem opens once the rule has matched for ProblemKind.RaiseAfter,
+// or immediately if the rule has escalated it to SeverityActNow.
 func (c *ruleEvaluation) raise(p Problem) {
 	p.Code = c.problemKind.Code
 	p.Severity = cmp.Or(p.Severity, c.problemKind.Severity)
@@ -179,7 +185,7 @@ func (c *ruleEvaluation) raise(p Problem) {
 	}
 }
 
-// timeAgo returns the time of the status minus s.
+// timeAgo returns the point in time that lies s seconds before the status was taken.
 func (c *ruleEvaluation) timeAgo(s Seconds) time.Time { return c.Time.Add(-s.Duration()) }
 
 // findBroker returns the named broker, or an empty Broker if the status does not include it.

@@ -19,7 +19,7 @@ import (
 // Each slot ends in the CRC-32 of its body, so a torn or corrupt slot only leaves a gap. Numbers
 // are little-endian.
 //
-//	point    int64 Unix seconds, a multiple of Step that also determines the slot, followed by
+//	point    int64 Unix seconds, a multiple of HistoryStep that also determines the slot, followed by
 //	         a float32 for each of AllSeries
 //	problem  a Problem as JSON, padded with spaces
 //
@@ -36,21 +36,23 @@ const (
 	problemSlotBytes = 1024
 	problemSlotCount = (HistoryFileBytes - pointSlotCount*pointSlotBytes) / problemSlotBytes
 
-	// problemRetention is the longest period that Span returns.
+	// problemRetention is the longest period that QueryRange returns.
 	problemRetention = 30 * 24 * time.Hour
 
-	// These limit the open problems of one code that get their own slot, so that a single incident
-	// cannot evict a month of history, and a single tenant or stream cannot crowd out the others.
+	// These constants limit how many open problems with the same code are stored: in total, per
+	// tenant and per stream. They keep a single incident from evicting a month of history, and one
+	// tenant or stream from crowding out the others.
 	maxSlotsPerCode   = 20
 	maxSlotsPerTenant = 12
 	maxSlotsPerStream = 4
 
-	// restartMergeWindow is how soon after a restart a previously open problem must recur to count
-	// as the same problem.
+	// restartMergeWindow is the period after a broker restart in which a recurring problem is
+	// treated as a continuation of the problem that was open at shutdown.
 	restartMergeWindow = 3 * time.Minute
 )
 
-// A metricsPoint is the value of every series at one time, in the layout of its slot.
+// A metricsPoint holds the values of all metric series at one point in time. Its fields are in the
+// order in which the history file stores them.
 type metricsPoint struct {
 	UnixSeconds int64
 	Values      [len(AllSeries)]float32
@@ -62,10 +64,10 @@ type History struct {
 	file io.WriterAt
 
 	mu                  sync.Mutex
-	pointsBySlot        map[int]metricsPoint // by slot
-	problemsBySlot      []Problem            // by slot, up to the last used slot
-	openProblemSlots    map[problemID]int    // slots of the open problems
-	slotsOpenAtShutdown map[problemID]int    // slots of problems that were open at the last shutdown
+	pointsBySlot        map[int]metricsPoint
+	problemsBySlot      []Problem         // ends at the last used slot
+	openProblemSlots    map[problemID]int // slots of the open problems
+	slotsOpenAtShutdown map[problemID]int // slots of problems that were open at the last shutdown
 	cachedBaseline      Metrics
 	baselineComputedAt  time.Time
 }
@@ -106,9 +108,10 @@ func OpenHistory(content []byte, file io.WriterAt) *History {
 	return h
 }
 
-// estimateShutdownTime returns the time of the last point that the previous process recorded, given the sorted
-// times of all points and the start of a problem that was still open. It ignores points more than a
-// full ring later, which come from a clock that was once set ahead.
+// estimateShutdownTime estimates when the previous broker process stopped, as the time of the last
+// metrics point that it recorded. The argument times holds the sorted Unix times of all points, and
+// since is the start of a problem that was open at shutdown. Points that are later by more than the
+// 25 hours that the file holds are ignored, because they come from a clock that was set ahead.
 func estimateShutdownTime(times []int64, since time.Time) time.Time {
 	first, _ := slices.BinarySearch(times, since.Truncate(HistoryStep).Unix())
 	if first == len(times) {
@@ -128,8 +131,8 @@ func appendChecksum(body []byte) []byte {
 	return binary.LittleEndian.AppendUint32(body, crc32.ChecksumIEEE(body))
 }
 
-// readSlot returns the body of the n-byte slot at the given offset, or nil if the slot is truncated
-// or fails its checksum.
+// readSlot returns the slot of the given size at the given offset in content, without its checksum.
+// It returns nil if the slot is truncated or the checksum does not match.
 func readSlot(content []byte, offset, size int) []byte {
 	end := offset + size - 4
 	if offset+size > len(content) || crc32.ChecksumIEEE(content[offset:end]) != binary.LittleEndian.Uint32(content[end:]) {
@@ -212,8 +215,9 @@ func (h *History) Record(s *Status) error {
 	return errors.Join(errs...)
 }
 
-// updateProblems opens and closes problems to match s, and returns the slots that changed. A stored
-// problem keeps the text from when it began or became urgent. The caller must hold mu.
+// updateProblems opens and closes the stored problems to match s.Problems, and returns the slots
+// that changed. A stored problem's description is updated only when the problem reopens or becomes
+// more urgent. The caller must hold mu.
 func (h *History) updateProblems(s *Status) (changed []int) {
 	open := map[problemID]int{}
 	for _, p := range applySlotQuotas(s.Problems) {
@@ -246,10 +250,12 @@ func (h *History) updateProblems(s *Status) (changed []int) {
 	return changed
 }
 
-// omittedProblemsSubject is the subject of the entry that counts the problems of a code that got no slot.
+// omittedProblemsSubject is the Problem.Subject of a summary entry in the history. That entry
+// counts the problems that were not stored because their code had reached a slot limit.
 const omittedProblemsSubject = "*"
 
-// A slotQuotaKey identifies the problems of one code, optionally restricted to a tenant or stream.
+// A slotQuotaKey identifies a set of problems that share a limit on history slots: all problems
+// with one code, or only those of one tenant or stream.
 type slotQuotaKey struct {
 	Code
 	StreamName
@@ -287,9 +293,9 @@ func applySlotQuotas(problems []Problem) (kept []Problem) {
 	return kept
 }
 
-// allocateSlot returns an unused slot. If there is none, it evicts the oldest closed problem of the
-// code and tenant that have the most closed problems, so that a frequent problem cannot evict the
-// others. The caller must hold mu.
+// allocateSlot returns a slot for a new problem. If all slots are used, it finds the combination of
+// code and tenant with the most closed problems and evicts the oldest of those, so that a frequent
+// problem cannot evict rare problems. The caller must hold mu.
 func (h *History) allocateSlot() (free int) {
 	if len(h.problemsBySlot) < problemSlotCount {
 		h.problemsBySlot = append(h.problemsBySlot, Problem{})
@@ -331,7 +337,7 @@ func (h *History) StatusAt(t time.Time) *Status {
 	return s
 }
 
-// A HistoryRange is the history of a time range.
+// A HistoryRange holds the metrics and problems that were recorded during a period of time.
 type HistoryRange struct {
 	From     time.Time      `json:"from"`         // time of the first value
 	Step     Seconds        `json:"step_seconds"` // interval between values
@@ -339,18 +345,20 @@ type HistoryRange struct {
 	Problems []Problem      `json:"problems"` // open at any time in the range, newest first
 }
 
-// SeriesValues holds the values of a series in a Span, with nil for gaps. A value that covers
-// several points is their mean, or their maximum if the unit is seconds.
+// SeriesValues holds the values of one metric series in a HistoryRange. A nil value is a gap in the
+// history. When several points are downsampled to one value, durations use the maximum and all
+// other units use the mean.
 type SeriesValues struct {
 	Series
 	Values []*float32 `json:"values"`
 }
 
-// MaxPointsPerSeries is the maximum number of values per series in a Span.
+// MaxPointsPerSeries is the maximum number of values per series in a HistoryRange.
 const MaxPointsPerSeries = pointSlotCount
 
-// QueryRange returns the history between from and to, limited to the last 30 days of that range. Each
-// series is downsampled to at most points values. points must be between 1 and MaxPointsPerSeries.
+// QueryRange returns the metrics and problems in the time range [from, to]. A range longer than 30
+// days is shortened to its last 30 days. The argument points is the maximum number of values per
+// series, and must be between 1 and MaxPointsPerSeries.
 func (h *History) QueryRange(from, to time.Time, points int) *HistoryRange {
 	from = to.Add(-min(max(to.Sub(from), 0), problemRetention)).Truncate(HistoryStep)
 	steps := int(to.Sub(from)/HistoryStep) + 1

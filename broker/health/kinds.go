@@ -8,7 +8,7 @@ import (
 // A Code identifies a kind of problem. Alerts and scripts depend on codes, so they must stay stable.
 type Code string
 
-// Problem codes. Kinds describes each of them.
+// Problem codes. ProblemKinds describes each of them.
 const (
 	CPUStarved        Code = "cpu-starved"
 	CoreStalled       Code = "core-stalled"
@@ -46,13 +46,13 @@ const (
 type ProblemKind struct {
 	Code                    Code
 	Title                   string        // generic description that names no object
-	Severity                Severity      // default; the rule may escalate Soon to SeverityActNow
+	Severity                Severity      // default severity; the rule may escalate it to SeverityActNow
 	EscalationConditionText string        // describes when the rule escalates; empty if it never does
 	RaiseConditionText      string        // describes the condition that raises the problem
 	ClearConditionText      string        // describes the condition that clears it
 	RaiseAfter              time.Duration // how long the condition must hold
 	ClearAfter              time.Duration // how long the condition must be absent
-	PossibleCauses          []Code        // possible causes, which must precede this kind in Kinds
+	PossibleCauses          []Code        // codes that must precede this kind in ProblemKinds
 	Remediation             string        // short and generic; Problem.SuggestedCommand has the specific command
 	Help                    string        // Markdown paragraphs
 
@@ -64,7 +64,7 @@ func (k *ProblemKind) CanBeUrgent() bool {
 	return k.Severity == SeverityActNow || k.EscalationConditionText != ""
 }
 
-// KindOf returns the Kind for a code, or nil if the code is unknown.
+// KindOf returns the ProblemKind for a code, or nil if the code is unknown.
 func KindOf(code Code) *ProblemKind {
 	if i := slices.IndexFunc(ProblemKinds, func(k ProblemKind) bool { return k.Code == code }); i >= 0 {
 		return &ProblemKinds[i]
@@ -86,7 +86,8 @@ func (k *ProblemKind) HelpPage() string {
 		"\n- Remediation: " + k.Remediation + "\n\n" + k.Help + "\n"
 }
 
-// debouncePeriod is the RaiseAfter and ClearAfter of conditions that a single noisy measurement can flip.
+// debouncePeriod is how long a noisy condition must hold before its problem is raised, and be
+// absent before the problem is cleared. It keeps a single measurement from doing either.
 const debouncePeriod = 2 * EvaluationInterval
 
 // ProblemKinds lists every kind of problem, with causes before their effects. It must not be modified.

@@ -65,7 +65,7 @@ type Stream struct {
 	Durable        bool    `json:"durable"`
 	Retention      Seconds `json:"retention_seconds,omitempty"` // 0 means unlimited
 	RetentionBytes int64   `json:"retention_bytes,omitempty"`   // per shard; 0 means unlimited
-	// the subscriber with the largest lag
+	// SlowestSubscriber is the name of the subscriber with the largest lag.
 	SlowestSubscriber string  `json:"slowest_subscriber,omitempty"`
 	Shards            []Shard `json:"shards"`
 }
@@ -73,10 +73,11 @@ type Stream struct {
 // A Shard holds the measurements of one shard of a stream.
 type Shard struct {
 	Traffic
-	Broker  string   `json:"broker,omitempty"` // the leader; empty if it has not reported
+	// name of the leader; empty if the leader has not reported
+	Broker  string   `json:"broker,omitempty"`
 	Core    int      `json:"core"`
 	Lane    uint64   `json:"lane"`
-	HotKeys []HotKey `json:"keys,omitempty"` // sampled, and only for a busy shard
+	HotKeys []HotKey `json:"keys,omitempty"` // sampled only while the shard is busy
 }
 
 // A HotKey is a frequent record key, truncated to 64 bytes, with its fraction of a shard's records.
@@ -102,36 +103,41 @@ type Subscriber struct {
 	MaxLag                 Seconds `json:"max_lag_seconds"` // the stream's threshold for SubscriberLag
 	CatchingUp             bool    `json:"catching_up"`
 
-	LosingRecords bool `json:"losing_records,omitempty"` // it missed records in the last 10 s
-	// until retention overtakes it; 0 means never
+	// the subscriber missed records in the last 10 s
+	LosingRecords bool `json:"losing_records,omitempty"`
+	// TimeToRetentionLoss is the estimated time until retention deletes records that the subscriber
+	// has not read. Zero means that no loss is expected.
 	TimeToRetentionLoss Seconds `json:"time_to_loss_seconds,omitempty"`
-	// RequiredRetentionBytes is set if the size limit, not the age limit, will cause the loss. It
-	// is a size limit that would last for 4 hours.
+	// RequiredRetentionBytes is a retention size limit that would prevent record loss for 4 hours.
+	// It is set only if the expected loss is due to the stream's size limit rather than its age
+	// limit.
 	RequiredRetentionBytes int64 `json:"required_retention_bytes,omitempty"`
 
 	DeadLetters       uint64  `json:"dead_letters,omitempty"`
 	RecentDeadLetters uint64  `json:"recent_dead_letters,omitempty"` // added in the last minute
 	OldestClaimAge    Seconds `json:"claim_age_seconds,omitempty"`   // age of the oldest unsettled claim
-	// length of each lease on that claim
+	// LeaseDuration is the length of each lease on the oldest unsettled claim.
 	LeaseDuration Seconds `json:"lease_seconds,omitempty"`
 }
 
-// A Broker holds the state and measurements of a broker. The fields up to SinceLastFailover come from
-// the cluster's view. The others are zero if the broker has not reported.
+// A Broker holds the state and measurements of a broker. The fields from Name to SinceLastFailover
+// are observed by the rest of the cluster. The broker reports the other fields itself, so they are
+// zero if no report has arrived.
 type Broker struct {
 	Name            string  `json:"name"`
 	Zone            string  `json:"zone,omitempty"`
 	State           string  `json:"state"`     // joining, active, draining or leaving
-	LeaderLaneCount int     `json:"led_lanes"` // number of lanes that it leads
+	LeaderLaneCount int     `json:"led_lanes"` // number of lanes that the broker leads
 	UnreachableFor  Seconds `json:"unreachable_seconds"`
-	StoppedCleanly  bool    `json:"stopped_cleanly,omitempty"` // it announced its shutdown
-	DataLost        bool    `json:"data_lost,omitempty"`       // it restarted with an empty data directory
-	// its system clock minus the cluster's median
+	StoppedCleanly  bool    `json:"stopped_cleanly,omitempty"` // the broker announced its shutdown
+	// the broker restarted with an empty data directory
+	DataLost bool `json:"data_lost,omitempty"`
+	// ClockSkew is the broker's system clock minus the median of all brokers' clocks.
 	ClockSkew Seconds `json:"clock_skew_seconds"`
 	// RecentFailoverCount counts the unplanned elections in the last 5 minutes in which the broker lost
 	// leadership.
 	RecentFailoverCount int `json:"failovers,omitempty"`
-	// time since the latest failover
+	// SinceLastFailover is the time since the broker last lost leadership in an unplanned election.
 	SinceLastFailover Seconds `json:"last_failover_seconds,omitempty"`
 
 	Version          string            `json:"version,omitempty"`
@@ -144,11 +150,11 @@ type Broker struct {
 	CPU              CPU               `json:"cpu"`
 	UDP              UDP               `json:"udp"`
 	Certificate      Certificate       `json:"certificate"`
-	WallClockJump    Seconds           `json:"clock_step_seconds"` // its system clock minus its own time
+	WallClockJump    Seconds           `json:"clock_step_seconds"` // system clock minus the time that the broker uses
 	Limits           []ResourceLimit   `json:"limits,omitempty"`
 	AuthRejections   []AuthRejection   `json:"rejections,omitempty"`
 	ThrottledTenants []ThrottledTenant `json:"throttled_tenants,omitempty"`
-	// changed settings that need a restart
+	// SettingsPendingRestart describes the changed settings that take effect only after a restart.
 	SettingsPendingRestart []string `json:"pending_settings,omitempty"`
 	Faults                 []Fault  `json:"faults,omitempty"`
 }
@@ -159,17 +165,19 @@ type Disk struct {
 	CapacityBytes int64  `json:"bytes"`
 	FreeBytes     int64  `json:"free_bytes"`
 	Full          bool   `json:"full,omitempty"` // appends are being rejected
-	Hung          bool   `json:"hung,omitempty"` // a write has been pending for an Interval
+	Hung          bool   `json:"hung,omitempty"` // a write has been pending for an EvaluationInterval
 
 	SyncP99             Seconds `json:"sync_p99_seconds"`
 	BaselineSyncLatency Seconds `json:"baseline_sync_seconds"` // typical SyncP99; 0 until known
-	// part of SyncP99 due to large writes and CPU load
+	// SyncLatencyFromLoad is the part of SyncP99 that is explained by large writes and CPU load
+	// rather than by a slow disk.
 	SyncLatencyFromLoad Seconds `json:"load_induced_sync_seconds"`
 	MaxSyncLatency      Seconds `json:"slowest_sync_seconds"` // in the last 5 minutes
 
 	GrowthBytesPerSec float64 `json:"growth_bytes_per_sec"`
-	TimeUntilFull     Seconds `json:"full_in_seconds,omitempty"` // 0 if not within a week
-	// by forecast growth, largest first
+	TimeUntilFull     Seconds `json:"full_in_seconds,omitempty"` // 0 if more than a week
+	// FastestGrowingStreams lists the streams with the largest forecast growth, in descending
+	// order.
 	FastestGrowingStreams []StreamUsage `json:"fastest_growing,omitempty"`
 	LargestStreams        []StreamUsage `json:"largest,omitempty"`
 }
@@ -179,32 +187,34 @@ type StreamUsage struct {
 	StreamName
 	Bytes                  int64   `json:"bytes"`
 	GrowthBytesPerSec      float64 `json:"growth_bytes_per_sec"`
-	RetentionHeadroomBytes float64 `json:"-"`              // growth that its retention still allows
-	OldestRecordAge        Seconds `json:"oldest_seconds"` // age of its first record; set in Disk.LargestStreams
-	NewestRecordAge        Seconds `json:"newest_seconds"` // age of its last record; set in Disk.LargestStreams
+	RetentionHeadroomBytes float64 `json:"-"`              // further growth that the stream's retention allows
+	OldestRecordAge        Seconds `json:"oldest_seconds"` // set only in Disk.LargestStreams
+	NewestRecordAge        Seconds `json:"newest_seconds"` // set only in Disk.LargestStreams
 
 	ShardCount        int   `json:"shards"`
-	LargestShardBytes int64 `json:"shard_bytes"` // size of its largest shard
+	LargestShardBytes int64 `json:"shard_bytes"`
 }
 
 // Memory describes the memory that a broker holds on behalf of clients.
 type Memory struct {
 	UsedBytes   int64 `json:"bytes"`
 	BudgetBytes int64 `json:"budget_bytes"`
-	// blocked because PublishInFlightLimitBytes is used up
-	WaitingPublishers         int    `json:"waiting_publishers,omitempty"`
-	PublishInFlightLimitBytes int64  `json:"publish_inflight_bytes"`
-	TopClient                 string `json:"top_client,omitempty"` // holds the largest part of PublishInFlightLimitBytes
-	TopClientBytes            int64  `json:"top_client_bytes,omitempty"`
+	// WaitingPublishers is the number of publishers that are blocked because
+	// PublishInFlightLimitBytes has been reached.
+	WaitingPublishers         int   `json:"waiting_publishers,omitempty"`
+	PublishInFlightLimitBytes int64 `json:"publish_inflight_bytes"`
+	// client with the most publish bytes in flight
+	TopClient      string `json:"top_client,omitempty"`
+	TopClientBytes int64  `json:"top_client_bytes,omitempty"`
 }
 
-// CPU describes the CPU time that is withheld from a broker. Stolen and Throttled are fractions of
-// the elapsed time.
+// CPU describes the CPU time that the hypervisor or the cgroup withholds from a broker. The
+// fractions are relative to the elapsed time.
 type CPU struct {
 	StolenFraction    float64 `json:"stolen"`
 	ThrottledFraction float64 `json:"throttled"`
-	CgroupLimitCPUs   float64 `json:"limit,omitempty"`       // number of CPUs that its cgroup allows
-	CgroupLimitFile   string  `json:"limit_file,omitempty"`  // cgroup file that sets Limit
+	CgroupLimitCPUs   float64 `json:"limit,omitempty"`       // number of CPUs that the cgroup allows
+	CgroupLimitFile   string  `json:"limit_file,omitempty"`  // file that sets CgroupLimitCPUs
 	LongestPause      Seconds `json:"longest_pause_seconds"` // longest process stall in 5 minutes
 }
 
@@ -214,7 +224,8 @@ type UDP struct {
 	BufferBytes          int     `json:"buffer_bytes"`
 	RequestedBufferBytes int     `json:"requested_buffer_bytes"`
 	Ports                string  `json:"ports"` // comma-separated
-	// a client that reaches the broker only over TCP
+	// BlockedClientHost is the address of a client that can reach the broker over TCP but not over
+	// UDP.
 	BlockedClientHost string `json:"blocked_from,omitempty"`
 }
 
@@ -229,13 +240,14 @@ type Certificate struct {
 // A ResourceLimit is the current use and the maximum of a limited resource.
 type ResourceLimit struct {
 	Resource string `json:"resource"`
-	// the setting that raises Max, OpenFilesSetting, or empty if fixed
+	// Setting is the name of the setting that raises Max. It is empty if the limit is fixed.
 	Setting string `json:"setting,omitempty"`
 	Used    int64  `json:"used"`
 	Max     int64  `json:"max"`
 }
 
-// OpenFilesSetting is the Limit.Setting for RLIMIT_NOFILE, named as in a systemd unit.
+// OpenFilesSetting is the ResourceLimit.Setting for the limit on open files (RLIMIT_NOFILE). The
+// value is the name of that limit in a systemd unit.
 const OpenFilesSetting = "LimitNOFILE"
 
 // A AuthRejection summarizes a client's authentication and authorization failures in the last minute,
@@ -244,7 +256,8 @@ type AuthRejection struct {
 	Client    string `json:"name"`
 	Tenant    string `json:"tenant_id"`
 	Principal string `json:"principal,omitempty"`
-	// the missing action; empty if authentication failed
+	// Action is the action that the client is not permitted to perform. It is empty if
+	// authentication failed.
 	Action             string  `json:"action,omitempty"`
 	Object             string  `json:"object,omitempty"`
 	Reason             string  `json:"reason"`

@@ -152,7 +152,8 @@ func checkUDPDrops(c *ruleEvaluation, b *Broker) {
 	c.raise(p)
 }
 
-// adviseSettingChange sets the remediation to changing a reloadable setting on b.
+// adviseSettingChange sets the problem's advice and command. They tell the operator to change a
+// setting on broker b and reload the configuration.
 func (p *Problem) adviseSettingChange(b *Broker, key string, value any) {
 	p.Advice = fmt.Sprintf("Set `%s: %v` in the configuration file of %s, then run there:", key, value, b.Name)
 	p.SuggestedCommand = "felixd reload"

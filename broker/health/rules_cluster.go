@@ -17,10 +17,12 @@ const (
 // waitForStableCommand blocks until all replicas are in sync and no move is pending.
 const waitForStableCommand = "felix cluster status --wait 10m"
 
-// isDrained reports whether b is out of service and leads no lane, so that its slowness delays no ack.
+// isDrained reports whether the broker is not active and leads no lane. A drained broker cannot
+// delay acknowledgments, even if it is slow.
 func (b *Broker) isDrained() bool { return b.State != stateActive && b.LeaderLaneCount == 0 }
 
-// countOtherBrokers returns the number of reachable brokers other than b that match.
+// countOtherBrokers returns the number of reachable brokers, excluding b, for which match returns
+// true.
 func (c *ruleEvaluation) countOtherBrokers(b *Broker, match func(*Broker) bool) (n int) {
 	for i := range c.Brokers {
 		if o := &c.Brokers[i]; o.Name != b.Name && o.UnreachableFor == 0 && match(o) {
@@ -36,7 +38,7 @@ func (c *ruleEvaluation) canDrain(b *Broker) bool {
 	return isActive(b) && c.countOtherBrokers(b, isActive) >= 2
 }
 
-// adviseDrain sets the remediation to draining b.
+// adviseDrain sets the problem's advice and command. They tell the operator to drain broker b.
 func (p *Problem) adviseDrain(b *Broker) {
 	p.Advice = "Move leadership to the other brokers. After the fix, run `felix cluster undrain " + shellQuote(b.Name) + "`."
 	p.SuggestedCommand = "felix cluster drain " + shellQuote(b.Name)
@@ -71,8 +73,9 @@ func checkNodeDown(c *ruleEvaluation) {
 
 func (l Lane) isLeaderless() bool { return l.Leader == "" }
 
-// selectLanes returns the names of the matching lanes, the brokers whose replicas of them are out of
-// sync, and the total number of records that these replicas are missing.
+// selectLanes returns the names of the lanes for which match returns true. It also returns the
+// brokers that have an out-of-sync replica of those lanes, and the total number of records that
+// these replicas are missing.
 func (c *ruleEvaluation) selectLanes(match func(Lane) bool) (lanes, outOfSync []string, missingRecords uint64) {
 	for _, l := range c.Lanes {
 		if match(l) {
@@ -199,7 +202,8 @@ func checkClockSkew(c *ruleEvaluation, b *Broker) {
 	c.raise(p)
 }
 
-// checkUpgradeIncomplete assumes that the most recently restarted broker runs the target version.
+// checkUpgradeIncomplete raises a problem if brokers still run different versions an hour after the
+// last restart. It assumes that the most recently restarted broker runs the target version.
 func checkUpgradeIncomplete(c *ruleEvaluation) {
 	known := slices.DeleteFunc(slices.Clone(c.Brokers), func(b Broker) bool { return b.Version == "" })
 	slices.SortFunc(known, func(a, b Broker) int { return cmp.Compare(a.Uptime, b.Uptime) })

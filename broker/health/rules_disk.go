@@ -109,13 +109,14 @@ func checkDiskFull(c *ruleEvaluation, b *Broker) {
 	c.raise(p)
 }
 
-// adviseFindNonStreamFiles sets the remediation for a disk that is filled by files other than streams.
+// adviseFindNonStreamFiles sets the problem's advice and command. They tell the operator to look
+// for large files that do not belong to streams on the disk of broker b.
 func (p *Problem) adviseFindNonStreamFiles(b *Broker) {
 	p.Advice = "Files other than streams use the space. Enlarge the disk, or find these files on " + b.Name + "."
 	p.SuggestedCommand = `du -xah "$(stat -c %m ` + shellQuote(b.Disk.Path) + `)" | sort -h | tail`
 }
 
-// IsSlow reports whether the sync latency is above the threshold at which DiskSlow begins.
+// IsSlow reports whether the disk's sync latency is high enough to raise a DiskSlow problem.
 func (d *Disk) IsSlow() bool {
 	return d.BaselineSyncLatency > 0 && d.SyncP99-d.SyncLatencyFromLoad > max(0.002, 5*d.BaselineSyncLatency)
 }
@@ -145,9 +146,10 @@ func checkDiskSlow(c *ruleEvaluation, b *Broker) {
 	c.raise(p)
 }
 
-// ForecastUsage sets GrowthBytesPerSec, TimeUntilFull and FastestGrowingStreams. It assumes that each stream grows at
-// its current rate until it reaches its retention limit, and that other files grow without limit at
-// otherBytesPerSec. It may reorder and retain growing.
+// ForecastUsage sets GrowthBytesPerSec, TimeUntilFull and FastestGrowingStreams. It assumes that
+// each stream grows at its current rate until it reaches its retention limit, and that other files
+// grow without limit at otherBytesPerSec. It may reorder the slice of streams and keep a reference
+// to it.
 func (d *Disk) ForecastUsage(growing []StreamUsage, otherBytesPerSec float64) {
 	streamGrowth := func(u StreamUsage, within Seconds) float64 {
 		return min(u.GrowthBytesPerSec*float64(within), u.RetentionHeadroomBytes)
@@ -212,8 +214,9 @@ func checkDiskFilling(c *ruleEvaluation, b *Broker) {
 	c.raise(p)
 }
 
-// adviseRetention sets the remediation of p to a retention limit for the stream u. The limit
-// deletes nothing now and lets the stream use its share of half the free space.
+// adviseRetention sets the advice and command of p to suggest a retention limit for the stream u.
+// The limit is chosen so that no record is deleted immediately, and so that the growing streams
+// together use at most half of the free space.
 func (c *ruleEvaluation) adviseRetention(p *Problem, d *Disk, u StreamUsage) {
 	maxAge := Seconds(float64(u.Bytes)/u.GrowthBytesPerSec + float64(d.FreeBytes)/2/d.GrowthBytesPerSec)
 	p.Advice = fmt.Sprintf("Enlarge the disk, or delete records of %s once they are older than %s.", u, maxAge.formatAsFlag())

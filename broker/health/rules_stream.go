@@ -15,7 +15,8 @@ func (c *ruleEvaluation) coreLoad(s *Shard) float64 {
 	return 0
 }
 
-// minHotRecordsPerSec is the rate below which a shard is never blamed for a busy core.
+// minHotRecordsPerSec is the minimum record rate at which a shard can be reported as the cause of a
+// busy core.
 const minHotRecordsPerSec = 100
 
 func checkShardHot(c *ruleEvaluation) {
@@ -106,8 +107,8 @@ func (s *Subscriber) problemSubject() string {
 	return fmt.Sprintf("%s/%d %s %s", s.StreamName, s.Shard, s.DisplayName, s.ClientAddr)
 }
 
-// newProblem returns a problem about s with the text "SUBSCRIBER PREDICATE STREAM, shard N".
-// predicate is a format string for args.
+// newProblem returns a problem about the subscriber. Its description consists of the subscriber's
+// name, the phrase fmt.Sprintf(predicate, args...), and the stream and shard.
 func (s *Subscriber) newProblem(predicate string, args ...any) Problem {
 	kind := "consumer group"
 	if !s.IsGroup {

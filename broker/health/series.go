@@ -8,11 +8,13 @@ type Metrics map[string]float64
 // A Series describes a metric that the history records.
 type Series struct {
 	Name string `json:"name"`
-	// "/s", "bytes/s", "bytes", "seconds", "share" (0 to 1), or empty for a count
+	// Unit is "/s", "bytes/s", "bytes", "seconds" or "share" (a fraction from 0 to 1). It is empty
+	// for a count.
 	Unit  string `json:"unit"`
 	Title string `json:"title"`
 
-	// combines two brokers; nil if the evaluating broker computes the value
+	// merge combines the values of two brokers. It is nil if the series is computed by the
+	// evaluating broker instead.
 	merge func(a, b float64) float64
 }
 

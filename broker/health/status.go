@@ -25,7 +25,7 @@ type Status struct {
 	Brokers     []Broker     `json:"brokers"`
 	Streams     []Stream     `json:"streams"`
 	Subscribers []Subscriber `json:"subscribers"`
-	// StreamCount and SubscriberCount are the numbers of matches that Select found, before
+	// StreamCount and SubscriberCount are the numbers of matches that SelectPage found before
 	// pagination.
 	StreamCount     int `json:"stream_count"`
 	SubscriberCount int `json:"subscriber_count"`
@@ -58,8 +58,8 @@ func (r *Report) Summary() *Report {
 	return summary
 }
 
-// WithoutRemoteStreams returns a copy of r without the streams for which the broker neither leads a
-// shard nor receives records.
+// WithoutRemoteStreams returns a copy of the report that keeps a stream only if the broker leads
+// one of its shards or receives publishes for it.
 func (r *Report) WithoutRemoteStreams() *Report {
 	own := *r
 	own.Streams = slices.DeleteFunc(slices.Clone(r.Streams), func(s Stream) bool {
@@ -176,7 +176,8 @@ func canConsume(g *rbac.Grants, n StreamName, group string) bool {
 	return g.AllowedActions(rbac.ObjectAt(n.Tenant, n.Namespace, n.Stream, group))&rbac.GroupConsume != 0
 }
 
-// redact removes the record keys and the slowest subscriber's name unless g may see them.
+// redact removes the hot keys and the name of the slowest subscriber from s, unless the caller's
+// grants g permit viewing them.
 func (s *Stream) redact(g *rbac.Grants) {
 	if !CanViewCluster(g) && !canManage(g, s.StreamName) {
 		s.SlowestSubscriber = ""

@@ -95,8 +95,9 @@ func shellQuote(text string) string {
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
-// FormatCLICommand returns a felix command line for the tenant and namespace of n. names are the positional
-// arguments, which are quoted. flags is appended verbatim and must be empty or begin with a space.
+// FormatCLICommand returns a felix command line that acts on the tenant and namespace of n. The
+// strings in names become shell-quoted positional arguments. The flags string is appended verbatim
+// and must be empty or begin with a space.
 func (n StreamName) FormatCLICommand(verb, flags string, names ...string) string {
 	// Commands that delete records always name the tenant and namespace, because the user may
 	// have configured other defaults.
@@ -137,7 +138,8 @@ func formatCount[N int | uint64](n N, noun string) string {
 	return formatNumber(n) + " " + noun
 }
 
-// formatTime formats the time now+in, with only as much of the date as a reader needs at now.
+// formatTime formats the time now+delay in UTC. It omits the date if that time is today, and gives
+// only the weekday if it is less than six days ahead.
 func formatTime(now time.Time, delay Seconds) string {
 	then := now.Add(min(delay, 36500*day).Duration()).UTC()
 	switch {

@@ -5,8 +5,9 @@ import (
 	"time"
 )
 
-// DescribeForAudit returns the audit log fields for a change that is about to be applied. before is nil for
-// a new entry, and after is nil for a removal. Neither contains the hash of an API key.
+// DescribeForAudit returns the audit log fields for a change that is about to be applied. The
+// results before and after are the entry's old and new values; the old value is nil for a new
+// entry, and the new value is nil for a removal. Neither contains the hash of an API key.
 func (t *Tenant) DescribeForAudit(c *Change) (action, object string, before, after any) {
 	verbs := [2]string{"add_", "remove_"}
 	switch {

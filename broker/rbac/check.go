@@ -15,9 +15,10 @@ import (
 	"felix/wal/record"
 )
 
-// Per-tenant limits. Check rejects a Change that would exceed a count limit with a *LimitError.
+// Per-tenant limits. CheckChange returns a *LimitError for a Change that would exceed a limit on
+// the number of entries.
 const (
-	MaxRules           = 10_000 // also the limit on groupings
+	MaxRules           = 10_000 // also the limit on role bindings
 	MaxKeys            = 1_000
 	MaxIssuers         = 16
 	MaxDenylistEntries = 10_000
@@ -26,7 +27,7 @@ const (
 	maxJWKSBytes = 32 << 10 // limits an issuer's inline key set
 )
 
-// Limits of the other fields of a Change. A Change beyond them is rejected with ErrInvalid.
+// Size limits for the fields of a Change. A Change that exceeds them is rejected with ErrInvalid.
 const (
 	maxObjectBytes      = 1 << 10 // the object of a rule, which may end in a cache key
 	maxAudiences        = 32
@@ -60,9 +61,9 @@ const (
 	adminActions = TenantManage | RBACPolicyManage | RBACAssignmentManage
 )
 
-// CheckChange validates a change and authorizes it for the caller, without modifying the tenant. done is
-// true if the tenant is already in the requested state, so that the change need not be applied.
-// The error is a *LimitError or wraps one of the package's sentinel errors.
+// CheckChange validates a change and authorizes it for the caller, without modifying the tenant. It
+// returns true if the tenant is already in the requested state, so that the change need not be
+// applied. The error is a *LimitError or wraps one of the package's sentinel errors.
 func (t *Tenant) CheckChange(caller *Grants, c *Change) (alreadyApplied bool, err error) {
 	var (
 		tenantObject = ObjectAt(t.Name)
@@ -194,8 +195,9 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change) (alreadyApplied bool, er
 }
 
 // authorizeDelegation checks that the caller may grant or revoke the affected permissions. The
-// caller must hold each of them, and must hold the required action on the object on. If on is
-// rootObject, the action is required on the object of each affected permission instead.
+// caller must hold each of them, and must also be allowed the required action on the given object.
+// If the object is rootObject, the required action is checked against the object of each affected
+// permission instead.
 func (g *Grants) authorizeDelegation(required Action, object Object, affected []grant) error {
 	if object != rootObject && g.AllowedActions(object)&required == 0 {
 		return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, required, object)
@@ -362,7 +364,7 @@ func (t *Tenant) grantsOf(subjects ...string) (list []grant) {
 	return list
 }
 
-// grantsWhere returns the combined grants of all subjects that match.
+// grantsWhere returns the combined grants of all subjects for which match returns true.
 func (t *Tenant) grantsWhere(match func(subject string) bool) []grant {
 	return t.grantsOf(slices.DeleteFunc(slices.Collect(t.allSubjects), func(s string) bool { return !match(s) })...)
 }

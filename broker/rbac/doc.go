@@ -12,7 +12,7 @@
 //	            other name, such as p:alice
 //	permission  action:object, such as stream.publish:stream:t1/default/orders
 //	rule        grants a permission to a subject
-//	grouping    assigns a role to a subject
+//	binding     assigns a role to a subject; the REST API calls it a grouping
 //	scope       the permissions that a token is restricted to
 //
 // # Objects
@@ -52,7 +52,7 @@
 //
 // The catalog calls [Tenant.CheckChange] on the current state and then [Tenant.Apply], within a single
 // command. A caller can grant or revoke only permissions that it holds itself. This covers rules,
-// role assignments, API keys and denylist entries. A caller that changes an issuer could
+// role bindings, API keys and denylist entries. A caller that changes an issuer could
 // impersonate any of the issuer's users, and so must hold all their permissions.
 //
 // The JSON forms of [Change] and [Tenant] are part of the catalog journal format. The files in
@@ -70,8 +70,8 @@
 //
 // # Limits
 //
-// A tenant has at most 10,000 rules, 10,000 groupings, 1,000 API keys, 16 issuers, 10,000 denylist
-// entries and 8 signing keys. Beyond these, Check returns a *[LimitError]. Subjects, objects of rules
+// A tenant has at most 10,000 rules, 10,000 role bindings, 1,000 API keys, 16 issuers, 10,000 denylist
+// entries and 8 signing keys. Beyond these, CheckChange returns a *[LimitError]. Subjects, objects of rules
 // and the text fields of an issuer have at most 1,024 bytes each, and an issuer has at most 32
 // audiences. Package catalog limits the total size.
 //

@@ -16,8 +16,8 @@ type Identity struct {
 	Principal string       `json:"principal"`
 	Groups    []string     `json:"groups"` // group:ISSUER#NAME, and a certificate's additional names
 	Scope     []Permission `json:"scope"`  // nil is unrestricted; empty allows nothing
-	// AuthenticatedBy is the source of the authentication: key:NAME for an API key, or the URL of an issuer. It
-	// is empty for certificates and for root.
+	// AuthenticatedBy identifies how the caller was authenticated: "key:NAME" for an API key, or
+	// the URL of a token issuer. It is empty for certificates and for root.
 	AuthenticatedBy string `json:"via"`
 	// RefreshChainID identifies the refresh token chain that issued the caller's token, if any.
 	RefreshChainID string `json:"chain_id"`
@@ -34,8 +34,8 @@ type Identity struct {
 type Grants struct {
 	Tenant, Principal string
 
-	fromRules     []grant // from rules and roles
-	tokenScope    []grant // from the token; restricts granted if scoped is set
+	fromRules     []grant
+	tokenScope    []grant // restricts fromRules if hasTokenScope is set
 	hasTokenScope bool
 }
 
@@ -89,11 +89,13 @@ func (t *Tenant) effectivePermissions(subjects ...string) iter.Seq2[string, Perm
 // AllowedActions returns the actions that are allowed on the object and on everything that it contains.
 func (g *Grants) AllowedActions(object Object) Action { return g.allowedActions(object, false) }
 
-// AllowedActionsWithin returns the actions that are allowed on the object or on any part of it. It decides
-// visibility: a caller that may read a single key may know that the cache exists.
+// AllowedActionsWithin returns the actions that are allowed on the object or on any object inside
+// it. It is used for visibility checks: for example, a caller that may read a single key may know
+// that the cache exists.
 func (g *Grants) AllowedActionsWithin(object Object) Action { return g.allowedActions(object, true) }
 
-// allowedActions intersects the granted actions with the token's scope. See actionsAllowedBy for parts.
+// allowedActions returns the actions on the object that both the rules and the token's scope allow.
+// With includeDescendants, it also includes actions that are allowed only on objects inside it.
 func (g *Grants) allowedActions(object Object, includeDescendants bool) Action {
 	allowed := actionsAllowedBy(g.fromRules, object, includeDescendants)
 	if g.hasTokenScope {
@@ -109,8 +111,8 @@ func (g *Grants) IsEmpty() bool {
 	})
 }
 
-// actionsAllowedBy returns the actions that list allows on the object. If parts is set, it includes
-// actions that are allowed on only a part of the object.
+// actionsAllowedBy returns the actions that the grants in list allow on the object. With
+// includeDescendants, it also includes actions that are allowed only on objects inside it.
 func actionsAllowedBy(list []grant, object Object, includeDescendants bool) (all Action) {
 	for i := range list {
 		if g := &list[i]; g.object.contains(object) || includeDescendants && object.contains(g.object) {
@@ -146,9 +148,9 @@ func (t *Tenant) EffectiveRules(id Identity) (rules []Rule) {
 	return rules
 }
 
-// VisibleRules returns the sorted rules and groupings that g may view, including the rules of the
-// standard roles. A grouping is visible if g has rbac.view on the object of any of the role's
-// permissions.
+// VisibleRules returns the sorted rules and role bindings that the caller with grants g may view,
+// including the rules of the standard roles. A role binding is visible if the caller has rbac.view
+// on the object of any of the role's permissions.
 func (t *Tenant) VisibleRules(g *Grants) (rules []Rule, groupings []RoleBinding) {
 	all := g.AllowedActions(ObjectAt(t.Name))&RBACView != 0
 	sees := func(p Permission) bool {
@@ -173,8 +175,9 @@ func (t *Tenant) VisibleRules(g *Grants) (rules []Rule, groupings []RoleBinding)
 	return rules, groupings
 }
 
-// newActionResolver returns a function that computes the union of actionsOf over a subject's direct
-// and inherited grants. Results are memoized, so each role is visited only once.
+// newActionResolver returns a function that computes a set of actions for a subject. That function
+// applies actionsOf to each direct and inherited grant of the subject and returns the union. It
+// memoizes its results, so each role is visited only once.
 func (t *Tenant) newActionResolver(actionsOf func(grant) Action) (resolve func(subject string) Action) {
 	known := make(map[string]Action)
 	return func(subject string) Action {
@@ -187,7 +190,8 @@ func (t *Tenant) newActionResolver(actionsOf func(grant) Action) (resolve func(s
 				all |= actionsOf(g)
 			}
 		}
-		for _, role := range t.RolesBySubject[subject] { // Check rejects cycles, so the recursion ends
+		// CheckChange rejects cycles, so the recursion ends
+		for _, role := range t.RolesBySubject[subject] {
 			all |= resolve(role)
 		}
 		known[subject] = all

@@ -141,7 +141,7 @@ func (o Object) CacheKey(key string) Object { return o + Object(key) + cacheKeyT
 // CacheKeyPrefix returns the object for all entries of the cache o whose keys begin with prefix.
 func (o Object) CacheKeyPrefix(prefix string) Object { return o + Object(prefix) }
 
-// contains reports whether other is o or a part of it.
+// contains reports whether the given object is equal to o or lies below o in the object hierarchy.
 func (o Object) contains(other Object) bool { return strings.HasPrefix(string(other), string(o)) }
 
 // objectPathParts lists the path components of each kind of object.

@@ -9,10 +9,12 @@ import (
 type Requirement struct {
 	Actions    Action // all are required; 0 requires only authentication
 	ObjectKind string // kind of the object that the request names
-	// AnyActionSuffices accepts any one of Actions, on the object or on a part of it. It is used for
-	// requests that only reveal what exists, and for requests that are authorized again in detail.
+	// AnyActionSuffices makes any one of Actions sufficient, whether it is allowed on the object
+	// itself or on an object inside it. It is set for requests that only reveal which objects
+	// exist, and for requests that are later authorized in detail.
 	AnyActionSuffices bool
-	// AllowOperator also accepts tenant.manage on cluster:*.
+	// AllowOperator also admits cluster operators, that is, callers with tenant.manage on
+	// cluster:*.
 	AllowOperator bool
 	// Public requests need no token.
 	Public bool
@@ -171,8 +173,8 @@ func (n Requirement) String() string {
 	return fmt.Sprintf("needs %s on the %s", n.Actions, n.ObjectKind)
 }
 
-// ResolveObject returns the object of a request. name looks up the request's path components, like
-// http.Request.PathValue.
+// ResolveObject returns the object that a request acts on. The function pathValue returns the
+// request's path parameters by name, like http.Request.PathValue.
 func (n Requirement) ResolveObject(pathValue func(string) string) Object {
 	if n.ObjectKind == "" || n.ObjectKind == "cluster" {
 		return ClusterObject

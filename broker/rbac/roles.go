@@ -11,7 +11,7 @@ var standardRoles = map[string][]Permission{
 	"role:publisher":  {"stream.publish:stream:%/*/*"},
 	"role:subscriber": {"stream.subscribe:stream:%/*/*", "cache.read:cache:%/*/*"},
 	"role:viewer":     {"ns.view:namespace:%/*"},
-	// cannot read records
+	// An operator cannot read records.
 	"role:operator": {"node.manage:cluster:*", "tenant.manage:cluster:*"},
 }
 

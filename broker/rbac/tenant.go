@@ -14,22 +14,24 @@ import (
 // synchronize Apply with readers.
 type Tenant struct {
 	Name            string                  `json:"name"`
-	CreatedRevision uint64                  `json:"created_revision"`  // differs if the tenant is recreated
-	Revision        uint64                  `json:"revision"`          // latest change; recorded in tokens
-	Rules           map[string][]Permission `json:"rules,omitempty"`   // by subject
-	RolesBySubject  map[string][]string     `json:"roles,omitempty"`   // by subject
+	CreatedRevision uint64                  `json:"created_revision"` // differs if the tenant is recreated
+	Revision        uint64                  `json:"revision"`         // latest change; recorded in tokens
+	Rules           map[string][]Permission `json:"rules,omitempty"`  // by subject
+	RolesBySubject  map[string][]string     `json:"roles,omitempty"`
 	APIKeys         map[string]APIKey       `json:"keys,omitempty"`    // by name
 	Issuers         map[string]Issuer       `json:"issuers,omitempty"` // by URL
 	// Denylist maps each denied principal or group to the revision that denied it. A denied subject
 	// is rejected whatever credential it presents. The entry "*" instead revokes all felix tokens
 	// that were issued before its revision.
 	Denylist map[string]uint64 `json:"denylist,omitempty"`
-	// MinTokenRevisions maps each subject that was removed from the denylist to the revision of the
-	// removal. Its older felix tokens and refresh tokens stay revoked. When the map exceeds its
-	// limits, it collapses into the single entry "*", which applies to all subjects.
+	// MinTokenRevisions maps each subject that was removed from the denylist to the revision of
+	// that removal. Tokens that were issued to the subject before that revision stay revoked. If
+	// the map exceeds its size limits, it is replaced by the single entry "*", which applies to all
+	// subjects.
 	MinTokenRevisions map[string]uint64 `json:"token_cutoffs,omitempty"`
-	// RevokedRefreshChains maps the ID of each refresh token chain that was revoked after a replay to the
-	// time, in Unix seconds, by which all its tokens have expired.
+	// RevokedRefreshChains holds the IDs of the refresh token chains that were revoked because a
+	// token was reused. Each value is the time, in Unix seconds, by which all tokens of the chain
+	// have expired.
 	RevokedRefreshChains map[string]int64 `json:"revoked_chains,omitempty"`
 	// SigningKeyGenerations lists the signing keys whose tokens are accepted, each identified by the
 	// revision that created it. ActiveSigningKeyGeneration is the key that signs new tokens.
@@ -76,7 +78,8 @@ type APIKey struct {
 	// PreviousExpiresUnix. A Change sets only PreviousExpiresUnix.
 	PreviousHash        []byte `json:"previous_hash,omitempty"`
 	PreviousExpiresUnix int64  `json:"previous_expires_unix,omitempty"`
-	Revision            uint64 `json:"revision,omitempty"` // older tokens are revoked; set by Apply
+	// set by Apply; tokens from earlier revisions are revoked
+	Revision uint64 `json:"revision,omitempty"`
 }
 
 // An Issuer is an identity provider whose tokens the tenant accepts. Its JSON form is defined by
@@ -84,14 +87,16 @@ type APIKey struct {
 type Issuer struct {
 	URL       string   `json:"issuer"`
 	Audiences []string `json:"audiences"`
-	// default: URL/.well-known/openid-configuration
+	// DiscoveryURL locates the OpenID Connect discovery document. The default is URL followed by
+	// /.well-known/openid-configuration.
 	DiscoveryURL string `json:"discovery_url,omitempty"`
 	JWKSURL      string `json:"jwks_url,omitempty"`
-	// inline keys, for providers that are not reachable
+	// JWKS is an inline key set, for a provider that the broker cannot reach.
 	JWKS               json.RawMessage `json:"jwks,omitempty"`
 	Claims             ClaimMappings   `json:"claim_mappings,omitzero"`
 	ConsoleOAuthClient ConsoleClient   `json:"console,omitzero"`
-	Revision           uint64          `json:"revision,omitempty"` // older tokens are revoked; set by Apply
+	// set by Apply; tokens from earlier revisions are revoked
+	Revision uint64 `json:"revision,omitempty"`
 }
 
 // A ConsoleClient is the public OAuth client that the web console uses to sign users in with a
@@ -130,7 +135,7 @@ type RefreshTokenReplay struct {
 }
 
 // A Change adds, updates or removes one entry of a Tenant. Exactly one of the fields from Rule to
-// Replay is set. Its JSON form is stored in the catalog journal.
+// TokenReplay is set. Its JSON form is stored in the catalog journal.
 type Change struct {
 	Rule        *Rule        `json:"rule,omitempty"`
 	RoleBinding *RoleBinding `json:"grouping,omitempty"`
@@ -143,12 +148,13 @@ type Change struct {
 	Quota                *Quota              `json:"quota,omitempty"`
 	TokenReplay          *RefreshTokenReplay `json:"replay,omitempty"`
 	Remove               bool                `json:"remove,omitempty"`
-	// CreateOnly rejects a Key whose name exists, instead of rotating that key's secret.
+	// CreateOnly makes the change fail if an API key with the same name exists. Otherwise such a
+	// change rotates that key's secret.
 	CreateOnly bool `json:"create_only,omitempty"`
 }
 
-// Apply applies a change that Check has accepted. revision must be greater than all earlier
-// revisions.
+// Apply applies a change that CheckChange has accepted. The revision must be greater than all
+// earlier revisions.
 func (t *Tenant) Apply(c *Change, revision uint64) {
 	if t.CreatedRevision == 0 {
 		t.CreatedRevision = revision
@@ -220,9 +226,9 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 	}
 }
 
-// MinCredentialRevision returns the oldest tenant revision at which credentials from the given API key or
-// issuer (see Identity.AuthenticatedBy) are valid. ok is false if the key or issuer does not exist. An empty
-// via is always valid.
+// MinCredentialRevision returns the oldest tenant revision whose credentials are still valid for an
+// API key or issuer. The argument is a value of Identity.AuthenticatedBy. The result ok is false if
+// the key or issuer does not exist; it is always true for an empty argument.
 func (t *Tenant) MinCredentialRevision(via string) (revision uint64, ok bool) {
 	if name, isKey := strings.CutPrefix(via, keySubjectPrefix); isKey {
 		k, ok := t.APIKeys[name]

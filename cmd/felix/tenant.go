@@ -49,9 +49,9 @@ type quotaRow struct {
 
 func quotaRows(q *api.Quota) []quotaRow {
 	return []quotaRow{
-		{"publish-bytes", "bytes published per second", &q.PublishBytesPerSec, q.Used.PublishBytes},
-		{"publish-records", "records published per second", &q.PublishRecordsPerSec, q.Used.PublishRecords},
-		{"deliver-bytes", "bytes delivered per second", &q.DeliverBytesPerSec, q.Used.DeliverBytes},
+		{"publish-bytes", "bytes published per second", &q.PublishBytesPerSec, q.Used.PublishBytesPerSec},
+		{"publish-records", "records published per second", &q.PublishRecordsPerSec, q.Used.PublishRecordsPerSec},
+		{"deliver-bytes", "bytes delivered per second", &q.DeliverBytesPerSec, q.Used.DeliverBytesPerSec},
 		{"connections", "connections", &q.Connections, q.Used.Connections},
 		{"subscriptions", "subscriptions", &q.Subscriptions, q.Used.Subscriptions},
 		{"streams", "streams and caches", &q.Streams, q.Used.Streams},

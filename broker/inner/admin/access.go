@@ -70,8 +70,9 @@ func ruleChangeHandler[T any](s *Server, change func(*T) rbac.Change) http.Handl
 func newRuleChange(r *rbac.Rule) rbac.Change               { return rbac.Change{Rule: r} }
 func newRoleBindingChange(g *rbac.RoleBinding) rbac.Change { return rbac.Change{RoleBinding: g} }
 
-// rbacListHandler returns a handler that lists part of a tenant's access configuration. The
-// function read must return the items sorted by name.
+// rbacListHandler returns a handler that serves a paginated list from a tenant's access control
+// state, such as its rules or API keys. The function read returns all items, which must be sorted
+// by the key that the name function returns.
 func rbacListHandler[T any](s *Server, name func(T) string, read func(*rbac.Tenant, *rbac.Grants) []T) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		writeList(w, r, func(p catalog.Page) (page []T, next string, err error) {

@@ -46,7 +46,7 @@ type Config struct {
 	// ListenAddr is the TCP address to bind. Port 0 selects a free port, and the zero value disables
 	// TCP.
 	ListenAddr netip.AddrPort
-	TLS        *tls.Config // TLS configuration for Listen; nil means plain HTTP
+	TLS        *tls.Config // for ListenAddr; nil means plain HTTP
 	// SocketPath is the path of a Unix socket that grants every permission to root and to the user
 	// who runs the broker. An empty path disables the socket.
 	SocketPath string
@@ -84,7 +84,8 @@ type Config struct {
 	Cluster        Cluster
 	Diagnostics    Diagnostics
 	Configuration  Configuration
-	// WriteBackup writes a backup, and reports any failure in the same stream.
+	// WriteBackup writes a backup to the writer. If the backup fails, it also writes the error
+	// there.
 	WriteBackup func(context.Context, io.Writer) error
 	// Logger receives the errors of net/http. Nil discards them.
 	Logger *slog.Logger
@@ -101,7 +102,8 @@ type Server struct {
 	conns           connTable
 	serveGoroutines sync.WaitGroup
 
-	// canceled on shutdown to end event streams, which would block Shutdown
+	// shutdownCtx is canceled on shutdown. It ends the open event streams, which would otherwise
+	// block http.Server.Shutdown.
 	shutdownCtx     context.Context
 	eventStreams    eventStreamLimiter
 	statusPages     statusPageCache
@@ -309,9 +311,9 @@ func (s *Server) withCrossSiteProtection(next http.Handler) http.Handler {
 	})
 }
 
-// limitBody limits the body of every request, whether its route needs a token or not. It also takes
-// the parameters from the URL alone. Otherwise Request.FormValue would parse the body, and for a
-// multipart body it buffers 32 MiB and writes the rest to temporary files.
+// limitBody limits the body size of every request, including unauthenticated requests. It also
+// makes Request.FormValue read parameters from the URL only. Otherwise FormValue would parse the
+// body, and could buffer 32 MiB of a multipart body and write the rest to temporary files.
 func limitBody(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(strings.ToLower(r.Header.Get("Content-Type")), "multipart/") {

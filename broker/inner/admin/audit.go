@@ -36,10 +36,10 @@ func (s *Server) newAuditEvent(r *http.Request, action string) catalog.AuditEven
 // audit log.
 type auditWriter struct {
 	http.ResponseWriter
-	// HTTP status of the error response; 0 if there was no error
+	// errorStatus is the HTTP status of the error response, or 0 if there was no error.
 	errorStatus int
 	errorBody   api.Error
-	// the decoded request body, or the result of a reload
+	// auditBody is the value to log: the decoded request body, or the result of a reload.
 	auditBody         any
 	missingPermission health.AuthRejection // action and object for which authorization failed
 
@@ -71,8 +71,8 @@ func (s *Server) withAudit(action string, handle http.HandlerFunc) http.HandlerF
 	}
 }
 
-// auditRejection records a request in the audit log, and reports it to OnAuthRejected, if it failed
-// authentication or authorization.
+// auditRejection does nothing unless the request failed authentication or authorization. In that
+// case, it records the request in the audit log and reports it to Config.OnAuthRejected.
 func (s *Server) auditRejection(o *auditWriter, r *http.Request, route string) {
 	if o.errorStatus == http.StatusUnauthorized || o.errorStatus == http.StatusForbidden {
 		v := s.newAuditEvent(r, o.errorBody.Code)

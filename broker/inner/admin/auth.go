@@ -23,7 +23,8 @@ type callerInfo struct {
 	rbac.Identity
 	grants  *rbac.Grants
 	expires time.Time // when the credential expires; zero means never
-	// lets another broker authorize a forwarded request; nil for the Unix socket
+	// forwardedIdentity is the encoded identity with which another broker authorizes a forwarded
+	// request. It is nil for callers on the Unix socket.
 	forwardedIdentity []byte
 }
 

@@ -19,11 +19,13 @@ import (
 // This file contains the routes behind `felix cluster` and `felix backup`. The cluster routes of
 // the published tools are in nodes.go.
 
-// A Cluster is the broker's cluster membership. A standalone broker has one too, so that it can invite others.
+// A Cluster manages this broker's cluster membership and local denylist. A standalone broker also
+// has a Cluster, so that it can invite other brokers.
 type Cluster interface {
 	// Node returns the broker's cluster node, or nil if the broker is standalone.
 	Node() *cluster.Node
-	// Invite creates a join token for one broker. With auto the join needs no operator approval.
+	// Invite creates a join token for one broker. If auto is true, the broker may join without an
+	// operator's approval.
 	Invite(auto bool) (api.Invitation, error)
 	// GetOrDecideInvitation returns the invitation with the given ID. If decision is not empty, it first
 	// accepts or declines the invitation.
@@ -233,9 +235,9 @@ func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err
 
 func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "application/octet-stream")
-	// its expiry would cancel the request and truncate the backup
+	// Clear the read deadline, because its expiry would cancel the request and truncate the backup.
 	_ = http.NewResponseController(w).SetReadDeadline(time.Time{})
-	// Backup writes any error to the stream
+	// WriteBackup reports any error in the response stream.
 	_ = s.config.WriteBackup(r.Context(), perWriteTimeoutWriter{w})
 }
 

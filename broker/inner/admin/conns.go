@@ -16,9 +16,9 @@ import (
 )
 
 // A connTable tracks the open connections and limits them to maxConnections. When the table is
-// full, a new connection evicts the oldest unprotected connection or, if there is none, the oldest
-// idle connection. Authentication protects only a limited number of connections, so no client can
-// lock others out by holding connections open.
+// full, a new connection evicts the oldest connection that is not protected from eviction or, if
+// there is none, the oldest idle connection. Authenticating protects a connection, but only up to a
+// limit, so no client can lock others out by holding connections open.
 type connTable struct {
 	mu            sync.Mutex
 	byConn        map[net.Conn]*connInfo
@@ -28,7 +28,7 @@ type connTable struct {
 // A connInfo is the state of one connection. The field viaUnixSocket is immutable, and the others are
 // guarded by connTable.mu.
 type connInfo struct {
-	// order of acceptance; lower is older
+	// acceptOrder numbers the connections in the order in which they were accepted.
 	acceptOrder       uint64
 	state             http.ConnState
 	evictionProtected bool   // the connection is evicted only while it is idle
@@ -77,7 +77,7 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 	return context.WithValue(ctx, connInfoContextKey{}, added)
 }
 
-// evictsBefore reports whether c should be evicted in preference to other.
+// evictsBefore reports whether c is a better candidate for eviction than the other connection.
 func (c *connInfo) evictsBefore(other *connInfo) bool {
 	if c.evictionProtected != other.evictionProtected {
 		return !c.evictionProtected

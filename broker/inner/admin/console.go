@@ -91,9 +91,9 @@ func listProblemKinds(w http.ResponseWriter, _ *http.Request) {
 	writeJSON(w, http.StatusOK, kinds)
 }
 
-// Limits on open event streams: a quarter of the listener's connections in total, and per client
-// host half of the six connections that a browser opens to one server. A stream over the limit is
-// closed after one event, so its client falls back to polling.
+// Limits on open server-sent event streams. The total is a quarter of the listener's connections.
+// The limit per client host is half of the six connections that a browser opens to one server. A
+// stream over a limit is closed after one event, so its client falls back to polling.
 const (
 	maxEventStreams        = maxConnections / 4
 	maxEventStreamsPerHost = 3

@@ -30,7 +30,7 @@ type groupHandler struct {
 	r              *http.Request // its context expires after shardRequestTimeout
 	stream         *shard.Stream
 	group          string // name of the group; empty if the request names none
-	appliedSummary string // describes the changes that were applied so far; empty for none
+	appliedSummary string // describes the changes applied so far, for error messages
 }
 
 // withGroupHandler returns a handler that looks up the stream in the path and calls serve. It rejects
@@ -106,7 +106,8 @@ func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) s
 	return responses, true
 }
 
-// summarizeOutcomes records how many of the requests for one change took effect, or may have.
+// summarizeOutcomes counts the per-shard requests that took effect or have an unknown outcome, and
+// appends the counts to c.appliedSummary.
 func (c *groupHandler) summarizeOutcomes(requests []*shard.GroupRequest) {
 	applied, unknown := 0, 0
 	for _, r := range requests {
@@ -128,7 +129,8 @@ func (c *groupHandler) summarizeOutcomes(requests []*shard.GroupRequest) {
 	}
 }
 
-// groupOpResultPhrases completes the phrase "N of M ..." in the progress message of each operation.
+// groupOpResultPhrases describes the effect of each consumer group operation. The error message for
+// a partial failure uses it after a count, as in "2 of 4 shards have the new position".
 var groupOpResultPhrases = map[shard.GroupOp]string{
 	shard.GroupSeek:              "shards have the new position",
 	shard.GroupConfigure:         "shards have the new settings",
@@ -144,7 +146,8 @@ func (c *groupHandler) appendToSummary(text string) {
 	c.appliedSummary += text
 }
 
-// fail responds with err, and with the changes that were applied before it.
+// fail sends an error response for err. If some changes have already been applied, the response
+// also describes them.
 func (c *groupHandler) fail(err error) {
 	if c.appliedSummary == "" {
 		writeFailure(c.w, err)
@@ -153,7 +156,8 @@ func (c *groupHandler) fail(err error) {
 	writePartialFailure(c.w, c.appliedSummary, err.Error())
 }
 
-// writePartialFailure reports that a request failed after it had made the given progress.
+// writePartialFailure sends the error response for a request that was applied only in part. The
+// argument progress describes the applied changes, and cause describes the failure.
 func writePartialFailure(w http.ResponseWriter, progress, cause string) {
 	writeError(w, http.StatusServiceUnavailable, api.CodeIncomplete, progress+"; then: "+cause)
 }
@@ -288,8 +292,8 @@ func (c *groupHandler) seekGroup() {
 	}
 }
 
-// seek moves the group to the position in the request. With ifNew, it skips the shards in which the
-// group already exists. The result moved reports whether any shard was changed.
+// seek moves the group to the position in the request. With onlyIfNew, it skips the shards in which
+// the group already exists. The first result reports whether any shard was changed.
 func (c *groupHandler) seek(body *api.GroupRequest, onlyIfNew bool) (moved, ok bool) {
 	shards := c.stream.Shards
 	if body.Shard != nil {

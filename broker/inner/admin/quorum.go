@@ -26,8 +26,9 @@ var routesWithoutQuorum = map[string]bool{
 	"POST /v1/placement/abandon/{tenant}/{namespace}/{stream}/{shard}": true,
 }
 
-// changesCatalog reports whether a route is a catalog command. Routes below a stream change its
-// records or groups, which need the quorum of the stream's lanes instead.
+// changesCatalog reports whether the route with the given pattern modifies the catalog and
+// therefore needs the catalog's quorum. Routes below a stream's path do not: they modify records or
+// consumer groups, which need the quorum of the stream's lanes.
 func changesCatalog(pattern string) bool {
 	return !strings.HasPrefix(pattern, "GET ") &&
 		!strings.Contains(pattern, "/streams/{stream}/") &&
@@ -38,10 +39,10 @@ func changesCatalog(pattern string) bool {
 // a revocation has taken effect.
 const accessCheckRoute = "GET /v1/tenants/{tenant}/rbac/why"
 
-// withCurrentCatalog wraps the handler of an authorized request. In a cluster, it brings the local
-// catalog up to date before a catalog command or an access check, and before the handler would
-// report that an object in the path does not exist. Handlers use the local catalog, so without this
-// barrier a broker that is cut off would respond from stale state.
+// withCurrentCatalog wraps a handler so that it does not respond from a stale catalog on a
+// partitioned broker. In a cluster, the wrapper first brings the local catalog up to date with a
+// quorum. It does so only if the request modifies the catalog, explains an access decision, or
+// names an object that the local catalog lacks.
 func (s *Server) withCurrentCatalog(
 	pattern string, need rbac.Requirement, handle http.HandlerFunc,
 ) http.HandlerFunc {

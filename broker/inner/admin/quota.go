@@ -14,14 +14,14 @@ func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 		quota, source, used := s.config.Quota(t.Name)
 		response.Quota, response.Source = quota, source
 		response.Used = api.Usage{
-			PublishBytes:   used.PublishBytesPerSec,
-			PublishRecords: used.PublishRecordsPerSec,
-			DeliverBytes:   used.DeliverBytesPerSec,
-			Connections:    used.Connections,
-			Subscriptions:  used.Subscriptions,
-			Streams:        used.Streams,
-			Shards:         used.Shards,
-			StoredBytes:    used.StoredBytes,
+			PublishBytesPerSec:   used.PublishBytesPerSec,
+			PublishRecordsPerSec: used.PublishRecordsPerSec,
+			DeliverBytesPerSec:   used.DeliverBytesPerSec,
+			Connections:          used.Connections,
+			Subscriptions:        used.Subscriptions,
+			Streams:              used.Streams,
+			Shards:               used.Shards,
+			StoredBytes:          used.StoredBytes,
 		}
 	}
 	writeResult(w, response, err)

@@ -244,8 +244,8 @@ func newAppend(b *api.PublishRequest, stream *shard.Stream) (a *shard.Append, er
 	return a, nil
 }
 
-// writeServiceError maps a rejection by the request path to an error response. The message states
-// whether anything was stored.
+// writeServiceError sends the HTTP error response for an error from package service. The error's
+// message states whether anything was stored.
 func writeServiceError(w http.ResponseWriter, rejection *service.Error) {
 	status, code := http.StatusServiceUnavailable, api.CodeUnavailable
 	switch rejection.Kind {

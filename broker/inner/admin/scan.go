@@ -24,7 +24,7 @@ const (
 	maxScanRecords = 100_000
 	maxScanBytes   = 32 << 20
 	maxScanTime    = 2 * time.Second
-	// keys and headers are never truncated, so large ones end a page early
+	// maxPageBytes ends a page early if its keys and headers, which are never truncated, are large.
 	maxPageBytes = 512 << 10
 )
 
@@ -34,11 +34,10 @@ const (
 type recordScan struct {
 	shards  []*shardScan
 	forward bool // oldest record first; otherwise newest first
-	// start time of a forward scan; zero if none was given
+	// startTime is the append time at which a forward scan starts. It is zero if none was given.
 	startTime  time.Time
 	keyFilter  string // exact key to match; empty matches every key
 	searchText []byte // substring to find in the key, the headers or the payload
-	// maximum number of records in the page
 	maxRecords int
 
 	readRecords, readBytes, pageBytes int
@@ -49,17 +48,17 @@ type recordScan struct {
 type shardScan struct {
 	*shard.Shard
 	endOffset              record.Offset  // end offset of the shard when the scan began
-	unreadStart, unreadEnd record.Offset  // the range [unreadStart, to) is still unread; from <= to after open
-	clientChoseStart       bool           // the client chose from, so deleted records after it are reported
+	unreadStart, unreadEnd record.Offset  // range of unread offsets; unreadEnd is exclusive
+	clientChoseStart       bool           // if set, requested records that were already deleted are counted
 	pendingMatches         []shard.Record // matching records not yet in the page, in scan order
-	lastSortKey            int64          // rank of the last record read
+	lastSortKey            int64          // sort key of the last record read
 	recordsPerRead         int            // records in the next read; starts at 1, as a record can be 16 MiB
 }
 
-// newScan creates a scan from the query parameters shard, key, find, limit, cursor, and either
-// offset or time. With an offset or a time, the scan runs forward from there. Otherwise it runs
-// backward from the end, down to the offsets in lastEventID if that is not empty. Unless a shard is
-// given, a key restricts the scan to the shard that the key maps to.
+// newScan creates a scan from the query parameters "shard", "key", "find", "limit", "cursor", and
+// either "offset" or "time". Given an offset or a time, the scan runs forward from that position.
+// Otherwise it runs backward from the end of the stream, and stops at the offsets encoded in
+// lastEventID, if any. A key restricts the scan to the key's shard, unless a shard is given.
 func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*recordScan, error) {
 	c := &recordScan{keyFilter: r.FormValue("key"), searchText: []byte(r.FormValue("find")), maxRecords: defaultPageRecords}
 	onlyShard := -1
@@ -186,8 +185,8 @@ func (c *recordScan) resolveRange(ctx context.Context, p *shardScan) error {
 	return err
 }
 
-// skipTrimmed advances p to start, the shard's oldest stored offset, and counts the skipped records that
-// the client had requested.
+// skipTrimmed advances the shard's scan to start, which is the oldest offset that the shard still
+// stores. If the client had requested the skipped records, they are counted in the page.
 func (c *recordScan) skipTrimmed(p *shardScan, start record.Offset) {
 	if p.clientChoseStart && p.unreadStart < start && !record.CrossesGeneration(p.unreadStart, start) {
 		c.page.TrimmedRecords += uint64(start - p.unreadStart)
@@ -213,7 +212,7 @@ func (c *recordScan) sortKey(r *shard.Record) int64 {
 
 // nextShard returns the shard that has the next record in scan order, or the shard that must be
 // read to find that record. If mayRead is false, it considers only records that have already been
-// read. It returns nil if no shard qualifies.
+// read. It returns nil if no records are left.
 func (c *recordScan) nextShard(mayRead bool) (first *shardScan) {
 	least := int64(math.MaxInt64)
 	for _, p := range c.shards {
@@ -230,9 +229,9 @@ func (c *recordScan) nextShard(mayRead bool) (first *shardScan) {
 	return first
 }
 
-// readShard reads up to p.recordsPerRead records from a shard and keeps the matches. The log can only be read
-// forward, so a backward scan discards a read that stops short of p.to and retries with the part
-// that the read did not reach.
+// readShard reads the next batch of records from a shard and keeps those that match the filters.
+// The log can only be read forward. If a backward scan gets a batch that ends before p.unreadEnd,
+// it therefore discards the batch, and the next call reads the newer records first.
 func (c *recordScan) readShard(p *shardScan) error {
 	from := p.unreadStart
 	if !c.forward {

@@ -20,12 +20,13 @@ import (
 )
 
 // This file implements sign-in for the web console. A session consists of two random secrets, and a
-// request must present both. The first is a cookie, which scripts cannot read but which the browser
-// sends to every port of the host. The second is the proof, which the page keeps in localStorage,
-// where only its own origin can read it.
+// request must present both. The cookie secret is hidden from scripts, but the browser sends it to
+// every port of the host. The header secret ("proof" in JSON) is kept in the page's localStorage,
+// where only the console's own origin can read it.
 
 const (
-	// sessionSecretHeader is the request header that carries the session's proof.
+	// sessionSecretHeader is the request header that carries a console session's second secret,
+	// which must accompany the session cookie.
 	sessionSecretHeader = "Felix-Session"
 	// maxConsoleSessions limits the number of sessions. At the limit, a sign-in evicts a session.
 	// The victim is chosen by the tenant with the most sessions, then by the principal with the
@@ -41,15 +42,16 @@ const (
 var errSignedOut = fmt.Errorf("%w: the session has ended, or the broker has restarted; sign in again",
 	auth.ErrUnauthenticated)
 
-// A sessionID is the hash of a session's cookie and proof.
+// A sessionID identifies a console session. It is the hash of the session's cookie secret and
+// header secret.
 type sessionID [sha256.Size]byte
 
 func newSessionID(cookie, headerSecret string) sessionID {
 	return sha256.Sum256([]byte(cookie + "\n" + headerSecret))
 }
 
-// A consoleSession is a signed-in browser. Its auth.Session stays open, so that revoking the
-// credential also ends the console session.
+// A consoleSession is the session of a browser that has signed in to the console. Its auth.Session
+// stays open, so that revoking the credential also ends the console session.
 type consoleSession struct {
 	*auth.Session
 	lastUsed time.Time
@@ -134,8 +136,8 @@ func sessionIDOf(r *http.Request) sessionID {
 }
 
 // authenticateSession identifies the caller by the request's console session. A session normally
-// expires with its credential. An identity provider's token is valid for only minutes, so its
-// session instead lasts as long as an open client stream with that token would.
+// expires with its credential. Because an identity provider's token is valid for only minutes, a
+// session from such a token continues for auth.Config.ExpiryGrace after the token expires.
 func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error {
 	id, now := sessionIDOf(r), s.config.Now()
 	session := s.consoleSessions.getAndTouch(id, now)
@@ -202,8 +204,8 @@ func (s *Server) signInWithAPIKey(w http.ResponseWriter, r *http.Request) {
 	writeResult(w, response, err)
 }
 
-// signIn starts a new session and ends the request's previous session, if any. It sets the cookie
-// and returns a response body that contains the proof.
+// signIn starts a new console session and ends the request's previous session, if any. It sets the
+// cookie and returns a response body that contains the session's header secret.
 func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth.Request) (any, error) {
 	session, err := s.config.Sessions.Open(credentials, s.config.Now())
 	if err != nil {
@@ -275,7 +277,8 @@ func (s *Server) codeFlowHandler(step func(http.ResponseWriter, *http.Request, *
 			response, err := step(w, r, &flow)
 			writeResult(w, response, err)
 		case <-r.Context().Done(): // the connection was closed, possibly by eviction
-		// waiting in a queue keeps a flood of requests from taking every slot
+		// Waiting for a slot, instead of failing at once, keeps a flood of requests from starving
+		// others.
 		case <-time.After(headerTimeout):
 			writeFailure(w, fmt.Errorf("%d other sign-ins are in progress: %w", maxIdentityProviderCalls, errBusy))
 		}

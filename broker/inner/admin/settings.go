@@ -24,7 +24,8 @@ func (s *Server) registerSettingsRoutes() {
 	s.registerRoute("POST /v1/reload", s.withAudit("reload", s.reloadHandler(Configuration.Reload)))
 }
 
-// reloadHandler returns a handler that responds with the result of do, which is Reload or CheckReload.
+// reloadHandler returns a handler that calls reloadFunc, which is Reload or CheckReload, and
+// responds with the result.
 func (s *Server) reloadHandler(reloadFunc func(Configuration) (api.ReloadResult, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		done, err := reloadFunc(s.config.Configuration)

@@ -50,8 +50,9 @@ func (s *Server) registerStatusRoutes() {
 	s.registerRoute("POST /v1/udp-probes", s.postUDPProbe)
 }
 
-// queryStatus returns the part of the status that the caller may see, filtered by the query
-// parameters at, tenant_id, namespace, stream, find, sort, offset and limit.
+// queryStatus returns the part of the cluster status that the caller may see. The result is
+// filtered by the query parameters "at", "tenant_id", "namespace", "stream", "find", "sort",
+// "offset" and "limit".
 func (s *Server) queryStatus(r *http.Request) (*health.Status, error) {
 	q := health.Query{NameSubstring: r.FormValue("find"), SortBy: r.FormValue("sort"), Limit: defaultStatusRows}
 	q.Tenant, q.Namespace, q.Stream = r.FormValue("tenant_id"), r.FormValue("namespace"), r.FormValue("stream")
@@ -101,8 +102,8 @@ func (c *statusPageCache) get(status *health.Status, q health.Query) *health.Sta
 	return c.pages[q]
 }
 
-// queryHistory returns the part of the history that the caller may see, filtered by the query
-// parameters from, to, points and series.
+// queryHistory returns the part of the health history that the caller may see. The result is
+// filtered by the query parameters "from", "to", "points" and "series".
 func (s *Server) queryHistory(r *http.Request) (*health.HistoryRange, error) {
 	to := s.config.Now()
 	points := int(defaultHistorySpan/health.HistoryStep) + 1

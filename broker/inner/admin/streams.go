@@ -265,8 +265,8 @@ func checkUnchanged[T comparable](field string, given *T, current T) error {
 	return &catalog.ConflictError{Object: "the stream", Field: field, Existing: fmt.Sprint(current), Requested: fmt.Sprint(*given)}
 }
 
-// parseEnum parses an optional string from a request into field. It calls reject if the string is
-// invalid, and leaves field unchanged if given is nil.
+// parseEnum parses an optional enum value from a request and stores it in *field. It does nothing
+// if the value is absent (nil), and calls reject if the value is invalid.
 func parseEnum[T any](
 	reject func(string, ...any), name string, given *string,
 	parseValue func(string) (T, bool), field *T, validValues string,

@@ -31,8 +31,8 @@ var refreshTokenCache = shard.StreamConfig{Name: "refresh-tokens", Kind: shard.K
 // errBusy is wrapped by temporary errors after which nothing has changed. It maps to api.CodeBusy.
 var errBusy = errors.New("nothing was changed; try again")
 
-// tokenHandler returns a handler that responds with the tokens from issue and records them in the
-// audit log. The request body is optional.
+// tokenHandler returns a handler that calls the issue function, responds with the new tokens and
+// records an audit event. The request body is optional.
 func tokenHandler[T any](s *Server, issue func(*http.Request, *T) (*api.Tokens, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		body := new(T)
@@ -107,9 +107,9 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 	}
 }
 
-// noPermissionsError returns the error for a caller who has no permissions. It names the principal
-// and groups, which an administrator needs in order to write a rule. With restricted, the caller
-// has none of the permissions that it requested.
+// noPermissionsError returns the error for a caller who has no permissions. The message names the
+// caller's principal and groups, so that an administrator can write a rule for them. If restricted
+// is true, the message refers only to the permissions that the caller requested.
 func noPermissionsError(caller *auth.Credential, restricted bool) error {
 	groups := fmt.Sprintf("groups %q", caller.Groups)
 	if caller.GroupsOmittedByProvider {
@@ -144,8 +144,8 @@ func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, e
 	return &session.Credential, nil
 }
 
-// issueToken signs a token that expires after TokenTTL, but no later than end. A zero end means
-// that the underlying credential never expires.
+// issueToken signs a token that expires after Config.TokenTTL, but no later than credentialExpiry.
+// A zero credentialExpiry means that the underlying credential never expires.
 func (s *Server) issueToken(t *rbac.Tenant, id rbac.Identity, audience string, now, credentialExpiry time.Time) (*api.Tokens, error) {
 	audience = cmp.Or(audience, auth.AudienceBroker)
 	if audience != auth.AudienceBroker && audience != auth.AudienceControlPlane {
@@ -214,8 +214,9 @@ func (s *Server) readRefreshChain(r *http.Request, token auth.RefreshToken) (*au
 	return chain, get.CurrentVersion, nil
 }
 
-// storeRefreshChain writes a chain under the condition in put, and adds the refresh token to response. The
-// caller must check put.Applied.
+// storeRefreshChain stores a refresh token chain with the conditional cache write in the put
+// argument, and adds the refresh token to the response. The caller must check put.Applied to learn
+// whether the condition held.
 func (s *Server) storeRefreshChain(
 	r *http.Request, put *shard.CacheRequest, c *auth.RefreshChain, token auth.RefreshToken,
 	response *api.Tokens, now time.Time,
@@ -261,7 +262,7 @@ func (s *Server) doRefreshCacheRequest(ctx context.Context, q *shard.CacheReques
 	switch {
 	case err != nil:
 		return err
-	// PossiblyStale: nothing was found or applied
+	// PossiblyStale means that nothing was found or applied.
 	case q.Outcome == shard.Succeeded, q.Outcome == shard.PossiblyStale:
 		return nil
 	case q.Outcome == shard.OutcomeUnknown, q.Outcome == shard.LeaderLost:

@@ -49,12 +49,14 @@ type Config struct {
 	// IsAuthDisabled reports whether authentication is disabled, so that every client has all
 	// permissions. Call Sessions.Invalidate("") when its result changes. Nil means false.
 	IsAuthDisabled func() bool
-	// CheckLocalDenylist returns an error if this broker rejects a credential regardless of the catalog.
-	// Call Sessions.Invalidate when its results change. Nil accepts all credentials.
+	// CheckLocalDenylist returns an error if the credential's principal or one of its groups is on
+	// this broker's local denylist. Call Sessions.Invalidate when its results change. Nil accepts
+	// all credentials.
 	CheckLocalDenylist func(*Credential) error
-	// SigningSecrets returns the numbered secrets from which token signing keys are derived. The highest
-	// number signs, and all of them verify. An empty secret is retired: it no longer verifies
-	// tokens, but their open sessions continue until its number is removed from the map.
+	// SigningSecrets returns the secrets from which token signing keys are derived, keyed by
+	// version. The highest version signs new tokens, and all versions verify tokens. An empty
+	// secret has been retired: it verifies no further tokens, but sessions that are already open
+	// continue until its version is removed from the map.
 	SigningSecrets func() map[uint32][]byte
 	// AdminKeyHash returns the SHA-256 hash of the root key, or nil if none is configured.
 	AdminKeyHash func() []byte
@@ -105,7 +107,7 @@ type Credential struct {
 
 	tenantRevision uint64                    // tenant revision when the token was issued or first verified
 	stillValid     func(t *rbac.Tenant) bool // extra revocation check; may be nil
-	// overrides Expires if the expiry can change; may be nil
+	// currentExpiry, if not nil, overrides Expires for a credential whose expiry can change.
 	currentExpiry func(t *rbac.Tenant) time.Time
 }
 
@@ -142,7 +144,8 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 	return cred, nil
 }
 
-// A principalError rejects a caller whose credential is authentic, and records its principal.
+// A principalError is the error for a credential that is authentic but rejected, for example
+// because it has expired. It records the credential's principal.
 type principalError struct {
 	error
 	principal string
@@ -150,14 +153,14 @@ type principalError struct {
 
 func (e principalError) Unwrap() error { return e.error }
 
-// PrincipalOf returns the principal that err rejects, or "" if the caller's identity was not
-// verified.
+// PrincipalOf returns the principal of the credential that was rejected with err. It returns "" if
+// the credential was not authentic.
 func PrincipalOf(err error) string {
 	known, _ := errors.AsType[principalError](err)
 	return known.principal
 }
 
-// checkExpiry returns an error if the expiry time at has passed. The zero time never expires.
+// checkExpiry returns an error if the expiry time has passed. A zero expiry time never passes.
 func checkExpiry(expiry, now time.Time) error {
 	if expiry.IsZero() || now.Before(expiry) {
 		return nil
@@ -206,7 +209,7 @@ func (c *Config) isAdminKey(hash [sha256.Size]byte) bool {
 type claims struct {
 	jwt.Claims
 	Tenant string `json:"tid"`
-	// token scope; absent means unrestricted
+	// Permissions is the token's scope. If it is absent, the token is unrestricted.
 	Permissions     []rbac.Permission `json:"perms,omitzero"`
 	Groups          []string          `json:"groups,omitempty"`
 	AuthenticatedBy string            `json:"via,omitempty"`

@@ -15,11 +15,12 @@ import (
 
 // A refresh token is "fxr_" followed by the base64url encoding of three fields:
 //
-//	storage key  locates the chain. It is one of the tenant's MaxRefreshChains slots, of which each
-//	             principal can use maxChainsPerPrincipal.
-//	proof        is the same in all tokens of a chain and known only to their holders, so that
-//	             a third party cannot trigger replay detection and revoke the chain.
-//	secret       is valid once. The next secret is derived from it and a salt stored in the chain.
+//   - The storage key locates the chain. It selects one of the tenant's MaxRefreshChains storage
+//     slots, of which each principal can use maxChainsPerPrincipal.
+//   - The chain secret is the same in all tokens of a chain. Only their holders know it, so a third
+//     party cannot trigger replay detection and thereby revoke the chain.
+//   - The one-time secret is valid for a single refresh. The next is derived from it and from a
+//     salt that is stored in the chain.
 const (
 	refreshTokenPrefix = "fxr_"
 	storageKeyBytes    = 16
@@ -69,14 +70,14 @@ func (r RefreshToken) Text() string {
 	return refreshTokenPrefix + base64URL.EncodeToString(slices.Concat(r.StorageKey, r.chainSecret, r.oneTimeSecret))
 }
 
-// chainID returns the ID of the token's chain, which is derived from the proof.
+// chainID returns the ID of the token's chain, which is a hash of the chain secret.
 func (r RefreshToken) chainID() string {
 	return base64URL.EncodeToString(sha256Sum(r.chainSecret)[:chainSecretBytes])
 }
 
-// A RefreshChain is the server-side state of a login that successive single-use refresh tokens keep alive.
-// The caller stores its JSON form under the token's StorageKey. No token can be reconstructed from
-// it.
+// A RefreshChain is the server-side state of a login. The client extends the login by exchanging
+// each single-use refresh token for the next. The caller stores the chain as JSON under the token's
+// StorageKey. The stored state is not sufficient to reconstruct a token.
 type RefreshChain struct {
 	rbac.Identity
 	Audience       string    `json:"audience"` // audience of all its tokens; empty allows both
@@ -84,12 +85,13 @@ type RefreshChain struct {
 	Expires        time.Time `json:"expires"`
 
 	SecretHash              []byte    `json:"hash"`        // SHA-256 of the current secret
-	Salt                    []byte    `json:"salt"`        // derived the current secret from the previous secret
-	PreviousTokenValidUntil time.Time `json:"retry_until"` // end of the previous token's retry window; zero if used up
+	Salt                    []byte    `json:"salt"`        // salt with which the current secret was derived
+	PreviousTokenValidUntil time.Time `json:"retry_until"` // zero once the previous token has been retried
 }
 
-// NewRefreshChain starts a chain for a user whom an identity provider has authenticated, and returns it
-// with its first token. random must come from a cryptographically secure source.
+// NewRefreshChain starts a chain for a user whom an identity provider has authenticated, and
+// returns it with its first token. The random bytes must come from a cryptographically secure
+// generator.
 func NewRefreshChain(
 	t *rbac.Tenant, id rbac.Identity, audience string, random [64]byte, now time.Time,
 ) (*RefreshChain, RefreshToken) {

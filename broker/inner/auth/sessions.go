@@ -17,19 +17,20 @@ const maxIdleSessions = 65_536
 
 // Sessions caches verified credentials and invalidates their permissions when the rules change. It
 // is safe for concurrent use. Its mutex is held for a single map operation, except in Invalidate
-// and Sweep, which scan all sessions.
+// and SweepExpired, which scan all sessions.
 type Sessions struct {
 	config     Config
 	viewTenant func(tenant string, look func(*rbac.Tenant))
 
 	mu                  sync.Mutex
-	byCredentialHash    map[[sha256.Size]byte]*Session // keyed by a hash of the credentials
-	inUseCount          int                            // number of sessions with refs > 0
-	lastPermissionEpoch uint64                         // epochs are unique across all sessions
+	byCredentialHash    map[[sha256.Size]byte]*Session
+	inUseCount          int    // number of sessions with refCount > 0
+	lastPermissionEpoch uint64 // epochs are unique across all sessions
 }
 
-// NewSessions returns an empty session cache. view must call read with the named tenant while
-// holding the lock that protects it, and must pass an empty tenant if there is none.
+// NewSessions returns an empty session cache. The function view gives it access to tenants: view
+// must lock the named tenant and pass it to the callback, or pass an empty tenant if the name is
+// unknown.
 func NewSessions(c Config, view func(tenant string, read func(*rbac.Tenant))) *Sessions {
 	return &Sessions{config: c, viewTenant: view, byCredentialHash: make(map[[sha256.Size]byte]*Session)}
 }
@@ -53,7 +54,8 @@ type Session struct {
 	refCount           int // unmatched Open calls; guarded by Sessions.mu
 }
 
-// cachedGrants is the result of evaluating a session at one epoch.
+// cachedGrants holds a session's compiled permissions, or the error that ended the session. It is
+// valid as long as the session's permission epoch does not change.
 type cachedGrants struct {
 	permissionEpoch uint64
 	expires         time.Time // zero means never
@@ -61,7 +63,8 @@ type cachedGrants struct {
 	err             error
 }
 
-// PermissionEpoch returns the session's epoch. Cached permissions are invalid once it changes.
+// PermissionEpoch returns a number that increases whenever the session's permissions may have
+// changed. Callers use it to invalidate cached authorization results.
 func (s *Session) PermissionEpoch() uint64 { return s.permissionEpoch.Load() }
 
 // Grants returns the session's permissions and the epoch for which they are valid. The error wraps
@@ -172,8 +175,8 @@ func (a *Sessions) GrantsOfForwardedIdentity(encoded []byte) (*rbac.Grants, erro
 	return grants, err
 }
 
-// acquire returns the session for key and adds a reference to it. If there is none, it registers
-// created, or returns nil if created is nil.
+// acquire returns the session with the given key and increments its reference count. If no such
+// session exists, it registers and returns newSession, which may be nil to look up only.
 func (a *Sessions) acquire(key [sha256.Size]byte, newSession *Session) *Session {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -27,7 +27,7 @@ const TokenLifetime = 15 * time.Minute
 // A signingKey identifies a token signing key. The private key is derived on demand and never
 // stored.
 type signingKey struct {
-	secretVersion uint32 // key in Config.SigningSecrets
+	secretVersion uint32 // key in the map from Config.SigningSecrets
 	generation    uint64
 }
 
@@ -123,7 +123,8 @@ func (c *Config) MintToken(t *rbac.Tenant, id rbac.Identity, audience []string, 
 	return text + "." + base64URL.EncodeToString(ed25519.Sign(private, []byte(text))), nil
 }
 
-// verifyFelixToken verifies a token that Mint issued. parts are its three encoded parts.
+// verifyFelixToken verifies a token that MintToken issued. The slice parts holds the token's
+// encoded header, payload and signature.
 func (c *Config) verifyFelixToken(t *rbac.Tenant, p Request, parts []string, tokenClaims *claims) (*Credential, error) {
 	if tokenClaims.Tenant != t.Name {
 		return nil, fmt.Errorf("%w: the token is for tenant %.200q, not %q", rbac.ErrForbidden, tokenClaims.Tenant, t.Name)

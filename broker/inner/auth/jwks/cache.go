@@ -44,18 +44,19 @@ type Cache struct {
 	entries map[keyLocation]*cacheEntry
 }
 
-// A keyLocation identifies where an issuer's keys come from. Tenants that configure the same source
-// share its cache entry.
+// A keyLocation identifies where an issuer's public keys come from. Tenants that configure the same
+// location share a cache entry.
 type keyLocation struct{ issuer, discoveryURL, jwksURL, inlineJWKS string }
 
 func keyLocationOf(i *rbac.Issuer) keyLocation {
 	return keyLocation{i.URL, i.DiscoveryURL, i.JWKSURL, string(i.JWKS)}
 }
 
-// A cacheEntry is the cache entry of a source. Cache.mu guards it.
+// A cacheEntry holds the keys from one keyLocation and the state of their fetches. Cache.mu guards
+// it.
 type cacheEntry struct {
 	keys                    []jose.JSONWebKey // replaced as a whole, never modified
-	lastFetchErr            error             // result of the last fetch
+	lastFetchErr            error
 	lastFetchStart          time.Time
 	lastTokenTriggeredFetch time.Time
 	fetchDone               chan struct{} // closed when the running fetch ends; nil if none runs
@@ -163,7 +164,7 @@ func (c *Cache) DescribeFailedFetches(issuers []rbac.Issuer) (list []string) {
 	return slices.Compact(list)
 }
 
-// getOrCreateEntry returns the cache entry of a source. For a new entry it parses the inline
+// getOrCreateEntry returns the cache entry for a key location. For a new entry it parses the inline
 // keys or starts a fetch. The caller must hold mu.
 func (c *Cache) getOrCreateEntry(s keyLocation) *cacheEntry {
 	p := c.entries[s]

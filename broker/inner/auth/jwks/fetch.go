@@ -76,8 +76,8 @@ func (s keyLocation) invalidIssuerError(format string, args ...any) error {
 	return fmt.Errorf("%w issuer %q: %s", rbac.ErrInvalid, s.issuer, fmt.Sprintf(format, args...))
 }
 
-// fetch downloads a provider's keys. If the source has no key set URL, it finds the URL through
-// OpenID Connect discovery.
+// fetch downloads a provider's keys. If the location has no key set URL, fetch finds the URL
+// through OpenID Connect discovery.
 func (c *Cache) fetch(s keyLocation) ([]jose.JSONWebKey, error) {
 	ctx, cancel := context.WithTimeout(c.ctx, fetchTimeout)
 	defer cancel()

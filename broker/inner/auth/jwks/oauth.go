@@ -15,11 +15,10 @@ import (
 // A AuthCodeFlow is a console sign-in that uses the OAuth authorization code flow with PKCE (RFC 7636). Its
 // errors are shown to unauthenticated users, so they reveal nothing about the broker's network.
 type AuthCodeFlow struct {
-	Issuer      rbac.Issuer
-	RedirectURI string
-	// PKCE code verifier
+	Issuer       rbac.Issuer
+	RedirectURI  string
 	PKCEVerifier string
-	Code         string // authorization code; used only by Redeem
+	Code         string // authorization code; used only by RedeemCode
 }
 
 // AuthorizeURL returns the provider's sign-in URL for the browser. It blocks while it fetches the
