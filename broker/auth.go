@@ -54,15 +54,15 @@ func (b *Broker) initAuthentication(state *catalog.State) error {
 		AllowPrivate:  c.OIDCAllowPrivate,
 	})
 	b.sessions = auth.NewSessions(auth.Config{
-		IsAuthDisabled:     b.authDisabled.Load,
-		CheckLocalDenylist: b.membership.checkCredential,
-		SigningSecrets:     b.keyring.Secrets,
-		AdminKeyHash:       func() []byte { return *cmp.Or(b.credentials.adminKeyHash.Load(), new([]byte)) },
-		ClientCAs:          b.credentials.clientCAs.Load,
-		ProviderKeys:       b.oidcKeys.Keys,
-		Algorithms:         c.oidcAlgorithms,
-		ExpiryGrace:        max(c.SessionMaxAge, 0),
-		AcquireVerifySlot:  newTokenVerifyLimiter(runtime.GOMAXPROCS(0)),
+		IsAuthDisabled:         b.authDisabled.Load,
+		CheckCredentialLocally: b.membership.checkCredential,
+		SigningSecrets:         b.keyring.Secrets,
+		AdminKeyHash:           func() []byte { return *cmp.Or(b.credentials.adminKeyHash.Load(), new([]byte)) },
+		ClientCAs:              b.credentials.clientCAs.Load,
+		ProviderKeys:           b.oidcKeys.Keys,
+		Algorithms:             c.oidcAlgorithms,
+		ExpiryGrace:            max(c.SessionMaxAge, 0),
+		AcquireVerifySlot:      newTokenVerifyLimiter(runtime.GOMAXPROCS(0)),
 	}, func(tenant string, view func(*rbac.Tenant)) { b.catalog.ViewAccess(tenant, view) })
 	return nil
 }

@@ -449,7 +449,7 @@ const staleCatalogMessage = "this broker has not reached its cluster's quorum fo
 
 // checkCredential rejects a credential that is on this broker's denylist. While the catalog is
 // stale, it also rejects every credential except root credentials. It implements
-// auth.Config.CheckLocalDenylist.
+// auth.Config.CheckCredentialLocally.
 func (m *membership) checkCredential(c *auth.Credential) error {
 	if m.catalogIsStale.Load() && !c.Root {
 		return fmt.Errorf("%w: %s; %w", auth.ErrSessionExpired, staleCatalogMessage, auth.ErrBusy)

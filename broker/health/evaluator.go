@@ -175,7 +175,8 @@ func (c *ruleEvaluation) raise(p Problem) {
 	} else if t.lastSeen == c.monotonicNow {
 		return
 	}
-	escalated := p.Severity == SeverityActNow && t.Severity != SeverityActNow && (t.raised || c.problemKind.Severity == SeveritySoon)
+	escalated := p.Severity == SeverityActNow && t.Severity != SeverityActNow &&
+		(t.raised || c.problemKind.Severity == SeveritySoon)
 	p.Since = t.Since
 	t.Problem = p
 	t.lastSeen = c.monotonicNow

@@ -82,7 +82,8 @@ func (k *ProblemKind) HelpPage() string {
 			severity += "; act now when " + k.EscalationConditionText
 		}
 	}
-	return k.Title + ".\n\n- Begins: " + k.RaiseConditionText + "\n- Ends: " + k.ClearConditionText + "\n- Severity: " + severity +
+	return k.Title + ".\n\n- Begins: " + k.RaiseConditionText + "\n- Ends: " + k.ClearConditionText +
+		"\n- Severity: " + severity +
 		"\n- Remediation: " + k.Remediation + "\n\n" + k.Help + "\n"
 }
 

@@ -64,8 +64,9 @@ func checkCPUStarved(c *ruleEvaluation, b *Broker) {
 		return
 	}
 	p := Problem{
-		Broker:           b.Name,
-		Description:      fmt.Sprintf("other virtual machines steal %s of the CPU time of %s", formatPercent(cpu.StolenFraction), b.Name),
+		Broker: b.Name,
+		Description: fmt.Sprintf("other virtual machines steal %s of the CPU time of %s",
+			formatPercent(cpu.StolenFraction), b.Name),
 		Impact:           "Acks and deliveries are delayed. Nothing is lost.",
 		Advice:           "Move the broker to a machine with dedicated CPUs. On " + b.Name + ", the st column shows stolen time.",
 		SuggestedCommand: "vmstat 1 5",

@@ -94,7 +94,8 @@ func checkNoQuorum(c *ruleEvaluation) {
 		return
 	}
 	p := Problem{
-		Description:      fmt.Sprintf("%d of %d lanes have no leader that %s can reach", len(lanes), len(c.Lanes), c.ReportingBroker),
+		Description: fmt.Sprintf("%d of %d lanes have no leader that %s can reach",
+			len(lanes), len(c.Lanes), c.ReportingBroker),
 		Impact:           "Their shards accept and deliver nothing. No acknowledged record is lost while the disks are intact.",
 		Advice:           "All their brokers are running. Check the network between them.",
 		SuggestedCommand: "felix cluster lanes",
@@ -169,9 +170,10 @@ func checkLeaderFlapping(c *ruleEvaluation) {
 		cause = "its process exited unexpectedly"
 	}
 	p := Problem{
-		Subject:          "elections",
-		Broker:           worst.Name,
-		Description:      fmt.Sprintf("%d elections in 5 min, %d for lanes of %s: %s", total, worst.RecentFailoverCount, worst.Name, cause),
+		Subject: "elections",
+		Broker:  worst.Name,
+		Description: fmt.Sprintf("%d elections in 5 min, %d for lanes of %s: %s", total,
+			worst.RecentFailoverCount, worst.Name, cause),
 		Impact:           "Each election delays publishes by up to 3 s. No durable record is lost.",
 		SuggestedCommand: "felix cluster nodes",
 	}
@@ -213,12 +215,13 @@ func checkUpgradeIncomplete(c *ruleEvaluation) {
 	}
 	upgraded, next := known[0], known[i]
 	c.raise(Problem{
-		Subject:          "versions",
-		Broker:           next.Name,
-		Since:            c.timeAgo(upgraded.Uptime),
-		Description:      fmt.Sprintf("%s runs %s, and %s runs %s", next.Name, next.Version, upgraded.Name, upgraded.Version),
-		Impact:           "The versions are compatible, but new features stay disabled until the last broker is upgraded.",
-		Advice:           fmt.Sprintf("After this command returns, install %s on %s and restart it.", upgraded.Version, next.Name),
+		Subject:     "versions",
+		Broker:      next.Name,
+		Since:       c.timeAgo(upgraded.Uptime),
+		Description: fmt.Sprintf("%s runs %s, and %s runs %s", next.Name, next.Version, upgraded.Name, upgraded.Version),
+		Impact:      "The versions are compatible, but new features stay disabled until the last broker is upgraded.",
+		Advice: fmt.Sprintf("After this command returns, install %s on %s and restart it.",
+			upgraded.Version, next.Name),
 		SuggestedCommand: waitForStableCommand,
 	})
 }

@@ -72,9 +72,10 @@ func checkDiskFull(c *ruleEvaluation, b *Broker) {
 		return
 	}
 	p := Problem{
-		Broker:      b.Name,
-		Description: fmt.Sprintf("disk of %s is full, %s of %s are free", b.Name, formatBytes(d.FreeBytes), formatBytes(d.CapacityBytes)),
-		Impact:      "Durable publishes that need this disk are rejected. No acknowledged record is lost.",
+		Broker: b.Name,
+		Description: fmt.Sprintf("disk of %s is full, %s of %s are free", b.Name,
+			formatBytes(d.FreeBytes), formatBytes(d.CapacityBytes)),
+		Impact: "Durable publishes that need this disk are rejected. No acknowledged record is lost.",
 	}
 	hasSpace := func(o *Broker) bool { return !o.Disk.Full }
 	if len(c.Brokers) >= 3 && c.countOtherBrokers(b, hasSpace) == len(c.Brokers)-1 {

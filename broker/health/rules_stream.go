@@ -126,7 +126,8 @@ func (s *Subscriber) newProblem(predicate string, args ...any) Problem {
 
 // describeImpact describes the read rate of s and when it will start to lose records.
 func (s *Subscriber) describeImpact(c *ruleEvaluation) string {
-	rates := fmt.Sprintf("It reads %s records/s while %s/s arrive. ", formatNumber(s.ReadRecordsPerSec), formatNumber(s.PublishedRecordsPerSec))
+	rates := fmt.Sprintf("It reads %s records/s while %s/s arrive. ", formatNumber(s.ReadRecordsPerSec),
+		formatNumber(s.PublishedRecordsPerSec))
 	switch {
 	case s.LosingRecords:
 		return rates + "It is losing records now."
@@ -156,7 +157,8 @@ func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
 }
 
 func checkRetentionOverrun(c *ruleEvaluation, s *Subscriber) {
-	if s.TimeToRetentionLoss == 0 || !c.meetsThreshold(s.problemSubject(), s.TimeToRetentionLoss < hour, s.TimeToRetentionLoss < 2*hour) {
+	if s.TimeToRetentionLoss == 0 ||
+		!c.meetsThreshold(s.problemSubject(), s.TimeToRetentionLoss < hour, s.TimeToRetentionLoss < 2*hour) {
 		return
 	}
 	p := s.newProblem("has %v before it loses records of", s.TimeToRetentionLoss)

@@ -45,7 +45,8 @@ func (r *Report) Summary() *Report {
 	summary := &Report{Broker: r.Broker}
 	needed := map[StreamName]bool{}
 	for _, sub := range r.Subscribers {
-		if sub.Lag > sub.MaxLag/2 || sub.TimeToRetentionLoss > 0 || sub.RecentDeadLetters > 0 || sub.OldestClaimAge > sub.LeaseDuration {
+		if sub.Lag > sub.MaxLag/2 || sub.TimeToRetentionLoss > 0 || sub.RecentDeadLetters > 0 ||
+			sub.OldestClaimAge > sub.LeaseDuration {
 			summary.Subscribers = append(summary.Subscribers, sub)
 			needed[sub.StreamName] = true
 		}
@@ -275,7 +276,8 @@ func (s *Status) SelectPage(q Query) *Status {
 	chosen.Subscribers, chosen.SubscriberCount = paginate(s.Subscribers, q,
 		func(s *Subscriber) bool { return matches(s.StreamName, s.DisplayName) },
 		func(a, b *Subscriber) int {
-			return cmp.Or(cmp.Compare(b.sortValue(q.SortBy), a.sortValue(q.SortBy)), strings.Compare(a.DisplayName, b.DisplayName),
+			return cmp.Or(cmp.Compare(b.sortValue(q.SortBy), a.sortValue(q.SortBy)),
+				strings.Compare(a.DisplayName, b.DisplayName),
 				a.compare(b.StreamName), cmp.Compare(a.Shard, b.Shard), strings.Compare(a.ClientAddr, b.ClientAddr))
 		})
 	return &chosen

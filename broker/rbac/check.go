@@ -125,7 +125,8 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change) (alreadyApplied bool, er
 		affected = t.grantsOfIssuerUsers(c.Issuer.URL)
 		description = fmt.Sprintf("issuer %q", c.Issuer.URL)
 	case c.DenySubject != "":
-		if checkSubject(c.DenySubject) != nil || strings.HasPrefix(c.DenySubject, roleSubjectPrefix) || c.DenySubject == "*" && c.Remove {
+		if checkSubject(c.DenySubject) != nil || strings.HasPrefix(c.DenySubject, roleSubjectPrefix) ||
+			c.DenySubject == "*" && c.Remove {
 			return false, fmt.Errorf("%w principal %q: name a principal or group, or deny * to revoke all tokens",
 				ErrInvalid, c.DenySubject)
 		}

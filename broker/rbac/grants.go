@@ -222,7 +222,8 @@ func BuildScope(tenant string, names, objects []string, permissions []Permission
 	if names != nil || objects != nil {
 		n = max(n, 1) * cmp.Or(len(names), len(actionsByName)) * cmp.Or(len(objects), 2)
 	}
-	if n > maxScopePermissions || slices.ContainsFunc(objects, isScopeItemTooLong) || slices.ContainsFunc(permissions, isScopeItemTooLong) {
+	if n > maxScopePermissions || slices.ContainsFunc(objects, isScopeItemTooLong) ||
+		slices.ContainsFunc(permissions, isScopeItemTooLong) {
 		return nil, fmt.Errorf("%w request: the scope has %d permissions; request at most %d, of %d bytes each", ErrInvalid, n,
 			maxScopePermissions, maxScopeItemBytes)
 	}

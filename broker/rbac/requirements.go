@@ -77,17 +77,18 @@ var RouteRequirements = map[string]Requirement{
 	"GET" + namespacePath + "/subscriptions": {Actions: StreamManage, ObjectKind: "namespace"},
 	"GET" + namespacePath + "/streams":       {Actions: NamespaceView, ObjectKind: "namespace"},
 	"POST" + namespacePath + "/streams":      {Actions: StreamManage, ObjectKind: "namespace"},
-	"GET" + streamPath:                       {Actions: AllStreamActions | NamespaceView, ObjectKind: "stream", AnyActionSuffices: true},
-	"PATCH" + streamPath:                     {Actions: StreamManage, ObjectKind: "stream"},
-	"DELETE" + streamPath:                    {Actions: StreamManage, ObjectKind: "stream"},
-	"POST" + streamPath + "/trim":            {Actions: StreamManage, ObjectKind: "stream"},
-	"GET" + streamPath + "/subscriptions":    {Actions: StreamManage, ObjectKind: "stream"},
-	"GET" + streamPath + "/groups":           {Actions: GroupConsume, ObjectKind: "stream"},
-	"POST" + streamPath + "/groups":          {Actions: GroupManage, ObjectKind: "stream"},
-	"GET" + groupPath:                        {Actions: GroupConsume, ObjectKind: "group"},
-	"DELETE" + groupPath:                     {Actions: GroupManage, ObjectKind: "group"},
-	"POST" + groupPath + "/seek":             {Actions: GroupManage, ObjectKind: "group"},
-	"GET" + groupPath + "/dead-letters":      {Actions: GroupConsume, ObjectKind: "group"},
+	"GET" + streamPath: {Actions: AllStreamActions | NamespaceView,
+		ObjectKind: "stream", AnyActionSuffices: true},
+	"PATCH" + streamPath:                  {Actions: StreamManage, ObjectKind: "stream"},
+	"DELETE" + streamPath:                 {Actions: StreamManage, ObjectKind: "stream"},
+	"POST" + streamPath + "/trim":         {Actions: StreamManage, ObjectKind: "stream"},
+	"GET" + streamPath + "/subscriptions": {Actions: StreamManage, ObjectKind: "stream"},
+	"GET" + streamPath + "/groups":        {Actions: GroupConsume, ObjectKind: "stream"},
+	"POST" + streamPath + "/groups":       {Actions: GroupManage, ObjectKind: "stream"},
+	"GET" + groupPath:                     {Actions: GroupConsume, ObjectKind: "group"},
+	"DELETE" + groupPath:                  {Actions: GroupManage, ObjectKind: "group"},
+	"POST" + groupPath + "/seek":          {Actions: GroupManage, ObjectKind: "group"},
+	"GET" + groupPath + "/dead-letters":   {Actions: GroupConsume, ObjectKind: "group"},
 
 	"POST" + groupPath + "/dead-letters/redrive": {Actions: GroupManage, ObjectKind: "group"},
 	"POST" + groupPath + "/dead-letters/discard": {Actions: GroupManage, ObjectKind: "group"},
@@ -195,7 +196,9 @@ func (n Requirement) ResolveObject(pathValue func(string) string) Object {
 // returns an error that wraps ErrForbidden and does not reveal whether the object exists.
 func (g *Grants) Authorize(requirement Requirement, object Object) error {
 	switch {
-	case requirement.Actions == 0, requirement.AnyActionSuffices && g.AllowedActionsWithin(object)&requirement.Actions != 0, !requirement.AnyActionSuffices && g.AllowedActions(object)&requirement.Actions == requirement.Actions,
+	case requirement.Actions == 0,
+		requirement.AnyActionSuffices && g.AllowedActionsWithin(object)&requirement.Actions != 0,
+		!requirement.AnyActionSuffices && g.AllowedActions(object)&requirement.Actions == requirement.Actions,
 		requirement.AllowOperator && g.AllowedActions(ClusterObject)&TenantManage != 0:
 		return nil
 	}

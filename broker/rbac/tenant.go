@@ -291,7 +291,8 @@ func cloneWithout[V comparable](list []V, v V) []V {
 func (t *Tenant) cloneWithChange(c *Change) *Tenant {
 	next := *t
 	next.Rules, next.RolesBySubject, next.APIKeys = maps.Clone(t.Rules), maps.Clone(t.RolesBySubject), maps.Clone(t.APIKeys)
-	next.Issuers, next.Denylist, next.MinTokenRevisions = maps.Clone(t.Issuers), maps.Clone(t.Denylist), maps.Clone(t.MinTokenRevisions)
+	next.Issuers, next.Denylist = maps.Clone(t.Issuers), maps.Clone(t.Denylist)
+	next.MinTokenRevisions = maps.Clone(t.MinTokenRevisions)
 	next.Apply(c, t.Revision+1)
 	return &next
 }

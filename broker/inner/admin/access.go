@@ -158,7 +158,8 @@ func (s *Server) whoami(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) callerJSON(caller rbac.Identity, expires time.Time) *api.Caller {
 	response := &api.Caller{
-		TenantID: caller.Tenant, Principal: caller.Principal, Groups: caller.Groups, AuthenticatedBy: caller.AuthenticatedBy, ExpiresAt: expires,
+		TenantID: caller.Tenant, Principal: caller.Principal, Groups: caller.Groups,
+		AuthenticatedBy: caller.AuthenticatedBy, ExpiresAt: expires,
 		LimitedTo: caller.Scope, Rules: []rbac.Rule{},
 	}
 	s.config.Catalog.ViewAccess(caller.Tenant, func(t *rbac.Tenant) {

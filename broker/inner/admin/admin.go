@@ -272,8 +272,10 @@ func (s *Server) registerRoutes() {
 	s.registerRoute("DELETE"+group, s.withAudit("delete_group", s.withGroupHandler((*groupHandler).remove)))
 	s.registerRoute("POST"+group+"/seek", s.withAudit("seek_group", s.withGroupHandler((*groupHandler).seekGroup)))
 	s.registerRoute("GET"+group+"/dead-letters", s.withGroupHandler((*groupHandler).listDeadLetters))
-	s.registerRoute("POST"+group+"/dead-letters/redrive", s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupRedrive))))
-	s.registerRoute("POST"+group+"/dead-letters/discard", s.withAudit("discard", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupDiscardDeadLetter))))
+	s.registerRoute("POST"+group+"/dead-letters/redrive",
+		s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupRedrive))))
+	s.registerRoute("POST"+group+"/dead-letters/discard",
+		s.withAudit("discard", s.withGroupHandler(redriveOrDiscardHandler(shard.GroupDiscardDeadLetter))))
 	s.registerRoute("GET"+namespace+"/caches", s.listCaches)
 	s.registerRoute("POST"+namespace+"/caches", s.createCache)
 	const cache = namespace + "/caches/{cache}"

@@ -68,7 +68,8 @@ func (s *Server) registerRoute(pattern string, handle http.HandlerFunc) {
 				err = s.authorize(r, need)
 			}
 			if err != nil {
-				w.missingPermission.Action, w.missingPermission.Object = need.FormatActionAndObject(need.ResolveObject(r.PathValue))
+				object := need.ResolveObject(r.PathValue)
+				w.missingPermission.Action, w.missingPermission.Object = need.FormatActionAndObject(object)
 				writeFailure(w, err)
 				return
 			}

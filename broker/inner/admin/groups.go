@@ -213,7 +213,8 @@ func addGroupShard(g *api.Group, shard *shard.Shard, i *shard.GroupInfo) {
 	g.DeadLetters += records.DeadLetters
 	g.DeadLetterBytes += records.DeadLetterBytes
 	g.LostRecords += records.LostRecords
-	if at := records.OldestUnprocessedTime; !at.IsZero() && (g.OldestUnprocessedTime.IsZero() || at.Before(g.OldestUnprocessedTime)) {
+	if at := records.OldestUnprocessedTime; !at.IsZero() &&
+		(g.OldestUnprocessedTime.IsZero() || at.Before(g.OldestUnprocessedTime)) {
 		g.OldestUnprocessedTime = at
 	}
 }

@@ -131,7 +131,8 @@ func describeOperation(method, resource string, singleItem bool, need rbac.Requi
 			{"name": "limit", "in": "query", "schema": jsonObject{"type": "integer"}},
 			{"name": "cursor", "in": "query", "schema": jsonObject{"type": "string"}}}
 	case resource == "payload":
-		responses["200"] = jsonObject{"description": "the raw payload", "content": jsonObject{"application/octet-stream": jsonObject{}}}
+		responses["200"] = jsonObject{"description": "the raw payload",
+			"content": jsonObject{"application/octet-stream": jsonObject{}}}
 	case method == http.MethodPost && resource == "records":
 		responses["201"] = describeBody("the position of the published record", schemaOf(reflect.TypeFor[api.RecordPosition]()))
 	case method == http.MethodPost:

@@ -72,7 +72,8 @@ func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*record
 	}
 	for i, shard := range stream.Shards {
 		if onlyShard < 0 || i == onlyShard {
-			c.shards = append(c.shards, &shardScan{Shard: shard, unreadEnd: math.MaxUint64, lastSortKey: math.MinInt64, recordsPerRead: 1})
+			c.shards = append(c.shards, &shardScan{Shard: shard, unreadEnd: math.MaxUint64,
+				lastSortKey: math.MinInt64, recordsPerRead: 1})
 		}
 	}
 	offset, cursor := r.FormValue("offset"), r.FormValue("cursor")

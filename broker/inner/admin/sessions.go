@@ -253,7 +253,9 @@ type codeFlowRequest struct {
 // has its own redirect URI to prevent mix-up attacks (RFC 9700, section 4.4). With a shared URI,
 // one tenant's provider could forward a browser to another tenant's provider and then receive the
 // code.
-func (s *Server) codeFlowHandler(step func(http.ResponseWriter, *http.Request, *jwks.AuthCodeFlow) (any, error)) http.HandlerFunc {
+func (s *Server) codeFlowHandler(
+	step func(http.ResponseWriter, *http.Request, *jwks.AuthCodeFlow) (any, error),
+) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var body codeFlowRequest
 		if !readBody(w, r, &body) {

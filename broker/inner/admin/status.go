@@ -39,10 +39,11 @@ const (
 )
 
 func (s *Server) registerStatusRoutes() {
-	s.registerRoute("GET /v1/status", s.serveEvents(health.EvaluationInterval, func(r *http.Request, _ string) (any, string, error) {
-		status, err := s.queryStatus(r)
-		return status, "", err
-	}))
+	s.registerRoute("GET /v1/status", s.serveEvents(health.EvaluationInterval,
+		func(r *http.Request, _ string) (any, string, error) {
+			status, err := s.queryStatus(r)
+			return status, "", err
+		}))
 	s.registerRoute("GET /v1/history", func(w http.ResponseWriter, r *http.Request) {
 		span, err := s.queryHistory(r)
 		writeResult(w, span, err)

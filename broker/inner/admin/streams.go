@@ -262,7 +262,8 @@ func checkUnchanged[T comparable](field string, given *T, current T) error {
 	if given == nil || *given == current {
 		return nil
 	}
-	return &catalog.ConflictError{Object: "the stream", Field: field, Existing: fmt.Sprint(current), Requested: fmt.Sprint(*given)}
+	return &catalog.ConflictError{Object: "the stream", Field: field, Existing: fmt.Sprint(current),
+		Requested: fmt.Sprint(*given)}
 }
 
 // parseEnum parses an optional enum value from a request and stores it in *field. It does nothing

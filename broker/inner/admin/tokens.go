@@ -146,7 +146,9 @@ func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, e
 
 // issueToken signs a token that expires after Config.TokenTTL, but no later than credentialExpiry.
 // A zero credentialExpiry means that the underlying credential never expires.
-func (s *Server) issueToken(t *rbac.Tenant, id rbac.Identity, audience string, now, credentialExpiry time.Time) (*api.Tokens, error) {
+func (s *Server) issueToken(
+	t *rbac.Tenant, id rbac.Identity, audience string, now, credentialExpiry time.Time,
+) (*api.Tokens, error) {
 	audience = cmp.Or(audience, auth.AudienceBroker)
 	if audience != auth.AudienceBroker && audience != auth.AudienceControlPlane {
 		return nil, fmt.Errorf("%w audience %.100q: use %s or %s", rbac.ErrInvalid, audience, auth.AudienceBroker,
@@ -241,7 +243,8 @@ func (s *Server) revokeRefreshChain(r *http.Request, c *auth.RefreshChain, token
 	deleteCtx, cancel := context.WithTimeout(ctx, bodyTimeout)
 	defer cancel()
 	now := s.config.Now()
-	replay := &rbac.RefreshTokenReplay{ChainID: c.RefreshChainID, DetectedUnix: now.Unix(), RevokedUntilUnix: now.Add(2 * auth.TokenLifetime).Unix()}
+	replay := &rbac.RefreshTokenReplay{ChainID: c.RefreshChainID, DetectedUnix: now.Unix(),
+		RevokedUntilUnix: now.Add(2 * auth.TokenLifetime).Unix()}
 	if s.doRefreshCacheRequest(deleteCtx, &shard.CacheRequest{Op: shard.DeleteValue, Key: token.StorageKey}) != nil {
 		replay.RevokedUntilUnix = max(replay.RevokedUntilUnix, c.Expires.Unix())
 	}

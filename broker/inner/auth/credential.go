@@ -49,10 +49,10 @@ type Config struct {
 	// IsAuthDisabled reports whether authentication is disabled, so that every client has all
 	// permissions. Call Sessions.Invalidate("") when its result changes. Nil means false.
 	IsAuthDisabled func() bool
-	// CheckLocalDenylist returns an error if the credential's principal or one of its groups is on
-	// this broker's local denylist. Call Sessions.Invalidate when its results change. Nil accepts
-	// all credentials.
-	CheckLocalDenylist func(*Credential) error
+	// CheckCredentialLocally returns an error if this broker rejects an otherwise valid credential,
+	// for example because of its local denylist. Call Sessions.Invalidate when its results
+	// change. Nil accepts all credentials.
+	CheckCredentialLocally func(*Credential) error
 	// SigningSecrets returns the secrets from which token signing keys are derived, keyed by
 	// version. The highest version signs new tokens, and all versions verify tokens. An empty
 	// secret has been retired: it verifies no further tokens, but sessions that are already open
@@ -176,7 +176,8 @@ func unauthenticatedf(format string, args ...any) error {
 // CheckNotRevoked returns an error that wraps ErrRevoked if the credential has been revoked since it was
 // verified. It does not check expiry.
 func (c *Credential) CheckNotRevoked(t *rbac.Tenant) error {
-	if since, ok := t.MinCredentialRevision(c.AuthenticatedBy); !ok || since > c.tenantRevision || c.stillValid != nil && !c.stillValid(t) {
+	if since, ok := t.MinCredentialRevision(c.AuthenticatedBy); !ok || since > c.tenantRevision ||
+		c.stillValid != nil && !c.stillValid(t) {
 		return fmt.Errorf("%w: the credential of %s is no longer valid", ErrRevoked,
 			cmp.Or(c.Principal, "clients without a token"))
 	}

@@ -47,11 +47,11 @@ type Session struct {
 	_               [40]byte // keeps the fields above off the cache line of refs
 
 	Credential
-	encodedIdentity    []byte
-	checkLocalDenylist func(*Credential) error
-	viewTenant         func(tenant string, look func(*rbac.Tenant))
-	credentialHash     [sha256.Size]byte
-	refCount           int // unmatched Open calls; guarded by Sessions.mu
+	encodedIdentity        []byte
+	checkCredentialLocally func(*Credential) error
+	viewTenant             func(tenant string, look func(*rbac.Tenant))
+	credentialHash         [sha256.Size]byte
+	refCount               int // unmatched Open calls; guarded by Sessions.mu
 }
 
 // cachedGrants holds a session's compiled permissions, or the error that ended the session. It is
@@ -82,8 +82,8 @@ func (s *Session) Grants() (*rbac.Grants, uint64, error) {
 			}
 			entry.expires = s.ExpiresAt(t)
 		})
-		if entry.err == nil && s.checkLocalDenylist != nil {
-			entry.err = s.checkLocalDenylist(&s.Credential)
+		if entry.err == nil && s.checkCredentialLocally != nil {
+			entry.err = s.checkCredentialLocally(&s.Credential)
 		}
 		if entry.err == nil && s.gracePeriodOver.Load() {
 			entry.err = fmt.Errorf("%w: its token is past the grace period; reconnect with a new token", ErrSessionExpired)
@@ -116,7 +116,8 @@ func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 		if err != nil {
 			return nil, err
 		}
-		s = &Session{Credential: *cred, credentialHash: key, viewTenant: a.viewTenant, checkLocalDenylist: a.config.CheckLocalDenylist}
+		s = &Session{Credential: *cred, credentialHash: key, viewTenant: a.viewTenant,
+			checkCredentialLocally: a.config.CheckCredentialLocally}
 		s.encodedIdentity, _ = json.Marshal(forwardedIdentity{s.Identity, s.Root, s.tenantRevision}) // cannot fail
 		if !s.Expires.IsZero() {
 			// use now's monotonic clock, which never steps
@@ -165,8 +166,9 @@ func (a *Sessions) GrantsOfForwardedIdentity(encoded []byte) (*rbac.Grants, erro
 			return nil, err
 		}
 		c.Root = c.IsRoot
-		s = &Session{Credential: Credential{Identity: c.Identity, tenantRevision: c.TenantRevision}, credentialHash: key, viewTenant: a.viewTenant}
-		s.checkLocalDenylist = a.config.CheckLocalDenylist
+		s = &Session{Credential: Credential{Identity: c.Identity, tenantRevision: c.TenantRevision},
+			credentialHash: key, viewTenant: a.viewTenant}
+		s.checkCredentialLocally = a.config.CheckCredentialLocally
 		s.grantsCache.Store(new(cachedGrants))
 		s = a.acquire(key, s)
 	}

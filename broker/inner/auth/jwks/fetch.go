@@ -52,7 +52,8 @@ func (c *Config) checkAddress(ip netip.Addr) error {
 	case !ip.IsGlobalUnicast() && !ip.IsLoopback() || slices.Contains(cloudMetadataAddrs, ip):
 		return forbiddenAddressError(fmt.Sprintf("%s is a reserved address; use the provider's public address", ip))
 	case !c.AllowPrivate && (ip.IsPrivate() || carrierNATPrefix.Contains(ip) || ip.IsLoopback() && !c.AllowLoopback):
-		return forbiddenAddressError(fmt.Sprintf("%s is a private address; the operator can allow these with oidc_allow_private", ip))
+		return forbiddenAddressError(
+			fmt.Sprintf("%s is a private address; the operator can allow these with oidc_allow_private", ip))
 	}
 	return nil
 }
@@ -133,7 +134,8 @@ func (c *Cache) httpGet(ctx context.Context, s keyLocation, url string) ([]byte,
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxResponseBytes+1))
 	switch status := response.StatusCode; {
 	case status/100 == 3:
-		return nil, s.invalidIssuerError("%s redirects, which is not followed; set the final URL as discovery_url or jwks_url", url)
+		return nil, s.invalidIssuerError(
+			"%s redirects, which is not followed; set the final URL as discovery_url or jwks_url", url)
 	case status == http.StatusNotFound:
 		return nil, s.invalidIssuerError("%s returned 404; check the URL", url)
 	case status != http.StatusOK:
@@ -152,7 +154,8 @@ func (c *Cache) httpGet(ctx context.Context, s keyLocation, url string) ([]byte,
 func (s keyLocation) parseKeys(text []byte) ([]jose.JSONWebKey, error) {
 	var set struct{ Keys []json.RawMessage }
 	if json.Unmarshal(text, &set) != nil || set.Keys == nil || len(set.Keys) > maxKeys {
-		return nil, s.invalidIssuerError(`the key set must be {"keys": [...]} with at most %d keys; check jwks or jwks_url`, maxKeys)
+		return nil, s.invalidIssuerError(`the key set must be {"keys": [...]} with at most %d keys; check jwks or jwks_url`,
+			maxKeys)
 	}
 	keys := []jose.JSONWebKey{}
 	for i, raw := range set.Keys {

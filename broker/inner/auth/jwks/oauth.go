@@ -59,7 +59,8 @@ func (c *Cache) oauthConfig(ctx context.Context, f *AuthCodeFlow) (*oauth2.Confi
 			f.Issuer.URL)
 	}
 	return &oauth2.Config{
-		ClientID: f.Issuer.ConsoleOAuthClient.ClientID, Scopes: strings.Fields(cmp.Or(f.Issuer.ConsoleOAuthClient.Scopes, "openid")),
+		ClientID:    f.Issuer.ConsoleOAuthClient.ClientID,
+		Scopes:      strings.Fields(cmp.Or(f.Issuer.ConsoleOAuthClient.Scopes, "openid")),
 		RedirectURL: f.RedirectURI,
 		Endpoint: oauth2.Endpoint{
 			AuthURL:   found.AuthorizationURL,
