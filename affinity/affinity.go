@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// AllowedCPUs returns, in ascending order, the CPU numbers in the affinity mask that the process had
-// when it started. The caller owns the slice. It fails only if the mask could not be read.
+// AllowedCPUs returns, in ascending order, the CPU numbers in the affinity mask that the process
+// had when it started. The caller owns the slice. It fails only if the mask could not be read.
 func AllowedCPUs() ([]int, error) {
 	if initialMask.err != nil {
 		return nil, fmt.Errorf("affinity: read the CPU mask: %w", initialMask.err)

@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// restartedEnvVar marks a process that RestartWithTimerSlack has re-executed. It prevents an endless
-// restart loop on systems that do not preserve the slack across execve.
+// restartedEnvVar marks a process that RestartWithTimerSlack has re-executed. It prevents an
+// endless restart loop on systems that do not preserve the slack across execve.
 const restartedEnvVar = "FELIXD_RESTARTED"
 
 // RestartWithTimerSlack sets the timer slack of every thread in the process to d. Timer slack is

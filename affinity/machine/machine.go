@@ -38,8 +38,8 @@ type Check struct {
 	SysctlFix   string `json:"sysctl,omitempty"` // name=value, if a sysctl is the remedy
 }
 
-// Evaluate returns c with the status OK if met is true, and with the status Warn and the given
-// remedy otherwise. A check without a value gets the status Unknown.
+// Evaluate returns a copy of c with its status set. The status is Unknown if c has no observed
+// value, OK if the recommendation is met, and otherwise Warn, in which case the remedy is set too.
 func (c Check) Evaluate(met bool, remedy string) Check {
 	switch {
 	case c.Observed == "":
@@ -52,6 +52,7 @@ func (c Check) Evaluate(met bool, remedy string) Check {
 	return c
 }
 
+// withUnknownStatus returns c with the status Unknown. value explains why the check has no result.
 func (c Check) withUnknownStatus(value string) Check {
 	c.Status, c.Observed = Unknown, value
 	return c
@@ -68,12 +69,13 @@ type Report struct {
 type Inspector struct {
 	systemPathPrefix, dataDir string
 	now                       func() time.Time
-	// syncTestSemaphore is held while syncs are timed, so that a hung disk blocks at most one goroutine.
+	// syncTestSemaphore is held while the sync latency is measured, so that a hung disk blocks at
+	// most one goroutine.
 	syncTestSemaphore chan struct{}
 }
 
-// NewInspector returns an Inspector that reads /proc and /sys below root, which is empty except in
-// tests. If the data directory is empty, the disk checks are skipped.
+// NewInspector returns an Inspector that reads /proc and /sys below the directory root, which is ""
+// except in tests. If dataDir is "", the disk checks are skipped.
 func NewInspector(root, dataDir string, now func() time.Time) *Inspector {
 	return &Inspector{root, dataDir, now, make(chan struct{}, 1)}
 }
@@ -130,7 +132,8 @@ func (e *Inspector) checkDisk() []Check {
 	}
 	return []Check{
 		e.checkDevice(m.device), system.Evaluate(m.fsType == "ext4" || m.fsType == "xfs", remedy), m.checkOptions(),
-		free.Evaluate(space.FreeBytes >= usable/10, "Enlarge the disk, or set retention limits on streams."), e.checkSyncLatency(),
+		free.Evaluate(space.FreeBytes >= usable/10, "Enlarge the disk, or set retention limits on streams."),
+		e.checkSyncLatency(),
 	}
 }
 
@@ -157,8 +160,8 @@ func (e *Inspector) mountOf(dir string) (m mount) {
 	return m
 }
 
-// harmfulMountOptions lists mount options that harm durability or latency, with their remedies, most
-// severe first.
+// harmfulMountOptions lists mount options that harm durability or latency, with their remedies,
+// most severe first.
 var harmfulMountOptions = [][2]string{
 	{"ro", "The file system is read-only. Check dmesg for a disk error."},
 	{"nobarrier", "A power cut can lose acknowledged records. Mount without it."},
@@ -202,7 +205,8 @@ func (e *Inspector) checkDevice(device string) Check {
 	return c.Evaluate(!rotational, "Every durable ack waits for a rotating disk. Move the data directory to an SSD.")
 }
 
-// Limits of the sync measurement, which competes with the log for the disk.
+// These constants limit the measurement of the sync latency, because the measurement competes with
+// the write-ahead log for the disk.
 const (
 	syncTestRounds     = 15
 	syncTestTimeBudget = 200 * time.Millisecond // no round starts after this time
@@ -236,8 +240,8 @@ func (e *Inspector) checkSyncLatency() Check {
 	}
 }
 
-// measureSyncLatency returns the median time to overwrite and sync a 4 KiB block, which resembles a log
-// write.
+// measureSyncLatency returns the median time to overwrite and sync a 4 KiB block, which resembles a
+// log write.
 func (e *Inspector) measureSyncLatency() (median time.Duration, err error) {
 	file, err := os.CreateTemp(e.dataDir, ".sync-*")
 	if err != nil {
@@ -301,7 +305,8 @@ func (e *Inspector) checkNUMA() Check {
 	list, _, _ = strings.Cut(list, "\n")
 	allowed, nodes, used := parseCPUList(list), e.glob("/sys/devices/system/node/node*/cpulist"), 0
 	for _, file := range nodes {
-		if slices.ContainsFunc(parseCPUList(e.readSystemFile(file)), func(cpu int) bool { return slices.Contains(allowed, cpu) }) {
+		isAllowed := func(cpu int) bool { return slices.Contains(allowed, cpu) }
+		if slices.ContainsFunc(parseCPUList(e.readSystemFile(file)), isAllowed) {
 			used++
 		}
 	}
@@ -355,8 +360,8 @@ func (e *Inspector) checkCgroup() Check {
 		"An exhausted quota throttles all threads. Remove CPUQuota from the unit, or limits.cpu from the pod.")
 }
 
-// noCgroupLimit means that a cgroup has no limit. It is below the value that cgroup v1 reports in that
-// case.
+// noCgroupLimit stands for the absence of a cgroup limit. cgroup v1 reports a missing limit as an
+// even larger number, so any value from noCgroupLimit up means unlimited.
 const noCgroupLimit = 1 << 62
 
 // cgroupLimit returns the smallest positive limit among the process's cgroup and its ancestors. It
@@ -371,8 +376,9 @@ func (e *Inspector) cgroupLimit(controller string, limitOf func(dir string) floa
 	return least
 }
 
-// CgroupDirs returns the directories below root of the process's cgroup for a controller and of all
-// its ancestors. cgroups is the content of /proc/self/cgroup. It supports cgroup v1 and v2.
+// CgroupDirs returns the directory of the process's cgroup for the given controller, followed by
+// the directories of its ancestors. root is the cgroup mount point, and cgroups is the content of
+// /proc/self/cgroup. Both cgroup v1 and v2 are supported.
 func CgroupDirs(root, cgroups, controller string) (dirs []string) {
 	for line := range strings.Lines(cgroups) {
 		_, line, _ = strings.Cut(strings.TrimSpace(line), ":")

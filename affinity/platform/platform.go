@@ -17,8 +17,8 @@ func checkBrokerSupport(goos string) error {
 		goos + "; use Linux (for example in WSL or a container), or macOS for development")
 }
 
-// Unsupported returns an error that matches errors.ErrUnsupported and reports that the named feature
-// is not available on this platform.
+// Unsupported returns an error that matches errors.ErrUnsupported and reports that the named
+// feature is not available on this platform.
 func Unsupported(feature string) error {
 	return unsupportedError(feature + " is not supported on " + runtime.GOOS)
 }

@@ -20,7 +20,8 @@ func Datasync(f *os.File) error { return unix.Fdatasync(int(f.Fd())) }
 // error matches errors.ErrUnsupported if the file system cannot preallocate.
 func Preallocate(f *os.File, size int64) error { return unix.Fallocate(int(f.Fd()), 0, 0, size) }
 
-// ReserveBlocks reserves disk blocks for length bytes of f from offset on, without changing its size.
+// ReserveBlocks reserves disk blocks for length bytes of f from offset on, without changing its
+// size.
 func ReserveBlocks(f *os.File, offset, length int64) error {
 	return unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_KEEP_SIZE, offset, length)
 }

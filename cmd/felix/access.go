@@ -71,8 +71,9 @@ type grant struct {
 	requestBody           any
 }
 
-// resolveGrants converts a role or an action to the grants that give it to subject. A standard role
-// that is restricted to an object expands to the role's actions that apply to that object.
+// resolveGrants returns the RBAC rules or the role assignment that give a permission to subject.
+// The permission is the name of a role or of an action. If the flags restrict a standard role to
+// one object, the result has a rule for each of the role's actions that applies to that object.
 func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *permissionScopeFlags) (list []grant, err error) {
 	object := o.object
 	switch {
@@ -124,7 +125,8 @@ func (a *app) applyGrants(cmd *cobra.Command, method string, list []grant) error
 	return nil
 }
 
-// grantOrRevokeCommand returns the grant or the revoke command. done is the format of the success message.
+// grantOrRevokeCommand returns `felix access grant` or `felix access revoke`. successFormat formats
+// the success message from the subject and the permissions.
 func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *cobra.Command {
 	var on permissionScopeFlags
 	cmd := simpleCommand(name+" SUBJECT PERMISSION", short, 2, func(cmd *cobra.Command, args []string) error {
@@ -148,7 +150,8 @@ func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *c
 			texts = append(texts, r.description)
 			bodies = append(bodies, r.requestBody)
 		}
-		return a.printUnlessError(a.applyGrants(cmd, method, list), bodies, successFormat, parseSubject(args[0]), strings.Join(texts, " and "))
+		err = a.applyGrants(cmd, method, list)
+		return a.printUnlessError(err, bodies, successFormat, parseSubject(args[0]), strings.Join(texts, " and "))
 	})
 	cmd.Example = strings.ReplaceAll("  felix access % shop publisher --stream orders\n"+
 		"  felix access % 'group:https://id.example.org#payments' developer --namespace payments\n"+
@@ -223,7 +226,8 @@ func (a *app) accessWhyCommand() *cobra.Command {
 			case v.UnknownKey:
 				text = fmt.Sprintf("no: tenant %s has no %s\nto list its keys: `felix key ls`", a.tenant, who)
 			case v.DeniedSubject != "":
-				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`", v.DeniedSubject, shellQuote(v.DeniedSubject))
+				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`",
+					v.DeniedSubject, shellQuote(v.DeniedSubject))
 			case v.LocallyDeniedSubject != "":
 				text = fmt.Sprintf("no: %s is denied on this broker\nto undo: `felix cluster deny --remove %s`",
 					v.LocallyDeniedSubject, shellQuote(v.LocallyDeniedSubject))

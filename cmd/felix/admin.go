@@ -22,7 +22,8 @@ import (
 // adminRequestTimeout limits each request to the admin listener.
 const adminRequestTimeout = 10 * time.Second
 
-// An newAdminClient wraps an api.Client and converts connection failures to user errors.
+// An adminClient sends requests to a broker's admin listener. It wraps an api.Client and converts
+// connection failures to user errors.
 type adminClient struct {
 	client     api.Client
 	transport  http.Transport // used by client
@@ -33,7 +34,7 @@ type adminClient struct {
 
 // newAdminClient returns a client for the broker's admin listener. Keep-alives are disabled, so the
 // client does not need to be closed. If no listener is found, the error is stored in the client's
-// err field.
+// resolveErr field.
 func (a *app) newAdminClient(cmd *cobra.Command, mode accessMode) *adminClient {
 	c := &adminClient{transport: http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
 	c.client = api.Client{
@@ -45,8 +46,8 @@ func (a *app) newAdminClient(cmd *cobra.Command, mode accessMode) *adminClient {
 	return c
 }
 
-// resolveAdminEndpoint sets the address and TLS configuration of c. A user without a credential connects to
-// a local broker through its Unix socket.
+// resolveAdminEndpoint sets the address and TLS configuration of c. A user without a credential
+// connects to a local broker through its Unix socket.
 func (a *app) resolveAdminEndpoint(cmd *cobra.Command, mode accessMode, c *adminClient) error {
 	ready, _, err := a.findLocalBroker(mode)
 	if err != nil {
@@ -132,8 +133,8 @@ func (c *adminClient) do(ctx context.Context, method, path string, body, out any
 	return status, c.explainRequestError(ctx, err)
 }
 
-// explainRequestError converts an error from the api.Client to a *userError. It returns nil and an
-// *api.Error unchanged.
+// explainRequestError converts an error from the api.Client to a *userError. If err is nil or an
+// *api.Error, it is returned unchanged.
 func (c *adminClient) explainRequestError(ctx context.Context, err error) error {
 	var unexpected *api.UnexpectedResponseError
 	switch {
@@ -219,7 +220,8 @@ func (a *app) namespacesPath() string { return a.tenantPath("/namespaces") }
 // streamsPath returns the REST path of the current namespace's streams, or of the named stream.
 func (a *app) streamsPath(name ...string) string { return a.resourcePath("stream", name...) }
 
-// resourcePath is like streamsPath for either kind of resource, "stream" or "cache".
+// resourcePath returns the REST path of the current namespace's streams or caches, or of the named
+// stream or cache. kind is "stream" or "cache".
 func (a *app) resourcePath(kind string, name ...string) string {
 	path := a.namespacesPath() + "/" + url.PathEscape(a.namespace) + "/" + kind + "s"
 	for _, n := range name {
@@ -228,7 +230,7 @@ func (a *app) resourcePath(kind string, name ...string) string {
 	return path
 }
 
-// fetchAllPages reads every page of a list.
+// fetchAllPages fetches every page of the paginated admin API list at path and returns all items.
 func fetchAllPages[T any](ctx context.Context, c *adminClient, path string, query url.Values) ([]T, error) {
 	if c.resolveErr != nil {
 		return nil, c.resolveErr

@@ -17,8 +17,8 @@ import (
 // This file contains helpers for commands that send a request to the admin listener and print the
 // response.
 
-// simpleCommand returns a command that takes at least minArgs arguments, and at most as many as use
-// lists.
+// simpleCommand returns a command with table, JSON and YAML output. The command accepts at least
+// minArgs arguments, and at most as many as its usage line, use, names.
 func simpleCommand(use, short string, minArgs int, run func(*cobra.Command, []string) error) *cobra.Command {
 	_, names, _ := strings.Cut(use, " ")
 	return &cobra.Command{
@@ -35,10 +35,13 @@ func listCommand(short string, run func(*cobra.Command, []string) error) *cobra.
 	return cmd
 }
 
-// printListOrEmptyMessage prints list below the space-separated headers in head. If list is empty and the output
-// is a table, it prints the message empty to standard error instead. Cells are sanitized, because
-// they may contain untrusted text.
-func printListOrEmptyMessage[T any](a *app, cmd *cobra.Command, list []T, emptyMessage, headers string, row func(T) []string) error {
+// printListOrEmptyMessage prints list in the selected output format. headers holds the
+// space-separated column names, and row returns the cells of an item. Instead of an empty table, it
+// prints emptyMessage to standard error. Cells are sanitized, because they may contain untrusted
+// text.
+func printListOrEmptyMessage[T any](
+	a *app, cmd *cobra.Command, list []T, emptyMessage, headers string, row func(T) []string,
+) error {
 	if len(list) == 0 && !a.isStructuredOutput() {
 		_, err := fmt.Fprintln(a.stderr, emptyMessage)
 		return err
@@ -53,7 +56,8 @@ func printListOrEmptyMessage[T any](a *app, cmd *cobra.Command, list []T, emptyM
 	})
 }
 
-// printUnlessError returns err if it is not nil, and otherwise calls print.
+// printUnlessError returns err if it is not nil. Otherwise it prints the command's result: value as
+// JSON or YAML, or else the formatted message.
 func (a *app) printUnlessError(err error, value any, format string, args ...any) error {
 	if err != nil {
 		return err

@@ -40,7 +40,8 @@ func (a *app) restoreCommand() *cobra.Command {
 			case err != nil:
 				return backupError("nothing was restored", err)
 			case data == "":
-				return a.printDataOrText(m, "%s is intact: %s\nto restore it, also specify a data directory\n", args[0], formatBackupManifest(m))
+				return a.printDataOrText(m, "%s is intact: %s\nto restore it, also specify a data directory\n",
+					args[0], formatBackupManifest(m))
 			}
 			return a.printDataOrText(m, "%s contains %s\n"+
 				"Start a standalone broker with `felixd --data %[1]s`; other brokers can then join it.\n"+

@@ -265,8 +265,8 @@ func benchRunError(ctx context.Context, report *load.Report) error {
 	return nil
 }
 
-// explainBenchError converts an error that prevented a run from starting to a *userError, if the cause
-// is known.
+// explainBenchError converts an error that prevented a run from starting to a *userError, if the
+// cause is known.
 func explainBenchError(cmd *cobra.Command, err error, stream string) error {
 	switch {
 	case errors.Is(err, load.ErrInvalid):
@@ -288,7 +288,8 @@ func brokerExitError(err error) error {
 	}
 }
 
-// A openBenchBroker is the broker under test.
+// A benchBroker is the broker that `felix bench` measures: either a broker that was already running
+// or a temporary child process.
 type benchBroker struct {
 	loadTarget  load.Felix
 	description string        // shown in the report header
@@ -378,7 +379,9 @@ func (a *app) startBenchBroker(ctx context.Context, o *benchOptions) (*benchBrok
 		}
 	}
 	b := &benchBroker{loadTarget: process.Felix(), process: process, dataDir: cmp.Or(o.dataDir, os.TempDir())}
-	b.loadTarget.Tenant, b.loadTarget.Namespace, b.loadTarget.Token, b.loadTarget.Transport = a.tenant, a.namespace, a.token, a.clientTransport
+	b.loadTarget.Tenant, b.loadTarget.Namespace = a.tenant, a.namespace
+	b.loadTarget.Token = a.token
+	b.loadTarget.Transport = a.clientTransport
 	probe, err := b.loadTarget.Dial(ctx)
 	if err != nil {
 		return nil, errors.Join(err, b.stop())

@@ -84,7 +84,8 @@ func (v *benchView) describeStream() string {
 	}[c.Durability]
 }
 
-// benchOperationNoun returns the plural noun for the operations of a scenario, such as "records" or "puts".
+// benchOperationNoun returns the plural noun for the operations of a scenario, such as "records" or
+// "puts".
 func benchOperationNoun(c load.Config) string {
 	switch {
 	case c.Get:

@@ -18,8 +18,8 @@ import (
 	"felix/netio/wire"
 )
 
-// cacheTableCells returns the table cells of a cache: name, shards, values, counters, size, storage and
-// display name.
+// cacheTableCells returns the table cells of a cache: name, shards, values, counters, size, storage
+// and display name.
 func cacheTableCells(c api.Cache) []string {
 	contents := []string{"-", "-", "-"}
 	if h := c.Contents; h != nil {
@@ -50,7 +50,8 @@ func (a *app) cacheCreateCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return a.printDataOrText(created, "%s (%s, %s)\n", text, pluralize(int(created.Shards), "shard"), cacheTableCells(created)[5])
+		return a.printDataOrText(created, "%s (%s, %s)\n",
+			text, pluralize(int(created.Shards), "shard"), cacheTableCells(created)[5])
 	})
 	flags := cmd.Flags()
 	flags.Uint32Var(&shards, "shards", 1, "number of shards; cannot be changed later")
@@ -162,7 +163,8 @@ func (a *app) cacheClientCommand(use, short string, args cobra.PositionalArgs, f
 }
 
 func (a *app) cacheGetCommand() *cobra.Command {
-	return a.cacheClientCommand("get CACHE KEY", "Print the value of a key", requireArgCount(2, 2, "a cache and a key"), "raw json yaml",
+	return a.cacheClientCommand("get CACHE KEY", "Print the value of a key",
+		requireArgCount(2, 2, "a cache and a key"), "raw json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			value, version, err := c.Get(cmd.Context(), args[1])
 			switch {

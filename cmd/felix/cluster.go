@@ -140,7 +140,8 @@ func (a *app) clusterLanesCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return printListOrEmptyMessage(a, cmd, r.Lanes, strings.TrimSpace(formatClusterStatus(&r)), "LANE HEALTH LEADER TERM COMMIT SHARDS REPLICAS",
+			return printListOrEmptyMessage(a, cmd, r.Lanes, strings.TrimSpace(formatClusterStatus(&r)),
+				"LANE HEALTH LEADER TERM COMMIT SHARDS REPLICAS",
 				func(l api.LaneReport) []string {
 					return []string{
 						l.Name, l.Health, l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.CommitIndex),
@@ -188,7 +189,8 @@ const (
 )
 
 // placementCommand returns a command that asks the cluster to change replica or leader placement.
-// The last argument in use, if any, names a node.
+// use is the command's usage line, such as "move LANE NODE". If the command takes arguments, the
+// last argument is a node.
 func (a *app) placementCommand(use, short string) *cobra.Command {
 	words := strings.Fields(use)
 	c := api.ClusterCommand{Verb: words[0]}
@@ -254,7 +256,8 @@ func (a *app) clusterRecoverCommand() *cobra.Command {
 				if err := send(api.ClusterCommand{LostNodes: c.LostNodes, DryRun: true}); err != nil {
 					return err
 				}
-				if !a.confirmYesNo(cmd.Context(), formatRecoveryResult(&done)+"The lost brokers must never run again. Continue?") {
+				question := formatRecoveryResult(&done) + "The lost brokers must never run again. Continue?"
+				if !a.confirmYesNo(cmd.Context(), question) {
 					return errors.New("nothing was changed")
 				}
 			}
@@ -271,7 +274,8 @@ func (a *app) clusterRecoverCommand() *cobra.Command {
 	return cmd
 }
 
-// formatRecoveryResult describes the surviving replicas of each lane and the data that recovery may lose.
+// formatRecoveryResult describes the surviving replicas of each lane and the data that recovery may
+// lose.
 func formatRecoveryResult(done *api.CommandResult) (text string) {
 	for _, lane := range done.Lanes {
 		text += "lane " + lane.Name + ":"
@@ -328,7 +332,8 @@ func (a *app) clusterInviteCommand() *cobra.Command {
 			}
 			fmt.Fprint(a.stderr, text)
 			err = a.awaitBrokerJoin(cmd, &invitation)
-			return a.printUnlessError(err, invitation, "%s has joined; `felix cluster status` shows when its replicas are in sync\n",
+			return a.printUnlessError(err, invitation,
+				"%s has joined; `felix cluster status` shows when its replicas are in sync\n",
 				invitation.JoinerName)
 		})
 	cmd.Flags().BoolVar(&auto, "auto", false, "admit the first broker that presents the token, without a prompt")

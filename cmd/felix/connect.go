@@ -21,8 +21,8 @@ import (
 // dialTimeout limits how long a command tries to connect to its broker.
 const dialTimeout = 10 * time.Second
 
-// An accessMode states whether a command modifies the broker. A command that does must not guess
-// among several local brokers.
+// An accessMode states whether a command modifies the broker. If several local brokers are running,
+// a modifying command requires the user to select a broker.
 type accessMode bool
 
 const (

@@ -122,7 +122,8 @@ func (o *consumer) run(cmd *cobra.Command) error {
 }
 
 // consume processes records until ctx ends, maxRecords or idleTimeout is reached, or an error
-// occurs. Output is not buffered, because a record must be written before it is acknowledged.
+// occurs. It calls reportCreated when a record arrives, to tell the user if the stream was
+// auto-created. Output is not buffered, because a record must be written before it is acknowledged.
 func (o *consumer) consume(ctx context.Context, reportCreated func()) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -193,8 +194,9 @@ func (o *consumer) printRecord(m *client.Claim) error {
 	return err
 }
 
-// handleAndSettle runs the command on a record, writes its output, and then acknowledges the record. It
-// returns an error if the run must stop: the output is lost, or an ack of group poll has failed.
+// handleAndSettle runs the handler command, if any, on a record and writes the handler's output. It
+// then acks the record, or nacks it if the handler failed. It returns an error only if consumption
+// must stop, because the output cannot be written or because an ack failed in `felix group poll`.
 func (o *consumer) handleAndSettle(ctx context.Context, m client.Claim) error {
 	var failed error
 	if len(o.handlerCommand) > 0 {

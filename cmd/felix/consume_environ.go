@@ -11,11 +11,12 @@ import (
 	"felix/client"
 )
 
-// handlerEnviron returns the environment of the command that handles a record: inherited, plus the
-// variables that describe the record. It may modify inherited.
+// handlerEnviron returns the environment of the command that handles a record. It appends variables
+// that describe the record to the inherited environment, and may modify that slice.
 //
-// An environment variable cannot contain a NUL byte. FELIX_KEY and FELIX_HEADER_<NAME> are left out
-// for such values, while FELIX_KEY_BASE64 and FELIX_HEADERS are always exact.
+// An environment variable cannot contain a NUL byte, so FELIX_KEY and FELIX_HEADER_<NAME> are
+// omitted for values that contain one. FELIX_KEY_BASE64 and FELIX_HEADERS are encoded and always
+// complete.
 func handlerEnviron(inherited []string, group string, m *client.Claim) []string {
 	// If felix runs inside another handler, that record's key and headers must not show through.
 	environ := slices.DeleteFunc(inherited, func(entry string) bool {

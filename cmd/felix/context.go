@@ -37,8 +37,8 @@ type savedContexts struct {
 	ByName      map[string]*savedContext `json:"contexts"`
 }
 
-// localContextName is the reserved context name that selects the user's local broker instead of a saved
-// context.
+// localContextName is the reserved context name that selects the user's local broker instead of a
+// saved context.
 const localContextName = "local"
 
 func (a *app) contextsFile() (string, error) {
@@ -70,8 +70,9 @@ func (a *app) readContexts() (*savedContexts, error) {
 	return saved, nil
 }
 
-// updateContexts reads the contexts file, calls change, and writes the result. It holds a file lock
-// throughout, so that two commands never use the same single-use refresh token.
+// updateContexts reads the file of saved contexts, lets the change function modify them, and writes
+// the file back. It holds a file lock throughout, so that two commands never use the same
+// single-use refresh token.
 func (a *app) updateContexts(change func(*savedContexts) error) error {
 	file, err := a.contextsFile()
 	if err == nil {
@@ -97,8 +98,9 @@ func (a *app) updateContexts(change func(*savedContexts) error) error {
 	return cmp.Or(err, platform.SyncDir(filepath.Dir(file)))
 }
 
-// writeSecretFile atomically replaces file with a new file of mode 0600. It calls content only
-// after creating the temporary file, so that no secret is issued if the directory is not writable.
+// writeSecretFile atomically replaces file with a new file of mode 0600. The content function
+// produces the secret. It is called only after the temporary file has been created, so that no
+// secret is issued if the directory is not writable.
 func writeSecretFile(file string, content func() ([]byte, error)) error {
 	f, err := os.CreateTemp(filepath.Dir(file), filepath.Base(file)+".new")
 	if err != nil {
@@ -126,9 +128,9 @@ func (s *savedContexts) find(name string) (*savedContext, error) {
 	}
 }
 
-// applySavedContext fills in the settings that flags and environment variables left unset. The current
-// context is ignored if --server or --admin is set, so that its credential is never sent to a
-// different broker.
+// applySavedContext fills in the settings that flags and environment variables left unset. The
+// current context is ignored if --server or --admin is set, so that its credential is never sent to
+// a different broker.
 func (a *app) applySavedContext() error {
 	if a.contextName == localContextName || a.contextName == "" && (a.serverAddrList != "" || a.adminAddr != "") {
 		a.contextName = ""
@@ -179,7 +181,8 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 		return usageError(cmd, "a context cannot store --token; save the token in a file and use --key-file")
 	}
 	c := &savedContext{
-		ServerAddr: a.serverAddrList, AdminAddr: a.adminAddr, CAFile: a.caFile, Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile,
+		ServerAddr: a.serverAddrList, AdminAddr: a.adminAddr, CAFile: a.caFile,
+		Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile,
 	}
 	for _, file := range []*string{&c.CAFile, &c.KeyFile, &c.AdminAddr} {
 		if *file == "" || file == &c.AdminAddr && !strings.HasSuffix(c.AdminAddr, ".sock") {

@@ -74,26 +74,28 @@ Use --memory for an in-memory stream.`,
 
 // demoResult is the result of `felix demo`. The field order defines the JSON output.
 type demoResult struct {
-	PayloadBytes          int            `json:"payload_bytes"`
-	Shards                int            `json:"shards"`
-	StorageKind           string         `json:"storage"`         // disk or memory
-	FsyncMode             string         `json:"fsync,omitempty"` // fsync mode of a durable stream
-	Cores                 int            `json:"cores"`
-	SerialRecords         int            `json:"serial_records"`           // records published one at a time
-	SerialAckLatency      latencySummary `json:"serial_ack_micros"`        // ack latency of the serial records
-	SerialEndToEndLatency latencySummary `json:"serial_end_to_end_micros"` // their latency from publisher to subscriber
-	LoadPhaseRecords      int            `json:"records"`                  // records published under load
+	PayloadBytes     int            `json:"payload_bytes"`
+	Shards           int            `json:"shards"`
+	StorageKind      string         `json:"storage"`         // disk or memory
+	FsyncMode        string         `json:"fsync,omitempty"` // fsync mode of a durable stream
+	Cores            int            `json:"cores"`
+	SerialRecords    int            `json:"serial_records"`    // records published one at a time
+	SerialAckLatency latencySummary `json:"serial_ack_micros"` // ack latency of the serial records
+	// end-to-end latency of the serial records
+	SerialEndToEndLatency latencySummary `json:"serial_end_to_end_micros"`
+	LoadPhaseRecords      int            `json:"records"` // records published under load
 	Publishers            int            `json:"publishers"`
 	InFlightPerPublisher  int            `json:"in_flight"`
-	LoadPhaseSeconds      float64        `json:"seconds"` // from the first publish under load to the last record at the subscriber
-	RecordsPerSecond      float64        `json:"records_per_second"`
-	AckedRecords          int            `json:"acknowledged"` // this and the following counts cover both phases
-	RejectedRecords       int            `json:"rejected"`
-	DeliveredRecords      int            `json:"delivered"`
-	LostRecords           int            `json:"lost"`
-	DuplicatedRecords     int            `json:"duplicated"`
-	OutOfOrderRecords     int            `json:"out_of_order"`
-	CorruptRecords        int            `json:"corrupt"` // payload, shard or offset differs from the publish
+	// from the first publish under load to the last delivery
+	LoadPhaseSeconds  float64 `json:"seconds"`
+	RecordsPerSecond  float64 `json:"records_per_second"`
+	AckedRecords      int     `json:"acknowledged"` // all record counts from here on cover both phases
+	RejectedRecords   int     `json:"rejected"`
+	DeliveredRecords  int     `json:"delivered"`
+	LostRecords       int     `json:"lost"`
+	DuplicatedRecords int     `json:"duplicated"`
+	OutOfOrderRecords int     `json:"out_of_order"`
+	CorruptRecords    int     `json:"corrupt"` // payload, shard or offset differs from the publish
 
 	QueueDemo *queueDemoResult `json:"queue"`
 }
@@ -170,7 +172,8 @@ func (a *app) runDemo(ctx context.Context, perPublisher int, memory bool) error 
 			exitFailure, fmt.Sprintf("%s failed verification", pluralize(n, "record")),
 			fmt.Sprintf("%d rejected, %d lost, %d duplicated, %d out of order, %d corrupt; "+
 				"work queue: %d lost, %d redelivered after their ack",
-				result.RejectedRecords, result.LostRecords, result.DuplicatedRecords, result.OutOfOrderRecords, result.CorruptRecords,
+				result.RejectedRecords, result.LostRecords, result.DuplicatedRecords,
+				result.OutOfOrderRecords, result.CorruptRecords,
 				result.QueueDemo.LostJobs, result.QueueDemo.RedeliveredAfterAck),
 			hintReportBug,
 		}
@@ -178,7 +181,8 @@ func (a *app) runDemo(ctx context.Context, perPublisher int, memory bool) error 
 	return nil
 }
 
-// A demoRun tracks the records that the demo has published, had acknowledged and received.
+// A demoRun holds the state of `felix demo`. It tracks which records were published, acknowledged
+// and received.
 type demoRun struct {
 	broker              *broker.Broker
 	recordsPerPublisher int
@@ -186,8 +190,9 @@ type demoRun struct {
 	loadPhaseStartTime  time.Time // time of the first publish under load
 	lastReceiveTime     time.Time // time at which the subscriber received the last record
 
-	// The first three slices are indexed by record number: the serial records come first, then one
-	// range per publisher. Publishers write acked, and the subscriber writes the other slices. They
+	// ackedPositions, wasReceived and receivedPositions are indexed by record number. The records
+	// that are published one at a time come first, followed by one range per publisher. The
+	// publishers write ackedPositions, and the subscriber writes the other two slices. The slices
 	// are compared after all goroutines have finished.
 	ackedPositions []recordPosition
 	wasReceived    []bool // whether the subscriber received the record
@@ -215,7 +220,8 @@ func newDemoRun(broker *broker.Broker, perPublisher int) *demoRun {
 		ackLatencies:      newLatencyHistogram(), endToEndLatencies: newLatencyHistogram(),
 		result: demoResult{
 			PayloadBytes: demoPayloadBytes, Shards: demoShardCount, SerialRecords: demoSerialRecordCount,
-			LoadPhaseRecords: n - demoSerialRecordCount, Publishers: demoPublisherCount, InFlightPerPublisher: demoInFlightPerPublisher,
+			LoadPhaseRecords: n - demoSerialRecordCount, Publishers: demoPublisherCount,
+			InFlightPerPublisher: demoInFlightPerPublisher,
 		},
 	}
 }
@@ -379,8 +385,8 @@ func readDemoPayload(payload []byte) (number int, sequence uint64, sentAt time.D
 	return number, sequence, sentAt, true
 }
 
-// receiveRecords checks records until it has seen every shard's end marker. It fails if no record arrives
-// for demoIdleTimeout.
+// receiveRecords checks records until it has seen every shard's end marker. It fails if no record
+// arrives for demoIdleTimeout.
 func (d *demoRun) receiveRecords(ctx context.Context, sub *client.Subscription) error {
 	reading, stop := context.WithCancel(ctx)
 	defer stop()
@@ -413,7 +419,8 @@ func (d *demoRun) receiveRecords(ctx context.Context, sub *client.Subscription) 
 	}
 	return &userError{
 		exitUnavailable, "the demo timed out",
-		fmt.Sprintf("%d of %d records arrived, and then none for %v", d.result.DeliveredRecords, len(d.wasReceived), demoIdleTimeout),
+		fmt.Sprintf("%d of %d records arrived, and then none for %v",
+			d.result.DeliveredRecords, len(d.wasReceived), demoIdleTimeout),
 		hintReportBug,
 	}
 }
@@ -508,8 +515,8 @@ func (a *app) printDemoResult(r *demoResult) error {
 	return err
 }
 
-// shellCommandNames returns the shell commands that run felixd and felix. Under "go run" they are "go
-// run" commands too, because the binary is in a temporary directory.
+// shellCommandNames returns the shell commands that run felixd and felix. Under "go run" they are
+// "go run" commands too, because the binary is in a temporary directory.
 func shellCommandNames() (felixd, felix string) {
 	executable, err := os.Executable()
 	if err == nil && strings.Contains(executable, string(filepath.Separator)+"go-build") {

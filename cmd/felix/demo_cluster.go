@@ -14,8 +14,8 @@ import (
 	"felix/perf/load"
 )
 
-// The cluster demo uses clusterDemoShardCount shards. It publishes clusterDemoRecordsPerPhase records to each
-// shard before, during and after a broker's outage.
+// The cluster demo uses clusterDemoShardCount shards. It publishes clusterDemoRecordsPerPhase
+// records to each shard before, during and after a broker's outage.
 const clusterDemoShardCount, clusterDemoRecordsPerPhase = 6, 500
 
 // clusterDemoResult is the result of `felix demo cluster`. The field order defines the JSON output.

@@ -70,7 +70,8 @@ func (a *app) demoWorkerCommand() *cobra.Command {
 					return err
 				}
 				if finished == demoJobsBeforeKill {
-					// The round trip ensures that the broker has counted this attempt before the kill.
+					// The round trip ensures that the broker has counted this attempt before the
+					// kill.
 					if err := g.Extend(ctx, m, time.Second); err != nil {
 						return err
 					}
@@ -143,14 +144,15 @@ func (d *demoRun) runQueueDemo(ctx context.Context) (*queueDemoResult, error) {
 	return r, err
 }
 
-// startAndKillWorker starts a worker process and kills it while it holds a job, after it has acked
-// demoJobsBeforeKill jobs. It counts the worker's acks in finished.
+// startAndKillWorker starts a worker process, lets it ack demoJobsBeforeKill jobs, and kills it
+// while it holds the next job. It counts the worker's acks in acksPerJob.
 func (d *demoRun) startAndKillWorker(ctx context.Context, acksPerJob []int) error {
 	program, err := os.Executable()
 	if err != nil {
 		return err
 	}
-	worker := exec.CommandContext(ctx, program, demoWorkerCommandName, "--server", d.broker.Addr().String(), "--ca", d.broker.CAFile())
+	worker := exec.CommandContext(ctx, program, demoWorkerCommandName,
+		"--server", d.broker.Addr().String(), "--ca", d.broker.CAFile())
 	worker.Env = []string{"HOME=" + os.TempDir()} // ignore the user's settings
 	platform.SetParentDeathSignal(worker, syscall.SIGKILL)
 	var stderr strings.Builder
@@ -186,7 +188,7 @@ func (d *demoRun) startAndKillWorker(ctx context.Context, acksPerJob []int) erro
 func finishRemainingJobs(ctx context.Context, c *client.Client, acksPerJob []int, r *queueDemoResult) error {
 	ctx, stop := context.WithTimeout(ctx, demoIdleTimeout)
 	defer stop()
-	var mu sync.Mutex // guards finished and r
+	var mu sync.Mutex // guards acksPerJob and r
 	left := demoJobCount - r.AckedByKilledWorker
 	work := func(g *client.Group) error {
 		for m, err := range g.Messages(ctx) {

@@ -24,8 +24,8 @@ import (
 // Redirected output includes all problems.
 const maxProblemsShownPerCode = 3
 
-// maxPastProblemsShown limits how many past problems are listed for a broker that does not respond. A
-// support bundle includes all of them.
+// maxPastProblemsShown limits how many past problems are listed for a broker that does not respond.
+// A support bundle includes all of them.
 const maxPastProblemsShown = 5
 
 // A doctor holds the state of `felix doctor`.
@@ -67,7 +67,8 @@ func (a *app) doctorCommand() *cobra.Command {
 	cmd.Example = "  felix doctor\n  felix doctor --only subscriber-lag -o json\n  felix doctor --bundle felix-bundle.tar.gz"
 	cmd.Annotations[outputFormatsAnnotation] = "table wide json yaml"
 	flags := cmd.Flags()
-	flags.StringSliceVar(&d.problemCodeFilter, "only", nil, "show only problems with these `codes`; prints nothing if there are none")
+	flags.StringSliceVar(&d.problemCodeFilter, "only", nil,
+		"show only problems with these `codes`; prints nothing if there are none")
 	flags.BoolVar(&d.shouldFixSysctls, "fix", false, "show the recommended sysctls and apply them on this machine")
 	flags.StringVar(&d.bundlePath, "bundle", "", "write a support bundle to this new tar.gz `file`, or to standard output for -")
 	flags.StringVar(&d.dataDir, "data", "", "data `directory` to inspect if the broker does not respond")
@@ -116,7 +117,8 @@ func (d *doctor) includesProblemCode(code health.Code) bool {
 func (d *doctor) runChecks(ctx context.Context) {
 	slow := time.AfterFunc(portProbeTimeout, func() {
 		if d.interactive {
-			fmt.Fprintf(d.stderr, "felix: %s has not responded yet; waiting up to %v\n", d.brokerAdmin.endpoint, adminRequestTimeout)
+			fmt.Fprintf(d.stderr, "felix: %s has not responded yet; waiting up to %v\n",
+				d.brokerAdmin.endpoint, adminRequestTimeout)
 		}
 	})
 	d.status, d.statusErr = d.brokerAdmin.fetchStatus(ctx, top.StatusRequest{})
@@ -159,8 +161,8 @@ func (d *doctor) recordSkippedCheck(check string, err error) {
 	}
 }
 
-// inspectLocalMachine runs the host checks on this machine. data is the data directory, or "" if
-// unknown.
+// inspectLocalMachine runs the host checks on this machine. dataDir is the broker's data directory,
+// or "" if it is unknown.
 func (d *doctor) inspectLocalMachine(dataDir string) *machine.Report {
 	return machine.NewInspector(d.systemPathPrefix, dataDir, time.Now).Inspect("")
 }
@@ -236,7 +238,8 @@ func (d *doctor) formatProblems(t top.Terminal) (lines []string) {
 		}
 	}
 	// The broker generates the suggested commands, but does not know which flags select it.
-	if flags := strings.TrimSpace(strings.TrimPrefix(d.addGlobalFlagsToHint(d.cmd, "`felix "), "`felix")); flags != "" && lines != nil {
+	flags := strings.TrimSpace(strings.TrimPrefix(d.addGlobalFlagsToHint(d.cmd, "`felix "), "`felix"))
+	if flags != "" && lines != nil {
 		lines = append(lines, "Add these flags to each felix command above: "+flags, "")
 	}
 	return lines
@@ -263,7 +266,8 @@ func (d *doctor) formatChecks(t top.Terminal, title string, checks []machine.Che
 	}
 	lines := t.Wrap(0, health.Sanitize(title))
 	for _, c := range checks {
-		lines = append(lines, health.Sanitize(fmt.Sprintf("  %-4s  %-14s %-32s  %s", c.Status, c.Name, c.Observed, c.Recommended)))
+		row := fmt.Sprintf("  %-4s  %-14s %-32s  %s", c.Status, c.Name, c.Observed, c.Recommended)
+		lines = append(lines, health.Sanitize(row))
 		lines = append(lines, t.Wrap(8, health.Sanitize(c.Remedy))...)
 	}
 	return append(lines, "")

@@ -21,8 +21,8 @@ import (
 	"felix/cmd/felix/top"
 )
 
-// A supportBundle is a support bundle that is being written as a tar archive. Parts that cannot be
-// collected are skipped, because bundles are mostly taken from unhealthy brokers.
+// A supportBundle is a tar archive of diagnostics that `felix doctor --bundle` is writing. Files
+// that cannot be collected are skipped, because bundles are mostly taken from unhealthy brokers.
 type supportBundle struct {
 	archive   *tar.Writer
 	createdAt time.Time
@@ -145,8 +145,8 @@ func (b *supportBundle) collectFromDataDir(dir string) {
 	}
 }
 
-// readHealthHistory reads the health history in a data directory without modifying it. On error it also
-// returns an empty history.
+// readHealthHistory reads the health history in a data directory without modifying it. On error it
+// also returns an empty history.
 func readHealthHistory(dir string) (*health.History, error) {
 	if dir == "" {
 		return health.OpenHistory(nil, discardWriterAt{}), errors.New("run with --data DIRECTORY on the broker's machine")
@@ -163,6 +163,8 @@ func (discardWriterAt) WriteAt(p []byte, _ int64) (int, error) { return len(p), 
 func (b *supportBundle) addJSONFile(name string, value any, collectErr error) {
 	content, err := json.Marshal(value)
 	b.addFile(name, content, cmp.Or(collectErr, err))
+	// addFile writes a file to the archive. If collectErr is not nil, it instead records that the
+	// file is missing, and why.
 }
 
 // addFile writes a part to the archive or, if missing is not nil, records why the part was skipped.
@@ -177,6 +179,8 @@ func (b *supportBundle) addFile(name string, content []byte, collectErr error) {
 		_, b.writeErr = b.archive.Write(content)
 	}
 	b.IncludedFiles = append(b.IncludedFiles, name)
+	// redactRecordKeys removes all record keys from s. Keys appear only in its problems and in the
+	// shards of its streams.
 }
 
 // redactRecordKeys removes all record keys from s. Package health stores them only in these two

@@ -116,7 +116,8 @@ func (d *doctor) probeNetwork(ctx context.Context) {
 	running.Wait()
 	t := probes[max(slices.IndexFunc(probes, portProbe.udpBlocked), 0)]
 	d.NetworkChecks = []machine.Check{
-		handshakeCheck("TCP", t.address, t.tcpHandshakeTime, t.tcpErr), handshakeCheck("UDP", t.address, t.udpHandshakeTime, t.udpErr),
+		handshakeCheck("TCP", t.address, t.tcpHandshakeTime, t.tcpErr),
+		handshakeCheck("UDP", t.address, t.udpHandshakeTime, t.udpErr),
 	}
 	if t.tcpErr != nil && t.udpErr != nil {
 		d.NetworkChecks[0].Remedy = ""
@@ -130,10 +131,12 @@ func (d *doctor) probeNetwork(ctx context.Context) {
 	}
 }
 
-// fetchAdvertisedAddr returns the client address that the broker advertises, or "" if it is unavailable.
+// fetchAdvertisedAddr returns the client address that the broker advertises, or "" if it is
+// unavailable.
 func (d *doctor) fetchAdvertisedAddr(ctx context.Context) string {
 	var view api.NodeView
-	if _, err := d.brokerAdmin.do(ctx, http.MethodGet, "/v1/nodes/"+url.PathEscape(d.status.ReportingBroker), nil, &view); err != nil {
+	path := "/v1/nodes/" + url.PathEscape(d.status.ReportingBroker)
+	if _, err := d.brokerAdmin.do(ctx, http.MethodGet, path, nil, &view); err != nil {
 		return ""
 	}
 	host, port, _ := net.SplitHostPort(view.Node.Spec.ClientAddr)
@@ -178,8 +181,8 @@ func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check 
 	return c.Evaluate(err == nil, remedy)
 }
 
-// reportUDPProbeResult sends the probe result to the broker and waits up to three health intervals for the
-// status to reflect it. The status may never do so if UDP is blocked for another client.
+// reportUDPProbeResult sends the probe result to the broker and waits up to three health intervals
+// for the status to reflect it. The status may never do so if UDP is blocked for another client.
 func (d *doctor) reportUDPProbeResult(ctx context.Context, blocked bool) error {
 	code, err := d.brokerAdmin.do(ctx, http.MethodPost, "/v1/udp-probes", api.UDPProbe{Reachable: !blocked}, nil)
 	if code == http.StatusForbidden && !blocked {
@@ -200,9 +203,9 @@ func (d *doctor) reportUDPProbeResult(ctx context.Context, blocked bool) error {
 	return err
 }
 
-// fetchProblemsAnonymously returns the problems that /ready reports to anonymous callers, or nil if the
-// request fails. It sends no credential, so it can safely accept a certificate that has expired but
-// is otherwise valid.
+// fetchProblemsAnonymously returns the problems that /ready reports to anonymous callers, or nil if
+// the request fails. It sends no credential, so it can safely accept a certificate that has expired
+// but is otherwise valid.
 func (d *doctor) fetchProblemsAnonymously(ctx context.Context) []health.Problem {
 	ctx, cancel := context.WithTimeout(ctx, portProbeTimeout)
 	defer cancel()

@@ -53,11 +53,12 @@ type userError struct {
 func (p *userError) Error() string { return p.summary + ": " + p.cause }
 
 func (p *userError) print(w io.Writer) {
-	fmt.Fprintf(w, "felix: %s\n  why:  %s\n  next: %s\n", replaceControlChars(p.summary), replaceControlChars(p.cause), replaceControlChars(p.hint))
+	fmt.Fprintf(w, "felix: %s\n  why:  %s\n  next: %s\n",
+		replaceControlChars(p.summary), replaceControlChars(p.cause), replaceControlChars(p.hint))
 }
 
-// replaceControlChars replaces control characters with spaces, so that untrusted text cannot add lines or
-// terminal escape sequences to the output.
+// replaceControlChars replaces control characters with spaces, so that untrusted text cannot add
+// lines or terminal escape sequences to the output.
 func replaceControlChars(text string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsControl(r) {
@@ -261,8 +262,8 @@ func rootCause(err error) error {
 	}
 }
 
-// describeCertificateError explains why the broker's certificate was rejected. It returns "" if err is
-// not a certificate error.
+// describeCertificateError explains why the broker's certificate was rejected. It returns "" if err
+// is not a certificate error.
 func describeCertificateError(err error) string {
 	var host x509.HostnameError
 	var invalid x509.CertificateInvalidError
@@ -297,9 +298,9 @@ func shellQuote(path string) string {
 // adminCommandPattern matches suggested commands that need the admin listener.
 var adminCommandPattern = regexp.MustCompile("`felix (stream |group |whoami|tenant |cache (?:ls|info|create))")
 
-// addGlobalFlagsToHint adds the global flags of the current command line, except --token and --output, to
-// every felix command suggested in text. The suggested commands then address the same broker,
-// tenant and namespace.
+// addGlobalFlagsToHint adds the global flags of the current command line, except --token and
+// --output, to every felix command suggested in text. The suggested commands then address the same
+// broker, tenant and namespace.
 func (a *app) addGlobalFlagsToHint(cmd *cobra.Command, text string) string {
 	if strings.HasSuffix(text, " --help`") {
 		return text

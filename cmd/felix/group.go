@@ -42,7 +42,8 @@ func (a *app) groupSubcommand(use, short string, mode accessMode,
 		Use: use + " STREAM GROUP", Short: short, Args: requireArgCount(2, 2, "a stream and a group"),
 		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"}, ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return run(cmd, a.newAdminClient(cmd, mode), a.streamsPath(args[0])+"/groups/"+url.PathEscape(args[1]), args[0], args[1])
+			path := a.streamsPath(args[0]) + "/groups/" + url.PathEscape(args[1])
+			return run(cmd, a.newAdminClient(cmd, mode), path, args[0], args[1])
 		},
 	}
 }
@@ -89,8 +90,8 @@ func (a *app) groupCreateCommand() *cobra.Command {
 	return cmd
 }
 
-// addPositionToRequest parses text, the value of the named flag, as a stream position and adds it to a
-// request body.
+// addPositionToRequest parses text, the value of the named flag, as a stream position and adds it
+// to a request body.
 func addPositionToRequest(cmd *cobra.Command, flag, text string, body map[string]any) error {
 	o := subOptions{startPosition: text}
 	switch ok := o.parseStartPosition(time.Now()); {
@@ -124,7 +125,9 @@ func groupStatsCells(g api.GroupCounts) []string {
 		age = formatDuration(time.Since(at))
 	}
 	number := func(n uint64) string { return humanize.Comma(int64(n)) }
-	return []string{number(g.Lag), number(g.InFlight), number(g.AwaitingRedelivery), age, number(g.DeadLetters), number(g.LostRecords)}
+	return []string{
+		number(g.Lag), number(g.InFlight), number(g.AwaitingRedelivery), age, number(g.DeadLetters), number(g.LostRecords),
+	}
 }
 
 var groupStatsHeaders = []string{"LAG", "IN FLIGHT", "TO REDELIVER", "OLDEST", "DEAD LETTERS", "LOST"}
@@ -197,8 +200,8 @@ func (a *app) groupDescribeCommand() *cobra.Command {
 	return a.groupSubcommand("describe", "Show a consumer group's position and lag in each shard", readAccess, run)
 }
 
-// explainGroupRejection is like explainRejection for a consumer group. outcome completes the summary, as in
-// "was not removed".
+// explainGroupRejection converts an *api.Error about a consumer group to a *userError, and returns
+// other errors unchanged. outcome is the end of the summary line, such as "was not removed".
 func explainGroupRejection(err error, outcome, stream, group string) error {
 	err = explainRejection(err, fmt.Sprintf("group %q of stream %q %s", group, stream, outcome), "stream", stream)
 	if p, ok := errors.AsType[*userError](err); ok && strings.HasPrefix(p.cause, "group ") {
@@ -222,7 +225,8 @@ func (a *app) groupSeekCommand() *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/seek", body, &g); err != nil {
 			return explainGroupRejection(err, "was not moved", stream, name)
 		}
-		return a.printDataOrText(g, "moved group %s of stream %s to %s; lag: %s\n", name, stream, to, humanize.Comma(int64(g.Lag)))
+		return a.printDataOrText(g, "moved group %s of stream %s to %s; lag: %s\n",
+			name, stream, to, humanize.Comma(int64(g.Lag)))
 	}
 	cmd := a.groupSubcommand("seek", "Move a consumer group to another position", writeAccess, run)
 	cmd.Long = "Move a consumer group to another position. Its consumers lose their leases; dead letters are kept."
@@ -292,8 +296,8 @@ func (d *deadLetter) payloadPreview() string {
 	return string(text)
 }
 
-// redriveOrDiscardCommand returns the redrive or the discard command. done is the verb for the
-// success message.
+// redriveOrDiscardCommand returns the command that redrives or discards dead letters. verb is the
+// command's name, and pastTense is the form of that verb in the success message.
 func (a *app) redriveOrDiscardCommand(verb, short, pastTense string) *cobra.Command {
 	var all bool
 	var shard uint32

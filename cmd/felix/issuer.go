@@ -55,7 +55,8 @@ func (a *app) issuerAddCommand() *cobra.Command {
 	f.StringVar(&i.Claims.Subject, "subject-claim", "", "claim that identifies the user (default \"sub\")")
 	f.StringVar(&i.Claims.Groups, "groups-claim", "",
 		"claim that lists the user's groups; may be a path such as realm_access.roles")
-	f.StringVar(&i.ConsoleOAuthClient.ClientID, "console-client-id", "", "ID of the public OAuth client that the console uses for sign-in")
+	f.StringVar(&i.ConsoleOAuthClient.ClientID, "console-client-id", "",
+		"ID of the public OAuth client that the console uses for sign-in")
 	f.StringVar(&i.ConsoleOAuthClient.Scopes, "console-scopes", "", "OAuth scopes that the console requests (default \"openid\")")
 	f.StringVar(&i.DiscoveryURL, "discovery-url", "", "URL of the discovery document, if it is not at the standard location")
 	f.StringVar(&i.JWKSURL, "jwks-url", "", "URL of the provider's keys, if it has no discovery document")

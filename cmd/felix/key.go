@@ -32,9 +32,9 @@ func (o *apiKeyOptions) addFlags(cmd *cobra.Command) {
 	cmd.Flags().Uint16Var(&o.validDays, "days", 90, "days until the key expires; 0 means never")
 }
 
-// issueAPIKey requests a new secret from the broker and prints it or writes it to a file. The secret
-// cannot be retrieved later. finish runs before the secret is output; if it fails, the secret is
-// discarded.
+// issueAPIKey requests a new key secret from the broker, and prints it or writes it to a file. The
+// secret cannot be retrieved later. afterIssue is called before the secret is output; if it fails,
+// the secret is discarded.
 func (a *app) issueAPIKey(cmd *cobra.Command, o *apiKeyOptions, body map[string]any, afterIssue func() error) error {
 	var key api.Key
 	body["expires_in_seconds"] = int64(o.validDays) * 24 * 3600
@@ -56,7 +56,8 @@ func (a *app) issueAPIKey(cmd *cobra.Command, o *apiKeyOptions, body map[string]
 	}
 	if old, _ := os.ReadFile(o.outputFile); len(old) > 0 {
 		if tenant, name, _, _ := api.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
-			return usageError(cmd, fmt.Sprintf("--out %q exists and does not contain this key; choose another file", o.outputFile))
+			return usageError(cmd,
+				fmt.Sprintf("--out %q exists and does not contain this key; choose another file", o.outputFile))
 		}
 	}
 	err := writeSecretFile(o.outputFile, issue)
@@ -100,8 +101,8 @@ func (a *app) keyCreateCommand() *cobra.Command {
 	return cmd
 }
 
-// checkCallerNotLockedOut returns an error if the caller is anonymous. Creating the first identity turns on
-// authentication, which would lock such a caller out of the next request.
+// checkCallerNotLockedOut returns an error if the caller is anonymous. Creating the first identity
+// turns on authentication, which would lock such a caller out of the next request.
 func (a *app) checkCallerNotLockedOut(cmd *cobra.Command) error {
 	var who api.Caller
 	err := a.callAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
@@ -141,6 +142,7 @@ func (a *app) listKeys(cmd *cobra.Command, _ []string) error {
 	if err != nil {
 		return err
 	}
-	return printListOrEmptyMessage(a, cmd, keys, "No keys in tenant "+a.tenant+". Create one: `felix key create shop --role publisher`",
+	return printListOrEmptyMessage(a, cmd, keys,
+		"No keys in tenant "+a.tenant+". Create one: `felix key create shop --role publisher`",
 		"NAME PRINCIPAL EXPIRES", func(k api.Key) []string { return []string{k.Name, k.Principal, formatExpiry(k.ExpiresAt)} })
 }

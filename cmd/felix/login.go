@@ -185,8 +185,8 @@ func (a *app) logIn(cmd *cobra.Command, l *savedLogin) error {
 	return err
 }
 
-// runOAuthDeviceFlow obtains a token through the OAuth device authorization grant (RFC 8628). It blocks
-// until the user approves the request or the provider's code expires.
+// runOAuthDeviceFlow obtains a token through the OAuth device authorization grant (RFC 8628). It
+// blocks until the user approves the request or the provider's code expires.
 func (a *app) runOAuthDeviceFlow(ctx context.Context, l *savedLogin) (*oauth2.Token, error) {
 	web := &http.Client{
 		Timeout:   adminRequestTimeout,

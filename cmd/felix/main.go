@@ -26,8 +26,8 @@ import (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal ends the process
-	// Catching SIGPIPE turns a closed pipe into a write error. Ignoring it would do the same, but child
-	// processes would inherit that.
+	// Catching SIGPIPE turns a closed pipe into a write error. Ignoring it would do the same, but
+	// child processes would inherit that.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	os.Exit(run(ctx, processEnv{
 		args: os.Args[1:], environ: os.Environ(), stdin: os.Stdin, stdout: os.Stdout, stderr: os.Stderr,
@@ -89,8 +89,8 @@ func run(ctx context.Context, s processEnv) int {
 	return p.exitCode
 }
 
-// A globalFlag is a flag that every command accepts. If the flag is absent, the first variable in
-// env that is set provides its value.
+// A globalFlag is a flag that every command accepts. If the flag is absent, its value comes from
+// the first environment variable in envVars that is set.
 type globalFlag struct {
 	name, shorthand, help string
 	envVars               []string
@@ -165,8 +165,8 @@ func (a *app) rootCommand() *cobra.Command {
 	return root
 }
 
-// resolveConnectionSettings determines the broker, credential and tenant. The order of precedence is flags,
-// environment variables, the tenant named in the token, and the saved context.
+// resolveConnectionSettings determines the broker, credential and tenant. The order of precedence
+// is flags, environment variables, the tenant named in the token, and the saved context.
 func (a *app) resolveConnectionSettings(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("token") {
 		a.keyFile = ""
@@ -178,7 +178,9 @@ func (a *app) resolveConnectionSettings(cmd *cobra.Command) error {
 	a.tenant = cmp.Or(a.tenant, api.TenantOf(token))
 	// These commands need no broker or start their own. They ignore the current context, so that a
 	// benchmark never loads a production broker by accident.
-	contextFree := []string{"context", "wal", "version", "explain", "demo", "bench", demoWorkerCommandName, benchBrokerCommandName}
+	contextFree := []string{
+		"context", "wal", "version", "explain", "demo", "bench", demoWorkerCommandName, benchBrokerCommandName,
+	}
 	path := strings.Fields(cmd.CommandPath())
 	if len(path) > 1 && !slices.Contains(contextFree, path[1]) || cmd.Flags().Changed("context") {
 		err = a.applySavedContext()
@@ -200,12 +202,13 @@ func (a *app) lookupEnv(names []string) string {
 	return ""
 }
 
-// outputFormatsAnnotation is the key of the command annotation that lists the supported output formats,
-// the default first.
+// outputFormatsAnnotation is the key of the command annotation that lists the supported output
+// formats, the default first.
 const outputFormatsAnnotation = "outputs"
 
-// chooseOutputFormat validates --output against the formats that cmd supports. An unsupported format in
-// FELIX_OUTPUT falls back to the command's default, because the variable applies to all commands.
+// chooseOutputFormat validates --output against the formats that cmd supports. An unsupported
+// format in FELIX_OUTPUT falls back to the command's default, because the variable applies to all
+// commands.
 func (a *app) chooseOutputFormat(cmd *cobra.Command) error {
 	supported := strings.Fields(cmd.Annotations[outputFormatsAnnotation])
 	if len(supported) == 0 || slices.Contains(supported, a.outputFormat) {
@@ -228,8 +231,8 @@ func parentCommand(use, short string, subcommands ...*cobra.Command) *cobra.Comm
 	return cmd
 }
 
-// rejectUnknownSubcommand validates the arguments of a parent command. It rejects any argument and suggests
-// the most similar subcommand.
+// rejectUnknownSubcommand validates the arguments of a parent command. It rejects any argument and
+// suggests the most similar subcommand.
 func rejectUnknownSubcommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
@@ -242,8 +245,8 @@ func rejectUnknownSubcommand(cmd *cobra.Command, args []string) error {
 	return p
 }
 
-// requireArgCount returns a validator for the number of arguments. A negative maxArgs means no limit.
-// names describes the expected arguments in the error message.
+// requireArgCount returns a validator for the number of arguments. A negative maxArgs means no
+// limit. description names the expected arguments in the error message.
 func requireArgCount(minArgs, maxArgs int, description string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if len(args) < minArgs || maxArgs >= 0 && len(args) > maxArgs {

@@ -24,8 +24,8 @@ import (
 // isStructuredOutput reports whether the output format is machine-readable rather than a table.
 func (a *app) isStructuredOutput() bool { return a.outputFormat != "table" && a.outputFormat != "wide" }
 
-// printStructured writes value as a line of JSON or, for --output yaml, as YAML with the same fields in
-// the same order.
+// printStructured writes value as a line of JSON or, for --output yaml, as YAML with the same
+// fields in the same order.
 func (a *app) printStructured(value any) error {
 	if a.outputFormat != "yaml" {
 		return newJSONEncoder(a.stdout).Encode(value)
@@ -70,14 +70,15 @@ func escapeForYAML(text []byte) []byte {
 // yaml11ScalarPattern matches the booleans and base-60 numbers that exist only in YAML 1.1.
 var yaml11ScalarPattern = regexp.MustCompile(`^((?i:y|yes|n|no|on|off)|[-+]?\d[\d_]*(:[0-5]?\d)+(\.[\d_]*)?)$`)
 
-// needsYAMLQuotes reports whether a string must stay in double quotes for every YAML reader to get it
-// back unchanged. The encoder quotes the other ambiguous strings by itself.
+// needsYAMLQuotes reports whether s must stay in double quotes so that every YAML parser reads it
+// as the same string. It covers only the cases that the YAML encoder does not quote by itself.
 func needsYAMLQuotes(s string) bool {
 	unprintable := func(r rune) bool { return r != '\n' && !unicode.IsPrint(r) }
 	return strings.ContainsFunc(s, unprintable) || yaml11ScalarPattern.MatchString(s)
 }
 
-// printDataOrText writes value if the output format is machine-readable, and the formatted message otherwise.
+// printDataOrText writes value if the output format is machine-readable, and the formatted message
+// otherwise.
 func (a *app) printDataOrText(value any, format string, args ...any) error {
 	if a.isStructuredOutput() {
 		return a.printStructured(value)
@@ -123,9 +124,9 @@ func printList[T any](a *app, list []T, head []string, wideColumns int, noHeader
 	return printTable(a.stdout, head, rows)
 }
 
-// flattenToCSVColumns returns the CSV column names and values for type t. Names come from JSON tags, and the
-// fields of a nested struct are prefixed with that struct's name. If v is the zero Value, all
-// values are empty.
+// flattenToCSVColumns returns the CSV column names and values for type t. Names come from JSON
+// tags, and the fields of a nested struct are prefixed with that struct's name. If v is the zero
+// Value, all values are empty.
 func flattenToCSVColumns(name string, t reflect.Type, v reflect.Value) (names, values []string) {
 	if t.Kind() == reflect.Pointer {
 		t = t.Elem()

@@ -29,8 +29,8 @@ const maxBatchesInFlight = 256
 // batchLinger is how long the first line of an incomplete batch waits for further lines.
 const batchLinger = 100 * time.Millisecond
 
-// ackTimeoutAfterInterrupt is how long an interrupted pub waits for outstanding acks, so that it can
-// report which records were stored.
+// ackTimeoutAfterInterrupt is how long an interrupted pub waits for outstanding acks, so that it
+// can report which records were stored.
 const ackTimeoutAfterInterrupt = 5 * time.Second
 
 // An ackMode is a value of --acks. It selects which acknowledgements pub waits for.
@@ -116,7 +116,8 @@ file as one record. An incomplete --batch is sent after 100 ms, and on Ctrl-C or
 	flags.StringVar(&o.key, "key", "", "record key; records with the same key go to the same shard, in order")
 	flags.StringArrayVar(&o.headers, "header", nil, "record header as name=value; may be repeated")
 	flags.StringVar(&o.file, "file", "", "publish this file as one record; - is standard input")
-	flags.IntVar(&o.messageCount, "count", 0, "publish the messages this many times, or at most this many lines of standard input")
+	flags.IntVar(&o.messageCount, "count", 0,
+		"publish the messages this many times, or at most this many lines of standard input")
 	flags.IntVar(&o.batchSize, "batch", 1, "number of records per batch")
 	flags.StringVar(&acks, "acks", string(acksBatch), "acknowledgement mode: none, each or batch")
 	return cmd
@@ -280,8 +281,8 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 	return a.printPubSummary(summary)
 }
 
-// explainPartialPublish extends the error that stopped pub with the number of stored records and a hint on
-// how to resume.
+// explainPartialPublish extends the error that stopped pub with the number of stored records and a
+// hint on how to resume.
 func (p *pubSummary) explainPartialPublish(userErr *userError, err error) error {
 	if p.Records+p.recordsStoredAfterFailure+p.unknownOutcomeRecords == 0 {
 		return userErr
@@ -409,9 +410,9 @@ func (a *app) forEachBatch(ctx context.Context, o pubOptions, send func([][]byte
 	return b.flush()
 }
 
-// batchLines adds the lines of r to b, at most limit of them unless limit is 0. It flushes b when a
-// line has waited for batchLinger. When ctx ends, it still adds every complete line that has been
-// read from r, and then returns the context's error.
+// batchLines adds the lines of r to b. It stops after limit lines, unless limit is 0. It flushes b
+// when a line has waited for batchLinger. When ctx ends, it still adds every complete line that has
+// been read from r, and then returns the context's error.
 func batchLines(ctx context.Context, r io.Reader, limit int, b *batcher) error {
 	done := make(chan struct{})
 	defer close(done)
@@ -473,9 +474,10 @@ type inputLine struct {
 	err  error
 }
 
-// readLines reads lines in a goroutine, since a read cannot be interrupted. After ctx has ended it
-// starts no further read, delivers the complete lines that it has, and then the context's error.
-// It closes the channel at the end of the input, and stops early when done is closed.
+// readLines returns a channel of the lines of r, which is closed at the end of the input. It reads
+// in a goroutine, because a read cannot be interrupted. After ctx has ended, the goroutine starts
+// no further read; it sends the complete lines that it has already read and then the context's
+// error. Closing done stops the goroutine early.
 func readLines(ctx context.Context, r io.Reader, done <-chan struct{}) <-chan inputLine {
 	lines := make(chan inputLine)
 	go func() {
@@ -483,7 +485,8 @@ func readLines(ctx context.Context, r io.Reader, done <-chan struct{}) <-chan in
 		input := &cancelableReader{ctx: ctx, r: r}
 		scanner := bufio.NewScanner(input)
 		scanner.Buffer(make([]byte, 64<<10), maxRecordBytes)
-		// Unlike bufio.ScanLines, this keeps a carriage return, and drops a line that an error has cut.
+		// Unlike bufio.ScanLines, this keeps a carriage return, and drops a line that an error has
+		// cut.
 		scanner.Split(func(data []byte, _ bool) (int, []byte, error) {
 			if i := bytes.IndexByte(data, '\n'); i >= 0 {
 				return i + 1, data[:i], nil
@@ -510,7 +513,8 @@ func readLines(ctx context.Context, r io.Reader, done <-chan struct{}) <-chan in
 	return lines
 }
 
-// An cancelableReader starts no read after its context has ended, and records whether the input is complete.
+// A cancelableReader is an io.Reader that starts no read after its context has ended. It also
+// records whether the end of the input was reached.
 type cancelableReader struct {
 	ctx   context.Context
 	r     io.Reader

@@ -102,7 +102,8 @@ func (a *app) serveCommand() *cobra.Command {
 				return err
 			}
 			reportCreated()
-			fmt.Fprintf(a.stderr, "felix: serving requests to %s at %s with %s\n", stream, a.serverAddrList, strings.Join(command, " "))
+			fmt.Fprintf(a.stderr, "felix: serving requests to %s at %s with %s\n",
+				stream, a.serverAddrList, strings.Join(command, " "))
 			return c.Serve(cmd.Context(), stream, func(ctx context.Context, request []byte) ([]byte, error) {
 				return runHandlerCommand(ctx, command, nil, request)
 			}, client.Concurrency(concurrency))
@@ -112,9 +113,9 @@ func (a *app) serveCommand() *cobra.Command {
 	return cmd
 }
 
-// runHandlerCommand runs command with request on its standard input and returns its standard output. If
-// the command fails, the error contains its standard error. A nil environ inherits this process's
-// environment.
+// runHandlerCommand runs command with request on its standard input and returns its standard
+// output. If the command fails, the error contains its standard error. A nil environ inherits this
+// process's environment.
 func runHandlerCommand(ctx context.Context, command, environ []string, request []byte) ([]byte, error) {
 	run := exec.CommandContext(ctx, command[0], command[1:]...)
 	platform.SetProcessGroup(run) // keeps Ctrl-C from reaching the handler

@@ -6,9 +6,9 @@ import (
 	"sync"
 )
 
-// A stickyErrorWriter wraps standard output. It remembers the first failed write, so that run can
-// report it even if the command has ignored the error. Later writes fail too, so that the output
-// never has a gap. It is safe for concurrent use.
+// A stickyErrorWriter wraps standard output and remembers the first write error, so that the
+// process can report the error even if a command ignored it. All later writes fail too, so that the
+// output never has a gap. It is safe for concurrent use.
 type stickyErrorWriter struct {
 	w io.Writer
 

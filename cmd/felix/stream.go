@@ -25,15 +25,18 @@ import (
 )
 
 // slowSubscriberPolicies maps the values of --on-slow to their names in the admin API.
-var slowSubscriberPolicies = [...]struct{ flag, catalog string }{
+var slowSubscriberPolicies = [...]slowPolicyNames{
 	{"catch-up", "catch_up"}, {"drop", "drop_new"}, {"drop-oldest", "drop_old"}, {"block", "block"},
 }
+
+// slowPolicyNames holds the two names of a policy for slow subscribers.
+type slowPolicyNames struct{ flagValue, apiName string }
 
 // slowPolicyFlagValue returns the --on-slow value for a policy name from the admin API.
 func slowPolicyFlagValue(apiName string) string {
 	for _, o := range slowSubscriberPolicies {
-		if o.catalog == apiName {
-			return o.flag
+		if o.apiName == apiName {
+			return o.flagValue
 		}
 	}
 	return apiName
@@ -50,7 +53,8 @@ func (a *app) streamSubcommand(use, short string, run func(cmd *cobra.Command, n
 	return a.resourceSubcommand("stream", use, short, run)
 }
 
-// resourceSubcommand is like streamSubcommand for either kind of resource, "stream" or "cache".
+// resourceSubcommand returns a command that takes the name of a stream or a cache as its only
+// argument. kind is "stream" or "cache".
 func (a *app) resourceSubcommand(kind, use, short string, run func(cmd *cobra.Command, name string) error) *cobra.Command {
 	return &cobra.Command{
 		Use:               use,
@@ -62,16 +66,20 @@ func (a *app) resourceSubcommand(kind, use, short string, run func(cmd *cobra.Co
 	}
 }
 
-// streamSettingFlags holds the flags that `stream create` and `stream set` share. An empty string means
-// that the flag was not set.
-type streamSettingFlags struct{ fsyncMode, slowSubscriberPolicy, retentionBytes, retentionAge, retainUntilSettledBy, maxLag string }
+// streamSettingFlags holds the flags that `stream create` and `stream set` share. An empty string
+// means that the flag was not set.
+type streamSettingFlags struct {
+	fsyncMode, slowSubscriberPolicy, maxLag            string
+	retentionBytes, retentionAge, retainUntilSettledBy string
+}
 
 func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
 	flags := cmd.Flags()
 	flags.StringVar(&p.fsyncMode, "fsync", "",
 		"when records are synced to disk: on_commit, periodic or none (default for a new stream: the broker's fsync_mode)")
-	flags.StringVar(&p.slowSubscriberPolicy, "on-slow", "", "policy when a subscriber's queue is full: catch-up, drop, drop-oldest or block "+
-		"(default for a new stream: catch-up, or drop with --memory)")
+	flags.StringVar(&p.slowSubscriberPolicy, "on-slow", "",
+		"policy when a subscriber's queue is full: catch-up, drop, drop-oldest or block "+
+			"(default for a new stream: catch-up, or drop with --memory)")
 	flags.StringVar(&p.retentionAge, "retention", "", "maximum age of records, such as 12h or 7d; 0 uses the broker's setting")
 	flags.StringVar(&p.retainUntilSettledBy, "retention-settled", "",
 		"delete records once all of these consumer groups have settled them, such as mail,audit; 0 turns this off")
@@ -86,11 +94,13 @@ func (p *streamSettingFlags) addToRequest(
 	cmd *cobra.Command, body map[string]any, currentRetention func() (*api.Retention, error),
 ) error {
 	if p.slowSubscriberPolicy != "" {
-		i := slices.IndexFunc(slowSubscriberPolicies[:], func(o struct{ flag, catalog string }) bool { return o.flag == p.slowSubscriberPolicy })
+		isSelected := func(o slowPolicyNames) bool { return o.flagValue == p.slowSubscriberPolicy }
+		i := slices.IndexFunc(slowSubscriberPolicies[:], isSelected)
 		if i < 0 {
-			return usageError(cmd, fmt.Sprintf("invalid --on-slow %q; use catch-up, drop, drop-oldest or block", p.slowSubscriberPolicy))
+			return usageError(cmd,
+				fmt.Sprintf("invalid --on-slow %q; use catch-up, drop, drop-oldest or block", p.slowSubscriberPolicy))
 		}
-		body["on_slow"] = slowSubscriberPolicies[i].catalog
+		body["on_slow"] = slowSubscriberPolicies[i].apiName
 	}
 	if p.fsyncMode != "" {
 		if p.fsyncMode != "on_commit" && p.fsyncMode != "periodic" && p.fsyncMode != "none" {
@@ -315,7 +325,8 @@ func (a *app) streamInfoCommand() *cobra.Command {
 	})
 }
 
-// streamContentsCells returns records, size, first and last offset, and first and last time for a table.
+// streamContentsCells returns six table cells for a stream or a shard: the record count, the size,
+// the first and last offset, and the append times of the first and last record.
 func streamContentsCells(h *api.StreamContents) []string {
 	switch {
 	case h == nil:
@@ -335,7 +346,7 @@ func formatAppendTime(t time.Time) string {
 	return t.Format(time.RFC3339Nano)
 }
 
-// getStream reads one stream.
+// getStream fetches the named stream's settings and size from the admin API.
 func (a *app) getStream(ctx context.Context, c *adminClient, name string) (s api.Stream, err error) {
 	err = a.getResource(ctx, c, "stream", name, &s)
 	return s, err
@@ -367,7 +378,8 @@ func (a *app) streamSetCommand() *cobra.Command {
 		if _, err := c.do(cmd.Context(), http.MethodPatch, a.streamsPath(name), body, &changed); err != nil {
 			return explainRejection(err, fmt.Sprintf("stream %q was not changed", name), "stream", name)
 		}
-		return a.printDataOrText(changed, "changed stream %s at %s (%s, %s, on slow subscribers: %s, max lag: %v, retention: %s)\n",
+		return a.printDataOrText(changed,
+			"changed stream %s at %s (%s, %s, on slow subscribers: %s, max lag: %v, retention: %s)\n",
 			changed.Stream, c.brokerAddr, pluralize(int(changed.Shards), "shard"),
 			formatStorage(changed), slowPolicyFlagValue(changed.OnSlow),
 			effectiveMaxLag(changed), formatRetention(changed))
@@ -379,8 +391,8 @@ func (a *app) streamSetCommand() *cobra.Command {
 	return cmd
 }
 
-// removeResourceCommand returns the rm command for streams or caches. contents names the data that is
-// deleted with the resource.
+// removeResourceCommand returns the rm command for streams or caches. contents names the data that
+// is deleted with the resource.
 func (a *app) removeResourceCommand(kind, contents string) *cobra.Command {
 	var yes, dryRun bool
 	short := "Remove a " + kind + " and its " + contents
@@ -454,7 +466,8 @@ func (a *app) streamPurgeCommand() *cobra.Command {
 		if !yes {
 			s, err := a.getStream(cmd.Context(), c, name)
 			if err == nil {
-				target := fmt.Sprintf("all records (%s) of stream %s at %s", streamContentsCells(s.Contents)[0], name, c.brokerAddr)
+				target := fmt.Sprintf("all records (%s) of stream %s at %s",
+					streamContentsCells(s.Contents)[0], name, c.brokerAddr)
 				err = a.confirmRemoval(cmd, name, target)
 			}
 			if err != nil {
@@ -478,8 +491,8 @@ func (a *app) trimStream(cmd *cobra.Command, c *adminClient, name string, body m
 	return a.printDataOrText(s, "trimmed stream %s at %s; records left: %s (%s)\n", name, c.brokerAddr, left[0], left[1])
 }
 
-// confirmRemoval requires the user to type name before target is removed. Without a terminal it
-// returns an error that suggests --yes.
+// confirmRemoval asks the user to confirm a removal by typing the object's name. target describes
+// the object in the prompt. Without a terminal, it returns an error that suggests --yes.
 func (a *app) confirmRemoval(cmd *cobra.Command, name, target string) error {
 	if !a.interactive {
 		p := usageError(cmd, "this command deletes data and needs confirmation, but standard input is not a terminal")
@@ -552,8 +565,8 @@ func (a *app) completeStreamName(cmd *cobra.Command, args []string, prefix strin
 	return a.resourceNameCompleter("stream")(cmd, args, prefix)
 }
 
-// resourceNameCompleter returns a shell completion function for stream or cache names. The function ignores
-// all errors.
+// resourceNameCompleter returns a shell completion function for stream or cache names. The function
+// ignores all errors.
 func (a *app) resourceNameCompleter(kind string) func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
 	return func(cmd *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
 		const nothing = cobra.ShellCompDirectiveNoFileComp
@@ -585,7 +598,8 @@ func storageKind(s api.Stream) string {
 	return "memory"
 }
 
-// formatStorage is like storageKind, but includes the fsync mode of a durable stream.
+// formatStorage returns "memory" for an in-memory stream, and "disk" with the fsync mode for a
+// durable stream.
 func formatStorage(s api.Stream) string {
 	if s.Durable {
 		return "disk, fsync " + s.FsyncMode

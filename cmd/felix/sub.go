@@ -17,15 +17,16 @@ import (
 	"felix/client"
 )
 
-// outputFlushDelay is the longest time that output stays buffered. It batches writes without a noticeable
-// delay.
+// outputFlushDelay is the longest time that output stays buffered. It batches writes without a
+// noticeable delay.
 const outputFlushDelay = 2 * time.Millisecond
 
-// waitingForRecordsNoticeDelay is how long sub waits for its first record before it prints a notice to an
-// interactive user.
+// waitingForRecordsNoticeDelay is how long sub waits for its first record before it prints a notice
+// to an interactive user.
 const waitingForRecordsNoticeDelay = time.Second
 
-// Descriptions of the stream positions that parseStartPosition accepts, for flag help and for errors.
+// Descriptions of the stream positions that parseStartPosition accepts, for flag help and for
+// errors.
 const (
 	streamPositionHelp = "latest, earliest, an offset (needs --shard if there are several shards), " +
 		"a time (RFC 3339), or a relative time such as -10m"
@@ -95,8 +96,8 @@ If a slow subscriber misses records, the gap is reported on standard error.`,
 	return cmd
 }
 
-// parseStartPosition parses o.from into the other fields of o and reports whether it is valid. A relative
-// time is measured from now.
+// parseStartPosition parses the value of --from into o's start offset or start time, and reports
+// whether the value is valid. A relative time, such as -10m, is added to now.
 func (o *subOptions) parseStartPosition(now time.Time) bool {
 	if o.startPosition == "latest" || o.startPosition == "earliest" {
 		return true
@@ -155,8 +156,9 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	})
 }
 
-// runWithBufferedOutput calls print with a buffered standard output. It cancels print's context on Ctrl-C or
-// when the reader closes the pipe, and treats both as a normal exit.
+// runWithBufferedOutput calls the print function with a buffered standard output. It cancels the
+// function's context on Ctrl-C or when the reader closes the pipe, and treats both as a normal
+// exit.
 func (a *app) runWithBufferedOutput(ctx context.Context, print func(ctx context.Context, out *autoFlushWriter) error) error {
 	a.allowClosedPipe = true
 	reading, stop := context.WithCancel(ctx)
@@ -240,7 +242,8 @@ func (o subOptions) openSubscription(
 }
 
 // printRecords prints records until --count is reached, every shard has reached its end offset
-// (with --until-end), or the subscription ends. It modifies ends.
+// (with --until-end), or the subscription ends. The map ends holds the end offset of each shard; a
+// shard is deleted from it when it reaches that offset.
 func (a *app) printRecords(
 	ctx context.Context, sub *client.Subscription, o subOptions, ends map[uint32]client.Offset, out *autoFlushWriter,
 ) error {
@@ -305,12 +308,12 @@ func (a *app) printRecords(
 	return nil
 }
 
-// An autoFlushWriter buffers writes and flushes them within outputFlushDelay. After a write has failed,
-// all later writes return the same error. It is safe for concurrent use.
+// An autoFlushWriter buffers writes and flushes them within outputFlushDelay. After a write has
+// failed, all later writes return the same error. It is safe for concurrent use.
 type autoFlushWriter struct {
 	mu             sync.Mutex
 	buf            *bufio.Writer // guarded by mu
-	timer          *time.Timer   // flushScheduled while buf holds data; guarded by mu
+	timer          *time.Timer   // running while buf holds data; guarded by mu
 	flushScheduled bool          // guarded by mu
 	err            error         // first write error; guarded by mu
 	// onError is called when a timed flush fails.

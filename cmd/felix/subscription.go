@@ -69,7 +69,8 @@ the number of records that the client has missed.`,
 			return printList(a, all, head, 2, noHeaders, func(s api.Subscription) []string {
 				return []string{
 					s.Stream, strconv.Itoa(int(s.Shard)), s.Name, s.Peer, s.State, slowPolicyFlagValue(s.Policy), s.Lag.String(),
-					humanize.Comma(int64(s.LagRecords)), formatBytes(int64(s.LagBytes)), fmt.Sprintf("%d/%d", s.QueueDepth, s.QueueCapacity),
+					humanize.Comma(int64(s.LagRecords)), formatBytes(int64(s.LagBytes)),
+					fmt.Sprintf("%d/%d", s.QueueDepth, s.QueueCapacity),
 					humanize.Comma(int64(s.DroppedRecords)), formatDuration(time.Duration(s.AgeMillis) * time.Millisecond),
 					strconv.FormatUint(s.Position, 10), strconv.FormatUint(s.Tail, 10),
 				}

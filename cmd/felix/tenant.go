@@ -80,7 +80,8 @@ func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 		if f := cmd.Flags().Lookup(r.flagName); f != nil && f.Changed {
 			n, err := humanize.ParseBytes(f.Value.String())
 			if err != nil || n > math.MaxInt64 {
-				return usageError(cmd, fmt.Sprintf("invalid --%s %q; use a number such as 100, 50k or 10MiB", r.flagName, f.Value))
+				return usageError(cmd,
+					fmt.Sprintf("invalid --%s %q; use a number such as 100, 50k or 10MiB", r.flagName, f.Value))
 			}
 			*r.limit = int64(n)
 			changed = true

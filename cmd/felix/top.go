@@ -55,7 +55,8 @@ func (a *app) runTop(cmd *cobra.Command, o topOptions) (err error) {
 		return a.printStructured(status)
 	}
 	config := top.Config{
-		Terminal: a.outputTerminal(), ContextName: a.contextName, SearchText: o.NameSubstring, SortOrder: o.SortBy, HistoricalTime: o.HistoricalTime,
+		Terminal: a.outputTerminal(), ContextName: a.contextName,
+		SearchText: o.NameSubstring, SortOrder: o.SortBy, HistoricalTime: o.HistoricalTime,
 		FetchStatus: c.fetchStatusWithHistory,
 	}
 	if o.printOnce || config.Width == 0 || !isTerminal(a.stdin) {
@@ -128,7 +129,9 @@ func (c *adminClient) fetchFullStatus(ctx context.Context, r top.StatusRequest) 
 }
 
 // fetchStatusWithHistory returns a status and the 15 minutes of history before it.
-func (c *adminClient) fetchStatusWithHistory(ctx context.Context, r top.StatusRequest) (*health.Status, *health.HistoryRange, error) {
+func (c *adminClient) fetchStatusWithHistory(
+	ctx context.Context, r top.StatusRequest,
+) (*health.Status, *health.HistoryRange, error) {
 	status, err := c.fetchStatus(ctx, r)
 	if err != nil {
 		return nil, nil, err

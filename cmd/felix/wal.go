@@ -82,9 +82,9 @@ func findLanes(dir string) ([]laneDir, error) {
 	return lanes, nil
 }
 
-// lockLanes locks every lane that has a lock file, so that no broker can open it. If a broker
-// already holds a lock, lockLanes locks nothing and returns that broker's PID, or "unknown", as
-// holder.
+// lockLanes locks every lane that has a lock file, so that no broker can open the lane until
+// release is called. If a broker already holds one of the locks, lockLanes locks nothing, and
+// holderPID is that broker's process ID or "unknown".
 func lockLanes(lanes []laneDir) (release func(), holderPID string) {
 	var held []*os.File
 	release = func() {
@@ -122,8 +122,8 @@ func (a *app) warnIfInUse(lanes []laneDir) {
 	}
 }
 
-// dataDirInUseError reports that an operation needs exclusive access to dir, which the broker with PID
-// holder is using.
+// dataDirInUseError returns the error for an operation that needs exclusive access to dir while the
+// broker with process ID holderPID is using it.
 func dataDirInUseError(summary, holderPID, dir string) error {
 	return &userError{exitConflict, summary, fmt.Sprintf("a broker (pid %s) is using %s", holderPID, dir),
 		"stop the broker or copy the directory first; `felix wal inspect " + shellQuote(dir) + "` works while it runs"}
@@ -190,7 +190,8 @@ func (a *app) printLaneInspections(lanes []*wal.Inspection) error {
 			fmt.Fprintln(a.stdout)
 		}
 		fmt.Fprintf(a.stdout, "lane %d in %s: format %d, %s, %s, last commit group %d\n",
-			i.Lane, i.Dir, i.FormatVersion, pluralize(len(i.Segments), "segment"), pluralize(i.SpareSegmentCount, "spare"), i.LastSequence)
+			i.Lane, i.Dir, i.FormatVersion, pluralize(len(i.Segments), "segment"),
+			pluralize(i.SpareSegmentCount, "spare"), i.LastSequence)
 		var rows [][]string
 		for _, s := range i.Segments {
 			state := "open"

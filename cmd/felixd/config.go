@@ -67,8 +67,8 @@ func configCommand(p processEnv, load func() (*settings.LoadResult, error)) *cob
 	return config
 }
 
-// printExampleConfig prints a configuration file in which every setting is commented out. A setting whose
-// default is a description, such as "one per core", is printed without a value.
+// printExampleConfig prints a configuration file in which every setting is commented out. A setting
+// whose default is a description, such as "one per core", is printed without a value.
 func printExampleConfig(p processEnv) {
 	fmt.Fprintln(p.stdout, "# felixd settings with their defaults. Uncomment a setting to change it.")
 	for _, s := range settings.All() {
@@ -77,8 +77,8 @@ func printExampleConfig(p processEnv) {
 	}
 }
 
-// printSettingValues prints the key, value and origin of each setting. It omits settings that have their
-// default unless effective is true.
+// printSettingValues prints the key, value and origin of each setting. It omits settings that have
+// their default value unless includeDefaults is true.
 func printSettingValues(p processEnv, loaded *settings.LoadResult, includeDefaults bool) {
 	table := tabwriter.NewWriter(p.stdout, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(table, "KEY\tVALUE\tORIGIN")

@@ -11,14 +11,14 @@ import (
 	"github.com/charmbracelet/x/term"
 )
 
-// Limits of log rate limiting.
+// These constants configure the rate limiting of log messages.
 const (
-	// maxLogRepeatsPerWindow is how often the same message is logged per logRepeatWindow. Further repeats are
-	// suppressed, and their count is added to the first line of the next window.
+	// maxLogRepeatsPerWindow is how often the same message is logged per logRepeatWindow. Further
+	// repeats are suppressed, and their count is added to the first line of the next window.
 	maxLogRepeatsPerWindow = 10
 	logRepeatWindow        = 10 * time.Second
-	// maxTrackedLogMessages limits the number of distinct messages that are counted. At the limit, all
-	// counts are reset.
+	// maxTrackedLogMessages limits the number of distinct messages that are counted. At the limit,
+	// all counts are reset.
 	maxTrackedLogMessages = 1024
 )
 

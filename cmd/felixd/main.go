@@ -68,8 +68,8 @@ type processEnv struct {
 	restartWithTimerSlack func(timerSlack time.Duration) error // see affinity.RestartWithTimerSlack
 }
 
-// A nonUsageError marks an error that is not a usage error. It makes run return exitFailure instead
-// of exitUsage.
+// A nonUsageError wraps a failure that was not caused by an invalid command line. felixd then exits
+// with exitFailure instead of exitUsage.
 type nonUsageError struct{ error }
 
 // run executes the command line and returns the exit code.
@@ -271,7 +271,8 @@ func rootCommand(p processEnv) *cobra.Command {
 	return root
 }
 
-// settingsShownInHelp lists the keys of the settings that --help shows. --help-all shows all settings.
+// settingsShownInHelp lists the keys of the settings that --help shows. --help-all shows all
+// settings.
 var settingsShownInHelp = []string{
 	"listen", "advertise", "admin", "data", "auth", "fsync_mode", "retention_seconds", "retention_bytes", "tls_cert", "tls_key",
 	"join", "node_name", "zone",

@@ -16,9 +16,11 @@ const (
 	// during startup. Startup has no time limit, because log recovery grows with the size of the
 	// log, peers may be unavailable, and a restart would help in neither case.
 	startTimeoutExtension = 20 * time.Second
-	// heartbeatsPerSystemdTimeout is the number of heartbeats sent during each systemd timeout period.
+	// heartbeatsPerSystemdTimeout is the number of heartbeats sent during each systemd timeout
+	// period.
 	heartbeatsPerSystemdTimeout = 4
-	// systemdNotifyTimeout limits how long a notification blocks if systemd does not read its socket.
+	// systemdNotifyTimeout limits how long a notification blocks if systemd does not read its
+	// socket.
 	systemdNotifyTimeout = 5 * time.Second
 )
 
@@ -61,8 +63,8 @@ func (n *systemdNotifier) notifyStarting() {
 	})
 }
 
-// notifyReady reports that clients can connect. It then sends watchdog heartbeats whenever live
-// returns true.
+// notifyReady tells systemd that clients can connect. From then on it sends periodic watchdog
+// heartbeats, but skips a heartbeat if the live function returns false.
 func (n *systemdNotifier) notifyReady(listen string, live func() bool) {
 	n.stopHeartbeat()
 	n.send("READY=1\nSTATUS=serving at " + listen)
@@ -84,8 +86,8 @@ func (n *systemdNotifier) notifyStopping() {
 
 func (n *systemdNotifier) close() { n.stopHeartbeat() }
 
-// startHeartbeat starts a goroutine that calls beat immediately, and then heartbeatsPerSystemdTimeout
-// times per timeout until stopHeartbeat is called.
+// startHeartbeat starts a goroutine that calls the beat function immediately and then periodically,
+// until stopHeartbeat is called. The period is timeout divided by heartbeatsPerSystemdTimeout.
 func (n *systemdNotifier) startHeartbeat(timeout time.Duration, beat func()) {
 	quit := make(chan struct{})
 	var beating sync.WaitGroup

@@ -20,11 +20,11 @@ import (
 const (
 	maxRecentLogBytes = 1 << 20 // at the limit, the older half is discarded
 	maxTraceBytes     = 16 << 20
-	// traceDurationBeforeStall is how much history the flight recorder keeps. It exceeds the 4 s that a
-	// watchdog may need to detect a stall.
+	// traceDurationBeforeStall is how much history the flight recorder keeps. It exceeds the 4 s
+	// that a watchdog may need to detect a stall.
 	traceDurationBeforeStall = 10 * time.Second
-	// traceDurationAfterStall is how long to trace after a stall if the flight recorder is off. The trace
-	// must finish before /live fails and the process is killed.
+	// traceDurationAfterStall is how long to trace after a stall if the flight recorder is off. The
+	// trace must finish before /live fails and the process is killed.
 	traceDurationAfterStall = 2 * time.Second
 	// stallCaptureCooldown is the minimum time between captures. It prevents follow-up stalls from
 	// overwriting the diagnostics of the original stall.
@@ -43,8 +43,8 @@ type stallRecorder struct {
 
 func newStallRecorder() *stallRecorder { return &stallRecorder{stallDetected: make(chan struct{})} }
 
-// Write appends a log line to the recent log. Of a line that exceeds half of maxRecentLogBytes, it
-// keeps only the end.
+// Write appends a log line to the recent log. If the line is longer than half of maxRecentLogBytes,
+// only its end is kept.
 func (r *stallRecorder) Write(line []byte) (int, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -114,8 +114,8 @@ func sleepContext(ctx context.Context, d time.Duration) {
 	}
 }
 
-// captureDiagnostics returns the content of each file in api.StallFiles, by name. It does no disk I/O, because
-// the disk may be the cause of the stall.
+// captureDiagnostics returns the content of each file in api.StallDumpFiles, by name. It does no
+// disk I/O, because the disk may be the cause of the stall.
 func (r *stallRecorder) captureDiagnostics(ctx context.Context, flight *trace.FlightRecorder) (map[string][]byte, error) {
 	var stacks, events bytes.Buffer
 	// debug level 2 would print arguments, which may leak secrets
@@ -130,8 +130,8 @@ func (r *stallRecorder) captureDiagnostics(ctx context.Context, flight *trace.Fl
 	return files, cmp.Or(err, traceErr)
 }
 
-// replaceDirContents replaces the content of dir with files. It does not sync, because the files need to
-// survive only a process crash.
+// replaceDirContents replaces the content of dir with files. It does not sync, because the files
+// need to survive only a process crash.
 func replaceDirContents(dir string, files map[string][]byte) error {
 	err := cmp.Or(os.RemoveAll(dir), os.Mkdir(dir, 0o700))
 	for _, name := range slices.Sorted(maps.Keys(files)) { // writes the large trace last

@@ -72,8 +72,8 @@ func reloadCommand(p processEnv, load func() (*settings.LoadResult, error)) *cob
 	}
 }
 
-// checkRunningBrokerConfigs asks each broker to validate its own configuration, because only the broker
-// knows its flags and the files that its user can read.
+// checkRunningBrokerConfigs asks each broker to validate its own configuration, because only the
+// broker knows its flags and the files that its user can read.
 func checkRunningBrokerConfigs(p processEnv, brokers []broker.ReadyInfo) error {
 	var errs []error
 	for _, info := range brokers {

@@ -53,10 +53,10 @@ func main() {
 
 // A release describes one version that is built from a git clone.
 type release struct {
-	root    string // root directory of the clone
-	version string
-	archs   []string
-	time    time.Time // commit time, used for every timestamp in the artifacts
+	root       string // root directory of the clone
+	version    string
+	archs      []string
+	commitTime time.Time // commit time, used for every timestamp in the artifacts
 }
 
 // newRelease validates the version and the architectures, and returns the release of the clone that
@@ -106,11 +106,11 @@ func (r *release) write(out string) error {
 			return err
 		}
 	}
-	documents, err := r.documents(filepath.Join(work, runtime.GOARCH, "bin"))
+	documents, err := r.buildDocumentation(filepath.Join(work, runtime.GOARCH, "bin"))
 	if err != nil {
 		return err
 	}
-	artifacts, err := r.pack(programs, documents)
+	artifacts, err := r.buildArtifacts(programs, documents)
 	if err != nil {
 		return err
 	}
@@ -120,12 +120,12 @@ func (r *release) write(out string) error {
 	for _, name := range artifacts.names() {
 		fmt.Printf("%8s  %s\n", humanize.Bytes(uint64(len(artifacts[name]))), filepath.Join(out, name))
 	}
-	return fileTree{"SHA256SUMS": []byte(strings.Join(checksums(artifacts, ""), "\n") + "\n")}.save(out)
+	return fileTree{"SHA256SUMS": []byte(strings.Join(sha256SumLines(artifacts, ""), "\n") + "\n")}.save(out)
 }
 
-// pack builds all artifacts from the executables of each architecture and the documents, and
-// returns them by file name.
-func (r *release) pack(programs map[string]fileTree, documents fileTree) (fileTree, error) {
+// buildArtifacts builds all artifacts from the executables of each architecture and the documents,
+// and returns them by file name.
+func (r *release) buildArtifacts(programs map[string]fileTree, documents fileTree) (fileTree, error) {
 	sources, err := loadTree(filepath.Join(r.root, "cmd", "release"),
 		"linux", "chart", "monitoring/alerts.yaml", "monitoring/dashboard.json", "compose.yaml", "cloud-init.yaml")
 	if err != nil {
@@ -147,27 +147,27 @@ func (r *release) pack(programs map[string]fileTree, documents fileTree) (fileTr
 		}
 	}
 	for _, arch := range r.archs {
-		usr := sources.withPrefix("monitoring/", "share/felix/")
-		maps.Copy(usr, programs[arch].withPrefix("bin/", "bin/"))
+		usr := sources.replacePathPrefix("monitoring/", "share/felix/")
+		maps.Copy(usr, programs[arch].replacePathPrefix("bin/", "bin/"))
 		maps.Copy(usr, documents)
-		add("-" + arch + ".tar.gz")(usr.withPrefix("", base+"/").archive(r.time))
-		add("-" + arch + ".deb")(r.linuxPackage("deb", arch, usr, sources))
-		add("-" + arch + ".rpm")(r.linuxPackage("rpm", arch, usr, sources))
-		add("-" + arch + ".image.tar")(r.image(arch, programs[arch][multiCall], documents[noticesFile]))
-		add("-" + arch + ".cdx.json")(r.sbom(programs[arch]))
+		add("-" + arch + ".tar.gz")(usr.replacePathPrefix("", base+"/").tarGz(r.commitTime))
+		add("-" + arch + ".deb")(r.buildLinuxPackage("deb", arch, usr, sources))
+		add("-" + arch + ".rpm")(r.buildLinuxPackage("rpm", arch, usr, sources))
+		add("-" + arch + ".image.tar")(r.buildImage(arch, programs[arch][multiCallBinaryPath], documents[noticesFile]))
+		add("-" + arch + ".cdx.json")(r.buildSBOM(programs[arch]))
 	}
-	compose := sources.withPrefix("monitoring/", "felix/monitoring/")
+	compose := sources.replacePathPrefix("monitoring/", "felix/monitoring/")
 	compose["felix/compose.yaml"] = sources["compose.yaml"]
-	add("-compose.tar.gz")(compose.archive(r.time))
-	add("-chart.tgz")(sources.withPrefix("chart/", "felix/").archive(r.time))
+	add("-compose.tar.gz")(compose.tarGz(r.commitTime))
+	add("-chart.tgz")(sources.replacePathPrefix("chart/", "felix/").tarGz(r.commitTime))
 	// The checksums make a VM install only the package that was released with its cloud-init file.
-	sums := strings.Join(checksums(artifacts, ".deb"), "\n      ")
+	sums := strings.Join(sha256SumLines(artifacts, ".deb"), "\n      ")
 	add("-cloud-init.yaml")(bytes.Replace(sources["cloud-init.yaml"], []byte("@CHECKSUMS@"), []byte(sums), 1), nil)
 	return artifacts, errors.Join(errs...)
 }
 
-// checksums returns the lines that sha256sum prints for the files whose names end in suffix.
-func checksums(files fileTree, suffix string) (lines []string) {
+// sha256SumLines returns the lines that sha256sum prints for the files whose names end in suffix.
+func sha256SumLines(files fileTree, suffix string) (lines []string) {
 	for _, name := range files.names() {
 		if strings.HasSuffix(name, suffix) {
 			lines = append(lines, fmt.Sprintf("%x  %s", sha256.Sum256(files[name]), name))

@@ -10,15 +10,15 @@ import (
 	"time"
 )
 
-// A manual describes the man page of a program. The page is generated from the program's help
+// A manPage describes the man page of a program. The page is generated from the program's help
 // output, so the two always agree and the program needs no man page generator.
-type manual struct {
-	program, section, purpose string
-	helpFlag                  string
-	trailer                   string // final sections, in roff
+type manPage struct {
+	program, section, shortDescription string
+	helpFlag                           string
+	closingSections                    string // final sections, in roff
 }
 
-var manuals = []manual{
+var manPages = []manPage{
 	{"felix", "1", "publish to, subscribe to and administer a felix broker", "--help", `.SH EXIT STATUS
 0 ok, 1 failure, 2 usage, 3 not found, 4 denied, 5 unavailable or timed out, 6 conflict.
 .SH SEE ALSO
@@ -43,20 +43,20 @@ var completionPaths = map[string]string{
 	"zsh":  "share/zsh/site-functions/_%s",
 }
 
-// documents returns the architecture-independent files below /usr: documentation, man pages,
-// completions and license notices. bin is a directory with executables for the host.
-func (r *release) documents(bin string) (fileTree, error) {
+// buildDocumentation returns the architecture-independent files below /usr: documentation, man
+// pages, completions and license notices. bin is a directory with executables for the host.
+func (r *release) buildDocumentation(bin string) (fileTree, error) {
 	docs, err := loadTree(r.root, "docs")
 	if err != nil {
 		return nil, err
 	}
 	usr := fileTree{}
-	for name, content := range docs.withPrefix("docs/", "share/doc/felix/") {
+	for name, content := range docs.replacePathPrefix("docs/", "share/doc/felix/") {
 		if strings.HasSuffix(name, ".md") {
 			usr[name] = content
 		}
 	}
-	for _, m := range manuals {
+	for _, m := range manPages {
 		runProgram := func(args ...string) (string, error) {
 			cmd := exec.Command(filepath.Join(bin, m.program), args...)
 			cmd.Env = []string{}
@@ -68,7 +68,8 @@ func (r *release) documents(bin string) (fileTree, error) {
 		}
 		usr[fmt.Sprintf("share/man/man%s/%s.%[1]s.gz", m.section, m.program)] = gzipped(fmt.Appendf(nil,
 			".TH %s %s %s \"felix %s\"\n.ad l\n.nh\n.SH NAME\n%s \\- %s\n.SH DESCRIPTION\n%s%s",
-			strings.ToUpper(m.program), m.section, r.time.Format(time.DateOnly), r.version, m.program, m.purpose, body, m.trailer))
+			strings.ToUpper(m.program), m.section, r.commitTime.Format(time.DateOnly), r.version,
+			m.program, m.shortDescription, body, m.closingSections))
 		for shell, pathFormat := range completionPaths {
 			script, err := runProgram("completion", shell)
 			if err != nil {
@@ -77,15 +78,15 @@ func (r *release) documents(bin string) (fileTree, error) {
 			usr[fmt.Sprintf(pathFormat, m.program)] = []byte(script + "\n")
 		}
 	}
-	usr[noticesFile], err = r.notices()
+	usr[noticesFile], err = r.collectLicenseNotices()
 	return usr, err
 }
 
 var (
-	escape = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", `\(ga`, "\n", "\n\\&").Replace
+	escapeRoff = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", `\(ga`, "\n", "\n\\&").Replace
 	// These patterns match a row of cobra's flag list and command list: a name and its description.
-	flagRow    = regexp.MustCompile(`(?m)^ +(-.*?)  +(.*)$`)
-	commandRow = regexp.MustCompile(`(?m)^  (\S+) +(.*)$`)
+	helpFlagRowPattern    = regexp.MustCompile(`(?m)^ +(-.*?)  +(.*)$`)
+	helpCommandRowPattern = regexp.MustCompile(`(?m)^  (\S+) +(.*)$`)
 )
 
 // helpToRoff converts the help of a command and all its subcommands to roff. words is the command
@@ -101,23 +102,23 @@ func helpToRoff(runProgram func(...string) (string, error), helpFlag string, wor
 		// already at the top of the page
 		case title == "Global Flags", strings.HasPrefix(paragraph, `Use "`):
 		case title == "Flags":
-			for _, row := range flagRow.FindAllStringSubmatch(rows, -1) {
+			for _, row := range helpFlagRowPattern.FindAllStringSubmatch(rows, -1) {
 				if row[1] != "-h, --help" {
-					fmt.Fprintf(&own, ".TP\n\\fB%s\\fR\n\\&%s\n", escape(row[1]), escape(row[2]))
+					fmt.Fprintf(&own, ".TP\n\\fB%s\\fR\n\\&%s\n", escapeRoff(row[1]), escapeRoff(row[2]))
 				}
 			}
 		case title == "Available Commands":
-			for _, row := range commandRow.FindAllStringSubmatch(rows, -1) {
+			for _, row := range helpCommandRowPattern.FindAllStringSubmatch(rows, -1) {
 				command := append(slices.Clone(words), row[1])
 				text, err := helpToRoff(runProgram, "--help", command...)
 				if err != nil {
 					return "", err
 				}
-				fmt.Fprintf(&below, ".SS %s\n%s", escape(strings.Join(command, " ")), text)
+				fmt.Fprintf(&below, ".SS %s\n%s", escapeRoff(strings.Join(command, " ")), text)
 			}
 		default:
 			// Roff reflows prose, but starts a new line at each indented line.
-			fmt.Fprintf(&own, ".PP\n\\&%s\n", strings.ReplaceAll(escape(paragraph), "\n\\& ", "\n "))
+			fmt.Fprintf(&own, ".PP\n\\&%s\n", strings.ReplaceAll(escapeRoff(paragraph), "\n\\& ", "\n "))
 		}
 	}
 	if len(words) == 1 {

@@ -22,15 +22,15 @@ import (
 )
 
 const (
-	configFile = "etc/felix/felix.yaml"
-	// imageUser is the user and group ID of the image. It is numeric so that Kubernetes can verify
-	// that it is not root.
-	imageUser = 65532
+	configFilePath = "etc/felix/felix.yaml"
+	// imageUserID is the user and group ID of the image. It is numeric so that Kubernetes can
+	// verify that it is not root.
+	imageUserID = 65532
 )
 
-// packageConfig is the configuration file of the packages. It omits the defaults, because dpkg
+// packageConfigYAML is the configuration file of the packages. It omits the defaults, because dpkg
 // prompts the administrator on every upgrade that changes the file.
-const packageConfig = `# Settings of felixd. "felixd config example" prints all of them.
+const packageConfigYAML = `# Settings of felixd. "felixd config example" prints all of them.
 # After a change "sudo felixd reload" reports which settings were applied and which need a restart.
 
 # With 0.0.0.0:5000 other machines can connect, and clients need keys: "sudo felix key create --help".
@@ -41,31 +41,31 @@ data: /var/lib/felix/data
 tls_cert_export: /run/felix/cert.pem
 `
 
-const imageConfig = `listen: 0.0.0.0:5000
+const imageConfigYAML = `listen: 0.0.0.0:5000
 admin: 0.0.0.0:8080
 data: /var/lib/felix/data
 `
 
-const sysctls = `# With the kernel's default of 208 KiB a burst of QUIC packets overflows the socket.
+const sysctlConfig = `# With the kernel's default of 208 KiB a burst of QUIC packets overflows the socket.
 net.core.rmem_max = 16777216
 net.core.wmem_max = 16777216
 `
 
-// linuxPackage builds a package in the format "deb" or "rpm". usr holds the files below /usr, and
-// sources holds the files of this directory.
-func (r *release) linuxPackage(format, arch string, usr, sources fileTree) ([]byte, error) {
+// buildLinuxPackage builds a package in the format "deb" or "rpm". usr holds the files below /usr,
+// and sources holds the files of this directory.
+func (r *release) buildLinuxPackage(format, arch string, usr, sources fileTree) ([]byte, error) {
 	root := fileTree{
-		configFile:                       []byte(packageConfig),
-		"usr/lib/sysctl.d/60-felix.conf": []byte(sysctls),
+		configFilePath:                   []byte(packageConfigYAML),
+		"usr/lib/sysctl.d/60-felix.conf": []byte(sysctlConfig),
 		"usr/sbin/felix-disk":            sources["linux/felix-disk"],
 	}
 	for _, unit := range []string{"felixd.service", "felix-disk.service"} {
 		root["usr/lib/systemd/system/"+unit] = sources["linux/"+unit]
 	}
-	maps.Copy(root, usr.withPrefix("", "usr/"))
+	maps.Copy(root, usr.replacePathPrefix("", "usr/"))
 	if format == "deb" { // Debian's zsh uses a different directory
 		const usual, debian = "usr/share/zsh/site-functions/", "usr/share/zsh/vendor-completions/"
-		for file, content := range root.withPrefix(usual, "") {
+		for file, content := range root.replacePathPrefix(usual, "") {
 			delete(root, usual+file)
 			root[debian+file] = content
 		}
@@ -77,7 +77,7 @@ func (r *release) linuxPackage(format, arch string, usr, sources fileTree) ([]by
 	}
 	defer os.RemoveAll(dir)
 	info := &nfpm.Info{
-		Name: "felix", Version: r.version, Arch: arch, MTime: r.time, Section: "net", Priority: "optional",
+		Name: "felix", Version: r.version, Arch: arch, MTime: r.commitTime, Section: "net", Priority: "optional",
 		Maintainer: "felix <felix@localhost>",
 		Description: "message broker with streams, queues and caches\n" +
 			"The broker felixd, its systemd unit, and the command line tool felix.",
@@ -88,9 +88,9 @@ func (r *release) linuxPackage(format, arch string, usr, sources fileTree) ([]by
 	for _, file := range root.names() {
 		content := &files.Content{
 			Source: filepath.Join(dir, file), Destination: "/" + file,
-			FileInfo: &files.ContentFileInfo{Mode: modeOf(file), MTime: r.time},
+			FileInfo: &files.ContentFileInfo{Mode: fileModeOf(file), MTime: r.commitTime},
 		}
-		if file == configFile {
+		if file == configFilePath {
 			content.Type = files.TypeConfigNoReplace
 		}
 		info.Contents = append(info.Contents, content)
@@ -112,18 +112,18 @@ func (r *release) linuxPackage(format, arch string, usr, sources fileTree) ([]by
 	return packed.Bytes(), err
 }
 
-// image builds a single-layer container image in the format that "docker load" and "podman load"
-// read. The image has no shell.
-func (r *release) image(arch string, program, notices []byte) ([]byte, error) {
+// buildImage builds a single-layer container image in the format that "docker load" and "podman
+// load" read. The image has no shell.
+func (r *release) buildImage(arch string, program, notices []byte) ([]byte, error) {
 	root := fileTree{
-		configFile:                          []byte(imageConfig),
-		"etc/passwd":                        fmt.Appendf(nil, "felix:x:%d:%[1]d::/var/lib/felix:\n", imageUser),
-		"etc/ssl/certs/ca-certificates.crt": publicRoots(),
+		configFilePath:                      []byte(imageConfigYAML),
+		"etc/passwd":                        fmt.Appendf(nil, "felix:x:%d:%[1]d::/var/lib/felix:\n", imageUserID),
+		"etc/ssl/certs/ca-certificates.crt": rootCertificatesPEM(),
 		"usr/" + noticesFile:                notices,
 		"usr/bin/felix":                     program,
 		"usr/bin/felixd":                    program,
 	}
-	content, err := root.archive(r.time, "var/lib/felix", "run/felix", "tmp")
+	content, err := root.tarGz(r.commitTime, "var/lib/felix", "run/felix", "tmp")
 	if err != nil {
 		return nil, err
 	}
@@ -134,13 +134,13 @@ func (r *release) image(arch string, program, notices []byte) ([]byte, error) {
 		return nil, err
 	}
 	image, err := mutate.ConfigFile(empty.Image, &v1.ConfigFile{
-		OS: "linux", Architecture: arch, Created: v1.Time{Time: r.time}, RootFS: v1.RootFS{Type: "layers"},
+		OS: "linux", Architecture: arch, Created: v1.Time{Time: r.commitTime}, RootFS: v1.RootFS{Type: "layers"},
 		Config: v1.Config{
 			Entrypoint: []string{"/usr/bin/felixd"},
 			WorkingDir: "/var/lib/felix", // writable, for support bundles and tokens
-			User:       fmt.Sprintf("%d:%[1]d", imageUser),
+			User:       fmt.Sprintf("%d:%[1]d", imageUserID),
 			// felixd writes its local context file below HOME, so HOME must be the writable volume.
-			Env:          []string{"PATH=/usr/bin", "HOME=/var/lib/felix", "FELIX_BROKER_CONFIG=/" + configFile},
+			Env:          []string{"PATH=/usr/bin", "HOME=/var/lib/felix", "FELIX_BROKER_CONFIG=/" + configFilePath},
 			Volumes:      map[string]struct{}{"/var/lib/felix": {}},
 			ExposedPorts: map[string]struct{}{"5000/tcp": {}, "5000/udp": {}, "8080/tcp": {}},
 			Labels:       map[string]string{"org.opencontainers.image.version": r.version},
@@ -162,10 +162,10 @@ func (r *release) image(arch string, program, notices []byte) ([]byte, error) {
 	return packed.Bytes(), err
 }
 
-// publicRoots returns Mozilla's root certificates as PEM. The broker needs them to verify identity
-// providers. Roots that are trusted only up to a date are omitted, because PEM cannot express that
-// constraint.
-func publicRoots() (text []byte) {
+// rootCertificatesPEM returns Mozilla's root certificates as PEM. The broker needs them to verify
+// identity providers. Roots that are trusted only up to a date are omitted, because PEM cannot
+// express that constraint.
+func rootCertificatesPEM() (text []byte) {
 	for root := range bundle.Roots() {
 		if root.Constraint == nil {
 			text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: root.Certificate})...)

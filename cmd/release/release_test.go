@@ -89,10 +89,10 @@ func TestPackIsReproducible(t *testing.T) {
 	run(t, "go", "build", "-C", dir, "-ldflags=-s", "-o", "bin/felixd", "main.go")
 	programs, err := loadTree(dir, "bin")
 	check(t, err)
-	r := &release{root: "../..", version: "1.2.3-rc.1", archs: []string{"arm64"}, time: time.Unix(1e9, 0).UTC()}
+	r := &release{root: "../..", version: "1.2.3-rc.1", archs: []string{"arm64"}, commitTime: time.Unix(1e9, 0).UTC()}
 	pack := func(umask int) fileTree {
 		defer syscall.Umask(syscall.Umask(umask))
-		artifacts, err := r.pack(map[string]fileTree{"arm64": programs}, nil)
+		artifacts, err := r.buildArtifacts(map[string]fileTree{"arm64": programs}, nil)
 		check(t, err)
 		return artifacts
 	}
@@ -103,8 +103,8 @@ func TestPackIsReproducible(t *testing.T) {
 		}
 	}
 	const base = "felix-1.2.3-rc.1-"
-	contains(t, string(first[base+"cloud-init.yaml"]), "deb="+base, checksums(first, ".deb")[0])
-	contains(t, string(first[base+"arm64.cdx.json"]), "pkg:golang/stdlib@1.", checksums(programs, "")[0][:64])
+	contains(t, string(first[base+"cloud-init.yaml"]), "deb="+base, sha256SumLines(first, ".deb")[0])
+	contains(t, string(first[base+"arm64.cdx.json"]), "pkg:golang/stdlib@1.", sha256SumLines(programs, "")[0][:64])
 
 	check(t, second.save(dir))
 	for suffix, reader := range map[string]struct{ command, want []string }{
@@ -115,7 +115,7 @@ func TestPackIsReproducible(t *testing.T) {
 		"arm64.rpm": {
 			[]string{"rpm", "--dbpath", dir, "--scripts", "-qp", "--qf",
 				"%{NEVRA} %{BUILDTIME}\n[%{FILEMODES:perms} %{FILEFLAGS:fflags} %{FILENAMES}\n]"},
-			[]string{"felix-1.2.3~rc.1-1.aarch64 1000000000", "-rw-r--r-- cn /" + configFile,
+			[]string{"felix-1.2.3~rc.1-1.aarch64 1000000000", "-rw-r--r-- cn /" + configFilePath,
 				"-rwxr-xr-x  /usr/sbin/felix-disk", `installed "$@"`},
 		},
 		"chart.tgz":      {[]string{"tar", "-xzOf"}, []string{"appVersion: 1.2.3-rc.1"}},

@@ -21,9 +21,9 @@ import (
 // noticesFile is the path of the third-party license notices below /usr.
 const noticesFile = "share/doc/felix/copyright"
 
-// sbom returns a CycloneDX software bill of materials. It is derived from the executables' build
-// information, so it lists exactly the modules that were linked.
-func (r *release) sbom(programs fileTree) ([]byte, error) {
+// buildSBOM returns a CycloneDX software bill of materials. It is derived from the executables'
+// build information, so it lists exactly the modules that were linked.
+func (r *release) buildSBOM(programs fileTree) ([]byte, error) {
 	byRef := map[string]cdx.Component{}
 	var dependencies []cdx.Dependency
 	for _, file := range programs.names() {
@@ -51,7 +51,7 @@ func (r *release) sbom(programs fileTree) ([]byte, error) {
 	bom := cdx.NewBOM()
 	bom.Components, bom.Dependencies = &components, &dependencies
 	bom.Metadata = &cdx.Metadata{
-		Timestamp: r.time.Format(time.RFC3339),
+		Timestamp: r.commitTime.Format(time.RFC3339),
 		Component: &cdx.Component{Type: cdx.ComponentTypeApplication, Name: "felix", Version: r.version},
 	}
 	var text bytes.Buffer
@@ -59,12 +59,12 @@ func (r *release) sbom(programs fileTree) ([]byte, error) {
 	return text.Bytes(), err
 }
 
-var licenseName = regexp.MustCompile(`(?i)^(licen[cs]e|copying|notice)`)
+var licenseFilePattern = regexp.MustCompile(`(?i)^(licen[cs]e|copying|notice)`)
 
-// notices returns the license texts of all linked modules. Most licenses require that they are
-// distributed with a binary.
-func (r *release) notices() ([]byte, error) {
-	list, err := r.goTool(architectures[0], "list", "-deps", "-f", "{{with .Module}}{{.Path}} {{.Dir}}{{end}}",
+// collectLicenseNotices returns the license texts of all linked modules. Most licenses require that
+// they are distributed with a binary.
+func (r *release) collectLicenseNotices() ([]byte, error) {
+	list, err := r.runGo(architectures[0], "list", "-deps", "-f", "{{with .Module}}{{.Path}} {{.Dir}}{{end}}",
 		"./cmd/felix", "./cmd/felixd")
 	if err != nil {
 		return nil, err
@@ -77,7 +77,7 @@ func (r *release) notices() ([]byte, error) {
 			return nil, err
 		}
 		for _, entry := range entries {
-			if entry.IsDir() || !licenseName.MatchString(entry.Name()) {
+			if entry.IsDir() || !licenseFilePattern.MatchString(entry.Name()) {
 				continue
 			}
 			license, err := os.ReadFile(filepath.Join(dir, entry.Name()))

@@ -41,7 +41,7 @@ func (t fileTree) save(dir string) error {
 		if err := os.MkdirAll(filepath.Dir(file), 0o755); err != nil {
 			return err
 		}
-		if err := os.WriteFile(file, content, modeOf(name)); err != nil {
+		if err := os.WriteFile(file, content, fileModeOf(name)); err != nil {
 			return err
 		}
 	}
@@ -51,38 +51,40 @@ func (t fileTree) save(dir string) error {
 // names returns the paths in sorted order.
 func (t fileTree) names() []string { return slices.Sorted(maps.Keys(t)) }
 
-// withPrefix returns the files whose paths start with from, with that prefix replaced by to.
-func (t fileTree) withPrefix(from, to string) fileTree {
+// replacePathPrefix returns a new tree with only the files whose paths start with oldPrefix, and
+// replaces that prefix with newPrefix.
+func (t fileTree) replacePathPrefix(oldPrefix, newPrefix string) fileTree {
 	moved := fileTree{}
 	for name, content := range t {
-		if rest, ok := strings.CutPrefix(name, from); ok {
-			moved[to+rest] = content
+		if rest, ok := strings.CutPrefix(name, oldPrefix); ok {
+			moved[newPrefix+rest] = content
 		}
 	}
 	return moved
 }
 
-// modeOf returns the permissions of a file. Only files in bin and sbin directories are executable.
-func modeOf(name string) fs.FileMode {
+// fileModeOf returns the permissions of a file. Only files in bin and sbin directories are
+// executable.
+func fileModeOf(name string) fs.FileMode {
 	if strings.HasSuffix(path.Dir(name), "bin") {
 		return 0o755
 	}
 	return 0o644
 }
 
-// archive returns the tree as a tar.gz file in which every entry has the given timestamp. All
-// entries belong to root, except the writable directories, which belong to imageUser. A file with
+// tarGz returns the tree as a tar.gz file in which every entry has the given timestamp. All
+// entries belong to root, except the writable directories, which belong to imageUserID. A file with
 // the same content as the preceding file becomes a hard link.
-func (t fileTree) archive(stamp time.Time, writable ...string) ([]byte, error) {
+func (t fileTree) tarGz(stamp time.Time, writable ...string) ([]byte, error) {
 	headers := map[string]tar.Header{}
 	for _, name := range append(t.names(), writable...) {
-		headers[name] = tar.Header{Name: name, Mode: int64(modeOf(name)), Size: int64(len(t[name]))}
+		headers[name] = tar.Header{Name: name, Mode: int64(fileModeOf(name)), Size: int64(len(t[name]))}
 		for dir := path.Dir(name); dir != "."; dir = path.Dir(dir) {
 			headers[dir] = tar.Header{Name: dir + "/", Mode: 0o755}
 		}
 	}
 	for _, dir := range writable {
-		headers[dir] = tar.Header{Name: dir + "/", Mode: 0o755, Uid: imageUser, Gid: imageUser}
+		headers[dir] = tar.Header{Name: dir + "/", Mode: 0o755, Uid: imageUserID, Gid: imageUserID}
 	}
 	var plain bytes.Buffer
 	w := tar.NewWriter(&plain)

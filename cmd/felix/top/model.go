@@ -15,20 +15,21 @@ import (
 )
 
 const (
-	// unfocusedRefreshInterval is the refresh interval while the terminal window does not have the focus.
+	// unfocusedRefreshInterval is the refresh interval while the terminal window does not have the
+	// focus.
 	unfocusedRefreshInterval = 10 * time.Second
-	// resizeDebounceDelay is how long a new terminal size must be stable before it is drawn. Dragging a
-	// window corner sends dozens of sizes, and each would redraw the whole screen.
+	// resizeDebounceDelay is how long a new terminal size must be stable before it is drawn.
+	// Dragging a window corner sends dozens of sizes, and each would redraw the whole screen.
 	resizeDebounceDelay = 100 * time.Millisecond
-	// maxRowsRedrawnPerRefresh is the number of table rows that may be redrawn per refresh, on average. A
-	// longer table is redrawn only every few refreshes, which keeps the output of a busy 200x60
-	// screen below 1 KB/s (TestTopOutputRate).
+	// maxRowsRedrawnPerRefresh is the number of table rows that may be redrawn per refresh, on
+	// average. A longer table is redrawn only every few refreshes, which keeps the output of a busy
+	// 200x60 screen below 1 KB/s (TestTopOutputRate).
 	maxRowsRedrawnPerRefresh = 24
 	maxSearchTextBytes       = 256
 )
 
-// disableBidiEscape and enableBidiEscape switch bidirectional text support (ECMA-48 mode 8). While it is on, some
-// terminals reverse the numbers that follow a right-to-left name.
+// disableBidiEscape and enableBidiEscape switch bidirectional text support (ECMA-48 mode 8). While
+// it is on, some terminals reverse the numbers that follow a right-to-left name.
 const disableBidiEscape, enableBidiEscape = "\x1b[8l", "\x1b[8h"
 
 // A StatusRequest selects the status data to fetch from the broker.
@@ -86,7 +87,7 @@ type model struct {
 	Config
 	viewState
 	backStack []viewState // views that Esc returns to; when empty, Esc opens the overview
-	printOnce bool        // print once instead of filling the screen, so nothing is truncated
+	printOnce bool        // print the overview once instead of filling the screen
 
 	status                  *health.Status
 	history                 *health.HistoryRange
@@ -140,8 +141,8 @@ func PrintOnce(ctx context.Context, c Config, out io.Writer) error {
 	return c.Print(out, append([]string{m.renderHeader(), ""}, m.renderOverview()...)...)
 }
 
-// Run runs the interactive interface until the user quits or ctx ends. If a problem page is open at
-// that time, Run prints the problem, so that its command stays visible.
+// Run runs the interactive interface until the user quits or ctx ends. If the details of a problem
+// are open at that time, Run prints them, so that the suggested command stays visible.
 func Run(ctx context.Context, c Config, in io.Reader, out io.Writer, environ []string) error {
 	m, err := newModel(ctx, c)
 	if err != nil {
@@ -231,8 +232,8 @@ func (m *model) Update(msg tea.Msg) (_ tea.Model, cmd tea.Cmd) {
 	return m, cmd
 }
 
-// requestForCurrentPage returns the request for the current page. It covers two screens of rows, so most
-// scrolling needs no new request.
+// requestForCurrentPage returns the request for the current page. It covers two screens of rows, so
+// most scrolling needs no new request.
 func (m *model) requestForCurrentPage() StatusRequest {
 	r := StatusRequest{health.Query{NameSubstring: m.SearchText, SortBy: m.SortOrder, Limit: 2 * m.Height}, m.HistoricalTime}
 	switch {
@@ -281,15 +282,16 @@ func (m *model) onResponse(a responseMsg) {
 	}
 }
 
-// shouldSkipRowUpdate reports whether to keep the displayed table rows although next has newer values,
-// in order to limit the output rate. A change in the number of problems, streams or subscribers is
-// always drawn immediately.
+// shouldSkipRowUpdate reports whether to keep the displayed table rows instead of drawing the rows
+// of the newer status next. Skipping updates limits the output rate. A change in the number of
+// problems, streams or subscribers is always drawn immediately.
 func (m *model) shouldSkipRowUpdate(next *health.Status) bool {
 	s, rows := m.status, m.rowCount()
 	if m.page == overviewPage {
 		rows = s.StreamCount
 	}
-	return m.refreshesSinceRowUpdate*maxRowsRedrawnPerRefresh < min(rows, m.visibleRowCount()) && m.lastSentRequest == m.loadedRequest && m.fetchError == "" &&
+	return m.refreshesSinceRowUpdate*maxRowsRedrawnPerRefresh < min(rows, m.visibleRowCount()) &&
+		m.lastSentRequest == m.loadedRequest && m.fetchError == "" &&
 		next.Time.Sub(s.Time) < unfocusedRefreshInterval/2 && len(next.Problems) == len(s.Problems) &&
 		next.StreamCount == s.StreamCount && next.SubscriberCount == s.SubscriberCount
 }
@@ -300,7 +302,8 @@ var timeStepByShortcutKey = map[string]time.Duration{
 
 func (m *model) onKey(press tea.KeyPressMsg) tea.Cmd {
 	moves := map[string]int{
-		"up": -1, "k": -1, "down": 1, "j": 1, "pgup": -m.visibleRowCount(), "pgdown": m.visibleRowCount(), "space": m.visibleRowCount(),
+		"up": -1, "k": -1, "down": 1, "j": 1,
+		"pgup": -m.visibleRowCount(), "pgdown": m.visibleRowCount(), "space": m.visibleRowCount(),
 		"home": -m.rowCount(), "end": m.rowCount(),
 	}
 	switch key := press.String(); {

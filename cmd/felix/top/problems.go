@@ -27,8 +27,9 @@ func severityMarker(p *health.Problem) string {
 	return amber.render("▲") + " "
 }
 
-// worstProblemColour returns the colour of the most severe problem that has one of the codes and satisfies
-// matches.
+// worstProblemColour returns the colour of the most severe current problem that has one of the
+// given codes and that the matches function accepts. It returns the normal style if there is no
+// such problem.
 func (m *model) worstProblemColour(codes []health.Code, matches func(*health.Problem) bool) (colour style) {
 	for i := range m.status.Problems {
 		if p := &m.status.Problems[i]; colour != red && slices.Contains(codes, p.Code) && matches(p) {
@@ -56,8 +57,8 @@ func formatProblemPeriod(p *health.Problem, now time.Time) string {
 	return formatTimeOfDay(p.Since, now) + " to " + formatTimeOfDay(p.Until, now)
 }
 
-// DescribeProblem formats all details of a problem. The last line is the suggested command, which is never
-// wrapped.
+// DescribeProblem formats all details of a problem. The last line is the suggested command, which
+// is never wrapped.
 func (t Terminal) DescribeProblem(p *health.Problem, now time.Time) []string {
 	about := fmt.Sprintf("%s, %s, %s UTC", p.Code, strings.ReplaceAll(string(p.Severity), "-", " "), formatProblemPeriod(p, now))
 	if p.Cause != "" {
@@ -89,8 +90,8 @@ func formatHotKeys(keys []health.HotKey) string {
 	return strings.Join(texts, ", ")
 }
 
-// GroupProblemsByCode splits problems into runs of consecutive problems with the same code. The results share
-// memory with problems.
+// GroupProblemsByCode splits problems into runs of consecutive problems with the same code. The
+// groups are subslices of the argument.
 func GroupProblemsByCode(problems []health.Problem) (groups [][]health.Problem) {
 	start := 0
 	for i, p := range problems {
@@ -116,8 +117,9 @@ func (m *model) problemRows() [][]health.Problem {
 	return rows
 }
 
-// formatProblemLine formats the first of problems and counts the others. The time and the code are
-// dropped if the text needs their space.
+// formatProblemLine returns one line that describes the first of the given problems and states how
+// many others there are. The line omits the problem's time and code if the description needs their
+// space.
 func (m *model) formatProblemLine(problems []health.Problem) string {
 	p, mark := &problems[0], severityMarker(&problems[0])
 	if i := slices.IndexFunc(problems, func(p health.Problem) bool { return p.Severity == health.SeverityActNow }); i >= 0 {
@@ -153,14 +155,15 @@ func (m *model) noProblemsText() string {
 	}
 	for _, p := range m.history.Problems {
 		if !p.Until.IsZero() {
-			return dim.render("No problems. Resolved at " + formatTimeOfDay(p.Until, m.status.Time) + ": " + health.Sanitize(p.Description))
+			return dim.render("No problems. Resolved at " + formatTimeOfDay(p.Until, m.status.Time) + ": " +
+				health.Sanitize(p.Description))
 		}
 	}
 	return dim.render("No problems.")
 }
 
-// selectedProblem returns the current state of the problem on problemDetailPage, or nil if it has been
-// resolved.
+// selectedProblem returns the current state of the problem on problemDetailPage, or nil if it has
+// been resolved.
 func (m *model) selectedProblem() *health.Problem {
 	for i, p := range m.status.Problems {
 		if p.Code == m.openedProblem.Code && p.Subject == m.openedProblem.Subject {

@@ -29,8 +29,8 @@ type column struct {
 	highlightCodes   problemCodes // problems with these codes colour the column's cells
 }
 
-// A table has a name column on the left, fixed-width columns, and a tail of bars or text that fills
-// the remaining width.
+// A table describes the layout of a table: a name column on the left, fixed-width columns, and a
+// last column of bars or text that fills the remaining width.
 type table struct {
 	nameColumn       column
 	columns          []column
@@ -53,7 +53,8 @@ const (
 	lastColumnGap      = 3
 )
 
-// nameColumnWidth returns the width of the name column. Long names take space from the tail.
+// nameColumnWidth returns the width of a table's name column. Long names widen it at the expense of
+// the last column.
 func (m *model) nameColumnWidth(t *table, rows []row) int {
 	longest, left := t.nameColumn.width, m.Width
 	for _, r := range rows {
@@ -84,15 +85,21 @@ func (m *model) renderTable(t *table, rows []row, nameWidth int) []string {
 			case c.width < 0:
 				text += "  " + alignLeft(truncateMiddle(cell, -c.width-2), -c.width-2)
 			default:
-				text += " " + alignRight(m.worstProblemColour(c.highlightCodes, r.matchesProblem).render(dimUnitSuffix(cell)), c.width-1)
+				colour := m.worstProblemColour(c.highlightCodes, r.matchesProblem)
+				text += " " + alignRight(colour.render(dimUnitSuffix(cell)), c.width-1)
 			}
 		}
-		if left := m.Width - displayWidth(text) - lastColumnGap; r.renderLastColumn != nil && (left >= minLastColumnWidth || m.printOnce) {
+		left := m.Width - displayWidth(text) - lastColumnGap
+		if r.renderLastColumn != nil && (left >= minLastColumnWidth || m.printOnce) {
 			text += spaces(lastColumnGap) + r.renderLastColumn(max(left, minLastColumnWidth))
 		}
 		return text
 	}
-	head := row{name: t.nameColumn.header, renderLastColumn: func(int) string { return t.lastColumnHeader }, matchesProblem: matchAnyProblem}
+	head := row{
+		name:             t.nameColumn.header,
+		renderLastColumn: func(int) string { return t.lastColumnHeader },
+		matchesProblem:   matchAnyProblem,
+	}
 	for _, c := range t.columns {
 		head.cells = append(head.cells, c.header)
 	}
@@ -111,14 +118,16 @@ func concernsShard(p *health.Problem, stream health.StreamName, shard int) bool 
 
 var lagProblemCodes = problemCodes{health.SubscriberLag, health.RetentionOverrun}
 
-// The stream and broker tables use the same column widths, so that they line up in the overview.
+// trafficColumns are the columns that the stream and shard tables share. The broker table uses the
+// same widths, so that the tables line up in the overview.
 var trafficColumns = []column{
-	{"IN/S", 10, 0, nil}, {"OUT/S", 10, standardTerminalWidth, nil}, {"ACK P99", 10, narrowTerminalWidth, nil}, {"LAG", 12, 32, lagProblemCodes},
+	{"IN/S", 10, 0, nil}, {"OUT/S", 10, standardTerminalWidth, nil},
+	{"ACK P99", 10, narrowTerminalWidth, nil}, {"LAG", 12, 32, lagProblemCodes},
 	{"STORED", 9, standardTerminalWidth, nil}, {"BYTES IN", 12, wideTerminalWidth, nil},
 }
 
-// trafficCells returns the cells for trafficColumns, followed by more. Lag and stored size are
-// shown as "?" if a shard has no leader to report them.
+// trafficCells returns the cells for trafficColumns, followed by any additional cells that the
+// caller passes. Lag and stored size are shown as "?" if a shard has no leader to report them.
 func (m *model) trafficCells(t health.Traffic, shards []health.Shard, more ...string) []string {
 	lag, stored := formatDuration(t.Lag), formatSize(t.StoredBytes)
 	leaderless := func(s health.Shard) bool { return s.Broker == "" }
@@ -132,7 +141,8 @@ func (m *model) trafficCells(t health.Traffic, shards []health.Shard, more ...st
 }
 
 var streamTable = table{
-	nameColumn: column{header: "STREAM", width: 10, highlightCodes: problemCodes{health.GroupStuck}}, lastColumnHeader: "BY SHARD",
+	nameColumn:       column{header: "STREAM", width: 10, highlightCodes: problemCodes{health.GroupStuck}},
+	lastColumnHeader: "BY SHARD",
 	columns: slices.Concat(trafficColumns, []column{
 		{"RETENTION", 13, wideTerminalWidth, problemCodes{health.RetentionOverrun}}, {"SHARDS", 12, widestTerminalWidth, nil},
 		{"SLOWEST SUBSCRIBER", -26, widestTerminalWidth, nil},
@@ -173,8 +183,9 @@ func (m *model) streamRows() (rows []row) {
 }
 
 var shardTable = table{
-	nameColumn: column{header: "SHARD", width: 5, highlightCodes: problemCodes{health.ShardHot}}, lastColumnHeader: "BROKER, HOTTEST KEYS",
-	columns: slices.Concat(trafficColumns, []column{{"LANE", 6, wideTerminalWidth, nil}, {"CORE", 6, wideTerminalWidth, nil}}),
+	nameColumn:       column{header: "SHARD", width: 5, highlightCodes: problemCodes{health.ShardHot}},
+	lastColumnHeader: "BROKER, HOTTEST KEYS",
+	columns:          slices.Concat(trafficColumns, []column{{"LANE", 6, wideTerminalWidth, nil}, {"CORE", 6, wideTerminalWidth, nil}}),
 }
 
 func (m *model) shardRows() (rows []row) {
@@ -195,10 +206,13 @@ func (m *model) shardRows() (rows []row) {
 var subscriberTable = table{
 	nameColumn: column{header: "SUBSCRIBER", width: 12, highlightCodes: problemCodes{health.GroupStuck}},
 	columns: []column{
-		{"STREAM", -14, narrowTerminalWidth, nil}, {"SHARD", 6, narrowTerminalWidth, nil}, {"IN/S", 10, standardTerminalWidth, nil},
+		{"STREAM", -14, narrowTerminalWidth, nil}, {"SHARD", 6, narrowTerminalWidth, nil},
+		{"IN/S", 10, standardTerminalWidth, nil},
 		{"OUT/S", 10, standardTerminalWidth, nil}, {"LAG", 12, 0, lagProblemCodes}, {"RECORDS", 12, 80, nil},
-		{"LOSS IN", 12, wideTerminalWidth, problemCodes{health.RetentionOverrun}}, {"DEAD", 8, widestTerminalWidth, problemCodes{health.GroupStuck}},
-		{"STATE", -13, wideTerminalWidth, nil}, {"BROKER", -16, widestTerminalWidth, nil}, {"FROM", -23, widestTerminalWidth, nil},
+		{"LOSS IN", 12, wideTerminalWidth, problemCodes{health.RetentionOverrun}},
+		{"DEAD", 8, widestTerminalWidth, problemCodes{health.GroupStuck}},
+		{"STATE", -13, wideTerminalWidth, nil}, {"BROKER", -16, widestTerminalWidth, nil},
+		{"FROM", -23, widestTerminalWidth, nil},
 	},
 }
 
@@ -231,8 +245,10 @@ var brokerTable = table{
 	columns: []column{
 		{"MEMORY", 10, standardTerminalWidth, problemCodes{health.MemoryFull}}, {"DISK", 10, 0, diskSpaceProblemCodes},
 		{"SYNC P99", 10, narrowTerminalWidth, problemCodes{health.DiskSlow}}, {"CLOCK", 12, 32, problemCodes{health.ClockSkew}},
-		{"LEADERS", 9, standardTerminalWidth, problemCodes{health.LeaderFlapping}}, {"DISK FREE", 12, wideTerminalWidth, diskSpaceProblemCodes},
-		{"USUAL SYNC", 13, wideTerminalWidth, nil}, {"UP", 12, widestTerminalWidth, nil}, {"VERSION, ZONE", -26, widestTerminalWidth, nil},
+		{"LEADERS", 9, standardTerminalWidth, problemCodes{health.LeaderFlapping}},
+		{"DISK FREE", 12, wideTerminalWidth, diskSpaceProblemCodes},
+		{"USUAL SYNC", 13, wideTerminalWidth, nil}, {"UP", 12, widestTerminalWidth, nil},
+		{"VERSION, ZONE", -26, widestTerminalWidth, nil},
 	},
 }
 
@@ -281,7 +297,8 @@ var problemCodesByMetric = map[string]problemCodes{
 var metricTable = table{
 	nameColumn: column{header: "METRIC", width: 11}, lastColumnHeader: "15 MINUTES",
 	columns: []column{
-		{"VALUE", 12, 0, slices.Concat(slices.Collect(maps.Values(problemCodesByMetric))...)}, {"BASELINE", 12, narrowTerminalWidth, nil},
+		{"VALUE", 12, 0, slices.Concat(slices.Collect(maps.Values(problemCodesByMetric))...)},
+		{"BASELINE", 12, narrowTerminalWidth, nil},
 	},
 }
 

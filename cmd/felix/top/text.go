@@ -43,8 +43,8 @@ const (
 	asciiGlyphs   = "_.:-=+*#" + "!^~"
 )
 
-// replaceUnsupportedGlyphs replaces non-ASCII characters if t is limited to ASCII. It preserves the display width of
-// text.
+// replaceUnsupportedGlyphs replaces non-ASCII characters if t is limited to ASCII. It preserves the
+// display width of text.
 func (t Terminal) replaceUnsupportedGlyphs(text string) string {
 	if !t.ASCIIOnly {
 		return text
@@ -74,7 +74,8 @@ func (t Terminal) Wrap(indent int, text string) (lines []string) {
 	return lines
 }
 
-// A style is a parameter of the SGR escape sequence. Styles do not nest.
+// A style is a text colour or attribute, written as the parameter of an ANSI SGR escape sequence.
+// Applying a style removes the styles that the text already has.
 type style string
 
 const (
@@ -119,14 +120,15 @@ func alignRight(text string, width int) string {
 	return spaces(width-displayWidth(text)) + text
 }
 
-// justify places left and right at the two ends of a line, at least two columns apart.
+// justify returns a line of the given width with one text at its left end and the other at its
+// right end. The texts are at least two columns apart, even if the line then exceeds the width.
 func justify(left, right string, width int) string {
 	return left + spaces(max(width-displayWidth(left)-displayWidth(right), 2)) + right
 }
 
-// renderBars draws values as bars on a scale from 0 to full, and NaN as a gap. If there are more
-// values than width, each bar shows the maximum of several values, so that a single peak stays
-// visible.
+// renderBars draws values as a row of bars, in which fullScale is a bar of full height and NaN is a
+// gap. If there are more values than columns, each bar shows the maximum of several values, so that
+// a single peak stays visible.
 func renderBars(values []float64, fullScale float64, width int, styleOf func(i int) style) string {
 	var text strings.Builder
 	steps, n := []rune(barGlyphs), min(len(values), width)
@@ -146,8 +148,8 @@ func renderBars(values []float64, fullScale float64, width int, styleOf func(i i
 	return text.String()
 }
 
-// fullBarValue returns the value of a full-height bar. Uniform values are drawn at about half height,
-// so that adjacent rows do not touch.
+// fullBarValue returns the value of a full-height bar. Uniform values are drawn at about half
+// height, so that adjacent rows do not touch.
 func fullBarValue(values []float64) float64 {
 	known := slices.DeleteFunc(slices.Clone(values), math.IsNaN)
 	if len(known) == 0 {
@@ -198,7 +200,8 @@ func dimUnitSuffix(text string) string {
 	return text[:end] + dim.render(text[end:])
 }
 
-// formatTimeOfDay formats t as a UTC time of day, and adds the date if t is at least 24 hours from now.
+// formatTimeOfDay formats t as a UTC time of day, and adds the date if t is at least 24 hours from
+// now.
 func formatTimeOfDay(t, now time.Time) string {
 	if now.Sub(t).Abs() >= 24*time.Hour {
 		return t.UTC().Format("2 Jan 15:04")

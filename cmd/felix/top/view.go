@@ -13,7 +13,8 @@ import (
 	"felix/broker/health"
 )
 
-// minHeightForBlankLines is the smallest terminal height at which blank lines separate the sections.
+// minHeightForBlankLines is the smallest terminal height at which blank lines separate the
+// sections.
 const minHeightForBlankLines = 12
 
 func (m *model) View() tea.View {
@@ -189,7 +190,8 @@ func (m *model) rowCount() int {
 // visibleRowCount returns the number of rows that fit below a table header.
 func (m *model) visibleRowCount() int { return max(m.bodyHeight()-1, 1) }
 
-// sliceWindow returns up to n items of all, starting at index first.
+// sliceWindow returns up to n items of a slice, starting at the index first. It returns nil if that
+// index is out of range.
 func sliceWindow[T any](all []T, first, n int) []T {
 	if first < 0 || first > len(all) {
 		return nil
@@ -244,8 +246,8 @@ func (m *model) emptyPageText() string {
 	return "No streams are visible to you. To create one: felix stream create orders"
 }
 
-// renderOverview returns the lines of the start page. Space goes first to problems, then to metrics,
-// brokers and streams.
+// renderOverview returns the lines of the start page. Space goes first to problems, then to
+// metrics, brokers and streams.
 func (m *model) renderOverview() (lines []string) {
 	for _, problems := range m.problemRows() {
 		lines = append(lines, m.formatProblemLine(problems))
@@ -261,7 +263,8 @@ func (m *model) renderOverview() (lines []string) {
 	}
 	if m.status.Historical {
 		rows := m.metricRows()
-		return append(lines, m.renderTableExcerpt(&metricTable, rows, len(rows), m.nameColumnWidth(&metricTable, rows), left(), "f")...)
+		nameWidth := m.nameColumnWidth(&metricTable, rows)
+		return append(lines, m.renderTableExcerpt(&metricTable, rows, len(rows), nameWidth, left(), "f")...)
 	}
 	if m.Height >= minHeightForBlankLines {
 		lines = append(lines, "")
@@ -277,8 +280,9 @@ func (m *model) renderOverview() (lines []string) {
 	return slices.Concat(lines, above, below)
 }
 
-// renderTableExcerpt draws the first rows of a table with total rows in at most height lines. If rows are
-// left out, the last line names the key that shows them.
+// renderTableExcerpt draws as many of a table's first rows as fit in height lines. total is the
+// number of rows in the whole table. If rows are left out, the last line shows their count and the
+// keyboard key that opens the full table.
 func (m *model) renderTableExcerpt(t *table, rows []row, total, nameWidth, height int, key string) []string {
 	height -= 2 // the blank line and the header
 	if height < 1 || total == 0 {
@@ -297,8 +301,8 @@ func (m *model) renderTableExcerpt(t *table, rows []row, total, nameWidth, heigh
 	return lines
 }
 
-// renderMainMetrics returns the publish rate, delivery rate, ack latency and lag, each with a sparkline
-// of its recent history.
+// renderMainMetrics returns the publish rate, delivery rate, ack latency and lag, each with a
+// sparkline of its recent history.
 func (m *model) renderMainMetrics() (lines []string) {
 	// widths holds the width of each label and value. At 80 columns they line up with the tables.
 	widths, share := []int{20}, m.Width
@@ -307,7 +311,8 @@ func (m *model) renderMainMetrics() (lines []string) {
 	}
 	for i, s := range health.AllSeries[:4] {
 		label := dim.render(strings.ReplaceAll(s.Name, "_", " "))
-		value := cmp.Or(m.worstProblemColour(problemCodesByMetric[s.Name], matchAnyProblem), bold).render(formatMetric(m.status.Metrics, s))
+		colour := cmp.Or(m.worstProblemColour(problemCodesByMetric[s.Name], matchAnyProblem), bold)
+		value := colour.render(formatMetric(m.status.Metrics, s))
 		text, baseline := justify(label, value, widths[i%len(widths)]), ""
 		if m.Width >= wideTerminalWidth {
 			baseline = dim.render(alignLeft("  usually "+formatMetric(m.status.BaselineMetrics, s), 21))

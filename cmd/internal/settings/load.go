@@ -30,7 +30,8 @@ type Input struct {
 	InsecureOpen, Rejoin bool
 }
 
-// ConfigFileEnvVar is the environment variable that names the configuration file if --config is not set.
+// ConfigFileEnvVar is the environment variable that names the configuration file if --config is not
+// set.
 const ConfigFileEnvVar = "FELIX_BROKER_CONFIG"
 
 // OriginDefault is the Origin of a Value that no flag, environment variable or file sets.
@@ -40,7 +41,8 @@ const OriginDefault = "default"
 type ResolvedSetting struct {
 	Setting
 	Text string // the value as the user wrote it, or the default
-	// such as "default", "felix.yaml:3", "environment FELIX_AUTH" or "flag --auth"
+	// Origin states where the value came from, such as "default", "felix.yaml:3", "environment
+	// FELIX_AUTH" or "flag --auth".
 	Origin string
 }
 
@@ -51,7 +53,7 @@ type LoadResult struct {
 	Warnings   []string          // messages about FELIX_ environment variables that have no effect
 	ConfigFile string            // absolute path of the configuration file, or "" if there is none
 
-	input             Input    // for reloading; its File includes a path from ConfigFileEnvVar
+	input             Input    // for reloading; its ConfigFile includes a path from ConfigFileEnvVar
 	configSourceNotes []string // becomes broker.ConfigSource.Notes
 	fileIsBlank       bool     // the file contains only whitespace
 }
@@ -61,8 +63,8 @@ func (s *LoadResult) ExplicitValues() []ResolvedSetting {
 	return slices.DeleteFunc(slices.Clone(s.Values), func(v ResolvedSetting) bool { return v.Origin == OriginDefault })
 }
 
-// ConfigSource returns the broker.ConfigSource with which a broker reports this configuration, and
-// reloads it with the same flags and environment.
+// ConfigSource returns the broker.ConfigSource for this configuration. A broker uses it to list its
+// settings and to reload them with the same flags and environment.
 func (s *LoadResult) ConfigSource() broker.ConfigSource {
 	source := broker.ConfigSource{Notes: s.configSourceNotes, Read: s.input.reload}
 	for _, v := range s.Values {
@@ -152,7 +154,8 @@ func Load(in Input) (*LoadResult, error) {
 		}
 		isFileSetting := strings.HasSuffix(s.Key, "_file")
 		if secretPattern.MatchString(value.Text) || isFileSetting && randomKeyPattern.MatchString(value.Text) {
-			// Redact the value, because other errors quote it and reach logs, peers and support bundles.
+			// Redact the value, because other errors quote it and reach logs, peers and support
+			// bundles.
 			errs = append(errs, fmt.Errorf("%s (%s) contains a key or certificate instead of a path; "+
 				"store it in a file and give its path", s.Key, value.Origin))
 			value.Text = "(not shown)"
@@ -219,7 +222,8 @@ type fileValue struct{ text, origin string }
 // returns the valid entries even if other entries cause an error.
 func (s *LoadResult) readFile(file string) (map[string]fileValue, error) {
 	if file == "" {
-		s.configSourceNotes = append(s.configSourceNotes, "this broker has no configuration file; restart it with --config FILE to use one")
+		s.configSourceNotes = append(s.configSourceNotes,
+			"this broker has no configuration file; restart it with --config FILE to use one")
 		return nil, nil
 	}
 	s.ConfigFile, _ = filepath.Abs(file) // if the working directory is missing, ReadFile fails too
@@ -285,8 +289,8 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 	return values, errors.Join(errs...)
 }
 
-// yamlScalarText returns the text of a scalar node, or the comma-separated items of a non-empty list of
-// scalars. ok is false for null and for any other node.
+// yamlScalarText returns the text of a scalar node, or the comma-separated items of a non-empty
+// list of scalars. ok is false for null and for any other node.
 func yamlScalarText(node *yaml.Node) (text string, ok bool) {
 	switch {
 	case node.Kind == yaml.ScalarNode && node.Tag != "!!null":

@@ -22,8 +22,8 @@ type Setting struct {
 	Help          string   // one-line description
 	IsBool        bool     // the flag may be used without a value
 
-	// setsDefaultExplicitly makes Load set Default explicitly, because the zero value of the Config field has
-	// a different meaning.
+	// setsDefaultExplicitly makes Load set Default explicitly, because the zero value of the Config
+	// field has a different meaning.
 	setsDefaultExplicitly bool
 	// parseAndSet parses text and stores it in c. Its error describes the valid values.
 	parseAndSet func(c *broker.Config, text string) error
@@ -44,8 +44,8 @@ func (s Setting) DefaultValue() string {
 	return s.Default
 }
 
-// customEnvVarsByKey lists, by setting key, the environment variable names that differ from the usual
-// FELIX_ followed by the upper-case key.
+// customEnvVarsByKey lists, by setting key, the environment variable names that differ from the
+// usual FELIX_ followed by the upper-case key.
 var customEnvVarsByKey = map[string][]string{
 	"listen":                      {"FELIX_QUIC_BIND"},
 	"listeners":                   {"FELIX_QUIC_LISTENERS"},
@@ -76,8 +76,8 @@ func All() []Setting { return slices.Clone(allSettings) }
 
 var allSettings = buildSettings()
 
-// buildSettings returns the table of settings. Numeric settings come from broker.AllLimits, and are
-// appended at the end unless a call to number places them earlier.
+// buildSettings returns the table of all settings. The numeric settings come from broker.AllLimits.
+// Those that the table does not list at a specific position are appended at its end.
 func buildSettings() []Setting {
 	numbers := map[string]Setting{}
 	var keys []string
@@ -196,7 +196,8 @@ func buildSettings() []Setting {
 			"default for durable streams: on_commit = ack after fsync; periodic = ack after the write, fsync later; "+
 				"none = ack after the write",
 			func(c *broker.Config) *broker.FsyncMode { return &c.Log.FsyncMode },
-			newEnumOption("on_commit", broker.OnCommit), newEnumOption("periodic", broker.Periodic), newEnumOption("none", broker.NoSync)),
+			newEnumOption("on_commit", broker.OnCommit), newEnumOption("periodic", broker.Periodic),
+			newEnumOption("none", broker.NoSync)),
 		number("fsync_interval_ms"),
 		segment,
 		number("retention_seconds"),
@@ -204,7 +205,8 @@ func buildSettings() []Setting {
 		enumSetting("storage_backend", "auto", "I/O backend of the log; 1 is an alias for io_uring, and 0 for sync",
 			func(c *broker.Config) *broker.StorageBackend { return &c.Log.Backend },
 			newEnumOption("auto", broker.StorageAuto), newEnumOption("sync", broker.StorageSync),
-			newEnumOption("io_uring", broker.StorageURing), newEnumOption("1", broker.StorageURing), newEnumOption("0", broker.StorageSync)),
+			newEnumOption("io_uring", broker.StorageURing),
+			newEnumOption("1", broker.StorageURing), newEnumOption("0", broker.StorageSync)),
 		{Key: "accept_lost_lane", Default: "none", AllowedValues: "lane:log, ...",
 			Help: "start without the records of these lost lanes; copy the value from the startup error, " +
 				"which is valid for that loss only",
@@ -229,7 +231,8 @@ func buildSettings() []Setting {
 			func(c *broker.Config, on bool) { c.RequireALPN = on }),
 		enumSetting("sub_queue_policy", "drop_new", "default policy of in-memory streams for a full subscriber queue",
 			func(c *broker.Config) *broker.OverflowPolicy { return &c.SubQueuePolicy },
-			newEnumOption("drop_new", broker.DropNew), newEnumOption("drop_old", broker.DropOld), newEnumOption("block", broker.Block)),
+			newEnumOption("drop_new", broker.DropNew), newEnumOption("drop_old", broker.DropOld),
+			newEnumOption("block", broker.Block)),
 		boolSetting("pub_ingress_wait", true,
 			"make publishes that request no ack wait for a slot, memory and quota; "+
 				"if false, drop them immediately and count the drops by tenant and stream",
@@ -275,8 +278,9 @@ func stringSetting(key, defaultValue, allowed, help string, field func(*broker.C
 	return s
 }
 
-// numberListSetter returns a set function that parses comma-separated numbers from low to high inclusive.
-// Only 0 may appear more than once.
+// numberListSetter returns a function that parses a comma-separated list of numbers and stores it
+// in a Config field. Each number must be between low and high inclusive, and only 0 may appear more
+// than once.
 func numberListSetter[T int | uint16](low, high int, field func(*broker.Config) *[]T) func(*broker.Config, string) error {
 	return func(c *broker.Config, value string) error {
 		var numbers []T
@@ -347,8 +351,8 @@ func enumSetting[T any](
 		}}
 }
 
-// setTenantQuotas parses a comma-separated list of tenant=bytes/records quotas, each per second, and
-// replaces the per-tenant quotas in c.
+// setTenantQuotas parses a comma-separated list of tenant=bytes/records quotas, each per second,
+// and replaces the per-tenant quotas in c.
 func setTenantQuotas(c *broker.Config, value string) error {
 	c.Quotas.Tenants = nil
 	if value == "" {

@@ -9,8 +9,8 @@ import (
 	"felix/broker/health"
 )
 
-// A rule is a Prometheus alerting rule.
-type rule struct {
+// A alertRule is a Prometheus alerting rule.
+type alertRule struct {
 	Alert       string
 	Expr        string
 	For         string `yaml:",omitempty"`
@@ -18,10 +18,10 @@ type rule struct {
 	Annotations map[string]string
 }
 
-// silentRule fires when Prometheus cannot scrape any broker of a cluster. It recognizes a cluster
-// by its job name or by its series of the last hour, because service discovery removes the targets
-// together with the pods. The delay is long enough for a restart.
-var silentRule = rule{
+// noBrokerScrapedRule fires when Prometheus cannot scrape any broker of a cluster. It recognizes a
+// cluster by its job name or by its series of the last hour, because service discovery removes the
+// targets together with the pods. The delay is long enough for a restart.
+var noBrokerScrapedRule = alertRule{
 	Alert: "FelixSilent",
 	Expr: `group by (job, namespace) (up{job=~".*felix.*"} or last_over_time(felix_ready_state[1h]))
 unless group by (job, namespace) (felix_ready_state)`,
@@ -35,8 +35,8 @@ unless group by (job, namespace) (felix_ready_state)`,
 	},
 }
 
-// problemRules returns one rule for each kind of problem that can have the severity "act now".
-func problemRules() (rules []rule) {
+// problemAlertRules returns one rule for each kind of problem that can have the severity "act now".
+func problemAlertRules() (rules []alertRule) {
 	for _, kind := range health.ProblemKinds {
 		if !kind.CanBeUrgent() {
 			continue
@@ -48,7 +48,7 @@ func problemRules() (rules []rule) {
 		if kind.EscalationConditionText != "" {
 			summary += ": " + kind.EscalationConditionText
 		}
-		rules = append(rules, rule{
+		rules = append(rules, alertRule{
 			Alert:  name,
 			Expr:   fmt.Sprintf("max by (job, namespace) (felix_problem{code=%q, severity=%q}) > 0", code, health.SeverityActNow),
 			Labels: map[string]string{"severity": "critical", "code": code},
@@ -63,10 +63,10 @@ func problemRules() (rules []rule) {
 	return rules
 }
 
-// Alerts returns the content of alerts.yaml.
-func Alerts() ([]byte, error) {
+// AlertsYAML returns the content of alerts.yaml.
+func AlertsYAML() ([]byte, error) {
 	text, err := yaml.Marshal(map[string][]map[string]any{
-		"groups": {{"name": "felix", "interval": "5s", "rules": append(problemRules(), silentRule)}},
+		"groups": {{"name": "felix", "interval": "5s", "rules": append(problemAlertRules(), noBrokerScrapedRule)}},
 	})
 	return append([]byte("# Generated from felix's problem table by cmd/release/monitoring.\n"), text...), err
 }

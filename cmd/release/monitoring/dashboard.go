@@ -18,89 +18,91 @@ import (
 type panel struct{ title, unit, legend, query string }
 
 const (
-	byBroker = "{{instance}}"
-	byStream = "{{tenant}}/{{namespace}}/{{stream}}"
+	brokerLegend = "{{instance}}"
+	streamLegend = "{{tenant}}/{{namespace}}/{{stream}}"
 )
 
-// rows lists the dashboard's rows: problems first, then the symptoms that users notice, then their
-// causes.
-var rows = []struct {
+// dashboardRows lists the dashboard's rows: problems first, then the symptoms that users notice,
+// then their causes.
+var dashboardRows = []struct {
 	title  string
 	panels []panel
 }{
 	{"Problems: run felix doctor for the remediation", []panel{
-		{"Act now", units.Short, "{{code}}", problems(health.SeverityActNow)},
-		{"Soon", units.Short, "{{code}}", problems(health.SeveritySoon)},
+		{"Act now", units.Short, "{{code}}", activeProblemsQuery(health.SeverityActNow)},
+		{"Soon", units.Short, "{{code}}", activeProblemsQuery(health.SeveritySoon)},
 		{"Brokers up", units.Short, "brokers", `sum(up{job="$job"})`},
 	}},
 	{"Traffic", []panel{
-		{"Records published", units.CountsPerSecond, byBroker, rate("felix_publish_records_total")},
-		{"Records to subscriptions", units.CountsPerSecond, byBroker, rate("felix_event_records_sent_total")},
-		{"Records to groups", units.CountsPerSecond, byBroker, rate("felix_group_records_total")},
-		{"Publishes rejected or dropped", units.CountsPerSecond, byBroker,
-			rate("felix_publish_requests_total", `result=~"error|dropped"`)},
-		{"Records dropped for slow subscribers", units.CountsPerSecond, byBroker, rate("felix_sub_records_dropped_total")},
-		{"New dead letters", units.CountsPerSecond, byBroker, rate("felix_group_dead_letters_total")},
+		{"Records published", units.CountsPerSecond, brokerLegend, perBrokerRateQuery("felix_publish_records_total")},
+		{"Records to subscriptions", units.CountsPerSecond, brokerLegend, perBrokerRateQuery("felix_event_records_sent_total")},
+		{"Records to groups", units.CountsPerSecond, brokerLegend, perBrokerRateQuery("felix_group_records_total")},
+		{"Publishes rejected or dropped", units.CountsPerSecond, brokerLegend,
+			perBrokerRateQuery("felix_publish_requests_total", `result=~"error|dropped"`)},
+		{"Records dropped for slow subscribers", units.CountsPerSecond, brokerLegend,
+			perBrokerRateQuery("felix_sub_records_dropped_total")},
+		{"New dead letters", units.CountsPerSecond, brokerLegend, perBrokerRateQuery("felix_group_dead_letters_total")},
 	}},
 	{"Streams: top ten", []panel{
-		{"Ack latency, p99", units.Seconds, byStream, top("max", "felix_stream_ack_p99_seconds")},
-		{"Maximum lag", units.Seconds, byStream, top("max", "felix_stream_lag_seconds")},
-		{"Stored, one replica", units.BytesIEC, byStream, top("sum", "felix_stream_stored_bytes")},
-		{"Records in", units.CountsPerSecond, byStream, top("sum", "felix_stream_in_records_per_second")},
-		{"Records out", units.CountsPerSecond, byStream, top("sum", "felix_stream_out_records_per_second")},
-		{"Bytes in", units.BytesPerSecondIEC, byStream, top("sum", "felix_stream_in_bytes_per_second")},
+		{"Ack latency, p99", units.Seconds, streamLegend, topStreamsQuery("max", "felix_stream_ack_p99_seconds")},
+		{"Maximum lag", units.Seconds, streamLegend, topStreamsQuery("max", "felix_stream_lag_seconds")},
+		{"Stored, one replica", units.BytesIEC, streamLegend, topStreamsQuery("sum", "felix_stream_stored_bytes")},
+		{"Records in", units.CountsPerSecond, streamLegend, topStreamsQuery("sum", "felix_stream_in_records_per_second")},
+		{"Records out", units.CountsPerSecond, streamLegend, topStreamsQuery("sum", "felix_stream_out_records_per_second")},
+		{"Bytes in", units.BytesPerSecondIEC, streamLegend, topStreamsQuery("sum", "felix_stream_in_bytes_per_second")},
 	}},
 	{"Brokers", []panel{
-		{"Disk free", units.BytesIEC, byBroker, series("felix_disk_free_bytes")},
-		{"Disk full in, up to a week", units.Seconds, byBroker,
-			"clamp_max(" + series("felix_disk_full_in_seconds") + ", 7 * 86400)"},
-		{"Sync, p99", units.Seconds, byBroker,
-			"histogram_quantile(0.99, " + rate("felix_storage_sync_duration_seconds_bucket") + ")"},
-		{"Busiest core", units.PercentUnit, byBroker, "max by (instance) (" + series("felix_core_load_ratio") + ")"},
-		{"CPUs in use", units.Short, byBroker, rate("process_cpu_seconds_total")},
-		{"Memory budget used", units.PercentUnit, byBroker,
-			series("felix_memory_held_bytes") + " / " + series("felix_memory_budget_bytes")},
-		{"Clients", units.Short, byBroker, series("felix_quic_connections")},
-		{"Datagrams dropped", units.CountsPerSecond, byBroker, rate("felix_udp_kernel_drops_total")},
-		{"Certificate expires in", units.Seconds, byBroker,
-			series("felix_certificate_expires_timestamp_seconds") + " - time()"},
+		{"Disk free", units.BytesIEC, brokerLegend, metricSelector("felix_disk_free_bytes")},
+		{"Disk full in, up to a week", units.Seconds, brokerLegend,
+			"clamp_max(" + metricSelector("felix_disk_full_in_seconds") + ", 7 * 86400)"},
+		{"Sync, p99", units.Seconds, brokerLegend,
+			"histogram_quantile(0.99, " + perBrokerRateQuery("felix_storage_sync_duration_seconds_bucket") + ")"},
+		{"Busiest core", units.PercentUnit, brokerLegend, "max by (instance) (" + metricSelector("felix_core_load_ratio") + ")"},
+		{"CPUs in use", units.Short, brokerLegend, perBrokerRateQuery("process_cpu_seconds_total")},
+		{"Memory budget used", units.PercentUnit, brokerLegend,
+			metricSelector("felix_memory_held_bytes") + " / " + metricSelector("felix_memory_budget_bytes")},
+		{"Clients", units.Short, brokerLegend, metricSelector("felix_quic_connections")},
+		{"Datagrams dropped", units.CountsPerSecond, brokerLegend, perBrokerRateQuery("felix_udp_kernel_drops_total")},
+		{"Certificate expires in", units.Seconds, brokerLegend,
+			metricSelector("felix_certificate_expires_timestamp_seconds") + " - time()"},
 	}},
 	{"Cluster: empty for a standalone broker", []panel{
-		{"Lanes led", units.Short, "{{node}}", "max by (node) (" + series("felix_cluster_node_led_lanes") + ")"},
+		{"Lanes led", units.Short, "{{node}}", "max by (node) (" + metricSelector("felix_cluster_node_led_lanes") + ")"},
 		{"Unhealthy lanes", units.Short, "{{health}}",
-			"sum by (health) (max by (lane, health) (" + series("felix_cluster_lane_unhealthy") + "))"},
-		{"Fetched for replicas", units.BytesPerSecondIEC, byBroker, rate("felix_cluster_fetched_bytes_total")},
+			"sum by (health) (max by (lane, health) (" + metricSelector("felix_cluster_lane_unhealthy") + "))"},
+		{"Fetched for replicas", units.BytesPerSecondIEC, brokerLegend, perBrokerRateQuery("felix_cluster_fetched_bytes_total")},
 	}},
 }
 
-// series returns a selector for a metric of the selected cluster.
-func series(metric string, matchers ...string) string {
+// metricSelector returns a selector for a metric of the selected cluster.
+func metricSelector(metric string, matchers ...string) string {
 	return metric + "{" + strings.Join(append(matchers, `job="$job"`), ", ") + "}"
 }
 
-// rate returns a query for the per-broker rate of a counter. It preserves the label "le", so it
-// also works for histogram buckets.
-func rate(counter string, matchers ...string) string {
-	return "sum by (instance, le) (rate(" + series(counter, matchers...) + "[$__rate_interval]))"
+// perBrokerRateQuery returns a query for the per-broker rate of a counter. It preserves the label
+// "le", so it also works for histogram buckets.
+func perBrokerRateQuery(counter string, matchers ...string) string {
+	return "sum by (instance, le) (rate(" + metricSelector(counter, matchers...) + "[$__rate_interval]))"
 }
 
-// top returns a query for the ten streams with the highest value of a metric, aggregated over the
-// brokers with merge. It restores the label "namespace", which Prometheus renames if the target has
-// a label of the same name.
-func top(merge, metric string) string {
+// topStreamsQuery returns a query for the ten streams with the highest value of a metric.
+// aggregation is the PromQL operator, such as "sum", that combines the values of the brokers. The
+// query restores the label "namespace", which Prometheus renames if the target has a label of the
+// same name.
+func topStreamsQuery(aggregation, metric string) string {
 	return fmt.Sprintf(`topk(10, %s by (tenant, namespace, stream) (`+
-		`label_replace(%s, "namespace", "$1", "exported_namespace", "(.+)")))`, merge, series(metric))
+		`label_replace(%s, "namespace", "$1", "exported_namespace", "(.+)")))`, aggregation, metricSelector(metric))
 }
 
-// problems returns a query with one series per active problem code, or a single series at 0 if
-// there is no problem. An empty result means that no broker is reachable.
-func problems(severity health.Severity) string {
+// activeProblemsQuery returns a query with one series per active problem code, or a single series
+// at 0 if there is no problem. An empty result means that no broker is reachable.
+func activeProblemsQuery(severity health.Severity) string {
 	return fmt.Sprintf(`max by (code) (%s) > 0 or on () label_replace(max(%[1]s), "code", "none", "", "")`,
-		series("felix_problem", fmt.Sprintf("severity=%q", severity)))
+		metricSelector("felix_problem", fmt.Sprintf("severity=%q", severity)))
 }
 
-// Dashboard returns the content of dashboard.json.
-func Dashboard() ([]byte, error) {
+// DashboardJSON returns the content of dashboard.json.
+func DashboardJSON() ([]byte, error) {
 	source := common.DataSourceRef{Type: new("prometheus"), Uid: new("${datasource}")}
 	//lint:ignore SA1019 older Grafana versions read only the classic schema
 	board := dashboard.NewDashboardBuilder("felix")
@@ -113,7 +115,7 @@ func Dashboard() ([]byte, error) {
 		DisplayMode(common.LegendDisplayModeList).Placement(common.LegendPlacementBottom)
 	tooltip := common.NewVizTooltipOptionsBuilder().Mode(common.TooltipDisplayModeMulti).Sort(common.SortOrderDescending)
 	id := uint32(0)
-	for _, row := range rows {
+	for _, row := range dashboardRows {
 		id++
 		board.WithRow(dashboard.NewRowBuilder(row.title).Id(id))
 		for _, p := range row.panels {

@@ -56,7 +56,7 @@ func withRules(t *testing.T, content object) (file string) {
 }
 
 func TestGeneratedFilesAreCurrent(t *testing.T) {
-	for file, generate := range map[string]func() ([]byte, error){"alerts.yaml": Alerts, "dashboard.json": Dashboard} {
+	for file, generate := range map[string]func() ([]byte, error){"alerts.yaml": AlertsYAML, "dashboard.json": DashboardJSON} {
 		want, err := generate()
 		if must(t, err); *update {
 			must(t, os.WriteFile(file, want, 0o644))
@@ -69,7 +69,7 @@ func TestGeneratedFilesAreCurrent(t *testing.T) {
 
 // ruleTest returns a promtool unit test whose series have one value per minute. In each minute that
 // firing marks with an x, exactly one alert must fire, and it must be r.
-func ruleTest(r rule, job, firing string, series map[string]string) object {
+func ruleTest(r alertRule, job, firing string, series map[string]string) object {
 	var inputs, checks []object
 	for name, values := range series {
 		inputs = append(inputs, object{"series": name, "values": values})
@@ -87,14 +87,14 @@ func ruleTest(r rule, job, firing string, series map[string]string) object {
 func TestAlertsFire(t *testing.T) {
 	promtool(t, nil, "check", "rules", "--lint-fatal", "alerts.yaml")
 	tests := []object{
-		ruleTest(silentRule, "felix", "..xx", map[string]string{`up{job="felix"}`: "0 0 0 0", `up{job="other"}`: "0 0 0 0"}),
-		ruleTest(silentRule, "bus", "...x.", map[string]string{`felix_ready_state{job="bus"}`: "1 stale _ _ 1"}),
-		ruleTest(silentRule, "bus", ".....", map[string]string{ // one broker is down, and the other restarts
+		ruleTest(noBrokerScrapedRule, "felix", "..xx", map[string]string{`up{job="felix"}`: "0 0 0 0", `up{job="other"}`: "0 0 0 0"}),
+		ruleTest(noBrokerScrapedRule, "bus", "...x.", map[string]string{`felix_ready_state{job="bus"}`: "1 stale _ _ 1"}),
+		ruleTest(noBrokerScrapedRule, "bus", ".....", map[string]string{ // one broker is down, and the other restarts
 			`felix_ready_state{job="bus", instance="a"}`: "1 stale",
 			`felix_ready_state{job="bus", instance="b"}`: "1 stale 1 1 1",
 		}),
 	}
-	for _, r := range problemRules() {
+	for _, r := range problemAlertRules() {
 		problem := fmt.Sprintf(`felix_problem{job="bus", code=%q, `, r.Labels["code"])
 		tests = append(tests, ruleTest(r, "bus", "..xx.", map[string]string{
 			problem + `instance="a", severity="soon"}`:    "0 1 0 0 1",

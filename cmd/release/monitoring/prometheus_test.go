@@ -111,7 +111,7 @@ func TestPrometheusScrapesACluster(t *testing.T) {
 		break
 	}
 	await("felix_group_depth")
-	for _, row := range rows {
+	for _, row := range dashboardRows {
 		for _, p := range row.panels {
 			await(p.query)
 		}
