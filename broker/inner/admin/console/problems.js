@@ -133,7 +133,7 @@ export function problemGroups(page, problems = page.status.problems) {
   )
 }
 
-// markdown renders the subset of Markdown that health.Kind.HelpPage uses: paragraphs, code and a list of
+// markdown renders the subset of Markdown that health.ProblemKind.HelpPage uses: paragraphs, code and a list of
 // terms.
 const markdown = text =>
   text
