@@ -202,6 +202,7 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 // A running broker picks up valid replacements of its certificate and key files, and ignores
 // invalid files.
 func TestCredentialFilesAreRefreshed(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	in := func(name string) string { return filepath.Join(dir, name) }
 	put := func(name string, content []byte) {

@@ -12,6 +12,7 @@ import (
 )
 
 func TestVerificationRejectsBackupThatCannotBeRestored(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a")
 	f.publishRange(f.dial("a"), 0, 1)
 	var sent bytes.Buffer
@@ -32,6 +33,7 @@ func TestVerificationRejectsBackupThatCannotBeRestored(t *testing.T) {
 }
 
 func TestBackupIncludesLanesThatAreAddedMeanwhile(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a")
 	f.publishRange(f.dial("a"), 0, 1)
 	f.must(f.join("b", f.invite()))

@@ -16,6 +16,7 @@ import (
 )
 
 func TestSigningSecretsAreLimited(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a")
 	b := f.brokers["a"]
 	newKey(t, b)
@@ -29,6 +30,7 @@ func TestSigningSecretsAreLimited(t *testing.T) {
 }
 
 func TestJoinRejectsOversizedNodeFields(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a")
 	f.invite() // bootstraps the cluster
 	long := strings.Repeat("z", 4000)
@@ -48,6 +50,7 @@ func TestJoinRejectsOversizedNodeFields(t *testing.T) {
 // encoding/json reads at most 10,000 levels. The request stays within that limit, but the journal
 // entry wraps the key set in further objects.
 func TestDeeplyNestedKeySetDoesNotPreventRestart(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a")
 	for depth, want := range map[int]int{9998: http.StatusBadRequest, 4: http.StatusCreated} {
 		nested := strings.Repeat("[", depth) + strings.Repeat("]", depth)

@@ -43,6 +43,7 @@ func socketClient(b *Broker) *http.Client {
 // to each command with success, "not found" or a conflict, and each of those responses would be
 // wrong.
 func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	stream := func(name string, shards uint32) shard.StreamConfig {
 		return shard.StreamConfig{
@@ -117,6 +118,7 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 
 // A leader that is cut off has nothing to trim, but a newer leader may have accepted records.
 func TestLeaderWithoutQuorumRejectsTrim(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	names := []string{"durable", "memory"}
 	for _, name := range names {

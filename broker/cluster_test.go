@@ -220,6 +220,7 @@ func (f *testCluster) wantRecords(c *client.Client, end int) {
 }
 
 func TestClusterGrowsAndShrinksWhileItServes(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a")
 	c := f.dial("a") // trusts only the certificate that a had while it was standalone
 	f.publishRange(c, 0, 50)
@@ -242,6 +243,7 @@ func TestClusterGrowsAndShrinksWhileItServes(t *testing.T) {
 // Every client operation works through any broker, and continues after all lanes have changed their
 // leader.
 func TestAllOperationsWorkThroughAnyBroker(t *testing.T) {
+	t.Parallel()
 	for _, transport := range []client.Transport{client.TCP, client.QUIC} {
 		t.Run(transport.String(), func(t *testing.T) {
 			f := newTestCluster(t, "a", "b", "c")
@@ -337,6 +339,7 @@ func (f *testCluster) useEverything(c *client.Client, round int) {
 }
 
 func TestInvalidJoinsAreRejected(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a")
 	token := f.invite()
 	f.wantError(f.runCommand((*placement.View).RemoveNode, "a"), "a holds the last replica", "add a node first")
@@ -385,6 +388,7 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 }
 
 func TestJoinWaitsForOperatorApproval(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a")
 	m := &f.brokers["a"].membership
 	for _, decision := range []api.InvitationState{api.InvitationDeclined, api.InvitationAccepted} {
@@ -484,6 +488,7 @@ func (f *testCluster) recover(at string, lost ...string) {
 }
 
 func TestBrokersRemovedByRecoveryStop(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	f.stop("b", "c")
 	f.recover("a", "b", "c")
@@ -501,6 +506,7 @@ func TestBrokersRemovedByRecoveryStop(t *testing.T) {
 // The disk of a is restored from an older image. Either a is the only voter, or all disks are
 // restored from images.
 func TestRecoveryKeepsTheLongestLog(t *testing.T) {
+	t.Parallel()
 	for _, names := range [][]string{{"a", "b"}, {"a", "b", "c"}} {
 		f, image := newTestCluster(t, names...), t.TempDir()
 		f.publishRange(f.dial("a"), 0, 20)
@@ -530,6 +536,7 @@ type writerFunc func([]byte) (int, error)
 func (w writerFunc) Write(b []byte) (int, error) { return w(b) }
 
 func TestBackupOfACacheThatIsRewrittenMeanwhile(t *testing.T) {
+	t.Parallel()
 	if testing.Short() {
 		t.Skip("it writes 90 MiB")
 	}
@@ -552,6 +559,7 @@ func TestBackupOfACacheThatIsRewrittenMeanwhile(t *testing.T) {
 }
 
 func TestCorruptionIsRepaired(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	f.moveLeadersTo("c")
 	f.publishRange(f.dial("a"), 0, 50)
@@ -583,6 +591,7 @@ func TestCorruptionIsRepaired(t *testing.T) {
 }
 
 func TestClusterWithClockSkew(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	f.stop("c")
 	f.config("c").Now = func() time.Time { return time.Now().Add(time.Hour) }
@@ -599,6 +608,7 @@ func TestClusterWithClockSkew(t *testing.T) {
 }
 
 func TestAccessInACluster(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t)
 	f.config("c").Cluster.MaxStaleness = 5 * time.Second
 	f.addNodes("a")
@@ -644,6 +654,7 @@ func TestAccessInACluster(t *testing.T) {
 }
 
 func TestBackupAndRestore(t *testing.T) {
+	t.Parallel()
 	for _, names := range [][]string{{"a"}, {"a", "b", "c"}} {
 		f := newTestCluster(t, names...)
 		c, dir := f.dial("a"), t.TempDir()

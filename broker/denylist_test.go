@@ -7,6 +7,7 @@ import (
 )
 
 func TestLocalDenylistIsLimited(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a")
 	b := f.brokers["a"]
 	request := func(tenant, subject string, denied bool, want int, phrase string) {

@@ -14,6 +14,7 @@ import (
 
 // TestDocuments checks that the generated documents are up to date. -update rewrites them.
 func TestDocuments(t *testing.T) {
+	t.Parallel()
 	for file, want := range map[string]string{
 		"../docs/problems.md":   problemsDocument(),
 		"../docs/operations.md": operationsDocument(t),

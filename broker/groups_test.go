@@ -10,6 +10,7 @@ import (
 
 // The consumer's broker leads at most some of the shards, so it learns of changes from its peers.
 func TestGroupChangesReachConsumersInACluster(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	c := f.dial("a")
 	f.publishRange(c, 0, 4)

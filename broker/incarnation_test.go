@@ -8,6 +8,7 @@ import (
 )
 
 func TestRecreatedStreamKeepsItsOffsetsAcrossLeaders(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	c := f.dial("a")
 	for _, name := range []string{"durable", "memory"} {
@@ -45,6 +46,7 @@ func TestRecreatedStreamKeepsItsOffsetsAcrossLeaders(t *testing.T) {
 
 // The surviving replica may lack acknowledged entries, whose offsets and versions are then reused.
 func TestRecoveryFromOneReplicaChangesIncarnations(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	c := f.dial("a")
 	f.publishRange(c, 0, 1)

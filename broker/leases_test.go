@@ -11,6 +11,7 @@ import (
 
 // The consumer's broker leads no shard at first, so deliveries and settles are forwarded.
 func TestLeasesSurviveLeaderChangesAndRestarts(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	c := f.dial("a")
 	f.publishRange(c, 0, 2)

@@ -2,7 +2,9 @@ package broker
 
 import (
 	"flag"
+	"fmt"
 	"os"
+	"runtime"
 	"testing"
 
 	"go.uber.org/goleak"
@@ -11,6 +13,8 @@ import (
 var update = flag.Bool("update", false, "write the generated documents anew")
 
 func TestMain(m *testing.M) {
+	// Parallel tests mostly wait for elections and timeouts. The command line can override this value.
+	flag.Set("test.parallel", fmt.Sprint(max(6, runtime.GOMAXPROCS(0))))
 	flag.Parse()
 	// Tests of the development context never touch the real one.
 	home, err := os.MkdirTemp("", "felix-home-")

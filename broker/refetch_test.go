@@ -31,6 +31,7 @@ func flipMiddleBit(content []byte) []byte {
 }
 
 func TestMemberRefetchesCorruptCatalog(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	f.publishRange(f.dial("a"), 0, 5)
 	// The founder has neither a token nor cluster_peers, so it depends on meta/peers.
@@ -62,6 +63,7 @@ func TestMemberRefetchesCorruptCatalog(t *testing.T) {
 }
 
 func TestMemberDoesNotRefetchAnOlderCatalog(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	f.stop("c")
 	f.must(errorOf(f.brokers["a"].catalog.EnsureStream(f.ctx, DefaultName, DefaultName, "new")))
@@ -95,6 +97,7 @@ func TestMemberDoesNotRefetchAnOlderCatalog(t *testing.T) {
 }
 
 func TestRemovedMemberCannotRefetchTheCatalog(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c", "d")
 	id := f.brokers["d"].membership.identity.NodeID
 	f.stop("d")
@@ -112,6 +115,7 @@ func TestRemovedMemberCannotRefetchTheCatalog(t *testing.T) {
 }
 
 func TestCorruptIdentityFilesAreRejected(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a")
 	newKey(t, f.brokers["a"])
 	f.invite() // bootstraps the cluster
@@ -142,6 +146,7 @@ func TestCorruptIdentityFilesAreRejected(t *testing.T) {
 }
 
 func TestAnotherNodeKeyIsRejected(t *testing.T) {
+	t.Parallel()
 	f := newTestCluster(t, "a", "b")
 	f.stop("a", "b")
 	other, err := os.ReadFile(f.metaFile("a", "node-key"))

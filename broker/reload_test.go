@@ -44,6 +44,7 @@ func TestReloadableFieldsExist(t *testing.T) {
 }
 
 func TestReloadQuotas(t *testing.T) {
+	t.Parallel()
 	config := &Config{Cores: 1}
 	b, ctx := mustStart(t, withSource(config)), testContext(t)
 	c := mustDial(t, b)
@@ -72,6 +73,7 @@ func TestReloadQuotas(t *testing.T) {
 // A reloaded retention also applies to idle shards, whether they were created before or after a
 // restart.
 func TestReloadRetention(t *testing.T) {
+	t.Parallel()
 	config := &Config{Cores: 2, DataDir: t.TempDir(), Log: LogConfig{SegmentBytes: 1 << 20}}
 	b := mustStart(t, *config)
 	roundTrip(t, b, "old", "x")
@@ -95,6 +97,7 @@ func TestReloadRetention(t *testing.T) {
 }
 
 func TestReloadIsAtomic(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	config := &Config{Cores: 1, TLSCert: dir + "/cert", TLSKey: dir + "/key", AdminKeyFile: dir + "/admin"}
 	renew := func(keyBytes int) {

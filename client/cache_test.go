@@ -198,7 +198,10 @@ func follow(t *testing.T, ctx context.Context, k *client.Cache, o client.WatchOp
 
 // A watch delivers the writes and deletes that match its filter, can start with the current values,
 // and can resume at an offset.
-func TestWatch(t *testing.T) { forEachTransport(t, testWatch) }
+func TestWatch(t *testing.T) {
+	t.Parallel()
+	forEachTransport(t, testWatch)
+}
 
 func testWatch(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))

@@ -59,7 +59,10 @@ func forEachTransport(t *testing.T, test func(t *testing.T, transport client.Opt
 	}
 }
 
-func TestRequest(t *testing.T) { forEachTransport(t, testRequest) }
+func TestRequest(t *testing.T) {
+	t.Parallel()
+	forEachTransport(t, testRequest)
+}
 
 func testRequest(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))

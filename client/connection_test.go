@@ -196,6 +196,7 @@ func TestListedAddressOfAnotherClusterIsNotUsed(t *testing.T) {
 
 // The remote broker advertises a port of 127.0.0.1 at which the client finds a local broker.
 func TestTunnelNeverReachesTheBrokerAtAnAdvertisedAddress(t *testing.T) {
+	t.Parallel()
 	for _, name := range []string{"same certificate", "other certificate", "copied data directory"} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

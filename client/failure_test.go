@@ -283,7 +283,10 @@ func TestDialClosedPort(t *testing.T) {
 }
 
 // Close unblocks waiting calls.
-func TestCloseEndsCalls(t *testing.T) { forEachTransport(t, testCloseEndsCalls) }
+func TestCloseEndsCalls(t *testing.T) {
+	t.Parallel()
+	forEachTransport(t, testCloseEndsCalls)
+}
 
 func testCloseEndsCalls(t *testing.T, b *fakeBroker) {
 	b.stream("orders", 1)

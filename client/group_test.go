@@ -65,7 +65,10 @@ func groupTotals(t *testing.T, ctx context.Context, g *client.Group) (sum client
 
 // Each record goes to one consumer, even if some are nacked, and acknowledged records are not
 // redelivered.
-func TestGroupSharesRecords(t *testing.T) { forEachTransport(t, testGroupSharesRecords) }
+func TestGroupSharesRecords(t *testing.T) {
+	t.Parallel()
+	forEachTransport(t, testGroupSharesRecords)
+}
 
 func testGroupSharesRecords(t *testing.T, transport client.Option) {
 	for _, shards := range []int{1, 3} {
@@ -127,7 +130,10 @@ func testGroupSharesRecords(t *testing.T, transport client.Option) {
 }
 
 // A nacked record is redelivered after its delay, with its attempt count increased.
-func TestGroupRedelivers(t *testing.T) { forEachTransport(t, testGroupRedelivers) }
+func TestGroupRedelivers(t *testing.T) {
+	t.Parallel()
+	forEachTransport(t, testGroupRedelivers)
+}
 
 func testGroupRedelivers(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t)
@@ -198,7 +204,10 @@ func testGroupDeadLetters(t *testing.T, transport client.Option) {
 }
 
 // A consumer holds at most Prefetch records over all shards, and Close releases them.
-func TestGroupClose(t *testing.T) { forEachTransport(t, testGroupClose) }
+func TestGroupClose(t *testing.T) {
+	t.Parallel()
+	forEachTransport(t, testGroupClose)
+}
 
 func testGroupClose(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
@@ -242,7 +251,10 @@ func testGroupClose(t *testing.T, transport client.Option) {
 
 // A live consumer keeps a record for longer than the visibility timeout. A dead consumer loses it
 // after the timeout.
-func TestGroupExtends(t *testing.T) { forEachTransport(t, testGroupExtends) }
+func TestGroupExtends(t *testing.T) {
+	t.Parallel()
+	forEachTransport(t, testGroupExtends)
+}
 
 func testGroupExtends(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t)

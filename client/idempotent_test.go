@@ -11,6 +11,7 @@ import (
 // A write whose response is lost with the connection or in a broker restart is applied once, and
 // returns its original result.
 func TestResentWritesApplyOnce(t *testing.T) {
+	t.Parallel()
 	for _, transport := range []Transport{TCP, QUIC} {
 		t.Run(transport.String(), func(t *testing.T) {
 			t.Parallel()

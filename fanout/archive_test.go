@@ -106,10 +106,7 @@ func (g *archiveLog) add(count int) {
 // Archive reads complete late and out of order. Each subscription still sees every offset from its
 // start, except for counted drops, and under CatchUp only retention causes drops.
 func TestArchiveInterleavings(t *testing.T) {
-	reads, lives, seeds := 0, 0, uint64(80)
-	if testing.Short() {
-		seeds = 8 // one goroutine: the race detector sees nothing more in all of them
-	}
+	reads, lives, seeds := 0, 0, iterations(8, 20, 80)
 	for seed := range seeds {
 		rng := rand.New(rand.NewPCG(seed, 3))
 		g := newArchiveLog(t, Limits{RingRecords: 5 + rng.IntN(200), MinRecords: 1, RingBytes: 1 << (12 + rng.IntN(6)),

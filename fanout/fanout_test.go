@@ -3,6 +3,7 @@ package fanout
 import (
 	"encoding/binary"
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 	"time"
@@ -205,4 +206,16 @@ func check[T comparable](t testing.TB, what string, got, want T) {
 	if got != want {
 		t.Fatalf("%s: got %v, want %v", what, got, want)
 	}
+}
+
+// iterations returns the number of iterations for a randomized test: short with the -short flag,
+// long with FELIX_TEST_LONG=1, and normal otherwise.
+func iterations(short, normal, long uint64) uint64 {
+	switch {
+	case testing.Short():
+		return short
+	case os.Getenv("FELIX_TEST_LONG") == "1":
+		return long
+	}
+	return normal
 }

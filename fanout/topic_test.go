@@ -449,10 +449,7 @@ func TestUnsubscribe(t *testing.T) {
 // Under random interleavings of all operations, each subscription sees every offset from its start
 // in order, except for counted drops, and the totals are consistent at every step.
 func TestRandomInterleavings(t *testing.T) {
-	lagged, seeds := 0, uint64(60)
-	if testing.Short() {
-		seeds = 6 // one goroutine, as in TestArchiveInterleavings
-	}
+	lagged, seeds := 0, iterations(6, 20, 60)
 	for seed := range seeds {
 		rng := rand.New(rand.NewPCG(seed, 7))
 		g := newTestLog(t, Limits{RingRecords: 20 + rng.IntN(500), MinRecords: 1 + rng.IntN(50), RingBytes: 1 << (14 + rng.IntN(6)),

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -19,9 +20,9 @@ import (
 // filled, sealed, compacted, freed and recycled within a few groups. No read may fail or return a
 // wrong record. The disk is in memory, so thousands of segments take only seconds.
 func TestReadersInTinySegments(t *testing.T) {
-	rounds := 2000
-	if wal.RaceEnabled || testing.Short() {
-		rounds = 600
+	rounds := 600
+	if os.Getenv("FELIX_TEST_LONG") == "1" && !wal.RaceEnabled && !testing.Short() {
+		rounds = 2000
 	}
 	for _, procs := range []int{1, 2, 8} {
 		t.Run(fmt.Sprintf("procs=%d", procs), func(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"os"
 	"sync"
 	"testing"
 
@@ -35,9 +36,9 @@ func TestConcurrentReaders(t *testing.T) {
 				}
 			}()
 		}
-		rounds := 1500
-		if raceEnabled {
-			rounds = 500
+		rounds := 500
+		if os.Getenv("FELIX_TEST_LONG") == "1" && !raceEnabled {
+			rounds = 1500
 		}
 		for i := range rounds {
 			shard := uint64(i % 3)

@@ -191,6 +191,7 @@ func TestClientCloseUnblocksCalls(t *testing.T) {
 // All calls fail once the broker is permanently gone, whether or not it notifies the client.
 // Subscriptions are configured to retry for only 1 s.
 func TestBrokerLossUnblocksCalls(t *testing.T) {
+	t.Parallel()
 	for _, notifies := range []bool{true, false} {
 		t.Run(fmt.Sprintf("notifies=%v", notifies), func(t *testing.T) {
 			if !notifies && testing.Short() {

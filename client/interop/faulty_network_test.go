@@ -170,6 +170,7 @@ func TestPathFaults(t *testing.T) {
 
 // Blocking one direction for 2 s loses neither connections nor records.
 func TestPathBlockedOneWay(t *testing.T) {
+	t.Parallel()
 	for _, tt := range []struct {
 		direction Direction
 		blocked   func(s Stats) uint64
@@ -216,6 +217,7 @@ func TestPathBlockedOneWay(t *testing.T) {
 // An outage longer than the idle timeout loses only the connections. Pending publishes are
 // resolved, idempotent publishes are stored once, and the subscription resumes at its position.
 func TestPathDead(t *testing.T) {
+	t.Parallel()
 	if testing.Short() {
 		t.Skip("waits for the idle timeout of 6 s")
 	}

@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -40,6 +41,8 @@ type testTools struct {
 var tools testTools
 
 func TestMain(m *testing.M) {
+	// Parallel tests mostly wait for protocol timeouts. The command line can override this value.
+	flag.Set("test.parallel", fmt.Sprint(max(6, runtime.GOMAXPROCS(0))))
 	flag.Parse()
 	if flag.Lookup("test.list").Value.String() != "" {
 		os.Exit(m.Run()) // Listing the tests needs no tools.

@@ -6,9 +6,11 @@ import (
 	"encoding/json"
 	"errors"
 	"flag"
+	"fmt"
 	"net"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -33,6 +35,8 @@ func TestMain(m *testing.M) {
 		main()
 		return
 	}
+	// Parallel tests mostly wait for timeouts and child processes. The command line can override this value.
+	flag.Set("test.parallel", fmt.Sprint(max(6, runtime.GOMAXPROCS(0))))
 	flag.Parse()
 	home, err := os.MkdirTemp("", "felix-home-")
 	if err != nil {

@@ -136,6 +136,7 @@ func (f *fixture) runWithFailingOutput(cause error, args ...string) (code int, s
 }
 
 func TestConsumeDoesNotAcknowledgeLostOutput(t *testing.T) {
+	t.Parallel()
 	f := newFixture(t, broker.Config{})
 	f.mustRun("", "pub", "jobs", "a")
 	for group, test := range map[string]struct {

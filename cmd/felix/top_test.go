@@ -272,6 +272,7 @@ func TestTopFlooded(t *testing.T) {
 }
 
 func TestTopSurvivesBrokerRestart(t *testing.T) {
+	t.Parallel()
 	config := broker.Config{DataDir: t.TempDir(), Log: broker.LogConfig{SegmentBytes: 1 << 20}}
 	f := newFixture(t, config)
 	f.mustRun("", "pub", "orders", "x")

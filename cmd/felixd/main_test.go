@@ -6,6 +6,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"flag"
 	"fmt"
 	"net"
 	"net/http"
@@ -39,6 +40,8 @@ func TestMain(m *testing.M) {
 		main()
 		return
 	}
+	// Parallel tests mostly wait for child processes. The command line can override this value.
+	flag.Set("test.parallel", fmt.Sprint(max(6, runtime.GOMAXPROCS(0))))
 	dir, err := os.MkdirTemp("", "felixd-test-")
 	if err != nil {
 		panic(err)

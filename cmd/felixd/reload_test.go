@@ -89,6 +89,7 @@ func TestReload(t *testing.T) {
 }
 
 func TestReloadOfBrokenFiles(t *testing.T) {
+	t.Parallel()
 	d := startWithConfig(t, "memory_budget: 128MiB\nmax_client_connections: 5")
 	const good = "max_client_connections: 6\n"
 	for content, wantError := range map[string]string{
@@ -119,6 +120,7 @@ func TestReloadOfBrokenFiles(t *testing.T) {
 }
 
 func TestReloadFindsItsBroker(t *testing.T) {
+	t.Parallel()
 	d := startWithConfig(t, "")
 	other := startDaemon(t, []string{"XDG_CONFIG_HOME=" + d.home}, "--segment-bytes", "1MiB")
 	d.expectCommand("reload", exitUsage, "2 local brokers are running", d.AdminSocket, other.AdminSocket)

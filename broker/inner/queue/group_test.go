@@ -5,6 +5,7 @@ import (
 	"maps"
 	"math"
 	"math/rand/v2"
+	"os"
 	"runtime"
 	"slices"
 	"strings"
@@ -331,10 +332,7 @@ func (s *scenario) step() {
 // Under random changes, commits, rollbacks and restarts, the state matches the model and every poll
 // receives the expected records.
 func TestStateMatchesModel(t *testing.T) {
-	rounds := uint64(600)
-	if testing.Short() {
-		rounds = 100
-	}
+	rounds := iterations(100, 150, 600)
 	for seed := range rounds {
 		s := newScenario(t, seed)
 		parts, saved := make([][]byte, Partitions), make([]record.Offset, Partitions)
@@ -432,10 +430,7 @@ func (s *scenario) checkBounds(committed record.Offset) {
 
 // Replaying a suffix of the changelog onto a later state produces the same final state.
 func TestReplayOntoLaterState(t *testing.T) {
-	rounds := uint64(5000)
-	if testing.Short() {
-		rounds = 500
-	}
+	rounds := iterations(500, 1500, 5000)
 	for seed := range rounds {
 		s := newScenario(t, seed)
 		for range 40 {
@@ -566,4 +561,16 @@ func TestMemoryInFlight(t *testing.T) {
 	if t.Logf("%d bytes", used); used > 8<<20 || f.Group("workers").NextOffset != inFlight {
 		t.Errorf("%d records take %d bytes", g.NextOffset, used)
 	}
+}
+
+// iterations returns the number of iterations for a randomized test: short with the -short flag,
+// long with FELIX_TEST_LONG=1, and normal otherwise.
+func iterations(short, normal, long uint64) uint64 {
+	switch {
+	case testing.Short():
+		return short
+	case os.Getenv("FELIX_TEST_LONG") == "1":
+		return long
+	}
+	return normal
 }

@@ -357,10 +357,7 @@ var linearizable = porcupine.Model{
 // Clients work on a few keys through power cuts and restarts, with continuous checkpoints and
 // compaction. The history of each key must be linearizable.
 func TestCacheIsLinearizable(t *testing.T) {
-	cuts := uint64(60)
-	if testing.Short() {
-		cuts = 10
-	}
+	cuts := iterations(10, 20, 60)
 	compacted, trimmed := uint64(0), record.Offset(0)
 	for seed := range cuts {
 		// the other keys are written rarely, so that compaction copies them

@@ -284,10 +284,7 @@ func (s *changelogScenario) check(when string) {
 // In random histories of changelogs and caches, the state after every restart, crash and disk
 // failure matches the surviving log, which includes all acknowledged changes.
 func TestChangelogRandomHistories(t *testing.T) {
-	rounds := uint64(40)
-	if testing.Short() {
-		rounds = 6
-	}
+	rounds := iterations(6, 20, 40)
 	trimmed := record.Offset(0)
 	for seed := range rounds {
 		rng := rand.New(&sharedSource{source: rand.NewPCG(seed, 5)})
@@ -354,10 +351,7 @@ func TestChangelogRandomHistories(t *testing.T) {
 // After a power cut at a random disk operation, all acknowledged changes survive and the state
 // matches the surviving log.
 func TestChangelogSurvivesPowerCuts(t *testing.T) {
-	cuts := uint64(60)
-	if testing.Short() {
-		cuts = 8
-	}
+	cuts := iterations(8, 20, 60)
 	for seed := range cuts {
 		rng := rand.New(&sharedSource{source: rand.NewPCG(seed, 6)})
 		disk := faultfs.New(256 << 20)

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"encoding/binary"
+	"os"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -197,4 +198,16 @@ func check[T comparable](t testing.TB, what string, got, want T) {
 		// not Fatalf, because check also runs on loops
 		t.Errorf("%s: got %v, want %v", what, got, want)
 	}
+}
+
+// iterations returns the number of iterations for a randomized test: short with the -short flag,
+// long with FELIX_TEST_LONG=1, and normal otherwise.
+func iterations(short, normal, long uint64) uint64 {
+	switch {
+	case testing.Short():
+		return short
+	case os.Getenv("FELIX_TEST_LONG") == "1":
+		return long
+	}
+	return normal
 }

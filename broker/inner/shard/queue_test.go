@@ -497,10 +497,7 @@ func TestTooManyGroups(t *testing.T) {
 // power. In the end every record is settled or dead-lettered, and no settled record is redelivered.
 // Attempt counts are exact unless a crash loses deliveries.
 func TestGroupRandomHistories(t *testing.T) {
-	rounds := uint64(40)
-	if testing.Short() {
-		rounds = 6
-	}
+	rounds := iterations(6, 20, 40)
 	for seed := range rounds {
 		rng := rand.New(rand.NewPCG(seed, 8))
 		disk := faultfs.New(256 << 20)
