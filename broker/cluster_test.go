@@ -647,7 +647,7 @@ func TestAccessInACluster(t *testing.T) {
 			t.Errorf("denied = %v, but c behaves differently", denied)
 		}
 	}
-	f.wantError(change(rbac.Change{DenySubject: "key:bob"}), "majority")
+	f.wantError(change(rbac.Change{DenySubject: "key:bob"}), "quorum")
 	f.await("c has gone stale", func() bool { return !letsIn("c") })
 	f.must(f.start("a"))
 	f.await("c is current again", func() bool { return letsIn("c") })
