@@ -185,7 +185,9 @@ func (m *model) streamRows() (rows []row) {
 var shardTable = table{
 	nameColumn:       column{header: "SHARD", width: 5, highlightCodes: problemCodes{health.ShardHot}},
 	lastColumnHeader: "BROKER, HOTTEST KEYS",
-	columns:          slices.Concat(trafficColumns, []column{{"LANE", 6, wideTerminalWidth, nil}, {"CORE", 6, wideTerminalWidth, nil}}),
+	columns: slices.Concat(trafficColumns, []column{
+		{"LANE", 6, wideTerminalWidth, nil}, {"CORE", 6, wideTerminalWidth, nil},
+	}),
 }
 
 func (m *model) shardRows() (rows []row) {
